@@ -1,4 +1,4 @@
-"""What the PyTorch programs of own_recovery.py share: options, data, model, and the log that watched.py reads."""
+"""Options, data and model shared by own_recovery.py's PyTorch programs, and the step log that watched.py reads."""
 
 import argparse
 import fcntl
@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from peer_train import Gpt
 
 
-def options() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--data", required=True)
     parser.add_argument("--batch", type=int, required=True, help="samples per process and step")
@@ -24,7 +24,7 @@ def options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-class Windows(torch.utils.data.Dataset):  # type: ignore[misc]
+class TokenWindows(torch.utils.data.Dataset):  # type: ignore[misc]
     def __init__(self, path: str) -> None:
         self.text = np.fromfile(path, dtype=np.uint8).astype(np.int64)
 
@@ -44,16 +44,19 @@ def log_begun(path: str, rank: int, step: int, ranks: int, *samples: int) -> Non
         )
 
 
-def loss(net: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
+def next_token_loss(net: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
     return F.cross_entropy(net(tokens[:, :-1]), tokens[:, 1:].flatten())
 
 
 class Model(torch.nn.Module):  # type: ignore[misc]
     def __init__(self, begun: str, step: Callable[[], int]) -> None:
         super().__init__()
-        self.net, self.begun, self.step = Gpt(6, 384, 6, 128, 256), begun, step
+        self.net = Gpt(6, 384, 6, 128, 256)
+        self.begun = begun
+        self.step = step
 
     def forward(self, tokens: Any, sample: Any) -> dict[str, Any]:
-        rank, size = os.environ.get("RANK", "0"), os.environ.get("WORLD_SIZE", "1")
-        log_begun(self.begun, int(rank), self.step(), int(size), *sample.tolist())
-        return {"loss": loss(self.net, tokens)}
+        rank = os.environ.get("RANK", "0")
+        world_size = os.environ.get("WORLD_SIZE", "1")
+        log_begun(self.begun, int(rank), self.step(), int(world_size), *sample.tolist())
+        return {"loss": next_token_loss(self.net, tokens)}

@@ -1,12 +1,12 @@
-"""How the scripts of this folder report what they have measured.
+"""Reports the measurements of the benchmark scripts. For example:
 
     results.ratio("reads at the leader", ours, theirs, "reads/s", peer="Feast", target=10)
     results.figure("loading 1,000,000 rows", seconds, "s", at_most=9.8)
     results.check("every acknowledged write is read back", not lost)
     results.finish()
 
-Each call prints a line. Under `benches/all`, it also becomes a row of `docs/benchmarks.md`, with
-the name as its first cell.
+A peer is the system that Cohort is compared with. Each call prints a line. Under `benches/all`, it also becomes a
+row of `docs/benchmarks.md`, with the name as its first cell.
 """
 
 import json
@@ -18,15 +18,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import NoReturn
 
-# Names a file that gets each row as a line of JSON, and `END` if the script reaches `finish`.
+# This environment variable names a file that receives each row as a JSON line, followed by `END` if the script
+# reaches `finish`.
 VARIABLE = "COHORT_BENCH_RESULTS"
 END = "null"
 
 _missed: list[str] = []
 
 
-def number(value: float) -> str:
-    """Three significant digits, and all digits before the point."""
+def format_number(value: float) -> str:
+    """Formats a value with three significant digits, keeping all digits before the decimal point."""
     value = float(value)
     if value and abs(value) < 1e-3:
         return f"{value:.1e}"
@@ -35,11 +36,11 @@ def number(value: float) -> str:
     return f"{value:,.{digits}f}"
 
 
-def spread(values: Sequence[float]) -> str:
-    """The median, and the range unless there is none. Counts have no decimals."""
-    counts = all(isinstance(value, int) for value in values)
+def format_spread(values: Sequence[float]) -> str:
+    """Formats the median, plus the range if the values differ. Integers get no decimals."""
+    are_counts = all(isinstance(value, int) for value in values)
     low, median, high = (
-        f"{value:,.0f}" if counts else number(value)
+        f"{value:,.0f}" if are_counts else format_number(value)
         for value in (min(values), statistics.median(values), max(values))
     )
     return median if low == high else f"{median} ({low}–{high})"
@@ -47,7 +48,7 @@ def spread(values: Sequence[float]) -> str:
 
 @dataclass
 class Row:
-    """One value for each round. A row with a peer is a comparison."""
+    """A benchmark result with one value per round. A row with a peer is a comparison."""
 
     name: str
     unit: str
@@ -57,16 +58,21 @@ class Row:
     at_least: float | None = None
     at_most: float | None = None
     note: str = ""
-    # The qualities that several tools have reached, ours first.
+    # The quality score of each tool, Cohort first.
     scores: dict[str, float] = field(default_factory=dict)
 
     @property
     def values(self) -> list[float]:
-        """What the target applies to: the ratios of the rounds, or else our values."""
+        """Returns the values that the target applies to: per-round ratios for a comparison, otherwise our
+        measurements.
+        """
         if not self.peer:
             return self.ours
         pairs = zip(self.ours, self.theirs, strict=True)
-        return [a / b if self.unit.endswith("/s") else b / a for a, b in pairs]
+        return [
+            our_value / peer_value if self.unit.endswith("/s") else peer_value / our_value
+            for our_value, peer_value in pairs
+        ]
 
     @property
     def median(self) -> float:
@@ -85,12 +91,14 @@ class Row:
         return text if self.met else f"{text}, missed"
 
     def __str__(self) -> str:
-        text = f"{self.name}: {spread(self.ours)} {self.unit}".rstrip()
+        text = f"{self.name}: {format_spread(self.ours)} {self.unit}".rstrip()
         if self.scores:
             cells = (f"{tool} {score:.4g}" for tool, score in self.scores.items())
             text = f"{self.name}, {self.unit}: {', '.join(cells)}"
         if self.peer:
-            text += f"; {self.peer}: {spread(self.theirs)}; ratio {spread(self.values)}"
+            text += (
+                f"; {self.peer}: {format_spread(self.theirs)}; ratio {format_spread(self.values)}"
+            )
         if self.target:
             text += f"; target {self.target}"
         return f"{text}; {self.note}" if self.note else text
@@ -106,8 +114,10 @@ def ratio(
     target: float | None = None,
     note: str = "",
 ) -> Row:
-    """Reports rounds that ran in turns. A unit that ends with `/s` is a rate, and any other is a
-    cost. So a ratio above 1 always favours `ours`. The median ratio must reach `target`."""
+    """Reports a comparison from alternating rounds. The median ratio must reach `target`.
+
+    A unit that ends with `/s` is a rate and any other is a cost, so a ratio above 1 always favours `ours`.
+    """
     return _report(Row(name, unit, list(ours), peer, list(theirs), at_least=target, note=note))
 
 
@@ -125,14 +135,16 @@ def figure(
     return _report(Row(name, unit, ours, at_least=at_least, at_most=at_most, note=note))
 
 
-def scores(name: str, metric: str, found: Mapping[str, float]) -> Row:
-    """Reports the quality that each tool has reached, ours first."""
-    return _report(Row(name, metric, [*found.values()][:1], scores=dict(found)))
+def scores(name: str, metric: str, scores_by_tool: Mapping[str, float]) -> Row:
+    """Reports each tool's quality score, Cohort first."""
+    return _report(Row(name, metric, [*scores_by_tool.values()][:1], scores=dict(scores_by_tool)))
 
 
 def check(claim: str, holds: bool) -> None:
-    """Reports whether the results are right. Unlike a missed target, a false claim keeps the
-    script's rows out of the document."""
+    """Reports a correctness check.
+
+    Unlike a missed target, a failed check keeps the script's rows out of `docs/benchmarks.md`.
+    """
     print(f"{claim}: {'yes' if holds else 'NO'}", flush=True)
     if not holds:
         _missed.append(claim)
@@ -140,7 +152,7 @@ def check(claim: str, holds: bool) -> None:
 
 
 def finish() -> NoReturn:
-    """Ends the script, with 1 if a target was missed or a claim is false."""
+    """Exits the script, with status 1 if a target was missed or a check failed."""
     _store(END)
     sys.exit("missed: " + "; ".join(_missed) if _missed else 0)
 
@@ -148,6 +160,7 @@ def finish() -> NoReturn:
 def _report(row: Row) -> Row:
     if not row.ours or not all(map(math.isfinite, [*row.ours, *row.theirs, *row.scores.values()])):
         raise ValueError(f"`{row.name}` needs finite values, but has {row.ours} and {row.theirs}")
+
     print(row, flush=True)
     if not row.met:
         _missed.append(row.name)

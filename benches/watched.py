@@ -16,19 +16,19 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-HERE = Path(__file__).resolve().parent
-GUARD_SECONDS = 180
+BENCHES_DIR = Path(__file__).resolve().parent
+TIMEOUT_SECONDS = 180
 ENVIRONMENT = {
     "COHORT_OFFLINE": "1",
     "OMP_NUM_THREADS": "1",
-    # Empty, so that Python keeps its bytecode. Without that, a cold start takes three times as long.
+    # An empty value lets Python cache its bytecode. Otherwise a cold start takes three times as long.
     "PYTHONDONTWRITEBYTECODE": "",
-    # Without it, torchrun's restarts can hang.
+    # torchrun's restarts can hang without this setting.
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
 }
 
 
-class Begun(NamedTuple):
+class StepStart(NamedTuple):
     rank: int
     step: int
     time: float
@@ -39,11 +39,11 @@ class Begun(NamedTuple):
 
 class Recovery(NamedTuple):
     seconds: float
-    """From the kill until every rank has begun a step with the new group."""
+    """Time from the kill until every rank has started a step with the new group."""
     steps_lost: int
     """Finished steps that are computed again. The interrupted one does not count."""
     samples_repeated: int
-    """Samples of finished steps that come again, if the program logs them."""
+    """Samples from finished steps that are used again, if the program logs its samples."""
 
 
 def torchrun(venv: str, ranks: int) -> list[str]:
@@ -51,24 +51,24 @@ def torchrun(venv: str, ranks: int) -> list[str]:
     return [f"{venv}/bin/python", "-m", "torch.distributed.run", *options]
 
 
-def processes(folder: Path) -> dict[int, list[str]]:
-    """The command lines of the processes that work in the folder."""
-    found = {}
+def processes_in_folder(folder: Path) -> dict[int, list[str]]:
+    """Returns the command line of each process whose working directory is inside `folder`."""
+    command_lines = {}
     for pid in sorted(int(entry.name) for entry in Path("/proc").glob("[0-9]*")):
         with contextlib.suppress(OSError):
-            if send(pid, 0, folder):
-                found[pid] = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-    return found
+            if signal_if_in_folder(pid, 0, folder):
+                command_lines[pid] = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    return command_lines
 
 
-def count_warm(folder: Path) -> int:
-    """How many workers are ready for a warm restart."""
-    lines = (" ".join(words) for words in processes(folder).values())
+def count_warm_processes(folder: Path) -> int:
+    """Returns how many workers are ready for a warm restart."""
+    lines = (" ".join(arguments) for arguments in processes_in_folder(folder).values())
     return sum(line.startswith("cohort-warm ready") for line in lines)
 
 
-def send(pid: int, number: int, folder: Path) -> bool:
-    """Signals a process only if it works in the folder: its id may have been used again."""
+def signal_if_in_folder(pid: int, number: int, folder: Path) -> bool:
+    """Signals a process only if its working directory is inside `folder`, because its pid may have been reused."""
     with contextlib.suppress(OSError):
         if Path(os.readlink(f"/proc/{pid}/cwd")).is_relative_to(folder.resolve()):
             os.kill(pid, number)
@@ -76,11 +76,12 @@ def send(pid: int, number: int, folder: Path) -> bool:
     return False
 
 
-class Watched:
+class WatchedProgram:
     """The launchers of one program, which run in `folder`."""
 
     def __init__(self, folder: Path, ranks: int) -> None:
-        self.folder, self.ranks = folder, ranks
+        self.folder = folder
+        self.ranks = ranks
         self.launchers: list[subprocess.Popen[bytes]] = []
         (folder / "begun").touch()
 
@@ -97,96 +98,141 @@ class Watched:
         self.launchers.append(launcher)
         return launcher
 
-    def rows(self) -> list[Begun]:
+    def rows(self) -> list[StepStart]:
         # The last line may be incomplete.
         lines = [line.split() for line in (self.folder / "begun").read_text().split("\n")[:-1]]
         rows = [
-            Begun(int(rank), int(step), float(at), int(pid), int(ranks), list(map(int, samples)))
-            for rank, step, at, pid, ranks, *samples in lines
+            StepStart(
+                int(rank),
+                int(step),
+                float(timestamp),
+                int(pid),
+                int(ranks),
+                list(map(int, samples)),
+            )
+            for rank, step, timestamp, pid, ranks, *samples in lines
         ]
         return sorted(rows, key=lambda row: row.time)
 
-    def until(self, what: str, is_reached: Callable[[list[Begun]], bool]) -> list[Begun]:
-        deadline = time.monotonic() + GUARD_SECONDS
+    def until(
+        self, description: str, is_reached: Callable[[list[StepStart]], bool]
+    ) -> list[StepStart]:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not is_reached(rows := self.rows()):
-            has_ended = any(one.poll() not in (None, -signal.SIGKILL) for one in self.launchers)
-            if has_ended or time.monotonic() > deadline:
+            has_exited = any(
+                launcher.poll() not in (None, -signal.SIGKILL) for launcher in self.launchers
+            )
+            if has_exited or time.monotonic() > deadline:
                 output = (self.folder / "output").read_text(errors="replace")
                 # torchft logs every step.
                 lines = [line for line in output.splitlines() if "[INFO]" not in line]
-                sys.exit("\n".join([*lines[-60:], f"waited in vain for {what}"]))
+                sys.exit("\n".join([*lines[-60:], f"waited in vain for {description}"]))
             time.sleep(0.1)
         return rows
 
-    def steady(self, steps: int, since: float = 0.0) -> list[Begun]:
-        """Waits until the same processes, one for each rank, have begun so many steps together."""
+    def wait_until_steady(self, steps: int, since: float = 0.0) -> list[StepStart]:
+        """Waits until a stable set of processes, one per rank, has started `steps` steps together."""
 
-        def is_steady(rows: list[Begun]) -> bool:
-            last = [row for row in rows if row.time > since][-steps * self.ranks :]
-            begun = {(row.pid, row.step) for row in last if row.ranks == self.ranks}
-            return len(begun) == steps * self.ranks and len({p for p, _ in begun}) == self.ranks
+        def is_steady(rows: list[StepStart]) -> bool:
+            recent_rows = [row for row in rows if row.time > since][-steps * self.ranks :]
+            started_steps = {(row.pid, row.step) for row in recent_rows if row.ranks == self.ranks}
+            return (
+                len(started_steps) == steps * self.ranks
+                and len({pid for pid, _ in started_steps}) == self.ranks
+            )
 
         return self.until(f"{steps} steps on {self.ranks} ranks", is_steady)
 
     def pids(self) -> list[int]:
-        """The process that has last been each rank."""
+        """Returns the most recent pid of each rank."""
         latest = {row.rank: row.pid for row in self.rows()}
         return [latest[rank] for rank in sorted(latest)]
 
     def kill(self, rank: int) -> tuple[int, float]:
-        pid, struck = self.pids()[rank], time.time()
-        assert send(pid, signal.SIGKILL, self.folder), f"rank {rank} has ended by itself"
-        return pid, struck
+        pid = self.pids()[rank]
+        killed_at = time.time()
+        assert signal_if_in_folder(pid, signal.SIGKILL, self.folder), (
+            f"rank {rank} has ended by itself"
+        )
+        return pid, killed_at
 
     def recoveries(self, faults: int, steps: int, rng: random.Random) -> list[Recovery]:
-        """Kills the ranks in turns, each at a random moment of the step that follows `steps` others."""
-        found, first = [], rng.randrange(self.ranks)
-        rows = self.steady(steps)
+        """Kills the ranks in rotation, each at a random point in the step after `steps` steady ones."""
+        measurements = []
+        first_rank = rng.randrange(self.ranks)
+        rows = self.wait_until_steady(steps)
         for fault in range(faults):
-            own = [row.time for row in rows if row.pid == rows[-1].pid]
-            time.sleep(rng.uniform(0, own[-1] - own[-2]))
-            victim, struck = self.kill((first + fault) % self.ranks)
-            rows = self.steady(steps if fault + 1 < faults else 2, since=struck)
-            found.append(recovery(rows, victim, struck))
-        return found
+            step_times = [row.time for row in rows if row.pid == rows[-1].pid]
+            time.sleep(rng.uniform(0, step_times[-1] - step_times[-2]))
+            victim, killed_at = self.kill((first_rank + fault) % self.ranks)
+            rows = self.wait_until_steady(steps if fault + 1 < faults else 2, since=killed_at)
+            measurements.append(analyze_recovery(rows, victim, killed_at))
+        return measurements
 
     def close(self) -> None:
         for line in (self.folder / "output").read_text(errors="replace").splitlines():
             if "cluster: cold start" in line:
                 print(line, file=sys.stderr)
+
         for launcher in self.launchers:
             launcher.terminate()
-        # Ranks that were told to stop would first save a checkpoint.
+        # Kill the ranks, because a graceful stop would first save a checkpoint.
         for pid in self.pids():
-            send(pid, signal.SIGKILL, self.folder)
+            signal_if_in_folder(pid, signal.SIGKILL, self.folder)
+
         for launcher in self.launchers:
             try:
-                launcher.wait(GUARD_SECONDS)
+                launcher.wait(TIMEOUT_SECONDS)
             finally:
                 launcher.kill()
 
 
-def recovery(rows: list[Begun], victim: int, struck: float) -> Recovery:
-    """A survivor may begin a step before it notices the kill, so the new group has to be recognised."""
-    old = {row.pid for row in rows if row.time <= struck}
-    size = next(row.ranks for row in reversed(rows) if row.pid == victim)
-    first = next(r for r in rows if r.time > struck and (r.pid not in old or r.ranks < size))
-    ended = next(r.time for r in rows if r.time > first.time and r.step > first.step)
-    again = [r for r in rows if struck < r.time < ended and r.step == first.step]
-    resumed = max(row.time for row in again if row.pid != victim)
-    before = [row for row in rows if row.time < first.time]
+def analyze_recovery(rows: list[StepStart], victim: int, killed_at: float) -> Recovery:
+    """Measures one recovery from the step log.
+
+    A survivor may start a step before it notices the kill, so the new group is recognised by a new pid or a smaller
+    world size.
+    """
+    old_pids = {row.pid for row in rows if row.time <= killed_at}
+    world_size = next(row.ranks for row in reversed(rows) if row.pid == victim)
+    first_new_step = next(
+        row
+        for row in rows
+        if row.time > killed_at and (row.pid not in old_pids or row.ranks < world_size)
+    )
+
+    next_step_at = next(
+        row.time
+        for row in rows
+        if row.time > first_new_step.time and row.step > first_new_step.step
+    )
+    resumed_rows = [
+        row
+        for row in rows
+        if killed_at < row.time < next_step_at and row.step == first_new_step.step
+    ]
+    resumed_at = max(row.time for row in resumed_rows if row.pid != victim)
+
+    earlier_rows = [row for row in rows if row.time < first_new_step.time]
     # A step is finished once a rank of the old group has begun the next.
-    finished = {row.rank: row.step for row in before if row.pid in old}
-    reached = max(finished.values())
-    done = {sample for row in before if row.step < reached for sample in row.samples}
-    repeated = done & {sample for row in rows if row.time >= first.time for sample in row.samples}
-    return Recovery(resumed - struck, max(0, reached - first.step), len(repeated))
+    step_by_rank = {row.rank: row.step for row in earlier_rows if row.pid in old_pids}
+    reached_step = max(step_by_rank.values())
+
+    finished_samples = {
+        sample for row in earlier_rows if row.step < reached_step for sample in row.samples
+    }
+    repeated_samples = finished_samples & {
+        sample for row in rows if row.time >= first_new_step.time for sample in row.samples
+    }
+    return Recovery(
+        resumed_at - killed_at, max(0, reached_step - first_new_step.step), len(repeated_samples)
+    )
 
 
 @contextlib.contextmanager
-def watched(ranks: int) -> Iterator[Watched]:
+def watched(ranks: int) -> Iterator[WatchedProgram]:
     with tempfile.TemporaryDirectory(prefix="cohort-watched.") as folder:
-        program = Watched(Path(folder), ranks)
+        program = WatchedProgram(Path(folder), ranks)
         try:
             yield program
         finally:

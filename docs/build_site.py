@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Builds the manual into a site with search, in target/site. Needs mdBook 0.5.
+"""Builds the manual into a searchable site in target/site. Requires mdBook 0.5.
 
-The navigation is that of docs/index.md. Fails on a warning of mdBook, a broken link, or a page that loads from another host.
+The navigation follows docs/index.md. The build fails on an mdBook warning, a broken link, or a page that loads
+resources from another host.
 
 Usage: python3 docs/build_site.py [--mdbook PROGRAM]
 """
@@ -20,9 +21,11 @@ from urllib.parse import unquote, urlsplit
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 INDEX = DOCS / "index.md"
-# Code comes first, so that what only looks like a link inside it is left alone.
-LINK = re.compile(r"```.*?```|`[^`\n]*`|\[(?P<text>[^\]]*)\]\((?P<target>[^):\s]+)\)", re.DOTALL)
-SETTINGS = """
+# Code blocks and spans match first, so that link-like text inside them is left alone.
+LINK_PATTERN = re.compile(
+    r"```.*?```|`[^`\n]*`|\[(?P<text>[^\]]*)\]\((?P<target>[^):\s]+)\)", re.DOTALL
+)
+BOOK_TOML = """
 [book]
 title = "Cohort"
 
@@ -39,68 +42,74 @@ playground.runnable = false
 """
 
 
-def linked(page: Path, target: str) -> Path:
-    """The file that a link on a page leads to."""
+def resolve_link(page: Path, target: str) -> Path:
+    """Returns the file that a link on `page` points to."""
     name = target.partition("#")[0]
     return (page.parent / name).resolve() if name else page
 
 
-def place(file: Path) -> Path:
-    """Where a file is in the site. Files from outside docs/ get an ending that browsers show."""
+def site_path(file: Path) -> Path:
+    """Returns a file's path in the site. Files from outside docs/ get an extension that browsers display."""
     if file.is_relative_to(DOCS):
         return file.relative_to(DOCS)
     name = "/".join(part.lstrip(".") for part in file.relative_to(ROOT).parts)
     return Path("repository", name if file.suffix == ".md" else f"{name}.txt")
 
 
-def navigation() -> tuple[str, list[Path]]:
-    """mdBook's SUMMARY.md, and the pages in it."""
-    lines, pages = ["[The manual](index.md)\n"], [INDEX]
+def build_navigation() -> tuple[str, list[Path]]:
+    """Returns the contents of mdBook's SUMMARY.md, and the pages that it lists."""
+    lines = ["[The manual](index.md)\n"]
+    pages = [INDEX]
 
-    def add(title: str, page: Path, indent: str = "") -> None:
+    def add_page(title: str, page: Path, indent: str = "") -> None:
         if page.suffix == ".md" and page not in pages:
-            lines.append(f"{indent}- [{title}]({place(page)})")
+            lines.append(f"{indent}- [{title}]({site_path(page)})")
             pages.append(page)
             # The pages in a folder of the same name are its subpages.
             for child in sorted(page.with_suffix("").glob("*.md")):
-                add(child.read_text().partition("\n")[0].lstrip("# "), child, indent + "  ")
+                add_page(child.read_text().partition("\n")[0].lstrip("# "), child, indent + "  ")
 
     for line in INDEX.read_text().splitlines():
         if line.startswith("## "):
             lines.append(f"\n{line[1:]}\n")
-        elif line.startswith("| [") and (link := LINK.search(line)):
-            add(link["text"], linked(INDEX, link["target"]))
+        elif line.startswith("| [") and (link := LINK_PATTERN.search(line)):
+            add_page(link["text"], resolve_link(INDEX, link["target"]))
     return "\n".join(lines) + "\n", pages
 
 
-def copy_page(page: Path, pages: list[Path], sources: Path) -> None:
+def copy_page(page: Path, pages: list[Path], source_dir: Path) -> None:
     """Copies a page and the files that it links to. A link to a folder becomes the folder's path."""
 
-    def make_room(file: Path) -> Path:
-        (sources / place(file)).parent.mkdir(parents=True, exist_ok=True)
-        return sources / place(file)
+    def prepare_destination(file: Path) -> Path:
+        (source_dir / site_path(file)).parent.mkdir(parents=True, exist_ok=True)
+        return source_dir / site_path(file)
 
-    def relink(link: re.Match[str]) -> str:
+    def rewrite_link(link: re.Match[str]) -> str:
         if not link["target"] or link["target"].startswith("#"):
             return link[0]
-        file = linked(page, link["target"])
+
+        file = resolve_link(page, link["target"])
         if not file.exists():
             sys.exit(f"error: {page} links to {link['target']}, which does not exist")
+
         if file.is_dir() or (file.suffix == ".md" and file not in pages):
             if file.suffix == ".md" and file.is_relative_to(DOCS):
                 sys.exit(f"error: {file} is not in the site: add it to {INDEX}")
             path = f"`{file.relative_to(ROOT)}`"
             return path if link["text"] == path else f"{link['text']} ({path} in the repository)"
-        if file not in pages:
-            shutil.copyfile(file, make_room(file))
-        anchor = "".join(link["target"].partition("#")[1:])
-        return f"[{link['text']}]({os.path.relpath(place(file), place(page).parent)}{anchor})"
 
-    make_room(page).write_text(LINK.sub(relink, page.read_text()))
+        if file not in pages:
+            shutil.copyfile(file, prepare_destination(file))
+        anchor = "".join(link["target"].partition("#")[1:])
+        return (
+            f"[{link['text']}]({os.path.relpath(site_path(file), site_path(page).parent)}{anchor})"
+        )
+
+    prepare_destination(page).write_text(LINK_PATTERN.sub(rewrite_link, page.read_text()))
 
 
 class Page(HTMLParser):
-    """The anchors of a built page, its links, and what it loads."""
+    """Collects the anchors, links and resource URLs of a generated HTML page."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -116,22 +125,23 @@ class Page(HTMLParser):
                 self.addresses.append((tag, value))
 
 
-def faults(site: Path) -> list[str]:
+def find_site_errors(site: Path) -> list[str]:
     pages = {path: Page(path) for path in site.rglob("*.html")}
-    found = [] if any(site.glob("searchindex*.js")) else ["the site has no index for its search"]
+    errors = [] if any(site.glob("searchindex*.js")) else ["the site has no index for its search"]
+
     for path, page in pages.items():
         name = path.relative_to(site)
-        for tag, address in page.addresses:
-            parts = urlsplit(address)
+        for tag, url in page.addresses:
+            parts = urlsplit(url)
             if parts.scheme or parts.netloc:
                 if tag != "a":
-                    found.append(f"{name} loads {address}")
+                    errors.append(f"{name} loads {url}")
             elif tag != "base":
-                file = linked(path, unquote(parts.path))
+                file = resolve_link(path, unquote(parts.path))
                 lacks_anchor = file in pages and unquote(parts.fragment) not in pages[file].anchors
                 if lacks_anchor or not file.exists():
-                    found.append(f"{name} has a broken link: {address}")
-    return found
+                    errors.append(f"{name} has a broken link: {url}")
+    return errors
 
 
 def main() -> None:
@@ -140,26 +150,28 @@ def main() -> None:
     arguments = parser.parse_args()
     if not shutil.which(arguments.mdbook):
         sys.exit(f"error: `{arguments.mdbook}` was not found: install mdBook 0.5, or give --mdbook")
+
     # mdBook empties this folder.
     site = (ROOT / "target/site").resolve()
-    summary, pages = navigation()
+    summary, pages = build_navigation()
     with tempfile.TemporaryDirectory() as folder:
         book = Path(folder)
         for page in pages:
             copy_page(page, pages, book / "src")
         (book / "src/SUMMARY.md").write_text(summary)
-        (book / "book.toml").write_text(SETTINGS)
-        built = subprocess.run(
+        (book / "book.toml").write_text(BOOK_TOML)
+        result = subprocess.run(
             [arguments.mdbook, "build", folder, "--dest-dir", site],
             env={**os.environ, "MDBOOK_LOG": "warn"},
             capture_output=True,
             text=True,
             check=False,
         )
-    if built.returncode or built.stderr:
-        sys.exit(f"error: mdBook has failed or warned:\n{built.stderr}")
-    if found := faults(site):
-        sys.exit("\n".join(f"error: {fault}" for fault in found))
+
+    if result.returncode or result.stderr:
+        sys.exit(f"error: mdBook has failed or warned:\n{result.stderr}")
+    if errors := find_site_errors(site):
+        sys.exit("\n".join(f"error: {error}" for error in errors))
     print(f"{len(pages)} pages: open {site / 'index.html'}")
 
 

@@ -2,7 +2,8 @@
 # /// script
 # dependencies = ["playwright"]
 # ///
-"""Makes docs/console.png, which compares four runs of the example `digits`, and docs/pipeline.png, a run of `churn`.
+"""Generates docs/console.png, which compares four runs of the `digits` example, and docs/pipeline.png, which shows
+a run of `churn`.
 
 Usage: uv run docs/screenshot.py CLUSTER
 """
@@ -19,21 +20,30 @@ from urllib.parse import urlencode
 from playwright.sync_api import sync_playwright
 
 DOCS = Path(__file__).resolve().parent
-RATES = {"slow": 0.0005, "medium": 0.002, "fast": 0.01, "fastest": 0.05}
-SETTINGS = ["stop.max_epochs=4", "evaluate.every_steps=10", "resources.ranks=1"]
+LEARNING_RATES = {"slow": 0.0005, "medium": 0.002, "fast": 0.01, "fastest": 0.05}
+JOB_OVERRIDES = ["stop.max_epochs=4", "evaluate.every_steps=10", "resources.ranks=1"]
 
 
-def photograph(cluster: list[str], folder: str) -> None:
+def take_screenshots(cluster: list[str], folder: str) -> None:
     subprocess.check_output([*cluster, "example", "churn"], cwd=folder)
-    start = [*cluster, "pipeline", "run", "--detach", f"{folder}/churn/pipeline.toml"]
-    churn = json.loads(subprocess.check_output(start))["run"]
-    for name, rate in RATES.items():
-        sets = [f"name=digits-{name}", f"hyperparameters.learning_rate={rate}", *SETTINGS]
-        submit = ["submit", str(DOCS.parent / "examples/digits/job.toml"), "--experiment=digits"]
-        subprocess.check_output([*cluster, *submit, *(f"--set={one}" for one in sets)])
-    runs = [f"digits-{name}" for name in RATES]
-    for run in [*runs, churn]:
+    pipeline_command = [*cluster, "pipeline", "run", "--detach", f"{folder}/churn/pipeline.toml"]
+    churn_run = json.loads(subprocess.check_output(pipeline_command))["run"]
+
+    for name, rate in LEARNING_RATES.items():
+        overrides = [f"name=digits-{name}", f"hyperparameters.learning_rate={rate}", *JOB_OVERRIDES]
+        submit_args = [
+            "submit",
+            str(DOCS.parent / "examples/digits/job.toml"),
+            "--experiment=digits",
+        ]
+        subprocess.check_output(
+            [*cluster, *submit_args, *(f"--set={override}" for override in overrides)]
+        )
+
+    runs = [f"digits-{name}" for name in LEARNING_RATES]
+    for run in [*runs, churn_run]:
         subprocess.check_output([*cluster, "follow", run])
+
     console = json.loads(subprocess.check_output([*cluster, "console"]))
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
@@ -43,20 +53,25 @@ def photograph(cluster: list[str], folder: str) -> None:
         page.locator(".chart canvas").nth(2).wait_for()
         page.wait_for_load_state("networkidle")
         page.screenshot(path=DOCS / "console.png")
+
         page.set_viewport_size({"width": 1360, "height": 800})
-        page.goto(f"{console['url']}records/pipeline-run/{churn}")
+        page.goto(f"{console['url']}records/pipeline-run/{churn_run}")
         page.screenshot(path=DOCS / "pipeline.png")
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = [os.path.abspath(sys.argv[1]), "--dir", f"{folder}/cluster", "--json"]
-        with subprocess.Popen([*cluster, "up", "--port=0"], stdout=subprocess.PIPE) as up:
+        with subprocess.Popen(
+            [*cluster, "up", "--port=0"], stdout=subprocess.PIPE
+        ) as cluster_process:
             try:
-                assert up.stdout and up.stdout.readline(), "the cluster does not start"
-                photograph(cluster, folder)
+                assert cluster_process.stdout and cluster_process.stdout.readline(), (
+                    "the cluster does not start"
+                )
+                take_screenshots(cluster, folder)
             finally:
-                up.terminate()
+                cluster_process.terminate()
 
 
 if __name__ == "__main__":

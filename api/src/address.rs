@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
 
-use api_job::written_as_text;
+use api_job::impl_string_conversions;
 use serde::{Deserialize, Serialize};
 
 /// An IP address or a DNS name, and a port. A name is looked up for every connection, because it can move to another
@@ -25,10 +25,10 @@ impl Address {
     /// # Errors
     /// If there is no such host.
     pub fn resolve(&self) -> io::Result<SocketAddr> {
-        let resolved = self.0.to_socket_addrs().and_then(|mut candidates| {
+        let result = self.0.to_socket_addrs().and_then(|mut candidates| {
             candidates.next().ok_or_else(|| io::Error::other("the name has no address"))
         });
-        resolved.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
+        result.map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
     }
 
     /// Listens on this address. For a DNS name, listens on all interfaces, because a host may
@@ -38,10 +38,10 @@ impl Address {
     /// If the port is in use, or the IP address is not this host's.
     pub fn listen(&self) -> io::Result<TcpListener> {
         let port = self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
-        let all = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+        let wildcard_ips = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
         let addresses = match self.ip() {
             Some(ip) => vec![SocketAddr::new(ip, port)],
-            None => all.map(|ip| SocketAddr::new(ip, port)).to_vec(),
+            None => wildcard_ips.map(|ip| SocketAddr::new(ip, port)).to_vec(),
         };
         TcpListener::bind(&addresses[..])
     }
@@ -62,24 +62,24 @@ impl FromStr for Address {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let is_name = |host: &str| {
-            let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+        let is_host_name = |host: &str| {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
             // Requiring a letter rules out incomplete IP addresses.
             let has_letter = host.contains(|c: char| c.is_ascii_alphabetic());
-            has_letter && host.chars().all(legal)
+            has_letter && host.chars().all(is_allowed)
         };
 
-        let named = text.rsplit_once(':');
-        let is_named =
-            named.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok());
-        match is_named || text.parse::<SocketAddr>().is_ok() {
+        let host_and_port = text.rsplit_once(':');
+        let has_host_name = host_and_port
+            .is_some_and(|(host, port)| is_host_name(host) && port.parse::<u16>().is_ok());
+        match has_host_name || text.parse::<SocketAddr>().is_ok() {
             true => Ok(Self(text.to_owned())),
             false => Err(AddressError(text.to_owned())),
         }
     }
 }
 
-written_as_text!(Address);
+impl_string_conversions!(Address);
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,34 +88,36 @@ impl fmt::Display for Address {
 }
 
 /// An address that no host has (RFC 5737), used to find the route to other hosts.
-const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const ROUTE_PROBE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Returns the local IP address that this host uses to reach the first coordinator that resolves.
 ///
 /// # Errors
 /// Fails if no name resolves, or there is no route.
-pub fn own_ip(coordinators: &[Address]) -> io::Result<IpAddr> {
-    let mut last = Err(io::Error::other("there are no coordinators"));
+pub fn detect_local_ip(coordinators: &[Address]) -> io::Result<IpAddr> {
+    let mut last_error = Err(io::Error::other("there are no coordinators"));
     for address in coordinators {
-        match address.resolve().and_then(source) {
+        match address.resolve().and_then(source_ip_for) {
             // Many hosts know their own name only as a loopback address.
-            Ok(found) if found.is_loopback() && address.ip().is_none() => return source(ELSEWHERE),
-            Ok(found) => return Ok(found),
-            Err(error) => last = Err(error),
+            Ok(ip) if ip.is_loopback() && address.ip().is_none() => {
+                return source_ip_for(ROUTE_PROBE_ADDRESS);
+            }
+            Ok(ip) => return Ok(ip),
+            Err(error) => last_error = Err(error),
         }
     }
-    last
+    last_error
 }
 
 /// Returns the local IP address used to reach `destination`, without sending anything.
-fn source(to: SocketAddr) -> io::Result<IpAddr> {
-    let any: IpAddr = match to {
+fn source_ip_for(destination: SocketAddr) -> io::Result<IpAddr> {
+    let wildcard_ip: IpAddr = match destination {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
 
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect(to)?;
+    let socket = UdpSocket::bind((wildcard_ip, 0))?;
+    socket.connect(destination)?;
     Ok(socket.local_addr()?.ip())
 }
 
@@ -125,19 +127,23 @@ mod tests {
 
     #[test]
     fn an_address_has_a_host_and_a_port() {
-        for legal in ["127.0.0.1:7070", "[::1]:7070", "localhost:1", "node-0.cohort.ml.svc:7070"] {
-            assert_eq!(legal.parse::<Address>().expect("legal").to_string(), legal);
+        for valid in ["127.0.0.1:7070", "[::1]:7070", "localhost:1", "node-0.cohort.ml.svc:7070"] {
+            assert_eq!(valid.parse::<Address>().expect("legal").to_string(), valid);
         }
 
-        for illegal in ["host1", "127.0.0:7070", "host 1:7070", "host1:70700", ":7070", "a/b:1"] {
-            let error = illegal.parse::<Address>().expect_err("illegal").to_string();
-            assert!(error.contains(illegal) && error.contains("host1:7070"), "{error}");
+        for invalid in ["host1", "127.0.0:7070", "host 1:7070", "host1:70700", ":7070", "a/b:1"] {
+            let error = invalid.parse::<Address>().expect_err("illegal").to_string();
+            assert!(error.contains(invalid) && error.contains("host1:7070"), "{error}");
         }
 
         let local: Address = "localhost:7070".parse().expect("legal");
         assert!(local.ip().is_none() && local.resolve().expect("is known").ip().is_loopback());
 
-        let known = ["nothing.invalid:1", "127.0.0.1:1"].map(|text| text.parse().expect("legal"));
-        assert_eq!(own_ip(&known).expect("a route"), IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let coordinators =
+            ["nothing.invalid:1", "127.0.0.1:1"].map(|text| text.parse().expect("legal"));
+        assert_eq!(
+            detect_local_ip(&coordinators).expect("a route"),
+            IpAddr::V4(Ipv4Addr::LOCALHOST)
+        );
     }
 }

@@ -5,21 +5,21 @@ mod sink;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::sink::Sink;
-use crate::caller::{Caller, Proof};
-use crate::shown::clip;
+pub use self::sink::AuditSink;
+use crate::caller::{AuthMethod, Caller};
+use crate::display::truncate;
 
 /// Maximum length of each string in an entry, except its detail.
-const TEXT_CHARS_MAX: usize = 256;
+const MAX_TEXT_CHARS: usize = 256;
 /// Maximum length of an entry's detail.
-const DETAIL_CHARS_MAX: usize = 1_024;
+const MAX_DETAIL_CHARS: usize = 1_024;
 /// Number of hexadecimal digits in the cluster token and in key secrets.
 const SECRET_DIGITS: usize = 64;
 
 /// Who made a request, and from where.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Who {
+pub struct AuditActor {
     /// The user's name. Empty if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
@@ -34,20 +34,21 @@ pub struct Who {
     pub project: String,
     /// The frontend that received the request, such as `cli` or `s3`.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub front: String,
+    #[serde(rename = "front")]
+    pub frontend: String,
     /// The address of the client.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub address: String,
 }
 
-impl Who {
+impl AuditActor {
     /// Describes a caller without valid credentials.
-    pub fn unknown(front: &str, address: impl ToString) -> Self {
-        Self { front: front.to_owned(), address: address.to_string(), ..Self::default() }
+    pub fn unauthenticated(frontend: &str, address: impl ToString) -> Self {
+        Self { frontend: frontend.to_owned(), address: address.to_string(), ..Self::default() }
     }
 
     /// Returns a name for display, such as "ann (key-3f)".
-    pub fn shown(&self) -> String {
+    pub fn display_name(&self) -> String {
         let user = if self.user.is_empty() { "unknown" } else { &self.user };
         match (self.key.as_str(), self.job.as_str()) {
             ("", "") => user.to_owned(),
@@ -58,33 +59,34 @@ impl Who {
     }
 }
 
-impl From<&Caller> for Who {
+impl From<&Caller> for AuditActor {
     fn from(caller: &Caller) -> Self {
-        let (key, job) = match &caller.proof {
-            Proof::Token => ("token".to_owned(), String::new()),
-            Proof::Key(id) => (id.clone(), String::new()),
-            Proof::Worker(name) => (format!("worker-{name}"), String::new()),
-            Proof::Job(task) => (String::new(), task.workload.to_string()),
+        let (key, job) = match &caller.auth_method {
+            AuthMethod::Token => ("token".to_owned(), String::new()),
+            AuthMethod::Key(id) => (id.clone(), String::new()),
+            AuthMethod::Worker(name) => (format!("worker-{name}"), String::new()),
+            AuthMethod::Job(task) => (String::new(), task.workload.to_string()),
             _ => Default::default(),
         };
 
-        let (user, project) = (caller.user.clone(), caller.project.clone());
+        let user = caller.user.clone();
+        let project = caller.project.clone();
         let address = caller.address.map(|it| it.to_string()).unwrap_or_default();
-        Self { user, key, job, project, front: caller.front.to_string(), address }
+        Self { user, key, job, project, frontend: caller.frontend.to_string(), address }
     }
 }
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Outcome {
+pub enum AuditOutcome {
     /// The request was carried out.
     Changed,
     /// The request was refused, and changed nothing.
     Refused,
 }
 
-impl Outcome {
+impl AuditOutcome {
     /// Returns the outcome's lowercase name.
     pub fn name(self) -> &'static str {
         match self {
@@ -94,27 +96,27 @@ impl Outcome {
     }
 
     /// Returns the outcome with this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Changed, Self::Refused].into_iter().find(|it| it.name() == name)
     }
 }
 
 /// A change or a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Event {
+pub struct AuditEvent {
     /// Milliseconds since the Unix epoch. For an aggregated event, this is the time of the first
     /// request.
     pub time_ms: u64,
     /// The caller.
     #[serde(flatten)]
-    pub who: Who,
+    pub actor: AuditActor,
     /// The command or operation.
     pub action: String,
     /// The object of the action.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub target: String,
     /// How the request ended.
-    pub outcome: Outcome,
+    pub outcome: AuditOutcome,
     /// A description of the change, or the reason for the refusal.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
@@ -122,23 +124,30 @@ pub struct Event {
     pub count: u64,
 }
 
-impl Event {
+impl AuditEvent {
     /// Creates an event at the current time. Its strings are truncated, and anything that looks
     /// like a secret is redacted.
-    pub fn new(mut who: Who, outcome: Outcome, action: &str, target: &str, detail: &str) -> Self {
-        let short = |text: &str| harmless(text, TEXT_CHARS_MAX);
-        let Who { user, key, job, project, front, address } = &mut who;
-        for text in [user, key, job, project, front, address] {
-            *text = short(text);
+    pub fn new(
+        mut actor: AuditActor,
+        outcome: AuditOutcome,
+        action: &str,
+        target: &str,
+        detail: &str,
+    ) -> Self {
+        let sanitize = |text: &str| redact(text, MAX_TEXT_CHARS);
+        let AuditActor { user, key, job, project, frontend, address } = &mut actor;
+        for text in [user, key, job, project, frontend, address] {
+            *text = sanitize(text);
         }
 
-        let (action, target) = (short(action), short(target));
-        let detail = harmless(detail, DETAIL_CHARS_MAX);
-        Self { time_ms: crate::now_ms(), who, action, target, outcome, detail, count: 1 }
+        let action = sanitize(action);
+        let target = sanitize(target);
+        let detail = redact(detail, MAX_DETAIL_CHARS);
+        Self { time_ms: crate::now_ms(), actor, action, target, outcome, detail, count: 1 }
     }
 
     /// Returns the detail, prefixed with the count if that is not 1.
-    pub fn note(&self) -> String {
+    pub fn detail_with_count(&self) -> String {
         match self.count {
             1 => self.detail.clone(),
             count if self.detail.is_empty() => format!("{count} times"),
@@ -149,18 +158,18 @@ impl Event {
 
 /// Strips credentials and query strings from URLs, abbreviates long hexadecimal numbers, and
 /// truncates the result.
-fn harmless(text: &str, chars_max: usize) -> String {
-    let mut clean = String::new();
+fn redact(text: &str, max_chars: usize) -> String {
+    let mut redacted = String::new();
     for word in text.split_inclusive([' ', '"', '`']) {
-        if clean.chars().count() > chars_max {
+        if redacted.chars().count() > max_chars {
             break;
         }
 
-        let (mut word, end) = word.split_at(word.trim_end_matches([' ', '"', '`']).len());
+        let (mut word, delimiter) = word.split_at(word.trim_end_matches([' ', '"', '`']).len());
         // Object keys may contain any character.
-        if !crate::spec::buckets::is_object(word) && word.contains('/') {
+        if !crate::spec::buckets::is_object_uri(word) && word.contains('/') {
             if let Some((scheme, rest)) = word.split_once("://") {
-                clean.extend([scheme, "://"]);
+                redacted.extend([scheme, "://"]);
                 word = rest.rsplit('@').next().unwrap_or(rest);
             }
             word = word.split('?').next().unwrap_or(word);
@@ -168,30 +177,30 @@ fn harmless(text: &str, chars_max: usize) -> String {
 
         for piece in word.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
             match piece.bytes().take_while(u8::is_ascii_hexdigit).count() {
-                digits @ SECRET_DIGITS.. => clean.extend([&piece[..6], "…", &piece[digits..]]),
-                _ => clean.push_str(piece),
+                digits @ SECRET_DIGITS.. => redacted.extend([&piece[..6], "…", &piece[digits..]]),
+                _ => redacted.push_str(piece),
             }
         }
-        clean.push_str(end);
+        redacted.push_str(delimiter);
     }
 
-    clip(&clean, chars_max)
+    truncate(&redacted, max_chars)
 }
 
 /// An event with its position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// The sequence number, starting at 1.
     pub number: u64,
     /// The logged event.
     #[serde(flatten)]
-    pub event: Event,
+    pub event: AuditEvent,
 }
 
 /// Selects audit log entries. Empty strings match everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Search {
+pub struct AuditFilter {
     /// The user, the id of a key, or a job.
     pub user: String,
     /// The project.
@@ -203,7 +212,7 @@ pub struct Search {
     /// A case-insensitive substring of any field.
     pub text: String,
     /// The outcome.
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<AuditOutcome>,
     /// Not before this time.
     pub since_ms: u64,
     /// Before this time.
@@ -217,15 +226,16 @@ pub struct Search {
     pub limit: usize,
 }
 
-impl Search {
+impl AuditFilter {
     /// Returns whether an entry passes the filter.
-    pub fn matches(&self, Entry { number, event }: &Entry) -> bool {
-        let Event { who, action, target, detail, .. } = event;
-        let Who { user, key, job, project, front, address } = who;
+    pub fn matches(&self, AuditEntry { number, event }: &AuditEntry) -> bool {
+        let AuditEvent { actor, action, target, detail, .. } = event;
+        let AuditActor { user, key, job, project, frontend, address } = actor;
         let has_text = || {
-            let (all, text) = ([user, key, job, project, front, address], self.text.to_lowercase());
-            let mut all = all.into_iter().chain([action, target, detail]);
-            all.any(|it| it.to_lowercase().contains(&text))
+            let fields = [user, key, job, project, frontend, address];
+            let text = self.text.to_lowercase();
+            let mut fields = fields.into_iter().chain([action, target, detail]);
+            fields.any(|it| it.to_lowercase().contains(&text))
         };
 
         (self.user.is_empty() || [user, key, job].contains(&&self.user))
@@ -242,7 +252,7 @@ impl Search {
 
 /// A position in the log's hash chain: an entry's number and its hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
+pub struct ChainLink {
     /// The entry's number, or 0 if there is no entry.
     pub number: u64,
     /// The entry's hash. Empty if unknown.
@@ -252,25 +262,25 @@ pub struct Link {
 /// Requests part of the log, which is read from newest to oldest. The response is an [`AuditPage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Request {
+pub struct AuditRequest {
     /// The filter. If `None`, all entries are flushed to the store and verified, and only the log's
     /// notes about itself are returned.
-    pub search: Option<Search>,
+    pub search: Option<AuditFilter>,
     /// Where to continue, as returned by the previous page.
-    pub from: Option<Link>,
+    pub from: Option<ChainLink>,
 }
 
 /// A part of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
+pub struct AuditPage {
     /// The matching entries, newest first.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<AuditEntry>,
     /// Breaks in the hash chain among the entries that were read.
     pub problems: Vec<String>,
     /// The newest entry in the store.
-    pub head: Link,
+    pub head: ChainLink,
     /// Where the next page begins, if there is one.
-    pub next: Option<Link>,
+    pub next: Option<ChainLink>,
 }
 
 #[cfg(test)]
@@ -278,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_lose_what_looks_like_a_secret() {
+    fn likely_secrets_are_redacted() {
         let secret = "5a".repeat(32);
         for (text, expected) in [
             ("GET /sign-in?ticket=abc", "GET /sign-in"),
@@ -287,9 +297,9 @@ mod tests {
             (&format!("key/key-1f.{secret}ü"), "key/key-1f.5a5a5a…ü"),
             ("why? 5a5a", "why? 5a5a"),
         ] {
-            assert_eq!(harmless(text, 100), expected);
+            assert_eq!(redact(text, 100), expected);
         }
 
-        assert_eq!(harmless(&"ü ".repeat(1 << 20), 10).chars().count(), 11);
+        assert_eq!(redact(&"ü ".repeat(1 << 20), 10).chars().count(), 11);
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::shown::amount;
+use crate::display::format_money;
 
 /// A project's budget.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -14,7 +14,7 @@ pub struct Budget {
     /// The amount, in the currency of the workers' prices. `None` if there is no budget.
     pub amount: Option<f64>,
     /// The period that the amount covers.
-    pub period: Period,
+    pub period: BudgetPeriod,
     /// The percentage of the amount at which a warning is raised.
     pub warn_percent: u32,
     /// Whether new work waits when the amount is spent.
@@ -23,14 +23,14 @@ pub struct Budget {
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { amount: None, period: Period::Month, warn_percent: 80, stops: false }
+        Self { amount: None, period: BudgetPeriod::Month, warn_percent: 80, stops: false }
     }
 }
 
 /// The period that a budget covers. Days and months are in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Period {
+pub enum BudgetPeriod {
     /// Each day.
     Day,
     /// Each calendar month.
@@ -39,7 +39,7 @@ pub enum Period {
     Total,
 }
 
-impl FromStr for Period {
+impl FromStr for BudgetPeriod {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -56,22 +56,23 @@ impl FromStr for Period {
 /// crossed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Standing {
+pub struct BudgetStatus {
     /// How much of the budget is spent.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub level: Option<Level>,
+    pub level: Option<BudgetLevel>,
     /// The warning shown to the project's users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// Why the project's new work is on hold.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub held: Option<String>,
+    #[serde(rename = "held")]
+    pub hold_reason: Option<String>,
 }
 
 /// How much of a budget is spent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Level {
+pub enum BudgetLevel {
     /// Below the warning threshold.
     Ok,
     /// At or above the warning threshold.
@@ -89,43 +90,47 @@ impl Budget {
     /// Validates the amount and the warning threshold.
     pub fn check(&self) -> Result<(), BudgetError> {
         match (self.amount, self.warn_percent) {
-            (Some(found), _) if !(found.is_finite() && found >= 0.0) => {
-                Err(BudgetError::InvalidAmount { amount: found })
+            (Some(value), _) if !(value.is_finite() && value >= 0.0) => {
+                Err(BudgetError::InvalidAmount { amount: value })
             }
             (None, _) if !self.is_empty() => Err(BudgetError::MissingAmount),
             (_, 1..=100) => Ok(()),
-            (_, found) => Err(BudgetError::WarningOutOfRange { percent: found }),
+            (_, percent) => Err(BudgetError::WarningOutOfRange { percent }),
         }
     }
 
     /// Returns the status of a project, given its spending in the current period.
-    pub fn standing(&self, project: &str, spent: f64) -> Standing {
-        let Some(amount) = self.amount else { return Standing::default() };
+    pub fn status(&self, project: &str, spent: f64) -> BudgetStatus {
+        let Some(amount) = self.amount else { return BudgetStatus::default() };
 
-        let said = |part: &str| format!("project `{project}` has spent {part}its budget of {self}");
+        let format_warning =
+            |part: &str| format!("project `{project}` has spent {part}its budget of {self}");
         let (level, warning) = if spent >= amount {
-            (Level::Spent, Some(said("")))
+            (BudgetLevel::Spent, Some(format_warning("")))
         } else if spent * 100.0 >= amount * f64::from(self.warn_percent) {
-            (Level::Warning, Some(said(&format!("at least {} % of ", self.warn_percent))))
+            (
+                BudgetLevel::Warning,
+                Some(format_warning(&format!("at least {} % of ", self.warn_percent))),
+            )
         } else {
-            (Level::Ok, None)
+            (BudgetLevel::Ok, None)
         };
 
-        let held = warning.clone().filter(|_| self.stops && level == Level::Spent);
-        Standing { level: Some(level), warning, held }
+        let hold_reason = warning.clone().filter(|_| self.stops && level == BudgetLevel::Spent);
+        BudgetStatus { level: Some(level), warning, hold_reason }
     }
 }
 
 /// Formats the budget like "500.00 a month".
 impl fmt::Display for Budget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(all) = self.amount else { return f.write_str("none") };
+        let Some(limit) = self.amount else { return f.write_str("none") };
         let period = match self.period {
-            Period::Day => "a day",
-            Period::Month => "a month",
-            Period::Total => "in total",
+            BudgetPeriod::Day => "a day",
+            BudgetPeriod::Month => "a month",
+            BudgetPeriod::Total => "in total",
         };
-        write!(f, "{} {period}", amount(all))
+        write!(f, "{} {period}", format_money(limit))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Identifies who is calling the cluster. `coordinator/core/src/rights.rs` decides what a caller
+//! Identifies who is calling the cluster. `coordinator/core/src/permissions.rs` decides what a caller
 //! may do.
 
 use std::net::IpAddr;
@@ -20,11 +20,13 @@ pub struct Caller {
     /// The user. For a key or a job, the user is looked up in the records.
     pub user: String,
     /// How the caller authenticated.
-    pub proof: Proof,
+    #[serde(rename = "proof")]
+    pub auth_method: AuthMethod,
     /// The project that the caller selected. Empty if none.
     pub project: String,
     /// The frontend that received the request.
-    pub front: Front,
+    #[serde(rename = "front")]
+    pub frontend: Frontend,
     /// The client's IP address.
     pub address: Option<IpAddr>,
     /// For a job, the identity of the worker that obtained its credentials, which expire with that
@@ -34,13 +36,14 @@ pub struct Caller {
     /// Whether the caller is only checking that a name is free. If so, a record in another project
     /// is reported as missing instead of forbidden.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_probing: bool,
+    #[serde(rename = "is_probing")]
+    pub is_name_check: bool,
 }
 
 /// How a caller authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Proof {
+pub enum AuthMethod {
     /// The cluster's token, which may do everything.
     Token,
     /// Credentials that only name a user, or no credentials on loopback. These may do everything
@@ -65,8 +68,8 @@ pub enum Proof {
 /// The frontend through which a request arrives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[allow(missing_docs, reason = "the names say it")]
-pub enum Front {
+#[allow(missing_docs, reason = "the variant names are self-explanatory")]
+pub enum Frontend {
     #[default]
     #[serde(rename = "cli")]
     CommandLine,
@@ -97,29 +100,34 @@ pub enum Role {
 
 impl Caller {
     /// Creates a caller whose credentials only name a user.
-    pub fn named(user: &str) -> Self {
+    pub fn from_user_name(user: &str) -> Self {
         Self { user: user.to_owned(), ..Self::default() }
     }
 
     /// Creates a caller that holds the cluster token.
-    pub fn token(user: &str) -> Self {
-        Self { proof: Proof::Token, ..Self::named(user) }
+    pub fn with_cluster_token(user: &str) -> Self {
+        Self { auth_method: AuthMethod::Token, ..Self::from_user_name(user) }
     }
 
     /// Creates the caller that the leader uses on behalf of a record of this user and project.
-    pub fn leader(user: &str, project: &str) -> Self {
+    pub fn for_leader(user: &str, project: &str) -> Self {
         let project = crate::records::project_name(project).to_owned();
-        Self { proof: Proof::Leader, project, front: Front::Cluster, ..Self::named(user) }
+        Self {
+            auth_method: AuthMethod::Leader,
+            project,
+            frontend: Frontend::Cluster,
+            ..Self::from_user_name(user)
+        }
     }
 
     /// Sets the frontend and the client address.
     #[must_use]
-    pub fn at(self, front: Front, address: Option<IpAddr>) -> Self {
-        Self { front, address, ..self }
+    pub fn with_source(self, frontend: Frontend, address: Option<IpAddr>) -> Self {
+        Self { frontend, address, ..self }
     }
 
     /// Adds this caller to the metadata of a gRPC call.
-    pub fn attach(&self, metadata: &mut MetadataMap) {
+    pub fn write_to_metadata(&self, metadata: &mut MetadataMap) {
         // If encoding fails, the coordinator refuses the empty value.
         let json = serde_json::to_vec(self).unwrap_or_default();
         metadata.insert_bin(CALLER_KEY, MetadataValue::from_bytes(&json));
@@ -129,23 +137,23 @@ impl Caller {
     ///
     /// # Errors
     /// Fails if the caller cannot be decoded.
-    pub fn attached(metadata: &MetadataMap) -> serde_json::Result<Option<Self>> {
+    pub fn from_metadata(metadata: &MetadataMap) -> serde_json::Result<Option<Self>> {
         let json = metadata.get_bin(CALLER_KEY).map(|value| value.to_bytes().unwrap_or_default());
         json.map(|json| serde_json::from_slice(&json)).transpose()
     }
 }
 
-api_job::displayed_as_written!(Front);
+api_job::impl_display_via_serde!(Frontend);
 
-api_job::displayed_as_written!(Role);
+api_job::impl_display_via_serde!(Role);
 
 impl FromStr for Role {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         serde_json::from_value(text.into()).map_err(|_| {
-            let found = text.escape_debug().to_string();
-            format!("`{found:.80}` is no role in a project: expected viewer, member or approver")
+            let escaped = text.escape_debug().to_string();
+            format!("`{escaped:.80}` is no role in a project: expected viewer, member or approver")
         })
     }
 }

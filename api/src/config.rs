@@ -14,17 +14,18 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use api_job::STREAMS_MAX;
+use api_job::MAX_STREAMS;
 pub use api_job::serve::ServeSection;
 pub use api_tls::TlsSection;
 use serde::{Deserialize, Serialize};
 
-pub use self::coordinator::{CoordinatorSection, Member};
+pub use self::coordinator::{CoordinatorMember, CoordinatorSection};
 pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
 pub use self::openid::OpenIdSection;
 pub use self::store::{
-    AddressingStyle, AzureSection, EncryptionSection, GcsSection, Issuer, S3Section, StoreSection,
+    AddressingStyle, AzureSection, CredentialIssuer, EncryptionSection, GcsSection, S3Section,
+    StoreSection,
 };
 pub use self::worker::WorkerSection;
 use crate::address::Address;
@@ -83,7 +84,7 @@ pub struct ClusterSection {
 }
 
 /// Returns the folder next to the token file that keeps previous tokens. Backups need them.
-pub fn former_tokens(token_file: &Path) -> PathBuf {
+pub fn previous_tokens_dir(token_file: &Path) -> PathBuf {
     let mut folder = token_file.as_os_str().to_owned();
     folder.push(".former");
     folder.into()
@@ -124,7 +125,7 @@ pub enum ConfigError {
     Document(#[from] DocumentError),
     /// A value is not allowed, or conflicts with another one.
     #[error("{0}")]
-    Disagreement(String),
+    InvalidValue(String),
     /// The configuration cannot be written as TOML.
     #[error(transparent)]
     Serialize(toml::ser::Error),
@@ -147,7 +148,7 @@ impl ClusterConfig {
 
     /// Checks all values.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let fail = |message: String| Err(ConfigError::Disagreement(message));
+        let fail = |message: String| Err(ConfigError::InvalidValue(message));
         self.coordinator.validate()?;
 
         if self.serve.body_max > self.serve.queue_bytes {
@@ -178,9 +179,9 @@ impl ClusterConfig {
             ));
         }
 
-        if let Some((given, missing)) = self.tls.half() {
+        if let Some((present, missing)) = self.tls.find_missing_key() {
             return fail(format!(
-                "{given} is set, but {missing} is not: TLS needs tls.ca, tls.certificate and tls.key"
+                "{present} is set, but {missing} is not: TLS needs tls.ca, tls.certificate and tls.key"
             ));
         }
 
@@ -210,41 +211,44 @@ impl ClusterConfig {
             ));
         }
 
-        let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
-        if let Some(mistake) =
-            mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())
+        let worker_error =
+            worker.notices.validation_error().or_else(|| worker.price_validation_error());
+        if let Some(message) = worker_error
+            .or_else(|| self.http.validation_error())
+            .or_else(|| self.openid.validation_error())
         {
-            return fail(mistake);
+            return fail(message);
         }
 
         self.check_data_plane()
     }
 
-    /// Data between hosts must be encrypted, unless the user turns this off.
+    /// Checks the number of data streams, and that data between hosts is encrypted unless the user
+    /// has turned that off.
     fn check_data_plane(&self) -> Result<(), ConfigError> {
         let worker = &self.worker;
-        let plaintext = worker.plaintext_data || self.tls.is_enabled();
-        let message = if !worker.address().is_loopback() && !plaintext {
+        let is_encrypted_or_exempt = worker.plaintext_data || self.tls.is_enabled();
+        let message = if !worker.data_ip().is_loopback() && !is_encrypted_or_exempt {
             format!(
                 "worker.data_address = {} is not a loopback address and [tls] is empty: set tls.ca, \
                  tls.certificate and tls.key (`cluster certs` creates them), or \
                  worker.plaintext_data = true on a network that you trust",
-                worker.address()
+                worker.data_ip()
             )
-        } else if !(1..=STREAMS_MAX).contains(&worker.data_streams) {
-            format!("worker.data_streams = {}: expected 1 to {STREAMS_MAX}", worker.data_streams)
+        } else if !(1..=MAX_STREAMS).contains(&worker.data_streams) {
+            format!("worker.data_streams = {}: expected 1 to {MAX_STREAMS}", worker.data_streams)
         } else {
             return Ok(());
         };
-        Err(ConfigError::Disagreement(message))
+        Err(ConfigError::InvalidValue(message))
     }
 
-    /// Refuses an address that other hosts can reach if there are no certificates.
+    /// Rejects an address that other hosts can reach if there are no certificates.
     pub fn check_listener(&self, key: &str, address: IpAddr) -> Result<(), ConfigError> {
         if address.is_loopback() || self.tls.is_enabled() {
             return Ok(());
         }
-        Err(ConfigError::Disagreement(format!(
+        Err(ConfigError::InvalidValue(format!(
             "{key}: {address} is not a loopback address and [tls] is empty: set tls.ca, \
              tls.certificate and tls.key (`cluster certs` creates them), or listen on 127.0.0.1"
         )))
@@ -252,25 +256,27 @@ impl ClusterConfig {
 
     /// Returns this coordinator's address.
     pub fn own_address(&self) -> Option<&Address> {
-        let own = |m: &&Member| m.node == self.coordinator.node;
-        self.coordinator.members.iter().find(own).map(|m| &m.address)
+        let is_this_node = |m: &&CoordinatorMember| m.node == self.coordinator.node;
+        self.coordinator.members.iter().find(is_this_node).map(|m| &m.address)
     }
 
     /// Returns the absolute paths of the files and folders on this host that no project may see.
     pub fn secret_paths(&self) -> Vec<PathBuf> {
-        let (cluster, store) = (&self.cluster, &self.store);
+        let cluster = &self.cluster;
+        let store = &self.store;
         // `cluster certs` writes the CA key next to the CA certificate.
-        let authority = self.tls.ca.parent().map(|folder| folder.join("ca.key"));
-        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
+        let ca_key = self.tls.ca.parent().map(|folder| folder.join("ca.key"));
+        let google_credentials =
+            std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
 
-        let all = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
-        let all = all.into_iter().chain(&authority).chain(&of_google);
-        let former = former_tokens(&cluster.token_file);
-        let all = all.chain([&store.gcs.credentials_file, &former]);
+        let paths = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
+        let paths = paths.into_iter().chain(&ca_key).chain(&google_credentials);
+        let previous_tokens = previous_tokens_dir(&cluster.token_file);
+        let paths = paths.chain([&store.gcs.credentials_file, &previous_tokens]);
 
         // This also drops unset paths, because `absolute` fails for an empty path.
-        let all = all.filter_map(|path| std::path::absolute(path).ok());
-        all.filter(|path| path.parent().is_some()).collect()
+        let paths = paths.filter_map(|path| std::path::absolute(path).ok());
+        paths.filter(|path| path.parent().is_some()).collect()
     }
 
     /// Returns the store settings, with the URI filled in from [`Self::store_uri`].
@@ -293,61 +299,64 @@ mod tests {
     use super::*;
     use crate::ids::NodeId;
     use crate::price::Market;
-    use crate::units::{ByteSize, Span};
+    use crate::units::{ByteSize, TimeSpan};
 
     #[test]
     fn the_shipped_file_parses_to_the_defaults() {
         let text = include_str!("../cluster.toml");
-        let shipped: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
-        assert_eq!(shipped, ClusterConfig::default());
+        let shipped_config: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
+        assert_eq!(shipped_config, ClusterConfig::default());
 
         // Every key is present, so that the file documents all of them.
-        let given: toml::Table = text.parse().expect("a table");
-        let all = toml::Table::try_from(ClusterConfig::default()).expect("a table");
-        assert_has_keys(&given, &all, "");
+        let documented: toml::Table = text.parse().expect("a table");
+        let defaults = toml::Table::try_from(ClusterConfig::default()).expect("a table");
+        assert_has_keys(&documented, &defaults, "");
     }
 
-    fn assert_has_keys(given: &toml::Table, all: &toml::Table, within: &str) {
-        for (key, value) in all {
-            let found =
-                given.get(key).unwrap_or_else(|| panic!("cluster.toml lacks {within}{key}"));
-            if let (toml::Value::Table(given), toml::Value::Table(all)) = (found, value) {
-                assert_has_keys(given, all, &format!("{within}{key}."));
+    fn assert_has_keys(documented: &toml::Table, defaults: &toml::Table, prefix: &str) {
+        for (key, value) in defaults {
+            let documented_value =
+                documented.get(key).unwrap_or_else(|| panic!("cluster.toml lacks {prefix}{key}"));
+            if let (toml::Value::Table(documented), toml::Value::Table(defaults)) =
+                (documented_value, value)
+            {
+                assert_has_keys(documented, defaults, &format!("{prefix}{key}."));
             }
         }
     }
 
     #[test]
-    fn settings_for_notices_without_effect_are_refused() {
-        let mistake = |text: &str| {
+    fn ineffective_notice_settings_are_rejected() {
+        let validate_toml = |text: &str| {
             let config: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
             config.validate().map_err(|error| error.to_string())
         };
 
         let file = "[worker.notices]\nsources = [\"file\"]\n";
-        let text = mistake(file).expect_err("no file");
+        let text = validate_toml(file).expect_err("no file");
         assert!(text.contains("worker.notices.file is empty"), "{text}");
-        mistake(&format!("{file}file = \"/run/leave\"\n")).expect("complete");
-        let text = mistake("[worker.notices]\nfile = \"/run/leave\"\n").expect_err("no source");
+        validate_toml(&format!("{file}file = \"/run/leave\"\n")).expect("complete");
+        let text =
+            validate_toml("[worker.notices]\nfile = \"/run/leave\"\n").expect_err("no source");
         assert!(text.contains("does not contain \"file\""), "{text}");
 
         let aws = "[worker.notices]\nsources = [\"aws\"]\n";
-        mistake(&format!("{aws}endpoint = \"http://127.0.0.1:1\"\n")).expect("complete");
-        let text = mistake(&format!("{aws}endpoint = \"https://h\"\n")).expect_err("TLS");
+        validate_toml(&format!("{aws}endpoint = \"http://127.0.0.1:1\"\n")).expect("complete");
+        let text = validate_toml(&format!("{aws}endpoint = \"https://h\"\n")).expect_err("TLS");
         assert!(text.contains("expected http://HOST"), "{text}");
-        let text = mistake(&format!("{aws}interval = \"1ms\"\n")).expect_err("too often");
+        let text = validate_toml(&format!("{aws}interval = \"1ms\"\n")).expect_err("too often");
         assert!(text.contains("1ms") && text.contains("at least 10ms"), "{text}");
 
-        let unknown = document::parse::<ClusterConfig>(
+        let unknown_source = document::parse::<ClusterConfig>(
             "[worker.notices]\nsources = [\"azur\"]\n",
             "cluster.toml",
         );
-        let text = unknown.expect_err("unknown").to_string();
+        let text = unknown_source.expect_err("unknown").to_string();
         assert!(text.contains("did you mean `azure`?"), "{text}");
     }
 
     #[test]
-    fn open_listeners_without_tls_are_refused() {
+    fn public_listeners_without_tls_are_rejected() {
         let mut config = ClusterConfig::default();
         config.coordinator.members[0].address = "0.0.0.0:7070".parse().expect("an address");
         let text = config.validate().expect_err("open").to_string();
@@ -383,15 +392,18 @@ mod tests {
         config.store.cloud_buckets = vec!["s3://a".into(), "gs://b/".into()];
         config.validate().expect("buckets");
 
-        for wrong in ["a", "s3://", "s3://a/folder", "s3://*", "https://a"] {
-            config.store.cloud_buckets = vec![wrong.into()];
-            let text = config.validate().expect_err(wrong).to_string();
-            assert!(text.starts_with(&format!("store.cloud_buckets has `{wrong}`")), "{text}");
+        for invalid_uri in ["a", "s3://", "s3://a/folder", "s3://*", "https://a"] {
+            config.store.cloud_buckets = vec![invalid_uri.into()];
+            let text = config.validate().expect_err(invalid_uri).to_string();
+            assert!(
+                text.starts_with(&format!("store.cloud_buckets has `{invalid_uri}`")),
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn an_incomplete_tls_section_is_refused() {
+    fn incomplete_tls_section_is_rejected() {
         let mut config = ClusterConfig::default();
         config.tls.key = "host.key".into();
         let text = config.validate().expect_err("no authority").to_string();
@@ -403,13 +415,13 @@ mod tests {
     }
 
     #[test]
-    fn values_that_do_not_fit_together_are_refused() {
+    fn conflicting_values_are_rejected() {
         let mut config = ClusterConfig::default();
         config.coordinator.node = NodeId(9);
         assert!(config.validate().is_err());
 
         let mut config = ClusterConfig::default();
-        config.coordinator.heartbeat_interval = Span::seconds(1);
+        config.coordinator.heartbeat_interval = TimeSpan::seconds(1);
         let text = config.validate().expect_err("too slow").to_string();
         assert!(text.contains("1s") && text.contains("a quarter"), "{text}");
 

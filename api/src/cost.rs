@@ -52,15 +52,15 @@ impl Cost {
             Market::OnDemand => &mut self.on_demand,
         };
 
-        let mut used = MarketCost { rank_ms, ..MarketCost::default() };
+        let mut usage = MarketCost { rank_ms, ..MarketCost::default() };
         if let Some(prices) = &rate.prices {
             let hours = rank_ms as f64 / MS_PER_HOUR;
-            used.priced_ms = rank_ms;
-            used.paid = prices.paid * hours;
-            used.on_demand = prices.on_demand * hours;
+            usage.priced_ms = rank_ms;
+            usage.paid = prices.paid * hours;
+            usage.on_demand = prices.on_demand * hours;
         }
 
-        *entry = entry.plus(used);
+        *entry = entry.plus(usage);
     }
 
     /// Returns the sum of two costs.
@@ -94,7 +94,7 @@ mod tests {
     use crate::price::Prices;
 
     #[test]
-    fn what_has_no_price_counts_as_time_only() {
+    fn unpriced_slots_count_only_as_time() {
         let mut cost = Cost::default();
         let prices = Some(Prices { paid: 0.3, on_demand: 1.2 });
         cost.charge(&SlotRate { market: Market::Spot, prices }, 7_200_000);

@@ -13,100 +13,109 @@ pub use self::sections::{
     PlanSection, PlanSections, ReplicaSections,
 };
 use crate::config::StoreSection;
-use crate::provenance::Packages;
-use crate::spec::buckets::Selection;
+use crate::provenance::PackageVersions;
+use crate::spec::buckets::ObjectSelection;
 use crate::units::ByteSize;
 
-/// The program and what it needs.
+/// A program to run, and everything that must be set up for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     /// The program and its arguments, as for `docker run` if there is an image.
     pub argv: Vec<String>,
-    /// Whether they can name folders, such as `$CLUSTER_MODEL_DIR`.
+    /// Whether the arguments can refer to folders by variables such as `$CLUSTER_MODEL_DIR`.
     #[serde(default)]
     pub expands_arguments: bool,
-    /// Secret environment variables, or why there are none.
+    /// The secret environment variables, or the reason why they are unavailable.
     pub secrets: Result<BTreeMap<String, String>, String>,
-    /// The variables for MLflow, unless its image names another server.
+    /// The MLflow environment variables, used unless the image names another server.
     #[serde(default)]
     pub mlflow: BTreeMap<String, String>,
-    /// The data channels: their names and addresses.
+    /// The URI of each data channel, by name.
     pub channels: BTreeMap<String, String>,
-    /// The rules by which some of these addresses select objects.
+    /// The object selection rules of the channels that have one.
     #[serde(default)]
-    pub selections: BTreeMap<String, Selection>,
-    /// How to fetch them.
+    pub selections: BTreeMap<String, ObjectSelection>,
+    /// The store settings for downloading the channels.
     pub store: StoreSection,
     /// The program's Python environment.
     pub python: Option<S::PythonEnvironment>,
-    /// The module of our own that it runs.
+    /// The module of Cohort's embedded Python package to run.
     #[serde(default)]
     pub module: Option<S::Module>,
-    /// For the packages that are added to those of its model.
+    /// The caches for packages installed on top of the model's own.
     #[serde(default)]
-    pub added: Option<S::Added>,
-    /// Takes the place of these two if the program turns out to be a notebook.
+    #[serde(rename = "added")]
+    pub extra_packages: Option<S::ExtraPackages>,
+    /// Replaces `module` and `extra_packages` if the program turns out to be a notebook.
     #[serde(default)]
     pub notebook: Option<S::Notebook>,
     /// The program's `/opt/ml`, if it follows SageMaker's conventions.
     pub opt_ml: Option<S::OptMl>,
-    /// The model that it serves. It runs in the folder with the model's files.
+    /// The model to serve. The program runs in the folder with the model's files.
     pub model: Option<S::StoredModel>,
-    /// The image among whose files it runs.
+    /// The container image in which the program runs.
     pub container: Option<S::Container>,
-    /// The other processes if it is `mpirun`.
+    /// The peer processes, if the program is `mpirun`.
     pub mpi: Option<S::Mpi>,
-    /// What the replica adds if it has started this process.
-    pub replica: Option<Replica>,
-    /// The digest of the packages of the run that it repeats.
+    /// Extra settings if a replica started this process.
+    pub replica: Option<ReplicaSettings>,
+    /// For a rerun, the digest of the original run's packages.
     #[serde(default)]
-    pub former_packages: Option<String>,
-    /// The file in which it tells the worker what it has `Prepared`.
+    #[serde(rename = "former_packages")]
+    pub previous_packages: Option<String>,
+    /// The file in which `cluster exec` reports its setup results to the worker.
     #[serde(default)]
-    pub prepared: Option<PathBuf>,
-    /// The token for its setup markers; absent: no worker reads its output.
+    #[serde(rename = "prepared")]
+    pub prepared_file: Option<PathBuf>,
+    /// The token for the setup markers in the output. `None` if no worker reads the output.
     #[serde(default)]
     pub setup_token: Option<String>,
-    /// The folder for its `sitecustomize.py`.
+    /// The folder for the program's `sitecustomize.py`.
     #[serde(default)]
-    pub site: Option<PathBuf>,
-    /// Whether it must not start without that file: the server of warm restarts would run the user's program.
+    #[serde(rename = "site")]
+    pub site_dir: Option<PathBuf>,
+    /// Whether `sitecustomize.py` is required. Without it, the warm restart server would run the
+    /// user's program.
     #[serde(default)]
     pub needs_site: bool,
-    /// The copies of our Python package, which that file lets it import.
+    /// The host's copies of Cohort's Python package, which `sitecustomize.py` makes importable.
     #[serde(default)]
     pub package: Option<S::HostCache>,
     /// `worker.cache_size`.
     #[serde(default)]
     pub cache_size: Option<ByteSize>,
-    /// How it gives up the rights of the worker, if roles are on.
+    /// How the process drops the worker's privileges, if roles are on.
     #[serde(default)]
     pub confinement: Option<S::Confinement>,
-    /// The variables that it sets then.
+    /// The environment variables to set after dropping privileges.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// What it has fetched before.
+    /// The inputs that have already been downloaded.
     #[serde(default)]
-    pub fetched: Option<Fetched>,
-    /// The credentials of its task.
+    #[serde(rename = "fetched")]
+    pub fetched_inputs: Option<FetchedInputs>,
+    /// The task's credentials for calls to the cluster.
     #[serde(default)]
     pub client: Option<S::Client>,
-    /// The packages that it copies for its model.
+    /// The package requirements to save with the model.
     #[serde(default)]
-    pub kept: Option<S::Kept>,
-    /// The folder with the many models of its replica, unless that is in its `/opt/ml`.
+    #[serde(rename = "kept")]
+    pub saved_requirements: Option<S::SavedRequirements>,
+    /// The folder with a multi-model replica's models, unless it is inside `/opt/ml`.
     #[serde(default)]
     pub models: Option<PathBuf>,
-    /// The processes that it reaches, if it is isolated.
+    /// The processes that the program may reach, if its network is isolated.
     #[serde(default)]
     pub network: Option<S::Network>,
-    /// Its working folder, if other runs must not see what it writes there.
+    /// A private overlay of the working folder, if other runs must not see the program's writes.
     #[serde(default)]
-    pub working: Option<S::Working>,
-    /// The data that it must not change for others.
+    #[serde(rename = "working")]
+    pub working_overlay: Option<S::WorkingOverlay>,
+    /// The shared data that is protected from the program's writes.
     #[serde(default)]
-    pub stored: Option<S::StoredData>,
+    #[serde(rename = "stored")]
+    pub protected_data: Option<S::StoredData>,
     /// The container's name in a model with several containers. The replica puts it before each line of output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
@@ -118,28 +127,29 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     pub is_standalone: bool,
 }
 
-/// What a program needs from the store.
+/// The inputs that were downloaded from the store for a program.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Fetched {
-    /// Where the data are.
+pub struct FetchedInputs {
+    /// The local path of each data channel.
     pub channels: BTreeMap<String, PathBuf>,
-    /// The folder with the files of its model.
+    /// The folder with the model's files.
     pub model: Option<PathBuf>,
-    /// The packages of the run that it repeats.
-    pub former: Option<Packages>,
+    /// For a rerun, the original run's packages.
+    #[serde(rename = "former")]
+    pub previous_packages: Option<PackageVersions>,
 }
 
-/// What a replica adds to the plan of its program.
+/// The settings that a replica adds to its program's plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Replica {
-    /// An inherited pipe. When the program starts, it gets two bytes: the port of a server, or 0.
+pub struct ReplicaSettings {
+    /// An inherited pipe that receives two bytes when the program starts: a server's port, or 0.
     pub pipe: RawFd,
-    /// Whether the program answers HTTP requests itself.
+    /// Whether the program serves HTTP requests itself.
     pub is_server: bool,
 }
 
 impl ExecPlan {
-    /// The name of the embedded Python module that the program runs, if any.
+    /// Returns the name of the embedded Python module that the program runs, if any.
     pub fn module_name(&self) -> Option<&str> {
         self.module.as_ref().map(|module| module.name.as_str())
     }
@@ -156,7 +166,7 @@ pub enum ModelPlans {
 }
 
 impl ModelPlans {
-    /// The plan of the container at `index` of a chain.
+    /// Returns the plan of the container at `index` in a chain.
     pub fn container(&self, index: usize) -> Option<&ExecPlan> {
         match self {
             Self::Chain(plans) => plans.get(index)?.as_ref(),

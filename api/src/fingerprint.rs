@@ -3,7 +3,7 @@
 
 /// How a process's arithmetic differs from the arithmetic that the job has used so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum FingerprintChange {
     /// Results are bit-identical.
     None,
     /// The host is of the same kind, but a different release changes the last bits. The job
@@ -14,40 +14,42 @@ pub enum Change {
 }
 
 /// Compares the `current` fingerprint with the `previous` one.
-pub fn change(former: &str, present: &str) -> Change {
-    let (former, present) = (Parts::of(former), Parts::of(present));
-    if former.host != present.host {
-        Change::Other
-    } else if (former.arithmetic, former.kernels) != (present.arithmetic, present.kernels) {
-        // Each release has its own fast kernels, so the same host may refuse a different set.
-        Change::Upgrade
-    } else if former.refused != present.refused {
-        Change::Other
+pub fn compare(previous: &str, current: &str) -> FingerprintChange {
+    let previous = FingerprintParts::parse(previous);
+    let current = FingerprintParts::parse(current);
+    if previous.host != current.host {
+        FingerprintChange::Other
+    } else if (previous.arithmetic, previous.kernels) != (current.arithmetic, current.kernels) {
+        // Each release has its own fast kernels, so the same host may reject a different set.
+        FingerprintChange::Upgrade
+    } else if previous.rejected_kernels != current.rejected_kernels {
+        FingerprintChange::Other
     } else {
-        Change::None
+        FingerprintChange::None
     }
 }
 
-struct Parts<'a> {
+struct FingerprintParts<'a> {
     host: Vec<&'a str>,
     arithmetic: &'a str,
     /// The digest of the GPU kernel sources.
     kernels: Option<&'a str>,
     /// The fast kernels for which the GPU falls back to plain ones.
-    refused: Option<&'a str>,
+    rejected_kernels: Option<&'a str>,
 }
 
-impl<'a> Parts<'a> {
-    fn of(fingerprint: &'a str) -> Self {
+impl<'a> FingerprintParts<'a> {
+    fn parse(fingerprint: &'a str) -> Self {
         // Releases that recorded no arithmetic version had version 1, except ffd6ef9, which
         // recorded the thread count.
-        let mut parts = Self { host: Vec::new(), arithmetic: "1", kernels: None, refused: None };
+        let mut parts =
+            Self { host: Vec::new(), arithmetic: "1", kernels: None, rejected_kernels: None };
         for word in fingerprint.split(' ') {
             match word.split_once('=') {
                 Some(("arithmetic", version)) => parts.arithmetic = version,
                 Some(("threads", _)) => parts.arithmetic = "0",
                 Some(("kernels", digest)) => parts.kernels = Some(digest),
-                Some(("refused", names)) => parts.refused = Some(names),
+                Some(("refused", names)) => parts.rejected_kernels = Some(names),
                 // The arithmetic version already captures whether these versions matter.
                 Some(("cohort" | "burn", _)) => {}
                 _ => parts.host.push(word),
@@ -64,33 +66,43 @@ mod tests {
 
     #[test]
     fn fingerprints_of_all_releases_are_compared() {
-        let present = "cpu x86_64 avx2+fma arithmetic=1 cohort=0.2.0 burn=0.23.0";
-        for (former, expected) in [
-            ("cpu x86_64 avx2+fma cohort=0.1.0 burn=0.22.1", Change::None),
-            ("cpu x86_64 avx2+fma threads=4 cohort=0.1.0 burn=0.22.1", Change::Upgrade),
-            ("cpu x86_64 avx512f threads=4 cohort=0.1.0 burn=0.22.1", Change::Other),
-            ("cpu x86_64 avx2+fma+bf16 arithmetic=1", Change::Other),
-            ("cpu x86_64 avx2+fma arithmetic=2", Change::Upgrade),
+        let current = "cpu x86_64 avx2+fma arithmetic=1 cohort=0.2.0 burn=0.23.0";
+        for (previous, expected) in [
+            ("cpu x86_64 avx2+fma cohort=0.1.0 burn=0.22.1", FingerprintChange::None),
+            ("cpu x86_64 avx2+fma threads=4 cohort=0.1.0 burn=0.22.1", FingerprintChange::Upgrade),
+            ("cpu x86_64 avx512f threads=4 cohort=0.1.0 burn=0.22.1", FingerprintChange::Other),
+            ("cpu x86_64 avx2+fma+bf16 arithmetic=1", FingerprintChange::Other),
+            ("cpu x86_64 avx2+fma arithmetic=2", FingerprintChange::Upgrade),
         ] {
-            assert_eq!(change(former, present), expected, "{former}");
+            assert_eq!(compare(previous, current), expected, "{previous}");
         }
 
         let gpu = "cuda H100 cublas=13.1 kernels=aa";
-        assert_eq!(change(gpu, "cuda H100 cublas=13.1 kernels=bb arithmetic=1"), Change::Upgrade);
-        assert_eq!(change(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"), Change::Other);
+        assert_eq!(
+            compare(gpu, "cuda H100 cublas=13.1 kernels=bb arithmetic=1"),
+            FingerprintChange::Upgrade
+        );
+        assert_eq!(
+            compare(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"),
+            FingerprintChange::Other
+        );
     }
 
     #[test]
-    fn refused_kernels_count_only_within_one_release() {
-        let plain = "cuda H100 kernels=aa refused=fast_attention_64";
+    fn rejected_kernels_count_only_within_one_release() {
+        let baseline = "cuda H100 kernels=aa refused=fast_attention_64";
         for (other, expected) in [
-            (plain, Change::None),
-            ("cuda H100 kernels=aa", Change::Other),
-            ("cuda H100 kernels=aa refused=fast_attention_128", Change::Other),
-            ("cuda H100 kernels=bb", Change::Upgrade),
-            ("cuda A100 kernels=bb", Change::Other),
+            (baseline, FingerprintChange::None),
+            ("cuda H100 kernels=aa", FingerprintChange::Other),
+            ("cuda H100 kernels=aa refused=fast_attention_128", FingerprintChange::Other),
+            ("cuda H100 kernels=bb", FingerprintChange::Upgrade),
+            ("cuda A100 kernels=bb", FingerprintChange::Other),
         ] {
-            assert_eq!([change(plain, other), change(other, plain)], [expected; 2], "{other}");
+            assert_eq!(
+                [compare(baseline, other), compare(other, baseline)],
+                [expected; 2],
+                "{other}"
+            );
         }
     }
 }

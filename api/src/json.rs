@@ -29,8 +29,8 @@ fn without_position(error: &Error, json: &[u8]) -> Error {
     let mut values =
         serde_json::Deserializer::from_slice(rest.unwrap_or_default()).into_iter::<Value>();
     match values.next() {
-        Some(Ok(found)) => {
-            Error::custom(format!("`{found}` has the wrong type, or is one too many"))
+        Some(Ok(value)) => {
+            Error::custom(format!("`{value}` has the wrong type, or is one too many"))
         }
         _ => Error::custom(text),
     }
@@ -41,24 +41,25 @@ mod tests {
     use serde_json::json;
 
     use super::convert;
-    use crate::records::{Moment, Phase};
+    use crate::records::{Phase, PhaseChange};
 
     #[test]
-    fn errors_name_what_was_found_and_no_position() {
+    fn errors_name_the_value_and_omit_the_position() {
         let moment = |phase| json!({ "time_ms": 1, "generation": 2, "phase": phase, "text": "" });
-        let error = |document| convert::<Moment>(&document).expect_err("wrong").to_string();
+        let error = |document| convert::<PhaseChange>(&document).expect_err("wrong").to_string();
 
         assert_eq!(
-            convert::<Moment>(&moment(json!("failed"))).expect("right").phase,
+            convert::<PhaseChange>(&moment(json!("failed"))).expect("right").phase,
             Phase::Failed
         );
         assert_eq!(error(json!({ "time_ms": 1 })), "missing field `generation`");
         assert_eq!(error(moment(json!(3))), "`3` has the wrong type, or is one too many");
 
-        let unknown = error(moment(json!("x at line 1")));
+        let unknown_variant = error(moment(json!("x at line 1")));
         assert!(
-            unknown.starts_with("unknown variant `x at line 1`") && unknown.ends_with("`failed`"),
-            "{unknown}"
+            unknown_variant.starts_with("unknown variant `x at line 1`")
+                && unknown_variant.ends_with("`failed`"),
+            "{unknown_variant}"
         );
     }
 }

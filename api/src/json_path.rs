@@ -12,13 +12,14 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 pub use self::error::JsonPathError;
-use crate::document::nearest;
+use crate::document::closest_name;
 
 /// The longest path, in bytes.
-const BYTES_MAX: usize = 1_024;
+const MAX_PATH_BYTES: usize = 1_024;
 /// How many bytes larger than its document a selection may become by repeating values.
-const REPEATED_BYTES_MAX: usize = 8 << 20;
-const REPEATS: &str = "the path repeats more than 8 MiB of the data: select each value once";
+const MAX_REPEATED_BYTES: usize = 8 << 20;
+const TOO_MANY_REPEATS: &str =
+    "the path repeats more than 8 MiB of the data: select each value once";
 /// The members by which SageMaker names the elements of lists, as in `Outputs['train']`.
 const LIST_KEYS: [&str; 5] = ["OutputName", "InputName", "MetricName", "ChannelName", "Name"];
 
@@ -27,12 +28,12 @@ const LIST_KEYS: [&str; 5] = ["OutputName", "InputName", "MetricName", "ChannelN
 #[serde(try_from = "String", into = "String")]
 pub struct JsonPath {
     text: String,
-    steps: Vec<Step>,
+    steps: Vec<PathStep>,
 }
 
 /// One step of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum PathStep {
     /// `.name` or `['name']`.
     Name(String),
     /// `[2]`, or `[-1]` for the last element.
@@ -40,14 +41,14 @@ pub enum Step {
     /// `['a','b']`.
     Names(Vec<String>),
     /// `[0,2:4,-1]` or `[1:]`.
-    Parts(Vec<Part>),
+    Parts(Vec<IndexSelector>),
     /// `.*` or `[*]`.
     All,
 }
 
 /// Selects elements of a list. Negative indices count from the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum IndexSelector {
     /// A single element, which must exist.
     One(i64),
     /// A half-open range of elements.
@@ -56,7 +57,7 @@ pub enum Part {
 
 impl JsonPath {
     /// Returns the path's steps. A path without steps selects the whole document.
-    pub fn steps(&self) -> &[Step] {
+    pub fn steps(&self) -> &[PathStep] {
         &self.steps
     }
 
@@ -66,7 +67,7 @@ impl JsonPath {
     /// # Errors
     /// The error says which step found nothing, and what is there instead.
     pub fn get<'a>(&self, document: &'a Value) -> Result<&'a Value, JsonPathError> {
-        follow(&self.steps, document)
+        follow_steps(&self.steps, document)
     }
 
     /// Returns the selected parts of a JSON string, preserving number literals and order. Several
@@ -75,7 +76,7 @@ impl JsonPath {
     /// # Errors
     /// Fails if the string is not JSON, or lacks something that the path names.
     pub fn select(&self, json: &str) -> Result<String, JsonPathError> {
-        select(&self.steps, parse::<&RawValue>(json)?.get(), &mut { REPEATED_BYTES_MAX })
+        select_steps(&self.steps, parse::<&RawValue>(json)?.get(), &mut { MAX_REPEATED_BYTES })
     }
 }
 
@@ -83,61 +84,76 @@ impl JsonPath {
 ///
 /// # Errors
 /// See [`JsonPath::get`].
-pub fn follow<'a>(steps: &[Step], document: &'a Value) -> Result<&'a Value, JsonPathError> {
+pub fn follow_steps<'a>(
+    steps: &[PathStep],
+    document: &'a Value,
+) -> Result<&'a Value, JsonPathError> {
     steps.iter().try_fold(document, |value, step| match (step, value) {
-        (Step::Name(name), Value::Object(members)) => {
-            members.get(name).ok_or_else(|| absent(name, members.keys().map(String::as_str)))
-        }
-        (Step::Name(name), Value::Array(elements)) => {
+        (PathStep::Name(name), Value::Object(members)) => members
+            .get(name)
+            .ok_or_else(|| missing_name_error(name, members.keys().map(String::as_str))),
+        (PathStep::Name(name), Value::Array(elements)) => {
             let key = |element: &'a Value| LIST_KEYS.iter().find_map(|key| element[key].as_str());
-            let found = elements.iter().find(|element| key(element) == Some(name));
-            found.ok_or_else(|| absent(name, elements.iter().filter_map(key)))
+            let matching_element = elements.iter().find(|element| key(element) == Some(name));
+            matching_element
+                .ok_or_else(|| missing_name_error(name, elements.iter().filter_map(key)))
         }
-        (Step::Index(index), Value::Array(elements)) => {
-            Ok(&elements[position(*index, elements.len())?])
+        (PathStep::Index(index), Value::Array(elements)) => {
+            Ok(&elements[resolve_index(*index, elements.len())?])
         }
-        (Step::Name(_) | Step::Index(_), _) => Err(step.misfit(&value.to_string())),
+        (PathStep::Name(_) | PathStep::Index(_), _) => {
+            Err(step.type_mismatch_error(&value.to_string()))
+        }
         _ => Err(JsonPathError::SeveralValues),
     })
 }
 
 /// Applies `steps` to a JSON string. `repeat_budget` is the number of extra bytes that repeated
 /// values may still add, because every step can multiply the output.
-fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, JsonPathError> {
+fn select_steps(
+    steps: &[PathStep],
+    json: &str,
+    repeat_budget: &mut usize,
+) -> Result<String, JsonPathError> {
     let Some((step, rest)) = steps.split_first() else { return Ok(json.to_owned()) };
 
-    let mut each = |names: &[String], values: Vec<&str>| -> Result<Vec<String>, JsonPathError> {
-        let texts = names.iter().map(String::as_str).chain(values.iter().copied());
-        let bytes: usize = texts.map(|text| text.len() + 1).sum();
-        *spare = spare
-            .checked_sub(bytes.saturating_sub(json.len()))
-            .ok_or(JsonPathError::TooManyRepeats)?;
-        values.iter().map(|value| select(rest, value, spare)).collect()
-    };
-    let list = |values: Vec<String>| format!("[{}]", values.join(","));
+    let mut select_in_each =
+        |names: &[String], values: Vec<&str>| -> Result<Vec<String>, JsonPathError> {
+            let texts = names.iter().map(String::as_str).chain(values.iter().copied());
+            let bytes: usize = texts.map(|text| text.len() + 1).sum();
+            *repeat_budget = repeat_budget
+                .checked_sub(bytes.saturating_sub(json.len()))
+                .ok_or(JsonPathError::TooManyRepeats)?;
+            values.iter().map(|value| select_steps(rest, value, repeat_budget)).collect()
+        };
+    let to_json_array = |values: Vec<String>| format!("[{}]", values.join(","));
 
     match (step, json.as_bytes().first()) {
-        (Step::Name(name), Some(b'{')) => select(rest, member(&members(json)?, name)?, spare),
-        (Step::Names(names), Some(b'{')) => {
-            let all = members(json)?;
-            let values = names.iter().map(|name| member(&all, name)).collect::<Result<_, _>>()?;
+        (PathStep::Name(name), Some(b'{')) => {
+            select_steps(rest, find_member(&object_members(json)?, name)?, repeat_budget)
+        }
+        (PathStep::Names(names), Some(b'{')) => {
+            let fields = object_members(json)?;
+            let values =
+                names.iter().map(|name| find_member(&fields, name)).collect::<Result<_, _>>()?;
             let pair = |(name, value): (&String, _)| format!("{}:{value}", Value::from(&**name));
-            let pairs = Vec::from_iter(names.iter().zip(each(names, values)?).map(pair));
+            let pairs = Vec::from_iter(names.iter().zip(select_in_each(names, values)?).map(pair));
             Ok(format!("{{{}}}", pairs.join(",")))
         }
-        (Step::All, Some(b'{')) => {
-            each(&[], members(json)?.into_iter().map(|(_, it)| it).collect()).map(list)
+        (PathStep::All, Some(b'{')) => {
+            select_in_each(&[], object_members(json)?.into_iter().map(|(_, it)| it).collect())
+                .map(to_json_array)
         }
-        (Step::Index(_) | Step::Parts(_) | Step::All, Some(b'[')) => {
+        (PathStep::Index(_) | PathStep::Parts(_) | PathStep::All, Some(b'[')) => {
             let elements: Vec<&RawValue> = parse(json)?;
-            let chosen = step.positions(elements.len())?.into_iter();
-            let chosen: Vec<&str> = chosen.map(|at| elements[at].get()).collect();
+            let indices = step.positions(elements.len())?.into_iter();
+            let selected_values: Vec<&str> = indices.map(|offset| elements[offset].get()).collect();
             match step {
-                Step::Index(_) => select(rest, chosen[0], spare),
-                _ => each(&[], chosen).map(list),
+                PathStep::Index(_) => select_steps(rest, selected_values[0], repeat_budget),
+                _ => select_in_each(&[], selected_values).map(to_json_array),
             }
         }
-        _ => Err(step.misfit(json)),
+        _ => Err(step.type_mismatch_error(json)),
     }
 }
 
@@ -145,7 +161,7 @@ fn select(steps: &[Step], json: &str, spare: &mut usize) -> Result<String, JsonP
 ///
 /// # Errors
 /// Fails if the string is not a JSON object.
-pub fn members(json: &str) -> Result<Vec<(String, &str)>, JsonPathError> {
+pub fn object_members(json: &str) -> Result<Vec<(String, &str)>, JsonPathError> {
     struct Members<'a>(Vec<(String, &'a str)>);
 
     impl<'de> Visitor<'de> for Members<'de> {
@@ -172,82 +188,92 @@ pub fn members(json: &str) -> Result<Vec<(String, &str)>, JsonPathError> {
     Ok(parse::<Members<'_>>(json)?.0)
 }
 
-fn member<'a>(members: &[(String, &'a str)], name: &str) -> Result<&'a str, JsonPathError> {
-    let found = members.iter().rfind(|(known, _)| known == name).map(|(_, value)| *value);
-    found.ok_or_else(|| absent(name, members.iter().map(|(known, _)| known.as_str())))
+fn find_member<'a>(members: &[(String, &'a str)], name: &str) -> Result<&'a str, JsonPathError> {
+    let raw_value =
+        members.iter().rfind(|(member_name, _)| member_name == name).map(|(_, value)| *value);
+    raw_value.ok_or_else(|| {
+        missing_name_error(name, members.iter().map(|(member_name, _)| member_name.as_str()))
+    })
 }
 
 fn parse<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, JsonPathError> {
     serde_json::from_str(json).map_err(JsonPathError::InvalidJson)
 }
 
-fn absent<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> JsonPathError {
-    let known = known.take(1_000).map(str::to_owned).collect();
-    JsonPathError::MissingMember { name: name.to_owned(), known }
+fn missing_name_error<'a>(
+    name: &str,
+    available_names: impl Iterator<Item = &'a str>,
+) -> JsonPathError {
+    let available_names = available_names.take(1_000).map(str::to_owned).collect();
+    JsonPathError::MissingMember { name: name.to_owned(), known: available_names }
 }
 
 /// Formats the message for a missing member, suggesting the closest known name.
-fn describe_missing_member(name: &str, known: &[String]) -> String {
-    let known: Vec<&str> = known.iter().map(String::as_str).collect();
-    match nearest(name, &known) {
-        Some(near) => format!("there is no `{name}`: did you mean `{near}`?"),
-        None if known.is_empty() => format!("there is no `{name}`, and nothing else"),
-        None if known.len() > 12 => {
-            format!("there is no `{name}`, but {}, …", known[..12].join(", "))
+fn describe_missing_member(name: &str, available_names: &[String]) -> String {
+    let available_names: Vec<&str> = available_names.iter().map(String::as_str).collect();
+    match closest_name(name, &available_names) {
+        Some(suggestion) => format!("there is no `{name}`: did you mean `{suggestion}`?"),
+        None if available_names.is_empty() => format!("there is no `{name}`, and nothing else"),
+        None if available_names.len() > 12 => {
+            format!("there is no `{name}`, but {}, …", available_names[..12].join(", "))
         }
-        None => format!("there is no `{name}`, only {}", known.join(", ")),
+        None => format!("there is no `{name}`, only {}", available_names.join(", ")),
     }
 }
 
-fn position(index: i64, length: usize) -> Result<usize, JsonPathError> {
-    let at = if index < 0 { index.saturating_add(length as i64) } else { index };
-    let at = usize::try_from(at).ok().filter(|at| *at < length);
-    at.ok_or(JsonPathError::IndexOutOfBounds { index, length })
+fn resolve_index(index: i64, length: usize) -> Result<usize, JsonPathError> {
+    let offset = if index < 0 { index.saturating_add(length as i64) } else { index };
+    let offset = usize::try_from(offset).ok().filter(|offset| *offset < length);
+    offset.ok_or(JsonPathError::IndexOutOfBounds { index, length })
 }
 
-impl Step {
+impl PathStep {
     /// Returns the indices that this step selects from a list or row of this length.
     ///
     /// # Errors
     /// Fails if the step selects by name, an index is out of range, or too many values are
     /// repeated.
     pub fn positions(&self, length: usize) -> Result<Vec<usize>, JsonPathError> {
-        let bound = |number: i64| {
-            let at = if number < 0 { number.saturating_add(length as i64) } else { number };
-            at.clamp(0, length as i64) as usize
+        let clamp_bound = |number: i64| {
+            let offset = if number < 0 { number.saturating_add(length as i64) } else { number };
+            offset.clamp(0, length as i64) as usize
         };
 
         match self {
-            Self::Index(index) => Ok(vec![position(*index, length)?]),
+            Self::Index(index) => Ok(vec![resolve_index(*index, length)?]),
             Self::All => Ok((0..length).collect()),
-            Self::Parts(parts) => parts.iter().try_fold(Vec::new(), |mut all, part| {
+            Self::Parts(parts) => parts.iter().try_fold(Vec::new(), |mut indices, part| {
                 match *part {
-                    Part::One(index) => all.push(position(index, length)?),
-                    Part::Range(from, to) => {
-                        all.extend(from.map_or(0, bound)..to.map_or(length, bound));
+                    IndexSelector::One(index) => indices.push(resolve_index(index, length)?),
+                    IndexSelector::Range(from, to) => {
+                        indices.extend(from.map_or(0, clamp_bound)..to.map_or(length, clamp_bound));
                     }
                 }
-                let is_small = all.len() <= length + REPEATED_BYTES_MAX / 2;
-                if is_small { Ok(all) } else { Err(JsonPathError::TooManyRepeats) }
+                let is_within_limit = indices.len() <= length + MAX_REPEATED_BYTES / 2;
+                if is_within_limit { Ok(indices) } else { Err(JsonPathError::TooManyRepeats) }
             }),
-            Self::Name(_) | Self::Names(_) => Err(self.misfit("[")),
+            Self::Name(_) | Self::Names(_) => Err(self.type_mismatch_error("[")),
         }
     }
 
-    fn misfit(&self, json: &str) -> JsonPathError {
-        let found = match json.as_bytes().first() {
+    fn type_mismatch_error(&self, json: &str) -> JsonPathError {
+        let actual_type = match json.as_bytes().first() {
             Some(b'{') => "an object",
             Some(b'[') => "a list",
             Some(b'"') => "a text",
             Some(b'n') => "null",
-            Some(b't' | b'f') => "a truth value",
+            Some(b't' | b'f') => "a boolean",
             _ => "a number",
         };
 
         match self {
-            Self::Name(name) => JsonPathError::ExpectedObject { found, name: name.clone() },
-            Self::Names(names) => JsonPathError::ExpectedObject { found, name: names[0].clone() },
-            _ => JsonPathError::ExpectedList { found },
+            Self::Name(name) => {
+                JsonPathError::ExpectedObject { found: actual_type, name: name.clone() }
+            }
+            Self::Names(names) => {
+                JsonPathError::ExpectedObject { found: actual_type, name: names[0].clone() }
+            }
+            _ => JsonPathError::ExpectedList { found: actual_type },
         }
     }
 }
@@ -256,24 +282,25 @@ impl FromStr for JsonPath {
     type Err = JsonPathError;
 
     fn from_str(text: &str) -> Result<Self, JsonPathError> {
-        if text.len() > BYTES_MAX {
+        if text.len() > MAX_PATH_BYTES {
             return Err(JsonPathError::TooLong { bytes: text.len() });
         }
 
-        let whole = match text.trim().strip_prefix('$') {
+        let normalized = match text.trim().strip_prefix('$') {
             Some(rest) => rest.to_owned(),
             None if text.trim().starts_with('[') => text.trim().to_owned(),
             None => format!(".{}", text.trim()),
         };
 
-        let (mut rest, mut steps) = (whole.as_str(), Vec::new());
+        let mut rest = normalized.as_str();
+        let mut steps = Vec::new();
         while !rest.is_empty() {
-            let (step, after) = step(rest).ok_or_else(|| JsonPathError::Syntax {
+            let (step, remainder) = parse_step(rest).ok_or_else(|| JsonPathError::Syntax {
                 path: text.to_owned(),
                 rest: rest.to_owned(),
             })?;
             steps.push(step);
-            rest = after;
+            rest = remainder;
         }
 
         Ok(Self { text: text.to_owned(), steps })
@@ -281,43 +308,51 @@ impl FromStr for JsonPath {
 }
 
 /// Parses the first step of a path, and returns it with the remainder.
-fn step(text: &str) -> Option<(Step, &str)> {
+fn parse_step(text: &str) -> Option<(PathStep, &str)> {
     let text = text.strip_prefix('.').filter(|rest| rest.starts_with('[')).unwrap_or(text);
     if let Some(rest) = text.strip_prefix('.') {
         let (name, rest) = rest.split_at(rest.find(['.', '[', ']']).unwrap_or(rest.len()));
-        let step = if name == "*" { Step::All } else { Step::Name(name.to_owned()) };
+        let step = if name == "*" { PathStep::All } else { PathStep::Name(name.to_owned()) };
         return (!name.is_empty()).then_some((step, rest));
     }
 
     let mut rest = text.strip_prefix('[')?.trim_start();
     let mut names = Vec::new();
     while let Some(quote) = rest.chars().next().filter(|first| matches!(first, '\'' | '"')) {
-        let (name, after) = rest[1..].split_once(quote)?;
+        let (name, remainder) = rest[1..].split_once(quote)?;
         names.push(name.to_owned());
-        if let Some(after) = after.trim_start().strip_prefix(']') {
-            let step = if names.len() == 1 { Step::Name(names.pop()?) } else { Step::Names(names) };
-            return Some((step, after));
+        if let Some(remainder) = remainder.trim_start().strip_prefix(']') {
+            let step = if names.len() == 1 {
+                PathStep::Name(names.pop()?)
+            } else {
+                PathStep::Names(names)
+            };
+            return Some((step, remainder));
         }
-        rest = after.trim_start().strip_prefix(',')?.trim_start();
+        rest = remainder.trim_start().strip_prefix(',')?.trim_start();
     }
 
     let (inner, rest) = rest.split_once(']').filter(|_| names.is_empty())?;
     if inner.trim() == "*" {
-        return Some((Step::All, rest));
+        return Some((PathStep::All, rest));
     }
 
-    let bound = |text: &str| match text.trim() {
+    let parse_bound = |text: &str| match text.trim() {
         "" => Some(None),
         number => number.parse().ok().map(Some),
     };
-    let part = |text: &str| match text.split_once(':') {
-        Some((from, to)) => Some(Part::Range(bound(from)?, bound(to)?)),
-        None => bound(text)?.map(Part::One),
+    let parse_selector = |text: &str| match text.split_once(':') {
+        Some((from, to)) => Some(IndexSelector::Range(parse_bound(from)?, parse_bound(to)?)),
+        None => parse_bound(text)?.map(IndexSelector::One),
     };
 
-    let parts: Vec<Part> = inner.split(',').map(part).collect::<Option<_>>()?;
+    let parts: Vec<IndexSelector> = inner.split(',').map(parse_selector).collect::<Option<_>>()?;
     Some((
-        if let [Part::One(index)] = parts[..] { Step::Index(index) } else { Step::Parts(parts) },
+        if let [IndexSelector::One(index)] = parts[..] {
+            PathStep::Index(index)
+        } else {
+            PathStep::Parts(parts)
+        },
         rest,
     ))
 }
@@ -328,7 +363,7 @@ impl fmt::Display for JsonPath {
     }
 }
 
-api_job::written_as_text!(JsonPath);
+api_job::impl_string_conversions!(JsonPath);
 
 #[cfg(test)]
 mod tests {
@@ -374,14 +409,15 @@ mod tests {
     }
 
     #[test]
-    fn every_short_text_is_a_path_or_an_error() {
+    fn short_inputs_parse_or_fail_without_panicking() {
         for text in ["", "$..a", "$[?(@.a)]", "$[1", "$['a',0]", "$[1:2:3]", "$a", "a.", "$[]"] {
             assert!(text.parse::<JsonPath>().is_err(), "{text}");
         }
 
-        let signs = ["$", ".", "[", "]", "'", ",", ":", "-1", "é", "*"];
+        let tokens = ["$", ".", "[", "]", "'", ",", ":", "-1", "é", "*"];
         for number in 0..100_000_usize {
-            let text: String = (0..5).map(|at| signs[number / 10_usize.pow(at) % 10]).collect();
+            let text: String =
+                (0..5).map(|offset| tokens[number / 10_usize.pow(offset) % 10]).collect();
             if let Ok(path) = text.parse::<JsonPath>() {
                 let selected = path.select(r#"[{"é":[]},[0]]"#);
                 assert!(selected.iter().all(|json| parse::<Value>(json).is_ok()), "{text}");
@@ -390,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_cannot_multiply_its_document() {
+    fn output_growth_from_repeated_values_is_limited() {
         let value = format!("\"{}\"", "a".repeat(1 << 16));
         let lists = format!("{}{value}{}", "[".repeat(40), "]".repeat(40));
         let objects = format!("{}{value}{}", "{\"a\":".repeat(40), "}".repeat(40));
@@ -398,7 +434,7 @@ mod tests {
         for (step, json) in [("[0,0]", &lists), ("[:,:]", &lists), ("['a','a']", &objects)] {
             assert_eq!(
                 path(&step.repeat(40)).select(json).map_err(String::from),
-                Err(REPEATS.into())
+                Err(TOO_MANY_REPEATS.into())
             );
         }
 
@@ -407,6 +443,9 @@ mod tests {
             Ok("[[1,1],[1,1]]")
         );
         let ranges = path(&format!("[{}:]", ":,".repeat(500)));
-        assert_eq!(ranges.steps()[0].positions(1 << 20).map_err(String::from), Err(REPEATS.into()));
+        assert_eq!(
+            ranges.steps()[0].positions(1 << 20).map_err(String::from),
+            Err(TOO_MANY_REPEATS.into())
+        );
     }
 }

@@ -21,7 +21,7 @@ pub mod json;
 pub mod json_path;
 mod lock;
 pub mod metrics;
-pub mod outside;
+pub mod offline;
 pub mod price;
 pub mod protocol;
 pub mod provenance;
@@ -41,13 +41,14 @@ pub mod pb {
 
 pub use address::Address;
 pub use api_job::{
-    data_report, displayed_as_written, document, error_into_message, ids, is_default, job, picture,
-    queue, resources, retired, rules, schema, shown, space, units, written_as_text,
+    chart, data_report, display, document, error_into_message, ids, impl_display_via_serde,
+    impl_string_conversions, is_default, job, queue, resources, retired, rules, schema, space,
+    units,
 };
 pub use exit::ExitClass;
 pub use hex::hex;
 pub use ids::{Generation, ModelId, Name, NodeId, Rank, Secret, Step, TaskId};
 pub use job::JobSpec;
 pub use lock::lock;
-pub use spec::Spec;
-pub use units::{count, now_ms};
+pub use spec::WorkloadSpec;
+pub use units::{format_count, now_ms};

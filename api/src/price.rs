@@ -16,7 +16,7 @@ pub enum Market {
     Spot,
 }
 
-api_job::displayed_as_written!(Market);
+api_job::impl_display_via_serde!(Market);
 
 /// The market and the prices of a host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -35,16 +35,18 @@ pub struct HostPrice {
 impl HostPrice {
     /// Returns the price of one of the host's `slots`. An invalid price counts as unknown.
     pub fn per_slot(&self, slots: u32) -> SlotRate {
-        let is_amount = |price: &f64| price.is_finite() && *price >= 0.0;
+        let is_valid_price = |price: &f64| price.is_finite() && *price >= 0.0;
         let on_demand = self.on_demand.or(match self.market {
             Market::OnDemand => self.price,
             Market::Spot => None,
         });
-        let both = self.price.filter(is_amount).zip(on_demand.filter(is_amount));
+        let host_prices = self.price.filter(is_valid_price).zip(on_demand.filter(is_valid_price));
 
-        let part = f64::from(slots.max(1));
-        let prices =
-            both.map(|(paid, on_demand)| Prices { paid: paid / part, on_demand: on_demand / part });
+        let slot_count = f64::from(slots.max(1));
+        let prices = host_prices.map(|(paid, on_demand)| Prices {
+            paid: paid / slot_count,
+            on_demand: on_demand / slot_count,
+        });
         SlotRate { market: self.market, prices }
     }
 }
@@ -79,16 +81,16 @@ mod tests {
         let prices = spot.per_slot(4).prices;
         assert_eq!(prices, Some(Prices { paid: 0.25, on_demand: 1.0 }));
 
-        let plain = HostPrice { price: Some(4.0), ..HostPrice::default() };
-        assert_eq!(plain.per_slot(2).prices, Some(Prices { paid: 2.0, on_demand: 2.0 }));
+        let on_demand_host = HostPrice { price: Some(4.0), ..HostPrice::default() };
+        assert_eq!(on_demand_host.per_slot(2).prices, Some(Prices { paid: 2.0, on_demand: 2.0 }));
 
-        for unknown in [
+        for unpriced_host in [
             HostPrice::default(),
             HostPrice { on_demand: None, ..spot },
             HostPrice { price: Some(-1.0), ..spot },
             HostPrice { on_demand: Some(f64::NAN), ..spot },
         ] {
-            assert_eq!(unknown.per_slot(4).prices, None, "{unknown:?}");
+            assert_eq!(unpriced_host.per_slot(4).prices, None, "{unpriced_host:?}");
         }
     }
 }

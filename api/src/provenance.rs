@@ -1,11 +1,11 @@
 //! The provenance of a job or command: its source code, Python packages and data.
 //!
-//! The submitting client records the [`SubmissionOrigin`]. The worker that runs the first process
+//! The submitting client records the [`Origin`]. The worker that runs the first process
 //! detects the [`Provenance`].
 
 use std::collections::BTreeMap;
 
-pub use api_job::origin::{Git, Origin, Repeated};
+pub use api_job::origin::{GitState, Origin, OriginalRun};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -14,9 +14,9 @@ use crate::tracking::Dataset;
 
 /// Python package versions, keyed by package name. If no index has the version, ` # ` and a remark
 /// follow it.
-pub type Packages = BTreeMap<String, String>;
+pub type PackageVersions = BTreeMap<String, String>;
 /// Package lists, keyed by digest.
-pub type PackageLists = BTreeMap<String, Packages>;
+pub type PackageLists = BTreeMap<String, PackageVersions>;
 
 /// The code and environment that a run used, as detected by the worker of its first process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Provenance {
     pub version: Option<String>,
     /// The git state of the working folder, for a command that runs in place.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub git: Option<Box<Git>>,
+    pub git: Option<Box<GitState>>,
     /// A copy of the code in that folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<SourceId>,
@@ -36,7 +36,7 @@ pub struct Provenance {
     pub source_digest: Option<String>,
     /// The Python packages.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub packages: Option<PackageList>,
+    pub packages: Option<PackageListRef>,
     /// The id of the image: the SHA-256 hash of its configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
@@ -49,15 +49,26 @@ impl Provenance {
     }
 
     /// Returns one sentence for each way in which a rerun differs from the original.
-    pub fn changes_since(&self, original: &Repeated, data: &[Dataset]) -> Vec<String> {
-        let packages = self.packages.as_ref().map(|packages| &packages.digest);
-        let others = [
-            ("the Python packages differ from those", original.packages.as_ref().zip(packages)),
+    pub fn changes_since(&self, original: &OriginalRun, datasets: &[Dataset]) -> Vec<String> {
+        let packages_digest = self.packages.as_ref().map(|packages_digest| &packages_digest.digest);
+        let comparisons = [
+            (
+                "the Python packages differ from those",
+                original.packages.as_ref().zip(packages_digest),
+            ),
             ("the image differs from that", original.image.as_ref().zip(self.image.as_ref())),
         ];
-        let others = others.into_iter().filter(|(_, both)| both.is_some_and(|(a, b)| a != b));
-        let others = others.map(|(what, _)| format!("{what} of `{}`", original.run));
-        data.iter().filter_map(|found| found.change_since(original)).chain(others).collect()
+
+        let differences =
+            comparisons.into_iter().filter(|(_, digests)| digests.is_some_and(|(a, b)| a != b));
+        let environment_changes =
+            differences.map(|(description, _)| format!("{description} of `{}`", original.run));
+
+        datasets
+            .iter()
+            .filter_map(|dataset| dataset.change_since(original))
+            .chain(environment_changes)
+            .collect()
     }
 
     /// Merges in the fields that `newer` has set.
@@ -76,9 +87,9 @@ impl Provenance {
     }
 }
 
-/// Names a list of packages in the store.
+/// A reference to a package list in the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PackageList {
+pub struct PackageListRef {
     /// The hash of the list.
     pub digest: String,
     /// The number of packages.
@@ -87,7 +98,7 @@ pub struct PackageList {
 
 /// The information that a data channel's digest covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DigestOf {
+pub enum DigestCoverage {
     /// The names and all bytes of the files.
     #[serde(rename = "content")]
     Content,
@@ -109,7 +120,7 @@ pub struct DataDigest {
     /// 32 hexadecimal digits; MLflow allows 36.
     pub digest: String,
     /// The information that the digest covers.
-    pub of: DigestOf,
+    pub coverage: DigestCoverage,
     /// The number of files.
     pub files: u64,
     /// The total size of the files.
@@ -118,16 +129,18 @@ pub struct DataDigest {
 
 impl Dataset {
     /// Describes a data channel the way MLflow clients describe a dataset.
-    pub fn of_channel(name: &str, uri: &str, found: Option<DataDigest>) -> Self {
-        let profile = match &found {
-            Some(it) => json!({ "files": it.files, "bytes": it.bytes, "digest_of": it.of }),
-            None => json!({ "digest_of": DigestOf::Nothing }),
+    pub fn from_channel(name: &str, uri: &str, data_digest: Option<DataDigest>) -> Self {
+        let profile = match &data_digest {
+            Some(summary) => {
+                json!({ "files": summary.files, "bytes": summary.bytes, "digest_of": summary.coverage })
+            }
+            None => json!({ "digest_of": DigestCoverage::Nothing }),
         };
 
         Self {
             name: name.to_owned(),
-            digest: found.map(|found| found.digest).unwrap_or_default(),
-            source_type: crate::spec::buckets::Service::of(uri)
+            digest: data_digest.map(|data_digest| data_digest.digest).unwrap_or_default(),
+            source_type: crate::spec::buckets::StorageService::from_uri(uri)
                 .map_or("local", |service| service.scheme().trim_end_matches("://"))
                 .to_owned(),
             source: json!({ "uri": uri }).to_string(),
@@ -139,42 +152,45 @@ impl Dataset {
 
     /// Returns a message if this dataset differs from the original run's, or cannot be compared
     /// with it.
-    pub fn change_since(&self, original: &Repeated) -> Option<String> {
-        let (run, name, digest) = (&original.run, &self.name, &self.digest);
-        let former = original.data.get(name).filter(|it| *it != digest || it.is_empty())?;
+    pub fn change_since(&self, original: &OriginalRun) -> Option<String> {
+        let run = &original.run;
+        let name = &self.name;
+        let digest = &self.digest;
+        let previous_digest =
+            original.data.get(name).filter(|it| *it != digest || it.is_empty())?;
 
-        let doubt = match self.digest_of()? {
-            DigestOf::Content | DigestOf::Nothing => "",
-            DigestOf::Times | DigestOf::EntityTags => {
+        let caveat = match self.digest_coverage()? {
+            DigestCoverage::Content | DigestCoverage::Nothing => "",
+            DigestCoverage::Times | DigestCoverage::EntityTags => {
                 "; a copy of the same bytes, as after a restore, can also have another digest"
             }
         };
 
-        Some(match digest.is_empty() || former.is_empty() {
+        Some(match digest.is_empty() || previous_digest.is_empty() {
             true => {
                 format!("the data of channel `{name}` could not be compared with those of `{run}`")
             }
             false => format!(
-                "the data of channel `{name}` have changed since `{run}`: their digest was {former:.12}, and is {digest:.12}{doubt}"
+                "the data of channel `{name}` have changed since `{run}`: their digest was {previous_digest:.12}, and is {digest:.12}{caveat}"
             ),
         })
     }
 
     /// Returns the dataset's URI, extracted from its JSON source.
-    pub fn address(&self) -> String {
+    pub fn uri(&self) -> String {
         let source: Value = serde_json::from_str(&self.source).unwrap_or_default();
         source["uri"].as_str().or(source["url"].as_str()).unwrap_or(&self.source).to_owned()
     }
 
     /// Returns a field of the dataset's profile, or `null`.
-    pub fn figure(&self, name: &str) -> Value {
+    pub fn profile_field(&self, name: &str) -> Value {
         let profile = self.profile.as_deref().and_then(|text| serde_json::from_str(text).ok());
         profile.and_then(|profile: Value| profile.get(name).cloned()).unwrap_or_default()
     }
 
     /// Returns what the digest covers, or `None` if a program logged this dataset and it is not a
     /// channel.
-    pub fn digest_of(&self) -> Option<DigestOf> {
-        serde_json::from_value(self.figure("digest_of")).ok()
+    pub fn digest_coverage(&self) -> Option<DigestCoverage> {
+        serde_json::from_value(self.profile_field("digest_of")).ok()
     }
 }

@@ -4,7 +4,7 @@ use rustls::crypto::ring;
 
 use crate::hex::hex;
 
-/// The operating system refused to give random bytes.
+/// The operating system failed to provide random bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("the operating system returned no random numbers")]
 pub struct RandomError;
@@ -31,9 +31,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_draws_differ_and_have_the_asked_length() {
-        let (first, second) = (random_hex::<SECRET_BYTES>(), random_hex::<SECRET_BYTES>());
-        let (first, second) = (first.expect("random"), second.expect("random"));
+    fn random_strings_differ_and_have_the_requested_length() {
+        let first = random_hex::<SECRET_BYTES>();
+        let second = random_hex::<SECRET_BYTES>();
+        let first = first.expect("random");
+        let second = second.expect("random");
         assert_eq!((first.len(), second.len()), (64, 64));
         assert!(first.bytes().all(|b| b.is_ascii_hexdigit()), "{first}");
         assert_ne!(first, second);

@@ -16,9 +16,10 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::checkpoint::CheckpointFact;
+pub use self::checkpoint::CheckpointInfo;
 pub use self::envelope::{
-    AnyRecord, DEFAULT_PROJECT, Desired, Record, Reference, place, project_name, stored_project,
+    AnyRecord, DEFAULT_PROJECT, DesiredState, Record, RecordRef, project_folder, project_name,
+    stored_project_name,
 };
 pub use self::phase::Phase;
 pub use self::setup::{FailedSetup, SetupAttempts};
@@ -31,19 +32,19 @@ pub use crate::job::KIND_JOB;
 use crate::price::{HostPrice, SlotRate};
 use crate::protocol::exit_cause::ExitCause;
 use crate::provenance::Provenance;
-use crate::queue::Cause;
-use crate::resources::{HostResources, Instance};
-use crate::rules::{Mark, RuleState, Rules, Verdict};
-use crate::spec::buckets::Published;
-use crate::spec::limit::{Limit, Resumed};
-use crate::spec::model::ModelFact;
-use crate::spec::serving::Serving;
-use crate::spec::transform::Progress;
-use crate::tracking::Tracking;
+use crate::queue::WaitCause;
+use crate::resources::{HostResources, InstanceType};
+use crate::rules::{Milestone, RuleState, RuleVerdict, Rules};
+use crate::spec::buckets::PublishOutcome;
+use crate::spec::limit::{ResumeTimes, TimeLimit};
+use crate::spec::model::ModelArtifact;
+use crate::spec::serving::ServingOptions;
+use crate::spec::transform::TransformProgress;
+use crate::tracking::RunTracking;
 
 /// Kind of [`CheckpointRecord`]s; the id is `<job>/<step, 12 digits>`.
 pub const KIND_CHECKPOINT: &str = "checkpoint";
-/// Kind of the records of models; the key is a [`ModelId`] with its version.
+/// Kind of model records; the key is a [`ModelId`] with its version.
 pub const KIND_MODEL: &str = "model";
 /// Kind of [`ReplicasRecord`]s; the key is the workload's id.
 pub const KIND_REPLICAS: &str = "replicas";
@@ -54,13 +55,13 @@ pub const KIND_ENDPOINT: &str = "endpoint";
 pub const KIND_NAME: &str = "name";
 /// Kind of [`DrainRecord`]s; the id is the worker's name.
 pub const KIND_DRAIN: &str = "drain";
-/// Used for workers in responses. Workers have no record.
+/// The kind reported for workers in responses. Workers have no record.
 pub const KIND_WORKER: &str = "worker";
-/// Used in requests for a workload of any kind; no record has it.
+/// The kind that requests use to mean any workload; no record has this kind.
 pub const KIND_WORKLOAD: &str = "workload";
 
 /// Returns the user-facing name of a record kind.
-pub fn noun(kind: &str) -> &str {
+pub fn kind_display_name(kind: &str) -> &str {
     if kind == KIND_REPLICAS { KIND_ENDPOINT } else { kind }
 }
 
@@ -74,7 +75,7 @@ pub struct Placement {
     /// The generation and rank that the process started as, or `None` for the current ones. A
     /// process that continues in a later generation keeps its task id, even if its rank changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_as: Option<StartedAs>,
+    pub started_as: Option<InitialRank>,
     /// Number of the process among the workload's processes on the same worker. It selects the device
     /// and never changes.
     #[serde(default)]
@@ -93,15 +94,15 @@ pub struct Placement {
     pub instance: Option<String>,
     /// The settings that a replica was started with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub serving: Option<Box<Serving>>,
+    pub serving: Option<Box<ServingOptions>>,
 }
 
 /// The generation and rank that a process was started as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StartedAs {
+pub struct InitialRank {
     /// The generation.
     pub generation: Generation,
-    /// The rank in it.
+    /// The rank in that generation.
     pub rank: Rank,
 }
 
@@ -123,15 +124,15 @@ impl Placement {
 
     /// Returns the process's task id. `generation` is the workload's current generation.
     pub fn task(&self, workload: &Name, generation: Generation) -> TaskId {
-        let StartedAs { generation, rank } =
-            self.started_as.unwrap_or(StartedAs { generation, rank: self.rank });
+        let InitialRank { generation, rank } =
+            self.started_as.unwrap_or(InitialRank { generation, rank: self.rank });
         TaskId { workload: workload.clone(), generation, rank }
     }
 }
 
 /// The first failure of a generation, without the failures of other ranks that followed from it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct GenerationFailure {
     /// The generation that failed.
     pub generation: Generation,
     /// The rank that failed first. `None` if a worker with several ranks was lost.
@@ -150,8 +151,10 @@ pub type Workload<S> = Record<S, JobStatus, Name>;
 impl JobRecord {
     /// Creates the record of a job whose name has not been used before.
     pub fn new(spec: JobSpec, status: JobStatus) -> Self {
-        let (id, name, tags) = (spec.name.clone(), spec.name.clone(), spec.tags.clone());
-        Self { tags, ..Self::of(id, name, spec, status) }
+        let id = spec.name.clone();
+        let name = spec.name.clone();
+        let tags = spec.tags.clone();
+        Self { tags, ..Self::from_parts(id, name, spec, status) }
     }
 }
 
@@ -165,7 +168,8 @@ pub type ReplicasRecord = Workload<ReplicasSpec>;
 #[serde(default)]
 pub struct NameRecord {
     /// The id of the newest workload of this name, or of the run or experiment that has it.
-    pub newest: String,
+    #[serde(rename = "newest")]
+    pub newest_id: String,
     /// Number of versions that a model of this name has had, including deleted ones.
     pub versions: u32,
 }
@@ -173,16 +177,16 @@ pub struct NameRecord {
 /// Why a workload is waiting. This applies only until the workload's status gets a different
 /// reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wait {
+pub struct WaitReason {
     /// The machine-readable cause.
-    pub cause: Cause,
+    pub cause: WaitCause,
     /// The human-readable reason.
     pub reason: String,
 }
 
 impl JobStatus {
     /// Records what the workload is waiting for, and makes that its reason.
-    pub fn wait_for(&mut self, wait: Wait) {
+    pub fn wait_for(&mut self, wait: WaitReason) {
         self.reason.clone_from(&wait.reason);
         self.wait = Some(wait);
     }
@@ -191,7 +195,7 @@ impl JobStatus {
 /// How a command's processes interact with the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Processes {
+pub enum ProcessMode {
     /// The processes are unaware of the cluster. If one is lost, all restart.
     #[default]
     Plain,
@@ -211,7 +215,7 @@ pub struct JobStatus {
     pub reason: String,
     /// The cause of the wait, if `reason` is about waiting.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub wait: Option<Wait>,
+    pub wait: Option<WaitReason>,
     /// Number of the current or last group of processes; 0 before the first.
     pub generation: Generation,
     /// The last generation that ran on another cluster, which has its logs and metrics. 0 unless
@@ -223,36 +227,43 @@ pub struct JobStatus {
     /// recorded.
     pub gang: Vec<Placement>,
     /// Ranks of the current generation that have completed while others still run.
-    pub completed: Vec<Rank>,
+    #[serde(rename = "completed")]
+    pub completed_ranks: Vec<Rank>,
     /// Failures since the job last made progress. Progress is a new checkpoint, or steps that the
     /// remaining ranks had in memory.
     pub failures: u32,
-    /// How many of its `retries` a command has used. Progress does not give them back.
+    /// Number of `retries` that a command has used. Progress does not reset this count.
     #[serde(skip_serializing_if = "crate::is_default")]
-    pub retried: u32,
+    #[serde(rename = "retried")]
+    pub retries_used: u32,
     /// The workers to avoid because setup failed there.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub setup: SetupAttempts,
     /// The mode of a command's processes in the current or last generation.
     #[serde(skip_serializing_if = "crate::is_default")]
-    pub processes: Processes,
+    #[serde(rename = "processes")]
+    pub process_mode: ProcessMode,
     /// A user stopped the job while its ranks were not connected. They connect once more to write a
     /// checkpoint.
     #[serde(default)]
-    pub stop_asked: bool,
+    #[serde(rename = "stop_asked")]
+    pub stop_requested: bool,
     /// The error with which the job will fail as soon as its ranks have written a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fails_with: Option<String>,
+    #[serde(rename = "fails_with")]
+    pub pending_failure: Option<String>,
     /// Why the workload is being preempted. Set until its tasks have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub preempted: Option<String>,
+    #[serde(rename = "preempted")]
+    pub preemption_reason: Option<String>,
     /// Number of times the workload was preempted.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub preemptions: u32,
-    /// Digests of the queued workloads, possibly from other projects, that this one started ahead
-    /// of. It yields to them.
+    /// Digests of the queued workloads, possibly from other projects, that this workload started
+    /// ahead of and must yield to.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub overtook: BTreeSet<u64>,
+    #[serde(rename = "overtook")]
+    pub overtaken_workloads: BTreeSet<u64>,
     /// Number of generations after the first.
     pub restarts: u64,
     /// Number of restarts that continued from the ranks' in-memory state.
@@ -260,14 +271,18 @@ pub struct JobStatus {
     /// Number of spares started in the current generation, so that each gets its own task id.
     pub spares_started: u32,
     /// Number of different ranks or replicas so far.
-    pub ranks_most: u32,
+    #[serde(rename = "ranks_most")]
+    pub peak_ranks: u32,
     /// Largest number of spares started in one generation. Their tasks and logs are numbered after
     /// the ranks.
-    pub spares_most: u32,
+    #[serde(rename = "spares_most")]
+    pub peak_spares: u32,
     /// The highest step at which a generation started to train.
-    pub furthest: Step,
+    #[serde(rename = "furthest")]
+    pub highest_start_step: Step,
     /// The last step that was reported before the record was written.
-    pub reported: Step,
+    #[serde(rename = "reported")]
+    pub last_reported_step: Step,
     /// How the workload's time was used.
     pub goodput: Goodput,
     /// The cost of the workload's ranks.
@@ -277,7 +292,7 @@ pub struct JobStatus {
     /// Time up to which `goodput` and `cost` are counted, in milliseconds since the Unix epoch.
     pub accounted_ms: Option<u64>,
     /// The most recent phase changes.
-    pub history: Vec<Moment>,
+    pub history: Vec<PhaseChange>,
     /// The most recent failures and checkpoints.
     #[serde(skip_serializing_if = "Timeline::is_empty")]
     pub timeline: Timeline,
@@ -288,27 +303,29 @@ pub struct JobStatus {
     /// one can continue the job.
     pub fingerprint: Option<String>,
     /// The newest checkpoint.
-    pub checkpoint: Option<CheckpointFact>,
+    pub checkpoint: Option<CheckpointInfo>,
     /// The last metrics that the processes reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, f64>,
     /// The metrics whose last value is NaN or infinite. These are not in `metrics`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub not_finite: crate::metrics::NotFinite,
+    #[serde(rename = "not_finite")]
+    pub non_finite_metrics: crate::metrics::NonFiniteMetrics,
     /// Why some metrics are not kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The verdict of each rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub rules: Vec<Verdict>,
+    pub rules: Vec<RuleVerdict>,
     /// The rule that stopped, or is stopping, the workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stopped_by: Option<String>,
     /// The metric milestones reached so far, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub marks: Vec<Mark>,
+    #[serde(rename = "marks")]
+    pub milestones: Vec<Milestone>,
     /// The finished model.
-    pub model: Option<ModelFact>,
+    pub model: Option<ModelArtifact>,
     /// The version of the finished model in the registry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_version: Option<u32>,
@@ -317,8 +334,10 @@ pub struct JobStatus {
     pub replicas: BTreeMap<Rank, SocketAddr>,
     /// The replicas whose workers have not connected to a new leader yet. They still get requests, but may be dead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub unconfirmed: BTreeSet<Rank>,
-    /// Where the coordinators reach an app, from when its program is ready until it has ended.
+    #[serde(rename = "unconfirmed")]
+    pub unconfirmed_replicas: BTreeSet<Rank>,
+    /// The address at which the coordinators reach an app. Set from when the app is ready until it
+    /// exits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<SocketAddr>,
     /// The requests that replicas have reported, up to the last write of the record.
@@ -326,9 +345,9 @@ pub struct JobStatus {
     pub requests: Option<u64>,
     /// The progress of each batch transform process in the current generation.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub progress: Vec<Progress>,
+    pub progress: Vec<TransformProgress>,
     /// The first failure of the last generation that failed.
-    pub first_cause: Option<Failure>,
+    pub first_cause: Option<GenerationFailure>,
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
     /// When the workload first ran.
@@ -343,58 +362,64 @@ pub struct JobStatus {
     pub queued_at_resume_ms: u64,
     /// When a user last resumed a command that has time limits.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub resumed: Option<Resumed>,
+    #[serde(rename = "resumed")]
+    pub last_resume: Option<ResumeTimes>,
     /// The time limit that stopped, or is stopping, the workload.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub exceeded: Option<Limit>,
+    #[serde(rename = "exceeded")]
+    pub exceeded_limit: Option<TimeLimit>,
     /// When the workload ended.
     pub ended_ms: Option<u64>,
     /// The outcome of publishing a command's outputs after it ended. `None` if that is still to
     /// come, or there are no outputs.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub published: Option<Published>,
+    #[serde(rename = "published")]
+    pub publish_outcome: Option<PublishOutcome>,
     /// The code and environment that the workload ran with.
     #[serde(skip_serializing_if = "Provenance::is_empty")]
     pub provenance: Provenance,
     /// The workload's experiment, and the data that its programs have logged.
-    #[serde(skip_serializing_if = "Tracking::is_empty")]
-    pub tracking: Tracking,
+    #[serde(skip_serializing_if = "RunTracking::is_empty")]
+    pub tracking: RunTracking,
 }
 
 impl JobStatus {
     /// Returns the replicas that the current leader knows to accept requests.
     pub fn ready_replicas(&self) -> impl Iterator<Item = Rank> {
-        self.replicas.keys().copied().filter(|rank| !self.unconfirmed.contains(rank))
+        self.replicas.keys().copied().filter(|rank| !self.unconfirmed_replicas.contains(rank))
     }
 
     /// Returns the milestone at the `count`-th value, if the workload has reached it.
-    pub fn mark(&self, count: u64) -> Option<&Mark> {
-        self.marks.iter().find(|mark| mark.count == count)
+    pub fn milestone_at(&self, count: u64) -> Option<&Milestone> {
+        self.milestones.iter().find(|milestone| milestone.count == count)
     }
 
     /// Adds the time of the current gang to `cost`.
     pub fn charge_gang(&self, cost: &mut Cost, milliseconds: u64) {
-        for place in &self.gang {
-            cost.charge(&self.rates.get(&place.worker).copied().unwrap_or_default(), milliseconds);
+        for placement in &self.gang {
+            cost.charge(
+                &self.rates.get(&placement.worker).copied().unwrap_or_default(),
+                milliseconds,
+            );
         }
     }
 
     /// Returns the verdicts of the rules that found a problem.
-    pub fn findings(&self) -> impl Iterator<Item = &Verdict> {
+    pub fn findings(&self) -> impl Iterator<Item = &RuleVerdict> {
         self.rules.iter().filter(|verdict| verdict.state == RuleState::Found)
     }
 
     /// Gives each rule a verdict, and makes them final if the workload has ended.
-    pub fn settle_rules(&mut self, rules: &Rules, time_ms: u64) {
+    pub fn finalize_rule_verdicts(&mut self, rules: &Rules, time_ms: u64) {
         if self.rules.is_empty() {
             let text = "it has seen no values";
-            let first = |rule: &String| Verdict {
+            let initial_verdict = |rule: &String| RuleVerdict {
                 rule: rule.clone(),
                 state: RuleState::Waiting,
                 text: text.into(),
                 time_ms,
             };
-            self.rules = rules.keys().map(first).collect();
+            self.rules = rules.keys().map(initial_verdict).collect();
         }
 
         for verdict in self.rules.iter_mut().filter(|_| self.phase.is_terminal()) {
@@ -414,7 +439,8 @@ pub struct DrainRecord {
     /// The incarnation of the worker. The request no longer holds after a restart of the worker.
     pub incarnation: u64,
     /// True to drain the worker, false to undrain it.
-    pub drains: bool,
+    #[serde(rename = "drains")]
+    pub should_drain: bool,
     /// The deadline for the worker's tasks, in milliseconds since the Unix epoch. With `None`, the
     /// worker's own limit applies.
     pub until_ms: Option<u64>,
@@ -450,7 +476,7 @@ pub struct Goodput {
 
 impl Goodput {
     /// Returns each time category with its name, excluding the time in the queue.
-    pub fn parts(&self) -> [(&'static str, u64); 7] {
+    pub fn breakdown(&self) -> [(&'static str, u64); 7] {
         [
             ("steps", self.useful_ms),
             ("communication", self.communication_ms),
@@ -464,21 +490,21 @@ impl Goodput {
 
     /// Returns the sum of the breakdown.
     pub fn total_ms(&self) -> u64 {
-        self.parts().into_iter().map(|(_, ms)| ms).fold(0, u64::saturating_add)
+        self.breakdown().into_iter().map(|(_, ms)| ms).fold(0, u64::saturating_add)
     }
 
     /// Returns the fraction of the total spent on steps and their communication, excluding repeated
     /// steps. Returns `None` if the total is 0.
     pub fn fraction(&self) -> Option<f64> {
         let total = self.total_ms();
-        let good = self.useful_ms.saturating_add(self.communication_ms);
-        (total > 0).then(|| good as f64 / total as f64)
+        let productive_ms = self.useful_ms.saturating_add(self.communication_ms);
+        (total > 0).then(|| productive_ms as f64 / total as f64)
     }
 }
 
 /// A change of a job's phase or generation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct PhaseChange {
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub time_ms: u64,
     /// The generation from then on.
@@ -495,13 +521,14 @@ pub struct CheckpointRecord {
     /// The job that the checkpoint belongs to.
     pub job: Name,
     /// The checkpoint's location and contents.
-    pub fact: CheckpointFact,
+    pub fact: CheckpointInfo,
     /// When the leader recorded it.
     pub committed_ms: u64,
     /// Why the checkpoint could not be restored, so that the job continued from an earlier one.
     /// `None` if no damage is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damaged: Option<String>,
+    #[serde(rename = "damaged")]
+    pub damage_reason: Option<String>,
 }
 
 impl CheckpointRecord {
@@ -511,7 +538,7 @@ impl CheckpointRecord {
     }
 
     /// Returns the step in a checkpoint record's id.
-    pub fn step_of(id: &str) -> Option<Step> {
+    pub fn step_from_id(id: &str) -> Option<Step> {
         id.rsplit_once('/')?.1.parse().ok().map(Step)
     }
 }
@@ -528,7 +555,7 @@ pub struct ModelRecord {
     /// The model's algorithm. Empty if the model consists of files saved by a command.
     pub algorithm: String,
     /// The model's location and metrics.
-    pub fact: ModelFact,
+    pub fact: ModelArtifact,
     /// When the leader recorded it.
     pub created_ms: u64,
 }
@@ -558,7 +585,7 @@ pub struct ReplicasSpec {
     pub variant: Option<String>,
     /// The preferred instance type of each replica. Defaults to that of the model's program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<Instance>,
+    pub instance: Option<InstanceType>,
     /// The time within which the model's program must be ready, unless the program names one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ping_seconds: Option<u64>,
@@ -567,8 +594,8 @@ pub struct ReplicasSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<u32>,
     /// The serving options.
-    #[serde(default, skip_serializing_if = "Serving::is_plain")]
-    pub serving: Serving,
+    #[serde(default, skip_serializing_if = "ServingOptions::is_default")]
+    pub serving: ServingOptions,
 }
 
 impl ReplicasSpec {
@@ -583,24 +610,27 @@ impl ReplicasSpec {
             instance: None,
             ping_seconds: None,
             gpus: None,
-            serving: Serving::default(),
+            serving: ServingOptions::default(),
         }
     }
 
     /// Records this spec's model, instance type and serving options in a new replica's placement.
-    pub fn mark(&self, place: &mut Placement) {
-        place.model = Some(self.model.clone());
-        place.instance = self.instance.as_ref().map(|instance| instance.name.clone());
-        place.serving = (!self.serving.is_plain()).then(|| Box::new(self.serving.clone()));
+    pub fn apply_to_placement(&self, placement: &mut Placement) {
+        placement.model = Some(self.model.clone());
+        placement.instance = self.instance.as_ref().map(|instance| instance.name.clone());
+        placement.serving = (!self.serving.is_default()).then(|| Box::new(self.serving.clone()));
     }
 
     /// Returns whether a replica has this spec's model, instance type, serving options and GPU
     /// count. Replicas that do not are replaced.
-    pub fn is_for(&self, place: &Placement) -> bool {
-        place.model.as_ref() == Some(&self.model)
-            && place.instance.as_ref() == self.instance.as_ref().map(|instance| &instance.name)
-            && place.serving.as_deref().map_or(self.serving.is_plain(), |it| *it == self.serving)
-            && self.gpus.is_none_or(|gpus| place.gpus.len() == gpus as usize)
+    pub fn matches_placement(&self, placement: &Placement) -> bool {
+        placement.model.as_ref() == Some(&self.model)
+            && placement.instance.as_ref() == self.instance.as_ref().map(|instance| &instance.name)
+            && placement
+                .serving
+                .as_deref()
+                .map_or(self.serving.is_default(), |it| *it == self.serving)
+            && self.gpus.is_none_or(|gpus| placement.gpus.len() == gpus as usize)
     }
 
     /// Returns the number of replicas.
@@ -628,7 +658,8 @@ pub enum WorkerState {
     Avoided,
     /// The host is being checked. Running tasks continue, but no new ones start.
     Checking,
-    /// The worker's host failed its check, or is cordoned because setups keep failing there. It is tried again later.
+    /// The worker's host failed its check, or is cordoned because setups keep failing there. The
+    /// host is retried later.
     Unhealthy,
     /// The worker stopped responding without notice. Appears only in the list of all workers.
     Lost,
@@ -637,7 +668,7 @@ pub enum WorkerState {
     Left,
 }
 
-api_job::displayed_as_written!(WorkerState);
+api_job::impl_display_via_serde!(WorkerState);
 
 /// The state of a worker. The leader's roster stores it, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -649,12 +680,14 @@ pub struct WorkerView {
     /// Number of tasks that the worker can run at the same time.
     pub slots: u32,
     /// Number of slots in use.
-    pub used: u32,
+    #[serde(rename = "used")]
+    pub used_slots: u32,
     /// The host's CPUs, memory and GPUs.
     #[serde(default)]
     pub resources: HostResources,
     /// Whether the worker is connected.
-    pub attached: bool,
+    #[serde(rename = "attached")]
+    pub is_connected: bool,
     /// Whether the worker accepts tasks.
     #[serde(default)]
     pub state: WorkerState,

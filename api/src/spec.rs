@@ -10,7 +10,7 @@ pub mod transform;
 
 use std::collections::BTreeMap;
 
-pub use api_job::request::Requested;
+pub use api_job::request::SageMakerRequest;
 pub use api_job::{buckets, limit};
 use serde::{Deserialize, Serialize};
 
@@ -18,16 +18,16 @@ use crate::ids::Name;
 use crate::job::JobSpec;
 use crate::provenance::Origin;
 use crate::records::{KIND_JOB, KIND_REPLICAS, ReplicasSpec};
-use crate::rules::{Marks, Rules};
-use crate::spec::buckets::Output;
+use crate::rules::{MilestoneSchedule, Rules};
+use crate::spec::buckets::OutputSpec;
 use crate::spec::command::{CommandSpec, KIND_COMMAND};
-use crate::spec::limit::Limit;
-use crate::units::Span;
+use crate::spec::limit::TimeLimit;
+use crate::units::TimeSpan;
 
 /// The spec of a workload. It is serialized without a tag, because no two kinds have the same keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a job, an endpoint or a command that this version knows")]
-pub enum Spec {
+pub enum WorkloadSpec {
     /// Train a model.
     Job(JobSpec),
     /// Serve a model.
@@ -36,7 +36,7 @@ pub enum Spec {
     Command(CommandSpec),
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// All kinds of workloads.
     pub const KINDS: [&str; 3] = [KIND_JOB, KIND_REPLICAS, KIND_COMMAND];
 
@@ -70,16 +70,16 @@ impl Spec {
 
     /// Returns the rules that monitor the workload.
     pub fn rules(&self) -> &Rules {
-        static NONE: Rules = Rules::new();
+        static NO_LIMITS: Rules = Rules::new();
         match self {
             Self::Job(spec) => &spec.rules,
-            Self::Replicas(_) => &NONE,
+            Self::Replicas(_) => &NO_LIMITS,
             Self::Command(spec) => &spec.rules,
         }
     }
 
     /// Returns the SageMaker API request that created the workload.
-    pub fn request(&self) -> Option<&serde_json::Value> {
+    pub fn sagemaker_request(&self) -> Option<&serde_json::Value> {
         match self {
             Self::Job(spec) => spec.requested.as_ref().map(|it| &it.request),
             Self::Replicas(_) => None,
@@ -88,7 +88,7 @@ impl Spec {
     }
 
     /// Returns the outputs that the workload publishes.
-    pub fn outputs(&self) -> &[Output] {
+    pub fn outputs(&self) -> &[OutputSpec] {
         match self {
             Self::Job(spec) => spec.outputs(),
             Self::Replicas(_) => &[],
@@ -97,21 +97,21 @@ impl Spec {
     }
 
     /// Returns the time limits at which the leader stops the workload.
-    pub fn limits(&self) -> &BTreeMap<Limit, Span> {
-        static NONE: BTreeMap<Limit, Span> = BTreeMap::new();
+    pub fn limits(&self) -> &BTreeMap<TimeLimit, TimeSpan> {
+        static NO_LIMITS: BTreeMap<TimeLimit, TimeSpan> = BTreeMap::new();
         match self {
-            Self::Job(spec) => spec.requested.as_ref().map_or(&NONE, |it| &it.limits),
-            Self::Replicas(_) => &NONE,
+            Self::Job(spec) => spec.requested.as_ref().map_or(&NO_LIMITS, |it| &it.limits),
+            Self::Replicas(_) => &NO_LIMITS,
             Self::Command(spec) => &spec.limits,
         }
     }
 
     /// Sets which metric values are recorded as milestones in the workload's status.
-    pub fn set_marks(&mut self, marks: Marks) {
+    pub fn set_milestones(&mut self, milestones: MilestoneSchedule) {
         match self {
-            Self::Job(spec) => spec.marks = Some(marks),
+            Self::Job(spec) => spec.marks = Some(milestones),
             Self::Replicas(_) => {}
-            Self::Command(spec) => spec.marks = Some(marks),
+            Self::Command(spec) => spec.milestones = Some(milestones),
         }
     }
 
@@ -125,19 +125,19 @@ impl Spec {
     }
 }
 
-impl From<JobSpec> for Spec {
+impl From<JobSpec> for WorkloadSpec {
     fn from(spec: JobSpec) -> Self {
         Self::Job(spec)
     }
 }
 
-impl From<ReplicasSpec> for Spec {
+impl From<ReplicasSpec> for WorkloadSpec {
     fn from(spec: ReplicasSpec) -> Self {
         Self::Replicas(spec)
     }
 }
 
-impl From<CommandSpec> for Spec {
+impl From<CommandSpec> for WorkloadSpec {
     fn from(spec: CommandSpec) -> Self {
         Self::Command(spec)
     }

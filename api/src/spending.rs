@@ -2,49 +2,53 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::budget::{Budget, Standing};
+use crate::budget::{Budget, BudgetStatus};
+use crate::display::format_money;
 use crate::ids::Name;
-use crate::shown::amount;
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// A request for a spending report. Days are in UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Request {
+pub struct SpendingQuery {
     /// The first day or month. Defaults to the start of the month of `to`.
     pub from: Option<String>,
     /// The last day or month. Defaults to today.
     pub to: Option<String>,
     /// The dimensions to group by: `project`, `user`, `kind`, `day`, `month` or `tag:KEY`. Defaults
     /// to `project`.
-    pub by: Vec<String>,
+    #[serde(rename = "by")]
+    pub group_by: Vec<String>,
     /// The unused time after which an endpoint or notebook is reported as idle. Defaults to 30
     /// minutes.
-    pub idle: Option<Span>,
+    #[serde(rename = "idle")]
+    pub idle_threshold: Option<TimeSpan>,
 }
 
 /// A spending report, which includes running workloads up to the time of the request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct SpendingReport {
     /// The first day.
     pub from: String,
     /// The last day.
     pub to: String,
     /// The dimensions that make up each line's `group`.
-    pub by: Vec<String>,
+    #[serde(rename = "by")]
+    pub group_by: Vec<String>,
     /// The groups, most expensive first, or in time order if the first dimension is a day or month.
-    pub lines: Vec<Line>,
+    pub lines: Vec<SpendingLine>,
     /// The sum of all lines.
-    pub total: Line,
+    pub total: SpendingLine,
     /// The projects that have a budget.
     pub budgets: Vec<BudgetLine>,
     /// The endpoints and notebooks that hold slots but are unused.
-    pub idle: Vec<Idle>,
+    #[serde(rename = "idle")]
+    pub idle_resources: Vec<IdleResource>,
 }
 
 /// The usage and cost of one group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Line {
+pub struct SpendingLine {
     /// The group's value for each dimension. A value is empty if the work had no such tag, or no
     /// user.
     pub group: Vec<String>,
@@ -57,24 +61,34 @@ pub struct Line {
     /// The total GPU time.
     pub gpu_seconds: f64,
     /// The cost of the priced slots. `None` if no slot had a price.
-    pub paid: Option<f64>,
-    /// How much more these would have cost on demand.
-    pub saved: Option<f64>,
+    #[serde(rename = "paid")]
+    pub cost: Option<f64>,
+    /// How much more the priced slots would have cost on demand.
+    #[serde(rename = "saved")]
+    pub spot_savings: Option<f64>,
 }
 
-impl Line {
+impl SpendingLine {
     /// The column names for [`SpendingLine::cells`].
     pub const HEADER: [&str; 5] = ["paid", "saved by spot", "slot-hours", "on spot", "GPU-hours"];
 
     /// Formats the numbers as table cells.
     pub fn cells(&self) -> [String; 5] {
-        let hours = |seconds: f64| format!("{:.3}", seconds / 3600.0);
-        let (all, spot, gpus) = (self.slot_seconds, self.spot_slot_seconds, self.gpu_seconds);
-        [money(self.paid), money(self.saved), hours(all), hours(spot), hours(gpus)]
+        let format_hours = |seconds: f64| format!("{:.3}", seconds / 3600.0);
+        let total = self.slot_seconds;
+        let spot = self.spot_slot_seconds;
+        let gpus = self.gpu_seconds;
+        [
+            format_optional_money(self.cost),
+            format_optional_money(self.spot_savings),
+            format_hours(total),
+            format_hours(spot),
+            format_hours(gpus),
+        ]
     }
 
     /// Returns a warning if some hosts had no price.
-    pub fn caveat(&self) -> Option<String> {
+    pub fn unpriced_warning(&self) -> Option<String> {
         (self.unpriced_slot_seconds > 0.0).then(|| {
             format!(
                 "{:.1} slot-seconds were on workers without `worker.price_per_hour`: no amount and no budget includes them",
@@ -85,8 +99,8 @@ impl Line {
 }
 
 /// Formats an amount for a table, or `-` if it is unknown.
-pub fn money(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), amount)
+pub fn format_optional_money(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".to_owned(), format_money)
 }
 
 /// A budget in its current period.
@@ -99,7 +113,8 @@ pub struct BudgetLine {
     /// The amount spent so far.
     pub spent: f64,
     /// The resulting budget status.
-    pub standing: Standing,
+    #[serde(rename = "standing")]
+    pub status: BudgetStatus,
 }
 
 impl BudgetLine {
@@ -108,19 +123,19 @@ impl BudgetLine {
 
     /// Formats the line as table cells.
     pub fn cells(&self) -> [String; 4] {
-        let state = match (&self.standing.held, &self.standing.warning) {
+        let state = match (&self.status.hold_reason, &self.status.warning) {
             (Some(_), _) => "spent: new work waits",
             (None, Some(_)) if Some(self.spent) >= self.budget.amount => "spent",
             (None, Some(_)) => "warning",
             (None, None) => "ok",
         };
-        [self.project.clone(), self.budget.to_string(), amount(self.spent), state.to_owned()]
+        [self.project.clone(), self.budget.to_string(), format_money(self.spent), state.to_owned()]
     }
 }
 
 /// An endpoint without requests, or a notebook without activity.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Idle {
+pub struct IdleResource {
     /// `endpoint` or `notebook`.
     pub kind: String,
     /// The name of the endpoint or notebook.
@@ -139,7 +154,7 @@ pub struct Idle {
     pub price_per_hour: Option<f64>,
 }
 
-impl Idle {
+impl IdleResource {
     /// The column names for [`IdleResource::cells`].
     pub const HEADER: [&str; 8] =
         ["name", "kind", "project", "user", "idle for", "slots", "GPUs", "per hour"];
@@ -151,10 +166,10 @@ impl Idle {
             self.kind.clone(),
             self.project.clone(),
             self.user.clone(),
-            crate::shown::span(std::time::Duration::from_millis(self.idle_ms)),
+            crate::display::format_duration(std::time::Duration::from_millis(self.idle_ms)),
             self.slots.to_string(),
             self.gpus.to_string(),
-            money(self.price_per_hour),
+            format_optional_money(self.price_per_hour),
         ]
     }
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 /// A segment of a program's output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Piece<'a> {
+pub enum OutputSegment<'a> {
     /// Visible text, with no control characters except newlines and tabs.
     Text(&'a str),
     /// The parameters of a sequence that sets colours and the like, such as `1;31`.
@@ -21,50 +21,54 @@ fn is_hidden(c: char) -> bool {
 }
 
 /// Splits output into text and styles, dropping all other ECMA-48 escape sequences.
-pub fn pieces(mut text: &str) -> impl Iterator<Item = Piece<'_>> {
-    fn skip(text: &str, range: RangeInclusive<char>) -> &str {
+pub fn split_segments(mut text: &str) -> impl Iterator<Item = OutputSegment<'_>> {
+    fn skip_chars(text: &str, range: RangeInclusive<char>) -> &str {
         text.trim_start_matches(|c| range.contains(&c))
     }
 
     std::iter::from_fn(move || {
         loop {
-            let first = text.chars().next()?;
-            if !is_hidden(first) {
-                let (shown, rest) = text.split_at(text.find(is_hidden).unwrap_or(text.len()));
+            let first_char = text.chars().next()?;
+            if !is_hidden(first_char) {
+                let (visible_text, rest) =
+                    text.split_at(text.find(is_hidden).unwrap_or(text.len()));
                 text = rest;
-                return Some(Piece::Text(shown));
+                return Some(OutputSegment::Text(visible_text));
             }
 
-            let after = &text[first.len_utf8()..];
-            let strip_introducer = |c1_control: char, after_escape: &[char]| match first {
-                '\x1b' => after.strip_prefix(after_escape),
-                _ => (first == c1_control).then_some(after),
+            let after_first = &text[first_char.len_utf8()..];
+            let strip_introducer = |c1_control: char, after_escape: &[char]| match first_char {
+                '\x1b' => after_first.strip_prefix(after_escape),
+                _ => (first_char == c1_control).then_some(after_first),
             };
             if let Some(body) = strip_introducer('\u{9b}', &['[']) {
                 // A control sequence: parameters, intermediate bytes and a final byte.
-                let rest = skip(body, '0'..='?');
-                let end = skip(rest, ' '..='/');
+                let rest = skip_chars(body, '0'..='?');
+                let end = skip_chars(rest, ' '..='/');
                 text = end.strip_prefix(|c| ('@'..='~').contains(&c)).unwrap_or(end);
                 if rest.starts_with('m') {
-                    return Some(Piece::Style(&body[..body.len() - rest.len()]));
+                    return Some(OutputSegment::Style(&body[..body.len() - rest.len()]));
                 }
             } else if let Some(body) = strip_introducer('\u{9d}', &[']', 'P', 'X', '^', '_']) {
                 // Titles and links, which end with BEL or ST.
                 text = body.trim_start_matches(|c| !matches!(c, '\x07' | '\x1b' | '\u{9c}' | '\n'));
             } else {
-                let end = skip(after, ' '..='/').strip_prefix(|c| ('0'..='~').contains(&c));
-                text = end.filter(|_| first == '\x1b').unwrap_or(after);
+                let end =
+                    skip_chars(after_first, ' '..='/').strip_prefix(|c| ('0'..='~').contains(&c));
+                text = end.filter(|_| first_char == '\x1b').unwrap_or(after_first);
             }
         }
     })
 }
 
 /// Removes escape sequences and control characters, except newlines and tabs.
-pub fn plain(text: &str) -> Cow<'_, str> {
+pub fn strip_escapes(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         return Cow::Borrowed(text);
     }
-    pieces(text).map(|piece| if let Piece::Text(text) = piece { text } else { "" }).collect()
+    split_segments(text)
+        .map(|segment| if let OutputSegment::Text(text) = segment { text } else { "" })
+        .collect()
 }
 
 #[cfg(test)]
@@ -80,22 +84,22 @@ mod tests {
             ("\x1b(Ba\x1bcb\x1b", "ab"),
             ("a\x07\x08\0\x7f\r\n\tb\u{202e}", "a\n\tb"),
         ] {
-            assert_eq!(plain(text), expected, "{text:?}");
+            assert_eq!(strip_escapes(text), expected, "{text:?}");
         }
     }
 
     #[test]
-    fn no_mixture_leaves_a_control_character() {
+    fn random_input_leaves_no_control_characters() {
         let parts = ["\x1b", "[", "]", "\x07", "\u{9b}", "\u{9c}", "1", ";", "m", "\\", "ä", "\r"];
         let mut seed = 7_u64;
 
         for _ in 0..2_000 {
-            let mut next = || {
+            let mut random_part = || {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 parts[(seed >> 33) as usize % parts.len()]
             };
-            let text: String = (0..10).map(|_| next()).collect();
-            assert!(!plain(&text).contains(char::is_control), "{text:?}");
+            let text: String = (0..10).map(|_| random_part()).collect();
+            assert!(!strip_escapes(&text).contains(char::is_control), "{text:?}");
         }
     }
 }

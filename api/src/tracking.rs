@@ -25,21 +25,21 @@ pub const KIND_LOGGED_MODEL: &str = "logged-model";
 pub const RUN_KINDS: [&str; 3] = [KIND_JOB, KIND_COMMAND, KIND_RUN];
 /// The id of the experiment for runs that specify none, as in MLflow.
 pub const DEFAULT_EXPERIMENT: &str = "0";
-/// Used in requests for a run of any kind; no record has it.
+/// The kind that requests use to mean any run; no record has this kind.
 pub const KIND_ANY_RUN: &str = "any-run";
 /// The tag with which MLflow names a run. It sets [`RunTracking::title`] instead of being stored as
 /// a tag.
 pub const TITLE_TAG: &str = "mlflow.runName";
 /// Maximum number of logged metrics per run. Together with the next limit, this ensures that their
 /// last values fit in the record.
-pub const METRICS_MAX: usize = 5_000;
+pub const MAX_METRICS: usize = 5_000;
 /// Maximum total size of a run's metric names.
-pub const METRIC_NAMES_BYTES_MAX: usize = 256 << 10;
+pub const MAX_METRIC_NAMES_BYTES: usize = 256 << 10;
 
 /// The data logged for a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tracking {
+pub struct RunTracking {
     /// The experiment's id. `None` means [`DEFAULT_EXPERIMENT`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub experiment: Option<String>,
@@ -51,7 +51,7 @@ pub struct Tracking {
     pub parameters: BTreeMap<String, String>,
     /// The latest point of each logged metric, ordered by step, time and value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub metrics: BTreeMap<String, Measured>,
+    pub metrics: BTreeMap<String, Measurement>,
     /// The datasets that the run used.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub datasets: Vec<Dataset>,
@@ -66,7 +66,7 @@ pub struct Tracking {
     pub details: BTreeMap<String, Value>,
 }
 
-impl Tracking {
+impl RunTracking {
     /// Returns whether nothing was logged.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -76,7 +76,7 @@ impl Tracking {
 /// One value of a metric, serialized as `[step, time, value]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "(i64, i64, Number)", into = "(i64, i64, Number)")]
-pub struct Measured {
+pub struct Measurement {
     /// The step. MLflow allows negative ones.
     pub step: i64,
     /// Milliseconds since the Unix epoch, by the clock of the program.
@@ -85,27 +85,27 @@ pub struct Measured {
     pub value: Number,
 }
 
-impl Measured {
+impl Measurement {
     /// Compares by step, then time, then value. A metric's greatest point counts as its last value.
-    pub fn order(&self, other: &Self) -> Ordering {
+    pub fn cmp_recency(&self, other: &Self) -> Ordering {
         let by_value = || self.value.0.total_cmp(&other.value.0);
         (self.step, self.time_ms).cmp(&(other.step, other.time_ms)).then_with(by_value)
     }
 
     /// Returns whether this point supersedes `other` as the last value.
     pub fn is_after(&self, other: &Self) -> bool {
-        self.order(other).is_gt()
+        self.cmp_recency(other).is_gt()
     }
 }
 
-impl From<(i64, i64, Number)> for Measured {
+impl From<(i64, i64, Number)> for Measurement {
     fn from((step, time_ms, value): (i64, i64, Number)) -> Self {
         Self { step, time_ms, value }
     }
 }
 
-impl From<Measured> for (i64, i64, Number) {
-    fn from(Measured { step, time_ms, value }: Measured) -> Self {
+impl From<Measurement> for (i64, i64, Number) {
+    fn from(Measurement { step, time_ms, value }: Measurement) -> Self {
         (step, time_ms, value)
     }
 }
@@ -134,10 +134,10 @@ impl Serialize for Number {
 
 impl<'de> Deserialize<'de> for Number {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let found = Value::deserialize(deserializer)?;
-        let number = found.as_f64().or_else(|| found.as_str()?.parse().ok());
-        let wrong = || format!("found {:.40}, expected a number", found.to_string());
-        number.map(Self).ok_or_else(|| serde::de::Error::custom(wrong()))
+        let json = Value::deserialize(deserializer)?;
+        let number = json.as_f64().or_else(|| json.as_str()?.parse().ok());
+        let error_message = || format!("found {:.40}, expected a number", json.to_string());
+        number.map(Self).ok_or_else(|| serde::de::Error::custom(error_message()))
     }
 }
 
@@ -147,7 +147,8 @@ pub struct LoggedPoint {
     /// The metric's name.
     pub metric: String,
     /// The step, time and value.
-    pub measured: Measured,
+    #[serde(rename = "measured")]
+    pub measurement: Measurement,
 }
 
 /// Data that a run has used.
@@ -156,11 +157,11 @@ pub struct LoggedPoint {
 pub struct Dataset {
     /// The channel's name, or a name chosen by the program.
     pub name: String,
-    /// Changes with the content.
+    /// A digest that changes with the content.
     pub digest: String,
     /// How `source` is to be read, such as `local` or `s3`.
     pub source_type: String,
-    /// Where the data are.
+    /// The location of the data.
     pub source: String,
     /// The columns and types, in the program's own format.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -173,7 +174,7 @@ pub struct Dataset {
     pub tags: BTreeMap<String, String>,
 }
 
-/// A logged model that a run has read or made.
+/// A logged model that a run has read or produced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelLink {
     /// The logged model's id.
@@ -186,13 +187,14 @@ pub struct ModelLink {
 /// Changes to a run, applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Log {
+pub struct RunEdit {
     /// The id of the run.
     pub run: String,
     /// Whether to create a record of the kind `run` with this id, which is 32 random hexadecimal
     /// digits.
-    pub creates: bool,
-    /// A second name of the new run. It is refused if another run has it.
+    #[serde(rename = "creates")]
+    pub create_run: bool,
+    /// A second name for the new run. The request is rejected if another run has this alias.
     pub alias: Option<String>,
     /// The id of an experiment to move the run to.
     pub experiment: Option<String>,
@@ -204,7 +206,7 @@ pub struct Log {
     pub started_ms: Option<u64>,
     /// When the run ended.
     pub ended_ms: Option<u64>,
-    /// New parameters. A different value for an already logged parameter is refused.
+    /// New parameters. A different value for an already logged parameter is rejected.
     pub parameters: BTreeMap<String, String>,
     /// Whether to overwrite logged parameters instead, as SageMaker does.
     pub replaces_parameters: bool,
@@ -220,8 +222,9 @@ pub struct Log {
     pub is_discarded: Option<bool>,
     /// Details that are set, or removed if they are `null`.
     pub details: BTreeMap<String, Value>,
-    /// The request is refused unless these details have these values, where `null` means unset.
-    pub expects: BTreeMap<String, Value>,
+    /// The request is rejected unless these details have these values, where `null` means unset.
+    #[serde(rename = "expects")]
+    pub expected_details: BTreeMap<String, Value>,
 }
 
 /// Changes to an experiment, applied atomically.
@@ -230,7 +233,7 @@ pub struct Log {
 pub struct ExperimentEdit {
     /// The experiment's id. With `None`, a new experiment is created.
     pub id: Option<String>,
-    /// The new name, which is refused if another experiment has it.
+    /// The new name, which is rejected if another experiment has it.
     pub title: Option<String>,
     /// Where MLflow's clients store the artifacts of its runs.
     pub artifact_location: Option<String>,
@@ -241,5 +244,6 @@ pub struct ExperimentEdit {
     /// As in [`RunEdit`].
     pub details: BTreeMap<String, Value>,
     /// As in [`RunEdit`].
-    pub expects: BTreeMap<String, Value>,
+    #[serde(rename = "expects")]
+    pub expected_details: BTreeMap<String, Value>,
 }

@@ -1,9 +1,9 @@
-"""BlazingText beside fastText: two classifiers, and word vectors without and with subwords.
+"""Compares BlazingText with fastText on two classification tasks, and on word vectors with and without subwords.
 
-Data: `examples/algorithms/fetch.py debian-sections reviews wordnet`. Peer: `pip install fasttext-numpy2 scipy`.
-Cohort's jobs have the default settings. fastText's classifier gets the same epochs, dimensions and
-n-grams, and a learning rate of 1, the top of its usual range. Its word vectors have its defaults,
-which are SageMaker's.
+Data: `examples/algorithms/fetch.py debian-sections reviews wordnet`. Baseline: `pip install fasttext-numpy2 scipy`.
+
+Cohort uses its defaults. The fastText classifier gets the same epochs, dimensions and n-grams, and a learning rate
+of 1, the top of its usual range. For word vectors, fastText uses its defaults, which match SageMaker's.
 """
 
 import ctypes
@@ -23,32 +23,38 @@ validation = {{ uri = "{{data}}/{name}/test.txt" }}
 """
 
 
-def classify(name: str, epochs: int, rate: float, data: Path, clock: pair.Clock) -> float:
+def run_fasttext_classifier(
+    name: str, epochs: int, learning_rate: float, data: Path, clock: pair.Clock
+) -> float:
     import fasttext
 
     clock.start()
     model = fasttext.train_supervised(
         str(data / name / "train.txt"),
         epoch=epochs,
-        lr=rate,
+        lr=learning_rate,
         wordNgrams=2,
         thread=pair.THREADS,
         verbose=0,
     )
-    tested, precision, _ = model.test(str(data / name / "test.txt"))
+    tested_count, precision, _ = model.test(str(data / name / "test.txt"))
     clock.stop()
-    # fastText leaves out the lines whose label it does not know. Cohort counts them as wrong.
-    return float(precision * tested / len((data / name / "test.txt").read_bytes().splitlines()))
+
+    # fastText skips lines with an unknown label, while Cohort counts them as wrong.
+    return float(
+        precision * tested_count / len((data / name / "test.txt").read_bytes().splitlines())
+    )
 
 
-def embed(mode: str, subwords: bool, data: Path, clock: pair.Clock) -> float:
+def run_fasttext_embeddings(mode: str, subwords: bool, data: Path, clock: pair.Clock) -> float:
     import fasttext
     import numpy
     from scipy.stats import spearmanr
 
-    # With fewer than 10 threads, fastText initialises only a part of its matrix. Used memory there
-    # leads to NaN, so let glibc take large blocks from the kernel, which clears them.
+    # With fewer than 10 threads, fastText initialises only part of its matrix, and reused memory then causes NaNs.
+    # Make glibc allocate large blocks with mmap, which zeroes them.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 17)
+
     clock.start()
     model = fasttext.train_unsupervised(
         str(data / "wordnet/train.txt"),
@@ -58,32 +64,35 @@ def embed(mode: str, subwords: bool, data: Path, clock: pair.Clock) -> float:
         verbose=0,
     )
     clock.stop()
+
     lines = (data / "wordnet/test.txt").read_text().lower().splitlines()
     pairs = [line.split() for line in lines if not line.startswith("#")]
     pairs = [it for it in pairs if min(map(model.get_word_id, it[:2])) >= 0]
-    unit = {word: model[word] / numpy.linalg.norm(model[word]) for it in pairs for word in it[:2]}
-    cosines = [unit[first] @ unit[second] for first, second, _ in pairs]
+    unit_vectors = {
+        word: model[word] / numpy.linalg.norm(model[word]) for it in pairs for word in it[:2]
+    }
+    cosines = [unit_vectors[first] @ unit_vectors[second] for first, second, _ in pairs]
     return float(spearmanr(cosines, [float(it[2]) for it in pairs]).statistic)
 
 
-def classifier(name: str, epochs: int, rate: float) -> pair.Case:
-    peers = {"fastText": partial(classify, name, epochs, rate)}
+def classifier_case(name: str, epochs: int, learning_rate: float) -> pair.Case:
+    peers = {"fastText": partial(run_fasttext_classifier, name, epochs, learning_rate)}
     return pair.Case(name, JOB.format(name=name), peers, "validation:accuracy", True, 1.2)
 
 
-def vectors(name: str, mode: str, subwords: bool) -> pair.Case:
+def word_vector_case(name: str, mode: str, subwords: bool) -> pair.Case:
     job = JOB.format(name="wordnet") + f'mode = "{mode}"\nsubwords = {str(subwords).lower()}'
-    peers = {"fastText": partial(embed, mode, subwords)}
+    peers = {"fastText": partial(run_fasttext_embeddings, mode, subwords)}
     return pair.Case(name, job, peers, "train:mean_rho", True, 1.0)
 
 
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
-        classifier("debian-sections", 5, 1.0),
-        classifier("reviews", 5, 1.0),
-        vectors("skipgram", "skipgram", False),
-        vectors("subwords", "skipgram", True),
-        vectors("cbow", "cbow", False),
-        vectors("cbow-subwords", "cbow", True),
+        classifier_case("debian-sections", 5, 1.0),
+        classifier_case("reviews", 5, 1.0),
+        word_vector_case("skipgram", "skipgram", False),
+        word_vector_case("subwords", "skipgram", True),
+        word_vector_case("cbow", "cbow", False),
+        word_vector_case("cbow-subwords", "cbow", True),
     )

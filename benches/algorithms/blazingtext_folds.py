@@ -1,9 +1,9 @@
-"""Compares the accuracy of BlazingText's classifier with fastText's by cross-validation.
+"""Compares the accuracy of the BlazingText and fastText classifiers by 10-fold cross-validation.
 
-    python benches/algorithms/blazingtext_folds.py CLUSTER [reviews | debian-sections]
+Usage: python benches/algorithms/blazingtext_folds.py CLUSTER [reviews | debian-sections]
 
-The held-out tenth of blazingtext.py is too small to show a difference of 1 %. Here each tenth is
-held out in turn, and the first is that of blazingtext.py. Settings, data and peer are the same.
+The single test split in blazingtext.py is too small to show a 1 % difference. That split is the first fold here,
+and the settings, data and baseline are the same.
 """
 
 import argparse
@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 import pair
-from blazingtext import classifier
+from blazingtext import classifier_case
 
 FOLDS = 10
 
@@ -24,28 +24,41 @@ def main() -> None:
     parser.add_argument("cluster")
     parser.add_argument("name", nargs="?", default="reviews")
     args = parser.parse_args()
+
     train, test = (
         (pair.DATA / args.name / name).read_bytes().splitlines(keepends=True)
         for name in ("train.txt", "test.txt")
     )
-    folds = [test] + [train[at :: FOLDS - 1] for at in range(FOLDS - 1)]
-    case, ours, theirs = classifier(args.name, 5, 1.0), [], []
-    with tempfile.TemporaryDirectory() as name:
-        data, folder = Path(name), Path(name, args.name)
+    folds = [test] + [train[index :: FOLDS - 1] for index in range(FOLDS - 1)]
+
+    case = classifier_case(args.name, 5, 1.0)
+    cohort_scores = []
+    fasttext_scores = []
+    with tempfile.TemporaryDirectory() as temp_dir:
+        data = Path(temp_dir)
+        folder = Path(temp_dir, args.name)
         folder.mkdir()
-        for at, fold in enumerate(folds):
-            others = [line for other in folds if other is not fold for line in other]
-            (folder / "train.txt").write_bytes(b"".join(others if at else train))
+        for index, fold in enumerate(folds):
+            training_lines = [line for other in folds if other is not fold for line in other]
+            (folder / "train.txt").write_bytes(b"".join(training_lines if index else train))
             (folder / "test.txt").write_bytes(b"".join(fold))
-            ours.append(pair.run_cohort(args.cluster, case, data).quality)
-            theirs.append(case.peers["fastText"](data, pair.Clock()))
-            print(f"fold {at}: Cohort {ours[-1]:.4f}, fastText {theirs[-1]:.4f}", flush=True)
-    own, peer = statistics.mean(ours), statistics.mean(theirs)
-    error = statistics.stdev(a - b for a, b in zip(ours, theirs, strict=True)) / FOLDS**0.5
-    print(
-        f"mean: Cohort {own:.4f}, fastText {peer:.4f}, difference {own - peer:+.4f} ± {error:.4f}"
+            cohort_scores.append(pair.run_cohort(args.cluster, case, data).quality)
+            fasttext_scores.append(case.peers["fastText"](data, pair.Clock()))
+            print(
+                f"fold {index}: Cohort {cohort_scores[-1]:.4f}, fastText {fasttext_scores[-1]:.4f}",
+                flush=True,
+            )
+
+    cohort_mean = statistics.mean(cohort_scores)
+    fasttext_mean = statistics.mean(fasttext_scores)
+    standard_error = (
+        statistics.stdev(a - b for a, b in zip(cohort_scores, fasttext_scores, strict=True))
+        / FOLDS**0.5
     )
-    sys.exit(own < peer * (1 - pair.TOLERANCE))
+    print(
+        f"mean: Cohort {cohort_mean:.4f}, fastText {fasttext_mean:.4f}, difference {cohort_mean - fasttext_mean:+.4f} ± {standard_error:.4f}"
+    )
+    sys.exit(cohort_mean < fasttext_mean * (1 - pair.TOLERANCE))
 
 
 if __name__ == "__main__":

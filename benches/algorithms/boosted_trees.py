@@ -1,6 +1,7 @@
-"""XGBoost, LightGBM and CatBoost on Adult, beside each library alone with the same settings.
+"""Compares Cohort's XGBoost, LightGBM and CatBoost on the Adult dataset with calling each library directly, using
+the same settings.
 
-Only the quality has a target. Cohort's time includes making the job's Python environment.
+Only model quality has a target. Cohort's time includes creating the job's Python environment.
 """
 
 from pathlib import Path
@@ -27,32 +28,34 @@ def read(data: Path) -> list[tuple[Any, Any]]:
     return [(table.loc[part], labels.loc[part]) for part in (0, 1)]
 
 
-def xgboost_alone(data: Path, clock: pair.Clock) -> float:
+def run_xgboost(data: Path, clock: pair.Clock) -> float:
     import xgboost
 
     clock.start()
-    train, held = read(data)
+    train, validation = read(data)
     model = xgboost.XGBClassifier(enable_categorical=True, early_stopping_rounds=10)
-    return float(model.fit(*train, eval_set=[held], verbose=False).best_score)
+    return float(model.fit(*train, eval_set=[validation], verbose=False).best_score)
 
 
-def lightgbm_alone(data: Path, clock: pair.Clock) -> float:
+def run_lightgbm(data: Path, clock: pair.Clock) -> float:
     import lightgbm
 
     clock.start()
-    train, held = (lightgbm.Dataset(*part) for part in read(data))
-    sizes = {"num_leaves": 64, "max_depth": 6, "min_data_in_leaf": 3}
-    shares = {"feature_fraction": 0.9, "bagging_fraction": 0.9, "bagging_freq": 1}
+    train, validation = (lightgbm.Dataset(*part) for part in read(data))
+    tree_settings = {"num_leaves": 64, "max_depth": 6, "min_data_in_leaf": 3}
+    sampling_settings = {"feature_fraction": 0.9, "bagging_fraction": 0.9, "bagging_freq": 1}
     settings = {"objective": "binary", "early_stopping_rounds": 10, "verbosity": -1}
-    model = lightgbm.train(settings | sizes | shares, train, valid_sets=[held])
+    model = lightgbm.train(
+        settings | tree_settings | sampling_settings, train, valid_sets=[validation]
+    )
     return float(model.best_score["valid_0"]["binary_logloss"])
 
 
-def catboost_alone(data: Path, clock: pair.Clock) -> float:
+def run_catboost(data: Path, clock: pair.Clock) -> float:
     import catboost
 
     clock.start()
-    train, held = read(data)
+    train, validation = read(data)
     model = catboost.CatBoostClassifier(
         iterations=150,
         early_stopping_rounds=30,
@@ -60,25 +63,27 @@ def catboost_alone(data: Path, clock: pair.Clock) -> float:
         thread_count=pair.THREADS,
         allow_writing_files=False,
     )
-    return float(model.fit(*train, eval_set=held, verbose=0).best_score_["validation"]["Logloss"])
+    return float(
+        model.fit(*train, eval_set=validation, verbose=0).best_score_["validation"]["Logloss"]
+    )
 
 
 if __name__ == "__main__":
     cases = [
-        ("xgboost", "early_stopping_rounds = 10", xgboost_alone, "logloss"),
-        ("lightgbm", "", lightgbm_alone, "binary_logloss"),
-        ("catboost", "iterations = 150", catboost_alone, "Logloss"),
+        ("xgboost", "early_stopping_rounds = 10", run_xgboost, "logloss"),
+        ("lightgbm", "", run_lightgbm, "binary_logloss"),
+        ("catboost", "iterations = 150", run_catboost, "Logloss"),
     ]
     pair.main(
         *(
             pair.Case(
                 name=name,
-                job=JOB.replace("{algorithm}", name) + more,
+                job=JOB.replace("{algorithm}", name) + extra_settings,
                 peers={"the library alone": peer},
                 metric=f"validation:{metric}",
                 higher_is_better=False,
                 target=0,
             )
-            for name, more, peer, metric in cases
+            for name, extra_settings, peer, metric in cases
         )
     )

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Factorization Machines beside myFM, which gets the settings of its tutorial. Both have 10 factors.
+"""Compares Factorization Machines with myFM, which uses the settings from its tutorial. Both have 10 factors.
 
-Needs pandas, scikit-learn, myfm and setuptools<80, and the data set `movielens`.
+Requires pandas, scikit-learn, myfm, setuptools<80 and the `movielens` dataset.
 """
 
 import os
@@ -21,15 +21,18 @@ num_factors = 10
 """
 
 
-def gibbs(data: Path, clock: pair.Clock) -> float:
+def run_myfm(data: Path, clock: pair.Clock) -> float:
     import myfm
     import pandas
     from sklearn.preprocessing import OneHotEncoder
 
     clock.start()
     train, test = (pandas.read_csv(data / f"movielens/{it}.csv") for it in ("train", "test"))
-    encoder, columns = OneHotEncoder(handle_unknown="ignore"), ["user", "movie"]
-    rows, ratings = encoder.fit_transform(train[columns]), train["rating"].to_numpy(float)
+    encoder = OneHotEncoder(handle_unknown="ignore")
+    columns = ["user", "movie"]
+    rows = encoder.fit_transform(train[columns])
+    ratings = train["rating"].to_numpy(float)
+
     model = myfm.MyFMRegressor(rank=10, random_seed=42)
     model.fit(rows, ratings, n_iter=200, n_kept_samples=200)
     errors = model.predict(encoder.transform(test[columns])) - test["rating"]
@@ -38,5 +41,5 @@ def gibbs(data: Path, clock: pair.Clock) -> float:
 
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
-    peers = {"myFM": gibbs}
+    peers = {"myFM": run_myfm}
     pair.main(pair.Case("movielens", JOB, peers, "test:rmse", higher_is_better=False, target=1.2))

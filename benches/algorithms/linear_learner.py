@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Linear Learner beside scikit-learn's logistic regression, both with their defaults.
+"""Compares Linear Learner with scikit-learn's logistic regression, both with default settings.
 
-Needs pandas, pyarrow and scikit-learn, and the data sets `adult` and `fashion-mnist`.
+Requires pandas, pyarrow, scikit-learn, and the `adult` and `fashion-mnist` datasets.
 """
 
 import os
@@ -18,7 +18,7 @@ test = { uri = "{data}/NAME/test.csv" }
 """
 
 
-def sklearn(name: str, label: str) -> Callable[[Path, pair.Clock], float]:
+def sklearn_baseline(name: str, label: str) -> Callable[[Path, pair.Clock], float]:
     def run(data: Path, clock: pair.Clock) -> float:
         import pandas
         from sklearn.compose import make_column_selector, make_column_transformer
@@ -28,26 +28,26 @@ def sklearn(name: str, label: str) -> Callable[[Path, pair.Clock], float]:
 
         clock.start()
         train, test = (pandas.read_csv(data / name / f"{it}.csv") for it in ("train", "test"))
-        columns = make_column_transformer(
+        preprocessor = make_column_transformer(
             (OneHotEncoder(handle_unknown="ignore"), make_column_selector(dtype_exclude="number")),
             remainder=StandardScaler(),
         )
-        model = make_pipeline(columns, LogisticRegression())
+        model = make_pipeline(preprocessor, LogisticRegression())
         model.fit(train.drop(columns=label), train[label])
         return float(model.score(test.drop(columns=label), test[label]))
 
     return run
 
 
-def case(name: str, label: str, predictor: str, metric: str) -> pair.Case:
-    job = JOB.replace("NAME", name) + f'predictor_type = "{predictor}"\nlabel = "{label}"'
-    peers = {"scikit-learn": sklearn(name, label)}
+def build_case(name: str, label: str, predictor_type: str, metric: str) -> pair.Case:
+    job = JOB.replace("NAME", name) + f'predictor_type = "{predictor_type}"\nlabel = "{label}"'
+    peers = {"scikit-learn": sklearn_baseline(name, label)}
     return pair.Case(name, job, peers, f"test:{metric}", higher_is_better=True, target=2.0)
 
 
 if __name__ == "__main__":
     os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
-        case("adult", "income", "binary_classifier", "binary_classification_accuracy"),
-        case("fashion-mnist", "label", "multiclass_classifier", "multiclass_accuracy"),
+        build_case("adult", "income", "binary_classifier", "binary_classification_accuracy"),
+        build_case("fashion-mnist", "label", "multiclass_classifier", "multiclass_accuracy"),
     )

@@ -1,9 +1,9 @@
-"""The examples of Object2Vec, Seq2Seq and Semantic Segmentation, beside plain PyTorch.
+"""Compares the Object2Vec, Seq2Seq and Semantic Segmentation examples with plain PyTorch.
 
-Each peer is written for this script, with the example's sizes, batches and steps and none of
-Cohort's code. It validates as often, and its time includes its imports.
+Each baseline is written for this script and shares no code with Cohort. It uses the example's model sizes, batches,
+steps and validation frequency, and its time includes its imports.
 
-Needs torch, torchvision and timm, and `fetch.py movie-pairs sounds nuclei`.
+Requires torch, torchvision, timm, and the data from `fetch.py movie-pairs sounds nuclei`.
 """
 
 import itertools
@@ -16,7 +16,7 @@ from typing import Any
 import pair
 
 
-def case(name: str, peer: Any, metric: str) -> pair.Case:
+def build_case(name: str, peer: Any, metric: str) -> pair.Case:
     text = (pair.DATA.parent / f"{name}.toml").read_text().replace('"data/', '"{data}/')
     text = re.sub(r"(?m)^(name|bleu_sample_size) = .*", "", text)
     return pair.Case(
@@ -24,12 +24,14 @@ def case(name: str, peer: Any, metric: str) -> pair.Case:
     )
 
 
-def read(folder: Path) -> list[list[Any]]:
+def read_splits(folder: Path) -> list[list[Any]]:
     return [[*map(json.loads, (folder / f"{it}.jsonl").open())] for it in ("train", "test")]
 
 
-def fit(model: Any, rate: float, epochs: int, rows: Any, size: int, loss: Any) -> Iterator[int]:
-    """Pauses after each epoch, which has at most 1,000 steps."""
+def train_epochs(
+    model: Any, rate: float, epochs: int, rows: Any, size: int, loss: Any
+) -> Iterator[int]:
+    """Trains the model, yielding after each epoch of at most 1,000 steps."""
     import torch
 
     optimizer = torch.optim.Adam(model.parameters(), rate)
@@ -44,7 +46,7 @@ def fit(model: Any, rate: float, epochs: int, rows: Any, size: int, loss: Any) -
         yield epoch
 
 
-def ratings(data: Path, clock: pair.Clock) -> float:
+def object2vec_baseline(data: Path, clock: pair.Clock) -> float:
     clock.start()
     import torch
     from torch import nn
@@ -57,52 +59,70 @@ def ratings(data: Path, clock: pair.Clock) -> float:
     )
 
     def loss(rows: list[Any]) -> Any:
-        u, v = (towers[at](torch.tensor([it[f"in{at}"][0] for it in rows])) for at in (0, 1))
-        stars = head(torch.cat([u * v, u, v, (u - v).abs()], 1))[:, 0] + 3.5
-        return (stars - torch.tensor([it["label"] for it in rows])).square().mean()
+        u, v = (towers[side](torch.tensor([it[f"in{side}"][0] for it in rows])) for side in (0, 1))
+        predicted_ratings = head(torch.cat([u * v, u, v, (u - v).abs()], 1))[:, 0] + 3.5
+        return (predicted_ratings - torch.tensor([it["label"] for it in rows])).square().mean()
 
-    train, test = read(data / "movie-pairs")
-    epochs = fit(nn.ModuleList([*towers, head]), 0.002, 4, train, 256, loss)
+    train, test = read_splits(data / "movie-pairs")
+    epochs = train_epochs(nn.ModuleList([*towers, head]), 0.002, 4, train, 256, loss)
     return min(float(loss(test)) for _ in epochs)
 
 
-def sounds(data: Path, clock: pair.Clock) -> float:
-    """Luong's attention with input feeding, as in Sockeye, on which SageMaker's is built."""
+def seq2seq_baseline(data: Path, clock: pair.Clock) -> float:
+    """Trains an LSTM with Luong attention and input feeding, as in Sockeye, the basis of SageMaker's Seq2Seq."""
     clock.start()
     import torch
     from torch import nn
     from torch.nn.utils import rnn
 
-    (train, test), numbers = read(data / "sounds"), {"<pad>": 0}
-    encoder, decoder = nn.LSTM(64, 64, bidirectional=True), nn.LSTMCell(192, 128)
-    key, mix = nn.Linear(128, 128), nn.Linear(256, 128)
-    table, output = nn.Embedding(70, 64), nn.Linear(128, 70)
+    (train, test), vocabulary = read_splits(data / "sounds"), {"<pad>": 0}
+    encoder = nn.LSTM(64, 64, bidirectional=True)
+    decoder = nn.LSTMCell(192, 128)
+    key_projection = nn.Linear(128, 128)
+    attention_projection = nn.Linear(256, 128)
+    embedding = nn.Embedding(70, 64)
+    output = nn.Linear(128, 70)
 
-    def padded(texts: list[str]) -> Any:
-        rows = [[numbers.setdefault(it, len(numbers)) for it in text.split()] for text in texts]
+    def encode_and_pad(texts: list[str]) -> Any:
+        rows = [
+            [vocabulary.setdefault(it, len(vocabulary)) for it in text.split()] for text in texts
+        ]
         return rnn.pad_sequence([torch.tensor(it) for it in rows])
 
     def predict(rows: list[Any]) -> tuple[Any, Any]:
-        source = padded([it["source"] for it in rows])
-        target = padded([f"< {it['target']} >" for it in rows])
-        packed = rnn.pack_padded_sequence(table(source), (source > 0).sum(0), enforce_sorted=False)
-        packed, last = encoder(packed)
-        memory, state = rnn.pad_packed_sequence(packed)[0], [torch.cat([*it], 1) for it in last]
-        keys, fed = key(memory), [torch.zeros(len(rows), 128)]
-        for inputs in table(target[:-1]):
-            state = decoder(torch.cat([inputs, fed[-1]], 1), state)
+        source = encode_and_pad([it["source"] for it in rows])
+        target = encode_and_pad([f"< {it['target']} >" for it in rows])
+        packed = rnn.pack_padded_sequence(
+            embedding(source), (source > 0).sum(0), enforce_sorted=False
+        )
+        packed, final_state = encoder(packed)
+        memory = rnn.pad_packed_sequence(packed)[0]
+        state = [torch.cat([*it], 1) for it in final_state]
+
+        keys = key_projection(memory)
+        attention_outputs = [torch.zeros(len(rows), 128)]
+        for inputs in embedding(target[:-1]):
+            state = decoder(torch.cat([inputs, attention_outputs[-1]], 1), state)
             weights = (keys * state[0]).sum(2).masked_fill(source == 0, -1e9).softmax(0)
-            fed.append(mix(torch.cat([state[0], (weights[..., None] * memory).sum(0)], 1)).tanh())
-        return output(torch.stack(fed[1:]))[target[1:] > 0], target[1:][target[1:] > 0]
+            attention_outputs.append(
+                attention_projection(
+                    torch.cat([state[0], (weights[..., None] * memory).sum(0)], 1)
+                ).tanh()
+            )
+        return output(torch.stack(attention_outputs[1:]))[target[1:] > 0], target[1:][
+            target[1:] > 0
+        ]
 
-    model = nn.ModuleList([encoder, decoder, table, key, mix, output])
-    next(fit(model, 0.003, 1, train, 64, lambda it: nn.CrossEntropyLoss()(*predict(it))))
-    logits, right = predict(test)
-    return float((logits.argmax(1) == right).float().mean())
+    model = nn.ModuleList(
+        [encoder, decoder, embedding, key_projection, attention_projection, output]
+    )
+    next(train_epochs(model, 0.003, 1, train, 64, lambda it: nn.CrossEntropyLoss()(*predict(it))))
+    logits, labels = predict(test)
+    return float((logits.argmax(1) == labels).float().mean())
 
 
-def nuclei(data: Path, clock: pair.Clock) -> float:
-    """torchvision's FCN, with the transforms of its reference recipe."""
+def segmentation_baseline(data: Path, clock: pair.Clock) -> float:
+    """Trains torchvision's FCN with the transforms from its reference recipe."""
     clock.start()
     import timm
     import torch
@@ -117,22 +137,33 @@ def nuclei(data: Path, clock: pair.Clock) -> float:
 
     def predict(rows: Any) -> tuple[Any, Any]:
         images, masks = map(torch.stack, zip(*rows, strict=True))
-        return v2.functional.resize(head(body.forward_features(images)), [64, 64]), masks.long()
+        return v2.functional.resize(head(backbone.forward_features(images)), [64, 64]), masks.long()
 
-    body, head = timm.create_model("resnet18.a1_in1k", True, output_stride=8), FCNHead(512, 2)
-    vary = v2.Compose([v2.RandomResize(64, 256), v2.RandomHorizontalFlip(), v2.RandomCrop(64)])
-    model, loss = torch.nn.ModuleList([body, head]), torch.nn.CrossEntropyLoss()
-    held = [(v2.functional.resize(image, [128, 128]), mask) for image, mask in load("validation")]
-    for _ in fit(model, 3e-3, 4, [*load("train")], 4, lambda it: loss(*predict(map(vary, it)))):
-        logits, true = predict(held)
-    masks = [(logits.argmax(1) == at, true == at) for at in (0, 1)]
-    return float(sum((said & right).sum() / (said | right).sum() for said, right in masks) / 2)
+    backbone = timm.create_model("resnet18.a1_in1k", True, output_stride=8)
+    head = FCNHead(512, 2)
+    augment = v2.Compose([v2.RandomResize(64, 256), v2.RandomHorizontalFlip(), v2.RandomCrop(64)])
+    model = torch.nn.ModuleList([backbone, head])
+    loss = torch.nn.CrossEntropyLoss()
+    validation = [
+        (v2.functional.resize(image, [128, 128]), mask) for image, mask in load("validation")
+    ]
+
+    for _ in train_epochs(
+        model, 3e-3, 4, [*load("train")], 4, lambda it: loss(*predict(map(augment, it)))
+    ):
+        logits, true_masks = predict(validation)
+
+    masks = [(logits.argmax(1) == class_id, true_masks == class_id) for class_id in (0, 1)]
+    return float(
+        sum((predicted & actual).sum() / (predicted | actual).sum() for predicted, actual in masks)
+        / 2
+    )
 
 
 if __name__ == "__main__":
     pair.TOLERANCE = 0.02
     pair.main(
-        case("object2vec", ratings, "validation:mean_squared_error"),
-        case("seq2seq", sounds, "validation:accuracy"),
-        case("semantic-segmentation", nuclei, "validation:mIOU"),
+        build_case("object2vec", object2vec_baseline, "validation:mean_squared_error"),
+        build_case("seq2seq", seq2seq_baseline, "validation:accuracy"),
+        build_case("semantic-segmentation", segmentation_baseline, "validation:mIOU"),
     )

@@ -1,13 +1,13 @@
-"""Runs a built-in algorithm beside its peers: in turns, on the same cores, with the same threads.
+"""Benchmarks a built-in algorithm against peers (other libraries), alternating runs on the same cores and thread
+count.
 
-A benchmark describes its cases and calls `main`. Run it with a Python that has the peers:
+A benchmark defines its cases and calls `main`. Run it with a Python that has the peers installed:
 
-    python benches/algorithms/NAME.py CLUSTER [--data FOLDER] [--rounds N] [--only CASE…] [--peers PEER…]
+python benches/algorithms/NAME.py CLUSTER [--data FOLDER] [--rounds N] [--only CASE…] [--peers PEER…]
 
-`examples/algorithms/fetch.py` writes the data. Cohort's time is that of the whole command
-`cluster submit --local`. A peer's time is from after its imports to its result, with reading the
-data. The ratio is the peer's time over Cohort's, round by round: above 1, Cohort is faster. The exit
-status is 1 if a target is missed.
+`examples/algorithms/fetch.py` writes the data. Cohort's time covers the whole `cluster submit --local` command. A
+peer's time starts after its imports and includes reading the data. Each round's ratio is the peer's time divided by
+Cohort's, so above 1 means Cohort is faster. Exits with 1 if a target is missed.
 """
 
 import argparse
@@ -35,7 +35,7 @@ TOLERANCE = 0.01
 
 
 class Clock:
-    """A peer calls `start` after its imports. It may call `stop` before it scores its result."""
+    """Times a peer, which calls `start` after its imports and may call `stop` to exclude scoring."""
 
     def __init__(self) -> None:
         self.started: float | None = None
@@ -51,57 +51,59 @@ class Clock:
 @dataclass
 class Case:
     name: str
-    # The job file without `name` and `[resources]`. `{data}` stands for the folder of the data.
+    # The job file without `name` and `[resources]`. `{data}` is replaced with the data directory.
     job: str
-    # Each runs in a process of its own, gets the folder of the data, and returns its quality.
+    # Each peer runs in its own process, takes the data directory, and returns its quality metric.
     peers: Mapping[str, Callable[[Path, Clock], float]]
-    # The name of the quality, and of the job's metric unless there is a `score`.
+    # The name of the quality metric. It is read from the job's metrics unless `score` is set.
     metric: str
     higher_is_better: bool
-    # The least ratio of times.
+    # The minimum speedup over each peer, or 0 for no target.
     target: float
-    # Computes Cohort's quality, untimed, from the folder of the data and the job's JSON result.
+    # Computes Cohort's quality from the data directory and the job's JSON result. Not timed.
     score: Callable[[Path, dict[str, Any]], float] | None = None
-    # Whether a first job installs packages. It is not timed.
+    # Whether to run an untimed warm-up job that installs packages.
     installs: bool = False
 
 
 @dataclass
-class Run:
+class RunResult:
     quality: float
     seconds: float
 
 
-def last_document(command: list[str]) -> dict[str, Any]:
-    names = ("OMP", "OPENBLAS", "MKL", "RAYON")
-    threads = {f"{name}_NUM_THREADS": str(THREADS) for name in names}
-    variables = os.environ | threads
-    done = subprocess.run(command, check=False, capture_output=True, text=True, env=variables)
-    if done.returncode:
-        sys.exit(f"{' '.join(command)} failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
-    return dict(json.loads(done.stdout.splitlines()[-1]))
+def run_and_parse_last_line(command: list[str]) -> dict[str, Any]:
+    libraries = ("OMP", "OPENBLAS", "MKL", "RAYON")
+    threads = {f"{name}_NUM_THREADS": str(THREADS) for name in libraries}
+    env = os.environ | threads
+
+    process = subprocess.run(command, check=False, capture_output=True, text=True, env=env)
+    if process.returncode:
+        sys.exit(f"{' '.join(command)} failed:\n{process.stdout[-2000:]}{process.stderr[-2000:]}")
+    return dict(json.loads(process.stdout.splitlines()[-1]))
 
 
-def run_cohort(cluster: str, case: Case, data: Path) -> Run:
+def run_cohort(cluster: str, case: Case, data: Path) -> RunResult:
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         job = Path(folder, "job.toml")
         text = case.job.replace("{data}", str(data))
         job.write_text(f'name = "bench"\n{text}\n[resources]\nthreads_per_rank = {THREADS}\n')
         command = [cluster, "--dir", f"{folder}/cluster", "submit", str(job), "--local", "--json"]
-        started = time.monotonic()
-        result = last_document(command)
-        seconds = time.monotonic() - started
+
+        started_at = time.monotonic()
+        result = run_and_parse_last_line(command)
+        seconds = time.monotonic() - started_at
         quality = case.score(data, result) if case.score else result["metrics"][case.metric]
-    return Run(quality, seconds)
+    return RunResult(quality, seconds)
 
 
-def run_peer(name: str, case: Case, data: Path) -> Run:
+def run_peer(name: str, case: Case, data: Path) -> RunResult:
     options = ["-", "--data", str(data), "--only", case.name, "--peer", name]
-    found = last_document([sys.executable, sys.argv[0], *options])
-    return Run(found["quality"], found["stopped"] - found["started"])
+    report = run_and_parse_last_line([sys.executable, sys.argv[0], *options])
+    return RunResult(report["quality"], report["stopped"] - report["started"])
 
 
-def be_peer(peer: Callable[[Path, Clock], float], data: Path) -> None:
+def run_peer_in_process(peer: Callable[[Path, Clock], float], data: Path) -> None:
     clock = Clock()
     quality = float(peer(data, clock))
     clock.stop()
@@ -111,26 +113,43 @@ def be_peer(peer: Callable[[Path, Clock], float], data: Path) -> None:
 
 
 def compare(cluster: str, case: Case, data: Path, rounds: int, peers: list[str] | None) -> None:
-    ours: list[Run] = []
-    theirs: dict[str, list[Run]] = {name: [] for name in case.peers if not peers or name in peers}
+    cohort_runs: list[RunResult] = []
+    peer_runs: dict[str, list[RunResult]] = {
+        name: [] for name in case.peers if not peers or name in peers
+    }
     if case.installs:
         run_cohort(cluster, case, data)
+
     for _ in range(rounds):
-        ours.append(run_cohort(cluster, case, data))
-        for name, runs in theirs.items():
+        cohort_runs.append(run_cohort(cluster, case, data))
+        for name, runs in peer_runs.items():
             runs.append(run_peer(name, case, data))
-    quality = statistics.median(run.quality for run in ours)
+
+    quality = statistics.median(run.quality for run in cohort_runs)
     algorithm = re.findall(r'algorithm = "(.*)"', case.job)[0]
     title = algorithm if algorithm == case.name else f"{algorithm}, {case.name}"
-    for name, runs in theirs.items():
-        other = statistics.median(run.quality for run in runs)
-        note = "/".join(f"{it:.4f}" if it < 10 else f"{it:,.0f}" for it in (quality, other))
-        own, peer = ([run.seconds for run in side] for side in (ours, runs))
-        results.ratio(title, own, peer, "s", peer=name, target=case.target or None, note=note)
-        worse = (other - quality if case.higher_is_better else quality - other) / abs(other)
-        if worse > TOLERANCE:
-            what = f"{title}: quality behind {name}"
-            results.figure(what, 100 * worse, "%", at_most=100 * TOLERANCE)
+    for name, runs in peer_runs.items():
+        peer_quality = statistics.median(run.quality for run in runs)
+        note = "/".join(f"{it:.4f}" if it < 10 else f"{it:,.0f}" for it in (quality, peer_quality))
+        cohort_seconds, peer_seconds = (
+            [run.seconds for run in side] for side in (cohort_runs, runs)
+        )
+        results.ratio(
+            title,
+            cohort_seconds,
+            peer_seconds,
+            "s",
+            peer=name,
+            target=case.target or None,
+            note=note,
+        )
+
+        quality_gap = (
+            peer_quality - quality if case.higher_is_better else quality - peer_quality
+        ) / abs(peer_quality)
+        if quality_gap > TOLERANCE:
+            label = f"{title}: quality behind {name}"
+            results.figure(label, 100 * quality_gap, "%", at_most=100 * TOLERANCE)
 
 
 def main(*cases: Case) -> None:
@@ -142,12 +161,14 @@ def main(*cases: Case) -> None:
     parser.add_argument("--peers", nargs="+", help="default: all")
     parser.add_argument("--peer", help="run only this peer, once, in this process")
     args = parser.parse_args()
-    chosen = [case for case in cases if not args.only or case.name in args.only]
+
+    selected_cases = [case for case in cases if not args.only or case.name in args.only]
     data = args.data.resolve()
     if args.peer:
-        return be_peer(chosen[0].peers[args.peer], data)
+        return run_peer_in_process(selected_cases[0].peers[args.peer], data)
+
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:THREADS])
-    for case in chosen:
+    for case in selected_cases:
         compare(args.cluster, case, data, args.rounds, args.peers)
     results.finish()

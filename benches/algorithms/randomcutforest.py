@@ -1,6 +1,7 @@
-"""Random Cut Forest beside scikit-learn's IsolationForest: 100 trees of 256 rows, and all rows scored.
+"""Compares Random Cut Forest with scikit-learn's IsolationForest. Both build 100 trees of 256 rows and score every
+row.
 
-Needs scikit-learn and pandas, and the data of `examples/algorithms/fetch.py shuttle`.
+Requires scikit-learn, pandas, and the data from `examples/algorithms/fetch.py shuttle`.
 """
 
 import os

@@ -1,8 +1,9 @@
-"""Trains each learner's example on 1, 2 and 3 ranks and with a kill, and compares the weights.
+"""Checks that each built-in algorithm produces identical weights on 1, 2 and 3 ranks, and after a rank is killed.
 
 Usage: benches/algorithms/ranks.py CLUSTER [JOB.toml]... [--set KEY=VALUE]...
-`examples/algorithms/fetch.py` writes the data of the examples. Exits with 1 if weights differ, or if
-a job had ended before the kill.
+
+`examples/algorithms/fetch.py` writes the example data. Exits with 1 if the weights differ, or if a job finished
+before the kill.
 """
 
 import argparse
@@ -17,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples/algorithms"
-# The examples of the learners, with the hyperparameters that make a run take a few seconds.
-LEARNERS: dict[str, list[str]] = {
+# The example jobs, with hyperparameters that shorten each run to a few seconds.
+EXAMPLE_OVERRIDES: dict[str, list[str]] = {
     "linear-learner": [],
     "factorization-machines": ["epochs=10"],
     "kmeans": [],
@@ -30,27 +31,28 @@ LEARNERS: dict[str, list[str]] = {
 }
 
 
-def ranks_below(parent: int) -> list[int]:
-    found = []
+def find_rank_pids(parent: int) -> list[int]:
+    pids = []
     for task in Path(f"/proc/{parent}/task").iterdir():
         for child in map(int, (task / "children").read_text().split()):
             if b"rank" in Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0"):
-                found.append(child)
-    return found
+                pids.append(child)
+    return pids
 
 
 def train(program: str, job: str, sets: list[str], kills: bool = False) -> dict[str, Any]:
-    """The job's result. With `kills`, a rank is killed as soon as training runs."""
+    """Runs the job and returns its final event. Optionally kills a rank as soon as training starts."""
     with tempfile.TemporaryDirectory() as folder:
-        line = [program, "--dir", folder, "--json", "submit", job, "--local"]
-        line += [f"--set={it}" for it in sets]
-        with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+        command = [program, "--dir", folder, "--json", "submit", job, "--local"]
+        command += [f"--set={it}" for it in sets]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             event: dict[str, Any] = {}
             for text in process.stdout or []:
                 event = json.loads(text)
                 if kills and event.get("event") in ("step", "checkpoint"):
-                    os.kill(ranks_below(process.pid)[-1], signal.SIGKILL)
+                    os.kill(find_rank_pids(process.pid)[-1], signal.SIGKILL)
                     kills = False
+
     if process.returncode:
         sys.exit(f"{job}: {event.get('reason', event)}")
     return event
@@ -59,23 +61,30 @@ def train(program: str, job: str, sets: list[str], kills: bool = False) -> dict[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster")
-    parser.add_argument("jobs", nargs="*", default=[f"{EXAMPLES / it}.toml" for it in LEARNERS])
+    parser.add_argument(
+        "jobs", nargs="*", default=[f"{EXAMPLES / it}.toml" for it in EXAMPLE_OVERRIDES]
+    )
     parser.add_argument("--set", action="append", default=[])
     args = parser.parse_args()
-    is_met = True
+
+    all_passed = True
     for job in args.jobs:
-        name, started = Path(job).stem, time.monotonic()
-        shorter = [f"hyperparameters.{it}" for it in LEARNERS.get(name, [])]
-        sets = [[*shorter, *args.set, f"resources.ranks={ranks}"] for ranks in (1, 2, 3)]
-        results = [train(args.cluster, job, it) for it in sets]
-        results.append(train(args.cluster, job, sets[1], kills=True))
-        are_same = len({it["sha256"] for it in results}) == 1
+        name = Path(job).stem
+        started_at = time.monotonic()
+        short_run_overrides = [f"hyperparameters.{it}" for it in EXAMPLE_OVERRIDES.get(name, [])]
+        overrides = [
+            [*short_run_overrides, *args.set, f"resources.ranks={ranks}"] for ranks in (1, 2, 3)
+        ]
+        results = [train(args.cluster, job, it) for it in overrides]
+        results.append(train(args.cluster, job, overrides[1], kills=True))
+
+        are_identical = len({it["sha256"] for it in results}) == 1
         restarts = results[-1]["restarts"]
-        is_met &= are_same and restarts > 0
-        verdict = "the same bits" if are_same else "DIFFERENT bits"
-        seconds = time.monotonic() - started
+        all_passed &= are_identical and restarts > 0
+        verdict = "the same bits" if are_identical else "DIFFERENT bits"
+        seconds = time.monotonic() - started_at
         print(f"{name}: {verdict}; restarts: {restarts}; {seconds:.0f} s", flush=True)
-    sys.exit(not is_met)
+    sys.exit(not all_passed)
 
 
 if __name__ == "__main__":

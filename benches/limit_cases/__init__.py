@@ -1,4 +1,4 @@
-"""The cases of `benches/limits.py`. `table` says how to write one, and `rig` what it can use."""
+"""The test cases for `benches/limits.py`. See `table` for how to write one, and `rig` for the helpers."""
 
 import importlib
 import pkgutil

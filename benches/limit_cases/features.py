@@ -1,4 +1,7 @@
-"""The feature store, its queries and its lookups."""
+"""Checks the documented limits of the feature store, its queries and its lookups.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 import functools
 import http.client
@@ -6,216 +9,346 @@ import json
 import time
 from typing import Any
 
-from .rig import Cluster, Refused
-from .samples import MIB, block, endpoint, invoke, size, words
-from .table import MOST, fills, holds, keeps, refusal, refuses, row, section
+from .rig import LimitsCluster, RejectedError
+from .samples import MIB, block_store_folder, handler_endpoint, invoke, numbered_names, size
+from .table import (
+    AT_MOST_MESSAGE,
+    assert_rejected,
+    check_limit,
+    rejects_above,
+    rejects_when_full,
+    row,
+    section,
+    truncates_to,
+)
 
 section("The feature store")
-TEXT = {"name": "text", "type": "string"}
+TEXT_FEATURE = {"name": "text", "type": "string"}
 
 
-def group(c: Cluster, *features: dict[str, Any], **more: Any) -> str:
+def create_group(cluster: LimitsCluster, *features: dict[str, Any], **extra_fields: Any) -> str:
     keys = [{"name": "id", "type": "string"}, {"name": "at", "type": "string"}]
-    spec = {"identifier": "id", "event_time": "at", "features": [*keys, *(features or [TEXT])]}
-    return c.apply("feature-group", spec | {"online": True, **more}, more.get("title", "")[:9])
+    spec = {
+        "identifier": "id",
+        "event_time": "at",
+        "features": [*keys, *(features or [TEXT_FEATURE])],
+    }
+    return cluster.apply(
+        "feature-group", spec | {"online": True, **extra_fields}, extra_fields.get("title", "")[:9]
+    )
 
 
-def record(id: str = "1", text: str = "", at: str = "2024-01-01T00:00:00Z") -> dict[str, str]:
+def feature_record(
+    id: str = "1", text: str = "", at: str = "2024-01-01T00:00:00Z"
+) -> dict[str, str]:
     return {"id": id, "at": at, "text": text}
 
 
-def put(c: Cluster, name: str, *records: dict[str, str], **more: Any) -> Any:
-    return json.loads(c.http("PUT", f"/features/{name}/records", {"put": records, **more}))
+def put(cluster: LimitsCluster, name: str, *records: dict[str, str], **extra_fields: Any) -> Any:
+    return json.loads(
+        cluster.http("PUT", f"/features/{name}/records", {"put": records, **extra_fields})
+    )
 
 
-def read(c: Cluster, name: str, ids: list[str]) -> str:
+def read_records(c: LimitsCluster, name: str, ids: list[str]) -> str:
     return c.http("POST", f"/features/{name}/read", {"ids": ids})
 
 
-def titled(c: Cluster, count: int) -> None:
-    c.cli("features create --id id --time at --feature id:string --feature at:float", "a" * count)
+def create_group_with_long_name(cluster: LimitsCluster, count: int) -> None:
+    cluster.cli(
+        "features create --id id --time at --feature id:string --feature at:float", "a" * count
+    )
 
 
-def read_bytes(c: Cluster, limit: int) -> None:
-    put(c, name := group(c), record(text="x" * (MIB // 4 - 200)))
-    assert limit - MIB < len(read(c, name, ["1"] * (limit // MIB * 4))) <= limit
-    refusal(f"more than {limit}", lambda: read(c, name, ["1"] * (limit // MIB * 4 + 1)))
+def check_read_size(cluster: LimitsCluster, limit: int) -> None:
+    put(cluster, name := create_group(cluster), feature_record(text="x" * (MIB // 4 - 200)))
+    assert limit - MIB < len(read_records(cluster, name, ["1"] * (limit // MIB * 4))) <= limit
+    assert_rejected(
+        f"more than {limit}", lambda: read_records(cluster, name, ["1"] * (limit // MIB * 4 + 1))
+    )
 
 
 row("feature groups")
-fills("200", "{n} feature groups", lambda c, _: group(c), config="")
-refuses("2,500", MOST, lambda c, n: group(c, *(TEXT | {"name": it} for it in words(n - 2))))
+rejects_when_full("200", "{n} feature groups", lambda cluster, _: create_group(cluster), config="")
+rejects_above(
+    "2,500",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: create_group(
+        cluster, *(TEXT_FEATURE | {"name": it} for it in numbered_names(n - 2))
+    ),
+)
 row("name of a group")
-refuses("64", "1 to {n}", titled)
-refuses("255", "1 to {n}", lambda c, n: group(c, TEXT | {"name": "a" * n}))
-refuses("1,024", MOST, lambda c, n: group(c, description="a" * n))
-refuses("1,024", MOST, lambda c, n: group(c, TEXT | {"parameters": {"a": "a" * n}}))
+rejects_above("64", "1 to {n}", create_group_with_long_name)
+rejects_above(
+    "255", "1 to {n}", lambda cluster, n: create_group(cluster, TEXT_FEATURE | {"name": "a" * n})
+)
+rejects_above(
+    "1,024", AT_MOST_MESSAGE, lambda cluster, n: create_group(cluster, description="a" * n)
+)
+rejects_above(
+    "1,024",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: create_group(cluster, TEXT_FEATURE | {"parameters": {"a": "a" * n}}),
+)
 row("parameters of a feature")
-refuses("25", MOST, lambda c, n: group(c, TEXT | {"parameters": dict.fromkeys(words(n), "")}))
-refuses(
+rejects_above(
+    "25",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: create_group(
+        cluster, TEXT_FEATURE | {"parameters": dict.fromkeys(numbered_names(n), "")}
+    ),
+)
+rejects_above(
     "8,192",
     "1 to {n}",
-    lambda c, n: group(c, TEXT | {"type": "float", "collection": {"vector": n}}),
+    lambda cluster, n: create_group(
+        cluster, TEXT_FEATURE | {"type": "float", "collection": {"vector": n}}
+    ),
 )
 row("record as JSON")
-refuses("350 KiB", MOST, lambda c, n: put(c, group(c), record(text="x" * (n - size(record())))))
-refuses("2 KiB", "1 to {n}", lambda c, n: put(c, group(c), record("x" * n)))
+rejects_above(
+    "350 KiB",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: put(
+        cluster, create_group(cluster), feature_record(text="x" * (n - size(feature_record())))
+    ),
+)
+rejects_above(
+    "2 KiB",
+    "1 to {n}",
+    lambda cluster, n: put(cluster, create_group(cluster), feature_record("x" * n)),
+)
 row("request")
-refuses(
+rejects_above(
     "3 MiB",
     "413",
-    lambda c, n: c.http(
-        "PUT", f"/features/{group(c)}/records", json.dumps({"put": [record()]}).ljust(n).encode()
+    lambda cluster, n: cluster.http(
+        "PUT",
+        f"/features/{create_group(cluster)}/records",
+        json.dumps({"put": [feature_record()]}).ljust(n).encode(),
     ),
 )
 row("read")
-refuses("1,000", MOST, lambda c, n: read(c, group(c), words(n)))
-holds("32 MiB", read_bytes)
+rejects_above(
+    "1,000",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: read_records(cluster, create_group(cluster), numbered_names(n)),
+)
+check_limit("32 MiB", check_read_size)
 row("event time")
-refuses("9999", "9999", lambda c, n: put(c, group(c), record(at=f"{n:04}-01-01T00:00:00Z")))
-refuses(
-    "years 1", "9999", lambda c, n: put(c, group(c), record(at=f"{n:04}-12-31T00:00:00Z")), step=-1
+rejects_above(
+    "9999",
+    "9999",
+    lambda cluster, n: put(
+        cluster, create_group(cluster), feature_record(at=f"{n:04}-01-01T00:00:00Z")
+    ),
+)
+rejects_above(
+    "years 1",
+    "9999",
+    lambda cluster, n: put(
+        cluster, create_group(cluster), feature_record(at=f"{n:04}-12-31T00:00:00Z")
+    ),
+    step=-1,
 )
 
 
-def write_often(c: Cluster, name: str, keys: range) -> None:
-    link = http.client.HTTPConnection("127.0.0.1", c.port)
+def write_with_keys(cluster: LimitsCluster, name: str, keys: range) -> None:
+    connection = http.client.HTTPConnection("127.0.0.1", cluster.port)
     for key in keys:
-        body = json.dumps({"put": [record("2")], "key": str(key)})
-        link.request(
-            "PUT", f"/features/{name}/records", body, {"authorization": f"Bearer {c.token}"}
+        body = json.dumps({"put": [feature_record("2")], "key": str(key)})
+        connection.request(
+            "PUT", f"/features/{name}/records", body, {"authorization": f"Bearer {cluster.token}"}
         )
-        if (response := link.getresponse()).status != 200:
-            raise Refused(response.read().decode())
+        if (response := connection.getresponse()).status != 200:
+            raise RejectedError(response.read().decode())
         response.read()
 
 
-def forgets(c: Cluster, before: Any, after: Any) -> None:
-    """A repeated write loses to a later event, unless its key is known."""
+def check_idempotency_key_expiry(
+    cluster: LimitsCluster, approach_limit: Any, exceed_limit: Any
+) -> None:
+    """Replays an old write, which counts as historic (older than the stored event) only once its idempotency key is
+    forgotten.
+    """
 
-    def is_known() -> bool:
-        put(c, name, record("3"))
-        c.http("POST", f"/features/{name}/flush")
-        return not put(c, name, record(), key="first")["historic"]
+    def is_key_remembered() -> bool:
+        put(cluster, name, feature_record("3"))
+        cluster.http("POST", f"/features/{name}/flush")
+        return not put(cluster, name, feature_record(), key="first")["historic"]
 
-    put(c, name := group(c, offline="s3://bucket/offline"), record(), key="first")
-    put(c, name, record(at="2025-01-01T00:00:00Z"))
-    before(name)
-    assert is_known()
-    after(name)
-    assert not is_known()
+    put(
+        cluster,
+        name := create_group(cluster, offline="s3://bucket/offline"),
+        feature_record(),
+        key="first",
+    )
+    put(cluster, name, feature_record(at="2025-01-01T00:00:00Z"))
+
+    approach_limit(name)
+    assert is_key_remembered()
+
+    exceed_limit(name)
+    assert not is_key_remembered()
 
 
-def many_keys(c: Cluster, limit: int) -> None:
+def check_idempotency_key_count(cluster: LimitsCluster, limit: int) -> None:
     def fill(name: str) -> None:
-        c.each(range(32), lambda first: write_often(c, name, range(first, limit - 1, 32)))
+        cluster.map_parallel(
+            range(32), lambda first: write_with_keys(cluster, name, range(first, limit - 1, 32))
+        )
 
-    forgets(c, fill, lambda name: write_often(c, name, range(limit, limit + 1)))
+    check_idempotency_key_expiry(
+        cluster, fill, lambda name: write_with_keys(cluster, name, range(limit, limit + 1))
+    )
 
 
-def unflushable(c: Cluster) -> str:
-    block(c, "buckets/bucket/offline")
-    return group(c, offline="s3://bucket/offline")
+def create_unflushable_group(cluster: LimitsCluster) -> str:
+    block_store_folder(cluster, "buckets/bucket/offline")
+    return create_group(cluster, offline="s3://bucket/offline")
 
 
-def waiting_bytes(c: Cluster, limit: int) -> None:
-    name, records = unflushable(c), [record(it, "x" * (MIB // 4)) for it in words(8)]
+def check_pending_bytes(cluster: LimitsCluster, limit: int) -> None:
+    name = create_unflushable_group(cluster)
+    records = [feature_record(it, "x" * (MIB // 4)) for it in numbered_names(8)]
     for _ in range(limit // (2 * MIB)):
-        put(c, name, *records)
-    refusal("wait", lambda: put(c, name, *records))
+        put(cluster, name, *records)
+    assert_rejected("wait", lambda: put(cluster, name, *records))
 
 
-def waiting_objects(c: Cluster, limit: int) -> None:
-    write_often(c, name := unflushable(c), range(limit))
-    refusal("wait", lambda: put(c, name, record()))
+def check_pending_writes(cluster: LimitsCluster, limit: int) -> None:
+    write_with_keys(cluster, name := create_unflushable_group(cluster), range(limit))
+    assert_rejected("wait", lambda: put(cluster, name, feature_record()))
 
 
 row("keys of writes")
-holds(
+check_limit(
     "10 minutes",
-    lambda c, n: forgets(c, lambda _: time.sleep(n - 30), lambda _: time.sleep(31)),
+    lambda cluster, n: check_idempotency_key_expiry(
+        cluster, lambda _: time.sleep(n - 30), lambda _: time.sleep(31)
+    ),
     waits=True,
 )
-holds("100,000", many_keys, is_slow=True)
+check_limit("100,000", check_idempotency_key_count, is_slow=True)
 row("writes of a group")
-holds("256 MiB", waiting_bytes, is_slow=True, gib=2)
-holds("20,000", waiting_objects, is_slow=True)
+check_limit("256 MiB", check_pending_bytes, is_slow=True, gib=2)
+check_limit("20,000", check_pending_writes, is_slow=True)
 
 section("Queries and lookups of features")
 
 
 @functools.cache
-def table(c: Cluster) -> str:
-    put(c, name := group(c, offline="s3://bucket/offline"), *map(record, words(1000)))
-    put(c, name, record())
+def sample_table(cluster: LimitsCluster) -> str:
+    put(
+        cluster,
+        name := create_group(cluster, offline="s3://bucket/offline"),
+        *map(feature_record, numbered_names(1000)),
+    )
+    put(cluster, name, feature_record())
     return name
 
 
-def athena(c: Cluster, query: str) -> Any:
+def start_athena_query(cluster: LimitsCluster, query: str) -> Any:
     output = {"OutputLocation": "s3://bucket/results"}
-    started = c.aws("athena").start_query_execution(QueryString=query, ResultConfiguration=output)
-    return {"QueryExecutionId": started["QueryExecutionId"]}
+    execution = cluster.aws("athena").start_query_execution(
+        QueryString=query, ResultConfiguration=output
+    )
+    return {"QueryExecutionId": execution["QueryExecutionId"]}
 
 
-def page(c: Cluster, query: str) -> list[str]:
-    started, client = athena(c, query), c.aws("athena")
-    c.until(
+def first_result_page(c: LimitsCluster, query: str) -> list[str]:
+    execution = start_athena_query(c, query)
+    client = c.aws("athena")
+    c.wait_until(
         lambda: (
-            client.get_query_execution(**started)["QueryExecution"]["Status"]["State"]
+            client.get_query_execution(**execution)["QueryExecution"]["Status"]["State"]
             not in ("QUEUED", "RUNNING")
         )
     )
-    rows = client.get_query_results(**started)["ResultSet"]["Rows"]
+
+    rows = client.get_query_results(**execution)["ResultSet"]["Rows"]
     return [it["Data"][0]["VarCharValue"] for it in rows]
 
 
-def page_bytes(c: Cluster, limit: int) -> None:
-    found = sum(map(len, page(c, f"SELECT rpad(id, {limit // 1000 + 9}, 'x') FROM {table(c)}")))
-    assert limit * 0.9 < found <= limit, found
+def check_page_size(cluster: LimitsCluster, limit: int) -> None:
+    total_bytes = sum(
+        map(
+            len,
+            first_result_page(
+                cluster, f"SELECT rpad(id, {limit // 1000 + 9}, 'x') FROM {sample_table(cluster)}"
+            ),
+        )
+    )
+    assert limit * 0.9 < total_bytes <= limit, total_bytes
 
 
-def printed(c: Cluster, _: int) -> int:
-    lines = c.cli("features sql", f"SELECT 'row' || id AS id FROM {table(c)}").split()
+def count_printed_rows(c: LimitsCluster, _: int) -> int:
+    lines = c.cli("features sql", f"SELECT 'row' || id AS id FROM {sample_table(c)}").split()
     return sum(it.startswith(("roww", "row1")) for it in lines)
 
 
 row("query")
-refuses("256 KiB", "{n}", lambda c, n: athena(c, "SELECT 1".ljust(n)))
-keeps("1,000", printed)
+rejects_above("256 KiB", "{n}", lambda cluster, n: start_athena_query(cluster, "SELECT 1".ljust(n)))
+truncates_to("1,000", count_printed_rows)
 row("page of Athena")
-keeps("1,000", lambda c, n: len(page(c, f"SELECT id FROM {table(c)}")))
-holds("4 MiB", page_bytes)
+truncates_to(
+    "1,000",
+    lambda cluster, n: len(first_result_page(cluster, f"SELECT id FROM {sample_table(cluster)}")),
+)
+check_limit("4 MiB", check_page_size)
 
 
-def look_up(c: Cluster, rows: int, text: int = 1) -> None:
-    put(c, name := group(c), record(text="x" * text))
-    invoke(c, endpoint(c, f"--features={name}"), {"instances": [{"id": "1"}] * rows})
+def invoke_with_lookup(cluster: LimitsCluster, rows: int, text: int = 1) -> None:
+    put(cluster, name := create_group(cluster), feature_record(text="x" * text))
+    invoke(
+        cluster,
+        handler_endpoint(cluster, f"--features={name}"),
+        {"instances": [{"id": "1"}] * rows},
+    )
 
 
-def groups(c: Cluster, count: int) -> None:
-    endpoint(c, *(f"--features={group(c, TEXT | {'name': it})}" for it in words(count)))
+def deploy_with_groups(cluster: LimitsCluster, count: int) -> None:
+    handler_endpoint(
+        cluster,
+        *(
+            f"--features={create_group(cluster, TEXT_FEATURE | {'name': it})}"
+            for it in numbered_names(count)
+        ),
+    )
 
 
-def batch_get(c: Cluster, count: int) -> None:
-    wanted = {"FeatureGroupName": table(c), "RecordIdentifiersValueAsString": words(count)}
-    c.aws("sagemaker-featurestore-runtime").batch_get_record(Identifiers=[wanted])
+def batch_get(cluster: LimitsCluster, count: int) -> None:
+    identifiers = {
+        "FeatureGroupName": sample_table(cluster),
+        "RecordIdentifiersValueAsString": numbered_names(count),
+    }
+    cluster.aws("sagemaker-featurestore-runtime").batch_get_record(Identifiers=[identifiers])
 
 
-def batch_write(c: Cluster, count: int) -> None:
-    values = [{"FeatureName": key, "ValueAsString": it} for key, it in record(text="a").items()]
-    entry = {"FeatureGroupName": table(c), "Record": values}
-    c.aws("sagemaker-featurestore-runtime").batch_write_record(Entries=[entry] * count)
+def batch_write(cluster: LimitsCluster, count: int) -> None:
+    values = [
+        {"FeatureName": key, "ValueAsString": it} for key, it in feature_record(text="a").items()
+    ]
+    entry = {"FeatureGroupName": sample_table(cluster), "Record": values}
+    cluster.aws("sagemaker-featurestore-runtime").batch_write_record(Entries=[entry] * count)
 
 
 row("feature groups of an endpoint")
-refuses("20", MOST, groups)
+rejects_above("20", AT_MOST_MESSAGE, deploy_with_groups)
 row("request whose features")
-refuses("1,000", "more than {n} rows", look_up)
-refuses("25 MiB", "more than {n} bytes", lambda c, n: look_up(c, 100, n // 100), at="untried")
-holds(
+rejects_above("1,000", "more than {n} rows", invoke_with_lookup)
+rejects_above(
+    "25 MiB",
+    "more than {n} bytes",
+    lambda cluster, n: invoke_with_lookup(cluster, 100, n // 100),
+    at="untried",
+)
+check_limit(
     "serve.body_max",
-    lambda c, _: refusal("serve.body_max", lambda: look_up(c, 100, 8 * MIB // 100)),
+    lambda cluster, _: assert_rejected(
+        "serve.body_max", lambda: invoke_with_lookup(cluster, 100, 8 * MIB // 100)
+    ),
 )
 row("BatchGetRecord")
-refuses("100", "{n}", batch_get)
-refuses("25", "{n}", batch_write)
+rejects_above("100", "{n}", batch_get)
+rejects_above("25", "{n}", batch_write)

@@ -1,97 +1,123 @@
-"""Serving: requests to language models."""
+"""Checks the documented limits on requests to served language models.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 from typing import Any
 
-from .rig import Cluster
-from .samples import deploy, invoke, language_model, size, words
-from .table import MOST, holds, refusal, refuses, row, section, tested
+from .rig import LimitsCluster
+from .samples import deploy, invoke, language_model, numbered_names, size
+from .table import (
+    AT_MOST_MESSAGE,
+    assert_rejected,
+    check_limit,
+    covered_by_test,
+    rejects_above,
+    row,
+    section,
+)
 
 section("Serving")
 
 
-def ask(c: Cluster, route: str = "invocations", **body: Any) -> None:
+def invoke_model(c: LimitsCluster, route: str = "invocations", **body: Any) -> None:
     invoke(c, deploy(c, language_model(c)), body, route)
 
 
-def prompt(c: Cluster, **more: Any) -> None:
-    ask(c, **{"prompt": "a", "max_tokens": 1, **more})
+def send_prompt(c: LimitsCluster, **extra_fields: Any) -> None:
+    invoke_model(c, **{"prompt": "a", "max_tokens": 1, **extra_fields})
 
 
-def complete(c: Cluster, **more: Any) -> None:
-    prompt(c, route="v1/completions", model="any", **more)
+def request_completion(cluster: LimitsCluster, **extra_fields: Any) -> None:
+    send_prompt(cluster, route="v1/completions", model="any", **extra_fields)
 
 
-def tokens(c: Cluster, count: int) -> None:
-    each = [min(8192, count - start) for start in range(0, count, 8192)]
-    ask(c, instances=[{"prompt": "a", "max_tokens": it} for it in each])
+def request_total_tokens(cluster: LimitsCluster, count: int) -> None:
+    token_counts = [min(8192, count - start) for start in range(0, count, 8192)]
+    invoke_model(cluster, instances=[{"prompt": "a", "max_tokens": it} for it in token_counts])
 
 
 row("requests in one body")
-refuses(
-    "1,024", "more than {n}", lambda c, n: ask(c, instances=[{"prompt": "a", "max_tokens": 1}] * n)
+rejects_above(
+    "1,024",
+    "more than {n}",
+    lambda cluster, n: invoke_model(cluster, instances=[{"prompt": "a", "max_tokens": 1}] * n),
 )
 row("max_tokens")
-refuses("8,192", "to {n}", lambda c, n: prompt(c, max_tokens=n))
-refuses("65,536", MOST, tokens, at="untried")
+rejects_above("8,192", "to {n}", lambda cluster, n: send_prompt(cluster, max_tokens=n))
+rejects_above("65,536", AT_MOST_MESSAGE, request_total_tokens, at="untried")
 row("prompt")
-refuses("256 KiB", MOST, lambda c, n: prompt(c, prompt="a" * n), at="passes")
+rejects_above(
+    "256 KiB", AT_MOST_MESSAGE, lambda cluster, n: send_prompt(cluster, prompt="a" * n), at="passes"
+)
 row("temperature")
-refuses("100", "to {n}", lambda c, n: prompt(c, temperature=n))
+rejects_above("100", "to {n}", lambda cluster, n: send_prompt(cluster, temperature=n))
 row("stop sequences")
-refuses("64", MOST, lambda c, n: complete(c, stop=words(n)))
-refuses("1 KiB", "to {n}", lambda c, n: complete(c, stop=["a" * n]))
+rejects_above(
+    "64", AT_MOST_MESSAGE, lambda cluster, n: request_completion(cluster, stop=numbered_names(n))
+)
+rejects_above("1 KiB", "to {n}", lambda cluster, n: request_completion(cluster, stop=["a" * n]))
 row("log-probabilities")
-refuses("20", "to {n}", lambda c, n: complete(c, logprobs=n))
-refuses(
+rejects_above("20", "to {n}", lambda cluster, n: request_completion(cluster, logprobs=n))
+rejects_above(
     "1,048,576",
     "more than {n}",
-    lambda c, n: complete(c, prompt=["a"] * (n // 2100 + 1), logprobs=20, max_tokens=100),
+    lambda cluster, n: request_completion(
+        cluster, prompt=["a"] * (n // 2100 + 1), logprobs=20, max_tokens=100
+    ),
     at="untried",
 )
 
 
-def cache(c: Cluster, _: int) -> None:
-    prompt(c)
-    refusal("serve.cache_size", lambda: prompt(c, prompt="a" * 100, max_tokens=20))
+def cache(cluster: LimitsCluster, _: int) -> None:
+    send_prompt(cluster)
+    assert_rejected(
+        "serve.cache_size", lambda: send_prompt(cluster, prompt="a" * 100, max_tokens=20)
+    )
 
 
 row("prompt and response in the cache")
-holds("serve.cache_size", cache, config="serve.cache_size = '4KiB'")
+check_limit("serve.cache_size", cache, config="serve.cache_size = '4KiB'")
 row("wait of a body")
-tested(
-    "serve.queue_wait", "serve/tests/http/main.rs", "texts_wait_for_the_cache_and_then_are_refused"
+covered_by_test(
+    "serve.queue_wait", "serve/tests/http/main.rs", "generations_time_out_waiting_for_cache_space"
 )
 row("completions of one prompt")
-refuses("128", "1 to {n}", lambda c, n: complete(c, n=n))
-refuses(
+rejects_above("128", "1 to {n}", lambda cluster, n: request_completion(cluster, n=n))
+rejects_above(
     "64 MiB",
-    MOST,
-    lambda c, n: complete(c, n=128, prompt=["a" * (n // 128 // 4 + 1)] * 4),
+    AT_MOST_MESSAGE,
+    lambda cluster, n: request_completion(cluster, n=128, prompt=["a" * (n // 128 // 4 + 1)] * 4),
     at="untried",
 )
 
 
-def chat(c: Cluster, **more: Any) -> None:
+def request_chat(cluster: LimitsCluster, **extra_fields: Any) -> None:
     messages = [{"role": "user", "content": "a"}]
-    ask(c, "v1/chat/completions", model="any", messages=messages, max_tokens=1, **more)
+    invoke_model(
+        cluster, "v1/chat/completions", model="any", messages=messages, max_tokens=1, **extra_fields
+    )
 
 
-def tools(c: Cluster, names: list[str]) -> None:
-    chat(c, tools=[{"type": "function", "function": {"name": it}} for it in names])
+def chat_with_tools(cluster: LimitsCluster, names: list[str]) -> None:
+    request_chat(cluster, tools=[{"type": "function", "function": {"name": it}} for it in names])
 
 
-def schema(c: Cluster, schema: Any) -> None:
-    form = {"type": "json_schema", "json_schema": {"name": "s", "schema": schema}}
-    complete(c, response_format=form)
+def complete_with_schema(cluster: LimitsCluster, json_schema: Any) -> None:
+    response_format = {"type": "json_schema", "json_schema": {"name": "s", "schema": json_schema}}
+    request_completion(cluster, response_format=response_format)
 
 
-def members(schemas: list[Any]) -> Any:
-    return {"type": "object", "properties": dict(zip(words(len(schemas)), schemas, strict=True))}
+def object_schema(schemas: list[Any]) -> Any:
+    return {
+        "type": "object",
+        "properties": dict(zip(numbered_names(len(schemas)), schemas, strict=True)),
+    }
 
 
-def patterns(total: int) -> Any:
+def schema_with_patterns(total: int) -> Any:
     sizes = [min(4096, total - start) for start in range(0, total, 4096)]
-    return members(
+    return object_schema(
         [
             {"type": "string", "pattern": f"[{'a' * it}]"[:it] if it < 3 else f"[{'a' * (it - 2)}]"}
             for it in sizes
@@ -99,52 +125,88 @@ def patterns(total: int) -> Any:
     )
 
 
-def nested(levels: int, inner: Any, wrap: Any) -> Any:
-    return wrap(nested(levels - 1, inner, wrap)) if levels else inner
+def nest(levels: int, inner: Any, wrap: Any) -> Any:
+    return wrap(nest(levels - 1, inner, wrap)) if levels else inner
 
 
-def arrays(inner: Any) -> Any:
+def array_schema(inner: Any) -> Any:
     return {"type": "array", "items": inner, "minItems": 1}
 
 
 row("tools of a request")
-refuses("128", MOST, lambda c, n: tools(c, words(n)), at="passes")
-refuses("128 bytes", "1 to {n}", lambda c, n: tools(c, ["a" * n]), at="passes")
-row("JSON schemas")
-refuses(
-    "1 MiB",
-    "larger than 1 MiB",
-    lambda c, n: schema(c, {"description": "a" * (n - size({"description": ""}))}),
-)
-HARD = [{"type": "string", "pattern": f"a.{{{n}}}$", "maxLength": 999} for n in range(20, 999)]
-holds("about a second", lambda c, _: refusal("too complex", lambda: schema(c, {"allOf": HARD})))
-holds(
-    "about a second", lambda c, _: refusal("too complex", lambda: schema(c, members([{}] * 19_000)))
-)
-refuses(
-    "20,000",
-    "more than {n}",
-    lambda c, n: schema(c, members([{"type": "null"}] * (n - 1))),
+rejects_above(
+    "128",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: chat_with_tools(cluster, numbered_names(n)),
     at="passes",
 )
-refuses("256 KiB", "too large in all", lambda c, n: schema(c, patterns(n)), step=3, at="passes")
-refuses("4 KiB", "longer than {n}", lambda c, n: schema(c, {"pattern": f"[{'a' * (n - 2)}]"}))
-row("nesting in a response")
-refuses(
-    "20 levels", "more than {n} levels", lambda c, n: schema(c, nested(n, {"type": "null"}, arrays))
+rejects_above(
+    "128 bytes", "1 to {n}", lambda cluster, n: chat_with_tools(cluster, ["a" * n]), at="passes"
 )
-refuses(
+row("JSON schemas")
+rejects_above(
+    "1 MiB",
+    "larger than 1 MiB",
+    lambda cluster, n: complete_with_schema(
+        cluster, {"description": "a" * (n - size({"description": ""}))}
+    ),
+)
+EXPENSIVE_SCHEMAS = [
+    {"type": "string", "pattern": f"a.{{{n}}}$", "maxLength": 999} for n in range(20, 999)
+]
+check_limit(
+    "about a second",
+    lambda cluster, _: assert_rejected(
+        "too complex", lambda: complete_with_schema(cluster, {"allOf": EXPENSIVE_SCHEMAS})
+    ),
+)
+check_limit(
+    "about a second",
+    lambda cluster, _: assert_rejected(
+        "too complex", lambda: complete_with_schema(cluster, object_schema([{}] * 19_000))
+    ),
+)
+rejects_above(
+    "20,000",
+    "more than {n}",
+    lambda cluster, n: complete_with_schema(cluster, object_schema([{"type": "null"}] * (n - 1))),
+    at="passes",
+)
+rejects_above(
+    "256 KiB",
+    "too large in all",
+    lambda cluster, n: complete_with_schema(cluster, schema_with_patterns(n)),
+    step=3,
+    at="passes",
+)
+rejects_above(
+    "4 KiB",
+    "longer than {n}",
+    lambda cluster, n: complete_with_schema(cluster, {"pattern": f"[{'a' * (n - 2)}]"}),
+)
+row("nesting in a response")
+rejects_above(
+    "20 levels",
+    "more than {n} levels",
+    lambda cluster, n: complete_with_schema(cluster, nest(n, {"type": "null"}, array_schema)),
+)
+rejects_above(
     "32 levels",
     "more than {n} levels",
-    lambda c, n: schema(c, nested(n, {"type": "null"}, lambda it: {"allOf": [it]})),
+    lambda cluster, n: complete_with_schema(
+        cluster, nest(n, {"type": "null"}, lambda it: {"allOf": [it]})
+    ),
 )
 
-HUB = "python/tests/test_limits.py", "test_a_request_to_a_model_of_hugging_face"
+HUGGING_FACE_TEST = (
+    "python/tests/test_limits.py",
+    "test_hugging_face_requests_are_accepted_up_to_each_limit",
+)
 row("a request to a model of Hugging Face")
-tested("128", *HUB)
+covered_by_test("128", *HUGGING_FACE_TEST)
 row("its max_new_tokens")
-tested("8,192; 131,072", *HUB)
+covered_by_test("8,192; 131,072", *HUGGING_FACE_TEST)
 row("its inputs")
-tested("1,048,576", *HUB)
+covered_by_test("1,048,576", *HUGGING_FACE_TEST)
 row("its texts")
-tested("65,536; 64; 2,048", *HUB)
+covered_by_test("65,536; 64; 2,048", *HUGGING_FACE_TEST)

@@ -1,84 +1,128 @@
-"""The model registry."""
+"""Checks the documented limits of the model registry.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 import json
 from typing import Any
 
-from .rig import Cluster
-from .samples import handler, language_model, size, words
-from .table import MOST, fills, holds, keeps, refusal, refuses, row, section, untried
+from .rig import LimitsCluster
+from .samples import handler_model, language_model, numbered_names, size
+from .table import (
+    AT_MOST_MESSAGE,
+    assert_rejected,
+    check_limit,
+    rejects_above,
+    rejects_when_full,
+    row,
+    section,
+    skip_limit,
+    truncates_to,
+)
 
 section("The model registry")
 
 
-def group(c: Cluster, **spec: Any) -> None:
-    c.apply("model-group", spec)
+def create_group(cluster: LimitsCluster, **spec: Any) -> None:
+    cluster.apply("model-group", spec)
 
 
-def register(c: Cluster, *options: str) -> str:
-    c.cli("register", handler(c), "--group", name := c.name(), *options)
+def register_model(cluster: LimitsCluster, *options: str) -> str:
+    cluster.cli("register", handler_model(cluster), "--group", name := cluster.name(), *options)
     return f"{name}:1"
 
 
-def about(c: Cluster, count: int) -> None:
-    c.apply(
+def set_long_description(cluster: LimitsCluster, count: int) -> None:
+    cluster.apply(
         "model",
         {
             "edit": {
-                "version": register(c),
+                "version": register_model(cluster),
                 "description": "a" * (count - size({"description": ""})),
             }
         },
     )
 
 
-def decisions(c: Cluster, count: int) -> int:
-    version = register(c)
+def count_retained_reviews(cluster: LimitsCluster, count: int) -> int:
+    version = register_model(cluster)
     for number in range(count):
-        c.apply(
+        cluster.apply(
             "model",
             {"edit": {"version": version, "approval": ["approved", "rejected"][number % 2]}},
         )
-    return len(c.record("model", version)["status"]["reviews"])
+    return len(cluster.record("model", version)["status"]["reviews"])
 
 
-def rollbacks(c: Cluster, limit: int) -> None:
+def check_rollback_limit(cluster: LimitsCluster, limit: int) -> None:
     for _ in range(limit + 2):
-        c.cli("register", language_model(c), "--group=versions", f"--description={c.name()}")
-        c.cli("deploy versions --name=e")
+        cluster.cli(
+            "register",
+            language_model(cluster),
+            "--group=versions",
+            f"--description={cluster.name()}",
+        )
+        cluster.cli("deploy versions --name=e")
+
     for _ in range(limit):
-        c.cli("rollback e")
-    refusal("earlier", lambda: c.cli("rollback e"))
+        cluster.cli("rollback e")
+    assert_rejected("earlier", lambda: cluster.cli("rollback e"))
 
 
-def numbers(c: Cluster, count: int, length: int = 0) -> int:
-    """How many numbers of a report become metrics."""
-    report = json.dumps({"metrics": dict.fromkeys(words(count), 1)}).ljust(length)
-    source = {"ContentType": "application/json", "S3Uri": c.upload(report, "a.json")}
-    c.aws("sagemaker").create_model_package_group(ModelPackageGroupName=(name := c.name()))
-    c.aws("sagemaker").create_model_package(
+def count_imported_metrics(cluster: LimitsCluster, count: int, length: int = 0) -> int:
+    """Returns how many values of a model quality report become metrics."""
+    report = json.dumps({"metrics": dict.fromkeys(numbered_names(count), 1)}).ljust(length)
+    source = {"ContentType": "application/json", "S3Uri": cluster.upload(report, "a.json")}
+    cluster.aws("sagemaker").create_model_package_group(
+        ModelPackageGroupName=(name := cluster.name())
+    )
+    cluster.aws("sagemaker").create_model_package(
         ModelPackageGroupName=name, ModelMetrics={"ModelQuality": {"Statistics": source}}
     )
-    return sum(f'"{it}"' in json.dumps(c.record("model", f"{name}:1")) for it in words(count))
+
+    return sum(
+        f'"{it}"' in json.dumps(cluster.record("model", f"{name}:1"))
+        for it in numbered_names(count)
+    )
 
 
-def report(c: Cluster, limit: int) -> None:
-    assert (numbers(c, 1, limit), numbers(c, 1, limit + 1)) == (1, 0)
+def report(c: LimitsCluster, limit: int) -> None:
+    assert (count_imported_metrics(c, 1, limit), count_imported_metrics(c, 1, limit + 1)) == (1, 0)
 
 
 row("groups")
-fills("50,000", "{n} model-groups", lambda c, _: group(c), is_slow=True)
-refuses("200", MOST, lambda c, n: register(c, *(f"--alias={it}" for it in words(n))))
-refuses("256", "{n} characters", lambda c, n: c.mlflow("registered-models/create", name="a" * n))
-refuses("64 KiB", MOST, lambda c, n: group(c, description="a" * (n - 80)), step=80)
+rejects_when_full(
+    "50,000", "{n} model-groups", lambda cluster, _: create_group(cluster), is_slow=True
+)
+rejects_above(
+    "200",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: register_model(cluster, *(f"--alias={it}" for it in numbered_names(n))),
+)
+rejects_above(
+    "256",
+    "{n} characters",
+    lambda cluster, n: cluster.mlflow("registered-models/create", name="a" * n),
+)
+rejects_above(
+    "64 KiB",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: create_group(cluster, description="a" * (n - 80)),
+    step=80,
+)
 row("description, metrics")
-refuses("256 KiB", MOST, about)
+rejects_above("256 KiB", AT_MOST_MESSAGE, set_long_description)
 row("decisions")
-keeps("100", decisions)
-refuses("1,024", MOST, lambda c, n: c.cli("approve", register(c), "--reason", "a" * n))
+truncates_to("100", count_retained_reviews)
+rejects_above(
+    "1,024",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: cluster.cli("approve", register_model(cluster), "--reason", "a" * n),
+)
 row("times in which")
-untried("1,000", "it needs 2,000 updates of an endpoint, one after another")
+skip_limit("1,000", "it needs 2,000 updates of an endpoint, one after another")
 row("rollbacks")
-holds("20", rollbacks, is_slow=True)
+check_limit("20", check_rollback_limit, is_slow=True)
 row("report of ModelMetrics")
-holds("1 MiB", report)
-keeps("100", numbers)
+check_limit("1 MiB", report)
+truncates_to("100", count_imported_metrics)

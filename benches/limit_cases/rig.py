@@ -1,4 +1,4 @@
-"""A cluster in a temporary folder, the ways to ask it, and the cap on the memory of its processes."""
+"""Runs a test cluster in a temporary folder, with clients for its APIs and a memory limit on its processes."""
 
 import contextlib
 import functools
@@ -25,7 +25,8 @@ from typing import Any, TypeVar
 import botocore.config
 import botocore.session
 import grpc
-import rpc
+from harness import rpc
+from harness.cluster import Cluster
 
 T = TypeVar("T")
 Body = bytes | Iterable[bytes] | dict[str, Any] | None
@@ -35,16 +36,17 @@ ENVIRONMENT = {
     "COHORT_OFFLINE": "1",
     "AWS_EC2_METADATA_DISABLED": "true",
 }
-SESSION, LOCK = botocore.session.Session(), threading.Lock()
+SESSION = botocore.session.Session()
+SESSION_LOCK = threading.Lock()
 SLOTS = 64
 ROLE = "arn:aws:iam::000000000000:role/cohort"
 
 
-class Refused(Exception):
-    """The product has said no, with this text."""
+class RejectedError(Exception):
+    """The cluster rejected a request. The argument is its error message."""
 
 
-def encode(*fields: tuple[int, bytes | int]) -> bytes:
+def encode_fields(*fields: tuple[int, bytes | int]) -> bytes:
     return b"".join(rpc.field(*it) for it in fields)
 
 
@@ -53,21 +55,27 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-class Cluster:
-    """`cluster up` with the bucket `bucket`."""
+class LimitsCluster(Cluster):
+    """A `cluster up` process with an S3 bucket named `bucket`."""
 
-    def __init__(self, program: Path, config: str | None) -> None:
-        self.program, self.folder = program, Path(tempfile.mkdtemp(prefix="cohort-limits."))
+    def __init__(self, program: str | Path, config: str | None) -> None:
+        super().__init__(program, Path(tempfile.mkdtemp(prefix="cohort-limits.")))
         self.work, self.store = self.folder / "work", self.folder / "cluster/store"
         self.work.mkdir()
-        own = {"COHORT_DIR": str(self.folder / "cluster"), "TMPDIR": str(self.folder)}
-        self.environment = ENVIRONMENT | own
-        self.processes: list[subprocess.Popen[bytes]] = []
-        self.cap, self.peak, self.excess, self.is_closed = 1 << 30, 0, "", False
-        self.numbers = itertools.count()
+        cluster_variables = {"COHORT_DIR": str(self.folder / "cluster"), "TMPDIR": str(self.folder)}
+        self.env = ENVIRONMENT | cluster_variables
+
+        self.process_counter = itertools.count()
+        self.memory_limit = 1 << 30
+        self.peak_memory = 0
+        self.memory_violation = ""
+        self.is_closed = False
+        self.name_counter = itertools.count()
         self.clients: dict[str, Any] = {}
-        STARTED.append(self)
+
+        STARTED_CLUSTERS.append(self)
         threading.Thread(target=self.watch, daemon=True).start()
+
         (self.folder / "cluster.toml").write_text(config or "")
         self.start("up", "--port=0", f"--slots={SLOTS}", "--config", self.folder / "cluster.toml")
         try:
@@ -77,46 +85,47 @@ class Cluster:
             raise
 
     def connect(self) -> None:
-        self.until(lambda: "the console is at" in self.log())
+        self.wait_until(lambda: "the console is at" in self.log())
         self.variables = self.json("env")
         self.port = int(self.variables["AWS_ENDPOINT_URL"].rpartition(":")[2])
-        self.access = json.loads((self.folder / "cluster/client.json").read_text())
-        self.token = Path(self.access["token_file"]).read_text().strip()
+        self.client_config = json.loads((self.folder / "cluster/client.json").read_text())
+        self.token = Path(self.client_config["token_file"]).read_text().strip()
         self.channel = grpc.secure_channel(*self.target())
         self.aws("s3").create_bucket(Bucket="bucket")
 
     def target(self) -> tuple[str, Any, list[tuple[str, Any]]]:
-        """The arguments for a channel of gRPC."""
-        files = [Path(self.access["tls"][it]) for it in ("ca", "key", "certificate")]
-        return self.access["coordinators"][0], rpc.credentials(files), rpc.OPTIONS
+        """Returns the arguments for opening a gRPC channel."""
+        files = [Path(self.client_config["tls"][it]) for it in ("ca", "key", "certificate")]
+        return (
+            self.client_config["coordinators"][0],
+            rpc.load_credentials(files),
+            rpc.CHANNEL_OPTIONS,
+        )
 
-    def start(self, *words: object, log: Any = None, **more: Any) -> subprocess.Popen[bytes]:
+    def start(
+        self, *arguments: object, log: Any = None, **popen_options: Any
+    ) -> subprocess.Popen[bytes]:
         assert not self.is_closed and not ABORTED.is_set()
-        with open(self.folder / "log", "ab") as shared:
-            process = subprocess.Popen(
-                [self.program, *map(str, words)],
-                **{"cwd": self.work, "env": self.environment, **more},
-                stdin=subprocess.DEVNULL,
-                stdout=log or shared,
-                stderr=log or shared,
-            )
-        self.processes.append(process)
-        return process
+        options = {"cwd": self.work, "stdin": subprocess.DEVNULL, **popen_options}
+        if log:
+            options |= {"stdout": log, "stderr": log}
+        command = [self.program, *map(str, arguments)]
+        return self.spawn(next(self.process_counter), command, "log", **options)
 
     def settings(self) -> str:
-        """A cluster.toml that leads to this cluster."""
-        tls = "".join(f"tls.{key} = '{it}'\n" for key, it in self.access["tls"].items())
+        """Returns the text of a cluster.toml that connects to this cluster."""
+        tls = "".join(f"tls.{key} = '{it}'\n" for key, it in self.client_config["tls"].items())
         return (
-            f"coordinator.members = [{{ node = 1, address = '{self.access['coordinators'][0]}' }}]\n"
-            f"cluster.token_file = '{self.access['token_file']}'\n{tls}"
-            f"store.uri = '{self.access['store_uri']}'\n"
+            f"coordinator.members = [{{ node = 1, address = '{self.client_config['coordinators'][0]}' }}]\n"
+            f"cluster.token_file = '{self.client_config['token_file']}'\n{tls}"
+            f"store.uri = '{self.client_config['store_uri']}'\n"
         )
 
     def log(self) -> str:
         return (self.folder / "log").read_text(errors="replace")
 
     def family(self) -> dict[int, int]:
-        """The resident bytes of the processes that were started here, and of their descendants."""
+        """Returns the resident memory of each process started here and of its descendants."""
         children: dict[int, list[int]] = {}
         resident = {}
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
@@ -124,48 +133,55 @@ class Cluster:
                 fields = stat.read().rpartition(")")[2].split()
                 children.setdefault(int(fields[1]), []).append(pid)
                 resident[pid] = int(fields[21]) * os.sysconf("SC_PAGESIZE")
-        found = [it.pid for it in self.processes if it.returncode is None]
-        for pid in found:
-            found += children.get(pid, [])
-        return {pid: resident[pid] for pid in found if pid in resident}
+
+        # Copy the values, because other threads start processes meanwhile.
+        pids = [it.pid for it in list(self.processes.values()) if it.returncode is None]
+        for pid in pids:
+            pids += children.get(pid, [])
+        return {pid: resident[pid] for pid in pids if pid in resident}
 
     def watch(self) -> None:
         while not self.is_closed:
             for pid, resident in self.family().items():
-                self.peak = max(self.peak, resident)
-                if resident > self.cap:
+                self.peak_memory = max(self.peak_memory, resident)
+                if resident > self.memory_limit:
                     with contextlib.suppress(OSError):
                         line = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
-                        self.excess = f"`{line:.200}` has more than {self.cap >> 30} GiB"
+                        self.memory_violation = (
+                            f"`{line:.200}` has more than {self.memory_limit >> 30} GiB"
+                        )
                         os.kill(pid, signal.SIGKILL)
             time.sleep(0.2)
 
     def close(self) -> None:
         self.is_closed = True
-        # Stopped first, so that nothing is started again.
-        for number in (signal.SIGSTOP, signal.SIGSTOP, signal.SIGKILL):
+        # Suspend the processes before killing them, so that none restarts another.
+        for signal_number in (signal.SIGSTOP, signal.SIGSTOP, signal.SIGKILL):
             for pid in self.family():
                 with contextlib.suppress(OSError):
-                    os.kill(pid, number)
-        for process in self.processes:
+                    os.kill(pid, signal_number)
+
+        for process in list(self.processes.values()):
             process.wait()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def until(self, find: Callable[[], T | None]) -> T:
-        while not (found := find()):
+    def wait_until(self, condition: Callable[[], T | None]) -> T:
+        while not (result := condition()):
             assert not self.is_closed and self.processes[0].poll() is None, "the cluster has ended"
             time.sleep(0.2)
-        return found
+        return result
 
-    def each(self, all: Iterable[Any], call: Callable[[Any], T], threads: int = 32) -> list[T]:
+    def map_parallel(
+        self, all: Iterable[Any], function: Callable[[Any], T], threads: int = 32
+    ) -> list[T]:
         with ThreadPoolExecutor(threads) as pool:
-            return list(pool.map(call, all))
+            return list(pool.map(function, all))
 
     def name(self) -> str:
-        return f"n{next(self.numbers)}"
+        return f"n{next(self.name_counter)}"
 
     def file(self, content: str | bytes, name: str = "", size: int = 0) -> Path:
-        """A file in a new folder. Zeros that take no room follow the content up to `size`."""
+        """Writes a file in a new folder, sparsely padded with zeros to `size`."""
         path = self.folder / self.name() / (name or "file")
         path.parent.mkdir(parents=True)
         path.write_bytes(content.encode() if isinstance(content, str) else content)
@@ -174,50 +190,52 @@ class Cluster:
         return path
 
     def upload(self, content: str | bytes, name: str = "file", size: int = 0) -> str:
-        """The same in the bucket."""
+        """Uploads an object to the bucket, sparsely padded with zeros to `size`, and returns its URI."""
         key = f"{self.name()}/{name}"
         self.aws("s3").put_object(Bucket="bucket", Key=key, Body=content)
         if size:
             os.truncate(self.store / "buckets/bucket" / key, size)
         return f"s3://bucket/{key}"
 
-    def cli(self, line: str, *words: Any, **more: Any) -> str:
-        """What the program prints. `line` is split into words."""
+    def cli(self, line: str, *arguments: Any, **popen_options: Any) -> str:
+        """Runs the CLI and returns its output. `line` is split on whitespace."""
         with tempfile.TemporaryFile(dir=self.folder) as output:
-            process = self.start(*line.split(), *words, log=output, **more)
+            process = self.start(*line.split(), *arguments, log=output, **popen_options)
             code = process.wait()
             output.seek(0)
             text = output.read().decode(errors="replace")
+
         assert code >= 0 and "panicked" not in text, f"it has crashed with {code}: {text[-300:]}"
         if code:
-            raise Refused(text)
+            raise RejectedError(text)
         return text
 
-    def json(self, line: str, *words: Any, **more: Any) -> Any:
-        lines = self.cli(f"--json {line}", *words, **more).splitlines()
+    def json(self, line: str, *arguments: Any, **popen_options: Any) -> Any:
+        lines = self.cli(f"--json {line}", *arguments, **popen_options).splitlines()
         return json.loads([it for it in lines if it.startswith(("{", "["))][-1])
 
     def python(self, code: str, *options: Any) -> str:
-        """Runs a program to its end, and returns the name of the command."""
-        name, script = self.name(), self.file(code, "program.py")
+        """Runs Python code on the cluster to completion, and returns the command's name."""
+        name = self.name()
+        script = self.file(code, "program.py")
         self.cli("run --name", name, *options, "--", sys.executable, script, cwd=script.parent)
         return name
 
     def call(self, method: str, request: bytes) -> bytes:
-        """The first answer."""
+        """Calls a gRPC method and returns its first response."""
         call = self.channel.unary_stream(f"/cohort.v1.Cluster/{method}")
         try:
             return bytes(next(call(request, metadata=[("cohort-token", self.token)])))
         except grpc.RpcError as error:
-            raise Refused(error.details()) from None
+            raise RejectedError(error.details()) from None
 
     def command(self, command: str, /, **fields: Any) -> Any:
-        """A command of the protocol."""
+        """Executes a command of the coordinator protocol and returns the reply."""
         document = json.dumps({"command": command, **fields}, separators=(",", ":")).encode()
         reply = self.call(
-            "Execute", encode((1, uuid.uuid4().hex.encode()), (2, document), (3, b"ann"))
+            "Execute", encode_fields((1, uuid.uuid4().hex.encode()), (2, document), (3, b"ann"))
         )
-        return json.loads(rpc.bytes_of(reply, 1))
+        return json.loads(rpc.read_bytes_field(reply, 1))
 
     def apply(self, kind: str, spec: Any, name: str = "") -> str:
         self.command("apply", kind=kind, name=(name := name or self.name()), spec=spec)
@@ -228,25 +246,31 @@ class Cluster:
 
     def send(self, method: str, path: str, body: Body = None, **headers: Any) -> Any:
         """Sends a request to the HTTP port, or to `port`, and returns the connection."""
-        link = http.client.HTTPConnection("127.0.0.1", headers.pop("port", self.port))
-        usual = {"authorization": f"Bearer {self.token}", "content-type": "application/json"}
-        usual |= {key.replace("_", "-"): str(it) for key, it in headers.items()}
+        connection = http.client.HTTPConnection("127.0.0.1", headers.pop("port", self.port))
+        request_headers = {
+            "authorization": f"Bearer {self.token}",
+            "content-type": "application/json",
+        }
+        request_headers |= {key.replace("_", "-"): str(it) for key, it in headers.items()}
         data = json.dumps(body, separators=(",", ":")).encode() if isinstance(body, dict) else body
-        # A refusal can come before the end of the body.
+
+        # The server may reject the request before the whole body is sent.
         with contextlib.suppress(ConnectionError):
-            link.request(method, path, data, {key: it for key, it in usual.items() if it})
-        return link
+            connection.request(
+                method, path, data, {key: it for key, it in request_headers.items() if it}
+            )
+        return connection
 
     def http(self, method: str, path: str, body: Body = None, **headers: Any) -> str:
-        with contextlib.closing(self.send(method, path, body, **headers)) as link:
-            return answer(link)
+        with contextlib.closing(self.send(method, path, body, **headers)) as connection:
+            return read_response(connection)
 
     def mlflow(self, route: str, **body: Any) -> Any:
         token = f"Bearer {self.variables['MLFLOW_TRACKING_TOKEN']}"
         return json.loads(self.http("POST", f"/api/2.0/mlflow/{route}", body, authorization=token))
 
-    def run(self) -> str:
-        """A new run outside the cluster."""
+    def create_run(self) -> str:
+        """Creates an external MLflow run and returns its id."""
         return str(self.mlflow("runs/create", experiment_id="0")["run"]["info"]["run_id"])
 
     @functools.cached_property
@@ -261,7 +285,7 @@ class Cluster:
         return self.http("GET", f"{path}?{urllib.parse.urlencode(query, True)}", **self.browser)
 
     def aws(self, service: str) -> Any:
-        """A client that leaves all checks to the server."""
+        """Returns an AWS client that leaves all validation to the server."""
         if service not in self.clients:
             config = botocore.config.Config(
                 parameter_validation=False,
@@ -270,39 +294,40 @@ class Cluster:
                 max_pool_connections=32,
             )
             keys = [self.variables[f"AWS_{it}"] for it in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY")]
-            own = self.variables.get(f"AWS_ENDPOINT_URL_{service.upper()}")
-            address = own or self.variables["AWS_ENDPOINT_URL"]
-            with LOCK:
+            service_endpoint = self.variables.get(f"AWS_ENDPOINT_URL_{service.upper()}")
+            endpoint_url = service_endpoint or self.variables["AWS_ENDPOINT_URL"]
+
+            with SESSION_LOCK:
                 client = SESSION.create_client(
-                    service, "us-east-1", None, False, None, address, *keys, config=config
+                    service, "us-east-1", None, False, None, endpoint_url, *keys, config=config
                 )
-            client.meta.events.register("after-call", raise_refusal)
+            client.meta.events.register("after-call", raise_on_aws_error)
             self.clients[service] = client
         return self.clients[service]
 
 
-STARTED: list[Cluster] = []
+STARTED_CLUSTERS: list[LimitsCluster] = []
 ABORTED = threading.Event()
 
 
 def abort(*_: object) -> None:
     ABORTED.set()
-    for cluster in STARTED:
+    for cluster in STARTED_CLUSTERS:
         if cluster.folder.exists():
             cluster.close()
     os._exit(1)
 
 
-def raise_refusal(parsed: dict[str, Any], **_: Any) -> None:
+def raise_on_aws_error(parsed: dict[str, Any], **_: Any) -> None:
     if "Error" in parsed:
-        raise Refused(parsed["Error"])
+        raise RejectedError(parsed["Error"])
 
 
-def answer(link: http.client.HTTPConnection) -> str:
-    response = link.getresponse()
+def read_response(connection: http.client.HTTPConnection) -> str:
+    response = connection.getresponse()
     text = response.read().decode(errors="replace")
     if response.status >= 400:
-        # Of a page of the console, only the message.
-        found = re.findall('role="alert">(.*?)</p>', text)
-        raise Refused(f"{response.status} {found or text}")
+        # If the response is a console page, extract only its error message.
+        alerts = re.findall('role="alert">(.*?)</p>', text)
+        raise RejectedError(f"{response.status} {alerts or text}")
     return text

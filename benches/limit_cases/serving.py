@@ -1,4 +1,7 @@
-"""Serving: bodies, queues and connections."""
+"""Checks the documented serving limits on bodies, queues and connections.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 import base64
 import contextlib
@@ -7,215 +10,287 @@ import socket
 import time
 from typing import Any
 
-from .rig import Cluster, Refused, answer
+from .rig import LimitsCluster, RejectedError, read_response
 from .samples import (
-    HANDLER,
+    HANDLER_SOURCE,
     MIB,
-    curves,
+    black_png,
+    create_model_with_files,
     deploy,
-    endpoint,
-    handler,
+    fetch_curves,
+    handler_endpoint,
+    handler_model,
     invoke,
-    png,
-    saved,
+    numbered_names,
     train,
-    words,
-    zeros,
+    zero_chunks,
 )
-from .table import MOST, holds, refusal, refuses, row, section, tested, untried
+from .table import (
+    AT_MOST_MESSAGE,
+    assert_rejected,
+    check_limit,
+    covered_by_test,
+    rejects_above,
+    row,
+    section,
+    skip_limit,
+)
 
 section("Serving")
-BYTES = {"content_type": "application/octet-stream"}
-LARGE = "serve = { body_max = '200MiB', queue_bytes = '1GiB' }"
+BINARY_HEADERS = {"content_type": "application/octet-stream"}
+LARGE_BODY_CONFIG = "serve = { body_max = '200MiB', queue_bytes = '1GiB' }"
 
 
-def send(c: Cluster, name: str, count: int, route: str = "invocations") -> str:
-    return invoke(c, name, zeros(count), route, content_length=count, **BYTES)
+def send_zeros(c: LimitsCluster, name: str, count: int, route: str = "invocations") -> str:
+    return invoke(c, name, zero_chunks(count), route, content_length=count, **BINARY_HEADERS)
 
 
-def body(c: Cluster, _: int) -> None:
-    send(c, endpoint(c), 8 * MIB)
-    refusal("serve.body_max", lambda: send(c, endpoint(c), 8 * MIB + 1))
+def check_body_limit(cluster: LimitsCluster, _: int) -> None:
+    send_zeros(cluster, handler_endpoint(cluster), 8 * MIB)
+    assert_rejected(
+        "serve.body_max", lambda: send_zeros(cluster, handler_endpoint(cluster), 8 * MIB + 1)
+    )
 
 
-def many(c: Cluster, path: str, code: str = HANDLER) -> None:
-    name = deploy(c, str(c.file("", "slow").parent), "--many", f"--code={c.file(code, 'a.py')}")
-    began = time.monotonic()
+def many(cluster: LimitsCluster, path: str, code: str = HANDLER_SOURCE) -> None:
+    name = deploy(
+        cluster,
+        str(cluster.file("", "slow").parent),
+        "--many",
+        f"--code={cluster.file(code, 'a.py')}",
+    )
+    started_at = time.monotonic()
     try:
-        invoke(c, name, b"1", x_amzn_sagemaker_target_model=path)
-    except Refused as refused:
-        raise Refused(f"{refused} after {time.monotonic() - began:.0f} s") from None
+        invoke(cluster, name, b"1", x_amzn_sagemaker_target_model=path)
+    except RejectedError as error:
+        raise RejectedError(f"{error} after {time.monotonic() - started_at:.0f} s") from None
 
 
-SLOW = "import time\ndef model_fn(folder): time.sleep(99)"
+SLOW_LOADING_HANDLER = "import time\ndef model_fn(folder): time.sleep(99)"
 row("body of a request")
-holds("serve.body_max", body)
+check_limit("serve.body_max", check_body_limit)
 row("path of one of many")
-refuses(
+rejects_above(
     "1,024",
     "at most {n} bytes",
-    lambda c, n: many(c, ("a" * 99 + "/") * 10 + "a" * (n - 1000)),
+    lambda cluster, n: many(cluster, ("a" * 99 + "/") * 10 + "a" * (n - 1000)),
     at="passes",
 )
-holds("50 s", lambda c, n: refusal(f"after {n} s", lambda: many(c, "slow", SLOW)), waits=True)
-untried("15 minutes", "it would wait for as long")
+check_limit(
+    "50 s",
+    lambda cluster, n: assert_rejected(
+        f"after {n} s", lambda: many(cluster, "slow", SLOW_LOADING_HANDLER)
+    ),
+    waits=True,
+)
+skip_limit("15 minutes", "it would wait for as long")
 
 
-def through_aws(c: Cluster, count: int) -> None:
-    c.aws("sagemaker-runtime").invoke_endpoint(EndpointName=endpoint(c), Body=bytes(count))
+def invoke_via_sagemaker(cluster: LimitsCluster, count: int) -> None:
+    cluster.aws("sagemaker-runtime").invoke_endpoint(
+        EndpointName=handler_endpoint(cluster), Body=bytes(count)
+    )
 
 
 row("body of a request to SageMaker")
-refuses("25 MiB", "{n}", through_aws, config=LARGE)
+rejects_above("25 MiB", "{n}", invoke_via_sagemaker, config=LARGE_BODY_CONFIG)
 
-ASYNC = "--async", "--async-output=s3://bucket/answers"
-
-
-def queue(c: Cluster, **request: Any) -> None:
-    request = {"EndpointName": endpoint(c, *ASYNC), "Body": b"1", **request}
-    c.aws("sagemaker-runtime").invoke_endpoint_async(**request)
+ASYNC_FLAGS = "--async", "--async-output=s3://bucket/answers"
 
 
-def claim(c: Cluster, count: int) -> None:
-    route = f"/endpoints/{endpoint(c, *ASYNC)}/async-invocations"
-    c.http("POST", route, b"", content_length=count, expect="100-continue")
+def invoke_async(cluster: LimitsCluster, **request: Any) -> None:
+    request = {"EndpointName": handler_endpoint(cluster, *ASYNC_FLAGS), "Body": b"1", **request}
+    cluster.aws("sagemaker-runtime").invoke_endpoint_async(**request)
 
 
-def output(c: Cluster, count: int) -> None:
-    name = endpoint(c, *ASYNC)
-    taken = json.loads(invoke(c, name, b"bytes %d" % count, "async-invocations", **BYTES))
-    c.until(
-        lambda: (
-            c.send("GET", route := f"/endpoints/{name}/async-invocations/{taken['id']}")
-            .getresponse()
-            .status
-            != 202
-            and route
-        )
+def announce_async_body(cluster: LimitsCluster, count: int) -> None:
+    route = f"/endpoints/{handler_endpoint(cluster, *ASYNC_FLAGS)}/async-invocations"
+    cluster.http("POST", route, b"", content_length=count, expect="100-continue")
+
+
+def fetch_async_output(cluster: LimitsCluster, count: int) -> None:
+    name = handler_endpoint(cluster, *ASYNC_FLAGS)
+    invocation = json.loads(
+        invoke(cluster, name, b"bytes %d" % count, "async-invocations", **BINARY_HEADERS)
     )
-    c.http("GET", f"/endpoints/{name}/async-invocations/{taken['id']}")
+    route = f"/endpoints/{name}/async-invocations/{invocation['id']}"
+    cluster.wait_until(lambda: cluster.send("GET", route).getresponse().status != 202)
+    cluster.http("GET", route)
 
 
 row("input and output of an asynchronous")
-refuses("1 GiB", "{n}", claim, at="untried")
-refuses("1 GiB", "{n}", output, at="untried", is_slow=True, gib=3)
-refuses("128,000", MOST, lambda c, n: queue(c, Body=bytes(n)))
+rejects_above("1 GiB", "{n}", announce_async_body, at="untried")
+rejects_above("1 GiB", "{n}", fetch_async_output, at="untried", is_slow=True, gib=3)
+rejects_above("128,000", AT_MOST_MESSAGE, lambda cluster, n: invoke_async(cluster, Body=bytes(n)))
 row("time of an asynchronous")
-untried("1 hour for its upload", "it would wait for as long")
-refuses("6 hours", "{n}", lambda c, n: queue(c, RequestTTLSeconds=n))
-refuses("1 hour", "{n}", lambda c, n: queue(c, InvocationTimeoutSeconds=n))
+skip_limit("1 hour for its upload", "it would wait for as long")
+rejects_above("6 hours", "{n}", lambda cluster, n: invoke_async(cluster, RequestTTLSeconds=n))
+rejects_above("1 hour", "{n}", lambda cluster, n: invoke_async(cluster, InvocationTimeoutSeconds=n))
 row("backlog of an endpoint")
-refuses("100,000", "{n}", lambda c, n: endpoint(c, *ASYNC, f"--async-backlog={n}"))
-untried(
+rejects_above(
+    "100,000",
+    "{n}",
+    lambda cluster, n: handler_endpoint(cluster, *ASYNC_FLAGS, f"--async-backlog={n}"),
+)
+skip_limit(
     "1,000,000", "it needs as many requests; the store's limit on a listing is tried for artifacts"
 )
 
 
-def counted(c: Cluster, name: str, good: str, bad: str) -> None:
-    """Waits until one request is counted in one of these metrics."""
+def wait_for_outcome(
+    cluster: LimitsCluster, name: str, success_metric: str, failure_metric: str
+) -> None:
+    """Waits until either metric counts a request, and raises if it is the failure metric."""
 
-    def found() -> list[str]:
-        all = curves(c, name, "--endpoint")
-        return [it for it in (good, bad) if it in all and all[it]["max"]]
+    def nonzero_metrics() -> list[str]:
+        metrics = fetch_curves(cluster, name, "--endpoint")
+        return [
+            it for it in (success_metric, failure_metric) if it in metrics and metrics[it]["max"]
+        ]
 
-    if bad in c.until(found):
-        raise Refused(bad)
+    if failure_metric in cluster.wait_until(nonzero_metrics):
+        raise RejectedError(failure_metric)
 
 
-def capture(c: Cluster, request: bytes) -> None:
-    name = endpoint(c, "--capture=100", f"--capture-to=s3://bucket/{c.name()}")
-    invoke(c, name, request, **BYTES)
-    counted(c, name, "capture:written", "capture:lost")
+def capture(cluster: LimitsCluster, request: bytes) -> None:
+    name = handler_endpoint(cluster, "--capture=100", f"--capture-to=s3://bucket/{cluster.name()}")
+    invoke(cluster, name, request, **BINARY_HEADERS)
+    wait_for_outcome(cluster, name, "capture:written", "capture:lost")
 
 
 row("body and response of a captured")
-refuses("25 MiB", "lost", lambda c, n: capture(c, bytes(n)), config=LARGE, is_slow=True)
-refuses("25 MiB", "lost", lambda c, n: capture(c, b"bytes %d" % n), is_slow=True)
+rejects_above(
+    "25 MiB",
+    "lost",
+    lambda cluster, n: capture(cluster, bytes(n)),
+    config=LARGE_BODY_CONFIG,
+    is_slow=True,
+)
+rejects_above("25 MiB", "lost", lambda cluster, n: capture(cluster, b"bytes %d" % n), is_slow=True)
 
 
-def recommend(c: Cluster, count: int = 1, body: int = 4, **more: Any) -> None:
+def request_recommendation(
+    cluster: LimitsCluster, count: int = 1, body: int = 4, **extra_fields: Any
+) -> None:
     settings = [{"replicas": 1, "threads": 1, "batch_max": n + 1} for n in range(count)]
     samples = {"content_type": "text/csv", "bodies": [base64.b64encode(bytes(body)).decode()]}
-    spec = {"model": handler(c), "duration": "1s", "settings": settings, "samples": samples}
-    c.command("stop", kind="recommendation", name=c.apply("recommendation", spec | more))
+    spec = {
+        "model": handler_model(cluster),
+        "duration": "1s",
+        "settings": settings,
+        "samples": samples,
+    }
+    cluster.command(
+        "stop", kind="recommendation", name=cluster.apply("recommendation", spec | extra_fields)
+    )
 
 
 row("a recommendation")
-refuses("100 settings", "1 to {n}", recommend)
-refuses("700 KiB", "1 to {n}", lambda c, n: recommend(c, body=n // 3 * 3), step=3)
-refuses("20,000", MOST, lambda c, n: recommend(c, rate=n))
-refuses("10 minutes", "to 10m", lambda c, n: recommend(c, duration=f"{n}s"))
+rejects_above("100 settings", "1 to {n}", request_recommendation)
+rejects_above(
+    "700 KiB",
+    "1 to {n}",
+    lambda cluster, n: request_recommendation(cluster, body=n // 3 * 3),
+    step=3,
+)
+rejects_above("20,000", AT_MOST_MESSAGE, lambda cluster, n: request_recommendation(cluster, rate=n))
+rejects_above(
+    "10 minutes", "to 10m", lambda cluster, n: request_recommendation(cluster, duration=f"{n}s")
+)
 row("containers of a model")
-refuses(
+rejects_above(
     "15",
-    MOST,
-    lambda c, n: c.cli("combine --name", c.name(), *(f"{it}={handler(c)}" for it in words(n))),
+    AT_MOST_MESSAGE,
+    lambda cluster, n: cluster.cli(
+        "combine --name",
+        cluster.name(),
+        *(f"{it}={handler_model(cluster)}" for it in numbered_names(n)),
+    ),
 )
 
-STREAMS = """def model_fn(folder): pass
+STREAMING_HANDLER = """def model_fn(folder): pass
 def input_fn(body, kind): return int(body)
 def predict_fn(count, model): return count
 def output_fn(count, accept): return iter([bytes(count // 2), bytes(count - count // 2)])
 """
 
 
-def between(c: Cluster, _: int) -> None:
-    c.cli("combine --name both", saved(c, {"inference.py": STREAMS}), handler(c))
-    assert invoke(c, deploy(c, "both"), b"%d" % MIB) == str(MIB)
-    refusal("serve.queue_bytes", lambda: invoke(c, deploy(c, "both"), b"%d" % (MIB + 1)))
+def check_intermediate_response_limit(cluster: LimitsCluster, _: int) -> None:
+    cluster.cli(
+        "combine --name both",
+        create_model_with_files(cluster, {"inference.py": STREAMING_HANDLER}),
+        handler_model(cluster),
+    )
+    assert invoke(cluster, deploy(cluster, "both"), b"%d" % MIB) == str(MIB)
+    assert_rejected(
+        "serve.queue_bytes", lambda: invoke(cluster, deploy(cluster, "both"), b"%d" % (MIB + 1))
+    )
 
 
-SMALL = "serve = { body_max = '1MiB', queue_bytes = '1MiB' }"
+SMALL_QUEUE_CONFIG = "serve = { body_max = '1MiB', queue_bytes = '1MiB' }"
 row("response of a container")
-holds("serve.queue_bytes", between, config=SMALL)
+check_limit("serve.queue_bytes", check_intermediate_response_limit, config=SMALL_QUEUE_CONFIG)
 row("waiting requests")
-HTTP = "serve/tests/http/main.rs"
-tested(
-    "serve.queue_max", HTTP, "waiting_requests_are_computed_together_and_a_full_queue_is_refused"
+HTTP_TESTS = "serve/tests/http/main.rs"
+covered_by_test(
+    "serve.queue_max",
+    HTTP_TESTS,
+    "queued_requests_are_batched_and_overflow_is_rejected",
 )
-tested("serve.queue_bytes", HTTP, "bodies_beyond_the_byte_budget_are_refused_before_they_are_read")
+covered_by_test(
+    "serve.queue_bytes",
+    HTTP_TESTS,
+    "bodies_over_the_byte_budget_are_rejected_unread",
+)
 
 
-def image(c: Cluster, count: int) -> None:
+def classify_padded_image(c: LimitsCluster, count: int) -> None:
     table = c.file("label,p0,p1,p2,p3\n" + "a,0,0,0,9\nb,9,0,0,0\n" * 9, "a.csv")
     model = train(c, "image-classification", table, "stop.max_steps = 1", stages=1, width=8)
-    invoke(c, deploy(c, model), png(2, 2).ljust(count, b"\0"), content_type="image/png")
+    invoke(c, deploy(c, model), black_png(2, 2).ljust(count, b"\0"), content_type="image/png")
 
 
 row("image file in a request")
-refuses("16 MiB", MOST, image, config=LARGE)
+rejects_above("16 MiB", AT_MOST_MESSAGE, classify_padded_image, config=LARGE_BODY_CONFIG)
 
 
-def connections(c: Cluster, limit: int) -> None:
+def check_connection_limit(cluster: LimitsCluster, limit: int) -> None:
     def is_closed(peer: socket.socket) -> bool:
         with contextlib.suppress(BlockingIOError):
             return not peer.recv(1, socket.MSG_DONTWAIT)
         return False
 
-    links: list[Any] = []
+    open_connections: list[Any] = []
     for _ in range(limit + 1):
-        assert not any(is_closed(it.sock) for it in links[:1])
-        answer(link := c.send("GET", "/ping"))
-        links.append(link)
-    c.until(lambda: is_closed(links[0].sock))
-    assert not any(is_closed(it.sock) for it in links[1:])
+        assert not any(is_closed(it.sock) for it in open_connections[:1])
+        read_response(connection := cluster.send("GET", "/ping"))
+        open_connections.append(connection)
+
+    cluster.wait_until(lambda: is_closed(open_connections[0].sock))
+    assert not any(is_closed(it.sock) for it in open_connections[1:])
 
 
 row("connections to the HTTP port")
-holds("384", connections, config="")
+check_limit("384", check_connection_limit, config="")
 row("requests that a coordinator has forwarded")
-tested("384", "serve/gateway/src/load.rs", "running_requests_are_limited")
+covered_by_test("384", "serve/gateway/src/load.rs", "running_requests_are_limited")
 
 section("Clusters")
 
 
-def shadow(c: Cluster, copies: int) -> None:
-    """One body that counts as so many copies."""
-    c.cli("deploy", handler(c), "--name", name := c.name())
-    c.cli("deploy", saved(c, {"inference.py": HANDLER}), "--name", name, "--shadow=100")
-    send(c, name, (copies - 1) * MIB)
-    counted(c, name, "shadow:equal", "shadow:skipped")
+def invoke_with_shadow(cluster: LimitsCluster, copies: int) -> None:
+    """Sends one body that is large enough to count as `copies` shadow requests."""
+    cluster.cli("deploy", handler_model(cluster), "--name", name := cluster.name())
+    cluster.cli(
+        "deploy",
+        create_model_with_files(cluster, {"inference.py": HANDLER_SOURCE}),
+        "--name",
+        name,
+        "--shadow=100",
+    )
+    send_zeros(cluster, name, (copies - 1) * MIB)
+    wait_for_outcome(cluster, name, "shadow:equal", "shadow:skipped")
 
 
 row("copies for shadows")
-refuses("128", "skipped", shadow, config=LARGE, is_slow=True)
+rejects_above("128", "skipped", invoke_with_shadow, config=LARGE_BODY_CONFIG, is_slow=True)

@@ -1,7 +1,8 @@
-"""Ties cases to the rows of limits.md.
+"""Registers test cases for the rows of limits.md.
 
-A case follows `section(HEADING)` and `row(BEGINNING OF ITS FIRST CELL)`, and quotes a part of the second cell. It gets the last
-number of that quote, in bytes or seconds if it has a unit. Every number of the cell must be in a quote, except in parentheses.
+Call `section(heading)` and `row(prefix of the first cell)`, then register the row's cases. Each case quotes part of
+the second cell and receives the last number in that quote, converted to bytes or seconds if it has a unit. Every
+number in the cell, except in parentheses, must be quoted by some case.
 """
 
 import re
@@ -11,34 +12,34 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
-from .rig import Cluster, Refused
+from .rig import LimitsCluster, RejectedError
 
-ROOT = Path(__file__).resolve().parents[2]
+REPO_ROOT = Path(__file__).resolve().parents[2]
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "minute": 60, "hour": 3600}
 UNITS |= {"day": 86_400, "d": 86_400}
-NUMBER = re.compile(rf"(?<!\w)(-?\d+(?:,\d{{3}})*)(?: ?({'|'.join(UNITS)})s?\b)?")
-MOST = "at most {n}"
-Run = Callable[[Cluster, int], Any]
+NUMBER_PATTERN = re.compile(rf"(?<!\w)(-?\d+(?:,\d{{3}})*)(?: ?({'|'.join(UNITS)})s?\b)?")
+AT_MOST_MESSAGE = "at most {n}"
+CaseFunction = Callable[[LimitsCluster, int], Any]
 
 
-class Needs(TypedDict, total=False):
-    # It gets a cluster of its own, more time, and `--quick` leaves it out.
+class CaseOptions(TypedDict, total=False):
+    # A slow case gets its own cluster and more time, and `--quick` skips it.
     is_slow: bool
-    # It is slow, but needs no processor.
+    # The case is slow because it waits, and uses no CPU.
     waits: bool
-    # The cap on the memory of each process.
+    # Memory limit per process, in GiB.
     gib: int
-    # It gets a cluster of its own, with this cluster.toml.
+    # The cluster.toml for a dedicated cluster.
     config: str
 
 
 @dataclass(eq=False)
-class Case:
+class LimitCase:
     section: str
     row: str
     quote: str
     sort: Literal["tried", "in a test", "not tried"]
-    run: Run | None = None
+    run: CaseFunction | None = None
     note: str = ""
     is_slow: bool = False
     waits: bool = False
@@ -50,7 +51,7 @@ class Case:
 
     @property
     def number(self) -> int:
-        digits, unit = [("0", ""), *NUMBER.findall(self.quote)][-1]
+        digits, unit = [("0", ""), *NUMBER_PATTERN.findall(self.quote)][-1]
         return int(digits.replace(",", "")) * UNITS.get(unit, 1)
 
     @property
@@ -58,129 +59,161 @@ class Case:
         return 400 if self.is_slow else 60
 
     @property
-    def is_alone(self) -> bool:
+    def needs_own_cluster(self) -> bool:
         return self.is_slow or self.config is not None
 
 
-CASES: list[Case] = []
-place = ["", ""]
+CASES: list[LimitCase] = []
+current_section_and_row = ["", ""]
 
 
 def section(heading: str) -> None:
-    place[0] = heading
+    current_section_and_row[0] = heading
 
 
-def row(beginning: str) -> None:
-    place[1] = beginning
+def row(prefix: str) -> None:
+    current_section_and_row[1] = prefix
 
 
-def holds(quote: str, check: Run, **needs: Unpack[Needs]) -> None:
-    """`check` gets the limit, goes above it, and asserts what happens."""
-    CASES.append(case := Case(place[0], place[1], quote, "tried", check, **needs))
+def check_limit(quote: str, check: CaseFunction, **options: Unpack[CaseOptions]) -> None:
+    """Registers a custom case: `check` receives the limit, exceeds it, and asserts the outcome."""
+    CASES.append(
+        case := LimitCase(
+            current_section_and_row[0], current_section_and_row[1], quote, "tried", check, **options
+        )
+    )
     case.is_slow |= case.waits
 
 
-def refusal(words: str, call: Callable[[], Any]) -> None:
+def assert_rejected(message: str, call: Callable[[], Any]) -> None:
     try:
         call()
-    except Refused as refused:
-        assert words in str(refused), f"expected {words!r} in: {str(refused)[-500:]}"
+    except RejectedError as error:
+        assert message in str(error), f"expected {message!r} in: {str(error)[-500:]}"
     else:
         raise AssertionError("it is accepted above the limit")
 
 
-def refuses(
+def rejects_above(
     quote: str,
-    words: str,
-    attempt: Run,
+    message: str,
+    attempt: CaseFunction,
     at: Literal["works", "passes", "untried"] = "works",
     step: int = 1,
-    **needs: Unpack[Needs],
+    **options: Unpack[CaseOptions],
 ) -> None:
-    """One step above the limit, `attempt` is refused with these words, in which `{n}` is the limit.
+    """Registers a case in which `attempt` is rejected one `step` above the limit.
 
-    At the limit it "works", or "passes" this check and may fail a later one, as a file of zeros does.
+    The error must contain the given message, where `{n}` stands for the limit. `at` sets what is expected exactly
+    at the limit: the attempt "works", "passes" this check but may fail a later one (as a file of zeros does), or is
+    left "untried".
     """
 
-    def check(cluster: Cluster, limit: int) -> None:
-        expected = words.format(n=limit)
-        refusal(expected, lambda: attempt(cluster, limit + step))
+    def check(cluster: LimitsCluster, limit: int) -> None:
+        expected = message.format(n=limit)
+        assert_rejected(expected, lambda: attempt(cluster, limit + step))
+
         try:
             if at != "untried":
                 attempt(cluster, limit)
-        except Refused as refused:
-            is_other = at == "passes" and expected not in str(refused)
-            assert is_other, f"refused at the limit: {str(refused)[-500:]}"
+        except RejectedError as error:
+            failed_later_check = at == "passes" and expected not in str(error)
+            assert failed_later_check, f"refused at the limit: {str(error)[-500:]}"
 
-    holds(quote, check, **needs)
+    check_limit(quote, check, **options)
 
 
-def fills(quote: str, words: str, add: Run, **needs: Unpack[Needs]) -> None:
-    """`add` works for the numbers below the limit, and is then refused."""
+def rejects_when_full(
+    quote: str, message: str, add: CaseFunction, **options: Unpack[CaseOptions]
+) -> None:
+    """Registers a case in which `add` succeeds until the limit is reached and is then rejected."""
 
-    def check(cluster: Cluster, limit: int) -> None:
+    def check(cluster: LimitsCluster, limit: int) -> None:
         add(cluster, 0)
-        cluster.each(range(1, limit), lambda number: add(cluster, number))
-        refusal(words.format(n=limit), lambda: add(cluster, limit))
+        cluster.map_parallel(range(1, limit), lambda number: add(cluster, number))
+        assert_rejected(message.format(n=limit), lambda: add(cluster, limit))
 
-    holds(quote, check, **needs)
-
-
-def keeps(quote: str, count: Callable[[Cluster, int], int], **needs: Unpack[Needs]) -> None:
-    """`count` gives one more than the limit, and says how many are kept."""
-
-    def check(cluster: Cluster, limit: int) -> None:
-        assert (found := count(cluster, limit + 1)) == limit, f"it keeps {found}"
-
-    holds(quote, check, **needs)
+    check_limit(quote, check, **options)
 
 
-def times_out(seconds: int, words: str, call: Callable[[], Any]) -> None:
-    began = time.monotonic()
-    refusal(words, call)
-    assert seconds - 1 < (took := time.monotonic() - began) < seconds + 15, f"after {took:.0f} s"
+def truncates_to(
+    quote: str, count: Callable[[LimitsCluster, int], int], **options: Unpack[CaseOptions]
+) -> None:
+    """Registers a case in which `count` sends one item too many and returns how many were retained."""
+
+    def check(cluster: LimitsCluster, limit: int) -> None:
+        assert (retained_count := count(cluster, limit + 1)) == limit, f"it keeps {retained_count}"
+
+    check_limit(quote, check, **options)
 
 
-def tested(quote: str, file: str, test: str) -> None:
-    """A test goes above the shipped value."""
-    CASES.append(Case(place[0], place[1], quote, "in a test", note=f"{file} {test}"))
+def assert_times_out(seconds: int, message: str, call: Callable[[], Any]) -> None:
+    started_at = time.monotonic()
+    assert_rejected(message, call)
+    assert seconds - 1 < (elapsed := time.monotonic() - started_at) < seconds + 15, (
+        f"after {elapsed:.0f} s"
+    )
 
 
-def untried(quote: str, reason: str) -> None:
-    CASES.append(Case(place[0], place[1], quote, "not tried", note=reason))
+def covered_by_test(quote: str, file: str, test: str) -> None:
+    """Declares that an existing test exceeds the limit at its shipped value."""
+    CASES.append(
+        LimitCase(
+            current_section_and_row[0],
+            current_section_and_row[1],
+            quote,
+            "in a test",
+            note=f"{file} {test}",
+        )
+    )
+
+
+def skip_limit(quote: str, reason: str) -> None:
+    CASES.append(
+        LimitCase(
+            current_section_and_row[0], current_section_and_row[1], quote, "not tried", note=reason
+        )
+    )
 
 
 def rows() -> dict[tuple[str, str], str]:
-    """The limits by heading and first cell, without the marks of links and code."""
-    page = (ROOT / "docs/reference/limits.md").read_text().replace("`", "").replace(r"\|", "")
-    found, heading = {}, ""
+    """Returns the limits by heading and first cell, with link and code markup removed."""
+    page = (REPO_ROOT / "docs/reference/limits.md").read_text().replace("`", "").replace(r"\|", "")
+
+    limits = {}
+    heading = ""
     for line in re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", page).splitlines():
         if line.startswith("## "):
             heading = line[3:]
         elif line.startswith("| ") and line != "| what | limit |":
-            what, limit = (cell.strip() for cell in line.split("|")[1:3])
-            found[heading, what] = limit
-    return found
+            subject, limit = (cell.strip() for cell in line.split("|")[1:3])
+            limits[heading, subject] = limit
+    return limits
 
 
-def mistakes() -> list[str]:
-    """Where the page and the cases differ."""
-    limits, wrong, named = rows(), [], set()
-    unclaimed = dict(limits)
+def find_mismatches() -> list[str]:
+    """Lists the disagreements between limits.md and the registered cases."""
+    limits = rows()
+    mismatches = []
+    covered_rows = set()
+    uncovered_text = dict(limits)
+
     for case in CASES:
         keys = [it for it in limits if it[0] == case.section and it[1].startswith(case.row)]
         keys = [it for it in keys if it[1] == case.row] or keys
         quote = re.compile(rf"(?<![\d-])(?<!\d,){re.escape(case.quote)}(?!,?\d)")
         if len(keys) != 1 or not quote.search(limits[keys[0]]):
-            wrong.append(f"the page has no such limit: {case}")
+            mismatches.append(f"the page has no such limit: {case}")
             continue
-        named.add(keys[0])
-        unclaimed[keys[0]] = quote.sub("…", unclaimed[keys[0]], count=1)
+
+        covered_rows.add(keys[0])
+        uncovered_text[keys[0]] = quote.sub("…", uncovered_text[keys[0]], count=1)
         if case.sort == "in a test":
             file, test = case.note.split()
-            if not (ROOT / file).exists() or f" {test}(" not in (ROOT / file).read_text():
-                wrong.append(f"there is no test {case.note}: {case}")
-    for key, rest in unclaimed.items():
-        if key not in named or NUMBER.search(re.sub(r"\(.*?\)", "", rest)):
-            wrong.append(f"no case tries this limit: {' | '.join(key)} | {rest}")
-    return wrong
+            if not (REPO_ROOT / file).exists() or f" {test}(" not in (REPO_ROOT / file).read_text():
+                mismatches.append(f"there is no test {case.note}: {case}")
+
+    for key, remaining_text in uncovered_text.items():
+        if key not in covered_rows or NUMBER_PATTERN.search(re.sub(r"\(.*?\)", "", remaining_text)):
+            mismatches.append(f"no case tries this limit: {' | '.join(key)} | {remaining_text}")
+    return mismatches

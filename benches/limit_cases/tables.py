@@ -1,187 +1,260 @@
-"""Flows and monitors."""
+"""Checks the documented limits of data preparation flows and model monitors.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 import json
 import re
 from collections.abc import Iterable
 from typing import Any
 
-from .rig import Cluster, Refused
-from .samples import endpoint, words
-from .table import MOST, holds, keeps, refuses, row, section, tested, untried
+from .rig import LimitsCluster, RejectedError
+from .samples import handler_endpoint, numbered_names
+from .table import (
+    AT_MOST_MESSAGE,
+    check_limit,
+    covered_by_test,
+    rejects_above,
+    row,
+    section,
+    skip_limit,
+    truncates_to,
+)
 
 section("Flows")
 
 
-def csv(header: str, rows: Iterable[object]) -> str:
+def format_csv(header: str, rows: Iterable[object]) -> str:
     return "\n".join([header, *map(str, rows), ""])
 
 
-def wide(columns: int, rows: int = 2, shift: int = 0) -> str:
-    return csv(
-        ",".join(words(columns)), (",".join([str(n + shift)] * columns) for n in range(rows))
+def wide_csv(columns: int, rows: int = 2, shift: int = 0) -> str:
+    return format_csv(
+        ",".join(numbered_names(columns)),
+        (",".join([str(n + shift)] * columns) for n in range(rows)),
     )
 
 
-def flow(c: Cluster, table: str, *steps: dict[str, Any], more: str = "") -> str:
+def run_flow(c: LimitsCluster, table: str, *steps: dict[str, Any], more: str = "") -> str:
     lines = [f"name = '{c.name()}'", f"source.uri = '{c.file(table, 'a.csv')}'", more]
     for step in steps:
         lines += ["[[steps]]", *(f"{key} = {json.dumps(it)}" for key, it in step.items())]
     return c.cli("flow run", c.file("\n".join(lines), "flow.toml"))
 
 
-def save(c: Cluster, uri: str, *steps: dict[str, Any], **more: Any) -> str:
-    return c.apply("flow", {"file": {"source": {"uri": uri}, "steps": steps, **more}})
+def save_flow(c: LimitsCluster, uri: str, *steps: dict[str, Any], **extra_fields: Any) -> str:
+    return c.apply("flow", {"file": {"source": {"uri": uri}, "steps": steps, **extra_fields}})
 
 
-def classes(c: Cluster, count: int, **step: Any) -> None:
-    flow(c, csv("a", words(count) * 5), step)
+def run_step_with_classes(c: LimitsCluster, count: int, **step: Any) -> None:
+    run_flow(c, format_csv("a", numbered_names(count) * 5), step)
 
 
-def joined(c: Cluster, count: int) -> None:
-    other = f"tables.other.uri = '{c.file(csv('a,b', (f'{n},1' for n in range(count))), 'b.csv')}'"
-    if "rows" in "".join(re.findall("more than.*", log := flow(c, "a\n1\n", JOIN, more=other))):
-        raise Refused(log)
+def join_large_table(cluster: LimitsCluster, count: int) -> None:
+    table_setting = f"tables.other.uri = '{cluster.file(format_csv('a,b', (f'{n},1' for n in range(count))), 'b.csv')}'"
+    if "rows" in "".join(
+        re.findall("more than.*", log := run_flow(cluster, "a\n1\n", JOIN_STEP, more=table_setting))
+    ):
+        raise RejectedError(log)
 
 
-def preview(c: Cluster, name: str, **query: Any) -> str:
-    """The text of the editor, when it has the preview or a failure."""
+def wait_for_preview(cluster: LimitsCluster, name: str, **query: Any) -> str:
+    """Returns the flow editor's text once it shows the preview or a failure."""
 
-    def text() -> str:
-        page = re.sub("<.*?>", " ", c.page(f"/flows/{name}", **query))
+    def finished_page() -> str:
+        page = re.sub("<.*?>", " ", cluster.page(f"/flows/{name}", **query))
         return page if "Distinct" in page or "slow step" in page else ""
 
-    return c.until(text)
+    return cluster.wait_until(finished_page)
 
 
-def previewed(c: Cluster, name: str) -> int:
-    """The rows after the last step."""
-    return int(re.findall(r"(\d+) × \d+", preview(c, name))[-1])
+def count_preview_rows(cluster: LimitsCluster, name: str) -> int:
+    """Returns the preview's row count after the last step."""
+    return int(re.findall(r"(\d+) × \d+", wait_for_preview(cluster, name))[-1])
 
 
-def other_rows(c: Cluster, count: int) -> int:
-    """The row of the source matches all of them."""
-    tables = {"other": {"uri": c.upload(csv("a,b", ["1,1"] * count), "b.csv")}}
-    return previewed(c, save(c, c.upload("a\n1\n", "a.csv"), JOIN, tables=tables))
+def count_joined_preview_rows(cluster: LimitsCluster, count: int) -> int:
+    """Joins one source row with `count` matching rows, and returns how many the preview shows."""
+    tables = {"other": {"uri": cluster.upload(format_csv("a,b", ["1,1"] * count), "b.csv")}}
+    return count_preview_rows(
+        cluster, save_flow(cluster, cluster.upload("a\n1\n", "a.csv"), JOIN_STEP, tables=tables)
+    )
 
 
-def slow_preview(c: Cluster, seconds: int) -> None:
-    forever = {"type": "sql", "query": "SELECT sleep_ms(999999) AS a"}
-    assert "more than 1 min" in preview(c, save(c, c.upload("a\n1\n", "a.csv"), forever))
+def check_preview_timeout(cluster: LimitsCluster, seconds: int) -> None:
+    endless_step = {"type": "sql", "query": "SELECT sleep_ms(999999) AS a"}
+    assert "more than 1 min" in wait_for_preview(
+        cluster, save_flow(cluster, cluster.upload("a\n1\n", "a.csv"), endless_step)
+    )
 
 
-JOIN = {"type": "join", "table": "other", "on": ["a"]}
-ENCODE = {"type": "encode", "columns": ["a"]}
+JOIN_STEP = {"type": "join", "table": "other", "on": ["a"]}
+ENCODE_STEP = {"type": "encode", "columns": ["a"]}
 row("steps; the flow")
-refuses(
-    "100", MOST, lambda c, n: flow(c, "a\n1\n", *[{"type": "drop", "columns": []}] * n), at="passes"
+rejects_above(
+    "100",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: run_flow(cluster, "a\n1\n", *[{"type": "drop", "columns": []}] * n),
+    at="passes",
 )
-refuses(
+rejects_above(
     "64 KiB",
     "and {n}",
-    lambda c, n: flow(c, "a\n1\n", {"type": "sql", "query": "FROM data".ljust(n - 300)}),
+    lambda cluster, n: run_flow(
+        cluster, "a\n1\n", {"type": "sql", "query": "FROM data".ljust(n - 300)}
+    ),
     step=300,
 )
 row("columns, at any step")
-refuses("2,000", "2,000 columns", lambda c, n: flow(c, wide(n)), is_slow=True)
-refuses(
+rejects_above(
+    "2,000", "2,000 columns", lambda cluster, n: run_flow(cluster, wide_csv(n)), is_slow=True
+)
+rejects_above(
     "2,000",
     "2,000 columns",
-    lambda c, n: flow(c, wide(n - 1), {"type": "formula", "name": "a", "expression": "1"}),
+    lambda cluster, n: run_flow(
+        cluster, wide_csv(n - 1), {"type": "formula", "name": "a", "expression": "1"}
+    ),
     at="untried",
 )
 row("a row of CSV")
-refuses("2 MiB", "2 MiB", lambda c, n: flow(c, csv("a", ["b", "a" * (n - 9)])), step=10)
-refuses("2 MiB", "2 MiB", lambda c, n: flow(c, csv("a", ["b", "a" * 3 * n])), at="untried")
+rejects_above(
+    "2 MiB",
+    "2 MiB",
+    lambda cluster, n: run_flow(cluster, format_csv("a", ["b", "a" * (n - 9)])),
+    step=10,
+)
+rejects_above(
+    "2 MiB",
+    "2 MiB",
+    lambda cluster, n: run_flow(cluster, format_csv("a", ["b", "a" * 3 * n])),
+    at="untried",
+)
 row("categories of a column")
-refuses("1,000", "more than 1,000", lambda c, n: classes(c, n, **ENCODE))
-refuses(
+rejects_above(
+    "1,000", "more than 1,000", lambda cluster, n: run_step_with_classes(cluster, n, **ENCODE_STEP)
+)
+rejects_above(
     "100,000",
     "more than 100,000",
-    lambda c, n: classes(c, n, **ENCODE, method="ordinal"),
+    lambda cluster, n: run_step_with_classes(cluster, n, **ENCODE_STEP, method="ordinal"),
     at="untried",
 )
 row("classes of a split")
-refuses(
-    "1,000", "1 to 1,000", lambda c, n: classes(c, n, type="split", method="stratified", column="a")
+rejects_above(
+    "1,000",
+    "1 to 1,000",
+    lambda cluster, n: run_step_with_classes(
+        cluster, n, type="split", method="stratified", column="a"
+    ),
 )
-refuses("1,000", "1 to 1,000", lambda c, n: classes(c, n, type="balance", column="a"))
-refuses(
+rejects_above(
+    "1,000",
+    "1 to 1,000",
+    lambda cluster, n: run_step_with_classes(cluster, n, type="balance", column="a"),
+)
+rejects_above(
     "100",
     "to {n}",
-    lambda c, n: flow(c, csv("a", range(999)), {"type": "bin", "columns": ["a"], "bins": n}),
+    lambda cluster, n: run_flow(
+        cluster, format_csv("a", range(999)), {"type": "bin", "columns": ["a"], "bins": n}
+    ),
 )
 row("rows of a joined table")
-refuses("2,000,000", "more than 2,000,000", joined, at="untried", is_slow=True)
+rejects_above("2,000,000", "more than 2,000,000", join_large_table, at="untried", is_slow=True)
 row("rows of a preview")
-keeps("10,000", lambda c, n: previewed(c, save(c, c.upload(csv("a", range(n)), "a.csv"))))
-keeps("1,000,000", other_rows, is_slow=True)
+truncates_to(
+    "10,000",
+    lambda cluster, n: count_preview_rows(
+        cluster, save_flow(cluster, cluster.upload(format_csv("a", range(n)), "a.csv"))
+    ),
+)
+truncates_to("1,000,000", count_joined_preview_rows, is_slow=True)
 row("a preview in the console")
-holds("60 seconds", slow_preview, waits=True)
-keeps(
+check_limit("60 seconds", check_preview_timeout, waits=True)
+truncates_to(
     "200",
-    lambda c, n: int(
-        re.findall(r"the first (\d+) columns", preview(c, save(c, c.upload(wide(n), "a.csv"))))[0]
+    lambda cluster, n: int(
+        re.findall(
+            r"the first (\d+) columns",
+            wait_for_preview(cluster, save_flow(cluster, cluster.upload(wide_csv(n), "a.csv"))),
+        )[0]
     ),
 )
 
 section("Monitors")
 
 
-def monitor(c: Cluster, *options: str) -> str:
-    line = f"monitor create -d {endpoint(c, '--capture=100')} --name={(name := c.name())}"
-    c.cli(line, f"--baseline={c.upload(wide(2), 'a.csv')}", *options)
+def create_monitor(cluster: LimitsCluster, *options: str) -> str:
+    line = f"monitor create -d {handler_endpoint(cluster, '--capture=100')} --name={(name := cluster.name())}"
+    cluster.cli(line, f"--baseline={cluster.upload(wide_csv(2), 'a.csv')}", *options)
     return name
 
 
-def labelled(c: Cluster, *options: str) -> str:
-    return monitor(c, "--watch=quality", "--label=w0", *options)
+def create_quality_monitor(cluster: LimitsCluster, *options: str) -> str:
+    return create_monitor(cluster, "--watch=quality", "--label=w0", *options)
 
 
-def compare(c: Cluster, columns: int) -> Any:
-    tables = [c.upload(wide(columns, 200, shift), "a.csv") for shift in (0, 999)]
-    c.cli("monitor compare --allow-violations --name", name := c.name(), *tables)
-    return c.record("analysis", name)["status"]["findings"]
+def compare_shifted_tables(cluster: LimitsCluster, columns: int) -> Any:
+    tables = [cluster.upload(wide_csv(columns, 200, shift), "a.csv") for shift in (0, 999)]
+    cluster.cli("monitor compare --allow-violations --name", name := cluster.name(), *tables)
+    return cluster.record("analysis", name)["status"]["findings"]
 
 
-def clarify(c: Cluster, values: int) -> None:
-    data = c.upload(
-        csv("y,facet", (f"{n % 2},{it}" for n, it in enumerate(words(values) * 3))), "a.csv"
+def run_bias_analysis(cluster: LimitsCluster, facet_count: int) -> None:
+    data = cluster.upload(
+        format_csv(
+            "y,facet", (f"{n % 2},{it}" for n, it in enumerate(numbered_names(facet_count) * 3))
+        ),
+        "a.csv",
     )
-    c.cli("clarify --label=y --positive=1 --facet=facet --data", data, "--name", c.name())
+    cluster.cli(
+        "clarify --label=y --positive=1 --facet=facet --data", data, "--name", cluster.name()
+    )
 
 
-WINDOW = (
+WINDOW_TEST = (
     "coordinator/src/task_handlers/window.rs",
-    "files_beyond_a_window_wait_and_listings_go_back_for_a_day",
+    "excess_files_wait_for_the_next_window_and_listings_cover_one_day",
 )
 row("new files in a window")
-tested("200,000", *WINDOW)
+covered_by_test("200,000", *WINDOW_TEST)
 row("delay of a captured file")
-tested("24 hours", *WINDOW)
+covered_by_test("24 hours", *WINDOW_TEST)
 row("offsets of a window")
-refuses("90 days", "at most 90d", lambda c, n: labelled(c, f"--labels-within={n}s"))
+rejects_above(
+    "90 days",
+    "at most 90d",
+    lambda cluster, n: create_quality_monitor(cluster, f"--labels-within={n}s"),
+)
 row("runs that count")
-refuses("100", "1 to {n}", lambda c, n: monitor(c, f"--alarm-after=1/{n}"))
+rejects_above("100", "1 to {n}", lambda cluster, n: create_monitor(cluster, f"--alarm-after=1/{n}"))
 row("in the record")
-keeps("20", lambda c, n: len(compare(c, n)["violations"]))
-keeps("200", lambda c, n: len(compare(c, n)["metrics"]), is_slow=True)
+truncates_to("20", lambda cluster, n: len(compare_shifted_tables(cluster, n)["violations"]))
+truncates_to(
+    "200", lambda cluster, n: len(compare_shifted_tables(cluster, n)["metrics"]), is_slow=True
+)
 row("metrics of a run")
-untried("5,000", "it needs a window of captured requests with thousands of columns")
+skip_limit("5,000", "it needs a window of captured requests with thousands of columns")
 row("file for cluster monitor labels")
-refuses(
+rejects_above(
     "256 MiB",
     "more than 256 MiB",
-    lambda c, n: c.cli("monitor labels", labelled(c), c.file("", size=n)),
+    lambda cluster, n: cluster.cli(
+        "monitor labels", create_quality_monitor(cluster), cluster.file("", size=n)
+    ),
     at="untried",
 )
-LIMITS = "python/tests/monitor/test_monitor_limits.py"
+MONITOR_LIMIT_TESTS = "python/tests/monitor/test_monitor_limits.py"
 row("a row of the data")
-tested("8 MiB", LIMITS, "test_a_long_last_row_is_not_left_out")
+covered_by_test(
+    "8 MiB", MONITOR_LIMIT_TESTS, "test_an_oversized_last_row_is_rejected_rather_than_dropped"
+)
 row("columns; classes")
-refuses("2,000", "2,000 columns", compare, at="untried")
-tested("2,000", LIMITS, "test_classes")
+rejects_above("2,000", "2,000 columns", compare_shifted_tables, at="untried")
+covered_by_test("2,000", MONITOR_LIMIT_TESTS, "test_class_count_limit")
 row("values of a facet")
-refuses("100", "more than {n}", clarify, at="untried")
-tested("5,000", LIMITS, "test_subgroups")
+rejects_above("100", "more than {n}", run_bias_analysis, at="untried")
+covered_by_test("5,000", MONITOR_LIMIT_TESTS, "test_subgroup_count_limit")
 row("rows of the baseline")
-tested("1,000", LIMITS, "test_rows_of_a_baseline")
+covered_by_test("1,000", MONITOR_LIMIT_TESTS, "test_shap_baseline_row_limit")

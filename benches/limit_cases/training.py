@@ -1,4 +1,7 @@
-"""Training, and the data of built-in algorithms."""
+"""Checks the documented limits of training and of the built-in algorithms' data.
+
+`row` selects a row of the limits table, and the calls after it register its checks (see `table.py`).
+"""
 
 import functools
 import json
@@ -6,331 +9,459 @@ import os
 from pathlib import Path
 from typing import Any
 
-from .rig import Cluster, Refused
+from .rig import LimitsCluster, RejectedError
 from .samples import (
     MIB,
     ONE_STEP,
-    TINY,
+    TINY_TRANSFORMER,
+    black_png,
+    create_many_files,
     deploy,
+    gzip_repeated,
     invoke,
     language_model,
-    many_files,
-    packed,
-    png,
+    numbered_names,
     train,
-    words,
 )
-from .table import MOST, holds, keeps, refusal, refuses, row, section, tested, untried
+from .table import (
+    AT_MOST_MESSAGE,
+    assert_rejected,
+    check_limit,
+    covered_by_test,
+    rejects_above,
+    row,
+    section,
+    skip_limit,
+    truncates_to,
+)
 
 section("Training")
 
 
-def text(c: Cluster) -> Path:
-    return c.file("a b c d\n" * 999, "a.txt")
+def sample_text_file(cluster: LimitsCluster) -> Path:
+    return cluster.file("a b c d\n" * 999, "a.txt")
 
 
-def lanes(c: Cluster, count: int) -> None:
-    more = f"stop.max_steps = 1\nbatch = {{ global = {count}, lanes = {count} }}"
-    train(c, "transformer", text(c), more, **TINY, sequence_length=2)
-
-
-def manifest(c: Cluster, count: int) -> None:
-    name = train(c, "transformer", text(c), ONE_STEP, **TINY)
-    os.truncate(next((c.store / "jobs" / name).rglob("manifest*")), count)
-    c.cli("checkpoint verify", name)
-
-
-def metrics(c: Cluster, count: int) -> int:
-    name = c.python(f"""import os
-print({json.dumps(dict.fromkeys(words(count), 1))!r}, file=open(os.environ["CLUSTER_METRICS_FILE"], "a"))
-open(os.environ["CLUSTER_MODEL_DIR"] + "/weights", "w").write("1")""")
-    return len(c.record("model", f"{name}:1")["spec"]["files"]["fact"]["metrics"])
-
-
-def lora(c: Cluster, rank: int) -> str:
-    more = f"{ONE_STEP}\nmodel.from = '{language_model(c)}'"
-    return train(c, "transformer", text(c), more, lora_rank=rank)
-
-
-def adapt(c: Cluster, names: list[str]) -> None:
-    source = adapter(c)
-    c.cli(
-        "adapt", language_model(c), f"--name={c.name()}", *(f"--add={it}={source}" for it in names)
+def train_with_lanes(cluster: LimitsCluster, count: int) -> None:
+    extra_toml = f"stop.max_steps = 1\nbatch = {{ global = {count}, lanes = {count} }}"
+    train(
+        cluster,
+        "transformer",
+        sample_text_file(cluster),
+        extra_toml,
+        **TINY_TRANSFORMER,
+        sequence_length=2,
     )
 
 
-adapter = functools.cache(lambda c: lora(c, 1))
+def verify_large_manifest(cluster: LimitsCluster, count: int) -> None:
+    name = train(cluster, "transformer", sample_text_file(cluster), ONE_STEP, **TINY_TRANSFORMER)
+    os.truncate(next((cluster.store / "jobs" / name).rglob("manifest*")), count)
+    cluster.cli("checkpoint verify", name)
+
+
+def metrics(cluster: LimitsCluster, count: int) -> int:
+    name = cluster.python(f"""import os
+print({json.dumps(dict.fromkeys(numbered_names(count), 1))!r}, file=open(os.environ["CLUSTER_METRICS_FILE"], "a"))
+open(os.environ["CLUSTER_MODEL_DIR"] + "/weights", "w").write("1")""")
+    return len(cluster.record("model", f"{name}:1")["spec"]["files"]["fact"]["metrics"])
+
+
+def train_lora(cluster: LimitsCluster, rank: int) -> str:
+    extra_toml = f"{ONE_STEP}\nmodel.from = '{language_model(cluster)}'"
+    return train(cluster, "transformer", sample_text_file(cluster), extra_toml, lora_rank=rank)
+
+
+def add_adapters(cluster: LimitsCluster, names: list[str]) -> None:
+    source = cached_adapter(cluster)
+    cluster.cli(
+        "adapt",
+        language_model(cluster),
+        f"--name={cluster.name()}",
+        *(f"--add={it}={source}" for it in names),
+    )
+
+
+cached_adapter = functools.cache(lambda cluster: train_lora(cluster, 1))
 row("batch.lanes")
-refuses("1,024", MOST, lanes)
+rejects_above("1,024", AT_MOST_MESSAGE, train_with_lanes)
 row("ranks that exchange")
-GROUPS = (
+GROUP_FORMATION_TEST = (
     "collective/src/tests/connections.rs",
-    "ranks_that_differ_in_their_streams_do_not_form_a_group",
+    "rejects_mismatched_or_invalid_stream_counts",
 )
-tested("480", *GROUPS)
-tested("960", *GROUPS)
+covered_by_test("480", *GROUP_FORMATION_TEST)
+covered_by_test("960", *GROUP_FORMATION_TEST)
 row("manifest of a checkpoint")
-refuses("64 MiB", "{n}", manifest, at="passes")
+rejects_above("64 MiB", "{n}", verify_large_manifest, at="passes")
 row("metrics of a checkpoint")
-keeps("256", metrics)
+truncates_to("256", metrics)
 row("LoRA adapters")
-refuses("256", "can have {n}", lambda c, n: adapt(c, words(n)), at="untried", is_slow=True)
-refuses("1,024", "{n}", lora)
-refuses("64", "1 to {n}", lambda c, n: adapt(c, ["a" * n]))
+rejects_above(
+    "256",
+    "can have {n}",
+    lambda cluster, n: add_adapters(cluster, numbered_names(n)),
+    at="untried",
+    is_slow=True,
+)
+rejects_above("1,024", "{n}", train_lora)
+rejects_above("64", "1 to {n}", lambda cluster, n: add_adapters(cluster, ["a" * n]))
 row("exported ONNX")
-untried("2 GiB", "the model and its export would need 4 GiB of disk")
+skip_limit("2 GiB", "the model and its export would need 4 GiB of disk")
 
 section("Data of built-in algorithms")
 
 
-def check(c: Cluster, path: Path) -> None:
-    """A few rows that cannot be used are only reported."""
+def check_data(c: LimitsCluster, path: Path) -> None:
+    """Runs `data check` and raises on unusable rows, which the command itself only reports if they are few."""
     if "cannot be used" in (report := c.cli("data check", path)):
-        raise Refused(report)
+        raise RejectedError(report)
 
 
-def picture(c: Cluster, content: bytes, size: int = 0, depth: int = 1) -> None:
-    file = c.file(content, "in/" + "a/" * depth + "a.png", size)
-    check(c, file.parents[depth])
+def check_image(cluster: LimitsCluster, content: bytes, size: int = 0, depth: int = 1) -> None:
+    file = cluster.file(content, "in/" + "a/" * depth + "a.png", size)
+    check_data(cluster, file.parents[depth])
 
 
-def pixels(c: Cluster, count: int) -> None:
-    check(c, many_files(c.folder / c.name(), count // (4 * MIB) + 1, png(2048, 2048), ".png"))
+def check_many_pixels(cluster: LimitsCluster, count: int) -> None:
+    check_data(
+        cluster,
+        create_many_files(
+            cluster.folder / cluster.name(), count // (4 * MIB) + 1, black_png(2048, 2048), ".png"
+        ),
+    )
 
 
-def files(c: Cluster, count: int) -> None:
-    """Many links to one folder."""
-    folder, target = c.file("").parent, many_files(c.folder / c.name(), 1000) / "0"
+def check_many_files(cluster: LimitsCluster, count: int) -> None:
+    """Simulates `count` files with many symlinks to one folder."""
+    folder, target = (
+        cluster.file("").parent,
+        create_many_files(cluster.folder / cluster.name(), 1000) / "0",
+    )
     for number in range(count // 1000):
         (folder / str(number)).symlink_to(target)
-    check(c, folder)
+    check_data(cluster, folder)
 
 
-def labels(c: Cluster, names: list[str]) -> None:
-    check(c, c.file("label,p0\n" + "".join(f"{it},1\n" for it in names), "a.csv"))
+def check_labels(cluster: LimitsCluster, names: list[str]) -> None:
+    check_data(cluster, cluster.file("label,p0\n" + "".join(f"{it},1\n" for it in names), "a.csv"))
 
 
-def long_table(c: Cluster, count: int) -> None:
+def check_long_table(cluster: LimitsCluster, count: int) -> None:
     rows = b'{"label": "a", "pixels": [1]}\n' * 9999
-    check(c, c.file(packed(rows, b" " * (MIB - 1) + b"\n", count // MIB), "a.jsonl.gz"))
+    check_data(
+        cluster,
+        cluster.file(gzip_repeated(rows, b" " * (MIB - 1) + b"\n", count // MIB), "a.jsonl.gz"),
+    )
 
 
-def tokenizer(c: Cluster, count: int) -> None:
-    c.cli("data pack -o a.pack --tokenizer", c.file("{", "tokenizer.json", count), text(c))
+def pack_with_large_tokenizer(cluster: LimitsCluster, count: int) -> None:
+    cluster.cli(
+        "data pack -o a.pack --tokenizer",
+        cluster.file("{", "tokenizer.json", count),
+        sample_text_file(cluster),
+    )
 
 
 @functools.cache
-def chat_model(c: Cluster) -> str:
-    c.cli("export --format=safetensors -o chat", language_model(c))
+def chat_model(cluster: LimitsCluster) -> str:
+    cluster.cli("export --format=safetensors -o chat", language_model(cluster))
     template = "{% for it in messages %}{{ it.role }}:{{ it.content }};{% endfor %}"
     template += "{% if add_generation_prompt %}assistant:{% endif %}"
-    (c.work / "chat/chat_template.jinja").write_text(template)
-    c.cli("import chat --name=chat")
+    (cluster.work / "chat/chat_template.jinja").write_text(template)
+    cluster.cli("import chat --name=chat")
     return "chat"
 
 
-def conversation(c: Cluster, responses: int, length: int = 0) -> None:
+def train_on_conversation(cluster: LimitsCluster, responses: int, length: int = 0) -> None:
     turn = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-    data = c.file(json.dumps({"messages": turn * responses}), "a.jsonl")
-    more = f"{ONE_STEP}\nmodel.from = '{chat_model(c)}'"
-    train(c, "transformer", data, more, example_length=length)
+    data = cluster.file(json.dumps({"messages": turn * responses}), "a.jsonl")
+    extra_toml = f"{ONE_STEP}\nmodel.from = '{chat_model(cluster)}'"
+    train(cluster, "transformer", data, extra_toml, example_length=length)
 
 
 row("decoded pixels")
-refuses("4 GiB", "{n} bytes", pixels, at="untried", is_slow=True)
+rejects_above("4 GiB", "{n} bytes", check_many_pixels, at="untried", is_slow=True)
 row("files in a folder")
-refuses("4,000,000", "more than {n} files", files, at="untried", is_slow=True)
-refuses("64", "more than {n} folders", lambda c, n: picture(c, png(1, 1), depth=n), at="passes")
+rejects_above("4,000,000", "more than {n} files", check_many_files, at="untried", is_slow=True)
+rejects_above(
+    "64",
+    "more than {n} folders",
+    lambda cluster, n: check_image(cluster, black_png(1, 1), depth=n),
+    at="passes",
+)
 row("values of one image")
-refuses(
+rejects_above(
     "4,194,304",
     "1 to {n}",
-    lambda c, n: check(c, c.file(f"# 1x{n}x1\na,1\n", "a.csv")),
+    lambda cluster, n: check_data(cluster, cluster.file(f"# 1x{n}x1\na,1\n", "a.csv")),
     at="passes",
 )
 row("image file")
-refuses("64 MiB", "{n}", lambda c, n: picture(c, png(1, 1), n), at="passes")
-refuses("16,384", "{n}", lambda c, n: picture(c, png(n, 1)), at="passes")
-refuses(
+rejects_above(
+    "64 MiB", "{n}", lambda cluster, n: check_image(cluster, black_png(1, 1), n), at="passes"
+)
+rejects_above(
+    "16,384", "{n}", lambda cluster, n: check_image(cluster, black_png(n, 1)), at="passes"
+)
+rejects_above(
     "256 MiB",
     "256 MiB",
-    lambda c, n: picture(c, png(8192, n // 32768, 6, False)),
+    lambda cluster, n: check_image(cluster, black_png(8192, n // 32768, 6, False)),
     at="passes",
     step=32768,
 )
 row("file of JSON lines")
-refuses("16 GiB", "longer than {n}", long_table, at="untried", is_slow=True)
+rejects_above("16 GiB", "longer than {n}", check_long_table, at="untried", is_slow=True)
 row("levels of a schema")
-tested(
-    "200", "store/dialect/tests/tables/damaged.rs", "a_schema_of_parquet_is_nested_at_most_200_deep"
+covered_by_test(
+    "200", "store/table-reader/tests/tables/damaged.rs", "parquet_schema_depth_is_limited_to_200"
 )
 row("digits after the point")
-tested(
+covered_by_test(
     "1,000",
-    "store/dialect/tests/tables/damaged.rs",
-    "values_of_parquet_that_cannot_be_shown_are_named",
+    "store/table-reader/tests/tables/damaged.rs",
+    "unformattable_parquet_values_are_reported",
 )
 row("classes")
-refuses("65,536", "more than {n} labels", lambda c, n: labels(c, words(n)))
-refuses("256", MOST, lambda c, n: labels(c, ["a", "b" * n]))
+rejects_above(
+    "65,536", "more than {n} labels", lambda cluster, n: check_labels(cluster, numbered_names(n))
+)
+rejects_above("256", AT_MOST_MESSAGE, lambda cluster, n: check_labels(cluster, ["a", "b" * n]))
 row("tokenizer.json")
-refuses("128 MiB", "{n}", tokenizer, at="passes")
+rejects_above("128 MiB", "{n}", pack_with_large_tokenizer, at="passes")
 row("a conversation")
-refuses("1,000", MOST, conversation, at="passes")
-holds("example_length", lambda c, _: refusal("example_length", lambda: conversation(c, 9, 16)))
+rejects_above("1,000", AT_MOST_MESSAGE, train_on_conversation, at="passes")
+check_limit(
+    "example_length",
+    lambda cluster, _: assert_rejected(
+        "example_length", lambda: train_on_conversation(cluster, 9, 16)
+    ),
+)
 
 
-def table(c: Cluster, rows: int, features: int) -> Path:
-    """Sparse rows."""
+def sparse_table(cluster: LimitsCluster, rows: int, features: int) -> Path:
+    """Writes a LIBSVM file of sparse rows."""
     lines = (f"{n % 2} {1 + n % (features - 1)}:{n + 1} {features}:1\n" for n in range(rows))
-    return c.file("".join(lines), "a.libsvm")
+    return cluster.file("".join(lines), "a.libsvm")
 
 
-def wide(algorithm: str, setting: str, **more: Any) -> Any:
-    """One row more than fits beside 2^20 features."""
-    return lambda c, n: train(
-        c, algorithm, table(c, 99, MIB - 1), feature_dim=MIB, **{setting: n // MIB + 1}, **more
-    )
-
-
-def forest(c: Cluster, rows: int, features: int, **settings: Any) -> None:
-    train(
-        c,
-        "randomcutforest",
-        c.file((",".join("1" * features) + "\n") * rows, "a.csv"),
+def oversized_matrix_case(algorithm: str, setting: str, **settings: Any) -> Any:
+    """Returns a case whose matrix of 2^20 features has one row more than the limit allows."""
+    return lambda cluster, n: train(
+        cluster,
+        algorithm,
+        sparse_table(cluster, 99, MIB - 1),
+        feature_dim=MIB,
+        **{setting: n // MIB + 1},
         **settings,
     )
 
 
-def deepar(c: Cluster, length: int = 1, **settings: Any) -> str:
+def train_random_cut_forest(
+    cluster: LimitsCluster, rows: int, features: int, **settings: Any
+) -> None:
+    train(
+        cluster,
+        "randomcutforest",
+        cluster.file((",".join("1" * features) + "\n") * rows, "a.csv"),
+        **settings,
+    )
+
+
+def train_deepar(cluster: LimitsCluster, length: int = 1, **settings: Any) -> str:
     series = json.dumps({"start": "2024-01-01", "target": [1, 2] * 1100, "cat": [0]})
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "time_freq": "H",
         "epochs": 1,
         "num_batches_per_epoch": 1,
         "mini_batch_size": 1,
     }
-    usual |= {"num_cells": 1, "num_layers": 1, "context_length": 1, "prediction_length": length}
-    return train(c, "forecasting-deepar", c.file(series, "a.json"), **usual | settings)
+    defaults |= {"num_cells": 1, "num_layers": 1, "context_length": 1, "prediction_length": length}
+    return train(
+        cluster, "forecasting-deepar", cluster.file(series, "a.json"), **defaults | settings
+    )
 
 
-forecaster = functools.cache(lambda c: deploy(c, deepar(c, 100)))
+forecast_endpoint = functools.cache(lambda cluster: deploy(cluster, train_deepar(cluster, 100)))
 
 
-def forecast(c: Cluster, series: int, paths: int, output: str = "mean") -> None:
+def request_forecast(cluster: LimitsCluster, series: int, paths: int, output: str = "mean") -> None:
     instances = [{"start": "2024-01-01", "target": [1, 2], "cat": [0]}] * series
     settings = {"num_samples": paths, "output_types": [output]}
-    invoke(c, forecaster(c), {"instances": instances, "configuration": settings})
+    invoke(cluster, forecast_endpoint(cluster), {"instances": instances, "configuration": settings})
 
 
 row("centres of K-Means")
-KNN = {"predictor_type": "classifier"}
+KNN_SETTINGS = {"predictor_type": "classifier"}
 for attempt in (
-    wide("kmeans", "k"),
-    wide("pca", "num_components"),
-    wide("knn", "dimension_reduction_target", dimension_reduction_type="sign", **KNN),
+    oversized_matrix_case("kmeans", "k"),
+    oversized_matrix_case("pca", "num_components"),
+    oversized_matrix_case(
+        "knn", "dimension_reduction_target", dimension_reduction_type="sign", **KNN_SETTINGS
+    ),
 ):
-    refuses("67,108,864", "64", attempt, at="untried")
+    rejects_above("67,108,864", "64", attempt, at="untried")
 row("Random Cut Forest")
-refuses("100,000", MOST, lambda c, n: forest(c, n // 11, 11, shingle_size=n // 11), at="untried")
-refuses(
+rejects_above(
+    "100,000",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: train_random_cut_forest(cluster, n // 11, 11, shingle_size=n // 11),
+    at="untried",
+)
+rejects_above(
     "134,217,728",
     "{n}",
-    lambda c, n: forest(c, 256, n // (1000 * 256) + 1, num_trees=1000),
+    lambda cluster, n: train_random_cut_forest(cluster, 256, n // (1000 * 256) + 1, num_trees=1000),
     at="untried",
 )
 row("DeepAR: weights")
-refuses(
+rejects_above(
     "16,777,216",
     "{n}",
-    lambda c, n: deepar(c, cardinality=f"[{n // 1000}]", embedding_dimension=1000),
+    lambda cluster, n: train_deepar(
+        cluster, cardinality=f"[{n // 1000}]", embedding_dimension=1000
+    ),
     at="untried",
 )
-refuses("1,048,576", MOST, lambda c, n: deepar(c, n // 1024, num_cells=1024), at="untried")
+rejects_above(
+    "1,048,576",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: train_deepar(cluster, n // 1024, num_cells=1024),
+    at="untried",
+)
 row("a request to DeepAR")
-refuses("10,000", "1 to {n}", lambda c, n: forecast(c, 1, n))
-refuses("200,000,000", MOST, lambda c, n: forecast(c, n // 10**6 + 1, 10_000), at="untried")
-refuses(
-    "50,000,000", "and {n}", lambda c, n: forecast(c, n // 10**6, 10_000, "samples"), at="untried"
+rejects_above("10,000", "1 to {n}", lambda cluster, n: request_forecast(cluster, 1, n))
+rejects_above(
+    "200,000,000",
+    AT_MOST_MESSAGE,
+    lambda cluster, n: request_forecast(cluster, n // 10**6 + 1, 10_000),
+    at="untried",
+)
+rejects_above(
+    "50,000,000",
+    "and {n}",
+    lambda cluster, n: request_forecast(cluster, n // 10**6, 10_000, "samples"),
+    at="untried",
 )
 
 
-def sentences(c: Cluster, content: str, **settings: Any) -> str:
-    usual: dict[str, Any] = {"epochs": 1, "vector_dim": 1, "min_count": 0, "buckets": 1}
-    return train(c, "blazingtext", c.file(content, "a.txt"), **usual | settings)
+def train_blazingtext(cluster: LimitsCluster, content: str, **settings: Any) -> str:
+    defaults: dict[str, Any] = {"epochs": 1, "vector_dim": 1, "min_count": 0, "buckets": 1}
+    return train(cluster, "blazingtext", cluster.file(content, "a.txt"), **defaults | settings)
 
 
-LABELLED = "__label__a x y\n__label__b y z\n"
-vectors = functools.cache(
-    lambda c: deploy(
-        c, sentences(c, "a b c\n" * 99, mode="cbow", vector_dim=1000, evaluation=False)
+LABELLED_SENTENCES = "__label__a x y\n__label__b y z\n"
+word_vector_endpoint = functools.cache(
+    lambda cluster: deploy(
+        cluster,
+        train_blazingtext(cluster, "a b c\n" * 99, mode="cbow", vector_dim=1000, evaluation=False),
     )
 )
 
 
-def vocabulary(c: Cluster, count: int) -> None:
-    sentences(c, "\n".join(f"{n:0100} a" for n in range(count // 100 + 1)), mode="cbow")
+def train_large_vocabulary(cluster: LimitsCluster, count: int) -> None:
+    train_blazingtext(
+        cluster, "\n".join(f"{n:0100} a" for n in range(count // 100 + 1)), mode="cbow"
+    )
 
 
 row("labels of BlazingText")
-refuses(
+rejects_above(
     "100,000",
     "2 to {n}",
-    lambda c, n: sentences(c, " x\n".join(words(n, "__label__"))),
+    lambda cluster, n: train_blazingtext(cluster, " x\n".join(numbered_names(n, "__label__"))),
     at="untried",
 )
-refuses("16,777,216", "{n}", lambda c, n: sentences(c, LABELLED, buckets=n), at="untried")
-refuses("48 MiB", "at most 48", vocabulary, at="untried")
+rejects_above(
+    "16,777,216",
+    "{n}",
+    lambda cluster, n: train_blazingtext(cluster, LABELLED_SENTENCES, buckets=n),
+    at="untried",
+)
+rejects_above("48 MiB", "at most 48", train_large_vocabulary, at="untried")
 row("vectors of BlazingText")
-refuses(
+rejects_above(
     "8 GiB",
     "at most 8:",
-    lambda c, n: sentences(c, " ".join(words(n // 16384 + 1)), mode="cbow", vector_dim=2048),
+    lambda cluster, n: train_blazingtext(
+        cluster, " ".join(numbered_names(n // 16384 + 1)), mode="cbow", vector_dim=2048
+    ),
     at="untried",
 )
-refuses("4 MiB", "4 MiB", lambda c, n: sentences(c, LABELLED + "__label__a".ljust(n - 2) + "x\n"))
-refuses(
+rejects_above(
+    "4 MiB",
+    "4 MiB",
+    lambda cluster, n: train_blazingtext(
+        cluster, LABELLED_SENTENCES + "__label__a".ljust(n - 2) + "x\n"
+    ),
+)
+rejects_above(
     "10,000,000",
     "{n}",
-    lambda c, n: invoke(c, vectors(c), {"instances": ["a"] * (n // 1000)}),
+    lambda cluster, n: invoke(
+        cluster, word_vector_endpoint(cluster), {"instances": ["a"] * (n // 1000)}
+    ),
     step=1000,
 )
 
 
-def exact(c: Cluster, features: int) -> None:
-    name = train(c, "pca", table(c, 9, features - 1), feature_dim=features, num_components=1)
-    if "approximated" in (log := c.cli("job", name) + c.cli("logs", name)):
-        raise Refused(log)
+def require_exact_pca(cluster: LimitsCluster, features: int) -> None:
+    name = train(
+        cluster,
+        "pca",
+        sparse_table(cluster, 9, features - 1),
+        feature_dim=features,
+        num_components=1,
+    )
+    if "approximated" in (log := cluster.cli("job", name) + cluster.cli("logs", name)):
+        raise RejectedError(log)
 
 
-def ask(c: Cluster, model: str, rows: int) -> None:
+def predict_rows(c: LimitsCluster, model: str, rows: int) -> None:
     invoke(c, deploy(c, model), b"0 1:1\n" * rows, content_type="text/libsvm")
 
 
 row("components of PCA")
-refuses(
-    "4,096", "{n}", lambda c, n: train(c, "pca", table(c, 9, n), num_components=n), at="untried"
-)
-refuses("4,096", "over {n} features", exact, at="untried")
-row("a request to PCA")
-refuses(
-    "67,108,864",
-    "at most",
-    lambda c, n: ask(c, train(c, "pca", table(c, 300, 256), num_components=256), n // 256 + 1),
+rejects_above(
+    "4,096",
+    "{n}",
+    lambda cluster, n: train(cluster, "pca", sparse_table(cluster, 9, n), num_components=n),
     at="untried",
 )
-row("sample of k-NN")
-refuses(
-    "4 GiB",
-    "exceeds 4 GiB",
-    lambda c, n: train(
-        c, "knn", table(c, 1025, MIB - 1), feature_dim=MIB, sample_size=n // (4 * MIB) + 1, **KNN
+rejects_above("4,096", "over {n} features", require_exact_pca, at="untried")
+row("a request to PCA")
+rejects_above(
+    "67,108,864",
+    "at most",
+    lambda cluster, n: predict_rows(
+        cluster,
+        train(cluster, "pca", sparse_table(cluster, 300, 256), num_components=256),
+        n // 256 + 1,
     ),
     at="untried",
 )
-refuses(
+row("sample of k-NN")
+rejects_above(
+    "4 GiB",
+    "exceeds 4 GiB",
+    lambda cluster, n: train(
+        cluster,
+        "knn",
+        sparse_table(cluster, 1025, MIB - 1),
+        feature_dim=MIB,
+        sample_size=n // (4 * MIB) + 1,
+        **KNN_SETTINGS,
+    ),
+    at="untried",
+)
+rejects_above(
     "67,108,864",
     "at most 6710",
-    lambda c, n: ask(c, train(c, "knn", table(c, 10_001, 2), k=10_000, **KNN), n // 10_000 + 1),
+    lambda cluster, n: predict_rows(
+        cluster,
+        train(cluster, "knn", sparse_table(cluster, 10_001, 2), k=10_000, **KNN_SETTINGS),
+        n // 10_000 + 1,
+    ),
     at="untried",
 )

@@ -1,4 +1,4 @@
-"""What `benches/all` is made of."""
+"""The implementation of `benches/all`, which runs the benchmarks and publishes their results."""
 
 from pathlib import Path
 
@@ -6,5 +6,5 @@ ROOT = Path(__file__).resolve().parents[2]
 BENCHES = ROOT / "benches"
 
 
-class Refused(Exception):
-    """Ends the command with this message."""
+class SuiteError(Exception):
+    """An error that aborts the command with its message."""

@@ -1,7 +1,7 @@
-"""Fills `page.txt` with the results.
+"""Renders the benchmark page from the template `page.txt`.
 
-A line such as `@ gpt digits: memory` becomes the tables of these parts, with a heading for their
-notes. `$name` is a fact about the run.
+A line such as `@ gpt digits: memory` becomes the result tables of the parts (benchmarks) `gpt` and `digits`, with
+"memory" as the heading of the notes column. `$name` is replaced by a fact about the run.
 """
 
 import json
@@ -10,113 +10,145 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from results import Row, spread
+from results import Row, format_spread
 
-from . import ROOT, Refused, chart, quotes
+from . import ROOT, SuiteError, chart, quotes
 
-PAGE, CHART, MEASURED = (Path(f"docs/benchmarks.{it}") for it in ("md", "svg", "json"))
+PAGE, CHART, RESULTS_FILE = (Path(f"docs/benchmarks.{it}") for it in ("md", "svg", "json"))
 TEMPLATE = Path(__file__).with_name("page.txt")
-# As `wc -w` counts them.
-WORDS_MAX = 4000
-ROUNDS_MIN = 3
-# What such a build has in the place of its commit.
-DEVELOPMENT = ("debug build", "development")
+# The page's word limit, as counted by `wc -w`.
+MAX_WORDS = 4000
+MIN_ROUNDS = 3
+# The labels that development builds print instead of a commit.
+DEVELOPMENT_LABELS = ("debug build", "development")
 
 
-def rows_of(measured: dict[str, Any]) -> dict[str, list[Row]]:
-    return {name: [Row(**row) for row in it["rows"]] for name, it in measured["parts"].items()}
+def rows_by_part(measurements: dict[str, Any]) -> dict[str, list[Row]]:
+    return {name: [Row(**row) for row in it["rows"]] for name, it in measurements["parts"].items()}
 
 
-def missed(measured: dict[str, Any]) -> list[Row]:
-    return [row for rows in rows_of(measured).values() for row in rows if not row.met]
+def missed_targets(measurements: dict[str, Any]) -> list[Row]:
+    return [row for rows in rows_by_part(measurements).values() for row in rows if not row.met]
 
 
-def table(rows: list[Row], columns: list[tuple[str, Callable[[Row], str]]]) -> str:
-    """Without the columns that are empty."""
-    used = [(heading, cell) for heading, cell in columns if any(map(cell, rows))]
-    lines = [[heading for heading, _ in used], *([cell(row) for _, cell in used] for row in rows)]
+def format_table(rows: list[Row], columns: list[tuple[str, Callable[[Row], str]]]) -> str:
+    """Formats a Markdown table, omitting empty columns."""
+    used_columns = [(heading, cell) for heading, cell in columns if any(map(cell, rows))]
+    lines = [
+        [heading for heading, _ in used_columns],
+        *([cell(row) for _, cell in used_columns] for row in rows),
+    ]
     header, *body = (f"| {' | '.join(cells)} |".replace("  ", " ") for cells in lines)
-    return "\n".join([header, "|---" * len(used) + "|", *body])
+    return "\n".join([header, "|---" * len(used_columns) + "|", *body])
 
 
 def only(values: list[str]) -> str:
-    """The value that all have, if any. It moves from the cells to the heading."""
+    """Returns the value shared by all cells, which can move to the heading, or an empty string."""
     return values[0] if len(set(values)) == 1 else ""
 
 
-def tables(rows: list[Row], notes: str) -> str:
-    def value(row: Row, values: list[float], has_unit: bool) -> str:
-        return f"{spread(values)} {row.unit * has_unit}".strip()
+def format_tables(rows: list[Row], notes_heading: str) -> str:
+    def format_values(row: Row, values: list[float], has_unit: bool) -> str:
+        return f"{format_spread(values)} {row.unit * has_unit}".strip()
 
-    # Each table stands where its first row does.
-    found = {}
-    last: list[tuple[str, Callable[[Row], str]]] = [
+    # Tables are ordered by the position of their first row.
+    tables_by_position = {}
+    trailing_columns: list[tuple[str, Callable[[Row], str]]] = [
         ("target", lambda row: row.target if row.met else f"**{row.target}**"),
-        (notes, lambda row: row.note),
+        (notes_heading, lambda row: row.note),
     ]
-    if scored := [row for row in rows if row.scores]:
-        tools = [(it, lambda row, it=it: f"{row.scores[it]:.4g}") for it in scored[0].scores]
-        found[rows.index(scored[0])] = table(
-            scored, [("", lambda it: it.name), ("", lambda it: it.unit), *tools]
+
+    if score_rows := [row for row in rows if row.scores]:
+        tools = [(it, lambda row, it=it: f"{row.scores[it]:.4g}") for it in score_rows[0].scores]
+        tables_by_position[rows.index(score_rows[0])] = format_table(
+            score_rows, [("", lambda it: it.name), ("", lambda it: it.unit), *tools]
         )
-    if compared := [row for row in rows if row.peer]:
-        peer, unit = only([it.peer for it in compared]), only([it.unit for it in compared])
+
+    if comparison_rows := [row for row in rows if row.peer]:
+        peer = only([it.peer for it in comparison_rows])
+        unit = only([it.unit for it in comparison_rows])
         columns: list[tuple[str, Callable[[Row], str]]] = [
             ("", lambda it: it.name),
-            (f"Cohort, {unit}" if unit else "Cohort", lambda it: value(it, it.ours, not unit)),
-            (peer or "beside", lambda it: f"{it.peer}: " * (not peer) + spread(it.theirs)),
-            ("ratio", lambda it: "**{}**{}{}".format(*spread(it.values).partition(" "))),
+            (
+                f"Cohort, {unit}" if unit else "Cohort",
+                lambda it: format_values(it, it.ours, not unit),
+            ),
+            (peer or "beside", lambda it: f"{it.peer}: " * (not peer) + format_spread(it.theirs)),
+            ("ratio", lambda it: "**{}**{}{}".format(*format_spread(it.values).partition(" "))),
         ]
-        found[rows.index(compared[0])] = table(compared, columns + last)
+        tables_by_position[rows.index(comparison_rows[0])] = format_table(
+            comparison_rows, columns + trailing_columns
+        )
+
     if figures := [row for row in rows if not row.peer and not row.scores]:
-        columns = [("", lambda it: it.name), ("result", lambda it: value(it, it.ours, True))]
-        found[rows.index(figures[0])] = table(figures, columns + last)
-    return "\n\n".join(found[at] for at in sorted(found))
+        columns = [
+            ("", lambda it: it.name),
+            ("result", lambda it: format_values(it, it.ours, True)),
+        ]
+        tables_by_position[rows.index(figures[0])] = format_table(
+            figures, columns + trailing_columns
+        )
+
+    return "\n\n".join(tables_by_position[position] for position in sorted(tables_by_position))
 
 
-def render(measured: dict[str, Any]) -> dict[Path, str]:
-    """The content of each file that depends on the results."""
-    parts, misses = rows_of(measured), missed(measured)
-    dates = sorted({it["date"] for it in measured["parts"].values()})
-    facts = {name: measured[name] for name in ("processor", "machine", "commit")} | {
+def render(measurements: dict[str, Any]) -> dict[Path, str]:
+    """Returns the content of each file that depends on the results."""
+    parts = rows_by_part(measurements)
+    misses = missed_targets(measurements)
+    dates = sorted({it["date"] for it in measurements["parts"].values()})
+    facts = {name: measurements[name] for name in ("processor", "machine", "commit")} | {
         "date": " to ".join(dict.fromkeys([dates[0], dates[-1]])),
-        "peers": ", ".join(f"{name} {version}" for name, version in measured["peers"].items()),
+        "peers": ", ".join(f"{name} {version}" for name, version in measurements["peers"].items()),
         "targets": sum(bool(row.target) for rows in parts.values() for row in rows),
         "missed": len(misses),
     }
-    lines, title, unused = [], "", dict(parts)
+
+    lines = []
+    title = ""
+    unused_parts = dict(parts)
     groups: dict[str, list[Row]] = {}
     for line in string.Template(TEMPLATE.read_text()).substitute(facts).splitlines():
         title = line.removeprefix("## ") if line.startswith("## ") else title
         if line.startswith("@ "):
-            names, _, notes = line[2:].partition(": ")
-            rows = [row for name in names.split() for row in unused.pop(name)]
+            names, _, notes_heading = line[2:].partition(": ")
+            rows = [row for name in names.split() for row in unused_parts.pop(name)]
             groups.setdefault(title, []).extend(row for row in rows if row.peer)
-            line = tables(rows, notes)
+            line = format_tables(rows, notes_heading)
         lines.append(line)
-    if unused:
-        raise Refused(f"{TEMPLATE} has no line with `@` for: {', '.join(unused)}")
+    if unused_parts:
+        raise SuiteError(f"{TEMPLATE} has no line with `@` for: {', '.join(unused_parts)}")
+
     page = "\n".join(lines) + "\n"
-    if (words := len(page.split())) > WORDS_MAX:
+    if (word_count := len(page.split())) > MAX_WORDS:
         advice = f"shorten {TEMPLATE}, and run this again"
-        raise Refused(f"{PAGE} would have {words} words, expected at most {WORDS_MAX}; {advice}")
+        raise SuiteError(
+            f"{PAGE} would have {word_count} words, expected at most {MAX_WORDS}; {advice}"
+        )
+
     return {
         PAGE: page,
         CHART: chart.draw({title: rows for title, rows in groups.items() if rows}),
-        # A line for each row.
-        MEASURED: json.dumps(measured, ensure_ascii=False).replace('{"name"', '\n{"name"') + "\n",
-        **quotes.rewritten(measured, parts),
+        # Put each row on its own line.
+        RESULTS_FILE: json.dumps(measurements, ensure_ascii=False).replace('{"name"', '\n{"name"')
+        + "\n",
+        **quotes.updated_pages(measurements, parts),
     }
 
 
-def write(measured: dict[str, Any], folder: Path) -> None:
-    """Only a real run of a release build may change the repository."""
+def write(measurements: dict[str, Any], folder: Path) -> None:
+    """Writes the documents to `folder`. Only a full run of a release build may change the repository."""
     if folder == ROOT:
-        if measured["is_trial"] or measured["commit"] in DEVELOPMENT:
-            raise Refused("these results are of a trial or a development build; run benches/all")
-        for rows in rows_of(measured).values():
-            if few := [it.name for it in rows if it.peer and len(it.ours) < ROUNDS_MIN]:
-                raise Refused(f"`{few[0]}` has too few rounds, expected at least {ROUNDS_MIN}")
-    for path, content in render(measured).items():
+        if measurements["is_trial"] or measurements["commit"] in DEVELOPMENT_LABELS:
+            raise SuiteError("these results are of a trial or a development build; run benches/all")
+        for rows in rows_by_part(measurements).values():
+            if undersampled_rows := [
+                it.name for it in rows if it.peer and len(it.ours) < MIN_ROUNDS
+            ]:
+                raise SuiteError(
+                    f"`{undersampled_rows[0]}` has too few rounds, expected at least {MIN_ROUNDS}"
+                )
+
+    for path, content in render(measurements).items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(content)

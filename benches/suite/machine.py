@@ -1,4 +1,4 @@
-"""What this machine is, and whether it is idle."""
+"""Describes this machine and checks whether it is idle."""
 
 import os
 import platform
@@ -6,46 +6,54 @@ import re
 import time
 from pathlib import Path
 
-# AMD's virtual machines often name no model.
-ZEN = {(23, False): "Zen or Zen 2", (25, False): "Zen 3", (25, True): "Zen 4", (26, True): "Zen 5"}
-# The cores that other processes may use when a part begins, and how long it waits for that.
-BUSY_MAX, WAIT_SECONDS = 0.15, 300
+# AMD virtual machines often report no model, so infer it from the CPU family and AVX-512 support.
+ZEN_GENERATIONS = {
+    (23, False): "Zen or Zen 2",
+    (25, False): "Zen 3",
+    (25, True): "Zen 4",
+    (26, True): "Zen 5",
+}
+# How many cores other processes may use when a benchmark starts, and how long to wait for that.
+MAX_BUSY_CORES = 0.15
+IDLE_WAIT_SECONDS = 300
 
 
 def describe() -> dict[str, str]:
-    first = Path("/proc/cpuinfo").read_text().split("\n\n")[0]
-    fields = dict(re.findall(r"(?m)^(.*?)\s*: (.*)$", first))
+    first_cpu = Path("/proc/cpuinfo").read_text().split("\n\n")[0]
+    fields = dict(re.findall(r"(?m)^(.*?)\s*: (.*)$", first_cpu))
     flags = fields.get("flags", "").split()
-    processor = re.sub(r"\((R|TM)\)", "", fields.get("model name", platform.machine()))
+
+    cpu_model = re.sub(r"\((R|TM)\)", "", fields.get("model name", platform.machine()))
     if fields.get("vendor_id") == "AuthenticAMD":
-        zen = ZEN.get((int(fields["cpu family"]), "avx512f" in flags))
-        processor += f" ({zen})" if zen else ""
-    vectors = "AVX-512" if "avx512f" in flags else "AVX2" if "avx2" in flags else "no AVX2"
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+        zen = ZEN_GENERATIONS.get((int(fields["cpu family"]), "avx512f" in flags))
+        cpu_model += f" ({zen})" if zen else ""
+
+    simd = "AVX-512" if "avx512f" in flags else "AVX2" if "avx2" in flags else "no AVX2"
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     system = platform.freedesktop_os_release()["PRETTY_NAME"]
     cores = len(os.sched_getaffinity(0))
     return {
-        "processor": processor,
-        "machine": f"{cores} cores with {vectors}, {memory:.0f} GiB, {system}",
+        "processor": cpu_model,
+        "machine": f"{cores} cores with {simd}, {memory_gib:.0f} GiB, {system}",
     }
 
 
 def identity() -> str:
-    """Differs between machines of one type, too."""
+    """Returns a string that identifies this machine, even among machines of the same type."""
     path = Path("/etc/machine-id")
     return f"{describe()} {platform.node()} {path.read_text() if path.exists() else ''}"
 
 
-def becomes_idle() -> bool:
+def wait_until_idle() -> bool:
     def busy_seconds() -> float:
         user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
         return (user + nice + system) / os.sysconf("SC_CLK_TCK")
 
-    for second in range(WAIT_SECONDS):
+    for second in range(IDLE_WAIT_SECONDS):
         if second == 10:
             print("waiting until this machine is idle", flush=True)
         before = busy_seconds()
         time.sleep(1)
-        if busy_seconds() - before <= BUSY_MAX:
+        if busy_seconds() - before <= MAX_BUSY_CORES:
             return True
     return False

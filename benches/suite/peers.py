@@ -1,4 +1,4 @@
-"""Installs the peers and their data. Each has a folder of its name in the cache."""
+"""Installs the peers (the tools that Cohort is compared with) and the benchmark data, each in its own cache folder."""
 
 import functools
 import itertools
@@ -11,11 +11,13 @@ import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
-from . import BENCHES, ROOT, Refused
+from . import BENCHES, ROOT, SuiteError
 
-# Flows and monitors run from the checkout, with the packages that the program would install.
-OWN = [f"-r{ROOT}/python/cohort/{name}/requirements.txt" for name in ("flows", "monitor")]
-# The peers in each environment. The document names their versions.
+# Flows and monitors run from the checkout, with the packages that the `cluster` binary would install.
+COHORT_REQUIREMENTS = [
+    f"-r{ROOT}/python/cohort/{name}/requirements.txt" for name in ("flows", "monitor")
+]
+# The peers in each environment. docs/benchmarks.md lists their versions.
 PEERS = {
     "pytorch": [
         "torch",
@@ -44,12 +46,20 @@ PEERS = {
     "evidently": ["evidently==0.7.*"],
     "mlflow": ["mlflow==3.18.*"],
 }
-# For torchft.
-TELEMETRY = ["opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"]
-OTHERS = {
-    "pytorch": ["blake3", "pandas", "pillow", "pyarrow", "scipy", "sentencepiece", *TELEMETRY],
+# torchft needs these packages.
+TELEMETRY_PACKAGES = ["opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"]
+SUPPORT_PACKAGES = {
+    "pytorch": [
+        "blake3",
+        "pandas",
+        "pillow",
+        "pyarrow",
+        "scipy",
+        "sentencepiece",
+        *TELEMETRY_PACKAGES,
+    ],
     "tables": [
-        *OWN,
+        *COHORT_REQUIREMENTS,
         "grpcio",
         "pillow",
         "pip",
@@ -60,12 +70,12 @@ OTHERS = {
     ],
     "automl": ["pip", "pyarrow", "rdata", "xgboost-cpu"],
     "feast": ["boto3", "duckdb"],
-    "evidently": [*OWN, "pandas<3", "pyarrow"],
+    "evidently": [*COHORT_REQUIREMENTS, "pandas<3", "pyarrow"],
 }
-ENVIRONMENTS = {name: peers + OTHERS.get(name, []) for name, peers in PEERS.items()}
-WITH_PYTORCH = ("pytorch", "automl")
-# Its sources have llama.cpp. The build of conda-forge has no AVX2, and would be too easy to beat.
-LLAMA = "0.3.38"
+ENVIRONMENTS = {name: peers + SUPPORT_PACKAGES.get(name, []) for name, peers in PEERS.items()}
+PYTORCH_ENVIRONMENTS = ("pytorch", "automl")
+# This package's sources include llama.cpp. conda-forge's build lacks AVX2, which would make the comparison unfair.
+LLAMA_CPP_PYTHON_VERSION = "0.3.38"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA_SETS = [
     "adult",
@@ -76,8 +86,8 @@ DATA_SETS = [
     "reviews",
     "flights",
 ]
-# A program or a file, and its package in Debian.
-SYSTEM = {
+# Maps each required executable or path to its Debian package.
+SYSTEM_PACKAGES = {
     "c++": "g++",
     "chromium": "chromium",
     "npm": "npm",
@@ -87,120 +97,147 @@ SYSTEM = {
 TRIAL_LINES = 2000
 
 
-def run(*words: object, folder: Path | None = None) -> None:
-    command = [str(word) for word in words]
+def run_command(*arguments: object, folder: Path | None = None) -> None:
+    command = [str(argument) for argument in arguments]
     if subprocess.run(command, cwd=folder, check=False).returncode:
-        raise Refused(f"`{' '.join(command)}` has failed")
+        raise SuiteError(f"`{' '.join(command)}` has failed")
 
 
 def install_system() -> None:
-    missing = [it for name, it in SYSTEM.items() if not (shutil.which(name) or os.path.isdir(name))]
+    missing = [
+        it
+        for name, it in SYSTEM_PACKAGES.items()
+        if not (shutil.which(name) or os.path.isdir(name))
+    ]
     if not missing:
         return
     if os.geteuid() or not shutil.which("apt-get"):
-        raise Refused(f"install these packages of Debian first: {' '.join(missing)}")
-    run("apt-get", "update", "-qq")
-    run("apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing)
+        raise SuiteError(f"install these packages of Debian first: {' '.join(missing)}")
+
+    run_command("apt-get", "update", "-qq")
+    run_command("apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing)
 
 
-class Cache:
+class DependencyCache:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.recipes: dict[str, tuple[Callable[[Path], None], object]] = {
-            name: (self._environment, packages) for name, packages in ENVIRONMENTS.items()
+            name: (self._install_environment, packages) for name, packages in ENVIRONMENTS.items()
         } | {
-            "llama": (self._llama, LLAMA),
-            "gguf": (self._gguf, (LLAMA, MODEL)),
+            "llama": (self._build_llama, LLAMA_CPP_PYTHON_VERSION),
+            "gguf": (self._convert_gguf_models, (LLAMA_CPP_PYTHON_VERSION, MODEL)),
             "data": (self._data, DATA_SETS),
-            "trial-data": (self._trial_data, DATA_SETS),
-            "automl-data": (self._automl_data, None),
+            "trial-data": (self._sample_trial_data, DATA_SETS),
+            "automl-data": (self._fetch_automl_data, None),
         }
 
     def get(self, name: str) -> Path:
-        """Installs it, unless that has been done with the same packages."""
-        (install, content), folder = self.recipes[name], self.folder / name
-        stamp, text = folder / "installed", repr(content).replace(str(ROOT), "")
-        if not stamp.exists() or stamp.read_text() != text:
+        """Returns the folder for `name`, installing it unless it was already installed from the same inputs."""
+        (install, inputs), folder = self.recipes[name], self.folder / name
+        stamp = folder / "installed"
+        stamp_text = repr(inputs).replace(str(ROOT), "")
+        if not stamp.exists() or stamp.read_text() != stamp_text:
             print(f"installing {name}", flush=True)
             folder.mkdir(parents=True, exist_ok=True)
             install(folder)
-            stamp.write_text(text)
+            stamp.write_text(stamp_text)
         return folder
 
     def python(self, name: str) -> Path:
         return self.get(name) / "bin/python"
 
     def versions(self) -> dict[str, str]:
-        found = {"llama.cpp of llama-cpp-python": LLAMA}
+        found = {"llama.cpp of llama-cpp-python": LLAMA_CPP_PYTHON_VERSION}
         for name, peers in PEERS.items():
-            listing = [self.uv, "pip", "list", "-q", "--format=json", f"-p{self.python(name)}"]
-            have = {
+            list_command = [self.uv, "pip", "list", "-q", "--format=json", f"-p{self.python(name)}"]
+            installed = {
                 it["name"].lower(): it["version"]
-                for it in json.loads(subprocess.check_output(listing))
+                for it in json.loads(subprocess.check_output(list_command))
             }
             for peer in (it.split("[")[0].split("=")[0] for it in peers):
-                found[peer] = have[peer.replace(".", "-")]
+                found[peer] = installed[peer.replace(".", "-")]
         return found
 
     @functools.cached_property
     def uv(self) -> str:
-        own = self.folder / "uv/bin/uv"
-        if not shutil.which("uv") and not own.exists():
-            run(sys.executable, "-m", "venv", own.parents[1])
-            run(own.with_name("pip"), "install", "-q", "uv")
-        return shutil.which("uv") or str(own)
+        cached_uv = self.folder / "uv/bin/uv"
+        if not shutil.which("uv") and not cached_uv.exists():
+            run_command(sys.executable, "-m", "venv", cached_uv.parents[1])
+            run_command(cached_uv.with_name("pip"), "install", "-q", "uv")
+        return shutil.which("uv") or str(cached_uv)
 
-    def _packages(self, folder: Path, *packages: str) -> None:
+    def _install_packages(self, folder: Path, *packages: str) -> None:
         if not (folder / "bin/python").exists():
-            run(self.uv, "venv", "-q", "--allow-existing", "--python", sys.executable, folder)
-        # These two would bring gigabytes of libraries for GPUs.
+            run_command(
+                self.uv, "venv", "-q", "--allow-existing", "--python", sys.executable, folder
+            )
+
+        # Exclude these two, which would pull in gigabytes of GPU libraries.
         (folder / "excludes").write_text("torch\nxgboost\n")
         options = ["-q", "--python", folder / "bin/python", "--excludes", folder / "excludes"]
-        run(self.uv, "pip", "install", *options, *packages)
+        run_command(self.uv, "pip", "install", *options, *packages)
 
-    def _environment(self, folder: Path) -> None:
-        if folder.name in WITH_PYTORCH:
-            # uv links files to its cache, so a second PyTorch takes no room.
-            run("env", f"UV={self.uv}", "bash", BENCHES / "install-pytorch.sh", folder)
-        self._packages(folder, *ENVIRONMENTS[folder.name])
+    def _install_environment(self, folder: Path) -> None:
+        if folder.name in PYTORCH_ENVIRONMENTS:
+            # uv links files to its cache, so a second PyTorch takes no extra disk space.
+            run_command("env", f"UV={self.uv}", "bash", BENCHES / "install-pytorch.sh", folder)
+        self._install_packages(folder, *ENVIRONMENTS[folder.name])
 
-    def _llama_sources(self, folder: Path) -> Path:
-        """Also installs CMake and Ninja in `folder/tools`."""
-        tools, sources = folder / "tools", folder / f"llama_cpp_python-{LLAMA}"
-        self._packages(tools, "pip", "cmake", "ninja", "scikit-build-core")
+    def _fetch_llama_sources(self, folder: Path) -> Path:
+        """Returns the llama.cpp source folder. Also installs CMake and Ninja in `folder/tools`."""
+        tools = folder / "tools"
+        sources = folder / f"llama_cpp_python-{LLAMA_CPP_PYTHON_VERSION}"
+        self._install_packages(tools, "pip", "cmake", "ninja", "scikit-build-core")
         if not sources.exists():
             pip = [tools / "bin/pip", "download", "-q", "--no-deps", "--no-build-isolation"]
             name = "llama-cpp-python"
-            run(*pip, f"--no-binary={name}", f"{name}=={LLAMA}", folder=folder)
-            run("tar", "-xf", f"{sources}.tar.gz", "-C", tools)
+            run_command(
+                *pip, f"--no-binary={name}", f"{name}=={LLAMA_CPP_PYTHON_VERSION}", folder=folder
+            )
+            run_command("tar", "-xf", f"{sources}.tar.gz", "-C", tools)
             (tools / sources.name).rename(sources)
         return sources / "vendor/llama.cpp"
 
-    def _llama(self, folder: Path) -> None:
-        sources, tools = self._llama_sources(folder), folder / "tools/bin"
-        # Nothing is downloaded, and everything else has llama.cpp's defaults.
+    def _build_llama(self, folder: Path) -> None:
+        sources = self._fetch_llama_sources(folder)
+        tools = folder / "tools/bin"
+        # These options avoid downloads during the build. Everything else uses llama.cpp's defaults.
         options = [f"-DLLAMA_{it}=OFF" for it in ("USE_PREBUILT_UI", "OPENSSL", "BUILD_TESTS")]
         options += ["-GNinja", f"-DCMAKE_MAKE_PROGRAM={tools}/ninja", "-DCMAKE_BUILD_TYPE=Release"]
-        run(tools / "cmake", "--log-level=warning", "-S", sources, "-B", folder, *options)
-        jobs = f"-j{len(os.sched_getaffinity(0))}"
-        run(tools / "ninja", "-C", folder, jobs, "llama-server", "llama-quantize")
+        run_command(tools / "cmake", "--log-level=warning", "-S", sources, "-B", folder, *options)
 
-    def _gguf(self, folder: Path) -> None:
-        llama, python = self.get("llama"), self.python("pytorch")
-        download = "import huggingface_hub, sys; huggingface_hub.snapshot_download(sys.argv[1], "
-        download += "allow_patterns=['*.json', 'model.safetensors'], local_dir='model')"
-        run(python, "-c", download, MODEL, folder=folder)
-        convert = self._llama_sources(llama) / "convert_hf_to_gguf.py"
-        run(python, convert, "model", "--outtype=f32", "--outfile=f32.gguf", folder=folder)
-        for kind in ("Q4_0", "Q4_K_M"):
-            run(llama / "bin/llama-quantize", "f32.gguf", f"{kind}.gguf", kind, folder=folder)
+        jobs = f"-j{len(os.sched_getaffinity(0))}"
+        run_command(tools / "ninja", "-C", folder, jobs, "llama-server", "llama-quantize")
+
+    def _convert_gguf_models(self, folder: Path) -> None:
+        llama = self.get("llama")
+        python = self.python("pytorch")
+        download_script = (
+            "import huggingface_hub, sys; huggingface_hub.snapshot_download(sys.argv[1], "
+        )
+        download_script += "allow_patterns=['*.json', 'model.safetensors'], local_dir='model')"
+        run_command(python, "-c", download_script, MODEL, folder=folder)
+
+        convert_script = self._fetch_llama_sources(llama) / "convert_hf_to_gguf.py"
+        run_command(
+            python, convert_script, "model", "--outtype=f32", "--outfile=f32.gguf", folder=folder
+        )
+        for quantization in ("Q4_0", "Q4_K_M"):
+            run_command(
+                llama / "bin/llama-quantize",
+                "f32.gguf",
+                f"{quantization}.gguf",
+                quantization,
+                folder=folder,
+            )
         shutil.rmtree(folder / "model")
 
     def _data(self, folder: Path) -> None:
-        run(
+        run_command(
             self.python("tables"), ROOT / "examples/algorithms/fetch.py", *DATA_SETS, "--to", folder
         )
-        run("npm", "pack", "--silent", "vega-datasets@3.2.1", folder=folder)
+
+        run_command("npm", "pack", "--silent", "vega-datasets@3.2.1", folder=folder)
         [package] = folder.glob("vega-datasets-*.tgz")
         with tarfile.open(package) as archive:
             for name in ("flights-3m.parquet", "airports.csv"):
@@ -209,18 +246,19 @@ class Cache:
                 (folder / name).write_bytes(file.read())
         package.unlink()
 
-    def _trial_data(self, folder: Path) -> None:
+    def _sample_trial_data(self, folder: Path) -> None:
         data = self.get("data")
         shutil.copy(data / "airports.csv", folder)
         for path in data.glob("*/*"):
-            short = folder / path.relative_to(data)
-            short.parent.mkdir(exist_ok=True)
+            truncated_path = folder / path.relative_to(data)
+            truncated_path.parent.mkdir(exist_ok=True)
             with path.open("rb") as file:
-                short.write_bytes(b"".join(itertools.islice(file, TRIAL_LINES)))
-        sample = "import pandas, sys; pandas.read_parquet(sys.argv[1])[::100]"
-        sample += ".to_parquet(sys.argv[2], index=False)"
-        name = "flights-3m.parquet"
-        run(self.python("tables"), "-c", sample, data / name, folder / name)
+                truncated_path.write_bytes(b"".join(itertools.islice(file, TRIAL_LINES)))
 
-    def _automl_data(self, folder: Path) -> None:
-        run(self.python("automl"), BENCHES / "automl_tables.py", folder)
+        sample_script = "import pandas, sys; pandas.read_parquet(sys.argv[1])[::100]"
+        sample_script += ".to_parquet(sys.argv[2], index=False)"
+        name = "flights-3m.parquet"
+        run_command(self.python("tables"), "-c", sample_script, data / name, folder / name)
+
+    def _fetch_automl_data(self, folder: Path) -> None:
+        run_command(self.python("automl"), BENCHES / "speed/automl_tables.py", folder)

@@ -1,4 +1,4 @@
-"""The figures that other pages repeat."""
+"""Updates the benchmark figures that other pages quote."""
 
 import re
 import statistics
@@ -7,10 +7,10 @@ from typing import Any
 
 from results import Row
 
-from . import ROOT, Refused
+from . import ROOT, SuiteError
 
-FIGURE = r"\d[\d.]*(?: to \d[\d.]*)?"
-# Each must occur once in its page, with a figure in the place of each name.
+FIGURE_PATTERN = r"\d[\d.]*(?: to \d[\d.]*)?"
+# Each sentence must occur exactly once in its page, with a figure in place of each placeholder.
 SENTENCES = {
     "README.md": [
         "In {seconds} s on ten public tables, its mean rank is {rank}, against {AutoGluon} for AutoGluon and {FLAML} for FLAML.",
@@ -34,58 +34,59 @@ SENTENCES = {
 }
 
 
-def short(value: float) -> str:
-    """Two significant digits."""
+def format_short(value: float) -> str:
+    """Formats a value with two significant digits."""
     return f"{float(f'{value:.2g}'):g}" if value >= 10 else f"{value:#.2g}".rstrip(".")
 
 
-def figures(measured: dict[str, Any], parts: dict[str, list[Row]]) -> dict[str, str]:
-    def row(part: str, name: str) -> Row:
-        found = [it for it in parts[part] if it.name.startswith(name)]
-        if not found:
-            raise Refused(f"the part {part} has no row `{name}`, which {__file__} expects")
-        return found[0]
+def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) -> dict[str, str]:
+    def find_row(part: str, name: str) -> Row:
+        matches = [it for it in parts[part] if it.name.startswith(name)]
+        if not matches:
+            raise SuiteError(f"the part {part} has no row `{name}`, which {__file__} expects")
+        return matches[0]
 
-    def ratios(*rows: Row) -> str:
+    def format_ratio_range(*rows: Row) -> str:
         medians = [it.median for it in rows if it.peer]
-        return " to ".join(dict.fromkeys([short(min(medians)), short(max(medians))]))
+        return " to ".join(dict.fromkeys([format_short(min(medians)), format_short(max(medians))]))
 
-    def middle(values: list[float]) -> str:
-        return short(statistics.median(values))
+    def format_median(values: list[float]) -> str:
+        return format_short(statistics.median(values))
 
-    recovery, ranks = row("recovery", ""), row("automl", "mean rank").scores
+    recovery = find_row("recovery", "")
+    ranks = find_row("automl", "mean rank").scores
     algorithms = ("linear", "geometry", "factorization", "forest", "text", "deepar")
-    return {tool: short(rank) for tool, rank in ranks.items()} | {
-        "processor": measured["processor"],
-        "rank": short(ranks["Cohort"]),
-        "seconds": re.findall(r"--seconds (\d+)", measured["parts"]["automl"]["command"])[0],
-        "behind": short(row("automl", "most behind").median),
-        "recovery": middle(recovery.ours),
-        "torchrun": middle(recovery.theirs),
-        "restart": ratios(row("restarts", "a script with DDP")),
-        "spare": middle(row("restarts", "`cohort.torch` with a spare").ours),
-        "gpt": ratios(*parts["gpt"]),
-        "llama": ratios(*(it for it in parts["llama"] if it.unit == "tokens/s")),
-        "lora": ratios(*parts["lora"]),
-        "algorithms": ratios(*(it for name in algorithms for it in parts[name])),
-        "flows": ratios(row("flows", "flights as CSV")),
-        # Feast has rounds with half its rate.
-        "features": short(min(row("features", "reads at the leader").values)),
+    return {tool: format_short(rank) for tool, rank in ranks.items()} | {
+        "processor": measurements["processor"],
+        "rank": format_short(ranks["Cohort"]),
+        "seconds": re.findall(r"--seconds (\d+)", measurements["parts"]["automl"]["command"])[0],
+        "behind": format_short(find_row("automl", "most behind").median),
+        "recovery": format_median(recovery.ours),
+        "torchrun": format_median(recovery.theirs),
+        "restart": format_ratio_range(find_row("restarts", "a script with DDP")),
+        "spare": format_median(find_row("restarts", "`cohort.torch` with a spare").ours),
+        "gpt": format_ratio_range(*parts["gpt"]),
+        "llama": format_ratio_range(*(it for it in parts["llama"] if it.unit == "tokens/s")),
+        "lora": format_ratio_range(*parts["lora"]),
+        "algorithms": format_ratio_range(*(it for name in algorithms for it in parts[name])),
+        "flows": format_ratio_range(find_row("flows", "flights as CSV")),
+        # Quote the lowest ratio, because Feast runs at half its usual rate in some rounds.
+        "features": format_short(min(find_row("features", "reads at the leader").values)),
     }
 
 
-def fill(page: str, values: dict[str, str]) -> str:
+def update_page(page: str, values: dict[str, str]) -> str:
     text = (ROOT / page).read_text()
     for sentence in SENTENCES[page]:
         pattern = re.escape(sentence).replace(r"\{processor\}", "[^,\n]+")
-        found = list(re.finditer(re.sub(r"\\\{\w+\\\}", lambda _: FIGURE, pattern), text))
-        if len(found) != 1:
+        matches = list(re.finditer(re.sub(r"\\\{\w+\\\}", lambda _: FIGURE_PATTERN, pattern), text))
+        if len(matches) != 1:
             advice = f"expected once; change it in {__file__}, too"
-            raise Refused(f"{page} has `{sentence}` {len(found)} times, {advice}")
-        text = text[: found[0].start()] + sentence.format_map(values) + text[found[0].end() :]
+            raise SuiteError(f"{page} has `{sentence}` {len(matches)} times, {advice}")
+        text = text[: matches[0].start()] + sentence.format_map(values) + text[matches[0].end() :]
     return text
 
 
-def rewritten(measured: dict[str, Any], parts: dict[str, list[Row]]) -> dict[Path, str]:
-    values = figures(measured, parts)
-    return {Path(page): fill(page, values) for page in SENTENCES}
+def updated_pages(measurements: dict[str, Any], parts: dict[str, list[Row]]) -> dict[Path, str]:
+    values = quoted_figures(measurements, parts)
+    return {Path(page): update_page(page, values) for page in SENTENCES}

@@ -5,30 +5,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::Rank;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use half::{bf16, f16};
 use serde::{Deserialize, Serialize};
 
 use crate::format::manifest::Manifest;
 use crate::format::slice::Slice;
 use crate::format::{Dtype, TensorEntry};
-use crate::restore::read::{PieceTarget, ReadOptions, read};
-use crate::restore::{RestoreError, read_recorded};
+use crate::restore::read::{PieceTarget, ReadOptions, read_targets};
+use crate::restore::{RestoreError, read_committed_manifest};
 use store::{Store, StoreError};
 
 /// How two checkpoints differ.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DiffReport {
-    /// Tensors whose bytes are equal.
-    pub same: u64,
-    /// The others, by name.
+    /// The number of tensors whose bytes are equal.
+    #[serde(rename = "same")]
+    pub identical_tensors: u64,
+    /// The tensors that differ, sorted by name.
     pub differing: Vec<TensorDiff>,
 }
 
 /// How one tensor differs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TensorDiff {
-    /// Its name.
+    /// The tensor's name.
     pub name: String,
     /// The difference.
     #[serde(flatten)]
@@ -39,66 +40,75 @@ pub struct TensorDiff {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "difference", rename_all = "kebab-case")]
 pub enum Difference {
-    /// The second checkpoint lacks it.
+    /// The tensor exists only in the first checkpoint.
     OnlyFirst,
-    /// The first checkpoint lacks it.
+    /// The tensor exists only in the second checkpoint.
     OnlySecond,
     /// The type or shape differs.
     Kind {
-        /// Such as `F32 [2, 3]`.
+        /// The type and shape in the first checkpoint, such as `F32 [2, 3]`.
         first: String,
-        /// The same of the second.
+        /// The type and shape in the second checkpoint.
         second: String,
     },
     /// Values differ.
     Values {
-        /// Elements of the tensor.
+        /// The number of elements in the tensor.
         elements: u64,
-        /// Elements whose bytes differ.
+        /// The number of elements whose bytes differ.
         differing: u64,
         /// The largest difference. Absent if a differing element is NaN or infinite.
         #[serde(skip_serializing_if = "Option::is_none")]
-        largest: Option<f64>,
+        #[serde(rename = "largest")]
+        max_difference: Option<f64>,
     },
 }
 
-/// Compares two recorded checkpoints. Every byte is checked first.
+/// Compares two committed checkpoints, verifying every byte before it is compared.
 ///
 /// # Errors
-/// As for a restore.
+/// Fails for the same reasons as a restore.
 pub async fn diff(
     store: &Store,
-    first: &CheckpointFact,
-    second: &CheckpointFact,
+    first: &CheckpointInfo,
+    second: &CheckpointInfo,
 ) -> Result<DiffReport, RestoreError> {
-    let (first, second) = (read_recorded(store, first).await?, read_recorded(store, second).await?);
-    let (ones, twos) = (by_name(&first), by_name(&second));
-    let names: BTreeSet<&str> = ones.keys().chain(twos.keys()).copied().collect();
+    let first = read_committed_manifest(store, first).await?;
+    let second = read_committed_manifest(store, second).await?;
+    let first_tensors = tensors_by_name(&first);
+    let second_tensors = tensors_by_name(&second);
+    let names: BTreeSet<&str> =
+        first_tensors.keys().chain(second_tensors.keys()).copied().collect();
+
     let mut report = DiffReport::default();
     for name in names {
-        let difference = match (ones.get(name), twos.get(name)) {
+        let difference = match (first_tensors.get(name), second_tensors.get(name)) {
             (Some(_), None) => Some(Difference::OnlyFirst),
             (None, _) => Some(Difference::OnlySecond),
-            (Some(one), Some(two)) if (one.dtype, &one.shape) != (two.dtype, &two.shape) => {
-                let kind = |tensor: &TensorEntry| format!("{:?} {:?}", tensor.dtype, tensor.shape);
-                Some(Difference::Kind { first: kind(one), second: kind(two) })
+            (Some(left), Some(right))
+                if (left.dtype, &left.shape) != (right.dtype, &right.shape) =>
+            {
+                let describe_type =
+                    |tensor: &TensorEntry| format!("{:?} {:?}", tensor.dtype, tensor.shape);
+                Some(Difference::Kind { first: describe_type(left), second: describe_type(right) })
             }
-            (Some(one), Some(two)) => {
-                let one_bytes = read_tensor(store, &first, one).await?;
-                values(one.dtype, &one_bytes, &read_tensor(store, &second, two).await?)
+            (Some(left), Some(right)) => {
+                let left_bytes = read_tensor(store, &first, left).await?;
+                compare_values(left.dtype, &left_bytes, &read_tensor(store, &second, right).await?)
             }
         };
+
         match difference {
             Some(difference) => {
                 report.differing.push(TensorDiff { name: name.to_owned(), difference });
             }
-            None => report.same += 1,
+            None => report.identical_tensors += 1,
         }
     }
     Ok(report)
 }
 
-fn by_name(manifest: &Manifest) -> BTreeMap<&str, &TensorEntry> {
+fn tensors_by_name(manifest: &Manifest) -> BTreeMap<&str, &TensorEntry> {
     manifest.tensors().map(|tensor| (tensor.name.as_str(), tensor)).collect()
 }
 
@@ -113,55 +123,66 @@ async fn read_tensor(
         path: manifest.key(),
         problem: format!("`{}` has {bytes} bytes, too many for this host", tensor.name),
     };
-    let mut out = vec![0; usize::try_from(bytes).map_err(|_| too_large())?];
-    let (name, dtype, shape) = (tensor.name.as_str(), tensor.dtype, tensor.shape.clone());
-    let mut targets = [PieceTarget { name, dtype, shape, slice, out: &mut out }];
-    read(store, manifest, &mut targets, &ReadOptions::of(Rank(0)), false).await?;
-    Ok(out)
+
+    let mut buffer = vec![0; usize::try_from(bytes).map_err(|_| too_large())?];
+    let name = tensor.name.as_str();
+    let dtype = tensor.dtype;
+    let shape = tensor.shape.clone();
+    let mut targets = [PieceTarget { name, dtype, shape, slice, out: &mut buffer }];
+    read_targets(store, manifest, &mut targets, &ReadOptions::for_rank(Rank(0)), false).await?;
+    Ok(buffer)
 }
 
 /// Compares the bytes of two tensors of one type.
-fn values(dtype: Dtype, one: &[u8], two: &[u8]) -> Option<Difference> {
-    if one == two {
+fn compare_values(dtype: Dtype, left: &[u8], right: &[u8]) -> Option<Difference> {
+    if left == right {
         return None;
     }
+
     let size = dtype.bytes() as usize;
-    let (mut differing, mut largest) = (0, Some(0.0f64));
-    for (a, b) in one.chunks_exact(size).zip(two.chunks_exact(size)) {
+    let mut differing = 0;
+    let mut max_difference = Some(0.0f64);
+    for (a, b) in left.chunks_exact(size).zip(right.chunks_exact(size)) {
         if a != b {
             differing += 1;
-            let distance = distance(dtype, a, b);
-            largest = largest.filter(|_| distance.is_finite()).map(|known| known.max(distance));
+            let distance = element_distance(dtype, a, b);
+            max_difference = max_difference
+                .filter(|_| distance.is_finite())
+                .map(|current_max| current_max.max(distance));
         }
     }
-    Some(Difference::Values { elements: (one.len() / size) as u64, differing, largest })
+    Some(Difference::Values { elements: (left.len() / size) as u64, differing, max_difference })
 }
 
-fn distance(dtype: Dtype, a: &[u8], b: &[u8]) -> f64 {
-    let of = |a: &[u8], b: &[u8]| (number(dtype, a) - number(dtype, b)).abs();
+fn element_distance(dtype: Dtype, a: &[u8], b: &[u8]) -> f64 {
+    let abs_difference =
+        |a: &[u8], b: &[u8]| (decode_element(dtype, a) - decode_element(dtype, b)).abs();
     match dtype {
         Dtype::C64 | Dtype::C128 => {
             let half = a.len() / 2;
-            of(&a[..half], &b[..half]).hypot(of(&a[half..], &b[half..]))
+            abs_difference(&a[..half], &b[..half]).hypot(abs_difference(&a[half..], &b[half..]))
         }
-        _ => of(a, b),
+        _ => abs_difference(a, b),
     }
 }
 
-/// The value of a byte with a sign, an exponent with this bias, and so many bits of a mantissa.
-fn small_float(byte: u8, mantissa_bits: i32, bias: i32) -> f64 {
+/// Decodes an 8-bit float with the given mantissa width and exponent bias.
+fn decode_fp8(byte: u8, mantissa_bits: i32, bias: i32) -> f64 {
     let sign = if byte < 0x80 { 1.0 } else { -1.0 };
-    let (bits, one) = (i32::from(byte & 0x7f), 1 << mantissa_bits);
-    let (exponent, mantissa) = (bits / one, bits % one);
-    let mantissa = if exponent == 0 { mantissa } else { mantissa + one };
+    let bits = i32::from(byte & 0x7f);
+    let implicit_bit = 1 << mantissa_bits;
+    let exponent = bits / implicit_bit;
+    let mantissa = bits % implicit_bit;
+    let mantissa = if exponent == 0 { mantissa } else { mantissa + implicit_bit };
     sign * f64::from(mantissa) * 2f64.powi(exponent.max(1) - bias - mantissa_bits)
 }
 
-/// The value of an element, or of one half of a complex one. Large integers are rounded.
-fn number(dtype: Dtype, bytes: &[u8]) -> f64 {
+/// Decodes an element, or one component of a complex element. Large integers are rounded.
+fn decode_element(dtype: Dtype, bytes: &[u8]) -> f64 {
     let mut word = [0; 8];
     word[..bytes.len()].copy_from_slice(bytes);
     let word = u64::from_le_bytes(word);
+
     match dtype {
         Dtype::F64 | Dtype::C128 => f64::from_bits(word),
         Dtype::F32 | Dtype::C64 => f32::from_bits(word as u32).into(),
@@ -175,10 +196,10 @@ fn number(dtype: Dtype, bytes: &[u8]) -> f64 {
         Dtype::F8E4M3 if word & 0x7f == 0x7f => f64::NAN,
         Dtype::F8E4M3Fnuz | Dtype::F8E5M2Fnuz if word == 0x80 => f64::NAN,
         Dtype::F8E8M0 if word == 0xff => f64::NAN,
-        Dtype::F8E4M3 => small_float(word as u8, 3, 7),
+        Dtype::F8E4M3 => decode_fp8(word as u8, 3, 7),
         Dtype::F8E5M2 => f16::from_bits((word as u16) << 8).into(),
-        Dtype::F8E4M3Fnuz => small_float(word as u8, 3, 8),
-        Dtype::F8E5M2Fnuz => small_float(word as u8, 2, 16),
+        Dtype::F8E4M3Fnuz => decode_fp8(word as u8, 3, 8),
+        Dtype::F8E5M2Fnuz => decode_fp8(word as u8, 2, 16),
         Dtype::F8E8M0 => 2f64.powi(word as i32 - 127),
     }
 }
@@ -188,28 +209,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_differ_by_their_bytes_and_by_how_much() {
-        let found = |dtype, one: &[u8], two: &[u8]| match values(dtype, one, two) {
-            Some(Difference::Values { elements, differing, largest }) => {
-                Some((elements, differing, largest))
+    fn comparison_counts_bitwise_differences_and_finds_the_largest() {
+        let compare = |dtype, left: &[u8], right: &[u8]| match compare_values(dtype, left, right) {
+            Some(Difference::Values { elements, differing, max_difference }) => {
+                Some((elements, differing, max_difference))
             }
             _ => None,
         };
+
         let floats = |values: [f32; 3]| values.map(f32::to_le_bytes).concat();
-        let (one, two) = (floats([1.0, -0.0, 3.0]), floats([1.0, 0.0, 5.5]));
-        assert_eq!(found(Dtype::F32, &one, &one), None);
-        assert_eq!(found(Dtype::F32, &one, &two), Some((3, 2, Some(2.5))));
+        let left = floats([1.0, -0.0, 3.0]);
+        let right = floats([1.0, 0.0, 5.5]);
+        assert_eq!(compare(Dtype::F32, &left, &left), None);
+        assert_eq!(compare(Dtype::F32, &left, &right), Some((3, 2, Some(2.5))));
         let nan = floats([1.0, f32::NAN, 3.0]);
-        assert_eq!(found(Dtype::F32, &one, &nan), Some((3, 1, None)));
-        let half = |value: f32| f16::from_f32(value).to_le_bytes();
-        assert_eq!(found(Dtype::F16, &half(1.5), &half(1.0)), Some((1, 1, Some(0.5))));
-        let brain = |value: f32| bf16::from_f32(value).to_le_bytes();
-        assert_eq!(found(Dtype::BF16, &brain(-2.0), &brain(2.0)), Some((1, 1, Some(4.0))));
-        let (low, high) = ((-7i32).to_le_bytes(), 1i32.to_le_bytes());
-        assert_eq!(found(Dtype::I32, &low, &high), Some((1, 1, Some(8.0))));
-        let (low, high) = ((-7i64).to_le_bytes(), 1i64.to_le_bytes());
-        assert_eq!(found(Dtype::I64, &low, &high), Some((1, 1, Some(8.0))));
-        assert_eq!(found(Dtype::U8, &[1, 2], &[1, 250]), Some((2, 1, Some(248.0))));
-        assert_eq!(found(Dtype::F64, &[], &[]), None);
+        assert_eq!(compare(Dtype::F32, &left, &nan), Some((3, 1, None)));
+
+        let f16_bytes = |value: f32| f16::from_f32(value).to_le_bytes();
+        assert_eq!(compare(Dtype::F16, &f16_bytes(1.5), &f16_bytes(1.0)), Some((1, 1, Some(0.5))));
+        let bf16_bytes = |value: f32| bf16::from_f32(value).to_le_bytes();
+        assert_eq!(
+            compare(Dtype::BF16, &bf16_bytes(-2.0), &bf16_bytes(2.0)),
+            Some((1, 1, Some(4.0)))
+        );
+
+        let low = (-7i32).to_le_bytes();
+        let high = 1i32.to_le_bytes();
+        assert_eq!(compare(Dtype::I32, &low, &high), Some((1, 1, Some(8.0))));
+        let low = (-7i64).to_le_bytes();
+        let high = 1i64.to_le_bytes();
+        assert_eq!(compare(Dtype::I64, &low, &high), Some((1, 1, Some(8.0))));
+        assert_eq!(compare(Dtype::U8, &[1, 2], &[1, 250]), Some((2, 1, Some(248.0))));
+        assert_eq!(compare(Dtype::F64, &[], &[]), None);
     }
 }

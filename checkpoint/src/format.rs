@@ -1,7 +1,8 @@
 //! The format of shards and models: safetensors, written deterministically.
 //!
-//! The same tensors always give the same bytes: names are sorted, and a file does not mention job, time
-//! or rank. So readers need not parse a header: they compute it from the manifest and compare.
+//! The same tensors always produce the same bytes: names are sorted, and the file contains no job,
+//! time or rank. Readers therefore need not parse the header; they compute it from the manifest and
+//! compare.
 
 pub(crate) mod crc;
 pub(crate) mod manifest;
@@ -17,20 +18,20 @@ use crate::format::slice::Slice;
 use crate::format::tiles::CHECKSUM_BYTES;
 
 /// Longest header that the `safetensors` crate accepts.
-pub(crate) const HEADER_BYTES_MAX: usize = 100_000_000;
-/// Longest tensor name. Names of parameters are far shorter.
-const NAME_BYTES_MAX: usize = 1024;
-/// Most dimensions of a tensor that tensor libraries support.
-pub(crate) const DIMENSIONS_MAX: usize = 16;
+pub(crate) const MAX_HEADER_BYTES: usize = 100_000_000;
+/// Far longer than any real parameter name.
+const MAX_NAME_BYTES: usize = 1024;
+/// The maximum number of dimensions that tensor libraries support.
+pub(crate) const MAX_DIMENSIONS: usize = 16;
 /// Name of the last entry in a file, which holds the checksums of the other tensors.
-const CHECKS_NAME: &str = "__crc32c__";
+const CHECKSUMS_ENTRY_NAME: &str = "__crc32c__";
 
 // Tensors are copied from memory unchanged, and safetensors is little-endian.
 const _: () = assert!(cfg!(target_endian = "little"));
 
 /// A whole tensor in memory.
 #[derive(Clone, Copy, Debug)]
-pub struct TensorSlice<'a> {
+pub struct TensorRef<'a> {
     /// Unique within the checkpoint, such as `model.head.weight`.
     pub name: &'a str,
     /// Extent per dimension; empty for a scalar.
@@ -54,15 +55,16 @@ pub struct TensorPiece<'a> {
     pub data: &'a [u8],
 }
 
-impl<'a> From<&TensorSlice<'a>> for TensorPiece<'a> {
-    fn from(tensor: &TensorSlice<'a>) -> Self {
+impl<'a> From<&TensorRef<'a>> for TensorPiece<'a> {
+    fn from(tensor: &TensorRef<'a>) -> Self {
         let shape: Vec<u64> = tensor.shape.iter().map(|extent| *extent as u64).collect();
-        let (slice, data) = (Slice::whole(&shape), bytemuck::cast_slice(tensor.data));
+        let slice = Slice::whole(&shape);
+        let data = bytemuck::cast_slice(tensor.data);
         Self { name: tensor.name, dtype: Dtype::F32, shape, slice, data }
     }
 }
 
-/// Type of a tensor's elements, little-endian. Names are those of safetensors.
+/// A tensor's element type, little-endian. The names match safetensors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dtype {
     /// IEEE 754 double precision.
@@ -71,7 +73,7 @@ pub enum Dtype {
     F32,
     /// IEEE 754 half precision.
     F16,
-    /// The upper half of single precision.
+    /// bfloat16.
     BF16,
     /// Signed 64 bits.
     I64,
@@ -109,12 +111,12 @@ pub enum Dtype {
     F8E8M0,
     /// A complex number of two `F32`.
     C64,
-    /// A complex number of two `F64`. Other readers of safetensors do not know it.
+    /// A complex number of two `F64`. Other safetensors readers do not support it.
     C128,
 }
 
 impl Dtype {
-    /// Bytes of one element.
+    /// Returns the size of one element.
     pub fn bytes(self) -> u64 {
         match self {
             Self::C128 => 16,
@@ -146,94 +148,105 @@ pub struct TensorEntry {
     /// BLAKE3 of the bytes, hex. Incremental checkpoints compare it to find out what has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blake3: Option<String>,
-    /// Checksums for reading parts, for several ways to divide the tensor into tiles. Without them only
-    /// the whole shard can be checked.
+    /// Checksums for verifying partial reads, one set per tiling of the tensor. Without them, only
+    /// the whole shard can be verified.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub checks: Vec<Checks>,
+    #[serde(rename = "checks")]
+    pub tilings: Vec<TileChecksums>,
 }
 
-/// One way to divide a stored tensor into tiles. The tiles' checksums are at the end of the shard.
+/// One tiling of a stored tensor. The per-tile checksums are stored at the end of the shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checks {
+pub struct TileChecksums {
     /// Extent of a tile per dimension.
     pub tile: Vec<u64>,
-    /// CRC32C of these checksums.
+    /// The CRC32C of the list of tile checksums.
     pub crc32c: u32,
 }
 
-impl Checks {
-    /// Size of the checksums of a stored tensor with this many elements along each dimension.
+impl TileChecksums {
+    /// Returns the size of the checksums for a stored tensor with extents `length`.
     pub(crate) fn bytes(&self, length: &[u64]) -> u64 {
-        tiles::count(length, &self.tile).map_or(u64::MAX, |n| n.saturating_mul(CHECKSUM_BYTES))
+        tiles::tile_count(length, &self.tile).map_or(u64::MAX, |n| n.saturating_mul(CHECKSUM_BYTES))
     }
 }
 
 impl TensorEntry {
-    /// An entry whose position in the file is not known yet.
+    /// Creates an entry whose position in the file is not yet known.
     pub(crate) fn new(name: &str, dtype: Dtype, shape: &[u64], slice: Option<Slice>) -> Self {
-        let (name, shape) = (name.to_owned(), shape.to_vec());
-        Self { name, shape, slice, dtype, offset: 0, bytes: 0, blake3: None, checks: Vec::new() }
+        let name = name.to_owned();
+        let shape = shape.to_vec();
+        Self { name, shape, slice, dtype, offset: 0, bytes: 0, blake3: None, tilings: Vec::new() }
     }
 
-    /// The part of the tensor that the shard holds.
-    pub fn place(&self) -> Slice {
+    /// Returns the part of the tensor that the shard holds.
+    pub fn stored_slice(&self) -> Slice {
         self.slice.clone().unwrap_or_else(|| Slice::whole(&self.shape))
     }
 
-    /// Size of all its checksums.
-    pub(crate) fn check_bytes(&self) -> u64 {
-        let length = self.place().length;
-        self.checks.iter().fold(0, |sum, checks| sum.saturating_add(checks.bytes(&length)))
+    /// Returns the total size of the entry's tile checksums.
+    pub(crate) fn checksum_bytes(&self) -> u64 {
+        let length = self.stored_slice().length;
+        self.tilings.iter().fold(0, |sum, tiling| sum.saturating_add(tiling.bytes(&length)))
     }
 
-    /// Entries of a file are sorted by this.
-    fn key(&self) -> (&str, &Option<Slice>) {
+    /// Returns the key that orders entries within a file.
+    fn sort_key(&self) -> (&str, &Option<Slice>) {
         (&self.name, &self.slice)
     }
 
-    /// The name in the file, which may hold several parts of a tensor.
-    fn file_name(&self) -> String {
+    /// Returns the name in the file header. It includes the slice, since a file may hold several
+    /// parts of a tensor.
+    fn name_in_file(&self) -> String {
         match &self.slice {
             Some(slice) => format!("{}{slice}", self.name),
             None => self.name.clone(),
         }
     }
 
-    /// The length in bytes, or `None` if the entry is inconsistent or too large.
+    /// Returns the length in bytes, or `None` if the entry is inconsistent or too large.
     fn count_bytes(&self) -> Option<u64> {
-        if self.shape.len() > DIMENSIONS_MAX {
+        if self.shape.len() > MAX_DIMENSIONS {
             return None;
         }
-        let whole = elements(&self.shape)?.checked_mul(self.dtype.bytes())?;
-        let is_tile = |tile: &[u64]| tile.len() == self.shape.len() && !tile.contains(&0);
-        self.checks.iter().all(|checks| is_tile(&checks.tile)).then_some(())?;
+
+        let full_bytes = element_count(&self.shape)?.checked_mul(self.dtype.bytes())?;
+        let is_valid_tile = |tile: &[u64]| tile.len() == self.shape.len() && !tile.contains(&0);
+        self.tilings.iter().all(|tiling| is_valid_tile(&tiling.tile)).then_some(())?;
         match &self.slice {
             Some(slice) => slice.fits(&self.shape).then(|| slice.elements() * self.dtype.bytes()),
-            None => Some(whole),
+            None => Some(full_bytes),
         }
     }
 }
 
-/// Why tensors cannot be written.
+/// The tensors cannot be serialized.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FormatError(pub(crate) String);
 
-/// The number of elements, or `None` if it is too large.
-pub(crate) fn elements(shape: &[u64]) -> Option<u64> {
+/// Returns the number of elements, or `None` on overflow.
+pub(crate) fn element_count(shape: &[u64]) -> Option<u64> {
     shape.iter().try_fold(1u64, |product, extent| product.checked_mul(*extent))
 }
 
-/// The header of a file with these tensors, and the entries with offset and length filled in.
+/// Returns the file header for these tensors, and the entries with their offsets and lengths filled
+/// in.
 ///
 /// Entries must be sorted by name and part. In the file the data follows in the same order, and then
 /// the checksums.
-pub(crate) fn layout(
+pub(crate) fn compute_layout(
     mut entries: Vec<TensorEntry>,
 ) -> Result<(Vec<u8>, Vec<TensorEntry>), FormatError> {
-    if let Some(twins) = entries.windows(2).find(|pair| pair[0].key() >= pair[1].key()) {
-        return Err(FormatError(format!("tensor `{}` is given twice", twins[1].file_name())));
+    if let Some(duplicates) =
+        entries.windows(2).find(|pair| pair[0].sort_key() >= pair[1].sort_key())
+    {
+        return Err(FormatError(format!(
+            "tensor `{}` is given twice",
+            duplicates[1].name_in_file()
+        )));
     }
+
     let too_many = FormatError(format!("{} tensors do not fit into one file", entries.len()));
     let mut header = vec![0; 8];
     header.push(b'{');
@@ -245,29 +258,41 @@ pub(crate) fn layout(
             let TensorEntry { name, shape, .. } = entry;
             return Err(FormatError(format!("tensor `{name}` cannot have shape {shape:?}")));
         };
-        (entry.offset, entry.bytes) = (offset, end - offset);
+        entry.offset = offset;
+        entry.bytes = end - offset;
         let length = entry.slice.as_ref().map_or(&entry.shape, |slice| &slice.length);
-        push_info(&mut header, &entry.file_name(), json!(entry.dtype), length, offset..end);
+        push_header_entry(
+            &mut header,
+            &entry.name_in_file(),
+            json!(entry.dtype),
+            length,
+            offset..end,
+        );
         offset = end;
     }
-    let checks = entries.iter().try_fold(0u64, |sum, entry| sum.checked_add(entry.check_bytes()));
-    let Some(end) = checks.and_then(|checks| offset.checked_add(checks)) else {
+
+    let checksum_size =
+        entries.iter().try_fold(0u64, |sum, entry| sum.checked_add(entry.checksum_bytes()));
+    let Some(end) = checksum_size.and_then(|checksum_size| offset.checked_add(checksum_size))
+    else {
         return Err(too_many);
     };
     if end > offset {
-        push_info(
+        push_header_entry(
             &mut header,
-            CHECKS_NAME,
+            CHECKSUMS_ENTRY_NAME,
             json!("U32"),
             &[(end - offset) / CHECKSUM_BYTES],
             offset..end,
         );
     }
+
     header.push(b'}');
     header.resize(header.len().next_multiple_of(8), b' ');
-    if header.len() > HEADER_BYTES_MAX || end.checked_add(header.len() as u64).is_none() {
+    if header.len() > MAX_HEADER_BYTES || end.checked_add(header.len() as u64).is_none() {
         return Err(too_many);
     }
+
     let length = (header.len() - 8) as u64;
     header[..8].copy_from_slice(&length.to_le_bytes());
     for entry in &mut entries {
@@ -277,12 +302,20 @@ pub(crate) fn layout(
 }
 
 /// Adds a tensor to the header.
-fn push_info(header: &mut Vec<u8>, name: &str, dtype: Value, shape: &[u64], place: Range<u64>) {
+fn push_header_entry(
+    header: &mut Vec<u8>,
+    name: &str,
+    dtype: Value,
+    shape: &[u64],
+    byte_range: Range<u64>,
+) {
     if header.last() == Some(&b'}') {
         header.push(b',');
     }
-    let (name, shape) = (json!(name), json!(shape));
-    let (start, end) = (place.start, place.end);
+    let name = json!(name);
+    let shape = json!(shape);
+    let start = byte_range.start;
+    let end = byte_range.end;
     let info =
         format!(r#"{name}:{{"dtype":{dtype},"shape":{shape},"data_offsets":[{start},{end}]}}"#);
     header.extend_from_slice(info.as_bytes());
@@ -293,43 +326,49 @@ fn check_name(name: &str) -> Result<(), FormatError> {
         "it is empty"
     } else if name == "__metadata__" {
         "it is reserved by safetensors"
-    } else if name == CHECKS_NAME {
+    } else if name == CHECKSUMS_ENTRY_NAME {
         "it is reserved for checksums"
-    } else if name.len() > NAME_BYTES_MAX {
+    } else if name.len() > MAX_NAME_BYTES {
         "it is longer than 1024 bytes"
     } else {
         return Ok(());
     };
+
     let name: String = name.chars().take(80).collect();
     Err(FormatError(format!("tensor name `{name}` cannot be written: {problem}")))
 }
 
-/// The order in which pieces are written, as indices, with their entries. Leaves out pieces without
-/// elements, unless the whole tensor has none.
-pub(crate) fn order(pieces: &[TensorPiece<'_>]) -> Result<Vec<(usize, TensorEntry)>, FormatError> {
-    let mut order = Vec::with_capacity(pieces.len());
+/// Returns each piece's index and entry, in write order. Skips empty pieces unless the whole tensor
+/// is empty.
+pub(crate) fn sorted_entries(
+    pieces: &[TensorPiece<'_>],
+) -> Result<Vec<(usize, TensorEntry)>, FormatError> {
+    let mut entries = Vec::with_capacity(pieces.len());
     for (index, piece) in pieces.iter().enumerate() {
         let TensorPiece { name, dtype, shape, slice, data } = piece;
-        let wrong = |problem: String| {
+        let invalid_piece = |problem: String| {
             FormatError(format!("{slice} of tensor `{name}` of shape {shape:?} {problem}"))
         };
-        let Some(elements) = elements(shape).filter(|_| slice.fits(shape)) else {
-            return Err(wrong("does not lie inside it".into()));
+        let Some(elements) = element_count(shape).filter(|_| slice.fits(shape)) else {
+            return Err(invalid_piece("does not lie inside it".into()));
         };
-        let (found, expected) = (data.len(), slice.elements().saturating_mul(dtype.bytes()));
-        if found as u64 != expected {
-            return Err(wrong(format!("has {found} bytes of data, expected {expected}")));
+        let actual = data.len();
+        let expected = slice.elements().saturating_mul(dtype.bytes());
+        if actual as u64 != expected {
+            return Err(invalid_piece(format!("has {actual} bytes of data, expected {expected}")));
         }
+
         if elements > 0 && slice.is_empty() {
             continue;
         }
         // Every part of a tensor without elements is the whole tensor.
         let part = (elements > 0 && *slice != Slice::whole(shape)).then(|| slice.clone());
-        order.push((index, TensorEntry::new(name, *dtype, shape, part)));
+        entries.push((index, TensorEntry::new(name, *dtype, shape, part)));
     }
-    order.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
-    order.dedup_by(|(_, a), (_, b)| a == b && elements(&a.shape) == Some(0));
-    Ok(order)
+
+    entries.sort_by(|(_, a), (_, b)| a.sort_key().cmp(&b.sort_key()));
+    entries.dedup_by(|(_, a), (_, b)| a == b && element_count(&a.shape) == Some(0));
+    Ok(entries)
 }
 
 #[cfg(test)]
@@ -340,56 +379,58 @@ mod tests {
     use safetensors::tensor::{Dtype as TheirDtype, TensorView};
 
     use super::*;
-    use crate::save::staging::Staged;
+    use crate::save::staging::StagedShard;
 
-    fn file(tensors: &[TensorSlice<'_>]) -> Result<Vec<u8>, FormatError> {
+    fn serialize_tensors(tensors: &[TensorRef<'_>]) -> Result<Vec<u8>, FormatError> {
         let pieces: Vec<TensorPiece<'_>> = tensors.iter().map(TensorPiece::from).collect();
-        Ok(Staged::copy(&pieces, BytesMut::new(), false)?.pieces().concat())
+        Ok(StagedShard::copy(&pieces, BytesMut::new(), false)?.file_segments().concat())
     }
 
     #[test]
-    fn the_bytes_are_those_of_the_safetensors_crate() {
+    fn output_matches_the_safetensors_crate() {
         let weight: Vec<f32> = (0..6).map(|i| i as f32 * 0.5).collect();
-        let ours = [
-            TensorSlice { name: "model.w \"ä\"\n", shape: &[2, 3], data: &weight },
-            TensorSlice { name: "model.b", shape: &[], data: &[7.0] },
-            TensorSlice { name: "model.empty", shape: &[0, 4], data: &[] },
+        let tensors = [
+            TensorRef { name: "model.w \"ä\"\n", shape: &[2, 3], data: &weight },
+            TensorRef { name: "model.b", shape: &[], data: &[7.0] },
+            TensorRef { name: "model.empty", shape: &[0, 4], data: &[] },
         ];
-        let bytes = file(&ours).expect("writes");
-        let mut theirs = HashMap::new();
-        for tensor in &ours {
+        let bytes = serialize_tensors(&tensors).expect("writes");
+
+        let mut reference_views = HashMap::new();
+        for tensor in &tensors {
             let data = bytemuck::cast_slice(tensor.data);
             let view = TensorView::new(TheirDtype::F32, tensor.shape.to_vec(), data);
-            theirs.insert(tensor.name, view.expect("a tensor"));
+            reference_views.insert(tensor.name, view.expect("a tensor"));
         }
-        assert_eq!(bytes, safetensors::serialize(theirs, None).expect("writes"));
-        let mut reversed = ours;
+        assert_eq!(bytes, safetensors::serialize(reference_views, None).expect("writes"));
+
+        let mut reversed = tensors;
         reversed.reverse();
-        assert_eq!(bytes, file(&reversed).expect("writes"), "order of arguments");
+        assert_eq!(bytes, serialize_tensors(&reversed).expect("writes"), "order of arguments");
     }
 
     #[test]
-    fn what_cannot_be_read_back_is_not_written() {
-        let long = "x".repeat(2000);
-        let tensor = |name, shape, data| TensorSlice { name, shape, data };
-        let twin = tensor("a", &[1], &[0.0]);
+    fn invalid_tensors_are_rejected() {
+        let long_name = "x".repeat(2000);
+        let tensor = |name, shape, data| TensorRef { name, shape, data };
+        let duplicate = tensor("a", &[1], &[0.0]);
         for (tensors, problem) in [
             (&[tensor("", &[1], &[0.0])][..], "it is empty"),
             (&[tensor("__metadata__", &[1], &[0.0])], "reserved"),
-            (&[tensor(&long, &[1], &[0.0])], "longer than"),
+            (&[tensor(&long_name, &[1], &[0.0])], "longer than"),
             (&[tensor("a", &[2], &[0.0])], "has 4 bytes of data, expected 8"),
             (&[tensor("a", &[usize::MAX, 2], &[])], "does not lie inside"),
-            (&[twin, twin], "given twice"),
+            (&[duplicate, duplicate], "given twice"),
         ] {
-            let text = file(tensors).expect_err("refused").to_string();
-            assert!(text.contains(problem), "{text}");
+            let message = serialize_tensors(tensors).expect_err("refused").to_string();
+            assert!(message.contains(problem), "{message}");
         }
     }
 
     #[test]
-    fn a_tensor_that_would_end_beyond_the_largest_offset_is_refused() {
+    fn offset_overflow_is_rejected() {
         let entry = |bytes| vec![TensorEntry::new("a", Dtype::U8, &[bytes], None)];
-        assert!(layout(entry(u64::MAX - 1_000)).is_ok());
-        assert!(layout(entry(u64::MAX)).is_err());
+        assert!(compute_layout(entry(u64::MAX - 1_000)).is_ok());
+        assert!(compute_layout(entry(u64::MAX)).is_err());
     }
 }

@@ -1,10 +1,10 @@
-//! Finds the shards that must not be deleted with their checkpoint, because another one refers to them,
-//! and the objects that no checkpoint needs.
+//! Finds shards that must outlive their checkpoint because another checkpoint reuses them, and
+//! objects that no checkpoint needs.
 //!
-//! Before anything is deleted, the manifests of all checkpoints that stay are read. If one of them
-//! cannot be read, or is not the one that was recorded, nothing is deleted: the error may pass, and its
-//! shards may be intact. An object that is not a manifest and was never recorded is ignored, since no
-//! checkpoint can be restored from it.
+//! The manifests of all retained checkpoints are read before any deletion. If one is unreadable or
+//! does not match its recorded digest, nothing is deleted: the error may be transient, and its
+//! shards may be intact. An object that is not a manifest and was never recorded is ignored, since
+//! nothing can be restored from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,57 +12,64 @@ use api::{Generation, Name};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
-use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+use crate::format::manifest::{self, MAX_MANIFEST_BYTES, Manifest};
 use store::{ObjectInfo, Store, StoreError, keys, with_retries};
 
-/// Manifests read at once.
-const READS_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// The manifest of a checkpoint that is not to be deleted.
 #[derive(Clone, Copy, Debug)]
-pub struct Stays<'a> {
-    /// Its key.
+pub struct RetainedManifest<'a> {
+    /// The manifest's object key.
     pub manifest_key: &'a str,
     /// The digest on record, if there is one.
     pub digest: Option<&'a str>,
 }
 
-impl<'a> From<&'a str> for Stays<'a> {
+impl<'a> From<&'a str> for RetainedManifest<'a> {
     fn from(manifest_key: &'a str) -> Self {
         Self { manifest_key, digest: None }
     }
 }
 
-/// The former shards that manifests refer to, by the manifest's key. Manifests never change, so each is
+/// Maps each manifest key to the earlier shards that it reuses. Manifests never change, so each is
 /// read only once.
 #[derive(Clone, Debug, Default)]
-pub struct References(BTreeMap<String, BTreeSet<String>>);
+pub struct ShardReferences(BTreeMap<String, BTreeSet<String>>);
 
-impl References {
-    /// Reads the references of exactly these manifests, and forgets those of others. After an error or
-    /// a cancelled call, the next call reads only what is missing.
+impl ShardReferences {
+    /// Loads the references of these manifests and drops all others. After an error or
+    /// cancellation, the next call reads only what is missing.
     ///
     /// # Errors
-    /// If a manifest cannot be read, is newer than this release, or is not the one that was recorded.
-    /// Nothing may be deleted then.
-    pub async fn read(&mut self, store: &Store, manifests: &[Stays<'_>]) -> Result<(), StoreError> {
-        self.0.retain(|key, _| manifests.iter().any(|stays| stays.manifest_key == key));
-        let unknown = manifests.iter().filter(|stays| !self.0.contains_key(stays.manifest_key));
-        let reads: Vec<_> = unknown
-            .map(|stays| {
-                let key = stays.manifest_key.to_owned();
-                let read = read_references(store, *stays);
+    /// Fails if a manifest is unreadable, is newer than this release, or does not match its
+    /// recorded digest. The caller must then delete nothing.
+    pub async fn read(
+        &mut self,
+        store: &Store,
+        manifests: &[RetainedManifest<'_>],
+    ) -> Result<(), StoreError> {
+        self.0.retain(|key, _| manifests.iter().any(|retained| retained.manifest_key == key));
+        let uncached =
+            manifests.iter().filter(|retained| !self.0.contains_key(retained.manifest_key));
+        let reads: Vec<_> = uncached
+            .map(|retained| {
+                let key = retained.manifest_key.to_owned();
+                let read = read_references(store, *retained);
                 async move { Ok::<_, StoreError>((key, read.await?)) }.boxed()
             })
             .collect();
-        let mut found = stream::iter(reads).buffer_unordered(READS_AT_ONCE);
+
+        let mut results = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS);
         let mut outcome = Ok(());
-        while let Some(read) = found.next().await {
-            match read {
-                // Without references it was not a manifest. It is read again next time, in case that
-                // was a passing error.
-                Ok((key, references)) => self.0.extend(references.map(|found| (key, found))),
-                // The other manifests are read anyway, for the next call.
+        while let Some(result) = results.next().await {
+            match result {
+                // `None` means that the object was not a manifest. Do not cache that, in case the
+                // error was transient.
+                Ok((key, references)) => {
+                    self.0.extend(references.map(|shard_keys| (key, shard_keys)))
+                }
+                // Keep reading the other manifests, so that they are cached for the next call.
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }
@@ -72,14 +79,14 @@ impl References {
     /// Reads the references of one more manifest.
     ///
     /// # Errors
-    /// As for [`read`](Self::read).
+    /// Fails for the same reasons as [`read`](Self::read).
     pub async fn add(&mut self, store: &Store, manifest_key: &str) -> Result<(), StoreError> {
-        let found = read_references(store, manifest_key.into()).await?;
-        self.0.extend(found.map(|found| (manifest_key.to_owned(), found)));
+        let references = read_references(store, manifest_key.into()).await?;
+        self.0.extend(references.map(|shard_keys| (manifest_key.to_owned(), shard_keys)));
         Ok(())
     }
 
-    /// Whether a manifest refers to this object.
+    /// Returns whether any manifest references this object.
     pub fn contains(&self, key: &str) -> bool {
         self.0.values().any(|keys| keys.contains(key))
     }
@@ -87,29 +94,30 @@ impl References {
 
 /// The part of a manifest that is needed here. Errors in other parts must not prevent deletions.
 #[derive(Deserialize)]
-struct Outline {
+struct ManifestOutline {
     #[serde(default)]
-    shards: Vec<OutlineShard>,
+    shards: Vec<ShardOutline>,
 }
 
 #[derive(Deserialize)]
-struct OutlineShard {
+struct ShardOutline {
     #[serde(default)]
-    former: Vec<OutlineFormer>,
+    #[serde(rename = "former")]
+    reused_shards: Vec<ReusedShardOutline>,
 }
 
 #[derive(Deserialize)]
-struct OutlineFormer {
+struct ReusedShardOutline {
     key: String,
 }
 
-/// The former shards that a manifest refers to. `None` if there is no manifest.
+/// Returns the keys of the shards that a manifest reuses, or `None` if there is no manifest.
 async fn read_references(
     store: &Store,
-    stays: Stays<'_>,
+    retained: RetainedManifest<'_>,
 ) -> Result<Option<BTreeSet<String>>, StoreError> {
-    let Stays { manifest_key: key, digest } = stays;
-    let bytes = match with_retries(|| store.get_bounded(key, MANIFEST_BYTES_MAX)).await {
+    let RetainedManifest { manifest_key: key, digest } = retained;
+    let bytes = match with_retries(|| store.get_bounded(key, MAX_MANIFEST_BYTES)).await {
         Err(error @ (StoreError::TooLarge { .. } | StoreError::Corrupt { .. }))
             if digest.is_none() =>
         {
@@ -120,10 +128,11 @@ async fn read_references(
         Err(StoreError::NotFound { .. }) if digest.is_some() => return Ok(None),
         bytes => bytes?,
     };
-    let found = manifest::digest(&bytes);
-    if let Some(expected) = digest.filter(|expected| *expected != found) {
+
+    let actual_digest = manifest::digest(&bytes);
+    if let Some(expected) = digest.filter(|expected| *expected != actual_digest) {
         let problem = format!(
-            "it is not the manifest that was recorded (BLAKE3 {found}, expected {expected}), so it \
+            "it is not the manifest that was recorded (BLAKE3 {actual_digest}, expected {expected}), so it \
              is not known which shards are needed, and none is deleted; restore it from a backup, or \
              delete it if there is none"
         );
@@ -133,24 +142,26 @@ async fn read_references(
         tracing::warn!(key, "ignoring an object that is not a manifest");
         return Ok(None);
     }
-    let outline: Outline = serde_json::from_slice(&bytes).map_err(|error| {
+
+    let outline: ManifestOutline = serde_json::from_slice(&bytes).map_err(|error| {
         StoreError::corrupt(key, format!("its references cannot be read: {error}"))
     })?;
-    let former = outline.shards.into_iter().flat_map(|shard| shard.former);
-    Ok(Some(former.map(|former| former.key).collect()))
+    let reused_shards = outline.shards.into_iter().flat_map(|shard| shard.reused_shards);
+    Ok(Some(reused_shards.map(|shard| shard.key).collect()))
 }
 
-/// Objects in a job's checkpoint folders that are in no manifest: killed writers and interrupted
-/// deletions have left them. Also models, except those in the folders `models`. Generations after
-/// `ended` are ignored, because their manifests may still be written.
+/// Finds objects in a job's checkpoint directories that no manifest lists, left by killed writers
+/// or interrupted deletions. Also finds models outside the `retained_models` directories. Ignores
+/// generations (launches of the job) after `last_finished_generation`, whose manifests may still be
+/// written.
 ///
 /// # Errors
-/// If a manifest cannot be read, because then it is not known which objects are needed.
+/// Fails if a manifest is unreadable, since the set of needed objects is then unknown.
 pub async fn find_orphans(
     store: &Store,
     job: &Name,
-    ended: Generation,
-    models: &BTreeSet<String>,
+    last_finished_generation: Generation,
+    retained_models: &BTreeSet<String>,
 ) -> Result<Vec<ObjectInfo>, StoreError> {
     let objects = store.list(&keys::checkpoints(job)).await?;
     let is_manifest = |object: &&ObjectInfo| keys::parse_manifest(&object.key).is_some();
@@ -159,32 +170,37 @@ pub async fn find_orphans(
         .filter(is_manifest)
         .map(|object| {
             let key = object.key.as_str();
-            let read = with_retries(move || store.get_bounded(key, MANIFEST_BYTES_MAX));
+            let read = with_retries(move || store.get_bounded(key, MAX_MANIFEST_BYTES));
             async move { Manifest::parse(key, &read.await?) }.boxed()
         })
         .collect();
     let manifests: Vec<Manifest> =
-        stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-    let named: BTreeSet<String> =
-        manifests.iter().flat_map(Manifest::objects).map(|shard| shard.key).collect();
+        stream::iter(reads).buffered(MAX_CONCURRENT_READS).try_collect().await?;
+
+    let referenced_keys: BTreeSet<String> =
+        manifests.iter().flat_map(Manifest::all_shards).map(|shard| shard.key).collect();
     let is_orphan = |object: &ObjectInfo| {
-        let place = keys::parse_object(job, &object.key);
-        place.is_some_and(|(_, generation, file)| generation <= ended && file != keys::MANIFEST)
-            && !named.contains(&object.key)
+        let parsed_key = keys::parse_checkpoint_object(job, &object.key);
+        parsed_key.is_some_and(|(_, generation, file)| {
+            generation <= last_finished_generation && file != keys::MANIFEST
+        }) && !referenced_keys.contains(&object.key)
     };
-    let is_left_model = |object: &ObjectInfo| {
-        let generation =
-            keys::parse_model(job, &object.key).filter(|generation| *generation <= ended);
-        generation.is_some_and(|generation| !models.contains(&keys::model(job, generation)))
+
+    let is_orphaned_model = |object: &ObjectInfo| {
+        let generation = keys::parse_model_generation(job, &object.key)
+            .filter(|generation| *generation <= last_finished_generation);
+        generation
+            .is_some_and(|generation| !retained_models.contains(&keys::model(job, generation)))
     };
-    let left = store.list(&keys::models(job)).await?.into_iter().filter(is_left_model);
-    Ok(objects.into_iter().filter(is_orphan).chain(left).collect())
+    let orphaned_models =
+        store.list(&keys::models(job)).await?.into_iter().filter(is_orphaned_model);
+    Ok(objects.into_iter().filter(is_orphan).chain(orphaned_models).collect())
 }
 
-/// Deletes objects that [`find_orphans`] has found. It is no error if some are gone.
+/// Deletes the objects returned by [`find_orphans`], ignoring any that are already gone.
 ///
 /// # Errors
-/// Those of the store. Some of the objects may be deleted nevertheless.
+/// Returns store errors. Some objects may have been deleted even so.
 pub async fn delete_orphans(store: &Store, orphans: &[ObjectInfo]) -> Result<(), StoreError> {
     store.delete_all(orphans.iter().map(|orphan| orphan.key.clone()).collect()).await
 }

@@ -1,7 +1,7 @@
-//! Restores a checkpoint, and refuses anything that is not exactly what was committed.
+//! Restores a checkpoint, rejecting any data that differs from what was committed.
 //!
-//! Any number of ranks can restore what any other number has written: tensors are found by name. Every
-//! byte of every shard is checked before [`Restore::read_all`] succeeds.
+//! Tensors are matched by name, so the number of ranks may differ between save and restore. Every
+//! byte of every shard is verified before [`CheckpointReader::read_all`] succeeds.
 
 pub(crate) mod decode;
 pub(crate) mod fetch;
@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use api::Rank;
 use api::config::StoreSection;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::format::elements;
-use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
-use crate::restore::read::{PieceTarget, ReadOptions, ReadStats, read};
+use crate::format::element_count;
+use crate::format::manifest::{self, MAX_MANIFEST_BYTES, Manifest};
+use crate::restore::read::{PieceTarget, ReadOptions, ReadStats, read_targets};
 use store::{Store, StoreError, with_retries};
 
-/// Why a checkpoint was not restored.
+/// A failure to restore a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// The store failed, or an object is missing or damaged.
@@ -33,25 +33,25 @@ pub enum RestoreError {
     /// The manifest is not the one that was recorded.
     #[error("manifest `{key}` is not the one that was recorded: {problem}")]
     NotRecorded {
-        /// Its key.
+        /// The manifest's key.
         key: String,
-        /// What was found, and what is on record.
+        /// The actual and the recorded values.
         problem: String,
     },
-    /// The checkpoint does not hold the tensors that are wanted.
+    /// The checkpoint does not contain the requested tensors.
     #[error("checkpoint `{key}`: {problem}: was the model or the optimiser changed since?")]
     Tensors {
         /// The manifest's key.
         key: String,
-        /// What is missing or differs.
+        /// A description of the mismatch.
         problem: String,
     },
-    /// The caller's memory does not fit the tensor.
+    /// The caller's buffer does not match the tensor.
     #[error("tensor `{name}` cannot be restored: {problem}")]
     Target {
         /// The tensor.
         name: String,
-        /// What is wrong.
+        /// A description of the mismatch.
         problem: String,
     },
     /// No threads could be started.
@@ -60,8 +60,9 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    /// Whether the checkpoint is damaged or incomplete, so that an older one may be better.
-    pub fn is_damage(&self) -> bool {
+    /// Returns whether the checkpoint is corrupt or incomplete, in which case an older one may
+    /// work.
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::NotRecorded { .. } => true,
             Self::Store(error) => matches!(
@@ -74,7 +75,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether restoring again may succeed.
+    /// Returns whether a retry may succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store(error) => error.is_retryable(),
@@ -85,36 +86,36 @@ impl RestoreError {
 }
 
 /// An opened checkpoint. Its methods block and must not be called from async code.
-pub struct Restore {
+pub struct CheckpointReader {
     store: Store,
     manifest: Arc<Manifest>,
     /// Present until dropped.
     runtime: Option<Runtime>,
 }
 
-impl Restore {
+impl CheckpointReader {
     /// Reads a checkpoint's manifest and compares it with its record.
     pub fn open(
-        section: &StoreSection,
+        store_config: &StoreSection,
         uri: &str,
-        fact: &CheckpointFact,
+        record: &CheckpointInfo,
     ) -> Result<Self, RestoreError> {
-        Self::with_store(Store::open(section, uri)?, fact)
+        Self::with_store(Store::open(store_config, uri)?, record)
     }
 
-    /// The same with a store that is open already.
-    pub fn with_store(store: Store, fact: &CheckpointFact) -> Result<Self, RestoreError> {
+    /// Opens a checkpoint in a store that is already open.
+    pub fn with_store(store: Store, record: &CheckpointInfo) -> Result<Self, RestoreError> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("restore")
             .enable_all()
             .build()
             .map_err(|error| RestoreError::Runtime(error.to_string()))?;
-        let manifest = Arc::new(runtime.block_on(read_recorded(&store, fact))?);
+        let manifest = Arc::new(runtime.block_on(read_committed_manifest(&store, record))?);
         Ok(Self { store, manifest, runtime: Some(runtime) })
     }
 
-    /// The checkpoint's table of contents.
+    /// Returns the checkpoint's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
@@ -122,19 +123,21 @@ impl Restore {
     /// Restores all tensors of the checkpoint, which must be exactly the targets. After an error the
     /// targets' contents are undefined.
     pub fn read_all(&mut self, targets: &mut [PieceTarget<'_>]) -> Result<(), RestoreError> {
-        let wanted: HashSet<&str> = targets.iter().map(|target| target.name).collect();
-        if let Some(extra) = self.manifest.tensors().find(|t| !wanted.contains(t.name.as_str())) {
+        let target_names: HashSet<&str> = targets.iter().map(|target| target.name).collect();
+        if let Some(extra) =
+            self.manifest.tensors().find(|t| !target_names.contains(t.name.as_str()))
+        {
             let problem = format!("it holds tensor `{}`, which this model lacks", extra.name);
             return Err(RestoreError::Tensors { key: self.manifest.key(), problem });
         }
-        self.read_pieces(targets, &ReadOptions::of(Rank(0)), true).map(drop)
+        self.read_pieces(targets, &ReadOptions::for_rank(Rank(0)), true).map(drop)
     }
 
-    /// Restores any parts of any tensors, whatever mesh wrote them, and reads little more than needed.
-    /// After an error the targets' contents are undefined.
+    /// Restores arbitrary parts of tensors, regardless of how they were sharded when saved. After
+    /// an error, the targets' contents are undefined.
     ///
-    /// The options limit how much more is read, provided that the parts are large compared to the tiles
-    /// that checksums cover. Compressed shards are always read completely.
+    /// `options` limits the extra bytes fetched, provided that the parts are large compared with
+    /// the checksum tiles. Compressed shards are always read in full.
     pub fn read(
         &mut self,
         targets: &mut [PieceTarget<'_>],
@@ -147,21 +150,29 @@ impl Restore {
         &self,
         targets: &mut [PieceTarget<'_>],
         options: &ReadOptions,
-        all: bool,
+        read_whole_shards: bool,
     ) -> Result<ReadStats, RestoreError> {
         for PieceTarget { name, dtype, slice, out, .. } in targets.iter() {
-            let bytes = elements(&slice.length).and_then(|count| count.checked_mul(dtype.bytes()));
+            let bytes =
+                element_count(&slice.length).and_then(|count| count.checked_mul(dtype.bytes()));
             if bytes != Some(out.len() as u64) {
                 let problem = format!("{} bytes were given for {slice}", out.len());
                 return Err(RestoreError::Target { name: (*name).to_owned(), problem });
             }
         }
+
         let runtime = self.runtime.as_ref().expect("the runtime is present until drop");
-        runtime.block_on(read(&self.store, &self.manifest, targets, options, all))
+        runtime.block_on(read_targets(
+            &self.store,
+            &self.manifest,
+            targets,
+            options,
+            read_whole_shards,
+        ))
     }
 }
 
-impl Drop for Restore {
+impl Drop for CheckpointReader {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -169,27 +180,32 @@ impl Drop for Restore {
     }
 }
 
-/// Reads the manifest of a recorded checkpoint, and refuses any other.
+/// Reads a checkpoint's manifest and verifies it against the commit record.
 ///
 /// # Errors
-/// As for a restore.
-pub async fn read_recorded(store: &Store, fact: &CheckpointFact) -> Result<Manifest, RestoreError> {
-    let key = &fact.manifest_key;
-    let other = |found: String, expected: String| RestoreError::NotRecorded {
+/// Fails if the manifest is unreadable or does not match the record.
+pub async fn read_committed_manifest(
+    store: &Store,
+    record: &CheckpointInfo,
+) -> Result<Manifest, RestoreError> {
+    let key = &record.manifest_key;
+    let mismatch = |actual: String, expected: String| RestoreError::NotRecorded {
         key: key.clone(),
-        problem: format!("found {found}, expected {expected}"),
+        problem: format!("found {actual}, expected {expected}"),
     };
-    let bytes = with_retries(|| store.get_bounded(key, MANIFEST_BYTES_MAX)).await?;
+
+    let bytes = with_retries(|| store.get_bounded(key, MAX_MANIFEST_BYTES)).await?;
     let digest = manifest::digest(&bytes);
-    if digest != fact.manifest_digest {
-        return Err(other(format!("BLAKE3 {digest}"), fact.manifest_digest.clone()));
+    if digest != record.manifest_digest {
+        return Err(mismatch(format!("BLAKE3 {digest}"), record.manifest_digest.clone()));
     }
-    let unread = |error| RestoreError::Manifest(Box::new(error));
-    let manifest = Manifest::parse(key, &bytes).map_err(unread)?;
-    if (manifest.step, manifest.generation) != (fact.step, fact.generation) {
-        let name = |step, generation| format!("{step} of {generation}");
-        let found = name(manifest.step, manifest.generation);
-        return Err(other(found, name(fact.step, fact.generation)));
+
+    let parse_error = |error| RestoreError::Manifest(Box::new(error));
+    let manifest = Manifest::parse(key, &bytes).map_err(parse_error)?;
+    if (manifest.step, manifest.generation) != (record.step, record.generation) {
+        let describe = |step, generation| format!("{step} of {generation}");
+        let actual = describe(manifest.step, manifest.generation);
+        return Err(mismatch(actual, describe(record.step, record.generation)));
     }
     Ok(manifest)
 }

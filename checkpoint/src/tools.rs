@@ -2,50 +2,53 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::{Generation, Name, Step};
 use serde::{Deserialize, Serialize};
 
-use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
-use crate::references::References;
+use crate::format::manifest::{self, MAX_MANIFEST_BYTES, Manifest};
+use crate::references::ShardReferences;
 use crate::restore::decode::read_shard;
 use store::{Store, StoreError, keys, local};
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReport {
-    /// Whether nothing is wrong.
+    /// Whether the checkpoint is intact.
     pub ok: bool,
-    /// What is wrong, one sentence each.
+    /// A sentence for each problem found.
     pub problems: Vec<String>,
-    /// Shards in the manifest, including former ones.
+    /// The number of shards, including those reused from earlier checkpoints.
     pub shards: u64,
-    /// Tensors in them.
+    /// The number of tensors.
     pub tensors: u64,
     /// Bytes of the shards in the store.
     pub bytes: u64,
 }
 
-/// Complete checkpoints of a job (of one generation, if given), oldest step first. Complete means that
-/// the manifest is valid and that all shards exist with the right length; shards are not read.
+/// Returns a job's complete checkpoints, oldest step first, optionally for one generation (launch
+/// of the job). A checkpoint is complete if its manifest is valid and all shards exist with the
+/// right size. Shard contents are not read.
 pub async fn find_complete(
     store: &Store,
     job: &Name,
     generation: Option<Generation>,
-) -> Result<Vec<CheckpointFact>, StoreError> {
+) -> Result<Vec<CheckpointInfo>, StoreError> {
     let objects = store.list(&keys::checkpoints(job)).await?;
     let sizes: HashMap<&str, u64> = objects.iter().map(|o| (o.key.as_str(), o.bytes)).collect();
-    let mut facts = Vec::new();
+
+    let mut records = Vec::new();
     for object in &objects {
-        let Some((_, _, writer)) = keys::parse_manifest(&object.key) else { continue };
-        if generation.is_some_and(|generation| generation != writer) {
+        let Some((_, _, manifest_generation)) = keys::parse_manifest(&object.key) else { continue };
+        if generation.is_some_and(|generation| generation != manifest_generation) {
             continue;
         }
-        let bytes = store.get_bounded(&object.key, MANIFEST_BYTES_MAX).await;
-        let found = bytes.and_then(|bytes| Ok((Manifest::parse(&object.key, &bytes)?, bytes)));
-        let (manifest, bytes) = match found {
-            Ok(found) => found,
-            // Deleted since it was listed.
+
+        let bytes = store.get_bounded(&object.key, MAX_MANIFEST_BYTES).await;
+        let parsed = bytes.and_then(|bytes| Ok((Manifest::parse(&object.key, &bytes)?, bytes)));
+        let (manifest, bytes) = match parsed {
+            Ok(parsed) => parsed,
+            // The manifest was deleted after it was listed.
             Err(StoreError::NotFound { .. }) => continue,
             Err(error @ (StoreError::TooLarge { .. } | StoreError::Corrupt { .. })) => {
                 tracing::warn!(%error, "a checkpoint is not usable");
@@ -53,26 +56,28 @@ pub async fn find_complete(
             }
             Err(error) => return Err(error),
         };
-        let lacking = manifest
-            .objects()
+
+        let missing_shard = manifest
+            .all_shards()
             .into_iter()
             .find(|shard| sizes.get(shard.key.as_str()) != Some(&shard.stored_bytes));
-        if let Some(shard) = lacking {
+        if let Some(shard) = missing_shard {
             tracing::warn!(key = object.key, shard = shard.key, "a checkpoint lacks a shard");
             continue;
         }
-        facts.push(manifest.fact(manifest::digest(&bytes)));
+        records.push(manifest.to_record(manifest::digest(&bytes)));
     }
-    facts.sort_by_key(|fact| (fact.step, fact.generation));
-    Ok(facts)
+
+    records.sort_by_key(|record| (record.step, record.generation));
+    Ok(records)
 }
 
 /// The folder of a checkpoint, which may be incomplete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredCheckpoint {
-    /// Steps applied in it.
+    /// The number of completed training steps.
     pub step: Step,
-    /// The generation that began to write it.
+    /// The generation that started writing the checkpoint.
     pub generation: Generation,
     /// The key of its manifest, for [`delete_checkpoint`].
     pub manifest_key: String,
@@ -80,8 +85,8 @@ pub struct StoredCheckpoint {
     pub is_complete: bool,
 }
 
-/// The folders of all checkpoints of a job, oldest step first. They include incomplete ones that killed
-/// writers and interrupted deletions have left.
+/// Lists all of a job's checkpoints, oldest step first. Includes incomplete ones left by killed
+/// writers and interrupted deletions.
 pub async fn list_checkpoints(
     store: &Store,
     job: &Name,
@@ -92,20 +97,22 @@ pub async fn list_checkpoints(
         let Some((folder, file)) = object.key.rsplit_once('/') else { continue };
         *folders.entry(folder.to_owned()).or_default() |= file == keys::MANIFEST;
     }
+
     // A writer that was killed early leaves an empty folder.
     if let Some(folder) = store.folder() {
         for name in local::subfolders(&folder.join(&root))? {
             folders.entry(format!("{root}/{name}")).or_default();
         }
     }
+
     let parse = |(folder, is_complete): (String, bool)| {
         let manifest_key = format!("{folder}/{}", keys::MANIFEST);
         let (_, step, generation) = keys::parse_manifest(&manifest_key)?;
         Some(StoredCheckpoint { step, generation, manifest_key, is_complete })
     };
-    let mut found: Vec<StoredCheckpoint> = folders.into_iter().filter_map(parse).collect();
-    found.sort_by_key(|found| (found.step, found.generation));
-    Ok(found)
+    let mut checkpoints: Vec<StoredCheckpoint> = folders.into_iter().filter_map(parse).collect();
+    checkpoints.sort_by_key(|checkpoint| (checkpoint.step, checkpoint.generation));
+    Ok(checkpoints)
 }
 
 /// Reads a whole checkpoint and reports what is wrong with it. An error means that the store failed,
@@ -116,20 +123,22 @@ pub async fn verify(
     expected_digest: Option<&str>,
 ) -> Result<VerifyReport, StoreError> {
     let mut report = VerifyReport::default();
-    let bytes = match store.get_bounded(manifest_key, MANIFEST_BYTES_MAX).await {
+    let bytes = match store.get_bounded(manifest_key, MAX_MANIFEST_BYTES).await {
         Err(error @ (StoreError::TooLarge { .. } | StoreError::Corrupt { .. })) => {
             report.problems.push(error.to_string());
             return Ok(report);
         }
         bytes => bytes?,
     };
-    let found = manifest::digest(&bytes);
-    if let Some(expected) = expected_digest.filter(|expected| *expected != found) {
+
+    let actual_digest = manifest::digest(&bytes);
+    if let Some(expected) = expected_digest.filter(|expected| *expected != actual_digest) {
         report.problems.push(format!(
-            "manifest `{manifest_key}` is not the one that was recorded: BLAKE3 {found}, expected \
+            "manifest `{manifest_key}` is not the one that was recorded: BLAKE3 {actual_digest}, expected \
              {expected}"
         ));
     }
+
     let manifest = match Manifest::parse(manifest_key, &bytes) {
         Ok(manifest) => manifest,
         Err(error) => {
@@ -137,10 +146,12 @@ pub async fn verify(
             return Ok(report);
         }
     };
-    let shards = manifest.objects();
+
+    let shards = manifest.all_shards();
     report.shards = shards.len() as u64;
     report.tensors = manifest.tensors().count() as u64;
     report.bytes = shards.iter().map(|shard| shard.stored_bytes).sum();
+
     for shard in &shards {
         match read_shard(store, shard, &mut |_, _, _| Ok(())).await {
             Ok(()) => {}
@@ -150,12 +161,13 @@ pub async fn verify(
             Err(error) => return Err(error),
         }
     }
+
     report.ok = report.problems.is_empty();
     Ok(report)
 }
 
-/// Deletes a checkpoint, except shards that `kept` refers to. Returns whether there was anything to
-/// delete; it is no error if parts or all of it are gone.
+/// Deletes a checkpoint, except for the shards in `references`. Returns whether there was anything
+/// to delete. Missing objects are not an error.
 ///
 /// The manifest is deleted first, so that it never exists without its shards. For the same reason no
 /// writer of this checkpoint may be running, and of several checkpoints the newest must be deleted
@@ -163,14 +175,15 @@ pub async fn verify(
 pub async fn delete_checkpoint(
     store: &Store,
     manifest_key: &str,
-    kept: &References,
+    references: &ShardReferences,
 ) -> Result<bool, StoreError> {
-    let Some(folder) = keys::folder_of(manifest_key) else {
+    let Some(folder) = keys::manifest_folder(manifest_key) else {
         return Err(StoreError::Key {
             key: manifest_key.to_owned(),
             problem: "expected the key of a checkpoint's manifest".into(),
         });
     };
+
     store.delete(manifest_key).await?;
-    store.delete_below(folder, |key| kept.contains(key)).await
+    store.delete_prefix(folder, |key| references.contains(key)).await
 }

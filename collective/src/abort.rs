@@ -1,4 +1,4 @@
-//! Aborting a group from another thread.
+//! Aborts a process group from another thread.
 //!
 //! An abort sets the reason, wakes every `poll` of the group through a socket pair, sends a failure
 //! notice to the peers, and shuts the connections down. Only the first reason is kept.
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::CollectiveError;
-use crate::tcp::frame::{FrameCodec, failure_notice};
-use crate::tcp::wire::Connection;
+use crate::tcp::frame::{FrameCodec, encode_failure_notice};
+use crate::tcp::wire::PeerConnections;
 
-/// Characters of a reason that are kept: it travels in errors and logs.
-const REASON_CHARS_MAX: usize = 1000;
+/// Reasons are truncated to this length, because they are copied into errors and logs.
+const MAX_REASON_CHARS: usize = 1000;
 
 /// Aborts a group: cheap to clone, usable from any thread, before, during and after connecting.
 #[derive(Clone, Debug)]
@@ -23,48 +23,51 @@ pub struct AbortHandle(Arc<AbortState>);
 
 #[derive(Debug)]
 pub(crate) struct AbortState {
-    raised: AtomicBool,
-    shared: Mutex<Shared>,
-    /// Readable after an abort, because nobody reads from it.
-    woken: UnixStream,
-    wake: UnixStream,
+    is_aborted: AtomicBool,
+    details: Mutex<AbortDetails>,
+    /// Stays readable after an abort, because nothing drains it.
+    wake_receiver: UnixStream,
+    wake_sender: UnixStream,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct AbortDetails {
     reason: Option<String>,
-    connections: Vec<Connection>,
+    connections: Vec<PeerConnections>,
     codec: Option<FrameCodec>,
 }
 
 impl AbortHandle {
     pub(crate) fn new() -> Result<Self, CollectiveError> {
-        let failed = |source| CollectiveError::socket("make the abort pair", source);
-        let (woken, wake) = UnixStream::pair().map_err(failed)?;
-        wake.set_nonblocking(true).map_err(failed)?;
+        let socket_error = |source| CollectiveError::socket("make the abort pair", source);
+        let (wake_receiver, wake_sender) = UnixStream::pair().map_err(socket_error)?;
+        wake_sender.set_nonblocking(true).map_err(socket_error)?;
+
         Ok(Self(Arc::new(AbortState {
-            raised: AtomicBool::new(false),
-            shared: Mutex::default(),
-            woken,
-            wake,
+            is_aborted: AtomicBool::new(false),
+            details: Mutex::default(),
+            wake_receiver,
+            wake_sender,
         })))
     }
 
-    /// Ends every blocked and every later call of the group with
-    /// [`CollectiveError::Aborted`], at once.
+    /// Makes all of the group's blocked and future calls fail immediately with
+    /// [`CollectiveError::Aborted`].
     pub fn abort(&self, reason: &str) {
         let state = &self.0;
-        let mut shared = state.lock();
-        if shared.reason.is_none() {
-            shared.reason = Some(reason.chars().take(REASON_CHARS_MAX).collect());
+        let mut details = state.lock();
+        if details.reason.is_none() {
+            details.reason = Some(reason.chars().take(MAX_REASON_CHARS).collect());
         }
-        state.raised.store(true, Ordering::Release);
-        // If the pair is full, it is readable already.
-        let _ = (&state.wake).write(&[1]);
-        let Shared { reason, connections, codec } = &mut *shared;
+
+        state.is_aborted.store(true, Ordering::Release);
+        // If the socket's buffer is full, the other end is already readable.
+        let _ = (&state.wake_sender).write(&[1]);
+
+        let AbortDetails { reason, connections, codec } = &mut *details;
         let notice = codec.map(|codec| {
-            let text = format!("aborted: {}", reason.as_deref().unwrap_or_default());
-            failure_notice(&codec, None, &text)
+            let message = format!("aborted: {}", reason.as_deref().unwrap_or_default());
+            encode_failure_notice(&codec, None, &message)
         });
         for connection in connections.drain(..) {
             if let Some(notice) = &notice {
@@ -76,9 +79,9 @@ impl AbortHandle {
         }
     }
 
-    /// The reason, once aborted.
-    pub(crate) fn raised(&self) -> Option<CollectiveError> {
-        if !self.0.raised.load(Ordering::Acquire) {
+    /// Returns the error to report if the group has been aborted.
+    pub(crate) fn abort_error(&self) -> Option<CollectiveError> {
+        if !self.0.is_aborted.load(Ordering::Acquire) {
             return None;
         }
         let reason = self.0.lock().reason.clone().unwrap_or_default();
@@ -86,35 +89,37 @@ impl AbortHandle {
     }
 
     /// Sets the connections to shut down on an abort.
-    pub(crate) fn watch(
+    pub(crate) fn register_connections(
         &self,
         codec: FrameCodec,
-        connections: Vec<Connection>,
+        connections: Vec<PeerConnections>,
     ) -> Result<(), CollectiveError> {
         // The lock makes this safe: an abort comes either before this (and is seen here) or after
         // it (and finds the connections).
-        let mut shared = self.0.lock();
-        if let Some(reason) = shared.reason.clone() {
+        let mut details = self.0.lock();
+        if let Some(reason) = details.reason.clone() {
             return Err(CollectiveError::Aborted { reason });
         }
-        shared.connections = connections;
-        shared.codec = Some(codec);
+
+        details.connections = connections;
+        details.codec = Some(codec);
         Ok(())
     }
 
-    /// Forgets the connections, so that they are closed when their owner drops them.
-    pub(crate) fn unwatch(&self) {
+    /// Releases the connections, so that they close when their owner drops them.
+    pub(crate) fn clear_connections(&self) {
         self.0.lock().connections.clear();
     }
 
-    /// Becomes readable on an abort: to be polled together with the connections.
+    /// Returns a file descriptor that becomes readable on abort. Poll it together with the
+    /// connections.
     pub(crate) fn wake_descriptor(&self) -> BorrowedFd<'_> {
-        self.0.woken.as_fd()
+        self.0.wake_receiver.as_fd()
     }
 }
 
 impl AbortState {
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, AbortDetails> {
+        self.details.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,5 @@
-//! Typed views of flat memory, which a collective reads and writes. No collective keeps a buffer
-//! after its call.
+//! Typed views of the flat memory that collectives read and write. A collective never retains a
+//! buffer after it returns.
 
 use std::fmt;
 
@@ -26,11 +26,11 @@ pub enum ElementType {
 }
 
 impl ElementType {
-    /// Every type, in the order of their numbers on the wire.
+    /// All types, ordered by wire code.
     pub const ALL: [Self; 7] =
         [Self::F32, Self::F64, Self::I64, Self::U8, Self::Bf16, Self::F16, Self::I32];
 
-    /// Bytes of one element.
+    /// Returns the size of one element.
     pub const fn bytes(self) -> usize {
         match self {
             Self::U8 => 1,
@@ -40,12 +40,13 @@ impl ElementType {
         }
     }
 
-    /// Whether it can be averaged: an average of integers would be rounded.
+    /// Returns whether this is a floating-point type. Only floats can be averaged, because an
+    /// integer average would be rounded.
     pub const fn is_float(self) -> bool {
         matches!(self, Self::F32 | Self::F64 | Self::Bf16 | Self::F16)
     }
 
-    /// Its name in the text of a call.
+    /// Returns the name used when displaying a call.
     pub const fn name(self) -> &'static str {
         match self {
             Self::F32 => "f32",
@@ -110,17 +111,17 @@ pub enum BufferMut<'a> {
 macro_rules! views {
     ($($variant:ident($element:ty)),*) => {
         impl Buffer<'_> {
-            /// Number of elements.
+            /// Returns the number of elements.
             pub fn len(&self) -> usize {
                 match self { $(Self::$variant(data) => data.len()),* }
             }
 
-            /// Whether there is no element.
+            /// Returns whether the buffer has no elements.
             pub fn is_empty(&self) -> bool {
                 self.len() == 0
             }
 
-            /// The type of its elements.
+            /// Returns the element type.
             pub fn element(&self) -> ElementType {
                 match self { $(Self::$variant(_) => ElementType::$variant),* }
             }
@@ -131,17 +132,17 @@ macro_rules! views {
         }
 
         impl BufferMut<'_> {
-            /// Number of elements.
+            /// Returns the number of elements.
             pub fn len(&self) -> usize {
                 match self { $(Self::$variant(data) => data.len()),* }
             }
 
-            /// Whether there is no element.
+            /// Returns whether the buffer has no elements.
             pub fn is_empty(&self) -> bool {
                 self.len() == 0
             }
 
-            /// The type of its elements.
+            /// Returns the element type.
             pub fn element(&self) -> ElementType {
                 match self { $(Self::$variant(_) => ElementType::$variant),* }
             }

@@ -1,4 +1,5 @@
-//! What a rank called. Every frame carries it, so that two ranks can compare their calls.
+//! Describes a rank's call. Every frame carries this description, so that two ranks can compare
+//! their calls.
 //!
 //! A call takes 16 bytes on the wire. The calls of two ranks must be equal; if they differ, the
 //! error of each rank names both.
@@ -9,10 +10,10 @@ use api_job::Rank;
 
 use crate::buffer::ElementType;
 
-/// Bytes of an encoded call.
+/// The size of an encoded `CallSignature`.
 pub(crate) const CALL_BYTES: usize = 16;
-/// Bytes of an encoded call with its number.
-pub(crate) const SITE_BYTES: usize = CALL_BYTES + 8;
+/// The size of an encoded `CallSite`.
+pub(crate) const NUMBERED_CALL_BYTES: usize = CALL_BYTES + 8;
 
 /// How values of several ranks are combined into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,10 +30,10 @@ pub enum ReduceOp {
 }
 
 impl ReduceOp {
-    /// Every reduction, in the order of their numbers on the wire.
+    /// All reductions, ordered by wire code.
     pub const ALL: [Self; 4] = [Self::Sum, Self::Max, Self::Min, Self::Avg];
 
-    /// Its name in the text of a call.
+    /// Returns the name used when displaying a call.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Sum => "sum",
@@ -71,7 +72,8 @@ pub enum Operation {
     AllToAll = 10,
     /// Not a call: the ranks agree on how they share memory.
     Join = 11,
-    /// [`crate::nccl::NcclGroup::send_receive`]. It is only in flight logs, never on the wire.
+    /// [`crate::nccl::NcclGroup::send_receive`]. Appears only in the flight recorder, never on the
+    /// wire.
     SendReceive = 12,
 }
 
@@ -91,7 +93,7 @@ impl Operation {
         Self::Join,
     ];
 
-    /// Its name, as in the trait.
+    /// Returns the name of the corresponding communicator method.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Leave => "leave",
@@ -110,16 +112,16 @@ impl Operation {
         }
     }
 
-    /// Whether it is between two ranks.
+    /// Returns whether the operation involves only two ranks.
     pub fn is_point_to_point(self) -> bool {
         matches!(self, Self::Send | Self::Recv)
     }
 }
 
-/// A call with everything that must be the same on all ranks.
+/// The parts of a call that must match on all ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Call {
-    /// Which method.
+pub struct CallSignature {
+    /// The method that was called.
     pub operation: Operation,
     /// The type of the elements, if there are any.
     pub element: Option<ElementType>,
@@ -127,27 +129,26 @@ pub struct Call {
     pub reduce: Option<ReduceOp>,
     /// The root, the peer or the number of lanes, depending on the method; otherwise 0.
     pub detail: u32,
-    /// Elements of the whole buffer, not of a chunk.
+    /// The number of elements in the whole buffer, across all chunks.
     pub count: u64,
 }
 
-impl Call {
-    /// A call without elements.
-    pub(crate) fn plain(operation: Operation) -> Self {
+impl CallSignature {
+    /// Describes a call that has no buffer.
+    pub(crate) fn without_data(operation: Operation) -> Self {
         Self { operation, element: None, reduce: None, detail: 0, count: 0 }
     }
 
-    /// A call over elements.
-    pub(crate) fn over(operation: Operation, element: ElementType, count: usize) -> Self {
-        Self { element: Some(element), count: count as u64, ..Self::plain(operation) }
+    /// Describes a call on `count` elements.
+    pub(crate) fn with_elements(operation: Operation, element: ElementType, count: usize) -> Self {
+        Self { element: Some(element), count: count as u64, ..Self::without_data(operation) }
     }
 
-    /// The same with a reduction.
-    pub(crate) fn reducing(self, op: ReduceOp) -> Self {
+    pub(crate) fn with_reduction(self, op: ReduceOp) -> Self {
         Self { reduce: Some(op), ..self }
     }
 
-    /// The same with a root, peer or number of lanes.
+    /// Sets the root, peer or lane count.
     pub(crate) fn with_detail(self, detail: u32) -> Self {
         Self { detail, ..self }
     }
@@ -166,7 +167,9 @@ impl Call {
         let [operation, element, reduce, _, rest @ ..] = *bytes;
         let [d0, d1, d2, d3, count @ ..] = rest;
         Some(Self {
-            operation: Operation::ALL.into_iter().find(|known| *known as u8 == operation)?,
+            operation: Operation::ALL
+                .into_iter()
+                .find(|candidate| *candidate as u8 == operation)?,
             element: match element {
                 0 => None,
                 code => Some(ElementType::from_code(code)?),
@@ -181,7 +184,7 @@ impl Call {
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for CallSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.operation.name();
         let separator = match self.operation {
@@ -192,6 +195,7 @@ impl fmt::Display for Call {
             Operation::ReduceLanes => " over ",
             _ => "",
         };
+
         write!(f, "{name}({}", self.count)?;
         if let Some(element) = self.element {
             write!(f, " {element}")?;
@@ -199,6 +203,7 @@ impl fmt::Display for Call {
         if let Some(reduce) = self.reduce {
             write!(f, ", {}", reduce.name())?;
         }
+
         f.write_str(separator)?;
         match self.operation {
             Operation::ReduceLanes => write!(f, "{} lanes)", self.detail),
@@ -208,33 +213,34 @@ impl fmt::Display for Call {
     }
 }
 
-/// A call and its number. The collectives of a group are counted, and the messages from one rank to
-/// another.
+/// A call and its sequence number. Collectives are numbered per group, and messages per sender and
+/// receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct CallSite {
-    /// What was called.
-    pub call: Call,
-    /// Its number, from 0.
+pub struct NumberedCall {
+    /// The operation and its parameters.
+    pub call: CallSignature,
+    /// The zero-based sequence number.
     pub number: u64,
 }
 
-impl CallSite {
-    pub(crate) fn encode(&self) -> [u8; SITE_BYTES] {
-        let mut bytes = [0; SITE_BYTES];
+impl NumberedCall {
+    pub(crate) fn encode(&self) -> [u8; NUMBERED_CALL_BYTES] {
+        let mut bytes = [0; NUMBERED_CALL_BYTES];
         bytes[..CALL_BYTES].copy_from_slice(&self.call.encode());
         bytes[CALL_BYTES..].copy_from_slice(&self.number.to_le_bytes());
         bytes
     }
 
-    /// From its first bytes; none if they are too few or name no known call.
+    /// Decodes the start of `bytes`. Returns `None` if the input is too short or the call is
+    /// unknown.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (call, rest) = bytes.split_first_chunk()?;
         let number = u64::from_le_bytes(*rest.first_chunk()?);
-        Some(Self { call: Call::decode(call)?, number })
+        Some(Self { call: CallSignature::decode(call)?, number })
     }
 }
 
-impl fmt::Display for CallSite {
+impl fmt::Display for NumberedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} #{}", self.call, self.number)
     }
@@ -245,36 +251,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_has_a_text_and_is_the_same_after_decoding() {
+    fn calls_display_and_round_trip() {
         let cases = [
             (
-                Call::over(Operation::AllReduce, ElementType::F32, 10).reducing(ReduceOp::Sum),
+                CallSignature::with_elements(Operation::AllReduce, ElementType::F32, 10)
+                    .with_reduction(ReduceOp::Sum),
                 "all_reduce(10 f32, sum)",
             ),
             (
-                Call::over(Operation::Broadcast, ElementType::U8, 3).with_detail(2),
+                CallSignature::with_elements(Operation::Broadcast, ElementType::U8, 3)
+                    .with_detail(2),
                 "broadcast(3 u8 from r2)",
             ),
-            (Call::over(Operation::Send, ElementType::F64, 1).with_detail(1), "send(1 f64 to r1)"),
             (
-                Call::over(Operation::ReduceLanes, ElementType::F32, 7)
-                    .reducing(ReduceOp::Sum)
+                CallSignature::with_elements(Operation::Send, ElementType::F64, 1).with_detail(1),
+                "send(1 f64 to r1)",
+            ),
+            (
+                CallSignature::with_elements(Operation::ReduceLanes, ElementType::F32, 7)
+                    .with_reduction(ReduceOp::Sum)
                     .with_detail(8),
                 "reduce_lanes(7 f32, sum over 8 lanes)",
             ),
-            (Call::plain(Operation::Barrier), "barrier()"),
-            (Call::over(Operation::AllGather, ElementType::I64, 5), "all_gather(5 i64)"),
+            (CallSignature::without_data(Operation::Barrier), "barrier()"),
+            (
+                CallSignature::with_elements(Operation::AllGather, ElementType::I64, 5),
+                "all_gather(5 i64)",
+            ),
         ];
-        for (call, shown) in cases {
-            assert_eq!(call.to_string(), shown);
-            let site = CallSite { call, number: 7 };
-            assert_eq!(CallSite::decode(&site.encode()), Some(site));
-            assert_eq!(CallSite::decode(&site.encode()[..23]), None);
+
+        for (call, expected) in cases {
+            assert_eq!(call.to_string(), expected);
+            let numbered_call = NumberedCall { call, number: 7 };
+            assert_eq!(NumberedCall::decode(&numbered_call.encode()), Some(numbered_call));
+            assert_eq!(NumberedCall::decode(&numbered_call.encode()[..23]), None);
         }
+
         for (index, code) in [(0, 12), (1, 8), (2, 5)] {
             let mut bytes = cases[0].0.encode();
             bytes[index] = code;
-            assert_eq!(Call::decode(&bytes), None);
+            assert_eq!(CallSignature::decode(&bytes), None);
         }
     }
 }

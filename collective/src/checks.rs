@@ -1,93 +1,118 @@
-//! Checks that the arguments of a call fit each other and the group. A wrong call is refused before
-//! anything is sent.
+//! Validates a call's arguments against each other and the group. An invalid call is rejected
+//! before anything is sent.
 
 use api_job::Rank;
 
 use crate::buffer::{Buffer, BufferMut};
-use crate::call::{Call, CallSite, ReduceOp};
-use crate::communicator::Partial;
-use crate::error::{CollectiveError, Outcome};
+use crate::call::{CallSignature, NumberedCall, ReduceOp};
+use crate::communicator::PartialSum;
+use crate::error::{CollectiveError, CollectiveResult};
 use crate::sums::chunk::chunk_range;
 use crate::sums::element::Element;
 use crate::sums::lane_tree::{LaneTree, Subtree};
-use crate::tcp::peers::Peers;
+use crate::tcp::peers::PeerMesh;
 
-pub(crate) fn invalid<R>(call: impl ToString, message: impl Into<String>) -> Outcome<R> {
+pub(crate) fn invalid_call<R>(
+    call: impl ToString,
+    message: impl Into<String>,
+) -> CollectiveResult<R> {
     Err(CollectiveError::InvalidCall { call: call.to_string(), message: message.into() })
 }
 
-/// Only floats can be averaged.
-pub(crate) fn check_average(site: CallSite) -> Outcome<()> {
-    match site.call {
-        Call { element: Some(element), reduce: Some(ReduceOp::Avg), .. } if !element.is_float() => {
-            invalid(site, format!("an average of {element} would be rounded: use floats, or a sum"))
+/// Rejects an average of integers.
+pub(crate) fn check_average(numbered_call: NumberedCall) -> CollectiveResult<()> {
+    match numbered_call.call {
+        CallSignature { element: Some(element), reduce: Some(ReduceOp::Avg), .. }
+            if !element.is_float() =>
+        {
+            invalid_call(
+                numbered_call,
+                format!("an average of {element} would be rounded: use floats, or a sum"),
+            )
         }
         _ => Ok(()),
     }
 }
 
-pub(crate) fn typed<'a, T: Element>(site: CallSite, input: Buffer<'a>) -> Outcome<&'a [T]> {
-    let found = input.element();
+pub(crate) fn typed_input<'a, T: Element>(
+    numbered_call: NumberedCall,
+    input: Buffer<'a>,
+) -> CollectiveResult<&'a [T]> {
+    let actual = input.element();
     match T::view(input) {
         Some(data) => Ok(data),
-        None => invalid(site, format!("the input holds {found}, the output {}", T::TYPE)),
+        None => {
+            invalid_call(numbered_call, format!("the input holds {actual}, the output {}", T::TYPE))
+        }
     }
 }
 
-pub(crate) fn typed_mut<'a, T: Element>(
-    site: CallSite,
+pub(crate) fn typed_output<'a, T: Element>(
+    numbered_call: NumberedCall,
     output: BufferMut<'a>,
-) -> Outcome<&'a mut [T]> {
-    let found = output.element();
+) -> CollectiveResult<&'a mut [T]> {
+    let actual = output.element();
     match T::view_mut(output) {
         Some(data) => Ok(data),
-        None => invalid(site, format!("the output holds {found}, the input {}", T::TYPE)),
+        None => {
+            invalid_call(numbered_call, format!("the output holds {actual}, the input {}", T::TYPE))
+        }
     }
 }
 
-/// The buffer must be as long as this rank's chunk.
+/// Checks that a buffer is as long as this rank's chunk of `len` elements.
 pub(crate) fn check_chunk(
-    peers: &Peers,
-    site: CallSite,
-    what: &str,
-    found: usize,
+    peers: &PeerMesh,
+    numbered_call: NumberedCall,
+    buffer_name: &str,
+    actual: usize,
     len: usize,
-) -> Outcome<()> {
-    let expected = chunk_range(len, peers.world, peers.rank).len();
-    if found != expected {
+) -> CollectiveResult<()> {
+    let expected = chunk_range(len, peers.world_size, peers.rank).len();
+    if actual != expected {
         let rank = Rank(peers.rank);
-        return invalid(
-            site,
-            format!("the {what} holds {found} elements, expected {expected}: the chunk of {rank}"),
+        return invalid_call(
+            numbered_call,
+            format!(
+                "the {buffer_name} holds {actual} elements, expected {expected}: the chunk of {rank}"
+            ),
         );
     }
     Ok(())
 }
 
-pub(crate) fn check_peer(peers: &Peers, site: CallSite, peer: Rank) -> Outcome<()> {
-    if peer.0 >= peers.world {
-        return invalid(site, format!("{peer} is not below the world size of {}", peers.world));
+pub(crate) fn check_peer(
+    peers: &PeerMesh,
+    numbered_call: NumberedCall,
+    peer: Rank,
+) -> CollectiveResult<()> {
+    if peer.0 >= peers.world_size {
+        return invalid_call(
+            numbered_call,
+            format!("{peer} is not below the world size of {}", peers.world_size),
+        );
     }
-    if site.call.operation.is_point_to_point() && peer.0 == peers.rank {
-        return invalid(site, format!("{peer} is this rank itself"));
+    if numbered_call.call.operation.is_point_to_point() && peer.0 == peers.rank {
+        return invalid_call(numbered_call, format!("{peer} is this rank itself"));
     }
     Ok(())
 }
 
 pub(crate) fn check_partials(
-    peers: &Peers,
-    site: CallSite,
+    peers: &PeerMesh,
+    numbered_call: NumberedCall,
     tree: &LaneTree,
-    partials: &[Partial<'_>],
+    partials: &[PartialSum<'_>],
     len: usize,
-) -> Outcome<()> {
+) -> CollectiveResult<()> {
     let subtrees: Vec<Subtree> = partials.iter().map(|partial| partial.subtree).collect();
-    check_subtrees(tree, peers.rank, peers.world, &subtrees)
-        .or_else(|message| invalid(site, message))?;
+    check_subtrees(tree, peers.rank, peers.world_size, &subtrees)
+        .or_else(|message| invalid_call(numbered_call, message))?;
+
     for partial in partials {
         if partial.data.len() != len {
-            return invalid(
-                site,
+            return invalid_call(
+                numbered_call,
                 format!(
                     "the partial of lanes {} holds {} elements, the output {len}",
                     partial.subtree,
@@ -99,25 +124,38 @@ pub(crate) fn check_partials(
     Ok(())
 }
 
-/// Partials of these subtrees must be those that the rank owns; the error says what is wrong.
-fn check_subtrees(tree: &LaneTree, rank: u32, world: u32, found: &[Subtree]) -> Result<(), String> {
+/// Checks that `actual` lists exactly the subtrees that the rank owns.
+fn check_subtrees(
+    tree: &LaneTree,
+    rank: u32,
+    world_size: u32,
+    actual: &[Subtree],
+) -> Result<(), String> {
     let lanes = tree.lanes();
-    if world > lanes {
-        return Err(format!("{world} ranks share {lanes} lanes: expected a lane per rank"));
+    if world_size > lanes {
+        return Err(format!("{world_size} ranks share {lanes} lanes: expected a lane per rank"));
     }
-    let expected = tree.owned_subtrees(tree.lanes_of(rank, world));
-    if found == expected {
+
+    let expected = tree.owned_subtrees(tree.lanes_of(rank, world_size));
+    if actual == expected {
         return Ok(());
     }
-    let [found, expected] = [found, expected.as_slice()]
+
+    let [actual, expected] = [actual, expected.as_slice()]
         .map(|subtrees| subtrees.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
-    Err(format!("partials of lanes `{found}`, expected `{expected}`"))
+    Err(format!("partials of lanes `{actual}`, expected `{expected}`"))
 }
 
-/// Input and output must have the same length.
-pub(crate) fn check_equal(site: CallSite, input: usize, output: usize) -> Outcome<()> {
+pub(crate) fn check_equal_lengths(
+    numbered_call: NumberedCall,
+    input: usize,
+    output: usize,
+) -> CollectiveResult<()> {
     if input != output {
-        return invalid(site, format!("the input holds {input} elements, the output {output}"));
+        return invalid_call(
+            numbered_call,
+            format!("the input holds {input} elements, the output {output}"),
+        );
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! The interface of a process group.
 //!
-//! Calls block. Every rank must make the same calls in the same order, from one thread. Messages
-//! are part of that order: it is an error if a rank comes to a collective while a peer still has to
-//! send or receive an earlier message. Such an error may go unnoticed if the collective needs no
-//! data from that peer; programs must not rely on it. Calls that differ, the death of a peer and an
-//! abort are errors. After an error the group cannot be used any more, and every later call returns
-//! the same error; a new group (of a new generation) replaces it.
+//! Calls block. Every rank must make the same calls in the same order, from one thread.
+//! Point-to-point messages are part of that order: entering a collective while a peer still has to
+//! send or receive an earlier message is an error. It may go undetected if the collective needs no
+//! data from that peer, but callers must not rely on that.
+//!
+//! Mismatched calls, a peer's death and an abort all fail the group permanently, and every later
+//! call returns the same error. The job then forms a new group with a new *generation* number.
 
 use std::time::Duration;
 
@@ -24,66 +25,66 @@ pub enum Transport {
     /// Shared memory if possible, otherwise TCP.
     #[default]
     Auto,
-    /// Only shared memory: a group that spans hosts or cannot share memory is refused.
+    /// Only shared memory. A group that spans hosts or cannot share memory is rejected.
     Shared,
-    /// Only TCP, also on one host.
+    /// Only TCP, even within a host.
     Tcp,
 }
 
-/// What a rank needs to join a group.
+/// The settings that a rank needs to join a group.
 #[derive(Clone, Debug)]
 pub struct GroupOptions {
     /// The job.
     pub job: Name,
-    /// Which of the job's groups: `world`, `data`, `pipeline` …
+    /// The group's name within the job, such as `world`, `data` or `pipeline`.
     pub group: String,
-    /// The generation of the gang; peers of another one are refused.
+    /// The job's generation. Peers from other generations are rejected.
     pub generation: Generation,
-    /// This process.
+    /// This process's rank.
     pub rank: Rank,
     /// Number of processes.
     pub world_size: u32,
-    /// Only the ranks of this generation know it: with it they prove that they belong to the group.
+    /// The secret that proves membership. Only this generation's ranks know it.
     pub secret: Secret,
     /// How long to wait for all peers.
     pub connect_timeout: Duration,
     /// How ranks on one host reach each other.
     pub transport: Transport,
-    /// Names this host; ranks with the same name try to share memory. Absent: the name consists of
-    /// the kernel's boot id and the process namespace.
+    /// Identifies this host. Ranks with the same value try to share memory. Defaults to the
+    /// kernel's boot ID plus the PID namespace.
     pub host: Option<String>,
 }
 
-/// A subgroup.
+/// The name and members of a subgroup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Group {
-    /// Its name in logs and errors.
+pub struct SubgroupSpec {
+    /// The name used in logs and errors.
     pub name: String,
-    /// Its members, as ranks of the parent group in ascending order.
+    /// The members, as ranks of the parent group in ascending order.
     pub ranks: Vec<u32>,
 }
 
-/// The sum of one subtree of lanes that a rank owns.
+/// The sum over one subtree of a rank's lanes. A lane is a fixed slice of the global batch.
 #[derive(Clone, Copy, Debug)]
-pub struct Partial<'a> {
-    /// Which lanes.
+pub struct PartialSum<'a> {
+    /// The lanes that were summed.
     pub subtree: Subtree,
-    /// Their sum, as long as the result.
+    /// The sum, with the same length as the result.
     pub data: Buffer<'a>,
 }
 
 /// A process group.
 pub trait Communicator: Send {
-    /// This process, in this group.
+    /// Returns this process's rank in the group.
     fn rank(&self) -> Rank;
 
-    /// Number of processes.
+    /// Returns the number of processes in the group.
     fn world_size(&self) -> u32;
 
-    /// The generation of the gang.
+    /// Returns the job generation that the group belongs to.
     fn generation(&self) -> Generation;
 
-    /// The name of the group.
+    /// Returns the group's name.
     fn name(&self) -> &str;
 
     /// Reduces `buffer` over all ranks, in place; the result has the same bits on every rank.
@@ -134,13 +135,14 @@ pub trait Communicator: Send {
     /// Receives what `from` sends to this rank.
     fn recv(&mut self, buffer: BufferMut<'_>, from: Rank) -> Result<(), CollectiveError>;
 
-    /// Returns when every rank has called it.
+    /// Blocks until every rank has reached the barrier.
     fn barrier(&mut self) -> Result<(), CollectiveError>;
 
-    /// Gathers small data of any length: every rank gets the data of all, in rank order.
+    /// Gathers a small, variable-length payload from each rank. Every rank gets all payloads, in
+    /// rank order.
     ///
     /// A rank can send at most 4 MiB, and at most 256 MiB divided by the world size.
-    fn gather_bytes(&mut self, mine: &[u8]) -> Result<Vec<Vec<u8>>, CollectiveError>;
+    fn gather_bytes(&mut self, local_bytes: &[u8]) -> Result<Vec<Vec<u8>>, CollectiveError>;
 
     /// Sums over all lanes in the order of `tree`. The result is on every rank, and has the same
     /// bits for every number of ranks from 1 to the number of lanes.
@@ -150,18 +152,18 @@ pub trait Communicator: Send {
     fn reduce_lanes(
         &mut self,
         tree: &LaneTree,
-        partials: &[Partial<'_>],
+        partials: &[PartialSum<'_>],
         output: BufferMut<'_>,
     ) -> Result<(), CollectiveError>;
 
     /// Forms subgroups with their own connections. All ranks call it, each with the subgroup that
     /// it belongs to. The failure of a subgroup does not affect this group, and an abort of this
     /// group does not abort its subgroups: keep their handles too.
-    fn subgroup(&mut self, group: &Group) -> Result<Box<dyn Communicator>, CollectiveError>;
+    fn subgroup(&mut self, group: &SubgroupSpec) -> Result<Box<dyn Communicator>, CollectiveError>;
 
-    /// Ends blocked calls, from any thread.
+    /// Returns a handle that can abort blocked calls from any thread.
     fn abort_handle(&self) -> AbortHandle;
 
-    /// The log of its calls, and the job's ranks of its members.
-    fn flight(&self) -> (&FlightRecorder, &[Rank]);
+    /// Returns the group's flight recorder, and each member's rank in the job.
+    fn flight_recorder(&self) -> (&FlightRecorder, &[Rank]);
 }

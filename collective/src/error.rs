@@ -1,4 +1,4 @@
-//! The errors of a group. They name the first cause: which rank, at which address, in which call.
+//! Process group errors. Each identifies the root cause by rank, address and call.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use api_job::{Generation, Rank};
 
-use crate::call::CallSite;
+use crate::call::NumberedCall;
 
-pub(crate) type Outcome<R> = Result<R, CollectiveError>;
+pub(crate) type CollectiveResult<R> = Result<R, CollectiveError>;
 
 /// A group that could not be formed, or a call that failed.
 ///
-/// `Clone`, because a group that failed returns the same error from every later call.
+/// Implements `Clone` because a failed group returns the same error from every later call.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CollectiveError {
     /// [`crate::AbortHandle::abort`] was called.
@@ -25,93 +25,93 @@ pub enum CollectiveError {
     /// The connection to a peer broke: its process or host died.
     #[error("lost {rank} at `{address}` during `{during}`: {cause}")]
     PeerLost {
-        /// Who.
+        /// The peer's rank.
         rank: Rank,
-        /// Where it was.
+        /// The peer's address.
         address: SocketAddr,
         /// This rank's call.
-        during: CallSite,
-        /// The error of the connection.
+        during: NumberedCall,
+        /// The connection error.
         cause: String,
     },
     /// A peer left the group while it was still needed.
     #[error("{rank} at `{address}` left the group, but `{during}` of this rank needs it")]
     PeerLeft {
-        /// Who.
+        /// The peer's rank.
         rank: Rank,
-        /// Where it was.
+        /// The peer's address.
         address: SocketAddr,
         /// This rank's call.
-        during: CallSite,
+        during: NumberedCall,
     },
     /// A peer failed first and sent the reason.
     #[error("{rank} at `{address}` failed: {message}")]
     PeerFailed {
-        /// Who.
+        /// The peer's rank.
         rank: Rank,
-        /// Where it is.
+        /// The peer's address.
         address: SocketAddr,
         /// The rank that caused the failure, if not this peer.
         culprit: Option<Rank>,
-        /// Its error.
+        /// The peer's error message.
         message: String,
     },
     /// Two ranks made different calls, or wait for each other in calls that do not match.
     #[error(
-        "{own} called `{ours}` but {rank} at `{address}` called `{theirs}`: all ranks must make \
+        "{local_rank} called `{local_call}` but {rank} at `{address}` called `{peer_call}`: all ranks must make \
          the same calls in the same order, with the same type, length and options"
     )]
     Mismatch {
         /// This rank.
-        own: Rank,
+        local_rank: Rank,
         /// The peer.
         rank: Rank,
-        /// Where it is.
+        /// The peer's address.
         address: SocketAddr,
-        /// What this rank called.
-        ours: CallSite,
-        /// What the peer called.
-        theirs: CallSite,
+        /// This rank's call.
+        local_call: NumberedCall,
+        /// The peer's call.
+        peer_call: NumberedCall,
     },
-    /// A peer belongs to another generation of the gang.
+    /// A peer belongs to another generation (launch) of the job.
     #[error(
-        "{rank} at `{address}` sent a frame of generation {found}, expected {expected}: one of the \
+        "{rank} at `{address}` sent a frame of generation {actual}, expected {expected}: one of the \
          two ranks is outdated"
     )]
     WrongGeneration {
-        /// Who.
+        /// The peer's rank.
         rank: Rank,
-        /// Where it is.
+        /// The peer's address.
         address: SocketAddr,
-        /// Its generation.
-        found: Generation,
-        /// This rank's.
+        /// The peer's generation.
+        actual: Generation,
+        /// This rank's generation.
         expected: Generation,
     },
-    /// A peer sent something that is not a frame, or a frame that is not allowed there.
+    /// A peer sent a malformed or unexpected frame.
     #[error("bad frame from {rank} at `{address}`: {message}")]
     Protocol {
-        /// Who.
+        /// The peer's rank.
         rank: Rank,
-        /// Where it is.
+        /// The peer's address.
         address: SocketAddr,
-        /// What was found, what was expected.
+        /// How the frame differs from the expected one.
         message: String,
     },
-    /// The arguments of a call do not fit each other.
+    /// A call's arguments are inconsistent.
     #[error("`{call}` is not a valid call: {message}")]
     InvalidCall {
         /// The call.
         call: String,
-        /// What was found, what was expected.
+        /// The actual and expected arguments.
         message: String,
     },
-    /// The options of a group do not fit each other.
+    /// A group's options are inconsistent.
     #[error("the options of group `{group}` are not valid: {message}")]
     InvalidOptions {
         /// The group.
         group: String,
-        /// What was found, what was expected.
+        /// The actual and expected options.
         message: String,
     },
     /// A peer does not know the secret of the generation.
@@ -120,19 +120,19 @@ pub enum CollectiveError {
          job or to an old generation"
     )]
     WrongSecret {
-        /// Who was expected.
+        /// The rank expected at `address`.
         rank: Rank,
-        /// Where it was expected.
+        /// The peer's address.
         address: SocketAddr,
     },
-    /// A peer refused this rank, or is not a rank.
+    /// A peer rejected this rank, or the process at its address is not a rank.
     #[error("cannot join {rank} at `{address}`: {reason}")]
-    Refused {
-        /// Who was expected.
+    Rejected {
+        /// The rank expected at `address`.
         rank: Rank,
-        /// Where it was expected.
+        /// The peer's address.
         address: SocketAddr,
-        /// Why it refused, or what is wrong with its answer.
+        /// The peer's reason, or the problem with its response.
         reason: String,
     },
     /// Not all peers connected in time.
@@ -140,36 +140,36 @@ pub enum CollectiveError {
     ConnectTimeout {
         /// How long this rank waited.
         waited: Duration,
-        /// Which peers at which addresses, and what is known about each.
+        /// The missing peers, with their addresses and last known states.
         missing: String,
     },
-    /// The operating system refused a socket.
-    #[error("cannot {doing}: {source}")]
+    /// A socket operation or another system call failed.
+    #[error("cannot {action}: {source}")]
     Socket {
-        /// What was tried.
-        doing: String,
-        /// Why not.
+        /// The action that failed.
+        action: String,
+        /// The underlying I/O error.
         source: Arc<io::Error>,
     },
-    /// This machine does not have a library, or a function of it.
-    #[error("`{what}` is not available: {message}")]
+    /// A required library or function is missing on this machine.
+    #[error("`{component}` is not available: {message}")]
     Unavailable {
-        /// Which.
-        what: String,
-        /// What was tried, and what to do.
+        /// The missing library or feature.
+        component: String,
+        /// The cause and a suggested fix.
         message: String,
     },
-    /// NCCL refused a call, or reported that the group is broken.
+    /// NCCL rejected a call, or reported that the group is broken.
     #[error("{call} failed with NCCL error {code}: {message}")]
     Nccl {
-        /// The function of NCCL, and the group.
+        /// The NCCL function and the group.
         call: String,
         /// The `ncclResult_t`.
         code: i32,
-        /// What NCCL says.
+        /// NCCL's error message.
         message: String,
     },
-    /// An exchange between GPUs, or their connecting, has not ended in time.
+    /// Connecting the GPUs or exchanging data between them timed out.
     #[error(
         "the GPUs of group `{group}` have waited for each other for {waited:?}: run `cluster check gpu` \
          on their hosts, and set NCCL_DEBUG=INFO for the workers"
@@ -177,7 +177,7 @@ pub enum CollectiveError {
     Stalled {
         /// The group.
         group: String,
-        /// The deadline.
+        /// The timeout that expired.
         waited: Duration,
     },
     /// The GPU has failed.
@@ -186,17 +186,17 @@ pub enum CollectiveError {
 }
 
 impl CollectiveError {
-    /// An error of the operating system.
-    pub(crate) fn socket(doing: impl Into<String>, source: impl Into<io::Error>) -> Self {
-        Self::Socket { doing: doing.into(), source: Arc::new(source.into()) }
+    /// Wraps an operating system error.
+    pub(crate) fn socket(action: impl Into<String>, source: impl Into<io::Error>) -> Self {
+        Self::Socket { action: action.into(), source: Arc::new(source.into()) }
     }
 
-    /// Something that this machine does not have.
-    pub(crate) fn unavailable(what: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::Unavailable { what: what.into(), message: message.into() }
+    /// Creates the error for a missing library or feature.
+    pub(crate) fn unavailable(component: impl Into<String>, message: impl Into<String>) -> Self {
+        Self::Unavailable { component: component.into(), message: message.into() }
     }
 
-    /// The peer that caused it, as far as this rank knows.
+    /// Returns the peer that caused the error, as far as this rank knows.
     pub fn peer(&self) -> Option<Rank> {
         match self {
             Self::PeerFailed { culprit: Some(rank), .. }
@@ -207,7 +207,7 @@ impl CollectiveError {
             | Self::WrongGeneration { rank, .. }
             | Self::Protocol { rank, .. }
             | Self::WrongSecret { rank, .. }
-            | Self::Refused { rank, .. } => Some(*rank),
+            | Self::Rejected { rank, .. } => Some(*rank),
             _ => None,
         }
     }

@@ -10,17 +10,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use api_job::flight::{
-    FLIGHT_ENTRIES_MAX, FLIGHT_ERROR_BYTES_MAX, FLIGHT_TAG_BYTES_MAX, FlightCall, FlightDetail,
-    FlightEntry, FlightGroup, FlightLog, FlightState,
+    FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState, MAX_FLIGHT_ENTRIES,
+    MAX_FLIGHT_ERROR_BYTES, MAX_FLIGHT_TAG_BYTES,
 };
 use api_job::{Generation, Rank};
 
-use crate::call::{CallSite, Operation};
+use crate::call::{NumberedCall, Operation};
 
-/// Most groups that are remembered; the least recently used is forgotten first.
-const GROUPS_MAX: usize = 64;
+/// The number of groups tracked before the least recently used is evicted.
+const MAX_GROUPS: usize = 64;
 
-/// Identifies an operation that has begun, in the recorder that it began in.
+/// Identifies a started operation within its recorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "an operation that has begun must be finished"]
 pub(crate) struct FlightToken {
@@ -31,242 +31,262 @@ pub(crate) struct FlightToken {
 /// Records the operations of a process. It is cheap to clone, and all clones write to one log.
 #[derive(Clone)]
 pub struct FlightRecorder {
-    shared: Arc<Shared>,
+    shared: Arc<RecorderState>,
 }
 
-struct Shared {
+struct RecorderState {
     generation: Generation,
     rank: Rank,
     world_size: u32,
     host: String,
-    began: Instant,
-    began_ms: u64,
-    ring: Mutex<Ring>,
+    started_at: Instant,
+    started_ms: u64,
+    ring: Mutex<OperationRing>,
 }
 
-struct Ring {
-    tag: Tag,
-    slots: Box<[Option<Slot>]>,
-    /// Operations begun so far.
+struct OperationRing {
+    tag: InlineTag,
+    slots: Box<[Option<OperationRecord>]>,
+    /// The number of operations started so far.
     serial: u64,
-    next: usize,
-    groups: Vec<Track>,
+    next_index: usize,
+    groups: Vec<GroupProgress>,
 }
 
-struct Slot {
+struct OperationRecord {
     serial: u64,
     group: Arc<str>,
     generation: Generation,
-    site: CallSite,
+    site: NumberedCall,
     state: FlightState,
-    began_ns: u64,
-    /// When its first bytes arrived, and when it ended; 0 until then.
-    moving_ns: u64,
-    ended_ns: u64,
-    moved_bytes: u64,
-    tag: Tag,
+    started_ns: u64,
+    /// Like `finished_ns`, this is 0 until the event happens.
+    first_byte_ns: u64,
+    finished_ns: u64,
+    received_bytes: u64,
+    tag: InlineTag,
     error: Option<Box<str>>,
 }
 
 /// The progress of one group.
-struct Track {
+struct GroupProgress {
     name: Arc<str>,
     generation: Generation,
     members: Box<[Rank]>,
-    called: u64,
-    completed: Option<(u64, u64)>,
-    /// The serial of its last operation.
-    used: u64,
+    call_count: u64,
+    /// The sequence number and finish time of the latest completed collective.
+    last_completed: Option<(u64, u64)>,
+    /// The serial of the group's latest operation.
+    last_used_serial: u64,
 }
 
-/// A short text without an allocation.
+/// A short string stored inline, without allocating.
 #[derive(Clone, Copy)]
-struct Tag {
-    bytes: [u8; FLIGHT_TAG_BYTES_MAX],
+struct InlineTag {
+    bytes: [u8; MAX_FLIGHT_TAG_BYTES],
     length: u8,
 }
 
-const _: () = assert!(FLIGHT_TAG_BYTES_MAX <= u8::MAX as usize);
+const _: () = assert!(MAX_FLIGHT_TAG_BYTES <= u8::MAX as usize);
 
-impl Tag {
-    const EMPTY: Self = Self { bytes: [0; FLIGHT_TAG_BYTES_MAX], length: 0 };
+impl InlineTag {
+    const EMPTY: Self = Self { bytes: [0; MAX_FLIGHT_TAG_BYTES], length: 0 };
 
     fn text(&self) -> String {
         String::from_utf8_lossy(&self.bytes[..usize::from(self.length)]).into_owned()
     }
 }
 
-impl Write for Tag {
-    /// Never fails: a text that is too long is cut after a whole character.
+impl Write for InlineTag {
+    /// Appends `text`, truncating at a character boundary if it does not fit.
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let begin = usize::from(self.length);
-        let text = cut(text, FLIGHT_TAG_BYTES_MAX - begin);
-        self.bytes[begin..begin + text.len()].copy_from_slice(text.as_bytes());
-        // Within the bound that is asserted above.
+        let start = usize::from(self.length);
+        let text = truncate_utf8(text, MAX_FLIGHT_TAG_BYTES - start);
+        self.bytes[start..start + text.len()].copy_from_slice(text.as_bytes());
+        // The const assertion above guarantees that this fits.
         self.length += text.len() as u8;
         Ok(())
     }
 }
 
-/// The beginning of a text: whole characters, at most `most` bytes.
-fn cut(text: &str, most: usize) -> &str {
-    let end = (0..=most.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
+/// Returns the longest prefix of whole characters that fits in `max_bytes`.
+fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
+    let end = (0..=max_bytes.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
     &text[..end.unwrap_or(0)]
 }
 
 impl FlightRecorder {
-    /// A recorder of [`FLIGHT_ENTRIES_MAX`] operations.
+    /// Creates a recorder that holds [`MAX_FLIGHT_ENTRIES`] operations.
     pub fn new(generation: Generation, rank: Rank, world_size: u32) -> Self {
-        Self::with_capacity(generation, rank, world_size, FLIGHT_ENTRIES_MAX)
+        Self::with_capacity(generation, rank, world_size, MAX_FLIGHT_ENTRIES)
     }
 
-    fn with_capacity(generation: Generation, rank: Rank, world_size: u32, entries: usize) -> Self {
+    fn with_capacity(
+        generation: Generation,
+        rank: Rank,
+        world_size: u32,
+        max_entries: usize,
+    ) -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let ring = Ring {
-            tag: Tag::EMPTY,
-            slots: (0..entries).map(|_| None).collect(),
+        let ring = OperationRing {
+            tag: InlineTag::EMPTY,
+            slots: (0..max_entries).map(|_| None).collect(),
             serial: 0,
-            next: 0,
+            next_index: 0,
             groups: Vec::new(),
         };
+
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let shared = Shared {
+        let shared = RecorderState {
             generation,
             rank,
             world_size,
             host: host.trim().to_owned(),
-            began: Instant::now(),
-            began_ms: since_epoch.as_millis() as u64,
+            started_at: Instant::now(),
+            started_ms: since_epoch.as_millis() as u64,
             ring: Mutex::new(ring),
         };
         Self { shared: Arc::new(shared) }
     }
 
-    /// Records the members of a group, in the order of their ranks within it. A group without this
-    /// has every rank of the gang.
-    pub(crate) fn join(&self, group: &Arc<str>, generation: Generation, members: &[Rank]) {
+    /// Records a group's members, in group rank order. An unregistered group is assumed to contain
+    /// every rank of the job.
+    pub(crate) fn register_group(
+        &self,
+        group: &Arc<str>,
+        generation: Generation,
+        members: &[Rank],
+    ) {
         let mut ring = self.lock();
         let serial = ring.serial;
-        let track = ring.track(group, generation, serial);
-        track.members = members.into();
+        let progress = ring.group_progress(group, generation, serial);
+        progress.members = members.into();
     }
 
-    /// Sets what the process is doing; it is recorded with every operation that begins from now on.
-    /// With `format_args!` this allocates nothing.
+    /// Sets a label for the current activity, which is recorded with all later operations. Does not
+    /// allocate when given `format_args!`.
     pub fn set_tag(&self, tag: impl fmt::Display) {
-        let mut text = Tag::EMPTY;
-        // If the Display fails, the text that it has written so far stays.
+        let mut text = InlineTag::EMPTY;
+        // If formatting fails, keep whatever was written so far.
         let _ = write!(text, "{tag}");
         self.lock().tag = text;
     }
 
-    /// Records a call that has been made.
-    pub(crate) fn begin(
+    /// Records the start of a call.
+    pub(crate) fn record_start(
         &self,
         group: &Arc<str>,
         generation: Generation,
-        site: CallSite,
+        site: NumberedCall,
     ) -> FlightToken {
-        let began_ns = self.now();
+        let started_ns = self.elapsed_ns();
         let mut ring = self.lock();
         ring.serial += 1;
         let serial = ring.serial;
+
         if !site.call.operation.is_point_to_point() {
-            let track = ring.track(group, generation, serial);
-            track.called = track.called.max(site.number.saturating_add(1));
+            let progress = ring.group_progress(group, generation, serial);
+            progress.call_count = progress.call_count.max(site.number.saturating_add(1));
         }
-        let index = ring.free_slot();
+
+        let index = ring.claim_slot();
         let tag = ring.tag;
-        ring.slots[index] = Some(Slot {
+        ring.slots[index] = Some(OperationRecord {
             serial,
             group: Arc::clone(group),
             generation,
             site,
             state: FlightState::Started,
-            began_ns,
-            moving_ns: 0,
-            ended_ns: 0,
-            moved_bytes: 0,
+            started_ns,
+            first_byte_ns: 0,
+            finished_ns: 0,
+            received_bytes: 0,
             tag,
             error: None,
         });
         FlightToken { index, serial }
     }
 
-    /// Whether both write to the same log.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    /// Returns whether both handles write to the same log.
+    pub(crate) fn shares_log_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.shared, &other.shared)
     }
 
-    /// So many more bytes of the operation have arrived.
-    pub(crate) fn moved(&self, token: FlightToken, bytes: u64) {
-        let now = self.now();
+    /// Records that the operation received `bytes` more bytes.
+    pub(crate) fn record_received(&self, token: FlightToken, bytes: u64) {
+        let now = self.elapsed_ns();
         if let Some(slot) = self.lock().slot(token) {
-            if slot.moving_ns == 0 {
-                slot.moving_ns = now;
+            if slot.first_byte_ns == 0 {
+                slot.first_byte_ns = now;
             }
             slot.state = FlightState::Moving;
-            slot.moved_bytes = slot.moved_bytes.saturating_add(bytes);
+            slot.received_bytes = slot.received_bytes.saturating_add(bytes);
         }
     }
 
-    /// The operation has ended, with or without an error.
-    pub(crate) fn finish(&self, token: FlightToken, result: Result<(), &str>) {
-        let now = self.now();
+    /// Records that the operation completed or failed.
+    pub(crate) fn record_finish(&self, token: FlightToken, result: Result<(), &str>) {
+        let now = self.elapsed_ns();
         let mut ring = self.lock();
         let Some(slot) = ring.slot(token) else { return };
-        slot.ended_ns = now;
+        slot.finished_ns = now;
+
         let Err(error) = result else {
             slot.state = FlightState::Completed;
             if !slot.site.call.operation.is_point_to_point() {
-                let (group, generation) = (Arc::clone(&slot.group), slot.generation);
+                let group = Arc::clone(&slot.group);
+                let generation = slot.generation;
                 let number = slot.site.number;
-                let track = ring.track(&group, generation, token.serial);
-                if track.completed.is_none_or(|(last, _)| last < number) {
-                    track.completed = Some((number, now));
+                let progress = ring.group_progress(&group, generation, token.serial);
+                if progress.last_completed.is_none_or(|(last_number, _)| last_number < number) {
+                    progress.last_completed = Some((number, now));
                 }
             }
             return;
         };
+
         slot.state = FlightState::Failed;
-        slot.error = Some(cut(error, FLIGHT_ERROR_BYTES_MAX).into());
+        slot.error = Some(truncate_utf8(error, MAX_FLIGHT_ERROR_BYTES).into());
     }
 
-    /// The whole log.
+    /// Returns the whole log.
     pub fn snapshot(&self) -> FlightLog {
-        self.last(FLIGHT_ENTRIES_MAX)
+        self.snapshot_recent(MAX_FLIGHT_ENTRIES)
     }
 
-    /// At most so many of the last operations, and all that have not ended.
-    pub fn last(&self, entries: usize) -> FlightLog {
+    /// Returns the last `entries` operations, plus any older ones that are still pending.
+    pub fn snapshot_recent(&self, max_entries: usize) -> FlightLog {
         let ring = self.lock();
-        let taken_ns = self.now();
-        let mut slots: Vec<&Slot> = ring.slots.iter().flatten().collect();
+        let taken_ns = self.elapsed_ns();
+        let mut slots: Vec<&OperationRecord> = ring.slots.iter().flatten().collect();
         slots.sort_unstable_by_key(|slot| slot.serial);
-        let surplus = slots.len().saturating_sub(entries);
-        let kept = slots.iter().enumerate();
-        let kept = kept.filter(|(index, slot)| *index >= surplus || slot.state.is_pending());
+
+        let surplus = slots.len().saturating_sub(max_entries);
+        let retained_slots = slots.iter().enumerate();
+        let retained_slots =
+            retained_slots.filter(|(index, slot)| *index >= surplus || slot.state.is_pending());
+
         FlightLog {
             generation: self.shared.generation,
             rank: self.shared.rank,
             world_size: self.shared.world_size,
             host: self.shared.host.clone(),
-            began_ms: self.shared.began_ms,
-            taken_ns,
-            recorded: ring.serial,
+            began_ms: self.shared.started_ms,
+            snapshot_ns: taken_ns,
+            operation_count: ring.serial,
             tag: ring.tag.text(),
-            groups: ring.groups.iter().map(Track::describe).collect(),
-            entries: kept.map(|(_, slot)| slot.describe()).collect(),
-            ending: None,
+            groups: ring.groups.iter().map(GroupProgress::to_flight_group).collect(),
+            entries: retained_slots.map(|(_, slot)| slot.to_flight_entry()).collect(),
+            exit_reason: None,
         }
     }
 
-    fn now(&self) -> u64 {
-        // At least 1: 0 means that something has not happened.
-        u64::try_from(self.shared.began.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
+    fn elapsed_ns(&self) -> u64 {
+        // Never return 0, which marks an event that has not happened.
+        u64::try_from(self.shared.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ring> {
+    fn lock(&self) -> MutexGuard<'_, OperationRing> {
         // After a panic the ring is consistent: nothing can panic in the middle of a change.
         self.shared.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -278,66 +298,76 @@ impl fmt::Debug for FlightRecorder {
     }
 }
 
-impl Ring {
-    /// Where the next operation goes: operations that have not ended are skipped, unless none has
-    /// ended.
-    fn free_slot(&mut self) -> usize {
+impl OperationRing {
+    /// Returns the slot for the next operation. Skips pending operations unless all are pending.
+    fn claim_slot(&mut self) -> usize {
         let length = self.slots.len();
-        let first = self.next;
+        let first = self.next_index;
         let is_free =
             |index: &usize| self.slots[*index].as_ref().is_none_or(|slot| !slot.state.is_pending());
         let index = (first..length).chain(0..first).find(is_free).unwrap_or(first);
-        self.next = (index + 1) % length;
+        self.next_index = (index + 1) % length;
         index
     }
 
-    /// The slot of an operation, if it was not overwritten.
-    fn slot(&mut self, token: FlightToken) -> Option<&mut Slot> {
+    /// Returns an operation's record, unless it has been overwritten.
+    fn slot(&mut self, token: FlightToken) -> Option<&mut OperationRecord> {
         let slot = self.slots.get_mut(token.index)?.as_mut()?;
         (slot.serial == token.serial).then_some(slot)
     }
 
-    fn track(&mut self, group: &Arc<str>, generation: Generation, serial: u64) -> &mut Track {
-        let is_it = |track: &Track| track.generation == generation && track.name == *group;
-        let known = self.groups.iter().position(is_it);
-        let index = known.unwrap_or_else(|| {
-            if self.groups.len() >= GROUPS_MAX {
-                let oldest = self.groups.iter().enumerate().min_by_key(|(_, track)| track.used);
+    fn group_progress(
+        &mut self,
+        group: &Arc<str>,
+        generation: Generation,
+        serial: u64,
+    ) -> &mut GroupProgress {
+        let matches_group =
+            |progress: &GroupProgress| progress.generation == generation && progress.name == *group;
+        let existing_index = self.groups.iter().position(matches_group);
+        let index = existing_index.unwrap_or_else(|| {
+            if self.groups.len() >= MAX_GROUPS {
+                let oldest = self
+                    .groups
+                    .iter()
+                    .enumerate()
+                    .min_by_key(|(_, progress)| progress.last_used_serial);
                 let oldest = oldest.map_or(0, |(index, _)| index);
                 self.groups.swap_remove(oldest);
             }
-            self.groups.push(Track {
+            self.groups.push(GroupProgress {
                 name: Arc::clone(group),
                 generation,
                 members: Box::default(),
-                called: 0,
-                completed: None,
-                used: serial,
+                call_count: 0,
+                last_completed: None,
+                last_used_serial: serial,
             });
             self.groups.len() - 1
         });
-        let track = &mut self.groups[index];
-        track.used = track.used.max(serial);
-        track
+
+        let progress = &mut self.groups[index];
+        progress.last_used_serial = progress.last_used_serial.max(serial);
+        progress
     }
 }
 
-impl Track {
-    fn describe(&self) -> FlightGroup {
+impl GroupProgress {
+    fn to_flight_group(&self) -> FlightGroup {
         FlightGroup {
             name: self.name.to_string(),
             generation: self.generation,
             members: self.members.to_vec(),
-            called: self.called,
-            completed: self.completed.map(|(sequence, _)| sequence),
-            completed_ns: self.completed.map(|(_, time)| time),
+            call_count: self.call_count,
+            last_completed_sequence: self.last_completed.map(|(sequence, _)| sequence),
+            completed_ns: self.last_completed.map(|(_, time)| time),
         }
     }
 }
 
-impl Slot {
-    fn describe(&self) -> FlightEntry {
-        let happened = |time: u64| (time > 0).then_some(time);
+impl OperationRecord {
+    fn to_flight_entry(&self) -> FlightEntry {
+        let nonzero_time = |time: u64| (time > 0).then_some(time);
         let call = &self.site.call;
         let size = call.element.map_or(0, |element| element.bytes() as u64);
         FlightEntry {
@@ -359,11 +389,11 @@ impl Slot {
                 },
             },
             state: self.state,
-            queued_ns: self.began_ns,
-            started_ns: Some(self.began_ns),
-            moving_ns: happened(self.moving_ns),
-            ended_ns: happened(self.ended_ns),
-            moved_bytes: self.moved_bytes,
+            queued_ns: self.started_ns,
+            started_ns: Some(self.started_ns),
+            first_transfer_ns: nonzero_time(self.first_byte_ns),
+            ended_ns: nonzero_time(self.finished_ns),
+            moved_bytes: self.received_bytes,
             tag: self.tag.text(),
             error: self.error.as_deref().map(str::to_owned),
         }
@@ -376,123 +406,151 @@ mod tests {
 
     use super::*;
     use crate::buffer::ElementType;
-    use crate::call::{Call, ReduceOp};
+    use crate::call::{CallSignature, ReduceOp};
 
-    const G: Generation = Generation(3);
+    const GENERATION: Generation = Generation(3);
 
-    fn site(number: u64) -> CallSite {
-        let call = Call::over(Operation::AllReduce, ElementType::F32, 1024).reducing(ReduceOp::Sum);
-        CallSite { call, number }
+    fn site(number: u64) -> NumberedCall {
+        let call = CallSignature::with_elements(Operation::AllReduce, ElementType::F32, 1024)
+            .with_reduction(ReduceOp::Sum);
+        NumberedCall { call, number }
     }
 
     #[test]
     fn the_log_shows_an_operation_in_every_state() {
-        let recorder = FlightRecorder::new(G, Rank(1), 4);
-        let data: Arc<str> = "data".into();
-        recorder.join(&data, G, &[Rank(1), Rank(3)]);
+        let recorder = FlightRecorder::new(GENERATION, Rank(1), 4);
+        let data_group: Arc<str> = "data".into();
+        recorder.register_group(&data_group, GENERATION, &[Rank(1), Rank(3)]);
         recorder.set_tag(format_args!("step {}", 17));
-        let first = recorder.begin(&data, G, site(0));
-        recorder.finish(first, Ok(()));
-        let second = recorder.begin(&data, G, site(1));
+
+        let first = recorder.record_start(&data_group, GENERATION, site(0));
+        recorder.record_finish(first, Ok(()));
+        let second = recorder.record_start(&data_group, GENERATION, site(1));
         assert_eq!(recorder.snapshot().entries[1].state, FlightState::Started);
-        recorder.moved(second, 40);
-        recorder.moved(second, 2);
+
+        recorder.record_received(second, 40);
+        recorder.record_received(second, 2);
+
         let log = recorder.snapshot();
-        assert_eq!((log.generation, log.rank, log.world_size, log.recorded), (G, Rank(1), 4, 2));
-        let current = log.current().expect("one is under way");
+        assert_eq!(
+            (log.generation, log.rank, log.world_size, log.operation_count),
+            (GENERATION, Rank(1), 4, 2)
+        );
+        let current = log.current_operation().expect("one is under way");
         assert_eq!(current.to_string(), "#1 all-reduce f32 × 1024 (sum)");
         assert_eq!((current.state, current.moved_bytes), (FlightState::Moving, 42));
         assert_eq!((current.call.bytes, current.tag.as_str()), (4096, "step 17"));
-        let times = [Some(current.queued_ns), current.started_ns, current.moving_ns];
+        let times = [Some(current.queued_ns), current.started_ns, current.first_transfer_ns];
         assert!(times.is_sorted() && times[0] > Some(0), "{times:?}");
         let group = &log.groups[0];
-        assert_eq!((group.called, group.completed, group.members.len()), (2, Some(0), 2));
-        recorder.finish(second, Err("lost r3"));
+        assert_eq!(
+            (group.call_count, group.last_completed_sequence, group.members.len()),
+            (2, Some(0), 2)
+        );
+
+        recorder.record_finish(second, Err("lost r3"));
         let log = recorder.snapshot();
         assert_eq!(log.entries[1].error.as_deref(), Some("lost r3"));
-        assert_eq!(log.current().map(|entry| entry.state), Some(FlightState::Failed));
-        assert_eq!(log.groups[0].completed, Some(0));
+        assert_eq!(log.current_operation().map(|entry| entry.state), Some(FlightState::Failed));
+        assert_eq!(log.groups[0].last_completed_sequence, Some(0));
     }
 
     #[test]
-    fn the_ring_keeps_the_last_operations_and_those_that_have_not_ended() {
-        let recorder = FlightRecorder::with_capacity(G, Rank(0), 2, 4);
-        let data: Arc<str> = "data".into();
-        let hangs = recorder.begin(&data, G, site(0));
+    fn ring_retains_recent_and_pending_operations() {
+        let recorder = FlightRecorder::with_capacity(GENERATION, Rank(0), 2, 4);
+        let data_group: Arc<str> = "data".into();
+        let hung_call = recorder.record_start(&data_group, GENERATION, site(0));
         for number in 1..10 {
-            let token = recorder.begin(&data, G, site(number));
-            recorder.finish(token, Ok(()));
+            let token = recorder.record_start(&data_group, GENERATION, site(number));
+            recorder.record_finish(token, Ok(()));
         }
+
         let numbers = |log: FlightLog| log.entries.iter().map(|e| e.sequence).collect::<Vec<_>>();
         assert_eq!(numbers(recorder.snapshot()), [0, 7, 8, 9]);
-        assert_eq!(numbers(recorder.last(1)), [0, 9]);
-        recorder.finish(hangs, Ok(()));
+        assert_eq!(numbers(recorder.snapshot_recent(1)), [0, 9]);
+
+        recorder.record_finish(hung_call, Ok(()));
         assert_eq!(
-            recorder.snapshot().groups[0].completed,
+            recorder.snapshot().groups[0].last_completed_sequence,
             Some(9),
             "a late end does not undo progress"
         );
-        // Too many have not ended: the oldest are overwritten, and their ends are ignored.
-        let tokens: Vec<FlightToken> =
-            (10..16).map(|number| recorder.begin(&data, G, site(number))).collect();
+
+        // With too many pending operations, the oldest are overwritten and their completion is
+        // ignored.
+        let tokens: Vec<FlightToken> = (10..16)
+            .map(|number| recorder.record_start(&data_group, GENERATION, site(number)))
+            .collect();
         for token in tokens {
-            recorder.finish(token, Ok(()));
+            recorder.record_finish(token, Ok(()));
         }
         let log = recorder.snapshot();
-        assert_eq!((log.entries.len(), log.recorded), (4, 16));
-        assert!(log.current().is_none(), "{log:?}");
+        assert_eq!((log.entries.len(), log.operation_count), (4, 16));
+        assert!(log.current_operation().is_none(), "{log:?}");
     }
 
     #[test]
-    fn texts_are_cut_at_a_character_and_groups_are_bounded() {
-        let recorder = FlightRecorder::new(G, Rank(0), 2);
-        recorder.set_tag("ä".repeat(FLIGHT_TAG_BYTES_MAX));
-        assert_eq!(recorder.snapshot().tag, "ä".repeat(FLIGHT_TAG_BYTES_MAX / 2));
-        let data: Arc<str> = "data".into();
-        let token = recorder.begin(&data, G, site(0));
-        recorder.finish(token, Err(&"ö".repeat(FLIGHT_ERROR_BYTES_MAX)));
+    fn strings_are_truncated_and_group_count_is_bounded() {
+        let recorder = FlightRecorder::new(GENERATION, Rank(0), 2);
+        recorder.set_tag("ä".repeat(MAX_FLIGHT_TAG_BYTES));
+        assert_eq!(recorder.snapshot().tag, "ä".repeat(MAX_FLIGHT_TAG_BYTES / 2));
+
+        let data_group: Arc<str> = "data".into();
+        let token = recorder.record_start(&data_group, GENERATION, site(0));
+        recorder.record_finish(token, Err(&"ö".repeat(MAX_FLIGHT_ERROR_BYTES)));
         let log = recorder.snapshot();
         let length = log.entries[0].error.as_ref().map(String::len);
-        assert_eq!(length, Some(FLIGHT_ERROR_BYTES_MAX));
-        for number in 0..2 * GROUPS_MAX as u64 {
+        assert_eq!(length, Some(MAX_FLIGHT_ERROR_BYTES));
+
+        for number in 0..2 * MAX_GROUPS as u64 {
             let group: Arc<str> = format!("group {number}").into();
-            let token = recorder.begin(&group, G, site(0));
-            recorder.finish(token, Ok(()));
+            let token = recorder.record_start(&group, GENERATION, site(0));
+            recorder.record_finish(token, Ok(()));
         }
         let log = recorder.snapshot();
-        assert_eq!(log.groups.len(), GROUPS_MAX);
+        assert_eq!(log.groups.len(), MAX_GROUPS);
         assert!(log.groups.iter().all(|group| group.name != "data"));
     }
 
     #[test]
     fn the_largest_log_fits_a_message() {
-        let recorder = FlightRecorder::new(G, Rank(0), 2);
-        recorder.set_tag("\"".repeat(FLIGHT_TAG_BYTES_MAX));
-        let data: Arc<str> = "data".into();
-        for number in 0..2 * FLIGHT_ENTRIES_MAX as u64 {
-            let token = recorder.begin(&data, G, site(number));
-            recorder.finish(token, Err(&"\"".repeat(FLIGHT_ERROR_BYTES_MAX)));
+        let recorder = FlightRecorder::new(GENERATION, Rank(0), 2);
+        recorder.set_tag("\"".repeat(MAX_FLIGHT_TAG_BYTES));
+        let data_group: Arc<str> = "data".into();
+        for number in 0..2 * MAX_FLIGHT_ENTRIES as u64 {
+            let token = recorder.record_start(&data_group, GENERATION, site(number));
+            recorder.record_finish(token, Err(&"\"".repeat(MAX_FLIGHT_ERROR_BYTES)));
         }
+
         let json = serde_json::to_vec(&recorder.snapshot()).expect("serialises");
-        assert!(json.len() < api_job::MESSAGE_BYTES_MAX / 2, "{}", json.len());
+        assert!(json.len() < api_job::MAX_MESSAGE_BYTES / 2, "{}", json.len());
     }
 
-    /// The fastest of many batches, so that a busy machine does not matter.
+    /// Takes the fastest of many batches, to tolerate a busy machine.
     #[test]
     fn recording_costs_well_below_a_microsecond() {
         const BATCH: u32 = 1_000;
-        let recorder = FlightRecorder::new(G, Rank(0), 2);
-        let data: Arc<str> = "data".into();
-        let mut best = Duration::MAX;
+        let recorder = FlightRecorder::new(GENERATION, Rank(0), 2);
+        let data_group: Arc<str> = "data".into();
+
+        let mut best_time = Duration::MAX;
         for batch in 0..200_u64 {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             for number in 0..u64::from(BATCH) {
-                let token = recorder.begin(&data, G, site(batch * u64::from(BATCH) + number));
-                recorder.finish(token, Ok(()));
+                let token = recorder.record_start(
+                    &data_group,
+                    GENERATION,
+                    site(batch * u64::from(BATCH) + number),
+                );
+                recorder.record_finish(token, Ok(()));
             }
-            best = best.min(begun.elapsed() / BATCH);
+            best_time = best_time.min(started_at.elapsed() / BATCH);
         }
-        eprintln!("one operation is recorded in {best:?}; a slot has {} bytes", size_of::<Slot>());
-        assert!(best < Duration::from_micros(1), "{best:?}");
+
+        eprintln!(
+            "one operation is recorded in {best_time:?}; a slot has {} bytes",
+            size_of::<OperationRecord>()
+        );
+        assert!(best_time < Duration::from_micros(1), "{best_time:?}");
     }
 }

@@ -1,6 +1,5 @@
-//! The process group: it checks the arguments of a call, numbers the call, and lets shared memory
-//! or the connections do it. It keeps the first error, because a group that has failed cannot be
-//! used any more.
+//! The process group. Validates and numbers each call, then dispatches it to shared memory or TCP.
+//! Stores the first error, because a failed group cannot be used again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,164 +7,183 @@ use std::sync::Arc;
 use api_job::{Generation, Rank};
 
 use crate::abort::AbortHandle;
+use crate::backend::TransportBackend;
 use crate::buffer::{Buffer, BufferMut};
-use crate::call::{Call, CallSite, Operation, ReduceOp};
-use crate::carrier::Carrier;
+use crate::call::{CallSignature, NumberedCall, Operation, ReduceOp};
 use crate::checks::{
-    check_average, check_chunk, check_equal, check_partials, check_peer, invalid, typed, typed_mut,
+    check_average, check_chunk, check_equal_lengths, check_partials, check_peer, invalid_call,
+    typed_input, typed_output,
 };
-use crate::communicator::{Communicator, Group, GroupOptions, Partial};
-use crate::error::{CollectiveError, Outcome};
+use crate::communicator::{Communicator, GroupOptions, PartialSum, SubgroupSpec};
+use crate::error::{CollectiveError, CollectiveResult};
 use crate::flight::FlightRecorder;
 use crate::sums::chunk::chunk_range;
 use crate::sums::element::with_element;
 use crate::sums::lane_tree::LaneTree;
 use crate::tcp::listener::Listener;
-use crate::tcp::peers::Peers;
+use crate::tcp::peers::PeerMesh;
 
-/// A process group over shared memory and TCP, made by [`Listener::connect`].
+/// A process group over shared memory and TCP, created by [`Listener::connect`].
 ///
 /// Dropping it leaves the group. A peer that still needs this rank then gets an error.
 #[derive(Debug)]
 pub struct ProcessGroup {
-    core: Core,
+    core: GroupTransport,
     /// Number of collectives called so far.
-    number: u64,
-    failed: Option<CollectiveError>,
+    collective_count: u64,
+    first_error: Option<CollectiveError>,
     options: GroupOptions,
-    /// Where subgroups listen.
-    address: IpAddr,
+    /// The IP address on which subgroups listen.
+    listen_address: IpAddr,
     name: Arc<str>,
-    /// The job's ranks, in the order of this group's.
+    /// The job-wide rank of each member.
     members: Vec<Rank>,
     recorder: FlightRecorder,
 }
 
-/// The connections, and what moves the data of calls.
+/// The peer connections and the data transport.
 #[derive(Debug)]
-pub(crate) struct Core {
-    pub peers: Peers,
-    pub carrier: Carrier,
+pub(crate) struct GroupTransport {
+    pub peers: PeerMesh,
+    pub carrier: TransportBackend,
 }
 
-/// Calls a method of what moves the data.
+/// Calls a method on the active transport backend.
 macro_rules! dispatch {
     ($core:expr, $method:ident($($argument:expr),*)) => {
         match &mut $core.carrier {
-            Carrier::Sockets => $core.peers.$method($($argument),*),
-            Carrier::Memory(shared) => shared.$method(&mut $core.peers, $($argument),*),
-            Carrier::Mixed(mixed) => mixed.$method(&mut $core.peers, $($argument),*),
+            TransportBackend::Tcp => $core.peers.$method($($argument),*),
+            TransportBackend::SharedMemory(shared) => shared.$method(&mut $core.peers, $($argument),*),
+            TransportBackend::Mixed(mixed) => mixed.$method(&mut $core.peers, $($argument),*),
         }
     };
 }
 
 impl ProcessGroup {
     pub(crate) fn new(
-        peers: Peers,
-        carrier: Carrier,
+        peers: PeerMesh,
+        carrier: TransportBackend,
         options: GroupOptions,
-        address: IpAddr,
+        listen_address: IpAddr,
     ) -> Self {
-        let recorder = FlightRecorder::new(peers.codec.generation, Rank(peers.rank), peers.world);
+        let recorder =
+            FlightRecorder::new(peers.codec.generation, Rank(peers.rank), peers.world_size);
         let name = options.group.as_str().into();
-        let members = (0..peers.world).map(Rank).collect();
-        let core = Core { peers, carrier };
-        Self { core, members, number: 0, failed: None, options, address, name, recorder }
+        let members = (0..peers.world_size).map(Rank).collect();
+        let core = GroupTransport { peers, carrier };
+        Self {
+            core,
+            members,
+            collective_count: 0,
+            first_error: None,
+            options,
+            listen_address,
+            name,
+            recorder,
+        }
     }
 
-    /// Records its calls from now on in `recorder`, together with those of the rank's other groups.
+    /// Records future calls in `recorder`, together with those of the rank's other groups.
     pub fn set_recorder(&mut self, recorder: FlightRecorder) {
         self.recorder = recorder;
     }
 
-    /// What moves the data: `shm`, `tcp`, or `shm+tcp` if only some ranks share a host.
+    /// Returns the transport: `shm`, `tcp`, or `shm+tcp` if only some ranks share a host.
     pub fn transport(&self) -> &'static str {
         self.core.carrier.name()
     }
 
     /// Numbers a collective and runs it.
-    fn collective<R>(
+    fn run_collective<R>(
         &mut self,
-        call: Call,
-        body: impl FnOnce(&mut Core, CallSite) -> Outcome<R>,
-    ) -> Outcome<R> {
-        let site = CallSite { call, number: self.number };
-        self.number += 1;
-        self.core.peers.remember(site);
-        let result = self.run(site, |core, site| {
+        call: CallSignature,
+        body: impl FnOnce(&mut GroupTransport, NumberedCall) -> CollectiveResult<R>,
+    ) -> CollectiveResult<R> {
+        let site = NumberedCall { call, number: self.collective_count };
+        self.collective_count += 1;
+        self.core.peers.record_collective(site);
+
+        let result = self.run_call(site, |core, site| {
             check_average(site)?;
             body(core, site)
         })?;
-        self.core.carrier.end_call(site);
+        self.core.carrier.finish_call(site);
         Ok(result)
     }
 
-    /// Runs a call; its error ends the group.
-    fn run<R>(
+    /// Runs a call. Any error permanently fails the group.
+    fn run_call<R>(
         &mut self,
-        site: CallSite,
-        body: impl FnOnce(&mut Core, CallSite) -> Outcome<R>,
-    ) -> Outcome<R> {
-        if let Some(error) = &self.failed {
+        site: NumberedCall,
+        body: impl FnOnce(&mut GroupTransport, NumberedCall) -> CollectiveResult<R>,
+    ) -> CollectiveResult<R> {
+        if let Some(error) = &self.first_error {
             return Err(error.clone());
         }
-        let token = self.recorder.begin(&self.name, self.generation(), site);
-        self.core.peers.meter.begin(&self.recorder, token);
-        let result = match self.core.peers.abort.raised() {
-            Some(aborted) => Err(aborted),
+
+        let token = self.recorder.record_start(&self.name, self.generation(), site);
+        self.core.peers.meter.start_call(&self.recorder, token);
+        let result = match self.core.peers.abort.abort_error() {
+            Some(abort_error) => Err(abort_error),
             None => body(&mut self.core, site),
         };
         if result.is_ok() {
-            self.recorder.finish(token, Ok(()));
+            self.recorder.record_finish(token, Ok(()));
         }
+
         result.map_err(|error| {
             // An abort shuts connections down, which looks like a dead peer.
-            let error = self.core.peers.abort.raised().unwrap_or(error);
-            let (rank, group) = (self.core.peers.rank, &self.options.group);
+            let error = self.core.peers.abort.abort_error().unwrap_or(error);
+            let rank = self.core.peers.rank;
+            let group = &self.options.group;
             tracing::debug!(%group, rank, call = %site, %error, "the group failed");
-            self.recorder.finish(token, Err(&error.to_string()));
-            self.core.peers.give_up(&error);
-            self.core.carrier = Carrier::Sockets;
-            self.failed = Some(error.clone());
+
+            self.recorder.record_finish(token, Err(&error.to_string()));
+            self.core.peers.fail_and_disconnect(&error);
+            self.core.carrier = TransportBackend::Tcp;
+            self.first_error = Some(error.clone());
             error
         })
     }
 
-    /// For tests that interfere with a call.
+    /// Exposes the internals to tests that interfere with a call.
     #[cfg(test)]
-    pub(crate) fn parts(&mut self) -> (&mut Peers, &mut Carrier) {
+    pub(crate) fn transport_parts(&mut self) -> (&mut PeerMesh, &mut TransportBackend) {
         (&mut self.core.peers, &mut self.core.carrier)
     }
 
     /// Closes the connections without a notice, as if the process had been killed.
     #[cfg(test)]
-    pub(crate) fn vanish(mut self) {
-        self.core.peers.abort.unwatch();
+    pub(crate) fn simulate_crash(mut self) {
+        self.core.peers.abort.clear_connections();
         self.core.peers.links.clear();
         std::mem::forget(self);
     }
 
-    /// Listens for the members of a subgroup; also returns this rank's number in it.
-    fn listen_for(&mut self, group: &Group) -> Outcome<(Listener, u32)> {
-        let wrong = |message: String| {
+    /// Opens a listener for a subgroup, and returns it with this process's rank in the subgroup.
+    fn listen_for_subgroup(&mut self, group: &SubgroupSpec) -> CollectiveResult<(Listener, u32)> {
+        let invalid_options = |message: String| {
             Err(CollectiveError::InvalidOptions { group: group.name.clone(), message })
         };
-        let world = self.core.peers.world;
-        let Some(place) = group.ranks.iter().position(|rank| *rank == self.core.peers.rank) else {
-            return wrong(format!(
+
+        let world = self.core.peers.world_size;
+        let Some(subgroup_rank) = group.ranks.iter().position(|rank| *rank == self.core.peers.rank)
+        else {
+            return invalid_options(format!(
                 "r{} is not one of its ranks {:?}",
                 self.core.peers.rank, group.ranks
             ));
         };
         if !group.ranks.is_sorted_by(|a, b| a < b) || group.ranks.iter().any(|rank| *rank >= world)
         {
-            return wrong(format!(
+            return invalid_options(format!(
                 "its ranks {:?} are not in order and below the world size of {world}",
                 group.ranks
             ));
         }
-        let listener = Listener::bind(self.address)?.with_tcp(self.core.peers.tcp.clone());
-        Ok((listener, place as u32))
+
+        let listener = Listener::bind(self.listen_address)?.with_tcp(self.core.peers.tcp.clone());
+        Ok((listener, subgroup_rank as u32))
     }
 }
 
@@ -175,7 +193,7 @@ impl Communicator for ProcessGroup {
     }
 
     fn world_size(&self) -> u32 {
-        self.core.peers.world
+        self.core.peers.world_size
     }
 
     fn generation(&self) -> Generation {
@@ -186,11 +204,13 @@ impl Communicator for ProcessGroup {
         &self.options.group
     }
 
-    fn all_reduce(&mut self, buffer: BufferMut<'_>, op: ReduceOp) -> Outcome<()> {
-        let call = Call::over(Operation::AllReduce, buffer.element(), buffer.len()).reducing(op);
-        self.collective(call, |core, site| {
+    fn all_reduce(&mut self, buffer: BufferMut<'_>, op: ReduceOp) -> CollectiveResult<()> {
+        let call =
+            CallSignature::with_elements(Operation::AllReduce, buffer.element(), buffer.len())
+                .with_reduction(op);
+        self.run_collective(call, |core, site| {
             with_element!(buffer.element(), T => {
-                dispatch!(core, all_reduce(site, op, typed_mut::<T>(site, buffer)?))
+                dispatch!(core, all_reduce(site, op, typed_output::<T>(site, buffer)?))
             })
         })
     }
@@ -200,121 +220,134 @@ impl Communicator for ProcessGroup {
         input: Buffer<'_>,
         output: BufferMut<'_>,
         op: ReduceOp,
-    ) -> Outcome<()> {
-        let call = Call::over(Operation::ReduceScatter, input.element(), input.len()).reducing(op);
-        self.collective(call, |core, site| {
+    ) -> CollectiveResult<()> {
+        let call =
+            CallSignature::with_elements(Operation::ReduceScatter, input.element(), input.len())
+                .with_reduction(op);
+        self.run_collective(call, |core, site| {
             check_chunk(&core.peers, site, "output", output.len(), input.len())?;
             with_element!(input.element(), T => {
-                let output = typed_mut::<T>(site, output)?;
-                dispatch!(core, reduce_scatter(site, op, typed::<T>(site, input)?, output))
+                let output = typed_output::<T>(site, output)?;
+                dispatch!(core, reduce_scatter(site, op, typed_input::<T>(site, input)?, output))
             })
         })
     }
 
-    fn all_gather(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> Outcome<()> {
-        let call = Call::over(Operation::AllGather, output.element(), output.len());
-        self.collective(call, |core, site| {
+    fn all_gather(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> CollectiveResult<()> {
+        let call =
+            CallSignature::with_elements(Operation::AllGather, output.element(), output.len());
+        self.run_collective(call, |core, site| {
             check_chunk(&core.peers, site, "input", input.len(), output.len())?;
             with_element!(output.element(), T => {
-                let (input, output) = (typed::<T>(site, input)?, typed_mut::<T>(site, output)?);
-                let own = chunk_range(output.len(), core.peers.world, core.peers.rank);
-                output[own].copy_from_slice(input);
+                let (input, output) = (typed_input::<T>(site, input)?, typed_output::<T>(site, output)?);
+                let local_chunk = chunk_range(output.len(), core.peers.world_size, core.peers.rank);
+                output[local_chunk].copy_from_slice(input);
                 dispatch!(core, all_gather(site, output))
             })
         })
     }
 
-    fn all_to_all(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> Outcome<()> {
-        let call = Call::over(Operation::AllToAll, input.element(), input.len());
-        self.collective(call, |core, site| {
-            check_equal(site, input.len(), output.len())?;
-            let (len, world) = (input.len(), core.peers.world);
+    fn all_to_all(&mut self, input: Buffer<'_>, output: BufferMut<'_>) -> CollectiveResult<()> {
+        let call = CallSignature::with_elements(Operation::AllToAll, input.element(), input.len());
+        self.run_collective(call, |core, site| {
+            check_equal_lengths(site, input.len(), output.len())?;
+            let len = input.len();
+            let world = core.peers.world_size;
             if !len.is_multiple_of(world as usize) {
-                return invalid(site, format!("{len} elements are not {world} equal parts"));
+                return invalid_call(site, format!("{len} elements are not {world} equal parts"));
             }
+
             with_element!(input.element(), T => {
-                let (input, output) = (typed::<T>(site, input)?, typed_mut::<T>(site, output)?);
+                let (input, output) = (typed_input::<T>(site, input)?, typed_output::<T>(site, output)?);
                 dispatch!(core, all_to_all(site, input, output))
             })
         })
     }
 
-    fn broadcast(&mut self, buffer: BufferMut<'_>, root: Rank) -> Outcome<()> {
-        let call = Call::over(Operation::Broadcast, buffer.element(), buffer.len());
-        self.collective(call.with_detail(root.0), |core, site| {
+    fn broadcast(&mut self, buffer: BufferMut<'_>, root: Rank) -> CollectiveResult<()> {
+        let call =
+            CallSignature::with_elements(Operation::Broadcast, buffer.element(), buffer.len());
+        self.run_collective(call.with_detail(root.0), |core, site| {
             check_peer(&core.peers, site, root)?;
             with_element!(buffer.element(), T => {
-                dispatch!(core, broadcast(site, typed_mut::<T>(site, buffer)?, root.0))
+                dispatch!(core, broadcast(site, typed_output::<T>(site, buffer)?, root.0))
             })
         })
     }
 
-    fn send(&mut self, buffer: Buffer<'_>, to: Rank) -> Outcome<()> {
-        let call = Call::over(Operation::Send, buffer.element(), buffer.len()).with_detail(to.0);
-        let number = self.core.peers.link(to).map_or(0, |link| link.messages_sent);
-        self.run(CallSite { call, number }, |core, site| {
+    fn send(&mut self, buffer: Buffer<'_>, to: Rank) -> CollectiveResult<()> {
+        let call = CallSignature::with_elements(Operation::Send, buffer.element(), buffer.len())
+            .with_detail(to.0);
+        let number = self.core.peers.link_mut(to).map_or(0, |link| link.messages_sent);
+        self.run_call(NumberedCall { call, number }, |core, site| {
             check_peer(&core.peers, site, to)?;
             dispatch!(core, send(site, buffer.as_bytes(), to.0))?;
-            core.peers.link(to).into_iter().for_each(|link| link.messages_sent += 1);
+            core.peers.link_mut(to).into_iter().for_each(|link| link.messages_sent += 1);
             Ok(())
         })
     }
 
-    fn recv(&mut self, mut buffer: BufferMut<'_>, from: Rank) -> Outcome<()> {
-        let call = Call::over(Operation::Recv, buffer.element(), buffer.len()).with_detail(from.0);
-        let number = self.core.peers.link(from).map_or(0, |link| link.messages_received);
-        self.run(CallSite { call, number }, |core, site| {
+    fn recv(&mut self, mut buffer: BufferMut<'_>, from: Rank) -> CollectiveResult<()> {
+        let call = CallSignature::with_elements(Operation::Recv, buffer.element(), buffer.len())
+            .with_detail(from.0);
+        let number = self.core.peers.link_mut(from).map_or(0, |link| link.messages_received);
+        self.run_call(NumberedCall { call, number }, |core, site| {
             check_peer(&core.peers, site, from)?;
             dispatch!(core, recv(site, buffer.as_bytes_mut(), from.0))?;
-            core.peers.link(from).into_iter().for_each(|link| link.messages_received += 1);
+            core.peers.link_mut(from).into_iter().for_each(|link| link.messages_received += 1);
             Ok(())
         })
     }
 
-    fn barrier(&mut self) -> Outcome<()> {
-        self.collective(Call::plain(Operation::Barrier), |core, site| {
+    fn barrier(&mut self) -> CollectiveResult<()> {
+        self.run_collective(CallSignature::without_data(Operation::Barrier), |core, site| {
             dispatch!(core, barrier(site))
         })
     }
 
-    fn gather_bytes(&mut self, mine: &[u8]) -> Outcome<Vec<Vec<u8>>> {
-        self.collective(Call::plain(Operation::GatherBytes), |core, site| {
-            let most = core.peers.gather_bytes_max();
-            if mine.len() > most {
-                return invalid(site, format!("{} bytes, at most {most} are allowed", mine.len()));
+    fn gather_bytes(&mut self, local_payload: &[u8]) -> CollectiveResult<Vec<Vec<u8>>> {
+        self.run_collective(CallSignature::without_data(Operation::GatherBytes), |core, site| {
+            let max_bytes = core.peers.max_gather_bytes();
+            if local_payload.len() > max_bytes {
+                return invalid_call(
+                    site,
+                    format!("{} bytes, at most {max_bytes} are allowed", local_payload.len()),
+                );
             }
-            dispatch!(core, gather_bytes(site, mine, most))
+            dispatch!(core, gather_bytes(site, local_payload, max_bytes))
         })
     }
 
     fn reduce_lanes(
         &mut self,
         tree: &LaneTree,
-        partials: &[Partial<'_>],
+        partials: &[PartialSum<'_>],
         output: BufferMut<'_>,
-    ) -> Outcome<()> {
-        let call = Call::over(Operation::ReduceLanes, output.element(), output.len())
-            .reducing(ReduceOp::Sum)
-            .with_detail(tree.lanes());
-        self.collective(call, |core, site| {
+    ) -> CollectiveResult<()> {
+        let call =
+            CallSignature::with_elements(Operation::ReduceLanes, output.element(), output.len())
+                .with_reduction(ReduceOp::Sum)
+                .with_detail(tree.lanes());
+        self.run_collective(call, |core, site| {
             check_partials(&core.peers, site, tree, partials, output.len())?;
             with_element!(output.element(), T => {
                 let parts: Vec<&[T]> = partials
                     .iter()
-                    .map(|partial| typed::<T>(site, partial.data))
-                    .collect::<Outcome<_>>()?;
-                let output = typed_mut::<T>(site, output)?;
+                    .map(|partial| typed_input::<T>(site, partial.data))
+                    .collect::<CollectiveResult<_>>()?;
+                let output = typed_output::<T>(site, output)?;
                 dispatch!(core, reduce_lanes(site, tree, &parts, output))
             })
         })
     }
 
-    fn subgroup(&mut self, group: &Group) -> Outcome<Box<dyn Communicator>> {
-        let listening = self.listen_for(group);
+    fn subgroup(&mut self, group: &SubgroupSpec) -> CollectiveResult<Box<dyn Communicator>> {
+        let listen_result = self.listen_for_subgroup(group);
         // A rank that cannot take part sends an empty address, so that nobody waits for it.
-        let address = listening.as_ref().map(|(listener, _)| listener.address().to_string());
+        let address = listen_result.as_ref().map(|(listener, _)| listener.address().to_string());
         let addresses = self.gather_bytes(address.unwrap_or_default().as_bytes())?;
-        let (listener, place) = listening?;
+        let (listener, subgroup_rank) = listen_result?;
+
         let peers = group
             .ranks
             .iter()
@@ -325,16 +358,18 @@ impl Communicator for ProcessGroup {
                     message: format!("r{rank} does not take part: its address is `{text}`"),
                 })
             })
-            .collect::<Outcome<Vec<_>>>()?;
+            .collect::<CollectiveResult<Vec<_>>>()?;
+
         let options = GroupOptions {
             group: format!("{}/{}", self.options.group, group.name),
-            rank: Rank(place),
+            rank: Rank(subgroup_rank),
             world_size: group.ranks.len() as u32,
             ..self.options.clone()
         };
+
         let mut subgroup = listener.connect(options, &peers)?;
         subgroup.members = group.ranks.iter().map(|rank| self.members[*rank as usize]).collect();
-        self.recorder.join(&subgroup.name, subgroup.generation(), &subgroup.members);
+        self.recorder.register_group(&subgroup.name, subgroup.generation(), &subgroup.members);
         subgroup.set_recorder(self.recorder.clone());
         Ok(Box::new(subgroup))
     }
@@ -343,7 +378,7 @@ impl Communicator for ProcessGroup {
         self.core.peers.abort.clone()
     }
 
-    fn flight(&self) -> (&FlightRecorder, &[Rank]) {
+    fn flight_recorder(&self) -> (&FlightRecorder, &[Rank]) {
         (&self.recorder, &self.members)
     }
 }
@@ -351,11 +386,11 @@ impl Communicator for ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         // If the thread panics, the peers get an error: they see a broken connection.
-        if self.failed.is_none() && !std::thread::panicking() {
-            let call = Call::plain(Operation::Leave);
-            self.core.peers.leave(CallSite { call, number: self.number });
+        if self.first_error.is_none() && !std::thread::panicking() {
+            let call = CallSignature::without_data(Operation::Leave);
+            self.core.peers.leave(NumberedCall { call, number: self.collective_count });
         } else {
-            self.core.peers.abort.unwatch();
+            self.core.peers.abort.clear_connections();
         }
     }
 }

@@ -1,18 +1,21 @@
 //! Process groups: the communication between the ranks of a job.
 //!
-//! [`Communicator`] is the interface, [`ProcessGroup`] implements it over shared memory and TCP.
-//! Sums follow a fixed binary tree ([`LaneTree`]), so their bits depend on the data and never on
-//! timing; sums over lanes do not depend on the number of ranks either. If ranks make different
-//! calls, each of them gets an error instead of a hang. If a peer dies, the others get an error at
-//! once that names it. An [`AbortHandle`] ends all blocked calls. A collective has no timeout,
-//! because a slow rank is not a dead one.
+//! [`Communicator`] is the interface, and [`ProcessGroup`] implements it over shared memory and
+//! TCP.
+//!
+//! Sums follow a fixed binary tree ([`LaneTree`]), so results never depend on timing. Sums over
+//! *lanes*, the fixed slices of the global batch, do not depend on the number of ranks either.
+//!
+//! Mismatched calls give every rank an error instead of a hang. If a peer dies, the others
+//! immediately get an error that names it. An [`AbortHandle`] interrupts all blocked calls.
+//! Collectives have no timeout, because a slow rank may still be alive.
 
 #![deny(unsafe_code)]
 
 mod abort;
+mod backend;
 mod buffer;
 mod call;
-mod carrier;
 mod checks;
 mod communicator;
 mod error;
@@ -31,14 +34,14 @@ mod tcp;
 mod tests;
 
 pub use abort::AbortHandle;
+pub use backend::local_host_id;
 pub use buffer::{Buffer, BufferMut, ElementType};
-pub use call::{Call, CallSite, Operation, ReduceOp};
-pub use carrier::this_host;
-pub use communicator::{Communicator, Group, GroupOptions, Partial, Transport};
+pub use call::{CallSignature, NumberedCall, Operation, ReduceOp};
+pub use communicator::{Communicator, GroupOptions, PartialSum, SubgroupSpec, Transport};
 pub use error::CollectiveError;
 pub use flight::FlightRecorder;
 pub use group::ProcessGroup;
-pub use queue::{Queue, Turn, Work};
+pub use queue::{CollectiveQueue, CommunicatorGuard, WorkHandle};
 pub use sums::chunk::{CHUNK_ALIGNMENT, chunk_range};
 pub use sums::lane_fold::LaneFold;
 pub use sums::lane_tree::{LaneTree, Subtree};

@@ -1,35 +1,39 @@
-//! Counts the bytes that have arrived in a call. The flight recorder gets the number whenever the
-//! call blocks; a call that never blocks ends too early for anybody to ask.
+//! Counts the bytes received during a call. The count goes to the flight recorder only when the
+//! call blocks, since a call that never blocks finishes too quickly to be inspected.
 
 use crate::flight::{FlightRecorder, FlightToken};
 
-/// The bytes of the current call.
+/// The received-byte counter of the current call.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
-    /// Not yet recorded.
-    bytes: u64,
+pub(crate) struct ByteMeter {
+    /// Bytes not yet reported to the recorder.
+    unreported_bytes: u64,
     log: Option<(FlightRecorder, FlightToken)>,
 }
 
-impl Meter {
-    /// Begins to count for a call.
-    pub(crate) fn begin(&mut self, recorder: &FlightRecorder, token: FlightToken) {
-        self.bytes = 0;
+impl ByteMeter {
+    /// Resets the counter for a new call.
+    pub(crate) fn start_call(&mut self, recorder: &FlightRecorder, token: FlightToken) {
+        self.unreported_bytes = 0;
         match &mut self.log {
-            Some((known, last)) if known.is(recorder) => *last = token,
+            Some((current_recorder, current_token))
+                if current_recorder.shares_log_with(recorder) =>
+            {
+                *current_token = token
+            }
             log => *log = Some((recorder.clone(), token)),
         }
     }
 
-    /// So many more bytes have arrived.
-    pub(crate) fn count(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
+    /// Counts newly received bytes.
+    pub(crate) fn add_bytes(&mut self, bytes: usize) {
+        self.unreported_bytes += bytes as u64;
     }
 
-    /// Records the bytes; called before the call waits.
-    pub(crate) fn record(&mut self) {
-        if let (Some((recorder, token)), 1..) = (&self.log, self.bytes) {
-            recorder.moved(*token, std::mem::take(&mut self.bytes));
+    /// Reports the pending bytes to the recorder. Call this before blocking.
+    pub(crate) fn flush(&mut self) {
+        if let (Some((recorder, token)), 1..) = (&self.log, self.unreported_bytes) {
+            recorder.record_received(*token, std::mem::take(&mut self.unreported_bytes));
         }
     }
 }

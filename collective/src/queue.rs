@@ -1,8 +1,8 @@
-//! Asynchronous calls: a thread makes them, and each caller gets a handle.
+//! Runs collectives asynchronously on a background thread, and returns a handle for each.
 //!
-//! Calls run one after another in the order in which they were submitted, so all ranks must submit
-//! them in the same order. A call owns its buffers while it runs, and its handle returns them. So
-//! nobody can change a buffer during a reduction, and nothing is copied.
+//! Calls run sequentially in submission order, so all ranks must submit them in the same order. A
+//! call owns its buffers while it runs, and its handle returns them. This prevents changes during a
+//! reduction without copying.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::communicator::Communicator;
 use crate::error::CollectiveError;
 
-/// At most this many calls can wait; one more blocks. A training step usually has fewer.
-const CALLS_MAX: usize = 1024;
+/// Submitting blocks once this many calls are queued. A training step usually has fewer.
+const MAX_QUEUED_CALLS: usize = 1024;
 
 type Task = Box<dyn FnOnce(&mut dyn Communicator) + Send>;
 
@@ -23,64 +23,68 @@ type Task = Box<dyn FnOnce(&mut dyn Communicator) + Send>;
 ///
 /// In a group of one rank there is nothing to wait for, and calls run at once on the caller's
 /// thread.
-pub struct Queue {
-    state: Arc<State>,
+pub struct CollectiveQueue {
+    state: Arc<QueueState>,
     sender: Option<SyncSender<Task>>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct State {
+struct QueueState {
     communicator: Mutex<Box<dyn Communicator>>,
-    /// Calls that were submitted and have not ended.
-    open: Mutex<usize>,
+    /// The number of submitted calls that have not finished.
+    pending_calls: Mutex<usize>,
     idle: Condvar,
 }
 
-/// A submitted call.
-pub struct Work<R> {
+/// A handle to the result of a submitted call.
+pub struct WorkHandle<R> {
     result: Receiver<(Result<R, CollectiveError>, Duration)>,
 }
 
-/// The communicator itself, while no submitted call runs.
-pub struct Turn<'a>(MutexGuard<'a, Box<dyn Communicator>>);
+/// Exclusive access to the communicator, while no submitted call is running.
+pub struct CommunicatorGuard<'a>(MutexGuard<'a, Box<dyn Communicator>>);
 
-impl Queue {
+impl CollectiveQueue {
     /// Starts a thread for the calls of a communicator.
     ///
     /// # Errors
-    /// If the system refuses a thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start(communicator: Box<dyn Communicator>) -> Result<Self, CollectiveError> {
-        let alone = communicator.world_size() == 1;
-        let state = Arc::new(State {
+        let is_only_rank = communicator.world_size() == 1;
+        let state = Arc::new(QueueState {
             communicator: Mutex::new(communicator),
-            open: Mutex::new(0),
+            pending_calls: Mutex::new(0),
             idle: Condvar::new(),
         });
-        if alone {
+        if is_only_rank {
             return Ok(Self { state, sender: None, thread: None });
         }
-        let (sender, receiver) = sync_channel::<Task>(CALLS_MAX);
-        let for_thread = Arc::clone(&state);
+
+        let (sender, receiver) = sync_channel::<Task>(MAX_QUEUED_CALLS);
+        let thread_state = Arc::clone(&state);
         let thread = std::thread::Builder::new()
             .name("collective".to_owned())
             .spawn(move || {
                 for task in receiver {
-                    let mut communicator = lock(&for_thread.communicator);
-                    let ran = catch_unwind(AssertUnwindSafe(|| task(communicator.as_mut())));
-                    if ran.is_err() {
-                        // The panic is printed. The abort tells the peers, and later calls fail at
-                        // once, so that nobody waits.
+                    let mut communicator = lock(&thread_state.communicator);
+                    let task_result =
+                        catch_unwind(AssertUnwindSafe(|| task(communicator.as_mut())));
+                    if task_result.is_err() {
+                        // The panic has been printed. Aborting notifies the peers and fails later
+                        // calls immediately, so that nothing hangs.
                         communicator.abort_handle().abort("a collective of this rank panicked");
                     }
                     drop(communicator);
-                    let mut open = lock(&for_thread.open);
-                    *open -= 1;
-                    if *open == 0 {
-                        for_thread.idle.notify_all();
+
+                    let mut pending_calls = lock(&thread_state.pending_calls);
+                    *pending_calls -= 1;
+                    if *pending_calls == 0 {
+                        thread_state.idle.notify_all();
                     }
                 }
             })
             .map_err(|error| CollectiveError::socket("start a thread for collectives", error))?;
+
         Ok(Self { state, sender: Some(sender), thread: Some(thread) })
     }
 
@@ -88,60 +92,63 @@ impl Queue {
     pub fn submit<R: Send + 'static>(
         &self,
         call: impl FnOnce(&mut dyn Communicator) -> Result<R, CollectiveError> + Send + 'static,
-    ) -> Work<R> {
-        let (result, receiver) = channel();
+    ) -> WorkHandle<R> {
+        let (result_sender, receiver) = channel();
         let task: Task = Box::new(move |communicator| {
-            let begin = Instant::now();
-            let found = call(communicator);
+            let started_at = Instant::now();
+            let call_result = call(communicator);
             // If the handle was dropped, nobody needs the result.
-            let _ = result.send((found, begin.elapsed()));
+            let _ = result_sender.send((call_result, started_at.elapsed()));
         });
+
         match &self.sender {
             None => task(lock(&self.state.communicator).as_mut()),
             Some(sender) => {
-                *lock(&self.state.open) += 1;
+                *lock(&self.state.pending_calls) += 1;
                 if sender.send(task).is_err() {
-                    *lock(&self.state.open) -= 1;
+                    *lock(&self.state.pending_calls) -= 1;
                 }
             }
         }
-        Work { result: receiver }
+
+        WorkHandle { result: receiver }
     }
 
     /// Waits for all submitted calls, then gives access to the communicator for blocking calls.
-    pub fn turn(&self) -> Turn<'_> {
-        let mut open = lock(&self.state.open);
-        while *open > 0 {
-            open = self.state.idle.wait(open).unwrap_or_else(PoisonError::into_inner);
+    pub fn lock_when_idle(&self) -> CommunicatorGuard<'_> {
+        let mut pending_calls = lock(&self.state.pending_calls);
+        while *pending_calls > 0 {
+            pending_calls =
+                self.state.idle.wait(pending_calls).unwrap_or_else(PoisonError::into_inner);
         }
-        Turn(lock(&self.state.communicator))
+        CommunicatorGuard(lock(&self.state.communicator))
     }
 }
 
-impl Drop for Queue {
+impl Drop for CollectiveQueue {
     fn drop(&mut self) {
         drop(self.sender.take());
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, this was printed, and the handles returned errors.
+            // Any panic has already been printed, and the handles have returned errors.
             let _ = thread.join();
         }
     }
 }
 
-impl<R> Work<R> {
-    /// Waits for the end of the call; returns its result and how long it ran.
+impl<R> WorkHandle<R> {
+    /// Waits for the call to finish, and returns its result and duration.
     ///
     /// # Errors
-    /// The call's own.
+    /// Returns the call's error.
     pub fn wait(self) -> Result<(R, Duration), CollectiveError> {
-        let ended = || "the thread of this rank's collectives has ended".to_owned();
-        let (result, time) =
-            self.result.recv().map_err(|_| CollectiveError::Aborted { reason: ended() })?;
-        Ok((result?, time))
+        let exit_reason = || "the thread of this rank's collectives has ended".to_owned();
+        let (result, elapsed) =
+            self.result.recv().map_err(|_| CollectiveError::Aborted { reason: exit_reason() })?;
+        Ok((result?, elapsed))
     }
 }
 
-impl Deref for Turn<'_> {
+impl Deref for CommunicatorGuard<'_> {
     type Target = dyn Communicator;
 
     fn deref(&self) -> &Self::Target {
@@ -149,7 +156,7 @@ impl Deref for Turn<'_> {
     }
 }
 
-impl DerefMut for Turn<'_> {
+impl DerefMut for CommunicatorGuard<'_> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         self.0.as_mut()
     }

@@ -1,43 +1,43 @@
-//! How long a rank checks again and again for data before it sleeps until the kernel wakes it.
+//! Decides how long a rank busy-waits for data before it sleeps.
 //!
-//! Between two running ranks a small message takes less time than falling asleep and waking up. But
-//! this helps only if every rank of this host has its own core: otherwise the rank that checks uses
-//! the core of the rank that should send.
+//! A small message between two running ranks takes less time than sleeping and waking up. Spinning
+//! only helps if every rank on the host has its own core. Otherwise the spinning rank takes the
+//! core from the sender.
 
 use std::time::{Duration, Instant};
 
-/// The longest time: enough for several small messages, and negligible for longer waits.
-const MOST: Duration = Duration::from_micros(100);
-/// The shortest time, if nothing arrived in time before: enough for a few checks.
-const LEAST: Duration = Duration::from_micros(4);
+/// Long enough for several small messages, and negligible in longer waits.
+const MAX_SPIN: Duration = Duration::from_micros(100);
+/// The lower bound after repeated timeouts: long enough for a few polls.
+const MIN_SPIN: Duration = Duration::from_micros(4);
 
-/// The time for which a rank checks. It adapts to whether data arrived in time before.
+/// How long a rank spins. The limit grows when data arrives in time and shrinks when it does not.
 #[derive(Debug)]
-pub(crate) struct SpinTime {
-    /// Absent if there are more ranks than cores: then a rank does not spin.
+pub(crate) struct SpinBudget {
+    /// `None` disables spinning, when there are more ranks than cores.
     limit: Option<Duration>,
 }
 
-impl SpinTime {
-    /// For so many ranks on this host.
+impl SpinBudget {
+    /// Creates the budget for a host with `ranks` ranks.
     pub(crate) fn new(ranks: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { limit: (ranks <= cores).then_some(MOST) }
+        Self { limit: (ranks <= cores).then_some(MAX_SPIN) }
     }
 
-    /// When to stop, if a rank begins now.
-    pub(crate) fn begin(&self) -> Option<Instant> {
+    /// Returns the deadline for a spin that starts now.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.limit.map(|limit| Instant::now() + limit)
     }
 
-    /// Data arrived in time. Returns when to stop, if the rank begins again now.
-    pub(crate) fn succeeded(&mut self) -> Option<Instant> {
-        self.limit = self.limit.map(|limit| (limit * 2).min(MOST));
-        self.begin()
+    /// Records that data arrived in time, and returns the deadline for a new spin.
+    pub(crate) fn record_success(&mut self) -> Option<Instant> {
+        self.limit = self.limit.map(|limit| (limit * 2).min(MAX_SPIN));
+        self.deadline()
     }
 
-    /// No data arrived in time.
-    pub(crate) fn failed(&mut self) {
-        self.limit = self.limit.map(|limit| (limit / 2).max(LEAST));
+    /// Records that no data arrived in time.
+    pub(crate) fn record_timeout(&mut self) {
+        self.limit = self.limit.map(|limit| (limit / 2).max(MIN_SPIN));
     }
 }

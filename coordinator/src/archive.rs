@@ -10,5 +10,5 @@ mod segments;
 pub(crate) use archiver::Archiver;
 pub use fill::FillArchiveError;
 pub(crate) use fill::fill_archive;
-pub(crate) use loader::Loader;
-pub(crate) use segments::Segments;
+pub(crate) use loader::ArchiveLoader;
+pub(crate) use segments::SegmentStore;

@@ -15,5 +15,5 @@ mod pending;
 mod recorder;
 
 pub(crate) use self::log::AuditLog;
-pub(crate) use self::pending::{Appender, Attempt, who_is_refused};
+pub(crate) use self::pending::{AuditAppender, AuditedCommand, rejected_actor};
 pub(crate) use self::recorder::AuditRecorder;

@@ -6,105 +6,121 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
-use api::caller::{Caller, Front};
-use api::cleanup::{CLASS_TAG, Rules};
+use api::caller::{Caller, Frontend};
+use api::cleanup::{CleanupRules, STORAGE_CLASS_TAG};
 use api::config::StoreSection;
 use api::protocol::command::Command;
 use api::random::random_hex;
-use coordinator_core::cleanup::{self, Candidate};
-use coordinator_core::{Millis, Refusal};
+use coordinator_core::cleanup::{self, ExpiredRecord};
+use coordinator_core::{Millis, Rejection};
 use store::keys;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 use crate::raft_node::RaftHandle;
 
 /// How soon a changed rule is noticed.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the rules are applied, unless a rule has a shorter period. Each round reads all
 /// records.
-const ROUND: Duration = Duration::from_secs(3600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// After this time, all records are read again: a new one that refers to a candidate may have been archived.
-const TRUSTED_FOR: Duration = Duration::from_secs(60);
+const MAX_SCAN_AGE: Duration = Duration::from_secs(60);
 
 /// Returns the version of the records, and the items that `rules` would clean up at that version.
-pub(crate) async fn candidates(
+pub(crate) async fn find_candidates(
     raft: &RaftHandle,
-    rules: BTreeMap<String, Rules>,
-) -> Result<(u64, Vec<Candidate>), Refusal> {
+    rules: BTreeMap<String, CleanupRules>,
+) -> Result<(u64, Vec<ExpiredRecord>), Rejection> {
     let records = raft.records();
-    store::off_runtime(move || async move {
-        Ok((records.applied(), cleanup::candidates(&records, &rules, Millis(api::now_ms()))?))
+    store::run_off_runtime(move || async move {
+        Ok((
+            records.applied_index(),
+            cleanup::find_candidates(&records, &rules, Millis(api::now_ms()))?,
+        ))
     })
     .await
 }
 
 /// Applies the rules periodically, until the future is dropped.
-pub(crate) async fn run(raft: RaftHandle, leadership: Leadership, store: StoreSection) {
-    let (mut applied, mut last) = (BTreeMap::new(), Instant::now());
+pub(crate) async fn run(raft: RaftHandle, leadership: LeaderHandle, store: StoreSection) {
+    let mut applied_rules = BTreeMap::new();
+    let mut last_round_at = Instant::now();
     'rounds: loop {
-        tokio::time::sleep(POLL).await;
-        let rules = cleanup::rules(&raft.records());
-        let Some(shortest) = rules.values().filter_map(Rules::shortest).min() else { continue };
-        if rules == applied && last.elapsed() < shortest.0.min(ROUND) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let rules = cleanup::rules_by_project(&raft.records());
+        let Some(shortest_period) = rules.values().filter_map(CleanupRules::min_age).min() else {
+            continue;
+        };
+        if rules == applied_rules
+            && last_round_at.elapsed() < shortest_period.0.min(CLEANUP_INTERVAL)
+        {
             continue;
         }
 
-        let (version, all) = candidates(&raft, rules.clone()).await.unwrap_or_else(|error| {
-            warn!(%error, "cannot apply the rules for old runs and models");
-            (0, Vec::new())
-        });
-        let read = Instant::now();
+        let (version, all_candidates) =
+            find_candidates(&raft, rules.clone()).await.unwrap_or_else(|error| {
+                warn!(%error, "cannot apply the rules for old runs and models");
+                (0, Vec::new())
+            });
+        let scanned_at = Instant::now();
 
-        for one in all.iter().filter(|one| one.is_free) {
-            let (records, item) = (raft.records(), &one.item);
+        for candidate in all_candidates.iter().filter(|candidate| candidate.is_unreferenced) {
+            let records = raft.records();
+            let item = &candidate.item;
             // When an administrator withdraws a rule, that must take effect before the round ends.
-            if cleanup::rules(&records) != rules || read.elapsed() > TRUSTED_FOR {
+            if cleanup::rules_by_project(&records) != rules || scanned_at.elapsed() > MAX_SCAN_AGE {
                 continue 'rounds;
             }
-            if one.is_still_unused(&records, version) {
-                match apply(&leadership, &store, one).await {
-                    Ok(done) => {
-                        info!(project = item.project, "{done} the old {} `{}`", item.kind, item.id)
+            if candidate.is_still_unused(&records, version) {
+                match clean_up(&leadership, &store, candidate).await {
+                    Ok(verb) => {
+                        info!(project = item.project, "{verb} the old {} `{}`", item.kind, item.id)
                     }
                     Err(error) => warn!(%error, "cannot clean up the {} `{}`", item.kind, item.id),
                 }
             }
         }
 
-        (applied, last) = (rules, Instant::now());
+        applied_rules = rules;
+        last_round_at = Instant::now();
     }
 }
 
-async fn apply(
-    leadership: &Leadership,
+async fn clean_up(
+    leadership: &LeaderHandle,
     store: &StoreSection,
-    Candidate { item, model_folder, .. }: &Candidate,
+    ExpiredRecord { item, model_folder, .. }: &ExpiredRecord,
 ) -> Result<&'static str, Box<dyn Error + Send + Sync>> {
     let (name, folders) = match model_folder {
         Some(folder) => (item.id.clone(), vec![folder.clone()]),
-        None => (format!("@{}", item.id), keys::owned(&item.id.parse()?).to_vec()),
+        None => (format!("@{}", item.id), keys::non_model_folders(&item.id.parse()?).to_vec()),
     };
 
     let kind = item.kind.clone();
-    let (done, command) = match &item.storage_class {
+    let (verb, command) = match &item.storage_class {
         None => ("deleted", Command::Delete { kind, name, when_unused: false }),
         Some(class) => {
             for folder in folders {
-                let large = store::move_to_class(store, &folder, class).await?;
-                if large > 0 {
-                    warn!(folder, objects = large, "objects above 5 GiB keep their storage class");
+                let skipped_large_objects =
+                    store::move_to_storage_class(store, &folder, class).await?;
+                if skipped_large_objects > 0 {
+                    warn!(
+                        folder,
+                        objects = skipped_large_objects,
+                        "objects above 5 GiB keep their storage class"
+                    );
                 }
             }
-            let set = [(CLASS_TAG.to_owned(), class.clone())].into();
+            let set = [(STORAGE_CLASS_TAG.to_owned(), class.clone())].into();
             ("moved", Command::Tag { kind, name, set, remove: Vec::new() })
         }
     };
 
-    let caller = Caller::token("cleanup").at(Front::Cluster, None);
+    let caller = Caller::with_cluster_token("cleanup").with_source(Frontend::Cluster, None);
     let request_id = format!("cleanup-{}", random_hex::<16>()?);
-    let answer = leadership.request(caller, command, request_id).await;
-    answer.map(|_| done).map_err(|status| status.message().into())
+    let response = leadership.request(caller, command, request_id).await;
+    response.map(|_| verb).map_err(|status| status.message().into())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use api::Secret;
 use api::config::{ClusterConfig, ConfigError};
 use api::random::random_u64;
-use api::units::Span;
+use api::units::TimeSpan;
 use coordinator_core::LeaderOptions;
 use gateway::GatewayOptions;
 use store::{SigningKeys, Store};
@@ -20,37 +20,37 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::FillArchiveError;
-use crate::archive::{Archiver, Loader, Segments, fill_archive};
+use crate::archive::{ArchiveLoader, Archiver, SegmentStore, fill_archive};
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
 use crate::flight::FlightLogCollector;
-use crate::http::{HttpFront, HttpUrl};
-use crate::index::Index;
-use crate::leader::commands::Validate;
+use crate::http::{HttpFrontend, HttpUrl};
+use crate::index::RecordIndex;
+use crate::leader::commands::JobValidator;
 use crate::leader::gc::GarbageCollector;
 use crate::leader::leader_loop::LeaderLoop;
-use crate::leader::leadership::Leaderships;
+use crate::leader::leadership::LeaderHandleWatch;
 use crate::leader::term::TermOptions;
 use crate::logs::log_stream::LogSources;
-use crate::prometheus::Numbers;
-use crate::queues::Queues;
+use crate::prometheus::MetricsCollector;
+use crate::queues::EndpointQueues;
 use crate::raft_node::{
-    FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus, StartError,
+    RaftFolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStartError, RaftStatus,
     is_token_retired,
 };
 use crate::readiness::log_readiness;
-use crate::rpc::forward::Forwarder;
-use crate::rpc::peers::{Peers, no_majority};
-use crate::rpc::server::{Services, refuse_all};
+use crate::rpc::forward::LeaderForwarder;
+use crate::rpc::peers::{PeerClients, no_majority_error};
+use crate::rpc::server::{GrpcServices, reject_all_requests};
 use crate::rpc::token::TokenCheck;
 use crate::task_handlers::TaskHandlers;
 
 /// Number of heartbeats that a worker sends during `worker_lease`.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 /// How long open connections get to close when the coordinator stops.
-const DRAIN_WAIT: Duration = Duration::from_secs(2);
+const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long deletions of old checkpoints get to finish when the coordinator stops.
-const GC_WAIT: Duration = Duration::from_secs(10);
+const GC_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The inputs needed to start a coordinator.
 pub struct CoordinatorOptions {
@@ -60,38 +60,38 @@ pub struct CoordinatorOptions {
     /// shares them with its frontends and handlers.
     pub keys: SigningKeys,
     /// Checks a job against the schema of its algorithm, which this crate does not know.
-    pub validate: Validate,
+    pub validate_job: JobValidator,
     /// An already bound listener. With `None`, the coordinator listens on the configured address.
     pub listener: Option<TcpListener>,
     /// Whether the coordinator may delete unreferenced files and start the work that records
     /// request. `false` makes it read-only.
     pub is_active: bool,
     /// The services on the HTTP port other than the model endpoints.
-    pub fronts: gateway::Fronts,
+    pub frontends: gateway::Frontends,
     /// The handlers for slow tasks that records can request.
     pub handlers: TaskHandlers,
 }
 
 /// Checks for free disk space by writing and deleting a small file.
-fn has_room(folder: &Path) -> Result<(), CoordinatorError> {
+fn check_disk_space(folder: &Path) -> Result<(), CoordinatorError> {
     let path = folder.join("raft").join("room");
-    let written = std::fs::File::create(&path).and_then(|mut file| {
-        file.write_all(&vec![0; ROOM_BYTES])?;
+    let write_result = std::fs::File::create(&path).and_then(|mut file| {
+        file.write_all(&vec![0; MIN_FREE_BYTES])?;
         file.sync_all()
     });
     let _ = std::fs::remove_file(&path);
-    written.map_err(|cause| {
-        let source = FolderError::Io { action: "write to", path, cause }.into();
+    write_result.map_err(|cause| {
+        let source = RaftFolderError::Io { action: "write to", path, cause }.into();
         CoordinatorError::Raft { dir: folder.to_owned(), source: Box::new(source) }
     })
 }
 
 /// The free disk space that a coordinator needs to continue.
-const ROOM_BYTES: usize = 1 << 20;
+const MIN_FREE_BYTES: usize = 1 << 20;
 /// How often a coordinator with a full disk checks for free space.
-const ROOM_POLL: Duration = Duration::from_secs(1);
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One coordinator of a cluster.
+/// The entry point for starting, running and restoring a coordinator.
 #[derive(Debug)]
 pub struct Coordinator;
 
@@ -105,81 +105,97 @@ impl Coordinator {
         options: CoordinatorOptions,
         shutdown: CancellationToken,
     ) -> Result<(), CoordinatorError> {
-        let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
-            options;
+        let CoordinatorOptions {
+            config,
+            keys,
+            validate_job,
+            listener,
+            is_active,
+            frontends,
+            handlers,
+        } = options;
         config.validate()?;
 
         // Check before any port is open. Coordinators with a pre-bound listener skip this, because
         // they start together and would wait for each other.
-        if listener.is_none() && is_token_retired(&config, &keys.token()).await {
+        if listener.is_none() && is_token_retired(&config, &keys.current_token()).await {
             return Err(CoordinatorError::RetiredToken);
         }
 
         // Both ports stay open while the disk is full.
         let (listener, address) = bind(&config, listener)?;
-        let listener = || {
-            let failed = |source| CoordinatorError::Listen { address: address.into(), source };
-            listener.try_clone().map_err(failed)
+        let clone_listener = || {
+            let listen_error =
+                |source| CoordinatorError::Listen { address: address.into(), source };
+            listener.try_clone().map_err(listen_error)
         };
-        let start = |http: &mut Option<HttpFront>| {
-            let listener = Some(listener()?);
-            let (config, keys, validate) = (config.clone(), keys.clone(), validate.clone());
-            let (fronts, handlers) = (fronts.clone(), handlers.clone());
+        let start = |http: &mut Option<HttpFrontend>| {
+            let listener = Some(clone_listener()?);
+            let config = config.clone();
+            let keys = keys.clone();
+            let validate_job = validate_job.clone();
+            let frontends = frontends.clone();
+            let handlers = handlers.clone();
             let options = CoordinatorOptions {
                 config,
                 keys,
-                validate,
+                validate_job,
                 listener,
                 is_active,
-                fronts,
+                frontends,
                 handlers,
             };
-            Self::start_with(options, http)
+            Self::start_reusing_http(options, http)
         };
 
-        let (dir, node) = (&config.cluster.dir, config.coordinator.node);
+        let dir = &config.cluster.dir;
+        let node = config.coordinator.node;
         let mut handle = start(&mut None)?;
         loop {
-            let ended = tokio::select! {
+            let exit_result = tokio::select! {
                 () = shutdown.cancelled() => return handle.stop().await,
-                ended = handle.ended() => ended,
+                exit_result = handle.wait_for_exit() => exit_result,
             };
-            let Err(mut full) = ended else { return Ok(()) };
+            let Err(mut last_error) = exit_result else { return Ok(()) };
 
             let mut http = handle.http.take();
-            let text = format!(
+            let message = format!(
                 "the disk of coordinator {node} is full: free some space in `{}`, and it continues",
                 dir.display()
             );
-            let mut refusing = None;
+            let mut rejecting_server = None;
             handle = loop {
-                if !full.is_disk_full() {
-                    return Err(full);
+                if !last_error.is_disk_full() {
+                    return Err(last_error);
                 }
-                if refusing.is_none() {
-                    error!(error = %full, "{text}");
-                    refusing = Some(refuse_all(&config, listener()?, no_majority(text.clone()))?);
+                if rejecting_server.is_none() {
+                    error!(error = %last_error, "{message}");
+                    rejecting_server = Some(reject_all_requests(
+                        &config,
+                        clone_listener()?,
+                        no_majority_error(message.clone()),
+                    )?);
                 }
 
                 tokio::select! {
                     () = shutdown.cancelled() => return Ok(()),
-                    () = tokio::time::sleep(ROOM_POLL) => {}
+                    () = tokio::time::sleep(DISK_POLL_INTERVAL) => {}
                 }
                 // The Raft log can often be opened even though there is no space for the next
                 // entry.
-                if let Err(error) = has_room(dir) {
-                    full = error;
+                if let Err(error) = check_disk_space(dir) {
+                    last_error = error;
                     continue;
                 }
 
-                if let Some(refusing) = refusing.take() {
-                    refusing.abort();
+                if let Some(rejecting_server) = rejecting_server.take() {
+                    rejecting_server.abort();
                     // An aborted task returns an error, which is expected.
-                    let _ = refusing.await;
+                    let _ = rejecting_server.await;
                 }
                 match start(&mut http) {
-                    Ok(started) => break started,
-                    Err(error) => full = error,
+                    Ok(new_handle) => break new_handle,
+                    Err(error) => last_error = error,
                 }
             };
         }
@@ -191,7 +207,7 @@ impl Coordinator {
     /// # Errors
     /// If the configuration, the address, the store or the Raft folder cannot be used.
     pub fn start(options: CoordinatorOptions) -> Result<CoordinatorHandle, CoordinatorError> {
-        Self::start_with(options, &mut None)
+        Self::start_reusing_http(options, &mut None)
     }
 
     /// Gives a stopped single-coordinator cluster a long history, for benchmarks. `lines` use the
@@ -208,10 +224,10 @@ impl Coordinator {
         }
 
         let store = Store::open(&config.store, &config.store_uri())?;
-        let (raft, _) = start_raft(config, &SigningKeys::of_token(Secret::new("unused")))?;
-        let filled = fill_archive(&raft, store, lines).await;
+        let (raft, _) = start_raft(config, &SigningKeys::from_token(Secret::new("unused")))?;
+        let result = fill_archive(&raft, store, lines).await;
         raft.stop().await;
-        filled
+        result
     }
 
     /// Creates a coordinator's Raft folder from the records in a backup. `term` is the Raft term in
@@ -223,25 +239,32 @@ impl Coordinator {
         config: &ClusterConfig,
         records: coordinator_core::Records,
         term: u64,
-        origin: &coordinator_core::restored::Restored,
+        restore_marker: &coordinator_core::restored::RestoreMarker,
         token_id: &str,
     ) -> Result<(), CoordinatorError> {
-        let options = raft_options(config, &SigningKeys::of_token(Secret::new("unused")))?;
-        crate::raft_node::restore(&options, records, term, origin, token_id).map_err(|error| {
-            CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) }
-        })
+        let options = raft_options(config, &SigningKeys::from_token(Secret::new("unused")))?;
+        crate::raft_node::restore(&options, records, term, restore_marker, token_id).map_err(
+            |error| CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) },
+        )
     }
 
     /// Starts a coordinator. If `http` holds the HTTP port of a coordinator that has ended, the new
     /// one takes it over.
-    fn start_with(
+    fn start_reusing_http(
         options: CoordinatorOptions,
-        http: &mut Option<HttpFront>,
+        http: &mut Option<HttpFrontend>,
     ) -> Result<CoordinatorHandle, CoordinatorError> {
-        let CoordinatorOptions { config, keys, validate, listener, is_active, fronts, handlers } =
-            options;
+        let CoordinatorOptions {
+            config,
+            keys,
+            validate_job,
+            listener,
+            is_active,
+            frontends,
+            handlers,
+        } = options;
         config.validate()?;
-        let token = keys.token();
+        let token = keys.current_token();
         if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
             return Err(CoordinatorError::Token);
         }
@@ -250,42 +273,43 @@ impl Coordinator {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (listener, address) = bind(&config, listener)?;
         let uri = config.store_uri();
-        let unusable =
+        let store_error =
             |error| CoordinatorError::Store { uri: uri.clone(), source: Box::new(error) };
-        let store = Store::open(&config.store, &uri).map_err(unusable)?;
-        let queues = Queues::new(&config).map_err(unusable)?;
-        let features = crate::features::options(&config, store.clone())?;
+        let store = Store::open(&config.store, &uri).map_err(store_error)?;
+        let queues = EndpointQueues::new(&config).map_err(store_error)?;
+        let features = crate::features::feature_store_config(&config, store.clone())?;
 
         let (raft, raft_service) = start_raft(&config, &keys)?;
         let folder = config.cluster.dir.join("raft").join(config.coordinator.node.to_string());
-        let index = Index::open(&folder, &config.cluster.id)
+        let index = RecordIndex::open(&folder, &config.cluster.id)
             .map_err(|error| CoordinatorError::Serve(error.to_string()))?;
 
         let shutdown = CancellationToken::new();
         if is_active {
-            let saving = crate::token_file::follow(keys.clone(), config.cluster.token_file.clone());
-            tokio::spawn(shutdown.clone().run_until_cancelled_owned(saving));
+            let token_file_task =
+                crate::token_file::sync_token_file(keys.clone(), config.cluster.token_file.clone());
+            tokio::spawn(shutdown.clone().run_until_cancelled_owned(token_file_task));
         }
 
         let (leaderships_sender, leaderships) = watch::channel(None);
         let node = config.coordinator.node;
-        let loader = Loader::new(index.clone(), Segments(store.clone()));
-        raft.attach(loader.clone());
-        let loading = Arc::clone(&loader).run(raft.clone(), is_active, shutdown.clone());
-        let after = config.coordinator.archive_after.0;
-        let archiver = Archiver { raft: raft.clone(), loader, after };
+        let loader = ArchiveLoader::new(index.clone(), SegmentStore(store.clone()));
+        raft.attach_archive(loader.clone());
+        let loader_task = Arc::clone(&loader).run(raft.clone(), is_active, shutdown.clone());
+        let archive_after = config.coordinator.archive_after.0;
+        let archiver = Archiver { raft: raft.clone(), loader, archive_after };
 
         let gc = {
             let raft = raft.clone();
             GarbageCollector::new(store.clone(), move || raft.records())
         };
         let flight_logs =
-            Arc::new(FlightLogCollector { store: store.clone(), questions: Arc::default() });
-        let (audit, audit_log) =
-            (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), is_active));
+            Arc::new(FlightLogCollector { store: store.clone(), queries: Arc::default() });
+        let audit = frontends.audit.clone();
+        let audit_log = AuditLog::new(store.clone(), raft.clone(), is_active);
 
         let options = TermOptions {
-            issues_keys: !config.store.s3.role.is_empty(),
+            issues_store_keys: !config.store.s3.role.is_empty(),
             audit: audit.clone(),
             audit_log: audit_log.clone(),
             leader: leader_options(&config, is_active),
@@ -303,61 +327,66 @@ impl Coordinator {
             queues: queues.clone(),
             store: config.store_section(),
             features,
-            leaderships: leaderships_sender,
+            leadership_tx: leaderships_sender,
         };
 
-        let peers = Peers::new(&config, raft.clone());
-        let routed = fronts.routed.clone();
+        let peers = PeerClients::new(&config, raft.clone());
+        let frontend_routes = frontends.path_routes.clone();
         let http = match http.take() {
             Some(http) => {
-                http.follow(raft.clone());
+                http.switch_raft(raft.clone());
                 http
             }
             None => {
-                let front = GatewayOptions {
+                let gateway_options = GatewayOptions {
                     listen: config.http.listen,
                     tls: config.tls.clone(),
                     keys: keys.clone(),
-                    section: config.http.clone(),
+                    http: config.http.clone(),
                     serve: config.serve.clone(),
-                    fronts,
-                    metrics: gateway::Collector::default(),
+                    frontends,
+                    metrics: gateway::MetricsCollector::default(),
                 };
-                HttpFront::open(front, raft.clone(), &queues, config.store_section())
+                HttpFrontend::open(gateway_options, raft.clone(), &queues, config.store_section())
             }
         };
 
-        let numbers =
-            Numbers { raft: raft.clone(), leaderships: leaderships.clone(), index: index.clone() };
-        leader_loop.options.http =
-            HttpUrl { listen: Arc::clone(&http.address), own: config.own_address().cloned() };
-        http.metrics.set(move || numbers.clone().collect());
+        let metrics_source = MetricsCollector {
+            raft: raft.clone(),
+            leaderships: leaderships.clone(),
+            index: index.clone(),
+        };
+        leader_loop.options.http = HttpUrl {
+            listen: Arc::clone(&http.address),
+            grpc_address: config.own_address().cloned(),
+        };
+        http.metrics.set_source(move || metrics_source.clone().collect());
 
         let peers = Arc::new(peers);
-        let forwarder = Forwarder {
+        let forwarder = LeaderForwarder {
             leaderships: leaderships.clone(),
             peers: Arc::clone(&peers),
             raft: raft.clone(),
         };
         let audit_recorder = AuditRecorder::new(audit.clone(), forwarder.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(audit_recorder.clone().run()));
-        http.features.follow(forwarder.clone());
-        let reporting = crate::queues::reports::send(forwarder.clone());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(reporting));
+        http.features.set_forwarder(forwarder.clone());
+        let queue_report_task = crate::queues::reports::run_reporter(forwarder.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(queue_report_task));
         http.connect(forwarder, shutdown.clone());
 
-        let services = Services {
+        let services = GrpcServices {
             audit,
             audit_log,
             audit_recorder: audit_recorder.clone(),
             http: Arc::clone(&http.address),
-            for_keys: (http.gate.clone(), Arc::clone(&http.routes)),
-            fronts: routed.layer(axum::Extension(http.gate.clone())),
+            http_state: (http.gate.clone(), Arc::clone(&http.routes)),
+            frontend_routes: frontend_routes.layer(axum::Extension(http.gate.clone())),
             cluster_id: config.cluster.id.clone(),
-            token: TokenCheck::new(keys),
+            token_check: TokenCheck::new(keys),
             index,
             gc: gc.clone(),
-            validate,
+            validate: validate_job,
             leaderships: leaderships.clone(),
             peers,
             logs: LogSources { store, window: Arc::default(), raft: raft.clone() },
@@ -369,16 +398,16 @@ impl Coordinator {
 
         let readiness = log_readiness(raft.watch_status(), config.coordinator.clone(), address);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(readiness));
-        tokio::spawn(loading);
+        tokio::spawn(loader_task);
 
-        let parts = Parts {
-            leading: tokio::spawn(leader_loop.run(shutdown.clone())),
+        let tasks = CoordinatorTasks {
+            leader_loop: tokio::spawn(leader_loop.run(shutdown.clone())),
             gc,
             server,
             raft: raft.clone(),
             shutdown: shutdown.clone(),
         };
-        let main = Some(tokio::spawn(parts.supervise()));
+        let supervisor = Some(tokio::spawn(tasks.supervise()));
         Ok(CoordinatorHandle {
             address,
             raft,
@@ -386,7 +415,7 @@ impl Coordinator {
             shutdown,
             audit_recorder,
             http: Some(http),
-            main,
+            supervisor,
         })
     }
 }
@@ -395,17 +424,17 @@ impl Coordinator {
 pub struct CoordinatorHandle {
     address: SocketAddr,
     raft: RaftHandle,
-    leaderships: Leaderships,
+    leaderships: LeaderHandleWatch,
     shutdown: CancellationToken,
     audit_recorder: AuditRecorder,
     /// `None` once the coordinator has stopped.
-    http: Option<HttpFront>,
+    http: Option<HttpFrontend>,
     /// `None` once the task has been joined.
-    main: Option<Main>,
+    supervisor: Option<SupervisorTask>,
 }
 
 /// The task that supervises all others.
-type Main = JoinHandle<Result<(), CoordinatorError>>;
+type SupervisorTask = JoinHandle<Result<(), CoordinatorError>>;
 
 impl CoordinatorHandle {
     /// Returns the address on which the coordinator listens.
@@ -432,23 +461,24 @@ impl CoordinatorHandle {
     ///
     /// # Errors
     /// Fails if the coordinator stops first.
-    pub async fn ready(&mut self) -> Result<(), CoordinatorError> {
-        let (mut status, mut leaderships) = (self.raft.watch_status(), self.leaderships.clone());
+    pub async fn wait_until_ready(&mut self) -> Result<(), CoordinatorError> {
+        let mut status = self.raft.watch_status();
+        let mut leaderships = self.leaderships.clone();
         loop {
-            let leads = leaderships.borrow_and_update().is_some();
+            let is_leading = leaderships.borrow_and_update().is_some();
             let (leader, node) = {
                 let status = status.borrow_and_update();
                 (status.leader, status.node)
             };
 
-            if leads || leader.is_some_and(|leader| leader != node) {
+            if is_leading || leader.is_some_and(|leader| leader != node) {
                 return Ok(());
             }
             tokio::select! {
                 _ = status.changed() => {}
                 Ok(()) = leaderships.changed() => {}
-                ended = joined(&mut self.main) => {
-                    ended?;
+                exit_result = join_supervisor(&mut self.supervisor) => {
+                    exit_result?;
                     return Err(CoordinatorError::Serve("it was stopped".into()));
                 }
             }
@@ -459,21 +489,21 @@ impl CoordinatorHandle {
     ///
     /// # Errors
     /// Returns the error with which the coordinator ended.
-    pub async fn ended(&mut self) -> Result<(), CoordinatorError> {
-        joined(&mut self.main).await
+    pub async fn wait_for_exit(&mut self) -> Result<(), CoordinatorError> {
+        join_supervisor(&mut self.supervisor).await
     }
 
-    /// Stops the coordinator. Workers and clients are told to use another one.
+    /// Stops the coordinator, and notifies workers and clients to use another one.
     ///
     /// # Errors
     /// If it had already ended with an error.
     pub async fn stop(&mut self) -> Result<(), CoordinatorError> {
         if !self.shutdown.is_cancelled() {
-            self.audit_recorder.hurry().await;
+            self.audit_recorder.flush().await;
         }
         self.shutdown.cancel();
         self.http = None;
-        joined(&mut self.main).await
+        join_supervisor(&mut self.supervisor).await
     }
 }
 
@@ -490,23 +520,23 @@ impl fmt::Debug for CoordinatorHandle {
 }
 
 /// Waits for the supervisor task, and returns at once if it was already joined.
-async fn joined(main: &mut Option<Main>) -> Result<(), CoordinatorError> {
-    let Some(task) = main else { return Ok(()) };
-    let ended = task.await;
-    *main = None;
-    ended.unwrap_or_else(|panic| Err(CoordinatorError::Serve(panic.to_string())))
+async fn join_supervisor(supervisor: &mut Option<SupervisorTask>) -> Result<(), CoordinatorError> {
+    let Some(task) = supervisor else { return Ok(()) };
+    let exit_result = task.await;
+    *supervisor = None;
+    exit_result.unwrap_or_else(|panic| Err(CoordinatorError::Serve(panic.to_string())))
 }
 
 /// The running tasks of a coordinator.
-struct Parts {
-    leading: JoinHandle<()>,
+struct CoordinatorTasks {
+    leader_loop: JoinHandle<()>,
     gc: GarbageCollector,
     server: JoinHandle<()>,
     raft: RaftHandle,
     shutdown: CancellationToken,
 }
 
-impl Parts {
+impl CoordinatorTasks {
     /// Waits until one of the tasks ends, then ends the others in order.
     async fn supervise(mut self) -> Result<(), CoordinatorError> {
         let mut server_ended = false;
@@ -514,9 +544,9 @@ impl Parts {
             biased;
             // Check this first, because the server also ends on shutdown, and that is not an error.
             () = self.shutdown.cancelled() => Ok(()),
-            ended = &mut self.server => {
+            exit_result = &mut self.server => {
                 server_ended = true;
-                let error = ended.err().map_or("without an error".into(), |panic| panic.to_string());
+                let error = exit_result.err().map_or("without an error".into(), |panic| panic.to_string());
                 Err(CoordinatorError::Serve(error))
             }
             reason = self.raft.stopped() => {
@@ -533,12 +563,14 @@ impl Parts {
         self.shutdown.cancel();
         // Stop the leader loop first, so that workers and clients are notified before their
         // connections close.
-        if self.leading.await.is_err() {
+        if self.leader_loop.await.is_err() {
             warn!("the leader loop ended with a panic");
         }
         // Stop Raft next, so that the other coordinators elect a new leader soon.
-        tokio::join!(self.raft.stop(), self.gc.finish(GC_WAIT));
-        if !server_ended && tokio::time::timeout(DRAIN_WAIT, &mut self.server).await.is_err() {
+        tokio::join!(self.raft.stop(), self.gc.finish(GC_SHUTDOWN_TIMEOUT));
+        if !server_ended
+            && tokio::time::timeout(CONNECTION_DRAIN_TIMEOUT, &mut self.server).await.is_err()
+        {
             self.server.abort();
         }
         result
@@ -550,20 +582,20 @@ fn bind(
     listener: Option<TcpListener>,
 ) -> Result<(TcpListener, SocketAddr), CoordinatorError> {
     // The configuration is valid, so this node is a member.
-    let configured = config.own_address().ok_or_else(|| {
-        ConfigError::Disagreement("coordinator.node is missing in coordinator.members".into())
+    let configured_address = config.own_address().ok_or_else(|| {
+        ConfigError::InvalidValue("coordinator.node is missing in coordinator.members".into())
     })?;
-    let failed = |source: std::io::Error| match source.kind() {
-        ErrorKind::AddrInUse => CoordinatorError::PortInUse { address: configured.clone() },
-        _ => CoordinatorError::Listen { address: configured.clone(), source },
+    let listen_error = |source: std::io::Error| match source.kind() {
+        ErrorKind::AddrInUse => CoordinatorError::PortInUse { address: configured_address.clone() },
+        _ => CoordinatorError::Listen { address: configured_address.clone(), source },
     };
 
     let listener = match listener {
         Some(listener) => listener,
-        None => configured.listen().map_err(failed)?,
+        None => configured_address.listen().map_err(listen_error)?,
     };
-    listener.set_nonblocking(true).map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
+    listener.set_nonblocking(true).map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?;
     config.check_listener("coordinator.members", address.ip())?;
     Ok((listener, address))
 }
@@ -575,7 +607,7 @@ fn start_raft(
     let options = raft_options(config, keys)?;
     let dir = options.dir.clone();
     RaftNode::start(options).map_err(|error| match error {
-        StartError::RetiredToken => CoordinatorError::RetiredToken,
+        RaftStartError::RetiredToken => CoordinatorError::RetiredToken,
         error => CoordinatorError::Raft { dir, source: Box::new(error) },
     })
 }
@@ -600,10 +632,10 @@ fn leader_options(config: &ClusterConfig, reconciles: bool) -> LeaderOptions {
     LeaderOptions {
         lease_ms: config.coordinator.worker_lease.as_millis(),
         grace_ms: config.coordinator.grace_period.as_millis(),
-        reconciles,
+        should_reconcile: reconciles,
         store_uri: config.store_uri(),
         cluster_id: config.cluster.id.clone(),
-        heartbeat: Span(lease / HEARTBEATS_PER_LEASE),
+        heartbeat: TimeSpan(lease / HEARTBEATS_PER_LEASE),
         retention_ms: Some(config.coordinator.retention.as_millis()).filter(|ms| *ms > 0),
     }
 }

@@ -8,7 +8,7 @@ use api::random::RandomError;
 use api::{Address, ExitClass, NodeId};
 use store::StoreError;
 
-use crate::raft_node::{FolderError, StartError, StopReason};
+use crate::raft_node::{RaftFolderError, RaftStartError, StopReason};
 
 /// The reason that a coordinator failed to start, or ended.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum CoordinatorError {
         /// The Raft folder.
         dir: PathBuf,
         /// The underlying error.
-        source: Box<StartError>,
+        source: Box<RaftStartError>,
     },
     /// The system's random number source failed.
     #[error(transparent)]
@@ -80,7 +80,7 @@ impl CoordinatorError {
         match self {
             Self::RaftStopped { reason, .. } => matches!(reason, StopReason::DiskFull(_)),
             Self::Raft { source, .. } => {
-                matches!(&**source, StartError::Folder(error) if error.is_disk_full())
+                matches!(&**source, RaftStartError::Folder(error) if error.is_disk_full())
             }
             _ => false,
         }
@@ -98,10 +98,11 @@ impl CoordinatorError {
                 _ => ExitClass::Unavailable,
             },
             Self::Raft { source, .. } => match &**source {
-                StartError::Options(_) | StartError::Folder(FolderError::Format { .. }) => {
+                RaftStartError::Options(_)
+                | RaftStartError::Folder(RaftFolderError::UnsupportedFormat { .. }) => {
                     ExitClass::Usage
                 }
-                StartError::Folder(FolderError::Unreadable { .. }) => ExitClass::Corrupt,
+                RaftStartError::Folder(RaftFolderError::Unreadable { .. }) => ExitClass::Corrupt,
                 _ => ExitClass::Internal,
             },
             Self::Random(_) | Self::Serve(_) | Self::RaftStopped { .. } => ExitClass::Internal,

@@ -11,115 +11,124 @@ use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::offload::TaskError;
 use api::protocol::row_error::RowError;
-use coordinator_core::kinds::feature_group::Request;
-use features::{Error, Groups, Options, parse_request};
+use coordinator_core::kinds::feature_group::FeatureStoreRequest;
+use features::{FeatureGroups, FeatureStoreConfig, FeatureStoreError, parse_request};
 use futures::StreamExt;
 use store::Store;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use self::reads::Reads;
-use crate::leader::leadership::Leadership;
-use crate::rpc::entrance::{Entrance, Items};
-use crate::rpc::forward::Forwarder;
+use self::reads::ReadBatcher;
+use crate::leader::leadership::LeaderHandle;
+use crate::rpc::authenticator::{Authenticator, ResponseStream};
+use crate::rpc::forward::LeaderForwarder;
 
 /// Longer requests are parsed on a separate thread.
-const SHORT_BYTES: usize = 64 << 10;
+const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
 
 /// Returns the feature store options that this coordinator uses while it leads.
-pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Options>, ConfigError> {
+pub(crate) fn feature_store_config(
+    config: &ClusterConfig,
+    store: Store,
+) -> Result<Arc<FeatureStoreConfig>, ConfigError> {
     let valkey = config.features.valkey.as_ref().map(|address| address.reveal().parse());
-    let wrong = |why: String| ConfigError::Disagreement(format!("features.valkey: {why}"));
-    Ok(Arc::new(Options {
+    let config_error =
+        |reason: String| ConfigError::InvalidValue(format!("features.valkey: {reason}"));
+    Ok(Arc::new(FeatureStoreConfig {
         store,
-        objects: Objects::of(&config.store_section()),
+        objects: ObjectClient::from_config(&config.store_section()),
         folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
-        valkey: valkey.transpose().map_err(wrong)?,
+        valkey: valkey.transpose().map_err(config_error)?,
         // Each leader term overrides this.
         has_peers: true,
     }))
 }
 
 /// Handles the task that erases a deleted feature group.
-pub(crate) async fn erase(groups: Arc<Groups>, name: String) -> Result<(), TaskError> {
+pub(crate) async fn erase_group(groups: Arc<FeatureGroups>, name: String) -> Result<(), TaskError> {
     groups.erase(&name).await.map_err(|error| TaskError {
-        is_temporary: !matches!(error, Error::Broken(_)),
+        is_temporary: !matches!(error, FeatureStoreError::Broken(_)),
         message: error.to_string(),
         code: None,
     })
 }
 
-async fn parse<T: Send + 'static>(
+async fn parse_json<T: Send + 'static>(
     json: Vec<u8>,
-    read: fn(&[u8]) -> serde_json::Result<T>,
+    deserialize: fn(&[u8]) -> serde_json::Result<T>,
 ) -> Result<T, Status> {
-    let parsed = match json.len() > SHORT_BYTES {
-        true => store::off_runtime(move || async move { read(&json) }).await,
-        false => read(&json),
+    let result = match json.len() > MAX_INLINE_PARSE_BYTES {
+        true => store::run_off_runtime(move || async move { deserialize(&json) }).await,
+        false => deserialize(&json),
     };
-    parsed.map_err(|error| Status::invalid_argument(format!("cannot read the request: {error}")))
+    result.map_err(|error| Status::invalid_argument(format!("cannot read the request: {error}")))
 }
 
 /// Handles one gRPC call on the leader.
-pub(crate) async fn answer_call(
-    entrance: &Entrance,
+pub(crate) async fn handle_call(
+    authenticator: &Authenticator,
     caller: &Caller,
-    leadership: Leadership,
+    leadership: LeaderHandle,
     request: pb::FeaturesRequest,
 ) -> Result<pb::ExecuteReply, Status> {
-    let rights = entrance.rights(caller, "features")?;
-    let (mut group, request) = (request.group, parse(request.json, parse_request).await?);
+    let permissions = authenticator.permissions(caller, "features")?;
+    let mut group = request.group;
+    let request = parse_json(request.json, parse_request).await?;
 
-    let name = coordinator_core::kinds::feature_group::name_of(&group);
-    match rights.id_of(&entrance.raft.records(), "feature-group", name.as_str()) {
+    let name = coordinator_core::kinds::feature_group::name_from_title(&group);
+    match permissions.resolve_id(&authenticator.raft.records(), "feature-group", name.as_str()) {
         Ok(id) if id != name.as_str() => group = id,
         Ok(_) => {}
-        Err(refusal) => return Err(crate::rpc::status::refused(refusal)),
+        Err(error) => return Err(crate::rpc::status::rejection_status(error)),
     }
 
-    entrance.allow_features(&rights, &group, &request)?;
-    answer(leadership, &group, request).await
+    authenticator.authorize_features(&permissions, &group, &request)?;
+    handle_on_leader(leadership, &group, request).await
 }
 
 /// Handles a stream of calls on the leader, until its term ends.
-pub(crate) fn answer_stream(
-    entrance: Entrance,
+pub(crate) fn handle_stream(
+    authenticator: Authenticator,
     caller: Caller,
-    leadership: Leadership,
+    leadership: LeaderHandle,
     requests: Streaming<pb::FeaturesRequest>,
-) -> Items<pb::ExecuteReply> {
-    let over = leadership.over.clone().cancelled_owned();
-    let shared = Arc::new((entrance, caller, leadership));
+) -> ResponseStream<pb::ExecuteReply> {
+    let term_ended = leadership.term_ended.clone().cancelled_owned();
+    let context = Arc::new((authenticator, caller, leadership));
     let replies = requests.then(move |request| {
-        let shared = Arc::clone(&shared);
+        let context = Arc::clone(&context);
         async move {
-            let (entrance, caller, leadership) = &*shared;
-            answer_call(entrance, caller, leadership.clone(), request?).await
+            let (authenticator, caller, leadership) = &*context;
+            handle_call(authenticator, caller, leadership.clone(), request?).await
         }
     });
-    Box::pin(replies.take_until(over))
+    Box::pin(replies.take_until(term_ended))
 }
 
-async fn answer(
-    leadership: Leadership,
+async fn handle_on_leader(
+    leadership: LeaderHandle,
     group: &str,
-    request: Request,
+    request: FeatureStoreRequest,
 ) -> Result<pb::ExecuteReply, Status> {
-    match leadership.features.answer(group, request).await {
+    match leadership.features.handle_request(group, request).await {
         Ok(json) => Ok(pb::ExecuteReply { json: json.into_bytes(), notices: Vec::new() }),
         Err(error) => Err(error_status(error)),
     }
 }
 
-fn error_status(error: Error) -> Status {
+fn error_status(error: FeatureStoreError) -> Status {
     match error {
-        Error::Invalid(text) => Status::invalid_argument(text),
-        Error::NotFound(text) => Status::not_found(text),
-        Error::Conflict(text) | Error::Broken(text) => Status::failed_precondition(text),
-        Error::Unavailable(text) | Error::Lost(text) => Status::unavailable(text),
-        Error::InRow { row, error } => {
+        FeatureStoreError::Invalid(message) => Status::invalid_argument(message),
+        FeatureStoreError::NotFound(message) => Status::not_found(message),
+        FeatureStoreError::Conflict(message) | FeatureStoreError::Broken(message) => {
+            Status::failed_precondition(message)
+        }
+        FeatureStoreError::Unavailable(message) | FeatureStoreError::SessionLost(message) => {
+            Status::unavailable(message)
+        }
+        FeatureStoreError::InRow { row, error } => {
             let row_error = RowError { row, problem: error.to_string() };
             row_error.to_status(error_status(*error).code())
         }
@@ -128,42 +137,50 @@ fn error_status(error: Error) -> Status {
 
 /// Sends feature requests from this coordinator's HTTP port to the leader. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Access(watch::Sender<Option<Arc<Reads>>>);
+pub(crate) struct FeatureStoreClient(watch::Sender<Option<Arc<ReadBatcher>>>);
 
-impl Access {
+impl FeatureStoreClient {
     pub(crate) fn new() -> Self {
         Self(watch::Sender::new(None))
     }
 
     /// Sets the route to the leader. Called each time Raft starts.
-    pub(crate) fn follow(&self, forwarder: Forwarder) {
-        self.0.send_replace(Some(Arc::new(Reads::new(forwarder))));
+    pub(crate) fn set_forwarder(&self, forwarder: LeaderForwarder) {
+        self.0.send_replace(Some(Arc::new(ReadBatcher::new(forwarder))));
     }
 
     /// Sends a request to the leader, and returns the response as JSON.
-    pub(crate) async fn ask(&self, group: &str, request: Request) -> Result<Vec<u8>, Status> {
-        let reads = self.0.borrow().clone();
-        let reads = reads.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
+    pub(crate) async fn send(
+        &self,
+        group: &str,
+        request: FeatureStoreRequest,
+    ) -> Result<Vec<u8>, Status> {
+        let batcher = self.0.borrow().clone();
+        let batcher = batcher.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
 
-        if let Some(shared) = reads.join(group, &request)
-            && let Ok(answer) = shared.await
+        if let Some(batched_read) = batcher.enqueue(group, &request)
+            && let Ok(response) = batched_read.await
         {
-            return answer;
+            return response;
         }
 
-        let here = |leadership, request| answer(leadership, group, request);
-        let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
-            let request = request.map(|request| message(group, &request));
-            // Box the future, so that it does not enlarge the future for requests that the leader
-            // handles itself.
-            Box::pin(async move { rpc.features(request).await })
-        };
-        let answer = reads.forwarder.answer(tonic::Request::new(request), here, there).await?;
-        Ok(answer.into_inner().json)
+        let handle_locally = |leadership, request| handle_on_leader(leadership, group, request);
+        let forward_to_leader =
+            |mut rpc: ClusterClient<Channel>, request: tonic::Request<FeatureStoreRequest>| {
+                let request = request.map(|request| encode_request(group, &request));
+                // Box the future, so that it does not enlarge the future for requests that the leader
+                // handles itself.
+                Box::pin(async move { rpc.features(request).await })
+            };
+        let response = batcher
+            .forwarder
+            .route_to_leader(tonic::Request::new(request), handle_locally, forward_to_leader)
+            .await?;
+        Ok(response.into_inner().json)
     }
 }
 
-fn message(group: &str, request: &Request) -> pb::FeaturesRequest {
+fn encode_request(group: &str, request: &FeatureStoreRequest) -> pb::FeaturesRequest {
     let json = serde_json::to_vec(request).unwrap_or_default();
     pb::FeaturesRequest { group: group.to_owned(), json }
 }

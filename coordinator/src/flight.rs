@@ -11,15 +11,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::diagnosis::finding::{FlightReport, FlightSource, RankFlight};
-use api::diagnosis::flight::{FLIGHT_ENTRIES_MAX, FLIGHT_LOG_BYTES_MAX, FlightLog};
-use api::diagnosis::stacks::{STACKS_BYTES_MAX, StackDump};
-use api::job::LANES_MAX;
+use api::diagnosis::flight::{FlightLog, MAX_FLIGHT_ENTRIES, MAX_FLIGHT_LOG_BYTES};
+use api::diagnosis::stacks::{MAX_DUMP_BYTES, StackDump};
+use api::job::MAX_LANES;
 use api::lock;
-use api::protocol::session::FLIGHT_LAST;
+use api::protocol::session::FINAL_FLIGHT_LOG_REQUEST;
 use api::records::Workload;
-use api::{Generation, Name, Rank, Spec, TaskId};
-use coordinator_core::TaskPlace;
-use coordinator_core::flight::findings;
+use api::{Generation, Name, Rank, TaskId, WorkloadSpec};
+use coordinator_core::TaskLocation;
+use coordinator_core::flight::compare_logs;
 use futures::stream::{self, StreamExt as _};
 use serde::de::DeserializeOwned;
 use store::{Store, StoreError, keys};
@@ -28,31 +28,31 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::leader::attempts;
-use crate::leader::leadership::{LeaderQuestion, Leadership};
+use crate::leader::leadership::{LeaderHandle, RankQuery};
 use crate::rpc::status::leadership_lost;
 
 /// A running rank responds within a few milliseconds, if it gets CPU time and is reachable.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A worker gets a rank's thread stacks within two seconds, from the rank or from the kernel.
-const STACKS_WAIT: Duration = Duration::from_secs(3);
+const STACKS_TIMEOUT: Duration = Duration::from_secs(3);
 /// If a store request takes longer, the report is built without it, before the caller gives up.
-const STORE_WAIT: Duration = Duration::from_secs(3);
-const READS_AT_ONCE: usize = 16;
-/// The most operations across all ranks. At about 350 bytes each, the response stays well below the
-/// size limit.
-const ENTRIES_IN_ALL: usize = 64 << 10;
-/// The fewest operations requested per rank: the current one and those just before it.
-const ENTRIES_MIN: usize = 16;
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_READS: usize = 16;
+/// Maximum number of operations across all ranks. At about 350 bytes each, the response stays well
+/// below the size limit.
+const MAX_TOTAL_ENTRIES: usize = 64 << 10;
+/// Minimum number of operations requested per rank: the current one and those just before it.
+const MIN_ENTRIES_PER_RANK: usize = 16;
 
 /// How many of a job's newest generations keep their logs.
-const GENERATIONS_KEPT: usize = 8;
+const RETAINED_GENERATIONS: usize = 8;
 
 /// A rank's response, or the reason that there is none.
-type Told = Result<Answer, String>;
+type RankResult = Result<RankResponse, String>;
 
 /// A rank's response to a diagnostic query.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum RankResponse {
     /// The rank's most recent collective operations.
     Flight(Box<FlightLog>),
     /// The stacks of the rank's threads.
@@ -61,83 +61,90 @@ pub(crate) enum Answer {
 
 /// Selects the stack dumps to include in a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WantedStacks {
+pub(crate) enum StackSelection {
     /// No stacks.
     None,
     /// The stored stacks of ranks that were replaced.
-    Kept,
+    Stored,
     /// The current stacks of running ranks.
     Live,
 }
 
 /// The queries to ranks that are waiting for responses.
-pub(crate) struct Questions {
-    next: AtomicU64,
-    open: Mutex<BTreeMap<u64, Open>>,
+pub(crate) struct RankQueries {
+    next_id: AtomicU64,
+    open_queries: Mutex<BTreeMap<u64, OpenQuery>>,
 }
 
-struct Open {
+struct OpenQuery {
     job: Name,
-    answers: mpsc::Sender<(TaskId, Told)>,
+    responses: mpsc::Sender<(TaskId, RankResult)>,
 }
 
-impl Default for Questions {
+impl Default for RankQueries {
     fn default() -> Self {
-        Self { next: AtomicU64::new(FLIGHT_LAST + 1), open: Mutex::default() }
+        Self {
+            next_id: AtomicU64::new(FINAL_FLIGHT_LOG_REQUEST + 1),
+            open_queries: Mutex::default(),
+        }
     }
 }
 
-impl Questions {
+impl RankQueries {
     /// Opens a query to at most `ranks` ranks.
-    fn ask(self: &Arc<Self>, job: &Name, ranks: usize) -> Question {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answers, inbox) = mpsc::channel(ranks.max(1));
-        lock(&self.open).insert(number, Open { job: job.clone(), answers });
-        Question { number, questions: Arc::clone(self), inbox }
+    fn start_query(self: &Arc<Self>, job: &Name, ranks: usize) -> QueryHandle {
+        let query_id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (responses, inbox) = mpsc::channel(ranks.max(1));
+        lock(&self.open_queries).insert(query_id, OpenQuery { job: job.clone(), responses });
+        QueryHandle { query_id, queries: Arc::clone(self), inbox }
     }
 
     /// Delivers a worker's response. A response that matches no open query is dropped.
-    pub(crate) fn answer(&self, number: u64, task: &TaskId, told: Told) {
-        let open = lock(&self.open);
-        let Some(question) = open.get(&number) else { return };
-        if question.job == task.workload {
+    pub(crate) fn deliver_response(&self, query_id: u64, task: &TaskId, result: RankResult) {
+        let open_queries = lock(&self.open_queries);
+        let Some(query) = open_queries.get(&query_id) else { return };
+        if query.job == task.workload {
             // The channel is full only if more responses arrive than were requested.
-            let _ = question.answers.try_send((task.clone(), told));
+            let _ = query.responses.try_send((task.clone(), result));
         }
     }
 }
 
 /// The receiving end of an open query. Dropping it closes the query.
-struct Question {
-    number: u64,
-    questions: Arc<Questions>,
-    inbox: mpsc::Receiver<(TaskId, Told)>,
+struct QueryHandle {
+    query_id: u64,
+    queries: Arc<RankQueries>,
+    inbox: mpsc::Receiver<(TaskId, RankResult)>,
 }
 
-impl Question {
+impl QueryHandle {
     /// Waits for `count` responses, or returns those that arrived within `wait`.
-    async fn answers(&mut self, count: usize, wait: Duration) -> BTreeMap<TaskId, Told> {
+    async fn collect_responses(
+        &mut self,
+        count: usize,
+        wait: Duration,
+    ) -> BTreeMap<TaskId, RankResult> {
         let deadline = Instant::now() + wait;
-        let mut answers = BTreeMap::new();
-        while answers.len() < count
-            && let Ok(Some((task, told))) = timeout_at(deadline, self.inbox.recv()).await
+        let mut responses = BTreeMap::new();
+        while responses.len() < count
+            && let Ok(Some((task, result))) = timeout_at(deadline, self.inbox.recv()).await
         {
-            answers.insert(task, told);
+            responses.insert(task, result);
         }
-        answers
+        responses
     }
 }
 
-impl Drop for Question {
+impl Drop for QueryHandle {
     fn drop(&mut self) {
-        lock(&self.questions.open).remove(&self.number);
+        lock(&self.queries.open_queries).remove(&self.query_id);
     }
 }
 
 /// Collects flight logs and stacks.
 pub(crate) struct FlightLogCollector {
     pub(crate) store: Store,
-    pub(crate) questions: Arc<Questions>,
+    pub(crate) queries: Arc<RankQueries>,
 }
 
 impl FlightLogCollector {
@@ -145,57 +152,69 @@ impl FlightLogCollector {
     /// the newest one with stored logs.
     pub(crate) async fn report(
         &self,
-        leadership: &Leadership,
-        job: &Workload<Spec>,
-        wanted: Option<Generation>,
-        stacks: WantedStacks,
+        leadership: &LeaderHandle,
+        job: &Workload<WorkloadSpec>,
+        requested: Option<Generation>,
+        stacks: StackSelection,
     ) -> Result<FlightReport, Status> {
-        let (name, status) = (&job.id, &job.status);
+        let name = &job.id;
+        let status = &job.status;
         if status.generation == Generation(0) {
-            let text = format!("job `{name}` has not run yet: {}", status.reason);
-            return Err(Status::failed_precondition(text));
+            let message = format!("job `{name}` has not run yet: {}", status.reason);
+            return Err(Status::failed_precondition(message));
         }
-        if let Some(wanted) = wanted.filter(|wanted| *wanted > status.generation) {
+        if let Some(requested) = requested.filter(|requested| *requested > status.generation) {
             return Err(Status::invalid_argument(format!(
                 "job `{name}` has no generation {}: the newest is {}",
-                wanted.0, status.generation.0
+                requested.0, status.generation.0
             )));
         }
 
-        let mut generation = wanted.unwrap_or(status.generation);
-        let count = ranks_in(job, generation);
-        let mut ranks: Vec<RankFlight> = (0..count).map(|rank| unknown(job, Rank(rank))).collect();
+        let mut generation = requested.unwrap_or(status.generation);
+        let count = rank_count(job, generation);
+        let mut ranks: Vec<RankFlight> =
+            (0..count).map(|rank| placeholder_entry(job, Rank(rank))).collect();
         let mut notes = Vec::new();
-        let entries = (ENTRIES_IN_ALL / ranks.len()).clamp(ENTRIES_MIN, FLIGHT_ENTRIES_MAX);
+        let entries_per_rank =
+            (MAX_TOTAL_ENTRIES / ranks.len()).clamp(MIN_ENTRIES_PER_RANK, MAX_FLIGHT_ENTRIES);
         let is_live = generation == status.generation
-            && self.ask_logs(leadership, name, generation, entries, &mut ranks).await?;
+            && self
+                .query_flight_logs(leadership, name, generation, entries_per_rank, &mut ranks)
+                .await?;
 
-        let kept = in_time(list(&self.store, name, keys::parse_flight)).await;
-        let kept = kept.unwrap_or_else(|why| {
-            notes.push(format!("the kept flight logs cannot be listed: {why}"));
+        let stored_keys =
+            with_store_timeout(list_stored_keys(&self.store, name, keys::parse_flight_log)).await;
+        let stored_keys = stored_keys.unwrap_or_else(|reason| {
+            notes.push(format!("the kept flight logs cannot be listed: {reason}"));
             BTreeMap::new()
         });
 
         let stacks = match stacks {
-            WantedStacks::None => Vec::new(),
-            WantedStacks::Live => {
-                self.ask_stacks(leadership, name, generation, None, false).await?
+            StackSelection::None => Vec::new(),
+            StackSelection::Live => {
+                self.query_stacks(leadership, name, generation, None, false).await?
             }
-            WantedStacks::Kept => self.read_stacks(name, wanted).await.unwrap_or_else(|why| {
-                notes.push(format!("the kept stacks cannot be read: {why}"));
-                Vec::new()
-            }),
+            StackSelection::Stored => {
+                self.read_stored_stacks(name, requested).await.unwrap_or_else(|reason| {
+                    notes.push(format!("the kept stacks cannot be read: {reason}"));
+                    Vec::new()
+                })
+            }
         };
 
-        if !is_live && wanted.is_none() && !kept.contains_key(&generation) {
-            let newest = kept.keys().rev().find(|kept| **kept < generation).copied();
+        if !is_live && requested.is_none() && !stored_keys.contains_key(&generation) {
+            let newest = stored_keys
+                .keys()
+                .rev()
+                .find(|stored_generation| **stored_generation < generation)
+                .copied();
             // A rank that hung may have left only stacks.
             let newest = newest.or_else(|| stacks.first().map(|dump| dump.generation));
             generation = newest.ok_or_else(|| {
-                let why = notes.first().map(|note| format!("; {note}")).unwrap_or_default();
+                let reason = notes.first().map(|note| format!("; {note}")).unwrap_or_default();
                 Status::failed_precondition(format!(
                     "job `{name}` has no flight log: no rank is running, and none was kept of a rank that \
-                     failed or was killed (the job is {}: {}){why}",
+                     failed or was killed (the job is {}: {}){reason}",
                     status.phase, status.reason
                 ))
             })?;
@@ -203,98 +222,114 @@ impl FlightLogCollector {
                 "generation {} has no flight logs; these are of generation {}",
                 status.generation.0, generation.0
             ));
-            ranks.extend((count..ranks_in(job, generation)).map(|rank| unknown(job, Rank(rank))));
+            ranks.extend(
+                (count..rank_count(job, generation)).map(|rank| placeholder_entry(job, Rank(rank))),
+            );
         }
 
-        let own = kept.get(&generation).cloned().unwrap_or_default();
-        self.read_kept(job, generation, &own, entries, &mut ranks, is_live).await;
-        let findings = findings(generation, &ranks);
+        let generation_keys = stored_keys.get(&generation).cloned().unwrap_or_default();
+        self.read_stored_logs(
+            job,
+            generation,
+            &generation_keys,
+            entries_per_rank,
+            &mut ranks,
+            is_live,
+        )
+        .await;
+        let findings = compare_logs(generation, &ranks);
         let verdict = findings.iter().map(ToString::to_string).collect();
-        let (job, phase) = (name.clone(), status.phase);
+        let job = name.clone();
+        let phase = status.phase;
         Ok(FlightReport { job, phase, generation, ranks, notes, findings, verdict, stacks })
     }
 
     /// Queries the running ranks, and waits for their responses.
-    async fn ask(
+    async fn query_ranks(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         job: &Name,
         generation: Generation,
-        asked: LeaderQuestion,
+        request: RankQuery,
         wait: Duration,
-    ) -> Result<Vec<(TaskPlace, Option<Told>)>, Status> {
-        let mut question = self.questions.ask(job, LANES_MAX as usize);
-        let number = question.number;
-        let places = leadership.ask_ranks(job.clone(), generation, number, asked).await?;
+    ) -> Result<Vec<(TaskLocation, Option<RankResult>)>, Status> {
+        let mut query = self.queries.start_query(job, MAX_LANES as usize);
+        let query_id = query.query_id;
+        let placements = leadership.query_ranks(job.clone(), generation, query_id, request).await?;
 
-        let reached = places.iter().filter(|place| place.session.is_some()).count();
-        let mut answers = tokio::select! {
-            answers = question.answers(reached, wait) => answers,
+        let connected_count =
+            placements.iter().filter(|placement| placement.session.is_some()).count();
+        let mut responses = tokio::select! {
+            responses = query.collect_responses(connected_count, wait) => responses,
             // The sessions ended with the leadership, so missing responses would say nothing about
             // the ranks.
-            () = leadership.over.cancelled() => return Err(leadership_lost()),
+            () = leadership.term_ended.cancelled() => return Err(leadership_lost()),
         };
 
-        let told = places.into_iter().map(|place| {
-            let told = answers.remove(&place.task);
-            (place, told)
+        let results = placements.into_iter().map(|placement| {
+            let result = responses.remove(&placement.task);
+            (placement, result)
         });
-        Ok(told.collect())
+        Ok(results.collect())
     }
 
     /// Fills `ranks` with the running ranks' flight logs. Returns `false` if no rank is running.
-    async fn ask_logs(
+    async fn query_flight_logs(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         job: &Name,
         generation: Generation,
-        entries: usize,
+        entries_per_rank: usize,
         ranks: &mut [RankFlight],
     ) -> Result<bool, Status> {
-        let asked = LeaderQuestion::Flight { entries: entries as u32 };
-        let answers = self.ask(leadership, job, generation, asked, ANSWER_WAIT).await?;
-        let is_live = !answers.is_empty();
+        let request = RankQuery::FlightLog { max_entries: entries_per_rank as u32 };
+        let responses =
+            self.query_ranks(leadership, job, generation, request, RESPONSE_TIMEOUT).await?;
+        let is_live = !responses.is_empty();
 
-        for (place, told) in answers {
-            let Some(flight) = ranks.iter_mut().find(|flight| flight.rank == place.rank) else {
+        for (placement, result) in responses {
+            let Some(flight) = ranks.iter_mut().find(|flight| flight.rank == placement.rank) else {
                 continue;
             };
-            flight.absent = match told {
-                Some(Ok(Answer::Flight(log))) => {
-                    (flight.source, flight.log) = (FlightSource::Live, Some(*log));
+            flight.missing_reason = match result {
+                Some(Ok(RankResponse::Flight(log))) => {
+                    flight.source = FlightSource::Live;
+                    flight.log = Some(*log);
                     String::new()
                 }
-                Some(Ok(Answer::Stacks(_))) => "it gave another answer".into(),
-                Some(Err(why)) => why,
-                None if place.session.is_none() => {
-                    format!("its worker `{}` is not connected", place.worker)
+                Some(Ok(RankResponse::Stacks(_))) => "it gave another answer".into(),
+                Some(Err(reason)) => reason,
+                None if placement.session.is_none() => {
+                    format!("its worker `{}` is not connected", placement.worker)
                 }
                 None => format!(
                     "it did not answer within {} s: its process on `{}` gets no processor time, or cannot be \
                      reached",
-                    ANSWER_WAIT.as_secs(),
-                    place.worker
+                    RESPONSE_TIMEOUT.as_secs(),
+                    placement.worker
                 ),
             };
-            (flight.worker, flight.host) = (Some(place.worker), place.host);
+            flight.worker = Some(placement.worker);
+            flight.host = placement.host;
         }
         Ok(is_live)
     }
 
     /// Requests thread stacks from all running ranks, or from `only` one. Returns the dumps that
     /// arrived in time, ordered by rank. With `keep`, the workers also store them.
-    pub(crate) async fn ask_stacks(
+    pub(crate) async fn query_stacks(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         job: &Name,
         generation: Generation,
         only: Option<Rank>,
         keep: bool,
     ) -> Result<Vec<StackDump>, Status> {
-        let asked = LeaderQuestion::Stacks { only, keep };
-        let answers = self.ask(leadership, job, generation, asked, STACKS_WAIT).await?;
-        let stacks = answers.into_iter().filter_map(|(_, told)| match told? {
-            Ok(Answer::Stacks(dump)) => Some(*dump),
+        let request = RankQuery::Stacks { only_rank: only, keep };
+        let responses =
+            self.query_ranks(leadership, job, generation, request, STACKS_TIMEOUT).await?;
+        let stacks = responses.into_iter().filter_map(|(_, result)| match result? {
+            Ok(RankResponse::Stacks(dump)) => Some(*dump),
             _ => None,
         });
         Ok(stacks.collect())
@@ -302,60 +337,69 @@ impl FlightLogCollector {
 
     /// Reads the stored stacks of the `requested` generation, or else of the newest one that has
     /// any.
-    async fn read_stacks(
+    async fn read_stored_stacks(
         &self,
         job: &Name,
-        wanted: Option<Generation>,
+        requested: Option<Generation>,
     ) -> Result<Vec<StackDump>, String> {
-        let kept = in_time(list(&self.store, job, keys::parse_stacks)).await?;
-        let newest = wanted.or_else(|| kept.keys().next_back().copied());
+        let stored_keys =
+            with_store_timeout(list_stored_keys(&self.store, job, keys::parse_stacks)).await?;
+        let newest = requested.or_else(|| stored_keys.keys().next_back().copied());
         let mut dumps = Vec::new();
-        for key in newest.and_then(|wanted| kept.get(&wanted)).into_iter().flat_map(Kept::values) {
-            dumps.push(self.read(key, STACKS_BYTES_MAX).await?);
+        for key in newest
+            .and_then(|requested| stored_keys.get(&requested))
+            .into_iter()
+            .flat_map(StoredKeys::values)
+        {
+            dumps.push(self.read_json(key, MAX_DUMP_BYTES).await?);
         }
         Ok(dumps)
     }
 
     /// Reads the stored logs of ranks that have not responded.
-    async fn read_kept(
+    async fn read_stored_logs(
         &self,
-        job: &Workload<Spec>,
+        job: &Workload<WorkloadSpec>,
         generation: Generation,
-        kept: &Kept,
-        entries: usize,
+        stored_keys: &StoredKeys,
+        entries_per_rank: usize,
         ranks: &mut [RankFlight],
         is_live: bool,
     ) {
-        let mut wanted = Vec::new();
+        let mut logs_to_read = Vec::new();
         for flight in ranks.iter_mut().filter(|flight| flight.log.is_none()) {
-            if let Some(end) = known_end(job, generation, flight.rank) {
-                flight.absent = end;
+            if let Some(exit_reason) = recorded_exit_reason(job, generation, flight.rank) {
+                flight.missing_reason = exit_reason;
             }
-            if let Some(key) = kept.get(&flight.rank) {
-                wanted.push((key, flight));
+            if let Some(key) = stored_keys.get(&flight.rank) {
+                logs_to_read.push((key, flight));
             } else if !is_live {
-                flight.absent = format!("{}, and its log was not kept", flight.absent);
+                flight.missing_reason =
+                    format!("{}, and its log was not kept", flight.missing_reason);
             }
         }
 
         let read = async |(key, flight): (&String, &mut RankFlight)| {
-            match self.read::<FlightLog>(key, FLIGHT_LOG_BYTES_MAX).await {
+            match self.read_json::<FlightLog>(key, MAX_FLIGHT_LOG_BYTES).await {
                 Ok(mut log) => {
                     // Truncate right away, because the full logs of a large gang would exhaust
                     // memory.
-                    log.keep_last(entries);
-                    flight.absent.clear();
-                    (flight.source, flight.host) = (FlightSource::Kept, log.host.clone());
+                    log.keep_last(entries_per_rank);
+                    flight.missing_reason.clear();
+                    flight.source = FlightSource::Kept;
+                    flight.host = log.host.clone();
                     flight.log = Some(log);
                 }
-                Err(why) => flight.absent = format!("its kept log cannot be read: {why}"),
+                Err(reason) => {
+                    flight.missing_reason = format!("its kept log cannot be read: {reason}")
+                }
             }
         };
-        stream::iter(wanted).for_each_concurrent(READS_AT_ONCE, read).await;
+        stream::iter(logs_to_read).for_each_concurrent(MAX_CONCURRENT_READS, read).await;
     }
 
-    async fn read<T: DeserializeOwned>(&self, key: &str, bytes_max: u64) -> Result<T, String> {
-        let bytes = in_time(self.store.get_bounded(key, bytes_max)).await?;
+    async fn read_json<T: DeserializeOwned>(&self, key: &str, max_bytes: u64) -> Result<T, String> {
+        let bytes = with_store_timeout(self.store.get_bounded(key, max_bytes)).await?;
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())
     }
 }
@@ -364,68 +408,78 @@ impl FlightLogCollector {
 type ParseKey = fn(&Name, &str) -> Option<(Generation, Rank)>;
 
 /// The object keys stored for one generation, by rank.
-type Kept = BTreeMap<Rank, String>;
+type StoredKeys = BTreeMap<Rank, String>;
 
 /// Lists the stored objects that `parse` recognises, by generation.
-async fn list(
+async fn list_stored_keys(
     store: &Store,
     job: &Name,
     parse: ParseKey,
-) -> Result<BTreeMap<Generation, Kept>, StoreError> {
-    let mut kept: BTreeMap<Generation, Kept> = BTreeMap::new();
-    for object in store.list(&keys::flights(job)).await? {
+) -> Result<BTreeMap<Generation, StoredKeys>, StoreError> {
+    let mut stored_keys: BTreeMap<Generation, StoredKeys> = BTreeMap::new();
+    for object in store.list(&keys::flight_logs(job)).await? {
         if let Some((generation, rank)) = parse(job, &object.key) {
-            kept.entry(generation).or_default().insert(rank, object.key);
+            stored_keys.entry(generation).or_default().insert(rank, object.key);
         }
     }
-    Ok(kept)
+    Ok(stored_keys)
 }
 
 /// Deletes the stored logs and stacks of all but the newest generations.
-pub(crate) async fn drop_old_flights(store: &Store, job: &Name) -> Result<(), StoreError> {
-    for parse in [keys::parse_flight as ParseKey, keys::parse_stacks] {
-        let kept = list(store, job, parse).await?;
-        let old: Vec<String> =
-            kept.into_values().rev().skip(GENERATIONS_KEPT).flat_map(Kept::into_values).collect();
-        store.delete_all(old).await?;
+pub(crate) async fn delete_old_flight_logs(store: &Store, job: &Name) -> Result<(), StoreError> {
+    for parse in [keys::parse_flight_log as ParseKey, keys::parse_stacks] {
+        let stored_keys = list_stored_keys(store, job, parse).await?;
+        let old_keys: Vec<String> = stored_keys
+            .into_values()
+            .rev()
+            .skip(RETAINED_GENERATIONS)
+            .flat_map(StoredKeys::into_values)
+            .collect();
+        store.delete_all(old_keys).await?;
     }
     Ok(())
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
-    attempts::in_time(STORE_WAIT, work).await.map_err(|error| error.to_string())
+async fn with_store_timeout<T>(
+    work: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, String> {
+    attempts::with_timeout(STORE_TIMEOUT, work).await.map_err(|error| error.to_string())
 }
 
 /// Returns the number of ranks in a generation. That is not recorded for earlier generations, so
 /// the estimate is the larger of the job's minimum and its current size.
-fn ranks_in(job: &Workload<Spec>, generation: Generation) -> u32 {
-    let present = u32::try_from(job.status.gang.len()).unwrap_or(u32::MAX);
+fn rank_count(job: &Workload<WorkloadSpec>, generation: Generation) -> u32 {
+    let current_size = u32::try_from(job.status.gang.len()).unwrap_or(u32::MAX);
     match &job.spec {
-        _ if present > 0 && generation == job.status.generation => present,
-        Spec::Job(spec) => present.max(spec.resources.ranks.min()),
-        Spec::Command(spec) => present.max(spec.ranks.min()),
-        Spec::Replicas(_) => present.max(1),
+        _ if current_size > 0 && generation == job.status.generation => current_size,
+        WorkloadSpec::Job(spec) => current_size.max(spec.resources.ranks.min()),
+        WorkloadSpec::Command(spec) => current_size.max(spec.ranks.min()),
+        WorkloadSpec::Replicas(_) => current_size.max(1),
     }
 }
 
 /// Returns a report entry for a rank of which only the placement is known.
-fn unknown(job: &Workload<Spec>, rank: Rank) -> RankFlight {
-    let place = job.status.gang.iter().find(|place| place.rank == rank);
+fn placeholder_entry(job: &Workload<WorkloadSpec>, rank: Rank) -> RankFlight {
+    let placement = job.status.gang.iter().find(|placement| placement.rank == rank);
     RankFlight {
         rank,
-        worker: place.map(|place| place.worker.clone()),
+        worker: placement.map(|placement| placement.worker.clone()),
         host: String::new(),
         source: FlightSource::None,
-        absent: "it is not running".into(),
+        missing_reason: "it is not running".into(),
         log: None,
     }
 }
 
 /// Describes how a rank ended, if the job's record says so.
-fn known_end(job: &Workload<Spec>, generation: Generation, rank: Rank) -> Option<String> {
+fn recorded_exit_reason(
+    job: &Workload<WorkloadSpec>,
+    generation: Generation,
+    rank: Rank,
+) -> Option<String> {
     let cause = job.status.first_cause.as_ref()?;
-    let is_it = cause.generation == generation && cause.rank == Some(rank);
-    is_it.then(|| format!("it failed first: {}", cause.cause))
+    let is_this_rank = cause.generation == generation && cause.rank == Some(rank);
+    is_this_rank.then(|| format!("it failed first: {}", cause.cause))
 }
 
 #[cfg(test)]
@@ -438,19 +492,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gang_that_is_smaller_than_the_job_needs_has_no_silent_ranks() {
+    fn rank_count_follows_a_gang_below_its_minimum_size() {
         let text = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n\
                     [resources]\nranks = 3\n";
         let spec = JobSpec::parse(text, "job.toml", Path::new("/"), &[]).expect("a job");
-        let left = Placement::new(Rank(0), "w1".parse().expect("a name"), 0);
+        let survivor = Placement::new(Rank(0), "w1".parse().expect("a name"), 0);
         let status =
-            JobStatus { generation: Generation(4), gang: vec![left], ..JobStatus::default() };
+            JobStatus { generation: Generation(4), gang: vec![survivor], ..JobStatus::default() };
         let name = spec.name.clone();
-        let mut job = Workload::of(name.clone(), name, Spec::Job(spec), status);
+        let mut job = Workload::from_parts(name.clone(), name, WorkloadSpec::Job(spec), status);
 
-        assert_eq!((ranks_in(&job, Generation(4)), ranks_in(&job, Generation(3))), (1, 3));
+        assert_eq!((rank_count(&job, Generation(4)), rank_count(&job, Generation(3))), (1, 3));
         job.status.gang.clear();
-        assert_eq!(ranks_in(&job, Generation(4)), 3);
+        assert_eq!(rank_count(&job, Generation(4)), 3);
     }
 
     #[tokio::test]
@@ -460,22 +514,22 @@ mod tests {
         let store = Store::open(&api::config::StoreSection::default(), &uri).expect("opens");
         let job: Name = "a".parse().expect("a name");
 
-        let last = GENERATIONS_KEPT as u64 + 3;
+        let last = RETAINED_GENERATIONS as u64 + 3;
         for generation in 1..=last {
             for rank in [0, 11] {
-                for key in [keys::flight, keys::stacks] {
+                for key in [keys::flight_log, keys::stacks] {
                     let key = key(&job, Generation(generation), Rank(rank));
                     store.put(&key, "{}".into()).await.expect("stored");
                 }
             }
         }
 
-        drop_old_flights(&store, &job).await.expect("deletes");
-        for parse in [keys::parse_flight as ParseKey, keys::parse_stacks] {
-            let kept = list(&store, &job, parse).await.expect("lists");
-            let generations: Vec<u64> = kept.keys().map(|generation| generation.0).collect();
+        delete_old_flight_logs(&store, &job).await.expect("deletes");
+        for parse in [keys::parse_flight_log as ParseKey, keys::parse_stacks] {
+            let stored_keys = list_stored_keys(&store, &job, parse).await.expect("lists");
+            let generations: Vec<u64> = stored_keys.keys().map(|generation| generation.0).collect();
             assert_eq!(generations, (4..=last).collect::<Vec<_>>());
-            assert!(kept.values().all(|ranks| ranks.keys().eq(&[Rank(0), Rank(11)])));
+            assert!(stored_keys.values().all(|ranks| ranks.keys().eq(&[Rank(0), Rank(11)])));
         }
     }
 
@@ -485,33 +539,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_of_the_right_job_count_and_late_ones_do_not() {
-        let questions = Arc::new(Questions::default());
+    async fn responses_from_other_jobs_and_closed_queries_are_ignored() {
+        let queries = Arc::new(RankQueries::default());
         let job: Name = "a".parse().expect("a name");
-        let mut question = questions.ask(&job, 3);
-        let number = question.number;
-        assert_ne!(number, FLIGHT_LAST);
+        let mut query = queries.start_query(&job, 3);
+        let query_id = query.query_id;
+        assert_ne!(query_id, FINAL_FLIGHT_LOG_REQUEST);
 
         let log = |rank| {
             let log = FlightLog { rank: Rank(rank), ..FlightLog::default() };
-            Ok(Answer::Flight(Box::new(log)))
+            Ok(RankResponse::Flight(Box::new(log)))
         };
-        questions.answer(number, &task(2, 0), log(0));
+        queries.deliver_response(query_id, &task(2, 0), log(0));
         let other = TaskId { workload: "b".parse().expect("a name"), ..task(2, 1) };
-        questions.answer(number, &other, log(1));
-        questions.answer(number + 1, &task(2, 1), log(1));
-        questions.answer(number, &task(2, 2), Err("it has just been started".into()));
+        queries.deliver_response(query_id, &other, log(1));
+        queries.deliver_response(query_id + 1, &task(2, 1), log(1));
+        queries.deliver_response(query_id, &task(2, 2), Err("it has just been started".into()));
 
-        let answers = question.answers(2, ANSWER_WAIT).await;
-        let told: Vec<_> = answers.iter().map(|(task, log)| (task.rank.0, log.is_ok())).collect();
-        assert_eq!(told, [(0, true), (2, false)]);
+        let responses = query.collect_responses(2, RESPONSE_TIMEOUT).await;
+        let outcomes: Vec<_> =
+            responses.iter().map(|(task, log)| (task.rank.0, log.is_ok())).collect();
+        assert_eq!(outcomes, [(0, true), (2, false)]);
 
-        drop(question);
-        assert!(lock(&questions.open).is_empty());
-        questions.answer(number, &task(2, 1), log(1));
+        drop(query);
+        assert!(lock(&queries.open_queries).is_empty());
+        queries.deliver_response(query_id, &task(2, 1), log(1));
 
-        let mut question = questions.ask(&job, 1);
-        questions.answer(question.number, &task(2, 0), log(0));
-        assert_eq!(question.answers(1, ANSWER_WAIT).await.len(), 1, "nothing more is waited for");
+        let mut query = queries.start_query(&job, 1);
+        queries.deliver_response(query.query_id, &task(2, 0), log(0));
+        assert_eq!(
+            query.collect_responses(1, RESPONSE_TIMEOUT).await.len(),
+            1,
+            "nothing more is waited for"
+        );
     }
 }

@@ -3,8 +3,8 @@
 
 mod demand;
 mod endpoints;
+mod feature_lookup;
 mod guard;
-mod lookup;
 pub(crate) mod store_keys;
 
 use std::net::SocketAddr;
@@ -13,20 +13,20 @@ use std::time::Duration;
 
 use api::config::StoreSection;
 use axum::{Extension, Router};
-use gate::Gate;
+use gate::AccessGate;
 use gateway::{Gateway, GatewayOptions};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
-use self::endpoints::Endpoints;
-use crate::features::Access;
-use crate::queues::Queues;
+use self::endpoints::ClusterEndpointDirectory;
+use crate::features::FeatureStoreClient;
+use crate::queues::EndpointQueues;
 use crate::raft_node::RaftHandle;
-use crate::rpc::forward::Forwarder;
-use crate::rpc::peers::Peers;
+use crate::rpc::forward::LeaderForwarder;
+use crate::rpc::peers::PeerClients;
 
-const RETRY: Duration = Duration::from_secs(5);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The address of the HTTP port, as soon as it is open.
 pub(crate) type HttpAddress = Arc<OnceLock<SocketAddr>>;
@@ -39,64 +39,76 @@ pub(crate) type HttpRoutes = Arc<OnceLock<Router>>;
 pub(crate) struct HttpUrl {
     pub(crate) listen: HttpAddress,
     /// The address of this coordinator's gRPC port.
-    pub(crate) own: Option<api::Address>,
+    pub(crate) grpc_address: Option<api::Address>,
 }
 
 impl HttpUrl {
     /// Returns the URL, or an empty string if the port is not open.
     pub(crate) fn get(&self) -> String {
-        let both = self.listen.get().zip(self.own.as_ref());
-        both.map(|(listen, own)| api::protocol::tenant::http_url(*listen, own)).unwrap_or_default()
+        let addresses = self.listen.get().zip(self.grpc_address.as_ref());
+        addresses
+            .map(|(listen, grpc_address)| api::protocol::tenant::http_url(*listen, grpc_address))
+            .unwrap_or_default()
     }
 }
 
 /// A coordinator's HTTP port. The port stays open, using the last known records, while the
 /// coordinator restarts after a full disk. It closes when this value is dropped.
-pub(crate) struct HttpFront {
+pub(crate) struct HttpFrontend {
     pub(crate) address: HttpAddress,
     pub(crate) routes: HttpRoutes,
-    pub(crate) metrics: gateway::Collector,
-    pub(crate) features: Access,
-    pub(crate) gate: Gate,
+    pub(crate) metrics: gateway::MetricsCollector,
+    pub(crate) features: FeatureStoreClient,
+    pub(crate) gate: AccessGate,
     raft: watch::Sender<RaftHandle>,
-    peers: watch::Sender<Option<Arc<Peers>>>,
-    demands: gateway::Demands,
+    peers: watch::Sender<Option<Arc<PeerClients>>>,
+    demands: gateway::DemandTracker,
     _shutdown: DropGuard,
 }
 
-impl HttpFront {
+impl HttpFrontend {
     /// Opens the port in the background. The coordinator keeps working even if that fails.
     pub(crate) fn open(
         mut options: GatewayOptions,
         raft: RaftHandle,
-        queues: &Queues,
+        queues: &EndpointQueues,
         store: StoreSection,
     ) -> Self {
-        let (address, shutdown) = (HttpAddress::default(), CancellationToken::new());
-        let (raft, newest) = watch::channel(raft);
+        let address = HttpAddress::default();
+        let shutdown = CancellationToken::new();
+        let (raft, current_raft) = watch::channel(raft);
 
-        let features = Access::new();
-        let fronts = &mut options.fronts;
-        let guarded = queues.routes(newest.clone()).merge(features.routes());
-        fronts.queues = std::mem::take(&mut fronts.queues).merge(guarded);
+        let features = FeatureStoreClient::new();
+        let frontends = &mut options.frontends;
+        let guarded_routes = queues.routes(current_raft.clone()).merge(features.routes());
+        frontends.queues = std::mem::take(&mut frontends.queues).merge(guarded_routes);
 
         let peers = watch::Sender::new(None);
-        let source = guard::Newest(newest.clone(), peers.subscribe());
-        let gate = Gate::new(options.keys.clone(), fronts.audit.clone(), source);
-        for router in [fronts.aws.as_mut(), fronts.apps.as_mut(), Some(&mut fronts.routed)]
-            .into_iter()
-            .flatten()
+        let source = guard::RaftRecordSource(current_raft.clone(), peers.subscribe());
+        let gate = AccessGate::new(options.keys.clone(), frontends.audit.clone(), source);
+        for router in
+            [frontends.aws.as_mut(), frontends.apps.as_mut(), Some(&mut frontends.path_routes)]
+                .into_iter()
+                .flatten()
         {
             *router = std::mem::take(router).layer(Extension(gate.clone()));
         }
 
-        let issuing = store_keys::routes(gate.clone(), options.keys.clone(), store);
-        fronts.routed = std::mem::take(&mut fronts.routed).merge(issuing);
+        let store_key_routes = store_keys::routes(gate.clone(), options.keys.clone(), store);
+        frontends.path_routes = std::mem::take(&mut frontends.path_routes).merge(store_key_routes);
 
-        let endpoints = Arc::new(Endpoints::new(newest, features.clone(), gate.clone()));
-        let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
+        let endpoints =
+            Arc::new(ClusterEndpointDirectory::new(current_raft, features.clone(), gate.clone()));
+        let metrics = options.metrics.clone();
+        let demands = endpoints.demands.clone();
         let routes = HttpRoutes::default();
-        tokio::spawn(serve_http(options, endpoints, Arc::clone(&address), Arc::clone(&routes), shutdown.clone()));
+        tokio::spawn(serve_http(
+            options,
+            endpoints,
+            Arc::clone(&address),
+            Arc::clone(&routes),
+            shutdown.clone(),
+        ));
 
         let _shutdown = shutdown.drop_guard();
         Self { address, routes, metrics, features, gate, raft, peers, demands, _shutdown }
@@ -104,21 +116,21 @@ impl HttpFront {
 
     /// Connects the gate to the leader, and reports the load on autoscaled variants to the leader
     /// until `shutdown`.
-    pub(crate) fn connect(&self, forwarder: Forwarder, shutdown: CancellationToken) {
+    pub(crate) fn connect(&self, forwarder: LeaderForwarder, shutdown: CancellationToken) {
         self.peers.send_replace(Some(Arc::clone(&forwarder.peers)));
-        let reporting = demand::report(self.demands.clone(), forwarder);
-        tokio::spawn(shutdown.run_until_cancelled_owned(reporting));
+        let demand_task = demand::report_loop(self.demands.clone(), forwarder);
+        tokio::spawn(shutdown.run_until_cancelled_owned(demand_task));
     }
 
     /// Switches to the records of a restarted Raft node.
-    pub(crate) fn follow(&self, raft: RaftHandle) {
+    pub(crate) fn switch_raft(&self, raft: RaftHandle) {
         self.raft.send_replace(raft);
     }
 }
 
 async fn serve_http(
     options: GatewayOptions,
-    endpoints: Arc<Endpoints>,
+    endpoints: Arc<ClusterEndpointDirectory>,
     address: HttpAddress,
     routes: HttpRoutes,
     shutdown: CancellationToken,
@@ -133,6 +145,6 @@ async fn serve_http(
             }
             Err(error) => warn!(%error, "cannot serve HTTP on this coordinator"),
         }
-        shutdown.run_until_cancelled(tokio::time::sleep(RETRY)).await;
+        shutdown.run_until_cancelled(tokio::time::sleep(BIND_RETRY_DELAY)).await;
     }
 }

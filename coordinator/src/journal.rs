@@ -1,9 +1,10 @@
-//! The points that programs log for runs. They never enter Raft.
+//! A write-ahead journal for the metric points that runs log. The points never enter Raft.
 //!
-//! The leader writes all requests that wait as one object of the *journal*, and then acknowledges them (`append.rs`). It
-//! keeps these points in memory, where reads find them (`pending.rs`). Every few seconds it writes them to the segments of
-//! their runs, commits the latest values to the records, and only then deletes the objects (`flush.rs`). A new leader
-//! reads the objects that are left. Equal points count once, so every step can be repeated.
+//! The leader writes all queued requests to the store as one journal object, and then acknowledges
+//! them (`append.rs`). The points stay in memory, where reads find them (`pending.rs`). Every few
+//! seconds the leader writes them to their runs' segments, commits the latest values to the
+//! records, and only then deletes the objects (`flush.rs`). A new leader replays the remaining
+//! objects. Identical points count once, so every step is safe to repeat.
 
 mod append;
 mod flush;
@@ -20,167 +21,188 @@ use std::time::Duration;
 
 use api::lock;
 use api::protocol::command::Command;
-use api::tracking::{KIND_RUN, Measured, RUN_KINDS};
-use coordinator_core::{RecordKey, Versioned};
-use history::metrics::logged::Points;
+use api::tracking::{KIND_RUN, Measurement, RUN_KINDS};
+use coordinator_core::{RecordKey, VersionedRecord};
+use history::metrics::logged::PointsByMetric;
 use store::Store;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
-use self::append::Append;
-pub(crate) use self::objects::{name, name_folder};
-pub(crate) use self::pending::HELD_MS;
-use self::pending::Pending;
-use crate::leader::leadership::Leadership;
+use self::append::AppendRequest;
+pub(crate) use self::objects::{assign_folder, folder_name};
+pub(crate) use self::pending::MAX_BUFFER_MS;
+use self::pending::PendingPoints;
+use crate::leader::leadership::LeaderHandle;
 use crate::raft_node::RaftHandle;
-use crate::rpc::reply::get;
+use crate::rpc::reply::get_record;
 
-/// Requests that wait for the next write. Further ones are refused.
-const APPENDS_MAX: usize = 64;
-/// For so long after the start of a term, reads wait until the journal is read.
-const REPLAY_WAIT: Duration = Duration::from_secs(3);
-/// Size of the records in one transaction with latest values, unless it has only one.
-const TRANSACTION_BYTES: usize = 1 << 20;
+/// Maximum number of requests queued for the next write. Further requests are rejected.
+const MAX_QUEUED_APPENDS: usize = 64;
+/// How long after the start of a term reads wait for the journal to be replayed.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit on record bytes in a transaction that commits latest values. A single record may
+/// exceed it.
+const TARGET_TRANSACTION_BYTES: usize = 1 << 20;
 
-/// Of each metric, the point with the largest step, time and value.
-pub(crate) type Latest = BTreeMap<String, Measured>;
+/// Each metric's latest point, compared by step, then time, then value.
+pub(crate) type LatestMetrics = BTreeMap<String, Measurement>;
 
-/// The journal during one term.
-pub(crate) struct Journal {
+/// The metrics journal for one leader term.
+pub(crate) struct MetricsJournal {
     store: Store,
     raft: RaftHandle,
-    /// Raft's term.
+    /// The Raft term.
     term: u64,
-    began: Instant,
-    /// Whether the objects of former leaders were read; absent: not known yet.
-    replayed: watch::Sender<Option<Result<(), String>>>,
-    pending: Mutex<Pending>,
+    term_started_at: Instant,
+    /// The result of replaying previous leaders' objects. `None` until it is known.
+    replay_result: watch::Sender<Option<Result<(), String>>>,
+    pending: Mutex<PendingPoints>,
     /// The keys of the objects that cannot be read.
-    damaged: Mutex<BTreeSet<String>>,
-    appends: mpsc::Sender<Append>,
-    /// Asks for a flush before its time.
-    is_large: Notify,
-    /// Reads that come together share one commit.
-    committing: tokio::sync::Mutex<()>,
+    damaged_keys: Mutex<BTreeSet<String>>,
+    appends: mpsc::Sender<AppendRequest>,
+    /// Triggers an early flush.
+    flush_requested: Notify,
+    /// Lets concurrent reads share one commit.
+    commit_lock: tokio::sync::Mutex<()>,
 }
 
-/// The requests for [`start`].
-pub(crate) struct Appends(mpsc::Receiver<Append>);
+/// The receiving end of the append queue, to be passed to `tasks::start`.
+pub(crate) struct AppendReceiver(mpsc::Receiver<AppendRequest>);
 
-impl Journal {
-    pub(crate) fn new(store: Store, raft: RaftHandle) -> (Arc<Self>, Appends) {
-        let (appends, received) = mpsc::channel(APPENDS_MAX);
+impl MetricsJournal {
+    pub(crate) fn new(store: Store, raft: RaftHandle) -> (Arc<Self>, AppendReceiver) {
+        let (appends, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
         let term = raft.status().term;
+
         let journal = Self {
             store,
             raft,
             term,
-            began: Instant::now(),
-            replayed: watch::Sender::new(None),
+            term_started_at: Instant::now(),
+            replay_result: watch::Sender::new(None),
             pending: Mutex::default(),
-            damaged: Mutex::default(),
+            damaged_keys: Mutex::default(),
             appends,
-            is_large: Notify::new(),
-            committing: tokio::sync::Mutex::default(),
+            flush_requested: Notify::new(),
+            commit_lock: tokio::sync::Mutex::default(),
         };
-        (Arc::new(journal), Appends(received))
+        (Arc::new(journal), AppendReceiver(receiver))
     }
 
-    /// A record. That of a run has the latest values of all acknowledged points.
-    pub(crate) async fn get(&self, key: &RecordKey) -> Result<Versioned, Status> {
+    /// Returns a record. A run's record includes the latest values of all acknowledged points.
+    pub(crate) async fn get_record(&self, key: &RecordKey) -> Result<VersionedRecord, Status> {
         let is_run = self.prepare_read(&[&key.kind]).await?;
-        // Before the record, to which they may move meanwhile.
-        let latest = if is_run { lock(&self.pending).latest_of(&key.id) } else { Latest::new() };
-        let mut found = get(&self.raft.records(), key)?;
+
+        // Read pending values before the record, because a flush may move them there meanwhile.
+        let latest =
+            if is_run { lock(&self.pending).latest_of(&key.id) } else { LatestMetrics::new() };
+        let mut record = get_record(&self.raft.records(), key)?;
         if !latest.is_empty() {
-            let json = runs::with_latest(&found.json, latest);
-            found.json = json.map_err(|error| Status::internal(error.to_string()))?.into();
+            let json = runs::merge_latest_metrics(&record.json, latest);
+            record.json = json.map_err(|error| Status::internal(error.to_string()))?.into();
         }
-        Ok(found)
+        Ok(record)
     }
 
-    /// Makes the records of these kinds show all acknowledged points.
+    /// Updates the records of these kinds to reflect all acknowledged points.
     pub(crate) async fn prepare_list(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         kinds: &[impl AsRef<str> + Sync],
     ) -> Result<(), Status> {
         if self.prepare_read(kinds).await? {
-            // If a run cannot be read from the archive, a list that may have it fails, too.
+            // If a run cannot be read from the archive, any list that might include it fails too.
             self.commit_latest(leadership).await?;
         }
         Ok(())
     }
 
-    /// The points of a run that may not be in its segments yet. Ask for them before the segments are listed, and after
-    /// [`Self::replayed`].
-    pub(crate) fn unwritten(&self, run: &str) -> Points {
+    /// Returns a run's points that may not be in its segments yet. Call this after
+    /// [`Self::wait_for_replay`], and before listing the segments.
+    pub(crate) fn unflushed_points(&self, run: &str) -> PointsByMetric {
         lock(&self.pending).points_of(run)
     }
 
-    /// What readers of curves must know while an object is damaged. Nobody knows whose points it had.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let key = lock(&self.damaged).first()?.clone();
+    /// Returns the warning to show with metric curves while an object is damaged. The affected runs
+    /// are unknown.
+    pub(crate) fn damage_warning(&self) -> Option<String> {
+        let key = lock(&self.damaged_keys).first()?.clone();
         Some(format!(
             "logged points of this or other runs may be missing: `{key}` in the store is damaged, or a newer release \
              wrote it; restore or delete it"
         ))
     }
 
-    /// Waits for a short time until the objects of former leaders are read.
-    pub(crate) async fn replayed(&self) -> Result<(), Status> {
-        let mut replayed = self.replayed.subscribe();
-        // What follows tells whether it was in time.
-        let _ = timeout_at(self.began + REPLAY_WAIT, replayed.wait_for(Option::is_some)).await;
-        let why = match &*replayed.borrow() {
+    /// Waits briefly until previous leaders' objects have been replayed.
+    pub(crate) async fn wait_for_replay(&self) -> Result<(), Status> {
+        let mut replay_result = self.replay_result.subscribe();
+        // The match below handles a timeout.
+        let _ = timeout_at(
+            self.term_started_at + REPLAY_TIMEOUT,
+            replay_result.wait_for(Option::is_some),
+        )
+        .await;
+
+        let reason = match &*replay_result.borrow() {
             Some(Ok(())) => return Ok(()),
-            Some(Err(why)) => why.clone(),
+            Some(Err(reason)) => reason.clone(),
             None => "try again".to_owned(),
         };
-        Err(Status::unavailable(format!("the leader has not read the logged metrics yet: {why}")))
+        Err(Status::unavailable(format!(
+            "the leader has not read the logged metrics yet: {reason}"
+        )))
     }
 
-    /// Whether records of these kinds can be runs. The state of workloads is shown even while the store is down.
+    /// Returns whether these kinds can include runs, and if so waits for the replay. Workloads stay
+    /// readable even while the store is down.
     async fn prepare_read(&self, kinds: &[impl AsRef<str> + Sync]) -> Result<bool, Status> {
         if !kinds.iter().any(|kind| RUN_KINDS.contains(&kind.as_ref())) {
             return Ok(false);
         }
-        match self.replayed().await {
+
+        match self.wait_for_replay().await {
             Err(status) if kinds.iter().any(|kind| kind.as_ref() == KIND_RUN) => Err(status),
             _ => Ok(true),
         }
     }
 
-    /// Commits the latest values to the records. False if some must wait, because the archive cannot be read.
-    async fn commit_latest(&self, leadership: &Leadership) -> Result<bool, Status> {
-        let _committing = self.committing.lock().await;
-        let mut all = lock(&self.pending).latest();
-        if all.is_empty() {
+    /// Commits the latest values to the records. Returns `false` if some must wait because the
+    /// archive is unreadable.
+    async fn commit_latest(&self, leadership: &LeaderHandle) -> Result<bool, Status> {
+        let _commit_guard = self.commit_lock.lock().await;
+        let mut updates = lock(&self.pending).all_latest();
+        if updates.is_empty() {
             return Ok(true);
         }
-        let (count, records) = (all.len(), self.raft.records());
-        let (mut transactions, mut bytes) = (Vec::<BTreeMap<_, _>>::new(), 0);
-        all.retain(|(run, latest)| {
-            let Ok(found) = runs::find(&records, run.as_str()) else { return false };
+
+        let update_count = updates.len();
+        let records = self.raft.records();
+        let mut transactions = Vec::<BTreeMap<_, _>>::new();
+        let mut transaction_bytes = 0;
+        updates.retain(|(run, latest)| {
+            let Ok(record) = runs::find(&records, run.as_str()) else { return false };
             let is_run = records.get_live(api::records::KIND_REPLICAS, run.as_str()).is_none();
-            let Some(found) = found.filter(|_| is_run) else { return true };
-            let size = found.json.len() + runs::json_bytes(latest);
-            bytes += size;
+            let Some(record) = record.filter(|_| is_run) else { return true };
+
+            let size = record.json.len() + runs::max_json_bytes(latest);
+            transaction_bytes += size;
             let entry = (run.to_string(), latest.clone());
-            match transactions.last_mut().filter(|_| bytes <= TRANSACTION_BYTES) {
+            match transactions.last_mut().filter(|_| transaction_bytes <= TARGET_TRANSACTION_BYTES)
+            {
                 Some(runs) => runs.extend([entry]),
                 None => {
                     transactions.push([entry].into());
-                    bytes = size;
+                    transaction_bytes = size;
                 }
             }
             true
         });
+
         for runs in transactions {
             let id = format!("journal-{}", store::nonce());
             match leadership
-                .request(api::caller::Caller::token(""), Command::Measure { runs }, id)
+                .request(api::caller::Caller::with_cluster_token(""), Command::Measure { runs }, id)
                 .await
             {
                 // The runs may have been deleted meanwhile.
@@ -188,7 +210,8 @@ impl Journal {
                 _ => {}
             }
         }
-        lock(&self.pending).committed(&all);
-        Ok(all.len() == count)
+
+        lock(&self.pending).mark_committed(&updates);
+        Ok(updates.len() == update_count)
     }
 }

@@ -4,8 +4,8 @@
 //! the resulting writes, and then executes the effects.
 //!
 //! Commands are linearizable: the leader responds only after a majority has confirmed its
-//! leadership, and remembers results and refusals by request id. Every coordinator keeps the latest
-//! changes, so a watch can continue under a new leader.
+//! leadership, and remembers results and rejections by request id. Every coordinator keeps the
+//! latest changes, so a watch can continue under a new leader.
 
 #![forbid(unsafe_code)]
 
@@ -21,24 +21,24 @@ mod index;
 mod journal;
 mod leader;
 mod logs;
-mod moving;
 mod prometheus;
 mod queues;
 mod raft_node;
 mod readiness;
 mod rpc;
+mod store_relocation;
 pub mod task_handlers;
 mod token_file;
 
 pub use archive::FillArchiveError;
 pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
-pub use leader::commands::Validate;
+pub use leader::commands::JobValidator;
 pub use leader::shared_store::ownership::is_contested;
 pub use leader::tasks::finish_publishing;
-pub use moving::rewrite_objects;
 pub use raft_node::{
-    FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
-    StartError, StopReason, UnpackError, check_format, unpack_records,
+    ProposeError, RaftFolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStartError,
+    RaftStatus, StopReason, UnpackError, check_format, unpack_records,
 };
-pub use token_file::{former_token_file, replace_token};
+pub use store_relocation::rewrite_objects;
+pub use token_file::{previous_token_file, replace_token};

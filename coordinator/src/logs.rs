@@ -18,16 +18,16 @@ use api::protocol::session::LogLine;
 use api::{Generation, Name, Rank, TaskId};
 use tokio::sync::watch;
 
-const JOB_BYTES_MAX: usize = 4 << 20;
-const TOTAL_BYTES_MAX: usize = 64 << 20;
+const MAX_BYTES_PER_JOB: usize = 4 << 20;
+const MAX_TOTAL_BYTES: usize = 64 << 20;
 /// The least recently used jobs are evicted first.
-const JOBS_MAX: usize = 1024;
+const MAX_JOBS: usize = 1024;
 /// Limits the tasks per job whose sequence number is tracked to detect duplicate lines.
-const TASKS_MAX: usize = 4096;
+const MAX_TASKS_PER_JOB: usize = 4096;
 /// The size of a line, excluding its text.
 const LINE_OVERHEAD: usize = size_of::<WindowLine>();
 /// Limits how many lines are copied while the lock is held.
-const BATCH_MAX: usize = 256;
+const MAX_BATCH_SIZE: usize = 256;
 
 /// A log line, with the generation and rank that printed it.
 #[derive(Clone, Debug)]
@@ -41,67 +41,67 @@ pub(crate) struct WindowLine {
 struct JobWindow {
     lines: VecDeque<WindowLine>,
     /// The position of `lines[0]` among all lines received for the job.
-    first: u64,
+    first_index: u64,
     bytes: usize,
     next_sequence: BTreeMap<(Generation, Rank), u64>,
-    changed: watch::Sender<u64>,
-    touched: u64,
+    change_tx: watch::Sender<u64>,
+    last_used: u64,
 }
 
 impl JobWindow {
-    fn end(&self) -> u64 {
-        self.first + self.lines.len() as u64
+    fn end_index(&self) -> u64 {
+        self.first_index + self.lines.len() as u64
     }
 
     fn push(&mut self, task: &TaskId, lines: Vec<LogLine>) {
         let key = (task.generation, task.rank);
-        let mut next = self.next_sequence.get(&key).copied().unwrap_or(0);
+        let mut expected_sequence = self.next_sequence.get(&key).copied().unwrap_or(0);
         for line in lines {
-            if line.sequence < next {
+            if line.sequence < expected_sequence {
                 continue;
             }
-            next = line.sequence.saturating_add(1);
+            expected_sequence = line.sequence.saturating_add(1);
             self.bytes += line.text.len() + LINE_OVERHEAD;
             let (generation, rank) = key;
             self.lines.push_back(WindowLine { generation, rank, line });
         }
-        self.next_sequence.insert(key, next);
+        self.next_sequence.insert(key, expected_sequence);
 
-        while self.next_sequence.len() > TASKS_MAX {
+        while self.next_sequence.len() > MAX_TASKS_PER_JOB {
             self.next_sequence.pop_first();
         }
-        while self.bytes > JOB_BYTES_MAX
-            && let Some(dropped) = self.lines.pop_front()
+        while self.bytes > MAX_BYTES_PER_JOB
+            && let Some(evicted_line) = self.lines.pop_front()
         {
-            self.bytes -= dropped.line.text.len() + LINE_OVERHEAD;
-            self.first += 1;
+            self.bytes -= evicted_line.line.text.len() + LINE_OVERHEAD;
+            self.first_index += 1;
         }
 
-        self.changed.send_replace(self.end());
+        self.change_tx.send_replace(self.end_index());
     }
 }
 
 #[derive(Default)]
-struct State {
+struct WindowTable {
     jobs: HashMap<Name, JobWindow>,
     bytes: usize,
-    clock: u64,
+    access_counter: u64,
 }
 
-impl State {
-    fn window(&mut self, job: &Name) -> &mut JobWindow {
-        self.clock += 1;
+impl WindowTable {
+    fn get_or_create(&mut self, job: &Name) -> &mut JobWindow {
+        self.access_counter += 1;
         let window = self.jobs.entry(job.clone()).or_default();
-        window.touched = self.clock;
+        window.last_used = self.access_counter;
         window
     }
 
     fn drop_oldest_windows(&mut self) {
-        while self.bytes > TOTAL_BYTES_MAX || self.jobs.len() > JOBS_MAX {
-            let oldest = self.jobs.iter().min_by_key(|(_, window)| window.touched);
+        while self.bytes > MAX_TOTAL_BYTES || self.jobs.len() > MAX_JOBS {
+            let oldest = self.jobs.iter().min_by_key(|(_, window)| window.last_used);
             let Some(oldest) = oldest.map(|(name, _)| name.clone()) else { return };
-            if let Some(dropped) = self.jobs.remove(&oldest) {
-                self.bytes -= dropped.bytes;
+            if let Some(evicted_window) = self.jobs.remove(&oldest) {
+                self.bytes -= evicted_window.bytes;
             }
         }
     }
@@ -111,29 +111,30 @@ impl State {
 #[derive(Default)]
 pub(crate) struct LogWindow {
     /// Stays valid even if a thread panics while holding the lock.
-    state: Mutex<State>,
+    state: Mutex<WindowTable>,
 }
 
 impl LogWindow {
     /// Appends a task's lines, skipping duplicates.
     pub(crate) fn push(&self, task: &TaskId, lines: Vec<LogLine>) {
         let mut state = lock(&self.state);
-        let window = state.window(&task.workload);
-        let before = window.bytes;
+        let window = state.get_or_create(&task.workload);
+        let bytes_before = window.bytes;
         window.push(task, lines);
-        let after = window.bytes;
-        state.bytes = state.bytes + after - before;
+        let bytes_after = window.bytes;
+        state.bytes = state.bytes + bytes_after - bytes_before;
         state.drop_oldest_windows();
     }
 
     /// Returns a job's buffered lines in arrival order, and a reader for the lines that follow.
     pub(crate) fn snapshot(self: &Arc<Self>, job: &Name) -> (Vec<WindowLine>, LogReader) {
         let mut state = lock(&self.state);
-        let window = state.window(job);
+        let window = state.get_or_create(job);
         let lines = window.lines.iter().cloned().collect();
-        let (cursor, changed) = (window.end(), window.changed.subscribe());
+        let cursor = window.end_index();
+        let change_rx = window.change_tx.subscribe();
         state.drop_oldest_windows();
-        (lines, LogReader { window: Arc::clone(self), job: job.clone(), cursor, changed })
+        (lines, LogReader { window: Arc::clone(self), job: job.clone(), cursor, change_rx })
     }
 }
 
@@ -142,33 +143,33 @@ pub(crate) struct LogReader {
     window: Arc<LogWindow>,
     job: Name,
     cursor: u64,
-    changed: watch::Receiver<u64>,
+    change_rx: watch::Receiver<u64>,
 }
 
 impl LogReader {
     /// Returns the next lines in arrival order, without waiting. A slow reader misses dropped
     /// lines, which shows as a jump in sequence numbers.
     pub(crate) fn read(&mut self) -> Vec<WindowLine> {
-        self.changed.mark_unchanged();
+        self.change_rx.mark_unchanged();
         let mut state = lock(&self.window.state);
-        let window = state.window(&self.job);
-        if self.changed.has_changed().is_err() {
+        let window = state.get_or_create(&self.job);
+        if self.change_rx.has_changed().is_err() {
             // The lines of this job were dropped, so the reader starts again with the new ones.
-            self.changed = window.changed.subscribe();
+            self.change_rx = window.change_tx.subscribe();
             self.cursor = 0;
         }
 
-        let skip = self.cursor.saturating_sub(window.first);
+        let skip = self.cursor.saturating_sub(window.first_index);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX).min(window.lines.len());
-        let lines: Vec<_> = window.lines.range(skip..).take(BATCH_MAX).cloned().collect();
-        self.cursor = window.first + (skip + lines.len()) as u64;
+        let lines: Vec<_> = window.lines.range(skip..).take(MAX_BATCH_SIZE).cloned().collect();
+        self.cursor = window.first_index + (skip + lines.len()) as u64;
         lines
     }
 
     /// Waits for new lines.
     pub(crate) async fn changed(&mut self) {
         // An error means that the lines were dropped. `read` handles this.
-        let _ = self.changed.changed().await;
+        let _ = self.change_rx.changed().await;
     }
 }
 
@@ -213,10 +214,13 @@ mod tests {
         let lines = |count: u64| (0..count).map(|n| line(n, &text)).collect::<Vec<_>>();
 
         window.push(&task("loud", 0), lines(1_000));
-        let kept = lock(&window.state).jobs.values().map(|job| job.bytes).sum::<usize>();
-        assert!(kept <= JOB_BYTES_MAX && kept > JOB_BYTES_MAX / 2, "{kept}");
-        let (kept, _) = window.snapshot(&"loud".parse().expect("a name"));
-        assert_eq!(kept.last().map(|entry| entry.line.sequence), Some(999));
+        let retained_bytes = lock(&window.state).jobs.values().map(|job| job.bytes).sum::<usize>();
+        assert!(
+            retained_bytes <= MAX_BYTES_PER_JOB && retained_bytes > MAX_BYTES_PER_JOB / 2,
+            "{retained_bytes}"
+        );
+        let (retained_lines, _) = window.snapshot(&"loud".parse().expect("a name"));
+        assert_eq!(retained_lines.last().map(|entry| entry.line.sequence), Some(999));
 
         for number in 0..40 {
             window.push(&task(&format!("job-{number}"), 0), lines(300));
@@ -225,7 +229,7 @@ mod tests {
         let state = lock(&window.state);
         let total: usize = state.jobs.values().map(|job| job.bytes).sum();
         assert_eq!(total, state.bytes);
-        assert!(total <= TOTAL_BYTES_MAX, "{total}");
+        assert!(total <= MAX_TOTAL_BYTES, "{total}");
         assert!(!state.jobs.contains_key(&"loud".parse().expect("a name")), "the oldest was kept");
     }
 }

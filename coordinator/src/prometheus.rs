@@ -4,32 +4,33 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::Spec;
-use api::records::{Desired, Phase, WorkerState, WorkerView, noun};
+use api::WorkloadSpec;
+use api::records::{DesiredState, Phase, WorkerState, WorkerView, kind_display_name};
 use coordinator_core::Millis;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::backup::{self, BackupSchedule};
-use gateway::Exposition;
+use gateway::MetricsPage;
 use tokio::time::timeout;
 
-use crate::index::Index;
-use crate::leader::leadership::Leaderships;
+use crate::index::RecordIndex;
+use crate::leader::leadership::LeaderHandleWatch;
 use crate::raft_node::RaftHandle;
 
 /// Slower metrics are omitted, so that the Raft metrics are always served.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gathers the metrics for one scrape.
 #[derive(Clone)]
-pub(crate) struct Numbers {
+pub(crate) struct MetricsCollector {
     pub(crate) raft: RaftHandle,
-    pub(crate) leaderships: Leaderships,
-    pub(crate) index: Index,
+    pub(crate) leaderships: LeaderHandleWatch,
+    pub(crate) index: RecordIndex,
 }
 
-impl Numbers {
-    pub(crate) async fn collect(self) -> Exposition {
-        let (mut page, raft) = (Exposition::default(), self.raft.status());
+impl MetricsCollector {
+    pub(crate) async fn collect(self) -> MetricsPage {
+        let mut metrics = MetricsPage::default();
+        let raft = self.raft.status();
         for (name, help, value) in [
             ("node", "Id of this coordinator.", raft.node.0),
             ("leader", "Id of the leader; 0: none is known.", raft.leader.map_or(0, |it| it.0)),
@@ -39,98 +40,109 @@ impl Numbers {
             ("applied_index", "The last entry that the records contain.", raft.applied_index),
             ("first_index", "The oldest entry that is not only in the snapshot.", raft.first_index),
         ] {
-            page.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
+            metrics.gauge(&format!("cohort_raft_{name}"), help).add(&[], value);
         }
 
-        let Some(leadership) = self.leaderships.borrow().clone() else { return page };
-        add_backups(&backup::all(&self.raft.records()), &mut page);
+        let Some(leadership) = self.leaderships.borrow().clone() else { return metrics };
+        add_backups(&backup::list_schedules(&self.raft.records()), &mut metrics);
 
-        let (workers, all, counts) = tokio::join!(
-            timeout(ANSWER_WAIT, leadership.workers(false)),
-            timeout(ANSWER_WAIT, leadership.workers(true)),
-            timeout(ANSWER_WAIT, self.index.counts(&self.raft))
+        let (workers, all_workers, counts) = tokio::join!(
+            timeout(COLLECT_TIMEOUT, leadership.list_workers(false)),
+            timeout(COLLECT_TIMEOUT, leadership.list_workers(true)),
+            timeout(COLLECT_TIMEOUT, self.index.counts(&self.raft))
         );
         if let Ok(Ok(workers)) = workers {
-            add_workers(&workers, &mut page);
+            add_workers(&workers, &mut metrics);
         }
-        if let Ok(Ok(all)) = all {
-            add_lost(&all, &mut page);
+        if let Ok(Ok(all_workers)) = all_workers {
+            add_lost_workers(&all_workers, &mut metrics);
         }
         if let Ok(Ok(counts)) = counts {
-            add_workloads(counts, &mut page);
+            add_workloads(counts, &mut metrics);
         }
 
-        page
+        metrics
     }
 }
 
-fn add_workers(workers: &[WorkerView], page: &mut Exposition) {
+fn add_workers(workers: &[WorkerView], metrics: &mut MetricsPage) {
     use WorkerState::{Attached, Avoided, Away, Checking, Drained, Draining, Leaving, Unhealthy};
-    let mut by_state = page.gauge("cohort_workers", "Workers by state.");
+    let mut by_state = metrics.gauge("cohort_workers", "Workers by state.");
     for state in [Attached, Away, Leaving, Draining, Drained, Avoided, Checking, Unhealthy] {
         let count = workers.iter().filter(|worker| worker.state == state).count();
         by_state.add(&[("state", &state.to_string())], count);
     }
 
-    let sum = |of: fn(&WorkerView) -> u32| workers.iter().map(|it| u64::from(of(it))).sum::<u64>();
-    let free =
-        |it: &WorkerView| if it.state == Attached { it.slots.saturating_sub(it.used) } else { 0 };
-    page.gauge("cohort_slots", "Slots of all workers.").add(&[], sum(|it| it.slots));
-    page.gauge("cohort_slots_used", "Slots that have a task.").add(&[], sum(|it| it.used));
-    page.gauge("cohort_slots_free", "Slots that can get a task now.").add(&[], sum(free));
+    let sum = |value_of: fn(&WorkerView) -> u32| {
+        workers.iter().map(|it| u64::from(value_of(it))).sum::<u64>()
+    };
+    let free_slots = |worker: &WorkerView| {
+        if worker.state == Attached { worker.slots.saturating_sub(worker.used_slots) } else { 0 }
+    };
+    metrics.gauge("cohort_slots", "Slots of all workers.").add(&[], sum(|it| it.slots));
+    metrics.gauge("cohort_slots_used", "Slots that have a task.").add(&[], sum(|it| it.used_slots));
+    metrics.gauge("cohort_slots_free", "Slots that can get a task now.").add(&[], sum(free_slots));
 }
 
-fn add_lost(all: &[WorkerView], page: &mut Exposition) {
-    let lost = Vec::from_iter(all.iter().filter(|it| it.state == WorkerState::Lost));
-    page.gauge("cohort_workers_lost", "Workers that have stopped answering without notice.")
-        .add(&[], lost.len());
+fn add_lost_workers(all_workers: &[WorkerView], metrics: &mut MetricsPage) {
+    let lost_workers =
+        Vec::from_iter(all_workers.iter().filter(|it| it.state == WorkerState::Lost));
+    metrics
+        .gauge("cohort_workers_lost", "Workers that have stopped answering without notice.")
+        .add(&[], lost_workers.len());
 
-    let mut seen = page.gauge(
+    let mut last_seen = metrics.gauge(
         "cohort_lost_worker_last_seen_seconds",
         "When a lost worker last answered, as Unix time.",
     );
-    for worker in lost {
+    for worker in lost_workers {
         let labels = [("worker", worker.name.as_str()), ("host", worker.host.as_str())];
-        seen.add(&labels, worker.last_seen_ms.unwrap_or(0) / 1_000);
+        last_seen.add(&labels, worker.last_seen_ms.unwrap_or(0) / 1_000);
     }
 }
 
-fn add_backups(schedules: &[RecordOf<BackupSchedule>], page: &mut Exposition) {
-    let mut add = |name: &str, help: &str, value: fn(&RecordOf<BackupSchedule>) -> u64| {
-        let mut family = page.gauge(name, help);
+fn add_backups(schedules: &[RecordOf<BackupSchedule>], metrics: &mut MetricsPage) {
+    let mut add_gauge = |name: &str, help: &str, value: fn(&RecordOf<BackupSchedule>) -> u64| {
+        let mut family = metrics.gauge(name, help);
         for schedule in schedules {
             family.add(&[("schedule", &schedule.id)], value(schedule));
         }
     };
 
-    add("cohort_backup_failed", "1 if the last attempt has failed.", |it| {
-        it.status.failure.is_some().into()
+    add_gauge("cohort_backup_failed", "1 if the last attempt has failed.", |schedule| {
+        schedule.status.failure.is_some().into()
     });
-    add("cohort_backup_overdue", "1 if a backup still runs at the time of the next.", |it| {
-        it.status.is_overdue(Millis(api::now_ms())).into()
+    add_gauge(
+        "cohort_backup_overdue",
+        "1 if a backup still runs at the time of the next.",
+        |schedule| schedule.status.is_overdue(Millis(api::now_ms())).into(),
+    );
+    add_gauge("cohort_backup_stopped", "1 if the schedule makes no backups.", |schedule| {
+        (schedule.desired_state != DesiredState::Running).into()
     });
-    add("cohort_backup_stopped", "1 if the schedule makes no backups.", |it| {
-        (it.desired != Desired::Running).into()
-    });
-    add("cohort_backup_last_success_timestamp_seconds", "The time of the newest backup.", |it| {
-        it.status.newest().map_or(0, |newest| newest.created_ms / 1_000)
-    });
+    add_gauge(
+        "cohort_backup_last_success_timestamp_seconds",
+        "The time of the newest backup.",
+        |schedule| schedule.status.newest_complete().map_or(0, |newest| newest.created_ms / 1_000),
+    );
 }
 
-fn add_workloads(counts: Vec<(&str, String, u64)>, page: &mut Exposition) {
+fn add_workloads(counts: Vec<(&str, String, u64)>, metrics: &mut MetricsPage) {
     use Phase::{Failed, Queued, Running, Starting, Stopped, Stopping, Succeeded};
     let counts: BTreeMap<_, _> =
         counts.into_iter().map(|(kind, state, n)| ((kind, state), n)).collect();
     let count = |kind, phase: Phase| counts.get(&(kind, phase.to_string())).copied().unwrap_or(0);
 
-    let mut workloads = page.gauge("cohort_workloads", "Workloads by kind and state.");
-    for kind in Spec::KINDS {
+    let mut workloads = metrics.gauge("cohort_workloads", "Workloads by kind and state.");
+    for kind in WorkloadSpec::KINDS {
         for phase in [Queued, Starting, Running, Stopping, Stopped, Succeeded, Failed] {
-            workloads
-                .add(&[("kind", noun(kind)), ("state", &phase.to_string())], count(kind, phase));
+            workloads.add(
+                &[("kind", kind_display_name(kind)), ("state", &phase.to_string())],
+                count(kind, phase),
+            );
         }
     }
 
-    let queued: u64 = Spec::KINDS.into_iter().map(|kind| count(kind, Queued)).sum();
-    page.gauge("cohort_queue_length", "Workloads that wait for slots.").add(&[], queued);
+    let queued: u64 = WorkloadSpec::KINDS.into_iter().map(|kind| count(kind, Queued)).sum();
+    metrics.gauge("cohort_queue_length", "Workloads that wait for slots.").add(&[], queued);
 }

@@ -23,8 +23,8 @@ pub(crate) async fn log_readiness(
     let is_ready = |status: &RaftStatus| status.leader.is_some() && status.has_caught_up;
     loop {
         if timeout(ELECTION_ALLOWANCE, status.wait_for(is_ready)).await.is_err() {
-            let awaited = describe_wait(&status.borrow(), &section);
-            info!(target: "status", "coordinator {node} is waiting for {awaited}");
+            let wait_reason = describe_wait(&status.borrow(), &section);
+            info!(target: "status", "coordinator {node} is waiting for {wait_reason}");
         }
 
         let Ok(Some(leader)) = status.wait_for(is_ready).await.map(|status| status.leader) else {

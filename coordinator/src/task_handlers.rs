@@ -12,14 +12,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
-use api::protocol::offload::{Offload, Outcome, TaskError};
-use api::protocol::tenant::{Reach, Tenant};
+use api::protocol::offload::{OffloadOutcome, OffloadedTask, TaskError};
+use api::protocol::tenant::{AccessScope, Tenant};
 use api::units::ByteSize;
 use coordinator_core::kinds::task::TaskType;
-use coordinator_core::kinds::team::SET_ASIDE;
-use coordinator_core::kinds::transform::CAPTURE;
-use coordinator_core::kinds::trigger::{DELIVER, LOOK};
-use coordinator_core::kinds::tuning::{PROPOSE, Question};
+use coordinator_core::kinds::team::SET_ASIDE_TASK;
+use coordinator_core::kinds::transform::CAPTURE_TASK;
+use coordinator_core::kinds::trigger::{DELIVER_TASK, SCAN_TASK};
+use coordinator_core::kinds::tuning::{PROPOSE_TASK, ProposalRequest};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde_json::Value;
 use store::confined::Confinement;
@@ -28,24 +28,25 @@ use store::{SigningKeys, StoreError};
 type Handler =
     Arc<dyn Fn(Value) -> LocalBoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
 /// Runs a heavy task in a child process.
-pub type Spawn = Arc<dyn Fn(Offload) -> BoxFuture<'static, Outcome> + Send + Sync>;
+pub type SpawnHeavyTask =
+    Arc<dyn Fn(OffloadedTask) -> BoxFuture<'static, OffloadOutcome> + Send + Sync>;
 
 /// The handlers available in this process, by task type.
 #[derive(Clone, Default)]
 pub struct TaskHandlers {
-    all: BTreeMap<&'static str, Handler>,
+    by_task_type: BTreeMap<&'static str, Handler>,
     /// `None` if this process does not offload heavy tasks.
-    pub(crate) heavy: Option<Heavy>,
+    pub(crate) offload_options: Option<OffloadOptions>,
     /// The URI of the object store.
-    pub(crate) store: String,
+    pub(crate) store_uri: String,
     /// The cluster's own paths on this host, which a project's tasks must not access.
-    secrets: Vec<PathBuf>,
+    secret_paths: Vec<PathBuf>,
 }
 
 /// The settings for running heavy tasks outside the coordinator's process.
 #[derive(Clone)]
-pub(crate) struct Heavy {
-    pub(crate) spawn: Spawn,
+pub(crate) struct OffloadOptions {
+    pub(crate) spawn: SpawnHeavyTask,
     pub(crate) memory: ByteSize,
     /// Whether the coordinator's HTTP port is reachable only from its own host.
     pub(crate) is_http_local: bool,
@@ -53,36 +54,40 @@ pub(crate) struct Heavy {
 
 impl TaskHandlers {
     /// Registers the handlers defined in this crate.
-    pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: Spawn) -> Self {
+    pub fn new(config: &ClusterConfig, keys: &SigningKeys, spawn: SpawnHeavyTask) -> Self {
         let store = config.store_section();
-        let heavy = Heavy {
+        let offload_options = OffloadOptions {
             spawn,
             memory: config.coordinator.task_memory,
             is_http_local: config.http.listen.ip().is_loopback(),
         };
-        let mut secrets = config.secret_paths();
-        secrets.extend(store.uri.strip_prefix("file://").map(PathBuf::from));
-        let mut handlers =
-            Self { heavy: Some(heavy), store: store.uri.clone(), secrets, ..Self::default() };
+        let mut secret_paths = config.secret_paths();
+        secret_paths.extend(store.uri.strip_prefix("file://").map(PathBuf::from));
+        let mut handlers = Self {
+            offload_options: Some(offload_options),
+            store_uri: store.uri.clone(),
+            secret_paths,
+            ..Self::default()
+        };
 
-        pipeline::add(&mut handlers, &store, keys);
-        handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
+        pipeline::register_handlers(&mut handlers, &store, keys);
+        handlers.register(&PROPOSE_TASK, &(), async |(), ProposalRequest { search, count }| {
             Ok(sampler::propose(&search, count as usize))
         });
-        handlers.add(&CAPTURE, &store, async |store: StoreSection, captured| {
-            window::capture(&store, captured).await.map_err(of_store)
+        handlers.register(&CAPTURE_TASK, &store, async |store: StoreSection, request| {
+            window::write_capture_manifests(&store, request).await.map_err(store_task_error)
         });
 
         // Errors are final here, because a trigger does its own retries and shows the error
         // meanwhile.
-        handlers.add(&LOOK, &store, async |store: StoreSection, look| {
-            objects::look(&store, look).await.map_err(TaskError::lasting)
+        handlers.register(&SCAN_TASK, &store, async |store: StoreSection, request| {
+            objects::scan(&store, request).await.map_err(TaskError::permanent)
         });
-        handlers.add(&SET_ASIDE, &store, async |store: StoreSection, left| {
-            leftovers::set_aside(&store, left).await.map_err(TaskError::lasting)
+        handlers.register(&SET_ASIDE_TASK, &store, async |store: StoreSection, request| {
+            leftovers::set_aside(&store, request).await.map_err(TaskError::permanent)
         });
-        handlers.add(&DELIVER, keys, async |keys: SigningKeys, delivery| {
-            webhook::deliver(&keys, delivery).await.map_err(TaskError::lasting)
+        handlers.register(&DELIVER_TASK, keys, async |keys: SigningKeys, delivery| {
+            webhook::deliver(&keys, delivery).await.map_err(TaskError::permanent)
         });
 
         handlers
@@ -90,9 +95,9 @@ impl TaskHandlers {
 
     /// Registers the handler for a task type. The handler gets a clone of `context`, and may block
     /// its thread.
-    pub fn add<C, In, Out, F>(
+    pub fn register<C, In, Out, F>(
         &mut self,
-        work: &'static TaskType<In, Out>,
+        task_type: &'static TaskType<In, Out>,
         context: &C,
         handler: impl Fn(C, In) -> F + Copy + Send + Sync + 'static,
     ) where
@@ -100,16 +105,18 @@ impl TaskHandlers {
         F: Future<Output = Result<Out, TaskError>> + 'static,
     {
         let context = context.clone();
-        let untyped: Handler = Arc::new(move |input| {
+        let json_handler: Handler = Arc::new(move |input| {
             let context = context.clone();
-            Box::pin(async move { Ok(work.encode(&handler(context, work.decode(&input)?).await?)) })
+            Box::pin(async move {
+                Ok(task_type.encode(&handler(context, task_type.decode(&input)?).await?))
+            })
         });
-        self.all.insert(work.work, untyped);
+        self.by_task_type.insert(task_type.description, json_handler);
     }
 
     /// Returns what a project's tasks may access on this host. Does blocking I/O.
-    pub(crate) fn reach(&self, tenant: &Tenant) -> Reach {
-        store::reach::of(tenant, &self.store, &self.secrets)
+    pub(crate) fn access_scope(&self, tenant: &Tenant) -> AccessScope {
+        store::access_scope::for_project(tenant, &self.store_uri, &self.secret_paths)
     }
 
     /// Runs a task in this process, on its own thread. `confinement` is `None` if roles are
@@ -120,13 +127,13 @@ impl TaskHandlers {
         input: Value,
         confinement: Option<Confinement>,
     ) -> Result<Value, TaskError> {
-        let unknown = || TaskError::lasting(format!("this coordinator cannot {work}"));
-        let handler = self.all.get(work).cloned().ok_or_else(unknown)?;
-        store::off_runtime_in(confinement.map(Arc::new), move || handler(input)).await
+        let unknown_task_error = || TaskError::permanent(format!("this coordinator cannot {work}"));
+        let handler = self.by_task_type.get(work).cloned().ok_or_else(unknown_task_error)?;
+        store::run_off_runtime_confined(confinement.map(Arc::new), move || handler(input)).await
     }
 }
 
 /// Converts a store error, preserving whether it can be retried.
-pub fn of_store(error: StoreError) -> TaskError {
+pub fn store_task_error(error: StoreError) -> TaskError {
     TaskError { message: error.to_string(), is_temporary: error.is_retryable(), code: None }
 }

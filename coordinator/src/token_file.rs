@@ -9,36 +9,37 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::Secret;
-use api::config::former_tokens;
+use api::config::previous_tokens_dir;
 use api::protocol::connect::read_token;
 use store::SigningKeys;
-use store::signing::{number_in_use, token_id};
+use store::signing::{active_index, token_id};
 use tracing::{info, warn};
 
 /// Returns the path at which the previous token with this id is saved.
-pub fn former_token_file(token_file: &Path, id: &str) -> PathBuf {
-    former_tokens(token_file).join(id)
+pub fn previous_token_file(token_file: &Path, id: &str) -> PathBuf {
+    previous_tokens_dir(token_file).join(id)
 }
 
 /// Returns the id of the token in a file. The result is never empty, even if the file is
 /// unreadable.
-pub(crate) fn id_in_file(path: &Path) -> String {
+pub(crate) fn token_id_in_file(path: &Path) -> String {
     read_token(path).map_or_else(|_| "unreadable".to_owned(), |token| token_id(&token))
 }
 
 /// Updates the token file whenever a new token takes effect.
-pub(crate) async fn follow(keys: SigningKeys, path: PathBuf) {
+pub(crate) async fn sync_token_file(keys: SigningKeys, path: PathBuf) {
     let mut changes = keys.watch();
     loop {
         let tokens = changes.borrow_and_update().tokens.clone();
-        let in_use = number_in_use(&tokens);
-        let is_former = |token: Secret| tokens[..in_use].iter().any(|it| it.secret == token);
-        if in_use > 0 && read_token(&path).is_ok_and(is_former) {
+        let current_number = active_index(&tokens);
+        let is_outdated =
+            |token: Secret| tokens[..current_number].iter().any(|it| it.secret == token);
+        if current_number > 0 && read_token(&path).is_ok_and(is_outdated) {
             let file = path.display();
             // Save all older tokens, since this coordinator may have been down during several
             // renewals.
-            let former = tokens[..in_use].iter().map(|it| it.secret.clone());
-            match replace_token(&path, &tokens[in_use].secret, former) {
+            let previous = tokens[..current_number].iter().map(|it| it.secret.clone());
+            match replace_token(&path, &tokens[current_number].secret, previous) {
                 Ok(()) => info!(%file, "saved the new token"),
                 Err(error) => {
                     warn!(%file, %error, "cannot save the new token: copy it there before the former one is retired");
@@ -46,11 +47,13 @@ pub(crate) async fn follow(keys: SigningKeys, path: PathBuf) {
             }
         }
 
-        let next = tokens.get(in_use + 1).map(|it| it.since_ms.saturating_sub(api::now_ms()));
-        let due = tokio::time::sleep(Duration::from_millis(next.unwrap_or_default()));
+        let next_activation_ms =
+            tokens.get(current_number + 1).map(|it| it.since_ms.saturating_sub(api::now_ms()));
+        let activation =
+            tokio::time::sleep(Duration::from_millis(next_activation_ms.unwrap_or_default()));
         tokio::select! {
             _ = changes.changed() => {}
-            () = due, if next.is_some() => {}
+            () = activation, if next_activation_ms.is_some() => {}
         }
     }
 }
@@ -63,26 +66,32 @@ pub(crate) async fn follow(keys: SigningKeys, path: PathBuf) {
 pub fn replace_token(
     path: &Path,
     token: &Secret,
-    former: impl IntoIterator<Item = Secret>,
+    previous: impl IntoIterator<Item = Secret>,
 ) -> io::Result<()> {
-    let found = fs::metadata(path).ok();
-    let (found, folder) = (found.as_ref(), former_tokens(path));
+    let metadata = fs::metadata(path).ok();
+    let metadata = metadata.as_ref();
+    let folder = previous_tokens_dir(path);
     match DirBuilder::new().mode(0o700).create(&folder) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        created => {
-            created?;
-            chown(&folder, found.map(Metadata::uid), found.map(Metadata::gid))?;
+        result => {
+            result?;
+            chown(&folder, metadata.map(Metadata::uid), metadata.map(Metadata::gid))?;
         }
     }
 
-    for former in former.into_iter().chain(read_token(path).ok()).filter(|it| it != token) {
-        write(&former_token_file(path, &token_id(&former)), &former, found, None)?;
+    for old_token in previous.into_iter().chain(read_token(path).ok()).filter(|it| it != token) {
+        write_token_file(
+            &previous_token_file(path, &token_id(&old_token)),
+            &old_token,
+            metadata,
+            None,
+        )?;
     }
-    write(path, token, found, found.map(Metadata::permissions))
+    write_token_file(path, token, metadata, metadata.map(Metadata::permissions))
 }
 
 /// Writes a token file atomically. The file is private if `mode` is `None`.
-fn write(
+fn write_token_file(
     path: &Path,
     token: &Secret,
     owner: Option<&Metadata>,
@@ -90,11 +99,11 @@ fn write(
 ) -> io::Result<()> {
     let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
     // Use a unique temporary name, because several coordinators can share the file.
-    let partial = path.with_extension(store::nonce());
+    let temp_path = path.with_extension(store::nonce());
 
     let write = || {
         let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
         fchown(&file, owner.map(Metadata::uid), owner.map(Metadata::gid))?;
         if let Some(mode) = mode {
             file.set_permissions(mode)?;
@@ -102,9 +111,9 @@ fn write(
 
         writeln!(file, "{}", token.reveal())?;
         file.sync_all()?;
-        fs::rename(&partial, &path)?;
+        fs::rename(&temp_path, &path)?;
         path.parent().into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())
     };
 
-    write().inspect_err(|_| drop(fs::remove_file(&partial)))
+    write().inspect_err(|_| drop(fs::remove_file(&temp_path)))
 }

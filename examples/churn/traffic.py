@@ -1,4 +1,4 @@
-"""Asks the endpoint `churn` about customers, as a company's programs would."""
+"""Sends customer records to the endpoint `churn`, to simulate production traffic."""
 
 import argparse
 import csv
@@ -30,27 +30,29 @@ if options.url is None:
 
 with gzip.open(HERE / "customers.csv.gz", "rt", newline="") as file:
     header, *rows = csv.reader(file)
+
 if options.drift:
-    seconds = header.index("Seconds of Use")
+    seconds_column = header.index("Seconds of Use")
     for row in rows:
-        row[seconds] = str(4 * int(row[seconds]))
-    # The company's next export. It is written only once, because the pipeline may be reading it.
+        row[seconds_column] = str(4 * int(row[seconds_column]))
+    # Simulate the company's next data export. Write it only once, because the pipeline may be reading it.
     export = HERE / "exports" / "later.csv"
     if not export.exists():
         with export.open("w", newline="") as output:
             csv.writer(output, lineterminator="\n").writerows([header, *rows])
 
-right = 0
-for *facts, has_left in random.Random(0).choices(rows, k=options.requests):
+correct_count = 0
+for *features, has_churned in random.Random(0).choices(rows, k=options.requests):
     request = urllib.request.Request(
-        options.url, ",".join(facts).encode(), {"Content-Type": "text/csv"}
+        options.url, ",".join(features).encode(), {"Content-Type": "text/csv"}
     )
     try:
-        with urllib.request.urlopen(request) as answer:
-            right += round(float(answer.read())) == int(has_left)
+        with urllib.request.urlopen(request) as response:
+            correct_count += round(float(response.read())) == int(has_churned)
     except urllib.error.HTTPError as error:
         sys.exit(f"error: {options.url} answered {error.code}: {error.read().decode().strip()}")
     except OSError as error:
         sys.exit(f"error: no answer from {options.url}: {error}; see `cluster endpoints`")
     time.sleep(1 / options.rate)
-print(f"{right} of {options.requests} answers were right")
+
+print(f"{correct_count} of {options.requests} answers were right")

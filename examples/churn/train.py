@@ -14,7 +14,7 @@ parser.add_argument("--max-depth", type=int, default=6)
 parser.add_argument("--subsample", type=float, default=1.0)
 parser.add_argument("--measure", default="validation", help="the table on which it is measured")
 options = vars(parser.parse_args())
-measured = options.pop("measure")
+eval_split = options.pop("measure")
 
 
 def table(name: str) -> xgboost.DMatrix:
@@ -28,11 +28,12 @@ model = xgboost.train(
     {"objective": "binary:logistic", "eval_metric": "auc", "nthread": 1, **options},
     table("train"),
     num_boost_round=100,
-    evals=[(table(measured), measured)],
+    evals=[(table(eval_split), eval_split)],
     evals_result=history,
     verbose_eval=20,
 )
+
 model.save_model(pathlib.Path(os.environ["CLUSTER_MODEL_DIR"], "model.ubj"))
 with open(os.environ["CLUSTER_METRICS_FILE"], "a") as file:
-    for step, auc in enumerate(history[measured]["auc"], 1):
+    for step, auc in enumerate(history[eval_split]["auc"], 1):
         print(json.dumps({"step": step, "auc": auc}), file=file)

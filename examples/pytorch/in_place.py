@@ -1,4 +1,4 @@
-"""train.py with `cohort.torch`. If a rank is lost, the others keep their state, and ranks can come and go:
+"""A version of train.py that uses `cohort.torch`. Ranks can join or fail, and the others keep their state:
 
 cluster run --local --ranks 1..2 -- python3 in_place.py
 """
@@ -14,6 +14,7 @@ def main() -> None:
     inputs = torch.randn(1024, 16)
     data = torch.utils.data.TensorDataset(inputs, (inputs.sum(1, keepdim=True) > 0).float())
     model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1))
+
     run = cohort.torch.Run(model, torch.optim.AdamW(model.parameters(), lr=0.01))
     for step in run.steps(data, global_batch=64, steps=200):
         with step:
@@ -23,8 +24,8 @@ def main() -> None:
                 step.log(loss=loss)
             step.update()
             if run.rank == 0 and step.number % 50 == 0:
-                where = f"step {step.number}/{step.last} on {run.world_size} processes"
-                print(f"{where}: loss {step.metrics['loss']:.4f}", flush=True)
+                progress = f"step {step.number}/{step.last} on {run.world_size} processes"
+                print(f"{progress}: loss {step.metrics['loss']:.4f}", flush=True)
 
 
 main()

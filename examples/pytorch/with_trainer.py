@@ -1,8 +1,9 @@
-"""train.py with Hugging Face's Trainer. It saves no checkpoint, but with --recover it continues after a failure:
+"""A version of train.py that uses Hugging Face's Trainer. The script saves no checkpoints, but --recover lets it
+resume after a failure:
 
 cluster run --local --ranks 2 --recover -- python3 with_trainer.py
 
-It needs `pip install 'transformers[torch]'`. Scripts for Lightning take the same flag.
+Requires `pip install 'transformers[torch]'`. The same flag works for Lightning scripts.
 """
 
 import torch
@@ -22,10 +23,10 @@ class Model(nn.Module):  # type: ignore[misc, unused-ignore]
 def main() -> None:
     torch.manual_seed(0)
     data = [{"x": x, "y": (x.sum(0, keepdim=True) > 0).float()} for x in torch.randn(1024, 16)]
-    settings = TrainingArguments(
+    training_args = TrainingArguments(
         max_steps=200, learning_rate=0.01, logging_steps=50, save_strategy="no", disable_tqdm=True
     )
-    Trainer(Model(), settings, train_dataset=data).train()
+    Trainer(Model(), training_args, train_dataset=data).train()
 
 
 main()

@@ -1,27 +1,28 @@
-//! What the fuzzers share. `run.py` starts each in a folder of its own, which has a small file system at `scratch`.
+//! Helpers shared by the fuzzers. `run.py` starts each fuzzer in its own folder, with a small file
+//! system mounted at `scratch`.
 
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
-/// The file that has the present input. After a stack overflow, libFuzzer cannot save it.
-pub const INPUT: &str = "input";
-/// A compressed input may take as long as its content is large, so larger ones are left out.
-const UNPACKED_BYTES_MAX: u64 = 1 << 16;
+/// A copy of the current input, which libFuzzer cannot save after a stack overflow.
+pub const INPUT_FILE: &str = "input";
+/// Parsing time grows with the decompressed size, so larger inputs are skipped.
+const MAX_DECOMPRESSED_BYTES: u64 = 1 << 16;
 
-/// Makes a fuzzer of a function that takes bytes.
+/// Defines a fuzzer from a function that takes bytes, with optional setup code.
 #[macro_export]
 macro_rules! fuzz {
-    ($parse:path $(, $start:expr)?) => {
-        libfuzzer_sys::fuzz_target!(init: { $($start)? }, |bytes: &[u8]| {
-            $crate::keep(bytes);
-            $parse(bytes);
+    ($target:path $(, $init:expr)?) => {
+        libfuzzer_sys::fuzz_target!(init: { $($init)? }, |bytes: &[u8]| {
+            $crate::save_input(bytes);
+            $target(bytes);
         });
     };
 }
 
-/// Includes the items of a file of the workspace that begin with these words. `run.py` cuts them out.
+/// Includes selected items, such as `"fn name"`, from a workspace file. `run.py` extracts them.
 #[macro_export]
 macro_rules! items {
     ($file:literal, $($item:literal),+) => {
@@ -29,24 +30,24 @@ macro_rules! items {
     };
 }
 
-/// Writes [`INPUT`].
-pub fn keep(bytes: &[u8]) {
-    static FILE: LazyLock<File> = LazyLock::new(|| File::create(INPUT).unwrap());
+/// Saves the input to [`INPUT_FILE`].
+pub fn save_input(bytes: &[u8]) {
+    static FILE: LazyLock<File> = LazyLock::new(|| File::create(INPUT_FILE).unwrap());
     FILE.write_all_at(bytes, 0).unwrap();
     FILE.set_len(bytes.len() as u64).unwrap();
 }
 
-/// The first line of a text, and the others.
-pub fn first_line(bytes: &[u8]) -> Option<(&str, &str)> {
+/// Splits the input into its first line and the rest. Returns `None` if it is not UTF-8.
+pub fn split_first_line(bytes: &[u8]) -> Option<(&str, &str)> {
     let text = str::from_utf8(bytes).ok()?;
     Some(text.split_once('\n').unwrap_or((text, "")))
 }
 
-/// The bytes without their compression, as far as they can be read. `None`: they are too many.
-pub fn unpacked(bytes: &[u8]) -> Option<Vec<u8>> {
-    let mut all = Vec::new();
-    if let Ok((reader, ..)) = sniff::Source::bytes("", bytes.to_vec()).open() {
-        let _ = reader.take(UNPACKED_BYTES_MAX).read_to_end(&mut all);
+/// Decompresses the input up to the first error. Returns `None` if the result is too large.
+pub fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut content = Vec::new();
+    if let Ok((reader, ..)) = table_reader::TableSource::from_bytes("", bytes.to_vec()).open() {
+        let _ = reader.take(MAX_DECOMPRESSED_BYTES).read_to_end(&mut content);
     }
-    Some(all).filter(|all| (all.len() as u64) < UNPACKED_BYTES_MAX)
+    Some(content).filter(|content| (content.len() as u64) < MAX_DECOMPRESSED_BYTES)
 }

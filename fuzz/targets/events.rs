@@ -1,4 +1,4 @@
-//! What programs write: TensorBoard's events, and text for a terminal.
+//! Fuzzes the parsers of job output: TensorBoard event files and terminal text.
 
 #![no_main]
 
@@ -18,37 +18,38 @@ mod metrics {
 use std::io::Cursor;
 use std::time::{Duration, Instant};
 
-use api::terminal::plain;
+use api::terminal::strip_escapes;
 
-use self::events::{Position, checksum};
+use self::events::{EventCursor, checksum};
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-fn read(bytes: &[u8]) {
+fn fuzz_input(bytes: &[u8]) {
     let size = (bytes.len() as u64).to_le_bytes();
     let record = [&size, &checksum(&size)[..], bytes, &checksum(bytes)].concat();
-    // Between two records, a header with a right checksum and any length.
+    // Put a header with a valid checksum and an arbitrary length between two records.
     let size = &bytes[..bytes.len().min(8)];
     let file = [&record, size, &checksum(size), bytes, &record].concat();
-    let whole = file.len() as u64;
-    let cut = u64::from(crc32c::crc32c(bytes)) % whole;
-    assert_eq!(scalars(&file, &[whole]), scalars(&file, &[cut, whole]));
+    let full_len = file.len() as u64;
+    let partial_len = u64::from(crc32c::crc32c(bytes)) % full_len;
+    assert_eq!(read_scalars(&file, &[full_len]), read_scalars(&file, &[partial_len, full_len]));
 
     let text = String::from_utf8_lossy(bytes);
-    assert!(plain(&text).chars().all(|it| !it.is_control() || "\n\t".contains(it)));
+    assert!(strip_escapes(&text).chars().all(|c| !c.is_control() || "\n\t".contains(c)));
 }
 
-/// What is read while a file grows to these lengths.
-fn scalars(file: &[u8], lengths: &[u64]) -> Vec<(String, u64, u64)> {
-    let (mut position, mut found) = (Position::default(), Vec::new());
-    let until = Instant::now() + Duration::from_secs(3_600);
+/// Returns the scalars that are read as the file grows to each of `lengths`.
+fn read_scalars(file: &[u8], lengths: &[u64]) -> Vec<(String, u64, u64)> {
+    let mut event_cursor = EventCursor::default();
+    let mut scalars = Vec::new();
+    let deadline = Instant::now() + Duration::from_secs(3_600);
     for &length in lengths {
-        let (written, is_last) =
-            (Cursor::new(&file[..length as usize]), length == file.len() as u64);
-        let read = position.read((written, length), until, is_last, |tag, point| {
-            found.push((tag.to_owned(), point.step, point.value.to_bits()));
+        let written = Cursor::new(&file[..length as usize]);
+        let is_last = length == file.len() as u64;
+        let result = event_cursor.read((written, length), deadline, is_last, |tag, point| {
+            scalars.push((tag.to_owned(), point.step, point.value.to_bits()));
         });
-        assert!(read.unwrap());
+        assert!(result.unwrap());
     }
-    found
+    scalars
 }

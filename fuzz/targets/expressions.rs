@@ -1,4 +1,4 @@
-//! JSON paths, and pipelines: their definitions, expressions, placeholders and conditions.
+//! Fuzzes JSON paths and pipeline definitions, expressions, placeholders and conditions.
 
 #![no_main]
 
@@ -6,14 +6,14 @@
 mod placeholders;
 
 use api::json_path::JsonPath;
-use coordinator_core::kinds::pipeline::{Context, PipelineSpec, Scope, check, references};
+use coordinator_core::kinds::pipeline::{PipelineSpec, RunContext, StepScope, check, references};
 use serde_json::{Value, json};
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-/// The second line is the document of a path, and the value of every parameter.
-fn read(bytes: &[u8]) {
-    let Some((text, json)) = cohort_fuzz::first_line(bytes) else { return };
+/// The second line is both the document that a path selects from and every parameter's value.
+fn fuzz_input(bytes: &[u8]) {
+    let Some((text, json)) = cohort_fuzz::split_first_line(bytes) else { return };
     let document: Value = serde_json::from_str(json).unwrap_or_default();
     if let Ok(path) = text.parse::<JsonPath>()
         && let (Ok(value), Ok(selected)) = (path.get(&document), path.select(json))
@@ -22,17 +22,25 @@ fn read(bytes: &[u8]) {
         assert_eq!(*value, serde_json::from_str::<Value>(&selected).unwrap());
     }
     let expression = serde_json::from_str(text).unwrap_or_else(|_| {
-        if let Ok(same) = placeholders::value(&placeholders::literal(text).into()) {
-            assert_eq!(same, text);
+        if let Ok(unescaped) =
+            placeholders::to_json_expression(&placeholders::escape_placeholders(text).into())
+        {
+            assert_eq!(unescaped, text);
         }
-        json!([placeholders::conditions(text).ok(), placeholders::value(&text.into()).ok()])
+        json!([
+            placeholders::parse_conditions(text).ok(),
+            placeholders::to_json_expression(&text.into()).ok()
+        ])
     });
     if let Ok(mut spec) = serde_json::from_str::<PipelineSpec>(text) {
         let _ = check(&mut spec);
     }
-    let names = references(&expression).unwrap_or_default().into_iter().map(|it| it.name);
+    let names =
+        references(&expression).unwrap_or_default().into_iter().map(|reference| reference.name);
     let parameters = names.map(|name| (name, document.clone())).collect();
-    let context = Context { parameters, ..Context::default() };
-    let read = |_: &_| Some(Ok(document.clone()));
-    let _ = Scope { item: Some(&document), read: &read, ..context.scope() }.resolve(&expression);
+    let context = RunContext { parameters, ..RunContext::default() };
+    let read_file_value = |_: &_| Some(Ok(document.clone()));
+    let _ =
+        StepScope { item: Some(&document), read_file_value: &read_file_value, ..context.scope() }
+            .resolve(&expression);
 }

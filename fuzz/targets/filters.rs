@@ -1,9 +1,10 @@
-//! Filters: ours, MLflow's with its orders and pages, CloudWatch's patterns, and SageMaker's searches.
+//! Fuzzes Cohort filters, MLflow filters with ordering and pagination, CloudWatch log patterns and
+//! SageMaker searches.
 
 #![no_main]
 
 #[path = "../../frontends/mlflow/src"]
-#[expect(unused_imports, reason = "others use them")]
+#[expect(unused_imports, reason = "only the rest of the crate uses these re-exports")]
 mod mlflow {
     pub mod filter;
 }
@@ -16,8 +17,8 @@ mod sagemaker {
     pub mod logs {
         mod pattern;
 
-        pub fn read(text: &str) {
-            let _ = pattern::translate(text);
+        pub fn fuzz(text: &str) {
+            let _ = pattern::to_regexes(text);
         }
     }
 
@@ -28,13 +29,17 @@ mod sagemaker {
         use serde_json::Value;
 
         /// `SearchExpression` is applied to `Document`.
-        pub fn read(request: &Value) {
-            let _ = super::model::check("Search", request);
+        pub fn fuzz(request: &Value) {
+            let _ = super::model::validate_request("Search", request);
             for root in ["TrainingJob", "TrialComponent", "ModelPackage"] {
-                if let Ok(it) = expression::Expression::new(root, &request["SearchExpression"]) {
+                if let Ok(expression) =
+                    expression::Expression::new(root, &request["SearchExpression"])
+                {
                     let document = &request["Document"];
-                    assert!(it.matches(document, false) || !it.matches(document, true));
-                    let _ = it.choices(&["TrainingJobName"]);
+                    assert!(
+                        expression.matches(document, false) || !expression.matches(document, true)
+                    );
+                    let _ = expression.allowed_values(&["TrainingJobName"]);
                 }
             }
         }
@@ -47,19 +52,19 @@ mod values {
 
     cohort_fuzz::items!(
         "frontends/sagemaker/src/values.rs",
-        "fn text",
+        "fn get_str",
         "fn parse_time",
-        "fn number"
+        "fn parse_lossless_number"
     );
 }
 
-/// The errors of both fronts, without their answers.
+/// Stubs for both frontends' errors, without the HTTP responses.
 mod error {
-    pub struct Error;
-    pub type ApiError = Error;
-    pub type Result<T, E = Error> = std::result::Result<T, E>;
+    pub struct MlflowError;
+    pub type ApiError = MlflowError;
+    pub type Result<T, E = MlflowError> = std::result::Result<T, E>;
 
-    impl Error {
+    impl MlflowError {
         pub fn new(_kind: &str, _message: String) -> Self {
             Self
         }
@@ -72,48 +77,55 @@ mod error {
             Self
         }
 
-        pub fn value<T: ?Sized>(_name: &str, _value: &T, _why: &str) -> Self {
+        pub fn value<T: ?Sized>(_name: &str, _value: &T, _reason: &str) -> Self {
             Self
         }
     }
 
-    cohort_fuzz::items!("frontends/mlflow/src/error.rs", "const SHOWN_MAX", "fn shown");
+    cohort_fuzz::items!(
+        "frontends/mlflow/src/error.rs",
+        "const MAX_QUOTED_CHARS",
+        "fn sanitize_for_message"
+    );
 }
 
-use coordinator_core::filter::{Cell, Test, check_field, fields_of};
+use coordinator_core::filter::{Cell, FieldFilter, check_field, filterable_fields};
 use coordinator_core::kinds::KINDS;
 
-use self::mlflow::filter::{Entity, Field, Language, Searched, Type, Value, page};
+use self::mlflow::filter::{
+    FieldEntity, FieldType, FieldValue, SearchField, SearchSchema, Searchable, paginate,
+};
 use self::sagemaker::{logs, model, search, sizes};
 
-cohort_fuzz::items!("frontends/mlflow/src/search.rs", "const RUNS");
+cohort_fuzz::items!("frontends/mlflow/src/search.rs", "const RUN_SCHEMA");
 
-struct Run<'a>(&'a str);
+struct MockRun<'a>(&'a str);
 
-impl Searched for Run<'_> {
-    fn value(&self, _: &Field) -> Value<'_> {
-        self.0.parse().map_or(Value::Text(self.0.into()), Value::Number)
+impl Searchable for MockRun<'_> {
+    fn value(&self, _: &SearchField) -> FieldValue<'_> {
+        self.0.parse().map_or(FieldValue::Text(self.0.into()), FieldValue::Number)
     }
 }
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-/// A filter, and in the second line a value or the token of a page.
-fn read(bytes: &[u8]) {
-    if let Ok(request) = sizes::parse(bytes) {
-        return search::read(&request);
+/// The first line is a filter, and the second is a field value or a page token.
+fn fuzz_input(bytes: &[u8]) {
+    if let Ok(request) = sizes::parse_request(bytes) {
+        return search::fuzz(&request);
     }
-    let Some((text, value)) = cohort_fuzz::first_line(bytes) else { return };
+    let Some((text, value)) = cohort_fuzz::split_first_line(bytes) else { return };
     for condition in api::protocol::filter::parse(text).unwrap_or_default() {
-        let _ = check_field(&condition.field, &fields_of(KINDS));
-        let cell = Cell::of(&condition.field, &value.into());
-        let _ = Test::new(&condition).map(|test| test.holds(cell.as_ref()));
+        let _ = check_field(&condition.field, &filterable_fields(KINDS));
+        let cell = Cell::from_json(&condition.field, &value.into());
+        let _ = FieldFilter::new(&condition).map(|filter| filter.matches(cell.as_ref()));
     }
-    for clause in RUNS.filter(text).unwrap_or_default() {
-        clause.holds(&Run(value));
+    for clause in RUN_SCHEMA.parse_filter(text).unwrap_or_default() {
+        clause.matches(&MockRun(value));
     }
-    if let Ok(orders) = RUNS.orders(&Vec::from_iter(text.split(','))) {
-        let _ = page(vec![Run("1"), Run("NaN"), Run(value)], &orders, 1, Some(value));
+    if let Ok(orders) = RUN_SCHEMA.parse_order_by(&Vec::from_iter(text.split(','))) {
+        let _ =
+            paginate(vec![MockRun("1"), MockRun("NaN"), MockRun(value)], &orders, 1, Some(value));
     }
-    logs::read(text);
+    logs::fuzz(text);
 }

@@ -1,4 +1,4 @@
-//! GGUF, and the manifests of checkpoints.
+//! Fuzzes GGUF files and checkpoint manifests.
 
 #![no_main]
 
@@ -7,15 +7,15 @@ extern crate self as store;
 
 #[path = "../../training/algorithms/src/import"]
 mod import {
-    use crate::Format;
+    use crate::WeightFormat;
     use crate::error::AlgorithmError;
 
     pub mod gguf;
 
     cohort_fuzz::items!(
         "training/algorithms/src/import/mod.rs",
-        "struct ForeignModel",
-        "trait ForeignTensors"
+        "struct ExternalModel",
+        "trait ExternalTensors"
     );
 }
 
@@ -33,7 +33,7 @@ mod keys;
 mod weights;
 
 mod upload {
-    cohort_fuzz::items!("store/src/upload.rs", "fn stored_bytes_max");
+    cohort_fuzz::items!("store/src/upload.rs", "fn max_compressed_bytes");
 }
 
 mod error {
@@ -44,7 +44,7 @@ mod error {
 
 use self::checkpoint::{format, restore};
 use self::format::manifest::Manifest;
-use self::weights::Format;
+use self::weights::WeightFormat;
 
 struct StoreError;
 
@@ -54,21 +54,24 @@ impl StoreError {
     }
 }
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-fn read(bytes: &[u8]) {
-    if let Ok(mut model) = import::gguf::open_gguf(cohort_fuzz::INPUT.as_ref()) {
+fn fuzz_input(bytes: &[u8]) {
+    if let Ok(mut model) = import::gguf::open_gguf(cohort_fuzz::INPUT_FILE.as_ref()) {
         for (name, shape) in model.tensors.list() {
             if let Ok(values) = model.tensors.read(&name) {
                 assert_eq!(values.len(), shape.iter().product::<usize>());
             }
         }
     }
-    let Ok(key) = serde_json::from_slice(bytes).map(|it: Manifest| it.key()) else { return };
+    let Ok(key) = serde_json::from_slice(bytes).map(|parsed: Manifest| parsed.key()) else {
+        return;
+    };
     if let Ok(manifest) = Manifest::parse(&key, bytes) {
         let _ = (manifest.stored_bytes(), manifest.tensors().count());
         assert!(
-            Manifest::parse(&key, &manifest.to_bytes().unwrap()).is_ok_and(|it| it == manifest)
+            Manifest::parse(&key, &manifest.to_bytes().unwrap())
+                .is_ok_and(|parsed| parsed == manifest)
         );
     }
 }

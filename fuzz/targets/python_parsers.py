@@ -1,4 +1,7 @@
-"""The parsers in Python. The first word of an input chooses one. Any exception but its refusal is a finding."""
+"""Fuzzes the Python parsers. The first word of an input selects the parser.
+
+Any exception other than that parser's own invalid-input error is a finding.
+"""
 
 import contextlib
 import sys
@@ -11,18 +14,18 @@ with atheris.instrument_imports(include=["cohort"]):
     from cohort import iso
     from cohort.algorithms import recordio
     from cohort.build import BuildError, dockerfile
-    from cohort.files import Refusal
+    from cohort.files import InputError
     from cohort.flows import columns, engine
-    from cohort.flows.table import Table
+    from cohort.flows.table import FlowTable
     from cohort.reading import Column, Database, Frame
-    from cohort.serving.formats import Refused
+    from cohort.serving.formats import RequestError
     from cohort.serving.script import Unusable
     from cohort.serving.triton import config, server
 
 SCRATCH = Path("scratch").absolute()
 DATABASE = Database(SCRATCH)
 DATABASE.lock()
-ROWS = "(SELECT 1.5 AS c0, 'a' AS c1, now()::TIMESTAMP AS c2, 60 AS c3, 0 AS place)"
+ROWS_QUERY = "(SELECT 1.5 AS c0, 'a' AS c1, now()::TIMESTAMP AS c2, 60 AS c3, 0 AS place)"
 COLUMNS = {
     "price": Column("c0", "number"),
     "town": Column("c1", "text"),
@@ -30,58 +33,60 @@ COLUMNS = {
 }
 
 
-def expression(data: bytes) -> None:
-    table = Table(DATABASE, Frame(ROWS, COLUMNS, 1), {}, {})
-    with contextlib.suppress(Refusal), engine.blamed(1, "step 1"):
-        columns.expression(table, data.decode(errors="replace"))
+def fuzz_flow_expression(data: bytes) -> None:
+    table = FlowTable(DATABASE, Frame(ROWS_QUERY, COLUMNS, 1), {}, {})
+    with contextlib.suppress(InputError), engine.attribute_errors(1, "step 1"):
+        columns.compile_expression(table, data.decode(errors="replace"))
 
 
-def triton_config(data: bytes) -> None:
+def fuzz_triton_config(data: bytes) -> None:
     (SCRATCH / "1").mkdir(exist_ok=True)
-    (SCRATCH / config.FILE).write_bytes(data)
+    (SCRATCH / config.CONFIG_FILE).write_bytes(data)
     with contextlib.suppress(Unusable):
-        found = config.read(SCRATCH)
-        config.versions(SCRATCH, found)
-        config.refuse_unsupported(found)
+        model_config = config.read(SCRATCH)
+        config.select_versions(SCRATCH, model_config)
+        config.reject_unsupported(model_config)
 
 
-def triton_request(data: bytes) -> None:
+def fuzz_triton_request(data: bytes) -> None:
     text, _, binary = data.partition(b"\n")
-    with contextlib.suppress(Refused):
-        server.read(f"{server.BINARY}{len(text)}", text + binary)
+    with contextlib.suppress(RequestError):
+        server.read(f"{server.BINARY_CONTENT_TYPE}{len(text)}", text + binary)
 
 
-def docker(data: bytes) -> None:
+def fuzz_dockerfile(data: bytes) -> None:
     with contextlib.suppress(BuildError):
-        dockerfile.bases(dockerfile.stages(data.decode(errors="replace"), {"A": "b"}), None)
+        dockerfile.required_base_images(
+            dockerfile.stages(data.decode(errors="replace"), {"A": "b"}), None
+        )
 
 
-def records(data: bytes) -> None:
-    with contextlib.suppress(Refusal):
+def fuzz_recordio(data: bytes) -> None:
+    with contextlib.suppress(InputError):
         list(recordio.read(recordio.MAGIC + len(data).to_bytes(4, "little") + data, "request"))
         list(recordio.read(data, "request"))
 
 
-def moment(data: bytes) -> None:
+def fuzz_timestamp(data: bytes) -> None:
     with contextlib.suppress(ValueError):
-        found = iso.moment(data.decode())
-        assert iso.moment(found.isoformat()) == found
+        timestamp = iso.parse_datetime(data.decode())
+        assert iso.parse_datetime(timestamp.isoformat()) == timestamp
 
 
 PARSERS: dict[bytes, Callable[[bytes], None]] = {
-    b"flow": expression,
-    b"config": triton_config,
-    b"tensors": triton_request,
-    b"docker": docker,
-    b"records": records,
-    b"time": moment,
+    b"flow": fuzz_flow_expression,
+    b"config": fuzz_triton_config,
+    b"tensors": fuzz_triton_request,
+    b"docker": fuzz_dockerfile,
+    b"records": fuzz_recordio,
+    b"time": fuzz_timestamp,
 }
 
 
 def read(data: bytes) -> None:
-    name, _, rest = data.partition(b" ")
+    name, _, payload = data.partition(b" ")
     if name in PARSERS:
-        PARSERS[name](rest)
+        PARSERS[name](payload)
 
 
 atheris.Setup(sys.argv, atheris.instrument_func(read))

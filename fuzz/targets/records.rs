@@ -1,4 +1,5 @@
-//! RecordIO, libsvm, vectors in JSON and cells, as training data and as a request. Also the header of IDX.
+//! Fuzzes RecordIO, libsvm, JSON vectors and table cells, as training data and as inference
+//! requests. Also fuzzes IDX headers.
 
 #![no_main]
 
@@ -6,10 +7,10 @@ extern crate self as data;
 extern crate self as ops;
 
 #[path = "../../training/tables/src"]
-mod of_tables {
-    pub mod answer;
+mod table_modules {
     pub mod cell;
-    pub mod collected;
+    pub mod chunk;
+    pub mod collector;
     pub mod columns;
     pub mod formats;
     pub mod inputs;
@@ -17,21 +18,21 @@ mod of_tables {
     pub mod open;
     pub mod options;
     pub mod packed;
-    pub mod piece;
     pub mod plan;
-    pub mod preparation;
+    pub mod preprocessor;
+    pub mod response;
     pub mod store;
     pub mod table;
 }
 
 #[path = "../../training/data/src"]
-mod of_data {
+mod data_modules {
     pub mod channel;
     pub mod error;
     pub mod files {
         pub mod limits;
-        pub mod parts;
         pub mod source;
+        pub mod splits;
         pub mod walk;
     }
     pub mod findings;
@@ -42,54 +43,63 @@ use std::path::Path;
 
 use cohort_fuzz::items;
 use parquet::record::Field;
-use sniff::excerpt;
+use table_reader::excerpt;
 
 use self::channel::Channel;
+use self::data_modules::*;
 use self::error::DataError;
 use self::files::source::has_extension;
-use self::findings::Findings;
-use self::of_data::*;
-use self::of_tables::*;
-use self::options::{Options, Target};
-use self::{number as parquet_number, text as parquet_text};
+use self::findings::ChannelFindings;
+use self::options::{TableOptions, TargetKind};
+use self::table_modules::*;
+use self::{field_to_f32 as parquet_number, field_to_string as parquet_text};
 
-items!("training/data/src/rows/columns.rs", "const LABELS", "fn is_index", "fn canonical_label");
-items!("training/data/src/rows/parquet.rs", "fn text", "fn number");
-items!("training/data/src/images/idx.rs", "fn body");
+items!(
+    "training/data/src/rows/columns.rs",
+    "const LABEL_COLUMN_NAMES",
+    "fn is_index_column",
+    "fn canonical_label"
+);
+items!("training/data/src/rows/parquet.rs", "fn field_to_string", "fn field_to_f32");
+items!("training/data/src/images/idx.rs", "fn parse_idx");
 
-const MAGIC: [u8; 4] = 0xced7_230a_u32.to_le_bytes();
+const RECORDIO_MAGIC: [u8; 4] = 0xced7_230a_u32.to_le_bytes();
 
 macro_rules! vectorized {
     ($body:expr) => {{ $body }};
 }
 use vectorized;
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-fn read(bytes: &[u8]) {
-    if let Ok((dimensions, content)) = body(bytes, &[0x801, 0x803, 0x804]) {
+fn fuzz_input(bytes: &[u8]) {
+    if let Ok((dimensions, content)) = parse_idx(bytes, &[0x801, 0x803, 0x804]) {
         assert_eq!(dimensions.iter().product::<usize>(), content.len());
     }
-    // A message gets its frame, so that it can change its length.
-    let (length, padding) = ((bytes.len() as u32).to_le_bytes(), bytes.len().wrapping_neg() % 4);
-    let framed = [&MAGIC, &length, bytes, &[0; 3][..padding]].concat();
-    let bytes =
-        if bytes.starts_with(b"\n") && !bytes.starts_with(&MAGIC) { &framed } else { bytes };
-    cohort_fuzz::keep(bytes);
-    // The fuzzer `parquet` has these.
-    if cohort_fuzz::unpacked(bytes).is_none_or(|content| content.starts_with(b"PAR1")) {
+    // Add the RecordIO frame here, so that mutations can change a message's length.
+    let length = (bytes.len() as u32).to_le_bytes();
+    let padding = bytes.len().wrapping_neg() % 4;
+    let framed = [&RECORDIO_MAGIC, &length, bytes, &[0; 3][..padding]].concat();
+    let bytes = if bytes.starts_with(b"\n") && !bytes.starts_with(&RECORDIO_MAGIC) {
+        &framed
+    } else {
+        bytes
+    };
+    cohort_fuzz::save_input(bytes);
+    // Parquet files are left to the `parquet` fuzzer.
+    if cohort_fuzz::decompress(bytes).is_none_or(|content| content.starts_with(b"PAR1")) {
         return;
     }
-    let target = [Target::None, Target::Number, Target::Classes(None)][bytes.len() % 3];
-    let channel = Channel::new("train", Path::new(cohort_fuzz::INPUT));
+    let target = [TargetKind::None, TargetKind::Number, TargetKind::Classes(None)][bytes.len() % 3];
+    let channel = Channel::new("train", Path::new(cohort_fuzz::INPUT_FILE));
     let channel = Channel { allow_skipped: true, ..channel };
-    let Ok(table) = table::Table::open(&channel, &Options::default(), target) else { return };
-    assert_eq!(table.sparse(0..table.rows()).unwrap().labels.len() as u64, table.rows());
-    let request = message::Request::new("", "", bytes);
-    let _ = table.preparation().sparse(&request);
+    let Ok(table) = table::Table::open(&channel, &TableOptions::default(), target) else { return };
+    assert_eq!(table.read_sparse(0..table.rows()).unwrap().labels.len() as u64, table.rows());
+    let request = message::InferenceRequest::new("", "", bytes);
+    let _ = table.preprocessor().parse_sparse(&request);
     // Only learners that need them ask for dense rows.
     if table.features() < 1_000 {
-        table.dense(0..table.rows()).unwrap();
-        let _ = table.preparation().dense(&request);
+        table.read_dense(0..table.rows()).unwrap();
+        let _ = table.preprocessor().parse_dense(&request);
     }
 }

@@ -1,4 +1,4 @@
-//! Signed requests and credentials. The seeds have no right signature, so none may pass.
+//! Fuzzes signed requests and credentials. No seed has a valid signature, so no input may verify.
 
 #![no_main]
 
@@ -38,30 +38,35 @@ use self::secrets::derive_secret;
 struct SigningKeys;
 
 impl SigningKeys {
-    fn tokens(&self) -> Vec<Secret> {
+    fn accepted_tokens(&self) -> Vec<Secret> {
         vec![Secret::new("former"), Secret::new("present")]
     }
 
     fn credential(&self, id: &str) -> Option<Credential> {
-        Credential::signer(id).and_then(|_| Credential::of(&Secret::new("key"), id))
+        Credential::signing_key_ref(id).and_then(|_| Credential::derive(&Secret::new("key"), id))
     }
 }
 
-cohort_fuzz::fuzz!(read);
+cohort_fuzz::fuzz!(fuzz_input);
 
-/// An address, and a header in each further line.
-fn read(bytes: &[u8]) {
-    let Some((uri, headers)) = cohort_fuzz::first_line(bytes) else { return };
+/// The first line is a URI, and each later line is a header.
+fn fuzz_input(bytes: &[u8]) {
+    let Some((uri, headers)) = cohort_fuzz::split_first_line(bytes) else { return };
     if let Some(credential) = Credential::parse(uri) {
-        assert_eq!(credential.text().reveal(), uri);
+        assert_eq!(credential.to_token().reveal(), uri);
         let _ = (credential.caller(), credential.in_project("other"));
     }
     let headers = headers.lines().filter_map(|line| line.split_once(": "));
-    let request = headers.fold(http::Request::post(uri), |all, it| all.header(it.0, it.1));
-    let Ok((head, ())) = request.body(()).map(http::Request::into_parts) else { return };
-    let Some(scope) = signature::Scope::of(&head.headers) else { return };
+    let request = headers
+        .fold(http::Request::post(uri), |builder, (name, value)| builder.header(name, value));
+    let Ok((request_parts, ())) = request.body(()).map(http::Request::into_parts) else { return };
+    let Some(signature) = signature::RequestSignature::from_headers(&request_parts.headers) else {
+        return;
+    };
     let now = "2026-01-31T12:00:00Z".parse().unwrap();
-    scope.is_of_cluster();
-    assert!(scope.check(&SigningKeys, &Default::default(), &head, b"{}", now).is_err());
-    assert!(scope.token_for_s3(&SigningKeys, &head).is_none());
+    signature.has_cluster_key();
+    assert!(
+        signature.verify(&SigningKeys, &Default::default(), &request_parts, b"{}", now).is_err()
+    );
+    assert!(signature.token_for_s3(&SigningKeys, &request_parts).is_none());
 }

@@ -1,11 +1,11 @@
-"""Cohort from Python: functions for notebooks, and `cohort.torch` for training scripts."""
+"""Cohort's Python API: client functions for notebooks, and `cohort.torch` for training scripts."""
 
 import os
 import sys
 
 __all__ = ["Endpoint", "Error", "Job", "deploy", "logs", "metrics", "predict", "run", "stop", "train", "wait"]  # fmt: skip
 
-# Every module of ours passes through this file, so it imports nothing, not even `typing`.
+# This file runs before every `cohort` submodule, so it avoids costly imports, even `typing`.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from . import torch as torch
@@ -25,7 +25,7 @@ else:
         return [*globals(), *__all__]
 
 
-# Python 3.10 ignores the variable, so a user's `numpy.py` would take the place of the library.
+# Python 3.10 ignores PYTHONSAFEPATH, so a user's `numpy.py` would shadow the real library.
 _IS_IGNORED = os.environ.get("PYTHONSAFEPATH") and not hasattr(sys.flags, "safe_path")
 if _IS_IGNORED and sys.argv[:1] == ["-m"] and sys.path[:1] == [os.getcwd()]:
     del sys.path[0]

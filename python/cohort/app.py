@@ -1,7 +1,7 @@
-"""The program's side of an app: a command that browsers and the console reach through the coordinators.
+"""Helpers for writing an app: a web server that browsers and the console reach through the coordinators.
 
-The program listens on a free port of 127.0.0.1 and calls `announce`. All users of its host can connect to that port, so it must
-refuse every request for which `user_of` gives None.
+The server listens on a free port of 127.0.0.1 and calls `announce`. Any user on its host can connect to that port,
+so it must reject every request for which `user_of` returns None.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from urllib.parse import quote, unquote
 
 SECRET_HEADER = "X-Cohort-Secret"
 USER_HEADER = "X-Cohort-User"
-# Clients refuse this address at once, and show it in their error. Without any, they would call AWS itself.
+# A deliberately invalid endpoint, which AWS clients reject immediately and quote in their error. With no endpoint,
+# they would call the real AWS.
 NO_ENDPOINT = "none, because `cluster env` has failed; `cluster logs NAME` says why"
 
 
 def prefix() -> str:
-    """How the paths of all requests begin, such as `/apps/NAME/`."""
+    """Returns the path prefix of all requests, such as `/apps/NAME/`."""
     return os.environ["COHORT_APP_PREFIX"]
 
 
@@ -34,49 +35,60 @@ def secret() -> str:
 
 
 def announce(port: int) -> None:
-    """Tells the worker that the program answers at this port."""
+    """Notifies the worker that the app is listening on `port`."""
     Path(os.environ["COHORT_APP_PORT_FILE"]).write_text(f"{port}\n")
 
 
 def user_of(header: Callable[[str], str | None]) -> str | None:
-    """Who has sent a request. None: it has not come through a coordinator. `header` reads its headers."""
-    sent, user = header(SECRET_HEADER) or "", header(USER_HEADER)
-    if user is None or not hmac.compare_digest(sent.encode(errors="replace"), secret().encode()):
+    """Returns the request's user, or None if it did not come through a coordinator.
+
+    `header` looks up a request header by name.
+    """
+    sent_secret = header(SECRET_HEADER) or ""
+    user = header(USER_HEADER)
+    if user is None or not hmac.compare_digest(
+        sent_secret.encode(errors="replace"), secret().encode()
+    ):
         return None
     return unquote(user) or "user"
 
 
 def headers(user: str) -> dict[str, str]:
-    """The headers with which the program sends a request to itself."""
+    """Returns the authentication headers for a request that the app sends to itself."""
     return {SECRET_HEADER: secret(), USER_HEADER: quote(user, safe="")}
 
 
 def cluster_variables() -> dict[str, str]:
-    """The variables of `cluster env` for the command's user. If it fails, so do the clients of AWS, and the log says why."""
-    asked = subprocess.run(
+    """Returns the variables from `cluster env` for the app's user.
+
+    On failure, logs the reason and returns an endpoint that keeps AWS clients from calling the real AWS by default.
+    """
+    result = subprocess.run(
         [os.environ["COHORT_PROGRAM"], "env", "--json"],
         stdout=subprocess.PIPE,
         text=True,
         check=False,
     )
-    if asked.returncode != 0:
+
+    if result.returncode != 0:
         print(
-            f"cluster: `cluster env` has failed, so the clients of AWS cannot use this cluster. {asked.stdout}",
+            f"cluster: `cluster env` has failed, so the clients of AWS cannot use this cluster. {result.stdout}",
             file=sys.stderr,
         )
         return {"AWS_ENDPOINT_URL": os.environ.get("AWS_ENDPOINT_URL") or NO_ENDPOINT}
-    variables: dict[str, str] = json.loads(asked.stdout)
+
+    variables: dict[str, str] = json.loads(result.stdout)
     return variables
 
 
-class Idle:
-    """Notices when the program has had nothing to do for some seconds."""
+class IdleTimer:
+    """Detects when the app has been idle for a given number of seconds."""
 
     def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+        self._timeout_seconds = seconds
         self._changed = threading.Condition()
-        self._busy = 0
-        self._since = time.monotonic()
+        self._active_count = 0
+        self._last_activity = time.monotonic()
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -86,17 +98,17 @@ class Idle:
         finally:
             self._count(-1)
 
-    def _count(self, change: int) -> None:
+    def _count(self, delta: int) -> None:
         with self._changed:
-            self._busy += change
-            self._since = time.monotonic()
+            self._active_count += delta
+            self._last_activity = time.monotonic()
             self._changed.notify_all()
 
     def wait(self) -> None:
-        """Returns when it is idle."""
+        """Blocks until the idle timeout has elapsed with no activity."""
         with self._changed:
             while True:
-                left = self._since + self._seconds - time.monotonic()
-                if not self._busy and left <= 0:
+                remaining = self._last_activity + self._timeout_seconds - time.monotonic()
+                if not self._active_count and remaining <= 0:
                     return
-                self._changed.wait(None if self._busy else left)
+                self._changed.wait(None if self._active_count else remaining)

@@ -1,4 +1,4 @@
-"""Parts of the built-in algorithm XGBoost: its hyperparameters, its folds and its tables."""
+"""Hyperparameter validation, early stopping and cross-validation for the built-in XGBoost algorithm."""
 
 from __future__ import annotations
 
@@ -9,14 +9,25 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-# SageMaker's own metrics, which the library does not have.
+# Metrics that SageMaker adds to those of the XGBoost library.
 CUSTOM = (
     *("accuracy", "balanced_accuracy", "f1", "f1_binary", "f1_macro", "mse", "r2"),
-    *(name + mean for name in ("precision", "recall") for mean in ("", "_macro", "_micro")),
+    *(
+        name + averaging
+        for name in ("precision", "recall")
+        for averaging in ("", "_macro", "_micro")
+    ),
 )
-RISING = (*(name for name in CUSTOM if name != "mse"), "auc", "aucpr", "map", "ndcg", "pre")
-RISING += ("ams", "interval-regression-accuracy")
-FALLING = (
+MAXIMIZED_METRICS = (
+    *(name for name in CUSTOM if name != "mse"),
+    "auc",
+    "aucpr",
+    "map",
+    "ndcg",
+    "pre",
+)
+MAXIMIZED_METRICS += ("ams", "interval-regression-accuracy")
+MINIMIZED_METRICS = (
     *("aft-nloglik", "cox-nloglik", "error", "gamma-deviance", "gamma-nloglik", "logloss", "mae"),
     *("mape", "merror", "mlogloss", "mphe", "mse", "poisson-nloglik", "rmse", "rmsle"),
     "tweedie-nloglik",
@@ -26,9 +37,9 @@ OBJECTIVES = """binary:logistic binary:logitraw binary:hinge count:poisson multi
     reg:gamma reg:pseudohubererror reg:squaredlogerror reg:absoluteerror reg:tweedie survival:aft
     survival:cox"""
 
-# The hyperparameters of the image 1.7-1: `int` or `float` with an interval, or the possible words.
-# An empty rule leaves the value to the library.
-RULES = {
+# The hyperparameters of SageMaker's XGBoost 1.7-1 image. A rule is `int` or `float` with an interval, or a list of
+# choices. An empty rule leaves validation to the library.
+PARAMETER_RULES = {
     **dict.fromkeys(("num_round", "early_stopping_rounds", "nthread"), "int [1, inf)"),
     **dict.fromkeys(("num_parallel_tree", "_num_cv_round"), "int [1, inf)"),
     **dict.fromkeys(("num_class", "_kfold", "prob_buffer_row"), "int [2, inf)"),
@@ -67,9 +78,9 @@ ALIASES = {
     "reg_lambda": "lambda",
     "reg_alpha": "alpha",
 }
-# Older images have these, and they change no model.
-OBSOLETE = ("silent", "single_precision_histogram")
-# The image refuses these, but they have their effect in the library.
+# Accepted by older images, and without effect on the model.
+OBSOLETE_PARAMETERS = ("silent", "single_precision_histogram")
+# Rejected by SageMaker's image, but supported by the library.
 LIBRARY = (
     *("random_state", "n_jobs", "huber_slope", "feature_selector", "top_k", "num_pairsample"),
     *("seed_per_iteration", "disable_default_eval_metric", "device"),
@@ -77,150 +88,169 @@ LIBRARY = (
     *("default_direction", "opt_dense_col", "sketch_ratio", "sparse_threshold", "cache_opt"),
     *("max_cat_threshold", "max_cat_to_onehot", "fix_list_weight"),
 )
-# The image lacks these, too.
-TABLES = ("label", "ignored_columns", "categorical_columns", "feature_dim")
-# These are not for the library.
+# Table-reading options, which SageMaker's image does not have either.
+TABLE_PARAMETERS = ("label", "ignored_columns", "categorical_columns", "feature_dim")
+# Handled by Cohort instead of being passed to the library.
 OWN = (
     *("num_round", "early_stopping_rounds", "csv_weights", "eval_metric", "_kfold"),
     *("_num_cv_round", "_tuning_objective_metric", "save_model_on_termination"),
     "use_dask_gpu_training",
-    *TABLES,
+    *TABLE_PARAMETERS,
 )
 
 
-def obeys(value: str, rule: str) -> bool:
-    found = re.fullmatch(r"(int|float) ([\[(])(\S+), (\S+)([\])])", rule)
-    if not found:
+def satisfies_rule(value: str, rule: str) -> bool:
+    match = re.fullmatch(r"(int|float) ([\[(])(\S+), (\S+)([\])])", rule)
+    if not match:
         return not rule or value in rule.split()
-    kind, opening, low, high, closing = found.groups()
+
+    kind, opening, low, high, closing = match.groups()
     try:
         number = int(value) if kind == "int" else float(value)
     except ValueError:
         return False
+
     is_above = number > float(low) or (opening == "[" and number == float(low))
     return is_above and (number < float(high) or (closing == "]" and number == float(high)))
 
 
 def metrics_of(given: Mapping[str, str]) -> list[str]:
-    """The metrics to compute. Early stopping watches the last one."""
+    """Returns the metrics to compute. Early stopping uses the last one."""
     names = re.findall(r"[\w@.-]+", given.get("eval_metric", ""))
-    if tuned := given.get("_tuning_objective_metric", "").split(":")[1:2]:
-        names = [name for name in names if name not in tuned] + tuned
+    if tuning_metric := given.get("_tuning_objective_metric", "").split(":")[1:2]:
+        names = [name for name in names if name not in tuning_metric] + tuning_metric
     return names
 
 
-def is_rising(metric: str) -> bool:
-    """Whether a higher value is better."""
-    return metric.split("@")[0].rstrip("-") in RISING
+def is_maximized(metric: str) -> bool:
+    """Returns whether a higher value is better."""
+    return metric.split("@")[0].rstrip("-") in MAXIMIZED_METRICS
 
 
 def check(given: Mapping[str, str]) -> dict[str, str]:
-    """The hyperparameters by their main names. Raises ValueError with all mistakes."""
-    found: dict[str, str] = {}
-    mistakes = []
-    for written, value in given.items():
-        name = ALIASES.get(written, written)
-        if name.startswith("sagemaker_") or name in OBSOLETE:
+    """Returns the hyperparameters with aliases resolved, or raises a ValueError listing every problem."""
+    canonical: dict[str, str] = {}
+    errors = []
+    for original_name, value in given.items():
+        name = ALIASES.get(original_name, original_name)
+        if name.startswith("sagemaker_") or name in OBSOLETE_PARAMETERS:
             continue
-        if name not in RULES and name not in LIBRARY + TABLES:
-            near = difflib.get_close_matches(name, [*RULES, *ALIASES], 1)
-            near = ["num_round"] if name in ("n_estimators", "num_boost_round") else near
-            advice = f" (did you mean {near[0]}?)" if near else ""
-            mistakes.append(f"Extraneous hyperparameter found: {name}{advice}")
-        elif not obeys(value, rule := RULES.get(name, "")):
+        if name not in PARAMETER_RULES and name not in LIBRARY + TABLE_PARAMETERS:
+            suggestions = difflib.get_close_matches(name, [*PARAMETER_RULES, *ALIASES], 1)
+            suggestions = (
+                ["num_round"] if name in ("n_estimators", "num_boost_round") else suggestions
+            )
+            hint = f" (did you mean {suggestions[0]}?)" if suggestions else ""
+            errors.append(f"Extraneous hyperparameter found: {name}{hint}")
+        elif not satisfies_rule(value, rule := PARAMETER_RULES.get(name, "")):
             expected = " in ".join(rule.split(" ", 1)) if "," in rule else ", ".join(rule.split())
-            mistakes.append(f"Hyperparameter {written}: found {value!r}, expected {expected}")
-        elif found.get(name, value) != value:
-            mistakes.append(f"Hyperparameter {written}: {name} is given twice, under two names")
-        found[name] = value
-    if "num_round" not in found:
-        mistakes.append("Missing required hyperparameter: num_round (the number of rounds)")
-    if found.get("objective", "").startswith("multi:") != ("num_class" in found):
-        mistakes.append("Hyperparameter num_class: the objectives multi:* need it, and no others")
-    if "_num_cv_round" in found and "_kfold" not in found:
-        mistakes.append("Hyperparameter _num_cv_round: it needs _kfold")
-    if not found.get("_tuning_objective_metric", "validation:").startswith("validation:"):
-        mistakes.append("Hyperparameter _tuning_objective_metric: expected validation:METRIC")
-    for metric in metrics_of(found):
-        if not is_rising(metric) and metric.split("@")[0] not in FALLING:
-            expected = ", ".join(sorted(RISING + FALLING))
-            mistakes.append(f"Hyperparameter eval_metric: found {metric!r}, expected {expected}")
-    if (signs := found.get("monotone_constraints")) is not None:
+            errors.append(f"Hyperparameter {original_name}: found {value!r}, expected {expected}")
+        elif canonical.get(name, value) != value:
+            errors.append(f"Hyperparameter {original_name}: {name} is given twice, under two names")
+        canonical[name] = value
+
+    if "num_round" not in canonical:
+        errors.append("Missing required hyperparameter: num_round (the number of rounds)")
+    if canonical.get("objective", "").startswith("multi:") != ("num_class" in canonical):
+        errors.append("Hyperparameter num_class: the objectives multi:* need it, and no others")
+    if "_num_cv_round" in canonical and "_kfold" not in canonical:
+        errors.append("Hyperparameter _num_cv_round: it needs _kfold")
+    if not canonical.get("_tuning_objective_metric", "validation:").startswith("validation:"):
+        errors.append("Hyperparameter _tuning_objective_metric: expected validation:METRIC")
+
+    for metric in metrics_of(canonical):
+        if not is_maximized(metric) and metric.split("@")[0] not in MINIMIZED_METRICS:
+            expected = ", ".join(sorted(MAXIMIZED_METRICS + MINIMIZED_METRICS))
+            errors.append(f"Hyperparameter eval_metric: found {metric!r}, expected {expected}")
+
+    if (signs := canonical.get("monotone_constraints")) is not None:
         cells = [cell.strip() for cell in signs.strip("()[] ,").split(",")]
-        found["monotone_constraints"] = f"({','.join(cells)})"
+        canonical["monotone_constraints"] = f"({','.join(cells)})"
         if not set(cells) <= {"-1", "0", "1"}:
-            mistakes.append(
+            errors.append(
                 f"Hyperparameter monotone_constraints: found {signs!r}, expected such as (1,0,-1)"
             )
-    if (groups := found.get("interaction_constraints")) is not None:
+
+    if (groups := canonical.get("interaction_constraints")) is not None:
         try:
-            lists = [[int(index) for index in group] for group in ast.literal_eval(groups)]
-            found["interaction_constraints"] = str(lists)
+            index_groups = [[int(index) for index in group] for group in ast.literal_eval(groups)]
+            canonical["interaction_constraints"] = str(index_groups)
         except (ValueError, SyntaxError, TypeError):
-            mistakes.append(
+            errors.append(
                 f"Hyperparameter interaction_constraints: found {groups!r}, "
                 "expected such as [[0,1],[2,3]]"
             )
-    if mistakes:
-        raise ValueError("; ".join(mistakes))
-    return found
+
+    if errors:
+        raise ValueError("; ".join(errors))
+    return canonical
 
 
 class Best:
-    """Decides about early stopping."""
+    """Tracks the best score and the number of rounds since it improved."""
 
     def __init__(self, patience: int) -> None:
-        self.patience, self.score, self.waited = patience, math.nan, 0
+        self.patience = patience
+        self.score = math.nan
+        self.rounds_without_gain = 0
 
     def improves(self, metric: str, score: float) -> bool:
-        is_better = score > self.score if is_rising(metric) else score < self.score
+        is_better = score > self.score if is_maximized(metric) else score < self.score
         if is_better or math.isnan(self.score):
-            self.score, self.waited = score, 0
+            self.score, self.rounds_without_gain = score, 0
             return True
-        self.waited += 1
+        self.rounds_without_gain += 1
         return False
 
     def is_over(self) -> bool:
-        return self.waited >= self.patience
+        return self.rounds_without_gain >= self.patience
 
 
-def folds(rows: Mapping[str, Any], given: Mapping[str, str]) -> Iterator[tuple[Any, Any]]:
-    """The numbers of the rows for training and for validation, for each fold of each repetition."""
+def folds(rows: Mapping[str, Any], hyperparameters: Mapping[str, str]) -> Iterator[tuple[Any, Any]]:
+    """Yields the training and validation row indices for each fold of each repetition."""
     import numpy
     from sklearn import model_selection
 
-    count, repeats = int(given["_kfold"]), int(given.get("_num_cv_round", 1))
-    seed = int(given.get("seed", 0)) % (1 << 32)
-    # The rows of a query stay together.
+    fold_count = int(hyperparameters["_kfold"])
+    repeats = int(hyperparameters.get("_num_cv_round", 1))
+    seed = int(hyperparameters.get("seed", 0)) % (1 << 32)
+
+    # For ranking, a query's rows must stay in the same fold.
     queries, groups = numpy.unique(rows.get("qid", range(len(rows["label"]))), return_inverse=True)
-    if len(queries) < count:
-        raise ValueError(f"_kfold is {count}, but there are only {len(queries)} rows or queries")
-    has_classes = given.get("objective", "").startswith(("binary:", "multi:"))
+    if len(queries) < fold_count:
+        raise ValueError(
+            f"_kfold is {fold_count}, but there are only {len(queries)} rows or queries"
+        )
+
+    has_classes = hyperparameters.get("objective", "").startswith(("binary:", "multi:"))
     is_stratified = has_classes and "qid" not in rows and not (rows["label"] % 1).any()
-    kind = (
+    splitter_class = (
         model_selection.RepeatedStratifiedKFold if is_stratified else model_selection.RepeatedKFold
     )
-    splitter = kind(n_splits=count, n_repeats=repeats, random_state=seed)
-    for _, held in splitter.split(queries, rows["label"] if is_stratified else None):
-        is_held = numpy.isin(groups, held)
-        yield numpy.flatnonzero(~is_held), numpy.flatnonzero(is_held)
+    splitter = splitter_class(n_splits=fold_count, n_repeats=repeats, random_state=seed)
+
+    for _, validation_groups in splitter.split(queries, rows["label"] if is_stratified else None):
+        is_validation = numpy.isin(groups, validation_groups)
+        yield numpy.flatnonzero(~is_validation), numpy.flatnonzero(is_validation)
 
 
 def held_out(labels: Any, predictions: list[tuple[Any, Any]], objective: str) -> Any:
-    """The table `predictions.csv` from the rows and predictions of each fold.
+    """Builds `predictions.csv` from each fold's row indices and predictions.
 
-    Its columns: the label, the mean prediction, and for classes the most frequent class.
+    The columns are the label, the mean prediction and, for classification, the most frequent class.
     """
     import numpy
 
     order = numpy.concatenate([rows for rows, _ in predictions]).argsort(kind="stable")
-    values = numpy.concatenate([found for _, found in predictions])[order]
-    # One row for each label, with a column for each repetition.
+    values = numpy.concatenate([fold_predictions for _, fold_predictions in predictions])[order]
+    # Reshape to one row per label and one column per repetition.
     values = values.reshape(len(labels), -1, *values.shape[1:])
     if not objective.startswith(("binary:", "multi:")):
         return numpy.column_stack([labels, values.mean(axis=1)])
+
     if values.ndim == 3:
-        classes, values = values.argmax(axis=2), values.max(axis=2)
+        classes = values.argmax(axis=2)
+        values = values.max(axis=2)
     elif objective == "multi:softmax":
         classes = values.astype(int)
     else:

@@ -1,7 +1,7 @@
-"""Compiles the modules of the environment `sys.argv[1]`, except the tests of its packages.
+"""Compiles the modules in the environment `sys.argv[1]`, except for the packages' tests.
 
-The environments beside it often have the same files. Copying their bytecode is much quicker.
-A worker runs this text with the environment's Python, which may be as old as 3.8.
+Sibling environments often contain identical files, and copying their bytecode is much faster. A worker runs this
+script with the environment's Python, which may be as old as 3.8.
 """
 
 from __future__ import annotations
@@ -14,53 +14,58 @@ import struct
 import sys
 from pathlib import Path
 
-TESTS = re.compile("/site-packages/.*/tests/")
+TEST_DIRECTORIES = re.compile("/site-packages/.*/tests/")
 
 
-def header(source: Path) -> bytes:
-    """How the bytecode of this very file begins (PEP 552)."""
-    found = source.stat()
-    numbers = (int(it) & 0xFFFFFFFF for it in (0, found.st_mtime, found.st_size))
-    return importlib.util.MAGIC_NUMBER + struct.pack("<3L", *numbers)
+def pyc_header(source: Path) -> bytes:
+    """Returns the header that valid bytecode for this file starts with (PEP 552)."""
+    stat = source.stat()
+    header_fields = (int(it) & 0xFFFFFFFF for it in (0, stat.st_mtime, stat.st_size))
+    return importlib.util.MAGIC_NUMBER + struct.pack("<3L", *header_fields)
 
 
-def cached(source: Path) -> Path:
+def pyc_path(source: Path) -> Path:
     return Path(importlib.util.cache_from_source(str(source)))
 
 
 def copy(other: Path, source: Path) -> bool:
-    """Gives `source` the bytecode of `other`, if that is up to date and both have the same text."""
+    """Reuses the bytecode of `other` for `source`, if it is current and the files are identical."""
     with contextlib.suppress(OSError):
-        code, start = cached(other).read_bytes(), header(other)
-        if code.startswith(start) and other.read_bytes() == source.read_bytes():
-            new = cached(source).with_suffix(".new")
-            new.parent.mkdir(exist_ok=True)
-            new.write_bytes(header(source) + code[len(start) :])
-            new.replace(cached(source))
+        code = pyc_path(other).read_bytes()
+        donor_header = pyc_header(other)
+        if code.startswith(donor_header) and other.read_bytes() == source.read_bytes():
+            temporary_path = pyc_path(source).with_suffix(".new")
+            temporary_path.parent.mkdir(exist_ok=True)
+            temporary_path.write_bytes(pyc_header(source) + code[len(donor_header) :])
+            temporary_path.replace(pyc_path(source))
             return True
     return False
 
 
-def is_sealed(mark: Path) -> bool:
-    """An environment with an empty mark was not flushed to the disk, so its bytecode may be cut off."""
+def is_flushed(marker: Path) -> bool:
+    """Returns whether an environment reached the disk. If its marker is empty, bytecode may be truncated."""
     with contextlib.suppress(OSError):
-        return mark.stat().st_size > 0
+        return marker.stat().st_size > 0
     return False
 
 
 def main(environment: Path) -> None:
-    # A rerun replaces packages, and bytecode cannot tell files of the same size and second apart.
-    for former in list(environment.glob("lib/**/__pycache__/*.pyc")):
-        former.unlink()
-    others = [it.parent for it in environment.parent.glob("*/complete") if is_sealed(it)]
+    # A rerun replaces packages, and the bytecode check misses changes with the same size and mtime second.
+    for stale_file in list(environment.glob("lib/**/__pycache__/*.pyc")):
+        stale_file.unlink()
+
+    sibling_environments = [
+        it.parent for it in environment.parent.glob("*/complete") if is_flushed(it)
+    ]
     for folder in environment.glob("lib/python*/site-packages/*/"):
-        near = [it / folder.relative_to(environment) for it in others]
-        near = [it for it in near if it.is_dir()]
-        for source in folder.rglob("*.py") if near else ():
+        donor_folders = [it / folder.relative_to(environment) for it in sibling_environments]
+        donor_folders = [it for it in donor_folders if it.is_dir()]
+        for source in folder.rglob("*.py") if donor_folders else ():
             path = source.relative_to(folder)
-            any(copy(other / path, source) for other in near)
-    # Some packages contain files that are no valid Python.
-    compileall.compile_dir(environment / "lib", quiet=2, workers=0, rx=TESTS)
+            any(copy(donor / path, source) for donor in donor_folders)
+
+    # Suppress errors, since some packages contain invalid Python files.
+    compileall.compile_dir(environment / "lib", quiet=2, workers=0, rx=TEST_DIRECTORIES)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Lists and opens users' files, and has words for what is wrong with them. `table.py` reads tables."""
+"""Lists and opens users' data files, and formats input errors. See `table.py` for reading tables."""
 
 from __future__ import annotations
 
@@ -10,54 +10,58 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-MOST_COLUMNS = 2000
+MAX_COLUMNS = 2000
 
 csv.field_size_limit(1 << 30)
 
 
-class Refusal(Exception):
-    """Bad input. The message is one line for the user."""
+class InputError(Exception):
+    """Invalid input, with a one-line message for the user."""
 
 
-def shown(value: object, limit: int = 60) -> str:
-    """A user's value inside a message."""
+def format_value(value: object, limit: int = 60) -> str:
+    """Quotes a user's value for a message, truncating it if necessary."""
     text = str(value)
     return f"`{text[:limit]}…`" if len(text) > limit else f"`{text}`"
 
 
-def listed(values: Sequence[object], limit: int = 8) -> str:
-    more = f" and {len(values) - limit:,} more" if len(values) > limit else ""
-    return ", ".join(shown(value) for value in values[:limit]) + more
+def format_list(values: Sequence[object], limit: int = 8) -> str:
+    suffix = f" and {len(values) - limit:,} more" if len(values) > limit else ""
+    return ", ".join(format_value(value) for value in values[:limit]) + suffix
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def files_in(source: Path) -> list[Path]:
+def list_data_files(source: Path) -> list[Path]:
     if not source.exists():
-        raise Refusal(f"{shown(source, 200)} does not exist: expected a file or a folder of data")
-    found = [source]
+        raise InputError(
+            f"{format_value(source, 200)} does not exist: expected a file or a folder of data"
+        )
+
+    candidates = [source]
     if source.is_dir():
-        found = [
+        candidates = [
             path
             for path in sorted(source.rglob("*"))
             if not any(
                 part.startswith((".", "__MACOSX")) for part in path.relative_to(source).parts
             )
         ]
-    return [it for it in found if it.is_file() and it.stat().st_size]
+
+    return [it for it in candidates if it.is_file() and it.stat().st_size]
 
 
-def check_width(width: int) -> None:
-    if width > MOST_COLUMNS:
-        raise Refusal(f"the data have more than {MOST_COLUMNS:,} columns: select fewer")
+def check_column_count(width: int) -> None:
+    if width > MAX_COLUMNS:
+        raise InputError(f"the data have more than {MAX_COLUMNS:,} columns: select fewer")
 
 
 @contextmanager
-def opened(path: Path) -> Iterator[io.BufferedReader | gzip.GzipFile]:
+def open_decompressed(path: Path) -> Iterator[io.BufferedReader | gzip.GzipFile]:
     with path.open("rb") as stream:
         try:
             yield gzip.GzipFile(fileobj=stream) if stream.peek(2)[:2] == b"\x1f\x8b" else stream
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise Refusal(f"{shown(path.name)} is damaged: {error}") from None
+            raise InputError(f"{format_value(path.name)} is damaged: {error}") from None

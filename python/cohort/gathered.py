@@ -1,6 +1,6 @@
-"""A channel that is an augmented manifest with the files that it names.
+"""An input channel that consists of an augmented manifest and the files it references.
 
-`store/src/channels/gather.rs` makes its folder.
+`store/src/channels/augmented_manifest.rs` creates the directory.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from typing import Any
 
 
 @dataclass(frozen=True)
-class Gathered:
+class ManifestChannel:
     manifest: Path
-    # By their addresses as the manifest writes them.
+    # Keyed by the URI as written in the manifest.
     files: dict[str, Any]
 
     @staticmethod
-    def find(channel: Path) -> Gathered | None:
-        """None for an ordinary file or folder."""
+    def find(channel: Path) -> ManifestChannel | None:
+        """Loads the channel's index, or returns None for an ordinary file or directory."""
         path = channel / ".gathered.json"
         if not path.is_file():
             return None
         index = json.loads(path.read_bytes())
-        return Gathered(channel / index["manifest"], index["files"])
+        return ManifestChannel(channel / index["manifest"], index["files"])
 
-    def uri(self, written: str) -> str:
-        """The absolute address."""
-        return str(self.files.get(written, {}).get("uri", written))
+    def uri(self, reference: str) -> str:
+        """Returns the absolute URI of a file referenced by the manifest."""
+        return str(self.files.get(reference, {}).get("uri", reference))
 
-    def path(self, written: str) -> Path | None:
-        """None if there is no such file."""
-        path = self.files.get(written, {}).get("path")
+    def path(self, reference: str) -> Path | None:
+        """Returns the local path of a referenced file, or None if it does not exist."""
+        path = self.files.get(reference, {}).get("path")
         return self.manifest.parent / path if path else None

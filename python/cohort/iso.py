@@ -1,6 +1,6 @@
-"""Reads dates and times of ISO 8601 alike with every Python.
+"""Parses ISO 8601 dates and times consistently across Python versions.
 
-Python 3.10 only reads what `isoformat` writes: no `Z`, no `20240131`, and only 3 or 6 decimals.
+Python 3.10 accepts only the output of `isoformat`: no `Z`, no `20240131`, and only 3 or 6 decimals.
 """
 
 from __future__ import annotations
@@ -8,27 +8,28 @@ from __future__ import annotations
 import re
 from datetime import datetime
 
-MOMENT = re.compile(
+ISO_DATETIME = re.compile(
     r"(\d{4})(-?)(\d\d)\2(\d\d)"
     r"(?:.(\d\d)(?::?(\d\d)(?::?(\d\d)(?:[.,](\d+))?)?)? ?(Z|[-+]\d\d(?::?\d\d)?)?)?",
     re.ASCII,
 )
 
 
-def plain(text: str) -> str:
-    """The same date or time as `isoformat` writes it. Any other text stays as it is."""
-    if not (found := MOMENT.fullmatch(text)):
+def normalize(text: str) -> str:
+    """Rewrites a date or time in `isoformat` style. Other strings are returned unchanged."""
+    if not (match := ISO_DATETIME.fullmatch(text)):
         return text
-    year, _, month, day, hour, minute, second, decimals, zone = found.groups("")
-    written = f"{year}-{month}-{day}"
+
+    year, _, month, day, hour, minute, second, decimals, zone = match.groups("")
+    result = f"{year}-{month}-{day}"
     if hour:
-        written += f"T{hour}:{minute or '00'}:{second or '00'}.{decimals[:6]:0<6}"
+        result += f"T{hour}:{minute or '00'}:{second or '00'}.{decimals[:6]:0<6}"
     if zone:
         digits = zone.replace("Z", "+00").replace(":", "").ljust(5, "0")
-        written += f"{digits[:3]}:{digits[3:]}"
-    return written
+        result += f"{digits[:3]}:{digits[3:]}"
+    return result
 
 
-def moment(text: str) -> datetime:
-    """Raises ValueError if it is neither a date nor a time."""
-    return datetime.fromisoformat(plain(text))
+def parse_datetime(text: str) -> datetime:
+    """Parses a date or timestamp, raising ValueError if it is invalid."""
+    return datetime.fromisoformat(normalize(text))

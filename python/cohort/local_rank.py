@@ -1,10 +1,11 @@
-"""Lets a process have `LOCAL_RANK=0` although no launcher has started it. The worker's `sitecustomize` imports this file.
+"""Provides `LOCAL_RANK=0` to a process started without a launcher. Imported by the worker's `sitecustomize`.
 
-Scripts for torchrun read the variable. But Lightning, accelerate and Hugging Face's Trainer take it as a sign that a launcher
-has started a process for each device: Lightning would wait for processes that nobody starts, and Trainer would use one GPU.
-So when these packages ask whether it is set, the answer is no, until somebody has started further processes.
+Scripts written for torchrun read the variable. Lightning, accelerate and Hugging Face's Trainer, however, take it
+to mean that a launcher started one process per device: Lightning would wait for processes that never start, and
+Trainer would use a single GPU. The variable is therefore hidden from these packages until further processes are
+launched.
 
-It runs in any Python 3 of the user, so it needs no newer syntax and imports little.
+This file runs in the user's Python 3, whatever its version, so it avoids new syntax and imports little.
 """
 
 import os
@@ -15,11 +16,12 @@ _has_warned = False
 
 
 def _warn_once(filename: str) -> None:
-    """Warns a script that may take another branch than under release a4043d3."""
+    """Warns a script that may behave differently than under release a4043d3."""
     global _has_warned
     is_library = "site-packages" in filename or "dist-packages" in filename
     if _has_warned or is_library:
         return
+
     _has_warned = True
     message = (
         "cluster: "
@@ -34,22 +36,24 @@ def _warn_once(filename: str) -> None:
         return
 
 
-def _is_hidden(default: object = None) -> bool:
-    """Whether the variable is still the worker's, and a framework has called the method that calls this.
+def _should_hide(default: object = None) -> bool:
+    """Returns whether `LOCAL_RANK` is still the worker's default and a framework is looking it up.
 
-    A script gets a warning instead, unless its `default` is 0 anyway.
+    A user's script gets a warning instead, unless its `default` is 0 anyway.
     """
-    variables = os.environ.copy()
+    environment = os.environ.copy()
     if (
-        variables.get("LOCAL_RANK") != "0"
-        or variables.get("WORLD_SIZE", "") != variables.get("COHORT_UNLAUNCHED")
-        or "TORCHELASTIC_RUN_ID" in variables
+        environment.get("LOCAL_RANK") != "0"
+        or environment.get("WORLD_SIZE", "") != environment.get("COHORT_UNLAUNCHED")
+        or "TORCHELASTIC_RUN_ID" in environment
     ):
         return False
+
     caller = sys._getframe(2)
-    # `os.getenv` is in between.
+    # Skip the frame of `os.getenv`.
     if caller.f_globals is vars(os) and caller.f_back:
         caller = caller.f_back
+
     package = caller.f_globals.get("__name__", "").partition(".")[0]
     if package in FRAMEWORKS:
         return True
@@ -58,15 +62,17 @@ def _is_hidden(default: object = None) -> bool:
     return False
 
 
-class Environment(type(os.environ)):  # type: ignore[misc]
-    """`os.environ`. `os.environ["LOCAL_RANK"]` works for everybody."""
+class LocalRankEnviron(type(os.environ)):  # type: ignore[misc]
+    """Hides `LOCAL_RANK` from the frameworks' `in` and `get`. Indexing works for every caller."""
 
     def __contains__(self, key: object) -> bool:
-        return not (key == "LOCAL_RANK" and _is_hidden()) and bool(super().__contains__(key))
+        return not (key == "LOCAL_RANK" and _should_hide()) and bool(super().__contains__(key))
 
     def get(self, key: str, default: object = None) -> object:
-        return default if key == "LOCAL_RANK" and _is_hidden(default) else super().get(key, default)
+        return (
+            default if key == "LOCAL_RANK" and _should_hide(default) else super().get(key, default)
+        )
 
 
 if "COHORT_UNLAUNCHED" in os.environ:
-    os.environ.__class__ = Environment
+    os.environ.__class__ = LocalRankEnviron

@@ -10,8 +10,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 
-def skipped(report: str) -> dict[str, str]:
-    """The name of each test that pytest skipped or that printed `SKIPPED`, with its reason."""
+def find_skipped_tests(report: str) -> dict[str, str]:
+    """Maps each test that pytest skipped, or that printed `SKIPPED`, to its reason."""
     root = ElementTree.fromstring(report)
     cases = list(root.iter("testcase"))
     if root.find("testsuite[@name='pytest']") is not None:
@@ -20,6 +20,7 @@ def skipped(report: str) -> dict[str, str]:
             for case in cases
             for skip in case.iter("skipped")
         }
+
     if not any(case.find("system-out") is not None for case in cases):
         raise ValueError("the report has no output of tests: set `store-success-output`")
     return {
@@ -30,15 +31,16 @@ def skipped(report: str) -> dict[str, str]:
     }
 
 
-def main(report: Path, allowed: Path, in_ci: bool) -> int:
+def main(report: Path, allowlist: Path, in_ci: bool) -> int:
     """Prints the skipped tests, and returns the exit code."""
-    reasons = tomllib.loads(allowed.read_text())
-    found = skipped(report.read_text())
-    for name, line in found.items():
+    reasons = tomllib.loads(allowlist.read_text())
+    skipped_tests = find_skipped_tests(report.read_text())
+    for name, line in skipped_tests.items():
         print(f"{name}: {line}")
-    unexplained = [name for name in found if not reasons.get(name)]
+
+    unexplained = [name for name in skipped_tests if not reasons.get(name)]
     if in_ci and unexplained:
-        print(f"error: install what these tests need, or give the reason in {allowed}:")
+        print(f"error: install what these tests need, or give the reason in {allowlist}:")
         print(*unexplained, sep="\n")
         return 1
     return 0

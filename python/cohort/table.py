@@ -1,7 +1,7 @@
-"""Gets typed rows from the one reader of tables, `cluster table-reader`. Nothing is guessed here.
+"""Reads typed rows through `cluster table-reader`, which does all of Cohort's table format detection.
 
-The options are those of store/dialect/src/options.rs. Cells are clean: plain numbers, `true` and
-`false`, dates as in ISO 8601, and None or nothing for a missing value.
+The options are defined in store/table-reader/src/options.rs. Cells are normalized: plain numbers, `true` and `false`,
+ISO 8601 dates, and None or an empty cell for a missing value.
 """
 
 from __future__ import annotations
@@ -20,42 +20,45 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from . import clean_row
-from .files import Refusal, opened, shown
+from .files import InputError, format_value, open_decompressed
 
 INPUTS_FILE = "layout.json"
-FORMS_MAX, CLEAN_BYTES_MAX = 256, 1 << 14
+MAX_CACHED_TEMPLATES = 256
+MAX_FAST_PATH_BYTES = 1 << 14
 
 
 class Table:
-    """What the reader has decided. Its `notes` must be shown."""
+    """A parsed table and its detected layout. Callers must show its `notes` to the user."""
 
     def __init__(self, answer: Mapping[str, Any]) -> None:
-        done = answer["read"]
+        summary = answer["read"]
         self.layout: dict[str, Any] = answer["layout"]
         self.columns: list[dict[str, Any]] = self.layout["columns"]
         self.names: list[str] = [column["name"] for column in self.columns]
         self.cells: list[list[str | None]] = answer["cells"]
-        self.rows: int = done["rows"]
-        self.notes: list[str] = answer["notes"] + done["notes"]
-        self.unknown: dict[str, int] = done["unknown"]
-        self.misfits: dict[str, int] = done["misfits"]
-        self.skipped: int = done["skipped"]
-        # Files of Parquet that need no conversion, each with the values of its folders.
+        self.rows: int = summary["rows"]
+        self.notes: list[str] = answer["notes"] + summary["notes"]
+        self.unknown: dict[str, int] = summary["unknown"]
+        self.misfits: dict[str, int] = summary["misfits"]
+        self.skipped: int = summary["skipped"]
+        # Parquet files that need no conversion, each with the partition values from its path.
         self.direct = [(Path(path), values) for path, values in answer["direct"] or ()]
-        # For each file, such as `train.csv, line `.
+        # A location prefix for each file, such as `train.csv, line `.
         self.places: list[str] = answer["places"]
-        self._origins = done["origins"]
+        self._origins = summary["origins"]
 
     def place(self, row: int) -> str:
-        """Such as `train.csv, line 17`, for a row that is counted from 0."""
+        """Returns the source location of a zero-based row, such as `train.csv, line 17`."""
         if not self._origins:
             return f"row {row + 1}"
-        first, part, line = self._origins[bisect.bisect_left(self._origins, [row + 1]) - 1]
-        return f"{self.places[part]}{line + row - first}"
+        first_row, file_index, line = self._origins[
+            bisect.bisect_left(self._origins, [row + 1]) - 1
+        ]
+        return f"{self.places[file_index]}{line + row - first_row}"
 
 
-class _Reader:
-    """The process. It ends when this one closes the pipe."""
+class _ReaderProcess:
+    """The `cluster table-reader` subprocess, which exits when its input pipe closes."""
 
     def __init__(self) -> None:
         self.forget()
@@ -69,27 +72,35 @@ class _Reader:
 
     def ask(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
         with self.lock:
-            # A signal to the whole group may have ended it.
-            line = self.exchange(question, options, body) or self.exchange(question, options, body)
+            # Retry once, because a signal to the process group may have killed the reader.
+            line = self.round_trip(question, options, body) or self.round_trip(
+                question, options, body
+            )
             if not line:
                 raise OSError("the reader of tables has ended: is there enough memory?")
-            answer = json.loads(line)
-            if "content_type" in question and "layout" in answer:
-                # It is sent only if it has changed, so requests share it.
-                answer["layout"] = self.layout = answer["layout"] or self.layout
-        if "error" in answer:
-            raise Refusal(answer["error"])
-        return answer
 
-    def exchange(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
+            response = json.loads(line)
+            if "content_type" in question and "layout" in response:
+                # The reader sends the layout only when it changes, so requests share one object.
+                response["layout"] = self.layout = response["layout"] or self.layout
+
+        if "error" in response:
+            raise InputError(response["error"])
+        return response
+
+    def round_trip(
+        self, request: Mapping[str, Any], options: Mapping[str, Any], body: bytes
+    ) -> Any:
         if self.process is None:
             command = [os.environ.get("COHORT_PROGRAM", "cluster"), "table-reader"]
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             self.options = None
-        # A model's layout is long, so it is sent once. It must not be changed afterwards.
-        is_known = "like" in options and options == self.options
-        lines = f"{json.dumps(question)}\n{'' if is_known else json.dumps(options)}\n"
+
+        # A model's layout is large, so it is sent only once. Callers must not mutate it afterwards.
+        already_sent = "like" in options and options == self.options
+        lines = f"{json.dumps(request)}\n{'' if already_sent else json.dumps(options)}\n"
         self.options, line = options, b""
+
         try:
             with contextlib.suppress(BrokenPipeError):
                 self.process.stdin.write(lines.encode() + body)
@@ -103,29 +114,33 @@ class _Reader:
         return line
 
 
-class _Form:
-    """Requests with one row that differ only in their cells."""
+class _RequestTemplate:
+    """A fast path that parses single-row requests without the subprocess, if they differ from an earlier one only
+    in their cells.
+    """
 
-    def __init__(self, options: Mapping[str, Any], is_json: bool, first: Table) -> None:
-        self.options, self.is_json, self.table = options, is_json, dict(vars(first))
+    def __init__(self, options: Mapping[str, Any], is_json: bool, first_table: Table) -> None:
+        self.options = options
+        self.is_json = is_json
+        self.table = dict(vars(first_table))
 
     @functools.cached_property
-    def row(self) -> clean_row.CleanRow:
-        return clean_row.CleanRow(self.table["names"], self.options, self.is_json)
+    def row(self) -> clean_row.CleanRowMatcher:
+        return clean_row.CleanRowMatcher(self.table["names"], self.options, self.is_json)
 
     def parse(self, written: list[str]) -> Table | None:
         if not (cells := self.row.cells(written)):
             return None
-        found = Table.__new__(Table)
-        vars(found).update(self.table, cells=[cells])
-        return found
+        table = Table.__new__(Table)
+        vars(table).update(self.table, cells=[cells])
+        return table
 
 
-_READER = _Reader()
-_FORMS: dict[tuple[object, ...], _Form] = {}
+_READER = _ReaderProcess()
+_TEMPLATES: dict[tuple[object, ...], _RequestTemplate] = {}
 
 
-def _given(options: Mapping[str, Any]) -> dict[str, Any]:
+def _without_none(options: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in options.items() if value is not None}
 
 
@@ -136,94 +151,102 @@ def read(
     direct: bool = False,
     **options: Any,
 ) -> Table:
-    """Writes the rows to `output` as CSV without a header, or else puts them into `cells`.
+    """Reads `files`, writing the rows to `output` as headerless CSV, or to `cells` if it is None.
 
-    `root`: the folders below it can be partitions. `direct`: the caller can read Parquet.
+    Folders under `root` may be partitions. Set `direct` if the caller can read Parquet itself.
     """
     paths = [os.path.abspath(file) for file in files]
-    question = {
+    request = {
         "files": paths,
         "root": os.path.abspath(root or (paths[0] if paths else "")),
         "output": output and os.path.abspath(output),
         "direct": direct,
     }
-    return Table(_READER.ask(question, _given(options), b""))
+    return Table(_READER.ask(request, _without_none(options), b""))
 
 
 def parse(body: bytes, content_type: str, **options: Any) -> Table:
-    """The rows of a request, in `cells`. Only these may be changed: requests share the rest."""
-    body, like = bytes(body), options.get("like")
-    if not like or len(body) > CLEAN_BYTES_MAX or body.count(b"\n") > 2:
-        return _parse(body, content_type, options)
-    around, written, is_json = clean_row.split(body)
-    key = (id(like), content_type, around, len(written))
-    if form := _FORMS.get(key):
-        known = form.options == options and form.parse(written)
-        return known or _parse(body, content_type, options)
-    found, header = _parse(body, content_type, options), around[0]
-    cells = clean_row.unquoted(written) if is_json else written
-    if found.notes or found.unknown or found.cells != [[it or None for it in cells]]:
-        return found
-    # Only the model's names make a header whatever stands below them.
-    is_named = like["layout"].get("has_header", True) and not {*header} & {*";|\t"}
-    is_named = is_named and header.rstrip().split(",") == found.names
-    if is_json or (is_named if found.layout["has_header"] else not header):
-        if len(_FORMS) >= FORMS_MAX:
-            _FORMS.clear()
-        _FORMS[key] = _Form(options, is_json, found)
-    return found
+    """Parses a request body. Callers may mutate only `cells`, because requests share the other fields."""
+    body = bytes(body)
+    schema = options.get("like")
+    if not schema or len(body) > MAX_FAST_PATH_BYTES or body.count(b"\n") > 2:
+        return _parse_with_reader(body, content_type, options)
+
+    surrounding_text, raw_cells, is_json = clean_row.split(body)
+    key = (id(schema), content_type, surrounding_text, len(raw_cells))
+    if template := _TEMPLATES.get(key):
+        fast_result = template.options == options and template.parse(raw_cells)
+        return fast_result or _parse_with_reader(body, content_type, options)
+
+    table = _parse_with_reader(body, content_type, options)
+    header = surrounding_text[0]
+    cells = clean_row.unquote_values(raw_cells) if is_json else raw_cells
+    if table.notes or table.unknown or table.cells != [[cell or None for cell in cells]]:
+        return table
+
+    # A header is safe to cache only if it has the model's column names. Otherwise header detection depends on the
+    # row below.
+    header_matches = schema["layout"].get("has_header", True) and not {*header} & {*";|\t"}
+    header_matches = header_matches and header.rstrip().split(",") == table.names
+    if is_json or (header_matches if table.layout["has_header"] else not header):
+        if len(_TEMPLATES) >= MAX_CACHED_TEMPLATES:
+            _TEMPLATES.clear()
+        _TEMPLATES[key] = _RequestTemplate(options, is_json, table)
+    return table
 
 
-def _parse(body: bytes, content_type: str, options: Mapping[str, Any]) -> Table:
-    question = {"content_type": content_type or "", "bytes": len(body)}
-    return Table(_READER.ask(question, {"is_request": True, **_given(options)}, body))
+def _parse_with_reader(body: bytes, content_type: str, options: Mapping[str, Any]) -> Table:
+    request = {"content_type": content_type or "", "bytes": len(body)}
+    return Table(_READER.ask(request, {"is_request": True, **_without_none(options)}, body))
 
 
 def _is_utf8(path: Path) -> bool:
     decoder = codecs.getincrementaldecoder("utf-8")()
-    with opened(path) as stream, contextlib.suppress(UnicodeError):
+    with open_decompressed(path) as stream, contextlib.suppress(UnicodeError):
         blocks = iter(lambda: stream.read(1 << 20), b"")
-        return all("\0" not in decoder.decode(it) for it in blocks) and not decoder.decode(
+        return all("\0" not in decoder.decode(block) for block in blocks) and not decoder.decode(
             b"", True
         )
     return False
 
 
 @contextlib.contextmanager
-def in_utf8(path: Path, say: Callable[[str], None]) -> Iterator[BinaryIO]:
-    """A file of text, converted if the reader finds another encoding. Damage stays as it is."""
+def open_as_utf8(path: Path, say: Callable[[str], None]) -> Iterator[BinaryIO]:
+    """Opens a text file as UTF-8, converting it if the reader detects another encoding. Corrupt bytes are left as
+    they are.
+    """
     with contextlib.ExitStack() as stack:
         if not _is_utf8(path):
             copy = stack.enter_context(tempfile.NamedTemporaryFile()).name
-            with contextlib.suppress(Refusal):
-                found = _READER.ask({"text": os.path.abspath(path), "output": copy}, {}, b"")
-                if encoding := found["encoding"]:
-                    say(f"{shown(path.name)} is not UTF-8, and is converted from {encoding}")
+            with contextlib.suppress(InputError):
+                response = _READER.ask({"text": os.path.abspath(path), "output": copy}, {}, b"")
+                if encoding := response["encoding"]:
+                    say(f"{format_value(path.name)} is not UTF-8, and is converted from {encoding}")
                     path = Path(copy)
-        yield cast(BinaryIO, stack.enter_context(opened(path)))
+        yield cast(BinaryIO, stack.enter_context(open_decompressed(path)))
 
 
 def is_json(path: Path) -> bool:
-    """Whether a file begins as JSON does."""
+    """Returns whether a file starts like JSON."""
     try:
         return bool(_READER.ask({"text": os.path.abspath(path)}, {}, b"")["is_json"])
-    except Refusal:
+    except InputError:
         return False
 
 
 def find(names: Sequence[str], name: str) -> int | None:
-    """Where a name is, or else the only one that differs from it in case, spaces and signs."""
-    found: int | None = _READER.ask({"find": [list(names), [name]]}, {}, b"")["found"][0]
-    return found
+    """Returns the index of `name`, or of the only name that matches it ignoring case, spaces and punctuation."""
+    index: int | None = _READER.ask({"find": [list(names), [name]]}, {}, b"")["found"][0]
+    return index
 
 
 def spellings(files: Sequence[Path], root: Path, column: str) -> dict[str, str]:
-    """For each clean value of a column, its first cell as CSV has it, even with spaces."""
+    """Maps each normalized value in a column to its first raw spelling in the CSV, including spaces."""
     paths = [os.path.abspath(file) for file in files]
-    question = {"files": paths, "root": os.path.abspath(root), "spellings": column}
-    return dict(_READER.ask(question, {}, b"")["spellings"])
+    request = {"files": paths, "root": os.path.abspath(root), "spellings": column}
+    return dict(_READER.ask(request, {}, b"")["spellings"])
 
 
 def inputs(layout: Mapping[str, Any], needed: Sequence[int], label: int | None) -> dict[str, Any]:
-    """What a model stores in `INPUTS_FILE`, and gives as `like`."""
+    """Builds the input schema that a model stores in `INPUTS_FILE` and passes as the `like` option."""
     return {"layout": dict(layout), "needed": list(needed), "label": label}

@@ -1,4 +1,6 @@
-"""Forests answer as scikit-learn's `predict` does, bit for bit. It needs scikit-learn, unlike the other tests."""
+"""Checks that the fast forest predictor matches scikit-learn's `predict` bit for bit. Unlike the other tests here,
+this needs scikit-learn.
+"""
 
 import numpy
 from sklearn import ensemble
@@ -8,22 +10,39 @@ from cohort.serving import forests
 
 def outcome(predict, *arguments):
     try:
-        found = predict(*arguments)
+        predictions = predict(*arguments)
     except ValueError as error:
         return str(error)
-    return found.dtype, found.shape, found.tolist()
+    return predictions.dtype, predictions.shape, predictions.tolist()
 
 
-random = numpy.random.default_rng(0)
-rows, asked = random.normal(size=(200, 4)), random.normal(size=(256, 4))
+rng = numpy.random.default_rng(0)
+rows = rng.normal(size=(200, 4))
+inputs = rng.normal(size=(256, 4))
 for name in forests.CLASSIFIERS + forests.REGRESSORS:
-    labels = random.choice(["a", "bb", "c"], 200) if "Class" in name else random.normal(size=200)
+    labels = rng.choice(["a", "bb", "c"], 200) if "Class" in name else rng.normal(size=200)
     model = getattr(ensemble, name)(10, min_samples_leaf=3, random_state=0).fit(rows, labels)
-    assert forests.is_plain(model)
-    usual = [asked, asked[:1], asked[::2].astype("float32"), asked.astype(int), asked > 0]
-    odd = [asked[0], asked[:0], asked[:, :3], asked * numpy.nan, asked * 1e40, asked.tolist()]
-    for data in usual + odd:
+    assert forests.is_standard_forest(model)
+
+    regular_inputs = [
+        inputs,
+        inputs[:1],
+        inputs[::2].astype("float32"),
+        inputs.astype(int),
+        inputs > 0,
+    ]
+    unusual_inputs = [
+        inputs[0],
+        inputs[:0],
+        inputs[:, :3],
+        inputs * numpy.nan,
+        inputs * 1e40,
+        inputs.tolist(),
+    ]
+    for data in regular_inputs + unusual_inputs:
         assert outcome(forests.predict, model, data) == outcome(model.predict, data), (name, data)
+
     model.predict = lambda data: "replaced"
-    assert forests.predict(model, asked) == "replaced"
+    assert forests.predict(model, inputs) == "replaced"
+
 print("forests give the answers of scikit-learn")

@@ -1,7 +1,7 @@
 from cohort import app
 
 
-def test_without_cluster_env_the_clients_of_aws_have_no_endpoint(monkeypatch, capsys):
+def test_aws_clients_get_no_usable_endpoint_if_cluster_env_fails(monkeypatch, capsys):
     monkeypatch.setenv("COHORT_PROGRAM", "false")
     monkeypatch.delenv("AWS_ENDPOINT_URL", raising=False)
     [(name, value)] = app.cluster_variables().items()

@@ -1,4 +1,4 @@
-"""Dates and times mean the same with Python 3.10 as with later versions."""
+"""Tests that ISO dates and times parse the same on Python 3.10 as on later versions."""
 
 import random
 import re
@@ -6,20 +6,24 @@ from datetime import datetime
 
 from cohort import iso
 
-# What Python 3.10 reads.
-STRICT = re.compile(r"\d{4}-\d\d-\d\d(T\d\d:\d\d:\d\d\.\d{6}([-+]\d\d:\d\d)?)?")
+# The format that Python 3.10's `fromisoformat` accepts.
+PYTHON_310_FORMAT = re.compile(r"\d{4}-\d\d-\d\d(T\d\d:\d\d:\d\d\.\d{6}([-+]\d\d:\d\d)?)?")
 
 
-def test_the_forms_of_later_versions_become_those_of_the_first() -> None:
+def test_newer_iso_formats_are_normalized_for_python_310() -> None:
     choose = random.Random(1).choice
     for _ in range(500):
-        clock = choose(["09", "09:05", "0905", "09:05:07", "090507.5", "09:05:07,123456789"])
+        time_of_day = choose(["09", "09:05", "0905", "09:05:07", "090507.5", "09:05:07,123456789"])
         zone = choose(["", "Z", "+02", "-0330", "+05:45"])
-        text = choose(["2024-01-31", "20240131"]) + choose(["", f"T{clock}{zone}", f" {clock}"])
-        assert STRICT.fullmatch(iso.plain(text)), text
-        assert iso.moment(text).isoformat() == datetime.fromisoformat(text).isoformat(), text
+        text = choose(["2024-01-31", "20240131"]) + choose(
+            ["", f"T{time_of_day}{zone}", f" {time_of_day}"]
+        )
+        assert PYTHON_310_FORMAT.fullmatch(iso.normalize(text)), text
+        assert iso.parse_datetime(text).isoformat() == datetime.fromisoformat(text).isoformat(), (
+            text
+        )
 
 
-def test_other_texts_stay() -> None:
+def test_other_strings_are_unchanged() -> None:
     for text in ("", "007", "2024-0131", "31.01.2024", "２０２４-01-31"):
-        assert iso.plain(text) == text
+        assert iso.normalize(text) == text

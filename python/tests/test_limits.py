@@ -1,4 +1,4 @@
-"""Limits of docs/reference/limits.md that `benches/limits.py` could only try with PyTorch."""
+"""Tests the limits in docs/reference/limits.md that `benches/limits.py` cannot reach without PyTorch."""
 
 import json
 from types import SimpleNamespace
@@ -6,58 +6,58 @@ from types import SimpleNamespace
 import pytest
 
 from cohort.serving import formats, pipelines
-from cohort.serving.hub.forms import Forms
+from cohort.serving.hub.forms import HubHandlers
 
 
-def setting(name, **more):
-    return lambda value: {"text_inputs": "a", name: value, **more}
+def body_with_setting(name, **extra_settings):
+    return lambda value: {"text_inputs": "a", name: value, **extra_settings}
 
 
-def parameter(name):
+def body_with_parameter(name):
     return lambda value: {"inputs": "a", "parameters": {name: value}}
 
 
-def pairs(count):
+def zero_shot_body(count):
     return {"sequences": "a", "candidate_labels": ["b"] * count}
 
 
-WIDTHS = ["num_beams", "num_beam_groups", "num_return_sequences"]
-NEW_TOKENS = ["max_new_tokens", "min_new_tokens", "prompt_lookup_num_tokens"]
-LENGTHS = ["max_length", "min_length", "max_cache_len"]
+BEAM_PARAMETERS = ["num_beams", "num_beam_groups", "num_return_sequences"]
+NEW_TOKEN_PARAMETERS = ["max_new_tokens", "min_new_tokens", "prompt_lookup_num_tokens"]
+LENGTH_PARAMETERS = ["max_length", "min_length", "max_cache_len"]
 
 
 @pytest.mark.parametrize(
-    ("limit", "body", "words"),
+    ("limit", "body", "message"),
     [
-        *((128, parameter(name), "up to 128") for name in WIDTHS),
-        (128, setting("top_k", penalty_alpha=0.6), "up to 128"),
-        *((8192, parameter(name), "up to 8192") for name in NEW_TOKENS),
-        *((131_072, parameter(name), "up to 131072") for name in LENGTHS),
-        (2**20 // 128, setting("max_length", num_beams=128), "at most 1048576"),
+        *((128, body_with_parameter(name), "up to 128") for name in BEAM_PARAMETERS),
+        (128, body_with_setting("top_k", penalty_alpha=0.6), "up to 128"),
+        *((8192, body_with_parameter(name), "up to 8192") for name in NEW_TOKEN_PARAMETERS),
+        *((131_072, body_with_parameter(name), "up to 131072") for name in LENGTH_PARAMETERS),
+        (2**20 // 128, body_with_setting("max_length", num_beams=128), "at most 1048576"),
         (2**20 // 128 // 256, lambda n: {"text_inputs": ["a"] * n, "num_beams": 128}, "1048576"),
-        (65_536, pairs, "at most 65536"),
-        (64, parameter("num_workers"), "up to 64"),
+        (65_536, zero_shot_body, "at most 65536"),
+        (64, body_with_parameter("num_workers"), "up to 64"),
         (2048, lambda n: {"text_inputs": ["a"] * n}, "1 to 2048"),
     ],
 )
-def test_a_request_to_a_model_of_hugging_face(monkeypatch, limit, body, words):
-    monkeypatch.setenv("COHORT_IMAGE", pipelines.IMAGE)
+def test_hugging_face_requests_are_accepted_up_to_each_limit(monkeypatch, limit, body, message):
+    monkeypatch.setenv("COHORT_IMAGE", pipelines.COHORT_IMAGE_NAME)
 
-    class Reached(Exception):
+    class ModelCalled(Exception):
         pass
 
     def model(*inputs, **parameters):
-        raise Reached
+        raise ModelCalled
 
-    model.task = "zero-shot-classification" if body is pairs else "text-generation"
-    model.model = SimpleNamespace(name_or_path=".", can_generate=lambda: body is not pairs)
-    forms = Forms(model)
+    model.task = "zero-shot-classification" if body is zero_shot_body else "text-generation"
+    model.model = SimpleNamespace(name_or_path=".", can_generate=lambda: body is not zero_shot_body)
+    forms = HubHandlers(model)
     monkeypatch.setattr(forms, "check_length", lambda *texts: None)
 
-    def ask(value):
+    def send_request(value):
         forms.predict(forms.decode(json.dumps(body(value)).encode(), formats.JSON, model), model)
 
-    with pytest.raises(Reached):
-        ask(limit)
-    with pytest.raises(formats.Refused, match=words):
-        ask(limit + 1)
+    with pytest.raises(ModelCalled):
+        send_request(limit)
+    with pytest.raises(formats.RequestError, match=message):
+        send_request(limit + 1)

@@ -1,4 +1,6 @@
-"""URLs in requests. Whatever the guard does, these tests reach only their own server."""
+"""Tests the guard on media URLs in inference requests. Even if the guard fails, these tests can reach only their
+own server.
+"""
 
 import http.server
 import os
@@ -10,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from cohort.serving import media, pipelines
-from cohort.serving.formats import Refused
-from cohort.serving.hub.sentences import Sentences
+from cohort.serving.formats import RequestError
+from cohort.serving.hub.sentences import SentenceModel
 
-LINK_LOCAL = [
+LINK_LOCAL_HOSTS = [
     "169.254.7.7",
     "169.254.7.7.",
     "169.254.1799",
@@ -34,7 +36,7 @@ LINK_LOCAL = [
 ]
 
 
-class Files(http.server.BaseHTTPRequestHandler):
+class MediaRequestHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.paths.append(self.path)
         target = "/loop" if self.path == "/loop" else self.path.partition("?to=")[2]
@@ -47,12 +49,13 @@ class Files(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture(autouse=True)
 def server(monkeypatch):
-    """A server on loopback, a resolver without DNS, and sockets that connect nowhere else."""
-    server = http.server.HTTPServer(("127.0.0.1", 0), Files)
+    """Starts a loopback server, mocks DNS, and blocks connections to any other address."""
+    server = http.server.HTTPServer(("127.0.0.1", 0), MediaRequestHandler)
     server.url = f"http://files.test:{server.server_port}"
     server.paths = []
     server.lookups = []
-    names = {
+
+    dns_records = {
         "files.test": ["127.0.0.1"],
         "inner.test": ["169.254.7.7"],
         "mixed.test": ["127.0.0.1", "169.254.7.7"],
@@ -63,7 +66,9 @@ def server(monkeypatch):
     def lookup(host, port, *_, **__):
         server.lookups.append(host)
         options = {"type": socket.SOCK_STREAM, "flags": socket.AI_NUMERICHOST}
-        return [real_lookup(address, port, **options)[0] for address in names.get(host, [host])]
+        return [
+            real_lookup(address, port, **options)[0] for address in dns_records.get(host, [host])
+        ]
 
     def connect(self, address):
         if address != server.server_address:
@@ -82,9 +87,9 @@ def server(monkeypatch):
     server.server_close()
 
 
-def predict(inputs, answer=lambda path: Path(path).read_bytes(), task="image-classification"):
+def predict(inputs, respond=lambda path: Path(path).read_bytes(), task="image-classification"):
     def model(given):
-        return answer(given)
+        return respond(given)
 
     model.processor = object()
     model.task = task
@@ -108,41 +113,41 @@ def predict(inputs, answer=lambda path: Path(path).read_bytes(), task="image-cla
         ("ba.test", ["8.8.8.8"], ["*.a.test", "a.test"], False),
     ],
 )
-def test_the_rules(host, addresses, rules, is_allowed):
-    assert (media.refusal(host, addresses, rules) is None) == is_allowed
+def test_host_rules_allow_or_reject_addresses(host, addresses, rules, is_allowed):
+    assert (media.rejection_reason(host, addresses, rules) is None) == is_allowed
 
 
-@pytest.mark.parametrize("host", LINK_LOCAL)
-def test_link_local_addresses_are_refused_also_after_a_redirect(server, host):
-    with pytest.raises(Refused, match="link-local"):
+@pytest.mark.parametrize("host", LINK_LOCAL_HOSTS)
+def test_link_local_addresses_are_rejected_even_after_a_redirect(server, host):
+    with pytest.raises(RequestError, match="link-local"):
         predict(f"HTTPS://{host}/a.png")
-    with pytest.raises(Refused, match="link-local"):
+    with pytest.raises(RequestError, match="link-local"):
         predict(f"{server.url}/?to=http://{host}/a.png")
     assert len(server.paths) == 1
 
 
 def test_other_urls_work_until_the_setting_restricts_them(server, monkeypatch):
     assert predict(f"{server.url}/?to=/a b.png") == b"pixels"
-    # A second look-up for a request could give another address.
+    # Each request resolves its host once, because a second lookup could return a different address.
     assert server.lookups.count("files.test") == len(server.paths) == 2
-    assert not Path(predict(server.url, answer=str)).exists()
+    assert not Path(predict(server.url, respond=str)).exists()
 
     monkeypatch.setenv(media.HOSTS_VARIABLE, "public,files.test")
     assert predict(server.url) == b"pixels"
-    with pytest.raises(Refused, match="media_hosts"):
+    with pytest.raises(RequestError, match="media_hosts"):
         predict(f"{server.url}/?to=http://127.0.0.1:{server.server_port}/")
 
 
-def test_a_proxy_is_asked_only_for_allowed_hosts(server, monkeypatch):
+def test_only_allowed_hosts_are_requested_through_a_proxy(server, monkeypatch):
     monkeypatch.setenv("http_proxy", server.url)
     assert predict("http://far.test/a.png") == b"pixels"
-    for host in [*LINK_LOCAL, "169.254.7.7%2f.far.test"]:
-        with pytest.raises(Refused):
+    for host in [*LINK_LOCAL_HOSTS, "169.254.7.7%2f.far.test"]:
+        with pytest.raises(RequestError):
             predict(f"http://{host}/")
     assert server.paths == ["http://far.test/a.png"]
 
 
-def test_bad_downloads_are_refused(server, monkeypatch):
+def test_bad_downloads_are_rejected(server, monkeypatch):
     monkeypatch.setattr(media, "BYTES_MAX", 10)
     for inputs, expected in [
         (f"concat:{__file__}", "expected an http"),
@@ -153,22 +158,22 @@ def test_bad_downloads_are_refused(server, monkeypatch):
         (f"{server.url}/cut", "incomplete"),
         ([server.url, server.url], "at most 10 bytes"),
     ]:
-        with pytest.raises(Refused, match=expected):
+        with pytest.raises(RequestError, match=expected):
             predict(inputs)
 
 
-def test_texts_stay_texts_and_nested_urls_are_checked():
+def test_text_inputs_are_not_fetched_and_nested_urls_are_checked():
     url = "http://inner.test/a.png"
-    assert predict({"question": url}, answer=dict) == {"question": url}
-    assert predict(url, answer=str, task="text-to-audio") == url
+    assert predict({"question": url}, respond=dict) == {"question": url}
+    assert predict(url, respond=str, task="text-to-audio") == url
     chat = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]
-    with pytest.raises(Refused, match="link-local"):
+    with pytest.raises(RequestError, match="link-local"):
         predict({"text": chat})
 
-    sentences = Sentences("sentence-similarity", "model", {})
+    sentences = SentenceModel("sentence-similarity", "model", {})
     sentences.embedder = SimpleNamespace(modalities=["text"], encode=lambda texts, **_: texts)
     assert sentences.embed([url]) == [url]
     sentences.embedder.modalities.append("image")
     assert sentences.embed(["http://inner.test/page"]) == ["http://inner.test/page"]
-    with pytest.raises(Refused, match="link-local"):
+    with pytest.raises(RequestError, match="link-local"):
         sentences.embed([url])

@@ -1,12 +1,14 @@
+"""Tests how command-line arguments override the parameters cell of a notebook."""
+
 from datetime import UTC, date, datetime
 from pathlib import Path
 
 import pytest
 
-from cohort.files import Refusal
-from cohort.notebook.parameters import assignments
+from cohort.files import InputError
+from cohort.notebook.parameters import build_assignments
 
-CELL = """
+PARAMETERS_CELL = """
 %matplotlib inline
 zip_code = "10115"
 rate, epochs = 0.1, 3
@@ -24,7 +26,7 @@ price: Decimal = Decimal(1)
 
 
 @pytest.mark.parametrize(
-    ("words", "name", "expected"),
+    ("args", "name", "expected"),
     [
         (["--zip-code", "007"], "zip_code", "007"),
         (["zip_code=1e3"], "zip_code", "1e3"),
@@ -48,14 +50,14 @@ price: Decimal = Decimal(1)
         (["--anything", "print()"], "anything", "print()"),
     ],
 )
-def test_a_parameter_keeps_the_type_of_its_default(words, name, expected):
+def test_a_parameter_keeps_the_type_of_its_default(args, name, expected):
     variables = {}
-    exec(assignments(CELL, words), variables)  # noqa: S102
+    exec(build_assignments(PARAMETERS_CELL, args), variables)  # noqa: S102
     assert (variables[name], type(variables[name])) == (expected, type(expected))
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         (["--gpus", "1"], "no parameter `gpus`; it has `zip_code`, `rate`"),
         (["--rate", "0,1"], "`rate` is `0,1`, expected a number"),
@@ -68,9 +70,9 @@ def test_a_parameter_keeps_the_type_of_its_default(words, name, expected):
         (["-p", "rate", "1"], "expected a parameter as `--NAME VALUE`"),
     ],
 )
-def test_what_does_not_fit_is_refused(words, message):
-    with pytest.raises(Refusal, match=message):
-        assignments(CELL, words)
+def test_invalid_arguments_are_rejected(args, message):
+    with pytest.raises(InputError, match=message):
+        build_assignments(PARAMETERS_CELL, args)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +89,13 @@ def test_what_does_not_fit_is_refused(words, message):
     ],
 )
 def test_only_the_outer_name_of_an_annotation_counts(declaration, expected):
-    assert assignments(f"x: {declaration}", ["x=[1]"]).endswith(f"x = {expected!r}")
+    assert build_assignments(f"x: {declaration}", ["x=[1]"]).endswith(f"x = {expected!r}")
 
 
-def test_a_value_that_would_keep_a_default_is_refused():
+def test_an_override_is_rejected_if_the_cell_already_uses_the_default():
     cell = 'day = "x"; path = f"data/{day}.csv"; all = [day for _ in "ab"]; rate = 1'
-    for words in ["rate=2"], ["path=p"], ["day=Y", "path=p", "all=[]"]:
-        assert len(assignments(cell, words).splitlines()) == 1 + len(words)
-    for use in "path = f'data/{day}.csv'", "paths['a'] = day", "os.mkdir(day)":
-        with pytest.raises(Refusal, match="would use the default of `day`"):
-            assignments(f"day = 'x'; {use}", ["--day", "Y"])
+    for args in ["rate=2"], ["path=p"], ["day=Y", "path=p", "all=[]"]:
+        assert len(build_assignments(cell, args).splitlines()) == 1 + len(args)
+    for statement in "path = f'data/{day}.csv'", "paths['a'] = day", "os.mkdir(day)":
+        with pytest.raises(InputError, match="would use the default of `day`"):
+            build_assignments(f"day = 'x'; {statement}", ["--day", "Y"])

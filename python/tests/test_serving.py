@@ -1,3 +1,5 @@
+"""Tests model serving: finding scripts and models, request limits, response formats and batching."""
+
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -5,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from cohort.serving import boosters, formats, handler, models, pipelines, script
-from cohort.serving.hub.forms import Forms
+from cohort.serving.hub.forms import HubHandlers
 
 
-def folder_with(folder, names):
+def create_files(folder, names):
     for name in names.split():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text("" if "util" in name else "def predict_fn(data, model): pass")
@@ -16,7 +18,7 @@ def folder_with(folder, names):
 
 
 @pytest.mark.parametrize(
-    ("names", "named", "expected", "top"),
+    ("names", "program", "expected", "model_dir"),
     [
         ("inference.py code/inference.py", "", "code/inference.py", "."),
         ("out/m.pt out/code/inference.py ._out __MACOSX/x", "", "out/code/inference.py", "out"),
@@ -28,95 +30,112 @@ def folder_with(folder, names):
         ("m.pt util.py util/inference.py code/._inference.py", "", None, "."),
     ],
 )
-def test_a_script_is_found_where_people_put_it(tmp_path, names, named, expected, top):
-    found = script.find(folder_with(tmp_path, names), {"SAGEMAKER_PROGRAM": named}, True)
-    assert found == (expected and Path(expected))
-    assert script.model_folder(tmp_path, found) == tmp_path / top
+def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected, model_dir):
+    script_path = script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, True)
+    assert script_path == (expected and Path(expected))
+    assert script.model_folder(tmp_path, script_path) == tmp_path / model_dir
 
 
 @pytest.mark.parametrize(
-    ("names", "named", "words"),
+    ("names", "program", "message"),
     [
         ("code/inference.py", "serve.py", "names serve.py, but .* code/inference.py"),
         ("code/serve.py", "", "in code/serve.py, but no inference.py"),
         ("a/inference.py b/inference.py", "", "several scripts: a/inference.py, b/inference.py"),
     ],
 )
-def test_a_script_is_never_passed_over(tmp_path, names, named, words):
-    with pytest.raises(script.Unusable, match=words):
-        script.find(folder_with(tmp_path, names), {"SAGEMAKER_PROGRAM": named}, True)
+def test_a_script_is_never_silently_ignored(tmp_path, names, program, message):
+    with pytest.raises(script.Unusable, match=message):
+        script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, True)
 
 
-def test_only_a_parameter_for_the_context_gets_it():
-    assert script.adapt(lambda a, context=None: context, 1, "given")(0) == "given"
-    assert script.adapt(lambda a, other: other, 1, "given")(0) == "given"
-    assert script.adapt(lambda a, threshold=0.5: threshold, 1, "given")(0) == 0.5
+def test_the_context_is_passed_only_to_handlers_that_expect_it():
+    assert script.bind_context(lambda a, context=None: context, 1, "given")(0) == "given"
+    assert script.bind_context(lambda a, other: other, 1, "given")(0) == "given"
+    assert script.bind_context(lambda a, threshold=0.5: threshold, 1, "given")(0) == 0.5
 
 
-def test_files_beside_a_model_are_no_models(tmp_path):
-    files = script.files_of(folder_with(tmp_path, "model.pt config.json checkpoints/1.pt"))
-    assert models.find(tmp_path, files) == [Path("model.pt")]
+def test_configs_and_checkpoints_are_not_mistaken_for_the_model(tmp_path):
+    files = script.list_files(create_files(tmp_path, "model.pt config.json checkpoints/1.pt"))
+    assert models.find_model_files(tmp_path, files) == [Path("model.pt")]
     assert pipelines.find(files) is None
-    saved = [Path(name) for name in ("config.json", "model.safetensors")]
-    checkpoint = [Path("checkpoint-5") / path for path in saved]
-    assert pipelines.find(saved + checkpoint) == Path()
+
+    model_files = [Path(name) for name in ("config.json", "model.safetensors")]
+    checkpoint = [Path("checkpoint-5") / path for path in model_files]
+    assert pipelines.find(model_files + checkpoint) == Path()
     with pytest.raises(script.Unusable, match="only the checkpoints checkpoint-5"):
         pipelines.find(checkpoint)
 
 
 def test_a_request_neither_runs_code_nor_opens_files():
-    def for_texts(inputs, **_):
+    def text_pipeline(inputs, **_):
         return inputs
 
-    def for_images(inputs):
+    def image_pipeline(inputs):
         return inputs
 
-    for_images.image_processor = object()
-    assert pipelines.predict({"inputs": __file__}, for_texts) == __file__
-    assert pipelines.predict({"inputs": "QUJD" * 9999}, for_images) == "QUJD" * 9999
+    image_pipeline.image_processor = object()
+    assert pipelines.predict({"inputs": __file__}, text_pipeline) == __file__
+    assert pipelines.predict({"inputs": "QUJD" * 9999}, image_pipeline) == "QUJD" * 9999
+
     for inputs in ("/dev/zero", [{"image": f"file://{__file__}"}]):
-        with pytest.raises(formats.Refused, match="found the path"):
-            pipelines.predict({"inputs": inputs}, for_images)
+        with pytest.raises(formats.RequestError, match="found the path"):
+            pipelines.predict({"inputs": inputs}, image_pipeline)
+
     parameters = {"generate_kwargs": {"custom_generate": "a/b"}}
-    with pytest.raises(formats.Refused, match="custom_generate"):
-        pipelines.predict({"inputs": "a", "parameters": parameters}, for_texts)
+    with pytest.raises(formats.RequestError, match="custom_generate"):
+        pipelines.predict({"inputs": "a", "parameters": parameters}, text_pipeline)
 
 
-def test_settings_that_multiply_the_work_are_limited_in_each_form(monkeypatch):
-    monkeypatch.setenv("COHORT_IMAGE", pipelines.IMAGE)
+def test_expensive_settings_are_limited_in_every_request_format(monkeypatch):
+    monkeypatch.setenv("COHORT_IMAGE", pipelines.COHORT_IMAGE_NAME)
 
-    def ask(task, body):
+    def send_request(task, body):
         def model(inputs, **parameters):
             return "answered"
 
         model.task = task
         model.model = SimpleNamespace(name_or_path=".", can_generate=lambda: "class" not in task)
-        forms = Forms(model)
+        forms = HubHandlers(model)
         return forms.predict(forms.decode(json.dumps(body).encode(), formats.JSON, model), model)
 
-    most, writes = {"num_beams": 128, "max_new_tokens": 8192}, "text-generation"
+    max_settings = {"num_beams": 128, "max_new_tokens": 8192}
+    generation_task = "text-generation"
     chat = [{"role": "user", "content": "a"}] * 2
-    assert ask(writes, {"inputs": chat, "parameters": most}) == "answered"
-    cut = {"inputs": ["a"] * 5000, "parameters": {"max_length": 512}}
-    assert ask("text-classification", cut) == "answered"
-    pairs = {"sequences": ["a"] * 257, "candidate_labels": ["b"] * 256}
-    for task, body, words in [
-        (writes, {"text_inputs": "a", "num_return_sequences": 129}, "up to 128"),
-        (writes, {"text_inputs": "a", "penalty_alpha": 0.6, "top_k": 129}, "`top_k` is 129"),
-        (writes, {"text_inputs": ["a", "b"], **most}, "2 inputs with 128 sequences of 8192"),
-        (writes, {"inputs": "a", "parameters": {"generate_kwargs": {"max_length": 1e9}}}, "131072"),
+    assert send_request(generation_task, {"inputs": chat, "parameters": max_settings}) == "answered"
+    truncated_batch = {"inputs": ["a"] * 5000, "parameters": {"max_length": 512}}
+    assert send_request("text-classification", truncated_batch) == "answered"
+
+    zero_shot_body = {"sequences": ["a"] * 257, "candidate_labels": ["b"] * 256}
+    for task, body, message in [
+        (generation_task, {"text_inputs": "a", "num_return_sequences": 129}, "up to 128"),
+        (
+            generation_task,
+            {"text_inputs": "a", "penalty_alpha": 0.6, "top_k": 129},
+            "`top_k` is 129",
+        ),
+        (
+            generation_task,
+            {"text_inputs": ["a", "b"], **max_settings},
+            "2 inputs with 128 sequences of 8192",
+        ),
+        (
+            generation_task,
+            {"inputs": "a", "parameters": {"generate_kwargs": {"max_length": 1e9}}},
+            "131072",
+        ),
         ("automatic-speech-recognition", {"audio_input": "00", "num_beams": "2"}, "a number"),
-        ("zero-shot-classification", pairs, "are 65792"),
+        ("zero-shot-classification", zero_shot_body, "are 65792"),
     ]:
-        with pytest.raises(formats.Refused, match=words):
-            ask(task, body)
+        with pytest.raises(formats.RequestError, match=message):
+            send_request(task, body)
 
 
-def test_a_model_of_xgboost_0_90_can_have_any_name(tmp_path):
+def test_an_xgboost_0_90_model_is_found_under_any_file_name(tmp_path):
     names = b"".join(len(name).to_bytes(8, "little") + name for name in (b"reg:linear", b"gbtree"))
     (tmp_path / "mine").write_bytes(b"\0\0\0?".ljust(136, b"\0") + names)
     (tmp_path / "notes").write_text("reg:linear gbtree " * 20)
-    assert models.find(tmp_path, script.files_of(tmp_path)) == [Path("mine")]
+    assert models.find_model_files(tmp_path, script.list_files(tmp_path)) == [Path("mine")]
 
 
 def test_values_keep_their_types():
@@ -137,15 +156,15 @@ def test_values_keep_their_types():
         ("reg:squarederror", 7.5, "nan,nan,nan,7.5"),
     ],
 )
-def test_xgboost_answers_with_what_is_selected(objective, score, expected):
-    keys = boosters.selected_keys("predicted_label, Probability,probabilities,predicted_score")
+def test_xgboost_returns_the_selected_outputs(objective, score, expected):
+    keys = boosters.parse_output_keys("predicted_label, Probability,probabilities,predicted_score")
     assert (
         boosters.write([score] * 2, "text/csv", keys, objective, 0)[0] == f"{expected}\n{expected}"
     )
 
 
 @pytest.mark.parametrize(
-    ("asked", "declared", "is_own", "is_known", "expected"),
+    ("requested_size", "declared_size", "has_custom_handler", "is_known_model", "expected"),
     [
         (0, None, False, True, 256),
         (0, None, False, False, 1),
@@ -157,8 +176,8 @@ def test_xgboost_answers_with_what_is_selected(objective, score, expected):
         (16, 8, True, False, 8),
     ],
 )
-def test_requests_are_joined_only_where_the_script_allows_it(
-    monkeypatch, asked, declared, is_own, is_known, expected
+def test_requests_are_batched_only_if_the_script_allows_it(
+    monkeypatch, requested_size, declared_size, has_custom_handler, is_known_model, expected
 ):
-    monkeypatch.setenv("COHORT_BATCH_MAX", str(asked))
-    assert handler.batch_size(declared, is_own, is_known) == expected
+    monkeypatch.setenv("COHORT_BATCH_MAX", str(requested_size))
+    assert handler.choose_batch_size(declared_size, has_custom_handler, is_known_model) == expected

@@ -1,225 +1,272 @@
-//! A model with several containers: in series, or each called by its name.
+//! Serves a multi-container model: either a serial pipeline, or containers invoked directly by
+//! name.
 
 mod handover;
 
 use api::exec::{ExecPlan, ModelPlans};
-use api::spec::model::{Chain, Member, TARGET_CONTAINER};
-use api::spec::serving::TARGET_MODEL;
+use api::spec::model::{ChainContainer, ContainerChain, TARGET_CONTAINER_HEADER};
+use api::spec::serving::TARGET_MODEL_HEADER;
 use axum::body::to_bytes;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use gateway::{CONTAINER_HEADER, Fault, HeldBody, Intake, PROBE_HEADER, refuse};
-use learners::Remarks;
+use gateway::{BodyReader, BufferedBody, CONTAINER_HEADER, PROBE_HEADER, RejectionKind, reject};
+use learners::ParseNotes;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use self::handover::Handover;
-use crate::container::{ATTRIBUTES, Around, Container, Payload, Preferences, length_of};
+use self::handover::HandoverFormat;
+use crate::container::{
+    BatchPreferences, CUSTOM_ATTRIBUTES_HEADER, Container, Payload, ReplicaContext, content_length,
+};
 use crate::error::ServeError;
-use crate::remarks::{self, remarks_of};
+use crate::remarks::{self, parse_remarks};
 
-/// An answer of this size goes to the next container piece by piece, if its length is known.
-const STREAMED_BYTES_MIN: u64 = 8 << 20;
+/// Responses of at least this size are streamed to the next container, if their length is known.
+const MIN_STREAMED_BYTES: u64 = 8 << 20;
 
-/// The containers of a model, when all are ready.
-pub(crate) struct Containers {
-    all: Vec<Named>,
+/// A model's containers, all ready for requests.
+pub(crate) struct RunningContainerChain {
+    members: Vec<ChainMember>,
     is_direct: bool,
-    /// Longest answer that is held for the next container.
-    held_max: usize,
+    /// The largest response that is buffered for the next container.
+    max_buffered_bytes: usize,
 }
 
-struct Named {
+struct ChainMember {
     name: String,
     container: Box<dyn Container>,
-    has_models: bool,
-    /// How it answers the next container of a series.
-    handover: Handover,
+    is_multi_model: bool,
+    /// The format in which this container's output goes to the next one.
+    handover: HandoverFormat,
 }
 
-impl Containers {
-    /// Starts all at once. `exec`: for each, what `cluster exec` reads, or null for a built-in model.
+impl RunningContainerChain {
+    /// Starts all containers concurrently. `exec` has each one's `cluster exec` plan; built-in
+    /// models have none.
     pub(crate) async fn start(
-        chain: &Chain,
+        chain: &ContainerChain,
         exec: ModelPlans,
-        around: &Around,
+        context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
-        let mut gpu = around.gpu;
-        let started = chain.containers.iter().enumerate().map(|(index, member)| {
+        let mut gpu = context.gpu;
+        let startups = chain.containers.iter().enumerate().map(|(index, member)| {
             let exec = exec.container(index).cloned().map(Box::new);
             // A GPU has one stream, so only one model can compute on it.
             let gpu = gpu.take_if(|_| exec.is_none());
-            Named::start(member, exec, Around { gpu, ..around.clone() })
+            ChainMember::start(member, exec, ReplicaContext { gpu, ..context.clone() })
         });
-        let mut all = try_join_all(started).await?;
-        if !chain.is_direct && all.len() > 1 {
-            let layouts = join_all(all.iter().map(|one| one.container.layout())).await;
-            for (at, pair) in layouts.windows(2).enumerate() {
-                let [Some(own), Some(next)] = pair else { continue };
-                let both = format!("`{}` and `{}`", all[at].name, all[at + 1].name);
-                all[at].handover = Handover::between(own, next).map_err(|why| {
-                    ServeError::Handler(format!("its containers {both} do not fit together: {why}"))
-                })?;
+        let mut members = try_join_all(startups).await?;
+
+        if !chain.is_direct && members.len() > 1 {
+            let layouts = join_all(members.iter().map(|member| member.container.layout())).await;
+            for (index, pair) in layouts.windows(2).enumerate() {
+                let [Some(current), Some(next)] = pair else { continue };
+                let pair_names =
+                    format!("`{}` and `{}`", members[index].name, members[index + 1].name);
+                members[index].handover =
+                    HandoverFormat::negotiate(current, next).map_err(|reason| {
+                        ServeError::Handler(format!(
+                            "its containers {pair_names} do not fit together: {reason}"
+                        ))
+                    })?;
             }
         }
-        let held_max = usize::try_from(around.section.queue_bytes.0).unwrap_or(usize::MAX);
-        Ok(Self { all, is_direct: chain.is_direct, held_max })
+
+        let max_buffered_bytes =
+            usize::try_from(context.config.queue_bytes.0).unwrap_or(usize::MAX);
+        Ok(Self { members, is_direct: chain.is_direct, max_buffered_bytes })
     }
 
-    async fn directly(&self, head: Parts, body: Payload) -> Response {
-        let target = head.headers.get(TARGET_CONTAINER);
-        let found = match (target, &self.all[..]) {
+    async fn invoke_direct(&self, head: Parts, body: Payload) -> Response {
+        let target = head.headers.get(TARGET_CONTAINER_HEADER);
+        let selected = match (target, &self.members[..]) {
             (None, [only]) => Some(only),
-            _ => self.all.iter().find(|one| target.is_some_and(|target| *target == one.name)),
+            _ => self
+                .members
+                .iter()
+                .find(|member| target.is_some_and(|target| *target == member.name)),
         };
-        if let Some(found) = found {
-            // Otherwise another model than the chosen one would answer.
-            if !found.has_models && head.headers.contains_key(TARGET_MODEL) {
-                let text =
-                    format!("container `{}` has one model: leave out TargetModel", found.name);
-                return Fault::Invalid.refuse(StatusCode::BAD_REQUEST, &text);
+
+        if let Some(selected) = selected {
+            // Otherwise a model other than the requested one would respond.
+            if !selected.is_multi_model && head.headers.contains_key(TARGET_MODEL_HEADER) {
+                let message =
+                    format!("container `{}` has one model: leave out TargetModel", selected.name);
+                return RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message);
             }
-            return found.answer(head, body).await;
+            return selected.invoke(head, body).await;
         }
-        let names: Vec<&str> = self.all.iter().map(|one| one.name.as_str()).collect();
-        let found = target.map_or("none".into(), |target| {
+
+        let names: Vec<&str> = self.members.iter().map(|member| member.name.as_str()).collect();
+        let requested_name = target.map_or("none".into(), |target| {
             format!("`{:.80}`", String::from_utf8_lossy(target.as_bytes()))
         });
-        let text = format!(
-            "the request must name a container (TargetContainerHostname, or --container): found {found}, expected one of {}",
+        let message = format!(
+            "the request must name a container (TargetContainerHostname, or --container): found {requested_name}, expected one of {}",
             names.join(", ")
         );
-        Fault::Invalid.refuse(StatusCode::BAD_REQUEST, &text)
+        RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message)
     }
 
-    /// Only the last container gets the caller's `Accept`. The others answer in their own format, as in SageMaker, but
-    /// a flow names its columns for a model that knows names.
-    async fn in_series(&self, mut head: Parts, mut body: Payload) -> Response {
-        // A monitor asks for what the last container would get.
+    /// Runs the containers in order. Only the last gets the client's `Accept`. The others respond
+    /// in their own format, as in SageMaker, except that a data flow adds column names for a model
+    /// that can use them.
+    async fn invoke_serial(&self, mut head: Parts, mut body: Payload) -> Response {
+        // A monitor's probe requests the input of the last container.
         let wants_features = head.headers.get(PROBE_HEADER).is_some_and(|it| it == "features");
-        let asked = &self.all[..self.all.len() - usize::from(wants_features && self.all.len() > 1)];
-        let Some((last, others)) = asked.split_last() else { return Response::default() };
-        // The share of the request stands for the answers between the containers, too.
-        let _share = match &mut body {
-            Payload::Held(held) => held.share.split(held.share.num_permits()),
+        let stages = &self.members
+            [..self.members.len() - usize::from(wants_features && self.members.len() > 1)];
+        let Some((last, earlier_stages)) = stages.split_last() else { return Response::default() };
+
+        // The request's memory reservation also covers the intermediate responses.
+        let _memory_permit = match &mut body {
+            Payload::Buffered(buffered) => buffered.permit.split(buffered.permit.num_permits()),
             Payload::Streamed(..) => None,
         };
-        let mut remarked = Remarks::default();
-        for one in others {
-            let mut own = head.clone();
-            own.headers.insert(header::ACCEPT, HeaderValue::from_static(one.handover.accept));
-            own.headers.remove(header::ACCEPT_ENCODING);
-            let answer = one.answer(own, body).await;
-            if !answer.status().is_success() {
-                return answer;
+
+        let mut all_remarks = ParseNotes::default();
+        for member in earlier_stages {
+            let mut member_head = head.clone();
+            member_head
+                .headers
+                .insert(header::ACCEPT, HeaderValue::from_static(member.handover.accept));
+            member_head.headers.remove(header::ACCEPT_ENCODING);
+            let response = member.invoke(member_head, body).await;
+            if !response.status().is_success() {
+                return response;
             }
-            let (said, content) = answer.into_parts();
-            remarked.add(remarks_of(&said.headers));
-            let notes = one.handover.note.iter().cloned().collect();
-            remarked.add(Remarks { notes, ..Remarks::default() });
+
+            let (response_head, content) = response.into_parts();
+            all_remarks.merge(parse_remarks(&response_head.headers));
+            let notes = member.handover.note.iter().cloned().collect();
+            all_remarks.merge(ParseNotes { notes, ..ParseNotes::default() });
+
             head.headers.remove(header::CONTENT_TYPE);
-            for name in [header::CONTENT_TYPE, ATTRIBUTES] {
-                if let Some(value) = said.headers.get(&name) {
+            for name in [header::CONTENT_TYPE, CUSTOM_ATTRIBUTES_HEADER] {
+                if let Some(value) = response_head.headers.get(&name) {
                     head.headers.insert(name, value.clone());
                 }
             }
-            body = match length_of(&said.headers) {
-                Some(bytes @ STREAMED_BYTES_MIN..) => Payload::Streamed(content, bytes),
-                _ => match to_bytes(content, self.held_max).await {
-                    Ok(bytes) => {
-                        Payload::Held(HeldBody { bytes: bytes.into(), share: Intake::no_share() })
-                    }
+
+            body = match content_length(&response_head.headers) {
+                Some(bytes @ MIN_STREAMED_BYTES..) => Payload::Streamed(content, bytes),
+                _ => match to_bytes(content, self.max_buffered_bytes).await {
+                    Ok(bytes) => Payload::Buffered(BufferedBody {
+                        bytes: bytes.into(),
+                        permit: BodyReader::empty_permit(),
+                    }),
                     Err(error) => {
-                        let text = format!(
+                        let message = format!(
                             "its answer is incomplete, or larger than serve.queue_bytes: {error}"
                         );
-                        return one.signed(refuse(StatusCode::BAD_GATEWAY, &text));
+                        return member
+                            .with_container_header(reject(StatusCode::BAD_GATEWAY, &message));
                     }
                 },
             };
         }
-        let mut answer = last.answer(head, body).await;
-        remarked.add(remarks_of(answer.headers()));
-        remarks::write(&remarked, answer.headers_mut());
-        answer
+
+        let mut response = last.invoke(head, body).await;
+        all_remarks.merge(parse_remarks(response.headers()));
+        remarks::write_headers(&all_remarks, response.headers_mut());
+        response
     }
 }
 
-impl Named {
+impl ChainMember {
     async fn start(
-        member: &Member,
+        member: &ChainContainer,
         exec: Option<Box<ExecPlan>>,
-        around: Around,
+        context: ReplicaContext,
     ) -> Result<Self, ServeError> {
         let name = member.name.clone();
         if let Some(note) = exec.as_ref().and_then(|exec| exec.note.as_deref()) {
             eprintln!("[{name}] cluster: {note}");
         }
-        let blame =
+
+        let wrap_error =
             move |error| ServeError::Container { name: name.clone(), error: Box::new(error) };
-        let (failed, mut ended) = mpsc::channel(1);
+        let (failure_sender, mut failure_receiver) = mpsc::channel(1);
         let exec = exec.map(ModelPlans::Single);
-        let own = Around { failed, ..around.clone() };
+        let member_context = ReplicaContext { failure_sender, ..context.clone() };
+
         let container = tokio::select! {
             biased;
-            started = crate::start::start(&member.fact, exec, &own) => started.map_err(&blame)?,
-            Some(error) = ended.recv() => return Err(blame(error)),
+            result = crate::start::start_container(&member.artifact, exec, &member_context) => result.map_err(&wrap_error)?,
+            Some(error) = failure_receiver.recv() => return Err(wrap_error(error)),
         };
+
         tokio::spawn(async move {
-            if let Some(error) = ended.recv().await {
-                let _ = around.failed.send(blame(error)).await;
+            if let Some(error) = failure_receiver.recv().await {
+                let _ = context.failure_sender.send(wrap_error(error)).await;
             }
         });
-        let (has_models, handover) = (member.fact.many.is_some(), Handover::default());
-        Ok(Self { name: member.name.clone(), container, has_models, handover })
+
+        let is_multi_model = member.artifact.multi_model_uri.is_some();
+        let handover = HandoverFormat::default();
+        Ok(Self { name: member.name.clone(), container, is_multi_model, handover })
     }
 
-    async fn answer(&self, head: Parts, body: Payload) -> Response {
-        self.signed(self.container.answer(head, body).await)
+    async fn invoke(&self, head: Parts, body: Payload) -> Response {
+        self.with_container_header(self.container.invoke(head, body).await)
     }
 
-    /// Adds its name to an answer.
-    fn signed(&self, mut answer: Response) -> Response {
+    /// Adds the container's name to a response.
+    fn with_container_header(&self, mut response: Response) -> Response {
         if let Ok(name) = HeaderValue::from_str(&self.name) {
-            answer.headers_mut().insert(CONTAINER_HEADER, name);
+            response.headers_mut().insert(CONTAINER_HEADER, name);
         }
-        answer
+        response
     }
 }
 
-impl Container for Containers {
-    fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
+impl Container for RunningContainerChain {
+    fn invoke(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         match self.is_direct {
-            true => Box::pin(self.directly(head, body)),
-            false => Box::pin(self.in_series(head, body)),
+            true => Box::pin(self.invoke_direct(head, body)),
+            false => Box::pin(self.invoke_serial(head, body)),
         }
     }
 
-    /// The lowest limit of each kind.
-    fn preferences(&self) -> BoxFuture<'_, Preferences> {
+    /// Returns the lowest limit of each kind.
+    fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
         Box::pin(async {
-            let all = join_all(self.all.iter().map(|one| one.container.preferences())).await;
-            // A payload of 0 has no limit.
-            let payloads = all.iter().filter_map(|one| one.payload);
-            Preferences {
-                concurrency: all.iter().filter_map(|one| one.concurrency).min(),
-                records: all.iter().filter_map(|one| one.records).min(),
-                records_max: all.iter().filter_map(|one| one.records_max).min(),
-                payload: payloads.min_by_key(|bytes| (*bytes == 0, *bytes)),
-                reads_header: all.first().is_some_and(|one| one.reads_header),
-                reads_tables: all.last().is_some_and(|one| one.reads_tables),
+            let member_preferences =
+                join_all(self.members.iter().map(|member| member.container.batch_preferences()))
+                    .await;
+            // A payload limit of 0 means unlimited.
+            let payload_limits =
+                member_preferences.iter().filter_map(|member| member.max_payload_bytes);
+            BatchPreferences {
+                concurrency: member_preferences
+                    .iter()
+                    .filter_map(|member| member.concurrency)
+                    .min(),
+                default_records: member_preferences
+                    .iter()
+                    .filter_map(|member| member.default_records)
+                    .min(),
+                max_records: member_preferences
+                    .iter()
+                    .filter_map(|member| member.max_records)
+                    .min(),
+                max_payload_bytes: payload_limits.min_by_key(|bytes| (*bytes == 0, *bytes)),
+                reads_header: member_preferences.first().is_some_and(|member| member.reads_header),
+                reads_tables: member_preferences.last().is_some_and(|member| member.reads_tables),
             }
         })
     }
 
-    /// The first container reads the request, and the last one answers.
+    /// Combines the first container's input layout with the last one's output description.
     fn layout(&self) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async {
-            let first = self.all.first().filter(|_| !self.is_direct || self.all.len() == 1)?;
+            let first =
+                self.members.first().filter(|_| !self.is_direct || self.members.len() == 1)?;
             let mut layout = first.container.layout().await?;
-            if let [_, .., last] = &self.all[..] {
+
+            if let [_, .., last] = &self.members[..] {
                 let answers = last.container.layout().await.map(|it| it["answers"].clone());
                 let answers = answers.unwrap_or_else(|| json!({ "kind": "other" }));
                 layout.as_object_mut()?.insert("answers".into(), answers);
@@ -230,7 +277,7 @@ impl Container for Containers {
         })
     }
 
-    fn depth(&self) -> usize {
-        self.all.iter().map(|one| one.container.depth()).sum()
+    fn queue_depth(&self) -> usize {
+        self.members.iter().map(|member| member.container.queue_depth()).sum()
     }
 }

@@ -1,10 +1,12 @@
-//! The thread that computes: it checks new jobs, chooses some requests, computes them, and begins
-//! again.
+//! The compute thread's loop: validates new jobs, selects requests and runs the model. A job holds
+//! the inputs of one HTTP request.
 //!
-//! It computes either a batch of images, with an equal share for every waiting job, or a step of all
-//! running texts. Between batches and steps, it drops the jobs of callers who have left.
-//! If the model panics or its GPU fails, its callers get an error, and nothing more is computed. If the GPU only has too
-//! little memory for some requests, the others are still answered.
+//! Each iteration runs either a batch of images, shared equally among the waiting jobs, or one step
+//! of all active text generations. Jobs whose clients have disconnected are dropped between
+//! iterations.
+//!
+//! If the model panics or its GPU fails, clients get an error and the loop stops. Running out of
+//! GPU memory fails only the affected requests.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,159 +15,178 @@ use std::time::Instant;
 
 use algorithms::Predictor;
 
-use crate::metrics::Metrics;
-use crate::queue::{Job, QueueOptions, Refusal, Shared};
-use crate::texts::Texts;
+use crate::generation_jobs::GenerationJobs;
+use crate::metrics::ServerMetrics;
+use crate::queue::{InferenceError, InferenceJob, QueueOptions, SharedQueue};
 
-/// The state of the computing thread.
-pub(crate) struct Compute {
+/// The state of the compute thread.
+pub(crate) struct ComputeLoop {
     predictor: Box<dyn Predictor>,
-    shared: Arc<Shared>,
+    queue: Arc<SharedQueue>,
     options: QueueOptions,
-    metrics: Arc<Metrics>,
-    /// Jobs that the model is computing. They are not on the stack, so that their callers can get
-    /// an error after a panic.
-    busy: Vec<Job>,
-    texts: Texts,
+    metrics: Arc<ServerMetrics>,
+    /// Jobs being computed. Stored here rather than on the stack, so that their clients can get an
+    /// error after a panic.
+    active_jobs: Vec<InferenceJob>,
+    generations: GenerationJobs,
 }
 
-impl Compute {
+impl ComputeLoop {
     pub(crate) fn new(
         predictor: Box<dyn Predictor>,
-        shared: Arc<Shared>,
+        queue: Arc<SharedQueue>,
         options: QueueOptions,
-        metrics: Arc<Metrics>,
+        metrics: Arc<ServerMetrics>,
     ) -> Self {
-        let texts = Texts::new(options.section.queue_wait.0, Arc::clone(&metrics));
-        Self { predictor, shared, options, metrics, busy: Vec::new(), texts }
+        let generations = GenerationJobs::new(options.config.queue_wait.0, Arc::clone(&metrics));
+        Self { predictor, queue, options, metrics, active_jobs: Vec::new(), generations }
     }
 
     /// Computes until the queue is closed or the model fails.
     pub(crate) fn run(mut self) {
-        // After a panic the state is only used to refuse jobs, never to compute.
-        let ended = catch_unwind(AssertUnwindSafe(|| self.turns_while_gpu_works()));
-        match ended {
+        // After a panic the state is used only to reject jobs, never to compute.
+        let result = catch_unwind(AssertUnwindSafe(|| self.run_with_oom_recovery()));
+        match result {
             Ok(Ok(())) => {}
-            Ok(Err(reason)) => self.shared.set_broken(reason),
-            Err(payload) => self.shared.set_broken(format!("panicked: {}", text_of(&*payload))),
+            Ok(Err(reason)) => self.queue.mark_failed(reason),
+            Err(payload) => {
+                self.queue.mark_failed(format!("panicked: {}", panic_message(&*payload)))
+            }
         }
-        self.busy.drain(..).for_each(|job| job.refuse(Refusal::Broken));
-        self.texts.refuse_all(&Refusal::Broken);
-        self.shared.refuse_all();
+
+        self.active_jobs.drain(..).for_each(|job| job.reject(InferenceError::ModelFailed));
+        self.generations.reject_all(&InferenceError::ModelFailed);
+        self.queue.reject_all();
     }
 
-    fn turns_while_gpu_works(&mut self) -> Result<(), String> {
-        if let Some(writer) = self.predictor.writer() {
-            if let Some(warning) = writer.configure(&self.options.section) {
+    fn run_with_oom_recovery(&mut self) -> Result<(), String> {
+        if let Some(generator) = self.predictor.text_generator() {
+            if let Some(warning) = generator.configure(&self.options.config) {
                 eprintln!("cluster: warning: {warning}");
             }
-            self.texts.report(writer.state());
+            self.generations.report_load(generator.scheduler_load());
         }
+
         loop {
-            let error = match cuda::catch(|| self.turns()) {
-                Ok(ended) => return ended,
+            let error = match cuda::catch(|| self.process_jobs()) {
+                Ok(result) => return result,
                 Err(error) => error,
             };
-            self.busy.drain(..).for_each(|job| job.refuse(Refusal::Gpu(error.clone())));
+
+            self.active_jobs
+                .drain(..)
+                .for_each(|job| job.reject(InferenceError::Gpu(error.clone())));
             if !matches!(error, cuda::Error::OutOfMemory { .. }) {
-                self.texts.refuse_all(&Refusal::Gpu(error.clone()));
+                self.generations.reject_all(&InferenceError::Gpu(error.clone()));
                 return Err(format!("could not use its GPU: {error}"));
             }
-            // A request changes no weight.
+            // Requests do not modify the weights, so the model is still usable.
             eprintln!("cluster: warning: a request was refused: {error}");
         }
     }
 
-    fn turns(&mut self) -> Result<(), String> {
-        while !self.texts.is_empty() || self.shared.wait() {
-            if let Some(writer) = self.predictor.writer() {
-                self.texts.step(writer, &self.shared);
+    fn process_jobs(&mut self) -> Result<(), String> {
+        while !self.generations.is_empty() || self.queue.wait_for_job() {
+            if let Some(generator) = self.predictor.text_generator() {
+                self.generations.step(generator, &self.queue);
             }
-            self.admit();
-            if self.shared.with_ready(|jobs| jobs.is_empty()) {
+
+            self.validate_new_jobs();
+            if self.queue.with_ready_jobs(|jobs| jobs.is_empty()) {
                 continue;
             }
-            let left = self.predict()?;
+
+            let unfinished_jobs = self.predict_batch()?;
             // Jobs that arrived meanwhile go before those that have had a turn.
-            self.admit();
-            left.into_iter().for_each(|job| self.shared.ready(job));
+            self.validate_new_jobs();
+            unfinished_jobs.into_iter().for_each(|job| self.queue.push_ready(job));
         }
         Ok(())
     }
 
-    /// Checks new jobs, so that a mistake is refused after at most one batch.
-    fn admit(&mut self) {
-        while let Some(job) = self.shared.next_arrived() {
-            self.busy.push(job);
-            let mistake = self.busy.last().and_then(|job| {
-                let mut requests = job.waiting().iter().enumerate();
-                requests.find_map(|(at, request)| {
+    /// Validates new jobs, so that an invalid one is rejected after at most one batch.
+    fn validate_new_jobs(&mut self) {
+        while let Some(job) = self.queue.pop_new_job() {
+            self.active_jobs.push(job);
+            let rejection = self.active_jobs.last().and_then(|job| {
+                let mut requests = job.pending_requests().iter().enumerate();
+                requests.find_map(|(index, request)| {
                     let error = self.predictor.check(request).err()?;
-                    Some(Refusal::Mistake { at, error })
+                    Some(InferenceError::InvalidRequest { index, error })
                 })
             });
-            let Some(job) = self.busy.pop() else { return };
-            match mistake {
-                Some(mistake) => job.refuse(mistake),
-                None => self.shared.ready(job),
+
+            let Some(job) = self.active_jobs.pop() else { return };
+            match rejection {
+                Some(rejection) => job.reject(rejection),
+                None => self.queue.push_ready(job),
             }
         }
     }
 
-    /// Computes a batch of images; returns the jobs that have more.
-    fn predict(&mut self) -> Result<Vec<Job>, String> {
-        let batch_max = self.options.batch_max;
-        let deadline = Instant::now() + self.options.section.batch_wait.0;
-        let waiting = |shared: &Shared| -> usize {
-            shared.with_ready(|jobs| jobs.iter().map(requests_left).sum())
+    /// Runs one batch of images, and returns the jobs that still have requests.
+    fn predict_batch(&mut self) -> Result<Vec<InferenceJob>, String> {
+        let max_batch_size = self.options.max_batch_size;
+        let deadline = Instant::now() + self.options.config.batch_wait.0;
+        let count_ready_requests = |queue: &SharedQueue| -> usize {
+            queue.with_ready_jobs(|jobs| jobs.iter().map(pending_request_count).sum())
         };
-        while waiting(&self.shared) < batch_max && self.shared.wait_for_arrival(deadline) {
-            self.admit();
+        while count_ready_requests(&self.queue) < max_batch_size
+            && self.queue.wait_for_arrival(deadline)
+        {
+            self.validate_new_jobs();
         }
-        self.busy =
-            self.shared.with_ready(|jobs| jobs.drain(..jobs.len().min(batch_max)).collect());
-        let shares = shares(&self.busy.iter().map(requests_left).collect::<Vec<_>>(), batch_max);
-        let mut requests = Vec::with_capacity(batch_max);
-        for (job, share) in self.busy.iter_mut().zip(&shares) {
-            requests.extend(job.take(*share));
+
+        self.active_jobs = self
+            .queue
+            .with_ready_jobs(|jobs| jobs.drain(..jobs.len().min(max_batch_size)).collect());
+        let shares = allocate_batch_slots(
+            &self.active_jobs.iter().map(pending_request_count).collect::<Vec<_>>(),
+            max_batch_size,
+        );
+        let mut requests = Vec::with_capacity(max_batch_size);
+        for (job, share) in self.active_jobs.iter_mut().zip(&shares) {
+            requests.extend(job.take_requests(*share));
         }
         if requests.is_empty() {
             return Ok(Vec::new());
         }
-        self.metrics.batch(requests.len());
-        let asked = requests.len();
-        let answers = self.predictor.predict(requests);
-        if answers.len() != asked {
-            return Err(format!("gave {} answers to {asked} requests", answers.len()));
+
+        self.metrics.record_batch(requests.len());
+        let request_count = requests.len();
+        let responses = self.predictor.predict(requests);
+        if responses.len() != request_count {
+            return Err(format!("gave {} answers to {request_count} requests", responses.len()));
         }
-        let mut answers = answers.into_iter();
-        let jobs = self.busy.drain(..).zip(shares);
-        let left = jobs.map(|(job, share)| job.absorb(answers.by_ref().take(share).collect()));
-        Ok(left.flatten().collect())
+
+        let mut responses = responses.into_iter();
+        let jobs = self.active_jobs.drain(..).zip(shares);
+        let unfinished_jobs =
+            jobs.map(|(job, share)| job.add_results(responses.by_ref().take(share).collect()));
+        Ok(unfinished_jobs.flatten().collect())
     }
 }
 
-fn requests_left(job: &Job) -> usize {
-    job.waiting().len()
+fn pending_request_count(job: &InferenceJob) -> usize {
+    job.pending_requests().len()
 }
 
-/// Divides `max` places among jobs, one each in turn, up to the number that each one wants.
-fn shares(wanted: &[usize], max: usize) -> Vec<usize> {
-    let mut shares = vec![0; wanted.len()];
-    let mut left = max.min(wanted.iter().sum());
-    while left > 0 {
-        for (share, wanted) in shares.iter_mut().zip(wanted) {
-            if *share < *wanted && left > 0 {
+/// Distributes `capacity` batch slots among jobs round-robin, up to each job's demand.
+fn allocate_batch_slots(demand: &[usize], capacity: usize) -> Vec<usize> {
+    let mut shares = vec![0; demand.len()];
+    let mut free_slots = capacity.min(demand.iter().sum());
+    while free_slots > 0 {
+        for (share, demand) in shares.iter_mut().zip(demand) {
+            if *share < *demand && free_slots > 0 {
                 *share += 1;
-                left -= 1;
+                free_slots -= 1;
             }
         }
     }
     shares
 }
 
-/// The message of a panic.
-fn text_of(payload: &(dyn Any + Send)) -> &str {
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()
@@ -178,8 +199,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_divided_evenly() {
-        for (wanted, max, expected) in [
+    fn batch_slots_are_shared_evenly() {
+        for (demand, capacity, expected) in [
             (&[1024][..], 32, &[32][..]),
             (&[1024, 1, 1], 32, &[30, 1, 1]),
             (&[5, 5, 5], 7, &[3, 2, 2]),
@@ -187,7 +208,11 @@ mod tests {
             (&[2, 3], 32, &[2, 3]),
             (&[], 32, &[]),
         ] {
-            assert_eq!(shares(wanted, max), expected, "{wanted:?} of {max}");
+            assert_eq!(
+                allocate_batch_slots(demand, capacity),
+                expected,
+                "{demand:?} of {capacity}"
+            );
         }
     }
 }

@@ -1,108 +1,109 @@
-//! What answers the requests of a replica.
+//! The interface between a replica's HTTP server and its model. As in SageMaker, a container is
+//! anything that handles invocations.
 
 use std::sync::Arc;
 
 use api::config::{ServeSection, StoreSection};
-use api::spec::serving::Serving;
+use api::spec::serving::ServingOptions;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cuda::Gpu;
 use futures::future::BoxFuture;
-use gateway::{HeldBody, refuse};
+use gateway::{BufferedBody, reject};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::error::ServeError;
-use crate::metrics::Metrics;
-use crate::openai::models::Models;
+use crate::metrics::ServerMetrics;
+use crate::openai::models::ModelList;
 
 /// A model that is ready for requests.
 pub(crate) trait Container: Send + Sync {
-    /// Answers `POST /invocations`.
-    fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response>;
+    /// Handles `POST /invocations`.
+    fn invoke(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response>;
 
-    /// How a transform should ask it.
-    fn preferences(&self) -> BoxFuture<'_, Preferences>;
+    /// Returns how a batch transform should send its requests.
+    fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences>;
 
-    /// How it reads tables, and what its answers mean. Absent unless it is known to read tables.
+    /// Describes the input columns and the meaning of the outputs. `None` unless the model is known
+    /// to be tabular.
     fn layout(&self) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async { None })
     }
 
-    /// Its names in OpenAI's API, if it answers this path of that API.
-    fn models(&self, _path: &str) -> Option<Models> {
+    /// Returns the model's names in OpenAI's API, if it serves this path of that API.
+    fn openai_models(&self, _path: &str) -> Option<ModelList> {
         None
     }
 
-    /// The requests that wait for it.
-    fn depth(&self) -> usize {
+    /// Returns the number of waiting requests.
+    fn queue_depth(&self) -> usize {
         0
     }
 }
 
-/// The answer to `GET /layout`.
-pub(crate) async fn show_layout(container: &dyn Container) -> Response {
+/// Builds the response to `GET /layout`.
+pub(crate) async fn layout_response(container: &dyn Container) -> Response {
     match container.layout().await {
         Some(layout) => axum::Json(layout).into_response(),
-        None => refuse(StatusCode::NOT_FOUND, "the model has no layout: its columns are not known"),
+        None => reject(StatusCode::NOT_FOUND, "the model has no layout: its columns are not known"),
     }
 }
 
 /// The body of a request.
 pub(crate) enum Payload {
-    /// It is in memory.
-    Held(HeldBody),
-    /// It is still to be read, and has this many bytes.
+    /// A body held in memory.
+    Buffered(BufferedBody),
+    /// An unread body and its length in bytes.
     Streamed(Body, u64),
 }
 
-/// Marks a request whose body is too large for the memory. It has a `Content-Length`.
+/// Marks a request whose body is too large to buffer. Such a request has a `Content-Length`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unbuffered;
+pub(crate) struct UnbufferedBody;
 
-/// What a container needs of its replica.
+/// The settings and resources that a replica provides to a container.
 #[derive(Clone)]
-pub(crate) struct Around {
-    pub(crate) section: ServeSection,
-    pub(crate) serving: Serving,
+pub(crate) struct ReplicaContext {
+    pub(crate) config: ServeSection,
+    pub(crate) serving: ServingOptions,
     pub(crate) store: StoreSection,
-    pub(crate) metrics: Arc<Metrics>,
-    /// For a built-in model.
+    pub(crate) metrics: Arc<ServerMetrics>,
+    /// Used by built-in models.
     pub(crate) gpu: Option<Gpu>,
-    /// Is told why the container has ended. That ends the replica.
-    pub(crate) failed: mpsc::Sender<ServeError>,
+    /// Reports why the container exited, which shuts the replica down.
+    pub(crate) failure_sender: mpsc::Sender<ServeError>,
 }
 
-/// The value of `Content-Length`.
-pub(crate) fn length_of(headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// What suits a model, unless the user says otherwise.
+/// A model's defaults and limits for batch transforms.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Preferences {
-    /// Requests at once.
+pub(crate) struct BatchPreferences {
+    /// The number of concurrent requests.
     pub(crate) concurrency: Option<u32>,
-    /// Most records in a request.
-    pub(crate) records: Option<u32>,
-    /// The same, whatever the user says.
-    pub(crate) records_max: Option<u32>,
-    /// Largest request.
-    pub(crate) payload: Option<u64>,
-    /// Whether each request begins with the header of its file, if that has one.
+    /// The maximum records per request, unless the user overrides it.
+    pub(crate) default_records: Option<u32>,
+    /// A limit on records per request that the user cannot override.
+    pub(crate) max_records: Option<u32>,
+    /// The largest request body.
+    pub(crate) max_payload_bytes: Option<u64>,
+    /// Whether each request starts with its file's header row, if there is one.
     pub(crate) reads_header: bool,
-    /// Whether it is a built-in algorithm for tables, which can answer in CSV.
+    /// Whether the model is a built-in tabular algorithm, which can respond in CSV.
     pub(crate) reads_tables: bool,
 }
 
-/// What a caller and a model tell each other besides the bodies.
-pub(crate) const ATTRIBUTES: HeaderName =
+/// Carries free-form metadata between the client and the model.
+pub(crate) const CUSTOM_ATTRIBUTES_HEADER: HeaderName =
     HeaderName::from_static("x-amzn-sagemaker-custom-attributes");
 
-/// A header's values, which may come in several lines; empty if there is none.
-pub(crate) fn header_text(headers: &HeaderMap, name: HeaderName) -> String {
+/// Joins all values of a header with commas. Returns an empty string if it is absent.
+pub(crate) fn join_header_values(headers: &HeaderMap, name: HeaderName) -> String {
     let values =
         headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
     values.collect::<Vec<_>>().join(",")

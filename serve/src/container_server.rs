@@ -1,171 +1,184 @@
-//! The HTTP server around a container.
+//! Serves a container over HTTP.
 //!
-//! If a program ends, this server ends at once, without an answer to the requests that it has. So the gateway sends them to
-//! other replicas, and the leader starts a new one.
+//! If the model's process exits, this server stops immediately and drops its in-flight requests.
+//! The gateway then retries them on other replicas, and the leader starts a replacement.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use api::exec::ModelPlans;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use gateway::{Intake, refuse};
+use gateway::{BodyReader, reject};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::container::{
-    Around, Container, Payload, Preferences, Unbuffered, length_of, show_layout,
+    BatchPreferences, Container, Payload, ReplicaContext, UnbufferedBody, content_length,
+    layout_response,
 };
 use crate::error::ServeError;
-use crate::example::Examples;
-use crate::front::Front;
-use crate::metrics::{Attended, Metrics, Waiting};
-use crate::queue::Refusal;
-use crate::server::{CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, refuse_queue};
-use crate::start::start;
+use crate::frontend::Frontend;
+use crate::metrics::{QueueStats, RequestTracker, ServerMetrics};
+use crate::queue::InferenceError;
+use crate::server::{CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, queue_error_response};
+use crate::smoke_test::ExampleRecorder;
+use crate::start::start_container;
 
-/// The server of a container.
+/// The HTTP server for one container.
 pub(crate) struct ContainerServer {
-    front: Front,
+    frontend: Frontend,
     state: Arc<ContainerState>,
-    failed: mpsc::Receiver<ServeError>,
+    failure_receiver: mpsc::Receiver<ServeError>,
 }
 
 struct ContainerState {
     container: Box<dyn Container>,
-    intake: Intake,
-    metrics: Arc<Metrics>,
-    examples: Arc<Examples>,
-    stopping: CancellationToken,
+    intake: BodyReader,
+    metrics: Arc<ServerMetrics>,
+    examples: Arc<ExampleRecorder>,
+    stop_signal: CancellationToken,
 }
 
 impl ContainerServer {
-    /// Starts a model, and returns when it is ready. `failed` receives from `around`.
+    /// Starts a model and waits until it is ready. `failure_receiver` is paired with the sender in
+    /// `context`.
     pub(crate) async fn start(
-        mut front: Front,
-        (fact, exec): (&ModelFact, ModelPlans),
-        around: Around,
-        mut failed: mpsc::Receiver<ServeError>,
+        mut frontend: Frontend,
+        (model, exec): (&ModelArtifact, ModelPlans),
+        context: ReplicaContext,
+        mut failure_receiver: mpsc::Receiver<ServeError>,
     ) -> Result<Self, ServeError> {
         let container = tokio::select! {
-            // It knows more about a failure.
+            // Prefer the startup error, which has more detail.
             biased;
-            started = start(fact, Some(exec), &around) => started?,
-            Some(error) = failed.recv() => return Err(error),
+            result = start_container(model, Some(exec), &context) => result?,
+            Some(error) = failure_receiver.recv() => return Err(error),
         };
-        front.is_triton = crate::triton::is_served(fact);
-        let Around { section, metrics, .. } = around;
-        let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
-        let (stopping, examples) = (front.stopping.clone(), Arc::clone(&front.examples));
-        let state = Arc::new(ContainerState { container, intake, metrics, examples, stopping });
-        Ok(Self { front, state, failed })
+
+        frontend.is_triton = crate::triton::is_triton_model(model);
+        let ReplicaContext { config, metrics, .. } = context;
+        let intake = BodyReader::new(config.body_max.0, config.queue_bytes.0);
+        let stop_signal = frontend.stop_signal.clone();
+        let examples = Arc::clone(&frontend.examples);
+        let state = Arc::new(ContainerState { container, intake, metrics, examples, stop_signal });
+        Ok(Self { frontend, state, failure_receiver })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        self.front.address
+        self.frontend.address
     }
 
-    /// How a transform should ask it.
-    pub(crate) async fn preferences(&self) -> Preferences {
-        let own = self.state.container.preferences().await;
+    /// Returns how a batch transform should send its requests.
+    pub(crate) async fn batch_preferences(&self) -> BatchPreferences {
+        let container_preferences = self.state.container.batch_preferences().await;
         // For Triton, each record is a whole request.
-        Preferences { records_max: self.front.is_triton.then_some(1).or(own.records_max), ..own }
+        BatchPreferences {
+            max_records: self.frontend.is_triton.then_some(1).or(container_preferences.max_records),
+            ..container_preferences
+        }
     }
 
-    /// Answers until `shutdown`, or until a program ends, which is an error.
+    /// Serves until `shutdown`. Fails if the model's process exits.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Result<(), ServeError> {
         let mut router = Router::new();
-        if self.front.is_triton {
-            router = router.route("/v2", get(describe)).route("/v2/health/{state}", get(ping));
-            router = router.route("/v2/{*rest}", get(describe).post(invoke));
+        if self.frontend.is_triton {
+            router =
+                router.route("/v2", get(triton_metadata)).route("/v2/health/{state}", get(ping));
+            router = router.route("/v2/{*rest}", get(triton_metadata).post(invoke));
         }
+
         let router = router
             .route("/ping", get(ping))
             .route("/invocations", post(invoke))
-            .route("/layout", get(layout))
+            .route("/layout", get(get_layout))
             .route("/metrics", get(render_metrics))
-            .route(CHAT_PATH, post(openai))
-            .route(COMPLETIONS_PATH, post(openai))
-            .route(EMBEDDINGS_PATH, post(openai))
-            .route("/v1/models", get(openai))
-            .route("/v1/models/{*id}", get(openai))
-            .layer(axum::middleware::from_fn(gateway::openai_errors))
+            .route(CHAT_PATH, post(handle_openai))
+            .route(COMPLETIONS_PATH, post(handle_openai))
+            .route(EMBEDDINGS_PATH, post(handle_openai))
+            .route("/v1/models", get(handle_openai))
+            .route("/v1/models/{*id}", get(handle_openai))
+            .layer(axum::middleware::from_fn(gateway::format_openai_errors))
             .with_state(self.state);
+
         tokio::select! {
-            () = self.front.run(router, shutdown.cancelled()) => Ok(()),
-            Some(error) = self.failed.recv() => Err(error),
+            () = self.frontend.run(router, shutdown.cancelled()) => Ok(()),
+            Some(error) = self.failure_receiver.recv() => Err(error),
         }
     }
 }
 
 async fn ping(State(state): State<Arc<ContainerState>>) -> Response {
-    if state.stopping.is_cancelled() {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
+    if state.stop_signal.is_cancelled() {
+        return reject(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
     }
     axum::Json(serde_json::json!({ "status": "ok" })).into_response()
 }
 
-/// Triton's metadata. Such a request does not count as an invocation.
-async fn describe(State(state): State<Arc<ContainerState>>, head: Parts) -> Response {
-    let body = gateway::HeldBody { bytes: Vec::new(), share: Intake::no_share() };
-    state.container.answer(head, Payload::Held(body)).await
+/// Serves Triton's metadata. These requests do not count as invocations.
+async fn triton_metadata(State(state): State<Arc<ContainerState>>, head: Parts) -> Response {
+    let body = gateway::BufferedBody { bytes: Vec::new(), permit: BodyReader::empty_permit() };
+    state.container.invoke(head, Payload::Buffered(body)).await
 }
 
-async fn openai(State(state): State<Arc<ContainerState>>, request: Request) -> Response {
+async fn handle_openai(State(state): State<Arc<ContainerState>>, request: Request) -> Response {
     let path = request.uri().path();
-    match (state.container.models(path), path.strip_prefix("/v1/models")) {
+    match (state.container.openai_models(path), path.strip_prefix("/v1/models")) {
         (None, _) => StatusCode::NOT_FOUND.into_response(),
-        (Some(models), Some("")) => axum::Json(models.list()).into_response(),
+        (Some(models), Some("")) => axum::Json(models.to_json()).into_response(),
         (Some(models), Some(id)) => axum::Json(models.find(&id[1..])).into_response(),
         (Some(_), None) => invoke(State(state), request).await,
     }
 }
 
-async fn layout(State(state): State<Arc<ContainerState>>) -> Response {
-    show_layout(&*state.container).await
+async fn get_layout(State(state): State<Arc<ContainerState>>) -> Response {
+    layout_response(&*state.container).await
 }
 
 async fn render_metrics(State(state): State<Arc<ContainerState>>) -> Response {
-    let waiting = Waiting { depth: state.container.depth(), bytes: state.intake.held_bytes() };
-    state.metrics.response(waiting)
+    let queue_stats =
+        QueueStats { depth: state.container.queue_depth(), bytes: state.intake.reserved_bytes() };
+    state.metrics.render(queue_stats)
 }
 
 async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> Response {
-    let attended = Attended::new(&state.metrics);
-    // Requests that came before the server began to stop are still answered.
-    let is_late = state.stopping.is_cancelled();
+    let request_tracker = RequestTracker::new(&state.metrics);
+    // Requests that arrived before shutdown started are still served.
+    let arrived_during_shutdown = state.stop_signal.is_cancelled();
     let (head, body) = request.into_parts();
-    let read = match unbuffered_length(&head) {
+    let payload = match unbuffered_length(&head) {
         Some(bytes) => Ok(Payload::Streamed(body, bytes)),
-        None => state.intake.read(&head.headers, body).await.map(Payload::Held),
+        None => state.intake.read(&head.headers, body).await.map(Payload::Buffered),
     };
-    let begin = Instant::now();
-    let response = match read {
-        Ok(_) if is_late => refuse_queue(Refusal::Closed),
+
+    let started_at = Instant::now();
+    let response = match payload {
+        Ok(_) if arrived_during_shutdown => queue_error_response(InferenceError::Closed),
         Ok(body) => {
             let example = match &body {
-                // Another replica would get it at `/invocations`.
+                // Examples are replayed at `/invocations`, so OpenAI requests are unsuitable.
                 _ if head.uri.path().starts_with("/v1/") => None,
-                Payload::Held(body) => state.examples.copy(&head.headers, &body.bytes),
+                Payload::Buffered(body) => state.examples.sample(&head.headers, &body.bytes),
                 Payload::Streamed(..) => None,
             };
-            let response = state.container.answer(head, body).await;
-            state.examples.answered(example, response.status());
+            let response = state.container.invoke(head, body).await;
+            state.examples.record_outcome(example, response.status());
             response
         }
-        Err(unread) => unread.into_response(),
+        Err(read_error) => read_error.into_response(),
     };
-    attended.answered(&response, begin.elapsed());
+
+    request_tracker.finish(&response, started_at.elapsed());
     response
 }
 
 fn unbuffered_length(head: &Parts) -> Option<u64> {
-    head.extensions.get::<Unbuffered>()?;
-    length_of(&head.headers)
+    head.extensions.get::<UnbufferedBody>()?;
+    content_length(&head.headers)
 }

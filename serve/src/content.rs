@@ -4,18 +4,18 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8};
 
-/// Whether a list of types, which may have stars (`image/*`), holds this one.
-pub(crate) fn accepts(media: &str, accepted: &[String]) -> bool {
-    accepted.iter().any(|known| {
-        known == media
-            || known == "*/*"
-            || known.strip_suffix("/*").is_some_and(|kind| {
+/// Returns whether a media type matches any of the patterns, which may have wildcards (`image/*`).
+pub(crate) fn is_accepted(media: &str, patterns: &[String]) -> bool {
+    patterns.iter().any(|pattern| {
+        pattern == media
+            || pattern == "*/*"
+            || pattern.strip_suffix("/*").is_some_and(|kind| {
                 media.strip_prefix(kind).is_some_and(|rest| rest.starts_with('/'))
             })
     })
 }
 
-/// The type without its parameters, with one name for all its aliases.
+/// Strips the parameters from a content type and normalizes aliases.
 pub(crate) fn media_type(content_type: &str) -> String {
     let media = content_type.split(';').next().unwrap_or_default().trim().to_lowercase();
     match media.as_str() {
@@ -23,47 +23,50 @@ pub(crate) fn media_type(content_type: &str) -> String {
             "application/jsonlines".into()
         }
         "image/jpg" => "image/jpeg".into(),
-        // SageMaker's name for any picture.
+        // SageMaker's name for any image.
         "application/x-image" => "image/*".into(),
         _ => media,
     }
 }
 
-/// The type of a body without a content type: JSON, a picture, or text.
-pub(crate) fn type_from_content(body: &[u8]) -> &'static str {
+/// Guesses whether a body without a content type is JSON, an image or text.
+pub(crate) fn sniff_content_type(body: &[u8]) -> &'static str {
     // White space, a byte order mark and the zero bytes of UTF-16 may come before the first
     // character.
-    let is_before =
+    let is_leading_padding =
         |byte: &u8| byte.is_ascii_whitespace() || b"\0\xef\xbb\xbf\xfe\xff".contains(byte);
-    if let Some(b'{' | b'[') = body.iter().find(|byte| !is_before(byte)) {
+    if let Some(b'{' | b'[') = body.iter().find(|byte| !is_leading_padding(byte)) {
         return "application/json";
     }
+
     match image::guess_format(body) {
-        // A text may begin like a picture (`BM`, `P1`), but holds no zero byte.
+        // Text can start like an image (`BM`, `P1`), but contains no zero byte.
         Ok(format) if body.contains(&0) => format.to_mime_type(),
         _ => "text/plain",
     }
 }
 
-/// The body's text. A byte order mark tells its encoding, else `charset=`, else it is UTF-8.
-pub(crate) fn text<'a>(content_type: &str, body: &'a [u8]) -> Result<Cow<'a, str>, String> {
-    let (encoding, mark) = match (Encoding::for_bom(body), charset(content_type)) {
-        (Some(found), _) => found,
+/// Decodes a body using its byte order mark, otherwise `charset=`, otherwise UTF-8.
+pub(crate) fn decode_text<'a>(content_type: &str, body: &'a [u8]) -> Result<Cow<'a, str>, String> {
+    let (encoding, bom_length) = match (Encoding::for_bom(body), charset(content_type)) {
+        (Some(detected), _) => detected,
         (None, None) => (UTF_8, 0),
         (None, Some(name)) => match Encoding::for_label(name.as_bytes()) {
             Some(encoding) => (encoding, 0),
             None => return Err(format!("the encoding `charset={name}` is not known: send UTF-8")),
         },
     };
+
     let name = encoding.name();
-    let body = &body[mark..];
+    let body = &body[bom_length..];
     let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(body) else {
-        let at = if encoding == UTF_8 { Encoding::utf8_valid_up_to(body) } else { 0 };
+        let offset = if encoding == UTF_8 { Encoding::utf8_valid_up_to(body) } else { 0 };
         return Err(format!(
-            "the text is not {name} from byte {at} on: send UTF-8, or name its encoding in the \
+            "the text is not {name} from byte {offset} on: send UTF-8, or name its encoding in the \
              content type (`charset=`)"
         ));
     };
+
     if text.contains('\0') {
         return Err(format!(
             "the text holds zero bytes when read as {name}: UTF-16 needs a byte order mark or \
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_pictures_and_text_are_recognised() {
+    fn detects_json_images_and_text() {
         for (body, expected) in [
             (b" \n{\"pixels\"".as_slice(), "application/json"),
             (b"\xef\xbb\xbf[1]", "application/json"),
@@ -97,12 +100,12 @@ mod tests {
             (b"BMW builds cars", "text/plain"),
             (b"", "text/plain"),
         ] {
-            assert_eq!(type_from_content(body), expected, "{}", body.escape_ascii());
+            assert_eq!(sniff_content_type(body), expected, "{}", body.escape_ascii());
         }
     }
 
     #[test]
-    fn text_is_decoded_by_its_mark_or_charset() {
+    fn decodes_text_by_bom_or_charset() {
         for (content_type, body, expected) in [
             ("text/plain", "é".as_bytes(), "é"),
             ("text/plain; charset=latin1", b"\xef\xbb\xbf\xc3\xa9", "é"),
@@ -111,15 +114,16 @@ mod tests {
             ("text/plain", b"\xfe\xff\0\xe9", "é"),
             ("text/plain;Charset=UTF-16LE", b"\xe9\0", "é"),
         ] {
-            assert_eq!(text(content_type, body).as_deref(), Ok(expected), "{content_type}");
+            assert_eq!(decode_text(content_type, body).as_deref(), Ok(expected), "{content_type}");
         }
+
         for (content_type, body, expected) in [
             ("text/plain", b"ab\xe9".as_slice(), "not UTF-8 from byte 2 on"),
             ("text/plain", b"a\0b\0", "UTF-16 needs a byte order mark"),
             ("text/plain; charset=utf-16le", b"a\0b", "not UTF-16LE"),
             ("text/plain; charset=klingon", b"a", "`charset=klingon` is not known"),
         ] {
-            let error = text(content_type, body).expect_err(content_type);
+            let error = decode_text(content_type, body).expect_err(content_type);
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -1,163 +1,212 @@
-//! `/invocations` as SageMaker's images for text generation answer it: Hugging Face's TGI, and DJL's
-//! LMI. Both take `inputs` with `parameters`, and OpenAI's `messages` and `prompt`.
+//! Emulates `/invocations` of SageMaker's text generation images: Hugging Face TGI and DJL LMI.
+//! Both accept `inputs` with `parameters`, as well as OpenAI's `messages` and `prompt`.
 
-mod answer;
+mod response;
 
 use std::collections::BTreeMap;
 
-use algorithms::{Adapter, GenerateInput, Prompt, Reader};
+use algorithms::{AdapterSelection, GenerateInput, Prompt, RequestPreprocessor};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
+use crate::generation::{GenerationError, GenerationRequest, StreamFraming};
 use crate::openai::{chat, completions, format};
-use crate::settings::{Settings, one_or_more};
-use crate::writing::{Failure, Framing, Order};
-use answer::Generation;
+use crate::request_fields::{RequestFields, parse_one_or_many};
+use response::DialectReply;
 
 /// DJL's default of `max_new_tokens`.
-const DJL_TOKENS_DEFAULT: u32 = 30;
-/// TGI writes until the context is full, and we no more than this.
-const TGI_TOKENS_DEFAULT: usize = 8192;
+const DJL_DEFAULT_MAX_TOKENS: u32 = 30;
+/// TGI generates until the context is full; Cohort caps that default here.
+const TGI_DEFAULT_MAX_TOKENS: usize = 8192;
 
-/// The image whose format a model speaks.
+/// The container image whose request and response format a model emulates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dialect {
+pub struct ApiDialect {
     is_tgi: bool,
-    /// DJL can imitate the answers of TGI.
-    is_like_tgi: bool,
-    /// DJL can have one framing for all answers, whatever `stream` says.
-    forced: Option<Option<Framing>>,
+    /// True for TGI, and for DJL when it imitates TGI's responses.
+    is_tgi_compatible: bool,
+    /// DJL can force one framing regardless of `stream`. `Some(None)` disables streaming.
+    forced_framing: Option<Option<StreamFraming>>,
     /// The default of `return_full_text`.
-    is_full: bool,
+    returns_full_text: bool,
 }
 
-impl Dialect {
-    /// The format that a model's variables name, if any.
+impl ApiDialect {
+    /// Returns the dialect selected by a model's environment variables, if any.
     ///
     /// # Errors
     /// If a variable has an unknown value.
-    pub fn of(environment: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
-        let choose = |name: &str, known: &[&'static str]| {
-            let Some(found) = environment.get(name) else { return Ok(None) };
-            let choice = known.iter().copied().find(|it| it.eq_ignore_ascii_case(found.trim()));
-            let wrong = || format!("{name} is `{found:.80}`, expected one of {}", known.join(", "));
-            choice.map(Some).ok_or_else(wrong)
+    pub fn from_environment(
+        environment: &BTreeMap<String, String>,
+    ) -> Result<Option<Self>, String> {
+        let read_choice = |name: &str, choices: &[&'static str]| {
+            let Some(value) = environment.get(name) else { return Ok(None) };
+            let choice = choices.iter().copied().find(|it| it.eq_ignore_ascii_case(value.trim()));
+            let error_message =
+                || format!("{name} is `{value:.80}`, expected one of {}", choices.join(", "));
+            choice.map(Some).ok_or_else(error_message)
         };
-        let Some(format) = choose("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? else {
+
+        let Some(format) = read_choice("COHORT_REQUEST_FORMAT", &["tgi", "djl"])? else {
             return Ok(None);
         };
         if format == "tgi" {
-            return Ok(Some(Self { is_tgi: true, is_like_tgi: true, forced: None, is_full: true }));
+            return Ok(Some(Self {
+                is_tgi: true,
+                is_tgi_compatible: true,
+                forced_framing: None,
+                returns_full_text: true,
+            }));
         }
-        let is_like_tgi = choose("OPTION_TGI_COMPAT", &["true", "false"])? == Some("true");
-        let formatter = choose("OPTION_OUTPUT_FORMATTER", &["json", "jsonlines", "sse"])?;
-        let forced = formatter.map(|formatter| match formatter {
-            "jsonlines" => Some(Framing::Lines),
-            "sse" => Some(Framing::Events),
+
+        let is_tgi_compatible =
+            read_choice("OPTION_TGI_COMPAT", &["true", "false"])? == Some("true");
+        let formatter = read_choice("OPTION_OUTPUT_FORMATTER", &["json", "jsonlines", "sse"])?;
+        let forced_framing = formatter.map(|formatter| match formatter {
+            "jsonlines" => Some(StreamFraming::Lines),
+            "sse" => Some(StreamFraming::Events),
             _ => None,
         });
-        Ok(Some(Self { is_tgi: false, is_like_tgi, forced, is_full: false }))
+        Ok(Some(Self {
+            is_tgi: false,
+            is_tgi_compatible,
+            forced_framing,
+            returns_full_text: false,
+        }))
     }
 
-    /// For a model whose text does not continue its prompt.
+    /// Omits the prompt by default, for models whose output does not continue the prompt.
     pub(crate) fn without_prompt(self) -> Self {
-        Self { is_full: false, ..self }
+        Self { returns_full_text: false, ..self }
     }
 
-    /// Reads a request.
-    pub(crate) fn read(
+    pub(crate) fn parse_request(
         self,
-        mut settings: Settings,
-        reader: Option<&Reader>,
-    ) -> Result<Order, String> {
-        let usual = if self.is_like_tgi { Framing::Events } else { Framing::Lines };
-        // DJL's choice of an adapter.
-        let adapters = settings.texts("adapters")?;
-        let mut order = if settings.has("messages") || settings.has("prompt") {
-            let read = if settings.has("messages") { chat::read } else { completions::read };
-            let order = read(settings, reader)?;
-            let is_lines = self.forced.flatten().unwrap_or(usual) == Framing::Lines;
-            let framing = order.framing.map(|it| if is_lines { Framing::Lines } else { it });
-            Order { framing, ..order }
+        mut settings: RequestFields,
+        reader: Option<&RequestPreprocessor>,
+    ) -> Result<GenerationRequest, String> {
+        let default_framing =
+            if self.is_tgi_compatible { StreamFraming::Events } else { StreamFraming::Lines };
+        // DJL selects adapters with this field.
+        let adapters = settings.take_strings("adapters")?;
+
+        let mut request = if settings.contains("messages") || settings.contains("prompt") {
+            let parse = if settings.contains("messages") {
+                chat::parse_request
+            } else {
+                completions::parse_request
+            };
+            let request = parse(settings, reader)?;
+            let is_lines =
+                self.forced_framing.flatten().unwrap_or(default_framing) == StreamFraming::Lines;
+            let framing =
+                request.framing.map(|it| if is_lines { StreamFraming::Lines } else { it });
+            GenerationRequest { framing, ..request }
         } else {
-            self.generation(settings, usual, reader)?
+            self.parse_inputs_request(settings, default_framing, reader)?
         };
-        if adapters.len() > 1 && adapters.len() != order.inputs.len() {
+
+        if adapters.len() > 1 && adapters.len() != request.inputs.len() {
             return Err("`adapters` must have one name, or one for each of `inputs`".into());
         }
-        for (input, name) in order.inputs.iter_mut().zip(adapters.iter().cycle()) {
-            input.adapter = Adapter::Named(if name.is_empty() { "base" } else { name }.into());
+        for (input, name) in request.inputs.iter_mut().zip(adapters.iter().cycle()) {
+            input.adapter =
+                AdapterSelection::Named(if name.is_empty() { "base" } else { name }.into());
         }
-        Ok(order)
+        Ok(request)
     }
 
-    fn generation(
+    fn parse_inputs_request(
         self,
-        mut settings: Settings,
-        usual: Framing,
-        reader: Option<&Reader>,
-    ) -> Result<Order, String> {
-        let (raw, has_parameters) = (settings.prompts("inputs")?, settings.has("parameters"));
+        mut settings: RequestFields,
+        default_framing: StreamFraming,
+        reader: Option<&RequestPreprocessor>,
+    ) -> Result<GenerationRequest, String> {
+        let raw_inputs = settings.take_prompts("inputs")?;
+        let has_parameters = settings.contains("parameters");
         settings.flatten("parameters")?;
-        let framing = self.forced.unwrap_or(settings.flag("stream")?.then_some(usual));
-        let is_list = raw.starts_with('[');
-        let prompts: Vec<String> =
-            one_or_more(&raw).filter(|_| !is_list || (!self.is_tgi && framing.is_none())).ok_or(
+        let framing =
+            self.forced_framing.unwrap_or(settings.take_flag("stream")?.then_some(default_framing));
+        let is_list = raw_inputs.starts_with('[');
+        let prompts: Vec<String> = parse_one_or_many(&raw_inputs)
+            .filter(|_| !is_list || (!self.is_tgi && framing.is_none()))
+            .ok_or(
                 "`inputs` must be a text; only DJL's image takes a list of texts, without a stream",
             )?;
-        let mut input = settings.sampling()?;
-        self.fill_in(&mut input, settings.take("do_sample")?, has_parameters);
-        let room = reader.map_or(usize::MAX, Reader::window).min(TGI_TOKENS_DEFAULT) as u32;
-        let limits = [settings.count("max_new_tokens")?, settings.count("max_tokens")?];
-        let tokens_default = if self.is_tgi { room } else { DJL_TOKENS_DEFAULT };
-        input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
-        input.min_tokens = settings.count("min_new_tokens")?.unwrap_or(input.min_tokens);
-        input.truncate = settings.count("truncate")?;
+
+        let mut input = settings.take_sampling()?;
+        self.apply_sampling_defaults(&mut input, settings.take("do_sample")?, has_parameters);
+        let context_limit = reader
+            .map_or(usize::MAX, RequestPreprocessor::context_length)
+            .min(TGI_DEFAULT_MAX_TOKENS) as u32;
+        let limits = [settings.take_u32("max_new_tokens")?, settings.take_u32("max_tokens")?];
+        let default_max_tokens = if self.is_tgi { context_limit } else { DJL_DEFAULT_MAX_TOKENS };
+        input.max_tokens = limits.into_iter().flatten().min().unwrap_or(default_max_tokens);
+        input.min_tokens = settings.take_u32("min_new_tokens")?.unwrap_or(input.min_tokens);
+        input.truncate = settings.take_u32("truncate")?;
+
         if let Some(name) = settings.take("adapter_id")? {
-            input.adapter = Adapter::Named(name);
+            input.adapter = AdapterSelection::Named(name);
         }
-        let shape = format::read(&mut settings, "grammar")?;
-        input.grammar = shape.map(|shape| format::compile("grammar", &shape)).transpose()?;
-        input.echo = settings.flag("decoder_input_details")?;
+        let constraint = format::parse_constraint(&mut settings, "grammar")?;
+        input.grammar =
+            constraint.map(|constraint| format::compile("grammar", &constraint)).transpose()?;
+
+        input.echo = settings.take_flag("decoder_input_details")?;
         if input.echo && framing.is_some() {
             return Err("`decoder_input_details` cannot be used with a stream".into());
         }
-        let details = settings.take("details")?.unwrap_or(self.is_like_tgi && !self.is_tgi);
-        let (has_details, top) = (details || input.echo, settings.count("top_n_tokens")?);
-        input.logprobs = (has_details || framing.is_some()).then_some(top.unwrap_or_default());
-        let reply = Generation {
+        let details = settings.take("details")?.unwrap_or(self.is_tgi_compatible && !self.is_tgi);
+        let has_details = details || input.echo;
+        let top_n_tokens = settings.take_u32("top_n_tokens")?;
+        input.logprobs =
+            (has_details || framing.is_some()).then_some(top_n_tokens.unwrap_or_default());
+
+        let reply = DialectReply {
             dialect: self,
             prompts: prompts.clone(),
             is_list,
-            is_full: settings.take("return_full_text")?.unwrap_or(self.is_full),
+            returns_full_text: settings.take("return_full_text")?.unwrap_or(self.returns_full_text),
             is_greedy: input.temperature == Some(0.0),
             has_details,
-            held: None,
-            sent: 0,
+            pending_token: None,
+            sent_tokens: 0,
         };
-        let inputs = settings.finish(&input, prompts.into_iter().map(Prompt::Text).collect(), 1)?;
-        Ok(Order { inputs, framing, reply: Box::new(reply) })
+        let inputs =
+            settings.into_inputs(&input, prompts.into_iter().map(Prompt::Text).collect(), 1)?;
+        Ok(GenerationRequest { inputs, framing, reply: Box::new(reply) })
     }
 
-    /// The images have their own defaults, not the model's, and differ in when they sample.
-    fn fill_in(self, input: &mut GenerateInput, do_sample: Option<bool>, has_parameters: bool) {
+    /// Applies the image's sampling defaults instead of the model's. TGI and DJL differ in when
+    /// they sample.
+    fn apply_sampling_defaults(
+        self,
+        input: &mut GenerateInput,
+        do_sample: Option<bool>,
+        has_parameters: bool,
+    ) {
         let temperature = input.temperature;
         let top_k = *input.top_k.get_or_insert(u32::MAX);
-        let top_p = *input.shaping.top_p.get_or_insert(1.0);
-        input.shaping.repetition_penalty.get_or_insert(1.0);
-        let samples = if self.is_tgi {
-            let is_shaped =
+        let top_p = *input.sampling_options.top_p.get_or_insert(1.0);
+        input.sampling_options.repetition_penalty.get_or_insert(1.0);
+
+        let should_sample = if self.is_tgi {
+            let has_sampling_options =
                 temperature.is_some_and(|it| it != 1.0) || top_k < u32::MAX || top_p < 1.0;
-            is_shaped || do_sample.unwrap_or(!has_parameters)
+            has_sampling_options || do_sample.unwrap_or(!has_parameters)
         } else {
             do_sample.unwrap_or(temperature.is_some())
         };
-        input.temperature = Some(if samples { temperature.unwrap_or(1.0) } else { 0.0 });
+        input.temperature = Some(if should_sample { temperature.unwrap_or(1.0) } else { 0.0 });
     }
 
-    /// The image's status and body for a failure. 503 stays, so that a gateway tries another replica.
-    fn error(self, Failure { status, message, .. }: &Failure) -> (StatusCode, Value) {
+    /// Returns the status and body that the image uses for a failure. 503 is preserved, so that the
+    /// gateway tries another replica.
+    fn error_parts(
+        self,
+        GenerationError { status, message, .. }: &GenerationError,
+    ) -> (StatusCode, Value) {
         let (status, kind) = match *status {
             StatusCode::BAD_REQUEST if self.is_tgi => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "validation")
@@ -166,34 +215,36 @@ impl Dialect {
             StatusCode::SERVICE_UNAVAILABLE => (*status, "overloaded"),
             status => (status, "generation"),
         };
+
         match self.is_tgi {
             true => (status, json!({ "error": message, "error_type": kind })),
             false => (status, json!({ "error": message, "code": status.as_u16() })),
         }
     }
 
-    pub(crate) fn refuse(self, failure: Failure) -> Response {
-        let (status, body) = self.error(&failure);
+    pub(crate) fn error_response(self, failure: GenerationError) -> Response {
+        let (status, body) = self.error_parts(&failure);
         (status, failure.into_response().into_parts().0.headers, body.to_string()).into_response()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use algorithms::{Part, Scored, Written};
+    use algorithms::{Completion, CompletionDelta, ScoredToken};
 
     use super::*;
-    use crate::queue::Piece;
+    use crate::queue::StreamEvent;
 
-    fn order(image: &str, more: &str) -> Order {
+    fn parse_for_image(image: &str, extra_fields: &str) -> GenerationRequest {
         let variables = BTreeMap::from([("COHORT_REQUEST_FORMAT".into(), image.into())]);
-        let dialect = Dialect::of(&variables).expect("known").expect("named");
-        let settings = Settings::read("the body", &format!(r#"{{"inputs": "a"{more}}}"#));
-        dialect.read(settings.expect("JSON"), None).expect(more)
+        let dialect = ApiDialect::from_environment(&variables).expect("known").expect("named");
+        let settings =
+            RequestFields::parse("the body", &format!(r#"{{"inputs": "a"{extra_fields}}}"#));
+        dialect.parse_request(settings.expect("JSON"), None).expect(extra_fields)
     }
 
     #[test]
-    fn each_image_samples_when_it_does_on_sagemaker() {
+    fn sampling_defaults_match_the_sagemaker_images() {
         for (parameters, tgi, djl) in [
             ("null", 1.0, 0.0),
             ("{}", 0.0, 0.0),
@@ -202,33 +253,49 @@ mod tests {
             (r#"{"top_k": 5}"#, 1.0, 0.0),
             (r#"{"temperature": 0.5, "do_sample": false}"#, 0.5, 0.0),
         ] {
-            let more = format!(r#", "parameters": {parameters}"#);
-            let found = ["tgi", "djl"].map(|image| order(image, &more).inputs[0].temperature);
-            assert_eq!(found, [Some(tgi), Some(djl)], "{parameters}");
+            let extra_fields = format!(r#", "parameters": {parameters}"#);
+            let temperatures = ["tgi", "djl"]
+                .map(|image| parse_for_image(image, &extra_fields).inputs[0].temperature);
+            assert_eq!(temperatures, [Some(tgi), Some(djl)], "{parameters}");
         }
     }
 
     #[test]
     fn only_tgi_repeats_the_prompt_and_keeps_the_stop_sequence() {
-        let (text, finish_reason, stop) = ("b".into(), "stop".into(), Some("!".into()));
-        let written = Written { text, finish_reason, stop, tokens: 2, ..Written::default() };
-        let whole = |image| order(image, "").reply.whole(vec![written.clone()]);
-        assert_eq!(whole("tgi"), json!([{"generated_text": "ab!"}]));
-        assert_eq!(whole("djl"), json!({"generated_text": "b"}));
+        let text = "b".into();
+        let finish_reason = "stop".into();
+        let stop = Some("!".into());
+        let completion =
+            Completion { text, finish_reason, stop, tokens: 2, ..Completion::default() };
+        let full_response =
+            |image| parse_for_image(image, "").reply.format_response(vec![completion.clone()]);
+        assert_eq!(full_response("tgi"), json!([{"generated_text": "ab!"}]));
+        assert_eq!(full_response("djl"), json!({"generated_text": "b"}));
 
         let stream = r#", "stream": true, "parameters": {"details": true}"#;
-        let (mut tgi, djl) = (order("tgi", stream), order("djl", stream));
-        assert_eq!([tgi.framing, djl.framing], [Some(Framing::Events), Some(Framing::Lines)]);
-        let token = |text: &str| {
-            let part =
-                Part { text: text.into(), logprobs: vec![Scored::default()], ..Part::default() };
-            Piece::Part { at: 0, part }
-        };
-        let pieces = [token("b"), token(""), Piece::End { at: 0, written }];
-        let events: Vec<Value> = pieces.into_iter().flat_map(|it| tgi.reply.parts(it)).collect();
-        let shown = |it: &Value| json!([it["index"], it["token"]["text"], it["generated_text"]]);
+        let mut tgi = parse_for_image("tgi", stream);
+        let djl = parse_for_image("djl", stream);
         assert_eq!(
-            Value::from_iter(events.iter().map(shown)),
+            [tgi.framing, djl.framing],
+            [Some(StreamFraming::Events), Some(StreamFraming::Lines)]
+        );
+
+        let token = |text: &str| {
+            let part = CompletionDelta {
+                text: text.into(),
+                logprobs: vec![ScoredToken::default()],
+                ..CompletionDelta::default()
+            };
+            StreamEvent::Chunk { index: 0, part }
+        };
+        let pieces = [token("b"), token(""), StreamEvent::Finished { index: 0, completion }];
+        let events: Vec<Value> =
+            pieces.into_iter().flat_map(|it| tgi.reply.format_event(it)).collect();
+
+        let summarize_event =
+            |it: &Value| json!([it["index"], it["token"]["text"], it["generated_text"]]);
+        assert_eq!(
+            Value::from_iter(events.iter().map(summarize_event)),
             json!([[1, "b", null], [2, "!", "ab!"]])
         );
         assert_eq!(events[1]["details"]["finish_reason"], "stop_sequence");

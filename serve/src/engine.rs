@@ -1,5 +1,6 @@
-//! A language model that vLLM or `transformers` computes. Requests and answers have the formats of the built-in engine;
-//! `python/cohort/serving/hub/engine.py` describes the messages.
+//! Serves a language model through vLLM or `transformers` in a Python process. Requests and
+//! responses use the built-in engine's formats; `python/cohort/serving/hub/engine.py` describes the
+//! wire protocol.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,79 +9,87 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use algorithms::{
-    Adapter, GenerateInput, Part, Prompt, Request, RequestError, Response as Answer, Scored,
-    Written,
+    AdapterSelection, Completion, CompletionDelta, GenerateInput, InferenceRequest,
+    InferenceResponse as Prediction, Prompt, RequestError, ScoredToken,
 };
 use api::exec::ExecPlan;
 use api::lock;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::spec::command::PING_VARIABLE;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use gateway::{HeldBody, refuse};
+use gateway::{BufferedBody, reject};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
-use crate::answer::write_answers;
-use crate::container::{Around, Container, Payload, Preferences, header_text};
-use crate::content::text;
-use crate::dialect::Dialect;
+use crate::container::{BatchPreferences, Container, Payload, ReplicaContext, join_header_values};
+use crate::content::decode_text;
+use crate::dialect::ApiDialect;
 use crate::error::ServeError;
-use crate::handlers::{message, read_head, spawn};
-use crate::metrics::Metrics;
-use crate::openai::models::Models;
+use crate::generation::{
+    GenerationError, GenerationRequest, NativeReply, StreamFraming, streaming_response,
+};
+use crate::handlers::{encode_message, read_head, spawn_handler};
+use crate::metrics::ServerMetrics;
+use crate::openai::models::ModelList;
 use crate::openai::{chat, completions};
-use crate::queue::{Piece, Refusal};
+use crate::queue::{InferenceError, StreamEvent};
 use crate::request::{check_tokens, parse_body};
+use crate::request_fields::RequestFields;
+use crate::response_format::encode_responses;
 use crate::server::{CHAT_PATH, COMPLETIONS_PATH};
-use crate::settings::Settings;
-use crate::writing::{Failure, Framing, Order, Plain, streamed};
 
-/// The process with the model. It ends when this is dropped.
-pub(crate) struct Engine {
-    model: Hello,
-    dialect: Option<Dialect>,
-    link: Arc<Link>,
-    jobs_max: usize,
+/// A handle to the model's process, which exits when this is dropped.
+pub(crate) struct PythonEngine {
+    model: EngineHandshake,
+    dialect: Option<ApiDialect>,
+    channel: Arc<EngineChannel>,
+    max_jobs: usize,
 }
 
-/// The ways to and from the process.
-struct Link {
-    orders: mpsc::UnboundedSender<Value>,
-    jobs: Mutex<HashMap<u64, mpsc::UnboundedSender<Event>>>,
-    count: AtomicU64,
-    metrics: Arc<Metrics>,
+/// Sends commands to the process, and routes its events to jobs.
+struct EngineChannel {
+    commands: mpsc::UnboundedSender<Value>,
+    jobs: Mutex<HashMap<u64, mpsc::UnboundedSender<EngineEvent>>>,
+    next_job_id: AtomicU64,
+    metrics: Arc<ServerMetrics>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Hello {
+struct EngineHandshake {
     error: Option<String>,
-    window: usize,
+    #[serde(rename = "window")]
+    context_length: usize,
     has_chat: bool,
-    /// Whether its text continues the prompt. That of an encoder and a decoder does not.
-    continues: bool,
-    /// What it takes beyond the settings of the built-in engine.
-    settings: Vec<String>,
+    /// Whether the output continues the prompt. False for encoder-decoder models.
+    #[serde(rename = "continues")]
+    continues_prompt: bool,
+    /// Request options that the engine accepts beyond those of the built-in engine.
+    #[serde(rename = "settings")]
+    extra_options: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Event {
+struct EngineEvent {
     job: u64,
-    at: usize,
-    /// What is wrong with the request, or else with the model.
-    mistake: Option<String>,
+    #[serde(rename = "at")]
+    input_index: usize,
+    /// Set if the request is invalid. A failure of the model sets `error` instead.
+    #[serde(rename = "mistake")]
+    request_error: Option<String>,
     error: Option<String>,
     text: String,
-    token: Option<Token>,
-    /// Why the text ends here.
-    reason: Option<String>,
+    token: Option<EngineToken>,
+    /// Set on the last event of a completion.
+    #[serde(rename = "reason")]
+    finish_reason: Option<String>,
     /// Whether the token is an end token.
     is_end: bool,
     stop: Option<String>,
@@ -88,198 +97,272 @@ struct Event {
     seed: u64,
 }
 
+/// A token's id, text, special flag, log probability and top alternatives.
 #[derive(Deserialize)]
-struct Token(u32, String, bool, f32, Vec<Token>);
+struct EngineToken(u32, String, bool, f32, Vec<EngineToken>);
 
-impl From<Token> for Scored {
-    fn from(Token(id, text, special, logprob, top): Token) -> Self {
-        let (bytes, top) = (text.clone().into_bytes(), top.into_iter().map(Self::from).collect());
+impl From<EngineToken> for ScoredToken {
+    fn from(EngineToken(id, text, special, logprob, top): EngineToken) -> Self {
+        let bytes = text.clone().into_bytes();
+        let top = top.into_iter().map(Self::from).collect();
         Self { id, text, bytes, special, logprob: Some(logprob), top }
     }
 }
 
-/// The texts of a request. Their work stops when this is dropped.
-struct Job {
+/// The generations of one request. Dropping the job cancels them.
+struct GenerationJob {
     id: u64,
-    link: Arc<Link>,
-    events: mpsc::UnboundedReceiver<Event>,
-    texts: Vec<Written>,
-    running: usize,
+    channel: Arc<EngineChannel>,
+    events: mpsc::UnboundedReceiver<EngineEvent>,
+    completions: Vec<Completion>,
+    unfinished_count: usize,
 }
 
-impl Job {
-    /// The pieces of the next event.
-    async fn next(&mut self) -> Option<Vec<Piece>> {
-        let event = if self.running == 0 { None } else { self.events.recv().await }?;
-        let Event { at, text, is_end, stop, prompt_tokens, seed, .. } = event;
-        let mistake =
-            event.mistake.map(|it| Refusal::Mistake { at, error: classify_engine_error(it) });
-        if let Some(refusal) = mistake.or(event.error.map(Refusal::Failed)) {
-            self.running = 0;
-            return Some(vec![Piece::Failed(refusal)]);
+impl GenerationJob {
+    /// Waits for the next event and converts it to stream pieces.
+    async fn next_pieces(&mut self) -> Option<Vec<StreamEvent>> {
+        let event = if self.unfinished_count == 0 { None } else { self.events.recv().await }?;
+        let EngineEvent { input_index, text, is_end, stop, prompt_tokens, seed, .. } = event;
+        let request_error = event.request_error.map(|it| InferenceError::InvalidRequest {
+            index: input_index,
+            error: classify_engine_error(it),
+        });
+        if let Some(rejection) = request_error.or(event.error.map(InferenceError::EngineFailed)) {
+            self.unfinished_count = 0;
+            return Some(vec![StreamEvent::Failed(rejection)]);
         }
-        let written = self.texts.get_mut(at)?;
-        let mut token = event.token.map(Scored::from);
-        written.end = token.take_if(|_| is_end);
-        written.tokens += u32::from(!is_end);
-        written.text.push_str(&text);
-        written.logprobs.extend(token.clone());
-        let part = Part { text, logprobs: Vec::from_iter(token), ..Part::default() };
-        let mut pieces = vec![Piece::Part { at, part }];
-        if let Some(finish_reason) = event.reason {
-            let written =
-                Written { finish_reason, stop, prompt_tokens, seed, ..std::mem::take(written) };
-            self.link.metrics.written(&written);
-            self.running -= 1;
-            pieces.push(Piece::End { at, written });
+
+        let completion = self.completions.get_mut(input_index)?;
+        let mut token = event.token.map(ScoredToken::from);
+        completion.end_token = token.take_if(|_| is_end);
+        completion.tokens += u32::from(!is_end);
+        completion.text.push_str(&text);
+        completion.logprobs.extend(token.clone());
+
+        let part =
+            CompletionDelta { text, logprobs: Vec::from_iter(token), ..CompletionDelta::default() };
+        let mut pieces = vec![StreamEvent::Chunk { index: input_index, part }];
+        if let Some(finish_reason) = event.finish_reason {
+            let completion = Completion {
+                finish_reason,
+                stop,
+                prompt_tokens,
+                seed,
+                ..std::mem::take(completion)
+            };
+            self.channel.metrics.record_completion(&completion);
+            self.unfinished_count -= 1;
+            pieces.push(StreamEvent::Finished { index: input_index, completion });
         }
         Some(pieces)
     }
 }
 
-impl Drop for Job {
+impl Drop for GenerationJob {
     fn drop(&mut self) {
-        lock(&self.link.jobs).remove(&self.id);
-        let _ = self.link.orders.send(json!({ "job": self.id }));
+        lock(&self.channel.jobs).remove(&self.id);
+        let _ = self.channel.commands.send(json!({ "job": self.id }));
     }
 }
 
-impl Engine {
-    /// Starts it, and waits until it has loaded the model. `exec`: what `cluster exec` reads.
+impl PythonEngine {
+    /// Starts the process from its `cluster exec` plan, and waits until it has loaded the model.
     pub(crate) async fn start(
-        fact: &ModelFact,
+        model_fact: &ModelArtifact,
         exec: &ExecPlan,
-        around: &Around,
+        context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
         let mut variables =
-            fact.program.as_ref().map(|it| it.environment.clone()).unwrap_or_default();
-        variables.extend(fact.environment.clone());
-        let dialect = Dialect::of(&variables)
+            model_fact.program.as_ref().map(|it| it.environment.clone()).unwrap_or_default();
+        variables.extend(model_fact.environment.clone());
+        let dialect = ApiDialect::from_environment(&variables)
             .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
-        let socket = spawn(exec, 0, Vec::new(), &around.failed)
+
+        let socket = spawn_handler(exec, 0, Vec::new(), &context.failure_sender)
             .map_err(|error| ServeError::Server(format!("cannot start Python: {error}")))?;
         let (reader, mut writer) = socket.into_split();
         let mut reader = BufReader::new(reader);
-        // The time for the packages does not count: the process greets before it loads the model.
+
+        // The process sends a first message before loading the model, so package setup does not
+        // count towards the timeout.
         let _ = read_head::<Value>(&mut reader).await;
-        let seconds = crate::program::number(exec, PING_VARIABLE).unwrap_or(u32::MAX.into());
-        let hello = tokio::time::timeout(Duration::from_secs(seconds), read_head(&mut reader));
+        let seconds =
+            crate::program::numeric_variable(exec, PING_VARIABLE).unwrap_or(u32::MAX.into());
+        let handshake = tokio::time::timeout(Duration::from_secs(seconds), read_head(&mut reader));
         let problem = "the model is still being loaded".to_owned();
-        let model = match hello.await.map_err(|_| ServeError::Unhealthy { seconds, problem })? {
-            Ok(Hello { error: Some(error), .. }) => return Err(ServeError::Handler(error)),
-            Ok(hello) => hello,
-            // Whoever waits for the process knows how it has ended.
+        let model = match handshake.await.map_err(|_| ServeError::Unhealthy { seconds, problem })? {
+            Ok(EngineHandshake { error: Some(error), .. }) => {
+                return Err(ServeError::Handler(error));
+            }
+            Ok(handshake) => handshake,
+            // The thread that waits for the process reports why it exited.
             Err(_) => std::future::pending().await,
         };
-        let (orders, mut ordered) = mpsc::unbounded_channel::<Value>();
+
+        let (commands, mut command_receiver) = mpsc::unbounded_channel::<Value>();
         tokio::spawn(async move {
-            while let Some(order) = ordered.recv().await {
-                writer.write_all(&message(&order)?).await?;
+            while let Some(command) = command_receiver.recv().await {
+                writer.write_all(&encode_message(&command)?).await?;
             }
             io::Result::Ok(())
         });
-        let (count, metrics) = (AtomicU64::new(0), Arc::clone(&around.metrics));
-        let link = Arc::new(Link { orders, jobs: Mutex::default(), count, metrics });
-        let weak = Arc::downgrade(&link);
+
+        let next_job_id = AtomicU64::new(0);
+        let metrics = Arc::clone(&context.metrics);
+        let channel =
+            Arc::new(EngineChannel { commands, jobs: Mutex::default(), next_job_id, metrics });
+        let weak_channel = Arc::downgrade(&channel);
         tokio::spawn(async move {
-            while let Ok(events) = read_head::<Vec<Event>>(&mut reader).await {
-                let Some(link) = weak.upgrade() else { break };
-                let open = lock(&link.jobs);
+            while let Ok(events) = read_head::<Vec<EngineEvent>>(&mut reader).await {
+                let Some(channel) = weak_channel.upgrade() else { break };
+                let active_jobs = lock(&channel.jobs);
                 for event in events {
-                    let _ = open.get(&event.job).map(|job| job.send(event).is_ok());
+                    let _ = active_jobs.get(&event.job).map(|job| job.send(event).is_ok());
                 }
             }
         });
-        let dialect = dialect.map(|it| if model.continues { it } else { it.without_prompt() });
-        let jobs_max = (around.section.queue_max + around.section.batch_max.max(1)) as usize;
-        Ok(Self { model, dialect, link, jobs_max })
+
+        let dialect =
+            dialect.map(|it| if model.continues_prompt { it } else { it.without_prompt() });
+        let max_jobs = (context.config.queue_max + context.config.batch_max.max(1)) as usize;
+        Ok(Self { model, dialect, channel, max_jobs })
     }
 
-    /// Has texts written. It returns with the first piece, so that a refusal can still be a status.
-    async fn stream(
+    /// Starts generating. Waits for the first piece, so that a rejection can still set the HTTP
+    /// status.
+    async fn generate_stream(
         &self,
         inputs: &[GenerateInput],
-        own: Map<String, Value>,
-    ) -> Result<BoxStream<'static, Piece>, Failure> {
+        engine_options: Map<String, Value>,
+    ) -> Result<BoxStream<'static, StreamEvent>, GenerationError> {
         check_tokens(inputs.iter())?;
-        let described = inputs.iter().map(describe).collect::<Result<Vec<_>, _>>()?;
-        if self.depth() >= self.jobs_max {
-            return Err(Failure::of(&Refusal::Full, false));
+        let encoded_inputs = inputs.iter().map(encode_input).collect::<Result<Vec<_>, _>>()?;
+        if self.queue_depth() >= self.max_jobs {
+            return Err(GenerationError::from_inference_error(&InferenceError::QueueFull, false));
         }
-        let (link, (sender, events)) = (Arc::clone(&self.link), mpsc::unbounded_channel());
-        let (id, running) = (link.count.fetch_add(1, Ordering::Relaxed), inputs.len());
-        lock(&link.jobs).insert(id, sender);
-        let _ = link.orders.send(json!({ "job": id, "inputs": described, "own": own }));
-        let job = Job { id, link, events, texts: vec![Written::default(); running], running };
-        let next = |mut job: Job| async move { Some((stream::iter(job.next().await?), job)) };
-        let mut open = stream::unfold(job, next).flatten().fuse().boxed();
-        match open.next().await {
-            Some(Piece::Failed(refusal)) => Err(Failure::of(&refusal, inputs.len() > 1)),
-            first => Ok(stream::iter(first).chain(open).boxed()),
+
+        let channel = Arc::clone(&self.channel);
+        let (sender, events) = mpsc::unbounded_channel();
+        let id = channel.next_job_id.fetch_add(1, Ordering::Relaxed);
+        let unfinished_count = inputs.len();
+        lock(&channel.jobs).insert(id, sender);
+        let _ = channel
+            .commands
+            .send(json!({ "job": id, "inputs": encoded_inputs, "own": engine_options }));
+        let job = GenerationJob {
+            id,
+            channel,
+            events,
+            completions: vec![Completion::default(); unfinished_count],
+            unfinished_count,
+        };
+
+        let advance = |mut job: GenerationJob| async move {
+            Some((stream::iter(job.next_pieces().await?), job))
+        };
+        let mut pieces = stream::unfold(job, advance).flatten().fuse().boxed();
+        match pieces.next().await {
+            Some(StreamEvent::Failed(rejection)) => {
+                Err(GenerationError::from_inference_error(&rejection, inputs.len() > 1))
+            }
+            first => Ok(stream::iter(first).chain(pieces).boxed()),
         }
     }
 
-    async fn texts(
+    async fn generate_all(
         &self,
         inputs: &[GenerateInput],
-        own: Map<String, Value>,
-    ) -> Result<Vec<Written>, Failure> {
-        let (mut pieces, mut texts) =
-            (self.stream(inputs, own).await?, vec![Written::default(); inputs.len()]);
+        engine_options: Map<String, Value>,
+    ) -> Result<Vec<Completion>, GenerationError> {
+        let mut pieces = self.generate_stream(inputs, engine_options).await?;
+        let mut completions = vec![Completion::default(); inputs.len()];
         while let Some(piece) = pieces.next().await {
             match piece {
-                Piece::Part { .. } => {}
-                Piece::End { at, written } => texts[at] = written,
-                Piece::Failed(refusal) => return Err(Failure::of(&refusal, inputs.len() > 1)),
+                StreamEvent::Chunk { .. } => {}
+                StreamEvent::Finished { index: input_index, completion } => {
+                    completions[input_index] = completion
+                }
+                StreamEvent::Failed(rejection) => {
+                    return Err(GenerationError::from_inference_error(
+                        &rejection,
+                        inputs.len() > 1,
+                    ));
+                }
             }
         }
-        Ok(texts)
+
+        Ok(completions)
     }
 
-    async fn write(&self, order: Order, own: Map<String, Value>) -> Result<Response, Failure> {
-        let Order { inputs, framing, mut reply } = order;
+    async fn generate_response(
+        &self,
+        request: GenerationRequest,
+        engine_options: Map<String, Value>,
+    ) -> Result<Response, GenerationError> {
+        let GenerationRequest { inputs, framing, mut reply } = request;
         Ok(match framing {
-            Some(framing) => {
-                streamed(self.stream(&inputs, own).await?, inputs.len(), framing, reply)
+            Some(framing) => streaming_response(
+                self.generate_stream(&inputs, engine_options).await?,
+                inputs.len(),
+                framing,
+                reply,
+            ),
+            None => {
+                axum::Json(reply.format_response(self.generate_all(&inputs, engine_options).await?))
+                    .into_response()
             }
-            None => axum::Json(reply.whole(self.texts(&inputs, own).await?)).into_response(),
         })
     }
 
-    /// Answers in the format of another server.
-    async fn translate(
+    /// Handles a request in another server's format.
+    async fn invoke_with_parser(
         &self,
         bytes: &[u8],
-        read: impl FnOnce(Settings) -> Result<Order, String> + Send + 'static,
-    ) -> Result<Response, Failure> {
-        let mut settings = Settings::read("the body", &text("", bytes)?)?;
-        let own = settings.extract(&self.model.settings)?;
-        // A schema can take a second.
-        let order = tokio::task::spawn_blocking(|| read(settings)).await;
-        self.write(order.map_err(|error| error.to_string())??, own).await
+        parse: impl FnOnce(RequestFields) -> Result<GenerationRequest, String> + Send + 'static,
+    ) -> Result<Response, GenerationError> {
+        let mut settings = RequestFields::parse("the body", &decode_text("", bytes)?)?;
+        let engine_options = settings.extract(&self.model.extra_options)?;
+        // Compiling a schema can take a second.
+        let request = tokio::task::spawn_blocking(|| parse(settings)).await;
+        self.generate_response(request.map_err(|error| error.to_string())??, engine_options).await
     }
 
-    /// Answers in our own format.
-    async fn invoke(&self, head: &Parts, bytes: &[u8]) -> Result<Response, Failure> {
-        let types = ["application/json", "application/jsonlines", "text/plain"].map(String::from);
-        let body = parse_body(&header_text(&head.headers, header::CONTENT_TYPE), bytes, &types);
+    /// Handles a request in Cohort's own format.
+    async fn invoke_native(&self, head: &Parts, bytes: &[u8]) -> Result<Response, GenerationError> {
+        let content_types =
+            ["application/json", "application/jsonlines", "text/plain"].map(String::from);
+        let body = parse_body(
+            &join_header_values(&head.headers, header::CONTENT_TYPE),
+            bytes,
+            &content_types,
+        );
         let body = body.map_err(|error| error.to_string())?;
-        let inputs =
-            body.requests.into_iter().map(Request::into_text).collect::<Result<Vec<_>, _>>();
+        let inputs = body
+            .requests
+            .into_iter()
+            .map(InferenceRequest::into_generate_input)
+            .collect::<Result<Vec<_>, _>>();
         let inputs = inputs.map_err(|error| error.to_string())?;
+
         if body.stream {
-            let order =
-                Order { inputs, framing: Some(Framing::EventsAndDone), reply: Box::new(Plain) };
-            return self.write(order, Map::new()).await;
+            let request = GenerationRequest {
+                inputs,
+                framing: Some(StreamFraming::EventsAndDone),
+                reply: Box::new(NativeReply),
+            };
+            return self.generate_response(request, Map::new()).await;
         }
-        let form = body.form.accepted_by(&header_text(&head.headers, header::ACCEPT));
-        let form = form.map_err(|message| Failure {
+
+        let format = body.format.negotiate(&join_header_values(&head.headers, header::ACCEPT));
+        let format = format.map_err(|message| GenerationError {
             status: StatusCode::NOT_ACCEPTABLE,
             message,
             code: None,
         })?;
-        let texts = self.texts(&inputs, Map::new()).await?.into_iter().map(Answer::Text);
-        let (content_type, body) = write_answers(form, &Vec::from_iter(texts));
+
+        let completions =
+            self.generate_all(&inputs, Map::new()).await?.into_iter().map(Prediction::Text);
+        let (content_type, body) = encode_responses(format, &Vec::from_iter(completions));
         Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
     }
 }
@@ -293,69 +376,88 @@ fn classify_engine_error(message: String) -> RequestError {
     }
 }
 
-/// A request as the process reads it. What only the built-in engine can do is refused.
-fn describe(input: &GenerateInput) -> Result<Value, String> {
+/// Encodes an input for the process. Rejects features that only the built-in engine has.
+fn encode_input(input: &GenerateInput) -> Result<Value, String> {
     input.check()?;
-    let uses_tools = matches!(&input.prompt, Prompt::Chat(talk) if talk.uses_tools());
-    let lacking = [
+
+    let uses_tools =
+        matches!(&input.prompt, Prompt::Chat(conversation) if conversation.uses_tools());
+    let unsupported_features = [
         ("tools", uses_tools),
         ("a schema or a grammar", input.grammar.is_some()),
         ("`echo` or `decoder_input_details`", input.echo),
-        ("`separate_reasoning`", input.splitting.as_ref().is_some_and(|it| it.separates_thought)),
-        ("adapters", matches!(&input.adapter, Adapter::Named(name) if name != "base")),
+        (
+            "`separate_reasoning`",
+            input.response_parsing.as_ref().is_some_and(|it| it.separates_reasoning),
+        ),
+        ("adapters", matches!(&input.adapter, AdapterSelection::Named(name) if name != "base")),
     ];
-    if let Some((what, _)) = lacking.iter().find(|(_, is_asked)| *is_asked) {
+    if let Some((feature, _)) = unsupported_features.iter().find(|(_, is_requested)| *is_requested)
+    {
         return Err(format!(
-            "only the built-in engine supports {what}, and it lacks this architecture: leave that out"
+            "only the built-in engine supports {feature}, and it lacks this architecture: leave that out"
         ));
     }
-    let mut all = json!({
+
+    let mut fields = json!({
         "truncate": input.truncate, "max_tokens": (!input.is_unlimited).then_some(input.max_tokens),
         "min_tokens": input.min_tokens, "ignore_eos": input.ignore_eos, "stop": input.stop,
         "stop_token_ids": input.stop_tokens, "temperature": input.temperature, "top_k": input.top_k,
-        "shaping": input.shaping, "logit_bias": input.logit_bias, "seed": input.seed, "logprobs": input.logprobs,
+        "shaping": input.sampling_options, "logit_bias": input.logit_bias, "seed": input.seed, "logprobs": input.logprobs,
     });
-    all["prompt"] = match &input.prompt {
+    fields["prompt"] = match &input.prompt {
         Prompt::Text(text) => json!(text),
         Prompt::Tokens(tokens) => json!(tokens),
-        Prompt::Chat(talk) => json!({ "messages": talk.messages, "variables": talk.variables }),
+        Prompt::Chat(conversation) => {
+            json!({ "messages": conversation.messages, "variables": conversation.variables })
+        }
     };
-    Ok(all)
+    Ok(fields)
 }
 
-impl Container for Engine {
-    fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
+impl Container for PythonEngine {
+    fn invoke(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         Box::pin(async move {
-            let Payload::Held(HeldBody { bytes, share: _share }) = body else {
-                return refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large for a prompt");
+            let Payload::Buffered(BufferedBody { bytes, permit: _memory_permit }) = body else {
+                return reject(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large for a prompt");
             };
-            let answer = match (head.uri.path(), self.dialect) {
-                (CHAT_PATH, _) => self.translate(&bytes, |it| chat::read(it, None)).await,
+
+            let response = match (head.uri.path(), self.dialect) {
+                (CHAT_PATH, _) => {
+                    self.invoke_with_parser(&bytes, |it| chat::parse_request(it, None)).await
+                }
                 (COMPLETIONS_PATH, _) => {
-                    self.translate(&bytes, |it| completions::read(it, None)).await
+                    self.invoke_with_parser(&bytes, |it| completions::parse_request(it, None)).await
                 }
-                (_, None) => self.invoke(&head, &bytes).await,
+                (_, None) => self.invoke_native(&head, &bytes).await,
                 (_, Some(dialect)) => {
-                    let answer = self.translate(&bytes, move |it| dialect.read(it, None)).await;
-                    return answer.unwrap_or_else(|failure| dialect.refuse(failure));
+                    let response = self
+                        .invoke_with_parser(&bytes, move |it| dialect.parse_request(it, None))
+                        .await;
+                    return response.unwrap_or_else(|failure| dialect.error_response(failure));
                 }
             };
-            answer.into_response()
+            response.into_response()
         })
     }
 
-    fn preferences(&self) -> BoxFuture<'_, Preferences> {
+    fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
         Box::pin(async {
-            Preferences { concurrency: Some(8), records_max: Some(1), ..Preferences::default() }
+            BatchPreferences {
+                concurrency: Some(8),
+                max_records: Some(1),
+                ..BatchPreferences::default()
+            }
         })
     }
 
-    fn models(&self, path: &str) -> Option<Models> {
-        let is_ours = path != crate::server::EMBEDDINGS_PATH;
-        is_ours.then(|| Models::one(Some(self.model.window), self.model.has_chat))
+    fn openai_models(&self, path: &str) -> Option<ModelList> {
+        let is_supported = path != crate::server::EMBEDDINGS_PATH;
+        is_supported
+            .then(|| ModelList::single(Some(self.model.context_length), self.model.has_chat))
     }
 
-    fn depth(&self) -> usize {
-        lock(&self.link.jobs).len()
+    fn queue_depth(&self) -> usize {
+        lock(&self.channel.jobs).len()
     }
 }

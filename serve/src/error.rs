@@ -11,20 +11,20 @@ pub enum ServeError {
     /// A file of the model cannot be read.
     #[error("cannot read the model's file `{}`: {source}", path.display())]
     Unreadable {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The store cannot be read.
     #[error(transparent)]
     Store(#[from] store::StoreError),
-    /// A file is not what it should be.
+    /// A file has invalid content.
     #[error("`{file}`: {message}")]
     Malformed {
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// What was found, what was expected.
+        /// Describes the actual and the expected content.
         message: String,
     },
     /// The model's algorithm cannot load it.
@@ -33,24 +33,24 @@ pub enum ServeError {
     /// The GPU is missing or has failed.
     #[error(transparent)]
     Gpu(#[from] cuda::Error),
-    /// The GPU has no room for the weights.
+    /// The weights do not fit in GPU memory.
     #[error(
         "the model's {} MiB of weights do not fit: {error}; use a GPU with more free memory, or the processor. While an \
          endpoint changes, the GPU may also hold its former model",
         bytes.div_ceil(1 << 20)
     )]
     TooLarge {
-        /// Of the weights.
+        /// The size of the weights.
         bytes: usize,
-        /// What the GPU says.
+        /// The allocation error.
         error: cuda::Error,
     },
     /// The port is taken, or the address is not this host's.
     #[error("cannot listen on {address}: {source}; choose another with --listen or serve.listen")]
     Listen {
-        /// Where.
+        /// The requested address.
         address: SocketAddr,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The server would be open to other hosts without encryption.
@@ -65,16 +65,16 @@ pub enum ServeError {
     /// The model failed on a request; its process must be started again.
     #[error("the model failed on a request: it {0}")]
     Model(String),
-    /// The functions of the user cannot load the model.
+    /// The user's inference script cannot load the model.
     #[error("cannot load the model: {0}")]
     Handler(String),
-    /// A new model cannot do what the former one does.
+    /// A new model fails on a request that the previous model handled.
     #[error(
         "the new model fails with a request that the former one has answered: {0}; to deploy it nevertheless, stop the \
          endpoint first"
     )]
-    Example(String),
-    /// The program that serves the model is not there.
+    SmokeTest(String),
+    /// The program that serves the model is missing.
     #[error("the program of the model: {0}")]
     Program(String),
     /// The program that serves the model takes too long to start.
@@ -85,21 +85,21 @@ pub enum ServeError {
     Unhealthy {
         /// The time limit.
         seconds: u64,
-        /// What the last check has found.
+        /// The result of the last health check.
         problem: String,
     },
-    /// One of several containers has failed.
+    /// A container of a multi-container model failed.
     #[error("container `{name}`: {error}")]
     Container {
-        /// Which one.
+        /// The container's name.
         name: String,
-        /// Why.
+        /// The container's error.
         error: Box<ServeError>,
     },
-    /// The data of a transform, or the answers to them, are not what they must be.
+    /// A batch transform's input or the model's output is invalid.
     #[error("{0}")]
     Transform(String),
-    /// The model has ended during a transform.
+    /// The model's process exited during a batch transform.
     #[error("{0}")]
     Crash(String),
     /// A transform was asked to stop.
@@ -111,7 +111,7 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    /// The exit code's class.
+    /// Returns the class of the process exit code.
     pub fn exit_class(&self) -> ExitClass {
         match self {
             Self::Container { error, .. } => error.exit_class(),
@@ -126,7 +126,7 @@ impl ServeError {
             Self::Model(_)
             | Self::Crash(_)
             | Self::Handler(_)
-            | Self::Example(_)
+            | Self::SmokeTest(_)
             | Self::Program(_)
             | Self::Unhealthy { .. }
             | Self::Server(_) => ExitClass::Internal,

@@ -1,25 +1,29 @@
-//! Chooses where a built-in model computes.
+//! Chooses whether a built-in model runs on the GPU or the CPU.
 
-use api::protocol::control::Control;
+use api::protocol::control::ControlSocket;
 use api::protocol::session::{RankReport, ServeAssignment};
 use cuda::{Gpu, Libraries, Source};
 
 use crate::error::ServeError;
 
-/// The first GPU that this process sees.
+/// Opens the first GPU visible to this process.
 ///
 /// # Errors
 /// If there is none, or it cannot be used.
 pub fn open_gpu() -> Result<Gpu, ServeError> {
     let gpu = Gpu::open(Libraries::from_environment()?, 0)?;
-    // A model compiles its kernels when it is loaded. By then it is too late to choose the processor.
+    // Test the kernel compiler now. A model compiles its kernels while loading, too late to fall
+    // back to the CPU.
     gpu.load(&Source { name: "probe", text: "KERNEL probe() {}\n" })?;
     Ok(gpu)
 }
 
-/// The GPU of a replica, if it was granted one. A host without NVIDIA's libraries goes on serving on its processor, as it
-/// did when built-in models could not use a GPU. The log says where the model computes.
-pub(crate) fn of_replica(assignment: &ServeAssignment, control: &Control) -> Option<Gpu> {
+/// Opens the replica's GPU, if it was granted one. A host without NVIDIA's libraries falls back to
+/// the CPU. Logs which device is used.
+pub(crate) fn open_replica_gpu(
+    assignment: &ServeAssignment,
+    control: &ControlSocket,
+) -> Option<Gpu> {
     match (assignment.gpus > 0).then(open_gpu) {
         Some(Ok(gpu)) => {
             println!("the model computes on the GPU ({})", gpu.properties().name);
@@ -28,8 +32,9 @@ pub(crate) fn of_replica(assignment: &ServeAssignment, control: &Control) -> Opt
         Some(Err(error)) => {
             let text = format!("the model computes on the processor, not on its GPU: {error}");
             eprintln!("cluster: warning: {text}");
-            // A warning stays in the record, and an endpoint outlives its replicas.
-            if assignment.share.is_some() {
+            // Report only for transforms: a warning stays on the workload's record, and an endpoint
+            // outlives its replicas.
+            if assignment.transform_shard.is_some() {
                 let _ = control.report(&RankReport::Warning { text });
             }
         }

@@ -1,5 +1,5 @@
-//! Python processes that answer requests with the functions of a user's `inference.py` (`handler.py`, which describes the
-//! messages). Requests that wait at the same time go to one of them together.
+//! Runs a user's `inference.py` in a pool of Python handler processes. Requests that are waiting at
+//! the same time go to one process as a batch. `handler.py` describes the wire protocol.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::StreamExt;
 use futures::future::try_join_all;
-use gateway::{HeldBody, Intake};
+use gateway::{BodyReader, BufferedBody};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,56 +23,55 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::container::{ATTRIBUTES, Around, Payload, header_text};
+use crate::container::{CUSTOM_ATTRIBUTES_HEADER, Payload, ReplicaContext, join_header_values};
 use crate::error::ServeError;
-use crate::metrics::Metrics;
+use crate::metrics::ServerMetrics;
 use crate::program;
-use crate::queue::Refusal;
-use crate::remarks::{NOTES, UNKNOWN};
-use crate::server::refuse_queue;
+use crate::queue::InferenceError;
+use crate::remarks::{NOTES_HEADER, UNKNOWN_CATEGORIES_HEADER};
+use crate::server::queue_error_response;
 
-/// Names the descriptor of the socket to this process.
-pub(crate) const SOCKET: &str = "COHORT_SOCKET";
-/// Longest head of a message.
-const HEAD_BYTES_MAX: u32 = 16 << 20;
-/// The parts by which a handler can be ahead of its caller. Each has at most 1 MiB.
-const PARTS_AHEAD: usize = 16;
-/// The signals after a part, and after a body that was still being read.
-const GO_ON: u8 = b'+';
-const GIVE_UP: u8 = b'-';
+/// The environment variable that gives a handler the file descriptor of its socket.
+pub(crate) const SOCKET_VARIABLE: &str = "COHORT_SOCKET";
+const MAX_HEAD_BYTES: u32 = 16 << 20;
+/// How many chunks a handler may run ahead of its client. Each is at most 1 MiB.
+const CHUNK_BUFFER_SIZE: usize = 16;
+/// This or `ABORT_SIGNAL` is sent after each response chunk, and after a streamed request body.
+const CONTINUE_SIGNAL: u8 = b'+';
+const ABORT_SIGNAL: u8 = b'-';
 
 type Socket = BufReader<UnixStream>;
 
-/// Processes that have loaded a model. They end when this is dropped.
-pub(crate) struct Handlers {
-    asks: mpsc::Sender<Ask>,
-    count: usize,
+/// Processes that have loaded a model. They exit when the pool is dropped.
+pub(crate) struct HandlerPool {
+    requests: mpsc::Sender<HandlerRequest>,
+    process_count: usize,
     /// Whether the model finds its columns by the names in a header.
     pub(crate) reads_header: bool,
-    /// Whether it answers `/v1/embeddings`.
-    pub(crate) embeds: bool,
+    /// Whether the model serves `/v1/embeddings`.
+    pub(crate) serves_embeddings: bool,
 }
 
-/// A request on its way to an answer.
-struct Ask {
-    head: AskHead,
+/// A queued request and the channel for its response.
+struct HandlerRequest {
+    head: RequestHead,
     body: Payload,
     reply: oneshot::Sender<Response>,
 }
 
-/// What a handler needs to know besides the body.
+/// The request metadata sent to a handler before the body.
 #[derive(Default, Serialize)]
-struct AskHead {
+struct RequestHead {
     content_type: String,
     accept: String,
     attributes: String,
-    /// One of Triton's paths.
+    /// The Triton path, if the request used one.
     route: String,
     bytes: u64,
     /// A signal follows the body.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_streamed: bool,
-    /// It asks for the model's layout, and has no body.
+    /// Whether this is a bodiless request for the model's layout.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_layout: bool,
 }
@@ -82,170 +81,197 @@ struct ReplyHead {
     status: u16,
     content_type: String,
     attributes: Option<String>,
-    /// The values of these two headers.
+    /// This field and the next become response headers.
     notes: Option<String>,
     unknown_categories: Option<String>,
-    /// The length of the body; absent: not known yet.
+    /// The body's length, if already known.
     bytes: Option<u64>,
-    /// The body comes in parts, after those of the other replies.
+    /// Whether the body comes in chunks, after the bodies of the other replies.
     #[serde(default)]
-    has_parts: bool,
+    #[serde(rename = "has_parts")]
+    is_chunked: bool,
 }
 
-/// The head of a message about an answer that comes in parts.
+/// The head of a message in a chunked response.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Part {
-    /// So many bytes follow.
+enum ChunkHead {
+    /// A chunk of this length follows.
     Bytes(usize),
-    /// There are no more; if there is a text, because of this error.
+    /// The response is finished, with an error message if it failed.
     End(Option<String>),
 }
 
 /// The first message of a handler.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Hello {
-    /// How many requests it takes at once.
+enum HandlerHandshake {
+    /// The model is ready, with this maximum batch size.
     Batch(usize),
-    /// The same for a model that reads the header of a table.
+    /// Like `Batch`, for a model that reads a table's header row.
     Table(usize),
-    /// The same for one that computes embeddings.
+    /// Like `Batch`, for an embedding model.
     Embedder(usize),
-    /// Why it cannot load the model.
+    /// The model failed to load.
     Error(String),
 }
 
-impl Handlers {
-    /// Starts `count` processes, and waits until all have loaded the model.
+impl HandlerPool {
+    /// Starts the processes, and waits until all have loaded the model.
     pub(crate) async fn start(
         exec: &ExecPlan,
-        count: usize,
-        around: &Around,
+        process_count: usize,
+        context: &ReplicaContext,
     ) -> Result<Self, ServeError> {
-        let started = (0..count).map(|number| spawn(exec, number, Vec::new(), &around.failed));
-        let started = started.collect::<io::Result<Vec<_>>>();
-        let mut sockets =
-            started.map_err(|error| ServeError::Server(format!("cannot start Python: {error}")))?;
-        let is_greeted = try_join_all(sockets.iter_mut().map(send_modules)).await.is_ok();
-        if is_greeted && let Some(handlers) = Self::of(sockets, around).await? {
+        let spawn_results = (0..process_count)
+            .map(|index| spawn_handler(exec, index, Vec::new(), &context.failure_sender));
+        let spawn_results = spawn_results.collect::<io::Result<Vec<_>>>();
+        let mut sockets = spawn_results
+            .map_err(|error| ServeError::Server(format!("cannot start Python: {error}")))?;
+
+        let modules_sent = try_join_all(sockets.iter_mut().map(send_modules)).await.is_ok();
+        if modules_sent && let Some(handlers) = Self::from_sockets(sockets, context).await? {
             return Ok(handlers);
         }
-        // Whoever waits for the process knows how it has ended.
+
+        // The thread that waits for the process reports why it exited.
         std::future::pending().await
     }
 
-    /// Waits until the processes at these sockets have loaded the model. `None`: one has ended without a word.
-    pub(crate) async fn of(
+    /// Waits until the processes behind these sockets have loaded the model. Returns `None` if one
+    /// exits without a message.
+    pub(crate) async fn from_sockets(
         sockets: Vec<UnixStream>,
-        around: &Around,
+        context: &ReplicaContext,
     ) -> Result<Option<Self>, ServeError> {
-        let load = |socket: UnixStream| async move {
+        let await_handshake = |socket: UnixStream| async move {
             let mut socket = BufReader::new(socket);
             match read_head(&mut socket).await {
-                Ok(kind @ (Hello::Batch(batch) | Hello::Table(batch) | Hello::Embedder(batch))) => {
-                    Ok((socket, batch.max(1), kind))
-                }
-                Ok(Hello::Error(error)) => Err(Some(ServeError::Handler(error))),
+                Ok(
+                    kind @ (HandlerHandshake::Batch(batch_size)
+                    | HandlerHandshake::Table(batch_size)
+                    | HandlerHandshake::Embedder(batch_size)),
+                ) => Ok((socket, batch_size.max(1), kind)),
+                Ok(HandlerHandshake::Error(error)) => Err(Some(ServeError::Handler(error))),
                 Err(_) => Err(None),
             }
         };
-        // Any of them may be the first to fail.
-        let loaded = match try_join_all(sockets.into_iter().map(load)).await {
-            Ok(loaded) => loaded,
+
+        // Wait concurrently, because any process may be the first to fail.
+        let ready_handlers = match try_join_all(sockets.into_iter().map(await_handshake)).await {
+            Ok(ready_handlers) => ready_handlers,
             Err(error) => return error.map_or(Ok(None), Err),
         };
-        let (asks, waiting) = mpsc::channel(around.section.queue_max.max(1) as usize);
-        let (waiting, count) = (Arc::new(Mutex::new(waiting)), loaded.len());
-        let reads_header = loaded.iter().any(|(.., kind)| matches!(kind, Hello::Table(_)));
-        let embeds = loaded.iter().any(|(.., kind)| matches!(kind, Hello::Embedder(_)));
-        for (socket, batch, _) in loaded {
-            let (waiting, metrics) = (Arc::clone(&waiting), Arc::clone(&around.metrics));
-            // After an error, the process has ended or will end.
-            tokio::spawn(async move { feed(socket, &waiting, batch, &metrics).await });
+
+        let (requests, receiver) = mpsc::channel(context.config.queue_max.max(1) as usize);
+        let receiver = Arc::new(Mutex::new(receiver));
+        let process_count = ready_handlers.len();
+        let reads_header =
+            ready_handlers.iter().any(|(.., kind)| matches!(kind, HandlerHandshake::Table(_)));
+        let serves_embeddings =
+            ready_handlers.iter().any(|(.., kind)| matches!(kind, HandlerHandshake::Embedder(_)));
+
+        for (socket, batch_size, _) in ready_handlers {
+            let receiver = Arc::clone(&receiver);
+            let metrics = Arc::clone(&context.metrics);
+            // An error means that the process has exited or is about to.
+            tokio::spawn(
+                async move { dispatch_batches(socket, &receiver, batch_size, &metrics).await },
+            );
         }
-        Ok(Some(Self { asks, count, reads_header, embeds }))
+        Ok(Some(Self { requests, process_count, reads_header, serves_embeddings }))
     }
 
-    /// The answer to a request. `None`: the process has ended.
-    pub(crate) async fn ask(&self, headers: &HeaderMap, body: Payload) -> Option<Response> {
+    /// Sends a request to a handler. Returns `None` if the process has exited.
+    pub(crate) async fn invoke(&self, headers: &HeaderMap, body: Payload) -> Option<Response> {
         let (bytes, is_streamed) = match &body {
-            Payload::Held(held) => (held.bytes.len() as u64, false),
+            Payload::Buffered(buffered) => (buffered.bytes.len() as u64, false),
             Payload::Streamed(_, bytes) => (*bytes, true),
         };
         let [content_type, accept, attributes] =
-            [header::CONTENT_TYPE, header::ACCEPT, ATTRIBUTES].map(|it| header_text(headers, it));
-        let (route, is_layout) = (header_text(headers, crate::triton::ROUTE), false);
+            [header::CONTENT_TYPE, header::ACCEPT, CUSTOM_ATTRIBUTES_HEADER]
+                .map(|it| join_header_values(headers, it));
+        let route = join_header_values(headers, crate::triton::TRITON_ROUTE_HEADER);
+        let is_layout = false;
         let head =
-            AskHead { content_type, accept, attributes, route, bytes, is_streamed, is_layout };
-        let (reply, answer) = oneshot::channel();
-        match self.asks.try_send(Ask { head, body, reply }) {
+            RequestHead { content_type, accept, attributes, route, bytes, is_streamed, is_layout };
+
+        let (reply, response) = oneshot::channel();
+        match self.requests.try_send(HandlerRequest { head, body, reply }) {
             Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Some(refuse_queue(Refusal::Full)),
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                return Some(queue_error_response(InferenceError::QueueFull));
+            }
             Err(mpsc::error::TrySendError::Closed(_)) => return None,
         }
-        answer.await.ok()
+        response.await.ok()
     }
 
-    /// The model's layout, if it has one.
+    /// Returns the model's column layout, if it has one.
     pub(crate) async fn layout(&self) -> Option<Value> {
-        let (head, (reply, answer)) =
-            (AskHead { is_layout: true, ..AskHead::default() }, oneshot::channel());
-        let body = Payload::Held(HeldBody { bytes: Vec::new(), share: Intake::no_share() });
-        self.asks.send(Ask { head, body, reply }).await.ok()?;
-        let answer = answer.await.ok().filter(|answer| answer.status().is_success())?;
-        serde_json::from_slice(&to_bytes(answer.into_body(), usize::MAX).await.ok()?).ok()
+        let head = RequestHead { is_layout: true, ..RequestHead::default() };
+        let (reply, response) = oneshot::channel();
+        let body = Payload::Buffered(BufferedBody {
+            bytes: Vec::new(),
+            permit: BodyReader::empty_permit(),
+        });
+        self.requests.send(HandlerRequest { head, body, reply }).await.ok()?;
+
+        let response = response.await.ok().filter(|response| response.status().is_success())?;
+        serde_json::from_slice(&to_bytes(response.into_body(), usize::MAX).await.ok()?).ok()
     }
 
-    /// The number of processes.
-    pub(crate) fn count(&self) -> usize {
-        self.count
+    pub(crate) fn process_count(&self) -> usize {
+        self.process_count
     }
 
-    /// The requests that wait.
-    pub(crate) fn depth(&self) -> usize {
-        self.asks.max_capacity() - self.asks.capacity()
+    /// Returns the number of waiting requests.
+    pub(crate) fn queue_depth(&self) -> usize {
+        self.requests.max_capacity() - self.requests.capacity()
     }
 }
 
-/// Starts a process with more variables, and returns the socket to it. `failed` is told why it has ended.
-pub(crate) fn spawn(
+/// Starts a process with extra environment variables, and returns its socket. The exit reason goes
+/// to `failure_sender`.
+pub(crate) fn spawn_handler(
     exec: &ExecPlan,
-    number: usize,
+    index: usize,
     mut variables: Vec<(&'static str, String)>,
-    failed: &mpsc::Sender<ServeError>,
+    failure_sender: &mpsc::Sender<ServeError>,
 ) -> io::Result<UnixStream> {
-    let (ours, theirs) = StdStream::pair()?;
-    ours.set_nonblocking(true)?;
-    // The process inherits it.
-    fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    let (parent_socket, child_socket) = StdStream::pair()?;
+    parent_socket.set_nonblocking(true)?;
+    // Clear close-on-exec so that the child inherits the socket.
+    fcntl(&child_socket, FcntlArg::F_SETFD(FdFlag::empty()))?;
+
     let mut exec = exec.clone();
-    if exec.module_name() != Some(python::hub::ENGINE) {
+    if exec.module_name() != Some(python::hub::ENGINE_MODULE) {
         exec.argv = ["python3", "-u", "-c", python::script("handler.py")].map(String::from).into();
     }
-    // They must not share these folders.
+    // Each process needs its own folders.
     if let Some(opt_ml) = &mut exec.opt_ml {
-        opt_ml.folder += &format!("/{number}");
-        opt_ml.changes += &format!("/{number}");
+        opt_ml.folder += &format!("/{index}");
+        opt_ml.changes += &format!("/{index}");
     }
-    variables.push((SOCKET, theirs.as_raw_fd().to_string()));
-    let wait = program::run(exec, variables, failed.clone());
-    // The process ends with the thread that has started it, so this thread waits.
-    std::thread::Builder::new().name(format!("handler-{number}")).spawn(move || {
-        let _theirs = theirs;
-        wait();
+
+    variables.push((SOCKET_VARIABLE, child_socket.as_raw_fd().to_string()));
+    let run_process = program::process_runner(exec, variables, failure_sender.clone());
+    // The process dies with the thread that spawned it, so a dedicated thread waits for it.
+    std::thread::Builder::new().name(format!("handler-{index}")).spawn(move || {
+        let _child_socket = child_socket;
+        run_process();
     })?;
-    UnixStream::from_std(ours)
+    UnixStream::from_std(parent_socket)
 }
 
 /// Sends a new process the sources of the package that it imports.
 pub(crate) async fn send_modules(socket: &mut UnixStream) -> io::Result<()> {
-    let modules: BTreeMap<&str, &str> = python::below("").collect();
-    socket.write_all(&message(&modules)?).await
+    let modules: BTreeMap<&str, &str> = python::files_under("").collect();
+    socket.write_all(&encode_message(&modules)?).await
 }
 
-/// A message without its bodies.
-pub(crate) fn message(head: &impl Serialize) -> io::Result<Vec<u8>> {
+/// Encodes a message head as length-prefixed JSON. The caller appends any bodies.
+pub(crate) fn encode_message(head: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut message = vec![0; 4];
     serde_json::to_writer(&mut message, head)?;
     let length = u32::try_from(message.len() - 4).unwrap_or(u32::MAX);
@@ -258,122 +284,141 @@ pub(crate) async fn read_head<T: DeserializeOwned>(
     socket: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
     let length = socket.read_u32_le().await?;
-    if length > HEAD_BYTES_MAX {
+    if length > MAX_HEAD_BYTES {
         return Err(io::Error::other("the head of a message is too long"));
     }
-    Ok(serde_json::from_slice(&read(socket, length as usize).await?)?)
+    Ok(serde_json::from_slice(&read_bytes(socket, length as usize).await?)?)
 }
 
-async fn read(socket: &mut (impl AsyncRead + Unpin), bytes: usize) -> io::Result<Vec<u8>> {
+async fn read_bytes(socket: &mut (impl AsyncRead + Unpin), bytes: usize) -> io::Result<Vec<u8>> {
     let mut body = vec![0; bytes];
     socket.read_exact(&mut body).await?;
     Ok(body)
 }
 
-/// Sends what waits to one process, and passes the answers on. It never waits for more requests: while the process
-/// computes, the next ones arrive.
-async fn feed(
+/// Sends queued requests to one process in batches. Never waits to fill a batch: the next requests
+/// accumulate while the process computes.
+async fn dispatch_batches(
     mut socket: Socket,
-    asks: &Mutex<mpsc::Receiver<Ask>>,
-    batch: usize,
-    metrics: &Metrics,
+    requests: &Mutex<mpsc::Receiver<HandlerRequest>>,
+    batch_size: usize,
+    metrics: &ServerMetrics,
 ) -> io::Result<()> {
     loop {
         let mut group = Vec::new();
-        if asks.lock().await.recv_many(&mut group, batch).await == 0 {
+        if requests.lock().await.recv_many(&mut group, batch_size).await == 0 {
             return Ok(());
         }
-        // Their callers have left.
-        group.retain(|ask| !ask.reply.is_closed());
-        let large: Vec<Ask> = group.extract_if(.., |ask| ask.head.is_streamed).collect();
-        for group in [group].into_iter().chain(large.into_iter().map(|ask| vec![ask])) {
+
+        // Drop requests whose clients have disconnected.
+        group.retain(|request| !request.reply.is_closed());
+        let streamed_requests: Vec<HandlerRequest> =
+            group.extract_if(.., |request| request.head.is_streamed).collect();
+        for group in
+            [group].into_iter().chain(streamed_requests.into_iter().map(|request| vec![request]))
+        {
             if !group.is_empty() {
-                metrics.batch(group.len());
-                exchange(&mut socket, group).await?;
+                metrics.record_batch(group.len());
+                run_batch(&mut socket, group).await?;
             }
         }
     }
 }
 
-/// Sends requests, and passes their answers on.
-async fn exchange(socket: &mut Socket, group: Vec<Ask>) -> io::Result<()> {
-    let mut message = message(&group.iter().map(|ask| &ask.head).collect::<Vec<_>>())?;
-    let mut waiting = Vec::with_capacity(group.len());
-    for Ask { body, reply, .. } in group {
+/// Sends a batch of requests and forwards the responses.
+async fn run_batch(socket: &mut Socket, group: Vec<HandlerRequest>) -> io::Result<()> {
+    let mut message =
+        encode_message(&group.iter().map(|request| &request.head).collect::<Vec<_>>())?;
+    let mut pending_replies = Vec::with_capacity(group.len());
+    for HandlerRequest { body, reply, .. } in group {
         match body {
-            Payload::Held(held) => {
-                message.extend(held.bytes);
-                waiting.push((reply, Some(held.share)));
+            Payload::Buffered(buffered) => {
+                message.extend(buffered.bytes);
+                pending_replies.push((reply, Some(buffered.permit)));
             }
             Payload::Streamed(body, bytes) => {
                 socket.write_all(&std::mem::take(&mut message)).await?;
-                upload(socket, body, bytes).await?;
-                waiting.push((reply, None));
+                stream_request_body(socket, body, bytes).await?;
+                pending_replies.push((reply, None));
             }
         }
     }
     socket.write_all(&message).await?;
     drop(message);
+
     let heads: Vec<ReplyHead> = read_head(socket).await?;
-    let (mut streams, is_alone) = (Vec::new(), waiting.len() == 1);
-    for ((reply, _share), head) in waiting.into_iter().zip(heads) {
-        let body = if head.has_parts {
-            // No answer must wait until another is read: the next container may read them in the other order.
-            let own = head.bytes.filter(|_| !is_alone).map_or(0, |bytes| (bytes >> 20) as usize);
-            let (parts, body) = mpsc::channel(PARTS_AHEAD + own);
-            streams.push(parts);
-            // The end must not look like that of a whole answer if the process ends.
-            Body::from_stream(whole(ReceiverStream::new(body)))
+    let mut chunk_senders = Vec::new();
+    let is_single_request = pending_replies.len() == 1;
+    for ((reply, _memory_permit), head) in pending_replies.into_iter().zip(heads) {
+        let body = if head.is_chunked {
+            // No response may block on another being read: the next container may read them in a
+            // different order.
+            let extra_capacity =
+                head.bytes.filter(|_| !is_single_request).map_or(0, |bytes| (bytes >> 20) as usize);
+            let (chunk_sender, body) = mpsc::channel(CHUNK_BUFFER_SIZE + extra_capacity);
+            chunk_senders.push(chunk_sender);
+            // If the process exits, the truncated response must not look complete.
+            Body::from_stream(fail_if_truncated(ReceiverStream::new(body)))
         } else {
-            read(socket, head.bytes.unwrap_or(0) as usize).await?.into()
+            read_bytes(socket, head.bytes.unwrap_or(0) as usize).await?.into()
         };
         // It does not matter if the caller has left.
         let _ = reply.send(head.into_response(body));
     }
-    for parts in streams {
-        pass_parts(socket, &parts).await?;
+
+    for chunk_sender in chunk_senders {
+        forward_chunks(socket, &chunk_sender).await?;
     }
     Ok(())
 }
 
-/// Writes a body as it arrives. If it breaks off, zeros take the place of the rest, and the handler ignores it.
-async fn upload(socket: &mut Socket, body: Body, bytes: u64) -> io::Result<()> {
-    let (mut chunks, mut left) = (body.into_data_stream(), bytes);
-    while left > 0
+/// Writes a body as it arrives. A truncated body is padded with zeros, and the handler is told to
+/// discard it.
+async fn stream_request_body(socket: &mut Socket, body: Body, bytes: u64) -> io::Result<()> {
+    let mut chunks = body.into_data_stream();
+    let mut remaining_bytes = bytes;
+    while remaining_bytes > 0
         && let Some(Ok(chunk)) = chunks.next().await
-        && chunk.len() as u64 <= left
+        && chunk.len() as u64 <= remaining_bytes
     {
         socket.write_all(&chunk).await?;
-        left -= chunk.len() as u64;
+        remaining_bytes -= chunk.len() as u64;
     }
-    tokio::io::copy(&mut tokio::io::repeat(0).take(left), socket).await?;
-    socket.write_u8(if left == 0 { GO_ON } else { GIVE_UP }).await
+
+    tokio::io::copy(&mut tokio::io::repeat(0).take(remaining_bytes), socket).await?;
+    socket.write_u8(if remaining_bytes == 0 { CONTINUE_SIGNAL } else { ABORT_SIGNAL }).await
 }
 
-/// A part of an answer, its good end (`None`), or why it has broken off.
-type Passed = Result<Option<Bytes>, String>;
+/// A response chunk, the normal end (`None`), or the error that cut the response short.
+type ChunkResult = Result<Option<Bytes>, String>;
 
-/// Passes the parts of an answer on, until it ends or its caller leaves.
-async fn pass_parts(socket: &mut Socket, parts: &mpsc::Sender<Passed>) -> io::Result<()> {
+/// Forwards a response's chunks until it finishes or its client disconnects.
+async fn forward_chunks(
+    socket: &mut Socket,
+    chunk_sender: &mpsc::Sender<ChunkResult>,
+) -> io::Result<()> {
     loop {
         match read_head(socket).await? {
-            Part::Bytes(bytes) => {
-                let part = read(socket, bytes).await?;
-                let is_read = parts.send(Ok(Some(part.into()))).await.is_ok();
-                socket.write_u8(if is_read { GO_ON } else { GIVE_UP }).await?;
+            ChunkHead::Bytes(bytes) => {
+                let chunk = read_bytes(socket, bytes).await?;
+                let is_delivered = chunk_sender.send(Ok(Some(chunk.into()))).await.is_ok();
+                socket.write_u8(if is_delivered { CONTINUE_SIGNAL } else { ABORT_SIGNAL }).await?;
             }
-            Part::End(error) => {
-                let _ = parts.send(error.map_or(Ok(None), Err)).await;
+            ChunkHead::End(error) => {
+                let _ = chunk_sender.send(error.map_or(Ok(None), Err)).await;
                 return Ok(());
             }
         }
     }
 }
 
-/// The parts of an answer, with an error if they stop before their end.
-fn whole(passed: ReceiverStream<Passed>) -> impl futures::Stream<Item = Result<Bytes, String>> {
-    let lost = futures::stream::iter([Err("the process of the model has ended".to_owned())]);
-    tokio_stream::StreamExt::map_while(passed.chain(lost), Result::transpose)
+/// Yields the chunks, followed by an error if they stop before the end marker.
+fn fail_if_truncated(
+    chunks: ReceiverStream<ChunkResult>,
+) -> impl futures::Stream<Item = Result<Bytes, String>> {
+    let truncation_error =
+        futures::stream::iter([Err("the process of the model has ended".to_owned())]);
+    tokio_stream::StreamExt::map_while(chunks.chain(truncation_error), Result::transpose)
 }
 
 impl ReplyHead {
@@ -381,20 +426,22 @@ impl ReplyHead {
         let mut response = Response::new(body);
         *response.status_mut() =
             StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let texts = [
+
+        let header_values = [
             (header::CONTENT_TYPE, Some(self.content_type)),
-            (ATTRIBUTES, self.attributes),
-            (NOTES, self.notes),
-            (UNKNOWN, self.unknown_categories),
+            (CUSTOM_ATTRIBUTES_HEADER, self.attributes),
+            (NOTES_HEADER, self.notes),
+            (UNKNOWN_CATEGORIES_HEADER, self.unknown_categories),
         ];
-        for (name, text) in texts {
+        for (name, text) in header_values {
             if let Some(value) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
                 response.headers_mut().insert(name, value);
             }
         }
-        if let Some(bytes) = self.bytes.filter(|_| self.has_parts) {
+        if let Some(bytes) = self.bytes.filter(|_| self.is_chunked) {
             response.headers_mut().insert(header::CONTENT_LENGTH, bytes.into());
         }
+
         response
     }
 }

@@ -1,15 +1,16 @@
-//! Hosts trained models: loads one, batches requests, answers over HTTP.
+//! Hosts trained models: loads one, batches requests and serves it over HTTP.
 //!
-//! It trains nothing and knows nothing of jobs; an endpoint of the cluster is this server started
-//! by a worker. In a batch transform, the same server gets its requests from files.
+//! This crate does no training and knows nothing of jobs. A cluster endpoint is this server,
+//! started by a worker. In a batch transform, the same server reads its requests from files.
 //!
-//! A program, a built-in model, a chain of models and many models under a prefix all implement the interface in `container.rs`.
-//! For many models, one Python forks a process for each, so that its memory returns, and the gateway hashes a model's name to a
-//! replica. Replicas report histograms, so that percentiles can be merged.
+//! User programs, built-in models, container chains and multi-model endpoints all implement the
+//! trait in `container.rs`. On a multi-model endpoint, one Python process forks a child per model,
+//! so unloading frees its memory, and the gateway hashes the model's name to pick a replica.
+//! Replicas report histograms, so that percentiles can be merged.
 
 #![forbid(unsafe_code)]
 
-mod answer;
+mod async_inference;
 mod capture;
 mod chain;
 mod compute;
@@ -18,42 +19,42 @@ mod container_server;
 mod content;
 mod dialect;
 mod document;
-mod edge;
+mod endpoint_middleware;
 mod engine;
 mod error;
-mod example;
-mod front;
+mod frontend;
+mod generation;
+mod generation_jobs;
 mod gpu;
 mod handlers;
 mod local;
-mod many;
 mod metrics;
 mod model;
-mod network;
+mod multi_model;
+mod onnx_runtime;
 mod openai;
 mod program;
 mod proxy;
 mod queue;
-mod queued;
 mod remarks;
 mod replica;
 mod request;
+mod request_fields;
+mod response_format;
 mod rows;
 mod server;
-mod settings;
+mod smoke_test;
 mod start;
-mod texts;
 mod transform;
 mod triton;
-mod writing;
 
-pub use answer::AnswerForm;
-pub use dialect::Dialect;
+pub use dialect::ApiDialect;
 pub use error::ServeError;
 pub use gpu::open_gpu;
 pub use local::ProgramServer;
 pub use model::{DESCRIPTOR_FILE, LoadedModel, ModelFiles, read_descriptor};
-pub use remarks::remarks_of;
+pub use remarks::parse_remarks;
 pub use replica::run_replica;
-pub use request::{Body, BodyError, parse_body};
-pub use server::{Server, ServerOptions};
+pub use request::{BodyError, ParsedBody, parse_body};
+pub use response_format::ResponseFormat;
+pub use server::{ModelServer, ServerOptions};

@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 
 use api::config::StoreSection;
 use api::exec::ModelPlans;
-use api::protocol::events::ModelFact;
-use api::spec::serving::Serving;
+use api::protocol::events::ModelArtifact;
+use api::spec::serving::ServingOptions;
 use cuda::Gpu;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::Around;
+use crate::container::ReplicaContext;
 use crate::container_server::ContainerServer;
 use crate::error::ServeError;
-use crate::front::Front;
+use crate::frontend::Frontend;
 use crate::server::ServerOptions;
 
-/// A model that is ready, with the same server as in a replica.
+/// A ready model, behind the same server that a replica uses.
 pub struct ProgramServer(ContainerServer);
 
 impl std::fmt::Debug for ProgramServer {
@@ -25,32 +25,34 @@ impl std::fmt::Debug for ProgramServer {
 }
 
 impl ProgramServer {
-    /// Starts the programs. `exec`: what `cluster exec` reads. `store` and `gpu` are for containers of built-in algorithms.
+    /// Starts the model's processes from their `cluster exec` plans. `store` and `gpu` are for
+    /// containers of built-in algorithms.
     ///
     /// # Errors
     /// If the port is taken, or the model cannot be loaded.
     pub async fn start(
-        ServerOptions { listen, section }: ServerOptions,
-        model: (&ModelFact, ModelPlans),
+        ServerOptions { listen, config }: ServerOptions,
+        model: (&ModelArtifact, ModelPlans),
         store: StoreSection,
         gpu: Option<Gpu>,
     ) -> Result<Self, ServeError> {
-        let front = Front::bind(listen, &section).await?;
-        let (failed, ended) = tokio::sync::mpsc::channel(1);
-        let (serving, metrics) = (Serving::default(), front.metrics.clone());
-        let around = Around { section, serving, store, metrics, gpu, failed };
-        ContainerServer::start(front, model, around, ended).await.map(Self)
+        let frontend = Frontend::bind(listen, &config).await?;
+        let (failure_sender, failure_receiver) = tokio::sync::mpsc::channel(1);
+        let serving = ServingOptions::default();
+        let metrics = frontend.metrics.clone();
+        let context = ReplicaContext { config, serving, store, metrics, gpu, failure_sender };
+        ContainerServer::start(frontend, model, context, failure_receiver).await.map(Self)
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
         self.0.address()
     }
 
-    /// Answers until `shutdown`.
+    /// Serves until `shutdown`.
     ///
     /// # Errors
-    /// If a program ends.
+    /// Fails if one of the model's processes exits.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), ServeError> {
         self.0.run(shutdown).await
     }

@@ -1,4 +1,4 @@
-//! OpenAI's API, which many programs speak. It is a translation of requests and answers.
+//! Translates requests and responses to and from the OpenAI API.
 
 pub(crate) mod chat;
 pub(crate) mod completions;
@@ -6,7 +6,7 @@ mod envelope;
 pub(crate) mod format;
 pub(crate) mod models;
 #[cfg(test)]
-mod recited;
+mod scripted_tests;
 #[cfg(test)]
 mod tests;
 mod tools;

@@ -1,4 +1,4 @@
-//! A model that a program of the user serves: Python functions, or a server of its own.
+//! Serves a model through user code: either Python handler functions or the user's own HTTP server.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use api::exec::{ExecPlan, Replica};
+use api::exec::{ExecPlan, ReplicaSettings};
 use api::lock;
 use api::spec::command::PING_VARIABLE;
 use axum::body::Body;
@@ -16,104 +16,115 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::future::BoxFuture;
-use gateway::{CONTAINER_HEADER, FAULT_HEADER, refuse};
+use gateway::{CONTAINER_HEADER, REJECTION_HEADER, reject};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::container::{Around, Container, Payload, Preferences};
+use crate::container::{BatchPreferences, Container, Payload, ReplicaContext};
 use crate::error::ServeError;
-use crate::handlers::{Handlers, SOCKET};
-use crate::openai::models::Models;
-use crate::proxy::Proxy;
+use crate::handlers::{HandlerPool, SOCKET_VARIABLE};
+use crate::openai::models::ModelList;
+use crate::proxy::ContainerClient;
 use crate::server::{CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH};
 
-/// The number of processes that answer requests, as for SageMaker's containers.
+/// Sets the number of handler processes, as in SageMaker's containers.
 const WORKERS_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
-/// Tells a handler that a request is one of OpenAI's API.
+/// Marks a request to a handler as an OpenAI embeddings request.
 const EMBEDDINGS_TYPE: HeaderValue = HeaderValue::from_static("application/x-openai-embeddings");
-/// How long it may take to notice that a program has ended.
-const ENDING: Duration = Duration::from_secs(2);
-/// How long the last lines of a program may take to reach the log. Its children can keep the pipe open.
-const LAST_LINES: Duration = Duration::from_millis(200);
-/// A longer line of a container is divided.
-const LINE_BYTES_MAX: u64 = 64 << 10;
+/// How long it can take to notice that the process has exited.
+const EXIT_DETECTION_DELAY: Duration = Duration::from_secs(2);
+/// How long to wait for an exited process's remaining output. Its children can hold the pipe open.
+const LOG_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// Longer log lines are split.
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
-/// The programs that the broker has started. This process cannot see the broker, nor find them as its children.
-pub(crate) static BROKERED: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+/// Processes started by the broker, a helper that acts for this sandboxed replica. They are not
+/// children of this process, and the broker is invisible to it.
+pub(crate) static BROKERED_PIDS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
-/// A program that is ready.
-pub(crate) enum Program {
-    Handlers(Handlers),
-    Http(Proxy),
+/// User code that is ready for requests.
+pub(crate) enum UserProgram {
+    Handlers(HandlerPool),
+    Http(ContainerClient),
 }
 
-/// The number in a variable of a program. `exec`: what `cluster exec` reads.
-pub(crate) fn number(exec: &ExecPlan, name: &str) -> Option<u64> {
+/// Reads a number from the plan's environment, or else from this process's.
+pub(crate) fn numeric_variable(exec: &ExecPlan, name: &str) -> Option<u64> {
     exec.environment.get(name).cloned().or(std::env::var(name).ok())?.parse().ok()
 }
 
-/// Whether a program answers HTTP requests itself.
+/// Returns whether the program serves HTTP itself.
 pub(crate) fn is_server(exec: &ExecPlan) -> bool {
-    let is_ours = python::hub::is_module(exec.module_name());
-    exec.container.is_some() || (!exec.argv.is_empty() && !is_ours)
+    let is_built_in_module = python::hub::is_hub_module(exec.module_name());
+    exec.container.is_some() || (!exec.argv.is_empty() && !is_built_in_module)
 }
 
-impl Program {
-    /// Starts it, and waits until it is ready. `exec`: what `cluster exec` reads.
-    pub(crate) async fn start(mut exec: ExecPlan, around: &Around) -> Result<Self, ServeError> {
-        let unusable = |error: io::Error| ServeError::Server(format!("a pipe: {error}"));
-        let (theirs, mut started) = pipe::pipe().map_err(unusable)?;
-        // `cluster exec` inherits it.
-        fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))
-            .map_err(|error| unusable(error.into()))?;
+impl UserProgram {
+    /// Starts the program from its `cluster exec` plan, and waits until it is ready.
+    pub(crate) async fn start(
+        mut exec: ExecPlan,
+        context: &ReplicaContext,
+    ) -> Result<Self, ServeError> {
+        let pipe_error = |error: io::Error| ServeError::Server(format!("a pipe: {error}"));
+        let (child_pipe, mut startup_pipe) = pipe::pipe().map_err(pipe_error)?;
+        // Clear close-on-exec so that `cluster exec` inherits the pipe.
+        fcntl(&child_pipe, FcntlArg::F_SETFD(FdFlag::empty()))
+            .map_err(|error| pipe_error(error.into()))?;
+
         let is_server = is_server(&exec);
-        exec.replica = Some(Replica { pipe: theirs.as_raw_fd(), is_server });
-        let seconds = number(&exec, PING_VARIABLE);
-        let (tell_port, port) = oneshot::channel();
-        // The time for the model, the image and the packages does not count.
-        let overdue = async {
-            let _ = tell_port.send(started.read_u16().await);
+        exec.replica = Some(ReplicaSettings { pipe: child_pipe.as_raw_fd(), is_server });
+
+        let seconds = numeric_variable(&exec, PING_VARIABLE);
+        let (port_sender, port) = oneshot::channel();
+        // The timeout starts only after the model, image and packages have been fetched.
+        let startup_timeout = async {
+            let _ = port_sender.send(startup_pipe.read_u16().await);
             match seconds {
                 Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
                 None => std::future::pending().await,
             }
         };
+
         let mut problem = "the model is still being loaded".to_owned();
-        let ready = async {
+        let startup = async {
             if !is_server {
-                let workers = number(&exec, WORKERS_VARIABLE).unwrap_or(1).max(1);
-                return Handlers::start(&exec, workers as usize, around).await.map(Self::Handlers);
+                let workers = numeric_variable(&exec, WORKERS_VARIABLE).unwrap_or(1).max(1);
+                return HandlerPool::start(&exec, workers as usize, context)
+                    .await
+                    .map(Self::Handlers);
             }
-            if around.serving.batch_max.is_some() {
+
+            if context.serving.batch_max.is_some() {
                 eprintln!("cluster: the program is a server, so --batch-max has no effect on it");
             }
-            std::thread::spawn(run(exec, Vec::new(), around.failed.clone()));
+            std::thread::spawn(process_runner(exec, Vec::new(), context.failure_sender.clone()));
             let port = port.await.map_err(io::Error::other).flatten();
-            let proxy = Proxy::new(port.map_err(unusable)?);
-            proxy.wait(seconds.is_some(), &mut problem).await;
+            let proxy = ContainerClient::new(port.map_err(pipe_error)?);
+            proxy.wait_until_healthy(seconds.is_some(), &mut problem).await;
             Ok(Self::Http(proxy))
         };
+
         tokio::select! {
-            ready = ready => return ready,
-            () = overdue => {}
+            startup = startup => return startup,
+            () = startup_timeout => {}
         }
         Err(ServeError::Unhealthy { seconds: seconds.unwrap_or_default(), problem })
     }
 }
 
-impl Container for Program {
-    fn answer(&self, mut head: Parts, body: Payload) -> BoxFuture<'_, Response> {
+impl Container for UserProgram {
+    fn invoke(&self, mut head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         match self {
             Self::Handlers(handlers) => Box::pin(async move {
                 if head.uri.path() == EMBEDDINGS_PATH {
                     head.headers.insert(header::CONTENT_TYPE, EMBEDDINGS_TYPE);
                 }
-                match handlers.ask(&head.headers, body).await {
-                    Some(answer) => answer,
-                    // The process has ended, and so does this one.
+                match handlers.invoke(&head.headers, body).await {
+                    Some(response) => response,
+                    // The handler has exited, so this process is about to exit too.
                     None => std::future::pending().await,
                 }
             }),
@@ -121,15 +132,17 @@ impl Container for Program {
         }
     }
 
-    fn preferences(&self) -> BoxFuture<'_, Preferences> {
+    fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
         Box::pin(async move {
             match self {
-                Self::Http(proxy) => Preferences::of_container(&proxy.execution_parameters().await),
-                // The next request waits when a process has answered.
-                Self::Handlers(handlers) => Preferences {
-                    concurrency: Some(2 * handlers.count() as u32),
+                Self::Http(proxy) => {
+                    BatchPreferences::from_execution_parameters(&proxy.execution_parameters().await)
+                }
+                // Two per process, so that the next request is already queued when one finishes.
+                Self::Handlers(handlers) => BatchPreferences {
+                    concurrency: Some(2 * handlers.process_count() as u32),
                     reads_header: handlers.reads_header,
-                    ..Preferences::default()
+                    ..BatchPreferences::default()
                 },
             }
         })
@@ -144,135 +157,157 @@ impl Container for Program {
         })
     }
 
-    fn models(&self, path: &str) -> Option<Models> {
-        let embeds = matches!(self, Self::Handlers(handlers) if handlers.embeds);
-        (embeds && ![CHAT_PATH, COMPLETIONS_PATH].contains(&path)).then(|| Models::one(None, false))
+    fn openai_models(&self, path: &str) -> Option<ModelList> {
+        let serves_embeddings =
+            matches!(self, Self::Handlers(handlers) if handlers.serves_embeddings);
+        (serves_embeddings && ![CHAT_PATH, COMPLETIONS_PATH].contains(&path))
+            .then(|| ModelList::single(None, false))
     }
 
-    fn depth(&self) -> usize {
+    fn queue_depth(&self) -> usize {
         match self {
-            Self::Handlers(handlers) => handlers.depth(),
+            Self::Handlers(handlers) => handlers.queue_depth(),
             Self::Http(_) => 0,
         }
     }
 }
 
-/// Passes a request to a server, and its answer back as it arrives.
-pub(crate) async fn forward(proxy: &Proxy, mut head: Parts, body: Payload) -> Response {
-    let (bytes, body, _share) = match body {
-        Payload::Held(held) => (held.bytes.len() as u64, Body::from(held.bytes), Some(held.share)),
+/// Forwards a request to a model server, and streams its response back.
+pub(crate) async fn forward(proxy: &ContainerClient, mut head: Parts, body: Payload) -> Response {
+    let (bytes, body, _memory_permit) = match body {
+        Payload::Buffered(buffered) => {
+            (buffered.bytes.len() as u64, Body::from(buffered.bytes), Some(buffered.permit))
+        }
         Payload::Streamed(body, bytes) => (bytes, body, None),
     };
-    // The body is decompressed, or the answer of another container.
+
+    // The original headers are stale: the body has been decompressed, or comes from another
+    // container.
     gateway::drop_hop_headers(&mut head.headers);
     head.headers.remove(header::CONTENT_ENCODING);
     head.headers.insert(header::CONTENT_LENGTH, bytes.into());
+
     match proxy.send(Request::from_parts(head, body)).await {
-        Ok(mut answer) => {
-            for own in [FAULT_HEADER, CONTAINER_HEADER] {
-                answer.headers_mut().remove(own);
+        Ok(mut response) => {
+            for reserved_header in [REJECTION_HEADER, CONTAINER_HEADER] {
+                response.headers_mut().remove(reserved_header);
             }
-            answer
+            response
         }
         Err(error) => {
-            // If the program has ended, this process ends before.
-            tokio::time::sleep(ENDING).await;
-            refuse(StatusCode::BAD_GATEWAY, &format!("the program has not answered: {error}"))
+            // If the server has exited, this process exits during the sleep and sends no response.
+            tokio::time::sleep(EXIT_DETECTION_DELAY).await;
+            reject(StatusCode::BAD_GATEWAY, &format!("the program has not answered: {error}"))
         }
     }
 }
 
-/// Runs `cluster exec` until it ends, and says how.
-pub(crate) fn run(
+/// Returns a blocking closure that runs `cluster exec` and reports how it exited.
+pub(crate) fn process_runner(
     exec: ExecPlan,
     variables: Vec<(&'static str, String)>,
-    failed: mpsc::Sender<ServeError>,
+    failure_sender: mpsc::Sender<ServeError>,
 ) -> impl FnOnce() {
     move || {
-        let ended = || {
+        let run_to_exit = || {
             if store::broker::is_installed() {
-                return run_by_broker(&exec, variables);
+                return run_via_broker(&exec, variables);
             }
-            // With a confinement, it sets them itself when it no longer has the rights of the worker.
-            let own = exec.confinement.is_none().then_some(&exec.environment);
-            let own = own.into_iter().flatten();
+
+            // When confined, `cluster exec` sets these itself after dropping the worker's
+            // permissions.
+            let plan_variables = exec.confinement.is_none().then_some(&exec.environment);
+            let plan_variables = plan_variables.into_iter().flatten();
             let mut command = Command::new(std::env::current_exe()?);
-            command.arg("exec").envs(own).envs(variables).stdin(Stdio::piped());
-            // `cluster exec` adds the switches of telemetry.
-            command.envs(api::outside::variables(|_| true));
-            let (copying, copied) = std::sync::mpsc::channel::<()>();
-            let mut out: Box<dyn Write + Send> = Box::new(io::stdout());
+            command.arg("exec").envs(plan_variables).envs(variables).stdin(Stdio::piped());
+            // `cluster exec` adds the telemetry variables.
+            command.envs(api::offline::child_env(|_| true));
+
+            let (log_guard, logs_drained) = std::sync::mpsc::channel::<()>();
+            let mut output: Box<dyn Write + Send> = Box::new(io::stdout());
             if exec.is_standalone {
-                // The standard output is for the answer, and Ctrl-C for this process, which lets requests finish.
-                out = Box::new(io::stderr());
+                // Reserve stdout for the response, and Ctrl-C for this process, which lets requests
+                // finish.
+                output = Box::new(io::stderr());
                 command.stdout(io::stderr()).process_group(0);
             }
             if let Some(label) = exec.label.as_deref() {
-                command.stdout(labelled(label, out, copying.clone())?);
-                command.stderr(labelled(label, io::stderr(), copying.clone())?);
+                command.stdout(prefixed_log_pipe(label, output, log_guard.clone())?);
+                command.stderr(prefixed_log_pipe(label, io::stderr(), log_guard.clone())?);
             }
+
             let mut child = command.spawn()?;
-            drop((command, copying));
+            drop((command, log_guard));
             if let Some(mut input) = child.stdin.take() {
                 input.write_all(&serde_json::to_vec(&exec)?)?;
             }
+
             let status = child.wait();
-            let _ = copied.recv_timeout(LAST_LINES);
+            let _ = logs_drained.recv_timeout(LOG_DRAIN_TIMEOUT);
             status.map(|status| status.to_string())
         };
-        let text = match ended() {
+
+        let message = match run_to_exit() {
             Ok(status) => format!("it has ended ({status}); its logs say more"),
             Err(error) => format!("it cannot be started: {error}"),
         };
-        // Nobody is there any more if the server has stopped.
-        let _ = failed.blocking_send(ServeError::Program(text));
+        // The receiver is gone if the server has stopped.
+        let _ = failure_sender.blocking_send(ServeError::Program(message));
     }
 }
 
-/// The same in a confined replica, which has no right to start a program in its own view of the files.
-fn run_by_broker(exec: &ExecPlan, variables: Vec<(&'static str, String)>) -> io::Result<String> {
-    let (copying, copied) = std::sync::mpsc::channel::<()>();
+/// Runs the plan through the broker, because a confined replica may not give a process its own
+/// filesystem view.
+fn run_via_broker(exec: &ExecPlan, variables: Vec<(&'static str, String)>) -> io::Result<String> {
+    let (log_guard, logs_drained) = std::sync::mpsc::channel::<()>();
     let pipes = match exec.label.as_deref() {
         Some(label) => vec![
-            labelled(label, io::stdout(), copying.clone())?,
-            labelled(label, io::stderr(), copying.clone())?,
+            prefixed_log_pipe(label, io::stdout(), log_guard.clone())?,
+            prefixed_log_pipe(label, io::stderr(), log_guard.clone())?,
         ],
         None => Vec::new(),
     };
-    let mut files = Vec::from_iter(pipes.iter().map(AsRawFd::as_raw_fd));
-    if files.is_empty() {
-        files.extend([io::stdout().as_raw_fd(), io::stderr().as_raw_fd()]);
+
+    let mut descriptors = Vec::from_iter(pipes.iter().map(AsRawFd::as_raw_fd));
+    if descriptors.is_empty() {
+        descriptors.extend([io::stdout().as_raw_fd(), io::stderr().as_raw_fd()]);
     }
-    files.extend(exec.replica.as_ref().map(|replica| replica.pipe));
-    let socket = variables.iter().find(|(name, _)| *name == SOCKET);
-    files.extend(socket.and_then(|(_, number)| number.parse::<RawFd>().ok()));
+    descriptors.extend(exec.replica.as_ref().map(|replica| replica.pipe));
+    let socket = variables.iter().find(|(name, _)| *name == SOCKET_VARIABLE);
+    descriptors.extend(socket.and_then(|(_, descriptor)| descriptor.parse::<RawFd>().ok()));
+
     let variables = variables.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
-    let request = store::broker::Request::Start { exec: Box::new(exec.clone()), variables };
-    let started = store::broker::ask(&request, &files)?;
-    drop((pipes, copying));
-    lock(&BROKERED).extend(started.value.as_u64().map(|id| id as u32));
-    let status = started.file.map(io::read_to_string).transpose()?;
-    let _ = copied.recv_timeout(LAST_LINES);
+    let request = store::broker::BrokerRequest::Start { exec: Box::new(exec.clone()), variables };
+    let reply = store::broker::send_request(&request, &descriptors)?;
+    drop((pipes, log_guard));
+    lock(&BROKERED_PIDS).extend(reply.value.as_u64().map(|id| id as u32));
+
+    let status = reply.file.map(io::read_to_string).transpose()?;
+    let _ = logs_drained.recv_timeout(LOG_DRAIN_TIMEOUT);
     Ok(status.unwrap_or_default())
 }
 
-/// A pipe whose lines go to `log` behind a label. `open` is dropped after the last one.
-fn labelled(
+/// Creates a pipe whose lines go to `log`, prefixed with `label`. `guard` is dropped after the last
+/// line.
+fn prefixed_log_pipe(
     label: &str,
     mut log: impl Write + Send + 'static,
-    open: impl Send + 'static,
+    guard: impl Send + 'static,
 ) -> io::Result<io::PipeWriter> {
     let (reader, writer) = io::pipe()?;
     let mut line = format!("[{label}] ").into_bytes();
+
     std::thread::Builder::new().name("output".into()).spawn(move || {
-        let (mut reader, start, _open) = (BufReader::new(reader), line.len(), open);
-        while let Ok(1..) = reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+        let mut reader = BufReader::new(reader);
+        let prefix_length = line.len();
+        let _guard = guard;
+        while let Ok(1..) = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
             if !line.ends_with(b"\n") {
                 line.push(b'\n');
             }
-            // The program must go on, also without a log.
+            // Keep draining even if logging fails, so that the process never blocks.
             let _ = log.write_all(&line);
-            line.truncate(start);
+            line.truncate(prefix_length);
         }
     })?;
     Ok(writer)

@@ -1,16 +1,16 @@
-//! The bounded queue between connections and the one thread that computes.
+//! The bounded queue between connections and the single compute thread.
 //!
-//! A *job* is one body's requests on their way to answers. It waits here until some of its requests
-//! are computed, and then waits here again for the others, behind jobs that arrived meanwhile. So
-//! no body blocks the model. `compute` takes the jobs. Texts are tokenised first, on other threads,
-//! and then wait in the scheduler of the language model.
+//! A *job* holds the requests of one HTTP body. After each batch, an unfinished job goes to the
+//! back of the queue, so no body can monopolize the model. Text prompts are tokenized on other
+//! threads first, and then wait in the language model's scheduler.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use algorithms::{
-    Adapter, GenerateInput, Part, Predictor, Reader, Request, RequestError, Response, Written,
+    AdapterSelection, Completion, CompletionDelta, GenerateInput, InferenceRequest,
+    InferenceResponse, Predictor, RequestError, RequestPreprocessor,
 };
 use api::config::ServeSection;
 use api::lock;
@@ -18,405 +18,460 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::compute::Compute;
-use crate::metrics::Metrics;
-use crate::texts::{Caller, TextJob};
+use crate::compute::ComputeLoop;
+use crate::generation_jobs::{GenerationClient, GenerationJob};
+use crate::metrics::ServerMetrics;
 
-/// Bodies that are tokenised at once. More would take the processors from the model.
-const READERS_MAX: usize = 4;
+/// More would take CPUs away from the model.
+const MAX_CONCURRENT_TOKENIZATIONS: usize = 4;
 
-/// Why a job has no answers.
+/// Why a job produced no responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// The caller's mistake.
-    Mistake {
-        /// Which request of the body, from 0.
-        at: usize,
-        /// What is wrong with it.
+pub enum InferenceError {
+    /// The client sent an invalid request.
+    InvalidRequest {
+        /// The request's zero-based position in the body.
+        index: usize,
+        /// The validation error.
         error: RequestError,
     },
-    /// It names an adapter that has been removed; the text says so.
-    Removed(String),
+    /// The request names an adapter that has been removed. Holds the message.
+    AdapterRemoved(String),
     /// The model failed while it computed this job.
-    Broken,
-    /// Another engine failed on this job, and goes on; the text says why.
-    Failed(String),
+    ModelFailed,
+    /// An external engine failed on this job but is still running. Holds the message.
+    EngineFailed(String),
     /// The GPU failed or had too little memory for this job.
     Gpu(cuda::Error),
     /// The server stopped before the job's turn.
     Closed,
-    /// Too many jobs wait.
-    Full,
-    /// None of its texts has begun in this time.
-    Waited(Duration),
+    /// Too many jobs are waiting.
+    QueueFull,
+    /// None of the job's generations started within this time.
+    QueueTimeout(Duration),
 }
 
-/// Answers in the order of the requests, or why there are none.
-pub type Answer = Result<Vec<Response>, Refusal>;
+/// A job's responses, in request order.
+pub type JobResult = Result<Vec<InferenceResponse>, InferenceError>;
 
-/// A piece of streamed answers.
+/// An event in a stream of generations.
 #[derive(Debug)]
-pub enum Piece {
-    /// Some more of a text.
-    Part {
-        /// Which text of the body, from 0.
-        at: usize,
-        /// What is new.
-        part: Part,
+pub enum StreamEvent {
+    /// New output for one generation.
+    Chunk {
+        /// The generation's zero-based position in the body.
+        index: usize,
+        /// The output since the previous chunk.
+        part: CompletionDelta,
     },
-    /// The end of a text.
-    End {
-        /// Which text of the body, from 0.
-        at: usize,
-        /// All of it.
-        written: Written,
+    /// A generation has finished.
+    Finished {
+        /// The generation's zero-based position in the body.
+        index: usize,
+        /// The complete output.
+        completion: Completion,
     },
-    /// No more pieces come, for any text.
-    Failed(Refusal),
+    /// The job failed, and no more events follow.
+    Failed(InferenceError),
 }
 
-/// How the computing thread batches.
+/// Batching settings for the compute thread.
 #[derive(Clone, Debug)]
 pub struct QueueOptions {
-    /// Most requests computed together.
-    pub batch_max: usize,
+    /// The maximum number of requests computed together.
+    pub max_batch_size: usize,
     /// The other settings.
-    pub section: ServeSection,
+    pub config: ServeSection,
 }
 
 impl QueueOptions {
-    /// The model of a learner reads one body at a time.
-    pub fn of(section: &ServeSection, is_learned: bool) -> Self {
-        let batch_max = if is_learned { 1 } else { section.batch_max.max(1) as usize };
-        Self { batch_max, section: section.clone() }
+    /// Derives the options. A learner (an algorithm of the `learners` crate) handles one whole body
+    /// at a time.
+    pub fn from_config(config: &ServeSection, is_learner: bool) -> Self {
+        let max_batch_size = if is_learner { 1 } else { config.batch_max.max(1) as usize };
+        Self { max_batch_size, config: config.clone() }
     }
 }
 
-/// Hands requests to the computing thread, which ends when this is dropped and its texts are written.
-pub struct Queue {
-    shared: Arc<Shared>,
-    reader: Option<Arc<Reader>>,
-    reading: Arc<Semaphore>,
+/// Submits requests to the compute thread. Once this is dropped, the thread finishes its
+/// generations and exits.
+pub struct InferenceQueue {
+    shared: Arc<SharedQueue>,
+    reader: Option<Arc<RequestPreprocessor>>,
+    tokenizer_permits: Arc<Semaphore>,
 }
 
-impl Queue {
-    /// Starts the computing thread around a model.
+impl InferenceQueue {
+    /// Starts the compute thread for a model.
     pub fn start(
         mut predictor: Box<dyn Predictor>,
         options: QueueOptions,
-        metrics: Arc<Metrics>,
+        metrics: Arc<ServerMetrics>,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedQueue {
             state: Mutex::default(),
             changed: Condvar::new(),
-            queue_max: options.section.queue_max.max(1) as usize,
-            broken: CancellationToken::new(),
-            broken_reason: OnceLock::new(),
+            max_depth: options.config.queue_max.max(1) as usize,
+            failure_signal: CancellationToken::new(),
+            failure_reason: OnceLock::new(),
         });
-        let reader = predictor.writer().map(|writer| Arc::clone(writer.reader()));
-        let compute = Compute::new(predictor, Arc::clone(&shared), options, metrics);
+
+        let reader =
+            predictor.text_generator().map(|generator| Arc::clone(generator.preprocessor()));
+        let compute = ComputeLoop::new(predictor, Arc::clone(&shared), options, metrics);
         std::thread::Builder::new().name("predict".into()).spawn(move || compute.run())?;
-        Ok(Self { shared, reader, reading: Arc::new(Semaphore::new(READERS_MAX)) })
+        Ok(Self {
+            shared,
+            reader,
+            tokenizer_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_TOKENIZATIONS)),
+        })
     }
 
-    /// What a language model knows of tokens, templates and adapters.
-    pub fn reader(&self) -> Option<&Reader> {
+    /// Returns a language model's tokenizer, chat template and adapters.
+    pub fn reader(&self) -> Option<&RequestPreprocessor> {
         self.reader.as_deref()
     }
 
-    /// Computes requests, together with others. `share` is what their body holds of the byte
+    /// Computes requests, batched with others. `memory_permit` is their body's part of the byte
     /// budget. Dropping the future abandons the job.
-    pub async fn ask(&self, requests: Vec<Request>, share: OwnedSemaphorePermit) -> Answer {
-        let is_text = matches!(requests.first(), Some(Request::Generate(_)));
+    pub async fn predict(
+        &self,
+        requests: Vec<InferenceRequest>,
+        memory_permit: OwnedSemaphorePermit,
+    ) -> JobResult {
+        let is_text = matches!(requests.first(), Some(InferenceRequest::Generate(_)));
         let Some(reader) = self.reader.as_ref().filter(|_| is_text) else {
-            let (reply, answer) = oneshot::channel();
+            let (reply, result) = oneshot::channel();
             let requests = requests.into_iter();
-            let job = Job { requests, answers: Vec::new(), reply, _share: share };
-            self.shared.add(|state| state.arrived.push_back(job))?;
-            return answer.await.unwrap_or(Err(Refusal::Broken));
+            let job = InferenceJob {
+                requests,
+                responses: Vec::new(),
+                reply,
+                _memory_permit: memory_permit,
+            };
+            self.shared.try_push(|state| state.new_jobs.push_back(job))?;
+            return result.await.unwrap_or(Err(InferenceError::ModelFailed));
         };
-        let inputs = requests.into_iter().enumerate().map(|(at, request)| {
-            request.into_text().map_err(|error| Refusal::Mistake { at, error })
+
+        let inputs = requests.into_iter().enumerate().map(|(index, request)| {
+            request
+                .into_generate_input()
+                .map_err(|error| InferenceError::InvalidRequest { index, error })
         });
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
-        let mut answers = vec![None; inputs.len()];
-        let mut pieces = self.write(reader, inputs, false).await?;
-        while let Some(piece) = pieces.recv().await {
-            match piece {
-                Piece::Part { .. } => {}
-                Piece::End { at, written } => answers[at] = Some(Response::Text(written)),
-                Piece::Failed(refusal) => return Err(refusal),
+
+        let mut responses = vec![None; inputs.len()];
+        let mut events = self.submit_generation(reader, inputs, false).await?;
+        while let Some(event) = events.recv().await {
+            match event {
+                StreamEvent::Chunk { .. } => {}
+                StreamEvent::Finished { index, completion } => {
+                    responses[index] = Some(InferenceResponse::Text(completion))
+                }
+                StreamEvent::Failed(error) => return Err(error),
             }
         }
-        answers.into_iter().collect::<Option<_>>().ok_or(Refusal::Broken)
+
+        responses.into_iter().collect::<Option<_>>().ok_or(InferenceError::ModelFailed)
     }
 
-    /// Generates texts piece by piece. It returns when the first piece is there, so that a refusal
-    /// can still be a status. Dropping the future or the stream ends the generation.
+    /// Streams generations. Waits for the first event, so that a rejection can still set the HTTP
+    /// status. Dropping the future or the stream cancels them.
     pub async fn stream(
         &self,
         inputs: Vec<GenerateInput>,
-        share: OwnedSemaphorePermit,
-    ) -> Result<BoxStream<'static, Piece>, Refusal> {
+        memory_permit: OwnedSemaphorePermit,
+    ) -> Result<BoxStream<'static, StreamEvent>, InferenceError> {
         let Some(reader) = &self.reader else {
-            // The model says what it takes instead.
-            let refused = self.ask(inputs.into_iter().map(Request::Generate).collect(), share);
-            return Err(refused.await.err().unwrap_or(Refusal::Broken));
+            // Submit anyway, so that the model's error explains which inputs it accepts.
+            let prediction = self.predict(
+                inputs.into_iter().map(InferenceRequest::Generate).collect(),
+                memory_permit,
+            );
+            return Err(prediction.await.err().unwrap_or(InferenceError::ModelFailed));
         };
-        let mut pieces = self.write(reader, inputs, true).await?;
-        let first = match pieces.recv().await {
-            Some(Piece::Failed(refusal)) => return Err(refusal),
-            first => first.ok_or(Refusal::Broken)?,
+
+        let mut events = self.submit_generation(reader, inputs, true).await?;
+        let first = match events.recv().await {
+            Some(StreamEvent::Failed(error)) => return Err(error),
+            first => first.ok_or(InferenceError::ModelFailed)?,
         };
+
         let rest = stream::poll_fn(move |context| {
-            let _held = &share;
-            pieces.poll_recv(context)
+            let _memory_permit = &memory_permit;
+            events.poll_recv(context)
         });
         Ok(stream::iter([first]).chain(rest).boxed())
     }
 
-    async fn write(
+    async fn submit_generation(
         &self,
-        reader: &Arc<Reader>,
+        reader: &Arc<RequestPreprocessor>,
         inputs: Vec<GenerateInput>,
-        wants_parts: bool,
-    ) -> Result<mpsc::UnboundedReceiver<Piece>, Refusal> {
-        let removed = |input: &GenerateInput| match &input.adapter {
-            Adapter::Named(name) => reader.removed_adapter(name),
-            Adapter::Default => None,
+        is_streaming: bool,
+    ) -> Result<mpsc::UnboundedReceiver<StreamEvent>, InferenceError> {
+        let removal_message = |input: &GenerateInput| match &input.adapter {
+            AdapterSelection::Named(name) => reader.removed_adapter_message(name),
+            AdapterSelection::Default => None,
         };
-        if let Some(message) = inputs.iter().find_map(removed) {
-            return Err(Refusal::Removed(message));
+        if let Some(message) = inputs.iter().find_map(removal_message) {
+            return Err(InferenceError::AdapterRemoved(message));
         }
+
         let is_unlimited = inputs.iter().map(|input| input.is_unlimited).collect();
-        let (came, reader) = (Instant::now(), Arc::clone(reader));
-        let read = self.prepare(move || reader.read(inputs)).await?;
-        let drafts = read.map_err(|(at, error)| Refusal::Mistake { at, error })?;
-        let (pieces, receiver) = mpsc::unbounded_channel();
-        let caller = Caller { pieces, wants_parts, came, open: drafts.len(), is_unlimited };
-        if !drafts.is_empty() {
-            self.shared.add(|state| state.texts.push(TextJob { drafts, caller }))?;
+        let received_at = Instant::now();
+        let reader = Arc::clone(reader);
+        let tokenized = self.run_blocking(move || reader.prepare_requests(inputs)).await?;
+        let sequences =
+            tokenized.map_err(|(index, error)| InferenceError::InvalidRequest { index, error })?;
+
+        let (events, receiver) = mpsc::unbounded_channel();
+        let client = GenerationClient {
+            events,
+            is_streaming,
+            received_at,
+            unfinished_count: sequences.len(),
+            is_unlimited,
+        };
+        if !sequences.is_empty() {
+            self.shared.try_push(|state| {
+                state.generation_jobs.push(GenerationJob { sequences, client })
+            })?;
         }
         Ok(receiver)
     }
 
     /// Does slow work for a request on another thread, unless the queue is full anyway.
-    pub(crate) async fn prepare<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Refusal> {
-        self.shared.add(|_| ())?;
-        let turn = Arc::clone(&self.reading).acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+    ) -> Result<T, InferenceError> {
+        self.shared.try_push(|_| ())?;
+        let permit = Arc::clone(&self.tokenizer_permits).acquire_owned().await;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
             work()
         });
-        // The model is not harmed by a panic of its tokenizer.
-        done.await.map_err(|error| {
+
+        // A tokenizer panic leaves the model intact.
+        task.await.map_err(|error| {
             let error = RequestError::Invalid(format!("the request cannot be read: {error}"));
-            Refusal::Mistake { at: 0, error }
+            InferenceError::InvalidRequest { index: 0, error }
         })
     }
 
-    /// Jobs waiting now.
+    /// Returns the number of waiting jobs.
     pub fn depth(&self) -> usize {
         lock(&self.shared.state).depth()
     }
 
-    /// Cancelled when the model fails.
-    pub fn broken(&self) -> &CancellationToken {
-        &self.shared.broken
+    /// Returns a token that is cancelled when the model fails.
+    pub fn failure_signal(&self) -> &CancellationToken {
+        &self.shared.failure_signal
     }
 
-    /// How the model failed, if it did.
-    pub fn broken_reason(&self) -> Option<&str> {
-        self.shared.broken_reason.get().map(String::as_str)
+    /// Returns why the model failed, if it did.
+    pub fn failure_reason(&self) -> Option<&str> {
+        self.shared.failure_reason.get().map(String::as_str)
     }
 }
 
-impl Drop for Queue {
+impl Drop for InferenceQueue {
     fn drop(&mut self) {
         self.shared.close();
     }
 }
 
-/// One body's requests on their way to answers.
-pub(crate) struct Job {
-    requests: std::vec::IntoIter<Request>,
-    answers: Vec<Response>,
-    reply: oneshot::Sender<Answer>,
-    /// Given back when the job is dropped.
-    _share: OwnedSemaphorePermit,
+/// The requests of one HTTP body, and their responses so far.
+pub(crate) struct InferenceJob {
+    requests: std::vec::IntoIter<InferenceRequest>,
+    responses: Vec<InferenceResponse>,
+    reply: oneshot::Sender<JobResult>,
+    _memory_permit: OwnedSemaphorePermit,
 }
 
-impl Job {
-    /// Requests not yet taken, in order.
-    pub(crate) fn waiting(&self) -> &[Request] {
+impl InferenceJob {
+    /// Returns the requests not yet taken, in order.
+    pub(crate) fn pending_requests(&self) -> &[InferenceRequest] {
         self.requests.as_slice()
     }
 
     /// Takes the next requests.
-    pub(crate) fn take(&mut self, count: usize) -> impl Iterator<Item = Request> {
+    pub(crate) fn take_requests(&mut self, count: usize) -> impl Iterator<Item = InferenceRequest> {
         self.requests.by_ref().take(count)
     }
 
-    /// Whether the caller is gone.
+    /// Returns whether the client has disconnected.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.reply.is_closed()
     }
 
-    /// Adds the results of computed requests. Returns the job if it has more requests; the first
-    /// mistake ends it.
-    pub(crate) fn absorb(mut self, results: Vec<Result<Response, RequestError>>) -> Option<Self> {
+    /// Adds computed results. Returns the job if it has more requests. The first error fails the
+    /// whole job.
+    pub(crate) fn add_results(
+        mut self,
+        results: Vec<Result<InferenceResponse, RequestError>>,
+    ) -> Option<Self> {
         for result in results {
             match result {
-                Ok(answer) => self.answers.push(answer),
+                Ok(response) => self.responses.push(response),
                 Err(error) => {
-                    let at = self.answers.len();
-                    self.refuse(Refusal::Mistake { at, error });
+                    let index = self.responses.len();
+                    self.reject(InferenceError::InvalidRequest { index, error });
                     return None;
                 }
             }
         }
-        if !self.waiting().is_empty() {
+
+        if !self.pending_requests().is_empty() {
             return Some(self);
         }
-        let answers = std::mem::take(&mut self.answers);
-        self.finish(Ok(answers));
+        let responses = std::mem::take(&mut self.responses);
+        self.finish(Ok(responses));
         None
     }
 
-    /// Ends the job without answers.
-    pub(crate) fn refuse(self, refusal: Refusal) {
-        self.finish(Err(refusal));
+    pub(crate) fn reject(self, error: InferenceError) {
+        self.finish(Err(error));
     }
 
-    fn finish(self, answer: Answer) {
-        // If the receiver is gone, the answer is dropped.
-        let _ = self.reply.send(answer);
+    fn finish(self, result: JobResult) {
+        // The client may have disconnected.
+        let _ = self.reply.send(result);
     }
 }
 
-/// What connections and the computing thread share.
-pub(crate) struct Shared {
-    state: Mutex<State>,
-    /// Something arrived, or the queue closed.
+/// State shared by the connections and the compute thread.
+pub(crate) struct SharedQueue {
+    state: Mutex<QueueState>,
+    /// Notified when a job arrives or the queue closes.
     changed: Condvar,
-    queue_max: usize,
-    broken: CancellationToken,
-    broken_reason: OnceLock<String>,
+    max_depth: usize,
+    failure_signal: CancellationToken,
+    failure_reason: OnceLock<String>,
 }
 
 #[derive(Default)]
-struct State {
-    /// New jobs, which are not checked yet.
-    arrived: VecDeque<Job>,
-    /// Checked jobs, some of them partly computed, in the order in which they are computed.
-    ready: VecDeque<Job>,
-    /// Texts that the language model has not taken yet.
-    texts: Vec<TextJob>,
-    /// Jobs that it has taken, but not begun.
-    waiting_texts: usize,
-    closed: bool,
+struct QueueState {
+    /// Jobs that have not been validated yet.
+    new_jobs: VecDeque<InferenceJob>,
+    /// Validated jobs in processing order. Some are partly computed.
+    ready_jobs: VecDeque<InferenceJob>,
+    /// Jobs that the language model has not taken yet.
+    generation_jobs: Vec<GenerationJob>,
+    /// Jobs that the language model has taken but not started.
+    waiting_generations: usize,
+    is_closed: bool,
 }
 
-impl State {
+impl QueueState {
     fn depth(&self) -> usize {
-        self.arrived.len() + self.ready.len() + self.texts.len() + self.waiting_texts
+        self.new_jobs.len()
+            + self.ready_jobs.len()
+            + self.generation_jobs.len()
+            + self.waiting_generations
     }
 
-    fn forget_abandoned(&mut self) {
-        self.texts.retain(|job| !job.caller.pieces.is_closed());
-        self.arrived.retain(|job| !job.is_abandoned());
-        self.ready.retain(|job| !job.is_abandoned());
+    fn drop_abandoned(&mut self) {
+        self.generation_jobs.retain(|job| !job.client.events.is_closed());
+        self.new_jobs.retain(|job| !job.is_abandoned());
+        self.ready_jobs.retain(|job| !job.is_abandoned());
     }
 }
 
-impl Shared {
+impl SharedQueue {
     /// Calls `push` if there is room for a job.
-    fn add(&self, push: impl FnOnce(&mut State)) -> Result<(), Refusal> {
+    fn try_push(&self, push: impl FnOnce(&mut QueueState)) -> Result<(), InferenceError> {
         let mut state = lock(&self.state);
-        if state.closed {
-            return Err(Refusal::Closed);
+        if state.is_closed {
+            return Err(InferenceError::Closed);
         }
-        if state.depth() >= self.queue_max {
-            state.forget_abandoned();
+
+        if state.depth() >= self.max_depth {
+            state.drop_abandoned();
         }
-        if state.depth() >= self.queue_max {
-            return Err(Refusal::Full);
+        if state.depth() >= self.max_depth {
+            return Err(InferenceError::QueueFull);
         }
+
         push(&mut state);
         self.changed.notify_one();
         Ok(())
     }
 
     fn close(&self) {
-        lock(&self.state).closed = true;
+        lock(&self.state).is_closed = true;
         self.changed.notify_one();
     }
 
-    /// Waits for a job; false when the queue is closed.
-    pub(crate) fn wait(&self) -> bool {
-        let idle = |state: &mut State| state.depth() == 0 && !state.closed;
-        let state = self.changed.wait_while(lock(&self.state), idle);
-        !state.unwrap_or_else(PoisonError::into_inner).closed
+    /// Waits for a job. Returns false once the queue is closed.
+    pub(crate) fn wait_for_job(&self) -> bool {
+        let is_idle = |state: &mut QueueState| state.depth() == 0 && !state.is_closed;
+        let state = self.changed.wait_while(lock(&self.state), is_idle);
+        !state.unwrap_or_else(PoisonError::into_inner).is_closed
     }
 
-    /// Waits for an arrival until the deadline; whether there is one.
+    /// Waits for a new job until the deadline, and returns whether one arrived.
     pub(crate) fn wait_for_arrival(&self, deadline: Instant) -> bool {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let idle = |state: &mut State| state.arrived.is_empty() && !state.closed;
-        let waited = self.changed.wait_timeout_while(lock(&self.state), left, idle);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        !state.arrived.is_empty() && !state.closed
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let is_idle = |state: &mut QueueState| state.new_jobs.is_empty() && !state.is_closed;
+        let wait_result = self.changed.wait_timeout_while(lock(&self.state), remaining, is_idle);
+        let (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        !state.new_jobs.is_empty() && !state.is_closed
     }
 
-    /// The next new job.
-    pub(crate) fn next_arrived(&self) -> Option<Job> {
-        lock(&self.state).arrived.pop_front()
+    pub(crate) fn pop_new_job(&self) -> Option<InferenceJob> {
+        lock(&self.state).new_jobs.pop_front()
     }
 
-    /// The new texts. They count as waiting until [`Self::set_waiting_texts`].
-    pub(crate) fn take_texts(&self) -> Vec<TextJob> {
+    /// Takes the new generation jobs. They count as waiting until
+    /// [`Self::set_waiting_generations`].
+    pub(crate) fn take_generation_jobs(&self) -> Vec<GenerationJob> {
         let mut state = lock(&self.state);
-        state.waiting_texts += state.texts.len();
-        std::mem::take(&mut state.texts)
+        state.waiting_generations += state.generation_jobs.len();
+        std::mem::take(&mut state.generation_jobs)
     }
 
-    pub(crate) fn set_waiting_texts(&self, jobs: usize) {
-        lock(&self.state).waiting_texts = jobs;
+    pub(crate) fn set_waiting_generations(&self, jobs: usize) {
+        lock(&self.state).waiting_generations = jobs;
     }
 
-    /// Queues a job for computing. It had a place in the queue before, so the queue exceeds its
-    /// bound by the jobs of one batch at most.
-    pub(crate) fn ready(&self, job: Job) {
-        lock(&self.state).ready.push_back(job);
+    /// Requeues a job without checking the limit. It already had a slot, so the queue overshoots by
+    /// at most one batch.
+    pub(crate) fn push_ready(&self, job: InferenceJob) {
+        lock(&self.state).ready_jobs.push_back(job);
     }
 
-    /// Calls `work` with the checked jobs, without those whose caller has left.
-    pub(crate) fn with_ready<T>(&self, work: impl FnOnce(&mut VecDeque<Job>) -> T) -> T {
+    /// Calls `work` with the validated jobs, after dropping abandoned ones.
+    pub(crate) fn with_ready_jobs<T>(
+        &self,
+        work: impl FnOnce(&mut VecDeque<InferenceJob>) -> T,
+    ) -> T {
         let mut state = lock(&self.state);
-        state.ready.retain(|job| !job.is_abandoned());
-        work(&mut state.ready)
+        state.ready_jobs.retain(|job| !job.is_abandoned());
+        work(&mut state.ready_jobs)
     }
 
-    /// The model failed, and nothing more is computed. Waiting jobs must be refused after this.
-    pub(crate) fn set_broken(&self, reason: String) {
+    /// Records a model failure and closes the queue. The caller must then reject the waiting jobs.
+    pub(crate) fn mark_failed(&self, reason: String) {
         tracing::error!(reason, "the model failed");
-        let _ = self.broken_reason.set(reason);
+        let _ = self.failure_reason.set(reason);
         self.close();
-        self.broken.cancel();
+        self.failure_signal.cancel();
     }
 
-    /// Refuses all waiting jobs.
-    pub(crate) fn refuse_all(&self) {
+    /// Rejects all waiting jobs.
+    pub(crate) fn reject_all(&self) {
         self.close();
-        let jobs: Vec<Job> = {
+        let jobs: Vec<InferenceJob> = {
             let mut state = lock(&self.state);
-            let State { arrived, ready, .. } = &mut *state;
-            arrived.drain(..).chain(ready.drain(..)).collect()
+            let QueueState { new_jobs, ready_jobs, .. } = &mut *state;
+            new_jobs.drain(..).chain(ready_jobs.drain(..)).collect()
         };
-        jobs.into_iter().for_each(|job| job.refuse(Refusal::Closed));
-        self.take_texts().into_iter().for_each(|job| job.caller.refuse(Refusal::Closed));
+
+        jobs.into_iter().for_each(|job| job.reject(InferenceError::Closed));
+        self.take_generation_jobs()
+            .into_iter()
+            .for_each(|job| job.client.reject(InferenceError::Closed));
     }
 }

@@ -7,27 +7,27 @@ use std::time::Duration;
 use api::ExitClass;
 use api::config::{ServeSection, TlsSection};
 use api::exec::ModelPlans;
-use api::protocol::control::{Control, die_with_parent};
+use api::protocol::control::{ControlSocket, die_with_parent};
 use api::protocol::data_plane::DataPlane;
 use api::protocol::session::{Assignment, RankOrder, RankReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::capture::{Capture, Writer};
-use crate::container::Around;
+use crate::capture::{CaptureWriter, DataCapture};
+use crate::container::ReplicaContext;
 use crate::container_server::ContainerServer;
-use crate::edge::Targets;
+use crate::endpoint_middleware::SupportedTargets;
 use crate::error::ServeError;
-use crate::front::Front;
-use crate::server::Server;
-use crate::transform::{self, Transform};
-use crate::{example, gpu, model};
+use crate::frontend::Frontend;
+use crate::server::ModelServer;
+use crate::transform::{self, ShardTransformer};
+use crate::{gpu, model, smoke_test};
 
-/// The assignment is written before the replica is started; a slow host gets this long.
-const ASSIGNMENT_DEADLINE: Duration = Duration::from_secs(60);
+/// The assignment is written before the replica starts, so this only allows for a slow host.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a replica checks whether it was asked to stop.
-const STOP_POLL: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a replica reports its requests.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -36,212 +36,254 @@ pub fn run_replica() -> ExitCode {
     if let Err(error) = die_with_parent() {
         eprintln!("replica: {error}");
     }
-    let (control, orders) = match Control::from_stdin() {
+
+    let (control, commands) = match ControlSocket::from_stdin() {
         Ok(parts) => parts,
         Err(error) => {
             eprintln!("error: {error}");
             return ExitCode::from(ExitClass::Usage.code());
         }
     };
-    let assignment = match orders.next(ASSIGNMENT_DEADLINE) {
+    let assignment = match commands.next(ASSIGNMENT_TIMEOUT) {
         Ok(assignment) => assignment,
         Err(error) => {
             eprintln!("error: {error}");
             return ExitCode::from(ExitClass::Internal.code());
         }
     };
+
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let ended = match builder.worker_threads(network_threads(&assignment)).enable_all().build() {
-        Ok(runtime) => {
-            let ended = runtime.block_on(serve(&control, assignment));
-            // A transform may be waiting for the store.
-            runtime.shutdown_background();
-            ended
-        }
-        Err(error) => Err(ServeError::Server(format!("cannot start the runtime: {error}"))),
-    };
-    let Err(error) = ended else { return ExitCode::SUCCESS };
+    let result =
+        match builder.worker_threads(network_thread_count(&assignment)).enable_all().build() {
+            Ok(runtime) => {
+                let result = runtime.block_on(serve(&control, assignment));
+                // A transform may be waiting for the store.
+                runtime.shutdown_background();
+                result
+            }
+            Err(error) => Err(ServeError::Server(format!("cannot start the runtime: {error}"))),
+        };
+
+    let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("error: {error}");
+
     let cause = if let ServeError::Container { error, .. } = &error { &**error } else { &error };
     let retryable = match cause {
         ServeError::Malformed { .. }
         | ServeError::Algorithm(_)
         | ServeError::TooLarge { .. }
         | ServeError::Handler(_)
-        | ServeError::Example(_)
+        | ServeError::SmokeTest(_)
         | ServeError::Transform(_)
         | ServeError::Unhealthy { .. }
         | ServeError::Plaintext(_) => false,
-        ServeError::Store(error) => !error.is_key_mistake(),
+        ServeError::Store(error) => !error.is_encryption_key_error(),
         _ => true,
     };
+
     let message = error.to_string();
-    let report = RankReport::Failed { message, retryable, blames: None, damaged: None };
+    let report =
+        RankReport::Failed { message, retryable, culprit_rank: None, damaged_checkpoint: None };
     // If the worker is gone, the exit code still has the class of the error.
     let _ = control.report(&report);
     ExitCode::from(error.exit_class().code())
 }
 
-/// The threads that handle connections. If they only pass requests to a program, more of them cost more in wake-ups than they
-/// gain, and take the cores from that program.
-fn network_threads(order: &RankOrder) -> usize {
+/// Returns the number of threads that handle connections. When they only forward to another
+/// process, extra threads cost more in wake-ups than they gain, and take cores from that process.
+fn network_thread_count(command: &RankOrder) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    match order {
-        RankOrder::Assignment { assignment, exec: Some(ModelPlans::Single(_)), .. } if matches!(&**assignment, Assignment::Serve(serve) if serve.share.is_none()) => {
+    match command {
+        RankOrder::Assignment { assignment, exec: Some(ModelPlans::Single(_)), .. } if matches!(&**assignment, Assignment::Serve(serve) if serve.transform_shard.is_none()) => {
             cores.div_ceil(4)
         }
         _ => cores,
     }
 }
 
-/// Where the replica listens, and with which certificates. `0.0.0.0` means the address at which
-/// other hosts reach this one, so that an endpoint can have replicas on many hosts. On loopback it
-/// speaks plain HTTP, elsewhere TLS.
-fn listener(
-    asked: SocketAddr,
-    data: &DataPlane,
+/// Chooses the listen address and certificates. `0.0.0.0` stands for the address at which other
+/// hosts reach this one, so that an endpoint can span hosts. Loopback uses plain HTTP; anything
+/// else uses TLS.
+fn resolve_listen_address(
+    requested: SocketAddr,
+    data_plane: &DataPlane,
 ) -> Result<(SocketAddr, Option<&TlsSection>), ServeError> {
-    let ip = if asked.ip().is_unspecified() { data.address } else { asked.ip() };
-    let listen = SocketAddr::new(ip, asked.port());
+    let ip = if requested.ip().is_unspecified() { data_plane.address } else { requested.ip() };
+    let listen = SocketAddr::new(ip, requested.port());
     if ip.is_loopback() {
         return Ok((listen, None));
     }
-    let tls = data.tls.as_ref().ok_or(ServeError::Plaintext(listen))?;
+
+    let tls = data_plane.tls.as_ref().ok_or(ServeError::Plaintext(listen))?;
     Ok((listen, Some(tls)))
 }
 
-async fn serve(control: &Control, order: RankOrder) -> Result<(), ServeError> {
-    let RankOrder::Assignment { assignment, store, serve: section, data, exec, secret, reach } =
-        order
+async fn serve(control: &ControlSocket, command: RankOrder) -> Result<(), ServeError> {
+    let RankOrder::Assignment {
+        assignment,
+        store,
+        serve: serve_config,
+        data: data_plane,
+        exec,
+        secret,
+        access_scope: reach,
+    } = command
     else {
         return Err(ServeError::Server("the first order is not an assignment".into()));
     };
     let Assignment::Serve(assignment) = *assignment else {
         return Err(ServeError::Server("this assignment is not for a replica".into()));
     };
+
     if let Some(reach) = reach {
-        store::reach::limit(*reach);
+        store::access_scope::restrict_process(*reach);
     }
-    let (serving, chain) = (&assignment.serving, assignment.model.chain.as_deref());
-    let section = ServeSection {
-        threads: serving.threads.unwrap_or(section.threads),
-        batch_max: serving.batch_max.unwrap_or(section.batch_max),
-        ..section
+
+    let serving = &assignment.serving;
+    let chain = assignment.model.chain.as_deref();
+    let serve_config = ServeSection {
+        threads: serving.threads.unwrap_or(serve_config.threads),
+        batch_max: serving.batch_max.unwrap_or(serve_config.batch_max),
+        ..serve_config
     };
-    let (section, transform) = match assignment.share.clone() {
+
+    let (serve_config, transform) = match assignment.transform_shard.clone() {
         Some(_) if chain.is_some_and(|chain| chain.is_direct && chain.containers.len() > 1) => {
-            let text = "the containers of this model are called directly, but a transform needs them in series";
-            return Err(ServeError::Transform(text.into()));
+            let message = "the containers of this model are called directly, but a transform needs them in series";
+            return Err(ServeError::Transform(message.into()));
         }
-        Some(_) if assignment.model.places().next().is_some() => {
-            let text = "this model stands for many, but a transform needs a single one: give it one of them";
-            return Err(ServeError::Transform(text.into()));
+        Some(_) if assignment.model.multi_model_uris().next().is_some() => {
+            let message = "this model stands for many, but a transform needs a single one: give it one of them";
+            return Err(ServeError::Transform(message.into()));
         }
-        Some(share) => {
-            let opened = Transform::open(*share, assignment.generation, &store).await?;
-            (transform::unlimited(section), Some(opened))
+        Some(shard) => {
+            let transform =
+                ShardTransformer::in_flight(*shard, assignment.generation, &store).await?;
+            (transform::relax_server_limits(serve_config), Some(transform))
         }
-        None => (section, None),
+        None => (serve_config, None),
     };
-    let is_batch = transform.is_some();
-    let (listen, tls) = listener(assignment.listen, &data)?;
-    let mut front = Front::bind(listen, &section).await?.of_endpoint(&assignment.endpoint, tls)?;
-    front.secret = Some(secret.clone());
-    front.targets = Targets::of(&assignment.model);
-    let capture = serving.capture.clone().map(Capture::new);
-    front.capture.clone_from(&capture);
-    front.queues = Some((assignment.endpoint.clone(), store.clone()));
-    let metrics = front.metrics.clone();
+    let is_transform = transform.is_some();
+
+    let (listen, tls) = resolve_listen_address(assignment.listen, &data_plane)?;
+    let mut frontend =
+        Frontend::bind(listen, &serve_config).await?.for_endpoint(&assignment.endpoint, tls)?;
+    frontend.example_secret = Some(secret.clone());
+    frontend.targets = SupportedTargets::from_model(&assignment.model);
+    let capture = serving.capture.clone().map(DataCapture::new);
+    frontend.capture.clone_from(&capture);
+    frontend.async_queue = Some((assignment.endpoint.clone(), store.clone()));
+    let metrics = frontend.metrics.clone();
+
     let shutdown = CancellationToken::new();
-    let stopped = async || {
+    let wait_for_stop = async || {
         while !control.stop_requested() {
-            tokio::time::sleep(STOP_POLL).await;
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
     };
-    let start = async {
-        let started: (_, _, BoxFuture<'_, _>) = match exec {
+
+    let startup = async {
+        let server_parts: (_, _, BoxFuture<'_, _>) = match exec {
             Some(exec) => {
                 let mut members = chain.iter().flat_map(|chain| &chain.containers);
-                let has_built_in = members.any(|member| member.fact.program.is_none());
-                let (failed, ended) = tokio::sync::mpsc::channel(1);
-                let around = Around {
-                    section,
+                let has_built_in = members.any(|member| member.artifact.program.is_none());
+                let (failure_sender, failure_receiver) = tokio::sync::mpsc::channel(1);
+                let context = ReplicaContext {
+                    config: serve_config,
                     serving: serving.clone(),
                     store: store.clone(),
-                    metrics: front.metrics.clone(),
-                    gpu: has_built_in.then(|| gpu::of_replica(&assignment, control)).flatten(),
-                    failed,
+                    metrics: frontend.metrics.clone(),
+                    gpu: has_built_in
+                        .then(|| gpu::open_replica_gpu(&assignment, control))
+                        .flatten(),
+                    failure_sender,
                 };
                 let model = (&assignment.model, exec);
-                let server = ContainerServer::start(front, model, around, ended).await?;
-                let preferences = if is_batch { Some(server.preferences().await) } else { None };
+                let server =
+                    ContainerServer::start(frontend, model, context, failure_receiver).await?;
+                let preferences =
+                    if is_transform { Some(server.batch_preferences().await) } else { None };
                 (server.address(), preferences, server.run(shutdown.clone()).boxed())
             }
             None => {
-                let gpu = gpu::of_replica(&assignment, control);
-                let model = model::load(&store, &assignment.model, gpu).await?;
-                let server = Server::start(front, section, model)?;
-                (server.address(), Some(server.preferences()), server.run(shutdown.clone()).boxed())
+                let gpu = gpu::open_replica_gpu(&assignment, control);
+                let model = model::load_built_in(&store, &assignment.model, gpu).await?;
+                let server = ModelServer::start(frontend, serve_config, model)?;
+                (
+                    server.address(),
+                    Some(server.batch_preferences()),
+                    server.run(shutdown.clone()).boxed(),
+                )
             }
         };
-        Ok::<_, ServeError>(started)
+        Ok::<_, ServeError>(server_parts)
     };
-    let (address, preferences, mut running) = tokio::select! {
-        started = start => started?,
-        // The process of a transform succeeds only with all its answers.
-        () = stopped() => return if is_batch { Err(ServeError::Stopped) } else { Ok(()) },
+
+    let (address, preferences, mut server_task) = tokio::select! {
+        server_parts = startup => server_parts?,
+        // A transform succeeds only if it has produced all of its output.
+        () = wait_for_stop() => return if is_transform { Err(ServeError::Stopped) } else { Ok(()) },
     };
+
     if let Some((transform, preferences)) = transform.zip(preferences) {
         return tokio::select! {
-            ended = transform.run((address.port(), preferences), running, control) => ended,
-            () = stopped() => Err(ServeError::Stopped),
+            result = transform.run((address.port(), preferences), server_task, control) => result,
+            () = wait_for_stop() => Err(ServeError::Stopped),
         };
     }
+
     tokio::select! {
-        // The request can end the server.
+        // The smoke test can crash the server, whose error takes priority.
         biased;
-        ended = &mut running => return ended.map_err(|error| match assignment.former.is_empty() {
+        result = &mut server_task => return result.map_err(|error| match assignment.previous_replicas.is_empty() {
             true => error,
-            false => ServeError::Example(error.to_string()),
+            false => ServeError::SmokeTest(error.to_string()),
         }),
-        checked = example::check(&assignment.former, address, tls, &secret) => checked?,
-        () = stopped() => return Ok(()),
+        smoke_test_result = smoke_test::run_smoke_test(&assignment.previous_replicas, address, tls, &secret) => smoke_test_result?,
+        () = wait_for_stop() => return Ok(()),
     }
-    // The example is no request of a user.
+
+    // Discard the smoke test's metrics.
     metrics.take_interval();
-    let writer = capture.clone().map(|capture| Writer::start(capture, store.clone()));
+    let capture_writer =
+        capture.clone().map(|capture| CaptureWriter::start(capture, store.clone()));
+
     let scheme = if tls.is_some() { "https" } else { "http" };
     println!("serving `{}` at {scheme}://{address}", assignment.endpoint);
     control
         .report(&RankReport::Listening { address, fingerprint: String::new() })
         .map_err(|e| ServeError::Server(e.to_string()))?;
-    let stop = async {
-        stopped().await;
+
+    let stop_on_request = async {
+        wait_for_stop().await;
         shutdown.cancel();
         std::future::pending::<()>().await;
     };
-    // If the worker is gone, this process ends too.
-    let report = || {
+
+    // Send errors are ignored: if the worker is gone, this process exits too.
+    let report_metrics = || {
         let mut metrics = metrics.take_interval();
-        metrics.extend(capture.iter().flat_map(|capture| capture.take_interval()));
+        metrics.extend(capture.iter().flat_map(|capture| capture.take_metrics()));
         drop(control.report(&RankReport::Measured { metrics }));
     };
-    let reporting = async {
+    let report_loop = async {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            report();
+            report_metrics();
         }
     };
-    let ended = tokio::select! {
-        ended = running => ended,
-        () = stop => Ok(()),
-        never = reporting => never,
+
+    let result = tokio::select! {
+        result = server_task => result,
+        () = stop_on_request => Ok(()),
+        never = report_loop => never,
     };
-    if let Some(writer) = writer {
-        writer.finish().await;
+
+    if let Some(capture_writer) = capture_writer {
+        capture_writer.finish().await;
     }
-    report();
-    ended
+    report_metrics();
+    result
 }
 
 #[cfg(test)]
@@ -253,18 +295,23 @@ mod tests {
     #[test]
     fn a_replica_is_encrypted_wherever_other_hosts_reach_it() {
         let mut config = ClusterConfig::default();
-        let asked = |text: &str| text.parse::<SocketAddr>().expect("an address");
-        let data = DataPlane::of(&config);
-        let open = listener(asked("0.0.0.0:9"), &data).expect("on loopback");
-        assert_eq!(open, (asked("127.0.0.1:9"), None));
-        let error = listener(asked("10.0.0.1:9"), &data).expect_err("no certificates");
+        let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let data_plane = DataPlane::from_config(&config);
+        let plaintext =
+            resolve_listen_address(address("0.0.0.0:9"), &data_plane).expect("on loopback");
+        assert_eq!(plaintext, (address("127.0.0.1:9"), None));
+        let error = resolve_listen_address(address("10.0.0.1:9"), &data_plane)
+            .expect_err("no certificates");
         assert!(error.to_string().contains("10.0.0.1:9"), "{error}");
+
         config.tls.ca = "ca.pem".into();
-        config.worker.data_address = Some(asked("10.0.0.2:0").ip());
-        let data = DataPlane::of(&config);
-        let closed = listener(asked("0.0.0.0:9"), &data).expect("encrypted");
-        assert_eq!(closed, (asked("10.0.0.2:9"), Some(&config.tls)));
-        let local = listener(asked("127.0.0.1:9"), &data).expect("on loopback");
-        assert_eq!(local, (asked("127.0.0.1:9"), None));
+        config.worker.data_address = Some(address("10.0.0.2:0").ip());
+        let data_plane = DataPlane::from_config(&config);
+        let encrypted =
+            resolve_listen_address(address("0.0.0.0:9"), &data_plane).expect("encrypted");
+        assert_eq!(encrypted, (address("10.0.0.2:9"), Some(&config.tls)));
+        let local =
+            resolve_listen_address(address("127.0.0.1:9"), &data_plane).expect("on loopback");
+        assert_eq!(local, (address("127.0.0.1:9"), None));
     }
 }

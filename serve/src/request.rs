@@ -1,53 +1,55 @@
-//! Reads requests from the bodies of invocations.
+//! Parses invocation bodies into model requests.
 //!
-//! JSON: one request, or `{"instances": […]}` with several (`document.rs`). JSON lines: one a line.
-//! CSV: one image a row (`rows.rs`). A picture or a plain text is a request by itself, and a form
-//! holds such bodies as files.
+//! - JSON: one request, or several in `{"instances": […]}` (`document.rs`).
+//! - JSON Lines: one request per line.
+//! - CSV: one image per row (`rows.rs`).
+//! - An image or plain text: a single request.
+//! - A multipart form: any of these as files.
 
 use std::convert::Infallible;
 
-use algorithms::{Adapter, GenerateInput, ImageInput, Prompt, Request};
+use algorithms::{AdapterSelection, GenerateInput, ImageInput, InferenceRequest, Prompt};
 use axum::body::Bytes;
 use futures::{FutureExt, future, stream};
 use multer::Multipart;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
 
-use crate::answer::AnswerForm;
-use crate::content::{accepts, media_type, text, type_from_content};
-use crate::document::{Document, Input, picture};
+use crate::content::{decode_text, is_accepted, media_type, sniff_content_type};
+use crate::document::{DocumentInput, RequestDocument, decode_base64_image};
+use crate::response_format::ResponseFormat;
 use crate::rows::parse_rows;
 
-/// Most requests in one body.
-pub const REQUESTS_MAX: usize = 1024;
-/// Generated tokens after a text, unless the request says otherwise. An answer in a conversation ends by itself.
-const MAX_TOKENS_DEFAULT: u32 = 64;
-/// Most tokens that the requests of one body may ask for together: so many take minutes.
-const BODY_TOKENS_MAX: u64 = 64 << 10;
+/// The maximum number of requests in one body.
+pub const MAX_REQUESTS: usize = 1024;
+/// The default output length for a text prompt. Chat responses have no default limit.
+const DEFAULT_MAX_TOKENS: u32 = 64;
+/// The limit on the sum of `max_tokens` in one body. Generating this many takes minutes.
+const MAX_BODY_TOKENS: u64 = 64 << 10;
 // A full body with the default number of tokens is always allowed.
-const _: () = assert!(REQUESTS_MAX as u64 * MAX_TOKENS_DEFAULT as u64 <= BODY_TOKENS_MAX);
+const _: () = assert!(MAX_REQUESTS as u64 * DEFAULT_MAX_TOKENS as u64 <= MAX_BODY_TOKENS);
 /// The first bytes of every gzip file.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// A parsed body.
 #[derive(Debug, PartialEq)]
-pub struct Body {
-    /// What is asked, in order; never empty.
-    pub requests: Vec<Request>,
-    /// How the answers are wrapped.
-    pub form: AnswerForm,
+pub struct ParsedBody {
+    /// The requests, in order; never empty.
+    pub requests: Vec<InferenceRequest>,
+    /// The response format that matches the body.
+    pub format: ResponseFormat,
     /// Whether to stream the text.
     pub stream: bool,
-    /// What was guessed or skipped in a table.
+    /// Describes anything guessed or skipped while parsing a table.
     pub notes: Vec<String>,
 }
 
-impl Body {
-    /// Its requests to a language model.
+impl ParsedBody {
+    /// Returns the text generation requests.
     pub(crate) fn prompts(&self) -> impl Iterator<Item = &GenerateInput> {
         self.requests.iter().filter_map(|request| match request {
-            Request::Generate(input) => Some(input),
-            Request::Image(_) | Request::Body { .. } => None,
+            InferenceRequest::Generate(input) => Some(input),
+            InferenceRequest::Image(_) | InferenceRequest::Body { .. } => None,
         })
     }
 }
@@ -55,54 +57,70 @@ impl Body {
 /// Why a body cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
-    /// The model reads no such content.
+    /// The model does not accept this content type.
     #[error("{0}")]
-    WrongType(String),
-    /// The content does not have its type, or asks for something that does not exist.
+    UnsupportedType(String),
+    /// The content is malformed, or uses an unknown option.
     #[error("{0}")]
-    Mistake(String),
+    Invalid(String),
 }
 
 impl From<String> for BodyError {
     fn from(message: String) -> Self {
-        Self::Mistake(message)
+        Self::Invalid(message)
     }
 }
 
-/// Reads a whole body. If `content_type` is empty, the content tells the type. `accepted` lists the
-/// model's content types.
-pub fn parse_body(content_type: &str, body: &[u8], accepted: &[String]) -> Result<Body, BodyError> {
+/// Parses a body for a model that reads `accepted_types`. An empty `content_type` is sniffed from
+/// the content.
+pub fn parse_body(
+    content_type: &str,
+    body: &[u8],
+    accepted_types: &[String],
+) -> Result<ParsedBody, BodyError> {
     if media_type(content_type) != "multipart/form-data" {
-        return parse_file(content_type, body, accepted);
+        return parse_file(content_type, body, accepted_types);
     }
+
     let mut bodies = Vec::new();
-    for (name, content_type, file) in files_of_form(content_type, body)? {
-        bodies.push(parse_file(&content_type, &file, accepted).map_err(|error| match error {
-            BodyError::WrongType(text) => BodyError::WrongType(format!("file `{name}`: {text}")),
-            BodyError::Mistake(text) => BodyError::Mistake(format!("file `{name}`: {text}")),
-        })?);
+    for (name, content_type, file) in parse_multipart(content_type, body)? {
+        bodies.push(parse_file(&content_type, &file, accepted_types).map_err(
+            |error| match error {
+                BodyError::UnsupportedType(text) => {
+                    BodyError::UnsupportedType(format!("file `{name}`: {text}"))
+                }
+                BodyError::Invalid(text) => BodyError::Invalid(format!("file `{name}`: {text}")),
+            },
+        )?);
     }
+
     if bodies.len() == 1 {
         return Ok(bodies.remove(0));
     }
     if bodies.iter().any(|body| body.stream) {
-        return Err(cannot_stream().into());
+        return Err(batch_streaming_error().into());
     }
+
     let notes = bodies.iter().flat_map(|body| body.notes.clone()).collect();
-    let requests: Vec<Request> = bodies.into_iter().flat_map(|body| body.requests).collect();
+    let requests: Vec<InferenceRequest> =
+        bodies.into_iter().flat_map(|body| body.requests).collect();
     check_count(requests.len(), "files")?;
-    Ok(Body { requests, form: AnswerForm::Instances, stream: false, notes })
+    Ok(ParsedBody { requests, format: ResponseFormat::Instances, stream: false, notes })
 }
 
-/// Name, content type and bytes of every file in a form.
-fn files_of_form(content_type: &str, body: &[u8]) -> Result<Vec<(String, String, Bytes)>, String> {
-    let unreadable = |error: multer::Error| format!("the form cannot be read: {error}");
-    let boundary = multer::parse_boundary(content_type).map_err(unreadable)?;
+/// Returns the name, content type and bytes of every file in a form.
+fn parse_multipart(
+    content_type: &str,
+    body: &[u8],
+) -> Result<Vec<(String, String, Bytes)>, String> {
+    let form_error = |error: multer::Error| format!("the form cannot be read: {error}");
+    let boundary = multer::parse_boundary(content_type).map_err(form_error)?;
     let body = Ok::<_, Infallible>(Bytes::copy_from_slice(body));
     let mut form = Multipart::new(stream::once(future::ready(body)), boundary);
+
     let files = async {
         let mut files = Vec::new();
-        while let Some(field) = form.next_field().await.map_err(unreadable)? {
+        while let Some(field) = form.next_field().await.map_err(form_error)? {
             let name = field.name().unwrap_or_default().to_owned();
             if field.file_name().is_none() && field.content_type().is_none() {
                 return Err(format!(
@@ -111,220 +129,247 @@ fn files_of_form(content_type: &str, body: &[u8]) -> Result<Vec<(String, String,
                 ));
             }
             let content_type = field.content_type().map(ToString::to_string).unwrap_or_default();
-            files.push((name, content_type, field.bytes().await.map_err(unreadable)?));
+            files.push((name, content_type, field.bytes().await.map_err(form_error)?));
             check_count(files.len(), "files")?;
         }
         Ok(files)
     };
+
     // The whole body is in memory, so this never waits.
     files.now_or_never().unwrap_or_else(|| Err("the form cannot be read: it ends early".into()))
 }
 
-/// Reads a body that is no form.
-fn parse_file(content_type: &str, body: &[u8], accepted: &[String]) -> Result<Body, BodyError> {
+/// Parses a body that is not multipart.
+fn parse_file(
+    content_type: &str,
+    body: &[u8],
+    accepted_types: &[String],
+) -> Result<ParsedBody, BodyError> {
     if body.starts_with(&GZIP_MAGIC) {
-        return Err(BodyError::WrongType(
+        return Err(BodyError::UnsupportedType(
             "the body is compressed with gzip: say so in a header `content-encoding: gzip`, or \
              unpack it first"
                 .into(),
         ));
     }
     if body.is_empty() {
-        return Err(BodyError::Mistake("the body is empty".into()));
+        return Err(BodyError::Invalid("the body is empty".into()));
     }
-    let media = media_of(content_type, body, accepted)?;
-    if !accepts(&media, accepted) {
-        let is_found = media != media_type(content_type);
-        let source = if is_found { " (found from the content)" } else { "" };
-        return Err(BodyError::WrongType(format!(
+
+    let media = resolve_media_type(content_type, body, accepted_types)?;
+    if !is_accepted(&media, accepted_types) {
+        let was_sniffed = media != media_type(content_type);
+        let source = if was_sniffed { " (found from the content)" } else { "" };
+        return Err(BodyError::UnsupportedType(format!(
             "content type `{media}`{source} is not one this model reads: {}",
-            accepted.join(", ")
+            accepted_types.join(", ")
         )));
     }
+
     let mut notes = Vec::new();
-    let (documents, form) = documents_of(&media, content_type, body, &mut notes)?;
+    let (documents, format) = parse_documents(&media, content_type, body, &mut notes)?;
     let stream = documents.iter().any(|(_, document)| document.stream == Some(true));
-    if stream && form != AnswerForm::Single {
-        return Err(cannot_stream().into());
+    if stream && format != ResponseFormat::Single {
+        return Err(batch_streaming_error().into());
     }
-    let takes_prompts = accepts("text/plain", accepted);
-    let requests: Result<Vec<Request>, String> = documents
+
+    let takes_prompts = is_accepted("text/plain", accepted_types);
+    let requests: Result<Vec<InferenceRequest>, String> = documents
         .into_iter()
-        .map(|(place, document)| {
-            request(document, takes_prompts).map_err(|error| format!("{place}{error}"))
+        .map(|(location, document)| {
+            build_request(document, takes_prompts).map_err(|error| format!("{location}{error}"))
         })
         .collect();
-    Ok(Body { requests: requests?, form, stream, notes })
+    Ok(ParsedBody { requests: requests?, format, stream, notes })
 }
 
-fn cannot_stream() -> String {
+fn batch_streaming_error() -> String {
     "`stream` is for a body with one request, and this one may hold several".into()
 }
 
-/// The type to read a body as.
-fn media_of(content_type: &str, body: &[u8], accepted: &[String]) -> Result<String, String> {
+/// Chooses the media type to parse a body as.
+fn resolve_media_type(
+    content_type: &str,
+    body: &[u8],
+    accepted_types: &[String],
+) -> Result<String, String> {
     let declared = media_type(content_type);
-    let found = type_from_content(body);
-    let is_unnamed = matches!(declared.as_str(), "" | "*/*" | "application/octet-stream");
+    let sniffed = sniff_content_type(body);
+    let is_unspecified = matches!(declared.as_str(), "" | "*/*" | "application/octet-stream");
+
     match declared.as_str() {
-        // For a model that takes no prompts, a text can only be rows of numbers.
-        _ if is_unnamed && found == "text/plain" && !accepts(found, accepted) => {
+        // If the model takes no prompts, plain text can only be rows of numbers.
+        _ if is_unspecified && sniffed == "text/plain" && !is_accepted(sniffed, accepted_types) => {
             Ok("text/csv".into())
         }
-        _ if is_unnamed => Ok(found.into()),
+        _ if is_unspecified => Ok(sniffed.into()),
         // curl sends this type unless told otherwise.
-        "application/x-www-form-urlencoded" if found != "text/plain" => Ok(found.into()),
+        "application/x-www-form-urlencoded" if sniffed != "text/plain" => Ok(sniffed.into()),
         "application/x-www-form-urlencoded" => Err(format!(
             "the body came as `{declared}`, which curl sends unless told otherwise, and is \
              not JSON: send JSON, or name the type (`curl -H 'content-type: text/csv'`)"
         )),
-        // JavaScript's `fetch` sends this type with a JSON text.
-        "text/plain" if found == "application/json" && is_json(content_type, body) => {
-            Ok(found.into())
+        // JavaScript's `fetch` sends JSON strings with this type.
+        "text/plain" if sniffed == "application/json" && is_json(content_type, body) => {
+            Ok(sniffed.into())
         }
         _ => Ok(declared),
     }
 }
 
 fn is_json(content_type: &str, body: &[u8]) -> bool {
-    text(content_type, body).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(&text).is_ok())
+    decode_text(content_type, body)
+        .is_ok_and(|text| serde_json::from_str::<IgnoredAny>(&text).is_ok())
 }
 
-/// Every request of a body, with its place there for error messages.
-fn documents_of(
+/// Returns each request of a body, with its location for error messages.
+fn parse_documents(
     media: &str,
     content_type: &str,
     body: &[u8],
     notes: &mut Vec<String>,
-) -> Result<(Vec<(String, Document)>, AnswerForm), String> {
-    let one = |document| (vec![(String::new(), document)], AnswerForm::Single);
+) -> Result<(Vec<(String, RequestDocument)>, ResponseFormat), String> {
+    let single = |document| (vec![(String::new(), document)], ResponseFormat::Single);
     Ok(match media {
         "application/json" => {
-            let document = read_document(&text(content_type, body)?)?;
+            let document = read_document(&decode_text(content_type, body)?)?;
             match document.input {
-                Some(Input::Several(instances)) => {
-                    let shared = Document { input: None, ..document };
-                    (instances_of(instances, &shared)?, AnswerForm::Instances)
+                Some(DocumentInput::Batch(instances)) => {
+                    let shared_options = RequestDocument { input: None, ..document };
+                    (expand_instances(instances, &shared_options)?, ResponseFormat::Instances)
                 }
-                _ => one(document),
+                _ => single(document),
             }
         }
         "application/jsonlines" => {
             let mut documents = Vec::new();
-            for (at, line) in text(content_type, body)?.lines().enumerate() {
+            for (index, line) in decode_text(content_type, body)?.lines().enumerate() {
                 if !line.trim().is_empty() {
                     check_count(documents.len() + 1, "lines")?;
-                    let place = format!("line {}: ", at + 1);
+                    let location = format!("line {}: ", index + 1);
                     let document =
-                        read_document(line).map_err(|error| format!("{place}{error}"))?;
-                    documents.push((place, document));
+                        read_document(line).map_err(|error| format!("{location}{error}"))?;
+                    documents.push((location, document));
                 }
             }
             check_count(documents.len(), "lines")?;
-            (documents, AnswerForm::Lines)
+            (documents, ResponseFormat::Lines)
         }
         "text/csv" => {
-            let rows = parse_rows(&text(content_type, body)?, notes)?;
-            (rows.into_iter().map(|row| (String::new(), row)).collect(), AnswerForm::Csv)
+            let rows = parse_rows(&decode_text(content_type, body)?, notes)?;
+            (rows.into_iter().map(|row| (String::new(), row)).collect(), ResponseFormat::Csv)
         }
-        "text/plain" => one(Input::Prompt(text(content_type, body)?.into_owned().into()).into()),
-        _ => one(Input::Image(ImageInput::Encoded(body.to_vec())).into()),
+        "text/plain" => single(
+            DocumentInput::Prompt(decode_text(content_type, body)?.into_owned().into()).into(),
+        ),
+        _ => single(DocumentInput::Image(ImageInput::Encoded(body.to_vec())).into()),
     })
 }
 
-/// Adds what is given beside `instances` to each of them.
-fn instances_of(
-    instances: Vec<Document>,
-    shared: &Document,
-) -> Result<Vec<(String, Document)>, String> {
+/// Merges the options given next to `instances` into each instance.
+fn expand_instances(
+    instances: Vec<RequestDocument>,
+    shared_options: &RequestDocument,
+) -> Result<Vec<(String, RequestDocument)>, String> {
     check_count(instances.len(), "instances")?;
-    let place = |at: usize| format!("instances[{at}]: ");
+    let location = |index: usize| format!("instances[{index}]: ");
     instances
         .into_iter()
         .enumerate()
-        .map(|(at, mut instance)| match instance.add(shared.clone()) {
-            Ok(()) => Ok((place(at), instance)),
-            Err(error) => Err(format!("{}{error}", place(at))),
+        .map(|(index, mut instance)| match instance.merge(shared_options.clone()) {
+            Ok(()) => Ok((location(index), instance)),
+            Err(error) => Err(format!("{}{error}", location(index))),
         })
         .collect()
 }
 
-fn read_document(text: &str) -> Result<Document, String> {
+fn read_document(text: &str) -> Result<RequestDocument, String> {
     serde_json::from_str(text).map_err(|error| match error.classify() {
         Category::Data => api::document::with_suggestion(&error.to_string()),
         _ => {
             let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
             let rest = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
-            let found: String = rest.chars().take(20).collect();
-            format!("the text is not JSON: {error}, found `{found}`")
+            let excerpt: String = rest.chars().take(20).collect();
+            format!("the text is not JSON: {error}, found `{excerpt}`")
         }
     })
 }
 
-/// Refuses a body with no requests, or with too many.
-pub(crate) fn check_count(count: usize, what: &str) -> Result<(), String> {
+/// Rejects a body with no requests, or with too many.
+pub(crate) fn check_count(count: usize, item_name: &str) -> Result<(), String> {
     match count {
-        0 => Err(format!("the body holds no {what}")),
-        1..=REQUESTS_MAX => Ok(()),
-        _ => Err(format!("the body holds more than {REQUESTS_MAX} {what}")),
+        0 => Err(format!("the body holds no {item_name}")),
+        1..=MAX_REQUESTS => Ok(()),
+        _ => Err(format!("the body holds more than {MAX_REQUESTS} {item_name}")),
     }
 }
 
-/// Refuses a body whose requests ask for more tokens than one body may. Those without a limit ask for no number.
+/// Rejects a body that requests too many tokens in total. Requests without a limit do not count.
 pub(crate) fn check_tokens<'a>(
     inputs: impl Iterator<Item = &'a GenerateInput>,
 ) -> Result<(), String> {
-    let asked: u64 = inputs.filter(|it| !it.is_unlimited).map(|it| u64::from(it.max_tokens)).sum();
-    if asked <= BODY_TOKENS_MAX {
+    let requested_tokens: u64 =
+        inputs.filter(|it| !it.is_unlimited).map(|it| u64::from(it.max_tokens)).sum();
+    if requested_tokens <= MAX_BODY_TOKENS {
         return Ok(());
     }
+
     Err(format!(
-        "the body asks for {asked} tokens (the sum of `max_tokens`), expected at most \
-         {BODY_TOKENS_MAX}: send several bodies"
+        "the body asks for {requested_tokens} tokens (the sum of `max_tokens`), expected at most \
+         {MAX_BODY_TOKENS}: send several bodies"
     ))
 }
 
-/// The request that a document describes. A text without a key is a prompt or a picture, whichever
-/// the model takes.
-fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
+/// Converts a document to a request. A bare string is a prompt or an image, whichever the model
+/// takes.
+fn build_request(
+    document: RequestDocument,
+    takes_prompts: bool,
+) -> Result<InferenceRequest, String> {
     let prompt = match document.input {
         None => {
             return Err(
                 "expected one of `pixels`, `image`, `prompt`, `messages` and `instances`".into()
             );
         }
-        Some(Input::Several(_)) => return Err("`instances` must be the whole body".into()),
-        Some(Input::Image(image)) => return Ok(Request::Image(image)),
-        Some(Input::Text(text)) if !takes_prompts => return Ok(Request::Image(picture(&text)?)),
-        Some(Input::Text(text)) => text.into(),
-        Some(Input::Prompt(prompt)) => prompt,
+        Some(DocumentInput::Batch(_)) => return Err("`instances` must be the whole body".into()),
+        Some(DocumentInput::Image(image)) => return Ok(InferenceRequest::Image(image)),
+        Some(DocumentInput::Text(text)) if !takes_prompts => {
+            return Ok(InferenceRequest::Image(decode_base64_image(&text)?));
+        }
+        Some(DocumentInput::Text(text)) => text.into(),
+        Some(DocumentInput::Prompt(prompt)) => prompt,
     };
-    Ok(Request::Generate(GenerateInput {
+
+    Ok(InferenceRequest::Generate(GenerateInput {
         is_unlimited: matches!(prompt, Prompt::Chat(_)) && document.max_tokens.is_none(),
         prompt,
-        max_tokens: document.max_tokens.unwrap_or(MAX_TOKENS_DEFAULT),
+        max_tokens: document.max_tokens.unwrap_or(DEFAULT_MAX_TOKENS),
         temperature: document.temperature,
         top_k: document.top_k,
         seed: document.seed,
-        adapter: document.adapter.map_or(Adapter::Default, Adapter::Named),
+        adapter: document.adapter.map_or(AdapterSelection::Default, AdapterSelection::Named),
         ..GenerateInput::default()
     }))
 }
 
-/// A prompt as the JSON document that [`parse_body`] reads, if it has that form.
+/// Serializes a prompt as JSON that [`parse_body`] accepts, if it can be expressed that way.
 pub(crate) fn prompt_json(input: &GenerateInput) -> Option<String> {
     let mut document = serde_json::json!({
-        "max_tokens": if input.is_unlimited { MAX_TOKENS_DEFAULT } else { input.max_tokens.max(1) },
+        "max_tokens": if input.is_unlimited { DEFAULT_MAX_TOKENS } else { input.max_tokens.max(1) },
         "temperature": input.temperature,
         "top_k": input.top_k,
         "seed": input.seed,
     });
     match &input.prompt {
         Prompt::Text(text) => document["prompt"] = text.as_str().into(),
-        Prompt::Chat(talk) => document["messages"] = serde_json::json!(talk.messages),
+        Prompt::Chat(conversation) => {
+            document["messages"] = serde_json::json!(conversation.messages)
+        }
         Prompt::Tokens(_) => return None,
     }
-    // Whole, the prompt might be too long.
+
+    // This format cannot express truncation, and the full prompt might be too long.
     input.truncate.is_none().then(|| document.to_string())
 }
 
@@ -332,35 +377,42 @@ pub(crate) fn prompt_json(input: &GenerateInput) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// A model that takes prompts and pictures.
-    const BOTH: [&str; 5] =
+    /// The types of a model that takes prompts and images.
+    const TEXT_AND_IMAGE_TYPES: [&str; 5] =
         ["application/json", "application/jsonlines", "text/csv", "text/plain", "image/*"];
-    const PICTURES: [&str; 4] =
+    const IMAGE_TYPES: [&str; 4] =
         ["application/json", "application/jsonlines", "text/csv", "image/*"];
 
-    fn parse_for(model: &[&str], content_type: &str, body: &[u8]) -> Result<Body, String> {
-        let accepted: Vec<String> = model.iter().map(ToString::to_string).collect();
-        parse_body(content_type, body, &accepted).map_err(|e| e.to_string())
+    fn parse_for(
+        model_types: &[&str],
+        content_type: &str,
+        body: &[u8],
+    ) -> Result<ParsedBody, String> {
+        let accepted_types: Vec<String> = model_types.iter().map(ToString::to_string).collect();
+        parse_body(content_type, body, &accepted_types).map_err(|e| e.to_string())
     }
 
-    fn parse(content_type: &str, body: &str) -> Result<Body, String> {
-        parse_for(&BOTH, content_type, body.as_bytes())
+    fn parse(content_type: &str, body: &str) -> Result<ParsedBody, String> {
+        parse_for(&TEXT_AND_IMAGE_TYPES, content_type, body.as_bytes())
     }
 
-    fn pixels(values: &[f32]) -> Request {
+    fn pixels(values: &[f32]) -> InferenceRequest {
         rows(values, &[values.len()])
     }
 
-    fn rows(values: &[f32], shape: &[usize]) -> Request {
-        Request::Image(ImageInput::Pixels { values: values.to_vec(), shape: shape.to_vec() })
+    fn rows(values: &[f32], shape: &[usize]) -> InferenceRequest {
+        InferenceRequest::Image(ImageInput::Pixels {
+            values: values.to_vec(),
+            shape: shape.to_vec(),
+        })
     }
 
-    fn encoded(bytes: &[u8]) -> Request {
-        Request::Image(ImageInput::Encoded(bytes.to_vec()))
+    fn encoded_image(bytes: &[u8]) -> InferenceRequest {
+        InferenceRequest::Image(ImageInput::Encoded(bytes.to_vec()))
     }
 
-    fn prompt(text: &str, max_tokens: u32) -> Request {
-        Request::Generate(GenerateInput {
+    fn prompt(text: &str, max_tokens: u32) -> InferenceRequest {
+        InferenceRequest::Generate(GenerateInput {
             prompt: text.into(),
             max_tokens,
             ..GenerateInput::default()
@@ -389,13 +441,18 @@ mod tests {
                 vec![prompt("a", 7), prompt("b", 7)],
             ),
             (r#""a""#, vec![prompt("a", 64)]),
-            (r#"{"image":"aGVsbG8="}"#, vec![encoded(b"hello")]),
+            (r#"{"image":"aGVsbG8="}"#, vec![encoded_image(b"hello")]),
         ] {
             assert_eq!(parse("application/json", body).expect(body).requests, expected, "{body}");
         }
+
         let body = r#"{"instances":["aGVsbG8="]}"#;
-        let body = parse_for(&PICTURES, "application/json", body.as_bytes()).expect("a picture");
-        assert_eq!(body.requests, [encoded(b"hello")], "no prompt for a model that takes none");
+        let body = parse_for(&IMAGE_TYPES, "application/json", body.as_bytes()).expect("a picture");
+        assert_eq!(
+            body.requests,
+            [encoded_image(b"hello")],
+            "no prompt for a model that takes none"
+        );
     }
 
     #[test]
@@ -409,7 +466,7 @@ mod tests {
             "data:image/png;base64,+/+/AQ==",
         ] {
             let body = parse("application/json", &format!(r#"{{"image":"{text}"}}"#)).expect(text);
-            assert_eq!(body.requests, [encoded(&bytes)], "{text}");
+            assert_eq!(body.requests, [encoded_image(&bytes)], "{text}");
         }
     }
 
@@ -429,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_that_the_header_lacks_is_found_from_the_content() {
+    fn missing_content_type_is_sniffed() {
         let json = r#" {"prompt":"a"}"#;
         for content_type in [
             "",
@@ -441,20 +498,23 @@ mod tests {
             let body = parse(content_type, json).expect(content_type);
             assert_eq!(body.requests, [prompt("a", 64)], "{content_type}");
         }
+
         for text in ["hi", r#"{"a": 1,"#, "[INST] hi"] {
             assert_eq!(parse("text/plain", text).expect(text).requests, [prompt(text, 64)]);
         }
-        let body = parse_for(&PICTURES, "", b"1,2\n").expect("rows");
+
+        let body = parse_for(&IMAGE_TYPES, "", b"1,2\n").expect("rows");
         assert_eq!(body.requests, [pixels(&[1.0, 2.0])], "no prompt for a model that takes none");
+
         let webp = b"RIFF\x24\0\0\0WEBPVP8 ";
         for content_type in ["", "image/jpeg", "application/x-www-form-urlencoded"] {
-            let body = parse_for(&PICTURES, content_type, webp).expect(content_type);
-            assert_eq!(body.requests, [encoded(webp)], "{content_type}");
+            let body = parse_for(&IMAGE_TYPES, content_type, webp).expect(content_type);
+            assert_eq!(body.requests, [encoded_image(webp)], "{content_type}");
         }
     }
 
-    /// A form as curl sends it, with the headers and the content of each part.
-    fn form(parts: &[(&str, &str)]) -> String {
+    /// Builds a form as curl sends it, from each part's headers and content.
+    fn multipart_body(parts: &[(&str, &str)]) -> String {
         let mut body = String::new();
         for (headers, content) in parts {
             body +=
@@ -464,31 +524,33 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_form_are_bodies() {
-        let kind = "multipart/form-data; boundary=XX";
+    fn multipart_files_are_parsed_as_bodies() {
+        let content_type = "multipart/form-data; boundary=XX";
         let csv = "name=\"a\"; filename=\"a.csv\"\r\nContent-Type: text/csv";
         let json = "name=\"b\"; filename=\"b\"";
-        let body = parse(kind, &form(&[(json, r#"{"pixels":[1]}"#)])).expect("one file");
-        assert_eq!((body.requests, body.form), (vec![pixels(&[1.0])], AnswerForm::Single));
-        let body = parse(kind, &form(&[(csv, "1\n2\n"), (json, "[3]")])).expect("two files");
+        let body =
+            parse(content_type, &multipart_body(&[(json, r#"{"pixels":[1]}"#)])).expect("one file");
+        assert_eq!((body.requests, body.format), (vec![pixels(&[1.0])], ResponseFormat::Single));
+        let body = parse(content_type, &multipart_body(&[(csv, "1\n2\n"), (json, "[3]")]))
+            .expect("two files");
         assert_eq!(body.requests, [pixels(&[1.0]), pixels(&[2.0]), pixels(&[3.0])]);
-        assert_eq!(body.form, AnswerForm::Instances);
+        assert_eq!(body.format, ResponseFormat::Instances);
 
-        let mut cut = form(&[(json, "[3]")]);
-        cut.truncate(cut.len() - 12);
+        let mut truncated = multipart_body(&[(json, "[3]")]);
+        truncated.truncate(truncated.len() - 12);
         for (body, expected) in [
-            (form(&[(csv, "x1\n1\nz\n")]), "file `a`: row 3, column 1: `z`"),
-            (form(&[("name=\"max_tokens\"", "5")]), "`max_tokens` is not a file"),
-            (form(&[]), "holds no files"),
-            (cut, "the form cannot be read"),
+            (multipart_body(&[(csv, "x1\n1\nz\n")]), "file `a`: row 3, column 1: `z`"),
+            (multipart_body(&[("name=\"max_tokens\"", "5")]), "`max_tokens` is not a file"),
+            (multipart_body(&[]), "holds no files"),
+            (truncated, "the form cannot be read"),
         ] {
-            let error = parse(kind, &body).expect_err(&body);
+            let error = parse(content_type, &body).expect_err(&body);
             assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn errors_name_the_place_and_the_mistake() {
+    fn errors_give_location_and_cause() {
         let json = "application/json";
         for (content_type, body, expected) in [
             (json, "{", "not JSON"),
@@ -535,9 +597,11 @@ mod tests {
             let error = parse(content_type, body).expect_err(body);
             assert!(error.contains(expected), "{body}: {error}");
         }
-        let error = parse_for(&BOTH, json, b"\x1f\x8b\x08").expect_err("compressed");
+
+        let error =
+            parse_for(&TEXT_AND_IMAGE_TYPES, json, b"\x1f\x8b\x08").expect_err("compressed");
         assert!(error.contains("content-encoding: gzip"), "{error}");
-        let error = parse_for(&PICTURES, "", b"hello").expect_err("a text");
+        let error = parse_for(&IMAGE_TYPES, "", b"hello").expect_err("a text");
         assert!(error.contains("no rows of numbers"), "{error}");
         let prompts = ["application/json", "text/plain"];
         let error = parse_for(&prompts, "", b"\x89PNG\r\n\x1a\n\0\0").expect_err("a picture");
@@ -545,22 +609,26 @@ mod tests {
     }
 
     #[test]
-    fn one_body_asks_for_a_bounded_number_of_requests_and_tokens() {
-        let several = |count: usize, document: &str| {
+    fn requests_and_tokens_per_body_are_limited() {
+        let parse_instances = |count: usize, document: &str| {
             let documents = vec![document; count].join(",");
             parse("application/json", &format!(r#"{{"instances":[{documents}]}}"#))
         };
-        let full = several(REQUESTS_MAX, r#"{"prompt":"a"}"#).expect("as many as there may be");
-        assert_eq!(check_tokens(full.prompts()), Ok(()));
-        let error = several(REQUESTS_MAX + 1, r#"{"prompt":"a"}"#).expect_err("one more");
+        let at_limit =
+            parse_instances(MAX_REQUESTS, r#"{"prompt":"a"}"#).expect("as many as there may be");
+        assert_eq!(check_tokens(at_limit.prompts()), Ok(()));
+
+        let error = parse_instances(MAX_REQUESTS + 1, r#"{"prompt":"a"}"#).expect_err("one more");
         assert!(error.contains("more than 1024 instances"), "{error}");
-        let greedy = several(1024, r#"{"prompt":"a","max_tokens":8192}"#).expect("well-formed");
-        let error = check_tokens(greedy.prompts()).expect_err("too many tokens");
+
+        let oversized =
+            parse_instances(1024, r#"{"prompt":"a","max_tokens":8192}"#).expect("well-formed");
+        let error = check_tokens(oversized.prompts()).expect_err("too many tokens");
         assert!(error.contains("8388608") && error.contains("at most 65536"), "{error}");
     }
 
     #[test]
-    fn a_prompt_that_is_written_is_read_back() {
+    fn prompt_round_trips_through_json() {
         let input = GenerateInput {
             prompt: "say \"hi\"".into(),
             max_tokens: 5,
@@ -570,6 +638,6 @@ mod tests {
             ..GenerateInput::default()
         };
         let body = parse("application/json", &prompt_json(&input).expect("a text")).expect("valid");
-        assert_eq!(body.requests, [Request::Generate(input)]);
+        assert_eq!(body.requests, [InferenceRequest::Generate(input)]);
     }
 }

@@ -1,31 +1,45 @@
-//! Images in CSV, one a row.
+//! Parses CSV with one image per row.
 
 use algorithms::ImageInput;
-use sniff::{Options, Source, Table, Type, excerpt};
+use table_reader::{ColumnType, ReadOptions, Table, TableSource, excerpt};
 
-use crate::document::{Document, Input};
+use crate::document::{DocumentInput, RequestDocument};
 use crate::request::check_count;
 
-/// Reads rows of numbers. What is guessed or skipped, such as a title, is added to `notes`.
-pub(crate) fn parse_rows(text: &str, notes: &mut Vec<String>) -> Result<Vec<Document>, String> {
-    let rest = Some(Type::Number);
-    let options = Options { is_request: true, rest, drops_misfits: true, ..Options::default() };
-    let table = Table::open(vec![Source::bytes("the body", text.into())], &options)?;
+/// Parses rows of numbers. Anything guessed or skipped, such as a title line, is described in
+/// `notes`.
+pub(crate) fn parse_rows(
+    text: &str,
+    notes: &mut Vec<String>,
+) -> Result<Vec<RequestDocument>, String> {
+    let column_type = Some(ColumnType::Number);
+    let options = ReadOptions {
+        is_request: true,
+        default_type: column_type,
+        drops_invalid_cells: true,
+        ..ReadOptions::default()
+    };
+    let table = Table::open(vec![TableSource::from_bytes("the body", text.into())], &options)?;
+
     let mut documents = Vec::new();
-    let read = table.for_each_row(|row| {
+    let summary = table.for_each_row(|row| {
         check_count(documents.len() + 1, "rows")?;
-        let value = |(at, cell): (usize, &str)| {
+        let parse_cell = |(index, cell): (usize, &str)| {
             cell.parse().map_err(|_| {
-                let (line, column, cell) = (row.line, at + 1, excerpt(row.as_typed(at)));
+                let line = row.line;
+                let column = index + 1;
+                let cell = excerpt(row.raw_cell(index));
                 format!("row {line}, column {column}: `{cell}` is not a number")
             })
         };
-        let values = row.cells().enumerate().map(value).collect::<Result<Vec<f32>, _>>()?;
-        documents
-            .push(Input::Image(ImageInput::Pixels { shape: vec![values.len()], values }).into());
+        let values = row.cells().enumerate().map(parse_cell).collect::<Result<Vec<f32>, _>>()?;
+        documents.push(
+            DocumentInput::Image(ImageInput::Pixels { shape: vec![values.len()], values }).into(),
+        );
         Ok(())
     })?;
-    notes.extend(table.notes.into_iter().chain(read.notes));
+
+    notes.extend(table.notes.into_iter().chain(summary.notes));
     check_count(documents.len(), "rows of numbers")?;
     Ok(documents)
 }

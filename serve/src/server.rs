@@ -1,16 +1,17 @@
-//! The HTTP server of one model: `GET /ping`, `POST /invocations`, `GET /layout`, `GET /metrics`, and OpenAI's
-//! routes below `/v1/`.
+//! The HTTP server for one built-in model: `GET /ping`, `POST /invocations`, `GET /layout`,
+//! `GET /metrics`, and OpenAI's routes under `/v1/`.
 //!
-//! A caller's mistake is answered with 4xx and a JSON body that says what was found and expected; a
-//! full queue is 503 with Retry-After; while stopping, running requests finish and new ones are
-//! answered 503, so that a gateway sends them elsewhere. A model that fails on a request answers it
-//! 500, and then the server ends: `/ping` is 500 until it has.
+//! - Client errors get 4xx, with a JSON body that says what was found and expected.
+//! - A full queue gives 503 with `Retry-After`.
+//! - During shutdown, running requests finish and new ones get 503, so that the gateway retries
+//!   them elsewhere.
+//! - If the model fails, the request gets 500 and the server exits. Until then `/ping` returns 500.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use algorithms::{Reader, Request};
+use algorithms::{InferenceRequest, RequestPreprocessor};
 use api::Name;
 use api::config::{ServeSection, TlsSection};
 use axum::Router;
@@ -21,217 +22,229 @@ use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::future::BoxFuture;
-use gateway::{HeldBody, Intake, openai_errors, refuse};
+use gateway::{BodyReader, BufferedBody, format_openai_errors, reject};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::answer::{AnswerForm, write_answers};
-use crate::container::{Container, Payload, Preferences, header_text, show_layout};
-use crate::content::text;
-use crate::dialect::Dialect;
+use crate::container::{BatchPreferences, Container, Payload, join_header_values, layout_response};
+use crate::content::decode_text;
+use crate::dialect::ApiDialect;
 use crate::error::ServeError;
-use crate::example::Examples;
-use crate::front::Front;
-use crate::metrics::{Attended, Metrics, Waiting};
+use crate::frontend::Frontend;
+use crate::generation::{
+    GenerationError, GenerationRequest, NativeReply, StreamFraming, generate_response,
+};
+use crate::metrics::{QueueStats, RequestTracker, ServerMetrics};
 use crate::model::LoadedModel;
-use crate::openai::models::Models;
+use crate::openai::models::ModelList;
 use crate::openai::{chat, completions};
-use crate::queue::{Queue, QueueOptions, Refusal};
-use crate::request::{BodyError, REQUESTS_MAX, check_tokens, parse_body, prompt_json};
-use crate::settings::Settings;
-use crate::writing::{Failure, Framing, Order, Plain, write};
+use crate::queue::{InferenceError, InferenceQueue, QueueOptions};
+use crate::request::{BodyError, MAX_REQUESTS, check_tokens, parse_body, prompt_json};
+use crate::request_fields::RequestFields;
+use crate::response_format::{ResponseFormat, encode_responses};
+use crate::smoke_test::ExampleRecorder;
 
-/// Where conversations in the form of OpenAI's API are continued.
+/// OpenAI's chat route.
 pub(crate) const CHAT_PATH: &str = "/v1/chat/completions";
-/// The same for texts.
+/// OpenAI's text completion route.
 pub(crate) const COMPLETIONS_PATH: &str = "/v1/completions";
-/// Where texts get their embeddings.
+/// OpenAI's embeddings route.
 pub(crate) const EMBEDDINGS_PATH: &str = "/v1/embeddings";
-/// Most prompts in a request of a transform.
-const PROMPTS_AT_ONCE: u32 = 4;
+const PROMPTS_PER_TRANSFORM_REQUEST: u32 = 4;
 
-/// How a server runs.
+/// Settings for a model server.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// Where to listen; port 0: any free one.
+    /// The listen address. Port 0 picks any free port.
     pub listen: SocketAddr,
-    /// Batching, bounds and time-outs.
-    pub section: ServeSection,
+    /// Batching, limits and timeouts.
+    pub config: ServeSection,
 }
 
 /// A bound server, ready to run.
-pub struct Server {
-    front: Front,
+pub struct ModelServer {
+    frontend: Frontend,
     state: Arc<ServerState>,
 }
 
 struct ServerState {
-    model: BuiltIn,
-    intake: Intake,
-    metrics: Arc<Metrics>,
-    examples: Arc<Examples>,
+    model: BuiltInModel,
+    intake: BodyReader,
+    metrics: Arc<ServerMetrics>,
+    examples: Arc<ExampleRecorder>,
     description: Value,
-    models: Models,
-    stopping: CancellationToken,
+    models: ModelList,
+    stop_signal: CancellationToken,
 }
 
-/// A model of a built-in algorithm, with the thread that computes.
-pub(crate) struct BuiltIn {
-    queue: Arc<Queue>,
-    types: Vec<String>,
-    answers_with_list: bool,
+/// A built-in algorithm's model and its compute thread.
+pub(crate) struct BuiltInModel {
+    queue: Arc<InferenceQueue>,
+    content_types: Vec<String>,
+    responds_with_list: bool,
     /// The model reads whole bodies, one at a time.
-    is_learned: bool,
-    /// If it reads tables: how.
+    is_learner: bool,
+    /// The column layout of a tabular model.
     layout: Option<Value>,
-    /// The format of `/invocations`, if it is not ours.
-    dialect: Option<Dialect>,
-    body_max: u64,
+    /// The format of `/invocations`, if it emulates another server's.
+    dialect: Option<ApiDialect>,
+    max_body_bytes: u64,
 }
 
-impl BuiltIn {
+impl BuiltInModel {
     pub(crate) fn start(
         mut model: LoadedModel,
-        section: &ServeSection,
-        metrics: Arc<Metrics>,
+        config: &ServeSection,
+        metrics: Arc<ServerMetrics>,
     ) -> Result<Self, ServeError> {
-        if section.threads > 0 {
+        if config.threads > 0 {
             // This fails if the pool has already been started in this process, which then keeps its
             // size.
-            let threads = section.threads as usize;
+            let threads = config.threads as usize;
             let _ = rayon::ThreadPoolBuilder::new().num_threads(threads).build_global();
         }
-        let types = model.predictor.request_types();
-        let answers_with_list = model.descriptor.answers_with_list;
-        let is_learned = model.predictor.learned().is_some();
-        let layout = model.predictor.learned().and_then(|model| model.layout());
-        let options = QueueOptions::of(section, is_learned);
-        let queue = Queue::start(model.predictor, options, metrics)
+
+        let content_types = model.predictor.request_types();
+        let responds_with_list = model.descriptor.responds_with_list;
+        let is_learner = model.predictor.learner_model().is_some();
+        let layout = model.predictor.learner_model().and_then(|model| model.layout());
+
+        let options = QueueOptions::from_config(config, is_learner);
+        let queue = InferenceQueue::start(model.predictor, options, metrics)
             .map_err(|e| ServeError::Server(format!("cannot start the computing thread: {e}")))?;
+
         Ok(Self {
             queue: Arc::new(queue),
-            types,
-            answers_with_list,
-            is_learned,
+            content_types,
+            responds_with_list,
+            is_learner,
             layout,
             dialect: model.dialect,
-            body_max: section.body_max.0,
+            max_body_bytes: config.body_max.0,
         })
     }
 
-    /// Cancelled when the model fails on a request.
-    pub(crate) fn broken(&self) -> &CancellationToken {
-        self.queue.broken()
+    /// Returns a token that is cancelled when the model fails on a request.
+    pub(crate) fn failure_signal(&self) -> &CancellationToken {
+        self.queue.failure_signal()
     }
 
-    /// Tells `failed` if the model fails on a request.
-    pub(crate) fn report_failure(&self, failed: mpsc::Sender<ServeError>) {
+    /// Notifies `failure_sender` if the model fails on a request.
+    pub(crate) fn report_failure(&self, failure_sender: mpsc::Sender<ServeError>) {
         let queue = Arc::clone(&self.queue);
         tokio::spawn(async move {
-            queue.broken().cancelled().await;
-            let reason = queue.broken_reason().unwrap_or_default().to_owned();
-            let _ = failed.send(ServeError::Model(reason)).await;
+            queue.failure_signal().cancelled().await;
+            let reason = queue.failure_reason().unwrap_or_default().to_owned();
+            let _ = failure_sender.send(ServeError::Model(reason)).await;
         });
     }
 
-    fn limits(&self) -> Preferences {
-        // A language model writes for a long time, and the tokens of a request are limited.
-        let writes = !self.is_learned && self.types.iter().any(|kind| kind == "text/plain");
-        let prompts = if self.dialect.is_some() { 1 } else { PROMPTS_AT_ONCE };
-        let records_max = Some(if writes { prompts } else { REQUESTS_MAX as u32 });
-        Preferences {
+    fn transform_limits(&self) -> BatchPreferences {
+        // Generation is slow and each request has a token limit, so language models get few records
+        // at once.
+        let generates_text =
+            !self.is_learner && self.content_types.iter().any(|kind| kind == "text/plain");
+        let prompts = if self.dialect.is_some() { 1 } else { PROMPTS_PER_TRANSFORM_REQUEST };
+        let max_records = Some(if generates_text { prompts } else { MAX_REQUESTS as u32 });
+        BatchPreferences {
             concurrency: Some(8),
-            records_max,
+            max_records,
             reads_header: self.layout.as_ref().is_some_and(|it| it["layout"]["has_header"] == true),
             reads_tables: self.layout.is_some(),
-            ..Preferences::default()
+            ..BatchPreferences::default()
         }
     }
 }
 
-impl Container for BuiltIn {
-    fn answer(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
+impl Container for BuiltInModel {
+    fn invoke(&self, head: Parts, body: Payload) -> BoxFuture<'_, Response> {
         Box::pin(async move {
-            let read = match body {
-                Payload::Held(held) => Ok(held),
+            let read_result = match body {
+                Payload::Buffered(buffered) => Ok(buffered),
                 Payload::Streamed(body, _) => {
-                    Intake::new(self.body_max, self.body_max).read_packed(&head.headers, body).await
+                    BodyReader::new(self.max_body_bytes, self.max_body_bytes)
+                        .read_raw(&head.headers, body)
+                        .await
                 }
             };
-            match read {
-                Ok(held) => answer(self, &head.headers, held).await,
-                Err(unread) => unread.into_response(),
+            match read_result {
+                Ok(buffered) => invoke_built_in(self, &head.headers, buffered).await,
+                Err(read_error) => read_error.into_response(),
             }
         })
     }
 
-    fn preferences(&self) -> BoxFuture<'_, Preferences> {
-        Box::pin(async { self.limits() })
+    fn batch_preferences(&self) -> BoxFuture<'_, BatchPreferences> {
+        Box::pin(async { self.transform_limits() })
     }
 
     fn layout(&self) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async { self.layout.clone() })
     }
 
-    fn depth(&self) -> usize {
+    fn queue_depth(&self) -> usize {
         self.queue.depth()
     }
 }
 
-impl Server {
-    /// Binds and starts the computing thread.
+impl ModelServer {
+    /// Binds the port and starts the compute thread.
     pub async fn bind(options: ServerOptions, model: LoadedModel) -> Result<Self, ServeError> {
-        let front = Front::bind(options.listen, &options.section).await?;
-        Self::start(front, options.section, model)
+        let frontend = Frontend::bind(options.listen, &options.config).await?;
+        Self::start(frontend, options.config, model)
     }
 
-    /// Starts the computing thread behind an open port.
+    /// Starts the compute thread behind an already bound port.
     pub(crate) fn start(
-        front: Front,
-        section: ServeSection,
+        frontend: Frontend,
+        config: ServeSection,
         model: LoadedModel,
     ) -> Result<Self, ServeError> {
-        let metrics = Arc::clone(&front.metrics);
+        let metrics = Arc::clone(&frontend.metrics);
         let mut description = json!({
             "status": "ok", "algorithm": model.descriptor.algorithm, "sha256": model.sha256,
             "device": if model.gpu.is_some() { "cuda" } else { "cpu" },
             "gpu": model.gpu.map(|gpu| &gpu.properties().name),
         });
-        let refused = model.gpu.into_iter().flat_map(|gpu| gpu.refused()).map(|it| it.to_string());
-        let refused: Vec<String> = refused.collect();
-        if !refused.is_empty() {
-            description["refused_kernels"] = refused.into();
+        let rejected_kernels =
+            model.gpu.into_iter().flat_map(|gpu| gpu.rejected_kernels()).map(|it| it.to_string());
+        let rejected_kernels: Vec<String> = rejected_kernels.collect();
+        if !rejected_kernels.is_empty() {
+            description["refused_kernels"] = rejected_kernels.into();
         }
-        let model = BuiltIn::start(model, &section, Arc::clone(&metrics))?;
-        let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
-        let (stopping, examples) = (front.stopping.clone(), Arc::clone(&front.examples));
-        let models = Models::of(model.queue.reader());
-        let state = ServerState { model, intake, metrics, examples, description, models, stopping };
-        Ok(Self { front, state: Arc::new(state) })
+
+        let model = BuiltInModel::start(model, &config, Arc::clone(&metrics))?;
+        let intake = BodyReader::new(config.body_max.0, config.queue_bytes.0);
+        let stop_signal = frontend.stop_signal.clone();
+        let examples = Arc::clone(&frontend.examples);
+        let models = ModelList::from_reader(model.queue.reader());
+        let state =
+            ServerState { model, intake, metrics, examples, description, models, stop_signal };
+        Ok(Self { frontend, state: Arc::new(state) })
     }
 
-    /// Makes it a replica of an endpoint: every answer names the endpoint, and with certificates it
-    /// answers only callers of this cluster.
+    /// Makes the server a replica of an endpoint: every response names the endpoint, and with TLS
+    /// only clients from this cluster are served.
     ///
     /// # Errors
     /// [`ServeError::Tls`] where the certificates cannot be used.
-    pub fn of_endpoint(self, name: &Name, tls: Option<&TlsSection>) -> Result<Self, ServeError> {
-        Ok(Self { front: self.front.of_endpoint(name, tls)?, ..self })
+    pub fn for_endpoint(self, name: &Name, tls: Option<&TlsSection>) -> Result<Self, ServeError> {
+        Ok(Self { frontend: self.frontend.for_endpoint(name, tls)?, ..self })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
-        self.front.address
+        self.frontend.address
     }
 
-    /// How a transform should ask it.
-    pub(crate) fn preferences(&self) -> Preferences {
-        self.state.model.limits()
+    /// Returns how a batch transform should send its requests.
+    pub(crate) fn batch_preferences(&self) -> BatchPreferences {
+        self.state.model.transform_limits()
     }
 
-    /// Answers until `shutdown`, or until the model fails, which is an error; then running requests
-    /// get the drain time to finish.
+    /// Serves until `shutdown` or a model failure, which is returned as an error. Running requests
+    /// then get the drain timeout to finish.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), ServeError> {
         let router = Router::new()
             .route("/ping", get(ping))
@@ -239,19 +252,21 @@ impl Server {
             .route(CHAT_PATH, post(invoke))
             .route(COMPLETIONS_PATH, post(invoke))
             .route("/v1/models", get(list_models))
-            .route("/v1/models/{*id}", get(show_model))
-            .route("/layout", get(layout))
+            .route("/v1/models/{*id}", get(get_model))
+            .route("/layout", get(get_layout))
             .route("/metrics", get(render_metrics))
-            .layer(from_fn(openai_errors))
+            .layer(from_fn(format_openai_errors))
             .with_state(Arc::clone(&self.state));
-        let ended = async {
+
+        let stop_condition = async {
             tokio::select! {
                 () = shutdown.cancelled() => {}
-                () = self.state.model.queue.broken().cancelled() => {}
+                () = self.state.model.queue.failure_signal().cancelled() => {}
             }
         };
-        self.front.run(router, ended).await;
-        match self.state.model.queue.broken_reason() {
+        self.frontend.run(router, stop_condition).await;
+
+        match self.state.model.queue.failure_reason() {
             Some(reason) => Err(ServeError::Model(reason.to_owned())),
             None => Ok(()),
         }
@@ -259,169 +274,205 @@ impl Server {
 }
 
 async fn ping(State(state): State<Arc<ServerState>>) -> Response {
-    if let Some(reason) = state.model.queue.broken_reason() {
-        let text = format!("the model failed on a request and the server ends: it {reason}");
-        return refuse(StatusCode::INTERNAL_SERVER_ERROR, &text);
+    if let Some(reason) = state.model.queue.failure_reason() {
+        let message = format!("the model failed on a request and the server ends: it {reason}");
+        return reject(StatusCode::INTERNAL_SERVER_ERROR, &message);
     }
-    if state.stopping.is_cancelled() {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
+    if state.stop_signal.is_cancelled() {
+        return reject(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
     }
     axum::Json(&state.description).into_response()
 }
 
 async fn list_models(State(state): State<Arc<ServerState>>) -> Response {
-    axum::Json(state.models.list()).into_response()
+    axum::Json(state.models.to_json()).into_response()
 }
 
-async fn show_model(State(state): State<Arc<ServerState>>, Path(id): Path<String>) -> Response {
-    match state.model.queue.reader().and_then(|reader| reader.removed_adapter(&id)) {
-        Some(message) => refuse(StatusCode::NOT_FOUND, &message),
+async fn get_model(State(state): State<Arc<ServerState>>, Path(id): Path<String>) -> Response {
+    match state.model.queue.reader().and_then(|reader| reader.removed_adapter_message(&id)) {
+        Some(message) => reject(StatusCode::NOT_FOUND, &message),
         None => axum::Json(state.models.find(&id)).into_response(),
     }
 }
 
-async fn layout(State(state): State<Arc<ServerState>>) -> Response {
-    show_layout(&state.model).await
+async fn get_layout(State(state): State<Arc<ServerState>>) -> Response {
+    layout_response(&state.model).await
 }
 
 async fn render_metrics(State(state): State<Arc<ServerState>>) -> Response {
-    let waiting = Waiting { depth: state.model.queue.depth(), bytes: state.intake.held_bytes() };
-    state.metrics.response(waiting)
+    let queue_stats =
+        QueueStats { depth: state.model.queue.depth(), bytes: state.intake.reserved_bytes() };
+    state.metrics.render(queue_stats)
 }
 
 async fn invoke(
     State(state): State<Arc<ServerState>>,
     request: axum::extract::Request,
 ) -> Response {
-    let attended = Attended::new(&state.metrics);
-    // Requests that came before the server began to stop are still answered.
-    let is_late = state.stopping.is_cancelled();
+    let request_tracker = RequestTracker::new(&state.metrics);
+    // Requests that arrived before shutdown started are still served.
+    let arrived_during_shutdown = state.stop_signal.is_cancelled();
     let (head, body) = request.into_parts();
-    let read = state.intake.read(&head.headers, body).await;
-    let begin = Instant::now();
-    let response = match read {
-        Ok(_) if is_late => refuse_queue(Refusal::Closed),
-        Ok(body) if head.uri.path() == CHAT_PATH => answer_openai(&state, body, chat::read).await,
+    let read_result = state.intake.read(&head.headers, body).await;
+
+    let started_at = Instant::now();
+    let response = match read_result {
+        Ok(_) if arrived_during_shutdown => queue_error_response(InferenceError::Closed),
+        Ok(body) if head.uri.path() == CHAT_PATH => {
+            invoke_openai(&state, body, chat::parse_request).await
+        }
         Ok(body) if head.uri.path() == COMPLETIONS_PATH => {
-            answer_openai(&state, body, completions::read).await
+            invoke_openai(&state, body, completions::parse_request).await
         }
         Ok(body) => {
-            let example = state.examples.copy(&head.headers, &body.bytes);
-            let response = answer(&state.model, &head.headers, body).await;
-            state.examples.answered(example, response.status());
+            let example = state.examples.sample(&head.headers, &body.bytes);
+            let response = invoke_built_in(&state.model, &head.headers, body).await;
+            state.examples.record_outcome(example, response.status());
             response
         }
-        Err(unread) => unread.into_response(),
+        Err(read_error) => read_error.into_response(),
     };
-    attended.answered(&response, begin.elapsed());
+
+    request_tracker.finish(&response, started_at.elapsed());
     response
 }
 
-/// Gives a whole body to the model of a learner.
-async fn answer_whole(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Response {
-    let [content_type, accept] =
-        [header::CONTENT_TYPE, header::ACCEPT].map(|name| header_text(headers, name).to_string());
-    let request = Request::Body { content_type, accept, bytes: body.bytes };
-    let answers = state.queue.ask(vec![request], body.share).await;
-    match answers.map(|mut answers| answers.pop()) {
-        Ok(Some(algorithms::Response::Body(Ok(answer)))) => {
+/// Passes an unparsed body to a learner's model, which does its own parsing.
+async fn invoke_learner(model: &BuiltInModel, headers: &HeaderMap, body: BufferedBody) -> Response {
+    let [content_type, accept] = [header::CONTENT_TYPE, header::ACCEPT]
+        .map(|name| join_header_values(headers, name).to_string());
+    let request = InferenceRequest::Body { content_type, accept, bytes: body.bytes };
+    let responses = model.queue.predict(vec![request], body.permit).await;
+
+    match responses.map(|mut responses| responses.pop()) {
+        Ok(Some(algorithms::InferenceResponse::Body(Ok(output)))) => {
             let mut response =
-                ([(header::CONTENT_TYPE, answer.content_type)], answer.body).into_response();
-            crate::remarks::write(&answer.remarks, response.headers_mut());
+                ([(header::CONTENT_TYPE, output.content_type)], output.body).into_response();
+            crate::remarks::write_headers(&output.parse_notes, response.headers_mut());
             response
         }
-        Ok(Some(algorithms::Response::Body(Err(refusal)))) => {
-            let status = match refusal {
-                learners::Refusal::WrongType(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                learners::Refusal::NotAcceptable(_) => StatusCode::NOT_ACCEPTABLE,
-                learners::Refusal::Mistake(_) => StatusCode::BAD_REQUEST,
+        Ok(Some(algorithms::InferenceResponse::Body(Err(error)))) => {
+            let status = match error {
+                learners::InferenceError::UnsupportedContentType(_) => {
+                    StatusCode::UNSUPPORTED_MEDIA_TYPE
+                }
+                learners::InferenceError::NotAcceptable(_) => StatusCode::NOT_ACCEPTABLE,
+                learners::InferenceError::BadRequest(_) => StatusCode::BAD_REQUEST,
             };
-            refuse(status, &refusal.to_string())
+            reject(status, &error.to_string())
         }
-        other => refuse_queue(other.err().unwrap_or(Refusal::Broken)),
+        other => queue_error_response(other.err().unwrap_or(InferenceError::ModelFailed)),
     }
 }
 
-async fn answer(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Response {
-    if state.is_learned {
-        return answer_whole(state, headers, body).await;
+async fn invoke_built_in(
+    model: &BuiltInModel,
+    headers: &HeaderMap,
+    body: BufferedBody,
+) -> Response {
+    if model.is_learner {
+        return invoke_learner(model, headers, body).await;
     }
-    let HeldBody { bytes, share } = body;
-    if let Some(dialect) = state.dialect {
-        let order = read_order(state, bytes, move |keys, reader| dialect.read(keys, reader));
-        let written = async { write(&state.queue, order.await?, share).await };
-        return written.await.unwrap_or_else(|failure| dialect.refuse(failure));
+
+    let BufferedBody { bytes, permit: memory_permit } = body;
+    if let Some(dialect) = model.dialect {
+        let request = parse_generation_request(model, bytes, move |fields, reader| {
+            dialect.parse_request(fields, reader)
+        });
+        let generation =
+            async { generate_response(&model.queue, request.await?, memory_permit).await };
+        return generation.await.unwrap_or_else(|failure| dialect.error_response(failure));
     }
-    let parsed = match parse_body(&header_text(headers, header::CONTENT_TYPE), &bytes, &state.types)
-    {
+
+    let parsed = match parse_body(
+        &join_header_values(headers, header::CONTENT_TYPE),
+        &bytes,
+        &model.content_types,
+    ) {
         Ok(parsed) => parsed,
-        Err(error @ BodyError::WrongType(_)) => {
-            return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, &error.to_string());
+        Err(error @ BodyError::UnsupportedType(_)) => {
+            return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &error.to_string());
         }
-        Err(error) => return refuse(StatusCode::BAD_REQUEST, &error.to_string()),
+        Err(error) => return reject(StatusCode::BAD_REQUEST, &error.to_string()),
     };
-    // From here on, the share is for the parsed requests.
+
+    // From here on, the memory permit covers the parsed requests.
     drop(bytes);
     if let Err(error) = check_tokens(parsed.prompts()) {
-        return refuse(StatusCode::BAD_REQUEST, &error);
+        return reject(StatusCode::BAD_REQUEST, &error);
     }
+
     if parsed.stream
-        && let [Request::Generate(input)] = parsed.requests.as_slice()
+        && let [InferenceRequest::Generate(input)] = parsed.requests.as_slice()
     {
-        let (inputs, framing) = (vec![input.clone()], Some(Framing::EventsAndDone));
-        let order = Order { inputs, framing, reply: Box::new(Plain) };
-        return write(&state.queue, order, share).await.into_response();
+        let inputs = vec![input.clone()];
+        let framing = Some(StreamFraming::EventsAndDone);
+        let request = GenerationRequest { inputs, framing, reply: Box::new(NativeReply) };
+        return generate_response(&model.queue, request, memory_permit).await.into_response();
     }
-    let form = match parsed.form.accepted_by(&header_text(headers, header::ACCEPT)) {
-        Ok(form) => form,
-        Err(error) => return refuse(StatusCode::NOT_ACCEPTABLE, &error),
+
+    let format = match parsed.format.negotiate(&join_header_values(headers, header::ACCEPT)) {
+        Ok(format) => format,
+        Err(error) => return reject(StatusCode::NOT_ACCEPTABLE, &error),
     };
-    let several = parsed.requests.len() > 1;
-    let is_plain = form == AnswerForm::Single && !several;
-    let form = if state.answers_with_list && is_plain { AnswerForm::List } else { form };
-    match state.queue.ask(parsed.requests, share).await {
-        Ok(answers) => {
-            let (content_type, body) = write_answers(form, &answers);
+    let is_batch = parsed.requests.len() > 1;
+    let is_single = format == ResponseFormat::Single && !is_batch;
+    let format = if model.responds_with_list && is_single { ResponseFormat::List } else { format };
+
+    match model.queue.predict(parsed.requests, memory_permit).await {
+        Ok(responses) => {
+            let (content_type, body) = encode_responses(format, &responses);
             let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
-            let remarks = learners::Remarks { notes: parsed.notes, ..Default::default() };
-            crate::remarks::write(&remarks, response.headers_mut());
+            let remarks = learners::ParseNotes { notes: parsed.notes, ..Default::default() };
+            crate::remarks::write_headers(&remarks, response.headers_mut());
             response
         }
-        Err(refusal) => Failure::of(&refusal, several).into_response(),
+        Err(error) => GenerationError::from_inference_error(&error, is_batch).into_response(),
     }
 }
 
-/// Reads a body of another server's format on another thread: a schema can take a second.
-async fn read_order(
-    state: &BuiltIn,
+/// Parses a body in another server's format. Runs on a blocking thread, because compiling a schema
+/// can take a second.
+async fn parse_generation_request(
+    model: &BuiltInModel,
     bytes: Vec<u8>,
-    read: impl FnOnce(Settings, Option<&Reader>) -> Result<Order, String> + Send + 'static,
-) -> Result<Order, Failure> {
-    let queue = Arc::clone(&state.queue);
-    let work = move || read(Settings::read("the body", &text("", &bytes)?)?, queue.reader());
-    Ok(state.queue.prepare(work).await.map_err(|refusal| Failure::of(&refusal, false))??)
+    parse: impl FnOnce(RequestFields, Option<&RequestPreprocessor>) -> Result<GenerationRequest, String>
+    + Send
+    + 'static,
+) -> Result<GenerationRequest, GenerationError> {
+    let queue = Arc::clone(&model.queue);
+    let work =
+        move || parse(RequestFields::parse("the body", &decode_text("", &bytes)?)?, queue.reader());
+    Ok(model
+        .queue
+        .run_blocking(work)
+        .await
+        .map_err(|error| GenerationError::from_inference_error(&error, false))??)
 }
 
-/// Answers as OpenAI's API does.
-async fn answer_openai(
+/// Handles a request to an OpenAI route.
+async fn invoke_openai(
     state: &ServerState,
-    HeldBody { bytes, share }: HeldBody,
-    read: fn(Settings, Option<&Reader>) -> Result<Order, String>,
+    BufferedBody { bytes, permit: memory_permit }: BufferedBody,
+    parse: fn(RequestFields, Option<&RequestPreprocessor>) -> Result<GenerationRequest, String>,
 ) -> Response {
-    let order = match read_order(&state.model, bytes, read).await {
-        Ok(order) => order,
+    let request = match parse_generation_request(&state.model, bytes, parse).await {
+        Ok(request) => request,
         Err(failure) => return failure.into_response(),
     };
-    // In the form in which another replica takes it at its other address.
+
+    // Convert the smoke test example to the format of `/invocations`, where it will be replayed.
     let json = HeaderValue::from_static("application/json");
     let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
-    let example = order.inputs.first().and_then(prompt_json);
-    let example = example.and_then(|body| state.examples.copy(&headers, body.as_bytes()));
-    let response = write(&state.model.queue, order, share).await.into_response();
-    state.examples.answered(example, response.status());
+    let example = request.inputs.first().and_then(prompt_json);
+    let example = example.and_then(|body| state.examples.sample(&headers, body.as_bytes()));
+
+    let response =
+        generate_response(&state.model.queue, request, memory_permit).await.into_response();
+    state.examples.record_outcome(example, response.status());
     response
 }
 
-pub(crate) fn refuse_queue(refusal: Refusal) -> Response {
-    Failure::of(&refusal, false).into_response()
+pub(crate) fn queue_error_response(error: InferenceError) -> Response {
+    GenerationError::from_inference_error(&error, false).into_response()
 }

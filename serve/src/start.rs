@@ -3,49 +3,56 @@
 use std::sync::Arc;
 
 use api::exec::ModelPlans;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::spec::command::NETWORK_MODULE;
 use futures::future::BoxFuture;
 
-use crate::chain::Containers;
-use crate::container::{Around, Container};
-use crate::engine::Engine;
+use crate::chain::RunningContainerChain;
+use crate::container::{Container, ReplicaContext};
+use crate::engine::PythonEngine;
 use crate::error::ServeError;
-use crate::many::Many;
 use crate::model;
-use crate::program::Program;
-use crate::server::BuiltIn;
+use crate::multi_model::MultiModelContainer;
+use crate::program::UserProgram;
+use crate::server::BuiltInModel;
 
-/// Starts a model, and waits until it is ready. `exec`: what `cluster exec` reads, or a list of that for several containers.
-pub(crate) fn start<'a>(
-    fact: &'a ModelFact,
+/// Starts a model, and waits until it is ready. `exec` holds the `cluster exec` plans; a built-in
+/// model has none.
+pub(crate) fn start_container<'a>(
+    model_fact: &'a ModelArtifact,
     mut exec: Option<ModelPlans>,
-    around: &'a Around,
+    context: &'a ReplicaContext,
 ) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
     Box::pin(async move {
         if let Some(ModelPlans::Single(exec)) = &mut exec {
-            crate::triton::choose(exec).await;
+            crate::triton::select_runtime(exec).await;
         }
-        let container: Box<dyn Container> = match (exec, &fact.chain) {
-            (Some(exec), Some(chain)) => Box::new(Containers::start(chain, exec, around).await?),
+
+        let container: Box<dyn Container> = match (exec, &model_fact.chain) {
+            (Some(exec), Some(chain)) => {
+                Box::new(RunningContainerChain::start(chain, exec, context).await?)
+            }
             (Some(ModelPlans::Single(exec)), None)
                 if exec.module_name() == Some(NETWORK_MODULE) =>
             {
-                Box::new(crate::network::start(fact, *exec, around).await?)
+                Box::new(crate::onnx_runtime::start(model_fact, *exec, context).await?)
             }
             (Some(ModelPlans::Single(exec)), None)
-                if exec.module_name() == Some(python::hub::ENGINE) =>
+                if exec.module_name() == Some(python::hub::ENGINE_MODULE) =>
             {
-                Box::new(Engine::start(fact, &exec, around).await?)
+                Box::new(PythonEngine::start(model_fact, &exec, context).await?)
             }
-            (Some(ModelPlans::Single(exec)), None) => match &fact.many {
-                Some(prefix) => Box::new(Many::start((prefix, fact), *exec, around).await?),
-                None => Box::new(Program::start(*exec, around).await?),
+            (Some(ModelPlans::Single(exec)), None) => match &model_fact.multi_model_uri {
+                Some(prefix) => Box::new(
+                    MultiModelContainer::start((prefix, model_fact), *exec, context).await?,
+                ),
+                None => Box::new(UserProgram::start(*exec, context).await?),
             },
             (None, _) | (Some(ModelPlans::Chain(_)), None) => {
-                let model = model::load(&around.store, fact, around.gpu).await?;
-                let model = BuiltIn::start(model, &around.section, Arc::clone(&around.metrics))?;
-                model.report_failure(around.failed.clone());
+                let model = model::load_built_in(&context.store, model_fact, context.gpu).await?;
+                let model =
+                    BuiltInModel::start(model, &context.config, Arc::clone(&context.metrics))?;
+                model.report_failure(context.failure_sender.clone());
                 Box::new(model)
             }
         };

@@ -1,16 +1,18 @@
-//! A process of a batch transform: a replica that sends its share of some files to itself, and saves the answers.
+//! Runs one shard of a batch transform: a replica that sends its part of the input files to its own
+//! server, and saves the responses.
 //!
-//! One thread reads and cuts, some requests are under way, and some pieces are being saved. Each of these waits for the
-//! next, so the memory does not grow with the files.
+//! A *piece* is a run of consecutive records whose output is saved together, so that a restart can
+//! skip it. Reading, inference and saving form a pipeline with backpressure, so memory use does not
+//! grow with the files.
 
-mod ask;
-mod cut;
 mod ids;
 mod input;
+mod invoke;
 mod records;
 mod rows;
-mod saved;
 mod shape;
+mod split;
+mod storage;
 mod table;
 
 use std::num::NonZeroU32;
@@ -20,95 +22,108 @@ use std::time::Duration;
 use api::Generation;
 use api::config::{ServeSection, StoreSection};
 use api::lock;
-use api::protocol::control::Control;
+use api::protocol::control::ControlSocket;
 use api::protocol::session::RankReport;
 use api::spec::transform::{
-    Batch, CONCURRENCY_MAX, Header, PAYLOAD_BYTES_MAX, Progress, Share, Split,
+    BatchConfig, CsvHeaderMode, MAX_CONCURRENCY, MAX_PAYLOAD_BYTES, SplitType, TransformProgress,
+    TransformShard,
 };
-use api::units::{ByteSize, Span};
+use api::units::{ByteSize, TimeSpan};
 use futures::{StreamExt, TryStreamExt};
-use learners::Remarks;
+use learners::ParseNotes;
 use serde::Deserialize;
 use serde_json::Value;
-use sniff::Inputs;
-use store::{Store, StoreError, off_runtime};
+use store::{Store, StoreError, run_off_runtime};
+use table_reader::ModelInputs;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use self::ask::Asker;
-use self::cut::Step;
-use self::saved::{Cuts, File, Plan, Saved};
-use crate::container::Preferences;
+use self::invoke::ModelInvoker;
+use self::split::PipelineStep;
+use self::storage::{InputFile, SplitLimits, TransformPlan, TransformStorage};
+use crate::container::BatchPreferences;
 use crate::error::ServeError;
-use crate::proxy::Proxy;
+use crate::proxy::ContainerClient;
 
-/// SageMaker's size of a request.
-const PAYLOAD_BYTES: u64 = 6 << 20;
-/// Ours. Python needs about fifty times as much memory to read CSV.
-const REQUEST_BYTES: u64 = 256 << 10;
-/// Largest file or record that is sent whole if the payload is 0.
-const WHOLE_BYTES_MAX: u64 = 1 << 30;
-/// The data are cut into about so many pieces, within these sizes.
-const PIECES: u64 = 64;
-const PIECE_BYTES: (u64, u64) = (1 << 10, 4 << 20);
-/// Pieces that are saved at once.
-const SAVES_AT_ONCE: usize = 8;
-/// How often a process reports its progress, if there are few.
+/// SageMaker's default request size.
+const SAGEMAKER_PAYLOAD_BYTES: u64 = 6 << 20;
+/// Cohort's default is smaller, because Python needs about fifty times this much memory to parse
+/// CSV.
+const DEFAULT_REQUEST_BYTES: u64 = 256 << 10;
+/// The largest file or record that is sent whole when the payload limit is 0 (unlimited).
+const MAX_UNSPLIT_BYTES: u64 = 1 << 30;
+/// The input is split into about this many pieces, with sizes within `PIECE_BYTES_RANGE`.
+const TARGET_PIECE_COUNT: u64 = 64;
+const PIECE_BYTES_RANGE: (u64, u64) = (1 << 10, 4 << 20);
+const CONCURRENT_SAVES: usize = 8;
+/// How often each process reports progress. Scaled up when there are more than four.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// Most notes that a process tells.
-const NOTES_MAX: usize = 20;
-const SEVERAL_HISTORIES: &str =
+/// The most notes that one process reports.
+const MAX_NOTES: usize = 20;
+const MULTI_FILE_FORECAST_WARNING: &str =
     "each file gets its own forecast, so all rows of a series must be in the same file";
 
-impl Preferences {
-    /// What a container answers to `GET /execution-parameters`.
-    pub(crate) fn of_container(answer: &Value) -> Self {
-        let strategy = answer["BatchStrategy"].as_str().unwrap_or_default().to_lowercase();
-        let number = |name: &str| u32::try_from(answer[name].as_u64()?).ok();
+impl BatchPreferences {
+    /// Parses a container's response to `GET /execution-parameters`.
+    pub(crate) fn from_execution_parameters(parameters: &Value) -> Self {
+        let strategy = parameters["BatchStrategy"].as_str().unwrap_or_default().to_lowercase();
+        let number = |name: &str| u32::try_from(parameters[name].as_u64()?).ok();
         Self {
             concurrency: number("MaxConcurrentTransforms").filter(|it| *it > 0),
-            records: strategy.starts_with("single").then_some(1),
-            records_max: None,
+            default_records: strategy.starts_with("single").then_some(1),
+            max_records: None,
             reads_header: false,
             reads_tables: false,
-            payload: number("MaxPayloadInMB").map(|it| PAYLOAD_BYTES_MAX.min(u64::from(it) << 20)),
+            max_payload_bytes: number("MaxPayloadInMB")
+                .map(|it| MAX_PAYLOAD_BYTES.min(u64::from(it) << 20)),
         }
     }
 
-    /// `bytes`: those of all files.
-    fn cuts(self, batch: &Batch, bytes: u64) -> Cuts {
+    /// Chooses the record, request and piece sizes. `total_bytes` covers all input files.
+    fn split_limits(self, batch: &BatchConfig, total_bytes: u64) -> SplitLimits {
         // A power of two, so that the saved pieces still fit after a user has corrected a file.
-        let piece_bytes = (bytes / PIECES).next_power_of_two().clamp(PIECE_BYTES.0, PIECE_BYTES.1);
-        let (record_bytes, request_bytes) = match batch.payload.map(|it| it.0).or(self.payload) {
-            Some(0) if batch.is_verbatim => (WHOLE_BYTES_MAX, PAYLOAD_BYTES_MAX),
-            Some(0) => (WHOLE_BYTES_MAX, REQUEST_BYTES),
-            Some(payload) if batch.is_verbatim || batch.payload.is_some() => (payload, payload),
-            None if batch.is_verbatim => (PAYLOAD_BYTES, PAYLOAD_BYTES),
-            most if batch.records.is_some() => {
-                (most.unwrap_or(PAYLOAD_BYTES_MAX), most.unwrap_or(PAYLOAD_BYTES))
-            }
-            most => (most.unwrap_or(PAYLOAD_BYTES_MAX), REQUEST_BYTES.min(piece_bytes)),
-        };
-        let records = batch.records.map(NonZeroU32::get).or(self.records).unwrap_or(u32::MAX);
-        let records = records.min(self.records_max.unwrap_or(u32::MAX));
-        Cuts { record_bytes, request_bytes, records, piece_bytes, rules: 1 }
+        let piece_bytes = (total_bytes / TARGET_PIECE_COUNT)
+            .next_power_of_two()
+            .clamp(PIECE_BYTES_RANGE.0, PIECE_BYTES_RANGE.1);
+        let (record_bytes, request_bytes) =
+            match batch.payload.map(|it| it.0).or(self.max_payload_bytes) {
+                Some(0) if batch.is_verbatim => (MAX_UNSPLIT_BYTES, MAX_PAYLOAD_BYTES),
+                Some(0) => (MAX_UNSPLIT_BYTES, DEFAULT_REQUEST_BYTES),
+                Some(payload) if batch.is_verbatim || batch.payload.is_some() => (payload, payload),
+                None if batch.is_verbatim => (SAGEMAKER_PAYLOAD_BYTES, SAGEMAKER_PAYLOAD_BYTES),
+                payload_limit if batch.records.is_some() => (
+                    payload_limit.unwrap_or(MAX_PAYLOAD_BYTES),
+                    payload_limit.unwrap_or(SAGEMAKER_PAYLOAD_BYTES),
+                ),
+                payload_limit => (
+                    payload_limit.unwrap_or(MAX_PAYLOAD_BYTES),
+                    DEFAULT_REQUEST_BYTES.min(piece_bytes),
+                ),
+            };
+
+        let records =
+            batch.records.map(NonZeroU32::get).or(self.default_records).unwrap_or(u32::MAX);
+        let records = records.min(self.max_records.unwrap_or(u32::MAX));
+        SplitLimits { record_bytes, request_bytes, records, piece_bytes, rules_version: 1 }
     }
 }
 
-/// A forecast needs all rows of a series, and its answers do not belong to single rows. So it gets each file whole.
-fn for_forecast(mut batch: Batch) -> Result<Batch, String> {
+/// Sends each file whole: a forecast needs all rows of a series, and its output does not map to
+/// input rows.
+fn adapt_for_forecast(mut batch: BatchConfig) -> Result<BatchConfig, String> {
     if batch.has_filters() {
-        let why = "a forecast has a row for each step ahead, not for each record";
-        return Err(format!("{why}: leave out the join and the filters"));
+        let reason = "a forecast has a row for each step ahead, not for each record";
+        return Err(format!("{reason}: leave out the join and the filters"));
     }
-    batch.split = Some(Split::None);
+
+    batch.split = Some(SplitType::None);
     if !batch.is_verbatim {
-        // The model finds out what kind of table it is.
+        // The model detects the table's format.
         batch.content_type.get_or_insert_with(|| "application/octet-stream".into());
         batch.accept.get_or_insert_with(|| {
-            let ending = batch.output.rsplit('.').next().unwrap_or_default();
-            match ending {
+            let extension = batch.output.rsplit('.').next().unwrap_or_default();
+            match extension {
                 "json" => "application/json".into(),
                 "jsonl" | "ndjson" => "application/jsonlines".into(),
                 _ => "text/csv".into(),
@@ -118,250 +133,296 @@ fn for_forecast(mut batch: Batch) -> Result<Batch, String> {
     Ok(batch)
 }
 
-/// The limits of a server that only its own process asks. That one limits its requests itself.
-pub(crate) fn unlimited(section: ServeSection) -> ServeSection {
+/// Raises the limits of a server whose only client is this transform, which limits its own
+/// requests.
+pub(crate) fn relax_server_limits(config: ServeSection) -> ServeSection {
     ServeSection {
-        queue_max: section.queue_max.max(16 * CONCURRENCY_MAX),
-        body_max: ByteSize(2 * WHOLE_BYTES_MAX),
-        queue_bytes: ByteSize(16 * WHOLE_BYTES_MAX),
-        queue_wait: Span::seconds(u32::MAX.into()),
-        ..section
+        queue_max: config.queue_max.max(16 * MAX_CONCURRENCY),
+        body_max: ByteSize(2 * MAX_UNSPLIT_BYTES),
+        queue_bytes: ByteSize(16 * MAX_UNSPLIT_BYTES),
+        queue_wait: TimeSpan::seconds(u32::MAX.into()),
+        ..config
     }
 }
 
-/// Only some errors of the data and the output pass when the processes start again.
-fn of_store(error: StoreError) -> ServeError {
+/// Keeps a store error retryable only if restarting the processes could fix it.
+fn classify_store_error(error: StoreError) -> ServeError {
     match error.is_retryable() || matches!(error, StoreError::Changed { .. }) {
         true => error.into(),
         false => ServeError::Transform(error.to_string()),
     }
 }
 
-/// Keeps remarks for the end, and logs each new note.
-fn remark(all: &Mutex<Remarks>, mut more: Remarks) {
-    let mut all = lock(all);
-    more.notes.retain(|note| !all.notes.contains(note));
-    more.notes.truncate(NOTES_MAX.saturating_sub(all.notes.len()));
-    more.notes.iter().for_each(|note| eprintln!("cluster: {note}"));
-    all.add(more);
+/// Collects remarks for the final report, and logs each new note.
+fn record_remarks(remarks: &Mutex<ParseNotes>, mut new_remarks: ParseNotes) {
+    let mut remarks = lock(remarks);
+    new_remarks.notes.retain(|note| !remarks.notes.contains(note));
+    new_remarks.notes.truncate(MAX_NOTES.saturating_sub(remarks.notes.len()));
+    new_remarks.notes.iter().for_each(|note| eprintln!("cluster: {note}"));
+    remarks.merge(new_remarks);
 }
 
-/// The share of a process, with the files that it has found.
-pub(crate) struct Transform {
-    share: Share,
-    saved: Saved,
-    files: Vec<File>,
+/// This process's part of a transform, and the input files that it found.
+pub(crate) struct ShardTransformer {
+    shard: TransformShard,
+    storage: TransformStorage,
+    files: Vec<InputFile>,
 }
 
-impl Transform {
-    /// Finds the files. A mistake in the addresses is told before the model is loaded.
-    pub(crate) async fn open(
-        share: Share,
+impl ShardTransformer {
+    /// Lists the input files, so that a wrong URI is reported before the model is loaded.
+    pub(crate) async fn in_flight(
+        shard: TransformShard,
         generation: Generation,
         store: &StoreSection,
     ) -> Result<Self, ServeError> {
-        let (saved, files) = Saved::open(&share, generation, store).await.map_err(of_store)?;
+        let (storage, files) = TransformStorage::open(&shard, generation, store)
+            .await
+            .map_err(classify_store_error)?;
         for file in &files {
-            input::Format::of(&file.name, &share.batch, (1, false))
+            input::FileFormat::detect(&file.name, &shard.batch, (1, false))
                 .map_err(ServeError::Transform)?;
         }
-        Ok(Self { share, saved, files })
+        Ok(Self { shard, storage, files })
     }
 
-    /// Gets all answers from the model at a port of this host. `server` ends only if the model fails.
+    /// Runs the shard against the model on a local port. `server` completes only if the model
+    /// fails.
     pub(crate) async fn run(
         self,
-        (port, preferences): (u16, Preferences),
+        (port, preferences): (u16, BatchPreferences),
         server: impl Future<Output = Result<(), ServeError>>,
-        control: &Control,
+        control: &ControlSocket,
     ) -> Result<(), ServeError> {
         let reporter = control.clone();
-        // If the worker is gone, this process ends too.
+        // Send errors are ignored: if the worker is gone, this process exits too.
         Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
 
-        let Self { mut share, saved, files } = self;
-        let cuts = preferences.cuts(&share.batch, files.iter().map(|file| file.bytes).sum());
-        let plan = saved.agree(Plan { cuts, files }, share.instances).await.map_err(of_store)?;
-        let most = (PAYLOAD_BYTES_MAX / plan.cuts.request_bytes).clamp(1, CONCURRENCY_MAX.into());
-        let preferred = preferences.concurrency.unwrap_or(1).min(most as u32);
-        let at_once = share.batch.concurrency.map_or(preferred, NonZeroU32::get);
-        let (all_files, all_bytes) =
-            (plan.files.len() as u64, plan.files.iter().map(|it| it.bytes).sum());
-        let progress = Mutex::new(Progress { all_files, all_bytes, ..Progress::default() });
-        let open = Mutex::default();
-        let proxy = Proxy::lasting(port);
-        // The server answers only while it is polled.
+        let Self { mut shard, storage, files } = self;
+        let limits =
+            preferences.split_limits(&shard.batch, files.iter().map(|file| file.bytes).sum());
+        let plan = storage
+            .agree_on_plan(TransformPlan { limits, files }, shard.instances)
+            .await
+            .map_err(classify_store_error)?;
+
+        let max_concurrency =
+            (MAX_PAYLOAD_BYTES / plan.limits.request_bytes).clamp(1, MAX_CONCURRENCY.into());
+        let preferred_concurrency =
+            preferences.concurrency.unwrap_or(1).min(max_concurrency as u32);
+        let concurrency = shard.batch.concurrency.map_or(preferred_concurrency, NonZeroU32::get);
+
+        let total_files = plan.files.len() as u64;
+        let total_bytes = plan.files.iter().map(|it| it.bytes).sum();
+        let progress = Mutex::new(TransformProgress {
+            total_files,
+            total_bytes,
+            ..TransformProgress::default()
+        });
+        let in_flight = Mutex::default();
+
+        let client = ContainerClient::with_keep_alive(port);
+        // The server responds only while it is polled.
         let mut server = std::pin::pin!(server);
         let layout = tokio::select! {
             biased;
-            ended = &mut server => {
-                return Err(ended.err().unwrap_or(ServeError::Crash("the model has ended".into())));
+            result = &mut server => {
+                return Err(result.err().unwrap_or(ServeError::Crash("the model has ended".into())));
             }
-            layout = proxy.json("/layout") => layout,
+            layout = client.get_json("/layout") => layout,
         };
-        let mut doubt = None;
+
+        let mut initial_warning = None;
         if layout["answers"]["kind"] == "forecast" {
-            share.batch = for_forecast(share.batch).map_err(ServeError::Transform)?;
-            doubt = (plan.files.len() > 1).then_some(SEVERAL_HISTORIES.to_owned());
+            shard.batch = adapt_for_forecast(shard.batch).map_err(ServeError::Transform)?;
+            initial_warning =
+                (plan.files.len() > 1).then_some(MULTI_FILE_FORECAST_WARNING.to_owned());
         }
+
         // `label_size` changes what the positions mean, which only the model knows.
-        let has_sizes = share.batch.content_type.iter().any(|kind| kind.contains("label_size"));
-        let model =
-            Inputs::deserialize(&layout).ok().filter(|it| !it.needed.is_empty() && !has_sizes);
+        let has_label_size =
+            shard.batch.content_type.iter().any(|kind| kind.contains("label_size"));
+        let model_inputs = ModelInputs::deserialize(&layout)
+            .ok()
+            .filter(|it| !it.required_columns.is_empty() && !has_label_size);
         let reads_header =
             layout["layout"]["has_header"].as_bool().unwrap_or(preferences.reads_header);
-        let header = if reads_header { Some(Header::Repeat) } else { share.batch.header };
-        let batch = Batch { header, ..share.batch.clone() };
-        let is_table = batch.split == Some(Split::Line)
-            && batch.content_type.as_deref().map(input::Syntax::of) == Some(input::Syntax::Csv);
+        let header = if reads_header { Some(CsvHeaderMode::Repeat) } else { shard.batch.header };
+        let batch = BatchConfig { header, ..shard.batch.clone() };
+        let is_table = batch.split == Some(SplitType::Line)
+            && batch.content_type.as_deref().map(input::RecordSyntax::from_content_type)
+                == Some(input::RecordSyntax::Csv);
         if reads_header && is_table {
             // The reader must find the header, or only the first request of a file would have it.
-            share.batch.is_verbatim = false;
+            shard.batch.is_verbatim = false;
         }
-        let joins_csv = batch.joins && preferences.reads_tables;
-        let has_fields = batch.accept.is_none()
+
+        let joins_csv = batch.joins_input && preferences.reads_tables;
+        let has_known_fields = batch.accept.is_none()
             && ["class", "score"].iter().any(|field| layout["answers"][field].is_string());
-        let remarks = Arc::<Mutex<Remarks>>::default();
-        let asker = Arc::new(Asker {
-            proxy,
+        let remarks = Arc::<Mutex<ParseNotes>>::default();
+        let invoker = Arc::new(ModelInvoker {
+            client,
             batch,
             joins_csv,
-            has_fields,
-            legend: shape::legend(&layout).filter(|_| joins_csv),
+            has_known_fields,
+            legend: shape::column_legend(&layout).filter(|_| joins_csv),
             remarks: Arc::clone(&remarks),
-            open,
-            warning: doubt.map(OnceLock::from).unwrap_or_default(),
+            in_flight,
+            warning: initial_warning.map(OnceLock::from).unwrap_or_default(),
         });
-        let interval = REPORT_INTERVAL * share.instances.div_ceil(4);
+
+        let interval = REPORT_INTERVAL * shard.instances.div_ceil(4);
         let mut has_warned = false;
-        // If the worker is gone, this process ends too.
-        let mut report = |is_last| {
-            if let Some(text) = asker.warning.get().filter(|_| !has_warned) {
+        // Send errors are ignored: if the worker is gone, this process exits too.
+        let mut report_progress = |is_last| {
+            if let Some(text) = invoker.warning.get().filter(|_| !has_warned) {
                 eprintln!("cluster: warning: {text}");
                 has_warned = control.report(&RankReport::Warning { text: text.clone() }).is_ok();
             }
-            let now = Progress { is_last, ..*lock(&progress) };
-            let _ = control.report(&RankReport::Answered(now));
-            now
+            let snapshot = TransformProgress { is_finished: is_last, ..*lock(&progress) };
+            let _ = control.report(&RankReport::TransformProgress(snapshot));
+            snapshot
         };
-        let reporting = async {
+        let report_loop = async {
             loop {
-                report(false);
+                report_progress(false);
                 tokio::time::sleep(interval).await;
             }
         };
-        let work = Arc::new(Work { share, saved, plan, model, remarks });
-        let ended = tokio::select! {
-            // It knows why a request has got no answer.
+
+        let context = Arc::new(TransformContext { shard, storage, plan, model_inputs, remarks });
+        let result = tokio::select! {
+            // Prefer the server's error, which explains why a request failed.
             biased;
-            ended = server => {
-                let error = ended.err().map_or("the model has ended".into(), |it| it.to_string());
-                let open = lock(&asker.open);
-                let place = open.first().map(|place| format!("{place}: ")).unwrap_or_default();
-                Err(ServeError::Crash(format!("{place}{error}")))
+            result = server => {
+                let error = result.err().map_or("the model has ended".into(), |it| it.to_string());
+                let in_flight = lock(&invoker.in_flight);
+                let location = in_flight.first().map(|location| format!("{location}: ")).unwrap_or_default();
+                Err(ServeError::Crash(format!("{location}{error}")))
             }
-            ended = work.run(&asker, at_once as usize, &progress) => ended,
-            never = reporting => never,
+            result = context.run(&invoker, concurrency as usize, &progress) => result,
+            never = report_loop => never,
         };
-        let remarks = lock(&asker.remarks).clone();
-        let all: Vec<String> = remarks.warning().into_iter().chain(remarks.notes).collect();
-        if !all.is_empty() {
-            asker.warning.get_or_init(|| api::shown::clip(&all.join("; "), 2000));
+
+        let remarks = lock(&invoker.remarks).clone();
+        let messages: Vec<String> = remarks.warning().into_iter().chain(remarks.notes).collect();
+        if !messages.is_empty() {
+            invoker.warning.get_or_init(|| api::display::truncate(&messages.join("; "), 2000));
         }
-        let Progress { records, sent, .. } = report(ended.is_ok());
-        ended?;
-        let before = Some(records - sent).filter(|before| *before > 0);
-        let before =
-            before.map(|it| format!("; {it} more were answered before")).unwrap_or_default();
-        println!("cluster: answered {}{before}", api::count(sent, "record"));
+
+        let TransformProgress { records, records_sent: sent, .. } = report_progress(result.is_ok());
+        result?;
+        let resumed_records = Some(records - sent).filter(|resumed_records| *resumed_records > 0);
+        let resumed_note = resumed_records
+            .map(|it| format!("; {it} more were answered before"))
+            .unwrap_or_default();
+        println!("cluster: answered {}{resumed_note}", api::format_count(sent, "record"));
         Ok(())
     }
 }
 
-struct Work {
-    share: Share,
-    saved: Saved,
-    plan: Plan,
-    /// How the model reads tables, if it says so.
-    model: Option<Inputs>,
-    remarks: Arc<Mutex<Remarks>>,
+struct TransformContext {
+    shard: TransformShard,
+    storage: TransformStorage,
+    plan: TransformPlan,
+    /// The model's input columns, if it reports them.
+    model_inputs: Option<ModelInputs>,
+    remarks: Arc<Mutex<ParseNotes>>,
 }
 
-impl Work {
+impl TransformContext {
     async fn run(
         self: Arc<Self>,
-        asker: &Arc<Asker>,
-        at_once: usize,
-        progress: &Mutex<Progress>,
+        invoker: &Arc<ModelInvoker>,
+        concurrency: usize,
+        progress: &Mutex<TransformProgress>,
     ) -> Result<(), ServeError> {
         let (sender, steps) = mpsc::channel(1);
-        let (work, runtime) = (Arc::clone(&self), Handle::current());
+        let context = Arc::clone(&self);
+        let runtime = Handle::current();
         let reader = tokio::task::spawn_blocking(move || {
             let send = |step| sender.blocking_send(Ok(step)).is_ok();
-            let read = cut::read(&work, &runtime, send);
-            // It comes after the records before it, whose answers are then saved.
-            let _ = read.map_err(|error| sender.blocking_send(Err(error)).is_ok());
+            let read_result = split::read_shard(&context, &runtime, send);
+            // The error is queued behind the earlier records, so their output is still saved.
+            let _ = read_result.map_err(|error| sender.blocking_send(Err(error)).is_ok());
         });
-        let panicked = |error: tokio::task::JoinError| ServeError::Server(error.to_string());
-        let answer = |step: Result<Step<shape::Group>, ServeError>| {
-            let asker = Arc::clone(asker);
-            let answered = tokio::spawn(async move {
+
+        let join_error = |error: tokio::task::JoinError| ServeError::Server(error.to_string());
+        let invoke_step = |step: Result<PipelineStep<shape::RecordGroup>, ServeError>| {
+            let invoker = Arc::clone(invoker);
+            let task = tokio::spawn(async move {
                 Ok(match step? {
-                    Step::Part(file, group, piece) => {
-                        let answers = asker.answer(&group).await.map_err(ServeError::Transform)?;
-                        Step::Part(file, answers, piece)
+                    PipelineStep::Group(file, group, piece) => {
+                        let output =
+                            invoker.transform_group(&group).await.map_err(ServeError::Transform)?;
+                        PipelineStep::Group(file, output, piece)
                     }
-                    Step::Skip(records, bytes) => Step::Skip(records, bytes),
-                    Step::End(file) => Step::End(file),
+                    PipelineStep::Skip(records, bytes) => PipelineStep::Skip(records, bytes),
+                    PipelineStep::FileEnd(file) => PipelineStep::FileEnd(file),
                 })
             });
-            async move { answered.await.map_err(panicked)? }
+            async move { task.await.map_err(join_error)? }
         };
-        let (mut answers, mut has_failed) = (Vec::new(), false);
-        let save = |mut step: Result<Step<Vec<u8>>, ServeError>| {
-            // After an error, a piece lacks answers.
+
+        let mut output = Vec::new();
+        let mut has_failed = false;
+        let save = |mut step: Result<PipelineStep<Vec<u8>>, ServeError>| {
+            // After an error the current piece is incomplete, and must not be saved.
             has_failed |= step.is_err();
-            let mut saving = None;
-            if let (Ok(Step::Part(file, more, piece)), false) = (&mut step, has_failed) {
-                answers.extend(std::mem::take(more));
+            let mut save_task = None;
+            if let (Ok(PipelineStep::Group(file, new_output, piece)), false) =
+                (&mut step, has_failed)
+            {
+                output.extend(std::mem::take(new_output));
                 if let (file, Some(piece)) = (*file, *piece) {
-                    let (work, answers) = (Arc::clone(&self), std::mem::take(&mut answers).into());
-                    saving = Some(tokio::spawn(off_runtime(move || async move {
-                        work.saved.save(work.file(file), piece, answers).await
+                    let context = Arc::clone(&self);
+                    let output = std::mem::take(&mut output).into();
+                    save_task = Some(tokio::spawn(run_off_runtime(move || async move {
+                        context
+                            .storage
+                            .save_piece(context.file_with_limits(file), piece, output)
+                            .await
                     })));
                 }
             }
             async move {
-                if let Some(saving) = saving {
-                    saving.await.map_err(panicked)?.map_err(of_store)?;
+                if let Some(save_task) = save_task {
+                    save_task.await.map_err(join_error)?.map_err(classify_store_error)?;
                 }
                 step
             }
         };
-        let answered = ReceiverStream::new(steps).map(answer).buffered(at_once);
-        let mut saved = std::pin::pin!(answered.map(save).buffered(SAVES_AT_ONCE));
-        while let Some(step) = saved.try_next().await? {
+
+        let predictions = ReceiverStream::new(steps).map(invoke_step).buffered(concurrency);
+        let mut saved_steps = std::pin::pin!(predictions.map(save).buffered(CONCURRENT_SAVES));
+        while let Some(step) = saved_steps.try_next().await? {
             let (records, bytes, sent) = match step {
-                Step::Part(_, _, Some(piece)) => (piece.records, piece.bytes, piece.records),
-                Step::Part(..) => continue,
-                Step::Skip(records, bytes) => (records, bytes, 0),
-                Step::End(file) => {
-                    let work = Arc::clone(&self);
-                    let assemble =
-                        move || async move { work.saved.assemble(work.file(file)).await };
-                    off_runtime(assemble).await.map_err(of_store)?;
+                PipelineStep::Group(_, _, Some(piece)) => {
+                    (piece.records, piece.bytes, piece.records)
+                }
+                PipelineStep::Group(..) => continue,
+                PipelineStep::Skip(records, bytes) => (records, bytes, 0),
+                PipelineStep::FileEnd(file) => {
+                    let context = Arc::clone(&self);
+                    let assemble = move || async move {
+                        context.storage.assemble_output(context.file_with_limits(file)).await
+                    };
+                    run_off_runtime(assemble).await.map_err(classify_store_error)?;
                     continue;
                 }
             };
+
             let mut progress = lock(progress);
             (progress.records, progress.bytes) =
                 (progress.records + records, progress.bytes + bytes);
-            progress.sent += sent;
+            progress.records_sent += sent;
         }
-        reader.await.map_err(panicked)
+
+        reader.await.map_err(join_error)
     }
 
-    fn file(&self, at: usize) -> (&File, Cuts) {
-        (&self.plan.files[at], self.plan.cuts)
+    fn file_with_limits(&self, index: usize) -> (&InputFile, SplitLimits) {
+        (&self.plan.files[index], self.plan.limits)
     }
 }

@@ -1,76 +1,88 @@
-//! Triton's routes below `/v2`. Their requests become those of SageMaker's image, whose content type says where the JSON
-//! ends. So a captured request, or one that tests the next model, is complete without Triton's own header.
+//! Supports Triton's `/v2` routes. Requests are converted to the format of SageMaker's Triton
+//! image, whose content type gives the length of the JSON part. Captured and replayed requests
+//! therefore do not need Triton's own header.
 
 use std::process::Command;
 
 use api::exec::ExecPlan;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
 
-use crate::container::header_text;
+use crate::container::join_header_values;
 
-/// The path at which a request has arrived, for the handler.
-pub(crate) const ROUTE: HeaderName = HeaderName::from_static("x-cohort-triton-route");
-const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");
-const BINARY: &str = "application/vnd.sagemaker-triton.binary+json;json-header-size=";
+/// Passes the request's original path to the handler.
+pub(crate) const TRITON_ROUTE_HEADER: HeaderName = HeaderName::from_static("x-cohort-triton-route");
+const JSON_LENGTH_HEADER: HeaderName = HeaderName::from_static("inference-header-content-length");
+const BINARY_TYPE_PREFIX: &str = "application/vnd.sagemaker-triton.binary+json;json-header-size=";
 
-/// Whether a model is a repository of Triton, or stands for many of them.
-pub(crate) fn is_served(fact: &ModelFact) -> bool {
-    let image = fact.program.as_ref().and_then(|it| it.environment.get("COHORT_IMAGE"));
-    fact.chain.is_none() && image.is_some_and(|it| it.starts_with(python::triton::IMAGE))
+/// Returns whether a model is a Triton repository, or a multi-model prefix of them.
+pub(crate) fn is_triton_model(model: &ModelArtifact) -> bool {
+    let image = model.program.as_ref().and_then(|it| it.environment.get("COHORT_IMAGE"));
+    model.chain.is_none() && image.is_some_and(|it| it.starts_with(python::triton::IMAGE))
 }
 
-/// Leaves Triton's real image in a plan if podman or docker have it or can pull it, and else the packages of our own server.
-pub(crate) async fn choose(exec: &mut ExecPlan) {
+/// Uses the real Triton image if podman or docker has it or can pull it. Otherwise the plan uses
+/// Cohort's own Python server.
+pub(crate) async fn select_runtime(exec: &mut ExecPlan) {
     let Some(container) = &exec.container else { return };
     let name = container.image.name.clone();
-    if container.environment.get(python::triton::REPLACED_VARIABLE) != Some(&name) {
+    if container.environment.get(python::triton::REPLACED_IMAGE_VARIABLE) != Some(&name) {
         return;
     }
 
-    let find = move || {
-        let works = |words: &[&str]| {
-            let ended = |tool| Command::new(tool).args(words).args(["--", &name]).output();
-            ["podman", "docker"].into_iter().flat_map(ended).any(|it| it.status.success())
+    let probe_image = move || {
+        let succeeds = |arguments: &[&str]| {
+            let run_tool = |tool| Command::new(tool).args(arguments).args(["--", &name]).output();
+            ["podman", "docker"].into_iter().flat_map(run_tool).any(|it| it.status.success())
         };
-        let is_here = || works(&["image", "inspect"]);
-        // The `docker` of `cluster env --docker` accepts every pull.
-        let is_real = is_here() || !api::outside::is_offline() && works(&["pull"]) && is_here();
-        if !is_real {
+        let is_local = || succeeds(&["image", "inspect"]);
+
+        // Check again after pulling: the `docker` shim from `cluster env --docker` accepts every
+        // pull.
+        let has_image =
+            is_local() || !api::offline::is_offline() && succeeds(&["pull"]) && is_local();
+        if !has_image {
             eprintln!("cluster: Cohort's own server replaces {name}, which this host cannot get");
         }
-        is_real
+        has_image
     };
-    let is_real = tokio::task::spawn_blocking(find).await.unwrap_or_default();
-    if is_real {
+
+    let has_image = tokio::task::spawn_blocking(probe_image).await.unwrap_or_default();
+    if has_image {
         exec.python = None;
     } else {
         exec.container = None;
     }
 }
 
-/// Middleware that translates the headers of a request and its answer.
-pub(crate) async fn translate(request: Request, next: Next) -> Response {
+/// Translates request and response headers between Triton's and SageMaker's conventions.
+pub(crate) async fn translate_headers(request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with("/v2") {
         return next.run(request).await;
     }
+
     let (mut head, body) = request.into_parts();
-    let kind = match header_text(&head.headers, JSON_BYTES).as_str() {
+    let content_type = match join_header_values(&head.headers, JSON_LENGTH_HEADER).as_str() {
         "" => "application/json".to_owned(),
-        bytes => format!("{BINARY}{bytes}"),
+        bytes => format!("{BINARY_TYPE_PREFIX}{bytes}"),
     };
-    for (name, text) in [(header::CONTENT_TYPE, kind.as_str()), (ROUTE, head.uri.path())] {
+    for (name, text) in
+        [(header::CONTENT_TYPE, content_type.as_str()), (TRITON_ROUTE_HEADER, head.uri.path())]
+    {
         if let Ok(value) = HeaderValue::from_str(text) {
             head.headers.insert(name, value);
         }
     }
+
     let mut response = next.run(Request::from_parts(head, body)).await;
-    let kind = header_text(response.headers(), header::CONTENT_TYPE);
-    if let Some(bytes) = kind.strip_prefix(BINARY).and_then(|it| it.parse::<u64>().ok()) {
-        response.headers_mut().insert(JSON_BYTES, bytes.into());
+    let content_type = join_header_values(response.headers(), header::CONTENT_TYPE);
+    if let Some(bytes) =
+        content_type.strip_prefix(BINARY_TYPE_PREFIX).and_then(|it| it.parse::<u64>().ok())
+    {
+        response.headers_mut().insert(JSON_LENGTH_HEADER, bytes.into());
     }
     response
 }

@@ -1,4 +1,4 @@
-//! Work that waits for both the store and a disk.
+//! Helpers for work that mixes async store requests with blocking disk I/O.
 
 use std::sync::Arc;
 
@@ -7,39 +7,43 @@ use tokio::sync::oneshot;
 
 use crate::confined::{self, Confinement};
 
-/// Runs a future that may block on a thread of its own. If the caller is cancelled, it ends at its next `await`.
-pub async fn off_runtime<T: Send + 'static, Work: Future<Output = T>>(
+/// Runs a future that may block on a dedicated thread. If the caller is cancelled, the future stops
+/// at its next `await`.
+pub async fn run_off_runtime<T: Send + 'static, Work: Future<Output = T>>(
     work: impl FnOnce() -> Work + Send + 'static,
 ) -> T {
-    off_runtime_in(confined::current(), work).await
+    run_off_runtime_confined(confined::current_confinement(), work).await
 }
 
-/// The same for a task of the leader. What it runs with [`off_runtime`] has its confinement, too.
-pub async fn off_runtime_in<T: Send + 'static, Work: Future<Output = T>>(
+/// Runs a future on a dedicated thread under `confinement`, for a task that executes on the leader.
+/// Nested calls to [`run_off_runtime`] inherit the confinement.
+pub async fn run_off_runtime_confined<T: Send + 'static, Work: Future<Output = T>>(
     confinement: Option<Arc<Confinement>>,
     work: impl FnOnce() -> Work + Send + 'static,
 ) -> T {
-    let ((_is_wanted, cancelled), runtime) = (oneshot::channel::<()>(), Handle::current());
+    let (_cancel_on_drop, cancelled) = oneshot::channel::<()>();
+    let runtime = Handle::current();
     let thread = tokio::task::spawn_blocking(move || {
-        let run = async {
+        let cancellable_work = async {
             tokio::select! {
                 biased;
                 _ = cancelled => None,
-                done = work() => Some(done),
+                output = work() => Some(output),
             }
         };
-        confined::within(confinement, || runtime.block_on(run))
+        confined::with_confinement(confinement, || runtime.block_on(cancellable_work))
     });
+
     match thread.await {
-        Ok(Some(done)) => done,
+        Ok(Some(output)) => output,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime shuts down.
+        // The runtime is shutting down.
         _ => std::future::pending().await,
     }
 }
 
-/// Runs work that blocks on a thread for that.
-pub(crate) async fn blocking<T: Send + 'static>(
+/// Runs `work` on the blocking thread pool.
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?

@@ -1,12 +1,13 @@
-//! The store for a rank or replica that runs as the user of its project.
+//! Store access for a training rank or serving replica that runs as its project's OS user.
 //!
-//! Such a process can open neither the folder of the store nor the files with keys. It asks its *broker*, a process with
-//! the rights of the worker (`desk.rs`). The broker passes open files, so no content goes through it. It creates all files
-//! and folders itself: they keep their owner, and nobody can put a link among them.
+//! Such a process can open neither the store folder nor the key files. It sends requests to its
+//! *broker*, a process with the worker's permissions (`server.rs`). The broker passes back file
+//! descriptors, so no content flows through it. The broker also creates all files and folders
+//! itself, so their owner stays the same and nobody can plant a symlink among them.
 
-mod desk;
+pub(crate) mod file_writer;
 mod folder;
-pub(crate) mod written;
+mod server;
 
 use std::fs::File;
 use std::io;
@@ -19,158 +20,167 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::desk::{Desk, Rights};
-pub(crate) use self::folder::Folder;
+pub(crate) use self::folder::BrokeredStore;
+pub use self::server::{BrokerServer, TaskPermissions};
 
-/// What a process asks of its broker. Keys are those of a store that is a folder.
+/// A request from a process to its broker. Object keys refer to a folder-backed store.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum BrokerRequest {
     /// Opens the object with this key for reading.
     Open(String),
-    /// The keys and sizes of the objects below this key.
+    /// Lists the keys and sizes of the objects under this prefix.
     List(String),
     /// Deletes the object with this key.
     Delete(String),
     /// Removes the folder with this key if it has no objects.
-    Tidy(String),
-    /// Opens a new file, which will become the object with this key. The answer is its number.
+    #[serde(rename = "Tidy")]
+    RemoveEmptyFolder(String),
+    /// Opens a staging file that will become the object with this key. The response is its staging
+    /// ID.
     Create(String),
-    /// Makes such a file the object.
+    /// Publishes a staging file as its object.
     Commit {
-        /// That of the file.
-        number: u64,
-        /// Kept for an object in a bucket.
+        /// The ID returned by `Create`.
+        #[serde(rename = "number")]
+        staging_id: u64,
+        /// The content type, which is stored only for objects in buckets.
         content_type: Option<String>,
-        /// Otherwise it fails if the object exists.
+        /// If false, the request fails when the object already exists.
         may_replace: bool,
     },
-    /// Deletes the file with this number.
+    /// Deletes the staging file with this ID.
     Discard(u64),
-    /// The content type of the object with this key in a bucket.
+    /// Returns the content type of the bucket object with this key.
     ContentType(String),
-    /// The content of a file that the settings name, such as a certificate.
-    Setting(PathBuf),
-    /// The keys of an encrypted store.
+    /// Reads a file that the settings refer to, such as a certificate.
+    #[serde(rename = "Setting")]
+    ReadConfigFile(PathBuf),
+    /// Returns the store's encryption keys.
     StoreKey,
-    /// The present keys for this bucket of S3.
+    /// Returns the current credentials for this S3 bucket.
     S3Keys(String),
-    /// The present token for this bucket of Google or Azure.
+    /// Returns the current token for this Google Cloud or Azure bucket.
     Token(String),
-    /// Starts a program of a replica. The answer is its id, and a pipe that will say how it has ended.
+    /// Starts a process for a replica. The response has its ID and a pipe that will report its exit
+    /// status.
     Start {
-        /// What `cluster exec` reads.
+        /// The input to `cluster exec`.
         exec: Box<ExecPlan>,
-        /// Its further variables.
+        /// Additional environment variables.
         variables: Vec<(String, String)>,
     },
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`BrokerRequest`].
 #[derive(Debug, Default)]
-pub struct Reply {
-    /// Depends on the request.
+pub struct BrokerResponse {
+    /// The result, whose type depends on the request.
     pub value: Value,
-    /// What the broker has opened.
+    /// The file that the broker opened, if any.
     pub file: Option<File>,
 }
 
-/// Sends a request with open files, and waits for the answer.
-pub type Transport = fn(&Request, &[RawFd]) -> io::Result<Reply>;
+/// Sends a request along with file descriptors and waits for the response.
+pub type BrokerTransport = fn(&BrokerRequest, &[RawFd]) -> io::Result<BrokerResponse>;
 
-struct Broker {
-    transport: Transport,
-    /// That of the store, if it is one.
-    folder: Option<PathBuf>,
+struct BrokerClient {
+    transport: BrokerTransport,
+    /// The store's root, if the store is a local folder.
+    store_folder: Option<PathBuf>,
 }
 
-static BROKER: OnceLock<Broker> = OnceLock::new();
+static BROKER: OnceLock<BrokerClient> = OnceLock::new();
 
-/// From now on, this process uses the store at `store_uri` through a broker.
-pub fn install(transport: Transport, store_uri: &str) {
-    let folder = store_uri.strip_prefix("file://").map(PathBuf::from);
-    BROKER.get_or_init(|| Broker { transport, folder });
+/// Routes this process's access to the store at `store_uri` through a broker.
+pub fn install(transport: BrokerTransport, store_uri: &str) {
+    let store_folder = store_uri.strip_prefix("file://").map(PathBuf::from);
+    BROKER.get_or_init(|| BrokerClient { transport, store_folder });
 }
 
-/// Whether this process has a broker.
+/// Returns whether this process has a broker.
 pub fn is_installed() -> bool {
     BROKER.get().is_some()
 }
 
-/// Asks the broker, and passes it some open files. It blocks.
+/// Sends a request and file descriptors to the broker, and blocks until it responds.
 ///
 /// # Errors
-/// Those of the broker, and if there is none.
-pub fn ask(request: &Request, files: &[RawFd]) -> io::Result<Reply> {
+/// Fails if the broker returns an error or no broker is installed.
+pub fn send_request(request: &BrokerRequest, files: &[RawFd]) -> io::Result<BrokerResponse> {
     let broker = BROKER.get().ok_or_else(|| io::Error::other("this process has no broker"))?;
     (broker.transport)(request, files)
 }
 
-/// The same for an answer without a file.
-pub(crate) fn value<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
-    Ok(serde_json::from_value(ask(request, &[])?.value)?)
+/// Sends a request and deserializes the response value.
+pub(crate) fn request_value<T: DeserializeOwned>(request: &BrokerRequest) -> io::Result<T> {
+    Ok(serde_json::from_value(send_request(request, &[])?.value)?)
 }
 
-/// Reads a file that the settings name. It blocks.
+/// Reads a file that the settings refer to. This call blocks.
 ///
 /// # Errors
-/// If it cannot be read.
-pub fn read_setting(path: &Path) -> io::Result<Vec<u8>> {
+/// Fails if the file cannot be read.
+pub fn read_config_file(path: &Path) -> io::Result<Vec<u8>> {
     match is_installed() {
-        true => value(&Request::Setting(path.to_owned())),
+        true => request_value(&BrokerRequest::ReadConfigFile(path.to_owned())),
         false => std::fs::read(path),
     }
 }
 
-/// The key of a path in the folder of the store, if this process must ask its broker for it.
-pub(crate) fn key_of(path: &Path) -> Option<String> {
-    let key = path.strip_prefix(BROKER.get()?.folder.as_ref()?).ok()?;
+/// Returns the object key for `path`, if this process has a broker and the path is inside the store
+/// folder.
+pub(crate) fn brokered_key(path: &Path) -> Option<String> {
+    let key = path.strip_prefix(BROKER.get()?.store_folder.as_ref()?).ok()?;
     Some(key.components().collect::<PathBuf>().to_str()?.to_owned())
 }
 
-/// Opens any file for reading, if necessary through the broker. It blocks.
+/// Opens any file for reading, through the broker if necessary. This call blocks.
 ///
 /// # Errors
-/// Also if it is an object that this task may not read.
+/// Fails if the file cannot be opened or is an object that this task may not read.
 pub fn open(path: &Path) -> io::Result<File> {
-    // The process may see the buckets of its project.
-    File::open(path).or_else(|error| match key_of(path) {
-        Some(key) => file_of(ask(&Request::Open(key), &[])?.file),
+    // Try directly first, because the project's buckets may be visible to this process.
+    File::open(path).or_else(|error| match brokered_key(path) {
+        Some(key) => require_file(send_request(&BrokerRequest::Open(key), &[])?.file),
         None => Err(error),
     })
 }
 
-fn file_of(file: Option<File>) -> io::Result<File> {
+fn require_file(file: Option<File>) -> io::Result<File> {
     file.ok_or_else(|| io::Error::other("the broker has passed no file"))
 }
 
-/// An object that nobody sees yet. Its methods block.
+/// An object that is being written and is not yet visible. All methods block.
 #[derive(Debug)]
-pub(crate) struct Draft {
+pub(crate) struct StagedObject {
     pub(crate) file: File,
-    /// Absent when the broker has forgotten it.
-    number: Option<u64>,
+    /// `None` once the broker no longer tracks the file.
+    staging_id: Option<u64>,
 }
 
-impl Draft {
+impl StagedObject {
     pub(crate) fn create(key: String) -> io::Result<Self> {
-        let Reply { value, file } = ask(&Request::Create(key), &[])?;
-        Ok(Self { file: file_of(file)?, number: Some(serde_json::from_value(value)?) })
+        let BrokerResponse { value, file } = send_request(&BrokerRequest::Create(key), &[])?;
+        Ok(Self { file: require_file(file)?, staging_id: Some(serde_json::from_value(value)?) })
     }
 
-    /// The object is durable when this returns.
+    /// Publishes the object, which is durable once this returns.
     pub(crate) fn commit(
         mut self,
         content_type: Option<String>,
         may_replace: bool,
     ) -> io::Result<()> {
-        let number = self.number.take().unwrap_or_default();
-        value(&Request::Commit { number, content_type, may_replace })
+        let staging_id = self.staging_id.take().unwrap_or_default();
+        request_value(&BrokerRequest::Commit { staging_id, content_type, may_replace })
     }
 }
 
-impl Drop for Draft {
+impl Drop for StagedObject {
     fn drop(&mut self) {
-        // A file that stays is never listed, and is removed later.
-        drop(self.number.map(|number| ask(&Request::Discard(number), &[])));
+        // Errors are harmless: a leftover staging file is never listed and is cleaned up later.
+        drop(
+            self.staging_id
+                .map(|staging_id| send_request(&BrokerRequest::Discard(staging_id), &[])),
+        );
     }
 }

@@ -1,5 +1,8 @@
-//! The buckets of users. If the store of the cluster is a folder, each bucket is a folder in it and each object a file. If the
-//! store is S3, the buckets are those of that server. A store at Google or Azure has the one bucket `cohort`.
+//! Locates and reads user buckets.
+//!
+//! If the cluster's store is a folder, each bucket is a subfolder and each object a file. If the
+//! store is on S3, the buckets are that server's buckets. A store on Google Cloud or Azure has a
+//! single bucket, `cohort`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -7,241 +10,291 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
-use api::spec::buckets::{Selection, bucket_and_key, is_outside_s3, object_path};
+use api::spec::buckets::{ObjectSelection, bucket_and_key, is_outside_s3, object_path};
 
-use crate::channels::bucket::{Bucket, Object};
-use crate::encryption::bucket_files::{self, Reader};
+use crate::channels::bucket::{BucketObject, BucketReader};
+pub use crate::default_bucket::{DEFAULT_BUCKET, default_uri, internal_key};
+use crate::encryption::bucket_files::{self, BucketFileReader};
 use crate::error::StoreError;
-pub use crate::own_bucket::{OWN, default_uri, in_store};
 
-/// The error for a key that is the folder of another key.
-pub const CONFLICT: &str = "objects are files here, so the keys `a` and `a/b` cannot both exist";
+/// The error message for a key that is also the parent folder of another key.
+pub const KEY_CONFLICT_MESSAGE: &str =
+    "objects are files here, so the keys `a` and `a/b` cannot both exist";
 
-pub(crate) fn conflict(uri: &str) -> StoreError {
-    StoreError::Address(format!("{uri}: {CONFLICT}"))
+pub(crate) fn key_conflict_error(uri: &str) -> StoreError {
+    StoreError::InvalidAddress(format!("{uri}: {KEY_CONFLICT_MESSAGE}"))
 }
 
-/// So much of an object is read at once.
-const PART_BYTES: u64 = 16 << 20;
+/// Bytes read from an object per request.
+const READ_CHUNK_BYTES: u64 = 16 << 20;
 
-/// Where the buckets are.
+/// The storage behind user buckets.
 #[derive(Clone, Debug)]
-pub enum Buckets {
-    /// The folder with one folder for each bucket. All hosts share it.
+pub enum BucketBackend {
+    /// A folder, shared by all hosts, with one subfolder per bucket.
     Folder(PathBuf),
-    /// The servers that these settings name.
+    /// The object storage servers in this configuration.
     Server(Box<StoreSection>),
 }
 
-impl Buckets {
-    /// Those that belong to a store.
-    pub fn of(store: &StoreSection) -> Self {
+impl BucketBackend {
+    /// Returns the backend for the store's own buckets.
+    pub fn from_config(store: &StoreSection) -> Self {
         match store.uri.strip_prefix("file://") {
             Some(folder) => {
-                let all = Path::new(folder).join("buckets");
-                bucket_files::note(&all, &store.encryption);
-                Self::Folder(all)
+                let buckets_root = Path::new(folder).join("buckets");
+                bucket_files::register_root(&buckets_root, &store.encryption);
+                Self::Folder(buckets_root)
             }
             None => Self::Server(Box::new(store.clone())),
         }
     }
 
-    /// Those among which an address is. The buckets of Google and Azure are never folders.
-    pub fn at(store: &StoreSection, uri: &str) -> Self {
-        if is_outside_s3(uri) { Self::Server(Box::new(store.clone())) } else { Self::of(store) }
-    }
-
-    /// Whether objects can be written at an address.
-    pub fn accepts(&self, uri: &str) -> bool {
-        match self {
-            Self::Folder(folder) => {
-                let place = path_of(folder, uri);
-                place.is_some_and(|place| !place.ancestors().any(Path::is_file))
-            }
-            Self::Server(_) => split(uri).is_some(),
+    /// Returns the backend that serves `uri`. Google Cloud and Azure buckets are always remote.
+    pub fn for_uri(store: &StoreSection, uri: &str) -> Self {
+        if is_outside_s3(uri) {
+            Self::Server(Box::new(store.clone()))
+        } else {
+            Self::from_config(store)
         }
     }
 
-    /// An object at Google or Azure must not seem to be missing from the folders.
-    fn check_service(&self, uri: &str) -> Result<(), StoreError> {
+    /// Returns whether objects can be written to `uri`.
+    pub fn can_write_to(&self, uri: &str) -> bool {
         match self {
-            Self::Folder(_) if is_outside_s3(uri) => Err(StoreError::Address(format!(
-                "{uri}: the store is a folder, so only the cluster's own buckets can be used here: copy it to s3://{OWN}/"
+            Self::Folder(folder) => {
+                let path = object_local_path(folder, uri);
+                path.is_some_and(|path| !path.ancestors().any(Path::is_file))
+            }
+            Self::Server(_) => split_uri(uri).is_some(),
+        }
+    }
+
+    /// Rejects Google Cloud and Azure URIs on the folder backend, where they would wrongly appear
+    /// to be missing.
+    fn check_uri_supported(&self, uri: &str) -> Result<(), StoreError> {
+        match self {
+            Self::Folder(_) if is_outside_s3(uri) => Err(StoreError::InvalidAddress(format!(
+                "{uri}: the store is a folder, so only the cluster's own buckets can be used here: copy it to s3://{DEFAULT_BUCKET}/"
             ))),
             _ => Ok(()),
         }
     }
 
-    /// The object at an address, and those below it.
-    pub async fn objects(&self, uri: &str) -> Result<Vec<Object>, StoreError> {
-        self.check_service(uri)?;
-        match (self, split(uri)) {
+    /// Lists the object at `uri` and all objects under it.
+    pub async fn list_objects(&self, uri: &str) -> Result<Vec<BucketObject>, StoreError> {
+        self.check_uri_supported(uri)?;
+        match (self, split_uri(uri)) {
             (_, None) => Ok(Vec::new()),
-            (Self::Server(section), Some((name, key))) => {
-                let (object, below) = Bucket::open(section, name)?.at(key).await?;
-                Ok(object.into_iter().chain(below).collect())
+            (Self::Server(config), Some((name, key))) => {
+                let (object, children) =
+                    BucketReader::open(config, name)?.object_and_children(key).await?;
+                Ok(object.into_iter().chain(children).collect())
             }
             (Self::Folder(folder), _) => {
-                let Some(path) = path_of(folder, uri) else { return Ok(Vec::new()) };
-                let listing = tokio::task::spawn_blocking(move || files(&path, String::new()));
-                listing.await.map_err(|error| StoreError::host(folder, &io::Error::other(error)))
+                let Some(path) = object_local_path(folder, uri) else { return Ok(Vec::new()) };
+                let listing = tokio::task::spawn_blocking(move || list_files(&path, String::new()));
+                listing
+                    .await
+                    .map_err(|error| StoreError::from_local_io(folder, &io::Error::other(error)))
             }
         }
     }
 
-    /// An object, or a folder of objects, as a file or a folder of this host. `copy`: an empty folder, in case it must be
-    /// copied.
-    pub async fn read(&self, uri: &str, copy: &Path) -> Result<Option<PathBuf>, StoreError> {
-        self.check_service(uri)?;
-        let section = match self {
+    /// Returns a local path for an object or a folder of objects. `scratch_folder` must be empty,
+    /// and is used if the data has to be copied.
+    pub async fn materialize(
+        &self,
+        uri: &str,
+        scratch_folder: &Path,
+    ) -> Result<Option<PathBuf>, StoreError> {
+        self.check_uri_supported(uri)?;
+
+        let config = match self {
             Self::Folder(folder) => {
-                let found = path_of(folder, uri).filter(|path| path.is_file() || has_files(path));
-                let Some(path) = found.clone().filter(|path| bucket_files::is_encrypted(path))
+                let existing_path =
+                    object_local_path(folder, uri).filter(|path| path.is_file() || has_files(path));
+                let Some(path) =
+                    existing_path.clone().filter(|path| bucket_files::is_encrypted(path))
                 else {
-                    return Ok(found);
+                    return Ok(existing_path);
                 };
-                let to = copy.join(path.file_name().unwrap_or_default());
-                let copying = tokio::task::spawn_blocking(move || decrypt(&path, &to).map(|()| to));
-                let copied = copying.await.map_err(io::Error::other).flatten();
-                return copied.map(Some).map_err(|error| StoreError::host(Path::new(uri), &error));
+
+                let destination = scratch_folder.join(path.file_name().unwrap_or_default());
+                let decrypt_task = tokio::task::spawn_blocking(move || {
+                    copy_decrypted(&path, &destination).map(|()| destination)
+                });
+                let result = decrypt_task.await.map_err(io::Error::other).flatten();
+                return result
+                    .map(Some)
+                    .map_err(|error| StoreError::from_local_io(Path::new(uri), &error));
             }
-            Self::Server(section) => section,
+            Self::Server(config) => config,
         };
-        let Some((name, key)) = split(uri) else { return Ok(None) };
-        let bucket = Bucket::open(section, name)?;
-        let (object, below) = bucket.at(key).await?;
-        if let Some(object) = object.filter(|object| object.bytes > 0 || below.is_empty()) {
-            let path = copy.join("object");
-            fetch(&bucket, &object, &path).await?;
+
+        let Some((name, key)) = split_uri(uri) else { return Ok(None) };
+        let bucket = BucketReader::open(config, name)?;
+        let (object, children) = bucket.object_and_children(key).await?;
+        if let Some(object) = object.filter(|object| object.bytes > 0 || children.is_empty()) {
+            let path = scratch_folder.join("object");
+            download_object(&bucket, &object, &path).await?;
             return Ok(Some(path));
         }
-        let (folder, mut is_found) = (copy.join("folder"), false);
-        for object in below {
-            if let Some(path) = path_in(key, &object.key) {
-                fetch(&bucket, &object, &folder.join(path)).await?;
-                is_found = true;
+
+        let folder = scratch_folder.join("folder");
+        let mut has_objects = false;
+        for object in children {
+            if let Some(path) = relative_key(key, &object.key) {
+                download_object(&bucket, &object, &folder.join(path)).await?;
+                has_objects = true;
             }
         }
-        Ok(is_found.then_some(folder))
+        Ok(has_objects.then_some(folder))
     }
 }
 
-/// Copies the content of a file, or of the files below a folder.
-fn decrypt(from: &Path, to: &Path) -> io::Result<()> {
-    files(from, String::new()).iter().try_for_each(|Object { key, .. }| {
-        let [from, to] = [from, to]
-            .map(|root| key.split('/').skip(1).fold(root.to_owned(), |all, part| all.join(part)));
-        fs::create_dir_all(to.parent().unwrap_or(&to))?;
-        Reader::open(&from)?.copy_to(&to)
+/// Copies the plaintext of a file, or of all files under a folder.
+fn copy_decrypted(source: &Path, destination: &Path) -> io::Result<()> {
+    list_files(source, String::new()).iter().try_for_each(|BucketObject { key, .. }| {
+        let [source, destination] = [source, destination]
+            .map(|root| key.split('/').skip(1).fold(root.to_owned(), |path, part| path.join(part)));
+        fs::create_dir_all(destination.parent().unwrap_or(&destination))?;
+        BucketFileReader::open(&source)?.copy_to(&destination)
     })
 }
 
-/// The files at or below a path, sorted. `key`: what the path is called.
-fn files(path: &Path, key: String) -> Vec<Object> {
-    let Ok(found) = path.metadata() else { return Vec::new() };
-    // Links below the path can lead in a circle.
-    if !found.is_dir() || (path.is_symlink() && !key.is_empty()) {
-        // An upload replaces the file, perhaps within one tick of the clock.
-        let etag = format!("{} {} {}", found.ino(), found.mtime(), found.mtime_nsec());
-        return vec![Object { key, bytes: bucket_files::size(path, &found), etag }];
+/// Lists the files at or under `path`, sorted. `key` is the key of `path` itself.
+fn list_files(path: &Path, key: String) -> Vec<BucketObject> {
+    let Ok(metadata) = path.metadata() else { return Vec::new() };
+    // Nested symlinks are not followed, because they may form a cycle.
+    if !metadata.is_dir() || (path.is_symlink() && !key.is_empty()) {
+        // Include the inode, because an upload can replace the file within one clock tick.
+        let etag = format!("{} {} {}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+        return vec![BucketObject {
+            key,
+            bytes: bucket_files::plaintext_size(path, &metadata),
+            etag,
+        }];
     }
+
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let below = |entry: fs::DirEntry| {
-        files(&entry.path(), format!("{key}/{}", entry.file_name().display()))
+    let list_entry = |entry: fs::DirEntry| {
+        list_files(&entry.path(), format!("{key}/{}", entry.file_name().display()))
     };
-    let mut all: Vec<Object> = entries.flat_map(below).collect();
-    all.sort();
-    all
+    let mut objects: Vec<BucketObject> = entries.flat_map(list_entry).collect();
+    objects.sort();
+    objects
 }
 
-async fn fetch(bucket: &Bucket, object: &Object, to: &Path) -> Result<(), StoreError> {
-    let failed = |error| StoreError::host(to, &error);
-    fs::create_dir_all(to.parent().unwrap_or(to)).map_err(failed)?;
-    let (mut file, mut begin) = (File::create(to).map_err(failed)?, 0);
-    while begin < object.bytes {
-        let end = object.bytes.min(begin + PART_BYTES);
-        file.write_all(&bucket.read(object, begin..end).await?).map_err(failed)?;
-        begin = end;
+async fn download_object(
+    bucket: &BucketReader,
+    object: &BucketObject,
+    destination: &Path,
+) -> Result<(), StoreError> {
+    let to_store_error = |error| StoreError::from_local_io(destination, &error);
+    fs::create_dir_all(destination.parent().unwrap_or(destination)).map_err(to_store_error)?;
+    let mut file = File::create(destination).map_err(to_store_error)?;
+    let mut offset = 0;
+
+    while offset < object.bytes {
+        let end = object.bytes.min(offset + READ_CHUNK_BYTES);
+        file.write_all(&bucket.read(object, offset..end).await?).map_err(to_store_error)?;
+        offset = end;
     }
     Ok(())
 }
 
-/// The bucket and the key in an address.
-pub fn split(uri: &str) -> Option<(&str, &str)> {
+/// Splits a URI into its bucket and key.
+pub fn split_uri(uri: &str) -> Option<(&str, &str)> {
     let uri = uri.trim_end_matches('/');
-    bucket_and_key(uri).filter(|_| object_path(uri).is_some_and(is_path))
+    bucket_and_key(uri).filter(|_| object_path(uri).is_some_and(is_valid_path))
 }
 
-/// The path of an object in a folder of its bucket. An empty `folder` is the bucket itself.
-fn path_in<'a>(folder: &str, key: &'a str) -> Option<&'a str> {
+/// Returns `key` relative to `folder`. An empty `folder` means the bucket root.
+fn relative_key<'a>(folder: &str, key: &'a str) -> Option<&'a str> {
     let path = match folder {
         "" => Some(key),
         _ => key.strip_prefix(folder).and_then(|rest| rest.strip_prefix('/')),
     };
-    path.filter(|path| is_path(path))
+    path.filter(|path| is_valid_path(path))
 }
 
-/// Whether a key can be the path of a file.
-pub fn is_path(key: &str) -> bool {
+/// Returns whether a key is usable as a relative file path.
+pub fn is_valid_path(key: &str) -> bool {
     key.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
-/// Whether there is a file anywhere below a folder.
+/// Returns whether a folder contains a file at any depth.
 pub fn has_files(folder: &Path) -> bool {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| !path.is_dir() || has_files(&path))
 }
 
-/// The path of an object or of a folder of objects. `None` if the address is not for S3, or the bucket is not here.
-pub fn path_of(buckets: &Path, uri: &str) -> Option<PathBuf> {
+/// Returns the local path of an object or a folder of objects, or `None` if `uri` is not an S3 URI
+/// or its bucket is not local.
+pub fn object_local_path(buckets_root: &Path, uri: &str) -> Option<PathBuf> {
     let (bucket, key) =
-        split(uri).filter(|(bucket, _)| !bucket.starts_with('.') && !is_outside_s3(uri))?;
-    buckets.join(bucket).is_dir().then(|| buckets.join(bucket).join(key))
+        split_uri(uri).filter(|(bucket, _)| !bucket.starts_with('.') && !is_outside_s3(uri))?;
+    buckets_root.join(bucket).is_dir().then(|| buckets_root.join(bucket).join(key))
 }
 
-/// The folder with the cluster's buckets, if that of an address is among them.
-pub fn folder_of(uri: &str, store: &StoreSection) -> Option<PathBuf> {
-    let Buckets::Folder(all) = Buckets::of(store) else { return None };
+/// Returns the folder that holds the cluster's buckets, if the bucket in `uri` is one of them.
+pub fn buckets_root_for(uri: &str, store: &StoreSection) -> Option<PathBuf> {
+    let BucketBackend::Folder(buckets_root) = BucketBackend::from_config(store) else {
+        return None;
+    };
     let name = uri.strip_prefix("s3://")?.split('/').next()?;
-    // It must never be mistaken for a stranger's bucket in AWS. If it cannot be created, using it says why.
-    if name == OWN {
-        let _ = fs::create_dir_all(all.join(name));
-        return Some(all);
+
+    // The cluster's own bucket must never resolve to a stranger's bucket on AWS. If creating it
+    // fails, the first access reports the error.
+    if name == DEFAULT_BUCKET {
+        let _ = fs::create_dir_all(buckets_root.join(name));
+        return Some(buckets_root);
     }
-    path_of(&all, &format!("s3://{name}")).map(|_| all)
+    object_local_path(&buckets_root, &format!("s3://{name}")).map(|_| buckets_root)
 }
 
-/// The file or folder that the address of a channel names. `None`: it is on a server.
+/// Returns the local file or folder for a data channel's URI, or `None` if the data is on a server.
 ///
 /// # Errors
-/// If its bucket is a folder, and no file there can have its key.
+/// Fails if the bucket is local and the key is not a valid file path.
 pub fn local_path(uri: &str, store: &StoreSection) -> Result<Option<PathBuf>, StoreError> {
-    let Some(all) = folder_of(uri, store) else {
+    let Some(buckets_root) = buckets_root_for(uri, store) else {
         return Ok(uri.strip_prefix("file://").map(PathBuf::from));
     };
-    let (bucket, key) = split(uri).ok_or_else(|| {
-        StoreError::Address(format!(
+
+    let (bucket, key) = split_uri(uri).ok_or_else(|| {
+        StoreError::InvalidAddress(format!(
             "{uri}: this bucket is a folder of the cluster, so its keys cannot have `//`, `.` or `..`"
         ))
     })?;
-    Ok(Some(all.join(bucket).join(key).components().collect()))
+    Ok(Some(buckets_root.join(bucket).join(key).components().collect()))
 }
 
-/// A selection that finds the cluster's bucket, even if that was created after the request.
-pub(crate) fn located(selection: &Selection, uri: &str, store: &StoreSection) -> Selection {
-    // This notes whether the folder is encrypted.
-    Buckets::of(store);
-    // A member of a project could name any folder there.
-    let given =
-        selection.buckets.clone().filter(|_| !crate::reach::is_limited() && !is_outside_s3(uri));
-    let buckets = given.or_else(|| folder_of(uri, store));
-    Selection { rule: selection.rule, buckets }
+/// Fills in the selection's buckets folder, so that a local bucket is found even if it was created
+/// after the request.
+pub(crate) fn resolve_selection(
+    selection: &ObjectSelection,
+    uri: &str,
+    store: &StoreSection,
+) -> ObjectSelection {
+    // Called for its side effect of registering whether the folder is encrypted.
+    BucketBackend::from_config(store);
+
+    // Ignore a folder supplied by a project member, who could point it anywhere.
+    let requested_root = selection
+        .buckets
+        .clone()
+        .filter(|_| !crate::access_scope::is_restricted() && !is_outside_s3(uri));
+    let buckets_root = requested_root.or_else(|| buckets_root_for(uri, store));
+    ObjectSelection { rule: selection.rule, buckets: buckets_root }
 }
 
-/// Adds the keys below a folder that begin with `prefix`. `start`: what all keys in this folder begin with.
+/// Appends the keys under `folder` that start with `prefix`. `folder_key` is the common prefix of
+/// all keys in `folder`.
 pub fn find_keys(
     folder: &Path,
-    start: &str,
+    folder_key: &str,
     prefix: &str,
     keys: &mut Vec<String>,
 ) -> io::Result<()> {
@@ -249,9 +302,10 @@ pub fn find_keys(
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
-        let key = format!("{start}{}", entry.file_name().to_string_lossy());
+        let key = format!("{folder_key}{}", entry.file_name().to_string_lossy());
         if !entry.file_type()?.is_dir() {
             keys.extend(key.starts_with(prefix).then_some(key));
         } else if key.starts_with(prefix) || prefix.starts_with(&key) {
@@ -261,15 +315,16 @@ pub fn find_keys(
     Ok(())
 }
 
-/// Creates the folder of an object. Deleted objects may have left empty folders in its place.
-pub fn make_room(path: &Path) -> io::Result<()> {
+/// Creates an object's parent folder, and removes empty folders that deleted objects left at its
+/// path.
+pub fn prepare_object_path(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path.parent().unwrap_or(path))?;
-    if path.is_dir() { remove_empty(path) } else { Ok(()) }
+    if path.is_dir() { remove_empty_tree(path) } else { Ok(()) }
 }
 
 /// Removes a folder that contains only folders.
-pub fn remove_empty(folder: &Path) -> io::Result<()> {
-    fs::read_dir(folder)?.try_for_each(|entry| remove_empty(&entry?.path()))?;
+pub fn remove_empty_tree(folder: &Path) -> io::Result<()> {
+    fs::read_dir(folder)?.try_for_each(|entry| remove_empty_tree(&entry?.path()))?;
     fs::remove_dir(folder)
 }
 
@@ -278,24 +333,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_buckets_that_the_cluster_lacks_are_on_a_server() {
+    fn only_unknown_buckets_resolve_to_a_server() {
         let folder = tempfile::tempdir().expect("a folder");
-        let all = folder.path().join("buckets");
-        fs::create_dir_all(all.join("mine")).expect("created");
+        let buckets_root = folder.path().join("buckets");
+        fs::create_dir_all(buckets_root.join("mine")).expect("created");
         let uri = format!("file://{}", folder.path().display());
         let store = StoreSection { uri, ..StoreSection::default() };
+
         let path = |uri| local_path(uri, &store).expect("valid");
-        assert_eq!(path("s3://mine/a b/"), Some(all.join("mine/a b")));
-        assert_eq!(path("s3://cohort/new"), Some(all.join("cohort/new")));
+        assert_eq!(path("s3://mine/a b/"), Some(buckets_root.join("mine/a b")));
+        assert_eq!(path("s3://cohort/new"), Some(buckets_root.join("cohort/new")));
         assert_eq!(path("file:///data"), Some("/data".into()));
         assert_eq!(path("s3://far/a//b"), None);
         assert_eq!(path("gs://mine/a"), None);
-        assert!(Buckets::at(&store, "az://mine/a").accepts("az://mine/a"));
+        assert!(BucketBackend::for_uri(&store, "az://mine/a").can_write_to("az://mine/a"));
         assert!(local_path("s3://mine/../../x", &store).is_err());
     }
 
     #[test]
-    fn a_bucket_is_a_folder_too() {
+    fn bucket_root_is_treated_as_a_folder() {
         for (folder, key, path) in [
             ("", "last.pt", Some("last.pt")),
             ("", "run/last.pt", Some("run/last.pt")),
@@ -303,8 +359,8 @@ mod tests {
             ("run", "runs/last.pt", None),
             ("run", "run/../last.pt", None),
         ] {
-            assert_eq!(path_in(folder, key), path, "`{key}` in `{folder}`");
+            assert_eq!(relative_key(folder, key), path, "`{key}` in `{folder}`");
         }
-        assert_eq!(split("s3://mine"), Some(("mine", "")));
+        assert_eq!(split_uri("s3://mine"), Some(("mine", "")));
     }
 }

@@ -1,26 +1,29 @@
-//! Tells which cluster has written a file of captured requests.
+//! Identifies which cluster wrote a file of captured endpoint requests.
 //!
-//! Endpoints of the same name in two clusters share their folder. A file's name ends with a UUID, as in SageMaker. Ours has
-//! version 8, whose content is free (RFC 9562), and its first group is the beginning of the cluster's mark.
+//! Endpoints with the same name in two clusters share a capture folder. As in SageMaker, each file
+//! name ends in a UUID. Cohort uses version 8 UUIDs, whose content is application-defined (RFC
+//! 9562), and sets the first group to the start of the cluster's marker, the ID that identifies the
+//! cluster in the store.
 
-/// Puts a cluster's mark, or the key of its mark, into a random UUID.
-pub fn marked_uuid(uuid: &str, mark: &str) -> String {
-    let mark = mark.rsplit('/').next().unwrap_or(mark);
-    match (mark.get(..8), uuid.get(8..14), uuid.get(15..)) {
+/// Embeds a cluster marker in a random UUID. `cluster_marker` may also be the marker's store key.
+pub fn tag_uuid(uuid: &str, cluster_marker: &str) -> String {
+    let cluster_marker = cluster_marker.rsplit('/').next().unwrap_or(cluster_marker);
+    match (cluster_marker.get(..8), uuid.get(8..14), uuid.get(15..)) {
         (Some(tag), Some(before_version), Some(rest)) => format!("{tag}{before_version}8{rest}"),
         _ => uuid.to_owned(),
     }
 }
 
-/// Whether another cluster has written this file. Files of users and of earlier releases belong to every cluster.
-pub fn is_foreign(file: &str, own_mark: &str) -> bool {
+/// Returns whether another cluster wrote this file. Files from users or earlier releases belong to
+/// every cluster.
+pub fn is_from_other_cluster(file: &str, cluster_marker: &str) -> bool {
     let Some(stem) = file.strip_suffix(".jsonl") else { return false };
     let groups: Vec<&str> = stem.rsplit('-').take(5).collect();
     let is_uuid = groups.iter().map(|group| group.len()).eq([12, 4, 4, 4, 8]);
 
     match groups[..] {
         [_, _, version, _, tag] if is_uuid => {
-            version.starts_with('8') && !own_mark.starts_with(tag)
+            version.starts_with('8') && !cluster_marker.starts_with(tag)
         }
         _ => false,
     }
@@ -31,15 +34,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_file_with_another_mark_is_foreign() {
-        let random = "01234567-89ab-4cde-af01-23456789abcd";
-        let marked = marked_uuid(random, "clusters/3fa9c1d2e5");
-        assert_eq!(marked, "3fa9c1d2-89ab-8cde-af01-23456789abcd");
+    fn only_files_with_another_tag_belong_to_another_cluster() {
+        let random_uuid = "01234567-89ab-4cde-af01-23456789abcd";
+        let tagged_uuid = tag_uuid(random_uuid, "clusters/3fa9c1d2e5");
+        assert_eq!(tagged_uuid, "3fa9c1d2-89ab-8cde-af01-23456789abcd");
 
         let file = |id: &str| format!("churn/AllTraffic/2026/01/31/12/59-58-123-{id}.jsonl");
-        assert!(is_foreign(&file(&marked), "77777777e5"));
-        assert!(!is_foreign(&file(&marked), "3fa9c1d2e5"));
-        assert!(!is_foreign(&file(random), "77777777e5"));
-        assert!(!is_foreign(&file("a-b-8-c-d"), "77777777e5"));
+        assert!(is_from_other_cluster(&file(&tagged_uuid), "77777777e5"));
+        assert!(!is_from_other_cluster(&file(&tagged_uuid), "3fa9c1d2e5"));
+        assert!(!is_from_other_cluster(&file(random_uuid), "77777777e5"));
+        assert!(!is_from_other_cluster(&file("a-b-8-c-d"), "77777777e5"));
     }
 }

@@ -1,119 +1,137 @@
-//! Opens the buckets of Google Cloud Storage and the containers of Azure.
+//! Opens Google Cloud Storage buckets and Azure Blob Storage containers.
 //!
 //! Nothing here sends a request.
 
-mod as_s3;
 mod azure;
+mod broker_tokens;
 mod google;
-mod lent;
+mod s3_adapter;
 
 use std::any::Any;
 use std::sync::Arc;
 
 use api::config::{AzureSection, GcsSection, StoreSection};
 use api::protocol::tenant::is_plain_bucket;
-use api::spec::buckets::{Service, bucket_and_key, is_outside_s3, object_path};
+use api::spec::buckets::{StorageService, bucket_and_key, is_outside_s3, object_path};
 use object_store::ObjectStore;
 use object_store::list::PaginatedListStore;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 
-use crate::error::{Place, StoreError};
-use crate::own_bucket::OWN;
-use crate::s3::{Access, install_crypto, signed, variable};
+use crate::default_bucket::DEFAULT_BUCKET;
+use crate::error::{StoreError, StoreLocation};
+use crate::s3::{BucketConnection, connect_s3, install_crypto, read_env_var};
 
-/// What the library can do with both services.
-pub(crate) trait Backend: Any + ObjectStore + MultipartStore + PaginatedListStore {}
+/// The `object_store` capabilities that both services support.
+pub(crate) trait CloudBackend:
+    Any + ObjectStore + MultipartStore + PaginatedListStore
+{
+}
 
-impl<T: ObjectStore + MultipartStore + PaginatedListStore> Backend for T {}
+impl<T: ObjectStore + MultipartStore + PaginatedListStore> CloudBackend for T {}
 
-/// A bucket of one of them, or a folder in it that stands for a bucket.
-pub(crate) struct Cloud {
-    pub store: Arc<dyn Backend>,
-    pub place: Place,
-    /// The folder. Empty: the whole bucket.
+/// A Google Cloud or Azure bucket, or a folder in one that acts as a bucket.
+pub(crate) struct CloudBucket {
+    pub store: Arc<dyn CloudBackend>,
+    pub location: StoreLocation,
+    /// The folder, or empty for the whole bucket.
     pub root: Path,
-    service: Service,
-    /// The address of the whole bucket, without a slash at the end.
+    service: StorageService,
+    /// The URL of the whole bucket, without a trailing slash.
     url: String,
 }
 
-/// Reads a variable.
-type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+/// Looks up an environment variable.
+type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The address at which a bucket really is. `None`: on an S3 server.
-fn locate(store_uri: &str, bucket: &str) -> Option<String> {
-    match bucket == OWN && is_outside_s3(store_uri) {
-        // There, too, a store in S3 has the files of projects.
+/// Returns the Google Cloud or Azure URI behind a bucket name, or `None` if the bucket is on an S3
+/// server.
+fn cloud_uri_for(store_uri: &str, bucket: &str) -> Option<String> {
+    match bucket == DEFAULT_BUCKET && is_outside_s3(store_uri) {
+        // Same layout as an S3 store, which also keeps project files under `files`.
         true => Some(format!("{}/files", store_uri.trim_end_matches('/'))),
         false => is_outside_s3(bucket).then(|| bucket.to_owned()),
     }
 }
 
-/// Opens a bucket of any service for requests of S3's API.
-pub(crate) fn access(section: &StoreSection, bucket: &str) -> Result<Access, StoreError> {
-    match Cloud::open(section, bucket)? {
+/// Returns an S3 API client for a bucket on any service.
+pub(crate) fn connect_bucket(
+    config: &StoreSection,
+    bucket: &str,
+) -> Result<BucketConnection, StoreError> {
+    match CloudBucket::open(config, bucket)? {
         Some(cloud) => Ok(cloud.into_s3()),
-        None => signed(section, bucket),
+        None => connect_s3(config, bucket),
     }
 }
 
-impl Cloud {
-    /// `None` if the bucket is on an S3 server.
-    pub(crate) fn open(section: &StoreSection, bucket: &str) -> Result<Option<Self>, StoreError> {
-        // A coordinator offers its own bucket as S3.
-        let store_uri = if section.s3.coordinator.is_none() { section.uri.as_str() } else { "" };
-        let Some(uri) = locate(store_uri, bucket) else { return Ok(None) };
-        let wrong = |problem: &str| StoreError::Address(format!("cannot use `{uri}`: {problem}"));
+impl CloudBucket {
+    /// Opens a bucket. Returns `None` if it is on an S3 server.
+    pub(crate) fn open(config: &StoreSection, bucket: &str) -> Result<Option<Self>, StoreError> {
+        // A coordinator serves the cluster's own bucket over the S3 API.
+        let store_uri = if config.s3.coordinator.is_none() { config.uri.as_str() } else { "" };
+        let Some(uri) = cloud_uri_for(store_uri, bucket) else { return Ok(None) };
+
+        let invalid_uri_error =
+            |problem: &str| StoreError::InvalidAddress(format!("cannot use `{uri}`: {problem}"));
         let (bucket, root) = bucket_and_key(&uri).unwrap_or_default();
-        let root = Path::parse(root).map_err(|error| wrong(&error.to_string()))?;
+        let root = Path::parse(root).map_err(|error| invalid_uri_error(&error.to_string()))?;
         let name = object_path(bucket).filter(|name| is_plain_bucket(name)).ok_or_else(|| {
-            wrong("expected the name of a bucket, with small letters, digits, `.`, `-` and `_`")
+            invalid_uri_error(
+                "expected the name of a bucket, with small letters, digits, `.`, `-` and `_`",
+            )
         })?;
+
         install_crypto();
-        let service = Service::of(bucket).unwrap_or(Service::Google);
+        let service = StorageService::from_uri(bucket).unwrap_or(StorageService::Google);
         let (store, endpoint) = match service {
-            Service::Azure => azure::open(&section.azure, name, &variable)?,
-            _ => google::open(section, name, &variable)?,
+            StorageService::Azure => azure::open(&config.azure, name, &read_env_var)?,
+            _ => google::open(config, name, &read_env_var)?,
         };
+
         let url = format!("{endpoint}/{name}");
-        let place = Place::Bucket { bucket: bucket.to_owned(), endpoint };
-        Ok(Some(Self { store, place, root, service, url }))
+        let location = StoreLocation::Bucket { bucket: bucket.to_owned(), endpoint };
+        Ok(Some(Self { store, location, root, service, url }))
     }
 }
 
-/// Whether the settings name Google, and whether they name Azure.
-fn named_clouds(section: &StoreSection) -> (bool, bool) {
-    let service = Service::of(&section.uri);
+/// Returns whether Google Cloud and Azure, respectively, are configured.
+fn configured_clouds(config: &StoreSection) -> (bool, bool) {
+    let service = StorageService::from_uri(&config.uri);
     (
-        service == Some(Service::Google) || section.gcs != GcsSection::default(),
-        service == Some(Service::Azure) || section.azure != AzureSection::default(),
+        service == Some(StorageService::Google) || config.gcs != GcsSection::default(),
+        service == Some(StorageService::Azure) || config.azure != AzureSection::default(),
     )
 }
 
-/// The variables with the cluster's credentials for Google and Azure, which programs must not inherit. Those of a cloud
-/// that the settings do not name are there for the programs.
-pub fn cloud_secret_variables(section: &StoreSection) -> Vec<&'static str> {
-    let (has_google, has_azure) = named_clouds(section);
-    let of_azure = azure::SECRET_VARIABLES.into_iter().filter(|_| has_azure);
-    of_azure.chain(has_google.then_some(google::FILE_VARIABLE)).collect()
+/// Returns the environment variables that hold the cluster's Google Cloud and Azure credentials,
+/// which user code must not inherit. Variables for a cloud that is not configured are left for user
+/// code.
+pub fn cloud_secret_variables(config: &StoreSection) -> Vec<&'static str> {
+    let (has_google, has_azure) = configured_clouds(config);
+    let azure_variables = azure::SECRET_VARIABLES.into_iter().filter(|_| has_azure);
+    azure_variables.chain(has_google.then_some(google::CREDENTIALS_FILE_VARIABLE)).collect()
 }
 
-/// Copies what these variables say into the settings, for the processes that do not get them.
-pub fn add_cloud_secrets(section: &mut StoreSection) {
-    let (has_google, has_azure) = named_clouds(section);
-    if has_google && section.gcs.credentials_file.as_os_str().is_empty() {
-        section.gcs.credentials_file = variable(google::FILE_VARIABLE).unwrap_or_default().into();
+/// Copies the credentials in those environment variables into `config`, for processes that do not
+/// inherit them.
+pub fn add_cloud_secrets(config: &mut StoreSection) {
+    let (has_google, has_azure) = configured_clouds(config);
+    if has_google && config.gcs.credentials_file.as_os_str().is_empty() {
+        config.gcs.credentials_file =
+            read_env_var(google::CREDENTIALS_FILE_VARIABLE).unwrap_or_default().into();
     }
     if has_azure {
-        section.azure = azure::settled(&section.azure, &variable);
+        config.azure = azure::resolve_into_config(&config.azure, &read_env_var);
     }
 }
 
-/// Offline, a metadata service is only asked if `variable` has named it.
-fn check_offline(host: &str, table: &str, variable: &str) -> Result<(), StoreError> {
-    let remedy = format!("set credentials under [store.{table}], or name it with {variable}");
-    api::outside::check(host, &remedy).map_err(|error| StoreError::Settings(error.to_string()))
+/// Rejects the use of a default metadata service in offline mode. Setting `variable_name` selects a
+/// service explicitly.
+fn check_offline(host: &str, table: &str, variable_name: &str) -> Result<(), StoreError> {
+    let remedy = format!("set credentials under [store.{table}], or name it with {variable_name}");
+    api::offline::check_host_allowed(host, &remedy)
+        .map_err(|error| StoreError::Settings(error.to_string()))
 }
 
 #[cfg(test)]
@@ -121,8 +139,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_keep_the_variables_of_a_cloud_that_the_settings_do_not_name() {
-        let withheld = |uri: &str, account: &str| {
+    fn only_variables_of_configured_clouds_are_hidden_from_jobs() {
+        let hidden_variables = |uri: &str, account: &str| {
             let azure = AzureSection { account: account.into(), ..AzureSection::default() };
             cloud_secret_variables(&StoreSection {
                 uri: uri.into(),
@@ -130,17 +148,21 @@ mod tests {
                 ..StoreSection::default()
             })
         };
-        assert!(withheld("s3://box", "").is_empty());
-        assert_eq!(withheld("gs://box", ""), [google::FILE_VARIABLE]);
-        assert_eq!(withheld("az://box", ""), azure::SECRET_VARIABLES);
-        assert_eq!(withheld("file:///store", "one"), azure::SECRET_VARIABLES);
+
+        assert!(hidden_variables("s3://box", "").is_empty());
+        assert_eq!(hidden_variables("gs://box", ""), [google::CREDENTIALS_FILE_VARIABLE]);
+        assert_eq!(hidden_variables("az://box", ""), azure::SECRET_VARIABLES);
+        assert_eq!(hidden_variables("file:///store", "one"), azure::SECRET_VARIABLES);
     }
 
     #[test]
-    fn the_bucket_of_the_cluster_is_a_folder_of_its_store() {
-        assert_eq!(locate("az://box/team/", "cohort").as_deref(), Some("az://box/team/files"));
-        assert_eq!(locate("file:///store", "gs://cohort").as_deref(), Some("gs://cohort"));
-        assert_eq!(locate("gs://box", "box"), None);
-        assert_eq!(locate("s3://box", "cohort"), None);
+    fn cluster_bucket_maps_to_a_folder_in_the_store() {
+        assert_eq!(
+            cloud_uri_for("az://box/team/", "cohort").as_deref(),
+            Some("az://box/team/files")
+        );
+        assert_eq!(cloud_uri_for("file:///store", "gs://cohort").as_deref(), Some("gs://cohort"));
+        assert_eq!(cloud_uri_for("gs://box", "box"), None);
+        assert_eq!(cloud_uri_for("s3://box", "cohort"), None);
     }
 }

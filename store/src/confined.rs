@@ -1,12 +1,15 @@
-//! Keeps a task of the leader to the addresses of its project, while roles are on.
+//! Restricts tasks that run inside the Raft leader to their project's files and objects, when
+//! role-based access control is enabled.
 //!
-//! Members can put links into their project's folders at any time. So a task first follows all links below a path, and refuses
-//! those that leave the project. Then it opens the files only on a thread that the kernel confines to what was found. Without
-//! Landlock, a link that appears between the two steps is followed.
+//! Members can create symlinks in their project's folders at any time. A task therefore first
+//! resolves all symlinks under a path and rejects those that leave the project. It then opens files
+//! only on a thread that Landlock restricts to the checked locations. Without Landlock, a symlink
+//! created between the two steps is followed.
 //!
-//! All this needs strict roles. Otherwise a task refuses only a path that leads into the cluster's own files.
+//! This applies only with strict roles. Otherwise, only paths that lead into the cluster's own
+//! files are rejected.
 //!
-//! Only the cluster writes in the folder of the store. There, as in S3, the address alone decides.
+//! Only the cluster writes to the store folder, so access there depends on the URI alone, as on S3.
 
 mod landlock;
 
@@ -20,229 +23,272 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use api::protocol::tenant::Reach;
-use api::spec::address::Address;
+use api::protocol::tenant::AccessScope;
+use api::spec::address::SpecAddress;
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW, O_PATH};
 use tokio::sync::oneshot;
 
-use self::landlock::Rules;
+use self::landlock::LandlockRules;
 pub use self::landlock::is_available;
 use crate::error::StoreError;
 
-/// As many as Linux follows.
-const LINKS_MAX: usize = 40;
+/// The same limit as in Linux.
+const MAX_SYMLINK_DEPTH: usize = 40;
 
-/// Refuses what is not the project's, by the rule for specifications. The error is a message for the user.
-pub type Rule = Box<dyn Fn(&Address) -> Result<(), String> + Send + Sync>;
+/// Rejects a resource outside the project, using the same rule as for submitted specs. The error is
+/// a user-facing message.
+pub type AccessCheck = Box<dyn Fn(&SpecAddress) -> Result<(), String> + Send + Sync>;
 
-/// What one task may use.
+/// The access restrictions of one task.
 pub struct Confinement {
-    /// The folders of its project, and those of the cluster, on this host.
-    pub reach: Reach,
-    /// The address of the store.
-    pub store: String,
-    /// For objects, and paths in the store. Absent: the leader has checked all that the task uses.
-    pub rule: Option<Rule>,
+    /// The project's folders (allowed) and the cluster's folders (denied) on this host.
+    pub scope: AccessScope,
+    /// The URI of the store.
+    pub store_uri: String,
+    /// Checks objects and paths in the store. `None` if the leader has already checked everything
+    /// that the task uses.
+    pub access_check: Option<AccessCheck>,
 }
 
 thread_local! {
-    /// That of the task for which this thread works.
+    /// The confinement of the task that this thread is running.
     static CURRENT: RefCell<Option<Arc<Confinement>>> = const { RefCell::new(None) };
 }
 
-pub(crate) fn current() -> Option<Arc<Confinement>> {
+pub(crate) fn current_confinement() -> Option<Arc<Confinement>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
-/// Lets this thread work for a task meanwhile.
-pub(crate) fn within<T>(confinement: Option<Arc<Confinement>>, work: impl FnOnce() -> T) -> T {
-    struct Restore(Option<Arc<Confinement>>);
-    impl Drop for Restore {
+/// Runs `work` with `confinement` set on this thread.
+pub(crate) fn with_confinement<T>(
+    confinement: Option<Arc<Confinement>>,
+    work: impl FnOnce() -> T,
+) -> T {
+    struct RestoreGuard(Option<Arc<Confinement>>);
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
             CURRENT.set(self.0.take());
         }
     }
-    let _restore = Restore(CURRENT.replace(confinement));
+
+    let _restore = RestoreGuard(CURRENT.replace(confinement));
     work()
 }
 
-/// Whether this thread works for a task that is confined.
+/// Returns whether this thread is running a confined task.
 pub fn is_confined() -> bool {
-    current().is_some()
+    current_confinement().is_some()
 }
 
-/// Refuses what is not the project's of this thread's task. It opens nothing.
+/// Checks that a resource belongs to the current task's project, without opening it.
 ///
 /// # Errors
-/// [`StoreError::Foreign`].
-pub fn check(address: &Address) -> Result<(), StoreError> {
-    let Some(task) = current() else { return Ok(()) };
-    if let Address::Read(uri) = address
+/// Returns [`StoreError::OutsideProject`] if it does not.
+pub fn check_access(address: &SpecAddress) -> Result<(), StoreError> {
+    let Some(confinement) = current_confinement() else { return Ok(()) };
+    if let SpecAddress::Read(uri) = address
         && let Some(path) = uri.strip_prefix("file://").map(Path::new)
-        && !task.is_stored(path)
+        && !confinement.is_in_store(path)
     {
-        return task.judge(path, &resolve(path));
+        return confinement.authorize(path, &resolve_symlinks(path));
     }
-    task.rule.as_ref().map_or(Ok(()), |rule| rule(address)).map_err(StoreError::Foreign)
+
+    confinement
+        .access_check
+        .as_ref()
+        .map_or(Ok(()), |access_check| access_check(address))
+        .map_err(StoreError::OutsideProject)
 }
 
-/// Refuses a path outside of the store that does not lead to the project's folders.
+/// Checks that a path outside the store resolves into the project's folders.
 ///
 /// # Errors
-/// The same.
+/// Returns `StoreError::OutsideProject` if it does not.
 pub fn check_path(path: &Path) -> Result<(), StoreError> {
-    for_path(path).map_or(Ok(()), |task| task.judge(path, &resolve(path)))
+    confinement_for_path(path)
+        .map_or(Ok(()), |confinement| confinement.authorize(path, &resolve_symlinks(path)))
 }
 
-/// The confinement of this thread, unless the path needs none.
-fn for_path(path: &Path) -> Option<Arc<Confinement>> {
-    current().filter(|task| !task.is_stored(path))
+/// Returns this thread's confinement, unless `path` is in the store and needs none.
+fn confinement_for_path(path: &Path) -> Option<Arc<Confinement>> {
+    current_confinement().filter(|confinement| !confinement.is_in_store(path))
 }
 
-/// The same, if the path needs a sandbox.
-fn for_sandbox(path: &Path) -> Result<Option<Arc<Confinement>>, StoreError> {
+/// Checks `path`, and returns this thread's confinement if the path needs a sandbox.
+fn strict_confinement_for(path: &Path) -> Result<Option<Arc<Confinement>>, StoreError> {
     check_path(path)?;
-    Ok(for_path(path).filter(|task| task.reach.is_strict))
+    Ok(confinement_for_path(path).filter(|confinement| confinement.scope.is_strict))
 }
 
 impl Confinement {
-    fn is_stored(&self, path: &Path) -> bool {
-        self.store.strip_prefix("file://").is_some_and(|store| path.starts_with(store))
+    fn is_in_store(&self, path: &Path) -> bool {
+        self.store_uri
+            .strip_prefix("file://")
+            .is_some_and(|store_path| path.starts_with(store_path))
             && path.components().all(|part| part != Component::ParentDir)
     }
 
-    /// Whether a path without links is among the cluster's own files. The buckets of a folder store have those of users.
-    fn is_closed(&self, real: &Path) -> bool {
-        let store = self.store.strip_prefix("file://").map(|it| resolve(Path::new(it)));
-        let mut denied = self.reach.denied.iter().filter_map(|it| it.strip_prefix("file://"));
-        denied.any(|it| real.starts_with(it))
-            && !store.is_some_and(|it| real.starts_with(it.join("buckets")))
+    /// Returns whether a resolved path is one of the cluster's own files. The store's `buckets`
+    /// folder is excluded, because it holds user data.
+    fn is_cluster_internal(&self, resolved_path: &Path) -> bool {
+        let store_path =
+            self.store_uri.strip_prefix("file://").map(|it| resolve_symlinks(Path::new(it)));
+        let mut denied_paths = self.scope.denied.iter().filter_map(|it| it.strip_prefix("file://"));
+        denied_paths.any(|it| resolved_path.starts_with(it))
+            && !store_path.is_some_and(|it| resolved_path.starts_with(it.join("buckets")))
     }
 
-    /// `real`: where the path leads.
-    fn judge(&self, path: &Path, real: &Path) -> Result<(), StoreError> {
-        let uri = format!("file://{}", real.display());
-        if self.reach.contains(&uri) || (!self.reach.is_strict && !self.is_closed(real)) {
+    /// Checks access to `path`, whose real location is `resolved_path`.
+    fn authorize(&self, path: &Path, resolved_path: &Path) -> Result<(), StoreError> {
+        let uri = format!("file://{}", resolved_path.display());
+        if self.scope.contains(&uri)
+            || (!self.scope.is_strict && !self.is_cluster_internal(resolved_path))
+        {
             return Ok(());
         }
-        let (project, link) =
-            (&self.reach.project, format!("leads to `{}`, which ", real.display()));
-        Err(StoreError::Foreign(format!(
+
+        let project = &self.scope.project;
+        let link_note = format!("leads to `{}`, which ", resolved_path.display());
+        Err(StoreError::OutsideProject(format!(
             "`{}` {}is not in a folder of project `{project}`; an administrator adds one with \
              `cluster project set {project} --folder PATH`",
             path.display(),
-            if real == path { "" } else { &link }
+            if resolved_path == path { "" } else { &link_note }
         )))
     }
 
-    /// The same for all that is below it.
-    fn judge_all(&self, path: &Path, real: &Path) -> Result<(), StoreError> {
-        self.judge(path, real)?;
-        let mut denied = self.reach.denied.iter().filter_map(|it| it.strip_prefix("file://"));
-        match denied.find(|it| Path::new(it).starts_with(real)) {
-            Some(inside) => Err(StoreError::Foreign(format!(
-                "`{}` contains the cluster's own `{inside}`: name a folder with only the data",
+    /// Checks access to `path` and everything under it.
+    fn authorize_tree(&self, path: &Path, resolved_path: &Path) -> Result<(), StoreError> {
+        self.authorize(path, resolved_path)?;
+        let mut denied_paths = self.scope.denied.iter().filter_map(|it| it.strip_prefix("file://"));
+        match denied_paths.find(|it| Path::new(it).starts_with(resolved_path)) {
+            Some(denied_path) => Err(StoreError::OutsideProject(format!(
+                "`{}` contains the cluster's own `{denied_path}`: name a folder with only the data",
                 path.display()
             ))),
             None => Ok(()),
         }
     }
 
-    /// Opens what a path leads to, and returns its real path. `None`: whoever reads it finds out what is missing.
-    fn open(&self, path: &Path) -> Result<Option<(File, PathBuf)>, StoreError> {
-        self.judge(path, &resolve(path))?;
-        let Ok(opened) = locate(path, 0) else { return Ok(None) };
-        // The path may lead elsewhere by now.
-        let real = real_path(&opened).map_err(|error| StoreError::host(path, &error))?;
-        self.judge_all(path, &real).map(|()| Some((opened, real)))
+    /// Opens the target of `path` and returns it with its real path. Returns `None` if it cannot be
+    /// opened, leaving the eventual reader to report the error.
+    fn open_authorized(&self, path: &Path) -> Result<Option<(File, PathBuf)>, StoreError> {
+        self.authorize(path, &resolve_symlinks(path))?;
+        let Ok(handle) = open_path_handle(path, 0) else { return Ok(None) };
+        // Check again, because the path may have been redirected in the meantime.
+        let resolved_path =
+            real_path(&handle).map_err(|error| StoreError::from_local_io(path, &error))?;
+        self.authorize_tree(path, &resolved_path).map(|()| Some((handle, resolved_path)))
     }
 
-    /// Opens a folder, and creates what is missing of it without following a further link.
-    fn create(&self, folder: &Path) -> Result<File, StoreError> {
-        let failed = |error| StoreError::host(folder, &error);
-        let present = |it| Some((locate(it, O_DIRECTORY).ok()?, folder.strip_prefix(it).ok()?));
-        let found = folder.ancestors().find_map(present);
-        let (mut opened, rest) = found.ok_or_else(|| failed(ErrorKind::NotFound.into()))?;
-        let mut real = real_path(&opened).map_err(failed)?;
-        real.extend(rest);
-        self.judge_all(folder, &real)?;
-        for name in rest {
-            let next = descriptor(&opened).join(name);
-            match fs::create_dir(&next) {
+    /// Opens a folder, creating missing components without following any more symlinks.
+    fn create_folder(&self, folder: &Path) -> Result<File, StoreError> {
+        let to_store_error = |error| StoreError::from_local_io(folder, &error);
+        let open_ancestor = |ancestor| {
+            Some((
+                open_path_handle(ancestor, O_DIRECTORY).ok()?,
+                folder.strip_prefix(ancestor).ok()?,
+            ))
+        };
+        let existing_ancestor = folder.ancestors().find_map(open_ancestor);
+        let (mut handle, missing_parts) =
+            existing_ancestor.ok_or_else(|| to_store_error(ErrorKind::NotFound.into()))?;
+
+        let mut resolved_path = real_path(&handle).map_err(to_store_error)?;
+        resolved_path.extend(missing_parts);
+        self.authorize_tree(folder, &resolved_path)?;
+
+        for name in missing_parts {
+            let child_path = proc_fd_path(&handle).join(name);
+            match fs::create_dir(&child_path) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                    return Err(failed(error));
+                    return Err(to_store_error(error));
                 }
-                _ => opened = locate(&next, O_DIRECTORY | O_NOFOLLOW).map_err(failed)?,
+                _ => {
+                    handle = open_path_handle(&child_path, O_DIRECTORY | O_NOFOLLOW)
+                        .map_err(to_store_error)?
+                }
             }
         }
-        Ok(opened)
+        Ok(handle)
     }
 }
 
-/// Follows all links, also one that leads to nothing. Otherwise a refusal would tell whether its target exists.
-fn resolve(path: &Path) -> PathBuf {
-    let mut real = PathBuf::new();
-    let mut left = Vec::from_iter(path.iter().rev().map(PathBuf::from));
-    let mut links = 0;
-    while let Some(part) = left.pop() {
+/// Resolves all symlinks, including dangling ones. Otherwise, a rejection would reveal whether the
+/// target exists.
+fn resolve_symlinks(path: &Path) -> PathBuf {
+    let mut resolved_path = PathBuf::new();
+    let mut pending_parts = Vec::from_iter(path.iter().rev().map(PathBuf::from));
+    let mut links_followed = 0;
+
+    while let Some(part) = pending_parts.pop() {
         if part == Path::new("..") {
-            real.pop();
+            resolved_path.pop();
         } else if part != Path::new(".") {
-            real.push(part);
-            if let Some(target) = real.read_link().ok().filter(|_| links < LINKS_MAX) {
-                links += 1;
-                real.pop();
-                left.extend(target.iter().rev().map(PathBuf::from));
+            resolved_path.push(part);
+            if let Some(target) =
+                resolved_path.read_link().ok().filter(|_| links_followed < MAX_SYMLINK_DEPTH)
+            {
+                links_followed += 1;
+                resolved_path.pop();
+                pending_parts.extend(target.iter().rev().map(PathBuf::from));
             }
         }
     }
-    real
+    resolved_path
 }
 
-/// Opens only the place of a file, which has no effect on a pipe or a device.
-fn locate(path: &Path, flags: i32) -> io::Result<File> {
+/// Opens a file with `O_PATH`, which has no side effects on pipes or devices.
+fn open_path_handle(path: &Path, flags: i32) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(O_PATH | flags).open(path)
 }
 
-fn descriptor(opened: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", opened.as_raw_fd()).into()
+fn proc_fd_path(handle: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", handle.as_raw_fd()).into()
 }
 
-fn real_path(opened: &File) -> io::Result<PathBuf> {
-    descriptor(opened).read_link()
+fn real_path(handle: &File) -> io::Result<PathBuf> {
+    proc_fd_path(handle).read_link()
 }
 
-/// Runs work on a thread that can open only some files. Outside of a task with strict roles, it runs the work as it is.
-pub struct Sandbox(Option<Rules>);
+/// Runs work on a thread that can open only selected files. Unless the current task has strict
+/// roles, the work runs unrestricted.
+pub struct Sandbox(Option<LandlockRules>);
 
 impl Sandbox {
-    /// For listing a folder. No link in it is looked at.
+    /// Creates a sandbox for listing a folder. Symlinks in the folder are not inspected.
     ///
     /// # Errors
-    /// [`StoreError::Foreign`], and if the kernel refuses.
-    pub fn listing(folder: &Path) -> Result<Self, StoreError> {
-        Self::of_readable(folder, false)
+    /// Fails with [`StoreError::OutsideProject`], or if the kernel rejects the rules.
+    pub fn for_listing(folder: &Path) -> Result<Self, StoreError> {
+        Self::read_only(folder, false)
     }
 
-    /// For reading all that is at or below a path, and what its links lead to.
+    /// Creates a sandbox for reading everything at or under `path`, including symlink targets.
     ///
     /// # Errors
-    /// The same.
-    pub fn reading(path: &Path) -> Result<Self, StoreError> {
-        Self::of_readable(path, true)
+    /// Fails with `StoreError::OutsideProject`, or if the kernel rejects the rules.
+    pub fn for_reading(path: &Path) -> Result<Self, StoreError> {
+        Self::read_only(path, true)
     }
 
-    fn of_readable(path: &Path, follows_links: bool) -> Result<Self, StoreError> {
-        let Some(task) = for_sandbox(path)? else { return Ok(Self(None)) };
-        let failed = |error| StoreError::host(path, &error);
-        let rules = Rules::new().map_err(failed)?;
-        let (mut links, mut seen) = (vec![path.to_owned()], BTreeSet::new());
+    fn read_only(path: &Path, follows_links: bool) -> Result<Self, StoreError> {
+        let Some(confinement) = strict_confinement_for(path)? else { return Ok(Self(None)) };
+        let to_store_error = |error| StoreError::from_local_io(path, &error);
+        let ruleset = LandlockRules::new().map_err(to_store_error)?;
+
+        let mut links = vec![path.to_owned()];
+        let mut visited_folders = BTreeSet::new();
         while let Some(link) = links.pop() {
-            let Some((opened, real)) = task.open(&link)? else { continue };
-            rules.iter().try_for_each(|it| it.allow_reading(&opened)).map_err(failed)?;
-            let mut folders = Vec::from_iter(follows_links.then_some(real));
+            let Some((handle, resolved_path)) = confinement.open_authorized(&link)? else {
+                continue;
+            };
+            ruleset.iter().try_for_each(|it| it.allow_reading(&handle)).map_err(to_store_error)?;
+
+            let mut folders = Vec::from_iter(follows_links.then_some(resolved_path));
             while let Some(folder) = folders.pop() {
-                let entries = fs::read_dir(&folder).ok().filter(|_| seen.insert(folder.clone()));
+                let entries =
+                    fs::read_dir(&folder).ok().filter(|_| visited_folders.insert(folder.clone()));
                 for entry in entries.into_iter().flatten().flatten() {
                     match entry.file_type() {
                         Ok(kind) if kind.is_symlink() => links.push(entry.path()),
@@ -252,59 +298,77 @@ impl Sandbox {
                 }
             }
         }
-        Ok(Self(rules))
+
+        Ok(Self(ruleset))
     }
 
-    /// For changing what is below a folder, which a confined task creates here. `own`: a folder of the task itself.
-    pub(crate) fn writing(folder: &Path, own: Option<&Path>) -> Result<Self, StoreError> {
-        let Some(task) = for_sandbox(folder)? else { return Ok(Self(None)) };
-        let failed = |error| StoreError::host(folder, &error);
-        let (opened, rules) = (task.create(folder)?, Rules::new().map_err(failed)?);
-        let own = own.map(|it| locate(it, O_DIRECTORY)).transpose().map_err(failed)?;
-        if let Some(rules) = &rules {
-            own.iter()
-                .chain([&opened])
-                .try_for_each(|it| rules.allow_writing(it))
-                .map_err(failed)?;
+    /// Creates a sandbox for writing under `folder` and the task's own `task_folder`. For a
+    /// confined task, this also creates `folder`.
+    pub(crate) fn for_writing(
+        folder: &Path,
+        task_folder: Option<&Path>,
+    ) -> Result<Self, StoreError> {
+        let Some(confinement) = strict_confinement_for(folder)? else { return Ok(Self(None)) };
+        let to_store_error = |error| StoreError::from_local_io(folder, &error);
+        let handle = confinement.create_folder(folder)?;
+        let ruleset = LandlockRules::new().map_err(to_store_error)?;
+        let task_folder = task_folder
+            .map(|it| open_path_handle(it, O_DIRECTORY))
+            .transpose()
+            .map_err(to_store_error)?;
+
+        if let Some(ruleset) = &ruleset {
+            task_folder
+                .iter()
+                .chain([&handle])
+                .try_for_each(|it| ruleset.allow_writing(it))
+                .map_err(to_store_error)?;
         }
-        Ok(Self(rules))
+        Ok(Self(ruleset))
     }
 
-    /// Runs a function. It blocks.
+    /// Runs `work` in the sandbox and blocks until it finishes.
     ///
     /// # Errors
-    /// Its own, and if its thread cannot be started or confined.
-    pub fn call<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        let Some(rules) = &self.0 else { return work() };
+    /// Fails if `work` fails, or if the thread cannot be started or restricted.
+    pub fn run_blocking<T: Send>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
+        let Some(ruleset) = &self.0 else { return work() };
         thread::scope(|scope| {
-            let confined = || rules.enter().and_then(|()| work());
-            let thread = thread::Builder::new().spawn_scoped(scope, confined)?;
+            let confined_work = || ruleset.restrict_current_thread().and_then(|()| work());
+            let thread = thread::Builder::new().spawn_scoped(scope, confined_work)?;
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
-    /// Runs a future that uses only files. If the caller is cancelled, it ends at its next `await`.
+    /// Runs a future that does only file I/O. If the caller is cancelled, the future stops at its
+    /// next `await`.
     pub(crate) async fn run<T: Send + 'static>(
         self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        let Some(rules) = self.0 else { return work.await };
-        let (mut tell, told) = oneshot::channel();
+        let Some(ruleset) = self.0 else { return work.await };
+
+        let (mut sender, receiver) = oneshot::channel();
         thread::Builder::new().spawn(move || {
-            // With the caller's runtime, it could start threads that work for others and stay confined.
+            // Use a separate runtime. The caller's could spawn shared threads from here, which
+            // would stay restricted.
             let runtime = tokio::runtime::Builder::new_current_thread().build();
-            let done = rules.enter().and(runtime).and_then(|runtime| {
+            let result = ruleset.restrict_current_thread().and(runtime).and_then(|runtime| {
                 runtime.block_on(async {
                     tokio::select! {
                         biased;
-                        () = tell.closed() => Err(ErrorKind::Interrupted.into()),
-                        done = work => done,
+                        () = sender.closed() => Err(ErrorKind::Interrupted.into()),
+                        result = work => result,
                     }
                 })
             });
-            let _ = tell.send(done);
+            let _ = sender.send(result);
         })?;
-        told.await.map_err(io::Error::other)?
+
+        receiver.await.map_err(io::Error::other)?
     }
 }
 
@@ -315,49 +379,80 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_that_appears_after_the_check_leads_nowhere() {
+    fn symlink_created_after_the_check_cannot_escape() {
         let folder = tempfile::tempdir().expect("a folder");
-        let at = |path: &str| folder.path().join(path);
+        let full_path = |path: &str| folder.path().join(path);
         for name in ["own/data", "other"] {
-            fs::create_dir_all(at(name)).expect("created");
-            fs::write(at(name).join("file"), name).expect("written");
+            fs::create_dir_all(full_path(name)).expect("created");
+            fs::write(full_path(name).join("file"), name).expect("written");
         }
-        let allowed = vec![crate::reach::address(&at("own"))];
-        let reach = Reach { project: "a".into(), allowed, denied: Vec::new(), is_strict: true };
-        within(Some(Arc::new(Confinement { reach, store: String::new(), rule: None })), || {
-            let reading = Sandbox::reading(&at("own/data")).expect("its own");
-            let writing = Sandbox::writing(&at("own/data"), None).expect("its own");
-            symlink("../../other", at("own/data/link")).expect("linked");
-            symlink("../absent", at("own/broken")).expect("linked");
-            for path in ["own/data", "own/broken", "own/data/link/file"] {
-                assert!(
-                    matches!(Sandbox::reading(&at(path)), Err(StoreError::Foreign(_))),
-                    "{path}"
+
+        let allowed = vec![crate::access_scope::folder_uri(&full_path("own"))];
+        let scope =
+            AccessScope { project: "a".into(), allowed, denied: Vec::new(), is_strict: true };
+        with_confinement(
+            Some(Arc::new(Confinement { scope, store_uri: String::new(), access_check: None })),
+            || {
+                let read_sandbox = Sandbox::for_reading(&full_path("own/data")).expect("its own");
+                let write_sandbox =
+                    Sandbox::for_writing(&full_path("own/data"), None).expect("its own");
+
+                symlink("../../other", full_path("own/data/link")).expect("linked");
+                symlink("../absent", full_path("own/broken")).expect("linked");
+                for path in ["own/data", "own/broken", "own/data/link/file"] {
+                    assert!(
+                        matches!(
+                            Sandbox::for_reading(&full_path(path)),
+                            Err(StoreError::OutsideProject(_))
+                        ),
+                        "{path}"
+                    );
+                }
+                assert!(Sandbox::for_writing(&full_path("own/data/link/new"), None).is_err());
+
+                assert_eq!(
+                    read_sandbox
+                        .run_blocking(|| fs::read(full_path("own/data/file")))
+                        .expect("read"),
+                    b"own/data"
                 );
-            }
-            assert!(Sandbox::writing(&at("own/data/link/new"), None).is_err());
-            assert_eq!(reading.call(|| fs::read(at("own/data/file"))).expect("read"), b"own/data");
-            writing.call(|| fs::write(at("own/data/new"), "")).expect("written");
-            if is_available() {
-                assert!(reading.call(|| fs::read(at("own/data/link/file"))).is_err());
-                assert!(writing.call(|| fs::write(at("own/data/link/new"), "")).is_err());
-            }
-        });
-        assert!(!at("other/new").exists());
+                write_sandbox
+                    .run_blocking(|| fs::write(full_path("own/data/new"), ""))
+                    .expect("written");
+                if is_available() {
+                    assert!(
+                        read_sandbox
+                            .run_blocking(|| fs::read(full_path("own/data/link/file")))
+                            .is_err()
+                    );
+                    assert!(
+                        write_sandbox
+                            .run_blocking(|| fs::write(full_path("own/data/link/new"), ""))
+                            .is_err()
+                    );
+                }
+            },
+        );
+        assert!(!full_path("other/new").exists());
     }
 
     #[test]
-    fn only_strict_roles_refuse_a_folder_that_contains_the_cluster() {
+    fn only_strict_roles_reject_a_folder_that_contains_the_cluster() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (own, cluster) = (folder.path(), folder.path().join(".cohort"));
+        let project_folder = folder.path();
+        let cluster = folder.path().join(".cohort");
         for is_strict in [false, true] {
-            let [allowed, denied] = [own, &cluster].map(|it| vec![crate::reach::address(it)]);
-            let reach = Reach { project: "a".into(), allowed, denied, is_strict };
-            within(Some(Arc::new(Confinement { reach, store: String::new(), rule: None })), || {
-                assert_eq!(Sandbox::reading(own).is_err(), is_strict);
-                assert_eq!(Sandbox::writing(own, None).is_err(), is_strict);
-                assert!(Sandbox::writing(&cluster, None).is_err());
-            });
+            let [allowed, denied] =
+                [project_folder, &cluster].map(|it| vec![crate::access_scope::folder_uri(it)]);
+            let scope = AccessScope { project: "a".into(), allowed, denied, is_strict };
+            with_confinement(
+                Some(Arc::new(Confinement { scope, store_uri: String::new(), access_check: None })),
+                || {
+                    assert_eq!(Sandbox::for_reading(project_folder).is_err(), is_strict);
+                    assert_eq!(Sandbox::for_writing(project_folder, None).is_err(), is_strict);
+                    assert!(Sandbox::for_writing(&cluster, None).is_err());
+                },
+            );
         }
     }
 }

@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 use crate::encryption::sealing::is_encrypted;
 use crate::keys::MODEL_DESCRIPTOR;
 
-/// Largest descriptor, which may hold a tokenizer.
-const DESCRIPTOR_BYTES_MAX: usize = 64 << 20;
+/// Maximum descriptor size. The limit is generous because a descriptor may embed a tokenizer.
+const MAX_DESCRIPTOR_BYTES: usize = 64 << 20;
 
 /// A `model.json` that cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -21,17 +21,17 @@ pub struct DescriptorError {
 /// # Errors
 /// If the content is encrypted, too large or malformed.
 pub fn parse_descriptor<T: DeserializeOwned>(json: &[u8]) -> Result<T, DescriptorError> {
-    let malformed = |problem: String| DescriptorError { problem };
+    let to_error = |problem: String| DescriptorError { problem };
 
     if is_encrypted(json) {
-        return Err(malformed(
+        return Err(to_error(
             "it is encrypted, as all models of a store with [store.encryption] are: name the \
              registered model, not its files"
                 .into(),
         ));
     }
-    if json.len() > DESCRIPTOR_BYTES_MAX {
-        return Err(malformed(format!("{} bytes, too large", json.len())));
+    if json.len() > MAX_DESCRIPTOR_BYTES {
+        return Err(to_error(format!("{} bytes, too large", json.len())));
     }
-    serde_json::from_slice(json).map_err(|error| malformed(error.to_string()))
+    serde_json::from_slice(json).map_err(|error| to_error(error.to_string()))
 }

@@ -1,39 +1,39 @@
-//! Errors of an object store.
+//! Object store errors.
 //!
-//! A message never contains the text of a server's answer, which may hold key ids and signatures;
-//! only its status and error code.
+//! Messages include only the status and error code of a server's response, never its body, which
+//! may contain key IDs and signatures.
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use api::spec::buckets::Service;
+use api::spec::buckets::StorageService;
 use bytes::Bytes;
 use object_store::client::{HttpError, HttpErrorKind};
 use tokio::task::JoinHandle;
 
-use crate::encryption::sealing::SealError;
+use crate::encryption::sealing::EncryptionError;
 
-/// Which store an error is about.
+/// Identifies the store in an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// A folder of this host.
+pub enum StoreLocation {
+    /// A local folder.
     Folder(PathBuf),
-    /// A bucket of a server.
+    /// A remote bucket.
     Bucket {
-        /// Its name.
+        /// The bucket's name.
         bucket: String,
-        /// The server's address.
+        /// The server's URL.
         endpoint: String,
     },
-    /// The store or a bucket, as a coordinator offers it to a key.
+    /// The store or a bucket, accessed through a coordinator with an API key.
     Cluster,
     /// A store that the caller passed in.
     Other(String),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for StoreLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Folder(path) => write!(f, "folder `{}`", path.display()),
@@ -44,25 +44,34 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
-    /// The library has refused the credentials before any request. Its message has no secrets.
-    pub(crate) fn wrong_credentials(&self, error: &object_store::Error) -> StoreError {
-        StoreError::Settings(format!("{self}: {error}; {}", self.access().1))
+impl StoreLocation {
+    /// Builds the error for credentials that `object_store` rejected before any request. Its
+    /// message contains no secrets.
+    pub(crate) fn invalid_credentials_error(&self, error: &object_store::Error) -> StoreError {
+        StoreError::Settings(format!("{self}: {error}; {}", self.access_hint().1))
     }
 
-    /// What gives access to the store, and where to correct it.
-    fn access(&self) -> (&'static str, &'static str) {
+    /// Returns what was denied ("credentials" or "access") and a hint on how to fix it.
+    fn access_hint(&self) -> (&'static str, &'static str) {
         match self {
-            Self::Bucket { bucket, .. } if Service::of(bucket) == Some(Service::Google) => (
-                "credentials",
-                "check credentials_file under [store.gcs] in cluster.toml or GOOGLE_APPLICATION_CREDENTIALS, \
+            Self::Bucket { bucket, .. }
+                if StorageService::from_uri(bucket) == Some(StorageService::Google) =>
+            {
+                (
+                    "credentials",
+                    "check credentials_file under [store.gcs] in cluster.toml or GOOGLE_APPLICATION_CREDENTIALS, \
                  or run `gcloud auth application-default login`; the account must be allowed to read and write there",
-            ),
-            Self::Bucket { bucket, .. } if Service::of(bucket) == Some(Service::Azure) => (
-                "credentials",
-                "check access_key or sas_token under [store.azure] in cluster.toml, AZURE_STORAGE_KEY or \
+                )
+            }
+            Self::Bucket { bucket, .. }
+                if StorageService::from_uri(bucket) == Some(StorageService::Azure) =>
+            {
+                (
+                    "credentials",
+                    "check access_key or sas_token under [store.azure] in cluster.toml, AZURE_STORAGE_KEY or \
                  AZURE_STORAGE_CONNECTION_STRING; an identity needs the role Storage Blob Data Contributor",
-            ),
+                )
+            }
             Self::Bucket { .. } => (
                 "credentials",
                 "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN) in the \
@@ -81,108 +90,110 @@ impl Place {
 /// Why an operation on the store failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The URI names no store.
+    /// The store URI is invalid.
     #[error("store uri `{uri}` cannot be used: {problem}")]
     Uri {
-        /// What was given.
+        /// The invalid URI.
         uri: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         problem: String,
     },
     /// The settings contradict each other or the server.
     #[error("{0}")]
     Settings(String),
-    /// An address in a bucket cannot be used as a user wants it.
+    /// A bucket URI cannot be used as the user requested.
     #[error("{0}")]
-    Address(String),
-    /// What a task of the leader is to use belongs to another project, or to none.
+    InvalidAddress(String),
+    /// A task running on the leader tried to use a resource outside its project.
     #[error("{0}")]
-    Foreign(String),
+    OutsideProject(String),
     /// A key with characters that stores do not accept.
     #[error("`{key}` is not a valid key: {problem}")]
     Key {
         /// The key.
         key: String,
-        /// What is wrong with it.
+        /// The reason the key is invalid.
         problem: String,
     },
     /// There is no such object.
-    #[error("`{key}` is not in {place}")]
+    #[error("`{key}` is not in {location}")]
     NotFound {
-        /// Its key.
+        /// The object's key.
         key: String,
-        /// Where.
-        place: Place,
+        /// The affected store.
+        location: StoreLocation,
     },
     /// An object or folder that cannot be used as a data channel.
-    #[error("`{key}` in {place} cannot be read as data: {problem}")]
-    NoData {
+    #[error("`{key}` in {location} cannot be read as data: {problem}")]
+    UnusableData {
         /// The key.
         key: String,
-        /// Where.
-        place: Place,
-        /// Why not, and what to do.
+        /// The affected store.
+        location: StoreLocation,
+        /// The reason, and how to fix it.
         problem: String,
     },
     /// An object was replaced or removed while it was being read.
-    #[error("`{key}` in {place} changed while it was read: try again when nobody writes there")]
+    #[error("`{key}` in {location} changed while it was read: try again when nobody writes there")]
     Changed {
-        /// Its key.
+        /// The object's key.
         key: String,
-        /// Where.
-        place: Place,
+        /// The affected store.
+        location: StoreLocation,
     },
     /// There is no such bucket.
     #[error("{0} does not exist: create the bucket, or correct the uri")]
-    NoBucket(Place),
+    NoBucket(StoreLocation),
     /// The credentials are missing, wrong, expired, or not allowed to do this.
-    #[error("{} refused for {place} ({code}): {}", place.access().0, place.access().1)]
+    #[error("{} refused for {location} ({code}): {}", location.access_hint().0, location.access_hint().1)]
     Denied {
-        /// Where.
-        place: Place,
-        /// The server's error code, or what is known.
+        /// The affected store.
+        location: StoreLocation,
+        /// The server's error code, or else a description of the failure.
         code: String,
     },
     /// The store cannot be reached or is overloaded; trying again may help.
-    #[error("failed to {operation} `{key}`: {place} is unavailable: {problem}")]
+    #[error("failed to {operation} `{key}`: {location} is unavailable: {problem}")]
     Unavailable {
-        /// What was attempted.
+        /// The operation that failed.
         operation: &'static str,
-        /// On which key.
+        /// The object's key.
         key: String,
-        /// Where.
-        place: Place,
-        /// What happened.
+        /// The affected store.
+        location: StoreLocation,
+        /// The cause.
         problem: String,
         /// Whether the request may have taken effect anyway.
         may_have_happened: bool,
     },
     /// No space is left.
-    #[error("failed to write `{key}`: {place} is full: free some space, or lower checkpoint.keep")]
+    #[error(
+        "failed to write `{key}`: {location} is full: free some space, or lower checkpoint.keep"
+    )]
     Full {
         /// The key.
         key: String,
-        /// Where.
-        place: Place,
+        /// The affected store.
+        location: StoreLocation,
     },
     /// The store rejected the request.
-    #[error("failed to {operation} `{key}`: {place} answered {problem}")]
-    Refused {
-        /// What was attempted.
+    #[error("failed to {operation} `{key}`: {location} answered {problem}")]
+    Rejected {
+        /// The operation that failed.
         operation: &'static str,
-        /// On which key.
+        /// The object's key.
         key: String,
-        /// Where.
-        place: Place,
-        /// Its answer.
+        /// The affected store.
+        location: StoreLocation,
+        /// A summary of the response.
         problem: String,
     },
     /// An object is larger than the limit.
     #[error("`{key}` has {bytes} bytes, expected at most {max}")]
     TooLarge {
-        /// Its key.
+        /// The object's key.
         key: String,
-        /// Its size.
+        /// The object's size.
         bytes: u64,
         /// The limit.
         max: u64,
@@ -190,94 +201,95 @@ pub enum StoreError {
     /// An object's content is not what was written.
     #[error("`{key}` is damaged: {problem}")]
     Corrupt {
-        /// Its key.
+        /// The object's key.
         key: String,
-        /// What was found and what was expected.
+        /// A description of the mismatch.
         problem: String,
     },
-    /// The configured key does not match the store: it is missing, it is another one, or the store is
-    /// not encrypted.
+    /// The encryption key is missing or wrong, or is configured for a store that is not encrypted.
     #[error(
-        "`{key}` in {place} cannot be used: {problem}; check key_file or key_command under \
+        "`{key}` in {location} cannot be used: {problem}; check key_file or key_command under \
          [store.encryption] in cluster.toml, which must give the same key on every host"
     )]
     Encryption {
         /// The object.
         key: String,
-        /// Where.
-        place: Place,
-        /// What is wrong.
+        /// The affected store.
+        location: StoreLocation,
+        /// The cause.
         problem: String,
     },
     /// The store lacks a guarantee that checkpoints need.
-    #[error("{place} cannot hold checkpoints: {problem}; use another store")]
+    #[error("{location} cannot hold checkpoints: {problem}; use another store")]
     Unsafe {
-        /// Which store.
-        place: Place,
-        /// What it did wrong.
+        /// The affected store.
+        location: StoreLocation,
+        /// The guarantee that was violated.
         problem: String,
     },
     /// An operation on this host, not on the store, failed.
     #[error("`{path}`: {problem}")]
     Host {
-        /// A path of this host.
+        /// The local path.
         path: String,
-        /// What happened.
+        /// The cause.
         problem: String,
     },
 }
 
 impl StoreError {
-    /// Whether the same request may succeed later.
+    /// Returns whether the same request may succeed later.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable { .. } | Self::Full { .. })
     }
 
-    /// Whether the store does not answer, is overloaded, or is not mounted.
+    /// Returns whether the store is unreachable, overloaded or not mounted.
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
 
-    /// Whether the request certainly changed nothing in the store.
+    /// Returns whether the request definitely left the store unchanged.
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(self, Self::Unavailable { may_have_happened: true, .. } | Self::Unsafe { .. })
     }
 
-    /// Whether the object or its bucket does not exist.
+    /// Returns whether the object or its bucket does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound { .. } | Self::NoBucket(_))
     }
 
-    /// Whether the configured encryption key is not the store's. Only another configuration helps.
-    pub fn is_key_mistake(&self) -> bool {
+    /// Returns whether the configured encryption key does not match the store, which only a
+    /// configuration change can fix.
+    pub fn is_encryption_key_error(&self) -> bool {
         matches!(self, Self::Encryption { .. })
     }
 
-    /// An object is damaged.
+    /// Creates the error for a corrupt object.
     pub fn corrupt(key: &str, problem: impl Into<String>) -> Self {
         Self::Corrupt { key: key.to_owned(), problem: problem.into() }
     }
 
-    /// A file of this host that cannot be read or written.
-    pub fn host(path: &std::path::Path, error: &io::Error) -> Self {
+    /// Creates the error for a local file that cannot be read or written.
+    pub fn from_local_io(path: &std::path::Path, error: &io::Error) -> Self {
         Self::Host { path: path.display().to_string(), problem: error.to_string() }
     }
 }
 
-/// The operation that an error belongs to.
+/// Describes a store operation, for building its errors.
 #[derive(Clone, Copy)]
-pub struct Attempt<'a> {
-    pub place: &'a Place,
+pub struct ErrorContext<'a> {
+    pub location: &'a StoreLocation,
     pub operation: &'static str,
     pub key: &'a str,
 }
 
 /// Error codes for a bucket that does not exist.
 const NO_BUCKET_CODES: [&str; 2] = ["ContainerNotFound", "NoSuchBucket"];
-/// Error codes of S3 servers that want the bucket in the host name.
+/// Error codes from S3 servers that require virtual-hosted addressing.
 const PATH_STYLE_CODES: [&str; 2] = ["PathStyleRequestNotAllowed", "SecondLevelDomainForbidden"];
-/// How servers in Go, and nginx, refuse plain HTTP at a port with TLS.
-const TLS_ANSWERS: [&str; 2] = ["request to an HTTPS server", "request was sent to HTTPS port"];
+/// The messages with which Go servers and nginx reject plain HTTP on a TLS port.
+const TLS_REQUIRED_MESSAGES: [&str; 2] =
+    ["request to an HTTPS server", "request was sent to HTTPS port"];
 /// Error codes for wrong credentials.
 const CREDENTIAL_CODES: [&str; 13] = [
     "AccessDenied",
@@ -302,218 +314,246 @@ const REGION_CODES: [&str; 4] = [
     "TemporaryRedirect",
 ];
 
-impl Attempt<'_> {
-    /// Converts an error of the `object_store` library.
-    pub(crate) fn failed(self, error: object_store::Error) -> StoreError {
+impl ErrorContext<'_> {
+    /// Converts an `object_store` error.
+    pub(crate) fn convert_error(self, error: object_store::Error) -> StoreError {
         use object_store::Error as E;
-        let text = error.to_string();
-        let is_one_of =
-            |codes: &[&str]| element(&text, "Code").is_some_and(|it| codes.contains(&it));
+        let message = error.to_string();
+        let has_code_in = |codes: &[&str]| {
+            xml_element_text(&message, "Code").is_some_and(|it| codes.contains(&it))
+        };
+
         match &error {
-            _ if is_one_of(&NO_BUCKET_CODES) => StoreError::NoBucket(self.place.clone()),
-            _ if is_one_of(&PATH_STYLE_CODES) => StoreError::Settings(format!(
+            _ if has_code_in(&NO_BUCKET_CODES) => StoreError::NoBucket(self.location.clone()),
+            _ if has_code_in(&PATH_STYLE_CODES) => StoreError::Settings(format!(
                 "{} must be named in the host: set `addressing_style = \"virtual\"` under \
                  [store.s3] in cluster.toml",
-                self.place
+                self.location
             )),
-            _ if TLS_ANSWERS.iter().any(|it| text.contains(it)) => StoreError::Settings(format!(
-                "{} uses TLS: begin its `endpoint` with https://",
-                self.place
-            )),
+            _ if TLS_REQUIRED_MESSAGES.iter().any(|it| message.contains(it)) => {
+                StoreError::Settings(format!(
+                    "{} uses TLS: begin its `endpoint` with https://",
+                    self.location
+                ))
+            }
             E::NotFound { .. }
-                if self.operation == "create" && matches!(self.place, Place::Bucket { .. }) =>
+                if self.operation == "create"
+                    && matches!(self.location, StoreLocation::Bucket { .. }) =>
             {
                 StoreError::Settings(format!(
                     "{} was not found: create the bucket, or correct the uri or the `endpoint`",
-                    self.place
+                    self.location
                 ))
             }
             E::NotFound { .. } => {
-                StoreError::NotFound { key: self.key.to_owned(), place: self.place.clone() }
+                StoreError::NotFound { key: self.key.to_owned(), location: self.location.clone() }
             }
-            E::PermissionDenied { .. } => self.denied(&text, "403"),
-            E::Unauthenticated { .. } => self.denied(&text, "401"),
+            E::PermissionDenied { .. } => self.denied_error(&message, "403"),
+            E::Unauthenticated { .. } => self.denied_error(&message, "401"),
             E::InvalidPath { source } => {
                 StoreError::Key { key: self.key.to_owned(), problem: source.to_string() }
             }
             E::NotImplemented { .. } | E::NotSupported { .. } => {
-                self.refused("that it does not support this operation".into())
+                self.rejected_error("that it does not support this operation".into())
             }
-            E::AlreadyExists { .. } => self.refused("that the object exists".into()),
+            E::AlreadyExists { .. } => self.rejected_error("that the object exists".into()),
             E::Precondition { .. } | E::NotModified { .. } => {
-                self.refused("that a precondition failed".into())
+                self.rejected_error("that a precondition failed".into())
             }
-            E::JoinError { source } => self.unavailable(source.to_string(), true),
-            _ => self.generic(&error, &text),
+            E::JoinError { source } => self.unavailable_error(source.to_string(), true),
+            _ => self.convert_generic_error(&error, &message),
         }
     }
 
-    fn generic(self, error: &object_store::Error, text: &str) -> StoreError {
-        if let Some(own) = find::<StoreError>(error) {
-            return own.clone();
+    fn convert_generic_error(self, error: &object_store::Error, message: &str) -> StoreError {
+        if let Some(store_error) = find_cause::<StoreError>(error) {
+            return store_error.clone();
         }
-        match find::<SealError>(error) {
-            Some(error @ (SealError::Plain | SealError::OtherKey { .. })) => {
-                return self.encryption(error.to_string());
+
+        match find_cause::<EncryptionError>(error) {
+            Some(error @ (EncryptionError::NotEncrypted | EncryptionError::WrongKey { .. })) => {
+                return self.encryption_error(error.to_string());
             }
-            Some(error @ SealError::Damaged) => {
+            Some(error @ EncryptionError::Corrupt) => {
                 return StoreError::corrupt(self.key, error.to_string());
             }
-            Some(SealError::Short) => return self.short(),
-            Some(error @ SealError::Replaced) => return self.unavailable(error.to_string(), false),
-            Some(error) => return self.refused(error.to_string()),
+            Some(EncryptionError::Truncated) => return self.truncated_error(),
+            Some(error @ EncryptionError::Replaced) => {
+                return self.unavailable_error(error.to_string(), false);
+            }
+            Some(error) => return self.rejected_error(error.to_string()),
             None => {}
         }
-        if text.contains("Requested range was invalid") || text.contains("Out of range of file") {
-            return self.short();
-        }
-        if let Some(io) = find::<io::Error>(error)
-            && !matches!(self.place, Place::Bucket { .. })
+
+        if message.contains("Requested range was invalid")
+            || message.contains("Out of range of file")
         {
-            return self.io(io);
+            return self.truncated_error();
         }
-        let code = element(text, "Code");
-        let is_region = code.is_some_and(|code| REGION_CODES.contains(&code))
-            || text.contains("redirect without LOCATION")
-            || status_of(text) == Some(301);
-        if is_region {
+        if let Some(io_error) = find_cause::<io::Error>(error)
+            && !matches!(self.location, StoreLocation::Bucket { .. })
+        {
+            return self.convert_io_error(io_error);
+        }
+
+        let code = xml_element_text(message, "Code");
+        let is_wrong_region = code.is_some_and(|code| REGION_CODES.contains(&code))
+            || message.contains("redirect without LOCATION")
+            || parse_status(message) == Some(301);
+        if is_wrong_region {
             return StoreError::Settings(format!(
                 "{} is in another region than the one configured: set `region` under [store.s3] \
                  in cluster.toml, or AWS_REGION",
-                self.place
+                self.location
             ));
         }
+
         if code.is_some_and(|code| CREDENTIAL_CODES.contains(&code)) {
-            return self.denied(text, "");
+            return self.denied_error(message, "");
         }
-        if text.contains("169.254.") {
-            // The address of the instance metadata, which is asked only without other credentials.
+        if message.contains("169.254.") {
+            // This is the instance metadata address, which is queried only if there are no other
+            // credentials.
             let code = "none given, and no instance role answers".into();
-            return StoreError::Denied { place: self.place.clone(), code };
+            return StoreError::Denied { location: self.location.clone(), code };
         }
-        match status_of(text) {
-            Some(416) => self.short(),
+
+        match parse_status(message) {
+            Some(416) => self.truncated_error(),
             Some(status @ (400..=407 | 409..=428 | 430..=499 | 501)) => {
-                self.refused(answer(status, code))
+                self.rejected_error(format_status(status, code))
             }
-            // 5xx, 429, 408, or an error inside a successful answer.
-            Some(status) => self.unavailable(answer(status, code), true),
+            // 5xx, 429, 408, or an error inside a successful response.
+            Some(status) => self.unavailable_error(format_status(status, code), true),
             None if root_cause(error).contains("UnknownIssuer") => StoreError::Settings(format!(
                 "the certificate of {} is from an unknown authority: name the authority's PEM file with \
                  `ca_bundle` under [store.s3] or AWS_CA_BUNDLE, or for any service with SSL_CERT_FILE",
-                self.place
+                self.location
             )),
             None => {
-                let kind = find::<HttpError>(error).map(HttpError::kind);
-                self.unavailable(root_cause(error), kind != Some(HttpErrorKind::Connect))
+                let kind = find_cause::<HttpError>(error).map(HttpError::kind);
+                self.unavailable_error(root_cause(error), kind != Some(HttpErrorKind::Connect))
             }
         }
     }
 
-    /// Converts an error of the operating system.
-    pub(crate) fn io(self, error: &io::Error) -> StoreError {
+    /// Converts an operating system error.
+    pub(crate) fn convert_io_error(self, error: &io::Error) -> StoreError {
         use io::ErrorKind as K;
         match error.kind() {
             K::PermissionDenied | K::ReadOnlyFilesystem => {
-                StoreError::Denied { place: self.place.clone(), code: error.to_string() }
+                StoreError::Denied { location: self.location.clone(), code: error.to_string() }
             }
             K::StorageFull | K::QuotaExceeded => {
-                StoreError::Full { key: self.key.to_owned(), place: self.place.clone() }
+                StoreError::Full { key: self.key.to_owned(), location: self.location.clone() }
             }
             K::NotADirectory
             | K::IsADirectory
             | K::InvalidInput
             | K::InvalidFilename
             | K::FileTooLarge
-            | K::AlreadyExists => self.refused(error.to_string()),
-            _ => self.unavailable(error.to_string(), true),
+            | K::AlreadyExists => self.rejected_error(error.to_string()),
+            _ => self.unavailable_error(error.to_string(), true),
         }
     }
 
-    fn denied(self, text: &str, otherwise: &str) -> StoreError {
-        let code = element(text, "Code").unwrap_or(otherwise).to_owned();
-        StoreError::Denied { place: self.place.clone(), code }
+    fn denied_error(self, message: &str, default_code: &str) -> StoreError {
+        let code = xml_element_text(message, "Code").unwrap_or(default_code).to_owned();
+        StoreError::Denied { location: self.location.clone(), code }
     }
 
-    fn short(self) -> StoreError {
+    fn truncated_error(self) -> StoreError {
         StoreError::corrupt(self.key, "it is shorter than it was when it was written")
     }
 
-    /// The content of an answer, unless bytes are missing because the connection was cut off.
-    pub(crate) fn complete(self, content: Bytes, expected: u64) -> Result<Bytes, StoreError> {
-        if content.len() as u64 == expected {
+    /// Returns a response body, or an error if a dropped connection truncated it.
+    pub(crate) fn check_complete(
+        self,
+        content: Bytes,
+        expected_bytes: u64,
+    ) -> Result<Bytes, StoreError> {
+        if content.len() as u64 == expected_bytes {
             return Ok(content);
         }
-        let problem = format!("{} of {expected} bytes arrived", content.len());
-        Err(self.unavailable(problem, false))
+        let problem = format!("{} of {expected_bytes} bytes arrived", content.len());
+        Err(self.unavailable_error(problem, false))
     }
 
-    /// The result of a task, unless it panicked or was cancelled.
-    pub async fn joined<T>(self, task: JoinHandle<T>) -> Result<T, StoreError> {
-        task.await.map_err(|error| self.unavailable(error.to_string(), true))
+    /// Awaits a task, converting a panic or cancellation into an error.
+    pub async fn join_task<T>(self, task: JoinHandle<T>) -> Result<T, StoreError> {
+        task.await.map_err(|error| self.unavailable_error(error.to_string(), true))
     }
 
-    pub(crate) fn refused(self, problem: String) -> StoreError {
-        let (operation, key, place) = (self.operation, self.key.to_owned(), self.place.clone());
-        StoreError::Refused { operation, key, place, problem }
+    pub(crate) fn rejected_error(self, problem: String) -> StoreError {
+        let operation = self.operation;
+        let key = self.key.to_owned();
+        let location = self.location.clone();
+        StoreError::Rejected { operation, key, location, problem }
     }
 
-    pub(crate) fn encryption(self, problem: String) -> StoreError {
-        StoreError::Encryption { key: self.key.to_owned(), place: self.place.clone(), problem }
+    pub(crate) fn encryption_error(self, problem: String) -> StoreError {
+        StoreError::Encryption {
+            key: self.key.to_owned(),
+            location: self.location.clone(),
+            problem,
+        }
     }
 
-    pub(crate) fn unavailable(self, problem: String, may_have_happened: bool) -> StoreError {
-        let (operation, key, place) = (self.operation, self.key.to_owned(), self.place.clone());
-        StoreError::Unavailable { operation, key, place, problem, may_have_happened }
+    pub(crate) fn unavailable_error(self, problem: String, may_have_happened: bool) -> StoreError {
+        let operation = self.operation;
+        let key = self.key.to_owned();
+        let location = self.location.clone();
+        StoreError::Unavailable { operation, key, location, problem, may_have_happened }
     }
 }
 
-fn answer(status: u16, code: Option<&str>) -> String {
+fn format_status(status: u16, code: Option<&str>) -> String {
     match code {
         Some(code) => format!("status {status} ({code})"),
         None => format!("status {status}"),
     }
 }
 
-/// An element of an S3 error document, such as `Code`, if it is one word.
-pub(crate) fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = text.split_once(&format!("<{name}>"))?;
-    rest.split_once('<').map(|(word, _)| word).filter(|word| is_word(word))
+/// Extracts an element such as `Code` from an S3 error document, if its text is a single word.
+pub(crate) fn xml_element_text<'a>(message: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = message.split_once(&format!("<{name}>"))?;
+    rest.split_once('<').map(|(word, _)| word).filter(|word| is_identifier(word))
 }
 
-/// Whether a text can be an error code or a region.
-pub(crate) fn is_word(text: &str) -> bool {
-    (1..=64).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+/// Returns whether `value` looks like an error code or a region name.
+pub(crate) fn is_identifier(value: &str) -> bool {
+    (1..=64).contains(&value.len()) && value.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
-/// The HTTP status. The library has no field for it, so it is parsed from the text; the tests with
-/// servers notice when that changes.
-fn status_of(text: &str) -> Option<u16> {
-    if text.contains("Server returned error response:") {
+/// Parses the HTTP status from an error message, because `object_store` has no field for it. The
+/// tests against real servers catch changes in the wording.
+fn parse_status(message: &str) -> Option<u16> {
+    if message.contains("Server returned error response:") {
         return Some(503);
     }
-    let (_, rest) = text.split_once("status code: ")?;
+    let (_, rest) = message.split_once("status code: ")?;
     rest.get(..3)?.parse().ok()
 }
 
-type Cause = dyn StdError + 'static;
+type DynError = dyn StdError + 'static;
 
-fn find<T: StdError + 'static>(error: &Cause) -> Option<&T> {
+fn find_cause<T: StdError + 'static>(error: &DynError) -> Option<&T> {
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
+        if let Some(cause) = error.downcast_ref() {
+            return Some(cause);
         }
         next = error.source();
     }
     None
 }
 
-pub(crate) fn root_cause(error: &Cause) -> String {
+pub(crate) fn root_cause(error: &DynError) -> String {
     let mut root = error;
-    while let Some(deeper) = root.source() {
-        root = deeper;
+    while let Some(source) = root.source() {
+        root = source;
     }
+
     let root = root.to_string();
     // Leave out a server's error document.
     let end = root.find('<').unwrap_or(root.len()).min(300);

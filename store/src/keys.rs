@@ -1,8 +1,10 @@
-//! The keys of all objects in the store.
+//! The key layout of the store. Keys are relative to the store's root, with no leading or trailing
+//! `/`.
 //!
-//! Every key that a gang writes contains its generation, so that a gang that was replaced cannot
-//! overwrite what its successor has written. Keys are relative to the store's root, without `/` at
-//! either end.
+//! A *generation* is one launch of a job's gang of ranks. Every key that a gang writes includes its
+//! generation, so a replaced gang cannot overwrite its successor's objects. A *command* is a
+//! workload that runs user code, and a *tree* is a JSON listing of a saved folder, whose file
+//! contents are stored separately.
 
 use api::{Generation, Name, Rank, Step};
 
@@ -10,170 +12,174 @@ use api::{Generation, Name, Rank, Step};
 pub const MODEL_WEIGHTS: &str = "model.safetensors";
 /// The descriptor within a [`model`] folder, which is needed to serve the weights.
 pub const MODEL_DESCRIPTOR: &str = "model.json";
-/// All its files in one, within the [`model`] folder of a job that publishes it.
+/// An archive of all model files, within the [`model`] folder of a job that publishes its model.
 pub const MODEL_ARCHIVE: &str = "model.tar.gz";
 /// The manifest within a [`checkpoint`] folder.
 pub const MANIFEST: &str = "manifest.json";
 
-/// The folder with the descriptions of all runs. It is outside of `jobs/`, where a run's own processes can write.
-pub const RUNS: &str = "runs";
+/// The folder of run descriptions. It is kept outside `jobs/`, which a run's own processes can
+/// write to.
+pub const RUNS_FOLDER: &str = "runs";
 
-/// The folder with everything that a workload writes.
+/// Returns the folder for everything that a workload writes.
 pub fn workload(id: &Name) -> String {
     format!("jobs/{id}")
 }
 
-/// The folder with the descriptions of the runs that have this name.
+/// Returns the folder that describes all runs with this name.
 pub fn runs_named(name: &Name) -> String {
-    format!("{RUNS}/{name}")
+    format!("{RUNS_FOLDER}/{name}")
 }
 
-/// The folder with the description of one run.
+/// Returns the folder that holds one run's description.
 pub fn run_folder(name: &Name, id: &Name) -> String {
     format!("{}/{id}", runs_named(name))
 }
 
-/// The description of a run.
+/// Returns the key of a run's description.
 pub fn run_description(name: &Name, id: &Name) -> String {
     format!("{}/run.json", run_folder(name, id))
 }
 
-/// The id of the workload to which a key below `jobs/` or [`RUNS`] belongs.
+/// Extracts the workload ID from a key under `jobs/` or [`RUNS_FOLDER`].
 pub fn workload_id(key: &str) -> Option<&str> {
     match key.split('/').collect::<Vec<_>>()[..] {
-        ["jobs", id, ..] | [RUNS, _, id, ..] => Some(id),
+        ["jobs", id, ..] | [RUNS_FOLDER, _, id, ..] => Some(id),
         _ => None,
     }
 }
 
-/// The id in a key that [`run_description`] made; anything else is `None`.
+/// Extracts the run ID from a [`run_description`] key. Returns `None` for other keys.
 pub fn parse_run_description(key: &str) -> Option<Name> {
     match key.split('/').collect::<Vec<_>>()[..] {
-        [RUNS, _, id, "run.json"] => id.parse().ok(),
+        [RUNS_FOLDER, _, id, "run.json"] => id.parse().ok(),
         _ => None,
     }
 }
 
-/// The folder of all checkpoints of a job.
+/// Returns the folder of a job's checkpoints.
 pub fn checkpoints(job: &Name) -> String {
     format!("jobs/{job}/checkpoints")
 }
 
-/// The folder of one checkpoint. Sorted by name, the folders are in the order of steps.
+/// Returns the folder of one checkpoint. The folder names sort in step order.
 pub fn checkpoint(job: &Name, step: Step, generation: Generation) -> String {
     format!("jobs/{job}/checkpoints/{:012}-{generation}", step.0)
 }
 
-/// The manifest of a checkpoint.
+/// Returns the key of a checkpoint's manifest.
 pub fn manifest(job: &Name, step: Step, generation: Generation) -> String {
     format!("{}/{MANIFEST}", checkpoint(job, step, generation))
 }
 
-/// One rank's shard of a checkpoint. `writer` is unique to the process that writes it, so that a shard
-/// that is in a manifest is never replaced.
+/// Returns the key of one rank's checkpoint shard. `writer` is unique to the writing process, so a
+/// shard listed in a manifest is never overwritten.
 pub fn shard(job: &Name, step: Step, generation: Generation, rank: Rank, writer: &str) -> String {
     format!("{}/rank-{:05}-{writer}.safetensors", checkpoint(job, step, generation), rank.0)
 }
 
-/// The folder of the model that a generation finished.
+/// Returns the folder of the model that a generation produced.
 pub fn model(job: &Name, generation: Generation) -> String {
     format!("{}/{generation}", models(job))
 }
 
-/// The folder with the models of all generations.
+/// Returns the folder that holds the models of all generations.
 pub fn models(job: &Name) -> String {
     format!("jobs/{job}/model")
 }
 
-/// The generation that wrote an object of a model. `None` for other objects.
-pub fn parse_model(job: &Name, key: &str) -> Option<Generation> {
+/// Returns the generation that wrote a model object, or `None` for other objects.
+pub fn parse_model_generation(job: &Name, key: &str) -> Option<Generation> {
     let (folder, _) = key.rsplit_once('/')?;
     let generation = folder.strip_prefix(&models(job))?.strip_prefix("/g")?;
     let generation = Generation(generation.parse().ok()?);
     (model(job, generation) == folder).then_some(generation)
 }
 
-/// The trees of what the processes of a command have saved, of all generations.
+/// Returns the folder of the trees that a command saved, across all generations.
 pub fn files_trees(command: &Name) -> String {
     format!("jobs/{command}/files/trees")
 }
 
-/// The tree with which all hosts of a generation of a command began.
-pub fn files_base(command: &Name, generation: Generation) -> String {
+/// Returns the key of the tree that all hosts of a generation started from.
+pub fn base_files_tree(command: &Name, generation: Generation) -> String {
     format!("{}/{generation}/base.json", files_trees(command))
 }
 
-/// The tree of what a command's processes on one host have saved.
-pub fn files_of_host(command: &Name, generation: Generation, worker: &Name) -> String {
+/// Returns the key of the tree that a command saved on one host.
+pub fn host_files_tree(command: &Name, generation: Generation, worker: &Name) -> String {
     format!("{}/{generation}/hosts/{worker}.json", files_trees(command))
 }
 
-/// What was last published of a folder that a command saves, as a tree.
-pub(crate) fn files_published(command: &Name, folder: &str) -> String {
+/// Returns the key of the tree that records the last published state of a command's saved folder.
+pub(crate) fn published_files_tree(command: &Name, folder: &str) -> String {
     match folder {
         api::spec::buckets::SAVED_CHECKPOINTS => format!("jobs/{command}/files/copied.json"),
         _ => format!("jobs/{command}/files/copied-{}.json", folder.replace('/', "-")),
     }
 }
 
-/// Names the only task that may publish them.
+/// Returns the key of the object that identifies the only task allowed to publish a command's
+/// files.
 pub(crate) fn files_publisher(command: &Name) -> String {
     format!("jobs/{command}/files/publisher")
 }
 
-/// The folder with what the processes of a transform have answered so far.
-pub fn answers(command: &Name) -> String {
+/// Returns the folder of a batch transform's results so far.
+pub fn transform_results(command: &Name) -> String {
     format!("jobs/{command}/files/answers")
 }
 
-/// The content of the files in these trees.
+/// Returns the folder of the file contents that a command's trees refer to.
 pub fn files_content(command: &Name) -> String {
     format!("jobs/{command}/files/content")
 }
 
-/// The content that one host has written.
-pub fn files_content_of_host(command: &Name, generation: Generation, worker: &Name) -> String {
+/// Returns the folder of the file contents written by one host.
+pub fn host_files_content(command: &Name, generation: Generation, worker: &Name) -> String {
     format!("{}/{generation}/{worker}", files_content(command))
 }
 
-/// The generation of an object below [`files_trees`] or [`files_content`].
-pub fn parse_files(command: &Name, key: &str) -> Option<Generation> {
+/// Extracts the generation from a key under [`files_trees`] or [`files_content`].
+pub fn parse_files_generation(command: &Name, key: &str) -> Option<Generation> {
     let rest = key.strip_prefix(&format!("jobs/{command}/files/"))?;
     let generation = rest.split('/').nth(1)?.strip_prefix('g')?;
     Some(Generation(generation.parse().ok()?))
 }
 
-/// The folder of a model that was not trained here. `digest`: a hash of its files.
+/// Returns the folder of an imported model. `digest` is a hash of its files.
 pub fn imported_model(digest: &str) -> String {
     format!("imported/{digest}")
 }
 
-/// The folder of an imported model that is named after the `hash` of its content. The cluster's tag replaces the first
-/// digits, so that no cluster deletes a folder that another one uses.
+/// Returns the content-addressed folder of an imported model. The cluster's tag replaces the first
+/// digits of `hash`, so that no cluster deletes a folder that another one uses.
 pub fn imported_content(project_prefix: &str, cluster_tag: &str, hash: &str) -> String {
     let rest = hash.get(cluster_tag.len()..).unwrap_or_default();
     imported_model(&format!("{project_prefix}{cluster_tag}{rest}"))
 }
 
-/// The tree of the files that a host has added to a model, within a [`model`] folder.
+/// Returns the key, within a [`model`] folder, of the tree of files that one host added to the
+/// model.
 pub fn model_files(model: &str, worker: &Name) -> String {
     format!("{model}/files-{worker}.json")
 }
 
-/// Whether an object is such a tree.
+/// Returns whether `key` is a `model_files` key.
 pub(crate) fn is_model_files(key: &str) -> bool {
     key.rsplit('/').next().is_some_and(|name| name.starts_with("files-"))
 }
 
-/// The folder of all source folders of commands, see `source.rs`.
-pub const SOURCES: &str = "source";
+/// The folder of the source code uploaded for commands. See `trees/source.rs`.
+pub const SOURCES_FOLDER: &str = "source";
 
-/// The folder of those that were sent in a week, counted from the Unix epoch.
+/// Returns the folder of the source code uploaded in `week`, counted from the Unix epoch.
 pub fn source(week: u64) -> String {
-    format!("{SOURCES}/{week}")
+    format!("{SOURCES_FOLDER}/{week}")
 }
 
-/// The folder with the content of their files. `prefix`: that of a project, or empty.
+/// Returns the folder of that week's source file contents. `prefix` is a project's prefix, or
+/// empty.
 pub fn source_content(week: u64, prefix: &str) -> String {
     match prefix {
         "" => format!("{}/content", source(week)),
@@ -181,97 +187,99 @@ pub fn source_content(week: u64, prefix: &str) -> String {
     }
 }
 
-/// The week of an object below [`SOURCES`].
-pub fn parse_source(key: &str) -> Option<u64> {
-    key.strip_prefix(SOURCES)?.strip_prefix('/')?.split_once('/')?.0.parse().ok()
+/// Extracts the week from a key under [`SOURCES_FOLDER`].
+pub fn parse_source_week(key: &str) -> Option<u64> {
+    key.strip_prefix(SOURCES_FOLDER)?.strip_prefix('/')?.split_once('/')?.0.parse().ok()
 }
 
-/// The folders of a workload, except those of its models.
-pub fn owned(workload: &Name) -> [String; 6] {
+/// Returns all of a workload's folders except its model folder.
+pub fn non_model_folders(workload: &Name) -> [String; 6] {
     ["checkpoints", "files", "logs", "metrics", "flight", "artifacts"]
         .map(|folder| format!("jobs/{workload}/{folder}"))
 }
 
-/// The folder of all segments with the points of a workload's metrics.
+/// Returns the folder of a workload's metric segments.
 pub fn metrics(workload: &Name) -> String {
     format!("jobs/{workload}/metrics")
 }
 
-/// The folder of those of one task.
-pub fn metrics_of_task(workload: &Name, generation: Generation, rank: Rank) -> String {
+/// Returns the folder of one task's metric segments.
+pub fn task_metrics(workload: &Name, generation: Generation, rank: Rank) -> String {
     format!("{}/{generation}/{rank}", metrics(workload))
 }
 
-/// The folder of those with the points that programs have logged for a run.
+/// Returns the folder of the metric segments that user code logged for a run.
 pub fn logged_metrics(run: &Name) -> String {
     format!("{}/logged", metrics(run))
 }
 
-/// The folder of a cluster's journal, where logged points are first written.
+/// Returns the folder of a cluster's journal, where logged metric points are written first.
 pub fn journal(name: &str) -> String {
     format!("journal/{name}")
 }
 
-/// The folder with the queues of a cluster's asynchronous endpoints. `name`: that of its journal.
+/// Returns the folder of a cluster's asynchronous endpoint queues. `name` is the name of the
+/// cluster's journal.
 pub fn queues(name: &str) -> String {
     format!("queues/{name}")
 }
 
-/// The folder of a rank's log segments.
+/// Returns the folder of a rank's log segments.
 pub fn logs(job: &Name, generation: Generation, rank: Rank) -> String {
     format!("jobs/{job}/logs/{generation}/{rank}")
 }
 
-/// The folder of the files that were logged for a run.
+/// Returns the folder of the files logged for a run.
 pub fn artifacts(run: &Name) -> String {
     format!("jobs/{run}/artifacts")
 }
 
-/// The folder of the files of a model that was logged with MLflow.
+/// Returns the folder of a model logged with MLflow.
 pub fn logged_model(id: &Name) -> String {
     format!("logged-models/{id}/artifacts")
 }
 
-/// The folder with the container images of a cluster, which has a folder for each project. `mark`: that of its store.
-pub fn images(mark: &str) -> String {
-    format!("images/{mark}")
+/// Returns the folder of a cluster's container images, which has one subfolder per project.
+/// `cluster_marker` identifies the cluster in the store.
+pub fn images(cluster_marker: &str) -> String {
+    format!("images/{cluster_marker}")
 }
 
-/// The folder of all flight logs of a job.
-pub fn flights(job: &Name) -> String {
+/// Returns the folder of a job's flight recorder logs.
+pub fn flight_logs(job: &Name) -> String {
     format!("jobs/{job}/flight")
 }
 
-/// The flight log of a rank.
-pub fn flight(job: &Name, generation: Generation, rank: Rank) -> String {
-    format!("{}/{generation}/{rank}.json", flights(job))
+/// Returns the key of a rank's flight recorder log.
+pub fn flight_log(job: &Name, generation: Generation, rank: Rank) -> String {
+    format!("{}/{generation}/{rank}.json", flight_logs(job))
 }
 
-/// Reads a key that [`flight`] made; anything else is `None`.
-pub fn parse_flight(job: &Name, key: &str) -> Option<(Generation, Rank)> {
-    let (generation, rank) = parse_beside_flights(job, key, ".json")?;
-    (flight(job, generation, rank) == key).then_some((generation, rank))
+/// Parses a [`flight_log`] key. Returns `None` for other keys.
+pub fn parse_flight_log(job: &Name, key: &str) -> Option<(Generation, Rank)> {
+    let (generation, rank) = parse_flight_folder_key(job, key, ".json")?;
+    (flight_log(job, generation, rank) == key).then_some((generation, rank))
 }
 
-/// The stacks of a rank, in the same folder as its flight log.
+/// Returns the key of a rank's stack traces, which are stored next to its flight log.
 pub fn stacks(job: &Name, generation: Generation, rank: Rank) -> String {
-    format!("{}/{generation}/{rank}.stacks.json", flights(job))
+    format!("{}/{generation}/{rank}.stacks.json", flight_logs(job))
 }
 
-/// Reads a key that [`stacks`] made; anything else is `None`.
+/// Parses a [`stacks`] key. Returns `None` for other keys.
 pub fn parse_stacks(job: &Name, key: &str) -> Option<(Generation, Rank)> {
-    let (generation, rank) = parse_beside_flights(job, key, ".stacks.json")?;
+    let (generation, rank) = parse_flight_folder_key(job, key, ".stacks.json")?;
     (stacks(job, generation, rank) == key).then_some((generation, rank))
 }
 
-fn parse_beside_flights(job: &Name, key: &str, suffix: &str) -> Option<(Generation, Rank)> {
+fn parse_flight_folder_key(job: &Name, key: &str, suffix: &str) -> Option<(Generation, Rank)> {
     let (generation, rank) =
-        key.strip_prefix(&flights(job))?.strip_prefix("/g")?.split_once('/')?;
+        key.strip_prefix(&flight_logs(job))?.strip_prefix("/g")?.split_once('/')?;
     let rank = rank.strip_prefix('r')?.strip_suffix(suffix)?;
     Some((Generation(generation.parse().ok()?), Rank(rank.parse().ok()?)))
 }
 
-/// Reads a key that [`manifest`] made; anything else is `None`.
+/// Parses a [`manifest`] key. Returns `None` for other keys.
 pub fn parse_manifest(key: &str) -> Option<(Name, Step, Generation)> {
     let mut parts = key.strip_prefix("jobs/")?.split('/');
     let job: Name = parts.next()?.parse().ok()?;
@@ -279,20 +287,24 @@ pub fn parse_manifest(key: &str) -> Option<(Name, Step, Generation)> {
     let (step, generation) = folder.split_once("-g")?;
     let step = Step(step.parse().ok()?);
     let generation = Generation(generation.parse().ok()?);
-    // Only the exact key is accepted, not for example one with other leading zeros.
+
+    // Accept only the canonical key, not variants such as different zero padding.
     (manifest(&job, step, generation) == key).then_some((job, step, generation))
 }
 
-/// The checkpoint that an object of `job` belongs to, and the object's name in its folder. `None` for
-/// objects in other folders.
-pub fn parse_object<'a>(job: &Name, key: &'a str) -> Option<(Step, Generation, &'a str)> {
+/// Returns the step, generation and file name of an object in one of `job`'s checkpoints, or `None`
+/// for other objects.
+pub fn parse_checkpoint_object<'a>(
+    job: &Name,
+    key: &'a str,
+) -> Option<(Step, Generation, &'a str)> {
     let (folder, file) = key.rsplit_once('/')?;
     let (owner, step, generation) = parse_manifest(&format!("{folder}/{MANIFEST}"))?;
     (owner == *job && !file.is_empty()).then_some((step, generation, file))
 }
 
-/// The folder that contains a manifest. `None` if the key is not that of a manifest.
-pub fn folder_of(manifest_key: &str) -> Option<&str> {
+/// Returns the folder that contains a manifest, or `None` if the key is not a manifest key.
+pub fn manifest_folder(manifest_key: &str) -> Option<&str> {
     parse_manifest(manifest_key)?;
     manifest_key.strip_suffix(MANIFEST)?.strip_suffix('/')
 }
@@ -304,27 +316,34 @@ mod tests {
     #[test]
     fn keys_of_flight_logs_and_stacks_are_parsed() {
         let job: Name = "digits".parse().expect("a name");
-        let key = flight(&job, Generation(7), Rank(12));
+        let key = flight_log(&job, Generation(7), Rank(12));
         assert_eq!(key, "jobs/digits/flight/g7/r12.json");
-        assert_eq!(parse_flight(&job, &key), Some((Generation(7), Rank(12))));
-        for bad in ["jobs/digits/flight/g7/r012.json", "jobs/digit/flight/g7/r1.json", "x"] {
-            assert_eq!(parse_flight(&job, bad), None, "{bad:?} was accepted");
+        assert_eq!(parse_flight_log(&job, &key), Some((Generation(7), Rank(12))));
+        for invalid_key in ["jobs/digits/flight/g7/r012.json", "jobs/digit/flight/g7/r1.json", "x"]
+        {
+            assert_eq!(parse_flight_log(&job, invalid_key), None, "{invalid_key:?} was accepted");
         }
-        let beside = stacks(&job, Generation(7), Rank(12));
-        assert_eq!(parse_stacks(&job, &beside), Some((Generation(7), Rank(12))));
-        assert_eq!((parse_flight(&job, &beside), parse_stacks(&job, &key)), (None, None));
+
+        let stacks_key = stacks(&job, Generation(7), Rank(12));
+        assert_eq!(parse_stacks(&job, &stacks_key), Some((Generation(7), Rank(12))));
+        assert_eq!((parse_flight_log(&job, &stacks_key), parse_stacks(&job, &key)), (None, None));
     }
 
     #[test]
-    fn only_objects_of_the_job_s_checkpoints_are_parsed() {
+    fn only_checkpoint_objects_of_the_same_job_are_parsed() {
         let job: Name = "digits".parse().expect("a name");
         let key = shard(&job, Step(7), Generation(2), Rank(1), "ab");
         let name = "rank-00001-ab.safetensors";
-        assert_eq!(parse_object(&job, &key), Some((Step(7), Generation(2), name)));
-        for bad in ["jobs/digits/checkpoints/7-g2/x", "jobs/digits/model/g2/x", "", "x"] {
-            assert_eq!(parse_object(&job, bad), None, "{bad:?} was accepted");
+        assert_eq!(parse_checkpoint_object(&job, &key), Some((Step(7), Generation(2), name)));
+
+        for invalid_key in ["jobs/digits/checkpoints/7-g2/x", "jobs/digits/model/g2/x", "", "x"] {
+            assert_eq!(
+                parse_checkpoint_object(&job, invalid_key),
+                None,
+                "{invalid_key:?} was accepted"
+            );
         }
-        assert_eq!(parse_object(&"other".parse().expect("a name"), &key), None);
+        assert_eq!(parse_checkpoint_object(&"other".parse().expect("a name"), &key), None);
     }
 
     #[test]
@@ -333,8 +352,9 @@ mod tests {
         let key = manifest(&job, Step(120), Generation(7));
         assert_eq!(key, "jobs/digits/checkpoints/000000000120-g7/manifest.json");
         assert_eq!(parse_manifest(&key), Some((job, Step(120), Generation(7))));
-        assert_eq!(folder_of(&key), Some("jobs/digits/checkpoints/000000000120-g7"));
-        for bad in [
+        assert_eq!(manifest_folder(&key), Some("jobs/digits/checkpoints/000000000120-g7"));
+
+        for invalid_key in [
             "jobs/digits/checkpoints/120-g7/manifest.json",
             "jobs/digits/checkpoints/000000000120-g07/manifest.json",
             "jobs/digits/checkpoints/000000000120-g7/manifest.json/",
@@ -343,7 +363,7 @@ mod tests {
             "jobs/../checkpoints/000000000120-g7/manifest.json",
             "",
         ] {
-            assert_eq!(parse_manifest(bad), None, "{bad:?} was accepted");
+            assert_eq!(parse_manifest(invalid_key), None, "{invalid_key:?} was accepted");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The object store, a folder or a bucket: its keys, its encryption, the folders of users in it,
-//! and the copies of data channels. It knows nothing of tensors.
-pub mod ahead;
+//! The cluster's object store, backed by a folder or a bucket. This crate covers the key layout,
+//! encryption, user files and local caching of job inputs. It has no knowledge of tensors.
+pub mod access_scope;
 pub mod archive;
 mod blocking;
 pub mod broker;
@@ -10,9 +10,9 @@ mod channels;
 mod cloud;
 mod command;
 pub mod confined;
+mod default_bucket;
 mod descriptor;
-mod direct;
-mod elsewhere;
+mod direct_io;
 mod encryption;
 mod error;
 mod git;
@@ -20,12 +20,12 @@ pub mod keys;
 pub mod local;
 mod nonce;
 pub mod objects;
-mod own_bucket;
+mod offloaded;
 pub mod ownership;
 mod packages;
+pub mod prefetch;
 mod probe;
 mod publish;
-pub mod reach;
 pub mod repository;
 mod s3;
 mod storage_class;
@@ -33,48 +33,51 @@ mod store;
 mod streams;
 mod transport;
 mod trees;
-pub mod unnamed;
+pub mod unlisted_buckets;
 pub mod upload;
 
 pub use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
-pub use blocking::{off_runtime, off_runtime_in};
-pub use buckets::Buckets;
-pub use channels::bucket::{Bucket, Listed, Listing, Object};
-pub use channels::copies::keep_open;
+pub use blocking::{run_off_runtime, run_off_runtime_confined};
+pub use buckets::BucketBackend;
+pub use channels::augmented_manifest::gather_manifest_files;
+pub use channels::bucket::{BucketObject, BucketReader, FolderEntry, FolderListing};
+pub use channels::cache::keep_open_until_exit;
 pub use channels::digest::{digest_channel, digest_content};
-pub use channels::download::Progress;
-pub use channels::files::{Inputs, Outputs};
-pub use channels::gather::gather;
-pub use channels::select::{check_selection, decrypted, fetch_selection};
+pub use channels::download::DownloadProgress;
+pub use channels::files::{TransformInputs, TransformOutputs};
+pub use channels::select::{check_selection, fetch_selection, plaintext_path};
 pub use cloud::{add_cloud_secrets, cloud_secret_variables};
 pub use descriptor::{DescriptorError, parse_descriptor};
 pub use encryption::bucket_files;
 pub use encryption::credentials::Credential;
-pub use encryption::identity::Identity;
-pub use encryption::renewal::Renewal;
+pub use encryption::identity::TrackingIdentity;
+pub use encryption::rotation::KeyRotation;
 pub use encryption::sealing::is_encrypted;
-pub use encryption::secrets::{derive_secret, open_secret, seal_alike, seal_secret, sign, verify};
+pub use encryption::secrets::{
+    derive_secret, open_secret, seal_project_secret, seal_secret, sign, verify,
+};
 pub use encryption::signing::{self, SigningKeys};
 pub use encryption::store_key::StoreKey;
-pub use encryption::task_secrets::{open_for, task_secrets};
-pub use encryption::tickets::{Ticket, app_link, app_secret};
+pub use encryption::task_secrets::{build_task_secrets, decrypt_for_project};
+pub use encryption::tickets::{TicketKind, app_link, app_secret};
 pub use encryption::worker_key::{WorkerKey, fingerprint};
-pub use error::{Place, StoreError};
+pub use error::{StoreError, StoreLocation};
 pub use git::{git_changes, git_state};
 pub use nonce::nonce;
 pub use packages::{read_packages, save_packages};
 pub use publish::publish;
-pub use s3::coordinator::{STORE_BUCKET, through_coordinator};
-pub use s3::issued;
-pub use s3::relay::Relay;
-pub use s3::settle_s3;
-pub use storage_class::move_to_class;
-pub use store::{ObjectInfo, Store, retry, with_retries};
-pub use streams::Opened;
+pub use s3::coordinator::{STORE_BUCKET, coordinator_store_config};
+pub use s3::relay::S3Relay;
+pub use s3::resolve_s3_config;
+pub use s3::sts;
+pub use storage_class::move_to_storage_class;
+pub use store::{ObjectInfo, Store, retry_for, with_retries};
+pub use streams::ObjectReader;
 pub use trees::import::{complete_import, import_model, import_weights, join_models, sha256_of};
-pub use trees::saved::EXIT_MESSAGE;
+pub use trees::saved::EXIT_MESSAGE_FILE;
 pub use trees::source::{
-    delete_old_sources, keys_of_new_source, keys_of_source, largest, restore_source, save_source,
+    delete_old_sources, largest_folders, restore_source, save_source, source_read_prefixes,
+    source_write_prefixes,
 };
-pub use trees::tree::{Entry, Locate, StoredFile, Tree};
+pub use trees::tree::{FileLocator, FileTree, StoredFile, TreeEntry};
 pub use upload::{copy_file_to_store, copy_to_store};

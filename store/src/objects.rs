@@ -1,4 +1,4 @@
-//! Single objects of users' buckets, with their content types, read and written in little memory.
+//! Streaming reads and writes of individual objects in user buckets, including their content types.
 
 mod folders;
 
@@ -21,124 +21,153 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
-use crate::blocking::blocking;
-use crate::broker::{self, Request};
-use crate::buckets::{Buckets, conflict, has_files, make_room, split};
-use crate::encryption::bucket_files::{Reader, Sealer};
-use crate::error::{Attempt, Place, StoreError};
+use crate::blocking::run_blocking;
+use crate::broker::{self, BrokerRequest};
+use crate::buckets::{
+    BucketBackend, has_files, key_conflict_error, prepare_object_path, split_uri,
+};
+use crate::encryption::bucket_files::{BucketFileReader, FileEncryptor};
+use crate::error::{ErrorContext, StoreError, StoreLocation};
 use crate::store::{Store, with_retries};
 
-/// Folders beside the buckets, if these are folders. The name of a bucket cannot begin with a period.
-pub const ATTRIBUTES: &str = ".attributes";
-/// Objects that nobody sees yet.
-pub const UPLOADS: &str = ".uploads";
-/// The smallest part that S3 takes.
+/// The folder of object attributes, next to the local buckets. The name cannot clash, because
+/// bucket names never start with a period.
+pub const ATTRIBUTES_FOLDER: &str = ".attributes";
+/// The folder of uploads in progress, next to the local buckets.
+pub const UPLOADS_FOLDER: &str = ".uploads";
+/// The smallest part size that S3 accepts.
 const PART_BYTES: usize = 5 << 20;
 
 /// The content of an object.
-pub type Content = BoxStream<'static, Result<Bytes, StoreError>>;
+pub type ContentStream = BoxStream<'static, Result<Bytes, StoreError>>;
 
-/// The objects of all buckets. Clones share their connections.
+/// Accesses objects in any bucket. Clones share connections.
 #[derive(Clone, Debug)]
-pub struct Objects {
-    buckets: Buckets,
-    section: Arc<StoreSection>,
-    /// By the names of buckets.
-    servers: Arc<Mutex<HashMap<String, Store>>>,
+pub struct ObjectClient {
+    backend: BucketBackend,
+    config: Arc<StoreSection>,
+    /// Open remote buckets, by name.
+    remote_buckets: Arc<Mutex<HashMap<String, Store>>>,
 }
 
-enum Found {
-    /// With the folder of all buckets.
+enum ObjectLocation {
+    /// The object's path and the folder that holds all buckets.
     File(PathBuf, PathBuf),
     Server(Store, String),
 }
 
-/// The name of the file in [`ATTRIBUTES`] for this version of an object, so that it never describes other content.
-pub fn version(buckets: &Path, path: &Path, found: &Metadata) -> String {
-    let path = path.strip_prefix(buckets).unwrap_or(path).display();
-    let text = format!("{path} {} {} {}", found.len(), found.mtime(), found.mtime_nsec());
-    api::hex(&Sha256::digest(text)[..16])
+/// Returns the name of the file in [`ATTRIBUTES_FOLDER`] for this version of an object. Each
+/// version gets its own name, so attributes never describe other content.
+pub fn version_id(buckets_root: &Path, path: &Path, metadata: &Metadata) -> String {
+    let path = path.strip_prefix(buckets_root).unwrap_or(path).display();
+    let fingerprint =
+        format!("{path} {} {} {}", metadata.len(), metadata.mtime(), metadata.mtime_nsec());
+    api::hex(&Sha256::digest(fingerprint)[..16])
 }
 
-impl Objects {
-    /// Those that belong to a store.
-    pub fn of(store: &StoreSection) -> Self {
+impl ObjectClient {
+    /// Creates a client for a store's buckets.
+    pub fn from_config(store: &StoreSection) -> Self {
         Self {
-            buckets: Buckets::of(store),
-            section: Arc::new(store.clone()),
-            servers: Arc::default(),
+            backend: BucketBackend::from_config(store),
+            config: Arc::new(store.clone()),
+            remote_buckets: Arc::default(),
         }
     }
 
-    fn find(&self, uri: &str) -> Result<Found, StoreError> {
-        let wrong = || StoreError::Address(format!("cannot use `{uri}`: expected s3://BUCKET/KEY"));
-        let (name, key) =
-            split(uri).filter(|(name, _)| !name.starts_with('.')).ok_or_else(wrong)?;
-        if let (Buckets::Folder(all), false) = (&self.buckets, is_outside_s3(uri)) {
-            return Ok(Found::File(all.join(name).join(key), all.clone()));
+    fn locate(&self, uri: &str) -> Result<ObjectLocation, StoreError> {
+        let invalid_uri_error =
+            || StoreError::InvalidAddress(format!("cannot use `{uri}`: expected s3://BUCKET/KEY"));
+        let (name, key) = split_uri(uri)
+            .filter(|(name, _)| !name.starts_with('.'))
+            .ok_or_else(invalid_uri_error)?;
+        if let (BucketBackend::Folder(buckets_root), false) = (&self.backend, is_outside_s3(uri)) {
+            return Ok(ObjectLocation::File(
+                buckets_root.join(name).join(key),
+                buckets_root.clone(),
+            ));
         }
-        let mut servers = lock(&self.servers);
-        let bucket = match servers.get(name) {
+
+        let mut remote_buckets = lock(&self.remote_buckets);
+        let bucket = match remote_buckets.get(name) {
             Some(bucket) => bucket.clone(),
-            None => Store::bucket(&self.section, name)?,
+            None => Store::open_bucket(&self.config, name)?,
         };
-        servers.insert(name.to_owned(), bucket.clone());
-        Ok(Found::Server(bucket, key.to_owned()))
+        remote_buckets.insert(name.to_owned(), bucket.clone());
+        Ok(ObjectLocation::Server(bucket, key.to_owned()))
     }
 
-    /// Fails if it is clear that no objects can be written below an address.
-    pub async fn check(&self, uri: &str) -> Result<(), StoreError> {
-        match self.find(uri)? {
-            Found::Server(bucket, key) => with_retries(|| bucket.list_any(&key)).await.map(drop),
-            Found::File(path, _) if path.ancestors().any(Path::is_file) => Err(conflict(uri)),
-            Found::File(..) => Ok(()),
+    /// Fails if objects clearly cannot be written under `uri`.
+    pub async fn check_writable(&self, uri: &str) -> Result<(), StoreError> {
+        match self.locate(uri)? {
+            ObjectLocation::Server(bucket, key) => {
+                with_retries(|| bucket.has_objects(&key)).await.map(drop)
+            }
+            ObjectLocation::File(path, _) if path.ancestors().any(Path::is_file) => {
+                Err(key_conflict_error(uri))
+            }
+            ObjectLocation::File(..) => Ok(()),
         }
     }
 
-    /// The size and the content of an object. The content is never a mix of two versions.
-    pub async fn open(&self, uri: &str) -> Result<(u64, Content), StoreError> {
-        let (path, all) = match self.find(uri)? {
-            Found::File(path, all) => (path, all),
-            Found::Server(bucket, key) => {
-                let opened = bucket.open_object(&key).await?;
-                return Ok((opened.bytes, opened.read(0..opened.bytes)));
+    /// Returns an object's size and content. The content never mixes two versions.
+    pub async fn open(&self, uri: &str) -> Result<(u64, ContentStream), StoreError> {
+        let (path, buckets_root) = match self.locate(uri)? {
+            ObjectLocation::File(path, buckets_root) => (path, buckets_root),
+            ObjectLocation::Server(bucket, key) => {
+                let object = bucket.open_object(&key).await?;
+                return Ok((object.bytes, object.read(0..object.bytes)));
             }
         };
+
         let open = move || {
-            let file = Reader::open(&path)?;
+            let file = BucketFileReader::open(&path)?;
             if file.metadata.is_file() { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
         };
-        let file = blocking(open).await.map_err(|error| failed(&all, "read", uri, &error))?;
-        let (bytes, uri) = (file.bytes, uri.to_owned());
-        let parts = file.stream(0..bytes);
-        Ok((bytes, parts.map_err(move |error| failed(&all, "read", &uri, &error)).boxed()))
+        let file = run_blocking(open)
+            .await
+            .map_err(|error| convert_io_error(&buckets_root, "read", uri, &error))?;
+
+        let bytes = file.bytes;
+        let uri = uri.to_owned();
+        let chunks = file.stream(0..bytes);
+        Ok((
+            bytes,
+            chunks
+                .map_err(move |error| convert_io_error(&buckets_root, "read", &uri, &error))
+                .boxed(),
+        ))
     }
 
-    /// The content type with which an object was written, if any.
+    /// Returns the content type that an object was written with, if any.
     pub async fn content_type(&self, uri: &str) -> Result<Option<String>, StoreError> {
-        let (path, all) = match self.find(uri)? {
-            Found::File(path, all) => (path, all),
-            Found::Server(bucket, key) => return with_retries(|| bucket.content_type(&key)).await,
+        let (path, buckets_root) = match self.locate(uri)? {
+            ObjectLocation::File(path, buckets_root) => (path, buckets_root),
+            ObjectLocation::Server(bucket, key) => {
+                return with_retries(|| bucket.content_type(&key)).await;
+            }
         };
-        let read = move || match broker::key_of(&path) {
-            Some(key) => broker::value(&Request::ContentType(key)),
-            None => Ok(content_type_of(&all, &path)),
+
+        let read = move || match broker::brokered_key(&path) {
+            Some(key) => broker::request_value(&BrokerRequest::ContentType(key)),
+            None => Ok(read_content_type(&buckets_root, &path)),
         };
-        Ok(blocking(read).await.unwrap_or_default())
+        Ok(run_blocking(read).await.unwrap_or_default())
     }
 
-    /// Writes or replaces an object. Nothing changes if the content fails. A bucket that is a folder is created.
+    /// Writes or replaces an object. Nothing changes if the content stream fails. A missing local
+    /// bucket is created.
     pub fn put<'a>(
         &'a self,
         uri: &'a str,
         content_type: Option<&'a str>,
-        content: Content,
+        content: ContentStream,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
         self.write(uri, content_type, content, true)
     }
 
-    /// The same, but it fails if there is such an object when the content has ended.
-    pub async fn put_new(&self, uri: &str, content: Content) -> Result<(), StoreError> {
+    /// Writes an object like `put`, but fails if it already exists when the content stream ends.
+    pub async fn put_new(&self, uri: &str, content: ContentStream) -> Result<(), StoreError> {
         self.write(uri, None, content, false).await
     }
 
@@ -146,110 +175,143 @@ impl Objects {
         &'a self,
         uri: &'a str,
         content_type: Option<&'a str>,
-        mut content: Content,
+        mut content: ContentStream,
         may_replace: bool,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
-            let (path, all) = match self.find(uri)? {
-                Found::File(path, _)
+            let (path, buckets_root) = match self.locate(uri)? {
+                ObjectLocation::File(path, _)
                     if has_files(&path) || path.ancestors().skip(1).any(Path::is_file) =>
                 {
-                    return Err(conflict(uri));
+                    return Err(key_conflict_error(uri));
                 }
-                Found::File(path, all) => (path, all),
-                Found::Server(bucket, key) => {
+                ObjectLocation::File(path, buckets_root) => (path, buckets_root),
+                ObjectLocation::Server(bucket, key) => {
                     if !may_replace {
-                        // Not every server has conditions for an upload in parts.
-                        let check = check_absent(bucket.clone(), key.clone(), uri.to_owned());
-                        content = content.chain(futures::stream::once(check)).boxed();
+                        // Not every server supports conditional multipart uploads, so check just
+                        // before completing.
+                        let absence_check =
+                            check_absent(bucket.clone(), key.clone(), uri.to_owned());
+                        content = content.chain(futures::stream::once(absence_check)).boxed();
                     }
-                    return bucket.typed(content_type).put_parts(&key, PART_BYTES, content).await;
+                    return bucket
+                        .with_content_type(content_type)
+                        .put_parts(&key, PART_BYTES, content)
+                        .await;
                 }
             };
-            let (root, uploads) = (all.clone(), all.join(UPLOADS));
-            let failed = |error: io::Error| failed(&root, "write", uri, &error);
-            let refused = |error: io::Error| match error.kind() {
-                ErrorKind::AlreadyExists if !may_replace => taken(uri),
-                _ => failed(error),
+
+            let root = buckets_root.clone();
+            let uploads = buckets_root.join(UPLOADS_FOLDER);
+            let write_error = |error: io::Error| convert_io_error(&root, "write", uri, &error);
+            let commit_error = |error: io::Error| match error.kind() {
+                ErrorKind::AlreadyExists if !may_replace => already_exists_error(uri),
+                _ => write_error(error),
             };
+
             let content_type = content_type.map(str::to_owned);
-            if let Some(key) = broker::key_of(&path) {
-                let how = (content_type, may_replace);
-                return broker::written::write((&path, key), how, content, refused).await;
+            if let Some(key) = broker::brokered_key(&path) {
+                let write_options = (content_type, may_replace);
+                return broker::file_writer::write_file(
+                    (&path, key),
+                    write_options,
+                    content,
+                    commit_error,
+                )
+                .await;
             }
-            let begin = move || {
+
+            let create_staging_file = move || {
                 fs::create_dir_all(&uploads)?;
-                // Processes of other users read it, as far as the umask allows.
+                // Let other users' processes read the file, subject to the umask.
                 tempfile::Builder::new()
                     .permissions(Permissions::from_mode(0o666))
                     .tempfile_in(uploads)
             };
-            let mut draft = blocking(begin).await.map_err(failed)?;
-            let mut sealer = Sealer::new(&path).map_err(failed)?;
+            let mut staging_file = run_blocking(create_staging_file).await.map_err(write_error)?;
+
+            let mut encryptor = FileEncryptor::new(&path).map_err(write_error)?;
             while let Some(bytes) = content.try_next().await? {
-                let bytes = sealer.push(bytes).map_err(failed)?;
-                draft = blocking(move || draft.write_all(&bytes).map(|()| draft))
-                    .await
-                    .map_err(failed)?;
+                let bytes = encryptor.push(bytes).map_err(write_error)?;
+                staging_file =
+                    run_blocking(move || staging_file.write_all(&bytes).map(|()| staging_file))
+                        .await
+                        .map_err(write_error)?;
             }
-            let end = move || {
-                draft.write_all(&sealer.finish()?)?;
-                commit(draft, &all, &path, content_type, may_replace)
+
+            let finish = move || {
+                staging_file.write_all(&encryptor.finish()?)?;
+                commit_staging_file(staging_file, &buckets_root, &path, content_type, may_replace)
             };
-            blocking(end).await.map_err(refused)
+            run_blocking(finish).await.map_err(commit_error)
         })
     }
 }
 
-/// The content type of the object at `path`. `all`: the folder of all buckets.
-pub(crate) fn content_type_of(all: &Path, path: &Path) -> Option<String> {
-    let stored = fs::read(all.join(ATTRIBUTES).join(version(all, path, &path.metadata().ok()?)));
-    let stored: Value = serde_json::from_slice(&stored.ok()?).ok()?;
-    stored["headers"]["content-type"].as_str().map(str::to_owned)
+/// Returns the content type of the object at `path`.
+pub(crate) fn read_content_type(buckets_root: &Path, path: &Path) -> Option<String> {
+    let attributes_json = fs::read(buckets_root.join(ATTRIBUTES_FOLDER).join(version_id(
+        buckets_root,
+        path,
+        &path.metadata().ok()?,
+    )));
+    let attributes: Value = serde_json::from_slice(&attributes_json.ok()?).ok()?;
+    attributes["headers"]["content-type"].as_str().map(str::to_owned)
 }
 
-fn taken(uri: &str) -> StoreError {
-    StoreError::Address(format!("`{uri}` was created meanwhile, and is not replaced"))
+fn already_exists_error(uri: &str) -> StoreError {
+    StoreError::InvalidAddress(format!("`{uri}` was created meanwhile, and is not replaced"))
 }
 
-/// The empty end of a content, unless the object exists.
+/// Returns an empty final chunk for an upload, or an error if the object exists.
 async fn check_absent(bucket: Store, key: String, uri: String) -> Result<Bytes, StoreError> {
     match with_retries(|| bucket.size(&key)).await {
         Err(error) if error.is_not_found() => Ok(Bytes::new()),
-        found => Err(found.err().unwrap_or_else(|| taken(&uri))),
+        result => Err(result.err().unwrap_or_else(|| already_exists_error(&uri))),
     }
 }
 
-pub(crate) fn commit(
-    draft: NamedTempFile,
-    all: &Path,
+pub(crate) fn commit_staging_file(
+    staging_file: NamedTempFile,
+    buckets_root: &Path,
     path: &Path,
     content_type: Option<String>,
     may_replace: bool,
 ) -> io::Result<()> {
-    // The clock of the file system is too coarse to tell two versions apart.
-    draft.as_file().set_modified(SystemTime::now())?;
+    // File system timestamps are too coarse to distinguish two versions.
+    staging_file.as_file().set_modified(SystemTime::now())?;
     if let Some(content_type) = content_type {
-        let version = version(all, path, &draft.as_file().metadata()?);
-        // The suffix tells clients that this is no MD5 of the content.
-        let (e_tag, headers) = (format!("{version}-1"), json!({ "content-type": content_type }));
+        let version = version_id(buckets_root, path, &staging_file.as_file().metadata()?);
+        // The suffix signals to clients that this ETag is not an MD5 of the content.
+        let e_tag = format!("{version}-1");
+        let headers = json!({ "content-type": content_type });
         let attributes = json!({ "e_tag": e_tag, "headers": headers, "checksums": {} });
-        fs::create_dir_all(all.join(ATTRIBUTES))?;
-        fs::write(all.join(ATTRIBUTES).join(version), attributes.to_string())?;
+        fs::create_dir_all(buckets_root.join(ATTRIBUTES_FOLDER))?;
+        fs::write(buckets_root.join(ATTRIBUTES_FOLDER).join(version), attributes.to_string())?;
     }
-    draft.as_file().sync_all()?;
-    let new_folders = path.ancestors().skip(1).take_while(|folder| !folder.is_dir()).count();
-    make_room(path)?;
-    if may_replace { draft.persist(path) } else { draft.persist_noclobber(path) }?;
-    path.ancestors().skip(1).take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())
+
+    staging_file.as_file().sync_all()?;
+    let created_folder_count =
+        path.ancestors().skip(1).take_while(|folder| !folder.is_dir()).count();
+    prepare_object_path(path)?;
+    if may_replace { staging_file.persist(path) } else { staging_file.persist_noclobber(path) }?;
+    path.ancestors()
+        .skip(1)
+        .take(created_folder_count + 1)
+        .try_for_each(|it| File::open(it)?.sync_all())
 }
 
-fn failed(all: &Path, operation: &'static str, uri: &str, error: &io::Error) -> StoreError {
-    let place = Place::Folder(all.to_owned());
+fn convert_io_error(
+    buckets_root: &Path,
+    operation: &'static str,
+    uri: &str,
+    error: &io::Error,
+) -> StoreError {
+    let location = StoreLocation::Folder(buckets_root.to_owned());
     match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory if operation == "read" => {
-            StoreError::NotFound { key: uri.to_owned(), place }
+            StoreError::NotFound { key: uri.to_owned(), location }
         }
-        _ => Attempt { place: &place, operation, key: uri }.io(error),
+        _ => ErrorContext { location: &location, operation, key: uri }.convert_io_error(error),
     }
 }

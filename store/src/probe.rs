@@ -9,58 +9,66 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::encryption::keyring::{FORMER_MAX, Keyring, MARK, Mark};
-use crate::encryption::sealing::SealError;
+use crate::encryption::keyring::{ENCRYPTION_MARKER, EncryptionMarker, Keyring, MAX_PREVIOUS_KEYS};
+use crate::encryption::sealing::EncryptionError;
 use crate::error::StoreError;
 use crate::local;
 use crate::nonce::nonce;
-use crate::store::{Store, retry, with_retries};
+use crate::store::{Store, retry_for, with_retries};
 
-/// Races per test. More races find more of the stores where two writers succeed only now and then.
-const RACES: usize = 3;
+/// Races per probe. More races catch more of the stores that only occasionally let two writers
+/// succeed.
+const RACE_COUNT: usize = 3;
 /// Writers per race.
-const CONTENDERS: usize = 12;
-/// The next race begins after this time, even if writers still wait: SeaweedFS answers only one of them per second.
-const HEAD_START: Duration = Duration::from_secs(1);
-/// A test that takes longer says what it waits for.
-const QUIET: Duration = Duration::from_secs(5);
+const WRITERS_PER_RACE: usize = 12;
+/// The next race starts after this long even if writers are still waiting, because SeaweedFS
+/// responds to only one per second.
+const RACE_INTERVAL: Duration = Duration::from_secs(1);
+/// A probe that takes longer than this logs what it is waiting for.
+const SLOW_WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// Largest size of [`MARK`].
-const MARK_BYTES_MAX: u64 = 4096 + 64 * FORMER_MAX as u64;
+/// Maximum size of [`ENCRYPTION_MARKER`].
+const MAX_MARKER_BYTES: u64 = 4096 + 64 * MAX_PREVIOUS_KEYS as u64;
 
 impl Store {
-    /// Checks that the configured key is the one that the store is encrypted under, or that there is
-    /// neither. Must be called before anything is written, so that all hosts can read it.
-    pub async fn check_key(&self) -> Result<(), StoreError> {
-        let wrong = |problem: String| Err(self.attempt("read", MARK).encryption(problem));
-        match (self.mark().await?, &self.keys) {
+    /// Checks that the configured key matches the store's, or that neither exists. Must be called
+    /// before the first write, so that all hosts can read what is written.
+    pub async fn check_encryption_key(&self) -> Result<(), StoreError> {
+        let key_error = |problem: String| {
+            Err(self.error_context("read", ENCRYPTION_MARKER).encryption_error(problem))
+        };
+        match (self.read_encryption_marker().await?, &self.keyring) {
             (None, None) => Ok(()),
-            (Some(Mark { key_id, .. }), None) => {
-                wrong(format!("the store is encrypted under key `{key_id}`, no key is configured"))
-            }
-            (Some(mark), Some(own)) => own.follow(&mark).or_else(wrong),
-            (None, Some(own)) => {
-                if self.list_any("jobs").await? {
-                    return wrong(
+            (Some(EncryptionMarker { key_id, .. }), None) => key_error(format!(
+                "the store is encrypted under key `{key_id}`, no key is configured"
+            )),
+            (Some(marker), Some(keyring)) => keyring.apply_marker(&marker).or_else(key_error),
+            (None, Some(keyring)) => {
+                if self.has_objects("jobs").await? {
+                    return key_error(
                         "a key is configured, but the store holds jobs that are not encrypted: use an \
                          empty folder or prefix for an encrypted store; if these jobs are encrypted, \
                          the object `encryption.json` is missing: restore it from a backup"
                             .into(),
                     );
                 }
-                self.make_mark(own).await
+                self.create_encryption_marker(keyring).await
             }
         }
     }
 
-    /// The same, but only once per process, and repeated as patiently as the write that follows. If the
-    /// store does not answer, that is no error here, because the process may hold the only copy of a
-    /// job's state: the write either succeeds or fails itself, and the next one checks again.
-    pub async fn check_key_once(&self) -> Result<(), StoreError> {
-        let check = || retry(self.patience, || self.check_key());
+    /// Checks the key once per process, retrying for as long as the following write would.
+    ///
+    /// An unreachable store is not an error here, because this process may hold the only copy of a
+    /// job's state. The write succeeds or fails on its own, and the next write checks again.
+    pub async fn check_encryption_key_once(&self) -> Result<(), StoreError> {
+        let check = || retry_for(self.retry_window, || self.check_encryption_key());
         match self.key_checked.get_or_try_init(check).await {
             Ok(()) => Ok(()),
-            Err(error) if error.is_key_mistake() || matches!(error, StoreError::Corrupt { .. }) => {
+            Err(error)
+                if error.is_encryption_key_error()
+                    || matches!(error, StoreError::Corrupt { .. }) =>
+            {
                 Err(error)
             }
             Err(error) => {
@@ -70,121 +78,149 @@ impl Store {
         }
     }
 
-    async fn mark(&self) -> Result<Option<Mark>, StoreError> {
-        let bytes = match with_retries(|| self.get_bounded(MARK, MARK_BYTES_MAX)).await {
-            Err(StoreError::NotFound { .. }) => return Ok(None),
-            bytes => bytes?,
-        };
-        let unusable = |problem: String| StoreError::corrupt(MARK, problem);
-        let mark: Mark = serde_json::from_slice(&bytes).map_err(|error| {
-            unusable(format!("it does not contain the id of the store's key: {error}"))
+    async fn read_encryption_marker(&self) -> Result<Option<EncryptionMarker>, StoreError> {
+        let bytes =
+            match with_retries(|| self.get_bounded(ENCRYPTION_MARKER, MAX_MARKER_BYTES)).await {
+                Err(StoreError::NotFound { .. }) => return Ok(None),
+                bytes => bytes?,
+            };
+
+        let corrupt_error = |problem: String| StoreError::corrupt(ENCRYPTION_MARKER, problem);
+        let marker: EncryptionMarker = serde_json::from_slice(&bytes).map_err(|error| {
+            corrupt_error(format!("it does not contain the id of the store's key: {error}"))
         })?;
-        match mark.version {
-            1..=Mark::VERSION => Ok(Some(mark)),
-            found => Err(unusable(format!(
-                "it has version {found}, this release knows versions 1 to {}",
-                Mark::VERSION
+
+        match marker.version {
+            1..=EncryptionMarker::VERSION => Ok(Some(marker)),
+            version => Err(corrupt_error(format!(
+                "it has version {version}, this release knows versions 1 to {}",
+                EncryptionMarker::VERSION
             ))),
         }
     }
 
-    async fn make_mark(&self, keys: &Keyring) -> Result<(), StoreError> {
-        let bytes = self.encode(Mark::new(&keys.current(), &[]))?;
+    async fn create_encryption_marker(&self, keyring: &Keyring) -> Result<(), StoreError> {
+        let bytes = self.encode_marker(EncryptionMarker::new(&keyring.current_key(), &[]))?;
         // Another host may write the same bytes first, which counts as success.
-        if with_retries(|| self.put_if_absent(MARK, bytes.clone())).await? {
+        if with_retries(|| self.put_if_absent(ENCRYPTION_MARKER, bytes.clone())).await? {
             return Ok(());
         }
-        let found = self.mark().await?.ok_or_else(|| "it was deleted".to_owned());
-        let followed = found.and_then(|mark| keys.follow(&mark));
-        followed.map_err(|problem| self.attempt("read", MARK).encryption(problem))
+
+        let existing_marker =
+            self.read_encryption_marker().await?.ok_or_else(|| "it was deleted".to_owned());
+        let result = existing_marker.and_then(|marker| keyring.apply_marker(&marker));
+        result.map_err(|problem| {
+            self.error_context("read", ENCRYPTION_MARKER).encryption_error(problem)
+        })
     }
 
-    pub(crate) fn encode(&self, mark: Result<Mark, SealError>) -> Result<Bytes, StoreError> {
-        let mark = mark.map_err(|error| self.attempt("write", MARK).failed(error.into()))?;
-        Ok(serde_json::to_vec(&mark).unwrap_or_default().into())
+    pub(crate) fn encode_marker(
+        &self,
+        marker: Result<EncryptionMarker, EncryptionError>,
+    ) -> Result<Bytes, StoreError> {
+        let marker = marker.map_err(|error| {
+            self.error_context("write", ENCRYPTION_MARKER).convert_error(error.into())
+        })?;
+        Ok(serde_json::to_vec(&marker).unwrap_or_default().into())
     }
 
-    /// Tests the store with objects under `probe/`, and checks the encryption key. Wrong credentials
-    /// and a missing bucket are reported, too. In a folder it also removes files that killed writers
-    /// have left.
+    /// Tests the store with objects under `probe/` and checks the encryption key. This also
+    /// surfaces wrong credentials and a missing bucket. In a local store, it removes files left by
+    /// killed writers.
     pub async fn probe(&self) -> Result<(), StoreError> {
         if let Some(folder) = self.folder() {
             let folder = folder.to_owned();
-            let cleaned = tokio::task::spawn_blocking(move || local::clean_old(&folder)).await;
-            if let Err(error) = cleaned {
+            let cleanup_result =
+                tokio::task::spawn_blocking(move || local::remove_old_staging_files(&folder)).await;
+            if let Err(error) = cleanup_result {
                 tracing::warn!(%error, "cleaning the store was interrupted");
             }
         }
-        let mut races = Box::pin(self.races());
-        match timeout(QUIET, &mut races).await {
+
+        let mut races = Box::pin(self.run_races());
+        match timeout(SLOW_WARNING_DELAY, &mut races).await {
             Ok(outcome) => outcome?,
             Err(_) => {
-                let place = self.place();
+                let location = self.location();
                 tracing::warn!(
-                    "{place} is slow or does not answer; still testing whether it can hold checkpoints"
+                    "{location} is slow or does not answer; still testing whether it can hold checkpoints"
                 );
                 races.await?;
             }
         }
-        self.check_key().await
+
+        self.check_encryption_key().await
     }
 
-    /// One after another, because writers that reuse connections arrive closer together. Each that has begun also ends.
-    async fn races(&self) -> Result<(), StoreError> {
-        let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
-        for race in 0..RACES {
-            running.push(async move {
-                let key = format!("probe/{}-{race}", nonce());
-                let raced = self.race(&key).await;
-                let cleaned = match &raced {
+    /// Runs the races one after another, because writers that reuse connections arrive closer
+    /// together. Every race that starts is awaited.
+    async fn run_races(&self) -> Result<(), StoreError> {
+        let mut running_races = FuturesUnordered::new();
+        let mut outcome = Ok(());
+        for race_index in 0..RACE_COUNT {
+            running_races.push(async move {
+                let key = format!("probe/{}-{race_index}", nonce());
+                let race_result = self.run_race(&key).await;
+                let cleanup_result = match &race_result {
                     Err(error) if error.has_no_side_effects() => Ok(()),
                     _ => self.delete(&key).await,
                 };
-                raced.and(cleaned)
+                race_result.and(cleanup_result)
             });
-            if let Ok(Some(Err(error))) = timeout(HEAD_START, running.next()).await {
+            if let Ok(Some(Err(error))) = timeout(RACE_INTERVAL, running_races.next()).await {
                 outcome = Err(error);
                 break;
             }
         }
-        while let Some(ended) = running.next().await {
-            outcome = outcome.and(ended);
+
+        while let Some(result) = running_races.next().await {
+            outcome = outcome.and(result);
         }
         outcome
     }
 
-    async fn race(&self, key: &str) -> Result<(), StoreError> {
-        let wrong = |problem| StoreError::Unsafe { place: self.place().clone(), problem };
+    async fn run_race(&self, key: &str) -> Result<(), StoreError> {
+        let unsafe_store_error =
+            |problem| StoreError::Unsafe { location: self.location().clone(), problem };
         let bodies: Vec<Bytes> =
-            (0..CONTENDERS).map(|i| Bytes::from(format!("{key} contender {i}"))).collect();
-        // The late writer below tests that the disk can sync.
-        let racing = self.unsynced();
-        let writes = bodies.iter().map(|body| racing.put_if_absent(key, body.clone()));
+            (0..WRITERS_PER_RACE).map(|i| Bytes::from(format!("{key} contender {i}"))).collect();
+
+        // Skip fsync for the race. The late write below tests that the disk can sync.
+        let unsynced_store = self.without_fsync();
+        let writes = bodies.iter().map(|body| unsynced_store.put_if_absent(key, body.clone()));
         let outcomes: Result<Vec<bool>, StoreError> = join_all(writes).await.into_iter().collect();
         let outcomes = match outcomes {
             // Servers without conditional writes reject them in various ways.
-            Err(StoreError::Refused { problem, .. }) => {
-                let refused = match racing.put(key, bodies[0].clone()).await {
+            Err(StoreError::Rejected { problem, .. }) => {
+                let rejected_operation = match unsynced_store.put(key, bodies[0].clone()).await {
                     Ok(()) => "to create an object only if absent (`If-None-Match: *`)",
                     Err(_) => "every write, so check the uri and the `endpoint` first",
                 };
-                return Err(wrong(format!("it refuses {refused}: it answered {problem}")));
+                return Err(unsafe_store_error(format!(
+                    "it refuses {rejected_operation}: it answered {problem}"
+                )));
             }
             outcomes => outcomes?,
         };
-        let winners: Vec<usize> = (0..CONTENDERS).filter(|index| outcomes[*index]).collect();
+
+        let winners: Vec<usize> = (0..WRITERS_PER_RACE).filter(|index| outcomes[*index]).collect();
         let [winner] = winners[..] else {
-            return Err(wrong(format!(
-                "{} of {CONTENDERS} writers that created one object at once were told that they \
+            return Err(unsafe_store_error(format!(
+                "{} of {WRITERS_PER_RACE} writers that created one object at once were told that they \
                  succeeded, expected exactly one (put-if-absent, `If-None-Match: *`)",
                 winners.len()
             )));
         };
+
         if self.get(key).await? != bodies[winner] {
-            return Err(wrong("it holds another object than that of the successful writer".into()));
+            return Err(unsafe_store_error(
+                "it holds another object than that of the successful writer".into(),
+            ));
         }
         if self.put_if_absent(key, Bytes::from(format!("{key} late"))).await? {
-            return Err(wrong("a second writer could create an object that existed".into()));
+            return Err(unsafe_store_error(
+                "a second writer could create an object that existed".into(),
+            ));
         }
         Ok(())
     }

@@ -1,8 +1,11 @@
-//! Writes what a command has saved, or the model of a job, to buckets.
+//! Publishes a job's model, or the files saved by a command (a workload that runs user code), to
+//! user buckets.
 //!
-//! A task of a former leader may still be running. So a task first excludes all others, and only then reads what was saved:
-//! whoever may write has the newest files. Buckets in a folder change only by renames from and to the task's own folder, which
-//! its successor takes away. On an S3 server, a task checks before each change that the store still names it.
+//! A previous leader's publishing task may still be running. Each task therefore fences off all
+//! others before it reads the saved files, so whichever task may write also has the newest files.
+//! Local buckets are changed only by renames to and from the task's work folder, which its
+//! successor removes. On S3, the task checks before each change that the store still holds its
+//! fencing token.
 
 mod claim;
 
@@ -12,400 +15,486 @@ use std::path::{Path, PathBuf};
 
 use api::Name;
 use api::config::StoreSection;
-use api::spec::buckets::{Form, Output, Publication, When, is_object};
+use api::spec::buckets::{OutputFormat, OutputSpec, Publication, PublishTime, is_object_uri};
 use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::TempDir;
 
 use crate::SAVED_OUTPUT;
 use crate::archive::{pack, unpack};
-use crate::buckets::{Buckets, conflict, has_files, make_room, path_of, split};
+use crate::buckets::{
+    BucketBackend, has_files, key_conflict_error, object_local_path, prepare_object_path, split_uri,
+};
 use crate::confined::{self, Sandbox};
-use crate::encryption::bucket_files::seal_for;
+use crate::encryption::bucket_files::encrypt_for_destination;
 use crate::error::StoreError;
 use crate::keys;
 use crate::nonce::nonce;
 use crate::store::{Store, with_retries};
-use crate::trees::tree::{Entry, StoredFile, Tree};
-use crate::upload::copy_file_if;
+use crate::trees::tree::{FileTree, StoredFile, TreeEntry};
+use crate::upload::copy_file_checked;
 
-/// Objects that are written to a server at once.
-const OBJECTS_AT_ONCE: usize = 8;
-/// Bytes of a model that are read at once.
-const PART_BYTES: u64 = 16 << 20;
-/// This file is in the folder of a task until that is taken away.
-const MARK: &str = "mark";
+/// Number of concurrent uploads to a server.
+const UPLOAD_CONCURRENCY: usize = 8;
+/// Bytes read from an object per request.
+const READ_CHUNK_BYTES: u64 = 16 << 20;
+/// This file exists in a task's work folder until a successor removes the folder.
+const OWNERSHIP_FILE: &str = "mark";
 
-/// Publishes the newest files of a command. One output that cannot be written does not keep back the others. `staging`: a
-/// folder for files on their way, on the disk of the buckets if these are folders. It blocks.
+/// Publishes a command's newest files. A failed output does not prevent the others.
+///
+/// `staging` holds files in transit, and should be on the same disk as any local buckets. This call
+/// blocks.
 pub async fn publish(
-    section: &StoreSection,
+    config: &StoreSection,
     staging: &Path,
     publication: &Publication,
 ) -> Result<(), StoreError> {
-    let mut publisher = Publisher::begin(section, staging, &publication.command).await?;
+    let mut publisher = Publisher::acquire(config, staging, &publication.command).await?;
     publisher.is_shared = publication.is_shared;
+
     let mut result = Ok(());
     for output in &publication.outputs {
-        result = result.and(publisher.write(publication, output).await);
+        result = result.and(publisher.publish_output(publication, output).await);
     }
+
     drop(publisher);
-    // It stays if another task has begun.
+    // This fails harmlessly if another task has started using the folder.
     let _ = fs::remove_dir(staging.join(publication.command.as_str()));
     result
 }
 
-/// The only task that may publish a command's files, until another one begins.
+/// The exclusive right to publish a command's files, held until another task acquires it.
 struct Publisher {
     store: Store,
-    section: StoreSection,
-    buckets: Buckets,
-    own: TempDir,
-    /// The key that names the task, and its name.
-    token: (String, String),
-    saved: Tree,
-    /// As in a [`Publication`].
+    config: StoreSection,
+    buckets: BucketBackend,
+    work_folder: TempDir,
+    /// The token's key in the store, and this task's value for it.
+    fencing_token: (String, String),
+    saved_tree: FileTree,
+    /// Copied from the [`Publication`].
     is_shared: bool,
 }
 
 impl Publisher {
-    async fn begin(
-        section: &StoreSection,
+    async fn acquire(
+        config: &StoreSection,
         staging: &Path,
         command: &Name,
     ) -> Result<Self, StoreError> {
-        let (store, buckets) = (Store::open(section, &section.uri)?, Buckets::of(section));
-        let all = staging.join(command.as_str());
-        let own = take_over(&all).map_err(|error| StoreError::host(&all, &error))?;
-        let token = (keys::files_publisher(command), nonce());
-        if let Buckets::Server(_) = buckets {
-            with_retries(|| store.put(&token.0, token.1.clone().into())).await?;
+        let store = Store::open(config, &config.uri)?;
+        let buckets = BucketBackend::from_config(config);
+        let command_staging = staging.join(command.as_str());
+        let work_folder = take_over_staging(&command_staging)
+            .map_err(|error| StoreError::from_local_io(&command_staging, &error))?;
+
+        let fencing_token = (keys::files_publisher(command), nonce());
+        if let BucketBackend::Server(_) = buckets {
+            with_retries(|| store.put(&fencing_token.0, fencing_token.1.clone().into())).await?;
         }
-        let saved = Tree::of_saved(&store, command).await?;
-        Ok(Self { store, section: section.clone(), buckets, own, token, saved, is_shared: false })
+
+        let saved_tree = FileTree::load_saved(&store, command).await?;
+        Ok(Self {
+            store,
+            config: config.clone(),
+            buckets,
+            work_folder,
+            fencing_token,
+            saved_tree,
+            is_shared: false,
+        })
     }
 
-    /// Fails if another task has begun. If that one is a former leader's, this one is tried again.
-    async fn check(&self) -> Result<(), StoreError> {
-        let (key, name) = &self.token;
-        let is_named = match self.buckets {
-            Buckets::Folder(_) => true,
-            Buckets::Server(_) => with_retries(|| self.store.get(key)).await? == name,
+    /// Fails if another task has taken over. If that task belongs to a previous leader, this one is
+    /// retried.
+    async fn check_still_owner(&self) -> Result<(), StoreError> {
+        let (key, token) = &self.fencing_token;
+        let holds_token = match self.buckets {
+            BucketBackend::Folder(_) => true,
+            BucketBackend::Server(_) => with_retries(|| self.store.get(key)).await? == token,
         };
-        match is_named && self.own.path().join(MARK).exists() {
+        match holds_token && self.work_folder.path().join(OWNERSHIP_FILE).exists() {
             true => Ok(()),
-            false => Err(StoreError::host(
-                self.own.path(),
+            false => Err(StoreError::from_local_io(
+                self.work_folder.path(),
                 &io::Error::other("another task has taken over"),
             )),
         }
     }
 
-    async fn write(&self, publication: &Publication, output: &Output) -> Result<(), StoreError> {
+    async fn publish_output(
+        &self,
+        publication: &Publication,
+        output: &OutputSpec,
+    ) -> Result<(), StoreError> {
         if let Some(model) = &publication.model {
             return self.write_model(model, output).await;
         }
-        let (tree, uri) = (self.saved.folder(&output.folder), &output.uri);
-        let is_empty = tree.entries.values().all(|entry| *entry == Entry::Folder);
+
+        let tree = self.saved_tree.subtree(&output.folder);
+        let uri = &output.uri;
+        let is_empty = tree.entries.values().all(|entry| *entry == TreeEntry::Folder);
         match output.form {
-            Form::Archive if is_empty && output.when != When::UnlessFailed => return Ok(()),
-            Form::Archive => return self.write_archive(&tree, uri).await,
-            // A command that has not started has deleted nothing.
-            Form::Mirror if !self.saved.entries.contains_key(&output.folder) => return Ok(()),
-            Form::Mirror | Form::Objects => {}
+            OutputFormat::Archive if is_empty && output.when != PublishTime::UnlessFailed => {
+                return Ok(());
+            }
+            OutputFormat::Archive => return self.write_archive(&tree, uri).await,
+            // The command has not started yet, so the missing folder is not a deletion.
+            OutputFormat::Mirror if !self.saved_tree.entries.contains_key(&output.folder) => {
+                return Ok(());
+            }
+            OutputFormat::Mirror | OutputFormat::Objects => {}
         }
-        // The worker has copied the targets of links that leave the folder, and named those that are left out here.
-        let (now, left_out) = tree.without_links();
-        // Later steps would take what is there for everything.
-        let is_passed_on = output.folder == SAVED_OUTPUT && output.when == When::UnlessFailed;
-        let is_lost = |link: &&String| {
-            !tree.resolve(link).is_some_and(|to| to.is_empty() || tree.entries.contains_key(&to))
+
+        // The worker has already copied the targets of symlinks that leave the folder, and reported
+        // the links that are skipped here.
+        let (current_tree, skipped_links) = tree.dereference_links();
+        // Later pipeline steps would mistake an incomplete output for a complete one.
+        let feeds_later_steps =
+            output.folder == SAVED_OUTPUT && output.when == PublishTime::UnlessFailed;
+        let is_dangling = |link: &&String| {
+            !tree
+                .resolve(link)
+                .is_some_and(|target| target.is_empty() || tree.entries.contains_key(&target))
         };
-        let mut lost =
-            left_out.iter().filter(|link| is_passed_on && tree.entries.contains_key(*link));
-        if let Some(link) = lost.find(is_lost) {
-            return Err(StoreError::Address(format!(
+        let mut candidate_links = skipped_links
+            .iter()
+            .filter(|link| feeds_later_steps && tree.entries.contains_key(*link));
+        if let Some(link) = candidate_links.find(is_dangling) {
+            return Err(StoreError::InvalidAddress(format!(
                 "{uri}: `{link}` in the output is a link without content: let it lead to a file, or delete it"
             )));
         }
-        if output.form == Form::Objects && publication.is_last {
-            return self.write_objects(&now, uri).await;
+
+        if output.form == OutputFormat::Objects && publication.is_last {
+            return self.write_objects(&current_tree, uri).await;
         }
-        let key = keys::files_published(&publication.command, &output.folder);
-        let first = publication.checkpoints.as_ref().filter(|_| output.form == Form::Mirror);
-        let before = match (Tree::read(&self.store, &key).await, first) {
-            (Err(error), Some(first)) if error.is_not_found() => {
-                Tree::of_source(&self.store, first).await
+
+        let key = keys::published_files_tree(&publication.command, &output.folder);
+        let initial_checkpoints =
+            publication.checkpoints.as_ref().filter(|_| output.form == OutputFormat::Mirror);
+        let previous_tree = match (FileTree::read(&self.store, &key).await, initial_checkpoints) {
+            (Err(error), Some(initial_checkpoints)) if error.is_not_found() => {
+                FileTree::load_source(&self.store, initial_checkpoints).await
             }
-            (read, _) => read,
+            (result, _) => result,
         };
-        let before =
-            before.or_else(|error| error.is_not_found().then(Tree::default).ok_or(error))?;
-        if now == before {
+        let previous_tree = previous_tree
+            .or_else(|error| error.is_not_found().then(FileTree::default).ok_or(error))?;
+        if current_tree == previous_tree {
             return Ok(());
         }
-        // If this task is interrupted, the next one must know what may be there, but not rely on its content.
-        let (new, mut begun) = (now.since(&before), before.clone());
-        for (path, file) in new.files() {
-            let unknown = StoredFile { key: String::new(), ..file.clone() };
-            begun.entries.insert(path.clone(), Entry::File(unknown));
+
+        // Record the pending files first. After an interruption, the next task must know that they
+        // may exist without trusting their content.
+        let changed_files = current_tree.changes_since(&previous_tree);
+        let mut in_progress_tree = previous_tree.clone();
+        for (path, file) in changed_files.files() {
+            let placeholder = StoredFile { key: String::new(), ..file.clone() };
+            in_progress_tree.entries.insert(path.clone(), TreeEntry::File(placeholder));
         }
-        self.check().await?;
-        begun.write(&self.store, &key).await?;
-        self.write_objects(&new, uri).await?;
-        if output.form == Form::Mirror {
-            self.delete(&before, &now, uri).await?;
+
+        self.check_still_owner().await?;
+        in_progress_tree.write(&self.store, &key).await?;
+        self.write_objects(&changed_files, uri).await?;
+        if output.form == OutputFormat::Mirror {
+            self.delete_removed(&previous_tree, &current_tree, uri).await?;
         }
-        self.check().await?;
-        now.write(&self.store, &key).await
+
+        self.check_still_owner().await?;
+        current_tree.write(&self.store, &key).await
     }
 
-    async fn write_archive(&self, tree: &Tree, uri: &str) -> Result<(), StoreError> {
-        let staged = self.stage(tree).await?;
-        let (files, archive) = (staged.path().join("files"), staged.path().join("archive"));
-        pack(&files, &archive).map_err(|error| StoreError::host(&archive, &error))?;
+    async fn write_archive(&self, tree: &FileTree, uri: &str) -> Result<(), StoreError> {
+        let staging_folder = self.stage(tree).await?;
+        let files = staging_folder.path().join("files");
+        let archive = staging_folder.path().join("archive");
+        pack(&files, &archive).map_err(|error| StoreError::from_local_io(&archive, &error))?;
         self.move_archive(&archive, uri).await
     }
 
-    /// `model`: the key of its folder.
-    async fn write_model(&self, model: &str, output: &Output) -> Result<(), StoreError> {
-        let (key, staged) = (format!("{model}/{}", keys::MODEL_ARCHIVE), self.folder()?);
-        let (files, archive) = (staged.path().join("files"), staged.path().join("archive"));
-        let failed = |error| StoreError::host(&archive, &error);
+    /// Publishes the model whose folder has the key `model`.
+    async fn write_model(&self, model: &str, output: &OutputSpec) -> Result<(), StoreError> {
+        let key = format!("{model}/{}", keys::MODEL_ARCHIVE);
+        let staging_folder = self.create_temp_folder()?;
+        let files = staging_folder.path().join("files");
+        let archive = staging_folder.path().join("archive");
+        let to_store_error = |error| StoreError::from_local_io(&archive, &error);
+
         let bytes = with_retries(|| self.store.size(&key)).await?;
-        let mut copy = File::create(&archive).map_err(failed)?;
-        for begin in (0..bytes).step_by(PART_BYTES as usize) {
-            let end = bytes.min(begin + PART_BYTES);
-            let part = with_retries(|| self.store.get_range(&key, begin..end, bytes)).await?;
-            copy.write_all(&part).map_err(failed)?;
+        let mut archive_file = File::create(&archive).map_err(to_store_error)?;
+        for offset in (0..bytes).step_by(READ_CHUNK_BYTES as usize) {
+            let end = bytes.min(offset + READ_CHUNK_BYTES);
+            let chunk = with_retries(|| self.store.get_range(&key, offset..end, bytes)).await?;
+            archive_file.write_all(&chunk).map_err(to_store_error)?;
         }
-        if output.form == Form::Archive {
+
+        if output.form == OutputFormat::Archive {
             return self.move_archive(&archive, &output.uri).await;
         }
-        unpack(archive.clone(), files.clone()).await.map_err(failed)?;
-        self.move_objects(&Tree::of_folder(&files)?, &staged, &output.uri).await
+        unpack(archive.clone(), files.clone()).await.map_err(to_store_error)?;
+        self.move_objects(&FileTree::scan_folder(&files)?, &staging_folder, &output.uri).await
     }
 
     async fn move_archive(&self, archive: &Path, uri: &str) -> Result<(), StoreError> {
-        match self.locate(uri)? {
-            Target::Folder(to, _) => {
-                let failed = |error| StoreError::host(&to, &error);
-                let sandbox = self.sandbox(to.parent().unwrap_or(&to))?;
-                if sandbox.call(|| Ok(has_files(&to))).map_err(failed)? {
-                    return Err(conflict(uri));
+        match self.resolve_target(uri)? {
+            PublishTarget::Folder(destination, _) => {
+                let to_store_error = |error| StoreError::from_local_io(&destination, &error);
+                let sandbox = self.write_sandbox(destination.parent().unwrap_or(&destination))?;
+                if sandbox.run_blocking(|| Ok(has_files(&destination))).map_err(to_store_error)? {
+                    return Err(key_conflict_error(uri));
                 }
-                self.check().await?;
+                self.check_still_owner().await?;
                 sandbox
-                    .call(|| make_room(&to).and_then(|()| move_file(archive, &to)))
-                    .map_err(failed)
+                    .run_blocking(|| {
+                        prepare_object_path(&destination)
+                            .and_then(|()| move_file(archive, &destination))
+                    })
+                    .map_err(to_store_error)
             }
-            Target::Server(bucket, key) => {
-                copy_file_if(&bucket, &key, archive, &|_| (), || self.check()).await
+            PublishTarget::Server(bucket, key) => {
+                copy_file_checked(&bucket, &key, archive, &|_| (), || self.check_still_owner())
+                    .await
             }
         }
     }
 
-    async fn write_objects(&self, tree: &Tree, uri: &str) -> Result<(), StoreError> {
+    async fn write_objects(&self, tree: &FileTree, uri: &str) -> Result<(), StoreError> {
         if tree.files().next().is_none() {
             return Ok(());
         }
-        // Objects have no owner, and the programs of a project close their files to others.
-        let (mut readable, is_shared) = (tree.clone(), self.is_shared || is_object(uri));
-        for entry in readable.entries.values_mut().filter(|_| is_shared) {
-            if let Entry::File(file) = entry {
+
+        // Make shared files world-readable: objects have no owner, but a project's processes create
+        // private files.
+        let mut readable_tree = tree.clone();
+        let is_shared = self.is_shared || is_object_uri(uri);
+        for entry in readable_tree.entries.values_mut().filter(|_| is_shared) {
+            if let TreeEntry::File(file) = entry {
                 file.mode |= 0o444;
             }
         }
-        let staged = self.stage(&readable).await?;
-        self.apply_claim(tree, &staged.path().join("files"), uri).await?;
-        self.move_objects(tree, &staged, uri).await
+
+        let staging_folder = self.stage(&readable_tree).await?;
+        self.apply_claim(tree, &staging_folder.path().join("files"), uri).await?;
+        self.move_objects(tree, &staging_folder, uri).await
     }
 
     async fn move_objects(
         &self,
-        tree: &Tree,
-        staged: &TempDir,
+        tree: &FileTree,
+        staging_folder: &TempDir,
         uri: &str,
     ) -> Result<(), StoreError> {
-        let target = self.open(uri)?;
-        let (files, replaced) = (staged.path().join("files"), staged.path().join("replaced"));
+        let target = self.open_target(uri)?;
+        let files = staging_folder.path().join("files");
+        let trash = staging_folder.path().join("replaced");
         let write = async |path: &String| match &target {
-            Target::Folder(root, _) if root.is_file() => Err(conflict(uri)),
-            Target::Folder(root, sandbox) => {
-                self.check().await?;
-                let to = root.join(path);
-                let moved = sandbox.call(|| {
-                    clear_way(root, path, &replaced).and_then(|()| make_room(&to))?;
-                    move_file(&files.join(path), &to)
+            PublishTarget::Folder(root, _) if root.is_file() => Err(key_conflict_error(uri)),
+            PublishTarget::Folder(root, sandbox) => {
+                self.check_still_owner().await?;
+                let destination = root.join(path);
+                let result = sandbox.run_blocking(|| {
+                    remove_conflicting_paths(root, path, &trash)
+                        .and_then(|()| prepare_object_path(&destination))?;
+                    move_file(&files.join(path), &destination)
                 });
-                moved.map_err(|error| StoreError::host(&to, &error))
+                result.map_err(|error| StoreError::from_local_io(&destination, &error))
             }
-            Target::Server(bucket, key) => {
-                let (key, file) = (below(key, path), files.join(path));
-                copy_file_if(bucket, &key, &file, &|_| (), || self.check()).await
+            PublishTarget::Server(bucket, key) => {
+                let key = join_key(key, path);
+                let file = files.join(path);
+                copy_file_checked(bucket, &key, &file, &|_| (), || self.check_still_owner()).await
             }
         };
+
         let writes = stream::iter(tree.files()).map(|(path, _)| write(path));
-        writes.buffer_unordered(OBJECTS_AT_ONCE).try_collect().await
+        writes.buffer_unordered(UPLOAD_CONCURRENCY).try_collect().await
     }
 
-    /// Deletes what `before` has at an address and `now` has not.
-    async fn delete(&self, before: &Tree, now: &Tree, uri: &str) -> Result<(), StoreError> {
-        let is_file = |entry: &Entry| matches!(entry, Entry::File(_));
-        let target = self.open(uri)?;
-        let mut gone = Vec::new();
-        // What is in a folder goes before it.
-        for (path, entry) in before.entries.iter().rev() {
-            if now.entries.get(path).map(is_file) != Some(is_file(entry)) {
-                gone.push((path.clone(), is_file(entry)));
+    /// Deletes the entries at `uri` that are in `previous_tree` but not in `current_tree`.
+    async fn delete_removed(
+        &self,
+        previous_tree: &FileTree,
+        current_tree: &FileTree,
+        uri: &str,
+    ) -> Result<(), StoreError> {
+        let is_file = |entry: &TreeEntry| matches!(entry, TreeEntry::File(_));
+        let target = self.open_target(uri)?;
+        let mut removed_paths = Vec::new();
+        // Iterate in reverse, so that a folder's contents are deleted before the folder.
+        for (path, entry) in previous_tree.entries.iter().rev() {
+            if current_tree.entries.get(path).map(is_file) != Some(is_file(entry)) {
+                removed_paths.push((path.clone(), is_file(entry)));
             }
         }
-        self.delete_paths(&target, gone).await
+
+        self.delete_paths(&target, removed_paths).await
     }
 
-    /// `paths`: each with whether it is a file.
+    /// Deletes `paths`, given as `(path, is_file)` pairs.
     async fn delete_paths(
         &self,
-        at: &Target,
+        target: &PublishTarget,
         paths: Vec<(String, bool)>,
     ) -> Result<(), StoreError> {
-        match at {
-            Target::Server(bucket, key) => {
+        match target {
+            PublishTarget::Server(bucket, key) => {
                 let files = paths.iter().filter(|(_, is_file)| *is_file);
-                let keys: Vec<String> = files.map(|(path, _)| below(key, path)).collect();
-                for batch in keys.chunks(crate::store::DELETED_AT_ONCE) {
-                    self.check().await?;
+                let keys: Vec<String> = files.map(|(path, _)| join_key(key, path)).collect();
+                for batch in keys.chunks(crate::store::DELETE_BATCH_SIZE) {
+                    self.check_still_owner().await?;
                     bucket.delete_all(batch.to_vec()).await?;
                 }
             }
-            Target::Folder(root, sandbox) => {
+            PublishTarget::Folder(root, sandbox) => {
                 for (path, is_file) in paths {
-                    self.check().await?;
-                    let (path, deleted) = (root.join(path), self.own.path().join("deleted"));
+                    self.check_still_owner().await?;
+                    let path = root.join(path);
+                    let trash = self.work_folder.path().join("deleted");
                     confined::check_path(path.parent().unwrap_or(root))?;
                     let delete = || match is_file {
-                        true if path.is_file() => remove(&path, &deleted),
+                        true if path.is_file() => remove_via_trash(&path, &trash),
                         true => Ok(()),
-                        // It stays if others have written to it.
+                        // The folder stays if others have written to it.
                         false => fs::remove_dir(&path).or(Ok(())),
                     };
-                    sandbox.call(delete).map_err(|error| StoreError::host(&path, &error))?;
+                    sandbox
+                        .run_blocking(delete)
+                        .map_err(|error| StoreError::from_local_io(&path, &error))?;
                 }
             }
         }
         Ok(())
     }
 
-    /// An empty folder in that of the task.
-    fn folder(&self) -> Result<TempDir, StoreError> {
-        let own = self.own.path();
-        tempfile::tempdir_in(own).map_err(|error| StoreError::host(own, &error))
+    /// Creates an empty folder inside the work folder.
+    fn create_temp_folder(&self) -> Result<TempDir, StoreError> {
+        let work_folder = self.work_folder.path();
+        tempfile::tempdir_in(work_folder)
+            .map_err(|error| StoreError::from_local_io(work_folder, &error))
     }
 
-    /// A folder with these files in `files`.
-    async fn stage(&self, tree: &Tree) -> Result<TempDir, StoreError> {
-        let staged = self.folder()?;
-        tree.restore(&self.store, &staged.path().join("files"), false).await?;
-        Ok(staged)
+    /// Restores `tree` into the `files` subfolder of a new temporary folder.
+    async fn stage(&self, tree: &FileTree) -> Result<TempDir, StoreError> {
+        let staging_folder = self.create_temp_folder()?;
+        tree.restore(&self.store, &staging_folder.path().join("files"), false).await?;
+        Ok(staging_folder)
     }
 
-    fn sandbox(&self, folder: &Path) -> Result<Sandbox, StoreError> {
-        Sandbox::writing(folder, Some(self.own.path()))
+    fn write_sandbox(&self, folder: &Path) -> Result<Sandbox, StoreError> {
+        Sandbox::for_writing(folder, Some(self.work_folder.path()))
     }
 
-    /// The place for the files below an address.
-    fn open(&self, uri: &str) -> Result<Target, StoreError> {
-        Ok(match self.locate(uri)? {
-            Target::Folder(root, ()) => {
+    /// Opens the destination for files under `uri`.
+    fn open_target(&self, uri: &str) -> Result<PublishTarget, StoreError> {
+        Ok(match self.resolve_target(uri)? {
+            PublishTarget::Folder(root, ()) => {
                 confined::check_path(&root)?;
-                // No folder can be created in the place of a file.
+                // A write sandbox would create the folder, which is impossible where a file exists.
                 let sandbox = match root.is_file() {
-                    true => Sandbox::listing(&root)?,
-                    false => self.sandbox(&root)?,
+                    true => Sandbox::for_listing(&root)?,
+                    false => self.write_sandbox(&root)?,
                 };
-                Target::Folder(root, sandbox)
+                PublishTarget::Folder(root, sandbox)
             }
-            Target::Server(bucket, key) => Target::Server(bucket, key),
+            PublishTarget::Server(bucket, key) => PublishTarget::Server(bucket, key),
         })
     }
 
-    fn locate(&self, uri: &str) -> Result<Target<()>, StoreError> {
+    fn resolve_target(&self, uri: &str) -> Result<PublishTarget<()>, StoreError> {
         if let Some(folder) = uri.strip_prefix("file://") {
-            return Ok(Target::Folder(folder.into(), ()));
+            return Ok(PublishTarget::Folder(folder.into(), ()));
         }
-        let gone = || StoreError::Address(format!("{uri}: the bucket is gone"));
-        match Buckets::at(&self.section, uri) {
-            Buckets::Folder(all) => match path_of(&all, uri).ok_or_else(gone)? {
-                to if to.ancestors().skip(1).any(Path::is_file) => Err(conflict(uri)),
-                to => Ok(Target::Folder(to, ())),
-            },
-            Buckets::Server(section) => {
-                let (name, key) = split(uri).ok_or_else(gone)?;
-                Ok(Target::Server(Store::bucket(&section, name)?, key.to_owned()))
+
+        let missing_bucket_error =
+            || StoreError::InvalidAddress(format!("{uri}: the bucket is gone"));
+        match BucketBackend::for_uri(&self.config, uri) {
+            BucketBackend::Folder(buckets_root) => {
+                match object_local_path(&buckets_root, uri).ok_or_else(missing_bucket_error)? {
+                    destination if destination.ancestors().skip(1).any(Path::is_file) => {
+                        Err(key_conflict_error(uri))
+                    }
+                    destination => Ok(PublishTarget::Folder(destination, ())),
+                }
+            }
+            BucketBackend::Server(config) => {
+                let (name, key) = split_uri(uri).ok_or_else(missing_bucket_error)?;
+                Ok(PublishTarget::Server(Store::open_bucket(&config, name)?, key.to_owned()))
             }
         }
     }
 }
 
-/// Where an address is. The files of a folder are changed only in its sandbox.
-enum Target<Within = Sandbox> {
-    Folder(PathBuf, Within),
+/// A resolved destination. A local folder is modified only through its sandbox.
+enum PublishTarget<Guard = Sandbox> {
+    Folder(PathBuf, Guard),
     Server(Store, String),
 }
 
-pub(crate) fn below(folder: &str, path: &str) -> String {
+pub(crate) fn join_key(folder: &str, path: &str) -> String {
     format!("{folder}/{path}").trim_start_matches('/').to_owned()
 }
 
-/// A new folder in `all`. The others there, also those of tasks that were killed, are deleted.
-fn take_over(all: &Path) -> io::Result<TempDir> {
-    fs::create_dir_all(all)?;
-    let own = tempfile::tempdir_in(all)?;
-    File::create(own.path().join(MARK))?;
-    for entry in fs::read_dir(all)? {
-        let other = entry?.path();
-        if other.file_name() != own.path().file_name() {
-            remove(&other, &own.path().join("former"))?;
+/// Creates a work folder in `command_staging` and deletes all others there, including those of
+/// killed tasks.
+fn take_over_staging(command_staging: &Path) -> io::Result<TempDir> {
+    fs::create_dir_all(command_staging)?;
+    let work_folder = tempfile::tempdir_in(command_staging)?;
+    File::create(work_folder.path().join(OWNERSHIP_FILE))?;
+
+    for entry in fs::read_dir(command_staging)? {
+        let other_folder = entry?.path();
+        if other_folder.file_name() != work_folder.path().file_name() {
+            remove_via_trash(&other_folder, &work_folder.path().join("former"))?;
         }
     }
-    Ok(own)
+    Ok(work_folder)
 }
 
-/// Deletes a file or a folder by way of `trash`, so that it is gone at once, and stays if the task's folder is gone.
-fn remove(path: &Path, trash: &Path) -> io::Result<()> {
-    let left = match fs::rename(path, trash) {
+/// Deletes a file or folder by renaming it to `trash` first. The removal is atomic, and fails if
+/// the task has lost its work folder.
+fn remove_via_trash(path: &Path, trash: &Path) -> io::Result<()> {
+    let path_to_delete = match fs::rename(path, trash) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => path,
         Err(_) if path.symlink_metadata().is_err() => return Ok(()),
-        renamed => renamed.map(|()| trash)?,
+        result => result.map(|()| trash)?,
     };
-    if left.symlink_metadata()?.is_dir() { fs::remove_dir_all(left) } else { fs::remove_file(left) }
+    if path_to_delete.symlink_metadata()?.is_dir() {
+        fs::remove_dir_all(path_to_delete)
+    } else {
+        fs::remove_file(path_to_delete)
+    }
 }
 
-/// Deletes a folder in the place of a file below `root`, or a file in the place of one of its folders.
-fn clear_way(root: &Path, file: &str, trash: &Path) -> io::Result<()> {
+/// Deletes whatever blocks `file` under `root`: a folder at its path, or a file at the path of one
+/// of its parents.
+fn remove_conflicting_paths(root: &Path, file: &str, trash: &Path) -> io::Result<()> {
     let folders = file.match_indices('/').map(|(end, _)| (&file[..end], true));
     for (path, is_folder) in folders.chain([(file, false)]) {
         let path = root.join(path);
-        if path.symlink_metadata().is_ok_and(|found| found.is_dir() != is_folder) {
-            remove(&path, trash)?;
+        if path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir() != is_folder) {
+            remove_via_trash(&path, trash)?;
         }
     }
     Ok(())
 }
 
-/// Readers never see a part of the file. It is encrypted if its bucket is.
-pub(crate) fn move_file(from: &Path, to: &Path) -> io::Result<()> {
-    seal_for(from, to)?;
-    File::open(from)?.sync_all()?;
-    match fs::rename(from, to) {
+/// Moves a file atomically, encrypting it if the destination bucket is encrypted.
+pub(crate) fn move_file(source: &Path, destination: &Path) -> io::Result<()> {
+    encrypt_for_destination(source, destination)?;
+    File::open(source)?.sync_all()?;
+
+    match fs::rename(source, destination) {
         // A bucket can be a mount point.
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
-            let copy = tempfile::NamedTempFile::new_in(to.parent().unwrap_or(to))?;
-            fs::copy(from, &copy)?;
-            copy.as_file().sync_all()?;
-            fs::remove_file(from)?;
-            Ok(copy.persist(to).map(drop)?)
+            let temp_file =
+                tempfile::NamedTempFile::new_in(destination.parent().unwrap_or(destination))?;
+            fs::copy(source, &temp_file)?;
+            temp_file.as_file().sync_all()?;
+            fs::remove_file(source)?;
+            Ok(temp_file.persist(destination).map(drop)?)
         }
-        renamed => renamed,
+        result => result,
     }
 }
 
@@ -417,7 +506,7 @@ mod tests {
 
     struct Fixture {
         folder: TempDir,
-        section: StoreSection,
+        config: StoreSection,
         publication: Publication,
     }
 
@@ -426,9 +515,10 @@ mod tests {
             let folder = tempfile::tempdir().expect("a folder");
             fs::create_dir_all(folder.path().join("buckets/mine")).expect("created");
             let uri = format!("file://{}", folder.path().display());
-            let (form, when) = (Form::Mirror, When::Continuously);
+            let form = OutputFormat::Mirror;
+            let when = PublishTime::Continuously;
             let mirror =
-                Output { folder: "checkpoints".into(), uri: "s3://mine".into(), form, when };
+                OutputSpec { folder: "checkpoints".into(), uri: "s3://mine".into(), form, when };
             let command = "a".parse().expect("a name");
             let publication = Publication {
                 command,
@@ -438,64 +528,90 @@ mod tests {
                 model: None,
                 is_shared: false,
             };
-            Self { folder, section: StoreSection { uri, ..StoreSection::default() }, publication }
+            Self { folder, config: StoreSection { uri, ..StoreSection::default() }, publication }
         }
 
-        /// Saves "a=1 d/b=2" as the checkpoints of the command.
+        /// Saves files, written as "a=1 d/b=2", as the command's checkpoints.
         async fn save(&self, files: &str) {
-            let (saved, command) =
-                (tempfile::tempdir().expect("a folder"), &self.publication.command);
+            let saved_folder = tempfile::tempdir().expect("a folder");
+            let command = &self.publication.command;
             for (path, content) in files.split(' ').filter_map(|file| file.split_once('=')) {
-                let path = saved.path().join("checkpoints").join(path);
-                make_room(&path).and_then(|()| fs::write(path, content)).expect("written");
+                let path = saved_folder.path().join("checkpoints").join(path);
+                prepare_object_path(&path)
+                    .and_then(|()| fs::write(path, content))
+                    .expect("written");
             }
-            let store = Store::open(&self.section, &self.section.uri).expect("opens");
-            let mut tree = Tree::of_folder(saved.path()).expect("readable");
-            tree.identify(saved.path(), &keys::files_content(command)).await.expect("readable");
-            tree.upload(&store, saved.path(), |_| false, &mut |_| ()).await.expect("sent");
-            tree.write(&store, &keys::files_base(command, Generation(1))).await.expect("written");
+
+            let store = Store::open(&self.config, &self.config.uri).expect("opens");
+            let mut tree = FileTree::scan_folder(saved_folder.path()).expect("readable");
+            tree.compute_keys(saved_folder.path(), &keys::files_content(command))
+                .await
+                .expect("readable");
+            tree.upload(&store, saved_folder.path(), |_| false, &mut |_| ()).await.expect("sent");
+            tree.write(&store, &keys::base_files_tree(command, Generation(1)))
+                .await
+                .expect("written");
         }
 
-        async fn begin(&self) -> Publisher {
+        async fn new_publisher(&self) -> Publisher {
             let staging = self.folder.path().join("published");
-            Publisher::begin(&self.section, &staging, &self.publication.command)
+            Publisher::acquire(&self.config, &staging, &self.publication.command)
                 .await
                 .expect("begins")
         }
 
-        /// Returns the objects afterwards, and whether it has succeeded.
-        async fn finish(&self, publisher: Publisher) -> (String, bool) {
-            let written = publisher.write(&self.publication, &self.publication.outputs[0]).await;
+        /// Publishes, then returns the bucket's contents and whether publishing succeeded.
+        async fn publish_and_list(&self, publisher: Publisher) -> (String, bool) {
+            let result =
+                publisher.publish_output(&self.publication, &self.publication.outputs[0]).await;
             let bucket = self.folder.path().join("buckets/mine");
             let read = |path| fs::read_to_string(bucket.join(path)).expect("readable");
-            let tree = Tree::of_folder(&bucket).expect("readable");
-            let found = tree.files().map(|(path, _)| format!("{path}={}", read(path)));
-            (found.collect::<Vec<_>>().join(" "), written.is_ok())
+            let tree = FileTree::scan_folder(&bucket).expect("readable");
+            let objects = tree.files().map(|(path, _)| format!("{path}={}", read(path)));
+            (objects.collect::<Vec<_>>().join(" "), result.is_ok())
         }
     }
 
     #[tokio::test]
-    async fn a_mirror_follows_the_command_and_keeps_the_objects_of_others() {
+    async fn mirror_tracks_saved_files_and_preserves_unrelated_objects() {
         let fixture = Fixture::new();
         fs::write(fixture.folder.path().join("buckets/mine/z"), "0").expect("written");
         for files in ["a=1 d/x=2", "a=3 d/x=2", "a=3 d/x=2", "a/y=4 d=5", "b=6"] {
             fixture.save(files).await;
-            assert_eq!(fixture.finish(fixture.begin().await).await, (format!("{files} z=0"), true));
+            assert_eq!(
+                fixture.publish_and_list(fixture.new_publisher().await).await,
+                (format!("{files} z=0"), true)
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_task_of_a_former_leader_changes_nothing() {
+    async fn publisher_of_a_previous_leader_is_fenced_off() {
         let fixture = Fixture::new();
         fixture.save("a=old gone=old").await;
-        let former = fixture.begin().await;
-        // It has passed its last check.
-        let staged = former.stage(&former.saved).await.expect("staged");
+        let stale_publisher = fixture.new_publisher().await;
+        // Simulate a publisher that has already passed its last ownership check.
+        let staging_folder =
+            stale_publisher.stage(&stale_publisher.saved_tree).await.expect("staged");
+
         fixture.save("a=new b=new").await;
-        assert_eq!(fixture.finish(fixture.begin().await).await, ("a=new b=new".into(), true));
+        assert_eq!(
+            fixture.publish_and_list(fixture.new_publisher().await).await,
+            ("a=new b=new".into(), true)
+        );
+
         let bucket = fixture.folder.path().join("buckets/mine");
-        assert!(move_file(&staged.path().join("files/checkpoints/a"), &bucket.join("a")).is_err());
-        assert!(remove(&bucket.join("b"), &former.own.path().join("deleted")).is_err());
-        assert_eq!(fixture.finish(former).await, ("a=new b=new".into(), false));
+        assert!(
+            move_file(&staging_folder.path().join("files/checkpoints/a"), &bucket.join("a"))
+                .is_err()
+        );
+        assert!(
+            remove_via_trash(
+                &bucket.join("b"),
+                &stale_publisher.work_folder.path().join("deleted")
+            )
+            .is_err()
+        );
+        assert_eq!(fixture.publish_and_list(stale_publisher).await, ("a=new b=new".into(), false));
     }
 }

@@ -1,14 +1,20 @@
-//! A place with many encrypted backups, which share the pieces that they have in common.
+//! A repository of encrypted, deduplicated backups.
 //!
-//! `repository.json` names the format and the key. `backups/NUMBER` is the head of a backup, and is written last, only if
-//! absent. It names the pages of its index, and these name the pieces of its files. Pages and pieces are `data/NUMBER/HASH`,
-//! with the number of the backup that has written them. The hash is keyed, so it confirms no guess.
+//! `repository.json` records the format and the key ID. `backups/NUMBER` is a backup's *head*,
+//! which is written last and only if absent. The head lists the pages of the backup's index, and
+//! the pages list the chunks of its files. Pages and chunks are stored at `data/NUMBER/HASH`, under
+//! the number of the backup that wrote them. The hash is keyed, so it cannot be used to confirm
+//! guessed content.
 //!
-//! Nothing is locked, because a former leader may go on for a while. Two rules make that safe. A backup reuses only what its
-//! predecessor refers to, and what was written under its own number. Pruning after a backup deletes nothing that was written
-//! under a later number.
+//! There are no locks, because a previous leader may keep running for a while. Two rules make this
+//! safe:
 //!
-//! A backup that cannot be read may need any piece up to its number, so these stay as long as it does.
+//! - A backup reuses only chunks that its predecessor refers to, or that were written under its own
+//!   number.
+//! - Pruning after a backup deletes nothing written under a later number.
+//!
+//! An unreadable backup may need any chunk up to its number, so those chunks are retained as long
+//! as it exists.
 
 mod view;
 mod writer;
@@ -25,158 +31,171 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use self::view::Snapshot;
-pub use self::writer::Writer;
+pub use self::view::BackupSnapshot;
+pub use self::writer::BackupWriter;
 use crate::encryption::sealing::{
-    HEADER_BYTES, KEY_BYTES, MasterKey, SEALED_SEGMENT_BYTES, SEGMENT_BYTES, SealError, id_text,
-    segments,
+    EncryptionError, HEADER_BYTES, KEY_BYTES, MasterKey, SEALED_SEGMENT_BYTES, SEGMENT_BYTES,
+    format_key_id, segment_count,
 };
 use crate::encryption::secrets::from_hex;
 use crate::encryption::store_key::StoreKey;
 use crate::error::StoreError;
 use crate::store::{Store, with_retries};
 
-const MARK: &str = "repository.json";
-const HEADS: &str = "backups";
-const DATA: &str = "data";
-const FORMAT: u64 = 1;
-/// Before the header of an encrypted object, so that nobody takes it for one of a store.
+const METADATA_KEY: &str = "repository.json";
+const HEADS_FOLDER: &str = "backups";
+const DATA_FOLDER: &str = "data";
+const FORMAT_VERSION: u64 = 1;
+/// Precedes the encryption header, so that backup objects are not mistaken for encrypted store
+/// objects.
 const MAGIC: &[u8] = b"COHORT-B";
-/// All pieces of a file but the last have this size. It is part of the format.
-const PIECE_BYTES: u64 = 4 << 20;
-/// No piece, page or head is larger.
-const OBJECT_BYTES_MAX: u64 = 256 << 20;
+/// The size of every chunk of a file except the last. This is part of the format.
+const CHUNK_BYTES: u64 = 4 << 20;
+/// Maximum size of a chunk, page or head.
+const MAX_OBJECT_BYTES: u64 = 256 << 20;
 /// Objects that are read or written at the same time.
-const AT_ONCE: usize = 8;
+const IO_CONCURRENCY: usize = 8;
 
-/// What is known of a backup without its index.
+/// A backup's metadata, which is available without reading its index.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Head {
-    /// From 1.
+pub struct BackupHead {
+    /// The sequence number, starting at 1.
     pub number: u64,
-    /// When it was made.
+    /// The creation time.
     pub created_ms: u64,
-    /// Tells clusters apart.
+    /// Identifies the cluster that was backed up.
     pub cluster: String,
-    /// That of the token which a restore needs.
+    /// The ID of the cluster token that a restore needs.
     #[serde(default)]
     pub token_id: String,
-    /// What a restore would miss.
+    /// Items that are missing from the backup.
     pub missing: Vec<String>,
-    /// The size of all its files.
+    /// The total size of the files.
     pub bytes: u64,
-    pages: Vec<Piece>,
+    pages: Vec<ChunkRef>,
 }
 
-/// The backups in a place.
+/// The backups in a repository.
 #[derive(Debug, Default)]
-pub struct Heads {
-    /// The oldest first.
-    pub readable: Vec<Head>,
-    /// The numbers of the others, each with its reason.
+pub struct BackupList {
+    /// The readable backups, oldest first.
+    pub readable: Vec<BackupHead>,
+    /// The errors of the unreadable backups, by number.
     pub damaged: BTreeMap<u64, StoreError>,
 }
 
-impl Heads {
-    /// The highest number.
-    pub fn newest(&self) -> Option<u64> {
+impl BackupList {
+    /// Returns the highest backup number, readable or not.
+    pub fn newest_number(&self) -> Option<u64> {
         self.readable.last().map(|it| it.number).max(self.damaged.keys().last().copied())
     }
 }
 
-/// The number under which it was written, and its hash.
+/// The number of the backup that wrote a chunk, and the chunk's hash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct Piece(u64, String);
+struct ChunkRef(u64, String);
 
-impl Piece {
+impl ChunkRef {
     fn key(&self) -> String {
-        format!("{DATA}/{}/{}", self.0, self.1)
+        format!("{DATA_FOLDER}/{}/{}", self.0, self.1)
     }
 
     fn parse(key: &str) -> Option<Self> {
-        let (number, hash) = key.strip_prefix(DATA)?.strip_prefix('/')?.split_once('/')?;
+        let (number, hash) = key.strip_prefix(DATA_FOLDER)?.strip_prefix('/')?.split_once('/')?;
         Some(Self(number.parse().ok()?, hash.to_owned()))
     }
 }
 
-/// A file of a backup.
+/// A file in a backup's index.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Entry {
+struct BackupFile {
     bytes: u64,
     sha256: String,
-    /// That of the original. While it stays the same, the original is not read again.
+    /// The source object's version. The source is not reread while this is unchanged.
     version: Option<String>,
-    pieces: Vec<Piece>,
+    #[serde(rename = "pieces")]
+    chunks: Vec<ChunkRef>,
 }
 
-type Index = BTreeMap<String, Entry>;
+type BackupIndex = BTreeMap<String, BackupFile>;
 
-/// Reads a key for backups from a file.
+/// Reads a backup encryption key from a file.
 ///
 /// # Errors
-/// Unless it has exactly one key.
+/// Fails unless the file contains exactly one key.
 pub fn read_key(path: &Path) -> Result<Secret, StoreError> {
-    let section = EncryptionSection { key_file: path.to_owned(), key_command: Vec::new() };
-    match StoreKey::load(&section).ok().flatten().as_ref().map(|it| &it.keys[..]) {
+    let config = EncryptionSection { key_file: path.to_owned(), key_command: Vec::new() };
+    match StoreKey::load(&config).ok().flatten().as_ref().map(|it| &it.keys[..]) {
         Some([key]) => Ok(Secret::new(api::hex(key.bytes()))),
         _ => {
-            let found = std::fs::File::open(path).err().map(|error| error.to_string());
+            let open_error = std::fs::File::open(path).err().map(|error| error.to_string());
             Err(StoreError::Settings(format!(
                 "cannot read a key from `{}`: {}",
                 path.display(),
-                found.unwrap_or_else(|| format!("expected {} hexadecimal digits", 2 * KEY_BYTES))
+                open_error
+                    .unwrap_or_else(|| format!("expected {} hexadecimal digits", 2 * KEY_BYTES))
             )))
         }
     }
 }
 
-/// An opened place; cheap to clone.
+/// An open backup repository. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Repository {
+pub struct BackupRepository {
     store: Store,
     key: MasterKey,
 }
 
-impl Repository {
-    /// Whether a place is one. `store` must have no key of its own, here and below.
-    pub async fn is_at(store: &Store) -> Result<bool, StoreError> {
-        match with_retries(|| store.size(MARK)).await {
+impl BackupRepository {
+    /// Returns whether `store` holds a repository. Here and in the other constructors, `store` must
+    /// not have its own encryption key.
+    pub async fn exists_in(store: &Store) -> Result<bool, StoreError> {
+        match with_retries(|| store.size(METADATA_KEY)).await {
             Err(StoreError::NotFound { .. }) => Ok(false),
-            found => found.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 
-    /// Makes one of an empty place. `key` is from [`read_key`].
+    /// Creates a repository in an empty store. `key` comes from [`read_key`].
     pub async fn create(store: Store, key: &Secret) -> Result<Self, StoreError> {
-        let mark = json!({ "format": FORMAT, "key_id": id_text(&master(key)?.id()) });
-        store.put_if_absent(MARK, mark.to_string().into()).await?;
+        let metadata = json!({ "format": FORMAT_VERSION, "key_id": format_key_id(&parse_master_key(key)?.id()) });
+        store.put_if_absent(METADATA_KEY, metadata.to_string().into()).await?;
         Self::open(store, key, "repeat this").await
     }
 
-    /// Opens one, if this is its key. Otherwise the error ends with `advice`.
-    pub async fn open(store: Store, key: &Secret, advice: &str) -> Result<Self, StoreError> {
-        let key = master(key)?;
-        let mark: Value = parse(MARK, &with_retries(|| store.get_bounded(MARK, 1 << 16)).await?)?;
-        let (format, found, own) = (&mark["format"], &mark["key_id"], id_text(&key.id()));
-        if *format != FORMAT {
+    /// Opens a repository. If `key` is wrong, the error message ends with `hint`.
+    pub async fn open(store: Store, key: &Secret, hint: &str) -> Result<Self, StoreError> {
+        let key = parse_master_key(key)?;
+        let metadata: Value = parse_json(
+            METADATA_KEY,
+            &with_retries(|| store.get_bounded(METADATA_KEY, 1 << 16)).await?,
+        )?;
+        let format = &metadata["format"];
+        let stored_key_id = &metadata["key_id"];
+        let key_id = format_key_id(&key.id());
+
+        if *format != FORMAT_VERSION {
             return Err(StoreError::Settings(format!(
-                "these backups have format {format}, expected {FORMAT}: run the release of `cluster` that wrote them"
+                "these backups have format {format}, expected {FORMAT_VERSION}: run the release of `cluster` that wrote them"
             )));
         }
-        if *found != own {
+        if *stored_key_id != key_id {
             return Err(StoreError::Settings(format!(
-                "these backups are encrypted under key {found}, not under \"{own}\": {advice}"
+                "these backups are encrypted under key {stored_key_id}, not under \"{key_id}\": {hint}"
             )));
         }
+
         Ok(Self { store, key })
     }
 
-    /// Its backups.
-    pub async fn heads(&self) -> Result<Heads, StoreError> {
-        let read = |number| async move { (number, self.head(number).await) };
-        let mut all = stream::iter(self.numbers().await?).map(read).buffered(AT_ONCE);
-        let mut heads = Heads::default();
-        while let Some((number, head)) = all.next().await {
+    /// Lists the backups.
+    pub async fn list_backups(&self) -> Result<BackupList, StoreError> {
+        let read = |number| async move { (number, self.read_head(number).await) };
+        let mut results =
+            stream::iter(self.backup_numbers().await?).map(read).buffered(IO_CONCURRENCY);
+
+        let mut heads = BackupList::default();
+        while let Some((number, head)) = results.next().await {
             match head {
                 Ok(head) => heads.readable.push(head),
                 Err(error @ (StoreError::Corrupt { .. } | StoreError::TooLarge { .. })) => {
@@ -186,160 +205,182 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
-        // It may have been deleted meanwhile.
+
+        // A backup that looks damaged may simply have been deleted since the listing.
         if !heads.damaged.is_empty() {
-            let numbers = self.numbers().await?;
+            let numbers = self.backup_numbers().await?;
             heads.damaged.retain(|number, _| numbers.contains(number));
         }
         Ok(heads)
     }
 
-    /// The numbers of its backups, the oldest first.
-    async fn numbers(&self) -> Result<Vec<u64>, StoreError> {
-        let listed = with_retries(|| self.store.list(HEADS)).await?;
+    /// Lists the backup numbers, oldest first.
+    async fn backup_numbers(&self) -> Result<Vec<u64>, StoreError> {
+        let objects = with_retries(|| self.store.list(HEADS_FOLDER)).await?;
         // A stray `backups/9` must not count as a second backup 9.
-        let number = |key: &str| {
+        let parse_number = |key: &str| {
             key.rsplit('/').next()?.parse().ok().filter(|number| head_key(*number) == key)
         };
-        Ok(listed.iter().filter_map(|it| number(&it.key)).collect())
+        Ok(objects.iter().filter_map(|it| parse_number(&it.key)).collect())
     }
 
-    /// The head of one backup.
-    async fn head(&self, number: u64) -> Result<Head, StoreError> {
+    /// Reads one backup's head.
+    async fn read_head(&self, number: u64) -> Result<BackupHead, StoreError> {
         let key = head_key(number);
-        parse(&key, &self.read(&key).await?)
+        parse_json(&key, &self.read_decrypted(&key).await?)
     }
 
-    /// The files of one backup.
-    pub async fn snapshot(&self, head: &Head) -> Result<Snapshot, StoreError> {
-        let mut index = Index::new();
-        let mut pages = stream::iter(&head.pages).map(|it| self.page(it)).buffered(AT_ONCE);
+    /// Loads a backup's file index.
+    pub async fn snapshot(&self, head: &BackupHead) -> Result<BackupSnapshot, StoreError> {
+        let mut index = BackupIndex::new();
+        let mut pages =
+            stream::iter(&head.pages).map(|it| self.read_page(it)).buffered(IO_CONCURRENCY);
         while let Some(page) = pages.try_next().await? {
             index.extend(page);
         }
-        Ok(Snapshot { repository: self.clone(), index: Arc::new(index) })
+        Ok(BackupSnapshot { repository: self.clone(), index: Arc::new(index) })
     }
 
-    /// Deletes the backups that `choose` names, and then the pieces that no other one has. `own`: the backup that was just made.
-    /// Returns those that stay. `choose` is asked again if one that it has kept turns out to be damaged.
+    /// Deletes the backups that `select_expired` returns, then the chunks that no remaining backup
+    /// uses. Returns the remaining backups.
+    ///
+    /// `new_number` is the backup that was just created. `select_expired` is called again if a
+    /// backup that it retained turns out to be damaged.
     pub async fn prune(
         &self,
-        own: u64,
-        choose: impl Fn(&Heads) -> Vec<u64>,
-    ) -> Result<Heads, StoreError> {
-        let mut heads = self.heads().await?;
-        // A later backup has replaced it, and prunes by itself.
-        if heads.readable.iter().all(|head| head.number != own) {
+        new_number: u64,
+        select_expired: impl Fn(&BackupList) -> Vec<u64>,
+    ) -> Result<BackupList, StoreError> {
+        let mut heads = self.list_backups().await?;
+        // A later backup has superseded this one, and does its own pruning.
+        if heads.readable.iter().all(|head| head.number != new_number) {
             return Ok(heads);
         }
-        let (gone, needed) = loop {
-            let mut gone = choose(&heads);
-            gone.retain(|number| *number < own && !heads.damaged.contains_key(number));
-            let staying = heads.readable.iter().filter(|head| !gone.contains(&head.number));
-            let (needed, damaged) = self.pieces(staying.collect()).await?;
+
+        let (expired_numbers, needed_chunks) = loop {
+            let mut expired_numbers = select_expired(&heads);
+            expired_numbers
+                .retain(|number| *number < new_number && !heads.damaged.contains_key(number));
+            let retained_heads =
+                heads.readable.iter().filter(|head| !expired_numbers.contains(&head.number));
+            let (needed_chunks, damaged) = self.referenced_chunks(retained_heads.collect()).await?;
             if damaged.is_empty() {
-                break (gone, needed);
+                break (expired_numbers, needed_chunks);
             }
             heads.readable.retain(|head| !damaged.contains_key(&head.number));
             heads.damaged.extend(damaged);
         };
-        self.store.delete_all(gone.iter().map(|number| head_key(*number)).collect()).await?;
-        heads.readable.retain(|head| !gone.contains(&head.number));
-        let unknown = heads.damaged.keys().last().copied().unwrap_or(0);
-        let is_needed = |it: Piece| it.0 > own || it.0 <= unknown || needed.contains(&it);
-        let stays = |key: &str| Piece::parse(key).is_none_or(is_needed);
-        self.store.delete_below(DATA, stays).await?;
-        self.store.folder().into_iter().for_each(crate::local::clean_old);
-        self.store.remove_empty_folders(DATA);
+
+        self.store
+            .delete_all(expired_numbers.iter().map(|number| head_key(*number)).collect())
+            .await?;
+        heads.readable.retain(|head| !expired_numbers.contains(&head.number));
+
+        let newest_damaged = heads.damaged.keys().last().copied().unwrap_or(0);
+        let is_needed = |chunk: ChunkRef| {
+            chunk.0 > new_number || chunk.0 <= newest_damaged || needed_chunks.contains(&chunk)
+        };
+        let should_keep = |key: &str| ChunkRef::parse(key).is_none_or(is_needed);
+        self.store.delete_prefix(DATA_FOLDER, should_keep).await?;
+
+        self.store.folder().into_iter().for_each(crate::local::remove_old_staging_files);
+        self.store.remove_empty_folders(DATA_FOLDER);
         Ok(heads)
     }
 
-    /// The pieces of some backups, and the numbers of those whose index is damaged.
-    async fn pieces(
+    /// Returns the chunks that these backups use, and the errors of those whose index is damaged.
+    async fn referenced_chunks(
         &self,
-        heads: Vec<&Head>,
-    ) -> Result<(HashSet<Piece>, BTreeMap<u64, StoreError>), StoreError> {
-        let mut needed = HashSet::<Piece>::from_iter(heads.iter().flat_map(|it| it.pages.clone()));
-        let read = |page: Piece| async move { (self.page(&page).await, page) };
-        let mut pages = stream::iter(needed.clone()).map(read).buffered(AT_ONCE);
+        heads: Vec<&BackupHead>,
+    ) -> Result<(HashSet<ChunkRef>, BTreeMap<u64, StoreError>), StoreError> {
+        let mut needed_chunks =
+            HashSet::<ChunkRef>::from_iter(heads.iter().flat_map(|it| it.pages.clone()));
+        let read = |page: ChunkRef| async move { (self.read_page(&page).await, page) };
+        let mut pages = stream::iter(needed_chunks.clone()).map(read).buffered(IO_CONCURRENCY);
+
         let mut damaged = BTreeMap::new();
         while let Some((index, page)) = pages.next().await {
             match index {
                 Err(error @ StoreError::Corrupt { .. }) => {
-                    let users = heads.iter().filter(|head| head.pages.contains(&page));
-                    damaged.extend(users.map(|head| (head.number, error.clone())));
+                    let affected_heads = heads.iter().filter(|head| head.pages.contains(&page));
+                    damaged.extend(affected_heads.map(|head| (head.number, error.clone())));
                 }
-                index => needed.extend(index?.into_values().flat_map(|entry| entry.pieces)),
+                index => needed_chunks.extend(index?.into_values().flat_map(|entry| entry.chunks)),
             }
         }
-        Ok((needed, damaged))
+        Ok((needed_chunks, damaged))
     }
 
-    async fn page(&self, page: &Piece) -> Result<Index, StoreError> {
+    async fn read_page(&self, page: &ChunkRef) -> Result<BackupIndex, StoreError> {
         let key = page.key();
-        parse(&key, &self.read(&key).await?)
+        parse_json(&key, &self.read_decrypted(&key).await?)
     }
 
-    /// Reads and decrypts an object that must be there.
-    async fn read(&self, key: &str) -> Result<Bytes, StoreError> {
-        let stored = match with_retries(|| self.store.get_bounded(key, OBJECT_BYTES_MAX)).await {
+    /// Reads and decrypts an object. A missing object counts as corruption.
+    async fn read_decrypted(&self, key: &str) -> Result<Bytes, StoreError> {
+        let ciphertext = match with_retries(|| self.store.get_bounded(key, MAX_OBJECT_BYTES)).await
+        {
             Err(StoreError::NotFound { .. }) => {
                 return Err(StoreError::corrupt(key, "it is missing in the backup"));
             }
-            stored => stored?,
+            ciphertext => ciphertext?,
         };
-        let damaged = "its bytes in the backup are not those that were written";
-        self.decrypt(key, stored.into()).ok_or_else(|| StoreError::corrupt(key, damaged))
+        let problem = "its bytes in the backup are not those that were written";
+        self.decrypt(key, ciphertext.into()).ok_or_else(|| StoreError::corrupt(key, problem))
     }
 
-    fn decrypt(&self, name: &str, mut stored: Vec<u8>) -> Option<Bytes> {
-        let (header, body) = stored.split_at_mut_checked(MAGIC.len() + HEADER_BYTES)?;
-        let key = self.key.open(header.strip_prefix(MAGIC)?, name).ok()?;
-        let last = body.len().div_ceil(SEALED_SEGMENT_BYTES).checked_sub(1)?;
-        let mut plain = Vec::with_capacity(body.len());
+    fn decrypt(&self, name: &str, mut ciphertext: Vec<u8>) -> Option<Bytes> {
+        let (header, body) = ciphertext.split_at_mut_checked(MAGIC.len() + HEADER_BYTES)?;
+        let key = self.key.key_from_header(header.strip_prefix(MAGIC)?, name).ok()?;
+
+        let last_segment = body.len().div_ceil(SEALED_SEGMENT_BYTES).checked_sub(1)?;
+        let mut plaintext = Vec::with_capacity(body.len());
         for (number, segment) in body.chunks_mut(SEALED_SEGMENT_BYTES).enumerate() {
-            plain.extend_from_slice(key.open(number as u64, number == last, segment).ok()?);
+            plaintext
+                .extend_from_slice(key.open(number as u64, number == last_segment, segment).ok()?);
         }
-        Some(plain.into())
+        Some(plaintext.into())
     }
 
-    fn encrypt(&self, name: &str, plain: &[u8]) -> Result<Bytes, StoreError> {
-        let failed = |error: SealError| StoreError::Settings(format!("`{name}`: {error}"));
-        let (header, key) = self.key.seal(name).map_err(failed)?;
-        let count = segments(plain.len() as u64);
-        let mut stored = Vec::with_capacity(stored_bytes(plain.len() as u64) as usize);
-        stored.extend_from_slice(&[MAGIC, &header[..]].concat());
-        let mut parts = plain.chunks(SEGMENT_BYTES);
+    fn encrypt(&self, name: &str, plaintext: &[u8]) -> Result<Bytes, StoreError> {
+        let to_store_error =
+            |error: EncryptionError| StoreError::Settings(format!("`{name}`: {error}"));
+        let (header, key) = self.key.new_object_key(name).map_err(to_store_error)?;
+        let count = segment_count(plaintext.len() as u64);
+        let mut ciphertext = Vec::with_capacity(encrypted_size(plaintext.len() as u64) as usize);
+        ciphertext.extend_from_slice(&[MAGIC, &header[..]].concat());
+
+        let mut parts = plaintext.chunks(SEGMENT_BYTES);
         for number in 0..count {
             let mut segment = parts.next().unwrap_or_default().to_vec();
-            key.seal(number, number + 1 == count, &mut segment).map_err(failed)?;
-            stored.extend_from_slice(&segment);
+            key.seal(number, number + 1 == count, &mut segment).map_err(to_store_error)?;
+            ciphertext.extend_from_slice(&segment);
         }
-        Ok(stored.into())
+        Ok(ciphertext.into())
     }
 
-    fn hash(&self, content: &[u8]) -> String {
+    fn chunk_hash(&self, content: &[u8]) -> String {
         let key = blake3::derive_key("cohort 2026-12 pieces of backups", &self.key.bytes());
         blake3::keyed_hash(&key, content).to_hex()[..32].to_owned()
     }
 }
 
-fn master(key: &Secret) -> Result<MasterKey, StoreError> {
+fn parse_master_key(key: &Secret) -> Result<MasterKey, StoreError> {
     let bytes = from_hex(key.reveal()).and_then(|bytes| bytes.try_into().ok());
-    let wrong = || StoreError::Settings("the key of the backups is no key".into());
-    bytes.map(MasterKey::new).ok_or_else(wrong)
+    let invalid_key_error = || StoreError::Settings("the key of the backups is no key".into());
+    bytes.map(MasterKey::new).ok_or_else(invalid_key_error)
 }
 
 fn head_key(number: u64) -> String {
-    format!("{HEADS}/{number:010}")
+    format!("{HEADS_FOLDER}/{number:010}")
 }
 
-/// The size of so many bytes after their encryption.
-fn stored_bytes(plain: u64) -> u64 {
-    let tag = (SEALED_SEGMENT_BYTES - SEGMENT_BYTES) as u64;
-    (MAGIC.len() + HEADER_BYTES) as u64 + plain + segments(plain) * tag
+/// Returns the stored size for a plaintext size.
+fn encrypted_size(plaintext_len: u64) -> u64 {
+    let tag_bytes = (SEALED_SEGMENT_BYTES - SEGMENT_BYTES) as u64;
+    (MAGIC.len() + HEADER_BYTES) as u64 + plaintext_len + segment_count(plaintext_len) * tag_bytes
 }
 
-fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, StoreError> {
+fn parse_json<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, StoreError> {
     serde_json::from_slice(json).map_err(|error| StoreError::corrupt(key, error.to_string()))
 }

@@ -1,17 +1,17 @@
-//! The settings of S3 buckets: from cluster.toml, and otherwise from where AWS's SDKs find them, in
-//! the order of boto3.
+//! Configures S3 buckets from cluster.toml, falling back to the sources that the AWS SDKs use, with
+//! boto3's precedence.
 //!
 //! Nothing here sends a request.
 
-mod batches;
+mod batch_delete;
+mod brokered;
 pub(crate) mod coordinator;
 mod credentials;
-pub mod issued;
-mod lent;
-mod link;
-mod names;
+mod list_buckets;
 mod profile;
 pub(crate) mod relay;
+mod signing_client;
+pub mod sts;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -24,24 +24,24 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, S3Con
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
-use crate::error::{Place, StoreError};
-use crate::transport::{self, Authorities};
-use batches::Batches;
-use credentials::{KEY_ID, Keys, Source};
-pub(crate) use lent::Lender;
-pub use lent::settle_s3;
-use link::{Connected, Link};
-use profile::{Files, Profile};
+use crate::error::{StoreError, StoreLocation};
+use crate::transport::{self, CaBundle};
+use batch_delete::BatchDeleteStore;
+pub(crate) use brokered::BrokerS3Credentials;
+pub use brokered::resolve_s3_config;
+use credentials::{ACCESS_KEY_ID_SETTING, CredentialSource, S3CredentialProvider};
+use profile::{AwsProfile, ProfileFiles};
+use signing_client::{FixedConnector, SigningClient};
 
-/// Retries by the library of a request that was throttled or interrupted.
-const RETRIES_MAX: usize = 8;
-/// No retry begins after this time, so that a dead server is reported within about a minute.
+/// How often `object_store` retries a throttled or interrupted request.
+const MAX_RETRIES: usize = 8;
+/// No retry starts after this long, so that a dead server is reported within about a minute.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
-/// First pause between retries. It doubles up to the second value.
-const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The first delay between retries, which doubles up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Variables with which clusters and hosts assign roles.
+/// Environment variables that container platforms set to assign an IAM role.
 const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", AmazonS3ConfigKey::WebIdentityTokenFile),
     ("AWS_ROLE_ARN", AmazonS3ConfigKey::RoleArn),
@@ -51,37 +51,37 @@ const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
     ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", AmazonS3ConfigKey::ContainerAuthorizationTokenFile),
 ];
 
-/// Variables that name the hosts from which roles get their keys.
+/// These variables override the endpoints that role credentials are fetched from.
 const METADATA_VARIABLE: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
 const STS_VARIABLE: &str = "AWS_ENDPOINT_URL_STS";
 
-/// Settings of a profile whose keys only AWS's command line can provide.
-const EXPORTED: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "login_session"];
+/// Profile settings whose credentials only the AWS CLI can resolve.
+const CLI_ONLY_SETTINGS: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "login_session"];
 
-/// The settings of a bucket from all sources.
+/// A bucket's settings, merged from all sources.
 #[derive(Clone, Debug, PartialEq)]
-struct Settings {
+struct S3Settings {
     endpoint: Option<String>,
     region: String,
-    credentials: Credentials,
-    is_virtual: bool,
+    credentials: CredentialConfig,
+    is_virtual_hosted: bool,
     ca_bundle: Option<PathBuf>,
 }
 
 /// How requests are signed.
 #[derive(Clone, PartialEq)]
-enum Credentials {
+enum CredentialConfig {
     /// A key pair, and the session token that belongs to it.
     Static { key_id: String, secret: Secret, token: Option<Secret> },
-    /// A profile of `~/.aws`.
-    Profile(Source),
-    /// The role of a container, or one for a web identity.
+    /// A profile in `~/.aws`, or another refreshable source.
+    Profile(CredentialSource),
+    /// A container role or a web identity role.
     Role(Vec<(AmazonS3ConfigKey, String)>),
     /// The machine's role from its metadata service, which only AWS has.
     Instance,
 }
 
-impl fmt::Debug for Credentials {
+impl fmt::Debug for CredentialConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Static { .. } => "static",
@@ -94,122 +94,143 @@ impl fmt::Debug for Credentials {
 
 /// Opens a bucket.
 pub(crate) fn open(
-    section: &StoreSection,
+    config: &StoreSection,
     bucket: &str,
-) -> Result<(Arc<dyn ObjectStore>, Place), StoreError> {
-    let Access { client, server, place, .. } = signed(section, bucket)?;
-    let store = builder(bucket)
+) -> Result<(Arc<dyn ObjectStore>, StoreLocation), StoreError> {
+    let BucketConnection { client, server, location, .. } = connect_s3(config, bucket)?;
+    let store = base_builder(bucket)
         .with_endpoint(server)
-        .with_http_connector(Connected(client))
-        // The link signs, so the library uses no keys.
+        .with_http_connector(FixedConnector(client))
+        // `SigningClient` signs the requests, so `object_store` needs no credentials.
         .with_skip_signature(true)
         .with_conditional_put(S3ConditionalPut::ETagMatch);
-    // A coordinator checks the right to each object by its address.
-    let store = Batches::build(store, section.s3.coordinator.is_none());
-    let store = store.map_err(|error| unusable(&place, &error))?;
-    Ok((Arc::new(store), place))
+
+    // Batch deletes are off for a coordinator, which authorizes each object by its URL.
+    let store = BatchDeleteStore::build(store, config.s3.coordinator.is_none());
+    let store = store.map_err(|error| settings_error(&location, &error))?;
+    Ok((Arc::new(store), location))
 }
 
-/// What is needed to send requests that the library does not support.
-pub(crate) struct Access {
-    /// Signs what it sends.
+/// A low-level connection to a bucket, for requests that `object_store` does not support.
+pub(crate) struct BucketConnection {
+    /// Signs every request that it sends.
     pub client: HttpClient,
     pub server: String,
-    /// The bucket's address, without a slash at the end.
+    /// The bucket's URL, without a trailing slash.
     pub url: String,
-    pub place: Place,
+    pub location: StoreLocation,
 }
 
-/// A variable of this process, unless it is empty.
-pub(crate) fn variable(name: &str) -> Option<String> {
+/// Reads an environment variable, treating an empty value as unset.
+pub(crate) fn read_env_var(name: &str) -> Option<String> {
     match name {
-        // A service may have a home without the variable.
+        // A system service may have a home folder without `HOME` being set.
         "HOME" => std::env::home_dir()?.into_os_string().into_string().ok(),
         _ => std::env::var(name).ok().filter(|value| !value.is_empty()),
     }
 }
 
-/// Whether the server is AWS, where anybody can own a name.
-pub(crate) fn is_at_aws(section: &S3Section) -> bool {
-    let endpoint = || endpoint(section, &profile(section, &variable), &variable);
-    section.coordinator.is_none() && is_aws(endpoint().as_deref())
+/// Returns whether the server is AWS, where a bucket name may belong to anyone.
+pub(crate) fn targets_aws(config: &S3Section) -> bool {
+    let endpoint = || resolve_endpoint(config, &load_profile(config, &read_env_var), &read_env_var);
+    config.coordinator.is_none() && is_aws_endpoint(endpoint().as_deref())
 }
 
-fn is_aws(endpoint: Option<&str>) -> bool {
-    let is_host = |host: &str| host.strip_suffix(".cn").unwrap_or(host).ends_with(".amazonaws.com");
+fn is_aws_endpoint(endpoint: Option<&str>) -> bool {
+    let is_aws_host =
+        |host: &str| host.strip_suffix(".cn").unwrap_or(host).ends_with(".amazonaws.com");
     endpoint.is_none_or(|it| {
-        reqwest::Url::parse(it).is_ok_and(|url| url.host_str().is_some_and(is_host))
+        reqwest::Url::parse(it).is_ok_and(|url| url.host_str().is_some_and(is_aws_host))
     })
 }
 
-/// Opens a bucket of S3 for such requests.
-pub(crate) fn signed(store: &StoreSection, bucket: &str) -> Result<Access, StoreError> {
-    let section = &store.s3;
-    if is_at_aws(section) {
-        crate::unnamed::check(store, bucket)?;
+/// Creates a low-level connection to an S3 bucket.
+pub(crate) fn connect_s3(
+    store: &StoreSection,
+    bucket: &str,
+) -> Result<BucketConnection, StoreError> {
+    let config = &store.s3;
+    if targets_aws(config) {
+        crate::unlisted_buckets::check_bucket(store, bucket)?;
     }
-    let settings = resolve(section, bucket, &variable)?;
+
+    let settings = resolve_settings(config, bucket, &read_env_var)?;
     check_offline(&settings.credentials)?;
-    let (server, place) = (server(&settings), place(&settings, bucket));
-    let unusable = |error| unusable(&place, &error);
+    let server = server_url(&settings);
+    let location = bucket_location(&settings, bucket);
+    let to_store_error = |error| settings_error(&location, &error);
+
     install_crypto();
-    let authorities = authorities(section, &settings)?;
-    let (client, server) = match &section.coordinator {
-        Some(tls) => coordinator::client(tls, &server)?,
-        None => (authorities.connect(&transport::options(&server)).map_err(unusable)?, server),
+    let ca_bundle = load_ca_bundle(config, &settings)?;
+    let (client, server) = match &config.coordinator {
+        Some(tls) => coordinator::build_client(tls, &server)?,
+        None => (
+            ca_bundle.connect(&transport::client_options(&server)).map_err(to_store_error)?,
+            server,
+        ),
     };
-    let keys = keys(&settings, bucket, authorities).map_err(unusable)?;
-    let is_to_coordinator = section.coordinator.is_some();
-    let client = Link::client(keys, &server, bucket, &settings, client, is_to_coordinator);
-    Ok(Access { client, url: format!("{server}/{bucket}"), server, place })
+
+    let provider = credential_provider(&settings, bucket, ca_bundle).map_err(to_store_error)?;
+    let is_coordinator = config.coordinator.is_some();
+    let client = SigningClient::wrap(provider, &server, bucket, &settings, client, is_coordinator);
+    Ok(BucketConnection { client, url: format!("{server}/{bucket}"), server, location })
 }
 
-/// Offline, keys may only come from a host that the user has named.
-fn check_offline(credentials: &Credentials) -> Result<(), StoreError> {
-    let (host, naming) = match credentials {
-        Credentials::Instance => ("the metadata service of EC2", METADATA_VARIABLE),
-        Credentials::Role(role)
+/// Checks that, in offline mode, credentials come only from a host that the user configured.
+fn check_offline(credentials: &CredentialConfig) -> Result<(), StoreError> {
+    let (host, override_variable) = match credentials {
+        CredentialConfig::Instance => ("the metadata service of EC2", METADATA_VARIABLE),
+        CredentialConfig::Role(role)
             if role.iter().any(|(key, _)| *key == AmazonS3ConfigKey::WebIdentityTokenFile) =>
         {
             ("AWS's STS", STS_VARIABLE)
         }
         _ => return Ok(()),
     };
-    if variable(naming).is_some() {
+
+    if read_env_var(override_variable).is_some() {
         return Ok(());
     }
-    api::outside::check(host, &format!("set keys under [store.s3], or name it with {naming}"))
-        .map_err(|error| StoreError::Settings(error.to_string()))
+    api::offline::check_host_allowed(
+        host,
+        &format!("set keys under [store.s3], or name it with {override_variable}"),
+    )
+    .map_err(|error| StoreError::Settings(error.to_string()))
 }
 
-/// Those of `ca_bundle`.
-fn authorities(section: &S3Section, settings: &Settings) -> Result<Authorities, StoreError> {
-    let is_used = section.coordinator.is_none() && server(settings).starts_with("https:");
-    let Some(file) = settings.ca_bundle.as_ref().filter(|_| is_used) else {
-        return Ok(Authorities::default());
+/// Loads the certificate authorities from the `ca_bundle` file.
+fn load_ca_bundle(config: &S3Section, settings: &S3Settings) -> Result<CaBundle, StoreError> {
+    let needs_bundle = config.coordinator.is_none() && server_url(settings).starts_with("https:");
+    let Some(file) = settings.ca_bundle.as_ref().filter(|_| needs_bundle) else {
+        return Ok(CaBundle::default());
     };
-    let problem = match crate::broker::read_setting(file) {
+
+    let problem = match crate::broker::read_config_file(file) {
         Ok(pem) if reqwest::Certificate::from_pem_bundle(&pem).is_ok_and(|it| !it.is_empty()) => {
-            return Ok(Authorities(pem.into()));
+            return Ok(CaBundle(pem.into()));
         }
         Ok(_) => "expected certificates in PEM".to_owned(),
         Err(error) => error.to_string(),
     };
-    let text = format!("cannot use the certificate authorities in `{}`: {problem}", file.display());
-    if *file == section.ca_bundle {
-        return Err(StoreError::Settings(format!("{text}; correct `ca_bundle` under [store.s3]")));
+
+    let message =
+        format!("cannot use the certificate authorities in `{}`: {problem}", file.display());
+    if *file == config.ca_bundle {
+        return Err(StoreError::Settings(format!(
+            "{message}; correct `ca_bundle` under [store.s3]"
+        )));
     }
-    // It was set for other programs, and the system's authorities may suffice.
-    tracing::warn!("{text}; check AWS_CA_BUNDLE, and `ca_bundle` in the AWS profile");
-    Ok(Authorities::default())
+    // This bundle was configured for other tools, and the system's CAs may be enough.
+    tracing::warn!("{message}; check AWS_CA_BUNDLE, and `ca_bundle` in the AWS profile");
+    Ok(CaBundle::default())
 }
 
-/// The library's message contains the names of settings, not their values.
-pub(crate) fn unusable(place: &Place, error: &object_store::Error) -> StoreError {
-    StoreError::Settings(format!("{place}: {error}"))
+/// Wraps an `object_store` configuration error, whose message names settings but not their values.
+pub(crate) fn settings_error(location: &StoreLocation, error: &object_store::Error) -> StoreError {
+    StoreError::Settings(format!("{location}: {error}"))
 }
 
-/// TLS needs one provider per process. It does not matter which crate installs it.
+/// Installs the process-wide rustls crypto provider, unless another crate already has.
 pub(crate) fn install_crypto() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -217,21 +238,21 @@ pub(crate) fn install_crypto() {
     });
 }
 
-fn place(settings: &Settings, bucket: &str) -> Place {
-    Place::Bucket { bucket: bucket.to_owned(), endpoint: server(settings) }
+fn bucket_location(settings: &S3Settings, bucket: &str) -> StoreLocation {
+    StoreLocation::Bucket { bucket: bucket.to_owned(), endpoint: server_url(settings) }
 }
 
-fn server(settings: &Settings) -> String {
-    settings.endpoint.clone().unwrap_or_else(|| aws_server(&settings.region))
+fn server_url(settings: &S3Settings) -> String {
+    settings.endpoint.clone().unwrap_or_else(|| aws_endpoint(&settings.region))
 }
 
-fn aws_server(region: &str) -> String {
-    let country = if region.starts_with("cn-") { ".cn" } else { "" };
-    format!("https://s3.{region}.amazonaws.com{country}")
+fn aws_endpoint(region: &str) -> String {
+    let china_suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("https://s3.{region}.amazonaws.com{china_suffix}")
 }
 
-/// A setting, unless it is empty.
-pub(crate) fn given(text: &str) -> Option<String> {
+/// Returns the string unless it is empty.
+pub(crate) fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
@@ -239,136 +260,157 @@ pub(crate) fn is_true(value: Option<String>) -> bool {
     value.is_some_and(|it| it.eq_ignore_ascii_case("true"))
 }
 
-fn profile(section: &S3Section, variable: &dyn Fn(&str) -> Option<String>) -> Profile {
-    // Keys of cluster.toml must not go to the server of somebody's profile. A worker gives the key
-    // of its environment to its ranks in the same setting.
-    let has_own_key =
-        given(&section.access_key_id).is_some_and(|key| Some(key) != variable("AWS_ACCESS_KEY_ID"));
-    if has_own_key { Profile::default() } else { Files::new(variable).read() }
+fn load_profile(config: &S3Section, env_var: &dyn Fn(&str) -> Option<String>) -> AwsProfile {
+    // Credentials from cluster.toml must not be sent to a profile's endpoint. A key equal to the
+    // environment's is exempt, because a worker passes that key to its ranks through the same
+    // setting.
+    let has_configured_key = non_empty(&config.access_key_id)
+        .is_some_and(|key| Some(key) != env_var("AWS_ACCESS_KEY_ID"));
+    if has_configured_key { AwsProfile::default() } else { ProfileFiles::new(env_var).read() }
 }
 
-fn endpoint(
-    section: &S3Section,
-    profile: &Profile,
-    variable: &dyn Fn(&str) -> Option<String>,
+fn resolve_endpoint(
+    config: &S3Section,
+    profile: &AwsProfile,
+    env_var: &dyn Fn(&str) -> Option<String>,
 ) -> Option<String> {
-    let is_ignored = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+    let ignore_setting = env_var("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
         .or_else(|| profile.get("ignore_configured_endpoint_urls"));
     let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-    given(&section.endpoint)
-        .or_else(|| names.into_iter().find_map(variable))
-        .or_else(|| profile.endpoint().filter(|_| !is_true(is_ignored)))
+    non_empty(&config.endpoint)
+        .or_else(|| names.into_iter().find_map(env_var))
+        .or_else(|| profile.endpoint().filter(|_| !is_true(ignore_setting)))
         .map(|endpoint| endpoint.trim_end_matches('/').to_owned())
 }
 
-fn resolve(
-    section: &S3Section,
+fn resolve_settings(
+    config: &S3Section,
     bucket: &str,
-    variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Settings, StoreError> {
-    let first = |names: &[&str]| names.iter().find_map(|name| variable(name));
-    let (files, profile) = (Files::new(variable), profile(section, variable));
-    let endpoint = endpoint(section, &profile, variable);
-    let region = given(&section.region)
-        .or_else(|| first(&["AWS_REGION", "AWS_DEFAULT_REGION"]))
+    env_var: &dyn Fn(&str) -> Option<String>,
+) -> Result<S3Settings, StoreError> {
+    let first_env_var = |names: &[&str]| names.iter().find_map(|name| env_var(name));
+    let files = ProfileFiles::new(env_var);
+    let profile = load_profile(config, env_var);
+    let endpoint = resolve_endpoint(config, &profile, env_var);
+
+    let region = non_empty(&config.region)
+        .or_else(|| first_env_var(&["AWS_REGION", "AWS_DEFAULT_REGION"]))
         .or_else(|| profile.get("region"))
         .unwrap_or_else(|| "us-east-1".to_owned());
     if !region.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let text = format!("S3 region {region:?} cannot be used: expected a name like `eu-west-1`");
-        return Err(StoreError::Settings(text));
+        let message =
+            format!("S3 region {region:?} cannot be used: expected a name like `eu-west-1`");
+        return Err(StoreError::Settings(message));
     }
+
     if let Some(endpoint) = &endpoint {
-        let allow_http = section.allow_http || is_true(variable("AWS_ALLOW_HTTP"));
+        let allow_http = config.allow_http || is_true(env_var("AWS_ALLOW_HTTP"));
         check_endpoint(("S3", "s3"), endpoint, allow_http)?;
     }
-    let credentials = match &section.issuer {
-        Some(issuer) => Credentials::Profile(Source::Coordinator(issuer.clone())),
-        None => match given_keys(section, variable)? {
+
+    let credentials = match &config.issuer {
+        Some(issuer) => CredentialConfig::Profile(CredentialSource::Coordinator(issuer.clone())),
+        None => match static_credentials(config, env_var)? {
             Some(keys) => keys,
             None if crate::broker::is_installed() => {
-                Credentials::Profile(Source::Broker { bucket: bucket.to_owned() })
+                CredentialConfig::Profile(CredentialSource::Broker { bucket: bucket.to_owned() })
             }
-            None => found_keys(files, &profile, variable)?,
+            None => discover_credentials(files, &profile, env_var)?,
         },
     };
-    let is_virtual = match section.addressing_style {
-        _ if section.coordinator.is_some() => false,
+
+    let is_virtual_hosted = match config.addressing_style {
+        _ if config.coordinator.is_some() => false,
         AddressingStyle::Auto => {
             profile.get("s3.addressing_style").is_some_and(|it| it == "virtual")
         }
         style => style == AddressingStyle::Virtual,
     };
+
     let ca_bundle =
-        Some(section.ca_bundle.clone()).filter(|file| !file.as_os_str().is_empty()).or_else(|| {
-            variable("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle")).map(PathBuf::from)
+        Some(config.ca_bundle.clone()).filter(|file| !file.as_os_str().is_empty()).or_else(|| {
+            env_var("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle")).map(PathBuf::from)
         });
-    let settings = Settings { endpoint, region, credentials, is_virtual, ca_bundle };
-    // Other servers have no metadata service, and asking for it would take long.
-    let has_service = (is_aws(settings.endpoint.as_deref())
-        || variable(METADATA_VARIABLE).is_some())
-        && !is_true(variable("AWS_EC2_METADATA_DISABLED"));
-    if settings.credentials == Credentials::Instance && !has_service {
-        let place = place(&settings, bucket);
-        return Err(StoreError::Denied { place, code: "none given".into() });
+    let settings = S3Settings { endpoint, region, credentials, is_virtual_hosted, ca_bundle };
+
+    // Non-AWS endpoints have no metadata service, and probing for one would be slow.
+    let has_metadata_service = (is_aws_endpoint(settings.endpoint.as_deref())
+        || env_var(METADATA_VARIABLE).is_some())
+        && !is_true(env_var("AWS_EC2_METADATA_DISABLED"));
+    if settings.credentials == CredentialConfig::Instance && !has_metadata_service {
+        let location = bucket_location(&settings, bucket);
+        return Err(StoreError::Denied { location, code: "none given".into() });
     }
     Ok(settings)
 }
 
-/// `table`: where the settings of this service are, below `[store]`.
+/// Validates an endpoint URL. `table` is the service's table under `[store]`, for error messages.
 pub(crate) fn check_endpoint(
     (service, table): (&str, &str),
     endpoint: &str,
     allow_http: bool,
 ) -> Result<(), StoreError> {
-    let bad = |problem: &str| {
-        // A query can be a signature.
-        let shown = endpoint.split('?').next().unwrap_or_default();
-        Err(StoreError::Settings(format!("{service} endpoint `{shown}` cannot be used: {problem}")))
+    let invalid_endpoint = |problem: &str| {
+        // Hide the query, which may contain a signature.
+        let redacted_endpoint = endpoint.split('?').next().unwrap_or_default();
+        Err(StoreError::Settings(format!(
+            "{service} endpoint `{redacted_endpoint}` cannot be used: {problem}"
+        )))
     };
+
     let rest = match (endpoint.strip_prefix("https://"), endpoint.strip_prefix("http://")) {
         (Some(rest), _) => rest,
-        (None, Some(_)) if !allow_http && !is_this_host(endpoint) => {
-            return bad(&format!(
+        (None, Some(_)) if !allow_http && !is_loopback_endpoint(endpoint) => {
+            return invalid_endpoint(&format!(
                 "it is not encrypted: use https://, or set `allow_http = true` under \
                  [store.{table}] on a network you trust"
             ));
         }
         (None, Some(rest)) => rest,
-        (None, None) => return bad("expected https://host or http://host"),
+        (None, None) => return invalid_endpoint("expected https://host or http://host"),
     };
-    let is_address = reqwest::Url::parse(endpoint).is_ok();
-    if !is_address || rest.contains(['@', '?', '#', ' ']) {
-        return bad("expected https://host or http://host, without user, query or fragment");
+
+    let is_valid_url = reqwest::Url::parse(endpoint).is_ok();
+    if !is_valid_url || rest.contains(['@', '?', '#', ' ']) {
+        return invalid_endpoint(
+            "expected https://host or http://host, without user, query or fragment",
+        );
     }
     Ok(())
 }
 
-fn is_this_host(endpoint: &str) -> bool {
+fn is_loopback_endpoint(endpoint: &str) -> bool {
     let url = reqwest::Url::parse(endpoint).ok();
-    url.as_ref().and_then(|url| url.host_str()).is_some_and(api::outside::is_loopback)
+    url.as_ref().and_then(|url| url.host_str()).is_some_and(api::offline::is_loopback)
 }
 
-/// The keys of cluster.toml or of the environment.
-fn given_keys(
-    section: &S3Section,
-    variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Option<Credentials>, StoreError> {
-    let from_file = !section.access_key_id.is_empty();
+/// Returns the access key from cluster.toml or the environment, if there is one.
+fn static_credentials(
+    config: &S3Section,
+    env_var: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<CredentialConfig>, StoreError> {
+    let from_file = !config.access_key_id.is_empty();
     let key_id = match from_file {
-        true => Some(section.access_key_id.clone()),
-        false => variable("AWS_ACCESS_KEY_ID"),
+        true => Some(config.access_key_id.clone()),
+        false => env_var("AWS_ACCESS_KEY_ID"),
     };
-    let present = |secret: &Option<Secret>| secret.clone().filter(|s| !s.reveal().is_empty());
-    let secret = present(&section.secret_access_key)
-        .or_else(|| variable("AWS_SECRET_ACCESS_KEY").map(Secret::new));
+
+    let non_empty_secret =
+        |secret: &Option<Secret>| secret.clone().filter(|secret| !secret.reveal().is_empty());
+    let secret = non_empty_secret(&config.secret_access_key)
+        .or_else(|| env_var("AWS_SECRET_ACCESS_KEY").map(Secret::new));
+
     // A token belongs to its key, so one from the environment must not be used with a key from the
     // file.
-    let token = present(&section.session_token).or_else(|| {
-        let token = variable("AWS_SESSION_TOKEN").filter(|_| !from_file);
+    let token = non_empty_secret(&config.session_token).or_else(|| {
+        let token = env_var("AWS_SESSION_TOKEN").filter(|_| !from_file);
         token.map(Secret::new)
     });
+
     match (key_id, secret) {
-        (Some(key_id), Some(secret)) => Ok(Some(Credentials::Static { key_id, secret, token })),
+        (Some(key_id), Some(secret)) => {
+            Ok(Some(CredentialConfig::Static { key_id, secret, token }))
+        }
         (Some(_), None) => Err(StoreError::Settings(
             "an S3 access key id is set but no secret: set `secret_access_key` under [store.s3] \
              in cluster.toml, or AWS_SECRET_ACCESS_KEY"
@@ -383,12 +425,12 @@ fn given_keys(
     }
 }
 
-/// The keys of a profile or of a role.
-fn found_keys(
-    files: Files,
-    profile: &Profile,
-    variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Credentials, StoreError> {
+/// Finds credentials in an AWS profile or an IAM role.
+fn discover_credentials(
+    files: ProfileFiles,
+    profile: &AwsProfile,
+    env_var: &dyn Fn(&str) -> Option<String>,
+) -> Result<CredentialConfig, StoreError> {
     let name = files.name.clone();
     if !profile.exists && name != "default" {
         return Err(StoreError::Settings(format!(
@@ -398,6 +440,7 @@ fn found_keys(
             files.credentials.display()
         )));
     }
+
     if let (Some(file), Some(arn)) =
         (profile.get("web_identity_token_file"), profile.get("role_arn"))
     {
@@ -408,62 +451,85 @@ fn found_keys(
         role.extend(
             profile.get("role_session_name").map(|it| (AmazonS3ConfigKey::RoleSessionName, it)),
         );
-        return Ok(Credentials::Role(role));
+        return Ok(CredentialConfig::Role(role));
     }
-    let role = ROLE_VARIABLES.iter().filter_map(|(name, key)| Some((*key, variable(name)?)));
+
+    let role = ROLE_VARIABLES.iter().filter_map(|(name, key)| Some((*key, env_var(name)?)));
     let role: Vec<_> = role.collect();
-    let has = |setting: &str| profile.get(setting).is_some();
+    let has_setting = |setting: &str| profile.get(setting).is_some();
     let command = profile.get("credential_process");
     let source = match command {
-        _ if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() && !has("role_arn") => None,
-        _ if EXPORTED.iter().any(|setting| has(setting)) => Some(Source::Export { profile: name }),
-        Some(command) if !profile.credentials.contains_key(KEY_ID) => {
-            Some(Source::Process { profile: name, command })
+        _ if env_var("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() && !has_setting("role_arn") => None,
+        _ if CLI_ONLY_SETTINGS.iter().any(|setting| has_setting(setting)) => {
+            Some(CredentialSource::Export { profile: name })
         }
-        _ => has(KEY_ID).then_some(Source::Files(files)),
+        Some(command) if !profile.credentials.contains_key(ACCESS_KEY_ID_SETTING) => {
+            Some(CredentialSource::Process { profile: name, command })
+        }
+        _ => has_setting(ACCESS_KEY_ID_SETTING).then_some(CredentialSource::Files(files)),
     };
+
     Ok(match source {
-        Some(source) => Credentials::Profile(source),
-        None if role.is_empty() => Credentials::Instance,
-        None => Credentials::Role(role),
+        Some(source) => CredentialConfig::Profile(source),
+        None if role.is_empty() => CredentialConfig::Instance,
+        None => CredentialConfig::Role(role),
     })
 }
 
-fn keys(settings: &Settings, bucket: &str, authorities: Authorities) -> object_store::Result<Keys> {
+fn credential_provider(
+    settings: &S3Settings,
+    bucket: &str,
+    ca_bundle: CaBundle,
+) -> object_store::Result<S3CredentialProvider> {
     let role = match settings.credentials.clone() {
-        Credentials::Static { key_id, secret, token } => {
+        CredentialConfig::Static { key_id, secret, token } => {
             let secret_key = secret.reveal().to_owned();
             let token = token.map(|token| token.reveal().to_owned());
-            return Ok(Keys::Fixed(Arc::new(AwsCredential { key_id, secret_key, token })));
+            return Ok(S3CredentialProvider::Fixed(Arc::new(AwsCredential {
+                key_id,
+                secret_key,
+                token,
+            })));
         }
-        Credentials::Profile(source) => return Ok(Keys::Profile(source, Default::default())),
-        Credentials::Role(role) => role,
-        Credentials::Instance => Vec::new(),
+        CredentialConfig::Profile(source) => {
+            return Ok(S3CredentialProvider::Profile(source, Default::default()));
+        }
+        CredentialConfig::Role(role) => role,
+        CredentialConfig::Instance => Vec::new(),
     };
+
     let hosts = [
         (AmazonS3ConfigKey::MetadataEndpoint, METADATA_VARIABLE),
         (AmazonS3ConfigKey::StsEndpoint, STS_VARIABLE),
     ];
-    let hosts = hosts
+    let hosts = hosts.into_iter().filter_map(|(key, name)| {
+        Some((key, read_env_var(name)?.trim_end_matches('/').to_owned()))
+    });
+
+    let initial_builder =
+        base_builder(bucket).with_region(&settings.region).with_http_connector(ca_bundle);
+    let store = role
         .into_iter()
-        .filter_map(|(key, name)| Some((key, variable(name)?.trim_end_matches('/').to_owned())));
-    let start = builder(bucket).with_region(&settings.region).with_http_connector(authorities);
-    let store =
-        role.into_iter().chain(hosts).fold(start, |all, (key, value)| all.with_config(key, value));
-    Ok(Keys::Role(store.build()?.credentials().clone()))
+        .chain(hosts)
+        .fold(initial_builder, |builder, (key, value)| builder.with_config(key, value));
+    Ok(S3CredentialProvider::Role(store.build()?.credentials().clone()))
 }
 
-/// How the library repeats requests.
-pub(crate) fn retries() -> RetryConfig {
+/// Returns the retry policy for `object_store`.
+pub(crate) fn retry_config() -> RetryConfig {
     RetryConfig {
-        backoff: BackoffConfig { init_backoff: BACKOFF_FIRST, max_backoff: BACKOFF_MAX, base: 2.0 },
-        max_retries: RETRIES_MAX,
+        backoff: BackoffConfig {
+            init_backoff: INITIAL_BACKOFF,
+            max_backoff: MAX_BACKOFF,
+            base: 2.0,
+        },
+        max_retries: MAX_RETRIES,
         retry_timeout: RETRY_TIMEOUT,
     }
 }
 
-fn builder(bucket: &str) -> AmazonS3Builder {
-    AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retries())
+fn base_builder(bucket: &str) -> AmazonS3Builder {
+    AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retry_config())
 }
 
 #[cfg(test)]
@@ -472,13 +538,16 @@ mod tests {
 
     use super::*;
 
-    fn resolved(section: &S3Section, variables: &[(&str, &str)]) -> Result<Settings, StoreError> {
+    fn resolve_with_env(
+        config: &S3Section,
+        variables: &[(&str, &str)],
+    ) -> Result<S3Settings, StoreError> {
         let variables: HashMap<&str, &str> = variables.iter().copied().collect();
-        resolve(section, "b", &|name| variables.get(name).map(|value| (*value).to_owned()))
+        resolve_settings(config, "b", &|name| variables.get(name).map(|value| (*value).to_owned()))
     }
 
     #[test]
-    fn the_file_comes_first_and_the_environment_fills_what_is_empty() {
+    fn config_file_takes_precedence_over_the_environment() {
         let env = [
             ("AWS_ACCESS_KEY_ID", "env-key"),
             ("AWS_SECRET_ACCESS_KEY", "env-secret"),
@@ -486,10 +555,11 @@ mod tests {
             ("AWS_DEFAULT_REGION", "eu-west-3"),
             ("AWS_ENDPOINT_URL", "https://s3.example/"),
         ];
-        let settings = resolved(&S3Section::default(), &env).expect("resolves");
+
+        let settings = resolve_with_env(&S3Section::default(), &env).expect("resolves");
         assert_eq!(settings.region, "eu-west-3");
         assert_eq!(settings.endpoint.as_deref(), Some("https://s3.example"));
-        let expected = Credentials::Static {
+        let expected = CredentialConfig::Static {
             key_id: "env-key".into(),
             secret: Secret::new("env-secret"),
             token: Some(Secret::new("env-token")),
@@ -497,15 +567,15 @@ mod tests {
         assert!(settings.credentials == expected);
         assert!(!format!("{settings:?}").contains("secret"), "{settings:?}");
 
-        let section = S3Section {
+        let config = S3Section {
             region: "here".into(),
             access_key_id: "file-key".into(),
             secret_access_key: Some(Secret::new("file-secret")),
             ..S3Section::default()
         };
-        let settings = resolved(&section, &env).expect("resolves");
+        let settings = resolve_with_env(&config, &env).expect("resolves");
         assert_eq!(settings.region, "here");
-        let expected = Credentials::Static {
+        let expected = CredentialConfig::Static {
             key_id: "file-key".into(),
             secret: Secret::new("file-secret"),
             token: None,
@@ -514,45 +584,66 @@ mod tests {
     }
 
     #[test]
-    fn profiles_are_used_in_the_order_of_boto3() {
+    fn profile_precedence_matches_boto3() {
         let home = tempfile::tempdir().expect("a folder");
         let aws = home.path().join(".aws");
-        let config = "[default]\nregion = eu-north-1\ncredential_process = unused\n\
+        let config_text = "[default]\nregion = eu-north-1\ncredential_process = unused\n\
             [profile 'my tool']\ncredential_process = tool x\naws_access_key_id = unused\n\
             endpoint_url = https://all\nservices = lan\n\
             [services lan]\ns3 =\n  endpoint_url = http://127.0.0.1:9000\n\
             [profile sso]\nsso_session = work\nendpoint_url = https://all\n\
             [profile role]\nrole_arn = arn\n[profile bare]\n";
         let keys = "[default]\naws_access_key_id = a\n[role]\naws_access_key_id = unused\n";
-        std::fs::create_dir(&aws).expect("created");
-        std::fs::write(aws.join("config"), config).expect("written");
-        std::fs::write(aws.join("credentials"), keys).expect("written");
-        let home = ("HOME", home.path().to_str().expect("UTF-8"));
-        let with = |env: &[(&str, &str)]| resolved(&S3Section::default(), &[&[home], env].concat());
-        let of = |name: &str| with(&[("AWS_PROFILE", name)]).expect("resolves");
 
-        let default = with(&[]).expect("resolves");
+        std::fs::create_dir(&aws).expect("created");
+        std::fs::write(aws.join("config"), config_text).expect("written");
+        std::fs::write(aws.join("credentials"), keys).expect("written");
+
+        let home = ("HOME", home.path().to_str().expect("UTF-8"));
+        let with_env = |env: &[(&str, &str)]| {
+            resolve_with_env(&S3Section::default(), &[&[home], env].concat())
+        };
+        let with_profile = |name: &str| with_env(&[("AWS_PROFILE", name)]).expect("resolves");
+
+        let default = with_env(&[]).expect("resolves");
         assert_eq!((default.region.as_str(), &default.endpoint), ("eu-north-1", &None));
-        assert!(matches!(default.credentials, Credentials::Profile(Source::Files(_))));
-        let process = Source::Process { profile: "my tool".into(), command: "tool x".into() };
-        assert_eq!(of("my tool").credentials, Credentials::Profile(process));
-        assert_eq!(of("my tool").endpoint.as_deref(), Some("http://127.0.0.1:9000"));
-        assert_eq!(of("sso").endpoint.as_deref(), Some("https://all"));
+        assert!(matches!(
+            default.credentials,
+            CredentialConfig::Profile(CredentialSource::Files(_))
+        ));
+
+        let process =
+            CredentialSource::Process { profile: "my tool".into(), command: "tool x".into() };
+        assert_eq!(with_profile("my tool").credentials, CredentialConfig::Profile(process));
+        assert_eq!(with_profile("my tool").endpoint.as_deref(), Some("http://127.0.0.1:9000"));
+        assert_eq!(with_profile("sso").endpoint.as_deref(), Some("https://all"));
         for name in ["sso", "role"] {
             assert_eq!(
-                of(name).credentials,
-                Credentials::Profile(Source::Export { profile: name.into() })
+                with_profile(name).credentials,
+                CredentialConfig::Profile(CredentialSource::Export { profile: name.into() })
             );
         }
-        assert_eq!(of("bare").credentials, Credentials::Instance);
-        with(&[("AWS_PROFILE", "bare"), ("AWS_EC2_METADATA_DISABLED", "true")])
-            .expect_err("no keys");
-        let missing = with(&[("AWS_PROFILE", "typo")]).expect_err("refused").to_string();
-        assert!(missing.contains("`typo`") && missing.contains(".aws/config"), "{missing}");
-        let moved = with(&[("AWS_SHARED_CREDENTIALS_FILE", "~/none")]).expect("resolves");
-        assert!(matches!(moved.credentials, Credentials::Profile(Source::Process { .. })));
 
-        // Keys of the environment come first, also in a rank, but the profile still names the server.
+        assert_eq!(with_profile("bare").credentials, CredentialConfig::Instance);
+        with_env(&[("AWS_PROFILE", "bare"), ("AWS_EC2_METADATA_DISABLED", "true")])
+            .expect_err("no keys");
+        let missing_profile_error =
+            with_env(&[("AWS_PROFILE", "typo")]).expect_err("refused").to_string();
+        assert!(
+            missing_profile_error.contains("`typo`")
+                && missing_profile_error.contains(".aws/config"),
+            "{missing_profile_error}"
+        );
+
+        let relocated_settings =
+            with_env(&[("AWS_SHARED_CREDENTIALS_FILE", "~/none")]).expect("resolves");
+        assert!(matches!(
+            relocated_settings.credentials,
+            CredentialConfig::Profile(CredentialSource::Process { .. })
+        ));
+
+        // Environment credentials take precedence, even in a rank, but the profile still sets the
+        // endpoint.
         let env = [
             home,
             ("AWS_PROFILE", "sso"),
@@ -562,56 +653,98 @@ mod tests {
         for (key, endpoint) in
             [("", Some("https://all")), ("env", Some("https://all")), ("own", None)]
         {
-            let section = S3Section { access_key_id: key.into(), ..S3Section::default() };
-            let found = resolved(&section, &env).expect("resolves");
-            assert!(matches!(found.credentials, Credentials::Static { .. }));
-            assert_eq!(found.endpoint.as_deref(), endpoint);
+            let config = S3Section { access_key_id: key.into(), ..S3Section::default() };
+            let settings = resolve_with_env(&config, &env).expect("resolves");
+            assert!(matches!(settings.credentials, CredentialConfig::Static { .. }));
+            assert_eq!(settings.endpoint.as_deref(), endpoint);
         }
     }
 
     #[test]
-    fn addressing_and_authorities_come_from_the_file_the_environment_or_the_profile() {
+    fn addressing_style_and_ca_bundle_come_from_config_env_or_profile() {
         let home = tempfile::tempdir().expect("a folder");
-        let config = home.path().join("config");
+        let config_path = home.path().join("config");
         let text = "[default]\nca_bundle = /profile.pem\ns3 =\n  addressing_style = virtual\n";
-        std::fs::write(&config, text).expect("written");
-        let config = ("AWS_CONFIG_FILE", config.to_str().expect("UTF-8"));
-        let found = |section: &S3Section, env: &[(&str, &str)]| {
-            let settings = resolved(section, env).expect("resolves");
-            (settings.is_virtual, settings.ca_bundle)
+        std::fs::write(&config_path, text).expect("written");
+        let config_variable = ("AWS_CONFIG_FILE", config_path.to_str().expect("UTF-8"));
+        let addressing_and_bundle = |config: &S3Section, env: &[(&str, &str)]| {
+            let settings = resolve_with_env(config, env).expect("resolves");
+            (settings.is_virtual_hosted, settings.ca_bundle)
         };
-        let (plain, both) = (S3Section::default(), [config, ("AWS_CA_BUNDLE", "/env.pem")]);
-        assert_eq!(found(&plain, &[]), (false, None));
-        assert_eq!(found(&plain, &[config]), (true, Some("/profile.pem".into())));
-        assert_eq!(found(&plain, &both), (true, Some("/env.pem".into())));
-        let (addressing_style, ca_bundle) = (AddressingStyle::Path, "/own.pem".into());
-        let own = S3Section { addressing_style, ca_bundle, ..S3Section::default() };
-        assert_eq!(found(&own, &both), (false, Some("/own.pem".into())));
 
-        let refused = authorities(&own, &resolved(&own, &[]).expect("resolves"));
-        assert!(refused.expect_err("no file").to_string().contains("`/own.pem`"));
+        let default_config = S3Section::default();
+        let profile_and_env = [config_variable, ("AWS_CA_BUNDLE", "/env.pem")];
+        assert_eq!(addressing_and_bundle(&default_config, &[]), (false, None));
+        assert_eq!(
+            addressing_and_bundle(&default_config, &[config_variable]),
+            (true, Some("/profile.pem".into()))
+        );
+        assert_eq!(
+            addressing_and_bundle(&default_config, &profile_and_env),
+            (true, Some("/env.pem".into()))
+        );
+
+        let addressing_style = AddressingStyle::Path;
+        let ca_bundle = "/own.pem".into();
+        let explicit_config = S3Section { addressing_style, ca_bundle, ..S3Section::default() };
+        assert_eq!(
+            addressing_and_bundle(&explicit_config, &profile_and_env),
+            (false, Some("/own.pem".into()))
+        );
+
+        let result = load_ca_bundle(
+            &explicit_config,
+            &resolve_with_env(&explicit_config, &[]).expect("resolves"),
+        );
+        assert!(result.expect_err("no file").to_string().contains("`/own.pem`"));
     }
 
     #[test]
-    fn missing_and_unsafe_settings_are_refused() {
-        let text = |section: &S3Section, env: &[(&str, &str)]| {
-            resolved(section, env).expect_err("refused").to_string()
+    fn missing_and_unsafe_settings_are_rejected() {
+        let error_message = |config: &S3Section, env: &[(&str, &str)]| {
+            resolve_with_env(config, env).expect_err("refused").to_string()
         };
-        let plain = S3Section { endpoint: "http://s3.lan:9000".into(), ..S3Section::default() };
-        assert!(text(&plain, &[]).contains("allow_http = true"), "{}", text(&plain, &[]));
-        let tls = S3Section { endpoint: "https://s3.lan:9000".into(), ..S3Section::default() };
-        let none = text(&tls, &[]);
-        assert!(none.contains("`b` at `https://s3.lan:9000`"), "{none}");
-        assert!(none.contains("AWS_ACCESS_KEY_ID") && none.contains("[store.s3]"), "{none}");
-        let half = text(&tls, &[("AWS_ACCESS_KEY_ID", "k")]);
-        assert!(half.contains("AWS_SECRET_ACCESS_KEY"), "{half}");
-        let half = text(&tls, &[("AWS_SECRET_ACCESS_KEY", "hidden")]);
-        assert!(half.contains("AWS_ACCESS_KEY_ID") && !half.contains("hidden"), "{half}");
-        let aws = resolved(&S3Section::default(), &[]).expect("the machine's role");
-        assert_eq!(aws.credentials, Credentials::Instance);
-        for bad in ["s3.lan:9000", "https://", "https://me@s3.lan"] {
-            let section = S3Section { endpoint: bad.into(), ..S3Section::default() };
-            assert!(resolved(&section, &[]).is_err(), "{bad} was accepted");
+
+        let http_config =
+            S3Section { endpoint: "http://s3.lan:9000".into(), ..S3Section::default() };
+        assert!(
+            error_message(&http_config, &[]).contains("allow_http = true"),
+            "{}",
+            error_message(&http_config, &[])
+        );
+
+        let https_config =
+            S3Section { endpoint: "https://s3.lan:9000".into(), ..S3Section::default() };
+        let no_credentials_error = error_message(&https_config, &[]);
+        assert!(
+            no_credentials_error.contains("`b` at `https://s3.lan:9000`"),
+            "{no_credentials_error}"
+        );
+        assert!(
+            no_credentials_error.contains("AWS_ACCESS_KEY_ID")
+                && no_credentials_error.contains("[store.s3]"),
+            "{no_credentials_error}"
+        );
+
+        let partial_credentials_error = error_message(&https_config, &[("AWS_ACCESS_KEY_ID", "k")]);
+        assert!(
+            partial_credentials_error.contains("AWS_SECRET_ACCESS_KEY"),
+            "{partial_credentials_error}"
+        );
+        let partial_credentials_error =
+            error_message(&https_config, &[("AWS_SECRET_ACCESS_KEY", "hidden")]);
+        assert!(
+            partial_credentials_error.contains("AWS_ACCESS_KEY_ID")
+                && !partial_credentials_error.contains("hidden"),
+            "{partial_credentials_error}"
+        );
+
+        let aws = resolve_with_env(&S3Section::default(), &[]).expect("the machine's role");
+        assert_eq!(aws.credentials, CredentialConfig::Instance);
+
+        for invalid_endpoint in ["s3.lan:9000", "https://", "https://me@s3.lan"] {
+            let config = S3Section { endpoint: invalid_endpoint.into(), ..S3Section::default() };
+            assert!(resolve_with_env(&config, &[]).is_err(), "{invalid_endpoint} was accepted");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Sends requests to the server of a store. A transfer may take any time as long as it makes progress.
+//! The HTTP transport for storage servers. A transfer has no time limit as long as it makes
+//! progress.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,123 +17,140 @@ use tokio::time::timeout;
 
 use crate::error::root_cause;
 
-/// Time to connect, also while other transfers fill the link.
+/// The connection timeout, long enough for a link that other transfers saturate.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A request fails if nothing is sent or received for so long.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// The progress of an upload is noticed in steps of this size.
-const STEP_BYTES: usize = 64 << 10;
-/// Buffers on the way hide the progress of so many bytes. They get a second for each step.
-const BUFFERED_BYTES_MAX: usize = 16 << 20;
+/// A request fails if nothing is sent or received for this long.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Upload progress is tracked in steps of this size.
+const PROGRESS_STEP_BYTES: usize = 64 << 10;
+/// Network buffers can hide the progress of this many bytes, so the timeout grows by one second per
+/// buffered step.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
 
-/// The certificate authorities that are trusted besides those of the system, as PEM.
+/// PEM certificates of the CAs to trust in addition to the system's.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Authorities(pub(crate) Bytes);
+pub(crate) struct CaBundle(pub(crate) Bytes);
 
 /// The connections to a server.
 #[derive(Debug)]
-pub(crate) struct Transport {
+pub(crate) struct HttpTransport {
     client: HttpClient,
-    /// The library's client cannot tell a slow upload from one that hangs.
+    /// A separate client for uploads, because `object_store`'s cannot distinguish a slow upload
+    /// from a stalled one.
     uploader: OnceCell<reqwest::Client>,
-    authorities: Authorities,
+    ca_bundle: CaBundle,
 }
 
-/// The library's settings for a server.
-pub(crate) fn options(server: &str) -> ClientOptions {
+/// Returns the `object_store` client options for a server.
+pub(crate) fn client_options(server: &str) -> ClientOptions {
     ClientOptions::new()
         .with_allow_http(server.starts_with("http://"))
         .with_connect_timeout(CONNECT_TIMEOUT)
         .with_timeout_disabled()
-        .with_read_timeout(SILENCE_MAX)
+        .with_read_timeout(IDLE_TIMEOUT)
 }
 
-impl HttpConnector for Authorities {
+impl HttpConnector for CaBundle {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let trusted = Certificate::from_pem_bundle(&self.0)?.into_iter();
-        let options = trusted.fold(options.clone(), ClientOptions::with_root_certificate);
+        let certificates = Certificate::from_pem_bundle(&self.0)?.into_iter();
+        let options = certificates.fold(options.clone(), ClientOptions::with_root_certificate);
         let client = ReqwestConnector::default().connect(&options)?;
-        let (uploader, authorities) = (OnceCell::new(), self.clone());
-        Ok(HttpClient::new(Transport { client, uploader, authorities }))
+        let uploader = OnceCell::new();
+        let ca_bundle = self.clone();
+        Ok(HttpClient::new(HttpTransport { client, uploader, ca_bundle }))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Transport {
+impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let answer = if request.method() == Method::PUT {
-            let pieces = pieces_of(&request).await?;
-            self.upload(request, pieces).await
+        let response = if request.method() == Method::PUT {
+            let chunks = body_chunks(&request).await?;
+            self.upload(request, chunks).await
         } else {
             self.client.execute(request).await
         };
-        // The library would try again for 45 seconds, and get the same certificate.
-        answer.map_err(|error| match root_cause(&error).contains("invalid peer certificate") {
-            true => unknown(error),
+
+        // Make certificate errors final. Otherwise, `object_store` would retry for 45 seconds and
+        // get the same certificate.
+        response.map_err(|error| match root_cause(&error).contains("invalid peer certificate") {
+            true => unknown_http_error(error),
             false => error,
         })
     }
 }
 
-/// The body of a request, without copying it.
-pub(crate) async fn pieces_of(request: &HttpRequest) -> Result<Vec<Bytes>, HttpError> {
+/// Returns a request's body without copying it.
+pub(crate) async fn body_chunks(request: &HttpRequest) -> Result<Vec<Bytes>, HttpError> {
     HttpResponseBody::new(request.body().clone()).bytes_stream().try_collect().await
 }
 
-impl Transport {
-    /// Sends everything with a client that is set up already.
-    pub(crate) fn through(own: reqwest::Client) -> HttpClient {
-        let (client, uploader) = (HttpClient::new(own.clone()), OnceCell::new_with(Some(own)));
-        HttpClient::new(Self { client, uploader, authorities: Authorities::default() })
+impl HttpTransport {
+    /// Creates a transport that sends everything through a preconfigured client.
+    pub(crate) fn from_client(reqwest_client: reqwest::Client) -> HttpClient {
+        let client = HttpClient::new(reqwest_client.clone());
+        let uploader = OnceCell::new_with(Some(reqwest_client));
+        HttpClient::new(Self { client, uploader, ca_bundle: CaBundle::default() })
     }
 
     async fn upload(
         &self,
         request: HttpRequest,
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
     ) -> Result<HttpResponse, HttpError> {
         let build = || async {
             let builder = reqwest::Client::builder().http1_only().user_agent("cohort");
-            let trusted = reqwest::Certificate::from_pem_bundle(&self.authorities.0)?;
-            let builder = builder.tls_certs_merge(trusted);
-            builder.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(SILENCE_MAX).build()
+            let certificates = reqwest::Certificate::from_pem_bundle(&self.ca_bundle.0)?;
+            let builder = builder.tls_certs_merge(certificates);
+            builder.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(IDLE_TIMEOUT).build()
         };
-        let client = self.uploader.get_or_try_init(build).await.map_err(unknown)?;
-        let buffered = request.body().content_length().min(BUFFERED_BYTES_MAX);
-        let patience = SILENCE_MAX + Duration::from_secs((buffered / STEP_BYTES) as u64);
-        let steps = pieces.into_iter().flat_map(|piece| {
-            let starts = (0..piece.len()).step_by(STEP_BYTES);
-            starts.map(move |start| piece.slice(start..piece.len().min(start + STEP_BYTES)))
+        let client = self.uploader.get_or_try_init(build).await.map_err(unknown_http_error)?;
+
+        let buffered_bytes = request.body().content_length().min(MAX_BUFFERED_BYTES);
+        let stall_timeout =
+            IDLE_TIMEOUT + Duration::from_secs((buffered_bytes / PROGRESS_STEP_BYTES) as u64);
+        let steps = chunks.into_iter().flat_map(|chunk| {
+            let starts = (0..chunk.len()).step_by(PROGRESS_STEP_BYTES);
+            starts
+                .map(move |start| chunk.slice(start..chunk.len().min(start + PROGRESS_STEP_BYTES)))
         });
-        let (progress, mut watched) = watch::channel(());
-        // It outlives the body, so that the wait for the answer is timed, too.
-        let progress = Arc::new(progress);
-        let told = progress.clone();
+
+        let (progress_sender, mut progress_receiver) = watch::channel(());
+        // Keep the sender alive after the body ends, so that waiting for the response can also time
+        // out.
+        let progress_sender = Arc::new(progress_sender);
+        let body_progress = progress_sender.clone();
         let steps = stream::iter(steps).map(move |step| {
-            told.send_replace(());
+            body_progress.send_replace(());
             Ok::<_, HttpError>(step)
         });
-        let sent = client.put(request.uri().to_string()).headers(request.headers().clone());
+
+        let request_builder =
+            client.put(request.uri().to_string()).headers(request.headers().clone());
         let exchange = async {
-            let found = sent.body(reqwest::Body::wrap_stream(steps)).send().await?;
-            let (status, headers) = (found.status(), found.headers().clone());
-            let mut answer = HttpResponse::new(found.bytes().await?.into());
-            (*answer.status_mut(), *answer.headers_mut()) = (status, headers);
-            Ok::<_, reqwest::Error>(answer)
+            let raw_response =
+                request_builder.body(reqwest::Body::wrap_stream(steps)).send().await?;
+            let status = raw_response.status();
+            let headers = raw_response.headers().clone();
+            let mut response = HttpResponse::new(raw_response.bytes().await?.into());
+            (*response.status_mut(), *response.headers_mut()) = (status, headers);
+            Ok::<_, reqwest::Error>(response)
         };
-        let stalled = async { while timeout(patience, watched.changed()).await.is_ok() {} };
+
+        let stall_detector =
+            async { while timeout(stall_timeout, progress_receiver.changed()).await.is_ok() {} };
         tokio::select! {
-            answer = exchange => answer.map_err(failed),
-            () = stalled => {
-                let problem = format!("the upload made no progress for {} s", patience.as_secs());
+            response = exchange => response.map_err(classify_error),
+            () = stall_detector => {
+                let problem = format!("the upload made no progress for {} s", stall_timeout.as_secs());
                 Err(HttpError::new_boxed(HttpErrorKind::Timeout, problem.into()))
             }
         }
     }
 }
 
-/// The kind tells the library whether to repeat the request.
-fn failed(error: reqwest::Error) -> HttpError {
+/// Converts a `reqwest` error. The kind determines whether `object_store` retries.
+fn classify_error(error: reqwest::Error) -> HttpError {
     let kind = match (error.is_connect(), error.is_timeout()) {
         (true, _) => HttpErrorKind::Connect,
         (false, true) => HttpErrorKind::Timeout,
@@ -141,7 +159,9 @@ fn failed(error: reqwest::Error) -> HttpError {
     HttpError::new(kind, error.without_url())
 }
 
-/// An error after which the library does not repeat a request that may have had an effect.
-pub(crate) fn unknown(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
+/// Wraps an error so that `object_store` does not retry a request that may have taken effect.
+pub(crate) fn unknown_http_error(
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> HttpError {
     HttpError::new(HttpErrorKind::Unknown, error)
 }

@@ -1,7 +1,8 @@
-//! Writes a large object in bounded memory: plain or compressed, in one request or in parts.
+//! Uploads a large object in bounded memory, optionally compressed, in one request or as a
+//! multipart upload.
 //!
-//! The checksum is that of the stored bytes and is computed during the upload. A failed attempt leaves
-//! nothing visible and is repeated where that can help.
+//! The hash covers the stored bytes and is computed during the upload. A failed attempt leaves
+//! nothing visible, and is retried if the error is transient.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Take, Write};
@@ -17,209 +18,236 @@ use object_store::PutPayload;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::direct;
+use crate::direct_io;
 use crate::error::StoreError;
-use crate::store::{Store, retry};
+use crate::store::{Store, retry_for};
 
-/// Least size of a part. S3 requires at least 5 MiB; larger parts need fewer requests.
+/// Minimum part size. S3 requires at least 5 MiB, and larger parts need fewer requests.
 pub(crate) const PART_BYTES: u64 = 16 << 20;
 /// S3's limit on the number of parts. Larger objects get larger parts.
-const PARTS_MAX: u64 = 10_000;
+const MAX_PARTS: u64 = 10_000;
 /// Largest object that is uploaded in one request.
-const SINGLE_PUT_BYTES_MAX: u64 = 2 * PART_BYTES;
+const MAX_SINGLE_PUT_BYTES: u64 = 2 * PART_BYTES;
 /// Parts uploaded at once. Compressed parts take memory.
 const PARTS_IN_FLIGHT: usize = 4;
 /// Compressed parts that wait for their upload.
 const PARTS_QUEUED: usize = 1;
-/// zstd's fastest level: it must keep up with training on the same processor.
+/// zstd's fastest level, because compression must keep up with training on the same CPU.
 const ZSTD_LEVEL: i32 = 1;
 /// Input per call of zstd. Fixed, because the output depends on it.
 const ZSTD_INPUT_BYTES: usize = 1 << 20;
-/// Smallest object that is written to a folder without the system's cache. A smaller one would wait for
-/// the disk longer than copying it into the cache takes.
-const DIRECT_BYTES_MIN: u64 = 1 << 20;
+/// The smallest local object written with direct I/O. For smaller ones, waiting for the disk takes
+/// longer than copying into the page cache.
+const MIN_DIRECT_IO_BYTES: u64 = 1 << 20;
 
 /// The content of an object.
 #[derive(Clone)]
-pub struct Content {
+pub struct UploadContent {
     /// Everything except the checksums.
-    pub pieces: Vec<Bytes>,
+    pub chunks: Vec<Bytes>,
     /// Length of the checksums.
     pub checksum_bytes: u64,
-    /// The end of the object, which is computed while the rest is uploaded.
+    /// The object's trailer, which is computed while the rest is uploaded.
     pub checksums: Shared<BoxFuture<'static, Result<Bytes, StoreError>>>,
     /// Set when the object is no longer needed, which stops the write.
-    pub unwanted: Arc<AtomicBool>,
+    pub is_cancelled: Arc<AtomicBool>,
 }
 
-impl Content {
-    /// Content without checksums.
-    pub fn of(pieces: Vec<Bytes>) -> Self {
+impl UploadContent {
+    /// Creates content without a checksum trailer.
+    pub fn from_chunks(chunks: Vec<Bytes>) -> Self {
         let checksums = async { Ok(Bytes::new()) }.boxed().shared();
-        Self { pieces, checksum_bytes: 0, checksums, unwanted: Arc::default() }
+        Self { chunks, checksum_bytes: 0, checksums, is_cancelled: Arc::default() }
     }
 
     fn bytes(&self) -> u64 {
-        total(&self.pieces) + self.checksum_bytes
+        total_len(&self.chunks) + self.checksum_bytes
     }
 
-    async fn end(&self) -> Result<Bytes, StoreError> {
+    async fn await_trailer(&self) -> Result<Bytes, StoreError> {
         self.checksums.clone().await
     }
 }
 
-/// What was written.
+/// The size and hash of an uploaded object.
 #[derive(Clone, Debug)]
-pub struct Stored {
-    /// Its length in the store.
+pub struct StoredObject {
+    /// The stored size.
     pub bytes: u64,
-    /// The hash of these bytes, in hex.
+    /// The hex hash of the stored bytes.
     pub blake3: String,
 }
 
-/// Writes an object. Repeats failed attempts for as long as the store's patience lasts.
+/// Writes an object, retrying for the duration of the store's retry window.
 pub async fn write_object(
     store: &Store,
     key: &str,
-    content: &Content,
+    content: &UploadContent,
     compression: Compression,
-) -> Result<Stored, StoreError> {
+) -> Result<StoredObject, StoreError> {
     let attempt = || async {
         match compression {
-            Compression::None => write_plain(store, key, content).await,
+            Compression::None => write_uncompressed(store, key, content).await,
             Compression::Zstd => write_zstd(store, key, content).await,
         }
     };
-    retry(store.patience, attempt).await
+    retry_for(store.retry_window, attempt).await
 }
 
-/// Writes an object of so many bytes, which need not fit into memory. `pieces` is called once for each attempt.
-pub async fn write_pieces<I: Iterator<Item = Result<Bytes, StoreError>>>(
+/// Writes an object of size `bytes`, which need not fit in memory. `chunks` is called once per
+/// attempt.
+pub async fn write_chunks<I: Iterator<Item = Result<Bytes, StoreError>>>(
     store: &Store,
     key: &str,
     bytes: u64,
-    pieces: impl Fn() -> I,
+    chunks: impl Fn() -> I,
 ) -> Result<(), StoreError> {
-    if bytes <= SINGLE_PUT_BYTES_MAX {
-        let content = Content::of(pieces().collect::<Result<_, _>>()?);
+    if bytes <= MAX_SINGLE_PUT_BYTES {
+        let content = UploadContent::from_chunks(chunks().collect::<Result<_, _>>()?);
         return write_object(store, key, &content, Compression::None).await.map(drop);
     }
+
     let attempt = || {
-        let (mut rest, mut seen) = (Vec::new(), 0);
-        let parts = stream::iter(pieces()).map_ok(move |piece| {
-            seen += piece.len() as u64;
-            rest.push(piece);
-            let mut parts = cut(std::mem::take(&mut rest), part_bytes(bytes) as usize);
-            rest = parts.pop_if(|last| seen < bytes || last.is_empty()).unwrap_or_default();
+        let mut remainder = Vec::new();
+        let mut bytes_seen = 0;
+        let parts = stream::iter(chunks()).map_ok(move |chunk| {
+            bytes_seen += chunk.len() as u64;
+            remainder.push(chunk);
+            let mut parts =
+                split_into_parts(std::mem::take(&mut remainder), part_size_for(bytes) as usize);
+            remainder =
+                parts.pop_if(|last| bytes_seen < bytes || last.is_empty()).unwrap_or_default();
             stream::iter(parts).map(|part| Ok(PutPayload::from_iter(part)))
         });
-        upload(store, key, parts.try_flatten())
+        upload_parts(store, key, parts.try_flatten())
     };
-    retry(store.patience, attempt).await
+    retry_for(store.retry_window, attempt).await
 }
 
-/// Largest compressed size of so many bytes: zstd's `ZSTD_compressBound`, rounded up.
-pub fn stored_bytes_max(raw: u64) -> u64 {
-    raw.saturating_add(raw >> 8).saturating_add(1 << 10)
+/// Returns an upper bound on the compressed size: zstd's `ZSTD_compressBound`, rounded up.
+pub fn max_compressed_bytes(raw_bytes: u64) -> u64 {
+    raw_bytes.saturating_add(raw_bytes >> 8).saturating_add(1 << 10)
 }
 
-fn total(pieces: &[Bytes]) -> u64 {
-    pieces.iter().map(|piece| piece.len() as u64).sum()
+fn total_len(chunks: &[Bytes]) -> u64 {
+    chunks.iter().map(|chunk| chunk.len() as u64).sum()
 }
 
-pub(crate) fn part_bytes(total: u64) -> u64 {
-    // Encryption adds a 4096th, which must not lead to one part too many.
-    let total = total.saturating_add(total >> 10);
-    total.div_ceil(PARTS_MAX).next_multiple_of(1 << 20).max(PART_BYTES)
+pub(crate) fn part_size_for(total_bytes: u64) -> u64 {
+    // Leave headroom for encryption, which adds 1/4096 and must not push the upload over the part
+    // limit.
+    let total_bytes = total_bytes.saturating_add(total_bytes >> 10);
+    total_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
 
-async fn write_plain(store: &Store, key: &str, content: &Content) -> Result<Stored, StoreError> {
-    let (bytes, attempt) = (content.bytes(), store.attempt("write", key));
-    if let Some(folder) = store.plain_folder()
-        && bytes >= DIRECT_BYTES_MIN
+async fn write_uncompressed(
+    store: &Store,
+    key: &str,
+    content: &UploadContent,
+) -> Result<StoredObject, StoreError> {
+    let bytes = content.bytes();
+    let context = store.error_context("write", key);
+
+    if let Some(folder) = store.unencrypted_folder()
+        && bytes >= MIN_DIRECT_IO_BYTES
     {
         store.check_mounted(key).await?;
-        let (root, path, content) = (folder.to_owned(), folder.join(key), content.clone());
+        let root = folder.to_owned();
+        let path = folder.join(key);
+        let content = content.clone();
         let runtime = Handle::current();
-        let written = tokio::task::spawn_blocking(move || {
-            let before = |_| match content.unwanted.load(Ordering::Relaxed) {
+        let write_task = tokio::task::spawn_blocking(move || {
+            let check_cancelled = |_| match content.is_cancelled.load(Ordering::Relaxed) {
                 true => Err(io::Error::other("the object is no longer needed")),
                 false => Ok(()),
             };
             // An error of this kind is not retried: the next attempt would fail in the same way.
-            let missing = |error| io::Error::new(ErrorKind::InvalidInput, error);
-            let end = || runtime.block_on(content.end()).map_err(missing);
-            direct::write_file(&root, &path, &content.pieces, end, &before)
+            let trailer_error = |error| io::Error::new(ErrorKind::InvalidInput, error);
+            let trailer = || runtime.block_on(content.await_trailer()).map_err(trailer_error);
+            direct_io::write_file(&root, &path, &content.chunks, trailer, &check_cancelled)
         });
-        let written = attempt.joined(written).await?;
+
+        let result = context.join_task(write_task).await?;
         store.check_mounted(key).await?;
-        let blake3 = written.map_err(|error| attempt.io(&error))?;
-        return Ok(Stored { bytes, blake3 });
+        let blake3 = result.map_err(|error| context.convert_io_error(&error))?;
+        return Ok(StoredObject { bytes, blake3 });
     }
-    let hashed = content.pieces.clone();
-    let hash = tokio::task::spawn_blocking(move || {
+
+    let chunks_to_hash = content.chunks.clone();
+    let hash_task = tokio::task::spawn_blocking(move || {
         let mut hasher = blake3::Hasher::new();
-        for piece in &hashed {
-            hasher.update(piece);
+        for chunk in &chunks_to_hash {
+            hasher.update(chunk);
         }
         hasher
     });
-    if bytes <= SINGLE_PUT_BYTES_MAX {
-        let end = content.end().await?;
-        store.put_payload(key, content.pieces.iter().cloned().chain([end]).collect()).await?;
+
+    if bytes <= MAX_SINGLE_PUT_BYTES {
+        let trailer = content.await_trailer().await?;
+        store.put_payload(key, content.chunks.iter().cloned().chain([trailer]).collect()).await?;
     } else {
         write_in_parts(store, key, content).await?;
     }
-    let mut hasher = attempt.joined(hash).await?;
-    hasher.update(&content.end().await?);
-    Ok(Stored { bytes, blake3: hasher.finalize().to_hex().to_string() })
+
+    let mut hasher = context.join_task(hash_task).await?;
+    hasher.update(&content.await_trailer().await?);
+    Ok(StoredObject { bytes, blake3: hasher.finalize().to_hex().to_string() })
 }
 
 /// Uploads bytes in parts, without a checksum and without retries. For comparison in benchmarks.
 ///
 /// # Errors
-/// Those of the store. Nothing is left in it then.
+/// Fails on a store error, leaving nothing behind.
 pub async fn copy_to_store(store: &Store, key: &str, bytes: Bytes) -> Result<(), StoreError> {
-    write_in_parts(store, key, &Content::of(vec![bytes])).await
+    write_in_parts(store, key, &UploadContent::from_chunks(vec![bytes])).await
 }
 
-/// Writes a file as an object. Large ones are never in memory as a whole. `sent` is told the bytes of each
+/// Uploads a file without loading all of it into memory. `on_progress` receives the size of each
 /// part.
 ///
 /// # Errors
-/// Those of the store, and if the file cannot be read. No object is written then.
+/// Fails on a store error or if the file cannot be read. No object is written in that case.
 pub async fn copy_file_to_store(
     store: &Store,
     key: &str,
     path: &Path,
-    sent: &(dyn Fn(u64) + Sync),
+    on_progress: &(dyn Fn(u64) + Sync),
 ) -> Result<(), StoreError> {
-    copy_file_if(store, key, path, sent, || std::future::ready(Ok(()))).await
+    copy_file_checked(store, key, path, on_progress, || std::future::ready(Ok(()))).await
 }
 
-/// The same. The object appears only if `check` succeeds when all of it has arrived.
-pub(crate) async fn copy_file_if<Check: Future<Output = Result<(), StoreError>>>(
+/// Uploads a file, but completes the upload only if `precondition` succeeds after all parts are
+/// sent.
+pub(crate) async fn copy_file_checked<Check: Future<Output = Result<(), StoreError>>>(
     store: &Store,
     key: &str,
     path: &Path,
-    sent: &(dyn Fn(u64) + Sync),
-    check: impl Fn() -> Check,
+    on_progress: &(dyn Fn(u64) + Sync),
+    precondition: impl Fn() -> Check,
 ) -> Result<(), StoreError> {
-    let failed = |error| StoreError::host(path, &error);
-    retry(store.patience, || async {
-        let file = File::open(path).map_err(failed)?;
-        let bytes = file.metadata().map_err(failed)?.len();
-        let part_bytes = part_bytes(bytes);
+    let to_store_error = |error| StoreError::from_local_io(path, &error);
+    retry_for(store.retry_window, || async {
+        let file = File::open(path).map_err(to_store_error)?;
+        let bytes = file.metadata().map_err(to_store_error)?.len();
+        let part_bytes = part_size_for(bytes);
+
         let parts = stream::try_unfold(file.take(bytes), move |file| {
             let path = path.to_owned();
             async move {
-                let read = read_part(file, part_bytes).await;
-                let (part, file) = read.map_err(|error| StoreError::host(&path, &error))?;
-                sent(part.len() as u64);
+                let result = read_part(file, part_bytes).await;
+                let (part, file) =
+                    result.map_err(|error| StoreError::from_local_io(&path, &error))?;
+                on_progress(part.len() as u64);
                 Ok((!part.is_empty()).then_some((part, file)))
             }
         });
-        upload_if(store, key, parts.map_ok(|part| Bytes::from(part).into()).boxed(), check()).await
+        upload_parts_checked(
+            store,
+            key,
+            parts.map_ok(|part| Bytes::from(part).into()).boxed(),
+            precondition(),
+        )
+        .await
     })
     .await
 }
@@ -229,39 +257,46 @@ pub(crate) async fn read_part(
     mut file: Take<File>,
     bytes: u64,
 ) -> io::Result<(Vec<u8>, Take<File>)> {
-    let read = tokio::task::spawn_blocking(move || {
+    let read_task = tokio::task::spawn_blocking(move || {
         let mut part = Vec::new();
         (&mut file).take(bytes).read_to_end(&mut part)?;
         Ok((part, file))
     });
-    read.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    read_task.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-async fn write_in_parts(store: &Store, key: &str, content: &Content) -> Result<(), StoreError> {
-    let part_bytes = part_bytes(content.bytes()) as usize;
-    let mut parts = cut(content.pieces.clone(), part_bytes);
-    let rest = parts.pop().unwrap_or_default();
-    // The checksums are not awaited before the other parts are on their way.
-    let last = content.end().map_ok(|end| {
-        let parts = cut([rest, vec![end]].concat(), part_bytes);
+async fn write_in_parts(
+    store: &Store,
+    key: &str,
+    content: &UploadContent,
+) -> Result<(), StoreError> {
+    let part_bytes = part_size_for(content.bytes()) as usize;
+    let mut parts = split_into_parts(content.chunks.clone(), part_bytes);
+    let remainder = parts.pop().unwrap_or_default();
+
+    // Await the checksums only after the other parts have started uploading.
+    let final_parts = content.await_trailer().map_ok(|trailer| {
+        let parts = split_into_parts([remainder, vec![trailer]].concat(), part_bytes);
         stream::iter(parts).filter(|part| std::future::ready(!part.is_empty())).map(Ok)
     });
-    let parts = stream::iter(parts).map(Ok).chain(stream::once(last).try_flatten());
-    upload(store, key, parts.map_ok(PutPayload::from_iter)).await
+    let parts = stream::iter(parts).map(Ok).chain(stream::once(final_parts).try_flatten());
+    upload_parts(store, key, parts.map_ok(PutPayload::from_iter)).await
 }
 
-/// Cuts pieces into parts of equal size (some servers insist on that) without copying. The last part is
-/// smaller and may be empty.
-fn cut(pieces: Vec<Bytes>, part_bytes: usize) -> Vec<Vec<Bytes>> {
-    let (mut parts, mut part, mut room) = (Vec::new(), Vec::new(), part_bytes);
-    for mut piece in pieces {
-        while !piece.is_empty() {
-            let slice = piece.split_to(room.min(piece.len()));
-            room -= slice.len();
+/// Regroups chunks into parts of equal size, as some servers require, without copying. The last
+/// part is smaller and may be empty.
+fn split_into_parts(chunks: Vec<Bytes>, part_bytes: usize) -> Vec<Vec<Bytes>> {
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut remaining_bytes = part_bytes;
+    for mut chunk in chunks {
+        while !chunk.is_empty() {
+            let slice = chunk.split_to(remaining_bytes.min(chunk.len()));
+            remaining_bytes -= slice.len();
             part.push(slice);
-            if room == 0 {
+            if remaining_bytes == 0 {
                 parts.push(std::mem::take(&mut part));
-                room = part_bytes;
+                remaining_bytes = part_bytes;
             }
         }
     }
@@ -270,32 +305,35 @@ fn cut(pieces: Vec<Bytes>, part_bytes: usize) -> Vec<Vec<Bytes>> {
 }
 
 /// Uploads an object in parts, a few at a time.
-pub(crate) async fn upload(
+pub(crate) async fn upload_parts(
     store: &Store,
     key: &str,
     parts: impl Stream<Item = Result<PutPayload, StoreError>>,
 ) -> Result<(), StoreError> {
-    upload_if(store, key, parts, std::future::ready(Ok(()))).await
+    upload_parts_checked(store, key, parts, std::future::ready(Ok(()))).await
 }
 
-async fn upload_if(
+async fn upload_parts_checked(
     store: &Store,
     key: &str,
     parts: impl Stream<Item = Result<PutPayload, StoreError>>,
-    check: impl Future<Output = Result<(), StoreError>>,
+    precondition: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<(), StoreError> {
-    let attempt = store.attempt("write", key);
-    let failed = |error| attempt.failed(error);
+    let context = store.error_context("write", key);
+    let to_store_error = |error| context.convert_error(error);
     let mut upload = store.put_multipart(key).await?;
-    let sent = parts.map_ok(|part| upload.put_part(part).map_err(failed));
-    let mut outcome = sent.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().await;
+
+    let part_uploads = parts.map_ok(|part| upload.put_part(part).map_err(to_store_error));
+    let mut outcome = part_uploads.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().await;
     if outcome.is_ok() {
-        outcome = check.await;
+        outcome = precondition.await;
     }
     if outcome.is_ok() {
-        outcome = upload.complete().await.map(drop).map_err(failed);
+        outcome = upload.complete().await.map(drop).map_err(to_store_error);
     }
-    // Parts that stay after a failure are invisible, and the bucket's lifecycle rules remove them.
+
+    // If aborting fails, the leftover parts are invisible, and the bucket's lifecycle rules remove
+    // them.
     if outcome.is_err()
         && let Err(error) = upload.abort().await
     {
@@ -304,45 +342,58 @@ async fn upload_if(
     outcome
 }
 
-async fn write_zstd(store: &Store, key: &str, content: &Content) -> Result<Stored, StoreError> {
+async fn write_zstd(
+    store: &Store,
+    key: &str,
+    content: &UploadContent,
+) -> Result<StoredObject, StoreError> {
     let (sender, mut receiver) = mpsc::channel(PARTS_QUEUED);
-    let input = [content.pieces.clone(), vec![content.end().await?]].concat();
-    let part_bytes = part_bytes(stored_bytes_max(content.bytes())) as usize;
+    let input = [content.chunks.clone(), vec![content.await_trailer().await?]].concat();
+    let part_bytes = part_size_for(max_compressed_bytes(content.bytes())) as usize;
     let compressor = tokio::task::spawn_blocking(move || compress(&input, part_bytes, sender));
+
     let first: Bytes = receiver.recv().await.unwrap_or_default();
-    let sent = match receiver.recv().await {
+    let upload_result = match receiver.recv().await {
         None => store.put(key, first).await,
         Some(second) => {
-            let others = stream::poll_fn(|context| receiver.poll_recv(context));
-            let parts = stream::iter([first, second]).chain(others);
-            upload(store, key, parts.map(|part| Ok(part.into()))).await
+            let later_parts = stream::poll_fn(|context| receiver.poll_recv(context));
+            let parts = stream::iter([first, second]).chain(later_parts);
+            upload_parts(store, key, parts.map(|part| Ok(part.into()))).await
         }
     };
+
     // Stops the compressor if the upload has failed.
     drop(receiver);
-    let compressed = store.attempt("write", key).joined(compressor).await?;
-    sent?;
-    compressed.map_err(|error| StoreError::host(Path::new(key), &error))
+    let compress_result = store.error_context("write", key).join_task(compressor).await?;
+    upload_result?;
+    compress_result.map_err(|error| StoreError::from_local_io(Path::new(key), &error))
 }
 
-fn compress(input: &[Bytes], part_bytes: usize, sender: mpsc::Sender<Bytes>) -> io::Result<Stored> {
+fn compress(
+    input: &[Bytes],
+    part_bytes: usize,
+    sender: mpsc::Sender<Bytes>,
+) -> io::Result<StoredObject> {
     let sink =
         PartSink { sender, part_bytes, part: BytesMut::new(), hasher: blake3::Hasher::new() };
     let mut encoder = zstd::stream::write::Encoder::new(sink, ZSTD_LEVEL)?;
-    encoder.set_pledged_src_size(Some(total(input)))?;
+    encoder.set_pledged_src_size(Some(total_len(input)))?;
     encoder.include_contentsize(true)?;
-    for piece in input {
-        for chunk in piece.chunks(ZSTD_INPUT_BYTES) {
+
+    for buffer in input {
+        for chunk in buffer.chunks(ZSTD_INPUT_BYTES) {
             encoder.write_all(chunk)?;
         }
     }
+
     let mut sink = encoder.finish()?;
     sink.flush_part()?;
     let bytes = sink.hasher.count();
-    Ok(Stored { bytes, blake3: sink.hasher.finalize().to_hex().to_string() })
+    Ok(StoredObject { bytes, blake3: sink.hasher.finalize().to_hex().to_string() })
 }
 
-/// Collects compressed bytes into parts and passes them to the upload. Waits while that is slower.
+/// Collects compressed bytes into parts and passes them to the upload, blocking when the upload
+/// falls behind.
 struct PartSink {
     sender: mpsc::Sender<Bytes>,
     part_bytes: usize,
@@ -356,20 +407,21 @@ impl PartSink {
             return Ok(());
         }
         let part = self.part.split().freeze();
-        let gone = |_| io::Error::new(ErrorKind::BrokenPipe, "the upload has failed");
-        self.sender.blocking_send(part).map_err(gone)
+        let upload_failed_error =
+            |_| io::Error::new(ErrorKind::BrokenPipe, "the upload has failed");
+        self.sender.blocking_send(part).map_err(upload_failed_error)
     }
 }
 
 impl Write for PartSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(self.part_bytes - self.part.len());
-        self.hasher.update(&bytes[..taken]);
-        self.part.extend_from_slice(&bytes[..taken]);
+        let count = bytes.len().min(self.part_bytes - self.part.len());
+        self.hasher.update(&bytes[..count]);
+        self.part.extend_from_slice(&bytes[..count]);
         if self.part.len() == self.part_bytes {
             self.flush_part()?;
         }
-        Ok(taken)
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -383,19 +435,20 @@ mod tests {
 
     #[test]
     fn parts_fit_the_limits_of_s3() {
-        assert_eq!(part_bytes(0), PART_BYTES);
-        assert_eq!(part_bytes(100 << 30), PART_BYTES);
-        for total in [200 << 30, (1 << 40) + 1, 5 << 40] {
-            assert!(part_bytes(total) * PARTS_MAX >= total);
-            assert!(part_bytes(total) <= 5 << 30);
+        assert_eq!(part_size_for(0), PART_BYTES);
+        assert_eq!(part_size_for(100 << 30), PART_BYTES);
+        for total_bytes in [200 << 30, (1 << 40) + 1, 5 << 40] {
+            assert!(part_size_for(total_bytes) * MAX_PARTS >= total_bytes);
+            assert!(part_size_for(total_bytes) <= 5 << 30);
         }
     }
 
     #[test]
-    fn compression_is_a_function_of_the_content() {
+    fn compression_is_deterministic_and_round_trips() {
         let content: Vec<u8> = (0..5_000_000u32).flat_map(|i| (i / 7).to_le_bytes()).collect();
-        let whole = vec![Bytes::from(content.clone())];
-        let cut = vec![Bytes::from(content[..32].to_vec()), Bytes::from(content[32..].to_vec())];
+        let whole_input = vec![Bytes::from(content.clone())];
+        let split_input =
+            vec![Bytes::from(content[..32].to_vec()), Bytes::from(content[32..].to_vec())];
         let run = |input: Vec<Bytes>| {
             let (sender, mut receiver) = mpsc::channel(1000);
             let stored = compress(&input, 1 << 20, sender).expect("compresses");
@@ -407,9 +460,10 @@ mod tests {
             assert_eq!(stored.blake3, blake3::hash(&bytes).to_hex().as_str());
             bytes
         };
-        let first = run(whole.clone());
-        assert_eq!(first, run(whole));
-        let back = zstd::stream::decode_all(&run(cut)[..]).expect("decompresses");
-        assert_eq!(back, content);
+
+        let first = run(whole_input.clone());
+        assert_eq!(first, run(whole_input));
+        let decompressed = zstd::stream::decode_all(&run(split_input)[..]).expect("decompresses");
+        assert_eq!(decompressed, content);
     }
 }

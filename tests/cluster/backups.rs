@@ -1,4 +1,5 @@
-//! The backups that a cluster makes by itself, and deletions that outlive their leader. `benches/backup.py` has a large store.
+//! Tests scheduled backups, and deletions that continue after a leader failure. `benches/faults/backup.py`
+//! covers large stores.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,24 +9,25 @@ use api::protocol::command::Command;
 use coordinator_core::kinds::KINDS;
 use serde_json::{Value, json};
 
-use crate::common::moto::{self, Gate, Moto};
+use crate::common::moto::{self, MockS3Server, PausableProxy};
 use crate::common::{
-    Finished, Running, ask, ask_json, assert_nowhere, command, contents_below, eventually,
-    flip_a_byte, free_ports, http, roles, run, says, scratch, small_job, start, submit, up,
-    up_with_config, wait_for_workers,
+    CommandOutput, RunningProcess, assert_no_file_contains, assert_output_contains,
+    build_cli_command, cluster_up, cluster_up_with_config, eventually, flip_a_byte, free_ports,
+    invoke_cli, invoke_cli_json, new_scratch_dir, read_files_under, roles, run, send_http_request,
+    spawn_cli, submit, wait_for_workers, write_small_job,
 };
 
-const ONLY_LAST: &str = "--keep-daily 0 --keep-weekly 0 --keep-monthly 0 --keep-last";
-/// The server accepts any signature.
-const SIGNED: &str = "authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request, \
+const KEEP_LAST_FLAGS: &str = "--keep-daily 0 --keep-weekly 0 --keep-monthly 0 --keep-last";
+/// The mock S3 server accepts any signature.
+const AUTHORIZATION_HEADER: &str = "authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request, \
                       SignedHeaders=host, Signature=00\r\n";
 
-fn line(at: &Path, words: &str) -> Finished {
-    ask_json(at, &Vec::from_iter(words.split(' ')))
+fn run_cli(cluster_path: &Path, args: &str) -> CommandOutput {
+    invoke_cli_json(cluster_path, &Vec::from_iter(args.split(' ')))
 }
 
-fn assert_says(finished: Finished, code: i32, words: &str) {
-    says(&finished.expect_code(code), words);
+fn assert_output(output: CommandOutput, code: i32, expected_text: &str) {
+    assert_output_contains(&output.expect_code(code), expected_text);
 }
 
 fn write_key(folder: &Path, digit: char) -> String {
@@ -34,21 +36,24 @@ fn write_key(folder: &Path, digit: char) -> String {
     path.display().to_string()
 }
 
-/// Bytes that no other call gives.
-fn noise(bytes: usize) -> Vec<u8> {
-    let mut all = vec![0; bytes];
-    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut all).expect("random");
-    all
+/// Returns bytes that differ on every call.
+fn random_bytes(length: usize) -> Vec<u8> {
+    let mut buffer = vec![0; length];
+    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut buffer).expect("random");
+    buffer
 }
 
 #[test]
-fn a_second_backup_writes_little_and_a_file_stays_as_long_as_its_backups() {
-    let folder = &*scratch();
-    let (key, other) = (write_key(folder, 'a'), write_key(folder, 'b'));
-    let (up, dir) = up_with_config(folder, "[coordinator]\narchive_after = \"10ms\"\n", 1);
-    let does = |words: &str| line(&dir, words).expect_code(0);
-    submit(&small_job(folder, ""), &dir, &["stop.max_steps=2"]).finish().expect_code(0);
-    for words in [
+fn backups_are_incremental_and_retain_files_until_they_expire() {
+    let folder = &*new_scratch_dir();
+    let key = write_key(folder, 'a');
+    let wrong_key = write_key(folder, 'b');
+    let (cluster, dir) =
+        cluster_up_with_config(folder, "[coordinator]\narchive_after = \"10ms\"\n", 1);
+    let run_ok = |args: &str| run_cli(&dir, args).expect_code(0);
+
+    submit(&write_small_job(folder, ""), &dir, &["stop.max_steps=2"]).finish().expect_code(0);
+    for args in [
         "register small --group best",
         "run --name planted --env WORD=planted-word true",
         "project add vision",
@@ -56,86 +61,115 @@ fn a_second_backup_writes_little_and_a_file_stays_as_long_as_its_backups() {
         "user add ann --role default=member",
         "roles on",
     ] {
-        does(words);
+        run_ok(args);
     }
-    let ann = ask(&dir, &["key", "create", "--user", "ann"]).expect_code(0).stdout;
-    let data = dir.join("store/buckets/data");
-    fs::create_dir_all(&data).expect("a bucket");
-    fs::write(data.join("large"), noise((9 << 20) + 1)).expect("written");
-    fs::write(data.join("planted ü%20.csv"), "planted-row").expect("written");
-    fs::write(data.join("empty"), "").expect("written");
+    let ann_key = invoke_cli(&dir, &["key", "create", "--user", "ann"]).expect_code(0).stdout;
 
-    let place = folder.canonicalize().expect("a folder").join("nightly");
-    let (name, set) = (place.display(), "backup-schedule set");
-    assert_says(line(&dir, &format!("{set} {name} --key-file {name}")), 2, "openssl rand");
-    assert_says(
-        line(&dir, &format!("{set} {} --key-file {key}", folder.display())),
+    let bucket_dir = dir.join("store/buckets/data");
+    fs::create_dir_all(&bucket_dir).expect("a bucket");
+    fs::write(bucket_dir.join("large"), random_bytes((9 << 20) + 1)).expect("written");
+    fs::write(bucket_dir.join("planted ü%20.csv"), "planted-row").expect("written");
+    fs::write(bucket_dir.join("empty"), "").expect("written");
+
+    let backup_dir = folder.canonicalize().expect("a folder").join("nightly");
+    let backup_path = backup_dir.display();
+    let set_command = "backup-schedule set";
+    assert_output(
+        run_cli(&dir, &format!("{set_command} {backup_path} --key-file {backup_path}")),
+        2,
+        "openssl rand",
+    );
+    assert_output(
+        run_cli(&dir, &format!("{set_command} {} --key-file {key}", folder.display())),
         5,
         "other files",
     );
-    does(&format!("{set} {name} --key-file {key} {ONLY_LAST} 2"));
-    let before = contents_below(&place);
-    let second = does("backup-schedule run").last_json();
-    let mut new = contents_below(&place);
-    new.retain(|path, content| before.get(path) != Some(&*content));
-    let written = new.values().map(Vec::len).sum::<usize>();
-    assert!(written * 100 <= 9 << 20 && second["written"] == written, "{written}: {second}");
-    assert_nowhere(&place, "planted");
-    assert_says(line(&dir, "roles show"), 0, &name.to_string());
-    let as_ann = |words: &[&str]| run(command(&dir, words).env("COHORT_KEY", ann.trim()));
-    assert!(!as_ann(&["backup-schedule", "list"]).expect_code(0).stdout.contains("nightly"));
-    assert_ne!(as_ann(&["backup-schedule", "run"]).code, 0);
 
-    // A damaged piece is named. Once it is gone, the next backup writes it again.
-    let restore = |more: &str| line(&dir, &format!("restore {name}{more}"));
-    let check = format!(" --key-file {key} --check");
-    let piece = before.iter().find(|(_, content)| content.len() > 4 << 20).expect("a piece").0;
-    flip_a_byte(piece);
-    assert_says(restore(&check), 9, &piece.file_name().expect("a name").to_string_lossy());
-    fs::remove_file(piece).expect("removed");
-    let refused = restore(&check);
-    assert!(!refused.stderr.contains("WARN"), "{}", refused.stderr);
-    assert_says(refused, 9, "is missing");
-    does("backup-schedule run");
-    restore(&check).expect_code(0);
-    assert_says(restore(" --check"), 2, "--key-file");
-    assert_says(
-        restore(&format!(" --key-file {other} --check")),
+    run_ok(&format!("{set_command} {backup_path} --key-file {key} {KEEP_LAST_FLAGS} 2"));
+    let first_backup_files = read_files_under(&backup_dir);
+    let second_backup = run_ok("backup-schedule run").last_json();
+    let mut changed_files = read_files_under(&backup_dir);
+    changed_files.retain(|path, content| first_backup_files.get(path) != Some(&*content));
+    let bytes_written = changed_files.values().map(Vec::len).sum::<usize>();
+    assert!(
+        bytes_written * 100 <= 9 << 20 && second_backup["written"] == bytes_written,
+        "{bytes_written}: {second_backup}"
+    );
+    assert_no_file_contains(&backup_dir, "planted");
+
+    assert_output(run_cli(&dir, "roles show"), 0, &backup_path.to_string());
+    let run_as_ann =
+        |args: &[&str]| run(build_cli_command(&dir, args).env("COHORT_KEY", ann_key.trim()));
+    assert!(!run_as_ann(&["backup-schedule", "list"]).expect_code(0).stdout.contains("nightly"));
+    assert_ne!(run_as_ann(&["backup-schedule", "run"]).code, 0);
+
+    // The check names a damaged chunk. Once that chunk is deleted, the next backup rewrites it.
+    let run_restore =
+        |extra_args: &str| run_cli(&dir, &format!("restore {backup_path}{extra_args}"));
+    let check_args = format!(" --key-file {key} --check");
+    let chunk_path =
+        first_backup_files.iter().find(|(_, content)| content.len() > 4 << 20).expect("a piece").0;
+    flip_a_byte(chunk_path);
+    assert_output(
+        run_restore(&check_args),
+        9,
+        &chunk_path.file_name().expect("a name").to_string_lossy(),
+    );
+    fs::remove_file(chunk_path).expect("removed");
+    let rejection = run_restore(&check_args);
+    assert!(!rejection.stderr.contains("WARN"), "{}", rejection.stderr);
+    assert_output(rejection, 9, "is missing");
+
+    run_ok("backup-schedule run");
+    run_restore(&check_args).expect_code(0);
+    assert_output(run_restore(" --check"), 2, "--key-file");
+    assert_output(
+        run_restore(&format!(" --key-file {wrong_key} --check")),
         2,
         "with which their schedule was set",
     );
 
-    // A file stays as long as a backup that has it.
-    let kept = contents_below(&data);
-    let size = || contents_below(&place).values().map(Vec::len).sum::<usize>() >> 20;
-    fs::remove_file(data.join("large")).expect("removed");
-    does("backup-schedule run");
-    let listed = restore(&format!(" --key-file {key} --list")).expect_code(0);
-    assert_eq!((listed.stdout.lines().count(), &listed.last_json()["number"]), (2, &4.into()));
-    assert_says(restore(&format!("{check} --number 2")), 3, "has no backup 2");
-    up.stop();
+    // A deleted file is retained as long as any backup contains it.
+    let original_files = read_files_under(&bucket_dir);
+    let backup_size_mib =
+        || read_files_under(&backup_dir).values().map(Vec::len).sum::<usize>() >> 20;
+    fs::remove_file(bucket_dir.join("large")).expect("removed");
+    run_ok("backup-schedule run");
+    let listing = run_restore(&format!(" --key-file {key} --list")).expect_code(0);
+    assert_eq!((listing.stdout.lines().count(), &listing.last_json()["number"]), (2, &4.into()));
+    assert_output(run_restore(&format!("{check_args} --number 2")), 3, "has no backup 2");
+
+    cluster.stop();
     fs::rename(&dir, folder.join("former")).expect("moved");
-    assert_says(restore(&format!(" --key-file {key} --number 3")), 0, "schedules are now stopped");
-    assert!(contents_below(&data) == kept);
+    assert_output(
+        run_restore(&format!(" --key-file {key} --number 3")),
+        0,
+        "schedules are now stopped",
+    );
+    assert!(read_files_under(&bucket_dir) == original_files);
+
     fs::copy(folder.join("former/token"), dir.join("token")).expect("copied");
-    let (_up, _) = up_with_config(folder, "", 1);
-    as_ann(&["job", "small"]).expect_code(0);
-    assert_eq!(does("get backup-schedule nightly").last_json()["desired"], "stopped");
-    assert!(size() >= 9);
-    assert_eq!(does("backup-schedule run").last_json()["number"], 5);
-    fs::remove_file(data.join("large")).expect("removed");
-    does("backup-schedule run");
-    does("backup-schedule run");
-    assert!(size() < 4, "{}", size());
+    let (_cluster, _) = cluster_up_with_config(folder, "", 1);
+    run_as_ann(&["job", "small"]).expect_code(0);
+    assert_eq!(run_ok("get backup-schedule nightly").last_json()["desired"], "stopped");
+    assert!(backup_size_mib() >= 9);
+    assert_eq!(run_ok("backup-schedule run").last_json()["number"], 5);
+
+    fs::remove_file(bucket_dir.join("large")).expect("removed");
+    run_ok("backup-schedule run");
+    run_ok("backup-schedule run");
+    assert!(backup_size_mib() < 4, "{}", backup_size_mib());
 }
 
 #[test]
 fn a_restore_equals_the_original_in_every_kind_of_record() {
-    let (folder, ports) = (&*scratch(), free_ports(1));
-    let (key, source) = (write_key(folder, 'a'), folder.join("source"));
+    let folder = &*new_scratch_dir();
+    let ports = free_ports(1);
+    let key = write_key(folder, 'a');
+    let source = folder.join("source");
     fs::create_dir(&source).expect("a folder");
     fs::create_dir_all(folder.join("store/buckets/data")).expect("a bucket");
-    small_job(&source, "");
+    write_small_job(&source, "");
     let pipeline = "name = 'asks'\n[steps.first]\ncallback = '?'\n[steps.second]\ncallback = '?'\nafter = 'first'";
     for (file, text) in [
         ("source/pipeline.toml", pipeline),
@@ -144,16 +178,18 @@ fn a_restore_equals_the_original_in_every_kind_of_record() {
     ] {
         fs::write(folder.join(file), text).expect("written");
     }
-    roles::make_certificates(folder);
+
+    roles::create_certificates(folder);
     let listen = "[http]\nlisten = \"127.0.0.1:0\"\n";
-    let at = &roles::write_config(folder, "c1", 1, ("127.0.0.1", &ports), listen);
-    let text = fs::read_to_string(at).expect("written");
+    let cluster_path = &roles::write_config(folder, "c1", 1, ("127.0.0.1", &ports), listen);
+    let text = fs::read_to_string(cluster_path).expect("written");
     let text = text.replace("[coordinator]", "[coordinator]\narchive_after = \"10ms\"");
-    fs::write(at, text).expect("written");
-    let coordinator = roles::start_coordinator(at);
+    fs::write(cluster_path, text).expect("written");
+    let coordinator = roles::start_coordinator(cluster_path);
     let mut worker = Some(roles::start_worker(folder, "w1", 2, &ports));
-    wait_for_workers(at, 1);
-    let (runtime, client) = client_of(at);
+    wait_for_workers(cluster_path, 1);
+
+    let (runtime, client) = connect_client(cluster_path);
     for step in include_str!("every_kind.txt").lines().filter(|it| !it.starts_with('#')) {
         if step == "---" {
             worker.take().expect("one such line").stop();
@@ -161,330 +197,402 @@ fn a_restore_equals_the_original_in_every_kind_of_record() {
             let request: Command = serde_json::from_str(step).expect(step);
             runtime.block_on(client.execute::<Value>(&request)).expect(step);
         } else {
-            run(command(at, &Vec::from_iter(step.split(' '))).current_dir(&source)).expect_code(0);
+            run(build_cli_command(cluster_path, &Vec::from_iter(step.split(' ')))
+                .current_dir(&source))
+            .expect_code(0);
         }
     }
-    let of_kind = |kind: &'static str| {
-        let mut all: Vec<Value> = runtime.block_on(client.records(kind, Vec::new())).expect(kind);
-        for record in &mut all {
-            // A restore moves this clock on, and stops the schedule in the middle of its backup.
+
+    let list_records = |kind: &'static str| {
+        let mut kind_records: Vec<Value> =
+            runtime.block_on(client.records(kind, Vec::new())).expect(kind);
+        for record in &mut kind_records {
+            // Ignore what a restore changes: it advances this timestamp, and stops the schedule in
+            // the middle of its backup.
             record.pointer_mut("/status/accounted_ms").map(Value::take);
             if kind == "backup-schedule" {
                 *record = record["spec"].take();
             }
         }
-        all
+        kind_records
     };
-    let records = || BTreeMap::from_iter(KINDS.iter().map(|it| (it.name(), of_kind(it.name()))));
-    eventually("a page of trials", || of_kind("tuning-page").pop());
+    let records_by_kind =
+        || BTreeMap::from_iter(KINDS.iter().map(|it| (it.name(), list_records(it.name()))));
+
+    eventually("a page of trials", || list_records("tuning-page").pop());
     let expected = eventually("a backup during which nothing changes", || {
-        let before = records();
-        line(at, "backup-schedule run").expect_code(0);
-        Some(records()).filter(|after| *after == before)
+        let records_before = records_by_kind();
+        run_cli(cluster_path, "backup-schedule run").expect_code(0);
+        Some(records_by_kind()).filter(|records_after| *records_after == records_before)
     });
-    for (kind, all) in &expected {
-        assert!(!all.is_empty(), "every_kind.txt must create a record of the kind `{kind}`");
+    for (kind, kind_records) in &expected {
+        assert!(
+            !kind_records.is_empty(),
+            "every_kind.txt must create a record of the kind `{kind}`"
+        );
     }
 
     coordinator.stop();
-    for lost in ["c1", "store"] {
-        fs::remove_dir_all(folder.join(lost)).expect("removed");
+    for state_dir in ["c1", "store"] {
+        fs::remove_dir_all(folder.join(state_dir)).expect("removed");
     }
-    line(at, &format!("restore {}/nightly --key-file {key}", folder.display())).expect_code(0);
-    let _coordinator = roles::start_coordinator(at);
-    wait_for_workers(at, 0);
-    for (kind, restored) in records() {
-        assert_eq!(restored, expected[kind], "{kind}");
+    run_cli(cluster_path, &format!("restore {}/nightly --key-file {key}", folder.display()))
+        .expect_code(0);
+    let _coordinator = roles::start_coordinator(cluster_path);
+    wait_for_workers(cluster_path, 0);
+    for (kind, restored_records) in records_by_kind() {
+        assert_eq!(restored_records, expected[kind], "{kind}");
     }
 }
 
-/// A cluster with the files of the command `saves`, and one backup. Returns it, its folder, and how `restore` begins.
-fn with_a_backup(folder: &Path, keep_last: u32) -> (Running, PathBuf, String) {
-    let (dir, key) = (folder.join("cluster"), write_key(folder, 'a'));
-    let cluster = up(&dir, &[]);
-    line(&dir, "run --name saves echo saved").expect_code(0);
-    let place = format!("{}/nightly --key-file {key}", folder.display());
-    line(&dir, &format!("backup-schedule set {place} {ONLY_LAST} {keep_last}")).expect_code(0);
-    (cluster, dir, format!("restore {place}"))
+/// Starts a cluster, runs a command named `saves` and takes one backup. Returns the cluster, its
+/// folder and the base `restore` command line.
+fn start_with_backup(folder: &Path, keep_last: u32) -> (RunningProcess, PathBuf, String) {
+    let dir = folder.join("cluster");
+    let key = write_key(folder, 'a');
+    let cluster = cluster_up(&dir, &[]);
+    run_cli(&dir, "run --name saves echo saved").expect_code(0);
+    let location_args = format!("{}/nightly --key-file {key}", folder.display());
+    run_cli(&dir, &format!("backup-schedule set {location_args} {KEEP_LAST_FLAGS} {keep_last}"))
+        .expect_code(0);
+    (cluster, dir, format!("restore {location_args}"))
 }
 
-/// The numbers of the backups that `restore` lists as whole.
-fn whole(dir: &Path, restore: &str) -> Vec<u64> {
-    let listed = line(dir, &format!("{restore} --list")).expect_code(0).stdout;
-    let all = listed.lines().map(|it| serde_json::from_str::<Value>(it).expect("JSON"));
-    all.filter(|it| it["is_whole"] == true).filter_map(|it| it["number"].as_u64()).collect()
+/// Returns the numbers of the backups that `restore --list` reports as complete.
+fn list_complete_backups(dir: &Path, restore_command: &str) -> Vec<u64> {
+    let listing = run_cli(dir, &format!("{restore_command} --list")).expect_code(0).stdout;
+    let backups = listing.lines().map(|it| serde_json::from_str::<Value>(it).expect("JSON"));
+    backups.filter(|it| it["is_whole"] == true).filter_map(|it| it["number"].as_u64()).collect()
 }
 
 #[test]
-fn a_change_keeps_the_other_options_and_announces_what_it_deletes() {
-    let folder = &*scratch();
-    let (_up, dir, restore) = with_a_backup(folder, 9);
-    let does = |words: &str| line(&dir, &format!("backup-schedule {words}")).expect_code(0);
-    let mut spec = does("show nightly").last_json()["spec"].take();
-    assert_eq!(does("set --every 24h").last_json()["next_deletes"], json!([]));
-    let changed = does("set --keep-last 3");
-    assert_eq!(changed.last_json()["next_deletes"], json!([1]));
-    assert_says(changed, 0, "backup 1 of 20");
-    let now = does("show nightly").last_json()["spec"].take();
-    assert!(now["every"].is_string(), "{now}");
-    (spec["cron"], spec["every"]) = (Value::Null, now["every"].clone());
+fn changing_a_schedule_keeps_other_options_and_announces_deletions() {
+    let folder = &*new_scratch_dir();
+    let (_cluster, dir, restore_command) = start_with_backup(folder, 9);
+    let run_ok = |args: &str| run_cli(&dir, &format!("backup-schedule {args}")).expect_code(0);
+    let mut spec = run_ok("show nightly").last_json()["spec"].take();
+    assert_eq!(run_ok("set --every 24h").last_json()["next_deletes"], json!([]));
+    let change_output = run_ok("set --keep-last 3");
+    assert_eq!(change_output.last_json()["next_deletes"], json!([1]));
+    assert_output(change_output, 0, "backup 1 of 20");
+
+    let updated_spec = run_ok("show nightly").last_json()["spec"].take();
+    assert!(updated_spec["every"].is_string(), "{updated_spec}");
+    (spec["cron"], spec["every"]) = (Value::Null, updated_spec["every"].clone());
     spec["keep"]["last"] = 3.into();
-    assert_eq!(now, spec);
+    assert_eq!(updated_spec, spec);
 
-    // Nor does a new schedule delete at once what it finds in its place.
-    does("delete nightly");
-    assert_says(line(&dir, "backup-schedule set --keep-last 1"), 2, "give its place");
-    let again = does(&format!("{} {ONLY_LAST} 2", restore.replacen("restore", "set", 1)));
-    assert_eq!(again.last_json()["next_deletes"], json!([1, 2, 3]));
-    assert_eq!(whole(&dir, &restore), [1, 2, 3, 4]);
-    does("run");
-    assert_says(line(&dir, "backup-schedule set --without-store"), 5, "would replace");
-    assert_eq!(whole(&dir, &restore), [4, 5]);
+    // A new schedule does not immediately delete existing backups at its destination either.
+    run_ok("delete nightly");
+    assert_output(run_cli(&dir, "backup-schedule set --keep-last 1"), 2, "give its place");
+    let recreate_output =
+        run_ok(&format!("{} {KEEP_LAST_FLAGS} 2", restore_command.replacen("restore", "set", 1)));
+    assert_eq!(recreate_output.last_json()["next_deletes"], json!([1, 2, 3]));
+    assert_eq!(list_complete_backups(&dir, &restore_command), [1, 2, 3, 4]);
+    run_ok("run");
+    assert_output(run_cli(&dir, "backup-schedule set --without-store"), 5, "would replace");
+    assert_eq!(list_complete_backups(&dir, &restore_command), [4, 5]);
 }
 
 #[test]
-fn backups_of_an_emptied_store_replace_none_and_are_not_restored() {
-    let folder = &*scratch();
-    let (first, dir, restore) = with_a_backup(folder, 1);
+fn backups_of_an_emptied_store_evict_no_others_and_restore_skips_them() {
+    let folder = &*new_scratch_dir();
+    let (first_cluster, dir, restore_command) = start_with_backup(folder, 1);
     fs::remove_dir_all(dir.join("store/jobs/saves")).expect("removed");
-    assert_says(line(&dir, "backup-schedule run"), 5, "the files of `saves`");
-    line(&dir, "delete saves").expect_code(0);
-    line(&dir, "backup-schedule run").expect_code(0);
-    // A leader marks the empty store as its own.
-    first.stop();
-    fs::remove_dir_all(dir.join("store")).expect("removed");
-    let second = up(&dir, &[]);
-    eventually("the mark", || contents_below(&dir.join("store/clusters")).pop_first());
-    assert_says(line(&dir, "backup-schedule run"), 5, "it was emptied");
-    assert_eq!(whole(&dir, &restore), [3]);
-    assert_says(line(&dir, &format!("{restore} --check")), 9, "it was emptied");
-    let asked = line(&folder.join("asked"), &format!("{restore} --number 4")).expect_code(0);
-    assert_eq!(asked.last_json()["is_whole"], false);
+    assert_output(run_cli(&dir, "backup-schedule run"), 5, "the files of `saves`");
+    run_cli(&dir, "delete saves").expect_code(0);
+    run_cli(&dir, "backup-schedule run").expect_code(0);
 
-    second.stop();
+    // The next leader writes its ownership marker into the empty store.
+    first_cluster.stop();
+    fs::remove_dir_all(dir.join("store")).expect("removed");
+    let second_cluster = cluster_up(&dir, &[]);
+    eventually("the mark", || read_files_under(&dir.join("store/clusters")).pop_first());
+    assert_output(run_cli(&dir, "backup-schedule run"), 5, "it was emptied");
+    assert_eq!(list_complete_backups(&dir, &restore_command), [3]);
+    assert_output(run_cli(&dir, &format!("{restore_command} --check")), 9, "it was emptied");
+    let explicit_restore =
+        run_cli(&folder.join("asked"), &format!("{restore_command} --number 4")).expect_code(0);
+    assert_eq!(explicit_restore.last_json()["is_whole"], false);
+
+    second_cluster.stop();
     fs::remove_dir_all(dir.join("raft")).expect("removed");
-    let told = line(&dir, &restore).expect_code(0).last_json();
+    let restore_report = run_cli(&dir, &restore_command).expect_code(0).last_json();
     assert_eq!(
-        [&told["number"], &told["skipped"], &told["has_token"]],
+        [&restore_report["number"], &restore_report["skipped"], &restore_report["has_token"]],
         [&json!(3), &json!([4]), &json!(true)]
     );
-    let _third = up(&dir, &[]);
-    line(&dir, "backup-schedule run").expect_code(0);
+    let _third_cluster = cluster_up(&dir, &[]);
+    run_cli(&dir, "backup-schedule run").expect_code(0);
 }
 
 #[test]
-fn a_damaged_backup_blocks_no_other_and_keeps_its_pieces() {
-    let folder = &*scratch();
-    let (_up, dir, restore) = with_a_backup(folder, 2);
-    let again = || line(&dir, "backup-schedule run").expect_code(0);
-    let check = |number: u64| line(&dir, &format!("{restore} --check --number {number}"));
-    again();
-    let head = folder.join("nightly/backups/0000000002");
-    let intact = fs::read(&head).expect("read");
-    flip_a_byte(&head);
-    assert_says(line(&dir, &format!("{restore} --list")), 0, "\"damage\":");
-    assert_says(check(2), 9, "backups/0000000002");
-    let other = line(&folder.join("other"), &restore).expect_code(0).last_json();
-    assert_eq!((&other["number"], &other["skipped"]), (&json!(1), &json!([2])));
-    assert_says(again(), 0, "delete `backups/0000000002`");
+fn a_damaged_backup_keeps_its_chunks_and_does_not_block_others() {
+    let folder = &*new_scratch_dir();
+    let (_cluster, dir, restore_command) = start_with_backup(folder, 2);
+    let run_backup = || run_cli(&dir, "backup-schedule run").expect_code(0);
+    let check_backup =
+        |number: u64| run_cli(&dir, &format!("{restore_command} --check --number {number}"));
+    run_backup();
+
+    let header_file = folder.join("nightly/backups/0000000002");
+    let original_bytes = fs::read(&header_file).expect("read");
+    flip_a_byte(&header_file);
+    assert_output(run_cli(&dir, &format!("{restore_command} --list")), 0, "\"damage\":");
+    assert_output(check_backup(2), 9, "backups/0000000002");
+    let restore_report =
+        run_cli(&folder.join("other"), &restore_command).expect_code(0).last_json();
+    assert_eq!((&restore_report["number"], &restore_report["skipped"]), (&json!(1), &json!([2])));
+
+    assert_output(run_backup(), 0, "delete `backups/0000000002`");
     fs::write(folder.join("nightly/backups/3"), "a stray file").expect("written");
-    again();
-    assert_eq!(whole(&dir, &restore), [3, 4]);
-    assert!(line(&dir, "doctor").stdout.contains("backup 2 cannot be read"));
-    fs::write(&head, intact).expect("repaired");
-    check(2).expect_code(0);
+    run_backup();
+    assert_eq!(list_complete_backups(&dir, &restore_command), [3, 4]);
+    assert!(run_cli(&dir, "doctor").stdout.contains("backup 2 cannot be read"));
 
-    // One without its index counts for no rule.
+    fs::write(&header_file, original_bytes).expect("repaired");
+    check_backup(2).expect_code(0);
+
+    // A backup without its index does not count toward any retention rule.
     fs::remove_dir_all(folder.join("nightly/data/4")).expect("removed");
-    assert_says(again(), 0, "backup 4 cannot be read");
-    check(3).expect_code(0);
-    check(5).expect_code(0);
+    assert_output(run_backup(), 0, "backup 4 cannot be read");
+    check_backup(3).expect_code(0);
+    check_backup(5).expect_code(0);
 }
 
 #[test]
-fn a_restore_with_another_token_is_told_at_each_step() {
-    const TOLD: &str = "does not open the signing keys";
-    let folder = &*scratch();
-    let (_up, dir, restore) = with_a_backup(folder, 1);
-    let listed = line(&dir, &format!("{restore} --list")).expect_code(0).last_json();
-    assert_eq!(listed["token_file"], json!(dir.join("token")));
-    let other = folder.join("other");
-    let restored = ask(&other, &Vec::from_iter(restore.split(' ')));
-    assert!(restored.stdout.contains(&format!("`cluster up --dir {}`", other.display())));
-    assert_says(restored, 0, listed["token_id"].as_str().expect("an id"));
-    let wrong = up(&other, &[]);
-    assert_says(line(&other, "doctor"), 1, TOLD);
-    wrong.signal(nix::sys::signal::Signal::SIGTERM);
-    assert!(wrong.finish().stderr.contains(TOLD));
-    fs::copy(dir.join("token"), other.join("token")).expect("copied");
-    let _right = up(&other, &[]);
-    assert!(!line(&other, "doctor").stdout.contains(TOLD));
+fn restoring_with_the_wrong_token_warns_at_each_step() {
+    const TOKEN_WARNING: &str = "does not open the signing keys";
+    let folder = &*new_scratch_dir();
+    let (_cluster, dir, restore_command) = start_with_backup(folder, 1);
+    let listing = run_cli(&dir, &format!("{restore_command} --list")).expect_code(0).last_json();
+    assert_eq!(listing["token_file"], json!(dir.join("token")));
+
+    let restore_dir = folder.join("other");
+    let restore_output = invoke_cli(&restore_dir, &Vec::from_iter(restore_command.split(' ')));
+    assert!(
+        restore_output.stdout.contains(&format!("`cluster up --dir {}`", restore_dir.display()))
+    );
+    assert_output(restore_output, 0, listing["token_id"].as_str().expect("an id"));
+
+    let wrong_token_cluster = cluster_up(&restore_dir, &[]);
+    assert_output(run_cli(&restore_dir, "doctor"), 1, TOKEN_WARNING);
+    wrong_token_cluster.signal(nix::sys::signal::Signal::SIGTERM);
+    assert!(wrong_token_cluster.finish().stderr.contains(TOKEN_WARNING));
+
+    fs::copy(dir.join("token"), restore_dir.join("token")).expect("copied");
+    let _correct_token_cluster = cluster_up(&restore_dir, &[]);
+    assert!(!run_cli(&restore_dir, "doctor").stdout.contains(TOKEN_WARNING));
 }
 
 #[test]
-fn backups_of_a_running_job_come_by_themselves_and_a_failure_is_seen() {
-    let folder = &*scratch();
-    let (key, port) = (write_key(folder, 'a'), free_ports(1)[0]);
+fn scheduled_backups_cover_a_running_job_and_report_failures() {
+    let folder = &*new_scratch_dir();
+    let key = write_key(folder, 'a');
+    let port = free_ports(1)[0];
     let address = format!("127.0.0.1:{port}");
     let encryption = format!("[store.encryption]\nkey_file = \"{}\"\n", write_key(folder, 'b'));
-    let (config, dir) = (folder.join("cluster.toml"), folder.join("cluster"));
+    let config = folder.join("cluster.toml");
+    let dir = folder.join("cluster");
     fs::write(&config, format!("{encryption}[http]\nlisten = \"{address}\"\n")).expect("written");
     let config = config.display();
-    let up = |dir: &Path| {
-        let mut up = start(dir, &["--config", &config.to_string(), "up", "--slots", "1"]);
-        up.wait_for("up", |event| event["event"] == "up");
-        up
+    let start_cluster = |dir: &Path| {
+        let mut cluster = spawn_cli(dir, &["--config", &config.to_string(), "up", "--slots", "1"]);
+        cluster.wait_for("up", |event| event["event"] == "up");
+        cluster
     };
-    let mut first = up(&dir);
-    let sets = ["stop.max_steps=100000000", "checkpoint.every_steps=500"];
-    let mut following = submit(&small_job(folder, ""), &dir, &sets);
-    following.wait_for_checkpoint(500);
-    let place = folder.join("nightly");
-    let set = format!("backup-schedule set {} --key-file {key}", place.display());
-    line(&dir, &format!("{set} --every 1s --detach")).expect_code(0);
-    eventually("two backups", || place.join("backups/0000000002").exists().then_some(()));
-    line(&dir, "backup-schedule set --cron @yearly").expect_code(0);
-    let metrics = || http(&address, "GET /metrics", "", b"").1;
+
+    let mut first_cluster = start_cluster(&dir);
+    let overrides = ["stop.max_steps=100000000", "checkpoint.every_steps=500"];
+    let mut job_follower = submit(&write_small_job(folder, ""), &dir, &overrides);
+    job_follower.wait_for_checkpoint(500);
+
+    let backup_dir = folder.join("nightly");
+    let set_command = format!("backup-schedule set {} --key-file {key}", backup_dir.display());
+    run_cli(&dir, &format!("{set_command} --every 1s --detach")).expect_code(0);
+    eventually("two backups", || backup_dir.join("backups/0000000002").exists().then_some(()));
+    run_cli(&dir, "backup-schedule set --cron @yearly").expect_code(0);
+    let metrics = || send_http_request(&address, "GET /metrics", "", b"").1;
     assert!(metrics().contains("cohort_backup_failed{schedule=\"nightly\"} 0"), "{}", metrics());
 
-    // As if its disk were not mounted.
-    let moved = folder.join("moved");
-    fs::rename(&place, &moved).expect("moved");
-    assert_says(line(&dir, "backup-schedule run"), 5, "must be mounted");
-    assert_says(line(&dir, "doctor"), 1, "`nightly` has failed");
+    // Simulate an unmounted backup disk.
+    let moved_backup_dir = folder.join("moved");
+    fs::rename(&backup_dir, &moved_backup_dir).expect("moved");
+    assert_output(run_cli(&dir, "backup-schedule run"), 5, "must be mounted");
+    assert_output(run_cli(&dir, "doctor"), 1, "`nightly` has failed");
     assert!(metrics().contains("cohort_backup_failed{schedule=\"nightly\"} 1"), "{}", metrics());
-    first.kill_all();
+    first_cluster.kill_all();
 
-    let other = folder.join("other");
-    let restore = format!("--config {config} restore {} --key-file {key}", moved.display());
-    line(&other, &restore).expect_code(0);
-    fs::copy(dir.join("token"), other.join("token")).expect("copied");
-    let _second = up(&other);
-    let step = start(&other, &["follow", "small"]).wait_for_step(1);
+    let restore_dir = folder.join("other");
+    let restore_command =
+        format!("--config {config} restore {} --key-file {key}", moved_backup_dir.display());
+    run_cli(&restore_dir, &restore_command).expect_code(0);
+    fs::copy(dir.join("token"), restore_dir.join("token")).expect("copied");
+    let _second_cluster = start_cluster(&restore_dir);
+    let step = spawn_cli(&restore_dir, &["follow", "small"]).wait_for_step(1);
     assert!(step["step"].as_u64() > Some(500), "{step}");
 }
 
-/// Three coordinators with this store, which reach S3 through `gate`.
-fn coordinators(folder: &Path, gate: &Gate, store: Option<&str>) -> ([PathBuf; 3], [Running; 3]) {
-    roles::make_certificates(folder);
-    let (ports, endpoint) = (free_ports(3), &gate.address);
-    let more = format!(
+/// Starts three coordinators that use `store` and reach S3 through the pausable proxy `gate`.
+fn start_coordinators(
+    folder: &Path,
+    gate: &PausableProxy,
+    store: Option<&str>,
+) -> ([PathBuf; 3], [RunningProcess; 3]) {
+    roles::create_certificates(folder);
+    let ports = free_ports(3);
+    let endpoint = &gate.address;
+    let extra_config = format!(
         "[http]\nlisten = \"127.0.0.1:0\"\n[store.s3]\nendpoint = \"http://{endpoint}\"\n\
          access_key_id = \"test\"\nsecret_access_key = \"test-secret\"\nallow_http = true\n"
     );
     let configs = [1, 2, 3].map(|node| {
-        let path =
-            roles::write_config(folder, &format!("c{node}"), node, ("127.0.0.1", &ports), &more);
-        let (text, own) = (
-            fs::read_to_string(&path).expect("written"),
-            format!("file://{}/store", folder.display()),
+        let path = roles::write_config(
+            folder,
+            &format!("c{node}"),
+            node,
+            ("127.0.0.1", &ports),
+            &extra_config,
         );
-        fs::write(&path, text.replace(&own, store.unwrap_or(&own))).expect("written");
+        let text = fs::read_to_string(&path).expect("written");
+        let default_store = format!("file://{}/store", folder.display());
+        fs::write(&path, text.replace(&default_store, store.unwrap_or(&default_store)))
+            .expect("written");
         path
     });
-    let running = configs.each_ref().map(|config| roles::start_coordinator(config));
+
+    let nodes = configs.each_ref().map(|config| roles::start_coordinator(config));
     wait_for_workers(&configs[0], 0);
-    (configs, running)
+    (configs, nodes)
 }
 
-fn kill_leader(at: &Path, running: &mut [Running]) {
-    let leader = eventually("a leader", || line(at, "status").last_json()["leader"].as_u64());
-    running[leader as usize - 1].kill();
+fn kill_leader(cluster_path: &Path, nodes: &mut [RunningProcess]) {
+    let leader =
+        eventually("a leader", || run_cli(cluster_path, "status").last_json()["leader"].as_u64());
+    nodes[leader as usize - 1].kill();
 }
 
 #[test]
 fn a_new_leader_finishes_a_backup_to_s3() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("backups");
-    let (folder, gate) = (&*scratch(), Gate::before(&server.address));
-    let (key, ([at, ..], mut running)) =
-        (write_key(folder, 'a'), coordinators(folder, &gate, None));
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("backups");
+    let folder = &*new_scratch_dir();
+    let gate = PausableProxy::start(&server.address);
+    let key = write_key(folder, 'a');
+    let ([cluster_path, ..], mut nodes) = start_coordinators(folder, &gate, None);
     fs::create_dir_all(folder.join("store/buckets/data")).expect("a bucket");
-    fs::write(folder.join("store/buckets/data/rows"), noise(5 << 20)).expect("written");
-    gate.hold(true);
-    let set = format!("backup-schedule set s3://backups/nightly --key-file {key}");
-    let waiting = start(&at, &Vec::from_iter(set.split(' ')));
-    let is_making =
-        || line(&at, "backup-schedule list").stdout.contains("\"running\":[").then_some(());
-    eventually("the backup", is_making);
-    kill_leader(&at, &mut running);
-    gate.hold(false);
-    assert_eq!(waiting.finish().expect_code(0).last_json()["number"], 1);
-    let second = line(&at, "backup-schedule run").expect_code(0).last_json();
-    assert!(second["written"].as_u64() < Some(50_000), "{second}");
-    let checked = line(&at, &format!("restore s3://backups/nightly --key-file {key} --check"));
-    assert!(checked.expect_code(0).last_json()["bytes"].as_u64() > Some(5 << 20));
+    fs::write(folder.join("store/buckets/data/rows"), random_bytes(5 << 20)).expect("written");
+
+    gate.set_paused(true);
+    let set_command = format!("backup-schedule set s3://backups/nightly --key-file {key}");
+    let pending_backup = spawn_cli(&cluster_path, &Vec::from_iter(set_command.split(' ')));
+    let backup_in_progress = || {
+        run_cli(&cluster_path, "backup-schedule list")
+            .stdout
+            .contains("\"running\":[")
+            .then_some(())
+    };
+    eventually("the backup", backup_in_progress);
+
+    kill_leader(&cluster_path, &mut nodes);
+    gate.set_paused(false);
+    assert_eq!(pending_backup.finish().expect_code(0).last_json()["number"], 1);
+
+    let second_backup = run_cli(&cluster_path, "backup-schedule run").expect_code(0).last_json();
+    assert!(second_backup["written"].as_u64() < Some(50_000), "{second_backup}");
+    let check_output =
+        run_cli(&cluster_path, &format!("restore s3://backups/nightly --key-file {key} --check"));
+    assert!(check_output.expect_code(0).last_json()["bytes"].as_u64() > Some(5 << 20));
 }
 
 #[test]
 fn a_new_leader_finishes_a_deletion() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("store");
-    let (folder, gate) = (&*scratch(), Gate::before(&server.address));
-    let ([at, ..], mut running) = coordinators(folder, &gate, Some("s3://store/prefix"));
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("store");
+    let folder = &*new_scratch_dir();
+    let gate = PausableProxy::start(&server.address);
+    let ([cluster_path, ..], mut nodes) =
+        start_coordinators(folder, &gate, Some("s3://store/prefix"));
     for name in ["gone", "kept"] {
-        line(&at, &format!("run --detach --name {name} true")).expect_code(0);
-        line(&at, &format!("stop {name}")).expect_code(0);
+        run_cli(&cluster_path, &format!("run --detach --name {name} true")).expect_code(0);
+        run_cli(&cluster_path, &format!("stop {name}")).expect_code(0);
         moto::put(&server.address, &format!("/store/prefix/jobs/{name}/artifacts/a"), b"1");
     }
-    let objects = || http(&server.address, "GET /store?list-type=2", SIGNED, b"").1;
-    gate.hold(true);
-    line(&at, "delete gone").expect_code(0);
-    kill_leader(&at, &mut running);
-    assert!(objects().contains("jobs/gone/"));
-    gate.hold(false);
-    eventually("the deletion", || (!objects().contains("jobs/gone/")).then_some(()));
-    assert!(objects().contains("jobs/kept/"));
-    wait_for_deletions(&at);
+    let list_objects = || {
+        send_http_request(&server.address, "GET /store?list-type=2", AUTHORIZATION_HEADER, b"").1
+    };
+
+    gate.set_paused(true);
+    run_cli(&cluster_path, "delete gone").expect_code(0);
+    kill_leader(&cluster_path, &mut nodes);
+    assert!(list_objects().contains("jobs/gone/"));
+
+    gate.set_paused(false);
+    eventually("the deletion", || (!list_objects().contains("jobs/gone/")).then_some(()));
+    assert!(list_objects().contains("jobs/kept/"));
+    wait_for_deletions(&cluster_path);
 }
 
-fn wait_for_deletions(at: &Path) {
-    let (runtime, client) = client_of(at);
+fn wait_for_deletions(cluster_path: &Path) {
+    let (runtime, client) = connect_client(cluster_path);
     let list = Command::List { kind: "deletion".into(), id_prefix: String::new() };
-    let notes = || runtime.block_on(client.execute::<Vec<Value>>(&list)).expect("a list");
-    eventually("the end of its note", || notes().is_empty().then_some(()));
+    let pending_deletions =
+        || runtime.block_on(client.execute::<Vec<Value>>(&list)).expect("a list");
+    eventually("the end of its note", || pending_deletions().is_empty().then_some(()));
 }
 
 #[test]
-fn an_import_outlasts_the_deletion_of_the_same_files() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("store");
-    let (folder, gate) = (&*scratch(), Gate::before(&server.address));
-    let ([at, ..], _running) = coordinators(folder, &gate, Some("s3://store/prefix"));
-    // Only the coordinators wait at the gate.
-    let (direct, model) = (folder.join("direct.toml"), folder.join("model"));
-    let settings = fs::read_to_string(&at).expect("written");
-    fs::write(&direct, settings.replace(&gate.address, &server.address)).expect("written");
+fn an_import_survives_a_concurrent_deletion_of_the_same_files() {
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("store");
+    let folder = &*new_scratch_dir();
+    let gate = PausableProxy::start(&server.address);
+    let ([cluster_path, ..], _nodes) = start_coordinators(folder, &gate, Some("s3://store/prefix"));
+
+    // The importing client bypasses the proxy, so only the coordinators are paused.
+    let direct_config = folder.join("direct.toml");
+    let model = folder.join("model");
+    let settings = fs::read_to_string(&cluster_path).expect("written");
+    fs::write(&direct_config, settings.replace(&gate.address, &server.address)).expect("written");
     fs::create_dir(&model).expect("created");
     fs::write(model.join("inference.py"), "def model_fn(folder): ...\n").expect("written");
-    let import = || start(&direct, &["register", model.to_str().expect("UTF-8"), "--group", "g"]);
-    let ask = |request: &str| http(&server.address, request, SIGNED, b"");
-    let objects = || {
-        let listed = ask("GET /store?list-type=2&prefix=prefix/imported").1;
-        let keys = listed.split("<Key>").skip(1).filter_map(|it| it.split('<').next());
+
+    let import =
+        || spawn_cli(&direct_config, &["register", model.to_str().expect("UTF-8"), "--group", "g"]);
+    let s3_request =
+        |request: &str| send_http_request(&server.address, request, AUTHORIZATION_HEADER, b"");
+    let list_objects = || {
+        let listing = s3_request("GET /store?list-type=2&prefix=prefix/imported").1;
+        let keys = listing.split("<Key>").skip(1).filter_map(|it| it.split('<').next());
         Vec::from_iter(keys.map(str::to_owned))
     };
+
     import().finish().expect_code(0);
-    let whole = objects();
-    line(&at, "delete g:1 --kind model").expect_code(0);
-    wait_for_deletions(&at);
-    gate.hold(true);
-    line(&at, "delete model:1 --kind model").expect_code(0);
-    // The import writes it last.
-    ask(&format!("DELETE /store/{}", whole.last().expect("the list of its files")));
-    let importing = import();
-    eventually("the second copy", || (objects() == whole).then_some(()));
-    gate.hold(false);
-    importing.finish().expect_code(0);
-    wait_for_deletions(&at);
-    assert_eq!(objects(), whole);
+    let imported_objects = list_objects();
+    run_cli(&cluster_path, "delete g:1 --kind model").expect_code(0);
+    wait_for_deletions(&cluster_path);
+
+    gate.set_paused(true);
+    run_cli(&cluster_path, "delete model:1 --kind model").expect_code(0);
+    // The import writes this object last, so its reappearance shows that the copy is complete.
+    s3_request(&format!(
+        "DELETE /store/{}",
+        imported_objects.last().expect("the list of its files")
+    ));
+    let pending_import = import();
+    eventually("the second copy", || (list_objects() == imported_objects).then_some(()));
+
+    gate.set_paused(false);
+    pending_import.finish().expect_code(0);
+    wait_for_deletions(&cluster_path);
+    assert_eq!(list_objects(), imported_objects);
 }
 
-fn client_of(config: &Path) -> (tokio::runtime::Runtime, client::ClusterClient) {
+fn connect_client(config: &Path) -> (tokio::runtime::Runtime, client::ClusterClient) {
     let config = api::config::ClusterConfig::load(config).expect("valid");
     let token = api::protocol::connect::read_token(&config.cluster.token_file).expect("a token");
-    let (runtime, all) =
-        (tokio::runtime::Runtime::new().expect("a runtime"), config.coordinator.addresses());
-    let client = runtime.block_on(client::ClusterClient::connect(&all, &config.tls, token));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let addresses = config.coordinator.addresses();
+    let client = runtime.block_on(client::ClusterClient::connect(&addresses, &config.tls, token));
     (runtime, client.expect("connected"))
 }

@@ -1,89 +1,109 @@
-//! `cluster chaos`: the effects of faults on a cluster, how they are undone, and wrong arguments.
+//! Tests `cluster chaos`: the effects of faults, their cleanup, and invalid arguments.
 
 use std::path::Path;
 
-use crate::common::moto::{self, Moto};
+use crate::common::moto::{self, MockS3Server};
 use crate::common::{
-    KEEP_STOPPED_RANKS, Running, ask, ask_json, eventually, free_ports, json_lines, roles, scratch,
-    small_job, start, status, submit, up, up_with_config, wait_for_workers,
+    KEEP_STOPPED_RANKS, RunningProcess, cluster_up, cluster_up_with_config, eventually,
+    fetch_job_status, free_ports, invoke_cli, invoke_cli_json, json_lines, new_scratch_dir, roles,
+    spawn_cli, submit, wait_for_workers, write_small_job,
 };
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
 /// Submits the small job on one or two ranks, and follows it.
-fn submit_elastic(folder: &Path, dir: &Path, steps: u64) -> Running {
+fn submit_elastic(folder: &Path, dir: &Path, steps: u64) -> RunningProcess {
     let steps = format!("stop.max_steps={steps}");
-    let sets = ["resources.ranks={ min = 1, max = 2 }", "recovery.max_failures=100", &steps];
-    let mut following = submit(&small_job(folder, ""), dir, &sets);
-    following.wait_for_step(1);
-    following
+    let overrides = ["resources.ranks={ min = 1, max = 2 }", "recovery.max_failures=100", &steps];
+    let mut job_follower = submit(&write_small_job(folder, ""), dir, &overrides);
+    job_follower.wait_for_step(1);
+    job_follower
 }
 
 /// Runs `cluster chaos run`.
-fn chaos(at: &Path, faults: &str, every: &str, more: &[&str]) -> Running {
-    let args = ["chaos", "run", "--faults", faults, "--every", every, "--duration", "1h"];
-    start(at, &[&args, more].concat())
+fn start_chaos(
+    cluster_path: &Path,
+    faults: &str,
+    interval: &str,
+    extra_args: &[&str],
+) -> RunningProcess {
+    let args = ["chaos", "run", "--faults", faults, "--every", interval, "--duration", "1h"];
+    spawn_cli(cluster_path, &[&args, extra_args].concat())
 }
 
 #[test]
-fn a_job_that_is_struck_again_and_again_succeeds() {
-    let folder = &*scratch();
+fn a_job_succeeds_despite_repeated_faults() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let _cluster = up(&dir, &[]);
-    let mut following = submit_elastic(folder, &dir, 800);
-    following.wait_for_step(3);
+    let _cluster = cluster_up(&dir, &[]);
+    let mut job_follower = submit_elastic(folder, &dir, 800);
+    job_follower.wait_for_step(3);
+
     let args = ["chaos", "run", "--seed", "1", "--duration", "10s", "--every", "1s"];
-    let ended = ask_json(&dir, &args).expect_code(0);
-    let documents = json_lines(&ended.stdout);
-    assert_eq!(documents[0]["event"], "plan");
-    let faults: Vec<&Value> = documents.iter().filter(|d| d["event"] == "fault").collect();
-    let last = documents.last().expect("the end");
-    assert_eq!(last["event"], "end", "{ended:?}");
+    let output = invoke_cli_json(&dir, &args).expect_code(0);
+    let events = json_lines(&output.stdout);
+    assert_eq!(events[0]["event"], "plan");
+    let faults: Vec<&Value> = events.iter().filter(|event| event["event"] == "fault").collect();
+    let summary = events.last().expect("the end");
+    assert_eq!(summary["event"], "end", "{output:?}");
     assert_eq!(
-        last["struck"].as_u64().zip(last["missed"].as_u64()).map(|(s, m)| s + m),
+        summary["struck"]
+            .as_u64()
+            .zip(summary["missed"].as_u64())
+            .map(|(injected_count, missed_count)| injected_count + missed_count),
         Some(faults.len() as u64),
-        "{ended:?}"
+        "{output:?}"
     );
-    assert!(last["struck"].as_u64() >= Some(1), "{ended:?}");
-    assert!(last["restarts"].as_u64() >= Some(1), "{ended:?}");
-    assert!(last["goodput"].as_f64() > Some(0.0), "{ended:?}");
+    assert!(summary["struck"].as_u64() >= Some(1), "{output:?}");
+    assert!(summary["restarts"].as_u64() >= Some(1), "{output:?}");
+    assert!(summary["goodput"].as_f64() > Some(0.0), "{output:?}");
+
     // The same seed gives the same faults in the same order.
-    let planned = documents[0]["strikes"].as_array().expect("a plan");
-    for (fault, planned) in faults.iter().zip(planned) {
-        assert_eq!(&fault["strike"], planned, "{ended:?}");
+    let planned_faults = events[0]["strikes"].as_array().expect("a plan");
+    for (fault, planned_fault) in faults.iter().zip(planned_faults) {
+        assert_eq!(&fault["strike"], planned_fault, "{output:?}");
     }
-    following.finish().expect_code(0);
-    assert_eq!(status(&dir, "small")["phase"], "succeeded");
+
+    job_follower.finish().expect_code(0);
+    assert_eq!(fetch_job_status(&dir, "small")["phase"], "succeeded");
 }
 
 #[test]
-fn what_is_stopped_for_good_goes_on_when_the_run_is_broken_off() {
-    let folder = &*scratch();
-    let (_cluster, dir) = up_with_config(folder, KEEP_STOPPED_RANKS, 2);
+fn stopped_processes_resume_when_chaos_is_interrupted() {
+    let folder = &*new_scratch_dir();
+    let (_cluster, dir) = cluster_up_with_config(folder, KEEP_STOPPED_RANKS, 2);
     submit_elastic(folder, &dir, 1_000_000).wait_for_step(3);
-    // Ctrl-C, a closed terminal, and Ctrl-\.
+
+    // These signals come from Ctrl-C, a closed terminal and Ctrl-Backslash.
     for signal in [Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
-        let mut strikes = chaos(&dir, "stop,slow", "100ms", &[]);
-        let fault = strikes.wait_for("a stop", |event| {
+        let mut chaos_run = start_chaos(&dir, "stop,slow", "100ms", &[]);
+        let fault = chaos_run.wait_for("a stop", |event| {
             event["event"] == "fault"
                 && event["strike"]["kind"] == "stop"
                 && !event["pid"].is_null()
         });
-        let struck = fault["pid"].as_i64().expect("a number");
-        eventually("the process is stopped", || (state(struck) == Some('T')).then_some(()));
-        strikes.signal(signal);
-        let ended = strikes.finish().expect_code(130);
-        let last = ended.last_json();
-        assert_eq!((&last["event"], &last["broken_off"]), (&"end".into(), &true.into()), "{last}");
-        eventually(&format!("process {struck} continues after {signal}"), || {
-            let state = state(struck).expect("the same process still exists");
+        let stopped_pid = fault["pid"].as_i64().expect("a number");
+        eventually("the process is stopped", || {
+            (process_state(stopped_pid) == Some('T')).then_some(())
+        });
+
+        chaos_run.signal(signal);
+        let output = chaos_run.finish().expect_code(130);
+        let summary = output.last_json();
+        assert_eq!(
+            (&summary["event"], &summary["broken_off"]),
+            (&"end".into(), &true.into()),
+            "{summary}"
+        );
+        eventually(&format!("process {stopped_pid} continues after {signal}"), || {
+            let state = process_state(stopped_pid).expect("the same process still exists");
             (state != 'T').then_some(())
         });
     }
 }
 
-/// The state of a process in /proc. `None` if it has ended.
-fn state(pid: i64) -> Option<char> {
+/// Reads a process's state from /proc. Returns `None` if the process has exited.
+fn process_state(pid: i64) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit(')').next()?.trim_start().chars().next()
 }
@@ -94,98 +114,130 @@ fn is_stopped(pid: nix::unistd::Pid) -> bool {
 }
 
 #[test]
-fn a_disk_is_filled_for_a_while_and_then_empty_again() {
-    let folder = &*scratch();
+fn fill_disk_fault_is_cleaned_up() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let _cluster = up(&dir, &[]);
-    let _following = submit_elastic(folder, &dir, 1_000_000);
-    let fill = folder.join("fill");
-    std::fs::create_dir(&fill).expect("made");
+    let _cluster = cluster_up(&dir, &[]);
+    let _job_follower = submit_elastic(folder, &dir, 1_000_000);
+
+    let fill_dir = folder.join("fill");
+    std::fs::create_dir(&fill_dir).expect("made");
     let bytes: u64 = 3 << 20;
-    let limits = ["--fill-bytes", "3MiB", "--fill", fill.to_str().expect("UTF-8")];
-    let mut strikes = chaos(&dir, "fill-disk", "100ms", &limits);
-    strikes.wait_for("a fault", |event| event["event"] == "fault" && event["missed"].is_null());
-    let files = || {
-        let entries = std::fs::read_dir(&fill).expect("it is there").flatten();
+    let limits = ["--fill-bytes", "3MiB", "--fill", fill_dir.to_str().expect("UTF-8")];
+    let mut chaos_run = start_chaos(&dir, "fill-disk", "100ms", &limits);
+    chaos_run.wait_for("a fault", |event| event["event"] == "fault" && event["missed"].is_null());
+
+    let file_sizes = || {
+        let entries = std::fs::read_dir(&fill_dir).expect("it is there").flatten();
         entries.filter_map(|entry| Some(entry.metadata().ok()?.len())).collect::<Vec<u64>>()
     };
-    eventually("a file of the requested size", || files().contains(&bytes).then_some(()));
-    strikes.signal(Signal::SIGTERM);
-    assert_eq!(strikes.finish().code, 130);
-    assert_eq!(files(), [0u64; 0], "the file is deleted after the run");
+    eventually("a file of the requested size", || file_sizes().contains(&bytes).then_some(()));
+
+    chaos_run.signal(Signal::SIGTERM);
+    assert_eq!(chaos_run.finish().code, 130);
+    assert_eq!(file_sizes(), [0u64; 0], "the file is deleted after the run");
 }
 
 #[test]
-fn coordinators_are_killed_as_long_as_a_majority_is_left() {
-    let folder = &*scratch();
-    roles::make_certificates(folder);
+fn coordinators_are_killed_only_while_a_majority_remains() {
+    let folder = &*new_scratch_dir();
+    roles::create_certificates(folder);
     let ports = free_ports(3);
-    let config =
+    let write_node_config =
         |node| roles::write_config(folder, &format!("c{node}"), node, ("127.0.0.1", &ports), "");
-    let mut coordinators = [1, 2, 3].map(|node| roles::start_coordinator(&config(node)));
+    let mut coordinators = [1, 2, 3].map(|node| roles::start_coordinator(&write_node_config(node)));
     let _worker = roles::start_worker(folder, "w1", 2, &ports);
-    let client = config(1);
-    wait_for_workers(&client, 1);
-    let job = small_job(folder, "[resources]\nranks = 2\n");
-    let mut following = submit(&job, &client, &["stop.max_steps=500"]);
-    following.wait_for_step(3);
+    let client_config = write_node_config(1);
+    wait_for_workers(&client_config, 1);
+    let job = write_small_job(folder, "[resources]\nranks = 2\n");
+    let mut job_follower = submit(&job, &client_config, &["stop.max_steps=500"]);
+    job_follower.wait_for_step(3);
 
-    let ended = chaos(&client, "kill-coordinator", "200ms", &[]).finish().expect_code(0);
-    let documents = json_lines(&ended.stdout);
-    let end = documents.last().expect("the end");
-    assert_eq!((&end["event"], &end["struck"]), (&"end".into(), &1.into()), "{ended:?}");
-    let faults = documents.iter().filter(|document| document["event"] == "fault");
-    let missed: Vec<&str> = faults.filter_map(|fault| fault["missed"].as_str()).collect();
-    assert!(!missed.is_empty(), "{ended:?}");
-    assert!(missed.iter().all(|why| why.contains("no majority would be left")), "{missed:?}");
-    assert_eq!((&end["phase"], &end["restarts"]), (&"succeeded".into(), &0.into()), "{end}");
-    following.finish().expect_code(0);
-    let living = coordinators.iter_mut().filter_map(|one| one.is_running().then_some(())).count();
-    assert_eq!(living, 2);
+    let output =
+        start_chaos(&client_config, "kill-coordinator", "200ms", &[]).finish().expect_code(0);
+    let events = json_lines(&output.stdout);
+    let summary = events.last().expect("the end");
+    assert_eq!((&summary["event"], &summary["struck"]), (&"end".into(), &1.into()), "{output:?}");
+    let faults = events.iter().filter(|event| event["event"] == "fault");
+    let skip_reasons: Vec<&str> = faults.filter_map(|fault| fault["missed"].as_str()).collect();
+    assert!(!skip_reasons.is_empty(), "{output:?}");
+    assert!(
+        skip_reasons.iter().all(|reason| reason.contains("no majority would be left")),
+        "{skip_reasons:?}"
+    );
+    assert_eq!(
+        (&summary["phase"], &summary["restarts"]),
+        (&"succeeded".into(), &0.into()),
+        "{summary}"
+    );
 
-    // A killed coordinator joins the others again after its restart.
-    let gone = coordinators.iter_mut().position(|one| !one.is_running()).expect("one was killed");
-    let _back = roles::start_coordinator(&config(gone + 1));
-    let alone = roles::write_config(folder, "alone", 1, ("127.0.0.1", &ports[gone..=gone]), "");
+    job_follower.finish().expect_code(0);
+    let running_count = coordinators
+        .iter_mut()
+        .filter_map(|coordinator| coordinator.is_running().then_some(()))
+        .count();
+    assert_eq!(running_count, 2);
+
+    // A killed coordinator rejoins after a restart.
+    let killed_index = coordinators
+        .iter_mut()
+        .position(|coordinator| !coordinator.is_running())
+        .expect("one was killed");
+    let _restarted_coordinator = roles::start_coordinator(&write_node_config(killed_index + 1));
+    let single_node_config = roles::write_config(
+        folder,
+        "alone",
+        1,
+        ("127.0.0.1", &ports[killed_index..=killed_index]),
+        "",
+    );
     eventually("it answers as follower or leader", || {
-        let status = ask_json(&alone, &["status"]);
+        let status = invoke_cli_json(&single_node_config, &["status"]);
         let status = (status.code == 0).then(|| status.last_json())?;
-        (status["coordinators"][gone]["state"] != "down" && status["leader"].is_u64()).then_some(())
+        (status["coordinators"][killed_index]["state"] != "down" && status["leader"].is_u64())
+            .then_some(())
     });
 }
 
 #[test]
-fn the_store_s_server_is_slowed_down_and_goes_on_afterwards() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("throttled");
-    let folder = &*scratch();
-    let config = moto::config(folder, &server.address, "throttled");
+fn the_store_server_is_throttled_and_then_resumes() {
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("throttled");
+    let folder = &*new_scratch_dir();
+    let config = moto::write_s3_config(folder, &server.address, "throttled");
     let dir = folder.join("cluster");
     let config = config.to_str().expect("UTF-8");
-    let _cluster = up(&dir, &["--config", config]);
-    let _following = submit_elastic(folder, &dir, 300);
-    let mut strikes = chaos(&dir, "throttle-store", "500ms", &[]);
-    let own = server.pid().as_raw();
-    strikes.wait_for("a fault of its server", |event| {
-        event["event"] == "fault" && event["pid"] == own
+    let _cluster = cluster_up(&dir, &["--config", config]);
+    let _job_follower = submit_elastic(folder, &dir, 300);
+
+    let mut chaos_run = start_chaos(&dir, "throttle-store", "500ms", &[]);
+    let server_pid = server.pid().as_raw();
+    chaos_run.wait_for("a fault of its server", |event| {
+        event["event"] == "fault" && event["pid"] == server_pid
     });
     eventually("the server is stopped at times", || is_stopped(server.pid()).then_some(()));
-    let ended = strikes.finish().expect_code(0);
-    let end = ended.last_json();
-    assert_eq!((&end["phase"], &end["restarts"]), (&"succeeded".into(), &0.into()), "{ended:?}");
+
+    let output = chaos_run.finish().expect_code(0);
+    let summary = output.last_json();
+    assert_eq!(
+        (&summary["phase"], &summary["restarts"]),
+        (&"succeeded".into(), &0.into()),
+        "{output:?}"
+    );
     eventually("the server continues", || (!is_stopped(server.pid())).then_some(()));
-    ask(&dir, &["checkpoint", "verify", "small"]).expect_code(0);
+    invoke_cli(&dir, &["checkpoint", "verify", "small"]).expect_code(0);
 }
 
 #[test]
-fn what_cannot_be_done_here_is_refused_and_nothing_is_done() {
-    let folder = &*scratch();
+fn unsupported_faults_and_invalid_arguments_are_rejected() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let _cluster = up(&dir, &[]);
-    let chaos = |arguments: &[&str]| ask(&dir, &[&["chaos", "run"], arguments].concat());
-    let nothing = chaos(&[]).expect_code(3);
-    assert!(nothing.stderr.contains("no job is running"), "{nothing:?}");
-    let _following = submit_elastic(folder, &dir, 1_000_000);
+    let _cluster = cluster_up(&dir, &[]);
+    let run_chaos = |arguments: &[&str]| invoke_cli(&dir, &[&["chaos", "run"], arguments].concat());
+    let no_job_error = run_chaos(&[]).expect_code(3);
+    assert!(no_job_error.stderr.contains("no job is running"), "{no_job_error:?}");
+
+    let _job_follower = submit_elastic(folder, &dir, 1_000_000);
     for (arguments, expected) in [
         (
             &["--faults", "kill,cut"][..],
@@ -201,12 +253,15 @@ fn what_cannot_be_done_here_is_refused_and_nothing_is_done() {
         (&["--faults", "explode"], "possible values: kill, stop, freeze"),
         (&["--duration", "soon"], "`soon` is not a duration"),
     ] {
-        let refused = chaos(arguments).expect_code(2);
-        assert!(refused.stderr.contains(expected), "{arguments:?}: {}", refused.stderr);
+        let rejection = run_chaos(arguments).expect_code(2);
+        assert!(rejection.stderr.contains(expected), "{arguments:?}: {}", rejection.stderr);
     }
-    let missing = chaos(&["--job", "other"]).expect_code(3);
-    assert!(missing.stderr.contains("other"), "{missing:?}");
-    let dry = chaos(&["--dry-run", "--duration", "1h", "--every", "10m", "--seed", "3"]);
-    let again = chaos(&["--dry-run", "--duration", "1h", "--every", "10m", "--seed", "3"]);
-    assert_eq!(dry.expect_code(0).stdout, again.expect_code(0).stdout);
+
+    let unknown_job_error = run_chaos(&["--job", "other"]).expect_code(3);
+    assert!(unknown_job_error.stderr.contains("other"), "{unknown_job_error:?}");
+
+    let first_plan = run_chaos(&["--dry-run", "--duration", "1h", "--every", "10m", "--seed", "3"]);
+    let second_plan =
+        run_chaos(&["--dry-run", "--duration", "1h", "--every", "10m", "--seed", "3"]);
+    assert_eq!(first_plan.expect_code(0).stdout, second_plan.expect_code(0).stdout);
 }

@@ -1,17 +1,19 @@
-//! OpenAI's API at an endpoint, used by the clients that people have.
+//! Tests an endpoint's OpenAI-compatible API with popular client libraries.
 
 use std::process::Command;
 
-use crate::common::{cluster, repository, run, scratch, up};
-use crate::sagemaker::python;
+use crate::common::{cluster_binary, cluster_up, new_scratch_dir, repo_path, run};
+use crate::sagemaker::find_python;
 
 #[test]
-fn openai_and_langchain_get_scores_tools_and_structured_answers() {
-    let Some(python) = python("COHORT_TEST_PYTHON") else { return };
-    let (folder, mut script) = (&*scratch(), Command::new(python));
+fn openai_and_langchain_get_scores_tool_calls_and_structured_outputs() {
+    let Some(python) = find_python("COHORT_TEST_PYTHON") else { return };
+    let folder = &*new_scratch_dir();
+    let mut script = Command::new(python);
     let dir = folder.join("c");
-    let _up = up(&dir, &[]);
-    script.arg("-B").arg(repository("tests/clients.py")).arg(cluster().get_program());
+    let _cluster = cluster_up(&dir, &[]);
+
+    script.arg("-B").arg(repo_path("tests/clients.py")).arg(cluster_binary().get_program());
     script.arg(&dir).arg(folder.join("model")).env("HF_HUB_DISABLE_TELEMETRY", "1");
     run(&mut script).expect_code(0);
 }

@@ -1,4 +1,5 @@
-//! `cluster run --image`: programs among the files of an image, without a container runtime.
+//! Tests `cluster run --image`, which runs a process in an image's filesystem without a container
+//! runtime.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,11 +10,12 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::common::{
-    self, Finished, ask, command, eventually, run, scratch, status, up_with_slots,
+    self, CommandOutput, build_cli_command, cluster_up_with_slots, eventually, fetch_job_status,
+    invoke_cli, new_scratch_dir, run,
 };
 
-/// Needs nothing of an image, because it is linked statically.
-const PROGRAM: &str = r#"
+/// A C program that is linked statically, so it needs no other files in the image.
+const TEST_PROGRAM_SOURCE: &str = r#"
 #include <netinet/in.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -59,41 +61,52 @@ int main(int count, char **words) {
 }
 "#;
 
-pub fn compile(folder: &Path) -> bool {
-    fs::write(folder.join("program.c"), PROGRAM).expect("written");
+/// Compiles the test program to `folder/program`, and returns whether that succeeded.
+pub fn compile_test_binary(folder: &Path) -> bool {
+    fs::write(folder.join("program.c"), TEST_PROGRAM_SOURCE).expect("written");
     let mut cc = Command::new("cc");
-    let built = cc.args(["-static", "-o", "program", "program.c"]).current_dir(folder).status();
-    built.is_ok_and(|status| status.success())
+    let compile_status =
+        cc.args(["-static", "-o", "program", "program.c"]).current_dir(folder).status();
+    compile_status.is_ok_and(|status| status.success())
 }
 
 /// Adds a file to an image layout, and returns its digest.
-fn blob(layout: &Path, content: &[u8]) -> String {
+fn write_blob(layout_dir: &Path, content: &[u8]) -> String {
     let digest: String = Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect();
-    fs::create_dir_all(layout.join("blobs/sha256")).expect("created");
-    fs::write(layout.join("blobs/sha256").join(&digest), content).expect("written");
+    fs::create_dir_all(layout_dir.join("blobs/sha256")).expect("created");
+    fs::write(layout_dir.join("blobs/sha256").join(&digest), content).expect("written");
     format!("sha256:{digest}")
 }
 
-/// Writes an OCI image layout with the program and two layers, of which the second deletes a file of the first.
-pub fn layout(folder: &Path) -> PathBuf {
-    let layout = folder.join("image");
-    let layer = |name: &str, files: &[(&str, &Path)]| {
+/// Writes an OCI image layout with two layers. The first contains the test binary, and the second
+/// deletes a file from the first.
+pub fn write_image_layout(folder: &Path) -> PathBuf {
+    let layout_dir = folder.join("image");
+    let write_layer = |name: &str, files: &[(&str, &Path)]| {
         let root = folder.join(name);
-        for (path, from) in files {
-            let to = root.join(path);
-            fs::create_dir_all(to.parent().expect("in a folder")).expect("created");
-            fs::copy(from, to).expect("copied");
+        for (path, source) in files {
+            let destination = root.join(path);
+            fs::create_dir_all(destination.parent().expect("in a folder")).expect("created");
+            fs::copy(source, destination).expect("copied");
         }
-        let packed = Command::new("tar").args(["-c", "."]).current_dir(root).output();
-        blob(&layout, &packed.expect("tar runs").stdout)
+        let tar_output = Command::new("tar").args(["-c", "."]).current_dir(root).output();
+        write_blob(&layout_dir, &tar_output.expect("tar runs").stdout)
     };
-    let (program, empty) = (folder.join("program"), folder.join("empty"));
-    fs::write(&empty, "").expect("written");
-    let lower = [("bin/program", &*program), ("data/old", &*empty), ("data/kept", &*empty)];
-    let layers = [layer("lower", &lower), layer("upper", &[("data/.wh.old", &empty)])];
+
+    let binary = folder.join("program");
+    let empty_file = folder.join("empty");
+    fs::write(&empty_file, "").expect("written");
+    let lower_files =
+        [("bin/program", &*binary), ("data/old", &*empty_file), ("data/kept", &*empty_file)];
+    let layers = [
+        write_layer("lower", &lower_files),
+        write_layer("upper", &[("data/.wh.old", &empty_file)]),
+    ];
+
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    let write = |document: Value| blob(&layout, document.to_string().as_bytes());
-    let config = write(json!({
+    let write_json_blob =
+        |document: Value| write_blob(&layout_dir, document.to_string().as_bytes());
+    let config = write_json_blob(json!({
         "architecture": architecture, "os": "linux",
         "config": {
             "Env": ["FROM_IMAGE=yes", "PATH=/bin"], "Entrypoint": ["program"], "Cmd": ["tell"],
@@ -101,110 +114,131 @@ pub fn layout(folder: &Path) -> PathBuf {
         },
         "rootfs": { "type": "layers", "diff_ids": layers },
     }));
+
     let layers: Vec<Value> = layers.iter().map(|layer| json!({ "digest": layer })).collect();
-    let manifest = write(json!({ "config": { "digest": config }, "layers": layers }));
+    let manifest = write_json_blob(json!({ "config": { "digest": config }, "layers": layers }));
     let index = json!({ "manifests": [{ "digest": manifest }] });
-    fs::write(layout.join("index.json"), index.to_string()).expect("written");
-    layout
+    fs::write(layout_dir.join("index.json"), index.to_string()).expect("written");
+    layout_dir
 }
 
 #[test]
 fn an_image_runs_without_a_container_runtime() {
-    let folder = &*scratch();
-    if !compile(folder) {
+    let folder = &*new_scratch_dir();
+    if !compile_test_binary(folder) {
         return eprintln!("SKIPPED: images: `cc -static` does not work here");
     }
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 1, &[]);
-    layout(folder);
-    let start = |options: &[&str], words: &[&str]| -> Finished {
-        let args = [&["run", "--image", "./image"], options, words].concat();
-        run(command(&dir, &args).current_dir(folder))
-    };
-    // What a program writes to its image is gone at the next start.
-    for _ in 0..2 {
-        let own = start(&[], &[]).expect_code(0).stdout;
-        assert_eq!(own, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
-    }
-    // The record has the id of the image, which is the name of its description.
-    start(&["--name", "recorded"], &[]).expect_code(0);
-    let id =
-        status(&dir, "recorded")["provenance"]["image"].as_str().map(|id| id.replace(':', "/"));
-    assert!(folder.join("image/blobs").join(id.expect("an id")).is_file());
-    // With a read-only image, it cannot even write for a moment.
-    let protected = start(&["--read-only"], &["--", "tell"]).expect_code(0).stdout;
-    assert!(protected.contains("mine=0 written=0"), "{protected}");
-    let told = start(&[], &["--", "tell"]).expect_code(0).stdout;
-    assert!(told.contains(&format!(" {} ", folder.display())), "{told}");
-    start(&[], &["--", "exit", "7"]).expect_code(7);
-    let eaten = start(&["--memory", "64MiB"], &["--", "eat"]);
-    assert!(eaten.code != 0 && eaten.stderr.contains("more than 64 MiB"), "{eaten:?}");
 
-    // A stop ends everything that the program has started.
-    let pids = folder.join("pids");
-    let variable = format!("PIDS={}", pids.display());
+    let dir = folder.join("c");
+    let _cluster = cluster_up_with_slots(&dir, 1, &[]);
+    write_image_layout(folder);
+    let run_image = |options: &[&str], image_args: &[&str]| -> CommandOutput {
+        let args = [&["run", "--image", "./image"], options, image_args].concat();
+        run(build_cli_command(&dir, &args).current_dir(folder))
+    };
+
+    // Writes to the image's filesystem do not persist across runs.
+    for _ in 0..2 {
+        let stdout = run_image(&[], &[]).expect_code(0).stdout;
+        assert_eq!(stdout, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
+    }
+
+    // The job records the image id, which is the digest of the image's config blob.
+    run_image(&["--name", "recorded"], &[]).expect_code(0);
+    let id = fetch_job_status(&dir, "recorded")["provenance"]["image"]
+        .as_str()
+        .map(|id| id.replace(':', "/"));
+    assert!(folder.join("image/blobs").join(id.expect("an id")).is_file());
+
+    // A read-only image rejects even temporary writes.
+    let read_only_output = run_image(&["--read-only"], &["--", "tell"]).expect_code(0).stdout;
+    assert!(read_only_output.contains("mine=0 written=0"), "{read_only_output}");
+
+    let stdout = run_image(&[], &["--", "tell"]).expect_code(0).stdout;
+    assert!(stdout.contains(&format!(" {} ", folder.display())), "{stdout}");
+    run_image(&[], &["--", "exit", "7"]).expect_code(7);
+    let oom_run = run_image(&["--memory", "64MiB"], &["--", "eat"]);
+    assert!(oom_run.code != 0 && oom_run.stderr.contains("more than 64 MiB"), "{oom_run:?}");
+
+    // Stopping the job kills all processes that it started.
+    let pid_file = folder.join("pids");
+    let variable = format!("PIDS={}", pid_file.display());
     let options = ["--detach", "--name", "daemon", "--env", &variable];
-    start(&options, &["--", "daemon"]).expect_code(0);
+    run_image(&options, &["--", "daemon"]).expect_code(0);
     let pids: Vec<String> = eventually("both processes run", || {
-        let pids = fs::read_to_string(&pids).ok()?;
+        let pids = fs::read_to_string(&pid_file).ok()?;
         (pids.lines().count() == 2).then(|| pids.lines().map(str::to_owned).collect())
     });
-    ask(&dir, &["stop", "daemon"]).expect_code(0);
-    eventually("it has stopped", || (status(&dir, "daemon")["phase"] == "stopped").then_some(()));
+
+    invoke_cli(&dir, &["stop", "daemon"]).expect_code(0);
+    eventually("it has stopped", || {
+        (fetch_job_status(&dir, "daemon")["phase"] == "stopped").then_some(())
+    });
     for pid in pids {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         assert!(stat.is_empty() || stat.contains(") Z "), "{stat}");
     }
 
-    // One clear line for each mistake.
-    let missing = ask(&dir, &["run", "--image", "./nothing"]).expect_code(2);
-    assert!(missing.stderr.contains("./nothing"), "{missing:?}");
+    // Each invalid image produces a clear one-line error.
+    let not_found_error = invoke_cli(&dir, &["run", "--image", "./nothing"]).expect_code(2);
+    assert!(not_found_error.stderr.contains("./nothing"), "{not_found_error:?}");
+
     fs::write(folder.join("text"), "no image").expect("written");
     let args = ["run", "--image", "./text"];
-    let text = run(command(&dir, &args).current_dir(folder)).expect_code(1);
-    assert!(text.stderr.contains("image `./text`: not a container image"), "{text:?}");
+    let invalid_image_error =
+        run(build_cli_command(&dir, &args).current_dir(folder)).expect_code(1);
+    assert!(
+        invalid_image_error.stderr.contains("image `./text`: not a container image"),
+        "{invalid_image_error:?}"
+    );
+
     let mut layers = fs::read_dir(folder.join("image/blobs/sha256")).expect("read").flatten();
-    let layer = layers.find(|file| file.metadata().is_ok_and(|found| found.len() > 100_000));
+    let layer = layers.find(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 100_000));
     common::flip_a_byte(&layer.expect("the program's layer").path());
     let cache = folder.join("cache");
-    let mut local = command(&folder.join("local"), &["run", "--local", "--image", "./image"]);
-    let damaged = run(local.current_dir(folder).env("XDG_CACHE_HOME", cache)).expect_code(1);
-    assert!(damaged.stderr.contains("layer 1 is damaged"), "{damaged:?}");
+    let mut local_command =
+        build_cli_command(&folder.join("local"), &["run", "--local", "--image", "./image"]);
+    let corrupt_layer_error =
+        run(local_command.current_dir(folder).env("XDG_CACHE_HOME", cache)).expect_code(1);
+    assert!(corrupt_layer_error.stderr.contains("layer 1 is damaged"), "{corrupt_layer_error:?}");
 }
 
 #[test]
-fn an_ordinary_user_runs_images() {
+fn an_unprivileged_user_runs_images() {
     let is_root = nix::unistd::geteuid().is_root();
-    let allows = Command::new("setpriv")
+    let namespace_probe = Command::new("setpriv")
         .args(["--reuid=65534", "--regid=65534", "--clear-groups", "unshare", "--map-root-user"])
         .args(["--mount", "true"])
         .output();
-    if !is_root || !allows.is_ok_and(|tried| tried.status.success()) {
+    if !is_root || !namespace_probe.is_ok_and(|output| output.status.success()) {
         return eprintln!("SKIPPED: images as another user: needs root and user namespaces");
     }
-    let folder = &*scratch();
-    if !compile(folder) {
+
+    let folder = &*new_scratch_dir();
+    if !compile_test_binary(folder) {
         return eprintln!("SKIPPED: images: `cc -static` does not work here");
     }
-    layout(folder);
+    write_image_layout(folder);
     fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).expect("set");
+
     // The test's own binary may be in a folder that only root can read.
-    let program = folder.join("cluster");
-    fs::copy(env!("CARGO_BIN_EXE_cluster"), &program).expect("copied");
+    let binary = folder.join("cluster");
+    fs::copy(env!("CARGO_BIN_EXE_cluster"), &binary).expect("copied");
+
     let mut command = Command::new("setpriv");
-    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(program);
+    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(binary);
     command.args(["run", "--local", "--image", "./image"]).current_dir(folder);
-    let ended = run(command.env("HOME", folder).env_remove("XDG_CACHE_HOME")).expect_code(0);
-    assert_eq!(ended.stdout, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
-    assert!(!folder.join(".cohort").exists(), "nothing is left: {ended:?}");
+    let output = run(command.env("HOME", folder).env_remove("XDG_CACHE_HOME")).expect_code(0);
+    assert_eq!(output.stdout, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
+    assert!(!folder.join(".cohort").exists(), "nothing is left: {output:?}");
 }
 
 #[test]
 fn podman_provides_images_by_name() {
-    let folder = &*scratch();
+    let folder = &*new_scratch_dir();
     let podman = |args: &[&str]| {
-        let ended = Command::new("podman").args(args).current_dir(folder).output();
-        ended.is_ok_and(|ended| ended.status.success())
+        let output = Command::new("podman").args(args).current_dir(folder).output();
+        output.is_ok_and(|output| output.status.success())
     };
     let name = format!("localhost/cohort-test-{}", std::process::id());
     fs::write(
@@ -212,40 +246,50 @@ fn podman_provides_images_by_name() {
         "FROM scratch\nCOPY program /\nENTRYPOINT [\"/program\"]\n",
     )
     .expect("written");
-    if !compile(folder) || !podman(&["build", "--tag", &name, "."]) {
+    if !compile_test_binary(folder) || !podman(&["build", "--tag", &name, "."]) {
         return eprintln!("SKIPPED: images by name: podman or `cc -static` does not work here");
     }
-    let start = |image: &str| {
+
+    let run_image = |image: &str| {
         let args = ["run", "--local", "--image", image, "--", "exit", "7"];
-        run(command(&folder.join("c"), &args).current_dir(folder))
+        run(build_cli_command(&folder.join("c"), &args).current_dir(folder))
     };
-    let ended = start(&name);
+    let output = run_image(&name);
     assert!(podman(&["save", "--output", "image.tar", &name]) && podman(&["rmi", &name]));
-    ended.expect_code(7);
-    start("image.tar").expect_code(7);
-    let missing = start("localhost/no-such-image").expect_code(1);
-    assert!(missing.stderr.contains("image `localhost/no-such-image`: "), "{missing:?}");
+    output.expect_code(7);
+    run_image("image.tar").expect_code(7);
+
+    let not_found_error = run_image("localhost/no-such-image").expect_code(1);
+    assert!(
+        not_found_error.stderr.contains("image `localhost/no-such-image`: "),
+        "{not_found_error:?}"
+    );
 }
 
 #[test]
-fn projects_keep_images_and_workers_pull_them() {
-    let Some(python) = crate::sagemaker::python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    if !compile(folder) {
+fn projects_store_images_and_workers_pull_them() {
+    let Some(python) = crate::sagemaker::find_python("COHORT_MOTO_SERVER") else { return };
+    let folder = &*new_scratch_dir();
+    if !compile_test_binary(folder) {
         return eprintln!("SKIPPED: images: `cc -static` does not work here");
     }
+
     let paths = ["c", "program"].map(|name| folder.join(name).display().to_string());
-    let (dir, script) = (folder.join("c"), common::repository("tests/cluster/sagemaker/images.py"));
-    let up = || up_with_slots(&dir, 2, &["--coordinators", "3"]);
-    let (first, program) = (up(), env!("CARGO_BIN_EXE_cluster"));
-    let arguments = [script.to_str().expect("UTF-8"), program, &paths[1], &paths[0]];
-    crate::sagemaker::client(&python, &dir, &arguments).expect_code(0);
-    first.stop();
-    let stored = || common::files_below(&dir.join("store/images"));
-    for path in stored() {
+    let dir = folder.join("c");
+    let script = common::repo_path("tests/cluster/sagemaker/images.py");
+    let start_cluster = || cluster_up_with_slots(&dir, 2, &["--coordinators", "3"]);
+    let first_cluster = start_cluster();
+    let binary = env!("CARGO_BIN_EXE_cluster");
+    let arguments = [script.to_str().expect("UTF-8"), binary, &paths[1], &paths[0]];
+    crate::sagemaker::run_client_script(&python, &dir, &arguments).expect_code(0);
+    first_cluster.stop();
+
+    let stored_files = || common::list_files_under(&dir.join("store/images"));
+    for path in stored_files() {
         fs::File::open(path).and_then(|it| it.set_modified(std::time::UNIX_EPOCH)).expect("aged");
     }
-    let _up = up();
-    // The manifest, the description and the layer of a kept image, and of a deleted one for which a job waits.
-    eventually("only what is needed stays", || (stored().len() == 6).then_some(()));
+    let _cluster = start_cluster();
+    // Two images remain, each with a manifest, a config and a layer: a retained image, and a
+    // deleted image that a queued job needs.
+    eventually("only what is needed stays", || (stored_files().len() == 6).then_some(()));
 }

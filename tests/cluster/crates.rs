@@ -1,53 +1,65 @@
-//! What keeps a rebuild small: which crates depend on the protocol, and which embed Python code.
+//! Keeps rebuilds small by checking which crates depend on the protocol and which embed Python
+//! code.
 
 use std::collections::BTreeSet;
 
-use crate::documents::{files, read};
+use crate::documents::{list_repo_files, read_repo_file};
 
 /// The crates that are optimised even for tests.
-const NUMERIC: &str =
-    "algorithms collective cuda data grammar inference learners ops sampler sniff tables";
+const NUMERIC_CRATES: &str =
+    "algorithms collective cuda data grammar inference learners ops sampler table-reader tables";
 
-/// All packages that are built for one or for its tests.
-fn needed_by(lock: &toml::Table, name: &str) -> BTreeSet<String> {
+/// Returns every package that is built for the package `name` or for its tests.
+fn transitive_dependencies(lock: &toml::Table, name: &str) -> BTreeSet<String> {
     let packages = lock["package"].as_array().expect("packages");
-    let (mut open, mut found) = (vec![name], BTreeSet::new());
-    while let Some(name) = open.pop() {
-        if found.insert(name.to_owned()) {
+    let mut pending_names = vec![name];
+    let mut visited_names = BTreeSet::new();
+    while let Some(name) = pending_names.pop() {
+        if visited_names.insert(name.to_owned()) {
             let versions =
                 Vec::from_iter(packages.iter().filter(|it| it["name"].as_str() == Some(name)));
             assert!(!versions.is_empty(), "Cargo.lock has no `{name}`");
-            let needed =
+            let dependencies =
                 versions.into_iter().filter_map(|it| it.get("dependencies")?.as_array()).flatten();
-            open.extend(needed.filter_map(|it| it.as_str()?.split(' ').next()));
+            pending_names.extend(dependencies.filter_map(|it| it.as_str()?.split(' ').next()));
         }
     }
-    found
+    visited_names
 }
 
 #[test]
 fn the_numeric_crates_do_not_depend_on_the_protocol() {
-    let lock: toml::Table = read("Cargo.lock").parse().expect("TOML");
-    let protocol = |name: &str| {
-        let needed = needed_by(&lock, &format!("cohort-{name}"));
-        ["cohort-api", "tonic"].map(|it| needed.contains(it))
+    let lock: toml::Table = read_repo_file("Cargo.lock").parse().expect("TOML");
+    let depends_on_protocol = |name: &str| {
+        let dependencies = transitive_dependencies(&lock, &format!("cohort-{name}"));
+        ["cohort-api", "tonic"].map(|it| dependencies.contains(it))
     };
-    assert_eq!(protocol("checkpoint"), [true, true], "indirect dependencies count");
-    for name in NUMERIC.split(' ') {
-        assert_eq!(protocol(name), [false, false], "`{name}` may use only api/job and api/tls");
+
+    assert_eq!(depends_on_protocol("checkpoint"), [true, true], "indirect dependencies count");
+    for name in NUMERIC_CRATES.split(' ') {
+        assert_eq!(
+            depends_on_protocol(name),
+            [false, false],
+            "`{name}` may use only api/job and api/tls"
+        );
     }
 }
 
 #[test]
-fn only_the_program_embeds_python_code() {
-    let embedding = files(&["rs"]).into_iter().filter(|path| {
-        let text = read(path);
-        let mut calls =
+fn only_the_cli_embeds_python_code() {
+    let embedding_files = list_repo_files(&["rs"]).into_iter().filter(|path| {
+        let text = read_repo_file(path);
+        let mut included_files =
             text.split("include_str!(").skip(1).filter_map(|rest| rest.split(')').next());
-        calls.any(|file| file.ends_with(".py\"") || file.contains("python/cohort"))
+        included_files.any(|file| file.ends_with(".py\"") || file.contains("python/cohort"))
     });
+
     let is_test = |path: &str| path.contains("test");
-    let found = embedding.map(|path| path.display().to_string()).filter(|path| !is_test(path));
-    let found = Vec::from_iter(found.filter(|path| !path.starts_with("frontends/cli/")));
-    assert_eq!(found, [""; 0], "list the file in python/sources.rs, and use `python::script`");
+    let violations =
+        embedding_files.map(|path| path.display().to_string()).filter(|path| !is_test(path));
+    let violations = Vec::from_iter(violations.filter(|path| !path.starts_with("frontends/cli/")));
+    assert_eq!(
+        violations, [""; 0],
+        "list the file in python/src/sources.rs, and use `python::script`"
+    );
 }

@@ -1,72 +1,102 @@
-//! Many requests at once to a language model whose cache is too small for them.
+//! Stress-tests a language model with more concurrent requests than its KV cache can hold.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use serde_json::json;
 
-use crate::common::{ask_json, eventually, http, scratch, small_job, up_with_config};
+use crate::common::{
+    cluster_up_with_config, eventually, invoke_cli_json, new_scratch_dir, send_http_request,
+    write_small_job,
+};
 
 #[test]
-fn a_thousand_requests_with_cancellations_get_their_own_tokens_and_leak_no_page() {
-    let folder = &*scratch();
-    // 12 pages; a whole context takes 4.
-    let (_up, dir) = up_with_config(folder, "[serve]\ncache_size = \"96KiB\"\nthreads = 1\n", 2);
-    let ask = |args: &[&str]| ask_json(&dir, args).expect_code(0).last_json();
-    let job = small_job(folder, "");
-    let sets = ["--set", "hyperparameters.sequence_length=64", "--set", "stop.max_steps=2"];
-    ask(&[&["submit", job.to_str().expect("UTF-8"), "--follow"], &sets[..]].concat());
-    let endpoint = ask(&["deploy", "small"]);
+fn concurrent_requests_with_cancellations_get_correct_tokens_and_leak_no_cache_pages() {
+    let folder = &*new_scratch_dir();
+    // The cache has 12 pages, and a full context takes 4.
+    let (_cluster, dir) =
+        cluster_up_with_config(folder, "[serve]\ncache_size = \"96KiB\"\nthreads = 1\n", 2);
+    let run_cli = |args: &[&str]| invoke_cli_json(&dir, args).expect_code(0).last_json();
+    let job = write_small_job(folder, "");
+    let overrides = ["--set", "hyperparameters.sequence_length=64", "--set", "stop.max_steps=2"];
+    run_cli(&[&["submit", job.to_str().expect("UTF-8"), "--follow"], &overrides[..]].concat());
+    let endpoint = run_cli(&["deploy", "small"]);
     let address = endpoint["status"]["replicas"]["0"].as_str().expect("an address");
-    let request = |kind: usize, max_tokens: usize, stream: bool| {
+
+    let request_body = |variant: usize, max_tokens: usize, stream: bool| {
         let text = "fn step_7(rank: usize) -> usize { rank + 7 } ".repeat(2);
-        let prompt = &text[kind % 3..][..1 + kind * 7 % 60];
-        json!({"prompt": prompt, "max_tokens": max_tokens, "seed": kind, "stream": stream})
+        let prompt = &text[variant % 3..][..1 + variant * 7 % 60];
+        json!({"prompt": prompt, "max_tokens": max_tokens, "seed": variant, "stream": stream})
             .to_string()
     };
-    let answer = |kind: usize| {
-        http(address, "POST /invocations", "", request(kind, 1 + kind % 23, false).as_bytes())
+    let invoke = |variant: usize| {
+        send_http_request(
+            address,
+            "POST /invocations",
+            "",
+            request_body(variant, 1 + variant % 23, false).as_bytes(),
+        )
     };
-    let alone = Vec::from_iter((0..50).map(answer));
-    assert!(alone.iter().all(|(status, _)| *status == 200), "{alone:?}");
-    let leave = |kind: usize, stream: bool| {
-        let body = request(kind, 8192, stream);
+    let sequential_responses = Vec::from_iter((0..50).map(invoke));
+    assert!(
+        sequential_responses.iter().all(|(status, _)| *status == 200),
+        "{sequential_responses:?}"
+    );
+
+    let invoke_and_disconnect = |variant: usize, stream: bool| {
+        let body = request_body(variant, 8192, stream);
         let mut socket = TcpStream::connect(address).expect("connected");
         let head =
             format!("POST /invocations HTTP/1.1\r\nhost: x\r\ncontent-length: {}", body.len());
         socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).expect("sent");
         match stream {
             true => socket.read_exact(&mut [0; 12]).expect("the stream begins"),
-            false => assert_eq!(answer(kind), alone[kind]),
+            false => assert_eq!(invoke(variant), sequential_responses[variant]),
         }
     };
+
     std::thread::scope(|scope| {
         for client in 0..20u64 {
-            let (answer, leave, alone) = (&answer, &leave, &alone);
+            let invoke = &invoke;
+            let invoke_and_disconnect = &invoke_and_disconnect;
+            let sequential_responses = &sequential_responses;
             scope.spawn(move || {
-                for turn in 0..50 {
-                    let dice = (client * 50 + turn).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-                    let kind = dice as usize % alone.len();
-                    match dice / 50 % 10 {
-                        way @ (0 | 1) => leave(kind, way == 0),
-                        _ => assert_eq!(answer(kind), alone[kind]),
+                for iteration in 0..50 {
+                    let random_bits =
+                        (client * 50 + iteration).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
+                    let variant = random_bits as usize % sequential_responses.len();
+                    match random_bits / 50 % 10 {
+                        disconnect_mode @ (0 | 1) => {
+                            invoke_and_disconnect(variant, disconnect_mode == 0)
+                        }
+                        _ => assert_eq!(invoke(variant), sequential_responses[variant]),
                     }
                 }
             });
         }
     });
-    let metric = |name: &str| -> u64 {
-        let (page, name) =
-            (http(address, "GET /metrics", "", b"").1, format!("cohort_serve_{name} "));
-        let value = page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok());
-        value.unwrap_or_else(|| panic!("no {name}in {page}"))
+
+    let read_metric = |name: &str| -> u64 {
+        let metrics_text = send_http_request(address, "GET /metrics", "", b"").1;
+        let name = format!("cohort_serve_{name} ");
+        let value = metrics_text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok());
+        value.unwrap_or_else(|| panic!("no {name}in {metrics_text}"))
     };
-    let texts = |state| metric(&format!("texts{{state=\"{state}\"}}"));
-    eventually("all texts end", || (texts("running") + texts("waiting") == 0).then_some(()));
-    let pages = |state| metric(&format!("cache_pages{{state=\"{state}\"}}"));
-    eventually("no page is used", || (pages("used") == 0).then_some(()));
-    assert!(metric("preemptions_total") > 0 && metric("tokens_total{kind=\"cached\"}") > 0);
-    let generated = metric("tokens_total{kind=\"generated\"}");
-    // About 100 clients leave in each way, and each has asked for 8,192 tokens.
-    assert!(generated < 20 * 8192, "texts were completed for clients who had left: {generated}");
+    let sequence_count = |state| read_metric(&format!("texts{{state=\"{state}\"}}"));
+    eventually("all texts end", || {
+        (sequence_count("running") + sequence_count("waiting") == 0).then_some(())
+    });
+    let page_count = |state| read_metric(&format!("cache_pages{{state=\"{state}\"}}"));
+    eventually("no page is used", || (page_count("used") == 0).then_some(()));
+    assert!(
+        read_metric("preemptions_total") > 0 && read_metric("tokens_total{kind=\"cached\"}") > 0
+    );
+
+    let generated_tokens = read_metric("tokens_total{kind=\"generated\"}");
+    // About 100 streaming and 100 non-streaming clients disconnect, each after requesting 8,192
+    // tokens.
+    assert!(
+        generated_tokens < 20 * 8192,
+        "texts were completed for clients who had left: {generated_tokens}"
+    );
 }

@@ -1,120 +1,141 @@
-//! What an installed program offers without a checkout: examples, completions and manual pages.
+//! Tests what the installed binary provides without a checkout: examples, shell completions and man
+//! pages.
 
 use std::fs;
 use std::process::Command;
 
-use crate::common::{cluster, command, eventually, run, scratch, up};
-use crate::console::page;
+use crate::common::{
+    build_cli_command, cluster_binary, cluster_up, eventually, new_scratch_dir, run,
+};
+use crate::console::fetch_console_page;
 
 #[test]
 fn every_listed_example_is_written() {
-    let folder = &*scratch();
-    let listed = run(cluster().args(["example", "--json"])).expect_code(0).stdout;
-    for line in listed.lines() {
+    let folder = &*new_scratch_dir();
+    let listing = run(cluster_binary().args(["example", "--json"])).expect_code(0).stdout;
+    for line in listing.lines() {
         let example: serde_json::Value = serde_json::from_str(line).expect("JSON");
         let name = example["name"].as_str().expect("a name");
-        let written = run(cluster().current_dir(folder).args(["example", name, "--json"]));
-        for file in written.expect_code(0).last_json()["files"].as_array().expect("files") {
+        let output = run(cluster_binary().current_dir(folder).args(["example", name, "--json"]));
+        for file in output.expect_code(0).last_json()["files"].as_array().expect("files") {
             let path = folder.join(name).join(file.as_str().expect("a path"));
             let bytes = fs::read(&path).expect("written");
             let text = String::from_utf8_lossy(&bytes);
             assert!(!text.contains("examples/"), "{path:?} needs a checkout");
         }
     }
-    let unknown = run(cluster().args(["example", "digit"])).expect_code(2);
-    assert!(unknown.stderr.contains("digits"), "{unknown:?}");
+
+    let unknown_example_error = run(cluster_binary().args(["example", "digit"])).expect_code(2);
+    assert!(unknown_example_error.stderr.contains("digits"), "{unknown_example_error:?}");
 }
 
 #[test]
-fn the_folder_of_an_example_does_not_hide_its_model_and_endpoint() {
-    let folder = &*scratch();
+fn an_example_folder_does_not_shadow_its_model_or_endpoint() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let up = up(&dir, &[]);
-    let ask = |line: &str| {
-        let words: Vec<_> = line.split(' ').collect();
-        run(command(&dir, &words).current_dir(folder)).expect_code(0)
+    let running_cluster = cluster_up(&dir, &[]);
+    let run_cli = |line: &str| {
+        let args: Vec<_> = line.split(' ').collect();
+        run(build_cli_command(&dir, &args).current_dir(folder)).expect_code(0)
     };
-    let predict = || ask("predict digits --input digits/sample.json --json").last_json();
-    ask("example digits");
-    ask("submit digits/job.toml --follow --set stop.max_steps=2 --set resources.ranks=1");
-    let of_the_model = predict();
-    ask("deploy digits");
-    assert!(of_the_model["label"].is_string(), "{of_the_model}");
-    assert_eq!(predict()["label"], of_the_model["label"]);
-    up.stop();
+    let predict = || run_cli("predict digits --input digits/sample.json --json").last_json();
+
+    run_cli("example digits");
+    run_cli("submit digits/job.toml --follow --set stop.max_steps=2 --set resources.ranks=1");
+    let model_prediction = predict();
+    run_cli("deploy digits");
+    assert!(model_prediction["label"].is_string(), "{model_prediction}");
+    assert_eq!(predict()["label"], model_prediction["label"]);
+    running_cluster.stop();
 }
 
 #[test]
-fn churn_goes_from_data_to_an_approved_endpoint_and_back() {
+fn the_churn_example_trains_deploys_and_retrains_on_drift() {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
         return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
     }
-    let folder = &*scratch();
+
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let _up = up(&dir, &[]);
-    let ask = |line: &str| {
-        let words: Vec<_> = line.split(' ').collect();
-        run(command(&dir, &words).current_dir(folder))
+    let _cluster = cluster_up(&dir, &[]);
+    let run_cli = |line: &str| {
+        let args: Vec<_> = line.split(' ').collect();
+        run(build_cli_command(&dir, &args).current_dir(folder))
     };
-    ask("example churn").expect_code(0);
+
+    run_cli("example churn").expect_code(0);
     let file = folder.join("churn/pipeline.toml");
     let text = fs::read_to_string(&file).expect("there").replace("trials = 12", "trials = 2");
     fs::write(file, text.replace("= 0.95", "= 0.9").replace("10s", "1s")).expect("written");
-    let start = "pipeline run churn/pipeline.toml";
-    let first = ask(&format!("{start} --json")).expect_code(0).last_json();
+
+    let pipeline_command = "pipeline run churn/pipeline.toml";
+    let first_run = run_cli(&format!("{pipeline_command} --json")).expect_code(0).last_json();
     let scores = fs::read_to_string(folder.join("churn/scores/batch.csv.out")).expect("scores");
     assert_eq!(scores.lines().count(), 570);
-    let answer = ask("predict churn --input churn/customer.csv").expect_code(0).stdout;
-    assert!(answer.trim().parse::<f64>().is_ok_and(|it| it < 0.2), "this one has stayed: {answer}");
+    let prediction = run_cli("predict churn --input churn/customer.csv").expect_code(0).stdout;
+    assert!(
+        prediction.trim().parse::<f64>().is_ok_and(|it| it < 0.2),
+        "this one has stayed: {prediction}"
+    );
 
-    let lineage = ask("lineage churn").expect_code(0).stdout;
+    let lineage = run_cli("lineage churn").expect_code(0).stdout;
     assert!(lineage.contains("model churn:1") && lineage.contains("customers.csv.gz"), "{lineage}");
-    assert!(page(&dir, "/lineage?kind=endpoint&id=churn").contains("customers.csv.gz"));
-    let graph =
-        page(&dir, &format!("/records/pipeline-run/{}", first["run"].as_str().expect("id")));
+    assert!(
+        fetch_console_page(&dir, "/lineage?kind=endpoint&id=churn").contains("customers.csv.gz")
+    );
+    let graph = fetch_console_page(
+        &dir,
+        &format!("/records/pipeline-run/{}", first_run["run"].as_str().expect("id")),
+    );
     assert_eq!(graph.matches("class=\"node succeeded\"").count(), 9, "{graph}");
 
-    // The calls get longer. The monitor says so, and the pipeline replaces the model.
-    let url = ask("--json deploy churn").expect_code(0).last_json()["url"].clone();
+    // Simulate drift toward longer phone calls. The monitor reports it, and the pipeline replaces
+    // the model.
+    let url = run_cli("--json deploy churn").expect_code(0).last_json()["url"].clone();
     let mut traffic = Command::new("python3");
     traffic.arg(folder.join("churn/traffic.py")).args(["--drift", "--requests=300", "--rate=1e4"]);
     run(traffic.arg("--url").arg(url.as_str().expect("a URL"))).expect_code(0);
-    let report = ask("monitor run churn").expect_code(0).stdout;
+    let report = run_cli("monitor run churn").expect_code(0).stdout;
     assert!(report.contains("Seconds of Use") && !report.contains("Frequency of use"), "{report}");
-    let second = eventually("the run that the alarm starts", || {
-        let runs = ask("--json get pipeline-run").stdout;
-        let mut all =
+
+    let second_run = eventually("the run that the alarm starts", || {
+        let runs = run_cli("--json get pipeline-run").stdout;
+        let mut parsed_runs =
             runs.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
-        all.find(|run| run["id"] != first["run"])
+        parsed_runs.find(|run| run["id"] != first_run["run"])
     });
-    ask(&format!("follow {}", second["id"].as_str().expect("an id"))).expect_code(0);
-    let endpoint = ask("--json get endpoint churn").last_json();
+    run_cli(&format!("follow {}", second_run["id"].as_str().expect("an id"))).expect_code(0);
+    let endpoint = run_cli("--json get endpoint churn").last_json();
     assert_eq!(endpoint["status"]["variants"][0]["spec"]["model"], "churn:2");
 
-    let refused = ask(&format!("{start} -p least_auc=0.9999")).expect_code(7).stderr;
-    assert!(refused.contains("train: cached") && refused.contains("at least 0.9999"), "{refused}");
+    let rejection =
+        run_cli(&format!("{pipeline_command} -p least_auc=0.9999")).expect_code(7).stderr;
+    assert!(
+        rejection.contains("train: cached") && rejection.contains("at least 0.9999"),
+        "{rejection}"
+    );
 }
 
 #[test]
 fn an_example_overwrites_nothing() {
-    let folder = &*scratch();
+    let folder = &*new_scratch_dir();
     fs::write(folder.join("sample.json"), "mine").expect("written");
-    run(cluster().args(["example", "digits", "--output"]).arg(folder)).expect_code(4);
+    run(cluster_binary().args(["example", "digits", "--output"]).arg(folder)).expect_code(4);
     assert_eq!(fs::read_to_string(folder.join("sample.json")).expect("there"), "mine");
     assert_eq!(fs::read_dir(folder).expect("there").count(), 1);
 }
 
 #[test]
 fn bash_completes_flags_and_commands_have_manual_pages() {
-    let folder = &*scratch();
-    let script = run(cluster().args(["completions", "bash"])).expect_code(0).stdout;
+    let folder = &*new_scratch_dir();
+    let script = run(cluster_binary().args(["completions", "bash"])).expect_code(0).stdout;
     fs::write(folder.join("script"), script).expect("written");
-    let complete = "source ./script; COMP_WORDS=(cluster submit --loc); COMP_CWORD=2; \
+    let completion_script = "source ./script; COMP_WORDS=(cluster submit --loc); COMP_CWORD=2; \
                     _cluster cluster --loc submit; echo $COMPREPLY";
-    let completed = run(Command::new("bash").current_dir(folder).args(["-c", complete]));
-    assert_eq!(completed.stdout.trim(), "--local");
+    let completion = run(Command::new("bash").current_dir(folder).args(["-c", completion_script]));
+    assert_eq!(completion.stdout.trim(), "--local");
 
-    run(cluster().args(["manual", "--output"]).arg(folder)).expect_code(0);
+    run(cluster_binary().args(["manual", "--output"]).arg(folder)).expect_code(0);
     assert!(folder.join("cluster-checkpoint-verify.1").exists());
     assert!(!folder.join("cluster-rank.1").exists(), "a hidden command");
 }

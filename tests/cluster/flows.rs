@@ -1,8 +1,9 @@
-//! Flows, from a raw table to the answer of an endpoint. `python/tests/flows` has their steps.
+//! Tests flows (declarative data preparation) end to end, from a raw table to an endpoint's
+//! response. The individual steps are tested in `python/tests/flows`.
 
 use std::fs;
 
-use crate::common::{command, run, scratch, up};
+use crate::common::{build_cli_command, cluster_up, new_scratch_dir, run};
 
 const PIPELINE: &str = r#"
 [steps.prepare]
@@ -12,25 +13,27 @@ command = "sh -c 'test $(wc -l <$CLUSTER_DATA_TEST) = 571'"
 data = { test = "{steps.prepare.output}/test.csv" }
 "#;
 
-const WHOLE: &str = "name = 'customers'\nsource.uri = 'customers.csv.gz'\n";
+const FLOW_WITHOUT_SPLIT: &str = "name = 'customers'\nsource.uri = 'customers.csv.gz'\n";
 
 #[test]
-fn a_flow_with_a_mistake_is_refused() {
-    let folder = &*scratch();
-    let (dir, example) = (folder.join("cluster"), folder.join("flow"));
-    run(command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
-    let ask = |line: &str| {
-        let words: Vec<_> = line.split(' ').collect();
-        run(command(&dir, &words).current_dir(&example))
+fn an_invalid_flow_is_rejected() {
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let example_dir = folder.join("flow");
+    run(build_cli_command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
+    let run_cli = |line: &str| {
+        let args: Vec<_> = line.split(' ').collect();
+        run(build_cli_command(&dir, &args).current_dir(&example_dir))
     };
-    for (change, expected) in [
+
+    for (setting, expected) in [
         ("source.uri=postgresql://me:hunter2@127.0.0.1/shop", "cannot contain a password"),
         ("source.secret=PGPASSWORD", "--secret PGPASSWORD"),
         ("source.delimeter=;", "did you mean `delimiter`"),
         ("source.uri=data.csv --output .", "would write into its table `source`"),
     ] {
-        let refused = ask(&format!("flow run flow.toml --set {change}")).expect_code(2).stderr;
-        assert!(refused.contains(expected) && !refused.contains("hunter2"), "{refused}");
+        let stderr = run_cli(&format!("flow run flow.toml --set {setting}")).expect_code(2).stderr;
+        assert!(stderr.contains(expected) && !stderr.contains("hunter2"), "{stderr}");
     }
 }
 
@@ -39,66 +42,82 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
         return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
     }
-    let folder = &*scratch();
-    let (dir, example) = (folder.join("cluster"), folder.join("flow"));
-    run(command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
-    let ask = |line: &str| {
-        let words: Vec<_> = line.split(' ').collect();
-        run(command(&dir, &words).current_dir(&example))
-    };
-    let _up = up(&dir, &[]);
-    let ran = ask("flow run flow.toml --output tables --json").expect_code(0).last_json();
-    assert_eq!(ran["model"], "customers:1");
-    ask("submit job.toml --follow").expect_code(0);
-    ask("combine customers leaving --name both").expect_code(0);
-    ask("deploy both").expect_code(0);
 
-    // The first customer, as the source has it and as the flow has written it.
-    let tables = ["train", "test"].map(|it| example.join(format!("tables/{it}.csv")));
-    let tables = tables.map(|path| fs::read_to_string(path).expect("a table"));
-    let answer = |model: &str, file: &str| {
-        let answer = ask(&format!("predict {model} --input {file} --json")).expect_code(0);
-        answer.last_json()["predictions"][0]["score"].as_f64().expect("a score")
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let example_dir = folder.join("flow");
+    run(build_cli_command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
+    let run_cli = |line: &str| {
+        let args: Vec<_> = line.split(' ').collect();
+        run(build_cli_command(&dir, &args).current_dir(&example_dir))
     };
-    let prepared = tables.iter().map(|text| {
+
+    let _cluster = cluster_up(&dir, &[]);
+    let flow_result =
+        run_cli("flow run flow.toml --output tables --json").expect_code(0).last_json();
+    assert_eq!(flow_result["model"], "customers:1");
+    run_cli("submit job.toml --follow").expect_code(0);
+    run_cli("combine customers leaving --name both").expect_code(0);
+    run_cli("deploy both").expect_code(0);
+
+    // The first customer must get the same score from the raw row as from the row that the flow
+    // prepared.
+    let table_paths = ["train", "test"].map(|it| example_dir.join(format!("tables/{it}.csv")));
+    let tables = table_paths.map(|path| fs::read_to_string(path).expect("a table"));
+    let predict_score = |model: &str, file: &str| {
+        let output = run_cli(&format!("predict {model} --input {file} --json")).expect_code(0);
+        output.last_json()["predictions"][0]["score"].as_f64().expect("a score")
+    };
+    let prepared_scores = tables.iter().map(|text| {
         let row = text.lines().nth(1).and_then(|row| row.split_once(',')).expect("a row");
-        fs::write(example.join("prepared.csv"), row.1).expect("written");
-        answer("leaving", "prepared.csv")
+        fs::write(example_dir.join("prepared.csv"), row.1).expect("written");
+        predict_score("leaving", "prepared.csv")
     });
-    let (prepared, raw) = (Vec::from_iter(prepared), answer("both", "customer.csv"));
-    assert!(prepared.iter().any(|it| (it - raw).abs() < 1e-6), "{raw}, {prepared:?}");
+    let prepared_scores = Vec::from_iter(prepared_scores);
+    let raw_score = predict_score("both", "customer.csv");
+    assert!(
+        prepared_scores.iter().any(|it| (it - raw_score).abs() < 1e-6),
+        "{raw_score}, {prepared_scores:?}"
+    );
 
-    // A model with names gets the flow's columns by name, and with decimal points.
-    let write = |name: &str, text: &str| fs::write(example.join(name), text).expect("written");
+    // A model with named features receives the flow's columns by name, with decimal commas
+    // converted to points.
+    let write = |name: &str, text: &str| fs::write(example_dir.join(name), text).expect("written");
     write("pairs.csv", "a;b;label\n1,125;9;1\n9,5;1;5\n");
     write("pair.csv", "a;b\n1,125;9\n");
     let job = "name = 'near'\nalgorithm = 'knn'\nchannels.train.uri = 'pairs.csv'";
     write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\npredictor_type = 'regressor'"));
-    ask("submit near.toml --follow").expect_code(0);
+    run_cli("submit near.toml --follow").expect_code(0);
+
     for (name, columns) in [("swapped", "['b', 'a']"), ("short", "['b']")] {
         let step = format!("[[steps]]\ntype = 'select'\ncolumns = {columns}");
         write("pairs.toml", &format!("name = '{name}'\nsource.uri = 'pairs.csv'\n{step}"));
-        ask(&format!("flow run pairs.toml --output {name}")).expect_code(0);
-        ask(&format!("combine {name} near --name {name}-near")).expect_code(0);
+        run_cli(&format!("flow run pairs.toml --output {name}")).expect_code(0);
+        run_cli(&format!("combine {name} near --name {name}-near")).expect_code(0);
     }
-    let found = ask("predict swapped-near --input pair.csv --json").expect_code(0).last_json();
-    assert_eq!(found["predictions"][0]["predicted_label"], 1.0, "{found}");
-    let refused = ask("predict short-near --input pair.csv");
-    assert!(refused.stderr.contains("do not fit together: the model needs `a`"), "{refused:?}");
 
-    // A run without a split removes the earlier parts, but not one that the user has edited.
-    let is_there = |name: &str| example.join("tables").join(name).exists();
-    fs::write(example.join("whole.toml"), WHOLE).expect("written");
-    fs::write(example.join("tables/test.csv"), "mine").expect("written");
-    fs::write(example.join("tables/validation.csv"), "mine").expect("written");
-    ask("flow run whole.toml --output tables").expect_code(0);
+    let response =
+        run_cli("predict swapped-near --input pair.csv --json").expect_code(0).last_json();
+    assert_eq!(response["predictions"][0]["predicted_label"], 1.0, "{response}");
+    let rejection = run_cli("predict short-near --input pair.csv");
+    assert!(rejection.stderr.contains("do not fit together: the model needs `a`"), "{rejection:?}");
+
+    // A run without a split deletes the earlier split files, except those that the user has edited.
+    let table_exists = |name: &str| example_dir.join("tables").join(name).exists();
+    fs::write(example_dir.join("whole.toml"), FLOW_WITHOUT_SPLIT).expect("written");
+    fs::write(example_dir.join("tables/test.csv"), "mine").expect("written");
+    fs::write(example_dir.join("tables/validation.csv"), "mine").expect("written");
+    run_cli("flow run whole.toml --output tables").expect_code(0);
     let names = ["data.csv", "train.csv", "test.csv", "validation.csv"];
-    assert_eq!(names.map(is_there), [true, false, true, true]);
-    // Nor one that it reads.
-    ask("flow run whole.toml --output tables --data source=tables/data.csv --set format=parquet")
-        .expect_code(0);
-    assert_eq!(["data.csv", "data.parquet"].map(is_there), [true, true]);
+    assert_eq!(names.map(table_exists), [true, false, true, true]);
 
-    fs::write(example.join("pipeline.toml"), PIPELINE).expect("written");
-    ask("pipeline run pipeline.toml").expect_code(0);
+    // A file that the run reads as input is not deleted either.
+    run_cli(
+        "flow run whole.toml --output tables --data source=tables/data.csv --set format=parquet",
+    )
+    .expect_code(0);
+    assert_eq!(["data.csv", "data.parquet"].map(table_exists), [true, true]);
+
+    fs::write(example_dir.join("pipeline.toml"), PIPELINE).expect("written");
+    run_cli("pipeline run pipeline.toml").expect_code(0);
 }

@@ -1,33 +1,40 @@
-//! `cluster train --horizon`, from a raw table to forecasts. `python/tests/arrays/test_forecast.py` has the steps and the features.
+//! Tests `cluster train --horizon` end to end, from a raw table to forecasts. The individual steps
+//! and features are tested in `python/tests/arrays/test_forecast.py`.
 
 use std::fs;
 
-use crate::common::{cluster, run, scratch, up_with_slots, wait_for_workers};
+use crate::common::{
+    cluster_binary, cluster_up_with_slots, new_scratch_dir, run, wait_for_workers,
+};
 
+/// The name and sales scale of each shop.
 const SHOPS: [(&str, f64); 2] = [("north, 1", 1.0), ("south", 50.0)];
 const DAYS: usize = 140;
 
-/// A trend, a week, and a little noise.
-fn sales(size: f64, day: usize) -> f64 {
-    size * (100 + 2 * day + 40 * usize::from(day % 7 == 5) + day * day * 31 % 11 / 2) as f64
+/// Returns synthetic sales with a trend, weekly seasonality and a little noise.
+fn sales(scale: f64, day: usize) -> f64 {
+    scale * (100 + 2 * day + 40 * usize::from(day % 7 == 5) + day * day * 31 % 11 / 2) as f64
 }
 
-/// Days from the 1st of January 2023.
-fn date(mut day: usize) -> String {
+/// Formats the date `day` days after January 1, 2023.
+fn format_date(mut day: usize) -> String {
     let mut month = 1;
-    for length in [31, 28, 31, 30, 31] {
-        if day < length {
+    for month_length in [31, 28, 31, 30, 31] {
+        if day < month_length {
             break;
         }
-        (day, month) = (day - length, month + 1);
+        day -= month_length;
+        month += 1;
     }
     format!("2023-{month:02}-{:02}", day + 1)
 }
 
-/// The latest rows come first, and one day is missing.
-fn table(days: usize) -> String {
+/// Builds a sales table with the latest rows first and one day missing.
+fn sales_csv(days: usize) -> String {
     let rows = (0..days).rev().filter(|day| *day != 30).flat_map(|day| {
-        SHOPS.map(|(shop, size)| format!("{},\"{shop}\",{},x\n", date(day), sales(size, day)))
+        SHOPS.map(|(shop, scale)| {
+            format!("{},\"{shop}\",{},x\n", format_date(day), sales(scale, day))
+        })
     });
     format!("day,shop,sales,remark\n{}", String::from_iter(rows))
 }
@@ -37,58 +44,76 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
         return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
     }
-    let folder = &*scratch();
+
+    let folder = &*new_scratch_dir();
     let dir = folder.join(".cohort");
     let write = |name: &str, text: &str| fs::write(folder.join(name), text).expect("written");
-    let ask = |line: &str| {
-        run(cluster().args(line.split(' ')).current_dir(folder).env("XDG_CONFIG_HOME", folder))
+    let run_cli = |line: &str| {
+        run(cluster_binary()
+            .args(line.split(' '))
+            .current_dir(folder)
+            .env("XDG_CONFIG_HOME", folder))
     };
-    write("sales.csv", &table(DAYS));
-    let _up = up_with_slots(&dir, 2, &["--workers", "1"]);
+
+    write("sales.csv", &sales_csv(DAYS));
+    let _cluster = cluster_up_with_slots(&dir, 2, &["--workers", "1"]);
     wait_for_workers(&dir, 1);
-    let train = "train sales.csv --target sales --horizon 7 --trials 2";
-    let refused = ask(train).expect_code(2).stderr;
-    assert!(refused.contains("--series is probably missing; try `shop`"), "{refused}");
 
-    let trained = ask(&format!("{train} --series shop --deploy --json")).expect_code(0);
-    let report = trained.last_json();
-    assert!(trained.stderr.contains("no monitor") && report["endpoint"]["monitor"].is_null());
-    let [own, naive] = [&report["test"], &report["baseline"]["test"]]
+    let train_command = "train sales.csv --target sales --horizon 7 --trials 2";
+    let stderr = run_cli(train_command).expect_code(2).stderr;
+    assert!(stderr.contains("--series is probably missing; try `shop`"), "{stderr}");
+
+    let train_output =
+        run_cli(&format!("{train_command} --series shop --deploy --json")).expect_code(0);
+    let report = train_output.last_json();
+    assert!(train_output.stderr.contains("no monitor") && report["endpoint"]["monitor"].is_null());
+    let [model_mae, baseline_mae] = [&report["test"], &report["baseline"]["test"]]
         .map(|scores| scores["mae"].as_f64().expect("a score"));
-    assert!(own < naive / 3.0 && report["rows"]["test"] == 14, "{report}");
+    assert!(model_mae < baseline_mae / 3.0 && report["rows"]["test"] == 14, "{report}");
 
-    // The mean absolute error of the week after so many days.
-    let error = |file: &str, days: usize| {
-        let answer =
-            ask(&format!("predict sales --input {file} --json")).expect_code(0).last_json();
-        let rows = answer["predictions"].as_array().expect("a list");
-        let errors = rows.iter().enumerate().map(|(at, row)| {
+    // Returns the mean absolute error for the week that follows the first `days` days.
+    let forecast_mae = |file: &str, days: usize| {
+        let response =
+            run_cli(&format!("predict sales --input {file} --json")).expect_code(0).last_json();
+        let rows = response["predictions"].as_array().expect("a list");
+        let errors = rows.iter().enumerate().map(|(index, row)| {
             let number = |key: &str| row[key].as_f64().expect("a number");
-            let (_, size) = SHOPS.into_iter().find(|it| row["shop"] == it.0).expect("a shop");
-            assert_eq!(row["day"], date(days + at % 7));
+            let (_, scale) = SHOPS.into_iter().find(|it| row["shop"] == it.0).expect("a shop");
+            assert_eq!(row["day"], format_date(days + index % 7));
             assert!(number("p10") < number("score") && number("score") < number("p90"), "{row}");
-            (number("score") - sales(size, days + at % 7)).abs()
+            (number("score") - sales(scale, days + index % 7)).abs()
         });
         errors.sum::<f64>() / rows.len() as f64
     };
-    write("before.csv", &table(DAYS - 7));
+
+    write("before.csv", &sales_csv(DAYS - 7));
     assert!(
-        (error("before.csv", DAYS - 7) / own - 1.0).abs() < 0.001,
+        (forecast_mae("before.csv", DAYS - 7) / model_mae - 1.0).abs() < 0.001,
         "the test is what is served"
     );
-    assert!(error("sales.csv", DAYS) < naive / 3.0);
+    assert!(forecast_mae("sales.csv", DAYS) < baseline_mae / 3.0);
     write("example.json", &serde_json::json!({ "instances": [report["example"]] }).to_string());
-    assert!(error("example.json", DAYS) < 5.0, "the model completes one row");
+    assert!(forecast_mae("example.json", DAYS) < 5.0, "the model completes one row");
 
     write("new.csv", "day,shop,sales\n2023-05-01,west,7\n");
-    let new = ask("predict sales --input new.csv --json").expect_code(0);
-    assert!(new.stderr.contains("not known from training"), "{}", new.stderr);
-    let first = &new.last_json()["predictions"][0];
-    assert!(first["score"] == 7.0 && first["p10"].is_null(), "{first}");
+    let new_shop_output = run_cli("predict sales --input new.csv --json").expect_code(0);
+    assert!(
+        new_shop_output.stderr.contains("not known from training"),
+        "{}",
+        new_shop_output.stderr
+    );
+    let first_prediction = &new_shop_output.last_json()["predictions"][0];
+    assert!(
+        first_prediction["score"] == 7.0 && first_prediction["p10"].is_null(),
+        "{first_prediction}"
+    );
 
-    // Other models would get this file in several requests.
-    ask("transform sales --data sales.csv --output next.csv").expect_code(0);
-    let next = fs::read_to_string(folder.join("next.csv")).expect("an output");
-    assert!(next.starts_with("shop,day,score,p10,p50,p90\n\"north, 1\",2023-05-21,"), "{next}");
-    assert_eq!(next.lines().count(), 15);
+    // For other kinds of model, the transform would split this file into several requests.
+    run_cli("transform sales --data sales.csv --output next.csv").expect_code(0);
+    let forecast_csv = fs::read_to_string(folder.join("next.csv")).expect("an output");
+    assert!(
+        forecast_csv.starts_with("shop,day,score,p10,p50,p90\n\"north, 1\",2023-05-21,"),
+        "{forecast_csv}"
+    );
+    assert_eq!(forecast_csv.lines().count(), 15);
 }

@@ -1,68 +1,75 @@
-//! When the ranks of a job make no progress, the one that the others wait for is found by the
-//! flight logs, reported with the stacks of its threads, and replaced. A slow rank is reported, or
-//! replaced if the job says so.
+//! Tests hang and straggler detection. When a job stops making progress, the flight logs (each
+//! rank's recent collectives) identify the rank that the others are waiting for. That rank is
+//! reported with its thread stacks and replaced, which starts a new generation of the job. A slow
+//! rank is reported, and replaced only if the job asks for that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::{
-    KEEP_STOPPED_RANKS, ask, eventually, scratch, small_job, submit, undisturbed_digest,
-    up_with_config,
+    KEEP_STOPPED_RANKS, cluster_up_with_config, eventually, invoke_cli, new_scratch_dir, submit,
+    train_reference_digest, write_small_job,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
 fn pid_of(ranks: &[(u32, Pid)], rank: u32) -> Pid {
-    ranks.iter().find(|(known, _)| *known == rank).expect("it runs").1
+    ranks.iter().find(|(candidate, _)| *candidate == rank).expect("it runs").1
 }
 
-fn is_running(event: &Value, generation: u64) -> bool {
+fn is_running_generation(event: &Value, generation: u64) -> bool {
     event["event"] == "status"
         && event["phase"] == "running"
         && event["generation"].as_u64() >= Some(generation)
 }
 
-fn history(job: &Value) -> Vec<&str> {
-    let moments = job["status"]["history"].as_array().expect("a history");
-    moments.iter().filter_map(|moment| moment["text"].as_str()).collect()
+fn history_messages(job: &Value) -> Vec<&str> {
+    let entries = job["status"]["history"].as_array().expect("a history");
+    entries.iter().filter_map(|entry| entry["text"].as_str()).collect()
 }
 
 #[test]
-fn the_rank_that_the_others_wait_for_is_found_named_and_replaced() {
-    let folder = &*scratch();
-    // The pauses on a busy machine are shorter.
-    let job = small_job(folder, "[resources]\nranks = 2\n[recovery]\nhang_min = \"3s\"\n");
-    let steps = ["stop.max_steps=300", "checkpoint.every_steps=0"];
-    let expected = undisturbed_digest(&job, folder, &steps);
+fn a_hung_rank_is_detected_reported_and_replaced() {
+    let folder = &*new_scratch_dir();
+    // The hang timeout is longer than the stalls on a busy machine.
+    let job = write_small_job(folder, "[resources]\nranks = 2\n[recovery]\nhang_min = \"3s\"\n");
+    let overrides = ["stop.max_steps=300", "checkpoint.every_steps=0"];
+    let expected_digest = train_reference_digest(&job, folder, &overrides);
 
-    let (up, dir) = up_with_config(folder, KEEP_STOPPED_RANKS, 2);
-    let mut following = submit(&job, &dir, &steps);
-    following.wait_for_step(20);
-    let ranks = up.ranks();
-    let (survivor, victim) = (pid_of(&ranks, 0), pid_of(&ranks, 1));
+    let (cluster, dir) = cluster_up_with_config(folder, KEEP_STOPPED_RANKS, 2);
+    let mut job_events = submit(&job, &dir, &overrides);
+    job_events.wait_for_step(20);
+
+    let ranks = cluster.ranks();
+    let survivor = pid_of(&ranks, 0);
+    let victim = pid_of(&ranks, 1);
     kill(victim, Signal::SIGSTOP).expect("it runs");
-    let status = following.wait_for("the next generation", |event| is_running(event, 2));
+
+    let status =
+        job_events.wait_for("the next generation", |event| is_running_generation(event, 2));
     let cause = &status["first_cause"];
     assert_eq!(cause["rank"], 1, "{status}");
     let reason = cause["cause"]["reason"].as_str().expect("a reason");
     assert!(reason.contains("training hangs because of this rank"), "{reason}");
     assert!(reason.contains(&format!("its process {victim} is stopped by a signal")), "{reason}");
     assert_eq!(status["regroups"], 1, "in place: {status}");
-    following.finish().expect_code(0);
+    job_events.finish().expect_code(0);
 
-    let job = ask(&dir, &["job", "small", "--json"]).expect_code(0).last_json();
-    assert_eq!(job["status"]["model"]["sha256"], expected.as_str(), "{job}");
+    let job = invoke_cli(&dir, &["job", "small", "--json"]).expect_code(0).last_json();
+    assert_eq!(job["status"]["model"]["sha256"], expected_digest.as_str(), "{job}");
     assert!(
-        history(&job).iter().any(|text| text.contains("training hangs because of this rank")),
+        history_messages(&job)
+            .iter()
+            .any(|text| text.contains("training hangs because of this rank")),
         "{job}"
     );
-    let text = ask(&dir, &["job", "small"]).expect_code(0).stdout;
+    let text = invoke_cli(&dir, &["job", "small"]).expect_code(0).stdout;
     assert!(text.contains("rank 1 on") && text.contains("training hangs"), "{text}");
 
-    // A suspended process cannot answer, so this comes from the kernel.
-    let report = ask(&dir, &["flight", "small", "--json"]).expect_code(0).last_json();
+    // A suspended process cannot respond, so its thread list comes from the kernel.
+    let report = invoke_cli(&dir, &["flight", "small", "--json"]).expect_code(0).last_json();
     let dumps = report["stacks"].as_array().expect("a list");
     assert_eq!(dumps.len(), 1, "of the one that was replaced: {report}");
     let dump = &dumps[0];
@@ -73,86 +80,102 @@ fn the_rank_that_the_others_wait_for_is_found_named_and_replaced() {
     assert_eq!(threads[0]["id"], victim.as_raw(), "{dump}");
     assert!(threads.iter().all(|thread| thread["state"] == "stopped by a signal"), "{dump}");
     assert!(threads.iter().any(|thread| thread["name"] == "control"), "{dump}");
-    let text = ask(&dir, &["flight", "small"]).expect_code(0).stdout;
-    let named = format!("threads of rank 1 of generation 1 on {}, process {victim}", host());
-    assert!(text.contains(&named), "{text}");
+
+    let text = invoke_cli(&dir, &["flight", "small"]).expect_code(0).stdout;
+    let heading = format!("threads of rank 1 of generation 1 on {}, process {victim}", hostname());
+    assert!(text.contains(&heading), "{text}");
     assert!(text.contains("stopped by a signal"), "{text}");
+
     // A generation without a hang has no stacks.
-    let asked = ask(&dir, &["flight", "small", "--generation", "2", "--json"]);
-    assert!(asked.code != 0 || asked.last_json()["stacks"] == serde_json::json!([]), "{asked:?}");
+    let output = invoke_cli(&dir, &["flight", "small", "--generation", "2", "--json"]);
+    assert!(
+        output.code != 0 || output.last_json()["stacks"] == serde_json::json!([]),
+        "{output:?}"
+    );
 }
 
-fn host() -> String {
+fn hostname() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").expect("a name").trim().to_owned()
 }
 
 #[test]
-fn ranks_say_what_their_threads_are_in_while_they_wait() {
-    let folder = &*scratch();
-    let job = small_job(folder, "[resources]\nranks = 2\n[recovery]\nhang_min = \"0s\"\n");
-    let (up, dir) = up_with_config(folder, KEEP_STOPPED_RANKS, 2);
-    let endless = ["stop.max_steps=1000000", "checkpoint.every_steps=0"];
-    let mut following = submit(&job, &dir, &endless);
-    following.wait_for_step(3);
-    let ranks = up.ranks();
+fn blocked_ranks_report_their_thread_stacks() {
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "[resources]\nranks = 2\n[recovery]\nhang_min = \"0s\"\n");
+    let (cluster, dir) = cluster_up_with_config(folder, KEEP_STOPPED_RANKS, 2);
+    let run_forever = ["stop.max_steps=1000000", "checkpoint.every_steps=0"];
+    let mut job_events = submit(&job, &dir, &run_forever);
+    job_events.wait_for_step(3);
+
+    let ranks = cluster.ranks();
     kill(pid_of(&ranks, 1), Signal::SIGSTOP).expect("it runs");
-    // Rank 0 still runs for a moment until it has to wait.
+    // Rank 0 keeps running briefly before it blocks.
     let report = eventually("rank 0 waits in a collective", || {
-        let asked = ask(&dir, &["flight", "small", "--stacks", "--json"]).expect_code(0);
-        let report = asked.last_json();
+        let output = invoke_cli(&dir, &["flight", "small", "--stacks", "--json"]).expect_code(0);
+        let report = output.last_json();
         let stacks = report["stacks"].as_array().expect("a list").clone();
-        // Without a table of lines, a frame has the function's whole name and no file.
-        let is_there =
+        // Without line tables, a frame has the fully qualified function name but no file.
+        let is_in_collective =
             |frame: &String| frame.contains("collective::") || frame.contains("collective/src/");
-        let first = stacks.iter().find(|dump| dump["rank"] == 0);
-        let waits = first.is_some_and(|dump| frames(dump).iter().any(is_there));
-        (waits && stacks.len() == 2).then_some(report)
+        let rank0_dump = stacks.iter().find(|dump| dump["rank"] == 0);
+        let is_waiting =
+            rank0_dump.is_some_and(|dump| stack_frames(dump).iter().any(is_in_collective));
+        (is_waiting && stacks.len() == 2).then_some(report)
     });
-    let waiting = &report["stacks"][0];
-    assert_eq!(waiting["absent"], "", "{waiting}");
-    let frames = frames(waiting);
-    // This depends on what the other rank did when it was suspended.
-    for expected in ["steps (trainer/src/train.rs:", "read_orders (api/src/protocol/control.rs:"] {
+
+    let waiting_dump = &report["stacks"][0];
+    assert_eq!(waiting_dump["absent"], "", "{waiting_dump}");
+    let frames = stack_frames(waiting_dump);
+    // Check only the outer frames. The inner ones depend on where rank 1 was when it was suspended.
+    for expected in
+        ["run_steps (trainer/src/train.rs:", "read_orders (api/src/protocol/control.rs:"]
+    {
         assert!(frames.iter().any(|frame| frame.starts_with(expected)), "{expected}: {frames:#?}");
     }
-    let stopped = &report["stacks"][1];
-    assert!(stopped["absent"].as_str().is_some_and(|why| why.contains("is stopped")), "{stopped}");
-    let text = ask(&dir, &["flight", "small", "--stacks", "--rank", "0"]).expect_code(0).stdout;
+
+    let stopped_dump = &report["stacks"][1];
+    assert!(
+        stopped_dump["absent"].as_str().is_some_and(|why| why.contains("is stopped")),
+        "{stopped_dump}"
+    );
+    let text =
+        invoke_cli(&dir, &["flight", "small", "--stacks", "--rank", "0"]).expect_code(0).stdout;
     assert!(text.contains("threads of rank 0 of generation 1"), "{text}");
     assert!(text.contains("(trainer/src/train.rs:"), "{text}");
-    // The questions have done no harm to the processes.
+
+    // Dumping the stacks must not harm the processes.
     kill(pid_of(&ranks, 1), Signal::SIGCONT).expect("it runs");
-    following.wait_for_step(20);
-    assert_eq!(up.ranks(), ranks);
-    ask(&dir, &["flight", "small", "--stacks", "--generation", "1"]).expect_code(2);
+    job_events.wait_for_step(20);
+    assert_eq!(cluster.ranks(), ranks);
+    invoke_cli(&dir, &["flight", "small", "--stacks", "--generation", "1"]).expect_code(2);
 }
 
-/// All functions on the stacks of a dump, with their files and lines.
-fn frames(dump: &Value) -> Vec<String> {
+/// Formats every stack frame in a dump as `function (file:line)`.
+fn stack_frames(dump: &Value) -> Vec<String> {
     let threads = dump["threads"].as_array().expect("a list");
     let frames = threads.iter().flat_map(|thread| thread["frames"].as_array().expect("a list"));
-    let text = |frame: &Value, key: &str| frame[key].as_str().unwrap_or_default().to_owned();
+    let field = |frame: &Value, key: &str| frame[key].as_str().unwrap_or_default().to_owned();
     frames
         .map(|frame| {
-            format!("{} ({}:{})", text(frame, "function"), text(frame, "file"), frame["line"])
+            format!("{} ({}:{})", field(frame, "function"), field(frame, "file"), frame["line"])
         })
         .collect()
 }
 
-/// Makes a process slow: it only runs for a fifteenth of the time, in short slices. A fifth would be too much on
-/// a busy machine, where the other rank gets little more.
-struct Slowed {
+/// Slows a process down until dropped, by letting it run only 1/15 of the time in short slices. A
+/// share of 1/5 would not stand out on a busy machine, where the other rank gets little more.
+struct ProcessThrottle {
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Slowed {
-    fn begin(pid: Pid) -> Self {
+impl ProcessThrottle {
+    fn start(pid: Pid) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
+        let stop_requested = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             // The rank may have been replaced.
-            while !stopped.load(Ordering::Relaxed) && kill(pid, Signal::SIGSTOP).is_ok() {
+            while !stop_requested.load(Ordering::Relaxed) && kill(pid, Signal::SIGSTOP).is_ok() {
                 std::thread::sleep(Duration::from_millis(28));
                 let _ = kill(pid, Signal::SIGCONT);
                 std::thread::sleep(Duration::from_millis(2));
@@ -162,7 +185,7 @@ impl Slowed {
     }
 }
 
-impl Drop for Slowed {
+impl Drop for ProcessThrottle {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         drop(self.thread.take().map(std::thread::JoinHandle::join));
@@ -170,49 +193,57 @@ impl Drop for Slowed {
 }
 
 #[test]
-fn a_slow_rank_is_named_and_replaced_where_the_job_says_so() {
-    let folder = &*scratch();
-    // A step takes ten milliseconds or more, which is several slices.
-    let extra = "[resources]\nranks = 2\n[recovery]\nstraggler_min = \"1s\"\n";
-    let job = small_job(folder, extra);
-    let sets = ["stop.max_steps=1000000", "checkpoint.every_steps=0", "batch.global=64"];
-    // The workers also look for suspended processes. They must not mistake the slow one for one of
-    // these, even on a busy machine.
-    let config = "[worker]\nstopped_rank_timeout = \"60s\"\n";
-    let (up, dir) = up_with_config(folder, config, 3);
+fn a_straggler_is_reported_and_replaced_only_if_configured() {
+    let folder = &*new_scratch_dir();
+    // A step takes at least 10 ms, so it spans several of the throttle's slices.
+    let extra_toml = "[resources]\nranks = 2\n[recovery]\nstraggler_min = \"1s\"\n";
+    let job = write_small_job(folder, extra_toml);
+    let overrides = ["stop.max_steps=1000000", "checkpoint.every_steps=0", "batch.global=64"];
 
-    let mut following = submit(&job, &dir, &[&sets[..], &["name=\"told\""]].concat());
-    following.wait_for_step(3);
-    let ranks = up.ranks();
-    let slowed = Slowed::begin(pid_of(&ranks, 1));
-    let named = |event: &Value| {
+    // Workers also detect suspended processes. A long timeout stops them from mistaking the
+    // throttled rank for one, even on a busy machine.
+    let config = "[worker]\nstopped_rank_timeout = \"60s\"\n";
+    let (cluster, dir) = cluster_up_with_config(folder, config, 3);
+
+    let mut job_events = submit(&job, &dir, &[&overrides[..], &["name=\"told\""]].concat());
+    job_events.wait_for_step(3);
+    let ranks = cluster.ranks();
+    let throttle = ProcessThrottle::start(pid_of(&ranks, 1));
+    let reports_straggler = |event: &Value| {
         let text = event["text"].as_str().unwrap_or_default();
         event["rank"] == 1 && text.contains("times as slow as the median of the ranks")
     };
-    following.wait_for("the slow rank is named", named);
-    drop(slowed);
-    let shown = ask(&dir, &["job", "told", "--json"]).expect_code(0).last_json();
-    let told = "set recovery.stragglers = \"replace\" to replace such ranks";
-    assert!(history(&shown).iter().any(|text| text.contains(told)), "{shown}");
-    assert_eq!(shown["status"]["restarts"], 0, "{shown}");
-    assert_eq!(up.ranks(), ranks, "the slow rank is only reported");
-    ask(&dir, &["stop", "told"]).expect_code(0);
-    following.finish();
+    job_events.wait_for("the slow rank is named", reports_straggler);
+    drop(throttle);
 
-    let replace = ["name=\"replaced\"", "recovery.stragglers=\"replace\""];
-    let mut following = submit(&job, &dir, &[&sets[..], &replace].concat());
-    following.wait_for_step(3);
-    let ranks = up.ranks();
-    let slow = pid_of(&ranks, 1);
-    let _slowed = Slowed::begin(slow);
-    let status = following.wait_for("a new rank replaces it", |event| is_running(event, 2));
+    let job_record = invoke_cli(&dir, &["job", "told", "--json"]).expect_code(0).last_json();
+    let hint = "set recovery.stragglers = \"replace\" to replace such ranks";
+    assert!(history_messages(&job_record).iter().any(|text| text.contains(hint)), "{job_record}");
+    assert_eq!(job_record["status"]["restarts"], 0, "{job_record}");
+    assert_eq!(cluster.ranks(), ranks, "the slow rank is only reported");
+    invoke_cli(&dir, &["stop", "told"]).expect_code(0);
+    job_events.finish();
+
+    let replace_overrides = ["name=\"replaced\"", "recovery.stragglers=\"replace\""];
+    let mut job_events = submit(&job, &dir, &[&overrides[..], &replace_overrides].concat());
+    job_events.wait_for_step(3);
+    let ranks = cluster.ranks();
+    let slow_pid = pid_of(&ranks, 1);
+    let _throttle = ProcessThrottle::start(slow_pid);
+
+    let status =
+        job_events.wait_for("a new rank replaces it", |event| is_running_generation(event, 2));
     assert_eq!(status["failures"], 0, "a replacement is not a failure: {status}");
     assert_eq!(status["regroups"], 1, "between two steps: {status}");
-    let shown = ask(&dir, &["job", "replaced", "--json"]).expect_code(0).last_json();
-    assert_eq!(shown["status"]["goodput"]["steps_redone"], 0, "{shown}");
-    assert!(history(&shown).iter().any(|text| text.contains("is replaced")), "{shown}");
+    let job_record = invoke_cli(&dir, &["job", "replaced", "--json"]).expect_code(0).last_json();
+    assert_eq!(job_record["status"]["goodput"]["steps_redone"], 0, "{job_record}");
+    assert!(
+        history_messages(&job_record).iter().any(|text| text.contains("is replaced")),
+        "{job_record}"
+    );
+
     eventually("the slow process is gone", || {
-        let pids = up.ranks().into_iter().map(|(_, pid)| pid).collect::<Vec<_>>();
-        (!pids.contains(&slow) && pids.contains(&pid_of(&ranks, 0))).then_some(())
+        let pids = cluster.ranks().into_iter().map(|(_, pid)| pid).collect::<Vec<_>>();
+        (!pids.contains(&slow_pid) && pids.contains(&pid_of(&ranks, 0))).then_some(())
     });
 }

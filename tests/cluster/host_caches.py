@@ -12,21 +12,21 @@ import tarfile
 import zipfile
 from pathlib import Path
 
-version, mib = sys.argv[1:]
-weights = os.urandom(int(mib) << 20)
+version, size_mib = sys.argv[1:]
+weights = os.urandom(int(size_mib) << 20)
 
-info = f"heavy-{version}.dist-info"
+dist_info = f"heavy-{version}.dist-info"
 files = {
     "heavy/__init__.py": f"VERSION = {version}\n".encode(),
     "heavy/weights": weights,
-    f"{info}/METADATA": f"Metadata-Version: 2.2\nName: heavy\nVersion: {version}\n".encode(),
-    f"{info}/WHEEL": b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    f"{dist_info}/METADATA": f"Metadata-Version: 2.2\nName: heavy\nVersion: {version}\n".encode(),
+    f"{dist_info}/WHEEL": b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
 }
 with zipfile.ZipFile(f"heavy-{version}-py3-none-any.whl", "w") as wheel:
     for name, content in files.items():
         wheel.writestr(name, content)
     record = [f"{name},,{len(content)}\n" for name, content in files.items()]
-    wheel.writestr(f"{info}/RECORD", "".join(record) + f"{info}/RECORD,,\n")
+    wheel.writestr(f"{dist_info}/RECORD", "".join(record) + f"{dist_info}/RECORD,,\n")
 
 if Path("program").exists():
     image = Path(f"image-{version}")

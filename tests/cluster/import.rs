@@ -1,87 +1,114 @@
-//! `cluster import`, conversations, and jobs that start from a model.
+//! Tests `cluster import`, chat requests, and fine-tuning an imported model.
 
 use crate::common::{
-    ask_json, http, run, scratch, small_job, submit, submit_local, up_with_slots, weights_digest,
+    cluster_up_with_slots, invoke_cli_json, new_scratch_dir, run, send_http_request, submit,
+    submit_local, weights_digest, write_small_job,
 };
 use serde_json::Value;
 
-/// Repeats what was said.
-const TEMPLATE: &str = "{% for message in messages %}\n{{ message['content'] }}\n{% endfor %}\n";
+/// A minimal chat template that puts each message's content on its own line.
+const CHAT_TEMPLATE: &str =
+    "{% for message in messages %}\n{{ message['content'] }}\n{% endfor %}\n";
 
 #[test]
-fn a_model_of_other_software_is_imported_asked_and_trained_further() {
-    let folder = &*scratch();
-    let (dir, foreign) = (folder.join("c"), folder.join("foreign"));
-    let mut up = up_with_slots(&dir, 3, &[]);
-    let ask = |args: &[&str]| ask_json(&dir, args);
-    let job = small_job(folder, "");
-    let trained = submit_local(&job, &folder.join("run"), &["hyperparameters.family=llama"]);
-    let trained = run(&mut { trained }).expect_code(0).last_json();
-    let own = trained["model"].as_str().expect("a path");
-    let foreign = foreign.to_str().expect("UTF-8");
-    ask(&["export", own, "--format", "safetensors", "--output", foreign]).expect_code(0);
+fn an_external_model_is_imported_served_and_fine_tuned() {
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("c");
+    let export_dir = folder.join("foreign");
+    let mut cluster = cluster_up_with_slots(&dir, 3, &[]);
+    let run_cli = |args: &[&str]| invoke_cli_json(&dir, args);
 
-    let imported = ask(&["import", foreign, "--name", "plain"]).expect_code(0).last_json();
-    assert_eq!((&imported["version"], &imported["algorithm"]), (&1.into(), &"transformer".into()));
-    let text = ["--text", "fn step_", "--max-tokens", "8", "--temperature", "0"];
-    let answer = |model: &str| ask(&[&["predict", model], &text[..]].concat()).expect_code(0);
-    assert_eq!(answer("plain").last_json(), answer(own).last_json());
-    let refused = ask(&["predict", "plain", "--chat", "hello"]).expect_code(2);
-    assert!(refused.stderr.contains("no chat template"), "{refused:?}");
+    let job = write_small_job(folder, "");
+    let train_command = submit_local(&job, &folder.join("run"), &["hyperparameters.family=llama"]);
+    let base_result = run(&mut { train_command }).expect_code(0).last_json();
+    let native_model = base_result["model"].as_str().expect("a path");
+    let export_dir = export_dir.to_str().expect("UTF-8");
+    run_cli(&["export", native_model, "--format", "safetensors", "--output", export_dir])
+        .expect_code(0);
 
-    std::fs::write(format!("{foreign}/chat_template.jinja"), TEMPLATE).expect("written");
-    ask(&["import", foreign, "--name", "tiny"]).expect_code(0);
-    let again = ask(&["import", foreign, "--name", "tiny"]).expect_code(0).last_json();
-    assert_eq!(again["version"], 1, "the same model is registered once");
-    let models = ask(&["models"]).expect_code(0);
+    let imported_model =
+        run_cli(&["import", export_dir, "--name", "plain"]).expect_code(0).last_json();
+    assert_eq!(
+        (&imported_model["version"], &imported_model["algorithm"]),
+        (&1.into(), &"transformer".into())
+    );
+    let prompt_args = ["--text", "fn step_", "--max-tokens", "8", "--temperature", "0"];
+    let predict =
+        |model: &str| run_cli(&[&["predict", model], &prompt_args[..]].concat()).expect_code(0);
+    assert_eq!(predict("plain").last_json(), predict(native_model).last_json());
+    let rejection = run_cli(&["predict", "plain", "--chat", "hello"]).expect_code(2);
+    assert!(rejection.stderr.contains("no chat template"), "{rejection:?}");
+
+    std::fs::write(format!("{export_dir}/chat_template.jinja"), CHAT_TEMPLATE).expect("written");
+    run_cli(&["import", export_dir, "--name", "tiny"]).expect_code(0);
+    let second_import =
+        run_cli(&["import", export_dir, "--name", "tiny"]).expect_code(0).last_json();
+    assert_eq!(second_import["version"], 1, "the same model is registered once");
+    let models = run_cli(&["models"]).expect_code(0);
     assert!(models.stdout.contains("\"tiny\"") && models.stdout.contains("\"plain\""));
-    chat(&ask(&["deploy", "tiny"]).expect_code(0).last_json());
+    check_chat_api(&run_cli(&["deploy", "tiny"]).expect_code(0).last_json());
 
     let job = folder.join("tune.toml");
     let settings = "name = \"tuned\"\nalgorithm = \"transformer\"\n[model]\nfrom = \"tiny\"\n\
                     [channels]\ntrain = { uri = \"text.txt\" }\n[batch]\nglobal = 16\n\
                     [stop]\nmax_steps = 4\n";
     std::fs::write(&job, settings).expect("written");
-    let tune = |sets: &[&str]| submit(&job, &dir, sets).finish();
-    let alone = tune(&[]).expect_code(0);
-    let loss = |ended: &Value| ended["metrics"]["train:loss"].as_f64().expect("a loss");
-    let (before, after) = (loss(&trained), loss(&alone.last_json()));
-    assert!(after < 1.2 * before, "{after} after {before}: it does not start again");
-    let together = tune(&["name=together", "resources.ranks=2"]).expect_code(0);
-    assert_eq!(weights_digest(&together), weights_digest(&alone), "the same bits with 2 ranks");
-    let other = tune(&["name=other", "hyperparameters.layers=3"]).expect_code(2);
-    assert!(other.stderr.contains("hyperparameters.layers = 3"), "{other:?}");
-    let talk = r#"{"messages": [{"role": "user", "content": "fn"}, {"role": "assistant", "content": "step"}]}"#;
-    std::fs::write(folder.join("talks.jsonl"), format!("{talk}\n").repeat(9)).expect("written");
+
+    let fine_tune = |overrides: &[&str]| submit(&job, &dir, overrides).finish();
+    let one_rank = fine_tune(&[]).expect_code(0);
+    let loss = |result: &Value| result["metrics"]["train:loss"].as_f64().expect("a loss");
+    let base_loss = loss(&base_result);
+    let tuned_loss = loss(&one_rank.last_json());
+    assert!(
+        tuned_loss < 1.2 * base_loss,
+        "{tuned_loss} after {base_loss}: it does not start again"
+    );
+
+    let two_ranks = fine_tune(&["name=together", "resources.ranks=2"]).expect_code(0);
+    assert_eq!(weights_digest(&two_ranks), weights_digest(&one_rank), "the same bits with 2 ranks");
+    let layer_mismatch = fine_tune(&["name=other", "hyperparameters.layers=3"]).expect_code(2);
+    assert!(layer_mismatch.stderr.contains("hyperparameters.layers = 3"), "{layer_mismatch:?}");
+
+    let conversation = r#"{"messages": [{"role": "user", "content": "fn"}, {"role": "assistant", "content": "step"}]}"#;
+    std::fs::write(folder.join("talks.jsonl"), format!("{conversation}\n").repeat(9))
+        .expect("written");
     std::fs::write(&job, settings.replace("text.txt", "talks.jsonl")).expect("written");
-    let checked = ask(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
-    assert_eq!(checked.last_json()["tokens"], 9 * "fn\nstep\n".len(), "as the template has them");
-    // Also while the cluster is stopped.
-    up.kill();
-    ask(&["import", foreign, "--name", "late"]).expect_code(0);
-    assert!(ask(&["models"]).expect_code(0).stdout.contains("\"late\""));
+    let data_report = run_cli(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
+    assert_eq!(
+        data_report.last_json()["tokens"],
+        9 * "fn\nstep\n".len(),
+        "as the template has them"
+    );
+
+    // Importing also works while the cluster is stopped.
+    cluster.kill();
+    run_cli(&["import", export_dir, "--name", "late"]).expect_code(0);
+    assert!(run_cli(&["models"]).expect_code(0).stdout.contains("\"late\""));
 }
 
-/// Asks an endpoint in the form of OpenAI's API.
-fn chat(endpoint: &Value) {
+/// Checks an endpoint's OpenAI-compatible chat API.
+fn check_chat_api(endpoint: &Value) {
     let url = endpoint["url"].as_str().expect("a URL").trim_start_matches("http://");
     let (address, path) = url.split_once('/').expect("a path");
     let path = path.replace("invocations", "v1/chat/completions");
-    let ask = |settings: &str| {
+    let send_chat = |settings: &str| {
         let message = r#"{"role": "user", "content": "fn step_"}"#;
         let body = format!(r#"{{"model": "any", "messages": [{message}], {settings}}}"#);
-        let head = "content-type: application/json\r\n";
-        http(address, &format!("POST /{path}"), head, body.as_bytes())
+        let headers = "content-type: application/json\r\n";
+        send_http_request(address, &format!("POST /{path}"), headers, body.as_bytes())
     };
-    let (status, body) = ask(r#""max_tokens": 8, "temperature": 0, "tools": []"#);
+
+    let (status, body) = send_chat(r#""max_tokens": 8, "temperature": 0, "tools": []"#);
     assert_eq!(status, 200, "{body}");
-    let answer: Value = serde_json::from_str(&body).expect("JSON");
-    assert!(answer["choices"][0]["message"]["content"].is_string(), "{answer}");
-    assert_eq!(answer["usage"]["prompt_tokens"], "fn step_\n".len(), "{answer}");
-    let (status, body) = ask(r#""max_tokens": 8, "stream": true"#);
+    let response: Value = serde_json::from_str(&body).expect("JSON");
+    assert!(response["choices"][0]["message"]["content"].is_string(), "{response}");
+    assert_eq!(response["usage"]["prompt_tokens"], "fn step_\n".len(), "{response}");
+
+    let (status, body) = send_chat(r#""max_tokens": 8, "stream": true"#);
     assert!(status == 200 && body.contains("chat.completion.chunk"), "{status} {body}");
     assert!(body.contains("data: [DONE]"), "{body}");
-    let (status, body) = ask(r#""tools": [{"type": "function"}]"#);
-    let answer: Value = serde_json::from_str(&body).expect("JSON");
-    assert_eq!((status, &answer["error"]["param"]), (400, &"tools[0]".into()), "{body}");
+
+    let (status, body) = send_chat(r#""tools": [{"type": "function"}]"#);
+    let response: Value = serde_json::from_str(&body).expect("JSON");
+    assert_eq!((status, &response["error"]["param"]), (400, &"tools[0]".into()), "{body}");
 }

@@ -1,4 +1,5 @@
-//! The points that programs log: none that was acknowledged is lost, and their curves are right.
+//! Tests the journal of metric points logged through the tracking API: no acknowledged point is
+//! lost, and the resulting curves are correct.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,131 +9,153 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use api::Secret;
 use api::config::ClusterConfig;
 use api::protocol::query::Query;
-use api::tracking::{KIND_RUN, Log, LoggedPoint, Measured, Number};
+use api::tracking::{KIND_RUN, LoggedPoint, Measurement, Number, RunEdit};
 use client::{ClientError, ClusterClient};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::common::{self, ask, ask_json, eventually, files_below, roles, scratch, up};
+use crate::common::{
+    self, cluster_up, eventually, invoke_cli, invoke_cli_json, list_files_under, new_scratch_dir,
+    roles,
+};
 
 fn connect(
     addresses: &[api::Address],
     tls: &api::config::TlsSection,
-    token: &Path,
+    token_file: &Path,
 ) -> ClusterClient {
-    let token = Secret::new(fs::read_to_string(token).expect("a token").trim());
+    let token = Secret::new(fs::read_to_string(token_file).expect("a token").trim());
     ClusterClient::new(addresses, tls, &token).expect("a client")
 }
 
 fn point(metric: &str, step: i64, time_ms: i64, value: f64) -> LoggedPoint {
     LoggedPoint {
         metric: metric.into(),
-        measured: Measured { step, time_ms, value: Number(value) },
+        measurement: Measurement { step, time_ms, value: Number(value) },
     }
 }
 
-async fn create(client: &ClusterClient, title: &str) -> String {
-    let log = Log { creates: true, title: Some(title.into()), ..Log::default() };
-    client.log(log).await.expect("created").id
+async fn create_run(client: &ClusterClient, title: &str) -> String {
+    let log = RunEdit { create_run: true, title: Some(title.into()), ..RunEdit::default() };
+    client.log_run(log).await.expect("created").id
 }
 
-/// The number of objects in a folder, and in the folders in it. A writer that is killed leaves `NAME#1`, which is none.
-fn files(folder: &Path) -> usize {
+/// Counts the objects under `folder`, recursively. Ignores the temporary `NAME#1` files that a
+/// killed writer leaves behind.
+fn count_objects(folder: &Path) -> usize {
     let is_object =
         |path: &&PathBuf| !path.file_name().expect("a name").to_string_lossy().contains('#');
-    files_below(folder).iter().filter(is_object).count()
+    list_files_under(folder).iter().filter(is_object).count()
 }
 
 #[test]
 fn every_acknowledged_point_survives_kills_of_the_coordinators() {
-    let folder = &*scratch();
-    roles::make_certificates(folder);
+    let folder = &*new_scratch_dir();
+    roles::create_certificates(folder);
     let ports = common::free_ports(3);
-    let config =
+    let write_node_config =
         |node| roles::write_config(folder, &format!("c{node}"), node, ("127.0.0.1", &ports), "");
-    let configs = [1, 2, 3].map(config);
+    let configs = [1, 2, 3].map(write_node_config);
     let mut coordinators = configs.each_ref().map(|config| roles::start_coordinator(config));
+
     let runtime = Runtime::new().expect("a runtime");
-    let _entered = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let config = ClusterConfig::load(&configs[0]).expect("settings");
     let client = connect(&config.coordinator.addresses(), &config.tls, &folder.join("tls/token"));
-    let leader = || eventually("a leader", || runtime.block_on(client.status()).ok()?.leader);
-    leader();
-    let runs = ["a", "b", "deleted"].map(|title| runtime.block_on(create(&client, title)));
+    let wait_for_leader =
+        || eventually("a leader", || runtime.block_on(client.status()).ok()?.leader);
+    wait_for_leader();
+    let runs = ["a", "b", "deleted"].map(|title| runtime.block_on(create_run(&client, title)));
 
-    let (acknowledged, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let log = |run: &str, metric: &str| {
+    let ack_count = AtomicUsize::new(0);
+    let should_stop = AtomicBool::new(false);
+    let log_until_stopped = |run: &str, metric: &str| {
         let mut points = Vec::new();
-        for step in (0..).take_while(|_| !is_over.load(Relaxed)) {
+        for step in (0..).take_while(|_| !should_stop.load(Relaxed)) {
             let point = point(metric, step, 1, step as f64 / 3.0);
             if runtime.block_on(client.log_points(run, vec![point.clone()])).is_ok() {
-                points.push(point.measured);
-                acknowledged.fetch_add(1, Relaxed);
+                points.push(point.measurement);
+                ack_count.fetch_add(1, Relaxed);
             }
         }
         points
     };
-    let logged: Vec<_> = std::thread::scope(|scope| {
+
+    let acknowledged_curves: Vec<_> = std::thread::scope(|scope| {
         let curves = runs.iter().flat_map(|run| ["x", "y"].map(|metric| (run, metric)));
-        let loggers =
-            curves.map(|(run, metric)| (run, metric, scope.spawn(move || log(run, metric))));
+        let loggers = curves.map(|(run, metric)| {
+            (run, metric, scope.spawn(move || log_until_stopped(run, metric)))
+        });
         let loggers: Vec<_> = loggers.collect();
-        let more = || {
-            let enough = acknowledged.load(Relaxed) + 200;
-            eventually("more points", || (acknowledged.load(Relaxed) >= enough).then_some(()));
+        let wait_for_more_points = || {
+            let target_count = ack_count.load(Relaxed) + 200;
+            eventually("more points", || (ack_count.load(Relaxed) >= target_count).then_some(()));
         };
-        more();
-        coordinators[leader().0 as usize - 1].kill();
-        more();
-        is_over.store(true, Relaxed);
+
+        wait_for_more_points();
+        coordinators[wait_for_leader().0 as usize - 1].kill();
+        wait_for_more_points();
+        should_stop.store(true, Relaxed);
+
         loggers
             .into_iter()
-            .map(|(run, metric, it)| (run, metric, it.join().expect("logs")))
+            .map(|(run, metric, logger)| (run, metric, logger.join().expect("logs")))
             .collect()
     });
+
     runtime.block_on(client.delete(KIND_RUN, &runs[2])).expect("deleted");
-    // A new leader does not repeat this. It must not bring the run's points back from the journal.
-    let of_deleted = || files(&folder.join("store/jobs").join(&runs[2]));
-    eventually("the deleted run's objects are gone", || (of_deleted() == 0).then_some(()));
-    coordinators.iter_mut().for_each(common::Running::kill);
+    // A new leader does not repeat the deletion, so it must not restore the run's points from the
+    // journal.
+    let deleted_run_objects = || count_objects(&folder.join("store/jobs").join(&runs[2]));
+    eventually("the deleted run's objects are gone", || (deleted_run_objects() == 0).then_some(()));
+
+    coordinators.iter_mut().for_each(common::RunningProcess::kill);
     let _coordinators = configs.each_ref().map(|config| roles::start_coordinator(config));
-    leader();
+    wait_for_leader();
 
     runtime.block_on(async {
-        let listed = client.runs(&Query::default()).await.expect("a list").0;
-        for (run, metric, points) in logged.iter().filter(|(run, ..)| **run != runs[2]) {
-            let mut found = client.logged_points(run, metric).await.expect("points");
-            let latest = &listed.iter().find(|it| it.id == **run).expect("listed").tracking.metrics;
-            assert_eq!(latest.get(*metric), found.last());
-            // A call that has failed may have stored its point.
-            found.retain(|point| points.contains(point));
-            assert_eq!(&found, points);
+        let run_list = client.runs(&Query::default()).await.expect("a list").0;
+        for (run, metric, points) in acknowledged_curves.iter().filter(|(run, ..)| **run != runs[2])
+        {
+            let mut stored_points = client.logged_points(run, metric).await.expect("points");
+            let latest =
+                &run_list.iter().find(|it| it.id == **run).expect("listed").tracking.metrics;
+            assert_eq!(latest.get(*metric), stored_points.last());
+            // A failed call may still have stored its point.
+            stored_points.retain(|point| points.contains(point));
+            assert_eq!(&stored_points, points);
         }
-        let refused = client.log_points(&runs[2], vec![point("x", 0, 1, 0.0)]).await;
-        assert!(matches!(refused, Err(ClientError::NotFound(_))), "{refused:?}");
+
+        let rejection = client.log_points(&runs[2], vec![point("x", 0, 1, 0.0)]).await;
+        assert!(matches!(rejection, Err(ClientError::NotFound(_))), "{rejection:?}");
     });
-    let left = || files(&folder.join("store/journal")) + of_deleted();
-    eventually("the journal and the deleted run leave no objects", || (left() == 0).then_some(()));
-    let (run, metric, points) = &logged[0];
+
+    let remaining_objects = || count_objects(&folder.join("store/journal")) + deleted_run_objects();
+    eventually("the journal and the deleted run leave no objects", || {
+        (remaining_objects() == 0).then_some(())
+    });
+    let (run, metric, points) = &acknowledged_curves[0];
     assert!(
         runtime.block_on(client.logged_points(run, metric)).expect("points").len() >= points.len()
     );
 }
 
 #[test]
-fn a_killed_cluster_shows_logged_curves_beside_captured_ones() {
-    let at = &*scratch();
-    let mut cluster = up(at, &[]);
-    let program = r#"echo '{"step": 7, "loss": 0.5}' > $CLUSTER_METRICS_FILE"#;
-    ask(at, &["run", "--name", "fit", "--", "sh", "-c", program]).expect_code(0);
-    let access: Value =
-        serde_json::from_slice(&fs::read(at.join("client.json")).expect("read")).expect("JSON");
+fn a_killed_cluster_still_shows_curves_from_the_api_and_from_metrics_files() {
+    let dir = &*new_scratch_dir();
+    let mut cluster = cluster_up(dir, &[]);
+    let script = r#"echo '{"step": 7, "loss": 0.5}' > $CLUSTER_METRICS_FILE"#;
+    invoke_cli(dir, &["run", "--name", "fit", "--", "sh", "-c", script]).expect_code(0);
+
+    let client_config: Value =
+        serde_json::from_slice(&fs::read(dir.join("client.json")).expect("read")).expect("JSON");
     let addresses: Vec<_> =
-        serde_json::from_value(access["coordinators"].clone()).expect("addresses");
-    let tls = serde_json::from_value(access["tls"].clone()).expect("settings");
+        serde_json::from_value(client_config["coordinators"].clone()).expect("addresses");
+    let tls = serde_json::from_value(client_config["tls"].clone()).expect("settings");
+
     Runtime::new().expect("a runtime").block_on(async {
-        let client = connect(&addresses, &tls, &at.join("token"));
-        let run = create(&client, "My run").await;
+        let client = connect(&addresses, &tls, &dir.join("token"));
+        let run = create_run(&client, "My run").await;
         let points = vec![
             point("odd", 2, 5, f64::NEG_INFINITY),
             point("odd", -3, 9, f64::NAN),
@@ -143,28 +166,30 @@ fn a_killed_cluster_shows_logged_curves_beside_captured_ones() {
         for _ in 0..2 {
             client.log_points(&run, points.clone()).await.expect("logged");
         }
-        let latest =
-            BTreeMap::from([0, 3].map(|it| (points[it].metric.clone(), points[it].measured)));
+
+        let latest = BTreeMap::from(
+            [0, 3].map(|index| (points[index].metric.clone(), points[index].measurement)),
+        );
         assert_eq!(client.run(&run).await.expect("a run").tracking.metrics, latest);
         let stepless = client.logged_points(&run, "stepless").await.expect("points");
-        assert_eq!(stepless, [points[4].measured, points[3].measured]);
+        assert_eq!(stepless, [points[4].measurement, points[3].measurement]);
         client.log_points("fit", vec![point("loss", 1, 1, 0.25)]).await.expect("logged");
 
         client
-            .log(Log { run: run.clone(), is_discarded: Some(true), ..Log::default() })
+            .log_run(RunEdit { run: run.clone(), is_discarded: Some(true), ..RunEdit::default() })
             .await
             .expect("hidden");
-        let refused = client.log_points(&run, vec![point("late", 0, 1, 0.0)]).await;
-        assert!(matches!(refused, Err(ClientError::Conflict(_))), "{refused:?}");
+        let rejection = client.log_points(&run, vec![point("late", 0, 1, 0.0)]).await;
+        assert!(matches!(rejection, Err(ClientError::Conflict(_))), "{rejection:?}");
         client
-            .log(Log { run, is_discarded: Some(false), ..Log::default() })
+            .log_run(RunEdit { run, is_discarded: Some(false), ..RunEdit::default() })
             .await
             .expect("restored");
     });
     cluster.kill();
 
-    let curves = |name: &str, metric: &str| {
-        let run = ask_json(at, &["metrics", name, "-m", metric, "--points", "all"])
+    let fetch_curves = |name: &str, metric: &str| {
+        let run = invoke_cli_json(dir, &["metrics", name, "-m", metric, "--points", "all"])
             .expect_code(0)
             .last_json();
         assert_eq!(run["gaps"], json!([]));
@@ -172,8 +197,8 @@ fn a_killed_cluster_shows_logged_curves_beside_captured_ones() {
         Value::from_iter(curves.map(|it| json!([it["variant"], it["steps"], it["values"]])))
     };
     assert_eq!(
-        curves("My run", "*"),
+        fetch_curves("My run", "*"),
         json!([["", [-3, 2, 2], ["NaN", 0.1, "-inf"]], ["", null, [2.0, 1.0]]])
     );
-    assert_eq!(curves("fit", "loss"), json!([["", [7], [0.5]], ["logged", [1], [0.25]]]));
+    assert_eq!(fetch_curves("fit", "loss"), json!([["", [7], [0.5]], ["logged", [1], [0.25]]]));
 }

@@ -1,5 +1,5 @@
-//! Clients create, replace, delete and read records while coordinators are killed, frozen, cut off and replaced. What they see
-//! must be linearizable. `benches/linearizable.sh` runs many seeds.
+//! Tests linearizability. Clients create, replace, delete and read records while coordinators are
+//! killed, frozen, partitioned and replaced. `benches/faults/linearizable.sh` runs this with many seeds.
 
 mod check;
 
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use api::config::{Member, TlsSection};
-use api::protocol::command::Expected;
+use api::config::{CoordinatorMember, TlsSection};
+use api::protocol::command::Precondition;
 use api::{Address, NodeId, Secret};
 use chaos::Random;
 use client::{ClientError, ClusterClient};
@@ -22,45 +22,50 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::check::{Call, Operation, check};
-use crate::common::{GUARD, Running, free_ports, scratch, start};
+use self::check::{Call, Operation, check_linearizable};
+use crate::common::{RunningProcess, WAIT_TIMEOUT, free_ports, new_scratch_dir, spawn_cli};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const CLIENTS: u64 = 6;
 const TOKEN: &str = "token";
 
-/// The pairs of coordinators between which nothing gets through. The first has opened the connection.
-type Cuts = watch::Sender<Vec<(u64, u64)>>;
+/// The blocked links between coordinators, as `(connecting node, accepting node)`.
+type Partitions = watch::Sender<Vec<(u64, u64)>>;
 
-/// Copies bytes. During a cut they wait, and arrive late.
-async fn pump(
+/// Copies bytes in one direction. While the link is partitioned, they are delayed rather than
+/// dropped.
+async fn forward_bytes(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    cuts: &Cuts,
-    pair: (u64, u64),
+    partitions: &Partitions,
+    link: (u64, u64),
 ) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        let _ = cuts.subscribe().wait_for(|cuts| !cuts.contains(&pair)).await;
+        let _ = partitions.subscribe().wait_for(|partitions| !partitions.contains(&link)).await;
         if to.write_all(&buffer[..length]).await.is_err() {
             return;
         }
     }
 }
 
-/// Opens a port that leads to `target`.
-async fn proxy(target: String, cuts: Cuts, pair: (u64, u64)) -> String {
+/// Starts a proxy to `target` and returns its address.
+async fn start_proxy(target: String, partitions: Partitions, link: (u64, u64)) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
-            let Ok(mut far) = TcpStream::connect(&target).await else { continue };
-            let (cuts, _, _) = (cuts.clone(), near.set_nodelay(true), far.set_nodelay(true));
+        while let Ok((mut downstream, _)) = listener.accept().await {
+            let Ok(mut upstream) = TcpStream::connect(&target).await else { continue };
+            let _ = downstream.set_nodelay(true);
+            let _ = upstream.set_nodelay(true);
+
+            let partitions = partitions.clone();
             tokio::spawn(async move {
-                let ((near_in, near_out), (far_in, far_out)) = (near.split(), far.split());
+                let (downstream_reader, downstream_writer) = downstream.split();
+                let (upstream_reader, upstream_writer) = upstream.split();
                 tokio::select! {
-                    () = pump(near_in, far_out, &cuts, pair) => {}
-                    () = pump(far_in, near_out, &cuts, pair) => {}
+                    () = forward_bytes(downstream_reader, upstream_writer, &partitions, link) => {}
+                    () = forward_bytes(upstream_reader, downstream_writer, &partitions, link) => {}
                 }
             });
         }
@@ -68,16 +73,23 @@ async fn proxy(target: String, cuts: Cuts, pair: (u64, u64)) -> String {
     address
 }
 
-/// Coordinator 4 waits to be added. Each reaches the first three through ports of its own.
-async fn write_config(folder: &Path, node: u64, addresses: &[String], cuts: &Cuts) -> PathBuf {
+/// Writes a coordinator's config. Each coordinator reaches nodes 1 to 3 through its own proxies.
+/// Node 4 waits to be added.
+async fn write_config(
+    folder: &Path,
+    node: u64,
+    addresses: &[String],
+    partitions: &Partitions,
+) -> PathBuf {
     let mut members = Vec::new();
-    for (other, address) in (1..=node.max(3)).zip(addresses) {
-        let address = match other == node {
+    for (peer, address) in (1..=node.max(3)).zip(addresses) {
+        let address = match peer == node {
             true => address.clone(),
-            false => proxy(address.clone(), cuts.clone(), (node, other)).await,
+            false => start_proxy(address.clone(), partitions.clone(), (node, peer)).await,
         };
-        members.push(format!("{{ node = {other}, address = \"{address}\" }}"));
+        members.push(format!("{{ node = {peer}, address = \"{address}\" }}"));
     }
+
     let text = format!(
         "[cluster]\ndir = \"{0}\"\ntoken_file = \"{0}/token\"\n[http]\nlisten = \"127.0.0.1:0\"\n\
          [coordinator]\nnode = {node}\njoin = {1}\nmembers = [{2}]\nsnapshot_entries = 100\n\
@@ -91,28 +103,31 @@ async fn write_config(folder: &Path, node: u64, addresses: &[String], cuts: &Cut
     path
 }
 
-/// Sends one operation. `None`: it is a read without an answer.
-async fn call(
+/// Performs one operation and records its timing. Returns `None` for a read that got no response.
+async fn perform_operation(
     client: &ClusterClient,
     key: &str,
-    asked: Operation,
+    request: Operation,
     clock: &AtomicU64,
 ) -> Option<Call> {
     let write = async |value: u64, expected| {
         let file = [("value".to_owned(), value.into())].into_iter().collect();
-        let (name, spec) = (key.parse().expect("a name"), FlowSpec { file, ..FlowSpec::default() });
+        let name = key.parse().expect("a name");
+        let spec = FlowSpec { file, ..FlowSpec::default() };
         match client.apply::<Flow>(name, &spec, BTreeMap::new(), expected).await {
-            // The answer to a repeated request, whose record was deleted meanwhile.
+            // `NotFound` means that a retried write had succeeded, and its record has since been
+            // deleted.
             Ok(_) | Err(ClientError::NotFound(_)) => Some(true),
             Err(ClientError::Exists(_)) => Some(false),
             Err(_) => None,
         }
     };
-    let answer = async {
-        Some(match asked {
-            Operation::Put(value) => write(value, Expected::Any).await.map(|_| asked)?,
+
+    let response = async {
+        Some(match request {
+            Operation::Put(value) => write(value, Precondition::Any).await.map(|_| request)?,
             Operation::Create(value, _) => {
-                Operation::Create(value, Some(write(value, Expected::Absent).await?))
+                Operation::Create(value, Some(write(value, Precondition::Absent).await?))
             }
             Operation::Delete(_) => match client.delete("flow", key).await {
                 Ok(_) => Operation::Delete(Some(true)),
@@ -126,161 +141,199 @@ async fn call(
             },
         })
     };
-    let began = clock.fetch_add(1, Ordering::SeqCst);
-    match (timeout(Duration::from_secs(2), answer).await.ok().flatten(), asked) {
+
+    let started_at = clock.fetch_add(1, Ordering::SeqCst);
+    match (timeout(Duration::from_secs(2), response).await.ok().flatten(), request) {
         (Some(operation), _) => {
-            Some(Call { began, ended: clock.fetch_add(1, Ordering::SeqCst), operation })
+            Some(Call { started_at, finished_at: clock.fetch_add(1, Ordering::SeqCst), operation })
         }
         (None, Operation::Read(_)) => None,
-        (None, operation) => Some(Call { began, ended: u64::MAX, operation }),
+        (None, operation) => Some(Call { started_at, finished_at: u64::MAX, operation }),
     }
 }
 
-/// The calls of one client, with their keys.
-async fn use_cluster(
+/// Performs random operations until `shutdown`. Returns each call with its key.
+async fn run_client(
     client: ClusterClient,
-    only_reads: bool,
+    read_only: bool,
     seed: u64,
     clock: Arc<AtomicU64>,
-    over: CancellationToken,
+    shutdown: CancellationToken,
 ) -> Vec<(&'static str, Call)> {
-    let (mut random, mut calls) = (Random::new(seed), Vec::new());
-    while !over.is_cancelled() {
-        let (key, value) = (random.pick(&KEYS), clock.fetch_add(1, Ordering::SeqCst));
-        let asked = match random.below(5) {
-            _ if only_reads => Operation::Read(None),
+    let mut rng = Random::new(seed);
+    let mut calls = Vec::new();
+    while !shutdown.is_cancelled() {
+        let key = rng.pick(&KEYS);
+        let value = clock.fetch_add(1, Ordering::SeqCst);
+        let request = match rng.below(5) {
+            _ if read_only => Operation::Read(None),
             0 => Operation::Put(value),
             1 | 2 => Operation::Create(value, None),
             3 => Operation::Delete(None),
             _ => Operation::Read(None),
         };
-        calls.extend(call(&client, key, asked, &clock).await.map(|call| (key, call)));
-        sleep(Duration::from_millis(random.below(30))).await;
+        calls
+            .extend(perform_operation(&client, key, request, &clock).await.map(|call| (key, call)));
+        sleep(Duration::from_millis(rng.below(30))).await;
     }
     calls
 }
 
-/// One run. Returns a line about it.
-async fn run(seed: u64, faults: u64) -> String {
-    let (folder, mut random) = (&*scratch(), Random::new(seed));
+/// Records and checks one history. Returns a summary as a Markdown table row.
+async fn run_with_seed(seed: u64, fault_count: u64) -> String {
+    let folder = &*new_scratch_dir();
+    let mut rng = Random::new(seed);
     std::fs::write(folder.join("token"), TOKEN).expect("written");
     let addresses: Vec<_> = free_ports(4).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let (cuts, mut configs) = (Cuts::default(), Vec::new());
+    let partitions = Partitions::default();
+    let mut configs = Vec::new();
     for node in 1..=4 {
-        configs.push(write_config(folder, node, &addresses, &cuts).await);
+        configs.push(write_config(folder, node, &addresses, &partitions).await);
     }
-    let mut coordinators: Vec<Running> =
-        configs.iter().map(|it| start(it, &["coordinator"])).collect();
-    let client = |nodes: &[String]| {
+    let mut coordinators: Vec<RunningProcess> =
+        configs.iter().map(|it| spawn_cli(it, &["coordinator"])).collect();
+
+    let connect = |nodes: &[String]| {
         let nodes: Vec<Address> = nodes.iter().map(|it| it.parse().expect("an address")).collect();
         ClusterClient::new(&nodes, &TlsSection::default(), &Secret::new(TOKEN)).expect("a client")
     };
-    let (all, clock, over) =
-        (client(&addresses), Arc::new(AtomicU64::new(0)), CancellationToken::new());
-    while all.workers().await.is_err() {
+    let cluster_client = connect(&addresses);
+    let clock = Arc::new(AtomicU64::new(0));
+    let shutdown = CancellationToken::new();
+    while cluster_client.workers().await.is_err() {
         sleep(Duration::from_millis(50)).await;
     }
-    let mut users = Vec::new();
-    for number in 0..CLIENTS {
-        // Three only read, each from one coordinator, also while that is cut off from the others.
-        let own = addresses[..3].get(number as usize).map(std::slice::from_ref);
-        let (client, clock) = (client(own.unwrap_or(&addresses)), Arc::clone(&clock));
-        users.push(tokio::spawn(use_cluster(
+
+    let mut client_tasks = Vec::new();
+    for client_index in 0..CLIENTS {
+        // The first three clients are read-only. Each stays with one coordinator, even while that
+        // one is partitioned.
+        let pinned_node = addresses[..3].get(client_index as usize).map(std::slice::from_ref);
+        let client = connect(pinned_node.unwrap_or(&addresses));
+        let clock = Arc::clone(&clock);
+        client_tasks.push(tokio::spawn(run_client(
             client,
-            own.is_some(),
-            random.bits(),
+            pinned_node.is_some(),
+            rng.next_u64(),
             clock,
-            over.clone(),
+            shutdown.clone(),
         )));
     }
-    let address =
-        proxy(addresses[3].clone(), cuts.clone(), (0, 4)).await.parse().expect("an address");
-    let (admin, old) = (client(&addresses), NodeId(random.between(1, 3)));
-    let delay = Duration::from_millis(random.below(1_500 * faults));
-    let replacing = tokio::spawn(async move {
-        let new = Member { node: NodeId(4), address };
+
+    // Replace one of the original coordinators with node 4 at a random time.
+    let address = start_proxy(addresses[3].clone(), partitions.clone(), (0, 4))
+        .await
+        .parse()
+        .expect("an address");
+    let admin = connect(&addresses);
+    let old_node = NodeId(rng.between(1, 3));
+    let delay = Duration::from_millis(rng.below(1_500 * fault_count));
+    let replacement = tokio::spawn(async move {
+        let new_member = CoordinatorMember { node: NodeId(4), address };
         sleep(delay).await;
-        while let Err(error) = admin.change_members(Some(&new), Some(old), |_| {}).await {
-            let is_refused = matches!(
+        while let Err(error) = admin.change_members(Some(&new_member), Some(old_node), |_| {}).await
+        {
+            let is_rejected = matches!(
                 error,
                 ClientError::Exists(_) | ClientError::Conflict(_) | ClientError::Invalid(_)
             );
-            assert!(!is_refused || error.to_string().contains("is needed"), "{error}");
+            assert!(!is_rejected || error.to_string().contains("is needed"), "{error}");
             sleep(Duration::from_millis(100)).await;
         }
     });
 
-    let mut struck = Vec::new();
-    for _ in 0..faults {
-        sleep(Duration::from_millis(random.below(500))).await;
-        let (any, takes_leader) = (random.between(1, 4), random.below(4) > 0);
-        let leader = all.status().await.ok().and_then(|status| status.leader);
-        let victim = leader.filter(|_| takes_leader).map_or(any, |leader| leader.0);
-        let (at, lasts) = (victim as usize - 1, Duration::from_millis(random.between(300, 1_800)));
-        let fault = random.pick(&["kill", "kill all", "freeze", "isolate", "isolate", "cut"]);
-        let killed = if fault == "kill" { at..at + 1 } else { 0..4 };
+    let mut injected_faults = Vec::new();
+    for _ in 0..fault_count {
+        sleep(Duration::from_millis(rng.below(500))).await;
+        let random_node = rng.between(1, 4);
+        let targets_leader = rng.below(4) > 0;
+        let leader = cluster_client.status().await.ok().and_then(|status| status.leader);
+        let victim = leader.filter(|_| targets_leader).map_or(random_node, |leader| leader.0);
+        let index = victim as usize - 1;
+        let duration = Duration::from_millis(rng.between(300, 1_800));
+        let fault = rng.pick(&["kill", "kill all", "freeze", "isolate", "isolate", "cut"]);
+        let kill_range = if fault == "kill" { index..index + 1 } else { 0..4 };
+
         match fault {
-            "freeze" => coordinators[at].signal(Signal::SIGSTOP),
+            "freeze" => coordinators[index].signal(Signal::SIGSTOP),
             "isolate" => drop(
-                cuts.send_replace((0..=4).flat_map(|it| [(victim, it), (it, victim)]).collect()),
+                partitions
+                    .send_replace((0..=4).flat_map(|it| [(victim, it), (it, victim)]).collect()),
             ),
-            "cut" => drop(cuts.send_replace(vec![(victim, victim % 3 + 1), (any, victim)])),
-            _ => coordinators[killed.clone()].iter_mut().for_each(Running::kill),
+            "cut" => {
+                drop(partitions.send_replace(vec![(victim, victim % 3 + 1), (random_node, victim)]))
+            }
+            _ => coordinators[kill_range.clone()].iter_mut().for_each(RunningProcess::kill),
         }
-        sleep(lasts).await;
+
+        sleep(duration).await;
         match fault {
-            "freeze" => coordinators[at].signal(Signal::SIGCONT),
-            "isolate" | "cut" => drop(cuts.send_replace(Vec::new())),
-            _ => killed.for_each(|at| coordinators[at] = start(&configs[at], &["coordinator"])),
+            "freeze" => coordinators[index].signal(Signal::SIGCONT),
+            "isolate" | "cut" => drop(partitions.send_replace(Vec::new())),
+            _ => kill_range.for_each(|index| {
+                coordinators[index] = spawn_cli(&configs[index], &["coordinator"])
+            }),
         }
-        struck.push(fault);
+        injected_faults.push(fault);
     }
-    replacing.await.expect("no panic");
-    over.cancel();
+
+    replacement.await.expect("no panic");
+    shutdown.cancel();
     let mut history = Vec::new();
-    for user in users {
-        history.extend(user.await.expect("no panic"));
+    for task in client_tasks {
+        history.extend(task.await.expect("no panic"));
     }
+
     for key in KEYS {
-        // The cluster must answer again, with everything that it has accepted.
-        let last = loop {
-            match call(&all, key, Operation::Read(None), &clock).await {
-                Some(last) => break last,
+        // The cluster must recover with every write that it acknowledged.
+        let final_read = loop {
+            match perform_operation(&cluster_client, key, Operation::Read(None), &clock).await {
+                Some(final_read) => break final_read,
                 None => sleep(Duration::from_millis(50)).await,
             }
         };
+
         let mut calls: Vec<Call> =
-            history.iter().filter(|it| it.0 == key).map(|it| it.1).chain([last]).collect();
-        calls.sort_by_key(|call| call.began);
-        if let Err(stuck) = check(&calls) {
+            history.iter().filter(|it| it.0 == key).map(|it| it.1).chain([final_read]).collect();
+        calls.sort_by_key(|call| call.started_at);
+        if let Err(violation) = check_linearizable(&calls) {
             calls.retain(|call| {
-                call.began < stuck.ended && call.ended.saturating_add(150) > stuck.began
+                call.started_at < violation.finished_at
+                    && call.finished_at.saturating_add(150) > violation.started_at
             });
             let lines: Vec<_> = calls.iter().map(|call| format!("{call:?}")).collect();
             panic!(
-                "seed {seed}, {struck:?}: no order explains {stuck:?} on `{key}`, near\n{}",
+                "seed {seed}, {injected_faults:?}: no order explains {violation:?} on `{key}`, near\n{}",
                 lines.join("\n")
             );
         }
     }
-    let unknown = history.iter().filter(|it| it.1.ended == u64::MAX).count();
+
+    let unknown_outcomes = history.iter().filter(|it| it.1.finished_at == u64::MAX).count();
     let writes = history.iter().filter(|it| !matches!(it.1.operation, Operation::Read(_))).count();
-    assert!(writes > unknown, "seed {seed}: no write was answered");
-    format!("| {seed} | {} | {writes} | {unknown} | {} |", history.len(), struck.join(", "))
+    assert!(writes > unknown_outcomes, "seed {seed}: no write was answered");
+    format!(
+        "| {seed} | {} | {writes} | {unknown_outcomes} | {} |",
+        history.len(),
+        injected_faults.join(", ")
+    )
 }
 
 #[test]
 fn histories_under_kills_partitions_and_a_replacement_are_linearizable() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let (first, runs) = (number("COHORT_HISTORIES_SEED").unwrap_or(1), number("COHORT_HISTORIES"));
-    for seed in first..first + runs.unwrap_or(1) {
-        // The ports of a run close with its runtime.
+    let env_number =
+        |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let first_seed = env_number("COHORT_HISTORIES_SEED").unwrap_or(1);
+    let runs = env_number("COHORT_HISTORIES");
+    for seed in first_seed..first_seed + runs.unwrap_or(1) {
+        // Use one runtime per run, so that dropping it closes the run's proxies.
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let faults = if runs.is_some() { 4 } else { 2 };
-        let line = runtime.block_on(async { timeout(GUARD, run(seed, faults)).await });
+        let fault_count = if runs.is_some() { 4 } else { 2 };
+        let summary = runtime
+            .block_on(async { timeout(WAIT_TIMEOUT, run_with_seed(seed, fault_count)).await });
         println!(
             "{}",
-            line.unwrap_or_else(|_| panic!("seed {seed}: the cluster has not recovered"))
+            summary.unwrap_or_else(|_| panic!("seed {seed}: the cluster has not recovered"))
         );
     }
 }

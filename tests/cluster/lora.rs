@@ -1,4 +1,5 @@
-//! Adapters: their training on meshes, `cluster adapt`, and their way to PEFT and back.
+//! Tests LoRA adapters: training on parallel meshes, `cluster adapt`, and conversion to and from
+//! PEFT.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,180 +9,254 @@ use safetensors::SafeTensors;
 use serde_json::{Value, json};
 
 use crate::common::{
-    Finished, Running, ask, ask_json, cluster, repository, run, scratch, submit_local,
-    weights_digest,
+    CommandOutput, RunningProcess, cluster_binary, invoke_cli, invoke_cli_json, new_scratch_dir,
+    repo_path, run, submit_local, weights_digest,
 };
-use crate::gpu::Model::{self, Gpt, Llama};
+use crate::gpu::TinyModel::{self, Gpt, Llama};
 use crate::gpu::{assert_near, losses};
 
-/// Trains a tiny model in `folder`, and returns the setting that starts from it.
-fn base(model: Model, folder: &Path, seed: u64) -> (PathBuf, String) {
-    let trained = run(&mut model.on_processor(folder, &[&format!("seed={seed}")])).expect_code(0);
-    let path = folder_of(&trained);
+/// Trains a tiny model in `folder`. Returns the model's folder and the `model.from` override that
+/// starts from it.
+fn train_base_model(model: TinyModel, folder: &Path, seed: u64) -> (PathBuf, String) {
+    let output = run(&mut model.on_cpu(folder, &[&format!("seed={seed}")])).expect_code(0);
+    let path = model_folder(&output);
     (path.clone(), format!("model.from={}", path.display()))
 }
 
-pub fn folder_of(finished: &Finished) -> PathBuf {
-    let last = finished.last_json();
-    Path::new(last["model"].as_str().expect("a path")).parent().expect("a folder").to_owned()
+pub fn model_folder(output: &CommandOutput) -> PathBuf {
+    let result = output.last_json();
+    Path::new(result["model"].as_str().expect("a path")).parent().expect("a folder").to_owned()
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// The settings of a job with an adapter, and of a mesh such as `4 pipeline=2 zero=1`.
-fn settings(from: &str, mesh: &str) -> Vec<String> {
-    let own = [from, "hyperparameters.lora_rank=3", "hyperparameters.sequence_length=8"];
-    own.map(str::to_owned).into_iter().chain(crate::gpu::meshes::settings(mesh)).collect()
+/// Returns the overrides for a LoRA job on a mesh such as `4 pipeline=2 zero=1`.
+fn lora_overrides(base_override: &str, mesh: &str) -> Vec<String> {
+    let lora_settings =
+        [base_override, "hyperparameters.lora_rank=3", "hyperparameters.sequence_length=8"];
+    lora_settings
+        .map(str::to_owned)
+        .into_iter()
+        .chain(crate::gpu::meshes::mesh_overrides(mesh))
+        .collect()
 }
 
-fn start(model: Model, folder: &Path, from: &str, mesh: &str) -> Running {
-    let sets = settings(from, mesh);
-    let sets: Vec<&str> = sets.iter().map(String::as_str).collect();
-    let make = if mesh.contains("cuda") { Model::on_gpu } else { Model::on_processor };
-    Running::start(&mut make(model, folder, &sets))
+fn start_job(model: TinyModel, folder: &Path, base_override: &str, mesh: &str) -> RunningProcess {
+    let overrides = lora_overrides(base_override, mesh);
+    let overrides: Vec<&str> = overrides.iter().map(String::as_str).collect();
+    let build_command = if mesh.contains("cuda") { TinyModel::on_gpu } else { TinyModel::on_cpu };
+    RunningProcess::start(&mut build_command(model, folder, &overrides))
 }
 
 #[test]
 fn any_mesh_trains_the_same_adapter() {
     // With four stages, the first and the last have nothing to train.
-    let meshes = ["3 zero=3 recompute=full", "4 pipeline=4 schedule=zero-bubble"];
-    for (model, others) in [
+    let bit_identical_meshes = ["3 zero=3 recompute=full", "4 pipeline=4 schedule=zero-bubble"];
+    for (model, approximate_meshes) in [
         (Gpt, ["2 tensor=2", "4 tensor=2 pipeline=2 zero=3", "2 zero=2 resources.device=cuda"]),
         (Llama, ["2 tensor=2", "4 tensor=2 zero=2", "4 tensor=2 pipeline=2 resources.device=cuda"]),
     ] {
-        let folder = &*scratch();
-        let (base, from) = base(model, &folder.join("base"), 1);
+        let folder = &*new_scratch_dir();
+        let (base_dir, base_override) = train_base_model(model, &folder.join("base"), 1);
         let train = |mesh: &str| {
-            start(model, &folder.join(mesh.replace(' ', "_")), &from, mesh).finish().expect_code(0)
+            start_job(model, &folder.join(mesh.replace(' ', "_")), &base_override, mesh)
+                .finish()
+                .expect_code(0)
         };
-        let alone = train("1");
-        for mesh in meshes {
-            assert_eq!(weights_digest(&train(mesh)), weights_digest(&alone), "{model:?} {mesh}");
-        }
-        let others = others.map(train);
-        for other in &others {
-            assert_near(&losses(other), &losses(&alone), 1e-4, &format!("{model:?}"));
-            assert!(!other.stdout.contains("on the processor"), "{other:?}");
-        }
-        assert_eq!(weights_digest(&others[0]), weights_digest(&others[1]), "{model:?}");
 
-        let read = |folder: &Path| std::fs::read(folder.join("model.safetensors")).expect("read");
-        let files = [read(&base), read(&folder_of(&alone))];
-        let [before, after] =
+        let single_rank_run = train("1");
+        for mesh in bit_identical_meshes {
+            assert_eq!(
+                weights_digest(&train(mesh)),
+                weights_digest(&single_rank_run),
+                "{model:?} {mesh}"
+            );
+        }
+
+        let approximate_runs = approximate_meshes.map(train);
+        for output in &approximate_runs {
+            assert_near(&losses(output), &losses(&single_rank_run), 1e-4, &format!("{model:?}"));
+            assert!(!output.stdout.contains("on the processor"), "{output:?}");
+        }
+        assert_eq!(
+            weights_digest(&approximate_runs[0]),
+            weights_digest(&approximate_runs[1]),
+            "{model:?}"
+        );
+
+        let read_weights =
+            |folder: &Path| std::fs::read(folder.join("model.safetensors")).expect("read");
+        let files = [read_weights(&base_dir), read_weights(&model_folder(&single_rank_run))];
+        let [base_tensors, tuned_tensors] =
             files.each_ref().map(|it| SafeTensors::deserialize(it).expect("valid"));
-        for (name, tensor) in after.iter() {
+        for (name, tensor) in tuned_tensors.iter() {
             match name.starts_with("adapters.lora.") {
                 true => assert!(tensor.data().iter().any(|byte| *byte != 0), "{name} is trained"),
                 false => {
-                    assert!(before.tensor(name).is_ok_and(|it| it == tensor), "{name} is frozen")
+                    assert!(
+                        base_tensors.tensor(name).is_ok_and(|it| it == tensor),
+                        "{name} is frozen"
+                    )
                 }
             }
         }
-        assert_eq!(after.len() - before.len(), 2 * 2 * if model == Gpt { 4 } else { 7 });
+        assert_eq!(
+            tuned_tensors.len() - base_tensors.len(),
+            2 * 2 * if model == Gpt { 4 } else { 7 }
+        );
     }
 }
 
 #[test]
 fn an_adapter_survives_a_lost_rank_and_a_stop() {
-    const JOB: &str =
+    const JOB_SETTINGS: &str =
         "stop.max_steps=150 hyperparameters.lora_dropout=0.2 resources.precision=bf16";
-    let folder = &*scratch();
-    let (_, from) = base(Llama, &folder.join("base"), 1);
-    let expected = start(Llama, &folder.join("one"), &from, &format!("1 {JOB}")).finish();
-    let mut running = start(Llama, folder, &from, &format!("2 pipeline=2 {JOB}"));
-    running.wait_for_step(5);
-    kill(running.ranks().pop().expect("ranks run").1, Signal::SIGKILL).expect("killed");
-    running.wait_for_step(60);
-    running.signal(Signal::SIGINT);
-    assert_eq!(running.finish().last_json()["state"], "stopped");
+    let folder = &*new_scratch_dir();
+    let (_, base_override) = train_base_model(Llama, &folder.join("base"), 1);
+    let expected =
+        start_job(Llama, &folder.join("one"), &base_override, &format!("1 {JOB_SETTINGS}"))
+            .finish();
+
+    let mut process =
+        start_job(Llama, folder, &base_override, &format!("2 pipeline=2 {JOB_SETTINGS}"));
+    process.wait_for_step(5);
+    kill(process.ranks().pop().expect("ranks run").1, Signal::SIGKILL).expect("killed");
+    process.wait_for_step(60);
+    process.signal(Signal::SIGINT);
+    assert_eq!(process.finish().last_json()["state"], "stopped");
+
     let resume = ["resume", "tiny", "--local", "--set", "parallel.pipeline=1"];
-    let resumed = crate::common::start(&folder.join("cluster"), &resume).finish().expect_code(0);
-    assert_eq!(weights_digest(&resumed), weights_digest(&expected.expect_code(0)));
+    let resumed_run =
+        crate::common::spawn_cli(&folder.join("cluster"), &resume).finish().expect_code(0);
+    assert_eq!(weights_digest(&resumed_run), weights_digest(&expected.expect_code(0)));
 }
 
 #[test]
-fn adapters_are_added_merged_and_refused() {
-    let folder = &*scratch();
+fn adapters_are_added_merged_and_validated() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let (base, from) = base(Llama, folder, 1);
-    let train = |sets: &[&str]| {
-        let sets = [&["name=tuned", "hyperparameters.sequence_length=8"], sets].concat();
-        run(&mut submit_local(&Llama.job(folder), &dir, &sets))
+    let (base_dir, base_override) = train_base_model(Llama, folder, 1);
+    let train = |overrides: &[&str]| {
+        let overrides = [&["name=tuned", "hyperparameters.sequence_length=8"], overrides].concat();
+        run(&mut submit_local(&Llama.write_job(folder), &dir, &overrides))
     };
-    let refused = |finished: Finished, words: &str| {
-        let finished = finished.expect_code(2);
-        assert!(finished.stderr.contains(words), "{words}: {finished:?}");
+    let assert_rejected = |output: CommandOutput, message: &str| {
+        let output = output.expect_code(2);
+        assert!(output.stderr.contains(message), "{message}: {output:?}");
     };
-    let rank = "hyperparameters.lora_rank=2";
-    refused(train(&[rank]), "no model to adapt");
-    refused(train(&[&from, "hyperparameters.lora_alpha=4"]), "but lora_rank = 0");
-    refused(train(&[&from, rank, "hyperparameters.lora_targets=c_fc"]), "names `c_fc`");
-    let sets = [&from, rank, "hyperparameters.lora_targets=v_proj, up_proj", "stop.max_steps=30"];
-    let said = train(&sets).expect_code(0).stdout;
-    assert!(said.contains("only the new adapter `lora`, of rank 2"), "{said}");
-    assert!(!said.contains("loss has risen"), "{said}");
-    refused(train(&["hyperparameters.lora_targets=['q_proj']"]), "write a list as one text");
-    refused(train(&["hyperparameters.batch_size=8"]), "`global` in the table [batch]");
-    refused(train(&["model.from=tuned", "hyperparameters.lora_rank=0"]), "--merge");
-    refused(train(&["model.from=tuned", "hyperparameters.lora_rank=3"]), "has lora_rank = 2");
 
-    let peft = folder.join("peft");
-    ask(&dir, &["export", "tuned", "--format", "peft", "-o", text(&peft)]).expect_code(0);
-    let add = format!("mine={}", peft.display());
-    let adapt = |args: &[&str]| ask(&dir, &[&["adapt"], args].concat());
-    let made = adapt(&[text(&base), "--name", "both", "--add", &add, "--add", "other=tuned"]);
-    assert!(!made.expect_code(0).stderr.contains("warning"), "their base is known");
+    let lora_rank = "hyperparameters.lora_rank=2";
+    assert_rejected(train(&[lora_rank]), "no model to adapt");
+    assert_rejected(train(&[&base_override, "hyperparameters.lora_alpha=4"]), "but lora_rank = 0");
+    assert_rejected(
+        train(&[&base_override, lora_rank, "hyperparameters.lora_targets=c_fc"]),
+        "names `c_fc`",
+    );
+
+    let overrides = [
+        &base_override,
+        lora_rank,
+        "hyperparameters.lora_targets=v_proj, up_proj",
+        "stop.max_steps=30",
+    ];
+    let output = train(&overrides).expect_code(0).stdout;
+    assert!(output.contains("only the new adapter `lora`, of rank 2"), "{output}");
+    assert!(!output.contains("loss has risen"), "{output}");
+
+    assert_rejected(
+        train(&["hyperparameters.lora_targets=['q_proj']"]),
+        "write a list as one text",
+    );
+    assert_rejected(train(&["hyperparameters.batch_size=8"]), "`global` in the table [batch]");
+    assert_rejected(train(&["model.from=tuned", "hyperparameters.lora_rank=0"]), "--merge");
+    assert_rejected(
+        train(&["model.from=tuned", "hyperparameters.lora_rank=3"]),
+        "has lora_rank = 2",
+    );
+
+    let peft_dir = folder.join("peft");
+    invoke_cli(&dir, &["export", "tuned", "--format", "peft", "-o", path_str(&peft_dir)])
+        .expect_code(0);
+    let adapter_arg = format!("mine={}", peft_dir.display());
+    let adapt = |args: &[&str]| invoke_cli(&dir, &[&["adapt"], args].concat());
+    let adapt_output = adapt(&[
+        path_str(&base_dir),
+        "--name",
+        "both",
+        "--add",
+        &adapter_arg,
+        "--add",
+        "other=tuned",
+    ]);
+    assert!(!adapt_output.expect_code(0).stderr.contains("warning"), "their base is known");
     adapt(&["both", "--default", "mine"]).expect_code(0);
     adapt(&["both:1", "--merge", "other", "--name", "merged"]).expect_code(0);
-    let answer = |model: &str| {
-        let args = ["predict", model, "--text", "let", "--max-tokens", "5", "--temperature", "0"];
-        ask_json(&dir, &args).expect_code(0).last_json()
-    };
-    assert_eq!(answer("both:1"), answer(text(&base)));
-    assert_ne!(answer("both:1"), answer("tuned"));
-    assert_eq!([answer("both:2"), answer("merged")], [answer("tuned"), answer("tuned")]);
 
-    for (model, words) in [("both:1", "left out (mine, other)"), ("both:2", "`mine` is merged")] {
-        let to = folder.join(model);
-        let said = ask(&dir, &["export", model, "--format", "safetensors", "-o", text(&to)]);
-        assert!(said.expect_code(0).stderr.contains(words), "{words}");
-        let foreign = ask(&dir, &["predict", text(&to), "--text", "a"]).expect_code(3);
-        assert!(foreign.stderr.contains("first run `cluster import"), "{foreign:?}");
+    let predict = |model: &str| {
+        let args = ["predict", model, "--text", "let", "--max-tokens", "5", "--temperature", "0"];
+        invoke_cli_json(&dir, &args).expect_code(0).last_json()
+    };
+    assert_eq!(predict("both:1"), predict(path_str(&base_dir)));
+    assert_ne!(predict("both:1"), predict("tuned"));
+    assert_eq!([predict("both:2"), predict("merged")], [predict("tuned"), predict("tuned")]);
+
+    for (model, message) in [("both:1", "left out (mine, other)"), ("both:2", "`mine` is merged")] {
+        let export_dir = folder.join(model);
+        let output = invoke_cli(
+            &dir,
+            &["export", model, "--format", "safetensors", "-o", path_str(&export_dir)],
+        );
+        assert!(output.expect_code(0).stderr.contains(message), "{message}");
+        let unimported_output =
+            invoke_cli(&dir, &["predict", path_str(&export_dir), "--text", "a"]).expect_code(3);
+        assert!(
+            unimported_output.stderr.contains("first run `cluster import"),
+            "{unimported_output:?}"
+        );
     }
 
-    let named = |model: &str, adapter: &str| {
+    let predict_with_adapter = |model: &str, adapter: &str| {
         let body = folder.join("body.json");
         let request = json!({"prompt": "let", "max_tokens": 1, "adapter": adapter});
         std::fs::write(&body, request.to_string()).expect("written");
-        ask(&dir, &["predict", model, "--input", text(&body)])
+        invoke_cli(&dir, &["predict", model, "--input", path_str(&body)])
     };
-    refused(named("merged", "mine"), "`mine` has been removed");
+    assert_rejected(predict_with_adapter("merged", "mine"), "`mine` has been removed");
     adapt(&["both", "--remove", "mine", "--name", "less"]).expect_code(0);
-    refused(named("less", "mine"), "`mine` has been removed");
-    std::fs::write(peft.join("chat_template.jinja"), "{{ messages }}").expect("written");
-    let said = adapt(&["less", "--add", &add]).expect_code(0).stderr;
-    assert!(said.contains("its chat template"), "{said}");
-    named("less", "mine").expect_code(0);
+    assert_rejected(predict_with_adapter("less", "mine"), "`mine` has been removed");
 
-    let file = format!("{add}/adapter_model.safetensors");
-    refused(adapt(&["both", "--add", &file]), "has an adapter `mine` already");
-    refused(adapt(&["merged", "--add", &add]), "would be applied twice");
-    let wild = train(&["name=wild", "hyperparameters.learning_rate=5"]).expect_code(0);
-    assert!(wild.stdout.contains("the training loss has risen"), "{wild:?}");
-    refused(adapt(&["both", "--add", "base=tuned"]), "cannot be called \"base\"");
-    refused(adapt(&["both", "--merge", "theirs"]), "choose one of mine, other, base");
-    let sibling = self::base(Llama, &folder.join("sibling"), 2).0;
-    let stranger = self::base(Gpt, &folder.join("stranger"), 1).0;
-    for (model, source) in [(&sibling, &*add), (&stranger, &*add), (&stranger, "mine=tuned")] {
-        refused(adapt(&[text(model), "--name", "x", "--add", source]), "adapter of another model");
+    std::fs::write(peft_dir.join("chat_template.jinja"), "{{ messages }}").expect("written");
+    let output = adapt(&["less", "--add", &adapter_arg]).expect_code(0).stderr;
+    assert!(output.contains("its chat template"), "{output}");
+    predict_with_adapter("less", "mine").expect_code(0);
+
+    let file = format!("{adapter_arg}/adapter_model.safetensors");
+    assert_rejected(adapt(&["both", "--add", &file]), "has an adapter `mine` already");
+    assert_rejected(adapt(&["merged", "--add", &adapter_arg]), "would be applied twice");
+
+    let diverging_run = train(&["name=wild", "hyperparameters.learning_rate=5"]).expect_code(0);
+    assert!(diverging_run.stdout.contains("the training loss has risen"), "{diverging_run:?}");
+    assert_rejected(adapt(&["both", "--add", "base=tuned"]), "cannot be called \"base\"");
+    assert_rejected(adapt(&["both", "--merge", "theirs"]), "choose one of mine, other, base");
+
+    let other_llama = train_base_model(Llama, &folder.join("sibling"), 2).0;
+    let gpt_model = train_base_model(Gpt, &folder.join("stranger"), 1).0;
+    for (model, source) in
+        [(&other_llama, &*adapter_arg), (&gpt_model, &*adapter_arg), (&gpt_model, "mine=tuned")]
+    {
+        assert_rejected(
+            adapt(&[path_str(model), "--name", "x", "--add", source]),
+            "adapter of another model",
+        );
     }
-    adapt(&[text(&sibling), "--name", "x", "--add", &add, "--ignore-base"]).expect_code(0);
+    adapt(&[path_str(&other_llama), "--name", "x", "--add", &adapter_arg, "--ignore-base"])
+        .expect_code(0);
 
-    let path = peft.join("adapter_config.json");
+    let path = peft_dir.join("adapter_config.json");
     let config: Value = serde_json::from_slice(&std::fs::read(&path).expect("read")).expect("JSON");
-    for (key, value, words) in [
+    for (key, value, message) in [
         ("use_dora", json!(true), "`use_dora`"),
         ("modules_to_save", json!(["lm_head"]), "`modules_to_save`"),
         ("init_lora_weights", json!("pissa"), "`init_lora_weights`"),
@@ -191,7 +266,7 @@ fn adapters_are_added_merged_and_refused() {
         let mut config = config.clone();
         config[key] = value;
         std::fs::write(&path, config.to_string()).expect("written");
-        refused(adapt(&["tiny", "--add", &add]), words);
+        assert_rejected(adapt(&["tiny", "--add", &adapter_arg]), message);
     }
 }
 
@@ -202,7 +277,9 @@ fn peft_trains_loads_and_merges_the_same_adapters() {
             "SKIPPED: COHORT_TEST_PYTHON is not set: `bash tests/run` installs what it needs"
         );
     };
-    let (folder, mut check) = (&*scratch(), Command::new(python));
-    check.arg(repository("tests/lora.py")).arg(cluster().get_program()).arg(folder);
+
+    let folder = &*new_scratch_dir();
+    let mut check = Command::new(python);
+    check.arg(repo_path("tests/lora.py")).arg(cluster_binary().get_program()).arg(folder);
     println!("{}", run(&mut check).expect_code(0).stdout);
 }

@@ -1,35 +1,42 @@
-//! Golden loss curves of the examples. Faster arithmetic may change only their last digits, and needs a new version.
-//! `benches/losses.py` compares longer curves, also those of Fashion-MNIST.
+//! Golden loss curves of the examples. An optimization may change only their last digits, and must
+//! then bump the arithmetic version. `benches/losses.py` compares longer curves, including
+//! Fashion-MNIST.
 
 use serde_json::Value;
 
-use crate::common::{repository, run, scratch, submit_local, weights_digest};
+use crate::common::{new_scratch_dir, repo_path, run, submit_local, weights_digest};
 
-/// Another order of sums stays well below this in so few steps.
+/// Over 20 steps, a different summation order changes the loss by far less than this.
 const TOLERANCE: f64 = 5e-5;
 
-/// `golden` has the loss of every second step of 20, and `digest` is that of the weights with AVX2.
-fn check(example: &str, digest: &str, golden: [f64; 10]) {
-    let (job, folder) = (repository(&format!("examples/{example}/job.toml")), scratch());
-    let finished = run(&mut submit_local(&job, &folder, &["stop.max_steps=20"])).expect_code(0);
-    let events =
-        finished.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+/// Trains an example for 20 steps. `golden_losses` holds the loss of every second step, and
+/// `digest` is the hash of the final weights with AVX2.
+fn assert_golden_losses(example: &str, digest: &str, golden_losses: [f64; 10]) {
+    let job = repo_path(&format!("examples/{example}/job.toml"));
+    let folder = new_scratch_dir();
+    let output = run(&mut submit_local(&job, &folder, &["stop.max_steps=20"])).expect_code(0);
+    let events = output.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let steps: Vec<_> = events.filter(|event| event["event"] == "step").collect();
-    for (step, golden) in (2..).step_by(2).zip(golden) {
+
+    for (step, golden_loss) in (2..).step_by(2).zip(golden_losses) {
         let event =
             steps.iter().find(|event| event["step"] == step).expect("every step is reported");
         let loss = event["loss"].as_f64().expect("a loss");
-        assert!((loss - golden).abs() < TOLERANCE, "step {step}: loss {loss}, expected {golden}");
+        assert!(
+            (loss - golden_loss).abs() < TOLERANCE,
+            "step {step}: loss {loss}, expected {golden_loss}"
+        );
     }
+
     if ops::instruction_set() == "avx2+fma" {
-        let found = (ops::Device::Processor.arithmetic(), weights_digest(&finished));
-        assert_eq!(found, (1, digest.into()), "other bits need a new `Device::arithmetic`");
+        let actual = (ops::Device::Cpu.numerics_version(), weights_digest(&output));
+        assert_eq!(actual, (1, digest.into()), "other bits need a new `Device::arithmetic`");
     }
 }
 
 #[test]
-fn digits_keeps_its_loss_curve() {
-    check(
+fn digits_matches_its_golden_loss_curve() {
+    assert_golden_losses(
         "digits",
         "242fc68a72e1f7dec7ac724cfced2915ce959e24b8a5c0f061eb2eed7abd3984",
         [
@@ -40,8 +47,8 @@ fn digits_keeps_its_loss_curve() {
 }
 
 #[test]
-fn rust_lm_keeps_its_loss_curve() {
-    check(
+fn rust_lm_matches_its_golden_loss_curve() {
+    assert_golden_losses(
         "rust-lm",
         "ad9f964c1e4bb0cf99980cb7b145610e2f42b3157f0f7662bce95986202b9663",
         [

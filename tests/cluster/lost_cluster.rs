@@ -1,4 +1,5 @@
-//! Several clusters use one store, one after another or at the same time. `main_job.rs` loses real hosts, with S3.
+//! Tests several clusters that share one store, in sequence or concurrently. `main_job.rs` covers
+//! losing whole hosts, with S3.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,19 +8,21 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use crate::common::{
-    Finished, Running, ask, ask_json, ask_line, assert_nowhere, command, contents_below, does,
-    eventually, files_below, flip_a_byte, json_lines, run, says, scratch, small_job, status,
-    submit, undisturbed_digest, up_with_config, weights_digest,
+    CommandOutput, RunningProcess, assert_no_file_contains, assert_output_contains,
+    build_cli_command, cluster_up_with_config, eventually, fetch_job_status, flip_a_byte,
+    invoke_cli, invoke_cli_json, invoke_cli_line, invoke_cli_ok, json_lines, list_files_under,
+    new_scratch_dir, read_files_under, run, submit, train_reference_digest, weights_digest,
+    write_small_job,
 };
-use crate::serverless::DOUBLES;
+use crate::serverless::DOUBLING_MODEL_SCRIPT;
 use crate::teams::login;
 
-const USAGE: i32 = 2;
-const CONFLICT: i32 = 4;
-const DENIED: i32 = 6;
+const EXIT_USAGE: i32 = 2;
+const EXIT_CONFLICT: i32 = 4;
+const EXIT_DENIED: i32 = 6;
 
-/// Fails until its third start, which it counts in its checkpoint.
-const COUNTS_STARTS: &str = r#"cd "$CLUSTER_CHECKPOINT_DIR"; echo x >> starts
+/// A script that counts its starts in its checkpoint folder, and fails until the third.
+const COUNT_STARTS_SCRIPT: &str = r#"cd "$CLUSTER_CHECKPOINT_DIR"; echo x >> starts
 echo "start $(wc -l < starts) with ${#API_TOKEN}"; test "$(wc -l < starts)" = 3"#;
 
 fn store_config(folder: &Path) -> String {
@@ -27,312 +30,379 @@ fn store_config(folder: &Path) -> String {
 }
 
 /// Starts a cluster on the store in `folder`.
-fn start_cluster(folder: &Path, name: &str, more_config: &str) -> (Running, PathBuf) {
+fn start_cluster(folder: &Path, name: &str, extra_config: &str) -> (RunningProcess, PathBuf) {
     fs::create_dir(folder.join(name)).expect("a folder");
-    up_with_config(&folder.join(name), &(store_config(folder) + more_config), 2)
+    cluster_up_with_config(&folder.join(name), &(store_config(folder) + extra_config), 2)
 }
 
-/// All objects except heartbeats.
-fn objects(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = contents_below(&folder.join("store"));
-    all.retain(|path, _| !path.starts_with(folder.join("store/owners/heartbeats")));
-    all
+/// Reads every object in the store except the heartbeats.
+fn snapshot_store(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut contents = read_files_under(&folder.join("store"));
+    contents.retain(|path, _| !path.starts_with(folder.join("store/owners/heartbeats")));
+    contents
 }
 
-fn assert_unchanged(folder: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
-    let after = objects(folder);
-    let changed =
-        Vec::from_iter(before.keys().filter(|path| after.get(*path) != before.get(*path)));
-    assert!(changed.is_empty(), "changed or deleted: {changed:?}");
+fn assert_unchanged(folder: &Path, snapshot: &BTreeMap<PathBuf, Vec<u8>>) {
+    let current = snapshot_store(folder);
+    let changed_paths =
+        Vec::from_iter(snapshot.keys().filter(|path| current.get(*path) != snapshot.get(*path)));
+    assert!(changed_paths.is_empty(), "changed or deleted: {changed_paths:?}");
 }
 
-fn stored_runs(at: &Path) -> Vec<Value> {
-    json_lines(&does(at, "--json store runs").stdout)
+fn stored_runs(dir: &Path) -> Vec<Value> {
+    json_lines(&invoke_cli_ok(dir, "--json store runs").stdout)
 }
 
-fn first_step(finished: &Finished) -> u64 {
-    let steps = json_lines(&finished.stdout).into_iter().filter(|event| event["event"] == "step");
+fn first_step(output: &CommandOutput) -> u64 {
+    let steps = json_lines(&output.stdout).into_iter().filter(|event| event["event"] == "step");
     steps.filter_map(|event| event["step"].as_u64()).min().expect("a step")
 }
 
-fn run_in(code: &Path, at: &Path, line: &str) -> Finished {
-    let words = Vec::from_iter(line.split(' '));
-    run(command(at, &words).current_dir(code).env("API_TOKEN", "very-secret"))
+fn run_in(code_dir: &Path, dir: &Path, line: &str) -> CommandOutput {
+    let args = Vec::from_iter(line.split(' '));
+    run(build_cli_command(dir, &args).current_dir(code_dir).env("API_TOKEN", "very-secret"))
 }
 
 fn write_script(folder: &Path) -> PathBuf {
-    let code = folder.join("code");
-    fs::create_dir(&code).expect("a folder");
-    fs::write(code.join("count.sh"), COUNTS_STARTS).expect("written");
-    code
+    let code_dir = folder.join("code");
+    fs::create_dir(&code_dir).expect("a folder");
+    fs::write(code_dir.join("count.sh"), COUNT_STARTS_SCRIPT).expect("written");
+    code_dir
 }
 
 #[test]
 fn a_command_continues_on_new_clusters_with_its_code_and_files() {
-    let folder = &*scratch();
-    let code = write_script(folder);
-    let launch = "run --resume --name count --secret API_TOKEN -- sh count.sh";
-    let (first, at) = start_cluster(folder, "first", "");
-    says(&run_in(&code, &at, launch).expect_code(1), "start 1 with 11");
-    first.stop();
-    let before = objects(folder);
-    fs::remove_dir_all(&code).expect("removed");
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
+    let launch_line = "run --resume --name count --secret API_TOKEN -- sh count.sh";
 
-    let (second, at) = start_cluster(folder, "second", "");
-    assert_eq!(stored_runs(&at)[0]["state"], "failed");
-    says(&ask_line(&at, "resume count").expect_code(USAGE), "--secret API_TOKEN");
-    let resumed = run_in(folder, &at, "resume count --attach --secret API_TOKEN").expect_code(1);
-    assert_eq!(resumed.stdout, "start 2 with 11");
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    assert_output_contains(&run_in(&code_dir, &dir, launch_line).expect_code(1), "start 1 with 11");
+    first_cluster.stop();
+    let snapshot = snapshot_store(folder);
+    fs::remove_dir_all(&code_dir).expect("removed");
 
-    // Of the two stored runs, the second continues the first.
+    let (second_cluster, dir) = start_cluster(folder, "second", "");
+    assert_eq!(stored_runs(&dir)[0]["state"], "failed");
+    assert_output_contains(
+        &invoke_cli_line(&dir, "resume count").expect_code(EXIT_USAGE),
+        "--secret API_TOKEN",
+    );
+    let resumed_run =
+        run_in(folder, &dir, "resume count --attach --secret API_TOKEN").expect_code(1);
+    assert_eq!(resumed_run.stdout, "start 2 with 11");
+
+    // The store now has two runs with this name. That is not ambiguous, because the second
+    // continues the first.
     write_script(folder);
-    let (_third, at) = start_cluster(folder, "third", "");
-    says(&run_in(&code, &at, &format!("{launch} more")).expect_code(CONFLICT), "argv was");
-    assert_eq!(run_in(&code, &at, launch).expect_code(0).stdout, "start 3 with 11");
-    says(&run_in(&code, &at, launch).expect_code(0), "has already succeeded");
+    let (_third_cluster, dir) = start_cluster(folder, "third", "");
+    assert_output_contains(
+        &run_in(&code_dir, &dir, &format!("{launch_line} more")).expect_code(EXIT_CONFLICT),
+        "argv was",
+    );
+    assert_eq!(run_in(&code_dir, &dir, launch_line).expect_code(0).stdout, "start 3 with 11");
+    assert_output_contains(
+        &run_in(&code_dir, &dir, launch_line).expect_code(0),
+        "has already succeeded",
+    );
 
-    second.stop();
-    assert_unchanged(folder, &before);
-    assert_nowhere(&folder.join("store"), "very-secret");
+    second_cluster.stop();
+    assert_unchanged(folder, &snapshot);
+    assert_no_file_contains(&folder.join("store"), "very-secret");
 }
 
 #[test]
-fn a_finished_job_is_left_alone_trained_further_and_served() {
-    let folder = &*scratch();
-    let job = small_job(folder, "");
+fn a_new_cluster_extends_and_serves_a_finished_job_without_modifying_it() {
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "");
     let submit_line = format!("--json submit {} --follow --set stop.max_steps=10", job.display());
-    let (first, at) = start_cluster(folder, "first", "");
-    let digest = weights_digest(&does(&at, &submit_line));
-    first.stop();
-    let before = objects(folder);
 
-    let (second, at) = start_cluster(folder, "second", "");
-    assert_eq!(weights_digest(&does(&at, &format!("{submit_line} --resume"))), digest);
-    assert_eq!(does(&at, "--json jobs").stdout, "");
-    let other_seed = ask_line(&at, &format!("{submit_line} --resume --set seed=6"));
-    says(&other_seed.expect_code(CONFLICT), "seed was 5, and is 6 now");
-    says(&ask_line(&at, "resume small").expect_code(CONFLICT), "cluster deploy");
-    does(&at, &format!("deploy {}", stored_runs(&at)[0]["model"].as_str().expect("an address")));
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    let digest = weights_digest(&invoke_cli_ok(&dir, &submit_line));
+    first_cluster.stop();
+    let snapshot = snapshot_store(folder);
 
-    assert_eq!(first_step(&does(&at, "--json resume small --follow --set stop.max_steps=15")), 11);
+    let (second_cluster, dir) = start_cluster(folder, "second", "");
+    assert_eq!(weights_digest(&invoke_cli_ok(&dir, &format!("{submit_line} --resume"))), digest);
+    assert_eq!(invoke_cli_ok(&dir, "--json jobs").stdout, "");
+    let other_seed = invoke_cli_line(&dir, &format!("{submit_line} --resume --set seed=6"));
+    assert_output_contains(&other_seed.expect_code(EXIT_CONFLICT), "seed was 5, and is 6 now");
+    assert_output_contains(
+        &invoke_cli_line(&dir, "resume small").expect_code(EXIT_CONFLICT),
+        "cluster deploy",
+    );
+    invoke_cli_ok(
+        &dir,
+        &format!("deploy {}", stored_runs(&dir)[0]["model"].as_str().expect("an address")),
+    );
+
+    assert_eq!(
+        first_step(&invoke_cli_ok(&dir, "--json resume small --follow --set stop.max_steps=15")),
+        11
+    );
     fs::write(folder.join("text.txt"), "other words\n".repeat(999)).expect("written");
-    let other_data = ask_line(&at, &format!("{submit_line} --resume --set stop.max_steps=15"));
-    says(&other_data.expect_code(CONFLICT), "the data of channel `train`");
+    let other_data =
+        invoke_cli_line(&dir, &format!("{submit_line} --resume --set stop.max_steps=15"));
+    assert_output_contains(&other_data.expect_code(EXIT_CONFLICT), "the data of channel `train`");
 
-    assert_eq!(first_step(&does(&at, &submit_line)), 1);
-    does(&at, "delete small");
-    second.stop();
-    assert_unchanged(folder, &before);
+    assert_eq!(first_step(&invoke_cli_ok(&dir, &submit_line)), 1);
+    invoke_cli_ok(&dir, "delete small");
+    second_cluster.stop();
+    assert_unchanged(folder, &snapshot);
 }
 
 #[test]
-fn a_live_owner_keeps_its_job_and_a_dead_one_loses_no_bit() {
-    let folder = &*scratch();
+fn a_live_owner_keeps_its_job_and_takeover_after_a_crash_is_bit_identical() {
+    let folder = &*new_scratch_dir();
     fs::write(folder.join("key"), "ab".repeat(32)).expect("written");
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    fs::set_permissions(folder.join("key"), private).expect("set");
+    let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    fs::set_permissions(folder.join("key"), owner_only).expect("set");
     let encryption = format!("[store.encryption]\nkey_file = \"{}/key\"\n", folder.display());
-    let job = small_job(folder, "");
-    let sets = ["stop.max_steps=300", "checkpoint.incremental=true"];
-    let expected = undisturbed_digest(&job, folder, &sets);
 
-    let (mut first, old) = start_cluster(folder, "first", &encryption);
-    let (_second, new) = start_cluster(folder, "second", &encryption);
-    submit(&job, &old, &sets).wait_for_checkpoint(15);
-    does(&old, "drain w1");
-    let committed = eventually("the job waits for a worker", || {
-        let status = status(&old, "small");
+    let job = write_small_job(folder, "");
+    let overrides = ["stop.max_steps=300", "checkpoint.incremental=true"];
+    let expected = train_reference_digest(&job, folder, &overrides);
+
+    let (mut first_cluster, old_dir) = start_cluster(folder, "first", &encryption);
+    let (_second_cluster, new_dir) = start_cluster(folder, "second", &encryption);
+    submit(&job, &old_dir, &overrides).wait_for_checkpoint(15);
+    invoke_cli_ok(&old_dir, "drain w1");
+    let committed_step = eventually("the job waits for a worker", || {
+        let status = fetch_job_status(&old_dir, "small");
         let has_no_ranks = status["phase"] == "queued" && status["gang"] == serde_json::json!([]);
         status["checkpoint"]["step"].as_u64().filter(|_| has_no_ranks)
     });
-    says(&ask_line(&new, "resume small").expect_code(CONFLICT), "is still training it");
-    first.kill_all();
-    assert_nowhere(&folder.join("store/runs"), "transformer");
 
-    let keyless = folder.join("keyless.toml");
-    fs::write(&keyless, store_config(folder)).expect("written");
-    says(&run_in(folder, &keyless, "resume small --local"), "no key is configured");
+    assert_output_contains(
+        &invoke_cli_line(&new_dir, "resume small").expect_code(EXIT_CONFLICT),
+        "is still training it",
+    );
+    first_cluster.kill_all();
+    assert_no_file_contains(&folder.join("store/runs"), "transformer");
 
-    let mut shards = files_below(&folder.join("store/jobs/small/checkpoints"));
+    let keyless_config = folder.join("keyless.toml");
+    fs::write(&keyless_config, store_config(folder)).expect("written");
+    assert_output_contains(
+        &run_in(folder, &keyless_config, "resume small --local"),
+        "no key is configured",
+    );
+
+    let mut shards = list_files_under(&folder.join("store/jobs/small/checkpoints"));
     shards.sort();
     flip_a_byte(shards.last().expect("a shard"));
-    let resumed = does(&new, "--json resume small --follow --set resources.ranks=2");
-    says(&resumed, &format!("skipped the checkpoint at step {committed}"));
-    assert_eq!(first_step(&resumed), (committed - 1) / 5 * 5 + 1);
-    assert_eq!(resumed.last_json()["sha256"], expected.as_str());
-    does(
-        &new,
-        &format!("deploy {} --name copy", resumed.last_json()["model"].as_str().expect("a path")),
+
+    let resumed_run =
+        invoke_cli_ok(&new_dir, "--json resume small --follow --set resources.ranks=2");
+    assert_output_contains(
+        &resumed_run,
+        &format!("skipped the checkpoint at step {committed_step}"),
+    );
+    assert_eq!(first_step(&resumed_run), (committed_step - 1) / 5 * 5 + 1);
+    assert_eq!(resumed_run.last_json()["sha256"], expected.as_str());
+    invoke_cli_ok(
+        &new_dir,
+        &format!(
+            "deploy {} --name copy",
+            resumed_run.last_json()["model"].as_str().expect("a path")
+        ),
     );
 }
 
-/// Makes a model, an imported copy of it, an endpoint and a cached step, always with the same names.
-fn use_common_names(folder: &Path, at: &Path) {
+/// Creates a model, an imported copy of it, an endpoint and a cached pipeline step, with the same
+/// names in every cluster.
+fn create_identically_named_resources(folder: &Path, dir: &Path) {
     for _ in 0..2 {
-        ask(at, &["run", "--name", "doubles", "--", "sh", "-c", DOUBLES]).expect_code(0);
+        invoke_cli(dir, &["run", "--name", "doubles", "--", "sh", "-c", DOUBLING_MODEL_SCRIPT])
+            .expect_code(0);
     }
-    does(at, &format!("deploy {}/store/jobs/doubles/model/g1 --name web", folder.display()));
-    does(at, "stop web");
+    invoke_cli_ok(
+        dir,
+        &format!("deploy {}/store/jobs/doubles/model/g1 --name web", folder.display()),
+    );
+    invoke_cli_ok(dir, "stop web");
 
     let pipeline = folder.join("flow/pipeline.toml");
     let step = "[steps.write]\ncode = []\nrun = { command = ['sh', '-c', 'date +%N > $CLUSTER_OUTPUT_DIR/time'] }\n";
     fs::create_dir_all(folder.join("flow")).expect("a folder");
     fs::write(&pipeline, step).expect("written");
-    let outputs = || {
-        files_below(&folder.join("store/pipelines"))
+    let count_outputs = || {
+        list_files_under(&folder.join("store/pipelines"))
             .iter()
             .filter(|it| it.ends_with("time"))
             .count()
     };
-    let outputs_before = outputs();
+
+    let outputs_before = count_outputs();
     for _ in 0..2 {
-        does(at, &format!("pipeline run {}", pipeline.display()));
-        assert_eq!(outputs(), outputs_before + 1, "each cluster has a cache of its own");
+        invoke_cli_ok(dir, &format!("pipeline run {}", pipeline.display()));
+        assert_eq!(count_outputs(), outputs_before + 1, "each cluster has a cache of its own");
     }
 }
 
 #[test]
 fn records_with_the_same_names_share_no_objects() {
-    let folder = &*scratch();
+    let folder = &*new_scratch_dir();
     fs::create_dir_all(folder.join("store/pipelines")).expect("a folder");
-    let (first, at) = start_cluster(folder, "first", "");
-    use_common_names(folder, &at);
-    first.stop();
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    create_identically_named_resources(folder, &dir);
+    first_cluster.stop();
+
     let old_source = folder.join("store/source/1/content");
     fs::create_dir_all(&old_source).expect("a folder");
     fs::write(old_source.join("code"), "of a run from long ago").expect("written");
-    let before = objects(folder);
+    let snapshot = snapshot_store(folder);
 
-    let (second, at) = start_cluster(folder, "second", "");
-    use_common_names(folder, &at);
-    does(&at, "run --name only-here -- echo");
+    let (second_cluster, dir) = start_cluster(folder, "second", "");
+    create_identically_named_resources(folder, &dir);
+    invoke_cli_ok(&dir, "run --name only-here -- echo");
     assert!(folder.join("store/jobs/only-here").exists(), "the first use of a name keeps its path");
-    does(&at, "delete doubles doubles:3");
-    does(&at, "delete flow --kind pipeline");
-    second.stop();
-    assert_unchanged(folder, &before);
+    invoke_cli_ok(&dir, "delete doubles doubles:3");
+    invoke_cli_ok(&dir, "delete flow --kind pipeline");
+    second_cluster.stop();
+    assert_unchanged(folder, &snapshot);
 
-    let (_third, at) = start_cluster(folder, "third", "");
-    says(&ask_line(&at, "resume doubles").expect_code(CONFLICT), "2 runs named `doubles`");
-    let runs = stored_runs(&at);
+    let (_third_cluster, dir) = start_cluster(folder, "third", "");
+    assert_output_contains(
+        &invoke_cli_line(&dir, "resume doubles").expect_code(EXIT_CONFLICT),
+        "2 runs named `doubles`",
+    );
+
+    let runs = stored_runs(&dir);
     let owner =
         runs.iter().find(|run| run["name"] == "only-here").expect("listed")["cluster"].as_str();
-    let delete = format!("store delete {}", owner.expect("a cluster"));
-    says(&does(&at, &delete), "would delete");
+    let delete_command = format!("store delete {}", owner.expect("a cluster"));
+    assert_output_contains(&invoke_cli_ok(&dir, &delete_command), "would delete");
     assert!(folder.join("store/jobs/only-here").exists());
-    does(&at, &format!("{delete} --yes --force"));
-    assert_eq!(does(&at, "--json store clusters").stdout.lines().count(), 1);
-    assert_unchanged(folder, &before);
+
+    invoke_cli_ok(&dir, &format!("{delete_command} --yes --force"));
+    assert_eq!(invoke_cli_ok(&dir, "--json store clusters").stdout.lines().count(), 1);
+    assert_unchanged(folder, &snapshot);
     for kind in ["jobs", "runs", "imported", "pipelines"] {
-        let mut left = files_below(&folder.join("store").join(kind));
-        left.retain(|path| !before.contains_key(path));
-        assert!(left.is_empty(), "{left:?}");
+        let mut leftovers = list_files_under(&folder.join("store").join(kind));
+        leftovers.retain(|path| !snapshot.contains_key(path));
+        assert!(leftovers.is_empty(), "{leftovers:?}");
     }
 }
 
 #[test]
 fn monitors_of_the_same_name_check_only_their_own_requests() {
-    let folder = &*scratch();
-    let code = write_script(folder);
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
     let rows: String = (0..200).map(|row| format!("{}\n", row % 10)).collect();
     fs::write(folder.join("rows.csv"), format!("x\n{rows}")).expect("written");
-    fs::write(code.join("row.csv"), "4").expect("written");
-    let create =
+    fs::write(code_dir.join("row.csv"), "4").expect("written");
+    let create_monitor =
         format!("monitor create web --baseline {}/rows.csv --min-rows 1", folder.display());
 
     let clusters = ["first", "second"].map(|name| start_cluster(folder, name, ""));
     let request_counts = [2, 3];
-    for (_, at) in &clusters {
-        ask(at, &["run", "--name", "doubles", "--", "sh", "-c", DOUBLES]).expect_code(0);
-        does(at, "deploy doubles --name web --capture 100");
-        does(at, &create);
+    for (_, dir) in &clusters {
+        invoke_cli(dir, &["run", "--name", "doubles", "--", "sh", "-c", DOUBLING_MODEL_SCRIPT])
+            .expect_code(0);
+        invoke_cli_ok(dir, "deploy doubles --name web --capture 100");
+        invoke_cli_ok(dir, &create_monitor);
     }
-    for ((_, at), count) in clusters.iter().zip(request_counts) {
+
+    for ((_, dir), count) in clusters.iter().zip(request_counts) {
         for _ in 0..count {
-            run_in(&code, at, "predict web --input row.csv").expect_code(0);
+            run_in(&code_dir, dir, "predict web --input row.csv").expect_code(0);
         }
     }
-    let files = folder.join("store/buckets/cohort");
+
+    let bucket_dir = folder.join("store/buckets/cohort");
     eventually("the captured requests", || {
-        let captures = files.join("capture/web");
-        let contents = captures.exists().then(|| contents_below(&captures))?;
+        let captures = bucket_dir.join("capture/web");
+        let contents = captures.exists().then(|| read_files_under(&captures))?;
         let lines = contents.values().flatten().filter(|byte| **byte == b'\n').count();
         (lines == 5).then_some(())
     });
 
-    for ((_, at), count) in clusters.iter().zip(request_counts) {
-        let checked = ask_line(at, "monitor run web");
-        let text = checked.stdout + &checked.stderr;
+    for ((_, dir), count) in clusters.iter().zip(request_counts) {
+        let output = invoke_cli_line(dir, "monitor run web");
+        let text = output.stdout + &output.stderr;
         assert!(text.contains(&format!("in {count} rows")), "{text}");
     }
-    let subfolders = fs::read_dir(files.join("monitors/web/web")).expect("a folder").flatten();
+
+    let subfolders = fs::read_dir(bucket_dir.join("monitors/web/web")).expect("a folder").flatten();
     let windows = subfolders.filter(|it| it.file_name().to_string_lossy().starts_with("windows"));
     assert_eq!(windows.count(), 2);
 }
 
 #[test]
 fn local_runs_leave_the_store_of_an_earlier_release_alone() {
-    let folder = &*scratch();
-    let code = write_script(folder);
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
     let config = folder.join("store.toml");
     fs::write(&config, store_config(folder)).expect("written");
     let launch = |flags: &str| {
-        let finished =
-            run_in(&code, &config, &format!("run --local --name count {flags} sh count.sh"));
-        fs::remove_dir_all(code.join(".cohort")).expect("removed");
-        finished
+        let output =
+            run_in(&code_dir, &config, &format!("run --local --name count {flags} sh count.sh"));
+        fs::remove_dir_all(code_dir.join(".cohort")).expect("removed");
+        output
     };
+
     launch("--").expect_code(1);
     for new_in_this_release in ["owners", "runs", "clusters"] {
         fs::remove_dir_all(folder.join("store").join(new_in_this_release)).expect("removed");
     }
-    let before = objects(folder);
+    let snapshot = snapshot_store(folder);
 
-    let started = launch("--resume --");
-    says(&started, "objects of a cluster of an earlier release");
-    assert_eq!(started.stdout, "start 1 with 11");
+    let first_run = launch("--resume --");
+    assert_output_contains(&first_run, "objects of a cluster of an earlier release");
+    assert_eq!(first_run.stdout, "start 1 with 11");
     assert_eq!(launch("--resume --").stdout, "start 2 with 11");
-    let restarted = launch("--");
-    says(&restarted, "with --resume, it would continue");
-    assert_eq!(restarted.stdout, "start 1 with 11");
-    says(&launch("--resume --").expect_code(CONFLICT), "2 runs named `count`");
-    assert_unchanged(folder, &before);
+
+    let fresh_run = launch("--");
+    assert_output_contains(&fresh_run, "with --resume, it would continue");
+    assert_eq!(fresh_run.stdout, "start 1 with 11");
+    assert_output_contains(
+        &launch("--resume --").expect_code(EXIT_CONFLICT),
+        "2 runs named `count`",
+    );
+    assert_unchanged(folder, &snapshot);
 }
 
 #[test]
 fn only_an_administrator_adopts_a_run() {
-    let folder = &*scratch();
-    let code = write_script(folder);
-    let (first, at) = start_cluster(folder, "first", "");
-    does(&at, "project add vision");
-    run_in(&code, &at, "--project vision run --name count -- sh count.sh").expect_code(1);
-    first.stop();
-    fs::remove_dir_all(&code).expect("removed");
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    invoke_cli_ok(&dir, "project add vision");
+    run_in(&code_dir, &dir, "--project vision run --name count -- sh count.sh").expect_code(1);
+    first_cluster.stop();
+    fs::remove_dir_all(&code_dir).expect("removed");
 
-    let (_second, at) = start_cluster(folder, "second", "");
-    does(&at, "project add vision");
+    let (_second_cluster, dir) = start_cluster(folder, "second", "");
+    invoke_cli_ok(&dir, "project add vision");
     let users = [
         ("ada", "--administrator"),
         ("ann", "--role vision=member"),
         ("eve", "--role default=member"),
     ];
     let [ada, ann, eve] = users.map(|(user, role)| {
-        does(&at, &format!("user add {user} {role}"));
-        let key = ask_json(&at, &["key", "create", "--user", user]).expect_code(0).last_json();
-        login(&at, &folder.join(user), &key["key"]).expect_code(0);
+        invoke_cli_ok(&dir, &format!("user add {user} {role}"));
+        let key =
+            invoke_cli_json(&dir, &["key", "create", "--user", user]).expect_code(0).last_json();
+        login(&dir, &folder.join(user), &key["key"]).expect_code(0);
         folder.join(user)
     });
-    does(&at, "roles on");
+    invoke_cli_ok(&dir, "roles on");
 
     assert_eq!(stored_runs(&eve).len(), 0);
     assert_eq!(stored_runs(&ann).len(), 1);
-    says(&ask_line(&ann, "resume count").expect_code(DENIED), "only an administrator");
-    says(&ask_line(&ada, "resume count --attach").expect_code(1), "start 2");
-    says(&does(&ann, "resume count --attach"), "start 3");
+    assert_output_contains(
+        &invoke_cli_line(&ann, "resume count").expect_code(EXIT_DENIED),
+        "only an administrator",
+    );
+    assert_output_contains(
+        &invoke_cli_line(&ada, "resume count --attach").expect_code(1),
+        "start 2",
+    );
+    assert_output_contains(&invoke_cli_ok(&ann, "resume count --attach"), "start 3");
 }
 
 #[test]
-fn a_leader_does_not_mark_an_empty_mount_point() {
+fn a_leader_does_not_initialize_a_store_in_an_empty_mount_point() {
     const SCRIPT: &str = r#"set -e; mkdir disk store; mount --bind disk store
 "$0" --config store.toml --dir cluster run --local -- true
 umount store
@@ -340,6 +410,7 @@ umount store
 until grep -q 'is not mounted: mount it' log; do kill -0 $!; sleep 0.1; done
 test ! -e store/clusters; mount --bind disk store; wait $!
 grep -rqx weights disk/jobs"#;
+
     let unshare = || {
         let mut command = std::process::Command::new("unshare");
         command.args(["--map-root-user", "--mount"]);
@@ -348,8 +419,9 @@ grep -rqx weights disk/jobs"#;
     if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
         return eprintln!("SKIPPED: this user cannot create a mount namespace");
     }
-    let folder = &*scratch();
+
+    let folder = &*new_scratch_dir();
     fs::write(folder.join("store.toml"), store_config(folder)).expect("written");
-    let program = crate::common::program_under_test();
-    run(unshare().args(["sh", "-c", SCRIPT]).arg(program).current_dir(folder)).expect_code(0);
+    let binary = crate::common::binary_under_test();
+    run(unshare().args(["sh", "-c", SCRIPT]).arg(binary).current_dir(folder)).expect_code(0);
 }

@@ -1,4 +1,4 @@
-"""What Cohort says and refuses before it calls an outside host. All runs in a network that has only loopback.
+"""Tests Cohort's warnings and errors about external hosts. Everything runs in a loopback-only network.
 
 Usage: offline.py CLUSTER FOLDER CASE [PYTHON]
 """
@@ -10,12 +10,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-bench = runpy.run_path(str(Path(__file__).parents[2] / "benches/offline.py"))
-bench["isolate"](sys.argv[1:])
-program, folder, case = sys.argv[1], Path(sys.argv[2]), sys.argv[3]
-OFFLINE = "[cluster]\noffline = true\n"
+bench = runpy.run_path(str(Path(__file__).parents[2] / "benches/compatibility/offline.py"))
+bench["isolate_network"](sys.argv[1:])
+binary = sys.argv[1]
+folder = Path(sys.argv[2])
+case = sys.argv[3]
+OFFLINE_SETTINGS = "[cluster]\noffline = true\n"
 ROLE = "arn:aws:iam::000000000000:role/cohort"
-ASKS_ROLE = """
+GET_ROLE_SCRIPT = """
 try:
     from sagemaker import Session, get_execution_role
     from sagemaker.telemetry import telemetry_logging
@@ -32,89 +34,116 @@ if "AWS_ENDPOINT_URL" in os.environ:
 """
 
 
-def has(said: str, *parts: str) -> None:
-    assert all(part in said for part in parts), f"expected {parts} in: {said}"
+def assert_contains(output: str, *parts: str) -> None:
+    assert all(part in output for part in parts), f"expected {parts} in: {output}"
 
 
-def refusals() -> None:
-    cluster = bench["Cluster"](program, folder / "up", OFFLINE)
-    # With keys, only the guard keeps a request from being sent.
-    cluster.variables |= {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+def check_offline_rejections() -> None:
+    cluster = bench["OfflineCluster"](binary, folder / "up", OFFLINE_SETTINGS)
+    # With credentials set, only the offline guard prevents a request.
+    cluster.env |= {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
     with cluster.up():
         (cluster.folder / ".cohort/store/buckets/training-data").mkdir(parents=True)
-        for words, parts in [
+        for args, parts in [
             ("run --data=a=s3://trainig-data/a true", ["did you mean `s3://training-data`?"]),
             ("data check s3://elsewhere/a.csv", ["`s3://elsewhere` at AWS", "store.cloud_buckets"]),
             ("import hf://org/model", ["the hub is not contacted", "HF_ENDPOINT"]),
             ("run --image=cohort-none:1 true", ["Docker Hub is not contacted"]),
         ]:
-            has(cluster.ask(*words.split(), succeeds=False), "Cohort is offline", *parts)
+            assert_contains(cluster.ask(*args.split(), succeeds=False), "Cohort is offline", *parts)
+
         names = ("COHORT_OFFLINE", "ORT_DISABLE_TELEMETRY", "HF_HUB_OFFLINE")
-        has(cluster.ask("run", "--env=COHORT_OFFLINE=0", "printenv", *names), "1\n1\n1\n")
-    forgotten = bench["Cluster"](program, folder / "forgotten", OFFLINE)
-    has(forgotten.ask("run", "--local", "true"), "is not offline", "--config cluster.toml")
+        assert_contains(
+            cluster.ask("run", "--env=COHORT_OFFLINE=0", "printenv", *names), "1\n1\n1\n"
+        )
+
+    unconfigured_cluster = bench["OfflineCluster"](binary, folder / "forgotten", OFFLINE_SETTINGS)
+    assert_contains(
+        unconfigured_cluster.ask("run", "--local", "true"),
+        "is not offline",
+        "--config cluster.toml",
+    )
+
     for name, settings in [
         ("notices", '[worker.notices]\nsources = ["aws"]\n'),
         ("role", '[store]\nuri = "s3://named/store"\n'),
     ]:
-        cluster = bench["Cluster"](program, folder / name, OFFLINE + settings)
-        said = cluster.ask("up", "--config=cluster.toml", "--port=0", succeeds=False)
-        has(said, "metadata se", "Cohort is offline")
+        cluster = bench["OfflineCluster"](binary, folder / name, OFFLINE_SETTINGS + settings)
+        output = cluster.ask("up", "--config=cluster.toml", "--port=0", succeeds=False)
+        assert_contains(output, "metadata se", "Cohort is offline")
 
 
-def notices() -> None:
-    cluster = bench["Cluster"](program, folder, '[store]\ncloud_buckets = ["s3://listed"]\n')
-    # Without any keys, no request follows the notice.
-    cluster.variables |= {"AWS_EC2_METADATA_DISABLED": "true", "HOME": str(folder)}
+def check_bucket_notices() -> None:
+    cluster = bench["OfflineCluster"](binary, folder, '[store]\ncloud_buckets = ["s3://listed"]\n')
+    # Without credentials, no request follows the notice.
+    cluster.env |= {"AWS_EC2_METADATA_DISABLED": "true", "HOME": str(folder)}
     with cluster.up():
-        own = folder / ".cohort/store/buckets/training-data"
-        own.mkdir(parents=True)
-        (own / "a").write_text("1")
+        local_bucket = folder / ".cohort/store/buckets/training-data"
+        local_bucket.mkdir(parents=True)
+        (local_bucket / "a").write_text("1")
 
         def submit(bucket: str, client: Any = cluster) -> str:
-            words = ("run", "--detach", f"--name={bucket}", f"--data=a=s3://{bucket}/a", "true")
-            return str(client.ask(*words))
+            args = ("run", "--detach", f"--name={bucket}", f"--data=a=s3://{bucket}/a", "true")
+            return str(client.ask(*args))
 
-        has(submit("trainig-data"), "warning: no setting", "did you mean `s3://training-data`?")
-        has(submit("elsewhere"), "note: no setting names the bucket `s3://elsewhere`")
-        for known in ("training-data", "listed"):
-            assert "no setting" not in submit(known), known
-        # The log of a job tells those who have not used the command line.
+        assert_contains(
+            submit("trainig-data"), "warning: no setting", "did you mean `s3://training-data`?"
+        )
+        assert_contains(submit("elsewhere"), "note: no setting names the bucket `s3://elsewhere`")
+        for known_bucket in ("training-data", "listed"):
+            assert "no setting" not in submit(known_bucket), known_bucket
+
+        # The notice is also in the job log, for users who did not submit through the CLI.
         cluster.ask("follow", "elsewhere", succeeds=False)
-        has(cluster.ask("logs", "elsewhere"), "no setting names the bucket `s3://elsewhere`")
+        assert_contains(
+            cluster.ask("logs", "elsewhere"), "no setting names the bucket `s3://elsewhere`"
+        )
 
-        # A login knows neither the settings nor the buckets, and must not learn those of other projects.
-        (own.parent / "salaries").mkdir()
+        # A remote client knows neither the settings nor the buckets, and must not learn the buckets of other
+        # projects.
+        (local_bucket.parent / "salaries").mkdir()
         cluster.ask("project", "add", "staff", "--bucket=salaries")
         cluster.ask("user", "add", "ada", "--administrator")
         cluster.ask("user", "add", "ann", "--role=default=member")
         key = re.search(r"key-\w+\.\S+", cluster.ask("key", "create", "--user=ann"))
         assert key
         cluster.ask("roles", "on")
-        access = json.loads((folder / ".cohort/client.json").read_text())
-        laptop = bench["Cluster"](program, folder / "laptop", "")
-        laptop.variables |= {"COHORT_KEY": key[0], "COHORT_DIR": "login"}
-        laptop.ask("login", access["coordinators"][0], f"--ca={access['tls']['ca']}")
-        has(submit("training-dta", laptop), "did you mean `s3://training-data`?")
-        said = submit("salarie", laptop)
-        assert "note: no setting" in said and "salaries" not in said, said
+
+        client_config = json.loads((folder / ".cohort/client.json").read_text())
+        laptop = bench["OfflineCluster"](binary, folder / "laptop", "")
+        laptop.env |= {"COHORT_KEY": key[0], "COHORT_DIR": "login"}
+        laptop.ask("login", client_config["coordinators"][0], f"--ca={client_config['tls']['ca']}")
+        assert_contains(submit("training-dta", laptop), "did you mean `s3://training-data`?")
+        output = submit("salarie", laptop)
+        assert "note: no setting" in output and "salaries" not in output, output
 
 
-def sdk() -> None:
-    # This also holds for a cluster that is not offline.
-    cluster = bench["Cluster"](program, folder, "")
-    asks = ("--", sys.argv[4], "-c", ASKS_ROLE)
+def check_sdk_stays_local() -> None:
+    # The SDK must not contact AWS even if the cluster is not in offline mode.
+    cluster = bench["OfflineCluster"](binary, folder, "")
+    script_args = ("--", sys.argv[4], "-c", GET_ROLE_SCRIPT)
     with cluster.up():
-        own = ("--env=AWS_ACCESS_KEY_ID=a", "--env=AWS_SECRET_ACCESS_KEY=b")
-        has(cluster.ask("run", *own, *asks), f"role: {ROLE}", "asks nobody")
-        given = json.loads(cluster.ask("--json", "env"))
-        keys = {name: value for name, value in given.items() if name.startswith("AWS_")}
-        cluster.variables |= keys
-        said = cluster.ask("run", "--ranks=2", *(f"--secret={name}" for name in keys), *asks)
-        assert said.count(f"role: {ROLE}") == said.count(f"caller: {ROLE}") == 2, said
-        assert "asks nobody" not in said, said
+        user_credentials = ("--env=AWS_ACCESS_KEY_ID=a", "--env=AWS_SECRET_ACCESS_KEY=b")
+        assert_contains(
+            cluster.ask("run", *user_credentials, *script_args), f"role: {ROLE}", "asks nobody"
+        )
+
+        cluster_env = json.loads(cluster.ask("--json", "env"))
+        aws_variables = {
+            name: value for name, value in cluster_env.items() if name.startswith("AWS_")
+        }
+        cluster.env |= aws_variables
+        output = cluster.ask(
+            "run", "--ranks=2", *(f"--secret={name}" for name in aws_variables), *script_args
+        )
+        assert output.count(f"role: {ROLE}") == output.count(f"caller: {ROLE}") == 2, output
+        assert "asks nobody" not in output, output
 
 
-before = bench["attempts"]()
-{"refusals": refusals, "notices": notices, "sdk": sdk}[case]()
-assert bench["attempts"]() == before, "a process has tried another address"
+initial_attempts = bench["count_outbound_attempts"]()
+{
+    "refusals": check_offline_rejections,
+    "notices": check_bucket_notices,
+    "sdk": check_sdk_stays_local,
+}[case]()
+assert bench["count_outbound_attempts"]() == initial_attempts, "a process has tried another address"

@@ -1,8 +1,9 @@
-"""Writes a small package to a folder.
+"""Writes a small Python package to a folder.
 
-Usage: pythons.py FOLDER NAME VERSION TAG, where TAG is that of a wheel, or `source`. Building a
-source creates the file that the variable BUILT names. It needs no other package, but if the name
-begins with `c`, it calls the compiler.
+Usage: pythons.py FOLDER NAME VERSION TAG
+
+TAG is a wheel tag, or `source` for a source distribution. Building the latter creates the file named by $BUILT. The
+build needs no other package, but calls the C compiler if NAME starts with `c`.
 """
 
 import io
@@ -10,7 +11,7 @@ import sys
 import tarfile
 import zipfile
 
-BACKEND = """
+BUILD_BACKEND = """
 import os, pathlib, shutil, subprocess
 
 def build_wheel(folder, *_, **__):
@@ -21,28 +22,31 @@ def build_wheel(folder, *_, **__):
     shutil.copy(wheel, folder)
     return wheel.name
 """
-PROJECT = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+PYPROJECT_TOML = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
 
 folder, name, version, tag = sys.argv[1:]
-stem, is_source = f"{name}-{version}", tag == "source"
+stem = f"{name}-{version}"
+is_source = tag == "source"
 tag = "py3-none-any" if is_source else tag
-about = f"Metadata-Version: 2.2\nName: {name}\nVersion: {version}\n"
-packed = io.BytesIO()
-with zipfile.ZipFile(packed, "w") as wheel:
+metadata = f"Metadata-Version: 2.2\nName: {name}\nVersion: {version}\n"
+
+wheel_buffer = io.BytesIO()
+with zipfile.ZipFile(wheel_buffer, "w") as wheel:
     wheel.writestr(f"{name.replace('scikit_learn', 'sklearn')}.py", f"VERSION = '{version}'")
-    wheel.writestr(f"{stem}.dist-info/METADATA", about)
+    wheel.writestr(f"{stem}.dist-info/METADATA", metadata)
     wheel.writestr(
         f"{stem}.dist-info/WHEEL", f"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: {tag}\n"
     )
     wheel.writestr(f"{stem}.dist-info/RECORD", "")
+
 if is_source:
-    texts = {"PKG-INFO": about, "pyproject.toml": PROJECT, "backend.py": BACKEND}
-    files = {path: text.encode() for path, text in texts.items()}
+    sources = {"PKG-INFO": metadata, "pyproject.toml": PYPROJECT_TOML, "backend.py": BUILD_BACKEND}
+    files = {path: text.encode() for path, text in sources.items()}
     with tarfile.open(f"{folder}/{stem}.tar.gz", "w:gz") as archive:
-        for path, content in (files | {f"{stem}-{tag}.whl": packed.getvalue()}).items():
+        for path, content in (files | {f"{stem}-{tag}.whl": wheel_buffer.getvalue()}).items():
             entry = tarfile.TarInfo(f"{stem}/{path}")
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
 else:
     with open(f"{folder}/{stem}-{tag}.whl", "wb") as file:
-        file.write(packed.getvalue())
+        file.write(wheel_buffer.getvalue())

@@ -1,10 +1,13 @@
-//! `cluster run --recover`: unchanged programs for Hugging Face's Trainer and Lightning. They are in `recover/programs.py`.
+//! Tests `cluster run --recover` with unmodified Hugging Face Trainer and Lightning programs, which
+//! are in `recover/programs.py`.
 
 use std::process::Command;
 
-use crate::common::{self, eventually, repository, scratch, start, up_with_slots};
+use crate::common::{
+    self, cluster_up_with_slots, eventually, new_scratch_dir, repo_path, spawn_cli,
+};
 
-fn python() -> Option<String> {
+fn test_python() -> Option<String> {
     let python = std::env::var("COHORT_TEST_PYTHON").ok();
     if python.is_none() {
         eprintln!("SKIPPED: Trainer and Lightning: COHORT_TEST_PYTHON is not set");
@@ -12,69 +15,84 @@ fn python() -> Option<String> {
     python
 }
 
-fn script(name: &str) -> String {
-    repository("tests/cluster/recover").join(name).display().to_string()
+fn script_path(name: &str) -> String {
+    repo_path("tests/cluster/recover").join(name).display().to_string()
 }
 
-/// Runs `cases.py` as a command, which gives it the hooks.
-fn cases(library: &str) {
-    let Some(python) = python() else { return };
-    let folder = &*scratch();
+/// Runs `cases.py` through `cluster run --recover`, which installs the recovery hooks.
+fn run_recovery_cases(library: &str) {
+    let Some(python) = test_python() else { return };
+    let folder = &*new_scratch_dir();
     let dir = folder.join("c");
-    let up = up_with_slots(&dir, 1, &[]);
-    let (script, results) = (script("cases.py"), folder.display().to_string());
-    let run = ["run", "--recover", "--cold", "--env", "OMP_NUM_THREADS=1", "--", &python];
-    let ended = common::ask(&dir, &[&run[..], &[&script, &results, library]].concat());
-    assert!(ended.expect_code(0).stdout.contains("passed: early_stopping_keeps_its_count"));
-    up.stop();
+    let cluster_process = cluster_up_with_slots(&dir, 1, &[]);
+
+    let script = script_path("cases.py");
+    let results_dir = folder.display().to_string();
+    let run_args = ["run", "--recover", "--cold", "--env", "OMP_NUM_THREADS=1", "--", &python];
+    let job_output =
+        common::invoke_cli(&dir, &[&run_args[..], &[&script, &results_dir, library]].concat());
+    assert!(job_output.expect_code(0).stdout.contains("passed: early_stopping_keeps_its_count"));
+    cluster_process.stop();
 }
 
 #[test]
-fn with_trainer_every_interruption_ends_as_an_undisturbed_run() {
-    cases("trainer");
+fn interrupted_trainer_runs_match_the_baseline() {
+    run_recovery_cases("trainer");
 }
 
 #[test]
-fn with_lightning_every_interruption_ends_as_an_undisturbed_run() {
-    cases("lightning");
+fn interrupted_lightning_runs_match_the_baseline() {
+    run_recovery_cases("lightning");
 }
 
 #[test]
 fn with_two_hosts_training_survives_kills_and_a_stop_and_continues_on_one() {
-    let Some(python) = python() else { return };
-    let folder = &*scratch();
+    let Some(python) = test_python() else { return };
+    let folder = &*new_scratch_dir();
     let dir = folder.join("c");
-    let up = up_with_slots(&dir, 1, &["--workers", "2"]);
-    let (script, results) = (script("programs.py"), folder.join("results").display().to_string());
+    let cluster_process = cluster_up_with_slots(&dir, 1, &["--workers", "2"]);
+
+    let script = script_path("programs.py");
+    let results_dir = folder.join("results").display().to_string();
     let faults = r#"{"trainer": {"forward 2": [0, "kill"]},
         "lightning": {"forward 3": [1, "kill"], "forward 8": [0, "stop"]}}"#;
-    let run = ["run", "--name", "a", "--recover", "--ranks", "1..2", "--", &python];
-    let mut running = start(&dir, &[&run[..], &[&script, &results, faults]].concat());
+    let run_args = ["run", "--name", "a", "--recover", "--ranks", "1..2", "--", &python];
+    let mut job_process =
+        spawn_cli(&dir, &[&run_args[..], &[&script, &results_dir, faults]].concat());
     eventually("both kills are survived", || {
-        (folder.join("results/lightning/forward 8").exists() || !running.is_running()).then_some(())
+        (folder.join("results/lightning/forward 8").exists() || !job_process.is_running())
+            .then_some(())
     });
-    common::ask(&dir, &["stop", "a"]).expect_code(0);
-    let stopped = running.finish();
-    let output = format!("{}{}", stopped.stdout, stopped.stderr);
-    assert!(stopped.code != 0 && !output.contains("Traceback"), "{output}");
+
+    common::invoke_cli(&dir, &["stop", "a"]).expect_code(0);
+    let stopped_run = job_process.finish();
+    let output = format!("{}{}", stopped_run.stdout, stopped_run.stderr);
+    assert!(stopped_run.code != 0 && !output.contains("Traceback"), "{output}");
     assert!(output.contains("--recover: saved step 2 after"), "{output}");
-    common::ask(&dir, &["drain", "w2"]).expect_code(0);
-    let resumed = common::ask(&dir, &["resume", "a", "--attach"]).expect_code(0);
-    let kept = "keeps the global batch of 4 on 1 process: the accumulation is 2 instead of 1";
-    assert!(format!("{}{}", resumed.stdout, resumed.stderr).contains(kept), "{resumed:?}");
-    up.stop();
-    common::run(Command::new(&python).args([&script, &results])).expect_code(0);
+
+    common::invoke_cli(&dir, &["drain", "w2"]).expect_code(0);
+    let resumed_run = common::invoke_cli(&dir, &["resume", "a", "--attach"]).expect_code(0);
+    let expected_message =
+        "keeps the global batch of 4 on 1 process: the accumulation is 2 instead of 1";
+    assert!(
+        format!("{}{}", resumed_run.stdout, resumed_run.stderr).contains(expected_message),
+        "{resumed_run:?}"
+    );
+
+    cluster_process.stop();
+    common::run(Command::new(&python).args([&script, &results_dir])).expect_code(0);
 }
 
 #[test]
-fn a_program_without_a_trainer_is_told_that_nothing_recovers() {
-    let folder = &*scratch();
+fn recover_warns_when_the_program_has_no_trainer() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("c");
-    let up = up_with_slots(&dir, 2, &[]);
-    let helper = "import subprocess, sys; subprocess.run([sys.executable, '-c', ''])";
-    let run = ["run", "--recover", "--ranks", "2", "--", "python3", "-c", helper];
-    let ended = common::ask(&dir, &run).expect_code(0);
-    let output = format!("{}{}", ended.stdout, ended.stderr);
+    let cluster_process = cluster_up_with_slots(&dir, 2, &[]);
+
+    let subprocess_script = "import subprocess, sys; subprocess.run([sys.executable, '-c', ''])";
+    let run_args = ["run", "--recover", "--ranks", "2", "--", "python3", "-c", subprocess_script];
+    let job_output = common::invoke_cli(&dir, &run_args).expect_code(0);
+    let output = format!("{}{}", job_output.stdout, job_output.stderr);
     assert_eq!(output.matches("--recover has no effect").count(), 1, "{output}");
-    up.stop();
+    cluster_process.stop();
 }

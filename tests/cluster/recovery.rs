@@ -1,20 +1,23 @@
-//! When a rank dies, the other ranks keep their processes and their state, and the result has the
-//! same bits.
+//! Tests in-place recovery: when a rank dies, the other ranks keep their processes and state, and
+//! the result is bit-identical.
+//!
+//! A gang is the set of a job's ranks. Each change to it starts a new generation, and counts as a
+//! regroup if the survivors keep running.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::common::{
-    self, Running, ask, ask_json, eventually, flip_a_byte, free_ports, repository, roles, run,
-    scratch, small_job, status, submit, submit_local, undisturbed_digest, up_with_slots,
-    wait_for_workers, weights_digest,
+    RunningProcess, cluster_up_with_slots, eventually, fetch_job_status, flip_a_byte, free_ports,
+    invoke_cli, invoke_cli_json, new_scratch_dir, repo_path, roles, run, submit, submit_local,
+    train_reference_digest, wait_for_workers, weights_digest, write_small_job,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-/// A short transformer and a short classifier. There is no checkpoint before their end, so a new
-/// rank can only get its state from the others.
+/// The job files and overrides of two short jobs. Neither saves an intermediate checkpoint, so a
+/// new rank can only get its state from its peers.
 const TRANSFORMER: (&str, &[&str]) = (
     "examples/rust-lm/job.toml",
     &[
@@ -38,155 +41,188 @@ const CLASSIFIER: (&str, &[&str]) = (
     ],
 );
 
-fn start((job, sets): (&str, &[&str]), folder: &Path, extra: &[&str]) -> Running {
-    let sets: Vec<&str> = sets.iter().chain(extra).copied().collect();
-    Running::start(&mut submit_local(&repository(job), folder, &sets))
+fn start_job(
+    (job, overrides): (&str, &[&str]),
+    folder: &Path,
+    extra_overrides: &[&str],
+) -> RunningProcess {
+    let overrides: Vec<&str> = overrides.iter().chain(extra_overrides).copied().collect();
+    RunningProcess::start(&mut submit_local(&repo_path(job), folder, &overrides))
 }
 
-/// The weights, the metrics and the sample ledger.
-fn undisturbed(job: (&str, &[&str])) -> (String, Value) {
-    let folder = &*scratch();
-    let finished = start(job, folder, &["resources.ranks=1"]).finish().expect_code(0);
-    let last = finished.last_json();
-    assert!(last["samples"]["epochs_verified"].is_u64(), "{last}");
-    (weights_digest(&finished), json!([last["metrics"], last["samples"]]))
+/// Runs the job on one rank without failures. Returns the weights digest, and the metrics with the
+/// sample ledger.
+fn run_baseline(job: (&str, &[&str])) -> (String, Value) {
+    let folder = &*new_scratch_dir();
+    let output = start_job(job, folder, &["resources.ranks=1"]).finish().expect_code(0);
+    let final_status = output.last_json();
+    assert!(final_status["samples"]["epochs_verified"].is_u64(), "{final_status}");
+    (weights_digest(&output), json!([final_status["metrics"], final_status["samples"]]))
 }
 
-fn is_running(event: &Value, generation: u64) -> bool {
+fn is_generation_running(event: &Value, generation: u64) -> bool {
     event["event"] == "status"
         && event["phase"] == "running"
         && event["generation"].as_u64() >= Some(generation)
 }
 
-/// Waits until there are `count` ranks, and returns their processes.
-fn processes(running: &Running, count: usize) -> Vec<Pid> {
+/// Waits until there are `count` ranks, and returns their PIDs.
+fn wait_for_rank_pids(parent_process: &RunningProcess, count: usize) -> Vec<Pid> {
     eventually("the ranks", || {
-        let ranks = running.ranks();
+        let ranks = parent_process.ranks();
         (ranks.len() == count).then(|| ranks.into_iter().map(|(_, pid)| pid).collect())
     })
 }
 
 #[test]
-fn survivors_keep_their_process_and_the_result_its_bits() {
+fn surviving_ranks_keep_running_and_the_weights_are_identical() {
     for job in [TRANSFORMER, CLASSIFIER] {
-        let (expected, metrics) = undisturbed(job);
-        let folder = &*scratch();
-        let mut running = start(job, folder, &["resources.ranks=3"]);
-        let (mut generation, mut step) = (1, 3);
+        let (expected_digest, expected_metrics) = run_baseline(job);
+        let folder = &*new_scratch_dir();
+        let mut job_process = start_job(job, folder, &["resources.ranks=3"]);
+
+        let mut generation = 1;
+        let mut step = 3;
         // The first rank is special, because it sends reports and writes checkpoints.
         for victim in [0, 2, 1] {
-            running.wait_for_step(step);
-            let before = processes(&running, 3);
-            kill(before[victim], Signal::SIGKILL).expect("it runs");
+            job_process.wait_for_step(step);
+            let pids_before = wait_for_rank_pids(&job_process, 3);
+            kill(pids_before[victim], Signal::SIGKILL).expect("it runs");
             generation += 1;
-            let status =
-                running.wait_for("the next generation", |event| is_running(event, generation));
+
+            let status = job_process
+                .wait_for("the next generation", |event| is_generation_running(event, generation));
             assert_eq!(status["generation"], generation, "one for each death: {status}");
             assert_eq!(status["regroups"], generation - 1, "in place: {status}");
             assert_eq!(status["first_cause"]["cause"]["signal"], 9, "{status}");
-            let after = processes(&running, 3);
-            let stayed = before.iter().filter(|pid| after.contains(pid)).count();
-            assert_eq!(stayed, 2, "{before:?} became {after:?}");
+
+            let pids_after = wait_for_rank_pids(&job_process, 3);
+            let survivor_count = pids_before.iter().filter(|pid| pids_after.contains(pid)).count();
+            assert_eq!(survivor_count, 2, "{pids_before:?} became {pids_after:?}");
             step = status["furthest"].as_u64().expect("a step") + 3;
         }
-        let finished = running.finish().expect_code(0);
-        let last = finished.last_json();
-        assert_eq!(weights_digest(&finished), expected, "{}", job.0);
-        let told = json!([last["metrics"], last["samples"]]);
-        assert_eq!(told, metrics, "metrics and the sample ledger are handed on");
+
+        let output = job_process.finish().expect_code(0);
+        let final_status = output.last_json();
+        assert_eq!(weights_digest(&output), expected_digest, "{}", job.0);
+        let actual_metrics = json!([final_status["metrics"], final_status["samples"]]);
+        assert_eq!(actual_metrics, expected_metrics, "metrics and the sample ledger are handed on");
     }
 }
 
 #[test]
-fn two_that_die_at_once_and_one_that_dies_while_the_others_recover() {
-    let (expected, _) = undisturbed(TRANSFORMER);
-    let folder = &*scratch();
-    let mut running = start(TRANSFORMER, folder, &["resources.ranks=4"]);
-    running.wait_for_step(5);
-    let before = processes(&running, 4);
-    kill(before[0], Signal::SIGKILL).expect("it runs");
-    kill(before[3], Signal::SIGKILL).expect("it runs");
+fn a_job_survives_two_simultaneous_crashes_and_a_third_during_recovery() {
+    let (expected_digest, _) = run_baseline(TRANSFORMER);
+    let folder = &*new_scratch_dir();
+    let mut job_process = start_job(TRANSFORMER, folder, &["resources.ranks=4"]);
+    job_process.wait_for_step(5);
+
+    let pids_before = wait_for_rank_pids(&job_process, 4);
+    kill(pids_before[0], Signal::SIGKILL).expect("it runs");
+    kill(pids_before[3], Signal::SIGKILL).expect("it runs");
+
     // Another rank dies during the recovery.
-    running.wait_for("the next generation", |event| {
+    job_process.wait_for("the next generation", |event| {
         event["event"] == "status" && event["generation"].as_u64() >= Some(2)
     });
-    kill(before[1], Signal::SIGKILL).expect("it runs");
-    let finished = running.finish().expect_code(0);
-    let last = finished.last_json();
-    assert_eq!(last["restarts"], last["regroups"], "always in place: {last}");
-    assert_eq!(weights_digest(&finished), expected);
+    kill(pids_before[1], Signal::SIGKILL).expect("it runs");
+
+    let output = job_process.finish().expect_code(0);
+    let final_status = output.last_json();
+    assert_eq!(
+        final_status["restarts"], final_status["regroups"],
+        "always in place: {final_status}"
+    );
+    assert_eq!(weights_digest(&output), expected_digest);
 }
 
 #[test]
-fn a_rank_that_is_stopped_is_found_named_and_replaced() {
-    let (expected, _) = undisturbed(TRANSFORMER);
-    let folder = &*scratch();
-    let mut running = start(TRANSFORMER, folder, &["resources.ranks=2"]);
-    running.wait_for_step(5);
-    let before = processes(&running, 2);
-    kill(before[1], Signal::SIGSTOP).expect("it runs");
-    let status = running.wait_for("the next generation", |event| is_running(event, 2));
+fn a_suspended_rank_is_detected_reported_and_replaced() {
+    let (expected_digest, _) = run_baseline(TRANSFORMER);
+    let folder = &*new_scratch_dir();
+    let mut job_process = start_job(TRANSFORMER, folder, &["resources.ranks=2"]);
+    job_process.wait_for_step(5);
+
+    let pids_before = wait_for_rank_pids(&job_process, 2);
+    kill(pids_before[1], Signal::SIGSTOP).expect("it runs");
+    let status =
+        job_process.wait_for("the next generation", |event| is_generation_running(event, 2));
     let cause = status["first_cause"]["cause"]["reason"].as_str().unwrap_or_default();
-    let named = format!("its process {} was stopped by a signal", before[1]);
-    assert!(cause.contains(&named), "{status}");
+    let expected_cause = format!("its process {} was stopped by a signal", pids_before[1]);
+    assert!(cause.contains(&expected_cause), "{status}");
     assert_eq!(status["regroups"], 1, "{status}");
-    let finished = running.finish().expect_code(0);
-    assert_eq!(weights_digest(&finished), expected);
+
+    let output = job_process.finish().expect_code(0);
+    assert_eq!(weights_digest(&output), expected_digest);
+
     // The history shows how long each part took, and why.
-    let last = finished.last_json();
-    let goodput = &last["goodput"];
+    let final_status = output.last_json();
+    let goodput = &final_status["goodput"];
     assert!(goodput["steps"].as_u64() >= Some(100), "{goodput}");
     assert!(goodput["useful_ms"].as_u64() > Some(0) && goodput["lost_ms"].as_u64() > Some(0));
-    let history = last["history"].as_array().expect("a list");
-    let why = |moment: &Value| moment["text"].as_str().is_some_and(|text| text.contains(&named));
-    assert!(history.iter().any(why), "{history:#?}");
-    // Its stacks are stored with the flight logs.
-    let kept = folder.join("store/jobs/rust-lm/flight/g1/r1.stacks.json");
-    let dump: Value = serde_json::from_slice(&std::fs::read(&kept).expect("kept")).expect("JSON");
-    assert_eq!(dump["pid"], before[1].as_raw(), "{dump}");
-    assert!(dump["absent"].as_str().is_some_and(|why| why.contains(&named)), "{dump}");
+    let history = final_status["history"].as_array().expect("a list");
+    let mentions_cause =
+        |entry: &Value| entry["text"].as_str().is_some_and(|text| text.contains(&expected_cause));
+    assert!(history.iter().any(mentions_cause), "{history:#?}");
+
+    // The suspended rank's stack dump is stored with the flight recorder logs.
+    let stacks_path = folder.join("store/jobs/rust-lm/flight/g1/r1.stacks.json");
+    let dump: Value =
+        serde_json::from_slice(&std::fs::read(&stacks_path).expect("kept")).expect("JSON");
+    assert_eq!(dump["pid"], pids_before[1].as_raw(), "{dump}");
+    assert!(
+        dump["absent"].as_str().is_some_and(|reason| reason.contains(&expected_cause)),
+        "{dump}"
+    );
     assert_eq!(dump["threads"][0]["state"], "stopped by a signal", "{dump}");
 }
 
 #[test]
 fn a_drained_rank_hands_its_work_over_and_no_step_is_lost() {
-    let folder = &*scratch();
-    let extra = "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n";
-    let job = small_job(folder, extra);
+    let folder = &*new_scratch_dir();
+    let extra_toml = "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n";
+    let job = write_small_job(folder, extra_toml);
     // There is no checkpoint before the end, so the new rank can only get its state from the other.
-    let sets = ["stop.max_steps=300", "checkpoint.every_steps=0"];
-    let expected = undisturbed_digest(&job, folder, &sets);
+    let overrides = ["stop.max_steps=300", "checkpoint.every_steps=0"];
+    let expected_digest = train_reference_digest(&job, folder, &overrides);
 
     let dir = folder.join("cluster");
-    let _up = up_with_slots(&dir, 1, &["--workers", "3"]);
+    let _cluster_process = cluster_up_with_slots(&dir, 1, &["--workers", "3"]);
     wait_for_workers(&dir, 3);
-    let mut following = submit(&job, &dir, &sets);
-    following.wait_for_step(30);
-    let before = status(&dir, "small");
-    let worker = |rank: usize| before["gang"][rank]["worker"].as_str().expect("a worker");
-    let (drained, stays) = (worker(1), worker(0));
-    assert_ne!(drained, stays, "one slot each: {before}");
-    ask(&dir, &["drain", drained, "--deadline", "1m"]).expect_code(0);
-    let status = following.wait_for("the next generation", |event| is_running(event, 2));
-    let gang = status["gang"].as_array().expect("a gang");
-    let places: Vec<&str> = gang.iter().filter_map(|place| place["worker"].as_str()).collect();
-    assert_eq!(places.len(), 2, "{status}");
-    assert!(places.contains(&stays) && !places.contains(&drained), "{status}");
-    assert_eq!((&status["regroups"], &status["restarts"]), (&1.into(), &1.into()), "{status}");
-    following.finish().expect_code(0);
+    let mut job_process = submit(&job, &dir, &overrides);
+    job_process.wait_for_step(30);
 
-    let status = common::status(&dir, "small");
-    assert_eq!(status["model"]["sha256"], expected.as_str(), "{status}");
+    let initial_status = fetch_job_status(&dir, "small");
+    let worker = |rank: usize| initial_status["gang"][rank]["worker"].as_str().expect("a worker");
+    let drained_worker = worker(1);
+    let remaining_worker = worker(0);
+    assert_ne!(drained_worker, remaining_worker, "one slot each: {initial_status}");
+
+    invoke_cli(&dir, &["drain", drained_worker, "--deadline", "1m"]).expect_code(0);
+    let status =
+        job_process.wait_for("the next generation", |event| is_generation_running(event, 2));
+    let gang = status["gang"].as_array().expect("a gang");
+    let workers: Vec<&str> =
+        gang.iter().filter_map(|placement| placement["worker"].as_str()).collect();
+    assert_eq!(workers.len(), 2, "{status}");
+    assert!(workers.contains(&remaining_worker) && !workers.contains(&drained_worker), "{status}");
+    assert_eq!((&status["regroups"], &status["restarts"]), (&1.into(), &1.into()), "{status}");
+    job_process.finish().expect_code(0);
+
+    let status = fetch_job_status(&dir, "small");
+    assert_eq!(status["model"]["sha256"], expected_digest.as_str(), "{status}");
     assert_eq!((&status["failures"], &status["first_cause"]), (&0.into(), &Value::Null));
     let goodput = &status["goodput"];
     assert_eq!(goodput["steps_redone"], 0, "{goodput}");
     assert_eq!(goodput["lost_ms"], 0, "{goodput}");
     assert_eq!(goodput["steps"], 300, "each step once: {goodput}");
-    let cause = format!("`{drained}` is draining: drained by a user");
+
+    let cause = format!("`{drained_worker}` is draining: drained by a user");
     let history = status["history"].as_array().expect("a history");
-    let names = |moment: &Value| moment["text"].as_str().is_some_and(|text| text.contains(&cause));
-    assert!(history.iter().any(names), "{history:#?}");
-    let text = ask(&dir, &["job", "small"]).stdout;
+    let mentions_cause =
+        |entry: &Value| entry["text"].as_str().is_some_and(|text| text.contains(&cause));
+    assert!(history.iter().any(mentions_cause), "{history:#?}");
+    let text = invoke_cli(&dir, &["job", "small"]).stdout;
     assert!(text.contains(&cause), "{text}");
     assert!(text.contains("300 steps, 0 of them computed again"), "{text}");
 }
@@ -194,43 +230,49 @@ fn a_drained_rank_hands_its_work_over_and_no_step_is_lost() {
 #[test]
 fn an_elastic_gang_shrinks_at_once_and_grows_again() {
     // Two ranks continue while the third starts. It must start before they have finished.
-    let sets = [TRANSFORMER.1, &["stop.max_steps=300"]].concat();
-    let job = (TRANSFORMER.0, &sets[..]);
-    let (expected, _) = undisturbed(job);
-    let folder = &*scratch();
-    let elastic = ["resources.ranks={ min = 1, max = 3 }"];
-    let mut running = start(job, folder, &elastic);
-    running.wait_for_step(5);
-    let before = processes(&running, 3);
-    kill(before[1], Signal::SIGKILL).expect("it runs");
-    let status = running.wait_for("fewer ranks", |event| is_running(event, 2));
+    let overrides = [TRANSFORMER.1, &["stop.max_steps=300"]].concat();
+    let job = (TRANSFORMER.0, &overrides[..]);
+    let (expected_digest, _) = run_baseline(job);
+    let folder = &*new_scratch_dir();
+    let elastic_ranks = ["resources.ranks={ min = 1, max = 3 }"];
+    let mut job_process = start_job(job, folder, &elastic_ranks);
+    job_process.wait_for_step(5);
+
+    let pids_before = wait_for_rank_pids(&job_process, 3);
+    kill(pids_before[1], Signal::SIGKILL).expect("it runs");
+    let status = job_process.wait_for("fewer ranks", |event| is_generation_running(event, 2));
     assert_eq!(status["gang"].as_array().map(Vec::len), Some(2), "{status}");
-    let status = running.wait_for("three again", |event| {
-        is_running(event, 3) && event["gang"].as_array().map(Vec::len) == Some(3)
+
+    let status = job_process.wait_for("three again", |event| {
+        is_generation_running(event, 3) && event["gang"].as_array().map(Vec::len) == Some(3)
     });
     assert_eq!(status["failures"], 0, "adding a rank is not a failure: {status}");
-    let finished = running.finish().expect_code(0);
-    assert_eq!(weights_digest(&finished), expected);
+
+    let output = job_process.finish().expect_code(0);
+    assert_eq!(weights_digest(&output), expected_digest);
 }
 
 #[test]
-fn a_job_that_fails_at_the_same_step_again_and_again_ends_with_that_diagnosis() {
-    let folder = &*scratch();
-    let sets = ["resources.ranks=2", "recovery.max_failures=2", "stop.max_steps=100000"];
-    let mut running = start(TRANSFORMER, folder, &sets);
-    running.wait_for_step(5);
+fn repeated_failures_without_progress_fail_the_job() {
+    let folder = &*new_scratch_dir();
+    let overrides = ["resources.ranks=2", "recovery.max_failures=2", "stop.max_steps=100000"];
+    let mut job_process = start_job(TRANSFORMER, folder, &overrides);
+    job_process.wait_for_step(5);
+
     // The rank is killed before it can complete a step.
-    let (mut generation, mut killed) = (1, Vec::new());
+    let mut generation = 1;
+    let mut killed_pids = Vec::new();
     loop {
         let victim = eventually("a new rank", || {
-            let ranks = running.ranks();
-            ranks.iter().map(|(_, pid)| *pid).rfind(|pid| !killed.contains(pid))
+            let ranks = job_process.ranks();
+            ranks.iter().map(|(_, pid)| *pid).rfind(|pid| !killed_pids.contains(pid))
         });
         // This must not be the rank that has run from the beginning.
         kill(victim, Signal::SIGKILL).expect("it runs");
-        killed.push(victim);
+        killed_pids.push(victim);
         generation += 1;
-        let status = running.wait_for("the next state", |event| {
+
+        let status = job_process.wait_for("the next state", |event| {
             event["event"] == "status"
                 && (event["phase"] == "failed" || event["generation"].as_u64() >= Some(generation))
         });
@@ -242,115 +284,128 @@ fn a_job_that_fails_at_the_same_step_again_and_again_ends_with_that_diagnosis() 
         }
         assert!(generation < 50, "{status}");
     }
-    let ended = running.finish();
-    assert_ne!(ended.code, 0, "{ended:?}");
+
+    let output = job_process.finish();
+    assert_ne!(output.code, 0, "{output:?}");
 }
 
 #[test]
-fn what_a_process_writes_that_began_as_a_spare_is_shown() {
-    let folder = &*scratch();
+fn the_logs_include_the_output_of_a_promoted_spare() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("cluster");
-    let up = up_with_slots(&dir, 3, &["--workers", "1"]);
-    let extra = "[resources]\nranks = 2\n[recovery]\nspares = 1\n";
-    let mut following = submit(&small_job(folder, extra), &dir, &["stop.max_steps=400"]);
+    let cluster_process = cluster_up_with_slots(&dir, 3, &["--workers", "1"]);
+    let extra_toml = "[resources]\nranks = 2\n[recovery]\nspares = 1\n";
+    let mut job_process =
+        submit(&write_small_job(folder, extra_toml), &dir, &["stop.max_steps=400"]);
+
     let mut step = 5;
-    let mut gang: Vec<Pid> = Vec::new();
-    // Kill one after another, until the first spare is the rank that reports the steps.
+    let mut original_pids: Vec<Pid> = Vec::new();
+    // Kill the original ranks one by one, until the first spare is the rank that reports the steps.
     for generation in [2, 3] {
-        following.wait_for_step(step);
-        let ranks = processes(&up, 3);
-        if gang.is_empty() {
-            gang = ranks[..2].to_vec();
+        job_process.wait_for_step(step);
+        let ranks = wait_for_rank_pids(&cluster_process, 3);
+        if original_pids.is_empty() {
+            original_pids = ranks[..2].to_vec();
         }
-        kill(gang.remove(0), Signal::SIGKILL).expect("it runs");
-        let status = following.wait_for("the next", |event| is_running(event, generation));
+        kill(original_pids.remove(0), Signal::SIGKILL).expect("it runs");
+        let status =
+            job_process.wait_for("the next", |event| is_generation_running(event, generation));
         step = status["furthest"].as_u64().expect("a step") + 3;
     }
-    following.finish().expect_code(0);
-    let logs = ask_json(&dir, &["logs", "small"]).expect_code(0);
+    job_process.finish().expect_code(0);
+
+    let logs = invoke_cli_json(&dir, &["logs", "small"]).expect_code(0);
     let lines = logs.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
-    let told = lines.filter(|line| line["rank"].as_u64() >= Some(2));
-    let texts: Vec<String> =
-        told.map(|line| line["text"].as_str().unwrap_or_default().to_owned()).collect();
-    assert!(texts.iter().any(|text| text.starts_with("step 400/400 loss")), "{}", logs.stdout);
+    let spare_lines = lines.filter(|line| line["rank"].as_u64() >= Some(2));
+    let messages: Vec<String> =
+        spare_lines.map(|line| line["text"].as_str().unwrap_or_default().to_owned()).collect();
+    assert!(messages.iter().any(|text| text.starts_with("step 400/400 loss")), "{}", logs.stdout);
 }
 
 #[test]
-fn bounds_that_make_no_sense_are_refused() {
-    for (set, expected) in [
+fn invalid_rank_bounds_are_rejected() {
+    for (setting, expected_error) in [
         ("resources.ranks={ min = 3, max = 2 }", "resources.ranks.min = 3 is more than"),
         ("resources.ranks={ min = 1, max = 9 }", "resources.ranks = 9 is too much for batch.lanes"),
         ("resources.ranks={ min = 0, max = 2 }", "expected a number of ranks of at least 1"),
         ("resources.ranks=-1", "expected a number of ranks of at least 1"),
     ] {
-        let folder = &*scratch();
-        let job = repository(TRANSFORMER.0);
-        let ended = run(&mut submit_local(&job, folder, &[set])).expect_code(2);
-        assert!(ended.stderr.contains(expected), "{set}: {}", ended.stderr);
+        let folder = &*new_scratch_dir();
+        let job = repo_path(TRANSFORMER.0);
+        let output = run(&mut submit_local(&job, folder, &[setting])).expect_code(2);
+        assert!(output.stderr.contains(expected_error), "{setting}: {}", output.stderr);
     }
 }
 
 #[test]
-fn a_job_whose_newest_checkpoint_is_damaged_goes_on_from_the_one_before() {
-    let folder = &*scratch();
-    let sets = ["checkpoint.every_steps=20", "checkpoint.keep=3", "stop.max_steps=200"];
-    let job = small_job(folder, "");
-    let expected = undisturbed_digest(&job, folder, &sets);
+fn a_job_falls_back_from_corrupt_checkpoints_to_an_older_one() {
+    let folder = &*new_scratch_dir();
+    let overrides = ["checkpoint.every_steps=20", "checkpoint.keep=3", "stop.max_steps=200"];
+    let job = write_small_job(folder, "");
+    let expected_digest = train_reference_digest(&job, folder, &overrides);
 
     let dir = folder.join("run");
-    let mut running = Running::start(&mut submit_local(&job, &dir, &sets));
-    running.wait_for_checkpoint(60);
-    running.kill_all();
-    let all = dir.join("store/jobs/small/checkpoints");
-    let mut kept: Vec<PathBuf> = std::fs::read_dir(&all)
+    let mut job_process = RunningProcess::start(&mut submit_local(&job, &dir, &overrides));
+    job_process.wait_for_checkpoint(60);
+    job_process.kill_all();
+
+    let checkpoints_dir = dir.join("store/jobs/small/checkpoints");
+    let mut checkpoints: Vec<PathBuf> = std::fs::read_dir(&checkpoints_dir)
         .expect("checkpoints")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.join("manifest.json").exists())
         .collect();
-    kept.sort();
-    // The newest checkpoint is damaged, and a file of the previous one is missing.
-    let [.., before, newest] = &kept[..] else { panic!("two checkpoints: {kept:?}") };
-    let shard = |path: &Path| {
+    checkpoints.sort();
+
+    // Corrupt the latest checkpoint, and delete a shard of the previous one.
+    let [.., previous_checkpoint, latest_checkpoint] = &checkpoints[..] else {
+        panic!("two checkpoints: {checkpoints:?}")
+    };
+    let find_shard = |path: &Path| {
         let files = std::fs::read_dir(path).expect("files");
         let mut files = files.map(|entry| entry.expect("an entry").path());
         files
-            .find(|path| path.extension().is_some_and(|end| end == "safetensors"))
+            .find(|path| path.extension().is_some_and(|extension| extension == "safetensors"))
             .expect("a shard")
     };
-    flip_a_byte(&shard(newest));
-    std::fs::remove_file(shard(before)).expect("removed");
+    flip_a_byte(&find_shard(latest_checkpoint));
+    std::fs::remove_file(find_shard(previous_checkpoint)).expect("removed");
 
-    let _up = up_with_slots(&dir, 1, &[]);
-    let last = eventually("the job has ended", || {
-        let status = status(&dir, "small");
+    let _cluster_process = cluster_up_with_slots(&dir, 1, &[]);
+    let final_status = eventually("the job has ended", || {
+        let status = fetch_job_status(&dir, "small");
         ["succeeded", "failed"].contains(&status["phase"].as_str()?).then_some(status)
     });
-    let history = last["history"].to_string();
+
+    let history = final_status["history"].to_string();
     assert_eq!(history.matches("going back to the checkpoint at step").count(), 2, "{history}");
     assert!(history.contains("is damaged") && history.contains("is not in"), "{history}");
-    assert_eq!(last["model"]["sha256"], expected, "{last}");
+    assert_eq!(final_status["model"]["sha256"], expected_digest, "{final_status}");
 }
 
 #[test]
-fn a_coordinator_that_stood_still_blames_no_worker() {
-    let folder = &*scratch();
-    let job = small_job(folder, "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n");
-    let sets = ["stop.max_steps=1000", "checkpoint.every_steps=0"];
-    roles::make_certificates(folder);
+fn a_paused_coordinator_does_not_expire_its_workers() {
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n");
+    let overrides = ["stop.max_steps=1000", "checkpoint.every_steps=0"];
+    roles::create_certificates(folder);
     let ports = free_ports(1);
     let config = roles::write_config(folder, "n1", 1, ("127.0.0.1", &ports), "");
     let coordinator = roles::start_coordinator(&config);
     let _workers = ["w1", "w2"].map(|name| roles::start_worker(folder, name, 1, &ports));
     wait_for_workers(&config, 2);
-    let mut following = submit(&job, &config, &sets);
-    following.wait_for_step(30);
+
+    let mut job_process = submit(&job, &config, &overrides);
+    job_process.wait_for_step(30);
+
     coordinator.signal(Signal::SIGSTOP);
-    // This must be longer than a lease.
+    // The pause must be longer than a worker lease.
     std::thread::sleep(Duration::from_secs(4));
     coordinator.signal(Signal::SIGCONT);
-    let job = status(&config, "small");
+
+    let job = fetch_job_status(&config, "small");
     assert_eq!(job["phase"], "running", "it must neither have ended nor restarted: {job}");
-    following.finish().expect_code(0);
-    let job = status(&config, "small");
+    job_process.finish().expect_code(0);
+    let job = fetch_job_status(&config, "small");
     assert_eq!((&job["restarts"], &job["failures"]), (&0.into(), &0.into()), "{job}");
 }

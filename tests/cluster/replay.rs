@@ -1,24 +1,26 @@
-//! `cluster chaos replay` and `cluster chaos sample`.
+//! Tests `cluster chaos replay` and `cluster chaos sample`, which replay and write traces of node
+//! availability.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use serde_json::Value;
 
-use crate::common::{Running, cluster, eventually, run};
+use crate::common::{RunningProcess, cluster_binary, eventually, run};
 
-/// The replay of a trace with two nodes for an hour.
-fn endless_replay(folder: &Path) -> std::process::Command {
+/// Builds a command that replays a one-hour trace with two nodes.
+fn long_replay_command(folder: &Path) -> std::process::Command {
     let trace = folder.join("trace.json");
     let text = "{\"metadata\": {\"gap_seconds\": 3600}, \"data\": [2]}";
     std::fs::write(&trace, text).expect("written");
-    let mut replay = cluster();
+
+    let mut replay = cluster_binary();
     replay.args(["chaos", "replay", "--json", "--scale", "true"]).arg(&trace);
     replay.env("TMPDIR", folder);
     replay
 }
 
-fn children(parent: nix::unistd::Pid) -> Vec<i64> {
+fn child_pids(parent: nix::unistd::Pid) -> Vec<i64> {
     let pids = std::fs::read_dir("/proc").expect("/proc").flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<i64>().ok());
     let is_child = |pid: &i64| {
@@ -29,7 +31,7 @@ fn children(parent: nix::unistd::Pid) -> Vec<i64> {
     pids.filter(is_child).collect()
 }
 
-fn assert_gone(processes: &[i64]) {
+fn assert_processes_exit(processes: &[i64]) {
     assert_eq!(processes.len(), 3, "a coordinator and two workers");
     for pid in processes {
         eventually(&format!("process {pid} is gone"), || {
@@ -40,72 +42,86 @@ fn assert_gone(processes: &[i64]) {
 }
 
 #[test]
-fn workers_come_and_go_as_the_trace_says() {
+fn the_worker_count_follows_the_trace() {
     let folder = tempfile::tempdir().expect("a folder");
     let trace = folder.path().join("trace.json");
     std::fs::write(&trace, r#"{"metadata": {"gap_seconds": 1}, "data": [2, 1, 2]}"#)
         .expect("written");
-    let mut replay = cluster();
+
+    let mut replay = cluster_binary();
     replay.args(["chaos", "replay", "--json"]).arg(&trace).env("TMPDIR", folder.path());
-    let ended = run(&mut replay).expect_code(0);
+    let output = run(&mut replay).expect_code(0);
+
     let events =
-        ended.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+        output.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let nodes: Vec<u64> = events.filter_map(|event| event["nodes"].as_u64()).collect();
     assert_eq!(nodes, [2, 1, 2]);
-    let last = ended.last_json();
-    assert_eq!((&last["event"], &last["phase"]), (&"end".into(), &"stopped".into()), "{last}");
-    assert!(
-        last["node_seconds"].as_f64() > Some(0.0) && last["goodput_of_nodes"].is_number(),
-        "{last}"
+
+    let final_event = output.last_json();
+    assert_eq!(
+        (&final_event["event"], &final_event["phase"]),
+        (&"end".into(), &"stopped".into()),
+        "{final_event}"
     );
-    let refused = run(endless_replay(folder.path()).args(["--speed", "1e-20"])).expect_code(2);
-    assert!(refused.stderr.contains("more than ten years"), "{refused:?}");
+    assert!(
+        final_event["node_seconds"].as_f64() > Some(0.0)
+            && final_event["goodput_of_nodes"].is_number(),
+        "{final_event}"
+    );
+
+    let error_output =
+        run(long_replay_command(folder.path()).args(["--speed", "1e-20"])).expect_code(2);
+    assert!(error_output.stderr.contains("more than ten years"), "{error_output:?}");
 }
 
 #[test]
 fn a_replay_that_is_killed_leaves_no_process_behind() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut replay = Running::start(&mut endless_replay(folder.path()));
+    let mut replay = RunningProcess::start(&mut long_replay_command(folder.path()));
     replay.wait_for("its job runs", |event| event["event"] == "job" && event["phase"] == "running");
-    let started = children(replay.pid());
+    let spawned_pids = child_pids(replay.pid());
     replay.kill();
-    assert_gone(&started);
+    assert_processes_exit(&spawned_pids);
 }
 
 #[test]
-fn a_replay_ends_with_its_processes_when_its_output_is_closed() {
+fn a_replay_and_its_children_exit_when_stdout_is_closed() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut replay = endless_replay(folder.path());
+    let mut replay = long_replay_command(folder.path());
     replay.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
     let mut replay = replay.spawn().expect("it starts");
+
     let mut reader = BufReader::new(replay.stdout.take().expect("piped"));
     let mut line = String::new();
     reader.read_line(&mut line).expect("it prints");
     assert!(line.contains("\"nodes\":2"), "{line}");
-    let started = children(nix::unistd::Pid::from_raw(replay.id() as i32));
+
+    let spawned_pids = child_pids(nix::unistd::Pid::from_raw(replay.id() as i32));
     drop(reader);
-    let ended = replay.wait_with_output().expect("it ends");
-    assert!(!ended.status.success(), "{ended:?}");
-    assert_gone(&started);
+    let output = replay.wait_with_output().expect("it ends");
+    assert!(!output.status.success(), "{output:?}");
+    assert_processes_exit(&spawned_pids);
 }
 
 #[test]
 fn samples_are_written_and_simulated() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut sample = cluster();
+    let mut sample = cluster_binary();
     sample.args(["chaos", "sample", "--output"]).arg(folder.path());
     run(&mut sample).expect_code(0);
     for name in ["sky-16.json", "parcae-hh.txt", "parcae-hl.txt", "parcae-lh.txt", "parcae-ll.txt"]
     {
         assert!(folder.path().join(name).exists(), "{name}");
     }
-    let mut simulate = cluster();
+
+    let mut simulate = cluster_binary();
     simulate.args(["chaos", "replay", "--simulate"]).arg(folder.path().join("parcae-hh.txt"));
     let table = run(&mut simulate).expect_code(0).stdout;
     for policy in ["restart all, checkpoint every 30 min", "migrate in 20 s", "cohort, noticed"] {
         assert!(table.contains(policy), "{table}");
     }
-    let mut simulate = cluster();
+
+    let mut simulate = cluster_binary();
     simulate.args(["chaos", "replay", "--simulate", "--json", "--shrink", "1s"]);
     simulate.arg(folder.path().join("sky-16.json"));
     let document = run(&mut simulate).expect_code(0).last_json();
@@ -117,37 +133,47 @@ fn samples_are_written_and_simulated() {
         .collect();
     assert_eq!(goodput.len(), 8, "{document}");
     assert!(goodput[..6].is_sorted(), "{goodput:?}");
-    let bad = folder.path().join("bad.txt");
-    std::fs::write(&bad, "[0, \"add\", {}]").expect("written");
-    let refused = run(cluster().args(["chaos", "replay"]).arg(&bad)).expect_code(2);
-    assert!(refused.stderr.contains("bad.txt`: line 1: column 13: missing field"), "{refused:?}");
+
+    let invalid_trace = folder.path().join("bad.txt");
+    std::fs::write(&invalid_trace, "[0, \"add\", {}]").expect("written");
+    let error_output =
+        run(cluster_binary().args(["chaos", "replay"]).arg(&invalid_trace)).expect_code(2);
+    assert!(
+        error_output.stderr.contains("bad.txt`: line 1: column 13: missing field"),
+        "{error_output:?}"
+    );
 }
 
 #[test]
-fn options_of_the_other_scale_are_refused() {
+fn options_for_a_different_scale_mode_are_rejected() {
     let folder = tempfile::tempdir().expect("a folder");
     let scratch = folder.path().join("scratch");
     std::fs::create_dir(&scratch).expect("made");
     let trace = folder.path().join("trace.json");
-    let replay = |gap: u64, arguments: &[&str]| {
-        let text = format!("{{\"metadata\": {{\"gap_seconds\": {gap}}}, \"data\": [2, 1]}}");
+    let replay_error = |gap_seconds: u64, arguments: &[&str]| {
+        let text =
+            format!("{{\"metadata\": {{\"gap_seconds\": {gap_seconds}}}, \"data\": [2, 1]}}");
         std::fs::write(&trace, text).expect("written");
-        let mut replay = cluster();
+        let mut replay = cluster_binary();
         replay.args(["chaos", "replay"]).arg(&trace).args(arguments).env("TMPDIR", &scratch);
         run(&mut replay).expect_code(2).stderr
     };
+
     for arguments in [&["--simulate"][..], &["--scale", "simulate"]] {
-        let more = ["--speed", "20", "--notice", "10s", "--job", "/no/such", "--seed", "2"];
-        let refused = replay(6, &[arguments, &more].concat());
+        let live_only_flags =
+            ["--speed", "20", "--notice", "10s", "--job", "/no/such", "--seed", "2"];
+        let stderr = replay_error(6, &[arguments, &live_only_flags].concat());
         let expected = "--job, --speed, --notice, --seed: for --scale true only";
-        assert!(refused.contains(expected), "{refused}");
+        assert!(stderr.contains(expected), "{stderr}");
     }
-    let refused = replay(3600, &["--notice", "10s"]);
-    assert!(refused.contains("--notice: for --scale true only"), "{refused}");
-    assert!(refused.contains("which a trace of this length gets by default"), "{refused}");
-    let refused = replay(6, &["--shrink", "1s"]);
-    assert!(refused.contains("--shrink: for --scale simulate only"), "{refused}");
-    let refused = replay(6, &["--job", "/no/such"]);
-    assert!(refused.contains("cannot read `/no/such`"), "{refused}");
+
+    let stderr = replay_error(3600, &["--notice", "10s"]);
+    assert!(stderr.contains("--notice: for --scale true only"), "{stderr}");
+    assert!(stderr.contains("which a trace of this length gets by default"), "{stderr}");
+    let stderr = replay_error(6, &["--shrink", "1s"]);
+    assert!(stderr.contains("--shrink: for --scale simulate only"), "{stderr}");
+    let stderr = replay_error(6, &["--job", "/no/such"]);
+    assert!(stderr.contains("cannot read `/no/such`"), "{stderr}");
+
     assert_eq!(std::fs::read_dir(&scratch).expect("there").count(), 0, "no folder is left");
 }

@@ -1,77 +1,94 @@
-//! Rules that watch jobs and commands.
+//! Tests monitoring rules, which report or stop a job on conditions such as a flat or non-finite
+//! loss.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::common::{
-    self, ask, ask_json, scratch, small_job, status, undisturbed_digest, up_with_slots,
-    weights_digest,
+    self, cluster_up_with_slots, fetch_job_status, invoke_cli, invoke_cli_json, new_scratch_dir,
+    train_reference_digest, weights_digest, write_small_job,
 };
 
-/// The state of each rule.
-fn states(at: &Path, job: &str) -> Value {
-    let rules = status(at, job)["rules"].as_array().cloned().unwrap_or_default();
-    let state =
+/// Returns the state of each of a job's rules, keyed by rule name.
+fn rule_states(cluster_dir: &Path, job: &str) -> Value {
+    let rules = fetch_job_status(cluster_dir, job)["rules"].as_array().cloned().unwrap_or_default();
+    let name_and_state =
         |it: &Value| (it["rule"].as_str().unwrap_or_default().to_owned(), it["state"].clone());
-    Value::Object(rules.iter().map(state).collect())
+    Value::Object(rules.iter().map(name_and_state).collect())
 }
 
 #[test]
 fn rules_report_on_commands_or_stop_them() {
-    let folder = &*scratch();
-    let at = &folder.join("c");
-    let _up = up_with_slots(at, 2, &[]);
-    let run = |name: &str, rules: &[&str], script: &str| {
-        let mut words =
-            vec!["run", "--shared-folder", "--name", name, "--metric", "loss=loss (.*)"];
-        words.extend(rules.iter().flat_map(|rule| ["--rule", rule]));
-        ask(at, &[&words[..], &["--", "sh", "-c", script]].concat())
+    let folder = &*new_scratch_dir();
+    let cluster_dir = &folder.join("c");
+    let _cluster_process = cluster_up_with_slots(cluster_dir, 2, &[]);
+    let run_with_rules = |name: &str, rules: &[&str], script: &str| {
+        let mut args = vec!["run", "--shared-folder", "--name", name, "--metric", "loss=loss (.*)"];
+        args.extend(rules.iter().flat_map(|rule| ["--rule", rule]));
+        invoke_cli(cluster_dir, &[&args[..], &["--", "sh", "-c", script]].concat())
     };
 
     let rules = ["loss-not-decreasing", "not-finite:stop", "overfitting"];
-    let flat = run("flat", &rules, "for _ in $(seq 30); do echo loss 2; done").expect_code(0);
-    assert!(flat.stderr.contains("`loss-not-decreasing` found a problem: `loss` has"), "{flat:?}");
-    assert!(flat.stderr.contains("`overfitting` could not judge: it finds no pair"), "{flat:?}");
+    let flat_loss_run =
+        run_with_rules("flat", &rules, "for _ in $(seq 30); do echo loss 2; done").expect_code(0);
+    assert!(
+        flat_loss_run.stderr.contains("`loss-not-decreasing` found a problem: `loss` has"),
+        "{flat_loss_run:?}"
+    );
+    assert!(
+        flat_loss_run.stderr.contains("`overfitting` could not judge: it finds no pair"),
+        "{flat_loss_run:?}"
+    );
     let expected = json!({ "loss-not-decreasing": "found", "not-finite": "passed", "overfitting": "unjudged" });
-    assert_eq!(states(at, "flat"), expected);
+    assert_eq!(rule_states(cluster_dir, "flat"), expected);
 
-    let writes = r#"echo '{"step": 7, "val_loss": NaN}' > $CLUSTER_METRICS_FILE; exec sleep 1000"#;
-    run("nan", &["not-finite:stop"], writes);
+    let nan_script =
+        r#"echo '{"step": 7, "val_loss": NaN}' > $CLUSTER_METRICS_FILE; exec sleep 1000"#;
+    run_with_rules("nan", &["not-finite:stop"], nan_script);
     let reason = "stopped; it broke the rule `not-finite`: `val_loss` at step 7 is NaN";
-    assert_eq!(status(at, "nan")["reason"], reason);
-    run("hangs", &["hung:check=stall,time=1s,stop"], "exec sleep 1000");
-    assert_eq!(status(at, "hangs")["stopped_by"], "hung");
+    assert_eq!(fetch_job_status(cluster_dir, "nan")["reason"], reason);
+
+    run_with_rules("hangs", &["hung:check=stall,time=1s,stop"], "exec sleep 1000");
+    assert_eq!(fetch_job_status(cluster_dir, "hangs")["stopped_by"], "hung");
 
     for (filter, expected) in [("findings > 0", 3), ("rule.not-finite = passed", 1)] {
-        let listed = ask_json(at, &["jobs", "--filter", filter]).expect_code(0);
-        assert_eq!(listed.stdout.lines().count(), expected, "{filter}: {listed:?}");
+        let output = invoke_cli_json(cluster_dir, &["jobs", "--filter", filter]).expect_code(0);
+        assert_eq!(output.stdout.lines().count(), expected, "{filter}: {output:?}");
     }
-    let shown = ask(at, &["job", "hangs"]).expect_code(0).stdout;
-    assert!(shown.contains("hung (found): there has been no output"), "{shown}");
-    assert!(run("twice", &["stall", "stall"], "true").expect_code(2).stderr.contains("twice"));
+
+    let details = invoke_cli(cluster_dir, &["job", "hangs"]).expect_code(0).stdout;
+    assert!(details.contains("hung (found): there has been no output"), "{details}");
+    assert!(
+        run_with_rules("twice", &["stall", "stall"], "true")
+            .expect_code(2)
+            .stderr
+            .contains("twice")
+    );
 }
 
 #[test]
 fn a_job_that_a_rule_has_stopped_continues_to_the_same_weights() {
-    let folder = &*scratch();
-    let at = &folder.join("c");
-    let _up = up_with_slots(at, 2, &[]);
-    let job = small_job(folder, "");
+    let folder = &*new_scratch_dir();
+    let cluster_dir = &folder.join("c");
+    let _cluster_process = cluster_up_with_slots(cluster_dir, 2, &[]);
+    let job = write_small_job(folder, "");
     let rule = "rules.vanishing-gradient={ threshold = 1000, patience = 2, stop = true }";
-    common::submit(&job, at, &[rule, "rules.not-finite={}"]).finish();
-    let stopped = status(at, "small");
-    let reason = stopped["reason"].as_str().expect("a text");
+    common::submit(&job, cluster_dir, &[rule, "rules.not-finite={}"]).finish();
+
+    let stopped_status = fetch_job_status(cluster_dir, "small");
+    let reason = stopped_status["reason"].as_str().expect("a text");
     let evidence =
         "checkpoint saved; it broke the rule `vanishing-gradient`: `train:gradient_norm` at step 2";
     assert!(reason.contains(evidence), "{reason}");
     assert_eq!(
-        states(at, "small"),
+        rule_states(cluster_dir, "small"),
         json!({ "vanishing-gradient": "found", "not-finite": "passed" })
     );
 
-    let resume = ["resume", "small", "--follow", "--set", "rules.vanishing-gradient.threshold=0"];
-    let resumed = ask_json(at, &resume).expect_code(0);
-    assert_eq!(weights_digest(&resumed), undisturbed_digest(&job, folder, &[]));
-    assert_eq!(states(at, "small")["vanishing-gradient"], "passed");
+    let resume_args =
+        ["resume", "small", "--follow", "--set", "rules.vanishing-gradient.threshold=0"];
+    let resumed_run = invoke_cli_json(cluster_dir, &resume_args).expect_code(0);
+    assert_eq!(weights_digest(&resumed_run), train_reference_digest(&job, folder, &[]));
+    assert_eq!(rule_states(cluster_dir, "small")["vanishing-gradient"], "passed");
 }

@@ -1,35 +1,39 @@
-//! `--experiment`, `cluster runs` and `cluster experiments`, with runs of all three kinds.
+//! Tests `--experiment`, `cluster runs` and `cluster experiments` with all three kinds of run:
+//! built-in jobs, user commands and external MLflow runs.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::common::{
-    ask, ask_json, eventually, http, json_lines, scratch, small_job, status, submit, up,
+    cluster_up, eventually, fetch_job_status, invoke_cli, invoke_cli_json, json_lines,
+    new_scratch_dir, send_http_request, submit, write_small_job,
 };
 
-fn documents(dir: &Path, args: &[&str]) -> Vec<Value> {
-    let lines = ask_json(dir, args).expect_code(0).stdout;
+fn run_json(dir: &Path, args: &[&str]) -> Vec<Value> {
+    let lines = invoke_cli_json(dir, args).expect_code(0).stdout;
     json_lines(&lines)
 }
 
 #[test]
-fn jobs_commands_and_outside_runs_are_one_list() {
-    let folder = &*scratch();
-    let (dir, job) = (folder.join("cluster"), small_job(folder, ""));
-    let up = up(&dir, &[]);
-    let told = |args: &[&str]| ask(&dir, args).expect_code(0).stdout;
-    let names = |args: &[&str]| {
-        let all = documents(&dir, args);
-        Vec::from_iter(all.iter().filter_map(|one| one["name"].as_str())).join(" ")
+fn jobs_commands_and_external_runs_are_listed_together() {
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let job = write_small_job(folder, "");
+    let cluster_process = cluster_up(&dir, &[]);
+    let run_ok = |args: &[&str]| invoke_cli(&dir, args).expect_code(0).stdout;
+    let list_names = |args: &[&str]| {
+        let records = run_json(&dir, args);
+        Vec::from_iter(records.iter().filter_map(|record| record["name"].as_str())).join(" ")
     };
 
-    let mut follow = submit(&job, &dir, &["experiment=rates", "stop.max_steps=1000000000"]);
-    follow.wait_for_checkpoint(1);
-    told(&["stop", "small"]);
-    follow.finish();
-    eventually("its end", || (status(&dir, "small")["phase"] == "stopped").then_some(()));
-    told(&[
+    let mut job_process = submit(&job, &dir, &["experiment=rates", "stop.max_steps=1000000000"]);
+    job_process.wait_for_checkpoint(1);
+    run_ok(&["stop", "small"]);
+    job_process.finish();
+    eventually("its end", || (fetch_job_status(&dir, "small")["phase"] == "stopped").then_some(()));
+
+    run_ok(&[
         "run",
         "--experiment",
         "rates",
@@ -42,11 +46,11 @@ fn jobs_commands_and_outside_runs_are_one_list() {
         "--lr",
         "0.1",
     ]);
-    told(&["run", "--name", "other", "true"]);
-    assert_eq!(names(&["experiments", "--sort", "name"]), "Default rates");
-    let experiment = documents(&dir, &["experiments", "rat"])[0]["id"].clone();
+    run_ok(&["run", "--name", "other", "true"]);
+    assert_eq!(list_names(&["experiments", "--sort", "name"]), "Default rates");
+    let experiment_id = run_json(&dir, &["experiments", "rat"])[0]["id"].clone();
 
-    let variables = documents(&dir, &["env"]).remove(0);
+    let variables = run_json(&dir, &["env"]).remove(0);
     let variable = |name: &str| variables[name].as_str().expect(name);
     let address = variable("MLFLOW_TRACKING_URI").trim_start_matches("http://");
     let headers = format!(
@@ -55,25 +59,27 @@ fn jobs_commands_and_outside_runs_are_one_list() {
     );
     let post = |route: &str, body: Value| {
         let request = format!("POST /api/2.0/mlflow/runs/{route}");
-        let (code, answer) = http(address, &request, &headers, body.to_string().as_bytes());
-        assert_eq!(code, 200, "{answer}");
-        answer
+        let (code, response) =
+            send_http_request(address, &request, &headers, body.to_string().as_bytes());
+        assert_eq!(code, 200, "{response}");
+        response
     };
+
     post(
         "create",
-        json!({ "experiment_id": experiment, "run_name": "my\u{1b}[2J laptop", "start_time": api::now_ms() }),
+        json!({ "experiment_id": experiment_id, "run_name": "my\u{1b}[2J laptop", "start_time": api::now_ms() }),
     );
-    let outside = documents(&dir, &["runs", "laptop"]).remove(0);
-    let id = outside["id"].as_str().expect("an id");
+    let external_run = run_json(&dir, &["runs", "laptop"]).remove(0);
+    let id = external_run["id"].as_str().expect("an id");
     let metric = json!({ "key": "train:loss", "value": 0.25, "timestamp": 1, "step": 1 });
     post(
         "log-batch",
         json!({ "run_id": id, "metrics": [metric], "params": [{ "key": "lr", "value": "0.2" }] }),
     );
-    told(&["tag", id, "mlflow.runName=laptop", "team=a"]);
+    run_ok(&["tag", id, "mlflow.runName=laptop", "team=a"]);
 
     // The job was stopped before it had a model, and still has its last metrics.
-    let by_loss = [
+    let sort_by_loss_args = [
         "runs",
         "--experiment",
         "rates",
@@ -82,25 +88,31 @@ fn jobs_commands_and_outside_runs_are_one_list() {
         "--sort",
         "train:loss",
     ];
-    assert_eq!(names(&by_loss), "laptop small");
-    let table = told(&["runs"]);
+    assert_eq!(list_names(&sort_by_loss_args), "laptop small");
+
+    let table = run_ok(&["runs"]);
     assert!(
         ["lr=0.2", "0.2500", "Default", "rates"].iter().all(|it| table.contains(it)),
         "{table}"
     );
-    assert!(told(&["job", "script"]).contains("rates"));
-    let shown = told(&["job", "laptop"]);
-    assert!(["rates", "0.2500", "team=a"].iter().all(|it| shown.contains(it)), "{shown}");
-    ask(&dir, &["runs", "--experiment", "rate"]).expect_code(3);
+    assert!(run_ok(&["job", "script"]).contains("rates"));
+    let details = run_ok(&["job", "laptop"]);
+    assert!(["rates", "0.2500", "team=a"].iter().all(|it| details.contains(it)), "{details}");
+    invoke_cli(&dir, &["runs", "--experiment", "rate"]).expect_code(3);
 
-    told(&["stop", id]);
-    assert_eq!(names(&["runs", "--state", "stopped"]), "small laptop");
-    let refused = ask(&dir, &["delete", "rates", "--kind", "experiment"]);
-    assert!(refused.code != 0 && refused.stderr.contains("is not empty"), "{}", refused.stderr);
-    // Only `--kind` lets the title of a run stand for it: several can have the same.
-    assert!(ask(&dir, &["delete", "laptop"]).stderr.contains("--kind run"));
-    told(&["delete", "laptop", "--kind", "run"]);
+    run_ok(&["stop", id]);
+    assert_eq!(list_names(&["runs", "--state", "stopped"]), "small laptop");
+    let delete_output = invoke_cli(&dir, &["delete", "rates", "--kind", "experiment"]);
+    assert!(
+        delete_output.code != 0 && delete_output.stderr.contains("is not empty"),
+        "{}",
+        delete_output.stderr
+    );
 
-    up.stop();
-    assert_eq!(names(&["runs"]), "small script other");
+    // Deleting a run by title requires `--kind`, because titles are not unique.
+    assert!(invoke_cli(&dir, &["delete", "laptop"]).stderr.contains("--kind run"));
+    run_ok(&["delete", "laptop", "--kind", "run"]);
+
+    cluster_process.stop();
+    assert_eq!(list_names(&["runs"]), "small script other");
 }

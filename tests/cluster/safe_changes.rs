@@ -1,101 +1,116 @@
-//! Canaries, shadows and alarms of one endpoint.
+//! Tests canary deployments, shadow deployments and alarms on one endpoint.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::common::{ask_json, eventually, http, scratch, start, up_with_slots};
+use crate::common::{
+    cluster_up_with_slots, eventually, invoke_cli_json, new_scratch_dir, send_http_request,
+    spawn_cli,
+};
 
-/// Leaves the next version of the model `web`, which answers with this expression.
-fn train(at: &Path, answer: &str) {
+/// Creates the next version of the model `web`, which responds with the value of a Python
+/// expression.
+fn create_model_version(cluster_dir: &Path, expression: &str) {
     let script = format!(
         "cat > $CLUSTER_MODEL_DIR/inference.py <<END
 def model_fn(folder): pass
 def transform_fn(model, body, kind, accept):
     x = int(body)
-    return str({answer}), 'text/csv'
+    return str({expression}), 'text/csv'
 END"
     );
-    ask_json(at, &["run", "--name", "web", "--", "sh", "-c", &script]).expect_code(0);
+    invoke_cli_json(cluster_dir, &["run", "--name", "web", "--", "sh", "-c", &script])
+        .expect_code(0);
 }
 
 #[test]
-fn a_bad_canary_gets_only_its_share_and_a_shadow_none_of_the_answers() {
-    let folder = scratch();
-    let at = &folder.join("c");
-    let _up = up_with_slots(at, 4, &[]);
-    let ask = |line: &str| ask_json(at, &line.split(' ').collect::<Vec<_>>());
-    train(at, "x / 2");
-    train(at, "x / 0");
-    train(at, "[x / 2, x / 2 + 1e-7, -1][x % 4]");
-    let url = ask("deploy web:1").expect_code(0).last_json()["url"].clone();
+fn a_bad_canary_gets_only_its_traffic_share_and_shadow_responses_never_reach_clients() {
+    let folder = new_scratch_dir();
+    let cluster_dir = &folder.join("c");
+    let _cluster_process = cluster_up_with_slots(cluster_dir, 4, &[]);
+    let run_cli = |line: &str| invoke_cli_json(cluster_dir, &line.split(' ').collect::<Vec<_>>());
+
+    create_model_version(cluster_dir, "x / 2");
+    create_model_version(cluster_dir, "x / 0");
+    create_model_version(cluster_dir, "[x / 2, x / 2 + 1e-7, -1][x % 4]");
+
+    let url = run_cli("deploy web:1").expect_code(0).last_json()["url"].clone();
     let address = url.as_str().and_then(|url| url.split('/').nth(2)).expect("an address");
     let post = |x: u32| {
-        let (request, headers) = ("POST /endpoints/web/invocations", "content-type: text/csv\r\n");
-        http(address, request, headers, x.to_string().as_bytes())
+        let request = "POST /endpoints/web/invocations";
+        let headers = "content-type: text/csv\r\n";
+        send_http_request(address, request, headers, x.to_string().as_bytes())
     };
-    let right = |x: u32| (200, format!("{:?}", f64::from(x) / 2.0));
-    let status = || ask("get endpoint web").expect_code(0).last_json()["status"].clone();
+    let expected_response = |x: u32| (200, format!("{:?}", f64::from(x) / 2.0));
+    let status = || run_cli("get endpoint web").expect_code(0).last_json()["status"].clone();
     let has_share = |share: f64| (status()["change"]["rollout"]["share"] == share).then_some(());
 
-    let errors = "--endpoint web --metric Invocation5XXErrors --statistic Sum --above 0";
-    ask(&format!("alarm create errors {errors} --period 2s --periods 60 --breaches 1"))
+    let alarm_args = "--endpoint web --metric Invocation5XXErrors --statistic Sum --above 0";
+    run_cli(&format!("alarm create errors {alarm_args} --period 2s --periods 60 --breaches 1"))
         .expect_code(0);
-    ask("trigger create page --alarm errors -- true").expect_code(0);
+    run_cli("trigger create page --alarm errors -- true").expect_code(0);
     assert!(
-        ask("alarm create a --endpoint web --metric Latency --above 1")
+        run_cli("alarm create a --endpoint web --metric Latency --above 1")
             .stdout
             .contains("ModelLatency")
     );
 
     // No request is sent before the canary has its share, and the count is checked after each one.
-    let canary = start(at, &["deploy", "web:2", "--canary", "10", "--bake", "10m"]);
+    let canary = spawn_cli(cluster_dir, &["deploy", "web:2", "--canary", "10", "--bake", "10m"]);
     eventually("the share of the canary", || has_share(0.1));
-    let mut failed = 0_u32;
-    for sent in 1..=200 {
-        let answer = post(sent);
-        assert!(answer == right(sent) || answer.0 == 500, "{answer:?}");
-        failed += u32::from(answer.0 == 500);
-        assert!(failed <= sent / 10 + 2, "{failed} of {sent} requests have reached the canary");
+    let mut failure_count = 0_u32;
+    for request_count in 1..=200 {
+        let response = post(request_count);
+        assert!(response == expected_response(request_count) || response.0 == 500, "{response:?}");
+        failure_count += u32::from(response.0 == 500);
+        assert!(
+            failure_count <= request_count / 10 + 2,
+            "{failure_count} of {request_count} requests have reached the canary"
+        );
     }
-    let said = canary.finish().expect_code(5).stdout;
+
+    let stdout = canary.finish().expect_code(5).stdout;
     assert!(
-        said.contains("returns to `web:1`") && said.contains("it had 10 % of the requests"),
-        "{said}"
+        stdout.contains("returns to `web:1`") && stdout.contains("it had 10 % of the requests"),
+        "{stdout}"
     );
-    assert!((0..50).all(|x| post(x) == right(x)));
+    assert!((0..50).all(|x| post(x) == expected_response(x)));
 
-    // Of four answers of the shadow, one is equal, one close, one different and one an error.
-    ask("deploy web:3 --shadow").expect_code(0);
-    assert!((0..40).all(|x| post(x) == right(x)));
-    let counts =
-        |found: &Value| json!(["equal", "close", "different", "failed"].map(|it| &found[it]));
-    let compared = eventually("the comparison", || {
-        let found = ask("shadow web").expect_code(0).last_json()["comparison"].clone();
-        let sum: u64 = counts(&found).as_array()?.iter().filter_map(Value::as_u64).sum();
-        (sum == 40).then_some(found)
+    // Out of every four shadow responses, one is equal, one close, one different and one an error.
+    run_cli("deploy web:3 --shadow").expect_code(0);
+    assert!((0..40).all(|x| post(x) == expected_response(x)));
+    let counts = |comparison: &Value| {
+        json!(["equal", "close", "different", "failed"].map(|it| &comparison[it]))
+    };
+    let final_comparison = eventually("the comparison", || {
+        let comparison = run_cli("shadow web").expect_code(0).last_json()["comparison"].clone();
+        let sum: u64 = counts(&comparison).as_array()?.iter().filter_map(Value::as_u64).sum();
+        (sum == 40).then_some(comparison)
     });
-    assert_eq!(counts(&compared), json!([10, 10, 10, 10]));
-    assert!(compared["shadow_latency"]["p99_ms"].as_f64() > Some(0.0));
+    assert_eq!(counts(&final_comparison), json!([10, 10, 10, 10]));
+    assert!(final_comparison["shadow_latency"]["p99_ms"].as_f64() > Some(0.0));
 
-    // The errors of the canary have raised the alarm, which has started a command. Those of the shadow do not count.
+    // The canary's errors raised the alarm, which triggered a command. The shadow's errors do not
+    // count.
     eventually("the run of the trigger", || {
-        (ask("trigger show page").last_json()["status"]["last"]["phase"] == "succeeded")
+        (run_cli("trigger show page").last_json()["status"]["last"]["phase"] == "succeeded")
             .then_some(())
     });
     eventually("all errors", || {
-        let values = ask("alarm show errors").expect_code(0).last_json()["values"].clone();
+        let values = run_cli("alarm show errors").expect_code(0).last_json()["values"].clone();
         let sum: f64 = values.as_array()?.iter().filter_map(Value::as_f64).sum();
-        (sum == f64::from(failed)).then_some(())
+        (sum == f64::from(failure_count)).then_some(())
     });
-    assert!(ask("deploy web:3 --alarm errors").stdout.contains("is raised already"));
+    assert!(run_cli("deploy web:3 --alarm errors").stdout.contains("is raised already"));
 
-    // Without any traffic, a new model must still answer the request that the old one keeps, at most once a second.
+    // Even without traffic, a new model must handle a sample request saved by the old one. Samples
+    // are saved at most once a second.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    assert_eq!(post(0), right(0));
-    let said = ask("deploy web:2 --canary 10 --bake 0s").expect_code(5).stdout;
-    assert!(said.contains("ZeroDivisionError"), "{said}");
+    assert_eq!(post(0), expected_response(0));
+    let stdout = run_cli("deploy web:2 --canary 10 --bake 0s").expect_code(5).stdout;
+    assert!(stdout.contains("ZeroDivisionError"), "{stdout}");
 
-    ask("deploy web:3 --linear 50 --bake 0s").expect_code(0);
+    run_cli("deploy web:3 --linear 50 --bake 0s").expect_code(0);
     assert_eq!((post(2), status()["shadow"].clone()), ((200, "-1".into()), Value::Null));
 }

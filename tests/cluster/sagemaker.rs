@@ -1,14 +1,16 @@
-//! SageMaker's API, used by its own clients.
+//! Tests the SageMaker-compatible API with the official clients: boto3 and the SageMaker SDK.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::{self, ask_json, moto, repository, run, scratch, up_with_slots};
+use crate::common::{
+    self, cluster_up_with_slots, invoke_cli_json, moto, new_scratch_dir, repo_path, run,
+};
 use crate::containers;
 
-/// What a request gets that the service would refuse.
-const MISTAKES: &str = r#"
+/// Sends requests that must be rejected, and prints each error.
+const INVALID_REQUESTS_SCRIPT: &str = r#"
 import boto3, sys
 from botocore.config import Config
 config = Config(parameter_validation=False, retries={"max_attempts": 1})
@@ -27,8 +29,8 @@ told("create_human_task_ui", HumanTaskUiName="l")
 told("assume_role", service="sts")
 "#;
 
-/// Jobs and requests that reach for what is not theirs.
-const MISUSE: &str = r#"
+/// Runs jobs and requests that try to access data they do not own.
+const ISOLATION_SCRIPT: &str = r#"
 import boto3, io, json, sys, tarfile
 s3, sagemaker = boto3.client("s3"), boto3.client("sagemaker")
 for bucket in ("mine", "other"):
@@ -78,8 +80,8 @@ print(s3.get_object(Bucket="mine", Key="checkpoints/new")["Body"].read(), output
 print(boto3.client("logs").filter_log_events(logGroupName="/aws/sagemaker/TrainingJobs", logStreamNamePrefix="Wri"))
 "#;
 
-/// An endpoint whose new models cannot be loaded or cannot answer.
-const BAD_UPDATE: &str = r#"
+/// Updates an endpoint to models that fail to load or fail to predict.
+const FAILED_UPDATE_SCRIPT: &str = r#"
 import boto3, io, tarfile
 s3, sagemaker, runtime = boto3.client("s3"), boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
 s3.create_bucket(Bucket="mine")
@@ -123,17 +125,20 @@ for stays in (True, False):
     print(sagemaker.describe_endpoint(EndpointName="Mine")["ProductionVariants"][0]["CurrentWeight"])
 "#;
 
-/// Python with a package, in an environment that `tests/run` has made.
-pub fn python(variable: &str) -> Option<PathBuf> {
-    let found = std::env::var(variable).ok().map(|path| Path::new(&path).with_file_name("python"));
-    if found.is_none() {
-        eprintln!("SKIPPED: clients of SageMaker: {variable} is not set");
+/// Returns the Python interpreter next to the binary in `env_var`, or logs that the test is
+/// skipped. `tests/run` creates the virtual environments and sets these variables.
+pub fn find_python(env_var: &str) -> Option<PathBuf> {
+    let interpreter =
+        std::env::var(env_var).ok().map(|path| Path::new(&path).with_file_name("python"));
+    if interpreter.is_none() {
+        eprintln!("SKIPPED: clients of SageMaker: {env_var} is not set");
     }
-    found
+    interpreter
 }
 
-/// Runs a script. The clients wait for up to a minute before they ask for the state of something.
-pub const IMPATIENT: &str = "
+/// Runs a script with `time.sleep` capped at 0.5 s, because the AWS clients wait up to a minute
+/// between status polls.
+pub const FAST_POLLING_WRAPPER: &str = "
 import runpy, sys, time
 sleep, time.sleep, sys.argv = time.sleep, lambda seconds: sleep(min(seconds, 0.5)), sys.argv[1:]
 sys.dont_write_bytecode = True
@@ -141,257 +146,289 @@ sys.path.append(sys.argv[0].rpartition('/')[0])
 runpy.run_path(sys.argv[0], run_name='__main__')
 ";
 
-/// Runs a script with the variables of `cluster env`. Returns what it has printed, without the log of the SDK.
-pub fn client(python: &Path, dir: &Path, arguments: &[&str]) -> common::Finished {
-    let variables = ask_json(dir, &["env", "--user", "ann"]).expect_code(0).last_json();
-    let variables = variables.as_object().expect("variables").iter();
-    let variables = variables.map(|(name, value)| (name, value.as_str().expect("a text")));
-    let mut ended =
-        run(Command::new(python).args(["-c", IMPATIENT]).args(arguments).envs(variables));
-    let lines = ended.stdout.lines().filter(|line| !line.starts_with("sagemaker.config INFO"));
-    ended.stdout = lines.collect::<Vec<_>>().join("\n");
-    ended
+/// Runs a Python script with the variables from `cluster env`. Returns its output without the SDK's
+/// log lines.
+pub fn run_client_script(
+    python: &Path,
+    cluster_dir: &Path,
+    arguments: &[&str],
+) -> common::CommandOutput {
+    let env_vars =
+        invoke_cli_json(cluster_dir, &["env", "--user", "ann"]).expect_code(0).last_json();
+    let env_vars = env_vars.as_object().expect("variables").iter();
+    let env_vars = env_vars.map(|(name, value)| (name, value.as_str().expect("a text")));
+
+    let mut output =
+        run(Command::new(python).args(["-c", FAST_POLLING_WRAPPER]).args(arguments).envs(env_vars));
+    let lines = output.stdout.lines().filter(|line| !line.starts_with("sagemaker.config INFO"));
+    output.stdout = lines.collect::<Vec<_>>().join("\n");
+    output
 }
 
-/// Runs a script of the folder `sagemaker`, which checks the answers itself.
-fn check(script: &str) {
-    check_with("COHORT_MOTO_SERVER", script);
+/// Runs scripts from the `sagemaker` folder with boto3. The scripts contain the assertions.
+fn run_boto3_scripts(scripts: &str) {
+    run_scripts_in_env("COHORT_MOTO_SERVER", scripts);
 }
 
-/// `variable` names a program beside the Python that runs them.
-fn check_with(variable: &str, scripts: &str) {
-    let Some(python) = python(variable) else { return };
-    let folder = scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
+/// Runs the space-separated `scripts` on one cluster, in the Python environment selected by
+/// `env_var`.
+fn run_scripts_in_env(env_var: &str, scripts: &str) {
+    let Some(python) = find_python(env_var) else { return };
+    let temp_dir = new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
     for script in scripts.split(' ') {
-        let script = repository(&format!("tests/cluster/sagemaker/{script}.py"));
-        let [script, folder] = [&script, &dir].map(|path| path.to_str().expect("UTF-8"));
-        client(&python, &dir, &[script, env!("CARGO_BIN_EXE_cluster"), folder]).expect_code(0);
+        let script = repo_path(&format!("tests/cluster/sagemaker/{script}.py"));
+        let [script, dir_arg] = [&script, &cluster_dir].map(|path| path.to_str().expect("UTF-8"));
+        run_client_script(&python, &cluster_dir, &[script, env!("CARGO_BIN_EXE_cluster"), dir_arg])
+            .expect_code(0);
     }
 }
 
 #[test]
 fn models_and_tags_are_the_same_for_boto3_and_the_command_line() {
-    check("models");
+    run_boto3_scripts("models");
 }
 
-/// Runs `projects.py` on a cluster with this cluster.toml.
-fn check_projects(python: &Path, folder: &Path, config: &Path) {
-    let (dir, script) = (folder.join("c"), repository("tests/cluster/sagemaker/projects.py"));
-    common::small_job(folder, "");
-    let [script, config, at] = [&*script, config, &*dir].map(|it| it.to_str().expect("UTF-8"));
-    let _up = up_with_slots(&dir, 2, &["--config", config]);
-    client(python, &dir, &[script, env!("CARGO_BIN_EXE_cluster"), at]).expect_code(0);
-}
-
-#[test]
-fn projects_are_kept_apart_at_the_http_port_and_in_an_encrypted_store() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = scratch();
-    let (key, config) = (folder.join("store.key"), folder.join("cluster.toml"));
-    fs::write(&key, "7".repeat(64)).expect("written");
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    fs::set_permissions(&key, private).expect("changed");
-    fs::write(&config, format!("[store.encryption]\nkey_file = {key:?}\n")).expect("written");
-    check_projects(&python, &folder, &config);
+/// Runs `projects.py` on a cluster that uses `config` as its cluster.toml.
+fn check_project_isolation(python: &Path, temp_dir: &Path, config: &Path) {
+    let cluster_dir = temp_dir.join("c");
+    let script = repo_path("tests/cluster/sagemaker/projects.py");
+    common::write_small_job(temp_dir, "");
+    let [script, config, dir_arg] =
+        [&*script, config, &*cluster_dir].map(|it| it.to_str().expect("UTF-8"));
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &["--config", config]);
+    run_client_script(python, &cluster_dir, &[script, env!("CARGO_BIN_EXE_cluster"), dir_arg])
+        .expect_code(0);
 }
 
 #[test]
-fn projects_are_kept_apart_on_the_s3_server_of_the_store() {
-    let Some((python, server)) = python("COHORT_MOTO_SERVER").zip(moto::Moto::start()) else {
+fn projects_are_isolated_over_http_and_in_an_encrypted_store() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = new_scratch_dir();
+    let key_file = temp_dir.join("store.key");
+    let config = temp_dir.join("cluster.toml");
+    fs::write(&key_file, "7".repeat(64)).expect("written");
+    let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    fs::set_permissions(&key_file, owner_only).expect("changed");
+    fs::write(&config, format!("[store.encryption]\nkey_file = {key_file:?}\n")).expect("written");
+
+    check_project_isolation(&python, &temp_dir, &config);
+}
+
+#[test]
+fn projects_are_isolated_with_an_s3_store() {
+    let Some((python, server)) = find_python("COHORT_MOTO_SERVER").zip(moto::MockS3Server::start())
+    else {
         return;
     };
-    let folder = scratch();
-    server.make_bucket("store");
-    check_projects(&python, &folder, &moto::config(&folder, &server.address, "store"));
+    let temp_dir = new_scratch_dir();
+    server.create_bucket("store");
+    check_project_isolation(
+        &python,
+        &temp_dir,
+        &moto::write_s3_config(&temp_dir, &server.address, "store"),
+    );
 }
 
 #[test]
-fn model_packages_are_the_versions_of_the_registry() {
-    check("registry");
+fn model_packages_map_to_registry_versions() {
+    run_boto3_scripts("registry");
 }
 
 #[test]
-fn model_cards_keep_their_versions_and_are_found_and_exported() {
-    check_with("COHORT_TEST_SAGEMAKER", "cards");
+fn model_cards_are_versioned_searchable_and_exportable() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "cards");
 }
 
 #[test]
-fn lambda_functions_are_called_and_are_cached_steps() {
-    check_with("COHORT_TEST_SAGEMAKER", "functions");
+fn lambda_functions_run_directly_and_as_cached_pipeline_steps() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "functions");
 }
 
 #[test]
 fn inference_components_share_an_endpoint_and_stop_with_it() {
-    check_with("COHORT_TEST_SAGEMAKER", "components");
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "components");
 }
 
 #[test]
-fn buckets_have_listings_ranges_parts_checksums_and_presigned_urls() {
-    check("buckets");
+fn buckets_support_listing_ranges_multipart_checksums_and_presigned_urls() {
+    run_boto3_scripts("buckets");
 }
 
-/// On one cluster, so that the packages are installed once.
+/// The scripts share a cluster so that Python packages are installed only once.
 #[test]
-fn endpoints_are_the_same_for_boto3_and_the_command_line_and_have_several_containers() {
-    check("endpoints containers");
+fn endpoints_match_across_boto3_and_cli_and_support_multiple_containers() {
+    run_boto3_scripts("endpoints containers");
 }
 
 #[test]
 fn each_asynchronous_request_gets_an_output_or_a_failure() {
-    check("asynchronous");
+    run_boto3_scripts("asynchronous");
 }
 
 #[test]
 fn an_endpoint_scales_with_its_load_and_within_its_limits() {
-    check("scaling");
+    run_boto3_scripts("scaling");
 }
 
 #[test]
 fn features_are_written_queried_joined_and_looked_up_by_an_endpoint() {
-    check_with("COHORT_TEST_SAGEMAKER", "features");
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "features");
 }
 
 #[test]
 fn requests_are_captured_and_instances_are_recommended() {
-    check("recommender");
+    run_boto3_scripts("recommender");
 }
 
 #[test]
 fn monitors_check_each_request_once_and_raise_their_alarms() {
-    check("monitors");
+    run_boto3_scripts("monitors");
 }
 
 #[test]
-fn a_monitor_names_the_dates_prices_and_answers_behind_a_flow() {
-    check("flow_monitor");
+fn monitor_reports_dates_prices_and_predictions_of_a_model_with_a_data_flow() {
+    run_boto3_scripts("flow_monitor");
 }
 
 #[test]
 fn cloudwatch_has_the_metrics_of_jobs_and_endpoints() {
-    check_with("COHORT_TEST_SAGEMAKER", "cloudwatch guardrails");
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "cloudwatch guardrails");
 }
 
-/// On one cluster, so that the packages are installed once.
+/// The scripts share a cluster so that Python packages are installed only once.
 #[test]
-fn experiments_and_search_show_the_runs_and_the_debugger_watches_them() {
-    check_with("COHORT_TEST_SAGEMAKER", "experiments rules");
+fn runs_appear_in_experiments_and_search_and_trigger_debugger_rules() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "experiments rules");
 }
 
-/// On one cluster, so that the packages are installed once.
+/// The scripts share a cluster so that Python packages are installed only once.
 #[test]
-fn jobs_get_their_data_report_interruptions_and_are_the_same_in_both_fronts() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = scratch();
-    let (dir, program) = (folder.join("c"), common::cluster());
-    let _up = up_with_slots(&dir, 2, &[]);
+fn jobs_receive_data_report_interruptions_and_match_across_frontends() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let cluster_command = common::cluster_binary();
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
     for script in ["fronts", "channels", "jobs", "tuning", "lineage"] {
-        let script = repository(&format!("tests/cluster/sagemaker/{script}.py"));
-        let words = [script.as_os_str(), program.get_program(), "--dir".as_ref(), dir.as_os_str()];
-        client(&python, &dir, &words.map(|word| word.to_str().expect("UTF-8"))).expect_code(0);
+        let script = repo_path(&format!("tests/cluster/sagemaker/{script}.py"));
+        let args = [
+            script.as_os_str(),
+            cluster_command.get_program(),
+            "--dir".as_ref(),
+            cluster_dir.as_os_str(),
+        ];
+        run_client_script(&python, &cluster_dir, &args.map(|arg| arg.to_str().expect("UTF-8")))
+            .expect_code(0);
     }
 }
 
 #[test]
-fn a_pipeline_of_sagemaker_branches_waits_deploys_and_uses_its_cache() {
-    check("pipelines");
+fn sagemaker_pipeline_branches_waits_deploys_and_uses_its_cache() {
+    run_boto3_scripts("pipelines");
 }
 
 #[test]
-fn a_cached_step_of_sagemaker_sees_addresses_markers_and_the_data_of_its_model() {
-    check("cache");
+fn step_cache_accounts_for_uris_markers_and_model_data() {
+    run_boto3_scripts("cache");
 }
 
 #[test]
-fn the_distribution_mpi_adds_the_shares_of_two_instances() {
-    if python("COHORT_TEST_MPI").is_some() {
-        check_with("COHORT_TEST_SAGEMAKER", "mpi");
+fn mpi_distribution_sums_values_across_two_instances() {
+    if find_python("COHORT_TEST_MPI").is_some() {
+        run_scripts_in_env("COHORT_TEST_SAGEMAKER", "mpi");
     }
 }
 
 #[test]
-fn a_labeling_job_checks_its_data_and_keeps_the_labels_that_are_there() {
-    check("labeling");
+fn labeling_job_validates_its_data_and_preserves_existing_labels() {
+    run_boto3_scripts("labeling");
 }
 
 #[test]
-fn optimised_and_compiled_models_answer_as_their_originals() {
-    check("optimize");
+fn optimised_and_compiled_models_match_the_original_predictions() {
+    run_boto3_scripts("optimize");
 }
 
 #[test]
 fn a_built_in_algorithm_trains_serves_transforms_and_is_tuned_with_its_estimator() {
-    check_with("COHORT_TEST_SAGEMAKER", "built_in");
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "built_in");
 }
 
 #[test]
-fn training_reads_augmented_manifests_and_names_the_lines_that_it_cannot_use() {
-    check("manifests");
+fn training_reads_augmented_manifests_and_reports_invalid_lines() {
+    run_boto3_scripts("manifests");
 }
 
 #[test]
 fn xgboost_measures_accuracy_and_continues_from_a_model() {
-    check("boosting");
+    run_boto3_scripts("boosting");
 }
 
 #[test]
 fn a_notebook_runs_its_scripts_and_keeps_its_files() {
-    check("notebooks");
+    run_boto3_scripts("notebooks");
 }
 
 #[test]
 fn a_job_file_trains_and_serves_with_a_library() {
-    check("library");
+    run_boto3_scripts("library");
 }
 
 #[test]
-fn lightgbm_and_catboost_learn_classes_and_numbers() {
-    check("trees");
+fn lightgbm_and_catboost_support_classification_and_regression() {
+    run_boto3_scripts("trees");
 }
 
 #[test]
-fn automl_trains_deploys_and_is_a_step_with_the_sdk() {
-    check_with("COHORT_TEST_SAGEMAKER", "automl");
+fn automl_trains_deploys_and_runs_as_a_pipeline_step() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "automl");
 }
 
 #[test]
-fn tritons_client_and_image_serve_a_model_repository() {
-    check_with("COHORT_TEST_TRITON", "triton_models");
+fn triton_image_serves_a_model_repository_to_the_triton_client() {
+    run_scripts_in_env("COHORT_TEST_TRITON", "triton_models");
 }
 
 #[test]
-fn lda_ntm_and_ip_insights_learn_and_answer() {
-    check_with("COHORT_TEST_SAGEMAKER", "topics");
+fn lda_ntm_and_ip_insights_train_and_predict() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "topics");
 }
 
 #[test]
-fn pairs_sequences_and_masks_are_learned_with_the_sdk() {
-    check_with("COHORT_TEST_SAGEMAKER", "object2vec seq2seq segmentation");
+fn object2vec_seq2seq_and_segmentation_train_through_the_sdk() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "object2vec seq2seq segmentation");
 }
 
 #[test]
 fn object_detection_learns_classes_and_boxes() {
-    check("detection");
+    run_boto3_scripts("detection");
 }
 
 #[test]
-fn boto3_trains_and_its_mistakes_are_those_of_the_service() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 1, &[]);
-    let script = repository("examples/sagemaker/boto.py");
-    let trained = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
-    let found: Vec<&str> = trained.stdout.lines().collect();
-    assert!(found[0].starts_with("accuracy 0.9"), "{trained:?}");
-    assert!(found[1].contains("model.joblib"), "{trained:?}");
-    assert_eq!(found[2..], ["prediction [\"setosa\"]", "prediction setosa"]);
+fn boto3_trains_and_gets_the_same_errors_as_on_aws() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 1, &[]);
 
-    let script = folder.join("mistakes.py");
-    fs::write(&script, MISTAKES).expect("written");
-    let told = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0).stdout;
-    let told: Vec<&str> = told.lines().collect();
+    let script = repo_path("examples/sagemaker/boto.py");
+    let output =
+        run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let lines: Vec<&str> = output.stdout.lines().collect();
+    assert!(lines[0].starts_with("accuracy 0.9"), "{output:?}");
+    assert!(lines[1].contains("model.joblib"), "{output:?}");
+    assert_eq!(lines[2..], ["prediction [\"setosa\"]", "prediction setosa"]);
+
+    let script = temp_dir.join("mistakes.py");
+    fs::write(&script, INVALID_REQUESTS_SCRIPT).expect("written");
+    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
+        .expect_code(0)
+        .stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
     let expected = [
         &["ValidationException", "3 validation errors", "'a_b' at 'trainingJobName'"][..],
         &["ValidationException", "Requested resource not found"],
@@ -402,56 +439,68 @@ fn boto3_trains_and_its_mistakes_are_those_of_the_service() {
         &["UnknownOperationException", "`CreateHumanTaskUi` is not available"],
         &["InvalidAction", "`AssumeRole` is not available"],
     ];
-    assert_eq!(told.len(), expected.len(), "{told:#?}");
-    for (line, parts) in told.iter().zip(expected) {
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, parts) in lines.iter().zip(expected) {
         assert!(parts.iter().all(|part| line.contains(part)), "{line}");
     }
 }
 
 #[test]
-fn the_buckets_are_those_of_the_store_if_it_is_s3() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let Some(server) = moto::Moto::start() else { return };
-    server.make_bucket("store");
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let config = moto::config(folder, &server.address, "store");
-    let _up = up_with_slots(&dir, 1, &["--config", config.to_str().expect("UTF-8")]);
-    let script = repository("examples/sagemaker/boto.py");
-    let trained = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
-    assert!(trained.stdout.contains("model.joblib"), "{trained:?}");
-    assert!(trained.stdout.ends_with("prediction setosa"), "{trained:?}");
-    let script = repository("tests/cluster/sagemaker/channels.py");
-    let [script, at] = [&script, &dir].map(|path| path.to_str().expect("UTF-8"));
-    client(&python, &dir, &[script, env!("CARGO_BIN_EXE_cluster"), at]).expect_code(0);
+fn clients_use_the_buckets_of_an_s3_store() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let Some(server) = moto::MockS3Server::start() else { return };
+    server.create_bucket("store");
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let config = moto::write_s3_config(temp_dir, &server.address, "store");
+    let _cluster =
+        cluster_up_with_slots(&cluster_dir, 1, &["--config", config.to_str().expect("UTF-8")]);
+
+    let script = repo_path("examples/sagemaker/boto.py");
+    let output =
+        run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    assert!(output.stdout.contains("model.joblib"), "{output:?}");
+    assert!(output.stdout.ends_with("prediction setosa"), "{output:?}");
+
+    let script = repo_path("tests/cluster/sagemaker/channels.py");
+    let [script, dir_arg] = [&script, &cluster_dir].map(|path| path.to_str().expect("UTF-8"));
+    run_client_script(&python, &cluster_dir, &[script, env!("CARGO_BIN_EXE_cluster"), dir_arg])
+        .expect_code(0);
 }
 
 #[test]
-fn every_operation_refuses_wrong_requests() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    // The script expects `sagemaker/` beside `docs/` and `tests/`.
-    let root = scratch();
-    for path in ["frontends/sagemaker", "docs", "tests"].map(repository) {
+fn every_operation_rejects_invalid_requests() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+
+    // The script expects `sagemaker/` next to `docs/` and `tests/`.
+    let root = new_scratch_dir();
+    for path in ["frontends/sagemaker", "docs", "tests"].map(repo_path) {
         let link = root.join(path.file_name().expect("a name"));
         std::os::unix::fs::symlink(path, link).expect("a link");
     }
-    let (dir, script) = (root.join("c"), root.join("tests/cluster/sagemaker/operations.py"));
-    let _up = up_with_slots(&dir, 2, &[]);
-    client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+
+    let cluster_dir = root.join("c");
+    let script = root.join("tests/cluster/sagemaker/operations.py");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }
 
 #[test]
-fn jobs_change_nothing_that_is_not_theirs() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 1, &[]);
-    let [script, precious] = ["misuse.py", "precious"].map(|name| folder.join(name));
-    fs::write(&script, MISUSE).expect("written");
-    fs::write(&precious, "no-such-package-of-mine").expect("written");
-    let [script, link] = [&script, &precious].map(|path| path.to_str().expect("UTF-8"));
-    let told = client(&python, &dir, &[script, link]).expect_code(0).stdout;
-    let told: Vec<&str> = told.lines().collect();
+fn jobs_cannot_modify_data_they_do_not_own() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 1, &[]);
+
+    let [script, protected_file] = ["misuse.py", "precious"].map(|name| temp_dir.join(name));
+    fs::write(&script, ISOLATION_SCRIPT).expect("written");
+    fs::write(&protected_file, "no-such-package-of-mine").expect("written");
+    let [script, symlink_target] =
+        [&script, &protected_file].map(|path| path.to_str().expect("UTF-8"));
+
+    let stdout =
+        run_client_script(&python, &cluster_dir, &[script, symlink_target]).expect_code(0).stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
     let expected = [
         "BucketNotEmpty",
         "keys cannot have",
@@ -463,21 +512,22 @@ fn jobs_change_nothing_that_is_not_theirs() {
         "b'7' ['plot']",
         "now 2",
     ];
-    assert_eq!(told.len(), expected.len(), "{told:#?}");
-    for (line, part) in told.iter().zip(expected) {
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, part) in lines.iter().zip(expected) {
         assert!(line.contains(part), "{line}");
     }
-    assert_eq!(fs::read_to_string(link).expect("there"), "no-such-package-of-mine");
-    // A command of the same name does not hide the job.
-    common::ask(&dir, &["run", "--name", "writes", "--", "true"]).expect_code(0);
-    let describe =
+    assert_eq!(fs::read_to_string(symlink_target).expect("there"), "no-such-package-of-mine");
+
+    // A `cluster run` command with the same name must not shadow the training job.
+    common::invoke_cli(&cluster_dir, &["run", "--name", "writes", "--", "true"]).expect_code(0);
+    let describe_script =
         "import boto3; boto3.client('sagemaker').describe_training_job(TrainingJobName='Writes')";
-    fs::write(script, describe).expect("written");
-    client(&python, &dir, &[script]).expect_code(0);
+    fs::write(script, describe_script).expect("written");
+    run_client_script(&python, &cluster_dir, &[script]).expect_code(0);
 }
 
-/// Two endpoints of images that answer HTTP requests themselves.
-const IMAGES: &str = r#"
+/// Deploys two endpoints from a container image that runs its own HTTP server.
+const CUSTOM_IMAGE_SCRIPT: &str = r#"
 import boto3, sys
 sagemaker, runtime = boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
 container = {"Image": sys.argv[1]}
@@ -491,59 +541,76 @@ for name in ("a", "b"):
 "#;
 
 #[test]
-fn images_answer_requests_themselves() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    if !containers::compile(folder) {
+fn custom_images_serve_with_their_own_http_server() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    if !containers::compile_test_binary(temp_dir) {
         return eprintln!("SKIPPED: endpoints of images: `cc -static` does not work here");
     }
-    let image = containers::layout(folder);
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = folder.join("images.py");
-    fs::write(&script, IMAGES).expect("written");
+
+    let image = containers::write_image_layout(temp_dir);
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
+    let script = temp_dir.join("images.py");
+    fs::write(&script, CUSTOM_IMAGE_SCRIPT).expect("written");
     let arguments = [&script, &image].map(|path| path.to_str().expect("UTF-8"));
-    assert_eq!(client(&python, &dir, &arguments).expect_code(0).stdout, "b'POST'\nb'POST'");
+    assert_eq!(
+        run_client_script(&python, &cluster_dir, &arguments).expect_code(0).stdout,
+        "b'POST'\nb'POST'"
+    );
 }
 
 #[test]
-fn an_endpoint_stays_if_its_update_fails() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = folder.join("update.py");
-    fs::write(&script, BAD_UPDATE).expect("written");
-    let told = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0).stdout;
-    let told: Vec<&str> = told.lines().collect();
-    assert_eq!(told[0], "good None");
-    assert!(told[1].starts_with("good ") && told[1].contains("OSError: no weights"), "{told:#?}");
-    assert_eq!([told[2], told[4]], ["b'3.5'"; 2]);
-    assert!(told[3].starts_with("good ") && told[3].contains("(OSError)"), "{told:#?}");
-    assert!(!told[3].contains("no 2"), "a request can be secret: {told:#?}");
-    assert!(told[5].starts_with("400 "), "{told:#?}");
-    assert!(told[6..].iter().any(|line| line.contains("Error: ")), "{told:#?}");
-    assert!(told.ends_with(&["b'1.75'", "3.0", "1.0"]), "{told:#?}");
+fn endpoint_keeps_serving_after_a_failed_update() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
+    let script = temp_dir.join("update.py");
+    fs::write(&script, FAILED_UPDATE_SCRIPT).expect("written");
+    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
+        .expect_code(0)
+        .stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
+
+    assert_eq!(lines[0], "good None");
+    assert!(
+        lines[1].starts_with("good ") && lines[1].contains("OSError: no weights"),
+        "{lines:#?}"
+    );
+    assert_eq!([lines[2], lines[4]], ["b'3.5'"; 2]);
+    assert!(lines[3].starts_with("good ") && lines[3].contains("(OSError)"), "{lines:#?}");
+    assert!(!lines[3].contains("no 2"), "a request can be secret: {lines:#?}");
+    assert!(lines[5].starts_with("400 "), "{lines:#?}");
+    assert!(lines[6..].iter().any(|line| line.contains("Error: ")), "{lines:#?}");
+    assert!(lines.ends_with(&["b'1.75'", "3.0", "1.0"]), "{lines:#?}");
 }
 
 #[test]
 fn version_3_of_the_sdk_trains_and_serves() {
-    let Some(python) = python("COHORT_TEST_SAGEMAKER3") else { return };
-    let dir = &*scratch().join("c");
-    let _up = up_with_slots(dir, 2, &[]);
-    let script = repository("examples/sagemaker/v3.py");
-    let trained = client(&python, dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let Some(python) = find_python("COHORT_TEST_SAGEMAKER3") else { return };
+    let cluster_dir = &*new_scratch_dir().join("c");
+    let _cluster = cluster_up_with_slots(cluster_dir, 2, &[]);
+
+    let script = repo_path("examples/sagemaker/v3.py");
+    let output =
+        run_client_script(&python, cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
     for expected in ["/output/model.tar.gz", "prediction ['setosa']"] {
-        assert!(trained.stdout.contains(expected), "{trained:?}");
+        assert!(output.stdout.contains(expected), "{output:?}");
     }
+
     // This SDK comes with MLflow and AWS's plugin for it.
-    let script = repository("tests/cluster/sagemaker/tracking.py");
-    let [script, folder] = [&*script, dir].map(|path| path.to_str().expect("UTF-8"));
-    client(&python, dir, &[script, env!("CARGO_BIN_EXE_cluster"), folder]).expect_code(0);
+    let script = repo_path("tests/cluster/sagemaker/tracking.py");
+    let [script, dir_arg] = [&*script, cluster_dir].map(|path| path.to_str().expect("UTF-8"));
+    run_client_script(&python, cluster_dir, &[script, env!("CARGO_BIN_EXE_cluster"), dir_arg])
+        .expect_code(0);
 }
 
-/// XGBoost as SageMaker's own algorithm on two instances, and the same with a script that uses the library.
-const XGBOOST: &str = r#"
+/// Trains the built-in XGBoost algorithm on two instances, then trains the same model by calling
+/// the library from a script.
+const XGBOOST_SCRIPT: &str = r#"
 import boto3, io, random, tarfile
 s3, sagemaker = boto3.client("s3"), boto3.client("sagemaker")
 s3.create_bucket(Bucket="mine")
@@ -583,20 +650,23 @@ train("plain", 1, {"sagemaker_program": "plain.py", "sagemaker_submit_directory"
 
 #[test]
 fn xgboost_trains_the_same_model_on_several_instances() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = folder.join("xgboost.py");
-    fs::write(&script, XGBOOST).expect("written");
-    let told = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0).stdout;
-    let told: Vec<&str> = told.lines().collect();
-    assert!(told[0].starts_with("{'train:logloss': 0."), "{told:?}");
-    assert_eq!(told[0], told[1]);
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
+    let script = temp_dir.join("xgboost.py");
+    fs::write(&script, XGBOOST_SCRIPT).expect("written");
+    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
+        .expect_code(0)
+        .stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
+    assert!(lines[0].starts_with("{'train:logloss': 0."), "{lines:?}");
+    assert_eq!(lines[0], lines[1]);
 }
 
-/// Dark and bright pictures for SageMaker's own image classification.
-const PICTURES: &str = r#"
+/// Trains and serves the built-in image classifier on dark and bright images.
+const IMAGE_CLASSIFICATION_SCRIPT: &str = r#"
 import boto3, datetime, io, json, struct, tarfile, time, zlib
 s3, sagemaker, runtime = boto3.client("s3"), boto3.client("sagemaker"), boto3.client("sagemaker-runtime")
 s3.create_bucket(Bucket="mine")
@@ -662,25 +732,29 @@ print("model.safetensors" in [name.removeprefix("./") for name in tarfile.open(f
 "#;
 
 #[test]
-fn image_classification_trains_and_serves_as_the_algorithm_of_sagemaker() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = folder.join("pictures.py");
-    fs::write(&script, PICTURES).expect("written");
-    let told = client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0).stdout;
-    let told: Vec<&str> = told.lines().collect();
+fn built_in_image_classification_trains_and_serves() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
+    let script = temp_dir.join("pictures.py");
+    fs::write(&script, IMAGE_CLASSIFICATION_SCRIPT).expect("written");
+    let stdout = run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")])
+        .expect_code(0)
+        .stdout;
+    let lines: Vec<&str> = stdout.lines().collect();
+
     assert!(
-        told[0].contains("expected images with the content type application/x-image"),
-        "{told:?}"
+        lines[0].contains("expected images with the content type application/x-image"),
+        "{lines:?}"
     );
     let expected = ["1.0", "True", "True True", "[]", "True", "[1, 0]", "[0, 1]", "True"];
-    assert_eq!(told[1..], expected);
+    assert_eq!(lines[1..], expected);
 }
 
-/// Splits a table on two instances.
-const PROCESS: &str = r#"
+/// Runs a processing job that counts the rows of a CSV file on each of two instances.
+const PROCESSING_SCRIPT: &str = r#"
 import pathlib, sagemaker, sys
 from sagemaker.processing import ProcessingInput, ProcessingOutput
 from sagemaker.sklearn.processing import SKLearnProcessor
@@ -711,23 +785,25 @@ print("still there", len(sagemaker.s3.S3Downloader.list(source)))
 
 #[test]
 fn a_processing_job_runs_on_several_instances() {
-    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let [script, code] = ["process.py", "split.py"].map(|name| folder.join(name));
-    fs::write(&script, PROCESS).expect("written");
-    let table = repository("examples/sklearn/iris.csv");
-    let arguments = [&script, &table, &code].map(|path| path.to_str().expect("UTF-8"));
-    let told = client(&python, &dir, &arguments).expect_code(0);
-    let lines: Vec<&str> = told.stdout.lines().collect();
+    let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+
+    let [script, job_script] = ["process.py", "split.py"].map(|name| temp_dir.join(name));
+    fs::write(&script, PROCESSING_SCRIPT).expect("written");
+    let table = repo_path("examples/sklearn/iris.csv");
+    let arguments = [&script, &table, &job_script].map(|path| path.to_str().expect("UTF-8"));
+
+    let output = run_client_script(&python, &cluster_dir, &arguments).expect_code(0);
+    let lines: Vec<&str> = output.stdout.lines().collect();
     let expected =
         ["Completed done with iris", "algo-1.txt 302", "algo-2.txt 302", "still there 1"];
-    assert!(lines.ends_with(&expected), "{told:?}");
+    assert!(lines.ends_with(&expected), "{output:?}");
 }
 
-/// A function that runs as a job.
-const REMOTE: &str = r#"
+/// Runs a Python function as a job with the SDK's `@remote` decorator.
+const REMOTE_FUNCTION_SCRIPT: &str = r#"
 import sys
 from sagemaker.remote_function import remote
 image = "x/sagemaker-base-python-{}{}:1.0".format(*sys.version_info)
@@ -745,26 +821,33 @@ except ValueError as error: print("raised", error)
 
 #[test]
 fn a_function_runs_as_a_job() {
-    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
-    let folder = &*scratch();
-    let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 1, &[]);
-    let [script, packages] = ["remote.py", "environment.yml"].map(|name| folder.join(name));
-    fs::write(&script, REMOTE).expect("written");
-    fs::write(&packages, "dependencies:\n  - libgcc-ng\n  - six=1.16\n").expect("written");
-    let [script, packages] = [&script, &packages].map(|path| path.to_str().expect("UTF-8"));
-    let told = client(&python, &dir, &[script, packages]).expect_code(0).stdout;
-    assert!(told.contains("raised 1.5 1.16.0 [] cohort"), "{told}");
+    let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
+    let temp_dir = &*new_scratch_dir();
+    let cluster_dir = temp_dir.join("c");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 1, &[]);
+
+    let [script, environment_file] =
+        ["remote.py", "environment.yml"].map(|name| temp_dir.join(name));
+    fs::write(&script, REMOTE_FUNCTION_SCRIPT).expect("written");
+    fs::write(&environment_file, "dependencies:\n  - libgcc-ng\n  - six=1.16\n").expect("written");
+    let [script, environment_file] =
+        [&script, &environment_file].map(|path| path.to_str().expect("UTF-8"));
+
+    let stdout =
+        run_client_script(&python, &cluster_dir, &[script, environment_file]).expect_code(0).stdout;
+    assert!(stdout.contains("raised 1.5 1.16.0 [] cohort"), "{stdout}");
 }
 
 #[test]
 fn the_sagemaker_sdk_trains_and_serves() {
-    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
-    let dir = &*scratch().join("c");
-    let _up = up_with_slots(dir, 2, &[]);
-    let script = repository("examples/sagemaker/sdk.py");
-    let trained = client(&python, dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
+    let cluster_dir = &*new_scratch_dir().join("c");
+    let _cluster = cluster_up_with_slots(cluster_dir, 2, &[]);
+
+    let script = repo_path("examples/sagemaker/sdk.py");
+    let output =
+        run_client_script(&python, cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
     for expected in ["accuracy 0.9", "/output/model.tar.gz", "prediction ['setosa' 'virginica']"] {
-        assert!(trained.stdout.contains(expected), "{trained:?}");
+        assert!(output.stdout.contains(expected), "{output:?}");
     }
 }

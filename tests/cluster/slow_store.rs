@@ -1,60 +1,73 @@
-//! The store is too slow for the checkpoints, because the answers of the S3 server are delayed.
+//! Tests checkpointing to a slow object store, using a proxy that delays the S3 server's responses.
 
-use crate::common::moto::{self, Gate, Moto};
-use crate::common::{ask, scratch, small_job, status, submit, undisturbed_digest, up};
+use crate::common::moto::{self, MockS3Server, PausableProxy};
+use crate::common::{
+    cluster_up, fetch_job_status, invoke_cli, new_scratch_dir, submit, train_reference_digest,
+    write_small_job,
+};
 use serde_json::Value;
 
 #[test]
-fn a_job_that_waits_for_the_store_says_so() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("stalled");
-    let folder = &*scratch();
-    let job = small_job(folder, "");
-    let gate = Gate::before(&server.address);
-    let config = moto::config(folder, &gate.address, "stalled");
+fn job_reports_that_it_is_waiting_for_the_store() {
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("stalled");
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "");
+    let proxy = PausableProxy::start(&server.address);
+    let config = moto::write_s3_config(folder, &proxy.address, "stalled");
     let dir = folder.join("cluster");
-    let _up = up(&dir, &["--config", config.to_str().expect("UTF-8")]);
-    let mut following = submit(&job, &dir, &["stop.max_steps=100000"]);
-    following.wait_for("a checkpoint", |event| !event["checkpoint"]["step"].is_null());
-    gate.hold(true);
-    following.wait_for("why it waits", |event| event["reason"] == "waiting for the store");
-    assert_eq!(status(&dir, "small")["reason"], "waiting for the store");
-    gate.hold(false);
-    following.wait_for("it trains again", |event| event["reason"] == "training with 1 rank");
-    ask(&dir, &["stop", "small"]).expect_code(0);
+    let _cluster = cluster_up(&dir, &["--config", config.to_str().expect("UTF-8")]);
+
+    let mut job_process = submit(&job, &dir, &["stop.max_steps=100000"]);
+    job_process.wait_for("a checkpoint", |event| !event["checkpoint"]["step"].is_null());
+
+    proxy.set_paused(true);
+    job_process.wait_for("why it waits", |event| event["reason"] == "waiting for the store");
+    assert_eq!(fetch_job_status(&dir, "small")["reason"], "waiting for the store");
+
+    proxy.set_paused(false);
+    job_process.wait_for("it trains again", |event| event["reason"] == "training with 1 rank");
+    invoke_cli(&dir, &["stop", "small"]).expect_code(0);
 }
 
 #[test]
-fn a_checkpoint_that_is_due_while_one_is_being_written_is_left_out_and_training_goes_on() {
-    let Some(server) = Moto::start() else { return };
-    server.make_bucket("slow");
-    let folder = &*scratch();
-    let job = small_job(folder, "[resources]\nranks = 2\n");
-    let sets = ["stop.max_steps=600", "checkpoint.when_behind=\"skip\""];
-    let expected = undisturbed_digest(&job, folder, &sets);
+fn checkpoint_is_skipped_while_the_previous_one_is_uploading() {
+    let Some(server) = MockS3Server::start() else { return };
+    server.create_bucket("slow");
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "[resources]\nranks = 2\n");
+    let overrides = ["stop.max_steps=600", "checkpoint.when_behind=\"skip\""];
+    let expected_digest = train_reference_digest(&job, folder, &overrides);
 
-    let gate = Gate::before(&server.address);
-    let config = moto::config(folder, &gate.address, "slow");
+    let proxy = PausableProxy::start(&server.address);
+    let config = moto::write_s3_config(folder, &proxy.address, "slow");
     let dir = folder.join("cluster");
-    let _up = up(&dir, &["--config", config.to_str().expect("UTF-8")]);
-    let mut following = submit(&job, &dir, &sets);
-    let step_of = |event: &Value| event["checkpoint"]["step"].as_u64();
-    following.wait_for("a checkpoint", |event| step_of(event).is_some());
-    gate.hold(true);
-    // If the training waited for the store, it would not complete these steps.
-    let now = following.wait_for("a step", |event| event["event"] == "step");
-    let now = now["step"].as_u64().expect("a step");
-    following.wait_for_step(now + 40);
-    gate.hold(false);
-    let next =
-        following.wait_for("a checkpoint after that", |event| step_of(event) > Some(now + 40));
-    assert_eq!((&next["restarts"], &next["failures"]), (&0.into(), &0.into()), "{next}");
-    following.finish().expect_code(0);
+    let _cluster = cluster_up(&dir, &["--config", config.to_str().expect("UTF-8")]);
+    let mut job_process = submit(&job, &dir, &overrides);
+    let checkpoint_step = |event: &Value| event["checkpoint"]["step"].as_u64();
+    job_process.wait_for("a checkpoint", |event| checkpoint_step(event).is_some());
 
-    assert_eq!(status(&dir, "small")["model"]["sha256"], expected.as_str());
-    let logs = ask(&dir, &["logs", "small", "--rank", "0"]).expect_code(0).stdout;
-    let told = "no checkpoint, the one before is still being written";
-    assert!(logs.contains(told), "{logs}");
-    let verified = ask(&dir, &["checkpoint", "verify", "small"]).expect_code(0).stdout;
-    assert!(verified.contains("step 600: ok"), "{verified}");
+    proxy.set_paused(true);
+    // These steps would never complete if training blocked on the store.
+    let step_event = job_process.wait_for("a step", |event| event["event"] == "step");
+    let stall_step = step_event["step"].as_u64().expect("a step");
+    job_process.wait_for_step(stall_step + 40);
+
+    proxy.set_paused(false);
+    let next_checkpoint = job_process.wait_for("a checkpoint after that", |event| {
+        checkpoint_step(event) > Some(stall_step + 40)
+    });
+    assert_eq!(
+        (&next_checkpoint["restarts"], &next_checkpoint["failures"]),
+        (&0.into(), &0.into()),
+        "{next_checkpoint}"
+    );
+    job_process.finish().expect_code(0);
+
+    assert_eq!(fetch_job_status(&dir, "small")["model"]["sha256"], expected_digest.as_str());
+    let logs = invoke_cli(&dir, &["logs", "small", "--rank", "0"]).expect_code(0).stdout;
+    let skip_message = "no checkpoint, the one before is still being written";
+    assert!(logs.contains(skip_message), "{logs}");
+    let verify_output = invoke_cli(&dir, &["checkpoint", "verify", "small"]).expect_code(0).stdout;
+    assert!(verify_output.contains("step 600: ok"), "{verify_output}");
 }

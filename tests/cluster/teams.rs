@@ -1,4 +1,5 @@
-//! Users with keys, in two projects, at the command line. `coordinator/core/tests/decisions/scripts/team_*` have the details.
+//! Tests users, API keys and project roles through the CLI. Detailed cases are in
+//! `coordinator/core/tests/decisions/scripts/team_*`.
 
 use std::fs;
 use std::path::Path;
@@ -6,70 +7,83 @@ use std::path::Path;
 use api::pb;
 use serde_json::{Value, json};
 
-use crate::common::{Finished, ask_json, command, run, scratch, up};
+use crate::common::{
+    CommandOutput, build_cli_command, cluster_up, invoke_cli_json, new_scratch_dir, run,
+};
 
-const NOT_FOUND: i32 = 3;
-const CONFLICT: i32 = 4;
-const DENIED: i32 = 6;
+const EXIT_NOT_FOUND: i32 = 3;
+const EXIT_CONFLICT: i32 = 4;
+const EXIT_DENIED: i32 = 6;
 
-/// Logs in to the cluster in `cluster`, at its last coordinator. The login is kept in `to`.
-pub fn login(cluster: &Path, to: &Path, key: &Value) -> Finished {
-    let access = fs::read(cluster.join("client.json")).expect("a cluster");
-    let access: Value = serde_json::from_slice(&access).expect("JSON");
-    let address = access["coordinators"].as_array().and_then(|all| all.last()?.as_str());
-    let (address, ca) =
-        (address.expect("an address"), access["tls"]["ca"].as_str().expect("a path"));
-    let mut login = command(to, &["--json", "login", address, "--ca", ca]);
-    // As an editor of Windows saves it.
-    run(login.env("COHORT_KEY", format!("\u{feff}{}\r\n", key.as_str().expect("a key"))))
+/// Logs in through the last coordinator of the cluster in `cluster_dir`, and stores the login in
+/// `login_dir`.
+pub fn login(cluster_dir: &Path, login_dir: &Path, key: &Value) -> CommandOutput {
+    let client_config = fs::read(cluster_dir.join("client.json")).expect("a cluster");
+    let client_config: Value = serde_json::from_slice(&client_config).expect("JSON");
+    let address =
+        client_config["coordinators"].as_array().and_then(|addresses| addresses.last()?.as_str());
+    let address = address.expect("an address");
+    let ca = client_config["tls"]["ca"].as_str().expect("a path");
+
+    let mut login_command = build_cli_command(login_dir, &["--json", "login", address, "--ca", ca]);
+    // Add a byte order mark and CRLF, as a Windows editor would.
+    run(login_command.env("COHORT_KEY", format!("\u{feff}{}\r\n", key.as_str().expect("a key"))))
 }
 
-fn does(at: &Path, line: &str, code: i32) -> Finished {
-    ask_json(at, &Vec::from_iter(line.split(' '))).expect_code(code)
+fn run_expecting(client_dir: &Path, line: &str, exit_code: i32) -> CommandOutput {
+    invoke_cli_json(client_dir, &Vec::from_iter(line.split(' '))).expect_code(exit_code)
 }
 
-fn ids(at: &Path, line: &str, field: &str) -> Vec<String> {
-    let id = |line: &str| {
+fn list_field(client_dir: &Path, line: &str, field: &str) -> Vec<String> {
+    let extract_field = |line: &str| {
         serde_json::from_str::<Value>(line).expect("JSON")[field]
             .as_str()
             .expect("a text")
             .to_owned()
     };
-    does(at, line, 0).stdout.lines().map(id).collect()
+    run_expecting(client_dir, line, 0).stdout.lines().map(extract_field).collect()
 }
 
-/// Sends commands with one request id, as no client of ours does.
-fn with_one_id(login: &Path, commands: [Value; 2]) -> Vec<Result<Vec<u8>, tonic::Status>> {
-    let access = fs::read(login.join("login.json")).expect("a login");
-    let access: Value = serde_json::from_slice(&access).expect("JSON");
-    let address = serde_json::from_value(access["coordinators"][0].clone()).expect("an address");
-    let tls = serde_json::from_value(access["tls"].clone()).expect("[tls]");
-    let key = fs::read_to_string(login.join("login.key")).expect("a key");
+/// Sends two commands with the same request ID, which Cohort's own clients never do.
+fn execute_with_same_request_id(
+    login_dir: &Path,
+    commands: [Value; 2],
+) -> Vec<Result<Vec<u8>, tonic::Status>> {
+    let client_config = fs::read(login_dir.join("login.json")).expect("a login");
+    let client_config: Value = serde_json::from_slice(&client_config).expect("JSON");
+    let address =
+        serde_json::from_value(client_config["coordinators"][0].clone()).expect("an address");
+    let tls = serde_json::from_value(client_config["tls"].clone()).expect("[tls]");
+    let key = fs::read_to_string(login_dir.join("login.key")).expect("a key");
+
     let _ = rustls::crypto::ring::default_provider().install_default();
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let channel = api::protocol::connect::endpoint(&address, &tls).expect("TLS").connect_lazy();
-        let (mut rpc, mut answers) = (pb::cluster_client::ClusterClient::new(channel), Vec::new());
+        let mut rpc = pb::cluster_client::ClusterClient::new(channel);
+        let mut responses = Vec::new();
         for command in commands {
-            let (command_json, user) = (command.to_string().into_bytes(), Some("ada".into()));
+            let command_json = command.to_string().into_bytes();
+            let user = Some("ada".into());
             let mut request = tonic::Request::new(pb::ExecuteRequest {
                 request_id: "same".into(),
                 command_json,
                 user,
             });
             request.metadata_mut().insert("cohort-token", key.parse().expect("ASCII"));
-            api::caller::Caller::token("ada").attach(request.metadata_mut());
-            answers.push(rpc.execute(request).await.map(|reply| reply.into_inner().json));
+            api::caller::Caller::with_cluster_token("ada")
+                .write_to_metadata(request.metadata_mut());
+            responses.push(rpc.execute(request).await.map(|reply| reply.into_inner().json));
         }
-        answers
+        responses
     })
 }
 
 #[test]
-fn users_reach_only_their_projects_through_any_coordinator() {
-    let folder = scratch();
+fn users_can_access_only_their_projects_through_any_coordinator() {
+    let folder = new_scratch_dir();
     let [root, ann, bob, eve] = ["cluster", "ann", "bob", "eve"].map(|name| folder.join(name));
-    let cluster = up(&root, &["--coordinators", "3"]);
-    does(&root, "roles on", CONFLICT);
+    let cluster = cluster_up(&root, &["--coordinators", "3"]);
+    run_expecting(&root, "roles on", EXIT_CONFLICT);
     for line in [
         "project add vision",
         "project add speech",
@@ -78,24 +92,25 @@ fn users_reach_only_their_projects_through_any_coordinator() {
         "user add bob --role speech=member --role vision=viewer",
         "user add eve --role speech=member",
     ] {
-        does(&root, line, 0);
+        run_expecting(&root, line, 0);
     }
-    let mut keys = Vec::new();
+
+    let mut key_ids = Vec::new();
     for (name, dir) in [("ann", &ann), ("bob", &bob), ("eve", &eve)] {
-        let key = does(&root, &format!("key create --user {name}"), 0).last_json();
+        let key = run_expecting(&root, &format!("key create --user {name}"), 0).last_json();
         assert_eq!(login(&root, dir, &key["key"]).expect_code(0).last_json()["user"], name);
-        keys.push(key["id"].as_str().expect("an id").to_owned());
+        key_ids.push(key["id"].as_str().expect("an id").to_owned());
     }
 
-    // A key is confined to its roles also before they are on.
-    does(&root, "--project vision run --name hers -- echo of-vision", 0);
-    does(&root, "run --name old -- true", 0);
-    does(&eve, "logs hers", DENIED);
-    does(&root, "roles on", 0);
-    does(&root, "user remove ada", CONFLICT);
+    // A key is limited to its roles even before `roles on` enables access control.
+    run_expecting(&root, "--project vision run --name hers -- echo of-vision", 0);
+    run_expecting(&root, "run --name old -- true", 0);
+    run_expecting(&eve, "logs hers", EXIT_DENIED);
+    run_expecting(&root, "roles on", 0);
+    run_expecting(&root, "user remove ada", EXIT_CONFLICT);
 
-    assert!(does(&bob, "logs hers", 0).stdout.contains("of-vision"));
-    does(&bob, "metrics hers", 0);
+    assert!(run_expecting(&bob, "logs hers", 0).stdout.contains("of-vision"));
+    run_expecting(&bob, "metrics hers", 0);
     for line in [
         "job hers",
         "logs hers",
@@ -105,10 +120,11 @@ fn users_reach_only_their_projects_through_any_coordinator() {
         "job old",
         "job @hers",
     ] {
-        let refused = does(&eve, line, DENIED);
-        assert!(refused.stderr.contains("has no role"), "{line}: {}", refused.stderr);
+        let output = run_expecting(&eve, line, EXIT_DENIED);
+        assert!(output.stderr.contains("has no role"), "{line}: {}", output.stderr);
     }
-    assert!(!does(&eve, "job herz", NOT_FOUND).stderr.contains("hers"));
+    assert!(!run_expecting(&eve, "job herz", EXIT_NOT_FOUND).stderr.contains("hers"));
+
     for line in [
         "tag hers a=b",
         "drain w1",
@@ -116,43 +132,47 @@ fn users_reach_only_their_projects_through_any_coordinator() {
         "key create --user ann",
         "invite",
     ] {
-        does(&bob, line, DENIED);
+        run_expecting(&bob, line, EXIT_DENIED);
     }
-    does(&ann, "tag hers a=b", 0);
-    assert_eq!(ids(&ann, "get command", "id"), ["hers"]);
-    assert!(ids(&eve, "get command", "id").is_empty());
-    assert!(ids(&bob, "--project speech get command", "id").is_empty());
-    assert_eq!(ids(&root, "get command", "id").len(), 2);
-    assert_eq!(ids(&ann, "user list", "name"), ["ann"]);
-    assert_eq!(ids(&bob, "project list", "name"), ["speech", "vision"]);
-    assert_eq!(ids(&ann, "key list", "id"), keys[..1]);
 
-    // The cluster encrypts the secrets of those who lack the token.
-    let secret = folder.join("secret");
-    fs::write(&secret, "whsec_MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIz").expect("written");
-    let hook = format!(
+    run_expecting(&ann, "tag hers a=b", 0);
+    assert_eq!(list_field(&ann, "get command", "id"), ["hers"]);
+    assert!(list_field(&eve, "get command", "id").is_empty());
+    assert!(list_field(&bob, "--project speech get command", "id").is_empty());
+    assert_eq!(list_field(&root, "get command", "id").len(), 2);
+    assert_eq!(list_field(&ann, "user list", "name"), ["ann"]);
+    assert_eq!(list_field(&bob, "project list", "name"), ["speech", "vision"]);
+    assert_eq!(list_field(&ann, "key list", "id"), key_ids[..1]);
+
+    // The cluster encrypts secrets on behalf of users who do not have the cluster token.
+    let secret_file = folder.join("secret");
+    fs::write(&secret_file, "whsec_MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIz").expect("written");
+    let create_trigger = format!(
         "trigger create hook --on job --webhook http://127.0.0.1:9/ --secret S={}",
-        secret.display()
+        secret_file.display()
     );
-    assert_eq!(does(&ann, &hook, 0).last_json()["project"], "vision");
+    assert_eq!(run_expecting(&ann, &create_trigger, 0).last_json()["project"], "vision");
 
-    // A key cannot pass for the token, and a record with the name of another's key does not bring its secret.
-    let flow = json!({ "command": "apply", "kind": "flow", "name": keys[1], "spec": {} });
+    // A user key cannot impersonate the cluster token, and naming a record after another user's key
+    // does not reveal that key's secret.
+    let flow = json!({ "command": "apply", "kind": "flow", "name": key_ids[1], "spec": {} });
     let key =
         json!({ "command": "apply", "kind": "key", "name": "key", "spec": { "expires_ms": 1 } });
-    let answers = with_one_id(&ann, [flow, key]);
-    let flow: Value = serde_json::from_slice(answers[0].as_ref().expect("applied")).expect("JSON");
+    let responses = execute_with_same_request_id(&ann, [flow, key]);
+    let flow: Value =
+        serde_json::from_slice(responses[0].as_ref().expect("applied")).expect("JSON");
     assert_eq!(flow["record"]["owner"], "ann");
-    assert_eq!(answers[1].as_ref().expect_err("no key").code(), tonic::Code::Aborted);
+    assert_eq!(responses[1].as_ref().expect_err("no key").code(), tonic::Code::Aborted);
 
-    does(&ann, "key create --expires never", DENIED);
-    let short = does(&ann, "key create --expires 1ms", 0).last_json();
-    let refused = login(&root, &folder.join("late"), &short["key"]).expect_code(DENIED);
-    assert!(refused.stderr.contains("has expired"), "{}", refused.stderr);
-    does(&eve, &format!("key revoke {}", keys[0]), DENIED);
-    does(&ann, &format!("key revoke {}", keys[0]), 0);
-    does(&ann, "jobs", DENIED);
-    does(&root, "user remove bob", 0);
-    does(&bob, "jobs", DENIED);
+    run_expecting(&ann, "key create --expires never", EXIT_DENIED);
+    let expired_key = run_expecting(&ann, "key create --expires 1ms", 0).last_json();
+    let output = login(&root, &folder.join("late"), &expired_key["key"]).expect_code(EXIT_DENIED);
+    assert!(output.stderr.contains("has expired"), "{}", output.stderr);
+
+    run_expecting(&eve, &format!("key revoke {}", key_ids[0]), EXIT_DENIED);
+    run_expecting(&ann, &format!("key revoke {}", key_ids[0]), 0);
+    run_expecting(&ann, "jobs", EXIT_DENIED);
+    run_expecting(&root, "user remove bob", 0);
+    run_expecting(&bob, "jobs", EXIT_DENIED);
     cluster.stop();
 }

@@ -1,53 +1,57 @@
-//! The commands of the README and of the tutorials work, and print what the pages show. `tutorials.py` has the rules.
+//! Runs the commands in the README and the tutorials, and compares their output with the pages. See
+//! `tutorials.py` for the matching rules.
 
 use std::process::Command;
 
-use crate::common::network::own_network;
-use crate::common::{cluster, repository};
+use crate::common::network::enter_network_namespace;
+use crate::common::{cluster_binary, repo_path};
 use crate::main_job::s3::seaweedfs_folder;
 
-fn follow(page: &str) {
+fn run_tutorial(page: &str) {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
         return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
     }
-    let (program, mut reader) = (cluster(), Command::new("python3"));
-    for (name, value) in program.get_envs() {
+
+    let cluster_command = cluster_binary();
+    let mut runner = Command::new("python3");
+    for (name, value) in cluster_command.get_envs() {
         match value {
-            Some(value) => reader.env(name, value),
-            None => reader.env_remove(name),
+            Some(value) => runner.env(name, value),
+            None => runner.env_remove(name),
         };
     }
-    reader.arg(repository("tests/cluster/tutorials.py")).arg(program.get_program());
-    // The script has a time limit for each block.
-    let ended = reader.arg(repository(page)).status().expect("Python starts");
-    assert!(ended.success(), "{page}: {ended}");
+    runner.arg(repo_path("tests/cluster/tutorials.py")).arg(cluster_command.get_program());
+
+    // No timeout is needed here, because the script has one for each code block.
+    let exit_status = runner.arg(repo_path(page)).status().expect("Python starts");
+    assert!(exit_status.success(), "{page}: {exit_status}");
 }
 
 #[test]
-fn the_readme() {
-    follow("README.md");
+fn readme_commands_work() {
+    run_tutorial("README.md");
 }
 
 #[test]
-fn training_on_several_hosts() {
+fn multi_host_tutorial_works() {
     // The page uses fixed ports.
-    let Some(_network) = own_network() else { return };
+    let Some(_network) = enter_network_namespace() else { return };
     if seaweedfs_folder().is_some() {
-        follow("docs/tutorials/multi-host.md");
+        run_tutorial("docs/tutorials/multi-host.md");
     }
 }
 
 #[test]
-fn a_table() {
-    follow("docs/tutorials/table.md");
+fn table_tutorial_works() {
+    run_tutorial("docs/tutorials/table.md");
 }
 
 #[test]
-fn a_script_for_pytorch() {
-    follow("docs/tutorials/pytorch.md");
+fn pytorch_tutorial_works() {
+    run_tutorial("docs/tutorials/pytorch.md");
 }
 
 #[test]
-fn a_language_model() {
-    follow("docs/tutorials/language-model.md");
+fn language_model_tutorial_works() {
+    run_tutorial("docs/tutorials/language-model.md");
 }

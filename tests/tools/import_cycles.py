@@ -1,7 +1,9 @@
 """Fails if more than three Rust files import each other in a cycle.
 
-It reads paths in the text. Tests do not count, nor does a file's use of a module that contains it,
-nor a name that a file only hands on with `pub use`. Usage: import_cycles.py [WORKSPACE]
+Imports are found by scanning the source text. The check ignores tests, imports of an ancestor module, and names
+that are only re-exported with `pub use`.
+
+Usage: import_cycles.py [WORKSPACE]
 """
 
 import re
@@ -9,18 +11,21 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-FILES_MAX = 3
-NOT_CODE = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'\\?.'""", re.DOTALL)
-TESTS = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*mod \w+ \{.*?^\}", re.DOTALL | re.MULTILINE)
-USE = re.compile(r"(pub\S* )?\buse ([^;]*);")
+MAX_CYCLE_FILES = 3
+COMMENTS_AND_LITERALS = re.compile(
+    r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'\\?.'""", re.DOTALL
+)
+TEST_MODULE = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*mod \w+ \{.*?^\}", re.DOTALL | re.MULTILINE)
+USE_STATEMENT = re.compile(r"(pub\S* )?\buse ([^;]*);")
 Module = tuple[str, ...]
 
 
-def paths(text: str) -> Iterator[Module]:
-    """All paths that a file names."""
-    text = TESTS.sub("", NOT_CODE.sub(" ", text))
-    body = re.sub(r"\bmod \w+;", "", USE.sub("", text))
-    for is_public, tree in USE.findall(text):
+def referenced_paths(text: str) -> Iterator[Module]:
+    """Yields every Rust path that the source refers to."""
+    text = TEST_MODULE.sub("", COMMENTS_AND_LITERALS.sub(" ", text))
+    body = re.sub(r"\bmod \w+;", "", USE_STATEMENT.sub("", text))
+
+    for is_public, tree in USE_STATEMENT.findall(text):
         prefixes: list[Module] = [()]
         path: Module = ()
         for token in re.findall(r"\w+|[{},]", re.sub(r" as \w+", "", tree) + ","):
@@ -34,12 +39,13 @@ def paths(text: str) -> Iterator[Module]:
             if token == "}":
                 prefixes.pop()
             path = ()
-    for found in re.findall(r"(?<![\w:])[a-z_]\w*(?:::\w+)+", body):
-        yield tuple(found.split("::"))
+
+    for qualified_path in re.findall(r"(?<![\w:])[a-z_]\w*(?:::\w+)+", body):
+        yield tuple(qualified_path.split("::"))
 
 
-def target(module: Module, path: Module, files: dict[Module, Path]) -> Module:
-    """The innermost file on a path that begins in `module`."""
+def resolve_module(module: Module, path: Module, files: dict[Module, Path]) -> Module:
+    """Resolves `path`, relative to `module`, to the innermost module that has its own file."""
     for name in path:
         if name in ("crate", "super"):
             module = module[:-1] if name == "super" else ()
@@ -50,22 +56,29 @@ def target(module: Module, path: Module, files: dict[Module, Path]) -> Module:
     return module
 
 
-def cycles(source: Path) -> set[frozenset[Path]]:
-    """The groups of a crate's files in which each reaches all others."""
+def find_cycles(source: Path) -> set[frozenset[Path]]:
+    """Returns the strongly connected components of a crate's import graph."""
     files = {}
     for file in source.rglob("*.rs"):
         module = file.relative_to(source).with_suffix("").parts
         if not any(re.fullmatch(r"(\w+_)?tests|testing", name) for name in module):
             files[module[:-1] if module[-1] in ("mod", "lib", "main") else module] = file
-    reached = {}
+
+    reachable = {}
     for module, file in files.items():
-        used = {target(module, path, files) for path in paths(file.read_text())}
-        reached[module] = {it for it in used if it != module[: len(it)]}
-    for middle, further in reached.items():
-        for found in reached.values():
-            if middle in found:
-                found |= further
-    return {frozenset(files[it] for it in reached[of] if of in reached[it]) for of in files}
+        imports = {
+            resolve_module(module, path, files) for path in referenced_paths(file.read_text())
+        }
+        reachable[module] = {it for it in imports if it != module[: len(it)]}
+
+    # Compute the transitive closure (Warshall's algorithm).
+    for intermediate, indirect_targets in reachable.items():
+        for targets in reachable.values():
+            if intermediate in targets:
+                targets |= indirect_targets
+    return {
+        frozenset(files[it] for it in reachable[start] if start in reachable[it]) for start in files
+    }
 
 
 def main() -> None:
@@ -73,11 +86,16 @@ def main() -> None:
     members = re.search(r"members = \[(.*?)\]", (root / "Cargo.toml").read_text(), re.DOTALL)
     assert members, "Cargo.toml has no `members`"
     sources = [it for crate in members[1].split('"')[1::2] for it in root.glob(f"{crate}/src")]
-    large = [it for source in sources for it in cycles(source) if len(it) > FILES_MAX]
-    for cycle in large:
+
+    large_cycles = [
+        it for source in sources for it in find_cycles(source) if len(it) > MAX_CYCLE_FILES
+    ]
+    for cycle in large_cycles:
         names = " ".join(sorted(str(file.relative_to(root)) for file in cycle))
-        print(f"error: {len(cycle)} files import each other, expected at most {FILES_MAX}: {names}")
-    if large:
+        print(
+            f"error: {len(cycle)} files import each other, expected at most {MAX_CYCLE_FILES}: {names}"
+        )
+    if large_cycles:
         sys.exit("Move what they share into a file that imports none of them.")
 
 

@@ -1,4 +1,7 @@
-"""Prints the slowest tests and test programs. Usage: slowest.py REPORT, with nextest's JUnit report."""
+"""Prints the slowest tests and test binaries from nextest's JUnit report.
+
+Usage: slowest.py REPORT
+"""
 
 import re
 import sys
@@ -7,21 +10,28 @@ from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
-# Tests at the lowest priority mostly wait for a processor, so they would fill a common list.
-[niced] = tomllib.loads(Path(".config/nextest.toml").read_text())["profile"]["default"]["scripts"]
-pattern = niced["filter"].split("/")[1]
-normal: Counter[str] = Counter()
-lowest: Counter[str] = Counter()
-programs: Counter[str] = Counter()
+# Low-priority tests spend most of their time waiting for a CPU and would dominate a combined list.
+[low_priority_rule] = tomllib.loads(Path(".config/nextest.toml").read_text())["profile"]["default"][
+    "scripts"
+]
+pattern = low_priority_rule["filter"].split("/")[1]
+
+normal_priority_ms: Counter[str] = Counter()
+low_priority_ms: Counter[str] = Counter()
+binary_ms: Counter[str] = Counter()
 for case in ElementTree.parse(sys.argv[1]).iter("testcase"):
-    program, milliseconds = case.attrib["classname"], round(1000 * float(case.get("time", 0)))
-    tests = lowest if re.match(pattern, program.partition("::")[0]) else normal
-    tests[f"{program} {case.attrib['name']}"] = milliseconds
-    programs[program] += milliseconds
+    binary = case.attrib["classname"]
+    milliseconds = round(1000 * float(case.get("time", 0)))
+    durations = (
+        low_priority_ms if re.match(pattern, binary.partition("::")[0]) else normal_priority_ms
+    )
+    durations[f"{binary} {case.attrib['name']}"] = milliseconds
+    binary_ms[binary] += milliseconds
+
 for title, slowest in [
-    ("at normal priority", normal.most_common(30)),
-    ("at the lowest priority, with their waits for a processor", lowest.most_common(10)),
-    ("test programs, with all their tests added up", programs.most_common(10)),
+    ("at normal priority", normal_priority_ms.most_common(30)),
+    ("at the lowest priority, with their waits for a processor", low_priority_ms.most_common(10)),
+    ("test programs, with all their tests added up", binary_ms.most_common(10)),
 ]:
     if slowest:
         print(f"-- {title}")

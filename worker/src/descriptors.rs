@@ -11,27 +11,30 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 
 /// Linux's limit on descriptors per message. With a smaller buffer, some could be opened and never
 /// closed.
-const DESCRIPTORS_MAX: usize = 253;
+const MAX_DESCRIPTORS: usize = 253;
 
 /// Sends one byte with these file descriptors attached.
 pub(crate) fn send(socket: &impl AsRawFd, files: &[RawFd]) -> io::Result<()> {
-    let attached = Vec::from_iter((!files.is_empty()).then_some(ControlMessage::ScmRights(files)));
-    let (byte, flags) = ([IoSlice::new(b"\0")], MsgFlags::MSG_NOSIGNAL);
+    let control_messages =
+        Vec::from_iter((!files.is_empty()).then_some(ControlMessage::ScmRights(files)));
+    let byte = [IoSlice::new(b"\0")];
+    let flags = MsgFlags::MSG_NOSIGNAL;
     loop {
-        match sendmsg::<()>(socket.as_raw_fd(), &byte, &attached, flags, None) {
+        match sendmsg::<()>(socket.as_raw_fd(), &byte, &control_messages, flags, None) {
             Err(Errno::EINTR) => {}
-            sent => return Ok(sent.map(drop)?),
+            result => return Ok(result.map(drop)?),
         }
     }
 }
 
 /// Reads into `buffer`. Returns the number of bytes read, and any attached files.
-pub(crate) fn receive(socket: &impl AsRawFd, chunk: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
+pub(crate) fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
     loop {
-        let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
-        let mut chunks = [IoSliceMut::new(chunk)];
+        let mut control_buffer = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
+        let mut buffers = [IoSliceMut::new(buffer)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let message = recvmsg::<()>(socket.as_raw_fd(), &mut chunks, Some(&mut space[..]), flags);
+        let message =
+            recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control_buffer[..]), flags);
         let message = match message {
             Err(Errno::EINTR) => continue,
             message => message?,

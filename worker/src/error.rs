@@ -8,7 +8,7 @@ use store::StoreError;
 /// Why a worker cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// The cluster refuses this worker. Another attempt would fail, too.
+    /// The cluster rejects this worker. Retrying would not help.
     #[error(
         "the cluster refused this worker: {reason}; cluster.id and the contents of \
          cluster.token_file must be the same as on the coordinators"
@@ -37,7 +37,7 @@ pub enum WorkerError {
         "processes of a former worker still run {seconds} s after SIGKILL: {processes}; they may \
          use the GPUs of this worker, so restart the host"
     )]
-    Strays {
+    StrayProcesses {
         /// The time since SIGKILL.
         seconds: u64,
         /// Each process's task and process id.

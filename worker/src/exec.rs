@@ -39,42 +39,44 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use api::config::StoreSection;
-use api::exec::{Fetched, PlanSections, Replica};
-use api::protocol::environment::APART_VARIABLE;
-use api::provenance::Packages;
-use api::spec::buckets::Selection;
-use api::spec::command::{BUILD_MODULE, GIT_SECRET};
+use api::exec::{FetchedInputs, PlanSections, ReplicaSettings};
+use api::protocol::environment::PRIVATE_DIR_VARIABLE;
+use api::provenance::PackageVersions;
+use api::spec::buckets::ObjectSelection;
+use api::spec::command::{BUILD_MODULE, GIT_SECRET_PREFIX};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
-use store::{Identity, Store, StoreError, read_packages};
+use store::{Store, StoreError, TrackingIdentity, read_packages};
 
 pub(crate) use cache::HostCache;
 pub(crate) use cache::cleaner::CacheCleaner;
-pub(crate) use confinement::{Client, Confinement};
+pub(crate) use confinement::{ClientConfig, Confinement};
 pub(crate) use container::Container;
 pub(crate) use image::Image;
 pub(crate) use model::StoredModel;
-pub(crate) use module::Module;
-pub(crate) use mpi::Mpi;
+pub(crate) use module::BuiltinModule;
+pub(crate) use mpi::MpiGroup;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
-pub(crate) use network::Network;
-pub(crate) use notebook::Notebook;
-pub(crate) use opt_ml::{OPT_ML, OptMl};
+pub(crate) use network::IsolatedNetwork;
+pub(crate) use notebook::NotebookRunner;
+pub(crate) use opt_ml::{OPT_ML, OptMlSpec};
 pub(crate) use python::{
-    Added, COMPILE_VARIABLE, FOLDER_VARIABLE, PythonEnvironment, keep_requirements, package_folder,
-    use_package_folder,
+    COMPILE_VARIABLE, ExtraPackages, PACKAGE_FOLDER_VARIABLE, PythonEnvironment,
+    bundle_requirements, package_folder, set_package_folder,
 };
-pub use python::{Filled, PythonSupport, fill_folder, python_support, requirements};
-pub(crate) use registry::OwnRegistry;
+pub use python::{
+    DownloadReport, PythonSupport, check_python_support, download_packages, read_requirement_files,
+};
+pub(crate) use registry::ClusterRegistryAccess;
 use replica::ReplicaLauncher;
-pub(crate) use start::Start;
+pub(crate) use start::StartMode;
 pub(crate) use stored::StoredData;
 
-use crate::setup::Marker;
+use crate::setup::SetupMarker;
 use crate::tasks::run_folder::view::offer_view;
-use crate::working::Working;
+use crate::working::WorkingFolder;
 
 /// Exit code if there is no such program, as in a shell.
 pub const EXIT_NOT_FOUND: u8 = 127;
@@ -82,9 +84,9 @@ pub const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_NOT_STARTED: u8 = 126;
 
 /// The variable that holds the Python environment's folder.
-const ENVIRONMENT_VARIABLE: &str = "VIRTUAL_ENV";
+const VIRTUAL_ENV_VARIABLE: &str = "VIRTUAL_ENV";
 /// The name of the data channel that holds a served model.
-const MODEL: &str = "model";
+const MODEL_CHANNEL: &str = "model";
 
 /// The plan of a program, with the worker's types for its sections.
 pub(crate) type ExecPlan = api::exec::ExecPlan<WorkerSections>;
@@ -95,33 +97,34 @@ pub(crate) struct WorkerSections;
 
 impl PlanSections for WorkerSections {
     type PythonEnvironment = PythonEnvironment;
-    type Module = Module;
-    type Added = Added;
-    type Notebook = Notebook;
-    type OptMl = OptMl;
+    type Module = BuiltinModule;
+    type ExtraPackages = ExtraPackages;
+    type Notebook = NotebookRunner;
+    type OptMl = OptMlSpec;
     type StoredModel = StoredModel;
     type Container = Container;
-    type Mpi = Mpi;
+    type Mpi = MpiGroup;
     type HostCache = HostCache;
     type Confinement = Confinement;
-    type Client = Client;
-    type Kept = Kept;
-    type Network = Network;
-    type Working = Working;
+    type Client = ClientConfig;
+    type SavedRequirements = RequirementsToKeep;
+    type Network = IsolatedNetwork;
+    type WorkingOverlay = WorkingFolder;
     type StoredData = StoredData;
 }
 
-/// Carries out one plan, in the process `cluster exec`.
+/// Executes one plan, in the `cluster exec` process.
 #[derive(Debug)]
 pub struct Executor {
     plan: ExecPlan,
 }
 
-/// The arguments of [`keep_requirements`].
+/// The arguments of [`bundle_requirements`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct RequirementsToKeep {
     pub(crate) requirements: PathBuf,
-    pub(crate) to: PathBuf,
+    #[serde(rename = "to")]
+    pub(crate) destination: PathBuf,
     pub(crate) cache: HostCache,
 }
 
@@ -223,28 +226,30 @@ impl Executor {
     ///
     /// # Errors
     /// Fails if standard input holds no valid plan, or the plan's confinement cannot be applied.
-    pub fn read() -> Result<Self, ExecError> {
+    pub fn from_stdin() -> Result<Self, ExecError> {
         // Fails only for an invalid signal.
         let _ = set_pdeathsig(Signal::SIGKILL);
         let plan: ExecPlan = serde_json::from_reader(io::stdin())?;
         cache::set_size_limit(plan.cache_size);
         if let Some(confinement) = &plan.confinement {
-            confinement.limit(&plan).inspect_err(|_| plan.write_marker(Marker::Failed))?;
+            confinement
+                .restrict_fetching(&plan)
+                .inspect_err(|_| plan.write_marker(SetupMarker::Failed))?;
         }
         Ok(Self { plan })
     }
 
-    /// The names and addresses of the data channels that the caller must fetch.
+    /// Returns the names and URIs of the data channels that the caller must fetch.
     pub fn channels(&self) -> &BTreeMap<String, String> {
         &self.plan.channels
     }
 
-    /// The rules by which some channels select objects.
-    pub fn selections(&self) -> &BTreeMap<String, Selection> {
+    /// Returns the object selection rules of the channels that have one.
+    pub fn selections(&self) -> &BTreeMap<String, ObjectSelection> {
         &self.plan.selections
     }
 
-    /// The store settings for fetching the channels.
+    /// Returns the store settings for fetching the channels.
     pub fn store(&self) -> &StoreSection {
         &self.plan.store
     }
@@ -254,7 +259,8 @@ impl Executor {
     /// this process waits for it to end and then exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
         let Err(error) = self.plan.start(channels);
-        // A secret is as wrong on any host, and `mpirun` may have run the user's program already.
+        // A bad secret would fail on any host, and `mpirun` may already have run the user's
+        // program, so neither counts as a setup failure.
         if !matches!(error, ExecError::Secret(_) | ExecError::Mpi(_)) {
             self.report_setup_failure();
         }
@@ -264,74 +270,85 @@ impl Executor {
     /// Reports to the worker that this process is exiting without having started the user's
     /// program.
     pub fn report_setup_failure(&self) {
-        self.plan.write_marker(Marker::Failed);
+        self.plan.write_marker(SetupMarker::Failed);
     }
 }
 
 /// The steps of an [`Executor`]. They form a trait because the plan's type belongs to `api`.
 trait ExecSteps {
-    fn write_marker(&self, marker: Marker);
+    fn write_marker(&self, marker: SetupMarker);
     fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError>;
-    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Fetched, ExecError>;
-    fn read_former_packages(&self) -> Option<Packages>;
-    fn prepare(
+    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<FetchedInputs, ExecError>;
+    fn read_original_packages(&self) -> Option<PackageVersions>;
+    fn prepare_command(
         &self,
         channels: &BTreeMap<String, PathBuf>,
-        former: Option<Packages>,
+        original_packages: Option<PackageVersions>,
     ) -> Result<(String, Command), ExecError>;
 }
 
 impl ExecSteps for ExecPlan {
-    fn write_marker(&self, marker: Marker) {
+    fn write_marker(&self, marker: SetupMarker) {
         if let Some(token) = &self.setup_token {
             marker.write(token);
         }
     }
 
     fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError> {
-        let fetched = self.fetched.clone().map_or_else(|| self.fetch(channels), Ok)?;
+        let fetched_inputs =
+            self.fetched_inputs.clone().map_or_else(|| self.fetch(channels), Ok)?;
         if let Some(confinement) = &self.confinement {
-            return confinement.hand_over(self, fetched).map_err(ExecError::Confinement);
+            return confinement
+                .exec_second_stage(self, fetched_inputs)
+                .map_err(ExecError::Confinement);
         }
 
-        let Fetched { mut channels, model, former } = fetched;
+        let FetchedInputs { mut channels, model, previous_packages: original_packages } =
+            fetched_inputs;
         if let Some(folder) = model {
             std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
-            channels.insert(MODEL.to_owned(), folder);
+            channels.insert(MODEL_CHANNEL.to_owned(), folder);
         }
 
         if let Some(client) = &self.client {
             client.write().map_err(file_error(&client.folder))?;
         }
-        if let Some(working) = &self.working {
-            working.enter().map_err(ExecError::Working)?;
+        if let Some(working_folder) = &self.working_overlay {
+            working_folder.enter().map_err(ExecError::Working)?;
         }
-        if let Some(stored) = &self.stored {
-            stored.protect(&mut channels)?;
+        if let Some(stored_data) = &self.protected_data {
+            stored_data.protect(&mut channels)?;
         }
 
-        let isolated = self.replica.as_ref().filter(|_| self.network.is_some());
-        let door = isolated.and_then(Replica::door).transpose().map_err(ExecError::Network)?;
-        let (program, mut command) = self.prepare(&channels, former)?;
+        let isolated_replica = self.replica.as_ref().filter(|_| self.network.is_some());
+        let door = isolated_replica
+            .and_then(ReplicaSettings::bind_host_listener)
+            .transpose()
+            .map_err(ExecError::Network)?;
+        let (program, mut command) = self.prepare_command(&channels, original_packages)?;
         let error = match &self.replica {
             Some(replica) => replica.run(command, door),
             None => {
-                self.write_marker(Marker::Prepared);
+                self.write_marker(SetupMarker::Prepared);
                 command.exec()
             }
         };
         Err(ExecError::Program { program, error })
     }
 
-    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Fetched, ExecError> {
+    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<FetchedInputs, ExecError> {
         let jail = self.confinement.as_ref().and_then(|it| it.jail.as_ref());
         let model = self.model.as_ref().map(|model| model.fetch(&self.store, jail)).transpose()?;
-        Ok(Fetched { channels: channels.clone(), model, former: self.read_former_packages() })
+        Ok(FetchedInputs {
+            channels: channels.clone(),
+            model,
+            previous_packages: self.read_original_packages(),
+        })
     }
 
     /// Reads the original run's package list, if this is a rerun.
-    fn read_former_packages(&self) -> Option<Packages> {
-        let digest = self.former_packages.as_deref()?;
+    fn read_original_packages(&self) -> Option<PackageVersions> {
+        let digest = self.previous_packages.as_deref()?;
         let read = || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
@@ -349,178 +366,211 @@ impl ExecSteps for ExecPlan {
         })
     }
 
-    fn prepare(
+    fn prepare_command(
         &self,
         channels: &BTreeMap<String, PathBuf>,
-        former: Option<Packages>,
+        original_packages: Option<PackageVersions>,
     ) -> Result<(String, Command), ExecError> {
         let mut environment = BTreeMap::<String, OsString>::new();
         let mut argv = match self.expands_arguments {
-            true => arguments::with_folders(&self.argv, channels),
+            true => arguments::expand_folder_variables(&self.argv, channels),
             false => self.argv.clone(),
         };
-        if argv.is_empty() && self.opt_ml.as_ref().is_some_and(|of| of.processing.is_none()) {
+        if argv.is_empty() && self.opt_ml.as_ref().is_some_and(|layout| layout.processing.is_none())
+        {
             // These are the default arguments that SageMaker passes to an image.
             argv.push(if self.model.is_some() { "serve" } else { "train" }.into());
         }
 
         let secrets = self.secrets.clone().map_err(ExecError::Secret)?;
-        let (git, secrets): (Vec<_>, Vec<_>) =
-            secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET));
+        let (git_secrets, secrets): (Vec<_>, Vec<_>) =
+            secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET_PREFIX));
 
         let opt_ml =
-            self.opt_ml.as_ref().map(|opt_ml| opt_ml.write(&argv, channels)).transpose()?;
+            self.opt_ml.as_ref().map(|opt_ml| opt_ml.prepare(&argv, channels)).transpose()?;
         if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
             let link = opt_ml.folder.join("models");
             std::os::unix::fs::symlink(models, &link).map_err(file_error(&link))?;
         }
 
         let is_notebook = || argv.first().is_some_and(|path| notebook::is_notebook(path));
-        let (own_module, added) = match self.notebook.as_ref().filter(|_| is_notebook()) {
-            Some(notebook) => {
-                argv.splice(..0, notebook.start());
-                (Some(&notebook.module), Some(&notebook.added))
-            }
-            None => (self.module.as_ref(), self.added.as_ref()),
-        };
-        let module = own_module.map(Module::unpack).transpose()?;
+        let (builtin_module, extra_packages) =
+            match self.notebook.as_ref().filter(|_| is_notebook()) {
+                Some(notebook) => {
+                    argv.splice(..0, notebook.argv_prefix());
+                    (Some(&notebook.module), Some(&notebook.extra_packages))
+                }
+                None => (self.module.as_ref(), self.extra_packages.as_ref()),
+            };
+        let module = builtin_module.map(BuiltinModule::unpack).transpose()?;
 
         // With a model, the module's packages are added to the model's instead of forming their own
         // environment.
-        let of_module = module.as_ref().filter(|_| added.is_none());
-        let python = self.python.as_ref().or(of_module.and_then(|it| it.python.as_ref()));
-        let python = python.map(|python| python.locate(channels)).transpose()?;
+        let standalone_module = module.as_ref().filter(|_| extra_packages.is_none());
+        let python = self.python.as_ref().or(standalone_module.and_then(|it| it.python.as_ref()));
+        let python = python.map(|python| python.resolve_paths(channels)).transpose()?;
 
-        let (mut own_folder, mut image) = (None, None);
+        let mut image_workdir = None;
+        let mut image = None;
         // Open the report file now, because paths change once we enter an image.
-        let prepared = self.prepared.as_deref().and_then(|path| {
+        let report_file = self.prepared_file.as_deref().and_then(|path| {
             std::fs::create_dir_all(path.parent()?).and_then(|()| File::create(path)).ok()
         });
 
-        let installers = python::installer_variables();
+        let installer_variables = python::installer_variables();
         let package = module.as_ref().map(|it| it.folder.clone());
-        let package =
-            package.or_else(|| module::offer(self.package.as_ref()?, self.site.as_ref()?));
+        let package = package.or_else(|| {
+            module::try_unpack_package(self.package.as_ref()?, self.site_dir.as_ref()?)
+        });
         if let Some(container) = &self.container {
-            let data = channels.values().chain(&self.models).chain(&package);
-            let entered = container.enter(&argv, data)?;
+            let mounted_paths = channels.values().chain(&self.models).chain(&package);
+            let container_state = container.enter(&argv, mounted_paths)?;
             // Protect the package, because programs outside the image run the same files.
-            let _ = package.as_deref().map(namespace::protect);
-            (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
-            image = Some(entered.image);
+            let _ = package.as_deref().map(namespace::make_read_only);
+            argv = container_state.argv;
+            environment = container_state.environment;
+            image_workdir = container_state.folder;
+            image = Some(container_state.image);
         }
 
-        for (name, value) in installers {
+        for (name, value) in installer_variables {
             environment.entry(name.to_owned()).or_insert(value);
         }
         if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
-            environment.extend(python.prepare(&git, former.as_ref())?);
+            environment.extend(python.prepare(&git_secrets, original_packages.as_ref())?);
         }
-        if let Some(Kept { requirements, to, cache }) = &self.kept {
-            keep_requirements(requirements, to, cache).map_err(file_error(requirements))?;
+        if let Some(RequirementsToKeep { requirements, destination, cache }) =
+            &self.saved_requirements
+        {
+            bundle_requirements(requirements, destination, cache)
+                .map_err(file_error(requirements))?;
         }
 
-        if let Some(added) = added.filter(|_| self.container.is_none()) {
-            let found = match own_module {
-                Some(module) => added.provide(module::requirements(&module.name), &environment)?,
-                None => added.provide_runtime(channels.get(MODEL), &environment),
+        if let Some(extra_packages) = extra_packages.filter(|_| self.container.is_none()) {
+            let package_path = match builtin_module {
+                Some(module) => extra_packages
+                    .install_missing(module::requirements(&module.name), &environment)?,
+                None => {
+                    extra_packages.install_onnx_runtime(channels.get(MODEL_CHANNEL), &environment)
+                }
             };
-            found.inspect(|folder| module::search_first(folder, &mut environment));
+            package_path.inspect(|folder| module::prepend_python_path(folder, &mut environment));
         }
 
         if let Some(module) = &module {
-            if added.is_none() {
+            if extra_packages.is_none() {
                 // The user's modules must not shadow pinned ones.
-                environment.insert(module::PATH.into(), Default::default());
+                environment.insert(module::PYTHONPATH.into(), Default::default());
                 // Otherwise each run would compile NumPy and SciPy again.
                 environment.insert("PYTHONDONTWRITEBYTECODE".into(), Default::default());
             }
-            module::search_first(&module.folder, &mut environment);
+            module::prepend_python_path(&module.folder, &mut environment);
             // Files in the working folder must not shadow them either.
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
         }
 
         if let Some(site) =
-            self.site.as_ref().filter(|site| module::write_site(site, package.as_deref()))
+            self.site_dir.as_ref().filter(|site| module::write_site(site, package.as_deref()))
         {
             if self.container.is_some() {
                 // The worker's folders are not in the image.
-                environment.entry(module::PATH.into()).or_default();
+                environment.entry(module::PYTHONPATH.into()).or_default();
             }
-            module::search_first(site, &mut environment);
+            module::prepend_python_path(site, &mut environment);
         } else if self.needs_site {
             std::process::exit(1);
         }
 
-        let named = environment.get(Identity::URI_VARIABLE).map(|it| it.to_str());
-        let planned = self.mlflow.get(Identity::URI_VARIABLE).map(String::as_str);
-        let has_server = named.is_some_and(|named| named != planned);
-        if !has_server {
+        let tracking_uri = environment.get(TrackingIdentity::URI_VARIABLE).map(|it| it.to_str());
+        let planned_uri = self.mlflow.get(TrackingIdentity::URI_VARIABLE).map(String::as_str);
+        let has_custom_server =
+            tracking_uri.is_some_and(|tracking_uri| tracking_uri != planned_uri);
+        if !has_custom_server {
             environment.extend(self.mlflow.iter().map(|(name, it)| (name.clone(), it.into())));
         }
 
         environment.extend(secrets.into_iter().map(|(name, value)| (name, value.into())));
-        let own = |name: &str| std::env::var_os(name).filter(|_| self.container.is_none());
-        let has = |name: &str| environment.contains_key(name) || own(name).is_some();
-        let switches = api::outside::variables_of_program(has);
-        environment.extend(switches.into_iter().map(|(name, it)| (name.to_owned(), it.into())));
-        if self.client.is_some() || !has_server && self.mlflow.contains_key(Identity::URI_VARIABLE)
+        let inherited_variable =
+            |name: &str| std::env::var_os(name).filter(|_| self.container.is_none());
+        let is_set =
+            |name: &str| environment.contains_key(name) || inherited_variable(name).is_some();
+        let offline_variables = api::offline::program_env(is_set);
+        environment
+            .extend(offline_variables.into_iter().map(|(name, it)| (name.to_owned(), it.into())));
+        if self.client.is_some()
+            || !has_custom_server && self.mlflow.contains_key(TrackingIdentity::URI_VARIABLE)
         {
-            let hosts = no_proxy(|name| environment.get(name).cloned().or_else(|| own(name)));
+            let hosts = no_proxy(|name| {
+                environment.get(name).cloned().or_else(|| inherited_variable(name))
+            });
             environment.extend(hosts.map(|hosts| ("no_proxy".to_owned(), hosts)));
         }
 
-        for (name, data) in channels {
-            environment.insert(format!("CLUSTER_DATA_{}", variable(name)), data.into());
+        for (name, path) in channels {
+            environment.insert(format!("CLUSTER_DATA_{}", variable_suffix(name)), path.into());
         }
         if let Some(opt_ml) = opt_ml {
-            opt_ml.enter(&argv, &mut environment, self.container.is_some(), of_module.is_some())?;
+            opt_ml.enter(
+                &argv,
+                &mut environment,
+                self.container.is_some(),
+                standalone_module.is_some(),
+            )?;
         }
 
         if let Some(container) = &self.container {
             if let Some(python) = &python {
                 // Requirements can name files in `/opt/ml`.
-                python.install_in_image(&argv, &environment, &git, former.as_ref())?;
+                python.install_in_image(
+                    &argv,
+                    &environment,
+                    &git_secrets,
+                    original_packages.as_ref(),
+                )?;
             }
-            if let Some(folder) = &own_folder {
+            if let Some(folder) = &image_workdir {
                 // Create the folder only now, since it may be in `/opt/ml`. An image may name a
                 // folder that it does not contain.
                 let _ = std::fs::create_dir_all(folder);
                 std::env::set_current_dir(folder).map_err(file_error(folder))?;
             }
-            container.protect()?;
+            container.apply_read_only()?;
         }
 
-        if let Some(mut file) = prepared {
-            let variable = |name: &str| environment.get(name).cloned().or_else(|| own(name));
-            let packages = python::of_program(argv.first().map_or("", String::as_str), variable);
+        if let Some(mut file) = report_file {
+            let read_variable =
+                |name: &str| environment.get(name).cloned().or_else(|| inherited_variable(name));
+            let packages = python::packages_for_program(
+                argv.first().map_or("", String::as_str),
+                read_variable,
+            );
             // Run the program even if the report cannot be written.
-            let _ = file.write_all(&serde_json::to_vec(&Prepared { image, packages })?);
+            let _ = file.write_all(&serde_json::to_vec(&SetupReport { image, packages })?);
         }
 
         offer_view();
-        if let Some(working) = &self.working {
-            environment.insert(APART_VARIABLE.into(), working.own().into());
-            working.offer_appends().map_err(ExecError::Working)?;
+        if let Some(working_folder) = &self.working_overlay {
+            environment.insert(PRIVATE_DIR_VARIABLE.into(), working_folder.run_dir().into());
+            working_folder.enable_syscall_interception().map_err(ExecError::Working)?;
         }
         if let Some(network) = &self.network {
             network.enter().map_err(ExecError::Network)?;
         }
 
         if let Some(mpi) = &self.mpi {
-            if mpi.has_hosts() && self.container.is_some() {
+            if mpi.is_multi_host() && self.container.is_some() {
                 let text =
                     "an image does not contain what reaches them; use one host, or no --image";
                 return Err(ExecError::Mpi(io::Error::other(text)));
             }
-            mpi.check(&environment).map_err(ExecError::NoMpi)?;
+            mpi.check_open_mpi(&environment).map_err(ExecError::NoMpi)?;
             match mpi.join(&environment).map_err(ExecError::Mpi)? {
                 Some(variables) => environment.extend(variables),
                 None => std::process::exit(0),
             }
         }
 
-        if own_module.is_some_and(|module| module.name == BUILD_MODULE) {
+        if builtin_module.is_some_and(|module| module.name == BUILD_MODULE) {
             build::enter().map_err(ExecError::Build)?;
         }
 
@@ -535,28 +585,31 @@ impl ExecSteps for ExecPlan {
 }
 
 /// Converts a name for use in an environment variable: `train-a` becomes `TRAIN_A`.
-fn variable(name: &str) -> String {
-    let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-    name.chars().map(legal).collect()
+fn variable_suffix(name: &str) -> String {
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+    name.chars().map(sanitize).collect()
 }
 
 /// The image and packages that `cluster exec` set up, written to a file just before the program
 /// starts.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Prepared {
+pub(crate) struct SetupReport {
     pub(crate) image: Option<String>,
-    pub(crate) packages: Packages,
+    pub(crate) packages: PackageVersions,
 }
 
 /// Returns a `no_proxy` value that lets a program reach loopback directly, or `None` if the program
 /// uses no proxy. `read_variable` reads the program's environment.
-pub(crate) fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {
-    let either = |name: &str| {
-        [name, &name.to_uppercase()].into_iter().filter_map(&variable).find(|it| !it.is_empty())
+pub(crate) fn no_proxy(read_variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {
+    let read_any_case = |name: &str| {
+        [name, &name.to_uppercase()]
+            .into_iter()
+            .filter_map(&read_variable)
+            .find(|it| !it.is_empty())
     };
-    either("http_proxy").or_else(|| either("all_proxy"))?;
+    read_any_case("http_proxy").or_else(|| read_any_case("all_proxy"))?;
 
-    let Some(mut hosts) = either("no_proxy") else { return Some("127.0.0.1".into()) };
+    let Some(mut hosts) = read_any_case("no_proxy") else { return Some("127.0.0.1".into()) };
     // `*` only counts if it stands alone.
     if hosts != "*" {
         hosts.push(",127.0.0.1");

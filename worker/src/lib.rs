@@ -1,12 +1,14 @@
-//! The worker, one on each host. It starts ranks, replicas and commands as processes, saves their
-//! output, reports how they end, and cleans up after a former run of itself.
+//! The worker, which runs once per host. It starts ranks (training processes), serving replicas and
+//! user commands, saves their output, reports how they exit, and cleans up after its own previous
+//! run.
 //!
-//! All decisions are the leading coordinator's, and no tensor or GPU library is used here. While no
-//! coordinator can be reached, the ranks continue to run.
+//! The leading coordinator makes all decisions, and this crate uses no tensor or GPU library. Ranks
+//! keep running while no coordinator is reachable.
 //!
-//! It keeps important reports until the leader has committed them. It exchanges JSON lines with a rank over a socket, the rank's
-//! standard input; when that closes, the rank exits. The metric points of a process are one numbered stream, like its log: a hole
-//! in the numbers or a missing end marker is a gap, which readers state.
+//! The worker retains important reports until the leader has committed them. It exchanges JSON
+//! lines with each rank over a socket that is the rank's standard input, and the rank exits when
+//! that socket closes. A process's metric points form one numbered stream, like its log. Readers
+//! report a gap if numbers or the end marker are missing.
 
 #![deny(unsafe_code)]
 
@@ -30,11 +32,11 @@ mod tracking;
 mod worker;
 mod working;
 
-pub use api::terminal::plain;
+pub use api::terminal::strip_escapes;
 pub use error::WorkerError;
 pub use exec::{
-    ExecError, Executor, Filled, PythonSupport, fill_folder, is_mpi, python_support, requirements,
-    start_on_host,
+    DownloadReport, ExecError, Executor, PythonSupport, check_python_support, download_packages,
+    is_mpi, read_requirement_files, start_on_host,
 };
 pub use host::health::{GpuTestError, SelfTestError, test_first_gpu};
 pub use host::heap::keep_heap_small;
@@ -43,7 +45,7 @@ pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use tasks::app::has_issued_keys;
-pub use tasks::program::standalone::Standalone;
+pub use tasks::program::standalone::StandaloneWorkspace;
 pub use tenant::built_in::confine;
 pub use worker::{Worker, WorkerOptions};
 pub use working::{ContestedFile, keep_best_files};

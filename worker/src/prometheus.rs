@@ -1,69 +1,76 @@
-//! The numbers of a worker for Prometheus.
+//! Exports the worker's Prometheus metrics.
 
 use std::sync::Arc;
 
 use api::config::ClusterConfig;
 use api::resources::HostResources;
 use api::{Name, Secret};
-use gateway::{Expose, Exposition};
+use gateway::{MetricsPage, WriteMetricsFn};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
 
 use crate::error::WorkerError;
 use crate::tasks::ledger::Ledger;
 
-/// The numbers are shown until this is dropped.
-pub(crate) struct Exposed {
-    _expose: Arc<Expose>,
+/// Keeps the metrics exported until it is dropped.
+pub(crate) struct MetricsGuard {
+    _expose: Arc<WriteMetricsFn>,
     _shutdown: DropGuard,
 }
 
-/// Where the numbers come from.
-pub(crate) struct Numbers {
+/// The sources of the worker's metrics.
+pub(crate) struct WorkerMetrics {
     pub(crate) name: Name,
     pub(crate) slots: u32,
     pub(crate) resources: HostResources,
     pub(crate) ledger: Arc<Ledger>,
 }
 
-impl Numbers {
-    /// Shows them at `worker.metrics_listen`, and at the coordinators in this process.
+impl WorkerMetrics {
+    /// Exports the metrics at `worker.metrics_listen` and through any coordinator in this process.
     pub(crate) async fn expose(
         self,
         config: &ClusterConfig,
         token: &Secret,
-    ) -> Result<Exposed, WorkerError> {
+    ) -> Result<MetricsGuard, WorkerError> {
         let worker = self.name.clone();
-        let expose: Arc<Expose> = Arc::new(move |page| self.add_to(page));
+        let expose: Arc<WriteMetricsFn> = Arc::new(move |page| self.add_to(page));
         gateway::register_worker(&expose);
+
         let shutdown = CancellationToken::new();
         if let Some(listen) = config.worker.metrics_listen {
-            let (token, expose, shutdown) = (token.clone(), expose.clone(), shutdown.clone());
-            let served = gateway::serve_metrics(listen, &config.tls, token, expose, shutdown).await;
-            let address = served.map_err(|why| {
+            let token = token.clone();
+            let expose = expose.clone();
+            let shutdown = shutdown.clone();
+            let serve_result =
+                gateway::serve_metrics(listen, &config.tls, token, expose, shutdown).await;
+            let address = serve_result.map_err(|error| {
                 WorkerError::Options(format!(
-                    "cannot listen on {listen}: {why}; choose another address with worker.metrics_listen"
+                    "cannot listen on {listen}: {error}; choose another address with worker.metrics_listen"
                 ))
             })?;
             info!(%worker, %address, "listening for Prometheus");
         }
-        Ok(Exposed { _expose: expose, _shutdown: shutdown.drop_guard() })
+
+        Ok(MetricsGuard { _expose: expose, _shutdown: shutdown.drop_guard() })
     }
 
-    fn add_to(&self, page: &mut Exposition) {
-        let (now, host) = (self.ledger.overview(), &self.resources);
+    fn add_to(&self, page: &mut MetricsPage) {
+        let overview = self.ledger.overview();
+        let host = &self.resources;
         let gauges: [(&str, &str, u64); 10] = [
-            ("connected", "1 if it has a session with the leader.", now.is_connected.into()),
-            ("healthy", "0 while its host must pass a check.", now.is_healthy.into()),
-            ("leaving", "1 if it is drained or its host may go away.", now.is_leaving.into()),
+            ("connected", "1 if it has a session with the leader.", overview.is_connected.into()),
+            ("healthy", "0 while its host must pass a check.", overview.is_healthy.into()),
+            ("leaving", "1 if it is drained or its host may go away.", overview.is_leaving.into()),
             ("slots", "Tasks that it can run at once.", self.slots.into()),
-            ("tasks", "Tasks that run or start.", now.tasks as u64),
+            ("tasks", "Tasks that run or start.", overview.tasks as u64),
             ("cpus", "Processor cores of its host.", host.cpus.into()),
             ("memory_bytes", "Main memory of its host.", host.memory.0),
             ("gpus", "GPUs of its host.", host.gpus.len() as u64),
-            ("gpus_used", "GPUs that tasks have.", now.gpus.len() as u64),
-            ("pending_reports", "Reports that wait for the leader.", now.facts as u64),
+            ("gpus_used", "GPUs that tasks have.", overview.gpus.len() as u64),
+            ("pending_reports", "Reports that wait for the leader.", overview.pending_facts as u64),
         ];
+
         for (name, help, value) in gauges {
             let name = format!("cohort_worker_{name}");
             page.gauge(&name, help).add(&[("worker", self.name.as_str())], value);

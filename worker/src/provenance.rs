@@ -1,7 +1,8 @@
-//! Finds what the first process of a job or command runs with: its data, its source and its packages.
+//! Records the provenance of a job or command: the data, source code and packages that its first
+//! process runs with.
 //!
-//! This happens while the process runs, so it never delays a start. What cannot be found is left out, and the process does
-//! not notice.
+//! Collection runs alongside the process, so it never delays the start. Anything that cannot be
+//! determined is omitted without affecting the process.
 
 pub(crate) mod code;
 
@@ -14,215 +15,245 @@ use std::time::Duration;
 use api::config::StoreSection;
 use api::protocol::session::RankReport;
 use api::provenance::Provenance;
-use api::spec::buckets::Selection;
+use api::spec::buckets::ObjectSelection;
 use api::spec::command::{CommandSpec, SourceId};
 use api::tracking::Dataset;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use store::{Store, StoreError, Tree, digest_channel, off_runtime, save_packages, save_source};
+use store::{
+    FileTree, Store, StoreError, digest_channel, run_off_runtime, save_packages, save_source,
+};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use crate::exec::Prepared;
+use crate::exec::SetupReport;
 use crate::output::metrics::open_regular;
-use crate::tasks::surroundings::Surroundings;
-use crate::tenant::acting::Acting;
+use crate::tasks::context::WorkerContext;
+use crate::tenant::acting::FileIdentity;
 
-/// What is found within this time is one report, and so one write of the record.
-const GATHERING: Duration = Duration::from_millis(500);
-/// How long the end of a process waits for the rest.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often to look for the file of `cluster exec`.
-const INTERVAL: Duration = Duration::from_millis(100);
-/// Largest such file.
-const PREPARED_BYTES_MAX: u64 = 1 << 20;
+/// Results within this window are sent as one report, and so cause one write of the record.
+const REPORT_BATCH_WINDOW: Duration = Duration::from_millis(500);
+/// How long to wait for outstanding results after the process exits.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check for the setup file that `cluster exec` writes.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_SETUP_FILE_BYTES: u64 = 1 << 20;
 
-/// Where to look.
+/// The inputs whose provenance is collected.
 #[derive(Debug, Default)]
-pub(crate) struct Inquiry {
+pub(crate) struct ProvenanceCollector {
     channels: BTreeMap<String, String>,
-    selections: BTreeMap<String, Selection>,
-    source: Option<Source>,
-    /// The file with what was [`Prepared`].
-    prepared: Option<PathBuf>,
+    selections: BTreeMap<String, ObjectSelection>,
+    source: Option<CodeSource>,
+    /// The file in which `cluster exec` records the image and packages that it prepared.
+    setup_file: Option<PathBuf>,
     /// Whether no other process depends on this one.
     is_alone: bool,
-    /// That of its project, for the copy of its code.
-    prefix: String,
+    /// The project's store prefix, under which the code snapshot is saved.
+    project_prefix: String,
 }
 
 #[derive(Debug)]
-enum Source {
-    Sent(SourceId),
-    /// The folder of the command, and the files that it names.
+enum CodeSource {
+    Uploaded(SourceId),
+    /// The command's folder, and the files that its arguments refer to.
     InPlace(PathBuf, Vec<PathBuf>),
 }
 
-/// An inquiry that is under way.
-pub(crate) struct Inquiring {
-    work: AbortOnDropHandle<()>,
-    has_ended: CancellationToken,
-    gives_up: CancellationToken,
+/// A handle to a running collection.
+pub(crate) struct ProvenanceTask {
+    handle: AbortOnDropHandle<()>,
+    process_exited: CancellationToken,
+    cancel: CancellationToken,
     is_alone: bool,
 }
 
-enum Part {
+enum ProvenancePart {
     Data(Dataset),
     Other(Provenance),
 }
 
-impl Inquiry {
-    pub(crate) fn of_job(spec: &api::JobSpec) -> Self {
+impl ProvenanceCollector {
+    pub(crate) fn for_job(spec: &api::JobSpec) -> Self {
         Self { channels: spec.channel_uris(), selections: spec.selections(), ..Self::default() }
     }
 
-    /// `folder`: where it runs.
-    pub(crate) fn of_command(
+    /// Creates the collector for a command that runs in `folder`.
+    pub(crate) fn for_command(
         spec: &CommandSpec,
         folder: Option<&Path>,
-        prepared: PathBuf,
+        setup_file: PathBuf,
         is_alone: bool,
         project: Option<&str>,
     ) -> Self {
-        let in_place =
-            |folder: &Path| Source::InPlace(folder.to_owned(), code::named(spec, folder));
+        let in_place = |folder: &Path| {
+            CodeSource::InPlace(folder.to_owned(), code::referenced_paths(spec, folder))
+        };
         Self {
             channels: spec.channels.clone(),
             selections: spec.selections.clone(),
-            source: spec.source.clone().map(Source::Sent).or_else(|| folder.map(in_place)),
-            prepared: Some(prepared),
+            source: spec.source.clone().map(CodeSource::Uploaded).or_else(|| folder.map(in_place)),
+            setup_file: Some(setup_file),
             is_alone,
-            prefix: project.map(api::spec::prefix::of_project).unwrap_or_default(),
+            project_prefix: project.map(api::spec::prefix::for_project).unwrap_or_default(),
         }
     }
 
-    /// Begins, when the process has started. `stores`: the worker's for this task, and how the process reaches its data.
+    /// Starts collecting, once the process has started. `stores` is the worker's store for this
+    /// task, and the settings with which the process reads its data.
     pub(crate) fn start(
         self,
-        shared: Arc<Surroundings>,
+        context: Arc<WorkerContext>,
         stores: (Store, StoreSection),
-        acting: Acting,
+        run_as: FileIdentity,
         report: impl Fn(RankReport) + Send + 'static,
-    ) -> Inquiring {
-        let (has_ended, gives_up) = (CancellationToken::new(), CancellationToken::new());
+    ) -> ProvenanceTask {
+        let process_exited = CancellationToken::new();
+        let cancel = CancellationToken::new();
         let is_alone = self.is_alone;
-        let work = self.run(shared, stores, acting, has_ended.clone(), gives_up.clone(), report);
-        Inquiring {
-            work: AbortOnDropHandle::new(tokio::spawn(work)),
-            has_ended,
-            gives_up,
+        let collection =
+            self.run(context, stores, run_as, process_exited.clone(), cancel.clone(), report);
+        ProvenanceTask {
+            handle: AbortOnDropHandle::new(tokio::spawn(collection)),
+            process_exited,
+            cancel,
             is_alone,
         }
     }
 
     async fn run(
         self,
-        shared: Arc<Surroundings>,
-        (store, data): (Store, StoreSection),
-        acting: Acting,
-        has_ended: CancellationToken,
-        gives_up: CancellationToken,
+        context: Arc<WorkerContext>,
+        (store, data_store): (Store, StoreSection),
+        run_as: FileIdentity,
+        process_exited: CancellationToken,
+        cancel: CancellationToken,
         report: impl Fn(RankReport),
     ) {
-        let Self { channels, selections, source, prepared, prefix, .. } = self;
+        let Self { channels, selections, source, setup_file, project_prefix, .. } = self;
         let parts = FuturesUnordered::new();
-        let version = Provenance { version: Some(shared.version.clone()), ..Provenance::default() };
-        parts.push(async { Part::Other(version) }.boxed());
+        let version =
+            Provenance { version: Some(context.version.clone()), ..Provenance::default() };
+        parts.push(async { ProvenancePart::Other(version) }.boxed());
+
         for (name, uri) in channels {
             let selection = selections.get(&name).cloned();
-            let digest = digest_channel(uri.clone(), selection, data.clone());
+            let digest = digest_channel(uri.clone(), selection, data_store.clone());
             // A channel without a digest is recorded, too.
-            let digest = gives_up.clone().run_until_cancelled_owned(digest);
-            let data = digest.map(move |it| Dataset::of_channel(&name, &uri, it.and_then(known)));
-            parts.push(data.map(Part::Data).boxed());
+            let digest = cancel.clone().run_until_cancelled_owned(digest);
+            let dataset =
+                digest.map(move |it| Dataset::from_channel(&name, &uri, it.and_then(ok_or_warn)));
+            parts.push(dataset.map(ProvenancePart::Data).boxed());
         }
-        let own = store.clone().for_project(&prefix);
-        let source = source.map(|it| of_source(own, it, shared.folders.root()).boxed());
-        let prepared = prepared.map(|file| of_program(acting.store(&store), file, has_ended));
-        let prepared = prepared.map(|found| async move { acting.run(found).await }.boxed());
-        for other in source.into_iter().chain(prepared) {
-            let other = gives_up.clone().run_until_cancelled_owned(other);
-            parts.push(other.map(|found| Part::Other(found.unwrap_or_default())).boxed());
+
+        let project_store = store.clone().for_project(&project_prefix);
+        let source =
+            source.map(|it| source_provenance(project_store, it, context.folders.root()).boxed());
+        let environment_future = setup_file
+            .map(|file| environment_provenance(run_as.store(&store), file, process_exited));
+        let environment_future =
+            environment_future.map(|future| async move { run_as.run(future).await }.boxed());
+        for part_future in source.into_iter().chain(environment_future) {
+            let part_future = cancel.clone().run_until_cancelled_owned(part_future);
+            parts.push(
+                part_future
+                    .map(|partial| ProvenancePart::Other(partial.unwrap_or_default()))
+                    .boxed(),
+            );
         }
+
         let count = parts.len();
-        let mut chunks = Box::pin(tokio_stream::StreamExt::chunks_timeout(parts, count, GATHERING));
+        let mut chunks =
+            Box::pin(tokio_stream::StreamExt::chunks_timeout(parts, count, REPORT_BATCH_WINDOW));
         while let Some(parts) = chunks.next().await {
-            let (mut provenance, mut datasets) = (Box::<Provenance>::default(), Vec::new());
+            let mut provenance = Box::<Provenance>::default();
+            let mut datasets = Vec::new();
             for part in parts {
                 match part {
-                    Part::Data(dataset) => datasets.push(dataset),
-                    Part::Other(found) => provenance.update(found),
+                    ProvenancePart::Data(dataset) => datasets.push(dataset),
+                    ProvenancePart::Other(partial) => provenance.update(partial),
                 }
             }
+
             datasets.sort_by(|a, b| a.name.cmp(&b.name));
-            report(RankReport::Found { provenance, datasets });
+            report(RankReport::ProvenanceDetected { provenance, datasets });
         }
     }
 }
 
-impl Inquiring {
-    /// Call this when the process has ended. Everything is reported when it returns.
+impl ProvenanceTask {
+    /// Finishes the collection after the process has exited. All reports are sent before this
+    /// returns.
     pub(crate) async fn finish(mut self, is_killed: bool, has_failed: bool) {
-        self.has_ended.cancel();
-        // The failures of the other processes would be reported first, and taken for the cause.
+        self.process_exited.cancel();
+        // Do not delay a failure, or the other processes' failures would be reported first and
+        // mistaken for the cause.
         let is_urgent = is_killed || has_failed && !self.is_alone;
-        if is_urgent || timeout(PATIENCE, &mut self.work).await.is_err() {
-            self.gives_up.cancel();
-            // It can only fail if this worker ends.
-            let _ = self.work.await;
+        if is_urgent || timeout(FINISH_TIMEOUT, &mut self.handle).await.is_err() {
+            self.cancel.cancel();
+            // Joining fails only during shutdown.
+            let _ = self.handle.await;
         }
     }
 }
 
-/// `own`: the folder of this worker.
-async fn of_source(store: Store, source: Source, own: PathBuf) -> Provenance {
+/// Returns the source digest, plus the git state and a code snapshot for a command that runs in
+/// place.
+async fn source_provenance(store: Store, source: CodeSource, worker_dir: PathBuf) -> Provenance {
     let (git, code) = match source {
-        Source::Sent(id) => {
-            let tree = known(Tree::of_source(&store, &id).await);
-            let source_digest = tree.as_ref().map(Tree::content_digest);
+        CodeSource::Uploaded(id) => {
+            let tree = ok_or_warn(FileTree::load_source(&store, &id).await);
+            let source_digest = tree.as_ref().map(FileTree::content_digest);
             return Provenance { source_digest, ..Provenance::default() };
         }
-        Source::InPlace(folder, named) => {
+        CodeSource::InPlace(folder, referenced_files) => {
             let root = folder.clone();
-            let copy = off_runtime(move || async move {
-                let tree = code::list(&root, &named, own)?;
-                let id = known(save_source(&store, &root, tree, |_| (), &mut |_| ()).await)?;
-                Some((known(Tree::of_source(&store, &id).await)?.content_digest(), id))
+            let snapshot = run_off_runtime(move || async move {
+                let tree = code::list_code_files(&root, &referenced_files, worker_dir)?;
+                let id = ok_or_warn(save_source(&store, &root, tree, |_| (), &mut |_| ()).await)?;
+                Some((ok_or_warn(FileTree::load_source(&store, &id).await)?.content_digest(), id))
             });
-            tokio::join!(store::git_state(&folder), copy)
+            tokio::join!(store::git_state(&folder), snapshot)
         }
     };
+
     let (source_digest, code) = code.unzip();
     Provenance { git, code, source_digest, ..Provenance::default() }
 }
 
-/// Waits until the program starts. Its packages may take minutes to install.
-async fn of_program(store: Store, file: PathBuf, has_ended: CancellationToken) -> Provenance {
-    let Prepared { image, packages } = loop {
-        let is_last = has_ended.is_cancelled();
-        match read_prepared(&file) {
-            Some(prepared) => break prepared,
+/// Returns the image and packages once setup finishes, which may take minutes.
+async fn environment_provenance(
+    store: Store,
+    file: PathBuf,
+    process_exited: CancellationToken,
+) -> Provenance {
+    let SetupReport { image, packages } = loop {
+        let is_last = process_exited.is_cancelled();
+        match read_setup_file(&file) {
+            Some(setup) => break setup,
             None if is_last => return Provenance::default(),
-            None => drop(timeout(INTERVAL, has_ended.cancelled()).await),
+            None => drop(timeout(POLL_INTERVAL, process_exited.cancelled()).await),
         }
     };
+
     let packages = match packages.is_empty() {
         true => None,
-        false => known(save_packages(&store, &packages).await),
+        false => ok_or_warn(save_packages(&store, &packages).await),
     };
     Provenance { image, packages, ..Provenance::default() }
 }
 
-/// `None` until it is written whole.
-fn read_prepared(path: &Path) -> Option<Prepared> {
-    // A link that was made in an image would lead to a file of the host.
-    let (file, mut json) = (open_regular(path).filter(|_| !path.is_symlink())?, Vec::new());
-    file.take(PREPARED_BYTES_MAX).read_to_end(&mut json).ok()?;
+/// Returns `None` until the file is completely written.
+fn read_setup_file(path: &Path) -> Option<SetupReport> {
+    // A symlink created in a container would resolve to a host file.
+    let file = open_regular(path).filter(|_| !path.is_symlink())?;
+    let mut json = Vec::new();
+    file.take(MAX_SETUP_FILE_BYTES).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()
 }
 
-fn known<T>(found: Result<T, StoreError>) -> Option<T> {
-    found.inspect_err(|error| warn!(%error, "cannot record what a process runs with")).ok()
+fn ok_or_warn<T>(result: Result<T, StoreError>) -> Option<T> {
+    result.inspect_err(|error| warn!(%error, "cannot record what a process runs with")).ok()
 }

@@ -1,7 +1,11 @@
-//! Judges the points of one process as they arrive, by the rules and marks of its workload. It needs no coordinator, so a
-//! change of leader loses nothing. All of it is pure: the caller brings the points and the time.
+//! Evaluates a workload's rules on one process's metric points as they arrive. A *rule* detects a
+//! problem such as overfitting. A *mark* is a summary of one metric, taken after a given number of
+//! values.
+//!
+//! No coordinator is involved, so a leader change loses nothing. There is no I/O: the caller
+//! supplies the points and the time.
 
-mod judge;
+mod evaluator;
 mod names;
 #[cfg(test)]
 mod tests;
@@ -10,133 +14,159 @@ mod trend;
 use std::collections::BTreeMap;
 
 use api::protocol::session::RankReport;
-use api::rules::{Mark, Marks, Watch};
+use api::rules::{MetricWatch, Milestone, MilestoneSchedule};
 
-use self::judge::Judge;
-use self::names::Names;
+use self::evaluator::RuleEvaluator;
+use self::names::MetricNames;
 
-/// Each report rewrites a record. Only findings do not wait for this pause.
-const PAUSE_MS: u64 = 50;
-/// A longer time between two ticks was a pause of this worker or its host, and does not count.
-const TICK_MS_MAX: u64 = 5_000;
+/// Each report rewrites a record, so reports are throttled. Findings are sent immediately.
+const MIN_REPORT_INTERVAL_MS: u64 = 50;
+/// A longer gap between ticks means that the worker or its host was paused, so the excess is not
+/// counted.
+const MAX_TICK_MS: u64 = 5_000;
 
 /// Watches one process.
-pub(crate) struct Watcher {
-    judges: Vec<Judge>,
-    names: Names,
-    marker: Option<Marker>,
-    /// The last step of each metric, if it is a rank. Only the steps of ranks are known to grow.
-    steps: Option<BTreeMap<String, u64>>,
-    /// Whether it is process 0. The others are only judged by what they use, and by values that are not finite.
-    is_first: bool,
-    /// How long the program has run without a break; absent: it is being prepared, or waits for its group.
+pub(crate) struct RuleWatcher {
+    evaluators: Vec<RuleEvaluator>,
+    names: MetricNames,
+    mark_tracker: Option<MarkTracker>,
+    /// The last step of each metric. Tracked only for ranks, whose steps are known to increase.
+    last_steps: Option<BTreeMap<String, u64>>,
+    /// Other processes are checked only for resource usage and non-finite values.
+    is_rank_zero: bool,
+    /// The uninterrupted running time. `None` during setup or while waiting for the group.
     running_ms: Option<u64>,
-    ticked_ms: Option<u64>,
-    reported_ms: Option<u64>,
+    last_tick_ms: Option<u64>,
+    last_report_ms: Option<u64>,
 }
 
-impl Watcher {
-    pub(crate) fn new(Watch { rules, marks }: Watch, is_rank: bool, is_first: bool) -> Self {
-        let judge = |(name, rule)| Judge::new(name, rule, is_rank);
+impl RuleWatcher {
+    pub(crate) fn new(
+        MetricWatch { rules, marks }: MetricWatch,
+        is_rank: bool,
+        is_rank_zero: bool,
+    ) -> Self {
+        let new_evaluator = |(name, rule)| RuleEvaluator::new(name, rule, is_rank);
         Self {
-            judges: rules.into_iter().filter_map(judge).collect(),
-            names: Names::default(),
-            marker: marks.map(Marker::new),
-            steps: is_rank.then(BTreeMap::new),
-            is_first,
+            evaluators: rules.into_iter().filter_map(new_evaluator).collect(),
+            names: MetricNames::default(),
+            mark_tracker: marks.map(MarkTracker::new),
+            last_steps: is_rank.then(BTreeMap::new),
+            is_rank_zero,
             running_ms: None,
-            ticked_ms: None,
-            reported_ms: None,
+            last_tick_ms: None,
+            last_report_ms: None,
         }
     }
 
-    /// A value of a metric. `step`: the one that the program has named.
-    pub(crate) fn point(&mut self, name: &str, step: Option<u64>, value: f64) {
-        if let Some((steps, step)) = self.steps.as_mut().zip(step) {
+    /// Processes a metric value. `step` is set if the program specified one.
+    pub(crate) fn observe_point(&mut self, name: &str, step: Option<u64>, value: f64) {
+        if let Some((last_steps, step)) = self.last_steps.as_mut().zip(step) {
             // Only rank 0 reports steps, and any rank may become it.
-            self.is_first = true;
-            match steps.get_mut(name) {
-                // The group has gone back to a checkpoint. That is progress, but the values are known.
-                Some(last) if *last >= step => return self.progress(Some(name)),
-                Some(last) => *last = step,
-                None => drop(steps.insert(name.to_owned(), step)),
+            self.is_rank_zero = true;
+            match last_steps.get_mut(name) {
+                // The group rolled back to a checkpoint. Repeated steps count as progress but are
+                // not evaluated again.
+                Some(last_step) if *last_step >= step => return self.observe_progress(Some(name)),
+                Some(last_step) => *last_step = step,
+                None => drop(last_steps.insert(name.to_owned(), step)),
             }
         }
+
         if self.names.add(name) {
-            self.judges.iter_mut().for_each(|judge| judge.choose(&self.names));
+            self.evaluators.iter_mut().for_each(|evaluator| evaluator.select_metrics(&self.names));
         }
         if !names::is_system(name) {
-            self.progress(Some(name));
+            self.observe_progress(Some(name));
         }
-        for judge in self.judges.iter_mut().filter(|it| self.is_first || it.is_for_all()) {
-            judge.point(name, step, value, &self.names, self.running_ms);
+
+        for evaluator in
+            self.evaluators.iter_mut().filter(|it| self.is_rank_zero || it.applies_to_all_ranks())
+        {
+            evaluator.observe_point(name, step, value, &self.names, self.running_ms);
         }
-        if let Some(marker) = self.marker.as_mut().filter(|_| self.is_first) {
-            marker.point(name, value);
+        if let Some(mark_tracker) = self.mark_tracker.as_mut().filter(|_| self.is_rank_zero) {
+            mark_tracker.observe_point(name, value);
         }
     }
 
-    /// The program has written output, or a value of this metric.
-    pub(crate) fn progress(&mut self, metric: Option<&str>) {
-        self.judges.iter_mut().for_each(|judge| judge.progress(metric, self.running_ms));
+    /// Records that the program wrote output or a value of `metric`.
+    pub(crate) fn observe_progress(&mut self, metric: Option<&str>) {
+        self.evaluators
+            .iter_mut()
+            .for_each(|evaluator| evaluator.observe_progress(metric, self.running_ms));
     }
 
-    /// Called about once a second. `now_ms`: by any steady clock.
-    pub(crate) fn tick(&mut self, now_ms: u64, is_running: bool, is_first: bool) {
-        let passed = now_ms.saturating_sub(self.ticked_ms.replace(now_ms).unwrap_or(now_ms));
-        let longer = |before: u64| before + passed.min(TICK_MS_MAX);
-        self.running_ms = is_running.then(|| self.running_ms.map_or(0, longer));
-        self.is_first = is_first;
-        for judge in &mut self.judges {
-            judge.tick(self.running_ms.filter(|_| is_first || judge.is_for_all()));
+    /// Advances the clock, about once a second. `now_ms` may come from any monotonic clock.
+    pub(crate) fn tick(&mut self, now_ms: u64, is_running: bool, is_rank_zero: bool) {
+        let elapsed_ms = now_ms.saturating_sub(self.last_tick_ms.replace(now_ms).unwrap_or(now_ms));
+        let add_elapsed = |total_ms: u64| total_ms + elapsed_ms.min(MAX_TICK_MS);
+        self.running_ms = is_running.then(|| self.running_ms.map_or(0, add_elapsed));
+        self.is_rank_zero = is_rank_zero;
+
+        for evaluator in &mut self.evaluators {
+            evaluator
+                .tick(self.running_ms.filter(|_| is_rank_zero || evaluator.applies_to_all_ranks()));
         }
     }
 
-    /// What the leader should know now. With `is_last`, all verdicts with their last evidence.
-    pub(crate) fn report(&mut self, now_ms: u64, is_last: bool) -> Option<RankReport> {
-        let is_due = is_last || self.reported_ms.is_none_or(|then| now_ms >= then + PAUSE_MS);
-        let tells_all = is_due && self.is_first;
-        let news = |judge: &mut Judge| judge.news(&self.names, tells_all, is_last);
-        let verdicts: Vec<_> = self.judges.iter_mut().filter_map(news).collect();
-        let marker = self.marker.as_mut().filter(|_| is_due);
-        let marks = marker.map(|marker| std::mem::take(&mut marker.new)).unwrap_or_default();
+    /// Returns any new verdicts and marks for the leader. With `is_final`, includes all verdicts
+    /// with their latest evidence.
+    pub(crate) fn take_report(&mut self, now_ms: u64, is_final: bool) -> Option<RankReport> {
+        let is_due = is_final
+            || self
+                .last_report_ms
+                .is_none_or(|previous_ms| now_ms >= previous_ms + MIN_REPORT_INTERVAL_MS);
+        let report_all = is_due && self.is_rank_zero;
+        let take_verdict = |evaluator: &mut RuleEvaluator| {
+            evaluator.take_verdict(&self.names, report_all, is_final)
+        };
+        let verdicts: Vec<_> = self.evaluators.iter_mut().filter_map(take_verdict).collect();
+
+        let mark_tracker = self.mark_tracker.as_mut().filter(|_| is_due);
+        let marks = mark_tracker
+            .map(|mark_tracker| std::mem::take(&mut mark_tracker.unreported))
+            .unwrap_or_default();
+
         (!verdicts.is_empty() || !marks.is_empty()).then(|| {
-            self.reported_ms = Some(now_ms);
-            RankReport::Judged { verdicts, marks }
+            self.last_report_ms = Some(now_ms);
+            RankReport::RulesEvaluated { verdicts, milestones: marks }
         })
     }
 }
 
-/// Counts the values of one metric.
-struct Marker {
-    wanted: Marks,
-    last: Mark,
-    finite: f64,
-    /// Those that are not reported yet.
-    new: Vec<Mark>,
+/// Summarizes one metric and emits a mark at each requested count.
+struct MarkTracker {
+    spec: MilestoneSchedule,
+    current: Milestone,
+    finite_count: f64,
+    unreported: Vec<Milestone>,
 }
 
-impl Marker {
-    fn new(wanted: Marks) -> Self {
-        Self { wanted, last: Mark::default(), finite: 0.0, new: Vec::new() }
+impl MarkTracker {
+    fn new(spec: MilestoneSchedule) -> Self {
+        Self { spec, current: Milestone::default(), finite_count: 0.0, unreported: Vec::new() }
     }
 
-    fn point(&mut self, name: &str, value: f64) {
-        if name != self.wanted.metric {
+    fn observe_point(&mut self, name: &str, value: f64) {
+        if name != self.spec.metric {
             return;
         }
-        let mark = &mut self.last;
-        (mark.count, mark.value) = (mark.count + 1, value.is_finite().then_some(value));
+
+        let mark = &mut self.current;
+        mark.count += 1;
+        mark.value = value.is_finite().then_some(value);
         if value.is_finite() {
-            self.finite += 1.0;
-            // Divided first, because the difference of large values can overflow.
-            let mean = |mean: f64| mean + (value / self.finite - mean / self.finite);
+            self.finite_count += 1.0;
+            // Divide first, because the difference of large values can overflow.
+            let mean = |mean: f64| mean + (value / self.finite_count - mean / self.finite_count);
             mark.mean = Some(mark.mean.map_or(value, mean));
-            mark.least = Some(mark.least.map_or(value, |least| least.min(value)));
-            mark.most = Some(mark.most.map_or(value, |most| most.max(value)));
+            mark.min = Some(mark.min.map_or(value, |min| min.min(value)));
+            mark.max = Some(mark.max.map_or(value, |max| max.max(value)));
         }
-        if self.wanted.at.binary_search(&mark.count).is_ok() {
-            self.new.push(*mark);
+
+        if self.spec.positions.binary_search(&mark.count).is_ok() {
+            self.unreported.push(*mark);
         }
     }
 }

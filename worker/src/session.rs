@@ -1,5 +1,6 @@
-//! The connection to the leading coordinator. The worker sends heartbeats and the messages of its
-//! ledger, and receives orders.
+//! Maintains the connection to the leading coordinator. The worker sends heartbeats and the
+//! messages queued in its ledger (its record of tasks and unacknowledged reports), and receives
+//! commands.
 //!
 //! If the connection is lost, running tasks continue, and the worker looks for the leader again. A
 //! message stays in the ledger until the leader has acknowledged it.
@@ -12,12 +13,12 @@ use api::config::TlsSection;
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::connect::{
-    LEADER_KEY, Link, REVOKED_KEY, STORE_MARK_KEY, TOKEN_KEY, endpoint, token_metadata,
+    LEADER_KEY, LazyConnection, REVOKED_KEY, STORE_MARK_KEY, TOKEN_KEY, endpoint, token_metadata,
 };
 use api::protocol::members::AddressBook;
-use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
+use api::protocol::session::{CoordinatorMessage, MAX_MESSAGE_BYTES, WorkerHello, WorkerMessage};
 use api::{Address, NodeId};
-use store::{SigningKeys, WorkerKey, task_secrets};
+use store::{SigningKeys, WorkerKey, build_task_secrets};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -28,48 +29,48 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
-use crate::credentials::Credentials;
+use crate::credentials::WorkerCredentials;
 use crate::error::WorkerError;
-use crate::host::examine::Examiner;
+use crate::host::diagnostics::HostInspector;
 use crate::host::store_check::StoreCheck;
-use crate::offload::Host;
-use crate::tasks::ledger::{Ledger, frame};
-use crate::tasks::run_folder::{RunFolders, free_deleted, upload_queued};
-use crate::tasks::warm::Servers;
-use crate::tracking::Relay;
+use crate::offload::OffloadHost;
+use crate::tasks::ledger::{Ledger, encode_frame};
+use crate::tasks::run_folder::{RunFolders, clean_up_deleted, upload_queued};
+use crate::tasks::warm::ForkServers;
+use crate::tracking::MlflowProxy;
 
-/// Time limit for a coordinator's answer to the first message.
+/// The timeout for a coordinator's response to the hello message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// First pause after all coordinators have failed.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Longest pause. It must be much shorter than the time for which a new leader waits for its
-/// workers.
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// There is a warning when no coordinator has answered for this long.
-const AWAY_WARNING: Duration = Duration::from_secs(5);
+/// The first delay after all coordinators have failed.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Must be much shorter than the time that a new leader waits for its workers.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// A warning is logged once no coordinator has responded for this long.
+const DISCONNECT_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// A leader that acknowledges nothing for this long hangs or has lost its majority. The worker
 /// looks for another one.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the connection is checked, and the time limit for the answer. Both must be short, so
-/// that the worker finds the next leader while that waits for its workers.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
+/// The keepalive settings must be short, so that the worker finds a new leader while that leader is
+/// still waiting for its workers.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many times in a row to follow a hint about the leader before a pause. During an election,
 /// coordinators may name each other.
-const HINTS_MAX: u32 = 3;
+const MAX_LEADER_HINTS: u32 = 3;
 /// Messages that can wait for the connection.
-const FRAME_QUEUE: usize = 64;
+const FRAME_QUEUE_CAPACITY: usize = 64;
 /// Shortest heartbeat interval that is accepted from a coordinator.
-const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+const MIN_HEARTBEAT: Duration = Duration::from_millis(10);
 /// Largest difference between the size of a frame and that of its message.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
-/// How often to look whether a host has passed its checks.
-const READY_POLL: Duration = Duration::from_millis(100);
-/// Why a host must be checked that does not see the store.
-const WAITS_FOR_STORE: &str = "it waits for the cluster's store";
+/// How often to check whether the host has passed its health checks.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The unhealthy reason of a host that cannot see the store.
+const WAITING_FOR_STORE_REASON: &str = "it waits for the cluster's store";
 
 /// A connection that the leader has accepted.
-struct Welcomed {
+struct LeaderConnection {
     leader: NodeId,
     channel: Channel,
     inbound: Streaming<CoordinatorFrame>,
@@ -78,70 +79,70 @@ struct Welcomed {
 
 /// The settings of a session.
 pub(crate) struct SessionOptions {
-    /// The first message of each connection. The present tasks are added.
+    /// The first message of each connection. The current tasks are added when it is sent.
     pub(crate) hello: WorkerHello,
-    pub(crate) credentials: Credentials,
+    pub(crate) credentials: WorkerCredentials,
     /// The coordinators.
     pub(crate) coordinators: AddressBook,
     pub(crate) tls: TlsSection,
-    /// Runs the heavy tasks of the leader.
-    pub(crate) host: Host,
+    /// Runs the leader's offloaded tasks.
+    pub(crate) host: OffloadHost,
 }
 
 /// How a connection ended.
-enum Ended {
-    /// The worker stops.
+enum DisconnectReason {
+    /// The worker is shutting down.
     Stopped,
     /// Another coordinator is the leader.
-    Elsewhere(Address),
-    /// The coordinator refuses this worker.
+    Redirected(Address),
+    /// The coordinator rejected this worker.
     Denied(String),
-    /// The leader does not know its identity.
+    /// The leader does not recognize this worker's identity.
     Revoked(String),
-    /// It has another token, key or certificate to show.
-    Renewed,
-    /// Its store is no longer mounted, which only a new hello can tell the leader.
-    Unmounted,
+    /// The worker's token, key or certificate was replaced.
+    CredentialsRenewed,
+    /// The store is no longer mounted, which can only be reported in a new hello.
+    StoreUnmounted,
     /// Anything else. Another attempt may succeed.
     Lost(String),
 }
 
 pub(crate) struct Session {
     options: SessionOptions,
-    examiner: Examiner,
+    inspector: HostInspector,
     store_check: StoreCheck,
     ledger: Arc<Ledger>,
     folders: Arc<RunFolders>,
-    warm: Arc<Servers>,
-    relay: Relay,
-    orders: mpsc::Sender<CoordinatorMessage>,
+    warm_servers: Arc<ForkServers>,
+    relay: MlflowProxy,
+    commands: mpsc::Sender<CoordinatorMessage>,
     /// Whether a coordinator has ever accepted this worker.
-    was_welcome: bool,
-    /// Since when no coordinator has answered, and whether there was a warning.
-    away: Option<(Instant, bool)>,
+    ever_connected: bool,
+    /// When contact with the coordinators was lost, and whether a warning has been logged.
+    disconnected_since: Option<(Instant, bool)>,
 }
 
 impl Session {
     pub(crate) fn new(
         options: SessionOptions,
-        examiner: Examiner,
+        inspector: HostInspector,
         ledger: Arc<Ledger>,
         folders: Arc<RunFolders>,
-        warm: Arc<Servers>,
-        relay: Relay,
-        orders: mpsc::Sender<CoordinatorMessage>,
+        warm_servers: Arc<ForkServers>,
+        relay: MlflowProxy,
+        commands: mpsc::Sender<CoordinatorMessage>,
     ) -> Self {
         Self {
             options,
-            examiner,
+            inspector,
             store_check: StoreCheck::new(folders.stores.clone()),
             ledger,
             folders,
-            warm,
+            warm_servers,
             relay,
-            orders,
-            was_welcome: false,
-            away: None,
+            commands,
+            ever_connected: false,
+            disconnected_since: None,
         }
     }
 
@@ -149,194 +150,231 @@ impl Session {
         self.store_check.clone()
     }
 
-    /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
+    /// Keeps the worker connected until `stop`. Fails only if the cluster rejects the worker.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), WorkerError> {
-        let mut backoff = BACKOFF_MIN;
-        let (mut next, mut hint, mut hints, mut tried) = (0, None, 0, 0);
+        let mut backoff = MIN_BACKOFF;
+        let mut next_index = 0;
+        let mut leader_hint = None;
+        let mut hint_count = 0;
+        let mut attempts = 0;
         loop {
             let coordinators = self.options.coordinators.addresses();
-            let address = hint.take().unwrap_or_else(|| {
-                next += 1;
-                tried += 1;
-                coordinators[(next - 1) % coordinators.len()].clone()
+            let address = leader_hint.take().unwrap_or_else(|| {
+                next_index += 1;
+                attempts += 1;
+                coordinators[(next_index - 1) % coordinators.len()].clone()
             });
-            let mut welcomed = false;
-            let ended = tokio::select! {
+
+            let mut was_accepted = false;
+            let disconnect = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                ended = self.attach(&address, &mut welcomed, &stop) => ended,
+                disconnect = self.run_connection(&address, &mut was_accepted, &stop) => disconnect,
             };
-            if welcomed {
-                // There is still a short pause, because this coordinator may close every connection
-                // soon.
-                (backoff, hints, tried) = (BACKOFF_MIN, 0, coordinators.len());
+            if was_accepted {
+                // Still pause briefly, in case this coordinator closes every connection right away.
+                backoff = MIN_BACKOFF;
+                hint_count = 0;
+                attempts = coordinators.len();
             }
-            match ended {
-                Ended::Stopped => return Ok(()),
-                Ended::Revoked(reason) => return Err(WorkerError::Identity { reason }),
-                Ended::Renewed => {
+
+            match disconnect {
+                DisconnectReason::Stopped => return Ok(()),
+                DisconnectReason::Revoked(reason) => return Err(WorkerError::Identity { reason }),
+                DisconnectReason::CredentialsRenewed => {
                     info!("connecting again, because its token, key or certificate was replaced");
-                    hint = Some(address);
+                    leader_hint = Some(address);
                     continue;
                 }
-                Ended::Unmounted => {
-                    hint = Some(address);
+                DisconnectReason::StoreUnmounted => {
+                    leader_hint = Some(address);
                     continue;
                 }
-                Ended::Denied(reason) if !self.was_welcome => {
+                DisconnectReason::Denied(reason) if !self.ever_connected => {
                     return Err(match WorkerKey::parse(self.options.credentials.secret.reveal()) {
                         Some(_) => WorkerError::Identity { reason },
                         None => WorkerError::Denied { reason },
                     });
                 }
-                Ended::Denied(reason) => {
-                    // Perhaps only this coordinator has a wrong file. The tasks must not end
-                    // because of it.
+                DisconnectReason::Denied(reason) => {
+                    // Only this one coordinator may be misconfigured, which must not stop the
+                    // tasks.
                     error!(%address, reason, "refused by a coordinator; tasks continue");
                 }
-                Ended::Elsewhere(leader) if hints < HINTS_MAX => {
+                DisconnectReason::Redirected(leader) if hint_count < MAX_LEADER_HINTS => {
                     debug!(%address, %leader, "the coordinator names another one as leader");
-                    (hint, hints) = (Some(leader), hints + 1);
+                    leader_hint = Some(leader);
+                    hint_count += 1;
                     continue;
                 }
-                Ended::Elsewhere(_) => hints = 0,
-                Ended::Lost(reason) => {
+                DisconnectReason::Redirected(_) => hint_count = 0,
+                DisconnectReason::Lost(reason) => {
                     // A change of the leader takes only a moment and needs no warning.
-                    let (since, said) = self.away.get_or_insert((Instant::now(), false));
-                    if !*said && since.elapsed() >= AWAY_WARNING {
-                        let text = match self.was_welcome {
+                    let (since, has_warned) =
+                        self.disconnected_since.get_or_insert((Instant::now(), false));
+                    if !*has_warned && since.elapsed() >= DISCONNECT_WARNING_DELAY {
+                        let text = match self.ever_connected {
                             true => "no connection to the leader; tasks continue",
                             false => "waiting for a coordinator: no connection to the leader",
                         };
                         warn!(%address, reason, "{text}");
-                        *said = true;
+                        *has_warned = true;
                     } else {
                         debug!(%address, reason, "no connection to the leader");
                     }
                 }
             }
-            if tried >= coordinators.len() {
+
+            if attempts >= coordinators.len() {
                 tokio::select! {
                     () = stop.cancelled() => return Ok(()),
                     () = sleep(backoff) => {}
                 }
-                // A long pause must not outlast an election.
-                if self.away.is_none_or(|(since, _)| since.elapsed() >= AWAY_WARNING) {
-                    backoff = (backoff * 2).min(BACKOFF_MAX);
+                // Keep the backoff short at first, so that it does not outlast an election.
+                if self
+                    .disconnected_since
+                    .is_none_or(|(since, _)| since.elapsed() >= DISCONNECT_WARNING_DELAY)
+                {
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                 }
-                (tried, hints) = (0, 0);
+                attempts = 0;
+                hint_count = 0;
             }
         }
     }
 
-    async fn attach(
+    async fn run_connection(
         &mut self,
         address: &Address,
-        welcomed: &mut bool,
+        was_accepted: &mut bool,
         stop: &CancellationToken,
-    ) -> Ended {
-        self.options.credentials.follow();
+    ) -> DisconnectReason {
+        self.options.credentials.reload_if_changed();
         let secret = &self.options.credentials.secret;
-        (self.options.hello.token, self.options.host.token) = (secret.clone(), secret.clone());
-        let (frames, outbound) = mpsc::channel(FRAME_QUEUE);
-        let opened = timeout(WELCOME_TIMEOUT, self.open(address, &frames, outbound)).await;
-        let late = || Ended::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
-        self.ledger.attached(matches!(opened, Ok(Ok(_))));
-        if !matches!(opened, Ok(Ok(_))) {
+        self.options.hello.token = secret.clone();
+        self.options.host.token = secret.clone();
+
+        let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
+        let connect_result =
+            timeout(WELCOME_TIMEOUT, self.connect(address, &frames, outbound)).await;
+        let timeout_error =
+            || DisconnectReason::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
+        self.ledger.set_connected(matches!(connect_result, Ok(Ok(_))));
+        if !matches!(connect_result, Ok(Ok(_))) {
             self.relay.leader.send_replace(None);
         }
-        let Welcomed { leader, channel, inbound, heartbeat } = match opened {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(ended)) => return ended,
-            Err(_) => return late(),
+
+        let LeaderConnection { leader, channel, inbound, heartbeat } = match connect_result {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(disconnect)) => return disconnect,
+            Err(_) => return timeout_error(),
         };
-        (*welcomed, self.was_welcome, self.away) = (true, true, None);
-        let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
-        let uploading =
+
+        *was_accepted = true;
+        self.ever_connected = true;
+        self.disconnected_since = None;
+        let folders = Arc::clone(&self.folders);
+        let token = self.options.hello.token.clone();
+        let upload_loop =
             upload_queued(folders.clone(), self.ledger.clone(), channel.clone(), token.clone());
-        let _uploading = AbortOnDropHandle::new(tokio::spawn(uploading));
-        let warm = Arc::clone(&self.warm);
-        let freeing = free_deleted(folders, channel, token, move |command| warm.end(command));
-        let _freeing = AbortOnDropHandle::new(tokio::spawn(freeing));
-        let _announcing = self.announce_ready(leader, address.clone());
+        let _upload_task = AbortOnDropHandle::new(tokio::spawn(upload_loop));
+
+        let warm_servers = Arc::clone(&self.warm_servers);
+        let cleanup_loop = clean_up_deleted(folders, channel, token, move |command| {
+            warm_servers.stop_server(command)
+        });
+        let _cleanup_task = AbortOnDropHandle::new(tokio::spawn(cleanup_loop));
+        let _announce_task = self.announce_ready(leader, address.clone());
 
         let store_check = self.store_check();
-        let ended = tokio::select! {
-            ended = self.converse(inbound, frames, heartbeat, stop) => ended,
-            problem = store_check.unmounted() => {
+        let disconnect = tokio::select! {
+            disconnect = self.exchange_messages(inbound, frames, heartbeat, stop) => disconnect,
+            problem = store_check.wait_until_unmounted() => {
                 warn!("waiting for the store: {problem}");
-                Ended::Unmounted
+                DisconnectReason::StoreUnmounted
             }
         };
+
         self.relay.leader.send_replace(None);
-        self.ledger.attached(false);
-        ended
+        self.ledger.set_connected(false);
+        disconnect
     }
 
-    /// Says that the worker is ready, as soon as no check keeps work from it.
+    /// Logs that the worker is ready as soon as it is healthy.
     fn announce_ready(&self, leader: NodeId, address: Address) -> AbortOnDropHandle<()> {
         let name = self.options.hello.name.clone();
         let ledger = Arc::clone(&self.ledger);
         AbortOnDropHandle::new(tokio::spawn(async move {
-            while ledger.unhealthy().is_some() {
-                sleep(READY_POLL).await;
+            while ledger.unhealthy_reason().is_some() {
+                sleep(READY_POLL_INTERVAL).await;
             }
             info!(target: "status", "worker `{name}` is ready: connected to coordinator {} at {address}", leader.0);
         }))
     }
 
-    /// Unless this host sees the store with the leader's mark, the leader will ask for checks until it does.
-    async fn verify_store(&self, mark: Option<String>) {
-        if let Err(problem) = self.store_check.expect_mark(mark).await {
+    /// Marks the host unhealthy if it cannot see the leader's store marker. The leader then
+    /// requests checks until it can.
+    async fn verify_store(&self, marker: Option<String>) {
+        if let Err(problem) = self.store_check.expect_marker(marker).await {
             warn!("waiting for the store: {problem}");
         }
         if !self.store_check.has_passed() {
-            self.ledger.set_unhealthy(Some(WAITS_FOR_STORE.into()));
+            self.ledger.set_unhealthy(Some(WAITING_FOR_STORE_REASON.into()));
         }
     }
 
-    /// Connects, verifies the store, sends the first message and waits for the answer.
-    async fn open(
+    /// Connects, verifies the store, sends the hello and waits for the welcome.
+    async fn connect(
         &self,
         address: &Address,
         frames: &mpsc::Sender<WorkerFrame>,
         outbound: mpsc::Receiver<WorkerFrame>,
-    ) -> Result<Welcomed, Ended> {
-        let lost = |error: &dyn std::error::Error| Ended::Lost(chain(error));
+    ) -> Result<LeaderConnection, DisconnectReason> {
+        let connection_lost =
+            |error: &dyn std::error::Error| DisconnectReason::Lost(format_error_chain(error));
         let channel = endpoint(address, &self.options.tls)
-            .map_err(|error| lost(&error))?
-            .http2_keep_alive_interval(KEEPALIVE.0)
-            .keep_alive_timeout(KEEPALIVE.1)
+            .map_err(|error| connection_lost(&error))?
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .connect()
             .await
-            .map_err(|error| lost(&error))?;
+            .map_err(|error| connection_lost(&error))?;
+
         let mut request = Request::new(ReceiverStream::new(outbound));
         if let Some(token) = token_metadata(&self.options.hello.token) {
             request.metadata_mut().insert(TOKEN_KEY, token);
         }
         let response = WorkerSessionClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX + ENVELOPE_BYTES)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES + ENVELOPE_BYTES)
             .attach(request)
             .await
-            .map_err(refused)?;
+            .map_err(classify_status)?;
 
         // Short-lived keys for the store come through the relay.
-        self.relay.leader.send_replace(Link::new(address, &self.options.tls).ok());
-        let mark = response.metadata().get(STORE_MARK_KEY).and_then(|mark| mark.to_str().ok());
-        let mark = mark.map(str::to_owned);
+        self.relay.leader.send_replace(LazyConnection::new(address, &self.options.tls).ok());
+        let marker =
+            response.metadata().get(STORE_MARK_KEY).and_then(|marker| marker.to_str().ok());
+        let marker = marker.map(str::to_owned);
         let mut inbound = response.into_inner();
-        self.verify_store(mark).await;
+        self.verify_store(marker).await;
 
         let (sequence, tasks) = self.ledger.begin_session();
-        let (unhealthy, saving) = (self.ledger.unhealthy(), self.ledger.saving());
-        let hello = WorkerHello { tasks, unhealthy, saving, ..self.options.hello.clone() };
-        let first = frame(sequence, &WorkerMessage::Hello(Box::new(hello)));
-        frames.send(first).await.map_err(|error| lost(&error))?;
+        let unhealthy = self.ledger.unhealthy_reason();
+        let saving = self.ledger.saving_tasks();
+        let hello = WorkerHello {
+            tasks,
+            unhealthy_reason: unhealthy,
+            uploading_tasks: saving,
+            ..self.options.hello.clone()
+        };
+        let hello_frame = encode_frame(sequence, &WorkerMessage::Hello(Box::new(hello)));
+        frames.send(hello_frame).await.map_err(|error| connection_lost(&error))?;
+
         loop {
-            let frame = inbound.message().await.map_err(refused)?;
+            let frame = inbound.message().await.map_err(classify_status)?;
             let Some(frame) = frame else {
-                return Err(Ended::Lost("the coordinator closed the stream".into()));
+                return Err(DisconnectReason::Lost("the coordinator closed the stream".into()));
             };
-            self.note_members(&frame);
+            self.update_coordinators(&frame);
             if frame.json.is_empty() {
                 continue;
             }
@@ -344,62 +382,66 @@ impl Session {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
                     self.ledger.set_leader_is_current(frame.reads_merged_logs);
-                    let heartbeat = heartbeat.0.max(HEARTBEAT_MIN);
-                    Ok(Welcomed { leader: node, channel, inbound, heartbeat })
+                    let heartbeat = heartbeat.0.max(MIN_HEARTBEAT);
+                    Ok(LeaderConnection { leader: node, channel, inbound, heartbeat })
                 }
-                _ => Err(Ended::Lost("its first message has the wrong type".into())),
+                _ => Err(DisconnectReason::Lost("its first message has the wrong type".into())),
             };
         }
     }
 
-    fn note_members(&self, frame: &CoordinatorFrame) {
-        let present: Vec<Address> = frame.coordinators.iter().flat_map(|it| it.parse()).collect();
-        if !present.is_empty() {
-            self.options.coordinators.note(frame.changes, &present);
+    fn update_coordinators(&self, frame: &CoordinatorFrame) {
+        let addresses: Vec<Address> = frame.coordinators.iter().flat_map(|it| it.parse()).collect();
+        if !addresses.is_empty() {
+            self.options.coordinators.save_members(frame.changes, &addresses);
         }
     }
 
-    /// A leader of an earlier release sends no secrets. It accepts only workers that have the token.
+    /// Derives the task's secrets locally if an older leader sent none. Such a leader accepts only
+    /// workers that have the cluster token.
     fn with_secrets(&self, mut message: CoordinatorMessage) -> CoordinatorMessage {
         if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message
             && secrets.is_none()
         {
-            let keys = SigningKeys::of_token(self.options.credentials.secret.clone());
+            let keys = SigningKeys::from_token(self.options.credentials.secret.clone());
             let project = tenant.as_ref().map(|it| it.project.as_str());
-            *secrets = Some(Box::new(task_secrets(&keys, task, assignment, 0, project, "")));
+            *secrets = Some(Box::new(build_task_secrets(&keys, task, assignment, 0, project, "")));
         }
         message
     }
 
-    async fn converse(
+    async fn exchange_messages(
         &mut self,
         mut inbound: Streaming<CoordinatorFrame>,
         frames: mpsc::Sender<WorkerFrame>,
         heartbeat: Duration,
         stop: &CancellationToken,
-    ) -> Ended {
+    ) -> DisconnectReason {
         let mut changes = self.ledger.subscribe();
-        let mut beats = interval(heartbeat);
-        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut acknowledged = Instant::now();
-        // They end with the session: the leader then places them anew.
-        let (mut offloads, mut by_request) = (JoinSet::new(), BTreeMap::new());
+        let mut heartbeat_timer = interval(heartbeat);
+        heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_ack_at = Instant::now();
+        // Offloaded tasks are aborted with the connection, and the leader then reschedules them.
+        let mut offloads = JoinSet::new();
+        let mut offload_handles = BTreeMap::new();
+
         loop {
             let has_unsent = self.ledger.has_unsent();
             tokio::select! {
-                () = stop.cancelled() => return Ended::Stopped,
+                () = stop.cancelled() => return DisconnectReason::Stopped,
                 received = inbound.message() => {
                     let frame = match received {
                         Ok(Some(frame)) => frame,
-                        Ok(None) => return Ended::Lost("the coordinator closed the stream".into()),
-                        Err(status) => return refused(status),
+                        Ok(None) => return DisconnectReason::Lost("the coordinator closed the stream".into()),
+                        Err(status) => return classify_status(status),
                     };
-                    acknowledged = Instant::now();
+
+                    last_ack_at = Instant::now();
                     self.ledger.acknowledge(frame.acknowledged);
-                    self.note_members(&frame);
+                    self.update_coordinators(&frame);
                     if !frame.examine.is_empty() {
                         let (key, ledger) = (frame.examine.clone(), Arc::clone(&self.ledger));
-                        tokio::spawn(self.examiner.clone().answer(key, ledger));
+                        tokio::spawn(self.inspector.clone().report_facts(key, ledger));
                     }
                     if frame.json.is_empty() {
                         continue;
@@ -407,50 +449,50 @@ impl Session {
                     match decode(&frame) {
                         Ok(CoordinatorMessage::Offload { request, task: Some(task) }) => {
                             let coordinators = self.options.coordinators.addresses();
-                            let mut host = Host { coordinators, ..self.options.host.clone() };
-                            host.store.mark = self.folders.stores.mark();
+                            let mut host = OffloadHost { coordinators, ..self.options.host.clone() };
+                            host.store.mark = self.folders.stores.marker();
                             let run = async move { (request, host.run(*task).await) };
-                            by_request.insert(request, offloads.spawn(run));
+                            offload_handles.insert(request, offloads.spawn(run));
                         }
                         Ok(CoordinatorMessage::Offload { request, task: None }) => {
-                            if let Some(run) = by_request.remove(&request) {
+                            if let Some(run) = offload_handles.remove(&request) {
                                 run.abort();
                             }
                         }
-                        Ok(message) => if self.orders.send(self.with_secrets(message)).await.is_err() {
-                            return Ended::Stopped;
+                        Ok(message) => if self.commands.send(self.with_secrets(message)).await.is_err() {
+                            return DisconnectReason::Stopped;
                         },
-                        Err(ended) => return ended,
+                        Err(disconnect) => return disconnect,
                     }
                 }
-                Some(ended) = offloads.join_next() => if let Ok((request, outcome)) = ended {
-                    by_request.remove(&request);
-                    self.ledger.answer(&WorkerMessage::Offloaded { request, outcome });
+                Some(joined) = offloads.join_next() => if let Ok((request, outcome)) = joined {
+                    offload_handles.remove(&request);
+                    self.ledger.queue_response(&WorkerMessage::Offloaded { request, outcome });
                 },
                 permit = frames.reserve(), if has_unsent => match permit {
                     Ok(permit) => {
                         if !self.ledger.awaits_acknowledgement() {
-                            acknowledged = Instant::now();
+                            last_ack_at = Instant::now();
                         }
                         if let Some(frame) = self.ledger.next_frame() {
                             permit.send(frame);
                         }
                     }
-                    Err(_) => return Ended::Lost("the connection is gone".into()),
+                    Err(_) => return DisconnectReason::Lost("the connection is gone".into()),
                 },
                 changed = changes.changed(), if !has_unsent => {
                     if changed.is_err() {
-                        return Ended::Stopped;
+                        return DisconnectReason::Stopped;
                     }
                 }
-                _ = beats.tick() => {
-                    if self.options.credentials.follow() {
-                        return Ended::Renewed;
+                _ = heartbeat_timer.tick() => {
+                    if self.options.credentials.reload_if_changed() {
+                        return DisconnectReason::CredentialsRenewed;
                     }
-                    let waits = self.ledger.awaits_acknowledgement();
-                    if waits && acknowledged.elapsed() > ACKNOWLEDGE_TIMEOUT {
+                    let awaits_ack = self.ledger.awaits_acknowledgement();
+                    if awaits_ack && last_ack_at.elapsed() > ACKNOWLEDGE_TIMEOUT {
                         let seconds = ACKNOWLEDGE_TIMEOUT.as_secs();
-                        return Ended::Lost(format!("it has acknowledged nothing for {seconds} s"));
+                        return DisconnectReason::Lost(format!("it has acknowledged nothing for {seconds} s"));
                     }
                     // If the queue is full, its messages replace the heartbeat.
                     if let Ok(permit) = frames.try_reserve() {
@@ -462,40 +504,39 @@ impl Session {
     }
 }
 
-fn decode(frame: &CoordinatorFrame) -> Result<CoordinatorMessage, Ended> {
+fn decode(frame: &CoordinatorFrame) -> Result<CoordinatorMessage, DisconnectReason> {
     serde_json::from_slice(&frame.json).map_err(|error| {
-        // The coordinator may have another version. Another one may have the same version as this
-        // worker.
-        Ended::Lost(format!("cannot read a message of the coordinator: {error}"))
+        // Retry: this coordinator may run a different version, while another matches this worker's.
+        DisconnectReason::Lost(format!("cannot read a message of the coordinator: {error}"))
     })
 }
 
-fn refused(status: Status) -> Ended {
+fn classify_status(status: Status) -> DisconnectReason {
     let leader = || status.metadata().get(LEADER_KEY)?.to_str().ok()?.parse().ok();
     match status.code() {
         _ if status.metadata().contains_key(REVOKED_KEY) => {
-            Ended::Revoked(status.message().to_owned())
+            DisconnectReason::Revoked(status.message().to_owned())
         }
         Code::Unauthenticated | Code::PermissionDenied => {
-            Ended::Denied(status.message().to_owned())
+            DisconnectReason::Denied(status.message().to_owned())
         }
         Code::FailedPrecondition => match leader() {
-            Some(address) => Ended::Elsewhere(address),
-            None => Ended::Lost(format!("it knows no leader: {}", status.message())),
+            Some(address) => DisconnectReason::Redirected(address),
+            None => DisconnectReason::Lost(format!("it knows no leader: {}", status.message())),
         },
-        code => Ended::Lost(format!("{code}: {}", status.message())),
+        code => DisconnectReason::Lost(format!("{code}: {}", status.message())),
     }
 }
 
-/// An error with its causes. The message of a connection error is otherwise only `transport error`.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error with its causes. Without them, a connection error only says `transport error`.
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let next = cause.to_string();
-        if !text.contains(&next) {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
             text.push_str(": ");
-            text.push_str(&next);
+            text.push_str(&cause_text);
         }
         source = cause.source();
     }

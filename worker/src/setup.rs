@@ -1,8 +1,10 @@
-//! Tells a failed setup from a failure of the user's program, so that the leader can try another host.
+//! Distinguishes a failed setup from a failure of the user's program, so that the leader can try
+//! another host.
 //!
-//! `cluster exec` becomes the user's program, so its exit code proves nothing. Instead it writes a marker to standard error,
-//! which the worker removes from the log. That pipe works on a full disk, in an image and through a replica's broker. The
-//! marker contains a random token from the exec plan, which the user's program does not get.
+//! `cluster exec` replaces itself with the user's program, so its exit code is ambiguous. Instead
+//! it writes a marker to stderr, which the worker removes from the log. That pipe works on a full
+//! disk, in a container and through a replica's broker. The marker contains a random token from the
+//! exec plan, which the user's program never sees.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -15,24 +17,24 @@ use api::random::random_hex;
 use nix::sys::statvfs::statvfs;
 
 /// With less free space, a disk counts as full.
-const FREE_BYTES_MIN: u64 = 1 << 20;
+const MIN_FREE_BYTES: u64 = 1 << 20;
 
 static TOKEN: LazyLock<Option<String>> = LazyLock::new(|| random_hex::<16>().ok());
 
-/// The token that this worker's markers end with.
+/// Returns the token that ends this worker's markers.
 pub(crate) fn token() -> Option<&'static str> {
     TOKEN.as_deref()
 }
 
-/// What `cluster exec` tells its worker.
+/// The setup result that `cluster exec` reports to its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Marker {
-    /// It is about to execute the program. That can still fail.
+pub(crate) enum SetupMarker {
+    /// The program is about to be executed, which can still fail.
     Prepared,
     Failed,
 }
 
-impl Marker {
+impl SetupMarker {
     fn label(self) -> &'static str {
         match self {
             Self::Prepared => "setup-prepared:",
@@ -45,7 +47,7 @@ impl Marker {
         let _ = io::stderr().write_all(format!("{}{token}\n", self.label()).as_bytes());
     }
 
-    /// The marker at the end of a line, and the text before it.
+    /// Returns the marker at the end of a line, and the text before it.
     pub(crate) fn split(line: &str) -> Option<(Self, &str)> {
         let rest = line.strip_suffix(token()?)?;
         [Self::Prepared, Self::Failed]
@@ -56,7 +58,7 @@ impl Marker {
 
 /// The kind of a task's first process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Process {
+enum ProcessKind {
     Rank,
     Replica,
     Command,
@@ -64,70 +66,80 @@ enum Process {
 
 /// The setup of a task, until it has succeeded.
 #[derive(Debug)]
-pub(crate) struct Setup {
-    process: Process,
+pub(crate) struct TaskSetup {
+    process: ProcessKind,
     pub(crate) pid: Option<u32>,
     pub(crate) failure: Option<SetupFailure>,
     /// The task starts despite a [`reason_to_decline`], so its success is no evidence against other hosts.
     pub(crate) is_degraded: bool,
 }
 
-impl Setup {
+impl TaskSetup {
     pub(crate) fn new(assignment: &Assignment) -> Self {
         let process = match assignment {
-            Assignment::Train(_) => Process::Rank,
-            Assignment::Command(command) if command.spec.transform.is_none() => Process::Command,
-            Assignment::Command(_) | Assignment::Serve(_) => Process::Replica,
+            Assignment::Train(_) => ProcessKind::Rank,
+            Assignment::Command(command) if command.spec.transform.is_none() => {
+                ProcessKind::Command
+            }
+            Assignment::Command(_) | Assignment::Serve(_) => ProcessKind::Replica,
         };
         Self { process, pid: None, failure: None, is_degraded: false }
     }
 
-    /// Whether a report shows that the setup has succeeded. A command shows that with its marker.
+    /// Returns whether a report proves that setup succeeded. Commands use a marker instead.
     pub(crate) fn is_completed_by(&self, report: &RankReport) -> bool {
-        self.process != Process::Command
+        self.process != ProcessKind::Command
             && matches!(
                 report,
-                RankReport::Listening { .. } | RankReport::Ready { .. } | RankReport::Answered(_)
+                RankReport::Listening { .. }
+                    | RankReport::Ready { .. }
+                    | RankReport::TransformProgress(_)
             )
     }
 
-    /// Whether this end of the task is a failure of its setup.
+    /// Returns the setup failure that this exit represents, if any.
     pub(crate) fn classify(&self, cause: &ExitCause) -> Option<SetupFailure> {
-        let is_own_error = match (cause, self.process) {
-            (ExitCause::Code { damaged: Some(_), .. }, _) => return None,
-            // No code of the user runs in a built-in rank.
-            (ExitCause::Code { .. }, Process::Rank) => true,
+        let is_cohort_error = match (cause, self.process) {
+            (ExitCause::Code { damaged_checkpoint: Some(_), .. }, _) => return None,
+            // No user code runs in a built-in rank.
+            (ExitCause::Code { .. }, ProcessKind::Rank) => true,
             // A replica exits with these if it lacks its files, port or GPU. It never passes on its program's exit code.
-            (ExitCause::Code { code, .. }, Process::Replica) => {
+            (ExitCause::Code { code, .. }, ProcessKind::Replica) => {
                 [ExitClass::NotFound, ExitClass::Unavailable]
                     .iter()
                     .any(|class| i32::from(class.code()) == *code)
             }
             // Without a process, this is a failed upload of the results of a program that had already finished.
-            (ExitCause::Code { retryable: true, .. }, Process::Command) => return self.failure,
+            (ExitCause::Code { retryable: true, .. }, ProcessKind::Command) => return self.failure,
             (ExitCause::Code { .. } | ExitCause::NotStarted { .. }, _) => false,
             _ => return None,
         };
-        self.failure.or((is_own_error || self.pid.is_none()).then_some(SetupFailure::Failed))
+
+        self.failure.or((is_cohort_error || self.pid.is_none()).then_some(SetupFailure::Failed))
     }
 }
 
-/// Whether a command line names a file in its working folder. Other commands can run on hosts without that folder.
+/// Returns whether a command line refers to a file in its working folder. Other commands can run on
+/// hosts without that folder.
 fn names_file_in(argv: &[String], folder: &Path) -> bool {
-    let is_file_there = |word: &String| {
-        let path = Path::new(word);
-        let is_plain = word.chars().all(|it| it.is_alphanumeric() || "._-/".contains(it));
+    let is_file_in_folder = |argument: &String| {
+        let path = Path::new(argument);
+        let has_only_path_chars =
+            argument.chars().all(|it| it.is_alphanumeric() || "._-/".contains(it));
         let extension = path.extension().and_then(|it| it.to_str()).unwrap_or_default();
-        let looks_like_file = word.starts_with("./") || extension.starts_with(char::is_alphabetic);
-        path.starts_with(folder) || (path.is_relative() && is_plain && looks_like_file)
+        let looks_like_file =
+            argument.starts_with("./") || extension.starts_with(char::is_alphabetic);
+        path.starts_with(folder) || (path.is_relative() && has_only_path_chars && looks_like_file)
     };
+
     // The value of an option may be a module, a host name or an output.
     let positional =
         argv.windows(2).filter(|pair| !pair[0].starts_with('-') || pair[1].ends_with(".py"));
-    argv.first().into_iter().chain(positional.map(|pair| &pair[1])).any(is_file_there)
+    argv.first().into_iter().chain(positional.map(|pair| &pair[1])).any(is_file_in_folder)
 }
 
-/// Why another worker should run a task. Here it would wait for disk space, or run in another folder than the user's.
+/// Returns why another worker should run the task: this host's disk is full, or it lacks the user's
+/// folder.
 pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> Option<String> {
     if let Assignment::Command(command) = assignment
         && command.spec.source.is_none()
@@ -142,7 +154,7 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
     // The folder is created with the first command. Some file systems report no size at all.
     let disk = run_folders.ancestors().find_map(|folder| statvfs(folder).ok())?;
     let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
-    (disk.blocks() > 0 && free_bytes < FREE_BYTES_MIN)
+    (disk.blocks() > 0 && free_bytes < MIN_FREE_BYTES)
         .then(|| format!("the disk of `{}` is full: free some space", run_folders.display()))
 }
 

@@ -1,4 +1,6 @@
-//! The store as the worker uses it for a task. With short-lived keys, each workload has its own, which open nothing of others.
+//! Provides the store client for each task. With short-lived keys, every workload gets its own
+//! client, which cannot access other workloads' objects. A *grant* is the leader's token for
+//! obtaining those keys.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,114 +14,123 @@ use tracing::warn;
 
 use crate::host::folder::log_folder;
 
-/// It is beside the output of its task, which the next worker in this folder may have to upload.
+/// Stored next to the task's output, which the next worker in this folder may have to upload.
 const GRANT_FILE: &str = "grant";
-/// Keeps the mark for the next worker in this folder, which uploads output before it hears from a leader.
-const MARK_FILE: &str = "store-mark";
-/// With more workloads, all stores are opened again.
-const OPEN_MAX: usize = 256;
+/// Persists the store marker for the next worker in this folder, which uploads output before it
+/// contacts a leader.
+const MARKER_FILE: &str = "store-mark";
+/// When the cache of clients reaches this size, it is cleared.
+const MAX_OPEN_STORES: usize = 256;
 
-/// Clones share their keys.
+/// The worker's store clients. Clones share their keys.
 #[derive(Clone)]
-pub(crate) struct Stores {
-    own: Store,
-    issued: Option<Arc<Issued>>,
+pub(crate) struct TaskStores {
+    worker_store: Store,
+    scoped: Option<Arc<ScopedStores>>,
     /// The key of the object that marks the cluster's store.
-    mark: Arc<Mutex<Option<String>>>,
-    mark_file: Option<PathBuf>,
+    marker: Arc<Mutex<Option<String>>>,
+    marker_file: Option<PathBuf>,
 }
 
-struct Issued {
+struct ScopedStores {
     section: StoreSection,
-    logs: PathBuf,
-    open: Mutex<BTreeMap<Name, Store>>,
+    logs_dir: PathBuf,
+    open_stores: Mutex<BTreeMap<Name, Store>>,
 }
 
-impl From<Store> for Stores {
-    fn from(own: Store) -> Self {
-        Self { own, issued: None, mark: Arc::default(), mark_file: None }
+impl From<Store> for TaskStores {
+    fn from(worker_store: Store) -> Self {
+        Self { worker_store, scoped: None, marker: Arc::default(), marker_file: None }
     }
 }
 
-impl Stores {
-    /// `section`: that of `own`, with its address. `logs`: the folder with the output of tasks.
-    pub(crate) fn new(own: Store, section: StoreSection, logs: PathBuf) -> Self {
-        let mark_file = logs.with_file_name(MARK_FILE);
-        own.require_mark(fs::read_to_string(&mark_file).ok().filter(|mark| !mark.is_empty()));
+impl TaskStores {
+    /// Creates the clients. `section` holds the settings and URI of `worker_store`, and `logs_dir`
+    /// the task output.
+    pub(crate) fn new(worker_store: Store, section: StoreSection, logs_dir: PathBuf) -> Self {
+        let marker_file = logs_dir.with_file_name(MARKER_FILE);
+        worker_store.require_marker(
+            fs::read_to_string(&marker_file).ok().filter(|marker| !marker.is_empty()),
+        );
 
-        let issued = section.s3.issuer.is_some();
+        let has_issuer = section.s3.issuer.is_some();
         Self {
-            own,
-            mark_file: Some(mark_file),
-            mark: Arc::default(),
-            issued: issued.then(|| Arc::new(Issued { section, logs, open: Mutex::default() })),
+            worker_store,
+            marker_file: Some(marker_file),
+            marker: Arc::default(),
+            scoped: has_issuer.then(|| {
+                Arc::new(ScopedStores { section, logs_dir, open_stores: Mutex::default() })
+            }),
         }
     }
 
-    /// The one for no task.
-    pub(crate) fn own(&self) -> &Store {
-        &self.own
+    /// Returns the client that is not tied to a task.
+    pub(crate) fn worker_store(&self) -> &Store {
+        &self.worker_store
     }
 
-    /// The key of the object that marks the cluster's store, if a leader has named one.
-    pub(crate) fn mark(&self) -> Option<String> {
-        lock(&self.mark).clone()
+    /// Returns the key of the object that identifies the cluster's store, if a leader has named
+    /// one.
+    pub(crate) fn marker(&self) -> Option<String> {
+        lock(&self.marker).clone()
     }
 
-    /// From now on, a folder without this mark is not used. Returns whether the mark has changed.
-    pub(crate) fn set_mark(&self, mark: Option<String>) -> bool {
-        self.own.require_mark(mark.clone());
-        let has_changed = std::mem::replace(&mut *lock(&self.mark), mark.clone()) != mark;
-        if let Some(file) = self.mark_file.as_ref().filter(|_| has_changed)
-            && let Err(error) = fs::write(file, mark.unwrap_or_default())
+    /// Requires this marker in a folder store from now on. Returns whether the marker changed.
+    pub(crate) fn set_marker(&self, marker: Option<String>) -> bool {
+        self.worker_store.require_marker(marker.clone());
+        let has_changed = std::mem::replace(&mut *lock(&self.marker), marker.clone()) != marker;
+        if let Some(file) = self.marker_file.as_ref().filter(|_| has_changed)
+            && let Err(error) = fs::write(file, marker.unwrap_or_default())
         {
             warn!(%error, "cannot save the mark of the store");
         }
         has_changed
     }
 
-    /// Whether the store can refuse one workload and accept another.
-    pub(crate) fn are_separate(&self) -> bool {
-        self.issued.is_some()
+    /// Returns whether the store can deny one workload while accepting another.
+    pub(crate) fn has_scoped_keys(&self) -> bool {
+        self.scoped.is_some()
     }
 
-    /// Keeps what the leader has granted with the start of a task.
-    pub(crate) fn grant(&self, task: &TaskId, grant: &str) {
-        let Some(issued) = &self.issued else { return };
-        let folder = log_folder(&issued.logs, task);
-        let written =
-            fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(GRANT_FILE), grant));
-        if let Err(error) = written {
+    /// Saves the grant that the leader sent when it started a task.
+    pub(crate) fn save_grant(&self, task: &TaskId, token: &str) {
+        let Some(scoped) = &self.scoped else { return };
+        let folder = log_folder(&scoped.logs_dir, task);
+        let write_result =
+            fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(GRANT_FILE), token));
+        if let Err(error) = write_result {
             warn!(%task, %error, "cannot save the grant for the store");
         }
-        issued.open(&task.workload, grant);
+
+        scoped.open(&task.workload, token);
     }
 
-    /// The one for a task, also after its end.
-    pub(crate) fn of(&self, task: &TaskId) -> Store {
-        let found = self.issued.as_ref().and_then(|issued| {
-            let known = lock(&issued.open).get(&task.workload).cloned();
-            known.or_else(|| {
-                let grant = fs::read_to_string(log_folder(&issued.logs, task).join(GRANT_FILE));
-                issued.open(&task.workload, &grant.unwrap_or_default())
+    /// Returns the client for a task, even after the task has exited.
+    pub(crate) fn for_task(&self, task: &TaskId) -> Store {
+        let scoped_store = self.scoped.as_ref().and_then(|scoped| {
+            let cached = lock(&scoped.open_stores).get(&task.workload).cloned();
+            cached.or_else(|| {
+                let grant = fs::read_to_string(log_folder(&scoped.logs_dir, task).join(GRANT_FILE));
+                scoped.open(&task.workload, &grant.unwrap_or_default())
             })
         });
-        found.unwrap_or_else(|| self.own.clone())
+        scoped_store.unwrap_or_else(|| self.worker_store.clone())
     }
 }
 
-impl Issued {
+impl ScopedStores {
     fn open(&self, workload: &Name, grant: &str) -> Option<Store> {
         let mut section = self.section.clone();
         section.s3.issuer.as_mut()?.grant = format!("{workload} {grant}");
         let store = Store::open(&section, &section.uri);
         let store =
             store.inspect_err(|error| warn!(%workload, %error, "cannot open the store")).ok()?;
-        let mut open = lock(&self.open);
-        if open.len() >= OPEN_MAX {
-            open.clear();
+
+        let mut open_stores = lock(&self.open_stores);
+        if open_stores.len() >= MAX_OPEN_STORES {
+            open_stores.clear();
         }
-        open.insert(workload.clone(), store.clone());
+        open_stores.insert(workload.clone(), store.clone());
         Some(store)
     }
 }

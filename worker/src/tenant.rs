@@ -1,10 +1,10 @@
-//! What it means for a task that roles are on: it works for one project.
+//! Isolates a task within its project (the *tenant*) when roles, Cohort's access control, are enabled.
 //!
-//! - Ranks and replicas are our own code, and their addresses are checked. With strict roles they run as the user of their
-//!   project (`built_in.rs`). Otherwise they keep the rights of the worker.
-//! - A program gets credentials of its own, and none of the worker's (`exec/confinement.rs`).
-//! - If the worker is root, a program runs as the user of its project (`jail.rs`), and so do the threads with which the
-//!   worker reads and writes its files (`acting.rs`).
+//! - Built-in ranks and replicas run Cohort's own code, and their URIs are checked. With strict roles they run as the
+//!   project's user (`built_in.rs`). Otherwise they have the worker's permissions.
+//! - A user program gets its own credentials and none of the worker's (`exec/confinement.rs`).
+//! - If the worker is root, a user program runs as the project's user (`jail.rs`). So do the worker threads that read and
+//!   write its files (`acting.rs`).
 
 pub(crate) mod acting;
 mod broker;
@@ -22,26 +22,28 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::config::{Issuer, StoreSection};
+use api::config::{CredentialIssuer, StoreSection};
 use api::protocol::session::{Assignment, TaskSecrets};
-use api::protocol::tenant::{Reach, Tenant};
-use api::records::place;
-use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, FUNCTION_MODULE, SEARCH_PATHS};
+use api::protocol::tenant::{AccessScope, Tenant};
+use api::records::project_folder;
+use api::spec::command::{
+    ACTIVE_ENVIRONMENT_VARIABLES, CommandSpec, FUNCTION_MODULE, SEARCH_PATH_VARIABLES,
+};
 use api::{Secret, TaskId};
 use nix::unistd::geteuid;
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE};
 use store::buckets::default_uri;
-use store::{Credential, Identity};
+use store::{Credential, TrackingIdentity};
 
-use self::acting::Acting;
-use self::disk::cleaning::only_cleans;
+use self::acting::FileIdentity;
+use self::disk::cleaning::is_cleanup_command;
 use self::jail::Jail;
-use crate::exec::{COMPILE_VARIABLE, Client, Confinement, HostCache};
-use crate::tasks::surroundings::Surroundings;
+use crate::exec::{COMPILE_VARIABLE, ClientConfig, Confinement, HostCache};
+use crate::tasks::context::WorkerContext;
 
-/// The variables of the worker that a program inherits, besides those of its Python environment. Any other could be a
-/// secret.
-const INHERITED: [&str; 30] = [
+/// The worker's environment variables that a program inherits, in addition to those of its Python
+/// environment. Any other variable could hold a secret.
+const INHERITED_VARIABLES: [&str; 30] = [
     "LANG",
     "LANGUAGE",
     "TZ",
@@ -71,221 +73,271 @@ const INHERITED: [&str; 30] = [
     "AWS_EC2_METADATA_DISABLED",
     "COHORT_CUDA_LIBRARIES",
     "COHORT_NO_AVX512",
-    Identity::URI_VARIABLE,
+    TrackingIdentity::URI_VARIABLE,
 ];
 const INHERITED_PREFIXES: [&str; 7] =
     ["LC_", "CUDA_", "NVIDIA_", "NCCL_", "GLOO_", "ROCR_", "HIP_"];
 
-/// These name the files with the worker's cloud identity, which Kubernetes mounts readable for all. Only our own ranks and
-/// replicas may need them.
+/// Variables that point to the worker's cloud identity files, which Kubernetes mounts
+/// world-readable. Only built-in ranks and replicas may need these files.
 const CLOUD_TOKEN_VARIABLES: [&str; 3] = [
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
     "AZURE_FEDERATED_TOKEN_FILE",
 ];
 
-const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
-const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
-const ENDPOINT: &str = "AWS_ENDPOINT_URL";
-const REGIONS: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
-/// What SageMaker's API and analyses have given to jobs while roles were off: the keys of their user, or those of the store.
-const FORMER_SECRETS: [&str; 5] =
-    [KEY_ID, SECRET_KEY, "AWS_SESSION_TOKEN", ENDPOINT, "AWS_ENDPOINT_URL_S3"];
+const KEY_ID_VARIABLE: &str = "AWS_ACCESS_KEY_ID";
+const SECRET_KEY_VARIABLE: &str = "AWS_SECRET_ACCESS_KEY";
+const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
+const REGION_VARIABLES: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
+/// The variables that the SageMaker API and analyses set for jobs while roles are disabled. They
+/// hold the user's or the store's keys.
+const CLUSTER_ISSUED_SECRETS: [&str; 5] = [
+    KEY_ID_VARIABLE,
+    SECRET_KEY_VARIABLE,
+    "AWS_SESSION_TOKEN",
+    ENDPOINT_VARIABLE,
+    "AWS_ENDPOINT_URL_S3",
+];
 
-/// The project of one task on this host.
-pub(crate) struct Tenancy {
+/// A task's project, with the isolation and credentials that apply on this host.
+pub(crate) struct TaskTenancy {
     pub(crate) tenant: Tenant,
-    pub(crate) reach: Reach,
-    /// That of its programs. Absent if it has none, or the worker is not root.
+    pub(crate) access_scope: AccessScope,
+    /// The jail for the task's user programs. `None` if it has none, or if the worker is not root.
     pub(crate) jail: Option<Jail>,
-    /// That of our own rank or replica, if that is confined.
-    pub(crate) built_in: Option<Jail>,
-    /// Whether it may start although its project has too much on the disk.
-    pub(crate) only_cleans: bool,
-    /// The local paths that our own code reads and writes for it.
-    paths: Vec<PathBuf>,
+    /// The jail for the built-in rank or replica, if that is confined.
+    pub(crate) built_in_jail: Option<Jail>,
+    /// Whether the task only lists or deletes files, and so may start even if its project is over
+    /// its disk quota.
+    pub(crate) is_cleanup_only: bool,
+    /// The local paths that built-in code reads and writes for this task.
+    local_paths: Vec<PathBuf>,
     credential: Credential,
     url: String,
 }
 
-impl Tenancy {
+impl TaskTenancy {
     pub(crate) fn new(
         tenant: Tenant,
         task: &TaskId,
         assignment: &Assignment,
-        given: &TaskSecrets,
-        shared: &Surroundings,
+        task_secrets: &TaskSecrets,
+        context: &WorkerContext,
     ) -> Self {
-        let store = shared.store.uri.strip_prefix("file://").map(Path::new);
-        let mut secrets = shared.access.secrets.clone();
-        secrets.extend(store.map(Path::to_owned));
+        let store_dir = context.store.uri.strip_prefix("file://").map(Path::new);
+        let mut secret_paths = context.app_access.secret_paths.clone();
+        secret_paths.extend(store_dir.map(Path::to_owned));
+
         let has_program = match assignment {
             Assignment::Train(_) => false,
             Assignment::Serve(serve) => serve.model.program.is_some(),
             Assignment::Command(_) => true,
         };
         let jail = (geteuid().is_root() && (has_program || tenant.is_strict)).then(|| {
-            Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
+            Jail::new(
+                &tenant,
+                context.folders.folder(&task.workload),
+                store_dir,
+                secret_paths.clone(),
+            )
         });
         let is_built_in = tenant.is_strict && !matches!(assignment, Assignment::Command(_));
-        let built_in = jail.as_ref().filter(|_| is_built_in).map(|it| it.for_built_in(task));
+        let built_in_jail = jail.as_ref().filter(|_| is_built_in).map(|it| it.for_built_in(task));
+
         let mut jail = jail.filter(|_| has_program);
         if let Some(jail) = jail.as_mut().filter(|_| tenant.is_strict) {
             let files = CLOUD_TOKEN_VARIABLES.iter().filter_map(std::env::var_os);
-            jail.secrets.extend(files.flat_map(std::path::absolute));
+            jail.secret_paths.extend(files.flat_map(std::path::absolute));
         }
-        // The leader's own address would be lost with the leader.
-        let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
+
+        // Use the tunnel, because the leader's own address stops working after a failover.
+        let tunnel = context.app_access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
-            reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
-            only_cleans: tenant.is_strict
-                && matches!(assignment, Assignment::Command(it) if only_cleans(&it.spec)),
+            access_scope: store::access_scope::for_project(
+                &tenant,
+                &context.store.uri,
+                &secret_paths,
+            ),
+            is_cleanup_only: tenant.is_strict
+                && matches!(assignment, Assignment::Command(it) if is_cleanup_command(&it.spec)),
             tenant,
             jail,
-            built_in,
-            paths: paths::of_assignment(assignment, store),
+            built_in_jail,
+            local_paths: paths::assignment_paths(assignment, store_dir),
             credential: Credential {
-                id: given.credential_id.clone(),
-                secret: given.credential.clone(),
+                id: task_secrets.credential_id.clone(),
+                secret: task_secrets.credential.clone(),
             },
             url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
         }
     }
 
-    /// How the processes of a task reach the store: with keys of their own, if it issues them.
-    pub(crate) fn store_for(tenancy: Option<&Self>, shared: &Surroundings) -> StoreSection {
-        let mut store = shared.store.clone();
-        let own =
-            tenancy.filter(|it| !it.tenant.grant.is_empty()).zip(shared.access.tunnel.as_ref());
-        if let Some((own, tunnel)) = own {
-            let (url, key) = (tunnel.url.clone(), Some(own.credential.text()));
-            let issuer =
-                Issuer { url, key, key_file: PathBuf::new(), grant: own.tenant.grant.clone() };
+    /// Returns the store settings for a task's processes, with task-specific keys if the store
+    /// issues them.
+    pub(crate) fn store_config_for(
+        tenancy: Option<&Self>,
+        context: &WorkerContext,
+    ) -> StoreSection {
+        let mut store = context.store.clone();
+        let tenancy_and_tunnel = tenancy
+            .filter(|it| !it.tenant.grant.is_empty())
+            .zip(context.app_access.tunnel.as_ref());
+        if let Some((task_tenancy, tunnel)) = tenancy_and_tunnel {
+            let url = tunnel.url.clone();
+            let key = Some(task_tenancy.credential.to_token());
+            let issuer = CredentialIssuer {
+                url,
+                key,
+                key_file: PathBuf::new(),
+                grant: task_tenancy.tenant.grant.clone(),
+            };
             store.s3 = store.s3.without_keys(Some(issuer));
         }
         store
     }
 
-    /// Checks the paths of the task, and makes the folders of its user.
-    pub(crate) async fn enter(self: Arc<Self>) -> io::Result<Acting> {
-        let prepared = tokio::task::spawn_blocking(move || {
-            self.paths.iter().try_for_each(|path| paths::check_all(&self.reach, path))?;
-            self.jail.iter().chain(&self.built_in).try_for_each(Jail::prepare)?;
+    /// Checks the task's paths and creates its user's folders.
+    pub(crate) async fn enter(self: Arc<Self>) -> io::Result<FileIdentity> {
+        let prepare_task = tokio::task::spawn_blocking(move || {
+            self.local_paths
+                .iter()
+                .try_for_each(|path| paths::check_tree(&self.access_scope, path))?;
+            self.jail.iter().chain(&self.built_in_jail).try_for_each(Jail::prepare)?;
             Ok::<_, io::Error>(self.jail.clone())
         });
-        match prepared.await.map_err(io::Error::other)?? {
-            Some(jail) => Acting::start(jail).await,
-            None => Ok(Acting::default()),
+
+        match prepare_task.await.map_err(io::Error::other)?? {
+            Some(jail) => FileIdentity::start(jail).await,
+            None => Ok(FileIdentity::default()),
         }
     }
 
-    /// Whether a program may run in a folder of this host.
-    pub(crate) fn has_folder(&self, folder: &Path) -> bool {
-        store::reach::check(&self.reach, &format!("file://{}", folder.display())).is_ok()
+    /// Returns whether a program may run in this host folder.
+    pub(crate) fn allows_folder(&self, folder: &Path) -> bool {
+        store::access_scope::check_uri(&self.access_scope, &format!("file://{}", folder.display()))
+            .is_ok()
     }
 
-    /// The project's own cache for `kind`, if it has a user.
+    /// Returns the project's private cache for `kind`, if the project has a user.
     pub(crate) fn cache(&self, kind: &str) -> Option<HostCache> {
         Some(HostCache(self.jail.as_ref()?.home().join(".cache/cohort").join(kind)))
     }
 
-    /// What `cluster exec` does before the program starts in `folder`.
+    /// Returns the restrictions that `cluster exec` applies before starting the program in
+    /// `folder`.
     pub(crate) fn confinement(
         &self,
         folder: Option<PathBuf>,
-        shared: &Surroundings,
+        context: &WorkerContext,
     ) -> Confinement {
         let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
         Confinement {
-            program: shared.program.clone(),
-            reach: self.reach.clone(),
+            cluster_binary: context.binary_path.clone(),
+            access_scope: self.access_scope.clone(),
             jail: self.jail.clone(),
-            withheld: names.filter(|name| !is_inherited(name)).collect(),
+            withheld_variables: names.filter(|name| !is_inherited(name)).collect(),
             folder,
         }
     }
 
-    /// The folder with which the program uses `cluster` as this task.
-    pub(crate) fn client(&self, folder: PathBuf, shared: &Surroundings) -> Client {
-        let ca = std::fs::read_to_string(&shared.access.tls.ca).ok();
-        Client {
+    /// Returns the configuration, stored in `folder`, that lets the program use the `cluster` CLI
+    /// as this task.
+    pub(crate) fn client_config(&self, folder: PathBuf, context: &WorkerContext) -> ClientConfig {
+        let ca = std::fs::read_to_string(&context.app_access.tls.ca).ok();
+        ClientConfig {
             folder,
-            program: shared.program.clone(),
-            coordinators: shared.access.coordinators(),
+            cluster_binary: context.binary_path.clone(),
+            coordinators: context.app_access.coordinators(),
             url: self.url.clone(),
-            key: self.credential.text().reveal().to_owned(),
+            key: self.credential.to_token().reveal().to_owned(),
             ca,
-            files: default_uri(&shared.store.uri, &place(&self.reach.project, "")),
+            default_files_uri: default_uri(
+                &context.store.uri,
+                &project_folder(&self.access_scope.project, ""),
+            ),
         }
     }
 
-    /// Puts the credentials of the task among the secret variables, unless the user has chosen others for AWS.
+    /// Adds the task's credentials to the secret variables, unless the user supplied other AWS
+    /// credentials.
     pub(crate) fn add_credentials(
         &self,
         spec: &CommandSpec,
-        client: &Client,
-        shared: &Surroundings,
+        client: &ClientConfig,
+        context: &WorkerContext,
         secrets: &mut BTreeMap<String, String>,
     ) {
-        if has_keys_of_cluster(secrets, shared) {
-            secrets.retain(|name, _| !FORMER_SECRETS.contains(&name.as_str()));
+        if has_cluster_issued_keys(secrets, context) {
+            secrets.retain(|name, _| !CLUSTER_ISSUED_SECRETS.contains(&name.as_str()));
         }
+
         let is_set =
             |name: &&str| secrets.contains_key(*name) || spec.environment.contains_key(*name);
-        if self.url.is_empty() || [KEY_ID, ENDPOINT, "AWS_PROFILE"].iter().any(is_set) {
+        if self.url.is_empty()
+            || [KEY_ID_VARIABLE, ENDPOINT_VARIABLE, "AWS_PROFILE"].iter().any(is_set)
+        {
             return;
         }
-        let has_region = REGIONS.iter().any(is_set);
+
+        let has_region = REGION_VARIABLES.iter().any(is_set);
         let region = (!has_region).then(|| ("AWS_DEFAULT_REGION", "us-east-1".to_owned()));
         let has_settings = is_set(&SDK_ADMIN_VARIABLE) || Path::new(SDK_ADMIN_FILE).exists();
         let settings = client.sdk_file().to_string_lossy().into_owned();
         let settings = (!has_settings).then_some((SDK_ADMIN_VARIABLE, settings));
-        let own = [
-            (KEY_ID, self.credential.id.clone()),
-            (SECRET_KEY, self.credential.secret.reveal().to_owned()),
-            (ENDPOINT, self.url.clone()),
+
+        let credentials = [
+            (KEY_ID_VARIABLE, self.credential.id.clone()),
+            (SECRET_KEY_VARIABLE, self.credential.secret.reveal().to_owned()),
+            (ENDPOINT_VARIABLE, self.url.clone()),
         ];
-        let all = own.into_iter().chain(region).chain(settings);
-        secrets.extend(all.map(|(name, value)| (name.to_owned(), value)));
+        let variables = credentials.into_iter().chain(region).chain(settings);
+        secrets.extend(variables.map(|(name, value)| (name.to_owned(), value)));
     }
 }
 
-/// Whether these are the keys for AWS that the cluster gives out while roles are off.
-fn has_keys_of_cluster(secrets: &BTreeMap<String, String>, shared: &Surroundings) -> bool {
-    let of_store = shared.store.s3.secret_access_key.as_ref().map(Secret::reveal);
-    secrets.get(SECRET_KEY).is_some_and(|key| Some(key.as_str()) == of_store)
-        || secrets.get(KEY_ID).is_some_and(|id| id.starts_with("COHORT"))
+/// Returns whether `secrets` holds the AWS keys that the cluster issues while roles are disabled.
+fn has_cluster_issued_keys(secrets: &BTreeMap<String, String>, context: &WorkerContext) -> bool {
+    let store_secret_key = context.store.s3.secret_access_key.as_ref().map(Secret::reveal);
+    secrets.get(SECRET_KEY_VARIABLE).is_some_and(|key| Some(key.as_str()) == store_secret_key)
+        || secrets.get(KEY_ID_VARIABLE).is_some_and(|id| id.starts_with("COHORT"))
 }
 
-/// While roles are off, SageMaker's API and analyses give a job the address of one coordinator. The tunnel takes its place,
-/// which leads to any. An address that a user has given stays.
-pub(crate) fn use_tunnel(
+/// Replaces the endpoint that the SageMaker API and analyses give a job while roles are disabled.
+/// That endpoint is a single coordinator, whereas the tunnel reaches any of them. A user-supplied
+/// endpoint is left unchanged.
+pub(crate) fn redirect_endpoint_to_tunnel(
     spec: &CommandSpec,
-    shared: &Surroundings,
+    context: &WorkerContext,
     secrets: &mut BTreeMap<String, String>,
 ) {
     let is_analysis = spec.module().is_some_and(|it| it.starts_with("monitor."));
-    if (is_of_api(spec) || (is_analysis && has_keys_of_cluster(secrets, shared)))
-        && let (Some(url), Some(tunnel)) = (secrets.get_mut(ENDPOINT), &shared.access.tunnel)
+    if (is_from_sagemaker_api(spec) || (is_analysis && has_cluster_issued_keys(secrets, context)))
+        && let (Some(url), Some(tunnel)) =
+            (secrets.get_mut(ENDPOINT_VARIABLE), &context.app_access.tunnel)
     {
         url.clone_from(&tunnel.url);
     }
 }
 
-/// Whether the credentials of the task take the place of this secret of a command, while roles are on.
-pub(crate) fn is_replaced(spec: &CommandSpec, name: &str) -> bool {
-    is_of_api(spec) && FORMER_SECRETS.contains(&name)
+/// Returns whether the task's credentials replace this secret when roles are enabled.
+pub(crate) fn is_replaced_by_task_credentials(spec: &CommandSpec, name: &str) -> bool {
+    is_from_sagemaker_api(spec) && CLUSTER_ISSUED_SECRETS.contains(&name)
 }
 
-/// Whether SageMaker's API has chosen its variables for AWS: it is a job, or the call of a function.
-fn is_of_api(spec: &CommandSpec) -> bool {
+/// Returns whether the SageMaker API chose the command's AWS variables, as it does for jobs and
+/// function calls.
+fn is_from_sagemaker_api(spec: &CommandSpec) -> bool {
     spec.request.is_some() || spec.module() == Some(FUNCTION_MODULE)
 }
 
 fn is_inherited(name: &str) -> bool {
-    let mut names = INHERITED.iter().chain(&SEARCH_PATHS).chain(&ACTIVE_ENVIRONMENT);
-    names.any(|known| known.eq_ignore_ascii_case(name))
+    let mut names = INHERITED_VARIABLES
+        .iter()
+        .chain(&SEARCH_PATH_VARIABLES)
+        .chain(&ACTIVE_ENVIRONMENT_VARIABLES);
+    names.any(|inherited_name| inherited_name.eq_ignore_ascii_case(name))
         || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with("_DISABLE_TELEMETRY")
-        || name == api::outside::OFFLINE_VARIABLE
+        || name == api::offline::OFFLINE_VARIABLE
 }

@@ -1,24 +1,25 @@
-//! Trials, and the runs of schedules and triggers, work in the user's folder at the same time. So each writes to a folder of
-//! its own (`tree.rs`), and its changes reach the user's folder when it ends (`merge.rs`). A file crosses earlier if a run
-//! waits for it (`signals.rs`), or starts a job that may read it (`publish.rs`). Of several trials' versions, the best one stays
-//! in the folder (`best.rs`).
+//! Isolates runs that work in the same user folder concurrently: trials, and the runs of schedules and triggers.
 //!
-//! The workers of a cluster share a *ledger* for each user's folder:
+//! Each run writes to a private folder (`tree.rs`), and its changes are merged into the user's folder when it finishes
+//! (`merge.rs`). A file is shared earlier if a run waits for it (`signals.rs`) or starts a job that may read it
+//! (`publish.rs`). If several trials write the same file, the best trial's version stays (`best.rs`).
+//!
+//! The workers share a bookkeeping directory, the *ledger*, for each user folder:
 //!
 //! ```text
-//! working/HASH/lock           held while a run starts or ends
-//! working/HASH/journal.json   which run has written which file (`journal.rs`)
-//! working/HASH/kept/RUN       versions of files that would otherwise be lost, for a week
+//! working/HASH/lock           held while a run starts or finishes
+//! working/HASH/journal.json   which run wrote which file (`journal.rs`)
+//! working/HASH/kept/RUN       file versions that would otherwise be lost, retained for a week
 //! working/HASH/runs/RUN.GEN
-//!    lock                     shared by the tasks of the run
-//!    start.json               what the user's folder had when the run started
-//!    appended                 the files that it has opened for appending (`appends.rs`)
-//!    synced.json              the files that it has published or received (`synced.rs`)
-//!    requests, published      how its clients ask for that, and whether they have
-//!    upper                    what the run has written; without an overlay, `copy` has all that it sees
-//!    mask                     what it does not see of the user's folder, or sees as a link; it links to a temporary folder
-//!    folder, copies           links for the clients that the run starts, to the user's folder and to `kept/RUN`
-//!    shared/real              the user's folder itself, for these links
+//!    lock                     shared by the run's tasks
+//!    start.json               a snapshot of the user's folder at the run's start
+//!    appended                 the files that the run opened for appending (`appends.rs`)
+//!    synced.json              the files that the run published or received (`synced.rs`)
+//!    requests, published      its clients' publish requests, and whether they made any
+//!    upper                    the run's changes; without an overlay, `copy` holds everything that it sees
+//!    mask                     a link to a temporary folder: the entries that are hidden or shown as links
+//!    folder, copies           links to the user's folder and to `kept/RUN`, for clients that the run starts
+//!    shared/real              the user's folder itself, as the target of these links
 //! ```
 
 mod appends;
@@ -45,178 +46,216 @@ use std::sync::mpsc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::TaskId;
-use api::protocol::environment::{APART_COPIES, APART_FOLDER};
-use api::spec::command::Apart;
+use api::protocol::environment::{PRIVATE_COPIES_LINK, PRIVATE_FOLDER_LINK};
+use api::spec::command::FolderIsolation;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use self::appends::Watching;
+use self::appends::AppendWatchGuard;
 use self::best::Objective;
 pub use self::best::{ContestedFile, keep_best_files};
-use self::watcher::Watcher;
-use crate::exec::container::delete_changes;
+use self::watcher::FolderWatcher;
+use crate::exec::container::force_remove_dir;
 use crate::exec::namespace;
-use crate::tasks::run_folder::notes::Notes;
+use crate::tasks::run_folder::notes::LogNotes;
 
 /// How long replaced versions of files are kept.
-const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-const START: &str = "start.json";
-/// Created before the first copy that stands for a rename. What has arrived since may not be in that copy.
-const MOVED: &str = "moved";
+const VERSION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const START_FILE: &str = "start.json";
+/// Created before the first copy that emulates a rename. Files that arrived later may be missing
+/// from that copy.
+const MOVED_MARKER: &str = "moved";
 
 /// The working folder of one run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Working {
-    /// The user's folder, without links.
-    folder: PathBuf,
-    ledger: PathBuf,
-    own: PathBuf,
-    run: Run,
-    /// Its process, such as `g1-r0`.
-    process: String,
+pub(crate) struct WorkingFolder {
+    /// The user's folder, with symlinks resolved.
+    #[serde(rename = "folder")]
+    user_folder: PathBuf,
+    #[serde(rename = "ledger")]
+    ledger_dir: PathBuf,
+    /// The run's own directory in the ledger.
+    #[serde(rename = "own")]
+    run_dir: PathBuf,
+    run: RunIdentity,
+    /// The process's generation and rank, such as `g1-r0`.
+    #[serde(rename = "process")]
+    process_label: String,
     /// Processes that are started separately cannot share an overlay.
-    is_one_process: bool,
-    /// Folders of the cluster. They stay as they are, also if they are in the user's folder.
-    passed: Vec<PathBuf>,
+    #[serde(rename = "is_one_process")]
+    is_single_process: bool,
+    /// The cluster's own folders, which are never isolated, even if they are inside the user's
+    /// folder.
+    #[serde(rename = "passed")]
+    passthrough_dirs: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Run {
+struct RunIdentity {
     id: String,
-    /// Its search, schedule or trigger.
+    /// The search, schedule or trigger that started the run.
     parent: String,
-    apart: Apart,
+    #[serde(rename = "apart")]
+    isolation: FolderIsolation,
 }
 
-/// What a run has found at its start.
+/// The state of the user's folder when a run started.
 #[derive(Serialize, Deserialize)]
-struct Start {
-    run: Run,
-    time: Time,
-    /// Otherwise it runs in a copy of the user's folder.
+struct StartSnapshot {
+    run: RunIdentity,
+    time: UnixNanos,
+    /// Whether the run uses an overlay mount rather than a copy of the user's folder.
     is_overlay: bool,
-    /// By relative paths. Of a large folder, only those nearest to its top.
-    found: BTreeMap<String, Found>,
-    /// What a trial is ranked by.
+    /// Keyed by relative path. For a large folder, only the entries nearest its root are recorded.
+    #[serde(rename = "found")]
+    files: BTreeMap<String, FileSnapshot>,
+    /// The metric by which a trial is ranked.
     #[serde(default)]
     objective: Option<Objective>,
 }
 
-impl Start {
-    /// `own`: the run's folder in the ledger. `None`: its process has not come so far.
-    fn read(own: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(own.join(START)).ok()?).ok()
+impl StartSnapshot {
+    /// Reads the snapshot from a run's ledger directory. Returns `None` if its process has not
+    /// written one yet.
+    fn read(run_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(run_dir.join(START_FILE)).ok()?).ok()
     }
 }
 
 /// Nanoseconds since 1970.
-type Time = i64;
+type UnixNanos = i64;
 
-/// A file, folder or link in the user's folder.
+/// The metadata of a file, folder or symlink in the user's folder.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Found {
+struct FileSnapshot {
     inode: u64,
     bytes: u64,
-    modified: Time,
-    /// The run sees a link to it, so that all runs use the same one.
+    modified: UnixNanos,
+    /// Whether the run sees a link to the file, so that all runs use the same one.
     is_shared: bool,
-    /// The inode and the time of its copy or link, if there is no overlay.
-    copy: Option<(u64, Time)>,
+    /// The inode and timestamp of the run's copy or link, if there is no overlay.
+    copy: Option<(u64, UnixNanos)>,
 }
 
-impl Found {
-    fn of(file: &Metadata) -> Self {
-        let modified = time(file.mtime(), file.mtime_nsec());
-        Self { inode: file.ino(), bytes: file.len(), modified, is_shared: false, copy: None }
+impl FileSnapshot {
+    fn from_metadata(metadata: &Metadata) -> Self {
+        let modified = unix_nanos(metadata.mtime(), metadata.mtime_nsec());
+        Self {
+            inode: metadata.ino(),
+            bytes: metadata.len(),
+            modified,
+            is_shared: false,
+            copy: None,
+        }
     }
 
-    /// Whether a file has the size and the time of this one.
-    fn is_like(&self, file: &Metadata) -> bool {
-        (self.bytes, self.modified) == (file.len(), Self::of(file).modified)
+    fn has_same_size_and_mtime(&self, metadata: &Metadata) -> bool {
+        (self.bytes, self.modified) == (metadata.len(), Self::from_metadata(metadata).modified)
     }
 
-    /// Whether a file is this one, and has not changed.
-    fn is_same(&self, file: &Metadata) -> bool {
-        self.inode == file.ino() && self.is_like(file)
+    /// Returns whether `metadata` describes the same file, unmodified.
+    fn is_unchanged(&self, metadata: &Metadata) -> bool {
+        self.inode == metadata.ino() && self.has_same_size_and_mtime(metadata)
     }
 }
 
-/// A task that uses the folder.
-pub(crate) struct WorkingUse {
-    of: Working,
+/// Held by a task while it uses the working folder.
+pub(crate) struct WorkingFolderLease {
+    working_folder: WorkingFolder,
     lock: File,
-    _watching: Option<Watching>,
-    watcher: Watcher,
-    /// The last values that its process has reported.
+    _append_watch: Option<AppendWatchGuard>,
+    watcher: FolderWatcher,
+    /// The last values reported by the task's process.
     metrics: BTreeMap<String, f64>,
     is_completed: bool,
 }
 
-impl Working {
-    /// `cluster`: the folder with those of the workers. `passed`: further folders of the cluster.
+impl WorkingFolder {
+    /// Describes a run's working folder. `cluster_dir` contains the workers' folders, and
+    /// `passthrough_dirs` lists the cluster's other folders.
     pub(crate) fn new(
-        folder: &Path,
-        cluster: &Path,
-        (task, parent, apart): (&TaskId, Option<&str>, Apart),
-        is_one_process: bool,
-        mut passed: Vec<PathBuf>,
+        user_folder: &Path,
+        cluster_dir: &Path,
+        (task, parent, isolation): (&TaskId, Option<&str>, FolderIsolation),
+        is_single_process: bool,
+        mut passthrough_dirs: Vec<PathBuf>,
     ) -> Self {
-        let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
-        let (ledger, id) = (ledger(cluster, &folder), task.workload.to_string());
-        let own = ledger.join(format!("runs/{id}.{}", task.generation));
-        passed.extend([cluster.to_owned(), cluster.join("working")]);
-        let run = Run { parent: parent.unwrap_or(&id).to_owned(), id, apart };
-        let process = format!("{}-{}", task.generation, task.rank);
-        Self { folder, ledger, own, run, process, is_one_process, passed }
+        let user_folder = user_folder.canonicalize().unwrap_or_else(|_| user_folder.to_owned());
+        let ledger_dir = ledger_path(cluster_dir, &user_folder);
+        let id = task.workload.to_string();
+        let run_dir = ledger_dir.join(format!("runs/{id}.{}", task.generation));
+        passthrough_dirs.extend([cluster_dir.to_owned(), cluster_dir.join("working")]);
+
+        let run = RunIdentity { parent: parent.unwrap_or(&id).to_owned(), id, isolation };
+        let process_label = format!("{}-{}", task.generation, task.rank);
+        Self {
+            user_folder,
+            ledger_dir,
+            run_dir,
+            run,
+            process_label,
+            is_single_process,
+            passthrough_dirs,
+        }
     }
 
-    /// For a process that starts beside others of its run: it works in their copy, or else in a new one.
-    pub(crate) fn joining(self) -> Self {
-        let is_shared = |own: &PathBuf| {
-            own.file_stem().is_some_and(|id| *id == *self.run.id)
-                && Start::read(own).is_some_and(|start| !start.is_overlay)
+    /// Adapts the folder for a process that joins a run in progress. The process uses the run's
+    /// copy if there is one, or else a new one.
+    pub(crate) fn for_joining_process(self) -> Self {
+        let is_shared = |run_dir: &PathBuf| {
+            run_dir.file_stem().is_some_and(|id| *id == *self.run.id)
+                && StartSnapshot::read(run_dir).is_some_and(|start| !start.is_overlay)
         };
-        let shared = self.runs().into_iter().find(is_shared);
-        Self { own: shared.unwrap_or_else(|| self.own.with_extension(&self.process)), ..self }
+        let shared_run_dir = self.unmerged_run_dirs().into_iter().find(is_shared);
+        Self {
+            run_dir: shared_run_dir
+                .unwrap_or_else(|| self.run_dir.with_extension(&self.process_label)),
+            ..self
+        }
     }
 
-    /// What a program in an image must see of the host.
-    pub(crate) fn folders(&self) -> [PathBuf; 2] {
-        [self.folder.clone(), self.own.clone()]
+    /// Returns the host folders that a containerized program needs.
+    pub(crate) fn container_mounts(&self) -> [PathBuf; 2] {
+        [self.user_folder.clone(), self.run_dir.clone()]
     }
 
-    /// The folder of the run in the ledger.
-    pub(crate) fn own(&self) -> &Path {
-        &self.own
+    /// Returns the run's directory in the ledger.
+    pub(crate) fn run_dir(&self) -> &Path {
+        &self.run_dir
     }
 
-    /// Where the program runs if there is no overlay.
-    pub(crate) fn copy(&self) -> PathBuf {
-        copy_in(&self.own, &self.folder)
+    /// Returns the directory in which the program runs if there is no overlay.
+    pub(crate) fn copy_dir(&self) -> PathBuf {
+        copy_path(&self.run_dir, &self.user_folder)
     }
 
-    /// The worker calls this before the process starts. It blocks.
-    pub(crate) fn begin(self, notes: &Notes) -> io::Result<WorkingUse> {
-        let _alone = self.lock()?;
-        // A worker may have ended before its runs. That is no fault of this one.
-        let _ = self.merge_ended(notes);
+    /// Sets up the run's directory before its process starts. Blocks.
+    pub(crate) fn acquire(self, notes: &LogNotes) -> io::Result<WorkingFolderLease> {
+        let _ledger_lock = self.lock()?;
+        // Merge runs left behind by a worker that exited. Their errors must not fail this run.
+        let _ = self.merge_finished_runs(notes);
         self.restore_own_versions()?;
-        fs::create_dir_all(&self.own)?;
-        let lock = File::create(self.own.join("lock"))?;
+
+        fs::create_dir_all(&self.run_dir)?;
+        let lock = File::create(self.run_dir.join("lock"))?;
         lock.lock_shared()?;
-        let kept = self.ledger.join("kept").join(&self.run.id);
-        for (name, target) in [(APART_FOLDER, &self.folder), (APART_COPIES, &kept)] {
-            // Another process of the run may have made it.
-            let _ = symlink(target, self.own.join(name));
+
+        let backup_dir = self.ledger_dir.join("kept").join(&self.run.id);
+        for (name, target) in
+            [(PRIVATE_FOLDER_LINK, &self.user_folder), (PRIVATE_COPIES_LINK, &backup_dir)]
+        {
+            // Another process of the run may have created the link already.
+            let _ = symlink(target, self.run_dir.join(name));
         }
 
-        let (events, received) = mpsc::channel();
-        let watching = self.watch_appends(events.clone(), notes.clone());
-        let watcher = Watcher::start(self.clone(), events, received, notes.clone())?;
-        Ok(WorkingUse {
-            of: self,
+        let (event_sender, event_receiver) = mpsc::channel();
+        let append_watch = self.watch_appends(event_sender.clone(), notes.clone());
+        let watcher =
+            FolderWatcher::start(self.clone(), event_sender, event_receiver, notes.clone())?;
+        Ok(WorkingFolderLease {
+            working_folder: self,
             lock,
-            _watching: watching.ok(),
+            _append_watch: append_watch.ok(),
             watcher,
             metrics: BTreeMap::new(),
             is_completed: false,
@@ -224,133 +263,148 @@ impl Working {
     }
 
     fn lock(&self) -> io::Result<File> {
-        lock_ledger(&self.ledger)
+        lock_ledger(&self.ledger_dir)
     }
 
-    /// The folders of the runs that have started, and are not merged.
-    fn runs(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.ledger.join("runs")).into_iter().flatten().flatten();
+    /// Returns the directories of the runs that have started but are not merged yet.
+    fn unmerged_run_dirs(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.ledger_dir.join("runs")).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect()
     }
 
-    /// The ids of these runs.
+    /// Returns the IDs of the unmerged runs.
     fn running_ids(&self) -> Vec<String> {
-        self.runs().iter().filter_map(|own| Some(own.file_stem()?.to_str()?.to_owned())).collect()
+        self.unmerged_run_dirs()
+            .iter()
+            .filter_map(|run_dir| Some(run_dir.file_stem()?.to_str()?.to_owned()))
+            .collect()
     }
 
-    /// Merges the runs that no task uses. Fails if the changes of this one are among them, and do not all arrive.
-    fn merge_ended(&self, notes: &Notes) -> io::Result<()> {
+    /// Merges every run that no task is using. Fails only if this run's own changes are not fully
+    /// merged.
+    fn merge_finished_runs(&self, notes: &LogNotes) -> io::Result<()> {
         let mut result = Ok(());
-        for own in self.runs() {
-            if File::open(own.join("lock")).is_ok_and(|lock| lock.try_lock().is_err()) {
+        for run_dir in self.unmerged_run_dirs() {
+            if File::open(run_dir.join("lock")).is_ok_and(|lock| lock.try_lock().is_err()) {
                 continue;
             }
-            if let Some(start) = Start::read(&own)
-                && let Err(error) = merge::merge(self, &own, &start, notes)
+
+            if let Some(start) = StartSnapshot::read(&run_dir)
+                && let Err(error) = merge::merge(self, &run_dir, &start, notes)
             {
-                let kept = self.ledger.join("kept").join(own.file_name().unwrap_or_default());
-                let moved = fs::create_dir_all(self.ledger.join("kept"))
-                    .and_then(|()| delete_changes(&kept))
-                    .and_then(|()| fs::rename(upper_in(&own, &self.folder, &start), &kept));
-                let place = if moved.is_ok() { &kept } else { &own };
-                let text = format!(
+                let backup_dir =
+                    self.ledger_dir.join("kept").join(run_dir.file_name().unwrap_or_default());
+                let move_result = fs::create_dir_all(self.ledger_dir.join("kept"))
+                    .and_then(|()| force_remove_dir(&backup_dir))
+                    .and_then(|()| {
+                        fs::rename(changes_path(&run_dir, &self.user_folder, &start), &backup_dir)
+                    });
+                let location = if move_result.is_ok() { &backup_dir } else { &run_dir };
+                let message = format!(
                     "not all files of `{}` have reached `{}`: {error}; copy the others from `{}`",
                     start.run.id,
-                    self.folder.display(),
-                    place.display()
+                    self.user_folder.display(),
+                    location.display()
                 );
-                notes.add(text.clone());
-                if own == self.own {
-                    result = Err(io::Error::other(text));
+                notes.add(message.clone());
+                if run_dir == self.run_dir {
+                    result = Err(io::Error::other(message));
                 }
-                if moved.is_err() {
+                if move_result.is_err() {
                     continue;
                 }
             }
-            // Whatever stays is not merged again.
-            let _ = fs::remove_file(own.join(START));
-            let _ = fs::read_link(own.join("mask")).and_then(|mask| delete_changes(&mask));
-            let _ = delete_changes(&own);
+
+            // Remove the snapshot first, so that leftovers are never merged twice.
+            let _ = fs::remove_file(run_dir.join(START_FILE));
+            let _ = fs::read_link(run_dir.join("mask")).and_then(|mask| force_remove_dir(&mask));
+            let _ = force_remove_dir(&run_dir);
         }
-        for kept in fs::read_dir(self.ledger.join("kept")).into_iter().flatten().flatten() {
-            let age = kept.metadata().and_then(|it| it.modified()).map(|time| time.elapsed());
-            if matches!(age, Ok(Ok(age)) if age > KEPT_FOR) {
-                let _ = delete_changes(&kept.path());
+
+        for backup_dir in fs::read_dir(self.ledger_dir.join("kept")).into_iter().flatten().flatten()
+        {
+            let age = backup_dir.metadata().and_then(|it| it.modified()).map(|time| time.elapsed());
+            if matches!(age, Ok(Ok(age)) if age > VERSION_RETENTION) {
+                let _ = force_remove_dir(&backup_dir.path());
             }
         }
         result
     }
 }
 
-impl WorkingUse {
-    /// Sets the result by which a trial is ranked. Call this before [`Self::end`].
+impl WorkingFolderLease {
+    /// Sets the result by which a trial is ranked. Call this before [`Self::release`].
     pub(crate) fn set_result(&mut self, metrics: BTreeMap<String, f64>, is_completed: bool) {
         self.metrics = metrics;
         self.is_completed = is_completed;
     }
 
-    /// The process has ended. If it was the last one of its run, the changes reach the user's folder. It blocks.
-    pub(crate) fn end(self, notes: &Notes) -> io::Result<()> {
-        // The watcher takes the ledger's lock, too.
+    /// Releases the folder after the process exits. The run's last process merges the changes into
+    /// the user's folder. Blocks.
+    pub(crate) fn release(self, notes: &LogNotes) -> io::Result<()> {
+        // Stop the watcher first, because it also takes the ledger lock.
         self.watcher.stop();
-        let _alone = self.of.lock()?;
-        // A child that another thread has just forked has the descriptor, too.
+        let _ledger_lock = self.working_folder.lock()?;
+        // Unlock explicitly, because a child just forked by another thread also holds the
+        // descriptor.
         self.lock.unlock()?;
 
-        let objective = Start::read(&self.of.own).and_then(|start| start.objective);
+        let objective =
+            StartSnapshot::read(&self.working_folder.run_dir).and_then(|start| start.objective);
         let score = objective.and_then(|it| it.score(&self.metrics, self.is_completed));
-        let merged = self.of.merge_ended(notes);
-        merged.and(self.of.promote_best(score, notes))
+        let merge_result = self.working_folder.merge_finished_runs(notes);
+        merge_result.and(self.working_folder.promote_best(score, notes))
     }
 }
 
-fn lock_ledger(ledger: &Path) -> io::Result<File> {
-    fs::create_dir_all(ledger)?;
-    let file = File::create(ledger.join("lock"))?;
+fn lock_ledger(ledger_dir: &Path) -> io::Result<File> {
+    fs::create_dir_all(ledger_dir)?;
+    let file = File::create(ledger_dir.join("lock"))?;
     file.lock().map(|()| file)
 }
 
-fn ledger(cluster: &Path, folder: &Path) -> PathBuf {
-    let hash = Sha256::digest(folder.as_os_str().as_bytes());
-    cluster.join("working").join(api::hex(&hash[..8]))
+fn ledger_path(cluster_dir: &Path, user_folder: &Path) -> PathBuf {
+    let hash = Sha256::digest(user_folder.as_os_str().as_bytes());
+    cluster_dir.join("working").join(api::hex(&hash[..8]))
 }
 
-/// The copy has all the folders above it, too, so that `../data` is found.
-fn copy_in(own: &Path, folder: &Path) -> PathBuf {
-    own.join("copy").join(folder.strip_prefix("/").unwrap_or(folder))
+/// Returns the path of a run's copy. It mirrors all parent folders, so that paths like `../data`
+/// resolve.
+fn copy_path(run_dir: &Path, user_folder: &Path) -> PathBuf {
+    run_dir.join("copy").join(user_folder.strip_prefix("/").unwrap_or(user_folder))
 }
 
-/// The folder with what a run has written.
-fn upper_in(own: &Path, folder: &Path, start: &Start) -> PathBuf {
-    if start.is_overlay { namespace::upper(own) } else { copy_in(own, folder) }
+/// Returns the folder that holds a run's changes.
+fn changes_path(run_dir: &Path, user_folder: &Path, start: &StartSnapshot) -> PathBuf {
+    if start.is_overlay { namespace::upper_dir(run_dir) } else { copy_path(run_dir, user_folder) }
 }
 
-/// A relative path as the ledger has it.
-fn key(path: &Path) -> String {
+/// Converts a relative path to its key in the ledger.
+fn path_key(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-fn time(seconds: i64, nanoseconds: i64) -> Time {
+fn unix_nanos(seconds: i64, nanoseconds: i64) -> UnixNanos {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
-fn time_of(when: SystemTime) -> Time {
-    when.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as Time)
+fn to_unix_nanos(when: SystemTime) -> UnixNanos {
+    when.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as UnixNanos)
 }
 
-/// Whether a file is a database of SQLite, or is named like one and still empty.
-fn is_database(path: &Path, file: &Metadata) -> bool {
-    let is_named =
+/// Returns whether a file is a SQLite database, or is empty and has a SQLite extension.
+fn is_sqlite_database(path: &Path, metadata: &Metadata) -> bool {
+    let is_sqlite_extension =
         |suffix: &std::ffi::OsStr| ["db", "sqlite", "sqlite3"].iter().any(|it| suffix == *it);
-    let mut head = [0; 16];
-    match file.len() {
-        _ if !file.is_file() => false,
-        0 => path.extension().is_some_and(is_named),
-        // It consists of pages.
+    let mut header = [0; 16];
+    match metadata.len() {
+        _ if !metadata.is_file() => false,
+        0 => path.extension().is_some_and(is_sqlite_extension),
+        // A database consists of whole pages.
         bytes => {
             bytes % 512 == 0
-                && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok()
-                && head == *b"SQLite format 3\0"
+                && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+                && header == *b"SQLite format 3\0"
         }
     }
 }

@@ -18,7 +18,7 @@ pub const SAVED_MODEL: &str = "model";
 /// An object storage service. S3 buckets have bare names (`data`), while other buckets include
 /// their scheme (`gs://data`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Service {
+pub enum StorageService {
     /// AWS S3, an S3-compatible server, or the cluster itself.
     S3,
     /// Google Cloud Storage.
@@ -27,7 +27,7 @@ pub enum Service {
     Azure,
 }
 
-impl Service {
+impl StorageService {
     /// Returns the service's URI scheme, including `://`.
     pub fn scheme(self) -> &'static str {
         match self {
@@ -38,24 +38,24 @@ impl Service {
     }
 
     /// Returns the service that a URI's scheme refers to.
-    pub fn of(uri: &str) -> Option<Self> {
+    pub fn from_uri(uri: &str) -> Option<Self> {
         [Self::S3, Self::Google, Self::Azure].into_iter().find(|it| uri.starts_with(it.scheme()))
     }
 }
 
 /// Returns whether a URI points into a bucket of any service.
-pub fn is_object(uri: &str) -> bool {
-    Service::of(uri).is_some()
+pub fn is_object_uri(uri: &str) -> bool {
+    StorageService::from_uri(uri).is_some()
 }
 
 /// Returns whether a URI or bucket name belongs to Google or Azure.
 pub fn is_outside_s3(uri: &str) -> bool {
-    Service::of(uri).is_some_and(|service| service != Service::S3)
+    StorageService::from_uri(uri).is_some_and(|service| service != StorageService::S3)
 }
 
 /// Returns an object URI without its scheme: `bucket/key`.
 pub fn object_path(uri: &str) -> Option<&str> {
-    uri.strip_prefix(Service::of(uri)?.scheme())
+    uri.strip_prefix(StorageService::from_uri(uri)?.scheme())
 }
 
 /// Splits a URI into its bucket name and verbatim key. Neither is validated.
@@ -68,7 +68,7 @@ pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
 
 /// Returns a bucket's URI, without a trailing slash.
 pub fn bucket_uri(bucket: &str) -> String {
-    let scheme = if is_outside_s3(bucket) { "" } else { Service::S3.scheme() };
+    let scheme = if is_outside_s3(bucket) { "" } else { StorageService::S3.scheme() };
     format!("{scheme}{bucket}")
 }
 
@@ -76,9 +76,9 @@ pub fn bucket_uri(bucket: &str) -> String {
 /// or folder with exactly that name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Selection {
+pub struct ObjectSelection {
     /// How the URI is interpreted.
-    pub rule: Rule,
+    pub rule: SelectionRule,
     /// The folder that contains the buckets. `None` if they are on the S3 server configured in
     /// `[store.s3]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,7 +88,7 @@ pub struct Selection {
 /// How a URI selects objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rule {
+pub enum SelectionRule {
     /// All objects whose keys have this prefix.
     Prefix,
     /// The objects listed in the manifest at the URI:
@@ -107,28 +107,29 @@ pub const REFERENCE_SUFFIX: &str = "-ref";
 
 /// Returns the manifest attributes listed in a content type such as
 /// `application/jsonlines;attributes=source-ref,label`.
-pub fn attributes(content_type: &str) -> Vec<&str> {
-    let named = content_type.split(';').find_map(|it| it.trim().strip_prefix("attributes="));
-    named.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
+pub fn manifest_attributes(content_type: &str) -> Vec<&str> {
+    let attribute_list =
+        content_type.split(';').find_map(|it| it.trim().strip_prefix("attributes="));
+    attribute_list.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
 }
 
 /// The index of a folder with an augmented manifest and its files. `python/cohort/gathered.py` reads it, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gathered {
+pub struct ManifestIndex {
     /// The name of the manifest in the folder.
     pub manifest: String,
     /// The referenced files, keyed by their URIs as written in the manifest.
-    pub files: BTreeMap<String, GatheredFile>,
+    pub files: BTreeMap<String, ManifestFile>,
 }
 
-impl Gathered {
+impl ManifestIndex {
     /// The file name of the index within the folder.
     pub const FILE: &str = ".gathered.json";
 }
 
 /// A file referenced by a manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatheredFile {
+pub struct ManifestFile {
     /// The file's absolute URI.
     pub uri: String,
     /// The file's path within the folder. `None` if the file does not exist.
@@ -138,21 +139,21 @@ pub struct GatheredFile {
 /// A folder that a command saves, and where it is published.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Output {
+pub struct OutputSpec {
     /// The folder's path within the command's saved files.
     pub folder: String,
     /// The URI of the destination archive or folder.
     pub uri: String,
     /// The format in which the folder is published.
-    pub form: Form,
+    pub form: OutputFormat,
     /// When the folder is published.
-    pub when: When,
+    pub when: PublishTime,
 }
 
 /// How a published folder is stored in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Form {
+pub enum OutputFormat {
     /// One `.tar.gz`.
     Archive,
     /// One object per file. Other objects at the destination are kept.
@@ -165,7 +166,7 @@ pub enum Form {
 /// When a folder is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum When {
+pub enum PublishTime {
     /// Periodically while the command runs, and when it ends.
     Continuously,
     /// When the command ends, unless the folder is empty.
@@ -190,7 +191,7 @@ pub struct Publication {
     /// The id of the job or command.
     pub command: Name,
     /// The outputs that are due to be published.
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<OutputSpec>,
     /// Whether the command has ended.
     pub is_last: bool,
     /// The initial contents of the command's mirrored checkpoint folder.
@@ -206,7 +207,7 @@ pub struct Publication {
 
 /// The outcome of a command's final publication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Published {
+pub struct PublishOutcome {
     /// Milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// Why results are missing.
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_its_bucket_and_its_key() {
+    fn uri_splits_into_bucket_and_key() {
         assert_eq!(bucket_and_key("s3://data/a//b/"), Some(("data", "a//b/")));
         assert_eq!(bucket_and_key("az://data"), Some(("az://data", "")));
         assert_eq!(bucket_and_key("file:///data/a"), None);

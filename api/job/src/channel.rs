@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use crate::buckets::{is_object, object_path};
+use crate::buckets::{is_object_uri, object_path};
 
 /// One data channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,13 +22,13 @@ pub struct Channel {
     pub content_type: Option<String>,
 }
 
-const AZURE: &str = "write `az://container/key`, and set `account` under [store.azure]";
+const AZURE_ADVICE: &str = "write `az://container/key`, and set `account` under [store.azure]";
 /// Unsupported URI schemes, each with advice for the user.
-const ELSEWHERE: [(&str, &str); 9] = [
+const UNSUPPORTED_SCHEMES: [(&str, &str); 9] = [
     ("gcs://", "write `gs://bucket/key`"),
-    ("abfs://", AZURE),
-    ("abfss://", AZURE),
-    ("wasbs://", AZURE),
+    ("abfs://", AZURE_ADVICE),
+    ("abfss://", AZURE_ADVICE),
+    ("wasbs://", AZURE_ADVICE),
     ("s3a://", "write `s3://bucket/key`"),
     ("s3n://", "write `s3://bucket/key`"),
     ("http://", "download it first, and write the path of the file"),
@@ -37,8 +37,8 @@ const ELSEWHERE: [(&str, &str); 9] = [
 ];
 
 /// Returns the absolute URI. Relative paths are resolved against `folder`.
-pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
-    if is_object(uri) {
+pub(crate) fn resolve_uri(uri: &str, folder: &Path) -> Result<String, String> {
+    if is_object_uri(uri) {
         return Ok(uri.to_owned());
     }
 
@@ -48,8 +48,9 @@ pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
     };
     check_path(&path)?;
 
-    let joined = folder.join(path);
-    let absolute = without_parents(&std::path::absolute(&joined).unwrap_or(joined));
+    let joined_path = folder.join(path);
+    let absolute =
+        resolve_parent_components(&std::path::absolute(&joined_path).unwrap_or(joined_path));
     match absolute.to_str() {
         Some(absolute) => Ok(format!("file://{absolute}")),
         None => Err("the name of the job file's folder is not valid UTF-8: rename it".into()),
@@ -58,31 +59,31 @@ pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
 
 /// Resolves the `..` components of an absolute path, because a cluster with roles enabled rejects
 /// them.
-fn without_parents(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
+fn resolve_parent_components(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         if part == Component::ParentDir {
             // After a symlink, `..` leads to the parent of the link's target.
-            if plain.is_symlink() {
-                plain = plain.canonicalize().unwrap_or(plain);
+            if normalized.is_symlink() {
+                normalized = normalized.canonicalize().unwrap_or(normalized);
             }
-            plain.pop();
+            normalized.pop();
         } else {
-            plain.push(part);
+            normalized.push(part);
         }
     }
 
     if path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        plain.push("");
+        normalized.push("");
     }
-    plain
+    normalized
 }
 
 /// Validates an absolute URI.
-pub(crate) fn check(uri: &str) -> Result<(), String> {
+pub(crate) fn validate_uri(uri: &str) -> Result<(), String> {
     match uri.strip_prefix("file://") {
         Some(path) if path.starts_with('/') => Ok(()),
-        None if is_object(uri) => match object_path(uri).and_then(|it| it.split('/').next()) {
+        None if is_object_uri(uri) => match object_path(uri).and_then(|it| it.split('/').next()) {
             Some("") | None => Err("the bucket is missing: expected `s3://bucket/key`".into()),
             Some(_) => Ok(()),
         },
@@ -94,8 +95,8 @@ pub(crate) fn check(uri: &str) -> Result<(), String> {
 /// Returns the path of a `file://` URI. Escapes such as `%20` are decoded only if the literal path
 /// does not exist.
 fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
-    let local = rest.strip_prefix("localhost").filter(|path| path.starts_with('/'));
-    let path = local.unwrap_or(rest);
+    let localhost_path = rest.strip_prefix("localhost").filter(|path| path.starts_with('/'));
+    let path = localhost_path.unwrap_or(rest);
     let decoded = percent_decode_str(path).decode_utf8();
     let path = match decoded {
         Ok(decoded) if !folder.join(path).exists() => decoded.into_owned(),
@@ -103,21 +104,23 @@ fn file_path(rest: &str, folder: &Path) -> Result<String, String> {
     };
 
     // `file://data/train.csv` is a relative path here, although the standard says that `data` is a host.
-    if let Some((host, below)) = path.split_once('/').filter(|(host, _)| !host.is_empty())
+    if let Some((host, subpath)) = path.split_once('/').filter(|(host, _)| !host.is_empty())
         && !matches!(host, "~" | "." | "..")
         && !is_drive(host)
         && !folder.join(host).exists()
     {
         return Err(format!(
             "there is no folder `{host}` next to the job file. If `{host}` is another host, mount its \
-             files and write `file:///mount/point/{below}`"
+             files and write `file:///mount/point/{subpath}`"
         ));
     }
     Ok(path)
 }
 
 fn check_path(path: &str) -> Result<(), String> {
-    if let Some((_, advice)) = ELSEWHERE.iter().find(|(scheme, _)| path.starts_with(scheme)) {
+    if let Some((_, advice)) =
+        UNSUPPORTED_SCHEMES.iter().find(|(scheme, _)| path.starts_with(scheme))
+    {
         return Err((*advice).to_owned());
     }
     if path == "~" || path.starts_with("~/") {
@@ -154,44 +157,48 @@ mod tests {
     #[test]
     fn escapes_are_decoded_unless_the_path_exists_as_written() {
         let folder = tempfile::tempdir().expect("a folder");
-        let at = folder.path().display().to_string();
+        let root = folder.path().display().to_string();
         fs::create_dir(folder.path().join("Prüfung 1")).expect("made");
         fs::write(folder.path().join("Prüfung 1/train set.csv"), "").expect("written");
 
-        let resolved = |uri: &str| resolve(uri, folder.path());
-        let expected = Ok(format!("file://{at}/Prüfung 1/train set.csv"));
+        let resolve_in_folder = |uri: &str| resolve_uri(uri, folder.path());
+        let expected = Ok(format!("file://{root}/Prüfung 1/train set.csv"));
         for uri in [
-            format!("file://{at}/Pr%C3%BCfung%201/train%20set.csv"),
-            format!("file://localhost{at}/Pr%C3%BCfung%201/train%20set.csv"),
+            format!("file://{root}/Pr%C3%BCfung%201/train%20set.csv"),
+            format!("file://localhost{root}/Pr%C3%BCfung%201/train%20set.csv"),
             "file://Pr%C3%BCfung%201/train%20set.csv".into(),
             "Prüfung 1/train set.csv".into(),
             "Prüfung 1/../Prüfung 1/train set.csv".into(),
-            format!("{at}/Prüfung 1/train set.csv"),
+            format!("{root}/Prüfung 1/train set.csv"),
         ] {
-            assert_eq!(resolved(&uri), expected, "{uri}");
+            assert_eq!(resolve_in_folder(&uri), expected, "{uri}");
         }
 
         for name in ["100%25.csv", "a%20b.csv", "50%.csv"] {
             fs::write(folder.path().join(name), "").expect("written");
-            for uri in [format!("file://{at}/{name}"), name.to_owned()] {
-                let resolved = resolved(&uri).expect("a path");
-                assert_eq!(resolved, format!("file://{at}/{name}"));
-                assert_eq!(resolve(&resolved, Path::new("/")), Ok(resolved.clone()), "it stays");
+            for uri in [format!("file://{root}/{name}"), name.to_owned()] {
+                let resolved_uri = resolve_in_folder(&uri).expect("a path");
+                assert_eq!(resolved_uri, format!("file://{root}/{name}"));
+                assert_eq!(
+                    resolve_uri(&resolved_uri, Path::new("/")),
+                    Ok(resolved_uri.clone()),
+                    "it stays"
+                );
             }
         }
-        assert_eq!(resolved("a/b/../../c/"), Ok(format!("file://{at}/c/")));
+        assert_eq!(resolve_in_folder("a/b/../../c/"), Ok(format!("file://{root}/c/")));
 
         fs::create_dir(folder.path().join("Prüfung 1/inner")).expect("made");
         std::os::unix::fs::symlink("Prüfung 1/inner", folder.path().join("link")).expect("made");
-        assert!(resolved("link/../a").expect("a path").ends_with("/Prüfung 1/a"));
+        assert!(resolve_in_folder("link/../a").expect("a path").ends_with("/Prüfung 1/a"));
 
         // Escapes are only decoded after `file://`.
-        assert_eq!(resolved("no%20ne"), Ok(format!("file://{at}/no%20ne")));
-        assert_eq!(resolved("s3://b/a%20b//c#?"), Ok("s3://b/a%20b//c#?".into()));
+        assert_eq!(resolve_in_folder("no%20ne"), Ok(format!("file://{root}/no%20ne")));
+        assert_eq!(resolve_in_folder("s3://b/a%20b//c#?"), Ok("s3://b/a%20b//c#?".into()));
     }
 
     #[test]
-    fn the_message_about_an_unsupported_address_says_what_to_do() {
+    fn unsupported_uri_errors_include_advice() {
         for (uri, advice) in [
             ("abfss://box@account.dfs.core.windows.net/x", "`az://container/key`"),
             ("https://example.org/x.csv", "download it first"),
@@ -205,12 +212,12 @@ mod tests {
             ("\\\\nas\\data", "Windows"),
             ("file://nas/data/x.csv", "write `file:///mount/point/data/x.csv`"),
         ] {
-            let problem = resolve(uri, Path::new("/nowhere")).expect_err(uri);
+            let problem = resolve_uri(uri, Path::new("/nowhere")).expect_err(uri);
             assert!(problem.contains(advice), "{uri}: {problem}");
         }
 
-        assert!(check("s3:///key").is_err() && check("x.csv").is_err());
-        assert!(check("gs://bucket/a").is_ok() && check("az:///a").is_err());
-        assert!(check("s3://bucket").is_ok() && check("file:///x").is_ok());
+        assert!(validate_uri("s3:///key").is_err() && validate_uri("x.csv").is_err());
+        assert!(validate_uri("gs://bucket/a").is_ok() && validate_uri("az:///a").is_err());
+        assert!(validate_uri("s3://bucket").is_ok() && validate_uri("file:///x").is_ok());
     }
 }

@@ -5,15 +5,15 @@
 
 use std::fmt;
 
-use crate::units::count;
+use crate::units::format_count;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes stored in a report.
-pub const CLASSES_LISTED: usize = 1000;
+pub const MAX_LISTED_CLASSES: usize = 1000;
 /// Maximum number of example names stored per skip reason.
-pub const NAMES_LISTED: usize = 5;
+pub const MAX_LISTED_NAMES: usize = 5;
 /// Maximum number of classes printed when a report is displayed.
-const CLASSES_SHOWN: usize = 12;
+const MAX_CLASSES_SHOWN: usize = 12;
 
 /// A summary of the data in one channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,10 +33,11 @@ pub struct ChannelReport {
     pub tokens: Option<u64>,
     /// A description of the samples for other kinds of data, such as `rows of 108 features`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub described: Option<String>,
+    #[serde(rename = "described")]
+    pub sample_description: Option<String>,
     /// Number of classes.
     pub classes: u64,
-    /// Sample counts in class order, for at most [`LISTED_CLASSES_MAX`] classes.
+    /// Sample counts in class order, for at most [`MAX_LISTED_CLASSES`] classes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub class_samples: Vec<ClassSamples>,
     /// How the data was changed, for example to a common size.
@@ -44,7 +45,7 @@ pub struct ChannelReport {
     pub notes: Vec<String>,
     /// The skipped data, grouped by reason.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<SkippedItems>,
     /// Possible mistakes in the data.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -61,29 +62,29 @@ pub struct ClassSamples {
 
 /// Files or lines that were skipped for the same reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeftOut {
+pub struct SkippedItems {
     /// Why the items were skipped.
     pub reason: String,
     /// Number of skipped items.
     pub count: u64,
-    /// The names of the first skipped files or lines, at most [`LISTED_NAMES_MAX`].
+    /// The names of the first skipped files or lines, at most [`MAX_LISTED_NAMES`].
     pub names: Vec<String>,
 }
 
-impl LeftOut {
+impl SkippedItems {
     /// Joins the names with commas, and appends how many more there are.
-    pub fn listed(&self) -> String {
+    pub fn format_names(&self) -> String {
         let names = self.names.join(", ");
         match self.count.saturating_sub(self.names.len() as u64) {
             0 => names,
-            more => format!("{names} and {more} more"),
+            remaining => format!("{names} and {remaining} more"),
         }
     }
 }
 
-impl fmt::Display for LeftOut {
+impl fmt::Display for SkippedItems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({}): {}", self.count, self.reason, self.listed())
+        write!(f, "{} ({}): {}", self.count, self.reason, self.format_names())
     }
 }
 
@@ -98,23 +99,24 @@ impl fmt::Display for ChannelReport {
             (None, Some(tokens)) => write!(f, "{tokens} tokens")?,
             (None, None) => {}
         }
-        if let Some(described) = &self.described {
-            write!(f, "{} {described}", self.samples)?;
+        if let Some(sample_description) = &self.sample_description {
+            write!(f, "{} {sample_description}", self.samples)?;
         } else if self.shape.is_none() && self.samples > 0 {
             write!(f, " in {} samples", self.samples)?;
         }
-        write!(f, ", from {}", count(self.files, "file"))?;
+        write!(f, ", from {}", format_count(self.files, "file"))?;
 
         if !self.class_samples.is_empty() {
-            let shown = self.class_samples.iter().take(CLASSES_SHOWN);
+            let shown_classes = self.class_samples.iter().take(MAX_CLASSES_SHOWN);
             // A label may hold a terminal's escape sequences.
             let label = |class: &ClassSamples| class.label.replace(char::is_control, "\u{fffd}");
-            let shown: Vec<String> =
-                shown.map(|class| format!("{} ({})", label(class), class.samples)).collect();
-            write!(f, "\n  classes: {}", shown.join(", "))?;
-            match self.classes.saturating_sub(shown.len() as u64) {
+            let shown_classes: Vec<String> = shown_classes
+                .map(|class| format!("{} ({})", label(class), class.samples))
+                .collect();
+            write!(f, "\n  classes: {}", shown_classes.join(", "))?;
+            match self.classes.saturating_sub(shown_classes.len() as u64) {
                 0 => {}
-                more => write!(f, " and {more} more")?,
+                remaining => write!(f, " and {remaining} more")?,
             }
         }
 
@@ -136,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_as_text() {
+    fn report_is_formatted_as_text() {
         let class = |label: &str, samples| ClassSamples { label: label.into(), samples };
         let report = ChannelReport {
             channel: "train".into(),
@@ -146,7 +148,7 @@ mod tests {
             classes: 2,
             class_samples: vec![class("cat", 30), class("dog", 18)],
             notes: vec!["transparent pixels are shown on white".into()],
-            left_out: vec![LeftOut {
+            left_out: vec![SkippedItems {
                 reason: "not a picture".into(),
                 count: 3,
                 names: vec!["a.txt".into(), "b.txt".into()],

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 
 /// A larger file cannot be a configuration or job file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Names longer than this get no suggestion.
-const SIMILAR_BYTES_MAX: usize = 256;
+const MAX_COMPARED_NAME_BYTES: usize = 256;
 
 /// An error from reading or parsing a TOML file.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum DocumentError {
         source: std::io::Error,
     },
     /// The file is too large.
-    #[error("`{}` has more than {FILE_BYTES_MAX} bytes: is it the right file?", path.display())]
+    #[error("`{}` has more than {MAX_FILE_BYTES} bytes: is it the right file?", path.display())]
     TooLarge {
         /// The file's path.
         path: PathBuf,
@@ -40,13 +40,13 @@ pub enum DocumentError {
 
 /// Reads a text file of limited size.
 pub fn read_text(path: &Path) -> Result<String, DocumentError> {
-    let unreadable = |source| DocumentError::Unreadable { path: path.to_owned(), source };
+    let read_error = |source| DocumentError::Unreadable { path: path.to_owned(), source };
     // The size in the metadata is not checked, because it is 0 for devices.
     let mut text = String::new();
-    let file = std::fs::File::open(path).map_err(unreadable)?;
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
+    let file = std::fs::File::open(path).map_err(read_error)?;
+    file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(read_error)?;
 
-    if text.len() as u64 > FILE_BYTES_MAX {
+    if text.len() as u64 > MAX_FILE_BYTES {
         return Err(DocumentError::TooLarge { path: path.to_owned() });
     }
     Ok(text)
@@ -54,7 +54,7 @@ pub fn read_text(path: &Path) -> Result<String, DocumentError> {
 
 /// Parses TOML text; `origin` names it in errors.
 pub fn parse<T: DeserializeOwned>(text: &str, origin: &str) -> Result<T, DocumentError> {
-    toml::from_str(text).map_err(|error| invalid(&error, text, origin))
+    toml::from_str(text).map_err(|error| parse_error(&error, text, origin))
 }
 
 /// Parses an already-read TOML table; `origin` names it in errors.
@@ -62,14 +62,14 @@ pub fn from_table<T: DeserializeOwned>(
     table: toml::Table,
     origin: &str,
 ) -> Result<T, DocumentError> {
-    table.try_into().map_err(|error| invalid(&error, "", origin))
+    table.try_into().map_err(|error| parse_error(&error, "", origin))
 }
 
-fn invalid(error: &toml::de::Error, text: &str, origin: &str) -> DocumentError {
+fn parse_error(error: &toml::de::Error, text: &str, origin: &str) -> DocumentError {
     let origin = match error.span() {
         Some(span) if !text.is_empty() => {
-            let before = &text.as_bytes()[..span.start.min(text.len())];
-            let line = 1 + before.iter().filter(|b| **b == b'\n').count();
+            let preceding_bytes = &text.as_bytes()[..span.start.min(text.len())];
+            let line = 1 + preceding_bytes.iter().filter(|b| **b == b'\n').count();
             format!("{origin}` line `{line}")
         }
         _ => origin.to_owned(),
@@ -78,7 +78,7 @@ fn invalid(error: &toml::de::Error, text: &str, origin: &str) -> DocumentError {
 }
 
 /// Maps the type names in serde's messages to wording for users.
-const TYPES: [(&str, &str); 6] = [
+const TYPE_DESCRIPTIONS: [(&str, &str); 6] = [
     ("a nonzero u32", "a whole number of at least 1"),
     ("u32", "a whole number"),
     ("u64", "a whole number"),
@@ -90,9 +90,9 @@ const TYPES: [(&str, &str); 6] = [
 /// Rewrites a serde message so that it names no Rust types.
 fn without_rust_types(message: &str) -> String {
     let message = with_suggestion(message);
-    let Some((found, expected)) = message.rsplit_once("expected ") else { return message };
-    match TYPES.iter().find(|(name, _)| *name == expected) {
-        Some((_, expected)) => format!("{found}expected {expected}"),
+    let Some((prefix, expected)) = message.rsplit_once("expected ") else { return message };
+    match TYPE_DESCRIPTIONS.iter().find(|(name, _)| *name == expected) {
+        Some((_, expected)) => format!("{prefix}expected {expected}"),
         None => message,
     }
 }
@@ -106,38 +106,42 @@ pub fn with_suggestion(message: &str) -> String {
         return message.to_owned();
     }
 
-    let mut quoted = message.split('`').skip(1).step_by(2);
-    let Some(found) = quoted.next() else { return message.to_owned() };
-    let is_retired = |name: &str| crate::retired::SETTINGS.iter().any(|one| one.key == name);
+    let mut quoted_names = message.split('`').skip(1).step_by(2);
+    let Some(unknown_name) = quoted_names.next() else { return message.to_owned() };
+    let is_retired =
+        |name: &str| crate::retired::SETTINGS.iter().any(|setting| setting.key == name);
     // Users do not write the `origin` and the `marks` of a job.
     let is_key = |name: &&str| !is_retired(name) && !["origin", "marks"].contains(name);
-    let valid: Vec<&str> = quoted.filter(|name| is_variant || is_key(name)).collect();
+    let valid_names: Vec<&str> = quoted_names.filter(|name| is_variant || is_key(name)).collect();
 
     let kind = if is_variant { "value" } else { "key" };
-    unknown(kind, found, &valid)
+    unknown_name_message(kind, unknown_name, &valid_names)
 }
 
 /// Formats the error for a name that is not among the valid names.
-pub fn unknown(kind: &str, found: &str, valid: &[&str]) -> String {
-    let hint = nearest(found, valid).map(|n| format!("; did you mean `{n}`?")).unwrap_or_default();
-    if valid.is_empty() {
-        return format!("unknown {kind} `{found}` (there are no valid ones)");
+pub fn unknown_name_message(kind: &str, unknown_name: &str, valid_names: &[&str]) -> String {
+    let hint = closest_name(unknown_name, valid_names)
+        .map(|n| format!("; did you mean `{n}`?"))
+        .unwrap_or_default();
+    if valid_names.is_empty() {
+        return format!("unknown {kind} `{unknown_name}` (there are no valid ones)");
     }
-    format!("unknown {kind} `{found}`{hint} (valid: {})", valid.join(", "))
+    format!("unknown {kind} `{unknown_name}`{hint} (valid: {})", valid_names.join(", "))
 }
 
 /// Returns the most similar valid name, if one is similar enough.
-pub fn nearest<'a>(found: &str, valid: &[&'a str]) -> Option<&'a str> {
+pub fn closest_name<'a>(unknown_name: &str, valid_names: &[&'a str]) -> Option<&'a str> {
     // By edit distance, the closest name to `gpu` would be `cpu`.
-    let found = if found == "gpu" && valid.contains(&"cuda") { "cuda" } else { found };
+    let unknown_name =
+        if unknown_name == "gpu" && valid_names.contains(&"cuda") { "cuda" } else { unknown_name };
 
     // The work grows with the product of the lengths.
-    let is_short = |name: &&str| name.len().max(found.len()) <= SIMILAR_BYTES_MAX;
-    let near = |name: &&str| edit_distance(found, name);
-    let best = valid.iter().copied().filter(is_short).min_by_key(near)?;
+    let is_short = |name: &&str| name.len().max(unknown_name.len()) <= MAX_COMPARED_NAME_BYTES;
+    let distance = |name: &&str| edit_distance(unknown_name, name);
+    let best = valid_names.iter().copied().filter(is_short).min_by_key(distance)?;
 
-    let allowed = (found.chars().count().max(best.chars().count()) / 2).max(1);
-    (near(&best) <= allowed).then_some(best)
+    let max_distance = (unknown_name.chars().count().max(best.chars().count()) / 2).max(1);
+    (distance(&best) <= max_distance).then_some(best)
 }
 
 /// Computes the Levenshtein distance, keeping only two rows of the table.
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_do_not_name_types_of_rust() {
+    fn messages_do_not_mention_rust_types() {
         #[derive(Debug, serde::Deserialize)]
         struct Positive {
             #[expect(dead_code, reason = "only parsed")]
@@ -190,15 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn a_far_name_gets_no_suggestion() {
-        assert_eq!(nearest("zzzzzz", &["lanes", "seed"]), None);
-        assert_eq!(nearest("sed", &["lanes", "seed"]), Some("seed"));
+    fn dissimilar_name_gets_no_suggestion() {
+        assert_eq!(closest_name("zzzzzz", &["lanes", "seed"]), None);
+        assert_eq!(closest_name("sed", &["lanes", "seed"]), Some("seed"));
     }
 
     #[test]
     fn long_names_are_not_compared() {
-        let long = "a".repeat(1 << 20);
-        assert_eq!(nearest(&long[1..], &[&long]), None);
-        assert_eq!(nearest("lose", &[&long, "loss"]), Some("loss"));
+        let long_name = "a".repeat(1 << 20);
+        assert_eq!(closest_name(&long_name[1..], &[&long_name]), None);
+        assert_eq!(closest_name("lose", &[&long_name, "loss"]), Some("loss"));
     }
 }

@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Generation, Rank};
 
 /// Maximum number of operations in a log, enough for a few training steps.
-pub const FLIGHT_ENTRIES_MAX: usize = 512;
+pub const MAX_FLIGHT_ENTRIES: usize = 512;
 /// Maximum tag length in bytes. Longer tags are truncated.
-pub const FLIGHT_TAG_BYTES_MAX: usize = 48;
+pub const MAX_FLIGHT_TAG_BYTES: usize = 48;
 /// Maximum length of an entry's error message in bytes. Longer messages are truncated.
-pub const FLIGHT_ERROR_BYTES_MAX: usize = 512;
+pub const MAX_FLIGHT_ERROR_BYTES: usize = 512;
 /// Largest saved log, in bytes. A larger file is not a flight log.
-pub const FLIGHT_LOG_BYTES_MAX: u64 = 4 << 20;
+pub const MAX_FLIGHT_LOG_BYTES: u64 = 4 << 20;
 
 /// The last collective operations of one process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlightLog {
-    /// The generation of the rank.
+    /// The rank's generation, which increases with each restart of the job.
     pub generation: Generation,
     /// The rank.
     pub rank: Rank,
@@ -35,9 +35,11 @@ pub struct FlightLog {
     /// nanoseconds since then, on a monotonic clock.
     pub began_ms: u64,
     /// When the log was read.
-    pub taken_ns: u64,
+    #[serde(rename = "taken_ns")]
+    pub snapshot_ns: u64,
     /// Number of operations so far; `entries` contains the last ones.
-    pub recorded: u64,
+    #[serde(rename = "recorded")]
+    pub operation_count: u64,
     /// The rank's activity when the log was read.
     pub tag: String,
     /// The process groups that the rank has used.
@@ -45,7 +47,8 @@ pub struct FlightLog {
     /// The last operations, in the order in which they started.
     pub entries: Vec<FlightEntry>,
     /// The error that ended the rank, or why it was killed. `None` while it is running.
-    pub ending: Option<String>,
+    #[serde(rename = "ending")]
+    pub exit_reason: Option<String>,
 }
 
 /// The calls of a process in one group.
@@ -60,9 +63,11 @@ pub struct FlightGroup {
     /// ranks.
     pub members: Vec<Rank>,
     /// Number of collective calls, excluding point-to-point messages.
-    pub called: u64,
+    #[serde(rename = "called")]
+    pub call_count: u64,
     /// The zero-based sequence number of the last completed collective call.
-    pub completed: Option<u64>,
+    #[serde(rename = "completed")]
+    pub last_completed_sequence: Option<u64>,
     /// When that call completed.
     pub completed_ns: Option<u64>,
 }
@@ -88,7 +93,8 @@ pub struct FlightEntry {
     pub started_ns: Option<u64>,
     /// When the first data was sent or received, if that is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moving_ns: Option<u64>,
+    #[serde(rename = "moving_ns")]
+    pub first_transfer_ns: Option<u64>,
     /// When the operation completed or failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ns: Option<u64>,
@@ -163,20 +169,20 @@ impl FlightState {
 
 impl FlightLog {
     /// Returns the oldest pending operation, or else the last one if it failed.
-    pub fn current(&self) -> Option<&FlightEntry> {
-        let failed = || self.entries.last().filter(|entry| entry.state == FlightState::Failed);
-        self.entries.iter().find(|entry| entry.state.is_pending()).or_else(failed)
+    pub fn current_operation(&self) -> Option<&FlightEntry> {
+        let last_failed = || self.entries.last().filter(|entry| entry.state == FlightState::Failed);
+        self.entries.iter().find(|entry| entry.state.is_pending()).or_else(last_failed)
     }
 
     /// Returns the most recently completed operation.
     pub fn last_completed(&self) -> Option<&FlightEntry> {
-        let completed = |entry: &&FlightEntry| entry.state == FlightState::Completed;
-        self.entries.iter().filter(completed).max_by_key(|entry| entry.ended_ns)
+        let is_completed = |entry: &&FlightEntry| entry.state == FlightState::Completed;
+        self.entries.iter().filter(is_completed).max_by_key(|entry| entry.ended_ns)
     }
 
     /// Returns the time from `time_ns` until the log was read.
-    pub fn ago(&self, time_ns: u64) -> Duration {
-        Duration::from_nanos(self.taken_ns.saturating_sub(time_ns))
+    pub fn elapsed_since(&self, time_ns: u64) -> Duration {
+        Duration::from_nanos(self.snapshot_ns.saturating_sub(time_ns))
     }
 
     /// Removes all but the last operations.
@@ -198,7 +204,7 @@ impl FlightEntry {
     }
 }
 
-crate::displayed_as_written!(FlightState);
+crate::impl_display_via_serde!(FlightState);
 
 impl fmt::Display for FlightCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -248,9 +254,9 @@ mod tests {
     }
 
     #[test]
-    fn calls_as_text() {
+    fn calls_are_formatted_as_text() {
         let sum = |call: FlightCall| FlightCall { reduce: Some("sum".into()), ..call };
-        for (call, shown) in [
+        for (call, expected) in [
             (sum(call("all-reduce", None)), "all-reduce f32 × 7 (sum)"),
             (call("broadcast", Some(FlightDetail::Root(2))), "broadcast f32 × 7 from rank 2"),
             (call("send", Some(FlightDetail::To(1))), "send f32 × 7 to rank 1"),
@@ -260,7 +266,7 @@ mod tests {
             ),
             (FlightCall { operation: "barrier".into(), ..FlightCall::default() }, "barrier"),
         ] {
-            assert_eq!(call.to_string(), shown);
+            assert_eq!(call.to_string(), expected);
         }
     }
 
@@ -270,7 +276,10 @@ mod tests {
             "generation":3,"sequence":5,"call":{"operation":"send","detail":{"to":2}},
             "state":"moving","queued_ns":10}]}"#;
         let log: FlightLog = serde_json::from_str(text).expect("parses");
-        assert_eq!(log.current().map(ToString::to_string).as_deref(), Some("#5 send to rank 2"));
+        assert_eq!(
+            log.current_operation().map(ToString::to_string).as_deref(),
+            Some("#5 send to rank 2")
+        );
         assert!(log.entries[0].is_message());
     }
 }

@@ -35,7 +35,7 @@ macro_rules! counter {
 
 /// Implements the `String` conversions that let serde read and write a type as a string.
 #[macro_export]
-macro_rules! written_as_text {
+macro_rules! impl_string_conversions {
     ($name:ty) => {
         impl TryFrom<String> for $name {
             type Error = <Self as FromStr>::Err;
@@ -54,7 +54,7 @@ macro_rules! written_as_text {
 
 /// Implements `Display` for a fieldless enum, using its serde variant names.
 #[macro_export]
-macro_rules! displayed_as_written {
+macro_rules! impl_display_via_serde {
     ($name:ty) => {
         impl std::fmt::Display for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -65,8 +65,9 @@ macro_rules! displayed_as_written {
 }
 
 counter!(
-    /// Number of a workload's group of processes. It grows whenever the group changes. All messages
-    /// and files of the processes carry it, so that those of an older group can be refused.
+    /// Identifies one set of a workload's processes. It increases whenever that set changes, as on
+    /// a restart. All messages and files from the processes carry it, so that stale ones can be
+    /// rejected.
     Generation(u64), "g"
 );
 counter!(
@@ -91,7 +92,7 @@ counter!(
 pub struct Name(String);
 
 /// Maximum length of a name.
-const NAME_BYTES_MAX: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// A string that is not a valid [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -105,10 +106,10 @@ pub struct NameError {
 
 impl Name {
     /// Returns an id made of the name and a numeric suffix. A long name is truncated to fit.
-    pub fn numbered(&self, number: u64) -> Self {
-        let tail = format!("-{number}");
-        let room = NAME_BYTES_MAX.saturating_sub(tail.len()).min(self.0.len());
-        Self(format!("{}{tail}", self.0[..room].trim_end_matches('-')))
+    pub fn with_number_suffix(&self, number: u64) -> Self {
+        let suffix = format!("-{number}");
+        let max_prefix_len = MAX_NAME_BYTES.saturating_sub(suffix.len()).min(self.0.len());
+        Self(format!("{}{suffix}", self.0[..max_prefix_len].trim_end_matches('-')))
     }
 
     /// Returns the name as a string slice.
@@ -121,12 +122,17 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let edge = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+        let is_valid_edge =
+            |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         let bytes = text.as_bytes();
-        let inside =
+        let has_valid_chars =
             bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-');
 
-        if bytes.len() <= NAME_BYTES_MAX && inside && edge(bytes.first()) && edge(bytes.last()) {
+        if bytes.len() <= MAX_NAME_BYTES
+            && has_valid_chars
+            && is_valid_edge(bytes.first())
+            && is_valid_edge(bytes.last())
+        {
             Ok(Self(text.to_owned()))
         } else {
             Err(NameError { found: text.chars().take(80).collect() })
@@ -140,7 +146,7 @@ impl AsRef<str> for Name {
     }
 }
 
-written_as_text!(Name);
+impl_string_conversions!(Name);
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -186,7 +192,7 @@ pub enum ModelIdError {
     Version(String),
 }
 
-written_as_text!(ModelId);
+impl_string_conversions!(ModelId);
 
 impl fmt::Display for ModelId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -244,18 +250,21 @@ mod tests {
 
     #[test]
     fn names_are_dns_labels() {
-        for good in ["a", "digits", "rust-lm-2", "0x"] {
-            assert_eq!(good.parse::<Name>().map(|n| n.to_string()).as_deref(), Ok(good));
+        for valid_name in ["a", "digits", "rust-lm-2", "0x"] {
+            assert_eq!(
+                valid_name.parse::<Name>().map(|n| n.to_string()).as_deref(),
+                Ok(valid_name)
+            );
         }
 
-        let long = "a".repeat(64);
-        for bad in ["", "-a", "a-", "A", "a_b", "a/b", "ä", long.as_str()] {
-            assert!(bad.parse::<Name>().is_err(), "{bad:?} was accepted");
+        let too_long = "a".repeat(64);
+        for invalid_name in ["", "-a", "a-", "A", "a_b", "a/b", "ä", too_long.as_str()] {
+            assert!(invalid_name.parse::<Name>().is_err(), "{invalid_name:?} was accepted");
         }
     }
 
     #[test]
-    fn a_secret_does_not_print() {
+    fn debug_output_hides_a_secret() {
         assert_eq!(format!("{:?}", Secret::new("hunter2")), "Secret(…)");
     }
 }

@@ -14,28 +14,28 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use self::checks::unusable_uri;
-pub use self::overrides::apply;
-pub use self::parallel::{Determinism, Parallel, Planning, Recompute, Schedule};
-pub use self::ranks::{Elastic, Ranks};
-use crate::buckets::{self, Output, Selection};
+use self::checks::invalid_uri_error;
+pub use self::overrides::apply_overrides;
+pub use self::parallel::{Determinism, ParallelConfig, PipelineSchedule, PlanningMode, Recompute};
+pub use self::ranks::{ElasticRange, RankCount};
+use crate::buckets::{self, ObjectSelection, OutputSpec};
 pub use crate::channel::Channel;
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
 use crate::origin::Origin;
-use crate::queue::Queueing;
-use crate::request::Requested;
-use crate::retired::Retired;
-use crate::rules::{Marks, Rules, Watch};
-use crate::schema::{SchemaError, Value};
-use crate::units::{ByteSize, Span};
+use crate::queue::QueueOptions;
+use crate::request::SageMakerRequest;
+use crate::retired::RetiredValue;
+use crate::rules::{MetricWatch, MilestoneSchedule, Rules};
+use crate::schema::{HyperparameterValue, SchemaError};
+use crate::units::{ByteSize, TimeSpan};
 
 /// The record kind of jobs, which are keyed by workload id.
 pub const KIND_JOB: &str = "job";
 /// Default of `batch.lanes`.
-pub const LANES_DEFAULT: u32 = 8;
+pub const DEFAULT_LANES: u32 = 8;
 /// Largest `batch.lanes`.
-pub const LANES_MAX: u32 = 1024;
+pub const MAX_LANES: u32 = 1024;
 
 /// A job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -63,19 +63,19 @@ pub struct JobSpec {
     pub allow_skipped: bool,
     /// Settings of the algorithm and the optimiser; `cluster algorithms` describes them.
     #[serde(default)]
-    pub hyperparameters: BTreeMap<String, Value>,
+    pub hyperparameters: BTreeMap<String, HyperparameterValue>,
     /// Number of samples per step.
     #[serde(default)]
-    pub batch: Batch,
+    pub batch: BatchConfig,
     /// The hardware that the job runs on.
     #[serde(default)]
-    pub resources: Resources,
+    pub resources: JobResources,
     /// The job's priority, and the hosts on which it may run.
-    #[serde(default, skip_serializing_if = "Queueing::is_plain")]
-    pub queue: Queueing,
+    #[serde(default, skip_serializing_if = "QueueOptions::is_default")]
+    pub queue: QueueOptions,
     /// How the work is split across the ranks.
     #[serde(default)]
-    pub parallel: Parallel,
+    pub parallel: ParallelConfig,
     /// When checkpoints are written, and which are kept.
     #[serde(default)]
     pub checkpoint: CheckpointPolicy,
@@ -84,16 +84,16 @@ pub struct JobSpec {
     pub stop: StopConditions,
     /// How often validation runs.
     #[serde(default)]
-    pub evaluate: Evaluate,
+    pub evaluate: EvaluationConfig,
     /// How the job recovers when a rank fails.
     #[serde(default)]
-    pub recovery: Recovery,
+    pub recovery: RecoveryPolicy,
     /// Rules that monitor training, keyed by name, such as `loss-not-decreasing = { stop = true }`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rules: Rules,
     /// Set by a hyperparameter search. Not allowed in the job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub marks: Option<Marks>,
+    pub marks: Option<MilestoneSchedule>,
     /// Any key = value pairs.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
@@ -102,7 +102,7 @@ pub struct JobSpec {
     pub origin: Origin,
     /// Set by the SageMaker API. Not allowed in the job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub requested: Option<Box<Requested>>,
+    pub requested: Option<Box<SageMakerRequest>>,
 }
 
 /// The model that a job starts from.
@@ -117,7 +117,7 @@ pub struct ModelSection {
 /// Number of samples per step. The global batch is lanes × microbatches per lane × microbatch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Batch {
+pub struct BatchConfig {
     /// Samples per step over all ranks.
     pub global: NonZeroU32,
     /// Number of equal parts of the batch. They are always summed in the same order, so that the
@@ -129,17 +129,17 @@ pub struct Batch {
 }
 
 /// Converts a nonzero constant to a `NonZeroU32`.
-const fn positive(number: u32) -> NonZeroU32 {
+const fn non_zero(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("not zero")
 }
 
-impl Default for Batch {
+impl Default for BatchConfig {
     fn default() -> Self {
-        Self { global: positive(64), lanes: positive(LANES_DEFAULT), microbatch: None }
+        Self { global: non_zero(64), lanes: non_zero(DEFAULT_LANES), microbatch: None }
     }
 }
 
-impl Batch {
+impl BatchConfig {
     /// Returns the number of samples that are computed at once.
     pub fn microbatch_size(&self) -> u32 {
         self.microbatch.map_or(self.global.get() / self.lanes.get(), NonZeroU32::get)
@@ -183,14 +183,14 @@ pub enum Precision {
 /// The hardware that a job runs on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Resources {
+pub struct JobResources {
     /// The device that ranks compute on.
     pub device: DeviceKind,
     /// The precision of matrix multiplication inputs. Some CPUs multiply `bf16` in half the time.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub precision: Precision,
     /// Number of ranks, or `{ min, max }` for a job that can run on different numbers of ranks.
-    pub ranks: Ranks,
+    pub ranks: RankCount,
     /// Number of threads with which each rank computes.
     pub threads_per_rank: NonZeroU32,
     /// Memory limit of each rank. A rank that uses more is killed. Unlimited by default.
@@ -198,13 +198,13 @@ pub struct Resources {
     pub memory: Option<ByteSize>,
 }
 
-impl Default for Resources {
+impl Default for JobResources {
     fn default() -> Self {
         Self {
             device: DeviceKind::Cpu,
             precision: Precision::F32,
-            ranks: Ranks::Fixed(positive(1)),
-            threads_per_rank: positive(1),
+            ranks: RankCount::Fixed(non_zero(1)),
+            threads_per_rank: non_zero(1),
             memory: None,
         }
     }
@@ -262,7 +262,7 @@ pub struct KeepBest {
     /// Whether the smallest or the largest value is best.
     pub mode: BestMode,
     /// Number of checkpoints that are kept.
-    #[serde(default = "KeepBest::one")]
+    #[serde(default = "KeepBest::default_count")]
     pub count: NonZeroU32,
 }
 
@@ -277,14 +277,14 @@ pub enum BestMode {
 }
 
 impl KeepBest {
-    const fn one() -> NonZeroU32 {
-        positive(1)
+    const fn default_count() -> NonZeroU32 {
+        non_zero(1)
     }
 }
 
 impl CheckpointPolicy {
     /// Returns whether the checkpoint at `step` is never deleted.
-    pub fn is_kept_for_good(&self, step: Step) -> bool {
+    pub fn is_kept_permanently(&self, step: Step) -> bool {
         self.keep_every_steps > 0 && step.0.is_multiple_of(self.keep_every_steps)
     }
 }
@@ -293,7 +293,7 @@ impl Default for CheckpointPolicy {
     fn default() -> Self {
         Self {
             every_steps: 100,
-            keep: positive(3),
+            keep: non_zero(3),
             keep_every_steps: 0,
             keep_best: None,
             compression: Compression::None,
@@ -306,7 +306,7 @@ impl Default for CheckpointPolicy {
 /// The action to take when the loss or the gradient is not finite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Divergence {
+pub enum DivergencePolicy {
     /// The job fails.
     #[default]
     Stop,
@@ -326,13 +326,13 @@ pub struct StopConditions {
     pub max_epochs: Option<u64>,
     /// Maximum running time, after which the job writes a checkpoint and stops.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_time: Option<Span>,
+    pub max_time: Option<TimeSpan>,
     /// Maximum time in the queue, including waits after interruptions. The job then stops and keeps
     /// its checkpoints. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_wait: Option<Span>,
+    pub max_wait: Option<TimeSpan>,
     /// The action to take when the loss or the gradient is not finite.
-    pub divergence: Divergence,
+    pub divergence: DivergencePolicy,
     /// Number of consecutive steps that may be skipped before the job fails.
     pub max_skips: NonZeroU32,
 }
@@ -344,8 +344,8 @@ impl Default for StopConditions {
             max_epochs: None,
             max_time: None,
             max_wait: None,
-            divergence: Divergence::Stop,
-            max_skips: positive(10),
+            divergence: DivergencePolicy::Stop,
+            max_skips: non_zero(10),
         }
     }
 }
@@ -353,7 +353,7 @@ impl Default for StopConditions {
 /// How often validation runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Evaluate {
+pub struct EvaluationConfig {
     /// Steps between validations. With 0, validation runs only at the end.
     pub every_steps: u64,
 }
@@ -361,33 +361,33 @@ pub struct Evaluate {
 /// How a job recovers when a rank fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Recovery {
+pub struct RecoveryPolicy {
     /// Largest number of failures without progress. With one more, the job fails. Progress is a new
     /// checkpoint, or a step whose result a remaining rank still has.
     pub max_failures: u32,
     /// How long an elastic job waits for a lost rank to be replaced before it continues with fewer
     /// ranks. With 0, it does not wait.
-    pub wait_for_replacement: Span,
+    pub wait_for_replacement: TimeSpan,
     /// Number of spare processes. They have read the data and built the model, and replace a lost
     /// rank at once.
     pub spares: u32,
     /// Training counts as hung once it has reported nothing for this long, and for ten times the
     /// longest interval between steps so far. The rank at fault is then replaced. 0 disables this.
-    pub hang_min: Span,
+    pub hang_min: TimeSpan,
     /// How to handle a rank that is persistently slower than the others.
-    pub stragglers: Stragglers,
+    pub stragglers: StragglerPolicy,
     /// How long a rank must be slower before action is taken. It must also be slower for at least
     /// 20 steps.
-    pub straggler_min: Span,
+    pub straggler_min: TimeSpan,
     /// No effect; see [`crate::retired`].
     #[serde(skip_serializing)]
-    pub join_behind_above: Retired,
+    pub join_behind_above: RetiredValue,
 }
 
 /// How to handle a rank that is persistently slower than the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stragglers {
+pub enum StragglerPolicy {
     /// Do nothing.
     Ignore,
     /// Report it in the job's history.
@@ -397,16 +397,16 @@ pub enum Stragglers {
     Replace,
 }
 
-impl Default for Recovery {
+impl Default for RecoveryPolicy {
     fn default() -> Self {
         Self {
             max_failures: 3,
-            wait_for_replacement: Span::millis(0),
+            wait_for_replacement: TimeSpan::millis(0),
             spares: 0,
-            hang_min: Span::seconds(30),
-            stragglers: Stragglers::Tell,
-            straggler_min: Span::seconds(20),
-            join_behind_above: Retired,
+            hang_min: TimeSpan::seconds(30),
+            stragglers: StragglerPolicy::Tell,
+            straggler_min: TimeSpan::seconds(20),
+            join_behind_above: RetiredValue,
         }
     }
 }
@@ -425,7 +425,7 @@ pub enum JobError {
     },
     /// A value is not allowed, or conflicts with another one.
     #[error("{0}")]
-    Disagreement(String),
+    InvalidValue(String),
     /// The algorithm does not allow a value.
     #[error(transparent)]
     Schema(#[from] SchemaError),
@@ -445,24 +445,26 @@ impl JobSpec {
     }
 
     /// Returns the object selection of each channel that has a non-default one.
-    pub fn selections(&self) -> BTreeMap<String, Selection> {
+    pub fn selections(&self) -> BTreeMap<String, ObjectSelection> {
         if let Some(requested) = &self.requested {
             return requested.selections.clone();
         }
 
-        let names_files = |channel: &Channel| {
-            let names = buckets::attributes(channel.content_type.as_deref().unwrap_or_default());
+        let references_files = |channel: &Channel| {
+            let names =
+                buckets::manifest_attributes(channel.content_type.as_deref().unwrap_or_default());
             channel.uri.ends_with(".manifest")
                 || names.iter().any(|name| name.ends_with(buckets::REFERENCE_SUFFIX))
         };
 
-        let augmented = Selection { rule: buckets::Rule::Augmented, buckets: None };
-        let manifests = self.channels.iter().filter(|(_, channel)| names_files(channel));
-        manifests.map(|(name, _)| (name.clone(), augmented.clone())).collect()
+        let augmented_selection =
+            ObjectSelection { rule: buckets::SelectionRule::Augmented, buckets: None };
+        let manifests = self.channels.iter().filter(|(_, channel)| references_files(channel));
+        manifests.map(|(name, _)| (name.clone(), augmented_selection.clone())).collect()
     }
 
     /// Returns where the job's model is published.
-    pub fn outputs(&self) -> &[Output] {
+    pub fn outputs(&self) -> &[OutputSpec] {
         self.requested.as_ref().map_or(&[], |it| &it.outputs)
     }
 
@@ -477,23 +479,23 @@ impl JobSpec {
         let mut spec: Self = document::parse(text, origin)?;
         if !overrides.is_empty() {
             let mut table = document::parse(text, origin)?;
-            apply(&mut table, overrides)?;
+            apply_overrides(&mut table, overrides)?;
             spec = document::from_table(table, &format!("{origin} with --set"))?;
         }
 
-        let reserved = [
+        let reserved_keys = [
             ("marks", spec.marks.is_some()),
             ("origin", !spec.origin.is_empty()),
             ("requested", spec.requested.is_some()),
         ];
-        if let Some((key, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
-            let text = format!("`{origin}`: remove `{key}`, which only the cluster sets");
-            return Err(JobError::Disagreement(text));
+        if let Some((key, _)) = reserved_keys.into_iter().find(|(_, is_set)| *is_set) {
+            let message = format!("`{origin}`: remove `{key}`, which only the cluster sets");
+            return Err(JobError::InvalidValue(message));
         }
 
         for (name, channel) in &mut spec.channels {
-            channel.uri = crate::channel::resolve(&channel.uri, folder)
-                .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
+            channel.uri = crate::channel::resolve_uri(&channel.uri, folder)
+                .map_err(|problem| invalid_uri_error(name, &channel.uri, &problem))?;
         }
 
         spec.validate()?;
@@ -502,15 +504,15 @@ impl JobSpec {
 
     /// Builds a job with a single channel, for inspecting its data. A relative path is resolved
     /// against the current folder.
-    pub fn of_channel(name: &str, uri: &str) -> Result<Self, JobError> {
+    pub fn from_channel(name: &str, uri: &str) -> Result<Self, JobError> {
         let mut table = toml::Table::new();
         table.insert("name".into(), "data".into());
         table.insert("algorithm".into(), String::new().into());
         let mut spec: Self = document::from_table(table, "the channel")?;
         spec.stop.max_steps = Some(1);
 
-        let uri = crate::channel::resolve(uri, Path::new("."))
-            .map_err(|problem| unusable_uri(name, uri, &problem))?;
+        let uri = crate::channel::resolve_uri(uri, Path::new("."))
+            .map_err(|problem| invalid_uri_error(name, uri, &problem))?;
         spec.channels.insert(name.to_owned(), Channel { uri, content_type: None });
 
         spec.validate()?;
@@ -518,15 +520,15 @@ impl JobSpec {
     }
 
     /// Returns the conditions that workers watch for in the job's metric points.
-    pub fn watch(&self) -> Watch {
-        Watch { rules: self.rules.clone(), marks: self.marks.clone() }
+    pub fn metric_watch(&self) -> MetricWatch {
+        MetricWatch { rules: self.rules.clone(), marks: self.marks.clone() }
     }
 
     /// Returns whether the job has validation data: a channel, or a fraction of the training data.
-    pub fn is_validated(&self) -> bool {
+    pub fn has_validation_data(&self) -> bool {
         let fraction = self.hyperparameters.get("validation_fraction");
         self.channels.contains_key("validation")
-            || matches!(fraction, Some(Value::Float(fraction)) if *fraction > 0.0)
+            || matches!(fraction, Some(HyperparameterValue::Float(fraction)) if *fraction > 0.0)
     }
 }
 
@@ -534,57 +536,62 @@ impl JobSpec {
 mod tests {
     use super::*;
 
-    const SMALL: &str = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n";
+    const MINIMAL_JOB: &str = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n";
 
     fn parse(text: &str, overrides: &[&str]) -> Result<JobSpec, JobError> {
         let overrides: Vec<String> = overrides.iter().map(|&s| s.to_owned()).collect();
         JobSpec::parse(text, "job.toml", Path::new("/data"), &overrides)
     }
 
-    fn error(text: &str, overrides: &[&str]) -> String {
+    fn parse_error(text: &str, overrides: &[&str]) -> String {
         parse(text, overrides).expect_err("accepted").to_string()
     }
 
     #[test]
     fn overrides_reach_nested_keys_and_keep_types() {
         let set = ["resources.ranks=3", "batch.global=24", "name=b", "tags.team=vision"];
-        let spec = parse(SMALL, &set).expect("valid");
+        let spec = parse(MINIMAL_JOB, &set).expect("valid");
         assert_eq!((spec.resources.ranks.max(), spec.batch.global.get()), (3, 24));
         assert_eq!((spec.name.as_str(), spec.tags["team"].as_str()), ("b", "vision"));
     }
 
     #[test]
     fn relative_paths_are_taken_from_the_job_file() {
-        let text = format!("{SMALL}[channels.train]\nuri = \"file://x.csv\"\n");
+        let text = format!("{MINIMAL_JOB}[channels.train]\nuri = \"file://x.csv\"\n");
         assert_eq!(parse(&text, &[]).expect("valid").channels["train"].uri, "file:///data/x.csv");
     }
 
     #[test]
-    fn disagreements_name_both_values() {
-        let ranks = error(SMALL, &["resources.ranks=9"]);
+    fn conflict_errors_name_both_values() {
+        let ranks = parse_error(MINIMAL_JOB, &["resources.ranks=9"]);
         assert!(ranks.contains("resources.ranks = 9") && ranks.contains("batch.lanes = 8"));
 
-        let mesh = error(SMALL, &["resources.ranks=6", "parallel.pipeline=4", "parallel.data=2"]);
+        let mesh = parse_error(
+            MINIMAL_JOB,
+            &["resources.ranks=6", "parallel.pipeline=4", "parallel.data=2"],
+        );
         assert!(
             mesh.contains("ranks = 6 is not parallel.data = 2 × parallel.pipeline = 4"),
             "{mesh}"
         );
 
-        assert!(error(SMALL, &["batch.global=20"]).contains("not a multiple"));
-        assert!(error(SMALL, &["batch.microbatch=3"]).contains("does not divide"));
-        assert!(error(SMALL, &["resources.rank=2"]).contains("did you mean `ranks`?"));
-        assert!(error(SMALL, &["resources.device=gpu"]).contains("did you mean `cuda`?"));
-        assert!(error(SMALL, &["nonsense"]).contains("KEY=VALUE"));
+        assert!(parse_error(MINIMAL_JOB, &["batch.global=20"]).contains("not a multiple"));
+        assert!(parse_error(MINIMAL_JOB, &["batch.microbatch=3"]).contains("does not divide"));
+        assert!(parse_error(MINIMAL_JOB, &["resources.rank=2"]).contains("did you mean `ranks`?"));
+        assert!(
+            parse_error(MINIMAL_JOB, &["resources.device=gpu"]).contains("did you mean `cuda`?")
+        );
+        assert!(parse_error(MINIMAL_JOB, &["nonsense"]).contains("KEY=VALUE"));
 
-        let channel = error(SMALL, &["channels.train=x.csv"]);
+        let channel = parse_error(MINIMAL_JOB, &["channels.train=x.csv"]);
         assert!(channel.contains("expected a table such as { uri = \"train.csv\" }"), "{channel}");
 
-        let wait = error(SMALL, &["stop.max_wait=0s"]);
+        let wait = parse_error(MINIMAL_JOB, &["stop.max_wait=0s"]);
         assert!(wait.starts_with("stop.max_wait = 0s: expected at least 1s"), "{wait}");
-        assert!(error(SMALL, &["stop.max_wait=8hours"]).contains("\"2h\""));
-        assert!(parse(SMALL, &["stop.max_wait=2h"]).is_ok());
+        assert!(parse_error(MINIMAL_JOB, &["stop.max_wait=8hours"]).contains("\"2h\""));
+        assert!(parse(MINIMAL_JOB, &["stop.max_wait=2h"]).is_ok());
 
         // The ranks may become stages of a pipeline.
-        assert!(parse(SMALL, &["resources.ranks=16", "parallel.plan=auto"]).is_ok());
+        assert!(parse(MINIMAL_JOB, &["resources.ranks=16", "parallel.plan=auto"]).is_ok());
     }
 }

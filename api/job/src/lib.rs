@@ -7,7 +7,9 @@
 
 pub mod buckets;
 mod channel;
+pub mod chart;
 pub mod data_report;
+pub mod display;
 pub mod document;
 mod error_message;
 pub mod flight;
@@ -15,7 +17,6 @@ pub mod ids;
 pub mod job;
 pub mod limit;
 pub mod origin;
-pub mod picture;
 pub mod queue;
 pub mod request;
 pub mod resources;
@@ -23,7 +24,6 @@ pub mod retired;
 pub mod rules;
 pub mod schema;
 pub mod serve;
-pub mod shown;
 pub mod space;
 pub mod units;
 
@@ -31,9 +31,9 @@ pub use ids::{Generation, Name, Rank, Secret};
 pub use job::JobSpec;
 
 /// Maximum number of data connections to one rank. More do not increase throughput.
-pub const STREAMS_MAX: u32 = 8;
+pub const MAX_STREAMS: u32 = 8;
 /// Longest line on a rank's control socket and largest session frame, in bytes.
-pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Returns whether a value equals its default. Meant for `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {

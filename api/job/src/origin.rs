@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 pub struct Origin {
     /// The git state of the job file, or of the uploaded folder.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub git: Option<Box<Git>>,
+    pub git: Option<Box<GitState>>,
     /// The original run, if this is a rerun.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub repeats: Option<Box<Repeated>>,
+    pub repeats: Option<Box<OriginalRun>>,
 }
 
 impl Origin {
@@ -26,7 +26,7 @@ impl Origin {
 /// The state of a git repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Git {
+pub struct GitState {
     /// The commit hash. `None` if there is no commit yet.
     pub commit: Option<String>,
     /// The branch name. `None` if HEAD is detached.
@@ -40,7 +40,7 @@ pub struct Git {
 /// The run that a rerun repeats. Its digests are copied here, because it may be deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Repeated {
+pub struct OriginalRun {
     /// The original run's id.
     pub run: String,
     /// The digests of the channels whose URIs are unchanged.

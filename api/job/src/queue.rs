@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 pub use self::error::QueueError;
 use crate::ids::Name;
 use crate::resources::{Gpu, HostResources, TaskResources};
-use crate::units::count;
+use crate::units::format_count;
 
 /// The highest priority. The lowest is its negative.
-pub const PRIORITY_MAX: i32 = 1_000;
+pub const MAX_PRIORITY: i32 = 1_000;
 /// Maximum number of labels on a host or workload.
-const LABELS_MAX: usize = 32;
+const MAX_LABELS: usize = 32;
 /// Maximum length of a label key, label value or GPU kind.
-const TEXT_CHARS_MAX: usize = 63;
+const MAX_LABEL_CHARS: usize = 63;
 
 /// Key-value pairs that administrators attach to a host, such as its zone.
 pub type Labels = BTreeMap<String, String>;
@@ -27,7 +27,7 @@ pub type Labels = BTreeMap<String, String>;
 /// When and where a job or a command runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Queueing {
+pub struct QueueOptions {
     /// The workload starts before those with a lower priority, and preempts them if capacity is
     /// short.
     pub priority: i32,
@@ -41,32 +41,32 @@ pub struct Queueing {
     pub gpu_kind: Option<String>,
 }
 
-impl Default for Queueing {
+impl Default for QueueOptions {
     fn default() -> Self {
         Self { priority: 0, preemptible: true, host_labels: Labels::new(), gpu_kind: None }
     }
 }
 
-impl Queueing {
+impl QueueOptions {
     /// Returns whether all options have their default values.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
     /// Returns the selector for the hosts on which the workload may run.
-    pub fn hosts(&self) -> Hosts {
-        Hosts { labels: self.host_labels.clone(), gpu_kind: self.gpu_kind.clone() }
+    pub fn host_selector(&self) -> HostSelector {
+        HostSelector { labels: self.host_labels.clone(), gpu_kind: self.gpu_kind.clone() }
     }
 
     /// Validates the priority and the host selector.
     pub fn check(&self) -> Result<(), QueueError> {
         check_priority(self.priority)?;
-        self.hosts().check()
+        self.host_selector().check()
     }
 }
 
 fn check_priority(priority: i32) -> Result<(), QueueError> {
-    match (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
+    match (-MAX_PRIORITY..=MAX_PRIORITY).contains(&priority) {
         true => Ok(()),
         false => Err(QueueError::PriorityOutOfRange { priority }),
     }
@@ -75,7 +75,7 @@ fn check_priority(priority: i32) -> Result<(), QueueError> {
 /// Selects the hosts on which a workload may run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Hosts {
+pub struct HostSelector {
     /// A host must have all of these labels.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
@@ -86,12 +86,12 @@ pub struct Hosts {
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty())
+    text.split(|character: char| !character.is_ascii_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-impl Hosts {
+impl HostSelector {
     /// Returns whether every host matches.
-    pub fn is_any(&self) -> bool {
+    pub fn matches_any_host(&self) -> bool {
         self.labels.is_empty() && self.gpu_kind.is_none()
     }
 
@@ -103,53 +103,60 @@ impl Hosts {
 
     /// Returns whether the GPU is of the requested kind.
     pub fn allows_gpu(&self, gpu: &Gpu) -> bool {
-        let has = |wanted| words(&gpu.kind).any(|word| word.eq_ignore_ascii_case(wanted));
-        self.gpu_kind.as_deref().is_none_or(|kind| words(kind).all(has))
+        let has_word =
+            |required_word| words(&gpu.kind).any(|word| word.eq_ignore_ascii_case(required_word));
+        self.gpu_kind.as_deref().is_none_or(|kind| words(kind).all(has_word))
     }
 
     /// Validates the GPU kind and the labels.
     pub fn check(&self) -> Result<(), QueueError> {
-        let is_kind = |kind: &str| {
-            let is_legal = |letter: char| letter.is_ascii_alphanumeric() || " -_".contains(letter);
-            kind.len() <= TEXT_CHARS_MAX
-                && kind.chars().all(is_legal)
+        let is_valid_kind = |kind: &str| {
+            let is_allowed =
+                |character: char| character.is_ascii_alphanumeric() || " -_".contains(character);
+            kind.len() <= MAX_LABEL_CHARS
+                && kind.chars().all(is_allowed)
                 && words(kind).next().is_some()
         };
 
-        match self.gpu_kind.as_deref().filter(|kind| !is_kind(kind)) {
-            Some(kind) => Err(QueueError::InvalidGpuKind { kind: shown(kind) }),
+        match self.gpu_kind.as_deref().filter(|kind| !is_valid_kind(kind)) {
+            Some(kind) => Err(QueueError::InvalidGpuKind { kind: escape_and_truncate(kind) }),
             None => check_labels(&self.labels),
         }
     }
 }
 
 /// Formats the selector like "`zone=a` and `H200`".
-impl fmt::Display for Hosts {
+impl fmt::Display for HostSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(key, value)| format!("`{key}={value}`"));
-        let all = labels.chain(self.gpu_kind.iter().map(|kind| format!("`{kind}`")));
-        f.write_str(&Vec::from_iter(all).join(" and "))
+        let parts = labels.chain(self.gpu_kind.iter().map(|kind| format!("`{kind}`")));
+        f.write_str(&Vec::from_iter(parts).join(" and "))
     }
 }
 
-fn shown(text: &str) -> String {
+fn escape_and_truncate(text: &str) -> String {
     text.escape_debug().take(80).collect()
 }
 
 /// Validates the labels that a host has or a workload requests.
 pub fn check_labels(labels: &Labels) -> Result<(), QueueError> {
-    if labels.len() > LABELS_MAX {
+    if labels.len() > MAX_LABELS {
         return Err(QueueError::TooManyLabels { count: labels.len() });
     }
 
-    let is_legal = |letter: char| letter.is_ascii_alphanumeric() || "-_./".contains(letter);
-    let is_word =
-        |text: &str| (1..=TEXT_CHARS_MAX).contains(&text.len()) && text.chars().all(is_legal);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "-_./".contains(character);
+    let is_valid_label_part =
+        |text: &str| (1..=MAX_LABEL_CHARS).contains(&text.len()) && text.chars().all(is_allowed);
 
-    match labels.iter().find(|(key, value)| !is_word(key) || !is_word(value)) {
-        Some((key, value)) => {
-            Err(QueueError::InvalidLabel { key: shown(key), value: shown(value) })
-        }
+    match labels
+        .iter()
+        .find(|(key, value)| !is_valid_label_part(key) || !is_valid_label_part(value))
+    {
+        Some((key, value)) => Err(QueueError::InvalidLabel {
+            key: escape_and_truncate(key),
+            value: escape_and_truncate(value),
+        }),
         None => Ok(()),
     }
 }
@@ -182,13 +189,13 @@ impl Quota {
     }
 
     /// Returns whether the project may borrow idle capacity beyond its quota.
-    pub fn borrows(&self) -> bool {
+    pub fn may_borrow(&self) -> bool {
         self.borrow.unwrap_or(true)
     }
 
     /// Checks the priority cap, and that a project that cannot borrow has a quota.
     pub fn check(&self) -> Result<(), QueueError> {
-        if !self.borrows() && self.cpus.or(self.gpus).is_none() {
+        if !self.may_borrow() && self.cpus.or(self.gpus).is_none() {
             return Err(QueueError::MissingQuota);
         }
         self.priority_max.map_or(Ok(()), check_priority)
@@ -198,11 +205,11 @@ impl Quota {
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
-            self.gpus.map(|gpus| count(gpus, "GPU")),
-            self.cpus.map(|cpus| count(cpus, "processor")),
-            (!self.borrows()).then(|| "no borrowing".to_owned()),
+            self.gpus.map(|gpus| format_count(gpus, "GPU")),
+            self.cpus.map(|cpus| format_count(cpus, "processor")),
+            (!self.may_borrow()).then(|| "no borrowing".to_owned()),
             self.weight.map(|weight| format!("weight {weight}")),
-            self.priority_max.map(|most| format!("priority up to {most}")),
+            self.priority_max.map(|max_priority| format!("priority up to {max_priority}")),
         ];
 
         let text = Vec::from_iter(parts.into_iter().flatten()).join(", ");
@@ -214,22 +221,22 @@ impl fmt::Display for Quota {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct QueueView {
     /// The waiting workloads in queue order. Endpoints that are missing some replicas come last.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<QueueEntry>,
     /// The projects that have a quota or work, by name.
-    pub projects: Vec<Share>,
+    pub projects: Vec<ProjectUsage>,
 }
 
 impl QueueView {
     /// Removes the projects that a caller may not see, and their workloads.
-    pub fn retain(&mut self, is_shown: impl Fn(&str) -> bool) {
-        self.waiting.retain(|waiting| is_shown(&waiting.project));
-        self.projects.retain(|share| is_shown(&share.project));
+    pub fn retain(&mut self, is_visible: impl Fn(&str) -> bool) {
+        self.waiting.retain(|waiting| is_visible(&waiting.project));
+        self.projects.retain(|share| is_visible(&share.project));
     }
 }
 
 /// A workload in the queue.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct QueueEntry {
     /// The position in the queue, starting at 1.
     pub position: u32,
     /// The workload's id.
@@ -249,11 +256,12 @@ pub struct Waiting {
     /// The minimum number of tasks needed to start.
     pub tasks: u32,
     /// The resources that each task needs in addition to a slot.
-    pub each: TaskResources,
+    #[serde(rename = "each")]
+    pub task_resources: TaskResources,
     /// The hosts on which the tasks may run.
-    pub hosts: Hosts,
+    pub hosts: HostSelector,
     /// Why the workload is waiting.
-    pub cause: Cause,
+    pub cause: WaitCause,
     /// The cause as a human-readable sentence.
     pub reason: String,
 }
@@ -261,7 +269,7 @@ pub struct Waiting {
 /// Why a workload is waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Cause {
+pub enum WaitCause {
     /// There is no capacity for this workload, or for one ahead of it. More workers would help.
     Capacity,
     /// The project has used up its quota.
@@ -274,7 +282,7 @@ pub enum Cause {
 
 /// A project's quota and current resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Share {
+pub struct ProjectUsage {
     /// The project's name.
     pub project: String,
     /// The project's quota.
@@ -295,17 +303,17 @@ mod tests {
     use crate::units::ByteSize;
 
     #[test]
-    fn a_kind_of_gpu_matches_whole_words() {
+    fn gpu_kind_matches_whole_words() {
         let gpu = Gpu { id: 0, kind: "NVIDIA A100-SXM4-80GB".into(), memory: ByteSize(0) };
         let cases = [("a100", true), ("A100 80GB", true), ("A10", false), ("A100-40GB", false)];
         for (kind, expected) in cases {
-            let hosts = Hosts { gpu_kind: Some(kind.into()), ..Hosts::default() };
+            let hosts = HostSelector { gpu_kind: Some(kind.into()), ..HostSelector::default() };
             assert_eq!((hosts.check(), hosts.allows_gpu(&gpu)), (Ok(()), expected), "{kind}");
         }
     }
 
     #[test]
-    fn values_that_cannot_be_meant_are_refused() {
+    fn invalid_queue_options_are_rejected() {
         for (text, expected) in [
             ("priority = 1001", "found priority 1001, expected -1000 to 1000"),
             ("gpu_kind = \" \"", "` ` is not a kind of GPU"),
@@ -313,7 +321,8 @@ mod tests {
             ("host_labels = { zone = \"\" }", "`zone=` is not a label"),
             ("host_labels = { zone = \"a\\nb\" }", "`zone=a\\nb` is not a label"),
         ] {
-            let error = toml::from_str::<Queueing>(text).expect("parses").check().expect_err(text);
+            let error =
+                toml::from_str::<QueueOptions>(text).expect("parses").check().expect_err(text);
             assert!(error.to_string().starts_with(expected), "{error}");
         }
     }

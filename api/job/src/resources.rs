@@ -10,7 +10,7 @@ use crate::queue::Labels;
 use crate::units::ByteSize;
 
 /// Smallest memory limit of a task. No process can start with less.
-pub const TASK_MEMORY_MIN: ByteSize = ByteSize(1 << 20);
+pub const MIN_TASK_MEMORY: ByteSize = ByteSize(1 << 20);
 
 /// The total resources that a host offers to tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +123,7 @@ pub enum ResourcesError {
     #[error("cpus = {0}: expected a number above 0, such as 0.5 or 4")]
     Cpus(f64),
     /// Too little memory.
-    #[error("memory = \"{0}\": expected at least \"{TASK_MEMORY_MIN}\"")]
+    #[error("memory = \"{0}\": expected at least \"{MIN_TASK_MEMORY}\"")]
     Memory(ByteSize),
 }
 
@@ -133,7 +133,7 @@ impl TaskResources {
         if let Some(cpus) = self.cpus.filter(|cpus| !cpus.is_finite() || *cpus <= 0.0) {
             return Err(ResourcesError::Cpus(cpus));
         }
-        match self.memory.filter(|memory| *memory < TASK_MEMORY_MIN) {
+        match self.memory.filter(|memory| *memory < MIN_TASK_MEMORY) {
             Some(memory) => Err(ResourcesError::Memory(memory)),
             None => Ok(()),
         }
@@ -168,7 +168,7 @@ impl InstanceSize {
 /// does not wait for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Instance {
+pub struct InstanceType {
     /// The type's name, such as "ml.g5.xlarge".
     pub name: String,
     /// The type's hardware.
@@ -211,24 +211,25 @@ mod tests {
             [gpu(0, "H200", 141), gpu(1, "L4", 24)]
         );
 
-        for bad in ["-1", "\"H200:141GiB\"", "[\"H200\"]", "[\":1GiB\"]"] {
-            let error = parse(bad).expect_err(bad).to_string();
+        for invalid_value in ["-1", "\"H200:141GiB\"", "[\"H200\"]", "[\":1GiB\"]"] {
+            let error = parse(invalid_value).expect_err(invalid_value).to_string();
             assert!(error.contains("expected a number of GPUs, or a list such as"), "{error}");
         }
     }
 
     #[test]
-    fn requests_that_no_host_can_meet_are_refused() {
-        let ask = |text: &str| toml::from_str::<TaskResources>(text).expect("parses").validate();
-        assert_eq!(ask(""), Ok(()));
-        assert_eq!(ask("cpus = 0.5\nmemory = \"1MiB\"\ngpus = 2"), Ok(()));
+    fn impossible_requests_are_rejected() {
+        let validate =
+            |text: &str| toml::from_str::<TaskResources>(text).expect("parses").validate();
+        assert_eq!(validate(""), Ok(()));
+        assert_eq!(validate("cpus = 0.5\nmemory = \"1MiB\"\ngpus = 2"), Ok(()));
 
         for cpus in ["0.0", "-1.0", "inf", "nan"] {
-            let error = ask(&format!("cpus = {cpus}")).expect_err(cpus).to_string();
+            let error = validate(&format!("cpus = {cpus}")).expect_err(cpus).to_string();
             assert!(error.ends_with("expected a number above 0, such as 0.5 or 4"), "{error}");
         }
 
-        let error = ask("memory = \"1023KiB\"").expect_err("too little").to_string();
+        let error = validate("memory = \"1023KiB\"").expect_err("too little").to_string();
         assert_eq!(error, "memory = \"1023KiB\": expected at least \"1MiB\"");
     }
 }

@@ -2,7 +2,7 @@
 //! evaluate the metric points (`worker/src/rules`), and the leader records the results.
 
 mod error;
-mod marks;
+mod milestones;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::error::RuleError;
-pub use self::marks::{MARKS_MAX, Mark, Marks};
-pub use self::verdict::{RuleState, Verdict};
+pub use self::milestones::{MAX_MILESTONES, Milestone, MilestoneSchedule};
+pub use self::verdict::{RuleState, RuleVerdict};
 use crate::document;
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// Maximum number of rules per job. SageMaker allows 20 of each of its two rule types.
-pub const RULES_MAX: usize = 40;
+pub const MAX_RULES: usize = 40;
 /// Longest name of a rule or of its metric, in bytes.
-const NAME_BYTES_MAX: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 /// The lower bound of a rule's `time`.
-const TIME_MIN: Span = Span::seconds(1);
+const MIN_TIME: TimeSpan = TimeSpan::seconds(1);
 /// The upper bound of a rule's `time`.
-const TIME_MAX: Span = Span::seconds(7 * 86_400);
+const MAX_TIME: TimeSpan = TimeSpan::seconds(7 * 86_400);
 
 /// Rules, keyed by name.
 pub type Rules = BTreeMap<String, Rule>;
@@ -30,7 +30,7 @@ pub type Rules = BTreeMap<String, Rule>;
 /// The problem that a rule looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Check {
+pub enum RuleCheck {
     /// The training loss no longer falls.
     LossNotDecreasing,
     /// The validation loss rises while the training loss falls.
@@ -53,7 +53,7 @@ pub enum Check {
     IdleGpu,
 }
 
-impl Check {
+impl RuleCheck {
     /// Every check, with its name and the settings it accepts besides `check` and `stop`.
     const ALL: [(Self, &str, &str); 10] = [
         (Self::LossNotDecreasing, "loss-not-decreasing", "metric after window percent"),
@@ -74,7 +74,7 @@ impl Check {
     }
 }
 
-crate::displayed_as_written!(Check);
+crate::impl_display_via_serde!(RuleCheck);
 
 /// A rule. The defaults of its settings depend on its check.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ crate::displayed_as_written!(Check);
 pub struct Rule {
     /// The problem to look for. Defaults to the check that has the rule's name.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub check: Option<Check>,
+    pub check: Option<RuleCheck>,
     /// Whether to stop the job when the rule triggers, rather than only report it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stop: bool,
@@ -109,7 +109,7 @@ pub struct Rule {
     pub threshold: Option<f64>,
     /// How long the problem must last.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub time: Option<Span>,
+    pub time: Option<TimeSpan>,
 }
 
 impl Rule {
@@ -119,15 +119,17 @@ impl Rule {
     /// Fails if the string is not a valid rule.
     pub fn parse(text: &str) -> Result<(String, Self), RuleError> {
         let (name, settings) = text.split_once(':').unwrap_or((text, ""));
-        let setting = |text: &str| {
+        let parse_setting = |text: &str| {
             let (key, value) = text.split_once('=').unwrap_or((text, "true"));
-            let (key, value) = (key.trim(), value.trim());
-            let typed = value.parse::<toml::Value>().ok().filter(|_| !key.ends_with("metric"));
-            (key.to_owned(), typed.unwrap_or_else(|| value.into()))
+            let key = key.trim();
+            let value = value.trim();
+            let typed_value =
+                value.parse::<toml::Value>().ok().filter(|_| !key.ends_with("metric"));
+            (key.to_owned(), typed_value.unwrap_or_else(|| value.into()))
         };
 
         let table: toml::Table =
-            settings.split(',').filter(|it| !it.trim().is_empty()).map(setting).collect();
+            settings.split(',').filter(|it| !it.trim().is_empty()).map(parse_setting).collect();
         let rule: Self = document::from_table(table, name)?;
         rule.validate(name).map_err(|problem| RuleError::InOption {
             name: name.to_owned(),
@@ -137,23 +139,25 @@ impl Rule {
     }
 
     /// Returns the rule's explicit check, or else the check called `name`.
-    pub fn check_of(&self, name: &str) -> Option<Check> {
+    pub fn effective_check(&self, name: &str) -> Option<RuleCheck> {
         self.check.or_else(|| {
-            Check::ALL
+            RuleCheck::ALL
                 .into_iter()
                 .find_map(|(check, check_name, _)| (check_name == name).then_some(check))
         })
     }
 
+    /// Validates the rule called `name`.
+    ///
     /// # Errors
     /// If a setting is out of range, or would have no effect.
     pub fn validate(&self, name: &str) -> Result<(), RuleError> {
         let names = [Some(name), self.metric.as_deref(), self.train_metric.as_deref()];
-        if !names.into_iter().flatten().all(is_name) {
+        if !names.into_iter().flatten().all(is_valid_name) {
             return Err(RuleError::InvalidName);
         }
 
-        let Some(check) = self.check_of(name) else {
+        let Some(check) = self.effective_check(name) else {
             return Err(RuleError::UnknownRule { name: name.to_owned() });
         };
 
@@ -165,7 +169,7 @@ impl Rule {
         if self.window == Some(0) || self.patience == Some(0) {
             return Err(RuleError::ZeroWindowOrPatience);
         }
-        if let Some(time) = self.time.filter(|time| !(TIME_MIN..=TIME_MAX).contains(time)) {
+        if let Some(time) = self.time.filter(|time| !(MIN_TIME..=MAX_TIME).contains(time)) {
             return Err(RuleError::TimeOutOfRange { time });
         }
 
@@ -181,39 +185,41 @@ impl Rule {
     }
 }
 
-fn is_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 /// The conditions that a worker watches for in a process's metric points.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Watch {
+pub struct MetricWatch {
     /// The rules of the workload.
     pub rules: Rules,
     /// The metric values that the workload's owner needs immediately.
-    pub marks: Option<Marks>,
+    pub marks: Option<MilestoneSchedule>,
 }
 
-impl Watch {
+impl MetricWatch {
     /// Returns whether there is nothing to watch for.
     pub fn is_empty(&self) -> bool {
         self.rules.is_empty() && self.marks.is_none()
     }
 
+    /// Validates the rules and the milestone schedule.
+    ///
     /// # Errors
-    /// Fails if a rule or the milestone schedule is invalid.
+    /// Fails if either is invalid.
     pub fn validate(&self) -> Result<(), RuleError> {
-        if self.rules.len() > RULES_MAX {
+        if self.rules.len() > MAX_RULES {
             return Err(RuleError::TooManyRules { count: self.rules.len() });
         }
 
         for (name, rule) in &self.rules {
-            let named =
+            let with_rule_name =
                 |problem| RuleError::InTable { name: name.clone(), problem: Box::new(problem) };
-            rule.validate(name).map_err(named)?;
+            rule.validate(name).map_err(with_rule_name)?;
         }
-        self.marks.iter().try_for_each(Marks::validate)
+        self.marks.iter().try_for_each(MilestoneSchedule::validate)
     }
 }
 
@@ -223,13 +229,13 @@ mod tests {
 
     #[test]
     fn checks_are_listed_in_their_order_with_their_names() {
-        for (check, name, _) in Check::ALL {
+        for (check, name, _) in RuleCheck::ALL {
             assert_eq!((check.to_string(), serde_json::json!(check)), (name.into(), name.into()));
         }
     }
 
     #[test]
-    fn an_option_says_the_same_as_a_table() {
+    fn cli_option_parses_like_a_toml_table() {
         let table = "check = 'stall'\nmetric = 'train:1'\ntime = '5m'\nstop = true";
         let parsed = Rule::parse("slow:check=stall, metric=train:1,time=5m,stop");
         assert_eq!(parsed.ok(), Some(("slow".into(), toml::from_str(table).expect("a rule"))));
@@ -238,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_mistake() {
         for (text, expected) in [
             ("stal", "unknown rule `stal`; did you mean `stall`?"),
             ("stall:tme=1s", "did you mean `time`?"),

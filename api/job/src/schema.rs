@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::constructors::{boolean, channel, choice, float, ignored, integer, metric, text};
-use crate::document::unknown;
+use crate::document::unknown_name_message;
 
 /// The hyperparameter value that lets the algorithm choose.
 pub const AUTO: &str = "auto";
@@ -17,7 +17,7 @@ pub const AUTO: &str = "auto";
 /// A hyperparameter's value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Value {
+pub enum HyperparameterValue {
     /// `true` or `false`.
     Bool(bool),
     /// A whole number.
@@ -28,7 +28,7 @@ pub enum Value {
     Text(String),
 }
 
-impl fmt::Display for Value {
+impl fmt::Display for HyperparameterValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Bool(v) => write!(f, "{v}"),
@@ -42,7 +42,7 @@ impl fmt::Display for Value {
 /// The type and range of a hyperparameter.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-pub enum Kind {
+pub enum HyperparameterKind {
     /// `true` or `false`.
     Bool,
     /// A whole number within `min..=max`.
@@ -77,9 +77,9 @@ pub struct Hyperparameter {
     pub name: String,
     /// Type and range.
     #[serde(flatten)]
-    pub kind: Kind,
+    pub kind: HyperparameterKind,
     /// The value used if the job does not set one.
-    pub default: Value,
+    pub default: HyperparameterValue,
     /// A one-sentence description.
     pub description: String,
     /// Whether automatic tuning may change it.
@@ -110,7 +110,7 @@ pub struct ChannelSchema {
 /// Whether small or large values of a metric are better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Direction {
+pub enum MetricDirection {
     /// Smaller is better.
     Minimize,
     /// Larger is better.
@@ -123,7 +123,7 @@ pub struct MetricSchema {
     /// The name, such as `validation:accuracy`.
     pub name: String,
     /// Whether small or large values are better.
-    pub direction: Direction,
+    pub direction: MetricDirection,
     /// A one-sentence description.
     pub description: String,
 }
@@ -210,8 +210,8 @@ pub enum SchemaError {
     },
 }
 
-impl Kind {
-    fn expected(&self) -> String {
+impl HyperparameterKind {
+    fn describe_valid_values(&self) -> String {
         match self {
             Self::Bool => "true or false".into(),
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
@@ -222,23 +222,30 @@ impl Kind {
     }
 
     /// Returns the value with the right type, or `None` if it is not valid.
-    fn accept(&self, value: &Value) -> Option<Value> {
+    fn coerce(&self, value: &HyperparameterValue) -> Option<HyperparameterValue> {
         match (self, value) {
-            (Self::Bool, Value::Bool(_)) | (Self::Text, Value::Text(_)) => Some(value.clone()),
+            (Self::Bool, HyperparameterValue::Bool(_))
+            | (Self::Text, HyperparameterValue::Text(_)) => Some(value.clone()),
             // For example, a column given by its index.
-            (Self::Text, Value::Integer(v)) => Some(Value::Text(v.to_string())),
-            (Self::Integer { min, max }, Value::Integer(v)) if (min..=max).contains(&v) => {
+            (Self::Text, HyperparameterValue::Integer(v)) => {
+                Some(HyperparameterValue::Text(v.to_string()))
+            }
+            (Self::Integer { min, max }, HyperparameterValue::Integer(v))
+                if (min..=max).contains(&v) =>
+            {
                 Some(value.clone())
             }
-            (Self::Float { min, max, .. }, Value::Float(v)) if v >= min && v <= max => {
+            (Self::Float { min, max, .. }, HyperparameterValue::Float(v))
+                if v >= min && v <= max =>
+            {
                 Some(value.clone())
             }
-            (Self::Float { min, max, .. }, Value::Integer(v))
+            (Self::Float { min, max, .. }, HyperparameterValue::Integer(v))
                 if (*v as f64) >= *min && (*v as f64) <= *max =>
             {
-                Some(Value::Float(*v as f64))
+                Some(HyperparameterValue::Float(*v as f64))
             }
-            (Self::Choice { options }, Value::Text(v)) if options.contains(v) => {
+            (Self::Choice { options }, HyperparameterValue::Text(v)) if options.contains(v) => {
                 Some(value.clone())
             }
             _ => None,
@@ -250,59 +257,69 @@ impl AlgorithmSchema {
     /// Returns all hyperparameters, with the job's values or the defaults.
     pub fn resolve(
         &self,
-        given: &BTreeMap<String, Value>,
-    ) -> Result<BTreeMap<String, Value>, SchemaError> {
+        job_values: &BTreeMap<String, HyperparameterValue>,
+    ) -> Result<BTreeMap<String, HyperparameterValue>, SchemaError> {
         let names: Vec<&str> = self.hyperparameters.iter().map(|h| h.name.as_str()).collect();
-        if let Some(name) = given.keys().find(|name| !names.contains(&name.as_str())) {
-            let message = unknown(&format!("hyperparameter of `{}`:", self.name), name, &names);
+        if let Some(name) = job_values.keys().find(|name| !names.contains(&name.as_str())) {
+            let message =
+                unknown_name_message(&format!("hyperparameter of `{}`:", self.name), name, &names);
             return Err(SchemaError::Unknown(message));
         }
 
-        let mut resolved = BTreeMap::new();
+        let mut resolved_values = BTreeMap::new();
         for parameter in &self.hyperparameters {
-            let value = match given.get(&parameter.name) {
+            let value = match job_values.get(&parameter.name) {
                 Some(value) => value,
                 None if parameter.ignored => continue,
                 None if parameter.required => {
-                    let (algorithm, name) = (self.name.clone(), parameter.name.clone());
-                    let expected = parameter.kind.expected();
+                    let algorithm = self.name.clone();
+                    let name = parameter.name.clone();
+                    let expected = parameter.kind.describe_valid_values();
                     return Err(SchemaError::Missing { algorithm, name, expected });
                 }
                 None => &parameter.default,
             };
 
             // `auto` means the default, except where any string is a valid value.
-            let is_auto = matches!(value, Value::Text(text) if text == AUTO)
-                && parameter.kind != Kind::Text
+            let is_auto = matches!(value, HyperparameterValue::Text(text) if text == AUTO)
+                && parameter.kind != HyperparameterKind::Text
                 && self.engine != Engine::Network
                 && !parameter.required;
-            let accepted = match parameter.kind.accept(value) {
+            let coerced = match parameter.kind.coerce(value) {
                 None if parameter.ignored => Some(value.clone()),
                 None if is_auto => Some(parameter.default.clone()),
                 // A tunable string is either a number or a word such as `balanced`.
-                None if parameter.kind == Kind::Text && parameter.tunable => {
-                    Some(Value::Text(value.to_string()))
+                None if parameter.kind == HyperparameterKind::Text && parameter.tunable => {
+                    Some(HyperparameterValue::Text(value.to_string()))
                 }
-                accepted => accepted,
+                coerced => coerced,
             };
-            let accepted = accepted.ok_or_else(|| SchemaError::Value {
+            let valid_value = coerced.ok_or_else(|| SchemaError::Value {
                 name: parameter.name.clone(),
                 found: format!("`{value}`"),
-                expected: parameter.kind.expected(),
+                expected: parameter.kind.describe_valid_values(),
             })?;
-            resolved.insert(parameter.name.clone(), accepted);
+            resolved_values.insert(parameter.name.clone(), valid_value);
         }
 
-        Ok(resolved)
+        Ok(resolved_values)
     }
 
     /// Returns a warning for each hyperparameter that is set but has no effect.
-    pub fn without_effect(&self, given: &BTreeMap<String, Value>) -> Vec<String> {
-        let ignored =
-            self.hyperparameters.iter().filter(|it| it.ignored && given.contains_key(&it.name));
-        ignored
-            .map(|it| {
-                format!("hyperparameter `{}` has no effect here. {}", it.name, it.description)
+    pub fn ignored_value_warnings(
+        &self,
+        job_values: &BTreeMap<String, HyperparameterValue>,
+    ) -> Vec<String> {
+        let ignored_parameters = self
+            .hyperparameters
+            .iter()
+            .filter(|it| it.ignored && job_values.contains_key(&it.name));
+        ignored_parameters
+            .map(|parameter| {
+                format!(
+                    "hyperparameter `{}` has no effect here. {}",
+                    parameter.name, parameter.description
+                )
             })
             .collect()
     }
@@ -310,16 +327,17 @@ impl AlgorithmSchema {
     /// Checks the names and content types of the channels, and that none is missing.
     pub fn check_channels(
         &self,
-        given: &BTreeMap<String, crate::channel::Channel>,
+        job_channels: &BTreeMap<String, crate::channel::Channel>,
     ) -> Result<(), SchemaError> {
         let names: Vec<&str> = self.channels.iter().map(|c| c.name.as_str()).collect();
-        if let Some(name) = given.keys().find(|name| !names.contains(&name.as_str())) {
-            let message = unknown(&format!("channel of `{}`:", self.name), name, &names);
+        if let Some(name) = job_channels.keys().find(|name| !names.contains(&name.as_str())) {
+            let message =
+                unknown_name_message(&format!("channel of `{}`:", self.name), name, &names);
             return Err(SchemaError::Unknown(message));
         }
 
         for channel in &self.channels {
-            let Some(found) = given.get(&channel.name) else {
+            let Some(job_channel) = job_channels.get(&channel.name) else {
                 if channel.required {
                     return Err(SchemaError::MissingChannel {
                         algorithm: self.name.clone(),
@@ -329,7 +347,7 @@ impl AlgorithmSchema {
                 continue;
             };
 
-            if let Some(content_type) = &found.content_type
+            if let Some(content_type) = &job_channel.content_type
                 && !channel
                     .content_types
                     .iter()

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::units::{ByteSize, Span};
+use crate::units::{ByteSize, TimeSpan};
 
 /// Settings for model servers: `cluster serve` and endpoint replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct ServeSection {
     /// Maximum number of requests in a batch.
     pub batch_max: u32,
     /// Maximum time that a request waits for its batch to fill.
-    pub batch_wait: Span,
+    pub batch_wait: TimeSpan,
     /// Maximum number of waiting requests. Further ones get a 503 response.
     pub queue_max: u32,
     /// Maximum size of a request body.
@@ -23,12 +23,12 @@ pub struct ServeSection {
     /// Maximum total size of the request bodies in memory. Further requests get a 503 response.
     pub queue_bytes: ByteSize,
     /// Maximum time that a request to a language model stays queued before it gets a 503 response.
-    pub queue_wait: Span,
+    pub queue_wait: TimeSpan,
     /// Size of a language model's KV cache. 0 means 1 GiB or a share of a GPU, and more if a
     /// sequence needs it.
     pub cache_size: ByteSize,
     /// Time that running requests have to finish when the server stops.
-    pub drain_timeout: Span,
+    pub drain_timeout: TimeSpan,
     /// Number of compute threads. 0 means one per CPU core.
     pub threads: u32,
 }
@@ -38,13 +38,13 @@ impl Default for ServeSection {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             batch_max: 32,
-            batch_wait: Span::millis(2),
+            batch_wait: TimeSpan::millis(2),
             queue_max: 256,
             body_max: ByteSize(8 << 20),
             queue_bytes: ByteSize(256 << 20),
-            queue_wait: Span::seconds(60),
+            queue_wait: TimeSpan::seconds(60),
             cache_size: ByteSize(0),
-            drain_timeout: Span::seconds(10),
+            drain_timeout: TimeSpan::seconds(10),
             threads: 0,
         }
     }

@@ -10,29 +10,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::error::SpaceError;
-use crate::shown::clip;
+use crate::display::truncate;
 
 mod search;
 #[cfg(test)]
 mod tests;
 
-pub use search::{Method, Outcome, Proposal, Search, Trial};
+pub use search::{Proposal, SampledTrial, SamplingMethod, SearchState, TrialOutcome};
 
 /// Maximum number of parameters in a search space.
-pub const PARAMETERS_MAX: usize = 100;
+pub const MAX_PARAMETERS: usize = 100;
 /// Maximum number of values of a categorical parameter.
-pub const CATEGORIES_MAX: usize = 1000;
+pub const MAX_CATEGORIES: usize = 1000;
 /// Larger integers would lose digits in the sampler.
-const INTEGER_MAX: f64 = 1e14;
+const MAX_INTEGER: f64 = 1e14;
 /// `auto` is logarithmic if the maximum is at least this many times the minimum.
 const LOGARITHMIC_RATIO: f64 = 100.0;
 
 /// A point in a search space: each parameter's value, as passed to the training program.
-pub type Point = BTreeMap<String, String>;
+pub type ParameterValues = BTreeMap<String, String>;
 
 /// How the values of a range are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scale {
+pub enum RangeScale {
     /// Logarithmic if the range is positive and spans two powers of ten, otherwise linear.
     Auto,
     /// Values are spread evenly.
@@ -43,8 +43,8 @@ pub enum Scale {
     ReverseLog,
 }
 
-impl Scale {
-    const WORDS: [(&str, Self); 4] = [
+impl RangeScale {
+    const NAMES: [(&str, Self); 4] = [
         ("auto", Self::Auto),
         ("linear", Self::Linear),
         ("log", Self::Log),
@@ -59,7 +59,7 @@ impl Scale {
         }
     }
 
-    fn undo(self, scaled: f64) -> f64 {
+    fn invert(self, scaled: f64) -> f64 {
         match self {
             Self::Auto | Self::Linear => scaled,
             Self::Log => scaled.exp(),
@@ -77,21 +77,21 @@ pub struct Interval {
     /// The upper bound.
     pub max: f64,
     /// The resolved scale, which is never [`RangeScale::Auto`].
-    pub scale: Scale,
+    pub scale: RangeScale,
     /// Whether the interval contains only integers.
     pub is_integer: bool,
 }
 
 impl Interval {
     /// Returns the bounds after scaling. Each integer covers all the numbers that round to it.
-    fn ends(&self) -> (f64, f64) {
+    fn scaled_bounds(&self) -> (f64, f64) {
         let margin = if self.is_integer { 0.5 } else { 0.0 };
         (self.scale.apply(self.min - margin), self.scale.apply(self.max + margin))
     }
 
     /// Returns a number's position on the scale, which is from 0 to 1 inside the interval.
     pub fn position(&self, number: f64) -> f64 {
-        let (low, high) = self.ends();
+        let (low, high) = self.scaled_bounds();
         if low == high && number == self.min {
             return 0.5;
         }
@@ -99,33 +99,34 @@ impl Interval {
     }
 
     /// Returns the number at a position from 0 to 1.
-    pub fn number(&self, position: f64) -> f64 {
-        let (low, high) = self.ends();
+    pub fn number_at(&self, position: f64) -> f64 {
+        let (low, high) = self.scaled_bounds();
         let number = match position {
             ..=0.0 => self.min,
             1.0.. => self.max,
-            _ => self.scale.undo(low + position * (high - low)),
+            _ => self.scale.invert(low + position * (high - low)),
         };
 
         // Adding 0 turns -0 into 0.
         (if self.is_integer { number.round() } else { number }).clamp(self.min, self.max) + 0.0
     }
 
-    fn text(&self, number: f64) -> String {
+    fn format_number(&self, number: f64) -> String {
         if self.is_integer { format!("{number}") } else { format!("{number:?}") }
     }
 
     /// Formats the number at a position, with no more digits than the search can use.
-    fn value(&self, position: f64) -> String {
-        let exact = self.number(position);
+    fn value_at(&self, position: f64) -> String {
+        let exact = self.number_at(position);
         let is_close = |number: &f64| {
             (self.min..=self.max).contains(number)
                 && (self.position(*number) - self.position(exact)).abs() < 1e-7
         };
 
         let digits = if self.is_integer { 0..0 } else { 0..16 };
-        let mut rounded = digits.filter_map(|digits| format!("{exact:.digits$e}").parse().ok());
-        self.text(rounded.find(is_close).unwrap_or(exact))
+        let mut rounded_candidates =
+            digits.filter_map(|digits| format!("{exact:.digits$e}").parse().ok());
+        self.format_number(rounded_candidates.find(is_close).unwrap_or(exact))
     }
 }
 
@@ -135,14 +136,14 @@ impl Interval {
 /// In JSON and TOML, categories can also be a list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
-pub enum Range {
+pub enum ParameterRange {
     /// Continuous or integer.
     Numbers(Interval),
     /// Unordered strings.
     Categories(Vec<String>),
 }
 
-impl Range {
+impl ParameterRange {
     /// Creates a numeric range.
     ///
     /// # Errors
@@ -150,31 +151,35 @@ impl Range {
     pub fn numbers(
         min: &str,
         max: &str,
-        scale: Scale,
+        scale: RangeScale,
         is_integer: bool,
     ) -> Result<Self, SpaceError> {
-        let bound = |text: &str| match text.trim().parse::<f64>() {
-            Ok(number) if is_integer && (number.fract() != 0.0 || number.abs() > INTEGER_MAX) => {
-                Err(SpaceError::InvalidInteger { bound: clip(text, 40) })
+        let parse_bound = |text: &str| match text.trim().parse::<f64>() {
+            Ok(number) if is_integer && (number.fract() != 0.0 || number.abs() > MAX_INTEGER) => {
+                Err(SpaceError::InvalidInteger { bound: truncate(text, 40) })
             }
             Ok(number) if number.abs() <= 1e300 => Ok(number + 0.0),
-            _ => Err(SpaceError::InvalidNumber { bound: clip(text, 40) }),
+            _ => Err(SpaceError::InvalidNumber { bound: truncate(text, 40) }),
         };
-        let (min, max) = (bound(min)?, bound(max)?);
+        let min = parse_bound(min)?;
+        let max = parse_bound(max)?;
 
         let scale = match scale {
-            Scale::Auto if min > 0.0 && max / min >= LOGARITHMIC_RATIO - 1e-9 => Scale::Log,
-            Scale::Auto => Scale::Linear,
+            RangeScale::Auto if min > 0.0 && max / min >= LOGARITHMIC_RATIO - 1e-9 => {
+                RangeScale::Log
+            }
+            RangeScale::Auto => RangeScale::Linear,
             other => other,
         };
 
         let interval = Interval { min, max, scale, is_integer };
-        let (low, high) = (interval.text(min), interval.text(max));
+        let low = interval.format_number(min);
+        let high = interval.format_number(max);
         match scale {
             _ if min > max => Err(SpaceError::EmptyRange { low, high }),
-            Scale::Log if min <= 0.0 => Err(SpaceError::NonPositiveLogRange { low }),
-            Scale::ReverseLog if is_integer => Err(SpaceError::ReverseLogIntegers),
-            Scale::ReverseLog if min < 0.0 || max >= 1.0 => {
+            RangeScale::Log if min <= 0.0 => Err(SpaceError::NonPositiveLogRange { low }),
+            RangeScale::ReverseLog if is_integer => Err(SpaceError::ReverseLogIntegers),
+            RangeScale::ReverseLog if min < 0.0 || max >= 1.0 => {
                 Err(SpaceError::ReverseLogOutOfBounds { low, high })
             }
             _ => Ok(Self::Numbers(interval)),
@@ -186,22 +191,24 @@ impl Range {
     /// # Errors
     /// Fails if there are no values, too many, or duplicates.
     pub fn categories(values: Vec<String>) -> Result<Self, SpaceError> {
-        if values.is_empty() || values.len() > CATEGORIES_MAX {
+        if values.is_empty() || values.len() > MAX_CATEGORIES {
             return Err(SpaceError::CategoryCount { count: values.len() });
         }
 
         let mut seen = BTreeSet::new();
         match values.iter().find(|value| !seen.insert(*value)) {
-            Some(twice) => Err(SpaceError::DuplicateCategory { value: clip(twice, 40) }),
+            Some(duplicate) => {
+                Err(SpaceError::DuplicateCategory { value: truncate(duplicate, 40) })
+            }
             None => Ok(Self::Categories(values)),
         }
     }
 
     /// Returns the number of values, or `None` if the range is continuous.
-    pub fn count(&self) -> Option<u64> {
+    pub fn value_count(&self) -> Option<u64> {
         match self {
-            Self::Numbers(it) if it.is_integer || it.min == it.max => {
-                Some((it.max - it.min) as u64 + 1)
+            Self::Numbers(interval) if interval.is_integer || interval.min == interval.max => {
+                Some((interval.max - interval.min) as u64 + 1)
             }
             Self::Numbers(_) => None,
             Self::Categories(values) => Some(values.len() as u64),
@@ -211,15 +218,15 @@ impl Range {
     /// Returns the value at an index below [`ParameterRange::value_count`].
     pub fn nth(&self, index: u64) -> String {
         match self {
-            Self::Numbers(it) => it.text(it.min + index as f64),
+            Self::Numbers(interval) => interval.format_number(interval.min + index as f64),
             Self::Categories(values) => values.get(index as usize).cloned().unwrap_or_default(),
         }
     }
 
     /// Returns the value at a position from 0 to 1.
-    pub fn value(&self, position: f64) -> String {
+    pub fn value_at(&self, position: f64) -> String {
         match self {
-            Self::Numbers(it) => it.value(position),
+            Self::Numbers(interval) => interval.value_at(position),
             Self::Categories(values) => {
                 let index = (position * values.len() as f64) as usize;
                 self.nth(index.min(values.len().saturating_sub(1)) as u64)
@@ -244,71 +251,80 @@ impl Range {
     }
 }
 
-impl FromStr for Range {
+impl FromStr for ParameterRange {
     type Err = SpaceError;
 
     fn from_str(text: &str) -> Result<Self, SpaceError> {
-        let unclear = || SpaceError::RangeSyntax { text: clip(text, 60) };
+        let syntax_error = || SpaceError::RangeSyntax { text: truncate(text, 60) };
 
-        let (mut rest, mut scale, mut is_integer) = (text.trim(), None, false);
-        while let Some((word, after)) = rest.split_once(':') {
-            match Scale::WORDS.iter().find(|(name, _)| *name == word) {
-                Some((_, named)) if scale.is_none() => scale = Some(*named),
+        let mut rest = text.trim();
+        let mut scale = None;
+        let mut is_integer = false;
+        while let Some((word, remainder)) = rest.split_once(':') {
+            match RangeScale::NAMES.iter().find(|(name, _)| *name == word) {
+                Some((_, named_scale)) if scale.is_none() => scale = Some(*named_scale),
                 None if word == "int" && !is_integer => is_integer = true,
                 _ => break,
             }
-            rest = after;
+            rest = remainder;
         }
 
         if rest.contains(',') && scale.is_none() && !is_integer {
             let values: Vec<_> = rest.split(',').map(|it| it.trim().to_owned()).collect();
             if values.iter().any(String::is_empty) {
-                return Err(unclear());
+                return Err(syntax_error());
             }
             return Self::categories(values);
         }
 
         // `0...5` could end at 5 or at .5.
         match rest.split_once("..").filter(|_| !rest.contains(':') && !rest.contains("...")) {
-            Some((min, max)) => Self::numbers(min, max, scale.unwrap_or(Scale::Auto), is_integer),
-            None => Err(unclear()),
+            Some((min, max)) => {
+                Self::numbers(min, max, scale.unwrap_or(RangeScale::Auto), is_integer)
+            }
+            None => Err(syntax_error()),
         }
     }
 }
 
-impl fmt::Display for Range {
+impl fmt::Display for ParameterRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Numbers(it) => {
-                let kind = if it.is_integer { "int:" } else { "" };
-                let scale = Scale::WORDS.iter().find(|(_, scale)| *scale == it.scale);
+            Self::Numbers(interval) => {
+                let kind = if interval.is_integer { "int:" } else { "" };
+                let scale = RangeScale::NAMES.iter().find(|(_, scale)| *scale == interval.scale);
                 let scale = scale.map_or("", |(word, _)| word);
-                write!(f, "{kind}{scale}:{}..{}", it.text(it.min), it.text(it.max))
+                write!(
+                    f,
+                    "{kind}{scale}:{}..{}",
+                    interval.format_number(interval.min),
+                    interval.format_number(interval.max)
+                )
             }
             Self::Categories(values) => f.write_str(&values.join(",")),
         }
     }
 }
 
-impl TryFrom<Value> for Range {
+impl TryFrom<Value> for ParameterRange {
     type Error = SpaceError;
 
     fn try_from(value: Value) -> Result<Self, SpaceError> {
-        let text = |value| match value {
+        let to_text = |value| match value {
             Value::String(text) => text,
             other => other.to_string(),
         };
         match value {
-            Value::Array(values) => Self::categories(values.into_iter().map(text).collect()),
-            other => text(other).parse(),
+            Value::Array(values) => Self::categories(values.into_iter().map(to_text).collect()),
+            other => to_text(other).parse(),
         }
     }
 }
 
-impl From<Range> for Value {
-    fn from(range: Range) -> Self {
+impl From<ParameterRange> for Value {
+    fn from(range: ParameterRange) -> Self {
         match range {
-            Range::Categories(values) => values.into(),
+            ParameterRange::Categories(values) => values.into(),
             numbers => numbers.to_string().into(),
         }
     }
@@ -317,9 +333,9 @@ impl From<Range> for Value {
 /// The range of each parameter. In JSON and TOML, it is a table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, Value>")]
-pub struct Space(BTreeMap<String, Range>);
+pub struct SearchSpace(BTreeMap<String, ParameterRange>);
 
-impl Space {
+impl SearchSpace {
     /// Parses a search space from strings such as `lr=log:1e-5..1`.
     ///
     /// # Errors
@@ -329,7 +345,7 @@ impl Space {
         for text in parameters.iter().map(AsRef::as_ref) {
             let (name, range) = text
                 .split_once('=')
-                .ok_or_else(|| SpaceError::ParameterSyntax { text: clip(text, 60) })?;
+                .ok_or_else(|| SpaceError::ParameterSyntax { text: truncate(text, 60) })?;
             space.add(name.trim(), range.parse())?;
         }
         Ok(space)
@@ -340,24 +356,30 @@ impl Space {
     /// # Errors
     /// Fails if `range` is an error, the name is invalid or taken, or the space is full. The
     /// message names the parameter.
-    pub fn add(&mut self, name: &str, range: Result<Range, SpaceError>) -> Result<(), SpaceError> {
+    pub fn add(
+        &mut self,
+        name: &str,
+        range: Result<ParameterRange, SpaceError>,
+    ) -> Result<(), SpaceError> {
         let range = match range {
             _ if name.is_empty() || name.len() > 256 || name.contains(char::is_control) => {
                 Err(SpaceError::InvalidName)
             }
             _ if self.0.contains_key(name) => Err(SpaceError::DuplicateParameter),
-            _ if self.0.len() == PARAMETERS_MAX => Err(SpaceError::TooManyParameters),
+            _ if self.0.len() == MAX_PARAMETERS => Err(SpaceError::TooManyParameters),
             other => other,
         };
-        let range = range
-            .map_err(|e| SpaceError::InParameter { name: clip(name, 60), problem: Box::new(e) })?;
+        let range = range.map_err(|e| SpaceError::InParameter {
+            name: truncate(name, 60),
+            problem: Box::new(e),
+        })?;
 
         self.0.insert(name.to_owned(), range);
         Ok(())
     }
 
     /// Returns the ranges, keyed by parameter name.
-    pub fn ranges(&self) -> &BTreeMap<String, Range> {
+    pub fn ranges(&self) -> &BTreeMap<String, ParameterRange> {
         &self.0
     }
 
@@ -365,14 +387,14 @@ impl Space {
     ///
     /// # Errors
     /// Returns the name of a continuous parameter, if there is one.
-    pub fn count(&self) -> Result<u64, &str> {
+    pub fn point_count(&self) -> Result<u64, &str> {
         self.0.iter().try_fold(1_u64, |product, (name, range)| {
-            range.count().map(|count| product.saturating_mul(count)).ok_or(name.as_str())
+            range.value_count().map(|count| product.saturating_mul(count)).ok_or(name.as_str())
         })
     }
 }
 
-impl TryFrom<BTreeMap<String, Value>> for Space {
+impl TryFrom<BTreeMap<String, Value>> for SearchSpace {
     type Error = SpaceError;
 
     fn try_from(table: BTreeMap<String, Value>) -> Result<Self, SpaceError> {

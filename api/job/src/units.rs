@@ -6,15 +6,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::written_as_text;
+use crate::impl_string_conversions;
 
 /// Returns the milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
-    Span(UNIX_EPOCH.elapsed().unwrap_or_default()).as_millis()
+    TimeSpan(UNIX_EPOCH.elapsed().unwrap_or_default()).as_millis()
 }
 
 /// Formats a count with its noun, such as "1 rank", "2 ranks" or "3 processes".
-pub fn count(number: impl fmt::Display, noun: &str) -> String {
+pub fn format_count(number: impl fmt::Display, noun: &str) -> String {
     let number = number.to_string();
     let plural = if noun.ends_with('s') { "es" } else { "s" };
     format!("{number} {noun}{}", if number == "1" { "" } else { plural })
@@ -22,19 +22,19 @@ pub fn count(number: impl fmt::Display, noun: &str) -> String {
 
 /// An invalid time or size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{found}` is not a {what}: expected a number and a unit, such as {example}")]
+#[error("`{found}` is not a {quantity}: expected a number and a unit, such as {example}")]
 pub struct UnitError {
     found: String,
-    what: &'static str,
+    quantity: &'static str,
     example: &'static str,
 }
 
 /// A length of time, written `"250ms"`, `"30s"`, `"10m"`, `"2h"` or `"1d"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Span(pub Duration);
+pub struct TimeSpan(pub Duration);
 
-impl Span {
+impl TimeSpan {
     /// Creates a time span from seconds.
     pub const fn seconds(seconds: u64) -> Self {
         Self(Duration::from_secs(seconds))
@@ -55,7 +55,7 @@ const SPAN_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Parses a number followed by one of `units`, and converts it to the smallest unit.
-fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -63,21 +63,21 @@ fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(*scale)
 }
 
-impl FromStr for Span {
+impl FromStr for TimeSpan {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        scaled(text, &SPAN_UNITS).map(Self::millis).ok_or_else(|| UnitError {
+        parse_with_unit(text, &SPAN_UNITS).map(Self::millis).ok_or_else(|| UnitError {
             found: text.to_owned(),
-            what: "duration",
+            quantity: "duration",
             example: "\"250ms\", \"30s\", \"10m\" or \"2h\"",
         })
     }
 }
 
-written_as_text!(Span);
+impl_string_conversions!(TimeSpan);
 
-impl fmt::Display for Span {
+impl fmt::Display for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = self.as_millis();
         let (unit, scale) = SPAN_UNITS
@@ -109,15 +109,15 @@ impl FromStr for ByteSize {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        scaled(text, &SIZE_UNITS).map(Self).ok_or_else(|| UnitError {
+        parse_with_unit(text, &SIZE_UNITS).map(Self).ok_or_else(|| UnitError {
             found: text.to_owned(),
-            what: "size",
+            quantity: "size",
             example: "\"64KiB\", \"8MiB\" or \"2GiB\"",
         })
     }
 }
 
-written_as_text!(ByteSize);
+impl_string_conversions!(ByteSize);
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -136,15 +136,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_reads_back() {
+    fn durations_and_sizes_round_trip() {
         for text in ["250ms", "30s", "10m", "2h", "1d", "90s"] {
-            assert_eq!(text.parse::<Span>().map(|s| s.to_string()).as_deref(), Ok(text));
+            assert_eq!(text.parse::<TimeSpan>().map(|s| s.to_string()).as_deref(), Ok(text));
         }
         for text in ["512B", "64KiB", "8MiB", "2GiB"] {
             assert_eq!(text.parse::<ByteSize>().map(|s| s.to_string()).as_deref(), Ok(text));
         }
-        for bad in ["", "s", "-1s", "10 parsecs", "99999999999999999999s"] {
-            assert!(bad.parse::<Span>().is_err(), "{bad:?} was accepted");
+        for invalid_value in ["", "s", "-1s", "10 parsecs", "99999999999999999999s"] {
+            assert!(invalid_value.parse::<TimeSpan>().is_err(), "{invalid_value:?} was accepted");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The errors of cleanup rules.
 
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// A project's cleanup rules are invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -9,7 +9,7 @@ pub enum CleanupRuleError {
     #[error("found a rule with the time {time}: expected one such as 90d, or `none`")]
     TimeTooShort {
         /// The rejected time.
-        time: Span,
+        time: TimeSpan,
     },
     /// Only one of the time and the storage class of a move is set.
     #[error("--move-after and --storage-class need each other")]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigError, loopback};
 use crate::address::Address;
 use crate::ids::NodeId;
-use crate::units::{ByteSize, Span};
+use crate::units::{ByteSize, TimeSpan};
 
 /// The coordinators.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -16,26 +16,26 @@ pub struct CoordinatorSection {
     /// The id and address of every coordinator: one, three or five. An address is an IP address or
     /// a DNS name, with a port. After `cluster coordinator add` or `remove`, the list only needs
     /// this coordinator.
-    pub members: Vec<Member>,
+    pub members: Vec<CoordinatorMember>,
     /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster with `members`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
     /// Time without a heartbeat from the leader after which the others elect a new one.
-    pub election_timeout: Span,
+    pub election_timeout: TimeSpan,
     /// Time between two heartbeats of the leader.
-    pub heartbeat_interval: Span,
+    pub heartbeat_interval: TimeSpan,
     /// Time without a message from a worker after which its tasks count as lost.
-    pub worker_lease: Span,
+    pub worker_lease: TimeSpan,
     /// Time that a new leader waits for workers to connect before it counts them as lost.
-    pub grace_period: Span,
+    pub grace_period: TimeSpan,
     /// Number of log entries after which a snapshot replaces the older ones.
     pub snapshot_entries: u64,
     /// Time after which jobs and endpoints that have ended are deleted with their checkpoints and
     /// logs, such as "90d". Models are kept. "0s": never; delete them with `cluster delete`.
-    pub retention: Span,
+    pub retention: TimeSpan,
     /// Time after which finished records move from the coordinators' log to the store. They move
     /// sooner if there are thousands. Commands still find them there.
-    pub archive_after: Span,
+    pub archive_after: TimeSpan,
     /// Memory for each model import, result publication and load test, such as "8GiB". Each runs in
     /// its own process, on a worker if there is one. "0B" means half of that host's memory.
     pub task_memory: ByteSize,
@@ -43,13 +43,13 @@ pub struct CoordinatorSection {
     /// and sessions, even for endpoints, because it cannot know whether they were revoked. "0s"
     /// disables this. Defaults to "5m" with strict roles, and otherwise to "0s".
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub cut_off_after: Option<Span>,
+    pub cut_off_after: Option<TimeSpan>,
 }
 
 /// One coordinator's id and address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct CoordinatorMember {
     /// The coordinator's id, which is never 0.
     pub node: NodeId,
     /// Where the coordinator listens for clients, workers and its peers: an IP address or a DNS
@@ -68,15 +68,15 @@ impl Default for CoordinatorSection {
     fn default() -> Self {
         Self {
             node: NodeId(1),
-            members: vec![Member { node: NodeId(1), address: loopback(7070).into() }],
+            members: vec![CoordinatorMember { node: NodeId(1), address: loopback(7070).into() }],
             join: false,
-            election_timeout: Span::seconds(1),
-            heartbeat_interval: Span::millis(100),
-            worker_lease: Span::millis(2_500),
-            grace_period: Span::seconds(10),
+            election_timeout: TimeSpan::seconds(1),
+            heartbeat_interval: TimeSpan::millis(100),
+            worker_lease: TimeSpan::millis(2_500),
+            grace_period: TimeSpan::seconds(10),
             snapshot_entries: 10_000,
-            retention: Span::seconds(0),
-            archive_after: Span::seconds(300),
+            retention: TimeSpan::seconds(0),
+            archive_after: TimeSpan::seconds(300),
             task_memory: ByteSize(0),
             cut_off_after: None,
         }
@@ -86,7 +86,7 @@ impl Default for CoordinatorSection {
 impl CoordinatorSection {
     /// Checks the values of this section.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let fail = |message: String| Err(ConfigError::Disagreement(message));
+        let fail = |message: String| Err(ConfigError::InvalidValue(message));
 
         let mut nodes: Vec<NodeId> = self.members.iter().map(|m| m.node).collect();
         nodes.sort();
@@ -108,9 +108,9 @@ impl CoordinatorSection {
             ));
         }
 
-        if self.snapshot_entries < SNAPSHOT_ENTRIES_MIN {
+        if self.snapshot_entries < MIN_SNAPSHOT_ENTRIES {
             return fail(format!(
-                "coordinator.snapshot_entries = {}: expected at least {SNAPSHOT_ENTRIES_MIN}",
+                "coordinator.snapshot_entries = {}: expected at least {MIN_SNAPSHOT_ENTRIES}",
                 self.snapshot_entries
             ));
         }
@@ -120,11 +120,11 @@ impl CoordinatorSection {
 
     /// Checks that the members can bootstrap a new cluster, which needs an odd number. Later the
     /// number may be even, while a member is being replaced.
-    pub fn validate_first(&self) -> Result<(), ConfigError> {
+    pub fn validate_bootstrap(&self) -> Result<(), ConfigError> {
         if self.join || !self.members.len().is_multiple_of(2) {
             return Ok(());
         }
-        Err(ConfigError::Disagreement(format!(
+        Err(ConfigError::InvalidValue(format!(
             "coordinator.members has {} entries: expected an odd number, because one more coordinator would not \
              protect against more failures; to add this one to a running cluster, start it with --join",
             self.members.len()
@@ -133,4 +133,4 @@ impl CoordinatorSection {
 }
 
 /// Smallest `coordinator.snapshot_entries`.
-const SNAPSHOT_ENTRIES_MIN: u64 = 2;
+const MIN_SNAPSHOT_ENTRIES: u64 = 2;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::loopback;
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the endpoint's
 /// replicas.
@@ -16,7 +16,7 @@ pub struct HttpSection {
     /// set, and must send the cluster token: `Authorization: Bearer TOKEN`.
     pub listen: SocketAddr,
     /// Maximum time that a request waits for a free replica before it gets a 503 response.
-    pub wait: Span,
+    pub wait: TimeSpan,
     /// Extra host names under which browsers may open the console, such as a proxy's. IP addresses,
     /// `localhost` and the coordinators' hosts are always accepted.
     pub hosts: Vec<String>,
@@ -30,13 +30,13 @@ pub struct HttpSection {
 
 impl HttpSection {
     /// Returns an error message if this section is invalid.
-    pub(super) fn mistake(&self) -> Option<String> {
+    pub(super) fn validation_error(&self) -> Option<String> {
         let url = self.apps_url.trim_end_matches('/');
         let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
         let is_origin = host
             .map(|host| host.strip_prefix("*.").unwrap_or(host))
-            .is_some_and(|host| host.chars().all(is_legal));
+            .is_some_and(|host| host.chars().all(is_allowed));
 
         (!self.apps_url.is_empty() && !is_origin).then(|| {
             format!(
@@ -51,7 +51,7 @@ impl Default for HttpSection {
     fn default() -> Self {
         Self {
             listen: loopback(7080),
-            wait: Span::seconds(30),
+            wait: TimeSpan::seconds(30),
             hosts: Vec::new(),
             apps_port: 0,
             apps_url: String::new(),

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::outside::{self, Forbidden};
-use crate::units::Span;
+use crate::offline::{self, OfflineError};
+use crate::units::TimeSpan;
 
 /// How the worker learns that its host will be reclaimed; see docs/guides/spot.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub struct NoticesSection {
     /// own.
     pub endpoint: String,
     /// The polling interval.
-    pub interval: Span,
+    pub interval: TimeSpan,
     /// Whether the worker leaves after a rebalance recommendation from AWS. If not, it only stops
     /// getting new tasks.
     pub act_on_rebalance: bool,
@@ -53,7 +53,7 @@ impl Default for NoticesSection {
             file: PathBuf::new(),
             file_next_to_config: None,
             endpoint: String::new(),
-            interval: Span::seconds(1),
+            interval: TimeSpan::seconds(1),
             act_on_rebalance: false,
         }
     }
@@ -61,37 +61,38 @@ impl Default for NoticesSection {
 
 impl NoticesSection {
     /// In offline mode, refuses to poll a cloud's metadata server unless `endpoint` names it.
-    pub fn check_offline(&self) -> Result<(), Forbidden> {
-        let asks_cloud = self.sources.iter().any(|source| *source != NoticeSource::File);
-        if !asks_cloud || !self.endpoint.is_empty() {
+    pub fn check_offline(&self) -> Result<(), OfflineError> {
+        let has_cloud_source = self.sources.iter().any(|source| *source != NoticeSource::File);
+        if !has_cloud_source || !self.endpoint.is_empty() {
             return Ok(());
         }
 
-        outside::check(
+        offline::check_host_allowed(
             "the metadata server for worker.notices.sources",
             "name it with worker.notices.endpoint = \"http://169.254.169.254\", or remove the source",
         )
     }
 
     /// Returns an error message if this section is invalid.
-    pub(super) fn mistake(&self) -> Option<String> {
-        let asks_file = self.sources.contains(&NoticeSource::File);
+    pub(super) fn validation_error(&self) -> Option<String> {
+        let has_file_source = self.sources.contains(&NoticeSource::File);
         let has_file = !self.file.as_os_str().is_empty();
-        let clouds = self.sources.iter().filter(|source| **source != NoticeSource::File).count();
+        let cloud_source_count =
+            self.sources.iter().filter(|source| **source != NoticeSource::File).count();
 
-        if asks_file && !has_file {
+        if has_file_source && !has_file {
             Some(
                 "worker.notices.sources contains \"file\", but worker.notices.file is empty: set it \
                  to the path of the file"
                     .into(),
             )
-        } else if has_file && !asks_file {
+        } else if has_file && !has_file_source {
             Some(format!(
                 "worker.notices.file = \"{}\" is set, but worker.notices.sources does not contain \
                  \"file\": add it, or remove worker.notices.file",
                 self.file.display()
             ))
-        } else if !self.endpoint.is_empty() && clouds == 0 {
+        } else if !self.endpoint.is_empty() && cloud_source_count == 0 {
             Some(format!(
                 "worker.notices.endpoint = \"{}\" is set, but worker.notices.sources contains none of \
                  \"aws\", \"gcp\" and \"azure\": add one, or remove worker.notices.endpoint",
@@ -103,9 +104,9 @@ impl NoticesSection {
                  metadata servers do not use TLS",
                 self.endpoint
             ))
-        } else if self.interval < NOTICE_INTERVAL_MIN {
+        } else if self.interval < MIN_NOTICE_INTERVAL {
             Some(format!(
-                "worker.notices.interval = {}: expected at least {NOTICE_INTERVAL_MIN}, because \
+                "worker.notices.interval = {}: expected at least {MIN_NOTICE_INTERVAL}, because \
                  metadata servers refuse too many requests",
                 self.interval
             ))
@@ -116,4 +117,4 @@ impl NoticesSection {
 }
 
 /// Shortest time between two requests to a metadata server.
-const NOTICE_INTERVAL_MIN: Span = Span::millis(10);
+const MIN_NOTICE_INTERVAL: TimeSpan = TimeSpan::millis(10);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::caller::Role;
 use crate::ids::{Name, Secret};
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// Console sign-in with OpenID Connect. Must be the same on all coordinators.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub struct OpenIdSection {
     /// The claim that lists a person's groups.
     pub groups_claim: String,
     /// How long a session lasts.
-    pub session: Span,
+    pub session: TimeSpan,
     /// The roles of each group: `PROJECT=ROLE` or `administrator`. If there are any, each sign-in replaces the user's roles.
     pub roles: BTreeMap<String, Vec<String>>,
 }
@@ -47,7 +47,7 @@ impl Default for OpenIdSection {
             console_url: String::new(),
             scopes: vec!["profile".into(), "email".into()],
             groups_claim: "groups".into(),
-            session: Span::seconds(12 * 3_600),
+            session: TimeSpan::seconds(12 * 3_600),
             roles: BTreeMap::new(),
         }
     }
@@ -62,52 +62,58 @@ impl OpenIdSection {
 
     /// Parses `PROJECT=ROLE` or `administrator`. For an administrator, the returned project is
     /// empty.
-    pub fn grant(text: &str) -> Option<(&str, Role)> {
+    pub fn parse_role_grant(text: &str) -> Option<(&str, Role)> {
         let (project, role) = text.split_once('=').unwrap_or(("", text));
-        let (project, role) = (project.trim(), role.trim().parse::<Role>().ok()?);
-        let fits = match role {
+        let project = project.trim();
+        let role = role.trim().parse::<Role>().ok()?;
+        let is_valid = match role {
             Role::Administrator => project.is_empty(),
             _ => project.parse::<Name>().is_ok(),
         };
-        fits.then_some((project, role))
+        is_valid.then_some((project, role))
     }
 
     /// Returns whether traffic to a URL is safe from eavesdropping and tampering: HTTPS, or HTTP on
     /// loopback.
-    pub fn is_safe(url: &str) -> bool {
+    pub fn is_secure_url(url: &str) -> bool {
         let uri = url.parse::<tonic::transport::Uri>().unwrap_or_default();
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_here =
+        let is_loopback =
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
         !url.contains(['@', '\\'])
-            && (uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_here))
+            && (uri.scheme_str() == Some("https")
+                || (uri.scheme_str() == Some("http") && is_loopback))
     }
 
     /// Returns an error message if this section is invalid.
-    pub(super) fn mistake(&self) -> Option<String> {
+    pub(super) fn validation_error(&self) -> Option<String> {
         let Self { issuer, console_url, .. } = self;
         let has_path = console_url.trim_end_matches('/').matches('/').count() > 2;
         if self.is_unused() {
             return None;
         }
 
-        Some(if !Self::is_safe(issuer) {
+        Some(if !Self::is_secure_url(issuer) {
             format!(
                 "openid.issuer = {issuer:?}: expected an address with https, or with http on loopback"
             )
         } else if self.client_id.is_empty() {
             "openid.client_id is empty: register the console at the provider, and enter its id"
                 .into()
-        } else if !console_url.is_empty() && (has_path || !Self::is_safe(console_url)) {
+        } else if !console_url.is_empty() && (has_path || !Self::is_secure_url(console_url)) {
             format!(
                 "openid.console_url = {console_url:?}: expected an address without a path, such as \"https://ml.example.org\""
             )
         } else if !(60..=30 * 86_400).contains(&self.session.0.as_secs()) {
             format!("openid.session = \"{}\": expected 1m to 30d", self.session)
         } else {
-            let wrong = self.roles.values().flatten().find(|text| Self::grant(text).is_none())?;
+            let invalid_grant = self
+                .roles
+                .values()
+                .flatten()
+                .find(|text| Self::parse_role_grant(text).is_none())?;
             format!(
-                "openid.roles has {wrong:?}: expected \"administrator\", or a project and viewer, member or approver, \
+                "openid.roles has {invalid_grant:?}: expected \"administrator\", or a project and viewer, member or approver, \
                  such as \"vision=member\""
             )
         })

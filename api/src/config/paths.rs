@@ -13,10 +13,11 @@ impl ClusterConfig {
             return;
         }
 
-        // A default `.cohort` next to the file may belong to another cluster, so it only follows the token.
-        let has_token_moved = resolve(&mut self.cluster.token_file, folder);
+        // A default `.cohort` next to the file may belong to another cluster, so use it only if the
+        // token was found there too.
+        let has_token_moved = fall_back_to_folder(&mut self.cluster.token_file, folder);
         if has_token_moved || self.cluster.dir != ClusterSection::default().dir {
-            resolve(&mut self.cluster.dir, folder);
+            fall_back_to_folder(&mut self.cluster.dir, folder);
         }
 
         let files = [
@@ -28,9 +29,9 @@ impl ClusterConfig {
             &mut self.store.gcs.credentials_file,
             &mut self.openid.ca,
         ];
-        let optional = self.cluster.catalogue.iter_mut().chain(&mut self.worker.packages);
-        for path in files.into_iter().chain(optional) {
-            resolve(path, folder);
+        let optional_paths = self.cluster.catalogue.iter_mut().chain(&mut self.worker.packages);
+        for path in files.into_iter().chain(optional_paths) {
+            fall_back_to_folder(path, folder);
         }
 
         // A program name without a slash is searched on PATH.
@@ -38,7 +39,7 @@ impl ClusterConfig {
             && program.contains('/')
         {
             let mut path = PathBuf::from(&*program);
-            resolve(&mut path, folder);
+            fall_back_to_folder(&mut path, folder);
             *program = path.to_string_lossy().into_owned();
         }
 
@@ -56,7 +57,7 @@ fn is_relative(path: &Path) -> bool {
 }
 
 /// Points `path` into `folder` if it exists only there. Returns whether it did.
-fn resolve(path: &mut PathBuf, folder: &Path) -> bool {
+fn fall_back_to_folder(path: &mut PathBuf, folder: &Path) -> bool {
     let candidate = folder.join(&*path);
     let exists_only_there = is_relative(path) && !path.exists() && candidate.exists();
     if exists_only_there {

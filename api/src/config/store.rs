@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Secret;
-use crate::units::Span;
+use crate::units::TimeSpan;
 
 /// The object store for checkpoints, models and logs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct StoreSection {
     pub uri: String,
     /// How long a rank retries a checkpoint write to a full store before it fails. An unresponsive
     /// store is waited for indefinitely, unless this is "0s".
-    pub patience: Span,
+    pub patience: TimeSpan,
     /// Other cloud buckets that you use, such as ["s3://datasets"]. Commands print a notice before
     /// they use an unlisted bucket, and refuse it with cluster.offline.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -39,7 +39,7 @@ impl Default for StoreSection {
     fn default() -> Self {
         Self {
             uri: String::new(),
-            patience: Span::seconds(180),
+            patience: TimeSpan::seconds(180),
             cloud_buckets: Vec::new(),
             s3: S3Section::default(),
             gcs: GcsSection::default(),
@@ -99,7 +99,7 @@ pub struct S3Section {
     pub sts_endpoint: String,
     /// Where a worker's processes get their short-lived keys. Set by the worker, not by users.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub issuer: Option<Issuer>,
+    pub issuer: Option<CredentialIssuer>,
     /// The coordinators that act as the S3 server for a logged-in client, and the certificates to
     /// reach them. Not a user setting.
     #[serde(skip)]
@@ -109,7 +109,7 @@ pub struct S3Section {
 impl S3Section {
     /// Replaces the long-lived keys with an optional issuer of short-lived ones.
     #[must_use]
-    pub fn without_keys(self, issuer: Option<Issuer>) -> Self {
+    pub fn without_keys(self, issuer: Option<CredentialIssuer>) -> Self {
         let access_key_id = String::new();
         Self { access_key_id, secret_access_key: None, session_token: None, issuer, ..self }
     }
@@ -117,7 +117,7 @@ impl S3Section {
 
 /// How a worker or a task gets short-lived keys for S3.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Issuer {
+pub struct CredentialIssuer {
     /// The URL of a coordinator's HTTP port.
     pub url: String,
     /// The credentials of a task.

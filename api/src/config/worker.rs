@@ -11,8 +11,8 @@ use crate::Name;
 use crate::price::{HostPrice, Market};
 use crate::queue::Labels;
 use crate::resources::GpuList;
-use crate::retired::Retired;
-use crate::units::{ByteSize, Span};
+use crate::retired::RetiredValue;
+use crate::units::{ByteSize, TimeSpan};
 
 /// The worker of this host.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -48,10 +48,10 @@ pub struct WorkerSection {
     pub log_bytes: ByteSize,
     /// Time that tasks have to save their state and end when they are asked to stop. Then they are
     /// killed.
-    pub stop_timeout: Span,
+    pub stop_timeout: TimeSpan,
     /// Time after which a task that was stopped by SIGSTOP is killed and replaced. "0s" disables
     /// this.
-    pub stopped_rank_timeout: Span,
+    pub stopped_rank_timeout: TimeSpan,
     /// How this host is paid for: "on-demand" or "spot". `cluster job` shows the time on each.
     pub market: Market,
     /// Hourly price of this host, in any currency as long as all workers use the same. 0 means
@@ -99,7 +99,7 @@ pub struct WorkerSection {
     pub notices: NoticesSection,
     /// No effect; see [`crate::retired`].
     #[serde(skip_serializing)]
-    pub algorithms: Retired,
+    pub algorithms: RetiredValue,
 }
 
 /// An entry of `worker.media_hosts`. `python/cohort/serving/media.py` applies it.
@@ -145,8 +145,8 @@ impl Default for WorkerSection {
             data_streams: 1,
             shared_memory: true,
             log_bytes: ByteSize(16 << 20),
-            stop_timeout: Span::seconds(60),
-            stopped_rank_timeout: Span::seconds(2),
+            stop_timeout: TimeSpan::seconds(60),
+            stopped_rank_timeout: TimeSpan::seconds(2),
             market: Market::OnDemand,
             price_per_hour: 0.0,
             on_demand_price_per_hour: 0.0,
@@ -160,14 +160,14 @@ impl Default for WorkerSection {
             project_processes: None,
             reachable: Vec::new(),
             notices: NoticesSection::default(),
-            algorithms: Retired,
+            algorithms: RetiredValue,
         }
     }
 }
 
 impl WorkerSection {
     /// Returns `data_address`, or 127.0.0.1 if it is not set.
-    pub fn address(&self) -> IpAddr {
+    pub fn data_ip(&self) -> IpAddr {
         self.data_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
@@ -180,17 +180,19 @@ impl WorkerSection {
 
     /// Returns the market and the prices that the worker reports to the coordinator.
     pub fn host_price(&self) -> HostPrice {
-        let known = |price: f64| (price > 0.0).then_some(price);
-        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
-        HostPrice { market: self.market, price: known(price), on_demand: known(on_demand) }
+        let if_known = |price: f64| (price > 0.0).then_some(price);
+        let price = self.price_per_hour;
+        let on_demand = self.on_demand_price_per_hour;
+        HostPrice { market: self.market, price: if_known(price), on_demand: if_known(on_demand) }
     }
 
     /// Returns an error message if the prices are invalid.
-    pub(super) fn price_mistake(&self) -> Option<String> {
-        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
-        let is_amount = |price: f64| price.is_finite() && price >= 0.0;
+    pub(super) fn price_validation_error(&self) -> Option<String> {
+        let price = self.price_per_hour;
+        let on_demand = self.on_demand_price_per_hour;
+        let is_valid_price = |price: f64| price.is_finite() && price >= 0.0;
         for (key, price) in [("price_per_hour", price), ("on_demand_price_per_hour", on_demand)] {
-            if !is_amount(price) {
+            if !is_valid_price(price) {
                 return Some(format!(
                     "worker.{key} = {price}: expected an amount such as 0.35, or 0 if it is not known"
                 ));

@@ -13,7 +13,7 @@ use crate::ids::{Generation, Name, Rank};
 use crate::records::Phase;
 
 /// Maximum number of ranks listed in one sentence.
-const RANKS_SHOWN: usize = 8;
+const MAX_RANKS_SHOWN: usize = 8;
 
 /// The response to `cluster flight`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,7 +50,8 @@ pub struct RankFlight {
     /// Where the log comes from.
     pub source: FlightSource,
     /// Why there is no log; empty if there is one.
-    pub absent: String,
+    #[serde(rename = "absent")]
+    pub missing_reason: String,
     /// The log.
     pub log: Option<FlightLog>,
 }
@@ -76,7 +77,8 @@ pub enum Finding {
         /// The rank.
         rank: Rank,
         /// Why the rank has no log.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// A rank's log is from a different generation.
     OtherGeneration {
@@ -94,7 +96,7 @@ pub enum Finding {
         /// The first sequence number at which the calls differ.
         sequence: u64,
         /// The calls.
-        calls: Vec<CallOf>,
+        calls: Vec<RanksWithCall>,
     },
     /// Some ranks are in a call that others have not reached.
     Waiting {
@@ -111,7 +113,7 @@ pub enum Finding {
         /// The longest time that any rank has spent in the call.
         nanoseconds: u64,
         /// The ranks that have not reached the call.
-        behind: Vec<Behind>,
+        behind: Vec<LaggingRank>,
         /// The ranks that have completed the call.
         done: Vec<Rank>,
     },
@@ -120,20 +122,21 @@ pub enum Finding {
         /// The group.
         group: String,
         /// The last call that the ranks have completed.
-        completed: Vec<CompletedBy>,
+        completed: Vec<RanksAtSequence>,
     },
     /// Ranks ended for this reason.
     Ended {
         /// The ranks.
         ranks: Vec<Rank>,
         /// Why the ranks ended.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }
 
 /// Ranks that made the same call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct CallOf {
+pub struct RanksWithCall {
     /// The ranks.
     pub ranks: Vec<Rank>,
     /// The call.
@@ -142,7 +145,7 @@ pub struct CallOf {
 
 /// Ranks that have completed the same number of calls.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct CompletedBy {
+pub struct RanksAtSequence {
     /// The ranks.
     pub ranks: Vec<Rank>,
     /// The sequence number of the last completed call, if any.
@@ -151,7 +154,7 @@ pub struct CompletedBy {
 
 /// A rank that others wait for.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Behind {
+pub struct LaggingRank {
     /// The rank.
     pub rank: Rank,
     /// Whether the rank has a log. If not, the fields below are empty.
@@ -161,7 +164,8 @@ pub struct Behind {
     /// The time from completing that call until the log was read.
     pub completed_nanoseconds: Option<u64>,
     /// The call that the rank is in, with its group, if any.
-    pub inside: Option<String>,
+    #[serde(rename = "inside")]
+    pub current_call: Option<String>,
     /// The rank's activity when the log was read.
     pub tag: String,
 }
@@ -169,7 +173,9 @@ pub struct Behind {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Silent { rank, why } => write!(f, "rank {} has no flight log: {why}", rank.0),
+            Self::Silent { rank, reason } => {
+                write!(f, "rank {} has no flight log: {reason}", rank.0)
+            }
             Self::OtherGeneration { rank, found, expected } => write!(
                 f,
                 "rank {} is in generation {}, but the job is in generation {}",
@@ -177,62 +183,67 @@ impl fmt::Display for Finding {
             ),
             Self::Mismatch { group, sequence, calls } => {
                 write!(f, "group `{group}`: call #{sequence} differs between the ranks: ")?;
-                for (index, CallOf { ranks, call }) in calls.iter().enumerate() {
+                for (index, RanksWithCall { ranks, call }) in calls.iter().enumerate() {
                     let comma = if index > 0 { ", " } else { "" };
-                    write!(f, "{comma}{} called {call}", listed(ranks))?;
+                    write!(f, "{comma}{} called {call}", format_ranks(ranks))?;
                 }
                 f.write_str("; all ranks must make the same calls in the same order")
             }
-            Self::Waiting { .. } => self.waiting(f),
+            Self::Waiting { .. } => self.fmt_waiting(f),
             Self::Outside { group, completed } => {
                 write!(f, "group `{group}`: no rank is in a call; ")?;
-                for (index, CompletedBy { ranks, completed }) in completed.iter().enumerate() {
+                for (index, RanksAtSequence { ranks, completed }) in completed.iter().enumerate() {
                     let comma = if index > 0 { ", " } else { "" };
                     let verb = if ranks.len() == 1 { "has" } else { "have" };
-                    let what = completed.map_or("none yet".into(), |number| format!("#{number}"));
-                    write!(f, "{comma}{} {verb} completed {what}", listed(ranks))?;
+                    let last_call =
+                        completed.map_or("none yet".into(), |number| format!("#{number}"));
+                    write!(f, "{comma}{} {verb} completed {last_call}", format_ranks(ranks))?;
                 }
                 Ok(())
             }
-            Self::Ended { ranks, why } => write!(f, "{} ended: {why}", listed(ranks)),
+            Self::Ended { ranks, reason } => write!(f, "{} ended: {reason}", format_ranks(ranks)),
         }
     }
 }
 
 impl Finding {
-    fn waiting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_waiting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Waiting { group, sequence, call, ranks, state, nanoseconds, behind, done } = self
         else {
             return Ok(());
         };
 
-        let all = behind.is_empty() && done.is_empty() && ranks.len() > 1;
-        let who = if all { format!("all {} ranks", ranks.len()) } else { listed(ranks) };
-        let has = if ranks.len() == 1 { "has" } else { "have" };
+        let involves_all_ranks = behind.is_empty() && done.is_empty() && ranks.len() > 1;
+        let subject = if involves_all_ranks {
+            format!("all {} ranks", ranks.len())
+        } else {
+            format_ranks(ranks)
+        };
+        let auxiliary = if ranks.len() == 1 { "has" } else { "have" };
         let (verb, preposition) = match (state, behind.is_empty()) {
             (FlightState::Failed, _) => ("failed".to_owned(), "after"),
-            (_, false) => (format!("{has} waited"), "for"),
-            (_, true) => (format!("{has} been"), "for"),
+            (_, false) => (format!("{auxiliary} waited"), "for"),
+            (_, true) => (format!("{auxiliary} been"), "for"),
         };
-        let time = seconds(*nanoseconds);
-        write!(f, "group `{group}`: {who} {verb} in #{sequence} {call} {preposition} {time}")?;
+        let time = format_seconds(*nanoseconds);
+        write!(f, "group `{group}`: {subject} {verb} in #{sequence} {call} {preposition} {time}")?;
 
-        for late in behind.iter().take(RANKS_SHOWN) {
-            write!(f, "; {late}")?;
+        for lagging_rank in behind.iter().take(MAX_RANKS_SHOWN) {
+            write!(f, "; {lagging_rank}")?;
         }
-        if behind.len() > RANKS_SHOWN {
-            write!(f, "; and {} more are behind", behind.len() - RANKS_SHOWN)?;
+        if behind.len() > MAX_RANKS_SHOWN {
+            write!(f, "; and {} more are behind", behind.len() - MAX_RANKS_SHOWN)?;
         }
 
         if !done.is_empty() {
             let verb = if done.len() == 1 { "has" } else { "have" };
-            write!(f, "; {} {verb} completed it", listed(done))?;
+            write!(f, "; {} {verb} completed it", format_ranks(done))?;
         }
         Ok(())
     }
 }
 
-impl fmt::Display for Behind {
+impl fmt::Display for LaggingRank {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.has_log {
             return write!(f, "rank {} has no flight log", self.rank.0);
@@ -240,14 +251,14 @@ impl fmt::Display for Behind {
 
         write!(f, "rank {} is behind: ", self.rank.0)?;
         match (self.completed, self.completed_nanoseconds) {
-            (Some(number), Some(ago)) => {
-                write!(f, "it completed #{number} {} ago", seconds(ago))?;
+            (Some(number), Some(elapsed_ns)) => {
+                write!(f, "it completed #{number} {} ago", format_seconds(elapsed_ns))?;
             }
             (Some(number), None) => write!(f, "it has completed #{number}")?,
             (None, _) => f.write_str("it has completed no call")?,
         }
 
-        match &self.inside {
+        match &self.current_call {
             Some(call) => write!(f, " and has been in {call}")?,
             None => f.write_str(" and is in no call")?,
         }
@@ -256,26 +267,26 @@ impl fmt::Display for Behind {
 }
 
 /// Formats nanoseconds as seconds, such as "3.2 s".
-pub fn seconds(nanoseconds: u64) -> String {
+pub fn format_seconds(nanoseconds: u64) -> String {
     let time = Duration::from_nanos(nanoseconds);
     match time.as_secs() {
         0..100 => format!("{:.1} s", time.as_secs_f64()),
-        whole => format!("{whole} s"),
+        whole_seconds => format!("{whole_seconds} s"),
     }
 }
 
 /// Formats a list of ranks, such as "rank 3", "ranks 0, 2, 3" or "ranks 0–6, 9".
-pub fn listed(ranks: &[Rank]) -> String {
-    let mut runs: Vec<(u32, u32)> = Vec::new();
+pub fn format_ranks(ranks: &[Rank]) -> String {
+    let mut ranges: Vec<(u32, u32)> = Vec::new();
     for rank in ranks {
-        match runs.last_mut() {
+        match ranges.last_mut() {
             Some((_, last)) if last.checked_add(1) == Some(rank.0) => *last = rank.0,
-            _ => runs.push((rank.0, rank.0)),
+            _ => ranges.push((rank.0, rank.0)),
         }
     }
 
     let mut parts = Vec::new();
-    for (first, last) in runs {
+    for (first, last) in ranges {
         match last - first {
             0 => parts.push(first.to_string()),
             1 => parts.extend([first.to_string(), last.to_string()]),
@@ -283,11 +294,11 @@ pub fn listed(ranks: &[Rank]) -> String {
         }
     }
 
-    let more = parts.len().saturating_sub(RANKS_SHOWN);
-    parts.truncate(RANKS_SHOWN);
+    let omitted = parts.len().saturating_sub(MAX_RANKS_SHOWN);
+    parts.truncate(MAX_RANKS_SHOWN);
     let noun = if ranks.len() == 1 { "rank" } else { "ranks" };
-    let tail = if more > 0 { ", …" } else { "" };
-    format!("{noun} {}{tail}", parts.join(", "))
+    let ellipsis = if omitted > 0 { ", …" } else { "" };
+    format!("{noun} {}{ellipsis}", parts.join(", "))
 }
 
 #[cfg(test)]
@@ -295,18 +306,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_and_times_as_text() {
+    fn formats_ranks_and_times() {
         let ranks = |numbers: &[u32]| numbers.iter().copied().map(Rank).collect::<Vec<_>>();
-        for (numbers, shown) in [
+        for (numbers, expected) in [
             (&[3][..], "rank 3"),
             (&[0, 1, 3], "ranks 0, 1, 3"),
             (&[0, 1, 2, 3, 5], "ranks 0–3, 5"),
             (&[0, 2, 4, 6, 8, 10, 12, 14, 16], "ranks 0, 2, 4, 6, 8, 10, 12, 14, …"),
         ] {
-            assert_eq!(listed(&ranks(numbers)), shown);
+            assert_eq!(format_ranks(&ranks(numbers)), expected);
         }
 
-        assert_eq!(seconds(3_240_000_000), "3.2 s");
-        assert_eq!(seconds(250_000_000_000), "250 s");
+        assert_eq!(format_seconds(3_240_000_000), "3.2 s");
+        assert_eq!(format_seconds(250_000_000_000), "250 s");
     }
 }

@@ -9,13 +9,13 @@ use api_tls::Certificates;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 
-use super::settings::Settings;
+use super::settings::RedactedSettings;
 use crate::config::{ClusterConfig, TlsSection};
 
 /// A certificate that expires within this many days should be renewed.
-pub const EXPIRY_DAYS: u64 = 30;
+pub const EXPIRY_WARNING_DAYS: u64 = 30;
 /// The timeout for a host's test of the object store.
-pub const STORE_WAIT: Duration = Duration::from_secs(10);
+pub const STORE_TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The facts about one host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,15 +30,17 @@ pub struct HostFacts {
     /// Whether the host is a coordinator whose kernel cannot confine the leader's tasks.
     pub lacks_landlock: bool,
     /// Which projects that worker can serve with `--strict`.
-    pub isolation: crate::protocol::tenant::Isolation,
+    pub isolation: crate::protocol::tenant::IsolationSupport,
     /// How far the host's clock is ahead of the receiver's. Filled in by the receiver.
-    pub ahead_ms: i64,
+    #[serde(rename = "ahead_ms")]
+    pub clock_offset_ms: i64,
     /// The disks of the cluster's folder and of the store.
     pub disks: Vec<Disk>,
     /// The state of the host's certificate. `None` if TLS is disabled.
-    pub certificate: Option<Certificate>,
+    pub certificate: Option<CertificateState>,
     /// The files with secrets that every user of the host can read.
-    pub open_files: Vec<PathBuf>,
+    #[serde(rename = "open_files")]
+    pub world_readable_files: Vec<PathBuf>,
     /// The store's URI. Empty if the store was not tested.
     pub store_uri: String,
     /// Why the store test failed.
@@ -62,7 +64,7 @@ pub struct Disk {
 /// The state of the files configured in `[tls]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Certificate {
+pub enum CertificateState {
     /// Valid for more than [`EXPIRY_WARNING_DAYS`].
     Valid,
     /// Valid now, but expiring within [`EXPIRY_WARNING_DAYS`].
@@ -77,7 +79,10 @@ impl HostFacts {
     pub fn gather(config: &ClusterConfig, store_uri: &str, store_error: Option<String>) -> Self {
         let store = store_uri.strip_prefix("file://").map(Path::new);
         let mut disks = Vec::from_iter(
-            [Some(config.cluster.dir.as_path()), store].into_iter().flatten().filter_map(disk),
+            [Some(config.cluster.dir.as_path()), store]
+                .into_iter()
+                .flatten()
+                .filter_map(inspect_disk),
         );
         disks.dedup_by_key(|(device, _)| *device);
 
@@ -91,19 +96,25 @@ impl HostFacts {
         Self {
             is_root: nix::unistd::geteuid().is_root(),
             disks: disks.into_iter().map(|(_, disk)| disk).collect(),
-            certificate: config.tls.is_enabled().then(|| certificate(&config.tls)),
-            open_files: secrets.into_iter().filter(|it| is_open(it)).map(Path::to_owned).collect(),
+            certificate: config.tls.is_enabled().then(|| certificate_state(&config.tls)),
+            world_readable_files: secrets
+                .into_iter()
+                .filter(|it| is_world_readable(it))
+                .map(Path::to_owned)
+                .collect(),
             store_uri: store_uri.to_owned(),
             // Redact here, because no other host knows this host's secrets.
-            store_error: store_error.map(|text| Settings::of(config).hide(&text)),
+            store_error: store_error
+                .map(|text| RedactedSettings::from_config(config).redact(&text)),
             ..Self::default()
         }
     }
 
     /// Adds cluster.toml to the world-readable files if everyone can read it and it contains a
     /// secret.
-    pub fn check_file(&mut self, config: &ClusterConfig, file: Option<&Path>) {
-        let (s3, azure) = (&config.store.s3, &config.store.azure);
+    pub fn check_config_file(&mut self, config: &ClusterConfig, file: Option<&Path>) {
+        let s3 = &config.store.s3;
+        let azure = &config.store.azure;
         let secrets = [
             &s3.secret_access_key,
             &azure.access_key,
@@ -114,36 +125,42 @@ impl HostFacts {
         ];
 
         let has_secret = secrets.iter().any(|secret| secret.is_some());
-        self.open_files.extend(file.filter(|it| has_secret && is_open(it)).map(Path::to_owned));
+        self.world_readable_files
+            .extend(file.filter(|it| has_secret && is_world_readable(it)).map(Path::to_owned));
     }
 }
 
 /// Returns the device id and free space of the disk on which a folder is, or would be created.
-fn disk(folder: &Path) -> Option<(u64, Disk)> {
+fn inspect_disk(folder: &Path) -> Option<(u64, Disk)> {
     let folder = std::path::absolute(folder).ok()?;
-    let existing = folder.ancestors().find(|it| it.exists())?;
-    let (device, space) = (existing.metadata().ok()?.dev(), statvfs(existing).ok()?);
+    let existing_ancestor = folder.ancestors().find(|it| it.exists())?;
+    let device = existing_ancestor.metadata().ok()?.dev();
+    let space = statvfs(existing_ancestor).ok()?;
     let free_bytes = space.blocks_available().saturating_mul(space.fragment_size());
     Some((device, Disk { folder, free_bytes }))
 }
 
-fn certificate(tls: &TlsSection) -> Certificate {
+fn certificate_state(tls: &TlsSection) -> CertificateState {
     // A user who signs in with a key has only the CA certificate.
-    let has_own = !tls.certificate.as_os_str().is_empty();
+    let has_certificate = !tls.certificate.as_os_str().is_empty();
     let check = |days: u64| {
-        let found = Certificates::load(tls)?;
-        if has_own { found.check_after(Duration::from_secs(days * 86_400)) } else { Ok(()) }
+        let certificates = Certificates::load(tls)?;
+        if has_certificate {
+            certificates.check_valid_after(Duration::from_secs(days * 86_400))
+        } else {
+            Ok(())
+        }
     };
 
-    match (check(0), check(EXPIRY_DAYS)) {
-        (Err(error), _) => Certificate::Invalid(error.to_string()),
-        (Ok(()), Err(_)) => Certificate::Expiring,
-        (Ok(()), Ok(())) => Certificate::Valid,
+    match (check(0), check(EXPIRY_WARNING_DAYS)) {
+        (Err(error), _) => CertificateState::Invalid(error.to_string()),
+        (Ok(()), Err(_)) => CertificateState::Expiring,
+        (Ok(()), Ok(())) => CertificateState::Valid,
     }
 }
 
 /// Returns whether every user can enter the folders above a file, and read it.
-fn is_open(file: &Path) -> bool {
+fn is_world_readable(file: &Path) -> bool {
     let allows = |path: &Path, bit: u32| path.metadata().is_ok_and(|it| it.mode() & bit != 0);
     file.canonicalize().is_ok_and(|file| {
         allows(&file, 0o004) && file.ancestors().skip(1).all(|folder| allows(folder, 0o001))
@@ -158,29 +175,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_open_only_if_its_folders_are() {
+    fn secret_is_world_readable_only_if_its_folders_are() {
         let folder = tempfile::tempdir_in("/tmp").expect("a folder");
         let mut config = ClusterConfig::default();
         config.cluster.token_file = folder.path().join("token");
         config.cluster.dir = folder.path().join("not/yet");
         fs::write(&config.cluster.token_file, "a").expect("written");
 
-        for (of_folder, of_file, count) in [(0o755, 0o644, 1), (0o700, 0o644, 0), (0o755, 0o640, 0)]
+        for (folder_mode, file_mode, count) in
+            [(0o755, 0o644, 1), (0o700, 0o644, 0), (0o755, 0o640, 0)]
         {
-            for (path, mode) in [(folder.path(), of_folder), (&*config.cluster.token_file, of_file)]
+            for (path, mode) in
+                [(folder.path(), folder_mode), (&*config.cluster.token_file, file_mode)]
             {
                 fs::set_permissions(path, Permissions::from_mode(mode)).expect("changed");
             }
 
-            let mut found = HostFacts::gather(&config, &config.store_uri(), None);
+            let mut facts = HostFacts::gather(&config, &config.store_uri(), None);
             // When checked as cluster.toml, the same file counts only if the config has a secret.
-            let (mut other, file) = (config.clone(), Some(config.cluster.token_file.as_path()));
-            found.check_file(&other, file);
-            assert_eq!((found.open_files.len(), found.disks.len()), (count, 1), "{found:?}");
+            let mut other_config = config.clone();
+            let file = Some(config.cluster.token_file.as_path());
+            facts.check_config_file(&other_config, file);
+            assert_eq!(
+                (facts.world_readable_files.len(), facts.disks.len()),
+                (count, 1),
+                "{facts:?}"
+            );
 
-            other.openid.client_secret = Some(crate::Secret::new("a"));
-            found.check_file(&other, file);
-            assert_eq!(found.open_files.len(), 2 * count, "{found:?}");
+            other_config.openid.client_secret = Some(crate::Secret::new("a"));
+            facts.check_config_file(&other_config, file);
+            assert_eq!(facts.world_readable_files.len(), 2 * count, "{facts:?}");
         }
     }
 }

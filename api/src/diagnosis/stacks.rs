@@ -11,22 +11,22 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Generation, Rank};
 
 /// Largest number of threads in a dump; a rank has about ten.
-pub const THREADS_MAX: usize = 256;
+pub const MAX_THREADS: usize = 256;
 /// Maximum number of frames per thread. The innermost ones are kept.
-pub const FRAMES_MAX: usize = 96;
+pub const MAX_FRAMES_PER_THREAD: usize = 96;
 /// Largest number of frames of all threads together, so that they fit into one message.
-pub const FRAMES_IN_ALL: usize = 4_096;
+pub const MAX_TOTAL_FRAMES: usize = 4_096;
 /// Largest saved dump, in bytes. A larger file is not a dump.
-pub const STACKS_BYTES_MAX: u64 = 4 << 20;
+pub const MAX_DUMP_BYTES: u64 = 4 << 20;
 /// Maximum length of a function name in bytes. Longer names are truncated.
-pub const FUNCTION_BYTES_MAX: usize = 200;
+pub const MAX_FUNCTION_NAME_BYTES: usize = 200;
 
 /// The name of the thread that captures the other threads' stacks.
-pub const TELLING_THREAD: &str = "stacks";
+pub const CAPTURE_THREAD: &str = "stacks";
 
 /// Name prefixes of library functions. These are not shown as a thread's position, because their
 /// caller is more informative.
-const LIBRARIES: [&str; 16] = [
+const LIBRARY_PREFIXES: [&str; 16] = [
     "std::",
     "core::",
     "alloc::",
@@ -60,7 +60,8 @@ pub struct StackDump {
     /// Milliseconds since the Unix epoch, by the host's clock.
     pub taken_ms: u64,
     /// Why the stacks are missing. Empty if they were captured.
-    pub absent: String,
+    #[serde(rename = "absent")]
+    pub missing_reason: String,
     /// The threads, with the main thread first.
     pub threads: Vec<ThreadStack>,
 }
@@ -104,7 +105,7 @@ pub struct StackFrame {
 impl StackFrame {
     /// Returns whether the frame is in application code rather than a library. Library files are in
     /// a folder with a version number, or ship with the compiler.
-    pub fn is_useful(&self) -> bool {
+    pub fn is_application_code(&self) -> bool {
         let name = self.function.as_str();
         if let Some(file) = self.file.as_ref().filter(|file| file.ends_with(".py")) {
             let libraries = ["site-packages/", "dist-packages/", "lib/python", "_cohort/"];
@@ -120,7 +121,7 @@ impl StackFrame {
                 && !matches!(folder, "std" | "core" | "alloc" | "stacks");
         }
 
-        name.contains("::") && !LIBRARIES.iter().any(|library| name.starts_with(library))
+        name.contains("::") && !LIBRARY_PREFIXES.iter().any(|library| name.starts_with(library))
     }
 }
 
@@ -137,12 +138,12 @@ impl fmt::Display for StackFrame {
 
 impl ThreadStack {
     /// Returns the innermost frame that is in application code.
-    pub fn innermost(&self) -> Option<&StackFrame> {
-        self.frames.iter().find(|frame| frame.is_useful())
+    pub fn innermost_application_frame(&self) -> Option<&StackFrame> {
+        self.frames.iter().find(|frame| frame.is_application_code())
     }
 
     /// Describes the thread's state, such as "sleeping, in futex (futex_wait_queue)".
-    pub fn position(&self) -> String {
+    pub fn describe_state(&self) -> String {
         let mut text = self.state.clone();
         if let Some(call) = &self.system_call {
             text.push_str(&format!(", in {call}"));
@@ -157,7 +158,7 @@ impl ThreadStack {
 impl StackDump {
     /// Adds the stacks that the process has sent, by thread id.
     pub fn add_frames(&mut self, stacks: Vec<(u32, Vec<StackFrame>)>) {
-        self.threads.retain(|thread| thread.name != TELLING_THREAD);
+        self.threads.retain(|thread| thread.name != CAPTURE_THREAD);
         let mut stacks: BTreeMap<u32, Vec<StackFrame>> = stacks.into_iter().collect();
         for thread in &mut self.threads {
             thread.frames = stacks.remove(&thread.id).unwrap_or_default();
@@ -168,17 +169,20 @@ impl StackDump {
     /// known.
     ///
     /// Most threads only wait for work, so this picks the one with the most application frames.
-    pub fn innermost(&self) -> Option<String> {
-        let useful = |thread: &ThreadStack| thread.frames.iter().filter(|f| f.is_useful()).count();
+    pub fn summary(&self) -> Option<String> {
+        let application_frames =
+            |thread: &ThreadStack| thread.frames.iter().filter(|f| f.is_application_code()).count();
         // `max_by_key` returns the last of equal elements, so reversing makes the main thread win
         // ties.
-        let busiest = self.threads.iter().rev().max_by_key(|thread| useful(thread));
-        if let Some((thread, frame)) = busiest.and_then(|t| Some((t, t.innermost()?))) {
+        let busiest = self.threads.iter().rev().max_by_key(|thread| application_frames(thread));
+        if let Some((thread, frame)) =
+            busiest.and_then(|t| Some((t, t.innermost_application_frame()?)))
+        {
             return Some(format!("thread `{}` was in {frame}", thread.name));
         }
 
-        let stuck = self.threads.iter().find(|thread| thread.state == UNINTERRUPTIBLE)?;
-        Some(format!("thread `{}` was {}", stuck.name, stuck.position()))
+        let stuck_thread = self.threads.iter().find(|thread| thread.state == UNINTERRUPTIBLE)?;
+        Some(format!("thread `{}` was {}", stuck_thread.name, stuck_thread.describe_state()))
     }
 }
 
@@ -194,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_thread_that_works_is_named_by_its_innermost_own_function() {
+    fn summary_names_the_busiest_threads_innermost_application_frame() {
         let thread = |id, name: &str, functions: &[&str]| ThreadStack {
             id,
             name: name.into(),
@@ -220,27 +224,27 @@ mod tests {
             ..StackDump::default()
         };
 
-        let told = dump.innermost();
-        assert_eq!(told.as_deref(), Some("thread `pool` was in collective::link::wait"));
+        let summary = dump.summary();
+        assert_eq!(summary.as_deref(), Some("thread `pool` was in collective::link::wait"));
 
         dump.add_frames(Vec::new());
-        assert_eq!(dump.innermost(), None);
+        assert_eq!(dump.summary(), None);
 
         dump.threads[1].state = UNINTERRUPTIBLE.into();
         dump.threads[1].system_call = Some("read".into());
         dump.threads[1].waits_in = Some("nfs_wait".into());
-        let told = dump.innermost();
+        let summary = dump.summary();
         let expected = "thread `pool` was in uninterruptible sleep, in read (nfs_wait)";
-        assert_eq!(told.as_deref(), Some(expected));
+        assert_eq!(summary.as_deref(), Some(expected));
     }
 
     #[test]
-    fn a_frame_as_text() {
+    fn frames_are_formatted_and_classified() {
         let with_line = StackFrame { file: Some("a.rs".into()), line: Some(7), ..frame("x::y") };
         assert_eq!(with_line.to_string(), "x::y (a.rs:7)");
         assert_eq!(frame("x::y").to_string(), "x::y");
 
-        for (file, is_useful) in [
+        for (file, is_application_code) in [
             ("trainer/src/train.rs", true),
             ("cli/main.rs", true),
             ("/home/ann/train.py", true),
@@ -250,7 +254,7 @@ mod tests {
             ("./nptl/pthread_create.c", false),
         ] {
             let frame = StackFrame { file: Some(file.into()), ..frame("wait") };
-            assert_eq!(frame.is_useful(), is_useful, "{file}");
+            assert_eq!(frame.is_application_code(), is_application_code, "{file}");
         }
     }
 }

@@ -23,7 +23,7 @@ pub trait PlanSections {
     /// A module of the embedded Python package.
     type Module: PlanSection;
     /// The caches for packages that are added to a model's own.
-    type Added: PlanSection;
+    type ExtraPackages: PlanSection;
     /// The runner of a notebook.
     type Notebook: PlanSection;
     /// The layout of SageMaker's `/opt/ml`.
@@ -41,11 +41,11 @@ pub trait PlanSections {
     /// The credentials for calls to the cluster.
     type Client: PlanSection;
     /// The requirements that are saved with a model.
-    type Kept: PlanSection;
+    type SavedRequirements: PlanSection;
     /// An isolated network.
     type Network: PlanSection;
     /// A private overlay of the working folder.
-    type Working: PlanSection;
+    type WorkingOverlay: PlanSection;
     /// The stored data that are protected from writes.
     type StoredData: PlanSection;
 }
@@ -57,7 +57,7 @@ pub struct ReplicaSections;
 impl PlanSections for ReplicaSections {
     type PythonEnvironment = OpaqueFields;
     type Module = ModuleSection;
-    type Added = OpaqueFields;
+    type ExtraPackages = OpaqueFields;
     type Notebook = OpaqueFields;
     type OptMl = OptMlSection;
     type StoredModel = ModelSection;
@@ -66,9 +66,9 @@ impl PlanSections for ReplicaSections {
     type HostCache = PathBuf;
     type Confinement = OpaqueFields;
     type Client = OpaqueFields;
-    type Kept = OpaqueFields;
+    type SavedRequirements = OpaqueFields;
     type Network = OpaqueFields;
-    type Working = OpaqueFields;
+    type WorkingOverlay = OpaqueFields;
     type StoredData = OpaqueFields;
 }
 

@@ -1,12 +1,12 @@
 //! The errors of JSON paths.
 
-use super::{BYTES_MAX, REPEATS, describe_missing_member};
+use super::{MAX_PATH_BYTES, TOO_MANY_REPEATS, describe_missing_member};
 
 /// A JSON path is malformed or does not match a document.
 #[derive(Debug, thiserror::Error)]
 pub enum JsonPathError {
     /// The path exceeds the size limit.
-    #[error("the path has {bytes} bytes, expected at most {BYTES_MAX}")]
+    #[error("the path has {bytes} bytes, expected at most {MAX_PATH_BYTES}")]
     TooLong {
         /// The path's length.
         bytes: usize,
@@ -29,7 +29,7 @@ pub enum JsonPathError {
     #[error("the path selects several values, expected one")]
     SeveralValues,
     /// The selection would duplicate too much of the document.
-    #[error("{REPEATS}")]
+    #[error("{TOO_MANY_REPEATS}")]
     TooManyRepeats,
     /// An object or named list has no such member.
     #[error("{}", describe_missing_member(name, known))]

@@ -15,6 +15,6 @@ pub const PREFIX_VARIABLE: &str = "COHORT_APP_PREFIX";
 pub const PORT_FILE_VARIABLE: &str = "COHORT_APP_PORT_FILE";
 
 /// Returns the URL path prefix of the app with this name.
-pub fn prefix(name: &str) -> String {
+pub fn path_prefix(name: &str) -> String {
     format!("/apps/{name}/")
 }

@@ -1,6 +1,6 @@
 //! Client requests. A client can send them to any coordinator, and the leader executes them.
 //!
-//! A coordinator refuses unknown fields. They come from a newer client, and ignoring them would do
+//! A coordinator rejects unknown fields. They come from a newer client, and ignoring them would do
 //! something other than what the user asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,18 +9,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::{Generation, Name, NodeId};
-use crate::protocol::events::ModelFact;
+use crate::protocol::events::ModelArtifact;
 use crate::protocol::query::Query;
 use crate::protocol::stored::{AdoptRequest, RunFilter, StoredRun};
-use crate::spec::Spec;
-use crate::spec::serving::Demand;
-use crate::tracking::{ExperimentEdit, Log, Measured};
-use crate::units::Span;
+use crate::spec::WorkloadSpec;
+use crate::spec::serving::RequestLoad;
+use crate::tracking::{ExperimentEdit, Measurement, RunEdit};
+use crate::units::TimeSpan;
 
 /// Largest command: a job file can have 1 MiB, and the rest is small.
-pub const COMMAND_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+pub const MAX_COMMAND_BYTES: usize = (1 << 20) + (64 << 10);
 /// Maximum size of a response, enough for all records of a large cluster.
-pub const REPLY_BYTES_MAX: usize = 64 << 20;
+pub const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// A client request. A mutating request can safely be retried with the same request id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,18 +33,18 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         owner: String,
         /// The workload.
-        spec: Spec,
+        spec: WorkloadSpec,
     },
     /// Creates or changes a record that is not a workload. Returns the record.
-    Apply(Apply),
+    Apply(ApplyRequest),
     /// Creates a run that executes outside the cluster, or logs more data to any run. Returns its
     /// record.
-    Log(Log),
+    Log(RunEdit),
     /// Records the latest values of logged metrics, unless newer ones are already recorded. Returns
     /// one of the records.
     Measure {
         /// The values, keyed by run id and metric name. Deleted runs are skipped.
-        runs: BTreeMap<String, BTreeMap<String, Measured>>,
+        runs: BTreeMap<String, BTreeMap<String, Measurement>>,
     },
     /// Creates or changes an experiment. Returns its record.
     Experiment(ExperimentEdit),
@@ -73,7 +73,7 @@ pub enum Command {
         name: String,
         /// The job with new settings. Required to continue a job that has succeeded.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        spec: Option<Spec>,
+        spec: Option<WorkloadSpec>,
     },
     /// Lists runs of other clusters. Returns [`StoredRuns`](super::stored::StoredRuns).
     StoredRuns {
@@ -109,7 +109,7 @@ pub enum Command {
         #[serde(default)]
         algorithm: String,
         /// The model's files, and how they are served.
-        fact: Box<ModelFact>,
+        fact: Box<ModelArtifact>,
     },
     /// Moves a worker's tasks elsewhere and gives it no new ones. Returns the worker.
     Drain {
@@ -117,8 +117,8 @@ pub enum Command {
         worker: Name,
         /// How long the tasks have to save their state. Defaults to the worker's
         /// `worker.stop_timeout`.
-        deadline: Option<Span>,
-        /// Whether to refuse the request if the worker has a task.
+        deadline: Option<TimeSpan>,
+        /// Whether to reject the request if the worker has a task.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         if_idle: bool,
     },
@@ -133,7 +133,7 @@ pub enum Command {
         /// The reporter. Reports from different sources are summed.
         source: String,
         /// The load, keyed by workload name.
-        demands: BTreeMap<Name, Demand>,
+        demands: BTreeMap<Name, RequestLoad>,
     },
     /// Reports the queues in which a coordinator has stored asynchronous requests since its last
     /// report. Returns `null`.
@@ -173,33 +173,33 @@ pub enum Command {
     /// [`RenewalResponse`](super::renewal::RenewalResponse).
     Renewal {
         /// Whether tokens or signing keys are meant.
-        subject: super::renewal::Subject,
+        subject: super::renewal::SecretKind,
         /// The action to take.
-        step: super::renewal::Step,
+        step: super::renewal::RenewalAction,
     },
     /// Reads or verifies part of the audit log. Returns an [`AuditPage`](crate::audit::AuditPage).
     Audit {
         /// Which part.
-        request: crate::audit::Request,
+        request: crate::audit::AuditRequest,
     },
     /// Appends the events that a coordinator has seen to the audit log. Returns `null`.
     #[serde(rename = "witness")]
     RecordAudit {
         /// Refusals, and changes that were not made through commands.
-        events: Vec<crate::audit::Event>,
+        events: Vec<crate::audit::AuditEvent>,
     },
     /// Queries spending. Returns a [`SpendingReport`](crate::spending::SpendingReport).
     Cost {
         /// The period to report, and whose spending.
         #[serde(default)]
-        request: crate::spending::Request,
+        request: crate::spending::SpendingQuery,
     },
     /// Previews the cleanup rules for old runs and models. Returns a list of
     /// [`CleanupCandidate`](crate::cleanup::CleanupCandidate)s.
     Cleanup {
         /// The rules to preview. If empty, each project's own rules are used.
         #[serde(default)]
-        rules: crate::cleanup::Rules,
+        rules: crate::cleanup::CleanupRules,
     },
     /// Lists the workers.
     Workers,
@@ -267,14 +267,14 @@ impl Command {
 /// Creates or changes a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Apply {
+pub struct ApplyRequest {
     /// The record's kind.
     pub kind: String,
     /// The record's name.
     pub name: Name,
-    /// The request is refused if the record is not as expected.
+    /// The precondition. The request is rejected if the record does not meet it.
     #[serde(default)]
-    pub expected: Expected,
+    pub expected: Precondition,
     /// Tags that are added or replaced.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
@@ -282,17 +282,23 @@ pub struct Apply {
     pub spec: Value,
 }
 
-impl Apply {
+impl ApplyRequest {
     /// Builds a request that creates the record or replaces its spec.
     pub fn new(kind: &str, name: Name, spec: Value) -> Self {
-        Self { kind: kind.to_owned(), name, expected: Expected::Any, tags: BTreeMap::new(), spec }
+        Self {
+            kind: kind.to_owned(),
+            name,
+            expected: Precondition::Any,
+            tags: BTreeMap::new(),
+            spec,
+        }
     }
 }
 
 /// The state that a record must be in for an apply request to succeed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Expected {
+pub enum Precondition {
     /// No precondition.
     #[default]
     Any,
@@ -304,7 +310,7 @@ pub enum Expected {
 
 /// A record and its version, as returned in a response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Recorded<T> {
+pub struct RecordWithVersion<T> {
     /// Grows with every write of the record.
     pub version: u64,
     /// The document.
@@ -316,10 +322,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_reads_back_and_an_unknown_field_is_refused() {
+    fn command_round_trips_and_unknown_fields_are_rejected() {
         let command = Command::Drain {
             worker: "w1".parse().expect("a name"),
-            deadline: Some(Span::seconds(90)),
+            deadline: Some(TimeSpan::seconds(90)),
             if_idle: false,
         };
 
@@ -327,8 +333,9 @@ mod tests {
         assert_eq!(json, r#"{"command":"drain","worker":"w1","deadline":"90s"}"#);
         assert_eq!(serde_json::from_str::<Command>(&json).expect("reads"), command);
 
-        let newer = json.replace("deadline", "deadlines");
-        let refused = serde_json::from_str::<Command>(&newer).expect_err("an unknown field");
-        assert!(refused.to_string().contains("unknown field `deadlines`"), "{refused}");
+        let with_unknown_field = json.replace("deadline", "deadlines");
+        let error =
+            serde_json::from_str::<Command>(&with_unknown_field).expect_err("an unknown field");
+        assert!(error.to_string().contains("unknown field `deadlines`"), "{error}");
     }
 }

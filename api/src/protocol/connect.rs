@@ -1,15 +1,15 @@
 //! Connections between the processes of a cluster: certificates and the cluster token.
 //!
 //! Certificates carry the DNS name [`CERTIFICATE_NAME`], so they are valid for any address. A
-//! worker's own certificate carries only [`WORKER_NAME`], so it cannot pass for a coordinator. With
+//! worker's own certificate carries only [`WORKER_CERTIFICATE_NAME`], so it cannot pass for a coordinator. With
 //! TLS, both sides need a certificate from the cluster's CA.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use api_tls::{CERTIFICATE_NAME, WORKER_NAME};
-use api_tls::{Renewed, TlsError, read_file};
+pub use api_tls::{CERTIFICATE_NAME, WORKER_CERTIFICATE_NAME};
+use api_tls::{Reloadable, TlsError, read_file};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
@@ -64,16 +64,16 @@ pub enum ConnectError {
 /// A connection that opens on first use, and again after a failure. It picks up changes to the
 /// `[tls]` files, and is cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Link(Arc<Renewed<(Endpoint, Channel)>>);
+pub struct LazyConnection(Arc<Reloadable<(Endpoint, Channel)>>);
 
-impl Link {
-    /// Must be called inside a tokio runtime.
+impl LazyConnection {
+    /// Creates the connection without opening it. Must be called inside a tokio runtime.
     pub fn new(address: &Address, tls: &TlsSection) -> Result<Self, ConnectError> {
         let address = address.clone();
         let open = move |tls: &TlsSection| {
             endpoint(&address, tls).map(|endpoint| (endpoint.clone(), endpoint.connect_lazy()))
         };
-        Ok(Self(Arc::new(Renewed::new(tls, open)?)))
+        Ok(Self(Arc::new(Reloadable::new(tls, open)?)))
     }
 
     /// Returns the channel that all clones share.
@@ -89,7 +89,7 @@ impl Link {
     }
 
     /// Opens a separate channel to the same address.
-    pub fn separate(&self) -> Channel {
+    pub fn separate_channel(&self) -> Channel {
         let (endpoint, _) = self.0.get();
         endpoint.connect_lazy()
     }
@@ -123,8 +123,8 @@ pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, Connect
 pub fn read_token(path: &Path) -> Result<Secret, ConnectError> {
     let text = String::from_utf8(read_file("token file", path)?).unwrap_or_default();
     let token = text.trim_end_matches(['\r', '\n']);
-    let printable = token.bytes().all(|b| b.is_ascii_graphic());
-    if token.is_empty() || !printable {
+    let is_printable = token.bytes().all(|b| b.is_ascii_graphic());
+    if token.is_empty() || !is_printable {
         return Err(ConnectError::Token { path: path.to_owned() });
     }
     Ok(Secret::new(token))

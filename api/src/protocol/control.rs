@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::diagnosis::flight::FlightLog;
-use crate::diagnosis::stacks::{StackFrame, TELLING_THREAD};
+use crate::diagnosis::stacks::{CAPTURE_THREAD, StackFrame};
 use crate::ids::Generation;
 use crate::lock;
-use crate::protocol::session::{MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport};
+use crate::protocol::session::{MAX_MESSAGE_BYTES, RankMessage, RankOrder, RankReport};
 
 /// The control socket cannot be used, or broke.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,22 +36,22 @@ type StacksHook = fn() -> (Vec<(u32, Vec<StackFrame>)>, String);
 
 /// Both directions of the control socket; cheap to clone.
 #[derive(Clone)]
-pub struct Control {
+pub struct ControlSocket {
     writer: Arc<Mutex<UnixStream>>,
-    shared: Arc<Shared>,
+    shared: Arc<ControlState>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct ControlState {
     /// The generation that reports are sent with.
     generation: AtomicU64,
-    stop: AtomicBool,
-    with_model: AtomicBool,
-    pause: AtomicBool,
-    interrupted: AtomicBool,
-    abort: Mutex<Option<AbortHook>>,
-    flight: Mutex<Option<FlightHook>>,
-    stacks: Mutex<Option<StacksHook>>,
+    stop_requested: AtomicBool,
+    model_requested: AtomicBool,
+    pause_requested: AtomicBool,
+    is_interrupted: AtomicBool,
+    abort_hook: Mutex<Option<AbortHook>>,
+    flight_hook: Mutex<Option<FlightHook>>,
+    stacks_hook: Mutex<Option<StacksHook>>,
 }
 
 /// Makes the kernel kill this task when its worker ends, for whatever reason.
@@ -64,15 +64,15 @@ pub fn die_with_parent() -> Result<(), ControlError> {
 }
 
 /// Receives the orders that a rank waits for: its assignment, its peers and the next generation.
-pub struct Orders {
+pub struct OrderReceiver {
     receiver: Receiver<RankOrder>,
 }
 
-impl Control {
+impl ControlSocket {
     /// Uses standard input as the control socket and starts to read orders.
-    pub fn from_stdin() -> Result<(Self, Orders), ControlError> {
-        let owned = std::io::stdin().as_fd().try_clone_to_owned();
-        let socket = UnixStream::from(owned.map_err(|e| ControlError(e.to_string()))?);
+    pub fn from_stdin() -> Result<(Self, OrderReceiver), ControlError> {
+        let stdin_fd = std::io::stdin().as_fd().try_clone_to_owned();
+        let socket = UnixStream::from(stdin_fd.map_err(|e| ControlError(e.to_string()))?);
         if socket.peer_addr().is_err() {
             return Err(ControlError(
                 "standard input is not a socket: `cluster rank` is started by a worker, not by \
@@ -81,35 +81,35 @@ impl Control {
             ));
         }
 
-        Self::over(socket, || std::process::exit(EXIT_ORPHANED))
+        Self::from_socket(socket, || std::process::exit(EXIT_ORPHANED))
     }
 
     /// Uses any socket as the control socket. `on_disconnect` is called when the other end closes.
-    pub fn over(
+    pub fn from_socket(
         socket: UnixStream,
-        orphaned: impl FnOnce() + Send + 'static,
-    ) -> Result<(Self, Orders), ControlError> {
+        on_disconnect: impl FnOnce() + Send + 'static,
+    ) -> Result<(Self, OrderReceiver), ControlError> {
         let reader = socket.try_clone().map_err(|e| ControlError(e.to_string()))?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(ControlState::default());
         let (sender, receiver) = channel();
         let control = Self { writer: Arc::new(Mutex::new(socket)), shared };
 
-        let for_thread = control.clone();
+        let thread_control = control.clone();
         std::thread::Builder::new()
             .name("control".into())
             .spawn(move || {
-                read_orders(reader, &for_thread, &sender);
-                orphaned();
+                read_orders(reader, &thread_control, &sender);
+                on_disconnect();
             })
             .map_err(|e| ControlError(e.to_string()))?;
 
-        Ok((control, Orders { receiver }))
+        Ok((control, OrderReceiver { receiver }))
     }
 
     /// Sends a report to the worker, with the current generation.
     pub fn report(&self, report: &RankReport) -> Result<(), ControlError> {
         let generation = Generation(self.shared.generation.load(Ordering::Relaxed));
-        let line = RankLine { generation, report: report.clone() };
+        let line = RankMessage { generation, report: report.clone() };
         let mut line = serde_json::to_vec(&line).map_err(|e| ControlError(e.to_string()))?;
         line.push(b'\n');
         lock(&self.writer).write_all(&line).map_err(|e| ControlError(e.to_string()))
@@ -117,92 +117,94 @@ impl Control {
 
     /// Starts a new generation: reports are sent with it from now on. The first generation is that of
     /// the assignment.
-    pub fn enter(&self, generation: Generation) {
+    pub fn enter_generation(&self, generation: Generation) {
         self.shared.generation.store(generation.0, Ordering::Relaxed);
         // These orders were for the previous group.
-        self.shared.pause.store(false, Ordering::Relaxed);
-        self.shared.interrupted.store(false, Ordering::Relaxed);
+        self.shared.pause_requested.store(false, Ordering::Relaxed);
+        self.shared.is_interrupted.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the rank was ordered to leave its current group at once.
     pub fn is_interrupted(&self) -> bool {
-        self.shared.interrupted.load(Ordering::Relaxed)
+        self.shared.is_interrupted.load(Ordering::Relaxed)
     }
 
     /// Returns whether the ranks must leave their group after this step.
     pub fn pause_requested(&self) -> bool {
-        self.shared.pause.load(Ordering::Relaxed)
+        self.shared.pause_requested.load(Ordering::Relaxed)
     }
 
     /// Returns whether the rank was asked to stop since the last [`RankOrder::Regroup`].
     pub fn stop_requested(&self) -> bool {
-        self.shared.stop.load(Ordering::Acquire)
+        self.shared.stop_requested.load(Ordering::Acquire)
     }
 
     /// Returns whether the rank was asked to stop and export its model.
     pub fn model_requested(&self) -> bool {
-        self.stop_requested() && self.shared.with_model.load(Ordering::Relaxed)
+        self.stop_requested() && self.shared.model_requested.load(Ordering::Relaxed)
     }
 
     /// Sets the function that interrupts the group. The thread that reads orders calls it.
     pub fn on_abort(&self, hook: impl Fn(&str) + Send + 'static) {
-        *lock(&self.shared.abort) = Some(Box::new(hook));
+        *lock(&self.shared.abort_hook) = Some(Box::new(hook));
     }
 
     /// Sets the function that returns the flight log. The thread that reads orders calls it, so that
     /// it works while all other threads are blocked.
     pub fn on_flight(&self, hook: impl Fn(usize) -> FlightLog + Send + 'static) {
-        *lock(&self.shared.flight) = Some(Box::new(hook));
+        *lock(&self.shared.flight_hook) = Some(Box::new(hook));
     }
 
     /// Sets the function that returns the stacks. It runs in a separate thread, because finding the
     /// names of the functions takes too long for the thread that reads orders.
     pub fn on_stacks(&self, hook: StacksHook) {
-        *lock(&self.shared.stacks) = Some(hook);
+        *lock(&self.shared.stacks_hook) = Some(hook);
     }
 
-    fn answer_stacks(&self) {
-        let hook = *lock(&self.shared.stacks);
+    fn send_stacks(&self) {
+        let hook = *lock(&self.shared.stacks_hook);
         let control = self.clone();
-        let answer = move || {
-            let (threads, absent) = match hook {
+        let capture_and_send = move || {
+            let (threads, missing_reason) = match hook {
                 Some(hook) => hook(),
                 None => (Vec::new(), "the process has only just started".to_owned()),
             };
-            control.answer(&RankReport::Stacks { threads, absent });
+            control.send_response(&RankReport::Stacks { threads, missing_reason });
         };
 
-        if let Err(error) = std::thread::Builder::new().name(TELLING_THREAD.into()).spawn(answer) {
+        if let Err(error) =
+            std::thread::Builder::new().name(CAPTURE_THREAD.into()).spawn(capture_and_send)
+        {
             tracing::warn!(%error, "cannot start the thread that reads the stacks");
         }
     }
 
-    fn answer_flight(&self, request: u64, entries: u32) {
-        let hook = lock(&self.shared.flight);
+    fn send_flight_log(&self, request: u64, entries: u32) {
+        let hook = lock(&self.shared.flight_hook);
         let log = hook.as_ref().map(|hook| Box::new(hook(entries as usize)));
         drop(hook);
-        self.answer(&RankReport::Flight { request, log });
+        self.send_response(&RankReport::Flight { request, log });
     }
 
-    fn answer(&self, report: &RankReport) {
+    fn send_response(&self, report: &RankReport) {
         if let Err(error) = self.report(report) {
             tracing::warn!(%error, "cannot send the answer to the worker");
         }
     }
 }
 
-impl Orders {
+impl OrderReceiver {
     /// Returns the next order, if one has arrived.
     pub fn try_next(&self) -> Option<RankOrder> {
         self.receiver.try_recv().ok()
     }
 
     /// Waits for the next order.
-    pub fn next(&self, deadline: Duration) -> Result<RankOrder, ControlError> {
-        self.receiver.recv_timeout(deadline).map_err(|error| {
+    pub fn next(&self, timeout: Duration) -> Result<RankOrder, ControlError> {
+        self.receiver.recv_timeout(timeout).map_err(|error| {
             ControlError(match error {
                 RecvTimeoutError::Timeout => {
-                    format!("the worker sent no order within {} s", deadline.as_secs())
+                    format!("the worker sent no order within {} s", timeout.as_secs())
                 }
                 RecvTimeoutError::Disconnected => "the worker closed it".into(),
             })
@@ -210,49 +212,50 @@ impl Orders {
     }
 }
 
-fn read_orders(socket: UnixStream, control: &Control, sender: &Sender<RankOrder>) {
+fn read_orders(socket: UnixStream, control: &ControlSocket, sender: &Sender<RankOrder>) {
     let mut reader = BufReader::new(socket);
     let mut line = Vec::new();
     loop {
         line.clear();
-        let bounded = (&mut reader).take(MESSAGE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line);
-        match bounded {
+        let read_result =
+            (&mut reader).take(MAX_MESSAGE_BYTES as u64 + 1).read_until(b'\n', &mut line);
+        match read_result {
             Ok(n) if n > 0 && line.ends_with(b"\n") => {}
             _ => return,
         }
 
         match serde_json::from_slice::<RankOrder>(&line) {
-            Ok(order) => handle(order, control, sender),
+            Ok(order) => handle_order(order, control, sender),
             Err(error) => tracing::error!(%error, "cannot read an order of the worker"),
         }
     }
 }
 
-fn handle(order: RankOrder, control: &Control, sender: &Sender<RankOrder>) {
+fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankOrder>) {
     let shared = &control.shared;
     match order {
         RankOrder::Stop { reason, with_model } => {
             tracing::info!(%reason, "asked to stop");
-            shared.with_model.store(with_model, Ordering::Relaxed);
-            shared.stop.store(true, Ordering::Release);
+            shared.model_requested.store(with_model, Ordering::Relaxed);
+            shared.stop_requested.store(true, Ordering::Release);
         }
 
         RankOrder::Pause { reason } => {
             tracing::info!(%reason, "asked to pause");
-            shared.pause.store(true, Ordering::Relaxed);
+            shared.pause_requested.store(true, Ordering::Relaxed);
         }
-        RankOrder::Flight { request, entries } => control.answer_flight(request, entries),
-        RankOrder::Stacks => control.answer_stacks(),
+        RankOrder::Flight { request, entries } => control.send_flight_log(request, entries),
+        RankOrder::Stacks => control.send_stacks(),
         RankOrder::Regroup(regroup) => {
             let reason = regroup.reason.clone();
             // The order is queued before the group is interrupted, because the interrupted thread
             // looks for it. The lock prevents that thread from setting the hook of the next group
             // before the old hook is called.
-            let hook = lock(&shared.abort);
-            shared.interrupted.store(true, Ordering::Relaxed);
+            let hook = lock(&shared.abort_hook);
+            shared.is_interrupted.store(true, Ordering::Relaxed);
             // Cancels earlier orders to stop. This must not wait until the rank enters the next
             // generation, which would also cancel later ones.
-            shared.stop.store(false, Ordering::Relaxed);
+            shared.stop_requested.store(false, Ordering::Relaxed);
             let _ = sender.send(RankOrder::Regroup(regroup));
             if let Some(hook) = &*hook {
                 hook(&reason);
@@ -273,18 +276,18 @@ mod tests {
     use super::*;
     use crate::ids::{Rank, Secret};
     use crate::protocol::session::Regroup;
-    use crate::units::Span;
+    use crate::units::TimeSpan;
 
     #[test]
     fn an_order_to_regroup_cancels_an_earlier_order_to_stop() {
         let (mut worker, rank) = UnixStream::pair().expect("a pair of sockets");
-        let (control, orders) = Control::over(rank, || ()).expect("a control socket");
-        let mut order = |order: RankOrder| {
-            let mut line = serde_json::to_vec(&order).expect("an order");
+        let (control, orders) = ControlSocket::from_socket(rank, || ()).expect("a control socket");
+        let mut send_order = |message: RankOrder| {
+            let mut line = serde_json::to_vec(&message).expect("an order");
             line.push(b'\n');
             worker.write_all(&line).expect("written");
         };
-        let leave = || RankOrder::stop("too few");
+        let stop_order = || RankOrder::stop("too few");
         let regroup = |generation| {
             RankOrder::Regroup(Box::new(Regroup {
                 generation: Generation(generation),
@@ -292,32 +295,32 @@ mod tests {
                 world_size: 1,
                 restore: None,
                 secret: Secret::new(""),
-                elapsed: Span::seconds(0),
+                elapsed: TimeSpan::seconds(0),
                 reason: "r1 died".into(),
             }))
         };
         // When this order arrives, the orders before it have been handled.
         let fence = || RankOrder::Peers { generation: Generation(0), addresses: Vec::new() };
-        let taken = || orders.next(Duration::from_secs(60)).expect("an order");
+        let receive_order = || orders.next(Duration::from_secs(60)).expect("an order");
 
-        order(leave());
-        order(fence());
-        taken();
+        send_order(stop_order());
+        send_order(fence());
+        receive_order();
         assert!(control.stop_requested());
 
-        order(regroup(2));
-        order(fence());
-        taken();
-        taken();
+        send_order(regroup(2));
+        send_order(fence());
+        receive_order();
+        receive_order();
         assert!(!control.stop_requested(), "it was for the previous group");
 
         // Sent before the rank enters the next generation, but meant for it.
-        order(regroup(3));
-        order(leave());
-        order(fence());
-        taken();
-        taken();
-        control.enter(Generation(3));
+        send_order(regroup(3));
+        send_order(stop_order());
+        send_order(fence());
+        receive_order();
+        receive_order();
+        control.enter_generation(Generation(3));
         assert!(control.stop_requested());
     }
 }

@@ -24,11 +24,11 @@ pub struct DataPlane {
 impl DataPlane {
     /// Returns a worker's data plane settings. If there are certificates, ranks use them even on
     /// loopback, so that all workers follow the same rule.
-    pub fn of(config: &ClusterConfig) -> Self {
+    pub fn from_config(config: &ClusterConfig) -> Self {
         let worker = &config.worker;
         let encrypts = config.tls.is_enabled() && !worker.plaintext_data;
         Self {
-            address: worker.address(),
+            address: worker.data_ip(),
             streams: worker.data_streams,
             shared_memory: worker.shared_memory,
             tls: encrypts.then(|| config.tls.clone()),
@@ -43,15 +43,19 @@ mod tests {
     #[test]
     fn ranks_encrypt_if_there_are_certificates_unless_the_user_turns_it_off() {
         let mut config = ClusterConfig::default();
-        assert_eq!(DataPlane::of(&config).tls, None);
+        assert_eq!(DataPlane::from_config(&config).tls, None);
 
         config.tls.ca = "ca.pem".into();
-        assert_eq!(DataPlane::of(&config).tls, Some(config.tls.clone()), "on loopback, too");
+        assert_eq!(
+            DataPlane::from_config(&config).tls,
+            Some(config.tls.clone()),
+            "on loopback, too"
+        );
 
         config.worker.data_address = Some(IpAddr::from([10, 0, 0, 1]));
-        assert_eq!(DataPlane::of(&config).tls, Some(config.tls.clone()));
+        assert_eq!(DataPlane::from_config(&config).tls, Some(config.tls.clone()));
 
         config.worker.plaintext_data = true;
-        assert_eq!(DataPlane::of(&config).tls, None);
+        assert_eq!(DataPlane::from_config(&config).tls, None);
     }
 }

@@ -13,20 +13,20 @@ pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
 
 /// Set for a program with a private working folder, where changes stay private until the program
 /// ends. The value is a folder that contains the five `PRIVATE_*` entries below.
-pub const APART_VARIABLE: &str = "COHORT_APART";
+pub const PRIVATE_DIR_VARIABLE: &str = "COHORT_APART";
 /// A symlink to the program's working folder.
-pub const APART_FOLDER: &str = "folder";
+pub const PRIVATE_FOLDER_LINK: &str = "folder";
 /// The files that the program has written, if the working folder is an overlay.
-pub const APART_WRITTEN: &str = "upper";
+pub const PRIVATE_WRITES_DIR: &str = "upper";
 /// A symlink to the location for copies that outlive the program.
-pub const APART_COPIES: &str = "copies";
+pub const PRIVATE_COPIES_LINK: &str = "copies";
 /// A folder for requests to the worker. A client creates an empty file with the extension
 /// [`SYNC_PUBLISH`] or [`SYNC_REFRESH`]. The worker writes the response into that file, and deletes
 /// it. The response is the JSON of a `Result<Vec<String>, String>`, with the relative paths that
 /// could not be published.
-pub const APART_REQUESTS: &str = "requests";
+pub const PRIVATE_REQUESTS_DIR: &str = "requests";
 /// A marker file that exists once changes have been published while the program was still running.
-pub const APART_PUBLISHED: &str = "published";
+pub const PRIVATE_PUBLISHED_MARKER: &str = "published";
 /// Requests that the program's changes be copied to the user's folder now.
 pub const SYNC_PUBLISH: &str = "publish";
 /// Requests that the program see what its jobs have written to the user's folder.
@@ -38,11 +38,11 @@ pub const MINIMIZE_VARIABLE: &str = "COHORT_MINIMIZE";
 pub const MAXIMIZE_VARIABLE: &str = "COHORT_MAXIMIZE";
 
 /// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
-const TF_CONFIG_BYTES_MAX: usize = 100_000;
+const MAX_TF_CONFIG_BYTES: usize = 100_000;
 
 /// A task's position in its workload, from which its environment variables are derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TaskPlace<'a> {
+pub struct TaskPlacement<'a> {
     /// The task.
     pub task: &'a TaskId,
     /// Number of ranks of the workload.
@@ -57,15 +57,15 @@ pub struct TaskPlace<'a> {
 
 /// Returns the variables that a task gets in addition to the worker's own. They never contain a
 /// secret.
-pub fn task_environment(place: &TaskPlace<'_>) -> BTreeMap<&'static str, String> {
-    let threads = place.threads.to_string();
+pub fn task_environment(placement: &TaskPlacement<'_>) -> BTreeMap<&'static str, String> {
+    let threads = placement.threads.to_string();
     BTreeMap::from([
-        ("RANK", place.task.rank.0.to_string()),
-        ("WORLD_SIZE", place.world_size.to_string()),
-        ("LOCAL_RANK", place.local_rank.to_string()),
-        ("LOCAL_WORLD_SIZE", place.local_world_size.to_string()),
-        ("COHORT_JOB", place.task.workload.to_string()),
-        ("COHORT_GENERATION", place.task.generation.0.to_string()),
+        ("RANK", placement.task.rank.0.to_string()),
+        ("WORLD_SIZE", placement.world_size.to_string()),
+        ("LOCAL_RANK", placement.local_rank.to_string()),
+        ("LOCAL_WORLD_SIZE", placement.local_world_size.to_string()),
+        ("COHORT_JOB", placement.task.workload.to_string()),
+        ("COHORT_GENERATION", placement.task.generation.0.to_string()),
         ("OMP_NUM_THREADS", threads.clone()),
         ("RAYON_NUM_THREADS", threads),
     ])
@@ -76,8 +76,9 @@ pub fn task_environment(place: &TaskPlace<'_>) -> BTreeMap<&'static str, String>
 ///
 /// `PET_*` are the arguments of torchrun: if the command is `torchrun train.py`, its processes form one group.
 pub fn rendezvous_environment(peers: &[SocketAddr], rank: Rank) -> BTreeMap<&'static str, String> {
-    let Some(first) = peers.first() else { return BTreeMap::new() };
-    let (host, port) = (first.ip().to_string(), first.port().to_string());
+    let Some(master) = peers.first() else { return BTreeMap::new() };
+    let host = master.ip().to_string();
+    let port = master.port().to_string();
     let mut variables = BTreeMap::from([
         ("MASTER_ADDR", host.clone()),
         ("MASTER_PORT", port.clone()),
@@ -85,13 +86,13 @@ pub fn rendezvous_environment(peers: &[SocketAddr], rank: Rank) -> BTreeMap<&'st
         ("PET_MASTER_PORT", port),
         ("PET_NNODES", peers.len().to_string()),
         ("PET_NODE_RANK", rank.0.to_string()),
-        ("JAX_COORDINATOR_ADDRESS", first.to_string()),
+        ("JAX_COORDINATOR_ADDRESS", master.to_string()),
     ]);
 
     let task = json!({ "type": "worker", "index": rank.0 });
-    let tensorflow = json!({ "cluster": { "worker": peers }, "task": task }).to_string();
-    if peers.len() > 1 && tensorflow.len() <= TF_CONFIG_BYTES_MAX {
-        variables.insert("TF_CONFIG", tensorflow);
+    let tf_config = json!({ "cluster": { "worker": peers }, "task": task }).to_string();
+    if peers.len() > 1 && tf_config.len() <= MAX_TF_CONFIG_BYTES {
+        variables.insert("TF_CONFIG", tf_config);
     }
     variables
 }

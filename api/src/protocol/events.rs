@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Rank, Step};
-pub use crate::records::CheckpointFact;
+pub use crate::records::CheckpointInfo;
 use crate::records::JobStatus;
-pub use crate::spec::model::ModelFact;
+pub use crate::spec::model::ModelArtifact;
 
 /// A breakdown of one step's time, in seconds. Data, compute, communication and checkpoint add up
 /// to `total`.
@@ -63,12 +63,12 @@ pub struct StepMetrics {
     pub memory_bytes: u64,
     /// The slowest rank of the previous step. `None` if there is only one rank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub slowest: Option<Slowest>,
+    pub slowest: Option<SlowestRank>,
 }
 
 /// The rank that needs the most time per microbatch.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Slowest {
+pub struct SlowestRank {
     /// The rank.
     pub rank: Rank,
     /// The rank's time per microbatch, divided by the median of all ranks.
@@ -96,7 +96,7 @@ pub enum JobEvent {
     /// A validation finished.
     Evaluation(Evaluation),
     /// A checkpoint is complete.
-    Checkpoint(CheckpointFact),
+    Checkpoint(CheckpointInfo),
     /// Any other event that users should know about, such as a slow rank.
     Note {
         /// The generation in which the event happened.

@@ -23,7 +23,8 @@ pub enum ExitCause {
         retryable: bool,
         /// The damaged checkpoint that it reported, see [`RankReport::Failed`](super::session::RankReport::Failed).
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        damaged: Option<Step>,
+        #[serde(rename = "damaged")]
+        damaged_checkpoint: Option<Step>,
     },
     /// A signal ended the process.
     Signal {
@@ -59,7 +60,7 @@ pub enum ExitCause {
     },
 }
 
-/// Why a task never reached its program or its first step. Another host may do better.
+/// Why a task never reached its program or its first step. Another host may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SetupFailure {
@@ -78,7 +79,7 @@ impl ExitCause {
 
 impl fmt::Display for ExitCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let tail = |message: &str| match message {
+        let message_suffix = |message: &str| match message {
             "" => String::new(),
             text => format!(": {text}"),
         };
@@ -86,7 +87,7 @@ impl fmt::Display for ExitCause {
         match self {
             Self::Completed => write!(f, "completed"),
             Self::Code { code, message, .. } => {
-                write!(f, "exited with code {code}{}", tail(message))
+                write!(f, "exited with code {code}{}", message_suffix(message))
             }
             Self::Signal { signal, message } => {
                 let name = match signal {
@@ -97,24 +98,24 @@ impl fmt::Display for ExitCause {
                     15 => " (SIGTERM)",
                     _ => "",
                 };
-                write!(f, "killed by signal {signal}{name}{}", tail(message))
+                write!(f, "killed by signal {signal}{name}{}", message_suffix(message))
             }
             Self::OutOfMemory { limit } => {
-                write!(f, "out of memory: it used more than {}", spaced(*limit))
+                write!(f, "out of memory: it used more than {}", format_size(*limit))
             }
             Self::Killed { reason } => write!(f, "stopped by its worker: {reason}"),
             Self::WorkerLost { reason } => write!(f, "lost: {reason}"),
             Self::NotStarted { reason } => write!(f, "could not be started: {reason}"),
             Self::GroupBroken { message } => {
-                write!(f, "could not continue with the other ranks{}", tail(message))
+                write!(f, "could not continue with the other ranks{}", message_suffix(message))
             }
         }
     }
 }
 
 /// Formats a size with a space before the unit: "512 MiB".
-fn spaced(size: ByteSize) -> String {
+fn format_size(size: ByteSize) -> String {
     let text = size.to_string();
-    let unit = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    format!("{} {}", &text[..unit], &text[unit..])
+    let unit_start = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    format!("{} {}", &text[..unit_start], &text[unit_start..])
 }

@@ -10,60 +10,69 @@ use serde_json::Value;
 pub use self::error::FilterSyntaxError;
 use super::query::{Condition, Operator};
 
-const OPERATORS: &str = "=, !=, <, <=, >, >=, contains, in or not in";
+const OPERATOR_LIST: &str = "=, !=, <, <=, >, >=, contains, in or not in";
 
 #[derive(Debug, PartialEq)]
 enum Token {
     Word(String),
     Quoted(String),
-    Sign(String),
+    Symbol(String),
 }
 
 /// A token and the 1-based position of its first character.
-type Placed = (Token, usize);
-type Tokens = Peekable<IntoIter<Placed>>;
+type PositionedToken = (Token, usize);
+type TokenStream = Peekable<IntoIter<PositionedToken>>;
 
 /// Parses a filter into its conditions.
 ///
 /// # Errors
 /// The error says what was found, where, and what was expected.
 pub fn parse(text: &str) -> Result<Vec<Condition>, FilterSyntaxError> {
-    let (mut tokens, mut conditions) = (tokens(text)?.into_iter().peekable(), Vec::new());
+    let mut tokens = tokenize(text)?.into_iter().peekable();
+    let mut conditions = Vec::new();
     loop {
-        conditions.push(condition(&mut tokens)?);
+        conditions.push(parse_condition(&mut tokens)?);
         match tokens.next() {
             None => return Ok(conditions),
-            Some(token) if is(&token, "and") => {}
-            Some(token) if is(&token, "or") => {
+            Some(token) if token_matches(&token, "and") => {}
+            Some(token) if token_matches(&token, "or") => {
                 let (_, position) = token;
                 return Err(FilterSyntaxError::UnsupportedOr { position });
             }
-            other => return Err(expected("`and`; put a value with spaces in quotes", other)),
+            other => {
+                return Err(unexpected_token_error(
+                    "`and`; put a value with spaces in quotes",
+                    other,
+                ));
+            }
         }
     }
 }
 
-fn is((token, _): &Placed, text: &str) -> bool {
-    matches!(token, Token::Word(found) | Token::Sign(found) if found.eq_ignore_ascii_case(text))
+fn token_matches((token, _): &PositionedToken, text: &str) -> bool {
+    matches!(token, Token::Word(token_text) | Token::Symbol(token_text) if token_text.eq_ignore_ascii_case(text))
 }
 
-fn expected(what: &'static str, found: Option<Placed>) -> FilterSyntaxError {
-    match found {
-        Some((Token::Word(text) | Token::Quoted(text) | Token::Sign(text), at)) => {
+fn unexpected_token_error(
+    expectation: &'static str,
+    actual_token: Option<PositionedToken>,
+) -> FilterSyntaxError {
+    match actual_token {
+        Some((Token::Word(text) | Token::Quoted(text) | Token::Symbol(text), position)) => {
             let text: String = text.chars().take(40).collect();
-            FilterSyntaxError::UnexpectedToken { token: text, position: at, expected: what }
+            FilterSyntaxError::UnexpectedToken { token: text, position, expected: expectation }
         }
-        None => FilterSyntaxError::UnexpectedEnd { expected: what },
+        None => FilterSyntaxError::UnexpectedEnd { expected: expectation },
     }
 }
 
-fn condition(tokens: &mut Tokens) -> Result<Condition, FilterSyntaxError> {
+fn parse_condition(tokens: &mut TokenStream) -> Result<Condition, FilterSyntaxError> {
     let field = match tokens.next() {
         Some((Token::Word(field) | Token::Quoted(field), _)) => field,
-        other => return Err(expected("a field, as in `metrics.loss < 0.5`", other)),
+        other => return Err(unexpected_token_error("a field, as in `metrics.loss < 0.5`", other)),
     };
 
-    let is_negated = tokens.next_if(|token| is(token, "not")).is_some();
+    let is_negated = tokens.next_if(|token| token_matches(token, "not")).is_some();
     let operators: &[_] = match is_negated {
         true => &[("in", Operator::NotIn)],
         false => &[
@@ -81,67 +90,77 @@ fn condition(tokens: &mut Tokens) -> Result<Condition, FilterSyntaxError> {
 
     let token = tokens.next();
     let Some((_, operator)) =
-        operators.iter().find(|(text, _)| token.as_ref().is_some_and(|it| is(it, text)))
+        operators.iter().find(|(text, _)| token.as_ref().is_some_and(|it| token_matches(it, text)))
     else {
-        return Err(expected(if is_negated { "`in`" } else { OPERATORS }, token));
+        return Err(unexpected_token_error(if is_negated { "`in`" } else { OPERATOR_LIST }, token));
     };
 
     if !matches!(operator, Operator::In | Operator::NotIn) {
-        return Ok(Condition::new(&field, *operator, value(tokens)?));
+        return Ok(Condition::new(&field, *operator, parse_value(tokens)?));
     }
 
     let mut values = Vec::new();
     loop {
         match tokens.next() {
-            Some(token) if is(&token, if values.is_empty() { "(" } else { "," }) => {
-                values.push(value(tokens)?)
+            Some(token) if token_matches(&token, if values.is_empty() { "(" } else { "," }) => {
+                values.push(parse_value(tokens)?)
             }
-            Some(token) if is(&token, ")") && !values.is_empty() => {
+            Some(token) if token_matches(&token, ")") && !values.is_empty() => {
                 return Ok(Condition::new(&field, *operator, values));
             }
-            other => return Err(expected("a list such as `(failed, stopped)`", other)),
+            other => {
+                return Err(unexpected_token_error("a list such as `(failed, stopped)`", other));
+            }
         }
     }
 }
 
 /// Parses a value. Numbers stay strings, because the coordinator knows which fields compare
 /// numerically.
-fn value(tokens: &mut Tokens) -> Result<Value, FilterSyntaxError> {
+fn parse_value(tokens: &mut TokenStream) -> Result<Value, FilterSyntaxError> {
     match tokens.next() {
-        Some(token) if is(&token, "null") => Ok(Value::Null),
+        Some(token) if token_matches(&token, "null") => Ok(Value::Null),
         Some((Token::Word(text) | Token::Quoted(text), _)) => Ok(text.into()),
-        other => Err(expected("a value", other)),
+        other => Err(unexpected_token_error("a value", other)),
     }
 }
 
-fn tokens(text: &str) -> Result<Vec<Placed>, FilterSyntaxError> {
-    let (mut at, mut counted) = (1, 0);
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
-    while let Some(first) = rest.chars().next() {
+fn tokenize(text: &str) -> Result<Vec<PositionedToken>, FilterSyntaxError> {
+    let mut position = 1;
+    let mut counted_bytes = 0;
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
+    while let Some(first_char) = rest.chars().next() {
         let offset = text.len() - rest.len();
-        (at, counted) = (at + text[counted..offset].chars().count(), offset);
+        position += text[counted_bytes..offset].chars().count();
+        counted_bytes = offset;
 
-        let until = |ends: fn(char) -> bool| rest.find(ends).unwrap_or(rest.len());
-        let (token, length) = match first {
+        let length_until =
+            |is_delimiter: fn(char) -> bool| rest.find(is_delimiter).unwrap_or(rest.len());
+        let (token, length) = match first_char {
             '\'' | '"' => {
-                let open = || FilterSyntaxError::UnclosedQuote { quote: first, position: at };
-                let end = rest[1..].find(first).ok_or_else(open)?;
+                let unclosed_quote_error =
+                    || FilterSyntaxError::UnclosedQuote { quote: first_char, position };
+                let end = rest[1..].find(first_char).ok_or_else(unclosed_quote_error)?;
                 (Token::Quoted(rest[1..=end].to_owned()), end + 2)
             }
-            '(' | ')' | ',' => (Token::Sign(first.into()), 1),
+            '(' | ')' | ',' => (Token::Symbol(first_char.into()), 1),
             '<' | '>' | '=' | '!' => {
-                let end = until(|letter| !"<>=!".contains(letter));
-                (Token::Sign(rest[..end].to_owned()), end)
+                let end = length_until(|character| !"<>=!".contains(character));
+                (Token::Symbol(rest[..end].to_owned()), end)
             }
             _ => {
-                let end = until(|letter| letter.is_whitespace() || "<>=!(),".contains(letter));
+                let end = length_until(|character| {
+                    character.is_whitespace() || "<>=!(),".contains(character)
+                });
                 (Token::Word(rest[..end].to_owned()), end)
             }
         };
 
-        tokens.push((token, at));
+        tokens.push((token, position));
         rest = rest[length..].trim_start();
     }
+
     Ok(tokens)
 }
 
@@ -152,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_are_read() {
+    fn parses_conditions() {
         let text = "metrics.validation:accuracy>0.9 AND 'tags.a b' != null and reason contains \"it's and\" and \
                     state not in (failed, 'null') and user = ''";
         let expected = [
@@ -166,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_mistake() {
         for (text, message) in [
             ("", "it ends too early: expected a field"),
             ("a => 1", "found `=>` at character 3, expected =, !=, <"),
@@ -182,23 +201,25 @@ mod tests {
     }
 
     #[test]
-    fn any_text_gives_conditions_or_one_line() {
+    fn random_input_parses_or_gives_a_one_line_error() {
         let pieces = [
             "a", "é", " ", "\n", "'", "\"", "(", ")", ",", "<", "=", "!", " and ", " in ", " not ",
             "null",
         ];
 
-        let (mut seed, mut read) = (7_u64, 0);
+        let mut seed = 7_u64;
+        let mut parsed_count = 0;
         for _ in 0..20_000 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let piece = |at: u64| pieces[(seed >> (56 - 4 * at)) as usize % pieces.len()];
-            let text: String = (0..=seed >> 61).map(piece).collect();
+            let random_piece =
+                |index: u64| pieces[(seed >> (56 - 4 * index)) as usize % pieces.len()];
+            let text: String = (0..=seed >> 61).map(random_piece).collect();
             match parse(&text) {
-                Ok(conditions) => read += conditions.len(),
+                Ok(conditions) => parsed_count += conditions.len(),
                 Err(error) => assert!(!error.to_string().contains('\n'), "{text:?}: {error}"),
             }
         }
 
-        assert!(read > 10, "{read}");
+        assert!(parsed_count > 10, "{parsed_count}");
     }
 }

@@ -1,4 +1,4 @@
-//! Invitations, with which new hosts join a cluster until they expire.
+//! Invitations: expiring tokens that let new hosts join a cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,15 +11,15 @@ use crate::address::Address;
 use crate::config::ClusterConfig;
 use crate::ids::Secret;
 
-/// The name under which an invitation's expiry time is encrypted.
-pub const EXPIRY: &str = "invitation";
+/// The label used when encrypting an invitation's expiry time.
+pub const EXPIRY_ENCRYPTION_LABEL: &str = "invitation";
 
 /// Everything a new host needs to reach the coordinators, encoded as a single word. It must be kept
 /// secret, because anyone who has it can join until it expires. While roles are disabled, joining
 /// reveals the cluster token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The coordinators.
+    /// The coordinators' addresses.
     pub coordinators: Vec<Address>,
     /// If the cluster uses TLS: the CA certificate, a certificate that expires with the invitation,
     /// and its key.
@@ -28,7 +28,8 @@ pub struct Invitation {
     pub expires_ms: u64,
     /// The expiry time, encrypted with the cluster token. If uses are counted, a space and the id
     /// of the invitation's record follow.
-    pub pass: Secret,
+    #[serde(rename = "pass")]
+    pub join_token: Secret,
 }
 
 /// The credentials and settings that a new host receives for a valid invitation.
@@ -36,9 +37,11 @@ pub struct Invitation {
 pub struct WorkerSettings {
     /// The cluster token. Empty if the worker has its own identity and key.
     pub token: Secret,
-    /// The JSON of the worker's own certificate and key, encrypted with the invitation's `pass`.
+    /// The JSON of the worker's own certificate and key, encrypted with the invitation's
+    /// `join_token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sealed_tls: Option<String>,
+    #[serde(rename = "sealed_tls")]
+    pub encrypted_tls: Option<String>,
     /// The contents of the coordinator's `tls.ca`, `tls.certificate` and `tls.key` files, if the
     /// worker gets the token.
     pub tls: Option<[Secret; 3]>,

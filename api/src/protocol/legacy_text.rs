@@ -6,22 +6,24 @@ use std::path::Path;
 
 use super::row_error::RowError;
 
-/// Begins the error of an attempt that found the store unavailable or full. Such attempts are repeated without a limit.
+/// The error prefix of an attempt that found the store unavailable or full. Such attempts are
+/// retried indefinitely.
 pub(super) const STORE_WAIT_PREFIX: &str = "waiting for the store: ";
 /// The start of [`missing_folder_reason`].
 const MISSING_FOLDER_PREFIX: &str = "the working folder ";
 
-/// Whether a task error without a code reports an unavailable or full store.
+/// Returns whether a task error without a code reports an unavailable or full store.
 pub(super) fn is_store_wait(message: &str) -> bool {
     message.starts_with(STORE_WAIT_PREFIX)
 }
 
-/// The reason with which a worker declines a command whose working folder it lacks.
+/// Formats the reason that a worker gives for declining a command whose working folder is missing.
 pub fn missing_folder_reason(folder: &Path) -> String {
     format!("{MISSING_FOLDER_PREFIX}`{}` does not exist on this host", folder.display())
 }
 
-/// Whether `reason` is a [`missing_folder_reason`]. The stored format of a failed setup has no code for this case.
+/// Returns whether `reason` is a [`missing_folder_reason`]. The stored format of a failed setup has
+/// no code for this case.
 pub fn is_missing_folder_reason(reason: &str) -> bool {
     reason.starts_with(MISSING_FOLDER_PREFIX)
 }

@@ -9,56 +9,66 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
 
-const FILE: &str = "coordinators.json";
+const FILE_NAME: &str = "coordinators.json";
 
 /// The addresses of a cluster's coordinators. The default has none, and remembers nothing.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     file: Option<PathBuf>,
-    configured: Vec<Address>,
+    configured_addresses: Vec<Address>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Learned {
+struct SavedMembership {
     /// Number of membership changes when the list was saved.
-    changes: u64,
-    present: Vec<Address>,
+    #[serde(rename = "changes")]
+    change_count: u64,
+    #[serde(rename = "present")]
+    members: Vec<Address>,
     /// Every address ever configured or learned. These distinguish this cluster from another that
     /// uses the same folder.
-    seen: BTreeSet<Address>,
+    #[serde(rename = "seen")]
+    known_addresses: BTreeSet<Address>,
 }
 
 impl AddressBook {
     /// Opens the address book in a cluster's folder.
-    pub fn new(dir: &Path, configured: &[Address]) -> Self {
-        Self { file: Some(dir.join(FILE)), configured: configured.to_vec() }
+    pub fn new(dir: &Path, configured_addresses: &[Address]) -> Self {
+        Self {
+            file: Some(dir.join(FILE_NAME)),
+            configured_addresses: configured_addresses.to_vec(),
+        }
     }
 
     /// Returns the learned addresses, followed by the configured ones.
     pub fn addresses(&self) -> Vec<Address> {
-        let mut all = self.read().present;
-        let others: Vec<_> = self.configured.iter().filter(|it| !all.contains(it)).collect();
-        all.extend(others.into_iter().cloned());
-        all
+        let mut addresses = self.load_membership().members;
+        let extra_addresses: Vec<_> =
+            self.configured_addresses.iter().filter(|it| !addresses.contains(it)).collect();
+        addresses.extend(extra_addresses.into_iter().cloned());
+        addresses
     }
 
     /// Saves the members as of `change_count` membership changes, unless a newer list is known.
-    pub fn note(&self, changes: u64, present: &[Address]) {
-        let (Some(file), mut learned) = (&self.file, self.read()) else { return };
-        let is_configured = present.iter().all(|it| self.configured.contains(it));
-        if changes <= learned.changes || (is_configured && learned.present.is_empty()) {
+    pub fn save_members(&self, change_count: u64, members: &[Address]) {
+        let (Some(file), mut membership) = (&self.file, self.load_membership()) else { return };
+        let all_configured = members.iter().all(|it| self.configured_addresses.contains(it));
+        if change_count <= membership.change_count
+            || (all_configured && membership.members.is_empty())
+        {
             return;
         }
 
-        learned.seen.extend(self.configured.iter().chain(present).cloned());
-        (learned.changes, learned.present) = (changes, present.to_vec());
+        membership.known_addresses.extend(self.configured_addresses.iter().chain(members).cloned());
+        membership.change_count = change_count;
+        membership.members = members.to_vec();
 
         let write = || -> std::io::Result<()> {
             // Several processes may use the folder.
-            let own = file.with_extension(std::process::id().to_string());
+            let temp_file = file.with_extension(std::process::id().to_string());
             file.parent().into_iter().try_for_each(fs::create_dir_all)?;
-            fs::write(&own, serde_json::to_vec(&learned)?)?;
-            fs::rename(own, file)
+            fs::write(&temp_file, serde_json::to_vec(&membership)?)?;
+            fs::rename(temp_file, file)
         };
         if let Err(error) = write() {
             tracing::warn!(
@@ -68,11 +78,14 @@ impl AddressBook {
         }
     }
 
-    fn read(&self) -> Learned {
+    fn load_membership(&self) -> SavedMembership {
         let bytes = self.file.as_ref().and_then(|file| fs::read(file).ok());
-        let learned = bytes.and_then(|bytes| serde_json::from_slice::<Learned>(&bytes).ok());
-        let is_ours = |it: &Learned| self.configured.iter().any(|one| it.seen.contains(one));
-        learned.filter(is_ours).unwrap_or_default()
+        let membership =
+            bytes.and_then(|bytes| serde_json::from_slice::<SavedMembership>(&bytes).ok());
+        let is_same_cluster = |saved: &SavedMembership| {
+            self.configured_addresses.iter().any(|address| saved.known_addresses.contains(address))
+        };
+        membership.filter(is_same_cluster).unwrap_or_default()
     }
 }
 
@@ -83,21 +96,24 @@ mod tests {
     #[test]
     fn the_latest_members_of_the_same_cluster_come_first() {
         let dir = tempfile::tempdir().expect("a folder");
-        let at = |hosts: &str| -> Vec<Address> {
+        let addresses_of = |hosts: &str| -> Vec<Address> {
             hosts.chars().map(|host| format!("{host}:1").parse().expect("an address")).collect()
         };
 
-        let book = AddressBook::new(dir.path(), &at("abc"));
-        book.note(1, &at("ab"));
-        assert!(!dir.path().join(FILE).exists());
+        let book = AddressBook::new(dir.path(), &addresses_of("abc"));
+        book.save_members(1, &addresses_of("ab"));
+        assert!(!dir.path().join(FILE_NAME).exists());
 
-        book.note(7, &at("cde"));
-        book.note(4, &at("bcd"));
-        assert_eq!(book.addresses(), at("cdeab"));
-        assert_eq!(AddressBook::new(dir.path(), &at("a")).addresses(), at("cdea"));
-        assert_eq!(AddressBook::new(dir.path(), &at("x")).addresses(), at("x"));
+        book.save_members(7, &addresses_of("cde"));
+        book.save_members(4, &addresses_of("bcd"));
+        assert_eq!(book.addresses(), addresses_of("cdeab"));
+        assert_eq!(
+            AddressBook::new(dir.path(), &addresses_of("a")).addresses(),
+            addresses_of("cdea")
+        );
+        assert_eq!(AddressBook::new(dir.path(), &addresses_of("x")).addresses(), addresses_of("x"));
 
-        fs::write(dir.path().join(FILE), "{").expect("written");
-        assert_eq!(book.addresses(), at("abc"));
+        fs::write(dir.path().join(FILE_NAME), "{").expect("written");
+        assert_eq!(book.addresses(), addresses_of("abc"));
     }
 }

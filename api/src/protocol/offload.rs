@@ -6,33 +6,38 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::legacy_text;
-use crate::protocol::tenant::Reach;
+use crate::protocol::tenant::AccessScope;
 use crate::units::ByteSize;
 
 /// One attempt at a heavy task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Offload {
+pub struct OffloadedTask {
     /// The type of the task.
-    pub work: String,
+    #[serde(rename = "work")]
+    pub task_type: String,
     /// The task's input.
     pub input: Value,
     /// The process's memory limit. 0 means half of the host's memory.
-    pub memory: ByteSize,
+    #[serde(rename = "memory")]
+    pub memory_limit: ByteSize,
     /// The URI of the leader's store.
-    pub store: String,
+    #[serde(rename = "store")]
+    pub store_uri: String,
     /// The leader's uid, if the task writes files that must belong to that user.
-    pub user: Option<u32>,
+    #[serde(rename = "user")]
+    pub uid: Option<u32>,
     /// The leader's environment variables to pass to the process.
     pub environment: BTreeMap<String, String>,
     /// The paths that the task may use, if roles are enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reach: Option<Reach>,
+    #[serde(rename = "reach")]
+    pub access_scope: Option<AccessScope>,
 }
 
 /// How an attempt at an offloaded task ended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum OffloadOutcome {
     /// The task succeeded with this output.
     Done(Value),
     /// The task's handler returned an error.
@@ -57,7 +62,7 @@ pub struct TaskError {
     pub code: Option<TaskErrorCode>,
 }
 
-/// The causes of failed tasks that the leader tells apart.
+/// The failure causes that the leader distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TaskErrorCode {
@@ -69,13 +74,13 @@ pub enum TaskErrorCode {
 }
 
 impl TaskError {
-    /// The error of an attempt that found the store unavailable or full.
+    /// Creates the error for an attempt that found the store unavailable or full.
     pub fn store_unavailable(error: impl std::fmt::Display) -> Self {
         let message = format!("{}{error}", legacy_text::STORE_WAIT_PREFIX);
         Self { message, is_temporary: true, code: Some(TaskErrorCode::StoreUnavailable) }
     }
 
-    /// Whether the task failed because the store is unavailable or full.
+    /// Returns whether the task failed because the store is unavailable or full.
     pub fn is_store_unavailable(&self) -> bool {
         match self.code {
             Some(code) => code == TaskErrorCode::StoreUnavailable,
@@ -83,8 +88,8 @@ impl TaskError {
         }
     }
 
-    /// An error after which the task is not repeated.
-    pub fn lasting(error: impl ToString) -> Self {
+    /// Creates an error that is not retried.
+    pub fn permanent(error: impl ToString) -> Self {
         Self { message: error.to_string(), is_temporary: false, code: None }
     }
 }

@@ -4,21 +4,22 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Maximum number of records on a page.
-pub const PAGE_RECORDS_MAX: u32 = 1_000;
+pub const MAX_PAGE_RECORDS: u32 = 1_000;
 /// Maximum size of a page in bytes.
-pub const PAGE_BYTES_MAX: usize = 8 << 20;
+pub const MAX_PAGE_BYTES: usize = 8 << 20;
 /// The fields that records of every kind have. An entry that ends with a dot matches all fields
 /// with that prefix.
-pub const FIELDS: &[&str] = &[
+pub const COMMON_FIELDS: &[&str] = &[
     "kind", "id", "name", "user", "parent", "state", "reason", "created", "ended", "text",
     "inputs", "outputs", "project", "tags.",
 ];
 
-/// Returns whether a field is among `known`, whose entries are written as in [`COMMON_FIELDS`].
-pub fn has_field(known: &[&str], field: &str) -> bool {
-    known.iter().any(|known| match known.ends_with('.') {
-        true => field.len() > known.len() && field.starts_with(known),
-        false => field == *known,
+/// Returns whether a field is among `known_fields`, whose entries are written as in
+/// [`COMMON_FIELDS`].
+pub fn has_field(known_fields: &[&str], field: &str) -> bool {
+    known_fields.iter().any(|pattern| match pattern.ends_with('.') {
+        true => field.len() > pattern.len() && field.starts_with(pattern),
+        false => field == *pattern,
     })
 }
 
@@ -38,19 +39,21 @@ pub struct Query {
     pub limit: Option<u32>,
     /// The cursor returned with the previous page of the same query.
     pub cursor: Option<String>,
-    /// Whether to refuse metric and hyperparameter names that no record has. Meant for names typed
+    /// Whether to reject metric and hyperparameter names that no record has. Meant for names typed
     /// by a user.
-    pub checks_names: bool,
+    #[serde(rename = "checks_names")]
+    pub validate_names: bool,
     /// The contents of the response.
     #[serde(skip_serializing_if = "crate::is_default")]
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")]
+    pub projection: QueryProjection,
 }
 
 impl Query {
     /// Builds a query for the newest records of a kind whose `field` equals `value`.
     pub fn newest(kind: &str, field: &str, value: &str, limit: u32) -> Self {
-        let (kinds, filter) =
-            (vec![kind.into()], vec![Condition::new(field, Operator::Equal, value)]);
+        let kinds = vec![kind.into()];
+        let filter = vec![Condition::new(field, Operator::Equal, value)];
         Self { kinds, filter, descending: true, limit: Some(limit), ..Self::default() }
     }
 }
@@ -58,16 +61,18 @@ impl Query {
 /// Selects what the response to a [`Query`] contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Wanted {
+pub enum QueryProjection {
     /// A page of whole records.
     #[default]
     Records,
     /// A page with `kind`, `id`, `created` and these fields of each record, written as in
     /// [`COMMON_FIELDS`].
-    Cells(Vec<String>),
+    #[serde(rename = "cells")]
+    Fields(Vec<String>),
     /// The sorted field names of the page's records, instead of the records. Without a limit, this
     /// covers all records of the kinds.
-    Names,
+    #[serde(rename = "names")]
+    FieldNames,
 }
 
 /// A condition for a field, such as `state`, `tags.team` or `metrics.validation:loss`.
@@ -96,7 +101,7 @@ impl Condition {
 /// How a field is compared with a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Operator {
     Equal,
     NotEqual,
@@ -111,9 +116,9 @@ pub enum Operator {
 
 /// The response to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Page<T> {
+pub struct QueryPage<T> {
     /// The records.
-    pub records: Vec<Listed<T>>,
+    pub records: Vec<ListedRecord<T>>,
     /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
     /// The page contains all changes up to this version. A watch can continue from it.
@@ -122,7 +127,7 @@ pub struct Page<T> {
 
 /// A record on a page.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Listed<T> {
+pub struct ListedRecord<T> {
     /// The record's kind.
     pub kind: String,
     /// Grows with every write of the record.
@@ -137,7 +142,7 @@ pub struct Listed<T> {
 
 /// A subscription to record changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Watch {
+pub struct RecordWatch {
     /// The kinds of the records.
     pub kinds: Vec<String>,
     /// Restricts the watch to the record with this id. Such a watch never becomes too old, and
@@ -149,16 +154,16 @@ pub struct Watch {
 
 /// One message of a watch. It may have no changes, and it may repeat one.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Changes<T> {
+pub struct ChangeBatch<T> {
     /// The latest state of each changed record. Intermediate states may be skipped.
-    pub changes: Vec<Change<T>>,
+    pub changes: Vec<RecordChange<T>>,
     /// The client now has all changes up to this version.
     pub version: u64,
 }
 
 /// A record that has changed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Change<T> {
+pub struct RecordChange<T> {
     /// The record's kind.
     pub kind: String,
     /// The record's id.

@@ -7,16 +7,16 @@ use crate::ids::Secret;
 /// The kind of secret that a renewal request is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Subject {
+pub enum SecretKind {
     /// The cluster token, which coordinators and administrators present.
     Token,
     /// The key from which user keys and job credentials are derived.
     SigningKey,
 }
 
-impl Subject {
+impl SecretKind {
     /// Returns the CLI subcommand, which is also the name in the audit log.
-    pub fn command(self) -> &'static str {
+    pub fn subcommand_name(self) -> &'static str {
         match self {
             Self::Token => "token",
             Self::SigningKey => "signing-key",
@@ -24,7 +24,7 @@ impl Subject {
     }
 
     /// Returns the name to use in a sentence.
-    pub fn noun(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             Self::Token => "token",
             Self::SigningKey => "signing key",
@@ -35,7 +35,7 @@ impl Subject {
 /// The action that a renewal request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Step {
+pub enum RenewalAction {
     /// Only lists the secrets.
     List,
     /// Creates a new secret. Previous ones are still accepted.
@@ -43,13 +43,14 @@ pub enum Step {
     /// Stops accepting previous secrets, unless something depends on them.
     Retire,
     /// Stops accepting previous secrets, even if something depends on them.
-    RetireAnyway,
+    #[serde(rename = "retire-anyway")]
+    ForceRetire,
 }
 
 /// The lifecycle state of a token or signing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum State {
+pub enum SecretState {
     /// In active use.
     Current,
     /// Superseded, but still accepted.
@@ -60,11 +61,11 @@ pub enum State {
 
 /// A token or a signing key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Numbered {
+pub struct NumberedSecret {
     /// The version number, starting at 0.
     pub number: usize,
     /// The lifecycle state.
-    pub state: State,
+    pub state: SecretState,
     /// When this version came into use. `None` if it has been used since the cluster was created.
     pub since_ms: Option<u64>,
     /// Everything that stops working when this version is retired, such as "key key-19b of ann".
@@ -74,12 +75,13 @@ pub struct Numbered {
 
 /// The response to every renewal action.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Answer {
+pub struct RenewalResponse {
     /// All versions, oldest first.
-    pub all: Vec<Numbered>,
+    #[serde(rename = "all")]
+    pub versions: Vec<NumberedSecret>,
     /// The new token, if the request created one.
     pub token: Option<Secret>,
-    /// Whether only one of the first token and the first signing key, which are the same secret, is
-    /// retired.
+    /// The first token and the first signing key are the same secret. This is set if only one of
+    /// the two is retired.
     pub is_half_retired: bool,
 }

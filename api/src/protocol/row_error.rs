@@ -1,4 +1,5 @@
-//! The row for which a write to a feature group was refused. It travels in the details of the gRPC status.
+//! Identifies the row that caused a feature group write to be rejected. The error is sent in the
+//! gRPC status details.
 
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -6,7 +7,7 @@ use tonic::Status;
 use super::legacy_text;
 
 /// The details share the limited space of the HTTP/2 headers with the message.
-const DETAILS_BYTES_MAX: usize = 2048;
+const MAX_DETAILS_BYTES: usize = 2048;
 
 /// A problem with one row of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -22,7 +23,7 @@ impl RowError {
     /// Builds the status that reports this error. A very long error is sent only as a message.
     pub fn to_status(&self, code: tonic::Code) -> Status {
         let details = serde_json::to_vec(self).unwrap_or_default();
-        if details.len() > DETAILS_BYTES_MAX {
+        if details.len() > MAX_DETAILS_BYTES {
             return Status::new(code, self.to_string());
         }
 
@@ -43,12 +44,12 @@ mod tests {
     #[test]
     fn the_row_is_found_with_and_without_details() {
         let error = RowError { row: 7, problem: "feature `n`: not a number".into() };
-        let current = error.to_status(tonic::Code::InvalidArgument);
-        let earlier_release = Status::invalid_argument("row 7: feature `n`: not a number");
+        let current_status = error.to_status(tonic::Code::InvalidArgument);
+        let legacy_status = Status::invalid_argument("row 7: feature `n`: not a number");
 
-        assert_eq!(current.message(), earlier_release.message());
-        assert_eq!(RowError::from_status(&current), Some(error.clone()));
-        assert_eq!(RowError::from_status(&earlier_release), Some(error));
+        assert_eq!(current_status.message(), legacy_status.message());
+        assert_eq!(RowError::from_status(&current_status), Some(error.clone()));
+        assert_eq!(RowError::from_status(&legacy_status), Some(error));
         assert_eq!(RowError::from_status(&Status::not_found("no such group")), None);
     }
 }

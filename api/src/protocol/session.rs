@@ -1,4 +1,5 @@
-//! The messages between a worker and the leading coordinator.
+//! The messages between a worker and the leading coordinator. A *generation* is one incarnation of
+//! a workload's process group, and a *flight log* lists a rank's most recent collective operations.
 
 mod assignment;
 mod rank;
@@ -6,25 +7,25 @@ mod secrets;
 
 use std::net::SocketAddr;
 
-pub use api_job::MESSAGE_BYTES_MAX;
+pub use api_job::MAX_MESSAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
 pub use self::assignment::{Assignment, Regroup, ServeAssignment, TrainAssignment};
-pub use self::rank::{FLIGHT_LAST, RankLine, RankOrder, RankReport, StopCause};
+pub use self::rank::{FINAL_FLIGHT_LOG_REQUEST, RankMessage, RankOrder, RankReport, StopCause};
 pub use self::secrets::TaskSecrets;
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::host::HostFacts;
 use crate::diagnosis::stacks::StackDump;
 use crate::ids::{Generation, Name, NodeId, Secret, TaskId};
 use crate::price::HostPrice;
-use crate::protocol::events::CheckpointFact;
+use crate::protocol::events::CheckpointInfo;
 pub use crate::protocol::exit_cause::{ExitCause, SetupFailure};
-use crate::protocol::offload::{Offload, Outcome};
+use crate::protocol::offload::{OffloadOutcome, OffloadedTask};
 use crate::protocol::tenant::Tenant;
 use crate::resources::{GrantedResources, HostResources};
-use crate::units::Span;
+use crate::units::TimeSpan;
 
-/// From a worker to the leading coordinator.
+/// A message from a worker to the leading coordinator.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "message", rename_all = "kebab-case")]
 pub enum WorkerMessage {
@@ -67,14 +68,15 @@ pub enum WorkerMessage {
         /// The number of the request.
         request: u64,
         /// One message per failure. Empty if the host is healthy.
-        failed: Vec<String>,
+        #[serde(rename = "failed")]
+        failures: Vec<String>,
     },
     /// The response to [`CoordinatorMessage::Offload`]. Sent only once.
     Offloaded {
         /// The number of the request.
         request: u64,
         /// How the attempt has ended.
-        outcome: Outcome,
+        outcome: OffloadOutcome,
     },
     /// The response to a frame with `examine`. Sent only once.
     Examined {
@@ -100,7 +102,8 @@ pub enum WorkerMessage {
         log: Option<Box<FlightLog>>,
         /// Why there is no log, if that is known.
         #[serde(default, skip_serializing_if = "String::is_empty")]
-        why: String,
+        #[serde(rename = "why")]
+        missing_reason: String,
     },
     /// The response to [`CoordinatorMessage::Stacks`]. Sent only once.
     Stacks {
@@ -112,7 +115,8 @@ pub enum WorkerMessage {
         dump: Option<Box<StackDump>>,
         /// Why there are no stacks, if that is known.
         #[serde(default, skip_serializing_if = "String::is_empty")]
-        why: String,
+        #[serde(rename = "why")]
+        missing_reason: String,
     },
 }
 
@@ -120,14 +124,18 @@ pub enum WorkerMessage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaveScope {
-    /// The worker starts no more tasks. Its tasks write a checkpoint and end, then the worker ends.
+    /// The worker starts no more tasks. Its tasks write a checkpoint and exit, then the worker
+    /// exits.
     #[default]
-    Ends,
-    /// The tasks write a checkpoint and end, but the worker stays connected. It takes tasks again
-    /// after [`WorkerMessage::Staying`].
-    Drains,
+    #[serde(rename = "ends")]
+    Exit,
+    /// The tasks write a checkpoint and exit, but the worker stays connected. It accepts tasks
+    /// again after [`WorkerMessage::Staying`].
+    #[serde(rename = "drains")]
+    Drain,
     /// The host may be reclaimed soon: the worker gets no new tasks, and its tasks continue.
-    Avoided,
+    #[serde(rename = "avoided")]
+    Cordon,
 }
 
 /// The first message of a worker.
@@ -152,22 +160,26 @@ pub struct WorkerHello {
     /// Why the host must be checked before it gets tasks: the last check failed or did not finish.
     /// `None` if no check is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unhealthy: Option<String>,
+    #[serde(rename = "unhealthy")]
+    pub unhealthy_reason: Option<String>,
     /// A new random number at each start: if it has changed, the earlier tasks are gone.
     pub incarnation: u64,
     /// The version of the worker's binary.
     pub version: String,
     /// Whether the worker supports [`CoordinatorMessage::Offload`]. Earlier releases do not.
     #[serde(default)]
-    pub takes_offloads: bool,
+    #[serde(rename = "takes_offloads")]
+    pub supports_offloads: bool,
     /// Whether the worker buffers metric points until [`CoordinatorMessage::Upload`]. Earlier
     /// releases upload all points immediately.
     #[serde(default)]
-    pub holds_points: bool,
+    #[serde(rename = "holds_points")]
+    pub buffers_metric_points: bool,
     /// Whether the worker gets task secrets from the leader. Earlier releases derive them from the
     /// token.
     #[serde(default)]
-    pub takes_secrets: bool,
+    #[serde(rename = "takes_secrets")]
+    pub accepts_task_secrets: bool,
     /// Whether a command's program can act as a rank and save checkpoints through the worker.
     /// Earlier releases do not support this.
     #[serde(default)]
@@ -178,10 +190,11 @@ pub struct WorkerHello {
     pub level: u32,
     /// Which projects the worker can serve with `--strict`.
     #[serde(default)]
-    pub isolation: super::tenant::Isolation,
+    pub isolation: super::tenant::IsolationSupport,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub saving: Vec<TaskId>,
+    #[serde(rename = "saving")]
+    pub uploading_tasks: Vec<TaskId>,
     /// The tasks that are running now.
     pub tasks: Vec<TaskView>,
 }
@@ -204,7 +217,8 @@ pub struct TaskView {
     pub holds_state: bool,
     /// Whether the task's group is broken or paused, and the task waits for the next generation.
     #[serde(default)]
-    pub waits: bool,
+    #[serde(rename = "waits")]
+    pub awaits_regroup: bool,
     /// The resources granted to the task.
     #[serde(default)]
     pub resources: GrantedResources,
@@ -242,16 +256,19 @@ pub enum TaskEvent {
         cause: ExitCause,
         /// Whether the worker still uploads a checkpoint that the process has left. [`TaskEvent::Saved`] follows.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        saving: bool,
+        #[serde(rename = "saving")]
+        is_uploading: bool,
         /// Set if the process ended during setup. Never derived from the exit code of a user's
         /// program.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        setup: Option<SetupFailure>,
+        #[serde(rename = "setup")]
+        setup_failure: Option<SetupFailure>,
     },
     /// The upload that continued after the process ended has finished.
     Saved {
         /// The checkpoint. `None` if it is incomplete in the store.
-        fact: Option<CheckpointFact>,
+        #[serde(rename = "fact")]
+        checkpoint: Option<CheckpointInfo>,
     },
 }
 
@@ -264,12 +281,12 @@ pub struct LogLine {
     pub time_ms: u64,
     /// The stream that the line was written to.
     pub stream: LogStream,
-    /// The line without its line end; at most [`LOG_LINE_BYTES_MAX`] bytes.
+    /// The line without its line ending; at most [`MAX_LOG_LINE_BYTES`] bytes.
     pub text: String,
 }
 
-/// Longest line of a log, in bytes. The rest of a longer line is cut off, and the line says so.
-pub const LOG_LINE_BYTES_MAX: usize = 8 << 10;
+/// Maximum length of a log line, in bytes. Longer lines are truncated and marked as such.
+pub const MAX_LOG_LINE_BYTES: usize = 8 << 10;
 
 /// The stream that a line was written to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -283,7 +300,7 @@ pub enum LogStream {
     Gap,
 }
 
-/// From the leading coordinator to a worker.
+/// A message from the leading coordinator to a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "message", rename_all = "kebab-case")]
 pub enum CoordinatorMessage {
@@ -292,7 +309,7 @@ pub enum CoordinatorMessage {
         /// The leader.
         node: NodeId,
         /// The worker must send a message at least this often.
-        heartbeat: Span,
+        heartbeat: TimeSpan,
     },
     /// Start the process of a task.
     Start {
@@ -327,7 +344,7 @@ pub enum CoordinatorMessage {
     Drain {
         /// How long the tasks have before they are killed. Defaults to `worker.stop_timeout`.
         #[serde(default)]
-        deadline: Option<Span>,
+        deadline: Option<TimeSpan>,
         /// Why the worker is drained.
         reason: String,
     },
@@ -340,7 +357,8 @@ pub enum CoordinatorMessage {
         /// The task.
         task: TaskId,
         /// Whether to save the stacks in the object store, because the process will be killed.
-        keep: bool,
+        #[serde(rename = "keep")]
+        save_to_store: bool,
     },
     /// Check the host and respond with [`WorkerMessage::Checked`].
     Check {
@@ -354,7 +372,7 @@ pub enum CoordinatorMessage {
         /// The request number, echoed in the response.
         request: u64,
         /// The task. `None` cancels the task with this request number.
-        task: Option<Box<Offload>>,
+        task: Option<Box<OffloadedTask>>,
     },
     /// Upload the metric points that idle replicas have on the worker's disk, because a client is
     /// about to read them.
@@ -381,7 +399,7 @@ mod tests {
     use crate::units::ByteSize;
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip_through_json() {
         let task = TaskId {
             workload: "a".parse().expect("a name"),
             generation: Generation(2),
@@ -396,21 +414,26 @@ mod tests {
 
         let message = WorkerMessage::Task {
             task,
-            event: TaskEvent::Exited { cause, saving: false, setup: None },
+            event: TaskEvent::Exited { cause, is_uploading: false, setup_failure: None },
         };
         let json = serde_json::to_string(&message).expect("serialises");
         assert_eq!(serde_json::from_str::<WorkerMessage>(&json).expect("parses"), message);
 
-        let stopped = RankReport::Stopped { step: Step(7), why: StopCause::MaxTime };
-        let json = serde_json::to_string(&stopped).expect("serialises");
+        let report = RankReport::Stopped { step: Step(7), cause: StopCause::MaxTime };
+        let json = serde_json::to_string(&report).expect("serialises");
         assert_eq!(json, r#"{"report":"stopped","step":7,"why":"max-time"}"#);
 
-        let older = r#"{"report":"stopped","step":7}"#;
-        let older = serde_json::from_str::<RankReport>(older).expect("parses");
-        assert_eq!(older, RankReport::Stopped { step: Step(7), why: StopCause::Order });
+        let legacy_json = r#"{"report":"stopped","step":7}"#;
+        let legacy_report = serde_json::from_str::<RankReport>(legacy_json).expect("parses");
+        assert_eq!(legacy_report, RankReport::Stopped { step: Step(7), cause: StopCause::Order });
 
-        let older = serde_json::from_str::<WorkerMessage>(r#"{"message":"leaving"}"#);
-        let (deadline_ms, cause, scope) = (None, String::new(), LeaveScope::Ends);
-        assert_eq!(older.expect("parses"), WorkerMessage::Leaving { deadline_ms, cause, scope });
+        let legacy_message = serde_json::from_str::<WorkerMessage>(r#"{"message":"leaving"}"#);
+        let deadline_ms = None;
+        let cause = String::new();
+        let scope = LeaveScope::Exit;
+        assert_eq!(
+            legacy_message.expect("parses"),
+            WorkerMessage::Leaving { deadline_ms, cause, scope }
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Runs as the store describes them, and the messages with which another cluster finds and adopts them.
+//! Run descriptions in the object store, and the messages that another cluster uses to find and
+//! *adopt* (take over and continue) those runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Step};
 use crate::provenance::Provenance;
-use crate::records::{CheckpointFact, Phase};
-use crate::spec::Spec;
-use crate::spec::model::ModelFact;
+use crate::records::{CheckpointInfo, Phase};
+use crate::spec::WorkloadSpec;
+use crate::spec::model::ModelArtifact;
 use crate::tracking::Dataset;
 
 /// The tag of an adopted run. Its value is the id of the run that it continues.
@@ -38,15 +39,16 @@ pub struct StoredRun {
     /// Milliseconds since the Unix epoch.
     pub submitted_ms: u64,
     /// The run's specification, without secrets.
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
     /// The names of the secrets that must be given again.
     pub secrets: BTreeSet<String>,
     /// The run's last generation.
     pub generation: Generation,
-    /// Complete checkpoints from this generation on count, even if `checkpoints` lacks them.
+    /// Complete checkpoints from this generation onwards are valid, even if `checkpoints` does not
+    /// list them.
     pub oldest_open_generation: Generation,
     /// The committed checkpoints, oldest first.
-    pub checkpoints: Vec<CheckpointFact>,
+    pub checkpoints: Vec<CheckpointInfo>,
     /// The numeric fingerprint of its ranks.
     pub fingerprint: Option<String>,
     /// The run's code and packages.
@@ -54,7 +56,7 @@ pub struct StoredRun {
     /// The digests of its data channels.
     pub datasets: Vec<Dataset>,
     /// The finished model.
-    pub model: Option<ModelFact>,
+    pub model: Option<ModelArtifact>,
     /// The names of the secret variables with which the model would have been served.
     pub model_secrets: BTreeSet<String>,
 }
@@ -87,9 +89,11 @@ pub struct StoredRuns {
     /// The runs, newest first.
     pub runs: Vec<StoredRun>,
     /// The number of older runs that were not read.
-    pub omitted: usize,
+    #[serde(rename = "omitted")]
+    pub omitted_count: usize,
     /// An error message for each description that cannot be read.
-    pub unreadable: Vec<String>,
+    #[serde(rename = "unreadable")]
+    pub read_errors: Vec<String>,
     /// Whether the store has files under the requested name from a release that described no runs.
     pub has_undescribed_files: bool,
 }
@@ -98,14 +102,14 @@ pub struct StoredRuns {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdoptRequest {
-    /// A random token, which is the same in all repetitions.
+    /// A random idempotency token, which stays the same when the request is repeated.
     pub token: String,
     /// The name of the stored run.
     pub name: Name,
     /// The id of the stored run.
     pub id: Name,
     /// The spec with which the run continues, including its secrets.
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
 }
 
 /// The progress of an adoption.
@@ -131,7 +135,7 @@ pub enum AdoptProgress {
         generation: Generation,
         /// The step of the checkpoint from which it continues.
         step: Option<Step>,
-        /// Warnings, such as of a damaged checkpoint.
+        /// Warnings, for example about a damaged checkpoint.
         warnings: Vec<String>,
     },
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::Address;
-use crate::spec::buckets::{Service, object_path};
+use crate::spec::buckets::{StorageService, object_path};
 
 /// The label that holds each worker's name, which listings omit. A project's users need it to reach
 /// their home folder on that worker.
@@ -28,7 +28,8 @@ pub struct Tenant {
     /// The buckets of all other projects.
     pub other_buckets: Vec<String>,
     /// The URIs of backups and previous stores, without a trailing slash.
-    pub closed: Vec<String>,
+    #[serde(rename = "closed")]
+    pub denied_uris: Vec<String>,
     /// Whether the default project has only the buckets that it has claimed.
     pub is_strict: bool,
     /// When an earlier project with this name was removed, or 0 if there was none.
@@ -45,33 +46,34 @@ pub struct Tenant {
 /// this, and serve none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Isolation {
+pub struct IsolationSupport {
     /// Whether the worker can isolate the tasks of different projects.
     pub can_confine: bool,
     /// Why the worker cannot isolate tasks, such as "it is not root".
-    pub obstacle: String,
+    #[serde(rename = "obstacle")]
+    pub unsupported_reason: String,
     /// The only project that the worker is configured to serve.
     pub project: Option<String>,
 }
 
-impl Isolation {
+impl IsolationSupport {
     /// Returns whether the worker may get the tasks of any project.
-    pub fn serves_all(&self) -> bool {
+    pub fn serves_all_projects(&self) -> bool {
         self.can_confine && self.project.is_none()
     }
 
     /// Returns whether the worker may get the tasks of this project.
-    pub fn serves(&self, project: &str) -> bool {
-        self.project.as_ref().map_or(self.can_confine, |own| own == project)
+    pub fn serves_project(&self, project: &str) -> bool {
+        self.project.as_ref().map_or(self.can_confine, |worker_project| worker_project == project)
     }
 
     /// Explains why the worker does not serve all projects, as a phrase that follows its name.
-    pub fn limit(&self) -> String {
-        match (&self.project, self.obstacle.as_str()) {
+    pub fn describe_restriction(&self) -> String {
+        match (&self.project, self.unsupported_reason.as_str()) {
             (Some(project), _) => format!("serves only project `{project}`"),
             (None, "") => "has an earlier release, which cannot confine tasks as `--strict` requires: upgrade it".into(),
-            (None, obstacle) => format!(
-                "cannot confine tasks as `--strict` requires, because {obstacle}: change that, or give it one project with \
+            (None, unsupported_reason) => format!(
+                "cannot confine tasks as `--strict` requires, because {unsupported_reason}: change that, or give it one project with \
                  `cluster worker --project NAME`"
             ),
         }
@@ -82,43 +84,45 @@ impl Isolation {
 /// decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Reach {
+pub struct AccessScope {
     /// The name of the task's project.
     pub project: String,
     /// Prefixes that the project may access.
     pub allowed: Vec<String>,
     /// Prefixes that the project may not access.
     pub denied: Vec<String>,
-    /// Whether the leader's tasks refuse symlinks that lead outside the scope.
+    /// Whether the leader's tasks reject symlinks that lead outside the scope.
     pub is_strict: bool,
 }
 
-impl Reach {
+impl AccessScope {
     /// Returns whether the project may access a URI. A path must contain no symlinks.
-    pub fn contains(&self, address: &str) -> bool {
-        let fits = |address: &str| {
-            let longest = |all: &[String]| {
-                all.iter()
-                    .filter(|start| address.starts_with(start.as_str()))
+    pub fn contains(&self, uri: &str) -> bool {
+        let is_allowed = |uri: &str| {
+            let longest_match = |prefixes: &[String]| {
+                prefixes
+                    .iter()
+                    .filter(|prefix| uri.starts_with(prefix.as_str()))
                     .map(String::len)
                     .max()
             };
-            longest(&self.allowed) > longest(&self.denied)
+            longest_match(&self.allowed) > longest_match(&self.denied)
         };
 
         // Some servers read `a//b` as `a/b`.
-        let is_clear = |service: Service| {
-            let (scheme, path) = (service.scheme(), object_path(address).unwrap_or_default());
+        let is_allowed_when_normalized = |service: StorageService| {
+            let scheme = service.scheme();
+            let path = object_path(uri).unwrap_or_default();
             let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
             let bucket = parts.first().unwrap_or(&"");
-            let is_named = |start: &String| start.starts_with(&format!("{scheme}{bucket}/"));
-            (is_plain_bucket(bucket) || self.allowed.iter().any(is_named))
-                && fits(&format!("{scheme}{}/", parts.join("/")))
+            let names_bucket = |prefix: &String| prefix.starts_with(&format!("{scheme}{bucket}/"));
+            (is_plain_bucket(bucket) || self.allowed.iter().any(names_bucket))
+                && is_allowed(&format!("{scheme}{}/", parts.join("/")))
         };
 
-        address.split('/').all(|part| !matches!(part, "." | ".."))
-            && fits(&format!("{address}/"))
-            && Service::of(address).is_none_or(is_clear)
+        uri.split('/').all(|part| !matches!(part, "." | ".."))
+            && is_allowed(&format!("{uri}/"))
+            && StorageService::from_uri(uri).is_none_or(is_allowed_when_normalized)
     }
 }
 
@@ -131,9 +135,9 @@ pub fn is_plain_bucket(name: &str) -> bool {
 
 /// Returns the URL of a coordinator's HTTP port, given its listen address and the coordinator's
 /// gRPC address.
-pub fn http_url(listen: SocketAddr, reached: &Address) -> String {
-    let reached = reached.to_string();
-    let host = reached.rsplit_once(':').map_or(reached.as_str(), |(host, _)| host);
+pub fn http_url(listen: SocketAddr, grpc_address: &Address) -> String {
+    let grpc_address = grpc_address.to_string();
+    let host = grpc_address.rsplit_once(':').map_or(grpc_address.as_str(), |(host, _)| host);
     match listen.ip() {
         ip if ip.is_loopback() => format!("http://{listen}"),
         ip if ip.is_unspecified() => format!("https://{host}:{}", listen.port()),

@@ -8,7 +8,7 @@ use crate::ids::{Generation, Step};
 
 /// A complete checkpoint in the store.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct CheckpointFact {
+pub struct CheckpointInfo {
     /// Number of completed steps.
     pub step: Step,
     /// The generation that wrote the checkpoint.

@@ -15,17 +15,17 @@ pub const DEFAULT_PROJECT: &str = "default";
 
 /// Returns a project name as it is stored in records, where the default project is the empty
 /// string.
-pub fn stored_project(name: &str) -> String {
+pub fn stored_project_name(name: &str) -> String {
     if name == DEFAULT_PROJECT { String::new() } else { name.to_owned() }
 }
 
-/// Reverses [`stored_project`].
-pub fn project_name(stored: &str) -> &str {
-    if stored.is_empty() { DEFAULT_PROJECT } else { stored }
+/// Reverses [`stored_project_name`].
+pub fn project_name(stored_name: &str) -> &str {
+    if stored_name.is_empty() { DEFAULT_PROJECT } else { stored_name }
 }
 
-/// Returns the path of a project's `folder` among the files for which users specify no location.
-pub fn place(project: &str, folder: &str) -> String {
+/// Returns a project's path for `folder`, used for files whose location the user did not specify.
+pub fn project_folder(project: &str, folder: &str) -> String {
     match project_name(project) {
         DEFAULT_PROJECT => folder.to_owned(),
         project => format!("projects/{project}/{folder}"),
@@ -56,7 +56,7 @@ pub struct Record<Spec, Status, Id = String> {
     /// The record that created this one. Stopping or deleting the parent does the same to this
     /// record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parent: Option<Reference>,
+    pub parent: Option<RecordRef>,
     /// Milliseconds since the Unix epoch. Workloads have this time in their status.
     #[serde(default, skip_serializing_if = "is_default")]
     pub created_ms: u64,
@@ -65,7 +65,8 @@ pub struct Record<Spec, Status, Id = String> {
     pub revision: u64,
     /// Whether a user has stopped or deleted the record. Workloads keep this in their status.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub desired: Desired,
+    #[serde(rename = "desired")]
+    pub desired_state: DesiredState,
     /// The requested configuration.
     pub spec: Spec,
     /// The observed state.
@@ -81,7 +82,7 @@ fn first_format() -> u32 {
 
 impl<Spec, Status, Id> Record<Spec, Status, Id> {
     /// Creates a record in its kind's first format, without an owner, tags or a parent.
-    pub fn of(id: Id, name: Name, spec: Spec, status: Status) -> Self {
+    pub fn from_parts(id: Id, name: Name, spec: Spec, status: Status) -> Self {
         Self {
             format: first_format(),
             id,
@@ -92,7 +93,7 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
             parent: None,
             created_ms: 0,
             revision: 0,
-            desired: Desired::Running,
+            desired_state: DesiredState::Running,
             spec,
             status,
         }
@@ -106,14 +107,14 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
 
 /// Identifies a record by kind and id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Reference {
+pub struct RecordRef {
     /// The record's kind.
     pub kind: String,
     /// The record's id.
     pub id: String,
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for RecordRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.kind, self.id)
     }
@@ -122,7 +123,7 @@ impl fmt::Display for Reference {
 /// The desired state of a record and its children.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Desired {
+pub enum DesiredState {
     /// The record runs according to its spec.
     #[default]
     Running,

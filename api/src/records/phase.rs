@@ -11,9 +11,9 @@ pub enum Phase {
     Queued,
     /// The processes are being started and connect to each other.
     Starting,
-    /// All processes run.
+    /// All processes are running.
     Running,
-    /// The processes write a checkpoint and end.
+    /// The processes are writing a checkpoint before they exit.
     Stopping,
     /// Stopped by a user or by a stop condition; a job can be resumed.
     Stopped,
@@ -30,7 +30,7 @@ impl Phase {
     }
 
     /// Returns advice for a user whose request needs the workload to have ended.
-    pub fn how_to_end(self) -> &'static str {
+    pub fn stop_advice(self) -> &'static str {
         if self == Self::Stopping { "wait for its end" } else { "stop it first" }
     }
 
@@ -40,4 +40,4 @@ impl Phase {
     }
 }
 
-api_job::displayed_as_written!(Phase);
+api_job::impl_display_via_serde!(Phase);

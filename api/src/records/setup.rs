@@ -12,7 +12,8 @@ use crate::protocol::exit_cause::SetupFailure;
 #[serde(default)]
 pub struct SetupAttempts {
     /// The last failure on each worker.
-    pub failed: BTreeMap<Name, FailedSetup>,
+    #[serde(rename = "failed")]
+    pub failures: BTreeMap<Name, FailedSetup>,
     /// No better worker is left, so none may decline the workload any more.
     pub is_forced: bool,
 }
@@ -31,6 +32,6 @@ pub struct FailedSetup {
 impl SetupAttempts {
     /// Returns the workers that get no new tasks of the workload.
     pub fn excluded_workers(&self) -> BTreeSet<Name> {
-        self.failed.keys().cloned().collect()
+        self.failures.keys().cloned().collect()
     }
 }

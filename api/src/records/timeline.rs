@@ -1,17 +1,18 @@
 //! The failures and checkpoints shown on a workload's timeline alongside its phase changes. This
-//! history outlives the workers and the checkpoints themselves.
+//! history outlives the workers and the checkpoints themselves. A *gang* is the group of processes
+//! that run a workload in one generation.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, JobStatus, Placement, StartedAs};
+use super::{GenerationFailure, InitialRank, JobStatus, Placement};
+use crate::display::truncate;
 use crate::ids::{Generation, Name, Rank, Step};
-use crate::shown::clip;
 
 /// Only the newest failures and checkpoints are kept, because the record is written often and must
 /// stay small.
-const FAILURES_MAX: usize = 64;
-const CHECKPOINTS_MAX: usize = 128;
-const TEXT_CHARS_MAX: usize = 300;
+const MAX_FAILURES: usize = 64;
+const MAX_CHECKPOINTS: usize = 128;
+const MAX_TEXT_CHARS: usize = 300;
 
 /// The failures and checkpoints of a job or a command, and where its ranks were.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +25,8 @@ pub struct Timeline {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub checkpoints: Vec<(u64, Step)>,
     /// Number of older failures and checkpoints that were dropped.
-    pub dropped: u64,
+    #[serde(rename = "dropped")]
+    pub dropped_count: u64,
     /// The last working generation and its placements. Set if the status's `gang` is empty, or only
     /// exists to save the remaining state.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,7 +45,7 @@ pub struct Incident {
     /// The worker of the rank.
     pub worker: Name,
     /// The generation and rank that the process started as, which identify its log.
-    pub process: Option<StartedAs>,
+    pub process: Option<InitialRank>,
     /// A description of the failure.
     pub text: String,
 }
@@ -51,17 +53,17 @@ pub struct Incident {
 impl Incident {
     /// Creates an incident from a failure. `gang` holds the failed generation's processes, if they
     /// are known.
-    pub fn new(failure: &Failure, gang: &[Placement]) -> Self {
-        let Failure { generation, rank, time_ms, .. } = *failure;
-        let place = gang.iter().find(|place| Some(place.rank) == rank);
+    pub fn new(failure: &GenerationFailure, gang: &[Placement]) -> Self {
+        let GenerationFailure { generation, rank, time_ms, .. } = *failure;
+        let placement = gang.iter().find(|placement| Some(placement.rank) == rank);
         let process =
-            place.map(|it| it.started_as.unwrap_or(StartedAs { generation, rank: it.rank }));
-        let text = clip(&failure.cause.to_string(), TEXT_CHARS_MAX);
+            placement.map(|it| it.started_as.unwrap_or(InitialRank { generation, rank: it.rank }));
+        let text = truncate(&failure.cause.to_string(), MAX_TEXT_CHARS);
         Self { time_ms, generation, rank, worker: failure.worker.clone(), process, text }
     }
 
     /// Returns whether `failure` concerns the same process or worker in the same generation.
-    pub fn is(&self, failure: &Failure) -> bool {
+    pub fn matches_failure(&self, failure: &GenerationFailure) -> bool {
         (self.generation, self.rank, &self.worker)
             == (failure.generation, failure.rank, &failure.worker)
     }
@@ -75,32 +77,33 @@ impl Timeline {
 
     /// Adds a checkpoint.
     pub fn add_checkpoint(&mut self, time_ms: u64, step: Step) {
-        self.dropped += push(&mut self.checkpoints, (time_ms, step), CHECKPOINTS_MAX);
+        self.dropped_count += push_bounded(&mut self.checkpoints, (time_ms, step), MAX_CHECKPOINTS);
     }
 }
 
 impl JobStatus {
     /// Adds a failure to the timeline. `gang` must still hold the failed generation's processes.
-    pub fn add_failure(&mut self, failure: &Failure) {
-        let Timeline { failures, dropped, .. } = &mut self.timeline;
-        if !failures.iter().any(|known| known.is(failure)) {
-            *dropped += push(failures, Incident::new(failure, &self.gang), FAILURES_MAX);
+    pub fn add_failure(&mut self, failure: &GenerationFailure) {
+        let Timeline { failures, dropped_count, .. } = &mut self.timeline;
+        if !failures.iter().any(|incident| incident.matches_failure(failure)) {
+            *dropped_count +=
+                push_bounded(failures, Incident::new(failure, &self.gang), MAX_FAILURES);
         }
     }
 
     /// Saves the gang of the `previous` status in the timeline, if this status no longer has it.
-    pub fn keep_gang(&mut self, before: &Self) {
-        let kept = &mut self.timeline.last_gang;
-        if !self.gang.is_empty() && !self.stop_asked {
-            *kept = None;
-        } else if kept.is_none() && !before.gang.is_empty() {
-            *kept = Some((before.generation, before.gang.clone()));
+    pub fn retain_last_gang(&mut self, previous: &Self) {
+        let last_gang = &mut self.timeline.last_gang;
+        if !self.gang.is_empty() && !self.stop_requested {
+            *last_gang = None;
+        } else if last_gang.is_none() && !previous.gang.is_empty() {
+            *last_gang = Some((previous.generation, previous.gang.clone()));
         }
     }
 }
 
 /// Appends an item, drops the oldest ones beyond `max_len`, and returns how many were dropped.
-fn push<T>(items: &mut Vec<T>, item: T, most: usize) -> u64 {
+fn push_bounded<T>(items: &mut Vec<T>, item: T, max_len: usize) -> u64 {
     items.push(item);
-    items.drain(..items.len().saturating_sub(most)).count() as u64
+    items.drain(..items.len().saturating_sub(max_len)).count() as u64
 }

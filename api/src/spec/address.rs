@@ -9,12 +9,12 @@
 use serde::ser::{self, Serialize, Serializer};
 use serde_json::Error;
 
-use crate::protocol::command::Apply;
+use crate::protocol::command::ApplyRequest;
 use crate::provenance::Origin;
 
 /// Something that a spec refers to, and what the cluster does with it.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Address {
+pub enum SpecAddress {
     /// Objects or files that are read.
     Read(String),
     /// Objects or files that are written.
@@ -39,7 +39,7 @@ pub enum Address {
     /// A topic of asynchronous endpoints.
     Topic(String),
     /// A record that is created later. Only its kind knows its addresses.
-    Record(Apply),
+    Record(ApplyRequest),
     /// An untagged string that may be a URI, such as a hyperparameter or part of a SageMaker API
     /// request.
     Text(String),
@@ -75,11 +75,11 @@ const BUCKETS: &str = "address::buckets";
 const SOURCE: &str = "address::source";
 /// The struct name, field name and tag of the address fields in `api/job`, which cannot depend on
 /// this crate. Update this list when you rename one of those structs.
-const OF_JOB: [(&str, &str, &str); 5] = [
+const JOB_CRATE_FIELDS: [(&str, &str, &str); 5] = [
     ("Channel", "uri", READ),
-    ("Output", "uri", WRITTEN),
-    ("Output", "folder", SUBFOLDER),
-    ("Selection", "buckets", BUCKETS),
+    ("OutputSpec", "uri", WRITTEN),
+    ("OutputSpec", "folder", SUBFOLDER),
+    ("ObjectSelection", "buckets", BUCKETS),
     ("SourceId", "digest", SOURCE),
 ];
 
@@ -87,40 +87,44 @@ const OF_JOB: [(&str, &str, &str); 5] = [
 ///
 /// # Errors
 /// Fails only if the value cannot be serialized as JSON either.
-pub fn of(value: &impl Serialize) -> Result<Vec<Address>, Error> {
-    let mut collector = Collector::default();
+pub fn collect_addresses(value: &impl Serialize) -> Result<Vec<SpecAddress>, Error> {
+    let mut collector = AddressCollector::default();
     value.serialize(&mut collector)?;
-    Ok(collector.found)
+    Ok(collector.addresses)
 }
 
 #[derive(Default)]
-struct Collector {
-    found: Vec<Address>,
+struct AddressCollector {
+    addresses: Vec<SpecAddress>,
     /// The tag of the field being serialized. Empty if the field has none.
-    within: &'static str,
+    current_tag: &'static str,
 }
 
-impl Collector {
-    fn typed<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
-        match name {
+impl AddressCollector {
+    fn collect_tagged<T: Serialize + ?Sized>(
+        &mut self,
+        tag: &'static str,
+        value: &T,
+    ) -> Result<(), Error> {
+        match tag {
             FOR_PROGRAM => Ok(()),
-            RECORD | ORIGIN => self.whole(name, &serde_json::to_vec(value)?),
+            RECORD | ORIGIN => self.collect_from_json(tag, &serde_json::to_vec(value)?),
             _ => {
-                let outer = std::mem::replace(&mut self.within, name);
+                let outer_tag = std::mem::replace(&mut self.current_tag, tag);
                 let result = value.serialize(&mut *self);
-                self.within = outer;
+                self.current_tag = outer_tag;
                 result
             }
         }
     }
 
-    fn whole(&mut self, name: &str, json: &[u8]) -> Result<(), Error> {
-        if name == RECORD {
-            self.found.push(Address::Record(serde_json::from_slice(json)?));
+    fn collect_from_json(&mut self, tag: &str, json: &[u8]) -> Result<(), Error> {
+        if tag == RECORD {
+            self.addresses.push(SpecAddress::Record(serde_json::from_slice(json)?));
         } else if let Some(original) = serde_json::from_slice::<Origin>(json)?.repeats
             && let Some(digest) = original.packages
         {
-            self.found.push(Address::Packages { run: original.run, digest });
+            self.addresses.push(SpecAddress::Packages { run: original.run, digest });
         }
         Ok(())
     }
@@ -144,7 +148,7 @@ macro_rules! enter {
     )*};
 }
 
-impl<'a> Serializer for &'a mut Collector {
+impl<'a> Serializer for &'a mut AddressCollector {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Self;
@@ -152,7 +156,7 @@ impl<'a> Serializer for &'a mut Collector {
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
     type SerializeMap = Self;
-    type SerializeStruct = Fields<'a>;
+    type SerializeStruct = StructFieldCollector<'a>;
     type SerializeStructVariant = Self;
 
     skip! {
@@ -171,21 +175,21 @@ impl<'a> Serializer for &'a mut Collector {
     }
 
     fn serialize_str(self, text: &str) -> Result<(), Error> {
-        let address = match self.within {
-            READ => Address::Read,
-            WRITTEN => Address::Written,
-            SUBFOLDER => Address::Subfolder,
-            BUCKETS => Address::Buckets,
-            MODEL => Address::Model,
-            SOURCE => Address::Source,
-            FEATURE_GROUP => Address::FeatureGroup,
-            TOPIC => Address::Topic,
+        let make_address = match self.current_tag {
+            READ => SpecAddress::Read,
+            WRITTEN => SpecAddress::Written,
+            SUBFOLDER => SpecAddress::Subfolder,
+            BUCKETS => SpecAddress::Buckets,
+            MODEL => SpecAddress::Model,
+            SOURCE => SpecAddress::Source,
+            FEATURE_GROUP => SpecAddress::FeatureGroup,
+            TOPIC => SpecAddress::Topic,
             // Within quotes, the colon of a URI scheme may be escaped.
-            _ if text.contains([':', '"']) => Address::Text,
+            _ if text.contains([':', '"']) => SpecAddress::Text,
             _ => return Ok(()),
         };
 
-        self.found.push(address(text.to_owned()));
+        self.addresses.push(make_address(text.to_owned()));
         Ok(())
     }
 
@@ -198,7 +202,11 @@ impl<'a> Serializer for &'a mut Collector {
         name: &'static str,
         value: &T,
     ) -> Result<(), Error> {
-        if name.starts_with("address::") { self.typed(name, value) } else { value.serialize(self) }
+        if name.starts_with("address::") {
+            self.collect_tagged(name, value)
+        } else {
+            value.serialize(self)
+        }
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -211,15 +219,19 @@ impl<'a> Serializer for &'a mut Collector {
         value.serialize(self)
     }
 
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'a>, Error> {
-        Ok(Fields { collector: self, name })
+    fn serialize_struct(
+        self,
+        name: &'static str,
+        _: usize,
+    ) -> Result<StructFieldCollector<'a>, Error> {
+        Ok(StructFieldCollector { collector: self, struct_name: name })
     }
 }
 
 /// Implements the traits that serialize the elements of a compound value.
 macro_rules! parts {
     ($($name:ident $method:ident($($key:ty)?))*) => {$(
-        impl ser::$name for &mut Collector {
+        impl ser::$name for &mut AddressCollector {
             type Ok = ();
             type Error = Error;
 
@@ -240,7 +252,7 @@ parts! {
     SerializeStructVariant serialize_field(&'static str)
 }
 
-impl ser::SerializeMap for &mut Collector {
+impl ser::SerializeMap for &mut AddressCollector {
     type Ok = ();
     type Error = Error;
 
@@ -256,12 +268,12 @@ impl ser::SerializeMap for &mut Collector {
 }
 
 /// Collects the addresses in the fields of one struct.
-struct Fields<'a> {
-    collector: &'a mut Collector,
-    name: &'static str,
+struct StructFieldCollector<'a> {
+    collector: &'a mut AddressCollector,
+    struct_name: &'static str,
 }
 
-impl ser::SerializeStruct for Fields<'_> {
+impl ser::SerializeStruct for StructFieldCollector<'_> {
     type Ok = ();
     type Error = Error;
 
@@ -270,8 +282,11 @@ impl ser::SerializeStruct for Fields<'_> {
         key: &'static str,
         value: &T,
     ) -> Result<(), Error> {
-        match OF_JOB.iter().find(|(name, field, _)| (*name, *field) == (self.name, key)) {
-            Some(&(.., name)) => self.collector.typed(name, value),
+        match JOB_CRATE_FIELDS
+            .iter()
+            .find(|(name, field, _)| (*name, *field) == (self.struct_name, key))
+        {
+            Some(&(.., tag)) => self.collector.collect_tagged(tag, value),
             None => value.serialize(&mut *self.collector),
         }
     }

@@ -11,26 +11,27 @@ use api_job::request;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank, Secret};
-use crate::job::{CheckpointPolicy, Ranks, Recovery};
-use crate::queue::Queueing;
-use crate::records::checkpoint::CheckpointFact;
-use crate::resources::{Instance, TaskResources};
-use crate::rules::{Marks, Rules, Watch};
+use crate::job::{CheckpointPolicy, RankCount, RecoveryPolicy};
+use crate::queue::QueueOptions;
+use crate::records::checkpoint::CheckpointInfo;
+use crate::resources::{InstanceType, TaskResources};
+use crate::rules::{MetricWatch, MilestoneSchedule, Rules};
 pub use crate::spec::buckets::SourceId;
-use crate::spec::buckets::{Output, Selection};
-use crate::spec::limit::Limit;
-use crate::spec::model::ModelFact;
+use crate::spec::buckets::{ObjectSelection, OutputSpec};
+use crate::spec::limit::TimeLimit;
+use crate::spec::model::ModelArtifact;
 use crate::spec::transform::BatchWork;
-use crate::units::Span;
+use crate::units::TimeSpan;
 
-/// Kind of the records of commands; the key is the workload's id.
+/// Kind of command records; the key is the workload's id.
 pub const KIND_COMMAND: &str = "command";
 
 /// The name prefix of secrets that hold a URL with credentials, for installing packages. The rest
 /// of the name is the URL without its credentials.
-pub const GIT_SECRET: &str = "git ";
+pub const GIT_SECRET_PREFIX: &str = "git ";
 
-/// The seconds within which the program of a replica must be ready. Without this variable, only the leader's limit applies.
+/// The readiness timeout of a replica's program, in seconds. Without this variable, only the
+/// leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
 
 /// Forces an ordinary cold start of the program every time. Set by `--cold`.
@@ -45,9 +46,10 @@ pub const RANK_HOST_VARIABLE: &str = "COHORT_RANK_HOST";
 pub const PROGRAM_FINGERPRINT: &str = "program";
 
 /// The import name of `python/cohort`. The name `cohort` belongs to another project.
-pub const OWN_PACKAGE: &str = "_cohort";
+pub const COHORT_PYTHON_PACKAGE: &str = "_cohort";
 
-/// The module that computes the network of a built-in model with ONNX Runtime. The replica does the rest.
+/// The module that runs a built-in model's neural network with ONNX Runtime. The replica does the
+/// rest.
 pub const NETWORK_MODULE: &str = "serving.network";
 
 /// The module that builds an image.
@@ -57,9 +59,9 @@ pub const BUILD_MODULE: &str = "build";
 pub const FUNCTION_MODULE: &str = "function.run";
 
 /// The variables that name the active Python environment of a shell.
-pub const ACTIVE_ENVIRONMENT: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+pub const ACTIVE_ENVIRONMENT_VARIABLES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The variables that hold the search paths for programs, libraries and modules.
-pub const SEARCH_PATHS: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH"];
+pub const SEARCH_PATH_VARIABLES: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH"];
 
 /// A program that runs in one or more processes at the same time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -70,12 +72,12 @@ pub struct CommandSpec {
     /// The name of its experiment, which is created if necessary. The leader moves it to the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub experiment: Option<String>,
-    /// The program and its arguments. With an image, they follow its entrypoint, and if there are none, its default
-    /// command runs.
+    /// The program and its arguments. With an image, these are appended to the entrypoint; if
+    /// empty, the image's default command runs.
     #[serde(serialize_with = "super::address::for_program")]
     pub argv: Vec<String>,
     /// Number of processes.
-    pub ranks: Ranks,
+    pub ranks: RankCount,
     /// How many times all processes restart after one of them fails. Processes killed from outside
     /// and lost hosts do not count.
     #[serde(default)]
@@ -83,14 +85,15 @@ pub struct CommandSpec {
     /// How to recover from a failed process, if the processes are ranks. Defaults to
     /// [`CommandSpec::DEFAULT_RECOVERY`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery: Option<Box<Recovery>>,
+    pub recovery: Option<Box<RecoveryPolicy>>,
     /// The retention policy for checkpoints saved through the worker. The default is the same as
     /// for a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keep: Option<Box<CheckpointPolicy>>,
+    #[serde(rename = "keep")]
+    pub checkpoint_retention: Option<Box<CheckpointPolicy>>,
     /// The command is stopped when it reaches one of these time limits.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub limits: BTreeMap<Limit, Span>,
+    pub limits: BTreeMap<TimeLimit, TimeSpan>,
     /// The folder from which the command was submitted. Without `source`, it runs there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "super::address::subfolder")]
@@ -98,7 +101,8 @@ pub struct CommandSpec {
     /// How the command is isolated from other runs in that folder. With `None`, they all write to
     /// it directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub apart: Option<Apart>,
+    #[serde(rename = "apart")]
+    pub folder_isolation: Option<FolderIsolation>,
     /// The stored copy of the folder in which the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceId>,
@@ -111,16 +115,17 @@ pub struct CommandSpec {
     pub channels: BTreeMap<String, String>,
     /// The object selection of each channel that has a non-default one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub selections: BTreeMap<String, Selection>,
+    pub selections: BTreeMap<String, ObjectSelection>,
     /// The saved folders to publish.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<OutputSpec>,
     /// The channels that are named pipes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pipes: BTreeSet<String>,
     /// The channels whose files are sharded across the processes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub sharded: BTreeSet<String>,
+    #[serde(rename = "sharded")]
+    pub sharded_channels: BTreeSet<String>,
     /// Whether the command runs in the environment of a SageMaker training job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sagemaker: bool,
@@ -146,16 +151,17 @@ pub struct CommandSpec {
     pub rules: Rules,
     /// The metric values that a hyperparameter search needs immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub marks: Option<Marks>,
+    #[serde(rename = "marks")]
+    pub milestones: Option<MilestoneSchedule>,
     /// The resources of each process.
     #[serde(default)]
     pub resources: TaskResources,
     /// The command's priority, and the hosts on which it may run.
-    #[serde(default, skip_serializing_if = "Queueing::is_plain")]
-    pub queue: Queueing,
+    #[serde(default, skip_serializing_if = "QueueOptions::is_default")]
+    pub queue: QueueOptions,
     /// The preferred instance type of each process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<Instance>,
+    pub instance: Option<InstanceType>,
     /// The variables from the submitting shell that select the Python environment and the programs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shell: BTreeMap<String, String>,
@@ -180,7 +186,7 @@ pub struct CommandSpec {
     /// The model in whose folder the command runs, as a replica would. The command's parent
     /// registers any model that it saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model: Option<Box<GivenModel>>,
+    pub model: Option<Box<InputModel>>,
     /// Whether the command is an app, whose program serves browser requests. See
     /// [`crate::protocol::app`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -201,23 +207,23 @@ impl CommandSpec {
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would end its session, so it gets no such task.
     pub fn level(&self) -> u32 {
-        let is_kept = self.image.as_ref().is_some_and(|it| it.digest.is_some());
-        let is_new = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
-        let own = if is_kept || is_new { 2 } else { 0 };
-        let of_work = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
-        self.transform.as_deref().map_or(0, of_work).max(own)
+        let uses_stored_image = self.image.as_ref().is_some_and(|it| it.digest.is_some());
+        let uses_level_2_module = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
+        let command_level = if uses_stored_image || uses_level_2_module { 2 } else { 0 };
+        let transform_level = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
+        self.transform.as_deref().map_or(0, transform_level).max(command_level)
     }
 
     /// The default recovery policy. A program may do anything between two steps, so a hang is only
     /// reported unless the user sets a time limit.
-    pub const USUAL_RECOVERY: Recovery = Recovery {
+    pub const DEFAULT_RECOVERY: RecoveryPolicy = RecoveryPolicy {
         max_failures: 5,
-        wait_for_replacement: Span::millis(0),
+        wait_for_replacement: TimeSpan::millis(0),
         spares: 0,
-        hang_min: Span::millis(0),
-        stragglers: crate::job::Stragglers::Tell,
-        straggler_min: Span::seconds(20),
-        join_behind_above: crate::retired::Retired,
+        hang_min: TimeSpan::millis(0),
+        stragglers: crate::job::StragglerPolicy::Tell,
+        straggler_min: TimeSpan::seconds(20),
+        join_behind_above: crate::retired::RetiredValue,
     };
 
     /// Creates a single-process command that runs directly on its host, with default settings.
@@ -226,20 +232,20 @@ impl CommandSpec {
             name,
             experiment: None,
             argv,
-            ranks: Ranks::Fixed(NonZeroU32::MIN),
+            ranks: RankCount::Fixed(NonZeroU32::MIN),
             retries: 0,
             recovery: None,
-            keep: None,
+            checkpoint_retention: None,
             limits: BTreeMap::new(),
             folder: None,
-            apart: None,
+            folder_isolation: None,
             source: None,
             checkpoints: None,
             channels: BTreeMap::new(),
             selections: BTreeMap::new(),
             outputs: Vec::new(),
             pipes: BTreeSet::new(),
-            sharded: BTreeSet::new(),
+            sharded_channels: BTreeSet::new(),
             sagemaker: false,
             processing: None,
             hyperparameters: None,
@@ -247,9 +253,9 @@ impl CommandSpec {
             image: None,
             metrics: BTreeMap::new(),
             rules: Rules::new(),
-            marks: None,
+            milestones: None,
             resources: TaskResources::default(),
-            queue: Queueing::default(),
+            queue: QueueOptions::default(),
             instance: None,
             shell: BTreeMap::new(),
             tags: BTreeMap::new(),
@@ -267,27 +273,31 @@ impl CommandSpec {
 
     /// Creates a single-process command that runs a module of `python/cohort`, such as `optimize`.
     /// The worker provides the package, and installs the module's requirements.
-    pub fn of_module(
+    pub fn from_module(
         name: Name,
         module: &str,
         arguments: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        let start = ["python3".to_owned(), "-m".to_owned(), format!("{OWN_PACKAGE}.{module}")];
-        Self::new(name, start.into_iter().chain(arguments.into_iter().map(Into::into)).collect())
+        let argv_prefix =
+            ["python3".to_owned(), "-m".to_owned(), format!("{COHORT_PYTHON_PACKAGE}.{module}")];
+        Self::new(
+            name,
+            argv_prefix.into_iter().chain(arguments.into_iter().map(Into::into)).collect(),
+        )
     }
 
     /// Stores a `CreateTrainingJob` or `CreateProcessingJob` request, and takes the tags, limits,
     /// outputs and network isolation from it.
     #[must_use]
-    pub fn with_request(self, given: serde_json::Value) -> Self {
+    pub fn with_request(self, sagemaker_request: serde_json::Value) -> Self {
         Self {
-            tags: request::tags(&given),
-            limits: request::limits(&given),
-            outputs: request::outputs(&given),
-            network_isolation: [&given, &given["NetworkConfig"]]
+            tags: request::tags(&sagemaker_request),
+            limits: request::limits(&sagemaker_request),
+            outputs: request::outputs(&sagemaker_request),
+            network_isolation: [&sagemaker_request, &sagemaker_request["NetworkConfig"]]
                 .iter()
                 .any(|part| part["EnableNetworkIsolation"] == true),
-            request: Some(given),
+            request: Some(sagemaker_request),
             ..self
         }
     }
@@ -295,23 +305,23 @@ impl CommandSpec {
     /// Returns the module of `python/cohort` that the command runs, if any.
     pub fn module(&self) -> Option<&str> {
         let [_, option, module, ..] = &self.argv[..] else { return None };
-        module.strip_prefix(OWN_PACKAGE)?.strip_prefix('.').filter(|_| option == "-m")
+        module.strip_prefix(COHORT_PYTHON_PACKAGE)?.strip_prefix('.').filter(|_| option == "-m")
     }
 
     /// Returns the Jupyter notebook that the command runs, if any. With an image, `argv` goes to
     /// the entrypoint instead.
     pub fn notebook(&self) -> Option<&str> {
-        let is_plain = self.image.is_none() && self.request.is_none();
-        self.argv.first().map(String::as_str).filter(|it| is_plain && it.ends_with(".ipynb"))
+        let runs_directly = self.image.is_none() && self.request.is_none();
+        self.argv.first().map(String::as_str).filter(|it| runs_directly && it.ends_with(".ipynb"))
     }
 
     /// Returns the conditions that workers watch for in the command's metric points.
-    pub fn watch(&self) -> Watch {
-        Watch { rules: self.rules.clone(), marks: self.marks.clone() }
+    pub fn metric_watch(&self) -> MetricWatch {
+        MetricWatch { rules: self.rules.clone(), marks: self.milestones.clone() }
     }
 
     /// Returns the number of GPUs that each process needs or prefers.
-    pub fn gpus_wanted(&self) -> u32 {
+    pub fn requested_gpus(&self) -> u32 {
         self.instance.as_ref().map_or(0, |instance| instance.size.gpus).max(self.resources.gpus)
     }
 }
@@ -320,7 +330,7 @@ impl CommandSpec {
 /// folder when it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Apart {
+pub enum FolderIsolation {
     /// The run sees the files of runs that ended before it started. Used for schedules and
     /// triggers.
     Run,
@@ -331,11 +341,12 @@ pub enum Apart {
 /// A model on which a command works.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct GivenModel {
+pub struct InputModel {
     /// The model version, if the model is in the registry.
     pub id: Option<String>,
     /// The model's files.
-    pub fact: ModelFact,
+    #[serde(rename = "fact")]
+    pub artifact: ModelArtifact,
 }
 
 /// The folders of a SageMaker processing job, below `/opt/ml`.
@@ -356,7 +367,8 @@ pub struct PythonSpec {
     pub requirements: PathBuf,
     /// Whether to reinstall the packages on each host.
     #[serde(default)]
-    pub is_fresh: bool,
+    #[serde(rename = "is_fresh")]
+    pub force_reinstall: bool,
 }
 
 /// A container image.
@@ -368,7 +380,8 @@ pub struct ImageSpec {
     pub name: String,
     /// Whether each host checks the registry for a newer image.
     #[serde(default)]
-    pub is_fresh: bool,
+    #[serde(rename = "is_fresh")]
+    pub always_pull: bool,
     /// Whether the program can write only to its own folders and `/tmp`.
     #[serde(default)]
     pub is_read_only: bool,
@@ -377,7 +390,7 @@ pub struct ImageSpec {
     pub digest: Option<String>,
 }
 
-/// One process of a command.
+/// The assignment for one process of a command.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CommandAssignment {
     /// The command.
@@ -409,13 +422,14 @@ pub struct CommandAssignment {
     /// The user who has submitted the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// The conditions that the worker watches for in the metric points. Kept out of `spec`, where
-    /// earlier releases would refuse them.
-    #[serde(default, skip_serializing_if = "Watch::is_empty")]
-    pub watch: Watch,
+    /// The conditions that the worker watches for in the metric points. Not part of `spec`, where
+    /// earlier releases would reject them.
+    #[serde(default, skip_serializing_if = "MetricWatch::is_empty")]
+    pub watch: MetricWatch,
     /// The command's folder isolation, kept out of `spec` for the same reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub apart: Option<Apart>,
+    #[serde(rename = "apart")]
+    pub folder_isolation: Option<FolderIsolation>,
     /// The id of the record that started the command, such as a search or a pipeline run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
@@ -427,7 +441,7 @@ pub struct CommandAssignment {
     pub world_size: u32,
     /// The newest committed checkpoint that the program has saved through a worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restore: Option<CheckpointFact>,
+    pub restore: Option<CheckpointInfo>,
     /// The generation's secret. `None` if the leader runs an earlier release, which supports
     /// neither programs as ranks nor their checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -444,26 +458,28 @@ pub struct CommandAssignment {
 /// Returns the options on a command line as hyperparameters, such as `epochs` and `lr` for
 /// `--epochs 3 --lr=0.1`.
 pub fn hyperparameters(argv: &[String]) -> BTreeMap<String, String> {
-    options(argv).into_iter().map(|(name, (value, _))| (name, value)).collect()
+    parse_options(argv).into_iter().map(|(name, (value, _))| (name, value)).collect()
 }
 
 /// Returns each option's value, and the range of `argv` that it occupies. If an option is repeated,
 /// the last one wins.
-pub fn options(argv: &[String]) -> BTreeMap<String, (String, Range<usize>)> {
-    let mut found = BTreeMap::new();
-    for (at, argument) in argv.iter().enumerate() {
+pub fn parse_options(argv: &[String]) -> BTreeMap<String, (String, Range<usize>)> {
+    let mut parsed_options = BTreeMap::new();
+    for (index, argument) in argv.iter().enumerate() {
         let Some(option) = argument.strip_prefix("--").filter(|option| !option.is_empty()) else {
             continue;
         };
 
-        let next = argv.get(at + 1).filter(|next| !next.starts_with("--"));
-        let (name, value) =
-            option.split_once('=').unwrap_or((option, next.map_or("true", String::as_str)));
-        let words = if option.contains('=') || next.is_none() { 1 } else { 2 };
-        found.insert(name.to_owned(), (value.to_owned(), at..at + words));
+        let next_argument =
+            argv.get(index + 1).filter(|next_argument| !next_argument.starts_with("--"));
+        let (name, value) = option
+            .split_once('=')
+            .unwrap_or((option, next_argument.map_or("true", String::as_str)));
+        let argument_count = if option.contains('=') || next_argument.is_none() { 1 } else { 2 };
+        parsed_options.insert(name.to_owned(), (value.to_owned(), index..index + argument_count));
     }
 
-    found
+    parsed_options
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use serde::Deserialize;
 pub use self::error::ImageReferenceError;
 
 /// The account id that the cluster uses in AWS resource names.
-pub const ACCOUNT: &str = "000000000000";
+pub const AWS_ACCOUNT_ID: &str = "000000000000";
 /// The OCI and Docker media types of manifests and indexes.
 pub const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.oci.image.manifest.v1+json",
@@ -19,16 +19,17 @@ pub const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
 ];
-/// Largest manifest.
-pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// The largest blob that the registry takes, or that a worker reads if its manifest gives no size.
-pub const BLOB_BYTES_MAX: u64 = 50 << 30;
-const REPOSITORY_BYTES_MAX: usize = 200;
-const TAG_BYTES_MAX: usize = 128;
+/// Maximum size of a manifest.
+pub const MAX_MANIFEST_BYTES: usize = 4 << 20;
+/// The largest blob that the registry accepts, or that a worker reads if the manifest gives no
+/// size.
+pub const MAX_BLOB_BYTES: u64 = 50 << 30;
+const MAX_REPOSITORY_BYTES: usize = 200;
+const MAX_TAG_BYTES: usize = 128;
 
 /// An image name of the form `[HOST/]REPOSITORY[:TAG][@DIGEST]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reference {
+pub struct ImageReference {
     /// The registry, perhaps with a port.
     pub host: Option<String>,
     /// The repository, such as `team/trainer`.
@@ -39,7 +40,7 @@ pub struct Reference {
     pub digest: Option<String>,
 }
 
-impl Reference {
+impl ImageReference {
     /// Parses an image name. The error is a message for the user.
     pub fn parse(text: &str) -> Result<Self, ImageReferenceError> {
         let (rest, digest) = text.split_once('@').map_or((text, None), |(a, b)| (a, Some(b)));
@@ -51,8 +52,8 @@ impl Reference {
         };
         let (repository, tag) = rest.split_once(':').map_or((rest, None), |(a, b)| (a, Some(b)));
 
-        let is_of_host = |it: char| it.is_ascii_alphanumeric() || ".-_:[]".contains(it);
-        if let Some(host) = host.filter(|host| !host.chars().all(is_of_host)) {
+        let is_host_char = |it: char| it.is_ascii_alphanumeric() || ".-_:[]".contains(it);
+        if let Some(host) = host.filter(|host| !host.chars().all(is_host_char)) {
             return Err(ImageReferenceError::Registry { host: host.to_owned() });
         }
         check_repository(repository)?;
@@ -69,13 +70,13 @@ impl Reference {
     }
 
     /// Returns whether the name has no registry, or names ECR with the cluster's account.
-    pub fn is_of_cluster(&self) -> bool {
+    pub fn is_in_cluster_registry(&self) -> bool {
         let is_ecr = |rest: &str| rest.starts_with(".dkr.ecr.");
-        self.host.as_ref().is_none_or(|host| host.strip_prefix(ACCOUNT).is_some_and(is_ecr))
+        self.host.as_ref().is_none_or(|host| host.strip_prefix(AWS_ACCOUNT_ID).is_some_and(is_ecr))
     }
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for ImageReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.host.iter().try_for_each(|host| write!(f, "{host}/"))?;
         f.write_str(&self.repository)?;
@@ -86,26 +87,27 @@ impl fmt::Display for Reference {
 
 /// Checks the name of a repository.
 pub fn check_repository(name: &str) -> Result<(), ImageReferenceError> {
-    let is_letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_part = |part: &str| {
-        let is_separator =
-            |gap: &str| [".", "_", "__"].contains(&gap) || gap.bytes().all(|byte| byte == b'-');
-        part.starts_with(is_letter)
-            && part.ends_with(is_letter)
-            && part.split(is_letter).all(is_separator)
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_valid_component = |part: &str| {
+        let is_separator = |separator: &str| {
+            [".", "_", "__"].contains(&separator) || separator.bytes().all(|byte| byte == b'-')
+        };
+        part.starts_with(is_alphanumeric)
+            && part.ends_with(is_alphanumeric)
+            && part.split(is_alphanumeric).all(is_separator)
     };
 
-    (name.len() <= REPOSITORY_BYTES_MAX && name.split('/').all(is_part))
+    (name.len() <= MAX_REPOSITORY_BYTES && name.split('/').all(is_valid_component))
         .then_some(())
         .ok_or_else(|| ImageReferenceError::Repository { name: name.to_owned() })
 }
 
 /// Checks a tag.
 pub fn check_tag(tag: &str) -> Result<(), ImageReferenceError> {
-    let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
-    let is_legal =
-        tag.starts_with(is_word) && tag.chars().all(|it| is_word(it) || ".-".contains(it));
-    (is_legal && tag.len() <= TAG_BYTES_MAX)
+    let is_word_char = |it: char| it.is_ascii_alphanumeric() || it == '_';
+    let is_legal = tag.starts_with(is_word_char)
+        && tag.chars().all(|it| is_word_char(it) || ".-".contains(it));
+    (is_legal && tag.len() <= MAX_TAG_BYTES)
         .then_some(())
         .ok_or_else(|| ImageReferenceError::Tag { tag: tag.to_owned() })
 }
@@ -135,7 +137,7 @@ pub struct Manifest {
     pub layers: Option<Vec<Descriptor>>,
 }
 
-/// Names a blob or a manifest.
+/// A reference to a blob or a manifest.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Descriptor {
     /// The content digest, not yet validated.
@@ -153,9 +155,9 @@ pub struct Descriptor {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Platform {
-    /// Such as `amd64`.
+    /// The CPU architecture, such as `amd64`.
     pub architecture: String,
-    /// Such as `linux`.
+    /// The operating system, such as `linux`.
     pub os: String,
 }
 
@@ -176,24 +178,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_docker_reads_them() {
-        let pinned = format!("localhost/a:1@sha256:{}", "0".repeat(64));
-        for (text, repository, is_of_cluster) in [
+    fn image_names_parse_like_in_docker() {
+        let pinned_name = format!("localhost/a:1@sha256:{}", "0".repeat(64));
+        for (text, repository, is_in_cluster_registry) in [
             ("python:3.12", "python", true),
             ("team/a__b--c.d", "team/a__b--c.d", true),
             ("000000000000.dkr.ecr.us-east-1.amazonaws.com/a:B_1", "a", true),
             ("1.dkr.ecr.us-east-1.amazonaws.com/a", "a", false),
             ("host:5000/a/b:1", "a/b", false),
-            (&pinned, "a", false),
+            (&pinned_name, "a", false),
         ] {
-            let read = Reference::parse(text).expect("a name");
-            assert_eq!((&*read.repository, read.is_of_cluster()), (repository, is_of_cluster));
-            assert_eq!(read.to_string(), text);
+            let reference = ImageReference::parse(text).expect("a name");
+            assert_eq!(
+                (&*reference.repository, reference.is_in_cluster_registry()),
+                (repository, is_in_cluster_registry)
+            );
+            assert_eq!(reference.to_string(), text);
         }
 
         for text in ["", "A", "a/../b", "a//b", "a-", "a._b", "a:", "a:-1", "a@sha256:00", "a?.b/c"]
         {
-            Reference::parse(text).expect_err(text);
+            ImageReference::parse(text).expect_err(text);
         }
     }
 }

@@ -10,13 +10,13 @@ use crate::samples::SampleTally;
 use crate::spec::command::CommandSpec;
 
 /// Maximum number of containers in a model, as in SageMaker.
-pub const CONTAINERS_MAX: usize = 15;
+pub const MAX_CONTAINERS: usize = 15;
 /// The header with which a request chooses a container.
-pub const TARGET_CONTAINER: &str = "x-amzn-sagemaker-target-container-hostname";
+pub const TARGET_CONTAINER_HEADER: &str = "x-amzn-sagemaker-target-container-hostname";
 
 /// A finished model: where its files are, and how it is served.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ModelFact {
+pub struct ModelArtifact {
     /// The store key of the folder with `model.safetensors` and `model.json`.
     #[serde(serialize_with = "super::address::model")]
     pub key: String,
@@ -41,16 +41,17 @@ pub struct ModelFact {
     /// and requirements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "super::address::read")]
-    pub many: Option<String>,
+    #[serde(rename = "many")]
+    pub multi_model_uri: Option<String>,
     /// The model's containers, if it has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub chain: Option<Box<Chain>>,
+    pub chain: Option<Box<ContainerChain>>,
     /// The environment variables for a built-in algorithm's model. A program has its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
 }
 
-impl ModelFact {
+impl ModelArtifact {
     /// Returns the environment variables with which the model is served.
     pub fn environment_mut(&mut self) -> &mut BTreeMap<String, String> {
         self.program.as_mut().map_or(&mut self.environment, |program| &mut program.environment)
@@ -58,15 +59,18 @@ impl ModelFact {
 
     /// Returns the containers' programs, followed by the model's own.
     pub fn programs(&self) -> impl Iterator<Item = &CommandSpec> {
-        let members = self.chain.iter().flat_map(|chain| &chain.containers);
-        members.filter_map(|member| member.fact.program.as_deref()).chain(self.program.as_deref())
+        let containers = self.chain.iter().flat_map(|chain| &chain.containers);
+        containers
+            .filter_map(|container| container.artifact.program.as_deref())
+            .chain(self.program.as_deref())
     }
 
     /// Returns the same programs as [`Self::programs`], mutably.
     pub fn programs_mut(&mut self) -> impl Iterator<Item = &mut CommandSpec> {
-        let members = self.chain.iter_mut().flat_map(|chain| &mut chain.containers);
-        let members = members.filter_map(|member| member.fact.program.as_deref_mut());
-        members.chain(self.program.as_deref_mut())
+        let containers = self.chain.iter_mut().flat_map(|chain| &mut chain.containers);
+        let container_programs =
+            containers.filter_map(|container| container.artifact.program.as_deref_mut());
+        container_programs.chain(self.program.as_deref_mut())
     }
 
     /// Returns the highest [`CommandSpec::level`] of the model's programs.
@@ -75,48 +79,55 @@ impl ModelFact {
     }
 
     /// Returns the multi-model folders of the model and its containers.
-    pub fn places(&self) -> impl Iterator<Item = &str> {
-        let members = self.chain.iter().flat_map(|chain| &chain.containers);
-        members.map(|member| &member.fact).chain([self]).filter_map(|fact| fact.many.as_deref())
+    pub fn multi_model_uris(&self) -> impl Iterator<Item = &str> {
+        let containers = self.chain.iter().flat_map(|chain| &chain.containers);
+        containers
+            .map(|container| &container.artifact)
+            .chain([self])
+            .filter_map(|artifact| artifact.multi_model_uri.as_deref())
     }
 }
 
-/// The containers of a model. The model's own program is never started: its variables and resources are for all of them.
+/// The containers of a model. The model's own program is never started: its variables and resources
+/// apply to every container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Chain {
+pub struct ContainerChain {
     /// Whether each request names one container. Otherwise each container's response is the next
     /// one's request.
     #[serde(default)]
     pub is_direct: bool,
     /// The containers, in order.
-    pub containers: Vec<Member>,
+    pub containers: Vec<ChainContainer>,
 }
 
 /// One container in a chain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct ChainContainer {
     /// The name used in requests and errors.
     pub name: String,
     /// The model version that the container was copied from, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from: Option<String>,
+    #[serde(rename = "from")]
+    pub source_version: Option<String>,
     /// The container's program and files. The files are below the whole model's folder.
-    pub fact: ModelFact,
+    #[serde(rename = "fact")]
+    pub artifact: ModelArtifact,
 }
 
-impl Chain {
+impl ContainerChain {
     /// Returns the store key of a container's folder.
-    pub fn key(model_key: &str, index: usize) -> String {
+    pub fn container_key(model_key: &str, index: usize) -> String {
         format!("{model_key}/{}", index + 1)
     }
 }
 
 /// Formats the chain like `scale, then forest`.
-impl fmt::Display for Chain {
+impl fmt::Display for ContainerChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<&str> = self.containers.iter().map(|one| one.name.as_str()).collect();
+        let names: Vec<&str> =
+            self.containers.iter().map(|container| container.name.as_str()).collect();
         f.write_str(&names.join(if self.is_direct { " or " } else { ", then " }))
     }
 }

@@ -4,22 +4,22 @@
 //! Earlier releases treat it as part of the hash. Files stored by those releases, or while roles
 //! are disabled, have no prefix.
 
-const DIGITS: usize = 16;
+const PREFIX_DIGITS: usize = 16;
 /// The possible lengths of the hash that follows the prefix.
 const HASH_DIGITS: [usize; 2] = [32, 64];
 
 /// Returns a project's prefix. FNV-1a is good enough, because the prefix is not secret and only
 /// administrators choose project names.
-pub fn of_project(project: &str) -> String {
-    let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    format!("{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, add))
+pub fn for_project(project: &str) -> String {
+    let fnv_step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    format!("{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, fnv_step))
 }
 
 /// Splits a name into its prefix and hash. The prefix is empty if there is none.
 pub fn split(name: &str) -> (&str, &str) {
-    let has_prefix = HASH_DIGITS.iter().any(|digits| name.len() == DIGITS + digits)
+    let has_prefix = HASH_DIGITS.iter().any(|digits| name.len() == PREFIX_DIGITS + digits)
         && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    name.split_at(if has_prefix { DIGITS } else { 0 })
+    name.split_at(if has_prefix { PREFIX_DIGITS } else { 0 })
 }
 
 #[cfg(test)]
@@ -27,8 +27,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_never_changes_and_is_found_again() {
-        let (prefix, hash) = (of_project("a"), "0".repeat(64));
+    fn prefix_is_stable_and_can_be_split_off() {
+        let prefix = for_project("a");
+        let hash = "0".repeat(64);
         assert_eq!(prefix, "af63dc4c8601ec8c");
         assert_eq!(split(&format!("{prefix}{hash}")), (&*prefix, &*hash));
         assert_eq!(split(&hash), ("", &*hash));

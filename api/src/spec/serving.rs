@@ -3,30 +3,31 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::queue::Hosts;
-use crate::units::{ByteSize, Span};
+use crate::queue::HostSelector;
+use crate::units::{ByteSize, TimeSpan};
 
-/// The header with which a request chooses one of many models.
-pub const TARGET_MODEL: &str = "x-amzn-sagemaker-target-model";
+/// The header that selects a model on a multi-model endpoint.
+pub const TARGET_MODEL_HEADER: &str = "x-amzn-sagemaker-target-model";
 
 /// How a variant's replicas serve. By default, they respond to each request immediately and store
 /// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Serving {
+pub struct ServingOptions {
     /// If set, the variant has replicas only while it has requests.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub serverless: Option<Serverless>,
+    pub serverless: Option<ServerlessConfig>,
     /// If the variant may scale to zero, the time without requests after which its last replica
     /// stops.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub idle: Option<Span>,
+    #[serde(rename = "idle")]
+    pub idle_timeout: Option<TimeSpan>,
     /// If set, requests are queued in the store, and responses are written there.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub asynchronous: Option<Asynchronous>,
+    pub asynchronous: Option<AsyncInferenceConfig>,
     /// If set, requests and responses are captured for monitors.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub capture: Option<Capture>,
+    pub capture: Option<DataCaptureConfig>,
     /// Compute threads per replica. Defaults to `serve.threads`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<u32>,
@@ -45,18 +46,18 @@ pub struct Serving {
     #[serde(serialize_with = "super::address::feature_group")]
     pub features: Vec<String>,
     /// The hosts on which the replicas may run.
-    #[serde(skip_serializing_if = "Hosts::is_any")]
-    pub hosts: Hosts,
+    #[serde(skip_serializing_if = "HostSelector::matches_any_host")]
+    pub hosts: HostSelector,
 }
 
-impl Serving {
+impl ServingOptions {
     /// Returns the idle timeout, which is 5 minutes by default.
-    pub fn idle(&self) -> Span {
-        self.idle.unwrap_or(Span::seconds(300))
+    pub fn idle_timeout(&self) -> TimeSpan {
+        self.idle_timeout.unwrap_or(TimeSpan::seconds(300))
     }
 
     /// Returns whether nothing is set.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -64,7 +65,7 @@ impl Serving {
 /// The settings of a variant that scales to zero while it is idle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Serverless {
+pub struct ServerlessConfig {
     /// Maximum number of concurrent requests that a coordinator accepts for the variant.
     pub max_concurrency: u32,
     /// The number of requests per replica above which another replica is added.
@@ -76,14 +77,14 @@ pub struct Serverless {
     pub memory: Option<ByteSize>,
 }
 
-impl Serverless {
+impl ServerlessConfig {
     /// Returns the maximum number of replicas that requests can start.
-    pub fn replicas_max(&self) -> u32 {
+    pub fn max_replicas(&self) -> u32 {
         self.max_concurrency.div_ceil(self.per_replica.max(1))
     }
 }
 
-impl Default for Serverless {
+impl Default for ServerlessConfig {
     fn default() -> Self {
         Self { max_concurrency: 20, per_replica: 4, provisioned: 0, memory: None }
     }
@@ -92,7 +93,7 @@ impl Default for Serverless {
 /// The request load that a gateway or queue has for a variant's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Demand {
+pub struct RequestLoad {
     /// Requests now waiting for a replica. For a queue, all requests without a response.
     pub waiting: u64,
     /// The average number of requests in flight at replicas since the last report.
@@ -102,7 +103,7 @@ pub struct Demand {
 /// The settings of a variant that serves requests from a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Asynchronous {
+pub struct AsyncInferenceConfig {
     /// The output folder, as `s3://BUCKET/PREFIX`. If empty, the endpoint's location in the store
     /// is used.
     #[serde(serialize_with = "super::address::written")]
@@ -115,31 +116,31 @@ pub struct Asynchronous {
     /// The number of waiting requests and notifications at which the queue is full.
     pub backlog_max: u32,
     /// The topics to notify when a request has ended.
-    pub topics: Topics,
+    pub topics: NotificationTopics,
 }
 
-impl Asynchronous {
+impl AsyncInferenceConfig {
     /// The default of `concurrency`.
-    pub const CONCURRENCY: u32 = 4;
+    pub const DEFAULT_CONCURRENCY: u32 = 4;
     /// The limit of `concurrency`, as in SageMaker.
-    pub const CONCURRENCY_MAX: u32 = 1_000;
+    pub const MAX_CONCURRENCY: u32 = 1_000;
     /// The default and the limit of `backlog_max`.
-    pub const BACKLOG_MAX: u32 = 100_000;
+    pub const MAX_BACKLOG: u32 = 100_000;
 
     /// Returns the folder for failures.
-    pub fn failures(&self) -> &str {
+    pub fn failure_uri(&self) -> &str {
         self.failures.as_ref().unwrap_or(&self.output)
     }
 }
 
-impl Default for Asynchronous {
+impl Default for AsyncInferenceConfig {
     fn default() -> Self {
         Self {
             output: String::new(),
             failures: None,
-            concurrency: Self::CONCURRENCY,
-            backlog_max: Self::BACKLOG_MAX,
-            topics: Topics::default(),
+            concurrency: Self::DEFAULT_CONCURRENCY,
+            backlog_max: Self::MAX_BACKLOG,
+            topics: NotificationTopics::default(),
         }
     }
 }
@@ -147,7 +148,7 @@ impl Default for Asynchronous {
 /// The topics of the notifications about asynchronous requests. A topic is only a name, to which triggers can listen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Topics {
+pub struct NotificationTopics {
     /// The topic for successful requests.
     #[serde(serialize_with = "super::address::topic")]
     pub success: Option<String>,
@@ -163,8 +164,8 @@ pub struct Topics {
 /// Which requests are captured, and where they are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Capture {
-    /// The folder of all endpoints, as `s3://BUCKET/PREFIX`.
+pub struct DataCaptureConfig {
+    /// The capture folder shared by all endpoints, as `s3://BUCKET/PREFIX`.
     #[serde(serialize_with = "super::address::written")]
     pub uri: String,
     /// The variant's subfolder, `ENDPOINT/VARIANT`. Filled in by the leader.
@@ -178,13 +179,13 @@ pub struct Capture {
     pub output: bool,
     /// The content types stored as CSV. Types that are neither CSV nor JSON are stored as Base64.
     pub csv_types: Vec<String>,
-    /// The content types that are kept as JSON.
+    /// The content types stored as JSON.
     pub json_types: Vec<String>,
 }
 
-impl Capture {
+impl DataCaptureConfig {
     /// Where `cluster deploy --capture` stores captured data.
-    pub const URI: &str = "s3://cohort/capture";
+    pub const DEFAULT_URI: &str = "s3://cohort/capture";
 
     /// Returns the variant's capture folder, which has a subfolder per year, as
     /// `s3://BUCKET/PREFIX`.
@@ -193,10 +194,10 @@ impl Capture {
     }
 }
 
-impl Default for Capture {
+impl Default for DataCaptureConfig {
     fn default() -> Self {
         Self {
-            uri: Self::URI.into(),
+            uri: Self::DEFAULT_URI.into(),
             folder: String::new(),
             percent: 100,
             input: true,

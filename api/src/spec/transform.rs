@@ -7,29 +7,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Name, Rank};
 use crate::json_path::JsonPath;
-use crate::spec::buckets::Rule;
-use crate::spec::model::ModelFact;
-use crate::units::{ByteSize, Span};
+use crate::spec::buckets::SelectionRule;
+use crate::spec::model::ModelArtifact;
+use crate::units::{ByteSize, TimeSpan};
 
-/// Kind of the records of transforms; the id is the name.
+/// Kind of batch transform records; the id is the name.
 pub const KIND_TRANSFORM: &str = "transform";
-/// Largest request, and largest size of the requests that one instance sends at once, as for SageMaker.
-pub const PAYLOAD_BYTES_MAX: u64 = 100 << 20;
+/// Maximum size of a request, and of all concurrent requests of one instance, as in SageMaker.
+pub const MAX_PAYLOAD_BYTES: u64 = 100 << 20;
 /// Maximum number of concurrent requests per instance.
-pub const CONCURRENCY_MAX: u32 = 256;
+pub const MAX_CONCURRENCY: u32 = 256;
 
 /// A transform's input, request format and output. Unset fields are inferred from the model or the
 /// data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Batch {
+pub struct BatchConfig {
     /// A file or a folder: `file:///…` or `s3://…`.
     #[serde(serialize_with = "super::address::read")]
     pub data: String,
     /// How that URI selects objects. With `None`, it is the object or folder with exactly that
     /// name.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rule: Option<Rule>,
+    pub rule: Option<SelectionRule>,
     /// The folder that gets `NAME.out` for each file.
     #[serde(serialize_with = "super::address::written")]
     pub output: String,
@@ -49,10 +49,10 @@ pub struct Batch {
     pub is_gzip: bool,
     /// How files are split into records.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub split: Option<Split>,
+    pub split: Option<SplitType>,
     /// Whether CSV files begin with the names of their columns.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub header: Option<Header>,
+    pub header: Option<CsvHeaderMode>,
     /// Maximum number of records per request. With 1, a record is sent without its newline or
     /// frame.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,7 +65,7 @@ pub struct Batch {
     pub concurrency: Option<NonZeroU32>,
     /// The timeout for each response.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub timeout: Option<Span>,
+    pub timeout: Option<TimeSpan>,
     /// How many times a request is retried after a timeout or server error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
@@ -74,30 +74,31 @@ pub struct Batch {
     pub input_filter: Option<JsonPath>,
     /// Whether each response is joined to its input record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub joins: bool,
+    #[serde(rename = "joins")]
+    pub joins_input: bool,
     /// The part of the result that is written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_filter: Option<JsonPath>,
     /// How the responses are assembled into the output file.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub assemble: Option<Assemble>,
+    pub assemble: Option<AssemblyMode>,
     /// Whether each output record gets an id and the start time, so that labels can be matched to
     /// it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adds_ids: bool,
 }
 
-impl Batch {
+impl BatchConfig {
     /// Returns whether records or responses must be parsed, for a filter or a join.
     pub fn has_filters(&self) -> bool {
-        self.joins || self.input_filter.is_some() || self.output_filter.is_some()
+        self.joins_input || self.input_filter.is_some() || self.output_filter.is_some()
     }
 }
 
 /// The unit into which input files are split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Split {
+pub enum SplitType {
     /// A whole file.
     None,
     /// A line, or a row of CSV.
@@ -111,7 +112,7 @@ pub enum Split {
 /// How the first row of a CSV file is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Header {
+pub enum CsvHeaderMode {
     /// The row is an ordinary record.
     No,
     /// The row holds column names, which are not sent to the model.
@@ -123,7 +124,7 @@ pub enum Header {
 /// How responses are assembled into an output file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Assemble {
+pub enum AssemblyMode {
     /// Concatenated unchanged.
     None,
     /// As lines.
@@ -135,16 +136,16 @@ pub enum Assemble {
 #[serde(deny_unknown_fields)]
 pub struct BatchWork {
     /// The model, with the variables of this transform.
-    pub model: ModelFact,
+    pub model: ModelArtifact,
     /// The input and output settings.
-    pub batch: Batch,
+    pub batch: BatchConfig,
 }
 
 /// One process's part of a batch transform.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Share {
+pub struct TransformShard {
     /// The input and output settings.
-    pub batch: Batch,
+    pub batch: BatchConfig,
     /// The id of the command.
     pub command: Name,
     /// The number of this process.
@@ -156,17 +157,21 @@ pub struct Share {
 /// A process's progress through its shard, including work saved by previous processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Progress {
+pub struct TransformProgress {
     /// Number of records whose responses are saved.
     pub records: u64,
     /// The size of those records in the input files.
     pub bytes: u64,
     /// How many of those records this process sent itself.
-    pub sent: u64,
+    #[serde(rename = "sent")]
+    pub records_sent: u64,
     /// Number of input files across all processes.
-    pub all_files: u64,
+    #[serde(rename = "all_files")]
+    pub total_files: u64,
     /// The total size of those files.
-    pub all_bytes: u64,
+    #[serde(rename = "all_bytes")]
+    pub total_bytes: u64,
     /// Whether the process has finished.
-    pub is_last: bool,
+    #[serde(rename = "is_last")]
+    pub is_finished: bool,
 }

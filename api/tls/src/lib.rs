@@ -6,7 +6,7 @@
 
 #![forbid(unsafe_code)]
 
-mod renewed;
+mod reloadable;
 mod section;
 
 use std::io;
@@ -27,24 +27,24 @@ use rustls::{
     SignatureScheme,
 };
 
-pub use crate::renewed::Renewed;
+pub use crate::reloadable::Reloadable;
 pub use crate::section::TlsSection;
 
 /// The DNS name in the certificates of the hosts that have the token.
 pub const CERTIFICATE_NAME: &str = "cohort";
 /// The only DNS name in the certificate of a worker that has its own identity.
-pub const WORKER_NAME: &str = "cohort-worker";
+pub const WORKER_CERTIFICATE_NAME: &str = "cohort-worker";
 /// Larger files are not PEM files.
-const PEM_BYTES_MAX: u64 = 1 << 20;
+const MAX_PEM_BYTES: u64 = 1 << 20;
 
-/// Certificates that cannot be used.
+/// An error loading or validating the TLS files.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("{what} `{}`: {source}", path.display())]
+    #[error("{config_key} `{}`: {source}", path.display())]
     File {
         /// The file's key in cluster.toml.
-        what: &'static str,
+        config_key: &'static str,
         /// The file's path.
         path: PathBuf,
         /// The underlying I/O error.
@@ -55,19 +55,19 @@ pub enum TlsError {
     Identity(String),
 }
 
-fn unfit(error: impl std::fmt::Display) -> TlsError {
+fn identity_error(error: impl std::fmt::Display) -> TlsError {
     TlsError::Identity(error.to_string())
 }
 
 /// A parsed snapshot of the certificate files.
-struct Loaded {
+struct TlsSnapshot {
     /// This host's certificate and key. `None` for a user who authenticates with an access key.
-    own: Option<Arc<CertifiedKey>>,
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
+    identity: Option<Arc<CertifiedKey>>,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Loaded {
+impl TlsSnapshot {
     fn read(tls: &TlsSection) -> Result<Arc<Self>, TlsError> {
         let ca = read_file("tls.ca", &tls.ca)?;
         if tls.certificate.as_os_str().is_empty() {
@@ -78,35 +78,38 @@ impl Loaded {
         Self::parse(&ca, Some((&certificate, &read_file("tls.key", &tls.key)?)))
     }
 
-    fn parse(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<Arc<Self>, TlsError> {
-        let (mut authorities, provider) = (RootCertStore::empty(), ring::default_provider());
-        for authority in certificates("tls.ca", ca)? {
-            authorities.add(authority).map_err(unfit)?;
+    fn parse(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<Arc<Self>, TlsError> {
+        let mut authorities = RootCertStore::empty();
+        let provider = ring::default_provider();
+        for authority in parse_certificates("tls.ca", ca)? {
+            authorities.add(authority).map_err(identity_error)?;
         }
 
-        let own = own.map(|(certificate, key)| {
+        let identity = identity.map(|(certificate, key)| {
             let key = PrivateKeyDer::from_pem_slice(key)
-                .map_err(|error| unfit(format!("tls.key has no key: {error}")))?;
-            let chain = certificates("tls.certificate", certificate)?;
-            CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(unfit)
+                .map_err(|error| identity_error(format!("tls.key has no key: {error}")))?;
+            let chain = parse_certificates("tls.certificate", certificate)?;
+            CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(identity_error)
         });
 
-        let (own, authorities, provider) =
-            (own.transpose()?, Arc::new(authorities), Arc::new(provider));
-        let servers =
+        let identity = identity.transpose()?;
+        let authorities = Arc::new(authorities);
+        let provider = Arc::new(provider);
+        let server_verifier =
             WebPkiServerVerifier::builder_with_provider(authorities.clone(), provider.clone());
-        let clients = WebPkiClientVerifier::builder_with_provider(authorities, provider);
-        let (servers, clients) = (servers.build().map_err(unfit)?, clients.build().map_err(unfit)?);
-        Ok(Arc::new(Self { own, servers, clients }))
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider);
+        let server_verifier = server_verifier.build().map_err(identity_error)?;
+        let client_verifier = client_verifier.build().map_err(identity_error)?;
+        Ok(Arc::new(Self { identity, server_verifier, client_verifier }))
     }
 }
 
-/// This host's certificate with its key, and the authority of the cluster.
+/// This host's certificate and key, and the cluster's CA.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    loaded: Arc<Renewed<Arc<Loaded>>>,
-    /// Whether a listener refuses callers without a certificate.
-    is_mandatory: bool,
+    snapshot: Arc<Reloadable<Arc<TlsSnapshot>>>,
+    /// Whether a listener rejects callers without a certificate.
+    requires_client_cert: bool,
     /// Whether a client accepts a server with the certificate of a worker.
     accepts_workers: bool,
 }
@@ -115,23 +118,23 @@ impl Certificates {
     /// Reads the three `[tls]` files, and reloads them when they change. A client needs only
     /// `tls.ca`.
     pub fn load(tls: &TlsSection) -> Result<Self, TlsError> {
-        let loaded = Arc::new(Renewed::new(tls, Loaded::read)?);
-        Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
+        let snapshot = Arc::new(Reloadable::new(tls, TlsSnapshot::read)?);
+        Ok(Self { snapshot, requires_client_cert: true, accepts_workers: false })
     }
 
     /// Creates fixed certificates from PEM contents.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, TlsError> {
-        let loaded = Loaded::parse(ca, Some((certificate, key)))?;
-        let fixed = move |_: &TlsSection| Ok::<_, TlsError>(Arc::clone(&loaded));
-        let loaded = Arc::new(Renewed::new(&TlsSection::default(), fixed)?);
-        Ok(Self { loaded, is_mandatory: true, accepts_workers: false })
+        let snapshot = TlsSnapshot::parse(ca, Some((certificate, key)))?;
+        let load_fixed = move |_: &TlsSection| Ok::<_, TlsError>(Arc::clone(&snapshot));
+        let snapshot = Arc::new(Reloadable::new(&TlsSection::default(), load_fixed)?);
+        Ok(Self { snapshot, requires_client_cert: true, accepts_workers: false })
     }
 
     /// Returns a client config for mutual TLS with other hosts in the cluster.
-    pub fn client(&self) -> Result<ClientConfig, TlsError> {
+    pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
         Ok(ClientConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(unfit)?
+            .map_err(identity_error)?
             // This delegates to the standard verifier, with the current CAs.
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.clone()))
@@ -140,22 +143,22 @@ impl Certificates {
 
     /// Returns a client config for connections to ranks and replicas, which may present a worker's
     /// certificate.
-    pub fn client_of_workers(&self) -> Result<ClientConfig, TlsError> {
-        Self { accepts_workers: true, ..self.clone() }.client()
+    pub fn client_config_for_workers(&self) -> Result<ClientConfig, TlsError> {
+        Self { accepts_workers: true, ..self.clone() }.client_config()
     }
 
     /// Returns this host's certificate.
     pub fn certificate(&self) -> Option<CertificateDer<'static>> {
-        self.loaded.get().own.as_ref()?.cert.first().cloned()
+        self.snapshot.get().identity.as_ref()?.cert.first().cloned()
     }
 
-    /// Returns a server config that refuses callers without a certificate from the cluster's CA.
-    pub fn server(&self) -> Result<ServerConfig, TlsError> {
+    /// Returns a server config that rejects callers without a certificate from the cluster's CA.
+    pub fn server_config(&self) -> Result<ServerConfig, TlsError> {
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(unfit)?
+            .map_err(identity_error)?
             .with_client_cert_verifier(Arc::new(self.clone()))
-            .with_cert_resolver(self.own()?);
+            .with_cert_resolver(self.cert_resolver()?);
         // Disable resumption: a resumed session presents no certificate, and its CA may have been
         // removed.
         config.send_tls13_tickets = 0;
@@ -163,53 +166,58 @@ impl Certificates {
     }
 
     /// Returns a server config that verifies client certificates, but does not require one.
-    pub fn server_for_all(&self) -> Result<ServerConfig, TlsError> {
-        Self { is_mandatory: false, ..self.clone() }.server()
+    pub fn optional_auth_server_config(&self) -> Result<ServerConfig, TlsError> {
+        Self { requires_client_cert: false, ..self.clone() }.server_config()
     }
 
     /// Returns a server config that does not ask for client certificates.
-    pub fn public_server(&self) -> Result<ServerConfig, TlsError> {
+    pub fn public_server_config(&self) -> Result<ServerConfig, TlsError> {
         Ok(ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_safe_default_protocol_versions()
-            .map_err(unfit)?
+            .map_err(identity_error)?
             .with_no_client_auth()
-            .with_cert_resolver(self.own()?))
+            .with_cert_resolver(self.cert_resolver()?))
     }
 
     /// Checks that the authority has signed this host's certificate, and that it has not expired.
-    pub fn check(&self) -> Result<(), TlsError> {
-        self.check_after(Duration::ZERO)
+    pub fn check_valid(&self) -> Result<(), TlsError> {
+        self.check_valid_after(Duration::ZERO)
     }
 
     /// Checks that this host's certificate will still be valid after `delay`.
-    pub fn check_after(&self, time: Duration) -> Result<(), TlsError> {
-        let then =
-            UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + time);
-        let loaded = self.loaded.get();
-        let chain = loaded.own.as_ref().and_then(|own| own.cert.split_first());
-        let (own, rest) = chain.ok_or_else(|| unfit("tls.certificate is not set"))?;
-        loaded.clients.verify_client_cert(own, rest, then).map(drop).map_err(unfit)
+    pub fn check_valid_after(&self, delay: Duration) -> Result<(), TlsError> {
+        let check_time =
+            UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
+        let snapshot = self.snapshot.get();
+        let chain = snapshot.identity.as_ref().and_then(|identity| identity.cert.split_first());
+        let (leaf, intermediates) =
+            chain.ok_or_else(|| identity_error("tls.certificate is not set"))?;
+        snapshot
+            .client_verifier
+            .verify_client_cert(leaf, intermediates, check_time)
+            .map(drop)
+            .map_err(identity_error)
     }
 
-    fn own(&self) -> Result<Arc<Self>, TlsError> {
-        let own = self.has_certs().then(|| Arc::new(self.clone()));
-        own.ok_or_else(|| unfit("tls.certificate is not set"))
+    fn cert_resolver(&self) -> Result<Arc<Self>, TlsError> {
+        let resolver = self.has_certs().then(|| Arc::new(self.clone()));
+        resolver.ok_or_else(|| identity_error("tls.certificate is not set"))
     }
 }
 
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.loaded.get().own.clone()
+        self.snapshot.get().identity.clone()
     }
 }
 
 impl ResolvesClientCert for Certificates {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.loaded.get().own.clone()
+        self.snapshot.get().identity.clone()
     }
 
     fn has_certs(&self) -> bool {
-        self.loaded.get().own.is_some()
+        self.snapshot.get().identity.is_some()
     }
 }
 
@@ -221,7 +229,7 @@ macro_rules! signatures_by {
         signatures_by!($verifier, verify_tls13_signature);
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.loaded.get().$verifier.supported_verify_schemes()
+            self.snapshot.get().$verifier.supported_verify_schemes()
         }
     };
     ($verifier:ident, $method:ident) => {
@@ -231,33 +239,34 @@ macro_rules! signatures_by {
             certificate: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.loaded.get().$verifier.$method(message, certificate, signed)
+            self.snapshot.get().$verifier.$method(message, certificate, signed)
         }
     };
 }
 
 impl ServerCertVerifier for Certificates {
-    signatures_by!(servers);
+    signatures_by!(server_verifier);
 
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let worker = dns_name(WORKER_NAME);
-        let name = if self.accepts_workers && is_of_worker(shown) { &worker } else { name };
-        self.loaded.get().servers.verify_server_cert(shown, chain, name, ocsp, now)
+        let worker = dns_name(WORKER_CERTIFICATE_NAME);
+        let name =
+            if self.accepts_workers && is_worker_certificate(end_entity) { &worker } else { name };
+        self.snapshot.get().server_verifier.verify_server_cert(end_entity, chain, name, ocsp, now)
     }
 }
 
 impl ClientCertVerifier for Certificates {
-    signatures_by!(clients);
+    signatures_by!(client_verifier);
 
     fn client_auth_mandatory(&self) -> bool {
-        self.is_mandatory
+        self.requires_client_cert
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -266,16 +275,16 @@ impl ClientCertVerifier for Certificates {
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.loaded.get().clients.verify_client_cert(shown, chain, now)
+        self.snapshot.get().client_verifier.verify_client_cert(end_entity, chain, now)
     }
 }
 
 /// Returns the server name that clients request.
-pub fn member_name() -> ServerName<'static> {
+pub fn cluster_server_name() -> ServerName<'static> {
     dns_name(CERTIFICATE_NAME)
 }
 
@@ -284,40 +293,46 @@ fn dns_name(name: &'static str) -> ServerName<'static> {
 }
 
 /// Returns whether a certificate is marked as a worker's. That alone grants no permissions.
-pub fn is_of_worker(certificate: &CertificateDer<'_>) -> bool {
+pub fn is_worker_certificate(certificate: &CertificateDer<'_>) -> bool {
     let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return false };
-    let has = |name| verify_server_name(&parsed, &dns_name(name)).is_ok();
-    has(WORKER_NAME) && !has(CERTIFICATE_NAME)
+    let has_name = |name| verify_server_name(&parsed, &dns_name(name)).is_ok();
+    has_name(WORKER_CERTIFICATE_NAME) && !has_name(CERTIFICATE_NAME)
 }
 
-fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err(unfit(format!("{what} has no certificate"))),
-        found => found.map_err(|error| unfit(format!("{what} is not a PEM file: {error}"))),
+fn parse_certificates(
+    config_key: &str,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match parsed {
+        Ok(parsed) if parsed.is_empty() => {
+            Err(identity_error(format!("{config_key} has no certificate")))
+        }
+        parsed => parsed
+            .map_err(|error| identity_error(format!("{config_key} is not a PEM file: {error}"))),
     }
 }
 
 /// Reads a file.
-pub type Reader = fn(&Path) -> io::Result<Vec<u8>>;
+pub type FileReader = fn(&Path) -> io::Result<Vec<u8>>;
 
-static READER: OnceLock<Reader> = OnceLock::new();
+static FILE_READER: OnceLock<FileReader> = OnceLock::new();
 
 /// Installs a custom file reader, for a process that may not open the files and gets them from
 /// another process.
-pub fn read_with(reader: Reader) {
-    READER.get_or_init(|| reader);
+pub fn set_file_reader(reader: FileReader) {
+    FILE_READER.get_or_init(|| reader);
 }
 
 /// Reads a small file. `config_key` is its key in cluster.toml.
-pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    let failed = |source| TlsError::File { what, path: path.to_owned(), source };
-    if let Some(read) = READER.get() {
-        return read(path).map_err(failed);
+pub fn read_file(config_key: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
+    let file_error = |source| TlsError::File { config_key, path: path.to_owned(), source };
+    if let Some(read) = FILE_READER.get() {
+        return read(path).map_err(file_error);
     }
 
-    if std::fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
-        return Err(failed(io::Error::other("too large to be a PEM file")));
+    if std::fs::metadata(path).map_err(file_error)?.len() > MAX_PEM_BYTES {
+        return Err(file_error(io::Error::other("too large to be a PEM file")));
     }
-    std::fs::read(path).map_err(failed)
+    std::fs::read(path).map_err(file_error)
 }

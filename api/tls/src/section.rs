@@ -24,12 +24,13 @@ impl TlsSection {
 
     /// If the section is incomplete, returns the names of one key that is set and one that is
     /// missing.
-    pub fn half(&self) -> Option<(&'static str, &'static str)> {
+    pub fn find_missing_key(&self) -> Option<(&'static str, &'static str)> {
         let keys =
             [("tls.ca", &self.ca), ("tls.certificate", &self.certificate), ("tls.key", &self.key)];
-        let find = |empty| keys.iter().find(|(_, path)| path.as_os_str().is_empty() == empty);
-        let &(present, _) = find(false)?;
-        let &(missing, _) = find(true)?;
-        Some((present, missing))
+        let find_key =
+            |is_empty| keys.iter().find(|(_, path)| path.as_os_str().is_empty() == is_empty);
+        let &(present_key, _) = find_key(false)?;
+        let &(missing_key, _) = find_key(true)?;
+        Some((present_key, missing_key))
     }
 }

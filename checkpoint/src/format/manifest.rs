@@ -1,42 +1,45 @@
 //! The manifest: the table of contents of a complete checkpoint, with checksums.
 //!
-//! It is written after all shards, only if there is none, and never changed. The leader records the
-//! digest of its bytes, which thereby covers every byte of every shard. [`Manifest::parse`] returns
-//! only consistent manifests. Readers of shards compare them with the manifest.
+//! The manifest is written after all shards, with put-if-absent, and never changed. The leader
+//! records its digest, which transitively covers every byte of every shard. [`Manifest::parse`]
+//! returns only consistent manifests, and readers verify shards against it.
+//!
+//! An incremental checkpoint *reuses* shards of earlier checkpoints for unchanged tensors. A
+//! *generation* is one launch of a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::job::Compression;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::samples::SampleTally;
 use api::{Generation, Name, Rank, Step};
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, TensorEntry};
 use crate::restore::reshard;
-use store::upload::stored_bytes_max;
+use store::upload::max_compressed_bytes;
 use store::{StoreError, keys};
 
 /// The newest version: 3, in which tensors may be in shards of earlier checkpoints.
 pub const MANIFEST_VERSION: u32 = 3;
-/// The version of manifests that refer to no former shards, so that the previous release can read them.
-/// A shard may hold parts of tensors, and checksums of parts. Version 1 has neither.
-const MANIFEST_VERSION_ALONE: u32 = 2;
+/// The version used when no shards are reused, so that the previous release can read the manifest.
+/// Unlike version 1, it supports partial tensors and their checksums.
+const SELF_CONTAINED_VERSION: u32 = 2;
 /// The oldest version that can be read.
-const MANIFEST_VERSION_MIN: u32 = 1;
-/// Largest manifest, with about half a million tensors.
-pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// Largest uncompressed shard, far larger than a host's memory.
-const SHARD_BYTES_MAX: u64 = 1 << 42;
-/// Most ranks in a gang.
-const WORLD_SIZE_MAX: u32 = 1 << 16;
+const MIN_MANIFEST_VERSION: u32 = 1;
+/// Enough for about half a million tensors.
+pub(crate) const MAX_MANIFEST_BYTES: u64 = 64 << 20;
+/// The limit on an uncompressed shard, far larger than a host's memory.
+const MAX_SHARD_BYTES: u64 = 1 << 42;
+/// The maximum number of ranks in a job.
+const MAX_WORLD_SIZE: u32 = 1 << 16;
 
 /// One rank's part of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardEntry {
     /// The rank that wrote it.
     pub rank: Rank,
-    /// Its key in the store.
+    /// The object key in the store.
     pub key: String,
     /// Bytes of the safetensors file, uncompressed.
     pub bytes: u64,
@@ -48,12 +51,15 @@ pub struct ShardEntry {
     pub compression: Compression,
     /// The tensors inside, whole or in part, in the file's order.
     pub tensors: Vec<TensorEntry>,
-    /// Indices of the tensors that belong to the checkpoint. Absent if all do. Only for former shards.
+    /// For a reused shard, the indices of the tensors that belong to this checkpoint. `None` means
+    /// all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub used: Option<Vec<u32>>,
+    #[serde(rename = "used")]
+    pub used_indices: Option<Vec<u32>>,
     /// Shards of earlier checkpoints with the tensors that this rank did not write again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<ShardEntry>,
+    #[serde(rename = "former")]
+    pub reused_shards: Vec<ShardEntry>,
 }
 
 /// Information about a checkpoint besides its tensors.
@@ -65,7 +71,7 @@ pub struct ManifestInfo {
     pub data_digest: String,
     /// Digest of the parts of the job's spec that the state depends on.
     pub spec_digest: String,
-    /// Lanes of the global batch.
+    /// The number of lanes (fixed slices) in the global batch.
     pub lanes: u32,
     /// Metrics at this step. Infinite values and NaN are left out, since JSON does not have them.
     pub metrics: BTreeMap<String, f64>,
@@ -76,17 +82,17 @@ pub struct ManifestInfo {
 /// A checkpoint's table of contents.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Layout of this document.
+    /// The manifest format version.
     pub version: u32,
     /// The job.
     pub job: Name,
-    /// Steps applied.
+    /// The number of completed training steps.
     pub step: Step,
     /// The generation that wrote it.
     pub generation: Generation,
-    /// Ranks that wrote it. Any number can restore it.
+    /// The number of ranks that wrote the checkpoint. Any number of ranks can restore it.
     pub world_size: u32,
-    /// Lanes of the global batch.
+    /// The number of lanes (fixed slices) in the global batch.
     pub lanes: u32,
     /// Numeric fingerprint of the ranks that computed the state.
     pub fingerprint: String,
@@ -100,53 +106,55 @@ pub struct Manifest {
     /// The samples that the state was trained on. Absent in old checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub samples: Option<SampleTally>,
-    /// Unique to the writer, which recognises its own manifest by it.
+    /// A unique token that lets the writer recognise its own manifest.
     pub writer: String,
-    /// One per rank, in rank order.
+    /// The shard of each rank, in rank order.
     pub shards: Vec<ShardEntry>,
 }
 
 impl Manifest {
-    /// Its key.
+    /// Returns the manifest's object key.
     pub fn key(&self) -> String {
         keys::manifest(&self.job, self.step, self.generation)
     }
 
-    /// Size of the shards that were written for it.
+    /// Returns the stored size of the shards written for this checkpoint.
     pub fn stored_bytes(&self) -> u64 {
         self.shards.iter().map(|shard| shard.stored_bytes).sum()
     }
 
-    /// All shards that hold its tensors: its own by rank, then former ones by key.
-    pub fn objects(&self) -> Vec<ShardEntry> {
-        let mut former: BTreeMap<&str, ShardEntry> = BTreeMap::new();
-        for shard in self.shards.iter().flat_map(|shard| &shard.former) {
-            let merged = former.entry(&shard.key).or_insert_with(|| shard.clone());
-            let both = merged.used.iter().chain(&shard.used).flatten().copied();
-            merged.used = Some(both.collect::<BTreeSet<u32>>().into_iter().collect());
+    /// Returns the checkpoint's own shards in rank order, then the reused shards in key order.
+    pub fn all_shards(&self) -> Vec<ShardEntry> {
+        let mut reused_shards: BTreeMap<&str, ShardEntry> = BTreeMap::new();
+        for shard in self.shards.iter().flat_map(|shard| &shard.reused_shards) {
+            let merged = reused_shards.entry(&shard.key).or_insert_with(|| shard.clone());
+            let indices = merged.used_indices.iter().chain(&shard.used_indices).flatten().copied();
+            merged.used_indices = Some(indices.collect::<BTreeSet<u32>>().into_iter().collect());
         }
-        let own = |shard: &ShardEntry| ShardEntry { former: Vec::new(), ..shard.clone() };
-        self.shards.iter().map(own).chain(former.into_values()).collect()
+
+        let without_references =
+            |shard: &ShardEntry| ShardEntry { reused_shards: Vec::new(), ..shard.clone() };
+        self.shards.iter().map(without_references).chain(reused_shards.into_values()).collect()
     }
 
-    /// Keys of the former shards that it refers to.
-    pub fn references(&self) -> BTreeSet<&str> {
-        let former = self.shards.iter().flat_map(|shard| &shard.former);
-        former.map(|shard| shard.key.as_str()).collect()
+    /// Returns the keys of the reused shards.
+    pub fn referenced_keys(&self) -> BTreeSet<&str> {
+        let reused_shards = self.shards.iter().flat_map(|shard| &shard.reused_shards);
+        reused_shards.map(|shard| shard.key.as_str()).collect()
     }
 
-    /// The oldest version in which these shards can be described.
-    pub(crate) fn version_of(shards: &[ShardEntry]) -> u32 {
-        match shards.iter().all(|shard| shard.former.is_empty()) {
-            true => MANIFEST_VERSION_ALONE,
+    /// Returns the oldest manifest version that can describe these shards.
+    pub(crate) fn required_version(shards: &[ShardEntry]) -> u32 {
+        match shards.iter().all(|shard| shard.reused_shards.is_empty()) {
+            true => SELF_CONTAINED_VERSION,
             false => MANIFEST_VERSION,
         }
     }
 
-    /// Every tensor by name, as described by the first of its pieces.
+    /// Returns the first piece of every tensor, sorted by name.
     pub fn tensors(&self) -> impl Iterator<Item = &TensorEntry> {
-        let former = self.shards.iter().flat_map(|shard| &shard.former);
-        let pieces = self.shards.iter().chain(former).flat_map(ShardEntry::used_tensors);
+        let reused_shards = self.shards.iter().flat_map(|shard| &shard.reused_shards);
+        let pieces = self.shards.iter().chain(reused_shards).flat_map(ShardEntry::used_tensors);
         let mut tensors: BTreeMap<&str, &TensorEntry> = BTreeMap::new();
         for (_, piece) in pieces {
             tensors.entry(piece.name.as_str()).or_insert(piece);
@@ -154,9 +162,9 @@ impl Manifest {
         tensors.into_values()
     }
 
-    /// What the leader records about the checkpoint.
-    pub(crate) fn fact(&self, manifest_digest: String) -> CheckpointFact {
-        CheckpointFact {
+    /// Returns the summary of the checkpoint that the leader records.
+    pub(crate) fn to_record(&self, manifest_digest: String) -> CheckpointInfo {
+        CheckpointInfo {
             step: self.step,
             generation: self.generation,
             manifest_key: self.key(),
@@ -166,26 +174,30 @@ impl Manifest {
         }
     }
 
-    /// Parses the manifest with this key. Refuses one that contradicts itself or the key.
+    /// Parses the manifest stored at `key`. Rejects it if it is inconsistent or belongs to another
+    /// key.
     pub(crate) fn parse(key: &str, bytes: &[u8]) -> Result<Self, StoreError> {
         let corrupt = |problem| StoreError::corrupt(key, problem);
         check_version(key, bytes)?;
         let manifest: Self = serde_json::from_slice(bytes)
             .map_err(|error| corrupt(format!("it is not a manifest: {error}")))?;
         if manifest.key() != key {
-            let own = manifest.key();
-            return Err(corrupt(format!("it describes `{own}`: the object was moved or copied")));
+            let declared_key = manifest.key();
+            return Err(corrupt(format!(
+                "it describes `{declared_key}`: the object was moved or copied"
+            )));
         }
+
         manifest.validate().map_err(corrupt)?;
         Ok(manifest)
     }
 
-    /// The document's bytes.
+    /// Serializes the manifest as JSON.
     pub(crate) fn to_bytes(&self) -> Result<Vec<u8>, String> {
         let bytes = serde_json::to_vec(self).map_err(|error| error.to_string())?;
-        if bytes.len() as u64 > MANIFEST_BYTES_MAX {
+        if bytes.len() as u64 > MAX_MANIFEST_BYTES {
             let length = bytes.len();
-            return Err(format!("it has {length} bytes, expected at most {MANIFEST_BYTES_MAX}"));
+            return Err(format!("it has {length} bytes, expected at most {MAX_MANIFEST_BYTES}"));
         }
         Ok(bytes)
     }
@@ -193,52 +205,63 @@ impl Manifest {
     /// Checks everything that does not require reading the shards.
     pub(crate) fn validate(&self) -> Result<(), String> {
         let world_size = self.world_size;
-        if world_size == 0 || world_size > WORLD_SIZE_MAX {
-            return Err(format!("world size {world_size} is not within 1 to {WORLD_SIZE_MAX}"));
+        if world_size == 0 || world_size > MAX_WORLD_SIZE {
+            return Err(format!("world size {world_size} is not within 1 to {MAX_WORLD_SIZE}"));
         }
         if self.shards.len() != world_size as usize {
-            let found = self.shards.len();
-            return Err(format!("it names {found} shards for a world size of {world_size}"));
+            let shard_count = self.shards.len();
+            return Err(format!("it names {shard_count} shards for a world size of {world_size}"));
         }
-        let folder = keys::checkpoint(&self.job, self.step, self.generation);
+
+        let prefix = keys::checkpoint(&self.job, self.step, self.generation);
         let mut keys = HashSet::new();
         for (rank, shard) in self.shards.iter().enumerate() {
             if shard.rank != Rank(rank as u32) {
                 return Err(format!("its shard {rank} is that of {}", shard.rank));
             }
             shard
-                .validate(&folder)
+                .validate(&prefix)
                 .map_err(|problem| format!("shard of {} `{}`: {problem}", shard.rank, shard.key))?;
             if !keys.insert(shard.key.as_str()) {
                 return Err(format!("`{}` is the key of two shards", shard.key));
             }
         }
-        self.validate_former()?;
-        reshard::check_whole(&self.objects())
+
+        self.validate_reused_shards()?;
+        reshard::check_coverage(&self.all_shards())
     }
 
-    /// Checks that former shards are older, belong to this job, and are described in the same way by
-    /// all ranks that refer to them.
-    fn validate_former(&self) -> Result<(), String> {
-        let mut known: BTreeMap<&str, &ShardEntry> = BTreeMap::new();
-        for former in self.shards.iter().flat_map(|shard| &shard.former) {
-            let wrong = |problem| Err(format!("former shard `{}`: {problem}", former.key));
-            let written_for = keys::parse_object(&self.job, &former.key);
-            if written_for.is_none_or(|(step, ..)| step >= self.step) {
-                return wrong(format!("it is not of an earlier checkpoint of `{}`", self.job));
+    /// Checks that reused shards are older, belong to this job, and are described identically by
+    /// all ranks that reference them.
+    fn validate_reused_shards(&self) -> Result<(), String> {
+        let mut seen_shards: BTreeMap<&str, &ShardEntry> = BTreeMap::new();
+        for shard in self.shards.iter().flat_map(|shard| &shard.reused_shards) {
+            let invalid_shard = |problem| Err(format!("former shard `{}`: {problem}", shard.key));
+            let origin = keys::parse_checkpoint_object(&self.job, &shard.key);
+            if origin.is_none_or(|(step, ..)| step >= self.step) {
+                return invalid_shard(format!(
+                    "it is not of an earlier checkpoint of `{}`",
+                    self.job
+                ));
             }
-            let used = former.used.as_deref().unwrap_or_default();
-            let is_within = |index: &u32| (*index as usize) < former.tensors.len();
-            if !used.is_sorted_by(|a, b| a < b) || !used.iter().all(is_within) {
-                return wrong(format!("{used:?} are not tensors of it in ascending order"));
+
+            let used_indices = shard.used_indices.as_deref().unwrap_or_default();
+            let is_in_bounds = |index: &u32| (*index as usize) < shard.tensors.len();
+            if !used_indices.is_sorted_by(|a, b| a < b) || !used_indices.iter().all(is_in_bounds) {
+                return invalid_shard(format!(
+                    "{used_indices:?} are not tensors of it in ascending order"
+                ));
             }
-            if former.used.is_none() || !former.former.is_empty() {
-                return wrong("it has no list of used tensors, or refers to further shards".into());
+            if shard.used_indices.is_none() || !shard.reused_shards.is_empty() {
+                return invalid_shard(
+                    "it has no list of used tensors, or refers to further shards".into(),
+                );
             }
-            former.validate_content().or_else(wrong)?;
-            let other = known.entry(&former.key).or_insert(former);
-            if !other.is_same_object(former) {
-                return wrong("two ranks describe it differently".into());
+
+            shard.validate_content().or_else(invalid_shard)?;
+            let first_seen = seen_shards.entry(&shard.key).or_insert(shard);
+            if !first_seen.is_same_object(shard) {
+                return invalid_shard("two ranks describe it differently".into());
             }
         }
         Ok(())
@@ -247,16 +270,17 @@ impl Manifest {
 
 /// Parsed first, so that manifests of other versions are not reported as damaged.
 #[derive(Deserialize)]
-struct Version {
+struct VersionProbe {
     version: u32,
 }
 
-/// Whether these bytes are a manifest. An error if they are one of an unknown version.
+/// Returns whether the bytes look like a manifest. Fails if its version is unsupported.
 pub(crate) fn check_version(key: &str, bytes: &[u8]) -> Result<bool, StoreError> {
-    let Ok(Version { version }) = serde_json::from_slice(bytes) else { return Ok(false) };
-    if (MANIFEST_VERSION_MIN..=MANIFEST_VERSION).contains(&version) {
+    let Ok(VersionProbe { version }) = serde_json::from_slice(bytes) else { return Ok(false) };
+    if (MIN_MANIFEST_VERSION..=MANIFEST_VERSION).contains(&version) {
         return Ok(true);
     }
+
     let problem = format!(
         "it has version {version}, expected at most {MANIFEST_VERSION}: it was written by a newer \
          release of Cohort, use that one"
@@ -265,58 +289,66 @@ pub(crate) fn check_version(key: &str, bytes: &[u8]) -> Result<bool, StoreError>
 }
 
 impl ShardEntry {
-    /// The tensors that belong to the checkpoint, with their index in `tensors`.
+    /// Returns the tensors that belong to the checkpoint, with their indices in `tensors`.
     pub(crate) fn used_tensors(&self) -> impl Iterator<Item = (usize, &TensorEntry)> {
-        let is_used = |index: usize| match &self.used {
-            Some(used) => used.binary_search(&(index as u32)).is_ok(),
+        let is_used = |index: usize| match &self.used_indices {
+            Some(used_indices) => used_indices.binary_search(&(index as u32)).is_ok(),
             None => true,
         };
         self.tensors.iter().enumerate().filter(move |(index, _)| is_used(*index))
     }
 
-    /// Whether both describe the same object in the store, whatever tensors of it are used.
+    /// Returns whether both entries describe the same object, regardless of which tensors are used.
     fn is_same_object(&self, other: &Self) -> bool {
-        let bare =
-            |entry: &Self| Self { used: None, former: Vec::new(), rank: Rank(0), ..entry.clone() };
-        bare(self) == bare(other)
+        let object_identity = |entry: &Self| Self {
+            used_indices: None,
+            reused_shards: Vec::new(),
+            rank: Rank(0),
+            ..entry.clone()
+        };
+        object_identity(self) == object_identity(other)
     }
 
-    /// The bytes before the first tensor, computed from the entries.
+    /// Computes the file header from the entries.
     pub(crate) fn header(&self) -> Result<Vec<u8>, String> {
         let entries = self.tensors.clone();
-        let (header, entries) = format::layout(entries).map_err(|error| error.to_string())?;
+        let (header, entries) =
+            format::compute_layout(entries).map_err(|error| error.to_string())?;
         if entries != self.tensors {
             return Err("its tensors do not follow one after another".into());
         }
         Ok(header)
     }
 
-    fn validate(&self, folder: &str) -> Result<(), String> {
-        let file = self.key.strip_prefix(folder).and_then(|rest| rest.strip_prefix('/'));
+    fn validate(&self, prefix: &str) -> Result<(), String> {
+        let file = self.key.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('/'));
         if file.is_none_or(|file| file.is_empty() || file.contains('/')) {
-            return Err(format!("it does not lie in `{folder}`"));
+            return Err(format!("it does not lie in `{prefix}`"));
         }
-        if self.used.is_some() {
+        if self.used_indices.is_some() {
             return Err("it has a list of used tensors, which only former shards have".into());
         }
         self.validate_content()
     }
 
     fn validate_content(&self) -> Result<(), String> {
-        if self.bytes > SHARD_BYTES_MAX || self.stored_bytes > stored_bytes_max(self.bytes) {
-            let (raw, stored) = (self.bytes, self.stored_bytes);
+        if self.bytes > MAX_SHARD_BYTES || self.stored_bytes > max_compressed_bytes(self.bytes) {
+            let raw = self.bytes;
+            let stored = self.stored_bytes;
             return Err(format!("its sizes are not possible: {raw} bytes, {stored} stored"));
         }
         if self.compression == Compression::None && self.bytes != self.stored_bytes {
             return Err(format!("{} bytes, {} stored uncompressed", self.bytes, self.stored_bytes));
         }
+
         let hashes = self.tensors.iter().filter_map(|tensor| tensor.blake3.as_ref());
         if !hashes.chain([&self.blake3]).all(|hash| is_hash(hash)) {
             return Err("a checksum of it is not 64 hexadecimal digits".into());
         }
+
         let header = self.header()?.len() as u64;
-        let tensors = self.tensors.last().map_or(header, |last| last.offset + last.bytes);
-        let end = tensors + self.tensors.iter().map(TensorEntry::check_bytes).sum::<u64>();
+        let tensors_end = self.tensors.last().map_or(header, |last| last.offset + last.bytes);
+        let end = tensors_end + self.tensors.iter().map(TensorEntry::checksum_bytes).sum::<u64>();
         if end != self.bytes {
             return Err(format!("its tensors end at byte {end} of {}", self.bytes));
         }
@@ -328,7 +360,7 @@ fn is_hash(hash: &str) -> bool {
     hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
-/// BLAKE3 in hex.
+/// Returns the BLAKE3 hash in hex.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex().to_string()
 }

@@ -1,14 +1,14 @@
-//! Parts of a tensor. Pure.
+//! Index arithmetic for parts of a tensor.
 //!
-//! A part is always a box: an offset and a length per dimension. A range of the flattened tensor, as
-//! ZeRO uses it, is a list of boxes ([`Slice::of_range`]).
+//! A part is always a box: an offset and a length per dimension. A range of the flattened tensor,
+//! as used by ZeRO, is a list of boxes ([`Slice::from_flat_range`]).
 
 use std::fmt;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// A box of a tensor. Boxes are ordered by position.
+/// A rectangular region (box) of a tensor. Slices are ordered by position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Slice {
@@ -30,47 +30,48 @@ impl fmt::Display for Slice {
 }
 
 impl Slice {
-    /// The whole tensor.
+    /// Returns the slice that covers the whole tensor.
     pub fn whole(shape: &[u64]) -> Self {
         Self { offset: vec![0; shape.len()], length: shape.to_vec() }
     }
 
-    /// A range of one dimension, and all of the others.
-    pub fn cut(shape: &[u64], dim: usize, range: Range<u64>) -> Self {
+    /// Returns the slice that covers `range` of dimension `dim`, and all of the other dimensions.
+    pub fn along_dimension(shape: &[u64], dim: usize, range: Range<u64>) -> Self {
         let mut slice = Self::whole(shape);
         if let (Some(offset), Some(length)) = (slice.offset.get_mut(dim), slice.length.get_mut(dim))
         {
-            (*offset, *length) = (range.start, range.end.saturating_sub(range.start));
+            *offset = range.start;
+            *length = range.end.saturating_sub(range.start);
         }
         slice
     }
 
-    /// The boxes that together are a range of the flattened (row-major) tensor, in this order. Elements
-    /// after the tensor's end are left out.
-    pub fn of_range(shape: &[u64], range: Range<u64>) -> Vec<Self> {
+    /// Splits a range of the flattened (row-major) tensor into boxes, in order. Ignores elements
+    /// past the tensor's end.
+    pub fn from_flat_range(shape: &[u64], range: Range<u64>) -> Vec<Self> {
         let whole = Self::whole(shape);
         let end = range.end.min(whole.elements());
         let mut boxes = Vec::new();
         let mut start = range.start;
         while start < end {
-            let slice = largest_at(&whole, start, end);
+            let slice = largest_contiguous_box(&whole, start, end);
             start += slice.elements();
             boxes.push(slice);
         }
         boxes
     }
 
-    /// The number of elements.
+    /// Returns the number of elements.
     pub fn elements(&self) -> u64 {
         self.length.iter().product()
     }
 
-    /// Whether it has no elements.
+    /// Returns whether the slice has no elements.
     pub fn is_empty(&self) -> bool {
         self.length.contains(&0)
     }
 
-    /// Whether it has as many dimensions as the tensor and lies inside it.
+    /// Returns whether the slice has the same number of dimensions as `shape` and lies within it.
     pub fn fits(&self, shape: &[u64]) -> bool {
         self.offset.len() == shape.len()
             && self.length.len() == shape.len()
@@ -83,11 +84,12 @@ impl Slice {
         self.offset.iter().zip(&self.length).map(|(offset, length)| *offset..offset + length)
     }
 
-    /// The elements that are in both boxes, if any.
+    /// Returns the overlap of two boxes, if any.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let mut common = self.clone();
-        for (dim, (own, their)) in self.ranges().zip(other.ranges()).enumerate() {
-            let range = own.start.max(their.start)..own.end.min(their.end);
+        for (dim, (self_range, other_range)) in self.ranges().zip(other.ranges()).enumerate() {
+            let range =
+                self_range.start.max(other_range.start)..self_range.end.min(other_range.end);
             if range.is_empty() {
                 return None;
             }
@@ -96,73 +98,75 @@ impl Slice {
         Some(common)
     }
 
-    /// The elements that are not in `other`, as disjoint boxes.
-    pub fn without(&self, other: &Self) -> Vec<Self> {
+    /// Returns the elements that are not in `other`, as disjoint boxes.
+    pub fn subtract(&self, other: &Self) -> Vec<Self> {
         let Some(common) = self.intersection(other) else {
             return if self.is_empty() { Vec::new() } else { vec![self.clone()] };
         };
+
         let mut rest = self.clone();
-        let mut left = Vec::new();
-        for (dim, (own, taken)) in self.ranges().zip(common.ranges()).enumerate() {
-            for range in [own.start..taken.start, taken.end..own.end] {
+        let mut pieces = Vec::new();
+        for (dim, (self_range, overlap)) in self.ranges().zip(common.ranges()).enumerate() {
+            for range in [self_range.start..overlap.start, overlap.end..self_range.end] {
                 if !range.is_empty() {
                     let mut piece = rest.clone();
                     (piece.offset[dim], piece.length[dim]) = (range.start, range.end - range.start);
-                    left.push(piece);
+                    pieces.push(piece);
                 }
             }
-            (rest.offset[dim], rest.length[dim]) = (taken.start, taken.end - taken.start);
+            (rest.offset[dim], rest.length[dim]) = (overlap.start, overlap.end - overlap.start);
         }
-        left
+        pieces
     }
 }
 
-/// The largest box that begins at element `start` of the flattened tensor, is contiguous there, and does not
-/// reach beyond `end`.
-fn largest_at(whole: &Slice, start: u64, end: u64) -> Slice {
+/// Returns the largest box that is contiguous in the flattened tensor, starts at `start` and does
+/// not extend past `end`.
+fn largest_contiguous_box(whole: &Slice, start: u64, end: u64) -> Slice {
     let mut slice = Slice { offset: Vec::new(), length: vec![1; whole.length.len()] };
-    let mut within = start;
-    let mut inner = whole.elements();
+    let mut remainder = start;
+    let mut stride = whole.elements();
     for extent in &whole.length {
-        inner /= extent;
-        slice.offset.push(within / inner);
-        within %= inner;
+        stride /= extent;
+        slice.offset.push(remainder / stride);
+        remainder %= stride;
     }
-    // From the last dimension on, takes whole dimensions as long as the box begins at their first
-    // element.
-    let mut inner = 1;
+
+    // Starting from the innermost dimension, take whole dimensions while the box starts at their
+    // first element.
+    let mut stride = 1;
     for dim in (0..whole.length.len()).rev() {
         let extent = whole.length[dim];
-        let count = ((end - start) / inner).min(extent - slice.offset[dim]);
+        let count = ((end - start) / stride).min(extent - slice.offset[dim]);
         slice.length[dim] = count;
         if count < extent {
             break;
         }
-        inner *= extent;
+        stride *= extent;
     }
     slice
 }
 
-/// How to copy a box between two larger boxes that contain it, each in row-major order: runs of
-/// contiguous elements at regular distances.
+/// Describes the copy of a box between two row-major boxes that contain it, as strided runs of
+/// contiguous elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Runs {
-    /// Elements of one run.
+pub struct StridedCopy {
+    /// The number of elements per run.
     pub length: u64,
-    /// Runs along each outer dimension.
+    /// The number of runs along each outer dimension.
     pub counts: Vec<u64>,
     /// Position of the first run in the source.
     pub source: u64,
     /// Position of the first run in the destination.
     pub destination: u64,
-    /// Distance of runs along each outer dimension in the source.
+    /// The source stride of each outer dimension.
     pub source_strides: Vec<u64>,
-    /// Distance of runs along each outer dimension in the destination.
+    /// The destination stride of each outer dimension.
     pub destination_strides: Vec<u64>,
 }
 
-impl Runs {
-    /// The runs of `slice`, which must be part of both `source` and `destination`.
+impl StridedCopy {
+    /// Plans the copy of `slice`, which must lie within both `source` and `destination`.
     pub fn between(slice: &Slice, source: &Slice, destination: &Slice) -> Self {
         let mut runs = Self {
             length: 1,
@@ -172,37 +176,42 @@ impl Runs {
             source_strides: Vec::new(),
             destination_strides: Vec::new(),
         };
-        let (mut source_stride, mut destination_stride) = (1, 1);
-        let mut in_one_piece = true;
+
+        let mut source_stride = 1;
+        let mut destination_stride = 1;
+        let mut is_contiguous = true;
         for dim in (0..slice.length.len()).rev() {
             let length = slice.length[dim];
             runs.source += (slice.offset[dim] - source.offset[dim]) * source_stride;
             runs.destination += (slice.offset[dim] - destination.offset[dim]) * destination_stride;
-            if in_one_piece {
+            if is_contiguous {
                 runs.length *= length;
             } else if length != 1 {
                 runs.counts.push(length);
                 runs.source_strides.push(source_stride);
                 runs.destination_strides.push(destination_stride);
             }
-            in_one_piece &= length == source.length[dim] && length == destination.length[dim];
+            is_contiguous &= length == source.length[dim] && length == destination.length[dim];
             source_stride *= source.length[dim];
             destination_stride *= destination.length[dim];
         }
+
         runs.counts.reverse();
         runs.source_strides.reverse();
         runs.destination_strides.reverse();
         runs
     }
 
-    /// The position of every run in source and destination, in row-major order.
+    /// Iterates over the source and destination offsets of every run, in row-major order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + use<> {
         let runs = self.clone();
         let count = if runs.length == 0 { 0 } else { runs.counts.iter().product() };
         let mut index = vec![0; runs.counts.len()];
-        let (mut source, mut destination) = (runs.source, runs.destination);
+        let mut source = runs.source;
+        let mut destination = runs.destination;
+
         (0..count).map(move |_| {
-            let place = (source, destination);
+            let offsets = (source, destination);
             for dim in (0..index.len()).rev() {
                 index[dim] += 1;
                 source += runs.source_strides[dim];
@@ -214,7 +223,7 @@ impl Runs {
                 source -= runs.counts[dim] * runs.source_strides[dim];
                 destination -= runs.counts[dim] * runs.destination_strides[dim];
             }
-            place
+            offsets
         })
     }
 }
@@ -230,13 +239,13 @@ mod tests {
         }
     }
 
-    fn cut(range: Range<u64>) -> Slice {
-        Slice::cut(&[9], 0, range)
+    fn range_slice(range: Range<u64>) -> Slice {
+        Slice::along_dimension(&[9], 0, range)
     }
 
-    /// The elements of a box, by their place in the flattened tensor.
-    fn flat(slice: &Slice, shape: &[u64]) -> Vec<u64> {
-        let runs = Runs::between(slice, &Slice::whole(shape), slice);
+    /// Returns the indices of a box's elements in the flattened tensor.
+    fn flat_indices(slice: &Slice, shape: &[u64]) -> Vec<u64> {
+        let runs = StridedCopy::between(slice, &Slice::whole(shape), slice);
         runs.iter().flat_map(|(start, _)| start..start + runs.length).collect()
     }
 
@@ -246,16 +255,18 @@ mod tests {
             let elements: u64 = shape.iter().product();
             for start in 0..=elements {
                 for end in start..=elements {
-                    let boxes = Slice::of_range(shape, start..end);
-                    let place = format!("{start}..{end} of {shape:?}: {boxes:?}");
-                    assert!(boxes.len() < (2 * shape.len()).max(2), "{place}");
-                    assert!(boxes.iter().all(|slice| slice.fits(shape)), "{place}");
-                    let found: Vec<u64> = boxes.iter().flat_map(|b| flat(b, shape)).collect();
-                    assert_eq!(found, (start..end).collect::<Vec<_>>(), "{place}");
+                    let boxes = Slice::from_flat_range(shape, start..end);
+                    let context = format!("{start}..{end} of {shape:?}: {boxes:?}");
+                    assert!(boxes.len() < (2 * shape.len()).max(2), "{context}");
+                    assert!(boxes.iter().all(|slice| slice.fits(shape)), "{context}");
+                    let indices: Vec<u64> =
+                        boxes.iter().flat_map(|b| flat_indices(b, shape)).collect();
+                    assert_eq!(indices, (start..end).collect::<Vec<_>>(), "{context}");
                 }
             }
         }
-        assert_eq!(Slice::of_range(&[2], 1..9), [cut(1..2)]);
+
+        assert_eq!(Slice::from_flat_range(&[2], 1..9), [range_slice(1..2)]);
     }
 
     #[test]
@@ -266,15 +277,17 @@ mod tests {
             [slice(&[1..3, 0..2, 1..2]), slice(&[0..4, 2..5, 0..3]), slice(&[3..4, 3..4, 2..3])]
         {
             let common = whole.intersection(&other);
-            let parts: Vec<Slice> = whole.without(&other).into_iter().chain(common).collect();
-            let mut found: Vec<u64> = parts.iter().flat_map(|part| flat(part, &shape)).collect();
-            found.sort_unstable();
-            assert_eq!(found, (0..60).collect::<Vec<_>>(), "{other}");
+            let parts: Vec<Slice> = whole.subtract(&other).into_iter().chain(common).collect();
+            let mut indices: Vec<u64> =
+                parts.iter().flat_map(|part| flat_indices(part, &shape)).collect();
+            indices.sort_unstable();
+            assert_eq!(indices, (0..60).collect::<Vec<_>>(), "{other}");
         }
-        assert_eq!(whole.without(&whole), []);
-        assert_eq!(cut(0..2).intersection(&cut(2..3)), None);
-        assert_eq!(cut(0..2).without(&cut(2..3)), [cut(0..2)]);
-        assert_eq!(Slice::whole(&[]).without(&Slice::whole(&[])), [], "a scalar");
+
+        assert_eq!(whole.subtract(&whole), []);
+        assert_eq!(range_slice(0..2).intersection(&range_slice(2..3)), None);
+        assert_eq!(range_slice(0..2).subtract(&range_slice(2..3)), [range_slice(0..2)]);
+        assert_eq!(Slice::whole(&[]).subtract(&Slice::whole(&[])), [], "a scalar");
     }
 
     #[test]
@@ -282,16 +295,21 @@ mod tests {
         let shape = [4, 6, 5];
         let whole = Slice::whole(&shape);
         let rows = slice(&[1..3, 0..6, 0..5]);
-        let runs = Runs::between(&rows, &whole, &rows);
+        let runs = StridedCopy::between(&rows, &whole, &rows);
         assert_eq!((runs.length, runs.source, runs.destination), (60, 30, 0));
         assert_eq!(runs.iter().collect::<Vec<_>>(), [(30, 0)]);
+
         let columns = slice(&[0..4, 0..6, 2..4]);
-        let runs = Runs::between(&columns, &whole, &columns);
+        let runs = StridedCopy::between(&columns, &whole, &columns);
         assert_eq!((runs.length, runs.counts.clone()), (2, vec![4, 6]));
         assert_eq!(runs.iter().nth(7), Some((37, 14)));
+
         let middle = slice(&[1..2, 2..4, 0..5]);
-        assert_eq!(Runs::between(&middle, &whole, &rows).iter().collect::<Vec<_>>(), [(40, 10)]);
+        assert_eq!(
+            StridedCopy::between(&middle, &whole, &rows).iter().collect::<Vec<_>>(),
+            [(40, 10)]
+        );
         assert_eq!(slice(&[1..2, 2..4]).to_string(), "[1:2,2:4]");
-        assert!(!cut(1..5).fits(&[4]) && !cut(1..2).fits(&[4, 4]));
+        assert!(!range_slice(1..5).fits(&[4]) && !range_slice(1..2).fits(&[4, 4]));
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a shard from beginning to end in bounded memory: checksum, decompression, header, tensors.
+//! Streams a whole shard in bounded memory: verifies its checksum, decompresses it, and splits it
+//! into header and tensors.
 //!
 //! No more bytes are decompressed than the manifest declares, and a shard that is not exactly what was
 //! written is an error. Tensor data is passed on before the checksum of the whole shard is known, so it
@@ -10,14 +11,15 @@ use api::job::Compression;
 use futures::StreamExt;
 
 use crate::format::manifest::ShardEntry;
-use store::ahead::read_ahead;
+use store::prefetch::read_ahead;
 use store::{Store, StoreError, with_retries};
 
-/// Largest window that a shard may make the decompressor allocate, as a power of two. Our compression
-/// level needs less.
-const WINDOW_LOG_MAX: u32 = 24;
+/// The log2 of the largest window that the decompressor may allocate. Cohort's compression level
+/// needs less.
+const MAX_WINDOW_LOG: u32 = 24;
 
-/// Takes the data of tensors: the index of the tensor in the shard, the position in it, and the bytes.
+/// Receives tensor data: the tensor's index in the shard, the offset within the tensor, and the
+/// bytes.
 pub(crate) type TensorSink<'a> = dyn FnMut(usize, u64, &[u8]) -> io::Result<()> + Send + 'a;
 
 /// Reads a shard and passes its tensors to `sink`.
@@ -29,53 +31,60 @@ pub(crate) async fn read_shard(
     let corrupt = |problem: String| {
         StoreError::corrupt(&entry.key, format!("shard of {}: {problem}", entry.rank))
     };
-    let found = with_retries(|| store.size(&entry.key)).await?;
-    if found != entry.stored_bytes {
-        return Err(corrupt(format!("it has {found} bytes, expected {}", entry.stored_bytes)));
+    let actual_size = with_retries(|| store.size(&entry.key)).await?;
+    if actual_size != entry.stored_bytes {
+        return Err(corrupt(format!(
+            "it has {actual_size} bytes, expected {}",
+            entry.stored_bytes
+        )));
     }
+
     let header = entry.header().map_err(&corrupt)?;
-    let mut layout = Layout { entry, header, position: 0, tensor: 0, sink };
-    let mut decoder =
-        decoder(entry.compression, &mut layout).map_err(|error| corrupt(error.to_string()))?;
+    let mut splitter = ShardSplitter { entry, header, position: 0, tensor_index: 0, sink };
+    let mut decoder = create_decoder(entry.compression, &mut splitter)
+        .map_err(|error| corrupt(error.to_string()))?;
     let mut hasher = blake3::Hasher::new();
-    // The first error in the content. It is reported only if the checksum is right.
-    let mut wrong: Option<io::Error> = None;
+
+    // The first decoding error is reported only if the checksum matches.
+    let mut decode_error: Option<io::Error> = None;
     let mut chunks = read_ahead(store, &entry.key, entry.stored_bytes);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         // The chunk is hashed on another thread while it is decoded here.
-        let hashed = chunk.clone();
-        let hashing = tokio::task::spawn_blocking(move || {
-            hasher.update(&hashed);
+        let chunk_to_hash = chunk.clone();
+        let hash_task = tokio::task::spawn_blocking(move || {
+            hasher.update(&chunk_to_hash);
             hasher
         });
-        if wrong.is_none() {
-            wrong = decoder.write_all(&chunk).err();
+        if decode_error.is_none() {
+            decode_error = decoder.write_all(&chunk).err();
         }
-        hasher = store.attempt("read", &entry.key).joined(hashing).await?;
+        hasher = store.error_context("read", &entry.key).join_task(hash_task).await?;
     }
-    let found = hasher.finalize().to_hex();
-    if found.as_str() != entry.blake3 {
+
+    let actual_hash = hasher.finalize().to_hex();
+    if actual_hash.as_str() != entry.blake3 {
         return Err(corrupt(format!(
-            "its bytes are not those that were written: BLAKE3 {found}, expected {}",
+            "its bytes are not those that were written: BLAKE3 {actual_hash}, expected {}",
             entry.blake3
         )));
     }
-    let decoded = wrong.map_or_else(|| decoder.flush(), Err);
+
+    let decode_result = decode_error.map_or_else(|| decoder.flush(), Err);
     drop(decoder);
-    decoded.and_then(|()| layout.check_end()).map_err(|error| corrupt(error.to_string()))
+    decode_result.and_then(|()| splitter.check_end()).map_err(|error| corrupt(error.to_string()))
 }
 
-/// Decompresses into `layout`.
-fn decoder<'a>(
+/// Returns a writer that decompresses into `splitter`.
+fn create_decoder<'a>(
     compression: Compression,
-    layout: &'a mut Layout<'_>,
+    splitter: &'a mut ShardSplitter<'_>,
 ) -> io::Result<Box<dyn Write + Send + 'a>> {
     match compression {
-        Compression::None => Ok(Box::new(layout)),
+        Compression::None => Ok(Box::new(splitter)),
         Compression::Zstd => {
-            let mut decoder = zstd::stream::write::Decoder::new(layout)?;
-            decoder.window_log_max(WINDOW_LOG_MAX)?;
+            let mut decoder = zstd::stream::write::Decoder::new(splitter)?;
+            decoder.window_log_max(MAX_WINDOW_LOG)?;
             Ok(Box::new(decoder))
         }
     }
@@ -83,61 +92,64 @@ fn decoder<'a>(
 
 /// Separates the uncompressed bytes into the header, which must be the one that the manifest describes,
 /// and the tensors.
-struct Layout<'a> {
+struct ShardSplitter<'a> {
     entry: &'a ShardEntry,
     header: Vec<u8>,
     position: u64,
-    tensor: usize,
+    tensor_index: usize,
     sink: &'a mut TensorSink<'a>,
 }
 
-impl Layout<'_> {
+impl ShardSplitter<'_> {
     fn check_end(&self) -> io::Result<()> {
         if self.position == self.entry.bytes {
             return Ok(());
         }
-        let (found, expected) = (self.position, self.entry.bytes);
-        Err(io::Error::other(format!("it holds {found} bytes uncompressed, expected {expected}")))
+        let actual = self.position;
+        let expected = self.entry.bytes;
+        Err(io::Error::other(format!("it holds {actual} bytes uncompressed, expected {expected}")))
     }
 
-    /// Takes some of the bytes, at least one.
-    fn take(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let header = self.header.len() as u64;
-        if self.position < header {
+    /// Consumes at least one byte, and returns how many.
+    fn consume(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let header_len = self.header.len() as u64;
+        if self.position < header_len {
             let rest = &self.header[self.position as usize..];
-            let taken = rest.len().min(bytes.len());
-            if rest[..taken] != bytes[..taken] {
+            let consumed = rest.len().min(bytes.len());
+            if rest[..consumed] != bytes[..consumed] {
                 return Err(io::Error::other("its header is not the one the manifest describes"));
             }
-            return Ok(taken);
+            return Ok(consumed);
         }
-        while let Some(tensor) = self.entry.tensors.get(self.tensor) {
-            let within = self.position - tensor.offset;
-            if within < tensor.bytes {
-                let taken = (bytes.len() as u64).min(tensor.bytes - within) as usize;
-                (self.sink)(self.tensor, within, &bytes[..taken])?;
-                return Ok(taken);
+
+        while let Some(tensor) = self.entry.tensors.get(self.tensor_index) {
+            let tensor_offset = self.position - tensor.offset;
+            if tensor_offset < tensor.bytes {
+                let consumed = (bytes.len() as u64).min(tensor.bytes - tensor_offset) as usize;
+                (self.sink)(self.tensor_index, tensor_offset, &bytes[..consumed])?;
+                return Ok(consumed);
             }
-            self.tensor += 1;
+            self.tensor_index += 1;
         }
+
         // The checksums of parts are not needed here, since the whole shard is checked.
-        let left = self.entry.bytes - self.position;
-        if left > 0 {
-            return Ok(left.min(bytes.len() as u64) as usize);
+        let remaining = self.entry.bytes - self.position;
+        if remaining > 0 {
+            return Ok(remaining.min(bytes.len() as u64) as usize);
         }
         let expected = self.entry.bytes;
         Err(io::Error::other(format!("it holds more than the expected {expected} bytes")))
     }
 }
 
-impl Write for Layout<'_> {
+impl Write for ShardSplitter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if bytes.is_empty() {
             return Ok(0);
         }
-        let taken = self.take(bytes)?;
-        self.position += taken as u64;
-        Ok(taken)
+        let consumed = self.consume(bytes)?;
+        self.position += consumed as u64;
+        Ok(consumed)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,9 +1,9 @@
-//! Plans which bytes of which shards a reader fetches, and with which requests. Pure.
+//! Plans the range requests that a reader sends for each shard. Performs no I/O.
 //!
-//! A reader fetches whole tiles with their checksums, so that it can check every byte. To save
-//! requests, the gaps between needed ranges are fetched too, the smallest first, until that is a tenth
-//! (by default) of what is needed. If a reader needs a few columns of long rows, each row still takes a
-//! request; `requests_max` limits their number.
+//! A *tile* is a box of a tensor with its own checksum. Readers fetch whole tiles so that they can
+//! verify every byte. To save requests, gaps between needed ranges are fetched too, smallest first,
+//! up to a tenth (by default) of the needed bytes. Reading a few columns of long rows still takes
+//! one request per row, so `max_requests` caps the total.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,290 +11,323 @@ use std::ops::Range;
 
 use crate::format::TensorEntry;
 use crate::format::manifest::ShardEntry;
-use crate::format::slice::{Runs, Slice};
+use crate::format::slice::{Slice, StridedCopy};
 use crate::format::tiles;
 use crate::restore::read::ReadOptions;
-use crate::restore::reshard::Source;
+use crate::restore::reshard::PieceSource;
 
-/// Bytes that are fetched, checked and copied together, without gaps.
+/// The number of bytes fetched, verified and copied as one batch, excluding gaps.
 const BATCH_BYTES: u64 = 8 << 20;
 /// Largest gap between checksums that are fetched with one request.
-const CHECKS_GAP_MAX: u64 = 4 << 10;
+const MAX_CHECKSUM_GAP_BYTES: u64 = 4 << 10;
 /// Largest gap that is fetched to save a request. Fetching a larger one takes longer.
-const GAP_BYTES_MAX: u64 = 1 << 20;
+const MAX_GAP_BYTES: u64 = 1 << 20;
 
-/// What to read from the shards.
+/// The reads needed for a restore.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct FetchPlan {
     /// Shards that are read completely, and what is needed from them.
-    pub whole: Vec<(usize, Vec<Source>)>,
+    pub whole_shards: Vec<(usize, Vec<PieceSource>)>,
     /// Checksums of the other shards, one request each.
-    pub checks: Vec<CheckGroup>,
+    pub checksum_groups: Vec<ChecksumGroup>,
     /// Data of the other shards.
-    pub batches: Vec<Batch>,
+    pub batches: Vec<FetchBatch>,
     /// Bytes that the caller needs.
-    pub needed: u64,
+    pub needed_bytes: u64,
 }
 
-/// Tensor, way to divide it, and the position of the checksums in the shard.
-pub(crate) type CheckPlace = ((usize, usize), Range<u64>);
+/// The (tensor, tiling) indices, and the byte range of their checksums in the shard.
+pub(crate) type ChecksumLocation = ((usize, usize), Range<u64>);
 
 /// Checksums that are near each other in a shard.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct CheckGroup {
+pub(crate) struct ChecksumGroup {
     /// Index of the shard.
     pub shard: usize,
-    pub places: Vec<CheckPlace>,
+    pub locations: Vec<ChecksumLocation>,
 }
 
-impl CheckGroup {
-    /// Size from the first to the last.
+impl ChecksumGroup {
+    /// Returns the size of the range that spans all checksums in the group.
     pub fn bytes(&self) -> u64 {
-        let ends = (self.places.first(), self.places.last());
+        let ends = (self.locations.first(), self.locations.last());
         ends.0.zip(ends.1).map_or(0, |((_, first), (_, last))| last.end - first.start)
     }
 }
 
 /// Parts of one shard that are read together.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Batch {
+pub(crate) struct FetchBatch {
     /// Index of the shard.
     pub shard: usize,
-    pub parts: Vec<Part>,
+    pub parts: Vec<TileRegion>,
     /// Bytes to fetch, one request each, in ascending order.
     pub ranges: Vec<Range<u64>>,
 }
 
 /// Whole tiles of a stored piece, and what is needed from them.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Part {
-    /// Index of the tensor in the shard, and of the way to divide it.
+pub(crate) struct TileRegion {
+    /// The tensor's index in the shard. `tiling` selects one of its tilings.
     pub tensor: usize,
-    pub way: usize,
+    pub tiling: usize,
     pub cover: Slice,
-    /// Indices of wanted pieces, and the elements that are copied to them.
+    /// The index of each target, with the elements to copy to it.
     pub copies: Vec<(usize, Slice)>,
 }
 
-/// Plans how to read all sources. With `all`, shards are read completely, except former shards, of
-/// which only a part may be in use.
-pub(crate) fn plan(
+/// Plans the reads for all sources. `read_whole_shards` does not apply to shards reused from
+/// earlier checkpoints, which may be only partly in use.
+pub(crate) fn plan_fetches(
     shards: &[ShardEntry],
-    sources: Vec<Source>,
+    sources: Vec<PieceSource>,
     options: &ReadOptions,
-    all: bool,
-) -> Plan {
-    let mut by_shard: BTreeMap<usize, Vec<Source>> = BTreeMap::new();
-    let mut plan = Plan::default();
+    read_whole_shards: bool,
+) -> FetchPlan {
+    let mut by_shard: BTreeMap<usize, Vec<PieceSource>> = BTreeMap::new();
+    let mut plan = FetchPlan::default();
     for source in sources {
         by_shard.entry(source.shard).or_default().push(source);
     }
-    let bound =
+
+    let with_overhead =
         |bytes: u64| bytes.saturating_add(bytes.saturating_mul(options.extra_percent) / 100);
-    let (mut needed, mut fetched) = (0, 0);
+    let mut needed_bytes = 0;
+    let mut fetched_bytes = 0;
     for (shard, sources) in by_shard {
         let entry = &shards[shard];
-        let wanted: u64 = sources.iter().map(|source| bytes_of(entry, source)).sum();
-        plan.needed += wanted;
-        let can_be_cut = sources.iter().all(|s| !entry.tensors[s.tensor].checks.is_empty());
-        let is_whole = all && entry.used.is_none();
-        if is_whole || entry.stored_bytes <= bound(wanted) || !can_be_cut {
-            plan.whole.push((shard, sources));
+        let requested_bytes: u64 = sources.iter().map(|source| source_bytes(entry, source)).sum();
+        plan.needed_bytes += requested_bytes;
+        let supports_partial_reads =
+            sources.iter().all(|s| !entry.tensors[s.tensor].tilings.is_empty());
+        let is_whole = read_whole_shards && entry.used_indices.is_none();
+        if is_whole
+            || entry.stored_bytes <= with_overhead(requested_bytes)
+            || !supports_partial_reads
+        {
+            plan.whole_shards.push((shard, sources));
             continue;
         }
-        let parts = parts(entry, sources);
-        let checks = check_groups(shard, entry, &parts);
-        needed += wanted;
-        fetched += parts.iter().map(|part| cover_bytes(entry, part)).sum::<u64>();
-        fetched += checks.iter().map(CheckGroup::bytes).sum::<u64>();
-        plan.checks.extend(checks);
-        plan.batches.extend(batches(shard, entry, parts));
+
+        let parts = tile_regions(entry, sources);
+        let checksum_groups = group_checksums(shard, entry, &parts);
+        needed_bytes += requested_bytes;
+        fetched_bytes += parts.iter().map(|part| cover_bytes(entry, part)).sum::<u64>();
+        fetched_bytes += checksum_groups.iter().map(ChecksumGroup::bytes).sum::<u64>();
+        plan.checksum_groups.extend(checksum_groups);
+        plan.batches.extend(group_into_batches(shard, entry, parts));
     }
-    close_gaps(&mut plan.batches, bound(needed).saturating_sub(fetched), options.requests_max);
+
+    close_gaps(
+        &mut plan.batches,
+        with_overhead(needed_bytes).saturating_sub(fetched_bytes),
+        options.max_requests,
+    );
     plan
 }
 
-fn bytes_of(entry: &ShardEntry, source: &Source) -> u64 {
+fn source_bytes(entry: &ShardEntry, source: &PieceSource) -> u64 {
     source.slice.elements() * entry.tensors[source.tensor].dtype.bytes()
 }
 
-fn cover_bytes(entry: &ShardEntry, part: &Part) -> u64 {
+fn cover_bytes(entry: &ShardEntry, part: &TileRegion) -> u64 {
     part.cover.elements() * entry.tensors[part.tensor].dtype.bytes()
 }
 
-fn way_bytes(entry: &ShardEntry, tensor: usize, way: usize) -> u64 {
+fn tiling_checksum_bytes(entry: &ShardEntry, tensor: usize, tiling: usize) -> u64 {
     let piece = &entry.tensors[tensor];
-    piece.checks[way].bytes(&piece.place().length)
+    piece.tilings[tiling].bytes(&piece.stored_slice().length)
 }
 
 /// Finds the checksums for parts of one shard, and groups those that are near each other.
-fn check_groups(shard: usize, entry: &ShardEntry, parts: &[Part]) -> Vec<CheckGroup> {
-    let ways: BTreeSet<_> = parts.iter().map(|part| (part.tensor, part.way)).collect();
-    let mut at = entry.tensors.last().map_or(0, |last| last.offset + last.bytes);
-    let mut groups: Vec<CheckGroup> = Vec::new();
+fn group_checksums(shard: usize, entry: &ShardEntry, parts: &[TileRegion]) -> Vec<ChecksumGroup> {
+    let used_tilings: BTreeSet<_> = parts.iter().map(|part| (part.tensor, part.tiling)).collect();
+    let mut position = entry.tensors.last().map_or(0, |last| last.offset + last.bytes);
+    let mut groups: Vec<ChecksumGroup> = Vec::new();
     for (tensor, piece) in entry.tensors.iter().enumerate() {
-        let length = piece.place().length;
-        for (way, checks) in piece.checks.iter().enumerate() {
-            let place = ((tensor, way), at..at + checks.bytes(&length));
-            at = place.1.end;
-            if !ways.contains(&(tensor, way)) {
+        let length = piece.stored_slice().length;
+        for (tiling, checksums) in piece.tilings.iter().enumerate() {
+            let location = ((tensor, tiling), position..position + checksums.bytes(&length));
+            position = location.1.end;
+            if !used_tilings.contains(&(tensor, tiling)) {
                 continue;
             }
+
             let group = groups.last_mut().filter(|group| {
-                let last = group.places.last();
-                last.is_some_and(|(_, last)| place.1.start - last.end <= CHECKS_GAP_MAX)
+                let last = group.locations.last();
+                last.is_some_and(|(_, last)| location.1.start - last.end <= MAX_CHECKSUM_GAP_BYTES)
             });
             match group {
-                Some(group) => group.places.push(place),
-                None => groups.push(CheckGroup { shard, places: vec![place] }),
+                Some(group) => group.locations.push(location),
+                None => groups.push(ChecksumGroup { shard, locations: vec![location] }),
             }
         }
     }
     groups
 }
 
-/// Disjoint boxes of whole tiles that contain the sources. They are not larger than a batch if
+/// Returns disjoint, tile-aligned boxes that contain the sources, each no larger than a batch where
 /// possible.
-fn parts(entry: &ShardEntry, sources: Vec<Source>) -> Vec<Part> {
-    let mut by_tensor: BTreeMap<usize, Vec<Source>> = BTreeMap::new();
+fn tile_regions(entry: &ShardEntry, sources: Vec<PieceSource>) -> Vec<TileRegion> {
+    let mut by_tensor: BTreeMap<usize, Vec<PieceSource>> = BTreeMap::new();
     for source in sources {
         by_tensor.entry(source.tensor).or_default().push(source);
     }
+
     let mut parts = Vec::new();
     for (tensor, mut sources) in by_tensor {
         let piece = &entry.tensors[tensor];
-        // The largest first, so that the others add little.
+        // Cover the largest sources first, so that the others add little.
         sources.sort_by_key(|source| Reverse(source.slice.elements()));
-        let way = (0..piece.checks.len()).map(|way| (way, covers(piece, way, &sources)));
-        let cost = |(way, covers): &(usize, Vec<Slice>)| {
+        let candidates = (0..piece.tilings.len())
+            .map(|candidates| (candidates, covering_boxes(piece, candidates, &sources)));
+        let cost = |(tiling, covers): &(usize, Vec<Slice>)| {
             let elements: u64 = covers.iter().map(Slice::elements).sum();
-            elements * piece.dtype.bytes() + way_bytes(entry, tensor, *way)
+            elements * piece.dtype.bytes() + tiling_checksum_bytes(entry, tensor, *tiling)
         };
-        let Some((way, covers)) = way.min_by_key(cost) else { continue };
-        let tile = &piece.checks[way].tile;
-        let elements_max = BATCH_BYTES / piece.dtype.bytes();
-        let covers = covers.into_iter().flat_map(|cover| split(cover, tile, elements_max));
+        let Some((tiling, covers)) = candidates.min_by_key(cost) else { continue };
+
+        let tile = &piece.tilings[tiling].tile;
+        let max_elements = BATCH_BYTES / piece.dtype.bytes();
+        let covers = covers.into_iter().flat_map(|cover| split_box(cover, tile, max_elements));
         parts.extend(covers.map(|cover| {
-            let copy = |s: &Source| Some((s.want, s.slice.intersection(&cover)?));
+            let copy = |s: &PieceSource| Some((s.target_index, s.slice.intersection(&cover)?));
             let copies = sources.iter().filter_map(copy).collect();
-            Part { tensor, way, cover, copies }
+            TileRegion { tensor, tiling, cover, copies }
         }));
     }
     parts
 }
 
-/// Disjoint boxes that contain all sources of one piece, if it is divided in this way.
-fn covers(piece: &TensorEntry, way: usize, sources: &[Source]) -> Vec<Slice> {
-    let (place, tile) = (piece.place(), &piece.checks[way].tile);
+/// Returns disjoint boxes, aligned to `tiling`, that contain all sources of one piece.
+fn covering_boxes(piece: &TensorEntry, tiling: usize, sources: &[PieceSource]) -> Vec<Slice> {
+    let stored_slice = piece.stored_slice();
+    let tile = &piece.tilings[tiling].tile;
     let mut covers: Vec<Slice> = Vec::new();
     for source in sources {
-        let mut fresh = vec![tiles::cover(&source.slice, &place, tile)];
+        let mut uncovered = vec![tiles::expand_to_tiles(&source.slice, &stored_slice, tile)];
         for cover in &covers {
-            fresh = fresh.iter().flat_map(|slice| slice.without(cover)).collect();
+            uncovered = uncovered.iter().flat_map(|slice| slice.subtract(cover)).collect();
         }
-        covers.extend(fresh);
+        covers.extend(uncovered);
     }
     covers
 }
 
-/// Cuts a box between tiles, along the first dimension with several tiles.
-fn split(cover: Slice, tile: &[u64], elements_max: u64) -> Vec<Slice> {
+/// Splits a box at tile boundaries, along the first dimension that spans several tiles.
+fn split_box(cover: Slice, tile: &[u64], max_elements: u64) -> Vec<Slice> {
     let elements = cover.elements();
     let dim = (0..tile.len()).find(|dim| cover.length[*dim] > tile[*dim]);
-    let (Some(dim), true) = (dim, elements > elements_max) else { return vec![cover] };
-    let (length, tile_length) = (cover.length[dim], tile[dim]);
+    let (Some(dim), true) = (dim, elements > max_elements) else { return vec![cover] };
+
+    let length = cover.length[dim];
+    let tile_length = tile[dim];
     let slab = elements / length * tile_length;
-    let step = (elements_max / slab.max(1)).max(1) * tile_length;
-    let cut = |start: u64| {
+    let step = (max_elements / slab.max(1)).max(1) * tile_length;
+    let slice_at = |start: u64| {
         let mut slice = cover.clone();
         slice.offset[dim] += start;
         slice.length[dim] = step.min(length - start);
         slice
     };
-    let slices = (0..length.div_ceil(step)).map(|index| cut(index * step));
+    let slices = (0..length.div_ceil(step)).map(|index| slice_at(index * step));
     // A box that is one tile wide may still be too large.
     slices
         .flat_map(|slice| {
-            if slice.length[dim] < length { split(slice, tile, elements_max) } else { vec![slice] }
+            if slice.length[dim] < length {
+                split_box(slice, tile, max_elements)
+            } else {
+                vec![slice]
+            }
         })
         .collect()
 }
 
-/// The positions of a part's bytes in the shard, in the part's row-major order.
-pub(crate) fn ranges<'a>(
+/// Returns a region's byte ranges in the shard, in the region's row-major order.
+pub(crate) fn byte_ranges<'a>(
     entry: &'a ShardEntry,
-    part: &Part,
+    part: &TileRegion,
 ) -> impl Iterator<Item = Range<u64>> + use<'a> {
     let piece = &entry.tensors[part.tensor];
-    let (offset, element) = (piece.offset, piece.dtype.bytes());
-    let runs = Runs::between(&part.cover, &piece.place(), &part.cover);
-    let length = runs.length * element;
-    runs.iter().map(move |(at, _)| offset + at * element..offset + at * element + length)
+    let offset = piece.offset;
+    let element_bytes = piece.dtype.bytes();
+    let runs = StridedCopy::between(&part.cover, &piece.stored_slice(), &part.cover);
+    let length = runs.length * element_bytes;
+    runs.iter().map(move |(position, _)| {
+        offset + position * element_bytes..offset + position * element_bytes + length
+    })
 }
 
 /// Groups parts that are near each other into batches.
-fn batches(shard: usize, entry: &ShardEntry, parts: Vec<Part>) -> Vec<Batch> {
-    let begin = |part: &Part| ranges(entry, part).next().map_or(0, |range| range.start);
-    let mut parts: Vec<(u64, Part)> = parts.into_iter().map(|part| (begin(&part), part)).collect();
-    parts.sort_by_key(|(begin, _)| *begin);
-    let mut batches: Vec<Batch> = Vec::new();
-    let mut filled = 0;
+fn group_into_batches(shard: usize, entry: &ShardEntry, parts: Vec<TileRegion>) -> Vec<FetchBatch> {
+    let start_offset =
+        |part: &TileRegion| byte_ranges(entry, part).next().map_or(0, |range| range.start);
+    let mut parts: Vec<(u64, TileRegion)> =
+        parts.into_iter().map(|part| (start_offset(&part), part)).collect();
+    parts.sort_by_key(|(start, _)| *start);
+
+    let mut batches: Vec<FetchBatch> = Vec::new();
+    let mut batch_bytes = 0;
     for (_, part) in parts {
         let bytes = cover_bytes(entry, &part);
-        filled += bytes;
+        batch_bytes += bytes;
         match batches.last_mut() {
-            Some(batch) if filled <= BATCH_BYTES => batch.parts.push(part),
+            Some(batch) if batch_bytes <= BATCH_BYTES => batch.parts.push(part),
             _ => {
-                filled = bytes;
-                batches.push(Batch { shard, parts: vec![part], ranges: Vec::new() });
+                batch_bytes = bytes;
+                batches.push(FetchBatch { shard, parts: vec![part], ranges: Vec::new() });
             }
         }
     }
+
     for batch in &mut batches {
-        let all = batch.parts.iter().flat_map(|part| ranges(entry, part));
-        batch.ranges = all.filter(|range| !range.is_empty()).collect();
+        let part_ranges = batch.parts.iter().flat_map(|part| byte_ranges(entry, part));
+        batch.ranges = part_ranges.filter(|range| !range.is_empty()).collect();
         batch.ranges.sort_by_key(|range| range.start);
-        join(&mut batch.ranges, |gap, _| gap == 0);
+        merge_ranges(&mut batch.ranges, |gap, _| gap == 0);
     }
     batches
 }
 
 /// Joins neighbouring ranges if `fetch_gap` returns true for the gap and the index of the second range.
-fn join(ranges: &mut Vec<Range<u64>>, mut fetch_gap: impl FnMut(u64, usize) -> bool) {
-    let mut joined: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
+fn merge_ranges(ranges: &mut Vec<Range<u64>>, mut fetch_gap: impl FnMut(u64, usize) -> bool) {
+    let mut merged: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
     for (index, range) in ranges.drain(..).enumerate() {
-        match joined.last_mut() {
+        match merged.last_mut() {
             Some(last) if fetch_gap(range.start - last.end, index) => last.end = range.end,
-            _ => joined.push(range),
+            _ => merged.push(range),
         }
     }
-    *ranges = joined;
+    *ranges = merged;
 }
 
-/// Adds gaps to the requests, the smallest first: up to `bytes`, and more if there are more than
-/// `requests_max` requests.
-fn close_gaps(batches: &mut [Batch], mut bytes: u64, requests_max: usize) {
+/// Merges requests across gaps, smallest first, until `byte_budget` is spent. Exceeds the budget
+/// while there are more than `max_requests` requests.
+fn close_gaps(batches: &mut [FetchBatch], mut byte_budget: u64, max_requests: usize) {
     let mut gaps: Vec<(u64, usize, usize)> = Vec::new();
     let mut requests = 0;
-    for (batch, Batch { ranges, .. }) in batches.iter().enumerate() {
+    for (batch, FetchBatch { ranges, .. }) in batches.iter().enumerate() {
         let pairs = ranges.windows(2).enumerate();
         gaps.extend(pairs.map(|(index, pair)| (pair[1].start - pair[0].end, batch, index + 1)));
         requests += ranges.len();
     }
     gaps.sort_unstable();
-    let closing = gaps.iter().take_while(|(gap, ..)| {
-        let is_worth_it = requests > requests_max || (*gap <= bytes && *gap <= GAP_BYTES_MAX);
-        bytes = bytes.saturating_sub(*gap);
-        requests -= usize::from(is_worth_it);
-        is_worth_it
+
+    let gaps_to_close = gaps.iter().take_while(|(gap, ..)| {
+        let should_close =
+            requests > max_requests || (*gap <= byte_budget && *gap <= MAX_GAP_BYTES);
+        byte_budget = byte_budget.saturating_sub(*gap);
+        requests -= usize::from(should_close);
+        should_close
     });
-    let mut closed: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    for (_, batch, index) in closing {
-        closed.entry(*batch).or_default().push(*index);
+
+    let mut gaps_by_batch: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for (_, batch, index) in gaps_to_close {
+        gaps_by_batch.entry(*batch).or_default().push(*index);
     }
-    for (batch, mut indices) in closed {
+    for (batch, mut indices) in gaps_by_batch {
         indices.sort_unstable();
-        join(&mut batches[batch].ranges, |_, index| indices.binary_search(&index).is_ok());
+        merge_ranges(&mut batches[batch].ranges, |_, index| indices.binary_search(&index).is_ok());
     }
 }
 
@@ -302,40 +335,42 @@ fn close_gaps(batches: &mut [Batch], mut bytes: u64, requests_max: usize) {
 mod tests {
     use super::*;
 
-    fn batch(starts: &[u64]) -> Batch {
+    fn batch(starts: &[u64]) -> FetchBatch {
         let ranges = starts.iter().map(|start| *start..start + 10).collect();
-        Batch { shard: 0, parts: Vec::new(), ranges }
+        FetchBatch { shard: 0, parts: Vec::new(), ranges }
     }
 
     #[test]
     fn small_gaps_are_fetched_up_to_the_limit_or_if_there_are_too_many_requests() {
         // Gaps of 5, 40 and 20; 5 and 7; none that can be joined.
-        let all = [batch(&[0, 15, 65, 95]), batch(&[200, 215, 232]), batch(&[900])];
-        let left = |bytes, requests_max| {
-            let mut batches = all.clone();
-            close_gaps(&mut batches, bytes, requests_max);
+        let initial_batches = [batch(&[0, 15, 65, 95]), batch(&[200, 215, 232]), batch(&[900])];
+        let request_counts = |bytes, max_requests| {
+            let mut batches = initial_batches.clone();
+            close_gaps(&mut batches, bytes, max_requests);
             batches.map(|batch| batch.ranges.len())
         };
-        assert_eq!(left(0, 100), [4, 3, 1]);
-        assert_eq!(left(9, 100), [3, 3, 1]);
-        assert_eq!(left(17, 100), [3, 1, 1]);
-        assert_eq!(left(37, 100), [2, 1, 1]);
-        assert_eq!(left(1000, 100), [1, 1, 1]);
-        assert_eq!(left(0, 4), [2, 1, 1]);
-        assert_eq!(left(0, 1), [1, 1, 1], "batches are not joined");
+
+        assert_eq!(request_counts(0, 100), [4, 3, 1]);
+        assert_eq!(request_counts(9, 100), [3, 3, 1]);
+        assert_eq!(request_counts(17, 100), [3, 1, 1]);
+        assert_eq!(request_counts(37, 100), [2, 1, 1]);
+        assert_eq!(request_counts(1000, 100), [1, 1, 1]);
+        assert_eq!(request_counts(0, 4), [2, 1, 1]);
+        assert_eq!(request_counts(0, 1), [1, 1, 1], "batches are not joined");
     }
 
     #[test]
-    fn a_large_box_is_cut_between_tiles() {
+    fn large_box_is_split_at_tile_boundaries() {
         let cover = Slice { offset: vec![8, 0], length: vec![30, 100] };
-        let parts = split(cover.clone(), &[4, 10], 900);
+        let parts = split_box(cover.clone(), &[4, 10], 900);
         assert_eq!(parts.len(), 4);
         assert!(parts.iter().all(|part| part.elements() <= 900 && part.offset[0] % 4 == 0));
         assert_eq!(parts.iter().map(Slice::elements).sum::<u64>(), cover.elements());
+
         // A row of tiles is too large, so it is cut along the next dimension, too.
-        let parts = split(cover.clone(), &[4, 10], 100);
+        let parts = split_box(cover.clone(), &[4, 10], 100);
         assert!(parts.iter().all(|part| part.elements() <= 100 && part.offset[1] % 10 == 0));
         assert_eq!(parts.iter().map(Slice::elements).sum::<u64>(), cover.elements());
-        assert_eq!(split(cover.clone(), &[40, 100], 100), [cover], "one tile");
+        assert_eq!(split_box(cover.clone(), &[40, 100], 100), [cover], "one tile");
     }
 }

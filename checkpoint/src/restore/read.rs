@@ -1,4 +1,4 @@
-//! Reads parts of tensors into the caller's memory, whatever mesh wrote them.
+//! Reads parts of tensors into the caller's memory, regardless of how they were sharded when saved.
 //!
 //! A few ranges are fetched at a time and copied after their checksums were compared. The checksums are
 //! at the end of the shard, and their own checksums are in the manifest. A shard is read completely and
@@ -15,166 +15,183 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::format::manifest::{Manifest, ShardEntry};
-use crate::format::slice::{Runs, Slice};
-use crate::format::tiles::{self, CHECKSUM_BYTES, TileSums};
+use crate::format::slice::{Slice, StridedCopy};
+use crate::format::tiles::{self, CHECKSUM_BYTES, TileHasher};
 use crate::format::{Dtype, TensorEntry};
 use crate::restore::RestoreError;
 use crate::restore::decode::read_shard;
-use crate::restore::fetch::{self, Batch, CheckGroup, Part, Plan};
-use crate::restore::reshard::{self, Source};
+use crate::restore::fetch::{self, ChecksumGroup, FetchBatch, FetchPlan, TileRegion};
+use crate::restore::reshard::{self, PieceSource};
 use store::{Store, StoreError, with_retries};
 
-/// Batches fetched ahead. They are the memory that reading takes.
-const BATCHES_AT_ONCE: usize = 4;
-/// Requests of one batch at once. With all batches these are at most 64 connections.
-const REQUESTS_AT_ONCE: usize = 16;
+/// The number of batches fetched ahead, which bounds memory use.
+const MAX_CONCURRENT_BATCHES: usize = 4;
+/// Concurrent requests per batch, for at most 64 connections in total.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// Where a part of a tensor is to be read to.
+/// A part of a tensor to restore, with its destination buffer.
 #[derive(Debug)]
 pub struct PieceTarget<'a> {
     /// The tensor's name in the checkpoint.
     pub name: &'a str,
-    /// Type of its elements, which must be the saved one.
+    /// The element type, which must match the checkpoint.
     pub dtype: Dtype,
-    /// Shape of the whole tensor, which must be the saved one.
+    /// The shape of the whole tensor, which must match the checkpoint.
     pub shape: Vec<u64>,
-    /// The part.
+    /// The part to read.
     pub slice: Slice,
     /// Memory for the part's elements, row-major, little-endian.
     pub out: &'a mut [u8],
 }
 
 impl<'a> PieceTarget<'a> {
-    /// A target for a whole tensor.
+    /// Creates a target for a whole tensor.
     pub fn whole(name: &'a str, shape: &[usize], out: &'a mut [f32]) -> Self {
         let shape: Vec<u64> = shape.iter().map(|extent| *extent as u64).collect();
-        let (slice, out) = (Slice::whole(&shape), bytemuck::cast_slice_mut(out));
+        let slice = Slice::whole(&shape);
+        let out = bytemuck::cast_slice_mut(out);
         Self { name, dtype: Dtype::F32, shape, slice, out }
     }
 }
 
-/// How many bytes may be read without need, to save requests.
+/// Controls the trade-off between extra bytes fetched and the number of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// This rank, which decides what replicas are read.
+    /// The reading rank, which determines which replicas are read.
     pub reader: Rank,
-    /// How much more than needed may be fetched, in percent. Small gaps between needed ranges are
-    /// fetched too, which saves requests. The edges of tiles are included.
+    /// The allowed over-read, as a percentage of the needed bytes. Covers gaps fetched to save
+    /// requests, and rounding up to whole tiles.
     pub extra_percent: u64,
-    /// Most requests. If more were needed, the smallest gaps are fetched even beyond that percentage.
-    pub requests_max: usize,
+    /// The request limit. To meet it, the smallest gaps are fetched even beyond `extra_percent`.
+    pub max_requests: usize,
 }
 
 impl ReadOptions {
-    /// At most 1.1 times the bytes needed, and 65,536 requests, which take S3 about 30 seconds.
-    pub fn of(reader: Rank) -> Self {
-        Self { reader, extra_percent: 10, requests_max: 1 << 16 }
+    /// Returns the defaults: at most 1.1 times the needed bytes, and 65,536 requests (about 30
+    /// seconds on S3).
+    pub fn for_rank(reader: Rank) -> Self {
+        Self { reader, extra_percent: 10, max_requests: 1 << 16 }
     }
 }
 
-/// What was read.
+/// I/O statistics of a restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadStats {
-    /// Bytes of the parts asked for.
-    pub needed: u64,
-    /// Bytes of shards fetched, without the checksums of parts.
-    pub fetched: u64,
-    /// Bytes of checksums of parts fetched.
-    pub checks: u64,
-    /// Requests for both.
+    /// The size of the requested parts.
+    pub needed_bytes: u64,
+    /// Shard bytes fetched, excluding tile checksums.
+    pub fetched_bytes: u64,
+    /// Tile checksum bytes fetched.
+    pub checksum_bytes: u64,
+    /// The number of requests for data and checksums.
     pub requests: u64,
 }
 
-/// Fills the targets, whose lengths must be right. With `all`, shards are read completely, except
-/// former ones of which little is used.
-pub(crate) async fn read(
+/// Fills the targets, whose buffers must have the correct size. With `read_whole_shards`, shards
+/// are read in full, except reused shards of which little is needed.
+pub(crate) async fn read_targets(
     store: &Store,
     manifest: &Manifest,
     targets: &mut [PieceTarget<'_>],
     options: &ReadOptions,
-    all: bool,
+    read_whole_shards: bool,
 ) -> Result<ReadStats, RestoreError> {
-    let want = |target: &PieceTarget<'_>| {
+    let to_entry = |target: &PieceTarget<'_>| {
         TensorEntry::new(target.name, target.dtype, &target.shape, Some(target.slice.clone()))
     };
-    let wants: Vec<TensorEntry> = targets.iter().map(want).collect();
-    let shards: Arc<[ShardEntry]> = manifest.objects().into();
+    let requested_pieces: Vec<TensorEntry> = targets.iter().map(to_entry).collect();
+    let shards: Arc<[ShardEntry]> = manifest.all_shards().into();
     let shards = &shards;
-    let sources = reshard::sources(shards, &wants, options.reader)
+    let sources = reshard::find_sources(shards, &requested_pieces, options.reader)
         .map_err(|problem| RestoreError::Tensors { key: manifest.key(), problem })?;
-    let Plan { whole, checks, batches, needed } = fetch::plan(shards, sources, options, all);
-    let mut stats = ReadStats { needed, ..ReadStats::default() };
-    for (shard, sources) in whole {
+    let FetchPlan { whole_shards, checksum_groups, batches, needed_bytes } =
+        fetch::plan_fetches(shards, sources, options, read_whole_shards);
+
+    let mut stats = ReadStats { needed_bytes, ..ReadStats::default() };
+    for (shard, sources) in whole_shards {
         let entry = &shards[shard];
-        let write = |want: usize, at: u64, bytes: &[u8]| {
-            let place = usize::try_from(at).ok().and_then(|at| targets[want].out.get_mut(at..));
-            let place = place.and_then(|out| out.get_mut(..bytes.len()));
-            let place =
-                place.ok_or_else(|| io::Error::other("a tensor is larger than its target"))?;
-            place.copy_from_slice(bytes);
+        let write = |target_index: usize, offset: u64, bytes: &[u8]| {
+            let destination = usize::try_from(offset)
+                .ok()
+                .and_then(|offset| targets[target_index].out.get_mut(offset..));
+            let destination = destination.and_then(|out| out.get_mut(..bytes.len()));
+            let destination = destination
+                .ok_or_else(|| io::Error::other("a tensor is larger than its target"))?;
+            destination.copy_from_slice(bytes);
             Ok(())
         };
-        stats.fetched += entry.stored_bytes;
+        stats.fetched_bytes += entry.stored_bytes;
         stats.requests += 1;
-        read_shard(store, entry, &mut scatter(entry, &sources, &wants, write)).await?;
+        read_shard(store, entry, &mut scatter(entry, &sources, &requested_pieces, write)).await?;
     }
-    stats.checks = checks.iter().map(CheckGroup::bytes).sum();
-    stats.requests += checks.len() as u64;
-    let checks: Vec<_> =
-        checks.into_iter().map(|group| fetch_checks(store, shards, group).boxed()).collect();
-    let checks: Vec<Checksums> =
-        stream::iter(checks).buffered(REQUESTS_AT_ONCE).try_collect().await?;
-    let checks: Arc<Checksums> = Arc::new(checks.into_iter().flatten().collect());
+
+    stats.checksum_bytes = checksum_groups.iter().map(ChecksumGroup::bytes).sum();
+    stats.requests += checksum_groups.len() as u64;
+    let checksums: Vec<_> = checksum_groups
+        .into_iter()
+        .map(|group| fetch_checksums(store, shards, group).boxed())
+        .collect();
+    let checksums: Vec<Checksums> =
+        stream::iter(checksums).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
+    let checksums: Arc<Checksums> = Arc::new(checksums.into_iter().flatten().collect());
+
     for batch in &batches {
-        stats.fetched += batch.ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        stats.fetched_bytes +=
+            batch.ranges.iter().map(|range| range.end - range.start).sum::<u64>();
         stats.requests += batch.ranges.len() as u64;
     }
     let fetches = batches.into_iter().map(|batch| {
-        let (task_store, task_shards, shard) = (store.clone(), shards.clone(), batch.shard);
-        let checks = checks.clone();
+        let task_store = store.clone();
+        let task_shards = shards.clone();
+        let shard = batch.shard;
+        let checksums = checksums.clone();
         let task = async move {
             let entry = &task_shards[shard];
-            let fetched = Fetched::fetch(&task_store, entry, batch).await?;
-            fetched.check(entry, &checks)?;
+            let fetched = FetchedBatch::fetch(&task_store, entry, batch).await?;
+            fetched.verify(entry, &checksums)?;
             Ok::<_, StoreError>(fetched)
         };
-        // In a task of its own, so that batches are fetched and checked while others are copied.
+        // Spawn a task, so that batches are fetched and verified while others are copied.
         let task = tokio::spawn(task);
-        async move { store.attempt("read", &shards[shard].key).joined(task).await? }
+        async move { store.error_context("read", &shards[shard].key).join_task(task).await? }
     });
-    let mut fetches = stream::iter(fetches).buffered(BATCHES_AT_ONCE);
+
+    let mut fetches = stream::iter(fetches).buffered(MAX_CONCURRENT_BATCHES);
     while let Some(fetched) = fetches.next().await {
-        fetched?.copy(shards, &wants, targets)?;
+        fetched?.copy_to_targets(shards, &requested_pieces, targets)?;
     }
     Ok(stats)
 }
 
-/// The checksums of tiles, by shard, tensor and way to divide it.
+/// Tile checksums, keyed by (shard, tensor, tiling).
 type Checksums = BTreeMap<(usize, usize, usize), Bytes>;
 
 /// Reads and checks a group of checksums with one request.
-async fn fetch_checks(
+async fn fetch_checksums(
     store: &Store,
     shards: &[ShardEntry],
-    group: CheckGroup,
+    group: ChecksumGroup,
 ) -> Result<Checksums, StoreError> {
-    let CheckGroup { shard, places } = group;
-    let (Some((_, first)), Some((_, last))) = (places.first(), places.last()) else {
+    let ChecksumGroup { shard, locations } = group;
+    let (Some((_, first)), Some((_, last))) = (locations.first(), locations.last()) else {
         return Ok(Checksums::new());
     };
-    let (entry, range) = (&shards[shard], first.start..last.end);
+    let entry = &shards[shard];
+    let range = first.start..last.end;
     let bytes = fetch_range(store, entry, range.clone()).await?;
-    let mut found = Checksums::new();
-    for ((tensor, way), place) in places {
-        let (start, end) = (place.start - range.start, place.end - range.start);
-        let own = bytes.slice(start as usize..end as usize);
+
+    let mut checksums = Checksums::new();
+    for ((tensor, tiling), byte_range) in locations {
+        let start = byte_range.start - range.start;
+        let end = byte_range.end - range.start;
+        let tiling_bytes = bytes.slice(start as usize..end as usize);
         let piece = &entry.tensors[tensor];
-        if piece.checks[way].crc32c != crc32c::crc32c(&own) {
-            return Err(damaged(entry, piece, "the checksums"));
+        if piece.tilings[tiling].crc32c != crc32c::crc32c(&tiling_bytes) {
+            return Err(corruption_error(entry, piece, "the checksums"));
         }
-        found.insert((shard, tensor, way), own);
+        checksums.insert((shard, tensor, tiling), tiling_bytes);
     }
-    Ok(found)
+    Ok(checksums)
 }
 
 async fn fetch_range(
@@ -185,33 +202,39 @@ async fn fetch_range(
     with_retries(|| store.get_range(&entry.key, range.clone(), entry.stored_bytes)).await
 }
 
-fn damaged(entry: &ShardEntry, piece: &TensorEntry, what: &str) -> StoreError {
-    let (rank, place, name) = (entry.rank, piece.place(), &piece.name);
+fn corruption_error(entry: &ShardEntry, piece: &TensorEntry, subject: &str) -> StoreError {
+    let rank = entry.rank;
+    let stored_slice = piece.stored_slice();
+    let name = &piece.name;
     let problem = format!(
-        "the shard of {rank} is damaged: {what} of tensor `{name}` (part {place}) are not those that \
+        "the shard of {rank} is damaged: {subject} of tensor `{name}` (part {stored_slice}) are not those that \
          were written"
     );
     StoreError::corrupt(&entry.key, problem)
 }
 
 /// A batch and its bytes, one buffer per request.
-struct Fetched {
-    batch: Batch,
+struct FetchedBatch {
+    batch: FetchBatch,
     buffers: Vec<Bytes>,
 }
 
-impl Fetched {
-    async fn fetch(store: &Store, entry: &ShardEntry, batch: Batch) -> Result<Self, StoreError> {
+impl FetchedBatch {
+    async fn fetch(
+        store: &Store,
+        entry: &ShardEntry,
+        batch: FetchBatch,
+    ) -> Result<Self, StoreError> {
         let fetches: Vec<_> = batch
             .ranges
             .iter()
             .map(|range| fetch_range(store, entry, range.clone()).boxed())
             .collect();
-        let buffers = stream::iter(fetches).buffered(REQUESTS_AT_ONCE).try_collect().await?;
+        let buffers = stream::iter(fetches).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
         Ok(Self { batch, buffers })
     }
 
-    /// Bytes of the shard, which must be part of one request.
+    /// Returns a range of the shard's bytes, which must lie within a single request.
     fn bytes(&self, range: Range<u64>) -> Option<&[u8]> {
         let index = self.batch.ranges.partition_point(|fetched| fetched.end <= range.start);
         let start = range.start.checked_sub(self.batch.ranges.get(index)?.start)?;
@@ -220,66 +243,75 @@ impl Fetched {
     }
 
     /// Compares every tile with its checksum.
-    fn check(&self, entry: &ShardEntry, checks: &Checksums) -> Result<(), StoreError> {
+    fn verify(&self, entry: &ShardEntry, checksums: &Checksums) -> Result<(), StoreError> {
         for part in &self.batch.parts {
             let piece = &entry.tensors[part.tensor];
-            let sums = self.sums(entry, part);
-            if sums.is_none() || sums != self.expected_sums(piece, part, checks) {
-                return Err(damaged(entry, piece, &format!("elements {}", part.cover)));
+            let actual = self.compute_checksums(entry, part);
+            if actual.is_none() || actual != self.stored_checksums(piece, part, checksums) {
+                return Err(corruption_error(entry, piece, &format!("elements {}", part.cover)));
             }
         }
         Ok(())
     }
 
-    fn sums(&self, entry: &ShardEntry, part: &Part) -> Option<Vec<u32>> {
+    fn compute_checksums(&self, entry: &ShardEntry, part: &TileRegion) -> Option<Vec<u32>> {
         let piece = &entry.tensors[part.tensor];
-        let tile = &piece.checks.get(part.way)?.tile;
-        let mut sums = TileSums::new(&part.cover.length, tile, piece.dtype.bytes());
-        for range in fetch::ranges(entry, part) {
-            sums.update(self.bytes(range)?);
+        let tile = &piece.tilings.get(part.tiling)?.tile;
+        let mut hasher = TileHasher::new(&part.cover.length, tile, piece.dtype.bytes());
+        for range in fetch::byte_ranges(entry, part) {
+            hasher.update(self.bytes(range)?);
         }
-        Some(sums.finish())
+        Some(hasher.finish())
     }
 
-    /// The stored checksums of a part's tiles.
-    fn expected_sums(
+    /// Returns the stored checksums of a region's tiles.
+    fn stored_checksums(
         &self,
         piece: &TensorEntry,
-        part: &Part,
-        checks: &Checksums,
+        part: &TileRegion,
+        checksums: &Checksums,
     ) -> Option<Vec<u32>> {
-        let tile = &piece.checks.get(part.way)?.tile;
-        let (tiles, all) = tiles::in_tiles(&part.cover, &piece.place(), tile);
-        let bytes = checks.get(&(self.batch.shard, part.tensor, part.way))?;
-        let runs = Runs::between(&tiles, &all, &tiles);
-        let mut sums = Vec::with_capacity(tiles.elements() as usize);
-        for (at, _) in runs.iter() {
-            let (start, end) = (at * CHECKSUM_BYTES, (at + runs.length) * CHECKSUM_BYTES);
+        let tile = &piece.tilings.get(part.tiling)?.tile;
+        let (tiles, all_tiles) =
+            tiles::to_tile_coordinates(&part.cover, &piece.stored_slice(), tile);
+        let bytes = checksums.get(&(self.batch.shard, part.tensor, part.tiling))?;
+        let runs = StridedCopy::between(&tiles, &all_tiles, &tiles);
+
+        let mut expected = Vec::with_capacity(tiles.elements() as usize);
+        for (offset, _) in runs.iter() {
+            let start = offset * CHECKSUM_BYTES;
+            let end = (offset + runs.length) * CHECKSUM_BYTES;
             for sum in bytes.get(start as usize..end as usize)?.chunks_exact(4) {
-                sums.push(u32::from_le_bytes(sum.try_into().ok()?));
+                expected.push(u32::from_le_bytes(sum.try_into().ok()?));
             }
         }
-        Some(sums)
+        Some(expected)
     }
 
-    fn copy(
+    fn copy_to_targets(
         &self,
         shards: &[ShardEntry],
-        wants: &[TensorEntry],
+        requested_pieces: &[TensorEntry],
         targets: &mut [PieceTarget<'_>],
     ) -> Result<(), StoreError> {
         let entry = &shards[self.batch.shard];
         for part in &self.batch.parts {
             let piece = &entry.tensors[part.tensor];
-            let element = piece.dtype.bytes();
-            for (want, slice) in &part.copies {
-                let runs = Runs::between(slice, &piece.place(), &wants[*want].place());
-                let length = runs.length * element;
+            let element_bytes = piece.dtype.bytes();
+            for (target_index, slice) in &part.copies {
+                let runs = StridedCopy::between(
+                    slice,
+                    &piece.stored_slice(),
+                    &requested_pieces[*target_index].stored_slice(),
+                );
+                let length = runs.length * element_bytes;
                 for (from, to) in runs.iter() {
-                    let (from, to) = (piece.offset + from * element, to * element);
-                    let out = targets[*want].out.get_mut(to as usize..(to + length) as usize);
+                    let from = piece.offset + from * element_bytes;
+                    let to = to * element_bytes;
+                    let out =
+                        targets[*target_index].out.get_mut(to as usize..(to + length) as usize);
                     let (Some(bytes), Some(out)) = (self.bytes(from..from + length), out) else {
-                        return Err(damaged(entry, piece, &format!("elements {slice}")));
+                        return Err(corruption_error(entry, piece, &format!("elements {slice}")));
                     };
                     out.copy_from_slice(bytes);
                 }
@@ -289,44 +321,55 @@ impl Fetched {
     }
 }
 
-/// What one wanted piece takes from a tensor: runs of `length` bytes, with their positions in both.
-struct Tap {
-    want: usize,
+/// The remaining copies from a stored tensor to one target: runs of `length` bytes, as (source,
+/// destination) offsets.
+struct CopyCursor {
+    target_index: usize,
     length: u64,
     runs: Peekable<Box<dyn Iterator<Item = (u64, u64)> + Send>>,
 }
 
-/// Copies wanted pieces from a shard that [`read_shard`] reads. `write` gets the index of a wanted
-/// piece, the position in it, and the bytes.
+/// Returns a sink for [`read_shard`] that routes tensor data to the requested pieces. `write`
+/// receives the piece's index, the offset within it, and the bytes.
 pub(crate) fn scatter(
     entry: &ShardEntry,
-    sources: &[Source],
-    wants: &[TensorEntry],
+    sources: &[PieceSource],
+    requested_pieces: &[TensorEntry],
     mut write: impl FnMut(usize, u64, &[u8]) -> io::Result<()> + Send,
 ) -> impl FnMut(usize, u64, &[u8]) -> io::Result<()> + Send {
-    let mut taps: Vec<Vec<Tap>> = entry.tensors.iter().map(|_| Vec::new()).collect();
+    let mut cursors: Vec<Vec<CopyCursor>> = entry.tensors.iter().map(|_| Vec::new()).collect();
     for source in sources {
         let piece = &entry.tensors[source.tensor];
-        let element = piece.dtype.bytes();
-        let runs = Runs::between(&source.slice, &piece.place(), &wants[source.want].place());
-        let length = runs.length * element;
-        let bytes = runs.iter().map(move |(from, to)| (from * element, to * element));
+        let element_bytes = piece.dtype.bytes();
+        let runs = StridedCopy::between(
+            &source.slice,
+            &piece.stored_slice(),
+            &requested_pieces[source.target_index].stored_slice(),
+        );
+        let length = runs.length * element_bytes;
+        let bytes = runs.iter().map(move |(from, to)| (from * element_bytes, to * element_bytes));
         let runs: Box<dyn Iterator<Item = (u64, u64)> + Send> = Box::new(bytes);
-        taps[source.tensor].push(Tap { want: source.want, length, runs: runs.peekable() });
+        cursors[source.tensor].push(CopyCursor {
+            target_index: source.target_index,
+            length,
+            runs: runs.peekable(),
+        });
     }
+
     move |tensor, offset, bytes| {
         let end = offset + bytes.len() as u64;
-        for tap in taps.get_mut(tensor).into_iter().flatten() {
-            while let Some((from, to)) = tap.runs.peek().copied() {
-                let (start, stop) = (from.max(offset), (from + tap.length).min(end));
+        for cursor in cursors.get_mut(tensor).into_iter().flatten() {
+            while let Some((from, to)) = cursor.runs.peek().copied() {
+                let start = from.max(offset);
+                let stop = (from + cursor.length).min(end);
                 if start < stop {
                     let run = &bytes[(start - offset) as usize..(stop - offset) as usize];
-                    write(tap.want, to + (start - from), run)?;
+                    write(cursor.target_index, to + (start - from), run)?;
                 }
-                if from + tap.length > end {
+                if from + cursor.length > end {
                     break;
                 }
-                tap.runs.next();
+                cursor.runs.next();
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Saves the state of a rank while training continues.
 
-pub(crate) mod former;
+pub(crate) mod incremental;
 pub(crate) mod plan;
 pub(crate) mod priority;
 pub(crate) mod saver;

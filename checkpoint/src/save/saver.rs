@@ -1,9 +1,11 @@
 //! Saves a rank's part of a checkpoint while training continues.
 //!
-//! The caller's thread only copies the state. Hashing, compression and upload run on the saver's own
-//! threads, and their errors are returned by the next call. Shards are written first, each under a key
-//! that no other write uses; the manifest is written when all shards are there, and only if there is
-//! none yet. So a manifest always belongs to a complete checkpoint, whenever the process is killed.
+//! The caller's thread only copies ("stages") the state. Hashing, compression and upload run on the
+//! saver's threads, and the next call returns their errors. Shards are written first, each under a
+//! unique key. The manifest follows once all shards exist, with put-if-absent. A manifest therefore
+//! always describes a complete checkpoint, no matter when the process is killed.
+//!
+//! A *generation* is one launch of a job's ranks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,7 +14,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::job::Compression;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::{Generation, Name, Rank, Step};
 use bytes::{Bytes, BytesMut};
 use sha2::{Digest, Sha256};
@@ -21,21 +23,21 @@ use tokio::sync::oneshot;
 
 use crate::Dtype;
 use crate::format::manifest::{Manifest, ManifestInfo, ShardEntry};
-use crate::format::{self, FormatError, TensorEntry, TensorPiece, TensorSlice};
-use crate::save::former::Former;
+use crate::format::{self, FormatError, TensorEntry, TensorPiece, TensorRef};
+use crate::save::incremental::PreviousCheckpoint;
 use crate::save::priority::lower_priority;
-use crate::save::staging::{self, ARENAS_MAX, Staged};
+use crate::save::staging::{self, MAX_ARENAS, StagedShard};
 use crate::save::write::{write_manifest, write_shard};
-use store::upload::{Content, write_object, write_pieces};
+use store::upload::{UploadContent, write_chunks, write_object};
 use store::{Store, StoreError, keys, local, nonce};
 
-/// Manifests that may be written at once; one more makes the caller wait. Each is small, and at most
+/// Beyond this many concurrent manifest writes, the caller blocks. Manifests are small, and at most
 /// two checkpoints are staged at a time.
-const COMMITS_MAX: usize = 16;
+const MAX_CONCURRENT_COMMITS: usize = 16;
 /// How often a wait checks whether it should be abandoned.
-const ABANDONED_POLL: Duration = Duration::from_millis(50);
+const ABANDON_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why a checkpoint or model was not saved.
+/// A failure to save a checkpoint or model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SaveError {
     /// The store failed.
@@ -47,20 +49,20 @@ pub enum SaveError {
     /// Steps must be staged in ascending order.
     #[error("step {step} cannot be staged after step {last}")]
     StepOrder {
-        /// The step given.
+        /// The rejected step.
         step: u64,
-        /// The last one staged.
+        /// The most recently staged step.
         last: u64,
     },
     /// The step was never staged or committed, or its result was returned before.
     #[error("nothing is being saved for step {0}")]
     UnknownStep(u64),
-    /// The shards do not make a complete checkpoint.
+    /// The shards do not form a complete checkpoint.
     #[error("checkpoint at step {step} cannot be committed: {problem}")]
     Commit {
         /// The step.
         step: u64,
-        /// What is wrong.
+        /// The reason.
         problem: String,
     },
     /// Another writer committed this step of this generation.
@@ -77,13 +79,13 @@ pub enum SaveError {
     /// The saver itself failed.
     #[error("saving failed: {0}")]
     Background(String),
-    /// The condition given to [`Saver::abandon_when`] ended a wait.
+    /// The predicate passed to [`CheckpointSaver::abandon_when`] ended a wait.
     #[error("the wait for the store was abandoned")]
     Abandoned,
 }
 
 impl SaveError {
-    /// Whether saving again may succeed.
+    /// Returns whether a retry may succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store(error) => error.is_retryable(),
@@ -93,99 +95,106 @@ impl SaveError {
     }
 }
 
-/// Whose checkpoints a saver writes, and how.
+/// Identifies the saving rank and configures the checkpoint format.
 #[derive(Clone, Debug)]
 pub struct SaverOptions {
     /// The job.
     pub job: Name,
-    /// The gang's generation, which is part of every key.
+    /// The job's generation, which is part of every key.
     pub generation: Generation,
     /// This rank.
     pub rank: Rank,
-    /// Ranks in the gang.
+    /// The number of ranks in the job.
     pub world_size: u32,
     /// Compression of shards.
     pub compression: Compression,
-    /// Refer to tensors that have not changed since the checkpoint before instead of writing them
-    /// again. Every staged step must then be committed, in order.
+    /// Whether to reference unchanged tensors in the previous checkpoint instead of rewriting them.
+    /// Every staged step must then be committed, in order.
     pub incremental: bool,
 }
 
 /// Saves the checkpoints of one rank. Its methods block and must not be called from async code.
-/// Dropping it without [`finish`](Saver::finish) cancels what is still being written.
-pub struct Saver {
+/// Dropping it without [`finish`](CheckpointSaver::finish) cancels pending writes.
+pub struct CheckpointSaver {
     options: Arc<SaverOptions>,
     store: Store,
-    writer: Arc<str>,
+    writer_id: Arc<str>,
     last_staged: Option<Step>,
-    /// What the previous shard holds, from the task that writes it. Only for incremental checkpoints.
-    former: Option<oneshot::Receiver<Former>>,
+    /// The previous shard's contents, sent by the task that writes it. Only for incremental
+    /// checkpoints.
+    previous_pieces: Option<oneshot::Receiver<PreviousCheckpoint>>,
     /// Keys of all shards of the previous checkpoint, from the task that commits it. Only for
     /// incremental checkpoints.
-    known: Option<oneshot::Receiver<BTreeSet<String>>>,
-    shared: Arc<Shared>,
-    /// New tasks run on the last one.
+    previous_keys: Option<oneshot::Receiver<BTreeSet<String>>>,
+    shared: Arc<SaverShared>,
+    /// New tasks run on the last runtime.
     runtimes: Vec<Runtime>,
     /// Set when the saver is dropped.
-    unwanted: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
 }
 
-/// What the background tasks and the caller share.
+/// State shared between the caller and the background tasks.
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SaverShared {
+    state: Mutex<SaverState>,
     changed: Condvar,
-    is_abandoned: OnceLock<IsAbandoned>,
+    is_abandoned: OnceLock<AbandonPredicate>,
 }
 
 /// Takes how long a wait has lasted and returns whether to abandon it.
-type IsAbandoned = Box<dyn Fn(Duration) -> bool + Send + Sync>;
+type AbandonPredicate = Box<dyn Fn(Duration) -> bool + Send + Sync>;
 
 #[derive(Default)]
-struct State {
-    /// Memory for further copies. With the copies being written, there are at most [`ARENAS_MAX`].
+struct SaverState {
+    /// Free staging buffers. Including those in use, there are at most [`MAX_ARENAS`].
     arenas: Vec<BytesMut>,
-    /// Whether the first arena is being allocated. A copy waits for it, because another one would double the memory.
+    /// Whether the first arena is being allocated. Staging waits for it, because a second
+    /// allocation would double memory use.
     is_reserving: bool,
-    shards: Tasks<ShardEntry>,
-    manifests: Tasks<CheckpointFact>,
+    shards: StepTasks<ShardEntry>,
+    manifests: StepTasks<CheckpointInfo>,
     errors: VecDeque<SaveError>,
 }
 
 /// Background tasks of one kind, and the results that were not returned yet.
-struct Tasks<T> {
+struct StepTasks<T> {
     running: BTreeSet<Step>,
-    done: BTreeMap<Step, T>,
+    results: BTreeMap<Step, T>,
 }
 
-impl<T> Default for Tasks<T> {
+impl<T> Default for StepTasks<T> {
     fn default() -> Self {
-        Self { running: BTreeSet::new(), done: BTreeMap::new() }
+        Self { running: BTreeSet::new(), results: BTreeMap::new() }
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No change of the state is left half done by a panic.
+impl SaverShared {
+    fn lock(&self) -> MutexGuard<'_, SaverState> {
+        // A panic never leaves the state partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until `ready` returns something, or until there is an error of a background task.
-    fn wait<T>(&self, mut ready: impl FnMut(&mut State) -> Option<T>) -> Result<T, SaveError> {
-        let begun = Instant::now();
+    /// Blocks until `poll` returns a value or a background task fails.
+    fn wait<T>(&self, mut poll: impl FnMut(&mut SaverState) -> Option<T>) -> Result<T, SaveError> {
+        let started_at = Instant::now();
         let mut state = self.lock();
         loop {
-            if let Some(found) = ready(&mut state) {
-                return Ok(found);
+            if let Some(value) = poll(&mut state) {
+                return Ok(value);
             }
             if let Some(error) = state.errors.pop_front() {
                 return Err(error);
             }
-            if self.is_abandoned.get().is_some_and(|is_abandoned| is_abandoned(begun.elapsed())) {
+            if self
+                .is_abandoned
+                .get()
+                .is_some_and(|is_abandoned| is_abandoned(started_at.elapsed()))
+            {
                 return Err(SaveError::Abandoned);
             }
-            let waited = self.changed.wait_timeout(state, ABANDONED_POLL);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+
+            let wait_result = self.changed.wait_timeout(state, ABANDON_POLL_INTERVAL);
+            state = wait_result.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
@@ -193,71 +202,75 @@ impl Shared {
     fn wait_for<T>(
         &self,
         step: Step,
-        tasks: fn(&mut State) -> &mut Tasks<T>,
+        tasks: fn(&mut SaverState) -> &mut StepTasks<T>,
     ) -> Result<T, SaveError> {
-        self.wait(|state| match tasks(state).done.remove(&step) {
-            Some(done) => Some(Ok(done)),
+        self.wait(|state| match tasks(state).results.remove(&step) {
+            Some(result) => Some(Ok(result)),
             None if tasks(state).running.contains(&step) || !state.errors.is_empty() => None,
             None => Some(Err(SaveError::UnknownStep(step.0))),
         })?
     }
 
     /// Waits as long as the condition holds. Errors of background tasks are left for the next call.
-    fn wait_while(&self, condition: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
-        let waited = self.changed.wait_while(self.lock(), |state| condition(state));
-        waited.unwrap_or_else(PoisonError::into_inner)
+    fn wait_while(&self, condition: impl Fn(&SaverState) -> bool) -> MutexGuard<'_, SaverState> {
+        let wait_result = self.changed.wait_while(self.lock(), |state| condition(state));
+        wait_result.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, change: impl FnOnce(&mut SaverState)) {
         change(&mut self.lock());
         self.changed.notify_all();
     }
 
-    fn next_error(&self) -> Result<(), SaveError> {
+    fn take_error(&self) -> Result<(), SaveError> {
         self.lock().errors.pop_front().map_or(Ok(()), Err)
     }
 }
 
-impl Saver {
+impl CheckpointSaver {
     /// Starts the background threads. Sends no request to the store.
     pub fn with_store(store: Store, options: SaverOptions) -> Result<Self, SaveError> {
         if options.rank.0 >= options.world_size {
-            let (rank, size) = (options.rank, options.world_size);
+            let rank = options.rank;
+            let size = options.world_size;
             return Err(SaveError::Background(format!("{rank} is not of a world size of {size}")));
         }
+
         if let Some(folder) = store.folder() {
             let checkpoints = folder.join(keys::checkpoints(&options.job));
-            local::clean_superseded(&checkpoints, options.generation);
+            local::remove_superseded_staging_files(&checkpoints, options.generation);
         }
+
         let incremental = options.incremental;
         Ok(Self {
             options: Arc::new(options),
             store,
-            writer: nonce().into(),
+            writer_id: nonce().into(),
             last_staged: None,
-            former: incremental.then(|| ready(Former::default())),
-            known: incremental.then(|| ready(BTreeSet::new())),
+            previous_pieces: incremental.then(|| ready_receiver(PreviousCheckpoint::default())),
+            previous_keys: incremental.then(|| ready_receiver(BTreeSet::new())),
             shared: Arc::default(),
-            runtimes: vec![runtime(true)?],
-            unwanted: Arc::default(),
+            runtimes: vec![build_runtime(true)?],
+            cancelled: Arc::default(),
         })
     }
 
-    /// Training has ended, so further tasks run with normal priority.
-    pub fn hurry(&mut self) -> Result<(), SaveError> {
-        // A thread's priority cannot be raised again, so this takes new threads.
+    /// Runs further tasks at normal priority. Call this when training has finished.
+    pub fn use_normal_priority(&mut self) -> Result<(), SaveError> {
+        // A thread's priority cannot be raised again, so start new threads.
         if self.runtimes.len() == 1 {
-            self.runtimes.push(runtime(false)?);
+            self.runtimes.push(build_runtime(false)?);
         }
         Ok(())
     }
 
-    /// Lets incremental checkpoints refer to this one, from which the job was restored. Must be called
-    /// before anything is staged.
-    pub fn base_on(&mut self, manifest: &Manifest) {
+    /// Lets incremental checkpoints reuse the checkpoint that the job was restored from. Must be
+    /// called before anything is staged.
+    pub fn set_base_checkpoint(&mut self, manifest: &Manifest) {
         if self.options.incremental && self.last_staged.is_none() {
-            self.former = Some(ready(Former::of(&manifest.shards)));
-            self.known = Some(ready(keys_of(manifest)));
+            self.previous_pieces =
+                Some(ready_receiver(PreviousCheckpoint::from_shards(&manifest.shards)));
+            self.previous_keys = Some(ready_receiver(shard_keys(manifest)));
         }
     }
 
@@ -267,7 +280,7 @@ impl Saver {
         let shared = self.shared.clone();
         shared.update(|state| state.is_reserving = true);
         self.runtime().spawn_blocking(move || {
-            let arena = staging::provided(bytes);
+            let arena = staging::prefaulted_arena(bytes);
             shared.update(|state| {
                 state.is_reserving = false;
                 if state.arenas.is_empty() && state.shards.running.is_empty() {
@@ -290,60 +303,72 @@ impl Saver {
     /// Copies this rank's tensors; the shard is written in the background. If two copies are still
     /// being written, it waits for one of them, so that a slow store does not fill the memory. Returns
     /// how long it waited. `step` must be larger than the last one staged.
-    pub fn stage(
-        &mut self,
-        step: Step,
-        tensors: &[TensorSlice<'_>],
-    ) -> Result<Duration, SaveError> {
+    pub fn stage(&mut self, step: Step, tensors: &[TensorRef<'_>]) -> Result<Duration, SaveError> {
         let pieces: Vec<TensorPiece<'_>> = tensors.iter().map(TensorPiece::from).collect();
         self.stage_pieces(step, &pieces)
     }
 
-    /// The same for parts of tensors. The pieces of all ranks together must make whole tensors. Pieces
-    /// that several ranks hold need be given by only one of them. Empty pieces are left out.
+    /// Stages parts of tensors, like `stage`. The pieces of all ranks together must cover each
+    /// tensor. Only one rank needs to pass a replicated piece. Empty pieces are skipped.
     pub fn stage_pieces(
         &mut self,
         step: Step,
         pieces: &[TensorPiece<'_>],
     ) -> Result<Duration, SaveError> {
-        self.shared.next_error()?;
+        self.shared.take_error()?;
         if let Some(last) = self.last_staged.filter(|last| step <= *last) {
             return Err(SaveError::StepOrder { step: step.0, last: last.0 });
         }
-        let begun = Instant::now();
+
+        let started_at = Instant::now();
         let arena = self.shared.wait(|state| {
-            let is_free = !state.is_reserving && state.shards.running.len() < ARENAS_MAX;
+            let is_free = !state.is_reserving && state.shards.running.len() < MAX_ARENAS;
             is_free.then(|| state.arenas.pop().unwrap_or_default())
         })?;
-        let waited = begun.elapsed();
-        // Parts of a compressed shard cannot be read, so it needs no checksums for them.
-        let with_checks = self.options.compression == Compression::None;
-        let mut staged = Staged::copy(pieces, arena, with_checks)?;
+        let wait_time = started_at.elapsed();
+
+        // Compressed shards cannot be read partially, so they need no tile checksums.
+        let with_checksums = self.options.compression == Compression::None;
+        let mut staged = StagedShard::copy(pieces, arena, with_checksums)?;
         self.last_staged = Some(step);
-        let (store, options, writer) =
-            (self.store.clone(), self.options.clone(), self.writer.clone());
-        let (shared, unwanted) = (self.shared.clone(), self.unwanted.clone());
-        let former = next_in_turn(&mut self.former);
-        self.run(step, |state| &mut state.shards, async move {
-            let (former, next) = received(former).await;
-            let known = former.as_ref();
-            let written =
-                write_shard(&store, &options, &writer, step, &mut staged, known, unwanted).await;
+
+        let store = self.store.clone();
+        let options = self.options.clone();
+        let writer_id = self.writer_id.clone();
+        let shared = self.shared.clone();
+        let cancelled = self.cancelled.clone();
+        let handoff = chain_handoff(&mut self.previous_pieces);
+        self.spawn_task(step, |state| &mut state.shards, async move {
+            let (previous_pieces, next) = await_handoff(handoff).await;
+            let reusable_pieces = previous_pieces.as_ref();
+            let result = write_shard(
+                &store,
+                &options,
+                &writer_id,
+                step,
+                &mut staged,
+                reusable_pieces,
+                cancelled,
+            )
+            .await;
+
             if let Some(next) = next {
-                let held = written.as_ref().map(|entry| Former::of(std::slice::from_ref(entry)));
+                let stored_pieces = result
+                    .as_ref()
+                    .map(|entry| PreviousCheckpoint::from_shards(std::slice::from_ref(entry)));
                 // The receiver is gone if the saver was dropped.
-                let _ = next.send(held.ok().or(former).unwrap_or_default());
+                let _ = next.send(stored_pieces.ok().or(previous_pieces).unwrap_or_default());
             }
             shared.update(|state| state.arenas.push(staged.into_arena()));
-            written
+            result
         });
-        Ok(waited)
+        Ok(wait_time)
     }
 
-    /// Shards written since the last call, by step.
+    /// Returns the shards written since the last call, in step order.
     pub fn poll_shards(&mut self) -> Result<Vec<(Step, ShardEntry)>, SaveError> {
-        self.shared.next_error()?;
-        Ok(std::mem::take(&mut self.shared.lock().shards.done).into_iter().collect())
+        self.shared.take_error()?;
+        Ok(std::mem::take(&mut self.shared.lock().shards.results).into_iter().collect())
     }
 
     /// Waits until the shard of a staged step is written.
@@ -355,36 +380,40 @@ impl Saver {
     /// shard. The result is returned by [`poll_committed`](Self::poll_committed), or as an error by any
     /// call.
     pub fn commit(&mut self, step: Step, shards: Vec<ShardEntry>, info: ManifestInfo) {
-        let manifest = manifest_of(&self.options, &self.writer, step, shards, info);
-        drop(self.shared.wait_while(|state| state.manifests.running.len() >= COMMITS_MAX));
+        let manifest = build_manifest(&self.options, &self.writer_id, step, shards, info);
+        drop(
+            self.shared.wait_while(|state| state.manifests.running.len() >= MAX_CONCURRENT_COMMITS),
+        );
+
         let store = self.store.clone();
-        let known = next_in_turn(&mut self.known);
-        self.run(step, |state| &mut state.manifests, async move {
-            let (known, next) = received(known).await;
-            let mut known = known.unwrap_or_default();
-            let written = async {
+        let handoff = chain_handoff(&mut self.previous_keys);
+        self.spawn_task(step, |state| &mut state.manifests, async move {
+            let (previous_keys, next) = await_handoff(handoff).await;
+            let mut previous_keys = previous_keys.unwrap_or_default();
+            let commit_future = async {
                 let manifest = manifest?;
-                let fact = write_manifest(&store, &manifest, &known).await?;
-                Ok((fact, keys_of(&manifest)))
+                let record = write_manifest(&store, &manifest, &previous_keys).await?;
+                Ok((record, shard_keys(&manifest)))
             };
-            let written = written.await.map(|(fact, keys)| {
-                known = keys;
-                fact
+            let result = commit_future.await.map(|(record, keys)| {
+                previous_keys = keys;
+                record
             });
+
             // The receiver is gone if the saver was dropped.
-            let _ = next.map(|next| next.send(known));
-            written
+            let _ = next.map(|next| next.send(previous_keys));
+            result
         });
     }
 
-    /// Checkpoints whose manifest was written since the last call.
-    pub fn poll_committed(&mut self) -> Result<Vec<CheckpointFact>, SaveError> {
-        self.shared.next_error()?;
-        Ok(std::mem::take(&mut self.shared.lock().manifests.done).into_values().collect())
+    /// Returns the checkpoints committed since the last call.
+    pub fn poll_committed(&mut self) -> Result<Vec<CheckpointInfo>, SaveError> {
+        self.shared.take_error()?;
+        Ok(std::mem::take(&mut self.shared.lock().manifests.results).into_values().collect())
     }
 
     /// Waits until the manifest of a step is written.
-    pub fn wait_committed(&mut self, step: Step) -> Result<CheckpointFact, SaveError> {
+    pub fn wait_committed(&mut self, step: Step) -> Result<CheckpointInfo, SaveError> {
         self.shared.wait_for(step, |state| &mut state.manifests)
     }
 
@@ -393,29 +422,31 @@ impl Saver {
     pub fn check_model_absent(&self) -> Result<(), SaveError> {
         let folder = keys::model(&self.options.job, self.options.generation);
         let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
-        let lookup = store::retry(self.store.patience, || self.store.size(&descriptor_key));
+        let lookup = store::retry_for(self.store.retry_window, || self.store.size(&descriptor_key));
 
         match self.runtime().block_on(lookup) {
             Ok(_) => Err(SaveError::ModelExists(folder)),
-            // S3 answers 403 for a missing object if the caller may not list the bucket.
+            // S3 returns 403 for a missing object if the caller may not list the bucket.
             Err(StoreError::NotFound { .. } | StoreError::Denied { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Writes the finished model to the folder [`keys::model`] and waits until that is done. Returns
-    /// the folder's key, and SHA-256 (hex) and size of the weights.
+    /// Writes the finished model to [`keys::model`], blocking until it is stored. Returns the
+    /// directory's key, and the SHA-256 (hex) and size of the weights.
     ///
-    /// `tensors` are names and shapes. `read` returns the elements of the one with an index, or nothing to give up. It
-    /// is asked for one after another, and again if the upload is repeated: the model need not fit into memory.
+    /// `tensors` lists names and shapes. `read_tensor` returns the elements of the tensor at an
+    /// index, or `None` to abort. Tensors are read one at a time, and again if the upload is
+    /// retried, so the model need not fit in memory.
     pub fn put_model(
         &mut self,
         tensors: &[(&str, &[usize])],
-        read: impl Fn(usize) -> Option<Vec<f32>>,
+        read_tensor: impl Fn(usize) -> Option<Vec<f32>>,
         descriptor_json: &[u8],
     ) -> Result<(String, String, u64), SaveError> {
-        self.shared.next_error()?;
-        self.hurry()?;
+        self.shared.take_error()?;
+        self.use_normal_priority()?;
+
         let mut order: Vec<usize> = (0..tensors.len()).collect();
         order.sort_by_key(|index| tensors[*index].0);
         let entry = |index: &usize| {
@@ -423,47 +454,51 @@ impl Saver {
             let shape: Vec<u64> = shape.iter().map(|extent| *extent as u64).collect();
             TensorEntry::new(name, Dtype::F32, &shape, None)
         };
-        let (header, entries) = format::layout(order.iter().map(entry).collect())?;
+        let (header, entries) = format::compute_layout(order.iter().map(entry).collect())?;
         let bytes = header.len() as u64 + entries.iter().map(|entry| entry.bytes).sum::<u64>();
+
         let hasher = RefCell::new(Sha256::new());
         let pieces = || {
             hasher.replace(Sha256::new_with_prefix(&header));
             let tensors = order.iter().zip(&entries).map(|(index, entry)| {
-                let values =
-                    read(*index).filter(|values| size_of_val(&values[..]) as u64 == entry.bytes);
-                let missing = || StoreError::Host {
+                let values = read_tensor(*index)
+                    .filter(|values| size_of_val(&values[..]) as u64 == entry.bytes);
+                let missing_error = || StoreError::Host {
                     path: entry.name.clone(),
                     problem: "its elements are missing".into(),
                 };
-                let piece =
-                    Bytes::copy_from_slice(bytemuck::cast_slice(&values.ok_or_else(missing)?));
+                let piece = Bytes::copy_from_slice(bytemuck::cast_slice(
+                    &values.ok_or_else(missing_error)?,
+                ));
                 hasher.borrow_mut().update(&piece);
                 Ok(piece)
             });
             std::iter::once(Ok(Bytes::copy_from_slice(&header))).chain(tensors)
         };
+
         let folder = keys::model(&self.options.job, self.options.generation);
-        let descriptor = Content::of(vec![Bytes::copy_from_slice(descriptor_json)]);
+        let descriptor = UploadContent::from_chunks(vec![Bytes::copy_from_slice(descriptor_json)]);
         let weights_key = format!("{folder}/{}", keys::MODEL_WEIGHTS);
         let descriptor_key = format!("{folder}/{}", keys::MODEL_DESCRIPTOR);
         let store = &self.store;
         self.runtime().block_on(async {
-            store.check_key_once().await?;
-            write_pieces(store, &weights_key, bytes, pieces).await?;
+            store.check_encryption_key_once().await?;
+            write_chunks(store, &weights_key, bytes, pieces).await?;
             write_object(store, &descriptor_key, &descriptor, Compression::None).await
         })?;
         Ok((folder, api::hex(hasher.into_inner().finalize()), bytes))
     }
 
-    /// The store, and the runtime on which other work with it can run.
-    pub fn access(&self) -> (&Store, &Runtime) {
+    /// Returns the store, and a runtime for other operations on it.
+    pub fn store_and_runtime(&self) -> (&Store, &Runtime) {
         (&self.store, self.runtime())
     }
 
     /// Waits for all background tasks and returns the first error that no call has returned yet.
     pub fn finish(self) -> Result<(), SaveError> {
-        let is_busy =
-            |state: &State| !state.shards.running.is_empty() || !state.manifests.running.is_empty();
+        let is_busy = |state: &SaverState| {
+            !state.shards.running.is_empty() || !state.manifests.running.is_empty()
+        };
         self.shared.wait_while(is_busy).errors.pop_front().map_or(Ok(()), Err)
     }
 
@@ -471,25 +506,27 @@ impl Saver {
         &self.runtimes[self.runtimes.len() - 1]
     }
 
-    /// Runs a task in the background and keeps its result.
-    fn run<T: Send + 'static>(
+    /// Runs a task in the background and records its result.
+    fn spawn_task<T: Send + 'static>(
         &self,
         step: Step,
-        tasks: fn(&mut State) -> &mut Tasks<T>,
+        tasks: fn(&mut SaverState) -> &mut StepTasks<T>,
         work: impl Future<Output = Result<T, SaveError>> + Send + 'static,
     ) {
         let shared = self.shared.clone();
         shared.update(|state| {
             tasks(state).running.insert(step);
         });
+
         self.runtime().spawn(async move {
-            // In a task of its own, so that a panic becomes an error and nobody waits forever.
-            let done = tokio::spawn(work).await;
-            let done = done.unwrap_or_else(|error| Err(SaveError::Background(error.to_string())));
+            // Use a nested task, so that a panic becomes an error and no waiter hangs.
+            let result = tokio::spawn(work).await;
+            let result =
+                result.unwrap_or_else(|error| Err(SaveError::Background(error.to_string())));
             shared.update(|state| {
                 tasks(state).running.remove(&step);
-                match done {
-                    Ok(done) => drop(tasks(state).done.insert(step, done)),
+                match result {
+                    Ok(result) => drop(tasks(state).results.insert(step, result)),
                     Err(error) => state.errors.push_back(error),
                 }
             });
@@ -497,27 +534,27 @@ impl Saver {
     }
 }
 
-impl Drop for Saver {
+impl Drop for CheckpointSaver {
     fn drop(&mut self) {
-        self.unwanted.store(true, Ordering::Relaxed);
+        self.cancelled.store(true, Ordering::Relaxed);
         for runtime in self.runtimes.drain(..) {
             runtime.shutdown_background();
         }
     }
 }
 
-/// The manifest for the shards of all ranks, if they make whole tensors.
-pub(crate) fn manifest_of(
+/// Builds the manifest for the shards of all ranks. Fails if they do not cover every tensor.
+pub(crate) fn build_manifest(
     options: &SaverOptions,
-    writer: &str,
+    writer_id: &str,
     step: Step,
     mut shards: Vec<ShardEntry>,
     info: ManifestInfo,
 ) -> Result<Manifest, SaveError> {
     shards.sort_by_key(|shard| shard.rank);
-    let finite = |(name, value): (String, f64)| value.is_finite().then_some((name, value));
+    let keep_finite = |(name, value): (String, f64)| value.is_finite().then_some((name, value));
     let manifest = Manifest {
-        version: Manifest::version_of(&shards),
+        version: Manifest::required_version(&shards),
         job: options.job.clone(),
         step,
         generation: options.generation,
@@ -526,54 +563,55 @@ pub(crate) fn manifest_of(
         fingerprint: info.fingerprint,
         data_digest: info.data_digest,
         spec_digest: info.spec_digest,
-        metrics: info.metrics.into_iter().filter_map(finite).collect(),
+        metrics: info.metrics.into_iter().filter_map(keep_finite).collect(),
         samples: info.samples,
-        writer: writer.to_owned(),
+        writer: writer_id.to_owned(),
         shards,
     };
+
     manifest.validate().map_err(|problem| SaveError::Commit { step: step.0, problem })?;
     Ok(manifest)
 }
 
-/// A runtime with few threads, which have a lower priority than training if `is_background`.
-fn runtime(is_background: bool) -> Result<Runtime, SaveError> {
+/// Builds a small runtime. If `is_background`, its threads have lower priority than training.
+fn build_runtime(is_background: bool) -> Result<Runtime, SaveError> {
     let mut builder = Builder::new_multi_thread();
     if is_background {
         builder.on_thread_start(lower_priority);
     }
-    let built = builder.worker_threads(1).thread_name("checkpoint").enable_all().build();
-    built.map_err(|error| SaveError::Background(error.to_string()))
+    let result = builder.worker_threads(1).thread_name("checkpoint").enable_all().build();
+    result.map_err(|error| SaveError::Background(error.to_string()))
 }
 
-/// Every shard that a checkpoint needs.
-fn keys_of(manifest: &Manifest) -> BTreeSet<String> {
-    manifest.objects().into_iter().map(|shard| shard.key).collect()
+/// Returns the keys of all shards that a checkpoint needs.
+fn shard_keys(manifest: &Manifest) -> BTreeSet<String> {
+    manifest.all_shards().into_iter().map(|shard| shard.key).collect()
 }
 
-/// A value for the first of several tasks that run in turn.
-fn ready<T>(value: T) -> oneshot::Receiver<T> {
+/// Returns a receiver that already holds `value`, to start a chain of tasks.
+fn ready_receiver<T>(value: T) -> oneshot::Receiver<T> {
     let (sender, receiver) = oneshot::channel();
     // Cannot fail: the receiver exists.
     let _ = sender.send(value);
     receiver
 }
 
-/// What connects a task to the one before it and the one after it.
-type Turn<T> = Option<(oneshot::Receiver<T>, oneshot::Sender<T>)>;
+/// The channels from a task's predecessor and to its successor.
+type Handoff<T> = Option<(oneshot::Receiver<T>, oneshot::Sender<T>)>;
 
-/// Adds a task to those that run in turn: it receives a value from the task before and must send one to
-/// the task after it.
-fn next_in_turn<T>(last: &mut Option<oneshot::Receiver<T>>) -> Turn<T> {
+/// Appends a task to a sequential chain. The task receives a value from its predecessor and must
+/// send one to its successor.
+fn chain_handoff<T>(last: &mut Option<oneshot::Receiver<T>>) -> Handoff<T> {
     let previous = last.take()?;
     let (sender, receiver) = oneshot::channel();
     *last = Some(receiver);
     Some((previous, sender))
 }
 
-/// Waits for the task before. If that was cancelled, the value is empty, and everything is written
-/// again.
-async fn received<T: Default>(turn: Turn<T>) -> (Option<T>, Option<oneshot::Sender<T>>) {
-    match turn {
+/// Waits for the predecessor's value. If that task was cancelled, yields an empty value, so
+/// everything is rewritten.
+async fn await_handoff<T: Default>(handoff: Handoff<T>) -> (Option<T>, Option<oneshot::Sender<T>>) {
+    match handoff {
         Some((previous, next)) => (Some(previous.await.unwrap_or_default()), Some(next)),
         None => (None, None),
     }

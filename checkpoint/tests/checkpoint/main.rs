@@ -1,4 +1,4 @@
-//! Checkpoints on folders and on S3. One test binary, which is linked once.
+//! Tests checkpoints in local directories and on S3. All tests share one binary to save link time.
 
 mod channels;
 mod encryption;

@@ -1,150 +1,180 @@
-//! Lets every single call of a save fail, once or from then on, in every way that stores fail, and
-//! kills the writer before, during and after every call. Each time no checkpoint may be incomplete,
-//! acknowledged ones must be there, and the next save must work. Every call of a restore fails too: it
-//! must return what was saved, or an error of the store.
+//! Injects failures into every store call of a save and a restore.
+//!
+//! Each call of a save fails in every failure mode, both once and persistently, and the writer is
+//! killed before, during and after each call. Afterwards, every manifest must be complete,
+//! acknowledged checkpoints must exist, and the next save must succeed. A restore must return
+//! either the saved data or a store error.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use crate::support::failing::{Failure, Moment, Plan};
-use crate::support::{State, info, job, options, restore, runtime, save};
+use crate::support::failing::{CrashPoint, FailurePlan, InjectedFailure};
+use crate::support::{
+    TrainingState, job_name, manifest_info, restore, runtime, save, saver_options,
+};
 use api::job::Compression;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::{Generation, Step};
-use checkpoint::{Restore, RestoreError, SaveError, Saver, SaverOptions, find_complete, verify};
+use checkpoint::{
+    CheckpointReader, CheckpointSaver, RestoreError, SaveError, SaverOptions, find_complete, verify,
+};
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use store::{Store, StoreError, StoreKey, keys};
 
-const FAILURES: [Failure; 5] =
-    [Failure::TimeOut, Failure::SlowDown, Failure::Truncated, Failure::Expired, Failure::DiskFull];
+const FAILURES: [InjectedFailure; 5] = [
+    InjectedFailure::TimeOut,
+    InjectedFailure::SlowDown,
+    InjectedFailure::Truncated,
+    InjectedFailure::Expired,
+    InjectedFailure::DiskFull,
+];
 
 /// How checkpoints are written.
 #[derive(Clone, Copy, Debug)]
-struct Mode {
+struct SaveMode {
     incremental: bool,
     encrypted: bool,
     compression: Compression,
 }
 
-impl Mode {
+impl SaveMode {
     fn store(self, inner: Arc<dyn ObjectStore>) -> Store {
         self.encrypt(Store::with_inner(inner, "a store"))
     }
 
     fn encrypt(self, store: Store) -> Store {
         match self.encrypted {
-            true => store.encrypted(&StoreKey::from_bytes([3; 32])),
+            true => store.with_encryption(&StoreKey::from_bytes([3; 32])),
             false => store,
         }
     }
 
-    /// Saves a checkpoint of two ranks, after a restore from `base`.
+    /// Saves a two-rank checkpoint, as if the job had been restored from `base`.
     fn save(
         self,
         store: &Store,
-        state: &State,
+        state: &TrainingState,
         step: u64,
-        base: Option<&CheckpointFact>,
-    ) -> Result<CheckpointFact, SaveError> {
+        base: Option<&CheckpointInfo>,
+    ) -> Result<CheckpointInfo, SaveError> {
         let slices = state.slices();
         let halves = slices.split_at(slices.len() / 2);
         let mut savers = Vec::new();
         for (rank, half) in [halves.0, halves.1].into_iter().enumerate() {
             let options = SaverOptions {
                 incremental: self.incremental,
-                // After a killed writer there is a new generation.
+                // Each save uses a new generation, as it would after a writer was killed.
                 generation: Generation(step),
-                ..options(rank as u32, 2, self.compression)
+                ..saver_options(rank as u32, 2, self.compression)
             };
-            let mut saver = Saver::with_store(store.clone(), options)?;
+            let mut saver = CheckpointSaver::with_store(store.clone(), options)?;
             if let Some(base) = base {
-                let restored = Restore::with_store(store.clone(), base);
-                let restored = restored.map_err(|error| match error {
+                let reader = CheckpointReader::with_store(store.clone(), base);
+                let reader = reader.map_err(|error| match error {
                     RestoreError::Store(error) => SaveError::Store(error),
                     other => panic!("{other}"),
                 })?;
-                saver.base_on(restored.manifest());
+                saver.set_base_checkpoint(reader.manifest());
             }
             saver.stage(Step(step), half)?;
             savers.push(saver);
         }
+
         let shards: Result<Vec<_>, _> =
             savers.iter_mut().map(|saver| saver.wait_shard(Step(step))).collect();
-        savers[0].commit(Step(step), shards?, info());
-        let fact = savers[0].wait_committed(Step(step))?;
-        savers.into_iter().try_for_each(Saver::finish)?;
-        Ok(fact)
+        savers[0].commit(Step(step), shards?, manifest_info());
+        let record = savers[0].wait_committed(Step(step))?;
+        savers.into_iter().try_for_each(CheckpointSaver::finish)?;
+        Ok(record)
     }
 }
 
-/// The state at a step. Most of it never changes.
-fn state(step: u64) -> State {
-    let mut state = State::new(11, 4000);
+/// Returns the state at `step`. Only two values change between steps.
+fn state_at_step(step: u64) -> TrainingState {
+    let mut state = TrainingState::new(11, 4000);
     state.0[1].2[0] = step as f32;
     state.0[9].2[1] = step as f32;
     state
 }
 
-/// Checks that no checkpoint is incomplete, and that the acknowledged ones are as they were saved.
-fn check(store: &Store, acknowledged: &[(CheckpointFact, State)], what: &str) {
+/// Asserts that every manifest is complete, and that the acknowledged checkpoints restore exactly.
+fn assert_checkpoints_intact(
+    store: &Store,
+    acknowledged: &[(CheckpointInfo, TrainingState)],
+    context: &str,
+) {
     let runtime = runtime();
-    let objects = runtime.block_on(store.list(&keys::checkpoints(&job()))).expect("lists");
+    let objects = runtime.block_on(store.list(&keys::checkpoints(&job_name()))).expect("lists");
     let manifests = objects.iter().filter(|object| keys::parse_manifest(&object.key).is_some());
     let manifests: Vec<_> = manifests.collect();
     for manifest in &manifests {
         let report = runtime.block_on(verify(store, &manifest.key, None)).expect("verifies");
-        assert!(report.ok, "{what}: {report:?}");
+        assert!(report.ok, "{context}: {report:?}");
     }
-    let complete = runtime.block_on(find_complete(store, &job(), None)).expect("lists");
-    assert_eq!(complete.len(), manifests.len(), "{what}");
-    for (fact, state) in acknowledged {
-        assert!(complete.contains(fact), "{what}: step {} is lost", fact.step.0);
-        assert_eq!(restore(store, fact, state).as_ref(), Ok(state), "{what}");
+
+    let complete = runtime.block_on(find_complete(store, &job_name(), None)).expect("lists");
+    assert_eq!(complete.len(), manifests.len(), "{context}");
+    for (record, state) in acknowledged {
+        assert!(complete.contains(record), "{context}: step {} is lost", record.step.0);
+        assert_eq!(restore(store, record, state).as_ref(), Ok(state), "{context}");
     }
 }
 
-/// Saves with a failing call. Returns whether a save makes so many calls.
-fn fail_at(mode: Mode, inner: Arc<dyn ObjectStore>, plan: &Plan) -> bool {
-    let what = format!("{mode:?}, {:?} at {}, stays: {}", plan.failure, plan.at, plan.stays);
-    let honest = mode.store(inner.clone());
-    let first = mode.save(&honest, &state(1), 1, None).expect("saves");
-    let failing = mode.encrypt(plan.store(inner));
-    let second = mode.save(&failing, &state(2), 2, Some(&first));
-    let reached = plan.calls() > plan.at;
-    let mut acknowledged = vec![(first, state(1))];
+/// Checks a save under `plan`. Returns whether the save made enough calls to reach the failure.
+fn save_with_failure(mode: SaveMode, inner: Arc<dyn ObjectStore>, plan: &FailurePlan) -> bool {
+    let context = format!(
+        "{mode:?}, {:?} at {}, stays: {}",
+        plan.failure, plan.failing_call, plan.is_persistent
+    );
+    let reliable_store = mode.store(inner.clone());
+    let first = mode.save(&reliable_store, &state_at_step(1), 1, None).expect("saves");
+
+    let failing_store = mode.encrypt(plan.wrap_store(inner));
+    let second = mode.save(&failing_store, &state_at_step(2), 2, Some(&first));
+    let failure_triggered = plan.calls() > plan.failing_call;
+
+    let mut acknowledged = vec![(first, state_at_step(1))];
     match second {
-        Ok(fact) => acknowledged.push((fact, state(2))),
+        Ok(record) => acknowledged.push((record, state_at_step(2))),
         Err(error) => {
-            assert!(reached, "{what}: {error}");
-            // After a single failure that may pass, the call is repeated.
-            let is_passing = !plan.stays && plan.failure != Failure::Expired;
-            assert!(!is_passing, "{what}: {error}");
+            assert!(failure_triggered, "{context}: {error}");
+            // A single transient failure must be retried, so it cannot fail the save.
+            let is_transient = !plan.is_persistent && plan.failure != InjectedFailure::Expired;
+            assert!(!is_transient, "{context}: {error}");
         }
     }
-    check(&honest, &acknowledged, &what);
-    let base = acknowledged.last().map(|(fact, _)| fact.clone());
-    let third = mode.save(&honest, &state(3), 3, base.as_ref());
-    let third = third.unwrap_or_else(|error| panic!("{what}: the next save: {error}"));
-    acknowledged.push((third, state(3)));
-    check(&honest, &acknowledged, &what);
-    reached
+    assert_checkpoints_intact(&reliable_store, &acknowledged, &context);
+
+    let base = acknowledged.last().map(|(record, _)| record.clone());
+    let third = mode.save(&reliable_store, &state_at_step(3), 3, base.as_ref());
+    let third = third.unwrap_or_else(|error| panic!("{context}: the next save: {error}"));
+    acknowledged.push((third, state_at_step(3)));
+    assert_checkpoints_intact(&reliable_store, &acknowledged, &context);
+    failure_triggered
 }
 
-fn fail_every_call(mode: Mode, store: impl Fn() -> Arc<dyn ObjectStore> + Sync) {
-    // They mostly wait between attempts, so they all run at once.
+fn fail_every_call(mode: SaveMode, store: impl Fn() -> Arc<dyn ObjectStore> + Sync) {
+    // The cases spend most of their time in retry backoff, so run them in parallel.
     std::thread::scope(|scope| {
         for failure in FAILURES {
-            for stays in [false, true] {
+            for is_persistent in [false, true] {
                 let store = &store;
                 scope.spawn(move || {
-                    let mut at = 0;
-                    while fail_at(mode, store(), &Plan::new(failure, at, stays)) {
-                        at += 1;
+                    let mut call_index = 0;
+                    while save_with_failure(
+                        mode,
+                        store(),
+                        &FailurePlan::new(failure, call_index, is_persistent),
+                    ) {
+                        call_index += 1;
                     }
-                    assert!(at >= 8, "{mode:?} {failure:?}: a save makes more than {at} calls");
+                    assert!(
+                        call_index >= 8,
+                        "{mode:?} {failure:?}: a save makes more than {call_index} calls"
+                    );
                 });
             }
         }
@@ -152,14 +182,14 @@ fn fail_every_call(mode: Mode, store: impl Fn() -> Arc<dyn ObjectStore> + Sync) 
 }
 
 #[test]
-fn no_failing_call_damages_or_loses_a_checkpoint() {
-    let mode = Mode { incremental: false, encrypted: false, compression: Compression::Zstd };
+fn checkpoints_survive_any_failed_call() {
+    let mode = SaveMode { incremental: false, encrypted: false, compression: Compression::Zstd };
     fail_every_call(mode, || Arc::new(InMemory::new()));
 }
 
 #[test]
-fn no_failing_call_damages_or_loses_an_incremental_encrypted_checkpoint_in_a_folder() {
-    let mode = Mode { incremental: true, encrypted: true, compression: Compression::None };
+fn incremental_encrypted_checkpoints_survive_any_failed_call() {
+    let mode = SaveMode { incremental: true, encrypted: true, compression: Compression::None };
     let folder = tempfile::tempdir().expect("a folder");
     let count = std::sync::atomic::AtomicUsize::new(0);
     fail_every_call(mode, || {
@@ -170,121 +200,166 @@ fn no_failing_call_damages_or_loses_an_incremental_encrypted_checkpoint_in_a_fol
     });
 }
 
-/// The same for a shard that is uploaded in parts.
-fn upload_fails_at(small: &State, large: &State, plan: &Plan) -> bool {
-    let what = format!("{:?} at {}", plan.failure, plan.at);
+/// Works like `check_save_with_failure`, for a shard that needs a multipart upload.
+fn multipart_save_with_failure(
+    small: &TrainingState,
+    large: &TrainingState,
+    plan: &FailurePlan,
+) -> bool {
+    let context = format!("{:?} at {}", plan.failure, plan.failing_call);
     let inner = Arc::new(InMemory::new());
-    let honest = Store::with_inner(inner.clone(), "a store");
-    let known = save(&honest, small, 1, 1, Compression::None).expect("saves");
-    let saved = save(&plan.store(inner), large, 2, 1, Compression::None);
-    let reached = plan.calls() > plan.at;
-    check(&honest, &[(known, small.clone())], &what);
-    match saved {
-        Ok(fact) => {
-            let job = job();
-            let found = runtime().block_on(find_complete(&honest, &job, None)).expect("lists");
-            assert!(found.contains(&fact), "{what}: step 2 is lost");
+    let reliable_store = Store::with_inner(inner.clone(), "a store");
+    let first_record = save(&reliable_store, small, 1, 1, Compression::None).expect("saves");
+
+    let result = save(&plan.wrap_store(inner), large, 2, 1, Compression::None);
+    let failure_triggered = plan.calls() > plan.failing_call;
+
+    assert_checkpoints_intact(&reliable_store, &[(first_record, small.clone())], &context);
+
+    match result {
+        Ok(record) => {
+            let job = job_name();
+            let complete =
+                runtime().block_on(find_complete(&reliable_store, &job, None)).expect("lists");
+            assert!(complete.contains(&record), "{context}: step 2 is lost");
         }
         Err(error) => {
-            let is_lasting = plan.stays || plan.failure == Failure::Expired;
-            assert!(reached && is_lasting, "{what}: {error}");
+            let is_permanent = plan.is_persistent || plan.failure == InjectedFailure::Expired;
+            assert!(failure_triggered && is_permanent, "{context}: {error}");
         }
     }
-    reached
+    failure_triggered
 }
 
-/// Not all failures, since every save writes 35 MB.
+/// Covers only some failure modes, because every save writes 35 MB.
 #[test]
-fn no_failing_call_of_an_upload_in_parts_damages_or_loses_a_checkpoint() {
-    let (small, large) = (State::new(12, 4000), State::new(13, 8_600_000));
+fn checkpoints_survive_any_failed_multipart_call() {
+    let small = TrainingState::new(12, 4000);
+    let large = TrainingState::new(13, 8_600_000);
     std::thread::scope(|scope| {
-        for (failure, stays) in [
-            (Failure::TimeOut, false),
-            (Failure::SlowDown, false),
-            (Failure::SlowDown, true),
-            (Failure::Expired, false),
-            (Failure::DiskFull, false),
+        for (failure, is_persistent) in [
+            (InjectedFailure::TimeOut, false),
+            (InjectedFailure::SlowDown, false),
+            (InjectedFailure::SlowDown, true),
+            (InjectedFailure::Expired, false),
+            (InjectedFailure::DiskFull, false),
         ] {
-            let (small, large) = (&small, &large);
+            let small = &small;
+            let large = &large;
             scope.spawn(move || {
-                let mut at = 0;
-                while upload_fails_at(small, large, &Plan::new(failure, at, stays)) {
-                    at += 1;
+                let mut call_index = 0;
+                while multipart_save_with_failure(
+                    small,
+                    large,
+                    &FailurePlan::new(failure, call_index, is_persistent),
+                ) {
+                    call_index += 1;
                 }
-                // Begin, three parts, end, and the manifest.
-                assert!(at >= 6, "{failure:?}: {at} calls: the shard was not uploaded in parts");
+                // The calls are: start the upload, send three parts, complete it, and write the
+                // manifest.
+                assert!(
+                    call_index >= 6,
+                    "{failure:?}: {call_index} calls: the shard was not uploaded in parts"
+                );
             });
         }
     });
 }
 
-/// Restores with a failing call. Returns whether a restore makes so many calls.
-fn restore_fails_at(
-    mode: Mode,
+/// Checks a restore under `plan`. Returns whether the restore made enough calls to reach the
+/// failure.
+fn restore_with_failure(
+    mode: SaveMode,
     inner: &Arc<dyn ObjectStore>,
-    fact: &CheckpointFact,
-    plan: &Plan,
+    record: &CheckpointInfo,
+    plan: &FailurePlan,
 ) -> bool {
-    let what = format!("{mode:?}, {:?} at {}, stays: {}", plan.failure, plan.at, plan.stays);
-    let failing = mode.encrypt(plan.store(inner.clone()));
-    let restored = restore(&failing, fact, &state(2));
-    let reached = plan.calls() > plan.at;
+    let context = format!(
+        "{mode:?}, {:?} at {}, stays: {}",
+        plan.failure, plan.failing_call, plan.is_persistent
+    );
+    let failing_store = mode.encrypt(plan.wrap_store(inner.clone()));
+    let restored = restore(&failing_store, record, &state_at_step(2));
+    let failure_triggered = plan.calls() > plan.failing_call;
+
     match restored {
-        Ok(restored) => assert!(restored == state(2), "{what}: it is not what was saved"),
+        Ok(restored) => {
+            assert!(restored == state_at_step(2), "{context}: it is not what was saved")
+        }
         Err(error) => {
-            assert!(reached, "{what}: {error}");
+            assert!(failure_triggered, "{context}: {error}");
             let is_denied = matches!(&error, RestoreError::Store(StoreError::Denied { .. }));
             match plan.failure {
-                Failure::Expired => assert!(is_denied, "{what}: {error}"),
-                // The checkpoint must not be called damaged.
-                _ => assert!(plan.stays && error.is_retryable(), "{what}: {error}"),
+                InjectedFailure::Expired => assert!(is_denied, "{context}: {error}"),
+                // A store failure must not be reported as corruption.
+                _ => assert!(plan.is_persistent && error.is_retryable(), "{context}: {error}"),
             }
         }
     }
-    reached
+    failure_triggered
 }
 
-fn fail_every_call_of_a_restore(mode: Mode) {
+fn fail_every_call_of_a_restore(mode: SaveMode) {
     let inner: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let store = mode.store(inner.clone());
-    let first = mode.save(&store, &state(1), 1, None).expect("saves");
-    let second = mode.save(&store, &state(2), 2, Some(&first)).expect("saves");
+    let first = mode.save(&store, &state_at_step(1), 1, None).expect("saves");
+    let second = mode.save(&store, &state_at_step(2), 2, Some(&first)).expect("saves");
+
     std::thread::scope(|scope| {
-        for failure in [Failure::TimeOut, Failure::SlowDown, Failure::Truncated, Failure::Expired] {
-            for stays in [false, true] {
-                let (inner, fact) = (&inner, &second);
+        for failure in [
+            InjectedFailure::TimeOut,
+            InjectedFailure::SlowDown,
+            InjectedFailure::Truncated,
+            InjectedFailure::Expired,
+        ] {
+            for is_persistent in [false, true] {
+                let inner = &inner;
+                let record = &second;
                 scope.spawn(move || {
-                    let mut at = 0;
-                    while restore_fails_at(mode, inner, fact, &Plan::new(failure, at, stays)) {
-                        at += 1;
+                    let mut call_index = 0;
+                    while restore_with_failure(
+                        mode,
+                        inner,
+                        record,
+                        &FailurePlan::new(failure, call_index, is_persistent),
+                    ) {
+                        call_index += 1;
                     }
-                    assert!(at >= 5, "{mode:?} {failure:?}: a restore makes more than {at} calls");
+                    assert!(
+                        call_index >= 5,
+                        "{mode:?} {failure:?}: a restore makes more than {call_index} calls"
+                    );
                 });
             }
         }
     });
-    assert_eq!(restore(&store, &second, &state(2)).as_ref(), Ok(&state(2)));
+
+    assert_eq!(restore(&store, &second, &state_at_step(2)).as_ref(), Ok(&state_at_step(2)));
 }
 
 #[test]
-fn no_failing_call_of_a_restore_returns_wrong_data_or_reports_damage() {
+fn store_failures_during_restore_never_look_like_corruption() {
     for compression in [Compression::None, Compression::Zstd] {
-        fail_every_call_of_a_restore(Mode { incremental: false, encrypted: false, compression });
+        fail_every_call_of_a_restore(SaveMode {
+            incremental: false,
+            encrypted: false,
+            compression,
+        });
     }
 }
 
 #[test]
-fn no_failing_call_of_a_restore_from_former_encrypted_shards_damages_the_state() {
-    let mode = Mode { incremental: true, encrypted: true, compression: Compression::None };
+fn restore_from_reused_encrypted_shards_handles_any_failed_call() {
+    let mode = SaveMode { incremental: true, encrypted: true, compression: Compression::None };
     fail_every_call_of_a_restore(mode);
 }
 
-const FOLDER: &str = "COHORT_TEST_CRASH_FOLDER";
-const AT: &str = "COHORT_TEST_CRASH_AT";
-const CRASH_MODE: Mode =
-    Mode { incremental: true, encrypted: true, compression: Compression::None };
+const DIR_ENV_VAR: &str = "COHORT_TEST_CRASH_FOLDER";
+const CRASH_POINT_ENV_VAR: &str = "COHORT_TEST_CRASH_AT";
+const CRASH_MODE: SaveMode =
+    SaveMode { incremental: true, encrypted: true, compression: Compression::None };
 
-fn folder(root: &Path) -> Arc<dyn ObjectStore> {
+fn local_store(root: &Path) -> Arc<dyn ObjectStore> {
     Arc::new(LocalFileSystem::new_with_prefix(root).expect("a folder"))
 }
 
@@ -292,47 +367,61 @@ fn folder(root: &Path) -> Arc<dyn ObjectStore> {
 #[test]
 #[ignore = "the process that `a_writer_killed_at_any_point_leaves_only_complete_checkpoints` starts"]
 fn crashing_writer() {
-    let (Ok(root), Ok(at)) = (std::env::var(FOLDER), std::env::var(AT)) else { return };
-    let at: usize = at.parse().expect("a number");
-    let moment = [Moment::Before, Moment::Halfway, Moment::After][at % 3];
-    let plan = Plan::new(Failure::Crash(moment), at / 3, false);
-    let honest = CRASH_MODE.store(folder(Path::new(&root)));
-    let complete = runtime().block_on(find_complete(&honest, &job(), None)).expect("lists");
-    let store = CRASH_MODE.encrypt(plan.store(folder(Path::new(&root))));
-    CRASH_MODE.save(&store, &state(2), 2, complete.first()).expect("saves");
+    let (Ok(root), Ok(crash_point)) =
+        (std::env::var(DIR_ENV_VAR), std::env::var(CRASH_POINT_ENV_VAR))
+    else {
+        return;
+    };
+    let crash_point: usize = crash_point.parse().expect("a number");
+    let moment = [CrashPoint::Before, CrashPoint::Halfway, CrashPoint::After][crash_point % 3];
+    let plan = FailurePlan::new(InjectedFailure::Crash(moment), crash_point / 3, false);
+
+    let reliable_store = CRASH_MODE.store(local_store(Path::new(&root)));
+    let complete =
+        runtime().block_on(find_complete(&reliable_store, &job_name(), None)).expect("lists");
+    let store = CRASH_MODE.encrypt(plan.wrap_store(local_store(Path::new(&root))));
+    CRASH_MODE.save(&store, &state_at_step(2), 2, complete.first()).expect("saves");
 }
 
 #[test]
 fn a_writer_killed_at_any_point_leaves_only_complete_checkpoints() {
-    let mut survived = 0;
-    for at in 0.. {
+    let mut committed_count = 0;
+    for crash_point in 0.. {
         let root = tempfile::tempdir().expect("a folder");
-        let honest = CRASH_MODE.store(folder(root.path()));
-        let first = CRASH_MODE.save(&honest, &state(1), 1, None).expect("saves");
-        let writer = Command::new(std::env::current_exe().expect("this binary"))
+        let reliable_store = CRASH_MODE.store(local_store(root.path()));
+        let first = CRASH_MODE.save(&reliable_store, &state_at_step(1), 1, None).expect("saves");
+
+        let exit_status = Command::new(std::env::current_exe().expect("this binary"))
             .args(["--exact", "outages::crashing_writer", "--ignored"])
-            .env(FOLDER, root.path())
-            .env(AT, at.to_string())
+            .env(DIR_ENV_VAR, root.path())
+            .env(CRASH_POINT_ENV_VAR, crash_point.to_string())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()
             .expect("starts");
-        let complete = runtime().block_on(find_complete(&honest, &job(), None)).expect("lists");
-        survived += usize::from(complete.len() == 2);
-        let mut acknowledged = vec![(first, state(1))];
-        acknowledged.extend(complete.get(1).map(|fact| (fact.clone(), state(2))));
-        let what = format!("killed at point {at}");
-        check(&honest, &acknowledged, &what);
-        let base = acknowledged.last().map(|(fact, _)| fact.clone());
-        let third = CRASH_MODE.save(&honest, &state(3), 3, base.as_ref()).expect("saves");
-        acknowledged.push((third, state(3)));
-        check(&honest, &acknowledged, &what);
-        if writer.success() {
-            assert!(at >= 27, "a save passes more than {at} points");
+
+        let complete =
+            runtime().block_on(find_complete(&reliable_store, &job_name(), None)).expect("lists");
+        committed_count += usize::from(complete.len() == 2);
+        let mut acknowledged = vec![(first, state_at_step(1))];
+        acknowledged.extend(complete.get(1).map(|record| (record.clone(), state_at_step(2))));
+        let context = format!("killed at point {crash_point}");
+        assert_checkpoints_intact(&reliable_store, &acknowledged, &context);
+
+        let base = acknowledged.last().map(|(record, _)| record.clone());
+        let third =
+            CRASH_MODE.save(&reliable_store, &state_at_step(3), 3, base.as_ref()).expect("saves");
+        acknowledged.push((third, state_at_step(3)));
+        assert_checkpoints_intact(&reliable_store, &acknowledged, &context);
+
+        if exit_status.success() {
+            assert!(crash_point >= 27, "a save passes more than {crash_point} points");
             break;
         }
-        assert_eq!(writer.code(), None, "{what}: it ended by itself");
+        assert_eq!(exit_status.code(), None, "{context}: it ended by itself");
     }
-    // Once killed after the manifest was written, and once not killed.
-    assert_eq!(survived, 2, "complete checkpoints of step 2");
+
+    // Step 2 is committed in two runs: the one killed after writing the manifest, and the one not
+    // killed.
+    assert_eq!(committed_count, 2, "complete checkpoints of step 2");
 }

@@ -1,46 +1,55 @@
-//! A store that is slower than checkpoints are staged: at most two copies are in memory, and staging
-//! waits.
+//! Tests backpressure from a slow store: at most two staged copies are in memory, and further
+//! staging blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::failing::{Failure, Plan};
-use crate::support::{State, options};
+use crate::support::failing::{FailurePlan, InjectedFailure};
+use crate::support::{TrainingState, saver_options};
 use api::Step;
 use api::job::Compression;
-use checkpoint::{SaveError, Saver};
+use checkpoint::{CheckpointSaver, SaveError};
 use object_store::memory::InMemory;
 use tokio::sync::Semaphore;
 
-/// A saver whose writes wait for permits.
-fn saver() -> (Saver, Arc<Semaphore>) {
+/// Creates a saver whose writes each wait for a permit from the returned semaphore.
+fn throttled_saver() -> (CheckpointSaver, Arc<Semaphore>) {
     let permits = Arc::new(Semaphore::new(0));
-    let mut plan = Plan::new(Failure::None, 0, false);
+    let mut plan = FailurePlan::new(InjectedFailure::None, 0, false);
     plan.permits = Some(permits.clone());
-    let store = plan.store(Arc::new(InMemory::new()));
-    (Saver::with_store(store, options(0, 1, Compression::None)).expect("starts"), permits)
+    let store = plan.wrap_store(Arc::new(InMemory::new()));
+    (
+        CheckpointSaver::with_store(store, saver_options(0, 1, Compression::None)).expect("starts"),
+        permits,
+    )
 }
 
 #[test]
 fn staging_waits_while_two_copies_are_being_written() {
-    let (mut saver, permits) = saver();
-    let state = State::new(3, 4000);
+    let (mut saver, permits) = throttled_saver();
+    let state = TrainingState::new(3, 4000);
+
     // Nothing is written yet. The first two copies need not wait.
     for step in 1..=2 {
-        let waited = saver.stage(Step(step), &state.slices()).expect("stages");
-        assert!(waited < Duration::from_secs(5), "step {step} waited {waited:?} for a free arena");
+        let wait_time = saver.stage(Step(step), &state.slices()).expect("stages");
+        assert!(
+            wait_time < Duration::from_secs(5),
+            "step {step} waited {wait_time:?} for a free arena"
+        );
     }
     assert_eq!(saver.poll_shards().expect("no error"), []);
-    // The third one needs a permit for one of them.
-    let permitted = std::thread::spawn({
+
+    // The third copy must wait until one of the first two is written.
+    let permit_thread = std::thread::spawn({
         let permits = permits.clone();
         move || permits.add_permits(1)
     });
     saver.stage(Step(3), &state.slices()).expect("stages");
-    permitted.join().expect("no panic");
-    let written = saver.poll_shards().expect("no error");
-    assert_eq!(written.len(), 1, "there were three copies in memory");
+    permit_thread.join().expect("no panic");
+    let written_shards = saver.poll_shards().expect("no error");
+    assert_eq!(written_shards.len(), 1, "there were three copies in memory");
+
     permits.add_permits(2);
     assert!(saver.wait_shard(Step(3)).is_ok());
     saver.finish().expect("finishes");
@@ -48,13 +57,15 @@ fn staging_waits_while_two_copies_are_being_written() {
 
 #[test]
 fn a_wait_for_the_store_can_be_abandoned() {
-    let (mut saver, permits) = saver();
+    let (mut saver, permits) = throttled_saver();
     let is_abandoned = Arc::new(AtomicBool::new(true));
-    let shared = is_abandoned.clone();
-    saver.abandon_when(move |_| shared.load(Ordering::Relaxed));
-    let state = State::new(3, 4000);
+    let abandon_flag = is_abandoned.clone();
+    saver.abandon_when(move |_| abandon_flag.load(Ordering::Relaxed));
+
+    let state = TrainingState::new(3, 4000);
     saver.stage(Step(1), &state.slices()).expect("stages");
     assert_eq!(saver.wait_shard(Step(1)), Err(SaveError::Abandoned));
+
     // The write itself continues.
     is_abandoned.store(false, Ordering::Relaxed);
     permits.add_permits(1);

@@ -1,46 +1,51 @@
-//! Groups that span hosts with several ranks each: shared memory inside a host, connections between
-//! hosts.
+//! The transport for groups that span hosts with several ranks each: shared memory within a host,
+//! TCP between hosts.
 //!
-//! A reduction has three phases. The ranks of a host reduce in memory, each its share of the
-//! buffer. Then rank i of every host reduces that share with rank i of the other hosts over their
-//! connections; such ranks form a *rail*. Then the ranks of a host exchange the results in memory.
-//! So the network of a host carries only what one rank alone would send, and all its ranks take
-//! part in sending it. A host brings to a rail the sums of the largest subtrees that its ranks own
-//! together, so the order of sums is that of every other transport.
+//! A reduction has three phases. First, each rank reduces its share of the buffer within its host.
+//! Next, the i-th ranks of all hosts, which form a *rail*, reduce that share over TCP. Finally,
+//! each host's ranks exchange the results in memory. A host thus sends only as much as a single
+//! rank would, and all its ranks share the work. Each host contributes the sums of the largest
+//! subtrees that its ranks own together, so the summation order matches every other transport.
 //!
-//! Calls that only exchange data between pairs of ranks (`all_to_all`, `gather_bytes`) cannot save
-//! anything between hosts and use the connections of all pairs.
+//! Pairwise exchanges (`all_to_all`, `gather_bytes`) gain nothing from this, and use TCP between
+//! all pairs.
 
-mod moves;
 mod rail;
 mod reduce;
+mod transfers;
 
-use crate::hosts::Hosts;
-use crate::shared::Shared;
-use crate::tcp::peers::Scratch;
-pub(crate) use rail::Rail;
+use crate::hosts::HostTopology;
+use crate::shared::SharedMemory;
+use crate::tcp::peers::ScratchBuffer;
+pub(crate) use rail::RailPayload;
 
-/// This rank's part of its host's memory, and its place among the hosts.
+/// A rank's shared-memory transport, together with the host topology.
 #[derive(Debug)]
-pub(crate) struct Mixed {
-    pub shared: Shared,
-    hosts: Hosts,
-    /// By rank: the number of its host, for the ranks of this rank's rail.
-    rail: Vec<Option<usize>>,
-    /// This host's sums of this rank's share.
-    sums: Scratch,
-    /// The result for this host, if the caller has no memory for all of it.
-    region: Scratch,
+pub(crate) struct MixedTransport {
+    pub shared: SharedMemory,
+    hosts: HostTopology,
+    /// For each rank, its host index if it is a peer on this rank's rail.
+    rail_peer_hosts: Vec<Option<usize>>,
+    /// Holds the host-level sums for this rank's share.
+    sums_scratch: ScratchBuffer,
+    /// Holds this host's result when the caller's buffer covers only part of it.
+    region_scratch: ScratchBuffer,
 }
 
-impl Mixed {
-    pub(crate) fn new(shared: Shared, hosts: Hosts) -> Self {
-        let rail = hosts.others_on_rail();
-        Self { shared, hosts, rail, sums: Scratch::default(), region: Scratch::default() }
+impl MixedTransport {
+    pub(crate) fn new(shared: SharedMemory, hosts: HostTopology) -> Self {
+        let rail_peer_hosts = hosts.rail_peer_hosts();
+        Self {
+            shared,
+            hosts,
+            rail_peer_hosts,
+            sums_scratch: ScratchBuffer::default(),
+            region_scratch: ScratchBuffer::default(),
+        }
     }
 
-    /// The other ranks of this rank's rail.
-    fn on_rail(&self) -> impl Iterator<Item = usize> {
-        (0..self.rail.len()).filter(move |rank| self.rail[*rank].is_some())
+    /// Iterates over the other ranks on this rank's rail.
+    fn rail_peers(&self) -> impl Iterator<Item = usize> {
+        (0..self.rail_peer_hosts.len()).filter(move |rank| self.rail_peer_hosts[*rank].is_some())
     }
 }

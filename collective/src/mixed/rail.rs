@@ -1,39 +1,45 @@
-//! A payload between the members of a rail. They are numbered by host, the connections by rank.
+//! Adapts a payload for a *rail*, the i-th rank of every host. The payload indexes peers by host,
+//! while connections are indexed by rank.
 
 use std::ops::Range;
 
-use crate::tcp::payload::{Length, Payload, Slices};
+use crate::tcp::payload::{ExchangePayload, ExpectedLength, WriteSlices};
 
-/// Passes a payload to the ranks of a rail only.
-pub(crate) struct Rail<'a> {
-    pub inner: &'a mut dyn Payload,
-    /// By rank: its number in the payload; none for ranks that are not on the rail.
+/// Restricts a payload to the ranks of one rail.
+pub(crate) struct RailPayload<'a> {
+    pub inner: &'a mut dyn ExchangePayload,
+    /// Each rank's index in the inner payload, or `None` if it is not on the rail.
     pub members: &'a [Option<usize>],
 }
 
-impl Payload for Rail<'_> {
-    fn outgoing(&self, peer: usize) -> Option<usize> {
-        self.inner.outgoing(self.members[peer]?)
+impl ExchangePayload for RailPayload<'_> {
+    fn outgoing_len(&self, peer: usize) -> Option<usize> {
+        self.inner.outgoing_len(self.members[peer]?)
     }
 
-    fn incoming(&self, peer: usize) -> Option<Length> {
-        self.inner.incoming(self.members[peer]?)
+    fn incoming_len(&self, peer: usize) -> Option<ExpectedLength> {
+        self.inner.incoming_len(self.members[peer]?)
     }
 
-    fn ready<'b>(&'b self, peer: usize, range: Range<usize>, slices: &mut Slices<'b>) {
+    fn collect_sendable<'b>(
+        &'b self,
+        peer: usize,
+        range: Range<usize>,
+        slices: &mut WriteSlices<'b>,
+    ) {
         if let Some(member) = self.members[peer] {
-            self.inner.ready(member, range, slices);
+            self.inner.collect_sendable(member, range, slices);
         }
     }
 
-    fn room(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
+    fn receive_buffer(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
         match self.members[peer] {
-            Some(member) => self.inner.room(member, range),
+            Some(member) => self.inner.receive_buffer(member, range),
             None => &mut [],
         }
     }
 
-    fn arrived(&mut self, peer: usize, range: Range<usize>) -> bool {
-        self.members[peer].is_some_and(|member| self.inner.arrived(member, range))
+    fn on_received(&mut self, peer: usize, range: Range<usize>) -> bool {
+        self.members[peer].is_some_and(|member| self.inner.on_received(member, range))
     }
 }

@@ -1,179 +1,235 @@
-//! Reductions in three phases: inside each host, between hosts, inside each host.
+//! Hierarchical reductions: reduce within each host, reduce across hosts, then distribute within
+//! each host. A *rail* consists of the i-th rank of every host.
 
 use std::ops::Range;
 
 use api_job::Rank;
 
-use super::Mixed;
-use crate::call::{CallSite, ReduceOp};
-use crate::error::Outcome;
-use crate::shared::{Reducing, Sums};
+use super::MixedTransport;
+use crate::call::{NumberedCall, ReduceOp};
+use crate::error::CollectiveResult;
+use crate::shared::{HostReduction, HostSumPlans};
 use crate::sums::chunk::chunk_range;
-use crate::sums::combination::Combination;
+use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
 use crate::sums::lane_tree::{LaneTree, Subtree};
-use crate::tcp::peers::Peers;
-use crate::tcp::pipeline::Input;
-use crate::tcp::reduce::Members;
-use crate::tcp::schedule::Schedule;
+use crate::tcp::peers::PeerMesh;
+use crate::tcp::pipeline::ReductionInput;
+use crate::tcp::reduce::ReductionMembers;
+use crate::tcp::schedule::SegmentSchedule;
 
-/// What all phases of a reduction need.
-struct Call {
-    site: CallSite,
+/// The parameters shared by all phases of a reduction.
+struct MixedReduction {
+    site: NumberedCall,
     op: ReduceOp,
-    /// The sums of this host's partials.
-    sums: Sums,
-    /// Number of these sums.
-    own: usize,
+    /// How this host's partial sums are combined.
+    sums: HostSumPlans,
+    /// The number of sums that this host contributes.
+    sum_count: usize,
     /// How the sums of all hosts are combined.
-    hosts: Combination,
+    cross_host_combiner: PartialCombiner,
 }
 
-impl Mixed {
+impl MixedTransport {
     /// Reduces `buffer` over ranks, in place on every rank.
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
-    ) -> Outcome<()> {
-        let call = self.call(peers, site, op, &LaneTree::new(peers.world));
+    ) -> CollectiveResult<()> {
+        let reduction = self.plan_reduction(peers, site, op, &LaneTree::new(peers.world_size));
         let shares = self.hosts.shares(buffer.len());
-        self.inside(peers, &call, &[&*buffer], &shares)?;
-        self.between(peers, &call, &mut buffer[shares[self.hosts.local as usize].clone()])?;
-        self.shared.spread(peers, site, buffer, &shares)
+        self.reduce_within_host(peers, &reduction, &[&*buffer], &shares)?;
+        self.reduce_across_hosts(
+            peers,
+            &reduction,
+            &mut buffer[shares[self.hosts.local_rank as usize].clone()],
+        )?;
+        self.shared.all_gather_ranges(peers, site, buffer, &shares)
     }
 
     /// Sums the partials of all ranks into `output`, on every rank.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
-    ) -> Outcome<()> {
-        let call = self.call(peers, site, ReduceOp::Sum, tree);
+    ) -> CollectiveResult<()> {
+        let reduction = self.plan_reduction(peers, site, ReduceOp::Sum, tree);
         let shares = self.hosts.shares(output.len());
-        self.inside(peers, &call, partials, &shares)?;
-        self.between(peers, &call, &mut output[shares[self.hosts.local as usize].clone()])?;
-        self.shared.spread(peers, site, output, &shares)
+        self.reduce_within_host(peers, &reduction, partials, &shares)?;
+        self.reduce_across_hosts(
+            peers,
+            &reduction,
+            &mut output[shares[self.hosts.local_rank as usize].clone()],
+        )?;
+        self.shared.all_gather_ranges(peers, site, output, &shares)
     }
 
-    /// Reduces `input` over ranks into this rank's chunk. Each host gets the chunks of all its
-    /// ranks, divided among its rails, and there each rank gets its own.
+    /// Reduces `input` over all ranks into this rank's chunk. Each host receives its ranks' chunks,
+    /// split over the rails, and then distributes them locally.
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
-    ) -> Outcome<()> {
-        let call = self.call(peers, site, op, &LaneTree::new(peers.world));
-        let (local, own) = (self.hosts.local as usize, self.hosts.own);
-        // This rank's shares for all hosts, one after another.
+    ) -> CollectiveResult<()> {
+        let reduction = self.plan_reduction(peers, site, op, &LaneTree::new(peers.world_size));
+        let local_rank = self.hosts.local_rank as usize;
+        let host_index = self.hosts.host_index;
+
+        // Lay out this rank's share of each host's region consecutively.
         let mut chunks: Vec<Range<usize>> = Vec::new();
-        for host in 0..self.hosts.runs.len() {
-            let from = chunks.last().map_or(0, |chunk| chunk.end);
-            let shares = self.hosts.shares(self.hosts.region(host, input.len()).len());
-            chunks.push(from..from + shares[local].len());
+        for host in 0..self.hosts.rank_ranges.len() {
+            let start = chunks.last().map_or(0, |chunk| chunk.end);
+            let shares = self.hosts.shares(self.hosts.host_region(host, input.len()).len());
+            chunks.push(start..start + shares[local_rank].len());
         }
+
         let len = chunks.last().map_or(0, |chunk| chunk.end);
-        let mut scratch = std::mem::take(&mut self.sums);
-        let sums = scratch.elements::<T>(call.own * len);
+
+        let mut scratch = std::mem::take(&mut self.sums_scratch);
+        let sums = scratch.elements::<T>(reduction.sum_count * len);
         for (host, chunk) in chunks.iter().enumerate() {
-            let region = self.hosts.region(host, input.len());
+            let region = self.hosts.host_region(host, input.len());
             let shares = self.hosts.shares(region.len());
-            let mut outputs = parts(sums, len, call.own);
+            let mut outputs = split_equally(sums, len, reduction.sum_count);
             outputs.iter_mut().for_each(|sum| *sum = &mut std::mem::take(sum)[chunk.clone()]);
-            let reducing = call.reducing(&shares);
-            self.shared.reduce_shares(peers, &reducing, &[&input[region]], &mut outputs)?;
+            let host_reduction = reduction.host_reduction(&shares);
+            self.shared.reduce_shares(peers, &host_reduction, &[&input[region]], &mut outputs)?;
         }
-        let region = self.hosts.region(own, input.len());
+
+        let region = self.hosts.host_region(host_index, input.len());
         let shares = self.hosts.shares(region.len());
-        let mut memory = std::mem::take(&mut self.region);
-        let spread = memory.elements::<T>(region.len());
+        let mut region_scratch = std::mem::take(&mut self.region_scratch);
+        let host_result = region_scratch.elements::<T>(region.len());
         if self.hosts.rail().is_some() {
-            let partials: Vec<&[T]> = (0..call.own).map(|sum| &sums[sum * len..][..len]).collect();
-            let (output, base) = (&mut spread[shares[local].clone()], chunks[own].start);
-            let schedule = Schedule::new(chunks, &call.hosts.counts, false, size_of::<T>());
-            let (members, input) = (self.members(&call), Input::Partials(&partials));
-            peers.pipeline(site, op, members, schedule, input, (output, base))?;
+            let partials: Vec<&[T]> =
+                (0..reduction.sum_count).map(|sum| &sums[sum * len..][..len]).collect();
+            let output = &mut host_result[shares[local_rank].clone()];
+            let base = chunks[host_index].start;
+            let schedule = SegmentSchedule::new(
+                chunks,
+                &reduction.cross_host_combiner.partial_counts,
+                false,
+                size_of::<T>(),
+            );
+            let members = self.rail_members(&reduction);
+            let input = ReductionInput::Partials(&partials);
+            peers.reduce_pipelined(site, op, members, schedule, input, (output, base))?;
         }
-        self.shared.spread(peers, site, spread, &shares)?;
-        let chunk = chunk_range(input.len(), peers.world, peers.rank);
-        output.copy_from_slice(&spread[chunk.start - region.start..chunk.end - region.start]);
-        (self.sums, self.region) = (scratch, memory);
+
+        self.shared.all_gather_ranges(peers, site, host_result, &shares)?;
+        let chunk = chunk_range(input.len(), peers.world_size, peers.rank);
+        output.copy_from_slice(&host_result[chunk.start - region.start..chunk.end - region.start]);
+
+        self.sums_scratch = scratch;
+        self.region_scratch = region_scratch;
         Ok(())
     }
 
-    fn call(&self, peers: &Peers, site: CallSite, op: ReduceOp, tree: &LaneTree) -> Call {
-        let lanes = |rank| tree.lanes_of(rank, peers.world);
-        let of_host = |run: &Range<u32>| -> Vec<Subtree> {
-            tree.owned_subtrees(lanes(run.start).start..lanes(run.end - 1).end)
+    fn plan_reduction(
+        &self,
+        peers: &PeerMesh,
+        site: NumberedCall,
+        op: ReduceOp,
+        tree: &LaneTree,
+    ) -> MixedReduction {
+        let lanes = |rank| tree.lanes_of(rank, peers.world_size);
+        let host_subtrees = |rank_range: &Range<u32>| -> Vec<Subtree> {
+            tree.owned_subtrees(lanes(rank_range.start).start..lanes(rank_range.end - 1).end)
         };
-        let own = of_host(&self.hosts.here());
+
+        let local_subtrees = host_subtrees(&self.hosts.local_ranks());
         let nodes: Vec<_> =
-            self.hosts.here().map(|rank| tree.owned_subtrees(lanes(rank))).collect();
-        let sums = Sums::new(&nodes, &own);
-        let hosts = self.hosts.runs.iter().map(of_host).collect();
-        let hosts = Combination::of(tree, Rank(self.hosts.own as u32), hosts);
-        Call { site, op, sums, own: own.len(), hosts }
+            self.hosts.local_ranks().map(|rank| tree.owned_subtrees(lanes(rank))).collect();
+        let sums = HostSumPlans::new(&nodes, &local_subtrees);
+
+        let subtrees_by_host = self.hosts.rank_ranges.iter().map(host_subtrees).collect();
+        let cross_host_combiner =
+            PartialCombiner::from_nodes(tree, Rank(self.hosts.host_index as u32), subtrees_by_host);
+        MixedReduction { site, op, sums, sum_count: local_subtrees.len(), cross_host_combiner }
     }
 
-    /// The ranks of this rank's rail.
-    fn members<'a>(&'a self, call: &'a Call) -> Members<'a> {
-        Members { own: self.hosts.own, combination: &call.hosts, rail: Some(&self.rail) }
+    /// Returns the members of this rank's rail.
+    fn rail_members<'a>(&'a self, reduction: &'a MixedReduction) -> ReductionMembers<'a> {
+        ReductionMembers {
+            local_index: self.hosts.host_index,
+            plan: &reduction.cross_host_combiner,
+            member_indices: Some(&self.rail_peer_hosts),
+        }
     }
 
-    /// Computes this host's sums of this rank's share.
-    fn inside<T: Element>(
+    /// Computes the host-level sums for this rank's share.
+    fn reduce_within_host<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        call: &Call,
+        peers: &mut PeerMesh,
+        reduction: &MixedReduction,
         partials: &[&[T]],
         shares: &[Range<usize>],
-    ) -> Outcome<()> {
-        let len = shares[self.hosts.local as usize].len();
-        let mut scratch = std::mem::take(&mut self.sums);
-        let mut outputs = parts(scratch.elements::<T>(call.own * len), len, call.own);
-        self.shared.reduce_shares(peers, &call.reducing(shares), partials, &mut outputs)?;
-        self.sums = scratch;
+    ) -> CollectiveResult<()> {
+        let len = shares[self.hosts.local_rank as usize].len();
+        let mut scratch = std::mem::take(&mut self.sums_scratch);
+        let mut outputs = split_equally(
+            scratch.elements::<T>(reduction.sum_count * len),
+            len,
+            reduction.sum_count,
+        );
+        self.shared.reduce_shares(
+            peers,
+            &reduction.host_reduction(shares),
+            partials,
+            &mut outputs,
+        )?;
+        self.sums_scratch = scratch;
         Ok(())
     }
 
     /// Reduces this rank's share over all hosts, on every rank of its rail.
-    fn between<T: Element>(
+    fn reduce_across_hosts<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        call: &Call,
+        peers: &mut PeerMesh,
+        reduction: &MixedReduction,
         output: &mut [T],
-    ) -> Outcome<()> {
+    ) -> CollectiveResult<()> {
         if self.hosts.rail().is_none() {
             return Ok(());
         }
+
         let len = output.len();
-        let mut scratch = std::mem::take(&mut self.sums);
-        let sums = scratch.elements::<T>(call.own * len);
-        let partials: Vec<&[T]> = (0..call.own).map(|sum| &sums[sum * len..][..len]).collect();
-        peers.reduce_among(call.site, call.op, self.members(call), &partials, output)?;
-        self.sums = scratch;
+        let mut scratch = std::mem::take(&mut self.sums_scratch);
+        let sums = scratch.elements::<T>(reduction.sum_count * len);
+        let partials: Vec<&[T]> =
+            (0..reduction.sum_count).map(|sum| &sums[sum * len..][..len]).collect();
+        peers.reduce_among(
+            reduction.site,
+            reduction.op,
+            self.rail_members(reduction),
+            &partials,
+            output,
+        )?;
+        self.sums_scratch = scratch;
         Ok(())
     }
 }
 
-impl Call {
-    /// The reduction inside a host. An average is divided only once, after the last sum.
-    fn reducing<'a>(&'a self, shares: &'a [Range<usize>]) -> Reducing<'a> {
+impl MixedReduction {
+    /// Describes the within-host phase. An average is computed as a sum here, and divided once at
+    /// the end.
+    fn host_reduction<'a>(&'a self, shares: &'a [Range<usize>]) -> HostReduction<'a> {
         let op = if self.op == ReduceOp::Avg { ReduceOp::Sum } else { self.op };
-        Reducing { site: self.site, op, count: 1, sums: &self.sums, shares }
+        HostReduction { site: self.site, op, avg_divisor: 1, sums: &self.sums, shares }
     }
 }
 
-/// Memory in a number of equal parts, which may be empty.
-fn parts<T>(mut memory: &mut [T], len: usize, count: usize) -> Vec<&mut [T]> {
+/// Splits `memory` into `count` parts of `len` elements. `len` may be 0.
+fn split_equally<T>(mut memory: &mut [T], len: usize, count: usize) -> Vec<&mut [T]> {
     let mut parts = Vec::with_capacity(count);
     for _ in 0..count {
         let (part, rest) = std::mem::take(&mut memory).split_at_mut(len);

@@ -1,7 +1,7 @@
-//! A communicator of NCCL, shared by the thread that launches and by its watchdog.
+//! An NCCL communicator, shared by the launching thread and its watchdog.
 //!
-//! NCCL forbids any call beside an abort, so each call holds a lock. Only the abort holds it for long: whatever can block
-//! in another call is done by a thread of NCCL.
+//! NCCL forbids calls concurrent with an abort, so every call holds a lock. Only the abort holds it
+//! for long: other calls leave their blocking work to an NCCL thread.
 
 #![allow(unsafe_code, reason = "calls of NCCL")]
 
@@ -10,19 +10,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cuda::{Buffer, Element, Stream};
 
-use crate::error::{CollectiveError, Outcome};
-use crate::nccl::ffi::{Config, FLOAT32, Handle, SUCCESS, SUM, UINT8, UniqueId};
+use crate::error::{CollectiveError, CollectiveResult};
+use crate::nccl::ffi::{CommHandle, FLOAT32, NcclConfig, SUCCESS, SUM, UINT8, UniqueId};
 use crate::nccl::library::Nccl;
 
-/// One call of NCCL. The input comes before the output.
-pub(super) enum Call<T> {
+/// An NCCL operation. Where there are two buffers, the input comes first.
+pub(super) enum NcclCall<T> {
     AllReduce(Buffer, Buffer),
     AllGather(Buffer<T>, Buffer<T>),
     Send(Buffer<T>, u32),
     Receive(Buffer<T>, u32),
 }
 
-impl<T: Element> Call<T> {
+impl<T: Element> NcclCall<T> {
     fn is_empty(&self) -> bool {
         match self {
             Self::AllReduce(buffer, _) => buffer.is_empty(),
@@ -33,99 +33,139 @@ impl<T: Element> Call<T> {
     }
 }
 
-pub(super) struct Comm {
+pub(super) struct NcclComm {
     nccl: Nccl,
-    /// Of the group, for errors.
-    pub name: String,
-    /// 0 after the abort.
-    handle: Mutex<Handle>,
+    /// The group's name, for error messages.
+    pub group_name: String,
+    /// Set to 0 once the communicator is aborted.
+    handle: Mutex<CommHandle>,
 }
 
-impl Comm {
-    /// Begins to form a group on the GPU of the calling thread.
-    pub fn begin(nccl: &Nccl, name: &str, id: UniqueId, world: u32, rank: u32) -> Outcome<Self> {
-        let (mut handle, mut config) = (0, Config::NON_BLOCKING);
+impl NcclComm {
+    /// Starts initializing a communicator on the calling thread's GPU.
+    pub fn start_init(
+        nccl: &Nccl,
+        group_name: &str,
+        id: UniqueId,
+        world_size: u32,
+        rank: u32,
+    ) -> CollectiveResult<Self> {
+        let mut handle = 0;
+        let mut config = NcclConfig::NON_BLOCKING;
         let init = nccl.functions.ncclCommInitRankConfig;
-        // SAFETY: writes the handle before it returns, and copies the configuration.
-        let code = unsafe { init(&mut handle, world as c_int, id, rank as c_int, &mut config) };
-        // A handle that comes with an error must be aborted too.
-        let comm = Self { nccl: nccl.clone(), name: name.to_owned(), handle: Mutex::new(handle) };
-        // SAFETY: it has not been aborted.
-        unsafe { nccl.check(&format!("connecting the GPUs of group `{name}`"), code, handle) }?;
+        // SAFETY: NCCL writes the handle before returning, and copies the configuration.
+        let code =
+            unsafe { init(&mut handle, world_size as c_int, id, rank as c_int, &mut config) };
+
+        // Wrap the handle first, because it must be aborted even if initialization failed.
+        let comm = Self {
+            nccl: nccl.clone(),
+            group_name: group_name.to_owned(),
+            handle: Mutex::new(handle),
+        };
+        // SAFETY: the handle has not been aborted.
+        unsafe {
+            nccl.check_status(&format!("connecting the GPUs of group `{group_name}`"), code, handle)
+        }?;
         Ok(comm)
     }
 
-    fn lock(&self) -> Outcome<MutexGuard<'_, Handle>> {
+    fn lock(&self) -> CollectiveResult<MutexGuard<'_, CommHandle>> {
         let handle = self.handle.lock().unwrap_or_else(PoisonError::into_inner);
         match *handle {
-            0 => Err(CollectiveError::Aborted { reason: format!("`{}` has ended", self.name) }),
+            0 => {
+                Err(CollectiveError::Aborted { reason: format!("`{}` has ended", self.group_name) })
+            }
             _ => Ok(handle),
         }
     }
 
     /// # Safety
     /// The caller holds the lock of `handle`.
-    unsafe fn check(&self, code: c_int, handle: Handle) -> Outcome<()> {
-        // SAFETY: so it has not been aborted.
-        unsafe { self.nccl.check(&format!("an exchange of group `{}`", self.name), code, handle) }
+    unsafe fn check_status(&self, code: c_int, handle: CommHandle) -> CollectiveResult<()> {
+        // SAFETY: the caller holds the lock, so the handle has not been aborted.
+        unsafe {
+            self.nccl.check_status(
+                &format!("an exchange of group `{}`", self.group_name),
+                code,
+                handle,
+            )
+        }
     }
 
-    /// Whether the last call is complete: the group has formed, or the kernel is in its stream.
-    pub fn is_ready(&self) -> Outcome<bool> {
-        let (handle, mut state) = (self.lock()?, SUCCESS);
-        // SAFETY: under the lock; writes one number.
+    /// Returns whether the last call has completed, meaning that the group has formed or the kernel
+    /// is enqueued.
+    pub fn is_ready(&self) -> CollectiveResult<bool> {
+        let handle = self.lock()?;
+        let mut state = SUCCESS;
+        // SAFETY: the lock is held, and the call writes only `state`.
         unsafe {
             let code = (self.nccl.functions.ncclCommGetAsyncError)(*handle, &mut state);
-            self.check(if code == SUCCESS { state } else { code }, *handle)?;
+            self.check_status(if code == SUCCESS { state } else { code }, *handle)?;
         }
         Ok(state == SUCCESS)
     }
 
-    /// Begins to launch calls that run at the same time. Like a kernel, they spoil numbers on the GPU if their buffers are
-    /// not kept, but no memory of the process.
-    pub fn begin_launch<T: Element>(&self, calls: &[Call<T>], stream: Stream) -> Outcome<()> {
-        let (handle, nccl, stream) = (self.lock()?, &*self.nccl.functions, stream.raw());
+    /// Starts launching calls that run concurrently. As with a kernel, dropping their buffers early
+    /// corrupts GPU data but not host memory.
+    pub fn start_launch<T: Element>(
+        &self,
+        calls: &[NcclCall<T>],
+        stream: Stream,
+    ) -> CollectiveResult<()> {
+        let handle = self.lock()?;
+        let nccl = &*self.nccl.functions;
+        let stream = stream.as_raw();
         let comm = *handle;
-        // SAFETY: under the lock. The group of calls belongs to this thread, and ends on every path.
+
+        // SAFETY: the lock is held. The NCCL call group is thread-local, and is closed on every
+        // path.
         unsafe {
-            self.check((nccl.ncclGroupStart)(), comm)?;
-            let made = calls.iter().filter(|call| !call.is_empty()).try_for_each(|call| {
+            self.check_status((nccl.ncclGroupStart)(), comm)?;
+            let calls_result = calls.iter().filter(|call| !call.is_empty()).try_for_each(|call| {
                 let code = match call {
-                    Call::AllReduce(from, to) => {
-                        let (len, from, to) = (from.len(), from.address(), to.address());
-                        (nccl.ncclAllReduce)(from, to, len, FLOAT32, SUM, comm, stream)
+                    NcclCall::AllReduce(input, output) => {
+                        let len = input.len();
+                        let input = input.address();
+                        let output = output.address();
+                        (nccl.ncclAllReduce)(input, output, len, FLOAT32, SUM, comm, stream)
                     }
-                    Call::AllGather(from, to) => {
-                        let (bytes, from, to) = (from.bytes(), from.address(), to.address());
-                        (nccl.ncclAllGather)(from, to, bytes, UINT8, comm, stream)
+                    NcclCall::AllGather(input, output) => {
+                        let bytes = input.byte_len();
+                        let input = input.address();
+                        let output = output.address();
+                        (nccl.ncclAllGather)(input, output, bytes, UINT8, comm, stream)
                     }
-                    Call::Send(from, peer) => {
-                        let (bytes, from) = (from.bytes(), from.address());
-                        (nccl.ncclSend)(from, bytes, UINT8, *peer as c_int, comm, stream)
+                    NcclCall::Send(input, peer) => {
+                        let bytes = input.byte_len();
+                        let input = input.address();
+                        (nccl.ncclSend)(input, bytes, UINT8, *peer as c_int, comm, stream)
                     }
-                    Call::Receive(to, peer) => {
-                        let (bytes, to) = (to.bytes(), to.address());
-                        (nccl.ncclRecv)(to, bytes, UINT8, *peer as c_int, comm, stream)
+                    NcclCall::Receive(output, peer) => {
+                        let bytes = output.byte_len();
+                        let output = output.address();
+                        (nccl.ncclRecv)(output, bytes, UINT8, *peer as c_int, comm, stream)
                     }
                 };
-                self.check(code, comm)
+                self.check_status(code, comm)
             });
-            made.and(self.check((nccl.ncclGroupEnd)(), comm))
+
+            calls_result.and(self.check_status((nccl.ncclGroupEnd)(), comm))
         }
     }
 
-    /// Tells its kernels to end, waits for them and for whatever is before them in their stream, and frees it. When this
-    /// returns, on whichever thread, NCCL launches nothing more for it.
+    /// Stops the communicator's kernels, waits for them and for earlier work in their stream, and
+    /// frees the communicator. After this returns on any thread, NCCL launches nothing more for it.
     pub fn abort(&self) {
         if let Ok(mut handle) = self.lock() {
-            // SAFETY: under the lock, and only once.
+            // SAFETY: the lock is held, and taking the handle prevents a second abort.
             let code = unsafe { (self.nccl.functions.ncclCommAbort)(std::mem::take(&mut *handle)) };
-            tracing::debug!(group = self.name, code, "aborted an NCCL communicator");
+            tracing::debug!(group = self.group_name, code, "aborted an NCCL communicator");
         }
     }
 }
 
-impl Drop for Comm {
+impl Drop for NcclComm {
     fn drop(&mut self) {
         self.abort();
     }

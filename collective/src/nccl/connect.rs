@@ -1,8 +1,8 @@
-//! Forming a group: the ranks exchange what they have over an existing CPU group, then NCCL
-//! connects them.
+//! The rendezvous before NCCL initialization: ranks exchange their NCCL version and GPU over an
+//! existing CPU group.
 //!
-//! They do so before any of them waits inside NCCL. So a rank that cannot take part is named on all
-//! ranks at once, with its reason.
+//! This happens before any rank blocks inside NCCL, so all ranks immediately learn which one cannot
+//! join, and why.
 
 use std::collections::HashMap;
 
@@ -14,77 +14,84 @@ use crate::communicator::Communicator;
 use crate::error::CollectiveError;
 use crate::nccl::ffi::UniqueId;
 use crate::nccl::library::Nccl;
-use crate::nccl::version::{NcclVersion, SHARED_GPU};
+use crate::nccl::version::{MIN_SHARED_GPU_VERSION, NcclVersion};
 
 /// NCCL accepts several ranks on one GPU only with this set to 1.
-const SHARED_GPU_VARIABLE: &str = "NCCL_MULTI_RANK_GPU_ENABLE";
+const SHARED_GPU_ENV_VAR: &str = "NCCL_MULTI_RANK_GPU_ENABLE";
 
-/// What a rank has.
+/// A rank's NCCL version and GPU.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Ready {
+struct RankReport {
     version: NcclVersion,
-    /// The GPU's.
+    /// The GPU's UUID.
     uuid: [u8; 16],
-    /// The group's `ncclUniqueId`; only rank 0 makes one.
+    /// The group's `ncclUniqueId`. Empty except on rank 0.
     id: Vec<u8>,
 }
 
-/// Tells the other ranks what this one has, and returns the id that rank 0 made.
-pub(super) fn meet(
+/// Exchanges reports with the other ranks, and returns the ID that rank 0 created.
+pub(super) fn rendezvous(
     nccl: &Nccl,
     gpu: Gpu,
-    control: &mut dyn Communicator,
+    cpu_group: &mut dyn Communicator,
 ) -> Result<UniqueId, CollectiveError> {
-    let id = (control.rank().0 == 0).then(|| nccl.unique_id()).transpose();
-    let ready = id.map(|id| Ready {
+    let id = (cpu_group.rank().0 == 0).then(|| nccl.create_unique_id()).transpose();
+    let local_report = id.map(|id| RankReport {
         version: nccl.version(),
         uuid: gpu.properties().uuid,
         id: id.map_or(Vec::new(), |id| id.0.to_vec()),
     });
-    let reports = control.gather_bytes(&encode(&ready))?;
-    // The environment says whether ranks may share a GPU.
-    let sharing = std::env::var(SHARED_GPU_VARIABLE).is_ok_and(|value| value.trim() == "1");
-    agree(&reports, sharing)
+
+    let reports = cpu_group.gather_bytes(&encode_report(&local_report))?;
+    let allow_shared_gpu = std::env::var(SHARED_GPU_ENV_VAR).is_ok_and(|value| value.trim() == "1");
+    validate_reports(&reports, allow_shared_gpu)
 }
 
-/// What a rank has, or why it cannot take part.
-fn encode(ready: &Result<Ready, CollectiveError>) -> Vec<u8> {
-    let report = ready.as_ref().map_err(ToString::to_string);
+/// Serializes a rank's report, or the reason that it cannot join.
+fn encode_report(local_report: &Result<RankReport, CollectiveError>) -> Vec<u8> {
+    let report = local_report.as_ref().map_err(ToString::to_string);
     serde_json::to_vec(&report).expect("numbers and text can be written as JSON")
 }
 
-/// The group's id, if all ranks can form it together.
-fn agree(reports: &[Vec<u8>], sharing: bool) -> Result<UniqueId, CollectiveError> {
-    let mut ready: Vec<Ready> = Vec::with_capacity(reports.len());
+/// Checks that the ranks are compatible, and returns the group's ID.
+fn validate_reports(
+    reports: &[Vec<u8>],
+    allow_shared_gpu: bool,
+) -> Result<UniqueId, CollectiveError> {
+    let mut rank_reports: Vec<RankReport> = Vec::with_capacity(reports.len());
     for (rank, bytes) in (0..).map(Rank).zip(reports) {
-        let report: Result<Ready, String> = serde_json::from_slice(bytes)
+        let report: Result<RankReport, String> = serde_json::from_slice(bytes)
             .unwrap_or_else(|error| Err(format!("it sent no report: {error}")));
-        let refused = |reason| CollectiveError::unavailable(format!("NCCL on {rank}"), reason);
-        ready.push(report.map_err(refused)?);
+        let rank_error = |reason| CollectiveError::unavailable(format!("NCCL on {rank}"), reason);
+        rank_reports.push(report.map_err(rank_error)?);
     }
-    let first = ready.first().and_then(|first| Some((first.version, first.id.first_chunk()?)));
+
+    let first =
+        rank_reports.first().and_then(|first| Some((first.version, first.id.first_chunk()?)));
     let Some((version, id)) = first else {
         return Err(CollectiveError::unavailable("NCCL", "r0 sent no id for the group"));
     };
-    let mut seen: HashMap<[u8; 16], Rank> = HashMap::new();
-    for (rank, report) in (0..).map(Rank).zip(&ready) {
+
+    let mut rank_by_gpu: HashMap<[u8; 16], Rank> = HashMap::new();
+    for (rank, report) in (0..).map(Rank).zip(&rank_reports) {
         if report.version != version {
-            let found = report.version;
+            let rank_version = report.version;
             let message =
-                format!("r0 has NCCL {version} but {rank} has {found}: install one version");
+                format!("r0 has NCCL {version} but {rank} has {rank_version}: install one version");
             return Err(CollectiveError::unavailable("a common NCCL", message));
         }
-        if let Some(other) = seen.insert(report.uuid, rank)
-            && (!sharing || version < SHARED_GPU)
+        if let Some(other_rank) = rank_by_gpu.insert(report.uuid, rank)
+            && (!allow_shared_gpu || version < MIN_SHARED_GPU_VERSION)
         {
             let message = format!(
-                "NCCL gives each rank its own GPU; to share one set {SHARED_GPU_VARIABLE}=1 with \
-                 NCCL {SHARED_GPU} or newer (found {version})"
+                "NCCL gives each rank its own GPU; to share one set {SHARED_GPU_ENV_VAR}=1 with \
+                 NCCL {MIN_SHARED_GPU_VERSION} or newer (found {version})"
             );
-            let what = format!("one GPU for both {other} and {rank}");
-            return Err(CollectiveError::unavailable(what, message));
+            let resource = format!("one GPU for both {other_rank} and {rank}");
+            return Err(CollectiveError::unavailable(resource, message));
         }
     }
+
     Ok(UniqueId(*id))
 }
 
@@ -92,44 +99,54 @@ fn agree(reports: &[Vec<u8>], sharing: bool) -> Result<UniqueId, CollectiveError
 mod tests {
     use super::*;
 
-    fn report(version: (u32, u32, u32), gpu: u8, id: u8) -> Vec<u8> {
+    fn sample_report(version: (u32, u32, u32), gpu: u8, id: u8) -> Vec<u8> {
         let version = NcclVersion::new(version.0, version.1, version.2);
-        encode(&Ok(Ready { version, uuid: [gpu; 16], id: vec![id; 128] }))
+        encode_report(&Ok(RankReport { version, uuid: [gpu; 16], id: vec![id; 128] }))
     }
 
-    fn refused(reports: &[Vec<u8>], sharing: bool) -> String {
-        agree(reports, sharing).unwrap_err().to_string()
+    fn validation_error(reports: &[Vec<u8>], allow_shared_gpu: bool) -> String {
+        validate_reports(reports, allow_shared_gpu).unwrap_err().to_string()
     }
 
     #[test]
     fn a_rank_that_cannot_take_part_is_named_with_its_reason() {
-        let good = report((2, 27, 5), 1, 9);
-        let reports = [good.clone(), report((2, 27, 5), 2, 0)];
-        assert_eq!(agree(&reports, false).unwrap(), UniqueId([9; 128]));
+        let valid_report = sample_report((2, 27, 5), 1, 9);
+        let reports = [valid_report.clone(), sample_report((2, 27, 5), 2, 0)];
+        assert_eq!(validate_reports(&reports, false).unwrap(), UniqueId([9; 128]));
+
         let no_library = CollectiveError::unavailable("NCCL", "cannot open `libnccl.so.2`");
-        let shown = refused(&[good.clone(), encode(&Err(no_library))], false);
-        assert!(shown.contains("NCCL on r1") && shown.contains("libnccl.so.2"), "{shown}");
-        let shown = refused(&[good.clone(), report((2, 30, 7), 2, 0)], false);
-        assert!(shown.contains("r0 has NCCL 2.27.5 but r1 has 2.30.7"), "{shown}");
+        let message =
+            validation_error(&[valid_report.clone(), encode_report(&Err(no_library))], false);
+        assert!(message.contains("NCCL on r1") && message.contains("libnccl.so.2"), "{message}");
+
+        let message =
+            validation_error(&[valid_report.clone(), sample_report((2, 30, 7), 2, 0)], false);
+        assert!(message.contains("r0 has NCCL 2.27.5 but r1 has 2.30.7"), "{message}");
+
         for bytes in [vec![], vec![1; 400]] {
-            let shown = refused(&[good.clone(), bytes], false);
-            assert!(shown.contains("NCCL on r1"), "{shown}");
+            let message = validation_error(&[valid_report.clone(), bytes], false);
+            assert!(message.contains("NCCL on r1"), "{message}");
         }
     }
 
     #[test]
     fn a_shared_gpu_needs_the_variable_and_the_version() {
-        for (version, sharing, fits) in
+        for (version, allow_shared_gpu, is_allowed) in
             [((2, 30, 7), false, false), ((2, 30, 7), true, true), ((2, 27, 5), true, false)]
         {
-            let reports = [report(version, 1, 9), report(version, 2, 0), report(version, 1, 0)];
-            if fits {
-                assert!(agree(&reports, sharing).is_ok());
+            let reports = [
+                sample_report(version, 1, 9),
+                sample_report(version, 2, 0),
+                sample_report(version, 1, 0),
+            ];
+            if is_allowed {
+                assert!(validate_reports(&reports, allow_shared_gpu).is_ok());
                 continue;
             }
-            let shown = refused(&reports, sharing);
-            assert!(shown.contains("one GPU for both r0 and r2"), "{shown}");
-            assert!(shown.contains(SHARED_GPU_VARIABLE), "{shown}");
+
+            let message = validation_error(&reports, allow_shared_gpu);
+            assert!(message.contains("one GPU for both r0 and r2"), "{message}");
+            assert!(message.contains(SHARED_GPU_ENV_VAR), "{message}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! All NCCL groups of a rank, and the watchdogs that end them together.
+//! Owns a rank's NCCL groups, and the watchdogs that abort them together. An *exchange* is one
+//! launched NCCL operation.
 //!
-//! The abort of a communicator waits for the stream, in which a kernel of another one may hang. So each has its own
-//! watchdog. A hanging GPU can also block calls of the driver. So the watchdogs make none, and one more thread asks which
-//! exchanges have finished.
+//! Aborting a communicator waits for the stream, where another communicator's kernel may hang, so
+//! each communicator has its own watchdog. A hung GPU can also block driver calls, so the watchdogs
+//! make none; a separate thread polls for finished exchanges.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -13,229 +14,270 @@ use cuda::{Buffer, Gpu};
 
 use crate::abort::AbortHandle;
 use crate::communicator::Communicator;
-use crate::error::{CollectiveError, Outcome};
-use crate::nccl::comm::Comm;
-use crate::nccl::connect::meet;
+use crate::error::{CollectiveError, CollectiveResult};
+use crate::nccl::comm::NcclComm;
+use crate::nccl::connect::rendezvous;
 use crate::nccl::group::NcclGroup;
 use crate::nccl::library::Nccl;
 use crate::nccl::ordered::SOURCE;
-use crate::nccl::progress::{Launched, Track};
+use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 use crate::queue::lock;
 
-/// Between two looks of a watchdog.
-const PAUSE: Duration = Duration::from_millis(20);
-/// A launch usually takes much less. After this the launching thread sleeps between its looks.
-const SPIN: Duration = Duration::from_millis(1);
+/// The time between watchdog checks.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the launching thread spins before sleeping between polls. A launch usually takes much
+/// less.
+const LAUNCH_SPIN_TIME: Duration = Duration::from_millis(1);
 
-/// The NCCL groups of one rank in one generation; cheap to clone.
+/// A rank's NCCL groups for one launch of the job. Cheap to clone.
 ///
-/// When the last clone and the last group are dropped, the communicators are aborted. If an exchange is unfinished then,
-/// so are the CPU groups, because its peers may get arbitrary numbers.
+/// Dropping the last clone and the last group aborts the communicators. If an exchange is still
+/// pending, the CPU groups are aborted too, because peers may have received garbage.
 #[derive(Clone)]
-pub struct Exchanges(Arc<Owner>);
+pub struct Exchanges(Arc<ExchangesInner>);
 
-struct Owner {
+struct ExchangesInner {
     nccl: Nccl,
-    watched: Arc<Watched>,
+    state: Arc<WatchdogState>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     scratch: Mutex<Weak<Buffer>>,
 }
 
-struct Watched {
+struct WatchdogState {
     gpu: Gpu,
-    deadline: Duration,
-    /// The first cause. It is set before any communicator is aborted.
+    timeout: Duration,
+    /// The first failure, set before any communicator is aborted.
     failure: OnceLock<CollectiveError>,
     cpu_groups: Mutex<Vec<AbortHandle>>,
-    unfinished: Mutex<VecDeque<Unfinished>>,
+    in_flight: Mutex<VecDeque<InFlightExchange>>,
 }
 
-struct Unfinished {
-    exchange: Arc<Launched>,
-    /// Its launch, or the end of the exchange before it.
-    since: Instant,
+struct InFlightExchange {
+    exchange: Arc<LaunchedExchange>,
+    /// When the exchange was launched, or when the previous one finished.
+    waiting_since: Instant,
 }
 
 impl Exchanges {
-    /// Connecting a group may take as long as `deadline`, and so may each exchange.
+    /// Creates a session. `timeout` applies to connecting each group and to each exchange.
     ///
     /// # Errors
-    /// If the GPU refuses the kernel of the sums.
-    pub fn new(nccl: &Nccl, gpu: Gpu, deadline: Duration) -> Outcome<Self> {
-        // Now, because loading can wait for exchanges.
+    /// Fails if the GPU cannot load the summation kernel.
+    pub fn new(nccl: &Nccl, gpu: Gpu, timeout: Duration) -> CollectiveResult<Self> {
+        // Load the kernel up front, because loading it later could block on pending exchanges.
         gpu.load(&SOURCE)?;
-        let watched = Arc::new(Watched {
+
+        let state = Arc::new(WatchdogState {
             gpu,
-            deadline,
+            timeout,
             failure: OnceLock::new(),
             cpu_groups: Mutex::default(),
-            unfinished: Mutex::default(),
+            in_flight: Mutex::default(),
         });
+
         let (threads, scratch) = Default::default();
-        let exchanges = Self(Arc::new(Owner { nccl: nccl.clone(), watched, threads, scratch }));
-        exchanges.watch("nccl-progress", Watched::forget_finished, || ())?;
+        let exchanges =
+            Self(Arc::new(ExchangesInner { nccl: nccl.clone(), state, threads, scratch }));
+        exchanges.spawn_watchdog("nccl-progress", WatchdogState::remove_finished, || ())?;
         Ok(exchanges)
     }
 
-    /// Connects the GPUs of the ranks of a CPU group. All of them call this, for all of their groups in the same order.
-    /// From now on an abort of that group aborts all others, and the other way round.
+    /// Connects the GPUs of a CPU group's ranks. All ranks must connect their groups in the same
+    /// order. Afterwards, aborting any of the groups aborts all of them.
     ///
     /// # Errors
-    /// [`CollectiveError::Unavailable`] if the ranks have different versions of NCCL or share a GPU; otherwise the failure.
-    pub fn connect(&self, cpu: &mut dyn Communicator) -> Outcome<NcclGroup> {
-        let Owner { nccl, watched, .. } = &*self.0;
-        let (rank, world, handle) = (cpu.rank().0, cpu.world_size(), cpu.abort_handle());
+    /// Returns [`CollectiveError::Unavailable`] if the ranks have different NCCL versions or share
+    /// a GPU, and otherwise the session's first failure.
+    pub fn connect(&self, cpu_group: &mut dyn Communicator) -> CollectiveResult<NcclGroup> {
+        let ExchangesInner { nccl, state, .. } = &*self.0;
+        let rank = cpu_group.rank().0;
+        let world = cpu_group.world_size();
+        let abort_handle = cpu_group.abort_handle();
         self.check()?;
         self.gpu().enter()?;
-        let id = meet(nccl, self.gpu(), cpu)?;
-        lock(&watched.cpu_groups).push(handle.clone());
-        let comm = Comm::begin(nccl, cpu.name(), id, world, rank);
-        let comm = Arc::new(comm.map_err(|error| watched.fail(error))?);
-        let (looked_at, ended) = (comm.clone(), comm.clone());
-        let look = move |watched: &Watched| {
-            handle.raised().map_or(Ok(()), Err)?;
-            let named = |it: &Unfinished| (it.exchange.track.name.clone(), it.since);
-            let first = lock(&watched.unfinished).front().map(named);
-            // While nothing is exchanged, a peer may leave.
-            let Some((group, since)) = first else { return Ok(()) };
-            looked_at.is_ready()?;
-            watched.in_time(&group, since)
+
+        let id = rendezvous(nccl, self.gpu(), cpu_group)?;
+        lock(&state.cpu_groups).push(abort_handle.clone());
+        let comm = NcclComm::start_init(nccl, cpu_group.name(), id, world, rank);
+        let comm = Arc::new(comm.map_err(|error| state.fail(error))?);
+
+        let comm_to_poll = comm.clone();
+        let comm_to_abort = comm.clone();
+        let poll = move |state: &WatchdogState| {
+            abort_handle.abort_error().map_or(Ok(()), Err)?;
+            let group_and_start = |entry: &InFlightExchange| {
+                (entry.exchange.flight_log.name.clone(), entry.waiting_since)
+            };
+            let oldest_exchange = lock(&state.in_flight).front().map(group_and_start);
+            // A peer may leave while no exchange is pending.
+            let Some((group, waiting_since)) = oldest_exchange else { return Ok(()) };
+            comm_to_poll.is_ready()?;
+            state.check_timeout(&group, waiting_since)
         };
-        self.complete(&comm, self.watch("nccl-watchdog", look, move || ended.abort()))?;
-        Ok(NcclGroup::new(self.clone(), comm, Track::beside(cpu), rank, world))
+
+        self.wait_until_ready(
+            &comm,
+            self.spawn_watchdog("nccl-watchdog", poll, move || comm_to_abort.abort()),
+        )?;
+        Ok(NcclGroup::new(
+            self.clone(),
+            comm,
+            GroupFlightLog::for_cpu_group(cpu_group),
+            rank,
+            world,
+        ))
     }
 
-    /// Ends all exchanges and the CPU groups beside them. It does not wait.
+    /// Aborts all exchanges and the associated CPU groups, without waiting.
     pub fn abort(&self, reason: &str) {
-        self.0.watched.fail(CollectiveError::Aborted { reason: reason.to_owned() });
+        self.0.state.fail(CollectiveError::Aborted { reason: reason.to_owned() });
     }
 
-    /// Whether this rank has aborted nothing so far. A peer may have: see [`Exchanges::confirm`].
+    /// Checks that this rank has not aborted. To check the peers too, use
+    /// [`Exchanges::confirm`].
     ///
     /// # Errors
-    /// The first failure.
-    pub fn check(&self) -> Outcome<()> {
-        self.0.watched.failure.get().cloned().map_or(Ok(()), Err)
+    /// Returns the first failure.
+    pub fn check(&self) -> CollectiveResult<()> {
+        self.0.state.failure.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Makes sure that all results so far are right: no rank of `world` had aborted when it had its own. It waits for the
-    /// GPU only if an exchange is unfinished. A wait, [`Exchanges::check`] and then any collective of `world` do the same.
+    /// Confirms that all results so far are valid, meaning that no rank of `world` aborted before
+    /// it finished its exchanges. Waits for the GPU only if an exchange is pending. Equivalent to
+    /// waiting, calling [`Exchanges::check`], and then running any collective on `world`.
     ///
     /// # Errors
-    /// If the results are void.
-    pub fn confirm(&self, world: &mut dyn Communicator) -> Outcome<()> {
-        if !self.0.watched.is_idle() {
-            self.gpu().exchanges().wait();
+    /// Fails if the results must be discarded.
+    pub fn confirm(&self, world: &mut dyn Communicator) -> CollectiveResult<()> {
+        if !self.0.state.is_idle() {
+            self.gpu().communication_stream().wait();
         }
         self.check()?;
-        world.barrier().map_err(|error| self.0.watched.fail(error))
+        world.barrier().map_err(|error| self.0.state.fail(error))
     }
 
     pub(super) fn gpu(&self) -> Gpu {
-        self.0.watched.gpu
+        self.0.state.gpu
     }
 
-    /// Waits until NCCL has completed the call that was `begun`. After an error it launches nothing more either.
-    pub(super) fn complete(&self, comm: &Comm, begun: Outcome<()>) -> Outcome<()> {
-        let (watched, since) = (&self.0.watched, Instant::now());
-        let completed = begun.and_then(|()| {
+    /// Waits for NCCL to complete the call that returned `start_result`. On error, aborts the
+    /// communicator so that it launches nothing more.
+    pub(super) fn wait_until_ready(
+        &self,
+        comm: &NcclComm,
+        start_result: CollectiveResult<()>,
+    ) -> CollectiveResult<()> {
+        let state = &self.0.state;
+        let waiting_since = Instant::now();
+        let result = start_result.and_then(|()| {
             while !comm.is_ready()? {
                 self.check()?;
-                watched.in_time(&comm.name, since)?;
-                if since.elapsed() < SPIN { thread::yield_now() } else { thread::sleep(SPIN / 5) }
+                state.check_timeout(&comm.group_name, waiting_since)?;
+                if waiting_since.elapsed() < LAUNCH_SPIN_TIME {
+                    thread::yield_now()
+                } else {
+                    thread::sleep(LAUNCH_SPIN_TIME / 5)
+                }
             }
             Ok(())
         });
-        completed.map_err(|error| watched.fail(error)).inspect_err(|_| comm.abort())
+
+        result.map_err(|error| state.fail(error)).inspect_err(|_| comm.abort())
     }
 
-    /// Holds an exchange to the deadline.
-    pub(super) fn expect(&self, exchange: Launched) {
-        let exchange = Unfinished { exchange: Arc::new(exchange), since: Instant::now() };
-        lock(&self.0.watched.unfinished).push_back(exchange);
+    /// Subjects a launched exchange to the timeout.
+    pub(super) fn track_exchange(&self, exchange: LaunchedExchange) {
+        let exchange =
+            InFlightExchange { exchange: Arc::new(exchange), waiting_since: Instant::now() };
+        lock(&self.0.state.in_flight).push_back(exchange);
     }
 
-    /// At least so many elements for one exchange. Exchanges run one after another, so all pending ones share them.
+    /// Returns a scratch buffer of at least `len` elements. Exchanges run sequentially, so all
+    /// pending ones share it.
     pub(super) fn scratch(&self, len: usize) -> Arc<Buffer> {
-        let mut shared = lock(&self.0.scratch);
-        let scratch = shared.upgrade().filter(|scratch| scratch.len() >= len);
-        let scratch = scratch.unwrap_or_else(|| Arc::new(self.gpu().unwritten(len)));
-        *shared = Arc::downgrade(&scratch);
+        let mut cached_scratch = lock(&self.0.scratch);
+        let scratch = cached_scratch.upgrade().filter(|scratch| scratch.len() >= len);
+        let scratch = scratch.unwrap_or_else(|| Arc::new(self.gpu().alloc_uninit(len)));
+        *cached_scratch = Arc::downgrade(&scratch);
         scratch
     }
 
-    /// Starts a thread that repeats `look` until the first failure, and then runs `end`.
-    fn watch(
+    /// Spawns a thread that calls `poll` until the first failure, then calls `on_failure`.
+    fn spawn_watchdog(
         &self,
         name: &str,
-        look: impl Fn(&Watched) -> Outcome<()> + Send + 'static,
-        end: impl FnOnce() + Send + 'static,
-    ) -> Outcome<()> {
-        let (watched, (entered, has_entered)) = (self.0.watched.clone(), mpsc::channel());
+        poll: impl Fn(&WatchdogState) -> CollectiveResult<()> + Send + 'static,
+        on_failure: impl FnOnce() + Send + 'static,
+    ) -> CollectiveResult<()> {
+        let state = self.0.state.clone();
+        let (startup_sender, startup_receiver) = mpsc::channel();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            // Without a GPU of its thread, an abort would open the first one of the host.
-            let _ = entered.send(watched.gpu.enter());
-            while watched.failure.get().is_none() {
-                match look(&watched) {
-                    Ok(()) => thread::park_timeout(PAUSE),
-                    Err(error) => drop(watched.fail(error)),
+            // Bind the thread to the GPU; otherwise an abort would open the host's first GPU.
+            let _ = startup_sender.send(state.gpu.enter());
+            while state.failure.get().is_none() {
+                match poll(&state) {
+                    Ok(()) => thread::park_timeout(WATCHDOG_INTERVAL),
+                    Err(error) => drop(state.fail(error)),
                 }
             }
-            end();
+            on_failure();
         });
+
         let thread = thread.map_err(|error| CollectiveError::socket("start a thread", error))?;
         lock(&self.0.threads).push(thread);
-        Ok(has_entered.recv().unwrap_or(Ok(()))?)
+        Ok(startup_receiver.recv().unwrap_or(Ok(()))?)
     }
 }
 
-impl Watched {
-    /// Makes the watchdogs abort, tells the peers, and returns the first failure.
+impl WatchdogState {
+    /// Triggers the watchdogs' aborts, notifies the peers, and returns the first failure.
     fn fail(&self, error: CollectiveError) -> CollectiveError {
-        let first = self.failure.get_or_init(|| error);
-        let reason = match first {
+        let first_error = self.failure.get_or_init(|| error);
+        let reason = match first_error {
             CollectiveError::Aborted { reason } => reason.clone(),
             other => other.to_string(),
         };
+
         lock(&self.cpu_groups).drain(..).for_each(|group| group.abort(&reason));
-        first.clone()
+        first_error.clone()
     }
 
-    fn in_time(&self, group: &str, since: Instant) -> Outcome<()> {
-        if since.elapsed() > self.deadline {
-            return Err(CollectiveError::Stalled { group: group.into(), waited: self.deadline });
+    fn check_timeout(&self, group: &str, waiting_since: Instant) -> CollectiveResult<()> {
+        if waiting_since.elapsed() > self.timeout {
+            return Err(CollectiveError::Stalled { group: group.into(), waited: self.timeout });
         }
         Ok(())
     }
 
     fn is_idle(&self) -> bool {
-        self.forget_finished().is_ok() && lock(&self.unfinished).is_empty()
+        self.remove_finished().is_ok() && lock(&self.in_flight).is_empty()
     }
 
-    /// It holds no lock while it calls the driver.
-    fn forget_finished(&self) -> Outcome<()> {
-        let first = || lock(&self.unfinished).front().map(|first| first.exchange.clone());
+    /// Removes finished exchanges from the queue. Holds no lock while calling the driver.
+    fn remove_finished(&self) -> CollectiveResult<()> {
+        let first = || lock(&self.in_flight).front().map(|first| first.exchange.clone());
         while let Some(exchange) = first()
-            && exchange.has_ended()?
+            && exchange.poll_finished()?
         {
-            let mut unfinished = lock(&self.unfinished);
-            if unfinished.pop_front_if(|first| Arc::ptr_eq(&first.exchange, &exchange)).is_some() {
+            let mut in_flight = lock(&self.in_flight);
+            if in_flight.pop_front_if(|first| Arc::ptr_eq(&first.exchange, &exchange)).is_some() {
                 exchange.finish(self.failure.get());
             }
-            unfinished.front_mut().into_iter().for_each(|next| next.since = Instant::now());
+            in_flight.front_mut().into_iter().for_each(|next| next.waiting_since = Instant::now());
         }
         Ok(())
     }
 }
 
-impl Drop for Owner {
+impl Drop for ExchangesInner {
     fn drop(&mut self) {
-        let watched = &self.watched;
-        if watched.is_idle() {
-            // They may be used further.
-            lock(&watched.cpu_groups).clear();
+        let state = &self.state;
+        if state.is_idle() {
+            // Do not abort the CPU groups, which may still be in use.
+            lock(&state.cpu_groups).clear();
         }
-        watched.fail(CollectiveError::Aborted { reason: "it left during an exchange".into() });
+        state.fail(CollectiveError::Aborted { reason: "it left during an exchange".into() });
+
         let threads = std::mem::take(&mut *lock(&self.threads));
         threads.iter().for_each(|thread| thread.thread().unpark());
         threads.into_iter().for_each(|thread| drop(thread.join()));

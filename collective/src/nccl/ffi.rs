@@ -1,6 +1,6 @@
-//! The types, constants and functions of `nccl.h` that are used.
+//! Bindings for the parts of `nccl.h` that Cohort uses.
 //!
-//! An address on the GPU is a `u64`, also where the header has `void *`: 64-bit machines pass both in the same way.
+//! GPU addresses are `u64` even where the header has `void *`; 64-bit ABIs pass both the same way.
 
 #![allow(unsafe_code, reason = "names the types of C functions")]
 
@@ -9,7 +9,7 @@ use std::ffi::{c_char, c_int, c_uint, c_void};
 use cuda::library::Library;
 
 /// `ncclComm_t`, which is never dereferenced here.
-pub(super) type Handle = usize;
+pub(super) type CommHandle = usize;
 
 /// `ncclUniqueId`, passed by value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) struct UniqueId(pub [u8; 128]);
 
 /// `ncclConfig_t` of version 2.26.2. Later versions use their defaults for the fields that they have added.
 #[repr(C)]
-pub(super) struct Config {
+pub(super) struct NcclConfig {
     size: usize,
     magic: c_uint,
     version: c_uint,
@@ -31,8 +31,9 @@ pub(super) struct Config {
     traffic_class: c_int,
 }
 
-impl Config {
-    /// Calls return at once, and a thread of NCCL completes them. Only such a communicator can be aborted at any time.
+impl NcclConfig {
+    /// Makes calls return immediately and complete on an NCCL thread. Only a non-blocking
+    /// communicator can be aborted at any time.
     pub(super) const NON_BLOCKING: Self = Self {
         size: size_of::<Self>(),
         magic: MAGIC,
@@ -65,7 +66,7 @@ macro_rules! functions {
 
         impl Functions {
             pub(super) fn load(library: &Library) -> Result<Self, cuda::Error> {
-                // SAFETY: as the header declares them; a test compares the two.
+                // SAFETY: the signatures match the header, which a test checks.
                 Ok(unsafe { Self { $($name: library.function(stringify!($name))?,)* } })
             }
         }
@@ -80,17 +81,17 @@ macro_rules! functions {
 functions! {
     ncclGetVersion(*mut c_int) -> c_int;
     ncclGetErrorString(c_int) -> *const c_char;
-    ncclGetLastError(Handle) -> *const c_char;
+    ncclGetLastError(CommHandle) -> *const c_char;
     ncclGetUniqueId(*mut UniqueId) -> c_int;
-    ncclCommInitRankConfig(*mut Handle, c_int, UniqueId, c_int, *mut Config) -> c_int;
-    ncclCommGetAsyncError(Handle, *mut c_int) -> c_int;
-    ncclCommAbort(Handle) -> c_int;
+    ncclCommInitRankConfig(*mut CommHandle, c_int, UniqueId, c_int, *mut NcclConfig) -> c_int;
+    ncclCommGetAsyncError(CommHandle, *mut c_int) -> c_int;
+    ncclCommAbort(CommHandle) -> c_int;
     ncclGroupStart() -> c_int;
     ncclGroupEnd() -> c_int;
-    ncclAllReduce(u64, u64, usize, c_int, c_int, Handle, *mut c_void) -> c_int;
-    ncclAllGather(u64, u64, usize, c_int, Handle, *mut c_void) -> c_int;
-    ncclSend(u64, usize, c_int, c_int, Handle, *mut c_void) -> c_int;
-    ncclRecv(u64, usize, c_int, c_int, Handle, *mut c_void) -> c_int;
+    ncclAllReduce(u64, u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
+    ncclAllGather(u64, u64, usize, c_int, CommHandle, *mut c_void) -> c_int;
+    ncclSend(u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
+    ncclRecv(u64, usize, c_int, c_int, CommHandle, *mut c_void) -> c_int;
 }
 
 #[cfg(test)]
@@ -101,46 +102,56 @@ mod tests {
 
     use super::*;
 
-    /// The stand-in's declarations in turn are compiled against NVIDIA's header.
+    /// The mock's declarations are in turn compiled against NVIDIA's header.
     #[test]
-    fn the_declarations_are_those_of_the_stand_in() {
-        let mut facts = vec![
+    fn declarations_match_mock_nccl_header() {
+        let mut assertions = vec![
             format!("sizeof(ncclUniqueId) == {}", size_of::<UniqueId>()),
             format!("NCCL_CONFIG_UNDEF_INT == {UNDEFINED}L && NCCL_API_MAGIC == {MAGIC}"),
             format!("ncclSuccess == {SUCCESS} && ncclInProgress == {IN_PROGRESS}"),
             format!("ncclUint8 == {UINT8} && ncclFloat32 == {FLOAT32} && ncclSum == {SUM}"),
         ];
+
         let fields = [
-            ("size", offset_of!(Config, size)),
-            ("magic", offset_of!(Config, magic)),
-            ("version", offset_of!(Config, version)),
-            ("blocking", offset_of!(Config, blocking)),
-            ("cgaClusterSize", offset_of!(Config, cga_cluster_size)),
-            ("minCTAs", offset_of!(Config, min_ctas)),
-            ("maxCTAs", offset_of!(Config, max_ctas)),
-            ("netName", offset_of!(Config, net_name)),
-            ("splitShare", offset_of!(Config, split_share)),
-            ("trafficClass", offset_of!(Config, traffic_class)),
-            ("commName", size_of::<Config>()),
+            ("size", offset_of!(NcclConfig, size)),
+            ("magic", offset_of!(NcclConfig, magic)),
+            ("version", offset_of!(NcclConfig, version)),
+            ("blocking", offset_of!(NcclConfig, blocking)),
+            ("cgaClusterSize", offset_of!(NcclConfig, cga_cluster_size)),
+            ("minCTAs", offset_of!(NcclConfig, min_ctas)),
+            ("maxCTAs", offset_of!(NcclConfig, max_ctas)),
+            ("netName", offset_of!(NcclConfig, net_name)),
+            ("splitShare", offset_of!(NcclConfig, split_share)),
+            ("trafficClass", offset_of!(NcclConfig, traffic_class)),
+            ("commName", size_of::<NcclConfig>()),
         ];
-        facts.extend(fields.map(|(name, at)| format!("offsetof(ncclConfig_t, {name}) == {at}")));
+        assertions.extend(
+            fields.map(|(name, offset)| format!("offsetof(ncclConfig_t, {name}) == {offset}")),
+        );
+
         for (name, sizes) in SIZES {
             let sizes = sizes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            facts.push(format!("has_sizes<{sizes}>({name})"));
+            assertions.push(format!("has_sizes<{sizes}>({name})"));
         }
-        let mut text = String::from(
+
+        let mut cpp_source = String::from(
             "#include \"nccl_declarations.h\"
             template <size_t R, size_t... P, class Result, class... Parameter>
             constexpr bool has_sizes(Result (*)(Parameter...)) {
                 return sizeof(Result) == R && ((sizeof(Parameter) == P) && ...);
             }\n",
         );
-        text.extend(facts.iter().map(|fact| format!("static_assert({fact}, \"{fact}\");\n")));
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/gpu");
+        cpp_source.extend(
+            assertions
+                .iter()
+                .map(|assertion| format!("static_assert({assertion}, \"{assertion}\");\n")),
+        );
+
+        let include_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/gpu");
         let mut compiler = Command::new("g++");
-        compiler.args(["-std=c++17", "-fsyntax-only", "-I", folder, "-x", "c++", "-"]);
+        compiler.args(["-std=c++17", "-fsyntax-only", "-I", include_dir, "-x", "c++", "-"]);
         let mut compiler = compiler.stdin(Stdio::piped()).spawn().unwrap();
-        compiler.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+        compiler.stdin.take().unwrap().write_all(cpp_source.as_bytes()).unwrap();
         assert!(compiler.wait().unwrap().success());
     }
 }

@@ -1,4 +1,4 @@
-//! The exchanges of one group of GPUs.
+//! Collectives on one group of GPUs. An *exchange* is one launched NCCL operation.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -7,163 +7,209 @@ use api_job::Rank;
 use cuda::{Buffer, Element, Event, Gpu};
 
 use crate::buffer::ElementType;
-use crate::call::{Call as Logged, Operation, ReduceOp};
-use crate::checks::invalid;
-use crate::error::Outcome;
-use crate::nccl::comm::{Call, Comm};
+use crate::call::{CallSignature as Logged, Operation, ReduceOp};
+use crate::checks::invalid_call;
+use crate::error::CollectiveResult;
+use crate::nccl::comm::{NcclCall, NcclComm};
 use crate::nccl::exchanges::Exchanges;
-use crate::nccl::progress::{Launched, Track};
+use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 
-/// The GPUs of the ranks of a CPU group; cheap to clone. Only the thread that computes may begin exchanges.
+/// The GPU counterpart of a CPU group. Cheap to clone. Only the compute thread may launch
+/// exchanges.
 ///
-/// An exchange changes no memory that anything else shares. Each fails if the [`Exchanges`] have failed.
+/// An exchange never modifies a shared buffer. All exchanges fail once the [`Exchanges`] has
+/// failed.
 #[derive(Clone)]
 pub struct NcclGroup {
     pub(super) exchanges: Exchanges,
-    comm: Arc<Comm>,
-    track: Arc<Track>,
+    comm: Arc<NcclComm>,
+    flight_log: Arc<GroupFlightLog>,
     pub(super) rank: u32,
-    pub(super) world: u32,
-    /// The additions of a sum, by its number of lanes.
-    pub(super) plans: Arc<Mutex<HashMap<u32, Buffer<u32>>>>,
+    pub(super) world_size: u32,
+    /// Cached addition orders for deterministic sums, keyed by the number of lanes (slices of the
+    /// batch).
+    pub(super) addition_plans: Arc<Mutex<HashMap<u32, Buffer<u32>>>>,
 }
 
-/// An exchange that has been launched. When it is taken or dropped, the GPU computes on only after the exchange.
+/// A launched exchange. Taking or dropping it makes the compute stream wait for the exchange.
 #[must_use = "the GPU computes nothing beside an exchange that is dropped at once"]
-pub struct Pending<T = f32> {
+pub struct PendingExchange<T = f32> {
     gpu: Gpu,
-    end: Arc<Event>,
+    done_event: Arc<Event>,
     results: Vec<Buffer<T>>,
-    /// Whatever else the exchange reads or writes.
-    _kept: Box<dyn Send + Sync>,
+    /// Keeps alive the other buffers that the exchange uses.
+    _keep_alive: Box<dyn Send + Sync>,
 }
 
-impl<T> Pending<T> {
-    /// The results, for work that is enqueued from now on. The host does not wait.
+impl<T> PendingExchange<T> {
+    /// Returns the results, which are valid for work enqueued afterwards. Does not block the host.
     pub fn take(mut self) -> Vec<Buffer<T>> {
         std::mem::take(&mut self.results)
     }
 }
 
-impl<T> Drop for Pending<T> {
+impl<T> Drop for PendingExchange<T> {
     fn drop(&mut self) {
-        // Before the buffers are freed. If the GPU has failed, the next call says so.
-        let _ = cuda::catch(|| self.gpu.compute().after(&self.end));
+        // This must happen before the buffers are freed. If the GPU has failed, the next call
+        // reports it.
+        let _ = cuda::catch(|| self.gpu.compute_stream().wait_for_event(&self.done_event));
     }
 }
 
-/// Where a sum goes: into its input, unless something else shares that.
-pub(super) fn place_of_sum(input: &Buffer) -> Buffer {
-    if input.is_unique() { input.clone() } else { input.gpu().unwritten(input.len()) }
+/// Returns the input buffer for an in-place sum, or a new buffer if the input is shared.
+pub(super) fn sum_output_buffer(input: &Buffer) -> Buffer {
+    if input.is_unique() { input.clone() } else { input.gpu().alloc_uninit(input.len()) }
 }
 
-/// A sum, for the flight log.
-pub(super) fn logged_sum(operation: Operation, len: usize) -> Logged {
-    Logged::over(operation, ElementType::F32, len).reducing(ReduceOp::Sum)
+/// Describes a sum for the flight recorder.
+pub(super) fn describe_sum(operation: Operation, len: usize) -> Logged {
+    Logged::with_elements(operation, ElementType::F32, len).with_reduction(ReduceOp::Sum)
 }
 
 impl NcclGroup {
     pub(super) fn new(
         exchanges: Exchanges,
-        comm: Arc<Comm>,
-        track: Track,
+        comm: Arc<NcclComm>,
+        flight_log: GroupFlightLog,
         rank: u32,
-        world: u32,
+        world_size: u32,
     ) -> Self {
-        Self { exchanges, comm, track: Arc::new(track), rank, world, plans: Arc::default() }
+        Self {
+            exchanges,
+            comm,
+            flight_log: Arc::new(flight_log),
+            rank,
+            world_size,
+            addition_plans: Arc::default(),
+        }
     }
 
-    /// This process, in this group.
+    /// Returns this process's rank in the group.
     pub fn rank(&self) -> Rank {
         Rank(self.rank)
     }
 
-    /// Number of processes.
+    /// Returns the number of processes.
     pub fn world_size(&self) -> u32 {
-        self.world
+        self.world_size
     }
 
     /// Adds up the buffers of all ranks, in an order that NCCL chooses.
-    pub fn all_reduce(&self, input: Buffer) -> Outcome<Pending> {
-        let output = place_of_sum(&input);
-        let logged = logged_sum(Operation::AllReduce, input.len());
-        self.exchange(logged, vec![output.clone()], vec![Call::AllReduce(input, output)])
+    pub fn all_reduce(&self, input: Buffer) -> CollectiveResult<PendingExchange> {
+        let output = sum_output_buffer(&input);
+        let log_entry = describe_sum(Operation::AllReduce, input.len());
+        self.start_exchange(
+            log_entry,
+            vec![output.clone()],
+            vec![NcclCall::AllReduce(input, output)],
+        )
     }
 
-    /// Puts the equally long buffers of all ranks one after another.
-    pub fn all_gather<T: Element>(&self, input: Buffer<T>) -> Outcome<Pending<T>> {
-        let output = self.exchanges.gpu().unwritten(input.len() * self.world as usize);
-        let logged = Logged::plain(Operation::AllGather);
-        self.exchange(logged, vec![output.clone()], vec![Call::AllGather(input, output)])
+    /// Concatenates the buffers of all ranks, which must have equal lengths.
+    pub fn all_gather<T: Element>(&self, input: Buffer<T>) -> CollectiveResult<PendingExchange<T>> {
+        let output = self.exchanges.gpu().alloc_uninit(input.len() * self.world_size as usize);
+        let log_entry = Logged::without_data(Operation::AllGather);
+        self.start_exchange(
+            log_entry,
+            vec![output.clone()],
+            vec![NcclCall::AllGather(input, output)],
+        )
     }
 
-    /// Sends the i-th of equal parts to rank i, and receives the i-th part from it.
-    pub fn all_to_all<T: Element>(&self, input: Buffer<T>) -> Outcome<Pending<T>> {
-        let (len, world) = (input.len(), self.world as usize);
+    /// Splits `input` into equal parts, sends part i to rank i, and receives part i from it.
+    pub fn all_to_all<T: Element>(&self, input: Buffer<T>) -> CollectiveResult<PendingExchange<T>> {
+        let len = input.len();
+        let world = self.world_size as usize;
         if !len.is_multiple_of(world) {
-            return invalid("all_to_all", format!("{len} elements are not {world} equal parts"));
+            return invalid_call(
+                "all_to_all",
+                format!("{len} elements are not {world} equal parts"),
+            );
         }
-        let output = self.exchanges.gpu().unwritten(len);
-        let calls = (0..self.world).flat_map(|peer| {
+
+        let output = self.exchanges.gpu().alloc_uninit(len);
+        let calls = (0..self.world_size).flat_map(|peer| {
             let part = len / world * peer as usize..len / world * (peer as usize + 1);
-            [Call::Send(input.view(part.clone()), peer), Call::Receive(output.view(part), peer)]
+            [
+                NcclCall::Send(input.view(part.clone()), peer),
+                NcclCall::Receive(output.view(part), peer),
+            ]
         });
-        self.exchange(Logged::plain(Operation::AllToAll), vec![output.clone()], calls.collect())
+        self.start_exchange(
+            Logged::without_data(Operation::AllToAll),
+            vec![output.clone()],
+            calls.collect(),
+        )
     }
 
-    /// Sends buffers, and at the same time receives buffers of these lengths, which are the results. Between two ranks,
-    /// they arrive in order. The flight log expects that all ranks call it, if only with nothing to do.
+    /// Sends buffers while receiving buffers of the given lengths, which become the results.
+    /// Messages between two ranks arrive in order. The flight recorder expects every rank to call
+    /// this, even with nothing to transfer.
     pub fn send_receive<T: Element>(
         &self,
         sends: Vec<(Rank, Buffer<T>)>,
         receives: &[(Rank, usize)],
-    ) -> Outcome<Pending<T>> {
-        let mut peers = sends.iter().map(|send| send.0).chain(receives.iter().map(|one| one.0));
-        if let Some(peer) = peers.find(|peer| peer.0 >= self.world) {
-            let message = format!("{peer} is not below the world size of {}", self.world);
-            return invalid("send_receive", message);
+    ) -> CollectiveResult<PendingExchange<T>> {
+        let mut peers =
+            sends.iter().map(|send| send.0).chain(receives.iter().map(|receive| receive.0));
+        if let Some(peer) = peers.find(|peer| peer.0 >= self.world_size) {
+            let message = format!("{peer} is not below the world size of {}", self.world_size);
+            return invalid_call("send_receive", message);
         }
+
         let gpu = self.exchanges.gpu();
-        let results: Vec<_> = receives.iter().map(|(_, len)| gpu.unwritten(*len)).collect();
-        let sends = sends.into_iter().map(|(to, buffer)| Call::Send(buffer, to.0));
+        let results: Vec<_> = receives.iter().map(|(_, len)| gpu.alloc_uninit(*len)).collect();
+        let sends = sends.into_iter().map(|(to, buffer)| NcclCall::Send(buffer, to.0));
         let receives = results.iter().zip(receives);
-        let receives = receives.map(|(buffer, (from, _))| Call::Receive(buffer.clone(), from.0));
+        let receives =
+            receives.map(|(buffer, (from, _))| NcclCall::Receive(buffer.clone(), from.0));
         let calls = sends.chain(receives).collect();
-        self.exchange(Logged::plain(Operation::SendReceive), results, calls)
+        self.start_exchange(Logged::without_data(Operation::SendReceive), results, calls)
     }
 
-    fn exchange<T: Element>(
+    fn start_exchange<T: Element>(
         &self,
-        logged: Logged,
+        log_entry: Logged,
         results: Vec<Buffer<T>>,
-        calls: Vec<Call<T>>,
-    ) -> Outcome<Pending<T>> {
-        self.after_compute(logged, results, calls, |calls| self.launch(calls))
+        calls: Vec<NcclCall<T>>,
+    ) -> CollectiveResult<PendingExchange<T>> {
+        self.enqueue_after_compute(log_entry, results, calls, |calls| self.launch(calls))
     }
 
-    /// Lets `enqueue` add to the stream of the exchanges. It may use only `results` and `kept`, which exist by now.
-    pub(super) fn after_compute<T, Kept: Send + Sync + 'static>(
+    /// Calls `enqueue` to add work to the communication stream, after all compute so far. That work
+    /// may use only `results` and `resources`, which are already allocated.
+    pub(super) fn enqueue_after_compute<T, Resources: Send + Sync + 'static>(
         &self,
-        logged: Logged,
+        log_entry: Logged,
         results: Vec<Buffer<T>>,
-        kept: Kept,
-        enqueue: impl FnOnce(&Kept) -> Outcome<()>,
-    ) -> Outcome<Pending<T>> {
+        resources: Resources,
+        enqueue: impl FnOnce(&Resources) -> CollectiveResult<()>,
+    ) -> CollectiveResult<PendingExchange<T>> {
         self.exchanges.check()?;
+
         let gpu = self.exchanges.gpu();
-        let ready = gpu.compute().record();
-        gpu.exchanges().after(&ready);
-        let enqueued = enqueue(&kept);
-        let end = Arc::new(gpu.exchanges().record());
-        self.exchanges.expect(Launched::new(self.track.clone(), logged, ready, end.clone()));
-        // Also after an error, because a part may be in the stream.
-        let pending = Pending { gpu, end, results, _kept: Box::new(kept) };
-        enqueued.map(|()| pending)
+        let inputs_ready = gpu.compute_stream().record_event();
+        gpu.communication_stream().wait_for_event(&inputs_ready);
+
+        let enqueue_result = enqueue(&resources);
+        let done_event = Arc::new(gpu.communication_stream().record_event());
+        self.exchanges.track_exchange(LaunchedExchange::new(
+            self.flight_log.clone(),
+            log_entry,
+            inputs_ready,
+            done_event.clone(),
+        ));
+
+        // Create this even on error, because some work may already be in the stream.
+        let pending =
+            PendingExchange { gpu, done_event, results, _keep_alive: Box::new(resources) };
+        enqueue_result.map(|()| pending)
     }
 
-    /// Returns when the calls are in the stream.
-    pub(super) fn launch<T: Element>(&self, calls: &[Call<T>]) -> Outcome<()> {
-        let begun = self.comm.begin_launch(calls, self.exchanges.gpu().exchanges());
-        self.exchanges.complete(&self.comm, begun)
+    /// Blocks until the calls are enqueued in the stream.
+    pub(super) fn launch<T: Element>(&self, calls: &[NcclCall<T>]) -> CollectiveResult<()> {
+        let launch_result =
+            self.comm.start_launch(calls, self.exchanges.gpu().communication_stream());
+        self.exchanges.wait_until_ready(&self.comm, launch_result)
     }
 }

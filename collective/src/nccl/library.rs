@@ -9,14 +9,14 @@ use std::sync::Arc;
 use cuda::Libraries;
 use cuda::library::{Library, install_advice};
 
-use crate::error::{CollectiveError, Outcome};
-use crate::nccl::ffi::{Functions, Handle, IN_PROGRESS, SUCCESS, UniqueId};
+use crate::error::{CollectiveError, CollectiveResult};
+use crate::nccl::ffi::{CommHandle, Functions, IN_PROGRESS, SUCCESS, UniqueId};
 use crate::nccl::version::NcclVersion;
 
-/// The environment variable with the path of NCCL. No other one is then looked for.
-pub const LIBRARY_VARIABLE: &str = "COHORT_NCCL_LIBRARY";
+/// The environment variable that sets the path of NCCL, disabling the search.
+pub const LIBRARY_ENV_VAR: &str = "COHORT_NCCL_LIBRARY";
 
-/// NCCL, ready for calls; cheap to clone.
+/// The loaded NCCL library. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Nccl {
     library: Arc<Library>,
@@ -25,16 +25,18 @@ pub struct Nccl {
 }
 
 impl Nccl {
-    /// Opens the file that [`LIBRARY_VARIABLE`] names, or else looks where NVIDIA's other libraries are.
+    /// Loads NCCL from the path in [`LIBRARY_ENV_VAR`], or else from the directories of NVIDIA's
+    /// other libraries.
     ///
     /// # Errors
-    /// [`CollectiveError::Unavailable`] if there is none, or if an abort can hang in its version.
-    pub fn open(libraries: &Libraries) -> Outcome<Self> {
+    /// Returns [`CollectiveError::Unavailable`] if NCCL is missing, or is a version whose abort can
+    /// hang.
+    pub fn open(libraries: &Libraries) -> CollectiveResult<Self> {
         let unavailable = |message: String| CollectiveError::unavailable("NCCL", message);
-        let named = std::env::var(LIBRARY_VARIABLE).ok().filter(|path| !path.is_empty());
-        let (names, folders, advice) = match &named {
+        let override_path = std::env::var(LIBRARY_ENV_VAR).ok().filter(|path| !path.is_empty());
+        let (names, search_dirs, advice) = match &override_path {
             Some(path) => {
-                let advice = format!("give the path of another libnccl.so.2 in {LIBRARY_VARIABLE}");
+                let advice = format!("give the path of another libnccl.so.2 in {LIBRARY_ENV_VAR}");
                 (vec![path.as_str()], &[][..], advice)
             }
             None => {
@@ -42,54 +44,67 @@ impl Nccl {
                 (vec!["libnccl.so.2", "libnccl.so"], libraries.folders(), advice)
             }
         };
-        let found = Library::find("its library", &names, folders, &advice);
-        let library = found.map_err(|error| unavailable(error.to_string()))?;
+
+        let search_result = Library::find("its library", &names, search_dirs, &advice);
+        let library = search_result.map_err(|error| unavailable(error.to_string()))?;
         let functions =
             Functions::load(&library).map_err(|error| unavailable(error.to_string()))?;
+
         let mut code = 0;
-        // SAFETY: writes one number. If it fails, version 0 is refused.
+        // SAFETY: the call writes only `code`. If it fails, `code` stays 0, which is rejected.
         unsafe { (functions.ncclGetVersion)(&mut code) };
         let version = NcclVersion::from_code(code);
-        if let Some(refusal) = version.refusal() {
-            return Err(unavailable(format!("{} {refusal}: {advice}", library.path.display())));
+        if let Some(reason) = version.rejection_reason() {
+            return Err(unavailable(format!("{} {reason}: {advice}", library.path.display())));
         }
+
         Ok(Self { library: Arc::new(library), version, functions: Arc::new(functions) })
     }
 
-    /// Its version.
+    /// Returns the library's version.
     pub fn version(&self) -> NcclVersion {
         self.version
     }
 
-    /// Its file.
+    /// Returns the library's path.
     pub fn path(&self) -> &Path {
         &self.library.path
     }
 
-    /// The id of a new group. NCCL begins to listen for the ranks.
-    pub(super) fn unique_id(&self) -> Outcome<UniqueId> {
+    /// Creates the ID of a new group. NCCL starts listening for its ranks.
+    pub(super) fn create_unique_id(&self) -> CollectiveResult<UniqueId> {
         let mut id = UniqueId([0; _]);
-        // SAFETY: writes one id.
-        unsafe { self.check("ncclGetUniqueId", (self.functions.ncclGetUniqueId)(&mut id), 0) }?;
+        // SAFETY: the call writes only `id`.
+        unsafe {
+            self.check_status("ncclGetUniqueId", (self.functions.ncclGetUniqueId)(&mut id), 0)
+        }?;
         Ok(id)
     }
 
-    /// The error of a call, if its result is one.
+    /// Converts an NCCL result code to a `Result`.
     ///
     /// # Safety
     /// `comm` is 0 or a communicator that has not been aborted.
-    pub(super) unsafe fn check(&self, call: &str, code: c_int, comm: Handle) -> Outcome<()> {
+    pub(super) unsafe fn check_status(
+        &self,
+        call: &str,
+        code: c_int,
+        comm: CommHandle,
+    ) -> CollectiveResult<()> {
         if code == SUCCESS || code == IN_PROGRESS {
             return Ok(());
         }
-        let Functions { ncclGetErrorString: kind, ncclGetLastError: cause, .. } = *self.functions;
-        // SAFETY: as the caller promises. Both return null or a static string.
-        let texts = unsafe { [kind(code), cause(comm)] };
-        let texts = texts.into_iter().filter(|text| !text.is_null()).map(|text| {
-            // SAFETY: the same.
+
+        let Functions { ncclGetErrorString: error_string, ncclGetLastError: last_error, .. } =
+            *self.functions;
+        // SAFETY: the caller guarantees that `comm` is valid. Both functions return null or a
+        // static string.
+        let messages = unsafe { [error_string(code), last_error(comm)] };
+        let messages = messages.into_iter().filter(|text| !text.is_null()).map(|text| {
+            // SAFETY: the pointer is non-null, so it is a static string.
             unsafe { CStr::from_ptr(text) }.to_string_lossy().trim().replace('\n', " ")
         });
-        let message = texts.filter(|text| !text.is_empty()).collect::<Vec<_>>().join(": ");
+        let message = messages.filter(|text| !text.is_empty()).collect::<Vec<_>>().join(": ");
         Err(CollectiveError::Nccl { call: call.to_owned(), code, message })
     }
 }

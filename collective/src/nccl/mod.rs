@@ -1,18 +1,21 @@
-//! NCCL: exchanges between GPUs, with a library that is opened at run time.
+//! GPU communication through NCCL, which is loaded at run time.
 //!
-//! A rank has one [`Exchanges`] per generation, and in it one [`NcclGroup`] beside each of its CPU groups.
+//! For each launch of a job, a rank has one [`Exchanges`], with one [`NcclGroup`] per CPU group.
+//! An *exchange* is one NCCL operation.
 //!
-//! **One order.** The thread that computes launches every exchange, of whichever group, on one stream, after what it has
-//! computed so far. A [`Pending`] lets later work run after the exchange. The host does not wait for the GPU, but the
-//! first exchange of a kind waits until the peers have called it, because NCCL connects them only then. An exchange blocks
-//! the stream until its peers are there, and so does a send. So all ranks need one order for all of their exchanges.
+//! **Ordering.** The compute thread launches the exchanges of all groups on one stream, after the
+//! compute enqueued so far. A [`PendingExchange`] orders later work after the exchange. The host does
+//! not wait for the GPU, but the first exchange of each kind blocks until the peers call it too,
+//! because NCCL connects lazily. Every exchange, including a send, blocks the stream until its
+//! peers arrive, so all ranks must launch all exchanges in the same order.
 //!
-//! **Failures.** NCCL notices no lost rank. An abort of a CPU group, an error of NCCL or the deadline aborts all groups of
-//! the rank. Their kernels then end with arbitrary numbers, and so can those of the peers. So no result counts before
-//! [`Exchanges::confirm`].
+//! **Failures.** NCCL does not detect lost ranks. A CPU group abort, an NCCL error or a timeout
+//! aborts all of a rank's groups. Their kernels then produce garbage, and so may the peers'
+//! kernels. No result is valid until [`Exchanges::confirm`] succeeds.
 //!
-//! **Sums.** [`NcclGroup::all_reduce`] adds in an order that NCCL chooses. [`NcclGroup::sum`] and
-//! [`NcclGroup::reduce_lanes`] give the bits of the CPU groups, except for the payload of a NaN.
+//! **Sums.** [`NcclGroup::all_reduce`] adds in an order that NCCL chooses.
+//! [`NcclGroup::sum`] and [`NcclGroup::reduce_lanes`] are bit-identical to the CPU groups,
+//! except for NaN payloads.
 
 mod comm;
 mod connect;
@@ -25,7 +28,7 @@ mod progress;
 mod version;
 
 pub use exchanges::Exchanges;
-pub use group::{NcclGroup, Pending};
-pub use library::{LIBRARY_VARIABLE, Nccl};
+pub use group::{NcclGroup, PendingExchange};
+pub use library::{LIBRARY_ENV_VAR, Nccl};
 pub use ordered::SOURCE;
 pub use version::NcclVersion;

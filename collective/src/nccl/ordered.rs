@@ -1,98 +1,125 @@
-//! Sums in the order of the lanes' tree, in three launches.
+//! Deterministic GPU sums that follow the lane tree, in three launches. A *lane* is a fixed slice
+//! of the global batch.
 //!
-//! Every rank gets its part of every partial, adds them up, and the ranks gather the parts. So a rank moves as many bytes
-//! as in a ring. The parts are equal: what remains is added up by every rank, and so is all of a short buffer.
+//! Each rank receives its part of every partial sum and adds them, and the ranks then all-gather
+//! the parts. This moves as many bytes as a ring all-reduce. The parts are equal in size; every
+//! rank sums the remainder, or the whole buffer if it is short.
 
 use std::ops::Range;
 
 use cuda::{Buffer, Grid, Source};
 
 use crate::call::Operation;
-use crate::checks::invalid;
-use crate::error::Outcome;
-use crate::nccl::comm::Call;
-use crate::nccl::group::{NcclGroup, Pending, logged_sum, place_of_sum};
+use crate::checks::invalid_call;
+use crate::error::CollectiveResult;
+use crate::nccl::comm::NcclCall;
+use crate::nccl::group::{NcclGroup, PendingExchange, describe_sum, sum_output_buffer};
 use crate::queue::lock;
-use crate::sums::combine::Plan;
+use crate::sums::combine::ReductionPlan;
 use crate::sums::lane_tree::LaneTree;
 
-/// The kernel of the sums.
+/// The CUDA source of the summation kernel.
 pub static SOURCE: Source = cuda::source!("ordered_sum.cu");
 
-/// Up to so many elements, saving the second exchange is worth more than the bytes.
-const SHORT: usize = 16 * 1024;
+/// Up to this length, skipping the all-gather saves more time than the extra bytes cost.
+const MAX_UNSHARDED_LEN: usize = 16 * 1024;
 /// NCCL is fastest on multiples of 16 bytes.
 const ALIGNMENT: usize = 4;
 
 impl NcclGroup {
     /// Adds up the buffers of all ranks as [`crate::Communicator::all_reduce`] does.
-    pub fn sum(&self, input: Buffer) -> Outcome<Pending> {
-        self.reduce_lanes(&LaneTree::new(self.world), vec![input])
+    pub fn sum(&self, input: Buffer) -> CollectiveResult<PendingExchange> {
+        self.reduce_lanes(&LaneTree::new(self.world_size), vec![input])
     }
 
     /// Adds up all lanes as [`crate::Communicator::reduce_lanes`] does. `partials` are the sums of this rank's subtrees.
-    pub fn reduce_lanes(&self, tree: &LaneTree, partials: Vec<Buffer>) -> Outcome<Pending> {
-        let (gpu, rank, world) = (self.exchanges.gpu(), self.rank as usize, self.world as usize);
-        let owned = tree.owned_by_ranks(self.world);
-        let lens: Vec<usize> = partials.iter().map(Buffer::len).collect();
-        if self.world > tree.lanes() {
+    pub fn reduce_lanes(
+        &self,
+        tree: &LaneTree,
+        partials: Vec<Buffer>,
+    ) -> CollectiveResult<PendingExchange> {
+        let gpu = self.exchanges.gpu();
+        let rank = self.rank as usize;
+        let world = self.world_size as usize;
+        let subtrees_by_rank = tree.subtrees_by_rank(self.world_size);
+        let partial_lens: Vec<usize> = partials.iter().map(Buffer::len).collect();
+
+        if self.world_size > tree.lanes() {
             let message =
                 format!("{world} ranks share {} lanes: expected a lane per rank", tree.lanes());
-            return invalid("reduce_lanes", message);
+            return invalid_call("reduce_lanes", message);
         }
-        if lens.len() != owned[rank].len() || lens.iter().any(|len| *len != lens[0]) {
-            let count = owned[rank].len();
-            let message =
-                format!("partials of {lens:?} elements, expected {count} equally long ones");
-            return invalid("reduce_lanes", message);
+        if partial_lens.len() != subtrees_by_rank[rank].len()
+            || partial_lens.iter().any(|len| *len != partial_lens[0])
+        {
+            let expected_count = subtrees_by_rank[rank].len();
+            let message = format!(
+                "partials of {partial_lens:?} elements, expected {expected_count} equally long ones"
+            );
+            return invalid_call("reduce_lanes", message);
         }
-        let (len, nodes, output) = (lens[0], owned.concat(), place_of_sum(&partials[0]));
-        let additions = (lock(&self.plans).entry(tree.lanes()))
+
+        let len = partial_lens[0];
+        let nodes = subtrees_by_rank.concat();
+        let output = sum_output_buffer(&partials[0]);
+        let additions = (lock(&self.addition_plans).entry(tree.lanes()))
             .or_insert_with(|| {
-                let plan = Plan::new(tree.root(), &nodes).expect("the ranks own all lanes");
+                let plan =
+                    ReductionPlan::new(tree.root(), &nodes).expect("the ranks own all lanes");
                 let pairs = plan.additions().into_iter();
                 gpu.upload(&pairs.flat_map(|(a, b)| [a as u32, b as u32]).collect::<Vec<_>>())
             })
             .clone();
 
-        let each = if len <= SHORT { 0 } else { len / world / ALIGNMENT * ALIGNMENT };
-        let (part, rest) = (|rank: usize| rank * each..(rank + 1) * each, each * world..len);
-        // A row of the scratch memory holds this rank's part and the rest of one partial.
-        let width = each + rest.len();
-        let stride = width.next_multiple_of(ALIGNMENT);
+        let shard_len =
+            if len <= MAX_UNSHARDED_LEN { 0 } else { len / world / ALIGNMENT * ALIGNMENT };
+        let shard_range = |rank: usize| rank * shard_len..(rank + 1) * shard_len;
+        let remainder = shard_len * world..len;
+        // Each scratch row holds this rank's part of one partial sum, followed by the remainder.
+        let row_len = shard_len + remainder.len();
+        let stride = row_len.next_multiple_of(ALIGNMENT);
         let scratch = self.exchanges.scratch(nodes.len() * stride);
-        let (mut calls, mut rows) = (Vec::new(), (0..).map(|row| row * stride));
-        for (peer, subtrees) in (0..self.world).zip(&owned) {
+
+        let mut calls = Vec::new();
+        let mut row_offsets = (0..).map(|row| row * stride);
+        for (peer, subtrees) in (0..self.world_size).zip(&subtrees_by_rank) {
             for partial in &partials {
-                let send = |range: Range<usize>| Call::Send(partial.view(range), peer);
-                calls.extend([part(peer as usize), rest.clone()].map(send));
+                let send = |range: Range<usize>| NcclCall::Send(partial.view(range), peer);
+                calls.extend([shard_range(peer as usize), remainder.clone()].map(send));
             }
-            for row in rows.by_ref().take(subtrees.len()) {
-                let receive = |range: Range<usize>| Call::Receive(scratch.view(range), peer);
-                calls.extend([row..row + each, row + each..row + width].map(receive));
+            for row in row_offsets.by_ref().take(subtrees.len()) {
+                let receive = |range: Range<usize>| NcclCall::Receive(scratch.view(range), peer);
+                calls.extend([row..row + shard_len, row + shard_len..row + row_len].map(receive));
             }
         }
-        let kept = (calls, scratch, additions);
-        let logged = logged_sum(Operation::ReduceLanes, len).with_detail(tree.lanes());
-        self.after_compute(logged, vec![output.clone()], kept, |(calls, scratch, additions)| {
-            self.launch(calls)?;
-            let (own, count) = (output.view(part(rank)), additions.len() / 2);
-            gpu.exchanges().launch(
-                &SOURCE,
-                "ordered_sum",
-                Grid::each(width),
-                &[
-                    &**scratch,
-                    &stride,
-                    &width,
-                    additions,
-                    &count,
-                    &own,
-                    &each,
-                    &output.view(rest.clone()),
-                ],
-            );
-            self.launch(&[Call::AllGather(own, output.view(0..rest.start))])
-        })
+
+        let resources = (calls, scratch, additions);
+        let log_entry = describe_sum(Operation::ReduceLanes, len).with_detail(tree.lanes());
+        self.enqueue_after_compute(
+            log_entry,
+            vec![output.clone()],
+            resources,
+            |(calls, scratch, additions)| {
+                self.launch(calls)?;
+                let local_shard = output.view(shard_range(rank));
+                let addition_count = additions.len() / 2;
+                gpu.communication_stream().launch(
+                    &SOURCE,
+                    "ordered_sum",
+                    Grid::elementwise(row_len),
+                    &[
+                        &**scratch,
+                        &stride,
+                        &row_len,
+                        additions,
+                        &addition_count,
+                        &local_shard,
+                        &shard_len,
+                        &output.view(remainder.clone()),
+                    ],
+                );
+                self.launch(&[NcclCall::AllGather(local_shard, output.view(0..remainder.start))])
+            },
+        )
     }
 }

@@ -1,7 +1,8 @@
-//! How far a GPU has come with its exchanges.
+//! Tracks a GPU's progress through its NCCL operations (exchanges).
 //!
-//! The hosts of all ranks launch a whole step, and then wait, also if one GPU hangs. So an exchange enters the flight log
-//! only when the GPU gets to it. Then the logs show which GPU the others wait for.
+//! Every host enqueues a whole step and then waits, even if one GPU hangs. An exchange is therefore
+//! logged only when the GPU reaches it, so that the flight recorder shows which GPU the others are
+//! waiting for.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,60 +10,69 @@ use std::sync::{Arc, OnceLock};
 use api_job::Generation;
 use cuda::Event;
 
-use crate::call::{Call, CallSite};
+use crate::call::{CallSignature, NumberedCall};
 use crate::communicator::Communicator;
-use crate::error::{CollectiveError, Outcome};
+use crate::error::{CollectiveError, CollectiveResult};
 use crate::flight::{FlightRecorder, FlightToken};
 
-/// The GPUs of a group, as the flight log knows them.
-pub(super) struct Track {
+/// A GPU group's identity and call count in the flight recorder.
+pub(super) struct GroupFlightLog {
     pub name: Arc<str>,
     recorder: FlightRecorder,
     generation: Generation,
-    begun: AtomicU64,
+    started_calls: AtomicU64,
 }
 
-impl Track {
-    pub fn beside(cpu: &dyn Communicator) -> Self {
-        let (recorder, members) = cpu.flight();
-        let (name, generation) = (format!("{} on GPUs", cpu.name()).into(), cpu.generation());
-        recorder.join(&name, generation, members);
-        Self { name, recorder: recorder.clone(), generation, begun: AtomicU64::new(0) }
+impl GroupFlightLog {
+    pub fn for_cpu_group(cpu_group: &dyn Communicator) -> Self {
+        let (recorder, members) = cpu_group.flight_recorder();
+        let name = format!("{} on GPUs", cpu_group.name()).into();
+        let generation = cpu_group.generation();
+        recorder.register_group(&name, generation, members);
+        Self { name, recorder: recorder.clone(), generation, started_calls: AtomicU64::new(0) }
     }
 }
 
-/// An exchange in the stream.
-pub(super) struct Launched {
-    pub track: Arc<Track>,
-    call: Call,
-    /// After the computation of its inputs.
-    ready: Event,
-    end: Arc<Event>,
+/// An exchange that has been enqueued in the stream.
+pub(super) struct LaunchedExchange {
+    pub flight_log: Arc<GroupFlightLog>,
+    call: CallSignature,
+    /// Completes when the exchange's inputs have been computed.
+    inputs_ready: Event,
+    done_event: Arc<Event>,
     token: OnceLock<FlightToken>,
 }
 
-impl Launched {
-    pub fn new(track: Arc<Track>, call: Call, ready: Event, end: Arc<Event>) -> Self {
-        Self { track, call, ready, end, token: OnceLock::new() }
+impl LaunchedExchange {
+    pub fn new(
+        flight_log: Arc<GroupFlightLog>,
+        call: CallSignature,
+        inputs_ready: Event,
+        done_event: Arc<Event>,
+    ) -> Self {
+        Self { flight_log, call, inputs_ready, done_event, token: OnceLock::new() }
     }
 
-    /// Asks the driver, and records that it has begun. The exchanges before it must have ended.
-    pub fn has_ended(&self) -> Outcome<bool> {
-        if !cuda::catch(|| self.ready.is_done())? {
+    /// Queries the driver, and logs the exchange's start once the GPU reaches it. All earlier
+    /// exchanges must have finished.
+    pub fn poll_finished(&self) -> CollectiveResult<bool> {
+        if !cuda::catch(|| self.inputs_ready.is_done())? {
             return Ok(false);
         }
-        let Track { name, recorder, generation, begun } = &*self.track;
+
+        let GroupFlightLog { name, recorder, generation, started_calls } = &*self.flight_log;
         self.token.get_or_init(|| {
-            let number = begun.fetch_add(1, Ordering::Relaxed);
-            recorder.begin(name, *generation, CallSite { call: self.call, number })
+            let number = started_calls.fetch_add(1, Ordering::Relaxed);
+            recorder.record_start(name, *generation, NumberedCall { call: self.call, number })
         });
-        Ok(cuda::catch(|| self.end.is_done())?)
+
+        Ok(cuda::catch(|| self.done_event.is_done())?)
     }
 
-    /// Records its end.
+    /// Logs that the exchange completed or failed.
     pub fn finish(&self, failure: Option<&CollectiveError>) {
         let Some(token) = self.token.get() else { return };
         let failure = failure.map(ToString::to_string);
-        self.track.recorder.finish(*token, failure.as_deref().map_or(Ok(()), Err));
+        self.flight_log.recorder.record_finish(*token, failure.as_deref().map_or(Ok(()), Err));
     }
 }

@@ -10,14 +10,14 @@
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::{Duration, Instant};
 
-use crate::spin::SpinTime;
+use crate::spin::SpinBudget;
 
-/// So many checks of the counter are made for each check of the clock.
-const LOOKS: u32 = 64;
-/// If there are more ranks than cores, a rank yields its core so often before it sleeps.
-const YIELDS: u32 = 8;
+/// The number of counter checks between clock reads.
+const POLLS_PER_CLOCK_CHECK: u32 = 64;
+/// With more ranks than cores, a rank yields this many times before sleeping.
+const YIELDS_BEFORE_SLEEP: u32 = 8;
 
-/// A counter, which wraps.
+/// A wrapping counter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Counter<'a> {
     pub value: &'a AtomicU32,
@@ -25,56 +25,60 @@ pub(crate) struct Counter<'a> {
 }
 
 impl Counter<'_> {
-    /// Whether the counter has reached a value; exact if the two differ by less than 2³¹.
-    pub(crate) fn has_reached(self, round: u32) -> bool {
-        (self.value.load(Ordering::Acquire).wrapping_sub(round) as i32) >= 0
+    /// Returns whether the counter has reached `target`. Exact if the two differ by less than 2³¹.
+    pub(crate) fn has_reached(self, target: u32) -> bool {
+        (self.value.load(Ordering::Acquire).wrapping_sub(target) as i32) >= 0
     }
 
-    /// Spins until the counter has reached a value; false if it is time to sleep.
-    pub(crate) fn spin(self, value: u32, time: &mut SpinTime) -> bool {
-        let Some(end) = time.begin() else {
-            return (0..YIELDS).any(|_| {
+    /// Spins until the counter reaches `target`. Returns `false` if the caller should sleep
+    /// instead.
+    pub(crate) fn spin(self, value: u32, budget: &mut SpinBudget) -> bool {
+        let Some(deadline) = budget.deadline() else {
+            return (0..YIELDS_BEFORE_SLEEP).any(|_| {
                 std::thread::yield_now();
                 self.has_reached(value)
             });
         };
+
         loop {
-            for _ in 0..LOOKS {
+            for _ in 0..POLLS_PER_CLOCK_CHECK {
                 std::hint::spin_loop();
                 if self.has_reached(value) {
-                    time.succeeded();
+                    budget.record_success();
                     return true;
                 }
             }
-            if Instant::now() >= end {
-                time.failed();
+            if Instant::now() >= deadline {
+                budget.record_timeout();
                 return false;
             }
         }
     }
 
-    /// Sets the counter, and wakes the ranks that sleep.
-    pub(crate) fn advance(self, round: u32) {
-        self.value.store(round, Ordering::Release);
+    /// Sets the counter and wakes any sleeping ranks.
+    pub(crate) fn advance(self, target: u32) {
+        self.value.store(target, Ordering::Release);
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
             futex(self.value, libc::FUTEX_WAKE, i32::MAX as u32, None);
         }
     }
 
-    /// Sleeps until the counter changes, or a timeout; returns at once if it has reached the value.
-    pub(crate) fn sleep(self, round: u32, timeout: Duration) {
+    /// Sleeps until the counter changes or the timeout expires. Returns immediately if it has
+    /// reached `target`.
+    pub(crate) fn sleep(self, target: u32, timeout: Duration) {
         self.sleepers.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        let seen = self.value.load(Ordering::Acquire);
-        if (seen.wrapping_sub(round) as i32) < 0 {
-            futex(self.value, libc::FUTEX_WAIT, seen, Some(timeout));
+        let current_value = self.value.load(Ordering::Acquire);
+        if (current_value.wrapping_sub(target) as i32) < 0 {
+            futex(self.value, libc::FUTEX_WAIT, current_value, Some(timeout));
         }
         self.sleepers.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Errors can be ignored: whatever ends a wait, the caller checks the counter again.
+/// Calls the futex system call. Ignores errors, because callers recheck the counter after every
+/// wait.
 fn futex(word: &AtomicU32, operation: i32, value: u32, timeout: Option<Duration>) {
     let timeout = timeout.map(|time| libc::timespec {
         tv_sec: time.as_secs() as libc::time_t,
@@ -94,7 +98,8 @@ mod tests {
 
     #[test]
     fn counting_wraps() {
-        let (value, sleepers) = (AtomicU32::new(u32::MAX), AtomicU32::new(0));
+        let value = AtomicU32::new(u32::MAX);
+        let sleepers = AtomicU32::new(0);
         let counter = Counter { value: &value, sleepers: &sleepers };
         assert!(counter.has_reached(u32::MAX) && counter.has_reached(u32::MAX - 1));
         assert!(!counter.has_reached(0));
@@ -103,11 +108,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeper_is_woken_and_a_timeout_ends_a_sleep() {
-        let (value, sleepers) = (AtomicU32::new(0), AtomicU32::new(0));
+    fn sleep_returns_on_wakeup_or_timeout() {
+        let value = AtomicU32::new(0);
+        let sleepers = AtomicU32::new(0);
         let counter = Counter { value: &value, sleepers: &sleepers };
         counter.sleep(1, Duration::from_millis(1));
         assert!(!counter.has_reached(1));
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while sleepers.load(Ordering::Relaxed) == 0 {
@@ -115,11 +122,12 @@ mod tests {
                 }
                 counter.advance(1);
             });
-            // Far longer than the test may take: only a wake-up ends it.
+            // The timeout is far longer than the test, so only a wake-up ends the sleep.
             while !counter.has_reached(1) {
                 counter.sleep(1, Duration::from_secs(100));
             }
         });
+
         assert_eq!(sleepers.load(Ordering::Relaxed), 0);
     }
 }

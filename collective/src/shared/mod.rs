@@ -1,131 +1,143 @@
-//! Shared memory between the ranks of one host, and how they set it up.
+//! The shared-memory transport between the ranks of one host, and its setup.
 //!
-//! Ranks that name the same host set it up over their connections. The lowest rank makes the memory
-//! and sends its process id and descriptor. The others open it through `/proc`, which the kernel
-//! allows to processes of the same user in the same process namespace. If a rank cannot open it, it
-//! says so, and all ranks use TCP. The connections stay open: they carry errors and small control
-//! data, and show when a process ends. A rank that waits in shared memory checks them.
+//! Ranks with the same host name set it up over TCP. The lowest rank creates the memory and sends
+//! its process ID and file descriptor. The others open it through `/proc`, which works for
+//! processes of the same user in the same PID namespace. If any rank fails, all fall back to TCP.
+//!
+//! The connections stay open to carry errors and control data, and to detect when a process exits.
+//! Ranks poll them while waiting in shared memory.
 
 mod counter;
-mod mail;
-mod moves;
+mod mailbox;
 mod pair;
 mod reduce;
 mod rounds;
 mod segment;
+mod transfers;
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use crate::call::{Call, CallSite, Operation};
+use crate::call::{CallSignature, NumberedCall, Operation};
 use crate::error::CollectiveError;
-use crate::spin::SpinTime;
-use crate::tcp::handshake::fresh_nonce;
-use crate::tcp::peers::Peers;
-use mail::Post;
-pub(crate) use reduce::{Reducing, Sums};
-use segment::{Layout, NONCE_BYTES, Segment};
+use crate::spin::SpinBudget;
+use crate::tcp::handshake::random_nonce;
+use crate::tcp::peers::PeerMesh;
+use mailbox::MailboxState;
+pub(crate) use reduce::{HostReduction, HostSumPlans};
+use segment::{NONCE_BYTES, Segment, SegmentLayout};
 
-/// The memory, as this rank uses it.
+/// One rank's view of the host's shared memory.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedMemory {
     segment: Segment,
-    /// The first rank of this host. Ranks in this folder are counted from it.
-    first: usize,
+    /// The first group rank on this host. Ranks in this module are relative to it.
+    first_rank: usize,
     rank: usize,
     ranks: usize,
-    /// Number of rounds so far; the same on all ranks between two calls.
+    /// The number of rounds (steps that move one window of data) so far. Equal on all ranks between
+    /// calls.
     round: u32,
-    spin_time: SpinTime,
-    post: Post,
-    /// The call before this one, and a digest of all calls before that. They show whether the ranks
-    /// made different calls earlier.
-    last: CallSite,
-    history: u64,
+    spin_budget: SpinBudget,
+    mailboxes: MailboxState,
+    /// The previous call. Together with the digest of all earlier calls, it reveals past mismatches
+    /// between ranks.
+    previous_site: NumberedCall,
+    history_digest: u64,
 }
 
-impl Shared {
-    /// Sets up memory with the other ranks of this host; every host does this at the same time. If
-    /// one rank of the group cannot, all of them get its reason.
+impl SharedMemory {
+    /// Sets up shared memory with the other local ranks, on all hosts at once. If any rank of the
+    /// group fails, every rank gets its reason as the inner error.
     pub(crate) fn join(
-        peers: &mut Peers,
-        here: Range<u32>,
+        peers: &mut PeerMesh,
+        host_ranks: Range<u32>,
     ) -> Result<Result<Self, String>, CollectiveError> {
-        let (first, ranks) = (here.start as usize, here.len());
-        let rank = peers.rank as usize - first;
-        let layout = Layout::new(ranks);
-        let mut made: Option<(Segment, OwnedFd)> = None;
-        let mut told = Vec::new();
+        let first_rank = host_ranks.start as usize;
+        let ranks = host_ranks.len();
+        let rank = peers.rank as usize - first_rank;
+        let layout = SegmentLayout::new(ranks);
+
+        let mut created_segment: Option<(Segment, OwnedFd)> = None;
+        let mut announcement = Vec::new();
         let mut failure = None;
         if rank == 0 {
             let attempt =
-                fresh_nonce().and_then(|nonce| Ok((Segment::create(layout, &nonce)?, nonce)));
+                random_nonce().and_then(|nonce| Ok((Segment::create(layout, &nonce)?, nonce)));
             match attempt {
                 Ok(((segment, file), nonce)) => {
-                    told.extend_from_slice(&nonce);
-                    let place = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-                    told.extend_from_slice(place.as_bytes());
-                    made = Some((segment, file));
+                    announcement.extend_from_slice(&nonce);
+                    let fd_path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+                    announcement.extend_from_slice(fd_path.as_bytes());
+                    created_segment = Some((segment, file));
                 }
-                Err(error) => failure = Some(format!("r{first} cannot make it: {error}")),
+                Err(error) => failure = Some(format!("r{first_rank} cannot make it: {error}")),
             }
         }
-        let all = peers.exchange_setup(1, &told)?;
+
+        let announcements = peers.exchange_setup(1, &announcement)?;
         let mut segment = None;
-        if let (Some((nonce, place)), None) = (all[first].split_first_chunk(), &failure) {
-            let opened = match made.take() {
-                Some((own, file)) => {
-                    Segment::allocate(&file, layout, rank).map(|()| (own, Some(file)))
+        if let (Some((nonce, fd_path)), None) =
+            (announcements[first_rank].split_first_chunk(), &failure)
+        {
+            let open_result = match created_segment.take() {
+                Some((new_segment, file)) => {
+                    Segment::allocate(&file, layout, rank).map(|()| (new_segment, Some(file)))
                 }
-                None => open(place, layout, nonce, rank).map(|segment| (segment, None)),
+                None => {
+                    open_peer_segment(fd_path, layout, nonce, rank).map(|segment| (segment, None))
+                }
             };
-            match opened {
-                Ok(found) => segment = Some(found),
+            match open_result {
+                Ok(mapping) => segment = Some(mapping),
                 Err(error) => failure = Some(format!("r{} cannot open it: {error}", peers.rank)),
             }
         }
-        // The descriptor stays open until every rank has said whether it could open it.
+
+        // Keep the descriptor open until every rank has reported whether it could open it.
         let failures = peers.exchange_setup(2, failure.unwrap_or_default().as_bytes())?;
         let failure = failures.iter().find(|failure| !failure.is_empty());
         Ok(match (segment, failure) {
-            (Some((segment, _)), None) => Ok(Self::new(segment, first, rank, ranks)),
+            (Some((segment, _)), None) => Ok(Self::new(segment, first_rank, rank, ranks)),
             (_, Some(failure)) => Err(String::from_utf8_lossy(failure).into_owned()),
-            (None, None) => Err(format!("r{first} did not make it")),
+            (None, None) => Err(format!("r{first_rank} did not make it")),
         })
     }
 
-    fn new(segment: Segment, first: usize, rank: usize, ranks: usize) -> Self {
-        let call = Call::plain(Operation::Join);
+    fn new(segment: Segment, first_rank: usize, rank: usize, ranks: usize) -> Self {
+        let call = CallSignature::without_data(Operation::Join);
         Self {
             segment,
-            first,
+            first_rank,
             rank,
             ranks,
             round: 0,
-            spin_time: SpinTime::new(ranks),
-            post: Post::new(ranks),
-            last: CallSite { call, number: 0 },
-            history: 0,
+            spin_budget: SpinBudget::new(ranks),
+            mailboxes: MailboxState::new(ranks),
+            previous_site: NumberedCall { call, number: 0 },
+            history_digest: 0,
         }
     }
 }
 
-fn open(
-    place: &[u8],
-    layout: Layout,
+fn open_peer_segment(
+    fd_path: &[u8],
+    layout: SegmentLayout,
     nonce: &[u8; NONCE_BYTES],
     rank: usize,
 ) -> io::Result<Segment> {
-    let place = std::str::from_utf8(place).map_err(io::Error::other)?;
-    // The path came from another process: open nothing but the descriptor of a process.
-    let numbers = place.strip_prefix("/proc/").and_then(|rest| rest.split_once("/fd/"));
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !numbers.is_some_and(|(process, file)| digits(process) && digits(file)) {
+    let fd_path = std::str::from_utf8(fd_path).map_err(io::Error::other)?;
+
+    // The path comes from another process, so accept only `/proc/<pid>/fd/<fd>`.
+    let pid_and_fd = fd_path.strip_prefix("/proc/").and_then(|rest| rest.split_once("/fd/"));
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    if !pid_and_fd.is_some_and(|(pid, fd)| is_number(pid) && is_number(fd)) {
         return Err(io::Error::other("its path is not the descriptor of a process"));
     }
-    let file = File::options().read(true).write(true).open(place)?;
+
+    let file = File::options().read(true).write(true).open(fd_path)?;
     let segment = Segment::open(&file, layout, nonce)?;
     Segment::allocate(&file, layout, rank)?;
     Ok(segment)

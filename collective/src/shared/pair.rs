@@ -1,85 +1,98 @@
-//! A large sum that two ranks both need. Each sends all its elements, and adds those of the other.
+//! A fast path for large all-reduce sums between exactly two ranks. Each rank sends all its
+//! elements and adds its peer's.
 //!
-//! Most of the time goes into moving cache lines between cores. So a rank that reads a line of a
-//! window writes its own next elements into the same line, and the window goes back to the other
-//! rank. Every move of a line then carries data. In [`super::reduce`], every second move only takes
-//! the line away from its last reader.
+//! Moving cache lines between cores dominates the cost. After reading a line of a shared-memory
+//! window, a rank therefore writes its own next elements into that line and hands the window back,
+//! so every transfer carries data. In [`super::reduce`], every second transfer only takes the line
+//! away from its last reader.
 //!
-//! Each piece is a round, but only the first has a header. The elements of a piece are written two
-//! rounds earlier, so a rank can begin it when the other has reduced the round before the last.
+//! Each window-sized piece takes one round, and only the first has a header. A piece is written two
+//! rounds ahead, so a rank can start on it once its peer has finished reducing that earlier round.
 
 #![allow(unsafe_code, reason = "views of memory that other processes share")]
 
 use std::array::from_fn;
 
-use super::Shared;
-use super::segment::Count;
-use crate::call::{CallSite, ReduceOp};
-use crate::error::Outcome;
+use super::SharedMemory;
+use super::segment::CounterId;
+use crate::call::{NumberedCall, ReduceOp};
+use crate::error::CollectiveResult;
 use crate::sums::element::Element;
-use crate::tcp::peers::Peers;
+use crate::tcp::peers::PeerMesh;
 
-/// Elements that are read and replaced together: a cache line of f32.
-const RUN: usize = 16;
+/// The number of elements read and replaced together: one cache line of f32.
+const LINE_LEN: usize = 16;
 
-impl Shared {
+impl SharedMemory {
     /// Writes the sum or the average of both ranks' `input` to `output`.
     ///
     /// # Safety
-    /// Both have `len` elements that nobody else uses. They are the same buffer, or do not overlap.
-    pub(super) unsafe fn sum_of_pair<T: Element>(
+    /// `input` and `output` must each have `len` elements that nothing else accesses. They must be
+    /// identical or disjoint.
+    pub(super) unsafe fn sum_two_ranks<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        (site, op): (CallSite, ReduceOp),
+        peers: &mut PeerMesh,
+        (site, op): (NumberedCall, ReduceOp),
         (input, output): (*const T, *mut T),
         len: usize,
-    ) -> Outcome<()> {
-        let (other, piece) = (1 - self.rank, self.segment.window() / size_of::<T>());
-        let part = |round: usize| len.min(round * piece)..len.min((round + 1) * piece);
-        let rounds = len.div_ceil(piece);
+    ) -> CollectiveResult<()> {
+        let peer = 1 - self.rank;
+        let piece_len = self.segment.window_bytes() / size_of::<T>();
+        let piece_range =
+            |round: usize| len.min(round * piece_len)..len.min((round + 1) * piece_len);
+        let rounds = len.div_ceil(piece_len);
+
         for round in 0..rounds.min(2) {
-            let before_last = self.round.wrapping_add(round as u32).wrapping_sub(1);
-            self.wait(peers, site, other, Count::REDUCED, before_last)?;
-            let (window, part) = (self.segment.stage(self.rank, self.half() + round), part(round));
+            let required_rounds = self.round.wrapping_add(round as u32).wrapping_sub(1);
+            self.wait_for_rank(peers, site, peer, CounterId::REDUCED, required_rounds)?;
+            let window = self.segment.data_window(self.rank, self.round_parity() + round);
+            let range = piece_range(round);
             // SAFETY: a piece fits a window, and the last round that used this one is reduced.
             unsafe {
-                window.cast::<T>().as_ptr().copy_from(input.add(part.start), part.len());
+                window.cast::<T>().as_ptr().copy_from(input.add(range.start), range.len());
             }
         }
+
         self.publish(site, rounds as u64);
-        self.await_staged(peers, site, other)?;
+        self.await_staged(peers, site, peer)?;
+
         for round in 0..rounds {
-            self.begin(peers, site)?;
-            let owner = if (round / 2).is_multiple_of(2) { other } else { self.rank };
-            let window = self.segment.stage(owner, self.half()).cast::<T>().as_ptr();
-            let (now, next) = (part(round), part(round + 2));
-            // SAFETY: the other rank has written this piece to the window, and does not use it
-            // again before this rank has reduced the round. `next` is input that is not yet
-            // overwritten, and no longer than `now`.
+            self.start_round(peers, site)?;
+            let owner = if (round / 2).is_multiple_of(2) { peer } else { self.rank };
+            let window = self.segment.data_window(owner, self.round_parity()).cast::<T>().as_ptr();
+            let current = piece_range(round);
+            let next = piece_range(round + 2);
+
+            // SAFETY: the peer has written this piece to the window, and will not touch it until
+            // this rank has reduced the round. `next` is input that has not been overwritten, and
+            // is no longer than `current`.
             unsafe {
-                let (own, sums) = (input.add(now.start), output.add(now.start));
-                // Both ranks add in the same order, which decides the bits of a sum of two NaN.
-                let terms = [own, window.cast_const()];
-                let terms = [terms[self.rank], terms[other]];
+                let local_input = input.add(current.start);
+                let sums = output.add(current.start);
+                // Both ranks add in the same order, because the order determines the payload when
+                // adding two NaNs.
+                let terms = [local_input, window.cast_const()];
+                let terms = [terms[self.rank], terms[peer]];
                 let next = std::slice::from_raw_parts(input.add(next.start), next.len());
                 pulp::Arch::new().dispatch(
                     #[inline(always)]
-                    || add_and_refill(terms, (sums, now.len()), window, next),
+                    || add_and_refill(terms, (sums, current.len()), window, next),
                 );
                 if op == ReduceOp::Avg {
-                    let sums = std::slice::from_raw_parts_mut(sums, now.len());
+                    let sums = std::slice::from_raw_parts_mut(sums, current.len());
                     sums.iter_mut().for_each(|sum| *sum = sum.divided(2));
                 }
             }
-            peers.meter.count(now.len() * size_of::<T>());
-            self.end_round();
+
+            peers.meter.add_bytes(current.len() * size_of::<T>());
+            self.finish_round();
         }
         Ok(())
     }
 }
 
-/// Writes `len` sums of two terms, and replaces the start of `window` with `next`. A line of the
-/// window must be written directly after it is read, or the processor asks for it twice.
+/// Writes `len` sums of two terms, and replaces the start of `window` with `next`. Each cache line
+/// must be written right after it is read, or the CPU fetches it twice.
 ///
 /// # Safety
 /// All pointers have `len` elements, and `next` has at most as many. `sums` and `window` may each
@@ -91,20 +104,23 @@ unsafe fn add_and_refill<T: Element>(
     window: *mut T,
     next: &[T],
 ) {
-    let (runs, rest) = next.as_chunks::<RUN>();
+    let (next_lines, next_tail) = next.as_chunks::<LINE_LEN>();
     // SAFETY: every index is below `len`, and each element is read before it is written.
     unsafe {
-        for run in 0..len / RUN {
-            let a = left.cast::<[T; RUN]>().add(run).read();
-            let b = right.cast::<[T; RUN]>().add(run).read();
-            if let Some(next) = runs.get(run) {
-                window.cast::<[T; RUN]>().add(run).write(*next);
+        for line in 0..len / LINE_LEN {
+            let a = left.cast::<[T; LINE_LEN]>().add(line).read();
+            let b = right.cast::<[T; LINE_LEN]>().add(line).read();
+            if let Some(next) = next_lines.get(line) {
+                window.cast::<[T; LINE_LEN]>().add(line).write(*next);
             }
-            sums.cast::<[T; RUN]>().add(run).write(from_fn(|at| a[at].sum(b[at])));
+            sums.cast::<[T; LINE_LEN]>().add(line).write(from_fn(|index| a[index].sum(b[index])));
         }
-        for at in len / RUN * RUN..len {
-            sums.add(at).write(left.add(at).read().sum(right.add(at).read()));
+
+        for index in len / LINE_LEN * LINE_LEN..len {
+            sums.add(index).write(left.add(index).read().sum(right.add(index).read()));
         }
-        window.add(runs.len() * RUN).copy_from_nonoverlapping(rest.as_ptr(), rest.len());
+        window
+            .add(next_lines.len() * LINE_LEN)
+            .copy_from_nonoverlapping(next_tail.as_ptr(), next_tail.len());
     }
 }

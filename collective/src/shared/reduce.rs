@@ -1,95 +1,101 @@
-//! Reductions over shared memory: a rank combines partials in the order of the tree, directly from
-//! the windows of the others and its own buffer.
+//! Reductions over shared memory. A rank combines partial results ("partials") in the fixed order
+//! of the lane tree, reading directly from its own buffer and the other ranks' windows (their
+//! regions of the shared memory).
 //!
-//! In a small reduction every rank writes all its partials to its window and combines all of them,
-//! so it waits only once. A large one is done in pieces: a rank writes the others' shares to its
-//! window, combines its own share into its result window, and copies the others' results. It copies
-//! the results of the piece before, so it seldom waits. Each byte is copied into a window and out
-//! of one, and windows stay in the caches. Two ranks have a faster way for sums: [`super::pair`].
+//! In a small reduction, every rank writes all its partials to its window and combines everyone's,
+//! so it waits only once. A large reduction runs in pieces: a rank writes the other ranks' shares
+//! to its window, reduces its own share into its result window, and copies the other ranks'
+//! results. The copying lags one piece behind, so a rank seldom waits. Each byte is copied into one
+//! window and out of one, and the windows stay in the CPU caches. Sums over two ranks have a faster
+//! path: [`super::pair`].
 
 #![allow(unsafe_code, reason = "views of memory that other processes share")]
 
 use std::ops::Range;
 
-use super::Shared;
-use super::segment::Count;
-use crate::call::{CallSite, ReduceOp};
-use crate::checks::invalid;
-use crate::error::Outcome;
+use super::SharedMemory;
+use super::segment::CounterId;
+use crate::call::{NumberedCall, ReduceOp};
+use crate::checks::invalid_call;
+use crate::error::CollectiveResult;
 use crate::sums::chunk::chunk_range;
-use crate::sums::combine::Plan;
+use crate::sums::combine::ReductionPlan;
 use crate::sums::element::Element;
 use crate::sums::lane_tree::{LaneTree, Subtree};
-use crate::tcp::peers::Peers;
+use crate::tcp::peers::PeerMesh;
 
-/// Most bytes of all partials of a rank in a small reduction.
-const DIRECT_BYTES: usize = 32 << 10;
-/// Pieces begin on cache lines.
-const LINE: usize = 64;
+/// The maximum total size of a rank's partials in a small reduction.
+const MAX_DIRECT_BYTES: usize = 32 << 10;
+/// Pieces are aligned to cache lines.
+const CACHE_LINE_BYTES: usize = 64;
 
 /// The sums that the ranks of a host compute from their partials.
 #[derive(Debug)]
-pub(crate) struct Sums {
-    /// Number of partials of each rank, and the highest of these numbers.
-    counts: Vec<usize>,
-    most: usize,
-    /// For each sum: its partials, counted over all ranks, and how they are combined.
-    plans: Vec<(Range<usize>, Plan)>,
+pub(crate) struct HostSumPlans {
+    /// The number of partials on each rank.
+    partial_counts: Vec<usize>,
+    max_partials: usize,
+    /// For each sum, the range of its partials (indexed across all ranks) and how to combine them.
+    plans: Vec<(Range<usize>, ReductionPlan)>,
 }
 
-impl Sums {
-    /// The sums of some nodes of a tree. Together they consist of all partials of all ranks, in
+impl HostSumPlans {
+    /// Plans one sum for each of `target_nodes`, which together must cover all ranks' partials in
     /// lane order.
-    pub(crate) fn new(nodes: &[Vec<Subtree>], wanted: &[Subtree]) -> Self {
-        let counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
-        let most = counts.iter().copied().max().unwrap_or(1).max(1);
-        let (nodes, mut at) = (nodes.concat(), 0);
-        let plans = wanted
+    pub(crate) fn new(nodes: &[Vec<Subtree>], target_nodes: &[Subtree]) -> Self {
+        let partial_counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
+        let max_partials = partial_counts.iter().copied().max().unwrap_or(1).max(1);
+
+        let nodes = nodes.concat();
+        let mut next_partial = 0;
+        let plans = target_nodes
             .iter()
             .map(|node| {
-                let parts = nodes[at..].iter().take_while(|part| part.start < node.end()).count();
-                let range = at..at + parts;
-                at = range.end;
-                let plan = Plan::new(*node, &nodes[range.clone()]);
+                let partial_count =
+                    nodes[next_partial..].iter().take_while(|part| part.start < node.end()).count();
+                let range = next_partial..next_partial + partial_count;
+                next_partial = range.end;
+                let plan = ReductionPlan::new(*node, &nodes[range.clone()]);
                 (range, plan.expect("together the ranks own all lanes of a node"))
             })
             .collect();
-        Self { counts, most, plans }
+
+        Self { partial_counts, max_partials, plans }
     }
 }
 
 /// The arguments of a reduction over the ranks of a host.
 #[derive(Debug)]
-pub(crate) struct Reducing<'a> {
-    pub site: CallSite,
+pub(crate) struct HostReduction<'a> {
+    pub site: NumberedCall,
     pub op: ReduceOp,
-    /// An average is divided by this.
-    pub count: u32,
-    pub sums: &'a Sums,
+    /// The divisor when the operation is an average.
+    pub avg_divisor: u32,
+    pub sums: &'a HostSumPlans,
     /// The elements that each rank reduces.
     pub shares: &'a [Range<usize>],
 }
 
-/// The buffers of this rank. They are pointers, because the same buffer may be input and output.
+/// This rank's buffers, as raw pointers because the same buffer may be both input and output.
 struct Operands<T> {
-    /// Each has `len` elements.
+    /// The inputs, with `len` elements each.
     partials: Vec<*const T>,
     len: usize,
-    /// One for each sum: of `len` elements, or of this rank's share of them.
+    /// The output of each sum, holding either `len` elements or this rank's share of them.
     outputs: Vec<*mut T>,
-    /// An output gets only this rank's share.
+    /// Whether the outputs receive only this rank's share.
     scatter: bool,
 }
 
-impl Shared {
+impl SharedMemory {
     /// Reduces `buffer` over ranks, in place on every rank.
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
-    ) -> Outcome<()> {
+    ) -> CollectiveResult<()> {
         let tree = LaneTree::new(self.ranks as u32);
         let output = buffer.as_mut_ptr();
         let operands = Operands {
@@ -104,16 +110,18 @@ impl Shared {
     /// Reduces `input` over ranks into this rank's chunk.
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
-    ) -> Outcome<()> {
-        let own = chunk_range(input.len(), self.ranks as u32, self.rank as u32);
-        assert_eq!(own.len(), output.len(), "the output is this rank's chunk");
+    ) -> CollectiveResult<()> {
+        let local_chunk = chunk_range(input.len(), self.ranks as u32, self.rank as u32);
+        assert_eq!(local_chunk.len(), output.len(), "the output is this rank's chunk");
+
         let tree = LaneTree::new(self.ranks as u32);
-        let (partials, outputs) = (vec![input.as_ptr()], vec![output.as_mut_ptr()]);
+        let partials = vec![input.as_ptr()];
+        let outputs = vec![output.as_mut_ptr()];
         let operands = Operands { partials, len: input.len(), outputs, scatter: true };
         self.reduce(peers, site, op, &tree, &operands)
     }
@@ -121,14 +129,15 @@ impl Shared {
     /// Sums the partials of all ranks into `output`, on every rank.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
-    ) -> Outcome<()> {
+    ) -> CollectiveResult<()> {
         let len = output.len();
         assert!(partials.iter().all(|part| part.len() == len), "partials are as long as their sum");
+
         let partials = partials.iter().map(|part| part.as_ptr()).collect();
         let outputs = vec![output.as_mut_ptr()];
         let operands = Operands { partials, len, outputs, scatter: false };
@@ -138,249 +147,285 @@ impl Shared {
     /// Computes this rank's share of each sum of this host, for a call over several hosts.
     pub(crate) fn reduce_shares<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        reducing: &Reducing<'_>,
+        peers: &mut PeerMesh,
+        reduction: &HostReduction<'_>,
         partials: &[&[T]],
         outputs: &mut [&mut [T]],
-    ) -> Outcome<()> {
-        let Reducing { sums, shares, .. } = reducing;
+    ) -> CollectiveResult<()> {
+        let HostReduction { sums, shares, .. } = reduction;
         let len = shares.iter().map(|share| share.end).max().unwrap_or(0);
-        let own = shares[self.rank].len();
+        let share_len = shares[self.rank].len();
         assert!(partials.iter().all(|part| part.len() == len), "shares are of the partials");
-        assert!(outputs.iter().all(|output| output.len() == own), "outputs are as long as a share");
+        assert!(
+            outputs.iter().all(|output| output.len() == share_len),
+            "outputs are as long as a share"
+        );
         assert_eq!(outputs.len(), sums.plans.len(), "an output for every sum");
+
         let partials = partials.iter().map(|part| part.as_ptr()).collect();
         let outputs = outputs.iter_mut().map(|output| output.as_mut_ptr()).collect();
-        self.run(peers, reducing, &Operands { partials, len, outputs, scatter: true })
+        self.run_reduction(peers, reduction, &Operands { partials, len, outputs, scatter: true })
     }
 
     fn reduce<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
         op: ReduceOp,
         tree: &LaneTree,
         operands: &Operands<T>,
-    ) -> Outcome<()> {
+    ) -> CollectiveResult<()> {
         let ranks = self.ranks as u32;
-        let sums = Sums::new(&tree.owned_by_ranks(ranks), &[tree.root()]);
+        let sums = HostSumPlans::new(&tree.subtrees_by_rank(ranks), &[tree.root()]);
         let shares: Vec<_> =
             (0..ranks).map(|rank| chunk_range(operands.len, ranks, rank)).collect();
-        let reducing = Reducing { site, op, count: ranks, sums: &sums, shares: &shares };
-        self.run(peers, &reducing, operands)
+        let reduction =
+            HostReduction { site, op, avg_divisor: ranks, sums: &sums, shares: &shares };
+        self.run_reduction(peers, &reduction, operands)
     }
 
-    fn run<T: Element>(
+    fn run_reduction<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        reducing: &Reducing<'_>,
+        peers: &mut PeerMesh,
+        reduction: &HostReduction<'_>,
         operands: &Operands<T>,
-    ) -> Outcome<()> {
-        let Sums { counts, most, .. } = reducing.sums;
-        assert_eq!(counts[self.rank], operands.partials.len(), "a partial per owned subtree");
-        let bytes = operands.len * size_of::<T>() * most;
-        if self.ranks == 1 || bytes <= DIRECT_BYTES.min(self.segment.window()) {
-            return self.direct(peers, reducing, operands);
+    ) -> CollectiveResult<()> {
+        let HostSumPlans { partial_counts, max_partials, .. } = reduction.sums;
+        assert_eq!(
+            partial_counts[self.rank],
+            operands.partials.len(),
+            "a partial per owned subtree"
+        );
+
+        let bytes = operands.len * size_of::<T>() * max_partials;
+        if self.ranks == 1 || bytes <= MAX_DIRECT_BYTES.min(self.segment.window_bytes()) {
+            return self.reduce_directly(peers, reduction, operands);
         }
-        // In a pair, both ranks add all elements. That is too slow for half precision.
+
+        // On the two-rank path, both ranks add every element, which is too slow for half precision.
         if const { size_of::<T>() >= 4 }
-            && *counts == [1, 1]
+            && *partial_counts == [1, 1]
             && !operands.scatter
-            && matches!(reducing.op, ReduceOp::Sum | ReduceOp::Avg)
+            && matches!(reduction.op, ReduceOp::Sum | ReduceOp::Avg)
         {
-            let (call, buffers) =
-                ((reducing.site, reducing.op), (operands.partials[0], operands.outputs[0]));
-            // SAFETY: the caller's buffers: one for both, or a shared and a mutable slice.
-            return unsafe { self.sum_of_pair(peers, call, buffers, operands.len) };
+            let call = (reduction.site, reduction.op);
+            let buffers = (operands.partials[0], operands.outputs[0]);
+            // SAFETY: the pointers come from the caller: either one buffer used in place, or a
+            // shared slice and a mutable slice.
+            return unsafe { self.sum_two_ranks(peers, call, buffers, operands.len) };
         }
-        self.pieces(peers, reducing, operands)
+
+        self.reduce_in_pieces(peers, reduction, operands)
     }
 
-    /// Every rank writes all its partials to its window and combines what it needs. A rank that is
-    /// alone on its host writes nothing.
-    fn direct<T: Element>(
+    /// Reduces in one round: every rank writes all its partials to its window and combines the
+    /// elements it needs. A rank that is alone on its host writes nothing.
+    fn reduce_directly<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        reducing: &Reducing<'_>,
+        peers: &mut PeerMesh,
+        reduction: &HostReduction<'_>,
         operands: &Operands<T>,
-    ) -> Outcome<()> {
-        let Reducing { site, op, count, sums, shares } = *reducing;
+    ) -> CollectiveResult<()> {
+        let HostReduction { site, op, avg_divisor, sums, shares } = *reduction;
         let len = operands.len;
-        let alone = self.ranks == 1;
-        self.begin(peers, site)?;
-        for (index, partial) in operands.partials.iter().enumerate().filter(|_| !alone) {
-            // SAFETY: `len` elements of the caller, which nobody writes to meanwhile.
+        let is_only_rank = self.ranks == 1;
+
+        self.start_round(peers, site)?;
+        for (index, partial) in operands.partials.iter().enumerate().filter(|_| !is_only_rank) {
+            // SAFETY: the caller's partial has `len` elements, and nothing writes to it during this
+            // borrow.
             let partial = unsafe { std::slice::from_raw_parts(*partial, len) };
             self.stage(index * len * size_of::<T>(), bytemuck::cast_slice(partial));
         }
         self.publish(site, 1);
         self.await_all_staged(peers, site)?;
-        let wanted = if operands.scatter { shares[self.rank].clone() } else { 0..len };
-        let half = self.half();
-        let mut parts: Vec<&[T]> = Vec::with_capacity(sums.counts.iter().sum());
-        for (rank, count) in sums.counts.iter().enumerate() {
-            let window = self.segment.stage(rank, half).cast::<T>();
+
+        let output_range = if operands.scatter { shares[self.rank].clone() } else { 0..len };
+        let parity = self.round_parity();
+        let mut parts: Vec<&[T]> = Vec::with_capacity(sums.partial_counts.iter().sum());
+        for (rank, count) in sums.partial_counts.iter().enumerate() {
+            let window = self.segment.data_window(rank, parity).cast::<T>();
             for index in 0..*count {
-                // SAFETY: the caller's partials, if this rank is alone. Otherwise inside the window
-                // of a rank that has staged this round, and does not write to it before all have
-                // reduced the round. Windows are aligned to pages.
+                // SAFETY: a lone rank reads the caller's partials. Otherwise the range lies in the
+                // window of a rank that has staged this round and will not write to it until all
+                // ranks have reduced the round. Windows are page-aligned.
                 parts.push(unsafe {
-                    if alone {
-                        view(operands.partials[index], &wanted)
+                    if is_only_rank {
+                        view_range(operands.partials[index], &output_range)
                     } else {
-                        let first = window.as_ptr().cast_const().add(index * len);
-                        view(first, &wanted)
+                        let partial_ptr = window.as_ptr().cast_const().add(index * len);
+                        view_range(partial_ptr, &output_range)
                     }
                 });
             }
         }
+
         for ((range, plan), output) in sums.plans.iter().zip(&operands.outputs) {
-            // SAFETY: the caller's output of that length. No other view of it exists: the partials
-            // are read from the windows, or if this rank is alone, they are in other memory than
-            // the output (only `reduce_shares` is called then).
-            let output = unsafe { std::slice::from_raw_parts_mut(*output, wanted.len()) };
-            plan.run(&parts[range.clone()], output, op, count);
+            // SAFETY: the caller's output has this length and is not aliased. The partials are read
+            // from the windows or, for a lone rank (which only calls `reduce_shares`), from memory
+            // separate from the output.
+            let output = unsafe { std::slice::from_raw_parts_mut(*output, output_range.len()) };
+            plan.run(&parts[range.clone()], output, op, avg_divisor);
         }
-        self.end_round();
+
+        self.finish_round();
         Ok(())
     }
 
-    /// Piece by piece; every rank combines its own share.
-    fn pieces<T: Element>(
+    /// Reduces one piece per round, with every rank combining its own share.
+    fn reduce_in_pieces<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        reducing: &Reducing<'_>,
+        peers: &mut PeerMesh,
+        reduction: &HostReduction<'_>,
         operands: &Operands<T>,
-    ) -> Outcome<()> {
-        let Reducing { site, op, count, sums, shares } = *reducing;
-        let Sums { counts, most, plans } = sums;
+    ) -> CollectiveResult<()> {
+        let HostReduction { site, op, avg_divisor, sums, shares } = *reduction;
+        let HostSumPlans { partial_counts, max_partials, plans } = sums;
         let ranks = self.ranks;
-        let slots = (ranks - 1) * most;
-        let piece = self.segment.window() / slots / LINE * LINE / size_of::<T>();
-        if piece == 0 {
-            // This depends only on the call, so all ranks find the same.
+        let slots = (ranks - 1) * max_partials;
+        let piece_len = self.segment.window_bytes() / slots / CACHE_LINE_BYTES * CACHE_LINE_BYTES
+            / size_of::<T>();
+        if piece_len == 0 {
+            // The condition depends only on the call, so all ranks fail together.
             let message = format!(
-                "{ranks} ranks with {most} partials each do not fit shared memory: expected fewer \
+                "{ranks} ranks with {max_partials} partials each do not fit shared memory: expected fewer \
                  lanes, or a transport of TCP"
             );
-            return invalid(site, message);
+            return invalid_call(site, message);
         }
-        let part = |rank: usize, round: usize| {
+
+        let piece_range = |rank: usize, round: usize| {
             let share = &shares[rank];
-            let from = (share.start + round * piece).min(share.end);
-            from..(from + piece).min(share.end)
+            let start = (share.start + round * piece_len).min(share.end);
+            start..(start + piece_len).min(share.end)
         };
-        // The window of a rank has slots for every other rank, one for each partial.
-        let slot = |window_of: usize, reader: usize, index: usize| {
-            ((reader - usize::from(reader > window_of)) * most + index) * piece
+        // A rank's window has one slot per partial for every other rank.
+        let slot_offset = |owner: usize, reader: usize, index: usize| {
+            ((reader - usize::from(reader > owner)) * max_partials + index) * piece_len
         };
-        let longest = shares.iter().map(Range::len).max().unwrap_or(0);
-        let rounds = longest.div_ceil(piece).max(1);
-        let own_start = shares[self.rank].start;
+
+        let max_share_len = shares.iter().map(Range::len).max().unwrap_or(0);
+        let rounds = max_share_len.div_ceil(piece_len).max(1);
+        let share_start = shares[self.rank].start;
         for round in 0..rounds {
-            self.begin(peers, site)?;
-            for reader in self.others() {
-                let range = part(reader, round);
+            self.start_round(peers, site)?;
+            for reader in self.other_ranks() {
+                let range = piece_range(reader, round);
                 for (index, partial) in operands.partials.iter().enumerate() {
                     // SAFETY: a range of the caller's partial. `copy_results` writes only to
                     // earlier pieces, and not during this borrow.
-                    let from = unsafe { view(*partial, &range) };
-                    let at = slot(self.rank, reader, index) * size_of::<T>();
-                    self.stage(at, bytemuck::cast_slice(from));
+                    let source = unsafe { view_range(*partial, &range) };
+                    let offset = slot_offset(self.rank, reader, index) * size_of::<T>();
+                    self.stage(offset, bytemuck::cast_slice(source));
                 }
             }
             self.publish(site, rounds as u64);
             self.await_all_staged(peers, site)?;
-            let own = part(self.rank, round);
-            let half = self.half();
-            let mut parts: Vec<&[T]> = Vec::with_capacity(counts.iter().sum());
-            for (rank, count) in counts.iter().enumerate() {
+
+            let local_range = piece_range(self.rank, round);
+            let parity = self.round_parity();
+            let mut parts: Vec<&[T]> = Vec::with_capacity(partial_counts.iter().sum());
+            for (rank, count) in partial_counts.iter().enumerate() {
                 for index in 0..*count {
                     // SAFETY: this rank's own piece, which nobody has written to yet, or the slot
                     // for this rank in a window that its owner does not write to until this rank
                     // has reduced the round.
                     parts.push(unsafe {
                         if rank == self.rank {
-                            view(operands.partials[index], &own)
+                            view_range(operands.partials[index], &local_range)
                         } else {
-                            let window = self.segment.stage(rank, half).cast::<T>();
-                            let at = slot(rank, self.rank, index);
-                            view(window.as_ptr().cast_const(), &(at..at + own.len()))
+                            let window = self.segment.data_window(rank, parity).cast::<T>();
+                            let offset = slot_offset(rank, self.rank, index);
+                            view_range(
+                                window.as_ptr().cast_const(),
+                                &(offset..offset + local_range.len()),
+                            )
                         }
                     });
                 }
             }
+
             if operands.scatter {
                 for ((range, plan), output) in plans.iter().zip(&operands.outputs) {
-                    // SAFETY: the caller's output, which is in other memory than its input.
+                    // SAFETY: the caller's output does not overlap its input.
                     let output = unsafe {
-                        let from = output.add(own.start - own_start);
-                        std::slice::from_raw_parts_mut(from, own.len())
+                        let output_ptr = output.add(local_range.start - share_start);
+                        std::slice::from_raw_parts_mut(output_ptr, local_range.len())
                     };
-                    plan.run(&parts[range.clone()], output, op, count);
+                    plan.run(&parts[range.clone()], output, op, avg_divisor);
                 }
-                peers.meter.count(own.len() * size_of::<T>());
-                self.end_round();
+                peers.meter.add_bytes(local_range.len() * size_of::<T>());
+                self.finish_round();
                 continue;
             }
+
             let ([(_, plan)], [output]) = (plans.as_slice(), operands.outputs.as_slice()) else {
                 unreachable!("a sum for all is the sum of all");
             };
-            self.wait_all(peers, site, Count::COPIED, self.round.wrapping_sub(1))?;
-            let window = self.segment.result(self.rank, half).cast::<T>();
-            // SAFETY: this rank's own result window; all have copied the result that was in it
-            // before.
-            let result = unsafe { std::slice::from_raw_parts_mut(window.as_ptr(), own.len()) };
-            plan.run(&parts, result, op, count);
+            self.wait_for_all_ranks(peers, site, CounterId::COPIED, self.round.wrapping_sub(1))?;
+            let window = self.segment.result_window(self.rank, parity).cast::<T>();
+            // SAFETY: this rank owns the result window, and all ranks have copied its previous
+            // contents.
+            let result =
+                unsafe { std::slice::from_raw_parts_mut(window.as_ptr(), local_range.len()) };
+            plan.run(&parts, result, op, avg_divisor);
             drop(parts);
-            peers.meter.count(size_of_val(result));
-            self.reduced();
+            peers.meter.add_bytes(size_of_val(result));
+            self.mark_reduced();
+
             // SAFETY: this rank's piece of the output; no view of its input exists any more.
             unsafe {
-                output.add(own.start).copy_from_nonoverlapping(result.as_ptr(), own.len());
+                output
+                    .add(local_range.start)
+                    .copy_from_nonoverlapping(result.as_ptr(), local_range.len());
             }
+
             self.round = self.round.wrapping_add(1);
             if round > 0 {
-                let range = |rank| part(rank, round - 1);
+                let range = |rank| piece_range(rank, round - 1);
                 self.copy_results(peers, site, self.round.wrapping_sub(1), *output, range)?;
             }
         }
+
         if let ([output], false) = (operands.outputs.as_slice(), operands.scatter) {
-            let range = |rank| part(rank, rounds - 1);
+            let range = |rank| piece_range(rank, rounds - 1);
             self.copy_results(peers, site, self.round, *output, range)?;
         }
         Ok(())
     }
 
-    /// Copies the results of the other ranks that they published when they counted up to `upto`.
+    /// Copies the results that the other ranks published when their `REDUCED` counters reached
+    /// `reduced_rounds`.
     fn copy_results<T: Element>(
         &mut self,
-        peers: &mut Peers,
-        site: CallSite,
-        upto: u32,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        reduced_rounds: u32,
         output: *mut T,
         range: impl Fn(usize) -> Range<usize>,
-    ) -> Outcome<()> {
-        for rank in self.others() {
-            self.wait(peers, site, rank, Count::REDUCED, upto)?;
-            let half = upto.wrapping_sub(1) as usize % 2;
-            let (window, range) = (self.segment.result(rank, half).cast::<T>(), range(rank));
-            // SAFETY: its owner has published the result, and does not write to it before all have
-            // copied it. No view of this piece of the caller's buffer exists.
+    ) -> CollectiveResult<()> {
+        for rank in self.other_ranks() {
+            self.wait_for_rank(peers, site, rank, CounterId::REDUCED, reduced_rounds)?;
+            let parity = reduced_rounds.wrapping_sub(1) as usize % 2;
+            let window = self.segment.result_window(rank, parity).cast::<T>();
+            let range = range(rank);
+            // SAFETY: the window's owner has published the result and will not overwrite it until
+            // all ranks have copied it. This piece of the caller's buffer is not borrowed.
             unsafe {
                 output.add(range.start).copy_from_nonoverlapping(window.as_ptr(), range.len());
             }
         }
-        self.count(Count::COPIED, upto);
+
+        self.advance_counter(CounterId::COPIED, reduced_rounds);
         Ok(())
     }
 }
 
-/// A range of a buffer.
+/// Borrows a range of a raw buffer.
 ///
 /// # Safety
-/// The range is inside the buffer, which nobody writes to while the view is used.
-unsafe fn view<'a, T>(buffer: *const T, range: &Range<usize>) -> &'a [T] {
-    // SAFETY: as the caller promises.
+/// The range must lie inside the buffer, and nothing may write to it while the slice is in use.
+unsafe fn view_range<'a, T>(buffer: *const T, range: &Range<usize>) -> &'a [T] {
+    // SAFETY: guaranteed by the caller.
     unsafe { std::slice::from_raw_parts(buffer.add(range.start), range.len()) }
 }

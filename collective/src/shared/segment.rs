@@ -7,10 +7,9 @@
 //! mailboxes        one per ordered pair of ranks, grouped by receiver: a control block with two
 //!                  counters and two headers, and two slots for pieces of messages
 //! ```
-//! The memory is an anonymous file. It disappears when the last process that maps it ends, in
-//! whatever way, and `/dev/shm` does not limit its size. Each rank allocates its own windows, so
-//! their pages are on its NUMA node, and a lack of memory is an error here instead of a signal
-//! later.
+//! The memory is an anonymous file, so `/dev/shm` does not limit its size, and it is freed however
+//! the last process that maps it exits. Each rank allocates its own windows. This puts their pages
+//! on its NUMA node, and makes running out of memory an error here instead of a signal later.
 
 #![allow(unsafe_code, reason = "memory shared between processes has no safe form")]
 
@@ -27,43 +26,42 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 
 use super::counter::Counter;
 
-/// Bytes of a page as the layout counts them; windows begin on multiples of it.
-const PAGE: usize = 4096;
-/// Bytes of a rank's control block, and of a mailbox's.
+/// The page size that the layout assumes. Windows are aligned to it.
+const PAGE_BYTES: usize = 4096;
+/// The size of a rank's or a mailbox's control block.
 const CONTROL_BYTES: usize = 512;
-/// Each counter has two cache lines, because processors load lines in pairs.
+/// Each counter has two cache lines, because CPUs load lines in pairs.
 const COUNTER_STRIDE: usize = 128;
-/// Where the headers begin in a control block.
-const HEADERS_AT: usize = 3 * COUNTER_STRIDE;
-/// Bytes of a header.
+/// The offset of the headers within a control block.
+const HEADERS_OFFSET: usize = 3 * COUNTER_STRIDE;
 pub(crate) const HEADER_BYTES: usize = 64;
-/// Bytes of the group's nonce.
+/// The size of the nonce that identifies the group.
 pub(crate) const NONCE_BYTES: usize = 32;
-/// Ends with the version of the layout and of the rounds.
+/// The last byte is the version of the layout and the round protocol.
 const MAGIC: [u8; 8] = *b"CHRTSHM3";
-/// Bytes of all windows of a host; with more ranks each window is smaller.
-const WINDOWS_BYTES: usize = 64 << 20;
-/// A window fits a second-level cache together with the rank's own data.
-const WINDOW_MOST: usize = 96 << 10;
-const WINDOW_LEAST: usize = 64 << 10;
+/// The budget for all windows on a host. More ranks mean smaller windows.
+const WINDOW_BUDGET_BYTES: usize = 64 << 20;
+/// A window of this size fits in the L2 cache together with the rank's own data.
+const MAX_WINDOW_BYTES: usize = 96 << 10;
+const MIN_WINDOW_BYTES: usize = 64 << 10;
 /// Two for data, two for results.
 const WINDOWS_PER_RANK: usize = 4;
-/// Bytes of all slots of a host; with more ranks each slot is smaller.
-const MAIL_BYTES: usize = 16 << 20;
-const SLOT_MOST: usize = 64 << 10;
-const SLOT_LEAST: usize = PAGE;
-/// With more ranks there are no mailboxes.
-const MAIL_RANKS_MAX: usize = 45;
+/// The budget for all mailbox slots on a host. More ranks mean smaller slots.
+const MAILBOX_BUDGET_BYTES: usize = 16 << 20;
+const MAX_SLOT_BYTES: usize = 64 << 10;
+const MIN_SLOT_BYTES: usize = PAGE_BYTES;
+/// Hosts with more ranks than this have no mailboxes.
+const MAX_MAILBOX_RANKS: usize = 45;
 
 /// The control block of a rank or of a mailbox, as its offset in the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Control(usize);
+pub(crate) struct ControlBlock(usize);
 
-/// One of the counters in a control block.
+/// The index of a counter in a control block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Count(usize);
+pub(crate) struct CounterId(usize);
 
-impl Count {
+impl CounterId {
     /// Rounds for which the rank has written its data.
     pub(crate) const STAGED: Self = Self(0);
     /// Rounds for which the rank has read the data of the others, and written its result.
@@ -73,57 +71,67 @@ impl Count {
     /// Pieces that the sender has written to the mailbox.
     pub(crate) const SENT: Self = Self(0);
     /// Pieces that the receiver has read from the mailbox.
-    pub(crate) const TAKEN: Self = Self(1);
+    pub(crate) const RECEIVED: Self = Self(1);
 }
 
-/// Where everything is.
+/// The sizes that determine every offset in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Layout {
+pub(crate) struct SegmentLayout {
     ranks: usize,
-    window: usize,
-    /// Bytes of a slot of a mailbox; 0 if there are no mailboxes.
-    slot: usize,
+    window_bytes: usize,
+    /// The size of a mailbox slot, or 0 if there are no mailboxes.
+    slot_bytes: usize,
 }
 
-impl Layout {
-    /// The layout for that many ranks on one host.
+impl SegmentLayout {
+    /// Computes the layout for a host with `ranks` ranks.
     pub(crate) fn new(ranks: usize) -> Self {
-        let fair = WINDOWS_BYTES / (WINDOWS_PER_RANK * ranks.max(1));
-        let window = fair.clamp(WINDOW_LEAST, WINDOW_MOST) / PAGE * PAGE;
-        let slot = match ranks {
-            2..=MAIL_RANKS_MAX => MAIL_BYTES / (2 * ranks * ranks),
+        let budget_per_window = WINDOW_BUDGET_BYTES / (WINDOWS_PER_RANK * ranks.max(1));
+        let window_bytes =
+            budget_per_window.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES) / PAGE_BYTES * PAGE_BYTES;
+
+        let slot_bytes = match ranks {
+            2..=MAX_MAILBOX_RANKS => MAILBOX_BUDGET_BYTES / (2 * ranks * ranks),
             _ => 0,
         };
-        let slot = if slot == 0 { 0 } else { slot.clamp(SLOT_LEAST, SLOT_MOST) / PAGE * PAGE };
-        Self { ranks, window, slot }
+        let slot_bytes = if slot_bytes == 0 {
+            0
+        } else {
+            slot_bytes.clamp(MIN_SLOT_BYTES, MAX_SLOT_BYTES) / PAGE_BYTES * PAGE_BYTES
+        };
+        Self { ranks, window_bytes, slot_bytes }
     }
 
-    fn windows_at(self) -> usize {
-        PAGE + (self.ranks * CONTROL_BYTES).next_multiple_of(PAGE)
+    fn windows_offset(self) -> usize {
+        PAGE_BYTES + (self.ranks * CONTROL_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
-    fn rank_windows_at(self, rank: usize) -> usize {
+    fn rank_windows_offset(self, rank: usize) -> usize {
         assert!(rank < self.ranks, "a rank of the segment");
-        self.windows_at() + rank * WINDOWS_PER_RANK * self.window
+        self.windows_offset() + rank * WINDOWS_PER_RANK * self.window_bytes
     }
 
-    /// Bytes of the mailboxes for one rank.
-    fn mail_bytes(self) -> usize {
-        match self.slot {
+    /// Returns the total size of one rank's incoming mailboxes.
+    fn mailbox_bytes(self) -> usize {
+        match self.slot_bytes {
             0 => 0,
-            slot => (self.ranks * CONTROL_BYTES).next_multiple_of(PAGE) + self.ranks * 2 * slot,
+            slot_bytes => {
+                (self.ranks * CONTROL_BYTES).next_multiple_of(PAGE_BYTES)
+                    + self.ranks * 2 * slot_bytes
+            }
         }
     }
 
-    fn mail_at(self, to: usize) -> usize {
+    fn mailboxes_offset(self, to: usize) -> usize {
         assert!(to < self.ranks, "a rank of the segment");
-        self.rank_windows_at(0)
-            + self.ranks * WINDOWS_PER_RANK * self.window
-            + to * self.mail_bytes()
+        self.rank_windows_offset(0)
+            + self.ranks * WINDOWS_PER_RANK * self.window_bytes
+            + to * self.mailbox_bytes()
     }
 
-    fn bytes(self) -> usize {
-        self.windows_at() + self.ranks * (WINDOWS_PER_RANK * self.window + self.mail_bytes())
+    fn total_bytes(self) -> usize {
+        self.windows_offset()
+            + self.ranks * (WINDOWS_PER_RANK * self.window_bytes + self.mailbox_bytes())
     }
 }
 
@@ -131,7 +139,7 @@ impl Layout {
 #[derive(Debug)]
 pub(crate) struct Segment {
     base: NonNull<u8>,
-    layout: Layout,
+    layout: SegmentLayout,
 }
 
 // SAFETY: only this value owns the mapping, which is valid in every thread; other processes use the
@@ -139,61 +147,75 @@ pub(crate) struct Segment {
 unsafe impl Send for Segment {}
 
 impl Segment {
-    /// Makes the memory and maps it; the descriptor is for the other ranks to open.
+    /// Creates and maps the memory. Also returns the file descriptor for the other ranks to open.
     pub(crate) fn create(
-        layout: Layout,
+        layout: SegmentLayout,
         nonce: &[u8; NONCE_BYTES],
     ) -> std::io::Result<(Self, OwnedFd)> {
         let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
         let file = memfd_create(c"cohort-collective", flags)?;
-        nix::unistd::ftruncate(&file, layout.bytes() as i64)?;
-        // No process can make it shorter while others use it.
+        nix::unistd::ftruncate(&file, layout.total_bytes() as i64)?;
+
+        // Seal the size so that no process can truncate the file while others use it.
         let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_SEAL;
         fcntl(&file, FcntlArg::F_ADD_SEALS(seals))?;
-        allocate(&file, 0, layout.windows_at())?;
+
+        allocate_range(&file, 0, layout.windows_offset())?;
         let segment = Self::map(&file, layout)?;
-        // SAFETY: the first page is mapped and nobody else knows the memory yet.
+        // SAFETY: the first page is mapped, and no other rank has access to the memory yet.
         unsafe {
             let base = segment.base.as_ptr();
             base.copy_from_nonoverlapping(MAGIC.as_ptr(), MAGIC.len());
             base.add(MAGIC.len()).copy_from_nonoverlapping(nonce.as_ptr(), NONCE_BYTES);
         }
+
         Ok((segment, file))
     }
 
-    /// Maps the memory that another rank made, if it belongs to this group.
+    /// Maps the memory that another rank created, and checks that it belongs to this group.
     pub(crate) fn open(
         file: &File,
-        layout: Layout,
+        layout: SegmentLayout,
         nonce: &[u8; NONCE_BYTES],
     ) -> std::io::Result<Self> {
-        if file.metadata()?.len() != layout.bytes() as u64 {
+        if file.metadata()?.len() != layout.total_bytes() as u64 {
             return Err(std::io::Error::other("it has another size"));
         }
+
         let segment = Self::map(file, layout)?;
-        let mut found = [0; MAGIC.len() + NONCE_BYTES];
+        let mut signature = [0; MAGIC.len() + NONCE_BYTES];
         // SAFETY: the first page is mapped, and was written before this rank learned its
         // descriptor.
         unsafe {
-            segment.base.as_ptr().copy_to_nonoverlapping(found.as_mut_ptr(), found.len());
+            segment.base.as_ptr().copy_to_nonoverlapping(signature.as_mut_ptr(), signature.len());
         }
-        if found[..MAGIC.len()] != MAGIC || found[MAGIC.len()..] != *nonce {
+
+        if signature[..MAGIC.len()] != MAGIC || signature[MAGIC.len()..] != *nonce {
             return Err(std::io::Error::other("it belongs to another group or version"));
         }
         Ok(segment)
     }
 
     /// Allocates a rank's windows and mailboxes, on the NUMA node that this thread runs on.
-    pub(crate) fn allocate(file: impl AsFd, layout: Layout, rank: usize) -> std::io::Result<()> {
-        allocate(&file, layout.rank_windows_at(rank), WINDOWS_PER_RANK * layout.window)?;
-        match layout.mail_bytes() {
+    pub(crate) fn allocate(
+        file: impl AsFd,
+        layout: SegmentLayout,
+        rank: usize,
+    ) -> std::io::Result<()> {
+        allocate_range(
+            &file,
+            layout.rank_windows_offset(rank),
+            WINDOWS_PER_RANK * layout.window_bytes,
+        )?;
+        match layout.mailbox_bytes() {
             0 => Ok(()),
-            len => allocate(&file, layout.mail_at(rank), len),
+            len => allocate_range(&file, layout.mailboxes_offset(rank), len),
         }
     }
 
-    fn map(file: impl AsFd, layout: Layout) -> std::io::Result<Self> {
-        let len = NonZeroUsize::new(layout.bytes()).ok_or(std::io::ErrorKind::InvalidInput)?;
+    fn map(file: impl AsFd, layout: SegmentLayout) -> std::io::Result<Self> {
+        let len =
+            NonZeroUsize::new(layout.total_bytes()).ok_or(std::io::ErrorKind::InvalidInput)?;
         // SAFETY: a new mapping of a whole file at an address of the kernel's choice touches no
         // memory of this process; its size is sealed, so every page stays backed.
         let base = unsafe {
@@ -209,34 +231,39 @@ impl Segment {
         Ok(Self { base: base.cast(), layout })
     }
 
-    /// Bytes of one window.
-    pub(crate) fn window(&self) -> usize {
-        self.layout.window
+    pub(crate) fn window_bytes(&self) -> usize {
+        self.layout.window_bytes
     }
 
-    /// Bytes of a slot of a mailbox; 0 if there are no mailboxes.
-    pub(crate) fn slot(&self) -> usize {
-        self.layout.slot
+    /// Returns the size of a mailbox slot, or 0 if there are no mailboxes.
+    pub(crate) fn slot_bytes(&self) -> usize {
+        self.layout.slot_bytes
     }
 
-    /// The control block of a rank.
-    pub(crate) fn control(&self, rank: usize) -> Control {
+    pub(crate) fn control_block(&self, rank: usize) -> ControlBlock {
         assert!(rank < self.layout.ranks, "a rank of this host");
-        Control(PAGE + rank * CONTROL_BYTES)
+        ControlBlock(PAGE_BYTES + rank * CONTROL_BYTES)
     }
 
-    /// The control block of the mailbox from one rank to another.
-    pub(crate) fn mailbox(&self, from: usize, to: usize) -> Control {
-        assert!(from < self.layout.ranks && self.layout.slot > 0, "a rank that has mailboxes");
-        Control(self.layout.mail_at(to) + from * CONTROL_BYTES)
+    /// Returns the control block of the mailbox from one rank to another.
+    pub(crate) fn mailbox(&self, from: usize, to: usize) -> ControlBlock {
+        assert!(
+            from < self.layout.ranks && self.layout.slot_bytes > 0,
+            "a rank that has mailboxes"
+        );
+        ControlBlock(self.layout.mailboxes_offset(to) + from * CONTROL_BYTES)
     }
 
-    /// A counter of a control block.
-    pub(crate) fn counter(&self, Control(at): Control, Count(index): Count) -> Counter<'_> {
+    /// Returns one of a control block's counters.
+    pub(crate) fn counter(
+        &self,
+        ControlBlock(offset): ControlBlock,
+        CounterId(index): CounterId,
+    ) -> Counter<'_> {
         // SAFETY: the layout places every control block inside the mapping, aligned. All processes
         // use counters only as atomics. The returned borrow keeps the mapping.
         let words = unsafe {
-            &*self.base.as_ptr().add(at + index * COUNTER_STRIDE).cast::<[AtomicU32; 2]>()
+            &*self.base.as_ptr().add(offset + index * COUNTER_STRIDE).cast::<[AtomicU32; 2]>()
         };
         Counter { value: &words[0], sleepers: &words[1] }
     }
@@ -244,65 +271,79 @@ impl Segment {
     /// Writes the header of a round or of a piece of a message. A counter publishes it afterwards.
     ///
     /// # Safety
-    /// No rank may be reading that half. This holds when all ranks have finished the round before the last
-    /// one, or the receiver has taken the piece before the last one.
+    /// No rank may be reading the header selected by `parity`. For round or piece `n`, this holds
+    /// once all ranks have finished round `n - 2`, or the receiver has read piece `n - 2`.
     pub(crate) unsafe fn write_header(
         &self,
-        Control(at): Control,
-        half: usize,
+        ControlBlock(offset): ControlBlock,
+        parity: usize,
         header: &[u8; HEADER_BYTES],
     ) {
-        let at = at + HEADERS_AT + half % 2 * HEADER_BYTES;
-        // SAFETY: inside the mapping; nobody reads it now, as the caller promises.
+        let offset = offset + HEADERS_OFFSET + parity % 2 * HEADER_BYTES;
+        // SAFETY: the offset is inside the mapping, and the caller guarantees that there are no
+        // readers.
         unsafe {
-            self.base.as_ptr().add(at).copy_from_nonoverlapping(header.as_ptr(), HEADER_BYTES);
+            self.base.as_ptr().add(offset).copy_from_nonoverlapping(header.as_ptr(), HEADER_BYTES);
         }
     }
 
     /// Reads the header of a round or of a piece of a message.
     ///
     /// # Safety
-    /// Its writer has published it, and this rank has not yet said that it has finished with it.
-    pub(crate) unsafe fn header(&self, Control(at): Control, half: usize) -> [u8; HEADER_BYTES] {
-        let at = at + HEADERS_AT + half % 2 * HEADER_BYTES;
+    /// The writer must have published the header, and this rank must not have released it yet.
+    pub(crate) unsafe fn read_header(
+        &self,
+        ControlBlock(offset): ControlBlock,
+        parity: usize,
+    ) -> [u8; HEADER_BYTES] {
+        let offset = offset + HEADERS_OFFSET + parity % 2 * HEADER_BYTES;
         let mut header = [0; HEADER_BYTES];
-        // SAFETY: inside the mapping; nobody writes it now, as the caller promises.
+        // SAFETY: the offset is inside the mapping, and the caller guarantees that there is no
+        // writer.
         unsafe {
-            self.base.as_ptr().add(at).copy_to_nonoverlapping(header.as_mut_ptr(), HEADER_BYTES);
+            self.base
+                .as_ptr()
+                .add(offset)
+                .copy_to_nonoverlapping(header.as_mut_ptr(), HEADER_BYTES);
         }
         header
     }
 
-    /// The window for a rank's data of a round.
-    pub(crate) fn stage(&self, rank: usize, half: usize) -> NonNull<u8> {
-        self.window_of(rank, half % 2)
+    /// Returns the window that holds a rank's data in rounds of this parity.
+    pub(crate) fn data_window(&self, rank: usize, parity: usize) -> NonNull<u8> {
+        self.window_ptr(rank, parity % 2)
     }
 
-    /// The window for a rank's result of a round.
-    pub(crate) fn result(&self, rank: usize, half: usize) -> NonNull<u8> {
-        self.window_of(rank, 2 + half % 2)
+    /// Returns the window that holds a rank's result in rounds of this parity.
+    pub(crate) fn result_window(&self, rank: usize, parity: usize) -> NonNull<u8> {
+        self.window_ptr(rank, 2 + parity % 2)
     }
 
-    fn window_of(&self, rank: usize, index: usize) -> NonNull<u8> {
-        let at = self.layout.rank_windows_at(rank) + index * self.layout.window;
+    fn window_ptr(&self, rank: usize, index: usize) -> NonNull<u8> {
+        let offset = self.layout.rank_windows_offset(rank) + index * self.layout.window_bytes;
         // SAFETY: the layout places every window inside the mapping.
-        unsafe { self.base.add(at) }
+        unsafe { self.base.add(offset) }
     }
 
-    /// The slot for a piece of a message from one rank to another.
-    pub(crate) fn mail(&self, from: usize, to: usize, half: usize) -> NonNull<u8> {
-        let controls = (self.layout.ranks * CONTROL_BYTES).next_multiple_of(PAGE);
-        assert!(from < self.layout.ranks && self.layout.slot > 0, "a rank that has mailboxes");
-        let at = self.layout.mail_at(to) + controls + (2 * from + half % 2) * self.layout.slot;
+    /// Returns the slot for one piece of a message from one rank to another.
+    pub(crate) fn mailbox_slot(&self, from: usize, to: usize, parity: usize) -> NonNull<u8> {
+        let control_blocks_bytes = (self.layout.ranks * CONTROL_BYTES).next_multiple_of(PAGE_BYTES);
+        assert!(
+            from < self.layout.ranks && self.layout.slot_bytes > 0,
+            "a rank that has mailboxes"
+        );
+        let offset = self.layout.mailboxes_offset(to)
+            + control_blocks_bytes
+            + (2 * from + parity % 2) * self.layout.slot_bytes;
         // SAFETY: the layout places every slot inside the mapping.
-        unsafe { self.base.add(at) }
+        unsafe { self.base.add(offset) }
     }
 }
 
-/// Allocates a range of the file; after a signal it tries again.
-fn allocate(file: impl AsFd, from: usize, len: usize) -> std::io::Result<()> {
+/// Allocates a range of the file, retrying if a signal interrupts the call.
+fn allocate_range(file: impl AsFd, offset: usize, len: usize) -> std::io::Result<()> {
     loop {
-        match fallocate(&file, FallocateFlags::empty(), from as i64, len as i64) {
+        match fallocate(&file, FallocateFlags::empty(), offset as i64, len as i64) {
             Err(Errno::EINTR) => {}
             result => return Ok(result?),
         }
@@ -311,11 +352,12 @@ fn allocate(file: impl AsFd, from: usize, len: usize) -> std::io::Result<()> {
 
 impl Drop for Segment {
     fn drop(&mut self) {
-        // SAFETY: it was mapped with this length, and no borrow of it outlives this value.
-        let _ = unsafe { munmap(self.base.cast(), self.layout.bytes()) };
+        // SAFETY: the memory was mapped with this length, and no borrow of it outlives this value.
+        let _ = unsafe { munmap(self.base.cast(), self.layout.total_bytes()) };
     }
 }
 
-const _: () = assert!(HEADERS_AT + 2 * HEADER_BYTES <= CONTROL_BYTES);
-const _: () = assert!(2 * MAIL_RANKS_MAX * MAIL_RANKS_MAX * SLOT_LEAST <= MAIL_BYTES);
-const _: () = assert!(MAGIC.len() + NONCE_BYTES <= PAGE);
+const _: () = assert!(HEADERS_OFFSET + 2 * HEADER_BYTES <= CONTROL_BYTES);
+const _: () =
+    assert!(2 * MAX_MAILBOX_RANKS * MAX_MAILBOX_RANKS * MIN_SLOT_BYTES <= MAILBOX_BUDGET_BYTES);
+const _: () = assert!(MAGIC.len() + NONCE_BYTES <= PAGE_BYTES);

@@ -1,125 +1,139 @@
-//! Which rank has which partials of a tree, and how all of them are combined into one sum.
+//! Tracks which rank holds which partial sums ("partials") of a reduction tree, and combines them
+//! into one sum.
 
 use api_job::Rank;
 
 use crate::call::ReduceOp;
-use crate::sums::combine::Plan;
+use crate::sums::combine::ReductionPlan;
 use crate::sums::element::Element;
 use crate::sums::lane_tree::{LaneTree, Subtree};
 
-/// Elements that are copied at a time when a sum replaces one of its own partials: the copy stays
-/// in the first-level cache.
-const BLOCK: usize = 1024;
-/// Most partials that are listed without an allocation.
-const FEW_PARTS: usize = 16;
+/// The number of elements copied at a time in an in-place sum, small enough to stay in the L1
+/// cache.
+const BLOCK_LEN: usize = 1024;
+/// Lists of up to this many partials need no heap allocation.
+const MAX_INLINE_PARTS: usize = 16;
 
-/// The partials of all ranks of a group.
+/// Combines the partials of all ranks in a group.
 #[derive(Debug)]
-pub(crate) struct Combination {
+pub(crate) struct PartialCombiner {
     tree: LaneTree,
-    /// Number of partials of each rank.
-    pub counts: Vec<usize>,
-    /// By rank: the number of partials of all lower ranks, without those of this rank.
-    pub before: Vec<usize>,
-    /// Number of partials of all other ranks.
-    pub foreign: usize,
-    plan: Plan,
-    own: Rank,
+    /// The number of partials on each rank.
+    pub partial_counts: Vec<usize>,
+    /// For each rank, the index of its first partial in the list of remote partials.
+    pub remote_offsets: Vec<usize>,
+    /// The total number of partials on the other ranks.
+    pub remote_count: usize,
+    plan: ReductionPlan,
+    local_rank: Rank,
 }
 
-impl Combination {
-    pub(crate) fn new(tree: &LaneTree, own: Rank, world: u32) -> Self {
-        Self::of(tree, own, tree.owned_by_ranks(world))
+impl PartialCombiner {
+    pub(crate) fn new(tree: &LaneTree, local_rank: Rank, world: u32) -> Self {
+        Self::from_nodes(tree, local_rank, tree.subtrees_by_rank(world))
     }
 
-    /// The partials of members that have these nodes, in lane order; `own` is this process among
-    /// them.
-    pub(crate) fn of(tree: &LaneTree, own: Rank, nodes: Vec<Vec<Subtree>>) -> Self {
-        let counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
-        let mut foreign = 0;
-        let mut before = Vec::with_capacity(counts.len());
-        for (rank, count) in counts.iter().enumerate() {
-            before.push(foreign);
-            foreign += if rank == own.0 as usize { 0 } else { *count };
+    /// Creates a combiner from each member's nodes, in lane order. `local_rank` is this process's
+    /// index among the members.
+    pub(crate) fn from_nodes(tree: &LaneTree, local_rank: Rank, nodes: Vec<Vec<Subtree>>) -> Self {
+        let partial_counts: Vec<usize> = nodes.iter().map(Vec::len).collect();
+        let mut remote_count = 0;
+        let mut remote_offsets = Vec::with_capacity(partial_counts.len());
+        for (rank, count) in partial_counts.iter().enumerate() {
+            remote_offsets.push(remote_count);
+            remote_count += if rank == local_rank.0 as usize { 0 } else { *count };
         }
+
         let nodes = nodes.concat();
-        let plan = Plan::new(tree.root(), &nodes).expect("together the ranks own all lanes");
-        Self { tree: *tree, counts, before, foreign, plan, own }
+        let plan =
+            ReductionPlan::new(tree.root(), &nodes).expect("together the ranks own all lanes");
+        Self { tree: *tree, partial_counts, remote_offsets, remote_count, plan, local_rank }
     }
 
-    /// Whether it is the combination for this tree.
-    pub(crate) fn is_of(&self, tree: &LaneTree) -> bool {
+    /// Returns whether the combiner was built for `tree`.
+    pub(crate) fn matches_tree(&self, tree: &LaneTree) -> bool {
         self.tree == *tree
     }
 
-    /// Combines this rank's partials with those of the others into `output`; `others` has them one
-    /// after another in rank order. An average is divided by `count`.
-    pub(crate) fn run<T: Element>(
+    /// Combines the local and remote partials into `output`. `remote_partials` is concatenated in
+    /// rank order. An average is divided by `avg_divisor`.
+    pub(crate) fn combine<T: Element>(
         &self,
-        own: &[&[T]],
-        others: &[T],
+        local_partials: &[&[T]],
+        remote_partials: &[T],
         output: &mut [T],
         op: ReduceOp,
-        count: u32,
+        avg_divisor: u32,
     ) {
-        let mut few: [&[T]; FEW_PARTS] = [&[]; FEW_PARTS];
-        let mut many = Vec::new();
-        let parts = list(&mut few, &mut many, own.len() + self.foreign);
+        let mut inline_parts: [&[T]; MAX_INLINE_PARTS] = [&[]; MAX_INLINE_PARTS];
+        let mut heap_parts = Vec::new();
+        let parts = allocate_part_list(
+            &mut inline_parts,
+            &mut heap_parts,
+            local_partials.len() + self.remote_count,
+        );
+
         let len = output.len();
-        let split = self.before[self.own.0 as usize];
+        let local_start = self.remote_offsets[self.local_rank.0 as usize];
         for (index, part) in parts.iter_mut().enumerate() {
-            *part = match index.checked_sub(split) {
-                Some(index) if index < own.len() => own[index],
-                after => {
-                    let other = after.map_or(index, |_| index - own.len());
-                    &others[other * len..][..len]
+            *part = match index.checked_sub(local_start) {
+                Some(index) if index < local_partials.len() => local_partials[index],
+                offset_from_local => {
+                    let remote_index =
+                        offset_from_local.map_or(index, |_| index - local_partials.len());
+                    &remote_partials[remote_index * len..][..len]
                 }
             };
         }
-        self.plan.run(parts, output, op, count);
+
+        self.plan.run(parts, output, op, avg_divisor);
     }
 
-    /// The same if this rank's only partial is `output` itself.
-    pub(crate) fn run_in_place<T: Element>(
+    /// Works like `combine`, when this rank's only partial is `output` itself.
+    pub(crate) fn combine_in_place<T: Element>(
         &self,
-        others: &[T],
+        remote_partials: &[T],
         output: &mut [T],
         op: ReduceOp,
-        count: u32,
+        avg_divisor: u32,
     ) {
         let len = output.len();
-        let own = self.before[self.own.0 as usize];
-        let mut copy = [T::zeroed(); BLOCK];
-        for (index, block) in output.chunks_mut(BLOCK).enumerate() {
+        let local_index = self.remote_offsets[self.local_rank.0 as usize];
+        let mut copy = [T::zeroed(); BLOCK_LEN];
+
+        for (index, block) in output.chunks_mut(BLOCK_LEN).enumerate() {
             let copy = &mut copy[..block.len()];
             copy.copy_from_slice(block);
-            let mut few: [&[T]; FEW_PARTS] = [&[]; FEW_PARTS];
-            let mut many = Vec::new();
-            let parts = list(&mut few, &mut many, 1 + self.foreign);
+
+            let mut inline_parts: [&[T]; MAX_INLINE_PARTS] = [&[]; MAX_INLINE_PARTS];
+            let mut heap_parts = Vec::new();
+            let parts =
+                allocate_part_list(&mut inline_parts, &mut heap_parts, 1 + self.remote_count);
             for (part, slot) in parts.iter_mut().enumerate() {
-                let other = if part < own { part } else { part.wrapping_sub(1) };
-                *slot = if part == own {
+                let remote_index = if part < local_index { part } else { part.wrapping_sub(1) };
+                *slot = if part == local_index {
                     copy
                 } else {
-                    &others[other * len + index * BLOCK..][..block.len()]
+                    &remote_partials[remote_index * len + index * BLOCK_LEN..][..block.len()]
                 };
             }
-            self.plan.run(parts, block, op, count);
+
+            self.plan.run(parts, block, op, avg_divisor);
         }
     }
 }
 
-/// A list of that many partials, in `few` if it is long enough.
-fn list<'b, 'a, T>(
-    few: &'b mut [&'a [T]; FEW_PARTS],
-    many: &'b mut Vec<&'a [T]>,
-    parts: usize,
+/// Returns storage for `part_count` partials, using `inline_parts` if they fit.
+fn allocate_part_list<'b, 'a, T>(
+    inline_parts: &'b mut [&'a [T]; MAX_INLINE_PARTS],
+    heap_parts: &'b mut Vec<&'a [T]>,
+    part_count: usize,
 ) -> &'b mut [&'a [T]] {
-    if parts <= FEW_PARTS {
-        return &mut few[..parts];
+    if part_count <= MAX_INLINE_PARTS {
+        return &mut inline_parts[..part_count];
     }
-    many.resize(parts, &[]);
-    many.as_mut_slice()
+    heap_parts.resize(part_count, &[]);
+    heap_parts.as_mut_slice()
 }
 
 #[cfg(test)]
@@ -127,21 +141,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_place_gives_the_same_bits() {
-        let (tree, len) = (LaneTree::new(5), 3 * BLOCK + 7);
+    fn in_place_result_is_bit_identical() {
+        let tree = LaneTree::new(5);
+        let len = 3 * BLOCK_LEN + 7;
         let parts: Vec<Vec<f32>> = (0..5)
             .map(|part| (0..len).map(|i| (i as f32 + 0.3) * 10f32.powi(part * 3 - 6)).collect())
             .collect();
+
         for rank in 0..5 {
-            let combination = Combination::new(&tree, Rank(rank), 5);
-            let own = parts[rank as usize].as_slice();
-            let others: Vec<Vec<f32>> =
-                parts.iter().filter(|part| part.as_slice() != own).cloned().collect();
-            let others = others.concat();
+            let combiner = PartialCombiner::new(&tree, Rank(rank), 5);
+            let local_partial = parts[rank as usize].as_slice();
+            let remote_partials: Vec<Vec<f32>> =
+                parts.iter().filter(|part| part.as_slice() != local_partial).cloned().collect();
+            let remote_partials = remote_partials.concat();
+
             let mut output = vec![0.0; len];
-            combination.run(&[own], &others, &mut output, ReduceOp::Avg, 5);
-            let mut buffer = own.to_vec();
-            combination.run_in_place(&others, &mut buffer, ReduceOp::Avg, 5);
+            combiner.combine(&[local_partial], &remote_partials, &mut output, ReduceOp::Avg, 5);
+            let mut buffer = local_partial.to_vec();
+            combiner.combine_in_place(&remote_partials, &mut buffer, ReduceOp::Avg, 5);
             assert!(output.iter().zip(&buffer).all(|(a, b)| a.to_bits() == b.to_bits()));
         }
     }

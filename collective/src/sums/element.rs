@@ -1,4 +1,5 @@
-//! The arithmetic of one element: the same on every rank, whatever arrives first.
+//! Element arithmetic for reductions. Results are the same on every rank, regardless of arrival
+//! order.
 //!
 //! Crate-private: callers use [`crate::Buffer`]. Integer sums wrap, so they are associative. A
 //! maximum or minimum with a NaN is NaN: a diverged loss must not disappear in a reduction.
@@ -9,17 +10,17 @@ use crate::buffer::{Buffer, BufferMut, ElementType};
 
 /// An element of a buffer.
 pub(crate) trait Element: bytemuck::Pod {
-    /// Its name on the wire.
+    /// The type tag used on the wire.
     const TYPE: ElementType;
 
     fn sum(self, other: Self) -> Self;
     fn largest(self, other: Self) -> Self;
     fn smallest(self, other: Self) -> Self;
-    /// Divided by a number of ranks; only called for floats.
+    /// Divides by a rank count. Only called for floats.
     fn divided(self, by: u32) -> Self;
-    /// The view of this type, if the buffer has it.
+    /// Returns the buffer as a slice, if its elements have this type.
     fn view(buffer: Buffer<'_>) -> Option<&[Self]>;
-    /// The mutable view of this type, if the buffer has it.
+    /// Returns the buffer as a mutable slice, if its elements have this type.
     fn view_mut(buffer: BufferMut<'_>) -> Option<&mut [Self]>;
 }
 
@@ -142,8 +143,8 @@ macro_rules! half_float {
 fn narrow_bf16(value: f32) -> bf16 {
     let bits = value.to_bits();
     let rounded = bits.wrapping_add(0x7fff + ((bits >> 16) & 1)) >> 16;
-    let quiet = (bits >> 16) | 0x40;
-    bf16::from_bits(if value.is_nan() { quiet as u16 } else { rounded as u16 })
+    let quiet_nan = (bits >> 16) | 0x40;
+    bf16::from_bits(if value.is_nan() { quiet_nan as u16 } else { rounded as u16 })
 }
 
 float!(f32, F32);
@@ -154,7 +155,7 @@ integer!(i64, I64);
 integer!(i32, I32);
 integer!(u8, U8);
 
-/// Runs a body with a name set to the type that an [`ElementType`] stands for.
+/// Evaluates `$body` with `$element` aliased to the Rust type of an [`ElementType`].
 macro_rules! with_element {
     ($type:expr, $element:ident => $body:expr) => {
         with_element!(@ $type, $element, $body,
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extremes_keep_nan_and_order_zeros_on_either_side() {
+    fn min_and_max_propagate_nan_and_order_signed_zeros() {
         assert!(f32::NAN.largest(1.0).is_nan());
         assert!(1.0f64.smallest(f64::NAN).is_nan());
         for (a, b) in [(0.0f32, -0.0f32), (-0.0, 0.0)] {
@@ -194,8 +195,9 @@ mod tests {
         for high in 0..=u16::MAX {
             for low in [0u32, 1, 0x7fff, 0x8000, 0x8001, 0xffff] {
                 let value = f32::from_bits(u32::from(high) << 16 | low);
-                let (ours, theirs) = (narrow_bf16(value), bf16::from_f32(value));
-                assert_eq!(ours.to_bits(), theirs.to_bits(), "{value:?}");
+                let actual = narrow_bf16(value);
+                let expected = bf16::from_f32(value);
+                assert_eq!(actual.to_bits(), expected.to_bits(), "{value:?}");
             }
         }
     }

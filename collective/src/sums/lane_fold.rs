@@ -1,8 +1,9 @@
-//! Adds the finished lanes of a rank into subtrees, while the next lane is computed.
+//! Accumulates a rank's finished lanes into subtree sums while the next lane is computed. A lane is
+//! a fixed slice of the global batch, and a leaf of the reduction tree.
 //!
-//! Pure. It keeps one buffer per unfinished subtree (at most one per level of the tree) and makes
-//! only the additions of the tree. A lane is never added to a zero, because `0.0 + -0.0` would
-//! change a bit.
+//! The fold holds one buffer per unfinished subtree (at most one per tree level) and performs only
+//! the additions that the tree defines. A lane is never added to an initial zero, because
+//! `0.0 + -0.0` would lose the sign bit.
 
 use crate::sums::lane_tree::{LaneTree, Subtree};
 
@@ -21,14 +22,14 @@ use crate::sums::lane_tree::{LaneTree, Subtree};
 #[derive(Clone, Debug)]
 pub struct LaneFold<T> {
     tree: LaneTree,
-    open: Vec<(Subtree, T)>,
+    pending_subtrees: Vec<(Subtree, T)>,
     add: fn(&mut T, T),
 }
 
 impl<T> LaneFold<T> {
-    /// An empty fold over a job's tree. The first lane to push is the first that this rank owns.
+    /// Creates an empty fold over a job's tree. Start by pushing this rank's first lane.
     pub fn new(tree: LaneTree, add: fn(&mut T, T)) -> Self {
-        Self { tree, open: Vec::new(), add }
+        Self { tree, pending_subtrees: Vec::new(), add }
     }
 
     /// Adds the finished sum of a lane.
@@ -37,24 +38,24 @@ impl<T> LaneFold<T> {
     /// If the lane is not in the tree, or does not follow the last one.
     pub fn push(&mut self, lane: u32, values: T) {
         assert!(lane < self.tree.lanes(), "a lane of the tree");
-        if let Some((last, _)) = self.open.last() {
+        if let Some((last, _)) = self.pending_subtrees.last() {
             assert_eq!(last.end(), lane, "lanes are pushed in order");
         }
-        self.open.push((Subtree { start: lane, len: 1 }, values));
+        self.pending_subtrees.push((Subtree { start: lane, len: 1 }, values));
         self.fold_siblings();
     }
 
-    /// The sums of the largest subtrees that the pushed lanes make, in lane order; the fold is
-    /// empty afterwards.
+    /// Returns the sums of the largest subtrees formed by the pushed lanes, in lane order, and
+    /// empties the fold.
     pub fn finish(&mut self) -> Vec<(Subtree, T)> {
-        std::mem::take(&mut self.open)
+        std::mem::take(&mut self.pending_subtrees)
     }
 
     fn fold_siblings(&mut self) {
-        while let [.., (left, _), (right, _)] = self.open.as_slice()
+        while let [.., (left, _), (right, _)] = self.pending_subtrees.as_slice()
             && let Some(parent) = self.tree.parent_of(*left, *right)
-            && let Some((_, addend)) = self.open.pop()
-            && let Some((node, sums)) = self.open.last_mut()
+            && let Some((_, addend)) = self.pending_subtrees.pop()
+            && let Some((node, sums)) = self.pending_subtrees.last_mut()
         {
             *node = parent;
             (self.add)(sums, addend);
@@ -66,33 +67,35 @@ impl<T> LaneFold<T> {
 mod tests {
     use super::*;
 
-    /// The sum of a subtree as a formula.
-    fn formula(node: Subtree, values: &[f32]) -> f32 {
+    /// Sums a subtree by direct recursion.
+    fn reference_sum(node: Subtree, values: &[f32]) -> f32 {
         match node.children() {
-            Some((left, right)) => formula(left, values) + formula(right, values),
+            Some((left, right)) => reference_sum(left, values) + reference_sum(right, values),
             None => values[node.start as usize],
         }
     }
 
     #[test]
-    fn a_fold_gives_the_owned_subtrees_with_the_bits_of_the_tree() {
-        // Magnitudes far apart, so that another order gives other bits.
+    fn fold_returns_owned_subtrees_with_bit_exact_sums() {
+        // The magnitudes differ widely, so a different summation order would round differently.
         let values: Vec<f32> =
             (0..23).map(|i| (1.0 + i as f32 * 0.37) * 10f32.powi(i % 7 - 3)).collect();
+
         for lanes in 1..=23u32 {
             let tree = LaneTree::new(lanes);
             for world in 1..=lanes {
                 for rank in 0..world {
-                    let run = tree.lanes_of(rank, world);
+                    let lane_range = tree.lanes_of(rank, world);
                     let mut fold = LaneFold::new(tree, |sum, value| *sum += value);
-                    for lane in run.clone() {
+                    for lane in lane_range.clone() {
                         fold.push(lane, values[lane as usize]);
                     }
+
                     let parts = fold.finish();
                     let nodes: Vec<_> = parts.iter().map(|(node, _)| *node).collect();
-                    assert_eq!(nodes, tree.owned_subtrees(run));
+                    assert_eq!(nodes, tree.owned_subtrees(lane_range));
                     for (node, sums) in parts {
-                        let expected = formula(node, &values);
+                        let expected = reference_sum(node, &values);
                         assert_eq!(sums.to_bits(), expected.to_bits(), "{node} of {lanes}");
                     }
                 }
@@ -102,7 +105,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "lanes are pushed in order")]
-    fn a_lane_out_of_order_is_refused() {
+    fn out_of_order_lane_panics() {
         let mut fold = LaneFold::new(LaneTree::new(4), |_, ()| {});
         fold.push(0, ());
         fold.push(2, ());

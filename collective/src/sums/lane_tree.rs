@@ -1,7 +1,8 @@
-//! The fixed binary tree over the lanes of a job.
+//! The fixed binary tree that defines the order in which a job's lanes are summed.
 //!
-//! Pure arithmetic on `(start, len)`. The tree depends only on the number of lanes, so the order of
-//! a sum does not depend on the ranks.
+//! A lane is a fixed slice of the global batch. The tree depends only on the number of lanes, so
+//! the summation order is independent of the number of ranks. Nodes are computed as `(start, len)`
+//! pairs.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,29 +10,30 @@ use std::ops::Range;
 /// A node of a [`LaneTree`]: the lanes `start .. start + len`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Subtree {
-    /// Its first lane.
+    /// The first lane.
     pub start: u32,
-    /// Its number of lanes; never 0 in a tree.
+    /// The number of lanes, which is never 0 in a tree.
     pub len: u32,
 }
 
 impl Subtree {
-    /// The lane after its last.
+    /// Returns the exclusive end of the lane range.
     pub fn end(self) -> u32 {
         self.start + self.len
     }
 
-    /// The two parts whose sum it is; none for a single lane.
+    /// Returns the node's two children, or `None` for a single lane.
     ///
-    /// The left part has the largest power of two of lanes that leaves the right part at least one.
+    /// The left child's length is the largest power of two below `len`.
     pub fn children(self) -> Option<(Self, Self)> {
         if self.len < 2 {
             return None;
         }
-        let left = 1 << (self.len - 1).ilog2();
+
+        let left_len = 1 << (self.len - 1).ilog2();
         Some((
-            Self { start: self.start, len: left },
-            Self { start: self.start + left, len: self.len - left },
+            Self { start: self.start, len: left_len },
+            Self { start: self.start + left_len, len: self.len - left_len },
         ))
     }
 }
@@ -49,7 +51,7 @@ pub struct LaneTree {
 }
 
 impl LaneTree {
-    /// The tree over so many lanes.
+    /// Creates a tree with `lanes` leaves.
     ///
     /// # Panics
     /// If there are no lanes.
@@ -58,64 +60,65 @@ impl LaneTree {
         Self { lanes }
     }
 
-    /// The number of lanes.
+    /// Returns the number of lanes.
     pub fn lanes(&self) -> u32 {
         self.lanes
     }
 
-    /// All lanes: the node whose sum is the result.
+    /// Returns the node that covers all lanes.
     pub fn root(&self) -> Subtree {
         Subtree { start: 0, len: self.lanes }
     }
 
-    /// The lanes that a rank owns: a contiguous range. If they cannot be divided equally, the first ranks
-    /// own one more. If there are more ranks than lanes, some own none.
+    /// Returns the contiguous range of lanes that a rank owns. In an uneven split, the first ranks
+    /// own one extra lane. If there are more ranks than lanes, some own none.
     ///
     /// # Panics
     /// If `rank` is not below `world_size`.
     pub fn lanes_of(&self, rank: u32, world_size: u32) -> Range<u32> {
         assert!(rank < world_size, "lanes belong to a rank below the world size");
-        let (each, more) = (self.lanes / world_size, self.lanes % world_size);
-        let edge = |rank: u32| each * rank + more.min(rank);
-        edge(rank)..edge(rank + 1)
+        let lanes_per_rank = self.lanes / world_size;
+        let remainder = self.lanes % world_size;
+        let first_lane = |rank: u32| lanes_per_rank * rank + remainder.min(rank);
+        first_lane(rank)..first_lane(rank + 1)
     }
 
-    /// The largest subtrees inside a range of lanes, in lane order; at most two per level of the
-    /// tree. Lanes outside the tree are ignored.
+    /// Returns the largest subtrees inside `lanes`, in lane order. There are at most two per tree
+    /// level. Lanes outside the tree are ignored.
     pub fn owned_subtrees(&self, lanes: Range<u32>) -> Vec<Subtree> {
-        let mut owned = Vec::new();
-        collect_owned(self.root(), &lanes, &mut owned);
-        owned
+        let mut subtrees = Vec::new();
+        collect_subtrees(self.root(), &lanes, &mut subtrees);
+        subtrees
     }
 
-    /// The [`LaneTree::owned_subtrees`] of each rank.
-    pub(crate) fn owned_by_ranks(&self, world_size: u32) -> Vec<Vec<Subtree>> {
-        let owned = |rank| self.owned_subtrees(self.lanes_of(rank, world_size));
-        (0..world_size).map(owned).collect()
+    /// Returns the [`LaneTree::owned_subtrees`] of each rank.
+    pub(crate) fn subtrees_by_rank(&self, world_size: u32) -> Vec<Vec<Subtree>> {
+        let subtrees_for_rank = |rank| self.owned_subtrees(self.lanes_of(rank, world_size));
+        (0..world_size).map(subtrees_for_rank).collect()
     }
 
-    /// The node whose children `left` and `right` are, if they are siblings in this tree.
+    /// Returns the parent of `left` and `right`, if they are siblings in this tree.
     pub(crate) fn parent_of(&self, left: Subtree, right: Subtree) -> Option<Subtree> {
         let mut node = self.root();
         loop {
-            let (a, b) = node.children()?;
-            if (a, b) == (left, right) {
+            let (left_child, right_child) = node.children()?;
+            if (left_child, right_child) == (left, right) {
                 return Some(node);
             }
-            node = if left.start < b.start { a } else { b };
+            node = if left.start < right_child.start { left_child } else { right_child };
         }
     }
 }
 
-fn collect_owned(node: Subtree, lanes: &Range<u32>, owned: &mut Vec<Subtree>) {
+fn collect_subtrees(node: Subtree, lanes: &Range<u32>, subtrees: &mut Vec<Subtree>) {
     if lanes.start <= node.start && node.end() <= lanes.end {
-        owned.push(node);
+        subtrees.push(node);
     } else if lanes.start < node.end()
         && node.start < lanes.end
         && let Some((left, right)) = node.children()
     {
-        collect_owned(left, lanes, owned);
-        collect_owned(right, lanes, owned);
+        collect_subtrees(left, lanes, subtrees);
+        collect_subtrees(right, lanes, subtrees);
     }
 }
 
@@ -123,14 +126,14 @@ fn collect_owned(node: Subtree, lanes: &Range<u32>, owned: &mut Vec<Subtree>) {
 mod tests {
     use super::*;
 
-    fn shown(lanes: u32, run: Range<u32>) -> String {
-        let owned = LaneTree::new(lanes).owned_subtrees(run);
-        owned.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    fn format_owned_subtrees(lanes: u32, lane_range: Range<u32>) -> String {
+        let subtrees = LaneTree::new(lanes).owned_subtrees(lane_range);
+        subtrees.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn owned_subtrees_are_maximal() {
-        for (lanes, run, expected) in [
+        for (lanes, lane_range, expected) in [
             (8, 0..8, "0..8"),
             (8, 0..3, "0..2 2..3"),
             (8, 3..6, "3..4 4..6"),
@@ -143,7 +146,11 @@ mod tests {
             (1, 0..1, "0..1"),
             (8, 4..4, ""),
         ] {
-            assert_eq!(shown(lanes, run.clone()), expected, "lanes {lanes}, run {run:?}");
+            assert_eq!(
+                format_owned_subtrees(lanes, lane_range.clone()),
+                expected,
+                "lanes {lanes}, run {lane_range:?}"
+            );
         }
     }
 
@@ -151,18 +158,26 @@ mod tests {
     fn ranks_own_all_lanes_and_each_owns_few_subtrees() {
         for lanes in 1..=40 {
             let tree = LaneTree::new(lanes);
-            let bound = 2 * (lanes.ilog2() as usize + 1);
+            let max_subtrees = 2 * (lanes.ilog2() as usize + 1);
             for world in 1..=lanes + 3 {
-                let mut next = 0;
+                let mut next_lane = 0;
                 for rank in 0..world {
-                    let run = tree.lanes_of(rank, world);
-                    assert_eq!(run.start, next);
-                    next = run.end;
-                    let owned = tree.owned_subtrees(run.clone());
-                    assert_eq!(owned.iter().map(|s| s.len).sum::<u32>(), run.len() as u32);
-                    assert!(owned.len() <= bound, "{} of at most {bound}", owned.len());
+                    let lane_range = tree.lanes_of(rank, world);
+                    assert_eq!(lane_range.start, next_lane);
+                    next_lane = lane_range.end;
+
+                    let subtrees = tree.owned_subtrees(lane_range.clone());
+                    assert_eq!(
+                        subtrees.iter().map(|s| s.len).sum::<u32>(),
+                        lane_range.len() as u32
+                    );
+                    assert!(
+                        subtrees.len() <= max_subtrees,
+                        "{} of at most {max_subtrees}",
+                        subtrees.len()
+                    );
                 }
-                assert_eq!(next, lanes);
+                assert_eq!(next_lane, lanes);
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Connecting all ranks with each other: each rank connects to the lower ranks and accepts the
+//! Builds the full mesh of connections: each rank connects to the lower ranks and accepts the
 //! higher ones.
 //!
-//! Two ranks have one connection per [`Channel`]. One thread polls all of them. An accepted
-//! connection that fails its handshake gets the reason and is closed. It does not fail the group,
-//! because any program can connect to a port. A rank only gives up if a lower rank, whose address
-//! it was *given*, refuses it or cannot prove itself.
+//! Each pair of ranks has one connection per [`Channel`], and a single thread polls them all. An
+//! inbound connection that fails its handshake is sent the reason and closed. That does not fail
+//! the group, because any process can connect to a port. A handshake failure is fatal only if a
+//! lower rank, whose address is *configured*, rejects this rank or fails to authenticate.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{SocketAddr, TcpListener};
@@ -19,114 +19,111 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::abort::AbortHandle;
 use crate::error::CollectiveError;
 use crate::tcp::handshake::{
-    Channel, ENCRYPTS, ENVELOPE_BYTES, Failure, Identity, Negotiation, Progress, body_bytes,
-    encrypts, fresh_nonce, refusal,
+    Channel, ENVELOPE_BYTES, Handshake, HandshakeFailure, HandshakeStep, RankIdentity,
+    UNEXPECTED_TLS_MESSAGE, encode_rejection, is_tls_record, parse_body_len, random_nonce,
 };
-use crate::tcp::tls::{Session, TlsMaterial};
-use crate::tcp::wire::{Connection, Wire};
+use crate::tcp::tls::{TlsMaterial, TlsSession};
+use crate::tcp::wire::{PeerConnections, PeerSocket};
 
-/// Most accepted connections in a handshake at the same time. If there are more, the oldest is closed.
-const HANDSHAKES_MAX: usize = 64;
-/// How long the handshake of an accepted connection may take, so that other programs cannot block
-/// the queue.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
-/// The pause before the second attempt to connect to a peer. It doubles after each attempt.
-const RETRY_FIRST: Duration = Duration::from_millis(10);
-/// The longest pause between two attempts.
-const RETRY_MOST: Duration = Duration::from_millis(500);
-/// The longest wait of one poll. (A very long timeout has no deadline.)
-const POLL_MOST: Duration = Duration::from_secs(60);
+/// Limit on concurrent inbound handshakes. Above it, the oldest connection is closed.
+const MAX_PENDING_HANDSHAKES: usize = 64;
+/// Time limit for an inbound handshake, so that unrelated processes cannot block the queue.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before the first retry. The delay doubles after each attempt.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Caps each poll, because a very long timeout overflows `Instant` and leaves no deadline.
+const MAX_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One of the connections to a rank.
+/// Identifies a connection by peer rank and channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Slot {
+struct ConnectionSlot {
     rank: u32,
     channel: Channel,
 }
 
-impl Slot {
-    /// Its place in lists by slot: in rank order, for pairs with so many streams.
+impl ConnectionSlot {
+    /// Returns the index into per-slot lists, which are ordered by rank and then by channel.
     fn index(self, streams: u8) -> usize {
-        self.rank as usize * channels(streams) + usize::from(self.channel.code())
+        self.rank as usize * channels_per_peer(streams) + usize::from(self.channel.code())
     }
 }
 
-/// Number of connections of a pair.
-fn channels(streams: u8) -> usize {
+/// Counts the connections between two ranks: the data streams plus one for failure notices.
+fn channels_per_peer(streams: u8) -> usize {
     1 + usize::from(streams)
 }
 
-/// A connection in its handshake.
-struct Attempt {
-    wire: Wire,
-    from: SocketAddr,
-    /// The lower rank that this rank connects to; none if the connection was accepted.
-    target: Option<Slot>,
-    negotiation: Negotiation,
+/// A connection whose handshake is in progress.
+struct ConnectionAttempt {
+    wire: PeerSocket,
+    peer_address: SocketAddr,
+    /// The lower rank being connected to, or `None` for an inbound connection.
+    target: Option<ConnectionSlot>,
+    negotiation: Handshake,
     /// The kernel has not finished connecting.
-    connecting: bool,
+    is_connecting: bool,
     inbox: Vec<u8>,
     outbox: Vec<u8>,
-    /// The authenticated peer. The handshake ends when the outbox is empty.
-    joined: Option<Slot>,
-    until: Option<Instant>,
+    /// Once this is set, the handshake completes as soon as the outbox is empty.
+    authenticated_peer: Option<ConnectionSlot>,
+    deadline: Option<Instant>,
 }
 
-/// The state of an attempt.
-enum Standing {
+enum AttemptStatus {
     Pending,
-    Joined(Slot),
-    /// The peer does not answer, or the connection broke: another attempt may succeed.
+    Connected(ConnectionSlot),
+    /// The peer did not respond, or the connection broke. A retry may succeed.
     Broken(String),
-    Failed(Failure),
+    Failed(HandshakeFailure),
 }
 
 #[derive(Clone, Debug)]
-struct Retry {
-    at: Instant,
-    wait: Duration,
+struct RetryBackoff {
+    next_attempt_at: Instant,
+    delay: Duration,
 }
 
-/// How much a failed connection says about a missing rank.
+/// How well a failed connection explains why a rank is missing, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Weight {
-    /// A connection broke that may have been from this rank.
+enum CausePriority {
+    /// A connection that may have come from the missing rank broke.
     Broken,
-    /// A peer that may be this rank was refused.
-    Refused,
-    /// The peer named this rank, or was at its address.
-    Named,
+    /// A peer that may have been the missing rank was rejected.
+    Rejected,
+    /// The peer claimed to be the missing rank, or was at its address.
+    RankIdentified,
 }
 
-/// The forming of a group.
-pub(crate) struct Formation<'a> {
-    identity: &'a Identity,
+/// Connects this rank to all other ranks of the group.
+pub(crate) struct GroupConnector<'a> {
+    identity: &'a RankIdentity,
     peers: &'a [SocketAddr],
     listener: &'a TcpListener,
     abort: &'a AbortHandle,
     tls: Option<&'a TlsMaterial>,
     timeout: Duration,
     deadline: Option<Instant>,
-    /// By slot.
-    joined: Vec<Option<Wire>>,
-    attempts: Vec<Attempt>,
-    /// By slot of a lower rank.
-    retries: Vec<Retry>,
-    /// By rank: why it may be missing.
-    causes: Vec<Option<(Weight, String)>>,
-    refused: u64,
+    /// Established connections, indexed by slot.
+    connections: Vec<Option<PeerSocket>>,
+    attempts: Vec<ConnectionAttempt>,
+    /// Indexed by slot, for the lower ranks only.
+    retries: Vec<RetryBackoff>,
+    /// The likeliest reason why each rank has not connected, indexed by rank.
+    failure_causes: Vec<Option<(CausePriority, String)>>,
+    rejected_count: u64,
 }
 
-impl<'a> Formation<'a> {
+impl<'a> GroupConnector<'a> {
     pub(crate) fn new(
-        identity: &'a Identity,
+        identity: &'a RankIdentity,
         peers: &'a [SocketAddr],
         listener: &'a TcpListener,
         abort: &'a AbortHandle,
         tls: Option<&'a TlsMaterial>,
         timeout: Duration,
     ) -> Self {
-        let retry = Retry { at: Instant::now(), wait: RETRY_FIRST };
+        let retry = RetryBackoff { next_attempt_at: Instant::now(), delay: INITIAL_RETRY_DELAY };
         Self {
             identity,
             peers,
@@ -135,289 +132,333 @@ impl<'a> Formation<'a> {
             tls,
             timeout,
             deadline: Instant::now().checked_add(timeout),
-            joined: (0..peers.len() * channels(identity.streams)).map(|_| None).collect(),
+            connections: (0..peers.len() * channels_per_peer(identity.streams))
+                .map(|_| None)
+                .collect(),
             attempts: Vec::new(),
-            retries: vec![retry; identity.rank as usize * channels(identity.streams)],
-            causes: vec![None; peers.len()],
-            refused: 0,
+            retries: vec![retry; identity.rank as usize * channels_per_peer(identity.streams)],
+            failure_causes: vec![None; peers.len()],
+            rejected_count: 0,
         }
     }
 
-    /// Connections to all peers, by rank; none for this rank.
-    pub(crate) fn run(mut self) -> Result<Vec<Option<Connection>>, CollectiveError> {
-        while self.missing().next().is_some() {
-            if let Some(aborted) = self.abort.raised() {
-                return Err(aborted);
+    /// Returns the connections to all peers, indexed by rank, with `None` for this rank.
+    pub(crate) fn run(mut self) -> Result<Vec<Option<PeerConnections>>, CollectiveError> {
+        while self.missing_ranks().next().is_some() {
+            if let Some(abort_error) = self.abort.abort_error() {
+                return Err(abort_error);
             }
             let now = Instant::now();
             if self.deadline.is_some_and(|deadline| deadline <= now) {
-                return Err(self.timed_out());
+                return Err(self.timeout_error());
             }
-            self.expire(now);
-            self.connect_due(now)?;
-            let (ready, acceptable) = self.wait(now)?;
-            // From the last to the first, because `serve` may remove an attempt.
-            for index in ready.into_iter().rev() {
-                self.serve(index)?;
+
+            self.close_expired_handshakes(now);
+            self.start_due_attempts(now)?;
+            let (ready_attempts, can_accept) = self.poll_sockets(now)?;
+
+            // Iterate in reverse, because `advance_attempt` may remove an attempt.
+            for index in ready_attempts.into_iter().rev() {
+                self.advance_attempt(index)?;
             }
-            if acceptable {
-                self.accept()?;
+            if can_accept {
+                self.accept_connections()?;
             }
         }
-        match self.abort.raised() {
-            Some(aborted) => Err(aborted),
+
+        match self.abort.abort_error() {
+            Some(abort_error) => Err(abort_error),
             None => {
-                let per_peer = channels(self.identity.streams);
-                let of_peer = |wires: &mut [Option<Wire>]| {
+                let channel_count = channels_per_peer(self.identity.streams);
+                let take_peer_connection = |wires: &mut [Option<PeerSocket>]| {
                     let (notices, data) = wires.split_first_mut()?;
                     let data = data.iter_mut().map(Option::take).collect::<Option<Vec<_>>>()?;
-                    Some(Connection { data, notices: notices.take()? })
+                    Some(PeerConnections { data, notices: notices.take()? })
                 };
-                Ok(self.joined.chunks_exact_mut(per_peer).map(of_peer).collect())
+                Ok(self
+                    .connections
+                    .chunks_exact_mut(channel_count)
+                    .map(take_peer_connection)
+                    .collect())
             }
         }
     }
 
-    fn missing(&self) -> impl Iterator<Item = usize> {
-        let own = self.identity.rank as usize;
-        self.joined
-            .chunks_exact(channels(self.identity.streams))
+    fn missing_ranks(&self) -> impl Iterator<Item = usize> {
+        let local_rank = self.identity.rank as usize;
+        self.connections
+            .chunks_exact(channels_per_peer(self.identity.streams))
             .enumerate()
-            .filter(move |(rank, streams)| *rank != own && streams.iter().any(Option::is_none))
+            .filter(move |(rank, streams)| {
+                *rank != local_rank && streams.iter().any(Option::is_none)
+            })
             .map(|(rank, _)| rank)
     }
 
-    fn timed_out(&self) -> CollectiveError {
-        let missing = self
-            .missing()
+    fn timeout_error(&self) -> CollectiveError {
+        let missing_descriptions = self
+            .missing_ranks()
             .map(|rank| {
-                let (name, address) = (Rank(rank as u32), self.peers[rank]);
-                match &self.causes[rank] {
+                let name = Rank(rank as u32);
+                let address = self.peers[rank];
+                match &self.failure_causes[rank] {
                     Some((_, cause)) => format!("{name} at `{address}` ({cause})"),
                     None => format!("{name} at `{address}`"),
                 }
             })
             .collect::<Vec<_>>()
             .join(", ");
-        CollectiveError::ConnectTimeout { waited: self.timeout, missing }
+        CollectiveError::ConnectTimeout { waited: self.timeout, missing: missing_descriptions }
     }
 
-    /// Closes accepted connections whose handshake takes too long.
-    fn expire(&mut self, now: Instant) {
+    /// Closes inbound connections whose handshake has timed out.
+    fn close_expired_handshakes(&mut self, now: Instant) {
         self.attempts.retain(|attempt| {
-            let keep = attempt.until.is_none_or(|until| now < until);
+            let keep = attempt.deadline.is_none_or(|deadline| now < deadline);
             if !keep {
-                tracing::warn!(from = %attempt.from, "a connection did not finish its handshake");
+                tracing::warn!(from = %attempt.peer_address, "a connection did not finish its handshake");
             }
             keep
         });
     }
 
-    /// Begins the attempts that are due.
-    fn connect_due(&mut self, now: Instant) -> Result<(), CollectiveError> {
+    /// Connects to each missing lower rank whose retry delay has elapsed.
+    fn start_due_attempts(&mut self, now: Instant) -> Result<(), CollectiveError> {
         for rank in 0..self.identity.rank {
             for channel in Channel::all(self.identity.streams) {
-                let slot = Slot { rank, channel };
-                let busy = self.attempts.iter().any(|attempt| attempt.target == Some(slot));
+                let slot = ConnectionSlot { rank, channel };
+                let is_in_progress =
+                    self.attempts.iter().any(|attempt| attempt.target == Some(slot));
                 let index = slot.index(self.identity.streams);
-                if busy || self.joined[index].is_some() || self.retries[index].at > now {
+                if is_in_progress
+                    || self.connections[index].is_some()
+                    || self.retries[index].next_attempt_at > now
+                {
                     continue;
                 }
-                match begin(self.identity, self.tls, slot, self.peers[rank as usize])? {
+
+                match start_connection(self.identity, self.tls, slot, self.peers[rank as usize])? {
                     Ok(attempt) => self.attempts.push(attempt),
-                    Err(cause) => self.retry(slot, cause),
+                    Err(cause) => self.schedule_retry(slot, cause),
                 }
             }
         }
         Ok(())
     }
 
-    fn retry(&mut self, slot: Slot, cause: String) {
+    fn schedule_retry(&mut self, slot: ConnectionSlot, cause: String) {
         let retry = &mut self.retries[slot.index(self.identity.streams)];
-        retry.at = Instant::now() + retry.wait;
-        retry.wait = (retry.wait * 2).min(RETRY_MOST);
-        self.causes[slot.rank as usize] = Some((Weight::Named, cause));
+        retry.next_attempt_at = Instant::now() + retry.delay;
+        retry.delay = (retry.delay * 2).min(MAX_RETRY_DELAY);
+        self.failure_causes[slot.rank as usize] = Some((CausePriority::RankIdentified, cause));
     }
 
     /// Waits until there is something to do. Returns which attempts are ready, and whether a
     /// connection can be accepted.
-    fn wait(&self, now: Instant) -> Result<(Vec<usize>, bool), CollectiveError> {
+    fn poll_sockets(&self, now: Instant) -> Result<(Vec<usize>, bool), CollectiveError> {
         let mut descriptors = vec![PollFd::new(self.abort.wake_descriptor(), PollFlags::POLLIN)];
         descriptors.push(PollFd::new(self.listener.as_fd(), PollFlags::POLLIN));
         for attempt in &self.attempts {
             let mut flags = PollFlags::empty();
             // An encrypted connection may have to read before it can write, and the other way
             // round.
-            flags.set(PollFlags::POLLIN, !attempt.connecting);
-            flags.set(PollFlags::POLLOUT, attempt.connecting || attempt.is_writing());
+            flags.set(PollFlags::POLLIN, !attempt.is_connecting);
+            flags.set(PollFlags::POLLOUT, attempt.is_connecting || attempt.is_writing());
             descriptors.push(PollFd::new(attempt.wire.descriptor(), flags));
         }
-        let due = (self.retries.iter().zip(&self.joined))
-            .filter(|(retry, joined)| joined.is_none() && retry.at > now)
-            .map(|(retry, _)| retry.at);
-        let wake = due
-            .chain(self.attempts.iter().filter_map(|attempt| attempt.until))
+
+        let retry_times = (self.retries.iter().zip(&self.connections))
+            .filter(|(retry, connection)| connection.is_none() && retry.next_attempt_at > now)
+            .map(|(retry, _)| retry.next_attempt_at);
+        let wake_at = retry_times
+            .chain(self.attempts.iter().filter_map(|attempt| attempt.deadline))
             .chain(self.deadline)
             .min();
-        let wait = wake.map_or(POLL_MOST, |wake| wake.saturating_duration_since(now));
-        // Rounded up: otherwise it would poll again and again shortly before the deadline.
-        let wait = (wait + Duration::from_millis(1)).min(POLL_MOST);
-        match poll(&mut descriptors, PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX)) {
+        let timeout =
+            wake_at.map_or(MAX_POLL_TIMEOUT, |wake_at| wake_at.saturating_duration_since(now));
+        // Round up, to avoid busy polling just before the deadline.
+        let timeout = (timeout + Duration::from_millis(1)).min(MAX_POLL_TIMEOUT);
+
+        match poll(&mut descriptors, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(CollectiveError::socket("wait for peers", error)),
         }
+
         let is_ready = |descriptor: &PollFd<'_>| descriptor.any().unwrap_or(true);
-        let ready = descriptors[2..]
+        let ready_attempts = descriptors[2..]
             .iter()
             .enumerate()
             .filter(|(_, descriptor)| is_ready(descriptor))
             .map(|(index, _)| index)
             .collect();
-        Ok((ready, is_ready(&descriptors[1])))
+        Ok((ready_attempts, is_ready(&descriptors[1])))
     }
 
-    fn accept(&mut self) -> Result<(), CollectiveError> {
-        for _ in 0..HANDSHAKES_MAX {
+    fn accept_connections(&mut self) -> Result<(), CollectiveError> {
+        for _ in 0..MAX_PENDING_HANDSHAKES {
             let (stream, from) = match self.listener.accept() {
-                Ok(accepted) => accepted,
+                Ok(connection) => connection,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if is_connection_error(&error) => continue,
                 Err(error) => return Err(CollectiveError::socket("accept a peer", error)),
             };
-            let session = self.tls.map(Session::accepting).transpose();
+
+            let session = self.tls.map(TlsSession::new_server).transpose();
             let wire = match stream.set_nonblocking(true).and(session) {
-                Ok(session) => Wire::new(stream, session),
+                Ok(session) => PeerSocket::new(stream, session),
                 Err(error) => {
                     tracing::warn!(%from, %error, "cannot use an accepted connection");
                     continue;
                 }
             };
-            // Whoever sends nothing must keep no rank out.
-            let accepted = self.attempts.iter().enumerate().filter(|(_, one)| one.target.is_none());
-            if accepted.clone().count() >= HANDSHAKES_MAX
-                && let Some((oldest, _)) = accepted.min_by_key(|(_, one)| one.until)
+
+            // Evict the oldest handshake, so that silent clients cannot lock out real ranks.
+            let inbound_attempts =
+                self.attempts.iter().enumerate().filter(|(_, attempt)| attempt.target.is_none());
+            if inbound_attempts.clone().count() >= MAX_PENDING_HANDSHAKES
+                && let Some((oldest_index, _)) =
+                    inbound_attempts.min_by_key(|(_, attempt)| attempt.deadline)
             {
-                self.attempts.swap_remove(oldest);
+                self.attempts.swap_remove(oldest_index);
             }
-            self.attempts.push(Attempt {
+
+            self.attempts.push(ConnectionAttempt {
                 wire,
-                from,
+                peer_address: from,
                 target: None,
-                negotiation: Negotiation::accept(nonce()?),
-                connecting: false,
+                negotiation: Handshake::accept(generate_nonce()?),
+                is_connecting: false,
                 inbox: Vec::new(),
                 outbox: Vec::new(),
-                joined: None,
-                until: Some(Instant::now() + HANDSHAKE_TIME),
+                authenticated_peer: None,
+                deadline: Some(Instant::now() + HANDSHAKE_TIMEOUT),
             });
         }
         Ok(())
     }
 
-    /// Continues an attempt.
-    fn serve(&mut self, index: usize) -> Result<(), CollectiveError> {
-        let standing = self.attempts[index].advance(self.identity);
-        if matches!(standing, Standing::Pending) {
+    /// Advances a handshake, and handles its result if it finishes.
+    fn advance_attempt(&mut self, index: usize) -> Result<(), CollectiveError> {
+        let status = self.attempts[index].advance(self.identity);
+        if matches!(status, AttemptStatus::Pending) {
             return Ok(());
         }
+
         let attempt = self.attempts.swap_remove(index);
-        match (standing, attempt.target) {
-            (Standing::Pending, _) => Ok(()),
-            (Standing::Joined(slot), _) => {
+        match (status, attempt.target) {
+            (AttemptStatus::Pending, _) => Ok(()),
+            (AttemptStatus::Connected(slot), _) => {
                 // If a higher rank connects again, its first connection broke: keep the new one.
-                self.joined[slot.index(self.identity.streams)] = Some(attempt.wire);
+                self.connections[slot.index(self.identity.streams)] = Some(attempt.wire);
                 Ok(())
             }
-            (Standing::Broken(cause), Some(target)) => {
-                self.retry(target, cause);
+            (AttemptStatus::Broken(cause), Some(target)) => {
+                self.schedule_retry(target, cause);
                 Ok(())
             }
-            (Standing::Failed(failure), Some(target)) => {
-                let (rank, address) = (Rank(target.rank), self.peers[target.rank as usize]);
+            (AttemptStatus::Failed(failure), Some(target)) => {
+                let rank = Rank(target.rank);
+                let address = self.peers[target.rank as usize];
                 Err(match failure {
-                    Failure::WrongSecret => CollectiveError::WrongSecret { rank, address },
-                    Failure::Refused(reason) => CollectiveError::Refused { rank, address, reason },
+                    HandshakeFailure::WrongSecret => CollectiveError::WrongSecret { rank, address },
+                    HandshakeFailure::Rejected(reason) => {
+                        CollectiveError::Rejected { rank, address, reason }
+                    }
                 })
             }
-            (Standing::Broken(cause), None) => {
-                self.note(&attempt, cause, false);
+            (AttemptStatus::Broken(cause), None) => {
+                self.record_inbound_failure(&attempt, cause, false);
                 Ok(())
             }
-            (Standing::Failed(failure), None) => {
+            (AttemptStatus::Failed(failure), None) => {
                 let cause = match failure {
-                    Failure::WrongSecret => "it does not know the secret".to_owned(),
-                    Failure::Refused(reason) => reason,
+                    HandshakeFailure::WrongSecret => "it does not know the secret".to_owned(),
+                    HandshakeFailure::Rejected(reason) => reason,
                 };
-                self.note(&attempt, cause, true);
+                self.record_inbound_failure(&attempt, cause, true);
                 Ok(())
             }
         }
     }
 
-    /// Remembers why an accepted connection was closed. A refusal explains more than a broken
-    /// connection.
-    fn note(&mut self, attempt: &Attempt, cause: String, refused: bool) {
-        self.refused += 1;
+    /// Records why an inbound connection was closed, for the timeout error. A rejection takes
+    /// priority over a broken connection.
+    fn record_inbound_failure(
+        &mut self,
+        attempt: &ConnectionAttempt,
+        cause: String,
+        was_rejected: bool,
+    ) {
+        self.rejected_count += 1;
         tracing::warn!(
-            from = %attempt.from, claimed = attempt.negotiation.peer(), %cause,
-            refused = self.refused, "a connection was refused"
+            from = %attempt.peer_address, claimed = attempt.negotiation.peer_rank(), %cause,
+            refused = self.rejected_count, "a connection was refused"
         );
-        let cause = format!("a connection from `{}` failed: {cause}", attempt.from);
-        let peer = attempt.negotiation.peer();
-        let weight = match (peer, refused) {
-            (_, false) => Weight::Broken,
-            (None, true) => Weight::Refused,
-            (Some(_), true) => Weight::Named,
+
+        let cause = format!("a connection from `{}` failed: {cause}", attempt.peer_address);
+        let peer = attempt.negotiation.peer_rank();
+        let priority = match (peer, was_rejected) {
+            (_, false) => CausePriority::Broken,
+            (None, true) => CausePriority::Rejected,
+            (Some(_), true) => CausePriority::RankIdentified,
         };
-        // A peer that did not name its rank may have been any higher rank that is missing.
-        let higher = |rank: &usize| *rank > self.identity.rank as usize;
+
+        // An unidentified peer could have been any of the missing higher ranks.
+        let is_higher_rank = |rank: &usize| *rank > self.identity.rank as usize;
         let ranks: Vec<usize> = match peer {
             Some(rank) => vec![rank as usize],
-            None => self.missing().filter(higher).collect(),
+            None => self.missing_ranks().filter(is_higher_rank).collect(),
         };
+
         for rank in ranks {
-            let known = self.causes[rank].as_ref().is_some_and(|(known, _)| *known >= weight);
-            if weight == Weight::Named || !known {
-                self.causes[rank] = Some((weight, cause.clone()));
+            let has_better_cause = self.failure_causes[rank]
+                .as_ref()
+                .is_some_and(|(recorded_priority, _)| *recorded_priority >= priority);
+            if priority == CausePriority::RankIdentified || !has_better_cause {
+                self.failure_causes[rank] = Some((priority, cause.clone()));
             }
         }
     }
 }
 
-/// Begins to connect to a lower rank. After the inner error, another attempt may succeed.
-fn begin(
-    identity: &Identity,
+/// Starts connecting to a lower rank. The inner error is retryable, and the outer one is fatal.
+fn start_connection(
+    identity: &RankIdentity,
     tls: Option<&TlsMaterial>,
-    slot: Slot,
+    slot: ConnectionSlot,
     address: SocketAddr,
-) -> Result<Result<Attempt, String>, CollectiveError> {
-    let (negotiation, hello) = Negotiation::connect(identity, slot.rank, slot.channel, nonce()?);
-    let failed = |source| CollectiveError::socket("make a socket", source);
+) -> Result<Result<ConnectionAttempt, String>, CollectiveError> {
+    let (negotiation, hello) =
+        Handshake::connect(identity, slot.rank, slot.channel, generate_nonce()?);
+
+    let socket_error = |source| CollectiveError::socket("make a socket", source);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))
-        .map_err(failed)?;
-    socket.set_nonblocking(true).map_err(failed)?;
-    let connecting = match socket.connect(&address.into()) {
+        .map_err(socket_error)?;
+    socket.set_nonblocking(true).map_err(socket_error)?;
+
+    let is_connecting = match socket.connect(&address.into()) {
         Ok(()) => false,
         Err(error) if error.raw_os_error() == Some(Errno::EINPROGRESS as i32) => true,
         Err(error) => return Ok(Err(error.to_string())),
     };
-    let session = tls.map(Session::connecting).transpose().map_err(failed)?;
-    Ok(Ok(Attempt {
-        wire: Wire::new(socket.into(), session),
-        from: address,
+
+    let session = tls.map(TlsSession::new_client).transpose().map_err(socket_error)?;
+    Ok(Ok(ConnectionAttempt {
+        wire: PeerSocket::new(socket.into(), session),
+        peer_address: address,
         target: Some(slot),
         negotiation,
-        connecting,
+        is_connecting,
         inbox: Vec::new(),
         outbox: hello,
-        joined: None,
+        authenticated_peer: None,
         // A lower rank may call `connect` much later: only the group's deadline limits this.
-        until: None,
+        deadline: None,
     }))
 }
 
-fn nonce() -> Result<[u8; 32], CollectiveError> {
-    fresh_nonce().map_err(|source| CollectiveError::socket("read `/dev/urandom`", source))
+fn generate_nonce() -> Result<[u8; 32], CollectiveError> {
+    random_nonce().map_err(|source| CollectiveError::socket("read `/dev/urandom`", source))
 }
 
 fn is_connection_error(error: &std::io::Error) -> bool {
@@ -427,116 +468,127 @@ fn is_connection_error(error: &std::io::Error) -> bool {
     )
 }
 
-impl Attempt {
-    /// Continues as far as the socket allows.
-    fn advance(&mut self, identity: &Identity) -> Standing {
-        if self.connecting {
+impl ConnectionAttempt {
+    /// Advances the handshake until it finishes or the socket would block.
+    fn advance(&mut self, identity: &RankIdentity) -> AttemptStatus {
+        if self.is_connecting {
             let socket = self.wire.socket();
             match socket.take_error() {
                 // A connection to an unused port of this host can connect to itself.
-                Ok(None) if socket.local_addr().is_ok_and(|own| own == self.from) => {
-                    return Standing::Broken("nobody listens at this address".to_owned());
+                Ok(None)
+                    if socket
+                        .local_addr()
+                        .is_ok_and(|local_address| local_address == self.peer_address) =>
+                {
+                    return AttemptStatus::Broken("nobody listens at this address".to_owned());
                 }
-                Ok(None) => self.connecting = false,
-                Ok(Some(error)) | Err(error) => return Standing::Broken(error.to_string()),
+                Ok(None) => self.is_connecting = false,
+                Ok(Some(error)) | Err(error) => return AttemptStatus::Broken(error.to_string()),
             }
         }
+
         loop {
             match self.flush() {
                 Ok(true) => {
-                    if let Some(slot) = self.joined {
-                        return Standing::Joined(slot);
+                    if let Some(slot) = self.authenticated_peer {
+                        return AttemptStatus::Connected(slot);
                     }
                 }
                 // An encrypted connection may have to read before it can write.
-                Ok(false) if self.joined.is_some() => return Standing::Pending,
+                Ok(false) if self.authenticated_peer.is_some() => return AttemptStatus::Pending,
                 Ok(false) => {}
-                Err(error) => return broken(&error),
+                Err(error) => return status_from_io_error(&error),
             }
+
             let (kind, body) = match self.read_message() {
                 Ok(Some(message)) => message,
-                Ok(None) => return Standing::Pending,
-                Err(standing) => return standing,
+                Ok(None) => return AttemptStatus::Pending,
+                Err(status) => return status,
             };
+
             match self.negotiation.receive(identity, kind, &body) {
-                Progress::Answer(message) => self.outbox = message,
-                Progress::Joined(rank, channel, message) => {
-                    self.joined = Some(Slot { rank, channel });
+                HandshakeStep::Reply(message) => self.outbox = message,
+                HandshakeStep::Authenticated(rank, channel, message) => {
+                    self.authenticated_peer = Some(ConnectionSlot { rank, channel });
                     self.outbox = message;
                 }
-                Progress::Failed(failure, message) => {
+                HandshakeStep::Failed(failure, message) => {
                     self.outbox = message;
-                    // Tries only once to send the refusal.
+                    // Sending the rejection is best effort.
                     let _ = self.flush();
-                    return Standing::Failed(failure);
+                    return AttemptStatus::Failed(failure);
                 }
             }
         }
     }
 
-    /// Whether there is more to write.
     fn is_writing(&self) -> bool {
         !self.outbox.is_empty() || self.wire.has_unwritten()
     }
 
-    /// Writes as much as possible; whether everything is written.
+    /// Writes as much as possible. Returns whether everything was written.
     fn flush(&mut self) -> std::io::Result<bool> {
         self.wire.flush()?;
         while !self.outbox.is_empty() {
             match self.wire.write(&[IoSlice::new(&self.outbox)])? {
                 0 => return Ok(false),
-                written => drop(self.outbox.drain(..written)),
+                bytes_written => drop(self.outbox.drain(..bytes_written)),
             }
         }
         Ok(!self.wire.has_unwritten())
     }
 
     /// Reads one message and nothing after it, because frames may follow the last message.
-    fn read_message(&mut self) -> Result<Option<(u8, Vec<u8>)>, Standing> {
+    fn read_message(&mut self) -> Result<Option<(u8, Vec<u8>)>, AttemptStatus> {
         loop {
-            let need = match self.inbox.first_chunk::<ENVELOPE_BYTES>() {
+            let needed_bytes = match self.inbox.first_chunk::<ENVELOPE_BYTES>() {
                 None => ENVELOPE_BYTES,
                 Some(envelope) => {
-                    let body = match body_bytes(envelope) {
-                        Ok(body) => body,
+                    let body_len = match parse_body_len(envelope) {
+                        Ok(body_len) => body_len,
                         Err(reason) => {
-                            self.outbox = refusal(&reason);
-                            // As above.
+                            self.outbox = encode_rejection(&reason);
+                            // Sending the rejection is best effort.
                             let _ = self.flush();
-                            return Err(Standing::Failed(Failure::Refused(reason)));
+                            return Err(AttemptStatus::Failed(HandshakeFailure::Rejected(reason)));
                         }
                     };
-                    ENVELOPE_BYTES + body
+                    ENVELOPE_BYTES + body_len
                 }
             };
-            if need == self.inbox.len() {
+
+            if needed_bytes == self.inbox.len() {
                 let body = self.inbox.split_off(ENVELOPE_BYTES);
                 let kind = self.inbox[5];
                 self.inbox.clear();
                 return Ok(Some((kind, body)));
             }
-            match self.wire.append(&mut self.inbox, need) {
+
+            match self.wire.read_append(&mut self.inbox, needed_bytes) {
                 Ok(None) => return Ok(None),
                 Ok(Some(1..)) => {}
                 // A TLS alert is shorter than `ENVELOPE_BYTES`.
-                Ok(Some(0)) | Err(_) if encrypts(&self.inbox) => {
-                    return Err(Standing::Failed(Failure::Refused(ENCRYPTS.to_owned())));
+                Ok(Some(0)) | Err(_) if is_tls_record(&self.inbox) => {
+                    return Err(AttemptStatus::Failed(HandshakeFailure::Rejected(
+                        UNEXPECTED_TLS_MESSAGE.to_owned(),
+                    )));
                 }
                 Ok(Some(0)) => {
                     let cause = "it closed the connection during the handshake";
-                    return Err(Standing::Broken(cause.to_owned()));
+                    return Err(AttemptStatus::Broken(cause.to_owned()));
                 }
-                Err(error) => return Err(broken(&error)),
+                Err(error) => return Err(status_from_io_error(&error)),
             }
         }
     }
 }
 
-/// The state after an error of a connection. Another attempt does not help if certificates are
-/// wrong.
-fn broken(error: &std::io::Error) -> Standing {
+/// Classifies a connection error. Certificate errors (`InvalidData`) are not worth retrying.
+fn status_from_io_error(error: &std::io::Error) -> AttemptStatus {
     match error.kind() {
-        ErrorKind::InvalidData => Standing::Failed(Failure::Refused(error.to_string())),
-        _ => Standing::Broken(error.to_string()),
+        ErrorKind::InvalidData => {
+            AttemptStatus::Failed(HandshakeFailure::Rejected(error.to_string()))
+        }
+        _ => AttemptStatus::Broken(error.to_string()),
     }
 }

@@ -1,74 +1,76 @@
-//! The payload of a small reduction: every rank sends all its partials to all others, and each rank
-//! reduces all of them.
+//! Single-step reduction for small inputs: every rank sends its partials (its local partial
+//! results) to all other ranks, and each rank reduces them all.
 
 use std::ops::Range;
 
-use crate::sums::combination::Combination;
+use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
-use crate::tcp::payload::{Length, Payload, Slices};
-use crate::tcp::reduce::Members;
+use crate::tcp::payload::{ExchangePayload, ExpectedLength, WriteSlices};
+use crate::tcp::reduce::ReductionMembers;
 
-/// Most bytes that a rank sends to all peers together in one step. For more bytes, two steps are
-/// faster, because they send less (measured over loopback with 2 to 8 ranks).
-const SMALL_BYTES: usize = 128 << 10;
+/// Limit on the total bytes that a rank sends in a single-step reduction. Above it, two steps are
+/// faster because they send less (measured over loopback with 2 to 8 ranks).
+const MAX_DIRECT_BYTES: usize = 128 << 10;
 
-/// Whether a reduction of so many bytes takes one step.
-pub(crate) fn is_small(members: Members<'_>, bytes: usize) -> bool {
-    bytes.saturating_mul(members.combination.counts.len() - 1) <= SMALL_BYTES
+/// Returns whether a reduction of `bytes` bytes is small enough for a single step.
+pub(crate) fn fits_direct_reduction(members: ReductionMembers<'_>, bytes: usize) -> bool {
+    bytes.saturating_mul(members.plan.partial_counts.len() - 1) <= MAX_DIRECT_BYTES
 }
 
-/// A reduction in one step.
-pub(crate) struct Direct<'a, T> {
-    own: usize,
-    combination: &'a Combination,
+/// The payload of a single-step reduction.
+pub(crate) struct DirectReduction<'a, T> {
+    local_rank: usize,
+    plan: &'a PartialCombiner,
     partials: &'a [&'a [T]],
-    /// The partials of the other ranks, one after another in rank order.
-    received: &'a mut [T],
-    /// Elements of a partial.
-    len: usize,
+    /// The other ranks' partials, concatenated in rank order.
+    receive_buffer: &'a mut [T],
+    /// Number of elements in each partial.
+    partial_len: usize,
 }
 
-impl<'a, T: Element> Direct<'a, T> {
+impl<'a, T: Element> DirectReduction<'a, T> {
     pub(crate) fn new(
-        own: usize,
-        combination: &'a Combination,
+        local_rank: usize,
+        plan: &'a PartialCombiner,
         partials: &'a [&'a [T]],
-        (received, len): (&'a mut [T], usize),
+        (receive_buffer, partial_len): (&'a mut [T], usize),
     ) -> Self {
-        Self { own, combination, partials, received, len }
+        Self { local_rank, plan, partials, receive_buffer, partial_len }
     }
 
-    fn bytes(&self) -> usize {
-        self.len * size_of::<T>()
+    fn partial_bytes(&self) -> usize {
+        self.partial_len * size_of::<T>()
     }
 }
 
-impl<T: Element> Payload for Direct<'_, T> {
-    fn outgoing(&self, peer: usize) -> Option<usize> {
-        (peer != self.own).then(|| self.partials.len() * self.bytes())
+impl<T: Element> ExchangePayload for DirectReduction<'_, T> {
+    fn outgoing_len(&self, peer: usize) -> Option<usize> {
+        (peer != self.local_rank).then(|| self.partials.len() * self.partial_bytes())
     }
 
-    fn incoming(&self, peer: usize) -> Option<Length> {
-        let bytes = self.combination.counts[peer] * self.bytes();
-        (peer != self.own).then_some(Length::Exactly(bytes))
+    fn incoming_len(&self, peer: usize) -> Option<ExpectedLength> {
+        let bytes = self.plan.partial_counts[peer] * self.partial_bytes();
+        (peer != self.local_rank).then_some(ExpectedLength::Exactly(bytes))
     }
 
-    fn ready<'b>(&'b self, _: usize, range: Range<usize>, slices: &mut Slices<'b>) {
-        let mut at = range.start;
-        while at < range.end {
-            let (part, inside) = (at / self.bytes(), at % self.bytes());
-            let part: &[u8] = bytemuck::cast_slice(self.partials[part]);
-            let part = &part[inside..part.len().min(inside + range.end - at)];
-            if !slices.push(part) {
+    fn collect_sendable<'b>(&'b self, _: usize, range: Range<usize>, slices: &mut WriteSlices<'b>) {
+        let mut offset = range.start;
+        while offset < range.end {
+            let partial_index = offset / self.partial_bytes();
+            let offset_in_partial = offset % self.partial_bytes();
+            let partial: &[u8] = bytemuck::cast_slice(self.partials[partial_index]);
+            let slice = &partial
+                [offset_in_partial..partial.len().min(offset_in_partial + range.end - offset)];
+            if !slices.push(slice) {
                 return;
             }
-            at += part.len();
+            offset += slice.len();
         }
     }
 
-    fn room(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
-        let before = self.combination.before[peer] * self.bytes();
-        let received: &mut [u8] = bytemuck::cast_slice_mut(self.received);
-        &mut received[before + range.start..before + range.end]
+    fn receive_buffer(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
+        let peer_offset = self.plan.remote_offsets[peer] * self.partial_bytes();
+        let receive_buffer: &mut [u8] = bytemuck::cast_slice_mut(self.receive_buffer);
+        &mut receive_buffer[peer_offset + range.start..peer_offset + range.end]
     }
 }

@@ -1,191 +1,201 @@
-//! One exchange of frames: every rank sends some and waits for some, all at the same time.
+//! Runs one exchange, in which every rank sends and receives frames concurrently.
 //!
-//! One thread does this over non-blocking sockets. Sending never waits for receiving, so two ranks
-//! cannot deadlock, however large the payloads are. While it waits, it checks all connections. So a
-//! rank finds at once that a peer ended, failed or made a different call, even if it exchanges
-//! nothing with that peer. `verdict` checks the frames.
+//! A single thread drives non-blocking sockets. Sending never waits for receiving, so two ranks
+//! cannot deadlock, however large the payloads are. A waiting rank polls all its connections, so it
+//! notices immediately when a peer exits, fails or makes a different call, even if it exchanges
+//! nothing with that peer. The `validation` module checks the frames.
 //!
-//! Two ranks may wait for each other in calls that do not match (`recv` and `recv`, or `recv` and
-//! `barrier`) and send nothing that could be compared. So a rank that is blocked for
-//! [`WAITING_AFTER`] says which frame it waits for. If a peer has not sent that frame and waits for
-//! this rank itself, it knows that neither can go on. If a peer is in a later collective, it knows
-//! that the order of their calls differs. Longer cycles of point-to-point calls are not found; an
-//! abort ends them.
+//! Two ranks may wait for each other in mismatched calls (`recv` and `recv`, or `recv` and
+//! `barrier`) without sending anything that could be compared. A rank that has been blocked for
+//! [`WAITING_NOTICE_DELAY`] therefore sends a *waiting notice* that names the frame it needs. A
+//! peer that has not sent that frame and is itself waiting for this rank reports a deadlock. A peer
+//! that is in a later collective reports that the call order differs. Longer cycles of
+//! point-to-point calls are not detected, and last until an abort.
 
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::call::{CallSite, Operation};
-use crate::error::{CollectiveError, Outcome};
-use crate::tcp::frame::Header;
-use crate::tcp::link::{Arrival, Link, LinkError, TURNS};
-use crate::tcp::payload::{Nothing, Payload};
-use crate::tcp::peers::{Peers, Pending, Ready};
+use crate::call::{NumberedCall, Operation};
+use crate::error::{CollectiveError, CollectiveResult};
+use crate::tcp::frame::FrameHeader;
+use crate::tcp::link::{IncomingFrame, LinkError, PeerLink, READS_PER_TURN};
+use crate::tcp::payload::{EmptyPayload, ExchangePayload};
+use crate::tcp::peers::{PeerMesh, PeerProgress, PeerReadiness};
 
-/// A rank that is blocked for this time says what it waits for. People perceive an error within 100
-/// ms as immediate, and in a group whose ranks wait longer for each other, the extra frames cost
-/// nothing.
-pub(crate) const WAITING_AFTER: Duration = Duration::from_millis(40);
-/// How often a blocked rank checks again what its peers said.
-const WAITING_AGAIN: Duration = Duration::from_secs(1);
-/// Most descriptors that are polled without an allocation: enough for groups of up to eight ranks.
-const FEW_DESCRIPTORS: usize = 17;
+/// How long a rank is blocked before it sends a waiting notice. An error within 100 ms feels
+/// immediate, and if ranks wait this long anyway, the cost of the extra frames is negligible.
+pub(crate) const WAITING_NOTICE_DELAY: Duration = Duration::from_millis(40);
+/// How often a blocked rank rechecks its peers' waiting notices.
+const DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of descriptors that can be polled without allocating: enough for up to eight ranks.
+const MAX_STACK_DESCRIPTORS: usize = 17;
 
 /// An exchange in progress.
-pub(crate) struct Exchange<'m> {
-    pub(crate) peers: &'m mut Peers,
-    pub(crate) site: CallSite,
+pub(crate) struct FrameExchange<'m> {
+    pub(crate) peers: &'m mut PeerMesh,
+    pub(crate) site: NumberedCall,
     pub(crate) phase: u16,
-    pub(crate) payload: &'m mut dyn Payload,
-    pub(crate) pending: Vec<Pending>,
-    ready: Vec<Ready>,
-    /// Bytes that arrived allow more to be received or sent.
-    advanced: bool,
+    pub(crate) payload: &'m mut dyn ExchangePayload,
+    pub(crate) pending: Vec<PeerProgress>,
+    ready_peers: Vec<PeerReadiness>,
+    /// Whether newly received bytes allow more data to be sent or received.
+    has_unblocked_work: bool,
 }
 
-impl<'m> Exchange<'m> {
+impl<'m> FrameExchange<'m> {
     /// Sends and receives the frames of a payload.
     pub(crate) fn run(
-        peers: &'m mut Peers,
-        site: CallSite,
+        peers: &'m mut PeerMesh,
+        site: NumberedCall,
         phase: u16,
-        payload: &'m mut dyn Payload,
-    ) -> Outcome<()> {
+        payload: &'m mut dyn ExchangePayload,
+    ) -> CollectiveResult<()> {
         let mut exchange = Self::new(peers, site, phase, payload);
         exchange.start()?;
         exchange.finish()?;
-        let Self { peers, pending, ready, .. } = exchange;
-        (peers.pending, peers.ready) = (pending, ready);
+
+        let Self { peers, pending, ready_peers: ready, .. } = exchange;
+        peers.pending = pending;
+        peers.ready_peers = ready;
         Ok(())
     }
 
     pub(crate) fn new(
-        peers: &'m mut Peers,
-        site: CallSite,
+        peers: &'m mut PeerMesh,
+        site: NumberedCall,
         phase: u16,
-        payload: &'m mut dyn Payload,
+        payload: &'m mut dyn ExchangePayload,
     ) -> Self {
-        // Reuses the memory of the last exchange: most exchanges are short.
-        let (mut pending, ready) =
-            (std::mem::take(&mut peers.pending), std::mem::take(&mut peers.ready));
+        // Reuse the previous exchange's allocations, because most exchanges are short.
+        let mut pending = std::mem::take(&mut peers.pending);
+        let ready = std::mem::take(&mut peers.ready_peers);
         pending.clear();
-        pending.resize(peers.links.len(), Pending::default());
-        Self { peers, site, phase, payload, pending, ready, advanced: false }
+        pending.resize(peers.links.len(), PeerProgress::default());
+        Self { peers, site, phase, payload, pending, ready_peers: ready, has_unblocked_work: false }
     }
 
     /// Checks frames that arrived early, and sends what the kernel accepts.
-    fn start(&mut self) -> Outcome<()> {
+    fn start(&mut self) -> CollectiveResult<()> {
         for peer in 0..self.pending.len() {
-            self.pending[peer].receiving = self.payload.incoming(peer).is_some();
+            self.pending[peer].is_receiving = self.payload.incoming_len(peer).is_some();
             let Some(link) = self.peers.links[peer].as_ref() else { continue };
-            if let Some(header) = link.next_data().copied() {
-                self.compare(peer, &header, self.pending[peer].receiving)?;
+            if let Some(header) = link.peek_data_header().copied() {
+                self.check_calls_match(peer, &header, self.pending[peer].is_receiving)?;
             }
         }
-        let (codec, site, phase) = (self.peers.codec, self.site, self.phase);
+        let codec = self.peers.codec;
+        let site = self.site;
+        let phase = self.phase;
         for peer in 0..self.pending.len() {
             let Some(link) = self.peers.links[peer].as_mut() else { continue };
-            let outgoing = self.payload.outgoing(peer);
-            if link.left && (outgoing.is_some() || self.pending[peer].receiving) {
+            let outgoing = self.payload.outgoing_len(peer);
+            if link.has_left && (outgoing.is_some() || self.pending[peer].is_receiving) {
                 // The peer may have sent its frame before it left.
-                self.take_ahead(peer)?;
-                if outgoing.is_some() || self.pending[peer].receiving {
-                    return Err(self.left(peer));
+                self.consume_early_frame(peer)?;
+                if outgoing.is_some() || self.pending[peer].is_receiving {
+                    return Err(self.peer_left_error(peer));
                 }
                 continue;
             }
+
             if let Some(bytes) = outgoing {
-                link.begin(&codec, site, phase, bytes);
+                link.start_data_frame(&codec, site, phase, bytes);
             }
             self.write(peer)?;
         }
+
         for peer in 0..self.pending.len() {
-            self.take_ahead(peer)?;
+            self.consume_early_frame(peer)?;
             self.read_buffered(peer)?;
         }
-        self.push()
+        self.resume_unblocked_transfers()
     }
 
     pub(crate) fn is_done(&self, peer: usize) -> bool {
-        !self.pending[peer].receiving
+        !self.pending[peer].is_receiving
             && self.peers.links[peer].as_ref().is_none_or(|link| !link.is_sending())
     }
 
-    fn finish(&mut self) -> Outcome<()> {
-        let mut timeout = WAITING_AFTER;
-        let mut until = self.peers.spin_time.begin();
+    fn finish(&mut self) -> CollectiveResult<()> {
+        let mut timeout = WAITING_NOTICE_DELAY;
+        let mut spin_deadline = self.peers.spin_time.deadline();
+
         while !(0..self.pending.len()).all(|peer| self.is_done(peer)) {
-            if let Some(aborted) = self.peers.abort.raised() {
-                return Err(aborted);
+            if let Some(abort_error) = self.peers.abort.abort_error() {
+                return Err(abort_error);
             }
-            if let Some(end) = until {
-                if self.sweep()? {
-                    until = self.peers.spin_time.succeeded();
-                } else if Instant::now() >= end {
-                    self.peers.spin_time.failed();
-                    until = None;
+
+            if let Some(deadline) = spin_deadline {
+                if self.try_all_peers()? {
+                    spin_deadline = self.peers.spin_time.record_success();
+                } else if Instant::now() >= deadline {
+                    self.peers.spin_time.record_timeout();
+                    spin_deadline = None;
                 }
                 continue;
             }
-            let soon = self.payload.beside(self.peers)?;
-            self.wait(soon.unwrap_or(timeout).min(timeout))?;
-            if let Some(aborted) = self.peers.abort.raised() {
-                return Err(aborted);
+
+            let recheck_after = self.payload.before_wait(self.peers)?;
+            self.poll_connections(recheck_after.unwrap_or(timeout).min(timeout))?;
+            if let Some(abort_error) = self.peers.abort.abort_error() {
+                return Err(abort_error);
             }
-            if self.ready.is_empty() {
-                self.tell_waiting()?;
-                timeout = WAITING_AGAIN;
+
+            if self.ready_peers.is_empty() {
+                self.send_waiting_notices()?;
+                timeout = DEADLOCK_CHECK_INTERVAL;
                 continue;
             }
-            self.serve_ready()?;
-            until = self.peers.spin_time.begin();
+
+            self.handle_ready_peers()?;
+            spin_deadline = self.peers.spin_time.deadline();
         }
         Ok(())
     }
 
-    /// Reads and writes without a poll; whether anything was received or sent.
-    fn sweep(&mut self) -> Outcome<bool> {
-        let mut progress = false;
+    /// Reads and writes without polling. Returns whether any progress was made.
+    fn try_all_peers(&mut self) -> CollectiveResult<bool> {
+        let mut made_progress = false;
         for peer in 0..self.pending.len() {
-            if self.pending[peer].receiving {
-                progress |= self.read(peer)?;
+            if self.pending[peer].is_receiving {
+                made_progress |= self.read(peer)?;
             }
-            if self.peers.links[peer].as_ref().is_some_and(Link::is_sending) {
+            if self.peers.links[peer].as_ref().is_some_and(PeerLink::is_sending) {
                 self.write(peer)?;
-                progress |= self.is_done(peer);
+                made_progress |= self.is_done(peer);
             }
         }
-        self.push()?;
-        Ok(progress)
+        self.resume_unblocked_transfers()?;
+        Ok(made_progress)
     }
 
-    /// Handles what is ready: failure notices first, because broken connections follow from
-    /// failures.
-    fn serve_ready(&mut self) -> Outcome<()> {
-        let mut ready = std::mem::take(&mut self.ready);
-        for ready in ready.iter().filter(|ready| ready.notice) {
+    /// Handles poll events. Failure notices come first, because they explain broken connections.
+    fn handle_ready_peers(&mut self) -> CollectiveResult<()> {
+        let mut ready_peers = std::mem::take(&mut self.ready_peers);
+        for ready in ready_peers.iter().filter(|ready| ready.has_notice) {
             self.check_notice(ready.peer)?;
         }
-        for ready in ready.drain(..) {
-            self.serve(ready.peer, ready.data)?;
-            self.push()?;
+
+        for event in ready_peers.drain(..) {
+            self.handle_peer_events(event.peer, event.data_events)?;
+            self.resume_unblocked_transfers()?;
         }
-        self.ready = ready;
+        self.ready_peers = ready_peers;
         Ok(())
     }
 
-    /// If bytes that arrived allow more to be received or sent, does that.
-    fn push(&mut self) -> Outcome<()> {
-        while std::mem::take(&mut self.advanced) {
+    /// Resumes the sends and receives that newly received bytes have unblocked.
+    fn resume_unblocked_transfers(&mut self) -> CollectiveResult<()> {
+        while std::mem::take(&mut self.has_unblocked_work) {
             for peer in 0..self.pending.len() {
-                self.pending[peer].stalled = 0;
-                self.take_ahead(peer)?;
-                if self.pending[peer].receiving {
+                self.pending[peer].stalled_streams = 0;
+                self.consume_early_frame(peer)?;
+                if self.pending[peer].is_receiving {
                     self.read_buffered(peer)?;
                 }
-                if self.peers.links[peer].as_ref().is_some_and(Link::is_sending) {
+                if self.peers.links[peer].as_ref().is_some_and(PeerLink::is_sending) {
                     self.write(peer)?;
                 }
             }
@@ -193,274 +203,313 @@ impl<'m> Exchange<'m> {
         Ok(())
     }
 
-    /// Waits until a connection is ready, an abort, or the timeout.
-    fn wait(&mut self, timeout: Duration) -> Outcome<()> {
-        self.ready.clear();
-        self.peers.meter.record();
-        let wake = self.peers.abort.wake_descriptor();
-        let nothing = PollFd::new(wake, PollFlags::empty());
+    /// Waits until a connection is ready, the group is aborted, or the timeout expires.
+    fn poll_connections(&mut self, timeout: Duration) -> CollectiveResult<()> {
+        self.ready_peers.clear();
+        self.peers.meter.flush();
+
+        let wake_descriptor = self.peers.abort.wake_descriptor();
+        let placeholder = PollFd::new(wake_descriptor, PollFlags::empty());
         let links = || self.peers.links.iter().enumerate();
-        let most = 1 + links().flat_map(|(_, link)| link).map(|l| l.streams() + 1).sum::<usize>();
-        let mut few: [PollFd<'_>; FEW_DESCRIPTORS] = std::array::from_fn(|_| nothing.clone());
-        let mut many = Vec::new();
-        let descriptors = if most <= few.len() {
-            &mut few[..most]
+        let descriptor_count = 1 + links()
+            .flat_map(|(_, link)| link)
+            .map(|link| link.stream_count() + 1)
+            .sum::<usize>();
+        let mut stack_descriptors: [PollFd<'_>; MAX_STACK_DESCRIPTORS] =
+            std::array::from_fn(|_| placeholder.clone());
+        let mut heap_descriptors = Vec::new();
+        let descriptors = if descriptor_count <= stack_descriptors.len() {
+            &mut stack_descriptors[..descriptor_count]
         } else {
-            many.resize(most, nothing);
-            many.as_mut_slice()
+            heap_descriptors.resize(descriptor_count, placeholder);
+            heap_descriptors.as_mut_slice()
         };
-        descriptors[0] = PollFd::new(wake, PollFlags::POLLIN);
-        let mut at = 1;
+
+        descriptors[0] = PollFd::new(wake_descriptor, PollFlags::POLLIN);
+        let mut index = 1;
         for (peer, link) in links() {
             let Some(link) = link else { continue };
-            for stream in 0..link.streams() {
+            for stream in 0..link.stream_count() {
                 let mut flags = PollFlags::empty();
                 flags.set(PollFlags::POLLIN, self.wants_read(peer, link, stream));
                 flags.set(PollFlags::POLLOUT, self.wants_write(link, stream));
-                // Polled without flags, a descriptor still reports that the peer closed it. One
-                // stream is enough for that.
-                if !flags.is_empty() || (stream == 0 && !link.hung_up) {
-                    descriptors[at] = PollFd::new(link.descriptor(stream), flags);
+                // A descriptor polled without flags still reports a hang-up. Watching one stream is
+                // enough to detect it.
+                if !flags.is_empty() || (stream == 0 && !link.has_hung_up) {
+                    descriptors[index] = PollFd::new(link.descriptor(stream), flags);
                 }
-                at += 1;
+                index += 1;
             }
-            if !link.notices_ended {
-                descriptors[at] = PollFd::new(link.notice_descriptor(), PollFlags::POLLIN);
+            if !link.notices_closed {
+                descriptors[index] = PollFd::new(link.notice_descriptor(), PollFlags::POLLIN);
             }
-            at += 1;
+            index += 1;
         }
-        let again = self.pending.iter().any(|pending| pending.more);
-        let timeout = if again { Duration::ZERO } else { timeout };
+
+        let has_unread_data = self.pending.iter().any(|pending| pending.may_have_more_data);
+        let timeout = if has_unread_data { Duration::ZERO } else { timeout };
         match poll(descriptors, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(CollectiveError::socket("wait for peers", error)),
         }
-        let mut at = 1;
+
+        let mut index = 1;
         for (peer, link) in links() {
             let Some(link) = link else { continue };
-            let (streams, notice) = descriptors[at..=at + link.streams()].split_at(link.streams());
-            at += link.streams() + 1;
-            let mut data = streams
+            let (streams, notice) =
+                descriptors[index..=index + link.stream_count()].split_at(link.stream_count());
+            index += link.stream_count() + 1;
+            let mut data_events = streams
                 .iter()
                 .map(|stream| stream.revents().unwrap_or(PollFlags::POLLERR))
                 .fold(PollFlags::empty(), PollFlags::union);
-            data.set(
+            data_events.set(
                 PollFlags::POLLIN,
-                data.contains(PollFlags::POLLIN) || self.pending[peer].more,
+                data_events.contains(PollFlags::POLLIN) || self.pending[peer].may_have_more_data,
             );
-            let notice = notice[0].any().unwrap_or(true);
-            if notice || !data.is_empty() {
-                self.ready.push(Ready { peer, data, notice });
+
+            let has_notice = notice[0].any().unwrap_or(true);
+            if has_notice || !data_events.is_empty() {
+                self.ready_peers.push(PeerReadiness { peer, data_events, has_notice });
             }
         }
         Ok(())
     }
 
-    fn wants_read(&self, peer: usize, link: &Link, stream: usize) -> bool {
-        let Pending { receiving, stalled, .. } = self.pending[peer];
-        if (link.hung_up && !receiving) || !link.expects_data(stream) {
+    fn wants_read(&self, peer: usize, link: &PeerLink, stream: usize) -> bool {
+        let PeerProgress { is_receiving: receiving, stalled_streams: stalled, .. } =
+            self.pending[peer];
+        if (link.has_hung_up && !receiving) || !link.expects_data(stream) {
             return false;
         }
-        match link.front {
+
+        match link.current_frame {
             None => true,
             Some(_) if receiving => stalled & (1 << stream) == 0,
             Some(_) => link.may_read_ahead(self.site.call.operation == Operation::Send),
         }
     }
 
-    fn wants_write(&self, link: &Link, stream: usize) -> bool {
-        !link.hung_up && link.wants_write(stream)
+    fn wants_write(&self, link: &PeerLink, stream: usize) -> bool {
+        !link.has_hung_up && link.wants_write(stream)
     }
 
-    fn serve(&mut self, peer: usize, flags: PollFlags) -> Outcome<()> {
+    fn handle_peer_events(&mut self, peer: usize, flags: PollFlags) -> CollectiveResult<()> {
         let Some(link) = self.peers.links[peer].as_ref() else { return Ok(()) };
-        let broken = flags.intersects(PollFlags::POLLERR | PollFlags::POLLHUP);
-        let sending = link.is_sending();
-        let reads = (0..link.streams()).any(|stream| self.wants_read(peer, link, stream));
-        if reads && (broken || flags.contains(PollFlags::POLLIN)) {
+        let is_broken = flags.intersects(PollFlags::POLLERR | PollFlags::POLLHUP);
+        let is_sending = link.is_sending();
+        let should_read =
+            (0..link.stream_count()).any(|stream| self.wants_read(peer, link, stream));
+
+        if should_read && (is_broken || flags.contains(PollFlags::POLLIN)) {
             self.read(peer)?;
         }
-        if flags.contains(PollFlags::POLLOUT) || (broken && sending) {
+        if flags.contains(PollFlags::POLLOUT) || (is_broken && is_sending) {
             self.write(peer)?;
         }
-        if broken
-            && !reads
+
+        if is_broken
+            && !should_read
             && let Some(link) = self.peers.links[peer].as_mut()
         {
-            link.hung_up = true;
+            link.has_hung_up = true;
         }
         Ok(())
     }
 
-    /// Uses data that was read from the sockets before: a poll does not report it.
-    fn read_buffered(&mut self, peer: usize) -> Outcome<()> {
-        if self.peers.links[peer].as_ref().is_some_and(Link::has_buffered) {
+    /// Processes data that is already buffered, which `poll` would not report.
+    fn read_buffered(&mut self, peer: usize) -> CollectiveResult<()> {
+        if self.peers.links[peer].as_ref().is_some_and(PeerLink::has_buffered) {
             self.read(peer)?;
         }
         Ok(())
     }
 
-    /// Reads a few frames or parts of frames from a peer; whether anything arrived.
-    fn read(&mut self, peer: usize) -> Outcome<bool> {
-        let sending = self.site.call.operation == Operation::Send;
+    /// Reads a bounded number of full or partial frames from a peer. Returns whether any data
+    /// arrived.
+    fn read(&mut self, peer: usize) -> CollectiveResult<bool> {
+        let is_sending = self.site.call.operation == Operation::Send;
         let codec = self.peers.codec;
-        let mut progress = false;
-        self.pending[peer].more = false;
-        for _ in 0..TURNS {
-            let Some(link) = self.peers.links[peer].as_mut() else { return Ok(progress) };
-            if let Some(front) = link.front {
-                let awaited = self.pending[peer].receiving && link.ahead.is_empty();
-                if awaited && !link.reads_early() {
-                    let came = self.read_payload(peer, &front)?;
-                    progress |= came;
-                    let over = !self.pending[peer].receiving;
-                    let Some(link) = self.peers.links[peer].as_ref() else { return Ok(progress) };
+        let mut made_progress = false;
+        self.pending[peer].may_have_more_data = false;
+
+        for _ in 0..READS_PER_TURN {
+            let Some(link) = self.peers.links[peer].as_mut() else { return Ok(made_progress) };
+            if let Some(header) = link.current_frame {
+                let is_expected = self.pending[peer].is_receiving && link.early_frames.is_empty();
+                if is_expected && !link.is_reading_ahead() {
+                    let received_any = self.read_payload(peer, &header)?;
+                    made_progress |= received_any;
+                    let is_complete = !self.pending[peer].is_receiving;
+                    let Some(link) = self.peers.links[peer].as_ref() else {
+                        return Ok(made_progress);
+                    };
                     // The frames after the expected one can wait, unless they were already read.
-                    if !came || (over && !link.has_buffered()) {
-                        return Ok(progress);
+                    if !received_any || (is_complete && !link.has_buffered()) {
+                        return Ok(made_progress);
                     }
-                } else if link.may_read_ahead(sending) {
-                    let whole =
-                        link.read_ahead(&codec).map_err(|error| self.broken(peer, error))?;
-                    if !whole {
-                        return Ok(progress);
+                } else if link.may_read_ahead(is_sending) {
+                    let is_frame_complete = link
+                        .read_ahead(&codec)
+                        .map_err(|error| self.diagnose_link_error(peer, error))?;
+                    if !is_frame_complete {
+                        return Ok(made_progress);
                     }
-                    progress = true;
-                    self.take_ahead(peer)?;
+                    made_progress = true;
+                    self.consume_early_frame(peer)?;
                 } else {
-                    return Ok(progress);
+                    return Ok(made_progress);
                 }
                 continue;
             }
-            match link.next_arrival(&codec) {
-                Ok(Arrival::Nothing) => return Ok(progress),
-                Ok(Arrival::Data(header)) => {
-                    progress = true;
-                    self.compare(peer, &header, self.pending[peer].receiving)?;
+
+            match link.read_next_frame(&codec) {
+                Ok(IncomingFrame::Pending) => return Ok(made_progress),
+                Ok(IncomingFrame::Data(header)) => {
+                    made_progress = true;
+                    self.check_calls_match(peer, &header, self.pending[peer].is_receiving)?;
                 }
-                Ok(Arrival::Control(header, payload)) => self.control(peer, &header, &payload)?,
-                Ok(Arrival::End) if link.left => {
-                    link.hung_up = true;
-                    return Ok(progress);
+                Ok(IncomingFrame::Control(header, payload)) => {
+                    self.handle_control_frame(peer, &header, &payload)?
                 }
-                Ok(Arrival::End) => {
+                Ok(IncomingFrame::Eof) if link.has_left => {
+                    link.has_hung_up = true;
+                    return Ok(made_progress);
+                }
+                Ok(IncomingFrame::Eof) => {
                     let error = LinkError::Broken("it closed the connection".to_owned());
-                    return Err(self.broken(peer, error));
+                    return Err(self.diagnose_link_error(peer, error));
                 }
-                Err(error) => return Err(self.broken(peer, error)),
+                Err(error) => return Err(self.diagnose_link_error(peer, error)),
             }
         }
-        self.pending[peer].more = self.pending[peer].stalled == 0;
-        Ok(progress)
+
+        self.pending[peer].may_have_more_data = self.pending[peer].stalled_streams == 0;
+        Ok(made_progress)
     }
 
-    /// Continues to read the expected payload; whether anything arrived.
-    fn read_payload(&mut self, peer: usize, front: &Header) -> Outcome<bool> {
-        if !self.pending[peer].accepted {
-            self.accept(peer, front)?;
+    /// Continues reading the expected payload. Returns whether any data arrived.
+    fn read_payload(&mut self, peer: usize, header: &FrameHeader) -> CollectiveResult<bool> {
+        if !self.pending[peer].is_validated {
+            self.accept_frame(peer, header)?;
         }
+
         let codec = self.peers.codec;
-        let mut progress = false;
+        let mut made_progress = false;
         let Some(link) = self.peers.links[peer].as_mut() else { return Ok(false) };
-        for stream in 0..link.front_streams() {
-            let range = match link.wanted(stream, &codec) {
+        for stream in 0..link.current_frame_stream_count() {
+            let range = match link.next_read_range(stream, &codec) {
                 Ok(Some(range)) => range,
                 Ok(None) => continue,
-                Err(error) => return Err(self.broken(peer, error)),
+                Err(error) => return Err(self.diagnose_link_error(peer, error)),
             };
-            let room = self.payload.room(peer, range.clone());
-            if room.is_empty() {
-                self.pending[peer].stalled |= 1 << stream;
+
+            let buffer = self.payload.receive_buffer(peer, range.clone());
+            if buffer.is_empty() {
+                self.pending[peer].stalled_streams |= 1 << stream;
                 continue;
             }
-            match link.fill(stream, room) {
+
+            match link.read_stripe(stream, buffer) {
                 Ok(0) => {}
-                Ok(read) => {
-                    progress = true;
-                    self.peers.meter.count(read);
-                    self.advanced |= self.payload.arrived(peer, range.start..range.start + read);
+                Ok(bytes_read) => {
+                    made_progress = true;
+                    self.peers.meter.add_bytes(bytes_read);
+                    self.has_unblocked_work |=
+                        self.payload.on_received(peer, range.start..range.start + bytes_read);
                 }
-                Err(error) => return Err(self.broken(peer, error)),
+                Err(error) => return Err(self.diagnose_link_error(peer, error)),
             }
         }
-        if link.end_front() {
-            self.pending[peer].receiving = false;
-            progress = true;
+
+        if link.try_finish_frame() {
+            self.pending[peer].is_receiving = false;
+            made_progress = true;
         }
-        Ok(progress)
+        Ok(made_progress)
     }
 
-    /// Copies the expected frame if it arrived early, as far as there is memory for it.
-    fn take_ahead(&mut self, peer: usize) -> Outcome<()> {
-        if !self.pending[peer].receiving {
+    /// If the expected frame arrived early, copies as much of it as the payload has space for.
+    fn consume_early_frame(&mut self, peer: usize) -> CollectiveResult<()> {
+        if !self.pending[peer].is_receiving {
             return Ok(());
         }
         let Some(header) = self.peers.links[peer]
             .as_ref()
-            .and_then(|link| link.ahead.front().map(|early| early.header))
+            .and_then(|link| link.early_frames.front().map(|early_frame| early_frame.header))
         else {
             return Ok(());
         };
-        if !self.pending[peer].accepted {
-            self.accept(peer, &header)?;
+
+        if !self.pending[peer].is_validated {
+            self.accept_frame(peer, &header)?;
         }
+
         let Some(link) = self.peers.links[peer].as_mut() else { return Ok(()) };
-        let Some(early) = link.ahead.front_mut() else { return Ok(()) };
-        while early.taken < early.payload.len() {
-            let rest = &early.payload[early.taken..];
-            let room = self.payload.room(peer, early.taken..early.payload.len());
-            let bytes = room.len().min(rest.len());
+        let Some(early_frame) = link.early_frames.front_mut() else { return Ok(()) };
+        while early_frame.consumed_bytes < early_frame.payload.len() {
+            let rest = &early_frame.payload[early_frame.consumed_bytes..];
+            let buffer = self
+                .payload
+                .receive_buffer(peer, early_frame.consumed_bytes..early_frame.payload.len());
+            let bytes = buffer.len().min(rest.len());
             if bytes == 0 {
                 return Ok(());
             }
-            room[..bytes].copy_from_slice(&rest[..bytes]);
-            let range = early.taken..early.taken + bytes;
-            early.taken = range.end;
-            self.advanced |= self.payload.arrived(peer, range);
+
+            buffer[..bytes].copy_from_slice(&rest[..bytes]);
+            let range = early_frame.consumed_bytes..early_frame.consumed_bytes + bytes;
+            early_frame.consumed_bytes = range.end;
+            self.has_unblocked_work |= self.payload.on_received(peer, range);
         }
-        link.drop_ahead();
-        self.pending[peer].receiving = false;
+
+        link.pop_early_frame();
+        self.pending[peer].is_receiving = false;
         Ok(())
     }
 
-    fn write(&mut self, peer: usize) -> Outcome<()> {
+    fn write(&mut self, peer: usize) -> CollectiveResult<()> {
         let Some(link) = self.peers.links[peer].as_mut() else { return Ok(()) };
-        link.write(peer, self.payload).map_err(|error| self.broken(peer, error))
+        link.write(peer, self.payload).map_err(|error| self.diagnose_link_error(peer, error))
     }
 
-    /// Says to every peer from which nothing has arrived that this rank is blocked.
-    fn tell_waiting(&mut self) -> Outcome<()> {
+    /// Checks for deadlocks, and sends a waiting notice to each peer that this rank is blocked on.
+    fn send_waiting_notices(&mut self) -> CollectiveResult<()> {
         for peer in 0..self.pending.len() {
-            self.find_behind(peer)?;
+            self.check_call_order(peer)?;
             if !self.is_blocked_on(peer) {
                 continue;
             }
-            self.find_deadlock(peer)?;
-            if self.pending[peer].told {
+
+            self.check_deadlock(peer)?;
+            if self.pending[peer].sent_waiting_notice {
                 continue;
             }
-            match self.peers.say_waiting(self.site, peer) {
-                Ok(sent) => self.pending[peer].told = sent,
-                Err(error) => return Err(self.broken(peer, error)),
+            match self.peers.send_waiting_notice(self.site, peer) {
+                Ok(was_sent) => self.pending[peer].sent_waiting_notice = was_sent,
+                Err(error) => return Err(self.diagnose_link_error(peer, error)),
             }
         }
         Ok(())
     }
 }
 
-impl Peers {
-    /// Checks all connections once, without waiting, for a rank that waits in shared memory: for a
-    /// failure notice, the end of a peer, and a frame of another call.
-    pub(crate) fn check_connections(&mut self, site: CallSite) -> Outcome<()> {
-        if let Some(aborted) = self.abort.raised() {
-            return Err(aborted);
+impl PeerMesh {
+    /// Checks all connections once, without blocking, for failure notices, exited peers and frames
+    /// of a mismatched call. Ranks call this while they wait on shared memory.
+    pub(crate) fn check_connections(&mut self, site: NumberedCall) -> CollectiveResult<()> {
+        if let Some(abort_error) = self.abort.abort_error() {
+            return Err(abort_error);
         }
-        let mut nothing = Nothing;
-        let mut exchange = Exchange::new(self, site, 0, &mut nothing);
-        exchange.wait(Duration::ZERO)?;
-        exchange.serve_ready()?;
-        let Exchange { pending, ready, .. } = exchange;
-        (self.pending, self.ready) = (pending, ready);
+
+        let mut empty_payload = EmptyPayload;
+        let mut exchange = FrameExchange::new(self, site, 0, &mut empty_payload);
+        exchange.poll_connections(Duration::ZERO)?;
+        exchange.handle_ready_peers()?;
+
+        let FrameExchange { pending, ready_peers: ready, .. } = exchange;
+        self.pending = pending;
+        self.ready_peers = ready;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! How two ranks prove to each other that they belong to the same group.
+//! The handshake in which two ranks prove to each other that they belong to the same group.
 //!
 //! ```text
 //! connector (higher rank)                       acceptor (lower rank)
@@ -8,14 +8,13 @@
 //!   proof                                           →
 //!                                                   ←  welcome
 //! ```
-//! A proof is an HMAC-SHA256 with the generation's secret as the key. It covers the side that
-//! proves, the job, the group, the generation, the world size, both ranks, the channel and both
-//! nonces, so it cannot be replayed, reflected or used for another pair. Proofs are compared in
-//! constant time. Both sides can answer `refused: reason`.
+//! A proof is an HMAC-SHA256 keyed with the generation's secret. It covers the prover's role, the
+//! job, the group, the generation, the world size, both ranks, the channel and both nonces, so it
+//! cannot be replayed, reflected or used for another pair. Proofs are compared in constant time.
+//! Either side can reply with a rejection and its reason.
 //!
-//! Pure: there are no sockets and no clock here. With certificates the handshake happens inside an
-//! encrypted connection (see `tls`). Without them, a group that spans hosts needs a private
-//! network.
+//! The state machine uses no sockets and no clock. With certificates, the handshake runs inside an
+//! encrypted connection (see `tls`). Without them, a multi-host group needs a private network.
 
 use std::io::Read;
 
@@ -24,13 +23,13 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use crate::communicator::{GroupOptions, Transport};
-use crate::tcp::frame::group_number;
+use crate::tcp::frame::compute_group_id;
 use crate::tcp::tcp_options::TcpOptions;
 
-/// Bytes before the body of a message: magic, version, kind, length.
+/// Size of the prefix of every message: magic, version, kind and body length.
 pub(crate) const ENVELOPE_BYTES: usize = 8;
-/// Most bytes of the body; the longest is the reason of a refusal.
-pub(crate) const BODY_BYTES_MAX: usize = 512;
+/// Size limit of a message body. The longest body is a rejection reason.
+pub(crate) const MAX_BODY_BYTES: usize = 512;
 const MAGIC: [u8; 4] = *b"CHHS";
 const VERSION: u8 = 3;
 const NONCE_BYTES: usize = 32;
@@ -39,14 +38,14 @@ const PROOF_BYTES: usize = 32;
 type Nonce = [u8; NONCE_BYTES];
 type Proof = [u8; PROOF_BYTES];
 
-/// What all ranks of a group must have in common, and this rank.
+/// This rank's index, and the settings that all ranks of its group must share.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct RankIdentity {
     pub rank: u32,
-    pub world: u32,
+    pub world_size: u32,
     pub generation: Generation,
-    pub group: u64,
-    /// Connections for frames to each peer.
+    pub group_id: u64,
+    /// Number of data connections to each peer.
     pub streams: u8,
     transport: Transport,
     job: String,
@@ -54,79 +53,86 @@ pub(crate) struct Identity {
     secret: Secret,
 }
 
-impl Identity {
+impl RankIdentity {
     pub(crate) fn new(options: &GroupOptions, tcp: &TcpOptions) -> Self {
         Self {
             streams: tcp.streams as u8,
             transport: options.transport,
             rank: options.rank.0,
-            world: options.world_size,
+            world_size: options.world_size,
             generation: options.generation,
-            group: group_number(&options.job, &options.group, options.world_size),
+            group_id: compute_group_id(&options.job, &options.group, options.world_size),
             job: options.job.to_string(),
             group_name: options.group.clone(),
             secret: options.secret.clone(),
         }
     }
 
-    /// The keyed digest that is the proof of one side.
-    fn mac(&self, prover: Side, pair: &Pair) -> Hmac<Sha256> {
+    /// Computes the HMAC that `prover` must present.
+    fn compute_mac(&self, prover: HandshakeRole, transcript: &HandshakeTranscript) -> Hmac<Sha256> {
         // The secret is only the key: nothing but the digest is sent.
         let mut mac = Hmac::<Sha256>::new_from_slice(self.secret.reveal().as_bytes())
             .expect("HMAC takes a key of any length");
+
         let label: &[u8] = match prover {
-            Side::Connector => b"cohort collective 1: connector",
-            Side::Acceptor => b"cohort collective 1: acceptor",
+            HandshakeRole::Connector => b"cohort collective 1: connector",
+            HandshakeRole::Acceptor => b"cohort collective 1: acceptor",
         };
+
         for field in [label, self.job.as_bytes(), self.group_name.as_bytes()] {
             mac.update(&(field.len() as u64).to_le_bytes());
             mac.update(field);
         }
         mac.update(&self.generation.0.to_le_bytes());
-        for number in [self.world, pair.connector, pair.acceptor] {
+        for number in [self.world_size, transcript.connector, transcript.acceptor] {
             mac.update(&number.to_le_bytes());
         }
-        mac.update(&[pair.channel.code()]);
-        mac.update(&pair.connector_nonce);
-        mac.update(&pair.acceptor_nonce);
+        mac.update(&[transcript.channel.code()]);
+        mac.update(&transcript.connector_nonce);
+        mac.update(&transcript.acceptor_nonce);
         mac
     }
 
-    fn prove(&self, prover: Side, pair: &Pair) -> Proof {
-        self.mac(prover, pair).finalize().into_bytes().into()
+    fn create_proof(&self, prover: HandshakeRole, transcript: &HandshakeTranscript) -> Proof {
+        self.compute_mac(prover, transcript).finalize().into_bytes().into()
     }
 
-    fn verify(&self, prover: Side, pair: &Pair, proof: &Proof) -> bool {
-        self.mac(prover, pair).verify_slice(proof).is_ok()
+    fn verify_proof(
+        &self,
+        prover: HandshakeRole,
+        transcript: &HandshakeTranscript,
+        proof: &Proof,
+    ) -> bool {
+        self.compute_mac(prover, transcript).verify_slice(proof).is_ok()
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Side {
+enum HandshakeRole {
     Connector,
     Acceptor,
 }
 
-/// One of the connections between two ranks.
+/// The purpose of a connection between two ranks.
 ///
-/// When a rank fails, it may have sent only a part of a data frame, and could not send anything
-/// after it. So the failure notice has its own connection. If a peer's connections end without a
-/// notice, its process died.
+/// A rank may fail in the middle of a data frame, after which that stream is unusable, so failure
+/// notices have their own connection. If a peer's connections close without a notice, its process
+/// died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Channel {
-    /// For the failure notice.
+    /// Carries failure notices.
     Notices,
-    /// For the frames of calls; with the number of the stream.
+    /// Carries the frames of calls. The value is the stream index.
     Data(u8),
 }
 
 impl Channel {
-    /// All channels of a pair with so many streams, in the order of their codes.
+    /// Lists all channels between two ranks, ordered by code.
     pub(crate) fn all(streams: u8) -> impl Iterator<Item = Self> {
         std::iter::once(Self::Notices).chain((0..streams).map(Self::Data))
     }
 
-    /// Its number in messages.
+    /// Returns the channel's wire encoding.
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Notices => 0,
@@ -139,8 +145,9 @@ impl Channel {
     }
 }
 
+/// The values that bind a proof to one connection.
 #[derive(Clone, Copy, Debug)]
-struct Pair {
+struct HandshakeTranscript {
     channel: Channel,
     connector: u32,
     acceptor: u32,
@@ -148,21 +155,21 @@ struct Pair {
     acceptor_nonce: Nonce,
 }
 
-/// Random bytes from the operating system.
-pub(crate) fn fresh_nonce() -> std::io::Result<[u8; NONCE_BYTES]> {
+/// Reads random bytes from the operating system.
+pub(crate) fn random_nonce() -> std::io::Result<[u8; NONCE_BYTES]> {
     let mut nonce = [0; NONCE_BYTES];
     std::fs::File::open("/dev/urandom")?.read_exact(&mut nonce)?;
     Ok(nonce)
 }
 
-/// What a connector says about itself, before it has proved anything.
+/// The connector's first message. Its claims are not yet authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Hello {
     generation: u64,
-    group: u64,
-    world: u32,
-    from: u32,
-    to: u32,
+    group_id: u64,
+    world_size: u32,
+    from_rank: u32,
+    to_rank: u32,
     channel: Channel,
     streams: u8,
     transport: u8,
@@ -170,18 +177,18 @@ struct Hello {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Message {
+enum HandshakeMessage {
     Hello(Hello),
     Challenge { nonce: Nonce, proof: Proof },
     Proof { proof: Proof },
     Welcome,
-    Refused { reason: String },
+    Rejected { reason: String },
 }
 
 /// Reads the fields of a body one after another.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, tail) = self.0.split_first_chunk::<N>()?;
         self.0 = tail;
@@ -189,13 +196,13 @@ impl Fields<'_> {
     }
 }
 
-impl Message {
+impl HandshakeMessage {
     fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Self::Hello(hello) => {
                 let mut body = hello.generation.to_le_bytes().to_vec();
-                body.extend_from_slice(&hello.group.to_le_bytes());
-                for number in [hello.world, hello.from, hello.to] {
+                body.extend_from_slice(&hello.group_id.to_le_bytes());
+                for number in [hello.world_size, hello.from_rank, hello.to_rank] {
                     body.extend_from_slice(&number.to_le_bytes());
                 }
                 body.extend_from_slice(&[hello.channel.code(), hello.streams, hello.transport]);
@@ -205,10 +212,11 @@ impl Message {
             Self::Challenge { nonce, proof } => (2, [nonce.as_slice(), proof].concat()),
             Self::Proof { proof } => (3, proof.to_vec()),
             Self::Welcome => (4, Vec::new()),
-            Self::Refused { reason } => {
-                (5, reason.bytes().take(BODY_BYTES_MAX).collect::<Vec<u8>>())
+            Self::Rejected { reason } => {
+                (5, reason.bytes().take(MAX_BODY_BYTES).collect::<Vec<u8>>())
             }
         };
+
         let mut message = MAGIC.to_vec();
         message.extend_from_slice(&[VERSION, kind]);
         message.extend_from_slice(&(body.len() as u16).to_le_bytes());
@@ -217,14 +225,14 @@ impl Message {
     }
 
     fn decode(kind: u8, body: &[u8]) -> Option<Self> {
-        let mut fields = Fields(body);
+        let mut fields = FieldReader(body);
         let message = match kind {
             1 => Self::Hello(Hello {
                 generation: u64::from_le_bytes(fields.take()?),
-                group: u64::from_le_bytes(fields.take()?),
-                world: u32::from_le_bytes(fields.take()?),
-                from: u32::from_le_bytes(fields.take()?),
-                to: u32::from_le_bytes(fields.take()?),
+                group_id: u64::from_le_bytes(fields.take()?),
+                world_size: u32::from_le_bytes(fields.take()?),
+                from_rank: u32::from_le_bytes(fields.take()?),
+                to_rank: u32::from_le_bytes(fields.take()?),
                 channel: Channel::from_code(u8::from_le_bytes(fields.take()?)),
                 streams: u8::from_le_bytes(fields.take()?),
                 transport: u8::from_le_bytes(fields.take()?),
@@ -235,30 +243,30 @@ impl Message {
             4 => Self::Welcome,
             5 => {
                 let reason = String::from_utf8_lossy(std::mem::take(&mut fields.0));
-                // It comes from a process that has not proved anything: keep only one printable
-                // line.
+                // The sender is unauthenticated, so reduce its text to one printable line.
                 let reason = reason.chars().filter(|c| !c.is_control()).collect();
-                Self::Refused { reason }
+                Self::Rejected { reason }
             }
             _ => return None,
         };
+
         fields.0.is_empty().then_some(message)
     }
 }
 
-/// The error for a peer that begins with TLS.
-pub(crate) const ENCRYPTS: &str = "it encrypts, but this rank has no certificates";
+/// The error for a peer that starts a TLS session on a plaintext connection.
+pub(crate) const UNEXPECTED_TLS_MESSAGE: &str = "it encrypts, but this rank has no certificates";
 
-/// Whether bytes are the beginning of a TLS record: of its handshake or an alert.
-pub(crate) fn encrypts(bytes: &[u8]) -> bool {
+/// Returns whether `bytes` start like a TLS alert (21) or handshake (22) record.
+pub(crate) fn is_tls_record(bytes: &[u8]) -> bool {
     matches!(bytes, [21 | 22, 3, ..])
 }
 
-/// The length of a message's body, given the bytes before it; an error if it is not such a message.
-pub(crate) fn body_bytes(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, String> {
+/// Validates an envelope and returns the length of the body that follows.
+pub(crate) fn parse_body_len(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, String> {
     let [a, b, c, d, version, _, low, high] = *envelope;
-    if encrypts(envelope) {
-        return Err(ENCRYPTS.to_owned());
+    if is_tls_record(envelope) {
+        return Err(UNEXPECTED_TLS_MESSAGE.to_owned());
     }
     if [a, b, c, d] != MAGIC {
         return Err("it does not use the protocol of ranks".to_owned());
@@ -266,158 +274,192 @@ pub(crate) fn body_bytes(envelope: &[u8; ENVELOPE_BYTES]) -> Result<usize, Strin
     if version != VERSION {
         return Err(format!("it uses version {version} of the handshake, expected {VERSION}"));
     }
+
     let len = usize::from(u16::from_le_bytes([low, high]));
-    if len > BODY_BYTES_MAX {
-        return Err(format!("it announced {len} bytes, at most {BODY_BYTES_MAX} are allowed"));
+    if len > MAX_BODY_BYTES {
+        return Err(format!("it announced {len} bytes, at most {MAX_BODY_BYTES} are allowed"));
     }
     Ok(len)
 }
 
-/// What to do after a message.
+/// The action to take after receiving a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
-    /// Send this and wait for the answer.
-    Answer(Vec<u8>),
-    /// The peer is authenticated: its rank, the channel, and the last message to send (it may be
-    /// empty).
-    Joined(u32, Channel, Vec<u8>),
-    /// Send this and close the connection.
-    Failed(Failure, Vec<u8>),
+pub(crate) enum HandshakeStep {
+    /// Send these bytes and wait for the response.
+    Reply(Vec<u8>),
+    /// The peer is authenticated. Holds its rank, the channel, and a final message to send, which
+    /// may be empty.
+    Authenticated(u32, Channel, Vec<u8>),
+    /// Send these bytes and close the connection.
+    Failed(HandshakeFailure, Vec<u8>),
 }
 
 /// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum HandshakeFailure {
     /// The peer's proof is wrong.
     WrongSecret,
-    /// The peer refused, or sent something wrong.
-    Refused(String),
+    /// The peer rejected this rank, or sent an invalid message.
+    Rejected(String),
 }
 
-/// One side of a handshake.
+/// The state of one side of a handshake.
 #[derive(Debug)]
-pub(crate) struct Negotiation {
-    side: Side,
-    /// The other rank and the channel. A connector knows them; an acceptor has them from the hello.
+pub(crate) struct Handshake {
+    role: HandshakeRole,
+    /// The peer's rank and the channel. An acceptor learns them from the hello.
     peer: Option<(u32, Channel)>,
     nonce: Nonce,
-    pair: Option<Pair>,
+    transcript: Option<HandshakeTranscript>,
 }
 
-impl Negotiation {
-    /// Begins as the connector; also returns the hello.
+impl Handshake {
+    /// Starts a handshake as the connector. Also returns the hello to send.
     pub(crate) fn connect(
-        identity: &Identity,
+        identity: &RankIdentity,
         peer: u32,
         channel: Channel,
         nonce: Nonce,
     ) -> (Self, Vec<u8>) {
-        let hello = Message::Hello(Hello {
+        let hello = HandshakeMessage::Hello(Hello {
             generation: identity.generation.0,
-            group: identity.group,
-            world: identity.world,
-            from: identity.rank,
-            to: peer,
+            group_id: identity.group_id,
+            world_size: identity.world_size,
+            from_rank: identity.rank,
+            to_rank: peer,
             channel,
             streams: identity.streams,
             transport: identity.transport as u8,
             nonce,
         });
-        let negotiation =
-            Self { side: Side::Connector, peer: Some((peer, channel)), nonce, pair: None };
-        (negotiation, hello.encode())
+
+        let handshake = Self {
+            role: HandshakeRole::Connector,
+            peer: Some((peer, channel)),
+            nonce,
+            transcript: None,
+        };
+        (handshake, hello.encode())
     }
 
-    /// Begins as the acceptor.
+    /// Starts a handshake as the acceptor.
     pub(crate) fn accept(nonce: Nonce) -> Self {
-        Self { side: Side::Acceptor, peer: None, nonce, pair: None }
+        Self { role: HandshakeRole::Acceptor, peer: None, nonce, transcript: None }
     }
 
-    /// The other rank, if it is known; before the end of the handshake it has not proved this.
-    pub(crate) fn peer(&self) -> Option<u32> {
+    /// Returns the peer's rank, if known. The rank is unverified until the handshake completes.
+    pub(crate) fn peer_rank(&self) -> Option<u32> {
         self.peer.map(|(rank, _)| rank)
     }
 
     /// Handles a message, given its kind and body.
-    pub(crate) fn receive(&mut self, identity: &Identity, kind: u8, body: &[u8]) -> Progress {
-        let Some(message) = Message::decode(kind, body) else {
-            return refuse("it sent a malformed handshake message".to_owned());
+    pub(crate) fn receive(
+        &mut self,
+        identity: &RankIdentity,
+        kind: u8,
+        body: &[u8],
+    ) -> HandshakeStep {
+        let Some(message) = HandshakeMessage::decode(kind, body) else {
+            return reject("it sent a malformed handshake message".to_owned());
         };
-        match (self.side, message, self.pair) {
-            (_, Message::Refused { reason }, _) => {
-                Progress::Failed(Failure::Refused(format!("it refused: {reason}")), Vec::new())
-            }
-            (Side::Acceptor, Message::Hello(hello), None) => {
-                if let Some(reason) = object(identity, &hello) {
-                    return refuse(reason);
+
+        match (self.role, message, self.transcript) {
+            (_, HandshakeMessage::Rejected { reason }, _) => HandshakeStep::Failed(
+                HandshakeFailure::Rejected(format!("it refused: {reason}")),
+                Vec::new(),
+            ),
+            (HandshakeRole::Acceptor, HandshakeMessage::Hello(hello), None) => {
+                if let Some(reason) = hello_rejection_reason(identity, &hello) {
+                    return reject(reason);
                 }
-                self.peer = Some((hello.from, hello.channel));
-                let pair = Pair {
+
+                self.peer = Some((hello.from_rank, hello.channel));
+                let transcript = HandshakeTranscript {
                     channel: hello.channel,
-                    connector: hello.from,
+                    connector: hello.from_rank,
                     acceptor: identity.rank,
                     connector_nonce: hello.nonce,
                     acceptor_nonce: self.nonce,
                 };
-                self.pair = Some(pair);
-                let proof = identity.prove(Side::Acceptor, &pair);
-                Progress::Answer(Message::Challenge { nonce: self.nonce, proof }.encode())
+                self.transcript = Some(transcript);
+
+                let proof = identity.create_proof(HandshakeRole::Acceptor, &transcript);
+                HandshakeStep::Reply(
+                    HandshakeMessage::Challenge { nonce: self.nonce, proof }.encode(),
+                )
             }
-            (Side::Connector, Message::Challenge { nonce, proof }, None) => {
+            (HandshakeRole::Connector, HandshakeMessage::Challenge { nonce, proof }, None) => {
                 let Some((peer, channel)) = self.peer else {
-                    return refuse("it answers a hello that was not sent".to_owned());
+                    return reject("it answers a hello that was not sent".to_owned());
                 };
-                let pair = Pair {
+                let transcript = HandshakeTranscript {
                     channel,
                     connector: identity.rank,
                     acceptor: peer,
                     connector_nonce: self.nonce,
                     acceptor_nonce: nonce,
                 };
-                if !identity.verify(Side::Acceptor, &pair, &proof) {
-                    return wrong_secret();
+                if !identity.verify_proof(HandshakeRole::Acceptor, &transcript, &proof) {
+                    return reject_wrong_secret();
                 }
-                self.pair = Some(pair);
-                let proof = identity.prove(Side::Connector, &pair);
-                Progress::Answer(Message::Proof { proof }.encode())
+
+                self.transcript = Some(transcript);
+                let proof = identity.create_proof(HandshakeRole::Connector, &transcript);
+                HandshakeStep::Reply(HandshakeMessage::Proof { proof }.encode())
             }
-            (Side::Acceptor, Message::Proof { proof }, Some(pair)) => {
-                if identity.verify(Side::Connector, &pair, &proof) {
-                    Progress::Joined(pair.connector, pair.channel, Message::Welcome.encode())
+            (HandshakeRole::Acceptor, HandshakeMessage::Proof { proof }, Some(transcript)) => {
+                if identity.verify_proof(HandshakeRole::Connector, &transcript, &proof) {
+                    HandshakeStep::Authenticated(
+                        transcript.connector,
+                        transcript.channel,
+                        HandshakeMessage::Welcome.encode(),
+                    )
                 } else {
-                    wrong_secret()
+                    reject_wrong_secret()
                 }
             }
-            (Side::Connector, Message::Welcome, Some(pair)) => {
-                Progress::Joined(pair.acceptor, pair.channel, Vec::new())
+            (HandshakeRole::Connector, HandshakeMessage::Welcome, Some(transcript)) => {
+                HandshakeStep::Authenticated(transcript.acceptor, transcript.channel, Vec::new())
             }
-            _ => refuse("it sent a handshake message out of turn".to_owned()),
+            _ => reject("it sent a handshake message out of turn".to_owned()),
         }
     }
 }
 
-/// Why a hello is refused; the rank that sent it gets this text.
-fn object(identity: &Identity, hello: &Hello) -> Option<String> {
-    let Hello { generation, group, world, from, to, channel, streams, transport, .. } = *hello;
+/// Validates a hello. If it is invalid, returns the reason to send back.
+fn hello_rejection_reason(identity: &RankIdentity, hello: &Hello) -> Option<String> {
+    let Hello {
+        generation,
+        group_id,
+        world_size,
+        from_rank: from,
+        to_rank: to,
+        channel,
+        streams,
+        transport,
+        ..
+    } = *hello;
     if generation != identity.generation.0 {
-        let found = Generation(generation);
-        return Some(format!("generation {found}, expected {}", identity.generation));
+        let peer_generation = Generation(generation);
+        return Some(format!("generation {peer_generation}, expected {}", identity.generation));
     }
-    if world != identity.world {
-        return Some(format!("a world of {world} ranks, expected {}", identity.world));
+    if world_size != identity.world_size {
+        return Some(format!("a world of {world_size} ranks, expected {}", identity.world_size));
     }
-    if group != identity.group {
+    if group_id != identity.group_id {
         return Some("another job or group".to_owned());
     }
+
     if to != identity.rank {
         return Some(format!("a hello to r{to}, but this is r{}", identity.rank));
     }
-    if from <= identity.rank || from >= identity.world {
+    if from <= identity.rank || from >= identity.world_size {
         return Some(format!(
             "a hello from r{from}, expected a rank above r{} and below {}",
-            identity.rank, identity.world
+            identity.rank, identity.world_size
         ));
     }
+
     if streams != identity.streams {
         return Some(format!("{streams} streams per peer, expected {}", identity.streams));
     }
@@ -431,18 +473,20 @@ fn object(identity: &Identity, hello: &Hello) -> Option<String> {
     None
 }
 
-/// The message that refuses a peer.
-pub(crate) fn refusal(reason: &str) -> Vec<u8> {
-    Message::Refused { reason: reason.to_owned() }.encode()
+pub(crate) fn encode_rejection(reason: &str) -> Vec<u8> {
+    HandshakeMessage::Rejected { reason: reason.to_owned() }.encode()
 }
 
-fn refuse(reason: String) -> Progress {
-    let message = refusal(&reason);
-    Progress::Failed(Failure::Refused(reason), message)
+fn reject(reason: String) -> HandshakeStep {
+    let message = encode_rejection(&reason);
+    HandshakeStep::Failed(HandshakeFailure::Rejected(reason), message)
 }
 
-fn wrong_secret() -> Progress {
-    Progress::Failed(Failure::WrongSecret, refusal("the proof is wrong: the secrets differ"))
+fn reject_wrong_secret() -> HandshakeStep {
+    HandshakeStep::Failed(
+        HandshakeFailure::WrongSecret,
+        encode_rejection("the proof is wrong: the secrets differ"),
+    )
 }
 
 #[cfg(test)]
@@ -451,7 +495,7 @@ mod tests {
     use api_job::Rank;
     use std::time::Duration;
 
-    fn identity(rank: u32, change: impl Fn(&mut GroupOptions)) -> Identity {
+    fn test_identity(rank: u32, change: impl Fn(&mut GroupOptions)) -> RankIdentity {
         let mut options = GroupOptions {
             job: "digits".parse().unwrap(),
             group: "world".to_owned(),
@@ -464,82 +508,104 @@ mod tests {
             host: None,
         };
         change(&mut options);
-        Identity::new(&options, &TcpOptions { streams: 2, ..TcpOptions::default() })
+        RankIdentity::new(&options, &TcpOptions { streams: 2, ..TcpOptions::default() })
     }
 
-    fn deliver(to: &mut Negotiation, identity: &Identity, message: &[u8]) -> Progress {
+    fn deliver(receiver: &mut Handshake, identity: &RankIdentity, message: &[u8]) -> HandshakeStep {
         let (envelope, body) = message.split_first_chunk::<ENVELOPE_BYTES>().unwrap();
-        assert_eq!(body_bytes(envelope), Ok(body.len()));
-        to.receive(identity, envelope[5], body)
+        assert_eq!(parse_body_len(envelope), Ok(body.len()));
+        receiver.receive(identity, envelope[5], body)
     }
 
-    /// Runs a handshake; what each side ends with.
-    fn negotiate(connector: &Identity, acceptor: &Identity, to: u32) -> (Progress, Progress) {
-        let (mut a, mut message) = Negotiation::connect(connector, to, Channel::Notices, [1; 32]);
-        let mut b = Negotiation::accept([2; 32]);
-        let mut last = Progress::Answer(Vec::new());
+    /// Runs a handshake and returns the final steps of the connector and the acceptor.
+    fn run_handshake(
+        connector: &RankIdentity,
+        acceptor: &RankIdentity,
+        to_rank: u32,
+    ) -> (HandshakeStep, HandshakeStep) {
+        let (mut connector_handshake, mut message) =
+            Handshake::connect(connector, to_rank, Channel::Notices, [1; 32]);
+        let mut acceptor_handshake = Handshake::accept([2; 32]);
+        let mut last_step = HandshakeStep::Reply(Vec::new());
+
         for turn in 0.. {
-            let (side, who) = if turn % 2 == 0 { (&mut b, acceptor) } else { (&mut a, connector) };
-            let progress = deliver(side, who, &message);
-            let (Progress::Answer(next) | Progress::Joined(_, _, next) | Progress::Failed(_, next)) =
-                &progress;
-            message = next.clone();
-            let over = message.is_empty();
-            let before = std::mem::replace(&mut last, progress);
-            if over {
-                return if turn % 2 == 0 { (before, last) } else { (last, before) };
+            let (receiver, receiver_identity) = if turn % 2 == 0 {
+                (&mut acceptor_handshake, acceptor)
+            } else {
+                (&mut connector_handshake, connector)
+            };
+            let step = deliver(receiver, receiver_identity, &message);
+            let (HandshakeStep::Reply(reply)
+            | HandshakeStep::Authenticated(_, _, reply)
+            | HandshakeStep::Failed(_, reply)) = &step;
+            message = reply.clone();
+
+            let is_finished = message.is_empty();
+            let previous_step = std::mem::replace(&mut last_step, step);
+            if is_finished {
+                return if turn % 2 == 0 {
+                    (previous_step, last_step)
+                } else {
+                    (last_step, previous_step)
+                };
             }
         }
         unreachable!("a handshake ends")
     }
 
     #[test]
-    fn ranks_of_one_group_join() {
-        let (connector, acceptor) = (identity(2, |_| ()), identity(1, |_| ()));
-        let (a, b) = negotiate(&connector, &acceptor, 1);
-        assert_eq!(a, Progress::Joined(1, Channel::Notices, Vec::new()));
-        assert!(matches!(b, Progress::Joined(2, Channel::Notices, _)));
+    fn ranks_of_the_same_group_authenticate() {
+        let connector = test_identity(2, |_| ());
+        let acceptor = test_identity(1, |_| ());
+        let (connector_result, acceptor_result) = run_handshake(&connector, &acceptor, 1);
+        assert_eq!(connector_result, HandshakeStep::Authenticated(1, Channel::Notices, Vec::new()));
+        assert!(matches!(acceptor_result, HandshakeStep::Authenticated(2, Channel::Notices, _)));
+
         for channel in Channel::all(8) {
             assert_eq!(Channel::from_code(channel.code()), channel);
         }
     }
 
     #[test]
-    fn what_the_connections_must_have_in_common_is_compared() {
-        let acceptor = identity(1, |_| ());
-        let mut connector = identity(2, |_| ());
+    fn rejects_mismatched_streams_transport_and_channel() {
+        let acceptor = test_identity(1, |_| ());
+        let mut connector = test_identity(2, |_| ());
         connector.streams = 3;
-        let (a, _) = negotiate(&connector, &acceptor, 1);
-        let refused = |progress| match progress {
-            Progress::Failed(Failure::Refused(reason), _) => reason,
+        let (connector_result, _) = run_handshake(&connector, &acceptor, 1);
+        let rejection_reason = |step| match step {
+            HandshakeStep::Failed(HandshakeFailure::Rejected(reason), _) => reason,
             other => panic!("expected a refusal, found {other:?}"),
         };
-        assert!(refused(a).contains("3 streams per peer, expected 2"));
-        let connector = identity(2, |o| o.transport = Transport::Tcp);
-        let (a, _) = negotiate(&connector, &acceptor, 1);
-        assert!(refused(a).contains("another transport, expected Auto"));
-        let connector = identity(2, |_| ());
-        let (_, hello) = Negotiation::connect(&connector, 1, Channel::Data(2), [1; 32]);
-        let end = deliver(&mut Negotiation::accept([2; 32]), &acceptor, &hello);
-        assert!(refused(end).contains("a channel 3, expected at most 2"));
+        assert!(rejection_reason(connector_result).contains("3 streams per peer, expected 2"));
+
+        let connector = test_identity(2, |options| options.transport = Transport::Tcp);
+        let (connector_result, _) = run_handshake(&connector, &acceptor, 1);
+        assert!(rejection_reason(connector_result).contains("another transport, expected Auto"));
+
+        let connector = test_identity(2, |_| ());
+        let (_, hello) = Handshake::connect(&connector, 1, Channel::Data(2), [1; 32]);
+        let result = deliver(&mut Handshake::accept([2; 32]), &acceptor, &hello);
+        assert!(rejection_reason(result).contains("a channel 3, expected at most 2"));
     }
 
     #[test]
-    fn every_difference_is_refused_and_named() {
-        type Change = fn(&mut GroupOptions);
-        let cases: [(&str, Change, u32); 6] = [
-            ("generation g2, expected g3", |o| o.generation = Generation(2), 1),
-            ("a world of 5 ranks, expected 4", |o| o.world_size = 5, 1),
-            ("another job or group", |o| o.group = "pipeline".to_owned(), 1),
-            ("another job or group", |o| o.job = "other".parse().unwrap(), 1),
+    fn rejection_names_the_mismatched_field() {
+        type OptionsChange = fn(&mut GroupOptions);
+        let cases: [(&str, OptionsChange, u32); 6] = [
+            ("generation g2, expected g3", |options| options.generation = Generation(2), 1),
+            ("a world of 5 ranks, expected 4", |options| options.world_size = 5, 1),
+            ("another job or group", |options| options.group = "pipeline".to_owned(), 1),
+            ("another job or group", |options| options.job = "other".parse().unwrap(), 1),
             ("a hello to r0, but this is r1", |_| (), 0),
-            ("a hello from r1, expected a rank above r1", |o| o.rank = Rank(1), 1),
+            ("a hello from r1, expected a rank above r1", |options| options.rank = Rank(1), 1),
         ];
-        for (expected, change, to) in cases {
-            let (a, b) = negotiate(&identity(2, change), &identity(1, |_| ()), to);
-            for side in [a, b] {
-                let Progress::Failed(Failure::Refused(reason), _) = side else {
-                    panic!("expected a refusal, found {side:?}")
+
+        for (expected, change, to_rank) in cases {
+            let (connector_result, acceptor_result) =
+                run_handshake(&test_identity(2, change), &test_identity(1, |_| ()), to_rank);
+            for result in [connector_result, acceptor_result] {
+                let HandshakeStep::Failed(HandshakeFailure::Rejected(reason), _) = result else {
+                    panic!("expected a refusal, found {result:?}")
                 };
                 assert!(reason.contains(expected), "`{reason}` does not say `{expected}`");
             }
@@ -547,39 +613,56 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_secret_is_noticed_by_either_side() {
-        let liar = identity(2, |o| o.secret = Secret::new("battery staple"));
-        let (a, b) = negotiate(&liar, &identity(1, |_| ()), 1);
-        assert!(matches!(a, Progress::Failed(Failure::WrongSecret, _)), "{a:?}");
-        assert!(matches!(b, Progress::Failed(Failure::Refused(_), _)), "{b:?}");
+    fn either_side_detects_a_wrong_secret() {
+        let impostor = test_identity(2, |options| options.secret = Secret::new("battery staple"));
+        let (connector_result, acceptor_result) =
+            run_handshake(&impostor, &test_identity(1, |_| ()), 1);
+        assert!(
+            matches!(connector_result, HandshakeStep::Failed(HandshakeFailure::WrongSecret, _)),
+            "{connector_result:?}"
+        );
+        assert!(
+            matches!(acceptor_result, HandshakeStep::Failed(HandshakeFailure::Rejected(_), _)),
+            "{acceptor_result:?}"
+        );
 
-        // If the connector does not check the secret, the acceptor does, and its own proof does not
-        // help.
-        let acceptor = identity(1, |_| ());
-        let (_, hello) = Negotiation::connect(&liar, 1, Channel::Data(0), [1; 32]);
-        let mut b = Negotiation::accept([2; 32]);
-        let Progress::Answer(challenge) = deliver(&mut b, &acceptor, &hello) else {
+        // Even if the connector skips its check, the acceptor verifies the secret. Reflecting the
+        // acceptor's own proof fails too.
+        let acceptor = test_identity(1, |_| ());
+        let (_, hello) = Handshake::connect(&impostor, 1, Channel::Data(0), [1; 32]);
+        let mut handshake = Handshake::accept([2; 32]);
+        let HandshakeStep::Reply(challenge) = deliver(&mut handshake, &acceptor, &hello) else {
             panic!("a hello is answered")
         };
-        let reflected: Proof = challenge[ENVELOPE_BYTES + 32..].try_into().unwrap();
-        for proof in [[0; 32], reflected] {
-            let mut b = Negotiation::accept([2; 32]);
-            deliver(&mut b, &acceptor, &hello);
-            let end = deliver(&mut b, &acceptor, &Message::Proof { proof }.encode());
-            assert!(matches!(end, Progress::Failed(Failure::WrongSecret, _)), "{end:?}");
+
+        let reflected_proof: Proof = challenge[ENVELOPE_BYTES + 32..].try_into().unwrap();
+        for proof in [[0; 32], reflected_proof] {
+            let mut handshake = Handshake::accept([2; 32]);
+            deliver(&mut handshake, &acceptor, &hello);
+            let result =
+                deliver(&mut handshake, &acceptor, &HandshakeMessage::Proof { proof }.encode());
+            assert!(
+                matches!(result, HandshakeStep::Failed(HandshakeFailure::WrongSecret, _)),
+                "{result:?}"
+            );
         }
     }
 
     #[test]
-    fn messages_out_of_turn_and_malformed_ones_are_refused() {
-        let me = identity(1, |_| ());
-        for message in [Message::Welcome, Message::Proof { proof: [0; 32] }] {
-            let end = deliver(&mut Negotiation::accept([0; 32]), &me, &message.encode());
-            assert!(matches!(end, Progress::Failed(Failure::Refused(_), _)), "{end:?}");
+    fn rejects_out_of_order_and_malformed_messages() {
+        let acceptor = test_identity(1, |_| ());
+        for message in [HandshakeMessage::Welcome, HandshakeMessage::Proof { proof: [0; 32] }] {
+            let result = deliver(&mut Handshake::accept([0; 32]), &acceptor, &message.encode());
+            assert!(
+                matches!(result, HandshakeStep::Failed(HandshakeFailure::Rejected(_), _)),
+                "{result:?}"
+            );
         }
-        let end = Negotiation::accept([0; 32]).receive(&me, 1, &[0; 7]);
-        assert!(matches!(end, Progress::Failed(Failure::Refused(_), _)));
-        assert!(body_bytes(b"GET / HT").is_err());
-        assert!(body_bytes(&[b'C', b'H', b'H', b'S', 1, 1, 0xff, 0xff]).is_err());
+
+        let result = Handshake::accept([0; 32]).receive(&acceptor, 1, &[0; 7]);
+        assert!(matches!(result, HandshakeStep::Failed(HandshakeFailure::Rejected(_), _)));
+
+        assert!(parse_body_len(b"GET / HT").is_err());
+        assert!(parse_body_len(&[b'C', b'H', b'H', b'S', 1, 1, 0xff, 0xff]).is_err());
     }
 }

@@ -1,65 +1,64 @@
-//! A small read buffer for the first stream: one read gets a header, its payload and the next
-//! frames if they are small. Large payloads bypass the buffer.
+//! A small read buffer for a peer's first stream, so that one system call can fetch several small
+//! frames. Large payloads bypass the buffer.
 
 use std::io;
 
-use crate::tcp::frame::{CONTROL_BYTES_MAX, HEADER_BYTES};
-use crate::tcp::wire::Wire;
+use crate::tcp::frame::{HEADER_BYTES, MAX_CONTROL_BYTES};
+use crate::tcp::wire::PeerSocket;
 
-/// Bytes of the buffer: several small frames.
+/// Buffer size in bytes, enough for several small frames.
 const CAPACITY: usize = 16 << 10;
-/// For at least so many bytes, the kernel writes directly to the caller's memory: that saves a
-/// copy, which costs more than another read.
-const BYPASS_BYTES_MIN: usize = 8 << 10;
+/// Reads of at least this size go directly into the caller's buffer, because a copy would cost more
+/// than an extra read.
+const MIN_BYPASS_BYTES: usize = 8 << 10;
 
 const _: () =
-    assert!(HEADER_BYTES + CONTROL_BYTES_MAX <= CAPACITY, "a control frame fits the buffer");
+    assert!(HEADER_BYTES + MAX_CONTROL_BYTES <= CAPACITY, "a control frame fits the buffer");
 
-/// Bytes that have arrived and were not used yet.
+/// Received bytes that have not been consumed yet.
 #[derive(Debug)]
-pub(crate) struct Inbox {
+pub(crate) struct ReadBuffer {
     bytes: Box<[u8]>,
     start: usize,
     end: usize,
-    ended: bool,
+    reached_eof: bool,
 }
 
-impl Default for Inbox {
+impl Default for ReadBuffer {
     fn default() -> Self {
-        Self { bytes: vec![0; CAPACITY].into_boxed_slice(), start: 0, end: 0, ended: false }
+        Self { bytes: vec![0; CAPACITY].into_boxed_slice(), start: 0, end: 0, reached_eof: false }
     }
 }
 
-impl Inbox {
+impl ReadBuffer {
     fn len(&self) -> usize {
         self.end - self.start
     }
 
-    /// Whether the buffer is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.start == self.end
     }
 
-    /// Whether the stream has ended; the buffer may still have bytes.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.ended
+    /// Returns whether the stream is closed. The buffer may still hold bytes.
+    pub(crate) fn is_at_eof(&self) -> bool {
+        self.reached_eof
     }
 
-    /// The next header; only after [`Inbox::fill`] has read one.
-    pub(crate) fn header(&self) -> &[u8; HEADER_BYTES] {
+    /// Returns the next header. Panics unless [`ReadBuffer::fill`] has buffered a full one.
+    pub(crate) fn peek_header(&self) -> &[u8; HEADER_BYTES] {
         self.bytes[self.start..self.end].first_chunk().expect("a whole header was filled")
     }
 
     /// Removes bytes from the buffer and returns them.
-    pub(crate) fn take(&mut self, bytes: usize) -> &[u8] {
-        assert!(bytes <= self.len(), "only what was filled is taken");
-        self.start += bytes;
-        &self.bytes[self.start - bytes..self.start]
+    pub(crate) fn take(&mut self, len: usize) -> &[u8] {
+        assert!(len <= self.len(), "only what was filled is taken");
+        self.start += len;
+        &self.bytes[self.start - len..self.start]
     }
 
-    /// Reads until the buffer has so many bytes; false if they have not arrived yet.
-    pub(crate) fn fill(&mut self, wire: &Wire, bytes: usize) -> io::Result<bool> {
-        while self.len() < bytes {
+    /// Reads until `min_len` bytes are buffered. Returns `false` if they have not arrived yet.
+    pub(crate) fn fill(&mut self, wire: &PeerSocket, min_len: usize) -> io::Result<bool> {
+        while self.len() < min_len {
             if !self.read_some(wire)? {
                 return Ok(false);
             }
@@ -67,38 +66,45 @@ impl Inbox {
         Ok(true)
     }
 
-    /// Reads into memory, first from the buffer: none if nothing has arrived, 0 at the end of the
-    /// stream.
-    pub(crate) fn read(&mut self, wire: &Wire, memory: &mut [u8]) -> io::Result<Option<usize>> {
+    /// Reads into `destination`, buffered bytes first. Returns `None` if no data is available, and
+    /// `Some(0)` at the end of the stream.
+    pub(crate) fn read(
+        &mut self,
+        wire: &PeerSocket,
+        destination: &mut [u8],
+    ) -> io::Result<Option<usize>> {
         if self.is_empty() {
-            if memory.len() >= BYPASS_BYTES_MIN {
-                return wire.read(memory);
+            if destination.len() >= MIN_BYPASS_BYTES {
+                return wire.read(destination);
             }
             if !self.read_some(wire)? {
-                return Ok(self.ended.then_some(0));
+                return Ok(self.reached_eof.then_some(0));
             }
         }
-        let bytes = self.len().min(memory.len());
-        memory[..bytes].copy_from_slice(self.take(bytes));
-        Ok(Some(bytes))
+
+        let len = self.len().min(destination.len());
+        destination[..len].copy_from_slice(self.take(len));
+        Ok(Some(len))
     }
 
-    /// Reads once into the buffer; whether anything arrived.
-    fn read_some(&mut self, wire: &Wire) -> io::Result<bool> {
+    /// Reads once into the buffer. Returns whether any data arrived.
+    fn read_some(&mut self, wire: &PeerSocket) -> io::Result<bool> {
         if self.is_empty() {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         } else if self.end == self.bytes.len() {
             self.bytes.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.len());
         }
+
         match wire.read(&mut self.bytes[self.end..])? {
             None => Ok(false),
             Some(0) => {
-                self.ended = true;
+                self.reached_eof = true;
                 Ok(false)
             }
-            Some(read) => {
-                self.end += read;
+            Some(bytes_read) => {
+                self.end += bytes_read;
                 Ok(true)
             }
         }

@@ -1,11 +1,11 @@
-//! The authenticated connections to one peer, and the frames that are being read and written.
+//! The authenticated connections to one peer, with the frames being read from and written to them.
 //!
-//! This file divides the streams into frames and keeps those that arrive early; `exchange` decides
-//! what a frame means. It never blocks.
+//! This module splits the byte streams into frames without blocking, and `exchange` interprets the
+//! frames. A frame is *early* if it is read before this rank makes the matching call.
 //!
-//! Frames follow each other on the first stream. A large payload is distributed over all streams
-//! (see `stripes`); its part on each other stream has a header too, which shows that the streams
-//! belong together.
+//! Frames are sent in order on the first stream. A large payload is striped over all streams (see
+//! `stripes`). Each additional stripe has its own header, which confirms that the streams are in
+//! sync.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -19,27 +19,27 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::read;
 
-use crate::call::CallSite;
+use crate::call::NumberedCall;
 use crate::tcp::frame::{
-    CONTROL_BYTES_MAX, FrameCodec, FrameError, FrameKind, HEADER_BYTES, Header,
+    FrameCodec, FrameError, FrameHeader, FrameKind, HEADER_BYTES, MAX_CONTROL_BYTES,
 };
-use crate::tcp::inbox::Inbox;
-use crate::tcp::payload::{Payload, Slices};
-use crate::tcp::stripes::Stripes;
-use crate::tcp::wire::{Connection, Wire};
+use crate::tcp::inbox::ReadBuffer;
+use crate::tcp::payload::{ExchangePayload, WriteSlices};
+use crate::tcp::stripes::StripeLayout;
+use crate::tcp::wire::{PeerConnections, PeerSocket};
 
-/// Most bytes per peer that are read before their call. Small frames are read early, so that the
-/// frames after them can be compared early; large frames wait in the sockets.
-const AHEAD_BYTES_MAX: usize = 64 << 10;
-/// The same for messages that arrive while this rank is blocked in a send: without this, two ranks
-/// that send to each other would wait forever.
-pub(crate) const AHEAD_MESSAGE_BYTES_MAX: usize = 256 << 20;
-/// Most frames that are read before their call; this limits empty ones.
-const AHEAD_FRAMES_MAX: usize = 1024;
-/// Reads from one peer before the others are served.
-pub(crate) const TURNS: usize = 4;
-/// Bytes written to one stream before the others are served.
-const WRITE_TURN_BYTES: usize = 1 << 20;
+/// Per-peer limit on buffered early frames. Reading small frames ahead lets the frames behind them
+/// be validated sooner. Large frames stay in the sockets.
+const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
+/// The read-ahead limit for point-to-point messages while this rank is blocked in `send`. Without
+/// the higher limit, two ranks sending to each other would deadlock.
+pub(crate) const MAX_READ_AHEAD_MESSAGE_BYTES: usize = 256 << 20;
+/// Limits the number of early frames, since empty frames do not count against the byte limit.
+const MAX_READ_AHEAD_FRAMES: usize = 1024;
+/// Number of reads from one peer before moving on to the next.
+pub(crate) const READS_PER_TURN: usize = 4;
+/// Bytes written to one stream before moving on to the next.
+const WRITE_BYTES_PER_TURN: usize = 1 << 20;
 
 /// Why a connection cannot be used any more.
 #[derive(Debug)]
@@ -56,164 +56,167 @@ impl From<std::io::Error> for LinkError {
     }
 }
 
-/// What arrived next on the first stream.
+/// The result of reading from the first stream.
 #[derive(Debug)]
-pub(crate) enum Arrival {
-    /// Nothing yet.
-    Nothing,
-    /// The header of a data frame, which is now the link's `front`.
-    Data(Header),
+pub(crate) enum IncomingFrame {
+    /// More bytes are needed.
+    Pending,
+    /// The header of a data frame, which is now the link's `current_frame`.
+    Data(FrameHeader),
     /// A complete control frame.
-    Control(Header, Vec<u8>),
-    /// The orderly end of the stream.
-    End,
+    Control(FrameHeader, Vec<u8>),
+    /// The stream was closed at a frame boundary.
+    Eof,
 }
 
-/// What arrived on the connection for the failure notice.
+/// The result of reading from the failure notice connection.
 #[derive(Debug)]
-pub(crate) enum Notice {
-    /// Nothing yet.
-    Nothing,
-    /// Why the peer failed.
-    Failure(Header, Vec<u8>),
-    /// The peer closed it without a notice.
-    Ended,
-    /// The connection broke, but not because the peer's process ended.
+pub(crate) enum NoticeStatus {
+    /// No complete notice has arrived.
+    Pending,
+    /// The peer reported a failure.
+    Failure(FrameHeader, Vec<u8>),
+    /// The peer closed the connection without sending a notice.
+    Closed,
+    /// The connection broke for a reason other than the peer's process exiting.
     Broken(String),
 }
 
-/// What a blocked rank says about itself.
+/// Sent by a blocked rank, so that its peer can detect deadlocks and mismatched call order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Waiting {
-    /// Its call.
-    pub site: CallSite,
-    /// The number of the data frame that it waits for.
-    pub frame: u64,
-    /// Collectives that it has called.
-    pub collectives: u64,
+pub(crate) struct WaitingNotice {
+    /// The call in which the sender is blocked.
+    pub site: NumberedCall,
+    /// The sequence number of the data frame that the sender needs.
+    pub awaited_frame: u64,
+    /// Number of collectives that the sender has called.
+    pub collective_count: u64,
 }
 
-impl Waiting {
-    /// As a control frame.
+impl WaitingNotice {
+    /// Encodes the notice as a control frame.
     pub(crate) fn encode(&self, codec: &FrameCodec) -> Vec<u8> {
-        let numbers = [self.frame, self.collectives].map(u64::to_le_bytes);
-        codec.control(FrameKind::Waiting, self.site, &numbers.concat())
+        let numbers = [self.awaited_frame, self.collective_count].map(u64::to_le_bytes);
+        codec.encode_control(FrameKind::Waiting, self.site, &numbers.concat())
     }
 
-    /// From the call and the payload of a control frame.
-    pub(crate) fn decode(site: CallSite, payload: &[u8]) -> Option<Self> {
-        let (frame, rest) = payload.split_first_chunk()?;
-        let collectives = u64::from_le_bytes(rest.try_into().ok()?);
-        Some(Self { site, frame: u64::from_le_bytes(*frame), collectives })
+    /// Decodes a control frame's payload. Returns `None` if its length is wrong.
+    pub(crate) fn decode(site: NumberedCall, payload: &[u8]) -> Option<Self> {
+        let (awaited_frame, rest) = payload.split_first_chunk()?;
+        let collective_count = u64::from_le_bytes(rest.try_into().ok()?);
+        Some(Self { site, awaited_frame: u64::from_le_bytes(*awaited_frame), collective_count })
     }
 }
 
-/// A frame that was read before its call.
+/// A frame that was read before this rank made the matching call.
 #[derive(Debug)]
-pub(crate) struct Early {
-    pub header: Header,
+pub(crate) struct EarlyFrame {
+    pub header: FrameHeader,
     pub payload: Vec<u8>,
-    /// Bytes that its call has already copied.
-    pub taken: usize,
+    /// Payload bytes that the call has already copied out.
+    pub consumed_bytes: usize,
 }
 
-/// One of the connections for frames, and its progress in the current frames.
+/// A data connection and its read and write progress.
 #[derive(Debug)]
-struct Stream {
-    wire: Wire,
-    /// Bytes read of this stream's part of the front's payload.
-    read: usize,
-    /// The header of this part; unused on the first stream.
-    mark: [u8; HEADER_BYTES],
-    marked: usize,
-    /// The header of the frame or part that is being sent.
-    header: [u8; HEADER_BYTES],
-    /// Bytes written of the header and the part, and their total.
-    written: usize,
-    total: usize,
-    /// The kernel accepted less than could be sent.
-    full: bool,
+struct DataStream {
+    wire: PeerSocket,
+    /// Progress through this stream's stripe of the incoming frame.
+    bytes_read: usize,
+    /// The incoming stripe's header. Unused on the first stream.
+    incoming_header: [u8; HEADER_BYTES],
+    incoming_header_len: usize,
+    /// The header of the frame or stripe being sent.
+    outgoing_header: [u8; HEADER_BYTES],
+    /// Progress through the outgoing header and stripe.
+    bytes_written: usize,
+    bytes_to_write: usize,
+    /// The last write stopped early, because the socket was full or the stream's turn was over.
+    is_write_pending: bool,
 }
 
 /// The connections to a peer.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     pub rank: Rank,
     pub address: SocketAddr,
-    streams: Vec<Stream>,
-    notices: Wire,
-    notice: Vec<u8>,
-    inbox: Inbox,
+    streams: Vec<DataStream>,
+    notice_connection: PeerSocket,
+    notice_buffer: Vec<u8>,
+    read_buffer: ReadBuffer,
     /// A data frame whose header was read, but not all of its payload.
-    pub front: Option<Header>,
-    stripes: Stripes,
-    /// The front's payload, if it is read before its call.
-    early: Option<Vec<u8>>,
-    /// Complete frames that were read before their call, in order; the front comes after them.
-    pub ahead: VecDeque<Early>,
-    ahead_bytes: usize,
-    /// The peer said that no frame follows.
-    pub left: bool,
+    pub current_frame: Option<FrameHeader>,
+    incoming_stripes: StripeLayout,
+    /// Holds the current frame's payload while it is being read ahead.
+    read_ahead_buffer: Option<Vec<u8>>,
+    /// Complete early frames, oldest first. All of them precede `current_frame`.
+    pub early_frames: VecDeque<EarlyFrame>,
+    early_frame_bytes: usize,
+    /// The peer sent a `Leave` frame, so no more frames will follow.
+    pub has_left: bool,
     /// The peer closed the connection for the failure notice.
-    pub notices_ended: bool,
+    pub notices_closed: bool,
     /// The connections are closed; data that has arrived can still be read.
-    pub hung_up: bool,
-    outbox: Vec<u8>,
-    /// The data frame that is being sent, if there is one: how it is distributed over the streams.
-    sending: Option<Stripes>,
+    pub has_hung_up: bool,
+    control_outbox: Vec<u8>,
+    /// The layout of the data frame being sent, if any.
+    outgoing_stripes: Option<StripeLayout>,
     /// Data frames that were completely written.
     pub frames_sent: u64,
     /// Data frames whose header was read.
     pub frames_received: u64,
-    /// `send`s to this peer.
+    /// Number of `send` calls to this peer.
     pub messages_sent: u64,
-    /// `recv`s from this peer.
+    /// Number of `recv` calls from this peer.
     pub messages_received: u64,
-    /// The last frame that the peer said it waits for.
-    pub waiting: Option<Waiting>,
+    /// The peer's latest waiting notice.
+    pub waiting_notice: Option<WaitingNotice>,
 }
 
-impl Stream {
-    fn new(wire: Wire) -> Self {
+impl DataStream {
+    fn new(wire: PeerSocket) -> Self {
         Self {
             wire,
-            read: 0,
-            mark: [0; HEADER_BYTES],
-            marked: 0,
-            header: [0; HEADER_BYTES],
-            written: 0,
-            total: 0,
-            full: false,
+            bytes_read: 0,
+            incoming_header: [0; HEADER_BYTES],
+            incoming_header_len: 0,
+            outgoing_header: [0; HEADER_BYTES],
+            bytes_written: 0,
+            bytes_to_write: 0,
+            is_write_pending: false,
         }
     }
 
-    /// Writes the bytes of this stream's header and part that are ready.
+    /// Writes as much of this stream's header and stripe as is ready.
     fn write(
         &mut self,
         index: usize,
-        stripes: Stripes,
+        stripes: StripeLayout,
         peer: usize,
-        payload: &dyn Payload,
+        payload: &dyn ExchangePayload,
     ) -> Result<(), LinkError> {
-        self.full = false;
-        let until = self.written + WRITE_TURN_BYTES;
-        while self.written < self.total {
-            let mut slices = Slices::new();
-            let position = self.written.saturating_sub(HEADER_BYTES);
-            if self.written < HEADER_BYTES {
-                slices.push(&self.header[self.written..]);
+        self.is_write_pending = false;
+        let write_limit = self.bytes_written + WRITE_BYTES_PER_TURN;
+
+        while self.bytes_written < self.bytes_to_write {
+            let mut slices = WriteSlices::new();
+            let position = self.bytes_written.saturating_sub(HEADER_BYTES);
+            if self.bytes_written < HEADER_BYTES {
+                slices.push(&self.outgoing_header[self.bytes_written..]);
             }
-            if HEADER_BYTES + position < self.total {
-                payload.ready(peer, stripes.locate(index, position), &mut slices);
+            if HEADER_BYTES + position < self.bytes_to_write {
+                payload.collect_sendable(peer, stripes.locate(index, position), &mut slices);
             }
-            let offered = slices.bytes();
-            if offered == 0 {
+
+            let offered_bytes = slices.total_bytes();
+            if offered_bytes == 0 {
                 break;
             }
-            let written = self.wire.write(slices.as_slice())?;
-            self.written += written;
-            if written < offered || self.written >= until {
-                self.full = self.written < self.total;
+
+            let bytes_written = self.wire.write(slices.as_slice())?;
+            self.bytes_written += bytes_written;
+            if bytes_written < offered_bytes || self.bytes_written >= write_limit {
+                self.is_write_pending = self.bytes_written < self.bytes_to_write;
                 break;
             }
         }
@@ -221,36 +224,35 @@ impl Stream {
     }
 }
 
-impl Link {
-    /// From authenticated, non-blocking connections.
-    pub(crate) fn new(rank: Rank, address: SocketAddr, connection: Connection) -> Self {
+impl PeerLink {
+    /// Wraps authenticated, non-blocking connections.
+    pub(crate) fn new(rank: Rank, address: SocketAddr, connection: PeerConnections) -> Self {
         Self {
             rank,
             address,
-            streams: connection.data.into_iter().map(Stream::new).collect(),
-            notices: connection.notices,
-            notice: Vec::new(),
-            inbox: Inbox::default(),
-            front: None,
-            stripes: Stripes::default(),
-            early: None,
-            ahead: VecDeque::new(),
-            ahead_bytes: 0,
-            left: false,
-            notices_ended: false,
-            hung_up: false,
-            outbox: Vec::new(),
-            sending: None,
+            streams: connection.data.into_iter().map(DataStream::new).collect(),
+            notice_connection: connection.notices,
+            notice_buffer: Vec::new(),
+            read_buffer: ReadBuffer::default(),
+            current_frame: None,
+            incoming_stripes: StripeLayout::default(),
+            read_ahead_buffer: None,
+            early_frames: VecDeque::new(),
+            early_frame_bytes: 0,
+            has_left: false,
+            notices_closed: false,
+            has_hung_up: false,
+            control_outbox: Vec::new(),
+            outgoing_stripes: None,
             frames_sent: 0,
             frames_received: 0,
             messages_sent: 0,
             messages_received: 0,
-            waiting: None,
+            waiting_notice: None,
         }
     }
 
-    /// Number of streams.
-    pub(crate) fn streams(&self) -> usize {
+    pub(crate) fn stream_count(&self) -> usize {
         self.streams.len()
     }
 
@@ -258,230 +260,268 @@ impl Link {
         self.streams[stream].wire.descriptor()
     }
 
-    /// Whether nothing of the peer's next data frame has arrived.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.inbox.is_empty() && self.front.is_none() && self.ahead.is_empty()
+    /// Returns `true` if no part of the peer's next data frame has arrived.
+    pub(crate) fn has_no_incoming_data(&self) -> bool {
+        self.read_buffer.is_empty() && self.current_frame.is_none() && self.early_frames.is_empty()
     }
 
-    /// The header of the next data frame that this rank has not used, if it has arrived.
-    pub(crate) fn next_data(&self) -> Option<&Header> {
-        self.ahead.front().map(|early| &early.header).or(self.front.as_ref())
+    /// Returns the header of the next unconsumed data frame, if it has arrived.
+    pub(crate) fn peek_data_header(&self) -> Option<&FrameHeader> {
+        self.early_frames
+            .front()
+            .map(|early_frame| &early_frame.header)
+            .or(self.current_frame.as_ref())
     }
 
-    /// Whether something was read from the sockets but not used: a poll does not report it. This
-    /// includes a front without a payload.
+    /// Returns whether there is unprocessed input that `poll` would not report. A current frame
+    /// with an empty payload counts too.
     pub(crate) fn has_buffered(&self) -> bool {
-        self.front.is_some_and(|front| front.payload == 0)
-            || !self.inbox.is_empty()
+        self.current_frame.is_some_and(|frame| frame.payload_bytes == 0)
+            || !self.read_buffer.is_empty()
             || self.streams.iter().any(|stream| stream.wire.has_buffered())
     }
 
-    /// Whether to read from a stream. Between two frames, only the first stream has something to
-    /// read.
+    /// Returns whether `stream` should be read. Between frames, only the first stream is.
     pub(crate) fn expects_data(&self, stream: usize) -> bool {
-        match self.front {
+        match self.current_frame {
             None => stream == 0,
-            Some(_) => self.streams[stream].read < self.stripes.part(stream),
+            Some(_) => self.streams[stream].bytes_read < self.incoming_stripes.stripe_bytes(stream),
         }
     }
 
-    /// What the peer says, if it waits for a frame that this rank has not begun to send.
-    pub(crate) fn is_awaited(&self) -> Option<Waiting> {
-        self.waiting.filter(|waiting| waiting.frame == self.frames_sent && !self.is_sending())
+    /// Returns the peer's waiting notice if this rank has not started sending the awaited frame.
+    pub(crate) fn unsatisfied_waiting_notice(&self) -> Option<WaitingNotice> {
+        self.waiting_notice
+            .filter(|notice| notice.awaited_frame == self.frames_sent && !self.is_sending())
     }
 
-    /// Whether the front may be read before its call.
-    pub(crate) fn may_read_ahead(&self, sending: bool) -> bool {
-        let Some(front) = self.front else { return false };
-        if self.early.is_some() {
+    /// Returns whether the current frame fits within the read-ahead limits.
+    pub(crate) fn may_read_ahead(&self, is_in_send: bool) -> bool {
+        let Some(frame) = self.current_frame else { return false };
+        if self.read_ahead_buffer.is_some() {
             return true;
         }
-        let most = if sending && front.site.call.operation.is_point_to_point() {
-            AHEAD_MESSAGE_BYTES_MAX
+
+        let max_bytes = if is_in_send && frame.site.call.operation.is_point_to_point() {
+            MAX_READ_AHEAD_MESSAGE_BYTES
         } else {
-            AHEAD_BYTES_MAX
+            MAX_READ_AHEAD_BYTES
         };
-        self.ahead.len() < AHEAD_FRAMES_MAX
-            && usize::try_from(front.payload)
-                .is_ok_and(|payload| payload <= most.saturating_sub(self.ahead_bytes))
+        self.early_frames.len() < MAX_READ_AHEAD_FRAMES
+            && usize::try_from(frame.payload_bytes).is_ok_and(|payload_bytes| {
+                payload_bytes <= max_bytes.saturating_sub(self.early_frame_bytes)
+            })
     }
 
-    /// Whether the front's payload goes to `ahead` instead of a caller's buffer.
-    pub(crate) fn reads_early(&self) -> bool {
-        self.early.is_some()
+    /// Returns whether the current frame goes to `early_frames` instead of a caller's buffer.
+    pub(crate) fn is_reading_ahead(&self) -> bool {
+        self.read_ahead_buffer.is_some()
     }
 
-    /// Continues to read the front's payload into memory of the link; whether it is complete.
+    /// Continues reading the current frame into the read-ahead buffer. Returns whether it is
+    /// complete.
     ///
-    /// Only if [`Link::may_read_ahead`] allows it: that limits the length.
+    /// Callers must check [`PeerLink::may_read_ahead`] first, which bounds the allocation.
     pub(crate) fn read_ahead(&mut self, codec: &FrameCodec) -> Result<bool, LinkError> {
-        let Some(front) = self.front else { return Ok(false) };
-        let mut payload = match self.early.take() {
+        let Some(frame) = self.current_frame else { return Ok(false) };
+        let mut payload = match self.read_ahead_buffer.take() {
             Some(payload) => payload,
-            None => vec![0; front.payload as usize],
+            None => vec![0; frame.payload_bytes as usize],
         };
-        for stream in 0..self.stripes.used() {
-            while let Some(range) = self.wanted(stream, codec)? {
-                if self.fill(stream, &mut payload[range])? == 0 {
+
+        for stream in 0..self.incoming_stripes.stream_count() {
+            while let Some(range) = self.next_read_range(stream, codec)? {
+                if self.read_stripe(stream, &mut payload[range])? == 0 {
                     break;
                 }
             }
         }
-        if !self.end_front() {
-            self.early = Some(payload);
+
+        if !self.try_finish_frame() {
+            self.read_ahead_buffer = Some(payload);
             return Ok(false);
         }
-        self.ahead_bytes += payload.len();
-        self.ahead.push_back(Early { header: front, payload, taken: 0 });
+
+        self.early_frame_bytes += payload.len();
+        self.early_frames.push_back(EarlyFrame { header: frame, payload, consumed_bytes: 0 });
         Ok(true)
     }
 
-    /// Drops the oldest frame that was read before its call.
-    pub(crate) fn drop_ahead(&mut self) {
-        if let Some(early) = self.ahead.pop_front() {
-            self.ahead_bytes -= early.payload.len();
+    /// Drops the oldest early frame.
+    pub(crate) fn pop_early_frame(&mut self) {
+        if let Some(early_frame) = self.early_frames.pop_front() {
+            self.early_frame_bytes -= early_frame.payload.len();
         }
     }
 
-    /// Streams that carry the front's payload.
-    pub(crate) fn front_streams(&self) -> usize {
-        if self.front.is_some() { self.stripes.used() } else { 0 }
+    /// Returns the number of streams that carry the current frame's payload.
+    pub(crate) fn current_frame_stream_count(&self) -> usize {
+        if self.current_frame.is_some() { self.incoming_stripes.stream_count() } else { 0 }
     }
 
-    /// The range of the front's payload that a stream carries next; none if its part is complete or
-    /// has not begun.
-    pub(crate) fn wanted(
+    /// Returns the payload range that `stream` delivers next, or `None` if its stripe is complete
+    /// or has not started.
+    pub(crate) fn next_read_range(
         &mut self,
         stream: usize,
         codec: &FrameCodec,
     ) -> Result<Option<Range<usize>>, LinkError> {
-        let read = self.streams[stream].read;
-        if read == self.stripes.part(stream) || !(stream == 0 || self.read_mark(stream, codec)?) {
+        let bytes_read = self.streams[stream].bytes_read;
+        if bytes_read == self.incoming_stripes.stripe_bytes(stream)
+            || !(stream == 0 || self.read_stripe_header(stream, codec)?)
+        {
             return Ok(None);
         }
-        Ok(Some(self.stripes.locate(stream, read)))
+        Ok(Some(self.incoming_stripes.locate(stream, bytes_read)))
     }
 
-    /// Reads the header of a part, and compares it with the front; whether the header is complete.
-    fn read_mark(&mut self, index: usize, codec: &FrameCodec) -> Result<bool, LinkError> {
+    /// Reads a stripe's header and checks it against the current frame. Returns whether the header
+    /// is complete.
+    fn read_stripe_header(&mut self, index: usize, codec: &FrameCodec) -> Result<bool, LinkError> {
         let stream = &mut self.streams[index];
-        if stream.marked == HEADER_BYTES {
+        if stream.incoming_header_len == HEADER_BYTES {
             return Ok(true);
         }
-        while stream.marked < HEADER_BYTES {
-            match stream.wire.read(&mut stream.mark[stream.marked..])? {
+
+        while stream.incoming_header_len < HEADER_BYTES {
+            match stream.wire.read(&mut stream.incoming_header[stream.incoming_header_len..])? {
                 None => return Ok(false),
-                Some(0) => return Err(ended_inside()),
-                Some(read) => stream.marked += read,
+                Some(0) => return Err(truncated_frame_error()),
+                Some(bytes_read) => stream.incoming_header_len += bytes_read,
             }
         }
-        let found = codec.decode(&stream.mark).map_err(LinkError::Frame)?;
-        let part = self.stripes.part(index) as u64;
-        let expected =
-            self.front.map(|front| Header { kind: FrameKind::Stripe, payload: part, ..front });
-        if Some(found) != expected {
+
+        let actual = codec.decode(&stream.incoming_header).map_err(LinkError::Frame)?;
+        let stripe_bytes = self.incoming_stripes.stripe_bytes(index) as u64;
+        let expected = self.current_frame.map(|frame| FrameHeader {
+            kind: FrameKind::Stripe,
+            payload_bytes: stripe_bytes,
+            ..frame
+        });
+        if Some(actual) != expected {
             return Err(LinkError::Frame(FrameError::Stripe));
         }
         Ok(true)
     }
 
-    /// Reads bytes of a stream's part of the front; returns how many. The memory must not be empty,
-    /// or longer than the range from [`Link::wanted`].
-    pub(crate) fn fill(&mut self, index: usize, memory: &mut [u8]) -> Result<usize, LinkError> {
+    /// Reads from a stream's stripe and returns the byte count. `buffer` must be non-empty and no
+    /// longer than the range from [`PeerLink::next_read_range`].
+    pub(crate) fn read_stripe(
+        &mut self,
+        index: usize,
+        buffer: &mut [u8],
+    ) -> Result<usize, LinkError> {
         let stream = &mut self.streams[index];
-        let read = if index == 0 {
-            self.inbox.read(&stream.wire, memory)?
+        let bytes_read = if index == 0 {
+            self.read_buffer.read(&stream.wire, buffer)?
         } else {
-            stream.wire.read(memory)?
+            stream.wire.read(buffer)?
         };
-        if read == Some(0) {
-            return Err(ended_inside());
+        if bytes_read == Some(0) {
+            return Err(truncated_frame_error());
         }
-        stream.read += read.unwrap_or(0);
-        Ok(read.unwrap_or(0))
+
+        stream.bytes_read += bytes_read.unwrap_or(0);
+        Ok(bytes_read.unwrap_or(0))
     }
 
-    /// Ends the front if its payload is complete; whether it is.
-    pub(crate) fn end_front(&mut self) -> bool {
-        let stripes = self.stripes;
+    /// Clears the current frame and returns `true` if its whole payload has been read.
+    pub(crate) fn try_finish_frame(&mut self) -> bool {
+        let stripes = self.incoming_stripes;
         let mut streams = self.streams.iter().enumerate();
-        let whole = streams.all(|(index, stream)| stream.read == stripes.part(index));
-        if whole {
-            self.front = None;
+        let is_complete =
+            streams.all(|(index, stream)| stream.bytes_read == stripes.stripe_bytes(index));
+        if is_complete {
+            self.current_frame = None;
         }
-        whole
+        is_complete
     }
 
-    /// Reads the next header, and a control frame's payload. Only while there is no front.
-    pub(crate) fn next_arrival(&mut self, codec: &FrameCodec) -> Result<Arrival, LinkError> {
+    /// Reads the next header and, for a control frame, its payload. There must be no current frame.
+    pub(crate) fn read_next_frame(
+        &mut self,
+        codec: &FrameCodec,
+    ) -> Result<IncomingFrame, LinkError> {
         let wire = &self.streams[0].wire;
-        if !self.inbox.fill(wire, HEADER_BYTES)? {
-            return match (self.inbox.has_ended(), self.inbox.is_empty()) {
-                (false, _) => Ok(Arrival::Nothing),
-                (true, true) => Ok(Arrival::End),
-                (true, false) => Err(ended_inside()),
+        if !self.read_buffer.fill(wire, HEADER_BYTES)? {
+            return match (self.read_buffer.is_at_eof(), self.read_buffer.is_empty()) {
+                (false, _) => Ok(IncomingFrame::Pending),
+                (true, true) => Ok(IncomingFrame::Eof),
+                (true, false) => Err(truncated_frame_error()),
             };
         }
-        let header = codec.decode(self.inbox.header()).map_err(LinkError::Frame)?;
+
+        let header = codec.decode(self.read_buffer.peek_header()).map_err(LinkError::Frame)?;
         match header.kind {
             FrameKind::Data => {
-                self.inbox.take(HEADER_BYTES);
-                self.front = Some(header);
-                let payload = usize::try_from(header.payload).unwrap_or(usize::MAX);
-                self.stripes = Stripes::new(payload, self.streams.len());
+                self.read_buffer.take(HEADER_BYTES);
+                self.current_frame = Some(header);
+                let payload_bytes = usize::try_from(header.payload_bytes).unwrap_or(usize::MAX);
+                self.incoming_stripes = StripeLayout::new(payload_bytes, self.streams.len());
                 for stream in &mut self.streams {
-                    (stream.read, stream.marked) = (0, 0);
+                    stream.bytes_read = 0;
+                    stream.incoming_header_len = 0;
                 }
                 self.frames_received += 1;
-                Ok(Arrival::Data(header))
+                Ok(IncomingFrame::Data(header))
             }
-            // Parts come only on the other streams.
+            // Stripe headers are only valid on the additional streams.
             FrameKind::Stripe => Err(LinkError::Frame(FrameError::Stripe)),
             _ => {
                 // `decode` limits the payload of a control frame.
-                let whole = HEADER_BYTES + header.payload as usize;
-                if !self.inbox.fill(wire, whole)? {
-                    let ended = self.inbox.has_ended();
-                    return if ended { Err(ended_inside()) } else { Ok(Arrival::Nothing) };
+                let frame_bytes = HEADER_BYTES + header.payload_bytes as usize;
+                if !self.read_buffer.fill(wire, frame_bytes)? {
+                    let is_at_eof = self.read_buffer.is_at_eof();
+                    return if is_at_eof {
+                        Err(truncated_frame_error())
+                    } else {
+                        Ok(IncomingFrame::Pending)
+                    };
                 }
-                let payload = self.inbox.take(whole)[HEADER_BYTES..].to_vec();
-                self.left |= header.kind == FrameKind::Leave;
-                Ok(Arrival::Control(header, payload))
+
+                let payload = self.read_buffer.take(frame_bytes)[HEADER_BYTES..].to_vec();
+                self.has_left |= header.kind == FrameKind::Leave;
+                Ok(IncomingFrame::Control(header, payload))
             }
         }
     }
 
-    /// Becomes readable when the peer fails or ends.
+    /// Returns a descriptor that becomes readable when the peer fails or exits.
     pub(crate) fn notice_descriptor(&self) -> BorrowedFd<'_> {
-        self.notices.descriptor()
+        self.notice_connection.descriptor()
     }
 
     /// Reads the failure notice of the peer, if it has sent one.
-    pub(crate) fn read_notice(&mut self, codec: &FrameCodec) -> Result<Notice, FrameError> {
+    pub(crate) fn read_notice(&mut self, codec: &FrameCodec) -> Result<NoticeStatus, FrameError> {
         loop {
-            let known = match self.notice.first_chunk::<HEADER_BYTES>() {
+            let decoded_header = match self.notice_buffer.first_chunk::<HEADER_BYTES>() {
                 None => None,
                 Some(header) => Some(codec.decode(header)?),
             };
-            let payload = known.map_or(0, |header| header.payload);
-            if payload > CONTROL_BYTES_MAX as u64 {
-                let most = CONTROL_BYTES_MAX as u64;
-                return Err(FrameError::Payload { found: payload, most });
+            let payload_bytes = decoded_header.map_or(0, |header| header.payload_bytes);
+            if payload_bytes > MAX_CONTROL_BYTES as u64 {
+                let max_bytes = MAX_CONTROL_BYTES as u64;
+                return Err(FrameError::Payload { found: payload_bytes, max_bytes });
             }
-            let need = HEADER_BYTES + payload as usize;
-            if let Some(header) = known
-                && self.notice.len() == need
+
+            let frame_bytes = HEADER_BYTES + payload_bytes as usize;
+            if let Some(header) = decoded_header
+                && self.notice_buffer.len() == frame_bytes
             {
-                return Ok(Notice::Failure(header, self.notice.split_off(HEADER_BYTES)));
+                return Ok(NoticeStatus::Failure(
+                    header,
+                    self.notice_buffer.split_off(HEADER_BYTES),
+                ));
             }
-            match self.notices.append(&mut self.notice, need) {
-                Ok(None) => return Ok(Notice::Nothing),
-                Ok(Some(0)) => return Ok(Notice::Ended),
+
+            match self.notice_connection.read_append(&mut self.notice_buffer, frame_bytes) {
+                Ok(None) => return Ok(NoticeStatus::Pending),
+                Ok(Some(0)) => return Ok(NoticeStatus::Closed),
                 Ok(Some(_)) => {}
                 Err(error) if error.kind() == ErrorKind::ConnectionReset => {
-                    return Ok(Notice::Ended);
+                    return Ok(NoticeStatus::Closed);
                 }
-                Err(error) => return Ok(Notice::Broken(error.to_string())),
+                Err(error) => return Ok(NoticeStatus::Broken(error.to_string())),
             }
         }
     }
@@ -489,117 +529,140 @@ impl Link {
     /// Sends a failure notice, and closes this side of all connections.
     pub(crate) fn send_notice(&self, frame: &[u8]) {
         // An error means that the connection is already broken.
-        let _ = self.notices.write(&[IoSlice::new(frame)]);
-        self.shut_writing();
+        let _ = self.notice_connection.write(&[IoSlice::new(frame)]);
+        self.shutdown_write();
     }
 
-    /// Begins to send a data frame with a payload of so many bytes.
+    /// Starts sending a data frame with a payload of `bytes` bytes.
     ///
     /// # Panics
-    /// If another is being sent.
-    pub(crate) fn begin(&mut self, codec: &FrameCodec, site: CallSite, phase: u16, bytes: usize) {
-        assert!(self.sending.is_none(), "one frame after another");
-        let stripes = Stripes::new(bytes, self.streams.len());
-        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.used()) {
-            let part = stripes.part(index);
-            let (kind, payload) = if index == 0 {
+    /// If another frame is still being sent.
+    pub(crate) fn start_data_frame(
+        &mut self,
+        codec: &FrameCodec,
+        site: NumberedCall,
+        phase: u16,
+        bytes: usize,
+    ) {
+        assert!(self.outgoing_stripes.is_none(), "one frame after another");
+
+        let stripes = StripeLayout::new(bytes, self.streams.len());
+        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.stream_count()) {
+            let stripe_bytes = stripes.stripe_bytes(index);
+            let (kind, payload_bytes) = if index == 0 {
                 (FrameKind::Data, bytes as u64)
             } else {
-                (FrameKind::Stripe, part as u64)
+                (FrameKind::Stripe, stripe_bytes as u64)
             };
-            stream.header = codec.encode(&Header { kind, phase, site, payload });
-            (stream.written, stream.total, stream.full) = (0, HEADER_BYTES + part, false);
+            stream.outgoing_header =
+                codec.encode(&FrameHeader { kind, phase, site, payload_bytes });
+            stream.bytes_written = 0;
+            stream.bytes_to_write = HEADER_BYTES + stripe_bytes;
+            stream.is_write_pending = false;
         }
-        self.sending = Some(stripes);
+        self.outgoing_stripes = Some(stripes);
     }
 
-    /// Whether a data frame is being sent.
     pub(crate) fn is_sending(&self) -> bool {
-        self.sending.is_some()
+        self.outgoing_stripes.is_some()
     }
 
-    /// Whether a stream has more to write than the kernel accepted.
+    /// Returns whether `stream` has output that is waiting for the socket to become writable.
     pub(crate) fn wants_write(&self, stream: usize) -> bool {
-        let Stream { wire, full, .. } = &self.streams[stream];
-        (self.sending.is_some() && *full)
+        let DataStream { wire, is_write_pending, .. } = &self.streams[stream];
+        (self.outgoing_stripes.is_some() && *is_write_pending)
             || wire.has_unwritten()
-            || (stream == 0 && !self.outbox.is_empty())
+            || (stream == 0 && !self.control_outbox.is_empty())
     }
 
     /// Writes what the kernel accepts now: first control frames, then the data frame.
-    pub(crate) fn write(&mut self, peer: usize, payload: &dyn Payload) -> Result<(), LinkError> {
+    pub(crate) fn write(
+        &mut self,
+        peer: usize,
+        payload: &dyn ExchangePayload,
+    ) -> Result<(), LinkError> {
         if !self.flush()? {
             return Ok(());
         }
-        let Some(stripes) = self.sending else { return Ok(()) };
-        let mut done = true;
-        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.used()) {
+
+        let Some(stripes) = self.outgoing_stripes else { return Ok(()) };
+        let mut is_complete = true;
+        for (index, stream) in self.streams.iter_mut().enumerate().take(stripes.stream_count()) {
             stream.write(index, stripes, peer, payload)?;
-            done &= stream.written == stream.total && !stream.wire.has_unwritten();
+            is_complete &=
+                stream.bytes_written == stream.bytes_to_write && !stream.wire.has_unwritten();
         }
-        if done {
-            self.sending = None;
+
+        if is_complete {
+            self.outgoing_stripes = None;
             self.frames_sent += 1;
         }
         Ok(())
     }
 
-    /// Sends a control frame, now or when the kernel accepts it; false if a data frame is being
-    /// sent, because the control frame would end up inside it.
+    /// Sends or queues a control frame. Returns `false` if a data frame is being sent, because the
+    /// control frame would end up inside it.
     pub(crate) fn send_control(&mut self, frame: &[u8]) -> Result<bool, LinkError> {
-        if self.sending.is_some() {
+        if self.outgoing_stripes.is_some() {
             return Ok(false);
         }
-        self.outbox.extend_from_slice(frame);
+        self.control_outbox.extend_from_slice(frame);
         self.flush()?;
         Ok(true)
     }
 
-    /// Writes the control frames that wait, and encrypted bytes that wait; whether no control frame
-    /// is left.
+    /// Writes pending TLS records and queued control frames. Returns whether all control frames
+    /// were written.
     pub(crate) fn flush(&mut self) -> Result<bool, LinkError> {
         for stream in &self.streams {
             if stream.wire.has_unwritten() {
                 stream.wire.flush()?;
             }
         }
-        while !self.outbox.is_empty() {
-            let written = self.streams[0].wire.write(&[IoSlice::new(&self.outbox)])?;
-            if written == 0 {
+
+        while !self.control_outbox.is_empty() {
+            let bytes_written =
+                self.streams[0].wire.write(&[IoSlice::new(&self.control_outbox)])?;
+            if bytes_written == 0 {
                 return Ok(false);
             }
-            self.outbox.drain(..written);
+            self.control_outbox.drain(..bytes_written);
         }
         Ok(true)
     }
 
     /// Closes this side of all connections; data that was written still arrives.
-    pub(crate) fn shut_writing(&self) {
-        self.notices.shutdown(Shutdown::Write);
+    pub(crate) fn shutdown_write(&self) {
+        self.notice_connection.shutdown(Shutdown::Write);
         for stream in &self.streams {
             stream.wire.shutdown(Shutdown::Write);
         }
     }
 
-    /// Discards what the peer still sends, until it closes its side or until that time.
-    pub(crate) fn discard(&self, until: Instant) {
-        discard(self.notice_descriptor(), until);
-        (0..self.streams()).for_each(|stream| discard(self.descriptor(stream), until));
+    /// Discards incoming data until the peer closes its side or `deadline` passes.
+    pub(crate) fn drain(&self, deadline: Instant) {
+        drain_connection(self.notice_descriptor(), deadline);
+        (0..self.stream_count())
+            .for_each(|stream| drain_connection(self.descriptor(stream), deadline));
     }
 }
 
-fn discard(connection: BorrowedFd<'_>, until: Instant) {
-    let mut discarded = [0; 4096];
+fn drain_connection(connection: BorrowedFd<'_>, deadline: Instant) {
+    let mut scratch = [0; 4096];
     loop {
-        let left = until.saturating_duration_since(Instant::now()).as_millis();
-        let mut wanted = [PollFd::new(connection, PollFlags::POLLIN)];
-        match poll(&mut wanted, PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO)) {
+        let remaining_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let mut descriptors = [PollFd::new(connection, PollFlags::POLLIN)];
+        match poll(
+            &mut descriptors,
+            PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::ZERO),
+        ) {
             Ok(0) => return,
             Err(Errno::EINTR) => continue,
             Err(_) => return,
             Ok(_) => {}
         }
-        match read(connection, &mut discarded) {
+
+        match read(connection, &mut scratch) {
             Ok(0) => return,
             Ok(_) | Err(Errno::EINTR | Errno::EAGAIN) => {}
             Err(_) => return,
@@ -607,6 +670,6 @@ fn discard(connection: BorrowedFd<'_>, until: Instant) {
     }
 }
 
-fn ended_inside() -> LinkError {
+fn truncated_frame_error() -> LinkError {
     LinkError::Broken("it ended inside a frame".to_owned())
 }

@@ -8,149 +8,165 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::error::CollectiveError;
-use crate::tcp::peers::Peers;
+use crate::tcp::peers::PeerMesh;
 
-/// Most memory ranges that are passed to the kernel in one call, well below its limit of 1,024.
-const WRITE_SLICES: usize = 64;
+/// Limit on the slices in one vectored write, well below the kernel's limit of 1,024.
+const MAX_WRITE_SLICES: usize = 64;
 
-/// Memory that is sent in one call.
+/// The buffers for one vectored write.
 #[derive(Debug)]
-pub(crate) struct Slices<'b> {
-    slices: [IoSlice<'b>; WRITE_SLICES],
-    used: usize,
-    bytes: usize,
+pub(crate) struct WriteSlices<'b> {
+    slices: [IoSlice<'b>; MAX_WRITE_SLICES],
+    slice_count: usize,
+    total_bytes: usize,
 }
 
-impl<'b> Slices<'b> {
+impl<'b> WriteSlices<'b> {
     pub(crate) fn new() -> Self {
-        Self { slices: [IoSlice::new(&[]); WRITE_SLICES], used: 0, bytes: 0 }
+        Self { slices: [IoSlice::new(&[]); MAX_WRITE_SLICES], slice_count: 0, total_bytes: 0 }
     }
 
-    /// Adds memory; false if no more fits.
+    /// Appends a slice. Returns `false` if the list is full.
     pub(crate) fn push(&mut self, bytes: &'b [u8]) -> bool {
         if bytes.is_empty() {
             return true;
         }
-        let Some(slot) = self.slices.get_mut(self.used) else { return false };
+        let Some(slot) = self.slices.get_mut(self.slice_count) else { return false };
         *slot = IoSlice::new(bytes);
-        self.used += 1;
-        self.bytes += bytes.len();
+        self.slice_count += 1;
+        self.total_bytes += bytes.len();
         true
     }
 
-    /// Number of bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) fn total_bytes(&self) -> usize {
+        self.total_bytes
     }
 
     pub(crate) fn as_slice(&self) -> &[IoSlice<'b>] {
-        &self.slices[..self.used]
+        &self.slices[..self.slice_count]
     }
 }
 
 /// How many bytes a peer may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Length {
-    /// This number.
+pub(crate) enum ExpectedLength {
+    /// The required length in bytes.
     Exactly(usize),
-    /// Up to this number.
+    /// The maximum length in bytes.
     AtMost(usize),
 }
 
-/// What one exchange sends to and receives from every peer; by default nothing.
-pub(crate) trait Payload {
-    /// The number of bytes for a peer; none if it gets no frame.
-    fn outgoing(&self, _peer: usize) -> Option<usize> {
+/// Supplies the buffers that an exchange sends from and receives into. The default methods transfer
+/// nothing.
+pub(crate) trait ExchangePayload {
+    /// Returns the number of bytes to send to a peer, or `None` to send no frame.
+    fn outgoing_len(&self, _peer: usize) -> Option<usize> {
         None
     }
 
-    /// The number of bytes that a peer must send; none if no frame is expected.
-    fn incoming(&self, _peer: usize) -> Option<Length> {
+    /// Returns the length expected from a peer, or `None` if no frame is expected.
+    fn incoming_len(&self, _peer: usize) -> Option<ExpectedLength> {
         None
     }
 
-    /// A frame of that many bytes arrives, as [`Payload::incoming`] allows.
-    fn announce(&mut self, _peer: usize, _bytes: usize) {}
+    /// Reports the length of an incoming frame, once it is checked against
+    /// [`ExchangePayload::incoming_len`].
+    fn on_frame_start(&mut self, _peer: usize, _bytes: usize) {}
 
-    /// Adds the bytes of a range for a peer that can be sent now, beginning with the first.
-    fn ready<'b>(&'b self, _peer: usize, _range: Range<usize>, _slices: &mut Slices<'b>) {}
+    /// Appends the prefix of the byte range that is ready to be sent to a peer.
+    fn collect_sendable<'b>(
+        &'b self,
+        _peer: usize,
+        _range: Range<usize>,
+        _slices: &mut WriteSlices<'b>,
+    ) {
+    }
 
-    /// Memory for a range of the bytes from a peer, beginning with the first; empty if there is
-    /// none yet.
-    fn room(&mut self, _peer: usize, _range: Range<usize>) -> &mut [u8] {
+    /// Returns the destination for a prefix of the byte range from a peer. The slice is empty if
+    /// there is no space yet.
+    fn receive_buffer(&mut self, _peer: usize, _range: Range<usize>) -> &mut [u8] {
         &mut []
     }
 
-    /// Bytes are now in that memory. Returns whether more can be sent or received than before.
-    fn arrived(&mut self, _peer: usize, _range: Range<usize>) -> bool {
+    /// Reports that a range of the receive buffer was filled. Returns whether that unblocks more
+    /// sends or receives.
+    fn on_received(&mut self, _peer: usize, _range: Range<usize>) -> bool {
         false
     }
 
     /// Called before each wait, for work that does not use the connections. Returns how soon it
     /// must be called again.
-    fn beside(&mut self, _peers: &Peers) -> Result<Option<Duration>, CollectiveError> {
+    fn before_wait(&mut self, _peers: &PeerMesh) -> Result<Option<Duration>, CollectiveError> {
         Ok(None)
     }
 }
 
-/// No frame to or from anybody.
-pub(crate) struct Nothing;
+/// A payload that sends and receives no frames.
+pub(crate) struct EmptyPayload;
 
-impl Payload for Nothing {}
+impl ExchangePayload for EmptyPayload {}
 
 /// Where received bytes go.
 #[derive(Debug)]
-pub(crate) enum Sink<'a> {
-    /// Memory for exactly as many bytes.
+pub(crate) enum ReceiveTarget<'a> {
+    /// A buffer that the payload must fill exactly.
     Exact(&'a mut [u8]),
-    /// A vector that gets as long as the payload, up to a limit.
+    /// A vector that is resized to the payload, and its maximum length.
     Bounded(&'a mut Vec<u8>, usize),
 }
 
-/// A payload that is complete from the beginning.
+/// A payload whose buffers are all ready when the exchange starts.
 #[derive(Debug)]
-pub(crate) struct Transfers<'a> {
-    /// By rank; none for this rank and for ranks that get no frame.
+pub(crate) struct BufferTransfers<'a> {
+    /// Indexed by rank. `None` for this rank and for ranks that get no frame.
     pub send: Vec<Option<&'a [u8]>>,
-    /// By rank; none for this rank and for ranks that send no frame.
-    pub receive: Vec<Option<Sink<'a>>>,
+    /// Indexed by rank. `None` for this rank and for ranks that send no frame.
+    pub receive: Vec<Option<ReceiveTarget<'a>>>,
 }
 
-impl Transfers<'_> {
-    /// No frame to or from any of so many ranks.
-    pub(crate) fn none(world: u32) -> Self {
-        Self { send: vec![None; world as usize], receive: (0..world).map(|_| None).collect() }
+impl BufferTransfers<'_> {
+    /// Creates a payload with no transfers to or from any rank.
+    pub(crate) fn empty(world_size: u32) -> Self {
+        Self {
+            send: vec![None; world_size as usize],
+            receive: (0..world_size).map(|_| None).collect(),
+        }
     }
 }
 
-impl Payload for Transfers<'_> {
-    fn outgoing(&self, peer: usize) -> Option<usize> {
+impl ExchangePayload for BufferTransfers<'_> {
+    fn outgoing_len(&self, peer: usize) -> Option<usize> {
         self.send[peer].map(<[u8]>::len)
     }
 
-    fn incoming(&self, peer: usize) -> Option<Length> {
+    fn incoming_len(&self, peer: usize) -> Option<ExpectedLength> {
         self.receive[peer].as_ref().map(|sink| match sink {
-            Sink::Exact(memory) => Length::Exactly(memory.len()),
-            Sink::Bounded(_, most) => Length::AtMost(*most),
+            ReceiveTarget::Exact(buffer) => ExpectedLength::Exactly(buffer.len()),
+            ReceiveTarget::Bounded(_, max_bytes) => ExpectedLength::AtMost(*max_bytes),
         })
     }
 
-    fn announce(&mut self, peer: usize, bytes: usize) {
-        if let Some(Sink::Bounded(vector, _)) = &mut self.receive[peer] {
-            vector.resize(bytes, 0);
+    fn on_frame_start(&mut self, peer: usize, bytes: usize) {
+        if let Some(ReceiveTarget::Bounded(buffer, _)) = &mut self.receive[peer] {
+            buffer.resize(bytes, 0);
         }
     }
 
-    fn ready<'b>(&'b self, peer: usize, range: Range<usize>, slices: &mut Slices<'b>) {
+    fn collect_sendable<'b>(
+        &'b self,
+        peer: usize,
+        range: Range<usize>,
+        slices: &mut WriteSlices<'b>,
+    ) {
         if let Some(bytes) = self.send[peer] {
             slices.push(&bytes[range]);
         }
     }
 
-    fn room(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
+    fn receive_buffer(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
         match &mut self.receive[peer] {
-            Some(Sink::Exact(memory)) => &mut memory[range],
-            Some(Sink::Bounded(vector, _)) => &mut vector[range],
+            Some(ReceiveTarget::Exact(buffer)) => &mut buffer[range],
+            Some(ReceiveTarget::Bounded(buffer, _)) => &mut buffer[range],
             None => &mut [],
         }
     }

@@ -8,27 +8,27 @@ use api_job::Rank;
 use nix::poll::PollFlags;
 
 use crate::abort::AbortHandle;
-use crate::call::CallSite;
+use crate::call::NumberedCall;
 use crate::error::CollectiveError;
-use crate::meter::Meter;
-use crate::spin::SpinTime;
-use crate::sums::combination::Combination;
+use crate::meter::ByteMeter;
+use crate::spin::SpinBudget;
+use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
-use crate::tcp::frame::{FrameCodec, FrameError, FrameKind, failure_notice};
-use crate::tcp::link::{Link, LinkError, Waiting};
+use crate::tcp::frame::{FrameCodec, FrameError, FrameKind, encode_failure_notice};
+use crate::tcp::link::{LinkError, PeerLink, WaitingNotice};
 use crate::tcp::tcp_options::TcpOptions;
 
-/// How long a rank that leaves waits for the others to leave.
-const LINGER: Duration = Duration::from_millis(500);
-/// Most collectives that are remembered, for the message of a mismatch.
-const RECENT_CALLS: usize = 16;
+/// How long a departing rank waits for its peers to leave too.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of past collectives retained for mismatch error messages.
+const MAX_RECENT_COLLECTIVES: usize = 16;
 
-/// Scratch memory, aligned for every element type. It grows to the largest call and is kept.
+/// Reusable memory, aligned for every element type, that grows to fit the largest call.
 #[derive(Debug, Default)]
-pub(crate) struct Scratch(Vec<u64>);
+pub(crate) struct ScratchBuffer(Vec<u64>);
 
-impl Scratch {
-    /// Memory for so many elements, with values from earlier calls.
+impl ScratchBuffer {
+    /// Returns space for `count` elements, which may hold stale values from earlier calls.
     pub(crate) fn elements<T: Element>(&mut self, count: usize) -> &mut [T] {
         let words = (count * size_of::<T>()).div_ceil(size_of::<u64>());
         if self.0.len() < words {
@@ -38,211 +38,237 @@ impl Scratch {
     }
 }
 
-/// Which connections of a peer are ready.
+/// The poll result for one peer's connections.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ready {
+pub(crate) struct PeerReadiness {
     pub peer: usize,
-    pub data: PollFlags,
-    pub notice: bool,
+    pub data_events: PollFlags,
+    pub has_notice: bool,
 }
 
-/// The progress of the exchange with one peer. Its link knows whether the frame for it is sent.
+/// The receive progress of an exchange with one peer. The peer's link tracks the send progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PeerProgress {
     /// The peer's frame has not completely arrived.
-    pub receiving: bool,
+    pub is_receiving: bool,
     /// The call and the length of the peer's frame were checked.
-    pub accepted: bool,
-    /// The peer was told that this rank is blocked.
-    pub told: bool,
-    /// The streams, as bits, whose next bytes have no memory yet.
-    pub stalled: u8,
-    /// There may be more to read, but the other peers were to be served first.
-    pub more: bool,
+    pub is_validated: bool,
+    /// The peer was notified that this rank is blocked.
+    pub sent_waiting_notice: bool,
+    /// Bitmask of the streams that are waiting for buffer space.
+    pub stalled_streams: u8,
+    /// Reading stopped early to give the other peers a turn.
+    pub may_have_more_data: bool,
 }
 
 /// All connections of a rank.
 #[derive(Debug)]
-pub(crate) struct Peers {
+pub(crate) struct PeerMesh {
     pub rank: u32,
-    pub world: u32,
+    pub world_size: u32,
     pub codec: FrameCodec,
-    /// By rank; none for this rank, and none at all after the group has failed.
-    pub links: Vec<Option<Link>>,
+    /// Indexed by rank. `None` for this rank, and for all ranks once the group has failed.
+    pub links: Vec<Option<PeerLink>>,
     pub abort: AbortHandle,
-    /// The options of the connections, which subgroups use too.
+    /// Connection options, which subgroups inherit.
     pub tcp: TcpOptions,
     /// How long an exchange checks for data before it sleeps.
-    pub spin_time: SpinTime,
+    pub spin_time: SpinBudget,
     /// How the partials of the last reduction were combined.
-    pub combination: Option<Combination>,
-    /// Partials from peers.
-    pub received: Scratch,
-    /// A result, while the caller's buffer still holds this rank's partial.
-    pub reduced: Scratch,
-    /// Memory of the last exchange.
-    pub pending: Vec<Pending>,
-    pub ready: Vec<Ready>,
+    pub cached_plan: Option<PartialCombiner>,
+    /// Holds partial results received from peers.
+    pub receive_scratch: ScratchBuffer,
+    /// Holds the result of an in-place reduction while the caller's buffer is still the input.
+    pub result_scratch: ScratchBuffer,
+    /// Retained between exchanges to reuse the allocation, as is `ready_peers`.
+    pub pending: Vec<PeerProgress>,
+    pub ready_peers: Vec<PeerReadiness>,
     /// Counts the bytes of the current call.
-    pub meter: Meter,
-    /// The last collectives, the newest last. A peer may report a mismatch with one that has
-    /// already ended here.
-    recent: VecDeque<CallSite>,
+    pub meter: ByteMeter,
+    /// Oldest first. A peer may report a mismatch with a collective that has already finished on
+    /// this rank.
+    recent_collectives: VecDeque<NumberedCall>,
 }
 
-impl Peers {
-    /// `address` is where this rank listens: peers with the same address share its cores.
+impl PeerMesh {
+    /// Creates the mesh. Peers that listen on this rank's `address` are assumed to share its CPUs.
     pub(crate) fn new(
         rank: u32,
         codec: FrameCodec,
-        links: Vec<Option<Link>>,
+        links: Vec<Option<PeerLink>>,
         abort: AbortHandle,
         tcp: TcpOptions,
         address: IpAddr,
     ) -> Self {
-        let here = |link: &&Link| link.address.ip() == address || address.is_loopback();
-        let spin_time = SpinTime::new(1 + links.iter().flatten().filter(here).count());
+        let is_on_this_host =
+            |link: &&PeerLink| link.address.ip() == address || address.is_loopback();
+        let spin_time = SpinBudget::new(1 + links.iter().flatten().filter(is_on_this_host).count());
         Self {
             rank,
-            world: links.len() as u32,
+            world_size: links.len() as u32,
             codec,
             links,
             abort,
             tcp,
             spin_time,
-            combination: None,
-            received: Scratch::default(),
-            reduced: Scratch::default(),
+            cached_plan: None,
+            receive_scratch: ScratchBuffer::default(),
+            result_scratch: ScratchBuffer::default(),
             pending: Vec::new(),
-            ready: Vec::new(),
-            meter: Meter::default(),
-            recent: VecDeque::new(),
+            ready_peers: Vec::new(),
+            meter: ByteMeter::default(),
+            recent_collectives: VecDeque::new(),
         }
     }
 
-    /// Remembers a collective that begins.
-    pub(crate) fn remember(&mut self, site: CallSite) {
-        if self.recent.len() == RECENT_CALLS {
-            self.recent.pop_front();
+    /// Records the start of a collective.
+    pub(crate) fn record_collective(&mut self, site: NumberedCall) {
+        if self.recent_collectives.len() == MAX_RECENT_COLLECTIVES {
+            self.recent_collectives.pop_front();
         }
-        self.recent.push_back(site);
+        self.recent_collectives.push_back(site);
     }
 
-    /// Collectives called so far.
-    pub(crate) fn collectives(&self) -> u64 {
-        self.recent.back().map_or(0, |site| site.number + 1)
+    /// Returns the number of collectives called so far.
+    pub(crate) fn collective_count(&self) -> u64 {
+        self.recent_collectives.back().map_or(0, |site| site.number + 1)
     }
 
-    /// Says to a peer that this rank is blocked until it sends something; false if that cannot be
+    /// Notifies a peer that this rank is blocked on it. Returns `false` if the notice cannot be
     /// sent now.
-    pub(crate) fn say_waiting(&mut self, site: CallSite, peer: usize) -> Result<bool, LinkError> {
-        let (codec, collectives) = (self.codec, self.collectives());
+    pub(crate) fn send_waiting_notice(
+        &mut self,
+        site: NumberedCall,
+        peer: usize,
+    ) -> Result<bool, LinkError> {
+        let codec = self.codec;
+        let collective_count = self.collective_count();
         let Some(link) = self.links[peer].as_mut() else { return Ok(false) };
-        let waiting = Waiting { site, frame: link.frames_received, collectives };
-        link.send_control(&waiting.encode(&codec))
+        let notice = WaitingNotice { site, awaited_frame: link.frames_received, collective_count };
+        link.send_control(&notice.encode(&codec))
     }
 
-    /// The collective of this rank with the number of a peer's, if it is remembered; otherwise
+    /// Returns this rank's recent collective with the same number as `peer_call`, falling back to
     /// `site`.
-    pub(crate) fn counterpart(&self, site: CallSite, theirs: CallSite) -> CallSite {
-        if theirs.call.operation.is_point_to_point() {
+    pub(crate) fn corresponding_call(
+        &self,
+        site: NumberedCall,
+        peer_call: NumberedCall,
+    ) -> NumberedCall {
+        if peer_call.call.operation.is_point_to_point() {
             return site;
         }
-        self.collective(theirs.number).unwrap_or(site)
+        self.find_recent_collective(peer_call.number).unwrap_or(site)
     }
 
-    /// The collective of that number, if it is one of the last.
-    pub(crate) fn collective(&self, number: u64) -> Option<CallSite> {
-        self.recent.iter().find(|site| site.number == number).copied()
+    pub(crate) fn find_recent_collective(&self, number: u64) -> Option<NumberedCall> {
+        self.recent_collectives.iter().find(|site| site.number == number).copied()
     }
 
-    /// The connection to a rank, if it is a peer and the group has not failed.
-    pub(crate) fn link(&mut self, rank: Rank) -> Option<&mut Link> {
+    /// Returns the link to `rank`, if it is a peer and the group has not failed.
+    pub(crate) fn link_mut(&mut self, rank: Rank) -> Option<&mut PeerLink> {
         self.links.get_mut(rank.0 as usize)?.as_mut()
     }
 
-    /// A peer's rank and address.
+    /// Returns a peer's rank and address.
     ///
     /// # Panics
     /// If there is no connection to it.
-    pub(crate) fn peer(&self, peer: usize) -> (Rank, SocketAddr) {
+    pub(crate) fn peer_identity(&self, peer: usize) -> (Rank, SocketAddr) {
         let link = self.links[peer].as_ref().expect("only connected peers have errors");
         (link.rank, link.address)
     }
 
-    /// The error for a peer that called something else than this rank, whose current call is
-    /// `site`.
-    pub(crate) fn differs(&self, peer: usize, site: CallSite, theirs: CallSite) -> CollectiveError {
-        self.mismatch(peer, self.counterpart(site, theirs), theirs)
-    }
-
-    pub(crate) fn mismatch(
+    /// Builds the error for a peer whose call differs from this rank's corresponding call. `site`
+    /// is this rank's current call.
+    pub(crate) fn corresponding_call_mismatch(
         &self,
         peer: usize,
-        ours: CallSite,
-        theirs: CallSite,
+        site: NumberedCall,
+        peer_call: NumberedCall,
     ) -> CollectiveError {
-        let ((rank, address), own) = (self.peer(peer), Rank(self.rank));
-        CollectiveError::Mismatch { own, rank, address, ours, theirs }
+        self.mismatch_error(peer, self.corresponding_call(site, peer_call), peer_call)
     }
 
-    /// The error for a peer that does not follow the protocol.
-    pub(crate) fn protocol(&self, peer: usize, message: impl Into<String>) -> CollectiveError {
-        let (rank, address) = self.peer(peer);
+    pub(crate) fn mismatch_error(
+        &self,
+        peer: usize,
+        local_call: NumberedCall,
+        peer_call: NumberedCall,
+    ) -> CollectiveError {
+        let (rank, address) = self.peer_identity(peer);
+        let local_rank = Rank(self.rank);
+        CollectiveError::Mismatch { local_rank, rank, address, local_call, peer_call }
+    }
+
+    /// Builds the error for a peer that violated the protocol.
+    pub(crate) fn protocol_error(
+        &self,
+        peer: usize,
+        message: impl Into<String>,
+    ) -> CollectiveError {
+        let (rank, address) = self.peer_identity(peer);
         CollectiveError::Protocol { rank, address, message: message.into() }
     }
 
-    /// The error for a peer that sent something else than a frame of this group.
+    /// Builds the error for a peer that sent an invalid frame.
     pub(crate) fn frame_error(&self, peer: usize, error: &FrameError) -> CollectiveError {
         match *error {
             FrameError::Generation { found, expected } => {
-                let (rank, address) = self.peer(peer);
-                CollectiveError::WrongGeneration { rank, address, found, expected }
+                let (rank, address) = self.peer_identity(peer);
+                CollectiveError::WrongGeneration { rank, address, actual: found, expected }
             }
-            _ => self.protocol(peer, error.to_string()),
+            _ => self.protocol_error(peer, error.to_string()),
         }
     }
 
-    /// Tells all peers why this rank failed, and closes the connections.
-    pub(crate) fn give_up(&mut self, error: &CollectiveError) {
-        let failed = failure_notice(&self.codec, error.peer(), &error.to_string());
+    /// Sends a failure notice to all peers and closes the connections.
+    pub(crate) fn fail_and_disconnect(&mut self, error: &CollectiveError) {
+        let failure_frame = encode_failure_notice(&self.codec, error.peer(), &error.to_string());
         for link in self.links.iter_mut().flatten() {
             match error {
-                CollectiveError::Mismatch { rank, ours, theirs, .. } if *rank == link.rank => {
-                    let frame = self.codec.control(FrameKind::Mismatch, *ours, &theirs.encode());
+                CollectiveError::Mismatch { rank, local_call, peer_call, .. }
+                    if *rank == link.rank =>
+                {
+                    let frame = self.codec.encode_control(
+                        FrameKind::Mismatch,
+                        *local_call,
+                        &peer_call.encode(),
+                    );
                     link.send_notice(&frame);
                 }
-                _ => link.send_notice(&failed),
+                _ => link.send_notice(&failure_frame),
             }
         }
-        self.abort.unwatch();
+
+        self.abort.clear_connections();
         self.links.iter_mut().for_each(|link| *link = None);
     }
 
-    /// Tells all peers that this rank leaves as planned.
-    pub(crate) fn leave(&mut self, site: CallSite) {
-        let frame = self.codec.control(FrameKind::Leave, site, &[]);
+    /// Notifies all peers that this rank is leaving normally.
+    pub(crate) fn leave(&mut self, site: NumberedCall) {
+        let frame = self.codec.encode_control(FrameKind::Leave, site, &[]);
         for link in self.links.iter_mut().flatten() {
             if link.send_control(&frame).is_ok() {
-                link.shut_writing();
+                link.shutdown_write();
             }
         }
+
         self.linger();
-        self.abort.unwatch();
+        self.abort.clear_connections();
     }
 
-    /// Reads what peers still send until they leave, too. If this rank closed a connection with
-    /// unread data, the connection would be reset, and a slower peer would report this rank as
-    /// lost.
+    /// Drains the connections until the peers leave too. Closing a socket with unread data resets
+    /// the connection, and a slower peer would then report this rank as lost.
     fn linger(&self) {
-        let until = Instant::now() + LINGER;
+        let deadline = Instant::now() + LINGER_TIMEOUT;
         for link in self.links.iter().flatten() {
-            link.discard(until);
+            link.drain(deadline);
         }
     }
 
-    pub(crate) fn peers(&self) -> impl Iterator<Item = u32> + use<> {
-        let own = self.rank;
-        (0..self.world).filter(move |rank| *rank != own)
+    pub(crate) fn peer_ranks(&self) -> impl Iterator<Item = u32> + use<> {
+        let local_rank = self.rank;
+        (0..self.world_size).filter(move |rank| *rank != local_rank)
     }
 }

@@ -1,181 +1,207 @@
-//! The payload of a large reduction, which receives, reduces and sends segments at the same time.
+//! The payload of a large reduction, which overlaps receiving, reducing and sending.
 //!
-//! A segment of this rank's chunk is reduced as soon as its last partial has arrived, while it is
-//! in the cache, and is sent while later segments arrive. `schedule` defines the order of the
-//! pieces. The order of the sum is that of the tree, whatever arrives first.
+//! Each rank reduces one chunk of the buffer, segment by segment. A segment is reduced as soon as
+//! its last partial (a peer's partial result) arrives, while it is still in the CPU cache, and is
+//! sent while later segments arrive. `schedule` defines the transfer order. The summation order
+//! follows the reduction tree, regardless of arrival order.
 
 use std::ops::Range;
 
 use crate::call::ReduceOp;
-use crate::sums::combination::Combination;
+use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
-use crate::tcp::payload::{Length, Payload, Slices};
-use crate::tcp::schedule::{LEAD, Piece, Place, Schedule};
+use crate::tcp::payload::{ExchangePayload, ExpectedLength, WriteSlices};
+use crate::tcp::schedule::{LEAD_SEGMENTS, PayloadPiece, PiecePosition, SegmentSchedule};
 
-/// Segments for which partials are kept: a peer is at most [`LEAD`] segments ahead of the results
-/// it got from this rank, and one more may be arriving.
-const SLOTS: usize = LEAD + 1;
+/// Number of segments whose partials are buffered. A peer is at most [`LEAD_SEGMENTS`] ahead of the
+/// results it has received from this rank, and one more segment may be in flight.
+const SCRATCH_SLOTS: usize = LEAD_SEGMENTS + 1;
 
 /// Where this rank's partials are.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Input<'a, T> {
-    /// There is one, and it is the output itself. A peer sends a result only after it has received
-    /// this rank's partial of it, so the result can overwrite the partial.
+pub(crate) enum ReductionInput<'a, T> {
+    /// The output buffer holds the only partial. Overwriting it is safe, because a peer sends a
+    /// segment's result only after receiving this rank's partial for that segment.
     InPlace,
-    /// In other memory than the output.
+    /// The partials are separate from the output.
     Partials(&'a [&'a [T]]),
 }
 
 /// A reduction in segments.
-pub(crate) struct Pipeline<'a, T> {
-    own: usize,
-    schedule: Schedule<'a>,
-    combination: &'a Combination,
+pub(crate) struct PipelinedReduction<'a, T> {
+    local_rank: usize,
+    schedule: SegmentSchedule<'a>,
+    plan: &'a PartialCombiner,
     op: ReduceOp,
-    /// An average is divided by this.
-    count: u32,
-    input: Input<'a, T>,
+    /// Divides the sum if `op` is an average.
+    average_divisor: u32,
+    input: ReductionInput<'a, T>,
     /// The whole buffer, or this rank's chunk of it.
     output: &'a mut [T],
-    /// Elements of the buffer before `output`.
-    base: usize,
-    /// [`SLOTS`] times the partials of a segment of all other ranks.
+    /// The element index at which `output` starts within the whole buffer.
+    output_offset: usize,
+    /// Space for all peers' partials of [`SCRATCH_SLOTS`] segments.
     scratch: &'a mut [T],
     /// Bytes of partials that have arrived for the segment in each slot.
-    came: [usize; SLOTS],
-    /// Segments of this rank's chunk that are reduced.
-    reduced: usize,
+    received_bytes: [usize; SCRATCH_SLOTS],
+    /// Number of segments of this rank's chunk reduced so far.
+    reduced_segments: usize,
 }
 
-/// Elements of scratch memory that a reduction needs.
-pub(crate) fn scratch_elements(schedule: &Schedule<'_>, combination: &Combination) -> usize {
-    SLOTS * combination.foreign * schedule.segment
+/// Returns the number of scratch elements that a reduction needs.
+pub(crate) fn scratch_elements(schedule: &SegmentSchedule<'_>, plan: &PartialCombiner) -> usize {
+    SCRATCH_SLOTS * plan.remote_count * schedule.segment_len
 }
 
-impl<'a, T: Element> Pipeline<'a, T> {
+impl<'a, T: Element> PipelinedReduction<'a, T> {
     pub(crate) fn new(
-        own: usize,
-        schedule: Schedule<'a>,
-        combination: &'a Combination,
-        (op, count): (ReduceOp, u32),
-        input: Input<'a, T>,
-        (output, base): (&'a mut [T], usize),
+        local_rank: usize,
+        schedule: SegmentSchedule<'a>,
+        plan: &'a PartialCombiner,
+        (op, average_divisor): (ReduceOp, u32),
+        input: ReductionInput<'a, T>,
+        (output, output_offset): (&'a mut [T], usize),
         scratch: &'a mut [T],
     ) -> Self {
         let mut pipeline = Self {
-            own,
+            local_rank,
             schedule,
-            combination,
+            plan,
             op,
-            count,
+            average_divisor,
             input,
             output,
-            base,
+            output_offset,
             scratch,
-            came: [0; SLOTS],
-            reduced: 0,
+            received_bytes: [0; SCRATCH_SLOTS],
+            reduced_segments: 0,
         };
-        // Empty segments, and those of a group of one rank, need no partial of a peer.
-        pipeline.advance();
+
+        // Empty segments and single-rank groups need no data from peers, so reduce them now.
+        pipeline.reduce_ready_segments();
         pipeline
     }
 
-    fn counts(&self) -> &'a [usize] {
-        &self.combination.counts
+    fn partial_counts(&self) -> &'a [usize] {
+        &self.plan.partial_counts
     }
 
     fn partial(&self, index: usize) -> &[T] {
         match self.input {
-            Input::InPlace => self.output,
-            Input::Partials(partials) => partials[index],
+            ReductionInput::InPlace => self.output,
+            ReductionInput::Partials(partials) => partials[index],
         }
     }
 
-    /// Where the partials of a peer for a segment of this rank are in `scratch`, in elements.
-    fn slot(&self, peer: usize, segment: usize) -> Range<usize> {
-        let slot = segment % SLOTS * self.combination.foreign + self.combination.before[peer];
-        let start = slot * self.schedule.segment;
-        start..start + self.counts()[peer] * self.schedule.segment_of(self.own, segment).len()
+    /// Returns the element range in `scratch` for a peer's partials of one local segment.
+    fn scratch_range(&self, peer: usize, segment: usize) -> Range<usize> {
+        let slot =
+            segment % SCRATCH_SLOTS * self.plan.remote_count + self.plan.remote_offsets[peer];
+        let start = slot * self.schedule.segment_len;
+        start
+            ..start
+                + self.partial_counts()[peer]
+                    * self.schedule.segment_range(self.local_rank, segment).len()
     }
 
-    /// Reduces the segments whose partials have all arrived; whether there was one.
-    fn advance(&mut self) -> bool {
-        let before = self.reduced;
-        while self.reduced < self.schedule.segments {
-            let segment = self.schedule.segment_of(self.own, self.reduced);
-            let expected = self.combination.foreign * segment.len() * size_of::<T>();
-            let came = &mut self.came[self.reduced % SLOTS];
-            if *came < expected {
+    /// Reduces the segments whose partials have all arrived. Returns whether there were any.
+    fn reduce_ready_segments(&mut self) -> bool {
+        let previously_reduced = self.reduced_segments;
+        while self.reduced_segments < self.schedule.segment_count {
+            let segment = self.schedule.segment_range(self.local_rank, self.reduced_segments);
+            let expected_bytes = self.plan.remote_count * segment.len() * size_of::<T>();
+            let received_bytes = &mut self.received_bytes[self.reduced_segments % SCRATCH_SLOTS];
+            if *received_bytes < expected_bytes {
                 break;
             }
-            *came = 0;
-            self.reduce(segment);
-            self.reduced += 1;
+
+            *received_bytes = 0;
+            self.reduce_segment(segment);
+            self.reduced_segments += 1;
         }
-        self.reduced > before
+
+        self.reduced_segments > previously_reduced
     }
 
-    fn reduce(&mut self, segment: Range<usize>) {
+    fn reduce_segment(&mut self, segment: Range<usize>) {
         let len = segment.len();
         if len == 0 {
             return;
         }
-        let slot = self.reduced % SLOTS * self.combination.foreign * self.schedule.segment;
-        // Only the last segment of a chunk is shorter. Each of its partials begins at its own slot,
-        // and is moved next to the one before.
-        let (stride, foreign) = (self.schedule.segment, self.combination.foreign);
+
+        let slot_start = self.reduced_segments % SCRATCH_SLOTS
+            * self.plan.remote_count
+            * self.schedule.segment_len;
+        // A chunk's last segment may be short, which leaves gaps between the peers' partials. Pack
+        // them together.
+        let stride = self.schedule.segment_len;
+        let remote_count = self.plan.remote_count;
         if len < stride {
-            for peer in (0..self.counts().len()).filter(|peer| *peer != self.own) {
-                let from = self.slot(peer, self.reduced);
-                let to = slot + self.combination.before[peer] * len;
-                self.scratch.copy_within(from, to);
+            for peer in (0..self.partial_counts().len()).filter(|peer| *peer != self.local_rank) {
+                let source = self.scratch_range(peer, self.reduced_segments);
+                let destination = slot_start + self.plan.remote_offsets[peer] * len;
+                self.scratch.copy_within(source, destination);
             }
         }
-        let others = &self.scratch[slot..slot + foreign * len];
-        let (op, count) = (self.op, self.count);
-        let output = &mut self.output[segment.start - self.base..segment.end - self.base];
+
+        let remote_partials = &self.scratch[slot_start..slot_start + remote_count * len];
+        let op = self.op;
+        let average_divisor = self.average_divisor;
+        let output =
+            &mut self.output[segment.start - self.output_offset..segment.end - self.output_offset];
         match self.input {
-            Input::InPlace => self.combination.run_in_place(others, output, op, count),
-            Input::Partials(partials) => {
-                let own: Vec<&[T]> = partials.iter().map(|part| &part[segment.clone()]).collect();
-                self.combination.run(&own, others, output, op, count);
+            ReductionInput::InPlace => {
+                self.plan.combine_in_place(remote_partials, output, op, average_divisor)
+            }
+            ReductionInput::Partials(partials) => {
+                let local_partials: Vec<&[T]> =
+                    partials.iter().map(|part| &part[segment.clone()]).collect();
+                self.plan.combine(&local_partials, remote_partials, output, op, average_divisor);
             }
         }
     }
 
-    /// The bytes to send from a place on; none if they are not ready.
-    fn bytes_at(&self, peer: usize, place: Place) -> Option<&[u8]> {
-        match place.piece {
-            Piece::Partials(segment) => {
-                let segment = self.schedule.segment_of(peer, segment);
-                let each = segment.len() * size_of::<T>();
-                let part: &[u8] = bytemuck::cast_slice(&self.partial(place.at / each)[segment]);
-                Some(&part[place.at % each..])
+    /// Returns the bytes to send from `position` on, or `None` if they are not computed yet.
+    fn bytes_at(&self, peer: usize, position: PiecePosition) -> Option<&[u8]> {
+        match position.piece {
+            PayloadPiece::Partials(segment) => {
+                let segment = self.schedule.segment_range(peer, segment);
+                let partial_bytes = segment.len() * size_of::<T>();
+                let part: &[u8] = bytemuck::cast_slice(
+                    &self.partial(position.offset_in_piece / partial_bytes)[segment],
+                );
+                Some(&part[position.offset_in_piece % partial_bytes..])
             }
-            Piece::Result(segment) if segment < self.reduced => {
-                let segment = self.schedule.segment_of(self.own, segment);
-                let range = segment.start - self.base..segment.end - self.base;
+            PayloadPiece::Result(segment) if segment < self.reduced_segments => {
+                let segment = self.schedule.segment_range(self.local_rank, segment);
+                let range = segment.start - self.output_offset..segment.end - self.output_offset;
                 let result: &[u8] = bytemuck::cast_slice(&self.output[range]);
-                Some(&result[place.at..])
+                Some(&result[position.offset_in_piece..])
             }
-            Piece::Result(_) => None,
+            PayloadPiece::Result(_) => None,
         }
     }
 }
 
-impl<T: Element> Payload for Pipeline<'_, T> {
-    fn outgoing(&self, peer: usize) -> Option<usize> {
-        (peer != self.own).then(|| self.schedule.total(self.own, peer))
+impl<T: Element> ExchangePayload for PipelinedReduction<'_, T> {
+    fn outgoing_len(&self, peer: usize) -> Option<usize> {
+        (peer != self.local_rank).then(|| self.schedule.payload_bytes(self.local_rank, peer))
     }
 
-    fn incoming(&self, peer: usize) -> Option<Length> {
-        (peer != self.own).then(|| Length::Exactly(self.schedule.total(peer, self.own)))
+    fn incoming_len(&self, peer: usize) -> Option<ExpectedLength> {
+        (peer != self.local_rank)
+            .then(|| ExpectedLength::Exactly(self.schedule.payload_bytes(peer, self.local_rank)))
     }
 
-    fn ready<'b>(&'b self, peer: usize, mut range: Range<usize>, slices: &mut Slices<'b>) {
+    fn collect_sendable<'b>(
+        &'b self,
+        peer: usize,
+        mut range: Range<usize>,
+        slices: &mut WriteSlices<'b>,
+    ) {
         while !range.is_empty() {
-            let place = self.schedule.place(self.own, peer, range.start);
-            let Some(bytes) = self.bytes_at(peer, place) else { return };
+            let position = self.schedule.locate(self.local_rank, peer, range.start);
+            let Some(bytes) = self.bytes_at(peer, position) else { return };
             let bytes = &bytes[..bytes.len().min(range.len())];
             if !slices.push(bytes) {
                 return;
@@ -184,28 +210,29 @@ impl<T: Element> Payload for Pipeline<'_, T> {
         }
     }
 
-    fn room(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
-        let Place { piece, at, bytes } = self.schedule.place(peer, self.own, range.start);
+    fn receive_buffer(&mut self, peer: usize, range: Range<usize>) -> &mut [u8] {
+        let PiecePosition { piece, offset_in_piece: at, piece_bytes: bytes } =
+            self.schedule.locate(peer, self.local_rank, range.start);
         let end = bytes.min(at + range.len());
         match piece {
-            Piece::Partials(segment) if segment < self.reduced + SLOTS => {
-                let slot = self.slot(peer, segment);
-                &mut bytemuck::cast_slice_mut(&mut self.scratch[slot])[at..end]
+            PayloadPiece::Partials(segment) if segment < self.reduced_segments + SCRATCH_SLOTS => {
+                let scratch_range = self.scratch_range(peer, segment);
+                &mut bytemuck::cast_slice_mut(&mut self.scratch[scratch_range])[at..end]
             }
             // A peer that is too far ahead must wait.
-            Piece::Partials(_) => &mut [],
-            Piece::Result(segment) => {
-                let segment = self.schedule.segment_of(peer, segment);
-                let range = segment.start - self.base..segment.end - self.base;
+            PayloadPiece::Partials(_) => &mut [],
+            PayloadPiece::Result(segment) => {
+                let segment = self.schedule.segment_range(peer, segment);
+                let range = segment.start - self.output_offset..segment.end - self.output_offset;
                 &mut bytemuck::cast_slice_mut(&mut self.output[range])[at..end]
             }
         }
     }
 
-    fn arrived(&mut self, peer: usize, range: Range<usize>) -> bool {
-        let place = self.schedule.place(peer, self.own, range.start);
-        let Piece::Partials(segment) = place.piece else { return false };
-        self.came[segment % SLOTS] += range.len();
-        self.advance()
+    fn on_received(&mut self, peer: usize, range: Range<usize>) -> bool {
+        let position = self.schedule.locate(peer, self.local_rank, range.start);
+        let PayloadPiece::Partials(segment) = position.piece else { return false };
+        self.received_bytes[segment % SCRATCH_SLOTS] += range.len();
+        self.reduce_ready_segments()
     }
 }

@@ -1,54 +1,64 @@
-//! Reductions over the connections: small ones in one step, large ones in two. Both combine
-//! partials in the order of the tree, so both give the same bits.
+//! Reductions over TCP: small ones take one step, and large ones a pipelined reduce-scatter and
+//! all-gather. Both combine the ranks' partial results in reduction tree order, so they are bitwise
+//! identical.
 
 use api_job::Rank;
 
-use crate::call::{CallSite, ReduceOp};
-use crate::error::Outcome;
-use crate::mixed::Rail;
+use crate::call::{NumberedCall, ReduceOp};
+use crate::error::CollectiveResult;
+use crate::mixed::RailPayload;
 use crate::sums::chunk::chunk_range;
-use crate::sums::combination::Combination;
+use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
 use crate::sums::lane_tree::LaneTree;
-use crate::tcp::direct::{Direct, is_small};
-use crate::tcp::exchange::Exchange;
-use crate::tcp::payload::Payload;
-use crate::tcp::peers::Peers;
-use crate::tcp::pipeline::{Input, Pipeline, scratch_elements};
-use crate::tcp::schedule::Schedule;
+use crate::tcp::direct::{DirectReduction, fits_direct_reduction};
+use crate::tcp::exchange::FrameExchange;
+use crate::tcp::payload::ExchangePayload;
+use crate::tcp::peers::PeerMesh;
+use crate::tcp::pipeline::{PipelinedReduction, ReductionInput, scratch_elements};
+use crate::tcp::schedule::SegmentSchedule;
 
 /// The ranks that take part in a reduction.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Members<'a> {
-    /// This process among them.
-    pub own: usize,
-    /// How their partials are combined.
-    pub combination: &'a Combination,
-    /// By rank of the group: its number among the members. Absent if all ranks take part.
-    pub rail: Option<&'a [Option<usize>]>,
+pub(crate) struct ReductionMembers<'a> {
+    /// This rank's index among the members.
+    pub local_index: usize,
+    /// The order in which the members' partials are combined.
+    pub plan: &'a PartialCombiner,
+    /// Maps each rank of the group to its member index. `None` if all ranks take part.
+    pub member_indices: Option<&'a [Option<usize>]>,
 }
 
-impl Peers {
+impl PeerMesh {
     /// Reduces `buffer` over ranks, in place on every rank.
     pub(crate) fn all_reduce<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         op: ReduceOp,
         buffer: &mut [T],
-    ) -> Outcome<()> {
-        if self.world == 1 {
+    ) -> CollectiveResult<()> {
+        if self.world_size == 1 {
             return Ok(());
         }
-        self.with_members(&LaneTree::new(self.world), |peers, members| {
-            if !is_small(members, size_of_val(buffer)) {
-                let schedule = Schedule::of_members(members, buffer);
-                return peers.pipeline(site, op, members, schedule, Input::InPlace, (buffer, 0));
+
+        self.with_all_ranks(&LaneTree::new(self.world_size), |peers, members| {
+            if !fits_direct_reduction(members, size_of_val(buffer)) {
+                let schedule = SegmentSchedule::for_all_reduce(members, buffer);
+                return peers.reduce_pipelined(
+                    site,
+                    op,
+                    members,
+                    schedule,
+                    ReductionInput::InPlace,
+                    (buffer, 0),
+                );
             }
-            let mut reduced = std::mem::take(&mut peers.reduced);
-            let output = reduced.elements(buffer.len());
-            peers.direct(site, op, members, &[buffer], output)?;
+
+            let mut result_scratch = std::mem::take(&mut peers.result_scratch);
+            let output = result_scratch.elements(buffer.len());
+            peers.reduce_direct(site, op, members, &[buffer], output)?;
             buffer.copy_from_slice(output);
-            peers.reduced = reduced;
+            peers.result_scratch = result_scratch;
             Ok(())
         })
     }
@@ -56,126 +66,161 @@ impl Peers {
     /// Reduces `input` over ranks into this rank's chunk.
     pub(crate) fn reduce_scatter<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         op: ReduceOp,
         input: &[T],
         output: &mut [T],
-    ) -> Outcome<()> {
-        self.with_members(&LaneTree::new(self.world), |peers, members| {
-            let chunk = |rank| chunk_range(input.len(), peers.world, rank);
-            let (chunks, base) = ((0..peers.world).map(chunk).collect(), chunk(peers.rank).start);
-            let counts = &members.combination.counts;
-            let schedule = Schedule::new(chunks, counts, false, size_of::<T>());
-            let output = (output, base);
-            peers.pipeline(site, op, members, schedule, Input::Partials(&[input]), output)
+    ) -> CollectiveResult<()> {
+        self.with_all_ranks(&LaneTree::new(self.world_size), |peers, members| {
+            let chunk = |rank| chunk_range(input.len(), peers.world_size, rank);
+            let chunks = (0..peers.world_size).map(chunk).collect();
+            let output_offset = chunk(peers.rank).start;
+            let partial_counts = &members.plan.partial_counts;
+            let schedule = SegmentSchedule::new(chunks, partial_counts, false, size_of::<T>());
+            let output = (output, output_offset);
+            peers.reduce_pipelined(
+                site,
+                op,
+                members,
+                schedule,
+                ReductionInput::Partials(&[input]),
+                output,
+            )
         })
     }
 
     /// Sums the partials of all ranks into `output`, on every rank.
     pub(crate) fn reduce_lanes<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         tree: &LaneTree,
         partials: &[&[T]],
         output: &mut [T],
-    ) -> Outcome<()> {
-        self.with_members(tree, |peers, members| {
+    ) -> CollectiveResult<()> {
+        self.with_all_ranks(tree, |peers, members| {
             peers.reduce_among(site, ReduceOp::Sum, members, partials, output)
         })
     }
 
-    /// Calls `body` with all ranks as members. Most reductions combine partials like the one
-    /// before, so how they are combined is kept.
-    fn with_members(
+    /// Calls `body` with all ranks as members. The plan is cached, because consecutive reductions
+    /// usually share a tree.
+    fn with_all_ranks(
         &mut self,
         tree: &LaneTree,
-        body: impl FnOnce(&mut Self, Members<'_>) -> Outcome<()>,
-    ) -> Outcome<()> {
-        let combination = match self.combination.take() {
-            Some(last) if last.is_of(tree) => last,
-            _ => Combination::new(tree, Rank(self.rank), self.world),
+        body: impl FnOnce(&mut Self, ReductionMembers<'_>) -> CollectiveResult<()>,
+    ) -> CollectiveResult<()> {
+        let plan = match self.cached_plan.take() {
+            Some(cached_plan) if cached_plan.matches_tree(tree) => cached_plan,
+            _ => PartialCombiner::new(tree, Rank(self.rank), self.world_size),
         };
-        let own = self.rank as usize;
-        body(self, Members { own, combination: &combination, rail: None })?;
-        self.combination = Some(combination);
+
+        let local_index = self.rank as usize;
+        body(self, ReductionMembers { local_index, plan: &plan, member_indices: None })?;
+        self.cached_plan = Some(plan);
         Ok(())
     }
 
     /// Reduces the partials of all members into `output`, on every member.
     pub(crate) fn reduce_among<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         op: ReduceOp,
-        members: Members<'_>,
+        members: ReductionMembers<'_>,
         partials: &[&[T]],
         output: &mut [T],
-    ) -> Outcome<()> {
-        if is_small(members, size_of_val(output)) {
-            return self.direct(site, op, members, partials, output);
+    ) -> CollectiveResult<()> {
+        if fits_direct_reduction(members, size_of_val(output)) {
+            return self.reduce_direct(site, op, members, partials, output);
         }
-        let schedule = Schedule::of_members(members, output);
-        self.pipeline(site, op, members, schedule, Input::Partials(partials), (output, 0))
+        let schedule = SegmentSchedule::for_all_reduce(members, output);
+        self.reduce_pipelined(
+            site,
+            op,
+            members,
+            schedule,
+            ReductionInput::Partials(partials),
+            (output, 0),
+        )
     }
 
-    /// Every member sends all its partials to all others, and each reduces all of them.
-    fn direct<T: Element>(
+    /// Reduces in one step: each member sends its partials to all others and reduces them all.
+    fn reduce_direct<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         op: ReduceOp,
-        members: Members<'_>,
+        members: ReductionMembers<'_>,
         partials: &[&[T]],
         output: &mut [T],
-    ) -> Outcome<()> {
-        let (len, combination) = (output.len(), members.combination);
-        let mut scratch = std::mem::take(&mut self.received);
-        let received = scratch.elements::<T>(combination.foreign * len);
-        let mut payload = Direct::new(members.own, combination, partials, (received, len));
-        self.exchange(site, members, &mut payload)?;
-        combination.run(partials, received, output, op, self.world);
-        self.received = scratch;
+    ) -> CollectiveResult<()> {
+        let len = output.len();
+        let plan = members.plan;
+        let mut scratch = std::mem::take(&mut self.receive_scratch);
+        let remote_partials = scratch.elements::<T>(plan.remote_count * len);
+
+        let mut payload =
+            DirectReduction::new(members.local_index, plan, partials, (remote_partials, len));
+        self.run_exchange(site, members, &mut payload)?;
+        plan.combine(partials, remote_partials, output, op, self.world_size);
+
+        self.receive_scratch = scratch;
         Ok(())
     }
 
-    /// Every member reduces its chunk, segment by segment, and sends it to all others at the same
-    /// time if the schedule says so. `output` is a buffer, or the part of it from an element on.
-    pub(crate) fn pipeline<T: Element>(
+    /// Reduces each member's chunk segment by segment, and also distributes the results if the
+    /// schedule requires it. `output` is the destination slice and its element offset within the
+    /// whole buffer.
+    pub(crate) fn reduce_pipelined<T: Element>(
         &mut self,
-        site: CallSite,
+        site: NumberedCall,
         op: ReduceOp,
-        members: Members<'_>,
-        schedule: Schedule<'_>,
-        input: Input<'_, T>,
+        members: ReductionMembers<'_>,
+        schedule: SegmentSchedule<'_>,
+        input: ReductionInput<'_, T>,
         output: (&mut [T], usize),
-    ) -> Outcome<()> {
-        let Members { own, combination, .. } = members;
-        let mut received = std::mem::take(&mut self.received);
-        let scratch = received.elements(scratch_elements(&schedule, combination));
-        let op = (op, self.world);
-        let mut payload = Pipeline::new(own, schedule, combination, op, input, output, scratch);
-        self.exchange(site, members, &mut payload)?;
-        self.received = received;
+    ) -> CollectiveResult<()> {
+        let ReductionMembers { local_index, plan, .. } = members;
+        let mut receive_scratch = std::mem::take(&mut self.receive_scratch);
+        let scratch = receive_scratch.elements(scratch_elements(&schedule, plan));
+
+        let op_and_divisor = (op, self.world_size);
+        let mut payload = PipelinedReduction::new(
+            local_index,
+            schedule,
+            plan,
+            op_and_divisor,
+            input,
+            output,
+            scratch,
+        );
+        self.run_exchange(site, members, &mut payload)?;
+
+        self.receive_scratch = receive_scratch;
         Ok(())
     }
 
-    fn exchange(
+    fn run_exchange(
         &mut self,
-        site: CallSite,
-        members: Members<'_>,
-        payload: &mut dyn Payload,
-    ) -> Outcome<()> {
-        match members.rail {
-            None => Exchange::run(self, site, 0, payload),
-            Some(members) => Exchange::run(self, site, 0, &mut Rail { inner: payload, members }),
+        site: NumberedCall,
+        members: ReductionMembers<'_>,
+        payload: &mut dyn ExchangePayload,
+    ) -> CollectiveResult<()> {
+        match members.member_indices {
+            None => FrameExchange::run(self, site, 0, payload),
+            Some(members) => {
+                FrameExchange::run(self, site, 0, &mut RailPayload { inner: payload, members })
+            }
         }
     }
 }
 
-impl<'a> Schedule<'a> {
-    /// For a result that goes to every member, each of which reduces a chunk.
-    fn of_members<T>(members: Members<'a>, output: &[T]) -> Self {
-        let counts = &members.combination.counts;
-        let world = counts.len() as u32;
-        let chunks = (0..world).map(|member| chunk_range(output.len(), world, member)).collect();
-        Self::new(chunks, counts, true, size_of::<T>())
+impl<'a> SegmentSchedule<'a> {
+    /// Creates a schedule in which each member reduces one chunk and receives the full result.
+    fn for_all_reduce<T>(members: ReductionMembers<'a>, output: &[T]) -> Self {
+        let partial_counts = &members.plan.partial_counts;
+        let member_count = partial_counts.len() as u32;
+        let chunks = (0..member_count)
+            .map(|member| chunk_range(output.len(), member_count, member))
+            .collect();
+        Self::new(chunks, partial_counts, true, size_of::<T>())
     }
 }

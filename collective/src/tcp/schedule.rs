@@ -1,31 +1,30 @@
 //! The order in which a rank sends the pieces of a large reduction to a peer.
 //!
-//! Pure arithmetic. Every rank owns a chunk of the buffer and reduces it segment by segment. It
-//! sends one payload to each peer: its partials of the peer's segments, and between them its own
-//! reduced segments:
+//! Every rank owns a chunk of the buffer and reduces it segment by segment. Its payload to each
+//! peer interleaves its partials (partial results) for the peer's segments with its own reduced
+//! segments:
 //!
 //! ```text
 //! partials 0, partials 1, partials 2, result 0, partials 3, result 1, …
 //! ```
-//! A result comes [`LEAD`] segments after its partials, so that it is ready in time. There is no
-//! deadlock: a result needs only the partials of its segment, and they come earlier in every rank's
+//! A result trails its partials by [`LEAD_SEGMENTS`], so that it is ready in time. This cannot
+//! deadlock: a result needs only its segment's partials, which come earlier in every rank's
 //! payload.
 
 use std::ops::Range;
 
-/// By so many segments a rank's partials are ahead of its results.
-pub(crate) const LEAD: usize = 2;
-/// Most bytes of one partial of a segment.
-const SEGMENT_BYTES_MAX: usize = 256 << 10;
-/// Bytes of all partials of a segment, if the other limits allow it: they fit the second-level
-/// cache.
-const SEGMENTS_BYTES: usize = 512 << 10;
-/// Least bytes of one partial of a segment: fewer would need too many system calls.
-const SEGMENT_BYTES_MIN: usize = 32 << 10;
+/// Number of segments by which a rank's partials run ahead of its results.
+pub(crate) const LEAD_SEGMENTS: usize = 2;
+/// Upper size limit of one partial of a segment.
+const MAX_SEGMENT_BYTES: usize = 256 << 10;
+/// Target size of all partials of a segment together, chosen to fit in the L2 cache.
+const TARGET_WORKING_SET_BYTES: usize = 512 << 10;
+/// Lower size limit of one partial of a segment. Smaller ones would need too many system calls.
+const MIN_SEGMENT_BYTES: usize = 32 << 10;
 
 /// A part of a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Piece {
+pub(crate) enum PayloadPiece {
     /// The sender's partials of a segment of the receiver's chunk.
     Partials(usize),
     /// A segment of the sender's chunk, reduced.
@@ -34,82 +33,103 @@ pub(crate) enum Piece {
 
 /// A position inside a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub piece: Piece,
-    /// Bytes of the piece before this position.
-    pub at: usize,
-    /// Bytes of the piece.
-    pub bytes: usize,
+pub(crate) struct PiecePosition {
+    pub piece: PayloadPiece,
+    /// In bytes.
+    pub offset_in_piece: usize,
+    /// The size of the whole piece.
+    pub piece_bytes: usize,
 }
 
-/// The pieces of one call.
+/// The layout of all payloads of one reduction.
 #[derive(Debug)]
-pub(crate) struct Schedule<'a> {
-    /// By rank, in elements.
+pub(crate) struct SegmentSchedule<'a> {
+    /// The element range that each rank owns.
     chunks: Vec<Range<usize>>,
-    /// Partials of each rank.
-    counts: &'a [usize],
-    /// Elements of a segment; the last of a chunk may be shorter or empty.
-    pub segment: usize,
-    /// Segments of every chunk.
-    pub segments: usize,
-    /// Whether results are sent.
-    gathers: bool,
-    /// Bytes of an element.
-    size: usize,
+    /// Number of partials that each rank contributes.
+    partial_counts: &'a [usize],
+    /// Elements per segment. A chunk's last segment may be shorter or empty.
+    pub segment_len: usize,
+    /// Number of segments in every chunk.
+    pub segment_count: usize,
+    /// True for all-reduce, false for reduce-scatter.
+    sends_results: bool,
+    element_bytes: usize,
 }
 
-impl<'a> Schedule<'a> {
+impl<'a> SegmentSchedule<'a> {
     pub(crate) fn new(
         chunks: Vec<Range<usize>>,
-        counts: &'a [usize],
-        gathers: bool,
-        size: usize,
+        partial_counts: &'a [usize],
+        sends_results: bool,
+        element_bytes: usize,
     ) -> Self {
-        let longest = chunks.iter().map(Range::len).max().unwrap_or(0);
-        let parts: usize = counts.iter().sum();
-        let bytes = (SEGMENTS_BYTES / parts.max(1)).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
-        let segment = (bytes / size).min(longest).max(1);
-        let segments = longest.div_ceil(segment);
-        Self { chunks, counts, segment, segments, gathers, size }
+        let max_chunk_len = chunks.iter().map(Range::len).max().unwrap_or(0);
+        let total_partials: usize = partial_counts.iter().sum();
+        let segment_bytes = (TARGET_WORKING_SET_BYTES / total_partials.max(1))
+            .clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
+        let segment_len = (segment_bytes / element_bytes).min(max_chunk_len).max(1);
+        let segment_count = max_chunk_len.div_ceil(segment_len);
+        Self { chunks, partial_counts, segment_len, segment_count, sends_results, element_bytes }
     }
 
-    /// A segment of a rank's chunk.
-    pub(crate) fn segment_of(&self, rank: usize, segment: usize) -> Range<usize> {
+    /// Returns the element range of one segment of a rank's chunk.
+    pub(crate) fn segment_range(&self, rank: usize, segment: usize) -> Range<usize> {
         let Range { start, end } = self.chunks[rank];
-        let edge = |segment: usize| (start + segment * self.segment).min(end);
-        edge(segment)..edge(segment + 1)
+        let boundary = |segment: usize| (start + segment * self.segment_len).min(end);
+        boundary(segment)..boundary(segment + 1)
     }
 
-    /// Bytes from one rank to another.
-    pub(crate) fn total(&self, from: usize, to: usize) -> usize {
-        self.start(from, to, self.segments + LEAD)
+    /// Returns the size of the payload that rank `from` sends to rank `to`.
+    pub(crate) fn payload_bytes(&self, from: usize, to: usize) -> usize {
+        self.partials_offset(from, to, self.segment_count + LEAD_SEGMENTS)
     }
 
-    /// Bytes before the partials of a segment.
-    fn start(&self, from: usize, to: usize, segment: usize) -> usize {
-        let before = |rank: usize, segments: usize| {
-            (segments * self.segment).min(self.chunks[rank].len()) * self.size
+    /// Returns the byte offset in the payload at which a segment's partials start.
+    fn partials_offset(&self, from: usize, to: usize, segment: usize) -> usize {
+        let prefix_bytes = |rank: usize, segment_count: usize| {
+            (segment_count * self.segment_len).min(self.chunks[rank].len()) * self.element_bytes
         };
-        let results = if self.gathers { before(from, segment.saturating_sub(LEAD)) } else { 0 };
-        self.counts[from] * before(to, segment) + results
+        let result_bytes = if self.sends_results {
+            prefix_bytes(from, segment.saturating_sub(LEAD_SEGMENTS))
+        } else {
+            0
+        };
+        self.partial_counts[from] * prefix_bytes(to, segment) + result_bytes
     }
 
-    /// What is at an offset in the payload from one rank to another; the offset is below its end.
-    pub(crate) fn place(&self, from: usize, to: usize, offset: usize) -> Place {
-        let (mut low, mut high) = (0, self.segments + LEAD);
+    /// Finds the piece that contains `offset` by binary search. `offset` must be within the
+    /// payload.
+    pub(crate) fn locate(&self, from: usize, to: usize, offset: usize) -> PiecePosition {
+        let mut low = 0;
+        let mut high = self.segment_count + LEAD_SEGMENTS;
         while high - low > 1 {
             let middle = low.midpoint(high);
-            if self.start(from, to, middle) <= offset { low = middle } else { high = middle }
+            if self.partials_offset(from, to, middle) <= offset {
+                low = middle
+            } else {
+                high = middle
+            }
         }
-        let at = offset - self.start(from, to, low);
-        let partials = self.counts[from] * self.segment_of(to, low).len() * self.size;
-        if at < partials {
-            return Place { piece: Piece::Partials(low), at, bytes: partials };
+
+        let offset_in_piece = offset - self.partials_offset(from, to, low);
+        let partials_bytes =
+            self.partial_counts[from] * self.segment_range(to, low).len() * self.element_bytes;
+        if offset_in_piece < partials_bytes {
+            return PiecePosition {
+                piece: PayloadPiece::Partials(low),
+                offset_in_piece,
+                piece_bytes: partials_bytes,
+            };
         }
-        let result = low - LEAD;
-        let bytes = self.segment_of(from, result).len() * self.size;
-        Place { piece: Piece::Result(result), at: at - partials, bytes }
+
+        let result_segment = low - LEAD_SEGMENTS;
+        let piece_bytes = self.segment_range(from, result_segment).len() * self.element_bytes;
+        PiecePosition {
+            piece: PayloadPiece::Result(result_segment),
+            offset_in_piece: offset_in_piece - partials_bytes,
+            piece_bytes,
+        }
     }
 }
 
@@ -119,38 +139,52 @@ mod tests {
     use crate::sums::chunk::chunk_range;
 
     #[test]
-    fn a_payload_is_its_pieces_in_order_and_both_ends_agree() {
+    fn pieces_cover_the_payload_and_results_follow_their_partials() {
         for len in [0, 1, 5, 20_000, 300_000, 1_000_003] {
-            for (gathers, counts) in [(false, [1, 3, 2]), (true, [1, 3, 2]), (true, [0, 3, 0])] {
+            for (sends_results, partial_counts) in
+                [(false, [1, 3, 2]), (true, [1, 3, 2]), (true, [0, 3, 0])]
+            {
                 let chunks = (0..3).map(|rank| chunk_range(len, 3, rank)).collect();
-                let schedule = Schedule::new(chunks, &counts, gathers, 4);
+                let schedule = SegmentSchedule::new(chunks, &partial_counts, sends_results, 4);
                 for (from, to) in [(0, 1), (1, 0), (2, 1)] {
-                    let (mut offset, mut pieces) = (0, Vec::new());
-                    while offset < schedule.total(from, to) {
-                        let place = schedule.place(from, to, offset);
-                        assert_eq!((place.at, place.bytes > 0), (0, true));
-                        let last = offset + place.bytes - 1;
-                        let inside = Place { at: place.bytes - 1, ..place };
-                        assert_eq!(schedule.place(from, to, last), inside);
-                        pieces.push(place);
-                        offset += place.bytes;
+                    let mut offset = 0;
+                    let mut pieces = Vec::new();
+                    while offset < schedule.payload_bytes(from, to) {
+                        let position = schedule.locate(from, to, offset);
+                        assert_eq!((position.offset_in_piece, position.piece_bytes > 0), (0, true));
+                        let last_offset = offset + position.piece_bytes - 1;
+                        let last_position =
+                            PiecePosition { offset_in_piece: position.piece_bytes - 1, ..position };
+                        assert_eq!(schedule.locate(from, to, last_offset), last_position);
+                        pieces.push(position);
+                        offset += position.piece_bytes;
                     }
-                    assert_eq!(offset, schedule.total(from, to));
-                    let sum = |partials: bool| {
-                        let matches =
-                            |place: &&Place| matches!(place.piece, Piece::Partials(_)) == partials;
-                        pieces.iter().filter(matches).map(|place| place.bytes).sum::<usize>()
+                    assert_eq!(offset, schedule.payload_bytes(from, to));
+
+                    let total_piece_bytes = |is_partials: bool| {
+                        let matches = |position: &&PiecePosition| {
+                            matches!(position.piece, PayloadPiece::Partials(_)) == is_partials
+                        };
+                        pieces
+                            .iter()
+                            .filter(matches)
+                            .map(|position| position.piece_bytes)
+                            .sum::<usize>()
                     };
-                    let len_of = |rank| chunk_range(len, 3, rank as u32).len() * 4;
-                    assert_eq!(sum(true), counts[from] * len_of(to));
-                    assert_eq!(sum(false), if gathers { len_of(from) } else { 0 });
-                    // No result before the partials of its segment.
-                    for (index, place) in pieces.iter().enumerate() {
-                        let Piece::Result(result) = place.piece else { continue };
-                        let later = pieces[index..].iter().any(
-                            |p| matches!(p.piece, Piece::Partials(segment) if segment <= result),
+                    let chunk_bytes = |rank| chunk_range(len, 3, rank as u32).len() * 4;
+                    assert_eq!(total_piece_bytes(true), partial_counts[from] * chunk_bytes(to));
+                    assert_eq!(
+                        total_piece_bytes(false),
+                        if sends_results { chunk_bytes(from) } else { 0 }
+                    );
+
+                    // A result never precedes its segment's partials.
+                    for (index, position) in pieces.iter().enumerate() {
+                        let PayloadPiece::Result(result_segment) = position.piece else { continue };
+                        let has_late_partials = pieces[index..].iter().any(
+                            |later_position| matches!(later_position.piece, PayloadPiece::Partials(segment) if segment <= result_segment),
                         );
-                        assert!(!later, "{pieces:?}");
+                        assert!(!has_late_partials, "{pieces:?}");
                     }
                 }
             }

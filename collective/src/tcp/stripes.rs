@@ -1,55 +1,60 @@
-//! How a payload is distributed over the connections to a peer, its streams.
+//! Stripes a payload over the parallel connections (streams) to a peer.
 //!
-//! Pure. A large payload is sent in blocks over all streams in turn: stream `s` of `n` carries the
-//! blocks `s, s + n, s + 2n …`. So all streams are busy during the whole payload, also if its end
-//! can be computed only after its beginning has arrived.
+//! A large payload is sent in blocks, round-robin: stream `s` of `n` carries the blocks
+//! `s, s + n, s + 2n …`. All streams therefore stay busy throughout, even if the end of the payload
+//! can only be computed after its start has arrived.
 
 use std::ops::Range;
 
 /// Shorter payloads use only the first stream: for them, a second one costs more time than it
 /// saves.
-pub(crate) const STRIPED_BYTES_MIN: usize = 1 << 20;
-/// Bytes of a block: about as much as one write sends.
+pub(crate) const MIN_STRIPED_BYTES: usize = 1 << 20;
+/// Roughly the amount that one write sends.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// The parts of one payload.
+/// The assignment of a payload's bytes to streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stripes {
-    total: usize,
+pub(crate) struct StripeLayout {
+    total_bytes: usize,
     streams: usize,
 }
 
-impl Stripes {
-    /// A payload of so many bytes over at most so many streams.
-    pub(crate) fn new(total: usize, streams: usize) -> Self {
-        Self { total, streams: if total < STRIPED_BYTES_MIN { 1 } else { streams } }
+impl StripeLayout {
+    /// Spreads `total_bytes` over at most `streams` streams.
+    pub(crate) fn new(total_bytes: usize, streams: usize) -> Self {
+        Self { total_bytes, streams: if total_bytes < MIN_STRIPED_BYTES { 1 } else { streams } }
     }
 
-    /// Number of streams in use.
-    pub(crate) fn used(self) -> usize {
+    /// Returns the number of streams in use.
+    pub(crate) fn stream_count(self) -> usize {
         self.streams
     }
 
-    /// Bytes on a stream.
-    pub(crate) fn part(self, stream: usize) -> usize {
+    /// Returns the number of payload bytes that `stream` carries.
+    pub(crate) fn stripe_bytes(self, stream: usize) -> usize {
         if self.streams == 1 {
-            return if stream == 0 { self.total } else { 0 };
+            return if stream == 0 { self.total_bytes } else { 0 };
         }
-        let (whole, rest) = (self.total / BLOCK_BYTES, self.total % BLOCK_BYTES);
-        let (rounds, last) = (whole / self.streams, whole % self.streams);
-        let blocks = rounds + usize::from(stream < last);
-        blocks * BLOCK_BYTES + if stream == last { rest } else { 0 }
+
+        let full_blocks = self.total_bytes / BLOCK_BYTES;
+        let tail_bytes = self.total_bytes % BLOCK_BYTES;
+        let rounds = full_blocks / self.streams;
+        let tail_stream = full_blocks % self.streams;
+        let blocks = rounds + usize::from(stream < tail_stream);
+        blocks * BLOCK_BYTES + if stream == tail_stream { tail_bytes } else { 0 }
     }
 
-    /// The range of the payload that a stream carries from a position on, up to the end of the
+    /// Maps a position within a stream's stripe to a payload range that extends to the end of the
     /// block.
     pub(crate) fn locate(self, stream: usize, position: usize) -> Range<usize> {
         if self.streams == 1 {
-            return position..self.total;
+            return position..self.total_bytes;
         }
-        let (block, inside) = (position / BLOCK_BYTES, position % BLOCK_BYTES);
+
+        let block = position / BLOCK_BYTES;
+        let offset_in_block = position % BLOCK_BYTES;
         let start = (block * self.streams + stream) * BLOCK_BYTES;
-        start + inside..(start + BLOCK_BYTES).min(self.total)
+        start + offset_in_block..(start + BLOCK_BYTES).min(self.total_bytes)
     }
 }
 
@@ -59,41 +64,49 @@ mod tests {
 
     #[test]
     fn the_streams_carry_every_byte_once_and_in_order() {
-        for total in [
-            STRIPED_BYTES_MIN,
-            STRIPED_BYTES_MIN + 1,
+        for total_bytes in [
+            MIN_STRIPED_BYTES,
+            MIN_STRIPED_BYTES + 1,
             5 * BLOCK_BYTES - 1,
             6 * BLOCK_BYTES,
             7 * BLOCK_BYTES + 13,
         ] {
             for streams in 1..=8 {
-                let stripes = Stripes::new(total, streams);
+                let stripes = StripeLayout::new(total_bytes, streams);
                 let mut ranges = Vec::new();
                 for stream in 0..streams {
                     let mut position = 0;
-                    while position < stripes.part(stream) {
+                    while position < stripes.stripe_bytes(stream) {
                         let range = stripes.locate(stream, position);
-                        assert!(!range.is_empty() && range.end <= total);
+                        assert!(!range.is_empty() && range.end <= total_bytes);
                         position += range.len();
                         ranges.push(range);
                     }
-                    assert_eq!(position, stripes.part(stream), "{total} over {streams}");
+                    assert_eq!(
+                        position,
+                        stripes.stripe_bytes(stream),
+                        "{total_bytes} over {streams}"
+                    );
                 }
+
                 ranges.sort_by_key(|range| range.start);
-                let mut next = 0;
+                let mut expected_start = 0;
                 for range in ranges {
-                    assert_eq!(range.start, next, "{total} over {streams}");
-                    next = range.end;
+                    assert_eq!(range.start, expected_start, "{total_bytes} over {streams}");
+                    expected_start = range.end;
                 }
-                assert_eq!(next, total);
+                assert_eq!(expected_start, total_bytes);
             }
         }
     }
 
     #[test]
     fn a_small_payload_uses_one_stream() {
-        let stripes = Stripes::new(STRIPED_BYTES_MIN - 1, 4);
-        assert_eq!((stripes.used(), stripes.part(0), stripes.part(1)), (1, (1 << 20) - 1, 0));
+        let stripes = StripeLayout::new(MIN_STRIPED_BYTES - 1, 4);
+        assert_eq!(
+            (stripes.stream_count(), stripes.stripe_bytes(0), stripes.stripe_bytes(1)),
+            (1, (1 << 20) - 1, 0)
+        );
         assert_eq!(stripes.locate(0, 5), 5..(1 << 20) - 1);
     }
 }

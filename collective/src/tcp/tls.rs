@@ -1,22 +1,22 @@
 //! Encrypted connections between ranks.
 //!
-//! Both sides show a certificate of the cluster's authority. Inside the encrypted connection, the
-//! handshake of ranks proves which job and which rank the other side is.
+//! Both sides present a certificate from the cluster's CA. The rank handshake then runs inside the
+//! encrypted connection and proves the peer's job and rank.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use api_tls::{Certificates, TlsError, member_name};
+use api_tls::{Certificates, TlsError, cluster_server_name};
 use nix::sys::socket::MsgFlags;
 use rustls::{ClientConfig, Connection, ServerConfig};
 use socket2::SockRef;
 
-/// Most encrypted bytes that wait for the socket: about as much as one write sends.
-const UNWRITTEN_BYTES_MAX: usize = 256 << 10;
+/// Limit on encrypted bytes buffered for the socket: roughly the amount that one write sends.
+const MAX_UNWRITTEN_BYTES: usize = 256 << 10;
 
-/// What both sides of a connection need.
+/// The client and server TLS configurations for connections between ranks.
 pub struct TlsMaterial {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
@@ -30,42 +30,44 @@ impl fmt::Debug for TlsMaterial {
 }
 
 impl TlsMaterial {
-    /// From this host's certificates.
+    /// Builds both configurations from this host's certificates.
     ///
     /// # Errors
-    /// [`TlsError`] if they do not belong together.
+    /// [`TlsError`] if the certificates and the key do not match.
     pub fn new(certificates: &Certificates) -> Result<Self, TlsError> {
-        let (client, mut server) = (certificates.client_of_workers()?, certificates.server()?);
+        let client = certificates.client_config_for_workers()?;
+        let mut server = certificates.server_config()?;
         // Connections are never resumed.
         server.send_tls13_tickets = 0;
         Ok(Self { client: Arc::new(client), server: Arc::new(server) })
     }
 }
 
-/// One encrypted connection. It never blocks: bytes that the socket does not accept wait here.
-pub(crate) struct Session {
+/// A non-blocking TLS connection that buffers the bytes the socket does not accept yet.
+pub(crate) struct TlsSession {
     connection: Connection,
-    /// Decrypted bytes that were not read.
-    readable: usize,
-    ended: bool,
+    buffered_plaintext_bytes: usize,
+    reached_eof: bool,
 }
 
-impl fmt::Debug for Session {
+impl fmt::Debug for TlsSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").field("readable", &self.readable).finish_non_exhaustive()
+        f.debug_struct("TlsSession")
+            .field("readable", &self.buffered_plaintext_bytes)
+            .finish_non_exhaustive()
     }
 }
 
-/// A socket whose writes raise no signal if the peer is gone.
-struct Silent<'a>(&'a TcpStream);
+/// A socket whose writes do not raise `SIGPIPE` if the peer is gone.
+struct NoSigpipeSocket<'a>(&'a TcpStream);
 
-impl Read for Silent<'_> {
+impl Read for NoSigpipeSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         (&mut &*self.0).read(buffer)
     }
 }
 
-impl Write for Silent<'_> {
+impl Write for NoSigpipeSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         SockRef::from(self.0).send_with_flags(bytes, MsgFlags::MSG_NOSIGNAL.bits())
     }
@@ -79,33 +81,35 @@ impl Write for Silent<'_> {
     }
 }
 
-impl Session {
-    pub(crate) fn connecting(material: &TlsMaterial) -> io::Result<Self> {
-        let connection = rustls::ClientConnection::new(material.client.clone(), member_name());
-        Ok(Self::new(Connection::Client(connection.map_err(failed)?)))
+impl TlsSession {
+    pub(crate) fn new_client(material: &TlsMaterial) -> io::Result<Self> {
+        let connection =
+            rustls::ClientConnection::new(material.client.clone(), cluster_server_name());
+        Ok(Self::new(Connection::Client(connection.map_err(tls_to_io_error)?)))
     }
 
-    pub(crate) fn accepting(material: &TlsMaterial) -> io::Result<Self> {
+    pub(crate) fn new_server(material: &TlsMaterial) -> io::Result<Self> {
         let connection = rustls::ServerConnection::new(material.server.clone());
-        Ok(Self::new(Connection::Server(connection.map_err(failed)?)))
+        Ok(Self::new(Connection::Server(connection.map_err(tls_to_io_error)?)))
     }
 
     fn new(mut connection: Connection) -> Self {
-        connection.set_buffer_limit(Some(UNWRITTEN_BYTES_MAX));
-        Self { connection, readable: 0, ended: false }
+        connection.set_buffer_limit(Some(MAX_UNWRITTEN_BYTES));
+        Self { connection, buffered_plaintext_bytes: 0, reached_eof: false }
     }
 
-    /// Whether decrypted bytes wait to be read.
+    /// Returns whether decrypted bytes are waiting to be read.
     pub(crate) fn has_buffered(&self) -> bool {
-        self.readable > 0
+        self.buffered_plaintext_bytes > 0
     }
 
-    /// Whether encrypted bytes wait for the socket.
+    /// Returns whether encrypted bytes are waiting to be written to the socket.
     pub(crate) fn has_unwritten(&self) -> bool {
         self.connection.wants_write()
     }
 
-    /// Reads what has arrived: none if nothing has, 0 at the end of the stream.
+    /// Reads decrypted bytes. Returns `None` if none are available, and `Some(0)` at the end of the
+    /// stream.
     pub(crate) fn read(
         &mut self,
         socket: &TcpStream,
@@ -114,31 +118,34 @@ impl Session {
         loop {
             match self.connection.reader().read(buffer) {
                 Ok(0) => return Ok(Some(0)),
-                Ok(read) => {
-                    self.readable = self.readable.saturating_sub(read);
-                    return Ok(Some(read));
+                Ok(bytes_read) => {
+                    self.buffered_plaintext_bytes =
+                        self.buffered_plaintext_bytes.saturating_sub(bytes_read);
+                    return Ok(Some(bytes_read));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // A missing end of TLS does not matter, because frames show whether they are
-                // complete.
+                // A missing `close_notify` is harmless, because the framing detects truncation.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(Some(0)),
                 Err(error) => return Err(error),
             }
-            if self.ended {
+
+            if self.reached_eof {
                 return Ok(Some(0));
             }
-            match self.connection.read_tls(&mut Silent(socket)) {
-                Ok(read) => self.ended = read == 0,
+
+            match self.connection.read_tls(&mut NoSigpipeSocket(socket)) {
+                Ok(bytes_read) => self.reached_eof = bytes_read == 0,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             }
+
             match self.connection.process_new_packets() {
-                Ok(state) => self.readable = state.plaintext_bytes_to_read(),
+                Ok(state) => self.buffered_plaintext_bytes = state.plaintext_bytes_to_read(),
                 Err(error) => {
-                    // Tries once to send the reason to the peer.
+                    // Sending the TLS alert to the peer is best effort.
                     let _ = self.flush(socket);
-                    return Err(failed(error));
+                    return Err(tls_to_io_error(error));
                 }
             }
             self.flush(socket)?;
@@ -156,15 +163,16 @@ impl Session {
         if self.has_unwritten() && !self.connection.is_handshaking() {
             return Ok(0);
         }
-        let written = self.connection.writer().write_vectored(slices)?;
+
+        let bytes_written = self.connection.writer().write_vectored(slices)?;
         self.flush(socket)?;
-        Ok(written)
+        Ok(bytes_written)
     }
 
     /// Writes what the socket accepts.
     pub(crate) fn flush(&mut self, socket: &TcpStream) -> io::Result<()> {
         while self.connection.wants_write() {
-            match self.connection.write_tls(&mut Silent(socket)) {
+            match self.connection.write_tls(&mut NoSigpipeSocket(socket)) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -175,18 +183,18 @@ impl Session {
     }
 }
 
-/// An error of TLS. Its kind distinguishes it from the errors of the socket.
-fn failed(error: rustls::Error) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, Refusal(error))
+/// Wraps a TLS error as `InvalidData`, which distinguishes it from socket errors.
+fn tls_to_io_error(error: rustls::Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, PeerTlsError(error))
 }
 
-/// Why the encryption with a peer failed.
+/// A TLS error, displayed with its likely cause.
 #[derive(Debug)]
-struct Refusal(rustls::Error);
+struct PeerTlsError(rustls::Error);
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for PeerTlsError {}
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PeerTlsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             rustls::Error::InvalidMessage(_) => {

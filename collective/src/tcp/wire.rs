@@ -1,4 +1,4 @@
-//! One non-blocking connection, encrypted or not.
+//! A non-blocking socket to a peer, with optional TLS.
 
 use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::{Shutdown, TcpStream};
@@ -8,28 +8,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use nix::sys::socket::MsgFlags;
 use socket2::SockRef;
 
-use crate::tcp::tls::Session;
+use crate::tcp::tls::TlsSession;
 
-/// A connection, which the rank's thread and an abort from another thread use.
+/// A connection that is shared between the rank's thread and any thread that aborts the group.
 #[derive(Clone, Debug)]
-pub(crate) struct Wire {
+pub(crate) struct PeerSocket {
     socket: Arc<TcpStream>,
-    /// Locked only for a short time, because an abort sends its failure notice through it.
-    session: Option<Arc<Mutex<Session>>>,
+    /// Must only be locked briefly, because an abort needs the lock to send its failure notice.
+    session: Option<Arc<Mutex<TlsSession>>>,
 }
 
 /// The connections to a peer, authenticated and non-blocking.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
-    /// For the frames of calls; one per stream.
-    pub data: Vec<Wire>,
-    /// For the failure notice.
-    pub notices: Wire,
+pub(crate) struct PeerConnections {
+    /// The streams that carry the frames of calls.
+    pub data: Vec<PeerSocket>,
+    /// Carries only the failure notice.
+    pub notices: PeerSocket,
 }
 
-impl Wire {
-    /// From a non-blocking socket; without a session, bytes are not encrypted.
-    pub(crate) fn new(socket: TcpStream, session: Option<Session>) -> Self {
+impl PeerSocket {
+    /// Wraps a non-blocking socket. Without a session, traffic is not encrypted.
+    pub(crate) fn new(socket: TcpStream, session: Option<TlsSession>) -> Self {
         let session = session.map(|session| Arc::new(Mutex::new(session)));
         Self { socket: Arc::new(socket), session }
     }
@@ -42,19 +42,21 @@ impl Wire {
         self.socket.as_fd()
     }
 
-    fn session(&self) -> Option<MutexGuard<'_, Session>> {
+    fn lock_session(&self) -> Option<MutexGuard<'_, TlsSession>> {
         let session = self.session.as_ref()?;
         Some(session.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reads what has arrived: none if nothing has, 0 at the end of the stream.
+    /// Reads available bytes. Returns `None` if there are none, and `Some(0)` at the end of the
+    /// stream.
     pub(crate) fn read(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        if let Some(mut session) = self.session() {
+        if let Some(mut session) = self.lock_session() {
             return session.read(&self.socket, buffer);
         }
+
         loop {
             match (&*self.socket).read(buffer) {
-                Ok(read) => return Ok(Some(read)),
+                Ok(bytes_read) => return Ok(Some(bytes_read)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -62,25 +64,30 @@ impl Wire {
         }
     }
 
-    /// The same at the end of a vector, until that has so many bytes.
-    pub(crate) fn append(&self, bytes: &mut Vec<u8>, until: usize) -> io::Result<Option<usize>> {
-        let filled = bytes.len();
-        bytes.resize(until, 0);
-        let result = self.read(&mut bytes[filled..]);
-        bytes.truncate(filled + result.as_ref().ok().copied().flatten().unwrap_or(0));
+    /// Reads like `read`, but appends to `bytes`, up to a total length of `target_len`.
+    pub(crate) fn read_append(
+        &self,
+        bytes: &mut Vec<u8>,
+        target_len: usize,
+    ) -> io::Result<Option<usize>> {
+        let previous_len = bytes.len();
+        bytes.resize(target_len, 0);
+        let result = self.read(&mut bytes[previous_len..]);
+        bytes.truncate(previous_len + result.as_ref().ok().copied().flatten().unwrap_or(0));
         result
     }
 
-    /// Writes what the kernel accepts now; returns how many bytes, which may be 0.
+    /// Writes without blocking and returns the byte count, which may be 0.
     pub(crate) fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        if let Some(mut session) = self.session() {
+        if let Some(mut session) = self.lock_session() {
             return session.write(&self.socket, slices);
         }
+
         // Without this flag a write to a dead peer raises SIGPIPE, which may end this process.
         let flags = MsgFlags::MSG_NOSIGNAL.bits();
         loop {
             match SockRef::from(&*self.socket).send_vectored_with_flags(slices, flags) {
-                Ok(written) => return Ok(written),
+                Ok(bytes_written) => return Ok(bytes_written),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(0),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -88,19 +95,19 @@ impl Wire {
         }
     }
 
-    /// Whether bytes were read from the socket but not from this connection.
+    /// Returns whether the TLS session holds decrypted bytes that have not been read.
     pub(crate) fn has_buffered(&self) -> bool {
-        self.session().is_some_and(|session| session.has_buffered())
+        self.lock_session().is_some_and(|session| session.has_buffered())
     }
 
-    /// Whether bytes were written to this connection but not to the socket.
+    /// Returns whether the TLS session holds encrypted bytes that have not been sent.
     pub(crate) fn has_unwritten(&self) -> bool {
-        self.session().is_some_and(|session| session.has_unwritten())
+        self.lock_session().is_some_and(|session| session.has_unwritten())
     }
 
-    /// Writes such bytes to the socket, as far as the kernel accepts them.
+    /// Writes as many buffered TLS bytes as the socket accepts.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        self.session().map_or(Ok(()), |mut session| session.flush(&self.socket))
+        self.lock_session().map_or(Ok(()), |mut session| session.flush(&self.socket))
     }
 
     pub(crate) fn shutdown(&self, how: Shutdown) {

@@ -1,5 +1,5 @@
-//! A peer that knows the secret but does not follow the protocol: it sends raw frames over a real
-//! connection.
+//! Tests against a peer that knows the secret but violates the protocol, by sending raw frames over
+//! a real connection.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -9,42 +9,49 @@ use std::time::Duration;
 
 use api_job::{Generation, Rank};
 
-use super::{HANG, error, listeners, options};
+use super::{HANG_TIMEOUT, bind_listeners, expect_error, group_options};
 use crate::buffer::ElementType;
-use crate::call::{Call, CallSite};
-use crate::tcp::frame::{DATA_BYTES_MAX, FrameCodec, FrameKind, HEADER_BYTES, Header};
-use crate::tcp::handshake::Identity;
-use crate::tcp::wire::Wire;
+use crate::call::{CallSignature, NumberedCall};
+use crate::tcp::frame::{FrameCodec, FrameHeader, FrameKind, HEADER_BYTES, MAX_DATA_BYTES};
+use crate::tcp::handshake::RankIdentity;
+use crate::tcp::wire::PeerSocket;
 use crate::{AbortHandle, CollectiveError, Communicator, Operation, ProcessGroup};
 
-/// Rank 0, which makes calls on its own thread, and the connections of rank 1 to it.
-struct Duel {
+/// Plays rank 1 over raw sockets, against a real rank 0 that runs on its own thread.
+struct RawPeer {
     stream: TcpStream,
-    notices: Wire,
+    notices: PeerSocket,
     codec: FrameCodec,
     abort: AbortHandle,
-    result: mpsc::Receiver<Result<(), CollectiveError>>,
+    rank0_result: mpsc::Receiver<Result<(), CollectiveError>>,
 }
 
-impl Duel {
-    fn begin(
+impl RawPeer {
+    fn connect(
         calls: impl FnOnce(&mut ProcessGroup) -> Result<(), CollectiveError> + Send + 'static,
     ) -> Self {
-        let (mut listeners, peers) = listeners(2);
-        let (raw, victim) = (listeners.remove(1), listeners.remove(0));
-        let abort = victim.abort_handle();
-        let (sender, result) = mpsc::channel();
+        let (mut listeners, peers) = bind_listeners(2);
+        let raw_listener = listeners.remove(1);
+        let rank0_listener = listeners.remove(0);
+        let abort = rank0_listener.abort_handle();
+
+        let (sender, rank0_result) = mpsc::channel();
         let addresses = peers.clone();
         thread::spawn(move || {
-            let mut communicator = victim.connect(options(0, 2), &addresses).unwrap();
+            let mut communicator = rank0_listener.connect(group_options(0, 2), &addresses).unwrap();
             let _ = sender.send(calls(&mut communicator));
         });
-        let identity = Identity::new(&options(1, 2), &Default::default());
-        let connection = raw.form(&identity, &peers, HANG).unwrap().swap_remove(0).unwrap();
+
+        let identity = RankIdentity::new(&group_options(1, 2), &Default::default());
+        let connection = raw_listener
+            .establish_connections(&identity, &peers, HANG_TIMEOUT)
+            .unwrap()
+            .swap_remove(0)
+            .unwrap();
         let stream = connection.data[0].socket().try_clone().unwrap();
         stream.set_nonblocking(false).unwrap();
-        let codec = FrameCodec { generation: Generation(3), group: identity.group };
-        Self { stream, notices: connection.notices, codec, abort, result }
+        let codec = FrameCodec { generation: Generation(3), group_id: identity.group_id };
+        Self { stream, notices: connection.notices, codec, abort, rank0_result }
     }
 
     fn send(&mut self, bytes: &[u8]) {
@@ -52,164 +59,183 @@ impl Duel {
     }
 
     /// Sends the header of a data frame.
-    fn send_header(&mut self, site: CallSite, payload: u64) {
-        self.send(&self.codec.encode(&data(site, payload)));
+    fn send_header(&mut self, site: NumberedCall, payload: u64) {
+        self.send(&self.codec.encode(&data_header(site, payload)));
     }
 
-    /// Receives a header.
-    fn receive(&mut self) -> Header {
+    fn receive_header(&mut self) -> FrameHeader {
         let mut header = [0; HEADER_BYTES];
         self.stream.read_exact(&mut header).unwrap();
         self.codec.decode(&header).unwrap()
     }
 
-    /// The error of rank 0, which it gets although the connections are open.
-    fn error(&self) -> String {
-        verdict(&self.result)
+    /// Returns rank 0's error, leaving the connections open.
+    fn wait_for_error(&self) -> String {
+        receive_error_message(&self.rank0_result)
     }
 
     /// Closes the connections, and returns the error of rank 0.
-    fn end(self) -> String {
+    fn close_and_wait_for_error(self) -> String {
         drop((self.stream, self.notices));
-        verdict(&self.result)
+        receive_error_message(&self.rank0_result)
     }
 }
 
-fn verdict(result: &mpsc::Receiver<Result<(), CollectiveError>>) -> String {
-    let found = error(result.recv_timeout(HANG).expect("the rank ends at once"));
-    assert!(found.peer().is_none_or(|peer| peer == Rank(1)), "{found}");
-    found.to_string()
+fn receive_error_message(rank0_result: &mpsc::Receiver<Result<(), CollectiveError>>) -> String {
+    let actual_error =
+        expect_error(rank0_result.recv_timeout(HANG_TIMEOUT).expect("the rank ends at once"));
+    assert!(actual_error.peer().is_none_or(|peer| peer == Rank(1)), "{actual_error}");
+    actual_error.to_string()
 }
 
-fn barrier() -> CallSite {
-    CallSite { call: Call::plain(Operation::Barrier), number: 0 }
+fn barrier_site() -> NumberedCall {
+    NumberedCall { call: CallSignature::without_data(Operation::Barrier), number: 0 }
 }
 
-fn message(len: usize) -> CallSite {
-    CallSite { call: Call::over(Operation::Send, ElementType::U8, len).with_detail(0), number: 0 }
+fn send_site(len: usize) -> NumberedCall {
+    NumberedCall {
+        call: CallSignature::with_elements(Operation::Send, ElementType::U8, len).with_detail(0),
+        number: 0,
+    }
 }
 
-fn data(site: CallSite, payload: u64) -> Header {
-    Header { kind: FrameKind::Data, phase: 0, site, payload }
+fn data_header(site: NumberedCall, payload: u64) -> FrameHeader {
+    FrameHeader { kind: FrameKind::Data, phase: 0, site, payload_bytes: payload }
 }
 
 #[test]
-fn lengths_above_the_limits_are_refused_before_memory_is_allocated() {
+fn rejects_oversized_payloads_before_allocating() {
     // The first two are above the limit of a frame, the third is not what the call expects.
     for (payload, expected) in [
-        (DATA_BYTES_MAX + 1, "a payload of 1099511627777 bytes was announced"),
+        (MAX_DATA_BYTES + 1, "a payload of 1099511627777 bytes was announced"),
         (u64::MAX, "a payload of 18446744073709551615 bytes was announced"),
-        (DATA_BYTES_MAX, "at most 0 are allowed"),
+        (MAX_DATA_BYTES, "at most 0 are allowed"),
     ] {
-        let mut duel = Duel::begin(|c| c.barrier());
-        duel.send_header(barrier(), payload);
-        let text = duel.error();
-        assert!(text.contains(expected), "{text}");
+        let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
+        raw_peer.send_header(barrier_site(), payload);
+        let error_message = raw_peer.wait_for_error();
+        assert!(error_message.contains(expected), "{error_message}");
     }
 
-    let mut duel = Duel::begin(|c| c.recv((&mut [0u8; 8]).into(), Rank(1)));
-    duel.send_header(message(8), 9);
-    let text = duel.error();
-    assert!(text.contains("a payload of 9 bytes, expected 8"), "{text}");
+    let mut raw_peer = RawPeer::connect(|comm| comm.recv((&mut [0u8; 8]).into(), Rank(1)));
+    raw_peer.send_header(send_site(8), 9);
+    let error_message = raw_peer.wait_for_error();
+    assert!(error_message.contains("a payload of 9 bytes, expected 8"), "{error_message}");
 
-    let mut duel = Duel::begin(|c| c.barrier());
-    let huge = Header { kind: FrameKind::Failed, ..data(barrier(), 1 << 40) };
-    duel.send(&duel.codec.encode(&huge));
-    assert!(duel.error().contains("at most 1024 are allowed"));
+    let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
+    let oversized_header =
+        FrameHeader { kind: FrameKind::Failed, ..data_header(barrier_site(), 1 << 40) };
+    raw_peer.send(&raw_peer.codec.encode(&oversized_header));
+    assert!(raw_peer.wait_for_error().contains("at most 1024 are allowed"));
 }
 
 #[test]
-fn a_huge_message_that_nobody_receives_stays_in_the_sockets() {
-    // Rank 0 is blocked in a large send, where it reads messages early, up to a limit.
-    let mut duel = Duel::begin(|c| c.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
-    duel.send_header(message(1 << 39), 1 << 39);
-    duel.send(&[7; 1000]);
-    duel.receive();
-    let text = duel.end();
-    assert!(text.contains("lost r1 at"), "{text}");
+fn huge_unreceived_message_is_not_buffered() {
+    // Rank 0 is blocked in a large send, during which it reads messages ahead, up to a limit.
+    let mut raw_peer = RawPeer::connect(|comm| comm.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
+    raw_peer.send_header(send_site(1 << 39), 1 << 39);
+    raw_peer.send(&[7; 1000]);
+    raw_peer.receive_header();
+    let error_message = raw_peer.close_and_wait_for_error();
+    assert!(error_message.contains("lost r1 at"), "{error_message}");
 }
 
 #[test]
-fn frames_of_another_generation_nonsense_and_replays_are_refused() {
-    let mut duel = Duel::begin(|c| c.barrier());
-    let stale = FrameCodec { generation: Generation(2), ..duel.codec };
-    duel.send(&stale.encode(&data(barrier(), 0)));
-    let text = duel.error();
-    assert!(text.contains("r1 at") && text.contains("generation g2, expected g3"), "{text}");
+fn rejects_stale_malformed_and_replayed_frames() {
+    let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
+    let stale_codec = FrameCodec { generation: Generation(2), ..raw_peer.codec };
+    raw_peer.send(&stale_codec.encode(&data_header(barrier_site(), 0)));
+    let error_message = raw_peer.wait_for_error();
+    assert!(
+        error_message.contains("r1 at") && error_message.contains("generation g2, expected g3"),
+        "{error_message}"
+    );
 
-    let mut duel = Duel::begin(|c| c.barrier());
-    duel.send(&[b'x'; HEADER_BYTES]);
-    assert!(duel.error().contains("where a frame begins"));
+    let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
+    raw_peer.send(&[b'x'; HEADER_BYTES]);
+    assert!(raw_peer.wait_for_error().contains("where a frame begins"));
 
     // The same frame twice: the second belongs to a call that has ended.
-    let mut duel = Duel::begin(|c| c.barrier().and_then(|()| c.barrier()));
-    duel.send(&duel.codec.encode(&data(barrier(), 0)).repeat(2));
-    let text = duel.error();
-    assert!(text.contains("`barrier() #0` came during `barrier() #1`"), "{text}");
+    let mut raw_peer = RawPeer::connect(|comm| comm.barrier().and_then(|()| comm.barrier()));
+    raw_peer.send(&raw_peer.codec.encode(&data_header(barrier_site(), 0)).repeat(2));
+    let error_message = raw_peer.wait_for_error();
+    assert!(error_message.contains("`barrier() #0` came during `barrier() #1`"), "{error_message}");
 }
 
 #[test]
-fn a_connection_that_ends_inside_a_payload_is_a_lost_peer() {
-    let mut duel = Duel::begin(|c| c.recv((&mut vec![0u8; 1000]).into(), Rank(1)));
-    duel.send_header(message(1000), 1000);
-    duel.send(&[1; 999]);
-    let text = duel.end();
-    assert!(text.contains("lost r1 at `127.0.0.1:"), "{text}");
-    assert!(text.contains("during `recv(1000 u8 from r1) #0`"), "{text}");
+fn truncated_payload_is_reported_as_a_lost_peer() {
+    let mut raw_peer = RawPeer::connect(|comm| comm.recv((&mut vec![0u8; 1000]).into(), Rank(1)));
+    raw_peer.send_header(send_site(1000), 1000);
+    raw_peer.send(&[1; 999]);
+    let error_message = raw_peer.close_and_wait_for_error();
+    assert!(error_message.contains("lost r1 at `127.0.0.1:"), "{error_message}");
+    assert!(error_message.contains("during `recv(1000 u8 from r1) #0`"), "{error_message}");
 }
 
 #[test]
-fn the_failure_notice_of_a_peer_is_read_although_a_frame_is_incomplete() {
-    // Rank 0 is blocked in a send and has received half a frame. Its peer sends why it fails, and
-    // closes the connections with unread data, so that they are reset.
+fn failure_notice_is_read_despite_an_incomplete_frame() {
+    // Rank 0 is blocked in a send and has received half a frame. The peer sends a failure notice
+    // and closes the connections with unread data, which resets them.
     let failure = [&1u32.to_le_bytes()[..], b"out of memory"].concat();
     for (kind, payload, expected) in [
         (
             FrameKind::Mismatch,
-            &message(3).encode()[..],
+            &send_site(3).encode()[..],
             "r0 called `send(3 u8 to r0) #0` but r1 at",
         ),
         (FrameKind::Failed, &failure, "out of memory"),
     ] {
-        let mut duel = Duel::begin(|c| c.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
-        duel.send_header(message(100_000), 100_000);
-        duel.send(&[0; 50_000]);
-        duel.receive();
-        let other = CallSite { call: Call::plain(Operation::GatherBytes), number: 5 };
-        duel.notices.socket().write_all(&duel.codec.control(kind, other, payload)).unwrap();
-        let text = duel.end();
-        assert!(text.contains(expected), "{text}");
+        let mut raw_peer =
+            RawPeer::connect(|comm| comm.send((&vec![0u8; 64 << 20]).into(), Rank(1)));
+        raw_peer.send_header(send_site(100_000), 100_000);
+        raw_peer.send(&[0; 50_000]);
+        raw_peer.receive_header();
+
+        let other_site =
+            NumberedCall { call: CallSignature::without_data(Operation::GatherBytes), number: 5 };
+        raw_peer
+            .notices
+            .socket()
+            .write_all(&raw_peer.codec.encode_control(kind, other_site, payload))
+            .unwrap();
+        let error_message = raw_peer.close_and_wait_for_error();
+        assert!(error_message.contains(expected), "{error_message}");
     }
 }
 
 #[test]
-fn a_failure_notice_may_come_a_moment_after_the_end_of_the_frames() {
-    let duel = Duel::begin(|c| c.barrier());
-    duel.stream.shutdown(Shutdown::Both).unwrap();
-    let notice = duel.codec.control(FrameKind::Failed, barrier(), &[0xff; 4]);
-    duel.notices.socket().write_all(&notice).unwrap();
-    let text = duel.error();
-    assert!(text.contains("r1 at") && text.contains("failed: "), "{text}");
+fn failure_notice_may_arrive_after_the_data_stream_closes() {
+    let raw_peer = RawPeer::connect(|comm| comm.barrier());
+    raw_peer.stream.shutdown(Shutdown::Both).unwrap();
+    let notice = raw_peer.codec.encode_control(FrameKind::Failed, barrier_site(), &[0xff; 4]);
+    raw_peer.notices.socket().write_all(&notice).unwrap();
+    let error_message = raw_peer.wait_for_error();
+    assert!(
+        error_message.contains("r1 at") && error_message.contains("failed: "),
+        "{error_message}"
+    );
 }
 
 #[test]
-fn a_failure_notice_among_the_frames_of_calls_is_refused() {
-    let mut duel = Duel::begin(|c| c.barrier());
-    duel.send(&duel.codec.control(FrameKind::Failed, barrier(), b"oops"));
-    assert!(duel.error().contains("a failure notice among the frames of calls"));
+fn rejects_a_failure_notice_on_the_data_stream() {
+    let mut raw_peer = RawPeer::connect(|comm| comm.barrier());
+    raw_peer.send(&raw_peer.codec.encode_control(FrameKind::Failed, barrier_site(), b"oops"));
+    assert!(raw_peer.wait_for_error().contains("a failure notice among the frames of calls"));
 }
 
 #[test]
-fn an_abort_ends_a_call_that_is_certainly_blocked() {
-    let mut duel = Duel::begin(|c| c.recv((&mut [0u8; 8]).into(), Rank(1)));
-    // A rank says when it is blocked.
-    let header = duel.receive();
+fn abort_interrupts_a_blocked_call() {
+    let mut raw_peer = RawPeer::connect(|comm| comm.recv((&mut [0u8; 8]).into(), Rank(1)));
+    // The waiting notice proves that rank 0 is blocked.
+    let header = raw_peer.receive_header();
     assert_eq!(header.kind, FrameKind::Waiting);
     assert_eq!(header.site.to_string(), "recv(8 u8 from r1) #0");
-    assert!(duel.result.try_recv().is_err());
-    duel.abort.abort("the gang changes");
-    assert_eq!(duel.error(), "aborted: the gang changes");
+    assert!(raw_peer.rank0_result.try_recv().is_err());
+
+    raw_peer.abort.abort("the gang changes");
+    assert_eq!(raw_peer.wait_for_error(), "aborted: the gang changes");
+
     // The peer sees the end of the connection.
-    duel.stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    duel.stream.read_to_end(&mut Vec::new()).unwrap();
+    raw_peer.stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    raw_peer.stream.read_to_end(&mut Vec::new()).unwrap();
 }

@@ -1,30 +1,31 @@
-//! Calls that run on another thread.
+//! Tests the queue that runs collectives on a background thread.
 
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Barrier};
 
 use api_job::Rank;
 
-use super::in_parallel;
-use crate::tests::options;
-use crate::{CollectiveError, Queue, ReduceOp};
+use super::run_ranks;
+use crate::tests::group_options;
+use crate::{CollectiveError, CollectiveQueue, ReduceOp};
 
 #[test]
-fn calls_run_in_order_behind_the_caller_and_give_their_buffers_back() {
-    for world in [1, 3] {
-        let sums = in_parallel(world, move |rank, listener, peers| {
-            let group = listener.connect(options(rank, world), &peers).unwrap();
-            let queue = Queue::start(Box::new(group)).unwrap();
-            let (go, wait) = channel::<()>();
-            if world == 1 {
-                go.send(()).unwrap();
+fn queued_calls_run_in_order_and_return_their_buffers() {
+    for world_size in [1, 3] {
+        let sums = run_ranks(world_size, move |rank, listener, peers| {
+            let group = listener.connect(group_options(rank, world_size), &peers).unwrap();
+            let queue = CollectiveQueue::start(Box::new(group)).unwrap();
+            let (unblock_sender, unblock_receiver) = channel::<()>();
+            if world_size == 1 {
+                unblock_sender.send(()).unwrap();
             }
+
             // The caller does not wait: it submits all calls while the first one is blocked.
-            let first = queue.submit(move |_| {
-                wait.recv().unwrap();
+            let blocking_call = queue.submit(move |_| {
+                unblock_receiver.recv().unwrap();
                 Ok(())
             });
-            let later: Vec<_> = (0..10i64)
+            let reductions: Vec<_> = (0..10i64)
                 .map(|step| {
                     let mut buffer = vec![step + i64::from(rank); 1000];
                     queue.submit(move |group| {
@@ -33,67 +34,78 @@ fn calls_run_in_order_behind_the_caller_and_give_their_buffers_back() {
                     })
                 })
                 .collect();
-            if world > 1 {
-                go.send(()).unwrap();
+
+            if world_size > 1 {
+                unblock_sender.send(()).unwrap();
             }
-            first.wait().unwrap();
+            blocking_call.wait().unwrap();
             let sums: Vec<i64> =
-                later.into_iter().map(|work| work.wait().unwrap().0[999]).collect();
-            let mut turn = queue.turn();
-            assert_eq!(turn.rank(), Rank(rank));
-            turn.barrier().unwrap();
+                reductions.into_iter().map(|work| work.wait().unwrap().0[999]).collect();
+
+            let mut communicator = queue.lock_when_idle();
+            assert_eq!(communicator.rank(), Rank(rank));
+            communicator.barrier().unwrap();
             sums
         });
-        let world = i64::from(world);
-        for found in sums {
-            let expected: Vec<i64> = (0..10).map(|s| s * world + world * (world - 1) / 2).collect();
-            assert_eq!(found, expected);
+
+        let world_size = i64::from(world_size);
+        for actual in sums {
+            let expected: Vec<i64> =
+                (0..10).map(|step| step * world_size + world_size * (world_size - 1) / 2).collect();
+            assert_eq!(actual, expected);
         }
     }
 }
 
 #[test]
-fn the_error_of_a_call_comes_from_its_handle_and_from_all_later_ones() {
-    // The other rank must have formed the group before this one panics.
-    let formed = Arc::new(Barrier::new(2));
-    let texts = in_parallel(2, move |rank, listener, peers| {
-        let group = listener.connect(options(rank, 2), &peers).unwrap();
-        formed.wait();
-        let queue = Queue::start(Box::new(group)).unwrap();
+fn failed_call_fails_its_handle_and_all_later_handles() {
+    // Both ranks must finish connecting before either one fails.
+    let all_connected = Arc::new(Barrier::new(2));
+    let messages = run_ranks(2, move |rank, listener, peers| {
+        let group = listener.connect(group_options(rank, 2), &peers).unwrap();
+        all_connected.wait();
+
+        let queue = CollectiveQueue::start(Box::new(group)).unwrap();
         let len = 10 + rank as usize;
         let submit = || {
             queue.submit(move |group| {
                 group.all_reduce((&mut vec![0.0f32; len]).into(), ReduceOp::Sum)
             })
         };
-        let (first, second) = (submit(), submit());
-        let first = first.wait().expect_err("the lengths differ");
-        assert!(matches!(first, CollectiveError::Mismatch { .. }), "{first}");
-        assert_eq!(second.wait().expect_err("the group failed").to_string(), first.to_string());
-        first.to_string()
+
+        let first = submit();
+        let second = submit();
+        let first_error = first.wait().expect_err("the lengths differ");
+        assert!(matches!(first_error, CollectiveError::Mismatch { .. }), "{first_error}");
+        assert_eq!(
+            second.wait().expect_err("the group failed").to_string(),
+            first_error.to_string()
+        );
+        first_error.to_string()
     });
-    assert!(texts[0].contains("all_reduce(10 f32, sum) #0"), "{}", texts[0]);
+    assert!(messages[0].contains("all_reduce(10 f32, sum) #0"), "{}", messages[0]);
 }
 
 #[test]
-fn a_call_that_panics_fails_itself_later_calls_and_the_peers() {
+fn panicking_call_fails_later_calls_and_peers() {
     // The other rank must have formed the group before this one panics.
-    let formed = Arc::new(Barrier::new(2));
-    let texts = in_parallel(2, move |rank, listener, peers| {
-        let group = listener.connect(options(rank, 2), &peers).unwrap();
-        formed.wait();
-        let queue = Queue::start(Box::new(group)).unwrap();
+    let all_connected = Arc::new(Barrier::new(2));
+    let messages = run_ranks(2, move |rank, listener, peers| {
+        let group = listener.connect(group_options(rank, 2), &peers).unwrap();
+        all_connected.wait();
+
+        let queue = CollectiveQueue::start(Box::new(group)).unwrap();
         if rank == 0 {
             let work = queue.submit::<()>(|_| panic!("on purpose"));
             work.wait().expect_err("it panicked");
         }
-        queue.turn().barrier().expect_err("the group is aborted").to_string()
+        queue.lock_when_idle().barrier().expect_err("the group is aborted").to_string()
     });
-    assert!(texts.iter().all(|text| text.contains("panicked")), "{texts:?}");
+    assert!(messages.iter().all(|message| message.contains("panicked")), "{messages:?}");
 }
 
 super::also_over_memory_and_hosts!(
-    calls_run_in_order_behind_the_caller_and_give_their_buffers_back,
-    a_call_that_panics_fails_itself_later_calls_and_the_peers,
-    the_error_of_a_call_comes_from_its_handle_and_from_all_later_ones,
+    queued_calls_run_in_order_and_return_their_buffers,
+    panicking_call_fails_later_calls_and_peers,
+    failed_call_fails_its_handle_and_all_later_handles,
 );

@@ -1,26 +1,32 @@
-//! Every operation must have the bits of a simple reference.
+//! Checks that every operation is bitwise identical to a simple reference implementation.
+//!
+//! *Lanes* are the leaves of a fixed reduction tree. Summing along that tree gives the same result
+//! for any number of ranks.
 
 use api_job::Rank;
 use chaos::Random;
 use half::{bf16, f16};
 
-use super::{error, group};
+use super::{expect_error, run_group};
 use crate::buffer::ElementType;
 use crate::sums::element::{Element, with_element};
 use crate::{
-    Buffer, BufferMut, CollectiveError, Communicator, LaneTree, Operation, Partial, ProcessGroup,
-    ReduceOp, Subtree, chunk_range,
+    Buffer, BufferMut, CollectiveError, Communicator, LaneTree, Operation, PartialSum,
+    ProcessGroup, ReduceOp, Subtree, chunk_range,
 };
 
-const POWERS: [f64; 13] = [1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 1e-1, 1.0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6];
-/// Empty, shorter than the world, not divisible, near a block, and too long for a small reduction.
+const POWERS_OF_TEN: [f64; 13] =
+    [1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 1e-1, 1.0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6];
+/// Covers empty buffers, fewer elements than ranks, uneven chunks, a block boundary, and a buffer
+/// too large for a single-step reduction.
 const LENGTHS: [usize; 6] = [0, 1, 5, 1000, 4097, 33_001];
 pub(super) const SEED: u64 = 20_260_801;
 
-/// The reduction of the leaves in the order of the tree.
+/// Reduces the leaves in tree order.
 fn tree_reduce<T: Element>(node: Subtree, leaves: &[T], op: ReduceOp) -> T {
     let Some((left, right)) = node.children() else { return leaves[node.start as usize] };
-    let (a, b) = (tree_reduce(left, leaves, op), tree_reduce(right, leaves, op));
+    let a = tree_reduce(left, leaves, op);
+    let b = tree_reduce(right, leaves, op);
     match op {
         ReduceOp::Sum | ReduceOp::Avg => a.sum(b),
         ReduceOp::Max => a.largest(b),
@@ -28,7 +34,7 @@ fn tree_reduce<T: Element>(node: Subtree, leaves: &[T], op: ReduceOp) -> T {
     }
 }
 
-/// [`tree_reduce`] of every element of several buffers.
+/// Applies [`tree_reduce`] element-wise across the buffers.
 pub(super) fn tree_reduce_all<T: Element>(
     node: Subtree,
     buffers: &[Vec<T>],
@@ -43,14 +49,15 @@ pub(super) fn tree_reduce_all<T: Element>(
         .collect()
 }
 
-/// The elements of a rank: all ranks can compute them.
-pub(super) fn data<T: Element>(rank: u32, len: usize) -> Vec<T> {
-    let mut random = Random::new(SEED ^ (u64::from(rank) << 32) ^ len as u64);
+/// Generates a rank's input deterministically, so that any rank can compute it.
+pub(super) fn rank_data<T: Element>(rank: u32, len: usize) -> Vec<T> {
+    let mut rng = Random::new(SEED ^ (u64::from(rank) << 32) ^ len as u64);
     (0..len)
         .map(|_| {
-            // Magnitudes from 1e-6 to 1e6, so that another order of a sum gives other bits.
-            let float = (random.fraction() - 0.5) * random.pick(&POWERS);
-            let bits = random.bits();
+            // Magnitudes range from 1e-6 to 1e6, so that a different summation order changes the
+            // result.
+            let float = (rng.fraction() - 0.5) * rng.pick(&POWERS_OF_TEN);
+            let bits = rng.next_u64();
             let mut bytes = bits.to_le_bytes();
             match T::TYPE {
                 ElementType::F32 => bytes[..4].copy_from_slice(&(float as f32).to_le_bytes()),
@@ -68,41 +75,48 @@ pub(super) fn data<T: Element>(rank: u32, len: usize) -> Vec<T> {
         .collect()
 }
 
-pub(super) fn assert_bits<T: Element>(found: &[T], expected: &[T], what: &str) {
-    let (found, expected): (&[u8], &[u8]) =
-        (bytemuck::cast_slice(found), bytemuck::cast_slice(expected));
-    assert!(found == expected, "{what}: the bits differ (seed {SEED})");
+pub(super) fn assert_bitwise_eq<T: Element>(actual: &[T], expected: &[T], case: &str) {
+    let actual: &[u8] = bytemuck::cast_slice(actual);
+    let expected: &[u8] = bytemuck::cast_slice(expected);
+    assert!(actual == expected, "{case}: the bits differ (seed {SEED})");
 }
 
-/// Makes one call on every rank (or two for a reduction) and compares its result with the
-/// reference. `all` are the elements of each rank.
-pub(super) fn check<T: Element + Send>(
+/// Runs an operation and compares its result with the reference. `AllReduce` also checks
+/// `reduce_scatter`.
+pub(super) fn check_operation<T: Element + Send>(
     communicator: &mut ProcessGroup,
-    (operation, op, root): (Operation, ReduceOp, u32),
-    all: &[Vec<T>],
+    operation: Operation,
+    op: ReduceOp,
+    root: u32,
+    inputs_by_rank: &[Vec<T>],
 ) where
     for<'a> Buffer<'a>: From<&'a Vec<T>>,
     for<'a> BufferMut<'a>: From<&'a mut Vec<T>>,
 {
-    let (rank, world, len) = (communicator.rank().0, communicator.world_size(), all[0].len());
-    let what = format!("{operation:?} {op:?} of {} × {len}, root {root}", T::TYPE);
-    let own = chunk_range(len, world, rank);
-    let mine = &all[rank as usize];
-    let mut buffer = mine.clone();
-    let from = match operation {
+    let rank = communicator.rank().0;
+    let world_size = communicator.world_size();
+    let len = inputs_by_rank[0].len();
+    let case = format!("{operation:?} {op:?} of {} × {len}, root {root}", T::TYPE);
+    let local_range = chunk_range(len, world_size, rank);
+    let local_input = &inputs_by_rank[rank as usize];
+    let mut buffer = local_input.clone();
+
+    let source_rank = match operation {
         Operation::AllReduce => {
-            let mut expected = tree_reduce_all(LaneTree::new(world).root(), all, op);
+            let mut expected =
+                tree_reduce_all(LaneTree::new(world_size).root(), inputs_by_rank, op);
             if op == ReduceOp::Avg {
-                expected.iter_mut().for_each(|value| *value = value.divided(world));
+                expected.iter_mut().for_each(|value| *value = value.divided(world_size));
             }
             communicator.all_reduce((&mut buffer).into(), op).unwrap();
-            assert_bits(&buffer, &expected, &what);
-            let mut chunk = vec![T::zeroed(); own.len()];
-            communicator.reduce_scatter(mine.into(), (&mut chunk).into(), op).unwrap();
-            return assert_bits(&chunk, &expected[own], &what);
+            assert_bitwise_eq(&buffer, &expected, &case);
+
+            let mut chunk = vec![T::zeroed(); local_range.len()];
+            communicator.reduce_scatter(local_input.into(), (&mut chunk).into(), op).unwrap();
+            return assert_bitwise_eq(&chunk, &expected[local_range], &case);
         }
         Operation::AllGather => {
-            let input = all[root as usize][own].to_vec();
+            let input = inputs_by_rank[root as usize][local_range].to_vec();
             buffer.fill(T::zeroed());
             communicator.all_gather((&input).into(), (&mut buffer).into()).unwrap();
             root
@@ -112,13 +126,15 @@ pub(super) fn check<T: Element + Send>(
             root
         }
         // In a ring: each sends to the next rank before it receives from the previous one.
-        Operation::Send if world > 1 => {
-            let (next, previous) = ((rank + 1) % world, (rank + world - 1) % world);
-            communicator.send(mine.into(), Rank(next)).unwrap();
+        Operation::Send if world_size > 1 => {
+            let next = (rank + 1) % world_size;
+            let previous = (rank + world_size - 1) % world_size;
+            communicator.send(local_input.into(), Rank(next)).unwrap();
             communicator.recv((&mut buffer).into(), Rank(previous)).unwrap();
+
             // Only two ranks exchange this message. The others begin the next operation.
             if rank == root {
-                communicator.send(mine.into(), Rank(next)).unwrap();
+                communicator.send(local_input.into(), Rank(next)).unwrap();
             } else if previous == root {
                 buffer.fill(T::zeroed());
                 communicator.recv((&mut buffer).into(), Rank(previous)).unwrap();
@@ -126,13 +142,15 @@ pub(super) fn check<T: Element + Send>(
             previous
         }
         Operation::GatherBytes => {
-            let found = communicator.gather_bytes(bytemuck::cast_slice(mine)).unwrap();
-            let expected = all.iter().map(|part| bytemuck::cast_slice::<T, u8>(part).to_vec());
-            return assert!(found.into_iter().eq(expected), "{what} (seed {SEED})");
+            let actual = communicator.gather_bytes(bytemuck::cast_slice(local_input)).unwrap();
+            let expected =
+                inputs_by_rank.iter().map(|part| bytemuck::cast_slice::<T, u8>(part).to_vec());
+            return assert!(actual.into_iter().eq(expected), "{case} (seed {SEED})");
         }
         _ => return communicator.barrier().unwrap(),
     };
-    assert_bits(&buffer, &all[from as usize], &what);
+
+    assert_bitwise_eq(&buffer, &inputs_by_rank[source_rank as usize], &case);
 }
 
 fn check_every_operation<T: Element + Send>(communicator: &mut ProcessGroup)
@@ -140,114 +158,134 @@ where
     for<'a> Buffer<'a>: From<&'a Vec<T>>,
     for<'a> BufferMut<'a>: From<&'a mut Vec<T>>,
 {
-    let world = communicator.world_size();
+    let world_size = communicator.world_size();
     for len in LENGTHS {
-        let all: Vec<Vec<T>> = (0..world).map(|rank| data(rank, len)).collect();
+        let inputs_by_rank: Vec<Vec<T>> =
+            (0..world_size).map(|rank| rank_data(rank, len)).collect();
         for op in ReduceOp::ALL {
             if op != ReduceOp::Avg || T::TYPE.is_float() {
-                check(communicator, (Operation::AllReduce, op, 0), &all);
+                check_operation(communicator, Operation::AllReduce, op, 0, &inputs_by_rank);
             }
         }
-        for root in 0..world {
-            check(communicator, (Operation::Broadcast, ReduceOp::Sum, root), &all);
+        for root in 0..world_size {
+            check_operation(
+                communicator,
+                Operation::Broadcast,
+                ReduceOp::Sum,
+                root,
+                &inputs_by_rank,
+            );
         }
         for operation in [Operation::AllGather, Operation::Send, Operation::Barrier] {
-            check(communicator, (operation, ReduceOp::Sum, 0), &all);
+            check_operation(communicator, operation, ReduceOp::Sum, 0, &inputs_by_rank);
         }
     }
 }
 
 #[test]
-pub(super) fn every_operation_on_every_world_has_the_bits_of_the_reference() {
-    check_every_world(3);
+pub(super) fn all_operations_match_the_reference() {
+    check_every_world_size(3);
 }
 
 #[test]
-pub(super) fn every_operation_has_the_bits_of_the_reference_in_more_rounds() {
-    check_every_world(8);
+pub(super) fn all_operations_match_the_reference_in_more_rounds() {
+    check_every_world_size(8);
 }
 
-fn check_every_world(all_types_up_to: u32) {
-    for world in 1..=8 {
-        group(world, move |_, communicator| {
-            // The order of a sum does not depend on the type, so large worlds take one type each.
-            let large = [ElementType::ALL[(world as usize) % 4]];
-            for element in if world <= all_types_up_to { &ElementType::ALL[..] } else { &large } {
+fn check_every_world_size(max_world_size_for_all_types: u32) {
+    for world_size in 1..=8 {
+        run_group(world_size, move |_, communicator| {
+            // Summation order does not depend on the element type, so large groups test one type
+            // each.
+            let single_type = [ElementType::ALL[(world_size as usize) % 4]];
+            for element in if world_size <= max_world_size_for_all_types {
+                &ElementType::ALL[..]
+            } else {
+                &single_type
+            } {
                 with_element!(*element, T => check_every_operation::<T>(communicator));
             }
         });
     }
 }
 
-/// A rank's partials of the sum over lanes.
-pub(super) fn partials<T: Element>(
+/// Computes the partial sums of the subtrees that `rank` owns.
+pub(super) fn compute_partials<T: Element>(
     tree: &LaneTree,
     lanes: &[Vec<T>],
     rank: u32,
-    world: u32,
+    world_size: u32,
 ) -> Vec<(Subtree, Vec<T>)> {
-    tree.owned_subtrees(tree.lanes_of(rank, world))
+    tree.owned_subtrees(tree.lanes_of(rank, world_size))
         .into_iter()
         .map(|node| (node, tree_reduce_all(node, lanes, ReduceOp::Sum)))
         .collect()
 }
 
-/// The same as arguments of a call.
-pub(super) fn views<T>(own: &[(Subtree, Vec<T>)]) -> Vec<Partial<'_>>
+/// Borrows partial sums in the form that `reduce_lanes` takes.
+pub(super) fn as_partials<T>(local_partials: &[(Subtree, Vec<T>)]) -> Vec<PartialSum<'_>>
 where
     for<'a> Buffer<'a>: From<&'a Vec<T>>,
 {
-    own.iter().map(|(subtree, data)| Partial { subtree: *subtree, data: data.into() }).collect()
+    local_partials
+        .iter()
+        .map(|(subtree, data)| PartialSum { subtree: *subtree, data: data.into() })
+        .collect()
 }
 
 #[test]
-fn lanes_have_the_same_bits_on_any_number_of_ranks() {
+fn lane_sums_are_identical_for_any_world_size() {
     check_lanes(false);
 }
 
 #[test]
-fn lanes_have_the_same_bits_in_more_rounds() {
+fn lane_sums_are_identical_in_more_rounds() {
     check_lanes(true);
 }
 
-fn check_lanes(is_always_long: bool) {
+fn check_lanes(always_test_long_buffers: bool) {
     const LANES: [u32; 6] = [1, 2, 3, 6, 8, 11];
     const LENGTHS: [usize; 5] = [0, 1, 7, 4099, 70_001];
     for lane_count in LANES {
-        for world in 1..=lane_count {
-            group(world, move |rank, communicator| {
+        for world_size in 1..=lane_count {
+            run_group(world_size, move |rank, communicator| {
                 let tree = LaneTree::new(lane_count);
-                let takes_long = is_always_long || [2, 3, 5].contains(&world);
-                for len in LENGTHS.into_iter().filter(|len| takes_long || *len < 5000) {
-                    let lanes: Vec<Vec<f32>> = (0..lane_count).map(|l| data(l, len)).collect();
-                    let own = partials(&tree, &lanes, rank, world);
-                    let own = views(&own);
+                let test_long_buffers = always_test_long_buffers || [2, 3, 5].contains(&world_size);
+                for len in LENGTHS.into_iter().filter(|len| test_long_buffers || *len < 5000) {
+                    let lanes: Vec<Vec<f32>> =
+                        (0..lane_count).map(|lane| rank_data(lane, len)).collect();
+                    let local_partials = compute_partials(&tree, &lanes, rank, world_size);
+                    let local_partials = as_partials(&local_partials);
                     let mut output = vec![f32::NAN; len];
-                    communicator.reduce_lanes(&tree, &own, (&mut output).into()).unwrap();
+                    communicator
+                        .reduce_lanes(&tree, &local_partials, (&mut output).into())
+                        .unwrap();
                     let expected = tree_reduce_all(tree.root(), &lanes, ReduceOp::Sum);
-                    let what = format!("{lane_count} lanes × {len} on {rank} of {world}");
-                    assert_bits(&output, &expected, &what);
+                    let case = format!("{lane_count} lanes × {len} on {rank} of {world_size}");
+                    assert_bitwise_eq(&output, &expected, &case);
                 }
+
                 // Sums of metrics are f64.
-                let lanes: Vec<Vec<f64>> = (0..lane_count).map(|l| data(l, 3)).collect();
-                let own = partials(&tree, &lanes, rank, world);
-                let own = views(&own);
+                let lanes: Vec<Vec<f64>> = (0..lane_count).map(|lane| rank_data(lane, 3)).collect();
+                let local_partials = compute_partials(&tree, &lanes, rank, world_size);
+                let local_partials = as_partials(&local_partials);
                 let mut output = [0.0f64; 3];
-                communicator.reduce_lanes(&tree, &own, (&mut output).into()).unwrap();
-                let expected = partials(&tree, &lanes, 0, 1).remove(0).1;
-                assert_bits(&output, &expected, "f64 lanes");
+                communicator.reduce_lanes(&tree, &local_partials, (&mut output).into()).unwrap();
+                let expected = compute_partials(&tree, &lanes, 0, 1).remove(0).1;
+                assert_bitwise_eq(&output, &expected, "f64 lanes");
             });
         }
     }
 }
 
 #[test]
-fn a_negative_zero_and_nan_survive() {
-    for world in [1, 2, 3] {
-        group(world, |rank, communicator| {
+fn reductions_preserve_negative_zero_and_nan() {
+    for world_size in [1, 2, 3] {
+        run_group(world_size, |rank, communicator| {
             let mut buffer = [-0.0f32, if rank == 0 { f32::NAN } else { 1.0 }];
             communicator.all_reduce((&mut buffer).into(), ReduceOp::Sum).unwrap();
             assert_eq!(buffer[0].to_bits(), (-0.0f32).to_bits());
+
             let mut buffer = [if rank == 0 { f32::NAN } else { 1.0 }];
             communicator.all_reduce((&mut buffer).into(), ReduceOp::Max).unwrap();
             assert!(buffer[0].is_nan());
@@ -255,36 +293,45 @@ fn a_negative_zero_and_nan_survive() {
     }
 }
 
-/// Over shared memory, the windows of two ranks change hands every second piece.
+/// Over shared memory, two ranks swap windows after every second piece.
 #[test]
-pub(super) fn two_ranks_add_any_number_of_pieces_between_other_calls() {
-    const PIECE: usize = 24 << 10;
-    group(2, |rank, communicator| {
-        for len in [PIECE, 2 * PIECE, 2 * PIECE + 5, 4 * PIECE - 1, 4 * PIECE + 21, 7 * PIECE] {
-            let all = [0, 1].map(|rank| data::<f32>(rank, len));
+pub(super) fn two_rank_all_reduce_handles_any_piece_count_between_other_calls() {
+    const PIECE_LEN: usize = 24 << 10;
+    run_group(2, |rank, communicator| {
+        for len in [
+            PIECE_LEN,
+            2 * PIECE_LEN,
+            2 * PIECE_LEN + 5,
+            4 * PIECE_LEN - 1,
+            4 * PIECE_LEN + 21,
+            7 * PIECE_LEN,
+        ] {
+            let inputs_by_rank = [0, 1].map(|rank| rank_data::<f32>(rank, len));
             for operation in [Operation::AllReduce, Operation::Broadcast, Operation::AllReduce] {
-                check(communicator, (operation, ReduceOp::Sum, 1), &all);
+                check_operation(communicator, operation, ReduceOp::Sum, 1, &inputs_by_rank);
             }
         }
-        let mut sums = vec![f32::from_bits(f32::NAN.to_bits() + rank); 3 * PIECE + 3];
+
+        let mut sums = vec![f32::from_bits(f32::NAN.to_bits() + rank); 3 * PIECE_LEN + 3];
         communicator.all_reduce((&mut sums).into(), ReduceOp::Sum).unwrap();
-        let all = communicator.gather_bytes(bytemuck::cast_slice(&sums)).unwrap();
-        assert!(all[0] == all[1], "the ranks have different NaN");
+        let sums_by_rank = communicator.gather_bytes(bytemuck::cast_slice(&sums)).unwrap();
+        assert!(sums_by_rank[0] == sums_by_rank[1], "the ranks have different NaN");
     });
 }
 
 #[test]
-pub(super) fn bytes_of_different_lengths_reach_every_rank_and_too_many_are_refused() {
-    group(4, |rank, communicator| {
+pub(super) fn gather_bytes_accepts_uneven_lengths_and_rejects_oversized_input() {
+    run_group(4, |rank, communicator| {
         for round in 0..3usize {
             let bytes = |rank: u32| vec![rank as u8; rank as usize * 100_000 * round];
-            let all = communicator.gather_bytes(&bytes(rank)).unwrap();
-            assert_eq!(all, (0..4).map(bytes).collect::<Vec<_>>());
+            let bytes_by_rank = communicator.gather_bytes(&bytes(rank)).unwrap();
+            assert_eq!(bytes_by_rank, (0..4).map(bytes).collect::<Vec<_>>());
         }
     });
-    let results = group(4, |rank, communicator| {
-        let much = vec![0; if rank == 2 { (4 << 20) + 1 } else { 1 }];
-        error(communicator.gather_bytes(&much))
+
+    let results = run_group(4, |rank, communicator| {
+        let input = vec![0; if rank == 2 { (4 << 20) + 1 } else { 1 }];
+        expect_error(communicator.gather_bytes(&input))
     });
     for (rank, error) in results.iter().enumerate() {
         if rank == 2 {
@@ -297,30 +344,31 @@ pub(super) fn bytes_of_different_lengths_reach_every_rank_and_too_many_are_refus
 }
 
 #[test]
-pub(super) fn two_ranks_may_send_much_to_each_other_at_the_same_time() {
+pub(super) fn simultaneous_large_sends_do_not_deadlock() {
     // Much more than the sockets hold.
     const LEN: usize = 3 << 20;
-    group(3, |rank, communicator| {
+    run_group(3, |rank, communicator| {
         for round in 0..2 {
             let peers = (0..3).filter(|peer| *peer != rank);
             for peer in peers.clone() {
                 let buffer = vec![(rank * 10 + peer) as i64 + round; LEN];
                 communicator.send((&buffer).into(), Rank(peer)).unwrap();
             }
+
             for peer in peers {
                 let mut buffer = vec![0i64; LEN];
                 communicator.recv((&mut buffer).into(), Rank(peer)).unwrap();
-                assert!(buffer.iter().all(|v| *v == (peer * 10 + rank) as i64 + round));
+                assert!(buffer.iter().all(|value| *value == (peer * 10 + rank) as i64 + round));
             }
         }
     });
 }
 
 #[test]
-pub(super) fn a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it() {
+pub(super) fn rank_blocked_in_send_buffers_incoming_messages() {
     // Rank 2 waits for rank 0, which sends to rank 1, which sends to rank 2.
     const LEN: usize = 2 << 20;
-    group(3, |rank, communicator| {
+    run_group(3, |rank, communicator| {
         let message = |from: u32| vec![i64::from(from); LEN];
         let send = |communicator: &mut ProcessGroup, to| {
             communicator.send((&message(rank)).into(), Rank(to)).unwrap();
@@ -330,6 +378,7 @@ pub(super) fn a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it() {
             communicator.recv((&mut buffer).into(), Rank(from)).unwrap();
             assert_eq!(buffer, message(from));
         };
+
         match rank {
             0 => [1, 2].into_iter().for_each(|to| send(communicator, to)),
             1 => {
@@ -342,13 +391,13 @@ pub(super) fn a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it() {
 }
 
 super::also_over_memory_and_hosts!(
-    every_operation_on_every_world_has_the_bits_of_the_reference,
-    every_operation_has_the_bits_of_the_reference_in_more_rounds,
-    lanes_have_the_same_bits_on_any_number_of_ranks,
-    lanes_have_the_same_bits_in_more_rounds,
-    a_negative_zero_and_nan_survive,
-    two_ranks_add_any_number_of_pieces_between_other_calls,
-    bytes_of_different_lengths_reach_every_rank_and_too_many_are_refused,
-    two_ranks_may_send_much_to_each_other_at_the_same_time,
-    a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it,
+    all_operations_match_the_reference,
+    all_operations_match_the_reference_in_more_rounds,
+    lane_sums_are_identical_for_any_world_size,
+    lane_sums_are_identical_in_more_rounds,
+    reductions_preserve_negative_zero_and_nan,
+    two_rank_all_reduce_handles_any_piece_count_between_other_calls,
+    gather_bytes_accepts_uneven_lengths_and_rejects_oversized_input,
+    simultaneous_large_sends_do_not_deadlock,
+    rank_blocked_in_send_buffers_incoming_messages,
 );

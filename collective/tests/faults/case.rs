@@ -1,4 +1,4 @@
-//! One fault during one operation, and everything that must be true after it.
+//! Injects one fault during one operation, and checks that the group recovers.
 
 use std::thread;
 use std::time::Duration;
@@ -6,150 +6,158 @@ use std::time::Duration;
 use chaos::Random;
 use collective::{Operation, Transport};
 
-use crate::census::holders;
-use crate::gang::Gang;
-use crate::message::{Command, Failure, Report};
-use crate::network::Network;
-use crate::plan::Figures;
-use crate::process::Process;
-use crate::step::{OPERATIONS, WORLD_MOST};
+use crate::gang::TestGang;
+use crate::message::{CallFailure, RankCommand, RankReport};
+use crate::network::VirtualNetwork;
+use crate::plan::Timings;
+use crate::process::RankProcess;
+use crate::resources::find_mapping_processes;
+use crate::test_call::{MAX_WORLD_SIZE, OPERATIONS};
 
-/// The latest time of a fault after all ranks have begun: enough for many calls with small payloads
-/// and some with large ones.
-const MOMENT_MOST_US: u64 = 30_000;
-/// The reason of the abort.
-const REASON: &str = "superseded by g2";
+/// The longest delay before a fault: enough for many small calls or a few large ones.
+const MAX_FAULT_DELAY_US: u64 = 30_000;
+const ABORT_REASON: &str = "superseded by g2";
 
-/// What happens to a rank.
+/// The fault to inject into the victim rank.
 pub enum Fault {
     Kill,
     Stop,
-    Cut(Network),
+    CutLink(VirtualNetwork),
 }
 
-/// One case; everything random about it follows from the seed.
-pub struct Case {
+/// A test case, fully determined by its seed.
+pub struct FaultCase {
     pub seed: u64,
-    pub world: u32,
+    pub world_size: u32,
     pub operation: Operation,
-    /// Instead, several calls of random operations run in a queue.
-    pub queued: bool,
-    victim: u32,
-    moment: Duration,
+    /// If set, random operations run through a queue, and `operation` is ignored.
+    pub is_queued: bool,
+    victim_rank: u32,
+    fault_delay: Duration,
 }
 
-impl Case {
-    /// Consecutive seeds use the operations in turn.
-    pub fn draw(seed: u64) -> Self {
-        let mut random = Random::new(seed);
-        let world = 2 + random.below(u64::from(WORLD_MOST) - 1) as u32;
-        let turn = (seed % (OPERATIONS.len() as u64 + 1)) as usize;
+impl FaultCase {
+    /// Generates a case. Consecutive seeds cycle through the operations.
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = Random::new(seed);
+        let world_size = 2 + rng.below(u64::from(MAX_WORLD_SIZE) - 1) as u32;
+        let operation_index = (seed % (OPERATIONS.len() as u64 + 1)) as usize;
         Self {
             seed,
-            world,
-            operation: OPERATIONS.get(turn).copied().unwrap_or(Operation::AllReduce),
-            queued: turn == OPERATIONS.len(),
-            victim: random.below(world.into()) as u32,
-            moment: Duration::from_micros(random.below(MOMENT_MOST_US)),
+            world_size,
+            operation: OPERATIONS.get(operation_index).copied().unwrap_or(Operation::AllReduce),
+            is_queued: operation_index == OPERATIONS.len(),
+            victim_rank: rng.below(world_size.into()) as u32,
+            fault_delay: Duration::from_micros(rng.below(MAX_FAULT_DELAY_US)),
         }
     }
 
-    /// Runs the case and checks everything except the times, which it returns.
-    pub fn run(&self, fault: &Fault, transport: Transport) -> Figures {
+    /// Runs and checks the case. Returns the timings for the caller to check.
+    pub fn run(&self, fault: &Fault, transport: Transport) -> Timings {
         println!("{self}");
-        let mut figures = Figures::default();
-        let mut gang = Gang::start(self.world, transport, fault.network());
-        gang.form(1);
-        gang.members.iter_mut().for_each(|rank| rank.tell(&Command::Repeat { seed: self.seed }));
+        let mut timings = Timings::default();
+        let mut gang = TestGang::start(self.world_size, transport, fault.network());
+        gang.form_group(1);
+
+        gang.members
+            .iter_mut()
+            .for_each(|rank| rank.send(&RankCommand::Repeat { seed: self.seed }));
         for rank in &gang.members {
-            let report = rank.hear();
-            assert!(matches!(report, Report::Inside), "{report:?}");
+            let report = rank.receive();
+            assert!(matches!(report, RankReport::Running), "{report:?}");
         }
-        // This waits for nothing: it makes the time of the fault random.
-        thread::sleep(self.moment);
-        let mut victim = gang.members.remove(self.victim as usize);
-        let since = fault.strike(self.victim, &mut victim, &mut gang);
+
+        // This sleep only randomizes when the fault occurs.
+        thread::sleep(self.fault_delay);
+        let mut victim = gang.members.remove(self.victim_rank as usize);
+        let fault_time = fault.inject(self.victim_rank, &mut victim, &mut gang);
 
         for rank in &mut gang.members {
-            let failure = rank.hear_failure();
-            assert!(failure.at >= since, "failed before the fault: {}", failure.error);
-            self.check(fault, &failure);
-            figures.errors.push(failure.at - since);
-            rank.assert_clean();
+            let failure = rank.receive_failure();
+            assert!(failure.failed_at >= fault_time, "failed before the fault: {}", failure.error);
+            self.assert_expected_error(fault, &failure);
+            timings.error_latencies.push(failure.failed_at - fault_time);
+            rank.assert_no_leaks();
         }
-        figures.forms = gang.form(2);
-        gang.sum();
 
-        if fault.undo(self.victim, &victim) {
-            // It must notice by itself that it is outdated, without an effect on the other ranks.
-            let failure = victim.hear_failure();
-            println!("  r{} came back to `{}`", self.victim, failure.error);
-            victim.assert_clean();
-            gang.sum();
+        timings.formation_times = gang.form_group(2);
+        gang.check_all_reduce();
+
+        if fault.undo(self.victim_rank, &victim) {
+            // The restored victim must detect that it is stale, without affecting the other ranks.
+            let failure = victim.receive_failure();
+            println!("  r{} came back to `{}`", self.victim_rank, failure.error);
+            victim.assert_no_leaks();
+            gang.check_all_reduce();
             if gang.members.len() > 1 {
                 gang.leave();
-                gang.form_without(&mut victim, 3, 1);
-                gang.sum();
-                victim.assert_clean();
+                gang.form_group_rejecting_stale_rank(&mut victim, 3, 1);
+                gang.check_all_reduce();
+                victim.assert_no_leaks();
             }
         }
+
         gang.leave();
         let segments = std::mem::take(&mut gang.segments);
         drop((victim, gang));
-        let holders = holders(&segments);
-        assert!(holders.is_empty(), "shared memory of the groups is still mapped by {holders:?}");
-        figures
+        let mapping_processes = find_mapping_processes(&segments);
+        assert!(
+            mapping_processes.is_empty(),
+            "shared memory of the groups is still mapped by {mapping_processes:?}"
+        );
+        timings
     }
 
-    fn check(&self, fault: &Fault, failure: &Failure) {
-        let (error, victim) = (&failure.error, self.victim);
+    fn assert_expected_error(&self, fault: &Fault, failure: &CallFailure) {
+        let error = &failure.error;
+        let victim = self.victim_rank;
         match fault {
             Fault::Kill => {
                 assert_eq!(failure.peer, Some(victim), "r{victim} was killed: {error}");
-                let named = error.contains(&format!("r{victim} at `"));
-                assert!(named, "r{victim} was killed: {error}");
+                let names_victim = error.contains(&format!("r{victim} at `"));
+                assert!(names_victim, "r{victim} was killed: {error}");
             }
-            // From its own abort, or from that of a faster peer.
-            Fault::Stop | Fault::Cut(_) => {
-                assert!(error.contains(&format!("aborted: {REASON}")), "{error}");
+            // The error comes from the rank's own abort or from a faster peer's.
+            Fault::Stop | Fault::CutLink(_) => {
+                assert!(error.contains(&format!("aborted: {ABORT_REASON}")), "{error}");
             }
         }
     }
 }
 
-impl std::fmt::Display for Case {
+impl std::fmt::Display for FaultCase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { seed, world, victim, moment, .. } = self;
-        let calls = if self.queued { "queued calls" } else { self.operation.name() };
-        write!(f, "seed {seed}: {calls} of {world} ranks, r{victim} after {moment:?}")
+        let Self { seed, world_size, victim_rank: victim, fault_delay, .. } = self;
+        let calls = if self.is_queued { "queued calls" } else { self.operation.name() };
+        write!(f, "seed {seed}: {calls} of {world_size} ranks, r{victim} after {fault_delay:?}")
     }
 }
 
 impl Fault {
-    fn network(&self) -> Option<&Network> {
+    fn network(&self) -> Option<&VirtualNetwork> {
         match self {
-            Self::Cut(network) => Some(network),
+            Self::CutLink(network) => Some(network),
             Self::Kill | Self::Stop => None,
         }
     }
 
-    /// Causes the fault, and sends an abort if the fault breaks no connection. Returns the time
-    /// from which on ranks must get an error.
-    fn strike(&self, place: u32, victim: &mut Process, gang: &mut Gang) -> Duration {
+    /// Injects the fault, and sends an abort if the fault breaks no connection. Returns the time
+    /// from which ranks are expected to fail.
+    fn inject(&self, victim_rank: u32, victim: &mut RankProcess, gang: &mut TestGang) -> Duration {
         match self {
             Self::Kill => return victim.kill(),
             Self::Stop => victim.stop(),
-            Self::Cut(network) => network.cut(place),
+            Self::CutLink(network) => network.cut_link(victim_rank),
         }
-        gang.abort(REASON)
+        gang.abort(ABORT_REASON)
     }
 
-    /// Ends the fault, if that is possible.
-    fn undo(&self, place: u32, victim: &Process) -> bool {
+    /// Reverses the fault. Returns `false` for a kill, which cannot be undone.
+    fn undo(&self, victim_rank: u32, victim: &RankProcess) -> bool {
         match self {
             Self::Kill => return false,
-            Self::Stop => victim.go_on(),
-            Self::Cut(network) => network.mend(place),
+            Self::Stop => victim.resume(),
+            Self::CutLink(network) => network.restore_link(victim_rank),
         }
         true
     }

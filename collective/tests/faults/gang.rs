@@ -1,4 +1,4 @@
-//! The ranks in the group, as the test controls them.
+//! Controls the rank processes of a group (the gang) from the test.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,130 +6,156 @@ use std::time::Duration;
 
 use collective::Transport;
 
-use crate::message::{Command, Report, now};
-use crate::network::Network;
-use crate::plan::name;
-use crate::process::Process;
+use crate::message::{RankCommand, RankReport, monotonic_now};
+use crate::network::VirtualNetwork;
+use crate::plan::transport_name;
+use crate::process::RankProcess;
 
-pub struct Gang {
-    /// In the order of their ranks.
-    pub members: Vec<Process>,
-    /// The inodes of the memory of all groups so far.
+pub struct TestGang {
+    /// Ordered by rank.
+    pub members: Vec<RankProcess>,
+    /// The shared memory inodes of all groups so far.
     pub segments: BTreeSet<u64>,
     transport: Transport,
-    /// The highest number of descriptors that a group needed in one rank.
-    descriptors: usize,
+    /// The most descriptors that any rank has needed for a group.
+    max_descriptors: usize,
 }
 
-impl Gang {
+impl TestGang {
     /// Starts the ranks, each in its own namespace if there is a network.
-    pub fn start(world: u32, transport: Transport, network: Option<&Network>) -> Self {
+    pub fn start(world_size: u32, transport: Transport, network: Option<&VirtualNetwork>) -> Self {
         let start = |rank| match network {
-            None => Process::start(None, IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            Some(network) => Process::start(Some(&network.namespace(rank)), Network::address(rank)),
+            None => RankProcess::start(None, IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            Some(network) => {
+                RankProcess::start(Some(&network.namespace(rank)), VirtualNetwork::address(rank))
+            }
         };
-        let mut members: Vec<Process> = (0..world).map(start).collect();
-        members.iter_mut().for_each(Process::ready);
-        Self { members, segments: BTreeSet::new(), transport, descriptors: 0 }
+        let mut members: Vec<RankProcess> = (0..world_size).map(start).collect();
+        members.iter_mut().for_each(RankProcess::wait_until_ready);
+        Self { members, segments: BTreeSet::new(), transport, max_descriptors: 0 }
     }
 
     /// Forms the next group; returns how long each rank took.
-    pub fn form(&mut self, generation: u64) -> Vec<Duration> {
+    pub fn form_group(&mut self, generation: u64) -> Vec<Duration> {
         let peers = self.listen();
         (0..self.members.len()).for_each(|rank| self.join(generation, rank, &peers));
-        self.formed()
+        self.wait_until_formed()
     }
 
-    /// The same while a rank of an older generation tries to join.
-    pub fn form_without(&mut self, stale: &mut Process, generation: u64, old: u64) {
+    /// Forms the next group while a rank from an older generation tries to join.
+    pub fn form_group_rejecting_stale_rank(
+        &mut self,
+        stale_process: &mut RankProcess,
+        generation: u64,
+        stale_generation: u64,
+    ) {
         let peers = self.listen();
-        let mut claimed = peers.clone();
-        let place = peers.len() - 1;
-        claimed[place] = stale.listen();
-        // The first rank waits for the others until the old one has its answer.
+        let mut stale_peers = peers.clone();
+        let stale_rank = peers.len() - 1;
+        stale_peers[stale_rank] = stale_process.listen();
+
+        // Only rank 0 starts, so that the group is still forming when the stale rank is rejected.
         self.join(generation, 0, &peers);
-        stale.tell(&form(old, place, &claimed, self.transport));
-        match stale.hear() {
-            Report::Unformed { error } => {
-                let refused = error.contains(&format!("generation g{old}, expected g{generation}"));
-                assert!(refused, "{error}");
+        stale_process.send(&form_command(
+            stale_generation,
+            stale_rank,
+            &stale_peers,
+            self.transport,
+        ));
+        match stale_process.receive() {
+            RankReport::FormFailed { error } => {
+                let was_rejected = error
+                    .contains(&format!("generation g{stale_generation}, expected g{generation}"));
+                assert!(was_rejected, "{error}");
             }
             report => panic!("a stale rank is in the group: {report:?}"),
         }
+
         (1..self.members.len()).for_each(|rank| self.join(generation, rank, &peers));
-        self.formed();
+        self.wait_until_formed();
     }
 
     /// Runs an all-reduce, whose result the ranks check.
-    pub fn sum(&mut self) {
-        self.members.iter_mut().for_each(|rank| rank.tell(&Command::Sum));
+    pub fn check_all_reduce(&mut self) {
+        self.members.iter_mut().for_each(|rank| rank.send(&RankCommand::Sum));
         for rank in &self.members {
-            let report = rank.hear();
-            assert!(matches!(report, Report::Summed), "{report:?}");
+            let report = rank.receive();
+            assert!(matches!(report, RankReport::Summed), "{report:?}");
         }
     }
 
     /// Sends an abort to all ranks, as the coordinator would; returns the time.
     pub fn abort(&mut self, reason: &str) -> Duration {
-        let at = now();
-        let command = Command::Abort { reason: reason.to_owned() };
-        self.members.iter_mut().for_each(|rank| rank.tell(&command));
-        at
+        let aborted_at = monotonic_now();
+        let command = RankCommand::Abort { reason: reason.to_owned() };
+        self.members.iter_mut().for_each(|rank| rank.send(&command));
+        aborted_at
     }
 
-    /// All ranks leave the group, and must free everything.
+    /// Makes all ranks leave the group, and checks that they leak nothing.
     pub fn leave(&mut self) {
-        self.members.iter_mut().for_each(|rank| rank.tell(&Command::Leave));
+        self.members.iter_mut().for_each(|rank| rank.send(&RankCommand::Leave));
         for rank in &mut self.members {
-            let report = rank.hear();
-            assert!(matches!(report, Report::Left), "{report:?}");
-            rank.assert_clean();
+            let report = rank.receive();
+            assert!(matches!(report, RankReport::Left), "{report:?}");
+            rank.assert_no_leaks();
         }
     }
 
     fn listen(&mut self) -> Vec<SocketAddr> {
-        self.members.iter_mut().map(Process::listen).collect()
+        self.members.iter_mut().map(RankProcess::listen).collect()
     }
 
     fn join(&mut self, generation: u64, rank: usize, peers: &[SocketAddr]) {
-        self.members[rank].tell(&form(generation, rank, peers, self.transport));
+        self.members[rank].send(&form_command(generation, rank, peers, self.transport));
     }
 
-    /// Waits until all ranks have formed the group, and checks what it uses.
-    fn formed(&mut self) -> Vec<Duration> {
-        let (carrier, pieces) = match (self.transport, self.members.len()) {
+    /// Waits until all ranks have formed the group, and checks its transport and resource use.
+    fn wait_until_formed(&mut self) -> Vec<Duration> {
+        let (expected_transport, expected_segments) = match (self.transport, self.members.len()) {
             (_, 1) | (Transport::Tcp, _) => ("tcp", 0),
             (Transport::Shared, _) | (Transport::Auto, 2) => ("shm", 1),
-            // One piece of memory per host, also for a host with one rank.
+            // Each host has one segment, even a host with a single rank.
             (Transport::Auto, ranks) => ("shm+tcp", ranks.div_ceil(2)),
         };
-        let mut times = Vec::new();
+
+        let mut formation_times = Vec::new();
         for rank in &self.members {
-            match rank.hear() {
-                Report::Formed { took, transport } => {
-                    assert_eq!(transport, carrier);
-                    times.push(took);
+            match rank.receive() {
+                RankReport::Formed { elapsed: took, transport } => {
+                    assert_eq!(transport, expected_transport);
+                    formation_times.push(took);
                 }
                 report => panic!("expected a group, found {report:?}"),
             }
         }
-        let first = self.descriptors == 0;
+
+        let is_first_group = self.max_descriptors == 0;
         let mut segments = BTreeSet::new();
         for rank in &mut self.members {
-            let census = rank.count();
-            let descriptors = rank.descriptors_of_group(&census);
-            assert!(first || descriptors <= self.descriptors, "descriptors leak: {census:?}");
-            self.descriptors = self.descriptors.max(descriptors);
-            segments.extend(census.segments);
+            let snapshot = rank.snapshot_resources();
+            let descriptors = rank.group_descriptor_count(&snapshot);
+            assert!(
+                is_first_group || descriptors <= self.max_descriptors,
+                "descriptors leak: {snapshot:?}"
+            );
+            self.max_descriptors = self.max_descriptors.max(descriptors);
+            segments.extend(snapshot.segments);
         }
-        assert_eq!(segments.len(), pieces, "one piece of memory per host");
+
+        assert_eq!(segments.len(), expected_segments, "one piece of memory per host");
         assert!(self.segments.is_disjoint(&segments), "a new group has new memory");
         self.segments.extend(segments);
-        times
+        formation_times
     }
 }
 
-fn form(generation: u64, rank: usize, peers: &[SocketAddr], transport: Transport) -> Command {
-    let transport = name(transport).to_owned();
-    Command::Form { generation, rank: rank as u32, peers: peers.to_vec(), transport }
+fn form_command(
+    generation: u64,
+    rank: usize,
+    peers: &[SocketAddr],
+    transport: Transport,
+) -> RankCommand {
+    let transport = transport_name(transport).to_owned();
+    RankCommand::Form { generation, rank: rank as u32, peers: peers.to_vec(), transport }
 }

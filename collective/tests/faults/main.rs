@@ -1,4 +1,4 @@
-//! Faults during every operation, between ranks that are processes.
+//! Fault injection tests for every operation, with one process per rank.
 //!
 //! A test starts this binary once for each rank, and communicates with the ranks over their
 //! standard input and output. While all ranks repeat one operation, one of them is killed, stopped
@@ -7,15 +7,14 @@
 //! an error that names the cause, free everything that the group used, and form the next group. A
 //! rank that comes back must notice by itself that it is outdated, and must not disturb the others.
 //!
-//! By default there are a few random cases, without limits on times except that nothing hangs. With
-//! `COHORT_FAULTS=100` there are so many cases of each kind and transport, a table of the times,
-//! and limits on them: run this alone and in release, as `benches/faults.sh` does. The tests print
-//! their seeds; `COHORT_FAULTS_SEED` sets the first one.
+//! By default, a few random cases run, and the only time limit is that nothing hangs.
+//! `COHORT_FAULTS=100` runs 100 cases per fault and transport, and enforces limits on the timings
+//! in the printed table. Run that mode alone and in a release build, as `benches/faults/faults.sh` does.
+//! The tests print their seeds, and `COHORT_FAULTS_SEED` sets the first one.
 
 #![allow(clippy::unwrap_used, reason = "a test panics where it fails")]
 
 mod case;
-mod census;
 mod gang;
 mod message;
 mod mismatch;
@@ -23,48 +22,57 @@ mod network;
 mod plan;
 mod process;
 mod rank;
-mod step;
+mod resources;
+mod test_call;
 
 use std::time::Duration;
 
-use case::{Case, Fault};
+use case::{Fault, FaultCase};
 use collective::Transport;
-use mismatch::Mismatch;
-use network::Network;
-use plan::{FAULT_LIMIT, Figures, MISMATCH_LIMIT, Plan};
+use mismatch::MismatchCase;
+use network::VirtualNetwork;
+use plan::{FAULT_LIMIT, MISMATCH_LIMIT, TestPlan, Timings};
 
-/// Cases of a fault with every transport; with the last one, two ranks each are on one host.
-fn run(fault: &str, limit: Duration, case: impl Fn(u64, Transport) -> Figures) {
+/// Runs a fault's cases over each transport. `Auto` simulates two ranks per host.
+fn run_on_all_transports(fault: &str, limit: Duration, case: impl Fn(u64, Transport) -> Timings) {
     for transport in [Transport::Shared, Transport::Tcp, Transport::Auto] {
-        Plan::from_environment().run(fault, transport, limit, |seed| case(seed, transport));
+        TestPlan::from_environment().run(fault, transport, limit, |seed| case(seed, transport));
     }
 }
 
 #[test]
-fn a_killed_rank_is_an_error_on_all_and_the_rest_go_on() {
-    run("kill -9", FAULT_LIMIT, |seed, transport| Case::draw(seed).run(&Fault::Kill, transport));
+fn survivors_report_a_killed_rank_and_regroup() {
+    run_on_all_transports("kill -9", FAULT_LIMIT, |seed, transport| {
+        FaultCase::from_seed(seed).run(&Fault::Kill, transport)
+    });
 }
 
 #[test]
-fn an_abort_frees_the_rest_from_a_stopped_rank() {
-    run("SIGSTOP", FAULT_LIMIT, |seed, transport| Case::draw(seed).run(&Fault::Stop, transport));
+fn abort_unblocks_peers_of_a_stopped_rank() {
+    run_on_all_transports("SIGSTOP", FAULT_LIMIT, |seed, transport| {
+        FaultCase::from_seed(seed).run(&Fault::Stop, transport)
+    });
 }
 
 #[test]
-fn an_abort_frees_the_rest_from_a_rank_behind_a_cut_link() {
-    let network = match Network::new(step::WORLD_MOST) {
+fn abort_unblocks_peers_of_a_disconnected_rank() {
+    let network = match VirtualNetwork::new(test_call::MAX_WORLD_SIZE) {
         Ok(network) => network,
         Err(reason) => {
             eprintln!("SKIPPED: cut links: needs root and iproute2: {reason}");
             return;
         }
     };
-    let (fault, transport) = (Fault::Cut(network), Transport::Tcp);
-    Plan::from_environment()
-        .run("cut link", transport, FAULT_LIMIT, |seed| Case::draw(seed).run(&fault, transport));
+    let fault = Fault::CutLink(network);
+    let transport = Transport::Tcp;
+    TestPlan::from_environment().run("cut link", transport, FAULT_LIMIT, |seed| {
+        FaultCase::from_seed(seed).run(&fault, transport)
+    });
 }
 
 #[test]
-fn calls_that_differ_are_an_error_on_all_that_names_both() {
-    run("mismatch", MISMATCH_LIMIT, |seed, transport| Mismatch::draw(seed).run(transport));
+fn mismatched_calls_are_reported_on_all_ranks() {
+    run_on_all_transports("mismatch", MISMATCH_LIMIT, |seed, transport| {
+        MismatchCase::from_seed(seed).run(transport)
+    });
 }

@@ -6,65 +6,73 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use crate::census::Census;
+use crate::resources::ResourceSnapshot;
 
-/// What a rank is to do.
+/// A command from the test to a rank.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Command {
-    /// Listen for the next group; answered by `Listening`.
+pub enum RankCommand {
+    /// Binds a listener for the next group. The response is `Listening`.
     Listen { address: IpAddr },
-    /// Form a group with what listens; answered by `Formed` or `Unformed`.
+    /// Forms a group on that listener. The response is `Formed` or `FormFailed`.
     Form { generation: u64, rank: u32, peers: Vec<SocketAddr>, transport: String },
-    /// Repeat the operation of a case until it fails; answered by `Inside`, then `Failed`.
+    /// Repeats a case's operation until it fails. The responses are `Running`, then `Failed`.
     Repeat { seed: u64 },
-    /// Make this rank's calls of a mismatch; answered by `Failed`.
-    Differ { seed: u64 },
-    /// Abort whatever the rank does; not answered.
+    /// Makes this rank's calls in a mismatch case. The response is `Failed`.
+    #[serde(rename = "Differ")]
+    RunMismatch { seed: u64 },
+    /// Aborts the current group. There is no response.
     Abort { reason: String },
-    /// Run an all-reduce and check its result; answered by `Summed`.
+    /// Runs an all-reduce and checks its result. The response is `Summed`.
     Sum,
-    /// Leave the group; answered by `Left`.
+    /// Leaves the group. The response is `Left`.
     Leave,
-    /// List what the process uses; answered by `Counted`.
-    Count,
+    /// Lists the process's resources. The response is `Resources`.
+    #[serde(rename = "Count")]
+    SnapshotResources,
 }
 
-/// What a rank answers.
+/// A response from a rank to the test.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Report {
+pub enum RankReport {
     Ready,
     Listening {
         address: SocketAddr,
     },
-    /// With the time since it was told to listen, and what moves the data.
+    /// The group is connected. `elapsed` counts from the `Listen` command.
     Formed {
-        took: Duration,
+        #[serde(rename = "took")]
+        elapsed: Duration,
         transport: String,
     },
-    Unformed {
+    #[serde(rename = "Unformed")]
+    FormFailed {
         error: String,
     },
-    /// The first call has ended, and the next begins.
-    Inside,
+    /// The first call has completed, and the rank keeps repeating.
+    #[serde(rename = "Inside")]
+    Running,
     /// A call has failed, and with it the group.
-    Failed(Failure),
+    Failed(CallFailure),
     Summed,
     Left,
-    Counted(Census),
+    #[serde(rename = "Counted")]
+    Resources(ResourceSnapshot),
 }
 
 /// How a call failed.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Failure {
+pub struct CallFailure {
     /// When the first call began.
-    pub begun: Duration,
+    #[serde(rename = "begun")]
+    pub started_at: Duration,
     /// When the call that failed returned.
-    pub at: Duration,
+    #[serde(rename = "at")]
+    pub failed_at: Duration,
     pub peer: Option<u32>,
     pub error: String,
 }
 
-/// The time, from a clock that all processes of this host share.
-pub fn now() -> Duration {
+/// Reads a clock that all processes on this host share.
+pub fn monotonic_now() -> Duration {
     clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the system has this clock").into()
 }

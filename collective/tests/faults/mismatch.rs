@@ -1,15 +1,15 @@
-//! Groups in which one rank makes other calls than the others.
+//! Test cases in which one rank's calls differ from the other ranks' calls.
 
 use chaos::Random;
 use collective::{ElementType, Operation, ReduceOp, Transport};
 
-use crate::gang::Gang;
-use crate::message::{Command, Failure};
-use crate::plan::Figures;
-use crate::step::{Step, WORLD_MOST};
+use crate::gang::TestGang;
+use crate::message::{CallFailure, RankCommand};
+use crate::plan::Timings;
+use crate::test_call::{MAX_WORLD_SIZE, TestCall};
 
-/// Operations with a type and a length.
-const SIZED: [Operation; 6] = [
+/// Operations that take an element type and a length.
+const SIZED_OPERATIONS: [Operation; 6] = [
     Operation::AllReduce,
     Operation::ReduceScatter,
     Operation::Broadcast,
@@ -17,119 +17,130 @@ const SIZED: [Operation; 6] = [
     Operation::AllToAll,
     Operation::ReduceLanes,
 ];
-/// The first of them have a reduction or a root as an option.
-const OPTIONAL: usize = 3;
-const UNSIZED: [Operation; 2] = [Operation::Barrier, Operation::GatherBytes];
+/// Number of leading `SIZED_OPERATIONS` that also take a reduce op or a root.
+const OPERATIONS_WITH_OP_OR_ROOT: usize = 3;
+const UNSIZED_OPERATIONS: [Operation; 2] = [Operation::Barrier, Operation::GatherBytes];
 
 #[derive(Clone, Copy, Debug)]
-enum Difference {
+enum MismatchKind {
     Operation,
     Order,
     Length,
     Element,
-    /// Another reduction or root.
-    Option,
+    /// A different reduce op or root.
+    OpOrRoot,
     /// The next rank expects a message of another length; the others make no call.
     Message,
 }
 
-pub struct Mismatch {
+pub struct MismatchCase {
     seed: u64,
-    world: u32,
-    difference: Difference,
-    /// The rank that differs.
-    odd: u32,
-    /// Its calls.
-    its: Vec<Step>,
-    /// The calls of the others; for a message, those of the next rank.
-    others: Vec<Step>,
+    world_size: u32,
+    kind: MismatchKind,
+    deviating_rank: u32,
+    deviating_calls: Vec<TestCall>,
+    /// The calls of all other ranks or, for `Message`, of the next rank only.
+    regular_calls: Vec<TestCall>,
 }
 
-impl Mismatch {
-    pub fn draw(seed: u64) -> Self {
-        let mut random = Random::new(seed);
-        let world = 2 + random.below(u64::from(WORLD_MOST) - 1) as u32;
-        let odd = random.below(world.into()) as u32;
-        let difference = random.pick(&[
-            Difference::Operation,
-            Difference::Order,
-            Difference::Length,
-            Difference::Element,
-            Difference::Option,
-            Difference::Message,
+impl MismatchCase {
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = Random::new(seed);
+        let world_size = 2 + rng.below(u64::from(MAX_WORLD_SIZE) - 1) as u32;
+        let deviating_rank = rng.below(world_size.into()) as u32;
+        let kind = rng.pick(&[
+            MismatchKind::Operation,
+            MismatchKind::Order,
+            MismatchKind::Length,
+            MismatchKind::Element,
+            MismatchKind::OpOrRoot,
+            MismatchKind::Message,
         ]);
-        let sized = match difference {
-            Difference::Option => &SIZED[..OPTIONAL],
-            _ => &SIZED,
+
+        let candidates = match kind {
+            MismatchKind::OpOrRoot => &SIZED_OPERATIONS[..OPERATIONS_WITH_OP_OR_ROOT],
+            _ => &SIZED_OPERATIONS,
         };
-        let mut step = Step::draw(random.pick(sized), world, &mut random);
-        let other = match difference {
-            Difference::Operation | Difference::Order => {
-                let any = [&SIZED[..], &UNSIZED].concat();
-                let other = any.into_iter().filter(|other| *other != step.operation);
-                Step::draw(random.pick(&other.collect::<Vec<_>>()), world, &mut random)
+        let mut call = TestCall::generate(rng.pick(candidates), world_size, &mut rng);
+        let altered_call = match kind {
+            MismatchKind::Operation | MismatchKind::Order => {
+                let all_operations = [&SIZED_OPERATIONS[..], &UNSIZED_OPERATIONS].concat();
+                let other = all_operations.into_iter().filter(|other| *other != call.operation);
+                TestCall::generate(rng.pick(&other.collect::<Vec<_>>()), world_size, &mut rng)
             }
             // The length stays a multiple of the world size.
-            Difference::Length | Difference::Message => {
-                Step { len: step.len + world as usize, ..step }
+            MismatchKind::Length | MismatchKind::Message => {
+                TestCall { len: call.len + world_size as usize, ..call }
             }
-            Difference::Element => {
-                // Another type that is not larger, so that the elements fit the buffers.
-                while step.element == ElementType::U8 {
-                    step = Step::draw(step.operation, world, &mut random);
+            MismatchKind::Element => {
+                // Pick a different type that is no larger, so that the elements fit the buffers.
+                while call.element == ElementType::U8 {
+                    call = TestCall::generate(call.operation, world_size, &mut rng);
                 }
                 let fits = |other: &ElementType| {
-                    *other != step.element && other.bytes() <= step.element.bytes()
+                    *other != call.element && other.bytes() <= call.element.bytes()
                 };
-                let fitting: Vec<_> = ElementType::ALL.into_iter().filter(fits).collect();
-                Step { element: random.pick(&fitting), ..step }
+                let candidate_types: Vec<_> = ElementType::ALL.into_iter().filter(fits).collect();
+                TestCall { element: rng.pick(&candidate_types), ..call }
             }
-            Difference::Option => Step {
-                reduce: if step.reduce == ReduceOp::Sum { ReduceOp::Max } else { ReduceOp::Sum },
-                root: (step.root + 1) % world,
-                ..step
+            MismatchKind::OpOrRoot => TestCall {
+                reduce: if call.reduce == ReduceOp::Sum { ReduceOp::Max } else { ReduceOp::Sum },
+                root: (call.root + 1) % world_size,
+                ..call
             },
         };
-        let next = (odd + 1) % world;
-        let (its, others) = match difference {
-            Difference::Order => (vec![other, step], vec![step, other]),
-            Difference::Message => (
-                vec![Step { operation: Operation::Send, root: next, ..step }],
-                vec![Step { operation: Operation::Recv, root: odd, ..other }],
+
+        let next_rank = (deviating_rank + 1) % world_size;
+        let (deviating_calls, regular_calls) = match kind {
+            MismatchKind::Order => (vec![altered_call, call], vec![call, altered_call]),
+            MismatchKind::Message => (
+                vec![TestCall { operation: Operation::Send, root: next_rank, ..call }],
+                vec![TestCall { operation: Operation::Recv, root: deviating_rank, ..altered_call }],
             ),
-            _ => (vec![other], vec![step]),
+            _ => (vec![altered_call], vec![call]),
         };
-        Self { seed, world, difference, odd, its, others }
+        Self { seed, world_size, kind, deviating_rank, deviating_calls, regular_calls }
     }
 
-    /// The calls of a rank.
-    pub fn steps_of(&self, rank: u32) -> &[Step] {
-        let next = (self.odd + 1) % self.world;
-        match self.difference {
-            _ if rank == self.odd => &self.its,
-            Difference::Message if rank != next => &[],
-            _ => &self.others,
+    /// Returns the calls that `rank` makes in this case.
+    pub fn calls_for_rank(&self, rank: u32) -> &[TestCall] {
+        let next_rank = (self.deviating_rank + 1) % self.world_size;
+        match self.kind {
+            _ if rank == self.deviating_rank => &self.deviating_calls,
+            MismatchKind::Message if rank != next_rank => &[],
+            _ => &self.regular_calls,
         }
     }
 
-    /// Runs the case and checks everything except the times, which it returns.
-    pub fn run(&self, transport: Transport) -> Figures {
-        let names = [self.its[0].text(), self.others[0].text()];
-        let Self { seed, world, difference, odd, .. } = self;
-        println!("seed {seed}: {difference:?} of r{odd} of {world} ranks: {}", names.join(", "));
-        let mut gang = Gang::start(*world, transport, None);
-        gang.form(1);
-        gang.members.iter_mut().for_each(|rank| rank.tell(&Command::Differ { seed: *seed }));
-        let failures: Vec<Failure> = gang.members.iter().map(|rank| rank.hear_failure()).collect();
-        let all_there = failures.iter().map(|failure| failure.begun).max().unwrap_or_default();
+    /// Runs and checks the case. Returns the timings for the caller to check.
+    pub fn run(&self, transport: Transport) -> Timings {
+        let names = [self.deviating_calls[0].describe(), self.regular_calls[0].describe()];
+        let Self { seed, world_size, kind, deviating_rank, .. } = self;
+        println!(
+            "seed {seed}: {kind:?} of r{deviating_rank} of {world_size} ranks: {}",
+            names.join(", ")
+        );
+
+        let mut gang = TestGang::start(*world_size, transport, None);
+        gang.form_group(1);
+        gang.members
+            .iter_mut()
+            .for_each(|rank| rank.send(&RankCommand::RunMismatch { seed: *seed }));
+        let failures: Vec<CallFailure> =
+            gang.members.iter().map(|rank| rank.receive_failure()).collect();
+
+        let last_started_at =
+            failures.iter().map(|failure| failure.started_at).max().unwrap_or_default();
         for (rank, failure) in failures.iter().enumerate() {
             for name in &names {
-                let named = failure.error.contains(&format!("`{name}`"));
-                assert!(named, "r{rank} does not name `{name}`: {}", failure.error);
+                let names_call = failure.error.contains(&format!("`{name}`"));
+                assert!(names_call, "r{rank} does not name `{name}`: {}", failure.error);
             }
         }
-        gang.members.iter_mut().for_each(|rank| rank.assert_clean());
-        let errors = failures.iter().map(|failure| failure.at.saturating_sub(all_there));
-        Figures { errors: errors.collect(), forms: Vec::new() }
+
+        gang.members.iter_mut().for_each(|rank| rank.assert_no_leaks());
+        let error_latencies =
+            failures.iter().map(|failure| failure.failed_at.saturating_sub(last_started_at));
+        Timings { error_latencies: error_latencies.collect(), formation_times: Vec::new() }
     }
 }

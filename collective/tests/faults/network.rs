@@ -4,32 +4,35 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 
-/// A namespace with the bridge, and so many others.
-pub struct Network {
-    /// Unique on this host.
+/// A hub namespace that holds the bridge, plus one namespace per rank.
+pub struct VirtualNetwork {
+    /// The prefix of the namespace names, unique on this host.
     name: String,
-    places: u32,
+    rank_count: u32,
 }
 
-impl Network {
+impl VirtualNetwork {
     /// # Errors
-    /// Why this process cannot make namespaces.
-    pub fn new(places: u32) -> Result<Self, String> {
+    /// If this process cannot create network namespaces.
+    pub fn new(rank_count: u32) -> Result<Self, String> {
         let name = format!("cohort-faults-{}", std::process::id());
-        // From here on its drop removes namespaces, also if an error follows.
-        let network = Self { name, places };
-        let hub = network.hub();
-        ip(&["netns", "add", &hub])?;
-        ip(&["-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
-        ip(&["-n", &hub, "link", "set", "bridge", "up"])?;
-        (0..places).for_each(|place| network.add(place));
+        // Construct the value first, so that `Drop` cleans up if a later step fails.
+        let network = Self { name, rank_count };
+
+        let hub = network.hub_namespace();
+        run_ip(&["netns", "add", &hub])?;
+        run_ip(&["-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
+        run_ip(&["-n", &hub, "link", "set", "bridge", "up"])?;
+        (0..rank_count).for_each(|rank| network.add_rank(rank));
         Ok(network)
     }
 
-    /// Makes a namespace for a rank; its end of the link is `eth0`.
-    fn add(&self, place: u32) {
-        let (hub, namespace, port) = (self.hub(), self.namespace(place), port(place));
-        let address = format!("{}/24", Self::address(place));
+    /// Creates a rank's namespace, in which its end of the link is `eth0`.
+    fn add_rank(&self, rank: u32) {
+        let hub = self.hub_namespace();
+        let namespace = self.namespace(rank);
+        let port = bridge_port(rank);
+        let address = format!("{}/24", Self::address(rank));
         let commands: [&[&str]; 5] = [
             &["netns", "add", &namespace],
             &[
@@ -40,52 +43,53 @@ impl Network {
             &["-n", &namespace, "address", "add", &address, "dev", "eth0"],
             &["-n", &namespace, "link", "set", "eth0", "up"],
         ];
-        commands.into_iter().for_each(|command| ip(command).unwrap());
+        commands.into_iter().for_each(|command| run_ip(command).unwrap());
     }
 
-    pub fn namespace(&self, place: u32) -> String {
-        format!("{}-{place}", self.name)
+    pub fn namespace(&self, rank: u32) -> String {
+        format!("{}-{rank}", self.name)
     }
 
-    pub fn address(place: u32) -> IpAddr {
-        IpAddr::V4(Ipv4Addr::new(10, 231, 0, 1 + place as u8))
+    pub fn address(rank: u32) -> IpAddr {
+        IpAddr::V4(Ipv4Addr::new(10, 231, 0, 1 + rank as u8))
     }
 
     /// Disconnects a rank from the others.
-    pub fn cut(&self, place: u32) {
-        ip(&["-n", &self.hub(), "link", "set", &port(place), "down"]).unwrap();
+    pub fn cut_link(&self, rank: u32) {
+        run_ip(&["-n", &self.hub_namespace(), "link", "set", &bridge_port(rank), "down"]).unwrap();
     }
 
-    pub fn mend(&self, place: u32) {
-        ip(&["-n", &self.hub(), "link", "set", &port(place), "up"]).unwrap();
+    pub fn restore_link(&self, rank: u32) {
+        run_ip(&["-n", &self.hub_namespace(), "link", "set", &bridge_port(rank), "up"]).unwrap();
     }
 
-    fn hub(&self) -> String {
+    fn hub_namespace(&self) -> String {
         format!("{}-hub", self.name)
     }
 }
 
-impl Drop for Network {
+impl Drop for VirtualNetwork {
     fn drop(&mut self) {
-        let places = (0..self.places).map(|place| self.namespace(place));
-        for namespace in places.chain([self.hub()]) {
-            // An error means that it was never made.
-            let _ = ip(&["netns", "delete", &namespace]);
+        let namespaces = (0..self.rank_count).map(|rank| self.namespace(rank));
+        for namespace in namespaces.chain([self.hub_namespace()]) {
+            // An error means that the namespace was never created.
+            let _ = run_ip(&["netns", "delete", &namespace]);
         }
     }
 }
 
-/// The bridge's end of a rank's link.
-fn port(place: u32) -> String {
-    format!("port{place}")
+/// Returns the name of the bridge's end of a rank's link.
+fn bridge_port(rank: u32) -> String {
+    format!("port{rank}")
 }
 
-fn ip(arguments: &[&str]) -> Result<(), String> {
+fn run_ip(arguments: &[&str]) -> Result<(), String> {
     let output = Command::new("ip").args(arguments).output();
     let output = output.map_err(|error| format!("`ip`: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("`ip {}`: {}", arguments.join(" "), said.trim()))
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("`ip {}`: {}", arguments.join(" "), stderr.trim()))
 }

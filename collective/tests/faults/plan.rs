@@ -4,42 +4,43 @@ use std::time::Duration;
 
 use collective::Transport;
 
-/// Cases of each kind and transport, if the environment does not say more.
-const CASES: u64 = 5;
-/// After a fault or an abort every rank has the error within this time, and the next group forms
-/// within this time.
+/// Number of cases per fault and transport, unless `COHORT_FAULTS` is set.
+const DEFAULT_CASE_COUNT: u64 = 5;
+/// Time limit for every rank to fail after a fault or an abort, and also for the next group to
+/// form.
 pub const FAULT_LIMIT: Duration = Duration::from_secs(1);
-/// The same after calls that differ. People perceive this as immediate.
+/// Time limit for reporting mismatched calls, short enough to feel immediate.
 pub const MISMATCH_LIMIT: Duration = Duration::from_millis(100);
 
-/// The times of all ranks of some cases.
+/// Per-rank timings from one or more cases.
 #[derive(Default)]
-pub struct Figures {
-    /// To the error.
-    pub errors: Vec<Duration>,
-    /// To form the next group.
-    pub forms: Vec<Duration>,
+pub struct Timings {
+    /// Time from the fault until the rank's call failed.
+    pub error_latencies: Vec<Duration>,
+    /// Time taken to form the next group.
+    pub formation_times: Vec<Duration>,
 }
 
-pub struct Plan {
+pub struct TestPlan {
     seed: u64,
-    cases: u64,
-    /// Whether the limits are checked: not if other tests use the cores at the same time.
-    timed: bool,
+    case_count: u64,
+    /// Off by default, because other tests may be competing for the CPUs.
+    enforce_limits: bool,
 }
 
-impl Plan {
+impl TestPlan {
     pub fn from_environment() -> Self {
-        let number = |name| {
+        let read_number = |name| {
             let text = std::env::var(name).ok()?;
             Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
         };
-        let cases = number("COHORT_FAULTS");
-        let fresh = || crate::message::now().subsec_nanos().into();
+
+        let case_count = read_number("COHORT_FAULTS");
+        let random_seed = || crate::message::monotonic_now().subsec_nanos().into();
         Self {
-            seed: number("COHORT_FAULTS_SEED").unwrap_or_else(fresh),
-            cases: cases.unwrap_or(CASES),
-            timed: cases.is_some(),
+            seed: read_number("COHORT_FAULTS_SEED").unwrap_or_else(random_seed),
+            case_count: case_count.unwrap_or(DEFAULT_CASE_COUNT),
+            enforce_limits: case_count.is_some(),
         }
     }
 
@@ -49,35 +50,41 @@ impl Plan {
         fault: &str,
         transport: Transport,
         limit: Duration,
-        case: impl Fn(u64) -> Figures,
+        case: impl Fn(u64) -> Timings,
     ) {
-        let figures = self.collect(case);
-        let (errors, forms) = (row(&figures.errors), row(&figures.forms));
-        println!("| {fault} | {} | {} | {errors} | {forms} |", name(transport), self.cases);
-        self.check("error", &figures.errors, limit);
-        self.check("next group", &figures.forms, limit);
+        let timings = self.collect_timings(case);
+        let error_latencies = format_median_and_max(&timings.error_latencies);
+        let formation_times = format_median_and_max(&timings.formation_times);
+        println!(
+            "| {fault} | {} | {} | {error_latencies} | {formation_times} |",
+            transport_name(transport),
+            self.case_count
+        );
+        self.assert_within_limit("error", &timings.error_latencies, limit);
+        self.assert_within_limit("next group", &timings.formation_times, limit);
     }
 
-    fn collect(&self, case: impl Fn(u64) -> Figures) -> Figures {
-        let mut all = Figures::default();
-        for seed in (0..self.cases).map(|index| self.seed.wrapping_add(index)) {
-            let figures = case(seed);
-            all.errors.extend(figures.errors);
-            all.forms.extend(figures.forms);
+    fn collect_timings(&self, case: impl Fn(u64) -> Timings) -> Timings {
+        let mut all_timings = Timings::default();
+        for seed in (0..self.case_count).map(|index| self.seed.wrapping_add(index)) {
+            let timings = case(seed);
+            all_timings.error_latencies.extend(timings.error_latencies);
+            all_timings.formation_times.extend(timings.formation_times);
         }
-        all.errors.sort();
-        all.forms.sort();
-        all
+
+        all_timings.error_latencies.sort();
+        all_timings.formation_times.sort();
+        all_timings
     }
 
-    fn check(&self, what: &str, sorted: &[Duration], limit: Duration) {
-        let slowest = sorted.last().copied().unwrap_or_default();
-        assert!(!self.timed || slowest <= limit, "the slowest {what} took {slowest:?}");
+    fn assert_within_limit(&self, label: &str, sorted_times: &[Duration], limit: Duration) {
+        let slowest = sorted_times.last().copied().unwrap_or_default();
+        assert!(!self.enforce_limits || slowest <= limit, "the slowest {label} took {slowest:?}");
     }
 }
 
-/// Its name in the table and in a rank's commands.
-pub fn name(transport: Transport) -> &'static str {
+/// Returns the name used in the table and in rank commands.
+pub fn transport_name(transport: Transport) -> &'static str {
     match transport {
         Transport::Shared => "shm",
         Transport::Tcp => "tcp",
@@ -85,11 +92,15 @@ pub fn name(transport: Transport) -> &'static str {
     }
 }
 
-/// The median and the longest of sorted times, as cells of a table.
-fn row(sorted: &[Duration]) -> String {
-    let shown = |time: Option<&Duration>| match time {
+/// Formats the median and the maximum as two table cells.
+fn format_median_and_max(sorted_times: &[Duration]) -> String {
+    let format_time = |time: Option<&Duration>| match time {
         Some(time) => format!("{:.1} ms", time.as_secs_f64() * 1e3),
         None => String::new(),
     };
-    format!("{} | {}", shown(sorted.get(sorted.len() / 2)), shown(sorted.last()))
+    format!(
+        "{} | {}",
+        format_time(sorted_times.get(sorted_times.len() / 2)),
+        format_time(sorted_times.last())
+    )
 }

@@ -1,4 +1,4 @@
-//! The process of a rank, as the test controls it.
+//! Spawns and controls a rank's process from the test.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -11,39 +11,42 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-use crate::census::Census;
-use crate::message::{Command, Failure, Report, now};
-use crate::rank::{ENTRY, MARK};
+use crate::message::{CallFailure, RankCommand, RankReport, monotonic_now};
+use crate::rank::{RANK_ENV_VAR, RANK_TEST_NAME};
+use crate::resources::ResourceSnapshot;
 
 /// Much longer than anything takes on a busy machine: a test that takes this long hangs.
-const HANG: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Process {
+pub struct RankProcess {
     child: Child,
     commands: ChildStdin,
-    reports: Receiver<Report>,
-    /// Where it listens.
+    reports: Receiver<RankReport>,
+    /// The address that the rank listens on.
     address: IpAddr,
-    /// What it used before its first group.
-    before: Census,
+    /// The rank's resources before its first group.
+    baseline: ResourceSnapshot,
 }
 
-impl Process {
+impl RankProcess {
     /// Starts a rank, in a network namespace if one is named.
     pub fn start(namespace: Option<&str>, address: IpAddr) -> Self {
-        let own = std::env::current_exe().unwrap();
-        let mut program = match namespace {
-            None => Program::new(own),
+        let test_binary = std::env::current_exe().unwrap();
+        let mut command = match namespace {
+            None => Program::new(test_binary),
             Some(namespace) => {
-                let mut program = Program::new("ip");
-                program.args(["netns", "exec", namespace]).arg(own);
-                program
+                let mut command = Program::new("ip");
+                command.args(["netns", "exec", namespace]).arg(test_binary);
+                command
             }
         };
-        program.args(["--exact", ENTRY, "--ignored", "--nocapture", "--test-threads=1"]);
-        program.env(MARK, "1").stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = program.spawn().unwrap();
-        let (commands, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        command.args(["--exact", RANK_TEST_NAME, "--ignored", "--nocapture", "--test-threads=1"]);
+        command.env(RANK_ENV_VAR, "1").stdin(Stdio::piped()).stdout(Stdio::piped());
+
+        let mut child = command.spawn().unwrap();
+        let commands = child.stdin.take().unwrap();
+        let output = child.stdout.take().unwrap();
+
         let (sender, reports) = mpsc::channel();
         thread::spawn(move || {
             // Other lines come from the test framework.
@@ -53,87 +56,90 @@ impl Process {
                 let _ = sender.send(report);
             }
         });
-        Self { child, commands, reports, address, before: Census::default() }
+
+        Self { child, commands, reports, address, baseline: ResourceSnapshot::default() }
     }
 
-    /// Waits until it has started.
-    pub fn ready(&mut self) {
-        let report = self.hear();
-        assert!(matches!(report, Report::Ready), "{report:?}");
-        self.before = self.count();
+    /// Waits until the rank has started, and records its baseline resources.
+    pub fn wait_until_ready(&mut self) {
+        let report = self.receive();
+        assert!(matches!(report, RankReport::Ready), "{report:?}");
+        self.baseline = self.snapshot_resources();
     }
 
-    pub fn tell(&mut self, command: &Command) {
+    pub fn send(&mut self, command: &RankCommand) {
         let line = serde_json::to_string(command).unwrap();
         writeln!(self.commands, "{line}").unwrap();
     }
 
     #[track_caller]
-    pub fn hear(&self) -> Report {
-        self.reports.recv_timeout(HANG).expect("a rank hangs or panicked")
+    pub fn receive(&self) -> RankReport {
+        self.reports.recv_timeout(HANG_TIMEOUT).expect("a rank hangs or panicked")
     }
 
     #[track_caller]
-    pub fn hear_failure(&self) -> Failure {
-        match self.hear() {
-            Report::Failed(failure) => failure,
+    pub fn receive_failure(&self) -> CallFailure {
+        match self.receive() {
+            RankReport::Failed(failure) => failure,
             report => panic!("expected a failure, found {report:?}"),
         }
     }
 
-    /// Lets it listen for the next group; returns the address.
+    /// Makes the rank listen for the next group, and returns its address.
     pub fn listen(&mut self) -> SocketAddr {
-        self.tell(&Command::Listen { address: self.address });
-        match self.hear() {
-            Report::Listening { address } => address,
+        self.send(&RankCommand::Listen { address: self.address });
+        match self.receive() {
+            RankReport::Listening { address } => address,
             report => panic!("expected an address, found {report:?}"),
         }
     }
 
     #[track_caller]
-    pub fn count(&mut self) -> Census {
-        self.tell(&Command::Count);
-        match self.hear() {
-            Report::Counted(census) => census,
+    pub fn snapshot_resources(&mut self) -> ResourceSnapshot {
+        self.send(&RankCommand::SnapshotResources);
+        match self.receive() {
+            RankReport::Resources(snapshot) => snapshot,
             report => panic!("expected a census, found {report:?}"),
         }
     }
 
-    /// Checks that it has freed everything that its groups used.
+    /// Checks that the rank has freed everything that its groups used.
     #[track_caller]
-    pub fn assert_clean(&mut self) {
-        let deadline = Instant::now() + HANG;
+    pub fn assert_no_leaks(&mut self) {
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
-            let found = self.count();
-            if found == self.before {
+            let snapshot = self.snapshot_resources();
+            if snapshot == self.baseline {
                 return;
             }
+
             // The kernel lists a thread for a short time after it was joined. Nothing else may be
             // left.
-            let lingering = Census { threads: self.before.threads.clone(), ..found.clone() };
-            assert_eq!(lingering, self.before, "left behind");
-            assert!(Instant::now() < deadline, "left behind: {found:?}");
+            let ignoring_threads =
+                ResourceSnapshot { threads: self.baseline.threads.clone(), ..snapshot.clone() };
+            assert_eq!(ignoring_threads, self.baseline, "left behind");
+            assert!(Instant::now() < deadline, "left behind: {snapshot:?}");
         }
     }
 
-    /// The number of descriptors that its group uses.
-    pub fn descriptors_of_group(&self, census: &Census) -> usize {
-        census.descriptors.len() - self.before.descriptors.len()
+    /// Returns the number of descriptors open beyond the baseline.
+    pub fn group_descriptor_count(&self, snapshot: &ResourceSnapshot) -> usize {
+        snapshot.descriptors.len() - self.baseline.descriptors.len()
     }
 
     pub fn kill(&mut self) -> Duration {
-        let at = now();
+        let killed_at = monotonic_now();
         self.child.kill().unwrap();
-        at
+        killed_at
     }
 
-    /// Stops it, and waits until it has stopped.
+    /// Sends `SIGSTOP` and waits until the process has stopped.
     pub fn stop(&self) {
         kill(self.pid(), Signal::SIGSTOP).unwrap();
         waitid(Id::Pid(self.pid()), WaitPidFlag::WSTOPPED | WaitPidFlag::WNOWAIT).unwrap();
     }
 
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         kill(self.pid(), Signal::SIGCONT).unwrap();
     }
 
@@ -142,9 +148,9 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for RankProcess {
     fn drop(&mut self) {
-        // An error means that it has already ended.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,4 +1,4 @@
-//! The program of a rank: a test starts it as a process.
+//! The code that runs inside each rank's process.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -11,68 +11,68 @@ use std::time::Duration;
 use api_job::{Generation, Rank, Secret};
 use chaos::Random;
 use collective::{
-    AbortHandle, CollectiveError, Communicator, GroupOptions, Listener, ProcessGroup, Queue,
-    ReduceOp, Transport,
+    AbortHandle, CollectiveError, CollectiveQueue, Communicator, GroupOptions, Listener,
+    ProcessGroup, ReduceOp, Transport,
 };
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 
-use crate::case::Case;
-use crate::census::Census;
-use crate::message::{Command, Failure, Report, now};
-use crate::mismatch::Mismatch;
-use crate::step::{Memory, OPERATIONS, Step};
+use crate::case::FaultCase;
+use crate::message::{CallFailure, RankCommand, RankReport, monotonic_now};
+use crate::mismatch::MismatchCase;
+use crate::resources::ResourceSnapshot;
+use crate::test_call::{CallBuffers, OPERATIONS, TestCall};
 
-/// The test that runs a rank if [`MARK`] is set.
-pub const ENTRY: &str = "rank::rank";
-pub const MARK: &str = "COHORT_FAULTS_RANK";
+/// The ignored test that acts as a rank's `main` when [`RANK_ENV_VAR`] is set.
+pub const RANK_TEST_NAME: &str = "rank::rank";
+pub const RANK_ENV_VAR: &str = "COHORT_FAULTS_RANK";
 
-/// Enough for every group that can form, and shorter than the test waits.
+/// Long enough for any healthy group, and shorter than the test's hang timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Elements of the all-reduce with a checked result: more than a window of shared memory holds.
+/// Length of the checked all-reduce: more than a shared memory window holds.
 const SUM_LEN: usize = 100_000;
-/// Calls in the queue at the same time.
-const QUEUED: usize = 4;
+const QUEUE_DEPTH: usize = 4;
 
 #[test]
 #[ignore = "a process of the other tests"]
 fn rank() {
-    if std::env::var_os(MARK).is_some() {
-        // Ends this process with the test, also if it is stopped.
+    if std::env::var_os(RANK_ENV_VAR).is_some() {
+        // Exit together with the parent test, even while stopped.
         set_pdeathsig(Signal::SIGKILL).unwrap();
-        // Ends a line of the test framework.
+        // Terminate the test harness's partial output line.
         println!();
-        Member::new().serve();
+        RankState::new().serve();
     }
 }
 
-fn report(report: &Report) {
+fn send_report(message: &RankReport) {
     let mut output = stdout().lock();
-    writeln!(output, "{}", serde_json::to_string(report).unwrap()).unwrap();
+    writeln!(output, "{}", serde_json::to_string(message).unwrap()).unwrap();
 }
 
 /// A rank and the group it is in.
-struct Member {
-    commands: Receiver<Command>,
-    /// Aborts the group that forms or has formed.
+struct RankState {
+    commands: Receiver<RankCommand>,
+    /// Aborts the current group, whether it is forming or connected.
     abort: Arc<Mutex<Option<AbortHandle>>>,
-    /// With the time since which it listens.
+    /// The listener and the time at which it was bound.
     listener: Option<(Listener, Duration)>,
     group: Option<ProcessGroup>,
-    memory: Memory,
+    buffers: CallBuffers,
 }
 
-impl Member {
+impl RankState {
     fn new() -> Self {
         let (sender, commands) = mpsc::channel();
         let abort = Arc::new(Mutex::new(None::<AbortHandle>));
-        let to_abort = Arc::clone(&abort);
+
+        let shared_abort = Arc::clone(&abort);
         thread::spawn(move || {
             for line in stdin().lines() {
                 match serde_json::from_str(&line.unwrap()).unwrap() {
-                    Command::Abort { reason } => {
-                        // There is none if the abort of another rank has already ended the group.
-                        let handle = to_abort.lock().unwrap_or_else(PoisonError::into_inner);
+                    RankCommand::Abort { reason } => {
+                        // There is no handle if another rank's abort has already failed the group.
+                        let handle = shared_abort.lock().unwrap_or_else(PoisonError::into_inner);
                         handle.iter().for_each(|handle| handle.abort(&reason));
                     }
                     command => sender.send(command).unwrap(),
@@ -80,59 +80,66 @@ impl Member {
             }
             std::process::exit(0);
         });
-        Self { commands, abort, listener: None, group: None, memory: Memory::new() }
+
+        Self { commands, abort, listener: None, group: None, buffers: CallBuffers::new() }
     }
 
     fn serve(mut self) {
-        report(&Report::Ready);
+        send_report(&RankReport::Ready);
         while let Ok(command) = self.commands.recv() {
-            let answer = self.obey(command);
-            report(&answer);
+            let response = self.handle_command(command);
+            send_report(&response);
         }
     }
 
-    fn obey(&mut self, command: Command) -> Report {
+    fn handle_command(&mut self, command: RankCommand) -> RankReport {
         match command {
-            Command::Listen { address } => {
-                let since = now();
+            RankCommand::Listen { address } => {
+                let listening_since = monotonic_now();
                 let listener = Listener::bind(address).unwrap();
                 let address = listener.address();
                 self.set_abort(Some(listener.abort_handle()));
-                self.listener = Some((listener, since));
-                Report::Listening { address }
+                self.listener = Some((listener, listening_since));
+                RankReport::Listening { address }
             }
-            Command::Form { generation, rank, peers, transport } => {
-                let (listener, since) = self.listener.take().unwrap();
+            RankCommand::Form { generation, rank, peers, transport } => {
+                let (listener, listening_since) = self.listener.take().unwrap();
                 let world_size = peers.len() as u32;
-                let options = options(generation, rank, world_size, &transport);
+                let options = group_options(generation, rank, world_size, &transport);
                 match listener.connect(options, &peers) {
                     Ok(group) => {
                         let transport = group.transport().to_owned();
                         self.group = Some(group);
-                        Report::Formed { took: now() - since, transport }
+                        RankReport::Formed { elapsed: monotonic_now() - listening_since, transport }
                     }
                     Err(error) => {
                         self.set_abort(None);
-                        Report::Unformed { error: error.to_string() }
+                        RankReport::FormFailed { error: error.to_string() }
                     }
                 }
             }
-            Command::Repeat { seed } => self.fail(|group, memory| {
-                let case = Case::draw(seed);
-                if case.queued { repeat_queued(group, &case) } else { repeat(group, memory, &case) }
+            RankCommand::Repeat { seed } => self.run_until_failure(|group, buffers| {
+                let case = FaultCase::from_seed(seed);
+                if case.is_queued {
+                    repeat_queued(group, &case)
+                } else {
+                    repeat_operation(group, buffers, &case)
+                }
             }),
-            Command::Differ { seed } => self.fail(|group, memory| differ(group, memory, seed)),
-            Command::Abort { .. } => unreachable!("obeyed where commands are read"),
-            Command::Sum => {
-                sum(self.group.as_mut().unwrap());
-                Report::Summed
+            RankCommand::RunMismatch { seed } => {
+                self.run_until_failure(|group, buffers| run_mismatch(group, buffers, seed))
             }
-            Command::Leave => {
+            RankCommand::Abort { .. } => unreachable!("obeyed where commands are read"),
+            RankCommand::Sum => {
+                check_all_reduce(self.group.as_mut().unwrap());
+                RankReport::Summed
+            }
+            RankCommand::Leave => {
                 self.set_abort(None);
                 self.group = None;
-                Report::Left
+                RankReport::Left
             }
-            Command::Count => Report::Counted(Census::take()),
+            RankCommand::SnapshotResources => RankReport::Resources(ResourceSnapshot::capture()),
         }
     }
 
@@ -141,29 +148,32 @@ impl Member {
     }
 
     /// Makes calls until one fails, which ends the group.
-    fn fail(&mut self, calls: impl FnOnce(ProcessGroup, &mut Memory) -> Failure) -> Report {
-        let failure = calls(self.group.take().unwrap(), &mut self.memory);
+    fn run_until_failure(
+        &mut self,
+        calls: impl FnOnce(ProcessGroup, &mut CallBuffers) -> CallFailure,
+    ) -> RankReport {
+        let failure = calls(self.group.take().unwrap(), &mut self.buffers);
         self.set_abort(None);
-        Report::Failed(failure)
+        RankReport::Failed(failure)
     }
 }
 
-impl Failure {
-    fn new(begun: Duration, error: &CollectiveError) -> Self {
+impl CallFailure {
+    fn new(started_at: Duration, error: &CollectiveError) -> Self {
         let peer = error.peer().map(|rank| rank.0);
-        Self { begun, at: now(), peer, error: error.to_string() }
+        Self { started_at, failed_at: monotonic_now(), peer, error: error.to_string() }
     }
 }
 
-fn options(generation: u64, rank: u32, world_size: u32, transport: &str) -> GroupOptions {
+fn group_options(generation: u64, rank: u32, world_size: u32, transport: &str) -> GroupOptions {
     GroupOptions {
         job: "faults".parse().unwrap(),
         group: "world".to_owned(),
         generation: Generation(generation),
         rank: Rank(rank),
         world_size,
-        // A job has another secret in each generation. Here only the generation excludes an old
-        // rank.
+        // A real job has a new secret in each generation. Here, only the generation number excludes
+        // a stale rank.
         secret: Secret::new("correct horse battery staple"),
         connect_timeout: CONNECT_TIMEOUT,
         transport: match transport {
@@ -171,76 +181,89 @@ fn options(generation: u64, rank: u32, world_size: u32, transport: &str) -> Grou
             "tcp" => Transport::Tcp,
             _ => Transport::Auto,
         },
-        // Two ranks each are on one host.
+        // Simulate two ranks per host.
         host: (transport == "hosts").then(|| format!("h{}", rank / 2)),
     }
 }
 
 /// Makes random calls of one operation until one fails.
-fn repeat(mut group: ProcessGroup, memory: &mut Memory, case: &Case) -> Failure {
-    let mut random = Random::new(case.seed);
-    let begun = now();
+fn repeat_operation(
+    mut group: ProcessGroup,
+    buffers: &mut CallBuffers,
+    case: &FaultCase,
+) -> CallFailure {
+    let mut rng = Random::new(case.seed);
+    let started_at = monotonic_now();
     let mut calls = || -> Result<Infallible, CollectiveError> {
-        let mut step = || Step::draw(case.operation, case.world, &mut random);
-        step().run_by_all(&mut group, memory)?;
-        report(&Report::Inside);
+        let mut random_call = || TestCall::generate(case.operation, case.world_size, &mut rng);
+        random_call().run_collectively(&mut group, buffers)?;
+        send_report(&RankReport::Running);
         loop {
-            step().run_by_all(&mut group, memory)?;
+            random_call().run_collectively(&mut group, buffers)?;
         }
     };
+
     let Err(error) = calls();
-    Failure::new(begun, &error)
+    CallFailure::new(started_at, &error)
 }
 
-/// The same with several calls of random operations in a queue.
-fn repeat_queued(group: ProcessGroup, case: &Case) -> Failure {
-    let mut random = Random::new(case.seed);
-    let queue = Queue::start(Box::new(group)).unwrap();
-    let mut submit = |mut memory: Memory| {
-        let step = Step::draw(random.pick(&OPERATIONS), case.world, &mut random);
-        queue
-            .submit(move |communicator| step.run_by_all(communicator, &mut memory).map(|()| memory))
+/// Keeps a queue filled with random operations until one fails.
+fn repeat_queued(group: ProcessGroup, case: &FaultCase) -> CallFailure {
+    let mut rng = Random::new(case.seed);
+    let queue = CollectiveQueue::start(Box::new(group)).unwrap();
+    let mut submit = |mut buffers: CallBuffers| {
+        let call = TestCall::generate(rng.pick(&OPERATIONS), case.world_size, &mut rng);
+        queue.submit(move |communicator| {
+            call.run_collectively(communicator, &mut buffers).map(|()| buffers)
+        })
     };
-    let begun = now();
-    let mut works: VecDeque<_> = (0..QUEUED).map(|_| submit(Memory::new())).collect();
+
+    let started_at = monotonic_now();
+    let mut pending_calls: VecDeque<_> =
+        (0..QUEUE_DEPTH).map(|_| submit(CallBuffers::new())).collect();
     let mut calls = || -> Result<Infallible, CollectiveError> {
-        let mut next = || {
-            let work = works.pop_front().expect("each that ends is followed by another");
-            let (memory, _) = work.wait()?;
-            works.push_back(submit(memory));
+        let mut complete_next = || {
+            let pending_call =
+                pending_calls.pop_front().expect("each that ends is followed by another");
+            let (buffers, _) = pending_call.wait()?;
+            pending_calls.push_back(submit(buffers));
             Ok::<_, CollectiveError>(())
         };
-        next()?;
-        report(&Report::Inside);
+        complete_next()?;
+        send_report(&RankReport::Running);
         loop {
-            next()?;
+            complete_next()?;
         }
     };
+
     let Err(error) = calls();
-    Failure::new(begun, &error)
+    CallFailure::new(started_at, &error)
 }
 
-/// Makes this rank's calls of a mismatch.
-fn differ(mut group: ProcessGroup, memory: &mut Memory, seed: u64) -> Failure {
-    let mismatch = Mismatch::draw(seed);
-    let steps = mismatch.steps_of(group.rank().0);
-    let begun = now();
+/// Makes this rank's calls in a mismatch case.
+fn run_mismatch(mut group: ProcessGroup, buffers: &mut CallBuffers, seed: u64) -> CallFailure {
+    let mismatch = MismatchCase::from_seed(seed);
+    let rank_calls = mismatch.calls_for_rank(group.rank().0);
+    let started_at = monotonic_now();
     let mut calls = || {
-        steps.iter().try_for_each(|step| step.run(&mut group, memory))?;
+        rank_calls.iter().try_for_each(|call| call.run(&mut group, buffers))?;
         // A call may end before a peer finds the mismatch: the next one returns the error.
         group.barrier()
     };
+
     let error = calls().expect_err("the calls differ");
-    Failure::new(begun, &error)
+    CallFailure::new(started_at, &error)
 }
 
-/// An all-reduce of small whole numbers, whose sums are exact.
-fn sum(group: &mut ProcessGroup) {
-    let mine = (group.rank().0 + 1) as f32;
-    let total = (group.world_size() * (group.world_size() + 1) / 2) as f32;
-    let number = |index: usize| (index % 97) as f32;
-    let mut buffer: Vec<f32> = (0..SUM_LEN).map(|index| mine * number(index)).collect();
+/// Checks an all-reduce of small integers, whose `f32` sums are exact.
+fn check_all_reduce(group: &mut ProcessGroup) {
+    let rank_factor = (group.rank().0 + 1) as f32;
+    let total_factor = (group.world_size() * (group.world_size() + 1) / 2) as f32;
+    let base_value = |index: usize| (index % 97) as f32;
+    let mut buffer: Vec<f32> = (0..SUM_LEN).map(|index| rank_factor * base_value(index)).collect();
+
     group.all_reduce((&mut buffer).into(), ReduceOp::Sum).unwrap();
-    let wrong = (0..SUM_LEN).find(|&index| buffer[index] != total * number(index));
-    assert_eq!(wrong, None, "a wrong sum");
+    let first_wrong_index =
+        (0..SUM_LEN).find(|&index| buffer[index] != total_factor * base_value(index));
+    assert_eq!(first_wrong_index, None, "a wrong sum");
 }

@@ -1,4 +1,5 @@
-//! NCCL groups on the stand-ins of `tests/gpu`, which refuse races and misuse. `cluster check gpu` tests a real GPU.
+//! Tests NCCL groups against the mock libraries in `tests/gpu`, which detect races and misuse.
+//! `cluster check gpu` tests a real GPU.
 
 #![allow(clippy::unwrap_used, reason = "a test panics where it fails")]
 

@@ -1,13 +1,13 @@
-//! What the exchanges give.
+//! Checks the results of NCCL operations.
 
 use api_job::Rank;
-use collective::nccl::Pending;
-use collective::{Communicator, LaneTree, Partial, ReduceOp};
+use collective::nccl::PendingExchange;
+use collective::{Communicator, LaneTree, PartialSum, ReduceOp};
 
-use crate::ranks::{HANG, ranks};
+use crate::ranks::{HANG_TIMEOUT, run_ranks};
 
-/// Of very different sizes, so that the order of a sum shows in its bits.
-fn values(seed: u32, len: usize) -> Vec<f32> {
+/// Generates values of widely varying magnitude, so that summation order affects the result.
+fn test_values(seed: u32, len: usize) -> Vec<f32> {
     let value = |index: u32| {
         let bits = (index ^ (seed << 20)).wrapping_mul(2_654_435_761).rotate_left(seed + 7);
         (bits as i32 as f32) / (1u64 << (20 + bits % 17)) as f32
@@ -15,87 +15,101 @@ fn values(seed: u32, len: usize) -> Vec<f32> {
     (0..len as u32).map(value).collect()
 }
 
-fn read(pending: Pending) -> Vec<f32> {
+fn read_result(pending: PendingExchange) -> Vec<f32> {
     pending.take().iter().flat_map(cuda::Buffer::read).collect()
 }
 
 #[test]
-fn ordered_sums_have_the_bits_of_the_processor() {
-    for (world, lanes) in [(1, 3), (2, 2), (3, 8), (4, 7)] {
-        ranks(world, move |mut member| {
-            let (exchanges, tree) = (member.exchanges(HANG), LaneTree::new(lanes));
-            let group = exchanges.connect(&mut member.cpu).unwrap();
-            let subtrees = tree.owned_subtrees(tree.lanes_of(member.rank, world));
-            // All are pending at once, and share scratch memory that has to grow.
-            let begun = [5, 0, 16_401, 16_416, 1].map(|len| {
-                let own: Vec<_> = subtrees.iter().map(|node| values(node.start, len)).collect();
-                let uploaded = own.iter().map(|values| member.gpu.upload(values)).collect();
-                (group.reduce_lanes(&tree, uploaded).unwrap(), own)
+fn ordered_sums_match_the_cpu_bitwise() {
+    for (world_size, lanes) in [(1, 3), (2, 2), (3, 8), (4, 7)] {
+        run_ranks(world_size, move |mut member| {
+            let nccl = member.open_nccl(HANG_TIMEOUT);
+            let tree = LaneTree::new(lanes);
+            let group = nccl.connect(&mut member.cpu_group).unwrap();
+            let subtrees = tree.owned_subtrees(tree.lanes_of(member.rank, world_size));
+
+            // All reductions are pending at once, and share scratch memory that has to grow.
+            let pending_reductions = [5, 0, 16_401, 16_416, 1].map(|len| {
+                let local_values: Vec<_> =
+                    subtrees.iter().map(|node| test_values(node.start, len)).collect();
+                let gpu_buffers =
+                    local_values.iter().map(|values| member.gpu.upload(values)).collect();
+                (group.reduce_lanes(&tree, gpu_buffers).unwrap(), local_values)
             });
-            for (pending, own) in begun {
+
+            for (pending, local_values) in pending_reductions {
                 let partial =
-                    |(&subtree, data)| Partial { subtree, data: Vec::as_slice(data).into() };
-                let partials: Vec<_> = subtrees.iter().zip(&own).map(partial).collect();
-                let mut expected = vec![0f32; own[0].len()];
-                member.cpu.reduce_lanes(&tree, &partials, (&mut expected).into()).unwrap();
-                assert!(read(pending) == expected, "{} on {world} ranks", expected.len());
+                    |(&subtree, data)| PartialSum { subtree, data: Vec::as_slice(data).into() };
+                let partials: Vec<_> = subtrees.iter().zip(&local_values).map(partial).collect();
+                let mut expected = vec![0f32; local_values[0].len()];
+                member.cpu_group.reduce_lanes(&tree, &partials, (&mut expected).into()).unwrap();
+                assert!(
+                    read_result(pending) == expected,
+                    "{} on {world_size} ranks",
+                    expected.len()
+                );
             }
-            exchanges.confirm(&mut member.cpu).unwrap();
+            nccl.confirm(&mut member.cpu_group).unwrap();
         });
     }
 }
 
 #[test]
 fn a_sum_works_in_place_only_if_nothing_shares_its_input() {
-    ranks(3, |mut member| {
-        let exchanges = member.exchanges(HANG);
-        let group = exchanges.connect(&mut member.cpu).unwrap();
-        let own = values(member.rank, 300);
-        let mut expected = own.clone();
-        member.cpu.all_reduce((&mut expected).into(), ReduceOp::Sum).unwrap();
+    run_ranks(3, |mut member| {
+        let nccl = member.open_nccl(HANG_TIMEOUT);
+        let group = nccl.connect(&mut member.cpu_group).unwrap();
+        let local_values = test_values(member.rank, 300);
+        let mut expected = local_values.clone();
+        member.cpu_group.all_reduce((&mut expected).into(), ReduceOp::Sum).unwrap();
 
-        let shared = member.gpu.upload(&own);
-        assert_eq!(read(group.sum(shared.view(1..300)).unwrap()), expected[1..]);
-        let unordered = read(group.all_reduce(shared.clone()).unwrap());
-        assert_eq!(shared.read(), own);
-        assert_ne!(unordered, expected);
-        assert!(unordered.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-3));
+        let shared_buffer = member.gpu.upload(&local_values);
+        assert_eq!(read_result(group.sum(shared_buffer.view(1..300)).unwrap()), expected[1..]);
+        let unordered_sum = read_result(group.all_reduce(shared_buffer.clone()).unwrap());
+        assert_eq!(shared_buffer.read(), local_values);
+        assert_ne!(unordered_sum, expected);
+        assert!(unordered_sum.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-3));
 
-        let address = shared.address();
-        let sum = group.all_reduce(shared).unwrap().take().remove(0);
-        assert_eq!((sum.address(), sum.read()), (address, unordered));
-        exchanges.confirm(&mut member.cpu).unwrap();
+        let address = shared_buffer.address();
+        let sum = group.all_reduce(shared_buffer).unwrap().take().remove(0);
+        assert_eq!((sum.address(), sum.read()), (address, unordered_sum));
+        nccl.confirm(&mut member.cpu_group).unwrap();
     });
 }
 
 #[test]
-fn buffers_move_between_the_ranks() {
-    ranks(3, |mut member| {
-        let (exchanges, rank, gpu) = (member.exchanges(HANG), member.rank, member.gpu);
-        let group = exchanges.connect(&mut member.cpu).unwrap();
-        let own = gpu.upload(&values(rank, 6));
-        // Nobody takes it, and its memory is used again at once.
-        drop(group.all_gather(own.copied()).unwrap());
-        let all: Vec<f32> = (0..3).flat_map(|rank| values(rank, 6)).collect();
-        assert_eq!(read(group.all_gather(own.clone()).unwrap()), all);
-        let parts: Vec<_> = all.chunks(2).skip(rank as usize).step_by(3).collect();
-        assert_eq!(read(group.all_to_all(own.clone()).unwrap()), parts.concat());
+fn gather_all_to_all_and_send_receive_deliver_buffers() {
+    run_ranks(3, |mut member| {
+        let nccl = member.open_nccl(HANG_TIMEOUT);
+        let rank = member.rank;
+        let gpu = member.gpu;
+        let group = nccl.connect(&mut member.cpu_group).unwrap();
+        let local_buffer = gpu.upload(&test_values(rank, 6));
 
-        let (to, from, lens) = (Rank((rank + 1) % 3), Rank((rank + 2) % 3), [70_000, 0, 3]);
-        let sends = lens.map(|len| (to, gpu.upload(&values(rank, len))));
+        // This result is dropped unread, so its memory is reused immediately.
+        drop(group.all_gather(local_buffer.deep_copy()).unwrap());
+        let all_values: Vec<f32> = (0..3).flat_map(|rank| test_values(rank, 6)).collect();
+        assert_eq!(read_result(group.all_gather(local_buffer.clone()).unwrap()), all_values);
+        let parts: Vec<_> = all_values.chunks(2).skip(rank as usize).step_by(3).collect();
+        assert_eq!(read_result(group.all_to_all(local_buffer.clone()).unwrap()), parts.concat());
+
+        let to = Rank((rank + 1) % 3);
+        let from = Rank((rank + 2) % 3);
+        let lens = [70_000, 0, 3];
+        let sends = lens.map(|len| (to, gpu.upload(&test_values(rank, len))));
         let received = group.send_receive(sends.into(), &lens.map(|len| (from, len))).unwrap();
-        assert!(read(received) == lens.map(|len| values(from.0, len)).concat());
-        assert!(read(group.send_receive(Vec::new(), &[]).unwrap()).is_empty());
+        assert!(read_result(received) == lens.map(|len| test_values(from.0, len)).concat());
+        assert!(read_result(group.send_receive(Vec::new(), &[]).unwrap()).is_empty());
 
-        for (refused, expected) in [
-            (group.all_to_all(own.view(0..4)), "4 elements are not 3 equal parts"),
+        for (result, expected) in [
+            (group.all_to_all(local_buffer.view(0..4)), "4 elements are not 3 equal parts"),
             (group.send_receive(Vec::new(), &[(Rank(3), 1)]), "r3 is not below"),
             (group.reduce_lanes(&LaneTree::new(3), Vec::new()), "expected 1 equally long"),
-            (group.reduce_lanes(&LaneTree::new(2), vec![own]), "expected a lane per rank"),
+            (group.reduce_lanes(&LaneTree::new(2), vec![local_buffer]), "expected a lane per rank"),
         ] {
-            let error = refused.err().unwrap().to_string();
+            let error = result.err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         }
-        exchanges.confirm(&mut member.cpu).unwrap();
+        nccl.confirm(&mut member.cpu_group).unwrap();
     });
 }

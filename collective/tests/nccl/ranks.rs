@@ -1,4 +1,4 @@
-//! Ranks as threads, each with a GPU and a CPU group.
+//! Runs test ranks as threads, each with a mock GPU and a CPU process group.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, LazyLock, mpsc};
@@ -7,63 +7,71 @@ use std::time::Duration;
 
 use api_job::{Generation, Rank, Secret};
 use collective::nccl::{Exchanges, Nccl};
-use collective::{Communicator, Group, GroupOptions, Listener, ProcessGroup, Transport};
+use collective::{Communicator, GroupOptions, Listener, ProcessGroup, SubgroupSpec, Transport};
 use cuda::{Gpu, Libraries};
 
 /// Much longer than any test takes on a busy machine: a test that takes this long hangs.
-pub const HANG: Duration = Duration::from_secs(120);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub static LIBRARIES: LazyLock<&Libraries> =
-    LazyLock::new(|| Libraries::open(vec![cuda::testing::stand_ins()]).unwrap());
+    LazyLock::new(|| Libraries::open(vec![cuda::testing::mock_library_dir()]).unwrap());
 
-pub struct Member {
+pub struct TestRank {
     pub rank: u32,
     pub gpu: Gpu,
-    pub cpu: ProcessGroup,
+    pub cpu_group: ProcessGroup,
 }
 
-impl Member {
-    pub fn exchanges(&self, deadline: Duration) -> Exchanges {
+impl TestRank {
+    pub fn open_nccl(&self, deadline: Duration) -> Exchanges {
         Exchanges::new(&Nccl::open(&LIBRARIES).unwrap(), self.gpu, deadline).unwrap()
     }
 
-    /// One more CPU group of all ranks.
-    pub fn another(&mut self, name: &str) -> Box<dyn Communicator> {
-        let ranks = (0..self.cpu.world_size()).collect();
-        self.cpu.subgroup(&Group { name: name.into(), ranks }).unwrap()
+    /// Creates an additional CPU group that contains all ranks.
+    pub fn new_cpu_group(&mut self, name: &str) -> Box<dyn Communicator> {
+        let ranks = (0..self.cpu_group.world_size()).collect();
+        self.cpu_group.subgroup(&SubgroupSpec { name: name.into(), ranks }).unwrap()
     }
 }
 
 /// Runs one thread per rank, and returns the results by rank.
-pub fn ranks<R: Send + 'static>(
-    world: u32,
-    body: impl Fn(Member) -> R + Send + Sync + 'static,
+pub fn run_ranks<R: Send + 'static>(
+    world_size: u32,
+    body: impl Fn(TestRank) -> R + Send + Sync + 'static,
 ) -> Vec<R> {
     let bind = |_| Listener::bind(Ipv4Addr::LOCALHOST.into()).unwrap();
-    let listeners: Vec<Listener> = (0..world).map(bind).collect();
+    let listeners: Vec<Listener> = (0..world_size).map(bind).collect();
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
     let body = Arc::new(body);
-    let start = |(rank, listener): (u32, Listener)| {
-        let (body, peers, (sender, receiver)) = (body.clone(), peers.clone(), mpsc::channel());
+
+    let spawn_rank = |(rank, listener): (u32, Listener)| {
+        let body = body.clone();
+        let peers = peers.clone();
+        let (sender, receiver) = mpsc::channel();
         let gpu = Gpu::open(&LIBRARIES, rank).unwrap();
         let options = GroupOptions {
             job: "digits".parse().unwrap(),
             group: "world".to_owned(),
             generation: Generation(3),
             rank: Rank(rank),
-            world_size: world,
+            world_size,
             secret: Secret::new("correct horse battery staple"),
-            connect_timeout: HANG,
+            connect_timeout: HANG_TIMEOUT,
             transport: Transport::Tcp,
             host: None,
         };
+
         thread::spawn(move || {
-            let cpu = listener.connect(options, &peers).unwrap();
-            let result = cuda::catch(|| body(Member { rank, gpu, cpu })).unwrap();
+            let cpu_group = listener.connect(options, &peers).unwrap();
+            let result = cuda::catch(|| body(TestRank { rank, gpu, cpu_group })).unwrap();
             drop(sender.send(result));
         });
         receiver
     };
-    let started: Vec<_> = (0..world).zip(listeners).map(start).collect();
-    started.iter().map(|rank| rank.recv_timeout(HANG).expect("a rank hangs or panicked")).collect()
+
+    let receivers: Vec<_> = (0..world_size).zip(listeners).map(spawn_rank).collect();
+    receivers
+        .iter()
+        .map(|receiver| receiver.recv_timeout(HANG_TIMEOUT).expect("a rank hangs or panicked"))
+        .collect()
 }

@@ -1,4 +1,4 @@
-//! Matrix products, with cuBLAS.
+//! Matrix multiplication with cuBLAS.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;
@@ -7,49 +7,51 @@ use std::sync::PoisonError;
 use cudarc::cublas::sys::{self as blas, cublasComputeType_t as Compute, cudaDataType};
 
 use crate::buffer::{Buffer, Element};
-use crate::error::{Error, must};
-use crate::functions::Handle;
-use crate::gpu::{Blas, Gpu, Precision};
+use crate::error::{Error, unwrap_or_raise};
+use crate::functions::RawHandle;
+use crate::gpu::{CublasContext, Gpu, Precision};
 
-/// What NVIDIA recommends for its newest GPUs. With memory of its own, cuBLAS repeats its bits.
-const WORKSPACE: usize = 32 << 20;
-/// cuBLAS chooses a slower kernel, with another order of the sums, for a matrix that begins at no multiple of this.
-const ALIGNMENT: u64 = 16;
+/// The size that NVIDIA recommends for its newest GPUs. A dedicated workspace makes cuBLAS
+/// deterministic.
+const WORKSPACE_BYTES: usize = 32 << 20;
+/// For a matrix without this alignment, cuBLAS picks a slower kernel with a different summation
+/// order.
+const ALIGNMENT_BYTES: u64 = 16;
 
-/// A factor: a matrix in row-major order, or its transpose.
+/// A matmul operand: a row-major matrix, or its transpose.
 #[derive(Clone, Debug)]
 pub struct Matrix<T: Element> {
     values: Buffer<T>,
-    /// As it lies in memory.
+    /// The column count as stored, before any transposition.
     columns: usize,
     is_transposed: bool,
 }
 
 impl<T: Element> Matrix<T> {
-    /// Rows of so many columns, one after another.
+    /// Wraps a buffer as a row-major matrix.
     pub fn new(values: Buffer<T>, columns: usize) -> Self {
         assert!(values.len().is_multiple_of(columns), "{values:?} are rows of {columns}");
         Self { values, columns, is_transposed: false }
     }
 
-    /// Its transpose, in the same memory.
+    /// Returns the transpose without copying.
     pub fn transposed(self) -> Self {
         Self { is_transposed: !self.is_transposed, ..self }
     }
 
-    /// Rows and columns.
+    /// Returns `[rows, columns]`.
     pub fn shape(&self) -> [usize; 2] {
         let rows = self.values.len() / self.columns;
         if self.is_transposed { [self.columns, rows] } else { [rows, self.columns] }
     }
 
-    fn aligned(&self) -> Self {
+    fn to_aligned(&self) -> Self {
         let values =
-            if is_aligned(&self.values) { self.values.clone() } else { self.values.copied() };
+            if is_aligned(&self.values) { self.values.clone() } else { self.values.deep_copy() };
         Self { values, ..*self }
     }
 
-    fn operation(&self) -> blas::cublasOperation_t {
+    fn transpose_op(&self) -> blas::cublasOperation_t {
         match self.is_transposed {
             true => blas::cublasOperation_t::CUBLAS_OP_T,
             false => blas::cublasOperation_t::CUBLAS_OP_N,
@@ -57,104 +59,121 @@ impl<T: Element> Matrix<T> {
     }
 }
 
-impl Blas {
+impl CublasContext {
     fn new(gpu: Gpu) -> Result<Self, Error> {
-        let (cublas, mut handle, workspace) =
-            (&gpu.libraries().cublas, null_mut(), gpu.unwritten(WORKSPACE));
+        let cublas = &gpu.libraries().cublas;
+        let mut handle = null_mut();
+        let workspace = gpu.alloc_uninit(WORKSPACE_BYTES);
+
         // SAFETY: writes one handle, which is never destroyed. The stream comes first, because it resets the workspace.
         unsafe {
-            check("cublasCreate", (cublas.cublasCreate_v2)(&mut handle))?;
-            check(
+            check_status("cublasCreate", (cublas.cublasCreate_v2)(&mut handle))?;
+            check_status(
                 "cublasSetStream",
-                (cublas.cublasSetStream_v2)(handle, gpu.compute().raw().cast()),
+                (cublas.cublasSetStream_v2)(handle, gpu.compute_stream().as_raw().cast()),
             )?;
-            check(
+            check_status(
                 "cublasSetWorkspace",
-                (cublas.cublasSetWorkspace_v2)(handle, pointer(&workspace), WORKSPACE),
+                (cublas.cublasSetWorkspace_v2)(handle, device_pointer(&workspace), WORKSPACE_BYTES),
             )?;
-            // Otherwise it may add the parts of a long sum in bf16, if the result is.
+            // Without this mode, cuBLAS may accumulate partial sums in bf16 when the output is
+            // bf16.
             let mode = blas::cublasMath_t::CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION;
-            check("cublasSetMathMode", (cublas.cublasSetMathMode)(handle, mode))?;
+            check_status("cublasSetMathMode", (cublas.cublasSetMathMode)(handle, mode))?;
         }
-        Ok(Self { handle: Handle(handle), _workspace: workspace })
+        Ok(Self { handle: RawHandle(handle), _workspace: workspace })
     }
 }
 
 impl Gpu {
-    /// That of its products. At first it is [`Precision::F32`].
+    /// Returns the matmul precision, which defaults to [`Precision::F32`].
     pub fn precision(self) -> Precision {
         *self.0.precision.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the precision of the products from now on.
+    /// Sets the precision of all later matmuls.
     pub fn set_precision(self, precision: Precision) {
         *self.0.precision.lock().unwrap_or_else(PoisonError::into_inner) = precision;
     }
 
-    /// `out = left · right`, or `out += left · right` if it `adds`. The factors are `f32` or `bf16`, and `out` is as they
-    /// are or `f32`. Factors of `f32` may be rounded to TF32 if the precision is not [`Precision::F32`]. A matrix that begins at no multiple of 16 bytes is copied.
+    /// Computes `out = left · right`, or `out += left · right` if `accumulate` is set.
+    ///
+    /// The inputs are `f32` or `bf16`, and `out` is the same type or `f32`. Unless the precision is
+    /// [`Precision::F32`], `f32` inputs may be rounded to TF32. A matrix that is not 16-byte
+    /// aligned is copied.
     ///
     /// # Panics
-    /// If the shapes do not fit.
-    pub fn multiply<T: Element, O: Element>(
+    /// If the shapes do not match.
+    pub fn matmul<T: Element, O: Element>(
         self,
         [left, right]: [&Matrix<T>; 2],
         out: &Buffer<O>,
-        adds: bool,
+        accumulate: bool,
     ) {
-        let ([rows, inner], [other, columns]) = (left.shape(), right.shape());
-        assert!(inner == other && out.len() == rows * columns, "{left:?} · {right:?} fits {out:?}");
-        // The bits must not depend on where a mesh has put a matrix.
+        let [rows, inner] = left.shape();
+        let [right_rows, columns] = right.shape();
+        assert!(
+            inner == right_rows && out.len() == rows * columns,
+            "{left:?} · {right:?} fits {out:?}"
+        );
+
+        // The result must not depend on the offset at which sharding has placed a matrix.
         if !is_aligned(out) {
-            let aligned = if adds { out.copied() } else { self.unwritten(out.len()) };
-            self.multiply([left, right], &aligned, adds);
-            return self.compute().copy(&aligned, out);
+            let aligned_out =
+                if accumulate { out.deep_copy() } else { self.alloc_uninit(out.len()) };
+            self.matmul([left, right], &aligned_out, accumulate);
+            return self.compute_stream().copy(&aligned_out, out);
         }
-        let [left, right] = [left, right].map(Matrix::aligned);
-        let (factors, compute) = match (T::NAME, self.precision()) {
+        let [left, right] = [left, right].map(Matrix::to_aligned);
+
+        let (input_type, compute_type) = match (T::NAME, self.precision()) {
             ("float", Precision::F32) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F),
             ("float", _) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F_FAST_TF32),
             ("bf16", _) => (cudaDataType::CUDA_R_16BF, Compute::CUBLAS_COMPUTE_32F),
             (other, _) => panic!("there is no product of {other}"),
         };
-        assert!([T::NAME, "float"].contains(&O::NAME), "{left:?} gives no {out:?}");
-        let sums = if O::NAME == T::NAME { factors } else { cudaDataType::CUDA_R_32F };
+        assert!([T::NAME, "float"].contains(&O::NAME), "{left:?} cannot produce {out:?}");
+        let output_type = if O::NAME == T::NAME { input_type } else { cudaDataType::CUDA_R_32F };
+
         let mut blas = self.0.blas.lock().unwrap_or_else(PoisonError::into_inner);
-        must(self.enter());
-        let handle = blas.get_or_insert_with(|| must(Blas::new(self))).handle.0;
-        // cuBLAS refuses a negative size.
-        let int = |size: usize| c_int::try_from(size).unwrap_or(-1);
-        let (alpha, beta) = (1f32, f32::from(adds));
-        // cuBLAS reads column by column, so it sees every matrix transposed, and computes outᵀ = rightᵀ · leftᵀ.
+        unwrap_or_raise(self.enter());
+        let handle = blas.get_or_insert_with(|| unwrap_or_raise(CublasContext::new(self))).handle.0;
+
+        // An oversized dimension becomes -1, which cuBLAS rejects.
+        let to_c_int = |size: usize| c_int::try_from(size).unwrap_or(-1);
+        let alpha = 1f32;
+        let beta = f32::from(accumulate);
+        // cuBLAS is column-major, so it sees every matrix transposed and computes outᵀ = rightᵀ ·
+        // leftᵀ.
         // SAFETY: each buffer holds its matrix, as checked.
         #[rustfmt::skip]
         let code = unsafe {
             (self.libraries().cublas.cublasGemmStridedBatchedEx)(
-                handle, right.operation(), left.operation(), int(columns), int(rows), int(inner),
+                handle, right.transpose_op(), left.transpose_op(), to_c_int(columns), to_c_int(rows), to_c_int(inner),
                 (&raw const alpha).cast(),
-                pointer(&right.values), factors, int(right.columns), 0,
-                pointer(&left.values), factors, int(left.columns), 0,
+                device_pointer(&right.values), input_type, to_c_int(right.columns), 0,
+                device_pointer(&left.values), input_type, to_c_int(left.columns), 0,
                 (&raw const beta).cast(),
-                pointer(out), sums, int(columns), 0,
-                1, compute, blas::cublasGemmAlgo_t::CUBLAS_GEMM_DEFAULT,
+                device_pointer(out), output_type, to_c_int(columns), 0,
+                1, compute_type, blas::cublasGemmAlgo_t::CUBLAS_GEMM_DEFAULT,
             )
         };
-        must(check("cublasGemmStridedBatchedEx", code));
+        unwrap_or_raise(check_status("cublasGemmStridedBatchedEx", code));
     }
 }
 
 fn is_aligned<T: Element>(buffer: &Buffer<T>) -> bool {
-    buffer.address().is_multiple_of(ALIGNMENT)
+    buffer.address().is_multiple_of(ALIGNMENT_BYTES)
 }
 
-fn pointer<T: Element>(buffer: &Buffer<T>) -> *mut c_void {
+fn device_pointer<T: Element>(buffer: &Buffer<T>) -> *mut c_void {
     std::ptr::without_provenance_mut(buffer.address() as usize)
 }
 
-fn check(call: &str, code: c_int) -> Result<(), Error> {
+fn check_status(call: &str, code: c_int) -> Result<(), Error> {
     let name = match code {
         0 => return Ok(()),
-        3 => return Err(Error::FULL),
+        3 => return Err(Error::OUT_OF_MEMORY),
         1 => "CUBLAS_STATUS_NOT_INITIALIZED",
         7 => "CUBLAS_STATUS_INVALID_VALUE",
         8 => "CUBLAS_STATUS_ARCH_MISMATCH",
@@ -173,13 +192,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matrices_may_begin_anywhere() {
-        let gpu = crate::testing::gpu();
-        let all = gpu.upload(&[9f32, 1.0, 2.0, 3.0, 4.0, 10.0, 20.0, 9.0]);
-        let [row, square] = [1..3, 1..5].map(|range| Matrix::new(all.view(range), 2));
-        gpu.multiply([&row, &square], &all.view(5..7), true);
-        assert_eq!(all.read()[4..], [4.0, 17.0, 30.0, 9.0]);
-        gpu.multiply([&row, &square.transposed()], &all.view(5..7), false);
-        assert_eq!(all.read()[4..], [4.0, 5.0, 11.0, 9.0]);
+    fn matmul_accepts_unaligned_matrices() {
+        let gpu = crate::testing::mock_gpu();
+        let buffer = gpu.upload(&[9f32, 1.0, 2.0, 3.0, 4.0, 10.0, 20.0, 9.0]);
+        let [row, square] = [1..3, 1..5].map(|range| Matrix::new(buffer.view(range), 2));
+
+        gpu.matmul([&row, &square], &buffer.view(5..7), true);
+        assert_eq!(buffer.read()[4..], [4.0, 17.0, 30.0, 9.0]);
+
+        gpu.matmul([&row, &square.transposed()], &buffer.view(5..7), false);
+        assert_eq!(buffer.read()[4..], [4.0, 5.0, 11.0, 9.0]);
     }
 }

@@ -1,4 +1,4 @@
-//! Memory of a GPU, from the driver's pool.
+//! GPU buffers, allocated from the driver's memory pool.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use cudarc::driver::sys as cu;
 
-use crate::error::{Error, must};
+use crate::error::{Error, unwrap_or_raise};
 use crate::gpu::{Gpu, driver};
 
-/// What a buffer can hold.
+/// A type that a GPU buffer can hold.
 pub trait Element: bytemuck::Pod + fmt::Debug + Send + Sync {
-    /// Its type in a kernel.
+    /// The type's name in kernel source.
     const NAME: &'static str;
 }
 
@@ -26,64 +26,70 @@ macro_rules! elements {
 
 elements!(f32 => "float", f64 => "double", half::bf16 => "bf16", i32 => "int", u32 => "unsigned", i64 => "i64", u64 => "u64", u8 => "u8");
 
-/// Elements in the memory of a GPU. Clones and views share the memory. A new buffer begins at a multiple of 256 bytes,
-/// but a view begins anywhere.
+/// An array in GPU memory. Clones and views share the allocation. A new buffer is 256-byte aligned,
+/// but a view may not be.
 #[derive(Clone)]
 pub struct Buffer<T = f32> {
-    memory: Arc<Memory>,
+    allocation: Arc<DeviceAllocation>,
     start: usize,
     len: usize,
     element: PhantomData<T>,
 }
 
-struct Memory {
+struct DeviceAllocation {
     gpu: Gpu,
-    /// 0 if it is empty.
+    /// Zero for an empty allocation.
     address: u64,
 }
 
-impl Drop for Memory {
+impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         if self.address != 0 {
-            // SAFETY: freed once, after the work so far. If the GPU has failed, the next call says so.
+            // SAFETY: the memory is freed once, after all enqueued work. If the GPU has failed, the
+            // next call reports it.
             let _ = unsafe {
-                driver!(self.gpu, cuMemFreeAsync(self.address, self.gpu.compute().handle.0))
+                driver!(self.gpu, cuMemFreeAsync(self.address, self.gpu.compute_stream().handle.0))
             };
         }
     }
 }
 
 impl Gpu {
-    /// A buffer with arbitrary values.
-    pub fn unwritten<T: Element>(self, len: usize) -> Buffer<T> {
-        let (mut address, wanted) = (0, len.saturating_mul(size_of::<T>()));
+    /// Allocates a buffer without initializing it.
+    pub fn alloc_uninit<T: Element>(self, len: usize) -> Buffer<T> {
+        let mut address = 0;
+        let requested_bytes = len.saturating_mul(size_of::<T>());
         if len > 0 {
-            must(self.enter());
-            let (libraries, stream) = (self.libraries(), self.compute().handle.0);
+            unwrap_or_raise(self.enter());
+            let libraries = self.libraries();
+            let stream = self.compute_stream().handle.0;
             // SAFETY: writes one address.
-            let code = unsafe { (libraries.driver.cuMemAllocAsync)(&mut address, wanted, stream) };
+            let code = unsafe {
+                (libraries.driver.cuMemAllocAsync)(&mut address, requested_bytes, stream)
+            };
             if code == cu::CUresult::CUDA_ERROR_OUT_OF_MEMORY as i32 {
-                let (free, total) = self.memory();
-                Error::OutOfMemory { wanted, free, total }.raise();
+                let (free, total) = self.memory_info();
+                Error::OutOfMemory { requested: requested_bytes, free, total }.raise();
             }
-            must(libraries.check("cuMemAllocAsync", code));
+            unwrap_or_raise(libraries.check("cuMemAllocAsync", code));
         }
+
         Buffer {
-            memory: Arc::new(Memory { gpu: self, address }),
+            allocation: Arc::new(DeviceAllocation { gpu: self, address }),
             start: 0,
             len,
             element: PhantomData,
         }
     }
 
-    /// A buffer of zeros.
+    /// Allocates a buffer filled with zeros.
     pub fn zeros<T: Element>(self, len: usize) -> Buffer<T> {
-        let buffer = self.unwritten(len);
+        let buffer = self.alloc_uninit(len);
         if len > 0 {
-            let stream = self.compute().handle.0;
-            // SAFETY: it holds so many bytes.
-            must(unsafe {
-                driver!(self, cuMemsetD8Async(buffer.address(), 0, buffer.bytes(), stream))
+            let stream = self.compute_stream().handle.0;
+            // SAFETY: the length passed is the buffer's own size in bytes.
+            unwrap_or_raise(unsafe {
+                driver!(self, cuMemsetD8Async(buffer.address(), 0, buffer.byte_len(), stream))
             });
         }
         buffer
@@ -91,35 +97,35 @@ impl Gpu {
 }
 
 impl<T: Element> Buffer<T> {
-    /// Its GPU.
+    /// Returns the GPU that holds the buffer.
     pub fn gpu(&self) -> Gpu {
-        self.memory.gpu
+        self.allocation.gpu
     }
 
-    /// Number of elements.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has no elements.
+    /// Returns whether the buffer has no elements.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Number of bytes.
-    pub fn bytes(&self) -> usize {
+    /// Returns the size in bytes.
+    pub fn byte_len(&self) -> usize {
         self.len * size_of::<T>()
     }
 
-    /// Where it begins on the GPU.
+    /// Returns the device address of the first element.
     pub fn address(&self) -> u64 {
-        self.memory.address + (self.start * size_of::<T>()) as u64
+        self.allocation.address + (self.start * size_of::<T>()) as u64
     }
 
-    /// Some of its elements. They keep all of its memory alive.
+    /// Returns a view of `range`, which keeps the whole allocation alive.
     ///
     /// # Panics
-    /// If the range is not inside.
+    /// If the range is out of bounds.
     pub fn view(&self, range: Range<usize>) -> Self {
         assert!(
             range.start <= range.end && range.end <= self.len,
@@ -128,50 +134,53 @@ impl<T: Element> Buffer<T> {
         Self { start: self.start + range.start, len: range.len(), ..self.clone() }
     }
 
-    /// The same memory as elements of another type.
+    /// Reinterprets the buffer as elements of type `U`.
     ///
     /// # Panics
-    /// If it does not begin and end at such an element.
+    /// If its byte offset or length is not a multiple of the size of `U`.
     pub fn cast<U: Element>(&self) -> Buffer<U> {
         let [start, len] = [self.start, self.len].map(|count| {
             let bytes = count * size_of::<T>();
             assert!(bytes.is_multiple_of(size_of::<U>()), "{self:?} consists of {}", U::NAME);
             bytes / size_of::<U>()
         });
-        Buffer { memory: Arc::clone(&self.memory), start, len, element: PhantomData }
+        Buffer { allocation: Arc::clone(&self.allocation), start, len, element: PhantomData }
     }
 
-    /// This buffer and `next` as one, if `next` follows it in the same memory.
-    pub fn followed_by(&self, next: &Self) -> Option<Self> {
-        (Arc::ptr_eq(&self.memory, &next.memory) && self.start + self.len == next.start)
+    /// Returns a view over both buffers, if `next` directly follows this one in the same
+    /// allocation.
+    pub fn merge_adjacent(&self, next: &Self) -> Option<Self> {
+        (Arc::ptr_eq(&self.allocation, &next.allocation) && self.start + self.len == next.start)
             .then(|| Self { len: self.len + next.len, ..self.clone() })
     }
 
-    /// Whether nothing else shares its memory, so that a kernel may change it.
+    /// Returns whether no other buffer shares the allocation, so that a kernel may modify it.
     pub fn is_unique(&self) -> bool {
-        Arc::strong_count(&self.memory) == 1
+        Arc::strong_count(&self.allocation) == 1
     }
 
-    /// The same elements in memory of their own.
-    pub fn copied(&self) -> Self {
-        let copy = self.gpu().unwritten(self.len);
-        self.gpu().compute().copy(self, &copy);
+    /// Copies the elements into a new allocation.
+    pub fn deep_copy(&self) -> Self {
+        let copy = self.gpu().alloc_uninit(self.len);
+        self.gpu().compute_stream().copy(self, &copy);
         copy
     }
 
-    /// The same elements, to change them: a copy if anything else shares the memory.
+    /// Returns a buffer that is safe to modify, copying only if the allocation is shared.
     pub fn into_unique(self) -> Self {
-        if self.is_unique() { self } else { self.copied() }
+        if self.is_unique() { self } else { self.deep_copy() }
     }
 
-    /// Waits until the GPU has computed everything so far, and downloads the elements.
+    /// Waits for all enqueued computation, and copies the elements to the host.
     pub fn read(&self) -> Vec<T> {
         let mut values = vec![T::zeroed(); self.len];
         if !self.is_empty() {
             self.gpu().wait();
-            let to = values.as_mut_ptr().cast();
-            // SAFETY: both hold so many bytes, and the call returns when they are written.
-            must(unsafe { driver!(self.gpu(), cuMemcpyDtoH_v2(to, self.address(), self.bytes())) });
+            let destination = values.as_mut_ptr().cast();
+            // SAFETY: source and destination have the same size, and the copy is synchronous.
+            unwrap_or_raise(unsafe {
+                driver!(self.gpu(), cuMemcpyDtoH_v2(destination, self.address(), self.byte_len()))
+            });
         }
         values
     }

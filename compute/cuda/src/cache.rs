@@ -1,4 +1,5 @@
-//! Compiled kernels on disk, for all processes of a user. Whatever fails here only costs a compilation.
+//! A per-user disk cache of compiled kernels. Errors are ignored, because they only cost a
+//! recompilation.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,41 +7,46 @@ use std::time::SystemTime;
 
 use blake3::{Hash, OUT_LEN};
 
-/// Files that stay. A version of Cohort has about a dozen for each kind of GPU.
-const FILES_MAX: usize = 256;
+/// Number of entries retained. Each Cohort version needs about a dozen per GPU model.
+const MAX_FILES: usize = 256;
 
-/// A folder with a file for each key: the checksum, and then the code.
-pub(crate) struct Cache(PathBuf);
+/// A directory with one file per key. Each file holds a checksum followed by the machine code.
+pub(crate) struct KernelCache(PathBuf);
 
-impl Cache {
-    /// The user's, if there is a home.
+impl KernelCache {
+    /// Locates the cache under `XDG_CACHE_HOME` or `HOME`, if either is set.
     pub(crate) fn from_environment() -> Option<Self> {
-        let folder = |name| std::env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
-        let all = folder("XDG_CACHE_HOME").or_else(|| Some(folder("HOME")?.join(".cache")))?;
-        Some(Self(all.join("cohort/kernels")))
+        let dir_from_env =
+            |name| std::env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+        let cache_root = dir_from_env("XDG_CACHE_HOME")
+            .or_else(|| Some(dir_from_env("HOME")?.join(".cache")))?;
+        Some(Self(cache_root.join("cohort/kernels")))
     }
 
-    /// The code, if it is whole. The driver trusts the lengths inside of it.
+    /// Returns the cached code if its checksum matches. The check matters because the driver trusts
+    /// the lengths inside a cubin.
     pub(crate) fn read(&self, key: &Hash) -> Option<Vec<u8>> {
         let path = self.0.join(key.to_hex().as_str());
         let bytes = fs::read(&path).ok()?;
-        let (sum, code) = bytes.split_at_checked(OUT_LEN)?;
+        let (stored_checksum, code) = bytes.split_at_checked(OUT_LEN)?;
         let _ = File::open(path).and_then(|file| file.set_modified(SystemTime::now()));
-        (checksum(key, code) == *sum).then(|| code.to_vec())
+        (checksum(key, code) == *stored_checksum).then(|| code.to_vec())
     }
 
-    /// Readers see the whole file or none.
+    /// Stores an entry atomically.
     pub(crate) fn write(&self, key: &Hash, code: &[u8]) {
         let path = self.0.join(key.to_hex().as_str());
-        let partial = path.with_extension(std::process::id().to_string());
-        let written = fs::create_dir_all(&self.0)
-            .and_then(|()| fs::write(&partial, [checksum(key, code).as_bytes(), code].concat()))
-            .and_then(|()| fs::rename(&partial, path));
-        if let Err(error) = written {
+        let temp_path = path.with_extension(std::process::id().to_string());
+        let result = fs::create_dir_all(&self.0)
+            .and_then(|()| fs::write(&temp_path, [checksum(key, code).as_bytes(), code].concat()))
+            .and_then(|()| fs::rename(&temp_path, path));
+
+        if let Err(error) = result {
             tracing::debug!(%error, folder = %self.0.display(), "compiled kernels are not kept");
-            let _ = fs::remove_file(partial);
+            let _ = fs::remove_file(temp_path);
         }
-        delete_old(&self.0);
+
+        evict_least_recently_used(&self.0);
     }
 }
 
@@ -48,13 +54,13 @@ fn checksum(key: &Hash, code: &[u8]) -> Hash {
     blake3::keyed_hash(key.as_bytes(), code)
 }
 
-fn delete_old(folder: &Path) {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn evict_least_recently_used(dir: &Path) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<(SystemTime, PathBuf)> = entries
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
     files.sort();
-    for (_, path) in files.iter().rev().skip(FILES_MAX) {
+    for (_, path) in files.iter().rev().skip(MAX_FILES) {
         let _ = fs::remove_file(path);
     }
 }
@@ -64,32 +70,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_code_of_the_same_key_is_read() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache(folder.path().join("kernels"));
-        let [key, other] = [b"a", b"b"].map(|text| blake3::hash(text));
-        let file = |key: &Hash| cache.0.join(key.to_hex().as_str());
+    fn rejects_truncated_entries_and_entries_of_other_keys() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let cache = KernelCache(dir.path().join("kernels"));
+        let [key, other_key] = [b"a", b"b"].map(|text| blake3::hash(text));
+        let path_for = |key: &Hash| cache.0.join(key.to_hex().as_str());
+
         assert_eq!(cache.read(&key), None);
         cache.write(&key, b"code");
         assert_eq!(cache.read(&key).as_deref(), Some(&b"code"[..]));
-        let whole = fs::read(file(&key)).expect("it was written");
-        fs::write(file(&other), &whole).expect("writes");
-        assert_eq!(cache.read(&other), None);
-        for len in [0, OUT_LEN, whole.len() - 1] {
-            fs::write(file(&key), &whole[..len]).expect("writes");
+
+        let contents = fs::read(path_for(&key)).expect("it was written");
+        fs::write(path_for(&other_key), &contents).expect("writes");
+        assert_eq!(cache.read(&other_key), None);
+
+        for len in [0, OUT_LEN, contents.len() - 1] {
+            fs::write(path_for(&key), &contents[..len]).expect("writes");
             assert_eq!(cache.read(&key), None);
         }
-        // No folder can be made below a file.
-        let unwritable = Cache(file(&key).join("kernels"));
-        unwritable.write(&key, b"code");
-        assert_eq!(unwritable.read(&key), None);
+
+        // A directory cannot be created under a file.
+        let unwritable_cache = KernelCache(path_for(&key).join("kernels"));
+        unwritable_cache.write(&key, b"code");
+        assert_eq!(unwritable_cache.read(&key), None);
     }
 
     #[test]
-    fn it_does_not_grow_without_end() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache(folder.path().into());
-        (0..FILES_MAX + 3).for_each(|index| cache.write(&blake3::hash(&index.to_le_bytes()), b""));
-        assert_eq!(fs::read_dir(folder.path()).expect("lists").count(), FILES_MAX);
+    fn cache_size_is_bounded() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let cache = KernelCache(dir.path().into());
+        (0..MAX_FILES + 3).for_each(|index| cache.write(&blake3::hash(&index.to_le_bytes()), b""));
+        assert_eq!(fs::read_dir(dir.path()).expect("lists").count(), MAX_FILES);
     }
 }

@@ -7,148 +7,185 @@ use std::ptr::{null, null_mut};
 use blake3::Hasher;
 use cudarc::nvrtc::sys::{nvrtcProgram, nvrtcResult};
 
-use crate::cache::Cache;
+use crate::cache::KernelCache;
 use crate::error::Error;
 use crate::functions::Nvrtc;
-use crate::library::{CUDA_13, Found, find_for, open_beside};
-use crate::search::Folders;
+use crate::library::{CUDA_13, LibraryInfo, find_compatible_library, preload_sibling};
+use crate::search::LibrarySearchPath;
 use crate::source::Source;
 
 const PRELUDE: &str = concat!(include_str!("prelude.cuh"), include_str!("tensor_cores.cuh"));
-/// Products and sums are fused only where a kernel says `fmaf`.
-const OPTIONS: [&str; 2] = ["--fmad=false", "--std=c++17"];
+/// `--fmad=false` ensures that multiply-adds are fused only where a kernel calls `fmaf`.
+const COMPILE_OPTIONS: [&str; 2] = ["--fmad=false", "--std=c++17"];
 
-/// NVRTC. It needs neither a GPU nor the driver.
+/// The NVRTC compiler, which needs neither a GPU nor the driver.
 pub struct Compiler {
     nvrtc: Nvrtc,
-    found: Found,
+    library_info: LibraryInfo,
     architectures: Vec<u32>,
 }
 
-/// What NVRTC makes of a file.
+/// The result of compiling one source file.
 #[derive(Clone, Debug)]
-pub struct Compiled {
+pub struct CompileOutput {
     /// The machine code, a cubin.
     pub code: Vec<u8>,
-    /// Warnings, and what options have asked for.
+    /// Warnings, and any diagnostics requested through options.
     pub log: String,
 }
 
-/// Changes with whatever these files give to the compiler.
-pub fn digest(sources: &[&Source]) -> blake3::Hash {
+/// Hashes all compiler input for these sources, including the options and the prelude.
+pub fn source_digest(sources: &[&Source]) -> blake3::Hash {
     let mut hasher = Hasher::new();
     let files = sources.iter().flat_map(|source| [source.name, source.text]);
-    for text in OPTIONS.into_iter().chain([PRELUDE]).chain(files) {
+    for text in COMPILE_OPTIONS.into_iter().chain([PRELUDE]).chain(files) {
         hasher.update(text.as_bytes()).update(&[0]);
     }
     hasher.finalize()
 }
 
 impl Compiler {
-    /// Opens the first that is found where [`crate::Libraries::from_environment`] looks.
+    /// Loads the first NVRTC on the search path of [`crate::Libraries::from_environment`].
     ///
     /// # Errors
-    /// If there is none.
+    /// If NVRTC is not found.
     pub fn from_environment() -> Result<Self, Error> {
-        Self::open(&Folders::from_environment().all, CUDA_13)
+        Self::open(&LibrarySearchPath::from_environment().all_dirs, CUDA_13)
     }
 
     pub(crate) fn open(folders: &[PathBuf], cuda_version: u32) -> Result<Self, Error> {
-        let library = find_for("NVRTC", "libnvrtc", folders, cuda_version)?;
+        let library = find_compatible_library("NVRTC", "libnvrtc", folders, cuda_version)?;
         let nvrtc = Nvrtc::load(&library)?;
-        let (mut major, mut minor, mut count) = (0, 0, 0);
-        // SAFETY: they write one number each, and then as many as NVRTC has named.
+
+        let mut major = 0;
+        let mut minor = 0;
+        let mut count = 0;
+        // SAFETY: each out-pointer is valid, and the vector has the length that NVRTC reported.
         let architectures = unsafe {
             (nvrtc.nvrtcVersion)(&mut major, &mut minor);
             (nvrtc.nvrtcGetNumSupportedArchs)(&mut count);
-            let mut all = vec![0u32; count as usize];
-            (nvrtc.nvrtcGetSupportedArchs)(all.as_mut_ptr().cast());
-            all
+            let mut architectures = vec![0u32; count as usize];
+            (nvrtc.nvrtcGetSupportedArchs)(architectures.as_mut_ptr().cast());
+            architectures
         };
+
         let version = format!("{major}.{minor}");
-        // NVRTC opens it by name when it compiles, and not every wheel says where it is.
-        open_beside(&library.path, &format!("libnvrtc-builtins.so.{version}"));
-        let found = Found { name: "NVRTC", version, path: library.path };
-        Ok(Self { nvrtc, found, architectures })
+        // NVRTC loads its builtins library by name when it compiles, and not every wheel tells the
+        // loader where that is.
+        preload_sibling(&library.path, &format!("libnvrtc-builtins.so.{version}"));
+        let library_info = LibraryInfo { name: "NVRTC", version, path: library.path };
+        Ok(Self { nvrtc, library_info, architectures })
     }
 
-    /// Its version and its file.
-    pub fn found(&self) -> &Found {
-        &self.found
+    /// Returns NVRTC's version and path.
+    pub fn library_info(&self) -> &LibraryInfo {
+        &self.library_info
     }
 
-    /// The architectures that it compiles for: 90 for sm_90.
+    /// Returns the supported architectures, such as 90 for sm_90.
     pub fn architectures(&self) -> &[u32] {
         &self.architectures
     }
 
-    /// The architecture to compile for. A GPU also runs the code of the first architecture with its major version.
-    pub(crate) fn target(&self, architecture: u32) -> Option<u32> {
+    /// Picks the architecture to compile for. Falls back to the first one of the same major
+    /// version, whose code the GPU also runs.
+    pub(crate) fn target_architecture(&self, architecture: u32) -> Option<u32> {
         let candidates = [architecture, architecture / 10 * 10];
         candidates.into_iter().find(|candidate| self.architectures.contains(candidate))
     }
 
-    /// The machine code of a file for a GPU, from the cache if it is there.
-    pub(crate) fn code(&self, source: &Source, architecture: u32) -> Result<Vec<u8>, Error> {
-        let target = self.target(architecture).unwrap_or(architecture);
-        // NVRTC does not tell the last part of its version, so its file stands for it.
-        let file = self.found.path.metadata().ok().map(|it| (it.len(), it.modified().ok()));
-        let key = format!("{} {target} {:?} {file:?}", digest(&[source]), self.found);
-        let (key, cache) = (blake3::hash(key.as_bytes()), Cache::from_environment());
+    /// Returns the machine code for `source`, compiling it on a cache miss.
+    pub(crate) fn compile_cached(
+        &self,
+        source: &Source,
+        architecture: u32,
+    ) -> Result<Vec<u8>, Error> {
+        let target = self.target_architecture(architecture).unwrap_or(architecture);
+        // NVRTC does not report its patch version, so the key uses the library's size and
+        // modification time instead.
+        let file_stamp =
+            self.library_info.path.metadata().ok().map(|it| (it.len(), it.modified().ok()));
+        let key =
+            format!("{} {target} {:?} {file_stamp:?}", source_digest(&[source]), self.library_info);
+        let key = blake3::hash(key.as_bytes());
+        let cache = KernelCache::from_environment();
+
         if let Some(code) = cache.as_ref().and_then(|cache| cache.read(&key)) {
             return Ok(code);
         }
+
         let code = self.compile(source, target, &[])?.code;
         cache.inspect(|cache| cache.write(&key, &code));
         Ok(code)
     }
 
-    /// Compiles a file as for a launch, with `extra` options such as `--ptxas-options=-v`. It uses no cache of ours.
+    /// Compiles a source with the usual options plus `extra_options`, such as `--ptxas-options=-v`.
+    /// Bypasses the kernel cache.
     ///
     /// # Errors
-    /// If NVRTC refuses it, with its log.
+    /// If compilation fails. The error includes NVRTC's log.
     ///
     /// # Panics
-    /// If a text has a NUL.
+    /// If the source or an option contains a NUL byte.
     pub fn compile(
         &self,
         source: &Source,
         architecture: u32,
-        extra: &[&str],
-    ) -> Result<Compiled, Error> {
-        let text = |text: &str| CString::new(text).expect("our own text has no NUL");
-        let name = text(source.name);
-        let whole = text(&format!("{PRELUDE}#line 1 \"{}\"\n{}", source.name, source.text));
+        extra_options: &[&str],
+    ) -> Result<CompileOutput, Error> {
+        let to_c_string =
+            |value: &str| CString::new(value).expect("kernel sources and options contain no NUL");
+        let name = to_c_string(source.name);
+        let full_source =
+            to_c_string(&format!("{PRELUDE}#line 1 \"{}\"\n{}", source.name, source.text));
         let target = format!("--gpu-architecture=sm_{architecture}");
-        let options: Vec<CString> =
-            [&[target.as_str()][..], &OPTIONS, extra].concat().into_iter().map(text).collect();
+        let options: Vec<CString> = [&[target.as_str()][..], &COMPILE_OPTIONS, extra_options]
+            .concat()
+            .into_iter()
+            .map(to_c_string)
+            .collect();
         let options: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
-        let (nvrtc, mut program) = (&self.nvrtc, null_mut());
-        let (mut code, mut log) = (Vec::new(), Vec::new());
-        // SAFETY: the texts end with NUL, and the program is destroyed once, after its last use.
+
+        let nvrtc = &self.nvrtc;
+        let mut program = null_mut();
+        let mut code = Vec::new();
+        let mut log = Vec::new();
+        // SAFETY: the strings are NUL-terminated, and the program is destroyed once, after its last
+        // use.
         let status = unsafe {
             let create = nvrtc.nvrtcCreateProgram;
-            let mut status = create(&mut program, whole.as_ptr(), name.as_ptr(), 0, null(), null());
+            let mut status =
+                create(&mut program, full_source.as_ptr(), name.as_ptr(), 0, null(), null());
             if status == 0 {
                 status =
                     (nvrtc.nvrtcCompileProgram)(program, options.len() as c_int, options.as_ptr());
-                fetch(program, nvrtc.nvrtcGetProgramLogSize, nvrtc.nvrtcGetProgramLog, &mut log);
+                read_program_output(
+                    program,
+                    nvrtc.nvrtcGetProgramLogSize,
+                    nvrtc.nvrtcGetProgramLog,
+                    &mut log,
+                );
                 if status == 0 {
-                    status =
-                        fetch(program, nvrtc.nvrtcGetCUBINSize, nvrtc.nvrtcGetCUBIN, &mut code);
+                    status = read_program_output(
+                        program,
+                        nvrtc.nvrtcGetCUBINSize,
+                        nvrtc.nvrtcGetCUBIN,
+                        &mut code,
+                    );
                 }
                 (nvrtc.nvrtcDestroyProgram)(&mut program);
             }
             status
         };
+
         let log = String::from_utf8_lossy(&log).trim_end_matches(['\0', '\n']).to_owned();
         match status {
-            0 => Ok(Compiled { code, log }),
+            0 => Ok(CompileOutput { code, log }),
             _ if status == nvrtcResult::NVRTC_ERROR_BUILTIN_OPERATION_FAILURE as c_int => {
                 Err(Error::Unavailable(format!(
                     "NVRTC ({}) cannot open libnvrtc-builtins.so.{}: install NVRTC again",
-                    self.found.path.display(),
-                    self.found.version
+                    self.library_info.path.display(),
+                    self.library_info.version
                 )))
             }
             _ => Err(Error::Failed {
@@ -162,18 +199,22 @@ impl Compiler {
 /// Reads an output of a program, and returns NVRTC's status.
 ///
 /// # Safety
-/// The program exists, and `read` writes as many bytes as `measure` names.
-unsafe fn fetch(
+/// `program` must be valid, and `get_data` must write no more bytes than `get_size` reports.
+unsafe fn read_program_output(
     program: nvrtcProgram,
-    measure: unsafe extern "C" fn(nvrtcProgram, *mut usize) -> c_int,
-    read: unsafe extern "C" fn(nvrtcProgram, *mut c_char) -> c_int,
+    get_size: unsafe extern "C" fn(nvrtcProgram, *mut usize) -> c_int,
+    get_data: unsafe extern "C" fn(nvrtcProgram, *mut c_char) -> c_int,
     output: &mut Vec<u8>,
 ) -> c_int {
     let mut size = 0;
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
-        let status = measure(program, &mut size);
+        let status = get_size(program, &mut size);
         output.resize(size, 0);
-        if status != 0 || size == 0 { status } else { read(program, output.as_mut_ptr().cast()) }
+        if status != 0 || size == 0 {
+            status
+        } else {
+            get_data(program, output.as_mut_ptr().cast())
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! What goes wrong with a GPU, and how that leaves a computation.
+//! GPU errors, and the unwinding that propagates them out of a computation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -9,36 +9,36 @@ pub enum Error {
     #[error("{0}")]
     Unavailable(String),
     /// The GPU has no memory left.
-    #[error("the GPU is out of memory{}", shortage(*wanted, *free, *total))]
+    #[error("the GPU is out of memory{}", format_memory_details(*requested, *free, *total))]
     OutOfMemory {
-        /// Bytes that were asked for; 0 if a library does not say.
-        wanted: usize,
-        /// Bytes that were free.
+        /// Size of the failed allocation in bytes, or 0 if the library does not report it.
+        requested: usize,
+        /// Free GPU memory in bytes.
         free: usize,
-        /// Bytes of the GPU.
+        /// Total GPU memory in bytes.
         total: usize,
     },
-    /// A call of one of NVIDIA's libraries has failed.
+    /// A call into an NVIDIA library failed.
     #[error("the GPU has failed in {call}: {message}; run `cluster check gpu` on this host")]
     Failed {
         /// The function or kernel.
         call: String,
-        /// What the library says.
+        /// The library's error message.
         message: String,
     },
 }
 
-fn shortage(wanted: usize, free: usize, total: usize) -> String {
-    if wanted == 0 {
+fn format_memory_details(requested: usize, free: usize, total: usize) -> String {
+    if requested == 0 {
         return String::new();
     }
-    let [wanted, free, total] = [wanted.div_ceil(1 << 20), free >> 20, total >> 20];
-    format!(": {wanted} MiB more were needed, and {free} of its {total} MiB are free")
+    let [requested, free, total] = [requested.div_ceil(1 << 20), free >> 20, total >> 20];
+    format!(": {requested} MiB more were needed, and {free} of its {total} MiB are free")
 }
 
 impl Error {
-    /// A library has found no memory for itself.
-    pub(crate) const FULL: Self = Self::OutOfMemory { wanted: 0, free: 0, total: 0 };
+    /// An allocation of unknown size failed inside a library.
+    pub(crate) const OUT_OF_MEMORY: Self = Self::OutOfMemory { requested: 0, free: 0, total: 0 };
 
     /// Unwinds up to [`catch`].
     pub fn raise(self) -> ! {
@@ -46,10 +46,10 @@ impl Error {
     }
 }
 
-/// Runs `work`, or returns the failure of a GPU that has ended it. Other panics go on.
+/// Runs `work` and catches any GPU error that it raises. Other panics propagate.
 ///
 /// # Errors
-/// If a GPU fails or has no memory left. What `work` was changing may be half changed.
+/// If a GPU fails or runs out of memory. State that `work` was modifying may be partially updated.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Error> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| match payload.downcast::<Error>() {
         Ok(error) => *error,
@@ -57,7 +57,7 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Error> {
     })
 }
 
-/// The value, or unwinds.
-pub(crate) fn must<T>(result: Result<T, Error>) -> T {
+/// Returns the value, or raises the error by unwinding.
+pub(crate) fn unwrap_or_raise<T>(result: Result<T, Error>) -> T {
     result.unwrap_or_else(|error| error.raise())
 }

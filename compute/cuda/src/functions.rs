@@ -1,7 +1,9 @@
-//! The functions that we call. The compiler checks each against cudarc's, which are generated from NVIDIA's headers.
+//! Function tables for the NVIDIA libraries. Each signature is checked at compile time against
+//! cudarc's bindings, which are generated from NVIDIA's headers.
 //!
-//! cudarc's own loader is not used: it cannot open a given file, and panics if something is missing. Results are plain
-//! numbers, because a newer library can return one that no enum has.
+//! cudarc's loader is not used, because it cannot open a specific file and panics if something is
+//! missing. Status codes are plain integers, because a newer library may return a value that the
+//! enums lack.
 
 #![allow(non_snake_case, reason = "NVIDIA's names")]
 
@@ -27,7 +29,8 @@ macro_rules! functions {
                 $(if false {
                     let _: unsafe fn($($parameter),*) -> _ = $module::$name;
                 })*
-                // SAFETY: each has these parameters, as just checked, and returns an enum of C.
+                // SAFETY: the parameter types were checked above, and each function returns a C
+                // enum.
                 unsafe { Ok(Self { $($name: library.function(stringify!($name))?,)* }) }
             }
         }
@@ -67,8 +70,9 @@ functions!(Driver of cu {
     cuLaunchKernel(CUfunction, c_uint, c_uint, c_uint, c_uint, c_uint, c_uint, c_uint, CUstream, *mut *mut c_void, *mut *mut c_void);
 });
 
-/// `cuGetErrorName` and `cuGetErrorString`. They take any number, so cudarc's enum cannot stand for it.
-pub(crate) type ErrorText = unsafe extern "C" fn(c_int, *mut *const c_char) -> c_int;
+/// The signature of `cuGetErrorName` and `cuGetErrorString`. Both accept any status code, which
+/// cudarc's enum cannot represent.
+pub(crate) type ErrorStringFn = unsafe extern "C" fn(c_int, *mut *const c_char) -> c_int;
 
 functions!(Nvrtc of rtc {
     nvrtcVersion(*mut c_int, *mut c_int);
@@ -100,19 +104,20 @@ functions!(Cublas of blas {
     );
 });
 
-/// A handle of one of the libraries. They may be used by any thread.
+/// A pointer from an NVIDIA library that any thread may use.
 #[derive(Debug)]
-pub(crate) struct Handle<T>(pub *mut T);
+pub(crate) struct RawHandle<T>(pub *mut T);
 
-impl<T> Clone for Handle<T> {
+impl<T> Clone for RawHandle<T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T> Copy for Handle<T> {}
+impl<T> Copy for RawHandle<T> {}
 
-// SAFETY: the driver's calls are thread-safe; a handle of cuBLAS and pinned memory are behind locks.
-unsafe impl<T> Send for Handle<T> {}
+// SAFETY: driver calls are thread-safe, and the cuBLAS handle and pinned memory are guarded by
+// locks.
+unsafe impl<T> Send for RawHandle<T> {}
 // SAFETY: as above.
-unsafe impl<T> Sync for Handle<T> {}
+unsafe impl<T> Sync for RawHandle<T> {}

@@ -1,4 +1,4 @@
-//! One GPU: its context, its two streams, and what it keeps while it is open.
+//! Opens a GPU and holds its context, its two streams and its loaded kernels.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, c_int, c_void};
@@ -9,12 +9,12 @@ use std::sync::Mutex;
 use cudarc::driver::sys::{self as cu, CUdevice_attribute as Attribute};
 
 use crate::buffer::Buffer;
-use crate::error::{Error, must};
-use crate::functions::Handle;
-use crate::library::{CUDA_13, Libraries, VOLTA, install_advice, no_gpu};
+use crate::error::{Error, unwrap_or_raise};
+use crate::functions::RawHandle;
+use crate::library::{CUDA_13, Libraries, VOLTA, install_advice, no_gpu_error};
 use crate::stream::{Event, Stream};
 
-/// Calls a function of the driver in the context of a GPU, and gives a `Result`. It needs an `unsafe` block.
+/// Calls a driver function in a GPU's context and returns a `Result`. Requires an `unsafe` block.
 macro_rules! driver {
     ($gpu:expr, $name:ident($($argument:expr),*)) => {{
         let libraries = $gpu.libraries();
@@ -24,56 +24,57 @@ macro_rules! driver {
 use cudarc::cublas::sys as blas;
 pub(crate) use driver;
 
-/// The same before a GPU is open.
+/// Calls a driver function without entering a context, for use before a GPU is open.
 macro_rules! call {
     ($libraries:expr, $name:ident($($argument:expr),*)) => {
-        // SAFETY: each writes at most one value of its parameter's type, or as many letters as it is told.
+        // SAFETY: each call writes at most one value per out-pointer, or a string of at most the
+        // given length.
         $libraries.check(stringify!($name), unsafe { ($libraries.driver.$name)($($argument),*) })
     };
 }
 
 /// The oldest architecture that the kernels are written for.
-const OLDEST: u32 = VOLTA.start;
-/// The first one that multiplies in TF32 and bf16.
+const MIN_ARCHITECTURE: u32 = VOLTA.start;
+/// The first architecture with TF32 and bf16 matmuls.
 const AMPERE: u32 = 80;
 
-/// A GPU of this host. It stays open until the process ends.
+/// A handle to a local GPU, which stays open until the process exits.
 #[derive(Clone, Copy)]
-pub struct Gpu(pub(crate) &'static Opened);
+pub struct Gpu(pub(crate) &'static GpuState);
 
-pub(crate) struct Opened {
+pub(crate) struct GpuState {
     libraries: &'static Libraries,
-    properties: Properties,
-    context: Handle<cu::CUctx_st>,
-    streams: [Handle<cu::CUstream_st>; 2],
-    pub modules: Mutex<Modules>,
-    pub staging: Mutex<Staging>,
+    properties: GpuProperties,
+    context: RawHandle<cu::CUctx_st>,
+    streams: [RawHandle<cu::CUstream_st>; 2],
+    pub modules: Mutex<LoadedModules>,
+    pub staging: Mutex<StagingPool>,
     pub precision: Mutex<Precision>,
-    pub blas: Mutex<Option<Blas>>,
+    pub blas: Mutex<Option<CublasContext>>,
 }
 
-/// What a GPU is.
+/// A GPU's model and capabilities.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Properties {
-    /// Such as `NVIDIA H100 80GB HBM3`.
+pub struct GpuProperties {
+    /// The model name, such as `NVIDIA H100 80GB HBM3`.
     pub name: String,
-    /// Its compute capability: 90 for sm_90.
+    /// The compute capability, such as 90 for sm_90.
     pub architecture: u32,
-    /// Its streaming multiprocessors.
+    /// Number of streaming multiprocessors.
     pub multiprocessors: u32,
-    /// Its memory in bytes.
+    /// Total memory in bytes.
     pub memory: usize,
-    /// Names it, whatever its number in this process.
+    /// Identifies the GPU regardless of its ordinal in this process.
     pub uuid: [u8; 16],
-    has_pools: bool,
+    supports_memory_pools: bool,
 }
 
-impl Properties {
-    /// Whether it can multiply in this precision.
+impl GpuProperties {
+    /// Checks that the GPU supports matmuls in `precision`.
     ///
     /// # Errors
-    /// If it is too old for that.
-    pub fn supports(&self, precision: Precision) -> Result<(), Error> {
+    /// If the GPU is too old.
+    pub fn check_precision(&self, precision: Precision) -> Result<(), Error> {
         let name = match precision {
             Precision::Tf32 if self.architecture < AMPERE => "tf32",
             Precision::Bf16 if self.architecture < AMPERE => "bf16",
@@ -85,106 +86,125 @@ impl Properties {
     }
 }
 
-impl fmt::Display for Properties {
+impl fmt::Display for GpuProperties {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (sm_{})", self.name, self.architecture)
     }
 }
 
 impl Libraries {
-    fn device(&self, number: u32) -> Result<cu::CUdevice, Error> {
+    fn device(&self, ordinal: u32) -> Result<cu::CUdevice, Error> {
         let mut device = 0;
-        match self.gpus()? {
-            0 => Err(no_gpu()),
-            count if number >= count => Err(Error::Unavailable(format!(
-                "GPU {number} is needed, but this process sees only {count}: check `nvidia-smi` and \
+        match self.gpu_count()? {
+            0 => Err(no_gpu_error()),
+            count if ordinal >= count => Err(Error::Unavailable(format!(
+                "GPU {ordinal} is needed, but this process sees only {count}: check `nvidia-smi` and \
                  CUDA_VISIBLE_DEVICES, or use fewer ranks"
             ))),
-            _ => call!(self, cuDeviceGet(&mut device, number as c_int)).map(|()| device),
+            _ => call!(self, cuDeviceGet(&mut device, ordinal as c_int)).map(|()| device),
         }
     }
 
-    /// What the GPU of that number is, among those that the process sees. It gets no context, so it loses no memory.
+    /// Queries a visible GPU without creating a context, so no GPU memory is used.
     ///
     /// # Errors
-    /// If there is none.
-    pub fn properties(&self, number: u32) -> Result<Properties, Error> {
-        let device = self.device(number)?;
-        let (mut name, mut uuid, mut memory) = ([0u8; 256], cu::CUuuid { bytes: [0; 16] }, 0);
+    /// If there is no GPU with this ordinal.
+    pub fn properties(&self, ordinal: u32) -> Result<GpuProperties, Error> {
+        let device = self.device(ordinal)?;
+        let mut name = [0u8; 256];
+        let mut uuid = cu::CUuuid { bytes: [0; 16] };
+        let mut memory = 0;
         call!(self, cuDeviceGetName(name.as_mut_ptr().cast(), 255, device))?;
         call!(self, cuDeviceGetUuid_v2(&mut uuid, device))?;
         call!(self, cuDeviceTotalMem_v2(&mut memory, device))?;
-        let attribute = |which| {
+
+        let attribute = |kind| {
             let mut value = 0;
-            call!(self, cuDeviceGetAttribute(&mut value, which, device)).map(|()| value as u32)
+            call!(self, cuDeviceGetAttribute(&mut value, kind, device)).map(|()| value as u32)
         };
-        Ok(Properties {
+        Ok(GpuProperties {
             name: CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into(),
             architecture: 10 * attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?
                 + attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?,
             multiprocessors: attribute(Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)?,
             memory,
             uuid: bytemuck::cast(uuid.bytes),
-            has_pools: attribute(Attribute::CU_DEVICE_ATTRIBUTE_MEMORY_POOLS_SUPPORTED)? != 0,
+            supports_memory_pools: attribute(
+                Attribute::CU_DEVICE_ATTRIBUTE_MEMORY_POOLS_SUPPORTED,
+            )? != 0,
         })
     }
 
-    /// Whether they can compute on such a GPU.
+    /// Checks that these libraries can run on `gpu`.
     ///
     /// # Errors
-    /// If it is too old, too new, or lacks something.
-    pub fn accept(&self, gpu: &Properties) -> Result<(), Error> {
-        let nvrtc = self.compiler.found();
-        let is_known = self.compiler.target(gpu.architecture).is_some();
-        let refusal = if gpu.architecture < OLDEST {
-            format!("is too old: use a GPU with sm_{OLDEST} (Volta) or newer")
-        } else if VOLTA.contains(&gpu.architecture) && (!is_known || self.cuda_version() >= CUDA_13)
+    /// If the GPU is too old, too new, or does not support memory pools.
+    pub fn check_gpu_supported(&self, gpu: &GpuProperties) -> Result<(), Error> {
+        let nvrtc = self.compiler.library_info();
+        let nvrtc_supports_gpu = self.compiler.target_architecture(gpu.architecture).is_some();
+
+        let reason = if gpu.architecture < MIN_ARCHITECTURE {
+            format!("is too old: use a GPU with sm_{MIN_ARCHITECTURE} (Volta) or newer")
+        } else if VOLTA.contains(&gpu.architecture)
+            && (!nvrtc_supports_gpu || self.cuda_version() >= CUDA_13)
         {
-            let ([_, _, blas], advice) = (self.found(), install_advice(CUDA_13 - 1));
+            let [_, _, blas] = self.library_info();
+            let advice = install_advice(CUDA_13 - 1);
             format!(
                 "needs the libraries of CUDA 12, found NVRTC {} and cuBLAS {}: uninstall nvidia-nccl-cu13, then use the \
                  wheel's extra `cuda12`, or {advice}",
                 nvrtc.version, blas.version
             )
-        } else if !is_known {
-            let (version, path) = (&nvrtc.version, nvrtc.path.display());
+        } else if !nvrtc_supports_gpu {
+            let version = &nvrtc.version;
+            let path = nvrtc.path.display();
             format!("is too new for NVRTC {version} ({path}): install a newer NVRTC")
-        } else if !gpu.has_pools {
+        } else if !gpu.supports_memory_pools {
             "has no memory pools: on a virtual GPU, enable unified memory or pass the whole GPU through".into()
         } else {
             return Ok(());
         };
-        Err(Error::Unavailable(format!("{gpu} {refusal}")))
+        Err(Error::Unavailable(format!("{gpu} {reason}")))
     }
 }
 
 impl Gpu {
-    /// Opens the GPU of that number among those that the process sees.
+    /// Opens the visible GPU with the given ordinal.
     ///
     /// # Errors
-    /// If there is none, or it cannot be used.
-    pub fn open(libraries: &'static Libraries, number: u32) -> Result<Self, Error> {
-        let (device, properties) = (libraries.device(number)?, libraries.properties(number)?);
-        libraries.accept(&properties)?;
-        let (mut context, mut pool, mut kept) = (null_mut(), null_mut(), u64::MAX);
+    /// If there is no such GPU, or it cannot be used.
+    pub fn open(libraries: &'static Libraries, ordinal: u32) -> Result<Self, Error> {
+        let device = libraries.device(ordinal)?;
+        let properties = libraries.properties(ordinal)?;
+        libraries.check_gpu_supported(&properties)?;
+
+        let mut context = null_mut();
+        let mut pool = null_mut();
+        let mut release_threshold = u64::MAX;
         call!(libraries, cuDevicePrimaryCtxRetain(&mut context, device))?;
         call!(libraries, cuCtxSetCurrent(context))?;
-        // Otherwise the pool gives its memory back at every wait.
+
+        // By default, the pool would release its memory at every synchronization.
         call!(libraries, cuDeviceGetDefaultMemPool(&mut pool, device))?;
-        let threshold = cu::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
-        call!(libraries, cuMemPoolSetAttribute(pool, threshold, (&raw mut kept).cast()))?;
-        let stream = |priority| {
-            let (mut stream, flags) =
-                (null_mut(), cu::CUstream_flags::CU_STREAM_NON_BLOCKING as u32);
+        let threshold_attribute = cu::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
+        call!(
+            libraries,
+            cuMemPoolSetAttribute(pool, threshold_attribute, (&raw mut release_threshold).cast())
+        )?;
+
+        let create_stream = |priority| {
+            let mut stream = null_mut();
+            let flags = cu::CUstream_flags::CU_STREAM_NON_BLOCKING as u32;
             call!(libraries, cuStreamCreateWithPriority(&mut stream, flags, priority))
-                .map(|()| Handle(stream))
+                .map(|()| RawHandle(stream))
         };
-        Ok(Self(Box::leak(Box::new(Opened {
+
+        Ok(Self(Box::leak(Box::new(GpuState {
             libraries,
             properties,
-            context: Handle(context),
-            // Exchanges go first, because other GPUs wait for them.
-            streams: [stream(0)?, stream(-1)?],
+            context: RawHandle(context),
+            // Communication gets the higher priority, because other GPUs wait for it.
+            streams: [create_stream(0)?, create_stream(-1)?],
             modules: Mutex::default(),
             staging: Mutex::default(),
             precision: Mutex::default(),
@@ -192,40 +212,41 @@ impl Gpu {
         }))))
     }
 
-    /// The libraries that it was opened with.
+    /// Returns the libraries that the GPU was opened with.
     pub fn libraries(self) -> &'static Libraries {
         self.0.libraries
     }
 
-    /// What it is.
-    pub fn properties(self) -> &'static Properties {
+    /// Returns the GPU's model and capabilities.
+    pub fn properties(self) -> &'static GpuProperties {
         &self.0.properties
     }
 
-    /// The stream that computes. Memory is taken and given back in its order.
-    pub fn compute(self) -> Stream {
+    /// Returns the compute stream, which also orders all allocations and frees.
+    pub fn compute_stream(self) -> Stream {
         Stream { gpu: self, handle: self.0.streams[0] }
     }
 
-    /// The stream of all exchanges with other GPUs.
-    pub fn exchanges(self) -> Stream {
+    /// Returns the stream for all communication with other GPUs.
+    pub fn communication_stream(self) -> Stream {
         Stream { gpu: self, handle: self.0.streams[1] }
     }
 
-    /// Waits until it has computed everything so far.
+    /// Blocks until all work on the compute stream has finished.
     pub fn wait(self) {
-        self.compute().wait();
+        self.compute_stream().wait();
     }
 
-    /// Its free and its total memory, in bytes.
-    pub fn memory(self) -> (usize, usize) {
-        let (mut free, mut total) = (0, 0);
+    /// Returns the free and the total memory, in bytes.
+    pub fn memory_info(self) -> (usize, usize) {
+        let mut free = 0;
+        let mut total = 0;
         // SAFETY: writes two numbers.
-        must(unsafe { driver!(self, cuMemGetInfo_v2(&mut free, &mut total)) });
+        unwrap_or_raise(unsafe { driver!(self, cuMemGetInfo_v2(&mut free, &mut total)) });
         (free, total)
     }
 
-    /// Makes it the GPU of the calling thread, as other libraries of NVIDIA need it.
+    /// Makes this GPU's context current on the calling thread, as other NVIDIA libraries require.
     ///
     /// # Errors
     /// If the driver fails.
@@ -250,41 +271,42 @@ impl fmt::Debug for Gpu {
     }
 }
 
-/// To what the factors of matrix products are rounded. Sums keep 32 bits.
+/// The precision to which matmul inputs are rounded. Accumulation is always 32-bit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Precision {
-    /// Not at all.
+    /// No rounding.
     #[default]
     F32,
-    /// To 11 significant bits, by cuBLAS.
+    /// cuBLAS rounds inputs to 11 significant bits.
     Tf32,
-    /// To 8 significant bits, by the caller.
+    /// The caller rounds inputs to 8 significant bits.
     Bf16,
 }
 
-pub(crate) struct Blas {
-    pub(crate) handle: Handle<blas::cublasContext>,
+pub(crate) struct CublasContext {
+    pub(crate) handle: RawHandle<blas::cublasContext>,
     pub(crate) _workspace: Buffer<u8>,
 }
 
-/// The kernels of the files that a GPU has loaded, by file and name.
+/// The kernels loaded on a GPU, keyed by source file and then by kernel name.
 #[derive(Default)]
-pub(crate) struct Modules(pub HashMap<&'static str, HashMap<&'static str, Kernel>>);
+pub(crate) struct LoadedModules(pub HashMap<&'static str, HashMap<&'static str, LoadedKernel>>);
 
-pub(crate) struct Kernel {
-    pub(crate) function: Handle<cu::CUfunc_st>,
+pub(crate) struct LoadedKernel {
+    pub(crate) function: RawHandle<cu::CUfunc_st>,
     pub(crate) parameters: Vec<String>,
 }
 
-/// Pages of pinned memory. Uploads fill the last one; the first is used again once the GPU has read it.
+/// Pinned host memory for uploads. Uploads fill the last page, and the first page is reused once
+/// the GPU has read it.
 #[derive(Default)]
-pub(crate) struct Staging {
-    pub(crate) pages: Vec<Page>,
+pub(crate) struct StagingPool {
+    pub(crate) pages: Vec<PinnedPage>,
 }
 
-pub(crate) struct Page {
-    pub(crate) start: Handle<c_void>,
-    pub(crate) used: usize,
-    /// After the last upload from it.
-    pub(crate) read: Option<Event>,
+pub(crate) struct PinnedPage {
+    pub(crate) start: RawHandle<c_void>,
+    pub(crate) used_bytes: usize,
+    /// Completes when the GPU has finished reading this page.
+    pub(crate) last_upload: Option<Event>,
 }

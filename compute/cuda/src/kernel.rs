@@ -6,13 +6,14 @@ use std::ptr::null_mut;
 use std::sync::PoisonError;
 
 use crate::buffer::{Buffer, Element};
-use crate::error::{Error, must};
-use crate::functions::Handle;
-use crate::gpu::{Gpu, Kernel, Modules, driver};
+use crate::error::{Error, unwrap_or_raise};
+use crate::functions::RawHandle;
+use crate::gpu::{Gpu, LoadedKernel, LoadedModules, driver};
 use crate::source::Source;
 use crate::stream::Stream;
 
-/// The [`Source`] in a file beside the calling one. With a type, `float` or `bf16`, that is the file's `real`.
+/// Embeds a kernel file, relative to the calling file, as a [`Source`]. The optional second
+/// argument, `float` or `bf16`, defines the file's `real` type.
 #[macro_export]
 macro_rules! source {
     ($name:literal) => {
@@ -26,30 +27,31 @@ macro_rules! source {
     };
 }
 
-/// The blocks of a launch, and the threads of each.
+/// The grid and block dimensions of a kernel launch.
 #[derive(Clone, Copy, Debug)]
 pub struct Grid {
-    /// Along x, y and z. A GPU takes at most 65,535 along y and z.
+    /// Number of blocks along x, y and z. The limit for y and z is 65,535.
     pub blocks: [usize; 3],
-    /// Along x.
+    /// Threads per block, along x.
     pub threads: usize,
 }
 
 impl Grid {
-    /// Blocks along x.
+    /// Creates a one-dimensional grid.
     pub fn new(blocks: usize, threads: usize) -> Self {
         Self { blocks: [blocks, 1, 1], threads }
     }
 
-    /// For `EACH` over so many elements.
-    pub fn each(elements: usize) -> Self {
+    /// Creates a grid for a kernel that loops over `elements` with the prelude's `EACH` macro.
+    pub fn elementwise(elements: usize) -> Self {
         Self::new(elements.div_ceil(4 * 256), 256)
     }
 }
 
-/// What a kernel can be given: a buffer, an optional one (null), or a number.
+/// A kernel argument: a buffer, an optional buffer (`None` is a null pointer), or a scalar.
 pub trait Argument {
-    /// The bits for a parameter of this type, if it fits.
+    /// Encodes the value for the C type named by `parameter`. Returns `None` if it does not fit
+    /// that type.
     fn bits(&self, parameter: &str) -> Option<u64>;
 }
 
@@ -96,44 +98,61 @@ macro_rules! integers {
 
 integers!(usize, u64, u32, i64, i32, bool);
 
-impl Modules {
-    fn of(&mut self, gpu: Gpu, source: &Source) -> Result<&HashMap<&'static str, Kernel>, Error> {
+impl LoadedModules {
+    fn get_or_load(
+        &mut self,
+        gpu: Gpu,
+        source: &Source,
+    ) -> Result<&HashMap<&'static str, LoadedKernel>, Error> {
         if !self.0.contains_key(source.name) {
-            let code = gpu.libraries().compiler.code(source, gpu.properties().architecture)?;
-            let (mut module, mut kernels) = (null_mut(), HashMap::new());
-            // SAFETY: NVRTC has made the code; writes one handle. The module is never unloaded.
+            let code =
+                gpu.libraries().compiler.compile_cached(source, gpu.properties().architecture)?;
+            let mut module = null_mut();
+            let mut kernels = HashMap::new();
+            // SAFETY: the code comes from NVRTC, and the call writes one handle. The module is
+            // never unloaded.
             unsafe { driver!(gpu, cuModuleLoadData(&mut module, code.as_ptr().cast())) }?;
+
             for (name, parameters) in source.kernels() {
-                let (mut function, text) =
-                    (null_mut(), CString::new(name).expect("a name has no NUL"));
+                let mut function = null_mut();
+                let c_name = CString::new(name).expect("a name has no NUL");
                 // SAFETY: writes one handle.
-                unsafe { driver!(gpu, cuModuleGetFunction(&mut function, module, text.as_ptr())) }?;
-                kernels.insert(name, Kernel { function: Handle(function), parameters });
+                unsafe {
+                    driver!(gpu, cuModuleGetFunction(&mut function, module, c_name.as_ptr()))
+                }?;
+                kernels.insert(name, LoadedKernel { function: RawHandle(function), parameters });
             }
             self.0.insert(source.name, kernels);
         }
+
         Ok(&self.0[source.name])
     }
 }
 
 impl Gpu {
-    /// Compiles and loads a file now, and not at its first launch. Loading can wait for the whole GPU.
+    /// Compiles and loads a source now instead of at its first launch. Loading may synchronize the
+    /// whole GPU.
     ///
     /// # Errors
-    /// If NVRTC or the driver refuses it.
+    /// If NVRTC or the driver rejects the source.
     pub fn load(self, source: &Source) -> Result<(), Error> {
-        self.0.modules.lock().unwrap_or_else(PoisonError::into_inner).of(self, source).map(drop)
+        self.0
+            .modules
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get_or_load(self, source)
+            .map(drop)
     }
 
-    /// [`Stream::launch`] on the stream that computes.
+    /// Calls [`Stream::launch`] on the compute stream.
     pub fn launch(self, source: &Source, name: &str, grid: Grid, arguments: &[&dyn Argument]) {
-        self.compute().launch(source, name, grid, arguments);
+        self.compute_stream().launch(source, name, grid, arguments);
     }
 }
 
 impl Stream {
-    /// Enqueues a kernel, unless the grid is empty. A kernel that leaves its buffers spoils numbers on the GPU, but no
-    /// memory of the process.
+    /// Enqueues a kernel, unless the grid is empty. An out-of-bounds access in a kernel can corrupt
+    /// GPU data, but not host memory.
     ///
     /// # Panics
     /// If the file has no such kernel.
@@ -141,26 +160,35 @@ impl Stream {
         if grid.blocks.contains(&0) {
             return;
         }
+
         let mut modules = self.gpu.0.modules.lock().unwrap_or_else(PoisonError::into_inner);
-        let Kernel { function, parameters } = &must(modules.of(self.gpu, source))[name];
+        let LoadedKernel { function, parameters } =
+            &unwrap_or_raise(modules.get_or_load(self.gpu, source))[name];
         assert_eq!(arguments.len(), parameters.len(), "the arguments of {name}");
-        let bits = |(index, (argument, parameter)): (usize, (&&dyn Argument, &String))| {
-            let message = || format!("argument {index} does not fit its type, {parameter}");
-            must(
-                argument
-                    .bits(parameter)
-                    .ok_or_else(|| Error::Failed { call: name.into(), message: message() }),
-            )
-        };
-        // CUDA runs only on little-endian hosts, so a shorter number begins where its bits do.
-        let mut values: Vec<u64> = arguments.iter().zip(parameters).enumerate().map(bits).collect();
+
+        let encode_argument =
+            |(index, (argument, parameter)): (usize, (&&dyn Argument, &String))| {
+                let message = || format!("argument {index} does not fit its type, {parameter}");
+                unwrap_or_raise(
+                    argument
+                        .bits(parameter)
+                        .ok_or_else(|| Error::Failed { call: name.into(), message: message() }),
+                )
+            };
+        // CUDA hosts are little-endian, so a pointer to a `u64` is also valid for a narrower value.
+        let mut values: Vec<u64> =
+            arguments.iter().zip(parameters).enumerate().map(encode_argument).collect();
         let mut pointers: Vec<*mut c_void> =
             values.iter_mut().map(|value| std::ptr::from_mut(value).cast()).collect();
-        // The driver refuses a grid that is too large.
+
+        // The driver rejects an oversized grid.
         let [x, y, z] = grid.blocks.map(|blocks| u32::try_from(blocks).unwrap_or(u32::MAX));
-        let (libraries, function, stream) = (self.gpu.libraries(), function.0, self.handle.0);
+        let libraries = self.gpu.libraries();
+        let function = function.0;
+        let stream = self.handle.0;
         drop(modules);
-        must(self.gpu.enter());
+
+        unwrap_or_raise(self.gpu.enter());
         // SAFETY: one value of the right type for each parameter, as just checked. The driver copies them.
         let code = unsafe {
             let launch = libraries.driver.cuLaunchKernel;
@@ -178,7 +206,7 @@ impl Stream {
                 null_mut(),
             )
         };
-        must(libraries.check(name, code));
+        unwrap_or_raise(libraries.check(name, code));
     }
 }
 
@@ -199,13 +227,13 @@ KERNEL empty() {}
     };
 
     #[test]
-    fn the_parameters_are_read_from_the_source() {
+    fn parses_parameter_types_from_source() {
         let fill = ["float*", "unsigned char*", "int", "i64"].map(String::from).to_vec();
         assert_eq!(SOURCE.kernels().collect::<Vec<_>>(), [("fill", fill), ("empty", vec![])]);
     }
 
     #[test]
-    fn a_number_fits_only_a_type_that_holds_it() {
+    fn scalar_arguments_must_fit_the_parameter_type() {
         assert_eq!((1usize << 31).bits("int"), None);
         assert_eq!((1usize << 31).bits("unsigned"), Some(1 << 31));
         assert_eq!((-1i32).bits("unsigned"), None);
@@ -216,16 +244,18 @@ KERNEL empty() {}
     }
 
     #[test]
-    fn a_launch_refuses_an_argument_of_another_type() {
-        let gpu = testing::gpu();
+    fn launch_rejects_an_argument_of_the_wrong_type() {
+        let gpu = testing::mock_gpu();
         let fill = |out: &dyn Argument| {
             let arguments = [out, &None::<Buffer>, &-3, &5usize];
-            catch(|| gpu.launch(&SOURCE, "fill", Grid::each(5), &arguments))
+            catch(|| gpu.launch(&SOURCE, "fill", Grid::elementwise(5), &arguments))
         };
+
         let out = gpu.zeros::<f32>(6);
         assert_eq!(fill(&out), Ok(()));
         assert_eq!(out.read(), [-3.0, -3.0, -3.0, -3.0, -3.0, 0.0]);
-        let refused = fill(&gpu.zeros::<u8>(6)).expect_err("they are no floats").to_string();
-        assert!(refused.contains("fill: argument 0 does not fit its type, float*"), "{refused}");
+
+        let error = fill(&gpu.zeros::<u8>(6)).expect_err("they are no floats").to_string();
+        assert!(error.contains("fill: argument 0 does not fit its type, float*"), "{error}");
     }
 }

@@ -1,10 +1,11 @@
-//! NVIDIA's driver, compiler (NVRTC) and matrix products (cuBLAS). Nothing is linked: they are opened at run time.
+//! Bindings to NVIDIA's driver, NVRTC and cuBLAS. The libraries are loaded at run time, not linked.
 //!
-//! A [`Gpu`] has two streams: one computes, and the other exchanges with other GPUs. Calls only enqueue work. The host
-//! waits in [`Buffer::read`] and [`Gpu::wait`].
+//! A [`Gpu`] has two streams: one for compute, and one for communication with other GPUs. Calls
+//! only enqueue work. The host blocks in [`Buffer::read`] and [`Gpu::wait`].
 //!
-//! **Failures unwind.** Opening a GPU returns an [`Error`]. A GPU that fails later, or has no memory left, unwinds the
-//! stack up to [`catch`]. So tensor operations need no results, and nothing goes on with wrong numbers.
+//! **Failures unwind.** Opening a GPU returns an [`Error`] on failure, but later failures,
+//! including running out of memory, unwind the stack up to [`catch`]. Tensor operations therefore
+//! need no `Result`, and never continue with corrupt values.
 
 #![allow(unsafe_code, reason = "this crate calls C libraries")]
 
@@ -16,21 +17,21 @@ mod error;
 mod functions;
 mod gpu;
 mod kernel;
+mod kernel_validation;
 pub mod library;
 mod search;
 mod source;
 mod staging;
 mod stream;
 pub mod testing;
-mod trust;
 
 pub use blas::Matrix;
 pub use buffer::{Buffer, Element};
-pub use compiler::{Compiled, Compiler, digest};
+pub use compiler::{CompileOutput, Compiler, source_digest};
 pub use error::{Error, catch};
-pub use gpu::{Gpu, Precision, Properties};
+pub use gpu::{Gpu, GpuProperties, Precision};
 pub use kernel::{Argument, Grid};
+pub use kernel_validation::RejectedKernel;
 pub use library::Libraries;
 pub use source::Source;
 pub use stream::{Event, Stream};
-pub use trust::Refused;

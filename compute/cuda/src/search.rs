@@ -1,79 +1,104 @@
-//! The folders in which NVIDIA's libraries are looked for.
+//! Builds the search path for NVIDIA's libraries.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The environment variable with folders in which the libraries are looked for first.
-pub const FOLDERS_VARIABLE: &str = "COHORT_CUDA_LIBRARIES";
+/// The environment variable that lists the directories to search first.
+pub const LIBRARY_DIRS_ENV_VAR: &str = "COHORT_CUDA_LIBRARIES";
 
-/// The folders of the wheels in `site-packages/nvidia`. CUDA 13 has one for all, but NCCL keeps its own.
-const WHEELS: [&str; 4] = ["cu13", "cuda_nvrtc", "cublas", "nccl"];
-/// Where pip installs without an environment, and where the toolkit is by default.
-const SYSTEM: &str = "/usr/local";
+/// Subdirectories of `site-packages/nvidia`. The CUDA 13 wheels share one, except for NCCL.
+const WHEEL_DIRS: [&str; 4] = ["cu13", "cuda_nvrtc", "cublas", "nccl"];
+/// The default prefix for the CUDA toolkit, and for pip outside a virtual environment.
+const SYSTEM_PREFIX: &str = "/usr/local";
 
-/// Where to look before the system's loader does.
+/// The directories to search before falling back to the system loader.
 #[derive(Debug)]
-pub(crate) struct Folders {
-    /// Those that the user has named. No other may have the driver, which must be that of the kernel's module.
-    pub named: Vec<PathBuf>,
-    /// These, and then those that were found.
-    pub all: Vec<PathBuf>,
+pub(crate) struct LibrarySearchPath {
+    /// Directories set by the user. Only these may supply the driver, which must match the kernel
+    /// module.
+    pub explicit_dirs: Vec<PathBuf>,
+    /// The explicit directories, followed by the discovered ones.
+    pub all_dirs: Vec<PathBuf>,
 }
 
-impl Folders {
+impl LibrarySearchPath {
     pub(crate) fn from_environment() -> Self {
-        let program = std::env::current_exe().unwrap_or_default();
-        Self::of(|name| std::env::var_os(name), &program, Path::new(SYSTEM))
+        let executable = std::env::current_exe().unwrap_or_default();
+        Self::discover(|name| std::env::var_os(name), &executable, Path::new(SYSTEM_PREFIX))
     }
 
-    /// What the user has chosen comes before what the host happens to have.
-    fn of(variable: impl Fn(&str) -> Option<OsString>, program: &Path, system: &Path) -> Self {
-        let list = |name: &str| -> Vec<PathBuf> {
-            let paths = variable(name).unwrap_or_default();
-            // A rank has another working folder, and a job's files must not become libraries.
+    /// Collects the directories, putting the user's choices before system-wide installations.
+    fn discover(
+        read_env: impl Fn(&str) -> Option<OsString>,
+        executable: &Path,
+        system_prefix: &Path,
+    ) -> Self {
+        let paths_from_env = |name: &str| -> Vec<PathBuf> {
+            let paths = read_env(name).unwrap_or_default();
+            // Ignore relative paths: a rank has a different working directory, and a job's files
+            // must not be loaded as libraries.
             std::env::split_paths(&paths).filter(|path| path.is_absolute()).collect()
         };
-        let named = list(FOLDERS_VARIABLE);
-        let own: Vec<PathBuf> = program.ancestors().nth(2).map(Into::into).into_iter().collect();
-        let mut all = named.clone();
-        for prefix in [own.clone(), list("VIRTUAL_ENV"), list("CONDA_PREFIX")].concat() {
-            all.extend(of_python(&prefix));
+
+        let explicit_dirs = paths_from_env(LIBRARY_DIRS_ENV_VAR);
+        let install_prefix: Vec<PathBuf> =
+            executable.ancestors().nth(2).map(Into::into).into_iter().collect();
+        let mut all_dirs = explicit_dirs.clone();
+        for prefix in
+            [install_prefix.clone(), paths_from_env("VIRTUAL_ENV"), paths_from_env("CONDA_PREFIX")]
+                .concat()
+        {
+            all_dirs.extend(python_library_dirs(&prefix));
         }
-        // `pip install --target` puts the packages beside `bin`.
-        all.extend([own, list("PYTHONPATH")].concat().iter().flat_map(|site| of_wheels(site)));
-        let home = list("HOME").into_iter().map(|home| home.join(".local"));
-        let user = list("PYTHONUSERBASE").into_iter().chain(home).take(1);
-        all.extend(user.flat_map(|prefix| of_python(&prefix)));
-        all.extend(
-            [list("CUDA_HOME"), list("CUDA_PATH")].concat().iter().map(|it| it.join("lib64")),
+
+        // `pip install --target` puts the packages next to `bin`.
+        all_dirs.extend(
+            [install_prefix, paths_from_env("PYTHONPATH")]
+                .concat()
+                .iter()
+                .flat_map(|site| wheel_library_dirs(site)),
         );
-        all.extend(list("LD_LIBRARY_PATH"));
-        all.extend(of_python(system));
-        all.push(system.join("cuda/lib64"));
+
+        let home = paths_from_env("HOME").into_iter().map(|home| home.join(".local"));
+        let user_prefix = paths_from_env("PYTHONUSERBASE").into_iter().chain(home).take(1);
+        all_dirs.extend(user_prefix.flat_map(|prefix| python_library_dirs(&prefix)));
+
+        all_dirs.extend(
+            [paths_from_env("CUDA_HOME"), paths_from_env("CUDA_PATH")]
+                .concat()
+                .iter()
+                .map(|dir| dir.join("lib64")),
+        );
+        all_dirs.extend(paths_from_env("LD_LIBRARY_PATH"));
+        all_dirs.extend(python_library_dirs(system_prefix));
+        all_dirs.push(system_prefix.join("cuda/lib64"));
+
         let mut seen = std::collections::HashSet::new();
-        all.retain(|folder| folder.is_dir() && seen.insert(folder.clone()));
-        Self { named, all }
+        all_dirs.retain(|dir| dir.is_dir() && seen.insert(dir.clone()));
+        Self { explicit_dirs, all_dirs }
     }
 }
 
-/// Those of a Python installation or environment.
-fn of_python(prefix: &Path) -> Vec<PathBuf> {
-    let mut pythons: Vec<PathBuf> = ["lib", "lib64"]
+/// Lists the candidate library directories of a Python installation or environment.
+fn python_library_dirs(prefix: &Path) -> Vec<PathBuf> {
+    let mut python_dirs: Vec<PathBuf> = ["lib", "lib64"]
         .iter()
         .flat_map(|lib| fs::read_dir(prefix.join(lib)).into_iter().flatten().flatten())
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("python3"))
         .map(|entry| entry.path())
         .collect();
-    pythons.sort();
-    let sites =
-        pythons.iter().flat_map(|it| ["site-packages", "dist-packages"].map(|site| it.join(site)));
+    python_dirs.sort();
+
+    let sites = python_dirs
+        .iter()
+        .flat_map(|dir| ["site-packages", "dist-packages"].map(|site| dir.join(site)));
     let conda = prefix.join("conda-meta").is_dir().then(|| prefix.join("lib"));
-    sites.flat_map(|site| of_wheels(&site)).chain(conda).collect()
+    sites.flat_map(|site| wheel_library_dirs(&site)).chain(conda).collect()
 }
 
-fn of_wheels(site: &Path) -> [PathBuf; WHEELS.len()] {
-    WHEELS.map(|wheel| site.join("nvidia").join(wheel).join("lib"))
+fn wheel_library_dirs(site: &Path) -> [PathBuf; WHEEL_DIRS.len()] {
+    WHEEL_DIRS.map(|wheel| site.join("nvidia").join(wheel).join("lib"))
 }
 
 #[cfg(test)]
@@ -81,9 +106,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_users_choice_comes_first_and_only_it_may_have_the_driver() {
+    fn explicit_dirs_come_first_and_are_listed_separately() {
         let root = tempfile::tempdir().expect("a folder");
-        let at = |path: &str| root.path().join(path);
+        let under_root = |path: &str| root.path().join(path);
         let expected = [
             "named",
             "tool/lib/python3.13/site-packages/nvidia/cu13/lib",
@@ -98,24 +123,30 @@ mod tests {
             "local/lib/python3.11/dist-packages/nvidia/nccl/lib",
             "local/cuda/lib64",
         ];
-        for folder in expected.iter().chain(&["conda/conda-meta", "venv/lib"]) {
-            fs::create_dir_all(at(folder)).expect("creates");
+        for dir in expected.iter().chain(&["conda/conda-meta", "venv/lib"]) {
+            fs::create_dir_all(under_root(dir)).expect("creates");
         }
-        let variable = |name: &str| {
+
+        let read_env = |name: &str| {
             let paths = match name {
-                FOLDERS_VARIABLE => vec![at("named"), "src".into(), "".into()],
-                "VIRTUAL_ENV" => vec![at("venv")],
-                "CONDA_PREFIX" => vec![at("conda")],
-                "PYTHONPATH" => vec![at("missing"), at("target")],
-                "HOME" => vec![at("home")],
-                "CUDA_HOME" => vec![at("module")],
-                "LD_LIBRARY_PATH" => vec![at("module/lib64"), at("loader")],
+                LIBRARY_DIRS_ENV_VAR => vec![under_root("named"), "src".into(), "".into()],
+                "VIRTUAL_ENV" => vec![under_root("venv")],
+                "CONDA_PREFIX" => vec![under_root("conda")],
+                "PYTHONPATH" => vec![under_root("missing"), under_root("target")],
+                "HOME" => vec![under_root("home")],
+                "CUDA_HOME" => vec![under_root("module")],
+                "LD_LIBRARY_PATH" => vec![under_root("module/lib64"), under_root("loader")],
                 _ => return None,
             };
             std::env::join_paths(paths).ok()
         };
-        let found = Folders::of(variable, &at("tool/bin/cluster"), &at("local"));
-        assert_eq!(found.named, [at("named")]);
-        assert_eq!(found.all, expected.map(at));
+
+        let search_path = LibrarySearchPath::discover(
+            read_env,
+            &under_root("tool/bin/cluster"),
+            &under_root("local"),
+        );
+        assert_eq!(search_path.explicit_dirs, [under_root("named")]);
+        assert_eq!(search_path.all_dirs, expected.map(under_root));
     }
 }

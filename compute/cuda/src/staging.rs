@@ -1,69 +1,82 @@
-//! Uploads. They go through pinned memory, because the driver may wait for the GPU before it copies any other.
+//! Host-to-GPU uploads. They are staged in pinned memory, because copying from pageable memory may
+//! block until the GPU is idle.
 
 use std::ptr::null_mut;
 use std::sync::PoisonError;
 
 use crate::buffer::{Buffer, Element};
-use crate::error::must;
-use crate::functions::Handle;
-use crate::gpu::{Gpu, Page, Staging, driver};
+use crate::error::unwrap_or_raise;
+use crate::functions::RawHandle;
+use crate::gpu::{Gpu, PinnedPage, StagingPool, driver};
 use crate::stream::Event;
 
-/// Bytes of one page.
-const PAGE: usize = 4 << 20;
-/// With so many pages on their way, the host waits for the GPU.
-const PAGES: usize = 256;
+const PAGE_BYTES: usize = 4 << 20;
+/// Once this many pages are in flight, the host waits for the GPU.
+const MAX_PAGES: usize = 256;
 
-impl Staging {
-    /// A page with room for so many bytes.
-    fn page(&mut self, gpu: Gpu, bytes: usize) -> &mut Page {
-        if self.pages.last().is_none_or(|page| page.used + bytes > PAGE) {
-            let is_read = |page: &Page| page.read.as_ref().is_none_or(Event::is_done);
-            if self.pages.len() == PAGES && !is_read(&self.pages[0]) {
+impl StagingPool {
+    /// Returns a page with at least `bytes` free.
+    fn page_with_space(&mut self, gpu: Gpu, bytes: usize) -> &mut PinnedPage {
+        if self.pages.last().is_none_or(|page| page.used_bytes + bytes > PAGE_BYTES) {
+            let is_reusable =
+                |page: &PinnedPage| page.last_upload.as_ref().is_none_or(Event::is_done);
+            if self.pages.len() == MAX_PAGES && !is_reusable(&self.pages[0]) {
                 gpu.wait();
             }
+
             let mut start = null_mut();
-            if self.pages.first().is_some_and(is_read) {
+            if self.pages.first().is_some_and(is_reusable) {
                 start = self.pages.remove(0).start.0;
             } else {
                 // SAFETY: writes one address. The memory is never freed.
-                must(unsafe { driver!(gpu, cuMemHostAlloc(&mut start, PAGE, 0)) });
+                unwrap_or_raise(unsafe { driver!(gpu, cuMemHostAlloc(&mut start, PAGE_BYTES, 0)) });
             }
-            self.pages.push(Page { start: Handle(start), used: 0, read: None });
+            self.pages.push(PinnedPage {
+                start: RawHandle(start),
+                used_bytes: 0,
+                last_upload: None,
+            });
         }
+
         self.pages.last_mut().expect("there is one, as just ensured")
     }
 }
 
 impl Gpu {
-    /// A buffer with these values. The host does not wait.
+    /// Copies `values` into a new buffer asynchronously.
     pub fn upload<T: Element>(self, values: &[T]) -> Buffer<T> {
-        let buffer = self.unwritten(values.len());
+        let buffer = self.alloc_uninit(values.len());
         buffer.write(values);
         buffer
     }
 }
 
 impl<T: Element> Buffer<T> {
-    /// Replaces its elements. The host does not wait.
+    /// Overwrites the buffer with `values` asynchronously.
     ///
     /// # Panics
-    /// If it has another length.
+    /// If the lengths differ.
     pub fn write(&self, values: &[T]) {
         assert_eq!(self.len(), values.len(), "the values fill the buffer");
-        let (gpu, stream) = (self.gpu(), self.gpu().compute());
+        let gpu = self.gpu();
+        let stream = self.gpu().compute_stream();
         let mut staging = gpu.0.staging.lock().unwrap_or_else(PoisonError::into_inner);
-        for (index, bytes) in bytemuck::cast_slice::<T, u8>(values).chunks(PAGE).enumerate() {
-            let (page, to) =
-                (staging.page(gpu, bytes.len()), self.address() + (index * PAGE) as u64);
-            // SAFETY: the page has room, and nothing reads or writes this part of it until `read` is done.
+
+        for (index, bytes) in bytemuck::cast_slice::<T, u8>(values).chunks(PAGE_BYTES).enumerate() {
+            let page = staging.page_with_space(gpu, bytes.len());
+            let destination = self.address() + (index * PAGE_BYTES) as u64;
+            // SAFETY: the page has enough space, and nothing else uses this range until
+            // `last_upload` completes.
             unsafe {
-                let from = page.start.0.byte_add(page.used);
-                from.cast::<u8>().copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
-                must(driver!(gpu, cuMemcpyHtoDAsync_v2(to, from, bytes.len(), stream.handle.0)));
+                let source = page.start.0.byte_add(page.used_bytes);
+                source.cast::<u8>().copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
+                unwrap_or_raise(driver!(
+                    gpu,
+                    cuMemcpyHtoDAsync_v2(destination, source, bytes.len(), stream.handle.0)
+                ));
             }
-            page.used += bytes.len().next_multiple_of(256);
-            page.read = Some(stream.record());
+            page.used_bytes += bytes.len().next_multiple_of(256);
+            page.last_upload = Some(stream.record_event());
         }
     }
 }

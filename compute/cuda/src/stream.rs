@@ -1,4 +1,4 @@
-//! Streams, which run work in order, and the events that order one after another.
+//! CUDA streams, and the events that synchronize them.
 
 use std::ffi::c_void;
 use std::ptr::null_mut;
@@ -7,72 +7,79 @@ use std::time::Duration;
 use cudarc::driver::sys as cu;
 
 use crate::buffer::{Buffer, Element};
-use crate::error::must;
-use crate::functions::Handle;
+use crate::error::unwrap_or_raise;
+use crate::functions::RawHandle;
 use crate::gpu::{Gpu, driver};
 
-/// One of the two streams of a GPU.
+/// A GPU's compute stream or communication stream.
 ///
-/// Memory is taken and given back in the order of [`Gpu::compute`]. So the other stream must wait for that one before it
-/// uses a buffer, and the buffer must be kept until that one has waited for the other.
+/// Allocations and frees are ordered on [`Gpu::compute_stream`]. The communication stream must
+/// therefore wait for the compute stream before it uses a buffer, and the buffer must stay alive
+/// until the compute stream has waited for that use.
 #[derive(Clone, Copy, Debug)]
 pub struct Stream {
     pub(crate) gpu: Gpu,
-    pub(crate) handle: Handle<cu::CUstream_st>,
+    pub(crate) handle: RawHandle<cu::CUstream_st>,
 }
 
-/// A point in a stream.
+/// A marker that completes when its stream has finished all earlier work.
 #[derive(Debug)]
 pub struct Event {
     gpu: Gpu,
-    handle: Handle<cu::CUevent_st>,
+    handle: RawHandle<cu::CUevent_st>,
 }
 
 impl Stream {
-    /// The `CUstream`, for other libraries.
-    pub fn raw(self) -> *mut c_void {
+    /// Returns the `CUstream`, for passing to other libraries.
+    pub fn as_raw(self) -> *mut c_void {
         self.handle.0.cast()
     }
 
-    /// The point after everything so far.
-    pub fn record(self) -> Event {
-        self.event(cu::CUevent_flags::CU_EVENT_DISABLE_TIMING)
+    /// Records an event after all work enqueued so far.
+    pub fn record_event(self) -> Event {
+        self.record_with_flags(cu::CUevent_flags::CU_EVENT_DISABLE_TIMING)
     }
 
-    /// The same point, with its time for [`Event::since`]. It costs a little more.
-    pub fn record_time(self) -> Event {
-        self.event(cu::CUevent_flags::CU_EVENT_DEFAULT)
+    /// Records an event with a timestamp for [`Event::elapsed_since`], which is slightly more
+    /// expensive.
+    pub fn record_timed_event(self) -> Event {
+        self.record_with_flags(cu::CUevent_flags::CU_EVENT_DEFAULT)
     }
 
-    fn event(self, flags: cu::CUevent_flags) -> Event {
-        let (mut event, flags) = (null_mut(), flags as u32);
+    fn record_with_flags(self, flags: cu::CUevent_flags) -> Event {
+        let mut event = null_mut();
+        let flags = flags as u32;
         // SAFETY: writes one handle, which is destroyed once, in `Drop`.
-        must(unsafe { driver!(self.gpu, cuEventCreate(&mut event, flags)) });
-        let event = Event { gpu: self.gpu, handle: Handle(event) };
-        // SAFETY: an event and a stream of this context.
-        must(unsafe { driver!(self.gpu, cuEventRecord(event.handle.0, self.handle.0)) });
+        unwrap_or_raise(unsafe { driver!(self.gpu, cuEventCreate(&mut event, flags)) });
+        let event = Event { gpu: self.gpu, handle: RawHandle(event) };
+        // SAFETY: the event and the stream belong to this context.
+        unwrap_or_raise(unsafe { driver!(self.gpu, cuEventRecord(event.handle.0, self.handle.0)) });
         event
     }
 
-    /// What is enqueued from now on runs after the event. The host does not wait.
-    pub fn after(self, event: &Event) {
-        // SAFETY: a stream and a recorded event.
-        must(unsafe { driver!(self.gpu, cuStreamWaitEvent(self.handle.0, event.handle.0, 0)) });
+    /// Makes all later work on this stream wait for `event`, without blocking the host.
+    pub fn wait_for_event(self, event: &Event) {
+        // SAFETY: the stream is valid, and the event has been recorded.
+        unwrap_or_raise(unsafe {
+            driver!(self.gpu, cuStreamWaitEvent(self.handle.0, event.handle.0, 0))
+        });
     }
 
-    /// The host waits for everything so far.
+    /// Blocks the host until all enqueued work has finished.
     pub fn wait(self) {
-        // SAFETY: a stream of this context.
-        must(unsafe { driver!(self.gpu, cuStreamSynchronize(self.handle.0)) });
+        // SAFETY: the stream belongs to this context.
+        unwrap_or_raise(unsafe { driver!(self.gpu, cuStreamSynchronize(self.handle.0)) });
     }
 
-    /// Copies a buffer into an equally long one.
+    /// Enqueues a copy between two buffers of the same length.
     pub fn copy<T: Element>(self, from: &Buffer<T>, to: &Buffer<T>) {
         assert_eq!(from.len(), to.len(), "a copy is as long as its original");
         if !from.is_empty() {
-            let (bytes, to, from) = (from.bytes(), to.address(), from.address());
-            // SAFETY: both hold so many bytes.
-            must(unsafe {
+            let bytes = from.byte_len();
+            let to = to.address();
+            let from = from.address();
+            // SAFETY: both buffers are `bytes` long.
+            unwrap_or_raise(unsafe {
                 driver!(self.gpu, cuMemcpyDtoDAsync_v2(to, from, bytes, self.handle.0))
             });
         }
@@ -80,28 +87,33 @@ impl Stream {
 }
 
 impl Event {
-    /// The time since an earlier event. Both must come from [`Stream::record_time`], and be done.
-    pub fn since(&self, earlier: &Self) -> Duration {
-        let (mut milliseconds, from, to) = (0f32, earlier.handle.0, self.handle.0);
-        // SAFETY: two recorded events; writes one number.
-        must(unsafe { driver!(self.gpu, cuEventElapsedTime(&mut milliseconds, from, to)) });
+    /// Returns the time between two completed events from [`Stream::record_timed_event`].
+    pub fn elapsed_since(&self, earlier: &Self) -> Duration {
+        let mut milliseconds = 0f32;
+        let from = earlier.handle.0;
+        let to = self.handle.0;
+        // SAFETY: both events have been recorded, and the call writes one float.
+        unwrap_or_raise(unsafe {
+            driver!(self.gpu, cuEventElapsedTime(&mut milliseconds, from, to))
+        });
         Duration::try_from_secs_f32(milliseconds / 1e3).unwrap_or_default()
     }
 
-    /// Whether its stream has got there.
+    /// Returns whether the stream has reached this event.
     pub fn is_done(&self) -> bool {
         let libraries = self.gpu.libraries();
-        must(self.gpu.enter());
-        // SAFETY: a recorded event.
+        unwrap_or_raise(self.gpu.enter());
+        // SAFETY: the event has been recorded.
         let code = unsafe { (libraries.driver.cuEventQuery)(self.handle.0) };
         code != cu::CUresult::CUDA_ERROR_NOT_READY as i32
-            && must(libraries.check("cuEventQuery", code).map(|()| true))
+            && unwrap_or_raise(libraries.check("cuEventQuery", code).map(|()| true))
     }
 }
 
 impl Drop for Event {
     fn drop(&mut self) {
-        // SAFETY: destroyed once; what waits for it still does. If the GPU has failed, the next call says so.
+        // SAFETY: the event is destroyed once, and pending waits on it stay valid. If the GPU has
+        // failed, the next call reports it.
         let _ = unsafe { driver!(self.gpu, cuEventDestroy_v2(self.handle.0)) };
     }
 }

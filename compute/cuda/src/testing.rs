@@ -1,20 +1,21 @@
-//! For tests in the repository: stand-ins for NVIDIA's libraries, which compute on the processor (`tests/gpu`).
+//! Test helpers that load the mock NVIDIA libraries from `tests/gpu`, which compute on the CPU.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use crate::{Gpu, Libraries};
 
-/// The folder of the stand-ins, for [`crate::library::FOLDERS_VARIABLE`]. They are built if their source has changed.
-pub fn stand_ins() -> PathBuf {
+/// Builds the mock libraries if their source has changed, and returns their directory for
+/// [`crate::library::LIBRARY_DIRS_ENV_VAR`].
+pub fn mock_library_dir() -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/gpu/build");
-    let built = Command::new("bash").arg(script).output().expect("bash runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    String::from_utf8_lossy(&built.stdout).trim().into()
+    let output = Command::new("bash").arg(script).output().expect("bash runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim().into()
 }
 
-/// The first GPU of the stand-ins.
-pub fn gpu() -> Gpu {
-    let libraries = Libraries::open(vec![stand_ins()]).expect("the stand-ins open");
+/// Opens the first mock GPU.
+pub fn mock_gpu() -> Gpu {
+    let libraries = Libraries::open(vec![mock_library_dir()]).expect("the stand-ins open");
     Gpu::open(libraries, 0).expect("they have a GPU")
 }

@@ -1,6 +1,7 @@
-//! A deterministic automaton that is built while it is used. Every state but [`DEAD`] can still reach an end.
+//! A lazily built DFA over regular expression derivatives. Every state except [`DEAD_STATE`] can
+//! still reach an accepting state.
 //!
-//! derivre has one too, but that one has no limits on time and memory.
+//! The DFA in the derivre crate is not used, because it has no time or memory limits.
 
 use std::collections::HashMap;
 
@@ -8,103 +9,117 @@ use derivre::raw::{DerivCache, ExprSet, RelevanceCache};
 use derivre::{AlphabetInfo, ExprRef};
 
 use crate::error::{Error, Result};
-use crate::language::NEVER;
+use crate::language::NO_MATCH;
 use crate::shape::Grammar;
 
-pub(crate) type State = u32;
-pub(crate) const DEAD: State = 0;
-const UNKNOWN: State = State::MAX;
+pub(crate) type StateId = u32;
+pub(crate) const DEAD_STATE: StateId = 0;
+const UNCOMPUTED_STATE: StateId = StateId::MAX;
 
-/// The work for one token, in derivre's unit. Other requests wait meanwhile.
-const WORK_MAX: u64 = 1_000_000;
-/// The expressions of one answer.
-const BYTES_MAX: usize = 64 << 20;
-/// Beyond this, the transitions are forgotten.
-const CACHE_BYTES_MAX: usize = 32 << 20;
+/// The budget per token, in derivre's cost units. Other requests are blocked while it is spent.
+const MAX_WORK_PER_TOKEN: u64 = 1_000_000;
+/// Memory limit for the expressions of one response.
+const MAX_EXPRESSION_BYTES: usize = 64 << 20;
+/// The transition cache is cleared when it exceeds this size.
+const MAX_CACHE_BYTES: usize = 32 << 20;
 
 pub(crate) struct Automaton {
-    set: ExprSet,
+    expressions: ExprSet,
     relevance: RelevanceCache,
     alphabet: AlphabetInfo,
     derivatives: DerivCache,
-    /// For each state, the texts that lead from it to an end.
-    rests: Vec<ExprRef>,
-    states: HashMap<ExprRef, State>,
-    /// A row for each state, and a column for each class of bytes.
-    table: Vec<State>,
+    /// For each state, the expression that the remaining input must match.
+    state_expressions: Vec<ExprRef>,
+    state_ids: HashMap<ExprRef, StateId>,
+    /// A table with one row per state and one column per byte class.
+    transitions: Vec<StateId>,
     work_limit: u64,
-    is_exhausted: bool,
+    is_over_budget: bool,
 }
 
 impl Automaton {
     pub(crate) fn new(Grammar(grammar): &Grammar) -> Self {
         Self {
-            set: grammar.set.clone(),
+            expressions: grammar.expressions.clone(),
             relevance: grammar.relevance.clone(),
             alphabet: grammar.alphabet.clone(),
             derivatives: DerivCache::new(),
-            rests: Vec::new(),
-            states: HashMap::new(),
-            table: Vec::new(),
+            state_expressions: Vec::new(),
+            state_ids: HashMap::new(),
+            transitions: Vec::new(),
             work_limit: 0,
-            is_exhausted: false,
+            is_over_budget: false,
         }
     }
 
-    /// Begins the work for a token, and returns the state of `rest`. Earlier states are no longer valid.
-    pub(crate) fn begin(&mut self, rest: ExprRef) -> State {
-        let bytes = self.derivatives.num_bytes() + size_of_val(&self.table[..]);
-        if self.rests.is_empty() || bytes > CACHE_BYTES_MAX {
+    /// Resets the work budget and returns the state for `remaining_expr`. Invalidates earlier state
+    /// IDs.
+    pub(crate) fn start_token(&mut self, remaining_expr: ExprRef) -> StateId {
+        let cache_bytes = self.derivatives.num_bytes() + size_of_val(&self.transitions[..]);
+        if self.state_expressions.is_empty() || cache_bytes > MAX_CACHE_BYTES {
             self.derivatives = DerivCache::new();
-            (self.rests, self.states) = (vec![NEVER], HashMap::from([(NEVER, DEAD)]));
-            self.table = vec![DEAD; self.alphabet.len()];
+            self.state_expressions = vec![NO_MATCH];
+            self.state_ids = HashMap::from([(NO_MATCH, DEAD_STATE)]);
+            self.transitions = vec![DEAD_STATE; self.alphabet.len()];
         }
-        self.work_limit = self.set.cost() + WORK_MAX;
-        self.state(rest)
+
+        self.work_limit = self.expressions.cost() + MAX_WORK_PER_TOKEN;
+        self.intern_state(remaining_expr)
     }
 
-    /// Fails if a transition has been taken for dead only because it was too much work.
-    pub(crate) fn finish(&self) -> Result<()> {
-        let is_exhausted = self.is_exhausted || self.set.num_bytes() > BYTES_MAX;
-        if is_exhausted { Err(Error::too_complex()) } else { Ok(()) }
+    /// Fails if the work or memory limit was exceeded, in which case valid transitions may have
+    /// been treated as dead.
+    pub(crate) fn check_budget(&self) -> Result<()> {
+        let is_over_budget =
+            self.is_over_budget || self.expressions.num_bytes() > MAX_EXPRESSION_BYTES;
+        if is_over_budget { Err(Error::too_complex()) } else { Ok(()) }
     }
 
-    pub(crate) fn rest(&self, state: State) -> ExprRef {
-        self.rests[state as usize]
+    pub(crate) fn state_expression(&self, state: StateId) -> ExprRef {
+        self.state_expressions[state as usize]
     }
 
-    pub(crate) fn may_end(&self, rest: ExprRef) -> bool {
-        self.set.is_nullable(rest)
+    pub(crate) fn is_accepting(&self, remaining_expr: ExprRef) -> bool {
+        self.expressions.is_nullable(remaining_expr)
     }
 
     #[inline(always)]
-    pub(crate) fn next(&mut self, state: State, byte: u8) -> State {
+    pub(crate) fn transition(&mut self, state: StateId, byte: u8) -> StateId {
         let index = state as usize * self.alphabet.len() + self.alphabet.map(byte);
-        if self.table[index] == UNKNOWN {
-            self.table[index] = self.derive(state, byte).unwrap_or_else(|| {
-                self.is_exhausted = true;
-                DEAD
+        if self.transitions[index] == UNCOMPUTED_STATE {
+            self.transitions[index] = self.compute_transition(state, byte).unwrap_or_else(|| {
+                self.is_over_budget = true;
+                DEAD_STATE
             });
         }
-        self.table[index]
+        self.transitions[index]
     }
 
     #[cold]
-    fn derive(&mut self, state: State, byte: u8) -> Option<State> {
-        let left = self.work_limit.checked_sub(self.set.cost())?;
-        let rest = self.derivatives.derivative(&mut self.set, self.rests[state as usize], byte);
-        if let Some(known) = self.states.get(&rest) {
-            return Some(*known);
+    fn compute_transition(&mut self, state: StateId, byte: u8) -> Option<StateId> {
+        let remaining_work = self.work_limit.checked_sub(self.expressions.cost())?;
+        let remaining_expr = self.derivatives.derivative(
+            &mut self.expressions,
+            self.state_expressions[state as usize],
+            byte,
+        );
+        if let Some(existing_state) = self.state_ids.get(&remaining_expr) {
+            return Some(*existing_state);
         }
-        let is_alive = self.relevance.is_non_empty_limited(&mut self.set, rest, left).ok()?;
-        Some(if is_alive { self.state(rest) } else { DEAD })
+
+        let is_alive = self
+            .relevance
+            .is_non_empty_limited(&mut self.expressions, remaining_expr, remaining_work)
+            .ok()?;
+        Some(if is_alive { self.intern_state(remaining_expr) } else { DEAD_STATE })
     }
 
-    fn state(&mut self, rest: ExprRef) -> State {
-        *self.states.entry(rest).or_insert_with(|| {
-            self.rests.push(rest);
-            self.table.resize(self.rests.len() * self.alphabet.len(), UNKNOWN);
-            self.rests.len() as State - 1
+    fn intern_state(&mut self, remaining_expr: ExprRef) -> StateId {
+        *self.state_ids.entry(remaining_expr).or_insert_with(|| {
+            self.state_expressions.push(remaining_expr);
+            self.transitions
+                .resize(self.state_expressions.len() * self.alphabet.len(), UNCOMPUTED_STATE);
+            self.state_expressions.len() as StateId - 1
         })
     }
 }

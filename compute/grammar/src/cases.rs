@@ -1,63 +1,71 @@
-//! Resolves `$ref`, `allOf`, `anyOf` and `oneOf` into cases. A value is valid if it meets the other keywords of all nodes
-//! of one case.
+//! Expands `$ref`, `allOf`, `anyOf` and `oneOf` into a list of alternative *cases*. A value is
+//! valid if, for some case, it satisfies the remaining keywords of all nodes in that case.
 
 use std::collections::HashSet;
 
 use crate::error::{Error, Result};
-use crate::language::Languages;
+use crate::language::ExprBuilder;
 use crate::schema::{
-    ALL, ARRAY, BOOLEAN, INTEGER, Id, NULL, NUMBER, Node, OBJECT, ONLY_NULL, STRING, Types,
+    ALL_TYPES, ARRAY, BOOLEAN, INTEGER, NULL, NUMBER, NodeId, OBJECT, ONLY_NULL, STRING,
+    SchemaNode, TypeSet,
 };
 
-/// Levels of these keywords for one value.
-const NESTING_MAX: usize = 32;
-/// Levels of objects in which a property is sought that tells two alternatives apart.
-const TELLING_DEPTH: usize = 3;
+/// Limit on the nesting of these keywords for a single value.
+const MAX_NESTING_DEPTH: usize = 32;
+/// How many object levels to search for a property that distinguishes two alternatives.
+const MAX_DISCRIMINATOR_DEPTH: usize = 3;
 
 /// Nodes that all apply to one value.
 #[derive(Clone, Default)]
-pub(crate) struct Case<'a> {
-    pub(crate) nodes: Vec<&'a Node>,
+pub(crate) struct SchemaCase<'a> {
+    pub(crate) nodes: Vec<&'a SchemaNode>,
 }
 
-impl<'a> Case<'a> {
-    pub(crate) fn types(&self) -> Types {
-        self.nodes.iter().fold(ALL, |types, node| types & !node.excluded)
+impl<'a> SchemaCase<'a> {
+    pub(crate) fn allowed_types(&self) -> TypeSet {
+        self.nodes.iter().fold(ALL_TYPES, |types, node| types & !node.excluded_types)
     }
 
-    /// The values that all lists have, if there is a list.
-    pub(crate) fn values(&self) -> Option<Vec<&'a String>> {
-        let lists: Vec<_> = self.nodes.iter().filter_map(|node| node.values.as_ref()).collect();
+    /// Intersects the nodes' `enum` and `const` values. Returns `None` if no node has any.
+    pub(crate) fn allowed_values(&self) -> Option<Vec<&'a String>> {
+        let lists: Vec<_> =
+            self.nodes.iter().filter_map(|node| node.enum_values.as_ref()).collect();
         let is_in_all = |value: &&String| lists.iter().all(|list| list.contains(*value));
         Some(lists.first()?.iter().filter(is_in_all).collect())
     }
 
-    pub(crate) fn required(&self) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn required_properties(&self) -> impl Iterator<Item = &'a str> {
         self.nodes.iter().flat_map(|node| &node.required).map(String::as_str)
     }
 
-    pub(crate) fn property(&self, name: &str) -> Vec<Id> {
-        self.all(|node| node.properties.get(name).copied().or(node.additional))
+    pub(crate) fn property_schemas(&self, name: &str) -> Vec<NodeId> {
+        self.collect_keyword(|node| {
+            node.properties.get(name).copied().or(node.additional_properties)
+        })
     }
 
-    pub(crate) fn all<T>(&self, keyword: impl Fn(&'a Node) -> Option<T>) -> Vec<T> {
+    pub(crate) fn collect_keyword<T>(
+        &self,
+        keyword: impl Fn(&'a SchemaNode) -> Option<T>,
+    ) -> Vec<T> {
         self.nodes.iter().copied().filter_map(keyword).collect()
     }
 
-    pub(crate) fn place(&self) -> &'a str {
-        self.nodes.last().map_or("#", |node| &node.place)
+    pub(crate) fn location(&self) -> &'a str {
+        self.nodes.last().map_or("#", |node| &node.location)
     }
 
-    /// The work of going through it once.
-    pub(crate) fn size(&self) -> usize {
-        let values = |node: &Node| node.values.as_ref().map_or(0, HashSet::len);
-        let names = |node: &Node| (node.properties.len() + node.required.len()) * self.nodes.len();
-        self.nodes.iter().map(|node| 1 + values(node) + names(node)).sum()
+    /// Estimates the work of one pass over the case.
+    pub(crate) fn traversal_cost(&self) -> usize {
+        let value_count = |node: &SchemaNode| node.enum_values.as_ref().map_or(0, HashSet::len);
+        let property_cost =
+            |node: &SchemaNode| (node.properties.len() + node.required.len()) * self.nodes.len();
+        self.nodes.iter().map(|node| 1 + value_count(node) + property_cost(node)).sum()
     }
 }
 
-/// The type of a canonical text.
-pub(crate) fn type_of(value: &str) -> Types {
+/// Returns the type of a value given as canonical JSON.
+pub(crate) fn canonical_json_type(value: &str) -> TypeSet {
     match value.as_bytes().first() {
         Some(b'n') => NULL,
         Some(b't' | b'f') => BOOLEAN,
@@ -69,59 +77,71 @@ pub(crate) fn type_of(value: &str) -> Types {
     }
 }
 
-/// A schema, and the expressions that are made of it.
-pub(crate) struct Cases<'a> {
-    pub(crate) nodes: &'a [Node],
-    pub(crate) languages: &'a mut Languages,
+/// Expands a schema's nodes into cases, charging the work to the expression builder's budget.
+pub(crate) struct CaseResolver<'a> {
+    pub(crate) nodes: &'a [SchemaNode],
+    pub(crate) builder: &'a mut ExprBuilder,
 }
 
-impl<'a> Cases<'a> {
-    /// The cases of a value to which all of `ids` apply. `oneOf` counts as `anyOf`: see [`Self::check_one_of`].
-    pub(crate) fn of(&mut self, ids: &[Id]) -> Result<Vec<Case<'a>>> {
-        ids.iter().try_fold(vec![Case::default()], |cases, id| self.with(cases, *id, 0))
+impl<'a> CaseResolver<'a> {
+    /// Returns the cases for a value that must satisfy all of `ids`. Treats `oneOf` as `anyOf`,
+    /// which [`Self::check_one_of`] makes safe.
+    pub(crate) fn resolve(&mut self, ids: &[NodeId]) -> Result<Vec<SchemaCase<'a>>> {
+        ids.iter().try_fold(vec![SchemaCase::default()], |cases, id| self.apply_node(cases, *id, 0))
     }
 
-    fn with(&mut self, mut cases: Vec<Case<'a>>, id: Id, depth: usize) -> Result<Vec<Case<'a>>> {
+    fn apply_node(
+        &mut self,
+        mut cases: Vec<SchemaCase<'a>>,
+        id: NodeId,
+        depth: usize,
+    ) -> Result<Vec<SchemaCase<'a>>> {
         let node = &self.nodes[id];
-        if depth > NESTING_MAX {
-            let what = format!(
-                "`$ref`, `allOf`, `anyOf` and `oneOf` go in a circle, or more than {NESTING_MAX} levels deep"
+        if depth > MAX_NESTING_DEPTH {
+            let message = format!(
+                "`$ref`, `allOf`, `anyOf` and `oneOf` go in a circle, or more than {MAX_NESTING_DEPTH} levels deep"
             );
-            return Err(Error::at(&node.place, what));
+            return Err(Error::at(&node.location, message));
         }
-        self.languages.spend(cases.iter().map(|case| 4 + case.nodes.len()).sum())?;
-        let nulls = match node.is_nullable {
-            true => self.with(cases.clone(), ONLY_NULL, 0)?,
+
+        self.builder.charge_work(cases.iter().map(|case| 4 + case.nodes.len()).sum())?;
+        let null_cases = match node.is_nullable {
+            true => self.apply_node(cases.clone(), ONLY_NULL, 0)?,
             false => Vec::new(),
         };
+
         cases.iter_mut().for_each(|case| case.nodes.push(node));
         for part in &node.all_of {
-            cases = self.with(cases, *part, depth + 1)?;
+            cases = self.apply_node(cases, *part, depth + 1)?;
         }
+
         for alternatives in [&node.any_of, &node.one_of].into_iter().filter(|it| !it.is_empty()) {
-            let before = std::mem::take(&mut cases);
+            let base_cases = std::mem::take(&mut cases);
             for alternative in alternatives {
-                cases.extend(self.with(before.clone(), *alternative, depth + 1)?);
+                cases.extend(self.apply_node(base_cases.clone(), *alternative, depth + 1)?);
             }
         }
-        cases.extend(nulls);
+
+        cases.extend(null_cases);
         Ok(cases)
     }
 
-    /// Refuses a `oneOf` unless no value can meet two of its alternatives.
+    /// Rejects any `oneOf` whose alternatives are not provably disjoint.
     pub(crate) fn check_one_of(&mut self) -> Result<()> {
         for node in self.nodes {
-            let own = vec![Case { nodes: vec![node] }];
-            let all = node.one_of.iter().map(|id| self.with(own.clone(), *id, 0));
-            let all = all.collect::<Result<Vec<_>>>()?;
-            for (second, cases) in all.iter().enumerate() {
-                for (first, others) in all[..second].iter().enumerate() {
-                    if !self.are_apart(others, cases, TELLING_DEPTH)? {
-                        let what = format!(
+            let parent_case = vec![SchemaCase { nodes: vec![node] }];
+            let alternatives =
+                node.one_of.iter().map(|id| self.apply_node(parent_case.clone(), *id, 0));
+            let alternatives = alternatives.collect::<Result<Vec<_>>>()?;
+
+            for (second, cases) in alternatives.iter().enumerate() {
+                for (first, earlier_cases) in alternatives[..second].iter().enumerate() {
+                    if !self.are_disjoint(earlier_cases, cases, MAX_DISCRIMINATOR_DEPTH)? {
+                        let message = format!(
                             "a value may meet both alternatives {first} and {second} of `oneOf`: use `anyOf`, or \
                              give each a required property with its own `const`"
                         );
-                        return Err(Error::at(&node.place, what));
+                        return Err(Error::at(&node.location, message));
                     }
                 }
             }
@@ -129,26 +149,37 @@ impl<'a> Cases<'a> {
         Ok(())
     }
 
-    /// True only if no value meets a case of both.
-    fn are_apart(&mut self, ones: &[Case<'a>], others: &[Case<'a>], depth: usize) -> Result<bool> {
-        for (one, other) in ones.iter().flat_map(|one| others.iter().map(move |it| (one, it))) {
-            let both = Case { nodes: [&one.nodes[..], &other.nodes].concat() };
-            self.languages.spend(both.size())?;
-            let listed =
-                both.values().map(|all| all.iter().fold(0, |types, it| types | type_of(it)));
-            let mut is_apart = match both.types() & listed.unwrap_or(ALL) {
-                0 => continue,
-                OBJECT if depth > 0 => false,
-                _ => return Ok(false),
-            };
-            for name in both.required() {
-                if !is_apart {
-                    let (ones, others) =
-                        (self.of(&one.property(name))?, self.of(&other.property(name))?);
-                    is_apart = self.are_apart(&ones, &others, depth - 1)?;
+    /// Returns `true` only if no value can satisfy a case from both lists.
+    fn are_disjoint(
+        &mut self,
+        left_cases: &[SchemaCase<'a>],
+        right_cases: &[SchemaCase<'a>],
+        depth: usize,
+    ) -> Result<bool> {
+        for (left, right) in
+            left_cases.iter().flat_map(|left| right_cases.iter().map(move |right| (left, right)))
+        {
+            let intersection = SchemaCase { nodes: [&left.nodes[..], &right.nodes].concat() };
+            self.builder.charge_work(intersection.traversal_cost())?;
+
+            let enum_types = intersection.allowed_values().map(|values| {
+                values.iter().fold(0, |types, value| types | canonical_json_type(value))
+            });
+            let mut is_disjoint =
+                match intersection.allowed_types() & enum_types.unwrap_or(ALL_TYPES) {
+                    0 => continue,
+                    OBJECT if depth > 0 => false,
+                    _ => return Ok(false),
+                };
+
+            for name in intersection.required_properties() {
+                if !is_disjoint {
+                    let left_cases = self.resolve(&left.property_schemas(name))?;
+                    let right_cases = self.resolve(&right.property_schemas(name))?;
+                    is_disjoint = self.are_disjoint(&left_cases, &right_cases, depth - 1)?;
                 }
             }
-            if !is_apart {
+            if !is_disjoint {
                 return Ok(false);
             }
         }

@@ -1,95 +1,115 @@
-//! Says whether a finished value meets a schema. A grammar allows one spelling of a value, and this allows all.
+//! Validates a complete value against a schema. A grammar allows only one serialization of a value,
+//! whereas this accepts any.
 
 use serde_json::Value;
 
 use crate::formats;
-use crate::json::{Json, quoted};
-use crate::language::{Languages, MANY};
+use crate::json::{Json, quote_json_string};
+use crate::language::{ExprBuilder, UNBOUNDED};
 use crate::schema::{
-    self, ARRAY, BOOLEAN, Counts, INTEGER, Id, NULL, NUMBER, Node, OBJECT, ROOT, STRING, Types,
+    self, ARRAY, BOOLEAN, CountRange, INTEGER, NULL, NUMBER, NodeId, OBJECT, ROOT, STRING,
+    SchemaNode, TypeSet,
 };
 
-/// Levels of values and of references.
-const DEPTH_MAX: usize = 256;
+/// Limit on the combined nesting of values and references.
+const MAX_DEPTH: usize = 256;
 
-/// Whether the JSON text `value` meets `schema`. False also if that cannot be decided with the work of one grammar.
-pub fn meets(schema: &str, value: &str) -> bool {
-    let (nodes, value) = (schema::read(schema, formats::wide_pattern), serde_json::from_str(value));
+/// Returns whether the JSON string `value` satisfies `schema`. Also returns `false` if deciding
+/// would exceed one grammar's work budget.
+pub fn satisfies_schema(schema: &str, value: &str) -> bool {
+    let nodes = schema::parse(schema, formats::lenient_pattern);
+    let value = serde_json::from_str(value);
     let (Ok(nodes), Ok(value)) = (nodes, value) else { return false };
-    Check { nodes: &nodes, languages: Languages::new() }.meets(ROOT, &value, DEPTH_MAX)
+    SchemaValidator { nodes: &nodes, builder: ExprBuilder::new() }
+        .satisfies(ROOT, &value, MAX_DEPTH)
 }
 
-struct Check<'a> {
-    nodes: &'a [Node],
-    languages: Languages,
+struct SchemaValidator<'a> {
+    nodes: &'a [SchemaNode],
+    builder: ExprBuilder,
 }
 
-impl Check<'_> {
-    fn meets(&mut self, id: Id, value: &Json, depth: usize) -> bool {
-        let (nodes, kind) = (self.nodes, type_of(value));
+impl SchemaValidator<'_> {
+    fn satisfies(&mut self, id: NodeId, value: &Json, remaining_depth: usize) -> bool {
+        let nodes = self.nodes;
+        let value_type = type_of(value);
         let node = &nodes[id];
-        if depth == 0 || self.languages.spend(1).is_err() {
+        if remaining_depth == 0 || self.builder.charge_work(1).is_err() {
             return false;
         }
-        if node.is_nullable && kind == NULL {
+        if node.is_nullable && value_type == NULL {
             return true;
         }
-        let is_listed = node
-            .values
-            .as_ref()
-            .is_none_or(|all| value.canonical().is_some_and(|it| all.contains(&it)));
-        if node.excluded & kind != 0 || !is_listed || !self.meets_own(node, value, depth - 1) {
+
+        let is_allowed_value = node.enum_values.as_ref().is_none_or(|allowed_values| {
+            value.to_canonical_string().is_some_and(|json| allowed_values.contains(&json))
+        });
+        if node.excluded_types & value_type != 0
+            || !is_allowed_value
+            || !self.satisfies_type_keywords(node, value, remaining_depth - 1)
+        {
             return false;
         }
-        let mut count =
-            |ids: &[Id]| ids.iter().filter(|id| self.meets(**id, value, depth - 1)).count();
-        count(&node.all_of) == node.all_of.len()
-            && (node.any_of.is_empty() || count(&node.any_of) > 0)
-            && (node.one_of.is_empty() || count(&node.one_of) == 1)
+
+        let mut count_satisfied = |ids: &[NodeId]| {
+            ids.iter().filter(|id| self.satisfies(**id, value, remaining_depth - 1)).count()
+        };
+        count_satisfied(&node.all_of) == node.all_of.len()
+            && (node.any_of.is_empty() || count_satisfied(&node.any_of) > 0)
+            && (node.one_of.is_empty() || count_satisfied(&node.one_of) == 1)
     }
 
-    /// The keywords for the value's type.
-    fn meets_own(&mut self, node: &Node, value: &Json, depth: usize) -> bool {
-        let within =
-            |Counts { min, max }, count: usize| (min as usize..=max as usize).contains(&count);
+    /// Checks the keywords that are specific to the value's type.
+    fn satisfies_type_keywords(
+        &mut self,
+        node: &SchemaNode,
+        value: &Json,
+        remaining_depth: usize,
+    ) -> bool {
+        let is_within =
+            |CountRange { min, max }, count: usize| (min as usize..=max as usize).contains(&count);
+
         match value {
             Json::Scalar(Value::Number(number)) => {
                 node.bounds.iter().all(|bound| bound.allows(number))
-                    && node.step.is_none_or(|step| step.divides(number))
+                    && node.multiple_of.is_none_or(|step| step.divides(number))
             }
             Json::Scalar(Value::String(text)) => {
-                within(node.length, text.chars().count()) && self.matches(node, text)
+                is_within(node.length, text.chars().count()) && self.matches_patterns(node, text)
             }
             Json::Scalar(_) => true,
             Json::Array(items) => {
-                within(node.count, items.len())
+                is_within(node.item_count, items.len())
                     && items.iter().enumerate().all(|(index, item)| {
-                        let id = node.prefix.get(index).copied().or(node.items);
-                        id.is_none_or(|id| self.meets(id, item, depth))
+                        let id = node.prefix_items.get(index).copied().or(node.items);
+                        id.is_none_or(|id| self.satisfies(id, item, remaining_depth))
                     })
             }
             Json::Object(entries) => {
                 node.required.iter().all(|name| value.get(name).is_some())
                     && entries.iter().all(|(name, member)| {
-                        let id = node.properties.get(name).copied().or(node.additional);
+                        let id = node.properties.get(name).copied().or(node.additional_properties);
                         let key = Json::Scalar(name.as_str().into());
-                        id.is_none_or(|id| self.meets(id, member, depth))
-                            && node.keys.is_none_or(|id| self.meets(id, &key, depth))
+                        id.is_none_or(|id| self.satisfies(id, member, remaining_depth))
+                            && node
+                                .key_schema
+                                .is_none_or(|id| self.satisfies(id, &key, remaining_depth))
                     })
             }
         }
     }
 
-    fn matches(&mut self, node: &Node, text: &str) -> bool {
+    fn matches_patterns(&mut self, node: &SchemaNode, text: &str) -> bool {
         if node.patterns.is_empty() {
             return true;
         }
-        let strings = self.languages.strings(0, MANY, &Vec::from_iter(&node.patterns));
-        strings.and_then(|strings| self.languages.contains(strings, &quoted(text))) == Ok(true)
+        let strings = self.builder.string_language(0, UNBOUNDED, &Vec::from_iter(&node.patterns));
+        strings.and_then(|strings| self.builder.matches(strings, &quote_json_string(text)))
+            == Ok(true)
     }
 }
 
-fn type_of(value: &Json) -> Types {
+fn type_of(value: &Json) -> TypeSet {
     match value {
         Json::Object(_) => OBJECT,
         Json::Array(_) => ARRAY,

@@ -1,30 +1,33 @@
-//! Why there is no grammar, or why an answer cannot go on.
+//! Errors from compiling a grammar or from constraining a response.
 
 use std::fmt;
 
 use derivre::ExprRef;
 
-/// One line for the caller, with the place in the schema if there is one.
+/// A one-line message for the caller, with the schema location if there is one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     message: String,
-    /// No value meets this part. That is only an error if the whole needs the part.
-    is_unmet: bool,
+    /// No value satisfies this subschema, which is only fatal if the subschema is required.
+    is_unsatisfiable: bool,
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_unmet: false }
+        Self { message: message.into(), is_unsatisfiable: false }
     }
 
-    pub(crate) fn at(place: &str, what: impl fmt::Display) -> Self {
-        Self::new(format!("at `{place}`: {what}"))
+    pub(crate) fn at(location: &str, message: impl fmt::Display) -> Self {
+        Self::new(format!("at `{location}`: {message}"))
     }
 
-    pub(crate) fn unmet(place: &str, why: impl fmt::Display) -> Self {
-        Self { message: format!("the schema cannot be met at `{place}`: {why}"), is_unmet: true }
+    pub(crate) fn unsatisfiable(location: &str, reason: impl fmt::Display) -> Self {
+        Self {
+            message: format!("the schema cannot be met at `{location}`: {reason}"),
+            is_unsatisfiable: true,
+        }
     }
 
     pub(crate) fn too_complex() -> Self {
@@ -34,16 +37,16 @@ impl Error {
     }
 }
 
-/// For a part that the answer can do without.
-pub(crate) fn optional(part: Result<ExprRef>) -> Result<ExprRef> {
-    part.or_else(|error| if error.is_unmet { Ok(ExprRef::NO_MATCH) } else { Err(error) })
+/// Turns an unsatisfiable optional part into an expression that matches nothing.
+pub(crate) fn allow_unsatisfiable(part: Result<ExprRef>) -> Result<ExprRef> {
+    part.or_else(|error| if error.is_unsatisfiable { Ok(ExprRef::NO_MATCH) } else { Err(error) })
 }
 
-/// A user's text for a message: short, and on one line.
-pub(crate) fn clip(text: &str) -> String {
-    let mut rest = text.chars().map(|it| if it.is_control() { ' ' } else { it });
-    let start: String = rest.by_ref().take(60).collect();
-    if rest.next().is_some() { start + "…" } else { start }
+/// Shortens user input to a single short line for an error message.
+pub(crate) fn truncate_for_message(text: &str) -> String {
+    let mut chars = text.chars().map(|it| if it.is_control() { ' ' } else { it });
+    let prefix: String = chars.by_ref().take(60).collect();
+    if chars.next().is_some() { prefix + "…" } else { prefix }
 }
 
 impl fmt::Display for Error {

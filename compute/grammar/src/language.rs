@@ -1,94 +1,99 @@
-//! Regular languages over bytes, as expressions of derivre, and the limit on the work for them.
+//! Builds byte-level regular expressions with the derivre crate, within a work budget.
 
 use derivre::raw::{DerivCache, ExprSet, RelevanceCache};
 use derivre::{AlphabetInfo, ExprRef};
 
 use crate::error::{Error, Result};
 
-pub(crate) const EMPTY: ExprRef = ExprRef::EMPTY_STRING;
-pub(crate) const NEVER: ExprRef = ExprRef::NO_MATCH;
-pub(crate) const ANYTHING: ExprRef = ExprRef::ANY_BYTE_STRING;
-/// As the largest number of repetitions: no limit.
-pub(crate) const MANY: u32 = u32::MAX;
+pub(crate) const EMPTY_STRING: ExprRef = ExprRef::EMPTY_STRING;
+pub(crate) const NO_MATCH: ExprRef = ExprRef::NO_MATCH;
+pub(crate) const ANY_BYTES: ExprRef = ExprRef::ANY_BYTE_STRING;
+/// The maximum repetition count that means "no limit".
+pub(crate) const UNBOUNDED: u32 = u32::MAX;
 
-/// The work for one grammar, in derivre's unit: about half a second.
-const WORK_MAX: u64 = 4_000_000;
+/// The budget for compiling one grammar, in derivre's cost units: about half a second.
+const MAX_WORK_PER_GRAMMAR: u64 = 4_000_000;
 
-pub(crate) struct Languages {
-    pub(crate) set: ExprSet,
+pub(crate) struct ExprBuilder {
+    pub(crate) expressions: ExprSet,
     pub(crate) relevance: RelevanceCache,
     derivatives: DerivCache,
     /// Work that derivre does not count.
-    other_work: u64,
+    extra_work: u64,
 }
 
-impl Languages {
+impl ExprBuilder {
     pub(crate) fn new() -> Self {
-        // This switches off the merging of alternatives, which panics if two of them spell the same text.
-        let (_, set, _) = AlphabetInfo::from_exprset(ExprSet::new(256), &[EMPTY]);
+        // This disables derivre's merging of alternatives, which panics if two of them match the
+        // same string.
+        let (_, expressions, _) = AlphabetInfo::from_exprset(ExprSet::new(256), &[EMPTY_STRING]);
         Self {
-            set,
+            expressions,
             relevance: RelevanceCache::new(),
             derivatives: DerivCache::new(),
-            other_work: 0,
+            extra_work: 0,
         }
     }
 
-    /// Counts work, and returns how much is left.
-    pub(crate) fn spend(&mut self, work: usize) -> Result<u64> {
-        self.other_work += work as u64;
-        WORK_MAX.checked_sub(self.set.cost() + self.other_work).ok_or_else(Error::too_complex)
+    /// Deducts `work` from the budget and returns the remainder. Fails if the budget is exceeded.
+    pub(crate) fn charge_work(&mut self, work: usize) -> Result<u64> {
+        self.extra_work += work as u64;
+        MAX_WORK_PER_GRAMMAR
+            .checked_sub(self.expressions.cost() + self.extra_work)
+            .ok_or_else(Error::too_complex)
     }
 
-    pub(crate) fn text(&mut self, text: &str) -> ExprRef {
-        self.set.mk_literal(text)
+    pub(crate) fn literal(&mut self, text: &str) -> ExprRef {
+        self.expressions.mk_literal(text)
     }
 
-    /// One of our own regular expressions, in Rust's syntax.
-    pub(crate) fn regex(&mut self, regex: &str) -> Result<ExprRef> {
-        let parsed = self.set.parse_expr(regex_syntax::Parser::new(), regex, false);
+    /// Parses a built-in regular expression, written in Rust's regex syntax.
+    pub(crate) fn parse_regex(&mut self, regex: &str) -> Result<ExprRef> {
+        let parsed = self.expressions.parse_expr(regex_syntax::Parser::new(), regex, false);
         parsed.map_err(|error| Error::new(error.to_string()))
     }
 
     pub(crate) fn sequence(&mut self, parts: &[ExprRef]) -> ExprRef {
-        self.set.mk_concat_vec(parts)
+        self.expressions.mk_concat_vec(parts)
     }
 
     pub(crate) fn any_of(&mut self, parts: &[ExprRef]) -> ExprRef {
-        self.set.mk_or(&mut parts.to_vec())
+        self.expressions.mk_or(&mut parts.to_vec())
     }
 
     pub(crate) fn all_of(&mut self, parts: &[ExprRef]) -> ExprRef {
-        self.set.mk_and(&mut parts.to_vec())
+        self.expressions.mk_and(&mut parts.to_vec())
     }
 
     pub(crate) fn not(&mut self, part: ExprRef) -> ExprRef {
-        self.set.mk_not(part)
+        self.expressions.mk_not(part)
     }
 
     pub(crate) fn repeat(&mut self, part: ExprRef, min: u32, max: u32) -> ExprRef {
-        if min > max { NEVER } else { self.set.mk_repeat(part, min, max) }
+        if min > max { NO_MATCH } else { self.expressions.mk_repeat(part, min, max) }
     }
 
-    /// Any of these texts, as a tree of their common starts.
-    pub(crate) fn texts(&mut self, texts: impl IntoIterator<Item = String>) -> ExprRef {
-        let mut branches: Vec<_> = texts.into_iter().map(|it| (it.into_bytes(), EMPTY)).collect();
+    /// Builds a prefix tree that matches any of the given strings.
+    pub(crate) fn any_literal(&mut self, literals: impl IntoIterator<Item = String>) -> ExprRef {
+        let mut branches: Vec<_> =
+            literals.into_iter().map(|literal| (literal.into_bytes(), EMPTY_STRING)).collect();
         branches.sort();
         branches.dedup();
-        self.set.mk_prefix_tree(branches)
+        self.expressions.mk_prefix_tree(branches)
     }
 
-    pub(crate) fn is_empty(&mut self, language: ExprRef) -> Result<bool> {
-        let left = self.spend(1)?;
-        let found = self.relevance.is_non_empty_limited(&mut self.set, language, left);
-        found.map(|is_inhabited| !is_inhabited).map_err(|_| Error::too_complex())
+    pub(crate) fn matches_nothing(&mut self, language: ExprRef) -> Result<bool> {
+        let remaining_work = self.charge_work(1)?;
+        let result =
+            self.relevance.is_non_empty_limited(&mut self.expressions, language, remaining_work);
+        result.map(|is_non_empty| !is_non_empty).map_err(|_| Error::too_complex())
     }
 
-    pub(crate) fn contains(&mut self, mut language: ExprRef, text: &str) -> Result<bool> {
+    pub(crate) fn matches(&mut self, mut language: ExprRef, text: &str) -> Result<bool> {
         for byte in text.bytes() {
-            language = self.derivatives.derivative(&mut self.set, language, byte);
-            self.spend(1)?;
+            language = self.derivatives.derivative(&mut self.expressions, language, byte);
+            self.charge_work(1)?;
         }
-        Ok(self.set.is_nullable(language))
+        Ok(self.expressions.is_nullable(language))
     }
 }

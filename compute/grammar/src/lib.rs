@@ -1,9 +1,10 @@
-//! Says which tokens keep an answer within a JSON schema.
+//! Constrained decoding: computes which tokens keep a response valid under a JSON schema.
 //!
-//! A [`Shape`] becomes one regular expression of derivre, the engine of llguidance. A [`Matcher`] walks the tree of all
-//! tokens with it. Every answer that it lets end is valid, and every answer that it has begun can be completed. It does not
-//! allow every valid text: properties keep the schema's order, and white space, digits and nesting are limited.
-//! [`meets`] says whether a finished text is valid, however it is spelt.
+//! A [`OutputShape`] is compiled into a single regular expression for derivre, the engine behind
+//! llguidance. A [`Matcher`] runs it over the token trie. Every response that the matcher allows to
+//! finish is valid, and every prefix that it allows can be completed. Not every valid response can
+//! be generated: properties follow the schema's order, and whitespace, digits and nesting are
+//! limited. [`satisfies_schema`] validates a finished response, however it is formatted.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +25,7 @@ mod strings;
 mod tests;
 mod values;
 
-pub use self::check::meets;
+pub use self::check::satisfies_schema;
 pub use self::error::Error;
 pub use self::matcher::{Matcher, Vocabulary};
-pub use self::shape::{Grammar, Shape};
+pub use self::shape::{Grammar, OutputShape};

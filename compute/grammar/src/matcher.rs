@@ -1,4 +1,4 @@
-//! Follows one answer token by token.
+//! Tracks a response through its grammar token by token, and masks the logits of invalid tokens.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,150 +6,169 @@ use std::sync::Arc;
 use derivre::ExprRef;
 use toktrie::{Recognizer, SimpleVob, TokRxInfo, TokTrie};
 
-use crate::automaton::{Automaton, DEAD, State};
+use crate::automaton::{Automaton, DEAD_STATE, StateId};
 use crate::error::{Error, Result};
 use crate::shape::Grammar;
 
-/// The tree cannot hold longer tokens, so a grammar never chooses them.
-const TOKEN_BYTES_MAX: usize = 1_000;
-/// Masks that one answer remembers.
-const MASKS_MAX: usize = 256;
+/// The trie cannot hold longer tokens, so a grammar never allows them.
+const MAX_TOKEN_BYTES: usize = 1_000;
+/// Limit on the token masks cached per response.
+const MAX_CACHED_MASKS: usize = 256;
 
-/// The tokens of a model, as a tree of their bytes.
+/// A model's tokens, stored as a byte trie.
 pub struct Vocabulary {
-    tree: TokTrie,
-    /// Those that add nothing to the text.
-    silent: SimpleVob,
+    trie: TokTrie,
+    /// Tokens that decode to no text.
+    empty_tokens: SimpleVob,
 }
 
 impl Vocabulary {
-    /// `tokens[id]` is what that token adds to an answer. An empty one is allowed only in free text.
+    /// Builds the trie from each token's bytes, indexed by token ID. Empty tokens are only allowed
+    /// in unconstrained text.
     pub fn new(tokens: &[Vec<u8>]) -> Self {
-        let usable = |token: &Vec<u8>| {
-            if token.len() > TOKEN_BYTES_MAX { Vec::new() } else { token.clone() }
+        let clear_if_too_long = |token: &Vec<u8>| {
+            if token.len() > MAX_TOKEN_BYTES { Vec::new() } else { token.clone() }
         };
-        let usable: Vec<_> = tokens.iter().map(usable).collect();
-        let tree = TokTrie::from(&TokRxInfo::new(tokens.len() as u32, 0), &usable);
-        let mut silent = tree.alloc_token_set();
-        tokens.iter().enumerate().for_each(|(id, token)| silent.set(id, token.is_empty()));
-        Self { tree, silent }
+        let trie_tokens: Vec<_> = tokens.iter().map(clear_if_too_long).collect();
+        let trie = TokTrie::from(&TokRxInfo::new(tokens.len() as u32, 0), &trie_tokens);
+
+        let mut empty_tokens = trie.alloc_token_set();
+        tokens.iter().enumerate().for_each(|(id, token)| empty_tokens.set(id, token.is_empty()));
+        Self { trie, empty_tokens }
     }
 }
 
-/// Where one answer stands in its grammar.
+/// The position of one response within its grammar.
 pub struct Matcher {
     automaton: Automaton,
     vocabulary: Arc<Vocabulary>,
-    /// The texts that complete the answer.
-    rest: ExprRef,
-    masks: HashMap<ExprRef, SimpleVob>,
+    /// The expression that the rest of the response must match.
+    remaining_expr: ExprRef,
+    mask_cache: HashMap<ExprRef, SimpleVob>,
 }
 
 impl Matcher {
-    /// Before the first token.
+    /// Creates a matcher at the start of a response.
     pub fn new(grammar: &Grammar, vocabulary: Arc<Vocabulary>) -> Self {
         let automaton = Automaton::new(grammar);
-        Self { automaton, vocabulary, rest: grammar.0.start, masks: HashMap::new() }
+        Self { automaton, vocabulary, remaining_expr: grammar.0.start, mask_cache: HashMap::new() }
     }
 
-    /// Sets the logits of the tokens that cannot come next to minus infinity. Those of `ends` stay exactly if the answer
-    /// may end here. Fails if no token is left, or if the schema needs too much work.
-    pub fn mask(&mut self, logits: &mut [f32], ends: &[u32]) -> Result<()> {
-        if !self.masks.contains_key(&self.rest) {
-            let mut allowed = self.vocabulary.tree.alloc_token_set();
-            let start = self.automaton.begin(self.rest);
-            let mut walk = Walk { automaton: &mut self.automaton, path: vec![start] };
-            self.vocabulary.tree.add_bias(&mut walk, &mut allowed, &[]);
-            if self.is_free(start) {
-                allowed.or(&self.vocabulary.silent);
+    /// Sets the logits of disallowed tokens to negative infinity. `eos_tokens` are allowed if and
+    /// only if the response may end here. Fails if no token is allowed, or if the work budget is
+    /// exceeded.
+    pub fn mask_logits(&mut self, logits: &mut [f32], eos_tokens: &[u32]) -> Result<()> {
+        if !self.mask_cache.contains_key(&self.remaining_expr) {
+            let mut allowed_tokens = self.vocabulary.trie.alloc_token_set();
+            let start = self.automaton.start_token(self.remaining_expr);
+            let mut walker = TrieWalker { automaton: &mut self.automaton, path: vec![start] };
+            self.vocabulary.trie.add_bias(&mut walker, &mut allowed_tokens, &[]);
+            if self.is_unconstrained(start) {
+                allowed_tokens.or(&self.vocabulary.empty_tokens);
             }
-            self.automaton.finish()?;
-            if self.masks.len() >= MASKS_MAX {
-                self.masks.clear();
+            self.automaton.check_budget()?;
+
+            if self.mask_cache.len() >= MAX_CACHED_MASKS {
+                self.mask_cache.clear();
             }
-            self.masks.insert(self.rest, allowed);
+            self.mask_cache.insert(self.remaining_expr, allowed_tokens);
         }
-        let (allowed, may_end) = (&self.masks[&self.rest], self.automaton.may_end(self.rest));
-        if allowed.is_zero() && (!may_end || ends.is_empty()) {
+
+        let allowed_tokens = &self.mask_cache[&self.remaining_expr];
+        let may_end = self.automaton.is_accepting(self.remaining_expr);
+        if allowed_tokens.is_zero() && (!may_end || eos_tokens.is_empty()) {
             return Err(Error::new("the model has no token with which the answer could go on"));
         }
-        let ends = ends.iter().filter_map(|end| Some((*end as usize, *logits.get(*end as usize)?)));
-        let ends: Vec<_> = ends.collect();
-        let words = allowed.as_slice().iter().chain(std::iter::repeat(&0));
-        for (logits, word) in logits.chunks_mut(32).zip(words) {
+
+        let eos_logits = eos_tokens
+            .iter()
+            .filter_map(|eos_token| Some((*eos_token as usize, *logits.get(*eos_token as usize)?)));
+        let eos_logits: Vec<_> = eos_logits.collect();
+
+        let mask_words = allowed_tokens.as_slice().iter().chain(std::iter::repeat(&0));
+        for (logits, word) in logits.chunks_mut(32).zip(mask_words) {
             if *word == 0 {
                 logits.fill(f32::NEG_INFINITY);
             } else if *word != u32::MAX {
-                let refused = logits.iter_mut().enumerate().filter(|(bit, _)| word >> bit & 1 == 0);
-                refused.for_each(|(_, logit)| *logit = f32::NEG_INFINITY);
+                let disallowed_logits =
+                    logits.iter_mut().enumerate().filter(|(bit, _)| word >> bit & 1 == 0);
+                disallowed_logits.for_each(|(_, logit)| *logit = f32::NEG_INFINITY);
             }
         }
-        for (end, logit) in ends {
-            logits[end] = if may_end { logit } else { f32::NEG_INFINITY };
+
+        for (eos_token, logit) in eos_logits {
+            logits[eos_token] = if may_end { logit } else { f32::NEG_INFINITY };
         }
         Ok(())
     }
 
-    /// Adds a token that is no end token. Fails if it was not allowed.
+    /// Consumes a token other than EOS. Fails if the token is not allowed.
     pub fn advance(&mut self, token: u32) -> Result<()> {
-        let start = self.automaton.begin(self.rest);
-        let Vocabulary { tree, silent } = &*self.vocabulary;
-        let bytes = tree.token(token);
-        let state = bytes.iter().fold(start, |state, byte| self.automaton.next(state, *byte));
-        let (has_text, is_silent) =
-            (!bytes.is_empty(), (token as usize) < silent.len() && silent.is_allowed(token));
-        let fits = if is_silent { self.is_free(start) } else { has_text && state != DEAD };
-        self.automaton.finish()?;
-        if !fits {
+        let start = self.automaton.start_token(self.remaining_expr);
+        let Vocabulary { trie, empty_tokens } = &*self.vocabulary;
+        let bytes = trie.token(token);
+        let state = bytes.iter().fold(start, |state, byte| self.automaton.transition(state, *byte));
+
+        let has_text = !bytes.is_empty();
+        let is_empty_token =
+            (token as usize) < empty_tokens.len() && empty_tokens.is_allowed(token);
+        let is_allowed = if is_empty_token {
+            self.is_unconstrained(start)
+        } else {
+            has_text && state != DEAD_STATE
+        };
+        self.automaton.check_budget()?;
+        if !is_allowed {
             return Err(Error::new(format!("token {token} does not fit the form of the answer")));
         }
-        self.rest = self.automaton.rest(state);
+
+        self.remaining_expr = self.automaton.state_expression(state);
         Ok(())
     }
 
-    /// Adds a text if it is allowed, and says whether it was.
-    pub fn skip(&mut self, text: &str) -> bool {
-        let start = self.automaton.begin(self.rest);
-        let state = text.bytes().fold(start, |state, byte| self.automaton.next(state, byte));
-        if state != DEAD {
-            self.rest = self.automaton.rest(state);
+    /// Consumes `text` if the grammar allows it. Returns whether it did.
+    pub fn try_advance_text(&mut self, text: &str) -> bool {
+        let start = self.automaton.start_token(self.remaining_expr);
+        let state = text.bytes().fold(start, |state, byte| self.automaton.transition(state, byte));
+        if state != DEAD_STATE {
+            self.remaining_expr = self.automaton.state_expression(state);
         }
-        state != DEAD
+        state != DEAD_STATE
     }
 
-    /// Only free text can have a byte that is no UTF-8.
-    fn is_free(&mut self, state: State) -> bool {
-        self.automaton.next(state, u8::MAX) != DEAD
+    /// Detects unconstrained text, the only place where the non-UTF-8 byte 0xFF is allowed.
+    fn is_unconstrained(&mut self, state: StateId) -> bool {
+        self.automaton.transition(state, u8::MAX) != DEAD_STATE
     }
 
-    /// Whether the answer is complete.
+    /// Returns whether the response is valid if it ends here.
     pub fn may_end(&mut self) -> bool {
-        self.automaton.may_end(self.rest)
+        self.automaton.is_accepting(self.remaining_expr)
     }
 
-    /// Whether the answer is complete, and nothing can follow.
+    /// Returns whether the response is complete and nothing can follow.
     pub fn must_end(&mut self) -> bool {
-        let state = self.automaton.begin(self.rest);
+        let state = self.automaton.start_token(self.remaining_expr);
         self.may_end()
-            && (0..=u8::MAX).all(|byte| self.automaton.next(state, byte) == DEAD)
-            && self.automaton.finish().is_ok()
+            && (0..=u8::MAX).all(|byte| self.automaton.transition(state, byte) == DEAD_STATE)
+            && self.automaton.check_budget().is_ok()
     }
 }
 
-/// The states along a path in the tree of tokens.
-struct Walk<'a> {
+/// Tracks the automaton's states along the current path in the token trie.
+struct TrieWalker<'a> {
     automaton: &'a mut Automaton,
-    path: Vec<State>,
+    path: Vec<StateId>,
 }
 
-impl Recognizer for Walk<'_> {
+impl Recognizer for TrieWalker<'_> {
     #[inline(always)]
     fn try_push_byte(&mut self, byte: u8) -> bool {
-        let next = self.automaton.next(self.path.last().copied().unwrap_or(DEAD), byte);
-        if next != DEAD {
+        let next = self.automaton.transition(self.path.last().copied().unwrap_or(DEAD_STATE), byte);
+        if next != DEAD_STATE {
             self.path.push(next);
         }
-        next != DEAD
+        next != DEAD_STATE
     }
 
     #[inline(always)]

@@ -1,25 +1,26 @@
-//! Reads the regular expressions of JSON Schema, which are JavaScript's.
+//! Parses JSON Schema regular expressions, which use JavaScript syntax.
 //!
-//! Rust's parser would give some of them another meaning (`\d`, `\w`, `.`, `[[]`), and has no lookahead, which zod and
-//! pydantic use.
+//! Rust's regex parser interprets some constructs differently (`\d`, `\w`, `.`, `[[]`) and lacks
+//! lookahead, which zod and pydantic use.
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
-use crate::language::MANY;
+use crate::language::UNBOUNDED;
 
-const NESTING_MAX: usize = 30;
-const SPACES: &str = r"[\t-\r\p{Zs}\u2028\u2029\ufeff]";
+const MAX_NESTING_DEPTH: usize = 30;
+const WHITESPACE_CLASS: &str = r"[\t-\r\p{Zs}\u2028\u2029\ufeff]";
 
 pub(crate) enum Pattern {
     Class(ClassUnicode),
     Sequence(Vec<Pattern>),
-    Either(Vec<Pattern>),
-    /// Contains none of the three below.
+    Alternation(Vec<Pattern>),
+    /// A pattern with its minimum and maximum repeat counts. Never contains an anchor or a
+    /// lookahead.
     Repeat(Box<Pattern>, u32, u32),
     /// `^`. Nothing before it can match a character.
     Start,
     End,
-    Ahead {
+    Lookahead {
         pattern: Box<Pattern>,
         is_negative: bool,
     },
@@ -28,155 +29,174 @@ pub(crate) enum Pattern {
 type Result<T> = std::result::Result<T, String>;
 
 impl Pattern {
-    pub(crate) fn read(text: &str) -> Result<Self> {
-        let mut reader = Reader { rest: text, is_at_start: true, assertions: 0 };
-        let pattern = reader.either(0)?;
-        if reader.rest.is_empty() { Ok(pattern) } else { Err("a `)` closes nothing".into()) }
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        let mut parser = PatternParser { remaining: text, is_at_start: true, assertion_count: 0 };
+        let pattern = parser.parse_alternation(0)?;
+        if parser.remaining.is_empty() {
+            Ok(pattern)
+        } else {
+            Err("a `)` has no matching `(`".into())
+        }
     }
 }
 
-pub(crate) fn range(first: char, last: char) -> ClassUnicode {
+pub(crate) fn char_range(first: char, last: char) -> ClassUnicode {
     ClassUnicode::new([ClassUnicodeRange::new(first, last)])
 }
 
-/// A class in Rust's syntax.
-fn named(class: &str) -> Result<ClassUnicode> {
+/// Parses a character class written in Rust's regex syntax.
+fn parse_rust_class(class: &str) -> Result<ClassUnicode> {
     match regex_syntax::parse(class).map(|it| it.into_kind()) {
         Ok(HirKind::Class(Class::Unicode(class))) => Ok(class),
         _ => Err("a Unicode property is unknown".into()),
     }
 }
 
-struct Reader<'a> {
-    rest: &'a str,
+struct PatternParser<'a> {
+    remaining: &'a str,
     is_at_start: bool,
-    /// How many anchors and lookaheads have been read.
-    assertions: usize,
+    /// Number of anchors and lookaheads parsed so far.
+    assertion_count: usize,
 }
 
-impl<'a> Reader<'a> {
-    fn eat(&mut self, start: &str) -> bool {
-        self.rest.strip_prefix(start).map(|rest| self.rest = rest).is_some()
+impl<'a> PatternParser<'a> {
+    fn eat(&mut self, prefix: &str) -> bool {
+        self.remaining.strip_prefix(prefix).map(|remaining| self.remaining = remaining).is_some()
     }
 
-    fn next(&mut self) -> Result<char> {
-        let mut chars = self.rest.chars();
-        let next = chars.next().ok_or("it ends too early")?;
-        self.rest = chars.as_str();
-        Ok(next)
+    fn next_char(&mut self) -> Result<char> {
+        let mut chars = self.remaining.chars();
+        let character = chars.next().ok_or("it ends too early")?;
+        self.remaining = chars.as_str();
+        Ok(character)
     }
 
-    fn until(&mut self, end: char) -> Result<&'a str> {
-        let (inside, rest) = self.rest.split_once(end).ok_or(format!("a `{end}` is missing"))?;
-        self.rest = rest;
-        Ok(inside)
+    fn take_until(&mut self, end: char) -> Result<&'a str> {
+        let (contents, remaining) =
+            self.remaining.split_once(end).ok_or(format!("a `{end}` is missing"))?;
+        self.remaining = remaining;
+        Ok(contents)
     }
 
-    fn either(&mut self, depth: usize) -> Result<Pattern> {
-        if depth > NESTING_MAX {
-            return Err(format!("it has more than {NESTING_MAX} levels of groups"));
+    fn parse_alternation(&mut self, depth: usize) -> Result<Pattern> {
+        if depth > MAX_NESTING_DEPTH {
+            return Err(format!("it has more than {MAX_NESTING_DEPTH} levels of groups"));
         }
-        let (was_at_start, mut stays_at_start) = (self.is_at_start, true);
+
+        let was_at_start = self.is_at_start;
+        let mut stays_at_start = true;
         let mut alternatives = Vec::new();
         while alternatives.is_empty() || self.eat("|") {
             self.is_at_start = was_at_start;
             let mut parts = Vec::new();
-            while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
-                parts.push(self.repeated(depth)?);
+            while !self.remaining.is_empty() && !self.remaining.starts_with(['|', ')']) {
+                parts.push(self.parse_repetition(depth)?);
             }
             stays_at_start &= self.is_at_start;
             alternatives.push(Pattern::Sequence(parts));
         }
+
         self.is_at_start = stays_at_start;
-        Ok(Pattern::Either(alternatives))
+        Ok(Pattern::Alternation(alternatives))
     }
 
-    fn repeated(&mut self, depth: usize) -> Result<Pattern> {
-        let before = self.assertions;
-        let atom = self.atom(depth)?;
-        let Some((min, max)) = self.quantifier() else { return Ok(atom) };
-        // Whether it is lazy does not change what matches.
+    fn parse_repetition(&mut self, depth: usize) -> Result<Pattern> {
+        let assertions_before = self.assertion_count;
+        let atom = self.parse_atom(depth)?;
+        let Some((min, max)) = self.parse_quantifier() else { return Ok(atom) };
+
+        // A lazy quantifier matches the same strings as a greedy one.
         self.eat("?");
         match (min, max) {
             _ if min > max => Err(format!("`{{{min},{max}}}` is in the wrong order")),
-            (0, 1) => Ok(Pattern::Either(vec![atom, Pattern::Sequence(Vec::new())])),
-            _ if self.assertions > before => {
+            (0, 1) => Ok(Pattern::Alternation(vec![atom, Pattern::Sequence(Vec::new())])),
+            _ if self.assertion_count > assertions_before => {
                 Err("an anchor or a lookahead in a repeated group is not supported".into())
             }
             _ => Ok(Pattern::Repeat(Box::new(atom), min, max)),
         }
     }
 
-    fn quantifier(&mut self) -> Option<(u32, u32)> {
-        let short = [("*", (0, MANY)), ("+", (1, MANY)), ("?", (0, 1))];
-        if let Some((_, counts)) = short.into_iter().find(|(sign, _)| self.eat(sign)) {
+    fn parse_quantifier(&mut self) -> Option<(u32, u32)> {
+        let shorthands = [("*", (0, UNBOUNDED)), ("+", (1, UNBOUNDED)), ("?", (0, 1))];
+        if let Some((_, counts)) = shorthands.into_iter().find(|(symbol, _)| self.eat(symbol)) {
             return Some(counts);
         }
-        let (inside, rest) = self.rest.strip_prefix('{')?.split_once('}')?;
-        let (min, max) = inside.split_once(',').unwrap_or((inside, inside));
-        let counts = (min.parse().ok()?, if max.is_empty() { MANY } else { max.parse().ok()? });
-        self.rest = rest;
+
+        let (contents, remaining) = self.remaining.strip_prefix('{')?.split_once('}')?;
+        let (min, max) = contents.split_once(',').unwrap_or((contents, contents));
+        let counts =
+            (min.parse().ok()?, if max.is_empty() { UNBOUNDED } else { max.parse().ok()? });
+        self.remaining = remaining;
         Some(counts)
     }
 
-    fn atom(&mut self, depth: usize) -> Result<Pattern> {
-        let class = match self.next()? {
-            '(' => return self.group(depth),
+    fn parse_atom(&mut self, depth: usize) -> Result<Pattern> {
+        let class = match self.next_char()? {
+            '(' => return self.parse_group(depth),
             '^' if !self.is_at_start => return Err("`^` is only supported at the start".into()),
             anchor @ ('^' | '$') => {
-                self.assertions += 1;
+                self.assertion_count += 1;
                 return Ok(if anchor == '^' { Pattern::Start } else { Pattern::End });
             }
             // Dialects disagree on `{,3}`.
-            '{' if self.rest.starts_with(|it: char| it == ',' || it.is_ascii_digit()) => {
-                return Err("a `{` is no repetition such as `a{0,3}`".into());
+            '{' if self.remaining.starts_with(|it: char| it == ',' || it.is_ascii_digit()) => {
+                return Err("a `{` does not start a valid repetition such as `a{0,3}`".into());
             }
-            sign @ ('*' | '+' | '?') => return Err(format!("a `{sign}` repeats nothing")),
-            '.' => named(r"[^\n\r\u2028\u2029]")?,
-            '[' => self.class()?,
-            '\\' => self.escape()?,
-            plain => range(plain, plain),
+            symbol @ ('*' | '+' | '?') => return Err(format!("a `{symbol}` repeats nothing")),
+            '.' => parse_rust_class(r"[^\n\r\u2028\u2029]")?,
+            '[' => self.parse_class()?,
+            '\\' => self.parse_escape()?,
+            literal => char_range(literal, literal),
         };
+
         self.is_at_start = false;
         Ok(Pattern::Class(class))
     }
 
-    fn group(&mut self, depth: usize) -> Result<Pattern> {
-        let (was_at_start, is_negative) = (self.is_at_start, self.eat("?!"));
+    fn parse_group(&mut self, depth: usize) -> Result<Pattern> {
+        let was_at_start = self.is_at_start;
+        let is_negative = self.eat("?!");
         let is_lookahead = is_negative || self.eat("?=");
         if !is_lookahead && !self.eat("?:") && self.eat("?") {
-            if !(self.eat("<") || self.eat("P<")) || self.rest.starts_with(['=', '!']) {
+            if !(self.eat("<") || self.eat("P<")) || self.remaining.starts_with(['=', '!']) {
                 return Err("lookbehinds and flags are not supported".into());
             }
-            self.until('>')?;
+            self.take_until('>')?;
         }
-        let pattern = self.either(depth + 1)?;
-        self.until(')')?;
+
+        let pattern = self.parse_alternation(depth + 1)?;
+        self.take_until(')')?;
         if !is_lookahead {
             return Ok(pattern);
         }
+
         self.is_at_start = was_at_start;
-        self.assertions += 1;
-        Ok(Pattern::Ahead { pattern: Box::new(pattern), is_negative })
+        self.assertion_count += 1;
+        Ok(Pattern::Lookahead { pattern: Box::new(pattern), is_negative })
     }
 
-    fn class(&mut self) -> Result<ClassUnicode> {
-        let single = |class: &ClassUnicode| match class.ranges() {
-            [only] if only.start() == only.end() => Some(only.start()),
+    fn parse_class(&mut self) -> Result<ClassUnicode> {
+        let as_single_char = |class: &ClassUnicode| match class.ranges() {
+            [only_range] if only_range.start() == only_range.end() => Some(only_range.start()),
             _ => None,
         };
-        let (is_negated, mut ranges) = (self.eat("^"), Vec::new());
+
+        let is_negated = self.eat("^");
+        let mut ranges = Vec::new();
         while !self.eat("]") {
-            let mut member = self.member()?;
-            if let Some(first) = single(&member)
-                && !self.rest.starts_with("-]")
+            let mut member = self.parse_class_member()?;
+            if let Some(first) = as_single_char(&member)
+                && !self.remaining.starts_with("-]")
                 && self.eat("-")
             {
-                let last = single(&self.member()?).filter(|last| *last >= first);
-                member = range(first, last.ok_or("a range of characters has no valid end")?);
+                let last =
+                    as_single_char(&self.parse_class_member()?).filter(|last| *last >= first);
+                member = char_range(first, last.ok_or("a range of characters has no valid end")?);
             }
             ranges.extend_from_slice(member.ranges());
         }
+
         let mut class = ClassUnicode::new(ranges);
         if is_negated {
             class.negate();
@@ -184,36 +204,39 @@ impl<'a> Reader<'a> {
         Ok(class)
     }
 
-    fn member(&mut self) -> Result<ClassUnicode> {
-        if self.rest.starts_with("[:") {
+    fn parse_class_member(&mut self) -> Result<ClassUnicode> {
+        if self.remaining.starts_with("[:") {
             return Err("classes such as `[:alpha:]` are not supported".into());
         }
-        match self.next()? {
-            '\\' => self.escape(),
-            plain => Ok(range(plain, plain)),
+        match self.next_char()? {
+            '\\' => self.parse_escape(),
+            literal => Ok(char_range(literal, literal)),
         }
     }
 
-    fn escape(&mut self) -> Result<ClassUnicode> {
-        let letter = self.next()?;
+    fn parse_escape(&mut self) -> Result<ClassUnicode> {
+        let letter = self.next_char()?;
         let mut class = match letter {
-            'd' | 'D' => range('0', '9'),
-            'w' | 'W' => named("[0-9A-Za-z_]")?,
-            's' | 'S' => named(SPACES)?,
-            'p' | 'P' if self.eat("{") => named(&format!(r"\p{{{}}}", self.until('}')?))?,
-            _ => return self.character(letter).map(|it| range(it, it)),
+            'd' | 'D' => char_range('0', '9'),
+            'w' | 'W' => parse_rust_class("[0-9A-Za-z_]")?,
+            's' | 'S' => parse_rust_class(WHITESPACE_CLASS)?,
+            'p' | 'P' if self.eat("{") => {
+                parse_rust_class(&format!(r"\p{{{}}}", self.take_until('}')?))?
+            }
+            _ => return self.parse_escaped_char(letter).map(|it| char_range(it, it)),
         };
+
         if letter.is_ascii_uppercase() {
             class.negate();
         }
         Ok(class)
     }
 
-    fn character(&mut self, letter: char) -> Result<char> {
+    fn parse_escaped_char(&mut self, letter: char) -> Result<char> {
         let digits = match letter {
-            'u' if self.eat("{") => self.until('}')?.to_owned(),
-            'u' => (0..4).map(|_| self.next()).collect::<Result<_>>()?,
-            'x' => (0..2).map(|_| self.next()).collect::<Result<_>>()?,
+            'u' if self.eat("{") => self.take_until('}')?.to_owned(),
+            'u' => (0..4).map(|_| self.next_char()).collect::<Result<_>>()?,
+            'x' => (0..2).map(|_| self.next_char()).collect::<Result<_>>()?,
             'n' => return Ok('\n'),
             'r' => return Ok('\r'),
             't' => return Ok('\t'),
@@ -224,7 +247,8 @@ impl<'a> Reader<'a> {
             }
             _ => return Ok(letter),
         };
-        let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-        code.ok_or_else(|| format!(r"a `\{letter}` names no whole character"))
+
+        let code_point = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
+        code_point.ok_or_else(|| format!(r"a `\{letter}` escape is not a valid Unicode character"))
     }
 }

@@ -1,22 +1,25 @@
-//! Reads a JSON Schema into nodes. A keyword is enforced, or is an annotation, or is refused: none is ignored.
+//! Parses a JSON Schema into nodes. Every keyword other than an annotation is either enforced or
+//! rejected, never silently ignored.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
-use crate::error::{Error, Result, clip};
+use crate::error::{Error, Result, truncate_for_message};
 use crate::formats;
 use crate::json::Json;
-use crate::language::MANY;
-use crate::numbers::{Bound, Step};
+use crate::language::UNBOUNDED;
+use crate::numbers::{MultipleOf, NumericBound};
 use crate::pattern::Pattern;
 
-const NODES_MAX: usize = 20_000;
-const PATTERN_BYTES_MAX: usize = 4_096;
-/// Of all patterns. A Unicode property counts as 100, because it has hundreds of ranges.
-const ALL_PATTERNS_BYTES_MAX: usize = 256 << 10;
+const MAX_NODES: usize = 20_000;
+const MAX_PATTERN_BYTES: usize = 4_096;
+/// Size limit for all patterns combined. A Unicode property counts as 100 bytes, because it expands
+/// to hundreds of ranges.
+const MAX_TOTAL_PATTERN_BYTES: usize = 256 << 10;
 
-/// They do not change which values are valid. Neither do the extensions of OpenAPI, which start with `x-`.
+/// Keywords that do not affect validation. OpenAPI extensions, which start with `x-`, are treated
+/// the same way.
 #[rustfmt::skip]
 const ANNOTATIONS: [&str; 18] = [
     "$anchor", "$comment", "$defs", "$schema", "default",
@@ -24,118 +27,127 @@ const ANNOTATIONS: [&str; 18] = [
     "id", "markdownDescription", "readOnly", "title", "writeOnly",
 ];
 
-/// A set of JSON's types, as bits.
-pub(crate) type Types = u8;
-pub(crate) const NULL: Types = 1;
-pub(crate) const BOOLEAN: Types = 2;
-pub(crate) const INTEGER: Types = 4;
-pub(crate) const NUMBER: Types = INTEGER | 8;
-pub(crate) const STRING: Types = 16;
-pub(crate) const ARRAY: Types = 32;
-pub(crate) const OBJECT: Types = 64;
-pub(crate) const ALL: Types = 127;
+/// A bit set of JSON types.
+pub(crate) type TypeSet = u8;
+pub(crate) const NULL: TypeSet = 1;
+pub(crate) const BOOLEAN: TypeSet = 2;
+pub(crate) const INTEGER: TypeSet = 4;
+pub(crate) const NUMBER: TypeSet = INTEGER | 8;
+pub(crate) const STRING: TypeSet = 16;
+pub(crate) const ARRAY: TypeSet = 32;
+pub(crate) const OBJECT: TypeSet = 64;
+pub(crate) const ALL_TYPES: TypeSet = 127;
 
 /// The index of a node. The whole schema is [`ROOT`].
-pub(crate) type Id = usize;
-pub(crate) const ROOT: Id = 1;
+pub(crate) type NodeId = usize;
+pub(crate) const ROOT: NodeId = 1;
 /// A node that allows only null.
-pub(crate) const ONLY_NULL: Id = 0;
+pub(crate) const ONLY_NULL: NodeId = 0;
 
 /// The keywords of one schema.
 #[derive(Default)]
-pub(crate) struct Node {
-    pub(crate) place: String,
-    pub(crate) excluded: Types,
-    /// The types for which it has keywords.
-    pub(crate) described: Types,
+pub(crate) struct SchemaNode {
+    pub(crate) location: String,
+    pub(crate) excluded_types: TypeSet,
+    /// The types that this node's type-specific keywords apply to.
+    pub(crate) constrained_types: TypeSet,
     pub(crate) is_nullable: bool,
-    /// `enum` and `const`, as canonical texts.
-    pub(crate) values: Option<HashSet<String>>,
-    /// Also the target of `$ref`.
-    pub(crate) all_of: Vec<Id>,
-    pub(crate) any_of: Vec<Id>,
-    pub(crate) one_of: Vec<Id>,
-    pub(crate) bounds: Vec<Bound>,
-    pub(crate) step: Option<Step>,
-    pub(crate) length: Counts,
+    /// The values allowed by `enum` and `const`, as canonical JSON.
+    pub(crate) enum_values: Option<HashSet<String>>,
+    /// The `allOf` subschemas and the `$ref` target.
+    pub(crate) all_of: Vec<NodeId>,
+    pub(crate) any_of: Vec<NodeId>,
+    pub(crate) one_of: Vec<NodeId>,
+    pub(crate) bounds: Vec<NumericBound>,
+    pub(crate) multiple_of: Option<MultipleOf>,
+    pub(crate) length: CountRange,
     pub(crate) patterns: Vec<Pattern>,
-    pub(crate) prefix: Vec<Id>,
-    pub(crate) items: Option<Id>,
-    pub(crate) count: Counts,
-    /// The keys of `properties`, in their order.
-    pub(crate) names: Option<Vec<String>>,
-    pub(crate) properties: HashMap<String, Id>,
+    pub(crate) prefix_items: Vec<NodeId>,
+    pub(crate) items: Option<NodeId>,
+    pub(crate) item_count: CountRange,
+    /// The keys of `properties`, in declaration order.
+    pub(crate) property_order: Option<Vec<String>>,
+    pub(crate) properties: HashMap<String, NodeId>,
     pub(crate) required: Vec<String>,
-    pub(crate) additional: Option<Id>,
-    pub(crate) keys: Option<Id>,
+    pub(crate) additional_properties: Option<NodeId>,
+    pub(crate) key_schema: Option<NodeId>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Counts {
+pub(crate) struct CountRange {
     pub(crate) min: u32,
     pub(crate) max: u32,
 }
 
-impl Default for Counts {
+impl Default for CountRange {
     fn default() -> Self {
-        Self { min: 0, max: MANY }
+        Self { min: 0, max: UNBOUNDED }
     }
 }
 
-impl Counts {
-    pub(crate) fn and(self, other: Self) -> Self {
+impl CountRange {
+    pub(crate) fn intersect(self, other: Self) -> Self {
         Self { min: self.min.max(other.min), max: self.max.min(other.max) }
     }
 }
 
-/// Gives the pattern of a `format`.
-pub(crate) type Formats = fn(&str) -> Option<String>;
+/// Returns the regex for a `format` name.
+pub(crate) type FormatLookup = fn(&str) -> Option<String>;
 
-/// The nodes that can be reached from the root.
-pub(crate) fn read(text: &str, formats: Formats) -> Result<Vec<Node>> {
+/// Parses a schema and returns the nodes reachable from its root.
+pub(crate) fn parse(text: &str, lookup_format: FormatLookup) -> Result<Vec<SchemaNode>> {
     let root = serde_json::from_str(text);
     let root = root.map_err(|error| Error::new(format!("the schema is no valid JSON: {error}")))?;
-    let mut reader =
-        Reader { root: &root, ids: HashMap::new(), found: Vec::new(), pattern_bytes: 0, formats };
-    reader.id(&root, "#".into());
-    let mut nodes = vec![Node { excluded: ALL & !NULL, ..Node::default() }];
-    while let Some((json, place)) = reader.found.get(nodes.len() - ROOT).cloned() {
-        if reader.found.len() > NODES_MAX {
-            return Err(Error::new(format!("the schema has more than {NODES_MAX} subschemas")));
+
+    let mut parser = SchemaParser {
+        root: &root,
+        ids: HashMap::new(),
+        subschemas: Vec::new(),
+        pattern_bytes: 0,
+        lookup_format,
+    };
+    parser.intern(&root, "#".into());
+
+    let mut nodes = vec![SchemaNode { excluded_types: ALL_TYPES & !NULL, ..SchemaNode::default() }];
+    while let Some((json, location)) = parser.subschemas.get(nodes.len() - ROOT).cloned() {
+        if parser.subschemas.len() > MAX_NODES {
+            return Err(Error::new(format!("the schema has more than {MAX_NODES} subschemas")));
         }
-        nodes.push(reader.node(json, &place).map_err(|what| Error::at(&place, what))?);
+        nodes.push(
+            parser.parse_node(json, &location).map_err(|reason| Error::at(&location, reason))?,
+        );
     }
     Ok(nodes)
 }
 
-struct Reader<'a> {
+struct SchemaParser<'a> {
     root: &'a Json,
-    ids: HashMap<*const Json, Id>,
-    found: Vec<(&'a Json, String)>,
+    ids: HashMap<*const Json, NodeId>,
+    subschemas: Vec<(&'a Json, String)>,
     pattern_bytes: usize,
-    formats: Formats,
+    lookup_format: FormatLookup,
 }
 
-type Parsed<T> = std::result::Result<T, String>;
+type ParseResult<T> = std::result::Result<T, String>;
 
-impl<'a> Reader<'a> {
-    fn id(&mut self, json: &'a Json, place: String) -> Id {
+impl<'a> SchemaParser<'a> {
+    fn intern(&mut self, json: &'a Json, location: String) -> NodeId {
         *self.ids.entry(json).or_insert_with(|| {
-            self.found.push((json, place));
-            ROOT + self.found.len() - 1
+            self.subschemas.push((json, location));
+            ROOT + self.subschemas.len() - 1
         })
     }
 
-    fn node(&mut self, json: &'a Json, place: &str) -> Parsed<Node> {
-        let mut node = Node { place: place.to_owned(), ..Node::default() };
+    fn parse_node(&mut self, json: &'a Json, location: &str) -> ParseResult<SchemaNode> {
+        let mut node = SchemaNode { location: location.to_owned(), ..SchemaNode::default() };
         match json {
             Json::Scalar(Value::Bool(true)) => {}
-            Json::Scalar(Value::Bool(false)) => node.excluded = ALL,
+            Json::Scalar(Value::Bool(false)) => node.excluded_types = ALL_TYPES,
             Json::Object(entries) => {
                 for (key, value) in entries {
-                    let described = self.keyword(&mut node, json, key, value);
-                    node.described |=
-                        described.map_err(|what| format!("`{}` {what}", clip(key)))?;
+                    let constrained_types = self.apply_keyword(&mut node, json, key, value);
+                    node.constrained_types |= constrained_types
+                        .map_err(|reason| format!("`{}` {reason}", truncate_for_message(key)))?;
                 }
             }
             _ => return Err("a schema must be an object, true or false".into()),
@@ -143,86 +155,104 @@ impl<'a> Reader<'a> {
         Ok(node)
     }
 
-    /// Returns the types to which the keyword applies, if not to all.
-    fn keyword(
+    /// Records a keyword in `node`. Returns the types it constrains, or 0 if it is not
+    /// type-specific.
+    fn apply_keyword(
         &mut self,
-        node: &mut Node,
+        node: &mut SchemaNode,
         schema: &'a Json,
         key: &str,
         value: &'a Json,
-    ) -> Parsed<Types> {
-        let place = format!("{}/{key}", node.place);
-        let is_true = |key| schema.get(key).is_some_and(|it| *it.scalar() == true);
+    ) -> ParseResult<TypeSet> {
+        let location = format!("{}/{key}", node.location);
+        let is_true = |key| schema.get(key).is_some_and(|it| *it.as_scalar() == true);
         let has_tuple = || matches!(schema.get("items"), Some(Json::Array(_)));
+
         match key {
-            "type" => node.excluded |= ALL & !types(value)?,
+            "type" => node.excluded_types |= ALL_TYPES & !parse_types(value)?,
             "nullable" => node.is_nullable = is_true(key),
-            "enum" => restrict(node, list(value)?)?,
-            "const" => restrict(node, std::slice::from_ref(value))?,
-            "$ref" => node.all_of.push(self.target(text(value)?)?),
-            "allOf" => node.all_of.extend(self.alternatives(value, &place)?),
-            "anyOf" => node.any_of = self.alternatives(value, &place)?,
-            "oneOf" => node.one_of = self.alternatives(value, &place)?,
+            "enum" => restrict_to_values(node, expect_list(value)?)?,
+            "const" => restrict_to_values(node, std::slice::from_ref(value))?,
+            "$ref" => node.all_of.push(self.resolve_reference(expect_string(value)?)?),
+            "allOf" => node.all_of.extend(self.intern_alternatives(value, &location)?),
+            "anyOf" => node.any_of = self.intern_alternatives(value, &location)?,
+            "oneOf" => node.one_of = self.intern_alternatives(value, &location)?,
             // zod writes this for a value that cannot exist.
-            "not" if matches!(value, Json::Object(it) if it.is_empty()) => node.excluded = ALL,
-            // Draft 4 has these as flags beside the bound.
-            "exclusiveMinimum" | "exclusiveMaximum" if value.scalar().is_boolean() => {}
+            "not" if matches!(value, Json::Object(it) if it.is_empty()) => {
+                node.excluded_types = ALL_TYPES
+            }
+            // In draft 4, these are boolean flags next to the bound.
+            "exclusiveMinimum" | "exclusiveMaximum" if value.as_scalar().is_boolean() => {}
             "minimum" | "maximum" | "exclusiveMinimum" | "exclusiveMaximum" => {
-                let value = value.scalar().as_number().ok_or("must be a number")?.clone();
+                let value = value.as_scalar().as_number().ok_or("must be a number")?.clone();
                 let is_lower = key.ends_with("inimum");
                 let flag = if is_lower { "exclusiveMinimum" } else { "exclusiveMaximum" };
                 let is_exclusive = key == flag || is_true(flag);
-                node.bounds.push(Bound { value, is_lower, is_exclusive });
+                node.bounds.push(NumericBound { value, is_lower, is_exclusive });
             }
             "multipleOf" => {
-                let step = value.scalar().as_number().and_then(Step::new);
-                node.step = Some(step.ok_or(format!("must be {}", Step::EXPECTED))?);
+                let multiple_of = value.as_scalar().as_number().and_then(MultipleOf::new);
+                node.multiple_of =
+                    Some(multiple_of.ok_or(format!("must be {}", MultipleOf::EXPECTED_VALUE))?);
             }
-            "minLength" => node.length.min = count(value)?,
-            "maxLength" => node.length.max = count(value)?,
+            "minLength" => node.length.min = parse_count(value)?,
+            "maxLength" => node.length.max = parse_count(value)?,
             "pattern" => {
-                let text = text(value)?;
+                let text = expect_string(value)?;
                 self.pattern_bytes += text.len() + 100 * text.to_lowercase().matches(r"\p").count();
-                if self.pattern_bytes > ALL_PATTERNS_BYTES_MAX {
+                if self.pattern_bytes > MAX_TOTAL_PATTERN_BYTES {
                     return Err("makes the patterns of the schema too large in all".into());
                 }
-                node.patterns.push(pattern(text)?);
+                node.patterns.push(parse_pattern(text)?);
             }
             "format" => {
-                return format(node, text(value)?, schema.get("pattern").is_some(), self.formats);
+                return apply_format(
+                    node,
+                    expect_string(value)?,
+                    schema.get("pattern").is_some(),
+                    self.lookup_format,
+                );
             }
-            "minItems" => node.count.min = count(value)?,
-            "maxItems" => node.count.max = count(value)?,
-            "prefixItems" if !has_tuple() => node.prefix = self.ids(value, &place)?,
-            "items" if has_tuple() => node.prefix = self.ids(value, &place)?,
-            "items" => node.items = Some(self.id(value, place)),
-            "additionalItems" if has_tuple() => node.items = Some(self.id(value, place)),
+            "minItems" => node.item_count.min = parse_count(value)?,
+            "maxItems" => node.item_count.max = parse_count(value)?,
+            "prefixItems" if !has_tuple() => {
+                node.prefix_items = self.intern_list(value, &location)?
+            }
+            "items" if has_tuple() => node.prefix_items = self.intern_list(value, &location)?,
+            "items" => node.items = Some(self.intern(value, location)),
+            "additionalItems" if has_tuple() => node.items = Some(self.intern(value, location)),
             "properties" => {
                 let Json::Object(entries) = value else { return Err("must be an object".into()) };
-                node.names = Some(entries.iter().map(|(name, _)| name.clone()).collect());
+                node.property_order = Some(entries.iter().map(|(name, _)| name.clone()).collect());
                 for (name, value) in entries {
-                    let id = self.id(value, format!("{place}/{}", clip(name)));
+                    let id =
+                        self.intern(value, format!("{location}/{}", truncate_for_message(name)));
                     node.properties.insert(name.clone(), id);
                 }
             }
             "required" => {
-                let names = list(value)?.iter().map(|name| text(name).map(str::to_owned));
-                node.required = names.collect::<Parsed<_>>().or(Err("must be a list of names"))?;
+                let names =
+                    expect_list(value)?.iter().map(|name| expect_string(name).map(str::to_owned));
+                node.required =
+                    names.collect::<ParseResult<_>>().or(Err("must be a list of names"))?;
             }
-            "additionalProperties" => node.additional = Some(self.id(value, place)),
-            "propertyNames" => node.keys = Some(self.id(value, place)),
-            // zod defines the encoding by the pattern beside it.
+            "additionalProperties" => {
+                node.additional_properties = Some(self.intern(value, location))
+            }
+            "propertyNames" => node.key_schema = Some(self.intern(value, location)),
+            // zod emits a `pattern` that already enforces the encoding.
             "contentEncoding" if schema.get("pattern").is_some() => {}
-            // These ask for nothing.
-            "contentMediaType" if *value.scalar() == "application/octet-stream" => {}
+            // The next four cases impose no constraint.
+            "contentMediaType" if *value.as_scalar() == "application/octet-stream" => {}
             "additionalItems" => {}
-            "uniqueItems" if *value.scalar() == false => {}
-            "minProperties" if *value.scalar() == 0 => {}
-            // Further down, it would change what `#` means.
+            "uniqueItems" if *value.as_scalar() == false => {}
+            "minProperties" if *value.as_scalar() == 0 => {}
+            // In a subschema, `$id` would change the meaning of `#`.
             "$id" if std::ptr::eq(schema, self.root) => {}
             _ if ANNOTATIONS.contains(&key) || key.starts_with("x-") => {}
             _ => return Err("is not supported: leave it out, and check the answer for it".into()),
         }
+
         Ok(match key {
             "minimum" | "maximum" | "exclusiveMinimum" | "exclusiveMaximum" | "multipleOf" => {
                 NUMBER
@@ -234,34 +264,38 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn ids(&mut self, value: &'a Json, place: &str) -> Parsed<Vec<Id>> {
-        let schemas = list(value)?.iter().enumerate();
-        Ok(schemas.map(|(index, json)| self.id(json, format!("{place}/{index}"))).collect())
+    fn intern_list(&mut self, value: &'a Json, location: &str) -> ParseResult<Vec<NodeId>> {
+        let schemas = expect_list(value)?.iter().enumerate();
+        Ok(schemas.map(|(index, json)| self.intern(json, format!("{location}/{index}"))).collect())
     }
 
-    fn alternatives(&mut self, value: &'a Json, place: &str) -> Parsed<Vec<Id>> {
-        Some(self.ids(value, place)?).filter(|ids| !ids.is_empty()).ok_or("is empty".into())
+    fn intern_alternatives(&mut self, value: &'a Json, location: &str) -> ParseResult<Vec<NodeId>> {
+        Some(self.intern_list(value, location)?)
+            .filter(|ids| !ids.is_empty())
+            .ok_or("is empty".into())
     }
 
-    fn target(&mut self, reference: &str) -> Parsed<Id> {
-        let shown = clip(reference);
+    fn resolve_reference(&mut self, reference: &str) -> ParseResult<NodeId> {
+        let short_reference = truncate_for_message(reference);
         let pointer = reference.strip_prefix('#').filter(|it| it.is_empty() || it.starts_with('/'));
-        let pointer =
-            pointer.ok_or(format!("is `{shown}`, expected a pointer such as `#/$defs/Name`"))?;
+        let pointer = pointer
+            .ok_or(format!("is `{short_reference}`, expected a pointer such as `#/$defs/Name`"))?;
+
         let mut json = self.root;
-        for step in percent_decoded(pointer).split('/').skip(1) {
-            let has_id = json.get("$id").is_some_and(|it| it.scalar().is_string());
+        for segment in percent_decode(pointer).split('/').skip(1) {
+            let has_id = json.get("$id").is_some_and(|it| it.as_scalar().is_string());
             if has_id && !std::ptr::eq(json, self.root) {
                 return Err("leads through a schema with `$id`, which is not supported".into());
             }
-            let next = json.get(&step.replace("~1", "/").replace("~0", "~"));
-            json = next.ok_or_else(|| format!("names `{shown}`, which does not exist"))?;
+            let child = json.get(&segment.replace("~1", "/").replace("~0", "~"));
+            json =
+                child.ok_or_else(|| format!("names `{short_reference}`, which does not exist"))?;
         }
-        Ok(self.id(json, shown))
+        Ok(self.intern(json, short_reference))
     }
 }
 
-fn percent_decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -273,22 +307,22 @@ fn percent_decoded(text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn list(value: &Json) -> Parsed<&[Json]> {
+fn expect_list(value: &Json) -> ParseResult<&[Json]> {
     if let Json::Array(items) = value { Ok(items) } else { Err("must be a list".into()) }
 }
 
-fn text(value: &Json) -> Parsed<&str> {
-    value.scalar().as_str().ok_or("must be a string".into())
+fn expect_string(value: &Json) -> ParseResult<&str> {
+    value.as_scalar().as_str().ok_or("must be a string".into())
 }
 
-/// No answer is long enough to tell larger counts apart.
-fn count(value: &Json) -> Parsed<u32> {
-    let count = value.scalar().as_u64().ok_or("must be a whole number that is not negative")?;
-    Ok(count.try_into().unwrap_or(MANY))
+/// Parses a count, saturating on overflow: no response is long enough for the difference to matter.
+fn parse_count(value: &Json) -> ParseResult<u32> {
+    let count = value.as_scalar().as_u64().ok_or("must be a whole number that is not negative")?;
+    Ok(count.try_into().unwrap_or(UNBOUNDED))
 }
 
-fn types(value: &Json) -> Parsed<Types> {
-    let one = |name: &Json| match text(name)? {
+fn parse_types(value: &Json) -> ParseResult<TypeSet> {
+    let parse_type = |name: &Json| match expect_string(name)? {
         "null" => Ok(NULL),
         "boolean" => Ok(BOOLEAN),
         "integer" => Ok(INTEGER),
@@ -298,46 +332,59 @@ fn types(value: &Json) -> Parsed<Types> {
         "object" => Ok(OBJECT),
         other => Err(format!(
             "is `{}`, expected string, number, integer, boolean, object, array or null",
-            clip(other)
+            truncate_for_message(other)
         )),
     };
-    let names = list(value).unwrap_or(std::slice::from_ref(value));
-    names.iter().try_fold(0, |all, name| Ok(all | one(name)?))
+
+    let names = expect_list(value).unwrap_or(std::slice::from_ref(value));
+    names.iter().try_fold(0, |types, name| Ok(types | parse_type(name)?))
 }
 
-fn restrict(node: &mut Node, values: &[Json]) -> Parsed<()> {
-    let texts: Option<HashSet<_>> = values.iter().map(Json::canonical).collect();
-    let mut texts = texts.ok_or("has a number that is too large")?;
-    texts.retain(|text| node.values.as_ref().is_none_or(|others| others.contains(text)));
-    node.values = Some(texts);
+fn restrict_to_values(node: &mut SchemaNode, values: &[Json]) -> ParseResult<()> {
+    let canonical_values: Option<HashSet<_>> =
+        values.iter().map(Json::to_canonical_string).collect();
+    let mut canonical_values = canonical_values.ok_or("has a number that is too large")?;
+    canonical_values.retain(|text| {
+        node.enum_values.as_ref().is_none_or(|previous_values| previous_values.contains(text))
+    });
+    node.enum_values = Some(canonical_values);
     Ok(())
 }
 
-fn pattern(text: &str) -> Parsed<Pattern> {
-    if text.len() > PATTERN_BYTES_MAX {
-        return Err(format!("is longer than {PATTERN_BYTES_MAX} bytes"));
+fn parse_pattern(text: &str) -> ParseResult<Pattern> {
+    if text.len() > MAX_PATTERN_BYTES {
+        return Err(format!("is longer than {MAX_PATTERN_BYTES} bytes"));
     }
-    Pattern::read(text).map_err(|why| format!("cannot be used: {why}"))
+    Pattern::parse(text).map_err(|reason| format!("cannot be used: {reason}"))
 }
 
-fn format(node: &mut Node, name: &str, has_pattern: bool, known: Formats) -> Parsed<Types> {
-    let (least, most) = match (name, known(name)) {
+fn apply_format(
+    node: &mut SchemaNode,
+    name: &str,
+    has_pattern: bool,
+    lookup_format: FormatLookup,
+) -> ParseResult<TypeSet> {
+    let (min, max) = match (name, lookup_format(name)) {
         (_, Some(text)) => {
-            node.patterns.push(pattern(&text)?);
+            node.patterns.push(parse_pattern(&text)?);
             return Ok(STRING);
         }
         ("int32", _) => (i32::MIN.into(), i32::MAX.into()),
         ("int64", _) => (i64::MIN, i64::MAX),
         ("float" | "double" | "binary" | "password" | "path", _) => return Ok(0),
-        // zod has many formats of its own, and defines each by the pattern beside it.
+        // zod has many custom formats, and emits a `pattern` that defines each of them.
         _ if has_pattern => return Ok(STRING),
         _ => {
-            let (name, known) = (clip(name), formats::NAMES);
-            return Err(format!("is `{name}`: add a `pattern` for it, or use one of {known}"));
+            let name = truncate_for_message(name);
+            let supported_formats = formats::SUPPORTED_FORMATS;
+            return Err(format!(
+                "is `{name}`: add a `pattern` for it, or use one of {supported_formats}"
+            ));
         }
     };
-    for (value, is_lower) in [(least, true), (most, false)] {
-        node.bounds.push(Bound { value: value.into(), is_lower, is_exclusive: false });
+
+    for (value, is_lower) in [(min, true), (max, false)] {
+        node.bounds.push(NumericBound { value: value.into(), is_lower, is_exclusive: false });
     }
     Ok(NUMBER)
 }

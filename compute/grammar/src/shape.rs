@@ -1,4 +1,5 @@
-//! What an answer has to look like.
+//! Describes the required shape of a model's output and compiles it to a grammar for constrained
+//! decoding.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,124 +8,137 @@ use derivre::raw::{ExprSet, RelevanceCache};
 use derivre::{AlphabetInfo, ExprRef};
 
 use crate::error::{Error, Result};
-use crate::language::{ANYTHING, Languages, MANY};
+use crate::language::{ANY_BYTES, ExprBuilder, UNBOUNDED};
 use crate::values;
 
-/// Of all schemas and texts of one shape.
-const BYTES_MAX: usize = 1 << 20;
+/// Limit on the combined size of a shape's schemas and literals.
+const MAX_SHAPE_BYTES: usize = 1 << 20;
 
-/// A description of the allowed answers.
+/// A description of the outputs that a model may generate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum OutputShape {
     /// Any JSON object.
     Object,
-    /// A value that meets this JSON Schema. It is text, because the order of the properties counts.
+    /// A value that satisfies this JSON Schema. Stored as a string because property order matters.
     Schema(String),
-    /// The same, but a model that skips an optional property can return to it, in objects of up to 8 properties.
-    Unordered(String),
+    /// Like `Schema`, but a model that skips an optional property can still emit it later, in
+    /// objects with up to 8 properties.
+    UnorderedSchema(String),
     /// Exactly this text.
     Literal(String),
-    /// One after another.
-    Sequence(Vec<Shape>),
-    /// Any of these.
-    OneOf(Vec<Shape>),
-    /// Any number of times, also none.
-    Repeat(Box<Shape>),
-    /// Any text, also none.
+    /// These shapes, in order.
+    Sequence(Vec<OutputShape>),
+    /// Any one of these shapes.
+    OneOf(Vec<OutputShape>),
+    /// Zero or more repetitions.
+    Repeat(Box<OutputShape>),
+    /// Any text, possibly empty.
     Text,
-    /// Any text that ends where this one appears for the first time.
-    Through(String),
-    /// A little white space, or none.
-    Space,
+    /// Any text up to and including the first occurrence of this delimiter.
+    TextThrough(String),
+    /// Up to 8 whitespace characters.
+    Whitespace,
 }
 
-impl Shape {
-    fn bytes(&self) -> usize {
+impl OutputShape {
+    fn source_bytes(&self) -> usize {
         match self {
-            Self::Object | Self::Text | Self::Space => 0,
+            Self::Object | Self::Text | Self::Whitespace => 0,
             Self::Schema(text)
-            | Self::Unordered(text)
+            | Self::UnorderedSchema(text)
             | Self::Literal(text)
-            | Self::Through(text) => text.len(),
-            Self::Sequence(parts) | Self::OneOf(parts) => parts.iter().map(Self::bytes).sum(),
-            Self::Repeat(part) => part.bytes(),
+            | Self::TextThrough(text) => text.len(),
+            Self::Sequence(parts) | Self::OneOf(parts) => {
+                parts.iter().map(Self::source_bytes).sum()
+            }
+            Self::Repeat(part) => part.source_bytes(),
         }
     }
 
-    /// Its language, unless that is empty.
-    fn inhabited(&self, make: &mut Languages) -> Result<ExprRef> {
-        let language = self.language(make)?;
-        if make.is_empty(language)? {
+    /// Compiles the shape to a regular language, and fails if no string matches it.
+    fn compile_non_empty(&self, builder: &mut ExprBuilder) -> Result<ExprRef> {
+        let language = self.compile(builder)?;
+        if builder.matches_nothing(language)? {
             return Err(Error::new("no answer has the form that was asked for"));
         }
         Ok(language)
     }
 
-    fn language(&self, make: &mut Languages) -> Result<ExprRef> {
-        let mut all = |parts: &[Shape]| -> Result<Vec<_>> {
-            parts.iter().map(|part| part.language(make)).collect()
+    fn compile(&self, builder: &mut ExprBuilder) -> Result<ExprRef> {
+        let mut compile_all = |parts: &[OutputShape]| -> Result<Vec<_>> {
+            parts.iter().map(|part| part.compile(builder)).collect()
         };
+
         Ok(match self {
-            Self::Object => values::of_schema(make, r#"{"type": "object"}"#, true)?,
-            Self::Schema(text) => values::of_schema(make, text, true)?,
-            Self::Unordered(text) => values::of_schema(make, text, false)?,
-            Self::Literal(text) => make.text(text),
-            Self::Sequence(parts) => all(parts).map(|parts| make.sequence(&parts))?,
-            Self::OneOf(parts) => all(parts).map(|parts| make.any_of(&parts))?,
-            Self::Repeat(part) => part.language(make).map(|part| make.repeat(part, 0, MANY))?,
-            Self::Text => ANYTHING,
-            Self::Through(end) => {
-                let end = make.text(end);
-                let ending = make.sequence(&[ANYTHING, end]);
-                let going_on = make.sequence(&[ending, ExprRef::NON_EMPTY_BYTE_STRING]);
-                let stopping = make.not(going_on);
-                make.all_of(&[ending, stopping])
+            Self::Object => values::compile_schema(builder, r#"{"type": "object"}"#, true)?,
+            Self::Schema(text) => values::compile_schema(builder, text, true)?,
+            Self::UnorderedSchema(text) => values::compile_schema(builder, text, false)?,
+            Self::Literal(text) => builder.literal(text),
+            Self::Sequence(parts) => compile_all(parts).map(|parts| builder.sequence(&parts))?,
+            Self::OneOf(parts) => compile_all(parts).map(|parts| builder.any_of(&parts))?,
+            Self::Repeat(part) => {
+                part.compile(builder).map(|part| builder.repeat(part, 0, UNBOUNDED))?
             }
-            Self::Space => make.regex(r"[ \t\r\n]{0,8}")?,
+            Self::Text => ANY_BYTES,
+            Self::TextThrough(delimiter) => {
+                let delimiter = builder.literal(delimiter);
+                let ends_with_delimiter = builder.sequence(&[ANY_BYTES, delimiter]);
+                let continues_past_delimiter =
+                    builder.sequence(&[ends_with_delimiter, ExprRef::NON_EMPTY_BYTE_STRING]);
+                let stops_at_delimiter = builder.not(continues_past_delimiter);
+                builder.all_of(&[ends_with_delimiter, stops_at_delimiter])
+            }
+            Self::Whitespace => builder.parse_regex(r"[ \t\r\n]{0,8}")?,
         })
     }
 }
 
-/// A shape that has been checked and compiled. A clone is cheap.
+/// A validated and compiled shape. Cheap to clone.
 #[derive(Clone)]
-pub struct Grammar(pub(crate) Arc<Compiled>);
+pub struct Grammar(pub(crate) Arc<CompiledGrammar>);
 
-pub(crate) struct Compiled {
-    shape: Shape,
-    pub(crate) set: ExprSet,
+pub(crate) struct CompiledGrammar {
+    shape: OutputShape,
+    pub(crate) expressions: ExprSet,
     pub(crate) relevance: RelevanceCache,
     pub(crate) alphabet: AlphabetInfo,
     pub(crate) start: ExprRef,
 }
 
 impl Grammar {
-    /// Refuses a schema that is malformed, too complex or cannot be met, and one with a keyword that would not be
-    /// enforced. That can take up to a second.
-    pub fn new(shape: &Shape) -> Result<Self> {
-        let mut make = languages(shape.bytes())?;
-        let start = shape.inhabited(&mut make)?;
-        let Languages { set, relevance, .. } = make;
-        let (alphabet, set, _) = AlphabetInfo::from_exprset(set, &[start]);
-        Ok(Self(Arc::new(Compiled { shape: shape.clone(), set, relevance, alphabet, start })))
+    /// Compiles a shape, which can take up to a second. Rejects schemas that are malformed, too
+    /// complex or unsatisfiable, or that use a keyword that cannot be enforced.
+    pub fn new(shape: &OutputShape) -> Result<Self> {
+        let mut builder = builder_for_size(shape.source_bytes())?;
+        let start = shape.compile_non_empty(&mut builder)?;
+        let ExprBuilder { expressions, relevance, .. } = builder;
+        let (alphabet, expressions, _) = AlphabetInfo::from_exprset(expressions, &[start]);
+        Ok(Self(Arc::new(CompiledGrammar {
+            shape: shape.clone(),
+            expressions,
+            relevance,
+            alphabet,
+            start,
+        })))
     }
 
-    /// What is wrong with each of these shapes. Together they get the size and the work of one grammar, and beyond
-    /// that it fails.
-    pub fn faults(shapes: &[Shape]) -> Result<Vec<Option<Error>>> {
-        let mut make = languages(shapes.iter().map(Shape::bytes).sum())?;
-        let fault = |shape: &Shape| match shape.inhabited(&mut make) {
+    /// Returns each shape's validation error, if any. The shapes share the size and work limits of
+    /// a single grammar; exceeding those fails the whole call.
+    pub fn validate_each(shapes: &[OutputShape]) -> Result<Vec<Option<Error>>> {
+        let mut builder = builder_for_size(shapes.iter().map(OutputShape::source_bytes).sum())?;
+        let validate = |shape: &OutputShape| match shape.compile_non_empty(&mut builder) {
             Err(error) if error == Error::too_complex() => Err(error),
             other => Ok(other.err()),
         };
-        shapes.iter().map(fault).collect()
+        shapes.iter().map(validate).collect()
     }
 }
 
-fn languages(bytes: usize) -> Result<Languages> {
-    if bytes > BYTES_MAX {
+fn builder_for_size(bytes: usize) -> Result<ExprBuilder> {
+    if bytes > MAX_SHAPE_BYTES {
         return Err(Error::new("the schema is larger than 1 MiB"));
     }
-    Ok(Languages::new())
+    Ok(ExprBuilder::new())
 }
 
 impl PartialEq for Grammar {

@@ -1,147 +1,176 @@
-//! The texts of JSON strings, with their quotes.
+//! Builds regular languages of JSON strings, including their quotes.
 
 use derivre::ExprRef;
 use regex_syntax::hir::ClassUnicode;
 
 use crate::error::Result;
-use crate::json::quoted;
-use crate::language::{ANYTHING, EMPTY, Languages, MANY, NEVER};
-use crate::pattern::{Pattern, range};
+use crate::json::quote_json_string;
+use crate::language::{ANY_BYTES, EMPTY_STRING, ExprBuilder, NO_MATCH, UNBOUNDED};
+use crate::pattern::{Pattern, char_range};
 
-/// One character in any spelling. A surrogate comes only in a pair.
+/// Matches a single character, escaped or not. Surrogates must come in pairs.
 const CHARACTER: &str = concat!(
     r#"[^"\\\x00-\x1f]|\\(["\\/bfnrt]|u([0-9a-cA-CefEF][0-9a-fA-F]{3}|[dD]([0-7][0-9a-fA-F]{2}|"#,
     r"[89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})))"
 );
-/// One character in its only spelling without `\u`. Among these, different texts are different strings, so a text that
-/// avoids a pattern or a name is a string that avoids it.
+/// Matches a single character in its unique encoding without `\u`. Uniqueness means that escapes
+/// cannot be used to smuggle in a forbidden pattern or name.
 const PLAIN_CHARACTER: &str = r#"[^"\\\x00-\x1f]|\\["\\bfnrt]"#;
-/// Above so many combinations of the branches of patterns, [`Languages::intersection`] avoids them.
-const COMBINATIONS_MAX: u64 = 50_000;
+/// Above this many combinations of pattern branches, [`ExprBuilder::intersection`] uses complements
+/// to avoid enumerating them.
+const MAX_BRANCH_COMBINATIONS: u64 = 50_000;
 
-/// What holds for all patterns of one string.
+/// State shared by all the patterns that constrain one string.
 #[derive(Clone, Copy)]
-struct Search {
-    /// All contents of a string.
-    any: ExprRef,
-    /// Whether they have more than [`COMBINATIONS_MAX`].
-    is_wide: bool,
+struct PatternContext {
+    /// Matches any string contents.
+    any_contents: ExprRef,
+    /// Whether the patterns exceed [`MAX_BRANCH_COMBINATIONS`].
+    has_many_branches: bool,
 }
 
-/// An estimate of the ways in which the search for a pattern can go on after one character.
-fn branches(pattern: &Pattern) -> u64 {
-    /// The forks of the pattern itself, and the combinations of its look-aheads.
-    fn count(pattern: &Pattern) -> (u64, u64) {
-        let all = |parts: &[Pattern], forks: u64| {
-            let add = |a: (u64, u64), b: (u64, u64)| (a.0 + b.0, a.1.saturating_mul(b.1));
-            parts.iter().map(count).fold((forks, 1), add)
+/// Estimates how many ways a search for the pattern can continue after one character.
+fn estimate_branches(pattern: &Pattern) -> u64 {
+    /// Returns the number of forks in the pattern itself and the number of combinations of its
+    /// lookaheads.
+    fn count_forks(pattern: &Pattern) -> (u64, u64) {
+        let count_parts = |parts: &[Pattern], forks: u64| {
+            let combine = |a: (u64, u64), b: (u64, u64)| (a.0 + b.0, a.1.saturating_mul(b.1));
+            parts.iter().map(count_forks).fold((forks, 1), combine)
         };
         match pattern {
             Pattern::Class(_) | Pattern::Start | Pattern::End => (0, 1),
-            Pattern::Sequence(parts) => all(parts, 0),
-            Pattern::Either(parts) => all(parts, parts.len() as u64),
-            Pattern::Repeat(part, ..) => (1 + count(part).0, 1),
-            Pattern::Ahead { pattern, .. } => (0, branches(pattern)),
+            Pattern::Sequence(parts) => count_parts(parts, 0),
+            Pattern::Alternation(parts) => count_parts(parts, parts.len() as u64),
+            Pattern::Repeat(part, ..) => (1 + count_forks(part).0, 1),
+            Pattern::Lookahead { pattern, .. } => (0, estimate_branches(pattern)),
         }
     }
-    let (forks, ahead) = count(pattern);
-    (3 + forks).saturating_mul(ahead)
+
+    let (forks, lookahead_combinations) = count_forks(pattern);
+    (3 + forks).saturating_mul(lookahead_combinations)
 }
 
-impl Languages {
-    /// The strings of `min` to `max` characters in which each of `patterns` is found.
-    pub(crate) fn strings(&mut self, min: u32, max: u32, patterns: &[&Pattern]) -> Result<ExprRef> {
+impl ExprBuilder {
+    /// Matches strings of `min` to `max` characters that contain a match for every pattern.
+    pub(crate) fn string_language(
+        &mut self,
+        min: u32,
+        max: u32,
+        patterns: &[&Pattern],
+    ) -> Result<ExprRef> {
         let character =
-            self.regex(if patterns.is_empty() { CHARACTER } else { PLAIN_CHARACTER })?;
-        let any = self.repeat(character, 0, MANY);
-        let mut all = vec![self.repeat(character, min, max)];
-        let combinations = patterns.iter().map(|it| branches(it)).fold(1, u64::saturating_mul);
-        let search = Search { any, is_wide: combinations > COMBINATIONS_MAX };
+            self.parse_regex(if patterns.is_empty() { CHARACTER } else { PLAIN_CHARACTER })?;
+        let any_contents = self.repeat(character, 0, UNBOUNDED);
+        let mut constraints = vec![self.repeat(character, min, max)];
+
+        let combinations =
+            patterns.iter().map(|it| estimate_branches(it)).fold(1, u64::saturating_mul);
+        let context = PatternContext {
+            any_contents,
+            has_many_branches: combinations > MAX_BRANCH_COMBINATIONS,
+        };
         for pattern in patterns {
-            let first = self.followed(pattern, any, search, true)?;
-            let later = self.followed(pattern, any, search, false)?;
-            let later = self.sequence(&[character, any, later]);
-            all.push(self.any_of(&[first, later]));
+            let match_at_start = self.compile_with_suffix(pattern, any_contents, context, true)?;
+            let match_later = self.compile_with_suffix(pattern, any_contents, context, false)?;
+            let match_later = self.sequence(&[character, any_contents, match_later]);
+            constraints.push(self.any_of(&[match_at_start, match_later]));
         }
-        // With the quotes inside, it is clear where an intersection ends, which keeps the search for dead ends short.
-        let quote = self.text("\"");
-        let all: Vec<_> = all.into_iter().map(|it| self.sequence(&[quote, it, quote])).collect();
-        Ok(self.intersection(&all, search))
+
+        // Including the quotes in the intersection makes its end unambiguous, which speeds up the
+        // search for dead ends.
+        let quote = self.literal("\"");
+        let constraints: Vec<_> =
+            constraints.into_iter().map(|it| self.sequence(&[quote, it, quote])).collect();
+        Ok(self.intersection(&constraints, context))
     }
 
-    /// derivre multiplies the branches of the parts before it looks at its limit of work, which can take for ever. A
-    /// complement has at most one branch for each byte, but more states.
-    fn intersection(&mut self, parts: &[ExprRef], search: Search) -> ExprRef {
-        if !search.is_wide {
+    /// Intersects `parts`, using De Morgan's law if they have many branches. derivre multiplies out
+    /// the branches before checking its work limit, which can take forever. A complement has more
+    /// states, but at most one branch per byte.
+    fn intersection(&mut self, parts: &[ExprRef], context: PatternContext) -> ExprRef {
+        if !context.has_many_branches {
             return self.all_of(parts);
         }
+
         let complements: Vec<_> = parts.iter().map(|part| self.not(*part)).collect();
-        let others = self.any_of(&complements);
-        self.not(others)
+        let any_complement = self.any_of(&complements);
+        self.not(any_complement)
     }
 
-    /// The strings that are none of `names`.
+    /// Matches any string other than `names`.
     pub(crate) fn strings_except(&mut self, names: &[&str]) -> Result<ExprRef> {
         if names.is_empty() {
-            return Ok(ANYTHING);
+            return Ok(ANY_BYTES);
         }
-        let taken = self.texts(names.iter().map(|name| quoted(name)));
-        let both = [self.regex(&format!("\"({PLAIN_CHARACTER})*\""))?, self.not(taken)];
-        Ok(self.all_of(&both))
+
+        let excluded_names = self.any_literal(names.iter().map(|name| quote_json_string(name)));
+        let constraints =
+            [self.parse_regex(&format!("\"({PLAIN_CHARACTER})*\""))?, self.not(excluded_names)];
+        Ok(self.all_of(&constraints))
     }
 
-    /// A match of `pattern` and then `rest`, which reaches to the end of the string.
-    fn followed(
+    /// Matches `pattern` followed by `suffix`, which extends to the end of the string.
+    fn compile_with_suffix(
         &mut self,
         pattern: &Pattern,
-        rest: ExprRef,
-        search: Search,
-        is_first: bool,
+        suffix: ExprRef,
+        context: PatternContext,
+        is_at_start: bool,
     ) -> Result<ExprRef> {
-        self.spend(1)?;
+        self.charge_work(1)?;
+
         let part = match pattern {
-            Pattern::Class(class) => self.class(class)?,
+            Pattern::Class(class) => self.compile_class(class)?,
             Pattern::Sequence(parts) => {
-                let before = |rest, part| self.followed(part, rest, search, is_first);
-                return parts.iter().rev().try_fold(rest, before);
+                let prepend =
+                    |suffix, part| self.compile_with_suffix(part, suffix, context, is_at_start);
+                return parts.iter().rev().try_fold(suffix, prepend);
             }
-            Pattern::Either(parts) => {
-                let parts = parts.iter().map(|part| self.followed(part, rest, search, is_first));
+            Pattern::Alternation(parts) => {
+                let parts = parts
+                    .iter()
+                    .map(|part| self.compile_with_suffix(part, suffix, context, is_at_start));
                 let parts = parts.collect::<Result<Vec<_>>>()?;
                 return Ok(self.any_of(&parts));
             }
             Pattern::Repeat(part, min, max) => {
-                let once = self.followed(part, EMPTY, search, is_first)?;
-                self.repeat(once, *min, *max)
+                let single_match =
+                    self.compile_with_suffix(part, EMPTY_STRING, context, is_at_start)?;
+                self.repeat(single_match, *min, *max)
             }
-            Pattern::Start => return Ok(if is_first { rest } else { NEVER }),
-            Pattern::End => return Ok(self.all_of(&[EMPTY, rest])),
-            Pattern::Ahead { pattern, is_negative } => {
-                let ahead = self.followed(pattern, search.any, search, is_first)?;
-                let ahead = if *is_negative { self.not(ahead) } else { ahead };
-                return Ok(self.intersection(&[ahead, rest], search));
+            Pattern::Start => return Ok(if is_at_start { suffix } else { NO_MATCH }),
+            Pattern::End => return Ok(self.all_of(&[EMPTY_STRING, suffix])),
+            Pattern::Lookahead { pattern, is_negative } => {
+                let lookahead =
+                    self.compile_with_suffix(pattern, context.any_contents, context, is_at_start)?;
+                let lookahead = if *is_negative { self.not(lookahead) } else { lookahead };
+                return Ok(self.intersection(&[lookahead, suffix], context));
             }
         };
-        Ok(self.sequence(&[part, rest]))
+        Ok(self.sequence(&[part, suffix]))
     }
 
-    /// One plain character of a class.
-    fn class(&mut self, class: &ClassUnicode) -> Result<ExprRef> {
-        let (mut unescaped, mut spellings) = (class.clone(), Vec::new());
+    /// Matches a single character of `class`, encoded as in `PLAIN_CHARACTER`.
+    fn compile_class(&mut self, class: &ClassUnicode) -> Result<ExprRef> {
+        let mut unescaped = class.clone();
+        let mut encodings = Vec::new();
         for (character, letter) in "\"\\\x08\x0c\n\r\t".chars().zip("\"\\bfnrt".chars()) {
             if class.iter().any(|it| (it.start()..=it.end()).contains(&character)) {
-                spellings.push(self.text(&format!("\\{letter}")));
-                unescaped.difference(&range(character, character));
+                encodings.push(self.literal(&format!("\\{letter}")));
+                unescaped.difference(&char_range(character, character));
             }
         }
-        unescaped.difference(&range('\0', '\x1f'));
-        self.spend(20 * class.ranges().len())?;
+
+        unescaped.difference(&char_range('\0', '\x1f'));
+        self.charge_work(20 * class.ranges().len())?;
+
         let ranges = unescaped.iter().map(|it| (u32::from(it.start()), u32::from(it.end())));
         let ranges: String =
             ranges.map(|(from, to)| format!(r"\x{{{from:x}}}-\x{{{to:x}}}")).collect();
         if !ranges.is_empty() {
-            spellings.push(self.regex(&format!("[{ranges}]"))?);
+            encodings.push(self.parse_regex(&format!("[{ranges}]"))?);
         }
-        Ok(self.any_of(&spellings))
+        Ok(self.any_of(&encodings))
     }
 }

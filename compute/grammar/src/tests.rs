@@ -1,20 +1,21 @@
-//! The tokens here are single bytes, a few longer texts, and an end.
+//! Tests for constrained decoding. The test vocabulary has every single byte, a few longer tokens
+//! and an end token.
 
 use std::sync::{Arc, LazyLock};
 
 use serde_json::Value;
 
-use crate::{Grammar, Matcher, Shape, Vocabulary, meets};
+use crate::{Grammar, Matcher, OutputShape, Vocabulary, satisfies_schema};
 
-const END: u32 = 256;
+const END_TOKEN: u32 = 256;
 static TOKENS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
-    let longer = ["", "\":", "\"}", "\",", "]}", "true", "true", "null", "é", "\n  "];
-    (0..=u8::MAX).map(|byte| vec![byte]).chain(longer.map(Vec::from)).collect()
+    let extra_tokens = ["", "\":", "\"}", "\",", "]}", "true", "true", "null", "é", "\n  "];
+    (0..=u8::MAX).map(|byte| vec![byte]).chain(extra_tokens.map(Vec::from)).collect()
 });
 static VOCABULARY: LazyLock<Arc<Vocabulary>> = LazyLock::new(|| Arc::new(Vocabulary::new(&TOKENS)));
 
-fn schema(text: &str) -> Grammar {
-    Grammar::new(&Shape::Schema(text.into())).expect(text)
+fn compile_schema(text: &str) -> Grammar {
+    Grammar::new(&OutputShape::Schema(text.into())).expect(text)
 }
 
 fn accepts(grammar: &Grammar, text: &str) -> bool {
@@ -23,7 +24,7 @@ fn accepts(grammar: &Grammar, text: &str) -> bool {
 }
 
 #[test]
-fn a_schema_accepts_the_first_texts_and_refuses_the_others() {
+fn grammar_accepts_valid_values_and_rejects_invalid_ones() {
     let cases: &[(&str, &[&str], &[&str])] = &[
         (
             r#"{"properties": {"z": {"type": "null"}, "a": {}, "m": true}, "required": ["a"]}"#,
@@ -69,11 +70,18 @@ fn a_schema_accepts_the_first_texts_and_refuses_the_others() {
             &[r#"{"is":"cat","barks":1}"#],
         ),
     ];
-    for (text, valid, others) in cases {
-        let grammar = schema(text);
-        valid.iter().for_each(|one| assert!(accepts(&grammar, one), "{text} refuses {one}"));
-        valid.iter().for_each(|one| assert!(meets(text, one), "{one} does not meet {text}"));
-        others.iter().for_each(|one| assert!(!accepts(&grammar, one), "{text} accepts {one}"));
+
+    for (schema, valid_values, invalid_values) in cases {
+        let grammar = compile_schema(schema);
+        valid_values
+            .iter()
+            .for_each(|value| assert!(accepts(&grammar, value), "{schema} refuses {value}"));
+        valid_values.iter().for_each(|value| {
+            assert!(satisfies_schema(schema, value), "{value} does not meet {schema}")
+        });
+        invalid_values
+            .iter()
+            .for_each(|value| assert!(!accepts(&grammar, value), "{schema} accepts {value}"));
     }
 }
 
@@ -89,50 +97,62 @@ fn bounds_agree_with_arithmetic() {
         ("exclusiveMinimum", f64::gt),
         ("exclusiveMaximum", f64::lt),
     ];
-    for (keyword, holds) in keywords {
+
+    for (keyword, compare) in keywords {
         for (bound, kind) in points.iter().flat_map(|it| [(it, "number"), (it, "integer")]) {
-            let text = format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#);
-            let grammar = schema(&text);
+            let schema = format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#);
+            let grammar = compile_schema(&schema);
             for point in &points {
-                let is_valid = holds(point, bound) && (kind == "number" || point.fract() == 0.0);
+                let is_valid = compare(point, bound) && (kind == "number" || point.fract() == 0.0);
                 assert_eq!(
                     accepts(&grammar, &point.to_string()),
                     is_valid,
                     "{point} {keyword} {bound}"
                 );
-                assert_eq!(meets(&text, &format!("{point:e}")), is_valid, "{point:e} {text}");
-                let padded = accepts(&grammar, &format!("{point:.3}"));
-                assert_eq!(padded, is_valid && kind == "number", "{point:.3} {keyword} {bound}");
+                assert_eq!(
+                    satisfies_schema(&schema, &format!("{point:e}")),
+                    is_valid,
+                    "{point:e} {schema}"
+                );
+                let accepts_padded = accepts(&grammar, &format!("{point:.3}"));
+                assert_eq!(
+                    accepts_padded,
+                    is_valid && kind == "number",
+                    "{point:.3} {keyword} {bound}"
+                );
             }
         }
     }
 }
 
 #[test]
-fn many_patterns_of_one_string_take_bounded_work() {
+fn many_patterns_on_one_string_compile_with_bounded_work() {
     let letters = 'a'..='l';
-    let each: Vec<_> = letters.clone().map(|it| format!(r#"{{"pattern": "{it}"}}"#)).collect();
-    let ahead: String = letters.map(|it| format!("(?=.*{it})")).collect();
-    for text in
-        [format!(r#"{{"allOf": [{}]}}"#, each.join(",")), format!(r#"{{"pattern": "^{ahead}"}}"#)]
-    {
-        let grammar = schema(&text);
+    let subschemas: Vec<_> =
+        letters.clone().map(|it| format!(r#"{{"pattern": "{it}"}}"#)).collect();
+    let lookaheads: String = letters.map(|it| format!("(?=.*{it})")).collect();
+    for text in [
+        format!(r#"{{"allOf": [{}]}}"#, subschemas.join(",")),
+        format!(r#"{{"pattern": "^{lookaheads}"}}"#),
+    ] {
+        let grammar = compile_schema(&text);
         assert!(accepts(&grammar, r#""lkjihg-fedcba""#) && !accepts(&grammar, r#""abcdefghijk""#));
     }
-    let each = (20..80).map(|n| format!(r#"{{"pattern": "a.{{{n}}}$", "maxLength": 50}}"#));
-    let ahead: String = (20..80).map(|n| format!("(?=.*a.{{{n}}}$)")).collect();
+
+    let subschemas = (20..80).map(|n| format!(r#"{{"pattern": "a.{{{n}}}$", "maxLength": 50}}"#));
+    let lookaheads: String = (20..80).map(|n| format!("(?=.*a.{{{n}}}$)")).collect();
     for text in [
-        format!(r#"{{"allOf": [{}]}}"#, Vec::from_iter(each).join(",")),
-        format!(r#"{{"pattern": "^{ahead}", "maxLength": 50}}"#),
+        format!(r#"{{"allOf": [{}]}}"#, Vec::from_iter(subschemas).join(",")),
+        format!(r#"{{"pattern": "^{lookaheads}", "maxLength": 50}}"#),
     ] {
-        assert!(Grammar::new(&Shape::Schema(text)).is_err());
+        assert!(Grammar::new(&OutputShape::Schema(text)).is_err());
     }
 }
 
 #[test]
-fn a_refusal_names_the_place_and_the_cause() {
-    let explosive = vec![r#"{"anyOf": [{}, {}, {}, {}]}"#; 40].join(",");
-    for (text, expected) in [
+fn schema_errors_report_location_and_cause() {
+    let exponential_subschemas = vec![r#"{"anyOf": [{}, {}, {}, {}]}"#; 40].join(",");
+    for (schema, expected) in [
         ("{", "no valid JSON"),
         (r#"{"type": "string", "type": "null"}"#, "`type` appears twice"),
         (r#"{"items": {"uniqueItems": true}}"#, "at `#/items`: `uniqueItems` is not supported"),
@@ -149,19 +169,25 @@ fn a_refusal_names_the_place_and_the_cause() {
         ),
         (r#"{"pattern": "^a{3}$", "maxLength": 2}"#, "cannot be met at `#`"),
         (r##"{"items": {"$ref": "#"}, "minItems": 1}"##, "more than 20 levels"),
-        (&format!(r#"{{"allOf": [{explosive}]}}"#), "too complex"),
+        (&format!(r#"{{"allOf": [{exponential_subschemas}]}}"#), "too complex"),
     ] {
-        let error = Grammar::new(&Shape::Schema(text.into())).expect_err(text).to_string();
+        let error =
+            Grammar::new(&OutputShape::Schema(schema.into())).expect_err(schema).to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let faults = |texts: [&str; 3]| Grammar::faults(&texts.map(|text| Shape::Schema(text.into())));
-    let found = faults(["{}", r#"{"not": {}}"#, "{}"]).unwrap();
-    assert_eq!(Vec::from_iter(found.iter().map(Option::is_some)), [false, true, false]);
-    assert!(faults(["{}", &format!(r#"{{"allOf": [{explosive}]}}"#), "{}"]).is_err());
+
+    let validate = |texts: [&str; 3]| {
+        Grammar::validate_each(&texts.map(|text| OutputShape::Schema(text.into())))
+    };
+    let errors = validate(["{}", r#"{"not": {}}"#, "{}"]).unwrap();
+    assert_eq!(Vec::from_iter(errors.iter().map(Option::is_some)), [false, true, false]);
+    assert!(
+        validate(["{}", &format!(r#"{{"allOf": [{exponential_subschemas}]}}"#), "{}"]).is_err()
+    );
 }
 
 #[test]
-fn a_value_meets_a_schema_in_any_spelling() {
+fn validation_accepts_any_json_encoding_of_a_value() {
     let cases: &[(&str, &[&str], &[&str])] = &[
         (
             r#"{"properties": {"z": {"type": "null"}, "a": {"type": "integer"}}, "required": ["a"]}"#,
@@ -193,29 +219,36 @@ fn a_value_meets_a_schema_in_any_spelling() {
         (r#"{"format": "hostname"}"#, &[r#""xn--a.b""#], &[r#""-a""#]),
         (r##"{"anyOf": [{"$ref": "#"}, {"$ref": "#"}]}"##, &[], &["1"]),
     ];
-    for (text, valid, others) in cases {
-        valid.iter().for_each(|one| assert!(meets(text, one), "{text} refuses {one}"));
-        others.iter().for_each(|one| assert!(!meets(text, one), "{text} accepts {one}"));
+
+    for (schema, valid_values, invalid_values) in cases {
+        valid_values
+            .iter()
+            .for_each(|value| assert!(satisfies_schema(schema, value), "{schema} refuses {value}"));
+        invalid_values.iter().for_each(|value| {
+            assert!(!satisfies_schema(schema, value), "{schema} accepts {value}")
+        });
     }
 }
 
 #[test]
 fn unordered_properties_come_once_each_in_any_order() {
-    let text = r#"{"properties": {"a": {"const": 1}, "b": {"const": 1}, "c": {"const": 1}, "d": false}, "required": ["b"]}"#;
-    let grammar = Grammar::new(&Shape::Unordered(text.into())).unwrap();
+    let schema = r#"{"properties": {"a": {"const": 1}, "b": {"const": 1}, "c": {"const": 1}, "d": false}, "required": ["b"]}"#;
+    let grammar = Grammar::new(&OutputShape::UnorderedSchema(schema.into())).unwrap();
+
     for number in 0..625 {
         let digits = [1, 5, 25, 125].map(|unit| number / unit % 5);
-        let members = digits.iter().filter_map(|at| ["a", "b", "c", "d"].get(*at));
+        let members = digits.iter().filter_map(|index| ["a", "b", "c", "d"].get(*index));
         let members: Vec<_> = members.map(|name| format!("\"{name}\": 1")).collect();
         let object = format!("{{{}}}", members.join(", "));
-        assert_eq!(accepts(&grammar, &object), meets(text, &object), "{object}");
+        assert_eq!(accepts(&grammar, &object), satisfies_schema(schema, &object), "{object}");
     }
 }
 
 #[test]
 fn free_text_ends_at_the_first_trigger() {
-    let parts = vec![Shape::Through("<<a".into()), Shape::Space, Shape::Object];
-    let grammar = Grammar::new(&Shape::Sequence(parts)).unwrap();
+    let parts =
+        vec![OutputShape::TextThrough("<<a".into()), OutputShape::Whitespace, OutputShape::Object];
+    let grammar = Grammar::new(&OutputShape::Sequence(parts)).unwrap();
     for (text, is_valid) in [
         ("x <<", false),
         ("<<<a\n\n{\"b\": \"<<a\"}", true),
@@ -225,60 +258,65 @@ fn free_text_ends_at_the_first_trigger() {
     ] {
         assert_eq!(accepts(&grammar, text), is_valid, "{text}");
     }
-    // A token without text is part of free text only, and does not hide a trigger.
+
+    // A token with no text is allowed only in free text, and does not interrupt a trigger.
     let mut matcher = Matcher::new(&grammar, VOCABULARY.clone());
-    let tokens = [b'<'.into(), END, b'<'.into(), b'a'.into(), END];
+    let tokens = [b'<'.into(), END_TOKEN, b'<'.into(), b'a'.into(), END_TOKEN];
     assert_eq!(tokens.map(|token| matcher.advance(token).is_ok()), [true, true, true, true, false]);
-    assert_eq!(["{x", "{", "}"].map(|text| matcher.skip(text)), [false, true, true]);
+    assert_eq!(["{x", "{", "}"].map(|text| matcher.try_advance_text(text)), [false, true, true]);
     assert!(matcher.must_end());
 }
 
 #[test]
-fn a_multiple_is_exact_beyond_the_digits_of_a_float() {
-    let grammar = schema(r#"{"multipleOf": 2.25}"#);
+fn multiple_of_is_exact_beyond_float_precision() {
+    let grammar = compile_schema(r#"{"multipleOf": 2.25}"#);
     assert!(accepts(&grammar, "52311111111111111111.00"));
     assert!(!accepts(&grammar, "52311111111111111112.00"));
 }
 
 #[test]
-fn only_a_key_that_the_schema_does_not_name_can_be_repeated() {
-    let grammar = schema(r#"{"properties": {"a": {}}, "additionalProperties": true}"#);
+fn only_undeclared_keys_can_repeat() {
+    let grammar = compile_schema(r#"{"properties": {"a": {}}, "additionalProperties": true}"#);
     assert!(!accepts(&grammar, r#"{"a":1,"a":2}"#));
     assert!(accepts(&grammar, r#"{"b":1,"b":2}"#));
 }
 
 #[test]
-fn any_choice_among_the_allowed_tokens_ends_in_a_valid_answer() {
-    let form = r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
+fn sampling_allowed_tokens_always_produces_valid_output() {
+    let schema = r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
             "marks": {"items": {"type": "integer", "multipleOf": 7, "minimum": 10, "maximum": 99}, "maxItems": 3},
             "done": {"type": "boolean"}}, "required": ["code", "marks"]}"#;
-    let grammar = schema(form);
-    let mut random = 1u64;
+    let grammar = compile_schema(schema);
+
+    let mut rng_state = 1u64;
     for _ in 0..50 {
-        let (mut matcher, mut text) = (Matcher::new(&grammar, VOCABULARY.clone()), Vec::new());
+        let mut matcher = Matcher::new(&grammar, VOCABULARY.clone());
+        let mut text = Vec::new();
         loop {
             // A model can have more logits than its tokenizer has tokens.
             let mut logits = vec![0.0; TOKENS.len() + 70];
-            matcher.mask(&mut logits, &[END]).unwrap();
-            let allowed: Vec<u32> =
+            matcher.mask_logits(&mut logits, &[END_TOKEN]).unwrap();
+            let allowed_tokens: Vec<u32> =
                 (0..).zip(logits).filter(|it| it.1 == 0.0).map(|it| it.0).collect();
             assert_eq!(
                 (matcher.must_end(), matcher.may_end()),
-                (allowed == [END], allowed.contains(&END))
+                (allowed_tokens == [END_TOKEN], allowed_tokens.contains(&END_TOKEN))
             );
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let token = allowed[(random >> 33) as usize % allowed.len()];
-            if token == END {
+
+            rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let token = allowed_tokens[(rng_state >> 33) as usize % allowed_tokens.len()];
+            if token == END_TOKEN {
                 break;
             }
             matcher.advance(token).unwrap();
             text.extend(&TOKENS[token as usize]);
         }
-        let answer: Value = serde_json::from_slice(&text).unwrap();
-        assert!(meets(form, &answer.to_string()), "{answer}");
-        let length = |key: &str| answer[key].as_str().unwrap_or_default().chars().count();
-        assert!((3..=5).contains(&length("code")) && length("free") <= 4, "{answer}");
-        let is_mark = |mark: &Value| (14..99).step_by(7).any(|it| *mark == it);
-        assert!(answer["marks"].as_array().unwrap().iter().all(is_mark), "{answer}");
+
+        let output: Value = serde_json::from_slice(&text).unwrap();
+        assert!(satisfies_schema(schema, &output.to_string()), "{output}");
+        let length = |key: &str| output[key].as_str().unwrap_or_default().chars().count();
+        assert!((3..=5).contains(&length("code")) && length("free") <= 4, "{output}");
+        let is_valid_mark = |mark: &Value| (14..99).step_by(7).any(|it| *mark == it);
+        assert!(output["marks"].as_array().unwrap().iter().all(is_valid_mark), "{output}");
     }
 }

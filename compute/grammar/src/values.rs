@@ -1,274 +1,372 @@
-//! The texts of the values that meet a schema.
+//! Compiles a schema to the language of the JSON values that satisfy it.
 //!
-//! With a limit on the nesting they are a regular language. Equal parts are one expression, so recursion costs only a
-//! factor of that limit.
+//! Limiting the nesting depth makes that language regular. Identical parts share one expression, so
+//! a recursive schema grows only by a factor of the depth limit. A *case* is one choice of `anyOf`
+//! and `oneOf` branches: a set of schema nodes that must all hold.
 
 use std::collections::{HashMap, HashSet};
 
 use derivre::ExprRef;
 
-use crate::cases::{Case, Cases, type_of};
-use crate::error::{Error, Result, clip, optional};
-use crate::json::quoted;
-use crate::language::{EMPTY, Languages, MANY, NEVER};
+use crate::cases::{CaseResolver, SchemaCase, canonical_json_type};
+use crate::error::{Error, Result, allow_unsatisfiable, truncate_for_message};
+use crate::json::quote_json_string;
+use crate::language::{EMPTY_STRING, ExprBuilder, NO_MATCH, UNBOUNDED};
 use crate::schema::{
-    self, ALL, ARRAY, BOOLEAN, Counts, INTEGER, Id, NULL, NUMBER, OBJECT, ROOT, STRING, Types,
+    self, ALL_TYPES, ARRAY, BOOLEAN, CountRange, INTEGER, NULL, NUMBER, NodeId, OBJECT, ROOT,
+    STRING, TypeSet,
 };
 
-/// Levels of objects and arrays in an answer.
-const DEPTH_MAX: usize = 20;
-/// Most properties that can come in any order. The work doubles with each.
-const UNORDERED_MAX: usize = 8;
-/// Between two parts: nothing, a space, or a new line with an indent. A small model would write more for ever.
-const SPACE: &str = r"( |\n( {0,80}|\t{1,20}))?";
+/// Maximum nesting depth of objects and arrays in the output.
+const MAX_DEPTH: usize = 20;
+/// Maximum number of properties that may appear in any order. Each one doubles the work.
+const MAX_UNORDERED_PROPERTIES: usize = 8;
+/// Whitespace allowed between JSON tokens: none, a space, or a newline with indentation. Without a
+/// limit, a small model would generate whitespace forever.
+const WHITESPACE: &str = r"( |\n( {0,80}|\t{1,20}))?";
 
-/// Unless `is_ordered`, the properties of a small object can come in any order if one of them is optional.
-pub(crate) fn of_schema(
-    languages: &mut Languages,
+/// Compiles a JSON Schema. Unless `is_ordered`, a small object with an optional property accepts
+/// its properties in any order.
+pub(crate) fn compile_schema(
+    languages: &mut ExprBuilder,
     text: &str,
     is_ordered: bool,
 ) -> Result<ExprRef> {
-    let nodes = schema::read(text, crate::formats::pattern)?;
-    let space = languages.regex(SPACE)?;
-    let (comma, colon) = (languages.regex(&format!(",{SPACE}"))?, languages.regex(": ?")?);
-    let mut cases = Cases { nodes: &nodes, languages };
+    let nodes = schema::parse(text, crate::formats::strict_pattern)?;
+    let space = languages.parse_regex(WHITESPACE)?;
+    let comma = languages.parse_regex(&format!(",{WHITESPACE}"))?;
+    let colon = languages.parse_regex(": ?")?;
+
+    let mut cases = CaseResolver { nodes: &nodes, builder: languages };
     cases.check_one_of()?;
-    Values { cases, space, comma, colon, is_ordered, known: HashMap::new() }
-        .value(&[ROOT], DEPTH_MAX)
+    ValueCompiler { cases, space, comma, colon, is_ordered, cache: HashMap::new() }
+        .compile_value(&[ROOT], MAX_DEPTH)
 }
 
-struct Values<'a> {
-    cases: Cases<'a>,
+struct ValueCompiler<'a> {
+    cases: CaseResolver<'a>,
     space: ExprRef,
     comma: ExprRef,
     colon: ExprRef,
     is_ordered: bool,
-    known: HashMap<(Vec<Id>, usize), Result<ExprRef>>,
+    cache: HashMap<(Vec<NodeId>, usize), Result<ExprRef>>,
 }
 
-impl<'a> Values<'a> {
-    fn make(&mut self) -> &mut Languages {
-        self.cases.languages
+impl<'a> ValueCompiler<'a> {
+    fn builder(&mut self) -> &mut ExprBuilder {
+        self.cases.builder
     }
 
-    /// The values that meet all of `ids`, with at most `depth` levels. There is at least one.
-    fn value(&mut self, ids: &[Id], depth: usize) -> Result<ExprRef> {
+    /// Matches the values that satisfy all of `ids` within `depth` nesting levels. Fails if there
+    /// are none.
+    fn compile_value(&mut self, ids: &[NodeId], depth: usize) -> Result<ExprRef> {
         let key = (ids.to_vec(), depth);
-        if let Some(known) = self.known.get(&key) {
-            return known.clone();
+        if let Some(cached_result) = self.cache.get(&key) {
+            return cached_result.clone();
         }
-        let cases = self.cases.of(ids)?;
-        let value = self.any_of(cases, |values, case| values.case(&case, ALL, depth));
-        self.known.insert(key, value.clone());
+
+        let cases = self.cases.resolve(ids)?;
+        let value = self
+            .compile_union(cases, |compiler, case| compiler.compile_case(&case, ALL_TYPES, depth));
+        self.cache.insert(key, value.clone());
         value
     }
 
-    /// If none of `parts` can be met, the error is that of the first.
-    fn any_of<T>(
+    /// Compiles the union of `parts`. If all are unsatisfiable, returns the first one's error.
+    fn compile_union<T>(
         &mut self,
         parts: Vec<T>,
-        make: impl Fn(&mut Self, T) -> Result<ExprRef>,
+        compile_part: impl Fn(&mut Self, T) -> Result<ExprRef>,
     ) -> Result<ExprRef> {
-        let (mut all, mut unmet) = (Vec::new(), None);
+        let mut alternatives = Vec::new();
+        let mut first_error = None;
         for part in parts {
-            let made = make(self, part);
-            unmet = unmet.or(made.clone().err());
-            all.push(optional(made)?);
+            let result = compile_part(self, part);
+            first_error = first_error.or(result.clone().err());
+            alternatives.push(allow_unsatisfiable(result)?);
         }
-        match (self.make().any_of(&all), unmet) {
-            (NEVER, Some(unmet)) => Err(unmet),
-            (any, _) => Ok(any),
+
+        match (self.builder().any_of(&alternatives), first_error) {
+            (NO_MATCH, Some(first_error)) => Err(first_error),
+            (language, _) => Ok(language),
         }
     }
 
-    fn case(&mut self, case: &Case<'a>, wanted: Types, depth: usize) -> Result<ExprRef> {
-        self.make().spend(case.size())?;
-        let types = case.types() & wanted;
+    fn compile_case(
+        &mut self,
+        case: &SchemaCase<'a>,
+        allowed_types: TypeSet,
+        depth: usize,
+    ) -> Result<ExprRef> {
+        self.builder().charge_work(case.traversal_cost())?;
+        let types = case.allowed_types() & allowed_types;
         if types == 0 {
-            return Err(Error::unmet(case.place(), "no type of value is allowed"));
+            return Err(Error::unsatisfiable(case.location(), "no type of value is allowed"));
         }
-        let described = case.nodes.iter().fold(0, |all, node| all | node.described);
-        let Some(mut values) = case.values() else {
-            // Who lists properties means an object, also without `type`.
-            return self.typed(
+
+        let constrained_types =
+            case.nodes.iter().fold(0, |type_set, node| type_set | node.constrained_types);
+        let Some(mut values) = case.allowed_values() else {
+            // Infer a missing `type` from the keywords: a schema with `properties` is meant to be
+            // an object.
+            return self.compile_types(
                 case,
-                if types == ALL && described != 0 { described } else { types },
+                if types == ALL_TYPES && constrained_types != 0 {
+                    constrained_types
+                } else {
+                    types
+                },
                 depth,
             );
         };
-        self.make().spend(values.iter().map(|value| value.len()).sum::<usize>() / 4)?;
-        values.retain(|value| type_of(value) & types != 0);
-        let mut allowed = Vec::new();
-        let others = optional(self.typed(case, types & described, depth))?;
+
+        self.builder().charge_work(values.iter().map(|value| value.len()).sum::<usize>() / 4)?;
+        values.retain(|value| canonical_json_type(value) & types != 0);
+        let mut allowed_values = Vec::new();
+        let constraint_language =
+            allow_unsatisfiable(self.compile_types(case, types & constrained_types, depth))?;
         for value in values {
-            if type_of(value) & described == 0 || self.make().contains(others, value)? {
-                allowed.push(value.clone());
+            if canonical_json_type(value) & constrained_types == 0
+                || self.builder().matches(constraint_language, value)?
+            {
+                allowed_values.push(value.clone());
             }
         }
-        match self.make().texts(allowed) {
-            NEVER => Err(Error::unmet(case.place(), "no value of `enum` or `const` is allowed")),
-            allowed => Ok(allowed),
+
+        match self.builder().any_literal(allowed_values) {
+            NO_MATCH => Err(Error::unsatisfiable(
+                case.location(),
+                "no value of `enum` or `const` is allowed",
+            )),
+            allowed_values => Ok(allowed_values),
         }
     }
 
-    fn typed(&mut self, case: &Case<'a>, types: Types, depth: usize) -> Result<ExprRef> {
-        let all = [OBJECT, ARRAY, STRING, INTEGER, BOOLEAN, NULL];
-        let present = all.into_iter().filter(|one| types & one != 0).collect();
-        self.any_of(present, |values, one| match one {
-            OBJECT | ARRAY if depth == 0 => {
-                Err(Error::unmet(case.place(), format!("it needs more than {DEPTH_MAX} levels")))
-            }
-            OBJECT => values.object(case, depth - 1),
-            ARRAY => values.array(case, depth - 1),
-            STRING => values.string(case),
-            INTEGER => values.number(case, types & NUMBER == INTEGER),
-            BOOLEAN => values.make().regex("true|false"),
-            _ => Ok(values.make().text("null")),
+    fn compile_types(
+        &mut self,
+        case: &SchemaCase<'a>,
+        types: TypeSet,
+        depth: usize,
+    ) -> Result<ExprRef> {
+        let all_types = [OBJECT, ARRAY, STRING, INTEGER, BOOLEAN, NULL];
+        let selected_types =
+            all_types.into_iter().filter(|json_type| types & json_type != 0).collect();
+        self.compile_union(selected_types, |compiler, json_type| match json_type {
+            OBJECT | ARRAY if depth == 0 => Err(Error::unsatisfiable(
+                case.location(),
+                format!("it needs more than {MAX_DEPTH} levels"),
+            )),
+            OBJECT => compiler.compile_object(case, depth - 1),
+            ARRAY => compiler.compile_array(case, depth - 1),
+            STRING => compiler.compile_string(case),
+            INTEGER => compiler.compile_number(case, types & NUMBER == INTEGER),
+            BOOLEAN => compiler.builder().parse_regex("true|false"),
+            _ => Ok(compiler.builder().literal("null")),
         })
     }
 
-    fn inhabited(&mut self, language: ExprRef, case: &Case<'a>, why: &str) -> Result<ExprRef> {
-        match self.make().is_empty(language).map_err(|error| Error::at(case.place(), error))? {
-            true => Err(Error::unmet(case.place(), why)),
+    fn require_non_empty(
+        &mut self,
+        language: ExprRef,
+        case: &SchemaCase<'a>,
+        reason: &str,
+    ) -> Result<ExprRef> {
+        match self
+            .builder()
+            .matches_nothing(language)
+            .map_err(|error| Error::at(case.location(), error))?
+        {
+            true => Err(Error::unsatisfiable(case.location(), reason)),
             false => Ok(language),
         }
     }
 
-    fn number(&mut self, case: &Case<'a>, is_integer: bool) -> Result<ExprRef> {
+    fn compile_number(&mut self, case: &SchemaCase<'a>, is_integer: bool) -> Result<ExprRef> {
         let bounds: Vec<_> = case.nodes.iter().flat_map(|node| node.bounds.clone()).collect();
-        let numbers = self.make().numbers(is_integer, &bounds, &case.all(|node| node.step))?;
-        self.inhabited(numbers, case, "no allowed number is within the bounds")
+        let numbers = self.builder().number_language(
+            is_integer,
+            &bounds,
+            &case.collect_keyword(|node| node.multiple_of),
+        )?;
+        self.require_non_empty(numbers, case, "no allowed number is within the bounds")
     }
 
-    fn string(&mut self, case: &Case<'a>) -> Result<ExprRef> {
-        let length = case.nodes.iter().fold(Counts::default(), |all, node| all.and(node.length));
+    fn compile_string(&mut self, case: &SchemaCase<'a>) -> Result<ExprRef> {
+        let length = case
+            .nodes
+            .iter()
+            .fold(CountRange::default(), |range, node| range.intersect(node.length));
         let patterns: Vec<_> = case.nodes.iter().flat_map(|node| &node.patterns).collect();
-        let strings = self.make().strings(length.min, length.max, &patterns)?;
-        self.inhabited(strings, case, "no string has the length, the pattern and the format")
+        let strings = self.builder().string_language(length.min, length.max, &patterns)?;
+        self.require_non_empty(
+            strings,
+            case,
+            "no string has the length, the pattern and the format",
+        )
     }
 
-    /// `inside` between brackets, or nothing between them if that is allowed.
-    fn enclosed(
+    /// Matches `contents` between brackets, and also empty brackets if `may_be_empty`.
+    fn wrap_in_brackets(
         &mut self,
         [open, close]: [&str; 2],
-        inside: ExprRef,
+        contents: ExprRef,
         may_be_empty: bool,
     ) -> ExprRef {
-        let (space, make) = (self.space, self.make());
-        let (open, close) = (make.text(open), make.text(close));
-        let full = make.sequence(&[inside, space, close]);
-        let rest = make.any_of(&[full, if may_be_empty { close } else { NEVER }]);
-        make.sequence(&[open, space, rest])
+        let space = self.space;
+        let builder = self.builder();
+        let open = builder.literal(open);
+        let close = builder.literal(close);
+        let with_contents = builder.sequence(&[contents, space, close]);
+        let suffix = builder.any_of(&[with_contents, if may_be_empty { close } else { NO_MATCH }]);
+        builder.sequence(&[open, space, suffix])
     }
 
-    fn array(&mut self, case: &Case<'a>, depth: usize) -> Result<ExprRef> {
-        let Counts { min, max } =
-            case.nodes.iter().fold(Counts::default(), |all, node| all.and(node.count));
+    fn compile_array(&mut self, case: &SchemaCase<'a>, depth: usize) -> Result<ExprRef> {
+        let CountRange { min, max } = case
+            .nodes
+            .iter()
+            .fold(CountRange::default(), |range, node| range.intersect(node.item_count));
         if min > max {
-            return Err(Error::unmet(
-                case.place(),
+            return Err(Error::unsatisfiable(
+                case.location(),
                 format!("`minItems` is {min} and `maxItems` {max}"),
             ));
         }
-        let item = |values: &mut Self, index: u32| {
-            let ids = case.all(|node| node.prefix.get(index as usize).copied().or(node.items));
-            values.make().spend(case.nodes.len())?;
-            let item = values.value(&ids, depth);
-            if index < min { item } else { optional(item) }
+
+        let compile_item = |compiler: &mut Self, index: u32| {
+            let ids = case.collect_keyword(|node| {
+                node.prefix_items.get(index as usize).copied().or(node.items)
+            });
+            compiler.builder().charge_work(case.nodes.len())?;
+            let item = compiler.compile_value(&ids, depth);
+            if index < min { item } else { allow_unsatisfiable(item) }
         };
-        // The first item is written on its own in any case, because it has no comma.
-        let listed =
-            case.nodes.iter().map(|node| node.prefix.len() as u32).fold(1, u32::max).min(max);
+
+        // The first item always counts as part of the prefix, because no comma precedes it.
+        let prefix_len =
+            case.nodes.iter().map(|node| node.prefix_items.len() as u32).fold(1, u32::max).min(max);
         let comma = self.comma;
-        let further = if listed < max { item(self, listed)? } else { NEVER };
-        let further = self.make().sequence(&[comma, further]);
-        let most = if max == MANY { MANY } else { max - listed };
-        let mut rest = self.make().repeat(further, min.saturating_sub(listed), most);
-        for index in (1..listed).rev() {
-            let item = item(self, index)?;
-            let more = self.make().sequence(&[comma, item, rest]);
-            rest = self.make().any_of(&[more, if index < min { NEVER } else { EMPTY }]);
+        let extra_item = if prefix_len < max { compile_item(self, prefix_len)? } else { NO_MATCH };
+        let extra_item = self.builder().sequence(&[comma, extra_item]);
+        let max_extra_items = if max == UNBOUNDED { UNBOUNDED } else { max - prefix_len };
+        let mut suffix =
+            self.builder().repeat(extra_item, min.saturating_sub(prefix_len), max_extra_items);
+
+        for index in (1..prefix_len).rev() {
+            let item = compile_item(self, index)?;
+            let continuation = self.builder().sequence(&[comma, item, suffix]);
+            suffix = self
+                .builder()
+                .any_of(&[continuation, if index < min { NO_MATCH } else { EMPTY_STRING }]);
         }
-        let first = if max > 0 { item(self, 0)? } else { NEVER };
-        let inside = self.make().sequence(&[first, rest]);
-        Ok(self.enclosed(["[", "]"], inside, min == 0))
+
+        let first_item = if max > 0 { compile_item(self, 0)? } else { NO_MATCH };
+        let contents = self.builder().sequence(&[first_item, suffix]);
+        Ok(self.wrap_in_brackets(["[", "]"], contents, min == 0))
     }
 
-    fn object(&mut self, case: &Case<'a>, depth: usize) -> Result<ExprRef> {
-        let required: HashSet<_> = case.required().collect();
-        let listed = case.all(|node| node.names.as_ref());
-        let mut seen = HashSet::new();
-        let names = listed.iter().copied().flatten().map(String::as_str).chain(case.required());
-        let names: Vec<_> = names.filter(|name| seen.insert(*name)).collect();
-        let keys = self.cases.of(&case.all(|node| node.keys))?;
-        let keys = optional(self.any_of(keys, |values, case| values.case(&case, STRING, 0)))?;
-        let (comma, colon) = (self.comma, self.colon);
+    fn compile_object(&mut self, case: &SchemaCase<'a>, depth: usize) -> Result<ExprRef> {
+        let required: HashSet<_> = case.required_properties().collect();
+        let declared_names = case.collect_keyword(|node| node.property_order.as_ref());
+        let mut seen_names = HashSet::new();
+        let names = declared_names
+            .iter()
+            .copied()
+            .flatten()
+            .map(String::as_str)
+            .chain(case.required_properties());
+        let names: Vec<_> = names.filter(|name| seen_names.insert(*name)).collect();
 
-        // `next`: one or more members from here on. `after`: what can follow a member, up to the bracket.
-        let (mut next, mut may_end) = (NEVER, true);
-        let after = |make: &mut Languages, next, may_end| {
-            let more = make.sequence(&[comma, next]);
-            make.any_of(&[more, if may_end { EMPTY } else { NEVER }])
+        let keys = self.cases.resolve(&case.collect_keyword(|node| node.key_schema))?;
+        let keys = allow_unsatisfiable(
+            self.compile_union(keys, |compiler, case| compiler.compile_case(&case, STRING, 0)),
+        )?;
+        let comma = self.comma;
+        let colon = self.colon;
+
+        // The object is built back to front. `remaining_members` matches one or more members from
+        // the current position; `member_suffix` matches what may follow a member, up to the closing
+        // brace.
+        let mut remaining_members = NO_MATCH;
+        let mut may_end = true;
+        let member_suffix = |builder: &mut ExprBuilder, remaining_members, may_end| {
+            let continuation = builder.sequence(&[comma, remaining_members]);
+            builder.any_of(&[continuation, if may_end { EMPTY_STRING } else { NO_MATCH }])
         };
-        // A model that may invent properties does so, so they need to be asked for.
-        let additional = case.all(|node| node.additional);
-        if listed.is_empty() || !additional.is_empty() {
-            let value = optional(self.value(&additional, depth))?;
-            let make = self.make();
-            let free = if value == NEVER { NEVER } else { make.strings_except(&names)? };
-            let key = make.all_of(&[keys, free]);
-            if !make.is_empty(key)? {
-                let member = make.sequence(&[key, colon, value]);
-                let further = make.sequence(&[comma, member]);
-                let further = make.repeat(further, 0, MANY);
-                next = make.sequence(&[member, further]);
+
+        // Models invent properties whenever they can, so a schema that declares properties must
+        // allow extra ones explicitly.
+        let additional_schemas = case.collect_keyword(|node| node.additional_properties);
+        if declared_names.is_empty() || !additional_schemas.is_empty() {
+            let value = allow_unsatisfiable(self.compile_value(&additional_schemas, depth))?;
+            let builder = self.builder();
+            let undeclared_keys =
+                if value == NO_MATCH { NO_MATCH } else { builder.strings_except(&names)? };
+            let key = builder.all_of(&[keys, undeclared_keys]);
+            if !builder.matches_nothing(key)? {
+                let member = builder.sequence(&[key, colon, value]);
+                let extra_members = builder.sequence(&[comma, member]);
+                let extra_members = builder.repeat(extra_members, 0, UNBOUNDED);
+                remaining_members = builder.sequence(&[member, extra_members]);
             }
         }
-        let has_key_rules = case.nodes.iter().any(|node| node.keys.is_some());
+
+        let has_key_rules = case.nodes.iter().any(|node| node.key_schema.is_some());
         let mut members = Vec::new();
         for name in names.into_iter().rev() {
-            let value = match !has_key_rules || self.make().contains(keys, &quoted(name))? {
-                true => self.value(&case.property(name), depth),
-                false => Err(Error::unmet(
-                    case.place(),
-                    format!("`propertyNames` forbids `{}`", clip(name)),
-                )),
-            };
+            let value =
+                match !has_key_rules || self.builder().matches(keys, &quote_json_string(name))? {
+                    true => self.compile_value(&case.property_schemas(name), depth),
+                    false => Err(Error::unsatisfiable(
+                        case.location(),
+                        format!("`propertyNames` forbids `{}`", truncate_for_message(name)),
+                    )),
+                };
             let is_required = required.contains(name);
-            let value = if is_required { value? } else { optional(value)? };
-            let make = self.make();
-            let name_text = make.text(&quoted(name));
-            members.push((make.sequence(&[name_text, colon, value]), is_required));
-            make.spend(name.len())?;
+            let value = if is_required { value? } else { allow_unsatisfiable(value)? };
+            let builder = self.builder();
+            let name_text = builder.literal(&quote_json_string(name));
+            members.push((builder.sequence(&[name_text, colon, value]), is_required));
+            builder.charge_work(name.len())?;
         }
+
         let has_optional = members.iter().any(|(_, is_required)| !is_required);
-        let is_unordered = !self.is_ordered && has_optional && members.len() <= UNORDERED_MAX;
-        let make = self.make();
+        let is_unordered =
+            !self.is_ordered && has_optional && members.len() <= MAX_UNORDERED_PROPERTIES;
+        let builder = self.builder();
         if is_unordered {
-            // For each set of members that have been written, as bits: what can follow them.
-            let needed =
-                (0..members.len()).filter(|at| members[*at].1).fold(0, |set, at| set | (1 << at));
-            let (others, mut rests) = (next, vec![NEVER; 1 << members.len()]);
-            for written in (0..rests.len()).rev() {
-                may_end = written & needed == needed;
-                let mut all = vec![if may_end { others } else { NEVER }];
-                for at in (0..members.len()).filter(|at| written & (1 << at) == 0) {
-                    all.push(make.sequence(&[members[at].0, rests[written | (1 << at)]]));
+            // For each bit set of members already emitted, compute what may follow.
+            let required_mask = (0..members.len())
+                .filter(|index| members[*index].1)
+                .fold(0, |mask, index| mask | (1 << index));
+            let additional_members = remaining_members;
+            let mut suffixes = vec![NO_MATCH; 1 << members.len()];
+            for emitted_mask in (0..suffixes.len()).rev() {
+                may_end = emitted_mask & required_mask == required_mask;
+                let mut alternatives = vec![if may_end { additional_members } else { NO_MATCH }];
+                for index in (0..members.len()).filter(|index| emitted_mask & (1 << index) == 0) {
+                    alternatives.push(
+                        builder
+                            .sequence(&[members[index].0, suffixes[emitted_mask | (1 << index)]]),
+                    );
                 }
-                next = make.any_of(&all);
-                rests[written] = after(make, next, may_end);
-                make.spend(all.len())?;
+                remaining_members = builder.any_of(&alternatives);
+                suffixes[emitted_mask] = member_suffix(builder, remaining_members, may_end);
+                builder.charge_work(alternatives.len())?;
             }
         } else {
             for (member, is_required) in members {
-                let rest = after(make, next, may_end);
-                let member = make.sequence(&[member, rest]);
-                next = make.any_of(&[member, if is_required { NEVER } else { next }]);
+                let suffix = member_suffix(builder, remaining_members, may_end);
+                let member = builder.sequence(&[member, suffix]);
+                remaining_members = builder
+                    .any_of(&[member, if is_required { NO_MATCH } else { remaining_members }]);
                 may_end &= !is_required;
-                // The work grows with the square of the optional members.
-                make.spend(0)?;
+                // Check the work limit, since the cost is quadratic in the number of optional
+                // members.
+                builder.charge_work(0)?;
             }
         }
-        Ok(self.enclosed(["{", "}"], next, may_end))
+
+        Ok(self.wrap_in_brackets(["{", "}"], remaining_members, may_end))
     }
 }

@@ -1,240 +1,289 @@
-//! Causal attention over the pages of the cache.
+//! Causal attention over the paged KV cache.
 //!
-//! The queries that share a head of keys, of one token or of neighbouring ones, form a *tile*, which
-//! reads the keys and values once. A score is a sum over the features in their order, and an output
-//! a sum over the visible tokens in theirs, so the tiles change no bit.
+//! Queries of the same or adjacent tokens that share a KV head form a *tile*, which reads the keys
+//! and values only once. Scores are always summed in feature order and outputs in token order, so
+//! results are bit-identical for any tiling.
 
 #![expect(clippy::needless_range_loop, reason = "loops of constant length become registers")]
 
 use std::cell::Cell;
 
-use crate::cache::{Cache, Number, Vector};
-use crate::matrix::{Instructions, Lanes, with_lanes};
-use crate::rowwise::{LANES, each_row, exp, fold, room};
-use crate::{Piece, Pool};
+use crate::cache::{AlignedVector, CacheElement, KvCache};
+use crate::matrix::{InstructionSet, SimdLanes, with_lanes};
+use crate::rowwise::{LANES, exp, par_for_each_row, scratch_slice, sum_lanes};
+use crate::{SequenceChunk, ThreadPool};
 
-/// The most queries of a tile: their sums fill the registers of AVX2.
-const TILE: usize = 6;
+/// Maximum queries per tile, chosen so that their accumulators fill the AVX2 registers.
+const TILE_SIZE: usize = 6;
 
-/// The heads of a layer.
+/// The number and size of a layer's attention heads.
 #[derive(Clone, Copy, Debug)]
-pub struct Heads {
-    /// Heads of queries.
-    pub queries: usize,
-    /// Heads of keys and values, a divisor of `queries`.
-    pub keys: usize,
-    /// Features of a head.
-    pub size: usize,
+pub struct HeadLayout {
+    /// Number of query heads.
+    pub query_heads: usize,
+    /// Number of key/value heads. Must divide `query_heads`.
+    pub kv_heads: usize,
+    /// Features per head.
+    pub head_dim: usize,
 }
 
-impl Heads {
-    /// The features of all queries.
-    pub(crate) fn width(self) -> usize {
-        self.queries * self.size
+impl HeadLayout {
+    /// Returns the combined width of all query heads.
+    pub(crate) fn query_width(self) -> usize {
+        self.query_heads * self.head_dim
     }
 
-    /// The features of all queries, keys and values.
-    pub(crate) fn packed(self) -> usize {
-        (self.queries + 2 * self.keys) * self.size
+    /// Returns the combined width of all query, key and value heads.
+    pub(crate) fn qkv_width(self) -> usize {
+        (self.query_heads + 2 * self.kv_heads) * self.head_dim
     }
 }
 
-/// The tiles of a step.
+/// The tiling and output buffers for one forward step.
 pub(crate) struct Attention {
-    heads: Heads,
-    set: Instructions,
+    heads: HeadLayout,
+    instruction_set: InstructionSet,
     tiles: Vec<Tile>,
-    /// The outputs of every tile, with room for [`TILE`] queries.
-    outputs: Vec<Vector<f32>>,
-    /// Which of these belongs to each head of each row.
-    places: Vec<usize>,
+    /// Output buffer with [`TILE_SIZE`] query slots per tile.
+    outputs: Vec<AlignedVector<f32>>,
+    /// The slot in `outputs` for each head of each row.
+    output_slots: Vec<usize>,
 }
 
 #[derive(Default)]
 struct Tile {
-    piece: usize,
-    /// The head of keys.
-    head: usize,
-    count: usize,
-    /// Where each query begins among the rows of the step.
-    starts: [usize; TILE],
-    /// The tokens that each query sees, ascending.
-    seen: [usize; TILE],
-    /// Whether no earlier tile has brought the pages into the processor's cache.
-    is_first: bool,
+    chunk_index: usize,
+    kv_head: usize,
+    query_count: usize,
+    /// Each query's offset in the step's QKV buffer.
+    query_offsets: [usize; TILE_SIZE],
+    /// Number of tokens visible to each query, in ascending order.
+    visible_tokens: [usize; TILE_SIZE],
+    /// True if no earlier tile has loaded the pages into the CPU cache.
+    needs_prefetch: bool,
 }
 
-/// A thread's memory for one tile.
+/// Per-thread scratch buffers for one tile.
 #[derive(Default)]
-struct Scratch {
+struct TileScratch {
     /// The first feature of each query, then the second, and so on.
     queries: Vec<f32>,
     /// For each page, the scores of each query.
-    scores: Vec<Vector<f32>>,
+    scores: Vec<AlignedVector<f32>>,
 }
 
-thread_local!(static SCRATCH: Cell<Scratch> = Cell::default());
+thread_local!(static SCRATCH: Cell<TileScratch> = Cell::default());
 
 impl Attention {
-    pub(crate) fn new(heads: Heads, set: Instructions) -> Self {
-        Self { heads, set, tiles: Vec::new(), outputs: Vec::new(), places: Vec::new() }
+    pub(crate) fn new(heads: HeadLayout, instruction_set: InstructionSet) -> Self {
+        Self {
+            heads,
+            instruction_set,
+            tiles: Vec::new(),
+            outputs: Vec::new(),
+            output_slots: Vec::new(),
+        }
     }
 
-    /// Cuts a step into tiles. Only the last `wanted` rows of each piece attend.
-    pub(crate) fn plan(
+    /// Splits a step into tiles. Attention is computed only for the last `attending_rows` rows of
+    /// each chunk.
+    pub(crate) fn plan_tiles(
         &mut self,
-        pieces: &[Piece<'_>],
-        wanted: impl Fn(&Piece<'_>) -> usize,
+        chunks: &[SequenceChunk<'_>],
+        attending_rows: impl Fn(&SequenceChunk<'_>) -> usize,
         threads: usize,
     ) {
-        let Heads { queries, keys, size } = self.heads;
-        let group = queries / keys;
-        let all = pieces.iter().map(&wanted).sum::<usize>() * queries;
-        let largest = all.div_ceil(threads).clamp(1, TILE);
+        let HeadLayout { query_heads: queries, kv_heads: keys, head_dim } = self.heads;
+        let group_size = queries / keys;
+        let total_queries = chunks.iter().map(&attending_rows).sum::<usize>() * queries;
+        let max_tile_size = total_queries.div_ceil(threads).clamp(1, TILE_SIZE);
+
         self.tiles.clear();
-        self.places.resize(all, 0);
-        let (mut first_row, mut first_place) = (0, 0);
-        for (index, piece) in pieces.iter().enumerate() {
-            let (skipped, count) = (piece.tokens.len() - wanted(piece), wanted(piece) * group);
-            let tiles = count.div_ceil(largest);
-            for (head, part) in (0..keys).flat_map(|head| (0..tiles).map(move |part| (head, part)))
+        self.output_slots.resize(total_queries, 0);
+
+        let mut first_row = 0;
+        let mut first_slot = 0;
+        for (index, chunk) in chunks.iter().enumerate() {
+            let skipped_rows = chunk.tokens.len() - attending_rows(chunk);
+            let query_count = attending_rows(chunk) * group_size;
+            let tile_count = query_count.div_ceil(max_tile_size);
+            for (kv_head, part) in
+                (0..keys).flat_map(|kv_head| (0..tile_count).map(move |part| (kv_head, part)))
             {
-                let mut tile = Tile { piece: index, head, is_first: part == 0, ..Tile::default() };
-                for query in count * part / tiles..count * (part + 1) / tiles {
-                    let (row, own_head) = (query / group, head * group + query % group);
-                    self.places[first_place + row * queries + own_head] =
-                        self.tiles.len() * TILE + tile.count;
-                    tile.starts[tile.count] =
-                        (first_row + skipped + row) * self.heads.packed() + own_head * size;
-                    tile.seen[tile.count] = piece.position + skipped + row + 1;
-                    tile.count += 1;
+                let mut tile = Tile {
+                    chunk_index: index,
+                    kv_head,
+                    needs_prefetch: part == 0,
+                    ..Tile::default()
+                };
+                for query in query_count * part / tile_count..query_count * (part + 1) / tile_count
+                {
+                    let row = query / group_size;
+                    let query_head = kv_head * group_size + query % group_size;
+                    self.output_slots[first_slot + row * queries + query_head] =
+                        self.tiles.len() * TILE_SIZE + tile.query_count;
+                    tile.query_offsets[tile.query_count] = (first_row + skipped_rows + row)
+                        * self.heads.qkv_width()
+                        + query_head * head_dim;
+                    tile.visible_tokens[tile.query_count] = chunk.position + skipped_rows + row + 1;
+                    tile.query_count += 1;
                 }
                 self.tiles.push(tile);
             }
-            first_row += piece.tokens.len();
-            first_place += count * keys;
+            first_row += chunk.tokens.len();
+            first_slot += query_count * keys;
         }
-        self.outputs.resize(self.tiles.len() * TILE * size.div_ceil(LANES), Vector::default());
+
+        self.outputs.resize(
+            self.tiles.len() * TILE_SIZE * head_dim.div_ceil(LANES),
+            AlignedVector::default(),
+        );
     }
 
-    /// Writes a row of `out` for every row that attends. `packed` has the queries of all rows, and
-    /// the cache their keys and values.
-    pub(crate) fn attend<T: Number>(
+    /// Writes one row of `out` per attending row. Reads the queries from `qkv`, which covers all
+    /// rows, and the keys and values from the cache.
+    pub(crate) fn attend<T: CacheElement>(
         &mut self,
-        pool: &Pool,
-        (cache, layer): (&Cache<T>, usize),
-        pieces: &[Piece<'_>],
-        packed: &[f32],
+        pool: &ThreadPool,
+        cache: &KvCache<T>,
+        layer: usize,
+        chunks: &[SequenceChunk<'_>],
+        qkv: &[f32],
         out: &mut [f32],
     ) {
-        let Heads { queries, size, .. } = self.heads;
-        let blocks = size.div_ceil(LANES);
-        pool.chunks(&mut self.outputs, TILE * blocks, |index, out| {
+        let HeadLayout { query_heads: queries, head_dim, .. } = self.heads;
+        let blocks = head_dim.div_ceil(LANES);
+
+        pool.for_each_chunk(&mut self.outputs, TILE_SIZE * blocks, |index, out| {
             let tile = &self.tiles[index];
-            let pages = &pieces[tile.piece].pages[..tile.seen[tile.count - 1].div_ceil(LANES)];
-            let task = Task { tile, cache, layer, pages, packed, size };
+            let pages = &chunks[tile.chunk_index].pages
+                [..tile.visible_tokens[tile.query_count - 1].div_ceil(LANES)];
+            let task = TileTask { tile, cache, layer, pages, qkv, head_dim };
             let mut scratch = SCRATCH.take();
-            with_lanes!(self.set, |lanes| match tile.count {
-                // Few queries take several vectors at once, or they would wait for their sums.
+            with_lanes!(self.instruction_set, |lanes| match tile.query_count {
+                // Small tiles process several vectors at once to hide the latency of the
+                // accumulation.
                 1 => task.run::<_, 1, 4>(lanes, &mut scratch, out),
                 2 => task.run::<_, 2, 2>(lanes, &mut scratch, out),
                 3 => task.run::<_, 3, 2>(lanes, &mut scratch, out),
                 4 => task.run::<_, 4, 1>(lanes, &mut scratch, out),
                 5 => task.run::<_, 5, 1>(lanes, &mut scratch, out),
-                _ => task.run::<_, TILE, 1>(lanes, &mut scratch, out),
+                _ => task.run::<_, TILE_SIZE, 1>(lanes, &mut scratch, out),
             });
             SCRATCH.set(scratch);
         });
-        each_row(pool, out, queries * size, |row, out| {
-            for (head, place) in out.chunks_exact_mut(size).zip(&self.places[row * queries..]) {
-                let vectors = &self.outputs[place * blocks..][..blocks];
-                let (whole, rest) = head.as_chunks_mut();
-                whole.iter_mut().zip(vectors).for_each(|(features, vector)| *features = vector.0);
-                rest.iter_mut().zip(vectors[blocks - 1].0).for_each(|(feature, x)| *feature = x);
+
+        par_for_each_row(pool, out, queries * head_dim, |row, out| {
+            for (head, slot) in
+                out.chunks_exact_mut(head_dim).zip(&self.output_slots[row * queries..])
+            {
+                let vectors = &self.outputs[slot * blocks..][..blocks];
+                let (full_blocks, tail) = head.as_chunks_mut();
+                full_blocks
+                    .iter_mut()
+                    .zip(vectors)
+                    .for_each(|(features, vector)| *features = vector.0);
+                tail.iter_mut().zip(vectors[blocks - 1].0).for_each(|(feature, x)| *feature = x);
             }
         });
     }
 }
 
-struct Task<'a, T> {
+struct TileTask<'a, T> {
     tile: &'a Tile,
-    cache: &'a Cache<T>,
+    cache: &'a KvCache<T>,
     layer: usize,
-    /// Those that the last query sees.
+    /// The pages visible to the tile's last query.
     pages: &'a [u32],
-    packed: &'a [f32],
-    size: usize,
+    qkv: &'a [f32],
+    head_dim: usize,
 }
 
-impl<T: Number> Task<'_, T> {
+impl<T: CacheElement> TileTask<'_, T> {
     /// Computes `Q` queries, with `N` vectors of keys or values at a time.
-    fn run<L: Lanes, const Q: usize, const N: usize>(
+    fn run<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
         lanes: L,
-        Scratch { queries, scores }: &mut Scratch,
-        out: &mut [Vector<f32>],
+        TileScratch { queries, scores }: &mut TileScratch,
+        out: &mut [AlignedVector<f32>],
     ) {
-        let queries = room(queries, self.size * Q).as_chunks_mut::<Q>().0;
-        let scale = 1.0 / (self.size as f32).sqrt();
+        let queries = scratch_slice(queries, self.head_dim * Q).as_chunks_mut::<Q>().0;
+        let scale = 1.0 / (self.head_dim as f32).sqrt();
         for query in 0..Q {
-            for (all, x) in queries.iter_mut().zip(&self.packed[self.tile.starts[query]..]) {
-                all[query] = x * scale;
+            for (feature_values, x) in
+                queries.iter_mut().zip(&self.qkv[self.tile.query_offsets[query]..])
+            {
+                feature_values[query] = x * scale;
             }
         }
-        let scores = room(scores, self.pages.len() * Q).as_chunks_mut::<Q>().0;
-        lanes.enable(
+
+        let scores = scratch_slice(scores, self.pages.len() * Q).as_chunks_mut::<Q>().0;
+        lanes.with_target_features(
             #[inline(always)]
-            || self.score::<L, Q, N>(lanes, queries, scores),
+            || self.compute_scores::<L, Q, N>(lanes, queries, scores),
         );
-        let mut inverses = [0.0; Q];
+
+        let mut inverse_sums = [0.0; Q];
         for query in 0..Q {
             let scores = &mut scores.as_flattened_mut()[query..];
-            inverses[query] = weigh(lanes, scores, Q, self.tile.seen[query]);
+            inverse_sums[query] =
+                unnormalized_softmax(lanes, scores, Q, self.tile.visible_tokens[query]);
         }
-        lanes.enable(
+
+        lanes.with_target_features(
             #[inline(always)]
-            || self.mix::<L, Q, N>(lanes, scores, out),
+            || self.accumulate_values::<L, Q, N>(lanes, scores, out),
         );
-        let (weights, out) = (scores.as_flattened(), out.chunks_mut(self.size.div_ceil(LANES)));
-        lanes.enable(
+
+        let weights = scores.as_flattened();
+        let out = out.chunks_mut(self.head_dim.div_ceil(LANES));
+        lanes.with_target_features(
             #[inline(always)]
             || {
-                for (query, out) in inverses.into_iter().enumerate().zip(out) {
-                    self.finish(lanes, query, weights, out);
+                for ((query, inverse_sum), out) in inverse_sums.into_iter().enumerate().zip(out) {
+                    self.finish_query(lanes, query, inverse_sum, weights, out);
                 }
             },
         );
     }
 
-    /// The keys and values of a page of the sequence, or of the last one if it has fewer.
+    /// Returns the keys and values in page `index` of the sequence, clamped to the last page.
     #[inline(always)]
-    fn page(&self, index: usize) -> (&[Vector<T>], &[Vector<T>]) {
-        self.cache.head(self.pages[index.min(self.pages.len() - 1)], self.layer, self.tile.head)
+    fn page_kv(&self, index: usize) -> (&[AlignedVector<T>], &[AlignedVector<T>]) {
+        self.cache.head_kv(
+            self.pages[index.min(self.pages.len() - 1)],
+            self.layer,
+            self.tile.kv_head,
+        )
     }
 
-    /// Multiplies the queries with all keys.
+    /// Computes the dot product of each query with every key.
     #[inline(always)]
-    fn score<L: Lanes, const Q: usize, const N: usize>(
+    fn compute_scores<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
         lanes: L,
         queries: &[[f32; Q]],
-        scores: &mut [[Vector<f32>; Q]],
+        scores: &mut [[AlignedVector<f32>; Q]],
     ) {
         for (index, scores) in scores.chunks_mut(N).enumerate() {
-            let (mut keys, mut ahead) = ([&[][..]; N], [std::ptr::null(); N]);
+            let mut keys = [&[][..]; N];
+            let mut next_pages = [std::ptr::null(); N];
             for n in 0..N {
-                keys[n] = &self.page(index * N + n).0[..queries.len()];
-                ahead[n] = self.page((index + 1) * N + n).0.as_ptr().cast::<u8>();
+                keys[n] = &self.page_kv(index * N + n).0[..queries.len()];
+                next_pages[n] = self.page_kv((index + 1) * N + n).0.as_ptr().cast::<u8>();
             }
-            let mut sums = Sums::<L, Q, N>::zero(lanes);
-            if self.tile.is_first {
+
+            let mut sums = Accumulators::<L, Q, N>::zero(lanes);
+            if self.tile.needs_prefetch {
                 for feature in 0..queries.len() {
-                    // The pages lie apart, so the processor cannot guess. Values follow their keys.
+                    // Pages are not contiguous, so the hardware prefetcher cannot predict them. A
+                    // page's values are stored after its keys.
                     for n in 0..N {
-                        let next = ahead[n].wrapping_add(2 * feature * size_of::<Vector<T>>());
-                        lanes.prefetch(next);
-                        if size_of::<Vector<T>>() > 32 {
-                            lanes.prefetch(next.wrapping_add(64));
+                        let prefetch_address =
+                            next_pages[n].wrapping_add(2 * feature * size_of::<AlignedVector<T>>());
+                        lanes.prefetch(prefetch_address);
+                        if size_of::<AlignedVector<T>>() > 32 {
+                            lanes.prefetch(prefetch_address.wrapping_add(64));
                         }
                     }
                     sums.add(queries[feature], &keys, feature);
@@ -244,6 +293,7 @@ impl<T: Number> Task<'_, T> {
                     sums.add(queries[feature], &keys, feature);
                 }
             }
+
             for n in 0..N {
                 let Some(scores) = scores.get_mut(n) else { break };
                 for query in 0..Q {
@@ -253,61 +303,72 @@ impl<T: Number> Task<'_, T> {
         }
     }
 
-    /// Adds up the values that all queries see, by their weights.
+    /// Computes the weighted sum of the values that are visible to every query in the tile.
     #[inline(always)]
-    fn mix<L: Lanes, const Q: usize, const N: usize>(
+    fn accumulate_values<L: SimdLanes, const Q: usize, const N: usize>(
         &self,
         lanes: L,
-        weights: &[[Vector<f32>; Q]],
-        out: &mut [Vector<f32>],
+        weights: &[[AlignedVector<f32>; Q]],
+        out: &mut [AlignedVector<f32>],
     ) {
-        let (blocks, seen) = (self.size.div_ceil(LANES), self.tile.seen[0]);
-        for first in (0..blocks).step_by(N) {
-            let mut sums = Sums::<L, Q, N>::zero(lanes);
-            for (page, weights) in weights[..seen.div_ceil(LANES)].iter().enumerate() {
-                let (all, mut values) = (self.page(page).1, [&[][..]; N]);
+        let blocks = self.head_dim.div_ceil(LANES);
+        let visible_tokens = self.tile.visible_tokens[0];
+        for first_block in (0..blocks).step_by(N) {
+            let mut sums = Accumulators::<L, Q, N>::zero(lanes);
+            for (page, weights) in weights[..visible_tokens.div_ceil(LANES)].iter().enumerate() {
+                let page_values = self.page_kv(page).1;
+                let mut values = [&[][..]; N];
                 for n in 0..N {
-                    values[n] = &all[(first + n).min(blocks - 1) * LANES..][..LANES];
+                    values[n] = &page_values[(first_block + n).min(blocks - 1) * LANES..][..LANES];
                 }
-                for slot in 0..(seen - page * LANES).min(LANES) {
-                    sums.add(lane(weights, slot), &values, slot);
+                for slot in 0..(visible_tokens - page * LANES).min(LANES) {
+                    sums.add(gather_lane(weights, slot), &values, slot);
                 }
             }
+
             for query in 0..Q {
                 for n in 0..N {
-                    sums.store(query, n, &mut out[query * blocks + (first + n).min(blocks - 1)]);
+                    sums.store(
+                        query,
+                        n,
+                        &mut out[query * blocks + (first_block + n).min(blocks - 1)],
+                    );
                 }
             }
         }
     }
 
-    /// Continues a query's sums with the tokens that the first query does not see, and multiplies them
-    /// with `factor`. A weight of 0 could not hide these from the others, as a value may be NaN.
+    /// Adds the tokens that `query` sees but the tile's first query does not, then scales by
+    /// `factor`. Masking them with a zero weight for the other queries would not work, because a
+    /// value may be NaN.
     #[inline(always)]
-    fn finish<L: Lanes>(
+    fn finish_query<L: SimdLanes>(
         &self,
         lanes: L,
-        (query, factor): (usize, f32),
-        weights: &[Vector<f32>],
-        out: &mut [Vector<f32>],
+        query: usize,
+        factor: f32,
+        weights: &[AlignedVector<f32>],
+        out: &mut [AlignedVector<f32>],
     ) {
-        for token in self.tile.seen[0]..self.tile.seen[query] {
-            let (page, slot) = (token / LANES, token % LANES);
-            let weight = lanes.splat(weights[page * self.tile.count + query].0[slot]);
-            for (sums, values) in out.iter_mut().zip(self.page(page).1.chunks(LANES)) {
+        for token in self.tile.visible_tokens[0]..self.tile.visible_tokens[query] {
+            let page = token / LANES;
+            let slot = token % LANES;
+            let weight = lanes.splat(weights[page * self.tile.query_count + query].0[slot]);
+            for (sums, values) in out.iter_mut().zip(self.page_kv(page).1.chunks(LANES)) {
                 for part in 0..L::PARTS {
-                    let (value, sum) =
-                        (T::load(lanes, &values[slot], part), lanes.load(&sums.0, part));
+                    let value = T::load(lanes, &values[slot], part);
+                    let sum = lanes.load(&sums.0, part);
                     lanes.store(lanes.mul_add(value, weight, sum), &mut sums.0, part);
                 }
             }
         }
+
         out.iter_mut().for_each(|sums| sums.0.iter_mut().for_each(|sum| *sum *= factor));
     }
 }
 
 #[inline(always)]
-fn lane<const Q: usize>(vectors: &[Vector<f32>; Q], lane: usize) -> [f32; Q] {
+fn gather_lane<const Q: usize>(vectors: &[AlignedVector<f32>; Q], lane: usize) -> [f32; Q] {
     let mut values = [0.0; Q];
     for query in 0..Q {
         values[query] = vectors[query].0[lane];
@@ -315,55 +376,67 @@ fn lane<const Q: usize>(vectors: &[Vector<f32>; Q], lane: usize) -> [f32; Q] {
     values
 }
 
-/// Replaces the scores of a query, which are every `stride`-th vector, by their softmax without the
-/// division. Returns the inverse of the divisor.
+/// Replaces a query's scores, stored in every `stride`-th vector, with the softmax numerators.
+/// Returns the reciprocal of the denominator.
 #[inline(never)]
-fn weigh<L: Lanes>(lanes: L, scores: &mut [Vector<f32>], stride: usize, seen: usize) -> f32 {
-    let scores = &mut scores[..=(seen - 1) / LANES * stride];
-    scores[scores.len() - 1].0[(seen - 1) % LANES + 1..].fill(f32::NEG_INFINITY);
-    let larger = |a: f32, b: f32| if a > b { a } else { b };
-    lanes.enable(
+fn unnormalized_softmax<L: SimdLanes>(
+    lanes: L,
+    scores: &mut [AlignedVector<f32>],
+    stride: usize,
+    visible_tokens: usize,
+) -> f32 {
+    let scores = &mut scores[..=(visible_tokens - 1) / LANES * stride];
+    scores[scores.len() - 1].0[(visible_tokens - 1) % LANES + 1..].fill(f32::NEG_INFINITY);
+
+    let max = |a: f32, b: f32| if a > b { a } else { b };
+    lanes.with_target_features(
         #[inline(always)]
         || {
-            let mut largest = [f32::NEG_INFINITY; LANES];
+            let mut lane_max = [f32::NEG_INFINITY; LANES];
             for scores in scores.chunks(stride) {
                 for lane in 0..LANES {
-                    largest[lane] = larger(largest[lane], scores[0].0[lane]);
+                    lane_max[lane] = max(lane_max[lane], scores[0].0[lane]);
                 }
             }
-            let largest = largest.into_iter().fold(f32::NEG_INFINITY, larger);
+            let max_score = lane_max.into_iter().fold(f32::NEG_INFINITY, max);
+
             let mut sums = [0.0; LANES];
             for scores in scores.chunks_mut(stride) {
                 for lane in 0..LANES {
-                    scores[0].0[lane] = exp(scores[0].0[lane] - largest);
+                    scores[0].0[lane] = exp(scores[0].0[lane] - max_score);
                     sums[lane] += scores[0].0[lane];
                 }
             }
-            1.0 / fold(sums)
+            1.0 / sum_lanes(sums)
         },
     )
 }
 
 /// `N` vectors for each of `Q` queries, in registers.
-struct Sums<L: Lanes, const Q: usize, const N: usize> {
+struct Accumulators<L: SimdLanes, const Q: usize, const N: usize> {
     lanes: L,
     sums: [[[L::Floats; 2]; N]; Q],
 }
 
-impl<L: Lanes, const Q: usize, const N: usize> Sums<L, Q, N> {
+impl<L: SimdLanes, const Q: usize, const N: usize> Accumulators<L, Q, N> {
     #[inline(always)]
     fn zero(lanes: L) -> Self {
         Self { lanes, sums: [[[lanes.splat(0.0); 2]; N]; Q] }
     }
 
-    /// Adds vector `at` of each list, times each query's factor.
+    /// Adds vector `index` of each list, scaled by each query's factor.
     #[inline(always)]
-    fn add<T: Number>(&mut self, factors: [f32; Q], lists: &[&[Vector<T>]; N], at: usize) {
+    fn add<T: CacheElement>(
+        &mut self,
+        factors: [f32; Q],
+        lists: &[&[AlignedVector<T>]; N],
+        index: usize,
+    ) {
         let lanes = self.lanes;
         for n in 0..N {
             let mut parts = [lanes.splat(0.0); 2];
             for part in 0..L::PARTS {
-                parts[part] = T::load(lanes, &lists[n][at], part);
+                parts[part] = T::load(lanes, &lists[n][index], part);
             }
             for query in 0..Q {
                 for part in 0..L::PARTS {
@@ -375,7 +448,7 @@ impl<L: Lanes, const Q: usize, const N: usize> Sums<L, Q, N> {
     }
 
     #[inline(always)]
-    fn store(&self, query: usize, n: usize, out: &mut Vector<f32>) {
+    fn store(&self, query: usize, n: usize, out: &mut AlignedVector<f32>) {
         for part in 0..L::PARTS {
             self.lanes.store(self.sums[query][n][part], &mut out.0, part);
         }

@@ -1,70 +1,72 @@
-//! What the scheduler asks of a model: one step for several sequences.
+//! The interface between the scheduler and a model: one forward step over a batch of sequences.
 
-/// Tokens whose keys and values one page of the cache holds.
+/// Number of tokens per KV cache page.
 pub const PAGE_TOKENS: usize = 16;
 
-/// The next tokens of one sequence.
+/// The tokens that one sequence contributes to a step.
 #[derive(Clone, Copy, Debug)]
-pub struct Piece<'a> {
-    /// At least one.
+pub struct SequenceChunk<'a> {
+    /// The input tokens. Never empty.
     pub tokens: &'a [u32],
     /// The position of the first token.
     pub position: usize,
-    /// The pages of the sequence from its start, up to that of the last token.
+    /// The sequence's page table, from its start through the page of the last token.
     pub pages: &'a [u32],
     /// The index of the model's adapter; `None` is the base model.
     pub adapter: Option<usize>,
-    /// How many of the last tokens need logits.
-    pub logits: usize,
+    /// Number of trailing tokens that need logits.
+    pub logit_rows: usize,
 }
 
-impl Piece<'_> {
-    /// Panics unless the backend can read it.
-    pub(crate) fn check(&self, backend: &dyn Backend) {
-        assert!(self.logits <= self.tokens.len(), "only tokens have logits");
-        assert!(self.position + self.tokens.len() <= backend.window(), "the context fits");
-        let pages = backend.pages();
-        assert!(self.pages.iter().all(|&page| (page as usize) < pages), "pages exist");
+impl SequenceChunk<'_> {
+    /// Panics if the chunk is out of range for `backend`.
+    pub(crate) fn assert_valid(&self, backend: &dyn Backend) {
+        assert!(self.logit_rows <= self.tokens.len(), "only tokens have logits");
+        assert!(self.position + self.tokens.len() <= backend.context_length(), "the context fits");
+        let page_count = backend.page_count();
+        assert!(self.pages.iter().all(|&page| (page as usize) < page_count), "pages exist");
     }
 }
 
-/// Bytes for the cache, with those that it has already.
+/// GPU memory available to the KV cache, including what it already uses.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
-    /// All that a step does not need.
-    pub most: usize,
-    /// Half of that, after the weights of a next version of the model, if those fit.
-    pub share: usize,
+pub struct CacheBudget {
+    /// All memory not needed for a step's activations.
+    pub max_bytes: usize,
+    /// Half of what remains of `max_bytes` after setting aside the weights of the next model
+    /// version, if they fit.
+    pub recommended_bytes: usize,
 }
 
-/// A language model and its cache of keys and values.
+/// A language model with its KV cache.
 pub trait Backend: Send {
-    /// Logits per token.
-    fn vocabulary(&self) -> usize;
+    /// Returns the number of logits per token.
+    fn vocab_size(&self) -> usize;
 
-    /// Tokens of the longest context.
-    fn window(&self) -> usize;
+    /// Returns the maximum context length in tokens.
+    fn context_length(&self) -> usize;
 
-    /// The memory of a page.
+    /// Returns the size of a cache page in bytes.
     fn page_bytes(&self) -> usize;
 
-    /// Empties the cache and sets its limit, before the first step. With 0 `threads`, all
-    /// processors compute.
-    fn reserve(&mut self, cache_bytes: usize, threads: usize);
+    /// Clears the cache and sets its size limit. Call before the first step. If `threads` is 0, all
+    /// CPUs are used.
+    fn reserve_cache(&mut self, cache_bytes: usize, threads: usize);
 
-    /// Pages of the cache, numbered from 0. A page takes memory once it has been written.
-    fn pages(&self) -> usize;
+    /// Returns the number of cache pages. Pages are numbered from 0 and allocated on first write.
+    fn page_count(&self) -> usize;
 
-    /// What a GPU has for the cache now. It never shrinks.
-    fn room(&mut self) -> Option<Room> {
+    /// Returns the GPU memory currently available to the cache, or `None` on the CPU. The budget
+    /// never shrinks.
+    fn cache_budget(&mut self) -> Option<CacheBudget> {
         None
     }
 
-    /// Reads the pieces, and returns the logits that they ask for, in the order of the pieces and
-    /// their tokens. A piece may read a page that another piece of the step fills.
-    /// No two may write the same page.
+    /// Runs a forward pass and returns the requested logits, ordered by chunk and then by token. A
+    /// chunk may read a page that another chunk fills in the same step, but no two chunks may write
+    /// the same page.
     ///
     /// # Panics
     /// If a token, position, page or adapter is out of range.
-    fn step(&mut self, pieces: &[Piece<'_>]) -> &mut [f32];
+    fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32];
 }

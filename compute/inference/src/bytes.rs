@@ -1,4 +1,4 @@
-//! Immutable bytes that many matrices share: a mapped file, or memory of this process.
+//! An immutable buffer shared by many matrices, backed by a memory-mapped file or the heap.
 
 #![allow(unsafe_code, reason = "mapping a file has no safe form")]
 
@@ -10,7 +10,7 @@ use std::{fmt, io, ptr, slice};
 
 /// Bytes that are cheap to clone and to slice.
 #[derive(Clone)]
-pub struct Bytes {
+pub struct SharedBytes {
     storage: Arc<Storage>,
     range: Range<usize>,
 }
@@ -25,41 +25,45 @@ struct Mapping {
     length: usize,
 }
 
-// SAFETY: the memory is only read, and belongs to no thread.
+// SAFETY: the memory is read-only and not tied to a thread.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: this is the whole mapping, and every slice of it borrowed from its owner.
+        // SAFETY: this is the whole mapping, and no slice outlives it, since all borrow from its
+        // owner.
         unsafe { libc::munmap(self.start.cast(), self.length) };
     }
 }
 
-impl Bytes {
-    /// Maps a whole file. It may be removed afterwards, but must never be written again.
+impl SharedBytes {
+    /// Memory-maps a whole file. The file may be deleted afterwards, but must never be modified.
     ///
     /// # Errors
-    /// If the system cannot map it.
-    pub fn map(file: &File) -> io::Result<Self> {
+    /// If the OS cannot map the file.
+    pub fn map_file(file: &File) -> io::Result<Self> {
         let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         if length == 0 {
             return Ok(Vec::new().into());
         }
-        let (access, flags) = (libc::PROT_READ, libc::MAP_PRIVATE);
+
+        let protection = libc::PROT_READ;
+        let flags = libc::MAP_PRIVATE;
         // SAFETY: the system chooses the address, so no memory in use is replaced.
         let start =
-            unsafe { libc::mmap(ptr::null_mut(), length, access, flags, file.as_raw_fd(), 0) };
+            unsafe { libc::mmap(ptr::null_mut(), length, protection, flags, file.as_raw_fd(), 0) };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+
         let storage = Arc::new(Storage::Mapped(Mapping { start: start.cast(), length }));
         Ok(Self { storage, range: 0..length })
     }
 
-    /// New memory that begins at a cache line. `fill` finds zeros.
-    pub(crate) fn filled<E>(
+    /// Allocates a zeroed, cache-line-aligned buffer and initializes it with `fill`.
+    pub(crate) fn new_aligned<E>(
         length: usize,
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
@@ -69,51 +73,52 @@ impl Bytes {
         Ok(Self::from(bytes).slice(start..start + length))
     }
 
-    /// A part of the bytes.
+    /// Returns a subrange without copying.
     ///
     /// # Panics
-    /// If the range is not within them.
+    /// If the range is out of bounds.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Self {
-        let (length, start) = (self[range.clone()].len(), self.range.start + range.start);
+        let length = self[range.clone()].len();
+        let start = self.range.start + range.start;
         Self { storage: Arc::clone(&self.storage), range: start..start + length }
     }
 
-    /// Gives the pages of a mapped file back to the system. They are read again when they are used.
-    pub fn release(&self) {
+    /// Returns a mapped file's pages to the OS, which reloads them on the next access.
+    pub fn release_pages(&self) {
         if let Storage::Mapped(mapping) = &*self.storage {
             // SAFETY: `sysconf` only returns a number.
-            let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-            let first = self.range.start / page * page;
-            let start = mapping.start.wrapping_add(first).cast();
+            let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+            let page_offset = self.range.start / page_size * page_size;
+            let start = mapping.start.wrapping_add(page_offset).cast();
             // SAFETY: the pages are within the mapping and were never written, so they keep their content.
-            unsafe { libc::madvise(start, self.range.end - first, libc::MADV_DONTNEED) };
+            unsafe { libc::madvise(start, self.range.end - page_offset, libc::MADV_DONTNEED) };
         }
     }
 }
 
-impl From<Vec<u8>> for Bytes {
+impl From<Vec<u8>> for SharedBytes {
     fn from(bytes: Vec<u8>) -> Self {
         Self { range: 0..bytes.len(), storage: Arc::new(Storage::Owned(bytes)) }
     }
 }
 
-impl Deref for Bytes {
+impl Deref for SharedBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        let all = match &*self.storage {
+        let buffer = match &*self.storage {
             Storage::Owned(bytes) => bytes,
             // SAFETY: the mapping lives as long as `self`, and the caller of `map` leaves the file as it is.
             Storage::Mapped(mapping) => unsafe {
                 slice::from_raw_parts(mapping.start, mapping.length)
             },
         };
-        &all[self.range.clone()]
+        &buffer[self.range.clone()]
     }
 }
 
-impl fmt::Debug for Bytes {
+impl fmt::Debug for SharedBytes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} bytes", self.range.len())
     }
@@ -124,15 +129,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mapped_file_is_readable_after_its_removal_and_after_a_release() {
+    fn mapped_file_stays_readable_after_deletion_and_page_release() {
         let path = std::env::temp_dir().join(format!("cohort-bytes-{}", std::process::id()));
-        let content: Vec<u8> = (0..20_000).map(|at| (at % 251) as u8).collect();
+        let content: Vec<u8> = (0..20_000).map(|index| (index % 251) as u8).collect();
         std::fs::write(&path, &content).unwrap();
-        let part = Bytes::map(&File::open(&path).unwrap()).unwrap().slice(5000..20_000);
+        let part = SharedBytes::map_file(&File::open(&path).unwrap()).unwrap().slice(5000..20_000);
         std::fs::remove_file(path).unwrap();
-        for bytes in [part.slice(7..15_000), Bytes::from(content.clone()).slice(5007..20_000)] {
+
+        for bytes in [part.slice(7..15_000), SharedBytes::from(content.clone()).slice(5007..20_000)]
+        {
             assert_eq!(*bytes, content[5007..]);
-            bytes.release();
+            bytes.release_pages();
             assert_eq!(*bytes, content[5007..]);
         }
     }

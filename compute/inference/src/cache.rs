@@ -1,8 +1,8 @@
-//! The memory of keys and values, in pages of [`PAGE_TOKENS`] tokens.
+//! The KV cache, in pages of [`PAGE_TOKENS`] tokens.
 //!
-//! A page has all layers and heads. A head's keys are one vector per feature, whose lanes are the
-//! tokens. Its values follow: for every 16 features, one vector per token. So attention never adds
-//! across lanes.
+//! Each page covers all layers and heads. A head's keys are stored as one SIMD vector per feature,
+//! with one token per lane. Its values follow, as one vector per token for every 16 features. With
+//! this layout, attention never sums across lanes.
 
 use std::ops::Range;
 
@@ -10,130 +10,146 @@ use bytemuck::bytes_of;
 use half::f16;
 use half::slice::HalfFloatSliceExt;
 
-use crate::attention::Heads;
-use crate::matrix::Lanes;
+use crate::attention::HeadLayout;
+use crate::matrix::SimdLanes;
 use crate::rowwise::LANES;
-use crate::{PAGE_TOKENS, Piece, Pool};
+use crate::{PAGE_TOKENS, SequenceChunk, ThreadPool};
 
 const _: () = assert!(PAGE_TOKENS == LANES, "the tokens of a page are the lanes of a vector");
 
-/// A type in which keys and values are kept.
-pub(crate) trait Number: Copy + Default + Send + Sync {
-    /// Up to [`LANES`] numbers in this type, and zeros after them.
-    fn of(values: &[f32]) -> Vector<Self>;
+/// An element type for cached keys and values.
+pub(crate) trait CacheElement: Copy + Default + Send + Sync {
+    /// Converts up to [`LANES`] values to this type, padding with zeros.
+    fn pack_vector(values: &[f32]) -> AlignedVector<Self>;
 
-    fn load<L: Lanes>(lanes: L, vector: &Vector<Self>, part: usize) -> L::Floats;
+    fn load<L: SimdLanes>(lanes: L, vector: &AlignedVector<Self>, part: usize) -> L::Floats;
 }
 
-impl Number for f32 {
-    fn of(values: &[f32]) -> Vector<Self> {
-        let mut vector = Vector::default();
+impl CacheElement for f32 {
+    fn pack_vector(values: &[f32]) -> AlignedVector<Self> {
+        let mut vector = AlignedVector::default();
         vector.0[..values.len()].copy_from_slice(values);
         vector
     }
 
     #[inline(always)]
-    fn load<L: Lanes>(lanes: L, vector: &Vector<Self>, part: usize) -> L::Floats {
+    fn load<L: SimdLanes>(lanes: L, vector: &AlignedVector<Self>, part: usize) -> L::Floats {
         lanes.load(&vector.0, part)
     }
 }
 
-impl Number for f16 {
-    fn of(values: &[f32]) -> Vector<Self> {
-        let mut vector = Vector::<Self>::default();
+impl CacheElement for f16 {
+    fn pack_vector(values: &[f32]) -> AlignedVector<Self> {
+        let mut vector = AlignedVector::<Self>::default();
         vector.0[..values.len()].convert_from_f32_slice(values);
         vector
     }
 
     #[inline(always)]
-    fn load<L: Lanes>(lanes: L, vector: &Vector<Self>, part: usize) -> L::Floats {
-        lanes.f16s(bytes_of(&vector.0), part)
+    fn load<L: SimdLanes>(lanes: L, vector: &AlignedVector<Self>, part: usize) -> L::Floats {
+        lanes.load_f16(bytes_of(&vector.0), part)
     }
 }
 
-/// One vector in memory.
+/// The in-memory form of a SIMD vector.
 #[derive(Clone, Copy, Default)]
 #[repr(C, align(32))]
-pub(crate) struct Vector<T>(pub(crate) [T; LANES]);
+pub(crate) struct AlignedVector<T>(pub(crate) [T; LANES]);
 
-/// The pages of a model.
-pub(crate) struct Cache<T> {
-    heads: Heads,
+/// A model's paged key/value cache.
+pub(crate) struct KvCache<T> {
+    heads: HeadLayout,
     layers: usize,
     /// A page is empty until it is written.
-    pages: Vec<Vec<Vector<T>>>,
-    writes: Vec<Write<T>>,
+    pages: Vec<Vec<AlignedVector<T>>>,
+    writes: Vec<PageWrite<T>>,
 }
 
 /// The rows of a step that go to one page.
-struct Write<T> {
+struct PageWrite<T> {
     page: usize,
-    /// The place of the first row in the page.
+    /// The first row's token index within the page.
     slot: usize,
     rows: Range<usize>,
-    /// The page, while a thread writes it.
-    memory: Vec<Vector<T>>,
+    /// The page's memory, moved here while a thread writes to it.
+    memory: Vec<AlignedVector<T>>,
 }
 
-/// The vectors of one head in one page.
-fn head_vectors(heads: Heads) -> usize {
-    heads.size + heads.size.next_multiple_of(LANES)
+/// Returns the number of vectors that a head occupies in a page.
+fn vectors_per_head(heads: HeadLayout) -> usize {
+    heads.head_dim + heads.head_dim.next_multiple_of(LANES)
 }
 
-impl<T: Number> Cache<T> {
-    pub(crate) fn new(heads: Heads, layers: usize) -> Self {
+impl<T: CacheElement> KvCache<T> {
+    pub(crate) fn new(heads: HeadLayout, layers: usize) -> Self {
         Self { heads, layers, pages: Vec::new(), writes: Vec::new() }
     }
 
-    fn page_vectors(&self) -> usize {
-        self.layers * self.heads.keys * head_vectors(self.heads)
+    fn vectors_per_page(&self) -> usize {
+        self.layers * self.heads.kv_heads * vectors_per_head(self.heads)
     }
 
     pub(crate) fn page_bytes(&self) -> usize {
-        self.page_vectors() * size_of::<Vector<T>>()
+        self.vectors_per_page() * size_of::<AlignedVector<T>>()
     }
 
-    /// Finds the place of every row of a step.
-    pub(crate) fn plan(&mut self, pieces: &[Piece<'_>]) {
+    /// Assigns each row of a step to its page and slot.
+    pub(crate) fn plan_writes(&mut self, chunks: &[SequenceChunk<'_>]) {
         self.writes.clear();
         let mut row = 0;
-        for piece in pieces {
-            let (mut position, end) = (piece.position, piece.position + piece.tokens.len());
+        for chunk in chunks {
+            let mut position = chunk.position;
+            let end = chunk.position + chunk.tokens.len();
             while position < end {
-                let (page, slot) = (piece.pages[position / LANES] as usize, position % LANES);
+                let page = chunk.pages[position / LANES] as usize;
+                let slot = position % LANES;
                 let count = (LANES - slot).min(end - position);
                 assert!(self.writes.iter().all(|other| other.page != page), "one writer a page");
-                self.writes.push(Write { page, slot, rows: row..row + count, memory: Vec::new() });
+                self.writes.push(PageWrite {
+                    page,
+                    slot,
+                    rows: row..row + count,
+                    memory: Vec::new(),
+                });
                 self.pages.resize_with(self.pages.len().max(page + 1), Vec::new);
-                (row, position) = (row + count, position + count);
+                row += count;
+                position += count;
             }
         }
     }
 
-    /// Keeps the keys and values of the planned rows. A row of `packed` has queries, keys and values.
-    pub(crate) fn store(&mut self, pool: &Pool, layer: usize, packed: &[f32]) {
-        let (heads, length) = (self.heads, self.page_vectors());
+    /// Stores the keys and values of the planned rows. Each row of `qkv` holds queries, keys and
+    /// values.
+    pub(crate) fn store(&mut self, pool: &ThreadPool, layer: usize, qkv: &[f32]) {
+        let heads = self.heads;
+        let page_len = self.vectors_per_page();
         self.swap_pages();
-        pool.chunks(&mut self.writes, 1, |_, writes| {
-            let Write { slot, rows, memory, .. } = &mut writes[0];
-            memory.resize(length, Vector::default());
-            let of_heads = memory.chunks_exact_mut(head_vectors(heads)).skip(layer * heads.keys);
-            for (head, vectors) in of_heads.take(heads.keys).enumerate() {
-                let (keys, values) = vectors.split_at_mut(heads.size);
+
+        pool.for_each_chunk(&mut self.writes, 1, |_, writes| {
+            let PageWrite { slot, rows, memory, .. } = &mut writes[0];
+            memory.resize(page_len, AlignedVector::default());
+
+            let head_slices =
+                memory.chunks_exact_mut(vectors_per_head(heads)).skip(layer * heads.kv_heads);
+            for (head, vectors) in head_slices.take(heads.kv_heads).enumerate() {
+                let (keys, values) = vectors.split_at_mut(heads.head_dim);
                 for (slot, row) in (*slot..).zip(rows.clone()) {
-                    let key = &packed[row * heads.packed() + heads.width() + head * heads.size..];
-                    let value = &key[heads.keys * heads.size..][..heads.size];
+                    let key = &qkv
+                        [row * heads.qkv_width() + heads.query_width() + head * heads.head_dim..];
+                    let value = &key[heads.kv_heads * heads.head_dim..][..heads.head_dim];
                     for (vectors, features) in keys.chunks_mut(LANES).zip(key.chunks(LANES)) {
-                        for (vector, feature) in vectors.iter_mut().zip(T::of(features).0) {
+                        for (vector, feature) in vectors.iter_mut().zip(T::pack_vector(features).0)
+                        {
                             vector.0[slot] = feature;
                         }
                     }
                     for (block, features) in value.chunks(LANES).enumerate() {
-                        values[block * LANES + slot] = T::of(features);
+                        values[block * LANES + slot] = T::pack_vector(features);
                     }
                 }
             }
         });
+
         self.swap_pages();
     }
 
@@ -143,16 +159,16 @@ impl<T: Number> Cache<T> {
         }
     }
 
-    /// The keys and the values of one head in one page.
+    /// Returns one head's keys and values in a page.
     #[inline(always)]
-    pub(crate) fn head(
+    pub(crate) fn head_kv(
         &self,
         page: u32,
         layer: usize,
         head: usize,
-    ) -> (&[Vector<T>], &[Vector<T>]) {
-        let length = head_vectors(self.heads);
-        let start = (layer * self.heads.keys + head) * length;
-        self.pages[page as usize][start..start + length].split_at(self.heads.size)
+    ) -> (&[AlignedVector<T>], &[AlignedVector<T>]) {
+        let length = vectors_per_head(self.heads);
+        let start = (layer * self.heads.kv_heads + head) * length;
+        self.pages[page as usize][start..start + length].split_at(self.heads.head_dim)
     }
 }

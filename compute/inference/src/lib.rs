@@ -1,7 +1,9 @@
-//! Runs language models on the processor or a GPU.
+//! Runs language model inference on the CPU or a GPU.
 //!
-//! Requests share one batch (`scheduler.rs`), and equal prefixes share pages of 16 tokens (`pages.rs`). No sum runs across rows, so
-//! a token has the same bits in any batch. An import writes the weights in the panels of `matrix.rs`, and replicas map that file.
+//! Requests share one batch (`scheduler.rs`), and common prefixes share 16-token KV cache pages
+//! (`pages.rs`). No reduction crosses rows, so a token's results are bit-identical in any batch.
+//! Importing a model writes its weights in the panel layout of `matrix.rs`, and replicas memory-map
+//! that file.
 
 mod attention;
 mod backend;
@@ -14,19 +16,21 @@ mod model;
 mod network;
 mod pages;
 mod pool;
+mod random_model;
 mod rowwise;
-mod sample;
 mod sampling;
 mod scheduler;
 
-pub use attention::Heads;
-pub use backend::{Backend, PAGE_TOKENS, Piece, Room};
-pub use bytes::Bytes;
-pub use format::{EncodeError, Format};
-pub(crate) use matrix::vectorised;
+pub use attention::HeadLayout;
+pub use backend::{Backend, CacheBudget, PAGE_TOKENS, SequenceChunk};
+pub use bytes::SharedBytes;
+pub use format::{EncodeError, WeightFormat};
+pub(crate) use matrix::with_best_simd;
 pub use matrix::{Matrix, MatrixError, multiply};
-pub use model::{Dense, Layer, LowRank, Model, Positions};
-pub use pool::Pool;
+pub use model::{Dense, Layer, LoraPair, Model, PositionEncoding};
+pub use pool::ThreadPool;
 pub use rowwise::{Activation, Norm};
-pub use sampling::{Sampler, Sampling, are_finite, log_total, most_likely};
-pub use scheduler::{Id, Limits, Load, Row, Scheduler, Start};
+pub use sampling::{Sampler, SamplingParams, all_finite, log_sum_exp, top_tokens};
+pub use scheduler::{
+    LogitRow, Scheduler, SchedulerLimits, SchedulerLoad, SequenceId, SequenceRequest,
+};

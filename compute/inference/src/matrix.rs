@@ -1,8 +1,8 @@
-//! Matrices of weights, and their products with rows of activations.
+//! Weight matrices and their multiplication with rows of activations.
 //!
-//! A matrix is stored in *panels* of 16 outputs, so that the lanes of a vector are outputs. Each
-//! output is then one sum over the inputs in a fixed order, and its bits depend neither on the other
-//! rows of a batch, nor on the threads, nor on the instruction set.
+//! A matrix is stored in *panels* of 16 outputs, with one output per SIMD lane. Each output is
+//! therefore a single sum over the inputs in a fixed order, and is bit-identical for any batch,
+//! thread count and instruction set.
 
 mod error;
 mod floats;
@@ -17,176 +17,208 @@ mod x86;
 
 use std::ops::Range;
 
-pub(crate) use lanes::{Instructions, Lanes, vectorised, with_lanes};
+pub(crate) use lanes::{InstructionSet, SimdLanes, with_best_simd, with_lanes};
 pub use product::multiply;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use x86::Vnni;
 
 pub use self::error::MatrixError;
-use crate::{Bytes, Format};
+use crate::{SharedBytes, WeightFormat};
 
-const PANEL: usize = 16;
+const PANEL_WIDTH: usize = 16;
 
-/// One row of weights for each output. A shape is always `[outputs, inputs]`. Clones share the weights.
+/// A weight matrix with one row per output. Shapes are always `[outputs, inputs]`. Clones share the
+/// weights.
 #[derive(Clone, Debug)]
 pub struct Matrix {
-    format: Format,
+    format: WeightFormat,
     outputs: usize,
     inputs: usize,
-    panels: Bytes,
+    panels: SharedBytes,
 }
 
 impl Matrix {
-    /// The outputs of a panel. The last panel is filled up with zeros.
-    pub const PANEL: usize = PANEL;
+    /// Outputs per panel. The last panel is padded with zeros.
+    pub const PANEL_WIDTH: usize = PANEL_WIDTH;
 
-    /// The bytes of all panels.
+    /// Returns the total size of the panels in bytes.
     ///
     /// # Errors
-    /// If no matrix of this format has this shape.
-    pub fn size(format: Format, shape: [usize; 2]) -> Result<usize, MatrixError> {
-        let ([outputs, inputs], (numbers, size)) = (shape, format.block());
-        if !inputs.is_multiple_of(numbers) {
-            return Err(MatrixError::PartialBlock { format, block_size: numbers, inputs });
+    /// If the shape is invalid for this format.
+    pub fn packed_size(format: WeightFormat, shape: [usize; 2]) -> Result<usize, MatrixError> {
+        let [outputs, inputs] = shape;
+        let (block_len, block_bytes) = format.block_layout();
+        if !inputs.is_multiple_of(block_len) {
+            return Err(MatrixError::PartialBlock { format, block_size: block_len, inputs });
         }
-        [outputs.div_ceil(PANEL), inputs / numbers]
+
+        [outputs.div_ceil(PANEL_WIDTH), inputs / block_len]
             .into_iter()
-            .try_fold(PANEL * size, usize::checked_mul)
+            .try_fold(PANEL_WIDTH * block_bytes, usize::checked_mul)
             .filter(|&size| size > 0)
             .ok_or(MatrixError::InvalidShape { shape })
     }
 
-    /// Uses stored panels without a copy. They are read fastest if they begin at a multiple of 64.
+    /// Wraps packed panels without copying. Reads are fastest if they are 64-byte aligned.
     ///
     /// # Errors
-    /// If their length does not fit the shape.
-    pub fn new(format: Format, shape: [usize; 2], panels: Bytes) -> Result<Self, MatrixError> {
-        check_length(format, shape, Self::size(format, shape)?, &panels)?;
+    /// If the length of `panels` does not match the shape.
+    pub fn new(
+        format: WeightFormat,
+        shape: [usize; 2],
+        panels: SharedBytes,
+    ) -> Result<Self, MatrixError> {
+        check_length(format, shape, Self::packed_size(format, shape)?, &panels)?;
         Ok(Self { format, outputs: shape[0], inputs: shape[1], panels })
     }
 
-    /// Packs one row after another, as GGUF and Hugging Face store them.
+    /// Packs row-major weights, as stored by GGUF and Hugging Face.
     ///
     /// # Errors
-    /// If their length does not fit the shape.
-    pub fn from_rows(format: Format, shape: [usize; 2], rows: &[u8]) -> Result<Self, MatrixError> {
-        let row = row_size(format, shape, rows)?;
-        Self::by_panel(format, shape, |first, panel| {
-            panel::pack(format, &rows[first * row..shape[0].min(first + PANEL) * row], panel);
+    /// If the length of `rows` does not match the shape.
+    pub fn from_rows(
+        format: WeightFormat,
+        shape: [usize; 2],
+        rows: &[u8],
+    ) -> Result<Self, MatrixError> {
+        let row_bytes = checked_row_bytes(format, shape, rows)?;
+        Self::from_panel_fn(format, shape, |first_output, panel| {
+            panel::pack(
+                format,
+                &rows[first_output * row_bytes
+                    ..shape[0].min(first_output + PANEL_WIDTH) * row_bytes],
+                panel,
+            );
             Ok(())
         })
     }
 
-    /// Packs little-endian f32 that are stored as `[inputs, outputs]`.
+    /// Packs little-endian f32 weights stored as `[inputs, outputs]`.
     ///
     /// # Errors
-    /// If their length does not fit the shape.
+    /// If the length of `columns` does not match the shape.
     pub fn from_columns(shape: [usize; 2], columns: &[u8]) -> Result<Self, MatrixError> {
-        row_size(Format::F32, shape, columns)?;
-        Self::by_panel(Format::F32, shape, |first, panel| {
-            let length = 4 * PANEL.min(shape[0] - first);
-            for (to, column) in panel.chunks_mut(4 * PANEL).zip(columns.chunks(4 * shape[0])) {
-                to[..length].copy_from_slice(&column[4 * first..][..length]);
+        checked_row_bytes(WeightFormat::F32, shape, columns)?;
+        Self::from_panel_fn(WeightFormat::F32, shape, |first_output, panel| {
+            let length = 4 * PANEL_WIDTH.min(shape[0] - first_output);
+            for (destination, column) in
+                panel.chunks_mut(4 * PANEL_WIDTH).zip(columns.chunks(4 * shape[0]))
+            {
+                destination[..length].copy_from_slice(&column[4 * first_output..][..length]);
             }
             Ok(())
         })
     }
 
-    /// The same weights, rounded to another format.
+    /// Converts the weights to another format.
     ///
     /// # Errors
-    /// If [`Format::encode`] cannot write them.
-    pub fn convert(&self, format: Format) -> Result<Self, MatrixError> {
+    /// If [`WeightFormat::encode`] fails.
+    pub fn convert(&self, format: WeightFormat) -> Result<Self, MatrixError> {
         if format == self.format {
             return Ok(self.clone());
         }
-        Self::by_panel(format, [self.outputs, self.inputs], |first, panel| {
-            panel::pack(format, &format.encode(&self.decode(first..first + PANEL))?, panel);
+        Self::from_panel_fn(format, [self.outputs, self.inputs], |first_output, panel| {
+            panel::pack(
+                format,
+                &format.encode(&self.decode_rows(first_output..first_output + PANEL_WIDTH))?,
+                panel,
+            );
             Ok(())
         })
     }
 
-    /// `fill` gets each panel with its first output.
-    fn by_panel(
-        format: Format,
+    /// Builds a matrix by calling `fill` with each panel's first output index and its buffer.
+    fn from_panel_fn(
+        format: WeightFormat,
         shape: [usize; 2],
         fill: impl Fn(usize, &mut [u8]) -> Result<(), MatrixError>,
     ) -> Result<Self, MatrixError> {
-        let size = Self::size(format, shape)?;
-        let panels = Bytes::filled(size, |panels| {
-            let mut panels = panels.chunks_mut(size / shape[0].div_ceil(PANEL)).enumerate();
-            panels.try_for_each(|(index, panel)| fill(index * PANEL, panel))
+        let size = Self::packed_size(format, shape)?;
+        let panels = SharedBytes::new_aligned(size, |panels| {
+            let mut panels = panels.chunks_mut(size / shape[0].div_ceil(PANEL_WIDTH)).enumerate();
+            panels.try_for_each(|(index, panel)| fill(index * PANEL_WIDTH, panel))
         })?;
         Self::new(format, shape, panels)
     }
 
-    /// How the weights are stored.
-    pub fn format(&self) -> Format {
+    /// Returns the storage format.
+    pub fn format(&self) -> WeightFormat {
         self.format
     }
 
-    /// The number of rows.
+    /// Returns the number of rows.
     pub fn outputs(&self) -> usize {
         self.outputs
     }
 
-    /// The length of a row.
+    /// Returns the length of a row.
     pub fn inputs(&self) -> usize {
         self.inputs
     }
 
-    /// The bytes that [`Self::new`] takes.
-    pub fn panels(&self) -> &Bytes {
+    /// Returns the packed bytes, as accepted by [`Self::new`].
+    pub fn panels(&self) -> &SharedBytes {
         &self.panels
     }
 
     /// Reads the weights of one output, such as the embedding of a token.
     ///
     /// # Panics
-    /// If there is no such output, or `into` is not as long as a row.
-    pub fn row(&self, output: usize, into: &mut [f32]) {
+    /// If `output` is out of range, or `destination` is not exactly one row long.
+    pub fn read_row(&self, output: usize, destination: &mut [f32]) {
         assert!(output < self.outputs, "no row {output} in a matrix of {}", self.outputs);
-        into.copy_from_slice(&self.decode(output..output + 1));
+        destination.copy_from_slice(&self.decode_rows(output..output + 1));
     }
 
-    /// All weights, row by row.
-    pub fn values(&self) -> Vec<f32> {
+    /// Decodes all weights in row-major order.
+    pub fn to_f32_vec(&self) -> Vec<f32> {
         let mut values = Vec::with_capacity(self.outputs * self.inputs);
-        for first in (0..self.outputs).step_by(PANEL) {
-            values.extend(self.decode(first..first + PANEL));
+        for first_output in (0..self.outputs).step_by(PANEL_WIDTH) {
+            values.extend(self.decode_rows(first_output..first_output + PANEL_WIDTH));
         }
         values
     }
 
-    /// Those of these rows that exist. They are all in one panel.
-    fn decode(&self, rows: Range<usize>) -> Vec<f32> {
-        let (size, first) = (self.offset(self.inputs), rows.start % PANEL);
-        let lanes = first..first + rows.end.min(self.outputs) - rows.start;
-        let panel = &self.panels[rows.start / PANEL * size..][..size];
+    /// Decodes `rows`, which must lie in one panel. Rows past the end of the matrix are skipped.
+    fn decode_rows(&self, rows: Range<usize>) -> Vec<f32> {
+        let panel_bytes = self.input_offset(self.inputs);
+        let first_lane = rows.start % PANEL_WIDTH;
+        let lanes = first_lane..first_lane + rows.end.min(self.outputs) - rows.start;
+        let panel = &self.panels[rows.start / PANEL_WIDTH * panel_bytes..][..panel_bytes];
         self.format.decode(&panel::unpack(self.format, panel, lanes))
     }
 
-    /// Where the weights of an input begin in a panel.
-    fn offset(&self, input: usize) -> usize {
-        let (numbers, size) = self.format.block();
-        input / numbers * size * PANEL
+    /// Returns the byte offset of an input's weights within a panel.
+    fn input_offset(&self, input: usize) -> usize {
+        let (block_len, block_bytes) = self.format.block_layout();
+        input / block_len * block_bytes * PANEL_WIDTH
     }
 }
 
-/// The bytes of a row, if `bytes` has the length of all rows.
-fn row_size(format: Format, shape: [usize; 2], bytes: &[u8]) -> Result<usize, MatrixError> {
-    let row = Matrix::size(format, shape)? / shape[0].next_multiple_of(PANEL);
-    check_length(format, shape, shape[0] * row, bytes).map(|()| row)
+/// Returns the size of a row in bytes, after checking that `bytes` matches the shape.
+fn checked_row_bytes(
+    format: WeightFormat,
+    shape: [usize; 2],
+    bytes: &[u8],
+) -> Result<usize, MatrixError> {
+    let row_bytes = Matrix::packed_size(format, shape)? / shape[0].next_multiple_of(PANEL_WIDTH);
+    check_length(format, shape, shape[0] * row_bytes, bytes).map(|()| row_bytes)
 }
 
 fn check_length(
-    format: Format,
+    format: WeightFormat,
     shape: [usize; 2],
-    size: usize,
+    expected_bytes: usize,
     bytes: &[u8],
 ) -> Result<(), MatrixError> {
     match bytes.len() {
-        found if found == size => Ok(()),
-        found => Err(MatrixError::LengthMismatch { format, shape, expected: size, found }),
+        actual_bytes if actual_bytes == expected_bytes => Ok(()),
+        actual_bytes => Err(MatrixError::LengthMismatch {
+            format,
+            shape,
+            expected: expected_bytes,
+            found: actual_bytes,
+        }),
     }
 }

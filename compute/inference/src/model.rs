@@ -1,58 +1,58 @@
-//! The weights of a decoder-only language model, as the forward pass reads them.
+//! The weights of a decoder-only language model, in the layout used by the forward pass.
 
 use std::ops::Range;
 
-use crate::attention::Heads;
-use crate::rowwise::{Activation, Norm, add};
-use crate::{Matrix, Piece};
+use crate::attention::HeadLayout;
+use crate::rowwise::{Activation, Norm, add_scaled};
+use crate::{Matrix, SequenceChunk};
 
-/// A model of any family: GPT-2, Llama, Qwen2 or Qwen3. The outputs of a list of matrices lie side
-/// by side.
+/// A GPT-2, Llama, Qwen2 or Qwen3 model. A list of matrices acts as a single matrix with
+/// concatenated outputs.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// Tokens of the longest context.
-    pub window: usize,
-    /// The heads of every layer.
-    pub heads: Heads,
-    /// The function inside every perceptron.
+    /// Maximum context length in tokens.
+    pub context_length: usize,
+    /// The attention heads, identical in every layer.
+    pub heads: HeadLayout,
+    /// The MLP activation function.
     pub activation: Activation,
-    /// The embeddings, with one output per token.
-    pub tokens: Matrix,
-    /// How positions are told apart.
-    pub positions: Positions,
-    /// At least one.
+    /// The embedding table, with one row per token.
+    pub token_embeddings: Matrix,
+    /// The position encoding.
+    pub positions: PositionEncoding,
+    /// The transformer layers. Never empty.
     pub layers: Vec<Layer>,
-    /// The norm before the head.
-    pub norm: Norm,
-    /// One output per token.
-    pub head: Vec<Matrix>,
+    /// The norm before the LM head.
+    pub final_norm: Norm,
+    /// The output projection, with one output per vocabulary token.
+    pub lm_head: Vec<Matrix>,
 }
 
-/// How a model tells positions apart.
+/// How a model encodes token positions.
 #[derive(Clone, Debug)]
-pub enum Positions {
-    /// An embedding for each position, one after another.
+pub enum PositionEncoding {
+    /// A flattened table with one embedding per position.
     Learned(Vec<f32>),
-    /// The angle per position of every pair of features of a head.
+    /// RoPE frequencies: the angle per position for each pair of features in a head.
     Rotary(Vec<f32>),
 }
 
-/// Attention and a perceptron, each of which reads a norm of the layer's state and adds to the state.
+/// A pre-norm transformer layer: attention and an MLP, each with a residual connection.
 #[derive(Clone, Debug)]
 pub struct Layer {
     /// The norm before attention.
     pub attention_norm: Norm,
-    /// Gives queries, keys and values, side by side.
+    /// The fused query, key and value projection.
     pub qkv: Dense,
-    /// The norms of each head's queries and keys.
+    /// Per-head norms for queries and keys.
     pub head_norms: Option<[Norm; 2]>,
-    /// Reads the heads' outputs.
+    /// The attention output projection.
     pub output: Dense,
-    /// The norm before the perceptron.
+    /// The norm before the MLP.
     pub mlp_norm: Norm,
-    /// The first half of the perceptron.
+    /// The MLP's up projection.
     pub up: Dense,
-    /// The second half.
+    /// The MLP's down projection.
     pub down: Dense,
 }
 
@@ -61,58 +61,70 @@ pub struct Layer {
 pub struct Dense {
     /// The weights.
     pub matrices: Vec<Matrix>,
-    /// What is added to every output.
+    /// The bias of each output.
     pub bias: Option<Vec<f32>>,
-    /// What each of the model's adapters adds.
-    pub adapters: Vec<Vec<LowRank>>,
+    /// The LoRA pairs of each of the model's adapters.
+    pub adapters: Vec<Vec<LoraPair>>,
 }
 
-/// What an adapter adds to some outputs of a dense layer: `scale · b(a(x))`.
+/// A LoRA update that adds `scale · b(a(x))` to some outputs of a dense layer.
 #[derive(Clone, Debug)]
-pub struct LowRank {
-    /// Those outputs.
+pub struct LoraPair {
+    /// The outputs that the update applies to.
     pub columns: Range<usize>,
-    /// From the inputs to the rank.
+    /// Projects the inputs down to the adapter's rank.
     pub a: Vec<Matrix>,
-    /// From the rank to the outputs.
+    /// Projects back up to the outputs.
     pub b: Vec<Matrix>,
-    /// The factor of the product.
+    /// The update's scaling factor.
     pub scale: f32,
 }
 
 impl Model {
-    /// Writes a row of `state` for each token, and the cosines and sines of its position if they are rotary.
-    pub(crate) fn embed(&self, pieces: &[Piece<'_>], state: &mut [f32], angles: &mut Vec<f32>) {
-        let width = self.tokens.inputs();
-        let tokens = pieces.iter().flat_map(|piece| (piece.position..).zip(piece.tokens));
+    /// Writes each token's embedding to a row of `hidden_state`. With RoPE, also writes its
+    /// position's cosines and sines to `angles`.
+    pub(crate) fn embed(
+        &self,
+        chunks: &[SequenceChunk<'_>],
+        hidden_state: &mut [f32],
+        angles: &mut Vec<f32>,
+    ) {
+        let width = self.token_embeddings.inputs();
+        let tokens = chunks.iter().flat_map(|chunk| (chunk.position..).zip(chunk.tokens));
+
         angles.clear();
-        for (row, (position, &token)) in state.chunks_exact_mut(width).zip(tokens) {
-            self.tokens.row(token as usize, row);
+        for (row, (position, &token)) in hidden_state.chunks_exact_mut(width).zip(tokens) {
+            self.token_embeddings.read_row(token as usize, row);
             match &self.positions {
-                Positions::Learned(table) => add(row, 1.0, &table[position * width..][..width]),
-                Positions::Rotary(speeds) => {
-                    // In 32 bits as in `transformers`, so that far positions have the same angles.
-                    let own = speeds.iter().map(|speed| f64::from(speed * position as f32));
-                    angles.extend(own.clone().map(|angle| libm::cos(angle) as f32));
-                    angles.extend(own.map(|angle| libm::sin(angle) as f32));
+                PositionEncoding::Learned(table) => {
+                    add_scaled(row, 1.0, &table[position * width..][..width])
+                }
+                PositionEncoding::Rotary(frequencies) => {
+                    // Multiply in f32 like `transformers`, so that the angles also match at large
+                    // positions.
+                    let position_angles =
+                        frequencies.iter().map(|frequency| f64::from(frequency * position as f32));
+                    angles.extend(position_angles.clone().map(|angle| libm::cos(angle) as f32));
+                    angles.extend(position_angles.map(|angle| libm::sin(angle) as f32));
                 }
             }
         }
     }
 }
 
-/// Neighbouring rows that have the same adapter, and its index, if each piece has so many `rows`.
-pub(crate) fn adapted_runs(
-    pieces: &[Piece<'_>],
-    rows: fn(&Piece<'_>) -> usize,
+/// Returns the ranges of consecutive rows that use the same adapter, with its index. `row_count`
+/// gives each chunk's number of rows.
+pub(crate) fn find_adapter_ranges(
+    chunks: &[SequenceChunk<'_>],
+    row_count: fn(&SequenceChunk<'_>) -> usize,
 ) -> Vec<(Range<usize>, usize)> {
     let mut end = 0;
-    let runs = pieces.chunk_by(|a, b| a.adapter == b.adapter).filter_map(|run| {
+    let ranges = chunks.chunk_by(|a, b| a.adapter == b.adapter).filter_map(|group| {
         let start = end;
-        end += run.iter().map(rows).sum::<usize>();
-        Some((start..end, run[0].adapter?))
+        end += group.iter().map(row_count).sum::<usize>();
+        Some((start..end, group[0].adapter?))
     });
-    runs.collect()
+    ranges.collect()
 }
 
 impl Dense {

@@ -1,103 +1,104 @@
-//! Which pages of the cache are in use, and which tokens the full ones hold.
+//! Allocates KV cache pages and implements prefix caching.
 //!
-//! A full page is known by its tokens and by the page before it, so equal prefixes have equal
-//! pages. When its last user leaves, it is *kept* for later sequences until its memory is needed.
+//! A full page is identified by its tokens and its parent page, so equal prefixes map to the same
+//! pages. When its last reference is released, a full page stays cached for later sequences until
+//! its memory is needed.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::backend::PAGE_TOKENS;
 
-/// What comes before a page.
+/// A page's predecessor in its sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Before {
-    /// Nothing: it begins a text for this adapter.
+pub(crate) enum PageParent {
+    /// The page starts a sequence that uses this adapter.
     Start(Option<usize>),
-    /// This page. Whoever uses a page also uses the one before it and releases that one later, so
-    /// a page is forgotten only after all that follow it.
+    /// The previous page. A sequence that references a page also references its parent and releases
+    /// the parent later, so a page is evicted only after its descendants.
     Page(u32),
 }
 
-/// All that the keys and values of a full page depend on.
-pub(crate) type Content = (Before, [u32; PAGE_TOKENS]);
+/// Everything that determines the keys and values in a full page.
+pub(crate) type PrefixKey = (PageParent, [u32; PAGE_TOKENS]);
 
 #[derive(Default)]
-struct Page {
-    users: usize,
-    content: Option<Content>,
-    /// Its key in [`Pages::kept`].
-    released: u64,
+struct PageState {
+    ref_count: usize,
+    prefix_key: Option<PrefixKey>,
+    /// The page's key in [`PageAllocator::cached_pages`].
+    release_order: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct Pages {
-    /// All that have ever been used.
-    pages: Vec<Page>,
-    free: Vec<u32>,
-    /// Full pages without users, the longest unused first.
-    kept: BTreeMap<u64, u32>,
-    known: HashMap<Content, u32>,
-    releases: u64,
+pub(crate) struct PageAllocator {
+    /// Every page allocated so far.
+    pages: Vec<PageState>,
+    free_pages: Vec<u32>,
+    /// Full, unreferenced pages, least recently used first.
+    cached_pages: BTreeMap<u64, u32>,
+    pages_by_prefix: HashMap<PrefixKey, u32>,
+    release_count: u64,
 }
 
-impl Pages {
-    pub(crate) fn used(&self) -> usize {
-        self.pages.len() - self.free.len() - self.kept.len()
+impl PageAllocator {
+    pub(crate) fn used_count(&self) -> usize {
+        self.pages.len() - self.free_pages.len() - self.cached_pages.len()
     }
 
-    pub(crate) fn kept(&self) -> usize {
-        self.kept.len()
+    pub(crate) fn cached_count(&self) -> usize {
+        self.cached_pages.len()
     }
 
     pub(crate) fn is_used(&self, page: u32) -> bool {
-        self.pages[page as usize].users > 0
+        self.pages[page as usize].ref_count > 0
     }
 
-    pub(crate) fn find(&self, content: &Content) -> Option<u32> {
-        self.known.get(content).copied()
+    pub(crate) fn find(&self, prefix_key: &PrefixKey) -> Option<u32> {
+        self.pages_by_prefix.get(prefix_key).copied()
     }
 
-    /// A page to write. New memory is touched beyond `budget` pages only if all are in use.
-    pub(crate) fn take(&mut self, budget: usize) -> u32 {
+    /// Returns a writable page. Grows beyond `budget` pages only if all existing pages are in use.
+    pub(crate) fn allocate(&mut self, budget: usize) -> u32 {
         let is_full = self.pages.len() >= budget;
-        let page = self.free.pop().or_else(|| is_full.then(|| self.forget_oldest())?);
+        let page = self.free_pages.pop().or_else(|| is_full.then(|| self.evict_oldest())?);
         let page = page.unwrap_or_else(|| {
-            self.pages.push(Page::default());
+            self.pages.push(PageState::default());
             self.pages.len() as u32 - 1
         });
-        self.pages[page as usize].users = 1;
+        self.pages[page as usize].ref_count = 1;
         page
     }
 
-    fn forget_oldest(&mut self) -> Option<u32> {
-        let (_, page) = self.kept.pop_first()?;
-        self.known.remove(&self.pages[page as usize].content.take()?);
+    fn evict_oldest(&mut self) -> Option<u32> {
+        let (_, page) = self.cached_pages.pop_first()?;
+        self.pages_by_prefix.remove(&self.pages[page as usize].prefix_key.take()?);
         Some(page)
     }
 
-    /// Lets others find a page. No other page may have this content.
-    pub(crate) fn publish(&mut self, page: u32, content: Content) {
-        self.pages[page as usize].content = Some(content);
-        self.known.insert(content, page);
+    /// Makes a page available to other sequences. No other page may have the same key.
+    pub(crate) fn publish(&mut self, page: u32, prefix_key: PrefixKey) {
+        self.pages[page as usize].prefix_key = Some(prefix_key);
+        self.pages_by_prefix.insert(prefix_key, page);
     }
 
-    /// Adds a user to a page that was found.
-    pub(crate) fn share(&mut self, page: u32) {
+    /// Adds a reference to a page returned by `find`.
+    pub(crate) fn add_reference(&mut self, page: u32) {
         let state = &mut self.pages[page as usize];
-        if state.users == 0 {
-            self.kept.remove(&state.released);
+        if state.ref_count == 0 {
+            self.cached_pages.remove(&state.release_order);
         }
-        state.users += 1;
+        state.ref_count += 1;
     }
 
     pub(crate) fn release(&mut self, page: u32) {
         let state = &mut self.pages[page as usize];
-        state.users -= 1;
-        match (state.users, state.content) {
-            (0, None) => self.free.push(page),
+        state.ref_count -= 1;
+        match (state.ref_count, state.prefix_key) {
+            (0, None) => self.free_pages.push(page),
             (0, Some(_)) => {
-                self.releases += 1;
-                state.released = self.releases;
-                self.kept.insert(self.releases, page);
+                self.release_count += 1;
+                state.release_order = self.release_count;
+                self.cached_pages.insert(self.release_count, page);
             }
             _ => {}
         }

@@ -1,36 +1,38 @@
-//! The arithmetic between the products of matrices. Every function works on one row, and every sum
-//! has a fixed shape, so neither the batch nor the instruction set changes a bit.
+//! Row-wise operations between the matmuls. Each works on a single row and sums in a fixed order,
+//! so results are bit-identical for any batch and instruction set.
 
-use crate::{Pool, vectorised};
+use crate::{ThreadPool, with_best_simd};
 
-/// Partial sums of a reduction.
+/// Number of partial sums in a reduction.
 pub(crate) const LANES: usize = 16;
 
-/// Numbers that are worth a task of their own.
-const TASK_VALUES: usize = 6 << 10;
+/// Smaller tasks are not worth scheduling.
+const MIN_VALUES_PER_TASK: usize = 6 << 10;
 
-/// The first `length` elements of a buffer that only grows, with whatever they held before.
-pub(crate) fn room<T: Clone + Default>(buffer: &mut Vec<T>, length: usize) -> &mut [T] {
+/// Returns the first `length` elements of `buffer`, growing it if needed. Existing contents are not
+/// cleared.
+pub(crate) fn scratch_slice<T: Clone + Default>(buffer: &mut Vec<T>, length: usize) -> &mut [T] {
     if buffer.len() < length {
         buffer.resize(length, T::default());
     }
     &mut buffer[..length]
 }
 
-/// Calls `change` with the number and the values of every row. Mark it `#[inline(always)]`.
-pub(crate) fn each_row(
-    pool: &Pool,
+/// Calls `update_row` in parallel with each row's index and values. Mark the closure
+/// `#[inline(always)]`.
+pub(crate) fn par_for_each_row(
+    pool: &ThreadPool,
     rows: &mut [f32],
     width: usize,
-    change: impl Fn(usize, &mut [f32]) + Sync,
+    update_row: impl Fn(usize, &mut [f32]) + Sync,
 ) {
-    let together = TASK_VALUES.div_ceil(width);
-    pool.chunks(rows, together * width, |task, rows| {
-        vectorised(
+    let rows_per_task = MIN_VALUES_PER_TASK.div_ceil(width);
+    pool.for_each_chunk(rows, rows_per_task * width, |task, rows| {
+        with_best_simd(
             #[inline(always)]
             || {
                 for (index, row) in rows.chunks_exact_mut(width).enumerate() {
-                    change(task * together + index, row);
+                    update_row(task * rows_per_task + index, row);
                 }
             },
         );
@@ -39,69 +41,76 @@ pub(crate) fn each_row(
 
 /// Adds up partial sums.
 #[inline(always)]
-pub(crate) fn fold(mut partial: [f32; LANES]) -> f32 {
+pub(crate) fn sum_lanes(mut partial_sums: [f32; LANES]) -> f32 {
     for width in [8, 4, 2, 1] {
         for lane in 0..width {
-            partial[lane] += partial[lane + width];
+            partial_sums[lane] += partial_sums[lane + width];
         }
     }
-    partial[0]
+    partial_sums[0]
 }
 
 #[inline(always)]
 fn mean_of(values: &[f32], term: impl Fn(f32) -> f32) -> f32 {
-    let mut partial = [0.0; LANES];
-    let (chunks, rest) = values.as_chunks::<LANES>();
+    let mut partial_sums = [0.0; LANES];
+    let (chunks, remainder) = values.as_chunks::<LANES>();
     for chunk in chunks {
         for lane in 0..LANES {
-            partial[lane] += term(chunk[lane]);
+            partial_sums[lane] += term(chunk[lane]);
         }
     }
-    (fold(partial) + rest.iter().fold(0.0, |sum, &x| sum + term(x))) / values.len() as f32
+    (sum_lanes(partial_sums) + remainder.iter().fold(0.0, |sum, &x| sum + term(x)))
+        / values.len() as f32
 }
 
-/// e^x within 2 units in the last place, and 0 below -60: smaller numbers would lead to subnormal
-/// ones, which are slow. NaN stays NaN.
+/// Computes e^x to within 2 ULP. Returns 0 for `x` below -60, to avoid slow subnormals downstream.
+/// NaN propagates.
 #[inline(always)]
 pub(crate) fn exp(x: f32) -> f32 {
-    // 1.5 · 2^23 + 127: the low bits of a sum with it are the exponent of the nearest power of 2.
-    const ROUND: f32 = 12_583_039.0;
+    // 1.5 · 2^23 + 127. Adding this leaves the biased exponent of the nearest power of 2 in the low
+    // bits.
+    const ROUNDING_BIAS: f32 = 12_583_039.0;
     let x = if x > 60.0 { 60.0 } else { x };
-    let rounded = x.mul_add(std::f32::consts::LOG2_E, ROUND);
-    let whole = rounded - ROUND;
-    let rest = whole.mul_add(2.121_944_4e-4, whole.mul_add(-0.693_359_4, x));
+    let rounded = x.mul_add(std::f32::consts::LOG2_E, ROUNDING_BIAS);
+    let exponent = rounded - ROUNDING_BIAS;
+    let remainder = exponent.mul_add(2.121_944_4e-4, exponent.mul_add(-0.693_359_4, x));
+
     let mut power = 1.987_569_2e-4_f32;
-    for factor in [1.398_2e-3, 8.333_452e-3, 4.166_579_6e-2, 1.666_666_5e-1, 0.5, 1.0, 1.0] {
-        power = power.mul_add(rest, factor);
+    for coefficient in [1.398_2e-3, 8.333_452e-3, 4.166_579_6e-2, 1.666_666_5e-1, 0.5, 1.0, 1.0] {
+        power = power.mul_add(remainder, coefficient);
     }
+
     let power = power * f32::from_bits(rounded.to_bits() << 23);
     if x < -60.0 { 0.0 } else { power }
 }
 
 /// `row += factor · other`.
 #[inline(always)]
-pub(crate) fn add(row: &mut [f32], factor: f32, other: &[f32]) {
+pub(crate) fn add_scaled(row: &mut [f32], factor: f32, other: &[f32]) {
     for (x, other) in row.iter_mut().zip(other) {
         *x += factor * other;
     }
 }
 
-/// Turns each feature of a head with the one half a head after it. `angles` has the cosines, then the sines.
+/// Rotates each feature in the first half of a head with its counterpart in the second half.
+/// `angles` holds the cosines, then the sines.
 #[inline(always)]
-pub(crate) fn rotate(head: &mut [f32], angles: &[f32]) {
-    let (first, second) = head.split_at_mut(head.len() / 2);
+pub(crate) fn apply_rope(head: &mut [f32], angles: &[f32]) {
+    let (first_half, second_half) = head.split_at_mut(head.len() / 2);
     let (cosines, sines) = angles.split_at(angles.len() / 2);
-    for ((a, b), (cosine, sine)) in first.iter_mut().zip(second).zip(cosines.iter().zip(sines)) {
+    for ((a, b), (cosine, sine)) in
+        first_half.iter_mut().zip(second_half).zip(cosines.iter().zip(sines))
+    {
         (*a, *b) = (*a * cosine - *b * sine, *b * cosine + *a * sine);
     }
 }
 
-/// A layer norm if it has a bias, else an RMS norm.
+/// Layer normalisation if there is a bias, and RMS normalisation otherwise.
 #[derive(Clone, Debug)]
 pub struct Norm {
-    /// The factor of every feature.
+    /// Per-feature scale.
     pub weight: Vec<f32>,
-    /// What is added to every feature.
+    /// Per-feature bias.
     pub bias: Option<Vec<f32>>,
     /// Added to the variance.
     pub epsilon: f32,
@@ -116,17 +125,17 @@ impl Norm {
             *x = (*x - mean) * factor * weight;
         }
         if let Some(bias) = &self.bias {
-            add(row, 1.0, bias);
+            add_scaled(row, 1.0, bias);
         }
     }
 }
 
-/// The function inside a perceptron.
+/// An MLP activation function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activation {
-    /// GELU in its tanh form.
+    /// The tanh approximation of GELU.
     Gelu,
-    /// The first half of the features, through SiLU, times the second half.
+    /// SiLU of the first half of the features, multiplied by the second half.
     SwiGlu,
 }
 

@@ -1,10 +1,10 @@
-//! Decides which tokens of which sequences the next step computes. It reads no clock and starts no
-//! thread.
+//! Continuous batching: decides which tokens of which sequences each step computes. The scheduler
+//! uses no clock and no threads. A *job* is a group of sequences submitted together.
 //!
-//! Sequences join one running batch and leave it between any two steps. Every answer gets one token
-//! in every step, and prompts share a fixed number of further rows. If the pages run out, the
-//! sequence that joined last is preempted, and later computed again from its tokens. So the oldest
-//! one always advances, and every sequence becomes the oldest.
+//! Sequences can join or leave the batch between any two steps. Each decoding sequence gets one
+//! token per step, and prompts share a fixed prefill budget. When cache pages run out, the newest
+//! sequence is preempted and later recomputed from its tokens. Nothing starves: the oldest sequence
+//! always advances, and every sequence eventually becomes the oldest.
 
 mod sequence;
 #[cfg(test)]
@@ -13,114 +13,117 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::backend::{Backend, PAGE_TOKENS, Piece};
-use crate::pages::Pages;
+use crate::backend::{Backend, PAGE_TOKENS, SequenceChunk};
+use crate::pages::PageAllocator;
 use sequence::Sequence;
 
-/// Tokens of prompts in a step. While answers are written it is half as many, because they wait for
-/// the whole step.
-const PROMPT_ROWS: usize = 192;
-/// A prompt with more tokens left leaves half of the rows to those behind it.
-const LONG_PROMPT: usize = 1024;
-/// Tokens of prompts whose logits a step computes: each takes up to a megabyte.
-const SCORED_ROWS: usize = 32;
+/// Prompt tokens per step. Halved while any sequence is decoding, because it has to wait for the
+/// whole step.
+const MAX_PREFILL_ROWS: usize = 192;
+/// A prompt with more than this many tokens remaining leaves half of the prefill budget to the
+/// prompts behind it.
+const LONG_PROMPT_TOKENS: usize = 1024;
+/// Prompt tokens per step that may have logits computed. Each takes up to a megabyte.
+const MAX_SCORED_ROWS: usize = 32;
 
-/// How much runs at once.
+/// Limits on the running batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Sequences in the running batch; at least 1.
-    pub sequences: usize,
-    /// Pages that are used or kept. Only a sequence that runs alone gets more, and the caller must
-    /// see to it that the backend has those.
-    pub pages: usize,
+pub struct SchedulerLimits {
+    /// Maximum number of sequences in the batch. Must be at least 1.
+    pub max_sequences: usize,
+    /// Maximum number of used and cached pages. A sequence that runs alone may exceed it, and the
+    /// caller must ensure that the backend has those extra pages.
+    pub max_pages: usize,
 }
 
-/// Names a sequence.
+/// Identifies a sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Id {
-    /// The job with which it came.
+pub struct SequenceId {
+    /// The job that the sequence belongs to.
     pub job: u64,
-    /// Its place in that job.
-    pub at: usize,
+    /// The sequence's index within the job.
+    pub index: usize,
 }
 
-/// A text to continue.
+/// A prompt to generate from.
 #[derive(Clone, Debug)]
-pub struct Start {
-    /// At least one, and at most the backend's window.
+pub struct SequenceRequest {
+    /// The prompt. Must be non-empty and fit the backend's context length.
     pub tokens: Vec<u32>,
-    /// See [`Piece::adapter`].
+    /// See [`SequenceChunk::adapter`].
     pub adapter: Option<usize>,
-    /// Whether the logits after every token are wanted, and not only after the last one.
-    pub is_scored: bool,
+    /// Whether to compute logits for every prompt token, not just the last.
+    pub needs_prompt_logits: bool,
 }
 
-/// What the model expects after a token of a sequence.
+/// The model's prediction after one token of a sequence.
 #[derive(Debug)]
-pub struct Row<'a> {
+pub struct LogitRow<'a> {
     /// The sequence.
-    pub id: Id,
-    /// One for each token of the vocabulary. They may be changed.
+    pub id: SequenceId,
+    /// The logit of each vocabulary token. The caller may modify them.
     pub logits: &'a mut [f32],
     /// The position of the token.
     pub position: usize,
-    /// The next token, if it is still one of the prompt.
-    pub given: Option<u32>,
-    /// Tokens of the prompt that another sequence has computed.
-    pub cached: usize,
-    /// Tokens at the start that have left the window.
-    pub forgotten: usize,
+    /// The next token, if it is still part of the prompt.
+    pub next_prompt_token: Option<u32>,
+    /// Number of prompt tokens served from the prefix cache.
+    pub cached_tokens: usize,
+    /// Number of leading tokens dropped from the context window.
+    pub truncated_tokens: usize,
 }
 
-/// What a scheduler holds.
+/// A snapshot of the scheduler's queues and page usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct SchedulerLoad {
     /// Pages of running sequences.
     pub pages_used: usize,
-    /// Pages that are kept for later prompts with the same beginning.
-    pub pages_kept: usize,
-    /// The other pages.
+    /// Pages cached for later prompts with the same prefix.
+    pub pages_cached: usize,
+    /// Pages that are neither used nor cached.
     pub pages_free: usize,
     /// Sequences in the running batch.
     pub running: usize,
-    /// Sequences that wait, also those that were preempted.
+    /// Waiting sequences, including preempted ones.
     pub waiting: usize,
-    /// Jobs of which no sequence has begun.
+    /// Jobs with no sequence started yet.
     pub waiting_jobs: usize,
-    /// How often a sequence has been preempted, ever.
+    /// Total number of preemptions so far.
     pub preemptions: u64,
 }
 
-/// The sequences of a job that have not begun; at least one.
-struct Job {
-    name: u64,
+/// A job's sequences that have not started yet. Never empty.
+struct QueuedJob {
+    id: u64,
     sequences: VecDeque<Sequence>,
-    /// When it came, unless one of its sequences has begun.
-    since: Option<Instant>,
+    /// The arrival time, or `None` once any of the job's sequences has started.
+    queued_at: Option<Instant>,
 }
 
-/// The running batch, and all who wait for it.
+/// The running batch and the queues that feed it.
 pub struct Scheduler {
-    limits: Limits,
-    /// At most `limits.sequences`; fewer after a [retreat](Self::retreat).
-    running_max: usize,
-    pages: Pages,
-    /// The oldest first.
+    limits: SchedulerLimits,
+    /// Normally `limits.max_sequences`, but lower after [running out of
+    /// memory](Self::recover_from_oom).
+    max_running: usize,
+    pages: PageAllocator,
+    /// Ordered from oldest to newest.
     running: Vec<Sequence>,
-    /// Younger than all running ones, the oldest first. They go before all jobs.
+    /// Ordered from oldest to newest, and all newer than the running sequences. Admitted before any
+    /// queued job.
     preempted: VecDeque<Sequence>,
-    /// They begin one sequence each in turn, so that a large job does not block small ones.
-    jobs: VecDeque<Job>,
+    /// Admitted round-robin, one sequence at a time, so that a large job does not block small ones.
+    jobs: VecDeque<QueuedJob>,
     preemptions: u64,
 }
 
 impl Scheduler {
-    /// For a backend whose cache is empty.
-    pub fn new(limits: Limits) -> Self {
+    /// Creates a scheduler for a backend whose cache is empty.
+    pub fn new(limits: SchedulerLimits) -> Self {
         Self {
             limits,
-            running_max: limits.sequences,
-            pages: Pages::default(),
+            max_running: limits.max_sequences,
+            pages: PageAllocator::default(),
             running: Vec::new(),
             preempted: VecDeque::new(),
             jobs: VecDeque::new(),
@@ -128,183 +131,219 @@ impl Scheduler {
         }
     }
 
-    /// Raises the limit of pages to at least this.
-    pub fn widen(&mut self, pages: usize) {
-        self.limits.pages = self.limits.pages.max(pages);
+    /// Raises the page limit to at least `pages`.
+    pub fn raise_page_limit(&mut self, pages: usize) {
+        self.limits.max_pages = self.limits.max_pages.max(pages);
     }
 
-    /// Queues the sequences of a job with a new name.
-    pub fn add(&mut self, job: u64, starts: Vec<Start>, now: Instant) {
+    /// Queues a job's sequences. The job ID must be new.
+    pub fn enqueue(&mut self, job: u64, requests: Vec<SequenceRequest>, now: Instant) {
         if self.is_idle() {
-            self.running_max = self.limits.sequences;
+            self.max_running = self.limits.max_sequences;
         }
-        let sequences =
-            starts.into_iter().enumerate().map(|(at, start)| Sequence::new(Id { job, at }, start));
+
+        let sequences = requests
+            .into_iter()
+            .enumerate()
+            .map(|(index, request)| Sequence::new(SequenceId { job, index }, request));
         let sequences: VecDeque<Sequence> = sequences.collect();
         if !sequences.is_empty() {
-            self.jobs.push_back(Job { name: job, sequences, since: Some(now) });
+            self.jobs.push_back(QueuedJob { id: job, sequences, queued_at: Some(now) });
         }
     }
 
-    /// Lets a sequence that has just ended go on from other tokens, before all jobs that wait.
-    pub fn resume(&mut self, id: Id, start: Start) {
-        self.preempted.push_front(Sequence::new(id, start));
+    /// Restarts a sequence that has just finished with different tokens, ahead of all queued jobs.
+    pub fn resume(&mut self, id: SequenceId, request: SequenceRequest) {
+        self.preempted.push_front(Sequence::new(id, request));
     }
 
-    /// Ends all sequences of a job.
+    /// Cancels all sequences of a job.
     pub fn cancel(&mut self, job: u64) {
-        self.jobs.retain(|waiting| waiting.name != job);
+        self.jobs.retain(|queued_job| queued_job.id != job);
         self.preempted.retain(|sequence| sequence.id.job != job);
         for mut sequence in self.running.extract_if(.., |sequence| sequence.id.job == job) {
-            sequence.unload(&mut self.pages);
+            sequence.release_pages(&mut self.pages);
         }
     }
 
-    /// Removes and returns the jobs that came by `time` and have not begun.
-    pub fn expire(&mut self, time: Instant) -> Vec<u64> {
-        let mut expired = Vec::new();
+    /// Removes and returns the jobs that arrived by `cutoff` and have not started.
+    pub fn expire(&mut self, cutoff: Instant) -> Vec<u64> {
+        let mut expired_jobs = Vec::new();
         self.jobs.retain(|job| {
-            let is_late = job.since.is_some_and(|since| since <= time);
-            expired.extend(is_late.then_some(job.name));
-            !is_late
+            let is_expired = job.queued_at.is_some_and(|queued_at| queued_at <= cutoff);
+            expired_jobs.extend(is_expired.then_some(job.id));
+            !is_expired
         });
-        expired
+        expired_jobs
     }
 
-    /// Goes on after a step that unwound for lack of memory, with half as many sequences until all
-    /// are done. If one ran alone, it cannot be helped: its job is returned, to be cancelled.
-    pub fn retreat(&mut self) -> Option<u64> {
-        let hopeless = (self.running.len() == 1).then(|| self.running[0].id.job);
-        self.running_max = match hopeless {
-            Some(_) => self.limits.sequences,
+    /// Recovers from a step that unwound because memory ran out, by halving the batch size until
+    /// the scheduler is idle. If only one sequence was running, returns its job for the caller to
+    /// cancel.
+    pub fn recover_from_oom(&mut self) -> Option<u64> {
+        let failed_job = (self.running.len() == 1).then(|| self.running[0].id.job);
+        self.max_running = match failed_job {
+            Some(_) => self.limits.max_sequences,
             None => (self.running.len() / 2).max(1),
         };
+
         while !self.running.is_empty() {
             self.preempt_newest();
         }
-        // Some are known, but were never written.
-        self.pages = Pages::default();
-        hopeless
+        // The failed step published pages that it never wrote.
+        self.pages = PageAllocator::default();
+        failed_job
     }
 
-    /// Whether there is no sequence.
+    /// Returns whether no sequence is running or waiting.
     pub fn is_idle(&self) -> bool {
         self.running.is_empty() && self.preempted.is_empty() && self.jobs.is_empty()
     }
 
-    /// What it holds now.
-    pub fn load(&self) -> Load {
-        let (pages_used, pages_kept) = (self.pages.used(), self.pages.kept());
-        let not_begun: usize = self.jobs.iter().map(|job| job.sequences.len()).sum();
-        Load {
+    /// Returns the current queue lengths and page usage.
+    pub fn load(&self) -> SchedulerLoad {
+        let pages_used = self.pages.used_count();
+        let pages_cached = self.pages.cached_count();
+        let queued_sequences: usize = self.jobs.iter().map(|job| job.sequences.len()).sum();
+        SchedulerLoad {
             pages_used,
-            pages_kept,
-            pages_free: self.limits.pages.saturating_sub(pages_used + pages_kept),
+            pages_cached,
+            pages_free: self.limits.max_pages.saturating_sub(pages_used + pages_cached),
             running: self.running.len(),
-            waiting: self.preempted.len() + not_begun,
-            waiting_jobs: self.jobs.iter().filter(|job| job.since.is_some()).count(),
+            waiting: self.preempted.len() + queued_sequences,
+            waiting_jobs: self.jobs.iter().filter(|job| job.queued_at.is_some()).count(),
             preemptions: self.preemptions,
         }
     }
 
-    /// Computes one step, and returns the number of its sequences. `choose` gets the rows of a
-    /// sequence in order, each once. It returns the next token, or `None` to end the sequence. A
-    /// sequence that outgrows the window goes on with the last half of it.
+    /// Runs one step and returns its number of sequences. `choose_token` is called once for each of
+    /// a sequence's rows, in order, and returns the next token or `None` to finish the sequence. A
+    /// sequence that outgrows the context window continues with the window's last half.
     pub fn step(
         &mut self,
         backend: &mut dyn Backend,
-        choose: &mut dyn FnMut(Row<'_>) -> Option<u32>,
+        choose_token: &mut dyn FnMut(LogitRow<'_>) -> Option<u32>,
     ) -> usize {
-        let counts = self.plan();
-        let planned = self.running.iter().zip(&counts).filter(|(_, count)| **count > 0);
-        let pieces: Vec<Piece<'_>> =
-            planned.map(|(sequence, count)| sequence.piece(*count)).collect();
-        let size = pieces.len();
-        if size == 0 {
+        let token_counts = self.plan_step();
+        let scheduled_sequences =
+            self.running.iter().zip(&token_counts).filter(|(_, count)| **count > 0);
+        let chunks: Vec<SequenceChunk<'_>> =
+            scheduled_sequences.map(|(sequence, count)| sequence.next_chunk(*count)).collect();
+        let batch_size = chunks.len();
+        if batch_size == 0 {
             return 0;
         }
-        let (vocabulary, window) = (backend.vocabulary(), backend.window());
-        let mut rows = backend.step(&pieces).chunks_exact_mut(vocabulary);
-        let sequences = self.running.iter_mut().zip(counts);
-        let goes_on: Vec<bool> =
-            sequences.map(|(sequence, count)| sequence.absorb(count, &mut rows, choose)).collect();
-        let mut goes_on = goes_on.into_iter();
+
+        let vocab_size = backend.vocab_size();
+        let context_length = backend.context_length();
+        let mut rows = backend.step(&chunks).chunks_exact_mut(vocab_size);
+        let sequences = self.running.iter_mut().zip(token_counts);
+        let continue_flags: Vec<bool> = sequences
+            .map(|(sequence, count)| sequence.consume_logits(count, &mut rows, choose_token))
+            .collect();
+
+        let mut continue_flags = continue_flags.into_iter();
         self.running.retain_mut(|sequence| {
-            let goes_on = goes_on.next() == Some(true);
-            sequence.settle(&mut self.pages);
-            if !goes_on || sequence.slide(window) {
-                sequence.unload(&mut self.pages);
+            let continues = continue_flags.next() == Some(true);
+            sequence.deduplicate_pages(&mut self.pages);
+            if !continues || sequence.truncate_to_context(context_length) {
+                sequence.release_pages(&mut self.pages);
             }
-            goes_on
+            continues
         });
-        size
+        batch_size
     }
 
-    /// Lets sequences join and gives them pages. Returns how many tokens each running one computes.
-    fn plan(&mut self) -> Vec<usize> {
-        let is_writing = self.running.iter().any(|sequence| sequence.unread() == 1);
-        let mut rows = if is_writing { PROMPT_ROWS / 2 } else { PROMPT_ROWS };
-        let mut scored = SCORED_ROWS;
-        let mut counts = Vec::new();
+    /// Admits sequences and allocates their pages. Returns how many tokens each running sequence
+    /// computes.
+    fn plan_step(&mut self) -> Vec<usize> {
+        let is_decoding = self.running.iter().any(|sequence| sequence.pending_tokens() == 1);
+        let mut prefill_budget = if is_decoding { MAX_PREFILL_ROWS / 2 } else { MAX_PREFILL_ROWS };
+        let mut scoring_budget = MAX_SCORED_ROWS;
+        let mut token_counts = Vec::new();
+
         // Only a sequence that is not planned yet is preempted, so every published page is written.
-        while counts.len() < self.running.len() || (rows > 0 && self.admit()) {
-            let (at, last) = (counts.len(), self.running.len() - 1);
-            let is_awaited = self.running[at + 1..].iter().any(|other| other.unread() > 1)
-                || !self.jobs.is_empty();
-            let sequence = &mut self.running[at];
-            sequence.catch_up(&mut self.pages);
-            let count = match sequence.unread() {
+        while token_counts.len() < self.running.len() || (prefill_budget > 0 && self.admit_next()) {
+            let index = token_counts.len();
+            let last_index = self.running.len() - 1;
+            let others_are_waiting =
+                self.running[index + 1..].iter().any(|other| other.pending_tokens() > 1)
+                    || !self.jobs.is_empty();
+
+            let sequence = &mut self.running[index];
+            sequence.skip_cached_prefix(&mut self.pages);
+            let count = match sequence.pending_tokens() {
                 1 => 1,
-                unread if unread > LONG_PROMPT && is_awaited && rows > PAGE_TOKENS => {
-                    sequence.chunk(rows / 2, scored)
+                pending_tokens
+                    if pending_tokens > LONG_PROMPT_TOKENS
+                        && others_are_waiting
+                        && prefill_budget > PAGE_TOKENS =>
+                {
+                    sequence.prefill_len(prefill_budget / 2, scoring_budget)
                 }
-                _ => sequence.chunk(rows, scored),
+                _ => sequence.prefill_len(prefill_budget, scoring_budget),
             };
-            let needed = self.pages.used() + sequence.lacks(sequence.read() + count);
-            if needed > self.limits.pages && last > 0 {
+
+            let pages_needed = self.pages.used_count()
+                + sequence.missing_pages(sequence.computed_tokens() + count);
+            if pages_needed > self.limits.max_pages && last_index > 0 {
                 self.preempt_newest();
-                if at == last {
+                if index == last_index {
                     break;
                 }
                 continue;
             }
-            if sequence.unread() > 1 {
-                rows -= count;
-                scored = scored.saturating_sub(sequence.wanted_among(count).saturating_sub(1));
+
+            if sequence.pending_tokens() > 1 {
+                prefill_budget -= count;
+                scoring_budget =
+                    scoring_budget.saturating_sub(sequence.logit_count(count).saturating_sub(1));
             }
-            sequence.grow(count, &mut self.pages, self.limits.pages);
-            sequence.publish(count, &mut self.pages);
-            counts.push(count);
+
+            sequence.allocate_pages(count, &mut self.pages, self.limits.max_pages);
+            sequence.publish_full_pages(count, &mut self.pages);
+            token_counts.push(count);
         }
-        counts
+        token_counts
     }
 
-    /// Lets the next sequence join, if there are pages for all of its tokens. Nobody overtakes it.
-    fn admit(&mut self) -> bool {
-        let first = || self.jobs.front()?.sequences.front();
-        let Some(next) = self.preempted.front().or_else(first) else { return false };
-        // One more token each, so that it is not preempted at once.
-        let promised = self.running.iter().map(|other| other.lacks(other.length() + 1));
-        let needed = || self.pages.used() + promised.sum::<usize>() + next.needs(&self.pages);
-        let has_room = self.running.len() < self.running_max && needed() <= self.limits.pages;
-        if !has_room && !self.running.is_empty() {
+    /// Admits the next sequence if there are pages for all its tokens. Later sequences never skip
+    /// ahead.
+    fn admit_next(&mut self) -> bool {
+        let first_queued = || self.jobs.front()?.sequences.front();
+        let Some(next_sequence) = self.preempted.front().or_else(first_queued) else {
+            return false;
+        };
+
+        // Reserve one extra token per sequence, so that the new one is not preempted immediately.
+        let reserved_pages =
+            self.running.iter().map(|other| other.missing_pages(other.token_count() + 1));
+        let pages_needed = || {
+            self.pages.used_count()
+                + reserved_pages.sum::<usize>()
+                + next_sequence.pages_to_admit(&self.pages)
+        };
+        let has_capacity =
+            self.running.len() < self.max_running && pages_needed() <= self.limits.max_pages;
+        if !has_capacity && !self.running.is_empty() {
             return false;
         }
-        let next = self.preempted.pop_front().or_else(|| {
+
+        let next_sequence = self.preempted.pop_front().or_else(|| {
             let mut job = self.jobs.pop_front()?;
-            let next = job.sequences.pop_front();
+            let next_sequence = job.sequences.pop_front();
             if !job.sequences.is_empty() {
-                self.jobs.push_back(Job { since: None, ..job });
+                self.jobs.push_back(QueuedJob { queued_at: None, ..job });
             }
-            next
+            next_sequence
         });
-        self.running.extend(next);
+        self.running.extend(next_sequence);
         true
     }
 
     fn preempt_newest(&mut self) {
         if let Some(mut sequence) = self.running.pop() {
-            sequence.unload(&mut self.pages);
+            sequence.release_pages(&mut self.pages);
             self.preempted.push_front(sequence);
             self.preemptions += 1;
         }

@@ -1,7 +1,7 @@
 //! Causal self-attention (Vaswani et al. 2017) on the packed query/key/value matrix.
 //!
-//! The attention weights are computed for some rows at a time, only up to the diagonal, and never kept:
-//! the backward pass computes them again (Rabe and Staats 2021).
+//! Attention weights are computed in blocks of rows, only up to the diagonal. They are never
+//! stored; the backward pass recomputes them (Rabe and Staats 2021).
 
 use std::ops::Range;
 
@@ -9,131 +9,142 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
-use crate::fused::{FusedOp, apply, from_values, input, values};
-use crate::matmul::{Factor, Matrix, Plus, columns_of};
-use crate::parallel::unwritten;
+use crate::fused::{FusedOp, apply_op, as_slice, from_vec, op_input};
+use crate::matmul::{Addend, Matrix, RightOperand, split_columns};
+use crate::parallel::uninitialized_vec;
 use crate::sequences::Sequences;
 use crate::vector::{LANES, dot, softmax_in_place};
 use crate::{gpu, vectorized};
 
 /// Rows of attention weights that are computed together.
-const ROWS: usize = 48;
+const BLOCK_ROWS: usize = 48;
 
-/// The heads of an attention layer. With fewer heads of keys and values than of queries, neighbouring
-/// queries share them (grouped-query attention, Ainslie et al. 2023).
+/// The number and size of a layer's attention heads. If there are fewer KV heads than query heads,
+/// adjacent query heads share one (grouped-query attention, Ainslie et al. 2023).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heads {
-    /// Heads of queries.
-    pub queries: usize,
-    /// Heads of keys, and of values: a divisor of `queries`.
-    pub keys: usize,
+pub struct HeadLayout {
+    /// Number of query heads.
+    pub query_heads: usize,
+    /// Number of key/value heads. Must divide `query_heads`.
+    pub kv_heads: usize,
     /// Features per head.
-    pub size: usize,
+    pub head_dim: usize,
 }
 
-impl Heads {
-    /// The heads of each of some ranks that divide them.
-    pub fn divided(self, ranks: usize) -> Self {
-        Self { queries: self.queries / ranks, keys: self.keys / ranks, size: self.size }
+impl HeadLayout {
+    /// Returns each rank's layout when the heads are sharded across `ranks` ranks.
+    pub fn shard(self, ranks: usize) -> Self {
+        Self {
+            query_heads: self.query_heads / ranks,
+            kv_heads: self.kv_heads / ranks,
+            head_dim: self.head_dim,
+        }
     }
 
-    /// Columns of the queries, which are also those of the result.
-    pub fn width(&self) -> usize {
-        self.queries * self.size
+    /// Returns the combined width of all query heads, which is also the output width.
+    pub fn query_width(&self) -> usize {
+        self.query_heads * self.head_dim
     }
 
-    /// Columns of the queries, keys and values side by side.
-    pub fn packed(&self) -> usize {
-        (self.queries + 2 * self.keys) * self.size
+    /// Returns the combined width of all query, key and value heads.
+    pub fn qkv_width(&self) -> usize {
+        (self.query_heads + 2 * self.kv_heads) * self.head_dim
     }
 
-    /// Heads of queries per head of keys.
-    pub fn group(&self) -> usize {
-        self.queries / self.keys
+    /// Returns the number of query heads per KV head.
+    pub fn group_size(&self) -> usize {
+        self.query_heads / self.kv_heads
     }
 
-    /// Factor of the scores.
+    /// Returns the scaling factor for attention scores.
     pub fn scale(&self) -> f32 {
-        1.0 / (self.size as f32).sqrt()
+        1.0 / (self.head_dim as f32).sqrt()
     }
 }
 
-/// Attends within each sequence. `packed` is `[sequences.rows(), heads.packed()]` with queries, keys
-/// and values side by side; the result is `[sequences.rows(), heads.width()]`.
-pub fn causal_attention(packed: Tensor<2>, sequences: &Sequences, heads: Heads) -> Tensor<2> {
-    let (packed, sequences) = (input(packed), sequences.clone());
-    match packed.gpu() {
-        Some(gpu) => apply(gpu::attention::Attention::new(gpu, sequences, heads), [packed]),
-        None => apply(Attention { sequences, heads }, [packed]),
+/// Computes causal attention within each sequence. `qkv` holds the concatenated queries, keys and
+/// values as `[sequences.rows(), heads.qkv_width()]`. The result is
+/// `[sequences.rows(), heads.query_width()]`.
+pub fn causal_attention(qkv: Tensor<2>, sequences: &Sequences, heads: HeadLayout) -> Tensor<2> {
+    let qkv = op_input(qkv);
+    let sequences = sequences.clone();
+    match qkv.gpu() {
+        Some(gpu) => apply_op(gpu::attention::GpuAttention::new(gpu, sequences, heads), [qkv]),
+        None => apply_op(CpuAttention { sequences, heads }, [qkv]),
     }
 }
 
 #[derive(Clone, Debug)]
-struct Attention {
+struct CpuAttention {
     sequences: Sequences,
-    heads: Heads,
+    heads: HeadLayout,
 }
 
-/// One sequence of a matrix: its values, and the distance between rows.
+/// The rows of a matrix that belong to one sequence.
 #[derive(Clone, Copy)]
-struct Sequence<'a> {
+struct SequenceView<'a> {
     values: &'a [f32],
     stride: usize,
 }
 
-impl<'a> Sequence<'a> {
-    fn of(matrix: &'a FlexTensor, rows: &Range<usize>, stride: usize) -> Self {
-        Self { values: &values(matrix)[rows.start * stride..rows.end * stride], stride }
+impl<'a> SequenceView<'a> {
+    fn new(matrix: &'a FlexTensor, rows: &Range<usize>, stride: usize) -> Self {
+        Self { values: &as_slice(matrix)[rows.start * stride..rows.end * stride], stride }
     }
 
     fn len(self) -> usize {
         self.values.len() / self.stride
     }
 
-    /// Its parts, as the first row and the row behind the last.
-    fn parts(self) -> impl Iterator<Item = (usize, usize)> + use<> {
+    /// Returns the start and exclusive end of each block of rows.
+    fn row_blocks(self) -> impl Iterator<Item = (usize, usize)> + use<> {
         let len = self.len();
-        (0..len).step_by(ROWS).map(move |first| (first, (first + ROWS).min(len)))
+        (0..len).step_by(BLOCK_ROWS).map(move |start| (start, (start + BLOCK_ROWS).min(len)))
     }
 }
 
-impl Attention {
-    /// The columns of one head in a sequence, `[sequence, size]`. Heads are numbered through: queries, then keys, then values.
-    fn head<'a>(&self, sequence: Sequence<'a>, head: usize) -> Matrix<'a> {
-        let (Sequence { values, stride }, size) = (sequence, self.heads.size);
-        Matrix::strided(&values[head * size..], [sequence.len(), size], [stride, 1])
+impl CpuAttention {
+    /// Returns one head's columns as `[sequence, head_dim]`. `head` counts query heads first, then
+    /// key heads, then value heads.
+    fn head_matrix<'a>(&self, sequence: SequenceView<'a>, head: usize) -> Matrix<'a> {
+        let SequenceView { values, stride } = sequence;
+        let head_dim = self.heads.head_dim;
+        Matrix::strided(&values[head * head_dim..], [sequence.len(), head_dim], [stride, 1])
     }
 
-    /// Writes the attention weights of rows `first..end` to `weights`, which has `end` columns; 0 above the diagonal.
-    fn weights(
+    /// Writes the attention weights of rows `start..end` to `weights`, which has `end` columns.
+    /// Entries above the diagonal are 0.
+    fn compute_weights(
         &self,
         queries: &Matrix<'_>,
-        keys: &Factor<'_>,
+        keys: &RightOperand<'_>,
         weights: &mut [f32],
-        first: usize,
+        start: usize,
         end: usize,
     ) {
-        let queries = queries.part(first..end, 0..self.heads.size);
+        let queries = queries.submatrix(start..end, 0..self.heads.head_dim);
         keys.multiply(
             &queries,
-            Plus::Nothing,
+            Addend::Zero,
             &mut weights.chunks_exact_mut(end).collect::<Vec<_>>(),
         );
+
         let scale = self.heads.scale();
         vectorized!({
             for (row, weights) in weights.chunks_exact_mut(end).enumerate() {
                 // Pad with masked scores, so that the loops have no slow scalar tail.
-                let visible = first + row + 1;
-                let (past, future) = weights.split_at_mut(visible.next_multiple_of(LANES).min(end));
-                past[visible..].fill(f32::NEG_INFINITY);
+                let visible_len = start + row + 1;
+                let (past, future) =
+                    weights.split_at_mut(visible_len.next_multiple_of(LANES).min(end));
+                past[visible_len..].fill(f32::NEG_INFINITY);
                 softmax_in_place(past, scale);
                 future.fill(0.0);
             }
         });
     }
 
-    /// Turns the gradients of some rows of weights into those of their scores.
-    fn through_softmax(&self, weights: &[f32], gradients: &mut [f32], columns: usize) {
+    /// Converts attention weight gradients to score gradients in place.
+    fn softmax_backward(&self, weights: &[f32], gradients: &mut [f32], columns: usize) {
         let scale = self.heads.scale();
         vectorized!({
             let rows = gradients.chunks_exact_mut(columns).zip(weights.chunks_exact(columns));
@@ -147,91 +158,110 @@ impl Attention {
     }
 }
 
-impl FusedOp<1> for Attention {
+impl FusedOp<1> for CpuAttention {
     type Saved = FlexTensor;
 
-    fn forward(&self, [packed]: &[FlexTensor; 1], _keep: bool) -> (FlexTensor, FlexTensor) {
-        let Heads { queries, keys, size } = self.heads;
-        let (width, stride) = (self.heads.width(), self.heads.packed());
-        let mut out = unwritten(values(packed).len() / stride * width);
-        self.sequences.divide(&mut out, width).into_par_iter().for_each(|(rows, out)| {
-            let sequence = Sequence::of(packed, &rows, stride);
+    fn forward(
+        &self,
+        [qkv]: &[FlexTensor; 1],
+        _save_for_backward: bool,
+    ) -> (FlexTensor, FlexTensor) {
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.heads;
+        let width = self.heads.query_width();
+        let stride = self.heads.qkv_width();
+        let mut out = uninitialized_vec(as_slice(qkv).len() / stride * width);
+
+        self.sequences.split_matrix(&mut out, width).into_par_iter().for_each(|(rows, out)| {
+            let sequence = SequenceView::new(qkv, &rows, stride);
             let mut rows: Vec<&mut [f32]> = out.chunks_exact_mut(width).collect();
-            let heads = columns_of(&mut rows, size).into_par_iter().enumerate();
+            let heads = split_columns(&mut rows, head_dim).into_par_iter().enumerate();
             heads.for_each(|(head, mut out)| {
-                let key = queries + head / self.heads.group();
-                let keys_of = Factor::kept(self.head(sequence, key).transposed());
-                let values_of = Factor::kept(self.head(sequence, key + keys));
-                let queries = self.head(sequence, head);
-                let mut weights = vec![0f32; ROWS * sequence.len()];
-                for (first, end) in sequence.parts() {
-                    let weights = &mut weights[..(end - first) * end];
-                    self.weights(&queries, &keys_of, weights, first, end);
+                let kv_head = query_heads + head / self.heads.group_size();
+                let head_keys =
+                    RightOperand::prepacked(self.head_matrix(sequence, kv_head).transposed());
+                let head_values =
+                    RightOperand::prepacked(self.head_matrix(sequence, kv_head + kv_heads));
+                let queries = self.head_matrix(sequence, head);
+
+                let mut weights = vec![0f32; BLOCK_ROWS * sequence.len()];
+                for (start, end) in sequence.row_blocks() {
+                    let weights = &mut weights[..(end - start) * end];
+                    self.compute_weights(&queries, &head_keys, weights, start, end);
                     let weights = Matrix::dense(weights, end);
-                    values_of.multiply(&weights, Plus::Nothing, &mut out[first..end]);
+                    head_values.multiply(&weights, Addend::Zero, &mut out[start..end]);
                 }
             });
         });
+
         let rows = out.len() / width;
-        (from_values(out, &[rows, width]), packed.clone())
+        (from_vec(out, &[rows, width]), qkv.clone())
     }
 
     fn backward(
         &self,
-        packed: FlexTensor,
+        qkv: FlexTensor,
         gradient: FlexTensor,
-        _wanted: [bool; 1],
+        _needs_gradient: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        let Heads { queries, keys, size } = self.heads;
-        let (width, stride) = (self.heads.width(), self.heads.packed());
-        let mut out = vec![0f32; values(&packed).len()];
-        self.sequences.divide(&mut out, stride).into_par_iter().for_each(|(rows, out)| {
-            let sequence = Sequence::of(&packed, &rows, stride);
-            let gradient = Sequence::of(&gradient, &rows, width);
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.heads;
+        let width = self.heads.query_width();
+        let stride = self.heads.qkv_width();
+        let mut out = vec![0f32; as_slice(&qkv).len()];
+
+        self.sequences.split_matrix(&mut out, stride).into_par_iter().for_each(|(rows, out)| {
+            let sequence = SequenceView::new(&qkv, &rows, stride);
+            let gradient = SequenceView::new(&gradient, &rows, width);
             let mut rows: Vec<&mut [f32]> = out.chunks_exact_mut(stride).collect();
-            let mut d_queries = columns_of(&mut rows, size);
-            let mut d_keys = d_queries.split_off(queries);
-            let d_values = d_keys.split_off(keys);
-            let d_queries = d_queries.par_chunks_mut(self.heads.group());
+            let mut d_queries = split_columns(&mut rows, head_dim);
+            let mut d_keys = d_queries.split_off(query_heads);
+            let d_values = d_keys.split_off(kv_heads);
+
+            let d_queries = d_queries.par_chunks_mut(self.heads.group_size());
             let groups = d_queries.zip(d_keys).zip(d_values).enumerate();
-            groups.for_each(|(key, ((d_queries, mut d_keys), mut d_values))| {
-                let keys_of = self.head(sequence, queries + key);
-                let values_of = self.head(sequence, queries + keys + key);
-                let factors = [
-                    Factor::kept(keys_of.clone().transposed()),
-                    Factor::kept(values_of.transposed()),
-                    Factor::kept(keys_of),
-                ];
-                let mut weights = vec![0f32; ROWS * sequence.len()];
+            groups.for_each(|(kv_head, ((d_queries, mut d_keys), mut d_values))| {
+                let head_keys = self.head_matrix(sequence, query_heads + kv_head);
+                let head_values = self.head_matrix(sequence, query_heads + kv_heads + kv_head);
+                let keys_transposed = RightOperand::prepacked(head_keys.clone().transposed());
+                let values_transposed = RightOperand::prepacked(head_values.transposed());
+                let keys_operand = RightOperand::prepacked(head_keys);
+
+                let mut weights = vec![0f32; BLOCK_ROWS * sequence.len()];
                 let mut d_weights = weights.clone();
-                for (member, d_queries) in d_queries.iter_mut().enumerate() {
-                    let head = key * self.heads.group() + member;
-                    let (queries, gradient) =
-                        (self.head(sequence, head), self.head(gradient, head));
-                    for (first, end) in sequence.parts() {
-                        let weights = &mut weights[..(end - first) * end];
-                        self.weights(&queries, &factors[0], weights, first, end);
+                for (index_in_group, d_queries) in d_queries.iter_mut().enumerate() {
+                    let head = kv_head * self.heads.group_size() + index_in_group;
+                    let queries = self.head_matrix(sequence, head);
+                    let gradient = self.head_matrix(gradient, head);
+                    for (start, end) in sequence.row_blocks() {
+                        let weights = &mut weights[..(end - start) * end];
+                        self.compute_weights(&queries, &keys_transposed, weights, start, end);
+
                         let d_weights = &mut d_weights[..weights.len()];
-                        let gradient = gradient.part(first..end, 0..size);
+                        let gradient = gradient.submatrix(start..end, 0..head_dim);
                         let rows = &mut d_weights.chunks_exact_mut(end).collect::<Vec<_>>();
-                        factors[1].multiply(&gradient, Plus::Nothing, rows);
-                        self.through_softmax(weights, d_weights, end);
-                        let (weights, d_weights) =
-                            (Matrix::dense(weights, end), Matrix::dense(d_weights, end));
-                        factors[2].multiply(&d_weights, Plus::Nothing, &mut d_queries[first..end]);
-                        let queries = Factor::new(queries.part(first..end, 0..size));
-                        queries.multiply(&d_weights.transposed(), Plus::Output, &mut d_keys[..end]);
-                        let gradient = Factor::new(gradient);
+                        values_transposed.multiply(&gradient, Addend::Zero, rows);
+                        self.softmax_backward(weights, d_weights, end);
+
+                        let weights = Matrix::dense(weights, end);
+                        let d_weights = Matrix::dense(d_weights, end);
+                        keys_operand.multiply(&d_weights, Addend::Zero, &mut d_queries[start..end]);
+                        let queries = RightOperand::new(queries.submatrix(start..end, 0..head_dim));
+                        queries.multiply(
+                            &d_weights.transposed(),
+                            Addend::ExistingOutput,
+                            &mut d_keys[..end],
+                        );
+                        let gradient = RightOperand::new(gradient);
                         gradient.multiply(
                             &weights.transposed(),
-                            Plus::Output,
+                            Addend::ExistingOutput,
                             &mut d_values[..end],
                         );
                     }
                 }
             });
         });
+
         let rows = out.len() / stride;
-        [Some(from_values(out, &[rows, stride]))]
+        [Some(from_vec(out, &[rows, stride]))]
     }
 }

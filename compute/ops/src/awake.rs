@@ -1,35 +1,44 @@
-//! Keeps the threads of the pool from sleeping between the operations of a step. To wake a thread takes as long as a layer
-//! of a small model.
+//! Keeps rayon's threads from sleeping between the operations of a step. Waking a thread takes as
+//! long as computing a layer of a small model.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A thread that finds no task for so long may sleep: the step waits for something else.
-const IDLE: Duration = Duration::from_micros(500);
+/// A thread that finds no task for this long may sleep, since the step must be waiting for
+/// something else.
+const IDLE_TIMEOUT: Duration = Duration::from_micros(500);
 
-/// While it exists, idle threads look for tasks. They give way to any other thread that wants their core.
+/// While this guard exists, idle pool threads poll for tasks, yielding to any other thread that
+/// needs their core.
 #[derive(Debug)]
-pub struct Awake {
-    _alive: Arc<()>,
+pub struct KeepAwakeGuard {
+    _token: Arc<()>,
 }
 
-impl Awake {
+impl KeepAwakeGuard {
     /// Wakes the other threads of this thread's pool.
-    pub fn begin() -> Self {
-        let (alive, caller) = (Arc::new(()), rayon::current_thread_index());
-        let watched = Arc::downgrade(&alive);
+    pub fn start() -> Self {
+        let token = Arc::new(());
+        let caller_index = rayon::current_thread_index();
+        let weak_token = Arc::downgrade(&token);
+
         rayon::spawn_broadcast(move |thread| {
-            let mut since = Instant::now();
-            let is_other = Some(thread.index()) != caller;
-            while is_other && watched.strong_count() > 0 && since.elapsed() < IDLE {
+            let mut idle_since = Instant::now();
+            let is_other_thread = Some(thread.index()) != caller_index;
+            while is_other_thread
+                && weak_token.strong_count() > 0
+                && idle_since.elapsed() < IDLE_TIMEOUT
+            {
                 match rayon::yield_now() {
-                    Some(rayon::Yield::Executed) => since = Instant::now(),
+                    Some(rayon::Yield::Executed) => idle_since = Instant::now(),
                     _ => std::thread::yield_now(),
                 }
             }
         });
-        // Takes this thread's own copy off its queue. A thread that never waits would collect them.
+
+        // Run this thread's copy of the broadcast now. Otherwise copies would pile up on a thread
+        // that never waits.
         rayon::yield_local();
-        Self { _alive: alive }
+        Self { _token: token }
     }
 }

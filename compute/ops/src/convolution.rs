@@ -1,9 +1,9 @@
-//! 2-D convolution as a matrix product, whose left factor are the patches of the image where they lie
-//! (Dukhan 2019).
+//! 2-D convolution as a matrix product whose left operand reads the image patches in place
+//! (indirect convolution, Dukhan 2019).
 //!
-//! Activations are matrices `[batch · height · width, channels]`, so the result of the product is
-//! the input of the next layer. A task takes whole images, and pads them itself. So an image tends to stay in the
-//! cache of one core from layer to layer.
+//! Activations are `[batch · height · width, channels]` matrices, so a product is directly the next
+//! layer's input. Each task pads and processes whole images, so an image tends to stay in one
+//! core's cache from layer to layer.
 
 use std::borrow::Cow;
 
@@ -11,46 +11,47 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
-use crate::fused::{FusedOp, apply, from_values, input, values};
-use crate::gpu::{self, convolution::PATCH_VALUES};
-use crate::matmul::{DEPTH, Matrix, multiply, task_size};
-use crate::parallel::{filled, rows_per_part, total, unwritten};
+use crate::fused::{FusedOp, apply_op, as_slice, from_vec, op_input};
+use crate::gpu::{self, convolution::MAX_PATCH_VALUES};
+use crate::matmul::{BLOCK_DEPTH, Matrix, multiply_into, task_size};
+use crate::parallel::{add_partial_sums, build_in_chunks, rows_per_chunk, uninitialized_vec};
 
-/// A task of the weights' gradient takes about this many blocks of pixels at most, so that they stay in its cache.
-const BLOCKS: usize = 3;
+/// Approximate limit on the pixel blocks in a weight gradient task, so that they stay in the CPU
+/// cache.
+const MAX_BLOCKS_PER_TASK: usize = 3;
 
-/// A convolution's sizes. The kernel is square, the padding is zeros.
+/// The dimensions of a convolution with a square kernel and zero padding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Convolution {
-    /// Images.
+pub struct ConvolutionShape {
+    /// Number of images.
     pub batch: usize,
-    /// Rows of the input.
+    /// Input height.
     pub height: usize,
-    /// Columns of the input.
+    /// Input width.
     pub width: usize,
-    /// Channels of the input.
+    /// Number of input channels.
     pub channels: usize,
-    /// Channels of the output.
-    pub outputs: usize,
-    /// Rows and columns of the kernel.
-    pub kernel: usize,
+    /// Number of output channels.
+    pub out_channels: usize,
+    /// Kernel height and width.
+    pub kernel_size: usize,
     /// Step between patches.
     pub stride: usize,
-    /// Zeros on every side.
+    /// Zero padding on each side, in pixels.
     pub padding: usize,
 }
 
-/// How the values of an image are ordered.
+/// The memory layout of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum ImageLayout {
     /// `[height, width, channels]`.
     ChannelsLast,
     /// `[channels, height, width]`.
     ChannelsFirst,
 }
 
-/// Images with zeros around them, `[batch, height, width, channels]`.
-struct Padded<'a> {
+/// Zero-padded images, stored as `[batch, height, width, channels]`.
+struct PaddedImages<'a> {
     values: Cow<'a, [f32]>,
     batch: usize,
     height: usize,
@@ -58,66 +59,73 @@ struct Padded<'a> {
     channels: usize,
 }
 
-impl<'a> Padded<'a> {
-    /// Puts `before` rows and columns of zeros before each image, and `after` behind it.
+impl<'a> PaddedImages<'a> {
+    /// Pads each image by `pad_before` at the top and left, and by `pad_after` at the bottom and
+    /// right.
     fn new(
         values: &'a [f32],
         [batch, height, width, channels]: [usize; 4],
-        before: usize,
-        after: usize,
+        pad_before: usize,
+        pad_after: usize,
     ) -> Self {
-        let (rows, columns) = (height + before + after, width + before + after);
-        if before + after == 0 {
+        let rows = height + pad_before + pad_after;
+        let columns = width + pad_before + pad_after;
+        if pad_before + pad_after == 0 {
             return Self { values: values.into(), batch, height, width, channels };
         }
-        let mut padded = unwritten(batch * rows * columns * channels);
+
+        let mut padded = uninitialized_vec(batch * rows * columns * channels);
         let images = padded.par_chunks_exact_mut(rows * columns * channels);
         let images = images.zip(values.par_chunks_exact(height * width * channels));
-        images.with_min_len(rows_per_part(height * width * channels)).for_each(|(to, from)| {
-            to.fill(0.0);
-            let to = to.chunks_exact_mut(columns * channels).skip(before);
-            for (to, from) in to.zip(from.chunks_exact(width * channels)) {
-                to[before * channels..][..from.len()].copy_from_slice(from);
-            }
-        });
+        images.with_min_len(rows_per_chunk(height * width * channels)).for_each(
+            |(destination, source)| {
+                destination.fill(0.0);
+                let destination = destination.chunks_exact_mut(columns * channels).skip(pad_before);
+                for (destination, source) in destination.zip(source.chunks_exact(width * channels))
+                {
+                    destination[pad_before * channels..][..source.len()].copy_from_slice(source);
+                }
+            },
+        );
+
         Self { values: padded.into(), batch, height: rows, width: columns, channels }
     }
 
-    /// Where a pixel begins. The first row of an image follows the last of the one before.
-    fn place(&self, y: usize, x: usize) -> usize {
+    /// Returns a pixel's offset. Images are stacked vertically, so `y` continues into the next
+    /// image.
+    fn pixel_offset(&self, y: usize, x: usize) -> usize {
         (y * self.width + x) * self.channels
     }
 
-    /// A matrix whose rows are at the pixels `[rows, columns]` of every image, `step` apart, and whose columns are the
-    /// channels of the pixels `cells` from there.
-    fn patches(
-        &self,
-        [rows, columns]: [usize; 2],
-        step: usize,
-        cells: &[[usize; 2]],
-    ) -> Matrix<'_> {
-        let mut pixels = Vec::with_capacity(self.batch * rows * columns);
+    /// Returns a view with one row per patch. Each image has a `[rows, columns]` grid of patches,
+    /// `step` pixels apart. A row holds the channels of the pixels at the relative positions
+    /// `taps`.
+    fn patches(&self, [rows, columns]: [usize; 2], step: usize, taps: &[[usize; 2]]) -> Matrix<'_> {
+        let mut row_offsets = Vec::with_capacity(self.batch * rows * columns);
         for y in 0..rows {
-            pixels.extend((0..columns).map(|x| self.place(y * step, x * step)));
+            row_offsets.extend((0..columns).map(|x| self.pixel_offset(y * step, x * step)));
         }
-        for image in 1..self.batch {
-            pixels.extend_from_within(..rows * columns);
-            let first = self.place(image * self.height, 0);
-            pixels[image * rows * columns..].iter_mut().for_each(|pixel| *pixel += first);
+        for image_len in 1..self.batch {
+            row_offsets.extend_from_within(..rows * columns);
+            let image_offset = self.pixel_offset(image_len * self.height, 0);
+            row_offsets[image_len * rows * columns..]
+                .iter_mut()
+                .for_each(|pixel| *pixel += image_offset);
         }
-        let mut channels = Vec::with_capacity(cells.len() * self.channels);
-        for &[y, x] in cells {
-            channels.extend(self.place(y, x)..self.place(y, x + 1));
+
+        let mut column_offsets = Vec::with_capacity(taps.len() * self.channels);
+        for &[y, x] in taps {
+            column_offsets.extend(self.pixel_offset(y, x)..self.pixel_offset(y, x + 1));
         }
-        Matrix::new(&self.values, pixels, channels)
+        Matrix::new(&self.values, row_offsets, column_offsets)
     }
 }
 
-impl Convolution {
-    /// Rows and columns of the output.
+impl ConvolutionShape {
+    /// Returns the output height and width.
     pub(crate) fn output_size(&self) -> (usize, usize) {
-        let along = |n: usize| (n + 2 * self.padding - self.kernel) / self.stride + 1;
-        (along(self.height), along(self.width))
+        let output_len = |n: usize| (n + 2 * self.padding - self.kernel_size) / self.stride + 1;
+        (output_len(self.height), output_len(self.width))
     }
 
     pub(crate) fn output_rows(&self) -> usize {
@@ -125,95 +133,123 @@ impl Convolution {
         self.batch * height * width
     }
 
-    fn padded<'a>(&self, x: &'a [f32]) -> Padded<'a> {
+    fn pad<'a>(&self, x: &'a [f32]) -> PaddedImages<'a> {
         let shape = [self.batch, self.height, self.width, self.channels];
-        Padded::new(x, shape, self.padding, self.padding)
+        PaddedImages::new(x, shape, self.padding, self.padding)
     }
 
-    /// `[batch · height' · width', kernel · kernel · channels]`.
-    fn patches<'a>(&self, x: &'a Padded<'_>) -> Matrix<'a> {
+    /// Returns the patch matrix, `[batch · height' · width', kernel_size² · channels]`.
+    fn patches<'a>(&self, x: &'a PaddedImages<'_>) -> Matrix<'a> {
         let (height, width) = self.output_size();
-        let cells: Vec<_> = (0..self.kernel * self.kernel)
-            .map(|cell| [cell / self.kernel, cell % self.kernel])
+        let taps: Vec<_> = (0..self.kernel_size * self.kernel_size)
+            .map(|tap| [tap / self.kernel_size, tap % self.kernel_size])
             .collect();
-        x.patches([height, width], self.stride, &cells)
+        x.patches([height, width], self.stride, &taps)
     }
 
-    /// Turns `from` into `pixels` rows of `channels` for each image, in parts of whole images. `compute` gets the sizes
-    /// of a part, its input and output, and the number of threads for it.
-    fn by_images(
+    /// Maps `source` to `[pixels, channels]` values per image, in chunks of whole images. `compute`
+    /// receives a chunk's shape, input, output and thread count.
+    fn map_image_chunks(
         &self,
-        from: &[f32],
+        source: &[f32],
         [pixels, channels]: [usize; 2],
         compute: impl Fn(Self, &[f32], &mut [f32], usize) + Sync,
     ) -> Vec<f32> {
-        let (rows, threads) = (self.batch * pixels, rayon::current_num_threads());
-        let parts = rows.div_ceil(task_size([rows, channels], threads)[0]).max(1);
-        let (images, image) = (self.batch.div_ceil(parts), pixels * channels);
+        let rows = self.batch * pixels;
+        let threads = rayon::current_num_threads();
+        let chunk_count = rows.div_ceil(task_size([rows, channels], threads)[0]).max(1);
+        let images_per_chunk = self.batch.div_ceil(chunk_count);
+        let image_len = pixels * channels;
+
         let fill = |index: usize, out: &mut [f32]| {
-            let (batch, each) = (out.len() / image, from.len() / self.batch);
-            let from = &from[index * images * each..][..batch * each];
-            let threads = threads.div_ceil(self.batch.div_ceil(images));
-            compute(Self { batch, ..*self }, from, out, threads);
+            let batch = out.len() / image_len;
+            let input_image_len = source.len() / self.batch;
+            let source =
+                &source[index * images_per_chunk * input_image_len..][..batch * input_image_len];
+            let threads = threads.div_ceil(self.batch.div_ceil(images_per_chunk));
+            compute(Self { batch, ..*self }, source, out, threads);
         };
-        filled(self.batch * image, images * image, fill).0
+        build_in_chunks(self.batch * image_len, images_per_chunk * image_len, fill).0
     }
 
-    /// The gradient of the weights, which is a sum over all pixels.
+    /// Computes the weight gradient, a sum over all pixels.
     fn weight_gradient(&self, x: &[f32], gradient: &[f32]) -> Vec<f32> {
-        let (rows, threads) = (self.output_rows(), rayon::current_num_threads());
-        let (pixels, image) = (rows / self.batch, self.height * self.width * self.channels);
-        let patch = self.kernel * self.kernel * self.channels;
-        // A product adds its terms in blocks. Tasks can compute these sums from their own images, without a change of any
-        // bit. That moves less data between cores, unless a sum is larger than its terms.
-        let (mut block, mut part) = (rows, rows);
-        if patch * self.outputs <= DEPTH * (self.channels + self.outputs) / 2 {
-            let blocks = (rows / DEPTH / threads).clamp(1, BLOCKS);
-            (block, part) = (DEPTH, DEPTH * blocks.max(pixels.div_ceil(DEPTH)));
+        let rows = self.output_rows();
+        let threads = rayon::current_num_threads();
+        let pixels = rows / self.batch;
+        let image_len = self.height * self.width * self.channels;
+        let patch_len = self.kernel_size * self.kernel_size * self.channels;
+
+        // The matmul accumulates in blocks, so each task can compute the block sums of its own
+        // images with bit-identical results. This moves less data between cores, unless a partial
+        // sum is larger than its inputs.
+        let mut block_rows = rows;
+        let mut task_rows = rows;
+        if patch_len * self.out_channels <= BLOCK_DEPTH * (self.channels + self.out_channels) / 2 {
+            let blocks = (rows / BLOCK_DEPTH / threads).clamp(1, MAX_BLOCKS_PER_TASK);
+            (block_rows, task_rows) =
+                (BLOCK_DEPTH, BLOCK_DEPTH * blocks.max(pixels.div_ceil(BLOCK_DEPTH)));
         }
-        let threads = threads.div_ceil(rows.div_ceil(part));
-        let parts =
-            gradient.par_chunks(part * self.outputs).enumerate().map(|(index, gradient)| {
-                let (start, end) = (index * part, rows.min((index + 1) * part));
+
+        let threads = threads.div_ceil(rows.div_ceil(task_rows));
+        let partial_sums = gradient.par_chunks(task_rows * self.out_channels).enumerate().map(
+            |(index, gradient)| {
+                let start = index * task_rows;
+                let end = rows.min((index + 1) * task_rows);
                 let images = start / pixels..end.div_ceil(pixels);
                 let sizes = Self { batch: images.len(), ..*self };
-                let x = sizes.padded(&x[images.start * image..images.end * image]);
+                let x = sizes.pad(&x[images.start * image_len..images.end * image_len]);
                 let patches = sizes.patches(&x).transposed();
-                let blocks =
-                    gradient.chunks(block * self.outputs).enumerate().map(|(index, gradient)| {
-                        let first = start % pixels + index * block;
-                        let patches =
-                            patches.part(0..patch, first..first + gradient.len() / self.outputs);
-                        let mut sum = unwritten(patch * self.outputs);
-                        let rows = sum.chunks_mut(self.outputs).collect();
-                        multiply(
+
+                let blocks = gradient.chunks(block_rows * self.out_channels).enumerate().map(
+                    |(index, gradient)| {
+                        let first_row = start % pixels + index * block_rows;
+                        let patches = patches.submatrix(
+                            0..patch_len,
+                            first_row..first_row + gradient.len() / self.out_channels,
+                        );
+                        let mut sum = uninitialized_vec(patch_len * self.out_channels);
+                        let rows = sum.chunks_mut(self.out_channels).collect();
+                        multiply_into(
                             &patches,
-                            &Matrix::dense(gradient, self.outputs),
+                            &Matrix::dense(gradient, self.out_channels),
                             None,
                             rows,
                             threads,
                         );
                         sum
-                    });
+                    },
+                );
                 blocks.collect::<Vec<_>>()
-            });
-        total(parts.collect::<Vec<_>>().into_iter().flatten().collect())
+            },
+        );
+
+        add_partial_sums(partial_sums.collect::<Vec<_>>().into_iter().flatten().collect())
     }
 
-    /// The gradient of the input. Pixels with the same remainders of row and column by the stride meet the same cells
-    /// of the kernel, so that their gradient is a convolution of the output's gradient with these cells.
-    fn input_gradient(&self, [gradient, weight]: [&[f32]; 2], out: &mut [f32], threads: usize) {
-        let Self { batch, height, width, channels, outputs, kernel, stride, padding } = *self;
+    /// Computes the input gradient. Pixels whose coordinates are equal modulo the stride see the
+    /// same kernel taps, so their gradient is a convolution of the output gradient with those taps.
+    fn input_gradient(&self, gradient: &[f32], weight: &[f32], out: &mut [f32], threads: usize) {
+        let Self { batch, height, width, channels, out_channels, kernel_size, stride, padding } =
+            *self;
         let (rows, columns) = self.output_size();
-        // How far the cells that the first and the last pixels meet are outside the output.
-        let before = (kernel - 1).saturating_sub(padding).div_ceil(stride);
-        let beyond =
+
+        // Pad the output gradient by as far as the first and last pixels' taps reach outside it.
+        let pad_before = (kernel_size - 1).saturating_sub(padding).div_ceil(stride);
+        let overhang =
             |size: usize, count: usize| ((size - 1 + padding) / stride + 1).saturating_sub(count);
-        let after = beyond(height, rows).max(beyond(width, columns));
-        let gradient = Padded::new(gradient, [batch, rows, columns, outputs], before, after);
+        let pad_after = overhang(height, rows).max(overhang(width, columns));
+        let gradient = PaddedImages::new(
+            gradient,
+            [batch, rows, columns, out_channels],
+            pad_before,
+            pad_after,
+        );
+
+        // Group the input pixels by their coordinates modulo the stride.
         let mut pixels: Vec<Vec<&mut [f32]>> = Vec::new();
-        let most = batch * height.div_ceil(stride) * width.div_ceil(stride);
-        pixels.resize_with(stride * stride, || Vec::with_capacity(most));
+        let max_pixels = batch * height.div_ceil(stride) * width.div_ceil(stride);
+        pixels.resize_with(stride * stride, || Vec::with_capacity(max_pixels));
         if stride == 1 {
             pixels[0].extend(out.chunks_exact_mut(channels));
         } else {
@@ -225,105 +261,136 @@ impl Convolution {
                 }
             }
         }
+
         for (remainder, pixels) in pixels.into_iter().enumerate() {
             let remainder = [remainder / stride, remainder % stride];
-            // Rows or columns of the kernel, and the distance to those of the output that they come from.
-            let along = |remainder: usize| {
-                let place = move |cell| remainder + padding + before * stride - cell;
-                (0..kernel).map(move |cell| (cell, place(cell))).filter_map(move |(cell, place)| {
-                    place.is_multiple_of(stride).then_some((cell, place / stride))
-                })
+            // Lists the contributing kernel rows or columns, each with its offset into the output
+            // gradient.
+            let taps_along_axis = |remainder: usize| {
+                let offset = move |tap| remainder + padding + pad_before * stride - tap;
+                (0..kernel_size).map(move |tap| (tap, offset(tap))).filter_map(
+                    move |(tap, offset)| {
+                        offset.is_multiple_of(stride).then_some((tap, offset / stride))
+                    },
+                )
             };
-            let met: Vec<_> = along(remainder[0])
-                .flat_map(|y| along(remainder[1]).map(move |x| ([y.0, x.0], [y.1, x.1])))
+            let contributing_taps: Vec<_> = taps_along_axis(remainder[0])
+                .flat_map(|y| taps_along_axis(remainder[1]).map(move |x| ([y.0, x.0], [y.1, x.1])))
                 .collect();
-            if met.is_empty() || pixels.is_empty() {
+            if contributing_taps.is_empty() || pixels.is_empty() {
                 continue;
             }
-            let (cells, places): (Vec<_>, Vec<_>) = met.into_iter().unzip();
-            let first = |[y, x]: [usize; 2]| (y * kernel + x) * channels * outputs;
-            let cells = cells.into_iter().flat_map(|cell| first(cell)..first(cell) + outputs);
-            let channels = (0..channels).map(|channel| channel * outputs);
-            let weight = Matrix::new(weight, cells.collect(), channels.collect());
+
+            let (taps, offsets): (Vec<_>, Vec<_>) = contributing_taps.into_iter().unzip();
+            let weight_offset =
+                |[y, x]: [usize; 2]| (y * kernel_size + x) * channels * out_channels;
+            let taps = taps
+                .into_iter()
+                .flat_map(|tap| weight_offset(tap)..weight_offset(tap) + out_channels);
+            let channels = (0..channels).map(|channel| channel * out_channels);
+            let weight = Matrix::new(weight, taps.collect(), channels.collect());
+
             let sizes = [(height, remainder[0]), (width, remainder[1])];
             let sizes = sizes.map(|(size, remainder)| (size - remainder).div_ceil(stride));
-            multiply(&gradient.patches(sizes, 1, &places), &weight, None, pixels, threads);
+            multiply_into(&gradient.patches(sizes, 1, &offsets), &weight, None, pixels, threads);
         }
     }
 }
 
 /// Convolves `x`, which holds `batch · height · width · channels` elements in any matrix shape.
-/// `weight` holds `[kernel, kernel, channels, outputs]` flat. The result is
-/// `[batch · height' · width', outputs]`.
-pub fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: Convolution) -> Tensor<2> {
-    convolve(x, weight, sizes, Order::ChannelsLast, PATCH_VALUES)
+/// `weight` is a flattened `[kernel_size, kernel_size, channels, out_channels]`. The result is
+/// `[batch · height' · width', out_channels]`.
+pub fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: ConvolutionShape) -> Tensor<2> {
+    convolve(x, weight, sizes, ImageLayout::ChannelsLast, MAX_PATCH_VALUES)
 }
 
-/// The same for images as data sets give them: `x` holds `[batch, channels, height, width]`.
-pub fn convolution_of_images(x: Tensor<2>, weight: Tensor<1>, sizes: Convolution) -> Tensor<2> {
-    convolve(x, weight, sizes, Order::ChannelsFirst, PATCH_VALUES)
+/// Like `convolution`, for `x` in the `[batch, channels, height, width]` layout that datasets
+/// provide.
+pub fn convolution_channels_first(
+    x: Tensor<2>,
+    weight: Tensor<1>,
+    sizes: ConvolutionShape,
+) -> Tensor<2> {
+    convolve(x, weight, sizes, ImageLayout::ChannelsFirst, MAX_PATCH_VALUES)
 }
 
-/// A GPU has about `patch_values` values of patches in memory at a time.
+/// Runs the convolution on the inputs' device. A GPU materializes about `max_patch_values` patch
+/// elements at a time.
 pub(crate) fn convolve(
     mut x: Tensor<2>,
     weight: Tensor<1>,
-    sizes: Convolution,
-    order: Order,
-    patch_values: usize,
+    sizes: ConvolutionShape,
+    layout: ImageLayout,
+    max_patch_values: usize,
 ) -> Tensor<2> {
-    let weight = input(weight);
-    if let Some(gpu) = weight.gpu().or_else(|| input(x.clone()).gpu()) {
-        let op = gpu::convolution::Convolution { gpu, sizes, order, patch_values };
-        return apply(op, [input(x), weight]);
+    let weight = op_input(weight);
+    if let Some(gpu) = weight.gpu().or_else(|| op_input(x.clone()).gpu()) {
+        let op = gpu::convolution::GpuConvolution { gpu, sizes, layout, max_patch_values };
+        return apply_op(op, [op_input(x), weight]);
     }
-    if order == Order::ChannelsFirst {
-        let (Convolution { batch, channels, .. }, pixels) = (sizes, sizes.height * sizes.width);
+
+    if layout == ImageLayout::ChannelsFirst {
+        let ConvolutionShape { batch, channels, .. } = sizes;
+        let pixels = sizes.height * sizes.width;
         x = x
             .reshape([batch, channels, pixels])
             .swap_dims(1, 2)
             .reshape([batch * pixels, channels]);
     }
-    apply(sizes, [input(x), weight])
+    apply_op(sizes, [op_input(x), weight])
 }
 
-impl FusedOp<2> for Convolution {
+impl FusedOp<2> for ConvolutionShape {
     /// Input and weight.
     type Saved = [FlexTensor; 2];
 
-    fn forward(&self, inputs: &[FlexTensor; 2], _keep: bool) -> (FlexTensor, Self::Saved) {
-        let [x, weight] = inputs.each_ref().map(values);
-        let ((height, width), weight) = (self.output_size(), Matrix::dense(weight, self.outputs));
-        let out = self.by_images(x, [height * width, self.outputs], |part, x, out, threads| {
-            let rows = out.chunks_mut(self.outputs).collect();
-            multiply(&part.patches(&part.padded(x)), &weight, None, rows, threads);
-        });
-        (from_values(out, &[self.output_rows(), self.outputs]), inputs.clone())
+    fn forward(
+        &self,
+        inputs: &[FlexTensor; 2],
+        _save_for_backward: bool,
+    ) -> (FlexTensor, Self::Saved) {
+        let [x, weight] = inputs.each_ref().map(as_slice);
+        let (height, width) = self.output_size();
+        let weight = Matrix::dense(weight, self.out_channels);
+        let out = self.map_image_chunks(
+            x,
+            [height * width, self.out_channels],
+            |chunk, x, out, threads| {
+                let rows = out.chunks_mut(self.out_channels).collect();
+                multiply_into(&chunk.patches(&chunk.pad(x)), &weight, None, rows, threads);
+            },
+        );
+        (from_vec(out, &[self.output_rows(), self.out_channels]), inputs.clone())
     }
 
     fn backward(
         &self,
         saved: Self::Saved,
         gradient: FlexTensor,
-        wanted: [bool; 2],
+        needs_gradient: [bool; 2],
     ) -> [Option<FlexTensor>; 2] {
-        let [x, weight] = saved.each_ref().map(values);
-        let gradient = values(&gradient);
+        let [x, weight] = saved.each_ref().map(as_slice);
+        let gradient = as_slice(&gradient);
+
         let d_x = || {
             let sizes = [self.height * self.width, self.channels];
-            self.by_images(gradient, sizes, |part, gradient, out, threads| {
-                part.input_gradient([gradient, weight], out, threads);
+            self.map_image_chunks(gradient, sizes, |chunk, gradient, out, threads| {
+                chunk.input_gradient(gradient, weight, out, threads);
             })
         };
         let d_weight = || {
             let d_weight = self.weight_gradient(x, gradient);
             let length = d_weight.len();
-            from_values(d_weight, &[length])
+            from_vec(d_weight, &[length])
         };
-        [wanted[0].then(|| from_values(d_x(), saved[0].layout().shape())), wanted[1].then(d_weight)]
+
+        [
+            needs_gradient[0].then(|| from_vec(d_x(), saved[0].layout().shape())),
+            needs_gradient[1].then(d_weight),
+        ]
     }
 
-    fn matrix([_, weight]: &mut Self::Saved) -> Option<&mut FlexTensor> {
+    fn saved_weight([_, weight]: &mut Self::Saved) -> Option<&mut FlexTensor> {
         Some(weight)
     }
 }

@@ -1,33 +1,34 @@
-//! Where a model computes.
+//! The device that a model runs on.
 
-/// Where the weights of a model are. Operations run where their inputs are.
+/// The device that holds a model's weights. Operations run on the device of their inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Device {
-    /// The host's processor.
-    Processor,
-    /// One of NVIDIA's GPUs.
+    /// The host CPU.
+    Cpu,
+    /// An NVIDIA GPU.
     Gpu(cuda::Gpu),
 }
 
 impl Device {
-    /// The version of its arithmetic, a part of a job's numeric fingerprint. Raise it whenever a change gives any job other
-    /// bits. `tests/cluster/losses.rs` has the digests of the processor's.
-    pub fn arithmetic(&self) -> u32 {
+    /// Returns the version of the device's arithmetic, which is part of a job's numeric
+    /// fingerprint. Increment it whenever a change alters any bit of any job's results.
+    /// `tests/cluster/losses.rs` has the CPU digests.
+    pub fn numerics_version(&self) -> u32 {
         match self {
-            Self::Processor => 1,
+            Self::Cpu => 1,
             Self::Gpu(_) => 2,
         }
     }
 
-    /// Whether it is a GPU that computes in bf16.
-    pub fn rounds(&self) -> bool {
-        self.gpu().is_some_and(crate::gpu::rounds)
+    /// Returns whether this is a GPU that computes in bf16.
+    pub fn uses_bf16(&self) -> bool {
+        self.gpu().is_some_and(crate::gpu::computes_in_bf16)
     }
 
-    /// The GPU, if it is one.
+    /// Returns the GPU, or `None` for the CPU.
     pub fn gpu(&self) -> Option<cuda::Gpu> {
         match self {
-            Self::Processor => None,
+            Self::Cpu => None,
             Self::Gpu(gpu) => Some(*gpu),
         }
     }

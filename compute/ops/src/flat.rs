@@ -1,8 +1,8 @@
-//! A flat buffer of 32-bit floats in the memory of the device that computes with it.
+//! A flat f32 buffer in CPU or GPU memory, used for weights, gradients and optimiser state.
 //!
-//! Weights, gradients and the optimiser's state are such buffers. Clones, views and tensors share the memory; a buffer
-//! is copied before it changes if anything else still sees it. On the processor, passes work on slices. On a GPU
-//! they are kernels, so nothing goes through the host. There, the floats can be stored in bf16.
+//! Clones, views and tensors share memory, with copy-on-write. Operations work on slices on the
+//! CPU, and run as kernels on a GPU without going through the host. On a GPU, the values may be
+//! stored as bf16.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -15,250 +15,275 @@ use half::bf16;
 use rayon::prelude::*;
 
 use crate::device::Device;
-use crate::fused::{contiguous, from_values, values, values_mut};
-use crate::gpu::{self, Values};
+use crate::fused::{as_mut_slice, as_slice, contiguous, from_vec};
+use crate::gpu::{self, GpuValues};
 
 /// Elements that one thread adds at a time.
-const ADDED_AT_ONCE: usize = 1 << 16;
+const ADD_CHUNK_LEN: usize = 1 << 16;
 
 /// A flat buffer of 32-bit floats on some device.
 #[derive(Clone, Debug, Default)]
-pub struct Flat(Memory);
+pub struct FlatBuffer(Storage);
 
 #[derive(Clone, Debug, Default)]
-enum Memory {
+enum Storage {
     #[default]
     Empty,
     Host(FlexTensor),
-    Device(Values),
+    Device(GpuValues),
 }
 
-impl From<Vec<f32>> for Flat {
+impl From<Vec<f32>> for FlatBuffer {
     fn from(values: Vec<f32>) -> Self {
         match values.len() {
             0 => Self::default(),
-            len => Self(Memory::Host(from_values(values, &[len]))),
+            len => Self(Storage::Host(from_vec(values, &[len]))),
         }
     }
 }
 
-impl<const D: usize> From<Tensor<D>> for Flat {
-    /// The elements in row-major order, on the tensor's device.
+impl<const D: usize> From<Tensor<D>> for FlatBuffer {
+    /// Flattens a tensor in row-major order, keeping it on its device.
     fn from(tensor: Tensor<D>) -> Self {
         let len: usize = tensor.dims().iter().product();
         let tensor = tensor.without_autodiff().reshape([len]);
         let tensor = tensor.try_into_primitive::<Flex>().expect("burn has no other backend here");
-        gpu::find(&tensor).map_or_else(|| Self(Memory::Host(contiguous(tensor))), Self::of)
+        gpu::find_values(&tensor)
+            .map_or_else(|| Self(Storage::Host(contiguous(tensor))), Self::from_gpu_values)
     }
 }
 
-impl From<Buffer> for Flat {
+impl From<Buffer> for FlatBuffer {
     fn from(buffer: Buffer) -> Self {
-        Self::of(buffer.into())
+        Self::from_gpu_values(buffer.into())
     }
 }
 
-impl Flat {
-    pub(crate) fn of(values: Values) -> Self {
-        Self(if values.len() == 0 { Memory::Empty } else { Memory::Device(values) })
+impl FlatBuffer {
+    pub(crate) fn from_gpu_values(values: GpuValues) -> Self {
+        Self(if values.len() == 0 { Storage::Empty } else { Storage::Device(values) })
     }
 
-    /// `len` zeros.
+    /// Creates a buffer of `len` zeros.
     pub fn zeros(len: usize, device: &Device) -> Self {
         match device {
-            Device::Processor => vec![0.0; len].into(),
+            Device::Cpu => vec![0.0; len].into(),
             Device::Gpu(gpu) => gpu.zeros(len).into(),
         }
     }
 
-    /// Buffers one after another, on a GPU if one of them is. A single one is not copied.
-    pub fn joined(parts: impl IntoIterator<Item = Self>) -> Self {
+    /// Concatenates buffers. The result is on a GPU if any part is. A single part is not copied.
+    pub fn concat(parts: impl IntoIterator<Item = Self>) -> Self {
         let mut parts: Vec<Self> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         match parts.iter().find_map(Self::gpu) {
             _ if parts.len() < 2 => parts.pop().unwrap_or_default(),
-            Some(gpu) => {
-                gpu::joined(parts.into_iter().map(|part| part.into_buffer(gpu)).collect()).into()
-            }
+            Some(gpu) => gpu::concat_buffers(
+                parts.into_iter().map(|part| part.into_gpu_buffer(gpu)).collect(),
+            )
+            .into(),
             None => parts.iter().map(Self::read).collect::<Vec<_>>().concat().into(),
         }
     }
 
-    /// Takes it as a matrix whose columns form segments of these widths, and puts the segments one after another.
+    /// Treats the buffer as a matrix, splits its columns into segments of these widths, and stores
+    /// each segment contiguously.
     pub fn to_segments(&self, widths: &[usize]) -> Self {
-        self.regrouped(widths, true)
+        self.regroup_columns(widths, true)
     }
 
-    /// Undoes [`Flat::to_segments`].
+    /// Undoes [`FlatBuffer::to_segments`].
     pub fn to_matrix(&self, widths: &[usize]) -> Self {
-        self.regrouped(widths, false)
+        self.regroup_columns(widths, false)
     }
 
-    fn regrouped(&self, widths: &[usize], to_segments: bool) -> Self {
+    fn regroup_columns(&self, widths: &[usize], to_segments: bool) -> Self {
         let columns: usize = widths.iter().sum();
         assert!(self.len().is_multiple_of(columns), "whole rows of {widths:?}");
         if let Some(gpu) = self.gpu() {
-            return gpu::regrouped(&self.clone().into_buffer(gpu), widths, to_segments).into();
+            return gpu::regroup_columns(&self.clone().into_gpu_buffer(gpu), widths, to_segments)
+                .into();
         }
-        let (values, rows) = (self.read(), self.len() / columns);
-        let (mut out, mut first) = (vec![0.0; values.len()], 0);
+
+        let values = self.read();
+        let rows = self.len() / columns;
+        let mut out = vec![0.0; values.len()];
+        let mut first_column = 0;
         for &width in widths {
             for row in 0..rows {
-                let (i, j) = (row * columns + first, rows * first + row * width);
-                let (from, to) = if to_segments { (i, j) } else { (j, i) };
-                out[to..][..width].copy_from_slice(&values[from..][..width]);
+                let matrix_offset = row * columns + first_column;
+                let segment_offset = rows * first_column + row * width;
+                let (source, destination) = if to_segments {
+                    (matrix_offset, segment_offset)
+                } else {
+                    (segment_offset, matrix_offset)
+                };
+                out[destination..][..width].copy_from_slice(&values[source..][..width]);
             }
-            first += width;
+            first_column += width;
         }
         out.into()
     }
 
-    /// Number of elements.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         match &self.0 {
-            Memory::Empty => 0,
-            Memory::Host(tensor) => tensor.layout().num_elements(),
-            Memory::Device(buffer) => buffer.len(),
+            Storage::Empty => 0,
+            Storage::Host(tensor) => tensor.layout().num_elements(),
+            Storage::Device(buffer) => buffer.len(),
         }
     }
 
-    /// Whether it has no elements.
+    /// Returns whether the buffer has no elements.
     pub fn is_empty(&self) -> bool {
-        matches!(self.0, Memory::Empty)
+        matches!(self.0, Storage::Empty)
     }
 
-    /// Whether it has elements outside the memory of the host.
+    /// Returns whether the buffer has elements on a GPU.
     pub fn is_on_device(&self) -> bool {
-        matches!(self.0, Memory::Device(_))
+        matches!(self.0, Storage::Device(_))
     }
 
-    /// The GPU that has it, if one does.
+    /// Returns the GPU that holds the buffer, if any.
     pub fn gpu(&self) -> Option<cuda::Gpu> {
-        self.values().map(Values::gpu)
+        self.gpu_values().map(GpuValues::gpu)
     }
 
-    /// Its memory, if it is on a GPU in 32 bits.
-    pub fn buffer(&self) -> Option<&Buffer> {
-        match self.values()? {
-            Values::Exact(buffer) | Values::Both(buffer, _) => Some(buffer),
-            Values::Rounded(_) => None,
+    /// Returns the underlying memory, if it is stored as f32 on a GPU.
+    pub fn gpu_buffer(&self) -> Option<&Buffer> {
+        match self.gpu_values()? {
+            GpuValues::F32(buffer) | GpuValues::F32WithBf16Copy(buffer, _) => Some(buffer),
+            GpuValues::Bf16(_) => None,
         }
     }
 
-    pub(crate) fn values(&self) -> Option<&Values> {
+    pub(crate) fn gpu_values(&self) -> Option<&GpuValues> {
         match &self.0 {
-            Memory::Device(values) => Some(values),
+            Storage::Device(values) => Some(values),
             _ => None,
         }
     }
 
-    /// Its memory on a GPU: a copy if it is on the host, or rounded.
-    pub fn into_buffer(self, gpu: cuda::Gpu) -> Buffer {
+    /// Converts to an f32 GPU buffer, copying if the values are on the host or in bf16.
+    pub fn into_gpu_buffer(self, gpu: cuda::Gpu) -> Buffer {
         match self.0 {
-            Memory::Device(values) => values.exact(),
+            Storage::Device(values) => values.into_f32(),
             _ => gpu.upload(&self.read()),
         }
     }
 
-    /// Rounds it to bf16, which takes half the memory on a GPU.
+    /// Rounds the values to bf16, which halves the memory used on a GPU.
     #[must_use]
-    pub fn rounded(self, device: &Device) -> Self {
-        if let Memory::Device(values) = self.0 {
-            return Self::of(values.rounded().into());
+    pub fn round_to_bf16(self, device: &Device) -> Self {
+        if let Storage::Device(values) = self.0 {
+            return Self::from_gpu_values(values.into_bf16().into());
         }
-        let rounded: Vec<bf16> = self.read().par_iter().map(|x| bf16::from_f32(*x)).collect();
+
+        let bf16_values: Vec<bf16> = self.read().par_iter().map(|x| bf16::from_f32(*x)).collect();
         match device {
-            Device::Processor => rounded.into_iter().map(bf16::to_f32).collect::<Vec<_>>().into(),
-            Device::Gpu(gpu) => Self::of(gpu.upload(&rounded).into()),
+            Device::Cpu => bf16_values.into_iter().map(bf16::to_f32).collect::<Vec<_>>().into(),
+            Device::Gpu(gpu) => Self::from_gpu_values(gpu.upload(&bf16_values).into()),
         }
     }
 
-    /// On a GPU that multiplies in bf16, adds a copy for the products. The optimiser keeps it up to date.
-    pub fn keep_rounded_copy(&mut self) {
-        if let Some(Values::Exact(own)) = self.values().filter(|own| gpu::rounds(own.gpu())) {
-            *self = Self::of(Values::Both(own.clone(), Values::from(own.clone()).rounded()));
+    /// Adds a bf16 copy for matmuls, if the buffer's GPU computes in bf16. The optimiser keeps the
+    /// copy up to date.
+    pub fn attach_bf16_copy(&mut self) {
+        if let Some(GpuValues::F32(buffer)) =
+            self.gpu_values().filter(|buffer| gpu::computes_in_bf16(buffer.gpu()))
+        {
+            *self = Self::from_gpu_values(GpuValues::F32WithBf16Copy(
+                buffer.clone(),
+                GpuValues::from(buffer.clone()).into_bf16(),
+            ));
         }
     }
 
-    /// Some of its elements. They keep all of its memory alive.
+    /// Returns a view of `range`, which keeps the whole allocation alive.
     ///
     /// # Panics
-    /// If the range is not inside.
+    /// If the range is out of bounds.
     pub fn view(&self, range: Range<usize>) -> Self {
         assert!(range.end <= self.len(), "{range:?} is inside of {} elements", self.len());
-        let (start, len) = (range.start, range.len());
+        let start = range.start;
+        let len = range.len();
         Self(match &self.0 {
-            Memory::Host(all) if len > 0 => Memory::Host(all.narrow(0, start, len)),
-            Memory::Device(all) if len > 0 => Memory::Device(all.view(range)),
-            _ => Memory::Empty,
+            Storage::Host(tensor) if len > 0 => Storage::Host(tensor.narrow(0, start, len)),
+            Storage::Device(buffer) if len > 0 => Storage::Device(buffer.view(range)),
+            _ => Storage::Empty,
         })
     }
 
-    /// The same elements in memory of their own.
-    pub fn copied(&self) -> Self {
+    /// Copies the elements to a new allocation.
+    pub fn deep_copy(&self) -> Self {
         match &self.0 {
-            Memory::Device(values) => Self::of(values.copied()),
+            Storage::Device(values) => Self::from_gpu_values(values.deep_copy()),
             _ => self.read().into_owned().into(),
         }
     }
 
-    /// The same memory as a tensor of shape `[len]`.
-    pub fn tensor(self) -> Tensor<1> {
+    /// Converts to a tensor of shape `[len]` without copying.
+    pub fn into_tensor(self) -> Tensor<1> {
         Tensor::from_primitive::<Flex>(match self.0 {
-            Memory::Empty => from_values(Vec::new(), &[0]),
-            Memory::Host(tensor) => tensor,
-            Memory::Device(buffer) => gpu::tensor(&[buffer.len()], buffer),
+            Storage::Empty => from_vec(Vec::new(), &[0]),
+            Storage::Host(tensor) => tensor,
+            Storage::Device(buffer) => gpu::wrap_tensor(&[buffer.len()], buffer),
         })
     }
 
-    /// The elements in the memory of the host: a copy if they are on a GPU, for which the host waits.
+    /// Returns the elements in host memory. For a GPU buffer, this is a blocking download.
     pub fn read(&self) -> Cow<'_, [f32]> {
         match &self.0 {
-            Memory::Empty => Cow::default(),
-            Memory::Host(tensor) => values(tensor).into(),
-            Memory::Device(buffer) => buffer.read().into(),
+            Storage::Empty => Cow::default(),
+            Storage::Host(tensor) => as_slice(tensor).into(),
+            Storage::Device(buffer) => buffer.read().into(),
         }
     }
 
-    /// The same buffer on the host.
+    /// Moves the buffer to the host.
     pub fn into_host(self) -> Self {
         if self.is_on_device() { self.read().into_owned().into() } else { self }
     }
 
-    /// The elements, to change them. A buffer on a device moves to the host.
-    pub fn on_host(&mut self) -> &mut [f32] {
+    /// Returns the elements as a mutable slice, first moving a GPU buffer to the host.
+    pub fn host_slice_mut(&mut self) -> &mut [f32] {
         *self = std::mem::take(self).into_host();
         match &mut self.0 {
-            Memory::Host(tensor) => values_mut(tensor),
+            Storage::Host(tensor) => as_mut_slice(tensor),
             _ => &mut [],
         }
     }
 
-    /// Moves the elements to a device, unless they are there.
+    /// Moves the elements to `device`, unless they are already there.
     pub fn move_to(&mut self, device: &Device) {
-        let all = std::mem::take(self);
+        let buffer = std::mem::take(self);
         *self = match device {
-            Device::Processor => all.into_host(),
-            Device::Gpu(_) if all.is_on_device() => all,
-            Device::Gpu(gpu) => all.into_buffer(*gpu).into(),
+            Device::Cpu => buffer.into_host(),
+            Device::Gpu(_) if buffer.is_on_device() => buffer,
+            Device::Gpu(gpu) => buffer.into_gpu_buffer(*gpu).into(),
         };
     }
 
-    /// Adds a buffer of the same length and device. An empty buffer becomes the other one.
+    /// Adds a buffer with the same length and device. If `self` is empty, it is replaced by
+    /// `other`.
     ///
     /// # Panics
-    /// If the lengths differ otherwise.
+    /// If `self` is not empty and the lengths differ.
     pub fn accumulate(&mut self, other: Self) {
         if self.is_empty() {
             return *self = other;
         }
+
         assert_eq!(self.len(), other.len(), "summands have the same length");
         if let Some(gpu) = self.gpu().or(other.gpu()) {
-            let [a, b] = [std::mem::take(self), other].map(|own| own.into_buffer(gpu).into());
-            return *self = Self::of(gpu::added(a, b));
+            let [a, b] =
+                [std::mem::take(self), other].map(|buffer| buffer.into_gpu_buffer(gpu).into());
+            return *self = Self::from_gpu_values(gpu::add_values(a, b));
         }
-        let (sums, values) = (self.on_host(), other.read());
-        let parts = sums.par_chunks_mut(ADDED_AT_ONCE).zip(values.par_chunks(ADDED_AT_ONCE));
-        parts.for_each(|(sums, values)| {
+
+        let sums = self.host_slice_mut();
+        let values = other.read();
+        let chunks = sums.par_chunks_mut(ADD_CHUNK_LEN).zip(values.par_chunks(ADD_CHUNK_LEN));
+        chunks.for_each(|(sums, values)| {
             sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += *value);
         });
     }
@@ -269,21 +294,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_not_seen_through_another_buffer() {
-        for device in [Device::Processor, Device::Gpu(cuda::testing::gpu())] {
-            let mut all = Flat::from(vec![1.0, 2.0, 3.0, 4.0]);
-            all.move_to(&device);
-            let (mut front, back) = (all.view(0..2), all.view(2..4));
+    fn mutation_is_not_visible_through_other_views() {
+        for device in [Device::Cpu, Device::Gpu(cuda::testing::mock_gpu())] {
+            let mut buffer = FlatBuffer::from(vec![1.0, 2.0, 3.0, 4.0]);
+            buffer.move_to(&device);
+            let mut front = buffer.view(0..2);
+            let back = buffer.view(2..4);
             front.accumulate(back.clone());
-            let found = Flat::joined([front, Flat::default(), back, all]);
-            assert_eq!(*found.read(), [4.0, 6.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0]);
+            let actual = FlatBuffer::concat([front, FlatBuffer::default(), back, buffer]);
+            assert_eq!(*actual.read(), [4.0, 6.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0]);
         }
     }
 
     #[test]
-    fn segments_of_columns_follow_one_another() {
-        for device in [Device::Processor, Device::Gpu(cuda::testing::gpu())] {
-            let mut matrix = Flat::from(vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0]);
+    fn column_segments_are_contiguous_and_round_trip() {
+        for device in [Device::Cpu, Device::Gpu(cuda::testing::mock_gpu())] {
+            let mut matrix = FlatBuffer::from(vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0]);
             matrix.move_to(&device);
             let segments = matrix.to_segments(&[1, 2, 1]);
             assert_eq!(*segments.read(), [1.0, 5.0, 2.0, 3.0, 6.0, 7.0, 4.0, 8.0]);
@@ -292,11 +318,11 @@ mod tests {
     }
 
     #[test]
-    fn views_and_their_tensors_are_no_copies() {
-        let mut all = Flat::from(vec![0.0; 8]);
-        let address = all.read()[3..].as_ptr();
-        assert_eq!(Flat::from(all.view(3..5).tensor()).read().as_ptr(), address);
-        all.move_to(&Device::Processor);
-        assert_eq!(all.on_host()[3..].as_ptr(), address);
+    fn views_and_tensors_share_memory() {
+        let mut buffer = FlatBuffer::from(vec![0.0; 8]);
+        let address = buffer.read()[3..].as_ptr();
+        assert_eq!(FlatBuffer::from(buffer.view(3..5).into_tensor()).read().as_ptr(), address);
+        buffer.move_to(&Device::Cpu);
+        assert_eq!(buffer.host_slice_mut()[3..].as_ptr(), address);
     }
 }

@@ -1,4 +1,8 @@
-//! Makes differentiable tensor operations from functions over slices or kernels.
+//! Registers hand-written forward and backward passes with burn's autodiff.
+//!
+//! The training engine can *lend* a weight, so that the graph holds only a placeholder and the
+//! values are supplied for each pass. The engine can also *defer* a weight's gradient, to compute
+//! it later. See `matrices.rs`.
 
 use std::fmt::Debug;
 
@@ -12,78 +16,84 @@ use burn::backend::{Autodiff, Flex};
 use burn::tensor::{Tensor, TensorData};
 use cuda::Gpu;
 
-use crate::gpu::{self, SharedGradient};
-use crate::matrices::{self, is_postponed};
+use crate::gpu::{self, GradientFlag};
+use crate::matrices::{self, is_deferred};
 
-type Tracked = FloatTensor<Autodiff<Flex>>;
+type TrackedTensor = FloatTensor<Autodiff<Flex>>;
 
-/// An operation with one output and its gradient.
+/// A differentiable operation with `N` inputs and one output.
 pub(crate) trait FusedOp<const N: usize>: Clone + Debug + Send + 'static {
-    /// What the backward pass needs.
+    /// State saved for the backward pass.
     type Saved: Clone + Debug + Send + 'static;
 
-    /// The output, and what the backward pass needs; if `keep` is false there is none, and nothing
-    /// should be kept for it.
-    fn forward(&self, inputs: &[FlexTensor; N], keep: bool) -> (FlexTensor, Self::Saved);
+    /// Returns the output and the saved state. If `save_for_backward` is false, no backward pass
+    /// follows and nothing needs saving.
+    fn forward(
+        &self,
+        inputs: &[FlexTensor; N],
+        save_for_backward: bool,
+    ) -> (FlexTensor, Self::Saved);
 
-    /// The gradients of the inputs, each in the shape of its input; `wanted[i]` says whether the
-    /// i-th is used at all.
+    /// Returns each input's gradient, in that input's shape. `needs_gradient` says which of them
+    /// will be used.
     fn backward(
         &self,
         saved: Self::Saved,
         gradient: FlexTensor,
-        wanted: [bool; N],
+        needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N];
 
-    /// The saved matrix of weights, if there is one. Only the gradients of the other inputs may read it.
-    fn matrix(_saved: &mut Self::Saved) -> Option<&mut FlexTensor> {
+    /// Returns the saved weight matrix, if any. Only the gradients of the other inputs may read it.
+    fn saved_weight(_saved: &mut Self::Saved) -> Option<&mut FlexTensor> {
         None
     }
 
-    /// Where it takes the gradient that its first input has so far on a GPU, if it can add that to its own.
-    fn earlier(_saved: &mut Self::Saved) -> Option<&mut Option<FlexTensor>> {
+    /// Returns a slot for the gradient that the first input has accumulated so far on a GPU, if
+    /// `backward` can add it to its result.
+    fn accumulated_gradient(_saved: &mut Self::Saved) -> Option<&mut Option<FlexTensor>> {
         None
     }
 
-    /// The part of the backward pass that the gradients of all inputs need.
-    fn begin(&self, _saved: &mut Self::Saved, _gradient: &mut FlexTensor) {}
+    /// Runs the part of the backward pass that all input gradients share.
+    fn prepare_backward(&self, _saved: &mut Self::Saved, _gradient: &mut FlexTensor) {}
 }
 
-/// An input whose type does not have the number of dimensions.
-pub(crate) enum Input {
-    Tracked(Box<Tracked>),
-    Plain(FlexTensor),
+/// An input tensor with its number of dimensions erased from the type.
+pub(crate) enum OpInput {
+    Tracked(Box<TrackedTensor>),
+    Untracked(FlexTensor),
 }
 
-impl Input {
-    /// The GPU that has its values, if one does.
+impl OpInput {
+    /// Returns the GPU that holds the values, if any.
     pub(crate) fn gpu(&self) -> Option<Gpu> {
-        let found = match self {
-            Self::Plain(tensor) => gpu::find(tensor),
-            Self::Tracked(tensor) => {
-                gpu::find(tensor.primitive()).or_else(|| gpu::find(&matrices::lent(tensor.id())?))
-            }
+        let gpu_values = match self {
+            Self::Untracked(tensor) => gpu::find_values(tensor),
+            Self::Tracked(tensor) => gpu::find_values(tensor.primitive())
+                .or_else(|| gpu::find_values(&matrices::lent_values(tensor.id())?)),
         };
-        found.map(|buffer| buffer.gpu())
+        gpu_values.map(|buffer| buffer.gpu())
     }
 }
 
 /// Erases the number of dimensions of a tensor.
-pub(crate) fn input<const D: usize>(tensor: Tensor<D>) -> Input {
+pub(crate) fn op_input<const D: usize>(tensor: Tensor<D>) -> OpInput {
     if tensor.is_autodiff() {
-        let tracked =
+        let tracked_tensor =
             tensor.try_into_primitive::<Autodiff<Flex>>().expect("burn has no other backend here");
-        Input::Tracked(Box::new(tracked))
+        OpInput::Tracked(Box::new(tracked_tensor))
     } else {
-        Input::Plain(tensor.try_into_primitive::<Flex>().expect("burn has no other backend here"))
+        OpInput::Untracked(
+            tensor.try_into_primitive::<Flex>().expect("burn has no other backend here"),
+        )
     }
 }
 
-/// An operation in a graph, and what it knows of the gradient of each input that is on a GPU.
+/// An operation in the autodiff graph, with a gradient flag for each input that is on a GPU.
 #[derive(Debug)]
-struct Node<O>(O, Vec<Option<SharedGradient>>);
+struct FusedNode<O>(O, Vec<Option<GradientFlag>>);
 
-impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for Node<O> {
+impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
     type State = O::Saved;
 
     fn backward(
@@ -93,115 +103,144 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for Node<O> {
         _checkpointer: &mut Checkpointer,
     ) {
         let mut gradient = contiguous(gradients.consume::<Flex>(&ops.node));
-        let (Self(op, shared), mut saved) = (self, ops.state);
-        let lent = ops.parents.iter().flatten().find_map(|parent| matrices::lent(parent.id));
-        if let (Some(lent), Some(matrix)) = (lent, O::matrix(&mut saved)) {
-            *matrix = lent;
+        let Self(op, gradient_flags) = self;
+        let mut saved = ops.state;
+        let lent_weight =
+            ops.parents.iter().flatten().find_map(|parent| matrices::lent_values(parent.id));
+        if let (Some(lent_weight), Some(matrix)) = (lent_weight, O::saved_weight(&mut saved)) {
+            *matrix = lent_weight;
         }
-        op.begin(&mut saved, &mut gradient);
-        let mut wanted = ops.parents.each_ref().map(Option::is_some);
+        op.prepare_backward(&mut saved, &mut gradient);
+
+        let mut needs_gradient = ops.parents.each_ref().map(Option::is_some);
         for (index, parent) in ops.parents.iter().enumerate() {
-            let Some(parent) = parent.as_ref().filter(|parent| is_postponed(parent.id)) else {
+            let Some(parent) = parent.as_ref().filter(|parent| is_deferred(parent.id)) else {
                 continue;
             };
-            wanted[index] = false;
-            let (op, mut saved, gradient) = (op.clone(), saved.clone(), gradient.clone());
-            O::matrix(&mut saved).into_iter().for_each(empty);
-            let compute = move || {
-                let wanted = std::array::from_fn(|other| other == index);
+            needs_gradient[index] = false;
+            let op = op.clone();
+            let mut saved = saved.clone();
+            let gradient = gradient.clone();
+            O::saved_weight(&mut saved).into_iter().for_each(release_tensor);
+            let compute_gradient = move || {
+                let needs_gradient = std::array::from_fn(|other| other == index);
                 let gradient =
-                    op.backward(saved, gradient, wanted).into_iter().nth(index).flatten();
+                    op.backward(saved, gradient, needs_gradient).into_iter().nth(index).flatten();
                 Tensor::from_primitive::<Flex>(gradient.expect("the wanted gradient"))
             };
-            matrices::postpone(parent.id, Box::new(compute));
+            matrices::store_deferred_gradient(parent.id, Box::new(compute_gradient));
         }
-        if !wanted.contains(&true) {
+
+        if !needs_gradient.contains(&true) {
             return;
         }
-        let mut is_added = [false; N];
-        if let (Some(earlier), Some(parent)) = (O::earlier(&mut saved), &ops.parents[0])
-            && shared[0].as_ref().is_some_and(SharedGradient::has_begun)
+
+        let mut is_accumulated = [false; N];
+        if let (Some(accumulated_slot), Some(parent)) =
+            (O::accumulated_gradient(&mut saved), &ops.parents[0])
+            && gradient_flags[0].as_ref().is_some_and(GradientFlag::is_set)
             && !parent.parents.is_empty()
         {
-            (*earlier, is_added[0]) = (Some(gradients.consume::<Flex>(parent)), true);
+            (*accumulated_slot, is_accumulated[0]) =
+                (Some(gradients.consume::<Flex>(parent)), true);
         }
-        let results = op.backward(saved, gradient, wanted);
-        for (index, (parent, result)) in ops.parents.into_iter().zip(results).enumerate() {
-            let (Some(parent), Some(mut result), true) = (parent, result, wanted[index]) else {
+
+        let input_gradients = op.backward(saved, gradient, needs_gradient);
+        for (index, (parent, input_gradient)) in
+            ops.parents.into_iter().zip(input_gradients).enumerate()
+        {
+            let (Some(parent), Some(mut input_gradient), true) =
+                (parent, input_gradient, needs_gradient[index])
+            else {
                 continue;
             };
-            // burn would add two gradients on the host. It does not give up that of a leaf.
-            if shared[index].as_ref().is_some_and(SharedGradient::begin)
+            // Sum the gradients here, because burn would do it on the host. Leaves are excluded,
+            // since burn does not release their gradients.
+            if gradient_flags[index].as_ref().is_some_and(GradientFlag::test_and_set)
                 && !parent.parents.is_empty()
-                && !is_added[index]
+                && !is_accumulated[index]
             {
-                result = gpu::sum(result, gradients.consume::<Flex>(&parent));
+                input_gradient =
+                    gpu::add_tensors(input_gradient, gradients.consume::<Flex>(&parent));
             }
-            gradients.register::<Flex>(parent.id, result);
+            gradients.register::<Flex>(parent.id, input_gradient);
         }
     }
 }
 
-fn empty(matrix: &mut FlexTensor) {
-    *matrix = from_values(Vec::new(), &[0]);
+fn release_tensor(matrix: &mut FlexTensor) {
+    *matrix = from_vec(Vec::new(), &[0]);
 }
 
 /// Runs `op` and, when an input is tracked, records it.
-pub(crate) fn apply<O: FusedOp<N>, const N: usize, const D: usize>(
+pub(crate) fn apply_op<O: FusedOp<N>, const N: usize, const D: usize>(
     op: O,
-    inputs: [Input; N],
+    inputs: [OpInput; N],
 ) -> Tensor<D> {
-    if inputs.iter().all(|input| matches!(input, Input::Plain(_))) {
-        let plain = inputs.map(|input| match input {
-            Input::Plain(tensor) => contiguous(tensor),
-            Input::Tracked(_) => unreachable!("all inputs are plain, as just checked"),
+    if inputs.iter().all(|input| matches!(input, OpInput::Untracked(_))) {
+        let tensors = inputs.map(|input| match input {
+            OpInput::Untracked(tensor) => contiguous(tensor),
+            OpInput::Tracked(_) => unreachable!("all inputs are plain, as just checked"),
         });
-        return Tensor::from_primitive::<Flex>(op.forward(&plain, false).0);
+        return Tensor::from_primitive::<Flex>(op.forward(&tensors, false).0);
     }
-    let (mut guards, mut shared) = (Vec::with_capacity(N), Vec::with_capacity(N));
-    let mut has_lent = false;
+
+    let mut guards = Vec::with_capacity(N);
+    let mut gradient_flags = Vec::with_capacity(N);
+    let mut has_lent_weight = false;
     let primitives = inputs.map(|input| {
-        let tracked = match input {
-            Input::Tracked(tensor) => *tensor,
-            Input::Plain(tensor) => Tracked::new(tensor),
+        let tracked_tensor = match input {
+            OpInput::Tracked(tensor) => *tensor,
+            OpInput::Untracked(tensor) => TrackedTensor::new(tensor),
         };
-        let lent = matrices::lent(tracked.id());
-        has_lent |= lent.is_some();
-        shared.push(gpu::find(tracked.primitive()).map(|_| SharedGradient::of(tracked.id())));
-        let (primitive, guard) = tracked.into_parts();
+        let lent_weight = matrices::lent_values(tracked_tensor.id());
+        has_lent_weight |= lent_weight.is_some();
+        gradient_flags.push(
+            gpu::find_values(tracked_tensor.primitive())
+                .map(|_| GradientFlag::for_node(tracked_tensor.id())),
+        );
+        let (primitive, guard) = tracked_tensor.into_parts();
         guards.push(guard);
-        contiguous(lent.unwrap_or(primitive))
+        contiguous(lent_weight.unwrap_or(primitive))
     });
+
     let guards: [_; N] = guards.try_into().expect("one guard per input");
-    let prepared =
-        Node(op.clone(), shared).prepare::<NoCheckpointing>(guards).compute_bound().stateful();
-    Tensor::from_primitive::<Autodiff<Flex>>(match prepared {
+    let prepared_node = FusedNode(op.clone(), gradient_flags)
+        .prepare::<NoCheckpointing>(guards)
+        .compute_bound()
+        .stateful();
+    Tensor::from_primitive::<Autodiff<Flex>>(match prepared_node {
         OpsKind::Tracked(node) => {
             let (output, mut saved) = op.forward(&primitives, true);
-            O::matrix(&mut saved).filter(|_| has_lent).into_iter().for_each(empty);
+            O::saved_weight(&mut saved)
+                .filter(|_| has_lent_weight)
+                .into_iter()
+                .for_each(release_tensor);
             node.finish(saved, output)
         }
         OpsKind::UnTracked(node) => node.finish(op.forward(&primitives, false).0),
     })
 }
 
-/// The tensor with its elements in order, as [`values`] and [`values_mut`] need it. Copies only when it must.
+/// Makes a tensor contiguous, as [`as_slice`] and [`as_mut_slice`] require. Copies only if
+/// necessary.
 pub(crate) fn contiguous(tensor: FlexTensor) -> FlexTensor {
     if tensor.is_contiguous() { tensor } else { tensor.to_contiguous() }
 }
 
-/// The elements of a tensor that went through [`contiguous`].
-pub(crate) fn values(tensor: &FlexTensor) -> &[f32] {
+/// Returns the elements of a [`contiguous`] tensor.
+pub(crate) fn as_slice(tensor: &FlexTensor) -> &[f32] {
     tensor.as_slice().expect("contiguous")
 }
 
-/// The elements, writable; copies them first if they are shared or a part of more memory.
-pub(crate) fn values_mut(tensor: &mut FlexTensor) -> &mut [f32] {
+/// Returns the elements mutably, first copying them if they are shared or a view of a larger
+/// buffer.
+pub(crate) fn as_mut_slice(tensor: &mut FlexTensor) -> &mut [f32] {
     *tensor = tensor.to_contiguous();
     tensor.storage_mut()
 }
 
-/// A tensor that takes over `values`.
-pub(crate) fn from_values(values: Vec<f32>, shape: &[usize]) -> FlexTensor {
+/// Creates a tensor from `values` without copying.
+pub(crate) fn from_vec(values: Vec<f32>, shape: &[usize]) -> FlexTensor {
     FlexTensor::from_data(TensorData::new(values, shape.to_vec()))
 }

@@ -1,78 +1,86 @@
-//! Group normalisation (Wu and He 2018) together with the sum with the shortcut and the rectifier
-//! that follow it in a residual network. It normalises each sample by itself, so a sample's
-//! gradient does not depend on the others in its microbatch.
+//! Group normalisation (Wu and He 2018), fused with the residual addition and ReLU that follow it
+//! in a ResNet. Each sample is normalised separately, so its gradient does not depend on the rest
+//! of the microbatch.
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
-use crate::fused::{FusedOp, Input, apply, from_values, input, values, values_mut};
+use crate::fused::{FusedOp, OpInput, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
-use crate::parallel::{make_rows, rows_per_part, total, unwritten};
+use crate::parallel::{add_partial_sums, build_rows, rows_per_chunk, uninitialized_vec};
 use crate::vector::add_rows;
 use crate::vectorized;
 
 /// Added to the variance.
 pub const EPSILON: f32 = 1e-5;
 
-/// The loops take as many pixels at a time as have about so many elements: the channels of one are too few for vector
-/// instructions.
-const RUN: usize = 256;
+/// Approximate number of elements per inner loop. A chunk spans several pixels, because one pixel
+/// has too few channels to vectorise well.
+const CHUNK_LEN: usize = 256;
 
-/// A group normalisation's sizes.
+/// The dimensions of a group normalisation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupNorm {
-    /// Pixels of one image.
+pub struct GroupNormShape {
+    /// Pixels per image.
     pub pixels: usize,
-    /// Channels.
+    /// Number of channels.
     pub channels: usize,
-    /// Groups of channels normalised together; divides the channels.
+    /// Number of channel groups, each normalised together. Must divide `channels`.
     pub groups: usize,
 }
 
-/// `relu(norm(x) · weight + bias + shortcut)`: `x` and `shortcut` are `[batch · pixels, channels]`,
-/// `weight` and `bias` `[channels]`.
+/// Computes `relu(norm(x) · weight + bias + shortcut)`. `x` and `shortcut` are
+/// `[batch · pixels, channels]`; `weight` and `bias` are `[channels]`.
 pub fn group_norm(
     x: Tensor<2>,
     weight: Tensor<1>,
     bias: Tensor<1>,
     shortcut: Option<Tensor<2>>,
-    sizes: GroupNorm,
+    sizes: GroupNormShape,
 ) -> Tensor<2> {
     match shortcut {
-        None => normalise(sizes, [input(x), input(weight), input(bias)]),
-        Some(shortcut) => normalise(sizes, [input(x), input(weight), input(bias), input(shortcut)]),
+        None => normalise(sizes, [op_input(x), op_input(weight), op_input(bias)]),
+        Some(shortcut) => {
+            normalise(sizes, [op_input(x), op_input(weight), op_input(bias), op_input(shortcut)])
+        }
     }
 }
 
-fn normalise<const N: usize>(sizes: GroupNorm, inputs: [Input; N]) -> Tensor<2> {
-    match inputs.iter().find_map(Input::gpu) {
-        Some(gpu) => apply(gpu::group_norm::GroupNorm { gpu, sizes }, inputs),
-        None => apply(sizes, inputs),
+fn normalise<const N: usize>(sizes: GroupNormShape, inputs: [OpInput; N]) -> Tensor<2> {
+    match inputs.iter().find_map(OpInput::gpu) {
+        Some(gpu) => apply_op(gpu::group_norm::GpuGroupNorm { gpu, sizes }, inputs),
+        None => apply_op(sizes, inputs),
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Saved {
+pub(crate) struct GroupNormState {
     x: FlexTensor,
     weight: FlexTensor,
-    /// Its sign is the rectifier's mask.
+    /// The output, whose sign serves as the ReLU mask.
     output: FlexTensor,
-    /// Of every image, the mean and the reciprocal standard deviation for each channel.
+    /// Each image's per-channel means and reciprocal standard deviations.
     statistics: Vec<[Vec<f32>; 2]>,
 }
 
-impl GroupNorm {
-    /// A value for each channel, repeated for a [`RUN`].
+impl GroupNormShape {
+    /// Returns one value per channel, repeated to fill at least [`CHUNK_LEN`] elements.
     #[inline(always)]
-    fn run_of(&self, value: impl Fn(usize) -> f32) -> Vec<f32> {
-        (0..self.channels).map(value).collect::<Vec<_>>().repeat(RUN.div_ceil(self.channels))
+    fn tile_channels(&self, value: impl Fn(usize) -> f32) -> Vec<f32> {
+        (0..self.channels).map(value).collect::<Vec<_>>().repeat(CHUNK_LEN.div_ceil(self.channels))
     }
 
-    /// Sums `term(x - mean, y)` over the pixels of one image, per channel. `mean` is a run.
+    /// Sums `term(x - mean, y)` over one image's pixels, per channel. `mean` must come from
+    /// `tile_channels`.
     #[inline(always)]
-    fn per_channel(&self, [x, mean, y]: [&[f32]; 3], term: impl Fn(f32, f32) -> f32) -> Vec<f32> {
-        let (mut sums, mut totals) = (vec![0f32; mean.len()], vec![0f32; self.channels]);
+    fn sum_per_channel(
+        &self,
+        [x, mean, y]: [&[f32]; 3],
+        term: impl Fn(f32, f32) -> f32,
+    ) -> Vec<f32> {
+        let mut sums = vec![0f32; mean.len()];
+        let mut totals = vec![0f32; self.channels];
         for (x, y) in x.chunks(mean.len()).zip(y.chunks(mean.len())) {
             for (((sum, x), mean), y) in sums.iter_mut().zip(x).zip(mean).zip(y) {
                 *sum += term(x - mean, *y);
@@ -85,9 +93,9 @@ impl GroupNorm {
     /// Replaces each channel's value by its group's mean per element.
     #[inline(always)]
     fn group_means(&self, mut totals: Vec<f32>) -> Vec<f32> {
-        let members = self.channels / self.groups;
-        let count = (members * self.pixels) as f32;
-        for group in totals.chunks_exact_mut(members) {
+        let group_size = self.channels / self.groups;
+        let count = (group_size * self.pixels) as f32;
+        for group in totals.chunks_exact_mut(group_size) {
             let mean = group.iter().sum::<f32>() / count;
             group.fill(mean);
         }
@@ -95,90 +103,121 @@ impl GroupNorm {
     }
 }
 
-/// With or without a shortcut.
-impl<const N: usize> FusedOp<N> for GroupNorm {
-    type Saved = Saved;
+/// The inputs are `x`, the weight, the bias and an optional shortcut.
+impl<const N: usize> FusedOp<N> for GroupNormShape {
+    type Saved = GroupNormState;
 
-    fn forward(&self, inputs: &[FlexTensor; N], _keep: bool) -> (FlexTensor, Saved) {
-        let (x, weight, shortcut) = (&inputs[0], &inputs[1], inputs.get(3).map(values));
-        let (channels, image) = (self.channels, self.pixels * self.channels);
-        let (source, weights, biases) = (values(x), values(weight), values(&inputs[2]));
-        let (zeros, shift) = (self.run_of(|_| 0.0), self.run_of(|c| biases[c]));
-        let (out, statistics) = make_rows(source.len() / image, image, |first, out| {
-            if let Some(shortcut) = shortcut {
-                out.copy_from_slice(&shortcut[first * image..][..out.len()]);
-            } else {
-                out.fill(0.0);
-            }
-            let mut statistics = Vec::new();
-            vectorized!({
-                for (y, x) in
-                    out.chunks_exact_mut(image).zip(source.chunks_exact(image).skip(first))
-                {
-                    let means = self.group_means(self.per_channel([x, &zeros, x], |x, _| x));
-                    let mean = self.run_of(|c| means[c]);
-                    let mut spread =
-                        self.group_means(self.per_channel([x, &mean, x], |x, _| x * x));
-                    spread.iter_mut().for_each(|s| *s = 1.0 / (*s + EPSILON).sqrt());
-                    let scale = self.run_of(|c| spread[c] * weights[c]);
-                    for (y, x) in y.chunks_mut(mean.len()).zip(x.chunks(mean.len())) {
-                        let constants = mean.iter().zip(&scale).zip(&shift);
-                        for ((y, x), ((mean, scale), shift)) in y.iter_mut().zip(x).zip(constants) {
-                            let v = (x - mean) * scale + shift + *y;
-                            *y = if v > 0.0 { v } else { 0.0 * v };
-                        }
-                    }
-                    statistics.push([means, spread]);
+    fn forward(
+        &self,
+        inputs: &[FlexTensor; N],
+        _save_for_backward: bool,
+    ) -> (FlexTensor, GroupNormState) {
+        let x = &inputs[0];
+        let weight = &inputs[1];
+        let shortcut = inputs.get(3).map(as_slice);
+        let channels = self.channels;
+        let image_len = self.pixels * self.channels;
+        let source = as_slice(x);
+        let weights = as_slice(weight);
+        let biases = as_slice(&inputs[2]);
+        let zeros = self.tile_channels(|_| 0.0);
+        let shift = self.tile_channels(|c| biases[c]);
+
+        let (out, statistics) =
+            build_rows(source.len() / image_len, image_len, |first_image, out| {
+                if let Some(shortcut) = shortcut {
+                    out.copy_from_slice(&shortcut[first_image * image_len..][..out.len()]);
+                } else {
+                    out.fill(0.0);
                 }
+
+                let mut statistics = Vec::new();
+                vectorized!({
+                    for (y, x) in out
+                        .chunks_exact_mut(image_len)
+                        .zip(source.chunks_exact(image_len).skip(first_image))
+                    {
+                        let means =
+                            self.group_means(self.sum_per_channel([x, &zeros, x], |x, _| x));
+                        let mean = self.tile_channels(|c| means[c]);
+                        let mut inverse_std =
+                            self.group_means(self.sum_per_channel([x, &mean, x], |x, _| x * x));
+                        inverse_std.iter_mut().for_each(|s| *s = 1.0 / (*s + EPSILON).sqrt());
+
+                        let scale = self.tile_channels(|c| inverse_std[c] * weights[c]);
+                        for (y, x) in y.chunks_mut(mean.len()).zip(x.chunks(mean.len())) {
+                            let constants = mean.iter().zip(&scale).zip(&shift);
+                            for ((y, x), ((mean, scale), shift)) in
+                                y.iter_mut().zip(x).zip(constants)
+                            {
+                                let v = (x - mean) * scale + shift + *y;
+                                *y = if v > 0.0 { v } else { 0.0 * v };
+                            }
+                        }
+                        statistics.push([means, inverse_std]);
+                    }
+                });
+                statistics
             });
-            statistics
-        });
+
         let statistics = statistics.into_iter().flatten().collect();
-        let output = from_values(out, &[source.len() / channels, channels]);
-        let saved =
-            Saved { x: x.clone(), weight: weight.clone(), output: output.clone(), statistics };
+        let output = from_vec(out, &[source.len() / channels, channels]);
+        let saved = GroupNormState {
+            x: x.clone(),
+            weight: weight.clone(),
+            output: output.clone(),
+            statistics,
+        };
         (output, saved)
     }
 
     fn backward(
         &self,
-        saved: Saved,
+        saved: GroupNormState,
         mut gradient: FlexTensor,
-        _wanted: [bool; N],
+        _needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
-        let (channels, image) = (self.channels, self.pixels * self.channels);
-        let weights = values(&saved.weight);
-        let (source, output) = (values(&saved.x), values(&saved.output));
-        let (mut dx, images) = (unwritten(source.len()), rows_per_part(image));
-        let parts = dx.par_chunks_mut(images * image);
-        let parts = parts.zip(values_mut(&mut gradient).par_chunks_mut(images * image)).enumerate();
-        let sums_of_weights = parts.map(|(part, (dx, dy))| {
-            // Of the weights, then of the biases.
+        let channels = self.channels;
+        let image_len = self.pixels * self.channels;
+        let weights = as_slice(&saved.weight);
+        let source = as_slice(&saved.x);
+        let output = as_slice(&saved.output);
+        let mut dx = uninitialized_vec(source.len());
+        let images_per_task = rows_per_chunk(image_len);
+
+        let tasks = dx.par_chunks_mut(images_per_task * image_len);
+        let tasks = tasks
+            .zip(as_mut_slice(&mut gradient).par_chunks_mut(images_per_task * image_len))
+            .enumerate();
+        let partial_gradients = tasks.map(|(task_index, (dx, dy))| {
+            // The weight gradients, followed by the bias gradients.
             let mut gradients = vec![0f32; 2 * channels];
             let (dw, db) = gradients.split_at_mut(channels);
             vectorized!({
-                let pairs = dx.chunks_exact_mut(image).zip(dy.chunks_exact_mut(image));
-                for (index, (dx, dy)) in (part * images..).zip(pairs) {
-                    let [x, y] = [source, output].map(|all| &all[index * image..][..image]);
+                let pairs = dx.chunks_exact_mut(image_len).zip(dy.chunks_exact_mut(image_len));
+                for (index, (dx, dy)) in (task_index * images_per_task..).zip(pairs) {
+                    let [x, y] =
+                        [source, output].map(|buffer| &buffer[index * image_len..][..image_len]);
                     for (d, &y) in dy.iter_mut().zip(y) {
                         *d = if y > 0.0 { *d } else { 0.0 };
                     }
-                    let [means, spread] = &saved.statistics[index];
-                    let mean = self.run_of(|c| means[c]);
-                    let mut sums = self.per_channel([x, &mean, dy], |_, dy| dy);
-                    let mut products = self.per_channel([x, &mean, dy], |x, dy| x * dy);
+                    let [means, inverse_std] = &saved.statistics[index];
+                    let mean = self.tile_channels(|c| means[c]);
+                    let mut sums = self.sum_per_channel([x, &mean, dy], |_, dy| dy);
+                    let mut products = self.sum_per_channel([x, &mean, dy], |x, dy| x * dy);
                     for c in 0..channels {
                         db[c] += sums[c];
-                        dw[c] += products[c] * spread[c];
+                        dw[c] += products[c] * inverse_std[c];
                         sums[c] *= weights[c];
-                        products[c] *= spread[c] * weights[c];
+                        products[c] *= inverse_std[c] * weights[c];
                     }
                     let (sums, products) = (self.group_means(sums), self.group_means(products));
-                    let scale = self.run_of(|c| spread[c] * weights[c]);
-                    let shift = self.run_of(|c| spread[c] * sums[c]);
-                    let slope = self.run_of(|c| spread[c] * spread[c] * products[c]);
-                    let runs = x.chunks(mean.len()).zip(dy.chunks(mean.len()));
-                    for (dx, (x, dy)) in dx.chunks_mut(mean.len()).zip(runs) {
+                    let scale = self.tile_channels(|c| inverse_std[c] * weights[c]);
+                    let shift = self.tile_channels(|c| inverse_std[c] * sums[c]);
+                    let slope =
+                        self.tile_channels(|c| inverse_std[c] * inverse_std[c] * products[c]);
+                    let chunks = x.chunks(mean.len()).zip(dy.chunks(mean.len()));
+                    for (dx, (x, dy)) in dx.chunks_mut(mean.len()).zip(chunks) {
                         let constants = mean.iter().zip(&scale).zip(&shift).zip(&slope);
                         for (((dx, x), dy), (((mean, scale), shift), slope)) in
                             dx.iter_mut().zip(x).zip(dy).zip(constants)
@@ -190,16 +229,13 @@ impl<const N: usize> FusedOp<N> for GroupNorm {
             });
             gradients
         });
-        let mut dw = total(sums_of_weights.collect());
+
+        let mut dw = add_partial_sums(partial_gradients.collect());
         let db = dw.split_off(channels);
         let shape = [source.len() / channels, channels];
-        let mut gradients = [
-            from_values(dx, &shape),
-            from_values(dw, &[channels]),
-            from_values(db, &[channels]),
-            gradient,
-        ]
-        .into_iter();
+        let mut gradients =
+            [from_vec(dx, &shape), from_vec(dw, &[channels]), from_vec(db, &[channels]), gradient]
+                .into_iter();
         std::array::from_fn(|_| gradients.next())
     }
 }

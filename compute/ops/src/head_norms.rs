@@ -4,106 +4,125 @@ use burn::backend::Flex;
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 
-use crate::attention::Heads;
-use crate::flat::Flat;
-use crate::fused::{FusedOp, Input, apply, input};
+use crate::attention::HeadLayout;
+use crate::flat::FlatBuffer;
+use crate::fused::{FusedOp, OpInput, apply_op, op_input};
 use crate::gpu;
 use crate::norm::Norm;
 use crate::tensor_group::TensorGroup;
 
-/// Normalises the queries and keys of `packed`, which is laid out as for [`causal_attention`](crate::causal_attention).
-/// The weights of the queries and of the keys are `[heads.size]`. All heads share them, also those of the other ranks of `group`.
+/// Normalises the queries and keys in `qkv`, which is laid out as for
+/// [`causal_attention`](crate::causal_attention). Both weights are `[heads.head_dim]` and shared by
+/// all heads, including those on other ranks of `group`.
 pub fn head_norms(
-    packed: Tensor<2>,
-    heads: Heads,
-    [queries, keys]: [Tensor<1>; 2],
+    qkv: Tensor<2>,
+    heads: HeadLayout,
+    [query_weight, key_weight]: [Tensor<1>; 2],
     epsilon: f32,
     group: &TensorGroup,
 ) -> Tensor<2> {
-    let (inputs, group) = ([input(packed), input(queries), input(keys)], group.clone());
-    match inputs.iter().find_map(Input::gpu) {
+    let inputs = [op_input(qkv), op_input(query_weight), op_input(key_weight)];
+    let group = group.clone();
+    match inputs.iter().find_map(OpInput::gpu) {
         Some(gpu) => {
-            let norm = gpu::norm::Norm { gpu, centred: false, epsilon };
-            apply(HeadNorms { norm, heads, group }, inputs)
+            let norm = gpu::norm::GpuNorm { gpu, subtract_mean: false, epsilon };
+            apply_op(HeadNorms { norm, heads, group }, inputs)
         }
-        None => apply(HeadNorms { norm: Norm { centred: false, epsilon }, heads, group }, inputs),
+        None => apply_op(
+            HeadNorms { norm: Norm { subtract_mean: false, epsilon }, heads, group },
+            inputs,
+        ),
     }
 }
 
 #[derive(Clone, Debug)]
 struct HeadNorms<N> {
-    /// The norm of rows on this device.
+    /// The device's row-wise norm operation.
     norm: N,
-    heads: Heads,
+    heads: HeadLayout,
     group: TensorGroup,
 }
 
 impl<N> HeadNorms<N> {
     fn widths(&self) -> [usize; 3] {
-        let Heads { queries, keys, size } = self.heads;
-        [queries, keys, keys].map(|count| count * size)
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.heads;
+        [query_heads, kv_heads, kv_heads].map(|count| count * head_dim)
     }
 
-    /// Queries, keys and values, each with a row per token and head.
-    fn apart(&self, packed: FlexTensor) -> [FlexTensor; 3] {
-        let all = flat(packed).to_segments(&self.widths());
-        let (rows, mut end) = (all.len() / self.heads.packed(), 0);
+    /// Splits `qkv` into queries, keys and values, each with one row per token and head.
+    fn split_qkv(&self, qkv: FlexTensor) -> [FlexTensor; 3] {
+        let segments = to_flat(qkv).to_segments(&self.widths());
+        let rows = segments.len() / self.heads.qkv_width();
+        let mut end = 0;
         self.widths().map(|width| {
             end += rows * width;
-            matrix(all.view(end - rows * width..end), self.heads.size)
+            reshape_to_matrix(segments.view(end - rows * width..end), self.heads.head_dim)
         })
     }
 
-    fn together(&self, parts: [FlexTensor; 3]) -> FlexTensor {
-        matrix(Flat::joined(parts.map(flat)).to_matrix(&self.widths()), self.heads.packed())
+    fn merge_qkv(&self, parts: [FlexTensor; 3]) -> FlexTensor {
+        reshape_to_matrix(
+            FlatBuffer::concat(parts.map(to_flat)).to_matrix(&self.widths()),
+            self.heads.qkv_width(),
+        )
     }
 }
 
 impl<N: FusedOp<2>> FusedOp<3> for HeadNorms<N> {
     type Saved = [N::Saved; 2];
 
-    fn forward(&self, inputs: &[FlexTensor; 3], keep: bool) -> (FlexTensor, Self::Saved) {
-        let [queries, keys, values] = self.apart(inputs[0].clone());
-        let (queries, of_queries) = self.norm.forward(&[queries, inputs[1].clone()], keep);
-        let (keys, of_keys) = self.norm.forward(&[keys, inputs[2].clone()], keep);
-        (self.together([queries, keys, values]), [of_queries, of_keys])
+    fn forward(
+        &self,
+        inputs: &[FlexTensor; 3],
+        save_for_backward: bool,
+    ) -> (FlexTensor, Self::Saved) {
+        let [queries, keys, values] = self.split_qkv(inputs[0].clone());
+        let (queries, query_state) =
+            self.norm.forward(&[queries, inputs[1].clone()], save_for_backward);
+        let (keys, key_state) = self.norm.forward(&[keys, inputs[2].clone()], save_for_backward);
+        (self.merge_qkv([queries, keys, values]), [query_state, key_state])
     }
 
     fn backward(
         &self,
-        [of_queries, of_keys]: Self::Saved,
+        [query_state, key_state]: Self::Saved,
         gradient: FlexTensor,
-        wanted: [bool; 3],
+        needs_gradient: [bool; 3],
     ) -> [Option<FlexTensor>; 3] {
-        let [queries, keys, values] = self.apart(gradient);
+        let [queries, keys, values] = self.split_qkv(gradient);
         let [[queries, query_weight], [keys, key_weight]] =
-            [(of_queries, queries), (of_keys, keys)].map(|(saved, gradient)| {
-                self.norm.backward(saved, gradient, [true; 2]).map(|one| one.expect("wanted"))
+            [(query_state, queries), (key_state, keys)].map(|(saved, gradient)| {
+                self.norm.backward(saved, gradient, [true; 2]).map(|result| result.expect("wanted"))
             });
-        let packed = Some(self.together([queries, keys, values]));
-        if !wanted[1..].contains(&true) {
-            return [packed, None, None];
+
+        let qkv = Some(self.merge_qkv([queries, keys, values]));
+        if !needs_gradient[1..].contains(&true) {
+            return [qkv, None, None];
         }
-        // One sum for both: the order of two would be up to burn, and must be the same on all ranks.
-        let sums = self.group.sum(Flat::joined([query_weight, key_weight].map(flat)));
-        let size = self.heads.size;
-        let own = |first: usize| Some(primitive(sums.view(first..first + size).tensor()));
-        [packed, own(0), own(size)]
+
+        // Use a single all-reduce for both weights. With two, burn would choose the order, which
+        // must be the same on all ranks.
+        let sums =
+            self.group.all_reduce(FlatBuffer::concat([query_weight, key_weight].map(to_flat)));
+        let head_dim = self.heads.head_dim;
+        let weight_gradient =
+            |start: usize| Some(into_primitive(sums.view(start..start + head_dim).into_tensor()));
+        [qkv, weight_gradient(0), weight_gradient(head_dim)]
     }
 }
 
-fn flat(tensor: FlexTensor) -> Flat {
+fn to_flat(tensor: FlexTensor) -> FlatBuffer {
     match tensor.layout().shape().len() {
         1 => Tensor::<1>::from_primitive::<Flex>(tensor).into(),
         _ => Tensor::<2>::from_primitive::<Flex>(tensor).into(),
     }
 }
 
-fn matrix(values: Flat, width: usize) -> FlexTensor {
+fn reshape_to_matrix(values: FlatBuffer, width: usize) -> FlexTensor {
     let rows = values.len() / width;
-    primitive(values.tensor().reshape([rows, width]))
+    into_primitive(values.into_tensor().reshape([rows, width]))
 }
 
-fn primitive<const D: usize>(tensor: Tensor<D>) -> FlexTensor {
+fn into_primitive<const D: usize>(tensor: Tensor<D>) -> FlexTensor {
     tensor.try_into_primitive::<Flex>().expect("burn has no other backend here")
 }

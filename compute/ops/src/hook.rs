@@ -1,5 +1,5 @@
-//! Operations that hand a tensor or its gradient to a function, on any device: the sums over a tensor group, and the
-//! start of a backward pass.
+//! Device-independent hooks on a tensor or its gradient, used for tensor-parallel all-reduces and
+//! for seeding a backward pass.
 
 use std::convert::identity;
 use std::fmt;
@@ -14,19 +14,29 @@ use burn::tensor::Tensor;
 
 use crate::tensor_group::TensorGroup;
 
-/// What every rank puts into its part of a matrix. The gradient is the sum of those that the ranks find.
-pub fn enter_group(x: Tensor<2>, group: &TensorGroup) -> Tensor<2> {
-    if group.ranks() == 1 { x } else { hook(x, Hook::new(identity), Hook::sum(group)) }
+/// Marks the input of a tensor-parallel region. The forward pass is the identity, and the backward
+/// pass sums the ranks' gradients.
+pub fn enter_tensor_parallel(x: Tensor<2>, group: &TensorGroup) -> Tensor<2> {
+    if group.rank_count() == 1 {
+        x
+    } else {
+        apply_hooks(x, Hook::new(identity), Hook::all_reduce(group))
+    }
 }
 
-/// The sum of what the ranks put out. Its gradient is that of each of them.
-pub fn leave_group(x: Tensor<2>, group: &TensorGroup) -> Tensor<2> {
-    if group.ranks() == 1 { x } else { hook(x, Hook::sum(group), Hook::new(identity)) }
+/// Marks the output of a tensor-parallel region. The forward pass sums the ranks' outputs, and the
+/// backward pass is the identity.
+pub fn leave_tensor_parallel(x: Tensor<2>, group: &TensorGroup) -> Tensor<2> {
+    if group.rank_count() == 1 {
+        x
+    } else {
+        apply_hooks(x, Hook::all_reduce(group), Hook::new(identity))
+    }
 }
 
-/// A backward pass from the result begins with `gradient` as the gradient of `x`.
+/// Returns a dummy loss whose backward pass starts with `gradient` as the gradient of `x`.
 pub fn with_gradient(x: Tensor<2>, gradient: Tensor<2>) -> Tensor<2> {
-    hook(x, Hook::new(|x| Tensor::zeros([1, 1], &x.device())), Hook::new(|_| gradient))
+    apply_hooks(x, Hook::new(|x| Tensor::zeros([1, 1], &x.device())), Hook::new(|_| gradient))
 }
 
 struct Hook(Box<dyn FnOnce(Tensor<2>) -> Tensor<2> + Send>);
@@ -36,11 +46,11 @@ impl Hook {
         Self(Box::new(function))
     }
 
-    fn sum(group: &TensorGroup) -> Self {
+    fn all_reduce(group: &TensorGroup) -> Self {
         let group = group.clone();
         Self::new(move |x| {
             let shape = x.dims();
-            group.sum(x.into()).tensor().reshape(shape)
+            group.all_reduce(x.into()).into_tensor().reshape(shape)
         })
     }
 
@@ -64,10 +74,11 @@ impl Backward<Flex, 1> for Hook {
     }
 }
 
-fn hook(x: Tensor<2>, forward: Hook, backward: Hook) -> Tensor<2> {
+fn apply_hooks(x: Tensor<2>, forward: Hook, backward: Hook) -> Tensor<2> {
     if !x.is_autodiff() {
         return forward.0(x);
     }
+
     let x = x.try_into_primitive::<Autodiff<Flex>>().expect("recorded, as checked");
     let (x, guard) = x.into_parts();
     let node = Backward::<Flex, 1>::prepare::<NoCheckpointing>(backward, [guard]).compute_bound();

@@ -1,13 +1,14 @@
-//! The tensor operations that the models are made of, each with its gradient.
+//! The differentiable tensor operations that models are built from.
 //!
-//! Each has a hand-written gradient and is registered with burn's autodiff. On the processor it is a pass over slices; if
-//! an input is on a GPU, it is a kernel (see [`gpu`]). Rules that keep results independent of the cluster: no
-//! global state that changes a result but [`round_factors`], sums in a fixed order, no result that depends on the number of
-//! threads.
+//! Each has a hand-written gradient registered with burn's autodiff. An operation loops over slices
+//! on the CPU, or launches a kernel if any input is on a GPU (see [`gpu`]). To keep results
+//! independent of the cluster, sums have a fixed order, nothing depends on the thread count, and
+//! the only global state that affects results is [`enable_bf16`].
 
 mod attention;
 mod awake;
 mod convolution;
+mod cpu;
 mod cross_entropy;
 mod device;
 mod dropout;
@@ -27,7 +28,6 @@ mod norm;
 mod optimizer;
 mod parallel;
 mod pooling;
-mod processor;
 pub mod random;
 mod rotary;
 mod row;
@@ -38,30 +38,30 @@ mod tensor_group;
 pub mod testing;
 mod vector;
 
-pub use attention::{Heads, causal_attention};
-pub use awake::Awake;
-pub use convolution::{Convolution, convolution, convolution_of_images};
+pub use attention::{HeadLayout, causal_attention};
+pub use awake::KeepAwakeGuard;
+pub use convolution::{ConvolutionShape, convolution, convolution_channels_first};
+pub use cpu::instruction_set;
 pub use cross_entropy::cross_entropy;
 pub use device::Device;
 pub use dropout::dropout;
-pub use embedding::{embedding, take_rows};
-pub use flat::Flat;
-pub use group_norm::{EPSILON as GROUP_NORM_EPSILON, GroupNorm, group_norm};
+pub use embedding::{embedding, gather_rows};
+pub use flat::FlatBuffer;
+pub use group_norm::{EPSILON as GROUP_NORM_EPSILON, GroupNormShape, group_norm};
 pub use head_norms::head_norms;
-pub use hook::{enter_group, leave_group, with_gradient};
+pub use hook::{enter_tensor_parallel, leave_tensor_parallel, with_gradient};
 pub use linear::{Activation, CUBE as GELU_CUBE, SLOPE as GELU_SLOPE, linear, linear_transposed};
-pub use low_rank::{LowRank, adapted_linear};
-pub use matmul::{Factor, Matrix, Plus, bf16_instructions, product, round_factors};
-pub use matrices::{Matrices, PostponedGradient, stand_in};
+pub use low_rank::{LoraPair, lora_linear};
+pub use matmul::{Addend, Matrix, RightOperand, bf16_instructions, enable_bf16, product};
+pub use matrices::{DeferredGradient, MatrixGuard, create_placeholder};
 pub use mode::{Mode, StepKey};
 pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
-pub use optimizer::Formula;
+pub use optimizer::UpdateFormula;
 pub use pooling::mean_over_pixels;
-pub use processor::instruction_set;
 pub use rotary::{RotaryAngles, rotary};
 pub use sequences::Sequences;
 pub use sum::{add, add_bias, add_branch};
 pub use tensor::{tensor_from_slice, tensor_from_vec, tensor_into_vec, with_slice};
 pub use tensor_group::TensorGroup;
 pub use vector::run as with_simd;
-pub use vector::{add_scaled, dot, exp, maximum, prefetch, softmax_in_place, sum_of, sum_of_pairs};
+pub use vector::{add_scaled, dot, exp, maximum, prefetch, softmax_in_place, sum_by, sum_pairs_by};

@@ -4,59 +4,62 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
-use crate::fused::{FusedOp, Input, apply, from_values, input, values, values_mut};
+use crate::fused::{FusedOp, OpInput, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
-use crate::matmul::{Matrix, product, rounds_factors};
-use crate::parallel::{by_rows, column_sums, rows_per_part, unwritten};
-use crate::row::{self, few_rows_product};
+use crate::matmul::{Matrix, is_bf16_enabled, product};
+use crate::parallel::{column_sums, map_row_chunks, rows_per_chunk, uninitialized_vec};
+use crate::row::{self, multiply_few_rows};
 use crate::vector::{add_rows, exp};
 use crate::vectorized;
 
-/// What follows the matrix product. Kernels know the variants by their numbers.
+/// The activation applied after the matmul. GPU kernels rely on the discriminant values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activation {
-    /// Nothing.
+    /// No activation.
     None,
-    /// GELU in its tanh form (Hendrycks and Gimpel 2016), as GPT-2.
+    /// The tanh approximation of GELU (Hendrycks and Gimpel 2016), as used by GPT-2.
     Gelu,
-    /// SwiGLU (Shazeer 2020): the first half of the columns, through SiLU, times the second half.
+    /// SwiGLU (Shazeer 2020): SiLU of the first half of the columns, multiplied by the second half.
     SwiGlu,
 }
 
-/// `activation(x · weight + bias)`: `x` is `[rows, inputs]`, `weight` holds `[inputs, outputs]` flat,
-/// `bias` is `[outputs]`, the result `[rows, outputs]`.
+/// Computes `activation(x · weight + bias)`. `x` is `[rows, inputs]`, `weight` is a flattened
+/// `[inputs, outputs]`, and `bias` is `[outputs]`. The result is `[rows, outputs]`, or half as wide
+/// for SwiGLU.
 pub fn linear(
     x: Tensor<2>,
     weight: Tensor<1>,
     bias: Option<Tensor<1>>,
     activation: Activation,
 ) -> Tensor<2> {
-    let (op, sizes) = (Linear { activation, transposed: false }, (x.dims(), weight.dims()[0]));
+    let op = Linear { activation, is_transposed: false };
+    let sizes = (x.dims(), weight.dims()[0]);
     match bias {
-        None => op.run(sizes, [input(x), input(weight)]),
-        Some(bias) => op.run(sizes, [input(x), input(weight), input(bias)]),
+        None => op.run(sizes, [op_input(x), op_input(weight)]),
+        Some(bias) => op.run(sizes, [op_input(x), op_input(weight), op_input(bias)]),
     }
 }
 
-/// `x · weightᵀ`: `weight` holds `[outputs, inputs]` flat, as an embedding table does.
+/// Computes `x · weightᵀ`, where `weight` is a flattened `[outputs, inputs]`, like an embedding
+/// table.
 pub fn linear_transposed(x: Tensor<2>, weight: Tensor<1>) -> Tensor<2> {
-    let op = Linear { activation: Activation::None, transposed: true };
-    op.run((x.dims(), weight.dims()[0]), [input(x), input(weight)])
+    let op = Linear { activation: Activation::None, is_transposed: true };
+    op.run((x.dims(), weight.dims()[0]), [op_input(x), op_input(weight)])
 }
 
 #[derive(Clone, Debug)]
 struct Linear {
     activation: Activation,
     /// Whether the weight holds `[outputs, inputs]`.
-    transposed: bool,
+    is_transposed: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Saved {
+struct LinearState {
     x: FlexTensor,
     weight: FlexTensor,
-    /// The slopes of the activation, when there is one.
-    slopes: Option<FlexTensor>,
+    /// The activation's derivatives, if there is an activation.
+    derivatives: Option<FlexTensor>,
 }
 
 /// 2·sqrt(2/π): GELU's tanh form is x · sigmoid(SLOPE · (x + CUBE · x³)).
@@ -64,10 +67,10 @@ pub const SLOPE: f32 = 1.595_769;
 /// The factor of x³ in GELU's tanh form.
 pub const CUBE: f32 = 0.044_715;
 
-/// Writes sigmoid(`argument(x)`) for each x of `row` to `out`. Simple loops are faster than one that does everything,
-/// because the processor overlaps more of their iterations.
+/// Writes sigmoid(`argument(x)`) to `out` for each `x` in `row`. Two simple loops are faster than a
+/// fused one, because the CPU can overlap more iterations.
 #[inline(always)]
-fn sigmoids(out: &mut [f32], row: &[f32], argument: impl Fn(f32) -> f32) {
+fn compute_sigmoids(out: &mut [f32], row: &[f32], argument: impl Fn(f32) -> f32) {
     for (y, x) in out.iter_mut().zip(row) {
         *y = -argument(*x);
     }
@@ -76,48 +79,53 @@ fn sigmoids(out: &mut [f32], row: &[f32], argument: impl Fn(f32) -> f32) {
     }
 }
 
-/// One element of SwiGLU, and its slopes for both arguments. `s` is the sigmoid of the gate.
+/// Returns SwiGLU's value and its derivatives with respect to `gate` and `x`, given the gate's
+/// sigmoid.
 #[inline(always)]
-fn gated(gate: f32, x: f32, s: f32) -> [f32; 3] {
-    [gate * s * x, x * s * (1.0 + gate * (1.0 - s)), gate * s]
+fn swiglu(gate: f32, x: f32, sigmoid: f32) -> [f32; 3] {
+    [gate * sigmoid * x, x * sigmoid * (1.0 + gate * (1.0 - sigmoid)), gate * sigmoid]
 }
 
-/// One element of GELU, and its slope. `s` is the sigmoid in its formula.
+/// Returns GELU's value and derivative, given the sigmoid term of its formula.
 #[inline(always)]
-fn gelu(x: f32, s: f32) -> [f32; 2] {
-    [x * s, s + x * s * (1.0 - s) * SLOPE * (1.0 + 3.0 * CUBE * x * x)]
+fn gelu(x: f32, sigmoid: f32) -> [f32; 2] {
+    [x * sigmoid, sigmoid + x * sigmoid * (1.0 - sigmoid) * SLOPE * (1.0 + 3.0 * CUBE * x * x)]
 }
 
 impl Activation {
-    /// The outputs for sums of this shape. If it is to `keep` them, also the slopes.
+    /// Applies the activation to `sums`. Also returns the derivatives if `save_for_backward` is
+    /// set.
     pub(crate) fn apply(
         self,
         mut sums: Vec<f32>,
         shape: [usize; 2],
-        keep: bool,
+        save_for_backward: bool,
     ) -> (FlexTensor, Option<FlexTensor>) {
         if self == Self::None {
-            return (from_values(sums, &shape), None);
+            return (from_vec(sums, &shape), None);
         }
+
         let out = self.forward(&mut sums, shape[1]);
         let width = out.len() / shape[0];
-        (from_values(out, &[shape[0], width]), keep.then(|| from_values(sums, &shape)))
+        (from_vec(out, &[shape[0], width]), save_for_backward.then(|| from_vec(sums, &shape)))
     }
 
-    /// Returns the outputs for rows of `width` inputs. Replaces each input by its slope, for the backward pass.
+    /// Returns the outputs for rows of `width` inputs, and overwrites each input with its
+    /// derivative for the backward pass.
     fn forward(self, rows: &mut [f32], width: usize) -> Vec<f32> {
         let columns = if self == Self::SwiGlu { width / 2 } else { width };
-        let mut out = unwritten(rows.len() / width * columns);
+        let mut out = uninitialized_vec(rows.len() / width * columns);
+
         let rows = out.par_chunks_mut(columns).zip(rows.par_chunks_mut(width));
-        rows.with_min_len(rows_per_part(width)).for_each(|(out, row)| {
+        rows.with_min_len(rows_per_chunk(width)).for_each(|(out, row)| {
             vectorized!(if self == Self::SwiGlu {
                 let (gates, row) = row.split_at_mut(columns);
-                sigmoids(out, gates, |gate| gate);
+                compute_sigmoids(out, gates, |gate| gate);
                 for ((y, gate), x) in out.iter_mut().zip(gates).zip(row) {
-                    [*y, *gate, *x] = gated(*gate, *x, *y);
+                    [*y, *gate, *x] = swiglu(*gate, *x, *y);
                 }
             } else {
-                sigmoids(out, row, |x| SLOPE * (x + CUBE * x * x * x));
+                compute_sigmoids(out, row, |x| SLOPE * (x + CUBE * x * x * x));
                 for (y, x) in out.iter_mut().zip(row) {
                     [*y, *x] = gelu(*x, *y);
                 }
@@ -128,98 +136,113 @@ impl Activation {
 }
 
 impl Linear {
-    /// `sizes` are the shape of `x` and the length of the weight.
-    fn run<const N: usize>(self, sizes: ([usize; 2], usize), inputs: [Input; N]) -> Tensor<2> {
-        let Self { activation, transposed } = self;
-        match inputs.iter().find_map(Input::gpu) {
+    /// Runs the layer on the inputs' device. `sizes` holds the shape of `x` and the weight's
+    /// length.
+    fn run<const N: usize>(self, sizes: ([usize; 2], usize), inputs: [OpInput; N]) -> Tensor<2> {
+        let Self { activation, is_transposed } = self;
+        match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => {
-                apply(gpu::linear::Linear::new(gpu, sizes, activation, transposed), inputs)
+                apply_op(gpu::linear::GpuLinear::new(gpu, sizes, activation, is_transposed), inputs)
             }
-            None => apply(self, inputs),
+            None => apply_op(self, inputs),
         }
     }
 
-    /// The weight as `[inputs, outputs]`.
-    fn matrix<'a>(&self, weight: &'a FlexTensor, inputs: usize) -> Matrix<'a> {
-        let weight = values(weight);
-        match self.transposed {
+    /// Returns the weight as `[inputs, outputs]`.
+    fn weight_matrix<'a>(&self, weight: &'a FlexTensor, inputs: usize) -> Matrix<'a> {
+        let weight = as_slice(weight);
+        match self.is_transposed {
             true => Matrix::dense(weight, inputs).transposed(),
             false => Matrix::dense(weight, weight.len() / inputs),
         }
     }
 }
 
-/// With or without a bias.
+/// The inputs are `x`, the weight and an optional bias.
 impl<const N: usize> FusedOp<N> for Linear {
-    type Saved = Saved;
+    type Saved = LinearState;
 
-    fn forward(&self, inputs: &[FlexTensor; N], keep: bool) -> (FlexTensor, Saved) {
-        let (x, weight, bias) = (&inputs[0], &inputs[1], inputs.get(2).map(values));
-        let (rows, inputs) = (x.layout().shape()[0], x.layout().shape()[1]);
-        let outputs = values(weight).len() / inputs;
+    fn forward(
+        &self,
+        inputs: &[FlexTensor; N],
+        save_for_backward: bool,
+    ) -> (FlexTensor, LinearState) {
+        let x = &inputs[0];
+        let weight = &inputs[1];
+        let bias = inputs.get(2).map(as_slice);
+        let rows = x.layout().shape()[0];
+        let inputs = x.layout().shape()[1];
+        let outputs = as_slice(weight).len() / inputs;
+
         let mut out;
-        if rows <= row::ROWS && !rounds_factors() {
-            out = few_rows_product(values(x), inputs, values(weight), self.transposed);
+        if rows <= row::MAX_ROWS && !is_bf16_enabled() {
+            out = multiply_few_rows(as_slice(x), inputs, as_slice(weight), self.is_transposed);
             if let Some(bias) = bias {
                 out.chunks_exact_mut(outputs).for_each(|row| add_rows(row, bias));
             }
         } else {
-            let (x, weight) = (Matrix::dense(values(x), inputs), self.matrix(weight, inputs));
+            let x = Matrix::dense(as_slice(x), inputs);
+            let weight = self.weight_matrix(weight, inputs);
             out = product(&x, &weight, bias);
         }
-        let (out, slopes) = self.activation.apply(out, [rows, outputs], keep);
-        (out, Saved { x: x.clone(), weight: weight.clone(), slopes })
+
+        let (out, derivatives) = self.activation.apply(out, [rows, outputs], save_for_backward);
+        (out, LinearState { x: x.clone(), weight: weight.clone(), derivatives })
     }
 
     fn backward(
         &self,
-        saved: Saved,
+        saved: LinearState,
         gradient: FlexTensor,
-        wanted: [bool; N],
+        needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
         let [rows, inputs] = [0, 1].map(|i| saved.x.layout().shape()[i]);
         let outputs = gradient.layout().shape()[1];
-        let gradient = Matrix::dense(values(&gradient), outputs);
-        let x = Matrix::dense(values(&saved.x), inputs);
+        let gradient = Matrix::dense(as_slice(&gradient), outputs);
+        let x = Matrix::dense(as_slice(&saved.x), inputs);
+
         std::array::from_fn(|input| {
-            wanted[input].then(|| match input {
+            needs_gradient[input].then(|| match input {
                 0 => {
-                    let weight = self.matrix(&saved.weight, inputs).transposed();
-                    from_values(product(&gradient, &weight, None), &[rows, inputs])
+                    let weight = self.weight_matrix(&saved.weight, inputs).transposed();
+                    from_vec(product(&gradient, &weight, None), &[rows, inputs])
                 }
                 1 => {
-                    let product = match self.transposed {
+                    let product = match self.is_transposed {
                         true => product(&gradient.clone().transposed(), &x, None),
                         false => product(&x.clone().transposed(), &gradient, None),
                     };
-                    from_values(product, &[inputs * outputs])
+                    from_vec(product, &[inputs * outputs])
                 }
-                _ => from_values(column_sums(gradient.values(), outputs), &[outputs]),
+                _ => from_vec(column_sums(gradient.values(), outputs), &[outputs]),
             })
         })
     }
 
-    fn matrix(saved: &mut Saved) -> Option<&mut FlexTensor> {
+    fn saved_weight(saved: &mut LinearState) -> Option<&mut FlexTensor> {
         Some(&mut saved.weight)
     }
 
-    fn begin(&self, saved: &mut Saved, gradient: &mut FlexTensor) {
-        before_activation(saved.slopes.take(), gradient);
+    fn prepare_backward(&self, saved: &mut LinearState, gradient: &mut FlexTensor) {
+        activation_backward(saved.derivatives.take(), gradient);
     }
 }
 
-/// Turns the gradient of an activation with these slopes into that of its inputs.
-pub(crate) fn before_activation(slopes: Option<FlexTensor>, gradient: &mut FlexTensor) {
-    let Some(mut slopes) = slopes else { return };
-    let (width, columns) = (slopes.layout().shape()[1], gradient.layout().shape()[1]);
-    by_rows(values_mut(&mut slopes), width, |first, slopes| {
-        let upstream = values(gradient)[first * columns..].chunks_exact(columns);
-        vectorized!(for (row, upstream) in slopes.chunks_exact_mut(width).zip(upstream) {
+/// Converts the gradient of an activation's output to that of its input, using the saved
+/// derivatives.
+pub(crate) fn activation_backward(derivatives: Option<FlexTensor>, gradient: &mut FlexTensor) {
+    let Some(mut derivatives) = derivatives else { return };
+    let width = derivatives.layout().shape()[1];
+    let columns = gradient.layout().shape()[1];
+
+    map_row_chunks(as_mut_slice(&mut derivatives), width, |first_row, derivatives| {
+        let upstream = as_slice(gradient)[first_row * columns..].chunks_exact(columns);
+        vectorized!(for (row, upstream) in derivatives.chunks_exact_mut(width).zip(upstream) {
             // SwiGLU has two inputs for each output.
             for part in row.chunks_exact_mut(columns) {
-                part.iter_mut().zip(upstream).for_each(|(slope, d)| *slope *= d);
+                part.iter_mut().zip(upstream).for_each(|(derivative, d)| *derivative *= d);
             }
         });
     });
-    *gradient = slopes;
+    *gradient = derivatives;
 }

@@ -1,4 +1,4 @@
-//! A dense layer whose weight is frozen, with updates of low rank beside it (LoRA, Hu et al. 2021).
+//! A dense layer with a frozen weight and trainable low-rank updates (LoRA, Hu et al. 2021).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -7,69 +7,79 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
-use crate::dropout::Mask;
-use crate::flat::Flat;
-use crate::fused::{FusedOp, Input, apply, from_values, input, values};
+use crate::dropout::DropoutMask;
+use crate::flat::FlatBuffer;
+use crate::fused::{FusedOp, OpInput, apply_op, as_slice, from_vec, op_input};
 use crate::gpu;
-use crate::linear::{Activation, before_activation, linear};
-use crate::matmul::{Factor, Matrix, Plus, product};
+use crate::linear::{Activation, activation_backward, linear};
+use crate::matmul::{Addend, Matrix, RightOperand, product};
 use crate::mode::Mode;
-use crate::parallel::unwritten;
+use crate::parallel::uninitialized_vec;
 
-/// Rows of a task that adds a thin product.
-const ROWS: usize = 48;
+/// Rows per task in `project_up`.
+const ROWS_PER_TASK: usize = 48;
 
 /// Adds `scale · (x · a) · b` to some outputs of a dense layer.
-pub struct LowRank {
-    /// `[inputs, rank]` and `[rank, columns]`, flat.
+pub struct LoraPair {
+    /// The flattened `[inputs, rank]` and `[rank, columns]` matrices.
     pub(crate) factors: [Tensor<1>; 2],
-    pub(crate) update: Update,
+    pub(crate) update: LoraUpdate,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Update {
+pub(crate) struct LoraUpdate {
     pub columns: Range<usize>,
     pub scale: f32,
-    /// Of its own copy of the input.
-    pub mask: Option<Mask>,
+    /// The dropout mask for this update's input.
+    pub mask: Option<DropoutMask>,
 }
 
-impl LowRank {
-    /// `factors` are `a` `[inputs, rank]` and `b` `[rank, columns]`, flat.
+impl LoraPair {
+    /// Creates a pair from the flattened factors `a` (`[inputs, rank]`) and `b`
+    /// (`[rank, columns]`).
     pub fn new(factors: [Tensor<1>; 2], columns: Range<usize>, scale: f32) -> Self {
-        Self { factors, update: Update { columns, scale, mask: None } }
+        Self { factors, update: LoraUpdate { columns, scale, mask: None } }
     }
 
-    /// The same with [`crate::dropout()`] on its input.
+    /// Applies [`crate::dropout()`] to the update's input.
     #[must_use]
-    pub fn dropping(mut self, rate: f32, place: &str, mode: Mode) -> Self {
+    pub fn with_dropout(mut self, rate: f32, layer_name: &str, mode: Mode) -> Self {
         self.update.mask = match mode {
-            Mode::Train(key) if rate > 0.0 => Some(Mask::new(rate, place, key)),
+            Mode::Train(key) if rate > 0.0 => Some(DropoutMask::new(rate, layer_name, key)),
             _ => None,
         };
         self
     }
 }
 
-/// [`linear`] with up to three updates before the activation. If there are any, weight and bias get no gradient.
-pub fn adapted_linear(
+/// Computes [`linear`] with up to three LoRA updates added before the activation. If there are any,
+/// the weight and bias get no gradient.
+pub fn lora_linear(
     x: Tensor<2>,
     (weight, bias): (Tensor<1>, Option<Tensor<1>>),
     activation: Activation,
-    pairs: Vec<LowRank>,
+    pairs: Vec<LoraPair>,
 ) -> Tensor<2> {
     if pairs.is_empty() {
         return linear(x, weight, bias, activation);
     }
-    let (weight, bias) = (Flat::from(weight), bias.map(Flat::from));
+
+    let weight = FlatBuffer::from(weight);
+    let bias = bias.map(FlatBuffer::from);
     if let Some(gpu) = weight.gpu() {
-        let sums = linear(x.clone(), weight.tensor(), bias.map(Flat::tensor), Activation::None);
-        return gpu::low_rank::adapted(gpu, (x, sums), activation, pairs);
+        let sums = linear(
+            x.clone(),
+            weight.into_tensor(),
+            bias.map(FlatBuffer::into_tensor),
+            Activation::None,
+        );
+        return gpu::low_rank::apply_lora_updates(gpu, x, sums, activation, pairs);
     }
+
     let updates = pairs.iter().map(|pair| pair.update.clone()).collect();
-    let op = Adapted { weight, bias, activation, updates };
-    let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(input);
-    let inputs: Vec<Input> = [input(x)].into_iter().chain(factors).collect();
+    let op = LoraLinear { weight, bias, activation, updates };
+    let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(op_input);
+    let inputs: Vec<OpInput> = [op_input(x)].into_iter().chain(factors).collect();
     match inputs.len() {
         3 => op.run::<3>(inputs),
         5 => op.run::<5>(inputs),
@@ -78,125 +88,155 @@ pub fn adapted_linear(
 }
 
 #[derive(Clone, Debug)]
-struct Adapted {
-    weight: Flat,
-    bias: Option<Flat>,
+struct LoraLinear {
+    weight: FlatBuffer,
+    bias: Option<FlatBuffer>,
     activation: Activation,
-    updates: Vec<Update>,
+    updates: Vec<LoraUpdate>,
 }
 
 #[derive(Clone, Debug)]
-struct Saved {
+struct LoraState {
     inputs: Vec<FlexTensor>,
     /// `scale · x · a` of each update.
-    thin: Vec<Vec<f32>>,
-    slopes: Option<FlexTensor>,
+    low_rank: Vec<Vec<f32>>,
+    derivatives: Option<FlexTensor>,
 }
 
-impl Adapted {
-    fn run<const N: usize>(self, inputs: Vec<Input>) -> Tensor<2> {
-        let Ok(inputs) = <[Input; N]>::try_from(inputs) else { panic!("at most three updates") };
-        apply(self, inputs)
+impl LoraLinear {
+    fn run<const N: usize>(self, inputs: Vec<OpInput>) -> Tensor<2> {
+        let Ok(inputs) = <[OpInput; N]>::try_from(inputs) else { panic!("at most three updates") };
+        apply_op(self, inputs)
     }
 }
 
-impl Update {
-    /// `scale · left · right`.
-    fn thin(&self, left: &Matrix<'_>, right: &Matrix<'_>) -> Vec<f32> {
-        let mut thin = product(left, right, None);
-        thin.iter_mut().for_each(|value| *value *= self.scale);
-        thin
+impl LoraUpdate {
+    /// Returns `scale · left · right`.
+    fn scaled_product(&self, left: &Matrix<'_>, right: &Matrix<'_>) -> Vec<f32> {
+        let mut result = product(left, right, None);
+        result.iter_mut().for_each(|value| *value *= self.scale);
+        result
     }
 }
 
-/// The input as an update sees it.
-fn masked<'a>(x: &'a [f32], mask: Option<&[f32]>) -> Cow<'a, [f32]> {
+/// Applies an update's dropout mask, if any, to the input.
+fn apply_mask<'a>(x: &'a [f32], mask: Option<&[f32]>) -> Cow<'a, [f32]> {
     mask.map_or(x.into(), |mask| x.iter().zip(mask).map(|(x, factor)| x * factor).collect())
 }
 
-/// Writes `thin · right`, plus a summand, to some columns of the rows of `out`.
-fn widen(
-    (thin, rank): (&[f32], usize),
-    (right, plus): (Matrix<'_>, Plus<'_>),
+/// Writes `low_rank · right + addend` to `columns` of `out`.
+fn project_up(
+    low_rank: &[f32],
+    rank: usize,
+    right: Matrix<'_>,
+    addend: Addend<'_>,
     out: &mut [f32],
     columns: Range<usize>,
 ) {
-    let (right, width) = (Factor::kept(right), out.len() / (thin.len() / rank));
-    out.par_chunks_mut(ROWS * width).zip(thin.par_chunks(ROWS * rank)).for_each(|(out, thin)| {
-        let mut out: Vec<_> = out.chunks_mut(width).map(|row| &mut row[columns.clone()]).collect();
-        right.multiply(&Matrix::dense(thin, rank), plus, &mut out);
-    });
+    let right = RightOperand::prepacked(right);
+    let width = out.len() / (low_rank.len() / rank);
+    out.par_chunks_mut(ROWS_PER_TASK * width)
+        .zip(low_rank.par_chunks(ROWS_PER_TASK * rank))
+        .for_each(|(out, low_rank)| {
+            let mut out: Vec<_> =
+                out.chunks_mut(width).map(|row| &mut row[columns.clone()]).collect();
+            right.multiply(&Matrix::dense(low_rank, rank), addend, &mut out);
+        });
 }
 
 /// The inputs are `x`, then `a` and `b` of each update.
-impl<const N: usize> FusedOp<N> for Adapted {
-    type Saved = Saved;
+impl<const N: usize> FusedOp<N> for LoraLinear {
+    type Saved = LoraState;
 
-    fn forward(&self, all: &[FlexTensor; N], keep: bool) -> (FlexTensor, Saved) {
-        let ([rows, inputs], x) = ([0, 1].map(|i| all[0].layout().shape()[i]), values(&all[0]));
-        let (weight, bias) = (self.weight.read(), self.bias.as_ref().map(Flat::read));
+    fn forward(
+        &self,
+        tensors: &[FlexTensor; N],
+        save_for_backward: bool,
+    ) -> (FlexTensor, LoraState) {
+        let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
+        let x = as_slice(&tensors[0]);
+        let weight = self.weight.read();
+        let bias = self.bias.as_ref().map(FlatBuffer::read);
         let outputs = weight.len() / inputs;
         let mut out =
             product(&Matrix::dense(x, inputs), &Matrix::dense(&weight, outputs), bias.as_deref());
-        let add = |(update, pair): (&Update, &[FlexTensor; 2])| {
-            let [a, b] = pair.each_ref().map(values);
-            let (rank, mask) = (a.len() / inputs, update.mask.map(|mask| mask.factors(x.len())));
-            let x = masked(x, mask.as_deref());
-            let thin = update.thin(&Matrix::dense(&x, inputs), &Matrix::dense(a, rank));
+
+        let add_update = |(update, pair): (&LoraUpdate, &[FlexTensor; 2])| {
+            let [a, b] = pair.each_ref().map(as_slice);
+            let rank = a.len() / inputs;
+            let mask = update.mask.map(|mask| mask.factors(x.len()));
+            let x = apply_mask(x, mask.as_deref());
+            let low_rank =
+                update.scaled_product(&Matrix::dense(&x, inputs), &Matrix::dense(a, rank));
             let b = Matrix::dense(b, update.columns.len());
-            widen((&thin, rank), (b, Plus::Output), &mut out, update.columns.clone());
-            thin
+            project_up(
+                &low_rank,
+                rank,
+                b,
+                Addend::ExistingOutput,
+                &mut out,
+                update.columns.clone(),
+            );
+            low_rank
         };
-        let thin = self.updates.iter().zip(all[1..].as_chunks().0).map(add).collect();
-        let (out, slopes) = self.activation.apply(out, [rows, outputs], keep);
-        (out, Saved { inputs: all.to_vec(), thin, slopes })
+        let low_rank =
+            self.updates.iter().zip(tensors[1..].as_chunks().0).map(add_update).collect();
+
+        let (out, derivatives) = self.activation.apply(out, [rows, outputs], save_for_backward);
+        (out, LoraState { inputs: tensors.to_vec(), low_rank, derivatives })
     }
 
     fn backward(
         &self,
-        Saved { inputs: all, thin, .. }: Saved,
+        LoraState { inputs: tensors, low_rank, .. }: LoraState,
         gradient: FlexTensor,
-        wanted: [bool; N],
+        needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
-        let ([rows, inputs], x) = ([0, 1].map(|i| all[0].layout().shape()[i]), values(&all[0]));
-        let (weight, outputs) = (self.weight.read(), self.weight.len() / inputs);
-        let gradient = Matrix::dense(values(&gradient), outputs);
-        let mut of_x = wanted[0]
+        let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
+        let x = as_slice(&tensors[0]);
+        let weight = self.weight.read();
+        let outputs = self.weight.len() / inputs;
+        let gradient = Matrix::dense(as_slice(&gradient), outputs);
+        let mut d_x = needs_gradient[0]
             .then(|| product(&gradient, &Matrix::dense(&weight, outputs).transposed(), None));
-        let mut found = [const { None }; N];
-        for (index, (update, thin)) in self.updates.iter().zip(&thin).enumerate() {
-            let [a, b] = [1, 2].map(|factor| values(&all[2 * index + factor]));
-            let (rank, mask) = (a.len() / inputs, update.mask.map(|mask| mask.factors(x.len())));
-            let gradient = gradient.part(0..rows, update.columns.clone());
-            let of_b = product(&Matrix::dense(thin, rank).transposed(), &gradient, None);
-            let of_thin =
-                update.thin(&gradient, &Matrix::dense(b, update.columns.len()).transposed());
-            let x = masked(x, mask.as_deref());
-            let of_a = product(
+
+        let mut gradients = [const { None }; N];
+        for (index, (update, low_rank)) in self.updates.iter().zip(&low_rank).enumerate() {
+            let [a, b] = [1, 2].map(|factor| as_slice(&tensors[2 * index + factor]));
+            let rank = a.len() / inputs;
+            let mask = update.mask.map(|mask| mask.factors(x.len()));
+            let gradient = gradient.submatrix(0..rows, update.columns.clone());
+            let d_b = product(&Matrix::dense(low_rank, rank).transposed(), &gradient, None);
+            let d_low_rank = update
+                .scaled_product(&gradient, &Matrix::dense(b, update.columns.len()).transposed());
+            let x = apply_mask(x, mask.as_deref());
+            let d_a = product(
                 &Matrix::dense(&x, inputs).transposed(),
-                &Matrix::dense(&of_thin, rank),
+                &Matrix::dense(&d_low_rank, rank),
                 None,
             );
-            found[2 * index + 1] = Some(from_values(of_a, &[a.len()]));
-            found[2 * index + 2] = Some(from_values(of_b, &[b.len()]));
+            gradients[2 * index + 1] = Some(from_vec(d_a, &[a.len()]));
+            gradients[2 * index + 2] = Some(from_vec(d_b, &[b.len()]));
 
-            let Some(of_x) = &mut of_x else { continue };
-            let (of_thin, a) = ((&of_thin[..], rank), Matrix::dense(a, rank).transposed());
+            let Some(d_x) = &mut d_x else { continue };
+            let a = Matrix::dense(a, rank).transposed();
             let Some(mask) = mask else {
-                widen(of_thin, (a, Plus::Output), of_x, 0..inputs);
+                project_up(&d_low_rank, rank, a, Addend::ExistingOutput, d_x, 0..inputs);
                 continue;
             };
-            let mut own = unwritten(of_x.len());
-            widen(of_thin, (a, Plus::Nothing), &mut own, 0..inputs);
-            for ((sum, own), factor) in of_x.iter_mut().zip(own).zip(mask) {
-                *sum += own * factor;
+
+            let mut contribution = uninitialized_vec(d_x.len());
+            project_up(&d_low_rank, rank, a, Addend::Zero, &mut contribution, 0..inputs);
+            for ((sum, contribution), factor) in d_x.iter_mut().zip(contribution).zip(mask) {
+                *sum += contribution * factor;
             }
         }
-        found[0] = of_x.map(|of_x| from_values(of_x, &[rows, inputs]));
-        found
+
+        gradients[0] = d_x.map(|d_x| from_vec(d_x, &[rows, inputs]));
+        gradients
     }
 
-    fn begin(&self, saved: &mut Saved, gradient: &mut FlexTensor) {
-        before_activation(saved.slopes.take(), gradient);
+    fn prepare_backward(&self, saved: &mut LoraState, gradient: &mut FlexTensor) {
+        activation_backward(saved.derivatives.take(), gradient);
     }
 }

@@ -1,21 +1,22 @@
-//! Matrix products on the processor.
+//! Matrix multiplication on the CPU.
 //!
-//! The loops are those of Goto and van de Geijn (2008): parts of the right matrix are copied into the order
-//! in which they are read, and a small tile of the result stays in registers. The left matrix is usually read in place.
-//! A matrix can lie in memory in any regular way, so that a convolution is a product, too, without a copy of its
-//! patches (Dukhan 2019).
+//! The loops follow Goto and van de Geijn (2008): blocks of the right matrix are packed in the
+//! order in which they are read, and a small output tile stays in registers. The left matrix is
+//! usually read in place. Matrices are addressed through row and column offsets, so a convolution
+//! can run as a matrix product without copying its patches (Dukhan 2019).
 //!
-//! Each element of the result is summed in the same order, by however many threads. Processors with fused
-//! multiply-add give the same bits.
+//! Each output element is summed in the same order for any thread count. All CPUs with fused
+//! multiply-add give bit-identical results.
 //!
-//! With [`round_factors`], both matrices are always copied, and their elements are rounded to bf16. Two of them,
-//! neighbours along the sum, then lie in the place of one. Some processors multiply and add such pairs at once.
+//! After [`enable_bf16`], both matrices are always packed and rounded to bf16. Each f32 slot then
+//! holds two elements that are adjacent along the inner dimension. Some CPUs multiply and add such
+//! a pair in one instruction.
 
 #[cfg(target_arch = "x86_64")]
 mod amx;
-mod factor;
 mod kernel;
 mod panels;
+mod right_operand;
 mod tile;
 
 use std::borrow::Cow;
@@ -24,150 +25,184 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rayon::prelude::*;
 
-pub use self::factor::{Factor, Plus};
 use self::kernel::panel_width;
-use crate::parallel::unwritten;
+pub use self::right_operand::{Addend, RightOperand};
+use crate::parallel::uninitialized_vec;
 
-/// So many products are summed before the sum is added to the result. The bits depend on it.
-pub(crate) const DEPTH: usize = 384;
-/// A task has at most this many rows, so that its part of the left factor (2.3 MiB) stays in the L3 cache.
-const ROWS: usize = 1536;
+/// The number of products in a partial sum before it is added to the output. Changing this value
+/// changes the rounding of results.
+pub(crate) const BLOCK_DEPTH: usize = 384;
+/// Limits a task's rows so that its part of the left operand (2.3 MiB) stays in the L3 cache.
+const MAX_TASK_ROWS: usize = 1536;
 
-static ROUNDS_FACTORS: AtomicBool = AtomicBool::new(false);
+static BF16_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// From now on, this process rounds the factors of matrix products to bf16. Sums keep 32 bits. Call it while no
-/// product is being computed.
-pub fn round_factors() {
-    ROUNDS_FACTORS.store(true, Ordering::Relaxed);
+/// Makes this process round the operands of all later matrix products to bf16. Sums still
+/// accumulate in f32. Must not be called while a product is being computed.
+pub fn enable_bf16() {
+    BF16_ENABLED.store(true, Ordering::Relaxed);
 }
 
-/// Whether [`round_factors`] was called.
-pub(crate) fn rounds_factors() -> bool {
-    ROUNDS_FACTORS.load(Ordering::Relaxed)
+/// Returns whether [`enable_bf16`] was called.
+pub(crate) fn is_bf16_enabled() -> bool {
+    BF16_ENABLED.load(Ordering::Relaxed)
 }
 
-/// Names the instructions that multiply rounded factors on this processor. Each kind gives different bits.
+/// Returns the name of the instruction set that this CPU uses for bf16 products. Each instruction
+/// set rounds differently.
 pub fn bf16_instructions() -> &'static str {
     #[cfg(target_arch = "x86_64")]
     if amx::Amx::new().is_some() {
         return "amx";
     } else if is_x86_feature_detected!("avx512bf16")
-        && matches!(crate::processor::arch(), pulp::Arch::V4(_))
+        && matches!(crate::cpu::arch(), pulp::Arch::V4(_))
     {
         return "avx512bf16";
     }
     "bf16"
 }
 
-/// A matrix in memory.
+/// A matrix view over a slice of values.
 #[derive(Clone, Debug)]
 pub struct Matrix<'a> {
     values: &'a [f32],
-    /// Element (i, k) is at `rows[i] + columns[k]`.
-    rows: Cow<'a, [usize]>,
-    columns: Cow<'a, [usize]>,
+    /// Element (i, k) is at `row_offsets[i] + column_offsets[k]`.
+    row_offsets: Cow<'a, [usize]>,
+    column_offsets: Cow<'a, [usize]>,
 }
 
 impl<'a> Matrix<'a> {
-    /// Element (i, k) is at `rows[i] + columns[k]` of `values`.
+    /// Creates a view whose element (i, k) is `values[row_offsets[i] + column_offsets[k]]`.
     ///
     /// # Panics
-    /// If there is an element beyond the end of `values`.
-    pub(crate) fn new(values: &'a [f32], rows: Vec<usize>, columns: Vec<usize>) -> Self {
-        let last = |places: &[usize]| places.iter().max().copied();
-        let last = last(&rows).zip(last(&columns)).map(|(row, column)| row + column);
-        assert!(last.is_none_or(|last| last < values.len()), "a matrix lies within its values");
-        Self { values, rows: rows.into(), columns: columns.into() }
+    /// If an element is beyond the end of `values`.
+    pub(crate) fn new(
+        values: &'a [f32],
+        row_offsets: Vec<usize>,
+        column_offsets: Vec<usize>,
+    ) -> Self {
+        let max_offset = |offsets: &[usize]| offsets.iter().max().copied();
+        let last_offset = max_offset(&row_offsets)
+            .zip(max_offset(&column_offsets))
+            .map(|(row, column)| row + column);
+        assert!(
+            last_offset.is_none_or(|offset| offset < values.len()),
+            "matrix offsets must be in bounds"
+        );
+        Self { values, row_offsets: row_offsets.into(), column_offsets: column_offsets.into() }
     }
 
-    /// Rows and columns, and the distances in memory between neighbours of each.
+    /// Creates a strided view. `sizes` and `strides` are both ordered `[rows, columns]`.
     pub fn strided(values: &'a [f32], sizes: [usize; 2], strides: [usize; 2]) -> Self {
-        let [rows, columns] =
+        let [row_offsets, column_offsets] =
             [0, 1].map(|i| (0..sizes[i]).map(|index| index * strides[i]).collect());
-        Self::new(values, rows, columns)
+        Self::new(values, row_offsets, column_offsets)
     }
 
-    /// One row after another.
+    /// Creates a contiguous row-major view.
     pub fn dense(values: &'a [f32], columns: usize) -> Self {
         Self::strided(values, [values.len() / columns, columns], [columns, 1])
     }
 
-    /// All that it lies in.
+    /// Returns the whole underlying slice.
     pub(crate) fn values(&self) -> &'a [f32] {
         self.values
     }
 
-    /// The same with rows and columns exchanged.
+    /// Swaps rows and columns without copying values.
     #[must_use]
     pub fn transposed(self) -> Self {
-        Self { rows: self.columns, columns: self.rows, ..self }
+        Self { row_offsets: self.column_offsets, column_offsets: self.row_offsets, ..self }
     }
 
-    /// Some rows and columns.
-    pub fn part(&self, rows: Range<usize>, columns: Range<usize>) -> Matrix<'_> {
-        let (rows, columns) = (&self.rows[rows], &self.columns[columns]);
-        Matrix { values: self.values, rows: rows.into(), columns: columns.into() }
+    /// Returns a view of the given row and column ranges.
+    pub fn submatrix(&self, rows: Range<usize>, columns: Range<usize>) -> Matrix<'_> {
+        let rows = &self.row_offsets[rows];
+        let columns = &self.column_offsets[columns];
+        Matrix { values: self.values, row_offsets: rows.into(), column_offsets: columns.into() }
     }
 }
 
-/// `a · b`, with all threads. The `bias` is added to every row.
+/// Computes `a · b` on all threads and adds `bias` to every row.
 pub fn product(a: &Matrix<'_>, b: &Matrix<'_>, bias: Option<&[f32]>) -> Vec<f32> {
-    let mut out = unwritten(a.rows.len() * b.columns.len());
-    multiply(a, b, bias, out.chunks_mut(b.columns.len()).collect(), rayon::current_num_threads());
+    let mut out = uninitialized_vec(a.row_offsets.len() * b.column_offsets.len());
+    multiply_into(
+        a,
+        b,
+        bias,
+        out.chunks_mut(b.column_offsets.len()).collect(),
+        rayon::current_num_threads(),
+    );
     out
 }
 
-/// Writes the rows of [`product`] to `out`, in tasks for so many threads.
-pub(crate) fn multiply(
+/// Writes the rows of [`product`] to `out`, splitting the work for `threads` threads.
+pub(crate) fn multiply_into(
     a: &Matrix<'_>,
     b: &Matrix<'_>,
     bias: Option<&[f32]>,
     mut out: Vec<&mut [f32]>,
     threads: usize,
 ) {
-    let [rows, columns] = task_size([out.len(), b.columns.len()], threads);
-    out.par_chunks_mut(rows).enumerate().for_each(|(index, out)| {
-        let a = &a.part(index * rows..index * rows + out.len(), 0..a.columns.len());
-        let task = |index: usize, out: &mut [&mut [f32]]| {
-            let columns = index * columns..index * columns + out[0].len();
-            let plus = bias.map_or(Plus::Nothing, |bias| Plus::Bias(&bias[columns.clone()]));
-            Factor::new(b.part(0..b.rows.len(), columns)).multiply(a, plus, out);
+    let [task_rows, task_columns] = task_size([out.len(), b.column_offsets.len()], threads);
+    out.par_chunks_mut(task_rows).enumerate().for_each(|(row_block, out)| {
+        let a = &a.submatrix(
+            row_block * task_rows..row_block * task_rows + out.len(),
+            0..a.column_offsets.len(),
+        );
+        let run_task = |column_block: usize, out: &mut [&mut [f32]]| {
+            let columns = column_block * task_columns..column_block * task_columns + out[0].len();
+            let addend = bias.map_or(Addend::Zero, |bias| Addend::Bias(&bias[columns.clone()]));
+            RightOperand::new(b.submatrix(0..b.row_offsets.len(), columns))
+                .multiply(a, addend, out);
         };
-        if columns >= b.columns.len() {
-            return task(0, out);
+
+        if task_columns >= b.column_offsets.len() {
+            return run_task(0, out);
         }
-        columns_of(out, columns).par_iter_mut().enumerate().for_each(|(at, out)| task(at, out));
+        split_columns(out, task_columns)
+            .par_iter_mut()
+            .enumerate()
+            .for_each(|(column_block, out)| run_task(column_block, out));
     });
 }
 
-/// Rows and columns of the result that one task computes, in whole tiles.
+/// Returns the number of output rows and columns per task, rounded up to whole tiles.
 pub(crate) fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
-    let tile = (tile::ROWS, panel_width(columns));
-    let size = |down: usize, across: usize| {
+    let tile_shape = (tile::TILE_ROWS, panel_width(columns));
+    let size_for_grid = |row_tasks: usize, column_tasks: usize| {
         [
-            rows.div_ceil(down).max(1).next_multiple_of(tile.0),
-            columns.div_ceil(across).next_multiple_of(tile.1),
+            rows.div_ceil(row_tasks).max(1).next_multiple_of(tile_shape.0),
+            columns.div_ceil(column_tasks).next_multiple_of(tile_shape.1),
         ]
     };
+
     let grids = (1..=threads)
-        .filter(|&down| threads.is_multiple_of(down))
-        .map(|down| (down, threads / down));
-    // A task reads its rows of the left factor and its columns of the right one. Take the grid that reads least.
-    let reads = |&(down, across): &_| size(down, across).iter().sum::<usize>();
-    let (down, across) = grids.min_by_key(reads).unwrap_or((1, 1));
-    size(rows.div_ceil(ROWS).max(1).next_multiple_of(down), across)
+        .filter(|&row_tasks| threads.is_multiple_of(row_tasks))
+        .map(|row_tasks| (row_tasks, threads / row_tasks));
+    // A task reads its rows of the left operand and its columns of the right operand. Choose the
+    // grid that reads the least data.
+    let read_cost = |&(row_tasks, column_tasks): &_| {
+        size_for_grid(row_tasks, column_tasks).iter().sum::<usize>()
+    };
+    let (row_tasks, column_tasks) = grids.min_by_key(read_cost).unwrap_or((1, 1));
+    size_for_grid(rows.div_ceil(MAX_TASK_ROWS).max(1).next_multiple_of(row_tasks), column_tasks)
 }
 
-/// Cuts rows of equal length into parts of `width` columns: the rows of each part.
-pub(crate) fn columns_of<'a>(rows: &'a mut [&mut [f32]], width: usize) -> Vec<Vec<&'a mut [f32]>> {
-    let count = rows.first().map_or(0, |row| row.len().div_ceil(width));
-    let mut parts: Vec<_> = (0..count).map(|_| Vec::with_capacity(rows.len())).collect();
+/// Splits equally long rows into blocks of `width` columns, and returns the rows of each block.
+pub(crate) fn split_columns<'a>(
+    rows: &'a mut [&mut [f32]],
+    width: usize,
+) -> Vec<Vec<&'a mut [f32]>> {
+    let part_count = rows.first().map_or(0, |row| row.len().div_ceil(width));
+    let mut parts: Vec<_> = (0..part_count).map(|_| Vec::with_capacity(rows.len())).collect();
+
     for row in rows {
         let mut rest = &mut **row;
         for part in &mut parts {
-            let (first, others) = rest.split_at_mut(width.min(rest.len()));
-            part.push(first);
-            rest = others;
+            let (head, tail) = rest.split_at_mut(width.min(rest.len()));
+            part.push(head);
+            rest = tail;
         }
     }
     parts

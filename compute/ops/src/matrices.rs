@@ -1,8 +1,12 @@
-//! What operations do differently with the matrices of a block's weights, if the engine wants it.
+//! A registry through which the training engine changes how operations treat a model block's weight
+//! matrices.
 //!
-//! - **Lent** matrices are in memory only while a pass goes through their block. The graph has a tensor without memory in
-//!   place of each, and the operations take the matrix from here.
-//! - The gradients of matrices can be **postponed**: the operations leave here how they are computed.
+//! - A **lent** matrix is in memory only while a pass runs through its block. The autodiff graph
+//!   holds
+//!
+//! a placeholder without storage, and operations read the values from the registry.
+//! - A **deferred** gradient is computed later: the operation stores a closure for it in the
+//!   registry.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -11,89 +15,89 @@ use burn::backend::autodiff::NodeId;
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 
-use crate::fused::{Input, input};
+use crate::fused::{OpInput, op_input};
 
 /// Computes the gradient of a matrix.
-pub type PostponedGradient = Box<dyn FnOnce() -> Tensor<1> + Send>;
+pub type DeferredGradient = Box<dyn FnOnce() -> Tensor<1> + Send>;
 
-/// By the node of the tensor in the graph.
-static MATRICES: LazyLock<Mutex<HashMap<NodeId, Matrix>>> = LazyLock::new(Mutex::default);
+/// The registered matrices, keyed by their node in the autodiff graph.
+static REGISTRY: LazyLock<Mutex<HashMap<NodeId, MatrixEntry>>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
-struct Matrix {
-    lent: Option<FlexTensor>,
-    is_postponed: bool,
-    gradient: Option<PostponedGradient>,
+struct MatrixEntry {
+    lent_values: Option<FlexTensor>,
+    is_deferred: bool,
+    gradient: Option<DeferredGradient>,
 }
 
-/// Matrices of one block, until this is dropped.
+/// Keeps one block's matrices registered until it is dropped.
 #[derive(Default)]
-pub struct Matrices(Vec<NodeId>);
+pub struct MatrixGuard(Vec<NodeId>);
 
-impl Matrices {
-    /// Lends each tensor of a graph its values.
+impl MatrixGuard {
+    /// Registers the values that operations should use for each placeholder tensor.
     pub fn lend<'a>(weights: impl Iterator<Item = (&'a Tensor<1>, Tensor<1>)>) -> Self {
-        let mut lent = Self::default();
+        let mut guard = Self::default();
         for (tensor, values) in weights {
-            if let Input::Plain(values) = input(values) {
-                lent.know(tensor, |matrix| matrix.lent = Some(values));
+            if let OpInput::Untracked(values) = op_input(values) {
+                guard.register(tensor, |matrix| matrix.lent_values = Some(values));
             }
         }
-        lent
+        guard
     }
 
-    /// Postpones the gradient of a tensor of a graph, which only one operation may read.
-    pub fn postpone(&mut self, tensor: &Tensor<1>) {
-        self.know(tensor, |matrix| matrix.is_postponed = true);
+    /// Defers the gradient of a tracked tensor. Only one operation may read that tensor.
+    pub fn defer_gradient(&mut self, tensor: &Tensor<1>) {
+        self.register(tensor, |matrix| matrix.is_deferred = true);
     }
 
-    /// How the gradient of a tensor is computed, if it was postponed.
-    pub fn postponed(&self, tensor: &Tensor<1>) -> Option<PostponedGradient> {
-        matrices().get_mut(&node(tensor)?)?.gradient.take()
+    /// Takes the closure that computes a tensor's gradient, if the gradient was deferred.
+    pub fn take_deferred_gradient(&self, tensor: &Tensor<1>) -> Option<DeferredGradient> {
+        lock_registry().get_mut(&node_id(tensor)?)?.gradient.take()
     }
 
-    fn know(&mut self, tensor: &Tensor<1>, change: impl FnOnce(&mut Matrix)) {
-        let Some(node) = node(tensor) else { return };
+    fn register(&mut self, tensor: &Tensor<1>, update: impl FnOnce(&mut MatrixEntry)) {
+        let Some(node) = node_id(tensor) else { return };
         self.0.push(node);
-        change(matrices().entry(node).or_default());
+        update(lock_registry().entry(node).or_default());
     }
 }
 
-impl Drop for Matrices {
+impl Drop for MatrixGuard {
     fn drop(&mut self) {
-        let mut matrices = matrices();
-        self.0.iter().for_each(|node| drop(matrices.remove(node)));
+        let mut registry = lock_registry();
+        self.0.iter().for_each(|node| drop(registry.remove(node)));
     }
 }
 
-/// A tensor for a graph in place of a matrix that will be lent.
-pub fn stand_in(matrix: &Tensor<1>) -> Tensor<1> {
+/// Creates the tensor that represents a lent matrix in the autodiff graph.
+pub fn create_placeholder(matrix: &Tensor<1>) -> Tensor<1> {
     Tensor::<1>::full([1], f32::NAN, &matrix.device()).expand(matrix.dims())
 }
 
-/// The values of a matrix that is lent.
-pub(crate) fn lent(node: NodeId) -> Option<FlexTensor> {
-    matrices().get(&node)?.lent.clone()
+/// Returns the values of a lent matrix.
+pub(crate) fn lent_values(node: NodeId) -> Option<FlexTensor> {
+    lock_registry().get(&node)?.lent_values.clone()
 }
 
-pub(crate) fn is_postponed(node: NodeId) -> bool {
-    matrices().get(&node).is_some_and(|matrix| matrix.is_postponed)
+pub(crate) fn is_deferred(node: NodeId) -> bool {
+    lock_registry().get(&node).is_some_and(|matrix| matrix.is_deferred)
 }
 
-pub(crate) fn postpone(node: NodeId, gradient: PostponedGradient) {
-    if let Some(matrix) = matrices().get_mut(&node) {
+pub(crate) fn store_deferred_gradient(node: NodeId, gradient: DeferredGradient) {
+    if let Some(matrix) = lock_registry().get_mut(&node) {
         matrix.gradient = Some(gradient);
     }
 }
 
-/// The node of a tensor in a graph.
-fn node(tensor: &Tensor<1>) -> Option<NodeId> {
-    match input(tensor.clone()) {
-        Input::Tracked(tensor) => Some(tensor.id()),
-        Input::Plain(_) => None,
+/// Returns the tensor's node in the autodiff graph, if the tensor is tracked.
+fn node_id(tensor: &Tensor<1>) -> Option<NodeId> {
+    match op_input(tensor.clone()) {
+        OpInput::Tracked(tensor) => Some(tensor.id()),
+        OpInput::Untracked(_) => None,
     }
 }
 
-fn matrices() -> MutexGuard<'static, HashMap<NodeId, Matrix>> {
-    MATRICES.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_registry() -> MutexGuard<'static, HashMap<NodeId, MatrixEntry>> {
+    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,13 +1,13 @@
-//! What a forward pass is for, and what its random numbers depend on.
+//! The mode of a forward pass, and the key that seeds its random numbers.
 
-/// What the random numbers of one forward pass depend on: never the rank.
+/// Seeds the random numbers of one forward pass. The rank is deliberately not part of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepKey {
     /// The job's seed.
     pub seed: u64,
     /// The optimiser step.
     pub step: u64,
-    /// The microbatch within the step, over all lanes.
+    /// The microbatch's index within the step, counted across all data-parallel lanes.
     pub microbatch: u64,
 }
 

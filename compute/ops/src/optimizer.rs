@@ -1,116 +1,142 @@
-//! AdamW and SGD over flat buffers. Element by element, so the result depends neither on threads, nor on how the buffers
-//! are cut, nor on the device.
+//! AdamW and SGD over flat buffers. Updates are elementwise, so the result does not depend on the
+//! thread count, the sharding or the device.
 
 use rayon::prelude::*;
 
-use crate::flat::Flat;
+use crate::flat::FlatBuffer;
 use crate::{gpu, vectorized};
 
-/// Elements that one task updates.
-const CHUNK: usize = 1 << 16;
+/// The number of elements that one task updates.
+const CHUNK_SIZE: usize = 1 << 16;
 
 /// An update rule with the constants of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Formula {
+pub enum UpdateFormula {
     /// Adam with decoupled weight decay.
     AdamW {
         /// The learning rate, divided by the bias correction of the first moment.
-        rate: f32,
+        step_size: f32,
         /// Decay of the first moment.
         beta1: f32,
         /// Decay of the second moment.
         beta2: f32,
-        /// 1 / the root of the bias correction of the second moment.
-        inverse_root: f32,
-        /// Added to the root of the second moment.
+        /// The inverse square root of the second moment's bias correction.
+        inverse_sqrt_correction: f32,
+        /// Added to the square root of the second moment.
         epsilon: f32,
     },
     /// Stochastic gradient descent, with momentum if there is a first moment.
     Sgd {
         /// The learning rate.
-        rate: f32,
-        /// Share of the last update that is kept.
+        learning_rate: f32,
+        /// The fraction of the previous update that carries over.
         momentum: f32,
     },
 }
 
-impl Formula {
-    /// Updates the weights and their two moments, which are empty if the rule has none. A buffer is copied first if
-    /// anything else sees it. `parts` cover the weights in order: a gradient, which is multiplied by `scale`, and the share
-    /// of each weight that decay keeps.
+impl UpdateFormula {
+    /// Updates the weights `w` and their moments `m` and `v`, which are empty if the rule does not
+    /// use them. Shared buffers are copied first.
+    ///
+    /// `gradient_parts` covers the weights in order. Each entry holds a gradient, which is
+    /// multiplied by `gradient_scale`, and the factor by which weight decay multiplies those
+    /// weights.
     ///
     /// # Panics
-    /// If the lengths do not fit.
-    pub fn apply(self, [w, m, v]: [&mut Flat; 3], parts: &[(Flat, f32)], scale: f32) {
-        let len: usize = parts.iter().map(|(gradient, _)| gradient.len()).sum();
-        let has_moments = match self {
+    /// If the lengths do not match.
+    pub fn apply(
+        self,
+        [w, m, v]: [&mut FlatBuffer; 3],
+        gradient_parts: &[(FlatBuffer, f32)],
+        gradient_scale: f32,
+    ) {
+        let len: usize = gradient_parts.iter().map(|(gradient, _)| gradient.len()).sum();
+        let moments_match = match self {
             Self::AdamW { .. } => m.len() == len && v.len() == len,
             Self::Sgd { .. } => m.len() == len || m.is_empty(),
         };
-        assert!(w.len() == len && has_moments, "the state has the {len} elements of the gradients");
+        assert!(
+            w.len() == len && moments_match,
+            "the state has the {len} elements of the gradients"
+        );
+
         if let Some(gpu) = w.gpu() {
-            return gpu::update(gpu, self, [w, m, v], parts, scale);
+            return gpu::apply_update(gpu, self, [w, m, v], gradient_parts, gradient_scale);
         }
+
         match self {
-            Self::AdamW { rate, beta1, beta2, inverse_root, epsilon } => update(
-                ([w, m, v], parts, scale),
+            Self::AdamW { step_size, beta1, beta2, inverse_sqrt_correction, epsilon } => {
+                update_on_cpu(
+                    ([w, m, v], gradient_parts, gradient_scale),
+                    #[inline(always)]
+                    move |[w, m, v], g, decay_factor| {
+                        let m = m * beta1 + g * (1.0 - beta1);
+                        let v = v * beta2 + g * g * (1.0 - beta2);
+                        [
+                            w * decay_factor
+                                - m / (v.sqrt() * inverse_sqrt_correction + epsilon) * step_size,
+                            m,
+                            v,
+                        ]
+                    },
+                )
+            }
+            Self::Sgd { learning_rate, .. } if m.is_empty() => update_on_cpu(
+                ([w], gradient_parts, gradient_scale),
                 #[inline(always)]
-                move |[w, m, v], g, keep| {
-                    let m = m * beta1 + g * (1.0 - beta1);
-                    let v = v * beta2 + g * g * (1.0 - beta2);
-                    [w * keep - m / (v.sqrt() * inverse_root + epsilon) * rate, m, v]
-                },
+                move |[w], g, decay_factor| [w * decay_factor - g * learning_rate],
             ),
-            Self::Sgd { rate, .. } if m.is_empty() => update(
-                ([w], parts, scale),
+            Self::Sgd { learning_rate, momentum } => update_on_cpu(
+                ([w, m], gradient_parts, gradient_scale),
                 #[inline(always)]
-                move |[w], g, keep| [w * keep - g * rate],
-            ),
-            Self::Sgd { rate, momentum } => update(
-                ([w, m], parts, scale),
-                #[inline(always)]
-                move |[w, m], g, keep| {
+                move |[w, m], g, decay_factor| {
                     let m = m * momentum + g;
-                    [w * keep - m * rate, m]
+                    [w * decay_factor - m * learning_rate, m]
                 },
             ),
         }
     }
 }
 
-/// On the processor. `next` gives a weight and its moments, from these, the gradient and what decay keeps.
-fn update<const N: usize>(
-    (state, parts, scale): ([&mut Flat; N], &[(Flat, f32)], f32),
-    next: impl Fn([f32; N], f32, f32) -> [f32; N] + Copy + Sync,
+/// Applies an update on the CPU. `update_element` computes a new weight and its moments from their
+/// current values, the gradient and the decay factor.
+fn update_on_cpu<const N: usize>(
+    (state, gradient_parts, gradient_scale): ([&mut FlatBuffer; N], &[(FlatBuffer, f32)], f32),
+    update_element: impl Fn([f32; N], f32, f32) -> [f32; N] + Copy + Sync,
 ) {
-    let gradients: Vec<_> = parts.iter().map(|(gradient, keep)| (gradient.read(), *keep)).collect();
-    let (mut rests, mut tasks) = (state.map(Flat::on_host), Vec::new());
-    for (gradient, keep) in &gradients {
-        for gradient in gradient.chunks(CHUNK) {
-            let own = rests
+    let gradients: Vec<_> = gradient_parts
+        .iter()
+        .map(|(gradient, decay_factor)| (gradient.read(), *decay_factor))
+        .collect();
+    let mut remaining_state = state.map(FlatBuffer::host_slice_mut);
+    let mut tasks = Vec::new();
+    for (gradient, decay_factor) in &gradients {
+        for gradient in gradient.chunks(CHUNK_SIZE) {
+            let state_chunks = remaining_state
                 .each_mut()
-                .map(|rest| rest.split_off_mut(..gradient.len()).unwrap_or_default());
-            tasks.push((own, gradient, *keep));
+                .map(|remaining| remaining.split_off_mut(..gradient.len()).unwrap_or_default());
+            tasks.push((state_chunks, gradient, *decay_factor));
         }
     }
-    tasks.into_par_iter().for_each(|(state, gradient, keep)| {
-        vectorized!(update_slices(next, state, gradient, (scale, keep)));
+
+    tasks.into_par_iter().for_each(|(state, gradient, decay_factor)| {
+        vectorized!(update_slices(update_element, state, gradient, (gradient_scale, decay_factor)));
     });
 }
 
 #[inline(always)]
 fn update_slices<const N: usize>(
-    next: impl Fn([f32; N], f32, f32) -> [f32; N],
+    update_element: impl Fn([f32; N], f32, f32) -> [f32; N],
     state: [&mut [f32]; N],
     gradient: &[f32],
-    (scale, keep): (f32, f32),
+    (gradient_scale, decay_factor): (f32, f32),
 ) {
     for (i, g) in gradient.iter().enumerate() {
         let mut values = [0.0; N];
         for buffer in 0..N {
             values[buffer] = state[buffer][i];
         }
-        let values = next(values, g * scale, keep);
+        let values = update_element(values, g * gradient_scale, decay_factor);
         for buffer in 0..N {
             state[buffer][i] = values[buffer];
         }

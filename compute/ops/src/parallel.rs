@@ -1,7 +1,7 @@
-//! Loops over rows, with all threads. How the rows are divided depends only on their width, so that sums
-//! have the same bits with any number of threads.
+//! Parallel loops over rows. Chunk boundaries depend only on the row width, so sums are
+//! bit-identical for any thread count.
 
-// For `unwritten`.
+// `uninitialized_vec` needs unsafe code.
 #![allow(unsafe_code)]
 
 use std::arch::asm;
@@ -11,57 +11,62 @@ use rayon::prelude::*;
 use crate::vector::add_rows;
 use crate::vectorized;
 
-/// Elements of a part: enough that starting a thread takes little time beside it.
-const ELEMENTS: usize = 1 << 14;
+/// The number of elements in a chunk, large enough to amortize the cost of starting a thread.
+const CHUNK_ELEMENTS: usize = 1 << 14;
 
 /// A task sums up a multiple of this many columns.
-const COLUMNS: usize = 256;
+const COLUMN_ALIGNMENT: usize = 256;
 
-/// Rows that one task gets.
-pub(crate) fn rows_per_part(width: usize) -> usize {
-    (ELEMENTS / width.max(1)).max(1)
+/// Returns the number of rows that one task processes.
+pub(crate) fn rows_per_chunk(width: usize) -> usize {
+    (CHUNK_ELEMENTS / width.max(1)).max(1)
 }
 
-/// Calls `each` with parts of `out`: the number of the first row, and the rows. Returns what it returns, in
-/// the order of the rows.
-pub(crate) fn by_rows<R: Send>(
+/// Calls `process_chunk` on each chunk of `out` with the index of its first row. Returns the
+/// results in row order.
+pub(crate) fn map_row_chunks<R: Send>(
     out: &mut [f32],
     width: usize,
-    each: impl Fn(usize, &mut [f32]) -> R + Sync,
+    process_chunk: impl Fn(usize, &mut [f32]) -> R + Sync,
 ) -> Vec<R> {
-    let rows = rows_per_part(width);
-    let parts = out.par_chunks_mut(rows * width).enumerate();
-    parts.map(|(index, part)| each(index * rows, part)).collect()
+    let chunk_rows = rows_per_chunk(width);
+    let chunks = out.par_chunks_mut(chunk_rows * width).enumerate();
+    chunks.map(|(index, chunk)| process_chunk(index * chunk_rows, chunk)).collect()
 }
 
-/// Makes `rows` of `width` values. Calls `each` as [`by_rows`] does. It must write every value.
-pub(crate) fn make_rows<R: Send>(
+/// Creates a `rows` × `width` matrix, calling `process_chunk` as [`map_row_chunks`] does. The
+/// callback must write every value.
+pub(crate) fn build_rows<R: Send>(
     rows: usize,
     width: usize,
-    each: impl Fn(usize, &mut [f32]) -> R + Sync,
+    process_chunk: impl Fn(usize, &mut [f32]) -> R + Sync,
 ) -> (Vec<f32>, Vec<R>) {
-    let share = rows_per_part(width);
-    filled(rows * width, share * width, |index, part| each(index * share, part))
+    let chunk_rows = rows_per_chunk(width);
+    build_in_chunks(rows * width, chunk_rows * width, |index, chunk| {
+        process_chunk(index * chunk_rows, chunk)
+    })
 }
 
-/// Makes a vector in parts of `part` values. `fill` gets the number of a part, and must write every value.
-pub(crate) fn filled<R: Send>(
+/// Creates a vector in chunks of `chunk_size` values. `fill` receives the chunk index and must
+/// write every value.
+pub(crate) fn build_in_chunks<R: Send>(
     length: usize,
-    part: usize,
+    chunk_size: usize,
     fill: impl Fn(usize, &mut [f32]) -> R + Sync,
 ) -> (Vec<f32>, Vec<R>) {
-    let mut values = unwritten(length);
-    let parts = values.par_chunks_mut(part.max(1)).enumerate();
-    let results = parts.map(|(index, part)| fill(index, part)).collect();
+    let mut values = uninitialized_vec(length);
+    let chunks = values.par_chunks_mut(chunk_size.max(1)).enumerate();
+    let results = chunks.map(|(index, chunk)| fill(index, chunk)).collect();
     (values, results)
 }
 
-/// A vector with arbitrary values, which saves a pass over its memory. With debug assertions they are NaN, so that tests
-/// notice a value that is read before it is written.
-pub(crate) fn unwritten(length: usize) -> Vec<f32> {
+/// Allocates a vector with arbitrary contents, which saves a pass over its memory. With debug
+/// assertions the values are NaN, so tests catch a read before the first write.
+pub(crate) fn uninitialized_vec(length: usize) -> Vec<f32> {
     if cfg!(debug_assertions) {
         return vec![f32::NAN; length];
     }
+
     let mut values = Vec::<f32>::with_capacity(length);
     // SAFETY: the compiler must assume that the assembly block has written the memory, and any bits are a valid f32.
     unsafe {
@@ -71,21 +76,22 @@ pub(crate) fn unwritten(length: usize) -> Vec<f32> {
     values
 }
 
-/// Adds up sums over parts.
-pub(crate) fn total(parts: Vec<Vec<f32>>) -> Vec<f32> {
-    let mut parts = parts.into_iter();
-    let mut total = parts.next().unwrap_or_default();
-    vectorized!(parts.for_each(|part| add_rows(&mut total, &part)));
+/// Adds the vectors elementwise, in order.
+pub(crate) fn add_partial_sums(partial_sums: Vec<Vec<f32>>) -> Vec<f32> {
+    let mut partial_sums = partial_sums.into_iter();
+    let mut total = partial_sums.next().unwrap_or_default();
+    vectorized!(partial_sums.for_each(|partial_sum| add_rows(&mut total, &partial_sum)));
     total
 }
 
-/// The sum of each column.
+/// Returns the sum of each column.
 pub(crate) fn column_sums(rows: &[f32], width: usize) -> Vec<f32> {
     let mut sum = vec![0f32; width];
-    let columns = width.div_ceil(rayon::current_num_threads()).next_multiple_of(COLUMNS);
-    sum.par_chunks_mut(columns).enumerate().for_each(|(index, sum)| {
+    let task_columns =
+        width.div_ceil(rayon::current_num_threads()).next_multiple_of(COLUMN_ALIGNMENT);
+    sum.par_chunks_mut(task_columns).enumerate().for_each(|(index, sum)| {
         vectorized!(for row in rows.chunks_exact(width) {
-            add_rows(sum, &row[index * columns..][..sum.len()]);
+            add_rows(sum, &row[index * task_columns..][..sum.len()]);
         });
     });
     sum

@@ -1,8 +1,8 @@
-//! Rotary position embeddings (Su et al. 2021): turns queries and keys by an angle that grows with the
-//! position, so that their product depends on the distance between them.
+//! Rotary position embeddings (Su et al. 2021). Queries and keys are rotated by an angle that grows
+//! with the position, so their dot product depends on the distance between them.
 //!
-//! The i-th element of a head is turned together with the one half a head after it, as in Hugging
-//! Face's `transformers`.
+//! Element i of a head is paired with the element half a head later, as in Hugging Face's
+//! `transformers`.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,36 +11,37 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use cuda::{Buffer, Gpu};
 
-use crate::attention::Heads;
-use crate::fused::{FusedOp, apply, input, values_mut};
-use crate::parallel::by_rows;
+use crate::attention::HeadLayout;
+use crate::fused::{FusedOp, apply_op, as_mut_slice, op_input};
+use crate::parallel::map_row_chunks;
 use crate::sequences::Sequences;
 use crate::{gpu, vectorized};
 
-/// Cosine and sine of the angles of some positions, half as many per position as a head has
-/// elements. Clones share one table, which is uploaded to a GPU only once.
+/// The cosine and sine of each rotation angle, with `head_size / 2` angles per position. Clones
+/// share one table, which is uploaded to a GPU only once.
 #[derive(Clone, Debug)]
 pub struct RotaryAngles {
-    table: Arc<Table>,
+    table: Arc<AngleTable>,
     len: usize,
-    /// The rows that are turned; none: each sequence has all positions.
+    /// The sequence boundaries of the rows to rotate. `None` means that every sequence spans all
+    /// positions.
     sequences: Option<Sequences>,
 }
 
 #[derive(Debug)]
-struct Table {
+struct AngleTable {
     angles: Vec<[f32; 2]>,
-    uploaded: Mutex<Option<Buffer>>,
+    gpu_cache: Mutex<Option<Buffer>>,
 }
 
 impl RotaryAngles {
-    /// The first so many, or all.
-    pub fn first(&self, len: usize) -> Self {
+    /// Returns at most the first `len` angles.
+    pub fn prefix(&self, len: usize) -> Self {
         Self { len: len.min(self.len), ..self.clone() }
     }
 
-    /// For the rows of these sequences, each of which begins with the first position.
-    pub fn restarting(self, sequences: &Sequences) -> Self {
+    /// Restarts the positions from zero at the start of each of these sequences.
+    pub fn with_sequences(self, sequences: &Sequences) -> Self {
         Self { sequences: Some(sequences.clone()), ..self }
     }
 
@@ -48,17 +49,18 @@ impl RotaryAngles {
         self.sequences.as_ref()
     }
 
-    pub(crate) fn on(&self, gpu: Gpu) -> Buffer {
-        let mut uploaded = self.table.uploaded.lock().unwrap_or_else(PoisonError::into_inner);
-        uploaded.take_if(|all| all.gpu() != gpu);
-        let all = uploaded.get_or_insert_with(|| gpu.upload(self.table.angles.as_flattened()));
-        all.view(0..2 * self.len)
+    pub(crate) fn to_gpu(&self, gpu: Gpu) -> Buffer {
+        let mut gpu_cache = self.table.gpu_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        gpu_cache.take_if(|buffer| buffer.gpu() != gpu);
+        let buffer = gpu_cache.get_or_insert_with(|| gpu.upload(self.table.angles.as_flattened()));
+        buffer.view(0..2 * self.len)
     }
 }
 
 impl FromIterator<[f32; 2]> for RotaryAngles {
     fn from_iter<I: IntoIterator<Item = [f32; 2]>>(angles: I) -> Self {
-        let table = Table { angles: angles.into_iter().collect(), uploaded: Mutex::default() };
+        let table =
+            AngleTable { angles: angles.into_iter().collect(), gpu_cache: Mutex::default() };
         Self { len: table.angles.len(), table: Arc::new(table), sequences: None }
     }
 }
@@ -71,42 +73,46 @@ impl Deref for RotaryAngles {
     }
 }
 
-/// Turns the queries and keys of `packed`, which is laid out as for
-/// [`causal_attention`](crate::causal_attention). Each sequence has as many rows as `angles` has
-/// positions, unless they are [`RotaryAngles::restarting`].
-pub fn rotary(packed: Tensor<2>, heads: Heads, angles: RotaryAngles) -> Tensor<2> {
-    let packed = input(packed);
-    match packed.gpu() {
-        Some(gpu) => apply(gpu::rotary::Rotary { gpu, heads, angles }, [packed]),
-        None => apply(Rotary { heads, angles }, [packed]),
+/// Rotates the queries and keys in `qkv`, which is laid out as for
+/// [`causal_attention`](crate::causal_attention). Each sequence has one row per position in
+/// `angles`, unless [`RotaryAngles::with_sequences`] has set other boundaries.
+pub fn rotary(qkv: Tensor<2>, heads: HeadLayout, angles: RotaryAngles) -> Tensor<2> {
+    let qkv = op_input(qkv);
+    match qkv.gpu() {
+        Some(gpu) => apply_op(gpu::rotary::GpuRotary { gpu, heads, angles }, [qkv]),
+        None => apply_op(Rotary { heads, angles }, [qkv]),
     }
 }
 
 #[derive(Clone, Debug)]
 struct Rotary {
-    heads: Heads,
+    heads: HeadLayout,
     angles: RotaryAngles,
 }
 
 impl Rotary {
-    /// `direction` is 1, or -1 to turn back.
-    fn turn(&self, packed: &mut FlexTensor, direction: f32) {
-        let Heads { queries, keys, size } = self.heads;
-        let turned = (queries + keys) * size;
-        let (half, width) = (size / 2, turned + keys * size);
+    /// Rotates queries and keys in place. `direction` is 1, or -1 for the inverse rotation.
+    fn rotate(&self, qkv: &mut FlexTensor, direction: f32) {
+        let HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } = self.heads;
+        let rotated_width = (queries + keys) * size;
+        let half_head = size / 2;
+        let width = rotated_width + keys * size;
         let positions: Option<Vec<usize>> =
             self.angles.sequences().map(|sequences| sequences.positions().collect());
-        by_rows(values_mut(packed), width, |first, rows| {
+
+        map_row_chunks(as_mut_slice(qkv), width, |first_row, rows| {
             vectorized!({
                 for (row, values) in rows.chunks_exact_mut(width).enumerate() {
                     let start = match &positions {
-                        Some(positions) => positions[first + row] * half,
-                        None => (first + row) * half % self.angles.len(),
+                        Some(positions) => positions[first_row + row] * half_head,
+                        None => (first_row + row) * half_head % self.angles.len(),
                     };
-                    let angles = &self.angles[start..][..half];
-                    for head in values[..turned].chunks_exact_mut(size) {
-                        let (first, second) = head.split_at_mut(half);
-                        for ((a, b), &[cosine, sine]) in first.iter_mut().zip(second).zip(angles) {
+                    let angles = &self.angles[start..][..half_head];
+                    for head in values[..rotated_width].chunks_exact_mut(size) {
+                        let (first_half, second_half) = head.split_at_mut(half_head);
+                        for ((a, b), &[cosine, sine]) in
+                            first_half.iter_mut().zip(second_half).zip(angles)
+                        {
                             let sine = direction * sine;
                             (*a, *b) = (*a * cosine - *b * sine, *b * cosine + *a * sine);
                         }
@@ -120,9 +126,9 @@ impl Rotary {
 impl FusedOp<1> for Rotary {
     type Saved = ();
 
-    fn forward(&self, [packed]: &[FlexTensor; 1], _keep: bool) -> (FlexTensor, ()) {
-        let mut out = packed.clone();
-        self.turn(&mut out, 1.0);
+    fn forward(&self, [qkv]: &[FlexTensor; 1], _save_for_backward: bool) -> (FlexTensor, ()) {
+        let mut out = qkv.clone();
+        self.rotate(&mut out, 1.0);
         (out, ())
     }
 
@@ -130,9 +136,9 @@ impl FusedOp<1> for Rotary {
         &self,
         (): (),
         mut gradient: FlexTensor,
-        _wanted: [bool; 1],
+        _needs_gradient: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        self.turn(&mut gradient, -1.0);
+        self.rotate(&mut gradient, -1.0);
         [Some(gradient)]
     }
 }

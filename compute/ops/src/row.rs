@@ -1,108 +1,120 @@
-//! A few rows times a matrix, which is most of the work of generating a token. It takes about as long as reading
-//! the matrix from memory, so that all threads read, and nothing is copied.
+//! Multiplies a few rows by a matrix, which is most of the work of generating a token. The
+//! operation is limited by memory bandwidth, so all threads read the matrix and nothing is copied.
 
 use pulp::bytemuck::cast_slice;
 use pulp::{Simd, WithSimd};
 use rayon::prelude::*;
 
-use crate::matmul::{DEPTH, columns_of};
-use crate::processor::arch;
+use crate::cpu::arch;
+use crate::matmul::{BLOCK_DEPTH, split_columns};
 
-/// With more rows, [`crate::matmul::product`] is as fast.
-pub(crate) const ROWS: usize = 20;
+/// Above this many rows, [`crate::matmul::product`] is just as fast.
+pub(crate) const MAX_ROWS: usize = 20;
 
-/// A smaller matrix is read before another thread has begun.
-const PARALLEL_ELEMENTS: usize = 1 << 17;
-/// Elements of the result that a task computes: more would not fit into the cache.
-const ELEMENTS: usize = 1 << 14;
+/// A single thread reads a smaller matrix in less time than another thread needs to start.
+const MIN_PARALLEL_ELEMENTS: usize = 1 << 17;
+/// Limits a task's output elements so that they fit in the cache.
+const MAX_TASK_ELEMENTS: usize = 1 << 14;
 
-/// `x · weight`, where `x` has `inputs` columns; `weight` holds `[inputs, outputs]`, or `[outputs, inputs]` if it is
-/// `transposed`. The bits of a row depend neither on the number of threads nor on the other rows.
-pub(crate) fn few_rows_product(
+/// Computes `x · weight`, where `x` has `input_size` columns. `weight` is
+/// `[input_size, output_size]`, or the reverse if `is_transposed`. Each output row is bit-identical
+/// regardless of the thread count and the other rows.
+pub(crate) fn multiply_few_rows(
     x: &[f32],
-    inputs: usize,
+    input_size: usize,
     weight: &[f32],
-    transposed: bool,
+    is_transposed: bool,
 ) -> Vec<f32> {
-    let (x, outputs) = (x.chunks_exact(inputs).collect::<Vec<_>>(), weight.len() / inputs);
-    let mut out = vec![0f32; x.len() * outputs];
-    let threads = if weight.len() < PARALLEL_ELEMENTS { 1 } else { rayon::current_num_threads() };
-    let width = outputs.div_ceil(threads).min(ELEMENTS / x.len());
-    let mut rows: Vec<_> = out.chunks_exact_mut(outputs).collect();
-    let parts = columns_of(&mut rows, width).into_par_iter().enumerate();
-    parts.for_each(|(index, mut out)| {
-        let first = index * width;
-        arch().dispatch(Part { x: &x, weight, transposed, first, out: &mut out });
+    let x = x.chunks_exact(input_size).collect::<Vec<_>>();
+    let output_size = weight.len() / input_size;
+    let mut out = vec![0f32; x.len() * output_size];
+    let threads =
+        if weight.len() < MIN_PARALLEL_ELEMENTS { 1 } else { rayon::current_num_threads() };
+    let width = output_size.div_ceil(threads).min(MAX_TASK_ELEMENTS / x.len());
+
+    let mut rows: Vec<_> = out.chunks_exact_mut(output_size).collect();
+    let column_blocks = split_columns(&mut rows, width).into_par_iter().enumerate();
+    column_blocks.for_each(|(index, mut out)| {
+        let first_column = index * width;
+        arch().dispatch(ColumnTask { x: &x, weight, is_transposed, first_column, out: &mut out });
     });
     out
 }
 
-/// Some columns of the result, from `first` on.
-struct Part<'a, 'b> {
+/// Computes a range of output columns, starting at `first_column`.
+struct ColumnTask<'a, 'b> {
     x: &'a [&'a [f32]],
     weight: &'a [f32],
-    transposed: bool,
-    first: usize,
+    is_transposed: bool,
+    first_column: usize,
     out: &'a mut [&'b mut [f32]],
 }
 
-impl WithSimd for Part<'_, '_> {
+impl WithSimd for ColumnTask<'_, '_> {
     type Output = ();
 
     #[inline(always)]
     fn with_simd<S: Simd>(self, simd: S) {
         match S::F32_LANES {
-            _ if !self.transposed => self.add_rows(simd),
-            16 => self.dots::<S, 1>(simd),
-            8 => self.dots::<S, 2>(simd),
-            4 => self.dots::<S, 4>(simd),
-            _ => self.dots::<S, 16>(simd),
+            _ if !self.is_transposed => self.sum_scaled_rows(simd),
+            16 => self.compute_dot_products::<S, 1>(simd),
+            8 => self.compute_dot_products::<S, 2>(simd),
+            4 => self.compute_dot_products::<S, 4>(simd),
+            _ => self.compute_dot_products::<S, 16>(simd),
         }
     }
 }
 
-impl Part<'_, '_> {
-    /// Adds up the rows of the matrix, each times its element of `x`, in the order of [`crate::matmul`].
+impl ColumnTask<'_, '_> {
+    /// Sums the weight rows, each scaled by its element of `x`, in the same order as
+    /// [`crate::matmul`].
     #[inline(always)]
-    fn add_rows<S: Simd>(self, simd: S) {
-        let Self { x, weight, first, out, .. } = self;
-        let (inputs, width) = (x[0].len(), out[0].len());
-        let row = |index: usize| &weight[index * (weight.len() / inputs) + first..][..width];
+    fn sum_scaled_rows<S: Simd>(self, simd: S) {
+        let Self { x, weight, first_column, out, .. } = self;
+        let input_size = x[0].len();
+        let width = out[0].len();
+        let weight_row =
+            |index: usize| &weight[index * (weight.len() / input_size) + first_column..][..width];
+
         let mut sums = vec![0f32; x.len() * width];
-        for block in (0..inputs).step_by(DEPTH) {
+        for block_start in (0..input_size).step_by(BLOCK_DEPTH) {
             sums.fill(0.0);
-            let end = inputs.min(block + DEPTH);
-            // Four rows at a time, so that the sums are written less often.
-            for index in (block..end).step_by(4) {
-                let rows = [0, 1, 2, 3].map(|offset| row((index + offset).min(end - 1)));
+            let block_end = input_size.min(block_start + BLOCK_DEPTH);
+            // Process four rows at a time, so the sums are written less often.
+            for index in (block_start..block_end).step_by(4) {
+                let rows =
+                    [0, 1, 2, 3].map(|offset| weight_row((index + offset).min(block_end - 1)));
                 for (sums, x) in sums.chunks_exact_mut(width).zip(x) {
-                    let factor = |offset| x[..end].get(index + offset).copied().unwrap_or(0.0);
-                    add_scaled(simd, sums, [0, 1, 2, 3].map(factor), rows);
+                    let factor =
+                        |offset| x[..block_end].get(index + offset).copied().unwrap_or(0.0);
+                    add_scaled_rows(simd, sums, [0, 1, 2, 3].map(factor), rows);
                 }
             }
+
             for (out, sums) in out.iter_mut().zip(sums.chunks_exact(width)) {
                 out.iter_mut().zip(sums).for_each(|(out, sum)| *out += sum);
             }
         }
     }
 
-    /// With `N` registers for the sums of an element.
+    /// Computes each output element as a dot product, accumulated in `N` registers.
     #[inline(always)]
-    fn dots<S: Simd, const N: usize>(self, simd: S) {
-        let Self { x, weight, first, out, .. } = self;
-        let inputs = x[0].len();
-        let weight = &weight[first * inputs..][..out[0].len() * inputs];
-        // Some columns at a time, because they and four rows stay in the first cache.
-        for (block, weight) in weight.chunks(8 * inputs).enumerate() {
+    fn compute_dot_products<S: Simd, const N: usize>(self, simd: S) {
+        let Self { x, weight, first_column, out, .. } = self;
+        let input_size = x[0].len();
+        let weight = &weight[first_column * input_size..][..out[0].len() * input_size];
+
+        // Process eight columns at a time, so that they stay in the L1 cache along with four rows.
+        for (block, weight) in weight.chunks(8 * input_size).enumerate() {
             for (out, x) in out.chunks_mut(4).zip(x.chunks(4)) {
-                for (column, weight) in weight.chunks_exact(inputs).enumerate() {
+                for (column, weight) in weight.chunks_exact(input_size).enumerate() {
                     let column = 8 * block + column;
                     if let Ok(x) = x.try_into() {
-                        let sums = dots::<S, N, 4>(simd, x, weight);
+                        let sums = dot_products::<S, N, 4>(simd, x, weight);
                         out.iter_mut().zip(sums).for_each(|(out, sum)| out[column] = sum);
                     } else {
                         for (out, x) in out.iter_mut().zip(x) {
-                            [out[column]] = dots::<S, N, 1>(simd, [x], weight);
+                            [out[column]] = dot_products::<S, N, 1>(simd, [x], weight);
                         }
                     }
                 }
@@ -112,17 +124,18 @@ impl Part<'_, '_> {
 }
 
 #[inline(always)]
-fn add_scaled<S: Simd>(simd: S, sums: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
+fn add_scaled_rows<S: Simd>(simd: S, sums: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
     let factors = factors.map(|factor| simd.splat_f32s(factor));
-    let (sums, last_sums) = S::as_mut_simd_f32s(sums);
+    let (sums, tail_sums) = S::as_mut_simd_f32s(sums);
     let rows = rows.map(|row| S::as_simd_f32s(row));
     let [a, b, c, d] = rows.map(|(row, _)| &row[..sums.len()]);
     for (i, sum) in sums.iter_mut().enumerate() {
         *sum = add_products(simd, *sum, factors, [a[i], b[i], c[i], d[i]]);
     }
-    let last = rows.map(|(_, last)| simd.partial_load_f32s(last));
-    let sum = add_products(simd, simd.partial_load_f32s(last_sums), factors, last);
-    simd.partial_store_f32s(last_sums, sum);
+
+    let tail = rows.map(|(_, tail)| simd.partial_load_f32s(tail));
+    let sum = add_products(simd, simd.partial_load_f32s(tail_sums), factors, tail);
+    simd.partial_store_f32s(tail_sums, sum);
 }
 
 #[inline(always)]
@@ -138,33 +151,40 @@ fn add_products<S: Simd, const K: usize>(
     sum
 }
 
-/// The scalar products of some rows with a column. Each has 16 partial sums, so that its bits do not depend on the
-/// width of the registers.
+/// Returns the dot product of each row with `column`. Each uses 16 partial sums, so the rounding
+/// does not depend on the register width.
 #[inline(always)]
-fn dots<S: Simd, const N: usize, const R: usize>(
+fn dot_products<S: Simd, const N: usize, const R: usize>(
     simd: S,
     rows: [&[f32]; R],
     column: &[f32],
 ) -> [f32; R] {
     let mut sums = [[simd.splat_f32s(0.0); N]; R];
-    let (chunks, last) = column.as_chunks::<16>();
+    let (chunks, tail) = column.as_chunks::<16>();
     let rows = rows.map(|row| row.as_chunks::<16>());
-    let whole = rows.map(|(row, _)| &row[..chunks.len()]);
+    let full_chunks = rows.map(|(row, _)| &row[..chunks.len()]);
     for (i, chunk) in chunks.iter().enumerate() {
-        add_chunks(simd, &mut sums, whole.map(|row| &row[i]), chunk);
+        add_chunk_products(simd, &mut sums, full_chunks.map(|row| &row[i]), chunk);
     }
-    let padded = |last: &[f32]| std::array::from_fn(|i| last.get(i).copied().unwrap_or(0.0));
-    add_chunks(simd, &mut sums, rows.map(|(_, last)| padded(last)).each_ref(), &padded(last));
+
+    let zero_pad = |tail: &[f32]| std::array::from_fn(|i| tail.get(i).copied().unwrap_or(0.0));
+    add_chunk_products(
+        simd,
+        &mut sums,
+        rows.map(|(_, tail)| zero_pad(tail)).each_ref(),
+        &zero_pad(tail),
+    );
+
     sums.map(|sums| {
         let sums = cast_slice::<_, f32>(&sums);
-        let eight: [f32; 8] = std::array::from_fn(|i| sums[i] + sums[i + 8]);
-        let four: [f32; 4] = std::array::from_fn(|i| eight[i] + eight[i + 4]);
-        four[0] + four[2] + (four[1] + four[3])
+        let eight_sums: [f32; 8] = std::array::from_fn(|i| sums[i] + sums[i + 8]);
+        let four_sums: [f32; 4] = std::array::from_fn(|i| eight_sums[i] + eight_sums[i + 4]);
+        four_sums[0] + four_sums[2] + (four_sums[1] + four_sums[3])
     })
 }
 
 #[inline(always)]
-fn add_chunks<S: Simd, const N: usize, const R: usize>(
+fn add_chunk_products<S: Simd, const N: usize, const R: usize>(
     simd: S,
     sums: &mut [[S::f32s; N]; R],
     rows: [&[f32; 16]; R],
@@ -181,31 +201,37 @@ fn add_chunks<S: Simd, const N: usize, const R: usize>(
 
 #[cfg(test)]
 mod tests {
-    use super::few_rows_product;
+    use super::multiply_few_rows;
     use crate::matmul::{self, Matrix};
-    use crate::testing::noise;
+    use crate::testing::seeded_noise;
 
     #[test]
-    fn few_rows_give_the_same_alone_and_together() {
-        // Large enough for several threads, and no multiple of anything.
-        for (inputs, outputs) in [(13, 21), (501, 703)] {
-            let (x, weight) = (noise("x", 7 * inputs), noise("weight", inputs * outputs));
-            let rows = Matrix::dense(&x, inputs);
-            for transposed in [false, true] {
-                let together = few_rows_product(&x, inputs, &weight, transposed);
-                let rows_alone = x.chunks(inputs);
-                let alone =
-                    rows_alone.flat_map(|x| few_rows_product(x, inputs, &weight, transposed));
-                assert_eq!(together, alone.collect::<Vec<_>>());
-                let tiled = match transposed {
-                    true => {
-                        matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), None)
-                    }
-                    false => matmul::product(&rows, &Matrix::dense(&weight, outputs), None),
+    fn batching_rows_does_not_change_results() {
+        // The second shape is large enough for several threads. No size is a multiple of a block
+        // size.
+        for (input_size, output_size) in [(13, 21), (501, 703)] {
+            let x = seeded_noise("x", 7 * input_size);
+            let weight = seeded_noise("weight", input_size * output_size);
+            let rows = Matrix::dense(&x, input_size);
+            for is_transposed in [false, true] {
+                let batched_output = multiply_few_rows(&x, input_size, &weight, is_transposed);
+                let single_rows = x.chunks(input_size);
+                let unbatched_output = single_rows
+                    .flat_map(|x| multiply_few_rows(x, input_size, &weight, is_transposed));
+                assert_eq!(batched_output, unbatched_output.collect::<Vec<_>>());
+
+                let tiled_output = match is_transposed {
+                    true => matmul::product(
+                        &rows,
+                        &Matrix::dense(&weight, input_size).transposed(),
+                        None,
+                    ),
+                    false => matmul::product(&rows, &Matrix::dense(&weight, output_size), None),
                 };
-                let is_close =
-                    |(a, b): (&f32, &f32)| if transposed { (a - b).abs() < 1e-4 } else { a == b };
-                assert!(together.iter().zip(&tiled).all(is_close));
+                let is_close = |(a, b): (&f32, &f32)| {
+                    if is_transposed { (a - b).abs() < 1e-4 } else { a == b }
+                };
+                assert!(batched_output.iter().zip(&tiled_output).all(is_close));
             }
         }
     }

@@ -1,63 +1,64 @@
-//! Which rows of a matrix of tokens see each other.
+//! Sequence boundaries in a token matrix, which determine the rows that can attend to each other.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cuda::{Buffer, Gpu};
 
-/// Sequences that lie one after another, with a row for each token. Attention and positions begin anew in each. Clones share
-/// what was uploaded to a GPU.
+/// Consecutive sequences with one row per token. Attention and positions restart in each sequence.
+/// Clones share the GPU copy.
 #[derive(Clone, Debug)]
-pub struct Sequences(Arc<Borders>);
+pub struct Sequences(Arc<SequenceBoundaries>);
 
 #[derive(Debug)]
-struct Borders {
-    /// The first row of each sequence, and then the number of rows.
+struct SequenceBoundaries {
+    /// The first row of each sequence, followed by the total row count.
     starts: Vec<usize>,
-    longest: usize,
-    uploaded: Mutex<Option<Uploaded>>,
+    max_length: usize,
+    gpu_cache: Mutex<Option<GpuSequences>>,
 }
 
-/// Sequences on a GPU.
+/// Sequence boundaries in GPU memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Uploaded {
-    /// The first row of each sequence, and then the number of rows.
+pub(crate) struct GpuSequences {
+    /// The first row of each sequence, followed by the total row count.
     pub(crate) starts: Buffer<u32>,
     /// The position of each row.
     pub(crate) positions: Buffer<u32>,
 }
 
 impl Sequences {
-    /// `count` sequences of `length` rows.
-    pub fn even(count: usize, length: usize) -> Self {
-        Self::of_lengths(std::iter::repeat_n(length, count))
+    /// Creates `count` sequences of `length` rows each.
+    pub fn uniform(count: usize, length: usize) -> Self {
+        Self::from_lengths(std::iter::repeat_n(length, count))
     }
 
-    /// Sequences of these lengths.
+    /// Creates sequences with the given lengths.
     ///
     /// # Panics
-    /// If one is empty.
-    pub fn of_lengths(lengths: impl IntoIterator<Item = usize>) -> Self {
-        let (mut starts, mut longest) = (vec![0], 0);
+    /// If a length is zero.
+    pub fn from_lengths(lengths: impl IntoIterator<Item = usize>) -> Self {
+        let mut starts = vec![0];
+        let mut max_length = 0;
         for length in lengths {
             assert!(length > 0, "a sequence has a row");
             starts.push(starts[starts.len() - 1] + length);
-            longest = longest.max(length);
+            max_length = max_length.max(length);
         }
-        Self(Arc::new(Borders { starts, longest, uploaded: Mutex::default() }))
+        Self(Arc::new(SequenceBoundaries { starts, max_length, gpu_cache: Mutex::default() }))
     }
 
-    /// Rows of the longest.
-    pub fn longest(&self) -> usize {
-        self.0.longest
+    /// Returns the length of the longest sequence.
+    pub fn max_length(&self) -> usize {
+        self.0.max_length
     }
 
-    /// Rows of all.
-    pub fn rows(&self) -> usize {
+    /// Returns the number of rows across all sequences.
+    pub fn total_rows(&self) -> usize {
         self.0.starts[self.count()]
     }
 
-    /// The rows of each.
+    /// Returns the row range of each sequence.
     pub fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
         self.0.starts.windows(2).map(|pair| pair[0]..pair[1])
     }
@@ -66,39 +67,43 @@ impl Sequences {
         self.0.starts.len() - 1
     }
 
-    /// The position of each row in its sequence.
+    /// Returns the position of each row within its sequence.
     pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
         self.ranges().flat_map(|rows| 0..rows.len())
     }
 
-    /// Divides a matrix of this width among the sequences.
-    pub(crate) fn divide<'a>(
+    /// Splits a matrix with `width` columns into the row range and values of each sequence.
+    pub(crate) fn split_matrix<'a>(
         &self,
         mut values: &'a mut [f32],
         width: usize,
     ) -> Vec<(Range<usize>, &'a mut [f32])> {
-        assert_eq!(values.len(), self.rows() * width, "the sequences have all rows");
-        let part = |rows: Range<usize>| {
-            let own = values.split_off_mut(..rows.len() * width).expect("as checked");
-            (rows, own)
+        assert_eq!(values.len(), self.total_rows() * width, "the sequences must cover all rows");
+        let take_sequence = |rows: Range<usize>| {
+            let sequence_values =
+                values.split_off_mut(..rows.len() * width).expect("the length was checked above");
+            (rows, sequence_values)
         };
-        self.ranges().map(part).collect()
+        self.ranges().map(take_sequence).collect()
     }
 
-    /// None if they are equally long: then a kernel needs only that length.
-    pub(crate) fn on(&self, gpu: Gpu) -> Option<Uploaded> {
-        if self.rows() == self.count() * self.longest() {
+    /// Returns the GPU copy, uploading it on first use. Returns `None` if all sequences are equally
+    /// long, because a kernel then needs only that length.
+    pub(crate) fn to_gpu(&self, gpu: Gpu) -> Option<GpuSequences> {
+        if self.total_rows() == self.count() * self.max_length() {
             return None;
         }
+
         let upload = |numbers: &mut dyn Iterator<Item = usize>| {
             gpu.upload(&numbers.map(|number| number as u32).collect::<Vec<_>>())
         };
-        let mut uploaded = self.0.uploaded.lock().unwrap_or_else(PoisonError::into_inner);
-        uploaded.take_if(|kept| kept.starts.gpu() != gpu);
-        let kept = uploaded.get_or_insert_with(|| Uploaded {
+
+        let mut gpu_cache = self.0.gpu_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        gpu_cache.take_if(|gpu_sequences| gpu_sequences.starts.gpu() != gpu);
+        let gpu_sequences = gpu_cache.get_or_insert_with(|| GpuSequences {
             starts: upload(&mut self.0.starts.iter().copied()),
             positions: upload(&mut self.positions()),
         });
-        Some(kept.clone())
+        Some(gpu_sequences.clone())
     }
 }

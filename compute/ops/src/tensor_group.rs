@@ -1,68 +1,72 @@
-//! The ranks that divide the matrices of a model among them.
+//! The tensor-parallel group: the ranks across which a model's matrices are sharded.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::flat::Flat;
+use crate::flat::FlatBuffer;
 
-type Sum = dyn FnMut(Flat) -> Flat + Send;
+type AllReduceFn = dyn FnMut(FlatBuffer) -> FlatBuffer + Send;
 
-/// A rank's place in its tensor group, and its connection to the others. All ranks of the group compute
-/// the same passes, so they add up the same tensors in the same order.
+/// A rank's index in its tensor-parallel group, and its connection to the other ranks. All ranks in
+/// the group run the same passes, so they all-reduce the same tensors in the same order.
 #[derive(Clone)]
 pub struct TensorGroup {
-    place: usize,
-    ranks: usize,
-    sum: Arc<Mutex<Sum>>,
+    rank_index: usize,
+    rank_count: usize,
+    all_reduce: Arc<Mutex<AllReduceFn>>,
 }
 
 impl TensorGroup {
-    /// A group of one rank.
-    pub fn alone() -> Self {
+    /// Creates a group with only one rank.
+    pub fn single_rank() -> Self {
         Self::new((0, 1), |values| values)
     }
 
-    /// The group of a rank with this place among so many. `sum` adds up the values of all ranks, with the
-    /// same bits on each. If it cannot, the host must abandon the pass.
+    /// Creates the group as seen from one rank. `all_reduce` sums the values of all ranks and must
+    /// return bit-identical results on each. If that fails, the host must abandon the pass.
     pub fn new(
-        (place, ranks): (usize, usize),
-        sum: impl FnMut(Flat) -> Flat + Send + 'static,
+        (rank_index, rank_count): (usize, usize),
+        all_reduce: impl FnMut(FlatBuffer) -> FlatBuffer + Send + 'static,
     ) -> Self {
-        Self { place, ranks, sum: Arc::new(Mutex::new(sum)) }
+        Self { rank_index, rank_count, all_reduce: Arc::new(Mutex::new(all_reduce)) }
     }
 
-    /// This rank's place among them, from 0.
-    pub fn place(&self) -> usize {
-        self.place
+    /// Returns this rank's zero-based index in the group.
+    pub fn rank_index(&self) -> usize {
+        self.rank_index
     }
 
-    /// Number of ranks.
-    pub fn ranks(&self) -> usize {
-        self.ranks
+    /// Returns the number of ranks in the group.
+    pub fn rank_count(&self) -> usize {
+        self.rank_count
     }
 
-    /// The local index of a row or class, if this rank has it. Every rank has `each` consecutive ones.
-    pub fn own(&self, index: usize, each: usize) -> Option<usize> {
-        index.checked_sub(self.place * each).filter(|own| *own < each)
+    /// Returns the local index of a row or class, if this rank owns it. Each rank owns
+    /// `items_per_rank` consecutive items.
+    pub fn local_index(&self, index: usize, items_per_rank: usize) -> Option<usize> {
+        index
+            .checked_sub(self.rank_index * items_per_rank)
+            .filter(|offset| *offset < items_per_rank)
     }
 
-    /// The values of all ranks, one after another. All have equally many.
-    pub fn gather(&self, own: &[f32]) -> Vec<f32> {
-        let mut all = vec![0.0; self.ranks * own.len()];
-        all[self.place * own.len()..][..own.len()].copy_from_slice(own);
-        // The others have 0 there, so nothing is rounded.
-        self.sum(all.into()).read().into_owned()
+    /// Concatenates the values of all ranks. Every rank must pass the same number of values.
+    pub fn all_gather(&self, local_values: &[f32]) -> Vec<f32> {
+        let mut padded_values = vec![0.0; self.rank_count * local_values.len()];
+        padded_values[self.rank_index * local_values.len()..][..local_values.len()]
+            .copy_from_slice(local_values);
+        // The other ranks contribute zeros to this range, so the sum is exact.
+        self.all_reduce(padded_values.into()).read().into_owned()
     }
 
-    /// Adds up the values of all ranks.
-    pub fn sum(&self, values: Flat) -> Flat {
-        let mut sum = self.sum.lock().unwrap_or_else(PoisonError::into_inner);
-        (*sum)(values)
+    /// Sums the values of all ranks.
+    pub fn all_reduce(&self, values: FlatBuffer) -> FlatBuffer {
+        let mut all_reduce = self.all_reduce.lock().unwrap_or_else(PoisonError::into_inner);
+        (*all_reduce)(values)
     }
 }
 
 impl fmt::Debug for TensorGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "rank {} of {} in a tensor group", self.place, self.ranks)
+        write!(f, "rank {} of {} in a tensor group", self.rank_index, self.rank_count)
     }
 }

@@ -1,13 +1,13 @@
 //! Loops over slices that the compiler turns into vector instructions.
 //!
-//! Every sum has a fixed shape (sixteen partial sums, folded pairwise) and no multiplication is
-//! contracted with an addition, so the result does not depend on the width of the registers.
+//! Every sum has a fixed order (sixteen partial sums, added pairwise) and no multiplication is
+//! fused with an addition, so results do not depend on the register width.
 
-/// Partial sums per reduction: fills a 512-bit register, or two of 256 bits.
+/// The number of partial sums per reduction, which fills one 512-bit or two 256-bit registers.
 pub(crate) const LANES: usize = 16;
 
-/// Evaluates an expression compiled for the widest instruction set that this machine has (AVX2 on
-/// x86-64; the baseline elsewhere). Only functions marked `#[inline(always)]` profit from it.
+/// Evaluates an expression with AVX2 on x86-64 CPUs that support it, and with the baseline
+/// instruction set elsewhere. Only functions marked `#[inline(always)]` benefit.
 #[macro_export]
 macro_rules! vectorized {
     ($body:expr) => {
@@ -18,22 +18,22 @@ macro_rules! vectorized {
     };
 }
 
-/// Runs `body` with AVX2 if the processor has it. This does not change the result. Mark the closure and all that it
-/// calls `#[inline(always)]`.
+/// Runs `body` with AVX2 if the CPU supports it, which does not change the result. Mark the closure
+/// and everything it calls `#[inline(always)]`.
 #[inline(always)]
 pub fn run<R>(body: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     if let Some(simd) = pulp::x86::V3::try_new() {
-        return pulp::Simd::vectorize(simd, Run(body));
+        return pulp::Simd::vectorize(simd, SimdClosure(body));
     }
     body()
 }
 
 #[cfg(target_arch = "x86_64")]
-struct Run<F>(F);
+struct SimdClosure<F>(F);
 
 #[cfg(target_arch = "x86_64")]
-impl<R, F: FnOnce() -> R> pulp::WithSimd for Run<F> {
+impl<R, F: FnOnce() -> R> pulp::WithSimd for SimdClosure<F> {
     type Output = R;
 
     #[inline(always)]
@@ -42,13 +42,14 @@ impl<R, F: FnOnce() -> R> pulp::WithSimd for Run<F> {
     }
 }
 
-/// Begins to load values into the cache. The processor does that by itself only for long runs of memory.
+/// Starts loading `values` into the cache. The hardware prefetcher does so only for long contiguous
+/// ranges.
 #[inline(always)]
 pub fn prefetch(values: &[f32]) {
     values.chunks(LANES).for_each(|line| prefetch_line(line.as_ptr()));
 }
 
-/// Begins to load one cache line. An invalid address does no harm.
+/// Starts loading one cache line. An invalid address is harmless.
 #[inline(always)]
 #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
 pub(crate) fn prefetch_line(address: *const f32) {
@@ -59,58 +60,60 @@ pub(crate) fn prefetch_line(address: *const f32) {
 }
 
 #[inline(always)]
-fn fold(partial: [f32; LANES]) -> f32 {
-    let mut partial = partial;
+fn sum_lanes(lanes: [f32; LANES]) -> f32 {
+    let mut lanes = lanes;
     let mut width = LANES / 2;
     while width > 0 {
         for i in 0..width {
-            partial[i] += partial[i + width];
+            lanes[i] += lanes[i + width];
         }
         width /= 2;
     }
-    partial[0]
+    lanes[0]
 }
 
-/// Sum of `term(x)` over a slice.
+/// Sums `term(x)` over a slice.
 #[inline(always)]
-pub fn sum_of(values: &[f32], term: impl Fn(f32) -> f32) -> f32 {
-    let mut partial = [0f32; LANES];
-    let (chunks, rest) = values.as_chunks::<LANES>();
+pub fn sum_by(values: &[f32], term: impl Fn(f32) -> f32) -> f32 {
+    let mut lanes = [0f32; LANES];
+    let (chunks, tail) = values.as_chunks::<LANES>();
     for chunk in chunks {
-        for (sum, &x) in partial.iter_mut().zip(chunk) {
+        for (sum, &x) in lanes.iter_mut().zip(chunk) {
             *sum += term(x);
         }
     }
-    for (sum, &x) in partial.iter_mut().zip(rest) {
+
+    for (sum, &x) in lanes.iter_mut().zip(tail) {
         *sum += term(x);
     }
-    fold(partial)
+    sum_lanes(lanes)
 }
 
-/// Sum of `term(x, y)` over two slices of the same length.
+/// Sums `term(x, y)` over two slices of the same length.
 #[inline(always)]
-pub fn sum_of_pairs(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
-    let mut partial = [0f32; LANES];
-    let (a_chunks, a_rest) = a.as_chunks::<LANES>();
-    let (b_chunks, b_rest) = b.as_chunks::<LANES>();
+pub fn sum_pairs_by(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
+    let mut lanes = [0f32; LANES];
+    let (a_chunks, a_tail) = a.as_chunks::<LANES>();
+    let (b_chunks, b_tail) = b.as_chunks::<LANES>();
     for (x, y) in a_chunks.iter().zip(b_chunks) {
         for i in 0..LANES {
-            partial[i] += term(x[i], y[i]);
+            lanes[i] += term(x[i], y[i]);
         }
     }
-    for ((sum, &x), &y) in partial.iter_mut().zip(a_rest).zip(b_rest) {
+
+    for ((sum, &x), &y) in lanes.iter_mut().zip(a_tail).zip(b_tail) {
         *sum += term(x, y);
     }
-    fold(partial)
+    sum_lanes(lanes)
 }
 
-/// Scalar product.
+/// Returns the dot product.
 #[inline(always)]
 pub fn dot(a: &[f32], b: &[f32]) -> f32 {
-    sum_of_pairs(a, b, |x, y| x * y)
+    sum_pairs_by(a, b, |x, y| x * y)
 }
 
-/// `target += factor * values`.
+/// Computes `target += factor * values`.
 #[inline(always)]
 pub fn add_scaled(target: &mut [f32], factor: f32, values: &[f32]) {
     for (t, &v) in target.iter_mut().zip(values) {
@@ -118,44 +121,50 @@ pub fn add_scaled(target: &mut [f32], factor: f32, values: &[f32]) {
     }
 }
 
-/// Largest value; NaN only if all are.
+/// Returns the largest value that is not NaN, or −∞ if there is none.
 #[inline(always)]
 pub fn maximum(values: &[f32]) -> f32 {
-    let mut partial = [f32::NEG_INFINITY; LANES];
-    let (chunks, rest) = values.as_chunks::<LANES>();
+    let mut lanes = [f32::NEG_INFINITY; LANES];
+    let (chunks, tail) = values.as_chunks::<LANES>();
     for chunk in chunks {
-        for (max, &x) in partial.iter_mut().zip(chunk) {
+        for (max, &x) in lanes.iter_mut().zip(chunk) {
             *max = if x > *max { x } else { *max };
         }
     }
-    for (max, &x) in partial.iter_mut().zip(rest) {
+
+    for (max, &x) in lanes.iter_mut().zip(tail) {
         *max = if x > *max { x } else { *max };
     }
-    partial.iter().fold(f32::NEG_INFINITY, |a, &b| if b > a { b } else { a })
+    lanes.iter().fold(f32::NEG_INFINITY, |a, &b| if b > a { b } else { a })
 }
 
-/// e^x within 2 units in the last place, without a branch (Cephes' `expf`: Cody–Waite reduction and
-/// a polynomial of degree 5). Clamped to the range of normal numbers; NaN stays NaN, so that a
-/// diverged model is seen to have diverged.
+/// Computes e^x to within 2 units in the last place, without branches (Cephes' `expf`: Cody–Waite
+/// reduction and a degree-5 polynomial). The result is clamped to the range of normal numbers. NaN
+/// propagates, so a diverged model is detected.
 #[inline(always)]
 pub fn exp(x: f32) -> f32 {
-    // 1.5 · 2^23: adding it rounds to the nearest whole number, left in the low bits.
-    const ROUND: f32 = 12_582_912.0;
+    // Adding 1.5 · 2^23 rounds to the nearest integer and leaves it in the low bits.
+    const ROUNDING_OFFSET: f32 = 12_582_912.0;
     const LN2_HIGH: f32 = 0.693_359_4;
     const LN2_LOW: f32 = -2.121_944_4e-4;
+
     let x = if x > 88.0 { 88.0 } else { x };
     let x = if x < -87.3 { -87.3 } else { x };
-    let rounded = x * std::f32::consts::LOG2_E + ROUND;
-    let n = rounded - ROUND;
+
+    let rounded = x * std::f32::consts::LOG2_E + ROUNDING_OFFSET;
+    let n = rounded - ROUNDING_OFFSET;
     let r = x - n * LN2_HIGH - n * LN2_LOW;
+
     let mut p = 1.987_569_2e-4;
     p = p * r + 1.398_2e-3;
     p = p * r + 8.333_452e-3;
     p = p * r + 4.166_579_6e-2;
     p = p * r + 1.666_666_5e-1;
     p = p * r + 5e-1;
+
     let mantissa = p * (r * r) + r + 1.0;
-    let exponent = rounded.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23;
+    let exponent =
+        rounded.to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()).wrapping_add(127) << 23;
     mantissa * f32::from_bits(exponent)
 }
 
@@ -163,14 +172,15 @@ pub fn exp(x: f32) -> f32 {
 #[inline(always)]
 pub fn softmax_in_place(scores: &mut [f32], scale: f32) {
     let max = maximum(scores) * scale;
-    for s in scores.iter_mut() {
-        let shifted = *s * scale - max;
-        let power = exp(shifted);
-        *s = if shifted == f32::NEG_INFINITY { 0.0 } else { power };
+    for score in scores.iter_mut() {
+        let shifted = *score * scale - max;
+        let exponential = exp(shifted);
+        *score = if shifted == f32::NEG_INFINITY { 0.0 } else { exponential };
     }
-    let inverse = 1.0 / sum_of(scores, |x| x);
-    for s in scores.iter_mut() {
-        *s *= inverse;
+
+    let inverse_sum = 1.0 / sum_by(scores, |x| x);
+    for score in scores.iter_mut() {
+        *score *= inverse_sum;
     }
 }
 
@@ -192,33 +202,36 @@ mod tests {
     fn exp_is_within_two_units_in_the_last_place() {
         for i in -87_000..88_000 {
             let x = i as f32 / 1000.0;
-            let exact = f64::from(x).exp();
-            let error = (f64::from(exp(x)) - exact).abs() / exact;
-            assert!(error < 2.4e-7, "exp({x}) = {}, expected {exact}", exp(x));
+            let expected = f64::from(x).exp();
+            let error = (f64::from(exp(x)) - expected).abs() / expected;
+            assert!(error < 2.4e-7, "exp({x}) = {}, expected {expected}", exp(x));
         }
+
         assert!(exp(f32::NAN).is_nan());
         assert!(exp(f32::NEG_INFINITY) < 2e-38);
     }
 
     #[test]
-    fn masked_scores_change_no_bit_of_a_softmax() {
+    fn masked_scores_do_not_affect_softmax() {
         let mut scores: Vec<f32> = (0..21).map(|i| (i * 37 % 11) as f32).collect();
-        let mut masked = [&scores[..], &[f32::NEG_INFINITY; 11]].concat();
+        let mut masked_scores = [&scores[..], &[f32::NEG_INFINITY; 11]].concat();
         softmax_in_place(&mut scores, 0.3);
-        softmax_in_place(&mut masked, 0.3);
-        assert_eq!(masked, [scores, vec![0.0; 11]].concat());
-        masked[3] = f32::NAN;
-        softmax_in_place(&mut masked, 0.3);
-        assert!(masked.iter().all(|x| x.is_nan()), "a diverged model is noticed");
+        softmax_in_place(&mut masked_scores, 0.3);
+        assert_eq!(masked_scores, [scores, vec![0.0; 11]].concat());
+
+        masked_scores[3] = f32::NAN;
+        softmax_in_place(&mut masked_scores, 0.3);
+        assert!(masked_scores.iter().all(|x| x.is_nan()), "a diverged model is noticed");
     }
 
     #[test]
-    fn vector_and_scalar_code_give_the_same_bits() {
+    fn vector_and_scalar_results_are_bit_identical() {
         let values: Vec<f32> = (0..1003).map(|i| ((i * 37 % 101) as f32 - 50.0) / 17.0).collect();
-        let wide = vectorized!((sum_of(&values, exp), dot(&values, &values), maximum(&values)));
-        let narrow = (sum_of(&values, exp), dot(&values, &values), maximum(&values));
-        assert_eq!(wide.0.to_bits(), narrow.0.to_bits());
-        assert_eq!(wide.1.to_bits(), narrow.1.to_bits());
-        assert_eq!(wide.2, narrow.2);
+        let vector_results =
+            vectorized!((sum_by(&values, exp), dot(&values, &values), maximum(&values)));
+        let scalar_results = (sum_by(&values, exp), dot(&values, &values), maximum(&values));
+        assert_eq!(vector_results.0.to_bits(), scalar_results.0.to_bits());
+        assert_eq!(vector_results.1.to_bits(), scalar_results.1.to_bits());
+        assert_eq!(vector_results.2, scalar_results.2);
     }
 }

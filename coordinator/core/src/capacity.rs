@@ -8,23 +8,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
-use api::queue::{Cause, Waiting};
+use api::queue::{QueueEntry, WaitCause};
 use api::records::{KIND_REPLICAS, WorkerState, WorkerView};
 use api::resources::HostResources;
 
 use crate::decision::Millis;
 
 /// How long a hook's listing may lag behind a machine being started or stopped.
-const LAG_MS: u64 = 120_000;
-/// The initial backoff after a machine fails to start. It doubles up to `BACKOFF_MAX_MS`.
-const PAUSE_MS: u64 = 30_000;
-const PAUSE_MAX_MS: u64 = 1_800_000;
+const LISTING_LAG_MS: u64 = 120_000;
+/// The initial backoff after a machine fails to start. It doubles up to `MAX_BACKOFF_MS`.
+const INITIAL_BACKOFF_MS: u64 = 30_000;
+const MAX_BACKOFF_MS: u64 = 1_800_000;
 /// Number of hexadecimal digits that follow the pool's name in a machine's name.
-const DIGITS: usize = 11;
+const NAME_SUFFIX_DIGITS: usize = 11;
 
 /// A pool of identical machines.
 #[derive(Clone, Debug)]
-pub struct Pool {
+pub struct MachinePool {
     /// The name prefix of the pool's machines and their workers.
     pub name: Name,
     /// The number of machines kept even without work.
@@ -36,14 +36,14 @@ pub struct Pool {
     /// The resources per machine.
     pub host: HostResources,
     /// A machine without work is released after this time.
-    pub idle_ms: u64,
+    pub idle_timeout_ms: u64,
     /// A machine without a usable worker is released after this time.
-    pub start_ms: u64,
+    pub start_timeout_ms: u64,
 }
 
 /// An action that the autoscaler has decided on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ScalingAction {
     /// The hook starts a machine.
     Start(Name),
     /// The leader drains a worker, unless it has got a task meanwhile.
@@ -55,28 +55,28 @@ pub enum Step {
 #[derive(Clone, Debug, Default)]
 struct Machine {
     /// When this process started the machine.
-    started: Option<Millis>,
-    stopped: Option<Millis>,
+    started_at: Option<Millis>,
+    stopped_at: Option<Millis>,
     has_joined: bool,
     /// Since when the machine has had no usable worker.
-    absent: Option<Millis>,
+    absent_since: Option<Millis>,
     /// Since when the machine has had no work, and none waiting for it.
-    unneeded: Option<Millis>,
+    idle_since: Option<Millis>,
 }
 
 /// Makes the scaling decisions for one pool.
 #[derive(Debug)]
-pub struct Scaler {
-    pool: Pool,
+pub struct Autoscaler {
+    pool: MachinePool,
     machines: BTreeMap<Name, Machine>,
-    number: u64,
+    last_machine_number: u64,
     failures: u32,
-    paused_until: Millis,
+    backoff_until: Millis,
 }
 
 /// The free capacity of a worker, or the expected capacity of a machine.
 #[derive(Clone, Debug)]
-struct Room<'a> {
+struct FreeCapacity<'a> {
     /// `None` if the machine has yet to be started.
     name: Option<&'a Name>,
     host: &'a HostResources,
@@ -87,7 +87,7 @@ struct Room<'a> {
     is_needed: bool,
 }
 
-impl<'a> Room<'a> {
+impl<'a> FreeCapacity<'a> {
     fn new(name: Option<&'a Name>, slots: u32, host: &'a HostResources) -> Self {
         let cpus = if host.cpus == 0 { f64::INFINITY } else { f64::from(host.cpus) };
         let memory = if host.memory.0 == 0 { u64::MAX } else { host.memory.0 };
@@ -96,41 +96,49 @@ impl<'a> Room<'a> {
 
     /// The leader does not report the resources that a busy worker's tasks use, so only its free
     /// slots count.
-    fn of(worker: &'a WorkerView) -> Self {
-        let slots = worker.slots.saturating_sub(worker.used);
-        let room = Self::new(Some(&worker.name), slots, &worker.resources);
-        if worker.used == 0 { room } else { Self { cpus: 0.0, memory: 0, gpus: 0, ..room } }
+    fn from_worker(worker: &'a WorkerView) -> Self {
+        let slots = worker.slots.saturating_sub(worker.used_slots);
+        let capacity = Self::new(Some(&worker.name), slots, &worker.resources);
+        if worker.used_slots == 0 {
+            capacity
+        } else {
+            Self { cpus: 0.0, memory: 0, gpus: 0, ..capacity }
+        }
     }
 
-    fn fits(&self, work: &Waiting) -> u32 {
-        let cpus = work.each.cpus.map(|cpus| (self.cpus / cpus) as u64);
-        let memory = work.each.memory.and_then(|memory| self.memory.checked_div(memory.0));
-        let gpus = self.gpus.checked_div(work.each.gpus).map(u64::from);
-        let most = [cpus, memory, gpus].into_iter().flatten().fold(self.slots.into(), u64::min);
-        if most > 0 && work.hosts.allows(self.host) { most as u32 } else { 0 }
+    fn fitting_tasks(&self, workload: &QueueEntry) -> u32 {
+        let cpus = workload.task_resources.cpus.map(|cpus| (self.cpus / cpus) as u64);
+        let memory =
+            workload.task_resources.memory.and_then(|memory| self.memory.checked_div(memory.0));
+        let gpus = self.gpus.checked_div(workload.task_resources.gpus).map(u64::from);
+        let max_tasks =
+            [cpus, memory, gpus].into_iter().flatten().fold(self.slots.into(), u64::min);
+        if max_tasks > 0 && workload.hosts.allows(self.host) { max_tasks as u32 } else { 0 }
     }
 
-    fn take(&mut self, work: &Waiting, tasks: u32) {
+    fn reserve(&mut self, workload: &QueueEntry, tasks: u32) {
         self.slots -= tasks;
-        self.cpus -= work.each.cpus.unwrap_or(0.0) * f64::from(tasks);
-        self.memory -= work.each.memory.map_or(0, |memory| memory.0) * u64::from(tasks);
-        self.gpus -= work.each.gpus * tasks;
+        self.cpus -= workload.task_resources.cpus.unwrap_or(0.0) * f64::from(tasks);
+        self.memory -=
+            workload.task_resources.memory.map_or(0, |memory| memory.0) * u64::from(tasks);
+        self.gpus -= workload.task_resources.gpus * tasks;
         self.is_needed |= tasks > 0;
     }
 }
 
 /// Places the workloads that wait for capacity, using first fit. A gang that does not fit as a
 /// whole reserves nothing.
-fn pack(rooms: &mut [Room<'_>], waiting: &[Waiting]) {
-    for work in waiting.iter().filter(|work| work.cause == Cause::Capacity) {
-        let fit: u64 = rooms.iter().map(|room| u64::from(room.fits(work))).sum();
+fn pack_first_fit(capacities: &mut [FreeCapacity<'_>], queue: &[QueueEntry]) {
+    for workload in queue.iter().filter(|workload| workload.cause == WaitCause::Capacity) {
+        let fitting_total: u64 =
+            capacities.iter().map(|capacity| u64::from(capacity.fitting_tasks(workload))).sum();
         // Each replica is useful on its own.
-        if fit >= u64::from(work.tasks) || work.kind == KIND_REPLICAS {
-            let mut left = work.tasks;
-            for room in &mut *rooms {
-                let tasks = room.fits(work).min(left);
-                room.take(work, tasks);
-                left -= tasks;
+        if fitting_total >= u64::from(workload.tasks) || workload.kind == KIND_REPLICAS {
+            let mut remaining_tasks = workload.tasks;
+            for capacity in &mut *capacities {
+                let tasks = capacity.fitting_tasks(workload).min(remaining_tasks);
+                capacity.reserve(workload, tasks);
+                remaining_tasks -= tasks;
             }
         }
     }
@@ -140,180 +148,207 @@ fn is_usable(worker: &WorkerView) -> bool {
     matches!(worker.state, WorkerState::Attached | WorkerState::Checking)
 }
 
-impl Scaler {
+impl Autoscaler {
     /// Creates a scaler that knows no machines yet.
-    pub fn new(pool: Pool) -> Self {
-        Self { pool, machines: BTreeMap::new(), number: 0, failures: 0, paused_until: Millis(0) }
+    pub fn new(pool: MachinePool) -> Self {
+        Self {
+            pool,
+            machines: BTreeMap::new(),
+            last_machine_number: 0,
+            failures: 0,
+            backoff_until: Millis(0),
+        }
     }
 
     /// Returns whether a machine with this name belongs to the pool.
-    pub fn owns(&self, name: &str) -> bool {
+    pub fn owns_machine(&self, name: &str) -> bool {
         let suffix = name.strip_prefix(self.pool.name.as_str());
         let number = suffix.and_then(|suffix| suffix.strip_prefix('-'));
-        number.is_some_and(|digits| digits.len() == DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        number.is_some_and(|digits| {
+            digits.len() == NAME_SUFFIX_DIGITS
+                && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+        })
     }
 
     /// Records that the hook failed to start a machine. If the machine exists anyway, the hook will
     /// list it.
-    pub fn start_failed(&mut self, name: &Name, now: Millis) {
+    pub fn record_start_failure(&mut self, name: &Name, now: Millis) {
         self.machines.remove(name);
-        self.pause(now);
+        self.back_off(now);
     }
 
     /// Records that the leader did not respond. Workers keep running without one, and need time to
     /// find the next.
-    pub fn leader_failed(&mut self) {
-        self.machines.values_mut().for_each(|machine| machine.absent = None);
+    pub fn record_leader_failure(&mut self) {
+        self.machines.values_mut().for_each(|machine| machine.absent_since = None);
     }
 
-    fn pause(&mut self, now: Millis) {
-        if now >= self.paused_until {
-            self.paused_until = now.plus((PAUSE_MS << self.failures.min(8)).min(PAUSE_MAX_MS));
+    fn back_off(&mut self, now: Millis) {
+        if now >= self.backoff_until {
+            self.backoff_until =
+                now.plus((INITIAL_BACKOFF_MS << self.failures.min(8)).min(MAX_BACKOFF_MS));
             self.failures += 1;
         }
     }
 
-    /// Returns the next actions. `listed` holds the machines that the hook knows, and `waiting` is
-    /// the queue in order.
+    /// Returns the next actions. `listed_machines` holds the machines that the hook knows, and
+    /// `queue` the waiting workloads in order.
     pub fn decide(
         &mut self,
-        listed: &BTreeSet<Name>,
+        listed_machines: &BTreeSet<Name>,
         workers: &[WorkerView],
-        waiting: &[Waiting],
+        queue: &[QueueEntry],
         now: Millis,
-    ) -> Vec<Step> {
+    ) -> Vec<ScalingAction> {
         let workers: BTreeMap<&Name, &WorkerView> =
             workers.iter().map(|it| (&it.name, it)).collect();
-        self.observe(listed, &workers, now);
-        let (needed, new) = self.needs(&workers, waiting);
+        self.sync_machines(listed_machines, &workers, now);
+        let (needed_machines, required_starts) = self.compute_demand(&workers, queue);
 
         let is_leaving = |name: &Name| {
             let states = [WorkerState::Draining, WorkerState::Drained, WorkerState::Leaving];
             workers.get(name).is_some_and(|worker| states.contains(&worker.state))
         };
-        let stays = |(name, it): &(&Name, &Machine)| it.stopped.is_none() && !is_leaving(name);
-        let (mut staying, mut has_failed) = (self.machines.iter().filter(stays).count(), false);
+        let is_active =
+            |(name, machine): &(&Name, &Machine)| machine.stopped_at.is_none() && !is_leaving(name);
+        let mut active_count = self.machines.iter().filter(is_active).count();
+        let mut has_failed = false;
 
-        let mut steps = Vec::new();
+        let mut actions = Vec::new();
         for (name, machine) in &mut self.machines {
             let worker = workers.get(name);
-            let is_busy = worker.is_some_and(|it| it.used > 0 || !it.tasks.is_empty());
-            let is_needed = is_busy || needed.contains(name);
-            machine.unneeded = (!is_needed).then(|| machine.unneeded.unwrap_or(now));
-            let has_lasted =
+            let is_busy = worker.is_some_and(|it| it.used_slots > 0 || !it.tasks.is_empty());
+            let is_needed = is_busy || needed_machines.contains(name);
+            machine.idle_since = (!is_needed).then(|| machine.idle_since.unwrap_or(now));
+            let has_elapsed =
                 |since: Option<Millis>, ms| since.is_some_and(|it| now.since(it) >= ms);
-            let is_spare =
-                has_lasted(machine.unneeded, self.pool.idle_ms) && staying > self.pool.min;
+            let is_spare = has_elapsed(machine.idle_since, self.pool.idle_timeout_ms)
+                && active_count > self.pool.min;
 
-            let why = match worker.map(|worker| worker.state) {
+            let stop_reason = match worker.map(|worker| worker.state) {
                 _ if is_busy => continue,
-                _ if has_lasted(machine.stopped, LAG_MS) => {
+                _ if has_elapsed(machine.stopped_at, LISTING_LAG_MS) => {
                     "it is still listed after it was stopped"
                 }
-                _ if machine.stopped.is_some() => continue,
+                _ if machine.stopped_at.is_some() => continue,
                 Some(WorkerState::Drained) => "its worker is drained",
-                _ if has_lasted(machine.absent, self.pool.start_ms) => {
+                _ if has_elapsed(machine.absent_since, self.pool.start_timeout_ms) => {
                     has_failed |= !machine.has_joined;
                     "it has had no usable worker for too long"
                 }
                 _ if !is_spare || is_leaving(name) => continue,
                 Some(WorkerState::Attached | WorkerState::Avoided) => {
-                    staying -= 1;
-                    steps.push(Step::Drain(name.clone()));
+                    active_count -= 1;
+                    actions.push(ScalingAction::Drain(name.clone()));
                     continue;
                 }
                 // Only a machine that never joined: a worker that is merely reconnecting may have
                 // tasks.
-                None if machine.started.is_some() && !machine.has_joined => {
+                None if machine.started_at.is_some() && !machine.has_joined => {
                     "it is no longer needed"
                 }
                 _ => continue,
             };
 
-            staying -= usize::from(machine.stopped.is_none() && !is_leaving(name));
-            machine.stopped = Some(now);
-            steps.push(Step::Stop(name.clone(), why));
+            active_count -= usize::from(machine.stopped_at.is_none() && !is_leaving(name));
+            machine.stopped_at = Some(now);
+            actions.push(ScalingAction::Stop(name.clone(), stop_reason));
         }
 
         if has_failed {
-            self.pause(now);
+            self.back_off(now);
         }
 
-        let free = self.pool.max.saturating_sub(self.machines.len());
-        let new = new.max(self.pool.min.saturating_sub(staying)).min(free);
-        for _ in 0..if now < self.paused_until { 0 } else { new } {
-            self.number = now.0.max(self.number + 1);
-            let name = format!("{}-{:0DIGITS$x}", self.pool.name, self.number).parse::<Name>();
+        let headroom = self.pool.max.saturating_sub(self.machines.len());
+        let start_count =
+            required_starts.max(self.pool.min.saturating_sub(active_count)).min(headroom);
+        for _ in 0..if now < self.backoff_until { 0 } else { start_count } {
+            self.last_machine_number = now.0.max(self.last_machine_number + 1);
+            let name =
+                format!("{}-{:0NAME_SUFFIX_DIGITS$x}", self.pool.name, self.last_machine_number)
+                    .parse::<Name>();
             let Ok(name) = name else { break };
-            let machine = Machine { started: Some(now), absent: Some(now), ..Machine::default() };
+            let machine =
+                Machine { started_at: Some(now), absent_since: Some(now), ..Machine::default() };
             self.machines.insert(name.clone(), machine);
-            steps.push(Step::Start(name));
+            actions.push(ScalingAction::Start(name));
         }
 
-        steps
+        actions
     }
 
-    fn observe(
+    fn sync_machines(
         &mut self,
-        listed: &BTreeSet<Name>,
+        listed_machines: &BTreeSet<Name>,
         workers: &BTreeMap<&Name, &WorkerView>,
         now: Millis,
     ) {
-        for name in listed {
-            if self.owns(name.as_str()) {
+        for name in listed_machines {
+            if self.owns_machine(name.as_str()) {
                 self.machines.entry(name.clone()).or_default();
             }
         }
 
         let mut has_failed = false;
-        self.machines.retain(|name, it| {
-            let is_expected = !it.has_joined && it.stopped.is_none();
-            let is_new = is_expected && it.started.is_some_and(|then| now.since(then) < LAG_MS);
-            let is_connected =
-                it.stopped.is_none() && workers.get(name).is_some_and(|worker| worker.attached);
-            let exists = listed.contains(name) || is_new || is_connected;
+        self.machines.retain(|name, machine| {
+            let is_expected = !machine.has_joined && machine.stopped_at.is_none();
+            let is_new = is_expected
+                && machine
+                    .started_at
+                    .is_some_and(|start_time| now.since(start_time) < LISTING_LAG_MS);
+            let is_connected = machine.stopped_at.is_none()
+                && workers.get(name).is_some_and(|worker| worker.is_connected);
+            let exists = listed_machines.contains(name) || is_new || is_connected;
             has_failed |= !exists && is_expected;
             exists
         });
 
         for (name, machine) in &mut self.machines {
-            let worker = workers.get(name).filter(|it| is_usable(it) || it.used > 0);
-            machine.absent = worker.is_none().then(|| machine.absent.unwrap_or(now));
+            let worker = workers.get(name).filter(|it| is_usable(it) || it.used_slots > 0);
+            machine.absent_since = worker.is_none().then(|| machine.absent_since.unwrap_or(now));
             let Some(worker) = worker.filter(|_| !machine.has_joined) else { continue };
-            (machine.has_joined, self.failures) = (true, 0);
+            machine.has_joined = true;
+            self.failures = 0;
             // Adopt the real worker's resources: if the user described them wrongly, more machines
             // would not help.
-            (self.pool.slots, self.pool.host) = (worker.slots, worker.resources.clone());
+            self.pool.slots = worker.slots;
+            self.pool.host = worker.resources.clone();
         }
 
         if has_failed {
-            self.pause(now);
+            self.back_off(now);
         }
     }
 
     /// Returns the workers and machines that queued work needs, and how many more machines to
     /// start.
-    fn needs(
+    fn compute_demand(
         &self,
         workers: &BTreeMap<&Name, &WorkerView>,
-        waiting: &[Waiting],
+        queue: &[QueueEntry],
     ) -> (BTreeSet<Name>, usize) {
-        let Pool { slots, host, max, .. } = &self.pool;
-        let mut rooms: Vec<Room<'_>> =
-            workers.values().filter(|it| is_usable(it)).map(|it| Room::of(it)).collect();
+        let MachinePool { slots, host, max, .. } = &self.pool;
+        let mut capacities: Vec<FreeCapacity<'_>> = workers
+            .values()
+            .filter(|it| is_usable(it))
+            .map(|it| FreeCapacity::from_worker(it))
+            .collect();
         // The pool's workers come last, so that they are the ones that become idle.
-        rooms.sort_by_key(|room| room.name.is_some_and(|name| self.machines.contains_key(name)));
+        capacities.sort_by_key(|capacity| {
+            capacity.name.is_some_and(|name| self.machines.contains_key(name))
+        });
 
-        let starting =
-            self.machines.iter().filter(|(_, it)| !it.has_joined && it.stopped.is_none());
-        rooms.extend(starting.map(|(name, _)| Room::new(Some(name), *slots, host)));
-        let free = max.saturating_sub(self.machines.len());
-        rooms.extend(std::iter::repeat_n(Room::new(None, *slots, host), free));
+        let starting_machines =
+            self.machines.iter().filter(|(_, it)| !it.has_joined && it.stopped_at.is_none());
+        capacities
+            .extend(starting_machines.map(|(name, _)| FreeCapacity::new(Some(name), *slots, host)));
+        let headroom = max.saturating_sub(self.machines.len());
+        capacities.extend(std::iter::repeat_n(FreeCapacity::new(None, *slots, host), headroom));
 
-        pack(&mut rooms, waiting);
-        rooms.retain(|room| room.is_needed);
-        let new = rooms.iter().filter(|room| room.name.is_none()).count();
-        (rooms.iter().filter_map(|room| room.name.cloned()).collect(), new)
+        pack_first_fit(&mut capacities, queue);
+        capacities.retain(|capacity| capacity.is_needed);
+        let start_count = capacities.iter().filter(|capacity| capacity.name.is_none()).count();
+        (capacities.iter().filter_map(|capacity| capacity.name.cloned()).collect(), start_count)
     }
 }
 

@@ -9,13 +9,13 @@ use std::fmt;
 use api::caller::Caller;
 use api::ids::{Generation, Name, Rank, Step};
 use api::protocol::command::Command;
-use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::events::{CheckpointInfo, JobEvent};
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
-use api::spec::serving::Demand;
-use api::units::Span;
+use api::spec::serving::RequestLoad;
+use api::units::TimeSpan;
 use serde_json::Value;
 
-use crate::records::{Archiving, Unavailable};
+use crate::records::{ArchiveUnavailable, ArchiveUpdate};
 use crate::transaction::{RecordKey, Transaction};
 
 /// Milliseconds since the Unix epoch, on the leader's clock.
@@ -51,29 +51,29 @@ pub struct LeaderOptions {
     pub lease_ms: u64,
     /// Time that a new leader waits for the workers that it only knows from records.
     pub grace_ms: u64,
-    /// Workers of another cluster are refused.
+    /// The cluster's id. Workers of another cluster are rejected.
     pub cluster_id: String,
-    /// How often a worker is asked to send something.
-    pub heartbeat: Span,
+    /// How often a worker must send a message.
+    pub heartbeat: TimeSpan,
     /// Time after which ended workloads are deleted with everything they own. `None` keeps them
     /// forever.
     pub retention_ms: Option<u64>,
     /// False while the records of a stopped cluster are only read: no schedule fires, and no task starts.
-    pub reconciles: bool,
+    pub should_reconcile: bool,
     /// The store's URI.
     pub store_uri: String,
 }
 
 /// Something the leader has to react to.
 #[derive(Clone, Debug)]
-pub enum Input {
-    /// The leader read no messages for a while, because a commit was slow or the process was paused.
-    /// Messages of that time come after this.
-    WasAway {
+pub enum LeaderInput {
+    /// The leader read no messages for a while, because a commit was slow or the process was
+    /// paused. Messages sent during the pause arrive after this input.
+    WasPaused {
         /// The length of the pause.
         milliseconds: u64,
     },
-    /// A client requests a change. Read-only commands are refused, because the shell serves them.
+    /// A client requests a change. Read-only commands are rejected, because the shell serves them.
     Command {
         /// The sender, whom the shell has authenticated.
         caller: Caller,
@@ -103,17 +103,17 @@ pub enum Input {
     Adopted {
         /// The job.
         job: Name,
-        /// The generation that was looked for.
+        /// The generation whose checkpoints were listed.
         generation: Generation,
         /// The complete manifests of that generation found in the store; none when the store could
         /// not be read.
-        facts: Vec<CheckpointFact>,
+        checkpoints: Vec<CheckpointInfo>,
     },
     /// The result of [`Effect::Diagnose`].
     Diagnosed {
         /// The job.
         job: Name,
-        /// The generation that was looked at.
+        /// The generation that was diagnosed.
         generation: Generation,
         /// The rank that the others wait for, if there is one.
         suspect: Option<Rank>,
@@ -126,9 +126,9 @@ pub enum Input {
         /// The task.
         ticket: u64,
         /// The workers that can run it.
-        workers: Eligible,
+        workers: EligibleWorkers,
         /// Whether this is the first attempt under this leader, or a retry.
-        attempt: Attempt,
+        attempt: TaskAttempt,
     },
     /// The result of [`Effect::StartTask`].
     TaskEnded {
@@ -142,42 +142,42 @@ pub enum Input {
         /// The reporter. Reports from different sources are summed.
         source: String,
         /// The load, keyed by workload name.
-        demands: BTreeMap<Name, Demand>,
+        demands: BTreeMap<Name, RequestLoad>,
     },
     /// Records move to the archive.
-    Archive(Archiving),
+    Archive(ArchiveUpdate),
     /// Time has passed.
     Tick,
     /// The last input led to a transaction: there may be more to do.
     Committed,
 }
 
-impl From<Command> for Input {
+impl From<Command> for LeaderInput {
     fn from(command: Command) -> Self {
-        Self::Command { caller: Caller::token(""), command }
+        Self::Command { caller: Caller::with_cluster_token(""), command }
     }
 }
 
 /// Slow work that a record needs. It must be idempotent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Task {
+pub struct BackgroundTask {
     /// A name that is unique among the record's tasks. Different work needs a different name.
     pub name: String,
     /// The type of work, phrased to complete the sentence "cannot …".
-    pub work: &'static str,
+    pub work_type: &'static str,
     /// Determines the process in which the task runs.
-    pub weight: Weight,
+    pub weight: TaskWeight,
     /// The task's input.
     pub input: Value,
     /// The URIs and paths that the input refers to.
-    pub addresses: Vec<api::spec::address::Address>,
+    pub addresses: Vec<api::spec::address::SpecAddress>,
     /// The project to which the task is confined, if roles are enabled.
     pub tenant: Option<Box<api::protocol::tenant::Tenant>>,
 }
 
 /// Determines the process in which a task runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
+pub enum TaskWeight {
     /// Runs in the leader's process.
     Light,
     /// Runs in its own process. A record has at most one such task at a time.
@@ -188,7 +188,7 @@ pub enum Weight {
 
 /// The workers that can run a heavy task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Eligible {
+pub enum EligibleWorkers {
     /// Every worker.
     All,
     /// The workers on this host.
@@ -199,7 +199,7 @@ pub enum Eligible {
 
 /// An attempt at a heavy task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Attempt {
+pub enum TaskAttempt {
     /// The first attempt under this leader.
     First,
     /// The previous attempt reported a temporary error.
@@ -210,7 +210,7 @@ pub enum Attempt {
 
 /// Where the process of a heavy task is started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum TaskPlacement {
     /// By the worker with this session, on this host.
     Worker(SessionId, String),
     /// By the leader's coordinator.
@@ -228,23 +228,24 @@ pub struct Decision {
     /// The effects to run in order after the commit, or at once if there is no transaction. If the
     /// commit fails, they are dropped and so is the [`crate::Leader`].
     pub effects: Vec<Effect>,
-    /// For a client's input, the record to return after the commit, or the refusal. Workers have no
-    /// record, so after a drain or undrain the key only names the worker.
-    pub reply: Option<Result<RecordKey, Refusal>>,
+    /// For a client's input, the record to return after the commit, or the rejection. Workers have
+    /// no record, so after a drain or undrain the key only names the worker.
+    pub reply: Option<Result<RecordKey, Rejection>>,
     /// Why this was decided, for the log.
     pub reason: Option<String>,
 }
 
-/// Why a client's request is not carried out: what was found, what was expected and what to do.
+/// Why a client's request was rejected. The message says what was found, what was expected and what
+/// to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// There is no such job, model or endpoint.
     #[error("{0}")]
     NotFound(String),
     /// A record of this name exists.
     #[error("{0}")]
     Exists(String),
-    /// The state does not allow it.
+    /// The current state does not allow the request.
     #[error("{0}")]
     Conflict(String),
     /// The request itself is wrong.
@@ -252,10 +253,10 @@ pub enum Refusal {
     Invalid(String),
     /// The caller may not do this.
     #[error(transparent)]
-    Denied(#[from] Denied),
+    Denied(#[from] AccessDenied),
     /// A temporary failure: the same request may succeed later.
     #[error(transparent)]
-    Unavailable(#[from] Unavailable),
+    Unavailable(#[from] ArchiveUnavailable),
 }
 
 /// Something for the shell to do outside the records.
@@ -273,7 +274,7 @@ pub enum Effect {
     CloseSession {
         /// The session to end.
         session: SessionId,
-        /// Why, for the worker's log.
+        /// The reason, for the worker's log.
         reason: String,
     },
     /// Notify the clients that follow the workload. Every recorded state is published.
@@ -300,15 +301,15 @@ pub enum Effect {
         /// The generation that hangs.
         generation: Generation,
     },
-    /// List the job's checkpoints in the store and delete those that may go by
-    /// [`crate::Retention`], read after the commit. May be done late, twice, or in part.
+    /// List the job's checkpoints in the store and delete those that [`crate::CheckpointRetention`] no longer
+    /// retains, as read after the commit. May be done late, twice, or in part.
     CollectGarbage {
         /// The job.
         job: Name,
-        /// A generation of which no rank runs any more: its incomplete checkpoints may be deleted.
-        ended: Option<Generation>,
+        /// A generation with no running ranks, whose incomplete checkpoints may be deleted.
+        ended_generation: Option<Generation>,
     },
-    /// Delete what a workload, or one model of it, has in the store. May be done late or twice.
+    /// Delete the stored files of a workload, or of one of its models. May be done late or twice.
     Delete {
         /// The record that is removed.
         owner: RecordKey,
@@ -325,14 +326,14 @@ pub enum Effect {
         /// The record that needs it.
         owner: RecordKey,
         /// The work.
-        task: Task,
+        task: BackgroundTask,
     },
     /// The response to [`LeaderInput::TaskReady`].
     PlaceTask {
         /// The task.
         ticket: u64,
         /// Where this attempt runs.
-        place: Place,
+        placement: TaskPlacement,
     },
     /// The work is no longer needed.
     CancelTask {
@@ -348,22 +349,22 @@ pub enum Effect {
     },
 }
 
-/// Why a caller is refused.
+/// An authentication or authorization failure.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Denied {
+pub struct AccessDenied {
     /// The message for the user.
     pub message: String,
     /// Whether the credentials are invalid. Otherwise the caller lacks a role.
-    pub is_unknown: bool,
+    pub is_unauthenticated: bool,
 }
 
-impl Denied {
-    pub(crate) fn unknown(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_unknown: true }
+impl AccessDenied {
+    pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_unauthenticated: true }
     }
 
-    pub(crate) fn because(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_unknown: false }
+    pub(crate) fn forbidden(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_unauthenticated: false }
     }
 }

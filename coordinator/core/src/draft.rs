@@ -6,45 +6,45 @@ use api::protocol::session::{CoordinatorMessage, RankOrder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::decision::{Decision, Effect, Refusal, SessionId};
-use crate::transaction::{RecordKey, Transaction, Write};
+use crate::decision::{Decision, Effect, Rejection, SessionId};
+use crate::transaction::{RecordKey, RecordWrite, Transaction};
 
 #[derive(Debug, Default)]
-pub(crate) struct Draft {
+pub(crate) struct DecisionBuilder {
     transaction: Transaction,
     effects: Vec<Effect>,
-    reply: Option<Result<RecordKey, Refusal>>,
+    reply: Option<Result<RecordKey, Rejection>>,
     reason: Option<String>,
     has_decided: bool,
 }
 
-impl Draft {
+impl DecisionBuilder {
     /// Returns whether there is anything to commit.
     pub(crate) fn has_writes(&self) -> bool {
         !self.transaction.writes.is_empty()
     }
 
-    pub(crate) fn writes(&self) -> &[Write] {
+    pub(crate) fn writes(&self) -> &[RecordWrite] {
         &self.transaction.writes
     }
 
     /// Returns the total size of the pending writes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.transaction.writes.iter().map(Write::bytes).sum()
+    pub(crate) fn write_bytes(&self) -> usize {
+        self.transaction.writes.iter().map(RecordWrite::approximate_size).sum()
     }
 
     /// Creates or replaces a record.
     pub(crate) fn put<T: Serialize>(&mut self, key: RecordKey, record: &T) {
         let json = serde_json::to_vec(record)
             .expect("records are structs whose maps have text keys, which JSON can always hold");
-        self.transaction.writes.push(Write::Put { key, json });
+        self.transaction.writes.push(RecordWrite::Put { key, json });
     }
 
     pub(crate) fn delete(&mut self, key: RecordKey) {
-        self.transaction.writes.push(Write::Delete { key });
+        self.transaction.writes.push(RecordWrite::Delete { key });
     }
 
-    pub(crate) fn write(&mut self, write: Write) {
+    pub(crate) fn write(&mut self, write: RecordWrite) {
         self.transaction.writes.push(write);
     }
 
@@ -53,24 +53,26 @@ impl Draft {
     }
 
     /// Returns the latest value that this decision has written for a record.
-    pub(crate) fn written<T: DeserializeOwned>(&self, wanted: &RecordKey) -> Option<T> {
+    pub(crate) fn pending_value<T: DeserializeOwned>(&self, target_key: &RecordKey) -> Option<T> {
         self.transaction.writes.iter().rev().find_map(|write| match write {
-            Write::Put { key, json } if key == wanted => serde_json::from_slice(json).ok(),
+            RecordWrite::Put { key, json } if key == target_key => {
+                serde_json::from_slice(json).ok()
+            }
             _ => None,
         })
     }
 
     /// Requests a garbage collection while ranks may still be writing.
     pub(crate) fn collect_garbage(&mut self, job: &Name) {
-        self.effect(Effect::CollectGarbage { job: job.clone(), ended: None });
+        self.push_effect(Effect::CollectGarbage { job: job.clone(), ended_generation: None });
     }
 
-    pub(crate) fn effect(&mut self, effect: Effect) {
+    pub(crate) fn push_effect(&mut self, effect: Effect) {
         self.effects.push(effect);
     }
 
     pub(crate) fn send(&mut self, session: SessionId, message: CoordinatorMessage) {
-        self.effect(Effect::Send { session, message });
+        self.push_effect(Effect::Send { session, message });
     }
 
     pub(crate) fn deliver(&mut self, session: SessionId, task: &TaskId, order: RankOrder) {
@@ -78,10 +80,10 @@ impl Draft {
     }
 
     pub(crate) fn publish(&mut self, job: &Name, event: JobEvent) {
-        self.effect(Effect::Publish { job: job.clone(), event });
+        self.push_effect(Effect::Publish { job: job.clone(), event });
     }
 
-    pub(crate) fn note(
+    pub(crate) fn publish_note(
         &mut self,
         job: &Name,
         generation: Generation,
@@ -94,24 +96,24 @@ impl Draft {
         );
     }
 
-    pub(crate) fn answer(&mut self, reply: Result<RecordKey, Refusal>) {
+    pub(crate) fn set_reply(&mut self, reply: Result<RecordKey, Rejection>) {
         self.transaction.subject = reply.as_ref().ok().cloned();
         self.reply = Some(reply);
     }
 
     /// Records why little or nothing is done. The first reason wins.
-    pub(crate) fn because(&mut self, reason: impl Into<String>) {
+    pub(crate) fn explain_inaction(&mut self, reason: impl Into<String>) {
         self.reason.get_or_insert_with(|| reason.into());
     }
 
     /// Records what a workload is waiting for.
-    pub(crate) fn waits(&mut self, workload: &Name, text: &str) {
-        self.because(format!("`{workload}`: {text}"));
+    pub(crate) fn explain_wait(&mut self, workload: &Name, text: &str) {
+        self.explain_inaction(format!("`{workload}`: {text}"));
     }
 
     /// Records why something is written. This overrides any reason for inaction, and the first such
     /// reason wins.
-    pub(crate) fn decided(&mut self, reason: impl Into<String>) {
+    pub(crate) fn explain_decision(&mut self, reason: impl Into<String>) {
         if !self.has_decided {
             self.has_decided = true;
             self.reason = Some(reason.into());

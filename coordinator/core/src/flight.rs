@@ -8,422 +8,473 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::diagnosis::finding::{Behind, CallOf, CompletedBy, Finding, RankFlight};
+use api::diagnosis::finding::{Finding, LaggingRank, RankFlight, RanksAtSequence, RanksWithCall};
 use api::diagnosis::flight::{
     FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState,
 };
 use api::{Generation, Rank};
 
 /// Compares the logs of all ranks of a generation.
-pub fn findings(generation: Generation, ranks: &[RankFlight]) -> Vec<Finding> {
-    let mut found = Vec::new();
+pub fn compare_logs(generation: Generation, ranks: &[RankFlight]) -> Vec<Finding> {
+    let mut findings = Vec::new();
     let mut logs = BTreeMap::new();
-    for RankFlight { rank, absent, log, .. } in ranks {
+    for RankFlight { rank, missing_reason: absent, log, .. } in ranks {
         match log {
-            None => found.push(Finding::Silent { rank: *rank, why: absent.clone() }),
+            None => findings.push(Finding::Silent { rank: *rank, reason: absent.clone() }),
             Some(log) if log.generation != generation => {
-                let (found_in, expected) = (log.generation, generation);
+                let actual_generation = log.generation;
+                let expected = generation;
                 let rank = *rank;
-                found.push(Finding::OtherGeneration { rank, found: found_in, expected });
+                findings.push(Finding::OtherGeneration {
+                    rank,
+                    found: actual_generation,
+                    expected,
+                });
             }
             Some(log) => drop(logs.insert(*rank, log)),
         }
     }
 
-    let gang = Gang { generation, all: ranks.iter().map(|flight| flight.rank).collect(), logs };
-    let groups = gang.groups();
-    let messages = gang.messages();
-    let mismatches: Vec<Option<Finding>> = groups.iter().map(Group::mismatch).collect();
-    found.extend(mismatches.iter().flatten().cloned());
-    found.extend(messages.mismatches());
+    let generation_logs = GenerationLogs {
+        generation,
+        all_ranks: ranks.iter().map(|flight| flight.rank).collect(),
+        logs,
+    };
+    let groups = generation_logs.groups();
+    let messages = generation_logs.messages();
+    let mismatches: Vec<Option<Finding>> = groups.iter().map(ProcessGroup::find_mismatch).collect();
+    findings.extend(mismatches.iter().flatten().cloned());
+    findings.extend(messages.mismatches());
 
     for (group, mismatch) in groups.iter().zip(&mismatches) {
-        found.extend(group.waits(mismatch.as_ref()));
-        found.extend(group.outside());
+        findings.extend(group.wait_findings(mismatch.as_ref()));
+        findings.extend(group.idle_finding());
     }
-    found.extend(messages.waits(&gang));
-    found.extend(gang.ends());
-    found
+    findings.extend(messages.wait_findings(&generation_logs));
+    findings.extend(generation_logs.exit_findings());
+    findings
 }
 
 /// Returns the rank most likely to cause the hang. In order of preference, that is a rank without a
 /// log or in another generation, one whose call differs, or one that the others wait for and that
 /// is not itself waiting.
-pub fn suspect(findings: &[Finding]) -> Option<Rank> {
-    let silent = findings.iter().find_map(|finding| match finding {
+pub fn find_suspect(findings: &[Finding]) -> Option<Rank> {
+    let silent_rank = findings.iter().find_map(|finding| match finding {
         Finding::Silent { rank, .. } | Finding::OtherGeneration { rank, .. } => Some(*rank),
         _ => None,
     });
 
-    let differs = findings.iter().find_map(|finding| match finding {
+    let mismatched_rank = findings.iter().find_map(|finding| match finding {
         Finding::Mismatch { calls, .. } => {
             calls.iter().min_by_key(|call| call.ranks.len())?.ranks.first().copied()
         }
         _ => None,
     });
 
-    let (mut late, mut in_collective) = (Vec::new(), BTreeSet::new());
+    let mut lagging_ranks = Vec::new();
+    let mut in_collective = BTreeSet::new();
     for (index, finding) in findings.iter().enumerate() {
         let Finding::Waiting { call, ranks, behind, .. } = finding else { continue };
-        late.extend(behind.iter().map(|rank| (index, rank)));
-        // A rank that hangs can be in a message: another thread sends it, or the host is ahead of its GPU.
+        lagging_ranks.extend(behind.iter().map(|rank| (index, rank)));
+        // A pending point-to-point message does not clear a rank of suspicion: another thread may
+        // be sending it, or the host may be ahead of its GPU.
         if !matches!(call.detail, Some(FlightDetail::To(_) | FlightDetail::From(_))) {
             in_collective.extend(ranks.iter().copied());
         }
     }
 
-    let last = late.into_iter().min_by_key(|(index, late)| {
-        (in_collective.contains(&late.rank), late.inside.is_some(), *index, late.completed)
+    let furthest_behind = lagging_ranks.into_iter().min_by_key(|(index, lagging)| {
+        (
+            in_collective.contains(&lagging.rank),
+            lagging.current_call.is_some(),
+            *index,
+            lagging.completed,
+        )
     });
-    silent.or(differs).or(last.map(|(_, late)| late.rank))
+    silent_rank.or(mismatched_rank).or(furthest_behind.map(|(_, lagging)| lagging.rank))
 }
 
 /// Returns the finding that best shows why `suspect` makes training hang.
-pub fn evidence(findings: &[Finding], suspect: Option<Rank>) -> Option<&Finding> {
-    let tells = |finding: &&Finding| match finding {
+pub fn best_evidence(findings: &[Finding], suspect: Option<Rank>) -> Option<&Finding> {
+    let implicates_suspect = |finding: &&Finding| match finding {
         Finding::Waiting { behind, .. } => {
-            suspect.is_none_or(|suspect| behind.iter().any(|late| late.rank == suspect))
+            suspect.is_none_or(|suspect| behind.iter().any(|lagging| lagging.rank == suspect))
         }
         Finding::Outside { .. } => false,
         _ => true,
     };
-    findings.iter().find(tells).or(findings.first())
+    findings.iter().find(implicates_suspect).or(findings.first())
 }
 
 /// The logs of one generation.
-struct Gang<'a> {
+struct GenerationLogs<'a> {
     generation: Generation,
-    all: Vec<Rank>,
+    all_ranks: Vec<Rank>,
     logs: BTreeMap<Rank, &'a FlightLog>,
 }
 
 /// One group and its members.
-struct Group<'a, 'g> {
-    gang: &'g Gang<'a>,
+struct ProcessGroup<'a, 'g> {
+    generation_logs: &'g GenerationLogs<'a>,
     name: &'a str,
     members: Vec<Rank>,
     /// The members with a log.
-    known: BTreeMap<Rank, Member<'a>>,
+    member_states: BTreeMap<Rank, MemberState<'a>>,
 }
 
 /// The state of one member.
-struct Member<'a> {
+struct MemberState<'a> {
     log: &'a FlightLog,
     completed: Option<u64>,
     completed_ns: Option<u64>,
     /// The group's collective call that the member is in, or that failed.
-    inside: Option<&'a FlightEntry>,
+    current_call: Option<&'a FlightEntry>,
     /// The sequence number of the member's current or next call.
-    next: u64,
+    next_sequence: u64,
     /// The group's collective calls in the member's log.
     entries: Vec<&'a FlightEntry>,
 }
 
-impl<'a> Gang<'a> {
-    fn groups(&self) -> Vec<Group<'a, '_>> {
+impl<'a> GenerationLogs<'a> {
+    fn groups(&self) -> Vec<ProcessGroup<'a, '_>> {
         let mut keys: BTreeSet<(&'a str, Vec<Rank>)> = BTreeSet::new();
         for log in self.logs.values() {
             for group in log.groups.iter().filter(|group| group.generation == self.generation) {
                 // A group that was only used for messages has no calls to compare.
-                if group.called > 0 {
+                if group.call_count > 0 {
                     keys.insert((&group.name, self.members(group)));
                 }
             }
         }
 
-        let of = |(name, members): (&'a str, Vec<Rank>)| {
+        let build_group = |(name, members): (&'a str, Vec<Rank>)| {
             let member = |rank: &Rank| {
                 let log: &'a FlightLog = self.logs.get(rank)?;
-                Some((*rank, self.member(log, name, &members)))
+                Some((*rank, self.member_state(log, name, &members)))
             };
-            let known = members.iter().filter_map(member).collect();
-            Group { gang: self, name, members, known }
+            let member_states = members.iter().filter_map(member).collect();
+            ProcessGroup { generation_logs: self, name, members, member_states }
         };
-        keys.into_iter().map(of).collect()
+        keys.into_iter().map(build_group).collect()
     }
 
     fn members(&self, group: &FlightGroup) -> Vec<Rank> {
-        if group.members.is_empty() { self.all.clone() } else { group.members.clone() }
+        if group.members.is_empty() { self.all_ranks.clone() } else { group.members.clone() }
     }
 
-    fn member(&self, log: &'a FlightLog, name: &str, members: &[Rank]) -> Member<'a> {
-        let is_own = |group: &&FlightGroup| {
+    fn member_state(&self, log: &'a FlightLog, name: &str, members: &[Rank]) -> MemberState<'a> {
+        let is_same_group = |group: &&FlightGroup| {
             group.name == name
                 && group.generation == self.generation
                 && self.members(group) == members
         };
-        let group = log.groups.iter().find(is_own);
+        let group = log.groups.iter().find(is_same_group);
         let entries: Vec<&FlightEntry> = log
             .entries
             .iter()
-            .filter(|entry| group.is_some() && self.is_of(entry, name) && !entry.is_message())
+            .filter(|entry| {
+                group.is_some() && self.belongs_to_group(entry, name) && !entry.is_message()
+            })
             .collect();
 
         let pending = entries.iter().filter(|entry| entry.state.is_pending());
-        let failed = || entries.iter().find(|entry| entry.state == FlightState::Failed);
-        let inside = pending.min_by_key(|entry| entry.sequence).or_else(failed).copied();
-        let called = group.map_or(0, |group| group.called);
+        let find_failed = || entries.iter().find(|entry| entry.state == FlightState::Failed);
+        let current_call = pending.min_by_key(|entry| entry.sequence).or_else(find_failed).copied();
+        let call_count = group.map_or(0, |group| group.call_count);
 
-        Member {
+        MemberState {
             log,
-            completed: group.and_then(|group| group.completed),
+            completed: group.and_then(|group| group.last_completed_sequence),
             completed_ns: group.and_then(|group| group.completed_ns),
-            next: inside.map_or(called, |entry| entry.sequence),
-            inside,
+            next_sequence: current_call.map_or(call_count, |entry| entry.sequence),
+            current_call,
             entries,
         }
     }
 
-    fn is_of(&self, entry: &FlightEntry, group: &str) -> bool {
+    fn belongs_to_group(&self, entry: &FlightEntry, group: &str) -> bool {
         entry.group == group && entry.generation == self.generation
     }
 
     /// Returns the global rank of the member with `group_rank` in the entry's group.
-    fn peer(&self, log: &FlightLog, entry: &FlightEntry, within: u32) -> Rank {
-        let is_own = |group: &&FlightGroup| {
+    fn global_rank(&self, log: &FlightLog, entry: &FlightEntry, group_rank: u32) -> Rank {
+        let is_same_group = |group: &&FlightGroup| {
             group.name == entry.group && group.generation == entry.generation
         };
-        let members = log.groups.iter().find(is_own).map(|group| group.members.as_slice());
-        let member = members.and_then(|members| members.get(within as usize));
-        member.copied().unwrap_or(Rank(within))
+        let members = log.groups.iter().find(is_same_group).map(|group| group.members.as_slice());
+        let member = members.and_then(|members| members.get(group_rank as usize));
+        member.copied().unwrap_or(Rank(group_rank))
     }
 
     /// Returns the point-to-point messages in a log.
-    fn messages_of(&self, rank: Rank, log: &'a FlightLog) -> Vec<Message<'a>> {
+    fn messages_of(&self, rank: Rank, log: &'a FlightLog) -> Vec<PeerMessage<'a>> {
         let message = |entry: &'a FlightEntry| {
-            let (peer, sends) = match entry.call.detail? {
+            let (peer, is_sender) = match entry.call.detail? {
                 FlightDetail::To(peer) => (peer, true),
                 FlightDetail::From(peer) => (peer, false),
                 FlightDetail::Root(_) | FlightDetail::Lanes(_) => return None,
             };
-            let peer = self.peer(log, entry, peer);
-            (entry.generation == self.generation).then_some(Message { rank, peer, sends, entry })
+            let peer = self.global_rank(log, entry, peer);
+            (entry.generation == self.generation).then_some(PeerMessage {
+                rank,
+                peer,
+                is_sender,
+                entry,
+            })
         };
         log.entries.iter().filter_map(message).collect()
     }
 
-    fn messages(&self) -> Messages<'a> {
-        let all = self.logs.iter().flat_map(|(rank, log)| self.messages_of(*rank, log));
-        let mut ends: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-        for message in all {
-            let Message { rank, peer, sends, entry } = message;
-            let end = End { group: &entry.group, rank, peer, sends };
-            ends.entry(end).or_default().insert(entry.sequence, message);
+    fn messages(&self) -> MessageIndex<'a> {
+        let messages = self.logs.iter().flat_map(|(rank, log)| self.messages_of(*rank, log));
+        let mut by_end: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for message in messages {
+            let PeerMessage { rank, peer, is_sender, entry } = message;
+            let end = ChannelEnd { group: &entry.group, rank, peer, is_sender };
+            by_end.entry(end).or_default().insert(entry.sequence, message);
         }
-        Messages { ends }
+        MessageIndex { by_end }
     }
 
     /// Describes a rank that others wait for; `member` is its state in the group of the call.
-    fn behind(&self, rank: Rank, member: Option<&Member<'_>>) -> Behind {
+    fn describe_lagging_rank(&self, rank: Rank, member: Option<&MemberState<'_>>) -> LaggingRank {
         let Some(log) = self.logs.get(&rank) else {
-            return Behind { rank, ..Behind::default() };
+            return LaggingRank { rank, ..LaggingRank::default() };
         };
 
-        let last = log.last_completed();
+        let last_completed = log.last_completed();
         let (completed, completed_ns) = match member {
             Some(member) => (member.completed, member.completed_ns),
-            None => (last.map(|entry| entry.sequence), last.and_then(|entry| entry.ended_ns)),
+            None => (
+                last_completed.map(|entry| entry.sequence),
+                last_completed.and_then(|entry| entry.ended_ns),
+            ),
         };
-        let inside = log.current().filter(|entry| entry.state.is_pending());
-        let inside = inside.map(|entry| {
-            let time = api::diagnosis::finding::seconds(inside_for(log, entry));
+        let pending_call = log.current_operation().filter(|entry| entry.state.is_pending());
+        let call_description = pending_call.map(|entry| {
+            let time = api::diagnosis::finding::format_seconds(time_in_call_ns(log, entry));
             format!("`{}` {entry} for {time}", entry.group)
         });
 
-        Behind {
+        LaggingRank {
             rank,
             has_log: true,
             completed,
-            completed_nanoseconds: completed_ns.map(|time| log.taken_ns.saturating_sub(time)),
-            inside,
+            completed_nanoseconds: completed_ns.map(|time| log.snapshot_ns.saturating_sub(time)),
+            current_call: call_description,
             tag: log.tag.clone(),
         }
     }
 
     /// Returns why ranks ended, grouping ranks with the same reason.
-    fn ends(&self) -> Vec<Finding> {
-        let mut ends: Vec<(&str, Vec<Rank>)> = Vec::new();
+    fn exit_findings(&self) -> Vec<Finding> {
+        let mut ranks_by_reason: Vec<(&str, Vec<Rank>)> = Vec::new();
         for (rank, log) in &self.logs {
-            let Some(why) = log.ending.as_deref() else { continue };
-            match ends.iter_mut().find(|(known, _)| *known == why) {
+            let Some(reason) = log.exit_reason.as_deref() else { continue };
+            match ranks_by_reason.iter_mut().find(|(known_reason, _)| *known_reason == reason) {
                 Some((_, ranks)) => ranks.push(*rank),
-                None => ends.push((why, vec![*rank])),
+                None => ranks_by_reason.push((reason, vec![*rank])),
             }
         }
 
-        let ended = |(why, ranks): (&str, Vec<Rank>)| Finding::Ended { ranks, why: why.to_owned() };
-        ends.into_iter().map(ended).collect()
+        let to_finding = |(reason, ranks): (&str, Vec<Rank>)| Finding::Ended {
+            ranks,
+            reason: reason.to_owned(),
+        };
+        ranks_by_reason.into_iter().map(to_finding).collect()
     }
 }
 
-impl Group<'_, '_> {
+impl ProcessGroup<'_, '_> {
     /// Returns the first call that differs between members.
-    fn mismatch(&self) -> Option<Finding> {
-        let mut calls: BTreeMap<u64, Vec<CallOf>> = BTreeMap::new();
-        for (rank, member) in &self.known {
+    fn find_mismatch(&self) -> Option<Finding> {
+        let mut calls: BTreeMap<u64, Vec<RanksWithCall>> = BTreeMap::new();
+        for (rank, member) in &self.member_states {
             for entry in &member.entries {
-                let called = calls.entry(entry.sequence).or_default();
-                match called.iter_mut().find(|known| known.call == entry.call) {
-                    Some(known) => known.ranks.push(*rank),
-                    None => called.push(CallOf { ranks: vec![*rank], call: entry.call.clone() }),
+                let variants = calls.entry(entry.sequence).or_default();
+                match variants.iter_mut().find(|existing| existing.call == entry.call) {
+                    Some(existing) => existing.ranks.push(*rank),
+                    None => variants
+                        .push(RanksWithCall { ranks: vec![*rank], call: entry.call.clone() }),
                 }
             }
         }
 
-        let (sequence, calls) = calls.into_iter().find(|(_, called)| called.len() > 1)?;
+        let (sequence, calls) = calls.into_iter().find(|(_, variants)| variants.len() > 1)?;
         Some(Finding::Mismatch { group: self.name.to_owned(), sequence, calls })
     }
 
     /// Returns a finding for every call that members are in, latest first, except the call in
     /// `mismatch`.
-    fn waits(&self, mismatch: Option<&Finding>) -> Vec<Finding> {
-        let inside = self.known.values().filter_map(|member| member.inside);
-        let mut calls: BTreeSet<u64> = inside.map(|entry| entry.sequence).collect();
+    fn wait_findings(&self, mismatch: Option<&Finding>) -> Vec<Finding> {
+        let current_calls = self.member_states.values().filter_map(|member| member.current_call);
+        let mut calls: BTreeSet<u64> = current_calls.map(|entry| entry.sequence).collect();
         if let Some(Finding::Mismatch { sequence, .. }) = mismatch {
             calls.remove(sequence);
         }
-        calls.into_iter().rev().filter_map(|sequence| self.wait(sequence)).collect()
+        calls.into_iter().rev().filter_map(|sequence| self.wait_finding(sequence)).collect()
     }
 
-    fn wait(&self, sequence: u64) -> Option<Finding> {
-        let (mut ranks, mut behind, mut done) = (Vec::new(), Vec::new(), Vec::new());
-        let mut at: Option<&FlightEntry> = None;
+    fn wait_finding(&self, sequence: u64) -> Option<Finding> {
+        let mut ranks = Vec::new();
+        let mut lagging_ranks = Vec::new();
+        let mut finished_ranks = Vec::new();
+        let mut first_entry: Option<&FlightEntry> = None;
         let mut nanoseconds = 0;
         let mut state = FlightState::Queued;
 
         for rank in &self.members {
-            let Some(member) = self.known.get(rank) else {
-                behind.push(self.gang.behind(*rank, None));
+            let Some(member) = self.member_states.get(rank) else {
+                lagging_ranks.push(self.generation_logs.describe_lagging_rank(*rank, None));
                 continue;
             };
-            match member.inside.filter(|entry| entry.sequence == sequence) {
+            match member.current_call.filter(|entry| entry.sequence == sequence) {
                 Some(entry) => {
                     ranks.push(*rank);
-                    at = at.or(Some(entry));
-                    nanoseconds = nanoseconds.max(inside_for(member.log, entry));
+                    first_entry = first_entry.or(Some(entry));
+                    nanoseconds = nanoseconds.max(time_in_call_ns(member.log, entry));
                     state = state.max(entry.state);
                 }
-                None if member.next > sequence => done.push(*rank),
-                None => behind.push(self.gang.behind(*rank, Some(member))),
+                None if member.next_sequence > sequence => finished_ranks.push(*rank),
+                None => lagging_ranks
+                    .push(self.generation_logs.describe_lagging_rank(*rank, Some(member))),
             }
         }
 
-        let call = at?.call.clone();
+        let call = first_entry?.call.clone();
         let group = self.name.to_owned();
-        Some(Finding::Waiting { group, sequence, call, ranks, state, nanoseconds, behind, done })
+        Some(Finding::Waiting {
+            group,
+            sequence,
+            call,
+            ranks,
+            state,
+            nanoseconds,
+            behind: lagging_ranks,
+            done: finished_ranks,
+        })
     }
 
     /// Reports a group in which no member is in a call.
-    fn outside(&self) -> Option<Finding> {
-        if self.known.values().any(|member| member.inside.is_some()) {
+    fn idle_finding(&self) -> Option<Finding> {
+        if self.member_states.values().any(|member| member.current_call.is_some()) {
             return None;
         }
 
         let mut completed: BTreeMap<Option<u64>, Vec<Rank>> = BTreeMap::new();
-        for (rank, member) in &self.known {
+        for (rank, member) in &self.member_states {
             completed.entry(member.completed).or_default().push(*rank);
         }
-        let by = |(completed, ranks)| CompletedBy { ranks, completed };
-        let completed = completed.into_iter().map(by).collect();
+        let to_completed_by = |(completed, ranks)| RanksAtSequence { ranks, completed };
+        let completed = completed.into_iter().map(to_completed_by).collect();
         Some(Finding::Outside { group: self.name.to_owned(), completed })
     }
 }
 
 /// One end of the messages between two ranks in one direction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct End<'a> {
+struct ChannelEnd<'a> {
     group: &'a str,
     rank: Rank,
     peer: Rank,
-    sends: bool,
+    is_sender: bool,
 }
 
-impl End<'_> {
-    fn other(self) -> Self {
-        Self { rank: self.peer, peer: self.rank, sends: !self.sends, ..self }
+impl ChannelEnd<'_> {
+    fn opposite(self) -> Self {
+        Self { rank: self.peer, peer: self.rank, is_sender: !self.is_sender, ..self }
     }
 }
 
 /// All messages, by their end and number.
-struct Messages<'a> {
-    ends: BTreeMap<End<'a>, BTreeMap<u64, Message<'a>>>,
+struct MessageIndex<'a> {
+    by_end: BTreeMap<ChannelEnd<'a>, BTreeMap<u64, PeerMessage<'a>>>,
 }
 
-impl Messages<'_> {
+impl MessageIndex<'_> {
     /// Returns, for each pair and direction, the first message that the sender and receiver
     /// describe differently.
     fn mismatches(&self) -> Vec<Finding> {
-        let mut found = Vec::new();
-        for (end, sent) in self.ends.iter().filter(|(end, _)| end.sends) {
-            let Some(taken) = self.ends.get(&end.other()) else { continue };
-            let pairs = sent.iter().filter_map(|(number, sent)| Some((sent, taken.get(number)?)));
-            let shape = |message: &Message<'_>| {
+        let mut findings = Vec::new();
+        for (end, sent) in self.by_end.iter().filter(|(end, _)| end.is_sender) {
+            let Some(received) = self.by_end.get(&end.opposite()) else { continue };
+            let pairs =
+                sent.iter().filter_map(|(sequence, sent)| Some((sent, received.get(sequence)?)));
+            let shape = |message: &PeerMessage<'_>| {
                 (message.entry.call.count, message.entry.call.element.clone())
             };
-            let first = pairs.into_iter().find(|(sent, taken)| shape(sent) != shape(taken));
-            found.extend(first.map(|(sent, taken)| Finding::Mismatch {
+            let first_mismatch =
+                pairs.into_iter().find(|(sent, received)| shape(sent) != shape(received));
+            findings.extend(first_mismatch.map(|(sent, received)| Finding::Mismatch {
                 group: end.group.to_owned(),
                 sequence: sent.entry.sequence,
-                calls: [sent, taken].map(Message::call_of).into(),
+                calls: [sent, received].map(PeerMessage::to_rank_call).into(),
             }));
         }
-        found
+        findings
     }
 
     /// Returns the messages that one end is waiting for, with the state of the other end.
-    fn waits(&self, gang: &Gang<'_>) -> Vec<Finding> {
-        let mut found = Vec::new();
-        for (end, messages) in &self.ends {
-            let theirs = self.ends.get(&end.other());
-            let last = theirs.and_then(|theirs| theirs.keys().last().copied());
-            let inside = messages.values().filter(|m| m.entry.state != FlightState::Completed);
-            for message in inside {
-                let (entry, number) = (message.entry, message.entry.sequence);
-                let meets = theirs.and_then(|theirs| theirs.get(&number));
-                let is_done = last.is_some_and(|last| last > number)
-                    || meets.is_some_and(|other| other.entry.state == FlightState::Completed);
-                let is_late = !is_done && meets.is_none();
+    fn wait_findings(&self, generation_logs: &GenerationLogs<'_>) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (end, messages) in &self.by_end {
+            let peer_messages = self.by_end.get(&end.opposite());
+            let peer_last_sequence =
+                peer_messages.and_then(|peer_messages| peer_messages.keys().last().copied());
+            let incomplete_messages =
+                messages.values().filter(|message| message.entry.state != FlightState::Completed);
+            for message in incomplete_messages {
+                let entry = message.entry;
+                let sequence = message.entry.sequence;
+                let counterpart =
+                    peer_messages.and_then(|peer_messages| peer_messages.get(&sequence));
+                let is_done = peer_last_sequence.is_some_and(|last| last > sequence)
+                    || counterpart.is_some_and(|other| other.entry.state == FlightState::Completed);
+                let is_late = !is_done && counterpart.is_none();
 
-                found.push(Finding::Waiting {
+                findings.push(Finding::Waiting {
                     group: entry.group.clone(),
-                    sequence: number,
+                    sequence,
                     call: message.call(),
                     ranks: vec![end.rank],
                     state: entry.state,
-                    nanoseconds: inside_for(gang.logs[&end.rank], entry),
-                    behind: is_late.then(|| gang.behind(end.peer, None)).into_iter().collect(),
+                    nanoseconds: time_in_call_ns(generation_logs.logs[&end.rank], entry),
+                    behind: is_late
+                        .then(|| generation_logs.describe_lagging_rank(end.peer, None))
+                        .into_iter()
+                        .collect(),
                     done: is_done.then_some(end.peer).into_iter().collect(),
                 });
             }
         }
-        found
+        findings
     }
 }
 
 /// One end of a message between two ranks.
-struct Message<'a> {
+struct PeerMessage<'a> {
     rank: Rank,
     peer: Rank,
-    sends: bool,
+    is_sender: bool,
     entry: &'a FlightEntry,
 }
 
-impl Message<'_> {
+impl PeerMessage<'_> {
     /// Returns the call, with the peer given as a global rank.
     fn call(&self) -> FlightCall {
-        let detail = match self.sends {
+        let detail = match self.is_sender {
             true => FlightDetail::To(self.peer.0),
             false => FlightDetail::From(self.peer.0),
         };
         FlightCall { detail: Some(detail), ..self.entry.call.clone() }
     }
 
-    fn call_of(&self) -> CallOf {
-        CallOf { ranks: vec![self.rank], call: self.call() }
+    fn to_rank_call(&self) -> RanksWithCall {
+        RanksWithCall { ranks: vec![self.rank], call: self.call() }
     }
 }
 
 /// Returns how long a rank has been, or was, in a call.
-fn inside_for(log: &FlightLog, entry: &FlightEntry) -> u64 {
-    entry.ended_ns.unwrap_or(log.taken_ns).saturating_sub(entry.since_ns())
+fn time_in_call_ns(log: &FlightLog, entry: &FlightEntry) -> u64 {
+    entry.ended_ns.unwrap_or(log.snapshot_ns).saturating_sub(entry.since_ns())
 }

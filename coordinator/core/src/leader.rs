@@ -1,26 +1,29 @@
-//! The leader's decisions.
+//! The decision logic of the Raft leader, as a state machine without I/O.
 //!
-//! [`Leader::decide`] is a function of the records, what is known of the workers, an input and the time. What
-//! must survive a change of leader is in the records. What workers can report again (which are attached,
-//! what they run) is only in memory.
+//! [`Leader::decide`] is a function of the replicated records, the known worker state, an input and
+//! the time. Anything that must survive a leader change is stored in the records. Anything that
+//! workers can report again (which are connected, what they run) is held only in memory.
 //!
-//! Each input first updates what is known of the workers. Then the workloads that it may concern are moved
-//! one step from their present state towards the wanted one; a tick concerns all that have tasks. A new
-//! leader can therefore continue from the records and the workers' hellos, and a repeated message changes
-//! nothing.
+//! Each input first updates the worker state. The affected workloads then advance one step from
+//! their current state towards the desired one; a tick affects every workload that has tasks. A new
+//! leader can therefore continue from the records and the workers' hello messages, and duplicate
+//! messages are harmless.
 //!
-//! The state is divided among components whose fields are private to their modules. The methods of [`Leader`], in
-//! the other files of `leader/`, make the decisions that involve several components.
+//! A workload is a training job, a command or a set of endpoint replicas. Its gang is the group of
+//! tasks that are scheduled together, and each placement of the gang is a new generation.
+//!
+//! The state is split into components whose fields are private to their modules. Decisions that
+//! involve several components are methods of [`Leader`] in the other files of `leader/`.
 //!
 //! Invariants:
-//! - a decision has at most one transaction, about one record and its children; the caller ticks until there is none;
-//! - the transaction of a client's request contains only what it asks for, and the events of triggers;
-//! - reported metrics and heartbeats lead to no transaction;
-//! - a generation is placed only when no task of the former one can still run.
+//! - A decision has at most one transaction, covering one record and its children. The caller ticks
+//!   until no transaction is produced.
+//! - The transaction for a client request contains only the requested change and trigger events.
+//! - Metric reports and heartbeats never cause a transaction.
+//! - A generation is placed only when no task of the previous one can still be running.
 
 mod adoption;
 mod archive;
-mod asks;
 mod backfill;
 mod claims;
 mod client;
@@ -33,6 +36,7 @@ mod events;
 mod excluded;
 mod explain;
 mod fallback;
+mod free_resources;
 mod gang;
 mod gang_tracker;
 mod goodput;
@@ -51,8 +55,8 @@ mod reconcile;
 mod regroup;
 mod replicas;
 mod reports;
+mod resource_request;
 mod retain;
-mod room;
 mod rules;
 mod schedule;
 mod scheduler;
@@ -61,11 +65,11 @@ mod shared_folder;
 mod shares;
 mod spares;
 mod starting;
+pub(crate) mod time_limits;
 mod tracking;
 mod train;
 mod unconfirmed;
 mod usage;
-pub(crate) mod wait;
 mod watchdog;
 mod work_queue;
 mod worker_events;
@@ -73,7 +77,7 @@ mod worker_views;
 mod workers;
 
 pub use claims::name_to_claim;
-pub use worker_views::TaskPlace;
+pub use worker_views::TaskLocation;
 
 use std::collections::BTreeSet;
 
@@ -81,57 +85,58 @@ use api::ids::NodeId;
 use api::protocol::session::{TaskEvent, WorkerMessage};
 use api::records::Phase;
 
-use self::events::Watches;
+use self::events::TriggerWatches;
 use self::gang_tracker::GangTracker;
-use self::index::Index;
-use self::leadership::Leadership;
-use self::ledger::Ledger;
-use self::owners::Owners;
-use self::retain::Retention;
+use self::index::WorkloadIndex;
+use self::leadership::LeaderTerm;
+use self::ledger::UsageLedger;
+use self::owners::ReconcileTracker;
+use self::retain::RetentionManager;
 use self::scheduler::Scheduler;
 use self::work_queue::WorkQueue;
 use self::workers::WorkerRegistry;
-use crate::decision::{Decision, Input, LeaderOptions, Millis, Refusal};
-use crate::draft::Draft;
-use crate::records::{Records, Unavailable};
+use crate::decision::{Decision, LeaderInput, LeaderOptions, Millis, Rejection};
+use crate::draft::DecisionBuilder;
+use crate::records::{ArchiveUnavailable, Records};
 use crate::transaction::RecordKey;
 
-/// With more workloads than this, it takes too long to look at all of them after each hello and each commit.
-const FEW_WORKLOADS: usize = 64;
+/// Above this many workloads, scanning all of them after every worker hello and commit is too slow.
+const MAX_WORKLOADS_FOR_FULL_SCAN: usize = 64;
 
-/// What the leader knows beyond the records. Never holds a secret.
+/// The leader's in-memory state, which supplements the records. Never holds secrets.
 #[derive(Debug)]
 pub struct Leader {
     options: LeaderOptions,
-    /// The time of the present decision.
+    /// The time of the current decision.
     now: Millis,
-    leadership: Leadership,
-    index: Index,
+    leadership: LeaderTerm,
+    index: WorkloadIndex,
     gangs: GangTracker,
     work_queue: WorkQueue,
     workers: WorkerRegistry,
     scheduler: Scheduler,
-    retention: Retention,
-    owners: Owners,
-    ledger: Ledger,
-    watches: Watches,
+    retention: RetentionManager,
+    owners: ReconcileTracker,
+    ledger: UsageLedger,
+    watches: TriggerWatches,
 }
 
 impl Leader {
-    /// A leader that knows no worker yet. `node`: its coordinator.
+    /// Creates the leader state for the coordinator `node`, with no workers connected yet.
     pub fn new(options: LeaderOptions, node: NodeId, records: &Records, now: Millis) -> Self {
-        let (mut index, mut owners) = (Index::new(records), Owners::new(records));
-        index.take_unpublished().into_iter().for_each(|command| owners.look_at(command));
+        let mut index = WorkloadIndex::new(records);
+        let mut owners = ReconcileTracker::new(records);
+        index.take_unpublished().into_iter().for_each(|command| owners.mark_due(command));
 
         Self {
-            leadership: Leadership::new(node, now),
+            leadership: LeaderTerm::new(node, now),
             gangs: GangTracker::new(&index),
             work_queue: WorkQueue::new(&index),
             workers: WorkerRegistry::new(&options, records, now),
             scheduler: Scheduler::new(records, &index),
-            retention: Retention::new(options.retention_ms, records, now),
-            ledger: Ledger::new(records),
-            watches: Watches::default(),
+            retention: RetentionManager::new(options.retention_ms, records, now),
+            ledger: UsageLedger::new(records),
+            watches: TriggerWatches::default(),
             options,
             now,
             index,
@@ -139,28 +144,32 @@ impl Leader {
         }
     }
 
-    /// Decides what to do about one input. `records` must contain everything that was decided before. If a
-    /// decision could not be committed, drop the leader.
+    /// Decides how to handle one input. `records` must reflect all earlier decisions. If a decision
+    /// cannot be committed, the caller must drop this leader.
     ///
-    /// The caller answers a repeated request id from [`Records::outcome`]: a new decision would refuse the
-    /// request, because the first attempt has already used the name.
-    pub fn decide(&mut self, records: &Records, now: Millis, input: Input) -> Decision {
+    /// The caller must respond to a repeated request ID from [`Records::request_outcome`]. Deciding again
+    /// would reject the request, because the first attempt has already taken the name.
+    pub fn decide(&mut self, records: &Records, now: Millis, input: LeaderInput) -> Decision {
         self.now = now;
-        self.follow();
-        self.scheduler.refresh_terms(records);
-        records.take_fault();
-        let is_request = matches!(input, Input::Command { .. });
-        let mut decision = self.react(records, input);
-        if let Some(fault) = records.take_fault() {
+        self.sync_written_workloads();
+        self.scheduler.refresh_quotas(records);
+
+        // Clear any earlier archive read error, so that the check below covers only this decision.
+        records.take_archive_error();
+        let is_request = matches!(input, LeaderInput::Command { .. });
+        let mut decision = self.handle_input(records, input);
+
+        if let Some(error) = records.take_archive_error() {
             if decision.transaction.take().is_some_and(|it| !it.writes.is_empty()) {
-                self.leadership.record_archive_fault(fault);
+                self.leadership.record_archive_error(error);
                 return Decision::default();
             }
             if let Some(reply) = &mut decision.reply {
-                decision.reason = Some(format!("refused: {fault}"));
-                *reply = Err(fault.into());
+                decision.reason = Some(format!("refused: {error}"));
+                *reply = Err(error.into());
             }
         }
+
         if let Some(transaction) = &mut decision.transaction {
             self.watches.add_events(
                 records,
@@ -169,186 +178,214 @@ impl Leader {
                 is_request,
                 now,
             );
-            self.owners.written(&transaction.writes);
-            self.scheduler.records_written(&transaction.writes);
-            records.bury(&mut transaction.writes);
+            self.owners.records_written(&transaction.writes);
+            self.scheduler.on_records_written(&transaction.writes);
+            records.convert_deletes_to_tombstones(&mut transaction.writes);
         }
         decision
     }
 
-    /// Why the last decision was dropped, if the archive failed in the middle of it. This leader must then not be used.
-    pub fn misled(&self) -> Option<&Unavailable> {
-        self.leadership.archive_fault()
+    /// Returns the archive error that caused the last decision to be discarded, if any. This leader
+    /// must not be used after such an error.
+    pub fn archive_error(&self) -> Option<&ArchiveUnavailable> {
+        self.leadership.archive_error()
     }
 
-    /// Whether only the periodic ticks should look at all workloads.
-    pub fn is_large(&self) -> bool {
-        self.index.len() > FEW_WORKLOADS
+    /// Returns whether there are so many workloads that only periodic ticks should scan them all.
+    pub fn has_many_workloads(&self) -> bool {
+        self.index.len() > MAX_WORKLOADS_FOR_FULL_SCAN
     }
 
-    fn react(&mut self, records: &Records, input: Input) -> Decision {
-        let mut draft = Draft::default();
-        let mut reach = Reach::Cluster;
+    fn handle_input(&mut self, records: &Records, input: LeaderInput) -> Decision {
+        let mut draft = DecisionBuilder::default();
+        let mut scope = ChangeScope::Cluster;
         match input {
-            Input::WasAway { milliseconds } => {
-                self.was_away(milliseconds);
+            LeaderInput::WasPaused { milliseconds } => {
+                self.compensate_for_pause(milliseconds);
                 return draft.finish();
             }
-            Input::Archive(step) => {
-                self.archive(&mut draft, records, step);
+            LeaderInput::Archive(step) => {
+                self.apply_archive_step(&mut draft, records, step);
                 return draft.finish();
             }
-            Input::Command { caller, command } => {
-                let reply = self.enter(&mut draft, records, &caller, command);
-                return self.answer(draft, reply);
+            LeaderInput::Command { caller, command } => {
+                let reply = self.authorize_and_execute(&mut draft, records, &caller, command);
+                return self.finish_request(draft, reply);
             }
-            Input::WorkerHello { session, hello } => {
-                // All workers say hello to a new leader at once.
-                if self.is_large() {
+            LeaderInput::WorkerHello { session, hello } => {
+                // All workers reconnect to a new leader at once, so avoid a full scan for each.
+                if self.has_many_workloads() {
                     self.work_queue.extend(hello.tasks.iter().map(|it| it.task.workload.clone()));
                     self.scheduler.request_cycle();
-                    reach = Reach::Slots;
+                    scope = ChangeScope::Slots;
                 }
-                self.hello(&mut draft, records, session, hello);
+                self.handle_worker_hello(&mut draft, records, session, hello);
             }
-            Input::WorkerMessage { session, message } => {
+            LeaderInput::WorkerMessage { session, message } => {
                 if let WorkerMessage::Task { task, event } = &message {
-                    reach = match event {
+                    scope = match event {
                         TaskEvent::Exited { .. } => {
-                            // Running workloads that lack a task take the free slot before the queue does.
-                            self.work_queue.slot_freed();
-                            self.scheduler.task_exited(&task.workload);
-                            Reach::Slots
+                            // Running workloads that are missing a task get the freed slot before
+                            // queued ones.
+                            self.work_queue.on_slot_freed();
+                            self.scheduler.on_task_exited(&task.workload);
+                            ChangeScope::Slots
                         }
-                        _ => Reach::Workload,
+                        _ => ChangeScope::Workload,
                     };
                     self.work_queue.push(task.workload.clone());
                 }
-                let Some(worker) = self.workers.heard(session, self.now) else {
-                    draft.because(format!("ignored a message of the closed session {session}"));
+
+                let Some(worker) = self.workers.renew_lease(session, self.now) else {
+                    draft.explain_inaction(format!(
+                        "ignored a message of the closed session {session}"
+                    ));
                     return draft.finish();
                 };
-                if !self.message(&mut draft, records, &worker, message) {
+                if !self.handle_worker_message(&mut draft, records, &worker, message) {
                     return draft.finish();
                 }
             }
-            Input::WorkerDetached { session } => {
-                self.workers.detached(&mut draft, session);
-                reach = if self.is_large() { Reach::Workload } else { reach };
+            LeaderInput::WorkerDetached { session } => {
+                self.workers.detach(&mut draft, session);
+                scope = if self.has_many_workloads() { ChangeScope::Workload } else { scope };
             }
-            Input::Adopted { job, generation, facts } => {
-                self.adopted(&mut draft, records, &job, generation, facts);
+            LeaderInput::Adopted { job, generation, checkpoints: facts } => {
+                self.adopt_checkpoints(&mut draft, records, &job, generation, facts);
             }
-            Input::Diagnosed { job, generation, suspect, text } => {
-                self.diagnosed(&mut draft, &job, generation, suspect, text);
+            LeaderInput::Diagnosed { job, generation, suspect, text } => {
+                self.handle_diagnosis(&mut draft, &job, generation, suspect, text);
             }
-            Input::TaskReady { ticket, workers, attempt } => {
-                self.offload(&mut draft, ticket, &workers, &attempt);
-                reach = Reach::Workload;
+            LeaderInput::TaskReady { ticket, workers, attempt } => {
+                self.offload_task(&mut draft, ticket, &workers, &attempt);
+                scope = ChangeScope::Workload;
             }
-            Input::TaskEnded { ticket, result } => {
+            LeaderInput::TaskEnded { ticket, result } => {
                 self.owners.task_ended(ticket, result);
-                reach = Reach::Workload;
+                scope = ChangeScope::Workload;
             }
-            Input::Demand { source, demands } => {
-                self.note_demands(records, &source, demands);
-                reach = Reach::Workload;
+            LeaderInput::Demand { source, demands } => {
+                self.record_demand_reports(records, &source, demands);
+                scope = ChangeScope::Workload;
             }
-            Input::Tick => self.owners.wake(self.now),
-            Input::Committed => reach = Reach::Slots,
+            LeaderInput::Tick => self.owners.fire_timers(self.now),
+            LeaderInput::Committed => scope = ChangeScope::Slots,
         }
-        self.move_on(&mut draft, records, reach);
+
+        self.advance_workloads(&mut draft, records, scope);
         draft.finish()
     }
 
-    /// Updates what is known of the gangs of workloads that were written.
-    fn follow(&mut self) {
+    /// Updates gang tracking for the workloads whose records were written.
+    fn sync_written_workloads(&mut self) {
         for id in self.work_queue.requeue_written() {
-            let live = self.index.get(&id);
-            if live.is_none_or(|workload| workload.phase() == Phase::Queued) {
+            let live_workload = self.index.get(&id);
+            if live_workload.is_none_or(|workload| workload.phase() == Phase::Queued) {
                 self.scheduler.request_cycle();
             }
 
-            match live {
+            match live_workload {
                 Some(workload) => self.gangs.track(workload),
                 None => self.gangs.forget(&id),
             }
         }
     }
 
-    /// Ends the decision about a client's request, which contains nothing else.
-    fn answer(&mut self, mut draft: Draft, reply: Result<RecordKey, Refusal>) -> Decision {
-        if let Err(refusal) = &reply {
-            draft.because(format!("refused: {refusal}"));
+    /// Completes the decision for a client request, without adding unrelated writes.
+    fn finish_request(
+        &mut self,
+        mut draft: DecisionBuilder,
+        reply: Result<RecordKey, Rejection>,
+    ) -> Decision {
+        if let Err(rejection) = &reply {
+            draft.explain_inaction(format!("refused: {rejection}"));
         }
-        draft.answer(reply);
+        draft.set_reply(reply);
+
         self.scheduler.request_cycle();
-        self.kill_unneeded(&mut draft, Some(&BTreeSet::new()));
+        self.kill_unneeded_tasks(&mut draft, Some(&BTreeSet::new()));
         draft.finish()
     }
 
-    /// Moves the workloads that are due one step, until one of them has something to commit.
-    fn move_on(&mut self, draft: &mut Draft, records: &Records, reach: Reach) {
+    /// Advances each due workload by one step, stopping when one has something to commit.
+    fn advance_workloads(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        records: &Records,
+        scope: ChangeScope,
+    ) {
         let now = self.now;
-        if reach == Reach::Cluster {
+        if scope == ChangeScope::Cluster {
             self.work_queue.extend(self.index.placed().map(|workload| workload.id.clone()));
             self.scheduler.reset_starting(self.work_queue.due().clone());
-            debug_assert_eq!(*self.scheduler.usage(), usage::Usage::new(self.index.placed()));
+            debug_assert_eq!(
+                *self.scheduler.usage(),
+                usage::UsageTracker::new(self.index.placed())
+            );
+
             let has_cordons = self.workers.has_cordons();
-            let to_review = self.index.queue().filter(|workload| {
+            let workloads_to_check = self.index.queued().filter(|workload| {
                 has_cordons
-                    || workload.overdue(now).is_some()
-                    || !workload.status.setup.failed.is_empty()
+                    || workload.exceeded_limit(now).is_some()
+                    || !workload.status.setup.failures.is_empty()
             });
-            self.work_queue.extend(to_review.map(|workload| workload.id.clone()));
+            self.work_queue.extend(workloads_to_check.map(|workload| workload.id.clone()));
             self.scheduler.request_full_cycle();
-            self.expire(draft);
+            self.expire_leases(draft);
         }
-        if reach >= Reach::Slots {
+
+        if scope >= ChangeScope::Slots {
             self.check_hosts(draft);
         }
-        // Parents come first: an endpoint gives up a model before its replica is started again.
-        if self.options.reconciles {
+
+        // Reconcile parents first, so that an endpoint can abandon a model before its replica is
+        // restarted.
+        if self.options.should_reconcile {
             self.mark_unconfirmed(draft);
             self.reconcile_due(draft, records);
         }
-        let mut looked_at = BTreeSet::new();
+
+        let mut visited_ids = BTreeSet::new();
         while !draft.has_writes()
             && let Some(id) = self.work_queue.pop()
         {
             if let Some(workload) = self.index.get(&id).cloned() {
-                self.advance(draft, records, &workload);
-                if self.gangs.lacks_task(&workload) {
+                self.advance_workload(draft, records, &workload);
+                if self.gangs.is_missing_tasks(&workload) {
                     self.work_queue.wait_for_slot(id.clone());
                 }
             }
-            looked_at.insert(id);
+            visited_ids.insert(id);
         }
-        if reach >= Reach::Slots && !draft.has_writes() {
+
+        if scope >= ChangeScope::Slots && !draft.has_writes() {
             self.schedule(draft);
         }
-        if reach >= Reach::Slots && !draft.has_writes() {
+        if scope >= ChangeScope::Slots && !draft.has_writes() {
             self.expire_records(draft, records);
         }
-        if reach >= Reach::Slots || draft.has_writes() {
-            self.kill_unneeded(draft, (reach != Reach::Cluster).then_some(&looked_at));
-            self.retention.collect_left(draft, &self.workers);
+        if scope >= ChangeScope::Slots || draft.has_writes() {
+            self.kill_unneeded_tasks(
+                draft,
+                (scope != ChangeScope::Cluster).then_some(&visited_ids),
+            );
+            self.retention.collect_exited_jobs(draft, &self.workers);
         }
     }
 
-    /// Why the record of a workload cannot be read, if there is such a one. This leader must then not be used: it would
-    /// kill the tasks of that workload.
-    pub fn unreadable(&self) -> Option<&str> {
-        self.index.unreadable()
+    /// Returns the error for a workload record that cannot be read, if any. This leader must not be
+    /// used in that case, because it would kill the workload's tasks.
+    pub fn unreadable_workload_error(&self) -> Option<&str> {
+        self.index.read_error()
     }
 }
 
-/// How much an input may have changed. The rest is looked at with the next tick.
+/// How much state an input may have changed. Everything else is checked on the next tick.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Reach {
-    /// One workload.
+enum ChangeScope {
+    /// A single workload.
     Workload,
-    /// One workload, and how many slots are free.
+    /// A single workload and the number of free slots.
     Slots,
     /// Anything: a worker connected or left, or time has passed.
     Cluster,

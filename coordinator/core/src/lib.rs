@@ -1,7 +1,7 @@
 //! The coordinator's decision core: the replicated records and the leader's decisions, with no I/O.
 //!
 //! Nothing here uses sockets, threads, clocks or random numbers: the time comes in as [`Millis`],
-//! everything else as an [`Input`], and the result is a [`Decision`]. The same inputs therefore give the
+//! everything else as an [`LeaderInput`], and the result is a [`Decision`]. The same inputs therefore give the
 //! same decisions, which the golden scripts in `tests/decisions/scripts` show. The `clippy.toml` of this
 //! crate forbids the calls that would break this.
 //!
@@ -24,6 +24,7 @@
 pub mod archive;
 pub mod capacity;
 pub mod cleanup;
+mod daily_usage;
 mod decision;
 mod draft;
 pub mod filter;
@@ -34,16 +35,15 @@ pub mod kinds;
 pub mod leader;
 pub mod members;
 pub mod migrate;
-pub mod moved;
 mod names;
 pub mod ownership;
+pub mod permissions;
 pub mod records;
 mod redundancy;
 pub mod restored;
 pub mod retention;
-pub mod rights;
 pub mod spending;
-mod spent;
+pub mod store_move;
 pub mod stored_run;
 pub mod tenant;
 mod text;
@@ -51,11 +51,11 @@ pub mod transaction;
 pub mod upgrade;
 
 pub use decision::{
-    Attempt, Decision, Effect, Eligible, Input, LeaderOptions, Millis, Place, Refusal, SessionId,
-    Task, Weight,
+    BackgroundTask, Decision, Effect, EligibleWorkers, LeaderInput, LeaderOptions, Millis,
+    Rejection, SessionId, TaskAttempt, TaskPlacement, TaskWeight,
 };
-pub use leader::{Leader, TaskPlace};
-pub use names::{Miss, find, locate, miss};
-pub use records::{Outcome, RecordError, Records, Unavailable, Versioned};
-pub use retention::Retention;
-pub use transaction::{DecodeError, Precondition, RecordKey, Transaction, Write};
+pub use leader::{Leader, TaskLocation};
+pub use names::{NotFoundHint, find_record, locate_record, not_found_hint};
+pub use records::{ArchiveUnavailable, RecordError, Records, TransactionOutcome, VersionedRecord};
+pub use retention::CheckpointRetention;
+pub use transaction::{DecodeError, Precondition, RecordKey, RecordWrite, Transaction};

@@ -6,124 +6,134 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::config::Member;
+use api::config::CoordinatorMember;
 use api::{Address, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::decision::Refusal;
+use crate::decision::Rejection;
 use crate::records::Records;
-use crate::transaction::{RecordKey, Transaction, Write};
+use crate::transaction::{RecordKey, RecordWrite, Transaction};
 
 /// The kind of the single membership record. A cluster has none until its members change or it is
 /// restored.
 pub const KIND_MEMBERS: &str = "members";
-const GROUP: &str = "group";
+const MEMBERSHIP_ID: &str = "group";
 /// Maximum number of coordinators: seven, plus one that is replacing another.
-pub const SEATS_MAX: usize = 8;
+pub const MAX_MEMBERS: usize = 8;
 /// A new coordinator becomes a voter once it is at most this many log entries behind.
-const LAG_MAX: u64 = 1_000;
+const MAX_PROMOTION_LAG: u64 = 1_000;
 
 /// The cluster's coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Members {
+pub struct RaftMembership {
     /// The members, sorted by id. Empty if this coordinator is waiting to be added.
-    pub seats: Vec<Seat>,
+    #[serde(rename = "seats")]
+    pub members: Vec<RaftMember>,
     /// The ids of removed coordinators.
-    pub removed: BTreeSet<NodeId>,
+    #[serde(rename = "removed")]
+    pub removed_ids: BTreeSet<NodeId>,
     /// The number of membership steps committed so far.
-    pub changes: u64,
+    #[serde(rename = "changes")]
+    pub change_count: u64,
     /// The id of the backup from which the cluster was last restored, or empty.
-    pub origin: String,
+    #[serde(rename = "origin")]
+    pub restored_from: String,
 }
 
-/// One coordinator.
+/// A coordinator in the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seat {
+pub struct RaftMember {
     /// The coordinator's node id.
     pub node: NodeId,
     /// Where the other coordinators reach this one.
     pub address: Address,
     /// Whether the coordinator is a voter. If not, it only receives the log.
-    pub votes: bool,
+    #[serde(rename = "votes")]
+    pub is_voter: bool,
 }
 
 /// A membership change requested by an administrator. The new coordinator becomes a voter before
 /// the old one leaves.
 #[derive(Clone, Debug, Default)]
-pub struct Change {
+pub struct MembershipChange {
     /// The coordinator to add.
-    pub add: Option<Member>,
+    pub add: Option<CoordinatorMember>,
     /// The coordinator to remove.
     pub remove: Option<NodeId>,
 }
 
 /// The state that a coordinator of this cluster has just reported.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
+pub struct MemberReport {
     /// Whether the coordinator's release supports membership changes.
-    pub can_change: bool,
+    pub supports_membership_changes: bool,
     /// Whether the coordinator has no log and is waiting to be added.
-    pub waits: bool,
+    pub is_waiting_to_join: bool,
     /// Whether the coordinator knows the current members and has loaded the archive.
     pub is_ready: bool,
     /// The last log entry that the coordinator applied.
-    pub applied: u64,
+    pub applied_index: u64,
 }
 
 /// The leader's next step in a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// Nothing is left to do.
     Done,
     /// Check again soon. The message says what the leader is waiting for.
     Wait(String),
     /// The new coordinator does not respond. It may still be starting.
-    Silent(String),
+    Unreachable(String),
     /// Transfer leadership to this coordinator, which continues the change.
-    HandOver(NodeId),
+    TransferLeadership(NodeId),
     /// Commit this membership. The message says what changed.
-    Commit(Members, String),
+    Commit(RaftMembership, String),
 }
 
-impl Members {
+impl RaftMembership {
     /// Creates the membership for coordinators that start a cluster together.
-    pub fn first<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
-        let seat = |it: &Member| Seat { node: it.node, address: it.address.clone(), votes: true };
-        let mut seats: Vec<_> = members.into_iter().map(seat).collect();
-        seats.sort_by_key(|seat| seat.node);
-        Self { seats, ..Self::default() }
+    pub fn bootstrap<'a>(initial_members: impl IntoIterator<Item = &'a CoordinatorMember>) -> Self {
+        let to_voter = |it: &CoordinatorMember| RaftMember {
+            node: it.node,
+            address: it.address.clone(),
+            is_voter: true,
+        };
+        let mut members: Vec<_> = initial_members.into_iter().map(to_voter).collect();
+        members.sort_by_key(|member| member.node);
+        Self { members, ..Self::default() }
     }
 
     /// Reads the stored membership, if there is one.
-    pub fn of(records: &Records) -> Option<Self> {
-        serde_json::from_slice(&records.get_live(KIND_MEMBERS, GROUP)?.json).ok()
+    pub fn from_records(records: &Records) -> Option<Self> {
+        serde_json::from_slice(&records.get_live(KIND_MEMBERS, MEMBERSHIP_ID)?.json).ok()
     }
 
     /// Builds the transaction that stores this membership.
-    pub fn transaction(&self) -> Transaction {
+    pub fn to_transaction(&self) -> Transaction {
         let json = serde_json::to_vec(self).expect("numbers and texts are valid JSON");
-        let writes = vec![Write::Put { key: RecordKey::new(KIND_MEMBERS, GROUP), json }];
+        let writes =
+            vec![RecordWrite::Put { key: RecordKey::new(KIND_MEMBERS, MEMBERSHIP_ID), json }];
         Transaction { writes, ..Transaction::default() }
     }
 
     /// Returns the member with this node id.
-    pub fn seat(&self, node: NodeId) -> Option<&Seat> {
-        self.seats.iter().find(|seat| seat.node == node)
+    pub fn member(&self, node: NodeId) -> Option<&RaftMember> {
+        self.members.iter().find(|member| member.node == node)
     }
 
     /// Returns the ids of all members except `node`.
-    pub fn others(&self, node: NodeId) -> Vec<NodeId> {
-        self.seats.iter().map(|seat| seat.node).filter(|other| *other != node).collect()
+    pub fn peer_ids(&self, node: NodeId) -> Vec<NodeId> {
+        self.members.iter().map(|member| member.node).filter(|other| *other != node).collect()
     }
 
     /// Returns the voting members.
-    pub fn voters(&self) -> impl Iterator<Item = &Seat> {
-        self.seats.iter().filter(|seat| seat.votes)
+    pub fn voters(&self) -> impl Iterator<Item = &RaftMember> {
+        self.members.iter().filter(|member| member.is_voter)
     }
 
     /// Returns whether the cluster has ever had a second coordinator.
     pub fn has_peers(&self) -> bool {
-        self.seats.len() > 1 || !self.removed.is_empty()
+        self.members.len() > 1 || !self.removed_ids.is_empty()
     }
 
     /// Returns the next step of a change. `reports` covers the coordinators that respond, including
@@ -131,174 +141,212 @@ impl Members {
     ///
     /// # Errors
     /// Fails if the change is invalid, or would leave the cluster without a majority.
-    pub fn step(
+    pub fn next_step(
         &self,
-        change: &Change,
+        change: &MembershipChange,
         leader: NodeId,
-        seen: &BTreeMap<NodeId, Seen>,
-    ) -> Result<Step, Refusal> {
-        let old = change.remove.filter(|node| !self.removed.contains(node));
-        if let Some(node) = old.filter(|node| self.seat(*node).is_none()) {
-            let all = list(self.seats.iter());
-            return Err(Refusal::NotFound(format!("no coordinator {node}: there are {all}")));
+        reports: &BTreeMap<NodeId, MemberReport>,
+    ) -> Result<MembershipStep, Rejection> {
+        let node_to_remove = change.remove.filter(|node| !self.removed_ids.contains(node));
+        if let Some(node) = node_to_remove.filter(|node| self.member(*node).is_none()) {
+            let member_ids = format_node_ids(self.members.iter());
+            return Err(Rejection::NotFound(format!(
+                "no coordinator {node}: there are {member_ids}"
+            )));
         }
-        if let Some(new) = change.add.as_ref().filter(|new| Some(new.node) == change.remove) {
-            return Err(self.taken(new.node, "cannot replace itself"));
-        }
-
-        let mut step = Step::Done;
-        if let Some(new) = &change.add {
-            step = self.add(new, leader, seen)?;
-        }
-        if let (Step::Done, Some(node)) = (&step, old) {
-            step = self.remove(node, leader, seen)?;
+        if let Some(new_member) =
+            change.add.as_ref().filter(|new_member| Some(new_member.node) == change.remove)
+        {
+            return Err(self.id_conflict_error(new_member.node, "cannot replace itself"));
         }
 
-        match seen.iter().find(|(_, report)| !report.can_change) {
-            Some((node, _)) if step != Step::Done => Err(Refusal::Conflict(format!(
+        let mut step = MembershipStep::Done;
+        if let Some(new_member) = &change.add {
+            step = self.plan_addition(new_member, leader, reports)?;
+        }
+        if let (MembershipStep::Done, Some(node)) = (&step, node_to_remove) {
+            step = self.plan_removal(node, leader, reports)?;
+        }
+
+        match reports.iter().find(|(_, report)| !report.supports_membership_changes) {
+            Some((node, _)) if step != MembershipStep::Done => Err(Rejection::Conflict(format!(
                 "coordinator {node} runs an earlier release, which cannot change the members: upgrade it first"
             ))),
             _ => Ok(step),
         }
     }
 
-    fn add(
+    fn plan_addition(
         &self,
-        Member { node, address }: &Member,
+        CoordinatorMember { node, address }: &CoordinatorMember,
         leader: NodeId,
-        seen: &BTreeMap<NodeId, Seen>,
-    ) -> Result<Step, Refusal> {
-        let seat = self.seat(*node);
-        if node.0 == 0 || self.removed.contains(node) {
-            return Err(self.taken(*node, "cannot be used again"));
+        reports: &BTreeMap<NodeId, MemberReport>,
+    ) -> Result<MembershipStep, Rejection> {
+        let existing_member = self.member(*node);
+        if node.0 == 0 || self.removed_ids.contains(node) {
+            return Err(self.id_conflict_error(*node, "cannot be used again"));
         }
-        if let Some(seat) = seat.filter(|seat| seat.address != *address) {
-            return Err(self.taken(*node, &format!("is at {} already", seat.address)));
+        if let Some(member) = existing_member.filter(|member| member.address != *address) {
+            return Err(self.id_conflict_error(*node, &format!("is at {} already", member.address)));
         }
-        if seat.is_some_and(|seat| seat.votes) {
-            return Ok(Step::Done);
+        if existing_member.is_some_and(|member| member.is_voter) {
+            return Ok(MembershipStep::Done);
         }
 
-        if let Some(other) = self.seats.iter().find(|it| it.address == *address && it.node != *node)
+        if let Some(other) =
+            self.members.iter().find(|it| it.address == *address && it.node != *node)
         {
-            return Err(Refusal::Conflict(format!(
+            return Err(Rejection::Conflict(format!(
                 "{address} is the address of coordinator {0}: choose another one, or remove {0} first",
                 other.node
             )));
         }
-        if seat.is_none() && self.seats.len() >= SEATS_MAX {
-            let text = format!("a cluster has at most {SEATS_MAX} coordinators: remove one first");
-            return Err(Refusal::Conflict(text));
+        if existing_member.is_none() && self.members.len() >= MAX_MEMBERS {
+            let message =
+                format!("a cluster has at most {MAX_MEMBERS} coordinators: remove one first");
+            return Err(Rejection::Conflict(message));
         }
 
-        let Some(new) = seen.get(node) else {
-            return Ok(Step::Silent(format!(
+        let Some(new_report) = reports.get(node) else {
+            return Ok(MembershipStep::Unreachable(format!(
                 "no coordinator {node} of this cluster answers at {address}: start `cluster coordinator --join` \
                  there, with the same cluster.id, token and certificate authority"
             )));
         };
 
-        let mut next = Self { changes: self.changes + 1, ..self.clone() };
-        next.seats.retain(|seat| seat.node != *node);
-        next.seats.push(Seat { node: *node, address: address.clone(), votes: seat.is_some() });
-        next.seats.sort_by_key(|seat| seat.node);
-        let newest = seen.get(&leader).map_or(0, |leader| leader.applied);
+        let mut next_membership = Self { change_count: self.change_count + 1, ..self.clone() };
+        next_membership.members.retain(|member| member.node != *node);
+        next_membership.members.push(RaftMember {
+            node: *node,
+            address: address.clone(),
+            is_voter: existing_member.is_some(),
+        });
+        next_membership.members.sort_by_key(|member| member.node);
+        let leader_applied_index = reports.get(&leader).map_or(0, |leader| leader.applied_index);
 
-        match seat {
-            None if new.waits => Ok(Step::Commit(next, format!("{node} receives the records"))),
-            None => Err(Refusal::Conflict(format!(
+        match existing_member {
+            None if new_report.is_waiting_to_join => {
+                Ok(MembershipStep::Commit(next_membership, format!("{node} receives the records")))
+            }
+            None => Err(Rejection::Conflict(format!(
                 "coordinator {node} at {address} has begun a cluster of its own: stop it, empty its cluster.dir, \
                  and start it with --join"
             ))),
-            Some(_) if new.is_ready && new.applied + LAG_MAX >= newest => {
-                Ok(Step::Commit(next, format!("{node} votes")))
+            Some(_)
+                if new_report.is_ready
+                    && new_report.applied_index + MAX_PROMOTION_LAG >= leader_applied_index =>
+            {
+                Ok(MembershipStep::Commit(next_membership, format!("{node} votes")))
             }
-            Some(_) => Ok(Step::Wait(format!("waiting for {node} to catch up"))),
+            Some(_) => Ok(MembershipStep::Wait(format!("waiting for {node} to catch up"))),
         }
     }
 
-    fn remove(
+    fn plan_removal(
         &self,
         node: NodeId,
         leader: NodeId,
-        seen: &BTreeMap<NodeId, Seen>,
-    ) -> Result<Step, Refusal> {
-        let mut next = Self { changes: self.changes + 1, ..self.clone() };
-        next.seats.retain(|seat| seat.node != node);
-        next.removed.insert(node);
+        reports: &BTreeMap<NodeId, MemberReport>,
+    ) -> Result<MembershipStep, Rejection> {
+        let mut next_membership = Self { change_count: self.change_count + 1, ..self.clone() };
+        next_membership.members.retain(|member| member.node != node);
+        next_membership.removed_ids.insert(node);
 
-        let (answering, silent): (Vec<_>, Vec<_>) =
-            next.voters().partition(|seat| seen.contains_key(&seat.node));
-        let needed =
-            |why: String| Refusal::Conflict(format!("coordinator {node} is needed: {why}"));
-        let Some(best) = answering.iter().map(|seat| seat.node).max_by_key(|it| seen[it].applied)
+        let (reachable_voters, unreachable_voters): (Vec<_>, Vec<_>) =
+            next_membership.voters().partition(|member| reports.contains_key(&member.node));
+        let still_needed_error =
+            |reason: String| Rejection::Conflict(format!("coordinator {node} is needed: {reason}"));
+        let Some(most_up_to_date) = reachable_voters
+            .iter()
+            .map(|member| member.node)
+            .max_by_key(|it| reports[it].applied_index)
         else {
-            return Err(needed(
+            return Err(still_needed_error(
                 "it is the only one that votes and answers; add another one first".into(),
             ));
         };
-        if answering.len() <= silent.len() {
-            return Err(needed(format!(
+        if reachable_voters.len() <= unreachable_voters.len() {
+            return Err(still_needed_error(format!(
                 "without it {} of {} would answer, which is no majority; first start or remove {}",
-                answering.len(),
-                answering.len() + silent.len(),
-                list(silent.into_iter())
+                reachable_voters.len(),
+                reachable_voters.len() + unreachable_voters.len(),
+                format_node_ids(unreachable_voters.into_iter())
             )));
         }
 
         Ok(match node == leader {
-            true => Step::HandOver(best),
-            false => Step::Commit(next, format!("{node} is removed")),
+            true => MembershipStep::TransferLeadership(most_up_to_date),
+            false => MembershipStep::Commit(next_membership, format!("{node} is removed")),
         })
     }
 
-    fn taken(&self, node: NodeId, why: &str) -> Refusal {
-        let used = self.seats.iter().map(|seat| &seat.node).chain(&self.removed);
-        let free = used.max().map_or(1, |last| last.0.saturating_add(1));
-        Refusal::Conflict(format!(
-            "{node} {why}: give the new coordinator a new id, such as {free}"
+    fn id_conflict_error(&self, node: NodeId, reason: &str) -> Rejection {
+        let used_ids = self.members.iter().map(|member| &member.node).chain(&self.removed_ids);
+        let next_free_id = used_ids.max().map_or(1, |last| last.0.saturating_add(1));
+        Rejection::Conflict(format!(
+            "{node} {reason}: give the new coordinator a new id, such as {next_free_id}"
         ))
     }
 }
 
-fn list<'a>(seats: impl Iterator<Item = &'a Seat>) -> String {
-    seats.map(|seat| seat.node.to_string()).collect::<Vec<_>>().join(", ")
+fn format_node_ids<'a>(members: impl Iterator<Item = &'a RaftMember>) -> String {
+    members.map(|member| member.node.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn member(node: u64) -> Member {
-        Member { node: NodeId(node), address: format!("c{node}:1").parse().expect("an address") }
+    fn member(node: u64) -> CoordinatorMember {
+        CoordinatorMember {
+            node: NodeId(node),
+            address: format!("c{node}:1").parse().expect("an address"),
+        }
     }
 
-    /// Runs a change with n1 as the initial leader, and returns its step messages or the refusal.
-    fn steps(members: &mut Members, add: Option<u64>, remove: Option<u64>, up: &[u64]) -> String {
-        let change = Change { add: add.map(member), remove: remove.map(NodeId) };
-        let one = Seen { can_change: true, waits: true, is_ready: true, applied: 5 };
-        let seen = up.iter().map(|node| (NodeId(*node), one)).collect();
+    /// Runs a change with n1 as the initial leader, and returns its step messages or the rejection.
+    fn run_change(
+        members: &mut RaftMembership,
+        add: Option<u64>,
+        remove: Option<u64>,
+        running_nodes: &[u64],
+    ) -> String {
+        let change = MembershipChange { add: add.map(member), remove: remove.map(NodeId) };
+        let healthy_report = MemberReport {
+            supports_membership_changes: true,
+            is_waiting_to_join: true,
+            is_ready: true,
+            applied_index: 5,
+        };
+        let reports = running_nodes.iter().map(|node| (NodeId(*node), healthy_report)).collect();
 
-        let (mut leader, mut said) = (NodeId(1), Vec::new());
+        let mut leader = NodeId(1);
+        let mut messages = Vec::new();
         loop {
-            match members.step(&change, leader, &seen) {
-                Ok(Step::Done) => return said.join("; "),
-                Ok(Step::Wait(text) | Step::Silent(text)) => return text,
-                Ok(Step::HandOver(node)) => leader = node,
-                Ok(Step::Commit(next, text)) => {
-                    assert!(next.seat(leader).is_some_and(|seat| seat.votes));
-                    *members = next;
-                    said.push(text);
+            match members.next_step(&change, leader, &reports) {
+                Ok(MembershipStep::Done) => return messages.join("; "),
+                Ok(MembershipStep::Wait(message) | MembershipStep::Unreachable(message)) => {
+                    return message;
                 }
-                Err(refusal) => return refusal.to_string(),
+                Ok(MembershipStep::TransferLeadership(node)) => leader = node,
+                Ok(MembershipStep::Commit(next_membership, message)) => {
+                    assert!(
+                        next_membership
+                            .member(leader)
+                            .is_some_and(|leader_member| leader_member.is_voter)
+                    );
+                    *members = next_membership;
+                    messages.push(message);
+                }
+                Err(rejection) => return rejection.to_string(),
             }
         }
     }
 
     #[test]
     fn members_change_one_at_a_time_and_keep_a_majority() {
-        let three = || Members::first(&[1, 2, 3].map(member));
-        for (add, remove, up, expected) in [
+        let three_members = || RaftMembership::bootstrap(&[1, 2, 3].map(member));
+        for (add, remove, running_nodes, expected) in [
             (
                 Some(4),
                 Some(1),
@@ -312,36 +360,57 @@ mod tests {
             (Some(4), None, &[1, 2, 3], "no coordinator n4 of this cluster answers at c4:1"),
             (Some(3), Some(3), &[1, 2, 3], "n3 cannot replace itself"),
         ] {
-            let found = steps(&mut three(), add, remove, up);
-            assert!(found.starts_with(expected), "{found}");
+            let actual = run_change(&mut three_members(), add, remove, running_nodes);
+            assert!(actual.starts_with(expected), "{actual}");
         }
 
-        let (mut members, up) = (three(), [1, 2, 3]);
+        let mut members = three_members();
+        let running_nodes = [1, 2, 3];
         for (node, expected) in [(3, "n3 is removed"), (3, ""), (2, "n2 is removed")] {
-            assert_eq!(steps(&mut members, None, Some(node), &up), expected);
+            assert_eq!(run_change(&mut members, None, Some(node), &running_nodes), expected);
         }
-        assert!(steps(&mut members, None, Some(1), &up).contains("n1 is needed"));
-        assert!(steps(&mut members, Some(2), None, &up).ends_with("a new id, such as 4"));
+        assert!(run_change(&mut members, None, Some(1), &running_nodes).contains("n1 is needed"));
+        assert!(
+            run_change(&mut members, Some(2), None, &running_nodes)
+                .ends_with("a new id, such as 4")
+        );
     }
 
     #[test]
     fn only_an_empty_coordinator_joins_and_it_votes_when_it_has_caught_up() {
-        let change = Change { add: Some(member(2)), remove: None };
-        let leader = Seen { can_change: true, waits: false, is_ready: true, applied: 5_000 };
-        let step = |members: &Members, new| {
-            members.step(&change, NodeId(1), &[(NodeId(1), leader), (NodeId(2), new)].into())
+        let change = MembershipChange { add: Some(member(2)), remove: None };
+        let leader = MemberReport {
+            supports_membership_changes: true,
+            is_waiting_to_join: false,
+            is_ready: true,
+            applied_index: 5_000,
+        };
+        let step = |members: &RaftMembership, report| {
+            members.next_step(
+                &change,
+                NodeId(1),
+                &[(NodeId(1), leader), (NodeId(2), report)].into(),
+            )
         };
 
-        let alone = Members::first(&[member(1)]);
-        let refusal = |new| step(&alone, new).expect_err("refused").to_string();
-        assert!(refusal(leader).contains("a cluster of its own"));
-        assert!(refusal(Seen { waits: true, ..Seen::default() }).contains("earlier release"));
+        let single_member = RaftMembership::bootstrap(&[member(1)]);
+        let rejection = |report| step(&single_member, report).expect_err("refused").to_string();
+        assert!(rejection(leader).contains("a cluster of its own"));
+        assert!(
+            rejection(MemberReport { is_waiting_to_join: true, ..MemberReport::default() })
+                .contains("earlier release")
+        );
 
-        let Ok(Step::Commit(two, _)) = step(&alone, Seen { waits: true, ..leader }) else {
+        let Ok(MembershipStep::Commit(two_members, _)) =
+            step(&single_member, MemberReport { is_waiting_to_join: true, ..leader })
+        else {
             panic!("not added");
         };
-        for behind in [Seen { applied: 10, ..leader }, Seen { is_ready: false, ..leader }] {
-            assert!(matches!(step(&two, behind), Ok(Step::Wait(_))));
+        for lagging_report in [
+            MemberReport { applied_index: 10, ..leader },
+            MemberReport { is_ready: false, ..leader },
+        ] {
+            assert!(matches!(step(&two_members, lagging_report), Ok(MembershipStep::Wait(_))));
         }
     }
 }

@@ -9,23 +9,23 @@ mod models;
 
 use crate::kinds::endpoint::migration as endpoints;
 use crate::kinds::{self, KINDS};
-use crate::records::{HEAD, Head, KIND_ARCHIVE, RecordError, Records};
-use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX, Transaction, Write};
+use crate::records::{ARCHIVE_HEAD_ID, ArchiveHead, KIND_ARCHIVE, RecordError, Records};
+use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey, RecordWrite, Transaction};
 
 /// Returns the writes that migrate one record. The records already include the results of all
 /// earlier steps.
-type Step = fn(&Records, &RecordKey, &[u8]) -> serde_json::Result<Vec<Write>>;
+type MigrationStep = fn(&Records, &RecordKey, &[u8]) -> serde_json::Result<Vec<RecordWrite>>;
 
 /// The migrations for records that change kind or id, in order, as `(kind, id prefix, step)`.
-const STEPS: &[(&str, &str, Step)] = &[
-    ("endpoint", "", endpoints::workload),
-    ("name", "endpoint/", endpoints::name),
-    ("resource", "Endpoint/", endpoints::resource),
-    ("replicas", "", endpoints::deployed),
-    ("command", "", commands::command),
-    ("resource", "command/", commands::resource),
-    ("resource", "Model/", models::model),
-    ("resource", "EndpointConfig/", models::config),
+const MIGRATION_STEPS: &[(&str, &str, MigrationStep)] = &[
+    ("endpoint", "", endpoints::migrate_workload),
+    ("name", "endpoint/", endpoints::migrate_name_record),
+    ("resource", "Endpoint/", endpoints::migrate_sagemaker_endpoint),
+    ("replicas", "", endpoints::migrate_deployed_workload),
+    ("command", "", commands::migrate_command),
+    ("resource", "command/", commands::delete_legacy_resource),
+    ("resource", "Model/", models::migrate_model),
+    ("resource", "EndpointConfig/", models::migrate_endpoint_config),
 ];
 
 /// Returns the migration transactions in order, and the records after applying them.
@@ -33,32 +33,37 @@ const STEPS: &[(&str, &str, Step)] = &[
 /// # Errors
 /// If a record is damaged, or a newer release wrote it.
 pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordError> {
-    records.read::<Head>(KIND_ARCHIVE, HEAD)?;
-    let formats = KINDS.iter().map(|kind| (kind.name(), "", reformat as Step));
-    let (mut records, mut transactions, mut bytes) = (records.clone(), Vec::new(), 0);
+    records.read::<ArchiveHead>(KIND_ARCHIVE, ARCHIVE_HEAD_ID)?;
+    let format_upgrades =
+        KINDS.iter().map(|kind| (kind.name(), "", upgrade_format as MigrationStep));
+    let mut records = records.clone();
+    let mut transactions = Vec::new();
+    let mut batch_bytes = 0;
 
-    for (kind, id_prefix, step) in formats.chain(STEPS.iter().copied()) {
-        let former = records.clone();
-        for (key, found) in former.live(kind, id_prefix) {
-            let fault = |source| RecordError { key: key.clone(), version: found.version, source };
-            let mut writes = step(&records, key, &found.json).map_err(fault)?;
+    for (kind, id_prefix, step) in format_upgrades.chain(MIGRATION_STEPS.iter().copied()) {
+        let snapshot = records.clone();
+        for (key, stored_record) in snapshot.list_live(kind, id_prefix) {
+            let to_record_error =
+                |source| RecordError { key: key.clone(), version: stored_record.version, source };
+            let mut writes = step(&records, key, &stored_record.json).map_err(to_record_error)?;
             if writes.is_empty() {
                 continue;
             }
 
-            records.bury(&mut writes);
-            let own = Transaction { writes, ..Transaction::default() };
-            records.apply(records.applied() + 1, &own);
+            records.convert_deletes_to_tombstones(&mut writes);
+            let transaction = Transaction { writes, ..Transaction::default() };
+            records.apply(records.applied_index() + 1, &transaction);
 
-            let added: usize = own.writes.iter().map(Write::bytes).sum();
-            bytes += added;
+            let added_bytes: usize =
+                transaction.writes.iter().map(RecordWrite::approximate_size).sum();
+            batch_bytes += added_bytes;
             match transactions.last_mut() {
-                Some(Transaction { writes, .. }) if bytes < TRANSACTION_BYTES_MAX / 4 => {
-                    writes.extend(own.writes);
+                Some(Transaction { writes, .. }) if batch_bytes < MAX_TRANSACTION_BYTES / 4 => {
+                    writes.extend(transaction.writes);
                 }
                 _ => {
-                    transactions.push(own);
-                    bytes = added;
+                    transactions.push(transaction);
+                    batch_bytes = added_bytes;
                 }
             }
         }
@@ -67,7 +72,12 @@ pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordE
     Ok((transactions, records))
 }
 
-fn reformat(_: &Records, key: &RecordKey, json: &[u8]) -> serde_json::Result<Vec<Write>> {
-    let upgraded = kinds::named(&key.kind).map(|kind| kind.upgrade(json)).transpose()?.flatten();
-    Ok(upgraded.map(|json| Write::Put { key: key.clone(), json }).into_iter().collect())
+fn upgrade_format(
+    _: &Records,
+    key: &RecordKey,
+    json: &[u8],
+) -> serde_json::Result<Vec<RecordWrite>> {
+    let upgraded_json =
+        kinds::by_name(&key.kind).map(|kind| kind.upgrade(json)).transpose()?.flatten();
+    Ok(upgraded_json.map(|json| RecordWrite::Put { key: key.clone(), json }).into_iter().collect())
 }

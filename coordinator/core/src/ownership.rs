@@ -1,4 +1,4 @@
-//! Keeps apart the objects of clusters that share a store.
+//! Separates the objects of clusters that share an object store.
 //!
 //! - An id that is a plain name, such as `digits`, is used only after the cluster has claimed it in the store.
 //! - Every other key that two clusters could both choose contains the cluster's *tag*, as in `digits-3fa9c1d2-57`. So a
@@ -11,93 +11,100 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::records::Records;
-use crate::transaction::{RecordKey, Write};
+use crate::transaction::{RecordKey, RecordWrite};
 
-const ID: &str = "store";
-/// A tag is the beginning of the cluster's random mark.
+const RECORD_ID: &str = "store";
+/// The length of a tag, which is a prefix of the cluster's random marker.
 const TAG_DIGITS: usize = 8;
-/// Longest [`Name`].
-const ID_BYTES_MAX: usize = 63;
+/// Maximum length of a [`Name`].
+const MAX_ID_BYTES: usize = 63;
 
-/// The place of this cluster among the users of its store. A backup has this record, so a restored cluster inherits it.
+/// This cluster's role among the clusters that share its store. Backups include this record, so a
+/// restored cluster inherits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ownership {
-    /// The cluster's mark.
-    pub mark: String,
-    /// The store that was asked. Empty: it did not answer, and the next leader asks again.
+pub struct StoreOwnership {
+    /// The random string that identifies the cluster.
+    #[serde(rename = "mark")]
+    pub marker: String,
+    /// The store that was checked. Empty if it did not respond, in which case the next leader
+    /// retries.
     pub store_uri: String,
-    /// Whether this cluster has used the store first.
-    pub is_first: bool,
+    /// Whether this cluster was the first to use the store.
+    #[serde(rename = "is_first")]
+    pub is_first_cluster: bool,
     /// Whether the store has objects of an earlier release, whose owner is not known.
     pub has_unowned_objects: bool,
     /// Where the file system of the store was mounted, if the store is a folder.
     pub mount_point: Option<String>,
 }
 
-impl Ownership {
-    /// The kind of the one record.
+impl StoreOwnership {
+    /// The kind of the single ownership record.
     pub const KIND: &str = "ownership";
 
-    /// Reads the record. `None`: no leader of this release has written it yet.
-    pub fn of(records: &Records) -> Option<Self> {
-        serde_json::from_slice(&records.get_live(Self::KIND, ID)?.json).ok()
+    /// Reads the record. Returns `None` if no leader of this release has written it yet.
+    pub fn from_records(records: &Records) -> Option<Self> {
+        serde_json::from_slice(&records.get_live(Self::KIND, RECORD_ID)?.json).ok()
     }
 
-    /// Sets the record.
-    pub fn write(&self) -> Write {
+    /// Returns the write that stores this record.
+    pub fn to_write(&self) -> RecordWrite {
         let json = json!(self).to_string().into_bytes();
-        Write::Put { key: RecordKey::new(Self::KIND, ID), json }
+        RecordWrite::Put { key: RecordKey::new(Self::KIND, RECORD_ID), json }
     }
 
-    /// The tag in this cluster's keys.
+    /// Returns the tag in this cluster's keys.
     pub fn tag(&self) -> &str {
-        if self.is_first { "" } else { tag_of_mark(&self.mark) }
+        if self.is_first_cluster { "" } else { tag_from_marker(&self.marker) }
     }
 
-    /// Whether this cluster may delete an object below the folder of one of its records. Only the pipeline cache and
-    /// imported models have folders that the records of several clusters can name.
+    /// Returns whether this cluster may delete an object in the folder of one of its records. Only
+    /// pipeline cache and imported model folders can be shared between clusters.
     pub fn may_delete(&self, key: &str) -> bool {
         match key.split('/').collect::<Vec<_>>()[..] {
-            ["pipelines", _, "cache", "clusters", tag, ..] => tag == tag_of_mark(&self.mark),
-            ["pipelines", _, "cache", ..] => self.is_first,
+            ["pipelines", _, "cache", "clusters", tag, ..] => tag == tag_from_marker(&self.marker),
+            ["pipelines", _, "cache", ..] => self.is_first_cluster,
             ["imported", folder, ..] if !folder.contains('-') => {
-                self.is_first || has_tag(key, tag_of_mark(&self.mark))
+                self.is_first_cluster || has_tag(key, tag_from_marker(&self.marker))
             }
             _ => true,
         }
     }
 }
 
-/// The tag of the cluster with this mark, which is also its name in messages.
-pub fn tag_of_mark(mark: &str) -> &str {
-    mark.get(..TAG_DIGITS).unwrap_or(mark)
+/// Returns the tag for a cluster marker. Messages also use the tag as the cluster's name.
+pub fn tag_from_marker(marker: &str) -> &str {
+    marker.get(..TAG_DIGITS).unwrap_or(marker)
 }
 
-/// The tag in the keys of the cluster with these records.
+/// Returns the tag in this cluster's keys, or an empty string if it has none.
 pub fn cluster_tag(records: &Records) -> String {
-    Ownership::of(records).map(|ownership| ownership.tag().to_owned()).unwrap_or_default()
+    StoreOwnership::from_records(records)
+        .map(|ownership| ownership.tag().to_owned())
+        .unwrap_or_default()
 }
 
-/// An id that no other cluster on the store can choose.
+/// Returns an id that no other cluster on the store can choose.
 pub(crate) fn numbered_id(records: &Records, name: &Name, number: u64) -> Name {
     match cluster_tag(records).as_str() {
-        "" => name.numbered(number),
+        "" => name.with_number_suffix(number),
         tag => with_suffix(name, &format!("-{tag}-{number}")),
     }
 }
 
-/// The id of an adopted run. Its files are copied before it has a record, so the zero sets it apart from numbered ids.
-pub fn adopted_id(name: &Name, mark: &str, number: u64) -> Name {
-    with_suffix(name, &format!("-{}-0{number}", tag_of_mark(mark)))
+/// Returns the id for an adopted run. Its files are copied before it has a record, so a leading
+/// zero keeps it distinct from numbered ids.
+pub fn adopted_id(name: &Name, marker: &str, number: u64) -> Name {
+    with_suffix(name, &format!("-{}-0{number}", tag_from_marker(marker)))
 }
 
 fn with_suffix(name: &Name, suffix: &str) -> Name {
-    let length = ID_BYTES_MAX.saturating_sub(suffix.len()).min(name.as_str().len());
-    let start = name.as_str()[..length].trim_end_matches('-');
-    format!("{start}{suffix}").parse().expect("marks are hexadecimal, and the length fits")
+    let length = MAX_ID_BYTES.saturating_sub(suffix.len()).min(name.as_str().len());
+    let stem = name.as_str()[..length].trim_end_matches('-');
+    format!("{stem}{suffix}").parse().expect("marks are hexadecimal, and the length fits")
 }
 
-/// The subfolder of this cluster in the cache of every pipeline, with a slash.
+/// Returns this cluster's subfolder in each pipeline cache, with a trailing slash.
 pub(crate) fn cache_subfolder(records: &Records) -> String {
     match cluster_tag(records).as_str() {
         "" => String::new(),
@@ -105,7 +112,8 @@ pub(crate) fn cache_subfolder(records: &Records) -> String {
     }
 }
 
-/// Whether the cluster with this tag has chosen a key. A tag elsewhere in the key may be part of a user's name.
+/// Returns whether `key` was chosen by the cluster with this tag. Only fixed positions count,
+/// because a user-chosen name could contain the tag too.
 pub fn has_tag(key: &str, tag: &str) -> bool {
     match key.split('/').collect::<Vec<_>>()[..] {
         ["jobs", id, ..] | ["runs", _, id, ..] | ["pipelines", _, "runs", id, ..] => {
@@ -113,7 +121,7 @@ pub fn has_tag(key: &str, tag: &str) -> bool {
             let is_numbered = words.next().is_some_and(|word| word.parse::<u64>().is_ok());
             is_numbered && words.next() == Some(tag)
         }
-        ["pipelines", _, "cache", "clusters", found, ..] => found == tag,
+        ["pipelines", _, "cache", "clusters", key_tag, ..] => key_tag == tag,
         ["imported", folder, ..] => {
             !folder.contains('-') && prefix::split(folder).1.starts_with(tag)
         }

@@ -1,9 +1,10 @@
-//! The records of the cluster, and the results of recent requests. All coordinators have the same ones.
+//! The replicated state: the cluster's records and the results of recent requests.
 //!
-//! The records are JSON documents, whose meaning this module does not know. Invariant: the same transactions
-//! with the same indexes always give exactly the same records.
+//! Records are JSON documents that this module does not interpret. Invariant: applying the same
+//! transactions at the same log indexes always produces the same records.
 //!
-//! Records that have ended move to the *archive* in the store. `records/tiers.rs` reads both.
+//! Finished records move from Raft to the *archive* in the object store. `records/tiers.rs` reads
+//! both.
 
 mod head;
 mod reader;
@@ -18,37 +19,40 @@ use api::records::project_name;
 use bincode::{Decode, Encode};
 use serde::Deserialize;
 
-pub use self::head::{Archive, Archiving, HEAD, Head, KIND_ARCHIVE, Move, Segment};
-use self::reader::Reader;
-pub use self::reader::Unavailable;
-pub(crate) use self::tiers::SOME;
+pub use self::head::{
+    ARCHIVE_HEAD_ID, Archive, ArchiveHead, ArchiveSegment, ArchiveUpdate, KIND_ARCHIVE, StoreMove,
+};
+pub use self::reader::ArchiveUnavailable;
+use self::reader::ReadContext;
+pub(crate) use self::tiers::ARCHIVE_DELETE_BATCH_SIZE;
 use crate::transaction::{
-    DecodeError, Precondition, REQUEST_ID_BYTES_MAX, RecordKey, Transaction, VERSION,
-    VERSIONS_READ, Write, decode_from, encode_into, expect_end, expect_version,
+    DecodeError, ENCODING_VERSION, MAX_REQUEST_ID_BYTES, Precondition, RecordKey, RecordWrite,
+    SUPPORTED_VERSIONS, Transaction, decode_from, encode_into, expect_end, expect_version,
 };
 
-/// Smallest number of requests that are remembered. A client repeats a request within seconds.
-pub const REQUESTS_REMEMBERED: usize = 10_000;
+/// Minimum number of request results retained for deduplication. Clients retry within seconds.
+pub const MIN_REMEMBERED_REQUESTS: usize = 10_000;
 
 /// Number of requests in one shared segment. At most one segment is copied when the records are cloned.
 const REQUESTS_PER_SEGMENT: usize = 250;
 
-/// Largest snapshot.
-pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
+/// Maximum size of a snapshot.
+pub const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
-const SNAPSHOT: &str = "snapshot of the records";
+const SNAPSHOT_DESCRIPTION: &str = "snapshot of the records";
 
-/// The content and the version of one record.
+/// A record's content and version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Versioned {
-    /// Index of the log entry that wrote it. It is never the same again, not even after a deletion.
+pub struct VersionedRecord {
+    /// The index of the log entry that wrote the record. Versions are never reused, even after a
+    /// deletion.
     pub version: u64,
-    /// The content.
+    /// The JSON document. Empty for a tombstone.
     pub json: Arc<[u8]>,
 }
 
-impl Versioned {
-    /// Whether it stands for a record that was deleted.
+impl VersionedRecord {
+    /// Returns whether this entry marks a deleted record.
     pub fn is_tombstone(&self) -> bool {
         self.json.is_empty()
     }
@@ -56,16 +60,16 @@ impl Versioned {
 
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Outcome {
+pub enum TransactionOutcome {
     /// All changes were made.
     Committed,
     /// A precondition did not hold. Nothing was changed.
     Conflict {
-        /// The record of the precondition.
+        /// The record that the precondition refers to.
         key: RecordKey,
-        /// What was required.
+        /// The required state.
         expected: String,
-        /// What was found.
+        /// The actual state.
         found: String,
     },
 }
@@ -74,63 +78,64 @@ pub enum Outcome {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read record `{key}`, version {version}: {source}")]
 pub struct RecordError {
-    /// The record.
+    /// The record's key.
     pub key: RecordKey,
-    /// Its version.
+    /// The record's version.
     pub version: u64,
-    /// Why.
+    /// The underlying error.
     pub source: serde_json::Error,
 }
 
 /// The key of a record within one kind, compared by its id.
 #[derive(Clone, Debug)]
-struct ById(Arc<RecordKey>);
+struct KeyOrderedById(Arc<RecordKey>);
 
-impl Borrow<str> for ById {
+impl Borrow<str> for KeyOrderedById {
     fn borrow(&self) -> &str {
         &self.0.id
     }
 }
-impl PartialEq for ById {
+impl PartialEq for KeyOrderedById {
     fn eq(&self, other: &Self) -> bool {
         self.0.id == other.0.id
     }
 }
-impl Eq for ById {}
-impl PartialOrd for ById {
+impl Eq for KeyOrderedById {}
+impl PartialOrd for KeyOrderedById {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for ById {
+impl Ord for KeyOrderedById {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.0.id.cmp(&other.0.id)
     }
 }
 
-/// The result of a request, and the record that is its answer.
-type Answered = (Outcome, Option<RecordKey>);
+/// A request's outcome, and the key of the record to return in the response.
+type RequestResult = (TransactionOutcome, Option<RecordKey>);
 
-/// The results of the newest requests by their ids, in shared segments from the oldest to the newest.
+/// Recent request results keyed by request id, in segments that clones share, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Requests {
-    segments: VecDeque<Arc<BTreeMap<String, Answered>>>,
+struct RecentRequests {
+    segments: VecDeque<Arc<BTreeMap<String, RequestResult>>>,
 }
 
-impl Requests {
-    fn get(&self, id: &str) -> Option<&Answered> {
+impl RecentRequests {
+    fn get(&self, id: &str) -> Option<&RequestResult> {
         self.segments.iter().rev().find_map(|segment| segment.get(id))
     }
 
-    fn remember(&mut self, id: String, answered: Answered) {
-        if self.segments.back().is_none_or(|s| s.len() >= REQUESTS_PER_SEGMENT) {
+    fn remember(&mut self, id: String, result: RequestResult) {
+        if self.segments.back().is_none_or(|segment| segment.len() >= REQUESTS_PER_SEGMENT) {
             self.segments.push_back(Arc::default());
         }
-        if self.segments.len() > 1 + REQUESTS_REMEMBERED / REQUESTS_PER_SEGMENT {
+        if self.segments.len() > 1 + MIN_REMEMBERED_REQUESTS / REQUESTS_PER_SEGMENT {
             self.segments.pop_front();
         }
+
         if let Some(newest) = self.segments.back_mut() {
-            Arc::make_mut(newest).insert(id, answered);
+            Arc::make_mut(newest).insert(id, result);
         }
     }
 }
@@ -138,12 +143,12 @@ impl Requests {
 /// All records of the cluster. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records {
-    applied: u64,
-    kinds: BTreeMap<String, Arc<BTreeMap<ById, Versioned>>>,
-    requests: Requests,
-    /// The record [`HEAD`], parsed.
-    head: Arc<Head>,
-    reader: Reader,
+    applied_index: u64,
+    kinds: BTreeMap<String, Arc<BTreeMap<KeyOrderedById, VersionedRecord>>>,
+    requests: RecentRequests,
+    /// The record [`ARCHIVE_HEAD_ID`], parsed.
+    head: Arc<ArchiveHead>,
+    reader: ReadContext,
 }
 
 impl Records {
@@ -151,118 +156,126 @@ impl Records {
     ///
     /// # Panics
     /// If `index` was already applied, because the records would then differ from those of other nodes.
-    pub fn apply(&mut self, index: u64, transaction: &Transaction) -> Outcome {
+    pub fn apply(&mut self, index: u64, transaction: &Transaction) -> TransactionOutcome {
         assert!(
-            index > self.applied,
+            index > self.applied_index,
             "log entry {index} was already applied (up to {}): the stored state is inconsistent",
-            self.applied
+            self.applied_index
         );
-        self.applied = index;
+        self.applied_index = index;
+
         let id = &transaction.request_id;
-        if id.len() > REQUEST_ID_BYTES_MAX {
-            return Outcome::Conflict {
+        if id.len() > MAX_REQUEST_ID_BYTES {
+            return TransactionOutcome::Conflict {
                 key: RecordKey::new("request", id.chars().take(32).collect::<String>()),
-                expected: format!("a request id of at most {REQUEST_ID_BYTES_MAX} bytes"),
+                expected: format!("a request id of at most {MAX_REQUEST_ID_BYTES} bytes"),
                 found: format!("{} bytes", id.len()),
             };
         }
-        if let Some(outcome) = self.outcome(id) {
+        if let Some(outcome) = self.request_outcome(id) {
             return outcome.clone();
         }
-        let failed = transaction.preconditions.iter().find_map(|p| self.check(p));
-        let outcome = failed.unwrap_or_else(|| {
-            transaction.writes.iter().for_each(|write| self.write(index, write));
-            Outcome::Committed
+
+        let conflict = transaction
+            .preconditions
+            .iter()
+            .find_map(|precondition| self.find_conflict(precondition));
+        let outcome = conflict.unwrap_or_else(|| {
+            transaction.writes.iter().for_each(|write| self.apply_write(index, write));
+            TransactionOutcome::Committed
         });
+
         if !id.is_empty() {
             self.requests.remember(id.clone(), (outcome.clone(), transaction.subject.clone()));
         }
         outcome
     }
 
-    /// The result of an earlier request, while it is remembered.
-    pub fn outcome(&self, request_id: &str) -> Option<&Outcome> {
+    /// Returns the outcome of an earlier request, if it is still remembered.
+    pub fn request_outcome(&self, request_id: &str) -> Option<&TransactionOutcome> {
         self.requests.get(request_id).map(|(outcome, _)| outcome)
     }
 
-    /// The record that answers a request that was applied already, while it is remembered.
-    pub fn subject(&self, request_id: &str) -> Option<&RecordKey> {
+    /// Returns the key of the record that an earlier request responded with, if it is still
+    /// remembered.
+    pub fn request_subject(&self, request_id: &str) -> Option<&RecordKey> {
         self.requests.get(request_id)?.1.as_ref()
     }
 
-    /// The index of the last applied entry; 0 before the first.
-    pub fn applied(&self) -> u64 {
-        self.applied
+    /// Returns the index of the last applied log entry, or 0 if there is none.
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
     }
 
-    /// A record or a tombstone in Raft.
-    pub(crate) fn entry(&self, kind: &str, id: &str) -> Option<&Versioned> {
+    /// Looks up a record or tombstone in Raft.
+    pub(crate) fn entry(&self, kind: &str, id: &str) -> Option<&VersionedRecord> {
         self.kinds.get(kind)?.get(id)
     }
 
-    /// All records and tombstones in Raft.
-    pub fn entries(&self) -> impl Iterator<Item = (&RecordKey, &Versioned)> {
+    /// Returns all records and tombstones in Raft.
+    pub fn entries(&self) -> impl Iterator<Item = (&RecordKey, &VersionedRecord)> {
         self.kinds.values().flat_map(|records| records.iter()).map(|(key, value)| (&*key.0, value))
     }
 
-    fn entries_of(
+    fn entries_with_prefix(
         &self,
         kind: &str,
         id_prefix: &str,
-    ) -> impl Iterator<Item = (&RecordKey, &Versioned)> {
-        let from = (Bound::Included(id_prefix), Bound::Unbounded);
+    ) -> impl Iterator<Item = (&RecordKey, &VersionedRecord)> {
+        let id_range = (Bound::Included(id_prefix), Bound::Unbounded);
         self.kinds
             .get(kind)
             .into_iter()
-            .flat_map(move |records| records.range::<str, _>(from))
+            .flat_map(move |records| records.range::<str, _>(id_range))
             .take_while(move |(key, _)| key.0.id.starts_with(id_prefix))
             .map(|(key, value)| (&*key.0, value))
     }
 
-    /// The kinds that Raft has.
+    /// Returns the kinds that have entries in Raft.
     pub(crate) fn kinds(&self) -> impl Iterator<Item = &str> {
         self.kinds.keys().map(String::as_str)
     }
 
-    /// How many records and tombstones of `kind` are in Raft.
+    /// Counts the records and tombstones of `kind` in Raft.
     pub fn count(&self, kind: &str) -> usize {
         self.kinds.get(kind).map_or(0, |records| records.len())
     }
 
-    /// The same for all kinds.
+    /// Counts all records and tombstones in Raft.
     pub fn count_all(&self) -> usize {
         self.kinds.values().map(|records| records.len()).sum()
     }
 
-    fn check(&self, precondition: &Precondition) -> Option<Outcome> {
+    fn find_conflict(&self, precondition: &Precondition) -> Option<TransactionOutcome> {
         let (key, expected) = match precondition {
             Precondition::Absent(key) => (key, None),
             Precondition::VersionIs(key, version) => (key, Some(*version)),
         };
-        let found = self.get_live(&key.kind, &key.id).map(|v| v.version);
-        let text = |version: Option<u64>| match version {
+        let found = self.get_live(&key.kind, &key.id).map(|record| record.version);
+        let describe_version = |version: Option<u64>| match version {
             Some(version) => format!("version {version}"),
             None => "absent".to_owned(),
         };
-        (found != expected).then(|| Outcome::Conflict {
+
+        (found != expected).then(|| TransactionOutcome::Conflict {
             key: key.clone(),
-            expected: text(expected),
-            found: text(found),
+            expected: describe_version(expected),
+            found: describe_version(found),
         })
     }
 
-    fn write(&mut self, index: u64, write: &Write) {
+    fn apply_write(&mut self, index: u64, write: &RecordWrite) {
         match write {
-            Write::Put { key, json } => {
+            RecordWrite::Put { key, json } => {
                 self.insert(
                     key.clone(),
-                    Versioned { version: index, json: json.as_slice().into() },
+                    VersionedRecord { version: index, json: json.as_slice().into() },
                 );
             }
-            Write::Delete { key } | Write::Evict { key } => {
+            RecordWrite::Delete { key } | RecordWrite::Evict { key } => {
                 if let Some(records) = self.kinds.get_mut(&key.kind) {
                     Arc::make_mut(records).remove(key.id.as_str());
-                    // Like in a restored snapshot, there are no empty kinds.
+                    // Drop empty kinds, so that the state equals a restored snapshot of it.
                     if records.is_empty() {
                         self.kinds.remove(&key.kind);
                     }
@@ -271,35 +284,37 @@ impl Records {
         }
     }
 
-    /// No records yet, after the log entry `applied`.
-    pub(crate) fn after(applied: u64) -> Self {
-        Self { applied, ..Self::default() }
+    /// Creates an empty state whose last applied log entry is `applied_index`.
+    pub(crate) fn empty_at(applied_index: u64) -> Self {
+        Self { applied_index, ..Self::default() }
     }
 
-    pub(crate) fn insert(&mut self, key: RecordKey, record: Versioned) {
+    pub(crate) fn insert(&mut self, key: RecordKey, record: VersionedRecord) {
         if key.kind == KIND_ARCHIVE {
-            // `migrate` refuses a head that cannot be read.
+            // `migrate` rejects an unreadable archive head.
             self.head = Arc::new(serde_json::from_slice(&record.json).unwrap_or_default());
         }
         let records = Arc::make_mut(self.kinds.entry(key.kind.clone()).or_default());
-        records.insert(ById(Arc::new(key)), record);
+        records.insert(KeyOrderedById(Arc::new(key)), record);
     }
 
     /// Adds a segment of remembered requests from a snapshot.
-    pub(crate) fn push_requests(&mut self, segment: BTreeMap<String, Answered>) {
+    pub(crate) fn push_request_segment(&mut self, segment: BTreeMap<String, RequestResult>) {
         self.requests.segments.push_back(Arc::new(segment));
     }
 
-    /// All records as bytes for [`Records::restore`].
+    /// Serializes the state for [`Records::restore`].
     pub fn snapshot(&self) -> Vec<u8> {
-        let mut bytes = vec![VERSION];
-        let records = self.count_all() as u64;
-        let segments = self.requests.segments.len() as u64;
-        encode_into(&(self.applied, records, segments), &mut bytes);
-        for (key, Versioned { version, json }) in self.entries() {
+        let mut bytes = vec![ENCODING_VERSION];
+        let record_count = self.count_all() as u64;
+        let segment_count = self.requests.segments.len() as u64;
+        encode_into(&(self.applied_index, record_count, segment_count), &mut bytes);
+
+        for (key, VersionedRecord { version, json }) in self.entries() {
             encode_into(key, &mut bytes);
             encode_into(version, &mut bytes);
-            // A Vec, which is limited by the encoding. A record is never larger than a transaction.
+            // The encoding limits the size of a `Vec`. A record fits, because it is never larger
+            // than a transaction.
             encode_into(&json.to_vec(), &mut bytes);
         }
         for segment in &self.requests.segments {
@@ -313,42 +328,47 @@ impl Records {
     /// # Errors
     /// If the data is empty, too large, damaged or has another version.
     pub fn restore(bytes: &[u8]) -> Result<Self, DecodeError> {
-        if bytes.len() > SNAPSHOT_BYTES_MAX {
-            let (found, expected) = (bytes.len(), SNAPSHOT_BYTES_MAX);
-            return Err(DecodeError::TooLarge { what: SNAPSHOT, found, expected });
+        if bytes.len() > MAX_SNAPSHOT_BYTES {
+            let found = bytes.len();
+            let expected = MAX_SNAPSHOT_BYTES;
+            return Err(DecodeError::TooLarge { data_name: SNAPSHOT_DESCRIPTION, found, expected });
         }
+
         let mut rest = bytes;
-        expect_version(&mut rest, SNAPSHOT, VERSIONS_READ)?;
-        let (applied, count, segments): (u64, u64, u64) = decode_from(&mut rest, SNAPSHOT)?;
-        let mut records = Self::after(applied);
-        // One by one, so that a wrong count does not use much memory.
-        for _ in 0..count {
-            let key: RecordKey = decode_from(&mut rest, SNAPSHOT)?;
-            let version: u64 = decode_from(&mut rest, SNAPSHOT)?;
-            let json: Vec<u8> = decode_from(&mut rest, SNAPSHOT)?;
-            records.insert(key, Versioned { version, json: json.into() });
+        expect_version(&mut rest, SNAPSHOT_DESCRIPTION, SUPPORTED_VERSIONS)?;
+        let (applied_index, record_count, segment_count): (u64, u64, u64) =
+            decode_from(&mut rest, SNAPSHOT_DESCRIPTION)?;
+
+        let mut records = Self::empty_at(applied_index);
+        // Decode records one by one, so that a corrupt count cannot cause a huge allocation.
+        for _ in 0..record_count {
+            let key: RecordKey = decode_from(&mut rest, SNAPSHOT_DESCRIPTION)?;
+            let version: u64 = decode_from(&mut rest, SNAPSHOT_DESCRIPTION)?;
+            let json: Vec<u8> = decode_from(&mut rest, SNAPSHOT_DESCRIPTION)?;
+            records.insert(key, VersionedRecord { version, json: json.into() });
         }
-        for _ in 0..segments {
-            records.push_requests(decode_from(&mut rest, SNAPSHOT)?);
+        for _ in 0..segment_count {
+            records.push_request_segment(decode_from(&mut rest, SNAPSHOT_DESCRIPTION)?);
         }
-        expect_end(rest, SNAPSHOT)?;
+
+        expect_end(rest, SNAPSHOT_DESCRIPTION)?;
         Ok(records)
     }
 }
 
-/// The part of a record that says whose it is.
+/// The record fields that identify its owner and project.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Belongs {
+pub(crate) struct RecordOwner {
     pub(crate) id: String,
     pub(crate) owner: String,
     pub(crate) project: String,
-    /// Of a checkpoint.
+    /// The owning job. Only set for checkpoints.
     pub(crate) job: String,
 }
 
-impl Belongs {
-    pub(crate) fn of(json: &[u8]) -> Option<Self> {
+impl RecordOwner {
+    pub(crate) fn from_json(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
 
@@ -361,30 +381,35 @@ impl Belongs {
 mod tests {
     use super::*;
 
-    fn put(id: &str, request: &str, preconditions: Vec<Precondition>) -> Transaction {
-        let write = Write::Put { key: RecordKey::new("job", id), json: b"{\"n\":1}".to_vec() };
-        let (request_id, writes) = (request.into(), vec![write]);
+    fn put_job(id: &str, request: &str, preconditions: Vec<Precondition>) -> Transaction {
+        let write =
+            RecordWrite::Put { key: RecordKey::new("job", id), json: b"{\"n\":1}".to_vec() };
+        let request_id = request.into();
+        let writes = vec![write];
         Transaction { request_id, preconditions, writes, subject: None }
     }
 
     #[test]
-    fn a_request_is_applied_once_and_answered_twice() {
+    fn repeated_request_is_applied_once_and_returns_the_same_outcome() {
         let mut records = Records::default();
         let absent = vec![Precondition::Absent(RecordKey::new("job", "a"))];
-        let transaction = put("a", "request-1", absent.clone());
-        assert_eq!(records.apply(3, &transaction), Outcome::Committed);
-        assert_eq!(records.apply(7, &transaction), Outcome::Committed);
-        assert_eq!(records.get("job", "a").map(|v| v.version), Some(3));
+        let transaction = put_job("a", "request-1", absent.clone());
+
+        assert_eq!(records.apply(3, &transaction), TransactionOutcome::Committed);
+        assert_eq!(records.apply(7, &transaction), TransactionOutcome::Committed);
+        assert_eq!(records.get("job", "a").map(|record| record.version), Some(3));
         assert_eq!(
-            (records.applied(), records.outcome("request-1")),
-            (7, Some(&Outcome::Committed))
+            (records.applied_index(), records.request_outcome("request-1")),
+            (7, Some(&TransactionOutcome::Committed))
         );
 
-        let Outcome::Conflict { expected, found, .. } = records.apply(8, &put("a", "r2", absent))
+        let TransactionOutcome::Conflict { expected, found, .. } =
+            records.apply(8, &put_job("a", "r2", absent))
         else {
             panic!("the record is there already");
         };
         assert_eq!((expected.as_str(), found.as_str()), ("absent", "version 3"));
+
         let (_, document): (u64, BTreeMap<String, u32>) =
             records.read("job", "a").expect("readable").expect("present");
         assert_eq!(document["n"], 1);
@@ -396,28 +421,30 @@ mod tests {
     fn a_conflict_writes_nothing_and_a_version_is_never_reused() {
         let mut records = Records::default();
         let key = RecordKey::new("job", "a");
-        records.apply(1, &put("a", "", vec![]));
+        records.apply(1, &put_job("a", "", vec![]));
         let delete = Transaction {
-            writes: vec![Write::Delete { key: key.clone() }],
-            ..put("a", "", vec![])
+            writes: vec![RecordWrite::Delete { key: key.clone() }],
+            ..put_job("a", "", vec![])
         };
         records.apply(2, &delete);
         assert!(records.get("job", "a").is_none());
-        records.apply(3, &put("a", "", vec![]));
+
+        records.apply(3, &put_job("a", "", vec![]));
         let before = records.clone();
-        let stale = put("a", "", vec![Precondition::VersionIs(key, 1)]);
-        assert!(matches!(records.apply(4, &stale), Outcome::Conflict { .. }));
+        let stale = put_job("a", "", vec![Precondition::VersionIs(key, 1)]);
+        assert!(matches!(records.apply(4, &stale), TransactionOutcome::Conflict { .. }));
         assert_eq!(records.get("job", "a"), before.get("job", "a"));
-        assert!(before.outcome("").is_none(), "an empty request id is not remembered");
+        assert!(before.request_outcome("").is_none(), "an empty request id is not remembered");
     }
 
     #[test]
-    fn listing_goes_by_prefix_and_order() {
+    fn list_filters_by_prefix_and_sorts_by_id() {
         let mut records = Records::default();
         let ids = ["b/2", "a/1", "ab/1", "b/1", "b"];
         for (index, id) in ids.iter().enumerate() {
-            records.apply(index as u64 + 1, &put(id, "", vec![]));
+            records.apply(index as u64 + 1, &put_job(id, "", vec![]));
         }
+
         let list = |prefix: &str| -> Vec<String> {
             records.list("job", prefix).map(|(key, _)| key.id.clone()).collect()
         };
@@ -430,35 +457,43 @@ mod tests {
     #[test]
     fn old_requests_are_forgotten_and_recent_ones_are_not() {
         let mut records = Records::default();
-        let all = REQUESTS_REMEMBERED as u64 * 2;
-        for index in 1..=all {
-            records.apply(index, &put("a", &format!("r{index}"), vec![]));
+        let request_count = MIN_REMEMBERED_REQUESTS as u64 * 2;
+        for index in 1..=request_count {
+            records.apply(index, &put_job("a", &format!("r{index}"), vec![]));
         }
-        let oldest_kept = all - REQUESTS_REMEMBERED as u64 + 1;
-        assert!(records.outcome(&format!("r{oldest_kept}")).is_some());
-        assert!(records.outcome("r1").is_none());
-        let segments = records.requests.segments.len();
-        assert!(segments <= 1 + REQUESTS_REMEMBERED / REQUESTS_PER_SEGMENT, "{segments} segments");
+
+        let oldest_remembered = request_count - MIN_REMEMBERED_REQUESTS as u64 + 1;
+        assert!(records.request_outcome(&format!("r{oldest_remembered}")).is_some());
+        assert!(records.request_outcome("r1").is_none());
+        let segment_count = records.requests.segments.len();
+        assert!(
+            segment_count <= 1 + MIN_REMEMBERED_REQUESTS / REQUESTS_PER_SEGMENT,
+            "{segment_count} segments"
+        );
+
         let restored = Records::restore(&records.snapshot()).expect("restores");
         assert_eq!(restored, records);
     }
 
     #[test]
-    fn a_damaged_snapshot_is_refused_without_panic() {
+    fn damaged_snapshot_is_rejected_without_panic() {
         let mut records = Records::default();
-        records.apply(1, &put("a", "r1", vec![]));
-        records.apply(2, &put("b", "r2", vec![]));
+        records.apply(1, &put_job("a", "r1", vec![]));
+        records.apply(2, &put_job("b", "r2", vec![]));
         let bytes = records.snapshot();
+
         for length in 0..bytes.len() {
             assert!(Records::restore(&bytes[..length]).is_err(), "accepted {length} bytes");
         }
+
         for index in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[index] ^= 0x80;
             let _ = Records::restore(&damaged);
         }
-        let overlong = put("c", &"x".repeat(REQUEST_ID_BYTES_MAX + 1), vec![]);
-        assert!(matches!(records.apply(3, &overlong), Outcome::Conflict { .. }));
+
+        let overlong = put_job("c", &"x".repeat(MAX_REQUEST_ID_BYTES + 1), vec![]);
+        assert!(matches!(records.apply(3, &overlong), TransactionOutcome::Conflict { .. }));
         assert!(records.get("job", "c").is_none());
     }
 
@@ -466,7 +501,7 @@ mod tests {
     #[should_panic(expected = "already applied")]
     fn applying_an_old_entry_is_a_bug() {
         let mut records = Records::default();
-        records.apply(2, &put("a", "", vec![]));
-        records.apply(2, &put("a", "", vec![]));
+        records.apply(2, &put_job("a", "", vec![]));
+        records.apply(2, &put_job("a", "", vec![]));
     }
 }

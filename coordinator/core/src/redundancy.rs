@@ -1,22 +1,28 @@
-//! Whether the ranks that stay still have a job's whole state when others leave.
+//! Decides whether the remaining ranks still hold a job's complete state when others leave.
 //!
-//! Only the ranks know their exact mesh. This is what `training/trainer/src/parallel/mesh.rs` guarantees for any.
+//! Only the ranks know their exact mesh, so this relies on what
+//! `training/trainer/src/parallel/mesh.rs` guarantees for every mesh.
 
-use api::job::Parallel;
+use api::job::ParallelConfig;
 
-/// `hosts` has the host of each rank, and `leaving` the ranks that leave, in order.
-pub(crate) fn state_survives(parallel: &Parallel, hosts: &[&str], leaving: &[usize]) -> bool {
-    let is_divided = parallel.pipeline.get() > 1 || parallel.tensor.get() > 1 || parallel.zero > 0;
-    let Some(&first) = leaving.first().filter(|_| is_divided) else { return true };
+/// Returns whether the state survives without `leaving_ranks`, which must be sorted. `hosts` gives
+/// each rank's host.
+pub(crate) fn state_survives(
+    parallel: &ParallelConfig,
+    hosts: &[&str],
+    leaving_ranks: &[usize],
+) -> bool {
+    let is_sharded = parallel.pipeline.get() > 1 || parallel.tensor.get() > 1 || parallel.zero > 0;
+    let Some(&first_rank) = leaving_ranks.first().filter(|_| is_sharded) else { return true };
 
-    // A copy is as many ranks away as the largest host has.
-    let is_one_host = leaving
+    // A shard's copy is offset by the number of ranks on the largest host.
+    let is_one_host = leaving_ranks
         .iter()
         .enumerate()
-        .all(|(offset, &rank)| rank == first + offset && hosts[rank] == hosts[first]);
-    let ranks_on_host = hosts.iter().filter(|host| **host == hosts[first]).count();
+        .all(|(offset, &rank)| rank == first_rank + offset && hosts[rank] == hosts[first_rank]);
+    let ranks_on_host = hosts.iter().filter(|host| **host == hosts[first_rank]).count();
     let has_copies_elsewhere = is_one_host && 2 * ranks_on_host <= hosts.len();
-    parallel.copies && (leaving.len() == 1 || has_copies_elsewhere)
+    parallel.copies && (leaving_ranks.len() == 1 || has_copies_elsewhere)
 }
 
 #[cfg(test)]
@@ -24,15 +30,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_divided_state_survives_only_one_rank_or_one_host() {
-        let sharded = Parallel { zero: 3, ..Parallel::default() };
+    fn sharded_state_survives_losing_only_one_rank_or_one_host() {
+        let sharded = ParallelConfig { zero: 3, ..ParallelConfig::default() };
         let two_hosts = ["a", "a", "b", "b"];
-        assert!(state_survives(&Parallel::default(), &two_hosts, &[0, 1, 2]));
+        assert!(state_survives(&ParallelConfig::default(), &two_hosts, &[0, 1, 2]));
         assert!(state_survives(&sharded, &two_hosts, &[2, 3]));
         assert!(state_survives(&sharded, &["a"; 4], &[1]));
 
         assert!(!state_survives(&sharded, &["a"; 4], &[0, 1]));
         assert!(!state_survives(&sharded, &["a", "b", "c", "d"], &[0, 1]));
-        assert!(!state_survives(&Parallel { copies: false, ..sharded }, &two_hosts, &[0]));
+        assert!(!state_survives(&ParallelConfig { copies: false, ..sharded }, &two_hosts, &[0]));
     }
 }

@@ -1,65 +1,73 @@
-//! What the first leader of a restored cluster must do. All coordinators restore the same bytes, so `cluster restore` cannot
-//! use a clock, and leaves a mark instead.
+//! Finishes a restore on the cluster's first leader. All coordinators must restore identical bytes,
+//! so `cluster restore` cannot read the clock, and leaves a marker record instead.
 
 use api::records::AnyRecord;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::decision::Millis;
 use crate::records::Records;
-use crate::transaction::{RecordKey, Write};
+use crate::transaction::{RecordKey, RecordWrite};
 
-const KIND: &str = "restored";
-const ID: &str = "mark";
+const MARKER_KIND: &str = "restored";
+const MARKER_ID: &str = "mark";
 
-/// The mark.
+/// The record that marks a cluster as just restored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreMarker {
     /// The id of the backup.
-    pub backup: String,
-    /// When it was made.
+    #[serde(rename = "backup")]
+    pub backup_id: String,
+    /// When the backup was created.
     pub created_ms: u64,
 }
 
-impl Restored {
-    /// The mark, until a leader has removed it.
-    pub fn of(records: &Records) -> Option<Self> {
-        serde_json::from_slice(&records.get_live(KIND, ID)?.json).ok()
+impl RestoreMarker {
+    /// Reads the marker. Returns `None` once a leader has removed it.
+    pub fn from_records(records: &Records) -> Option<Self> {
+        serde_json::from_slice(&records.get_live(MARKER_KIND, MARKER_ID)?.json).ok()
     }
 
-    /// Sets the mark.
-    pub fn set(&self) -> Write {
-        Write::Put { key: RecordKey::new(KIND, ID), json: json!(self).to_string().into_bytes() }
+    /// Returns the write that stores the marker.
+    pub fn to_write(&self) -> RecordWrite {
+        RecordWrite::Put {
+            key: RecordKey::new(MARKER_KIND, MARKER_ID),
+            json: json!(self).to_string().into_bytes(),
+        }
     }
 
-    /// Removes it.
-    pub fn remove(&self) -> Write {
-        Write::Delete { key: RecordKey::new(KIND, ID) }
+    /// Returns the write that deletes the marker.
+    pub fn to_delete(&self) -> RecordWrite {
+        RecordWrite::Delete { key: RecordKey::new(MARKER_KIND, MARKER_ID) }
     }
 
-    /// Moves the clocks of the workloads on, so that the time since the backup is neither charged nor counted as running or
-    /// waiting. No clock passes `now`, so a later leader can repeat it.
-    pub fn skip_time(&self, records: &Records, now: Millis) -> Vec<Write> {
-        let skipped = now.since(Millis(self.created_ms));
-        let all = Spec::KINDS.iter().flat_map(|kind| records.live(kind, ""));
-        all.filter_map(|(key, found)| {
-            let mut record = serde_json::from_slice::<AnyRecord>(&found.json).ok()?;
-            if !record.status["ended_ms"].is_null() {
-                return None;
-            }
-            for clock in ["accounted_ms", "running_since_ms"] {
-                if let Some(ms) = record.status[clock].as_u64() {
-                    record.status[clock] = json!(ms.saturating_add(skipped).min(now.0));
+    /// Advances the workloads' timestamps, so that the time since the backup is neither charged nor
+    /// counted as running or waiting. No timestamp passes `now`, so a later leader can repeat this.
+    pub fn skip_time_since_backup(&self, records: &Records, now: Millis) -> Vec<RecordWrite> {
+        let skipped_ms = now.since(Millis(self.created_ms));
+        let workloads = WorkloadSpec::KINDS.iter().flat_map(|kind| records.list_live(kind, ""));
+        workloads
+            .filter_map(|(key, stored_record)| {
+                let mut record = serde_json::from_slice::<AnyRecord>(&stored_record.json).ok()?;
+                if !record.status["ended_ms"].is_null() {
+                    return None;
                 }
-            }
-            // These addresses are of the cluster that was backed up, which may still run.
-            if let Some(replicas) = record.status.get_mut("replicas") {
-                *replicas = json!({});
-            }
-            Some(Write::Put { key: key.clone(), json: serde_json::to_vec(&record).ok()? })
-        })
-        .collect()
+
+                for field in ["accounted_ms", "running_since_ms"] {
+                    if let Some(timestamp_ms) = record.status[field].as_u64() {
+                        record.status[field] =
+                            json!(timestamp_ms.saturating_add(skipped_ms).min(now.0));
+                    }
+                }
+
+                // Replica addresses belong to the original cluster, which may still be running.
+                if let Some(replicas) = record.status.get_mut("replicas") {
+                    *replicas = json!({});
+                }
+                Some(RecordWrite::Put { key: key.clone(), json: serde_json::to_vec(&record).ok()? })
+            })
+            .collect()
     }
 }
 
@@ -72,21 +80,25 @@ mod tests {
     fn only_the_time_before_the_backup_still_counts() {
         let job = |id: &str, status| {
             let json = json!({ "id": id, "name": id, "spec": {}, "status": status }).to_string();
-            Write::Put { key: RecordKey::new("job", id), json: json.into_bytes() }
+            RecordWrite::Put { key: RecordKey::new("job", id), json: json.into_bytes() }
         };
-        let (mut records, mark) =
-            (Records::default(), Restored { backup: "b".into(), created_ms: 100 });
-        let runs = job(
+        let mut records = Records::default();
+        let marker = RestoreMarker { backup_id: "b".into(), created_ms: 100 };
+        let running_job = job(
             "runs",
             json!({ "accounted_ms": 90, "running_since_ms": 10, "replicas": { "0": "127.0.0.1:1" } }),
         );
-        let writes = vec![runs, job("ended", json!({ "ended_ms": 50 })), mark.set()];
+        let writes = vec![running_job, job("ended", json!({ "ended_ms": 50 })), marker.to_write()];
         records.apply(1, &Transaction { writes, ..Transaction::default() });
-        let writes = Restored::of(&records).expect("a mark").skip_time(&records, Millis(5_100));
-        let [Write::Put { json, .. }] = &writes[..] else { panic!("{writes:?}") };
-        let moved: AnyRecord = serde_json::from_slice(json).expect("a record");
+
+        let writes = RestoreMarker::from_records(&records)
+            .expect("a mark")
+            .skip_time_since_backup(&records, Millis(5_100));
+        let [RecordWrite::Put { json, .. }] = &writes[..] else { panic!("{writes:?}") };
+
+        let updated_job: AnyRecord = serde_json::from_slice(json).expect("a record");
         assert_eq!(
-            moved.status,
+            updated_job.status,
             json!({ "accounted_ms": 5_090, "running_since_ms": 5_010, "replicas": {} })
         );
     }

@@ -1,172 +1,207 @@
 //! Decides which checkpoints in the store can be deleted: those that are not recorded, are not being written,
 //! and will never be recorded.
 //!
-//! Invariant: a checkpoint that can be deleted once can always be deleted, whatever is committed later.
-//! Therefore nothing is lost if an earlier leader deletes checkpoints because of old records.
+//! Invariant: a deletable checkpoint stays deletable, whatever is committed later. So nothing is
+//! lost if a previous leader deletes checkpoints based on stale records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Step};
 use api::job::{BestMode, CheckpointPolicy, KeepBest};
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 
 use crate::kinds::model;
 use crate::records::{RecordError, Records};
 
-/// Which checkpoints of a workload are kept.
-pub(crate) fn policy(spec: &Spec) -> CheckpointPolicy {
+/// Returns a workload's checkpoint retention policy.
+pub(crate) fn checkpoint_policy(spec: &WorkloadSpec) -> CheckpointPolicy {
     match spec {
-        Spec::Job(job) => job.checkpoint.clone(),
-        Spec::Command(command) => command.keep.as_deref().cloned().unwrap_or_default(),
-        Spec::Replicas(_) => CheckpointPolicy::default(),
+        WorkloadSpec::Job(job) => job.checkpoint.clone(),
+        WorkloadSpec::Command(command) => {
+            command.checkpoint_retention.as_deref().cloned().unwrap_or_default()
+        }
+        WorkloadSpec::Replicas(_) => CheckpointPolicy::default(),
     }
 }
 
-/// The oldest generation of which a checkpoint may still be recorded. The workers of a command go on storing one while its ranks
-/// regroup, so for it that is the generation in which its oldest process began.
-pub(crate) fn oldest_open(spec: &Spec, status: &JobStatus) -> Generation {
-    let began = status.gang.iter().filter_map(|place| Some(place.started_as?.generation));
+/// Returns the oldest generation whose checkpoints may still be recorded. A command's workers
+/// continue uploading while its ranks regroup, so for a command this is the generation in which its
+/// oldest process started.
+pub(crate) fn oldest_open_generation(spec: &WorkloadSpec, status: &JobStatus) -> Generation {
+    let start_generations =
+        status.gang.iter().filter_map(|placement| Some(placement.started_as?.generation));
     match spec {
-        // Everything of the last generation is recorded.
+        // All checkpoints of the last generation are already recorded.
         _ if status.gang.is_empty() => status.generation.next(),
-        Spec::Command(_) => began.min().unwrap_or(status.generation),
+        WorkloadSpec::Command(_) => start_generations.min().unwrap_or(status.generation),
         _ => status.generation,
     }
 }
 
-/// The steps of the best checkpoints, from the values of the policy's metric. Of equal ones, the older is
-/// better, so that the best one only changes for a better one.
-pub(crate) fn best(
+/// Returns the steps of the best checkpoints by the policy's metric. Ties go to the older
+/// checkpoint, so the best changes only on a real improvement.
+pub(crate) fn select_best_steps(
     policy: &KeepBest,
     values: impl IntoIterator<Item = (Step, f64)>,
 ) -> BTreeSet<Step> {
     let mut values: Vec<(Step, f64)> =
         values.into_iter().filter(|(_, value)| value.is_finite()).collect();
-    values.sort_by(|(step, value), (other_step, other)| {
+    values.sort_by(|(step, value), (other_step, other_value)| {
         let order = match policy.mode {
-            BestMode::Min => value.total_cmp(other),
-            BestMode::Max => other.total_cmp(value),
+            BestMode::Min => value.total_cmp(other_value),
+            BestMode::Max => other_value.total_cmp(value),
         };
         order.then(step.cmp(other_step))
     });
+
     values.into_iter().take(policy.count.get() as usize).map(|(step, _)| step).collect()
 }
 
 /// The checkpoints and the model that one job needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Retention {
+pub struct CheckpointRetention {
     /// The recorded checkpoints, with the key and the hash of their manifests.
-    recorded: BTreeMap<(Step, Generation), (String, String)>,
+    recorded_checkpoints: BTreeMap<(Step, Generation), (String, String)>,
     /// The newest checkpoint that is not damaged. The job never writes at earlier steps.
-    newest: Option<(Step, Generation)>,
+    newest_intact: Option<(Step, Generation)>,
     /// The oldest checkpoint that `checkpoint.keep` keeps.
-    window: Option<(Step, Generation)>,
-    /// The folders of its recorded models. There are several if it was resumed after it had succeeded.
-    /// Absent: it is a command, whose models all stay.
-    models: Option<BTreeSet<String>>,
+    oldest_retained: Option<(Step, Generation)>,
+    /// The folders of the job's recorded models. There are several if it was resumed after
+    /// succeeding. `None` for a command, whose models are all retained.
+    model_folders: Option<BTreeSet<String>>,
     /// Nothing that this generation or an earlier one wrote will be recorded any more.
-    cleared: Generation,
+    closed_through: Generation,
     /// The newest generation in the records. A later generation may begin at an earlier step, if the newest
     /// checkpoint is damaged.
-    known: Generation,
+    latest_generation: Generation,
     /// Whether the job has ended.
     pub has_ended: bool,
 }
 
-impl Retention {
-    /// The checkpoints that `job` needs according to `records`; `None` if there is no such job or command.
+impl CheckpointRetention {
+    /// Computes the checkpoints that `job` needs. Returns `None` if there is no such job or
+    /// command.
     ///
     /// # Errors
     /// If one of its records cannot be read. Then nothing can be deleted.
-    pub fn of(records: &Records, job: &Name) -> Result<Option<Self>, RecordError> {
-        // With faults of its own.
+    pub fn for_job(records: &Records, job: &Name) -> Result<Option<Self>, RecordError> {
+        // A clone tracks its own archive errors.
         let records = &records.clone();
-        let found = match records.read::<Workload<Spec>>(KIND_JOB, job.as_str())? {
+        let workload = match records.read::<Workload<WorkloadSpec>>(KIND_JOB, job.as_str())? {
             None => records.read(KIND_COMMAND, job.as_str())?,
-            found => found,
+            workload => workload,
         };
-        let Some((_, Workload::<Spec> { name, spec, status, .. })) = found else {
+        let Some((_, Workload::<WorkloadSpec> { name, spec, status, .. })) = workload else {
             return Ok(None);
         };
-        let is_job = matches!(spec, Spec::Job(_));
-        let cleared = Generation(oldest_open(&spec, &status).0.saturating_sub(1));
-        let (mut recorded, mut sound) = (BTreeMap::new(), BTreeSet::new());
-        let entry = |fact: &CheckpointFact| {
+
+        let is_job = matches!(spec, WorkloadSpec::Job(_));
+        let closed_through = Generation(oldest_open_generation(&spec, &status).0.saturating_sub(1));
+
+        let mut recorded_checkpoints = BTreeMap::new();
+        let mut intact_checkpoints = BTreeSet::new();
+        let entry = |fact: &CheckpointInfo| {
             (
                 (fact.step, fact.generation),
                 (fact.manifest_key.clone(), fact.manifest_digest.clone()),
             )
         };
         for (key, _) in records.list(KIND_CHECKPOINT, &format!("{job}/")) {
-            if let Some((_, CheckpointRecord { fact, damaged, .. })) =
+            if let Some((_, CheckpointRecord { fact, damage_reason: damaged, .. })) =
                 records.read(KIND_CHECKPOINT, &key.id)?
             {
-                recorded.extend([entry(&fact)]);
+                recorded_checkpoints.extend([entry(&fact)]);
                 if damaged.is_none() {
-                    sound.insert((fact.step, fact.generation));
+                    intact_checkpoints.insert((fact.step, fact.generation));
                 }
             }
         }
-        recorded.extend(status.checkpoint.as_ref().map(entry));
-        sound.extend(status.checkpoint.map(|fact| (fact.step, fact.generation)));
-        let keep = policy(&spec).keep.get() as usize;
-        let window = sound.iter().rev().take(keep).next_back().copied();
-        let (newest, known) = (sound.last().copied(), status.generation);
-        let mut models: BTreeSet<String> =
+
+        recorded_checkpoints.extend(status.checkpoint.as_ref().map(entry));
+        intact_checkpoints.extend(status.checkpoint.map(|fact| (fact.step, fact.generation)));
+        let keep_count = checkpoint_policy(&spec).keep.get() as usize;
+        let oldest_retained = intact_checkpoints.iter().rev().take(keep_count).next_back().copied();
+        let newest_intact = intact_checkpoints.last().copied();
+        let latest_generation = status.generation;
+
+        let mut model_folders: BTreeSet<String> =
             status.model.map(|model| model.key).into_iter().collect();
-        // The name may have very many versions. They are not read if the status has every model that could go.
-        let may_have_more =
-            is_job && cleared > Generation(u64::from(known.0 == 1 && !models.is_empty()));
-        let versions = may_have_more.then(|| records.list(KIND_MODEL, &format!("{name}:")));
+        // The name may have very many versions. Skip reading them if the status already names every
+        // model that could be deleted.
+        let may_have_other_models = is_job
+            && closed_through
+                > Generation(u64::from(latest_generation.0 == 1 && !model_folders.is_empty()));
+        let versions = may_have_other_models.then(|| records.list(KIND_MODEL, &format!("{name}:")));
         for (key, _) in versions.into_iter().flatten() {
-            let found = records.read(KIND_MODEL, &key.id)?.map(|(_, it)| model::flat(&it));
-            models.extend(found.filter(|model| model.job == *job).map(|model| model.fact.key));
+            let model_version =
+                records.read(KIND_MODEL, &key.id)?.map(|(_, it)| model::to_flat_record(&it));
+            model_folders.extend(
+                model_version.filter(|model| model.job == *job).map(|model| model.fact.key),
+            );
         }
-        if may_have_more {
-            // The same as `store::keys::models`.
-            let shared = model::shared::folders(records, &format!("jobs/{job}/model/"));
-            models.extend(shared.into_iter().map(|(folder, _)| folder));
+        if may_have_other_models {
+            // This path must match `store::keys::models`.
+            let shared_folders = model::shared::folders(records, &format!("jobs/{job}/model/"));
+            model_folders.extend(shared_folders.into_iter().map(|(folder, _)| folder));
         }
-        records.sound().map_err(|fault| fault.about(KIND_JOB, job.as_str()))?;
-        let models = is_job.then_some(models);
+
+        records
+            .check_archive_reads()
+            .map_err(|error| error.into_record_error(KIND_JOB, job.as_str()))?;
+        let model_folders = is_job.then_some(model_folders);
         let has_ended = status.phase.is_terminal();
-        Ok(Some(Self { recorded, newest, window, models, cleared, known, has_ended }))
+        Ok(Some(Self {
+            recorded_checkpoints,
+            newest_intact,
+            oldest_retained,
+            model_folders,
+            closed_through,
+            latest_generation,
+            has_ended,
+        }))
     }
 
-    /// The key and the hash of each recorded manifest.
+    /// Returns the key and digest of each recorded manifest.
     pub fn manifests(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.recorded.values().map(|(key, digest)| (key.as_str(), digest.as_str()))
+        self.recorded_checkpoints.values().map(|(key, digest)| (key.as_str(), digest.as_str()))
     }
 
-    /// Whether the model in `folder`, which a generation wrote, can be deleted.
-    pub fn model_may_go(&self, folder: &str, generation: Generation) -> bool {
-        generation <= self.cleared && self.models.as_ref().is_some_and(|it| !it.contains(folder))
+    /// Returns whether the model that `generation` wrote to `folder` can be deleted.
+    pub fn can_delete_model(&self, folder: &str, generation: Generation) -> bool {
+        generation <= self.closed_through
+            && self.model_folders.as_ref().is_some_and(|it| !it.contains(folder))
     }
 
-    /// Whether a checkpoint in the store can be deleted. `is_complete`: it has a manifest. `ended`: a generation
-    /// whose ranks have all ended (see [`crate::Effect::CollectGarbage`]).
-    pub fn may_go(
+    /// Returns whether a stored checkpoint can be deleted. `is_complete` means that it has a
+    /// manifest. `exited_generation` is a generation whose ranks have all exited (see
+    /// [`crate::Effect::CollectGarbage`]).
+    pub fn can_delete_checkpoint(
         &self,
         step: Step,
         generation: Generation,
         is_complete: bool,
-        ended: Option<Generation>,
+        exited_generation: Option<Generation>,
     ) -> bool {
-        if self.recorded.contains_key(&(step, generation)) || generation > self.known {
+        if self.recorded_checkpoints.contains_key(&(step, generation))
+            || generation > self.latest_generation
+        {
             return false;
         }
-        let is_before = |recorded: Option<&(Step, Generation)>| {
-            recorded.is_some_and(|(recorded, _)| step < *recorded)
+
+        let is_before = |checkpoint: Option<&(Step, Generation)>| {
+            checkpoint.is_some_and(|(checkpoint_step, _)| step < *checkpoint_step)
         };
-        // Checkpoints before the oldest one that is kept were recorded and dropped.
-        let is_dropped = is_before(self.window.as_ref());
-        // After the end of its ranks, only a complete and newer checkpoint can still be recorded.
-        let is_left_over = ended.is_some_and(|ended| generation <= ended)
-            && (!is_complete || is_before(self.newest.as_ref()));
-        generation <= self.cleared || is_dropped || is_left_over
+        // Checkpoints before the oldest retained one were recorded and then dropped.
+        let is_dropped = is_before(self.oldest_retained.as_ref());
+        // Once a generation's ranks have exited, only a complete and newer checkpoint can still be
+        // recorded.
+        let is_left_over = exited_generation
+            .is_some_and(|exited_generation| generation <= exited_generation)
+            && (!is_complete || is_before(self.newest_intact.as_ref()));
+        generation <= self.closed_through || is_dropped || is_left_over
     }
 }
 
@@ -177,14 +212,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_have_the_smallest_or_largest_value_and_the_older_of_equal_ones_is_better() {
+    fn best_steps_follow_the_mode_and_prefer_older_on_ties() {
         let values = [(10, 3.0), (20, 1.0), (30, f64::NAN), (40, 1.0), (50, 2.0), (60, 3.0)];
         let steps = |mode, count| {
             let count = NonZeroU32::new(count).expect("not zero");
             let policy = KeepBest { metric: "validation:loss".into(), mode, count };
-            let found = best(&policy, values.map(|(step, value)| (Step(step), value)));
-            found.into_iter().map(|step| step.0).collect::<Vec<u64>>()
+            let selected_steps =
+                select_best_steps(&policy, values.map(|(step, value)| (Step(step), value)));
+            selected_steps.into_iter().map(|step| step.0).collect::<Vec<u64>>()
         };
+
         assert_eq!(steps(BestMode::Min, 1), [20]);
         assert_eq!(steps(BestMode::Min, 2), [20, 40]);
         assert_eq!(steps(BestMode::Min, 3), [20, 40, 50]);

@@ -7,31 +7,31 @@
 
 use std::collections::BTreeMap;
 
-use api::records::{JobStatus, Workload, noun};
-use api::spec::Spec;
-use api::spending::{BudgetLine, Line, Report, Request};
+use api::records::{JobStatus, Workload, kind_display_name};
+use api::spec::WorkloadSpec;
+use api::spending::{BudgetLine, SpendingLine, SpendingQuery, SpendingReport};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::decision::{Millis, Refusal};
+use crate::daily_usage::{DAY_MS, ProjectSpending, RETAINED_DAYS, ResourceUsage, UtcDay};
+use crate::decision::{Millis, Rejection};
 use crate::kinds::team;
 use crate::records::Records;
-use crate::spent::{DAY_MS, DAYS_KEPT, Day, Spent, Used};
 use crate::text::quoted;
 
 /// The record kind of ledger entries. Each id begins with the day.
 pub const KIND_USAGE: &str = "usage";
 /// The record kind of per-project spending totals. The id is the project name.
 pub const KIND_SPENT: &str = "spent";
-/// The most days that one report can cover.
-const REPORT_DAYS_MAX: u64 = 3_660;
-/// The most tags per workload that are used for cost allocation, as in SageMaker.
-const TAGS_MAX: usize = 50;
-const TAG_CHARS_MAX: usize = 256;
+/// Maximum number of days in one report.
+const MAX_REPORT_DAYS: u64 = 3_660;
+/// Maximum number of tags per workload that are used for cost allocation, as in SageMaker.
+const MAX_TAGS: usize = 50;
+const MAX_TAG_CHARS: usize = 256;
 
 /// The key by which the ledger groups workload costs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Account {
+pub(crate) struct CostAccount {
     pub(crate) project: String,
     user: String,
     /// The kind of the parent record that started the workload, or else the workload's own kind.
@@ -39,166 +39,206 @@ pub(crate) struct Account {
     pub(crate) tags: BTreeMap<String, String>,
 }
 
-impl Account {
-    pub(crate) fn of<S>(workload: &Workload<S>, kind: &str) -> Self {
-        let clip = |text: &String| api::shown::clip(text, TAG_CHARS_MAX);
+impl CostAccount {
+    pub(crate) fn for_workload<S>(workload: &Workload<S>, kind: &str) -> Self {
+        let clip = |text: &String| api::display::truncate(text, MAX_TAG_CHARS);
         let tags = workload.tags.iter().filter(|(key, _)| !key.starts_with("mlflow."));
         Self {
             project: workload.project().to_owned(),
             user: workload.owner.clone(),
-            kind: workload.parent.as_ref().map_or(noun(kind), |it| it.kind.as_str()).to_owned(),
-            tags: tags.take(TAGS_MAX).map(|(key, value)| (clip(key), clip(value))).collect(),
+            kind: workload
+                .parent
+                .as_ref()
+                .map_or(kind_display_name(kind), |it| it.kind.as_str())
+                .to_owned(),
+            tags: tags.take(MAX_TAGS).map(|(key, value)| (clip(key), clip(value))).collect(),
         }
     }
 }
 
 /// Returns a workload's daily usage between its `accounted_ms` and `until`.
-pub(crate) fn accrued(status: &JobStatus, until: Millis) -> Vec<(Day, Used)> {
+pub(crate) fn accrued_usage(status: &JobStatus, until: Millis) -> Vec<(UtcDay, ResourceUsage)> {
     let has_slots = status.phase.is_active() && !status.gang.is_empty();
-    let Some(mut from) = status.accounted_ms.filter(|_| has_slots) else { return Vec::new() };
+    let Some(mut start_ms) = status.accounted_ms.filter(|_| has_slots) else { return Vec::new() };
 
-    let (earliest, mut days) = (Day(Day::of(until).0.saturating_sub(DAYS_KEPT)), Vec::new());
-    while from < until.0 {
-        let day = Day::of(Millis(from)).max(earliest);
-        let end = until.0.min((day.0 + 1).saturating_mul(DAY_MS));
-        days.push((day, Used::by(status, end - from)));
-        from = end;
+    let earliest_day = UtcDay(UtcDay::from_time(until).0.saturating_sub(RETAINED_DAYS));
+    let mut days = Vec::new();
+    while start_ms < until.0 {
+        let day = UtcDay::from_time(Millis(start_ms)).max(earliest_day);
+        let end_ms = until.0.min((day.0 + 1).saturating_mul(DAY_MS));
+        days.push((day, ResourceUsage::from_gang(status, end_ms - start_ms)));
+        start_ms = end_ms;
     }
     days
 }
 
-/// One account's usage on one day. Each leader starts new entries, so it never has to read an
+/// An account's usage on a single day. Each leader starts new entries, so it never has to read an
 /// existing one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Entry {
-    pub(crate) day: Day,
-    pub(crate) account: Account,
-    pub(crate) used: Used,
+pub(crate) struct LedgerEntry {
+    pub(crate) day: UtcDay,
+    pub(crate) account: CostAccount,
+    #[serde(rename = "used")]
+    pub(crate) usage: ResourceUsage,
 }
 
-/// Returns the entry's value for one dimension in [`Request::by`], or `None` if the dimension is
+/// Returns the entry's value for one dimension in [`SpendingQuery::group_by`], or `None` if the dimension is
 /// unknown.
-fn value(entry: &Entry, by: &str) -> Option<String> {
-    Some(match by {
+fn dimension_value(entry: &LedgerEntry, dimension: &str) -> Option<String> {
+    Some(match dimension {
         "project" => entry.account.project.clone(),
         "user" => entry.account.user.clone(),
         "kind" => entry.account.kind.clone(),
         "day" => entry.day.to_string(),
-        "month" => entry.day.month(),
+        "month" => entry.day.month_label(),
         _ => {
-            let key = by.strip_prefix("tag:").filter(|key| !key.is_empty())?;
+            let key = dimension.strip_prefix("tag:").filter(|key| !key.is_empty())?;
             entry.account.tags.get(key).cloned().unwrap_or_default()
         }
     })
 }
 
 /// Validates a report request, and returns its first day, last day and grouping dimensions.
-fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Refusal> {
-    let day = |text: &Option<String>| text.as_deref().map(Day::parse).transpose();
-    let to = day(&request.to)?.map_or(Day::of(now), |(_, last)| last);
-    let from = day(&request.from)?.map_or(to.first_of_month(), |(first, _)| first);
+fn validate_request(
+    request: &SpendingQuery,
+    now: Millis,
+) -> Result<(UtcDay, UtcDay, Vec<String>), Rejection> {
+    let parse_day = |text: &Option<String>| text.as_deref().map(UtcDay::parse_range).transpose();
+    let to = parse_day(&request.to)?.map_or(UtcDay::from_time(now), |(_, last)| last);
+    let from = parse_day(&request.from)?.map_or(to.first_of_month(), |(first, _)| first);
 
     if to < from {
-        return Err(Refusal::Invalid(format!("the first day, {from}, is after the last, {to}")));
+        return Err(Rejection::Invalid(format!("the first day, {from}, is after the last, {to}")));
     }
-    if to.0 - from.0 >= REPORT_DAYS_MAX {
-        return Err(Refusal::Invalid(format!(
-            "found the time from {from} to {to}: expected 1 to {REPORT_DAYS_MAX} days"
+    if to.0 - from.0 >= MAX_REPORT_DAYS {
+        return Err(Rejection::Invalid(format!(
+            "found the time from {from} to {to}: expected 1 to {MAX_REPORT_DAYS} days"
         )));
     }
 
-    let account = Account {
+    let account = CostAccount {
         project: String::new(),
         user: String::new(),
         kind: String::new(),
         tags: BTreeMap::new(),
     };
-    let empty_entry = Entry { day: to, account, used: Used::default() };
-    if let Some(other) = request.by.iter().find(|dimension| value(&empty_entry, dimension).is_none()) {
-        return Err(Refusal::Invalid(format!(
+    let empty_entry = LedgerEntry { day: to, account, usage: ResourceUsage::default() };
+    if let Some(unknown_dimension) =
+        request.group_by.iter().find(|dimension| dimension_value(&empty_entry, dimension).is_none())
+    {
+        return Err(Rejection::Invalid(format!(
             "cannot add up by {}: expected project, user, kind, day, month or tag:KEY",
-            quoted(other)
+            quoted(unknown_dimension)
         )));
     }
 
-    match request.by.len() {
+    match request.group_by.len() {
         0 => Ok((from, to, vec!["project".to_owned()])),
-        1..=8 => Ok((from, to, request.by.clone())),
-        found => {
-            Err(Refusal::Invalid(format!("found {found} things to add up by, expected at most 8")))
-        }
+        1..=8 => Ok((from, to, request.group_by.clone())),
+        count => Err(Rejection::Invalid(format!(
+            "found {count} things to add up by, expected at most 8"
+        ))),
     }
 }
 
-/// Returns the totals and budgets of the projects that `is_shown` accepts. This reads the archive,
-/// so the leader loop must not call it.
+/// Returns the totals and budgets of the projects that `is_visible` accepts. This reads the
+/// archive, so the leader loop must not call it.
 ///
 /// # Errors
 /// If the request is invalid, or a record cannot be read.
-pub fn report(
+pub fn build_report(
     records: &Records,
-    request: &Request,
+    request: &SpendingQuery,
     now: Millis,
-    is_shown: &dyn Fn(&str) -> bool,
-) -> Result<Report, Refusal> {
-    let (from, to, by) = checked(request, now)?;
-    let unreadable = |id: &str, error: serde_json::Error| {
-        Refusal::Conflict(format!("cannot read record `{id}`: {error}"))
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Result<SpendingReport, Rejection> {
+    let (from, to, dimensions) = validate_request(request, now)?;
+    let parse_error = |id: &str, error: serde_json::Error| {
+        Rejection::Conflict(format!("cannot read record `{id}`: {error}"))
     };
 
-    let (mut groups, mut total) = (BTreeMap::<Vec<String>, Used>::new(), Used::default());
-    let mut count = |entry: &Entry| {
-        if (from..=to).contains(&entry.day) && is_shown(&entry.account.project) {
-            let group = by.iter().filter_map(|by| value(entry, by)).collect();
-            groups.entry(group).or_default().add(&entry.used);
-            total.add(&entry.used);
+    let mut groups = BTreeMap::<Vec<String>, ResourceUsage>::new();
+    let mut total = ResourceUsage::default();
+    let mut add_entry = |entry: &LedgerEntry| {
+        if (from..=to).contains(&entry.day) && is_visible(&entry.account.project) {
+            let group = dimensions
+                .iter()
+                .filter_map(|dimension| dimension_value(entry, dimension))
+                .collect();
+            groups.entry(group).or_default().add(&entry.usage);
+            total.add(&entry.usage);
         }
     };
 
-    let days = (from.0..=to.0).map(Day);
+    let days = (from.0..=to.0).map(UtcDay);
     for month in days.filter(|day| *day == from || *day == day.first_of_month()) {
-        for (key, found) in records.list(KIND_USAGE, &month.month()) {
-            let mut entry: Entry =
-                serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?;
-            if team::is_of_earlier(records, &entry.account.project, found.version) {
+        for (key, record) in records.list(KIND_USAGE, &month.month_label()) {
+            let mut entry: LedgerEntry =
+                serde_json::from_slice(&record.json).map_err(|it| parse_error(&key.id, it))?;
+            if team::is_from_removed_project(records, &entry.account.project, record.version) {
                 entry.account.project.push_str(" (removed)");
             }
-            count(&entry);
+            add_entry(&entry);
         }
     }
-    records.sound()?;
+    records.check_archive_reads()?;
 
-    let mut spent = recorded(records);
-    for (key, found) in Spec::KINDS.iter().flat_map(|kind| records.live(kind, "")) {
+    let mut spending_by_project = recorded_spending(records);
+    for (key, record) in WorkloadSpec::KINDS.iter().flat_map(|kind| records.list_live(kind, "")) {
         let workload: Workload<IgnoredAny> =
-            serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?;
-        for (day, used) in accrued(&workload.status, now) {
-            spent.entry(workload.project().to_owned()).or_default().add(day, &used);
-            count(&Entry { day, account: Account::of(&workload, &key.kind), used });
+            serde_json::from_slice(&record.json).map_err(|it| parse_error(&key.id, it))?;
+        for (day, usage) in accrued_usage(&workload.status, now) {
+            spending_by_project.entry(workload.project().to_owned()).or_default().add(day, &usage);
+            add_entry(&LedgerEntry {
+                day,
+                account: CostAccount::for_workload(&workload, &key.kind),
+                usage,
+            });
         }
     }
 
-    let mut lines: Vec<Line> = groups.into_iter().map(|(group, used)| used.line(group)).collect();
-    if by[0] != "day" && by[0] != "month" {
-        let size = |line: &Line| (line.paid.unwrap_or(0.0), line.slot_seconds);
-        lines.sort_by(|a, b| size(b).0.total_cmp(&size(a).0).then(size(b).1.total_cmp(&size(a).1)));
+    let mut lines: Vec<SpendingLine> =
+        groups.into_iter().map(|(group, usage)| usage.to_report_line(group)).collect();
+    if dimensions[0] != "day" && dimensions[0] != "month" {
+        let sort_key = |line: &SpendingLine| (line.cost.unwrap_or(0.0), line.slot_seconds);
+        lines.sort_by(|a, b| {
+            sort_key(b).0.total_cmp(&sort_key(a).0).then(sort_key(b).1.total_cmp(&sort_key(a).1))
+        });
     }
 
     let projects = team::projects(records).into_iter();
-    let budgets = projects.filter(|it| it.spec.budget.amount.is_some() && is_shown(&it.id));
-    let budgets = budgets.map(|it| {
-        let budget = it.spec.budget;
-        let spent = spent.get(&it.id).map_or(0.0, |all| all.within(budget.period, now));
-        BudgetLine { standing: budget.standing(&it.id, spent), project: it.id, budget, spent }
+    let budgets = projects.filter(|it| it.spec.budget.amount.is_some() && is_visible(&it.id));
+    let budgets = budgets.map(|project| {
+        let budget = project.spec.budget;
+        let amount_spent = spending_by_project
+            .get(&project.id)
+            .map_or(0.0, |spending| spending.total_in_period(budget.period, now));
+        BudgetLine {
+            status: budget.status(&project.id, amount_spent),
+            project: project.id,
+            budget,
+            spent: amount_spent,
+        }
     });
 
-    let (from, to, total) = (from.to_string(), to.to_string(), total.line(Vec::new()));
-    Ok(Report { from, to, by, lines, total, budgets: budgets.collect(), idle: Vec::new() })
+    let from = from.to_string();
+    let to = to.to_string();
+    let total = total.to_report_line(Vec::new());
+    Ok(SpendingReport {
+        from,
+        to,
+        group_by: dimensions,
+        lines,
+        total,
+        budgets: budgets.collect(),
+        idle_resources: Vec::new(),
+    })
 }
 
 /// Returns each project's spending totals, as recorded in the ledger.
-pub(crate) fn recorded(records: &Records) -> BTreeMap<String, Spent> {
-    let all = records.live(KIND_SPENT, "");
-    all.filter_map(|(key, it)| Some((key.id.clone(), serde_json::from_slice(&it.json).ok()?)))
+pub(crate) fn recorded_spending(records: &Records) -> BTreeMap<String, ProjectSpending> {
+    let entries = records.list_live(KIND_SPENT, "");
+    entries
+        .filter_map(|(key, it)| Some((key.id.clone(), serde_json::from_slice(&it.json).ok()?)))
         .collect()
 }

@@ -4,33 +4,41 @@
 use api::Name;
 use api::protocol::tenant::Tenant;
 
-use crate::kinds::team::{are_on, places, removed};
+use crate::kinds::team::{closed_locations, roles_enabled, tombstones};
 use crate::kinds::{Kind, team};
+use crate::permissions::{project_of, project_of_workload};
 use crate::records::Records;
-use crate::rights::{project_of, project_of_workload};
 
 /// The placeholder project for a workload that was just deleted. No project has this name, so the
 /// task gets no access.
-const NOBODY: &str = "_none";
+const NO_ACCESS_PROJECT: &str = "_none";
 
 /// Returns a workload's tenant, or `None` while roles are disabled. `url` returns the URL of the
 /// HTTP port.
-pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> Option<Tenant> {
-    if !are_on(records) {
+pub fn for_workload(
+    records: &Records,
+    workload: &Name,
+    url: impl FnOnce() -> String,
+) -> Option<Tenant> {
+    if !roles_enabled(records) {
         return None;
     }
     let project = project_of_workload(records, workload.as_str());
-    Some(Tenant { url: url(), ..of_project(records, project.as_deref().unwrap_or(NOBODY)) })
+    Some(Tenant {
+        url: url(),
+        ..for_project(records, project.as_deref().unwrap_or(NO_ACCESS_PROJECT))
+    })
 }
 
 /// Returns a project's tenant, without a URL.
-pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
+pub(crate) fn for_project(records: &Records, project: &str) -> Tenant {
     let mut tenant = Tenant {
         project: project.to_owned(),
-        other_buckets: removed::names(records, team::Bucket::NAME),
-        closed: places::all(records),
+        other_buckets: tombstones::names(records, team::Bucket::NAME),
+        denied_uris: closed_locations::list(records),
         is_strict: team::is_strict(records),
-        removed_ms: removed::read(records, team::Project::NAME, project).map_or(0, |it| it.ms),
+        removed_ms: tombstones::read(records, team::Project::NAME, project)
+            .map_or(0, |it| it.removed_ms),
         ..Tenant::default()
     };
 
@@ -41,7 +49,7 @@ pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
         }
     }
 
-    for (key, _) in records.live(team::Bucket::NAME, "") {
+    for (key, _) in records.list_live(team::Bucket::NAME, "") {
         match project_of(records, team::Bucket::NAME, &key.id).as_ref() == Some(&tenant.project) {
             true => tenant.buckets.push(key.id.clone()),
             false => tenant.other_buckets.push(key.id.clone()),

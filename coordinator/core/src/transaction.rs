@@ -6,27 +6,27 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use api::records::Reference;
+use api::records::RecordRef;
 use bincode::{Decode, Encode};
 
 /// Largest encoded transaction. Its largest part is a job file, which has at most 1 MiB.
-pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
+pub const MAX_TRANSACTION_BYTES: usize = 4 << 20;
 
 /// Longest request id, in bytes.
-pub const REQUEST_ID_BYTES_MAX: usize = 128;
+pub const MAX_REQUEST_ID_BYTES: usize = 128;
 
 /// First byte of an encoded transaction, and of a snapshot.
-pub const VERSION: u8 = 3;
+pub const ENCODING_VERSION: u8 = 3;
 /// Version 2 has the same encoding. The version was raised so that the older release, which would
 /// miss archived records, rejects our data.
-pub const VERSIONS_READ: RangeInclusive<u8> = 2..=VERSION;
+pub const SUPPORTED_VERSIONS: RangeInclusive<u8> = 2..=ENCODING_VERSION;
 
 /// The key of a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RecordKey {
-    /// One of `api::records::KIND_…`.
+    /// The record kind, from `api::records::KIND_…`.
     pub kind: String,
-    /// Unique within the kind.
+    /// The id, unique within the kind.
     pub id: String,
 }
 
@@ -37,8 +37,8 @@ impl RecordKey {
     }
 }
 
-impl From<&Reference> for RecordKey {
-    fn from(reference: &Reference) -> Self {
+impl From<&RecordRef> for RecordKey {
+    fn from(reference: &RecordRef) -> Self {
         Self::new(&reference.kind, &reference.id)
     }
 }
@@ -60,7 +60,7 @@ pub enum Precondition {
 
 /// A change to one record.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Write {
+pub enum RecordWrite {
     /// Creates or replaces a record.
     Put {
         /// The record.
@@ -80,9 +80,9 @@ pub enum Write {
     },
 }
 
-impl Write {
+impl RecordWrite {
     /// Returns whether this write deletes the record.
-    pub fn deletes(&self) -> bool {
+    pub fn is_delete(&self) -> bool {
         match self {
             Self::Put { json, .. } => json.is_empty(),
             Self::Delete { .. } => true,
@@ -91,7 +91,7 @@ impl Write {
     }
 
     /// Returns the approximate encoded size, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn approximate_size(&self) -> usize {
         let json_bytes = if let Self::Put { json, .. } = self { json.len() } else { 0 };
         self.key().kind.len() + self.key().id.len() + json_bytes
     }
@@ -115,43 +115,45 @@ pub struct Transaction {
     /// All conditions must hold.
     pub preconditions: Vec<Precondition>,
     /// The changes, in order.
-    pub writes: Vec<Write>,
+    pub writes: Vec<RecordWrite>,
 }
 
 /// An error from decoding stored data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// There is no data.
-    #[error("the {what} is empty")]
+    #[error("the {data_name} is empty")]
     Empty {
         /// The type of data being decoded.
-        what: &'static str,
+        data_name: &'static str,
     },
     /// The data has an unsupported format version.
-    #[error("the {what} has format version {found}, expected {expected}: run a newer `cluster`")]
+    #[error(
+        "the {data_name} has format version {found}, expected {expected}: run a newer `cluster`"
+    )]
     Version {
         /// The type of data being decoded.
-        what: &'static str,
+        data_name: &'static str,
         /// The version of the data.
         found: u8,
         /// The version that this binary can read.
         expected: u8,
     },
     /// The data exceeds the size limit.
-    #[error("the {what} has {found} bytes, expected at most {expected}")]
+    #[error("the {data_name} has {found} bytes, expected at most {expected}")]
     TooLarge {
         /// The type of data being decoded.
-        what: &'static str,
+        data_name: &'static str,
         /// The size of the data, in bytes.
         found: usize,
         /// The limit.
         expected: usize,
     },
     /// The data is corrupt.
-    #[error("the {what} is damaged: {message}")]
+    #[error("the {data_name} is damaged: {message}")]
     Malformed {
         /// The type of data being decoded.
-        what: &'static str,
+        data_name: &'static str,
         /// The decoder's error message.
         message: String,
     },
@@ -159,59 +161,62 @@ pub enum DecodeError {
 
 /// Returns the bincode configuration. The size limit turns a corrupt length into an error instead
 /// of a huge allocation.
-pub(crate) const fn encoding() -> bincode::config::Configuration<
+pub(crate) const fn bincode_config() -> bincode::config::Configuration<
     bincode::config::LittleEndian,
     bincode::config::Varint,
-    bincode::config::Limit<TRANSACTION_BYTES_MAX>,
+    bincode::config::Limit<MAX_TRANSACTION_BYTES>,
 > {
-    bincode::config::standard().with_limit::<TRANSACTION_BYTES_MAX>()
+    bincode::config::standard().with_limit::<MAX_TRANSACTION_BYTES>()
 }
 
 /// Appends the encoded value to `bytes`.
 pub(crate) fn encode_into<T: Encode>(value: &T, bytes: &mut Vec<u8>) {
-    let encoded = bincode::encode_to_vec(value, encoding());
+    let encoded = bincode::encode_to_vec(value, bincode_config());
     bytes.extend(encoded.expect("strings, numbers and lists of them always encode into memory"));
 }
 
 /// Reads one value from the front of `bytes` and moves past it.
 pub(crate) fn decode_from<T: Decode<()>>(
     bytes: &mut &[u8],
-    what: &'static str,
+    data_name: &'static str,
 ) -> Result<T, DecodeError> {
-    let malformed =
-        |e: bincode::error::DecodeError| DecodeError::Malformed { what, message: e.to_string() };
-    let (value, used) = bincode::decode_from_slice(bytes, encoding()).map_err(malformed)?;
-    *bytes = &bytes[used..];
+    let malformed = |error: bincode::error::DecodeError| DecodeError::Malformed {
+        data_name,
+        message: error.to_string(),
+    };
+    let (value, bytes_read) =
+        bincode::decode_from_slice(bytes, bincode_config()).map_err(malformed)?;
+    *bytes = &bytes[bytes_read..];
     Ok(value)
 }
 
 /// Checks the version byte and moves past it.
 pub(crate) fn expect_version(
     bytes: &mut &[u8],
-    what: &'static str,
+    data_name: &'static str,
     expected: RangeInclusive<u8>,
 ) -> Result<(), DecodeError> {
-    let (&found, rest) = bytes.split_first().ok_or(DecodeError::Empty { what })?;
+    let (&found, rest) = bytes.split_first().ok_or(DecodeError::Empty { data_name })?;
     if !expected.contains(&found) {
-        return Err(DecodeError::Version { what, found, expected: *expected.end() });
+        return Err(DecodeError::Version { data_name, found, expected: *expected.end() });
     }
     *bytes = rest;
     Ok(())
 }
 
-/// Refuses data after the last value.
-pub(crate) fn expect_end(bytes: &[u8], what: &'static str) -> Result<(), DecodeError> {
+/// Rejects trailing data after the last value.
+pub(crate) fn expect_end(bytes: &[u8], data_name: &'static str) -> Result<(), DecodeError> {
     if bytes.is_empty() {
         return Ok(());
     }
     let message = format!("{} bytes follow its end", bytes.len());
-    Err(DecodeError::Malformed { what, message })
+    Err(DecodeError::Malformed { data_name, message })
 }
 
 impl Transaction {
     /// Encodes the transaction, prefixed with the format version.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![ENCODING_VERSION];
         encode_into(self, &mut bytes);
         bytes
     }
@@ -221,16 +226,17 @@ impl Transaction {
     /// # Errors
     /// If the data is empty, too large, damaged or has another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "transaction";
-        if bytes.len() > TRANSACTION_BYTES_MAX {
-            let (found, expected) = (bytes.len(), TRANSACTION_BYTES_MAX);
-            return Err(DecodeError::TooLarge { what: WHAT, found, expected });
+        const DATA_NAME: &str = "transaction";
+        if bytes.len() > MAX_TRANSACTION_BYTES {
+            let found = bytes.len();
+            let expected = MAX_TRANSACTION_BYTES;
+            return Err(DecodeError::TooLarge { data_name: DATA_NAME, found, expected });
         }
 
         let mut rest = bytes;
-        expect_version(&mut rest, WHAT, VERSIONS_READ)?;
-        let transaction = decode_from(&mut rest, WHAT)?;
-        expect_end(rest, WHAT)?;
+        expect_version(&mut rest, DATA_NAME, SUPPORTED_VERSIONS)?;
+        let transaction = decode_from(&mut rest, DATA_NAME)?;
+        expect_end(rest, DATA_NAME)?;
         Ok(transaction)
     }
 }
@@ -239,7 +245,7 @@ impl Transaction {
 mod tests {
     use super::*;
 
-    fn sample() -> Transaction {
+    fn sample_transaction() -> Transaction {
         let key = RecordKey::new("job", "digits");
         Transaction {
             request_id: "r1".into(),
@@ -249,22 +255,22 @@ mod tests {
                 Precondition::VersionIs(RecordKey::new("model", "m"), 300),
             ],
             writes: vec![
-                Write::Put { key: key.clone(), json: b"{}".to_vec() },
-                Write::Delete { key },
+                RecordWrite::Put { key: key.clone(), json: b"{}".to_vec() },
+                RecordWrite::Delete { key },
             ],
         }
     }
 
     #[test]
-    fn what_is_encoded_reads_back() {
-        let bytes = sample().encode();
-        assert_eq!(Transaction::decode(&bytes), Ok(sample()));
-        assert_eq!(Transaction::decode(&[&[2], &bytes[1..]].concat()), Ok(sample()));
+    fn encoding_round_trips() {
+        let bytes = sample_transaction().encode();
+        assert_eq!(Transaction::decode(&bytes), Ok(sample_transaction()));
+        assert_eq!(Transaction::decode(&[&[2], &bytes[1..]].concat()), Ok(sample_transaction()));
     }
 
     #[test]
-    fn no_cut_or_flipped_byte_panics_and_no_cut_is_accepted() {
-        let bytes = sample().encode();
+    fn truncation_is_rejected_and_bit_flips_do_not_panic() {
+        let bytes = sample_transaction().encode();
         for length in 0..bytes.len() {
             assert!(Transaction::decode(&bytes[..length]).is_err(), "accepted {length} bytes");
         }
@@ -278,21 +284,24 @@ mod tests {
             }
         }
 
-        let mut longer = bytes.clone();
-        longer.push(0);
-        let error = Transaction::decode(&longer).expect_err("accepted a byte too many");
+        let mut with_trailing_byte = bytes.clone();
+        with_trailing_byte.push(0);
+        let error = Transaction::decode(&with_trailing_byte).expect_err("accepted a byte too many");
         assert_eq!(error.to_string(), "the transaction is damaged: 1 bytes follow its end");
     }
 
     #[test]
     fn a_wrong_length_is_an_error() {
         // Version, empty request id, no subject, then "2^63 preconditions".
-        let mut bytes = vec![VERSION, 0, 0, 253];
+        let mut bytes = vec![ENCODING_VERSION, 0, 0, 253];
         bytes.extend((1u64 << 63).to_le_bytes());
         assert!(matches!(Transaction::decode(&bytes), Err(DecodeError::Malformed { .. })));
 
-        let newer = Transaction::decode(&[9, 0, 0, 0]).expect_err("another version");
-        assert!(newer.to_string().contains("format version 9, expected 3"), "{newer}");
+        let version_error = Transaction::decode(&[9, 0, 0, 0]).expect_err("another version");
+        assert!(
+            version_error.to_string().contains("format version 9, expected 3"),
+            "{version_error}"
+        );
         assert!(matches!(Transaction::decode(&[]), Err(DecodeError::Empty { .. })));
     }
 }

@@ -4,7 +4,7 @@ use store::StoreError;
 
 /// The reason that a feature store request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
+pub enum FeatureStoreError {
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -19,45 +19,45 @@ pub enum Error {
     Unavailable(String),
     /// Like `Unavailable`, but the group must also be reopened.
     #[error("{0}")]
-    Lost(String),
+    SessionLost(String),
     /// The request cannot succeed until somebody repairs the store or its settings.
     #[error("{0}")]
     Broken(String),
-    /// One row of a write is refused.
+    /// A single row of a write was rejected.
     #[error("row {row}: {error}")]
     InRow {
         /// The row's number, counted from the request's `first_row`.
         row: u64,
-        /// Why the row is refused.
-        error: Box<Error>,
+        /// Why the row was rejected.
+        error: Box<FeatureStoreError>,
     },
 }
 
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = FeatureStoreError> = std::result::Result<T, E>;
 
-impl Error {
+impl FeatureStoreError {
     /// Prepends `prefix` to the error message.
-    pub(crate) fn after(mut self, start: &str) -> Self {
+    pub(crate) fn with_prefix(mut self, prefix: &str) -> Self {
         match &mut self {
-            Self::Invalid(text)
-            | Self::NotFound(text)
-            | Self::Conflict(text)
-            | Self::Unavailable(text)
-            | Self::Lost(text)
-            | Self::Broken(text) => text.insert_str(0, start),
+            Self::Invalid(message)
+            | Self::NotFound(message)
+            | Self::Conflict(message)
+            | Self::Unavailable(message)
+            | Self::SessionLost(message)
+            | Self::Broken(message) => message.insert_str(0, prefix),
             Self::InRow { row, error } => {
-                return error.clone().after(&format!("{start}row {row}: "));
+                return error.clone().with_prefix(&format!("{prefix}row {row}: "));
             }
         }
         self
     }
 
-    pub(crate) fn replaced() -> Self {
-        Self::Lost("the leader has changed, or has lost its online store: try again".into())
+    pub(crate) fn leader_replaced() -> Self {
+        Self::SessionLost("the leader has changed, or has lost its online store: try again".into())
     }
 }
 
-impl From<StoreError> for Error {
+impl From<StoreError> for FeatureStoreError {
     fn from(error: StoreError) -> Self {
         match error.is_retryable() {
             true => Self::Unavailable(error.to_string()),
@@ -67,12 +67,12 @@ impl From<StoreError> for Error {
 }
 
 /// Runs `work` on a separate thread if `is_long`, and inline otherwise.
-pub(crate) async fn compute<T: Send + 'static>(
+pub(crate) async fn offload_if<T: Send + 'static>(
     is_long: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     match is_long {
-        true => store::off_runtime(move || async move { work() }).await,
+        true => store::run_off_runtime(move || async move { work() }).await,
         false => work(),
     }
 }

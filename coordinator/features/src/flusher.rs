@@ -10,21 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::lock;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::error::{Error, Result, compute};
-use crate::journal::{CHECKPOINTS, Checkpoint, Edit, Journal, PARTS, STEPS, edits, encode, pack};
+use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::journal::{
+    CHECKPOINTS_FOLDER, Journal, JournalCheckpoint, OnlineEdit, PARTS_FOLDER, STEPS_FOLDER,
+    encode_object, online_edits, to_bincode,
+};
 use crate::offline;
-use crate::schema::Schema;
-use crate::session::{Job, Progress, Session, now_ms};
-use crate::tail::Batch;
+use crate::schema::GroupSchema;
+use crate::session::{FlushState, GroupSession, WriterJob, now_ms};
+use crate::tail::FlushBatch;
 
 /// Time from a write to its flush.
-const INTERVAL: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(10);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The target size of a checkpoint part. New edits are merged into the last part while it is below
 /// a quarter of this size.
 const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };
@@ -32,25 +35,25 @@ const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };
 /// bytes.
 const SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
 /// The number of records read from the online store at a time.
-const PAGE: usize = 256;
+const SCAN_PAGE_SIZE: usize = 256;
 
 pub(crate) struct Flusher {
-    pub(crate) session: Arc<Session>,
+    pub(crate) session: Arc<GroupSession>,
     pub(crate) journal: Journal,
-    pub(crate) objects: Objects,
-    pub(crate) schema: watch::Receiver<Arc<Schema>>,
-    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) objects: ObjectClient,
+    pub(crate) schema: watch::Receiver<Arc<GroupSchema>>,
+    pub(crate) progress: watch::Sender<FlushState>,
     /// The newest checkpoint.
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) checkpoint: JournalCheckpoint,
 }
 
 impl Flusher {
     pub(crate) async fn run(mut self) -> Result<Infallible> {
         let session = Arc::clone(&self.session);
         loop {
-            let oldest = lock(&session.tail).batches.front().cloned();
-            let Some(batch) = oldest else {
-                self.cut().await?;
+            let oldest_batch = lock(&session.tail).batches.front().cloned();
+            let Some(batch) = oldest_batch else {
+                self.request_cut_when_due().await?;
                 continue;
             };
 
@@ -58,80 +61,87 @@ impl Flusher {
                 Ok(checkpoint) => {
                     self.checkpoint = checkpoint;
                     lock(&session.tail).batches.pop_front();
-                    self.progress.send_if_modified(|it| it.problem.take().is_some());
+                    self.progress.send_if_modified(|it| it.last_error.take().is_some());
                     if let Err(error) = self.collect_garbage().await {
                         warn!(%error, "cannot delete old objects of a feature group");
                     }
                 }
-                Err(error @ Error::Lost(_)) => return Err(error),
+                Err(error @ FeatureStoreError::SessionLost(_)) => return Err(error),
                 Err(error) => {
                     warn!(%error, folder = %self.journal.folder, "cannot flush a feature group");
-                    self.progress.send_modify(|it| it.problem = Some(error));
-                    let _ = timeout(PAUSE, session.wants_flush.notified()).await;
+                    self.progress.send_modify(|it| it.last_error = Some(error));
+                    let _ = timeout(RETRY_DELAY, session.flush_requested.notified()).await;
                 }
             }
         }
     }
 
     /// Waits until a flush is due, and has the writer add a cut.
-    async fn cut(&self) -> Result<()> {
+    async fn request_cut_when_due(&self) -> Result<()> {
         let session = &self.session;
         while !lock(&session.tail).needs_cut() {
-            session.has_written.notified().await;
+            session.step_written.notified().await;
         }
-        let _ = timeout(INTERVAL, session.wants_flush.notified()).await;
+        let _ = timeout(FLUSH_INTERVAL, session.flush_requested.notified()).await;
 
-        let (reply, done) = oneshot::channel();
-        session.jobs.send(Job::Cut(reply)).await.map_err(|_| Error::replaced())?;
-        done.await.map_err(|_| Error::replaced())
+        let (reply, cut_done) = oneshot::channel();
+        session
+            .jobs
+            .send(WriterJob::Cut(reply))
+            .await
+            .map_err(|_| FeatureStoreError::leader_replaced())?;
+        cut_done.await.map_err(|_| FeatureStoreError::leader_replaced())
     }
 
-    async fn flush(&self, batch: &Arc<Batch>) -> Result<Checkpoint> {
+    async fn flush(&self, batch: &Arc<FlushBatch>) -> Result<JournalCheckpoint> {
         let position = batch.checkpoint.position;
-        let flushed = self.progress.borrow().flushed;
-        if flushed < position {
+        let flushed_position = self.progress.borrow().flushed_position;
+        if flushed_position < position {
             let schema = Arc::clone(&self.schema.borrow());
-            let written = offline::write(&self.objects, schema, Arc::clone(batch)).await;
-            written.map_err(|error| error.after("cannot write the offline store: "))?;
-            self.progress.send_replace(Progress { flushed: position, problem: None });
+            let result = offline::write_batch(&self.objects, schema, Arc::clone(batch)).await;
+            result.map_err(|error| error.with_prefix("cannot write the offline store: "))?;
+            self.progress.send_replace(FlushState { flushed_position: position, last_error: None });
         }
 
         let mut checkpoint = batch.checkpoint.clone();
-        let total_bytes = |parts: &[(String, u64)]| parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        let total_bytes =
+            |parts: &[(String, u64)]| parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
         if total_bytes(&self.checkpoint.parts) > 2 * self.checkpoint.base_bytes + SLACK_BYTES {
-            checkpoint.parts = self.copy_all(position).await?;
+            checkpoint.parts = self.rewrite_all_parts(position).await?;
             checkpoint.base_bytes = total_bytes(&checkpoint.parts);
         } else {
-            checkpoint.parts = self.add_edits(batch).await?;
+            checkpoint.parts = self.write_incremental_parts(batch).await?;
             checkpoint.base_bytes = self.checkpoint.base_bytes;
         }
 
-        let key = self.journal.key(CHECKPOINTS, position);
-        let is_ours = self.journal.store.put_if_absent(&key, encode(&checkpoint).into()).await?;
+        let key = self.journal.key(CHECKPOINTS_FOLDER, position);
+        let was_created =
+            self.journal.store.put_if_absent(&key, encode_object(&checkpoint).into()).await?;
         // The key is also free if a later leader has written and then deleted this checkpoint.
-        match is_ours && self.journal.newest().await? == position {
+        match was_created && self.journal.latest_checkpoint_position().await? == position {
             true => Ok(checkpoint),
-            false => Err(Error::replaced()),
+            false => Err(FeatureStoreError::leader_replaced()),
         }
     }
 
     /// Writes a batch's edits, and returns the last checkpoint's parts together with the new ones.
-    async fn add_edits(&self, batch: &Arc<Batch>) -> Result<Vec<(String, u64)>> {
-        let mut parts = Parts::new(&self.journal, batch.checkpoint.position);
-        parts.written.clone_from(&self.checkpoint.parts);
-        let small = parts.written.pop_if(|(_, bytes)| *bytes < PART_BYTES as u64 / 4);
-        let earlier: Vec<Edit> = match small {
+    async fn write_incremental_parts(&self, batch: &Arc<FlushBatch>) -> Result<Vec<(String, u64)>> {
+        let mut parts = PartWriter::new(&self.journal, batch.checkpoint.position);
+        parts.written_parts.clone_from(&self.checkpoint.parts);
+        let small_last_part =
+            parts.written_parts.pop_if(|(_, bytes)| *bytes < PART_BYTES as u64 / 4);
+        let earlier_edits: Vec<OnlineEdit> = match small_last_part {
             Some((key, _)) => self.journal.read(key).await?,
             None => Vec::new(),
         };
 
         let batch = Arc::clone(batch);
         let merge = move || {
-            let mut last = BTreeMap::new();
-            last.extend(earlier.into_iter().chain(edits(&batch.changes)));
-            last
+            let mut latest_by_id = BTreeMap::new();
+            latest_by_id.extend(earlier_edits.into_iter().chain(online_edits(&batch.changes)));
+            latest_by_id
         };
-        for edit in compute(true, merge).await {
+        for edit in offload_if(true, merge).await {
             parts.add(edit).await?;
         }
         parts.finish().await
@@ -139,22 +149,28 @@ impl Flusher {
 
     /// Writes the whole online store as new parts. Concurrent changes are harmless, because
     /// recovery replays the later steps anyway.
-    async fn copy_all(&self, position: u64) -> Result<Vec<(String, u64)>> {
-        let (mut parts, mut cursor) = (Parts::new(&self.journal, position), None);
+    async fn rewrite_all_parts(&self, position: u64) -> Result<Vec<(String, u64)>> {
+        let mut parts = PartWriter::new(&self.journal, position);
+        let mut cursor = None;
         loop {
-            let (entries, next) = self.session.online.scan(cursor, PAGE).await?;
-            let (now_ms, mut expired) = (now_ms(), Vec::new());
+            let (entries, next_cursor) = self.session.online.scan(cursor, SCAN_PAGE_SIZE).await?;
+            let now_ms = now_ms();
+            let mut expired_ids = Vec::new();
             for (id, entry) in entries {
                 match entry.has_expired(now_ms) {
-                    true => expired.push(id),
-                    false => parts.add((id, Some(pack(&entry)))).await?,
+                    true => expired_ids.push(id),
+                    false => parts.add((id, Some(to_bincode(&entry)))).await?,
                 }
             }
 
-            if !expired.is_empty() {
-                self.session.jobs.send(Job::Purge(expired)).await.map_err(|_| Error::replaced())?;
+            if !expired_ids.is_empty() {
+                self.session
+                    .jobs
+                    .send(WriterJob::Purge(expired_ids))
+                    .await
+                    .map_err(|_| FeatureStoreError::leader_replaced())?;
             }
-            cursor = next;
+            cursor = next_cursor;
             if cursor.is_none() {
                 return parts.finish().await;
             }
@@ -163,57 +179,57 @@ impl Flusher {
 
     /// Deletes the objects that neither the current checkpoint nor a later one needs.
     async fn collect_garbage(&self) -> Result<()> {
-        let Checkpoint { position, parts, fences, .. } = &self.checkpoint;
-        let mut needed: HashSet<String> = parts.iter().map(|(key, _)| key.clone()).collect();
-        needed.extend(fences.iter().map(|fence| self.journal.key(STEPS, *fence)));
-        needed.insert(self.journal.key(CHECKPOINTS, *position));
+        let JournalCheckpoint { position, parts, fences, .. } = &self.checkpoint;
+        let mut needed_keys: HashSet<String> = parts.iter().map(|(key, _)| key.clone()).collect();
+        needed_keys.extend(fences.iter().map(|fence| self.journal.key(STEPS_FOLDER, *fence)));
+        needed_keys.insert(self.journal.key(CHECKPOINTS_FOLDER, *position));
 
-        let mut old = Vec::new();
-        for folder in [CHECKPOINTS, STEPS, PARTS] {
-            for (found, key) in self.journal.list(folder).await? {
-                if found <= *position && !needed.contains(&key) {
-                    old.push(key);
+        let mut obsolete_keys = Vec::new();
+        for folder in [CHECKPOINTS_FOLDER, STEPS_FOLDER, PARTS_FOLDER] {
+            for (object_position, key) in self.journal.list(folder).await? {
+                if object_position <= *position && !needed_keys.contains(&key) {
+                    obsolete_keys.push(key);
                 }
             }
         }
-        Ok(self.journal.store.delete_all(old).await?)
+        Ok(self.journal.store.delete_all(obsolete_keys).await?)
     }
 }
 
 /// Splits edits into checkpoint parts, and writes them to the store.
-struct Parts<'a> {
+struct PartWriter<'a> {
     journal: &'a Journal,
     position: u64,
-    written: Vec<(String, u64)>,
-    edits: Vec<Edit>,
-    bytes: usize,
+    written_parts: Vec<(String, u64)>,
+    edits: Vec<OnlineEdit>,
+    buffered_bytes: usize,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> PartWriter<'a> {
     fn new(journal: &'a Journal, position: u64) -> Self {
-        Self { journal, position, written: Vec::new(), edits: Vec::new(), bytes: 0 }
+        Self { journal, position, written_parts: Vec::new(), edits: Vec::new(), buffered_bytes: 0 }
     }
 
-    async fn add(&mut self, edit: Edit) -> Result<()> {
+    async fn add(&mut self, edit: OnlineEdit) -> Result<()> {
         let (id, entry) = &edit;
-        self.bytes += id.len() + entry.as_ref().map_or(0, Vec::len);
+        self.buffered_bytes += id.len() + entry.as_ref().map_or(0, Vec::len);
         self.edits.push(edit);
-        if self.bytes >= PART_BYTES { self.write().await } else { Ok(()) }
+        if self.buffered_bytes >= PART_BYTES { self.write_part().await } else { Ok(()) }
     }
 
-    async fn write(&mut self) -> Result<()> {
+    async fn write_part(&mut self) -> Result<()> {
         let edits = std::mem::take(&mut self.edits);
-        self.bytes = 0;
-        let object = compute(true, move || encode(&edits)).await;
-        let key = format!("{}-{}", self.journal.key(PARTS, self.position), store::nonce());
-        self.written.push((key.clone(), object.len() as u64));
+        self.buffered_bytes = 0;
+        let object = offload_if(true, move || encode_object(&edits)).await;
+        let key = format!("{}-{}", self.journal.key(PARTS_FOLDER, self.position), store::nonce());
+        self.written_parts.push((key.clone(), object.len() as u64));
         Ok(self.journal.store.put(&key, object.into()).await?)
     }
 
     async fn finish(mut self) -> Result<Vec<(String, u64)>> {
         if !self.edits.is_empty() {
-            self.write().await?;
+            self.write_part().await?;
         }
-        Ok(self.written)
+        Ok(self.written_parts)
     }
 }

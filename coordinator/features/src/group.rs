@@ -9,53 +9,66 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::error::{Error, Result, compute};
+use crate::error::{FeatureStoreError, Result, offload_if};
 use crate::flusher::Flusher;
-use crate::journal::{CHECKPOINTS, Checkpoint, Journal, STEPS, Step, edits, encode};
-use crate::online::{Online, SHORT_RECORDS};
-use crate::options::Options;
-use crate::schema::Schema;
-use crate::session::{LEASE, Progress, Session};
-use crate::tail::Tail;
-use crate::writer::{JOBS_MAX, Writer};
+use crate::journal::{
+    CHECKPOINTS_FOLDER, Journal, JournalCheckpoint, JournalStep, STEPS_FOLDER, encode_object,
+    online_edits,
+};
+use crate::online::{MAX_INLINE_RECORDS, OnlineStore};
+use crate::options::FeatureStoreConfig;
+use crate::schema::GroupSchema;
+use crate::session::{FlushState, GroupSession, READ_LEASE};
+use crate::tail::JournalTail;
+use crate::writer::{JOB_QUEUE_CAPACITY, JournalWriter};
 
 /// The initial delay before a group is reopened. This gives a deposed leader time to notice that it
 /// was replaced.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const INITIAL_REOPEN_DELAY: Duration = Duration::from_secs(1);
+const MAX_REOPEN_DELAY: Duration = Duration::from_secs(8);
 /// Extra waiting time that allows for clock drift.
 const LEASE_MARGIN: Duration = Duration::from_millis(50);
-const READS_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// `None` while the group is being opened.
-type State = Option<Result<Arc<Session>>>;
+type SessionState = Option<Result<Arc<GroupSession>>>;
 
-pub(crate) struct Group {
+pub(crate) struct GroupHandle {
     /// The newest schema that a request has seen.
-    pub(crate) schema: watch::Sender<Arc<Schema>>,
-    state: watch::Receiver<State>,
+    pub(crate) schema: watch::Sender<Arc<GroupSchema>>,
+    state: watch::Receiver<SessionState>,
     stop: CancellationToken,
 }
 
-impl Group {
-    pub(crate) fn start(options: Arc<Options>, schema: Schema, stop: CancellationToken) -> Self {
-        let ((schema, schemas), (states, state)) =
-            (watch::channel(Arc::new(schema)), watch::channel(None));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(keep_open(options, schemas, states)));
+impl GroupHandle {
+    pub(crate) fn start(
+        options: Arc<FeatureStoreConfig>,
+        schema: GroupSchema,
+        stop: CancellationToken,
+    ) -> Self {
+        let (schema, schema_receiver) = watch::channel(Arc::new(schema));
+        let (state_sender, state) = watch::channel(None);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(keep_open(
+            options,
+            schema_receiver,
+            state_sender,
+        )));
         Self { schema, state, stop }
     }
 
     /// Returns the group's session, waiting while the group is being opened.
-    pub(crate) async fn session(&self) -> Result<Arc<Session>> {
+    pub(crate) async fn session(&self) -> Result<Arc<GroupSession>> {
         let mut state = self.state.clone();
-        let found = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        found.filter(|_| !self.stop.is_cancelled()).unwrap_or_else(|| Err(Error::replaced()))
+        let session_result = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        session_result
+            .filter(|_| !self.stop.is_cancelled())
+            .unwrap_or_else(|| Err(FeatureStoreError::leader_replaced()))
     }
 
     /// Explains why a request timed out.
-    pub(crate) fn delay(&self) -> String {
+    pub(crate) fn timeout_reason(&self) -> String {
         match &*self.state.borrow() {
-            Some(Ok(session)) => match &*api::lock(&session.problem) {
+            Some(Ok(session)) => match &*api::lock(&session.writer_error) {
                 Some(problem) => problem.to_string(),
                 None => "it is busy: try again".to_owned(),
             },
@@ -73,15 +86,15 @@ impl Group {
 }
 
 async fn keep_open(
-    options: Arc<Options>,
-    schema: watch::Receiver<Arc<Schema>>,
-    state: watch::Sender<State>,
+    options: Arc<FeatureStoreConfig>,
+    schema: watch::Receiver<Arc<GroupSchema>>,
+    state: watch::Sender<SessionState>,
 ) {
-    let mut pause = PAUSE;
+    let mut reopen_delay = INITIAL_REOPEN_DELAY;
     loop {
-        let error = match open(&options, schema.clone()).await {
+        let error = match open_session(&options, schema.clone()).await {
             Ok((writer, flusher, mut failures)) => {
-                pause = PAUSE;
+                reopen_delay = INITIAL_REOPEN_DELAY;
                 state.send_replace(Some(Ok(Arc::clone(&writer.session))));
                 tokio::select! {
                     Err(error) = writer.run() => error,
@@ -96,47 +109,49 @@ async fn keep_open(
         warn!(%error, %group, "cannot keep a feature group open");
         state.send_replace(Some(Err(error)));
 
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(reopen_delay).await;
+        reopen_delay = (reopen_delay * 2).min(MAX_REOPEN_DELAY);
         state.send_replace(None);
     }
 }
 
-async fn open(
-    options: &Options,
-    schema: watch::Receiver<Arc<Schema>>,
-) -> Result<(Writer, Flusher, mpsc::Receiver<Error>)> {
-    let first = Arc::clone(&schema.borrow());
-    let journal = Journal { store: options.store.clone(), folder: first.folder() };
-    let (online, known) = Online::open(options, &first).await?;
+async fn open_session(
+    options: &FeatureStoreConfig,
+    schema: watch::Receiver<Arc<GroupSchema>>,
+) -> Result<(JournalWriter, Flusher, mpsc::Receiver<FeatureStoreError>)> {
+    let initial_schema = Arc::clone(&schema.borrow());
+    let journal = Journal { store: options.store.clone(), folder: initial_schema.folder() };
+    let (online, online_position) = OnlineStore::open(options, &initial_schema).await?;
 
-    let newest = journal.newest().await?;
-    let recovered = recover(&journal, newest, &online, known).await;
+    let checkpoint_position = journal.latest_checkpoint_position().await?;
+    let recovery = recover(&journal, checkpoint_position, &online, online_position).await;
     // The previous leader may have deleted steps in the meantime, so the fence could be at a
     // deleted step's position.
-    if journal.newest().await? != newest {
-        return Err(Error::replaced());
+    if journal.latest_checkpoint_position().await? != checkpoint_position {
+        return Err(FeatureStoreError::leader_replaced());
     }
-    let (checkpoint, tail, fenced) = recovered?;
+    let (checkpoint, tail, fenced_at) = recovery?;
     online.apply(Vec::new(), tail.position).await?;
 
     let had_leader = options.has_peers && tail.position > 1;
-    let begins = Instant::now() + if had_leader { LEASE + LEASE_MARGIN } else { Duration::ZERO };
-    let (job_sender, job_receiver) = mpsc::channel(JOBS_MAX);
+    let writable_at =
+        Instant::now() + if had_leader { READ_LEASE + LEASE_MARGIN } else { Duration::ZERO };
+    let (job_sender, job_receiver) = mpsc::channel(JOB_QUEUE_CAPACITY);
     let (failure_sender, failure_receiver) = mpsc::channel(1);
-    let confirmed = watch::Sender::new(fenced);
-    let progress = watch::Sender::new(Progress { flushed: checkpoint.position, problem: None });
-    let session = Arc::new(Session {
+    let lease_confirmed_at = watch::Sender::new(fenced_at);
+    let progress =
+        watch::Sender::new(FlushState { flushed_position: checkpoint.position, last_error: None });
+    let session = Arc::new(GroupSession {
         online,
         tail: Mutex::new(tail),
         jobs: job_sender,
-        confirmed: options.has_peers.then(|| confirmed.subscribe()),
+        lease_confirmed_at: options.has_peers.then(|| lease_confirmed_at.subscribe()),
         progress: progress.subscribe(),
-        problem: Mutex::default(),
+        writer_error: Mutex::default(),
         failures: failure_sender,
-        wants_lease: Notify::new(),
-        wants_flush: Notify::new(),
-        has_written: Notify::new(),
+        lease_requested: Notify::new(),
+        flush_requested: Notify::new(),
+        step_written: Notify::new(),
     });
 
     let flusher = Flusher {
@@ -147,59 +162,78 @@ async fn open(
         progress,
         checkpoint,
     };
-    Ok((Writer { session, journal, jobs: job_receiver, confirmed, begins }, flusher, failure_receiver))
+    Ok((
+        JournalWriter { session, journal, jobs: job_receiver, lease_confirmed_at, writable_at },
+        flusher,
+        failure_receiver,
+    ))
 }
 
 /// Replays the journal into the online store from `online_position` to the end, and appends a fence
 /// that blocks the previous leader's writes. The returned instant precedes the fence.
 async fn recover(
     journal: &Journal,
-    newest: u64,
-    online: &Online,
-    mut known: u64,
-) -> Result<(Checkpoint, Tail, Instant)> {
-    let checkpoint: Checkpoint = match newest {
-        0 => Checkpoint::default(),
-        _ => journal.read(journal.key(CHECKPOINTS, newest)).await?,
+    checkpoint_position: u64,
+    online: &OnlineStore,
+    mut online_position: u64,
+) -> Result<(JournalCheckpoint, JournalTail, Instant)> {
+    let checkpoint: JournalCheckpoint = match checkpoint_position {
+        0 => JournalCheckpoint::default(),
+        _ => journal.read(journal.key(CHECKPOINTS_FOLDER, checkpoint_position)).await?,
     };
-    let last = journal.list(STEPS).await?.last().map_or(0, |(position, _)| *position).max(newest);
+    let last_position = journal
+        .list(STEPS_FOLDER)
+        .await?
+        .last()
+        .map_or(0, |(position, _)| *position)
+        .max(checkpoint_position);
 
-    if !(newest.max(1)..=last).contains(&known) {
+    if !(checkpoint_position.max(1)..=last_position).contains(&online_position) {
         online.clear().await?;
         for (key, _) in &checkpoint.parts {
             online.apply(journal.read(key.clone()).await?, 0).await?;
         }
-        known = newest;
-        online.apply(Vec::new(), known).await?;
+        online_position = checkpoint_position;
+        online.apply(Vec::new(), online_position).await?;
     }
 
-    let mut tail = Tail::after(&checkpoint);
+    let mut tail = JournalTail::from_checkpoint(&checkpoint);
     // Read the steps by number rather than from the listing, so that a missing step is an error.
-    let read = |position: u64| journal.read::<Step>(journal.key(STEPS, position));
-    let mut steps = stream::iter(newest + 1..=last).map(read).buffered(READS_AT_ONCE).boxed();
+    let read_step =
+        |position: u64| journal.read::<JournalStep>(journal.key(STEPS_FOLDER, position));
+    let mut steps = stream::iter(checkpoint_position + 1..=last_position)
+        .map(read_step)
+        .buffered(MAX_CONCURRENT_READS)
+        .boxed();
     while let Some(step) = steps.try_next().await? {
-        replay(&mut tail, step, online, known).await?;
+        replay_step(&mut tail, step, online, online_position).await?;
     }
 
     loop {
-        let (key, began) = (journal.key(STEPS, tail.position + 1), Instant::now());
-        if journal.store.put_if_absent(&key, encode(&Step::Fence).into()).await? {
-            tail.add(Step::Fence);
-            return Ok((checkpoint, tail, began));
+        let key = journal.key(STEPS_FOLDER, tail.position + 1);
+        let started_at = Instant::now();
+        if journal.store.put_if_absent(&key, encode_object(&JournalStep::Fence).into()).await? {
+            tail.push_step(JournalStep::Fence);
+            return Ok((checkpoint, tail, started_at));
         }
-        replay(&mut tail, journal.read(key).await?, online, known).await?;
+        replay_step(&mut tail, journal.read(key).await?, online, online_position).await?;
     }
 }
 
-async fn replay(tail: &mut Tail, mut step: Step, online: &Online, known: u64) -> Result<()> {
-    if tail.position >= known
-        && let Step::Writes { changes, receipts } = step
+async fn replay_step(
+    tail: &mut JournalTail,
+    mut step: JournalStep,
+    online: &OnlineStore,
+    online_position: u64,
+) -> Result<()> {
+    if tail.position >= online_position
+        && let JournalStep::Writes { changes, receipts } = step
     {
-        let is_long = changes.len() > SHORT_RECORDS;
-        let (edits, changes) = compute(is_long, move || (edits(&changes), changes)).await;
+        let is_long = changes.len() > MAX_INLINE_RECORDS;
+        let (edits, changes) = offload_if(is_long, move || (online_edits(&changes), changes)).await;
         online.apply(edits, tail.position + 1).await?;
-        step = Step::Writes { changes, receipts };
+        step = JournalStep::Writes { changes, receipts };
     }
-    tail.add(step);
+    tail.push_step(step);
     Ok(())
 }

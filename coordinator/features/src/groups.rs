@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::lock;
-use api::records::Desired;
+use api::records::DesiredState;
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
-    FeatureGroup, READ_IDS_MAX, Request, Target, Written, name_of,
+    FeatureGroup, FeatureStoreRequest, MAX_READ_IDS, TargetStore, WriteSummary, name_from_title,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -18,76 +18,101 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::error::{Error, Result, compute};
-use crate::group::Group;
-use crate::online::{Online, SHORT_RECORDS};
-use crate::options::Options;
-use crate::schema::Schema;
-use crate::values::shown;
+use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::group::GroupHandle;
+use crate::online::{MAX_INLINE_RECORDS, OnlineStore};
+use crate::options::FeatureStoreConfig;
+use crate::schema::GroupSchema;
+use crate::values::display_value;
 
 /// The request timeout. It is shorter than the timeout for forwarded calls, so that the reason
 /// reaches the client.
-const ANSWER_WAIT: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The feature groups of one leader term. No background work runs while there are no groups.
-pub struct Groups {
-    options: Arc<Options>,
+pub struct FeatureGroups {
+    options: Arc<FeatureStoreConfig>,
     records: Box<dyn Fn() -> Arc<Records> + Send + Sync>,
-    over: CancellationToken,
+    term_ended: CancellationToken,
     /// The open groups, by name.
-    open: Mutex<HashMap<String, Arc<Group>>>,
+    open_groups: Mutex<HashMap<String, Arc<GroupHandle>>>,
 }
 
-impl Groups {
-    /// `records` returns the leader's latest records. All work stops when `term_ended` is
-    /// cancelled.
+impl FeatureGroups {
+    /// Creates the service. `records` returns the leader's latest records. All work stops when
+    /// `term_ended` is cancelled.
     pub fn new(
-        options: Arc<Options>,
+        options: Arc<FeatureStoreConfig>,
         records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
-        over: CancellationToken,
+        term_ended: CancellationToken,
     ) -> Self {
-        Self { options, records: Box::new(records), over, open: Mutex::default() }
+        Self { options, records: Box::new(records), term_ended, open_groups: Mutex::default() }
     }
 
     /// Starts loading all groups and flushing what the previous leader left. Otherwise each group
     /// is loaded on its first request.
     pub fn open_all(&self) {
-        for (key, _) in (self.records)().live(FeatureGroup::NAME, "") {
+        for (key, _) in (self.records)().list_live(FeatureGroup::NAME, "") {
             // Later requests report any error.
-            let _ = self.find(&key.id, false);
+            let _ = self.get_or_open(&key.id, false);
         }
     }
 
     /// Returns a group and its schema, opening the group if needed. The group is found only if its
     /// deletion state equals `is_deleted`.
-    fn find(&self, title: &str, is_deleted: bool) -> Result<(Arc<Group>, Arc<Schema>)> {
-        let missing = || Error::NotFound(format!("no feature group {}", shown(&json!(title))));
-        let name = name_of(title);
+    fn get_or_open(
+        &self,
+        title: &str,
+        is_deleted: bool,
+    ) -> Result<(Arc<GroupHandle>, Arc<GroupSchema>)> {
+        let not_found = || {
+            FeatureStoreError::NotFound(format!(
+                "no feature group {}",
+                display_value(&json!(title))
+            ))
+        };
+        let name = name_from_title(title);
 
         // Lock before reading the records, so that no request opens a group that was just erased.
-        let mut open = lock(&self.open);
+        let mut open_groups = lock(&self.open_groups);
         let records = (self.records)();
-        let found = records.get_live(FeatureGroup::NAME, name.as_str()).ok_or_else(missing)?;
+        let stored_record =
+            records.get_live(FeatureGroup::NAME, name.as_str()).ok_or_else(not_found)?;
 
-        let known = open.get(name.as_str()).map(|it| (Arc::clone(it), it.schema.borrow().clone()));
-        let fits = |schema: &Schema| (schema.group.desired == Desired::Deleted) == is_deleted;
-        if let Some((group, schema)) = known.clone().filter(|(_, it)| it.version == found.version) {
-            return fits(&schema).then_some((group, schema)).ok_or_else(missing);
+        let existing =
+            open_groups.get(name.as_str()).map(|it| (Arc::clone(it), it.schema.borrow().clone()));
+        let matches_deletion_state = |schema: &GroupSchema| {
+            (schema.group.desired_state == DesiredState::Deleted) == is_deleted
+        };
+        if let Some((group, schema)) =
+            existing.clone().filter(|(_, it)| it.version == stored_record.version)
+        {
+            return matches_deletion_state(&schema)
+                .then_some((group, schema))
+                .ok_or_else(not_found);
         }
 
-        let record = serde_json::from_slice(&found.json).map_err(|error| {
-            Error::Broken(format!("the record of feature group `{name}` cannot be read: {error}"))
+        let record = serde_json::from_slice(&stored_record.json).map_err(|error| {
+            FeatureStoreError::Broken(format!(
+                "the record of feature group `{name}` cannot be read: {error}"
+            ))
         })?;
-        let schema = Some(Schema::new(found.version, record)).filter(fits).ok_or_else(missing)?;
-        let group = match known.filter(|(_, former)| former.folder() == schema.folder()) {
+        let schema = Some(GroupSchema::new(stored_record.version, record))
+            .filter(matches_deletion_state)
+            .ok_or_else(not_found)?;
+        let group = match existing.filter(|(_, previous)| previous.folder() == schema.folder()) {
             Some((group, _)) => {
                 group.schema.send_replace(Arc::new(schema));
                 group
             }
-            None => Arc::new(Group::start(self.options.clone(), schema, self.over.child_token())),
+            None => Arc::new(GroupHandle::start(
+                self.options.clone(),
+                schema,
+                self.term_ended.child_token(),
+            )),
         };
 
-        open.insert(name.to_string(), Arc::clone(&group));
+        open_groups.insert(name.to_string(), Arc::clone(&group));
         let schema = group.schema.borrow().clone();
         Ok((group, schema))
     }
@@ -95,16 +120,21 @@ impl Groups {
     /// Handles a request, and returns the response as JSON.
     ///
     /// # Errors
-    /// See [`Error`].
-    pub async fn answer(&self, title: &str, request: Request) -> Result<String> {
-        let (group, schema) = self.find(title, false)?;
-        let late = |_| Err(Error::Unavailable(group.delay()));
-        let answered = timeout(ANSWER_WAIT, answer(&group, schema, request)).await;
-        answered.unwrap_or_else(late).map_err(|error| match error {
-            Error::Invalid(_) | Error::NotFound(_) | Error::Conflict(_) | Error::InRow { .. } => {
-                error
-            }
-            _ => error.after(&format!("feature group `{title}`: ")),
+    /// See [`FeatureStoreError`].
+    pub async fn handle_request(
+        &self,
+        title: &str,
+        request: FeatureStoreRequest,
+    ) -> Result<String> {
+        let (group, schema) = self.get_or_open(title, false)?;
+        let on_timeout = |_| Err(FeatureStoreError::Unavailable(group.timeout_reason()));
+        let result = timeout(REQUEST_TIMEOUT, dispatch_request(&group, schema, request)).await;
+        result.unwrap_or_else(on_timeout).map_err(|error| match error {
+            FeatureStoreError::Invalid(_)
+            | FeatureStoreError::NotFound(_)
+            | FeatureStoreError::Conflict(_)
+            | FeatureStoreError::InRow { .. } => error,
+            _ => error.with_prefix(&format!("feature group `{title}`: ")),
         })
     }
 
@@ -114,39 +144,45 @@ impl Groups {
     /// # Errors
     /// Fails if the object store or Valkey fails. The call is safe to retry.
     pub async fn erase(&self, name: &str) -> Result<()> {
-        let (store, records) = (&self.options.store, (self.records)());
-        let found = records.get_live(FeatureGroup::NAME, name);
-        let record = found.and_then(|found| serde_json::from_slice(&found.json).ok());
-        let schema = record.map(|record| Schema::new(0, record));
-        let Some(schema) = schema.filter(|it| it.group.desired == Desired::Deleted) else {
+        let store = &self.options.store;
+        let records = (self.records)();
+        let stored_record = records.get_live(FeatureGroup::NAME, name);
+        let record = stored_record
+            .and_then(|stored_record| serde_json::from_slice(&stored_record.json).ok());
+        let schema = record.map(|record| GroupSchema::new(0, record));
+        let Some(schema) = schema.filter(|it| it.group.desired_state == DesiredState::Deleted)
+        else {
             return Ok(());
         };
 
         // The remains of a partly deleted journal must not be flushed.
-        let (folder, mark) = (schema.folder(), format!("{}/erased", schema.folder()));
-        match store.size(&mark).await {
-            Err(StoreError::NotFound { .. }) => match self.flush_last(name).await {
-                Err(Error::Broken(why)) => warn!(%why, name, "a deleted group loses its last rows"),
-                flushed => flushed?,
+        let folder = schema.folder();
+        let erased_marker = format!("{}/erased", schema.folder());
+        match store.size(&erased_marker).await {
+            Err(StoreError::NotFound { .. }) => match self.flush_remaining(name).await {
+                Err(FeatureStoreError::Broken(reason)) => {
+                    warn!(why = %reason, name, "a deleted group loses its last rows")
+                }
+                result => result?,
             },
-            found => drop(found?),
+            result => drop(result?),
         }
 
-        let group = lock(&self.open).remove(name);
+        let group = lock(&self.open_groups).remove(name);
         if let Some(group) = group {
             group.close().await;
         }
 
-        store.put(&mark, "\n".into()).await?;
-        Online::erase(&self.options, &schema).await?;
-        store.delete_below(&folder, |key| key == mark).await?;
-        store.delete(&mark).await?;
+        store.put(&erased_marker, "\n".into()).await?;
+        OnlineStore::erase(&self.options, &schema).await?;
+        store.delete_prefix(&folder, |key| key == erased_marker).await?;
+        store.delete(&erased_marker).await?;
         store.remove_empty_folders(&folder);
         Ok(())
     }
 
-    async fn flush_last(&self, name: &str) -> Result<()> {
-        let (group, _) = self.find(name, true)?;
+    async fn flush_remaining(&self, name: &str) -> Result<()> {
+        let (group, _) = self.get_or_open(name, true)?;
         let session = group.session().await?;
         while session.flush(None).await?.through.is_some() {}
         Ok(())
@@ -158,42 +194,56 @@ impl Groups {
 ///
 /// # Errors
 /// If the JSON is not a request.
-pub fn parse_request(json: &[u8]) -> serde_json::Result<Request> {
+pub fn parse_request(json: &[u8]) -> serde_json::Result<FeatureStoreRequest> {
     serde_json::from_slice(json)
 }
 
-async fn answer(group: &Group, schema: Arc<Schema>, request: Request) -> Result<String> {
+async fn dispatch_request(
+    group: &GroupHandle,
+    schema: Arc<GroupSchema>,
+    request: FeatureStoreRequest,
+) -> Result<String> {
     match request {
-        Request::Read { ids, features } => {
-            schema.needs(Target::Online)?;
-            if ids.len() > READ_IDS_MAX {
-                let text = format!("found {} ids, expected at most {READ_IDS_MAX}", ids.len());
-                return Err(Error::Invalid(text));
+        FeatureStoreRequest::Read { ids, features } => {
+            schema.require_store(TargetStore::Online)?;
+            if ids.len() > MAX_READ_IDS {
+                let message = format!("found {} ids, expected at most {MAX_READ_IDS}", ids.len());
+                return Err(FeatureStoreError::Invalid(message));
             }
 
             features.iter().try_for_each(|name| schema.feature(name).map(drop))?;
-            let ids: Result<_> = ids.into_iter().map(|id| schema.id(Value::String(id))).collect();
+            let ids: Result<_> =
+                ids.into_iter().map(|id| schema.canonical_id(Value::String(id))).collect();
             let ids = ids?;
             group.session().await?.read(ids, &features).await
         }
-        Request::Write(writes) => {
-            let records = writes.put.len() + writes.update.len() + writes.delete.len();
-            let (check_only, checking) = (writes.check_only, Arc::clone(&schema));
-            let checked = compute(records > SHORT_RECORDS, move || checking.check(writes)).await?;
-            if check_only || records == 0 {
-                return text(&Written { records: records as u64, historic: 0 });
+        FeatureStoreRequest::Write(writes) => {
+            let record_count = writes.put.len() + writes.update.len() + writes.delete.len();
+            let check_only = writes.check_only;
+            let validation_schema = Arc::clone(&schema);
+            let validated_writes = offload_if(record_count > MAX_INLINE_RECORDS, move || {
+                validation_schema.validate_writes(writes)
+            })
+            .await?;
+            if check_only || record_count == 0 {
+                return to_json(&WriteSummary {
+                    records: record_count as u64,
+                    superseded_records: 0,
+                });
             }
-            text(&group.session().await?.write(schema, checked).await?)
+            to_json(&group.session().await?.write(schema, validated_writes).await?)
         }
-        Request::List { cursor, limit, with_deleted } => {
-            schema.needs(Target::Online)?;
-            text(&group.session().await?.list(cursor, limit, with_deleted).await?)
+        FeatureStoreRequest::List { cursor, limit, with_deleted } => {
+            schema.require_store(TargetStore::Online)?;
+            to_json(&group.session().await?.list(cursor, limit, with_deleted).await?)
         }
-        Request::Flush { through } => text(&group.session().await?.flush(through).await?),
-        Request::Backlog => text(&group.session().await?.backlog()),
+        FeatureStoreRequest::Flush { through } => {
+            to_json(&group.session().await?.flush(through).await?)
+        }
+        FeatureStoreRequest::Backlog => to_json(&group.session().await?.backlog()),
     }
 }
 
-fn text(answer: &impl Serialize) -> Result<String> {
-    serde_json::to_string(answer).map_err(|error| Error::Broken(error.to_string()))
+fn to_json(response: &impl Serialize) -> Result<String> {
+    serde_json::to_string(response).map_err(|error| FeatureStoreError::Broken(error.to_string()))
 }

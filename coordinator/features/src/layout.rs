@@ -9,106 +9,109 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 /// The values of a record, in the order of the group's features.
-pub(crate) type Row = Vec<Option<Value>>;
+pub(crate) type FeatureRow = Vec<Option<Value>>;
 
 /// A group's features, sorted by name.
 #[derive(Debug)]
-pub(crate) struct Layout(Vec<Field>);
+pub(crate) struct RowLayout(Vec<LayoutField>);
 
 #[derive(Debug)]
-struct Field {
+struct LayoutField {
     name: String,
     /// The name as JSON, with its colon.
-    key: String,
-    place: usize,
+    json_key: String,
+    column: usize,
 }
 
-impl Layout {
+impl RowLayout {
     pub(crate) fn new(features: &[Feature]) -> Self {
-        let field = |(place, Feature { name, .. }): (usize, &Feature)| Field {
+        let field = |(column, Feature { name, .. }): (usize, &Feature)| LayoutField {
             name: name.clone(),
-            key: format!("{}:", json!(name)),
-            place,
+            json_key: format!("{}:", json!(name)),
+            column,
         };
         let mut fields = Vec::from_iter(features.iter().enumerate().map(field));
-        fields.sort_by(|one, other| one.name.cmp(&other.name));
+        fields.sort_by(|left, right| left.name.cmp(&right.name));
         Self(fields)
     }
 
-    pub(crate) fn place(&self, name: &str) -> Option<usize> {
-        let found = self.0.binary_search_by(|field| field.name.as_str().cmp(name));
-        found.ok().map(|at| self.0[at].place)
+    pub(crate) fn column_of(&self, name: &str) -> Option<usize> {
+        let search_result = self.0.binary_search_by(|field| field.name.as_str().cmp(name));
+        search_result.ok().map(|index| self.0[index].column)
     }
 
-    pub(crate) fn empty_row(&self) -> Row {
+    pub(crate) fn empty_row(&self) -> FeatureRow {
         vec![None; self.0.len()]
     }
 
     /// Parses a JSON object into a row. The inner error is the first key that is not a feature.
-    pub(crate) fn parse(&self, json: &str) -> serde_json::Result<Result<Row, String>> {
+    pub(crate) fn parse(&self, json: &str) -> serde_json::Result<Result<FeatureRow, String>> {
         let mut reader = serde_json::Deserializer::from_str(json);
         let row = reader.deserialize_map(self)?;
         reader.end().map(|()| row)
     }
 
     /// Serializes a row to the same JSON that a map of its values would produce.
-    pub(crate) fn text(&self, row: &Row) -> String {
-        let mut text = Vec::with_capacity(32 * row.iter().flatten().count());
-        text.push(b'{');
+    pub(crate) fn to_json(&self, row: &FeatureRow) -> String {
+        let mut buffer = Vec::with_capacity(32 * row.iter().flatten().count());
+        buffer.push(b'{');
         for field in &self.0 {
-            let Some(value) = &row[field.place] else { continue };
-            if text.len() > 1 {
-                text.push(b',');
+            let Some(value) = &row[field.column] else { continue };
+            if buffer.len() > 1 {
+                buffer.push(b',');
             }
-            text.extend_from_slice(field.key.as_bytes());
-            serde_json::to_writer(&mut text, value).expect("writing to memory cannot fail");
+            buffer.extend_from_slice(field.json_key.as_bytes());
+            serde_json::to_writer(&mut buffer, value).expect("writing to memory cannot fail");
         }
 
-        text.push(b'}');
-        String::from_utf8(text).expect("JSON is UTF-8")
+        buffer.push(b'}');
+        String::from_utf8(buffer).expect("JSON is UTF-8")
     }
 }
 
 #[derive(Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+struct FeatureName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-impl<'de> Visitor<'de> for &Layout {
-    type Value = Result<Row, String>;
+impl<'de> Visitor<'de> for &RowLayout {
+    type Value = Result<FeatureRow, String>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let (mut row, mut unknown, mut usual) = (self.empty_row(), None, self.0.iter());
-        while let Some((Name(name), value)) = map.next_entry::<Name<'_>, Value>()? {
+        let mut row = self.empty_row();
+        let mut unknown_name = None;
+        let mut expected_fields = self.0.iter();
+        while let Some((FeatureName(name), value)) = map.next_entry::<FeatureName<'_>, Value>()? {
             // Stored and bulk-loaded records have sorted keys, so try the next field first.
-            let guess = usual.next().filter(|field| field.name == name).map(|field| field.place);
-            match guess.or_else(|| self.place(&name)) {
-                Some(place) => row[place] = Some(value),
-                None => unknown = unknown.or_else(|| Some(name.into_owned())),
+            let guess =
+                expected_fields.next().filter(|field| field.name == name).map(|field| field.column);
+            match guess.or_else(|| self.column_of(&name)) {
+                Some(column) => row[column] = Some(value),
+                None => unknown_name = unknown_name.or_else(|| Some(name.into_owned())),
             }
         }
-        Ok(unknown.map_or(Ok(row), Err))
+        Ok(unknown_name.map_or(Ok(row), Err))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use coordinator_core::kinds::feature_group::{FeatureType, Values};
+    use coordinator_core::kinds::feature_group::{FeatureType, FeatureValues};
 
     use super::*;
 
     #[test]
-    fn a_row_has_the_text_of_a_map() {
+    fn row_serializes_like_a_json_map() {
         let features =
             ["b", "é", "a \"\n", "B", "a"].map(|it| Feature::new(it, FeatureType::Float));
-        let layout = Layout::new(&features);
+        let layout = RowLayout::new(&features);
 
         for json in ["{}", r#"{ "\u00e9": 1.50, "b": 1, "a \"\n": [""], "B": null, "b": -0.0 }"#] {
             let row = layout.parse(json).expect("JSON").expect("features");
-            let map: Values = serde_json::from_str(json).expect("JSON");
-            assert_eq!(layout.text(&row), Value::Object(map).to_string());
+            let map: FeatureValues = serde_json::from_str(json).expect("JSON");
+            assert_eq!(layout.to_json(&row), Value::Object(map).to_string());
         }
 
         assert_eq!(layout.parse(r#"{"a":1,"c":2,"d":3}"#).expect("JSON"), Err("c".to_owned()));

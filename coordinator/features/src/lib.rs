@@ -34,8 +34,8 @@ mod tests;
 mod values;
 mod writer;
 
-pub use error::Error;
-pub use groups::{Groups, parse_request};
+pub use error::FeatureStoreError;
+pub use groups::{FeatureGroups, parse_request};
 pub use online::ValkeyAddress;
-pub use options::Options;
+pub use options::FeatureStoreConfig;
 pub use table::split_table;

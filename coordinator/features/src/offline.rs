@@ -16,95 +16,118 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::Type;
 use serde_json::Value;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 
-use crate::error::{Error, Result, compute};
-use crate::journal::damaged;
-use crate::schema::Schema;
-use crate::tail::Batch;
-use crate::values::NANOS;
+use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::journal::damaged_record_error;
+use crate::schema::GroupSchema;
+use crate::tail::FlushBatch;
+use crate::values::NANOS_PER_SECOND;
 
-const FILES_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_FILES: usize = 4;
 /// The number of cells per Parquet row group. A whole row group is held in memory.
-const GROUP_CELLS: usize = 1 << 20;
+const CELLS_PER_ROW_GROUP: usize = 1 << 20;
 
 /// Writes a batch's rows to the offline store.
-pub(crate) async fn write(objects: &Objects, schema: Arc<Schema>, batch: Arc<Batch>) -> Result<()> {
+pub(crate) async fn write_batch(
+    objects: &ObjectClient,
+    schema: Arc<GroupSchema>,
+    batch: Arc<FlushBatch>,
+) -> Result<()> {
     let Some(folder) = schema.group.status.offline_uri.clone() else { return Ok(()) };
 
-    let mut hours = BTreeMap::<i128, Vec<usize>>::new();
-    for (place, change) in batch.changes.iter().enumerate() {
+    let mut rows_by_hour = BTreeMap::<i128, Vec<usize>>::new();
+    for (index, change) in batch.changes.iter().enumerate() {
         if change.offline_us.is_some() {
-            hours.entry(change.entry.event_ns.div_euclid(3_600 * NANOS)).or_default().push(place);
+            rows_by_hour
+                .entry(change.entry.event_ns.div_euclid(3_600 * NANOS_PER_SECOND))
+                .or_default()
+                .push(index);
         }
     }
 
     let objects = objects.clone();
     let write_hour = move |rows: Vec<usize>| {
-        let (objects, folder) = (objects.clone(), folder.clone());
-        let (schema, batch) = (Arc::clone(&schema), Arc::clone(&batch));
+        let objects = objects.clone();
+        let folder = folder.clone();
+        let schema = Arc::clone(&schema);
+        let batch = Arc::clone(&batch);
         async move {
-            let uri = format!("{folder}/{}", name(&batch, &rows));
-            let bytes = compute(true, move || file(&schema, &batch, &rows)).await?;
+            let uri = format!("{folder}/{}", file_path(&batch, &rows));
+            let bytes =
+                offload_if(true, move || encode_parquet_file(&schema, &batch, &rows)).await?;
             let content = stream::iter([Ok(bytes.into())]).boxed();
-            objects.put(&uri, None, content).await.map_err(Error::from)
+            objects.put(&uri, None, content).await.map_err(FeatureStoreError::from)
         }
     };
 
-    let hours: Vec<Vec<usize>> = hours.into_values().collect();
-    stream::iter(hours).map(write_hour).buffer_unordered(FILES_AT_ONCE).try_collect().await
+    let rows_by_hour: Vec<Vec<usize>> = rows_by_hour.into_values().collect();
+    stream::iter(rows_by_hour)
+        .map(write_hour)
+        .buffer_unordered(MAX_CONCURRENT_FILES)
+        .try_collect()
+        .await
 }
 
-fn name(batch: &Batch, rows: &[usize]) -> String {
-    let latest = rows.iter().map(|row| batch.changes[*row].entry.event_ns).max().unwrap_or(0);
+fn file_path(batch: &FlushBatch, rows: &[usize]) -> String {
+    let latest_event = rows.iter().map(|row| batch.changes[*row].entry.event_ns).max().unwrap_or(0);
     // Event times were validated on write.
-    let latest = Timestamp::from_second(latest.div_euclid(NANOS) as i64).unwrap_or_default();
-    let start = latest.strftime("year=%Y/month=%m/day=%d/hour=%H/%Y%m%dT%H%M%SZ");
-    format!("{start}_{:016}.parquet", batch.checkpoint.position)
+    let latest_event = Timestamp::from_second(latest_event.div_euclid(NANOS_PER_SECOND) as i64)
+        .unwrap_or_default();
+    let path_prefix = latest_event.strftime("year=%Y/month=%m/day=%d/hour=%H/%Y%m%dT%H%M%SZ");
+    format!("{path_prefix}_{:016}.parquet", batch.checkpoint.position)
 }
 
-impl From<ParquetError> for Error {
+impl From<ParquetError> for FeatureStoreError {
     fn from(error: ParquetError) -> Self {
         Self::Broken(error.to_string())
     }
 }
 
-fn file(schema: &Schema, batch: &Batch, rows: &[usize]) -> Result<Vec<u8>> {
+fn encode_parquet_file(
+    schema: &GroupSchema,
+    batch: &FlushBatch,
+    rows: &[usize],
+) -> Result<Vec<u8>> {
     let features = &schema.group.spec.features;
     let properties = WriterProperties::builder().set_compression(Compression::SNAPPY).build();
     let mut bytes = Vec::new();
-    let mut writer = SerializedFileWriter::new(&mut bytes, layout(features)?, properties.into())?;
+    let mut writer =
+        SerializedFileWriter::new(&mut bytes, parquet_schema(features)?, properties.into())?;
 
-    let width = features.len() + OFFLINE_COLUMNS.len();
-    for rows in rows.chunks(GROUP_CELLS / width) {
-        let mut columns: Vec<Column> = (0..width).map(|_| Column::default()).collect();
+    let column_count = features.len() + OFFLINE_COLUMNS.len();
+    for rows in rows.chunks(CELLS_PER_ROW_GROUP / column_count) {
+        let mut columns: Vec<ColumnBuffer> =
+            (0..column_count).map(|_| ColumnBuffer::default()).collect();
         for change in rows.iter().map(|row| &batch.changes[*row]) {
-            let row = schema.layout.parse(&change.entry.values).map_err(damaged)?;
+            let row = schema.layout.parse(&change.entry.values).map_err(damaged_record_error)?;
             // A record with an unknown feature was written by a later leader.
-            let own = row.map_err(|_| Error::replaced())?.into_iter();
-            let added: [Value; 3] =
+            let feature_values = row.map_err(|_| FeatureStoreError::leader_replaced())?.into_iter();
+            let metadata_values: [Value; 3] =
                 [batch.time_us.into(), change.offline_us.into(), change.entry.is_deleted.into()];
-            for (column, value) in columns.iter_mut().zip(own.chain(added.map(Some))) {
+            for (column, value) in
+                columns.iter_mut().zip(feature_values.chain(metadata_values.map(Some)))
+            {
                 column.add(value);
             }
         }
 
-        let mut group = writer.next_row_group()?;
-        for (place, column) in columns.into_iter().enumerate() {
-            let Some(mut target) = group.next_column()? else { break };
-            let is_list = features.get(place).is_some_and(|it| it.collection.is_some());
-            column.write(target.untyped(), is_list)?;
-            target.close()?;
+        let mut row_group = writer.next_row_group()?;
+        for (index, column) in columns.into_iter().enumerate() {
+            let Some(mut column_writer) = row_group.next_column()? else { break };
+            let is_list = features.get(index).is_some_and(|it| it.collection.is_some());
+            column.write(column_writer.untyped(), is_list)?;
+            column_writer.close()?;
         }
-        group.close()?;
+        row_group.close()?;
     }
 
     writer.close()?;
     Ok(bytes)
 }
 
-fn layout(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
-    let single = |name: &str, physical, logical| {
+fn parquet_schema(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
+    let scalar_column = |name: &str, physical, logical| {
         let column = Type::primitive_type_builder(name, physical).with_logical_type(logical);
         column.with_repetition(Repetition::OPTIONAL).build().map(Arc::new)
     };
@@ -117,80 +140,86 @@ fn layout(features: &[Feature]) -> Result<Arc<Type>, ParquetError> {
             FeatureType::Float => (Physical::DOUBLE, None),
         };
         if collection.is_none() {
-            columns.push(single(name, physical, logical)?);
+            columns.push(scalar_column(name, physical, logical)?);
             continue;
         }
 
         let elements = Type::group_type_builder("list").with_repetition(Repetition::REPEATED);
-        let elements = elements.with_fields(vec![single("element", physical, logical)?]).build()?;
+        let elements =
+            elements.with_fields(vec![scalar_column("element", physical, logical)?]).build()?;
         let list = Type::group_type_builder(name).with_repetition(Repetition::OPTIONAL);
         let list = list.with_logical_type(Some(LogicalType::List));
         columns.push(Arc::new(list.with_fields(vec![Arc::new(elements)]).build()?));
     }
 
-    let [written, invoked, is_deleted] = OFFLINE_COLUMNS;
-    for name in [written, invoked] {
+    let [write_time, invocation_time, is_deleted] = OFFLINE_COLUMNS;
+    for name in [write_time, invocation_time] {
         let time = LogicalType::timestamp(false, TimeUnit::MICROS);
-        columns.push(single(name, Physical::INT64, Some(time))?);
+        columns.push(scalar_column(name, Physical::INT64, Some(time))?);
     }
-    columns.push(single(is_deleted, Physical::BOOLEAN, None)?);
+    columns.push(scalar_column(is_deleted, Physical::BOOLEAN, None)?);
 
     Type::group_type_builder("schema").with_fields(columns).build().map(Arc::new)
 }
 
 /// A column's values, with their Parquet definition and repetition levels.
 #[derive(Default)]
-struct Column {
+struct ColumnBuffer {
     values: Vec<Value>,
-    definitions: Vec<i16>,
-    repetitions: Vec<i16>,
+    definition_levels: Vec<i16>,
+    repetition_levels: Vec<i16>,
 }
 
-impl Column {
+impl ColumnBuffer {
     fn add(&mut self, value: Option<Value>) {
         match value {
-            None => self.mark(0, 0),
-            Some(Value::Array(elements)) if elements.is_empty() => self.mark(1, 0),
+            None => self.push_levels(0, 0),
+            Some(Value::Array(elements)) if elements.is_empty() => self.push_levels(1, 0),
             Some(Value::Array(elements)) => {
-                (0..elements.len()).for_each(|place| self.mark(3, i16::from(place > 0)));
+                (0..elements.len()).for_each(|index| self.push_levels(3, i16::from(index > 0)));
                 self.values.extend(elements);
             }
             Some(value) => {
-                self.mark(1, 0);
+                self.push_levels(1, 0);
                 self.values.push(value);
             }
         }
     }
 
-    fn mark(&mut self, definition: i16, repetition: i16) {
-        self.definitions.push(definition);
-        self.repetitions.push(repetition);
+    fn push_levels(&mut self, definition: i16, repetition: i16) {
+        self.definition_levels.push(definition);
+        self.repetition_levels.push(repetition);
     }
 
     /// Writes the column. A value of the wrong type would be skipped, and the writer would then
     /// fail because it has too few values.
-    fn write(self, target: &mut ColumnWriter<'_>, is_list: bool) -> Result<usize, ParquetError> {
-        let (defined, repeated) = (Some(&*self.definitions), is_list.then_some(&*self.repetitions));
+    fn write(
+        self,
+        column_writer: &mut ColumnWriter<'_>,
+        is_list: bool,
+    ) -> Result<usize, ParquetError> {
+        let def_levels = Some(&*self.definition_levels);
+        let rep_levels = is_list.then_some(&*self.repetition_levels);
         let values = self.values.iter();
-        match target {
-            ColumnWriter::BoolColumnWriter(target) => target.write_batch(
+        match column_writer {
+            ColumnWriter::BoolColumnWriter(column_writer) => column_writer.write_batch(
                 &Vec::from_iter(values.filter_map(Value::as_bool)),
-                defined,
-                repeated,
+                def_levels,
+                rep_levels,
             ),
-            ColumnWriter::Int64ColumnWriter(target) => target.write_batch(
+            ColumnWriter::Int64ColumnWriter(column_writer) => column_writer.write_batch(
                 &Vec::from_iter(values.filter_map(Value::as_i64)),
-                defined,
-                repeated,
+                def_levels,
+                rep_levels,
             ),
-            ColumnWriter::DoubleColumnWriter(target) => target.write_batch(
+            ColumnWriter::DoubleColumnWriter(column_writer) => column_writer.write_batch(
                 &Vec::from_iter(values.filter_map(Value::as_f64)),
-                defined,
-                repeated,
+                def_levels,
+                rep_levels,
             ),
-            ColumnWriter::ByteArrayColumnWriter(target) => {
-                let texts = values.filter_map(Value::as_str).map(ByteArray::from);
-                target.write_batch(&Vec::from_iter(texts), defined, repeated)
+            ColumnWriter::ByteArrayColumnWriter(column_writer) => {
+                let strings = values.filter_map(Value::as_str).map(ByteArray::from);
+                column_writer.write_batch(&Vec::from_iter(strings), def_levels, rep_levels)
             }
             _ => Err(ParquetError::General("no feature has this type".into())),
         }

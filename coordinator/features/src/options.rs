@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use store::Store;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 
 use crate::online::ValkeyAddress;
 
 /// The locations in which a coordinator stores features.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct FeatureStoreConfig {
     /// Holds the journals and checkpoints.
     pub store: Store,
     /// Holds the offline store.
-    pub objects: Objects,
+    pub objects: ObjectClient,
     /// A local folder for the embedded online store.
     pub folder: PathBuf,
     /// A Valkey server to use instead of the embedded online store.

@@ -1,55 +1,56 @@
 //! A feature group's schema, and the validation of requests against it. This module does no I/O.
 
-use api::records::Desired;
+use api::records::DesiredState;
 use coordinator_core::kinds::feature_group::{
-    self, Deletion, Feature, FeatureGroupRecord, TTL_SECONDS_MAX, Target, Values, Writes,
+    self, Feature, FeatureGroupRecord, FeatureValues, MAX_TTL_SECONDS, RecordDeletion, TargetStore,
+    WriteBatch,
 };
 use serde_json::{Value, json};
 
-use crate::error::{Error, Result};
-use crate::journal::{Entry, Key};
-use crate::layout::{Layout, Row};
-use crate::values::{event_ns, is_typed, shown, typed};
+use crate::error::{FeatureStoreError, Result};
+use crate::journal::{FeatureRecord, RequestDigest};
+use crate::layout::{FeatureRow, RowLayout};
+use crate::values::{coerce_value, display_value, is_canonical, parse_event_time_ns};
 
 /// SageMaker's limits.
-const RECORD_BYTES_MAX: usize = 350 << 10;
-const ID_BYTES_MAX: usize = 2 << 10;
-/// The start of a serialized [`Writes`].
-const BEFORE_PUTS: &[u8] = br#"{"put":["#;
+const MAX_RECORD_BYTES: usize = 350 << 10;
+const MAX_ID_BYTES: usize = 2 << 10;
+/// The start of a serialized [`WriteBatch`].
+const WRITES_JSON_PREFIX: &[u8] = br#"{"put":["#;
 
-/// One version of a group's record.
+/// A feature group's definition at a specific record version.
 #[derive(Debug)]
-pub(crate) struct Schema {
+pub(crate) struct GroupSchema {
     pub(crate) version: u64,
     pub(crate) group: FeatureGroupRecord,
-    pub(crate) layout: Layout,
+    pub(crate) layout: RowLayout,
 }
 
 /// A write request whose values match the group's schema.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct ValidatedWrites {
     /// The operations, each with the id of its record.
-    pub(crate) operations: Vec<(String, Operation)>,
+    pub(crate) operations: Vec<(String, WriteOperation)>,
     pub(crate) is_online: bool,
     pub(crate) is_offline: bool,
-    pub(crate) key: Option<Key>,
+    pub(crate) key: Option<RequestDigest>,
     pub(crate) first_row: Option<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Operation {
-    Put(Entry),
-    Update { values: Values, ttl_seconds: Option<u64> },
-    Delete { marker: Entry, is_hard: bool },
+pub(crate) enum WriteOperation {
+    Put(FeatureRecord),
+    Update { values: FeatureValues, ttl_seconds: Option<u64> },
+    Delete { tombstone: FeatureRecord, is_hard: bool },
 }
 
-impl Schema {
+impl GroupSchema {
     pub(crate) fn new(version: u64, group: FeatureGroupRecord) -> Self {
-        Self { version, layout: Layout::new(&group.spec.features), group }
+        Self { version, layout: RowLayout::new(&group.spec.features), group }
     }
 
     pub(crate) fn title(&self) -> &str {
-        feature_group::title(&self.group)
+        feature_group::display_title(&self.group)
     }
 
     /// Returns the group's folder in the store. A later group with the same name gets a different
@@ -59,215 +60,271 @@ impl Schema {
     }
 
     pub(crate) fn feature(&self, name: &str) -> Result<&Feature> {
-        Ok(&self.group.spec.features[self.place(name)?])
+        Ok(&self.group.spec.features[self.column_of(name)?])
     }
 
-    pub(crate) fn place(&self, name: &str) -> Result<usize> {
-        self.layout.place(name).ok_or_else(|| self.unknown(name))
+    pub(crate) fn column_of(&self, name: &str) -> Result<usize> {
+        self.layout.column_of(name).ok_or_else(|| self.unknown_feature_error(name))
     }
 
-    fn unknown(&self, name: &str) -> Error {
-        let (title, name) = (self.title(), shown(&json!(name)));
-        Error::Invalid(format!("feature group `{title}` has no feature {name}"))
+    fn unknown_feature_error(&self, name: &str) -> FeatureStoreError {
+        let title = self.title();
+        let name = display_value(&json!(name));
+        FeatureStoreError::Invalid(format!("feature group `{title}` has no feature {name}"))
     }
 
     /// Fails unless the group has this store.
-    pub(crate) fn needs(&self, target: Target) -> Result<()> {
-        let (has, name) = match target {
-            Target::Online => (self.group.spec.online, "online"),
-            Target::Offline => (self.group.spec.offline.is_some(), "offline"),
+    pub(crate) fn require_store(&self, target: TargetStore) -> Result<()> {
+        let (has_store, name) = match target {
+            TargetStore::Online => (self.group.spec.online, "online"),
+            TargetStore::Offline => (self.group.spec.offline.is_some(), "offline"),
         };
-        let missing = || format!("feature group `{}` has no {name} store", self.title());
-        has.then_some(()).ok_or_else(|| Error::Invalid(missing()))
+        let message = || format!("feature group `{}` has no {name} store", self.title());
+        has_store.then_some(()).ok_or_else(|| FeatureStoreError::Invalid(message()))
     }
 
     /// Returns the string under which a record is stored, such as `7` for the integer id `007`.
-    pub(crate) fn id(&self, value: Value) -> Result<String> {
+    pub(crate) fn canonical_id(&self, value: Value) -> Result<String> {
         let name = &self.group.spec.identifier;
-        let id = match self.typed(name, value)? {
+        let id = match self.coerce_feature(name, value)? {
             Value::String(text) => text,
             number => number.to_string(),
         };
-        if !(1..=ID_BYTES_MAX).contains(&id.len()) {
-            let why = format!("found {} bytes, expected 1 to {ID_BYTES_MAX}", id.len());
-            return Err(wrong(name, &why));
+        if !(1..=MAX_ID_BYTES).contains(&id.len()) {
+            let reason = format!("found {} bytes, expected 1 to {MAX_ID_BYTES}", id.len());
+            return Err(invalid_feature_error(name, &reason));
         }
         Ok(id)
     }
 
-    fn typed(&self, name: &str, value: Value) -> Result<Value> {
-        typed(self.feature(name)?, value).map_err(|why| wrong(name, &why))
+    fn coerce_feature(&self, name: &str, value: Value) -> Result<Value> {
+        coerce_value(self.feature(name)?, value)
+            .map_err(|reason| invalid_feature_error(name, &reason))
     }
 
     /// Coerces every non-null value to its feature's type, and returns the record id.
-    fn type_all(&self, values: &mut Values) -> Result<String> {
+    fn coerce_all(&self, values: &mut FeatureValues) -> Result<String> {
         for (name, value) in values.iter_mut() {
             match value.take() {
                 Value::Null => drop(self.feature(name)?),
-                given => *value = self.typed(name, given)?,
+                raw_value => *value = self.coerce_feature(name, raw_value)?,
             }
         }
 
         let name = &self.group.spec.identifier;
-        self.id(required(values.get(name), "identifier", name)?.clone())
+        self.canonical_id(require_value(values.get(name), "identifier", name)?.clone())
     }
 
     /// Builds a record from values that have already been coerced.
-    pub(crate) fn entry(&self, mut values: Values, ttl_seconds: Option<u64>) -> Result<Entry> {
+    pub(crate) fn record_from_values(
+        &self,
+        mut values: FeatureValues,
+        ttl_seconds: Option<u64>,
+    ) -> Result<FeatureRecord> {
         values.retain(|_, value| !value.is_null());
         let time = values.get(&self.group.spec.event_time).cloned();
-        self.entry_with(time.as_ref(), Value::Object(values).to_string(), ttl_seconds)
+        self.record_from_json(time.as_ref(), Value::Object(values).to_string(), ttl_seconds)
     }
 
-    fn entry_with(
+    fn record_from_json(
         &self,
         time: Option<&Value>,
         values: String,
         ttl_seconds: Option<u64>,
-    ) -> Result<Entry> {
+    ) -> Result<FeatureRecord> {
         let name = &self.group.spec.event_time;
-        let event_ns =
-            event_ns(required(time, "event time", name)?).map_err(|why| wrong(name, &why))?;
-        if values.len() > RECORD_BYTES_MAX {
-            return Err(Error::Invalid(format!(
-                "the record has {} bytes: expected at most {RECORD_BYTES_MAX}",
+        let event_ns = parse_event_time_ns(require_value(time, "event time", name)?)
+            .map_err(|reason| invalid_feature_error(name, &reason))?;
+        if values.len() > MAX_RECORD_BYTES {
+            return Err(FeatureStoreError::Invalid(format!(
+                "the record has {} bytes: expected at most {MAX_RECORD_BYTES}",
                 values.len()
             )));
         }
 
-        let expires = |seconds: u64| event_ns.div_euclid(1_000_000) as i64 + seconds as i64 * 1_000;
-        Ok(Entry { event_ns, expires_ms: ttl_seconds.map(expires), is_deleted: false, values })
+        let expiry_ms =
+            |seconds: u64| event_ns.div_euclid(1_000_000) as i64 + seconds as i64 * 1_000;
+        Ok(FeatureRecord {
+            event_ns,
+            expires_ms: ttl_seconds.map(expiry_ms),
+            is_deleted: false,
+            values,
+        })
     }
 
     /// Coerces a row, and returns its id and record.
-    pub(crate) fn record(&self, mut row: Row, ttl_seconds: Option<u64>) -> Result<(String, Entry)> {
+    pub(crate) fn record_from_row(
+        &self,
+        mut row: FeatureRow,
+        ttl_seconds: Option<u64>,
+    ) -> Result<(String, FeatureRecord)> {
         let spec = &self.group.spec;
         for (cell, feature) in row.iter_mut().zip(&spec.features) {
-            let given = cell.take_if(|it| !is_typed(feature, it)).filter(|it| !it.is_null());
-            if let Some(given) = given {
-                *cell = Some(typed(feature, given).map_err(|why| wrong(&feature.name, &why))?);
+            let raw_value =
+                cell.take_if(|it| !is_canonical(feature, it)).filter(|it| !it.is_null());
+            if let Some(raw_value) = raw_value {
+                *cell = Some(
+                    coerce_value(feature, raw_value)
+                        .map_err(|reason| invalid_feature_error(&feature.name, &reason))?,
+                );
             }
         }
 
-        let value = |name: &str| row[self.layout.place(name)?].as_ref();
-        let id =
-            self.id(required(value(&spec.identifier), "identifier", &spec.identifier)?.clone())?;
-        Ok((id, self.entry_with(value(&spec.event_time), self.layout.text(&row), ttl_seconds)?))
+        let value = |name: &str| row[self.layout.column_of(name)?].as_ref();
+        let id = self.canonical_id(
+            require_value(value(&spec.identifier), "identifier", &spec.identifier)?.clone(),
+        )?;
+        Ok((
+            id,
+            self.record_from_json(value(&spec.event_time), self.layout.to_json(&row), ttl_seconds)?,
+        ))
     }
 
     /// Parses one put. Also appends its uncoerced values to `canonical_json`, without whitespace
     /// and sorted by name.
-    fn put(&self, json: &str, ttl: Option<u64>, request: &mut Vec<u8>) -> Result<(String, Entry)> {
-        let unread = |error| Error::Invalid(format!("cannot read the record: {error}"));
-        let row = self.layout.parse(json).map_err(unread)?.map_err(|name| self.unknown(&name))?;
+    fn parse_put(
+        &self,
+        json: &str,
+        ttl: Option<u64>,
+        canonical_json: &mut Vec<u8>,
+    ) -> Result<(String, FeatureRecord)> {
+        let parse_error =
+            |error| FeatureStoreError::Invalid(format!("cannot read the record: {error}"));
+        let row = self
+            .layout
+            .parse(json)
+            .map_err(parse_error)?
+            .map_err(|name| self.unknown_feature_error(&name))?;
 
         let mut cells = row.iter().zip(&self.group.spec.features);
-        let changes = cells.any(|(cell, it)| cell.as_ref().is_some_and(|cell| !is_typed(it, cell)));
-        let given = changes.then(|| self.layout.text(&row));
+        let needs_coercion =
+            cells.any(|(cell, it)| cell.as_ref().is_some_and(|cell| !is_canonical(it, cell)));
+        let original_json = needs_coercion.then(|| self.layout.to_json(&row));
 
-        let (id, entry) = self.record(row, ttl)?;
-        request.extend_from_slice(given.as_ref().unwrap_or(&entry.values).as_bytes());
+        let (id, entry) = self.record_from_row(row, ttl)?;
+        canonical_json
+            .extend_from_slice(original_json.as_ref().unwrap_or(&entry.values).as_bytes());
         Ok((id, entry))
     }
 
-    pub(crate) fn check(&self, mut writes: Writes) -> Result<Checked> {
+    pub(crate) fn validate_writes(&self, mut writes: WriteBatch) -> Result<ValidatedWrites> {
         self.check_options(&writes)?;
 
-        let (spec, put) = (&self.group.spec, std::mem::take(&mut writes.put));
+        let spec = &self.group.spec;
+        let puts = std::mem::take(&mut writes.put);
         let ttl = writes.ttl_seconds.or(spec.ttl_seconds);
-        let count = put.len() + writes.update.len() + writes.delete.len();
+        let count = puts.len() + writes.update.len() + writes.delete.len();
         let first_row = writes.first_row.or((count > 1).then_some(1));
 
         // Every release derives the key from this same JSON, so that the next leader recognises a
         // repeated request.
-        let (mut request, mut operations) = (BEFORE_PUTS.to_vec(), Vec::with_capacity(count));
-        request.reserve(put.iter().map(|json| json.get().len() + 1).sum::<usize>() + 256);
-        for (place, json) in put.iter().enumerate() {
-            request.extend((place > 0).then_some(b','));
-            let put = self.put(json.get(), ttl, &mut request);
-            let (id, entry) = put.map_err(|error| in_row(error, first_row, place))?;
-            operations.push((id, Operation::Put(entry)));
+        let mut canonical_json = WRITES_JSON_PREFIX.to_vec();
+        let mut operations = Vec::with_capacity(count);
+        canonical_json.reserve(puts.iter().map(|json| json.get().len() + 1).sum::<usize>() + 256);
+        for (row_index, json) in puts.iter().enumerate() {
+            canonical_json.extend((row_index > 0).then_some(b','));
+            let parsed_put = self.parse_put(json.get(), ttl, &mut canonical_json);
+            let (id, entry) =
+                parsed_put.map_err(|error| with_row_number(error, first_row, row_index))?;
+            operations.push((id, WriteOperation::Put(entry)));
         }
 
-        let key = writes.key.is_some().then(|| {
+        let key = writes.idempotency_key.is_some().then(|| {
             let rest = serde_json::to_vec(&writes).expect("writing to memory cannot fail");
-            request.extend_from_slice(&rest[BEFORE_PUTS.len()..]);
-            let mut key = Key::default();
-            blake3::Hasher::new().update(&request).finalize_xof().fill(&mut key);
+            canonical_json.extend_from_slice(&rest[WRITES_JSON_PREFIX.len()..]);
+            let mut key = RequestDigest::default();
+            blake3::Hasher::new().update(&canonical_json).finalize_xof().fill(&mut key);
             key
         });
 
-        let Writes { update, delete, only, ttl_seconds, .. } = writes;
+        let WriteBatch { update, delete, target_store: only, ttl_seconds, .. } = writes;
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
-                required(values.get(&spec.event_time), "event time", &spec.event_time)?;
+                require_value(values.get(&spec.event_time), "event time", &spec.event_time)?;
             }
-            Ok((self.type_all(&mut values)?, Operation::Update { values, ttl_seconds }))
+            Ok((self.coerce_all(&mut values)?, WriteOperation::Update { values, ttl_seconds }))
         });
-        let delete = delete.into_iter().map(|Deletion { id, event_time, hard }| -> Result<_> {
-            let values = [(&spec.identifier, id), (&spec.event_time, event_time)];
-            let mut values = Values::from_iter(values.map(|(name, it)| (name.clone(), it.into())));
-            let id = self.type_all(&mut values)?;
-            let marker = Entry { is_deleted: true, ..self.entry(values, ttl)? };
-            Ok((id, Operation::Delete { marker, is_hard: hard }))
-        });
+        let delete =
+            delete.into_iter().map(|RecordDeletion { id, event_time, hard }| -> Result<_> {
+                let values = [(&spec.identifier, id), (&spec.event_time, event_time)];
+                let mut values =
+                    FeatureValues::from_iter(values.map(|(name, it)| (name.clone(), it.into())));
+                let id = self.coerce_all(&mut values)?;
+                let tombstone =
+                    FeatureRecord { is_deleted: true, ..self.record_from_values(values, ttl)? };
+                Ok((id, WriteOperation::Delete { tombstone, is_hard: hard }))
+            });
 
         for operation in update.chain(delete) {
-            let place = operations.len();
-            operations.push(operation.map_err(|error| in_row(error, first_row, place))?);
+            let row_index = operations.len();
+            operations
+                .push(operation.map_err(|error| with_row_number(error, first_row, row_index))?);
         }
 
-        Ok(Checked {
+        Ok(ValidatedWrites {
             operations,
-            is_online: spec.online && only != Some(Target::Offline),
-            is_offline: spec.offline.is_some() && only != Some(Target::Online),
+            is_online: spec.online && only != Some(TargetStore::Offline),
+            is_offline: spec.offline.is_some() && only != Some(TargetStore::Online),
             key,
             first_row,
         })
     }
 
-    fn check_options(&self, writes: &Writes) -> Result<()> {
-        if self.group.desired == Desired::Stopped {
-            return Err(Error::Conflict(format!(
+    fn check_options(&self, writes: &WriteBatch) -> Result<()> {
+        if self.group.desired_state == DesiredState::Stopped {
+            return Err(FeatureStoreError::Conflict(format!(
                 "feature group `{0}` is stopped, and takes no writes: `cluster features change {0}` starts it again",
                 self.title()
             )));
         }
 
-        if let Some(target) = writes.only {
-            self.needs(target)?;
+        if let Some(target) = writes.target_store {
+            self.require_store(target)?;
         }
         if !writes.update.is_empty() {
-            self.needs(Target::Online)?;
-            if writes.only == Some(Target::Offline) {
-                return Err(Error::Invalid("an update must include the online store".into()));
+            self.require_store(TargetStore::Online)?;
+            if writes.target_store == Some(TargetStore::Offline) {
+                return Err(FeatureStoreError::Invalid(
+                    "an update must include the online store".into(),
+                ));
             }
         }
 
         match writes.ttl_seconds {
-            Some(seconds) if !(1..=TTL_SECONDS_MAX).contains(&seconds) => Err(Error::Invalid(
-                format!("the time to live is {seconds} s: expected 1 s to 10,000 years"),
-            )),
+            Some(seconds) if !(1..=MAX_TTL_SECONDS).contains(&seconds) => {
+                Err(FeatureStoreError::Invalid(format!(
+                    "the time to live is {seconds} s: expected 1 s to 10,000 years"
+                )))
+            }
             _ => Ok(()),
         }
     }
 }
 
-fn wrong(feature: &str, why: &str) -> Error {
-    Error::Invalid(format!("feature `{feature}`: {why}"))
+fn invalid_feature_error(feature: &str, reason: &str) -> FeatureStoreError {
+    FeatureStoreError::Invalid(format!("feature `{feature}`: {reason}"))
 }
 
-fn required<'a>(value: Option<&'a Value>, role: &str, name: &str) -> Result<&'a Value> {
-    let found = value.filter(|value| !value.is_null());
-    found.ok_or_else(|| Error::Invalid(format!("the {role} `{name}` is missing")))
+fn require_value<'a>(value: Option<&'a Value>, role: &str, name: &str) -> Result<&'a Value> {
+    let non_null = value.filter(|value| !value.is_null());
+    non_null.ok_or_else(|| FeatureStoreError::Invalid(format!("the {role} `{name}` is missing")))
 }
 
 /// Prefixes an error with its row number.
-pub(crate) fn in_row(error: Error, first_row: Option<u64>, place: usize) -> Error {
+pub(crate) fn with_row_number(
+    error: FeatureStoreError,
+    first_row: Option<u64>,
+    row_index: usize,
+) -> FeatureStoreError {
     match first_row {
-        Some(first) => {
-            Error::InRow { row: first.saturating_add(place as u64), error: Box::new(error) }
+        // A damaged record is an error of the group, not of the request's row.
+        Some(first) if matches!(error, FeatureStoreError::Broken(_)) => {
+            error.with_prefix(&format!("row {}: ", first.saturating_add(row_index as u64)))
         }
+        Some(first) => FeatureStoreError::InRow {
+            row: first.saturating_add(row_index as u64),
+            error: Box::new(error),
+        },
         None => error,
     }
 }
@@ -277,21 +334,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_a_request_is_that_of_earlier_releases() {
+    fn request_digest_matches_earlier_releases() {
         let features =
             json!([{ "name": "t", "type": "float" }, { "name": "id", "type": "integer" }]);
         let spec = json!({ "identifier": "id", "event_time": "t", "features": features });
         let group =
             json!({ "id": "g", "name": "g", "spec": spec, "status": {}, "desired": "running" });
-        let schema = Schema::new(0, serde_json::from_value(group).expect("a group"));
+        let schema = GroupSchema::new(0, serde_json::from_value(group).expect("a group"));
 
-        let given = r#"{"key":"a", "put":[{ "t": 15e-1, "id": 1 }, {"t":2,"id":"02"}]}"#;
-        let hashed = concat!(
+        let request_json = r#"{"key":"a", "put":[{ "t": 15e-1, "id": 1 }, {"t":2,"id":"02"}]}"#;
+        let expected_json = concat!(
             r#"{"put":[{"id":1,"t":1.5},{"id":"02","t":2}],"update":[],"delete":[],"only":null,"#,
             r#""ttl_seconds":null,"key":"a","first_row":null,"check_only":false}"#
         );
 
-        let checked = schema.check(serde_json::from_str(given).expect("writes")).expect("checked");
-        assert_eq!(checked.key.expect("a key"), blake3::hash(hashed.as_bytes()).as_bytes()[..16]);
+        let validated_writes = schema
+            .validate_writes(serde_json::from_str(request_json).expect("writes"))
+            .expect("checked");
+        assert_eq!(
+            validated_writes.key.expect("a key"),
+            blake3::hash(expected_json.as_bytes()).as_bytes()[..16]
+        );
     }
 }

@@ -16,129 +16,151 @@ use parquet::data_type::{ByteArray, DataType};
 use parquet::file::reader::{FileReader, SerializedFileReader};
 use serde_json::{Number, Value};
 
-use crate::error::{Error, Result};
-use crate::schema::{Schema, in_row};
+use crate::error::{FeatureStoreError, Result};
+use crate::schema::{GroupSchema, with_row_number};
 
-const THREADS_MAX: usize = 4;
+const MAX_THREADS: usize = 4;
 /// The number of parallel upload streams. The leader validates one lane's request while it writes
 /// the other's.
-const LANES: usize = 2;
+const UPLOAD_LANES: usize = 2;
 /// A table with fewer rows uses one lane.
-const LANE_ROWS: i64 = 20_000;
+const MIN_ROWS_FOR_LANES: i64 = 20_000;
 
 /// Splits a table into *lanes*, and returns each lane's files, which are written next to the table.
 /// Each line is `[ROW,RECORD]`. All records with one id are in the same lane and in table order, so
 /// lanes can be uploaded concurrently. `feature_names` lists the features in the table's columns.
 ///
 /// # Errors
-/// [`Error::InRow`] names the first wrong row.
+/// [`FeatureStoreError::InRow`] names the first invalid row.
 pub fn split_table(
     group: FeatureGroupRecord,
-    names: &[String],
+    feature_names: &[String],
     table: &Path,
 ) -> Result<Vec<Vec<PathBuf>>> {
-    let (schema, reader) = (&Schema::new(0, group), open(table)?);
-    let places = &names.iter().map(|name| schema.place(name)).collect::<Result<Vec<_>>>()?;
+    let schema = &GroupSchema::new(0, group);
+    let reader = open_table(table)?;
+    let feature_indices =
+        &feature_names.iter().map(|name| schema.column_of(name)).collect::<Result<Vec<_>>>()?;
 
-    let lanes = if reader.metadata().file_metadata().num_rows() < LANE_ROWS { 1 } else { LANES };
-    let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    let lane_count = if reader.metadata().file_metadata().num_rows() < MIN_ROWS_FOR_LANES {
+        1
+    } else {
+        UPLOAD_LANES
+    };
+    let threads = thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
     let path = |lane: usize, part: usize| table.with_extension(format!("{lane}.{part}"));
-    let groups = reader.num_row_groups();
+    let row_group_count = reader.num_row_groups();
 
     thread::scope(|scope| {
-        let start = |part: usize| {
-            let paths = Vec::from_iter((0..lanes).map(|lane| path(lane, part)));
-            let own = groups * part / threads..groups * (part + 1) / threads;
-            scope.spawn(move || convert(schema, places, table, own, &paths))
+        let spawn_part = |part: usize| {
+            let paths = Vec::from_iter((0..lane_count).map(|lane| path(lane, part)));
+            let row_group_range =
+                row_group_count * part / threads..row_group_count * (part + 1) / threads;
+            scope.spawn(move || {
+                convert_row_groups(schema, feature_indices, table, row_group_range, &paths)
+            })
         };
-        let parts = Vec::from_iter((0..threads).map(start));
+        let handles = Vec::from_iter((0..threads).map(spawn_part));
         let rethrow = |panic| std::panic::resume_unwind(panic);
-        parts.into_iter().try_for_each(|part| part.join().unwrap_or_else(rethrow))
+        handles.into_iter().try_for_each(|part| part.join().unwrap_or_else(rethrow))
     })?;
 
-    Ok((0..lanes).map(|lane| (0..threads).map(|part| path(lane, part)).collect()).collect())
+    Ok((0..lane_count).map(|lane| (0..threads).map(|part| path(lane, part)).collect()).collect())
 }
 
-fn broken(error: impl std::fmt::Display) -> Error {
-    Error::Broken(error.to_string())
+fn table_error(error: impl std::fmt::Display) -> FeatureStoreError {
+    FeatureStoreError::Broken(error.to_string())
 }
 
-fn open(table: &Path) -> Result<SerializedFileReader<File>> {
-    Ok(SerializedFileReader::new(File::open(table).map_err(broken)?)?)
+fn open_table(table: &Path) -> Result<SerializedFileReader<File>> {
+    Ok(SerializedFileReader::new(File::open(table).map_err(table_error)?)?)
 }
 
 /// Converts some row groups into lane files. This reopens the table, because readers of one open
 /// file would share its position.
-fn convert(
-    schema: &Schema,
-    places: &[usize],
+fn convert_row_groups(
+    schema: &GroupSchema,
+    feature_indices: &[usize],
     table: &Path,
-    groups: Range<usize>,
+    row_groups: Range<usize>,
     paths: &[PathBuf],
 ) -> Result<()> {
     let create = |path| File::create(path).map(|file| BufWriter::with_capacity(256 << 10, file));
-    let mut lanes = paths.iter().map(create).collect::<Result<Vec<_>, _>>().map_err(broken)?;
+    let mut lane_writers =
+        paths.iter().map(create).collect::<Result<Vec<_>, _>>().map_err(table_error)?;
 
-    let reader = open(table)?;
-    for group in groups {
+    let reader = open_table(table)?;
+    for group in row_groups {
         let group = reader.get_row_group(group)?;
-        if group.num_columns() != places.len() + 1 {
-            return Err(broken("the table has other columns than its features"));
+        if group.num_columns() != feature_indices.len() + 1 {
+            return Err(table_error("the table has other columns than its features"));
         }
 
         let mut rows = vec![schema.layout.empty_row(); group.metadata().num_rows() as usize];
-        for (at, &place) in places.iter().enumerate() {
-            let is_list = schema.group.spec.features[place].collection.is_some();
-            let values = column(group.get_column_reader(at + 1)?, rows.len(), is_list)?;
-            rows.iter_mut().zip(values).for_each(|(row, value)| row[place] = value);
+        for (column_index, &feature_index) in feature_indices.iter().enumerate() {
+            let is_list = schema.group.spec.features[feature_index].collection.is_some();
+            let values =
+                read_column(group.get_column_reader(column_index + 1)?, rows.len(), is_list)?;
+            rows.iter_mut().zip(values).for_each(|(row, value)| row[feature_index] = value);
         }
 
-        let numbers = column(group.get_column_reader(0)?, rows.len(), false)?;
-        for (number, row) in numbers.into_iter().zip(rows) {
-            let number = number.and_then(|it| it.as_u64());
-            let number = number.ok_or_else(|| broken("a row has no number"))?;
-            let (id, entry) = schema.record(row, None).map_err(|it| in_row(it, Some(number), 0))?;
+        let row_numbers = read_column(group.get_column_reader(0)?, rows.len(), false)?;
+        for (row_number, row) in row_numbers.into_iter().zip(rows) {
+            let row_number = row_number.and_then(|it| it.as_u64());
+            let row_number = row_number.ok_or_else(|| table_error("a row has no number"))?;
+            let (id, entry) = schema
+                .record_from_row(row, None)
+                .map_err(|it| with_row_number(it, Some(row_number), 0))?;
             let lane = BuildHasherDefault::<DefaultHasher>::default().hash_one(id) as usize;
-            writeln!(lanes[lane % paths.len()], "[{number},{}]", entry.values).map_err(broken)?;
+            writeln!(lane_writers[lane % paths.len()], "[{row_number},{}]", entry.values)
+                .map_err(table_error)?;
         }
     }
 
-    lanes.iter_mut().try_for_each(Write::flush).map_err(broken)
+    lane_writers.iter_mut().try_for_each(Write::flush).map_err(table_error)
 }
 
 /// Reads one column. List features are stored as JSON strings.
-fn column(reader: ColumnReader, rows: usize, is_list: bool) -> Result<Vec<Option<Value>>> {
+fn read_column(
+    reader: ColumnReader,
+    row_count: usize,
+    is_list: bool,
+) -> Result<Vec<Option<Value>>> {
     match reader {
-        ColumnReader::Int64ColumnReader(reader) => cells(reader, rows, |it| Ok(it.into())),
+        ColumnReader::Int64ColumnReader(reader) => {
+            read_cells(reader, row_count, |it| Ok(it.into()))
+        }
         // NaN becomes a string, which validation then rejects.
-        ColumnReader::DoubleColumnReader(reader) => cells(reader, rows, |it| {
+        ColumnReader::DoubleColumnReader(reader) => read_cells(reader, row_count, |it| {
             Ok(Number::from_f64(it).map_or_else(|| it.to_string().into(), Value::Number))
         }),
         ColumnReader::ByteArrayColumnReader(reader) => {
-            cells(reader, rows, |it: ByteArray| match is_list {
-                true => serde_json::from_slice(it.data()).map_err(broken),
+            read_cells(reader, row_count, |it: ByteArray| match is_list {
+                true => serde_json::from_slice(it.data()).map_err(table_error),
                 false => Ok(it.as_utf8()?.into()),
             })
         }
-        _ => Err(broken("no feature has the type of a column")),
+        _ => Err(table_error("no feature has the type of a column")),
     }
 }
 
-fn cells<T: DataType>(
+fn read_cells<T: DataType>(
     mut reader: ColumnReaderImpl<T>,
-    rows: usize,
-    value: impl Fn(T::T) -> Result<Value>,
+    row_count: usize,
+    to_value: impl Fn(T::T) -> Result<Value>,
 ) -> Result<Vec<Option<Value>>> {
-    let (mut levels, mut values) = (Vec::with_capacity(rows), Vec::with_capacity(rows));
-    if reader.read_records(rows, Some(&mut levels), None, &mut values)?.0 != rows {
-        return Err(broken("a column lacks rows"));
+    let mut levels = Vec::with_capacity(row_count);
+    let mut values = Vec::with_capacity(row_count);
+    if reader.read_records(row_count, Some(&mut levels), None, &mut values)?.0 != row_count {
+        return Err(table_error("a column lacks rows"));
     }
 
     // A column without nulls may have no definition levels.
-    levels.resize(rows, 1);
-    let (mut values, mut cells) = (values.into_iter(), Vec::with_capacity(rows));
+    levels.resize(row_count, 1);
+    let mut values = values.into_iter();
+    let mut cells = Vec::with_capacity(row_count);
     for level in levels {
-        cells.push(if level > 0 { values.next().map(&value).transpose()? } else { None });
+        cells.push(if level > 0 { values.next().map(&to_value).transpose()? } else { None });
     }
     Ok(cells)
 }

@@ -6,30 +6,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::config::StoreSection;
-use coordinator_core::{RecordKey, Records, Transaction, Write};
+use coordinator_core::{RecordKey, RecordWrite, Records, Transaction};
 use parquet::file::reader::SerializedFileReader;
 use parquet::record::RowAccessor;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use store::Store;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Error, Groups, Options};
+use crate::{FeatureGroups, FeatureStoreConfig, FeatureStoreError};
 
-struct Leader {
-    groups: Groups,
-    over: CancellationToken,
+struct TestLeader {
+    groups: FeatureGroups,
+    term_ended: CancellationToken,
 }
 
-impl Drop for Leader {
+impl Drop for TestLeader {
     fn drop(&mut self) {
-        self.over.cancel();
+        self.term_ended.cancel();
     }
 }
 
-impl Leader {
+impl TestLeader {
     fn new(folder: &Path, has_peers: bool, desired: &str) -> Self {
         let features = json!([
             { "name": "id", "type": "integer" },
@@ -42,57 +42,60 @@ impl Leader {
         let record =
             json!({ "id": "g", "name": "g", "desired": desired, "spec": spec, "status": status });
 
-        let (key, json) = (RecordKey::new("feature-group", "g"), record.to_string().into_bytes());
+        let key = RecordKey::new("feature-group", "g");
+        let json = record.to_string().into_bytes();
         let mut records = Records::default();
         records.apply(
             1,
-            &Transaction { writes: vec![Write::Put { key, json }], ..Transaction::default() },
+            &Transaction { writes: vec![RecordWrite::Put { key, json }], ..Transaction::default() },
         );
 
         let uri = format!("file://{}", folder.display());
         let section = StoreSection { uri, ..StoreSection::default() };
-        let options = Options {
+        let options = FeatureStoreConfig {
             store: Store::open(&section, &section.uri).expect("a store"),
-            objects: Objects::of(&section),
+            objects: ObjectClient::from_config(&section),
             folder: folder.to_owned(),
             valkey: None,
             has_peers,
         };
 
-        let (records, over) = (Arc::new(records), CancellationToken::new());
-        let groups = Groups::new(Arc::new(options), move || Arc::clone(&records), over.clone());
-        Self { groups, over }
+        let records = Arc::new(records);
+        let term_ended = CancellationToken::new();
+        let groups =
+            FeatureGroups::new(Arc::new(options), move || Arc::clone(&records), term_ended.clone());
+        Self { groups, term_ended }
     }
 
-    async fn ask(&self, request: Value) -> Result<Value, Error> {
+    async fn send(&self, request: Value) -> Result<Value, FeatureStoreError> {
         let request = serde_json::from_value(request).expect("a request");
-        Ok(serde_json::from_str(&self.groups.answer("g", request).await?).expect("JSON"))
+        Ok(serde_json::from_str(&self.groups.handle_request("g", request).await?).expect("JSON"))
     }
 
-    async fn write(&self, writes: Value) -> Result<Value, Error> {
-        self.ask(json!({ "write": writes })).await
+    async fn write(&self, writes: Value) -> Result<Value, FeatureStoreError> {
+        self.send(json!({ "write": writes })).await
     }
 
-    async fn read(&self, id: u64) -> Result<Value, Error> {
+    async fn read(&self, id: u64) -> Result<Value, FeatureStoreError> {
         let read = json!({ "read": { "ids": [id.to_string()], "features": [] } });
-        Ok(self.ask(read).await?[0].clone())
+        Ok(self.send(read).await?[0].clone())
     }
 
     async fn flush(&self) {
-        let flush = || self.ask(json!({ "flush": { "through": null } }));
+        let flush = || self.send(json!({ "flush": { "through": null } }));
         while !flush().await.expect("flushed")["through"].is_null() {}
     }
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
+fn list_files(folder: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    paths.flat_map(|path| if path.is_dir() { list_files(&path) } else { vec![path] }).collect()
 }
 
 /// Returns the id and `n` of every offline row, ordered by `api_invocation_time`.
-fn offline(folder: &Path) -> Vec<(i64, Option<i64>)> {
+fn offline_rows(folder: &Path) -> Vec<(i64, Option<i64>)> {
     let mut rows = Vec::new();
-    for path in files(&folder.join("buckets/b")) {
+    for path in list_files(&folder.join("buckets/b")) {
         for row in SerializedFileReader::new(File::open(path).expect("a file")).expect("Parquet") {
             let row = row.expect("a row");
             assert_eq!(row.get_bool(6).expect("is_deleted"), row.get_long(2).is_err());
@@ -106,103 +109,111 @@ fn offline(folder: &Path) -> Vec<(i64, Option<i64>)> {
 }
 
 #[tokio::test]
-async fn both_stores_follow_a_model_while_leaders_end_at_any_time() {
+async fn both_stores_match_a_reference_model_across_random_failovers() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut random = ChaCha8Rng::seed_from_u64(39);
-    let mut below = |end: u64| random.next_u64() % end;
-    let mut leader = Leader::new(folder.path(), false, "running");
-    let (mut newest, mut history) = (BTreeMap::<u64, (u64, Option<i64>)>::new(), Vec::new());
+    let mut rng = ChaCha8Rng::seed_from_u64(39);
+    let mut random_below = |end: u64| rng.next_u64() % end;
+    let mut leader = TestLeader::new(folder.path(), false, "running");
+    let mut expected_online = BTreeMap::<u64, (u64, Option<i64>)>::new();
+    let mut expected_offline = Vec::new();
 
-    for turn in 0..300 {
-        let (id, time) = (below(40), (turn / 20 + below(4)) * 1_000);
-        let n = i64::MAX - turn as i64;
-        let present = newest.get(&id).map(|(time, _)| *time);
-        let mut writes = json!({ "key": turn.to_string() });
-        if below(5) > 0 {
+    for iteration in 0..300 {
+        let id = random_below(40);
+        let time = (iteration / 20 + random_below(4)) * 1_000;
+        let n = i64::MAX - iteration as i64;
+        let current_time = expected_online.get(&id).map(|(time, _)| *time);
+        let mut writes = json!({ "key": iteration.to_string() });
+        if random_below(5) > 0 {
             writes["put"] =
                 json!([{ "id": id, "time": time, "n": n, "a \"b\"": ["x".repeat(200)] }]);
-            history.push((id as i64, Some(n)));
-            if present <= Some(time) {
-                newest.insert(id, (time, Some(n)));
+            expected_offline.push((id as i64, Some(n)));
+            if current_time <= Some(time) {
+                expected_online.insert(id, (time, Some(n)));
             }
         } else {
-            let hard = below(2) == 0 && present < Some(time);
+            let hard = random_below(2) == 0 && current_time < Some(time);
             writes["delete"] =
                 json!([{ "id": id.to_string(), "event_time": time.to_string(), "hard": hard }]);
-            history.push((id as i64, None));
+            expected_offline.push((id as i64, None));
             if hard {
-                newest.remove(&id);
-            } else if present < Some(time) {
-                newest.insert(id, (time, None));
+                expected_online.remove(&id);
+            } else if current_time < Some(time) {
+                expected_online.insert(id, (time, None));
             }
         }
 
-        let written = leader.write(writes.clone()).await.expect("written");
-        if below(8) == 0 {
+        let response = leader.write(writes.clone()).await.expect("written");
+        if random_below(8) == 0 {
             leader.flush().await;
         }
 
-        if below(15) == 0 {
+        if random_below(15) == 0 {
             // The old leader's checkpoint may be half written, and the client may have missed the
             // response.
-            tokio::time::sleep(std::time::Duration::from_millis(below(10))).await;
-            leader = Leader::new(folder.path(), false, "running");
-            while let Err(Error::Lost(_)) = leader.read(0).await {
-                leader = Leader::new(folder.path(), false, "running");
+            tokio::time::sleep(std::time::Duration::from_millis(random_below(10))).await;
+            leader = TestLeader::new(folder.path(), false, "running");
+            while let Err(FeatureStoreError::SessionLost(_)) = leader.read(0).await {
+                leader = TestLeader::new(folder.path(), false, "running");
             }
-            assert_eq!(leader.write(writes).await, Ok(written));
+            assert_eq!(leader.write(writes).await, Ok(response));
         }
 
-        let id = below(40);
-        let found = leader.read(id).await.expect("read");
-        assert_eq!(found["values"]["n"].as_i64(), newest.get(&id).and_then(|(_, n)| *n), "{turn}");
+        let id = random_below(40);
+        let record = leader.read(id).await.expect("read");
+        assert_eq!(
+            record["values"]["n"].as_i64(),
+            expected_online.get(&id).and_then(|(_, n)| *n),
+            "{iteration}"
+        );
     }
 
     drop(leader);
-    Leader::new(folder.path(), false, "deleted").groups.erase("g").await.expect("erased");
-    assert_eq!(offline(folder.path()), history);
-    assert_eq!(files(&folder.path().join("features")), Vec::<PathBuf>::new());
+    TestLeader::new(folder.path(), false, "deleted").groups.erase("g").await.expect("erased");
+    assert_eq!(offline_rows(folder.path()), expected_offline);
+    assert_eq!(list_files(&folder.path().join("features")), Vec::<PathBuf>::new());
 }
 
 #[tokio::test]
 async fn a_leader_that_was_replaced_neither_reads_nor_writes() {
     let folder = tempfile::tempdir().expect("a folder");
     let put = |n: i64| json!({ "put": [{ "id": 1, "time": 1, "n": n }] });
-    let leaders = [(); 3].map(|()| Leader::new(folder.path(), true, "running"));
+    let leaders = [(); 3].map(|()| TestLeader::new(folder.path(), true, "running"));
 
     leaders[0].write(put(0)).await.expect("written");
     leaders[1].write(put(1)).await.expect("written");
-    assert!(matches!(leaders[0].read(1).await, Err(Error::Lost(_))));
+    assert!(matches!(leaders[0].read(1).await, Err(FeatureStoreError::SessionLost(_))));
 
-    leaders[0].over.cancel();
+    leaders[0].term_ended.cancel();
     leaders[2].write(put(2)).await.expect("written");
     leaders[2].flush().await;
-    assert!(matches!(leaders[1].write(put(3)).await, Err(Error::Lost(_))));
-    assert_eq!(offline(folder.path()), [0, 1, 2].map(|n| (1, Some(n))));
+    assert!(matches!(leaders[1].write(put(3)).await, Err(FeatureStoreError::SessionLost(_))));
+    assert_eq!(offline_rows(folder.path()), [0, 1, 2].map(|n| (1, Some(n))));
 }
 
 #[tokio::test]
-async fn requests_are_taken_whole_or_refused_with_their_row() {
+async fn writes_are_atomic_and_errors_name_the_row() {
     let folder = tempfile::tempdir().expect("a folder");
-    let leader = Leader::new(folder.path(), false, "running");
-    let (now, good) = (api::now_ms() / 1_000, json!({ "id": 2, "time": 5, "n": 2 }));
-    let first = json!({ "put": [{ "id": "01", "time": now, "n": 1 }], "ttl_seconds": 1_000 });
-    leader.write(first).await.expect("written");
+    let leader = TestLeader::new(folder.path(), false, "running");
+    let now = api::now_ms() / 1_000;
+    let valid_row = json!({ "id": 2, "time": 5, "n": 2 });
+    let initial_write =
+        json!({ "put": [{ "id": "01", "time": now, "n": 1 }], "ttl_seconds": 1_000 });
+    leader.write(initial_write).await.expect("written");
 
-    for (mut writes, text) in [
-        (json!({ "put": [good, { "id": 3 }] }), "row 8: the event time `time` is missing"),
+    for (mut writes, expected) in [
+        (json!({ "put": [valid_row, { "id": 3 }] }), "row 8: the event time `time` is missing"),
         (
-            json!({ "put": [good, { "id": 3, "time": 1, "n": "1,5" }] }),
+            json!({ "put": [valid_row, { "id": 3, "time": 1, "n": "1,5" }] }),
             "row 8: feature `n`: found \"1,5\"",
         ),
         (
             json!({ "put": [{ "id": 3, "time": 1, "m": null }] }),
             "row 7: feature group `g` has no feature \"m\"",
         ),
-        (json!({ "put": [good, 5] }), "row 8: cannot read the record"),
-        (json!({ "put": [good], "update": [{ "id": 3 }] }), "row 8: there is no record \"3\""),
+        (json!({ "put": [valid_row, 5] }), "row 8: cannot read the record"),
+        (json!({ "put": [valid_row], "update": [{ "id": 3 }] }), "row 8: there is no record \"3\""),
         (
-            json!({ "put": [good], "update": [{ "id": 1, "time": 1 }] }),
+            json!({ "put": [valid_row], "update": [{ "id": 1, "time": 1 }] }),
             "row 8: record \"1\" has a later",
         ),
         (
@@ -211,8 +222,8 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
         ),
     ] {
         writes["first_row"] = json!(7);
-        let refused = leader.write(writes).await.expect_err(text).to_string();
-        assert!(refused.starts_with(text), "{refused}");
+        let error = leader.write(writes).await.expect_err(expected).to_string();
+        assert!(error.starts_with(expected), "{error}");
     }
     assert_eq!(leader.read(2).await, Ok(Value::Null));
 
@@ -225,25 +236,25 @@ async fn requests_are_taken_whole_or_refused_with_their_row() {
         Ok(json!({ "values": values, "expires_ms": (now + 1_001) * 1_000 }))
     );
 
-    leader.write(json!({ "put": [good], "only": "offline" })).await.expect("written");
+    leader.write(json!({ "put": [valid_row], "only": "offline" })).await.expect("written");
     assert_eq!(leader.read(2).await, Ok(Value::Null));
 
     leader
-        .write(json!({ "put": [good], "only": "online", "ttl_seconds": 1 }))
+        .write(json!({ "put": [valid_row], "only": "online", "ttl_seconds": 1 }))
         .await
         .expect("written");
     assert_eq!(leader.read(2).await, Ok(Value::Null));
 
     leader.flush().await;
-    assert_eq!(offline(folder.path()), [(1, Some(1)), (2, Some(2))]);
+    assert_eq!(offline_rows(folder.path()), [(1, Some(1)), (2, Some(2))]);
     let hour = folder.path().join("buckets/b/data/year=1970/month=01/day=01/hour=00");
-    assert!(files(&hour)[0].to_string_lossy().contains("/19700101T000005Z_"));
+    assert!(list_files(&hour)[0].to_string_lossy().contains("/19700101T000005Z_"));
 }
 
 #[tokio::test]
 async fn a_damaged_or_missing_step_is_never_skipped() {
     let folder = tempfile::tempdir().expect("a folder");
-    let leader = Leader::new(folder.path(), false, "running");
+    let leader = TestLeader::new(folder.path(), false, "running");
     for id in [1, 2] {
         leader.write(json!({ "put": [{ "id": id, "time": 1 }] })).await.expect("written");
     }
@@ -254,8 +265,11 @@ async fn a_damaged_or_missing_step_is_never_skipped() {
     fs::write(&step, bytes).expect("changed");
 
     for _ in 0..2 {
-        let read = Leader::new(folder.path(), false, "running").read(2).await;
-        assert!(matches!(&read, Err(Error::Broken(why)) if why.contains("0002")), "{read:?}");
+        let result = TestLeader::new(folder.path(), false, "running").read(2).await;
+        assert!(
+            matches!(&result, Err(FeatureStoreError::Broken(message)) if message.contains("0002")),
+            "{result:?}"
+        );
         let _ = fs::remove_file(&step);
     }
 }

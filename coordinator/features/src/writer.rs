@@ -12,146 +12,157 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::bytes::Bytes;
 use tracing::warn;
 
-use crate::error::{Error, Result, compute};
-use crate::journal::{Change, Effect, Journal, Receipt, STEPS, Step, edits, encode};
-use crate::online::SHORT_RECORDS;
-use crate::rules::Draft;
-use crate::schema::{Checked, Schema};
-use crate::session::{Job, LEASE, Reply, Session, now_ms};
+use crate::error::{FeatureStoreError, Result, offload_if};
+use crate::journal::{
+    Journal, JournalStep, OnlineEffect, RecordChange, STEPS_FOLDER, WriteReceipt, encode_object,
+    online_edits,
+};
+use crate::online::MAX_INLINE_RECORDS;
+use crate::rules::StepBuilder;
+use crate::schema::{GroupSchema, ValidatedWrites};
+use crate::session::{GroupSession, READ_LEASE, WriteReplySender, WriterJob, now_ms};
 
 /// The capacity of the job queue. Further callers block until it has space.
-pub(crate) const JOBS_MAX: usize = 1_024;
+pub(crate) const JOB_QUEUE_CAPACITY: usize = 1_024;
 /// A step takes no more requests once it has this many records.
-const STEP_RECORDS: usize = 10_000;
+const MAX_RECORDS_PER_STEP: usize = 10_000;
 /// The delay before a failed store request is retried.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-pub(crate) struct Writer {
-    pub(crate) session: Arc<Session>,
+pub(crate) struct JournalWriter {
+    pub(crate) session: Arc<GroupSession>,
     pub(crate) journal: Journal,
-    pub(crate) jobs: mpsc::Receiver<Job>,
-    pub(crate) confirmed: watch::Sender<Instant>,
+    pub(crate) jobs: mpsc::Receiver<WriterJob>,
+    pub(crate) lease_confirmed_at: watch::Sender<Instant>,
     /// When the previous leader's read lease ends.
-    pub(crate) begins: Instant,
+    pub(crate) writable_at: Instant,
 }
 
 /// The jobs that are combined into one journal step.
 #[derive(Default)]
-struct Round {
-    writes: Vec<(Arc<Schema>, Checked, Reply)>,
-    purged: Vec<String>,
+struct JobBatch {
+    writes: Vec<(Arc<GroupSchema>, ValidatedWrites, WriteReplySender)>,
+    ids_to_purge: Vec<String>,
     cuts: Vec<oneshot::Sender<()>>,
-    records: usize,
+    record_count: usize,
 }
 
-impl Writer {
+impl JournalWriter {
     pub(crate) async fn run(mut self) -> Result<Infallible> {
-        sleep_until(self.begins).await;
+        sleep_until(self.writable_at).await;
         let session = Arc::clone(&self.session);
         loop {
             tokio::select! {
                 Some(job) = self.jobs.recv() => {
-                    let mut round = self.gather(job);
-                    let cuts = std::mem::take(&mut round.cuts);
-                    self.write(round).await?;
+                    let mut batch = self.collect_batch(job);
+                    let cuts = std::mem::take(&mut batch.cuts);
+                    self.write_batch(batch).await?;
                     for cut in cuts {
                         let time_us = lock(&session.tail).clock_us.max(now_ms() * 1_000);
-                        self.commit(Step::Cut { time_us }, false).await?;
+                        self.commit_step(JournalStep::Cut { time_us }, false).await?;
                         let _ = cut.send(());
                     }
                 }
-                () = session.wants_lease.notified() => {
-                    if self.confirmed.borrow().elapsed() >= LEASE / 2 {
-                        self.confirm().await?;
+                () = session.lease_requested.notified() => {
+                    if self.lease_confirmed_at.borrow().elapsed() >= READ_LEASE / 2 {
+                        self.renew_lease().await?;
                     }
                 }
             }
         }
     }
 
-    fn gather(&mut self, first: Job) -> Round {
-        let (mut round, mut next) = (Round::default(), Some(first));
+    fn collect_batch(&mut self, first: WriterJob) -> JobBatch {
+        let mut batch = JobBatch::default();
+        let mut next = Some(first);
         while let Some(job) = next {
             match job {
                 // The caller has gone away.
-                Job::Write { reply, .. } if reply.is_closed() => {}
-                Job::Write { schema, request, reply } => {
-                    round.records += request.operations.len();
-                    round.writes.push((schema, request, reply));
+                WriterJob::Write { reply, .. } if reply.is_closed() => {}
+                WriterJob::Write { schema, request, reply } => {
+                    batch.record_count += request.operations.len();
+                    batch.writes.push((schema, request, reply));
                 }
-                Job::Purge(ids) => {
-                    round.records += ids.len();
-                    round.purged.extend(ids);
+                WriterJob::Purge(ids) => {
+                    batch.record_count += ids.len();
+                    batch.ids_to_purge.extend(ids);
                 }
-                Job::Cut(reply) => round.cuts.push(reply),
+                WriterJob::Cut(reply) => batch.cuts.push(reply),
             }
-            next = if round.records < STEP_RECORDS { self.jobs.try_recv().ok() } else { None };
+            next = if batch.record_count < MAX_RECORDS_PER_STEP {
+                self.jobs.try_recv().ok()
+            } else {
+                None
+            };
         }
-        round
+        batch
     }
 
-    async fn write(&self, round: Round) -> Result<()> {
-        let online = round.writes.iter().filter(|(_, request, _)| request.is_online);
-        let ids = online.flat_map(|(_, request, _)| request.operations.iter().map(|(id, _)| id));
-        let ids: HashSet<&String> = ids.chain(&round.purged).collect();
+    async fn write_batch(&self, batch: JobBatch) -> Result<()> {
+        let online_writes = batch.writes.iter().filter(|(_, request, _)| request.is_online);
+        let ids =
+            online_writes.flat_map(|(_, request, _)| request.operations.iter().map(|(id, _)| id));
+        let ids: HashSet<&String> = ids.chain(&batch.ids_to_purge).collect();
         let mut ids: Vec<String> = ids.into_iter().cloned().collect();
         // Adjacent ids share pages in the online store.
         ids.sort_unstable();
         let entries = self.session.online.get(ids.clone()).await?;
 
-        let (session, is_long) = (Arc::clone(&self.session), round.records > SHORT_RECORDS);
+        let session = Arc::clone(&self.session);
+        let is_long = batch.record_count > MAX_INLINE_RECORDS;
         let clock_us = lock(&session.tail).clock_us;
         let entries = ids.into_iter().zip(entries).collect();
-        let draft = Draft { entries, changes: Vec::new(), clock_us, now_ms: now_ms() };
-        let (step, answers) = compute(is_long, move || decide(&session, round, draft)).await;
+        let builder = StepBuilder { entries, changes: Vec::new(), clock_us, now_ms: now_ms() };
+        let (step, responses) =
+            offload_if(is_long, move || build_step(&session, batch, builder)).await;
 
         match step {
-            Some(step) => self.commit(step, is_long).await?,
-            // Even a refusal must not come from a deposed leader.
-            None if !answers.is_empty() => self.confirm().await?,
+            Some(step) => self.commit_step(step, is_long).await?,
+            // Even a rejection must not come from a deposed leader.
+            None if !responses.is_empty() => self.renew_lease().await?,
             None => {}
         }
 
-        for (reply, answer) in answers {
-            let _ = reply.send(answer);
+        for (reply, response) in responses {
+            let _ = reply.send(response);
         }
         Ok(())
     }
 
     fn next_key(&self) -> (u64, String) {
         let position = lock(&self.session.tail).position + 1;
-        (position, self.journal.key(STEPS, position))
+        (position, self.journal.key(STEPS_FOLDER, position))
     }
 
-    async fn commit(&self, step: Step, is_long: bool) -> Result<()> {
+    async fn commit_step(&self, step: JournalStep, is_long: bool) -> Result<()> {
         let prepare = move || {
             let edits = match &step {
-                Step::Writes { changes, .. } => edits(changes),
-                Step::Fence | Step::Cut { .. } => Vec::new(),
+                JournalStep::Writes { changes, .. } => online_edits(changes),
+                JournalStep::Fence | JournalStep::Cut { .. } => Vec::new(),
             };
-            (Bytes::from(encode(&step)), edits, step)
+            (Bytes::from(encode_object(&step)), edits, step)
         };
-        let (bytes, edits, step) = compute(is_long, prepare).await;
+        let (bytes, edits, step) = offload_if(is_long, prepare).await;
 
         let (position, key) = self.next_key();
-        self.claim(|| self.journal.store.put_if_absent(&key, bytes.clone())).await?;
+        self.verify_next_position(|| self.journal.store.put_if_absent(&key, bytes.clone())).await?;
         self.session.online.apply(edits, position).await?;
 
         let mut tail = lock(&self.session.tail);
-        tail.add(step);
-        self.session.has_written.notify_one();
-        if tail.is_large() {
-            self.session.wants_flush.notify_one();
+        tail.push_step(step);
+        self.session.step_written.notify_one();
+        if tail.should_flush_early() {
+            self.session.flush_requested.notify_one();
         }
         Ok(())
     }
 
-    async fn confirm(&self) -> Result<()> {
+    async fn renew_lease(&self) -> Result<()> {
         let (_, key) = self.next_key();
-        self.claim(|| async {
+        self.verify_next_position(|| async {
             match self.journal.store.size(&key).await {
                 Err(StoreError::NotFound { .. }) => Ok(true),
-                found => found.map(|_| false),
+                result => result.map(|_| false),
             }
         })
         .await
@@ -159,59 +170,70 @@ impl Writer {
 
     /// Retries `probe` until the store says whether the next journal position belongs to this
     /// leader. A failed write may still arrive, so nothing else can be written at that position.
-    async fn claim<F: Future<Output = Result<bool, StoreError>>>(
+    async fn verify_next_position<F: Future<Output = Result<bool, StoreError>>>(
         &self,
-        ask: impl Fn() -> F,
+        probe: impl Fn() -> F,
     ) -> Result<()> {
         loop {
-            let began = Instant::now();
-            match ask().await {
+            let started_at = Instant::now();
+            match probe().await {
                 Ok(true) => {
-                    *lock(&self.session.problem) = None;
-                    self.confirmed.send_replace(began);
+                    *lock(&self.session.writer_error) = None;
+                    self.lease_confirmed_at.send_replace(started_at);
                     return Ok(());
                 }
-                Ok(false) => return Err(Error::replaced()),
+                Ok(false) => return Err(FeatureStoreError::leader_replaced()),
                 Err(error) => {
-                    if lock(&self.session.problem).replace(error.clone().into()).is_none() {
+                    if lock(&self.session.writer_error).replace(error.clone().into()).is_none() {
                         warn!(%error, "cannot use the journal of a feature group");
                     }
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Returns the step for a batch (`None` if it changes nothing), and the responses to send once it
 /// is committed.
-fn decide(
-    session: &Session,
-    round: Round,
-    mut draft: Draft,
-) -> (Option<Step>, Vec<(Reply, Result<u64>)>) {
-    let (mut taken, mut answers) = (HashMap::new(), Vec::new());
-    for (schema, request, reply) in round.writes {
+fn build_step(
+    session: &GroupSession,
+    batch: JobBatch,
+    mut builder: StepBuilder,
+) -> (Option<JournalStep>, Vec<(WriteReplySender, Result<u64>)>) {
+    let mut new_receipts = HashMap::new();
+    let mut responses = Vec::new();
+    for (schema, request, reply) in batch.writes {
         let key = request.key;
-        let known = |key| taken.get(&key).copied().or_else(|| lock(&session.tail).historic(&key));
-        if let Some(historic) = key.and_then(known) {
-            answers.push((reply, Ok(historic)));
+        let earlier_response = |key| {
+            new_receipts
+                .get(&key)
+                .copied()
+                .or_else(|| lock(&session.tail).remembered_response(&key))
+        };
+        if let Some(historic_count) = key.and_then(earlier_response) {
+            responses.push((reply, Ok(historic_count)));
             continue;
         }
 
-        let answer = draft.add(&schema, request);
-        taken.extend(key.zip(answer.as_ref().ok().copied()));
-        answers.push((reply, answer));
+        let response = builder.add_request(&schema, request);
+        new_receipts.extend(key.zip(response.as_ref().ok().copied()));
+        responses.push((reply, response));
     }
 
-    let Draft { mut entries, mut changes, now_ms, .. } = draft;
-    for id in round.purged {
+    let StepBuilder { mut entries, mut changes, now_ms, .. } = builder;
+    for id in batch.ids_to_purge {
         if let Some(entry) = entries.remove(&id).flatten().filter(|it| it.has_expired(now_ms)) {
-            changes.push(Change { id, entry, effect: Effect::Remove, offline_us: None });
+            changes.push(RecordChange {
+                id,
+                entry,
+                effect: OnlineEffect::Remove,
+                offline_us: None,
+            });
         }
     }
 
-    let receipt = |(key, historic)| Receipt { key, time_ms: now_ms, historic };
-    let receipts = taken.into_iter().map(receipt).collect();
-    ((!changes.is_empty()).then_some(Step::Writes { changes, receipts }), answers)
+    let receipt = |(key, historic_count)| WriteReceipt { key, time_ms: now_ms, historic_count };
+    let receipts = new_receipts.into_iter().map(receipt).collect();
+    ((!changes.is_empty()).then_some(JournalStep::Writes { changes, receipts }), responses)
 }

@@ -7,40 +7,40 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::audit::{Sink, Who};
-use api::caller::{Caller, Front, Proof};
+use api::audit::{AuditActor, AuditSink};
+use api::caller::{AuthMethod, Caller, Frontend};
 use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
-use coordinator_core::kinds::team::{self, Key};
-use coordinator_core::rights::{Rights, project_of, project_of_address, project_of_workload};
+use coordinator_core::kinds::team::{self, ApiKey};
+use coordinator_core::permissions::{Permissions, project_of, project_of_uri, project_of_workload};
 use coordinator_core::{Millis, Records, full_name};
 use store::SigningKeys;
 use tokio::time::{sleep, timeout};
 
-use crate::pass::Pass;
-use crate::rates::Rates;
-use crate::refused::Refused;
+use crate::authorized_request::AuthorizedRequest;
+use crate::error::AccessError;
+use crate::rate_limiter::RateLimiter;
 
-/// The most callers whose permissions are cached.
-const CALLERS_MAX: usize = 4_096;
+/// Maximum number of callers whose permissions are cached.
+const MAX_CACHED_CALLERS: usize = 4_096;
 /// How long a coordinator waits for current records after it starts. It then uses its own copy, so
 /// that endpoints work without a leader.
-const START_WAIT: Duration = Duration::from_secs(5);
-/// How long a follower waits before it refuses, because the key, job or bucket may have been
-/// created a moment ago.
-const LAG_WAIT: Duration = Duration::from_millis(250);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a follower waits before it rejects a request, because the key, job or bucket may have
+/// been created a moment ago.
+const REPLICATION_GRACE: Duration = Duration::from_millis(250);
 /// How long a follower then waits to catch up with the leader's commits.
-const LEADER_WAIT: Duration = Duration::from_secs(3);
-const POLL: Duration = Duration::from_millis(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A coordinator's copy of the records.
-pub trait Source: Send + Sync {
+pub trait RecordSource: Send + Sync {
     /// Returns the records.
     fn records(&self) -> Arc<Records>;
     /// Returns the applied log index, which changes whenever the records do. This is called for
     /// every request.
-    fn applied(&self) -> u64;
+    fn applied_index(&self) -> u64;
     /// Returns whether the records have been current at any time since the coordinator started.
     fn has_caught_up(&self) -> bool;
     /// Returns whether this coordinator leads, in which case its records are current.
@@ -54,111 +54,112 @@ pub trait Source: Send + Sync {
 }
 
 /// A caller's permissions at one log index.
-pub(crate) struct Granted {
-    pub(crate) rights: Rights,
+pub(crate) struct CachedPermissions {
+    pub(crate) permissions: Permissions,
     /// The endpoints that the caller has already been allowed to invoke.
-    pub(crate) endpoints: Mutex<HashSet<String>>,
+    pub(crate) allowed_endpoints: Mutex<HashSet<String>>,
 }
 
 #[derive(Default)]
-struct Known {
-    applied: u64,
-    callers: HashMap<Caller, Arc<Granted>>,
+struct PermissionCache {
+    applied_index: u64,
+    callers: HashMap<Caller, Arc<CachedPermissions>>,
     /// For each kind, names that only one project has.
-    unshared: HashMap<&'static str, HashSet<String>>,
+    unshared_names: HashMap<&'static str, HashSet<String>>,
 }
 
-impl Known {
+impl PermissionCache {
     /// Clears the cache if it is full or was built from other records.
-    fn of(&mut self, records: &Records) -> &mut Self {
-        if self.applied != records.applied() || self.callers.len() >= CALLERS_MAX {
-            *self = Self { applied: records.applied(), ..Self::default() };
+    fn refresh_for(&mut self, records: &Records) -> &mut Self {
+        if self.applied_index != records.applied_index() || self.callers.len() >= MAX_CACHED_CALLERS
+        {
+            *self = Self { applied_index: records.applied_index(), ..Self::default() };
         }
         self
     }
 }
 
-struct Shared {
+struct GateState {
     keys: SigningKeys,
-    audit: Sink,
-    source: Box<dyn Source>,
-    begun: Instant,
+    audit: AuditSink,
+    source: Box<dyn RecordSource>,
+    started_at: Instant,
     is_ready: AtomicBool,
-    known: Mutex<Known>,
-    rates: Mutex<Rates>,
+    cache: Mutex<PermissionCache>,
+    rate_limiter: Mutex<RateLimiter>,
 }
 
 /// Authenticates and authorizes one coordinator's HTTP requests. Cheap to clone.
 #[derive(Clone)]
-pub struct Gate(Arc<Shared>, Option<KeysOnly>);
+pub struct AccessGate(Arc<GateState>, Option<KeysOnly>);
 
 /// A request extension that restricts authentication to user keys and job credentials.
 #[derive(Clone, Copy, Debug)]
 pub struct KeysOnly;
 
 /// Returns the IP address that a request came from.
-pub fn address(extensions: &Extensions) -> Option<IpAddr> {
+pub fn peer_ip(extensions: &Extensions) -> Option<IpAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical())
 }
 
 /// Returns the project that owns an audit log `target`, which is either a URI or `KIND/ID` with an
 /// optional path.
 pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<String> {
-    let found = match Vec::from_iter(target.splitn(3, '/'))[..] {
-        [scheme, "", _] if scheme.ends_with(':') => Some(project_of_address(records, target)),
+    let owner = match Vec::from_iter(target.splitn(3, '/'))[..] {
+        [scheme, "", _] if scheme.ends_with(':') => Some(project_of_uri(records, target)),
         ["run", id, ..] => project_of_workload(records, id),
         [kind, id, ..] => project_of(records, kind, id),
         _ => None,
     };
-    found.filter(|project| !project.is_empty())
+    owner.filter(|project| !project.is_empty())
 }
 
-impl Gate {
+impl AccessGate {
     /// Creates a gate that verifies credentials with the cluster's signing `keys`.
-    pub fn new(keys: SigningKeys, audit: Sink, source: impl Source + 'static) -> Self {
-        let shared = Shared {
+    pub fn new(keys: SigningKeys, audit: AuditSink, source: impl RecordSource + 'static) -> Self {
+        let state = GateState {
             keys,
             audit,
             source: Box::new(source),
-            begun: Instant::now(),
+            started_at: Instant::now(),
             is_ready: AtomicBool::new(false),
-            known: Mutex::default(),
-            rates: Mutex::default(),
+            cache: Mutex::default(),
+            rate_limiter: Mutex::default(),
         };
-        Self(Arc::new(shared), None)
+        Self(Arc::new(state), None)
     }
 
     /// Returns the gate attached to a request.
     ///
     /// # Errors
     /// If the request has not come through a coordinator.
-    pub fn of(extensions: &Extensions) -> Result<Self, Refused> {
+    pub fn from_extensions(extensions: &Extensions) -> Result<Self, AccessError> {
         let gate =
             extensions.get::<Self>().map(|it| Self(Arc::clone(&it.0), extensions.get().copied()));
-        gate.ok_or_else(|| Refused::unavailable("this port cannot check rights"))
+        gate.ok_or_else(|| AccessError::unavailable("this port cannot check permissions"))
     }
 
     /// Returns the caller that a secret identifies, or `None` if it is neither a key of this
     /// cluster nor a job's credentials.
-    pub fn identify(&self, text: &str) -> Option<Caller> {
-        self.0.keys.verify(text).map(|credential| credential.caller())
+    pub fn identify_caller(&self, secret: &str) -> Option<Caller> {
+        self.0.keys.verify(secret).map(|credential| credential.caller())
     }
 
     /// Returns the worker that owns this key, unless the key was revoked. Workers have no
     /// permissions, so each route must admit them explicitly.
-    pub fn worker(&self, text: &str) -> Option<api::Name> {
-        let key = store::WorkerKey::parse(text)?;
-        let found = team::read::<team::WorkerIdentity>(&self.records(), key.worker.as_str())?;
-        found.spec.has_key(&key.hash).then_some(key.worker)
+    pub fn identify_worker(&self, secret: &str) -> Option<api::Name> {
+        let key = store::WorkerKey::parse(secret)?;
+        let identity = team::read::<team::WorkerIdentity>(&self.records(), key.worker.as_str())?;
+        identity.spec.has_key(&key.hash).then_some(key.worker)
     }
 
     /// Checks that this coordinator has had a leader recently enough to know about revoked keys.
     ///
     /// # Errors
     /// If this coordinator is cut off.
-    pub fn check_leader(&self) -> Result<(), Refused> {
+    pub fn check_leader(&self) -> Result<(), AccessError> {
         if self.0.source.is_cut_off() {
-            return Err(Refused::unavailable(
+            return Err(AccessError::unavailable(
                 "this coordinator has had no leader for longer than coordinator.cut_off_after, so it cannot know \
                  whether a key was revoked: use another coordinator, or start those that are down",
             ));
@@ -173,37 +174,57 @@ impl Gate {
 
     /// Returns whether several projects may have a live record with this name. Negative results are
     /// cached, because a lookup per request would cost 4 % of the throughput.
-    pub fn is_shared(&self, kind: &'static str, name: &str) -> bool {
-        let applied = self.0.source.applied();
-        let is_known = |known: &Known| {
-            known.applied == applied && known.unshared.get(kind).is_some_and(|it| it.contains(name))
+    pub fn is_name_shared(&self, kind: &'static str, name: &str) -> bool {
+        let applied_index = self.0.source.applied_index();
+        let is_cached = |cache: &PermissionCache| {
+            cache.applied_index == applied_index
+                && cache.unshared_names.get(kind).is_some_and(|it| it.contains(name))
         };
-        if is_known(&lock(&self.0.known)) {
+        if is_cached(&lock(&self.0.cache)) {
             return false;
         }
 
         let records = self.records();
-        let is_shared = records.live(kind, &format!("{name}{}", full_name::MARK)).next().is_some();
+        let is_shared = records
+            .list_live(kind, &format!("{name}{}", full_name::PROJECT_SEPARATOR))
+            .next()
+            .is_some();
         // Cache only names that exist, because anybody can make up names.
         if !is_shared && records.get_live(kind, name).is_some() {
-            let mut known = lock(&self.0.known);
-            known.of(&records).unshared.entry(kind).or_default().insert(name.to_owned());
+            let mut cache = lock(&self.0.cache);
+            cache
+                .refresh_for(&records)
+                .unshared_names
+                .entry(kind)
+                .or_default()
+                .insert(name.to_owned());
         }
         is_shared
     }
 
-    /// Refuses a request whose credentials are missing or wrong. `action` goes to the audit log.
-    pub fn refuse(&self, caller: &Caller, what: &str, message: &str) -> Refused {
-        let refused = Refused { status: StatusCode::UNAUTHORIZED, message: message.to_owned() };
-        self.noted(caller, what, "", refused)
+    /// Rejects a request whose credentials are missing or wrong. `action` goes to the audit log.
+    pub fn reject_unauthenticated(
+        &self,
+        caller: &Caller,
+        action: &str,
+        message: &str,
+    ) -> AccessError {
+        let rejection =
+            AccessError { status: StatusCode::UNAUTHORIZED, message: message.to_owned() };
+        self.audit_rejection(caller, action, "", rejection)
     }
 
     /// Records in the audit log what was handed to a [worker](Self::identify_worker). `target` is
     /// `run/ID` or empty.
-    pub fn given(&self, worker: api::Name, what: &str, target: &str) {
+    pub fn audit_worker_access(&self, worker: api::Name, action: &str, target: &str) {
         let project = project_of_target(&self.records().live_only(), target).unwrap_or_default();
-        let (proof, front) = (Proof::Worker(worker), Front::Cluster);
-        self.0.audit.counted(&Caller { proof, front, project, ..Caller::default() }, what, target);
+        let proof = AuthMethod::Worker(worker);
+        let front = Frontend::Cluster;
+        self.0.audit.record_frequent_change(
+            &Caller { auth_method: proof, frontend: front, project, ..Caller::default() },
+            action,
+            target,
+        );
     }
 
     /// Admits a caller whose secret has been verified.
@@ -211,53 +232,68 @@ impl Gate {
     /// # Errors
     /// Fails if the caller's credentials are no longer valid, or the caller has exceeded its rate
     /// limit.
-    pub async fn admit(&self, caller: Caller, what: &str) -> Result<Pass, Refused> {
-        if self.1.is_some() && !matches!(caller.proof, Proof::Key(_) | Proof::Job(_)) {
-            let text = "this port takes only the key of a user: get one with `cluster key create`, or use the port of \
+    pub async fn admit(
+        &self,
+        caller: Caller,
+        action: &str,
+    ) -> Result<AuthorizedRequest, AccessError> {
+        if self.1.is_some()
+            && !matches!(caller.auth_method, AuthMethod::Key(_) | AuthMethod::Job(_))
+        {
+            let message = "this port takes only the key of a user: get one with `cluster key create`, or use the port of \
                         http.listen";
-            return Err(self.refuse(&caller, what, text));
+            return Err(self.reject_unauthenticated(&caller, action, message));
         }
 
-        if caller.proof != Proof::Token {
-            self.ready().await?;
+        if caller.auth_method != AuthMethod::Token {
+            self.wait_until_ready().await?;
         }
-        let granted = self.patiently(|| self.granted(&caller)).await;
-        let granted = granted.map_err(|refused| self.noted(&caller, what, "", refused))?;
+        let grant = self.retry_if_stale(|| self.permissions_for(&caller)).await;
+        let grant =
+            grant.map_err(|rejection| self.audit_rejection(&caller, action, "", rejection))?;
 
         // A key may have been revoked while this coordinator was cut off. Jobs and metrics are
         // exempt: running jobs need no leader, and monitoring must be able to see that the leader
         // is lost.
-        let is_revocable = !matches!(caller.proof, Proof::Token | Proof::Job(_));
-        if is_revocable && granted.rights.are_roles_on && caller.front != Front::Metrics {
+        let is_revocable = !matches!(caller.auth_method, AuthMethod::Token | AuthMethod::Job(_));
+        if is_revocable && grant.permissions.are_roles_on && caller.frontend != Frontend::Metrics {
             self.check_leader()?;
         }
 
-        if let (Some(rate), Proof::Key(key)) = (granted.rights.rate, &caller.proof) {
-            let is_within = lock(&self.0.rates).take(key, rate, self.0.begun.elapsed());
-            if !is_within {
+        if let (Some(rate), AuthMethod::Key(key)) =
+            (grant.permissions.rate_limit, &caller.auth_method)
+        {
+            let is_within_limit =
+                lock(&self.0.rate_limiter).try_acquire(key, rate, self.0.started_at.elapsed());
+            if !is_within_limit {
                 let message = format!(
                     "the key `{key}` may send {} per second: try again later",
-                    api::count(rate, "request")
+                    api::format_count(rate, "request")
                 );
-                let refused = Refused { status: StatusCode::TOO_MANY_REQUESTS, message };
-                return Err(self.noted(&granted.rights.caller, what, "", refused));
+                let rejection = AccessError { status: StatusCode::TOO_MANY_REQUESTS, message };
+                return Err(self.audit_rejection(&grant.permissions.caller, action, "", rejection));
             }
         }
 
-        Ok(Pass { gate: self.clone(), shown: caller, granted, what: what.to_owned() })
+        Ok(AuthorizedRequest {
+            gate: self.clone(),
+            presented_caller: caller,
+            grant,
+            audit_action: action.to_owned(),
+        })
     }
 
     /// Waits until the records are usable for access decisions.
     ///
     /// # Errors
     /// Fails if this coordinator has no records, and so cannot know whether roles are enabled.
-    pub async fn ready(&self) -> Result<(), Refused> {
-        let Shared { source, begun, is_ready, .. } = &*self.0;
+    pub async fn wait_until_ready(&self) -> Result<(), AccessError> {
+        let GateState { source, started_at, is_ready, .. } = &*self.0;
         while !is_ready.load(Ordering::Relaxed) {
-            match (source.has_caught_up(), begun.elapsed() > START_WAIT) {
-                (false, false) => sleep(POLL).await,
+            match (source.has_caught_up(), started_at.elapsed() > STARTUP_TIMEOUT) {
+                (false, false) => sleep(POLL_INTERVAL).await,
                 (false, true) if source.records().count_all() == 0 => {
-                    return Err(Refused::unavailable(
+                    return Err(AccessError::unavailable(
                         "this coordinator has started and is catching up",
                     ));
                 }
@@ -267,83 +303,95 @@ impl Gate {
         Ok(())
     }
 
-    pub(crate) fn granted(&self, caller: &Caller) -> Result<Arc<Granted>, Refused> {
-        let (applied, now) = (self.0.source.applied(), api::now_ms());
-        let found = {
-            let known = lock(&self.0.known);
-            known.callers.get(caller).filter(|_| known.applied == applied).cloned()
+    pub(crate) fn permissions_for(
+        &self,
+        caller: &Caller,
+    ) -> Result<Arc<CachedPermissions>, AccessError> {
+        let applied_index = self.0.source.applied_index();
+        let now = api::now_ms();
+        let cached_grant = {
+            let cache = lock(&self.0.cache);
+            cache.callers.get(caller).filter(|_| cache.applied_index == applied_index).cloned()
         };
-        if let Some(found) = found.filter(|it| it.rights.expires_ms.is_none_or(|end| now < end)) {
-            return Ok(found);
+        if let Some(cached_grant) =
+            cached_grant.filter(|it| it.permissions.expires_ms.is_none_or(|end| now < end))
+        {
+            return Ok(cached_grant);
         }
 
         let records = self.records();
-        let rights = Rights::of(&records, caller, Millis(now))?;
-        let granted = Arc::new(Granted { rights, endpoints: Mutex::default() });
-        lock(&self.0.known).of(&records).callers.insert(caller.clone(), Arc::clone(&granted));
-        Ok(granted)
+        let permissions = Permissions::for_caller(&records, caller, Millis(now))?;
+        let grant =
+            Arc::new(CachedPermissions { permissions, allowed_endpoints: Mutex::default() });
+        lock(&self.0.cache)
+            .refresh_for(&records)
+            .callers
+            .insert(caller.clone(), Arc::clone(&grant));
+        Ok(grant)
     }
 
-    pub(crate) async fn patiently<T>(
+    pub(crate) async fn retry_if_stale<T>(
         &self,
-        decide: impl Fn() -> Result<T, Refused>,
-    ) -> Result<T, Refused> {
-        patiently(&*self.0.source, decide).await
+        decide: impl Fn() -> Result<T, AccessError>,
+    ) -> Result<T, AccessError> {
+        retry_if_stale(&*self.0.source, decide).await
     }
 
-    /// Writes a refusal to the audit log if it concerns the caller's permissions, and returns it.
-    pub(crate) fn noted(
+    /// Writes a rejection to the audit log if it concerns the caller's permissions, and returns it.
+    pub(crate) fn audit_rejection(
         &self,
         caller: &Caller,
-        what: &str,
+        action: &str,
         target: &str,
-        refused: Refused,
-    ) -> Refused {
-        if !matches!(refused.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) {
-            let mut who = Who::from(caller);
+        rejection: AccessError,
+    ) -> AccessError {
+        if !matches!(rejection.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) {
+            let mut actor = AuditActor::from(caller);
             // Until permissions are resolved, a caller with a key has no user.
-            if let Proof::Key(id) = &caller.proof
-                && let Some(key) = team::read::<Key>(&self.records(), id)
+            if let AuthMethod::Key(id) = &caller.auth_method
+                && let Some(key) = team::read::<ApiKey>(&self.records(), id)
             {
-                who.user = key.spec.user;
+                actor.user = key.spec.user;
             }
 
-            // Anybody can cause a refusal, so it must not read the archive.
+            // Anybody can cause a rejection, so logging it must not read the archive.
             if let Some(project) = project_of_target(&self.records().live_only(), target) {
-                who.project = project;
+                actor.project = project;
             }
-            self.0.audit.refused(who, what, target, &refused.message);
+            self.0.audit.record_refusal(actor, action, target, &rejection.message);
         }
-        refused
+        rejection
     }
 
-    pub(crate) fn audit(&self) -> &Sink {
+    pub(crate) fn audit(&self) -> &AuditSink {
         &self.0.audit
     }
 }
 
-/// Retries a refused decision while newer records may be on their way. A lagging follower, or a
-/// leader that was deposed during a pause, must not deny what the leader has acknowledged, because
-/// clients do not retry such a refusal.
-async fn patiently<T>(
-    source: &dyn Source,
-    decide: impl Fn() -> Result<T, Refused>,
-) -> Result<T, Refused> {
-    let (mut applied, mut waited) = (source.applied(), Duration::ZERO);
+/// Retries a denial while newer records may be on their way. A lagging follower, or a leader that
+/// was deposed during a pause, must not deny what the leader has acknowledged, because clients do
+/// not retry denials.
+async fn retry_if_stale<T>(
+    source: &dyn RecordSource,
+    decide: impl Fn() -> Result<T, AccessError>,
+) -> Result<T, AccessError> {
+    let mut applied_index = source.applied_index();
+    let mut waited = Duration::ZERO;
     let mut decision = decide();
     while decision.is_err() {
-        if waited >= LAG_WAIT || source.is_leader() {
-            let is_current =
-                source.is_cut_off() || timeout(LEADER_WAIT, source.catch_up()).await == Ok(true);
-            let behind =
-                || Refused::unavailable("this coordinator is behind the leader: try again");
-            return decide().map_err(|refused| if is_current { refused } else { behind() });
+        if waited >= REPLICATION_GRACE || source.is_leader() {
+            let is_current = source.is_cut_off()
+                || timeout(CATCH_UP_TIMEOUT, source.catch_up()).await == Ok(true);
+            let stale_error =
+                || AccessError::unavailable("this coordinator is behind the leader: try again");
+            return decide()
+                .map_err(|rejection| if is_current { rejection } else { stale_error() });
         }
 
-        sleep(POLL).await;
-        waited += POLL;
-        if source.applied() != applied {
-            applied = source.applied();
+        sleep(POLL_INTERVAL).await;
+        waited += POLL_INTERVAL;
+        if source.applied_index() != applied_index {
+            applied_index = source.applied_index();
             decision = decide();
         }
     }
@@ -357,18 +405,18 @@ mod tests {
     use super::*;
 
     /// A follower whose records are stale until it catches up with the leader.
-    struct Follower {
+    struct MockFollower {
         seems_to_lead: bool,
         can_catch_up: bool,
         is_current: AtomicBool,
     }
 
-    impl Source for Follower {
+    impl RecordSource for MockFollower {
         fn records(&self) -> Arc<Records> {
             Arc::default()
         }
 
-        fn applied(&self) -> u64 {
+        fn applied_index(&self) -> u64 {
             0
         }
 
@@ -391,24 +439,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_coordinator_denies_only_with_the_records_of_the_leader() {
+    async fn access_is_denied_only_with_up_to_date_records() {
         let status = async |seems_to_lead: bool, can_catch_up: bool, exists: bool| {
             let follower =
-                Follower { seems_to_lead, can_catch_up, is_current: AtomicBool::new(false) };
+                MockFollower { seems_to_lead, can_catch_up, is_current: AtomicBool::new(false) };
             let decide = || match exists && follower.is_current.load(Ordering::Relaxed) {
                 true => Ok(()),
-                false => Err(Refused::forbidden("no run")),
+                false => Err(AccessError::forbidden("no run")),
             };
-            patiently(&follower, decide).await.map_or_else(|it| it.status.as_u16(), |()| 200)
+            retry_if_stale(&follower, decide).await.map_or_else(|it| it.status.as_u16(), |()| 200)
         };
 
         for leads in [false, true] {
-            let found = tokio::join!(
+            let statuses = tokio::join!(
                 status(leads, true, true),
                 status(leads, true, false),
                 status(leads, false, true)
             );
-            assert_eq!(found, (200, 403, 503));
+            assert_eq!(statuses, (200, 403, 503));
         }
     }
 }

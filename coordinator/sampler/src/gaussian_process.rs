@@ -4,14 +4,14 @@
 //! constant mean and the best variance have closed forms.
 
 use crate::cholesky::{Cholesky, dot};
-use crate::cube::{Cube, Sample};
-use crate::warp::{self, Warped};
+use crate::cube::{Observation, UnitCube};
+use crate::warp::{self, WarpedLosses};
 
 /// A fit takes cubic time, so TPE takes over after this many samples.
-pub const SAMPLES_MAX: usize = 150;
+pub const MAX_GP_SAMPLES: usize = 150;
 /// The minimum noise, as a fraction of the variance. Less would make the covariance matrix
 /// singular.
-const NOISE_MIN: f64 = 1e-12;
+const MIN_NOISE: f64 = 1e-12;
 
 struct Kernel {
     is_categorical: Vec<bool>,
@@ -21,18 +21,18 @@ struct Kernel {
 }
 
 impl Kernel {
-    /// `log_params` holds the log length scales, followed by the log noise.
-    fn new(cube: &Cube, logarithms: &[f64]) -> Self {
-        let coordinates = logarithms.len() - 1;
+    /// Creates a kernel from `log_params`: the log length scales, followed by the log noise.
+    fn new(cube: &UnitCube, log_params: &[f64]) -> Self {
+        let coordinates = log_params.len() - 1;
         Self {
             is_categorical: (0..coordinates).map(|axis| cube.is_categorical(axis)).collect(),
-            weights: logarithms[..coordinates].iter().map(|it| 5.0 * (-2.0 * it).exp()).collect(),
-            noise: logarithms[coordinates].exp() + NOISE_MIN,
+            weights: log_params[..coordinates].iter().map(|it| 5.0 * (-2.0 * it).exp()).collect(),
+            noise: log_params[coordinates].exp() + MIN_NOISE,
         }
     }
 
     /// Returns each coordinate's contribution to the squared distance.
-    fn squares(&self, a: &[f64], b: &[f64]) -> impl Iterator<Item = f64> {
+    fn squared_distance_terms(&self, a: &[f64], b: &[f64]) -> impl Iterator<Item = f64> {
         let axes = self.weights.iter().zip(&self.is_categorical);
         a.iter().zip(b).zip(axes).map(|((a, b), (weight, &is_categorical))| {
             weight * if is_categorical { f64::from(a != b) } else { (a - b) * (a - b) }
@@ -40,7 +40,7 @@ impl Kernel {
     }
 
     fn distance(&self, a: &[f64], b: &[f64]) -> f64 {
-        self.squares(a, b).sum::<f64>().sqrt()
+        self.squared_distance_terms(a, b).sum::<f64>().sqrt()
     }
 
     fn correlation(&self, a: &[f64], b: &[f64]) -> f64 {
@@ -61,51 +61,55 @@ pub struct GaussianProcess {
 
 impl GaussianProcess {
     /// Fits a process to `samples`, whose losses must not all be equal.
-    pub fn fit(cube: &Cube, samples: &[Sample]) -> Self {
+    pub fn fit(cube: &UnitCube, samples: &[Observation]) -> Self {
         let warps = warp::candidates(&samples.iter().map(|it| it.loss).collect::<Vec<_>>());
 
         // The mean and standard deviation of a normal prior for each log parameter.
-        let length = (0.2 * (cube.axes.len() as f64).sqrt()).ln();
-        let prior = |axis| if cube.is_categorical(axis) { (0.7, 0.7) } else { (length, 0.5) };
+        let log_length_prior = (0.2 * (cube.axes.len() as f64).sqrt()).ln();
+        let prior =
+            |axis| if cube.is_categorical(axis) { (0.7, 0.7) } else { (log_length_prior, 0.5) };
         let priors: Vec<_> = (0..=cube.axes.len()).map(prior).chain([(-9.0, 4.0)]).collect();
-        let mut logarithms: Vec<_> = priors.iter().map(|&(mean, _)| mean).collect();
+        let mut log_params: Vec<_> = priors.iter().map(|&(mean, _)| mean).collect();
 
         // Rprop: a step grows while the slope keeps its sign.
         let mut steps: Vec<f64> = priors.iter().map(|&(_, deviation)| 0.3 * deviation).collect();
         for round in 0..16 {
-            let slopes = Self::new(Kernel::new(cube, &logarithms), samples, &warps).slopes();
+            let gradient = Self::new(Kernel::new(cube, &log_params), samples, &warps)
+                .log_likelihood_gradient();
             for (i, (mean, deviation)) in priors.iter().enumerate() {
-                let slope = slopes[i] - (logarithms[i] - mean) / (deviation * deviation);
+                let slope = gradient[i] - (log_params[i] - mean) / (deviation * deviation);
                 if round > 0 {
                     steps[i] *= if slope * steps[i] > 0.0 { 1.2 } else { 0.5 };
                 }
                 steps[i] = steps[i].copysign(slope);
                 if slope != 0.0 {
-                    logarithms[i] += steps[i].clamp(-deviation, *deviation);
+                    log_params[i] += steps[i].clamp(-deviation, *deviation);
                 }
             }
         }
 
-        Self::new(Kernel::new(cube, &logarithms), samples, &warps)
+        Self::new(Kernel::new(cube, &log_params), samples, &warps)
     }
 
-    fn new(kernel: Kernel, samples: &[Sample], warps: &[Warped]) -> Self {
+    fn new(kernel: Kernel, samples: &[Observation], warps: &[WarpedLosses]) -> Self {
         let mut process =
             Self { kernel, points: Vec::new(), factor: Cholesky::default(), weights: Vec::new() };
         samples.iter().for_each(|sample| process.push(&sample.point, process.kernel.noise));
 
         let count = samples.len() as f64;
         let ones = process.factor.solve(vec![1.0; samples.len()]);
-        let explain = |warped: &Warped| {
+        let score_warp = |warped: &WarpedLosses| {
             let mut residuals = process.factor.solve(warped.losses.clone());
             let mean = dot(&ones, &residuals) / dot(&ones, &ones);
             residuals.iter_mut().zip(&ones).for_each(|(residual, one)| *residual -= mean * one);
             let deviation = (dot(&residuals, &residuals) / count).sqrt();
             residuals.iter_mut().for_each(|residual| *residual /= deviation);
-            (warped.log_slope - count * deviation.ln(), residuals)
+            (warped.log_jacobian - count * deviation.ln(), residuals)
         };
 
-        if let Some((_, residuals)) = warps.iter().map(explain).max_by(|a, b| a.0.total_cmp(&b.0)) {
+        if let Some((_, residuals)) =
+            warps.iter().map(score_warp).max_by(|a, b| a.0.total_cmp(&b.0))
+        {
             process.weights = process.factor.solve_transposed(residuals);
         }
         process
@@ -117,26 +121,27 @@ impl GaussianProcess {
     }
 
     /// Returns the gradient of the log likelihood with respect to the kernel's log parameters.
-    fn slopes(&self) -> Vec<f64> {
-        let mut slopes = vec![0.0; self.kernel.weights.len()];
-        let mut noise = 0.0;
+    fn log_likelihood_gradient(&self) -> Vec<f64> {
+        let mut gradient = vec![0.0; self.kernel.weights.len()];
+        let mut noise_gradient = 0.0;
         for (i, row) in self.factor.inverse().iter().enumerate() {
             let excess = |j: usize| self.weights[i] * self.weights[j] - row[j];
-            noise += 0.5 * excess(i) * self.kernel.noise;
+            noise_gradient += 0.5 * excess(i) * self.kernel.noise;
             for j in 0..i {
-                let (a, b) = (&self.points[i], &self.points[j]);
+                let a = &self.points[i];
+                let b = &self.points[j];
                 let distance = self.kernel.distance(a, b);
                 let factor = excess(j) * (1.0 + distance) * (-distance).exp() / 3.0;
-                let squares = self.kernel.squares(a, b);
-                slopes
+                let squares = self.kernel.squared_distance_terms(a, b);
+                gradient
                     .iter_mut()
                     .zip(squares)
                     .for_each(|(slope, square)| *slope += factor * square);
             }
         }
 
-        slopes.push(noise);
-        slopes
+        gradient.push(noise_gradient);
+        gradient
     }
 
     fn correlations(&self, point: &[f64]) -> Vec<f64> {
@@ -144,7 +149,7 @@ impl GaussianProcess {
     }
 
     /// Assumes that a pending trial gets the predicted loss. That leaves no uncertainty there, and changes no mean.
-    pub fn expect(&mut self, point: &[f64]) {
+    pub fn add_pending(&mut self, point: &[f64]) {
         self.push(point, self.kernel.noise.min(1e-6));
         self.weights.push(0.0);
     }

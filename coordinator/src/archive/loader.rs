@@ -6,47 +6,55 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::lock;
-use coordinator_core::records::{Archive, Head, KIND_ARCHIVE, Segment};
-use coordinator_core::{RecordKey, Versioned};
-use history::records::Entry;
+use coordinator_core::records::{Archive, ArchiveHead, ArchiveSegment, KIND_ARCHIVE};
+use coordinator_core::{RecordKey, VersionedRecord};
+use history::records::RecordEntry;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::segments::{ArchiveError, Segments, blocking};
-use crate::index::Index;
+use super::segments::{ArchiveError, SegmentStore, run_blocking};
+use crate::index::RecordIndex;
 use crate::raft_node::RaftHandle;
 
 /// How often the loader checks the head for new segments.
-const POLL: Duration = Duration::from_millis(100);
-const RETRY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The id of the [`LoadState`] record in the index.
-const LOADED: &str = "loaded";
+const LOAD_STATE_ID: &str = "loaded";
 
 /// The index's record of the last segment that it loaded.
 #[derive(Serialize, Deserialize)]
-struct Loaded {
-    mark: String,
+struct LoadState {
+    #[serde(rename = "mark")]
+    origin_nonce: String,
     /// The head's purge position when the segment was loaded.
-    purged: u64,
+    #[serde(rename = "purged")]
+    purged_through: u64,
     /// The head's store move counter when the segment was loaded.
     #[serde(default)]
-    moved: u64,
+    #[serde(rename = "moved")]
+    move_count: u64,
 }
 
-/// One coordinator's copy of the archive.
-pub(crate) struct Loader {
-    pub(super) index: Index,
-    pub(super) segments: Segments,
+/// A coordinator's local copy of the archive.
+pub(crate) struct ArchiveLoader {
+    pub(super) index: RecordIndex,
+    pub(super) segments: SegmentStore,
     /// Whether the index is known to belong to this cluster's history.
-    is_checked: Mutex<bool>,
+    is_verified: Mutex<bool>,
     /// The error from the last load attempt. Empty if that attempt succeeded.
-    failure: Mutex<String>,
+    last_error: Mutex<String>,
 }
 
-impl Loader {
-    pub(crate) fn new(index: Index, segments: Segments) -> Arc<Self> {
-        Arc::new(Self { index, segments, is_checked: Mutex::default(), failure: Mutex::default() })
+impl ArchiveLoader {
+    pub(crate) fn new(index: RecordIndex, segments: SegmentStore) -> Arc<Self> {
+        Arc::new(Self {
+            index,
+            segments,
+            is_verified: Mutex::default(),
+            last_error: Mutex::default(),
+        })
     }
 
     /// Runs until `shutdown`. With `writes_witness`, it also writes an object that shows the other
@@ -54,149 +62,167 @@ impl Loader {
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: RaftHandle,
-        witnesses: bool,
+        writes_witness: bool,
         shutdown: CancellationToken,
     ) {
-        let witness = async {
+        let write_witness = async {
             // A coordinator that waits to be added knows no members.
-            let _ = raft.watch_members().wait_for(|members| members.seats.len() != 1).await;
+            let _ = raft.watch_members().wait_for(|members| members.members.len() != 1).await;
             // The leader reports it if this never succeeds.
-            while witnesses && self.segments.witness(raft.status().node).await.is_err() {
-                tokio::time::sleep(10 * RETRY).await;
+            while writes_witness && self.segments.write_witness(raft.status().node).await.is_err() {
+                tokio::time::sleep(10 * RETRY_DELAY).await;
             }
         };
 
-        shutdown.run_until_cancelled(async { tokio::join!(witness, self.follow(&raft)) }).await;
+        shutdown
+            .run_until_cancelled(async { tokio::join!(write_witness, self.load_loop(&raft)) })
+            .await;
     }
 
-    async fn follow(self: &Arc<Self>, raft: &RaftHandle) {
+    async fn load_loop(self: &Arc<Self>, raft: &RaftHandle) {
         // When the index began to lack needed records.
-        let mut behind: Option<Instant> = None;
-        let mut reported = String::new();
+        let mut behind_since: Option<Instant> = None;
+        let mut last_warning = String::new();
         loop {
-            let head = Arc::clone(raft.records().head());
+            let head = Arc::clone(raft.records().archive_head());
             let position = self.index.position();
-            if position < head.needed {
-                behind.get_or_insert_with(Instant::now);
-            } else if let Some(since) = behind.take() {
+            if position < head.evicted_through {
+                behind_since.get_or_insert_with(Instant::now);
+            } else if let Some(since) = behind_since.take() {
                 let seconds = format!("{:.1}", since.elapsed().as_secs_f64());
                 info!(%seconds, "the index has all archived records");
             }
 
-            let loaded = self.load_next(&head).await;
+            let result = self.load_next(&head).await;
             // A segment that was merged in the meantime is not really missing.
-            if loaded.is_err() && *raft.records().head() != head {
+            if result.is_err() && *raft.records().archive_head() != head {
                 continue;
             }
 
-            let failure = loaded.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            let former = std::mem::replace(&mut *lock(&self.failure), failure.clone());
+            let failure = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            let previous_failure = std::mem::replace(&mut *lock(&self.last_error), failure.clone());
             // A starting coordinator has an old head at first, whose segments may have been merged
             // since.
             let status = raft.status();
-            let is_sure = status.is_leader || (former == failure && status.leader.is_some());
-            if loaded.is_ok() {
-                reported.clear();
-            } else if is_sure && reported != failure {
+            let is_persistent =
+                status.is_leader || (previous_failure == failure && status.leader.is_some());
+            if result.is_ok() {
+                last_warning.clear();
+            } else if is_persistent && last_warning != failure {
                 warn!("cannot load archived records: {failure}");
-                reported.clone_from(&failure);
-                self.index.stalls(failure);
+                last_warning.clone_from(&failure);
+                self.index.report_stall(failure);
             }
 
-            match loaded {
-                Ok(true) if behind.is_some() => {
-                    let (position, last) = (self.index.position(), head.last());
+            match result {
+                Ok(true) if behind_since.is_some() => {
+                    let position = self.index.position();
+                    let last = head.last_batch();
                     info!("building the index: batch {position} of {last}");
                 }
                 Ok(true) => {}
-                Ok(false) => tokio::time::sleep(POLL).await,
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Ok(false) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Loads the next segment. Returns `false` if there is nothing to load.
-    async fn load_next(self: &Arc<Self>, head: &Arc<Head>) -> Result<bool, ArchiveError> {
-        if !self.check(head, false).await? {
+    async fn load_next(self: &Arc<Self>, head: &Arc<ArchiveHead>) -> Result<bool, ArchiveError> {
+        if !self.verify_index(head, false).await? {
             return Ok(false);
         }
 
-        let from = self.index.position();
-        let Some(segment) = head.segments.iter().find(|segment| segment.last > from) else {
+        let from_position = self.index.position();
+        let Some(segment) = head.segments.iter().find(|segment| segment.last_batch > from_position)
+        else {
             return Ok(false);
         };
 
         let entries = self.segments.read(head, segment).await?;
-        let (this, segment, head) = (Arc::clone(self), segment.clone(), Arc::clone(head));
-        blocking(move || this.load(from, segment, &head, entries)).await?.map(|()| true)
+        let loader = Arc::clone(self);
+        let segment = segment.clone();
+        let head = Arc::clone(head);
+        run_blocking(move || loader.load_segment(from_position, segment, &head, entries))
+            .await?
+            .map(|()| true)
     }
 
-    fn load(
+    fn load_segment(
         &self,
-        from: u64,
-        Segment { last, mark, .. }: Segment,
-        &Head { purged, moved, .. }: &Head,
-        entries: Vec<Entry>,
+        from_position: u64,
+        ArchiveSegment { last_batch: last, origin_nonce, .. }: ArchiveSegment,
+        &ArchiveHead { purged_through, move_count, .. }: &ArchiveHead,
+        entries: Vec<RecordEntry>,
     ) -> Result<(), ArchiveError> {
         // An index from before the last purge would keep records whose tombstones are gone.
-        if (1..purged).contains(&from) && self.loaded().is_none_or(|it| it.purged != purged) {
+        if (1..purged_through).contains(&from_position)
+            && self.load_state().is_none_or(|it| it.purged_through != purged_through)
+        {
             return self.index.clear().map_err(ArchiveError::other);
         }
 
-        let json =
-            serde_json::to_vec(&Loaded { mark, purged, moved }).map_err(ArchiveError::other)?;
-        let loaded = Versioned { version: last, json: json.into() };
-        let entries = entries.into_iter().map(|Entry { kind, id, version, record }| {
-            let record = record.map(|it| Versioned { version, json: it.get().as_bytes().into() });
+        let json = serde_json::to_vec(&LoadState { origin_nonce, purged_through, move_count })
+            .map_err(ArchiveError::other)?;
+        let state_record = VersionedRecord { version: last, json: json.into() };
+        let entries = entries.into_iter().map(|RecordEntry { kind, id, version, record }| {
+            let record =
+                record.map(|it| VersionedRecord { version, json: it.get().as_bytes().into() });
             (RecordKey { kind, id }, record)
         });
-        let entries = entries.chain([(RecordKey::new(KIND_ARCHIVE, LOADED), Some(loaded))]);
-        self.index.load(from, last, entries).map_err(ArchiveError::other)
+        let entries =
+            entries.chain([(RecordKey::new(KIND_ARCHIVE, LOAD_STATE_ID), Some(state_record))]);
+        self.index.load(from_position, last, entries).map_err(ArchiveError::other)
     }
 
-    fn loaded(&self) -> Option<Loaded> {
-        serde_json::from_slice(&self.index.get(KIND_ARCHIVE, LOADED).ok()??.json).ok()
+    fn load_state(&self) -> Option<LoadState> {
+        serde_json::from_slice(&self.index.get(KIND_ARCHIVE, LOAD_STATE_ID).ok()??.json).ok()
     }
 
     /// Clears the index unless it provably belongs to this history, which it may not after a backup
     /// is restored. Returns `false` if it is too early to tell, because a starting coordinator has
     /// an old head at first. `is_newest` asserts that `head` is current.
-    pub(crate) async fn check(
+    pub(crate) async fn verify_index(
         self: &Arc<Self>,
-        head: &Arc<Head>,
+        head: &Arc<ArchiveHead>,
         is_newest: bool,
     ) -> Result<bool, ArchiveError> {
-        if head.moved > 0 {
-            let (this, moved) = (Arc::clone(self), head.moved);
-            blocking(move || this.forget_former_addresses(moved)).await??;
+        if head.move_count > 0 {
+            let loader = Arc::clone(self);
+            let move_count = head.move_count;
+            run_blocking(move || loader.clear_index_if_store_moved(move_count)).await??;
         }
 
-        if self.is_checked.try_lock().is_ok_and(|is_checked| *is_checked) {
+        if self.is_verified.try_lock().is_ok_and(|is_verified| *is_verified) {
             return Ok(true);
         }
 
-        let (this, head) = (Arc::clone(self), Arc::clone(head));
-        let check = move || {
-            let (mut is_checked, position) = (lock(&this.is_checked), this.index.position());
-            if *is_checked || (position > head.last() && !is_newest) {
-                return Ok(*is_checked);
+        let loader = Arc::clone(self);
+        let head = Arc::clone(head);
+        let verify = move || {
+            let mut is_verified = lock(&loader.is_verified);
+            let position = loader.index.position();
+            if *is_verified || (position > head.last_batch() && !is_newest) {
+                return Ok(*is_verified);
             }
 
-            let mark = this.loaded().map(|loaded| loaded.mark);
-            let is_it = |it: &Segment| it.last == position && mark.as_ref() == Some(&it.mark);
-            if position > 0 && !head.segments.iter().any(is_it) {
+            let origin_nonce = loader.load_state().map(|state| state.origin_nonce);
+            let is_last_loaded = |it: &ArchiveSegment| {
+                it.last_batch == position && origin_nonce.as_ref() == Some(&it.origin_nonce)
+            };
+            if position > 0 && !head.segments.iter().any(is_last_loaded) {
                 info!("the index does not end with a segment of the archive, so it is built again");
-                this.index.clear().map_err(ArchiveError::other)?;
+                loader.index.clear().map_err(ArchiveError::other)?;
             }
 
-            *is_checked = true;
+            *is_verified = true;
             Ok(true)
         };
-        blocking(check).await?
+        run_blocking(verify).await?
     }
 
-    fn forget_former_addresses(&self, moved: u64) -> Result<(), ArchiveError> {
-        if self.loaded().is_some_and(|loaded| loaded.moved < moved) {
+    fn clear_index_if_store_moved(&self, move_count: u64) -> Result<(), ArchiveError> {
+        if self.load_state().is_some_and(|state| state.move_count < move_count) {
             info!("the store has moved, so the index is built again");
             self.index.clear().map_err(ArchiveError::other)?;
         }
@@ -204,31 +230,31 @@ impl Loader {
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        !lock(&self.failure).is_empty()
+        !lock(&self.last_error).is_empty()
     }
 }
 
-impl fmt::Debug for Loader {
+impl fmt::Debug for ArchiveLoader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Loader({})", self.index.position())
     }
 }
 
-impl Archive for Loader {
-    fn has(&self, number: u64) -> Result<(), String> {
+impl Archive for ArchiveLoader {
+    fn check_loaded_through(&self, batch_number: u64) -> Result<(), String> {
         let position = self.index.position();
-        if position >= number {
+        if position >= batch_number {
             return Ok(());
         }
-        Err(match &*lock(&self.failure) {
+        Err(match &*lock(&self.last_error) {
             failure if failure.is_empty() => {
-                format!("the index is being built (batch {position} of {number}): try again")
+                format!("the index is being built (batch {position} of {batch_number}): try again")
             }
             failure => failure.clone(),
         })
     }
 
-    fn get(&self, kind: &str, id: &str) -> Result<Option<Versioned>, String> {
+    fn get(&self, kind: &str, id: &str) -> Result<Option<VersionedRecord>, String> {
         self.index.get(kind, id).map_err(|error| error.to_string())
     }
 
@@ -236,21 +262,28 @@ impl Archive for Loader {
         &self,
         kind: &str,
         prefix: &str,
-        from: &str,
+        start_id: &str,
         limit: usize,
-    ) -> Result<Vec<(RecordKey, Versioned)>, String> {
-        self.index.list(kind, prefix, from, limit).map_err(|error| error.to_string())
+    ) -> Result<Vec<(RecordKey, VersionedRecord)>, String> {
+        self.index.list(kind, prefix, start_id, limit).map_err(|error| error.to_string())
     }
 
     fn children(&self, parent: &RecordKey, limit: usize) -> Result<Vec<RecordKey>, String> {
-        self.index.having("parent", &parent.to_string(), limit).map_err(|error| error.to_string())
+        self.index
+            .keys_where("parent", &parent.to_string(), limit)
+            .map_err(|error| error.to_string())
     }
 
-    fn members(&self, experiment: &str, limit: usize) -> Result<Vec<RecordKey>, String> {
-        self.index.having("experiment", experiment, limit).map_err(|error| error.to_string())
+    fn experiment_members(&self, experiment: &str, limit: usize) -> Result<Vec<RecordKey>, String> {
+        self.index.keys_where("experiment", experiment, limit).map_err(|error| error.to_string())
     }
 
-    fn ended_before(&self, kind: &str, ms: u64, limit: usize) -> Result<Vec<RecordKey>, String> {
-        self.index.ended_before(kind, ms, limit).map_err(|error| error.to_string())
+    fn ended_before(
+        &self,
+        kind: &str,
+        cutoff_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, String> {
+        self.index.ended_before(kind, cutoff_ms, limit).map_err(|error| error.to_string())
     }
 }

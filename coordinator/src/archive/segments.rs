@@ -4,29 +4,29 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::NodeId;
-use coordinator_core::moved::Move;
-use coordinator_core::records::{Head, Segment};
-use history::records::{self as format, Entry, SEGMENT_BYTES_MAX, SegmentError};
+use coordinator_core::records::{ArchiveHead, ArchiveSegment};
+use coordinator_core::store_move::StoreMove;
+use history::records::{self as format, MAX_SEGMENT_BYTES, RecordEntry, SegmentError};
 use store::{Store, StoreError};
 
-use crate::leader::attempts::{AttemptError, in_time};
+use crate::leader::attempts::{StoreRequestError, with_timeout};
 
 /// The timeout for one store request.
-const STORE_WAIT: Duration = Duration::from_secs(120);
+const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A user marks a segment as lost by creating an object with the segment's key plus this suffix.
-const LOST: &str = ".lost";
-/// The most records in a batch. A batch leaves Raft in one transaction.
-const BATCH_RECORDS: usize = 8_000;
+const LOST_SUFFIX: &str = ".lost";
+/// Maximum number of records in a batch. A batch leaves Raft in one transaction.
+const MAX_BATCH_RECORDS: usize = 8_000;
 /// The size at which a batch ends early.
-const BATCH_BYTES: u64 = 8 << 20;
+const MAX_BATCH_BYTES: u64 = 8 << 20;
 
 /// An error from reading or writing the archive.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ArchiveError {
     #[error(transparent)]
-    Store(#[from] AttemptError),
+    Store(#[from] StoreRequestError),
     #[error(
-        "{cause}; restore this segment from a backup, or give up its records by creating the empty object `{key}{LOST}`"
+        "{cause}; restore this segment from a backup, or give up its records by creating the empty object `{key}{LOST_SUFFIX}`"
     )]
     Unreadable { key: String, cause: String },
     #[error("{0}")]
@@ -40,32 +40,35 @@ impl ArchiveError {
 }
 
 /// Runs slow, blocking work on a separate thread.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ArchiveError> {
     tokio::task::spawn_blocking(work).await.map_err(ArchiveError::other)
 }
 
 /// Takes as many entries as fit in one batch.
-pub(super) fn next_batch(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
-    while batch.len() < BATCH_RECORDS
-        && bytes < BATCH_BYTES
+pub(super) fn next_batch(entries: &mut impl Iterator<Item = RecordEntry>) -> Vec<RecordEntry> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    while batch.len() < MAX_BATCH_RECORDS
+        && bytes < MAX_BATCH_BYTES
         && let Some(entry) = entries.next()
     {
-        bytes += entry.bytes();
+        bytes += entry.estimated_bytes();
         batch.push(entry);
     }
     batch
 }
 
 /// Rewrites the URIs in `entries` so that they point to the current store.
-fn moved(mut entries: Vec<Entry>, moves: &[Move]) -> Vec<Entry> {
-    for mover in moves.iter().map(Move::mover) {
-        for Entry { kind, record, .. } in &mut entries {
-            let json = record.as_ref().and_then(|it| mover.record(kind, it.get().as_bytes()));
-            if let Some(new) = json.and_then(|json| serde_json::from_slice(&json).ok()) {
-                *record = Some(new);
+fn apply_store_moves(mut entries: Vec<RecordEntry>, moves: &[StoreMove]) -> Vec<RecordEntry> {
+    for rewriter in moves.iter().map(StoreMove::rewriter) {
+        for RecordEntry { kind, record, .. } in &mut entries {
+            let json =
+                record.as_ref().and_then(|it| rewriter.rewrite_record(kind, it.get().as_bytes()));
+            if let Some(rewritten_record) = json.and_then(|json| serde_json::from_slice(&json).ok())
+            {
+                *record = Some(rewritten_record);
             }
         }
     }
@@ -74,15 +77,15 @@ fn moved(mut entries: Vec<Entry>, moves: &[Move]) -> Vec<Entry> {
 
 /// The archive's segments in an object store.
 #[derive(Clone, Debug)]
-pub(crate) struct Segments(pub(crate) Store);
+pub(crate) struct SegmentStore(pub(crate) Store);
 
-impl Segments {
+impl SegmentStore {
     /// Writes the next batch, and returns a new head that includes it.
     pub(super) async fn append(
         &self,
-        head: &Head,
-        batch: Vec<Entry>,
-    ) -> Result<Head, ArchiveError> {
+        head: &ArchiveHead,
+        batch: Vec<RecordEntry>,
+    ) -> Result<ArchiveHead, ArchiveError> {
         let mut head = head.clone();
         if head.folder.is_empty() {
             head.folder = store::nonce();
@@ -90,10 +93,18 @@ impl Segments {
         head.kinds.extend(batch.iter().map(|entry| entry.kind.clone()));
 
         let deleted_ms = Some(api::now_ms());
-        let (last, nonce, mark) = (head.last() + 1, String::new(), store::nonce());
-        let like = Segment { last, nonce, mark, bytes: 0, deleted_ms, moves: Vec::new() };
-        let written = self.write(&head, &like, batch).await?;
-        head.segments.push(written);
+        let (last_batch, nonce, origin_nonce) =
+            (head.last_batch() + 1, String::new(), store::nonce());
+        let template = ArchiveSegment {
+            last_batch,
+            nonce,
+            origin_nonce,
+            bytes: 0,
+            oldest_tombstone_ms: deleted_ms,
+            moves: Vec::new(),
+        };
+        let segment = self.write(&head, &template, batch).await?;
+        head.segments.push(segment);
         Ok(head)
     }
 
@@ -101,72 +112,84 @@ impl Segments {
     /// leader nor a timed-out request can overwrite a live segment.
     pub(super) async fn write(
         &self,
-        head: &Head,
-        like: &Segment,
-        entries: Vec<Entry>,
-    ) -> Result<Segment, ArchiveError> {
+        head: &ArchiveHead,
+        template: &ArchiveSegment,
+        entries: Vec<RecordEntry>,
+    ) -> Result<ArchiveSegment, ArchiveError> {
         let has_tombstones = entries.iter().any(|entry| entry.record.is_none());
-        let segment = Segment {
+        let segment = ArchiveSegment {
             nonce: store::nonce(),
-            bytes: entries.iter().map(Entry::bytes).sum(),
-            deleted_ms: like.deleted_ms.filter(|_| has_tombstones),
+            bytes: entries.iter().map(RecordEntry::estimated_bytes).sum(),
+            oldest_tombstone_ms: template.oldest_tombstone_ms.filter(|_| has_tombstones),
             // The moves were applied when the entries were read.
             moves: Vec::new(),
-            ..like.clone()
+            ..template.clone()
         };
 
-        let object_key = key(head, &segment);
+        let object_key = segment_key(head, &segment);
         let owned_key = object_key.clone();
-        let bytes = blocking(move || format::encode(&owned_key, &entries)).await?;
+        let bytes = run_blocking(move || format::encode(&owned_key, &entries)).await?;
         let bytes = bytes.map_err(ArchiveError::other)?;
-        in_time(STORE_WAIT, self.0.check_key()).await?;
-        in_time(STORE_WAIT, self.0.put(&object_key, bytes.clone().into())).await?;
+        with_timeout(STORE_TIMEOUT, self.0.check_encryption_key()).await?;
+        with_timeout(STORE_TIMEOUT, self.0.put(&object_key, bytes.clone().into())).await?;
 
         // Read the segment back: once the head lists it, every coordinator must be able to load it.
-        if in_time(STORE_WAIT, self.0.get_bounded(&object_key, SEGMENT_BYTES_MAX)).await? != bytes {
-            return Err(ArchiveError::Other(format!("`{object_key}` is not what was just written")));
+        if with_timeout(STORE_TIMEOUT, self.0.get_bounded(&object_key, MAX_SEGMENT_BYTES)).await?
+            != bytes
+        {
+            return Err(ArchiveError::Other(format!(
+                "`{object_key}` is not what was just written"
+            )));
         }
         Ok(segment)
     }
 
     pub(super) async fn read(
         &self,
-        head: &Head,
-        segment: &Segment,
-    ) -> Result<Vec<Entry>, ArchiveError> {
-        let key = key(head, segment);
+        head: &ArchiveHead,
+        segment: &ArchiveSegment,
+    ) -> Result<Vec<RecordEntry>, ArchiveError> {
+        let key = segment_key(head, segment);
         let owned_key = key.clone();
         let moves = segment.moves.clone();
-        let decode = move |bytes: &[u8]| format::decode(&owned_key, bytes).map(|entries| moved(entries, &moves));
-
-        let cause = match in_time(STORE_WAIT, self.0.get_bounded(&key, SEGMENT_BYTES_MAX)).await {
-            Ok(bytes) => match blocking(move || decode(&bytes)).await? {
-                Ok(entries) => return Ok(entries),
-                Err(error @ SegmentError::Format(_)) => {
-                    return Err(ArchiveError::Other(format!("cannot read `{key}`: {error}")));
-                }
-                Err(error) => format!("cannot read `{key}` in {}: {error}", self.0.place()),
-            },
-            Err(AttemptError::Store(
-                error @ (StoreError::NotFound { .. }
-                | StoreError::Corrupt { .. }
-                | StoreError::TooLarge { .. }),
-            )) => error.to_string(),
-            Err(error) => return Err(error.into()),
+        let decode = move |bytes: &[u8]| {
+            format::decode(&owned_key, bytes).map(|entries| apply_store_moves(entries, &moves))
         };
+
+        let cause =
+            match with_timeout(STORE_TIMEOUT, self.0.get_bounded(&key, MAX_SEGMENT_BYTES)).await {
+                Ok(bytes) => match run_blocking(move || decode(&bytes)).await? {
+                    Ok(entries) => return Ok(entries),
+                    Err(error @ SegmentError::Format(_)) => {
+                        return Err(ArchiveError::Other(format!("cannot read `{key}`: {error}")));
+                    }
+                    Err(error) => format!("cannot read `{key}` in {}: {error}", self.0.location()),
+                },
+                Err(StoreRequestError::Store(
+                    error @ (StoreError::NotFound { .. }
+                    | StoreError::Corrupt { .. }
+                    | StoreError::TooLarge { .. }),
+                )) => error.to_string(),
+                Err(error) => return Err(error.into()),
+            };
         Err(ArchiveError::Unreadable { key, cause })
     }
 
     /// Returns the keys of all objects in the segment folder.
-    pub(super) async fn list(&self, head: &Head) -> Result<BTreeSet<String>, ArchiveError> {
-        let found = in_time(STORE_WAIT, self.0.list(&format::folder(&head.folder))).await?;
-        Ok(found.into_iter().map(|object| object.key).collect())
+    pub(super) async fn list(&self, head: &ArchiveHead) -> Result<BTreeSet<String>, ArchiveError> {
+        let objects =
+            with_timeout(STORE_TIMEOUT, self.0.list(&format::segment_folder(&head.folder))).await?;
+        Ok(objects.into_iter().map(|object| object.key).collect())
     }
 
     /// Checks that the store has all segments.
-    pub(super) async fn check_present(&self, head: &Head) -> Result<(), ArchiveError> {
-        let listed = self.list(head).await?;
-        match head.segments.iter().find(|segment| !listed.contains(&key(head, segment))) {
+    pub(super) async fn check_present(&self, head: &ArchiveHead) -> Result<(), ArchiveError> {
+        let listed_keys = self.list(head).await?;
+        match head
+            .segments
+            .iter()
+            .find(|segment| !listed_keys.contains(&segment_key(head, segment)))
+        {
             Some(missing) => self.read(head, missing).await.map(drop),
             None => Ok(()),
         }
@@ -174,16 +197,16 @@ impl Segments {
 
     /// Returns the index of a segment that a user has marked as lost, and the reason that it cannot
     /// be read.
-    pub(super) async fn given_up(
+    pub(super) async fn find_lost_segment(
         &self,
-        head: &Head,
+        head: &ArchiveHead,
     ) -> Result<Option<(usize, String)>, ArchiveError> {
-        let listed = self.list(head).await?;
-        for (at, segment) in head.segments.iter().enumerate() {
-            if listed.contains(&(key(head, segment) + LOST))
+        let listed_keys = self.list(head).await?;
+        for (index, segment) in head.segments.iter().enumerate() {
+            if listed_keys.contains(&(segment_key(head, segment) + LOST_SUFFIX))
                 && let Err(ArchiveError::Unreadable { cause, .. }) = self.read(head, segment).await
             {
-                return Ok(Some((at, cause)));
+                return Ok(Some((index, cause)));
             }
         }
         Ok(None)
@@ -191,44 +214,46 @@ impl Segments {
 
     /// Deletes the listed objects that the head does not reference. The head must have been
     /// committed after the listing, which proves that no later leader wrote any of them.
-    pub(super) async fn delete_others(
+    pub(super) async fn delete_unreferenced(
         &self,
-        head: &Head,
-        mut listed: BTreeSet<String>,
+        head: &ArchiveHead,
+        mut listed_keys: BTreeSet<String>,
     ) -> Result<(), ArchiveError> {
         for segment in &head.segments {
-            listed.remove(&key(head, segment));
+            listed_keys.remove(&segment_key(head, segment));
         }
         // Later segments may be the only copy, if the coordinators were restored from an older
         // backup than the store.
-        listed.retain(|key| format::last_of(key).is_some_and(|it| it <= head.last()));
-        Ok(in_time(STORE_WAIT, self.0.delete_all(Vec::from_iter(listed))).await?)
+        listed_keys
+            .retain(|key| format::parse_last_batch(key).is_some_and(|it| it <= head.last_batch()));
+        Ok(with_timeout(STORE_TIMEOUT, self.0.delete_all(Vec::from_iter(listed_keys))).await?)
     }
 
     /// Writes a witness object, which shows the other coordinators that this one shares their
     /// store.
-    pub(super) async fn witness(&self, node: NodeId) -> Result<(), ArchiveError> {
+    pub(super) async fn write_witness(&self, node: NodeId) -> Result<(), ArchiveError> {
         let content = node.to_string().into();
         // An existing witness may belong to another cluster.
-        in_time(STORE_WAIT, self.0.put_if_absent(&format::witness(node), content)).await?;
+        with_timeout(STORE_TIMEOUT, self.0.put_if_absent(&format::witness_key(node), content))
+            .await?;
         Ok(())
     }
 
     /// Checks that coordinator `node` could load what this one writes.
     pub(super) async fn check_witness(&self, node: NodeId) -> Result<(), ArchiveError> {
-        match in_time(STORE_WAIT, self.0.size(&format::witness(node))).await {
-            Err(AttemptError::Store(error)) if error.is_not_found() => {
+        match with_timeout(STORE_TIMEOUT, self.0.size(&format::witness_key(node))).await {
+            Err(StoreRequestError::Store(error)) if error.is_not_found() => {
                 Err(ArchiveError::Other(format!(
                     "coordinator {node} has never written to {}: start it with this release, and give all \
                      coordinators the same `store.uri`",
-                    self.0.place()
+                    self.0.location()
                 )))
             }
-            found => Ok(found.map(drop)?),
+            result => Ok(result.map(drop)?),
         }
     }
 }
 
-fn key(head: &Head, segment: &Segment) -> String {
-    format::key(&head.folder, segment.last, &segment.nonce)
+fn segment_key(head: &ArchiveHead, segment: &ArchiveSegment) -> String {
+    format::segment_key(&head.folder, segment.last_batch, &segment.nonce)
 }

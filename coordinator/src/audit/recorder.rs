@@ -3,42 +3,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::audit::{Event, Sink};
+use api::audit::{AuditEvent, AuditSink};
 use api::caller::Caller;
 use api::pb;
-use api::protocol::command::{COMMAND_BYTES_MAX, Command};
+use api::protocol::command::{Command, MAX_COMMAND_BYTES};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Status};
 
-use crate::leader::leadership::Leadership;
-use crate::rpc::forward::Forwarder;
+use crate::leader::leadership::LeaderHandle;
+use crate::rpc::forward::LeaderForwarder;
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const SEND_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a search or a stopping coordinator waits for the latest events to be sent.
-const LAST_WAIT: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request id and its events. A batch is resent until the leader commits it, and the id prevents
 /// duplicates.
-type Batch = (String, Vec<Event>);
+type EventBatch = (String, Vec<AuditEvent>);
 
 /// Sends the events collected by the audit sink to the leader.
 #[derive(Clone)]
 pub(crate) struct AuditRecorder {
-    sink: Sink,
-    forwarder: Forwarder,
-    unsent: Arc<Mutex<Option<Batch>>>,
+    sink: AuditSink,
+    forwarder: LeaderForwarder,
+    unsent_batch: Arc<Mutex<Option<EventBatch>>>,
 }
 
 impl AuditRecorder {
-    pub(crate) fn new(sink: Sink, forwarder: Forwarder) -> Self {
-        Self { sink, forwarder, unsent: Arc::default() }
+    pub(crate) fn new(sink: AuditSink, forwarder: LeaderForwarder) -> Self {
+        Self { sink, forwarder, unsent_batch: Arc::default() }
     }
 
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
         loop {
-            sleep(INTERVAL).await;
+            sleep(SEND_INTERVAL).await;
             if let Err(status) = self.send_all().await {
                 tracing::debug!(%status, "events of the audit log wait for the leader");
             }
@@ -46,19 +46,21 @@ impl AuditRecorder {
     }
 
     /// Sends all collected events now, including aggregated counts. Waits only briefly.
-    pub(crate) async fn hurry(&self) {
-        self.sink.end_counts();
-        if !matches!(timeout(LAST_WAIT, self.send_all()).await, Ok(Ok(()))) {
+    pub(crate) async fn flush(&self) {
+        self.sink.flush_counts();
+        if !matches!(timeout(FLUSH_TIMEOUT, self.send_all()).await, Ok(Ok(()))) {
             tracing::warn!("the newest events of the audit log have not reached the leader");
         }
     }
 
     async fn send_all(&self) -> Result<(), Status> {
-        let mut unsent = self.unsent.lock().await;
+        let mut unsent_batch = self.unsent_batch.lock().await;
         loop {
-            let (id, events) = match unsent.clone() {
+            let (id, events) = match unsent_batch.clone() {
                 Some(batch) => batch,
-                None => (store::nonce(), self.sink.take(api::now_ms(), COMMAND_BYTES_MAX / 4)),
+                None => {
+                    (store::nonce(), self.sink.take_events(api::now_ms(), MAX_COMMAND_BYTES / 4))
+                }
             };
             if events.is_empty() {
                 return Ok(());
@@ -66,10 +68,10 @@ impl AuditRecorder {
 
             // After a small batch, new events wait for the next interval, so that a flood needs few
             // transactions.
-            let is_last = events.len() < 16 && unsent.is_none();
-            *unsent = Some((id.clone(), events.clone()));
+            let is_last = events.len() < 16 && unsent_batch.is_none();
+            *unsent_batch = Some((id.clone(), events.clone()));
             self.send(id, Command::RecordAudit { events }).await?;
-            *unsent = None;
+            *unsent_batch = None;
             if is_last {
                 return Ok(());
             }
@@ -84,14 +86,16 @@ impl AuditRecorder {
         });
 
         // Use the same id that the request would get if it were forwarded.
-        let id = crate::leader::commands::request_id(command.name(), &id)?;
-        let here = async |leadership: Leadership, _| {
-            let answer = leadership.request(Caller::token(""), command, id).await;
-            answer.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
+        let id = crate::leader::commands::scoped_request_id(command.name(), &id)?;
+        let handle_locally = async |leadership: LeaderHandle, _| {
+            let response = leadership.request(Caller::with_cluster_token(""), command, id).await;
+            response.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
         };
 
         self.forwarder
-            .answer(request, here, async |mut rpc, r| rpc.execute(r).await)
+            .route_to_leader(request, handle_locally, async |mut rpc, forwarded_request| {
+                rpc.execute(forwarded_request).await
+            })
             .await
             .map(drop)
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::pb::cluster_client::ClusterClient;
 use api::{NodeId, lock, pb};
-use coordinator_core::kinds::feature_group::{READ_IDS_MAX, Request};
+use coordinator_core::kinds::feature_group::{FeatureStoreRequest, MAX_READ_IDS};
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -18,95 +18,106 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::rpc::forward::Forwarder;
-use crate::rpc::peers::FORWARD_WAIT;
+use crate::rpc::forward::LeaderForwarder;
+use crate::rpc::peers::FORWARD_TIMEOUT;
 
 /// A read of more ids gains nothing from sharing a call.
-const SMALL_IDS: usize = 32;
+const MAX_IDS_PER_SMALL_READ: usize = 32;
 /// Each queue uses one stream, and a connection has a limited number of streams.
-const QUEUES_MAX: usize = 64;
+const MAX_QUEUES: usize = 64;
 /// A queue is closed after this long without a read.
-const IDLE: Duration = Duration::from_secs(1);
+const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times to yield so that another read can arrive. A timer would wait a whole millisecond.
-const YIELDS: usize = 3;
+const MAX_YIELDS: usize = 3;
 
 /// A group and the features to read. With separate queues, a group that is still loading delays no
 /// other.
-type Wanted = (String, Vec<String>);
-type Answer = Result<Vec<u8>, Status>;
+type QueueKey = (String, Vec<String>);
+type ReadResult = Result<Vec<u8>, Status>;
 
-struct Read {
+struct PendingRead {
     ids: Vec<String>,
-    reply: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<ReadResult>,
 }
 
-pub(super) struct Reads {
-    pub(super) forwarder: Forwarder,
+pub(super) struct ReadBatcher {
+    pub(super) forwarder: LeaderForwarder,
     /// The queues, each with a task that sends its reads.
-    queues: Mutex<HashMap<Wanted, mpsc::Sender<Read>>>,
+    queues: Mutex<HashMap<QueueKey, mpsc::Sender<PendingRead>>>,
 }
 
-impl Reads {
-    pub(super) fn new(forwarder: Forwarder) -> Self {
+impl ReadBatcher {
+    pub(super) fn new(forwarder: LeaderForwarder) -> Self {
         Self { forwarder, queues: Mutex::default() }
     }
 
     /// Adds a request to its queue. If this returns `None`, or the receiver gets no result, the
     /// caller must send the request by itself.
-    pub(super) fn join(
+    pub(super) fn enqueue(
         self: &Arc<Self>,
         group: &str,
-        request: &Request,
-    ) -> Option<oneshot::Receiver<Answer>> {
-        let Request::Read { ids, features } = request else { return None };
-        if !(1..=SMALL_IDS).contains(&ids.len()) || self.forwarder.leaderships.borrow().is_some() {
+        request: &FeatureStoreRequest,
+    ) -> Option<oneshot::Receiver<ReadResult>> {
+        let FeatureStoreRequest::Read { ids, features } = request else { return None };
+        if !(1..=MAX_IDS_PER_SMALL_READ).contains(&ids.len())
+            || self.forwarder.leaderships.borrow().is_some()
+        {
             return None;
         }
 
-        let (wanted, (reply, answer)) = ((group.to_owned(), features.clone()), oneshot::channel());
-        let read = Read { ids: ids.clone(), reply };
+        let queue_key = (group.to_owned(), features.clone());
+        let (reply, response) = oneshot::channel();
+        let read = PendingRead { ids: ids.clone(), reply };
         let mut queues = lock(&self.queues);
-        if queues.len() >= QUEUES_MAX && !queues.contains_key(&wanted) {
+        if queues.len() >= MAX_QUEUES && !queues.contains_key(&queue_key) {
             return None;
         }
 
-        let queue = queues.entry(wanted).or_insert_with_key(|wanted| {
-            let (queue, waiting) = mpsc::channel(READ_IDS_MAX);
-            tokio::spawn(Arc::clone(self).send(wanted.clone(), waiting));
+        let queue = queues.entry(queue_key).or_insert_with_key(|queue_key| {
+            let (queue, receiver) = mpsc::channel(MAX_READ_IDS);
+            tokio::spawn(Arc::clone(self).run_queue(queue_key.clone(), receiver));
             queue
         });
-        queue.try_send(read).ok().map(|()| answer)
+        queue.try_send(read).ok().map(|()| response)
     }
 
     /// Sends one queue's batches to the leader, one at a time.
-    async fn send(self: Arc<Self>, wanted: Wanted, mut waiting: mpsc::Receiver<Read>) {
-        let mut link = Link::default();
-        let (group, features) = &wanted;
+    async fn run_queue(
+        self: Arc<Self>,
+        queue_key: QueueKey,
+        mut receiver: mpsc::Receiver<PendingRead>,
+    ) {
+        let mut connection = LeaderStream::default();
+        let (group, features) = &queue_key;
         let group = group.as_str();
         let forwarder = &self.forwarder;
         loop {
-            let Ok(Some(first)) = timeout(IDLE, waiting.recv()).await else {
+            let Ok(Some(first)) = timeout(QUEUE_IDLE_TIMEOUT, receiver.recv()).await else {
                 let mut queues = lock(&self.queues);
-                if waiting.is_empty() {
-                    queues.remove(&wanted);
+                if receiver.is_empty() {
+                    queues.remove(&queue_key);
                     return;
                 }
                 continue;
             };
 
-            let reads = gather(first, &mut waiting).await;
+            let reads = collect_batch(first, &mut receiver).await;
             let ids = reads.iter().flat_map(|read| read.ids.iter().cloned()).collect();
-            let request = tonic::Request::new(Request::Read { ids, features: features.clone() });
-            let here = |leadership, request| super::answer(leadership, group, request);
-            let link = &mut link;
-            let there = move |rpc, request: tonic::Request<Request>| async move {
-                link.follow(forwarder.raft.status().leader);
-                link.ask(rpc, request.map(|request| super::message(group, &request))).await
+            let request =
+                tonic::Request::new(FeatureStoreRequest::Read { ids, features: features.clone() });
+            let handle_locally =
+                |leadership, request| super::handle_on_leader(leadership, group, request);
+            let connection = &mut connection;
+            let forward_to_leader = move |rpc, request: tonic::Request<FeatureStoreRequest>| async move {
+                connection.set_leader(forwarder.raft.status().leader);
+                connection
+                    .call(rpc, request.map(|request| super::encode_request(group, &request)))
+                    .await
             };
 
-            match forwarder.answer(request, here, there).await {
-                Ok(answer) => share(&answer.get_ref().json, reads),
-                // One invalid id must not fail the other reads. Dropping the replies makes each
+            match forwarder.route_to_leader(request, handle_locally, forward_to_leader).await {
+                Ok(response) => distribute_records(&response.get_ref().json, reads),
+                // An invalid id must not fail the other reads. Dropping the replies makes each
                 // caller retry alone.
                 Err(status) if status.code() == Code::InvalidArgument => {}
                 Err(status) => {
@@ -120,28 +131,32 @@ impl Reads {
 }
 
 /// Collects the queued reads, including those whose requests have only just arrived.
-async fn gather(first: Read, waiting: &mut mpsc::Receiver<Read>) -> Vec<Read> {
-    let (mut ids, mut reads) = (first.ids.len(), vec![first]);
-    while ids + SMALL_IDS <= READ_IDS_MAX {
-        for _ in 0..YIELDS {
-            if waiting.is_empty() {
+async fn collect_batch(
+    first: PendingRead,
+    receiver: &mut mpsc::Receiver<PendingRead>,
+) -> Vec<PendingRead> {
+    let mut id_count = first.ids.len();
+    let mut reads = vec![first];
+    while id_count + MAX_IDS_PER_SMALL_READ <= MAX_READ_IDS {
+        for _ in 0..MAX_YIELDS {
+            if receiver.is_empty() {
                 tokio::task::yield_now().await;
             }
         }
-        let Ok(read) = waiting.try_recv() else { break };
-        ids += read.ids.len();
+        let Ok(read) = receiver.try_recv() else { break };
+        id_count += read.ids.len();
         reads.push(read);
     }
     reads
 }
 
 /// Sends each read its slice of the batch's records.
-fn share(json: &[u8], reads: Vec<Read>) {
+fn distribute_records(json: &[u8], reads: Vec<PendingRead>) {
     let Ok(records) = serde_json::from_slice::<Vec<&RawValue>>(json) else { return };
     let mut rest = records.as_slice();
-    for Read { ids, reply } in reads {
-        let Some(own) = rest.split_off(..ids.len()) else { return };
-        let Ok(json) = serde_json::to_vec(own) else { return };
+    for PendingRead { ids, reply } in reads {
+        let Some(read_records) = rest.split_off(..ids.len()) else { return };
+        let Ok(json) = serde_json::to_vec(read_records) else { return };
         // The caller may have gone away.
         let _ = reply.send(Ok(json));
     }
@@ -149,32 +164,32 @@ fn share(json: &[u8], reads: Vec<Read>) {
 
 /// A stream to the leader. A message on a stream costs much less than a separate call.
 #[derive(Default)]
-struct Link {
+struct LeaderStream {
     leader: Option<NodeId>,
     stream: Option<(mpsc::UnboundedSender<pb::FeaturesRequest>, Streaming<pb::ExecuteReply>)>,
     /// Whether the leader runs an earlier release that lacks the streaming call.
-    has_no_streams: bool,
+    lacks_streaming: bool,
 }
 
-impl Link {
-    fn follow(&mut self, leader: Option<NodeId>) {
+impl LeaderStream {
+    fn set_leader(&mut self, leader: Option<NodeId>) {
         if self.leader != leader {
             *self = Self { leader, ..Self::default() };
         }
     }
 
-    async fn ask(
+    async fn call(
         &mut self,
         mut rpc: ClusterClient<Channel>,
         request: tonic::Request<pb::FeaturesRequest>,
     ) -> Result<Response<pb::ExecuteReply>, Status> {
-        if !self.has_no_streams {
-            let answer = timeout(FORWARD_WAIT, self.exchange(&mut rpc, &request)).await;
-            match answer
+        if !self.lacks_streaming {
+            let response = timeout(FORWARD_TIMEOUT, self.exchange(&mut rpc, &request)).await;
+            match response
                 .map_err(|_| Status::unavailable("the leader does not answer: try again"))?
             {
                 Ok(Some(reply)) => return Ok(Response::new(reply)),
-                Err(status) if status.code() == Code::Unimplemented => self.has_no_streams = true,
+                Err(status) if status.code() == Code::Unimplemented => self.lacks_streaming = true,
                 // The error came from the leader, not from the transport.
                 Err(status) if status.source().is_none() => return Err(status),
                 // The stream has ended or broken. The plain call below reconnects.
@@ -202,9 +217,9 @@ impl Link {
             None => {
                 let (sender, messages) = mpsc::unbounded_channel();
                 send(&sender);
-                let mut opening = tonic::Request::new(UnboundedReceiverStream::new(messages));
-                *opening.metadata_mut() = request.metadata().clone();
-                (sender, rpc.read_features(opening).await?.into_inner())
+                let mut open_request = tonic::Request::new(UnboundedReceiverStream::new(messages));
+                *open_request.metadata_mut() = request.metadata().clone();
+                (sender, rpc.read_features(open_request).await?.into_inner())
             }
         };
 

@@ -9,31 +9,31 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use coordinator_core::kinds::feature_group::{
-    Deletion, Flushed, Request as GroupRequest, WRITES_BYTES_MAX, Writes,
+    FeatureStoreRequest as GroupRequest, FlushProgress, MAX_WRITE_BYTES, RecordDeletion, WriteBatch,
 };
-use gateway::{Intake, Trusted, Unread, refuse, retry_later};
+use gateway::{BodyReadError, BodyReader, TrustedCaller, reject, with_retry_after};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
-use super::{Access, parse};
+use super::{FeatureStoreClient, parse_json};
 
 /// The limit on the total size of request bodies in memory.
-const BODIES_BYTES_MAX: u64 = 64 << 20;
+const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 20;
 
-struct Shared {
-    access: Access,
-    intake: Intake,
+struct RouteState {
+    client: FeatureStoreClient,
+    body_reader: BodyReader,
 }
 
 /// An error response's status and message.
-struct Refused(StatusCode, String);
+struct HttpError(StatusCode, String);
 
-type Answer = Result<Response, Refused>;
+type HttpResult = Result<Response, HttpError>;
 
-impl From<Status> for Refused {
+impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
         let code = match status.code() {
             Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
@@ -45,156 +45,172 @@ impl From<Status> for Refused {
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let Self(status, message) = self;
-        let response = refuse(status, &message);
-        if status == StatusCode::SERVICE_UNAVAILABLE { retry_later(response) } else { response }
+        let response = reject(status, &message);
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            with_retry_after(response)
+        } else {
+            response
+        }
     }
 }
 
-fn invalid(text: impl Into<String>) -> Refused {
-    Refused(StatusCode::BAD_REQUEST, text.into())
+fn bad_request(message: impl Into<String>) -> HttpError {
+    HttpError(StatusCode::BAD_REQUEST, message.into())
 }
 
-impl Access {
+impl FeatureStoreClient {
     /// Returns the routes. The gateway authorizes their callers.
     pub(crate) fn routes(&self) -> Router {
-        let intake = Intake::new(WRITES_BYTES_MAX as u64, BODIES_BYTES_MAX);
+        let body_reader = BodyReader::new(MAX_WRITE_BYTES as u64, MAX_BUFFERED_BODY_BYTES);
         let wrong_method =
-            async || refuse(StatusCode::METHOD_NOT_ALLOWED, "wrong method: use GET, PUT or DELETE");
+            async || reject(StatusCode::METHOD_NOT_ALLOWED, "wrong method: use GET, PUT or DELETE");
         let records = get(read_one).put(write).delete(delete).fallback(wrong_method);
         Router::new()
             .route("/features/{group}/records", records)
-            .route("/features/{group}/read", post(read))
+            .route("/features/{group}/read", post(read_batch))
             .route("/features/{group}/flush", post(flush))
-            .with_state(Arc::new(Shared { access: self.clone(), intake }))
+            .with_state(Arc::new(RouteState { client: self.clone(), body_reader }))
     }
 }
 
-impl Shared {
+impl RouteState {
     /// Reads and parses a body. The permit reserves the body's share of the memory limit.
-    async fn body<T: DeserializeOwned + Send + 'static>(
+    async fn read_json_body<T: DeserializeOwned + Send + 'static>(
         &self,
         request: Request,
-    ) -> Result<(T, OwnedSemaphorePermit), Refused> {
+    ) -> Result<(T, OwnedSemaphorePermit), HttpError> {
         let (head, body) = request.into_parts();
-        let held = self.intake.read(&head.headers, body).await.map_err(|unread| {
-            let text = match &unread {
-                Unread::TooLarge { max } => {
+        let buffered_body = self.body_reader.read(&head.headers, body).await.map_err(|error| {
+            let message = match &error {
+                BodyReadError::TooLarge { max } => {
                     format!("the body is larger than {max} bytes: send fewer records at once")
                 }
-                Unread::NoRoom => "too many requests are being answered: try again".to_owned(),
+                BodyReadError::BudgetExhausted => {
+                    "too many requests are being answered: try again".to_owned()
+                }
                 other => other.to_string(),
             };
-            Refused(unread.status(), text)
+            HttpError(error.status(), message)
         })?;
-        Ok((parse(held.bytes, |json| serde_json::from_slice(json)).await?, held.share))
+        Ok((
+            parse_json(buffered_body.bytes, |json| serde_json::from_slice(json)).await?,
+            buffered_body.permit,
+        ))
     }
 }
 
-fn ok(json: Vec<u8>) -> Answer {
+fn json_response(json: Vec<u8>) -> HttpResult {
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json)
         .into_response())
 }
 
-fn check_trust(request: &Request) -> Result<(), Refused> {
-    let text = "writing features needs `Authorization: Bearer TOKEN` with the contents of the \
+fn require_authentication(request: &Request) -> Result<(), HttpError> {
+    let message = "writing features needs `Authorization: Bearer TOKEN` with the contents of the \
                 coordinator's token file (cluster.token_file), or with a key";
-    let trusted = request.extensions().get::<Trusted>();
-    trusted.map(drop).ok_or_else(|| Refused(StatusCode::UNAUTHORIZED, text.to_owned()))
+    let marker = request.extensions().get::<TrustedCaller>();
+    marker.map(drop).ok_or_else(|| HttpError(StatusCode::UNAUTHORIZED, message.to_owned()))
 }
 
-fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refused> {
-    Query::try_from_uri(uri).map(|Query(it)| it).map_err(|error| invalid(error.body_text()))
+fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
+    Query::try_from_uri(uri).map(|Query(it)| it).map_err(|error| bad_request(error.body_text()))
 }
 
 async fn read_one(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<RouteState>>,
     Path(group): Path<String>,
     uri: Uri,
-) -> Answer {
-    let wrong = || invalid("expected ?id=ID once, and &feature=NAME for each feature or for none");
-    let (mut ids, mut features) = (Vec::new(), Vec::new());
-    for (name, value) in query::<Vec<(String, String)>>(&uri)? {
+) -> HttpResult {
+    let usage_error =
+        || bad_request("expected ?id=ID once, and &feature=NAME for each feature or for none");
+    let mut ids = Vec::new();
+    let mut features = Vec::new();
+    for (name, value) in parse_query::<Vec<(String, String)>>(&uri)? {
         match name.as_str() {
             "id" => ids.push(value),
             "feature" => features.push(value),
-            _ => return Err(wrong()),
+            _ => return Err(usage_error()),
         }
     }
 
-    let [id] = <[String; 1]>::try_from(ids).map_err(|_| wrong())?;
-    let list = shared.access.ask(&group, GroupRequest::Read { ids: vec![id.clone()], features }).await?;
-    match list.as_slice() {
-        [b'[', record @ .., b']'] if record != b"null" => ok(record.to_vec()),
+    let [id] = <[String; 1]>::try_from(ids).map_err(|_| usage_error())?;
+    let records_json =
+        state.client.send(&group, GroupRequest::Read { ids: vec![id.clone()], features }).await?;
+    match records_json.as_slice() {
+        [b'[', record @ .., b']'] if record != b"null" => json_response(record.to_vec()),
         _ => {
-            let text = format!("feature group `{group}` has no record {}", json!(id));
-            Err(Refused(StatusCode::NOT_FOUND, text))
+            let message = format!("feature group `{group}` has no record {}", json!(id));
+            Err(HttpError(StatusCode::NOT_FOUND, message))
         }
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Read {
+struct BatchReadRequest {
     ids: Vec<Value>,
     #[serde(default)]
     features: Vec<String>,
 }
 
-async fn read(
-    State(shared): State<Arc<Shared>>,
+async fn read_batch(
+    State(state): State<Arc<RouteState>>,
     Path(group): Path<String>,
     request: Request,
-) -> Answer {
-    let (Read { ids, features }, _share) = shared.body(request).await?;
-    let text = |id: Value| match id {
-        Value::String(text) => Ok(text),
+) -> HttpResult {
+    let (BatchReadRequest { ids, features }, _permit) = state.read_json_body(request).await?;
+    let id_to_string = |id: Value| match id {
+        Value::String(id) => Ok(id),
         Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
-        _ => Err(invalid("an id must be a string or an integer of 64 bits")),
+        _ => Err(bad_request("an id must be a string or an integer of 64 bits")),
     };
-    let ids = ids.into_iter().map(text).collect::<Result<_, _>>()?;
+    let ids = ids.into_iter().map(id_to_string).collect::<Result<_, _>>()?;
 
-    let list = shared.access.ask(&group, GroupRequest::Read { ids, features }).await?;
-    ok([br#"{"records":"#.as_slice(), &list, b"}"].concat())
+    let records_json = state.client.send(&group, GroupRequest::Read { ids, features }).await?;
+    json_response([br#"{"records":"#.as_slice(), &records_json, b"}"].concat())
 }
 
 async fn write(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<RouteState>>,
     Path(group): Path<String>,
     request: Request,
-) -> Answer {
-    let trust = check_trust(&request);
-    // Read the body before refusing, or the caller may see only a closed connection.
-    let body = shared.body(request).await;
-    let (writes, _share) = trust.and(body)?;
-    ok(shared.access.ask(&group, GroupRequest::Write(writes)).await?)
+) -> HttpResult {
+    let authentication = require_authentication(&request);
+    // Read the body before rejecting, or the caller may see only a closed connection.
+    let body = state.read_json_body(request).await;
+    let (writes, _permit) = authentication.and(body)?;
+    json_response(state.client.send(&group, GroupRequest::Write(writes)).await?)
 }
 
 async fn delete(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<RouteState>>,
     Path(group): Path<String>,
     request: Request,
-) -> Answer {
-    check_trust(&request)?;
-    let writes = Writes { delete: vec![query::<Deletion>(request.uri())?], ..Writes::default() };
-    ok(shared.access.ask(&group, GroupRequest::Write(writes)).await?)
+) -> HttpResult {
+    require_authentication(&request)?;
+    let writes = WriteBatch {
+        delete: vec![parse_query::<RecordDeletion>(request.uri())?],
+        ..WriteBatch::default()
+    };
+    json_response(state.client.send(&group, GroupRequest::Write(writes)).await?)
 }
 
 async fn flush(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<RouteState>>,
     Path(group): Path<String>,
     request: Request,
-) -> Answer {
-    check_trust(&request)?;
+) -> HttpResult {
+    require_authentication(&request)?;
     let mut through = None;
     loop {
-        let response = shared.access.ask(&group, GroupRequest::Flush { through }).await?;
-        let flushed: Flushed = parse(response, |json| serde_json::from_slice(json)).await?;
-        through = flushed.through;
+        let response = state.client.send(&group, GroupRequest::Flush { through }).await?;
+        let progress: FlushProgress =
+            parse_json(response, |json| serde_json::from_slice(json)).await?;
+        through = progress.through;
         if through.is_none() {
-            return ok(b"{}".to_vec());
+            return json_response(b"{}".to_vec());
         }
     }
 }

@@ -4,36 +4,39 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::protocol::command::Command;
-use api::spec::serving::Demand;
+use api::spec::serving::RequestLoad;
 use api::{Name, pb};
-use gateway::Demands;
+use gateway::DemandTracker;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Status};
 
-use crate::leader::leadership::Leadership;
-use crate::rpc::forward::Forwarder;
+use crate::leader::leadership::LeaderHandle;
+use crate::rpc::forward::LeaderForwarder;
 
 /// Reports are repeated, because the leader forgets old ones and a new leader has none.
-const INTERVAL: Duration = Duration::from_secs(1);
-const RETRY: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// After this time, newer numbers are sent instead.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends reports until the future is dropped. Nothing is sent while there are no requests.
-pub(crate) async fn report(demands: Demands, forwarder: Forwarder) {
+pub(crate) async fn report_loop(demands: DemandTracker, forwarder: LeaderForwarder) {
     loop {
-        let all = demands.take();
-        if all.is_empty() {
-            demands.urgent().await;
-        } else if let Ok(Ok(())) = timeout(ANSWER_WAIT, send(&forwarder, all)).await {
-            let _ = timeout(INTERVAL, demands.urgent()).await;
+        let snapshot = demands.take_report();
+        if snapshot.is_empty() {
+            demands.wait_until_urgent().await;
+        } else if let Ok(Ok(())) = timeout(RESPONSE_TIMEOUT, send(&forwarder, snapshot)).await {
+            let _ = timeout(REPORT_INTERVAL, demands.wait_until_urgent()).await;
         } else {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn send(forwarder: &Forwarder, demands: BTreeMap<Name, Demand>) -> Result<(), Status> {
+async fn send(
+    forwarder: &LeaderForwarder,
+    demands: BTreeMap<Name, RequestLoad>,
+) -> Result<(), Status> {
     let source = format!("gateway {}", forwarder.peers.node);
     let command = Command::Demand { source: source.clone(), demands: demands.clone() };
     let request = Request::new(pb::ExecuteRequest {
@@ -42,8 +45,13 @@ async fn send(forwarder: &Forwarder, demands: BTreeMap<Name, Demand>) -> Result<
         user: Some(String::new()),
     });
 
-    let here = async |leadership: Leadership, _| {
-        leadership.demand(source, demands).await.map(|()| pb::ExecuteReply::default())
+    let handle_locally = async |leadership: LeaderHandle, _| {
+        leadership.report_demand(source, demands).await.map(|()| pb::ExecuteReply::default())
     };
-    forwarder.answer(request, here, async |mut rpc, r| rpc.execute(r).await).await.map(drop)
+    forwarder
+        .route_to_leader(request, handle_locally, async |mut rpc, forwarded_request| {
+            rpc.execute(forwarded_request).await
+        })
+        .await
+        .map(drop)
 }

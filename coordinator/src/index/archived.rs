@@ -7,28 +7,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api::lock;
-use coordinator_core::filter::{Cell, Key, Predicate, Test};
+use coordinator_core::filter::{Cell, CellKey, FieldFilter, Predicate};
 use coordinator_core::kinds::KINDS;
-use coordinator_core::{RecordKey, Versioned};
+use coordinator_core::{RecordKey, VersionedRecord};
 use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior};
 use tokio::sync::watch;
 use tonic::Status;
 use tracing::warn;
 
-use super::documents::{self, Dictionaries, Packed};
-use super::select::Selection;
-use super::table::{self, Listing};
+use super::documents::{self, BatchDictionaries, StoredDocument};
+use super::select::RecordSelection;
+use super::table::{self, EncodedCells};
 
 /// Increase this whenever the tables or the meaning of a cell change.
-const FORMAT: u32 = 6;
+const INDEX_FORMAT: u32 = 6;
 /// Free space below which no more records should be archived.
-const ROOM_BYTES: u64 = 16 << 20;
+const MIN_FREE_BYTES: u64 = 16 << 20;
 /// How long a request waits for segments to load.
-const LOAD_WAIT: Duration = Duration::from_secs(8);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// Parsing a record takes longer than storing it, so parsing uses up to this many threads.
-const THREADS_MAX: usize = 4;
-/// The fewest records that justify an extra thread.
-const SHARE_MIN: usize = if cfg!(test) { 4 } else { 256 };
+const MAX_THREADS: usize = 4;
+/// Minimum number of records that justifies an extra thread.
+const MIN_RECORDS_PER_THREAD: usize = if cfg!(test) { 4 } else { 256 };
 
 const SCHEMA: &str = "
     PRAGMA page_size = 16384;
@@ -41,7 +41,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS progress (layout TEXT, position INTEGER);";
 /// The cache is small, because the kernel caches the file and a larger cache would grow with the
 /// history.
-const SETTINGS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;";
+const CONNECTION_PRAGMAS: &str = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;";
 
 /// The reason that the index cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -49,15 +49,15 @@ pub(crate) enum IndexError {
     #[error("cannot use the index of the records: {0}")]
     Sql(#[from] rusqlite::Error),
     #[error("the index of the records is being built again: try again")]
-    Moved,
+    Rebuilding,
     #[error("the index of the records was written by another release or cluster")]
-    Foreign,
+    Incompatible,
 }
 
 impl IndexError {
-    fn is_damage(&self) -> bool {
-        let damage = [ErrorCode::DatabaseCorrupt, ErrorCode::NotADatabase].map(Some);
-        matches!(self, Self::Sql(error) if damage.contains(&error.sqlite_error_code()))
+    fn is_corruption(&self) -> bool {
+        let corruption_codes = [ErrorCode::DatabaseCorrupt, ErrorCode::NotADatabase].map(Some);
+        matches!(self, Self::Sql(error) if corruption_codes.contains(&error.sqlite_error_code()))
     }
 }
 
@@ -70,33 +70,33 @@ impl From<IndexError> for Status {
 type Result<T> = std::result::Result<T, IndexError>;
 
 #[derive(Debug, Default)]
-struct Progress {
+struct LoadProgress {
     position: u64,
     /// The reason that the next segment cannot be loaded.
-    stall: Option<String>,
+    stall_reason: Option<String>,
 }
 
 /// The index of archived records. All calls block, except [`ArchiveIndex::wait_for_position`].
 #[derive(Debug)]
-pub(crate) struct Archived {
+pub(crate) struct ArchiveIndex {
     path: PathBuf,
     layout: String,
     writer: Mutex<Connection>,
     /// The connection for short reads, which must not wait behind long ones.
-    points: Mutex<Connection>,
-    lists: Mutex<Connection>,
-    progress: watch::Sender<Progress>,
+    lookup_reader: Mutex<Connection>,
+    scan_reader: Mutex<Connection>,
+    progress: watch::Sender<LoadProgress>,
 }
 
-impl Archived {
+impl ArchiveIndex {
     pub(super) fn open(folder: &Path, cluster_id: &str) -> Result<Self> {
         let kinds: Vec<_> = KINDS.iter().map(|it| (it.name(), it.format(), it.columns())).collect();
-        let (path, layout) =
-            (folder.join("index.sqlite"), format!("{FORMAT} {cluster_id} {kinds:?}"));
-        let (connections, position) = open(&path, &layout)?;
-        let [writer, points, lists] = connections.map(Mutex::new);
-        let progress = watch::Sender::new(Progress { position, stall: None });
-        Ok(Self { path, layout, writer, points, lists, progress })
+        let path = folder.join("index.sqlite");
+        let layout = format!("{INDEX_FORMAT} {cluster_id} {kinds:?}");
+        let (connections, position) = open_connections(&path, &layout)?;
+        let [writer, lookup_reader, scan_reader] = connections.map(Mutex::new);
+        let progress = watch::Sender::new(LoadProgress { position, stall_reason: None });
+        Ok(Self { path, layout, writer, lookup_reader, scan_reader, progress })
     }
 
     /// Returns the position up to which segments are loaded, or 0 if none is.
@@ -109,35 +109,36 @@ impl Archived {
         &self,
         from: u64,
         to: u64,
-        entries: impl IntoIterator<Item = (RecordKey, Option<Versioned>)>,
+        entries: impl IntoIterator<Item = (RecordKey, Option<VersionedRecord>)>,
     ) -> Result<()> {
         let mut entries = Vec::from_iter(entries);
-        self.with(&self.writer, |connection| {
+        self.with_connection(&self.writer, |connection| {
             let db = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let found = position(&db)?;
-            if found != from {
-                self.progress.send_replace(Progress { position: found, stall: None });
-                return Err(IndexError::Moved);
+            let stored_position = read_position(&db)?;
+            if stored_position != from {
+                self.progress
+                    .send_replace(LoadProgress { position: stored_position, stall_reason: None });
+                return Err(IndexError::Rebuilding);
             }
 
-            let mut dictionaries = Dictionaries::default();
+            let mut dictionaries = BatchDictionaries::default();
             for (key, record) in &entries {
                 record
                     .as_ref()
-                    .map(|it| dictionaries.provide(&db, &key.kind, &it.json))
+                    .map(|it| dictionaries.ensure_dictionary(&db, &key.kind, &it.json))
                     .transpose()?;
             }
-            let prepared = prepare(&mut entries, &dictionaries);
+            let encoded_entries = encode_entries(&mut entries, &dictionaries);
 
-            let mut table = table::Writer::new(&db);
-            let mut documents = documents::Writer::new(&db, &dictionaries);
-            for ((key, _), prepared) in entries.into_iter().zip(prepared) {
+            let mut table = table::TableWriter::new(&db);
+            let mut documents = documents::DocumentWriter::new(&db, &dictionaries);
+            for ((key, _), encoded_entry) in entries.into_iter().zip(encoded_entries) {
                 if let Some((row, _)) = table::find(&db, &key.kind, &key.id)? {
                     table.remove(&key.kind, row)?;
                     documents.remove(row)?;
                 }
-                if let Some((version, listing, packed)) = prepared {
-                    documents.insert(table.insert(key, version, listing)?, packed)?;
+                if let Some((version, listing, document)) = encoded_entry {
+                    documents.insert(table.insert(key, version, listing)?, document)?;
                 }
             }
 
@@ -146,14 +147,14 @@ impl Archived {
             db.execute("UPDATE progress SET position = ?", [to.cast_signed()])?;
             db.commit()?;
 
-            self.progress.send_replace(Progress { position: to, stall: None });
+            self.progress.send_replace(LoadProgress { position: to, stall_reason: None });
             // The writer's page cache is useful only within one batch.
             Ok(connection.execute_batch("PRAGMA shrink_memory")?)
         })
     }
 
-    pub(crate) fn get(&self, kind: &str, id: &str) -> Result<Option<Versioned>> {
-        self.with(&self.points, |db| Ok(get(db, kind, id)?))
+    pub(crate) fn get(&self, kind: &str, id: &str) -> Result<Option<VersionedRecord>> {
+        self.with_connection(&self.lookup_reader, |db| Ok(get(db, kind, id)?))
     }
 
     /// Returns up to `limit` records of a kind whose ids begin with `id_prefix`, starting at the id
@@ -164,70 +165,86 @@ impl Archived {
         id_prefix: &str,
         from: &str,
         limit: usize,
-    ) -> Result<Vec<(RecordKey, Versioned)>> {
-        self.with(&self.points, |db| {
-            let mut found = Vec::new();
-            each(db, kind, id_prefix, from, |id, record| {
-                found.push((RecordKey::new(kind, id), record));
-                found.len() < limit
+    ) -> Result<Vec<(RecordKey, VersionedRecord)>> {
+        self.with_connection(&self.lookup_reader, |db| {
+            let mut records = Vec::new();
+            for_each_record(db, kind, id_prefix, from, |id, record| {
+                records.push((RecordKey::new(kind, id), record));
+                records.len() < limit
             })?;
-            Ok(found)
+            Ok(records)
         })
     }
 
     /// Returns the keys of up to `limit` records of any kind whose `field` (such as the parent)
     /// equals `id`.
-    pub(crate) fn having(&self, field: &str, id: &str, limit: usize) -> Result<Vec<RecordKey>> {
-        let predicate = Predicate::OneOf(vec![Cell { key: Key::parse(id), text: None }]);
-        let test = Test { field: field.to_owned(), predicate, is_negated: false };
-        self.keys(KINDS.iter().map(|kind| Selection::of(kind.name(), &test)), limit)
+    pub(crate) fn keys_where(&self, field: &str, id: &str, limit: usize) -> Result<Vec<RecordKey>> {
+        let predicate = Predicate::OneOf(vec![Cell { key: CellKey::parse(id), text: None }]);
+        let condition = FieldFilter { field: field.to_owned(), predicate, is_negated: false };
+        self.select_keys(
+            KINDS.iter().map(|kind| RecordSelection::matching(kind.name(), &condition)),
+            limit,
+        )
     }
 
     /// Returns the keys of up to `limit` records of a kind that ended before `cutoff_ms`, earliest
     /// first.
-    pub(crate) fn ended_before(&self, kind: &str, ms: u64, limit: usize) -> Result<Vec<RecordKey>> {
-        let predicate = Predicate::Compares("<", Key::Integer(ms.try_into().unwrap_or(i64::MAX)));
-        let test = Test { field: "ended".to_owned(), predicate, is_negated: false };
-        self.keys([Selection { order: Some("ended"), ..Selection::of(kind, &test) }], limit)
-    }
-
-    fn keys<'a>(
+    pub(crate) fn ended_before(
         &self,
-        selections: impl IntoIterator<Item = Selection<'a>>,
+        kind: &str,
+        cutoff_ms: u64,
         limit: usize,
     ) -> Result<Vec<RecordKey>> {
-        self.with(&self.points, |db| {
-            let (db, mut keys) = (db.transaction()?, Vec::new());
+        let predicate =
+            Predicate::Comparison("<", CellKey::Integer(cutoff_ms.try_into().unwrap_or(i64::MAX)));
+        let condition = FieldFilter { field: "ended".to_owned(), predicate, is_negated: false };
+        self.select_keys(
+            [RecordSelection {
+                order: Some("ended"),
+                ..RecordSelection::matching(kind, &condition)
+            }],
+            limit,
+        )
+    }
+
+    fn select_keys<'a>(
+        &self,
+        selections: impl IntoIterator<Item = RecordSelection<'a>>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>> {
+        self.with_connection(&self.lookup_reader, |db| {
+            let db = db.transaction()?;
+            let mut keys = Vec::new();
             for selection in selections {
-                let places = selection.run(&db, None, limit - keys.len())?;
-                keys.extend(places.into_iter().map(|it| RecordKey { kind: it.kind, id: it.id }));
+                let hits = selection.run(&db, None, limit - keys.len())?;
+                keys.extend(hits.into_iter().map(|it| RecordKey { kind: it.kind, id: it.id }));
             }
             Ok(keys)
         })
     }
 
     /// Runs a long read on a consistent snapshot that has reached at least `min_position`.
-    pub(super) fn read<T>(
+    pub(super) fn read_snapshot<T>(
         &self,
-        needed: u64,
+        min_position: u64,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T> {
-        self.with(&self.lists, |db| {
+        self.with_connection(&self.scan_reader, |db| {
             let db = db.transaction()?;
-            if position(&db)? < needed {
-                return Err(IndexError::Moved);
+            if read_position(&db)? < min_position {
+                return Err(IndexError::Rebuilding);
             }
             Ok(read(&db)?)
         })
     }
 
-    fn with<T>(
+    fn with_connection<T>(
         &self,
         db: &Mutex<Connection>,
         work: impl FnOnce(&mut Connection) -> Result<T>,
     ) -> Result<T> {
         let result = work(&mut lock(db));
-        if let Some(error) = result.as_ref().err().filter(|error| error.is_damage()) {
+        if let Some(error) = result.as_ref().err().filter(|error| error.is_corruption()) {
             warn!(%error, "the index is damaged, and is built again from the store");
             self.clear()?;
         }
@@ -237,38 +254,40 @@ impl Archived {
     /// Forgets all records.
     pub(crate) fn clear(&self) -> Result<()> {
         let writer = lock(&self.writer);
-        self.progress.send_replace(Progress::default());
-        let mut all = [writer, lock(&self.lists), lock(&self.points)];
-        for db in &mut all {
+        self.progress.send_replace(LoadProgress::default());
+        let mut guards = [writer, lock(&self.scan_reader), lock(&self.lookup_reader)];
+        for db in &mut guards {
             // The placeholder has no tables, so reads fail if no new file can be opened.
             **db = Connection::open_in_memory()?;
         }
 
-        remove(&self.path);
-        let (connections, position) = open(&self.path, &self.layout)?;
-        all.iter_mut().zip(connections).for_each(|(db, new)| **db = new);
-        self.progress.send_replace(Progress { position, stall: None });
+        remove_files(&self.path);
+        let (connections, position) = open_connections(&self.path, &self.layout)?;
+        guards.iter_mut().zip(connections).for_each(|(db, connection)| **db = connection);
+        self.progress.send_replace(LoadProgress { position, stall_reason: None });
         Ok(())
     }
 
-    /// While the disk is nearly full, records should stay in Raft, where lists find them without this file.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Returns whether the disk has space for more records. If not, they should stay in Raft, where
+    /// lists find them without this file.
+    pub(crate) fn has_disk_space(&self) -> bool {
         let Some(Ok(disk)) = self.path.parent().map(nix::sys::statvfs::statvfs) else {
             return false;
         };
-        u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()) >= ROOM_BYTES.into()
+        u128::from(disk.blocks_available()) * u128::from(disk.fragment_size())
+            >= MIN_FREE_BYTES.into()
     }
 
     /// Records why the next segment cannot be loaded, so that waiting requests can report it.
-    pub(crate) fn stalls(&self, why: String) {
-        self.progress.send_modify(|progress| progress.stall = Some(why));
+    pub(crate) fn report_stall(&self, reason: String) {
+        self.progress.send_modify(|progress| progress.stall_reason = Some(reason));
     }
 
     /// Waits until the segments are loaded up to `position`.
-    pub(crate) async fn reach(&self, position: u64) -> std::result::Result<(), Status> {
+    pub(crate) async fn wait_for_position(&self, position: u64) -> std::result::Result<(), Status> {
         let mut progress = self.progress.subscribe();
         let loaded = progress.wait_for(|progress| progress.position >= position);
-        if tokio::time::timeout(LOAD_WAIT, loaded).await.is_ok() {
+        if tokio::time::timeout(LOAD_TIMEOUT, loaded).await.is_ok() {
             return Ok(());
         }
 
@@ -276,64 +295,69 @@ impl Archived {
         Err(Status::unavailable(format!(
             "the leader has loaded {} of {position} segments of records that have ended: {}",
             progress.position,
-            progress.stall.as_deref().unwrap_or("try again later")
+            progress.stall_reason.as_deref().unwrap_or("try again later")
         )))
     }
 }
 
 /// Computes each entry's version, cells and compressed document, in parallel. Deletions give
 /// `None`.
-fn prepare(
-    entries: &mut [(RecordKey, Option<Versioned>)],
-    dictionaries: &Dictionaries,
-) -> Vec<Option<(u64, Option<Listing>, Packed)>> {
-    let work = |share: &mut [(RecordKey, Option<Versioned>)]| {
-        let mut pack = dictionaries.packer();
-        Vec::from_iter(share.iter_mut().map(|(key, record)| {
+fn encode_entries(
+    entries: &mut [(RecordKey, Option<VersionedRecord>)],
+    dictionaries: &BatchDictionaries,
+) -> Vec<Option<(u64, Option<EncodedCells>, StoredDocument)>> {
+    let encode_chunk = |chunk: &mut [(RecordKey, Option<VersionedRecord>)]| {
+        let mut pack = dictionaries.compressor();
+        Vec::from_iter(chunk.iter_mut().map(|(key, record)| {
             let mut record = record.take()?;
-            let listing = Listing::of(key, &mut record);
+            let listing = EncodedCells::from_record(key, &mut record);
             Some((record.version, listing, pack(key, &record.json)))
         }))
     };
 
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-    let length = entries.len().div_ceil(threads).max(SHARE_MIN);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
+    let chunk_len = entries.len().div_ceil(threads).max(MIN_RECORDS_PER_THREAD);
     std::thread::scope(|scope| {
-        let mut shares = entries.chunks_mut(length);
-        let own = shares.next();
-        let others = Vec::from_iter(shares.map(|share| scope.spawn(move || work(share))));
-        let mut all = own.map(work).unwrap_or_default();
-        for other in others {
-            all.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let mut chunks = entries.chunks_mut(chunk_len);
+        let first_chunk = chunks.next();
+        let handles = Vec::from_iter(chunks.map(|chunk| scope.spawn(move || encode_chunk(chunk))));
+        let mut results = first_chunk.map(encode_chunk).unwrap_or_default();
+        for handle in handles {
+            results.extend(handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
-        all
+        results
     })
 }
 
-fn position(db: &Connection) -> rusqlite::Result<u64> {
-    db.query_row("SELECT position FROM progress", [], |found| found.get(0).map(i64::cast_unsigned))
+fn read_position(db: &Connection) -> rusqlite::Result<u64> {
+    db.query_row("SELECT position FROM progress", [], |row| row.get(0).map(i64::cast_unsigned))
 }
 
-pub(super) fn get(db: &Connection, kind: &str, id: &str) -> rusqlite::Result<Option<Versioned>> {
-    let text = format!("{} WHERE records.kind = ? AND id = ?", documents::SELECT);
-    db.prepare_cached(&text)?.query_row([kind, id], documents::read).optional()
+pub(super) fn get(
+    db: &Connection,
+    kind: &str,
+    id: &str,
+) -> rusqlite::Result<Option<VersionedRecord>> {
+    let sql = format!("{} WHERE records.kind = ? AND id = ?", documents::SELECT_DOCUMENT);
+    db.prepare_cached(&sql)?.query_row([kind, id], documents::parse_document).optional()
 }
 
 /// Visits the records of a kind whose ids begin with `id_prefix`, in id order starting at `from`,
 /// until `visit` returns `false`.
-pub(super) fn each(
+pub(super) fn for_each_record(
     db: &Connection,
     kind: &str,
     id_prefix: &str,
     from: &str,
-    mut visit: impl FnMut(String, Versioned) -> bool,
+    mut visit: impl FnMut(String, VersionedRecord) -> bool,
 ) -> rusqlite::Result<()> {
-    let text = format!("{} WHERE records.kind = ? AND id >= ? ORDER BY id", documents::SELECT);
-    let mut statement = db.prepare_cached(&text)?;
+    let sql =
+        format!("{} WHERE records.kind = ? AND id >= ? ORDER BY id", documents::SELECT_DOCUMENT);
+    let mut statement = db.prepare_cached(&sql)?;
     let mut rows = statement.query([kind, id_prefix.max(from)])?;
-    while let Some(found) = rows.next()? {
-        let id: String = found.get(3)?;
-        if !id.starts_with(id_prefix) || !visit(id, documents::read(found)?) {
+    while let Some(row) = rows.next()? {
+        let id: String = row.get(3)?;
+        if !id.starts_with(id_prefix) || !visit(id, documents::parse_document(row)?) {
             break;
         }
     }
@@ -342,22 +366,23 @@ pub(super) fn each(
 
 /// Opens the file, falling back to an in-memory database so that a coordinator with a full disk can
 /// still be read.
-fn open(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
-    static NUMBER: AtomicU64 = AtomicU64::new(0);
+fn open_connections(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
+    static NEXT_MEMORY_DB: AtomicU64 = AtomicU64::new(0);
     // SQLite never mistakes an absolute path for a URI.
     let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let opened = connect(&file, layout).or_else(|error| {
-        if !error.is_damage() && !matches!(error, IndexError::Foreign) {
+    let result = connect(&file, layout).or_else(|error| {
+        if !error.is_corruption() && !matches!(error, IndexError::Incompatible) {
             return Err(error);
         }
         warn!(%error, "the index is built again from the store");
-        remove(path);
+        remove_files(path);
         connect(&file, layout)
     });
 
-    opened.or_else(|error| {
+    result.or_else(|error| {
         warn!(%error, path = %path.display(), "the index is kept in memory until the next start");
-        let name = format!("file:/index-{}?vfs=memdb", NUMBER.fetch_add(1, Ordering::Relaxed));
+        let name =
+            format!("file:/index-{}?vfs=memdb", NEXT_MEMORY_DB.fetch_add(1, Ordering::Relaxed));
         connect(Path::new(&name), layout)
     })
 }
@@ -365,8 +390,8 @@ fn open(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
 fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
     let connection = || {
         let db = Connection::open(path)?;
-        db.set_prepared_statement_cache_capacity(table::STATEMENTS_MAX);
-        db.execute_batch(SETTINGS).map(|()| db)
+        db.set_prepared_statement_cache_capacity(table::STATEMENT_CACHE_SIZE);
+        db.execute_batch(CONNECTION_PRAGMAS).map(|()| db)
     };
     let writer = connection()?;
     writer.execute_batch(SCHEMA)?;
@@ -375,10 +400,12 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
         writer.query_row("SELECT layout FROM progress", [], |row| row.get::<_, String>(0));
     match stored_layout.optional()? {
         Some(stored) if stored == layout => {}
-        Some(_) => return Err(IndexError::Foreign),
+        Some(_) => return Err(IndexError::Incompatible),
         // The process that created the tables was killed part-way, and may have been another
         // release.
-        None if writer.table_exists(None::<&str>, "documents")? => return Err(IndexError::Foreign),
+        None if writer.table_exists(None::<&str>, "documents")? => {
+            return Err(IndexError::Incompatible);
+        }
         None => {
             table::create(&writer)?;
             writer.execute_batch(documents::SCHEMA)?;
@@ -386,13 +413,13 @@ fn connect(path: &Path, layout: &str) -> Result<([Connection; 3], u64)> {
         }
     }
 
-    let position = position(&writer)?;
+    let position = read_position(&writer)?;
     Ok(([writer, connection()?, connection()?], position))
 }
 
-fn remove(path: &Path) {
-    for ending in ["sqlite-wal", "sqlite-shm", "sqlite"] {
+fn remove_files(path: &Path) {
+    for extension in ["sqlite-wal", "sqlite-shm", "sqlite"] {
         // If a file cannot be removed, opening it later reports the problem.
-        let _ = std::fs::remove_file(path.with_extension(ending));
+        let _ = std::fs::remove_file(path.with_extension(extension));
     }
 }

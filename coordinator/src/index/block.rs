@@ -1,4 +1,4 @@
-//! Index blocks: up to [`BLOCK_RECORDS_MAX`] records of one kind, in creation order, with a column
+//! Index blocks: up to [`MAX_BLOCK_RECORDS`] records of one kind, in creation order, with a column
 //! for each field. A record's *position* is its offset in the block, and its *place* is the block
 //! number plus that position.
 //!
@@ -11,17 +11,17 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension, Result, params};
 
-use super::column::{self, Column, Placed, decode_positions, encode_positions};
-use super::value::damaged;
+use super::column::{self, IndexColumn, PositionedCell, decode_positions, encode_positions};
+use super::value::corruption_error;
 
-pub(super) const RECORDS_MAX: usize = if cfg!(test) { 12 } else { 16_384 };
+pub(super) const MAX_BLOCK_RECORDS: usize = if cfg!(test) { 12 } else { 16_384 };
 
 /// A bit set of positions in a block.
 #[derive(Clone)]
-pub(super) struct Set(Vec<u64>);
+pub(super) struct PositionSet(Vec<u64>);
 
-impl Set {
-    pub(super) fn empty(block: &Block) -> Self {
+impl PositionSet {
+    pub(super) fn empty(block: &IndexBlock) -> Self {
         Self(vec![0; block.size.div_ceil(64)])
     }
 
@@ -33,7 +33,7 @@ impl Set {
         }
     }
 
-    pub(super) fn has(&self, position: u16) -> bool {
+    pub(super) fn contains(&self, position: u16) -> bool {
         self.0.get(usize::from(position / 64)).is_some_and(|word| word >> (position % 64) & 1 == 1)
     }
 
@@ -42,16 +42,16 @@ impl Set {
     }
 
     /// Keeps the positions that are in `other`, or with `is_negated` those that are not.
-    pub(super) fn keep(&mut self, other: &Self, is_negated: bool) {
-        let flipped = if is_negated { u64::MAX } else { 0 };
-        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= other ^ flipped);
+    pub(super) fn intersect(&mut self, other: &Self, is_negated: bool) {
+        let flip_mask = if is_negated { u64::MAX } else { 0 };
+        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= other ^ flip_mask);
     }
 
     pub(super) fn positions(&self) -> Vec<u16> {
         let mut positions = Vec::new();
-        for (at, mut word) in self.0.iter().copied().enumerate() {
+        for (word_index, mut word) in self.0.iter().copied().enumerate() {
             while word != 0 {
-                positions.push((at * 64) as u16 + word.trailing_zeros() as u16);
+                positions.push((word_index * 64) as u16 + word.trailing_zeros() as u16);
                 word &= word - 1;
             }
         }
@@ -61,46 +61,49 @@ impl Set {
 
 /// A record in a block.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Member {
-    pub(super) created: i64,
+pub(super) struct BlockMember {
+    pub(super) created_ms: i64,
     pub(super) id: String,
     pub(super) row: i64,
 }
 
-pub(super) struct Block {
+pub(super) struct IndexBlock {
     /// The block number, which is also the place of its first record.
     pub(super) number: i64,
     /// The number of records, including deleted ones.
     pub(super) size: usize,
     /// The creation times of the block's first and last record.
-    pub(super) times: (i64, i64),
+    pub(super) created_range: (i64, i64),
     chunks: Range<i64>,
     pub(super) deleted: Vec<u16>,
 }
 
-impl Block {
+impl IndexBlock {
     /// Returns a kind's blocks, ordered by number.
-    pub(super) fn all(db: &Connection, kind: &str) -> Result<Vec<Self>> {
-        let text = "SELECT block, size, oldest, newest, first_chunk, end_chunk, deleted FROM blocks WHERE kind = ? \
+    pub(super) fn load_all(db: &Connection, kind: &str) -> Result<Vec<Self>> {
+        let sql = "SELECT block, size, oldest, newest, first_chunk, end_chunk, deleted FROM blocks WHERE kind = ? \
                     ORDER BY block";
-        let block = |found: &rusqlite::Row<'_>| {
+        let block = |sql_row: &rusqlite::Row<'_>| {
             Ok(Self {
-                number: found.get(0)?,
-                size: found.get::<_, u16>(1)?.into(),
-                times: (found.get(2)?, found.get(3)?),
-                chunks: found.get(4)?..found.get(5)?,
-                deleted: decode_positions(found.get_ref(6)?.as_blob()?),
+                number: sql_row.get(0)?,
+                size: sql_row.get::<_, u16>(1)?.into(),
+                created_range: (sql_row.get(2)?, sql_row.get(3)?),
+                chunks: sql_row.get(4)?..sql_row.get(5)?,
+                deleted: decode_positions(sql_row.get_ref(6)?.as_blob()?),
             })
         };
-        db.prepare_cached(text)?.query_map([kind], block)?.collect()
+        db.prepare_cached(sql)?.query_map([kind], block)?.collect()
     }
 
     /// Marks a place as deleted, in memory only. Returns the index of its block in `blocks`, which
     /// must come from [`IndexBlock::load_all`].
-    pub(super) fn delete(all: &mut [Self], place: i64) -> Result<usize> {
-        let at = all.partition_point(|it| it.number <= place).checked_sub(1).ok_or_else(damaged)?;
-        all[at].deleted.push((place - all[at].number) as u16);
-        Ok(at)
+    pub(super) fn mark_deleted(blocks: &mut [Self], place: i64) -> Result<usize> {
+        let index = blocks
+            .partition_point(|it| it.number <= place)
+            .checked_sub(1)
+            .ok_or_else(corruption_error)?;
+        blocks[index].deleted.push((place - blocks[index].number) as u16);
+        Ok(index)
     }
 
     pub(super) fn save_deleted(&self, db: &Connection) -> Result<()> {
@@ -110,41 +113,42 @@ impl Block {
             .map(drop)
     }
 
-    fn count(&self) -> usize {
+    fn live_count(&self) -> usize {
         self.size.saturating_sub(self.deleted.len())
     }
 
     /// Returns the positions of the records that are not deleted.
-    pub(super) fn present(&self) -> Set {
-        let (mut all, mut deleted) = (Set(vec![u64::MAX; self.size / 64]), Set::empty(self));
-        all.0.extend((!self.size.is_multiple_of(64)).then(|| (1 << (self.size % 64)) - 1));
+    pub(super) fn live_positions(&self) -> PositionSet {
+        let mut live_set = PositionSet(vec![u64::MAX; self.size / 64]);
+        let mut deleted = PositionSet::empty(self);
+        live_set.0.extend((!self.size.is_multiple_of(64)).then(|| (1 << (self.size % 64)) - 1));
         deleted.insert(&self.deleted);
-        all.keep(&deleted, true);
-        all
+        live_set.intersect(&deleted, true);
+        live_set
     }
 
     /// Returns the record at `position`, which must not be deleted.
-    pub(super) fn member(&self, db: &Connection, position: u16) -> Result<Member> {
+    pub(super) fn member(&self, db: &Connection, position: u16) -> Result<BlockMember> {
         let mut statement =
             db.prepare_cached("SELECT created, id, row FROM places WHERE place = ?")?;
-        let found = statement.query_row([self.number + i64::from(position)], member);
-        found.optional()?.ok_or_else(damaged)
+        let result = statement.query_row([self.number + i64::from(position)], member_from_row);
+        result.optional()?.ok_or_else(corruption_error)
     }
 
     /// Deletes the block's rows from the `places` table, and returns its records in order.
-    fn take_members(&self, db: &Connection) -> Result<Vec<Member>> {
+    fn take_members(&self, db: &Connection) -> Result<Vec<BlockMember>> {
         let places = [self.number, self.number + self.size as i64];
-        let text =
+        let sql =
             "SELECT created, id, row FROM places WHERE place >= ? AND place < ? ORDER BY place";
-        let all: Vec<_> =
-            db.prepare_cached(text)?.query_map(places, member)?.collect::<Result<_>>()?;
+        let members: Vec<_> =
+            db.prepare_cached(sql)?.query_map(places, member_from_row)?.collect::<Result<_>>()?;
         db.prepare_cached("DELETE FROM places WHERE place >= ? AND place < ?")?.execute(places)?;
-        if all.len() == self.count() { Ok(all) } else { Err(damaged()) }
+        if members.len() == self.live_count() { Ok(members) } else { Err(corruption_error()) }
     }
 
     fn fields(&self, db: &Connection) -> Result<Vec<i64>> {
         let mut statement = db.prepare_cached("SELECT field FROM columns WHERE block = ?")?;
-        statement.query_map([self.number], |found| found.get(0))?.collect()
+        statement.query_map([self.number], |sql_row| sql_row.get(0))?.collect()
     }
 
     fn remove(&self, db: &Connection) -> Result<()> {
@@ -155,85 +159,103 @@ impl Block {
     }
 }
 
-fn member(found: &rusqlite::Row<'_>) -> Result<Member> {
-    Ok(Member { created: found.get(0)?, id: found.get(1)?, row: found.get(2)? })
+fn member_from_row(sql_row: &rusqlite::Row<'_>) -> Result<BlockMember> {
+    Ok(BlockMember { created_ms: sql_row.get(0)?, id: sql_row.get(1)?, row: sql_row.get(2)? })
 }
 
 /// Removes and returns the blocks to merge with `count` new records: those that are at most twice
 /// as large, and those that have lost half of their records.
-pub(super) fn absorbed(blocks: &mut Vec<Block>, mut count: usize) -> Vec<Block> {
-    blocks.sort_by_key(Block::count);
-    let is_absorbed = |block: &mut Block| {
-        let own = block.count();
-        let is_absorbed = count + own <= RECORDS_MAX && (own <= 2 * count || 2 * own <= block.size);
-        count += if is_absorbed { own } else { 0 };
-        is_absorbed
+pub(super) fn take_blocks_to_merge(
+    blocks: &mut Vec<IndexBlock>,
+    mut count: usize,
+) -> Vec<IndexBlock> {
+    blocks.sort_by_key(IndexBlock::live_count);
+    let should_merge = |block: &mut IndexBlock| {
+        let block_len = block.live_count();
+        let should_merge = count + block_len <= MAX_BLOCK_RECORDS
+            && (block_len <= 2 * count || 2 * block_len <= block.size);
+        count += if should_merge { block_len } else { 0 };
+        should_merge
     };
-    blocks.extract_if(.., is_absorbed).collect()
+    blocks.extract_if(.., should_merge).collect()
 }
 
 /// Replaces `old_blocks` with one block that also contains `new_members`. `cells` holds the new
 /// members' cells by field, each with its position in `new_members`.
-pub(super) fn write(
+pub(super) fn write_merged(
     db: &Connection,
     kind: &str,
-    new: Vec<Member>,
-    mut cells: BTreeMap<i64, Vec<Placed<'_>>>,
-    former: &[Block],
+    new_members: Vec<BlockMember>,
+    mut cells: BTreeMap<i64, Vec<PositionedCell<'_>>>,
+    old_blocks: &[IndexBlock],
 ) -> Result<()> {
-    let text = "SELECT block + size, end_chunk FROM blocks ORDER BY block DESC LIMIT 1";
-    let last = db.prepare_cached(text)?.query_row([], |found| Ok((found.get(0)?, found.get(1)?)));
-    let (number, first_chunk): (i64, i64) = last.optional()?.unwrap_or_default();
+    let sql = "SELECT block + size, end_chunk FROM blocks ORDER BY block DESC LIMIT 1";
+    let last_block =
+        db.prepare_cached(sql)?.query_row([], |sql_row| Ok((sql_row.get(0)?, sql_row.get(1)?)));
+    let (number, first_chunk): (i64, i64) = last_block.optional()?.unwrap_or_default();
 
     // Maps old positions to new ones: one list per old block, followed by one for the new members.
-    let mut moved: Vec<Vec<Option<u16>>> = former.iter().map(|it| vec![None; it.size]).collect();
-    moved.push(vec![None; new.len()]);
-    let mut all: Vec<_> = new.into_iter().zip(0..).map(|(it, at)| (it, former.len(), at)).collect();
+    let mut position_map: Vec<Vec<Option<u16>>> =
+        old_blocks.iter().map(|it| vec![None; it.size]).collect();
+    position_map.push(vec![None; new_members.len()]);
+    let mut merged_members: Vec<_> = new_members
+        .into_iter()
+        .zip(0..)
+        .map(|(it, old_position)| (it, old_blocks.len(), old_position))
+        .collect();
     let mut fields: BTreeSet<i64> = cells.keys().copied().collect();
-    for (source, block) in former.iter().enumerate() {
-        let members = block.take_members(db)?.into_iter().zip(block.present().positions());
-        all.extend(members.map(|(member, at)| (member, source, at)));
-        if block.count() > 0 {
+    for (source, block) in old_blocks.iter().enumerate() {
+        let members = block.take_members(db)?.into_iter().zip(block.live_positions().positions());
+        merged_members.extend(members.map(|(member, old_position)| (member, source, old_position)));
+        if block.live_count() > 0 {
             fields.extend(block.fields(db)?);
         }
     }
 
-    all.sort();
+    merged_members.sort();
     let mut insert = db.prepare_cached("INSERT INTO places VALUES (?, ?, ?, ?)")?;
-    for ((Member { created, id, row }, source, at), position) in all.iter().zip(0_u16..) {
-        insert.execute(params![number + i64::from(position), row, created, id])?;
-        moved[*source][usize::from(*at)] = Some(position);
+    for ((BlockMember { created_ms, id, row }, source, old_position), position) in
+        merged_members.iter().zip(0_u16..)
+    {
+        insert.execute(params![number + i64::from(position), row, created_ms, id])?;
+        position_map[*source][usize::from(*old_position)] = Some(position);
     }
-    let now = |source: usize, at: u16| *moved[source].get(usize::from(at))?;
+    let new_position =
+        |source: usize, old_position: u16| *position_map[source].get(usize::from(old_position))?;
 
     // Merge one column at a time, because runs can have thousands of fields.
     let mut next_chunk = first_chunk;
     for field in fields {
         let mut chunks = Vec::new();
-        for (source, block) in former.iter().enumerate().filter(|(_, it)| it.count() > 0) {
-            let Some(column) = Column::read(db, field, block.number)? else { continue };
+        for (source, block) in old_blocks.iter().enumerate().filter(|(_, it)| it.live_count() > 0) {
+            let Some(column) = IndexColumn::read(db, field, block.number)? else { continue };
             chunks.extend(column.chunks()?.into_iter().map(|chunk| (source, chunk)));
         }
 
-        let own = cells.remove(&field).unwrap_or_default().into_iter();
-        let mut merged: Vec<Placed<'_>> =
-            own.filter_map(|(value, at)| Some((value, now(former.len(), at)?))).collect();
+        let new_cells = cells.remove(&field).unwrap_or_default().into_iter();
+        let mut merged_cells: Vec<PositionedCell<'_>> = new_cells
+            .filter_map(|(value, old_position)| {
+                Some((value, new_position(old_blocks.len(), old_position)?))
+            })
+            .collect();
         for (source, chunk) in &chunks {
-            for (value, part) in chunk.values()? {
-                let positions = chunk.positions[part].iter().filter_map(|at| now(*source, *at));
-                merged.extend(positions.map(|position| (value, position)));
+            for (value, range) in chunk.values()? {
+                let positions = chunk.positions[range]
+                    .iter()
+                    .filter_map(|old_position| new_position(*source, *old_position));
+                merged_cells.extend(positions.map(|position| (value, position)));
             }
         }
-        if !merged.is_empty() {
-            column::write(db, field, number, merged, &mut next_chunk)?;
+        if !merged_cells.is_empty() {
+            column::write(db, field, number, merged_cells, &mut next_chunk)?;
         }
     }
 
-    former.iter().try_for_each(|block| block.remove(db))?;
-    if let Some(((oldest, ..), (newest, ..))) = all.first().zip(all.last()) {
-        let size = all.len() as i64;
-        let oldest = oldest.created;
-        let newest = newest.created;
+    old_blocks.iter().try_for_each(|block| block.remove(db))?;
+    if let Some(((oldest, ..), (newest, ..))) = merged_members.first().zip(merged_members.last()) {
+        let size = merged_members.len() as i64;
+        let oldest = oldest.created_ms;
+        let newest = newest.created_ms;
         let values = params![number, kind, size, oldest, newest, first_chunk, next_chunk];
         db.prepare_cached("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, x'')")?
             .execute(values)?;

@@ -4,13 +4,13 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
 
-use coordinator_core::{RecordKey, Versioned};
-use history::records::SEGMENT_BYTES_MAX;
+use coordinator_core::{RecordKey, VersionedRecord};
+use history::records::MAX_SEGMENT_BYTES;
 use rusqlite::{Connection, OptionalExtension, Result, params};
 use zstd::bulk::{Compressor, Decompressor};
 use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
-use super::value::damaged;
+use super::value::corruption_error;
 
 /// A document without a dictionary is not compressed. A dictionary is deleted with the last
 /// document that uses it.
@@ -19,40 +19,46 @@ pub(super) const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS dictionaries (dictionary INTEGER PRIMARY KEY, kind TEXT, uses INTEGER, bytes BLOB);
     CREATE INDEX IF NOT EXISTS dictionaries_of_kind ON dictionaries (kind);";
 /// Selects the version, document and dictionary for [`parse_document`], followed by the id.
-pub(super) const SELECT: &str = "SELECT version, documents.bytes, dictionaries.bytes, id FROM records \
+pub(super) const SELECT_DOCUMENT: &str = "SELECT version, documents.bytes, dictionaries.bytes, id FROM records \
                                  CROSS JOIN documents USING (row) LEFT JOIN dictionaries USING (dictionary)";
 /// Shorter documents are not compressed.
-const COMPRESSED_BYTES_MIN: usize = 128;
-const DICTIONARY_BYTES_MAX: usize = 32 << 10;
+const MIN_BYTES_TO_COMPRESS: usize = 128;
+const MAX_DICTIONARY_BYTES: usize = 32 << 10;
 /// A batch gets a new dictionary once this many documents use the newest one, because documents
 /// change over time.
-const USES_MAX: i64 = if cfg!(test) { 5 } else { 1_000 };
+const MAX_DICTIONARY_USES: i64 = if cfg!(test) { 5 } else { 1_000 };
 
 /// A document as it is stored.
-pub(super) struct Packed {
+pub(super) struct StoredDocument {
     dictionary: Option<i64>,
     bytes: Vec<u8>,
 }
 
 /// The dictionary that one batch uses for each kind, with its number.
 #[derive(Default)]
-pub(super) struct Dictionaries(BTreeMap<String, (i64, Vec<u8>)>);
+pub(super) struct BatchDictionaries(BTreeMap<String, (i64, Vec<u8>)>);
 
-impl Dictionaries {
+impl BatchDictionaries {
     /// Makes sure that the batch has a dictionary for this document's kind.
-    pub(super) fn provide(&mut self, db: &Connection, kind: &str, json: &[u8]) -> Result<()> {
-        if json.len() < COMPRESSED_BYTES_MIN || self.0.contains_key(kind) {
+    pub(super) fn ensure_dictionary(
+        &mut self,
+        db: &Connection,
+        kind: &str,
+        json: &[u8],
+    ) -> Result<()> {
+        if json.len() < MIN_BYTES_TO_COMPRESS || self.0.contains_key(kind) {
             return Ok(());
         }
 
-        let text = "SELECT dictionary, bytes, uses FROM dictionaries WHERE kind = ? ORDER BY dictionary DESC";
-        let read = |found: &rusqlite::Row<'_>| Ok((found.get(0)?, found.get(1)?, found.get(2)?));
-        let dictionary = match db.prepare_cached(text)?.query_row([kind], read).optional()? {
-            Some((number, bytes, ..USES_MAX)) => (number, bytes),
+        let sql = "SELECT dictionary, bytes, uses FROM dictionaries WHERE kind = ? ORDER BY dictionary DESC";
+        let read_row =
+            |sql_row: &rusqlite::Row<'_>| Ok((sql_row.get(0)?, sql_row.get(1)?, sql_row.get(2)?));
+        let dictionary = match db.prepare_cached(sql)?.query_row([kind], read_row).optional()? {
+            Some((dictionary_id, bytes, ..MAX_DICTIONARY_USES)) => (dictionary_id, bytes),
             _ => {
-                let bytes = json[..json.len().min(DICTIONARY_BYTES_MAX)].to_vec();
-                let text = "INSERT INTO dictionaries VALUES (NULL, ?, 0, ?)";
-                (db.prepare_cached(text)?.insert(params![kind, bytes])?, bytes)
+                let bytes = json[..json.len().min(MAX_DICTIONARY_BYTES)].to_vec();
+                let sql = "INSERT INTO dictionaries VALUES (NULL, ?, 0, ?)";
+                (db.prepare_cached(sql)?.insert(params![kind, bytes])?, bytes)
             }
         };
 
@@ -62,84 +68,100 @@ impl Dictionaries {
 
     /// Returns a function that compresses documents, for use on one thread. A document stays
     /// uncompressed if zstd runs out of memory.
-    pub(super) fn packer(&self) -> impl FnMut(&RecordKey, &[u8]) -> Packed {
+    pub(super) fn compressor(&self) -> impl FnMut(&RecordKey, &[u8]) -> StoredDocument {
         let mut compressors = BTreeMap::new();
-        let mut compress = move |number: i64, dictionary: &[u8], json: &[u8]| -> io::Result<_> {
-            let compressor = match compressors.entry(number) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => {
-                    let mut compressor = Compressor::with_dictionary(1, dictionary)?;
-                    compressor.set_parameter(CParameter::ChecksumFlag(true))?;
-                    new.insert(compressor)
-                }
+        let mut compress =
+            move |dictionary_id: i64, dictionary: &[u8], json: &[u8]| -> io::Result<_> {
+                let compressor = match compressors.entry(dictionary_id) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => {
+                        let mut compressor = Compressor::with_dictionary(1, dictionary)?;
+                        compressor.set_parameter(CParameter::ChecksumFlag(true))?;
+                        entry.insert(compressor)
+                    }
+                };
+                // Copy the result, to drop the buffer's spare capacity.
+                Ok(compressor.compress(json)?.as_slice().to_vec())
             };
-            // Copy the result, to drop the buffer's spare capacity.
-            Ok(compressor.compress(json)?.as_slice().to_vec())
-        };
 
         move |key, json| {
-            let dictionary = self.0.get(&key.kind).filter(|_| json.len() >= COMPRESSED_BYTES_MIN);
-            match dictionary.map(|(number, bytes)| (*number, compress(*number, bytes, json))) {
-                Some((number, Ok(bytes))) => Packed { dictionary: Some(number), bytes },
-                _ => Packed { dictionary: None, bytes: json.to_vec() },
+            let dictionary = self.0.get(&key.kind).filter(|_| json.len() >= MIN_BYTES_TO_COMPRESS);
+            match dictionary.map(|(dictionary_id, bytes)| {
+                (*dictionary_id, compress(*dictionary_id, bytes, json))
+            }) {
+                Some((dictionary_id, Ok(bytes))) => {
+                    StoredDocument { dictionary: Some(dictionary_id), bytes }
+                }
+                _ => StoredDocument { dictionary: None, bytes: json.to_vec() },
             }
         }
     }
 }
 
 /// Changes documents within one transaction. Call [`DocumentWriter::finish`] before committing.
-pub(super) struct Writer<'a> {
+pub(super) struct DocumentWriter<'a> {
     db: &'a Connection,
     /// The change in each dictionary's use count.
-    uses: BTreeMap<i64, i64>,
+    use_deltas: BTreeMap<i64, i64>,
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn new(db: &'a Connection, dictionaries: &Dictionaries) -> Self {
-        Self { db, uses: dictionaries.0.values().map(|(number, _)| (*number, 0)).collect() }
+impl<'a> DocumentWriter<'a> {
+    pub(super) fn new(db: &'a Connection, dictionaries: &BatchDictionaries) -> Self {
+        Self {
+            db,
+            use_deltas: dictionaries
+                .0
+                .values()
+                .map(|(dictionary_id, _)| (*dictionary_id, 0))
+                .collect(),
+        }
     }
 
-    pub(super) fn insert(&mut self, row: i64, Packed { dictionary, bytes }: Packed) -> Result<()> {
-        self.count(dictionary, 1);
+    pub(super) fn insert(
+        &mut self,
+        row: i64,
+        StoredDocument { dictionary, bytes }: StoredDocument,
+    ) -> Result<()> {
+        self.adjust_uses(dictionary, 1);
         let values = params![row, dictionary, bytes];
         self.db.prepare_cached("INSERT INTO documents VALUES (?, ?, ?)")?.execute(values).map(drop)
     }
 
     pub(super) fn remove(&mut self, row: i64) -> Result<()> {
-        let text = "DELETE FROM documents WHERE row = ? RETURNING dictionary";
-        let dictionary = self.db.prepare_cached(text)?.query_row([row], |found| found.get(0))?;
-        self.count(dictionary, -1);
+        let sql = "DELETE FROM documents WHERE row = ? RETURNING dictionary";
+        let dictionary = self.db.prepare_cached(sql)?.query_row([row], |sql_row| sql_row.get(0))?;
+        self.adjust_uses(dictionary, -1);
         Ok(())
     }
 
-    fn count(&mut self, dictionary: Option<i64>, more: i64) {
-        if let Some(number) = dictionary {
-            *self.uses.entry(number).or_default() += more;
+    fn adjust_uses(&mut self, dictionary: Option<i64>, delta: i64) {
+        if let Some(dictionary_id) = dictionary {
+            *self.use_deltas.entry(dictionary_id).or_default() += delta;
         }
     }
 
     pub(super) fn finish(self) -> Result<()> {
-        for (number, more) in self.uses {
-            let text = "UPDATE dictionaries SET uses = uses + ? WHERE dictionary = ?";
-            self.db.prepare_cached(text)?.execute([more, number])?;
-            let text = "DELETE FROM dictionaries WHERE dictionary = ? AND uses = 0";
-            self.db.prepare_cached(text)?.execute([number])?;
+        for (dictionary_id, delta) in self.use_deltas {
+            let sql = "UPDATE dictionaries SET uses = uses + ? WHERE dictionary = ?";
+            self.db.prepare_cached(sql)?.execute([delta, dictionary_id])?;
+            let sql = "DELETE FROM dictionaries WHERE dictionary = ? AND uses = 0";
+            self.db.prepare_cached(sql)?.execute([dictionary_id])?;
         }
         Ok(())
     }
 }
 
 /// Decodes a row returned by [`SELECT_DOCUMENT`].
-pub(super) fn read(found: &rusqlite::Row<'_>) -> Result<Versioned> {
-    let bytes = found.get_ref(1)?.as_blob()?;
+pub(super) fn parse_document(sql_row: &rusqlite::Row<'_>) -> Result<VersionedRecord> {
+    let bytes = sql_row.get_ref(1)?.as_blob()?;
     let decompress = |dictionary| {
-        let length = get_frame_content_size(bytes).ok()?.filter(|it| *it <= SEGMENT_BYTES_MAX)?;
+        let length = get_frame_content_size(bytes).ok()?.filter(|it| *it <= MAX_SEGMENT_BYTES)?;
         Decompressor::with_dictionary(dictionary).ok()?.decompress(bytes, length as usize).ok()
     };
 
-    let json = match found.get_ref(2)?.as_blob_or_null()? {
-        Some(dictionary) => decompress(dictionary).ok_or_else(damaged)?.into(),
+    let json = match sql_row.get_ref(2)?.as_blob_or_null()? {
+        Some(dictionary) => decompress(dictionary).ok_or_else(corruption_error)?.into(),
         None => bytes.into(),
     };
-    Ok(Versioned { version: found.get::<_, i64>(0)?.cast_unsigned(), json })
+    Ok(VersionedRecord { version: sql_row.get::<_, i64>(0)?.cast_unsigned(), json })
 }

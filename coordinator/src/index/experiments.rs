@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 
 use api::protocol::query::{Operator, Query};
 use api::tracking::RUN_KINDS;
-use coordinator_core::filter::{Predicate, Test, VALUES_MAX, shown};
+use coordinator_core::filter::{FieldFilter, MAX_VALUES, Predicate, sanitize_for_error};
 use coordinator_core::kinds::experiment;
-use coordinator_core::{Records, Refusal};
+use coordinator_core::{Records, Rejection};
 use serde_json::Value;
 
-use super::select::Selection;
+use super::select::RecordSelection;
 
 /// Replaces titles with ids in the `experiment` conditions. A number is always treated as an id.
-pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(), Refusal> {
-    let names = [Operator::Equal, Operator::NotEqual, Operator::In, Operator::NotIn];
+pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(), Rejection> {
+    let allowed_operators = [Operator::Equal, Operator::NotEqual, Operator::In, Operator::NotIn];
     for condition in query.filter.iter_mut().filter(|it| it.field == "experiment") {
-        if !names.contains(&condition.operator) {
-            return Err(Refusal::Invalid(
+        if !allowed_operators.contains(&condition.operator) {
+            return Err(Rejection::Invalid(
                 "`experiment` is compared with =, !=, in or not in".into(),
             ));
         }
@@ -26,16 +26,16 @@ pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(),
             Value::Array(values) => values.as_mut_slice(),
             value => std::slice::from_mut(value),
         };
-        for value in values.iter_mut().take(VALUES_MAX) {
-            let Value::String(text) = value else { continue };
-            match experiment::id_of(records, text)? {
-                Some(id) => *text = id,
-                None if query.checks_names => {
-                    let text = format!(
+        for value in values.iter_mut().take(MAX_VALUES) {
+            let Value::String(title) = value else { continue };
+            match experiment::resolve_id(records, title)? {
+                Some(id) => *title = id,
+                None if query.validate_names => {
+                    let message = format!(
                         "no experiment `{}`: `cluster experiments` lists them",
-                        shown(text)
+                        sanitize_for_error(title)
                     );
-                    return Err(Refusal::Invalid(text));
+                    return Err(Rejection::Invalid(message));
                 }
                 None => {}
             }
@@ -45,32 +45,51 @@ pub(super) fn resolve_titles(records: &Records, query: &mut Query) -> Result<(),
 }
 
 /// The discarded experiments. Their runs count as discarded.
-pub(super) struct Discarded {
+pub(super) struct DiscardedExperiments {
     pub(super) ids: BTreeSet<String>,
-    inside: Test,
-    outside: Test,
+    in_discarded: FieldFilter,
+    not_in_discarded: FieldFilter,
 }
 
-impl Discarded {
+impl DiscardedExperiments {
     pub(super) fn new(ids: BTreeSet<String>) -> Self {
-        let predicate = Predicate::Among(ids.iter().filter_map(|id| id.parse().ok()).collect());
-        let inside = Test { field: "experiment".into(), predicate, is_negated: false };
-        Self { ids, outside: Test { is_negated: true, ..inside.clone() }, inside }
+        let predicate =
+            Predicate::InIntegers(ids.iter().filter_map(|id| id.parse().ok()).collect());
+        let in_discarded = FieldFilter { field: "experiment".into(), predicate, is_negated: false };
+        Self {
+            ids,
+            not_in_discarded: FieldFilter { is_negated: true, ..in_discarded.clone() },
+            in_discarded,
+        }
     }
 
     /// Expands a selection so that runs inherit `discarded` from their experiment. The returned
     /// selections are disjoint.
-    pub(super) fn widen<'a>(&'a self, mut own: Selection<'a>) -> Vec<Selection<'a>> {
-        let is_about = |test: &Test| test.field == "discarded";
-        let asked: Vec<bool> =
-            own.tests.iter().filter(|it| is_about(it)).map(|it| it.is_negated).collect();
-        if asked.is_empty() || self.ids.is_empty() || !RUN_KINDS.contains(&own.kind) {
-            return vec![own];
+    pub(super) fn expand_selection<'a>(
+        &'a self,
+        mut selection: RecordSelection<'a>,
+    ) -> Vec<RecordSelection<'a>> {
+        let is_discarded_test = |test: &FieldFilter| test.field == "discarded";
+        let negations: Vec<bool> = selection
+            .tests
+            .iter()
+            .filter(|it| is_discarded_test(it))
+            .map(|it| it.is_negated)
+            .collect();
+        if negations.is_empty() || self.ids.is_empty() || !RUN_KINDS.contains(&selection.kind) {
+            return vec![selection];
         }
 
-        let others = own.tests.iter().copied().filter(|it| !is_about(it));
-        let inherited = Selection { tests: others.chain([&self.inside]).collect(), ..own };
-        own.tests.push(&self.outside);
-        if asked.contains(&true) { vec![own] } else { vec![own, inherited] }
+        let other_tests = selection.tests.iter().copied().filter(|it| !is_discarded_test(it));
+        let inherited_selection = RecordSelection {
+            tests: other_tests.chain([&self.in_discarded]).collect(),
+            ..selection
+        };
+        selection.tests.push(&self.not_in_discarded);
+        if negations.contains(&true) {
+            vec![selection]
+        } else {
+            vec![selection, inherited_selection]
+        }
     }
 }

@@ -2,55 +2,57 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::document::nearest;
-use api::protocol::query::{PAGE_BYTES_MAX, Wanted, has_field};
+use api::document::closest_name;
+use api::protocol::query::{MAX_PAGE_BYTES, QueryProjection, has_field};
 use api::tracking::{KIND_EXPERIMENT, RUN_KINDS};
-use coordinator_core::filter::{Cell, NAMED, Predicate, Test, of_record, shown};
+use coordinator_core::filter::{
+    BARE_NAME_PREFIXES, Cell, FieldFilter, Predicate, record_cells, sanitize_for_error,
+};
 use coordinator_core::kinds::KINDS;
-use coordinator_core::{RecordKey, Records, Versioned};
+use coordinator_core::{RecordKey, Records, VersionedRecord};
 use rusqlite::{Connection, Result};
 use serde_json::json;
 
-use super::experiments::Discarded;
-use super::query::Checked;
-use super::select::{Place, Selection};
-use super::table::Listing;
+use super::experiments::DiscardedExperiments;
+use super::query::ValidatedQuery;
+use super::select::{RecordSelection, SortPosition};
+use super::table::EncodedCells;
 use super::{archived, table};
 
 /// The in-memory index of the records in Raft. It is updated only when a list query needs it.
 #[derive(Debug)]
-pub(super) struct Live {
+pub(super) struct LiveIndex {
     db: Connection,
     /// The log index that this index reflects. `None` before the first update.
-    pub(super) applied: Option<u64>,
+    pub(super) applied_index: Option<u64>,
 }
 
-impl Live {
+impl LiveIndex {
     pub(super) fn new() -> Result<Self> {
         let db = Connection::open_in_memory()?;
-        db.set_prepared_statement_cache_capacity(table::STATEMENTS_MAX);
+        db.set_prepared_statement_cache_capacity(table::STATEMENT_CACHE_SIZE);
         db.execute_batch("PRAGMA temp_store = MEMORY")?;
         table::create(&db)?;
-        Ok(Self { db, applied: None })
+        Ok(Self { db, applied_index: None })
     }
 
-    /// Brings the index up to date with `records`. `written` lists the keys written since
-    /// `applied`, if they are known.
-    pub(super) fn follow(
+    /// Brings the index up to date with `records`. `changed_keys` lists the keys written since
+    /// `applied_index`, if they are known.
+    pub(super) fn update(
         &mut self,
         records: &Records,
-        written: Option<Vec<RecordKey>>,
+        changed_keys: Option<Vec<RecordKey>>,
     ) -> Result<()> {
         let db = self.db.transaction()?;
-        let keys: BTreeSet<RecordKey> = match written {
+        let keys: BTreeSet<RecordKey> = match changed_keys {
             Some(keys) => keys.into_iter().collect(),
             None => {
-                let live = KINDS.iter().flat_map(|kind| records.live(kind.name(), ""));
+                let live = KINDS.iter().flat_map(|kind| records.list_live(kind.name(), ""));
                 live.map(|(key, _)| key.clone()).chain(table::keys(&db)?).collect()
             }
         };
 
-        let mut writer = table::Writer::new(&db);
+        let mut writer = table::TableWriter::new(&db);
         for key in keys {
             let record = records.get_live(&key.kind, &key.id);
             match table::find(&db, &key.kind, &key.id)? {
@@ -59,77 +61,82 @@ impl Live {
                 None => {}
             }
             if let Some(record) = record {
-                let listing = Listing::of(&key, &mut record.clone());
+                let listing = EncodedCells::from_record(&key, &mut record.clone());
                 writer.insert(key, record.version, listing)?;
             }
         }
 
         writer.finish()?;
         db.commit()?;
-        self.applied = Some(records.applied());
+        self.applied_index = Some(records.applied_index());
         Ok(())
     }
 }
 
 /// Returns whether Raft has a newer state of an archived record: the record itself, or its
 /// deletion.
-pub(super) fn is_hidden(records: &Records, kind: &str, id: &str) -> bool {
+pub(super) fn is_superseded(records: &Records, kind: &str, id: &str) -> bool {
     records.get_live(kind, id).is_some() || records.is_deleted(&RecordKey::new(kind, id))
 }
 
 /// The fields to include in a page of cells.
-struct Chosen<'a> {
+struct Projection<'a> {
     names: BTreeSet<&'a str>,
     /// Prefixes that select a whole group of fields, such as `metrics.`.
-    groups: Vec<&'a str>,
+    group_prefixes: Vec<&'a str>,
 }
 
-impl<'a> Chosen<'a> {
+impl<'a> Projection<'a> {
     fn new(fields: &'a [String]) -> Self {
         let names: BTreeSet<&str> = fields.iter().map(String::as_str).collect();
         // A metric's name may also end with a dot.
         let is_group = |name: &&str| name.split_once('.').is_some_and(|(_, rest)| rest.is_empty());
-        Self { groups: names.iter().copied().filter(is_group).collect(), names }
+        Self { group_prefixes: names.iter().copied().filter(is_group).collect(), names }
     }
 }
 
 /// A consistent view of the live and archived records.
-pub(super) struct Sources<'a> {
+pub(super) struct IndexSnapshot<'a> {
     pub(super) records: &'a Records,
-    pub(super) live: &'a Live,
+    pub(super) live: &'a LiveIndex,
     pub(super) archived: &'a Connection,
 }
 
-impl Sources<'_> {
+impl IndexSnapshot<'_> {
     /// Returns a `Page` as JSON. The inner error is a message for the user.
-    pub(super) fn page(&self, query: &Checked) -> Result<std::result::Result<Vec<u8>, String>> {
-        if let Some(text) = self.unknown_name(query)? {
-            return Ok(Err(text));
+    pub(super) fn page(
+        &self,
+        query: &ValidatedQuery,
+    ) -> Result<std::result::Result<Vec<u8>, String>> {
+        if let Some(message) = self.check_field_names(query)? {
+            return Ok(Err(message));
         }
-        if query.wanted == Wanted::Names {
-            return Ok(Ok(json!(self.names(query)?).to_string().into_bytes()));
+        if query.output == QueryProjection::FieldNames {
+            return Ok(Ok(json!(self.field_names(query)?).to_string().into_bytes()));
         }
 
-        let discarded = self.discarded(query)?;
-        let places = self.places(query, &discarded)?;
-        let chosen = match &query.wanted {
-            Wanted::Cells(fields) => Some(Chosen::new(fields)),
+        let discarded = self.discarded_experiments(query)?;
+        let positions = self.page_positions(query, &discarded)?;
+        let projection = match &query.output {
+            QueryProjection::Fields(fields) => Some(Projection::new(fields)),
             _ => None,
         };
 
         // Documents are copied without being parsed.
-        let (mut json, mut count) = (b"{\"records\":[".to_vec(), 0);
-        for place in places.iter().take(query.limit) {
-            let is_discarded = self.is_in(query, place, &discarded)?;
-            let Versioned { version, json: record } = match &chosen {
-                Some(chosen) => self.cells(place, chosen, is_discarded)?,
-                None => self.record(place)?,
+        let mut json = b"{\"records\":[".to_vec();
+        let mut count = 0;
+        for position in positions.iter().take(query.limit) {
+            let is_discarded = self.is_in_discarded_experiment(query, position, &discarded)?;
+            let VersionedRecord { version, json: record } = match &projection {
+                Some(projection) => self.project_record(position, projection, is_discarded)?,
+                None => self.record(position)?,
             };
-            if count > 0 && json.len() + record.len() > PAGE_BYTES_MAX {
+            if count > 0 && json.len() + record.len() > MAX_PAGE_BYTES {
                 break;
             }
 
-            let (comma, kind) = (if count > 0 { "," } else { "" }, &place.kind);
+            let comma = if count > 0 { "," } else { "" };
+            let kind = &position.kind;
             json.extend_from_slice(
                 format!(r#"{comma}{{"kind":"{kind}","version":{version},"record":"#).as_bytes(),
             );
@@ -138,139 +145,163 @@ impl Sources<'_> {
             count += 1;
         }
 
-        let cursor = json!((count < places.len()).then(|| query.cursor(&places[count - 1])));
-        let end = format!(r#"],"cursor":{cursor},"version":{}}}"#, self.records.applied());
+        let cursor =
+            json!((count < positions.len()).then(|| query.encode_cursor(&positions[count - 1])));
+        let end = format!(r#"],"cursor":{cursor},"version":{}}}"#, self.records.applied_index());
         json.extend_from_slice(end.as_bytes());
         Ok(Ok(json))
     }
 
     /// Returns the sorted positions of a page's records. An extra one shows that another page
     /// follows.
-    fn places(&self, query: &Checked, discarded: &Discarded) -> Result<Vec<Place>> {
-        let (mut places, wanted) = (Vec::new(), query.limit + 1);
-        for selection in query.kinds.iter().flat_map(|kind| discarded.widen(query.selection(kind)))
+    fn page_positions(
+        &self,
+        query: &ValidatedQuery,
+        discarded: &DiscardedExperiments,
+    ) -> Result<Vec<SortPosition>> {
+        let mut positions = Vec::new();
+        let fetch_count = query.limit + 1;
+        for selection in
+            query.kinds.iter().flat_map(|kind| discarded.expand_selection(query.selection(kind)))
         {
             let kind = selection.kind;
-            places.extend(selection.run(&self.live.db, query.after.as_ref(), wanted)?);
+            positions.extend(selection.run(&self.live.db, query.after.as_ref(), fetch_count)?);
 
-            let (mut after, enough) = (query.after.clone(), places.len() + wanted);
-            while query.lists_ended(kind) && places.len() < enough {
-                let found = self.archived_places(&selection, after.as_ref(), wanted)?;
-                after = found.get(wanted - 1).cloned();
-                places
-                    .extend(found.into_iter().filter(|it| !is_hidden(self.records, kind, &it.id)));
+            let mut after = query.after.clone();
+            let target_len = positions.len() + fetch_count;
+            while query.may_match_archived(kind) && positions.len() < target_len {
+                let batch = self.archived_positions(&selection, after.as_ref(), fetch_count)?;
+                after = batch.get(fetch_count - 1).cloned();
+                positions.extend(
+                    batch.into_iter().filter(|it| !is_superseded(self.records, kind, &it.id)),
+                );
                 if after.is_none() {
                     break;
                 }
             }
         }
 
-        places.sort_by(|a, b| a.compare(b, query.descending));
-        Ok(places)
+        positions.sort_by(|a, b| a.compare(b, query.descending));
+        Ok(positions)
     }
 
-    fn archived_places(
+    fn archived_positions(
         &self,
-        selection: &Selection<'_>,
-        after: Option<&Place>,
+        selection: &RecordSelection<'_>,
+        after: Option<&SortPosition>,
         limit: usize,
-    ) -> Result<Vec<Place>> {
+    ) -> Result<Vec<SortPosition>> {
         let db = self.archived;
-        let (lenient, rest) = selection.split_lenient(db, limit)?;
-        if lenient.is_empty() {
+        let (unselective_tests, base_selection) = selection.split_unselective_tests(db, limit)?;
+        if unselective_tests.is_empty() {
             return selection.run(db, after, limit);
         }
 
-        let (tried, mut found) = (rest.run(db, after, 2 * limit)?, Vec::new());
-        for place in &tried {
-            let record = archived::get(db, &place.kind, &place.id)?;
-            let key = RecordKey::new(&place.kind, &place.id);
-            let cells = record.and_then(|it| of_record(&key, &it.json)).unwrap_or_default();
-            if lenient.iter().all(|test| test.holds(cells.get(&test.field))) {
-                found.push(place.clone());
+        let candidates = base_selection.run(db, after, 2 * limit)?;
+        let mut matches = Vec::new();
+        for position in &candidates {
+            let record = archived::get(db, &position.kind, &position.id)?;
+            let key = RecordKey::new(&position.kind, &position.id);
+            let cells = record.and_then(|it| record_cells(&key, &it.json)).unwrap_or_default();
+            if unselective_tests.iter().all(|test| test.matches(cells.get(&test.field))) {
+                matches.push(position.clone());
             }
-            if found.len() == limit {
-                return Ok(found);
+            if matches.len() == limit {
+                return Ok(matches);
             }
         }
 
-        if tried.len() == 2 * limit {
-            found.extend(selection.run(db, tried.last(), limit - found.len())?);
+        if candidates.len() == 2 * limit {
+            matches.extend(selection.run(db, candidates.last(), limit - matches.len())?);
         }
-        Ok(found)
+        Ok(matches)
     }
 
-    fn discarded(&self, query: &Checked) -> Result<Discarded> {
+    fn discarded_experiments(&self, query: &ValidatedQuery) -> Result<DiscardedExperiments> {
         let mut ids = BTreeSet::new();
         if query.needs_experiments() {
-            let (field, predicate) = ("discarded".to_owned(), Predicate::Present);
-            let test = Test { field, predicate, is_negated: false };
-            let find = |db| Selection::of(KIND_EXPERIMENT, &test).run(db, None, usize::MAX);
+            let field = "discarded".to_owned();
+            let predicate = Predicate::Present;
+            let test = FieldFilter { field, predicate, is_negated: false };
+            let find =
+                |db| RecordSelection::matching(KIND_EXPERIMENT, &test).run(db, None, usize::MAX);
             ids.extend(find(self.archived)?.into_iter().map(|it| it.id));
-            ids.retain(|id| !is_hidden(self.records, KIND_EXPERIMENT, id));
+            ids.retain(|id| !is_superseded(self.records, KIND_EXPERIMENT, id));
             ids.extend(find(&self.live.db)?.into_iter().map(|it| it.id));
         }
-        Ok(Discarded::new(ids))
+        Ok(DiscardedExperiments::new(ids))
     }
 
     /// Returns whether the record is a run in a discarded experiment.
-    fn is_in(&self, query: &Checked, place: &Place, discarded: &Discarded) -> Result<bool> {
-        let excludes = |test: &&Test| test.field == "discarded" && test.is_negated;
+    fn is_in_discarded_experiment(
+        &self,
+        query: &ValidatedQuery,
+        position: &SortPosition,
+        discarded: &DiscardedExperiments,
+    ) -> Result<bool> {
+        let excludes = |test: &&FieldFilter| test.field == "discarded" && test.is_negated;
         if discarded.ids.is_empty()
-            || !RUN_KINDS.contains(&place.kind.as_str())
-            || query.selection(&place.kind).tests.iter().any(excludes)
+            || !RUN_KINDS.contains(&position.kind.as_str())
+            || query.selection(&position.kind).tests.iter().any(excludes)
         {
             return Ok(false);
         }
 
-        let (_, cells) = self.all_cells(place)?;
+        let (_, cells) = self.all_cells(position)?;
         let experiment = cells.into_iter().find(|(name, _)| name == "experiment");
-        Ok(experiment.is_some_and(|(_, cell)| discarded.ids.contains(&cell.key.written())))
+        Ok(experiment.is_some_and(|(_, cell)| discarded.ids.contains(&cell.key.to_text())))
     }
 
-    fn version(&self, Place { kind, id, .. }: &Place) -> Result<u64> {
+    fn version(&self, SortPosition { kind, id, .. }: &SortPosition) -> Result<u64> {
         let is_live = self.records.get_live(kind, id).is_some();
-        let found = table::find(if is_live { &self.live.db } else { self.archived }, kind, id)?;
-        Ok(found.ok_or(rusqlite::Error::QueryReturnedNoRows)?.1)
+        let row = table::find(if is_live { &self.live.db } else { self.archived }, kind, id)?;
+        Ok(row.ok_or(rusqlite::Error::QueryReturnedNoRows)?.1)
     }
 
     /// Returns a record's version and cells. They are read from the document, because the columns
     /// scatter them.
-    fn all_cells(&self, place: &Place) -> Result<(u64, Vec<(String, Cell)>)> {
-        let mut record = self.record(place)?;
-        let cells = table::cells_of(&RecordKey::new(&place.kind, &place.id), &mut record);
+    fn all_cells(&self, position: &SortPosition) -> Result<(u64, Vec<(String, Cell)>)> {
+        let mut record = self.record(position)?;
+        let cells = table::cells_of(&RecordKey::new(&position.kind, &position.id), &mut record);
         Ok((record.version, cells.map(|(_, cells)| cells).unwrap_or_default()))
     }
 
     /// Returns the projected fields of a record, as a document.
-    fn cells(&self, place: &Place, chosen: &Chosen<'_>, is_discarded: bool) -> Result<Versioned> {
-        let (version, cells) = match chosen.names.is_empty() {
-            true => (self.version(place)?, Vec::new()),
-            false => self.all_cells(place)?,
+    fn project_record(
+        &self,
+        position: &SortPosition,
+        projection: &Projection<'_>,
+        is_discarded: bool,
+    ) -> Result<VersionedRecord> {
+        let (version, cells) = match projection.names.is_empty() {
+            true => (self.version(position)?, Vec::new()),
+            false => self.all_cells(position)?,
         };
 
-        let mut found = BTreeMap::new();
+        let mut fields = BTreeMap::new();
         for (name, cell) in cells {
-            if chosen.names.contains(name.as_str()) || has_field(&chosen.groups, &name) {
-                found.entry(name).or_insert_with(|| cell.into_value());
+            if projection.names.contains(name.as_str())
+                || has_field(&projection.group_prefixes, &name)
+            {
+                fields.entry(name).or_insert_with(|| cell.into_value());
             }
         }
-        if is_discarded && chosen.names.contains("discarded") {
-            found.insert("discarded".into(), "true".into());
+        if is_discarded && projection.names.contains("discarded") {
+            fields.insert("discarded".into(), "true".into());
         }
 
-        let own = [
-            ("kind", json!(place.kind)),
-            ("id", json!(place.id)),
-            ("created", json!(place.created)),
+        let identity_fields = [
+            ("kind", json!(position.kind)),
+            ("id", json!(position.id)),
+            ("created", json!(position.created_ms)),
         ];
-        found.extend(own.map(|(name, value)| (name.to_owned(), value)));
-        Ok(Versioned { version, json: json!(found).to_string().into_bytes().into() })
+        fields.extend(identity_fields.map(|(name, value)| (name.to_owned(), value)));
+        Ok(VersionedRecord { version, json: json!(fields).to_string().into_bytes().into() })
     }
 
     /// Returns the field names of the records on a page. Without a limit, this covers all records
     /// of the query's kinds.
-    fn names(&self, query: &Checked) -> Result<BTreeSet<String>> {
+    fn field_names(&self, query: &ValidatedQuery) -> Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         if !query.is_limited {
             for kind in &query.kinds {
@@ -280,13 +311,17 @@ impl Sources<'_> {
             return Ok(names);
         }
 
-        for place in self.places(query, &self.discarded(query)?)?.iter().take(query.limit) {
-            names.extend(self.all_cells(place)?.1.into_iter().map(|(name, _)| name));
+        for position in self
+            .page_positions(query, &self.discarded_experiments(query)?)?
+            .iter()
+            .take(query.limit)
+        {
+            names.extend(self.all_cells(position)?.1.into_iter().map(|(name, _)| name));
         }
         Ok(names)
     }
 
-    fn record(&self, Place { kind, id, .. }: &Place) -> Result<Versioned> {
+    fn record(&self, SortPosition { kind, id, .. }: &SortPosition) -> Result<VersionedRecord> {
         match self.records.get_live(kind, id) {
             Some(record) => Ok(record.clone()),
             None => {
@@ -297,63 +332,76 @@ impl Sources<'_> {
 
     /// Returns an error message if the query uses a metric or hyperparameter that no record has. A
     /// misspelt name would otherwise just give an empty list.
-    fn unknown_name(&self, query: &Checked) -> Result<Option<String>> {
-        let all =
+    fn check_field_names(&self, query: &ValidatedQuery) -> Result<Option<String>> {
+        let databases =
             || query.kinds.iter().flat_map(|kind| [(&self.live.db, kind), (self.archived, kind)]);
         let exists = |name: &str| -> Result<bool> {
-            all().try_fold(false, |found, (db, kind)| {
-                Ok(found || table::field(db, kind, name)?.is_some())
+            databases().try_fold(false, |was_found, (db, kind)| {
+                Ok(was_found || table::field_id(db, kind, name)?.is_some())
             })
         };
 
-        for field in &query.expected {
+        for field in &query.required_fields {
             if exists(field)? || !exists("kind")? {
                 continue;
             }
 
             let group = field.split_inclusive('.').next().unwrap_or_default();
-            let mut found = BTreeSet::new();
-            for (db, kind) in all() {
-                found.extend(
-                    table::fields(db, kind, group)?.iter().map(|it| shown(&it[group.len()..])),
+            let mut known_names = BTreeSet::new();
+            for (db, kind) in databases() {
+                known_names.extend(
+                    table::field_names_with_prefix(db, kind, group)?
+                        .iter()
+                        .map(|it| sanitize_for_error(&it[group.len()..])),
                 );
             }
 
-            let (name, mut found) =
-                (shown(&field[group.len()..]), Vec::from_iter(found.iter().map(String::as_str)));
-            let mut near = nearest(&name, &found).map(|near| format!("{group}{near}"));
+            let name = sanitize_for_error(&field[group.len()..]);
+            let mut known_names = Vec::from_iter(known_names.iter().map(String::as_str));
+            let mut suggestion =
+                closest_name(&name, &known_names).map(|suggestion| format!("{group}{suggestion}"));
             // `--sort lr` and `--sort params.lr` arrive as metrics.
             let rest = &field[group.len()..];
             let last = rest.split_once('.').map_or(rest, |(_, last)| last);
-            for other in [last, rest].iter().flat_map(|name| NAMED.map(|it| format!("{it}{name}")))
+            for candidate in [last, rest]
+                .iter()
+                .flat_map(|name| BARE_NAME_PREFIXES.map(|it| format!("{it}{name}")))
             {
-                if exists(&other)? {
-                    near = Some(shown(&other));
+                if exists(&candidate)? {
+                    suggestion = Some(sanitize_for_error(&candidate));
                 }
             }
 
-            let hint = near.map(|near| format!("; did you mean `{near}`?"));
-            if found.len() > 20 {
-                found.splice(20.., ["…"]);
+            let hint = suggestion.map(|suggestion| format!("; did you mean `{suggestion}`?"));
+            if known_names.len() > 20 {
+                known_names.splice(20.., ["…"]);
             }
-            let found = if found.is_empty() { "none".to_owned() } else { found.join(", ") };
-            let (kinds, hint) = (query.kinds.join(" or "), hint.unwrap_or_default());
-            return Ok(Some(format!("no {kinds} has `{group}{name}`{hint} (found: {found})")));
+            let known_names =
+                if known_names.is_empty() { "none".to_owned() } else { known_names.join(", ") };
+            let kinds = query.kinds.join(" or ");
+            let hint = hint.unwrap_or_default();
+            return Ok(Some(format!(
+                "no {kinds} has `{group}{name}`{hint} (found: {known_names})"
+            )));
         }
         Ok(None)
     }
 
     /// Returns the number of records by kind and state.
     pub(super) fn counts(&self) -> Result<Vec<(&'static str, String, u64)>> {
-        let mut all = Vec::new();
+        let mut totals = Vec::new();
         for kind in KINDS.iter().map(|kind| kind.name()) {
-            let own = self.records.entries().filter(|(key, _)| key.kind == kind);
-            let mut counts = table::states(self.archived, kind, own.map(|(key, _)| key.id.as_str()))?;
-            for (state, count) in table::states(&self.live.db, kind, std::iter::empty())? {
+            let raft_entries = self.records.entries().filter(|(key, _)| key.kind == kind);
+            let mut counts = table::count_by_state(
+                self.archived,
+                kind,
+                raft_entries.map(|(key, _)| key.id.as_str()),
+            )?;
+            for (state, count) in table::count_by_state(&self.live.db, kind, std::iter::empty())? {
                 *counts.entry(state).or_default() += count;
             }
-            all.extend(counts.into_iter().map(|(state, count)| (kind, state, count)));
+            totals.extend(counts.into_iter().map(|(state, count)| (kind, state, count)));
         }
-        Ok(all)
+        Ok(totals)
     }
 }

@@ -7,29 +7,29 @@
 
 use std::cmp::Ordering;
 
-use coordinator_core::filter::{Key, Predicate, Test};
+use coordinator_core::filter::{CellKey, FieldFilter, Predicate};
 use rusqlite::{Connection, Result};
 
-use super::block::{Block, Member, Set};
-use super::column::Column;
-use super::matcher::Matcher;
+use super::block::{BlockMember, IndexBlock, PositionSet};
+use super::column::IndexColumn;
+use super::matcher::FieldMatcher;
 use super::table;
-use super::value::{NAN, damaged, decode, encode};
+use super::value::{NAN_TAG, corruption_error, decode_key, encode_key};
 
 /// How many documents can be read in the time that it takes to scan one wide column of a block.
 const DOCUMENTS_PER_COLUMN: usize = 8;
 
 /// A record's position in a sorted list, which is the same on every coordinator.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct SortPosition {
     /// The sort value. `None` if the list is sorted by `created`, or the field is missing or NaN.
-    pub(super) value: Option<Key>,
-    pub(super) created: i64,
+    pub(super) value: Option<CellKey>,
+    pub(super) created_ms: i64,
     pub(super) id: String,
     pub(super) kind: String,
 }
 
-impl Place {
+impl SortPosition {
     pub(super) fn compare(&self, other: &Self, descending: bool) -> Ordering {
         let by_value = match (&self.value, &other.value) {
             (Some(a), Some(b)) => a.compare(b),
@@ -37,24 +37,25 @@ impl Place {
             (a, b) => return a.is_none().cmp(&b.is_none()),
         };
 
-        let rest = || (self.created, &self.id, &self.kind);
-        let order = by_value.then_with(|| rest().cmp(&(other.created, &other.id, &other.kind)));
+        let tie_breaker = || (self.created_ms, &self.id, &self.kind);
+        let order =
+            by_value.then_with(|| tie_breaker().cmp(&(other.created_ms, &other.id, &other.kind)));
         if descending { order.reverse() } else { order }
     }
 }
 
 /// A filter and sort order over the records of one kind.
-pub(super) struct Selection<'a> {
+pub(super) struct RecordSelection<'a> {
     pub(super) kind: &'a str,
-    pub(super) tests: Vec<&'a Test>,
+    pub(super) tests: Vec<&'a FieldFilter>,
     /// The field to sort by. `None` sorts by `created`.
     pub(super) order: Option<&'a str>,
     pub(super) descending: bool,
 }
 
-impl<'a> Selection<'a> {
+impl<'a> RecordSelection<'a> {
     /// Selects the records that pass one test, oldest first.
-    pub(super) fn of(kind: &'a str, test: &'a Test) -> Self {
+    pub(super) fn matching(kind: &'a str, test: &'a FieldFilter) -> Self {
         Self { kind, tests: vec![test], order: None, descending: false }
     }
 
@@ -62,10 +63,10 @@ impl<'a> Selection<'a> {
     pub(super) fn run(
         &self,
         db: &Connection,
-        after: Option<&Place>,
+        after: Option<&SortPosition>,
         limit: usize,
-    ) -> Result<Vec<Place>> {
-        let blocks = Block::all(db, self.kind)?;
+    ) -> Result<Vec<SortPosition>> {
+        let blocks = IndexBlock::load_all(db, self.kind)?;
         if blocks.is_empty() || limit == 0 {
             return Ok(Vec::new());
         }
@@ -74,84 +75,98 @@ impl<'a> Selection<'a> {
         // Run the slow tests last, when a block may have no records left.
         let mut tests = self.tests.clone();
         tests.sort_by_key(|test| matches!(test.predicate, Predicate::Contains(_)));
-        for Test { field, predicate, is_negated } in tests {
-            match table::field(db, self.kind, field)? {
-                Some(field) => matchers.push(Matcher::new(field, predicate, *is_negated)),
+        for FieldFilter { field, predicate, is_negated } in tests {
+            match table::field_id(db, self.kind, field)? {
+                Some(field) => matchers.push(FieldMatcher::new(field, predicate, *is_negated)),
                 None if *is_negated => {}
                 None => return Ok(Vec::new()),
             }
         }
 
-        let order = self.order.map(|name| table::field(db, self.kind, name)).transpose()?.flatten();
-        let key = after.and_then(|after| after.value.as_ref()).map(encode).unwrap_or_default();
-        let mut search = Search { db, of: self, matchers, after, key, limit, best: Vec::new() };
+        let order =
+            self.order.map(|name| table::field_id(db, self.kind, name)).transpose()?.flatten();
+        let cursor_key =
+            after.and_then(|after| after.value.as_ref()).map(encode_key).unwrap_or_default();
+        let mut search = PageSearch {
+            db,
+            selection: self,
+            matchers,
+            after,
+            cursor_key,
+            limit,
+            page: Vec::new(),
+        };
 
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         if after.is_none_or(|after| after.value.is_some()) {
             if let Some(field) = order {
-                search.by_value(&blocks, field)?;
-                found = search.take()?;
+                search.search_by_value(&blocks, field)?;
+                results = search.take_page()?;
             }
             search.after = None;
         }
 
-        if found.len() < limit {
+        if results.len() < limit {
             // Fill the rest of the page with records that have no sort value.
-            (search.limit, search.key) = (limit - found.len(), Vec::new());
-            let has_none = order.map(|field| Matcher::new(field, &Predicate::Sortable, true));
-            search.matchers.splice(0..0, has_none);
-            search.by_time(&blocks)?;
-            found.extend(search.take()?);
+            search.limit = limit - results.len();
+            search.cursor_key = Vec::new();
+            let lacks_sort_value =
+                order.map(|field| FieldMatcher::new(field, &Predicate::Sortable, true));
+            search.matchers.splice(0..0, lacks_sort_value);
+            search.search_by_time(&blocks)?;
+            results.extend(search.take_page()?);
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// Splits off the tests that would scan a wide column in many blocks only to let most records
     /// pass. Returns those tests, which are faster to apply to a page's documents, and the
     /// selection without them.
-    pub(super) fn split_lenient(
+    pub(super) fn split_unselective_tests(
         &self,
         db: &Connection,
         limit: usize,
-    ) -> Result<(Vec<&'a Test>, Self)> {
-        let (mut lenient, mut rest) = (Vec::new(), Self { tests: Vec::new(), ..*self });
-        let blocks = if self.order.is_some() { Block::all(db, self.kind)? } else { Vec::new() };
-        let is_long = blocks.len() * DOCUMENTS_PER_COLUMN >= limit;
-        let sample = blocks.iter().max_by_key(|block| block.size).filter(|_| is_long);
+    ) -> Result<(Vec<&'a FieldFilter>, Self)> {
+        let mut unselective_tests = Vec::new();
+        let mut base_selection = Self { tests: Vec::new(), ..*self };
+        let blocks =
+            if self.order.is_some() { IndexBlock::load_all(db, self.kind)? } else { Vec::new() };
+        let has_many_blocks = blocks.len() * DOCUMENTS_PER_COLUMN >= limit;
+        let sample = blocks.iter().max_by_key(|block| block.size).filter(|_| has_many_blocks);
 
         for test in self.tests.iter().copied() {
             // Time tests exclude whole blocks, and a test on the sort field determines where to
             // start.
             let is_wide =
-                matches!(test.predicate, Predicate::Compares(..) | Predicate::Contains(_))
+                matches!(test.predicate, Predicate::Comparison(..) | Predicate::Contains(_))
                     && ![Some("created"), Some("ended"), self.order]
                         .contains(&Some(test.field.as_str()));
             if let Some(block) = sample.filter(|_| is_wide)
-                && let Some(field) = table::field(db, self.kind, &test.field)?
+                && let Some(field) = table::field_id(db, self.kind, &test.field)?
             {
-                let (matcher, mut set) =
-                    (Matcher::new(field, &test.predicate, test.is_negated), block.present());
-                matcher.narrow(db, block, &mut set)?;
+                let matcher = FieldMatcher::new(field, &test.predicate, test.is_negated);
+                let mut set = block.live_positions();
+                matcher.retain_matching(db, block, &mut set)?;
                 if 3 * set.len() >= 2 * block.size {
-                    lenient.push(test);
+                    unselective_tests.push(test);
                     continue;
                 }
             }
-            rest.tests.push(test);
+            base_selection.tests.push(test);
         }
-        Ok((lenient, rest))
+        Ok((unselective_tests, base_selection))
     }
 
     fn compare<T: Ord>(&self, a: T, b: T) -> Ordering {
         if self.descending { b.cmp(&a) } else { a.cmp(&b) }
     }
 
-    /// Orders a (least, greatest) pair as (first, last) in the list's direction.
-    fn ends<T>(&self, (least, greatest): (T, T)) -> (T, T) {
-        if self.descending { (greatest, least) } else { (least, greatest) }
+    /// Orders a (minimum, maximum) pair as (first, last) in the list's direction.
+    fn orient<T>(&self, (min_bound, max_bound): (T, T)) -> (T, T) {
+        if self.descending { (max_bound, min_bound) } else { (min_bound, max_bound) }
     }
 
-    fn turn<T>(&self, mut ascending: Vec<T>) -> Vec<T> {
+    fn in_list_order<T>(&self, mut ascending: Vec<T>) -> Vec<T> {
         if self.descending {
             ascending.reverse();
         }
@@ -161,161 +176,193 @@ impl<'a> Selection<'a> {
 
 /// A search for one page, either among the records that have a sort value or among those that have
 /// none. The latter use an empty key.
-struct Search<'a> {
+struct PageSearch<'a> {
     db: &'a Connection,
-    of: &'a Selection<'a>,
-    matchers: Vec<Matcher<'a>>,
-    after: Option<&'a Place>,
+    selection: &'a RecordSelection<'a>,
+    matchers: Vec<FieldMatcher<'a>>,
+    after: Option<&'a SortPosition>,
     /// The encoded sort key of `after`.
-    key: Vec<u8>,
+    cursor_key: Vec<u8>,
     limit: usize,
     /// The page so far, with each record's sort key.
-    best: Vec<(Vec<u8>, Member)>,
+    page: Vec<(Vec<u8>, BlockMember)>,
 }
 
-impl Search<'_> {
-    fn take(&mut self) -> Result<Vec<Place>> {
-        let kind = self.of.kind;
-        let place = |(key, Member { created, id, .. }): (Vec<u8>, Member)| {
-            let value = (!key.is_empty()).then(|| decode(&key)).transpose()?;
-            Ok(Place { value, created, id, kind: kind.to_owned() })
+impl PageSearch<'_> {
+    fn take_page(&mut self) -> Result<Vec<SortPosition>> {
+        let kind = self.selection.kind;
+        let to_position = |(key, BlockMember { created_ms, id, .. }): (Vec<u8>, BlockMember)| {
+            let value = (!key.is_empty()).then(|| decode_key(&key)).transpose()?;
+            Ok(SortPosition { value, created_ms, id, kind: kind.to_owned() })
         };
-        self.best.drain(..).map(place).collect()
+        self.page.drain(..).map(to_position).collect()
     }
 
-    fn by_time(&mut self, blocks: &[Block]) -> Result<()> {
-        let (of, mut blocks) = (self.of, Vec::from_iter(blocks));
-        blocks.sort_by(|a, b| of.compare(of.ends(a.times).0, of.ends(b.times).0));
+    fn search_by_time(&mut self, blocks: &[IndexBlock]) -> Result<()> {
+        let selection = self.selection;
+        let mut blocks = Vec::from_iter(blocks);
+        blocks.sort_by(|a, b| {
+            selection
+                .compare(selection.orient(a.created_range).0, selection.orient(b.created_range).0)
+        });
         for block in blocks {
-            if self.is_late(block, &[]) {
+            if self.is_past_page(block, &[]) {
                 break;
             }
-            if !self.is_early(block, &[]) {
-                let positions = self.passing(block)?.positions();
-                self.offer(block, &[], positions)?;
+            if !self.is_before_cursor(block, &[]) {
+                let positions = self.matching_positions(block)?.positions();
+                self.add_to_page(block, &[], positions)?;
             }
         }
         Ok(())
     }
 
-    fn by_value(&mut self, blocks: &[Block], field: i64) -> Result<()> {
-        let of = self.of;
+    fn search_by_value(&mut self, blocks: &[IndexBlock], field: i64) -> Result<()> {
+        let selection = self.selection;
         // No key before this one can be on the page.
-        let limits =
-            self.matchers.iter().filter(|it| it.field == field).filter_map(Matcher::limits);
-        let starts = limits.chain([(&[][..], &[NAN][..])]).map(|limits| of.ends(limits).0);
-        let starts = starts.chain(self.after.map(|_| &self.key[..]));
-        let start = starts.max_by(|a, b| of.compare(a, b)).unwrap_or_default().to_vec();
+        let limits = self
+            .matchers
+            .iter()
+            .filter(|it| it.field == field)
+            .filter_map(FieldMatcher::key_bounds);
+        let starts =
+            limits.chain([(&[][..], &[NAN_TAG][..])]).map(|limits| selection.orient(limits).0);
+        let starts = starts.chain(self.after.map(|_| &self.cursor_key[..]));
+        let start = starts.max_by(|a, b| selection.compare(a, b)).unwrap_or_default().to_vec();
 
         let mut columns = Vec::new();
         for block in blocks {
-            let Some(column) = Column::read(self.db, field, block.number)? else { continue };
+            let Some(column) = IndexColumn::read(self.db, field, block.number)? else { continue };
             let bounds = column.bounds()?;
-            let (least, greatest) = bounds.first().zip(bounds.last()).ok_or_else(damaged)?;
-            let (first, last) = of.ends((least.0, greatest.1));
-            if of.compare(last, &start[..]).is_ge() {
-                let first = std::cmp::max_by(first, &start[..], |a, b| of.compare(a, b)).to_vec();
-                columns.push(((first, of.ends(block.times).0), block, column));
+            let (min_bound, max_bound) =
+                bounds.first().zip(bounds.last()).ok_or_else(corruption_error)?;
+            let (first, last) = selection.orient((min_bound.0, max_bound.1));
+            if selection.compare(last, &start[..]).is_ge() {
+                let first =
+                    std::cmp::max_by(first, &start[..], |a, b| selection.compare(a, b)).to_vec();
+                columns.push(((first, selection.orient(block.created_range).0), block, column));
             }
         }
 
-        columns.sort_by(|a, b| of.compare(&a.0, &b.0));
+        columns.sort_by(|a, b| selection.compare(&a.0, &b.0));
         for ((first, _), block, column) in columns {
-            if self.is_late(block, &first) {
+            if self.is_past_page(block, &first) {
                 break;
             }
-            self.walk(block, &column, &start)?;
+            self.scan_column(block, &column, &start)?;
         }
         Ok(())
     }
 
     /// Offers a block's records to the page in column order, starting at the key `start`.
-    fn walk(&mut self, block: &Block, column: &Column<'_>, start: &[u8]) -> Result<()> {
-        let (of, passing) = (self.of, self.passing(block)?);
-        let mut left = passing.len();
-        for (number, bounds) in of.turn(Vec::from_iter(column.bounds()?.into_iter().enumerate())) {
-            let (first, last) = of.ends(bounds);
-            if left == 0 || self.is_late(block, first) {
+    fn scan_column(
+        &mut self,
+        block: &IndexBlock,
+        column: &IndexColumn<'_>,
+        start: &[u8],
+    ) -> Result<()> {
+        let selection = self.selection;
+        let matches = self.matching_positions(block)?;
+        let mut remaining = matches.len();
+        for (chunk_index, bounds) in
+            selection.in_list_order(Vec::from_iter(column.bounds()?.into_iter().enumerate()))
+        {
+            let (first, last) = selection.orient(bounds);
+            if remaining == 0 || self.is_past_page(block, first) {
                 break;
             }
-            if of.compare(last, start).is_lt() {
+            if selection.compare(last, start).is_lt() {
                 continue;
             }
 
-            let chunk = column.chunk(number)?;
-            if !chunk.positions.iter().any(|at| passing.has(*at)) {
+            let chunk = column.chunk(chunk_index)?;
+            if !chunk.positions.iter().any(|position| matches.contains(*position)) {
                 continue;
             }
-            for same in of.turn(chunk.values()?).chunk_by(|a, b| a.0.key == b.0.key) {
-                let key = same[0].0.key;
-                if key == [NAN] || of.compare(key, start).is_lt() || self.is_early(block, key) {
+            for run in selection.in_list_order(chunk.values()?).chunk_by(|a, b| a.0.key == b.0.key)
+            {
+                let key = run[0].0.key;
+                if key == [NAN_TAG]
+                    || selection.compare(key, start).is_lt()
+                    || self.is_before_cursor(block, key)
+                {
                     continue;
                 }
-                if self.is_late(block, key) {
+                if self.is_past_page(block, key) {
                     return Ok(());
                 }
 
-                let all = same.iter().flat_map(|(_, part)| &chunk.positions[part.clone()]);
-                let mut positions: Vec<u16> = all.copied().filter(|at| passing.has(*at)).collect();
+                let run_positions =
+                    run.iter().flat_map(|(_, range)| &chunk.positions[range.clone()]);
+                let mut positions: Vec<u16> =
+                    run_positions.copied().filter(|position| matches.contains(*position)).collect();
                 positions.sort();
-                left = left.saturating_sub(positions.len());
-                self.offer(block, key, positions)?;
+                remaining = remaining.saturating_sub(positions.len());
+                self.add_to_page(block, key, positions)?;
             }
         }
         Ok(())
     }
 
-    fn passing(&self, block: &Block) -> Result<Set> {
-        let mut set = block.present();
+    fn matching_positions(&self, block: &IndexBlock) -> Result<PositionSet> {
+        let mut set = block.live_positions();
         for matcher in &self.matchers {
             if set.len() > 0 {
-                matcher.narrow(self.db, block, &mut set)?;
+                matcher.retain_matching(self.db, block, &mut set)?;
             }
         }
         Ok(set)
     }
 
     /// Returns whether all of a block's records with this key come before the cursor.
-    fn is_early(&self, block: &Block, key: &[u8]) -> bool {
-        let last = (key, self.of.ends(block.times).1);
-        self.after
-            .is_some_and(|after| self.of.compare(last, (&self.key[..], after.created)).is_lt())
+    fn is_before_cursor(&self, block: &IndexBlock, key: &[u8]) -> bool {
+        let last = (key, self.selection.orient(block.created_range).1);
+        self.after.is_some_and(|after| {
+            self.selection.compare(last, (&self.cursor_key[..], after.created_ms)).is_lt()
+        })
     }
 
     /// Returns whether the page is full, and ends before any of the block's records with this key
     /// or a later one.
-    fn is_late(&self, block: &Block, key: &[u8]) -> bool {
-        let first = (key, self.of.ends(block.times).0);
-        let last = self.best.get(self.limit - 1);
-        last.is_some_and(|(key, last)| self.of.compare(first, (&key[..], last.created)).is_gt())
+    fn is_past_page(&self, block: &IndexBlock, key: &[u8]) -> bool {
+        let first = (key, self.selection.orient(block.created_range).0);
+        let last = self.page.get(self.limit - 1);
+        last.is_some_and(|(key, last)| {
+            self.selection.compare(first, (&key[..], last.created_ms)).is_gt()
+        })
     }
 
     /// Adds records that share one key to the page, as far as they fit. `positions` must be
     /// ascending.
-    fn offer(&mut self, block: &Block, key: &[u8], positions: Vec<u16>) -> Result<()> {
-        let (of, positions, mut from) = (self.of, self.of.turn(positions), 0);
-        if let Some(after) = self.after.filter(|_| key == self.key)
-            && of.compare(of.ends(block.times).0, after.created).is_le()
+    fn add_to_page(&mut self, block: &IndexBlock, key: &[u8], positions: Vec<u16>) -> Result<()> {
+        let selection = self.selection;
+        let positions = self.selection.in_list_order(positions);
+        let mut start = 0;
+        if let Some(after) = self.after.filter(|_| key == self.cursor_key)
+            && selection.compare(selection.orient(block.created_range).0, after.created_ms).is_le()
         {
-            let (cursor, mut end) = ((after.created, &after.id, &*after.kind), positions.len());
-            while from < end {
-                let middle = from.midpoint(end);
-                let Member { created, id, .. } = block.member(self.db, positions[middle])?;
-                match of.compare((created, &id, of.kind), cursor) {
+            let cursor = (after.created_ms, &after.id, &*after.kind);
+            let mut end = positions.len();
+            while start < end {
+                let middle = start.midpoint(end);
+                let BlockMember { created_ms, id, .. } =
+                    block.member(self.db, positions[middle])?;
+                match selection.compare((created_ms, &id, selection.kind), cursor) {
                     Ordering::Greater => end = middle,
-                    _ => from = middle + 1,
+                    _ => start = middle + 1,
                 }
             }
         }
 
-        for position in &positions[from..] {
-            let found = (key.to_vec(), block.member(self.db, *position)?);
-            let at = self.best.partition_point(|other| of.compare(other, &found).is_lt());
-            if at == self.limit {
+        for position in &positions[start..] {
+            let candidate = (key.to_vec(), block.member(self.db, *position)?);
+            let insert_index =
+                self.page.partition_point(|other| selection.compare(other, &candidate).is_lt());
+            if insert_index == self.limit {
                 break;
             }
-            self.best.insert(at, found);
-            self.best.truncate(self.limit);
+            self.page.insert(insert_index, candidate);
+            self.page.truncate(self.limit);
         }
         Ok(())
     }

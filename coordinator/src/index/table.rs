@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use coordinator_core::filter::{Cell, Key, cells};
-use coordinator_core::{RecordKey, Versioned, kinds};
+use coordinator_core::filter::{Cell, CellKey, build_cells};
+use coordinator_core::{RecordKey, VersionedRecord, kinds};
 use rusqlite::{Connection, OptionalExtension, Result, params};
 use tracing::warn;
 
-use super::block::{self, Block, Member, RECORDS_MAX};
-use super::column::{Column, Placed};
-use super::value::{Put, Reader, damaged, decode};
+use super::block::{self, BlockMember, IndexBlock, MAX_BLOCK_RECORDS};
+use super::column::{IndexColumn, PositionedCell};
+use super::value::{BufferReader, BufferWriter, corruption_error, decode_key};
 
 /// A field belongs to one kind, so a list never touches records of other kinds. A `place` is a
 /// block number plus a position in that block.
@@ -29,7 +29,7 @@ const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS columns_of_block ON columns (block, field);
     CREATE TABLE IF NOT EXISTS chunks (chunk INTEGER PRIMARY KEY, bytes BLOB);";
 /// The prepared statement cache size, which exceeds the number of distinct statements.
-pub(super) const STATEMENTS_MAX: usize = 64;
+pub(super) const STATEMENT_CACHE_SIZE: usize = 64;
 
 /// Creates the tables that are missing.
 pub(super) fn create(db: &Connection) -> Result<()> {
@@ -39,45 +39,57 @@ pub(super) fn create(db: &Connection) -> Result<()> {
 /// Returns a record's row and version.
 pub(super) fn find(db: &Connection, kind: &str, id: &str) -> Result<Option<(i64, u64)>> {
     db.prepare_cached("SELECT row, version FROM records WHERE kind = ? AND id = ?")?
-        .query_row([kind, id], |found| Ok((found.get(0)?, found.get::<_, i64>(1)?.cast_unsigned())))
+        .query_row([kind, id], |sql_row| {
+            Ok((sql_row.get(0)?, sql_row.get::<_, i64>(1)?.cast_unsigned()))
+        })
         .optional()
 }
 
 /// Returns a record's place, or `None` if it has no cells or was inserted in this transaction.
-fn place(db: &Connection, row: i64) -> Result<Option<i64>> {
+fn place_of_row(db: &Connection, row: i64) -> Result<Option<i64>> {
     let mut statement = db.prepare_cached("SELECT place FROM places WHERE row = ?")?;
-    statement.query_row([row], |found| found.get(0)).optional()
+    statement.query_row([row], |sql_row| sql_row.get(0)).optional()
 }
 
 /// Returns a field's id, if any record of this kind has ever had the field.
-pub(super) fn field(db: &Connection, kind: &str, name: &str) -> Result<Option<i64>> {
+pub(super) fn field_id(db: &Connection, kind: &str, name: &str) -> Result<Option<i64>> {
     db.prepare_cached("SELECT field FROM fields WHERE kind = ? AND name = ?")?
-        .query_row([kind, name], |found| found.get(0))
+        .query_row([kind, name], |sql_row| sql_row.get(0))
         .optional()
 }
 
 /// Returns up to 1,000 of a kind's field names that begin with `prefix`.
-pub(super) fn fields(db: &Connection, kind: &str, prefix: &str) -> Result<Vec<String>> {
+pub(super) fn field_names_with_prefix(
+    db: &Connection,
+    kind: &str,
+    prefix: &str,
+) -> Result<Vec<String>> {
     db.prepare_cached("SELECT name FROM fields WHERE kind = ? AND instr(name, ?) = 1 LIMIT 1000")?
-        .query_map([kind, prefix], |found| found.get(0))?
+        .query_map([kind, prefix], |sql_row| sql_row.get(0))?
         .collect()
 }
 
 /// Returns the names of all fields that a current record of this kind has.
 pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
     let blocks: HashMap<_, _> =
-        Block::all(db, kind)?.into_iter().map(|it| (it.number, it)).collect();
+        IndexBlock::load_all(db, kind)?.into_iter().map(|it| (it.number, it)).collect();
 
     let is_used = |field: i64| -> Result<bool> {
         let mut statement = db.prepare_cached("SELECT block FROM columns WHERE field = ?")?;
-        for number in statement.query_map([field], |found| found.get::<_, i64>(0))? {
-            let block = blocks.get(&number?).ok_or_else(damaged)?;
-            let column = Column::read(db, field, block.number)?.ok_or_else(damaged)?;
-            if column.cells > block.deleted.len() {
+        for number in statement.query_map([field], |sql_row| sql_row.get::<_, i64>(0))? {
+            let block = blocks.get(&number?).ok_or_else(corruption_error)?;
+            let column =
+                IndexColumn::read(db, field, block.number)?.ok_or_else(corruption_error)?;
+            if column.cell_count > block.deleted.len() {
                 return Ok(true);
             }
-            let (present, chunks) = (block.present(), column.chunks()?);
-            if chunks.iter().flat_map(|chunk| &chunk.positions).any(|at| present.has(*at)) {
+            let live_positions = block.live_positions();
+            let chunks = column.chunks()?;
+            if chunks
+                .iter()
+                .flat_map(|chunk| &chunk.positions)
+                .any(|position| live_positions.contains(*position))
+            {
                 return Ok(true);
             }
         }
@@ -86,39 +98,46 @@ pub(super) fn used_fields(db: &Connection, kind: &str) -> Result<Vec<String>> {
 
     let mut statement =
         db.prepare_cached("SELECT field, name FROM fields WHERE kind = ? AND name != 'created'")?;
-    let (mut rows, mut names) = (statement.query([kind])?, Vec::new());
-    while let Some(found) = rows.next()? {
-        if is_used(found.get(0)?)? {
-            names.push(found.get(1)?);
+    let mut rows = statement.query([kind])?;
+    let mut names = Vec::new();
+    while let Some(sql_row) = rows.next()? {
+        if is_used(sql_row.get(0)?)? {
+            names.push(sql_row.get(1)?);
         }
     }
     Ok(names)
 }
 
 /// Counts a kind's records by state, leaving out `excluded_ids`.
-pub(super) fn states<'a>(
+pub(super) fn count_by_state<'a>(
     db: &Connection,
     kind: &str,
-    hidden: impl Iterator<Item = &'a str>,
+    excluded_ids: impl Iterator<Item = &'a str>,
 ) -> Result<BTreeMap<String, u64>> {
-    let (mut counts, mut blocks) = (BTreeMap::new(), Block::all(db, kind)?);
-    let Some(state) = field(db, kind, "state")? else { return Ok(counts) };
+    let mut counts = BTreeMap::new();
+    let mut blocks = IndexBlock::load_all(db, kind)?;
+    let Some(state_field) = field_id(db, kind, "state")? else { return Ok(counts) };
 
-    for id in hidden {
-        let place = find(db, kind, id)?.map(|(row, _)| place(db, row)).transpose()?.flatten();
-        place.map(|place| Block::delete(&mut blocks, place)).transpose()?;
+    for id in excluded_ids {
+        let place =
+            find(db, kind, id)?.map(|(row, _)| place_of_row(db, row)).transpose()?.flatten();
+        place.map(|place| IndexBlock::mark_deleted(&mut blocks, place)).transpose()?;
     }
 
     for block in blocks {
-        let (column, present) = (Column::read(db, state, block.number)?, block.present());
-        for chunk in column.ok_or_else(damaged)?.chunks()? {
-            for (value, part) in chunk.values()? {
+        let column = IndexColumn::read(db, state_field, block.number)?;
+        let live_positions = block.live_positions();
+        for chunk in column.ok_or_else(corruption_error)?.chunks()? {
+            for (value, range) in chunk.values()? {
                 let count = match block.deleted.is_empty() {
-                    true => part.len(),
-                    false => chunk.positions[part].iter().filter(|at| present.has(**at)).count(),
+                    true => range.len(),
+                    false => chunk.positions[range]
+                        .iter()
+                        .filter(|position| live_positions.contains(**position))
+                        .count(),
                 };
                 if count > 0 {
-                    *counts.entry(decode(value.key)?.written()).or_default() += count as u64;
+                    *counts.entry(decode_key(value.key)?.to_text()).or_default() += count as u64;
                 }
             }
         }
@@ -129,7 +148,7 @@ pub(super) fn states<'a>(
 /// Returns the keys of all records.
 pub(super) fn keys(db: &Connection) -> Result<Vec<RecordKey>> {
     db.prepare_cached("SELECT kind, id FROM records")?
-        .query_map([], |found| Ok(RecordKey { kind: found.get(0)?, id: found.get(1)? }))?
+        .query_map([], |sql_row| Ok(RecordKey { kind: sql_row.get(0)?, id: sql_row.get(1)? }))?
         .collect()
 }
 
@@ -137,64 +156,67 @@ pub(super) fn keys(db: &Connection) -> Result<Vec<RecordKey>> {
 /// in an earlier format is upgraded in place first. Only the kinds in `KINDS` have cells.
 pub(super) fn cells_of(
     key: &RecordKey,
-    record: &mut Versioned,
+    record: &mut VersionedRecord,
 ) -> Option<(i64, Vec<(String, Cell)>)> {
-    let kind = kinds::named(&key.kind)?;
-    let mut listed = kind.listed(&record.json);
+    let kind = kinds::by_name(&key.kind)?;
+    let mut parsed_record = kind.envelope_and_row(&record.json);
     // A record that cannot be upgraded is kept as it is, and its readers get the error.
-    if !listed.as_ref().is_ok_and(|(envelope, _)| envelope.format == kind.format())
+    if !parsed_record.as_ref().is_ok_and(|(envelope, _)| envelope.format == kind.format())
         && let Ok(Some(json)) = kind.upgrade(&record.json)
     {
-        (listed, record.json) = (kind.listed(&json), json.into());
+        parsed_record = kind.envelope_and_row(&json);
+        record.json = json.into();
     }
 
-    let (envelope, row) = listed
+    let (envelope, row) = parsed_record
         .inspect_err(|error| warn!(%key, %error, "a record cannot be read, so no list has it"))
         .ok()?;
-    Some((row.created_ms.cast_signed(), cells(&key.kind, &key.id, &envelope, row)))
+    Some((row.created_ms.cast_signed(), build_cells(&key.kind, &key.id, &envelope, row)))
 }
 
 /// A record's creation time, and its cells and field names encoded in one buffer.
-pub(super) struct Listing {
-    created: i64,
+pub(super) struct EncodedCells {
+    created_ms: i64,
     cells: Vec<u8>,
 }
 
-impl Listing {
-    pub(super) fn of(key: &RecordKey, record: &mut Versioned) -> Option<Self> {
-        let ((created, all), mut cells) = (cells_of(key, record)?, Vec::with_capacity(1_024));
-        let time = ("created".to_owned(), Cell { key: Key::Integer(created), text: None });
-        for (name, cell) in [&time].into_iter().chain(&all) {
+impl EncodedCells {
+    pub(super) fn from_record(key: &RecordKey, record: &mut VersionedRecord) -> Option<Self> {
+        let (created_ms, record_cells) = cells_of(key, record)?;
+        let mut cells = Vec::with_capacity(1_024);
+        let created_cell =
+            ("created".to_owned(), Cell { key: CellKey::Integer(created_ms), text: None });
+        for (name, cell) in [&created_cell].into_iter().chain(&record_cells) {
             cells.put_bytes(name.as_bytes());
             cells.put_cell(cell);
         }
-        Some(Self { created, cells })
+        Some(Self { created_ms, cells })
     }
 }
 
-/// One transaction's changes to the records of one kind.
+/// A transaction's changes to the records of one kind.
 #[derive(Default)]
-struct Changes {
+struct KindChanges {
     /// The inserted records by row, each with its id.
-    new: BTreeMap<i64, (String, Listing)>,
-    deleted: Vec<i64>,
+    inserted_records: BTreeMap<i64, (String, EncodedCells)>,
+    deleted_places: Vec<i64>,
 }
 
 /// Changes records within one transaction. Call [`TableWriter::finish`] before committing.
-pub(super) struct Writer<'a> {
+pub(super) struct TableWriter<'a> {
     db: &'a Connection,
-    kinds: BTreeMap<String, Changes>,
+    kinds: BTreeMap<String, KindChanges>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> TableWriter<'a> {
     pub(super) fn new(db: &'a Connection) -> Self {
         Self { db, kinds: BTreeMap::new() }
     }
 
     pub(super) fn remove(&mut self, kind: &str, row: i64) -> Result<()> {
         let changes = self.kinds.entry(kind.to_owned()).or_default();
-        changes.new.remove(&row);
-        changes.deleted.extend(place(self.db, row)?);
+        changes.inserted_records.remove(&row);
+        changes.deleted_places.extend(place_of_row(self.db, row)?);
         self.db.prepare_cached("DELETE FROM places WHERE row = ?")?.execute([row])?;
         self.db.prepare_cached("DELETE FROM records WHERE row = ?")?.execute([row]).map(drop)
     }
@@ -204,39 +226,49 @@ impl<'a> Writer<'a> {
         &mut self,
         RecordKey { kind, id }: RecordKey,
         version: u64,
-        listing: Option<Listing>,
+        encoded_cells: Option<EncodedCells>,
     ) -> Result<i64> {
         let row = self
             .db
             .prepare_cached("INSERT INTO records (kind, id, version) VALUES (?, ?, ?)")?
             .insert(params![kind, id, version.cast_signed()])?;
-        if let Some(listing) = listing {
-            self.kinds.entry(kind).or_default().new.insert(row, (id, listing));
+        if let Some(encoded_cells) = encoded_cells {
+            self.kinds.entry(kind).or_default().inserted_records.insert(row, (id, encoded_cells));
         }
         Ok(row)
     }
 
     pub(super) fn finish(self) -> Result<()> {
         let db = self.db;
-        for (kind, Changes { new, deleted }) in self.kinds {
-            let mut blocks = Block::all(db, &kind)?;
-            let changed = deleted.into_iter().map(|place| Block::delete(&mut blocks, place));
-            let changed: BTreeSet<usize> = changed.collect::<Result<_>>()?;
-            changed.into_iter().try_for_each(|at| blocks[at].save_deleted(db))?;
+        for (kind, KindChanges { inserted_records: new, deleted_places }) in self.kinds {
+            let mut blocks = IndexBlock::load_all(db, &kind)?;
+            let changed_blocks = deleted_places
+                .into_iter()
+                .map(|place| IndexBlock::mark_deleted(&mut blocks, place));
+            let changed_blocks: BTreeSet<usize> = changed_blocks.collect::<Result<_>>()?;
+            changed_blocks.into_iter().try_for_each(|index| blocks[index].save_deleted(db))?;
 
-            let member =
-                |(row, (id, Listing { created, cells }))| (Member { created, id, row }, cells);
-            let mut new: Vec<_> = new.into_iter().map(member).collect();
-            new.sort_unstable();
+            let member = |(row, (id, EncodedCells { created_ms, cells }))| {
+                (BlockMember { created_ms, id, row }, cells)
+            };
+            let mut new_members: Vec<_> = new.into_iter().map(member).collect();
+            new_members.sort_unstable();
 
-            let mut new = new.into_iter();
+            let mut new_members = new_members.into_iter();
             loop {
-                let (members, cells): (Vec<_>, Vec<_>) = new.by_ref().take(RECORDS_MAX).unzip();
-                let former = block::absorbed(&mut blocks, members.len());
-                if members.is_empty() && former.is_empty() {
+                let (members, cells): (Vec<_>, Vec<_>) =
+                    new_members.by_ref().take(MAX_BLOCK_RECORDS).unzip();
+                let old_blocks = block::take_blocks_to_merge(&mut blocks, members.len());
+                if members.is_empty() && old_blocks.is_empty() {
                     break;
                 }
-                block::write(db, &kind, members, by_field(db, &kind, &cells)?, &former)?;
+                block::write_merged(
+                    db,
+                    &kind,
+                    members,
+                    group_cells_by_field(db, &kind, &cells)?,
+                    &old_blocks,
+                )?;
             }
         }
         Ok(())
@@ -244,15 +276,16 @@ impl<'a> Writer<'a> {
 }
 
 /// Groups the cells in [`EncodedCells`] buffers by field id.
-fn by_field<'a>(
+fn group_cells_by_field<'a>(
     db: &Connection,
     kind: &str,
-    listings: &'a [Vec<u8>],
-) -> Result<BTreeMap<i64, Vec<Placed<'a>>>> {
-    let mut columns = HashMap::<&[u8], Vec<Placed<'a>>>::new();
-    for (cells, position) in listings.iter().zip(0..) {
-        Reader(cells).all(|reader| {
-            let (column, value) = (columns.entry(reader.bytes()?).or_default(), reader.value()?);
+    buffers: &'a [Vec<u8>],
+) -> Result<BTreeMap<i64, Vec<PositionedCell<'a>>>> {
+    let mut columns = HashMap::<&[u8], Vec<PositionedCell<'a>>>::new();
+    for (cells, position) in buffers.iter().zip(0..) {
+        BufferReader(cells).read_all(|reader| {
+            let column = columns.entry(reader.read_bytes()?).or_default();
+            let value = reader.read_value()?;
             if column.last().is_none_or(|(_, last_position)| *last_position != position) {
                 column.push((value, position));
             }
@@ -260,10 +293,11 @@ fn by_field<'a>(
         })?;
     }
 
-    let number = |name: &str| match field(db, kind, name)? {
+    let get_or_create_field = |name: &str| match field_id(db, kind, name)? {
         Some(number) => Ok(number),
         None => db.prepare_cached("INSERT INTO fields VALUES (NULL, ?, ?)")?.insert([kind, name]),
     };
-    let named = columns.into_iter().map(|(name, cells)| (String::from_utf8_lossy(name), cells));
-    named.map(|(name, cells)| Ok((number(&name)?, cells))).collect()
+    let named_columns =
+        columns.into_iter().map(|(name, cells)| (String::from_utf8_lossy(name), cells));
+    named_columns.map(|(name, cells)| Ok((get_or_create_field(&name)?, cells))).collect()
 }

@@ -4,25 +4,25 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use api::protocol::query::{Condition, Operator, Page, Query};
-use coordinator_core::filter::{self, Test};
-use coordinator_core::{RecordKey, Records, Transaction, Versioned, Write};
+use api::protocol::query::{Condition, Operator, Query, QueryPage};
+use coordinator_core::filter::{self, FieldFilter};
+use coordinator_core::{RecordKey, RecordWrite, Records, Transaction, VersionedRecord};
 use serde_json::{Value, json};
 
-use super::archived::Archived;
-use super::lists::{Live, Sources};
-use super::query::Checked;
+use super::archived::ArchiveIndex;
+use super::lists::{IndexSnapshot, LiveIndex};
+use super::query::ValidatedQuery;
 
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 33) as usize % end
     }
 
-    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.below(all.len())]
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
     }
 }
 
@@ -39,38 +39,38 @@ const FIELDS: &[(&str, &[&str])] = &[
 ];
 
 /// The reference model of a record: its field values by name.
-type Plain = BTreeMap<&'static str, String>;
+type ModelRecord = BTreeMap<&'static str, String>;
 
-fn generate(dice: &mut Dice, key: &RecordKey) -> Plain {
-    let mut plain: Plain =
-        FIELDS.iter().map(|(field, all)| (*field, dice.pick(all).to_owned())).collect();
-    plain.retain(|field, text| {
+fn random_record(rng: &mut TestRng, key: &RecordKey) -> ModelRecord {
+    let mut model: ModelRecord =
+        FIELDS.iter().map(|(field, choices)| (*field, rng.pick(choices).to_owned())).collect();
+    model.retain(|field, text| {
         !text.is_empty() && (key.kind == "command" || *field != "hyperparameters.lr")
     });
-    plain.extend([("kind", key.kind.clone()), ("id", key.id.clone())]);
-    plain
+    model.extend([("kind", key.kind.clone()), ("id", key.id.clone())]);
+    model
 }
 
-fn document(plain: &Plain) -> Vec<u8> {
-    let number = |field| plain.get(field).map(|text| text.parse::<u64>().expect("a time"));
-    let one = |field, name: &str| -> BTreeMap<_, _> {
-        plain.get(field).map(|it| (name.to_owned(), it)).into_iter().collect()
+fn to_document(model: &ModelRecord) -> Vec<u8> {
+    let number = |field| model.get(field).map(|text| text.parse::<u64>().expect("a time"));
+    let single_entry_map = |field, name: &str| -> BTreeMap<_, _> {
+        model.get(field).map(|it| (name.to_owned(), it)).into_iter().collect()
     };
     let loss =
-        plain.get("metrics.loss").map(|it| ("loss".to_owned(), it.parse().expect("a number")));
-    let (metrics, not_finite) = api::metrics::split(loss.into_iter().collect());
+        model.get("metrics.loss").map(|it| ("loss".to_owned(), it.parse().expect("a number")));
+    let (metrics, not_finite) = api::metrics::split_non_finite(loss.into_iter().collect());
 
-    let spec = match plain["kind"].as_str() {
+    let spec = match model["kind"].as_str() {
         "command" => {
-            json!({ "name": "a", "argv": ["x"], "ranks": 1, "hyperparameters": one("hyperparameters.lr", "lr") })
+            json!({ "name": "a", "argv": ["x"], "ranks": 1, "hyperparameters": single_entry_map("hyperparameters.lr", "lr") })
         }
         _ => json!({ "name": "a", "model": "m:1", "listen": "127.0.0.1:0" }),
     };
     let status = json!({
-        "phase": plain["state"], "submitted_ms": number("created"), "ended_ms": number("ended"),
+        "phase": model["state"], "submitted_ms": number("created"), "ended_ms": number("ended"),
         "metrics": metrics, "not_finite": not_finite,
     });
-    let record = json!({ "id": plain["id"], "name": plain["name"], "tags": one("tags.v", "v"), "spec": spec, "status": status });
+    let record = json!({ "id": model["id"], "name": model["name"], "tags": single_entry_map("tags.v", "v"), "spec": spec, "status": status });
     record.to_string().into_bytes()
 }
 
@@ -78,8 +78,8 @@ fn document(plain: &Plain) -> Vec<u8> {
 fn compare(field: &str, a: &str, b: &str) -> Option<Ordering> {
     match (a.parse::<f64>(), b.parse::<f64>()) {
         _ if field == "name" => {
-            let at = |name| FIELDS[1].1.iter().position(|it| *it == name);
-            Some(at(a).cmp(&at(b)))
+            let index_of = |name| FIELDS[1].1.iter().position(|it| *it == name);
+            Some(index_of(a).cmp(&index_of(b)))
         }
         (Ok(a), Ok(b)) => a.partial_cmp(&b),
         (Err(_), Err(_)) => Some(a.cmp(b)),
@@ -91,19 +91,23 @@ fn is_nan(text: &str) -> bool {
     text.eq_ignore_ascii_case("nan")
 }
 
-fn holds(plain: &Plain, Condition { field, operator, value, kind }: &Condition) -> bool {
-    let own = plain.get(field.as_str());
-    let is_loose = field.starts_with("hyper") || field.starts_with("metrics");
-    let equals = |value: &Value| match (own, value.as_str()) {
-        (Some(own), Some(text)) if is_loose => {
-            compare(field, own, text) == Some(Ordering::Equal) || (is_nan(own) && is_nan(text))
+fn model_matches(
+    model: &ModelRecord,
+    Condition { field, operator, value, kind }: &Condition,
+) -> bool {
+    let actual = model.get(field.as_str());
+    let compares_numerically = field.starts_with("hyper") || field.starts_with("metrics");
+    let equals = |value: &Value| match (actual, value.as_str()) {
+        (Some(actual), Some(text)) if compares_numerically => {
+            compare(field, actual, text) == Some(Ordering::Equal)
+                || (is_nan(actual) && is_nan(text))
         }
-        (own, text) => own.map(String::as_str) == text,
+        (actual, text) => actual.map(String::as_str) == text,
     };
-    let order = || compare(field, own?, value.as_str()?);
+    let order = || compare(field, actual?, value.as_str()?);
     let is_in = || value.as_array().expect("a list").iter().any(equals);
 
-    kind.as_ref().is_some_and(|kind| *kind != plain["kind"])
+    kind.as_ref().is_some_and(|kind| *kind != model["kind"])
         || match operator {
             Operator::Equal => equals(value),
             Operator::NotEqual => !equals(value),
@@ -114,47 +118,49 @@ fn holds(plain: &Plain, Condition { field, operator, value, kind }: &Condition) 
             Operator::Greater => order().is_some_and(Ordering::is_gt),
             Operator::GreaterOrEqual => order().is_some_and(Ordering::is_ge),
             Operator::Contains => {
-                own.is_some_and(|own| own.contains(value.as_str().expect("a text")))
+                actual.is_some_and(|actual| actual.contains(value.as_str().expect("a text")))
             }
         }
 }
 
-fn condition(dice: &mut Dice) -> Condition {
+fn random_condition(rng: &mut TestRng) -> Condition {
     use Operator::*;
-    let (field, all) = dice.pick(FIELDS);
-    let text = |dice: &mut Dice| {
-        std::iter::repeat_with(|| dice.pick(all)).find(|it| !it.is_empty()).expect("a value")
+    let (field, choices) = rng.pick(FIELDS);
+    let random_value = |rng: &mut TestRng| {
+        std::iter::repeat_with(|| rng.pick(choices)).find(|it| !it.is_empty()).expect("a value")
     };
 
     let operators =
         [Equal, Equal, NotEqual, In, NotIn, Less, LessOrEqual, Greater, GreaterOrEqual, Contains];
-    let (operator, value) = match (dice.pick(&operators), text(dice)) {
-        (operator @ (Equal | NotEqual), _) if dice.below(4) == 0 => (operator, Value::Null),
-        (operator @ (In | NotIn), first) => (operator, json!([first, text(dice)])),
+    let (operator, value) = match (rng.pick(&operators), random_value(rng)) {
+        (operator @ (Equal | NotEqual), _) if rng.below(4) == 0 => (operator, Value::Null),
+        (operator @ (In | NotIn), first) => (operator, json!([first, random_value(rng)])),
         (Contains, text) if ["name", "tags.v"].contains(&field) => (Contains, text[..1].into()),
         (operator, text) if operator == Contains || is_nan(text) => (Equal, text.into()),
         (operator, text) => (operator, text.into()),
     };
-    let kind = (dice.below(8) == 0).then(|| "command".to_owned());
+    let kind = (rng.below(8) == 0).then(|| "command".to_owned());
     Condition { kind, ..Condition::new(field, operator, value) }
 }
 
-fn expected(all: &BTreeMap<RecordKey, Plain>, query: &Query) -> Vec<RecordKey> {
-    let is_listed = |it: &&Plain| {
-        query.kinds.contains(&it["kind"]) && query.filter.iter().all(|one| holds(it, one))
+fn expected_keys(models: &BTreeMap<RecordKey, ModelRecord>, query: &Query) -> Vec<RecordKey> {
+    let is_listed = |it: &&ModelRecord| {
+        query.kinds.contains(&it["kind"])
+            && query.filter.iter().all(|condition| model_matches(it, condition))
     };
-    let mut found: Vec<&Plain> = all.values().filter(is_listed).collect();
+    let mut results: Vec<&ModelRecord> = models.values().filter(is_listed).collect();
 
     let field = query.order.as_deref().unwrap_or("created");
-    found.sort_by(|a, b| {
+    results.sort_by(|a, b| {
         let [first, second] = [a, b].map(|it| it.get(field).filter(|text| !is_nan(text)));
         let is_text = |text: &String| text.parse::<f64>().is_err();
         let by_value = first.zip(second).map_or(Ordering::Equal, |(a, b)| {
             compare(field, a, b).unwrap_or_else(|| is_text(a).cmp(&is_text(b)))
         });
-        let rest =
-            |it: &Plain| (it["created"].parse::<u64>().ok(), it["id"].clone(), it["kind"].clone());
-        let order = by_value.then(rest(a).cmp(&rest(b)));
+        let tie_breaker = |it: &ModelRecord| {
+            (it["created"].parse::<u64>().ok(), it["id"].clone(), it["kind"].clone())
+        };
+        let order = by_value.then(tie_breaker(a).cmp(&tie_breaker(b)));
         first.is_none().cmp(&second.is_none()).then(if query.descending {
             order.reverse()
         } else {
@@ -162,148 +168,169 @@ fn expected(all: &BTreeMap<RecordKey, Plain>, query: &Query) -> Vec<RecordKey> {
         })
     });
 
-    found.into_iter().map(|it| RecordKey::new(&it["kind"], &it["id"])).collect()
+    results.into_iter().map(|it| RecordKey::new(&it["kind"], &it["id"])).collect()
 }
 
-/// One coordinator's records and index.
-struct Node {
+/// A coordinator's records and index.
+struct TestNode {
     records: Records,
-    live: Live,
-    archived: Archived,
+    live: LiveIndex,
+    archived: ArchiveIndex,
     folder: tempfile::TempDir,
 }
 
-impl Node {
+impl TestNode {
     fn new() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        let archived = Archived::open(folder.path(), "c").expect("opens");
-        Self { records: Records::default(), live: Live::new().expect("opens"), archived, folder }
+        let archived = ArchiveIndex::open(folder.path(), "c").expect("opens");
+        Self {
+            records: Records::default(),
+            live: LiveIndex::new().expect("opens"),
+            archived,
+            folder,
+        }
     }
 
     /// Writes or deletes a record, either in Raft or as if it had since been archived.
     fn write(&mut self, key: &RecordKey, json: Option<Vec<u8>>, is_archived: bool) {
-        let (version, position) = (self.records.applied() + 1, self.archived.position());
+        let version = self.records.applied_index() + 1;
+        let position = self.archived.position();
         let write = match is_archived {
             true => {
-                let record = json.map(|json| Versioned { version, json: json.into() });
+                let record = json.map(|json| VersionedRecord { version, json: json.into() });
                 self.archived.load(position, position + 1, [(key.clone(), record)]).expect("loads");
-                Write::Evict { key: key.clone() }
+                RecordWrite::Evict { key: key.clone() }
             }
             // Empty content makes a tombstone.
-            false => Write::Put { key: key.clone(), json: json.unwrap_or_default() },
+            false => RecordWrite::Put { key: key.clone(), json: json.unwrap_or_default() },
         };
         self.records.apply(version, &Transaction { writes: vec![write], ..Transaction::default() });
     }
 
-    fn page(&mut self, query: &Query) -> Result<Page<Value>, String> {
-        let query = Checked::new(query, "c")?;
-        if self.live.applied != Some(self.records.applied()) {
-            self.live.follow(&self.records, None).expect("follows");
+    fn page(&mut self, query: &Query) -> Result<QueryPage<Value>, String> {
+        let query = ValidatedQuery::new(query, "c")?;
+        if self.live.applied_index != Some(self.records.applied_index()) {
+            self.live.update(&self.records, None).expect("follows");
         }
 
-        let (records, live) = (&self.records, &self.live);
-        let json =
-            self.archived.read(0, |archived| Sources { records, live, archived }.page(&query));
+        let records = &self.records;
+        let live = &self.live;
+        let json = self
+            .archived
+            .read_snapshot(0, |archived| IndexSnapshot { records, live, archived }.page(&query));
         Ok(serde_json::from_slice(&json.expect("reads")?).expect("a page"))
     }
 }
 
 #[test]
-fn pages_agree_with_a_plain_filter_and_sort_on_whichever_coordinator() {
+fn pages_match_a_naive_filter_and_sort_on_any_coordinator() {
     check_pages(60);
 }
 
 #[test]
-fn pages_agree_with_a_plain_filter_and_sort_in_more_rounds() {
+fn pages_match_a_naive_filter_and_sort_in_more_rounds() {
     check_pages(120);
 }
 
-fn check_counts(node: &mut Node, all: &BTreeMap<RecordKey, Plain>) {
+fn check_counts(node: &mut TestNode, models: &BTreeMap<RecordKey, ModelRecord>) {
     let mut expected = BTreeMap::new();
-    for (key, plain) in all {
-        *expected.entry((key.kind.as_str(), plain["state"].clone())).or_default() += 1;
+    for (key, model) in models {
+        *expected.entry((key.kind.as_str(), model["state"].clone())).or_default() += 1;
     }
 
-    node.live.follow(&node.records, None).expect("follows");
-    let (records, live) = (&node.records, &node.live);
-    let counts = node.archived.read(0, |archived| Sources { records, live, archived }.counts());
-    let counts = counts.expect("reads").into_iter().map(|(kind, state, all)| ((kind, state), all));
+    node.live.update(&node.records, None).expect("follows");
+    let records = &node.records;
+    let live = &node.live;
+    let counts = node
+        .archived
+        .read_snapshot(0, |archived| IndexSnapshot { records, live, archived }.counts());
+    let counts =
+        counts.expect("reads").into_iter().map(|(kind, state, count)| ((kind, state), count));
     assert_eq!(BTreeMap::from_iter(counts), expected);
 }
 
 fn check_pages(queries: u32) {
-    let (mut dice, mut nodes, mut all) = (Dice(1), [Node::new(), Node::new()], BTreeMap::new());
-    let mut listed = 0;
+    let mut rng = TestRng(1);
+    let mut nodes = [TestNode::new(), TestNode::new()];
+    let mut models = BTreeMap::new();
+    let mut total_listed = 0;
     for _ in 0..5 {
         for _ in 0..70 {
             let key = RecordKey::new(
-                dice.pick(&["command", "command", "replicas"]),
-                format!("r{}", dice.below(70)),
+                rng.pick(&["command", "command", "replicas"]),
+                format!("r{}", rng.below(70)),
             );
-            let plain = (dice.below(6) > 0).then(|| generate(&mut dice, &key));
+            let model = (rng.below(6) > 0).then(|| random_record(&mut rng, &key));
             // The same record may be live on one node and archived on the other.
-            let has_ended = plain.as_ref().is_none_or(|it| it.contains_key("ended"));
+            let has_ended = model.as_ref().is_none_or(|it| it.contains_key("ended"));
             for node in &mut nodes {
-                node.write(&key, plain.as_ref().map(document), has_ended && dice.below(3) > 0);
+                node.write(&key, model.as_ref().map(to_document), has_ended && rng.below(3) > 0);
             }
-            all.remove(&key);
-            all.extend(plain.map(|plain| (key, plain)));
+            models.remove(&key);
+            models.extend(model.map(|model| (key, model)));
         }
 
-        nodes.iter_mut().for_each(|node| check_counts(node, &all));
+        nodes.iter_mut().for_each(|node| check_counts(node, &models));
         for _ in 0..queries {
             let mut query = Query {
-                kinds: dice
+                kinds: rng
                     .pick(&[&["command"][..], &["replicas", "command"]])
                     .iter()
                     .map(|it| (*it).into())
                     .collect(),
-                filter: (0..dice.below(4)).map(|_| condition(&mut dice)).collect(),
-                order: (dice.below(5) > 0).then(|| dice.pick(FIELDS).0.to_owned()),
-                descending: dice.below(2) == 0,
+                filter: (0..rng.below(4)).map(|_| random_condition(&mut rng)).collect(),
+                order: (rng.below(5) > 0).then(|| rng.pick(FIELDS).0.to_owned()),
+                descending: rng.below(2) == 0,
                 ..Query::default()
             };
 
-            let mut found = Vec::new();
+            let mut results = Vec::new();
             loop {
-                query.limit = Some(dice.pick(&[1, 2, 5, 30]));
-                let page = nodes[dice.below(2)].page(&query).expect("a right query");
+                query.limit = Some(rng.pick(&[1, 2, 5, 30]));
+                let page = nodes[rng.below(2)].page(&query).expect("a right query");
                 assert!(
                     page.cursor.is_none() || Some(page.records.len() as u32) == query.limit,
                     "{query:?}"
                 );
                 assert!(query.cursor.is_none() || !page.records.is_empty(), "{query:?}");
-                found.extend(
+                results.extend(
                     page.records.iter().map(|it| {
                         RecordKey::new(&it.kind, it.record["id"].as_str().expect("an id"))
                     }),
                 );
                 query.cursor = page.cursor;
-                if query.cursor.is_none() || found.len() > all.len() {
+                if query.cursor.is_none() || results.len() > models.len() {
                     break;
                 }
             }
 
-            assert_eq!(found, expected(&all, &query), "{query:?}");
-            for (key, plain) in all.iter().filter(|(key, _)| query.kinds.contains(&key.kind)) {
-                let cells = filter::of_record(key, &document(plain)).expect("a record");
-                let holds = |one: &Condition| {
-                    one.kind.as_ref().is_some_and(|kind| *kind != key.kind)
-                        || Test::new(one).expect("right").holds(cells.get(&one.field))
+            assert_eq!(results, expected_keys(&models, &query), "{query:?}");
+            for (key, model) in models.iter().filter(|(key, _)| query.kinds.contains(&key.kind)) {
+                let cells = filter::record_cells(key, &to_document(model)).expect("a record");
+                let matches = |condition: &Condition| {
+                    condition.kind.as_ref().is_some_and(|kind| *kind != key.kind)
+                        || FieldFilter::new(condition)
+                            .expect("right")
+                            .matches(cells.get(&condition.field))
                 };
-                assert_eq!(query.filter.iter().all(holds), found.contains(key), "{key} {query:?}");
+                assert_eq!(
+                    query.filter.iter().all(matches),
+                    results.contains(key),
+                    "{key} {query:?}"
+                );
             }
-            listed += found.len();
+            total_listed += results.len();
         }
     }
-    assert!(listed > 4_000, "most lists were empty: {listed}");
+    assert!(total_listed > 4_000, "most lists were empty: {total_listed}");
 }
 
-fn filled() -> (Node, Query) {
-    let (mut node, mut dice) = (Node::new(), Dice(2));
+fn populated_node() -> (TestNode, Query) {
+    let mut node = TestNode::new();
+    let mut rng = TestRng(2);
     for number in 0..20 {
         let key = RecordKey::new("command", format!("r{number}"));
-        node.write(&key, Some(document(&generate(&mut dice, &key))), true);
+        node.write(&key, Some(to_document(&random_record(&mut rng, &key))), true);
     }
 
     (
@@ -311,7 +338,7 @@ fn filled() -> (Node, Query) {
         Query {
             kinds: vec!["command".into()],
             limit: Some(3),
-            checks_names: true,
+            validate_names: true,
             ..Query::default()
         },
     )
@@ -319,34 +346,36 @@ fn filled() -> (Node, Query) {
 
 #[test]
 fn a_large_batch_reads_back_and_its_deletion_leaves_nothing() {
-    let (mut node, mut dice) = (Node::new(), Dice(4));
+    let mut node = TestNode::new();
+    let mut rng = TestRng(4);
     // Some keys occur twice, and the later entry wins.
     let keys = (0..90).map(|number| RecordKey::new("command", format!("r{}", number % 80)));
-    let batch = Vec::from_iter(keys.map(|key| (generate(&mut dice, &key), key)));
-    let record = |plain| Versioned { version: 1, json: document(plain).into() };
-    let entries = batch.iter().map(|(plain, key)| (key.clone(), Some(record(plain))));
+    let batch = Vec::from_iter(keys.map(|key| (random_record(&mut rng, &key), key)));
+    let record = |model| VersionedRecord { version: 1, json: to_document(model).into() };
+    let entries = batch.iter().map(|(model, key)| (key.clone(), Some(record(model))));
     node.archived.load(0, 1, entries).expect("loads");
 
-    let mut all =
-        BTreeMap::from_iter(batch.iter().map(|(plain, key)| (key.clone(), plain.clone())));
-    for (key, plain) in &all {
-        assert_eq!(node.archived.get(&key.kind, &key.id).expect("reads"), Some(record(plain)));
+    let mut models =
+        BTreeMap::from_iter(batch.iter().map(|(model, key)| (key.clone(), model.clone())));
+    for (key, model) in &models {
+        assert_eq!(node.archived.get(&key.kind, &key.id).expect("reads"), Some(record(model)));
     }
 
-    let has_tags = |node: &Node| {
-        let names = node.archived.read(0, |db| super::table::used_fields(db, "command"));
+    let has_tags = |node: &TestNode| {
+        let names = node.archived.read_snapshot(0, |db| super::table::used_fields(db, "command"));
         names.expect("reads").contains(&"tags.v".to_owned())
     };
     assert!(has_tags(&node));
-    let tagged = all.extract_if(.., |_, plain| plain.contains_key("tags.v"));
-    node.archived.load(1, 2, tagged.map(|(key, _)| (key, None))).expect("loads");
+    let tagged_records = models.extract_if(.., |_, model| model.contains_key("tags.v"));
+    node.archived.load(1, 2, tagged_records.map(|(key, _)| (key, None))).expect("loads");
     assert!(!has_tags(&node));
-    check_counts(&mut node, &all);
+    check_counts(&mut node, &models);
 
-    node.archived.load(2, 3, all.into_keys().map(|key| (key, None))).expect("loads");
+    node.archived.load(2, 3, models.into_keys().map(|key| (key, None))).expect("loads");
     for table in ["records", "documents", "dictionaries", "blocks", "places", "columns", "chunks"] {
-        let text = format!("SELECT count(*) FROM {table}");
-        let count = node.archived.read(0, |db| db.query_row(&text, [], |it| it.get::<_, i64>(0)));
+        let sql = format!("SELECT count(*) FROM {table}");
+        let count =
+            node.archived.read_snapshot(0, |db| db.query_row(&sql, [], |it| it.get::<_, i64>(0)));
         assert_eq!(count.expect("reads"), 0, "{table}");
     }
 }
@@ -360,27 +389,31 @@ fn a_damaged_column_or_document_is_an_error_and_empties_the_index() {
         "UPDATE documents SET bytes = substr(bytes, 1, length(bytes) - 1)",
         "UPDATE dictionaries SET bytes = zeroblob(length(bytes))",
     ] {
-        let (node, query) = filled();
+        let (node, query) = populated_node();
         let file = rusqlite::Connection::open(node.folder.path().join("index.sqlite"));
         file.expect("opens").execute(damage, []).expect(damage);
 
-        let query =
-            Checked::new(&Query { order: Some("name".into()), ..query }, "c").expect("right");
-        let (records, live) = (&node.records, &node.live);
-        let page =
-            node.archived.read(0, |archived| Sources { records, live, archived }.page(&query));
+        let query = ValidatedQuery::new(&Query { order: Some("name".into()), ..query }, "c")
+            .expect("right");
+        let records = &node.records;
+        let live = &node.live;
+        let page = node
+            .archived
+            .read_snapshot(0, |archived| IndexSnapshot { records, live, archived }.page(&query));
         assert!(page.is_err() && node.archived.position() == 0, "{damage}");
     }
 }
 
 #[test]
 fn durations_have_units_and_long_integers_are_exact() {
-    let (mut node, key) = (Node::new(), RecordKey::new("command", "r"));
-    let mut plain = generate(&mut Dice(2), &key);
-    let (lr, seed) = ("hyperparameters.lr", "123456789012345678904");
-    let own = [("created", "1000000000000"), ("ended", "1000000090000"), (lr, seed)];
-    plain.extend(own.map(|(field, value)| (field, value.to_owned())));
-    node.write(&key, Some(document(&plain)), true);
+    let mut node = TestNode::new();
+    let key = RecordKey::new("command", "r");
+    let mut model = random_record(&mut TestRng(2), &key);
+    let lr = "hyperparameters.lr";
+    let seed = "123456789012345678904";
+    let overrides = [("created", "1000000000000"), ("ended", "1000000090000"), (lr, seed)];
+    model.extend(overrides.map(|(field, value)| (field, value.to_owned())));
+    node.write(&key, Some(to_document(&model)), true);
 
     for (field, operator, value, count) in [
         ("duration", Operator::Greater, "30s", 1),
@@ -397,15 +430,15 @@ fn durations_have_units_and_long_integers_are_exact() {
 }
 
 #[test]
-fn mistakes_get_one_line() {
-    let (mut node, query) = filled();
+fn invalid_queries_get_one_line_errors() {
+    let (mut node, query) = populated_node();
     let cursor = node.page(&query).expect("a page").cursor;
     let filter = |field, operator, value: &str| Query {
         filter: vec![Condition::new(field, operator, value)],
         ..query.clone()
     };
 
-    for (wrong, message) in [
+    for (invalid_query, message) in [
         (filter("stat", Operator::Equal, "failed"), "unknown field `stat`; did you mean `state`?"),
         (filter("metric.loss", Operator::Less, "1"), "did you mean `metrics.loss`?"),
         (
@@ -442,11 +475,11 @@ fn mistakes_get_one_line() {
             "the cursor is stale",
         ),
     ] {
-        let error = node.page(&wrong).expect_err(message);
+        let error = node.page(&invalid_query).expect_err(message);
         assert!(error.contains(message) && !error.contains('\n'), "{error}");
     }
 
-    let foreign = Checked::new(&Query { cursor, ..query.clone() }, "another cluster");
+    let foreign = ValidatedQuery::new(&Query { cursor, ..query.clone() }, "another cluster");
     assert!(foreign.expect_err("a foreign cursor").starts_with("the cursor is stale"));
 
     for (operator, time, count) in [
@@ -469,10 +502,11 @@ fn mistakes_get_one_line() {
 
 #[test]
 fn a_page_ends_before_it_gets_too_large() {
-    let (mut node, mut dice) = (Node::new(), Dice(3));
+    let mut node = TestNode::new();
+    let mut rng = TestRng(3);
     for number in 0..3 {
         let key = RecordKey::new("command", format!("r{number}"));
-        let mut json = document(&generate(&mut dice, &key));
+        let mut json = to_document(&random_record(&mut rng, &key));
         json.splice(1..1, vec![b' '; 3 << 20]);
         node.write(&key, Some(json), false);
     }
@@ -485,16 +519,15 @@ fn a_page_ends_before_it_gets_too_large() {
 }
 
 #[test]
-fn the_file_is_kept_unless_it_is_damaged_or_foreign() {
-    let (Node { archived, folder, .. }, _) = filled();
+fn index_file_is_reused_unless_damaged_or_incompatible() {
+    let (TestNode { archived, folder, .. }, _) = populated_node();
     assert!(archived.load(3, 30, []).is_err(), "it has accepted a gap");
     drop(archived);
 
-    let (path, position) = (folder.path().join("index.sqlite"), |id| {
-        Archived::open(folder.path(), id).expect("opens").position()
-    });
+    let path = folder.path().join("index.sqlite");
+    let position = |id| ArchiveIndex::open(folder.path(), id).expect("opens").position();
     assert_eq!(position("c"), 20);
-    let whole = std::fs::read(&path).expect("the file");
+    let original_bytes = std::fs::read(&path).expect("the file");
     assert_eq!(position("another cluster"), 0);
 
     std::fs::write(&path, b"this is not a database, but it is long enough to have a header")
@@ -509,26 +542,26 @@ fn the_file_is_kept_unless_it_is_damaged_or_foreign() {
         let file = rusqlite::Connection::open(folder.path().join("index.sqlite"));
         file.expect("opens").execute_batch(&format!("{tables} {layout}")).expect("written");
 
-        let record = Versioned { version: 1, json: b"{}".as_slice().into() };
-        let archived = Archived::open(folder.path(), "c").expect("opens");
+        let record = VersionedRecord { version: 1, json: b"{}".as_slice().into() };
+        let archived = ArchiveIndex::open(folder.path(), "c").expect("opens");
         archived
             .load(0, 1, [(RecordKey::new("name", "a"), Some(record))])
             .expect("it begins again");
     }
 
     // Damage that is only found by a later read.
-    let mut damaged = whole;
+    let mut damaged = original_bytes;
     let end = damaged.len();
     damaged[3 * 16_384..end].fill(0xff);
     std::fs::write(&path, damaged).expect("written");
-    let archived = Archived::open(folder.path(), "c").expect("opens");
+    let archived = ArchiveIndex::open(folder.path(), "c").expect("opens");
     assert!(archived.get("command", "r1").is_err(), "a record was taken for absent");
     assert_eq!(archived.position(), 0);
     archived.load(0, 1, []).expect("it begins again");
 
     // A folder that cannot be written.
-    let in_memory = Archived::open(&folder.path().join("missing"), "c").expect("opens");
-    let record = Versioned { version: 1, json: b"{}".as_slice().into() };
+    let in_memory = ArchiveIndex::open(&folder.path().join("missing"), "c").expect("opens");
+    let record = VersionedRecord { version: 1, json: b"{}".as_slice().into() };
     in_memory.load(0, 1, [(RecordKey::new("name", "a"), Some(record.clone()))]).expect("loads");
     assert_eq!(in_memory.get("name", "a").expect("reads"), Some(record));
 }

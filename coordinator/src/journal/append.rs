@@ -1,4 +1,4 @@
-//! Checks the requests that wait, writes them as one object, and acknowledges them.
+//! Validates queued metric requests, writes them as one journal object, and acknowledges them.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,122 +9,136 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::runs::Admission;
-use super::{APPENDS_MAX, Journal, objects};
-use crate::leader::attempts::in_time;
-use crate::leader::leadership::Leadership;
+use super::runs::PointValidator;
+use super::{MAX_QUEUED_APPENDS, MetricsJournal, objects};
+use crate::leader::attempts::with_timeout;
+use crate::leader::leadership::LeaderHandle;
 use crate::rpc::status::leadership_lost;
 
-/// With so many bytes in the journal, it is flushed before its time.
-pub(super) const FLUSH_BYTES: usize = 16 << 20;
-/// With so many, further points are refused until a flush has succeeded.
-const BYTES_MAX: usize = 128 << 20;
-/// Longest write of an object.
-const WRITE_WAIT: Duration = Duration::from_secs(10);
-/// What is known about runs is forgotten after this time, so that it does not grow.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+/// The journal size that triggers an early flush.
+pub(super) const FLUSH_THRESHOLD_BYTES: usize = 16 << 20;
+/// The journal size at which new points are rejected until a flush succeeds.
+const MAX_JOURNAL_BYTES: usize = 128 << 20;
+/// The timeout for writing an object.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Cached run validators are dropped after this time, which bounds their memory.
+const VALIDATOR_CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// A request, and who waits for the answer.
-pub(super) struct Append {
+/// A request to log points, and the channel for its response.
+pub(super) struct AppendRequest {
     request: pb::LogPointsRequest,
     reply: oneshot::Sender<Result<pb::LogPointsReply, Status>>,
 }
 
-impl Journal {
-    /// Returns when the points that are not refused are in the store.
+impl MetricsJournal {
+    /// Logs points, and returns once all accepted points are in the store.
     pub(crate) async fn append(
         &self,
         request: pb::LogPointsRequest,
     ) -> Result<pb::LogPointsReply, Status> {
-        self.replayed().await?;
-        let busy =
+        self.wait_for_replay().await?;
+
+        let overloaded_error =
             || Status::unavailable("points are logged faster than the store takes them: try again");
-        if lock(&self.pending).bytes() >= BYTES_MAX {
-            return Err(busy());
+        if lock(&self.pending).bytes() >= MAX_JOURNAL_BYTES {
+            return Err(overloaded_error());
         }
-        let (reply, answer) = oneshot::channel();
-        self.appends.try_send(Append { request, reply }).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => busy(),
+
+        let (reply, response) = oneshot::channel();
+        self.appends.try_send(AppendRequest { request, reply }).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => overloaded_error(),
             mpsc::error::TrySendError::Closed(_) => leadership_lost(),
         })?;
-        answer.await.map_err(|_| leadership_lost())?
+        response.await.map_err(|_| leadership_lost())?
     }
 
-    /// Takes points that may be lost with this leader. Readers see them at once, and the store gets them later.
-    pub(crate) fn hold(&self, points: pb::RunPoints) {
-        lock(&self.pending).hold(points, api::now_ms());
+    /// Buffers points without journaling them, so they may be lost with this leader. Readers see
+    /// them at once, and they reach the store later.
+    pub(crate) fn buffer_points(&self, points: pb::RunPoints) {
+        lock(&self.pending).buffer_points(points, api::now_ms());
     }
 
-    fn admit(
+    fn validate_points(
         &self,
-        known: &mut HashMap<String, Admission>,
+        validators: &mut HashMap<String, PointValidator>,
         points: &pb::RunPoints,
     ) -> Result<(), Status> {
         let run = &points.run;
-        // Before the record, to which the latest values may move meanwhile.
-        let new = || Admission::new(lock(&self.pending).latest_of(run));
-        let admission = known.entry(run.clone()).or_insert_with(new);
-        admission.follow(&self.raft.records(), run)?;
-        admission.admit(points)
+        // Read pending values before the record, because a flush may move them there meanwhile.
+        let new_validator = || PointValidator::new(lock(&self.pending).latest_of(run));
+        let validator = validators.entry(run.clone()).or_insert_with(new_validator);
+        validator.check_run_active(&self.raft.records(), run)?;
+        validator.accept_points(points)
     }
 
-    async fn write(
+    async fn write_object(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         points: pb::LogPointsRequest,
     ) -> Result<(), Status> {
         let folder = || objects::folder(&self.raft.records());
         if folder().is_none() {
-            leadership.name_journal().await?;
+            leadership.assign_journal_folder().await?;
         }
+
         let key = objects::new_key(&folder().ok_or_else(leadership_lost)?, self.term);
         let object = objects::encode(&points);
         let bytes = object.len();
-        let written = in_time(WRITE_WAIT, self.store.put(&key, object.into())).await;
-        written
+        let write_result = with_timeout(WRITE_TIMEOUT, self.store.put(&key, object.into())).await;
+        write_result
             .map_err(|error| Status::unavailable(format!("cannot store the points: {error}")))?;
-        lock(&self.pending).add(key, bytes, points.runs);
-        if lock(&self.pending).bytes() >= FLUSH_BYTES {
-            self.is_large.notify_one();
+
+        lock(&self.pending).add_object(key, bytes, points.runs);
+        if lock(&self.pending).bytes() >= FLUSH_THRESHOLD_BYTES {
+            self.flush_requested.notify_one();
         }
-        // The next leader may have read the journal already. The client then repeats the request there.
-        self.raft.confirm().await.map_err(|_| leadership_lost())?;
+
+        // A new leader may already have replayed the journal. In that case, fail so that the client
+        // retries there.
+        self.raft.confirm_leadership().await.map_err(|_| leadership_lost())?;
         let status = self.raft.status();
         (status.is_leader && status.term == self.term).then_some(()).ok_or_else(leadership_lost)
     }
 }
 
-/// Answers requests, for ever.
-pub(super) async fn run(leadership: Leadership, mut appends: mpsc::Receiver<Append>) {
+/// Handles append requests until the queue closes.
+pub(super) async fn run(leadership: LeaderHandle, mut appends: mpsc::Receiver<AppendRequest>) {
     let journal = &*leadership.journal;
-    let (mut known, mut known_since) = (HashMap::new(), Instant::now());
-    let mut waiting = Vec::new();
-    while appends.recv_many(&mut waiting, APPENDS_MAX).await > 0 {
-        if known_since.elapsed() > KNOWN_FOR {
-            (known, known_since) = (HashMap::new(), Instant::now());
+    let mut validators = HashMap::new();
+    let mut cache_created_at = Instant::now();
+    let mut batch = Vec::new();
+
+    while appends.recv_many(&mut batch, MAX_QUEUED_APPENDS).await > 0 {
+        if cache_created_at.elapsed() > VALIDATOR_CACHE_TTL {
+            validators = HashMap::new();
+            cache_created_at = Instant::now();
         }
-        let (mut runs, mut answers) = (Vec::new(), Vec::new());
-        for Append { request, reply } in waiting.drain(..) {
-            let mut answer = pb::LogPointsReply::default();
-            for (place, points) in (0..).zip(request.runs) {
-                match journal.admit(&mut known, &points) {
+
+        let mut runs = Vec::new();
+        let mut responses = Vec::new();
+        for AppendRequest { request, reply } in batch.drain(..) {
+            let mut response = pb::LogPointsReply::default();
+            for (run_index, points) in (0..).zip(request.runs) {
+                match journal.validate_points(&mut validators, &points) {
                     Ok(()) if points.points.is_empty() => {}
                     Ok(()) => runs.push(points),
                     Err(status) => {
-                        let (code, message) = (status.code().into(), status.message().to_owned());
-                        answer.refusals.insert(place, pb::Refusal { code, message });
+                        let code = status.code().into();
+                        let message = status.message().to_owned();
+                        response.refusals.insert(run_index, pb::Refusal { code, message });
                     }
                 }
             }
-            answers.push((reply, answer));
+            responses.push((reply, response));
         }
-        let written = match runs.is_empty() {
+
+        let write_result = match runs.is_empty() {
             true => Ok(()),
-            false => journal.write(&leadership, pb::LogPointsRequest { runs }).await,
+            false => journal.write_object(&leadership, pb::LogPointsRequest { runs }).await,
         };
-        for (reply, answer) in answers {
-            // The caller may have left.
-            let _ = reply.send(written.clone().map(|()| answer));
+        for (reply, response) in responses {
+            // The caller may have disconnected.
+            let _ = reply.send(write_result.clone().map(|()| response));
         }
     }
 }

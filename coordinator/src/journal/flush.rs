@@ -1,4 +1,5 @@
-//! Reads the objects of former leaders, and moves the points of all objects to the segments and records of their runs.
+//! Replays previous leaders' journal objects, and flushes the logged metric points to their runs'
+//! segments and records.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,138 +13,155 @@ use store::{ObjectInfo, keys};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
-use super::{Journal, objects, runs};
-use crate::leader::attempts::{AttemptError, in_time};
-use crate::leader::leadership::Leadership;
+use super::{MetricsJournal, objects, runs};
+use crate::leader::attempts::{StoreRequestError, with_timeout};
+use crate::leader::leadership::LeaderHandle;
 
 /// Time between two flushes. Each costs a few requests to the store for every run that has new points.
-const INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two looks for objects that a former leader has written too late, and has not acknowledged.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
+/// Time between checks for unacknowledged objects that a previous leader wrote late.
 const REPLAY_INTERVAL: Duration = Duration::from_secs(3600);
-/// Pause after a failure.
-const RETRY: Duration = Duration::from_secs(1);
-/// Longest request to the store.
-const STORE_WAIT: Duration = Duration::from_secs(60);
-/// Requests to the store at the same time.
-const AT_ONCE: usize = 16;
+/// The delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The timeout for one store request.
+const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of concurrent store requests.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// Runs for ever; see [`crate::journal::tasks::start`].
+/// Replays the journal, and then flushes it periodically. See [`crate::journal::tasks::start`].
 pub(super) async fn run(
-    leadership: Leadership,
-    restore: BoxFuture<'static, ()>,
-    flushes: bool,
+    leadership: LeaderHandle,
+    restore_buffered: BoxFuture<'static, ()>,
+    is_writable: bool,
     has_peers: bool,
 ) {
     let journal = &*leadership.journal;
-    let mut reported = String::new();
-    let mut report = |failure: String| {
-        if !failure.is_empty() && failure != reported {
+    let mut last_warning = String::new();
+    let mut warn_if_new = |failure: String| {
+        if !failure.is_empty() && failure != last_warning {
             warn!("cannot read or write the journal of logged metrics: {failure}");
         }
-        reported = failure;
+        last_warning = failure;
     };
+
     while let Err(error) = journal.replay().await {
-        journal.replayed.send_replace(Some(Err(error.to_string())));
-        report(error.to_string());
-        sleep(RETRY).await;
+        journal.replay_result.send_replace(Some(Err(error.to_string())));
+        warn_if_new(error.to_string());
+        sleep(RETRY_DELAY).await;
     }
-    restore.await;
-    journal.replayed.send_replace(Some(Ok(())));
-    if !flushes {
+
+    restore_buffered.await;
+    journal.replay_result.send_replace(Some(Ok(())));
+    if !is_writable {
         return;
     }
+
     let mut replay_at = Instant::now();
     loop {
-        let mut done = journal.flush(&leadership).await;
-        if done.is_ok() {
-            // Either ends the wait.
-            let _ = timeout(INTERVAL, journal.large()).await;
+        let mut result = journal.flush(&leadership).await;
+        if result.is_ok() {
+            // Flush again after the interval, or sooner if the journal grows large.
+            let _ = timeout(FLUSH_INTERVAL, journal.wait_until_large()).await;
         }
-        // A former leader that was paused can write after this term has begun, and a user can mend a damaged object.
-        let is_due = has_peers && Instant::now() >= replay_at;
-        if done.is_ok() && (is_due || journal.warning().is_some()) {
+
+        // A paused previous leader can write after this term has started, and a user can repair a
+        // damaged object.
+        let is_replay_due = has_peers && Instant::now() >= replay_at;
+        if result.is_ok() && (is_replay_due || journal.damage_warning().is_some()) {
             replay_at = Instant::now() + REPLAY_INTERVAL;
-            done = journal.replay().await.map_err(|error| error.to_string());
+            result = journal.replay().await.map_err(|error| error.to_string());
         }
-        if done.is_err() {
-            sleep(RETRY).await;
+
+        if result.is_err() {
+            sleep(RETRY_DELAY).await;
         }
-        report(done.err().unwrap_or_default());
+        warn_if_new(result.err().unwrap_or_default());
     }
 }
 
-impl Journal {
-    /// Reads the objects that are not known yet.
-    async fn replay(&self) -> Result<(), AttemptError> {
+impl MetricsJournal {
+    /// Loads the journal objects that are not in memory yet.
+    async fn replay(&self) -> Result<(), StoreRequestError> {
         let Some(folder) = objects::folder(&self.raft.records()) else { return Ok(()) };
-        let mut listed = in_time(STORE_WAIT, self.store.list(&folder)).await?;
-        // Those of later terms are about runs that this leader may not know.
-        listed.retain(|ObjectInfo { key, .. }| {
-            objects::term(key).is_some_and(|term| term <= self.term)
+        let mut new_objects = with_timeout(STORE_TIMEOUT, self.store.list(&folder)).await?;
+        // Skip objects from later terms, whose runs this leader may not know.
+        new_objects.retain(|ObjectInfo { key, .. }| {
+            objects::parse_term(key).is_some_and(|term| term <= self.term)
                 && !lock(&self.pending).has_object(key)
         });
-        let read = async |ObjectInfo { key, bytes }| {
-            match in_time(STORE_WAIT, self.store.get_bounded(&key, bytes)).await {
-                // A former leader has flushed it.
-                Err(AttemptError::Store(error)) if error.is_not_found() => Ok(None),
-                read => read.map(|object| Some((key, object))),
+
+        let read_object = async |ObjectInfo { key, bytes }| {
+            match with_timeout(STORE_TIMEOUT, self.store.get_bounded(&key, bytes)).await {
+                // A previous leader has already flushed this object.
+                Err(StoreRequestError::Store(error)) if error.is_not_found() => Ok(None),
+                result => result.map(|object| Some((key, object))),
             }
         };
-        let mut damaged = BTreeSet::new();
-        let mut reads = stream::iter(listed).map(read).buffer_unordered(AT_ONCE);
-        while let Some(found) = reads.try_next().await? {
-            let Some((key, object)) = found else { continue };
+
+        let mut damaged_keys = BTreeSet::new();
+        let mut reads =
+            stream::iter(new_objects).map(read_object).buffer_unordered(MAX_CONCURRENT_REQUESTS);
+        while let Some(fetched_object) = reads.try_next().await? {
+            let Some((key, object)) = fetched_object else { continue };
             match objects::decode(&object) {
-                Some(points) => lock(&self.pending).add(key, object.len(), points.runs),
-                None => drop(damaged.insert(key)),
+                Some(points) => lock(&self.pending).add_object(key, object.len(), points.runs),
+                None => drop(damaged_keys.insert(key)),
             }
         }
-        let mut known = lock(&self.damaged);
-        for key in damaged.difference(&known) {
+
+        let mut reported_keys = lock(&self.damaged_keys);
+        for key in damaged_keys.difference(&reported_keys) {
             error!("logged points are missing: `{key}` is damaged, or a newer release wrote it");
         }
-        *known = damaged;
+        *reported_keys = damaged_keys;
         Ok(())
     }
 
-    async fn flush(&self, leadership: &Leadership) -> Result<(), String> {
-        lock(&self.pending).release(api::now_ms());
-        let (objects, runs) = lock(&self.pending).due();
-        // A run that fails does not stop the others.
+    async fn flush(&self, leadership: &LeaderHandle) -> Result<(), String> {
+        lock(&self.pending).release_buffered(api::now_ms());
+        let (objects, runs) = lock(&self.pending).due_for_flush();
+
+        // A failed write for one run does not stop the others.
         let writes = stream::iter(runs).map(|run| self.write_segment(run));
-        let written: Vec<_> = writes.buffer_unordered(AT_ONCE).collect().await;
-        let is_whole =
+        let write_results: Vec<_> =
+            writes.buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+        let all_committed =
             self.commit_latest(leadership).await.map_err(|it| it.message().to_owned())?;
-        written.into_iter().collect::<Result<(), _>>().map_err(|error| error.to_string())?;
-        if !is_whole {
+        write_results.into_iter().collect::<Result<(), _>>().map_err(|error| error.to_string())?;
+        if !all_committed {
             return Err("the archive of what has ended cannot be read".into());
         }
-        let deleted = in_time(STORE_WAIT, self.store.delete_all(objects.clone())).await;
-        deleted.map_err(|error| error.to_string())?;
-        objects.iter().for_each(|key| lock(&self.pending).deleted(key));
+
+        let delete_result =
+            with_timeout(STORE_TIMEOUT, self.store.delete_all(objects.clone())).await;
+        delete_result.map_err(|error| error.to_string())?;
+        objects.iter().for_each(|key| lock(&self.pending).mark_deleted(key));
         Ok(())
     }
 
-    async fn write_segment(&self, run: Name) -> Result<(), AttemptError> {
+    async fn write_segment(&self, run: Name) -> Result<(), StoreRequestError> {
         let exists = || runs::find(&self.raft.records(), run.as_str()).map(|it| it.is_some());
-        let points = self.unwritten(run.as_str());
+        let points = self.unflushed_points(run.as_str());
         let counts = points.iter().map(|(name, points)| (name.clone(), points.len())).collect();
+
         if exists()? {
-            in_time(STORE_WAIT, logged::write(&self.store, &run, points)).await?;
+            with_timeout(STORE_TIMEOUT, logged::write(&self.store, &run, points)).await?;
         }
-        // Its objects may have been deleted before this write, or before one of a former leader.
+
+        // If the run was deleted, this write or a previous leader's may have recreated its objects.
         if !exists()? {
             let folder = keys::logged_metrics(&run);
-            in_time(STORE_WAIT, self.store.delete_below(&folder, |_| false)).await?;
+            with_timeout(STORE_TIMEOUT, self.store.delete_prefix(&folder, |_| false)).await?;
         }
-        lock(&self.pending).written(&run, &counts);
+
+        lock(&self.pending).mark_written(&run, &counts);
         Ok(())
     }
 
-    /// Waits until the journal should be flushed before its time.
-    async fn large(&self) {
-        while lock(&self.pending).bytes() < super::append::FLUSH_BYTES {
-            self.is_large.notified().await;
+    /// Waits until the journal is large enough for an early flush.
+    async fn wait_until_large(&self) {
+        while lock(&self.pending).bytes() < super::append::FLUSH_THRESHOLD_BYTES {
+            self.flush_requested.notified().await;
         }
     }
 }

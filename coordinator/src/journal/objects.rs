@@ -1,34 +1,36 @@
-//! The keys and the bytes of the journal's objects.
+//! The keys and encoding of metrics journal objects.
 //!
-//! An object has its format, a checksum, and a `LogPointsRequest`. Its name begins with Raft's term. Its folder has a
-//! random name, which is recorded before the first write: clusters that share a store do not see each other's journals, and
-//! a cluster in which nothing was logged never asks the store.
+//! An object holds a format version, a checksum and a `LogPointsRequest`, and its name starts with
+//! the Raft term. The folder has a random name that is recorded before the first write. So clusters
+//! that share a store do not see each other's journals, and a cluster that has logged nothing never
+//! queries the store.
 
 use api::pb;
-use coordinator_core::{RecordKey, Records, Transaction, Write};
+use coordinator_core::{RecordKey, RecordWrite, Records, Transaction};
 use prost::Message;
 use store::keys;
 
-/// The record with the name of the folder.
+/// The kind of the record that holds the folder name.
 const KIND_JOURNAL: &str = "journal";
-const FOLDER: &str = "folder";
-/// The first bytes of an object. The last one is its format.
+const FOLDER_RECORD_ID: &str = "folder";
+/// The first bytes of every object. The last byte is the format version.
 const MAGIC: &[u8] = b"CJRN\x01";
 
-/// The folder of the journal, once it has one.
+/// Returns the journal's folder, if one has been assigned.
 pub(super) fn folder(records: &Records) -> Option<String> {
-    name(records).map(|name| keys::journal(&name))
+    folder_name(records).map(|name| keys::journal(&name))
 }
 
-/// Its name, which the folder of the cluster's queues has too.
-pub(crate) fn name(records: &Records) -> Option<String> {
-    serde_json::from_slice(&records.get_live(KIND_JOURNAL, FOLDER)?.json).ok()
+/// Returns the random folder name, which the cluster's queues use too.
+pub(crate) fn folder_name(records: &Records) -> Option<String> {
+    serde_json::from_slice(&records.get_live(KIND_JOURNAL, FOLDER_RECORD_ID)?.json).ok()
 }
 
-/// Gives the journal a folder, unless it has one.
-pub(crate) fn name_folder(records: &Records) -> Option<Transaction> {
+/// Returns the transaction that assigns the journal a folder, unless it has one.
+pub(crate) fn assign_folder(records: &Records) -> Option<Transaction> {
     let json = format!("\"{}\"", store::nonce()).into_bytes();
-    let writes = vec![Write::Put { key: RecordKey::new(KIND_JOURNAL, FOLDER), json }];
+    let writes =
+        vec![RecordWrite::Put { key: RecordKey::new(KIND_JOURNAL, FOLDER_RECORD_ID), json }];
     folder(records).is_none().then(|| Transaction { writes, ..Transaction::default() })
 }
 
@@ -36,8 +38,8 @@ pub(super) fn new_key(folder: &str, term: u64) -> String {
     format!("{folder}/{term:012}-{}", store::nonce())
 }
 
-/// The term in which an object was written.
-pub(super) fn term(key: &str) -> Option<u64> {
+/// Returns the term in which an object was written.
+pub(super) fn parse_term(key: &str) -> Option<u64> {
     key.rsplit('/').next()?.split_once('-')?.0.parse().ok()
 }
 
@@ -46,7 +48,7 @@ pub(super) fn encode(points: &pb::LogPointsRequest) -> Vec<u8> {
     [MAGIC, blake3::hash(&content).as_bytes(), &content].concat()
 }
 
-/// `None`: it is damaged, or has another format.
+/// Decodes an object. Returns `None` if it is damaged or has another format.
 pub(super) fn decode(bytes: &[u8]) -> Option<pb::LogPointsRequest> {
     let (checksum, content) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     if blake3::hash(content).as_bytes() != checksum {

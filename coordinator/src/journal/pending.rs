@@ -1,76 +1,86 @@
-//! What the objects of the journal contain and the segments and records do not have yet. No input or output.
+//! The in-memory metric points that have not reached their runs' segments and records yet. This
+//! module does no I/O.
 
 use std::collections::BTreeMap;
 
-use api::tracking::{Measured, Number};
+use api::tracking::{Measurement, Number};
 use api::{Name, pb};
-use history::metrics::logged::Points;
+use history::metrics::logged::PointsByMetric;
 
-use super::Latest;
+use super::LatestMetrics;
 
-/// What an object costs besides its content.
-const OBJECT_BYTES: usize = 256;
-/// How long points are held that are in no object.
-pub(crate) const HELD_MS: u64 = 3_600_000;
-/// They are written earlier if no more come for this long, because their endpoint has stopped.
-pub(super) const QUIET_MS: u64 = 15_000;
+/// The bytes counted for each object in addition to its content.
+const OBJECT_OVERHEAD_BYTES: usize = 256;
+/// The longest time that unjournaled points are buffered.
+pub(crate) const MAX_BUFFER_MS: u64 = 3_600_000;
+/// Buffered points are flushed early if no more arrive for this long, as when their endpoint stops.
+pub(super) const IDLE_FLUSH_MS: u64 = 15_000;
 
-/// An object may be deleted when everything that was here after its [`Pending::add`] is written and committed.
+/// The unflushed points. A journal object may be deleted once everything that was pending after its
+/// [`PendingPoints::add_object`] has been written and committed.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    /// New points are appended, so those that were written are at the beginning.
-    points: BTreeMap<Name, Points>,
-    /// The runs whose points are in no object and may wait, and when the first and the last of them came.
-    held: BTreeMap<Name, (u64, u64)>,
-    latest: BTreeMap<Name, Latest>,
-    /// The keys of the objects, and their sizes.
+pub(super) struct PendingPoints {
+    /// The points by run. New points are appended, so flushed ones are always at the front.
+    points: BTreeMap<Name, PointsByMetric>,
+    /// The runs that have only unjournaled points, with the arrival times of the first and last.
+    buffered_runs: BTreeMap<Name, (u64, u64)>,
+    latest: BTreeMap<Name, LatestMetrics>,
+    /// The journal objects' keys and sizes.
     objects: BTreeMap<String, usize>,
     bytes: usize,
 }
 
-impl Pending {
+impl PendingPoints {
     /// Adds the content of an object that is in the store.
-    pub(super) fn add(&mut self, key: String, bytes: usize, runs: Vec<pb::RunPoints>) {
-        self.bytes += bytes + OBJECT_BYTES;
-        self.bytes -= self.objects.insert(key, bytes + OBJECT_BYTES).unwrap_or_default();
-        for pb::RunPoints { run, points: new } in runs {
-            // Only points of runs that exist are written.
+    pub(super) fn add_object(&mut self, key: String, bytes: usize, runs: Vec<pb::RunPoints>) {
+        self.bytes += bytes + OBJECT_OVERHEAD_BYTES;
+        self.bytes -= self.objects.insert(key, bytes + OBJECT_OVERHEAD_BYTES).unwrap_or_default();
+
+        for pb::RunPoints { run, points: new_points } in runs {
+            // Only existing runs are journaled, so the name is valid.
             let Ok(run) = run.parse::<Name>() else { continue };
-            self.held.remove(&run);
+            self.buffered_runs.remove(&run);
             let points = self.points.entry(run.clone()).or_default();
             let latest = self.latest.entry(run).or_default();
-            for pb::LoggedPoint { metric, step, time_ms, value_bits } in new {
-                // NaNs differ in bits that mean nothing.
+            for pb::LoggedPoint { metric, step, time_ms, value_bits } in new_points {
+                // Normalize NaNs, whose payload bits are meaningless.
                 let value = Some(f64::from_bits(value_bits)).filter(|value| !value.is_nan());
-                let point = Measured { step, time_ms, value: Number(value.unwrap_or(f64::NAN)) };
-                raise(latest, &metric, point);
+                let point = Measurement { step, time_ms, value: Number(value.unwrap_or(f64::NAN)) };
+                update_latest(latest, &metric, point);
                 points.entry(metric).or_default().push(point);
             }
         }
     }
 
-    /// Adds points that are in no object. They are written with the next other points of their run, or after [`HELD_MS`].
-    pub(super) fn hold(&mut self, pb::RunPoints { run, points: new }: pb::RunPoints, now_ms: u64) {
+    /// Adds unjournaled points. These are flushed with the run's next journaled points, or after
+    /// [`MAX_BUFFER_MS`].
+    pub(super) fn buffer_points(
+        &mut self,
+        pb::RunPoints { run, points: new_points }: pb::RunPoints,
+        now_ms: u64,
+    ) {
         let Ok(run) = run.parse::<Name>() else { return };
         if !self.points.contains_key(&run) {
-            self.held.insert(run.clone(), (now_ms, now_ms));
+            self.buffered_runs.insert(run.clone(), (now_ms, now_ms));
         }
-        self.held.entry(run.clone()).and_modify(|times| times.1 = now_ms);
+        self.buffered_runs.entry(run.clone()).and_modify(|times| times.1 = now_ms);
+
         let points = self.points.entry(run).or_default();
-        for pb::LoggedPoint { metric, step, time_ms, value_bits } in new {
+        for pb::LoggedPoint { metric, step, time_ms, value_bits } in new_points {
             let value = Number(f64::from_bits(value_bits));
-            points.entry(metric).or_default().push(Measured { step, time_ms, value });
+            points.entry(metric).or_default().push(Measurement { step, time_ms, value });
         }
     }
 
-    /// Makes the points due that were held for long enough.
-    pub(super) fn release(&mut self, now_ms: u64) {
-        self.held.retain(|_, (first_ms, last_ms)| {
-            now_ms.abs_diff(*first_ms) < HELD_MS && now_ms.abs_diff(*last_ms) < QUIET_MS
+    /// Marks points that have been buffered long enough as due for flushing.
+    pub(super) fn release_buffered(&mut self, now_ms: u64) {
+        self.buffered_runs.retain(|_, (first_ms, last_ms)| {
+            now_ms.abs_diff(*first_ms) < MAX_BUFFER_MS && now_ms.abs_diff(*last_ms) < IDLE_FLUSH_MS
         });
     }
 
-    /// The size of the objects. The memory for their points is proportional to it.
+    /// Returns the total size of the objects, which is proportional to the memory that their points
+    /// use.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -79,54 +89,56 @@ impl Pending {
         self.objects.contains_key(key)
     }
 
-    /// The objects, and the runs that have points to write.
-    pub(super) fn due(&self) -> (Vec<String>, Vec<Name>) {
-        let runs = self.points.keys().filter(|run| !self.held.contains_key(*run));
+    /// Returns the keys of all objects, and the runs that have points to flush.
+    pub(super) fn due_for_flush(&self) -> (Vec<String>, Vec<Name>) {
+        let runs = self.points.keys().filter(|run| !self.buffered_runs.contains_key(*run));
         (self.objects.keys().cloned().collect(), runs.cloned().collect())
     }
 
-    pub(super) fn points_of(&self, run: &str) -> Points {
-        of(&self.points, run)
+    pub(super) fn points_of(&self, run: &str) -> PointsByMetric {
+        get_or_default(&self.points, run)
     }
 
-    pub(super) fn latest_of(&self, run: &str) -> Latest {
-        of(&self.latest, run)
+    pub(super) fn latest_of(&self, run: &str) -> LatestMetrics {
+        get_or_default(&self.latest, run)
     }
 
-    pub(super) fn latest(&self) -> Vec<(Name, Latest)> {
+    pub(super) fn all_latest(&self) -> Vec<(Name, LatestMetrics)> {
         self.latest.clone().into_iter().collect()
     }
 
-    /// What [`Self::points_of`] has given is in segments. `counts`: how many points of each metric that was.
-    pub(super) fn written(&mut self, run: &Name, counts: &BTreeMap<String, usize>) {
+    /// Removes points from [`Self::points_of`] that are now in segments. `counts` gives their
+    /// number per metric.
+    pub(super) fn mark_written(&mut self, run: &Name, counts: &BTreeMap<String, usize>) {
         let Some(points) = self.points.get_mut(run) else { return };
         points.retain(|metric, points| {
             *points = points.split_off(counts.get(metric).copied().unwrap_or_default());
             !points.is_empty()
         });
+
         if points.is_empty() {
             self.points.remove(run);
         }
     }
 
-    /// What [`Self::latest`] has given is in the records.
-    pub(super) fn committed(&mut self, runs: &[(Name, Latest)]) {
-        for (run, committed) in runs {
+    /// Removes values from [`Self::all_latest`] that are now in the records.
+    pub(super) fn mark_committed(&mut self, runs: &[(Name, LatestMetrics)]) {
+        for (run, committed_values) in runs {
             let Some(latest) = self.latest.get_mut(run) else { continue };
-            latest.retain(|name, it| committed.get(name).is_none_or(|old| it.is_after(old)));
+            latest.retain(|name, it| committed_values.get(name).is_none_or(|old| it.is_after(old)));
             if latest.is_empty() {
                 self.latest.remove(run);
             }
         }
     }
 
-    pub(super) fn deleted(&mut self, key: &str) {
+    pub(super) fn mark_deleted(&mut self, key: &str) {
         self.bytes -= self.objects.remove(key).unwrap_or_default();
     }
 }
 
-/// Makes a point the latest of its metric, unless that is larger.
-pub(super) fn raise(latest: &mut Latest, metric: &str, point: Measured) {
+/// Sets a metric's latest point, unless the existing one is later.
+pub(super) fn update_latest(latest: &mut LatestMetrics, metric: &str, point: Measurement) {
     match latest.get_mut(metric) {
         Some(last) if point.is_after(last) => *last = point,
         Some(_) => {}
@@ -134,6 +146,6 @@ pub(super) fn raise(latest: &mut Latest, metric: &str, point: Measured) {
     }
 }
 
-fn of<T: Clone + Default>(runs: &BTreeMap<Name, T>, run: &str) -> T {
+fn get_or_default<T: Clone + Default>(runs: &BTreeMap<Name, T>, run: &str) -> T {
     run.parse::<Name>().ok().and_then(|run| runs.get(&run)).cloned().unwrap_or_default()
 }

@@ -2,20 +2,23 @@
 
 use futures::future::BoxFuture;
 
-use super::{Appends, append, flush};
-use crate::leader::leadership::Leadership;
+use super::{AppendReceiver, append, flush};
+use crate::leader::leadership::LeaderHandle;
 
-/// Runs the journal of a term that has begun, until it ends. `flushes`: false if the store is only read. `has_peers`:
-/// other coordinators may have led. `restore`: brings back the points that they have held, before anybody reads.
+/// Spawns the journal's tasks, which run until the term ends. `is_writable` is `false` for a
+/// read-only store. `has_peers` means that other coordinators may have led. `restore_buffered`
+/// recovers the points that they buffered, before any read is served.
 pub(crate) fn start(
-    leadership: &Leadership,
-    appends: Appends,
-    restore: BoxFuture<'static, ()>,
-    flushes: bool,
+    leadership: &LeaderHandle,
+    appends: AppendReceiver,
+    restore_buffered: BoxFuture<'static, ()>,
+    is_writable: bool,
     has_peers: bool,
 ) {
-    let over = || leadership.over.clone();
-    let flushing = flush::run(leadership.clone(), restore, flushes, has_peers);
-    tokio::spawn(over().run_until_cancelled_owned(flushing));
-    tokio::spawn(over().run_until_cancelled_owned(append::run(leadership.clone(), appends.0)));
+    let term_ended = || leadership.term_ended.clone();
+    let flush_task = flush::run(leadership.clone(), restore_buffered, is_writable, has_peers);
+    tokio::spawn(term_ended().run_until_cancelled_owned(flush_task));
+    tokio::spawn(
+        term_ended().run_until_cancelled_owned(append::run(leadership.clone(), appends.0)),
+    );
 }

@@ -1,4 +1,4 @@
-//! Requests to the object store with a time limit, and repeated if they fail for a reason that may pass.
+//! Timeouts for object store requests, and retries after transient failures.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use store::StoreError;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Attempts before giving up: a short outage of a store is over by then.
-const ATTEMPTS_MAX: u32 = 5;
-/// Pause after the first attempt. It doubles each time.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Maximum number of attempts, which is enough to outlast a short store outage.
+const MAX_ATTEMPTS: u32 = 5;
+/// The delay after the first attempt, which doubles with each retry.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Why something could not be done in the store.
+/// The reason that a store operation failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AttemptError {
+pub(crate) enum StoreRequestError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the object store did not answer within {} s", .0.as_secs())]
@@ -22,13 +22,13 @@ pub(crate) enum AttemptError {
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error(transparent)]
-    Index(#[from] coordinator_core::Unavailable),
+    Index(#[from] coordinator_core::ArchiveUnavailable),
 }
 
-impl AttemptError {
+impl StoreRequestError {
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
-            // A listed object that is gone was deleted meanwhile by another leader.
+            // A listed object can disappear because another leader has just deleted it.
             Self::Store(error) => error.is_retryable() || error.is_not_found(),
             Self::Timeout(_) | Self::Index(_) => true,
             Self::Record(_) => false,
@@ -36,38 +36,41 @@ impl AttemptError {
     }
 }
 
-/// Waits for a request, but not longer than `wait`.
-pub(crate) async fn in_time<T>(
-    wait: Duration,
+/// Waits for a request for at most `time_limit`.
+pub(crate) async fn with_timeout<T>(
+    time_limit: Duration,
     request: impl Future<Output = Result<T, StoreError>>,
-) -> Result<T, AttemptError> {
-    match tokio::time::timeout(wait, request).await {
-        Ok(done) => Ok(done?),
-        Err(_) => Err(AttemptError::Timeout(wait)),
+) -> Result<T, StoreRequestError> {
+    match tokio::time::timeout(time_limit, request).await {
+        Ok(result) => Ok(result?),
+        Err(_) => Err(StoreRequestError::Timeout(time_limit)),
     }
 }
 
-/// Repeats `attempt` until it succeeds, fails for good, or `closing` is cancelled. `what` is for the log, such as
-/// "delete old checkpoints of `digits`".
-pub(crate) async fn retry<T, Work: Future<Output = Result<T, AttemptError>>>(
-    what: &str,
-    closing: &CancellationToken,
+/// Repeats `attempt` until it succeeds, fails permanently, or `shutdown` is cancelled.
+/// `description` is for the log, such as "delete old checkpoints of `digits`".
+pub(crate) async fn retry<T, Work: Future<Output = Result<T, StoreRequestError>>>(
+    description: &str,
+    shutdown: &CancellationToken,
     attempt: impl Fn() -> Work,
-) -> Result<T, AttemptError> {
-    let (mut pause, mut attempts) = (PAUSE, 1);
+) -> Result<T, StoreRequestError> {
+    let mut backoff = INITIAL_BACKOFF;
+    let mut attempts = 1;
     loop {
         let error = match attempt().await {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        warn!(attempts, %error, "cannot {what}");
-        if !error.is_retryable() || attempts == ATTEMPTS_MAX {
+
+        warn!(attempts, %error, "cannot {description}");
+        if !error.is_retryable() || attempts == MAX_ATTEMPTS {
             return Err(error);
         }
+
         tokio::select! {
-            () = closing.cancelled() => return Err(error),
-            () = tokio::time::sleep(pause) => {}
+            () = shutdown.cancelled() => return Err(error),
+            () = tokio::time::sleep(backoff) => {}
         }
-        (pause, attempts) = (2 * pause, attempts + 1);
+        (backoff, attempts) = (2 * backoff, attempts + 1);
     }
 }

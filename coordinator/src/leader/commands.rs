@@ -1,135 +1,158 @@
-//! Executes commands on the leader. Commands that change something go to the leader's queue and are answered
-//! after the commit. Commands that only read use the newest records.
+//! Executes commands on the leader. Commands that write go to the leader's queue, and get their
+//! response after the commit. Read-only commands use the latest records.
 //!
-//! Before either, a majority confirms that this coordinator still leads, so no answer is outdated.
+//! In both cases a majority first confirms that this coordinator still leads, so no response is
+//! stale.
 
 use std::sync::Arc;
 
-use api::audit::Who;
-use api::caller::{Caller, Proof, Role};
+use api::audit::AuditActor;
+use api::caller::{AuthMethod, Caller, Role};
 use api::config::StoreSection;
-use api::protocol::command::{COMMAND_BYTES_MAX, Command};
-use api::protocol::query::{Condition, Operator, Page, Query, Wanted};
+use api::protocol::command::{Command, MAX_COMMAND_BYTES};
+use api::protocol::query::{Condition, Operator, Query, QueryPage, QueryProjection};
 use api::records::{KIND_JOB, KIND_WORKLOAD, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
-use coordinator_core::kinds::team::{Key, Project};
+use coordinator_core::kinds::team::{ApiKey, Project};
 use coordinator_core::kinds::{KINDS, Kind, run};
 use coordinator_core::leader::name_to_claim;
-use coordinator_core::ownership::{Ownership, cluster_tag};
-use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{RecordKey, Records, Refusal};
+use coordinator_core::ownership::{StoreOwnership, cluster_tag};
+use coordinator_core::permissions::{AccessRequest, Permissions};
+use coordinator_core::{RecordKey, Records, Rejection};
 use tonic::Status;
 
 use crate::audit::{AuditLog, AuditRecorder};
-use crate::flight::{FlightLogCollector, WantedStacks};
-use crate::index::Index;
-use crate::leader::attempts::in_time;
+use crate::flight::{FlightLogCollector, StackSelection};
+use crate::index::RecordIndex;
+use crate::leader::attempts::with_timeout;
 use crate::leader::gc::GarbageCollector;
-use crate::leader::leadership::Leadership;
-use crate::leader::shared_store::adoption::Adoption;
+use crate::leader::leadership::LeaderHandle;
+use crate::leader::shared_store::adoption::RunAdoption;
 use crate::leader::shared_store::{ownership, search};
 use crate::leader::{cost, hub_tokens};
 use crate::raft_node::RaftHandle;
-use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
-use crate::rpc::peers::Peers;
-use crate::rpc::renewal::Renewal;
-use crate::rpc::reply::{find, find_any, listed, recorded, to_json};
-use crate::rpc::short_names::shorten;
-use crate::rpc::status::refused;
+use crate::rpc::authenticator::{Authenticator, MAX_USER_CHARS};
+use crate::rpc::peers::PeerClients;
+use crate::rpc::renewal::SecretRotation;
+use crate::rpc::reply::{find_key, find_workload, to_json, to_listed, to_recorded};
+use crate::rpc::short_names::shorten_names;
+use crate::rpc::status::rejection_status;
 
-/// Longest request id.
-const REQUEST_ID_MAX: usize = 64;
+/// Maximum length of a client's request id.
+const MAX_REQUEST_ID_LEN: usize = 64;
 
 /// Checks a job against the schema of its algorithm. The error is a message for the user.
-pub type Validate = Arc<dyn Fn(&JobSpec) -> Result<(), String> + Send + Sync>;
+pub type JobValidator = Arc<dyn Fn(&JobSpec) -> Result<(), String> + Send + Sync>;
 
-/// What commands need.
-pub(crate) struct Commands {
+/// Executes client commands, and holds the services that they need.
+pub(crate) struct CommandExecutor {
     pub(crate) raft: RaftHandle,
-    pub(crate) index: Index,
+    pub(crate) index: RecordIndex,
     pub(crate) gc: GarbageCollector,
     pub(crate) flight_logs: Arc<FlightLogCollector>,
-    pub(crate) validate: Validate,
+    pub(crate) validate_job: JobValidator,
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
     pub(crate) store: StoreSection,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) peers: Arc<PeerClients>,
     pub(crate) token_file: std::path::PathBuf,
 }
 
-impl Commands {
+impl CommandExecutor {
     /// Executes one command.
     pub(crate) async fn execute(
         &self,
-        entrance: &Entrance,
-        leadership: Leadership,
+        authenticator: &Authenticator,
+        leadership: LeaderHandle,
         mut caller: Caller,
         request: pb::ExecuteRequest,
     ) -> Result<pb::ExecuteReply, Status> {
-        let mut command = parse(&request.command_json)?;
-        let request_id = request_id(command.name(), &request.request_id)?;
-        // Clients of earlier releases name only a user.
-        if caller.proof == Proof::Token && caller.user.is_empty() {
-            caller.user = request.user.unwrap_or_default().chars().take(USER_CHARS_MAX).collect();
+        let mut command = parse_command(&request.command_json)?;
+        let request_id = scoped_request_id(command.name(), &request.request_id)?;
+        // Clients of earlier releases send only a user name.
+        if caller.auth_method == AuthMethod::Token && caller.user.is_empty() {
+            caller.user = request.user.unwrap_or_default().chars().take(MAX_USER_CHARS).collect();
         }
-        self.raft.confirm().await.map_err(|_| crate::rpc::status::leadership_lost())?;
-        let (what, records) = (command.name(), self.raft.records());
-        if matches!(caller.proof, Proof::Worker(_))
-            && let Some(answer) = crate::rpc::identity::answer(&records, &command)
+
+        self.raft.confirm_leadership().await.map_err(|_| crate::rpc::status::leadership_lost())?;
+        let command_name = command.name();
+        let records = self.raft.records();
+        if matches!(caller.auth_method, AuthMethod::Worker(_))
+            && let Some(response) = crate::rpc::identity::handle_worker_lookup(&records, &command)
         {
-            return answer;
+            return response;
         }
-        let rights = entrance.rights(&caller, what)?;
-        // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
-        let mut resolved = command.clone();
-        rights.resolve(&records, &mut resolved).map_err(refused)?;
-        let project = match rights.allow_command(&records, &resolved) {
-            Err(Refusal::Denied(denied)) => {
-                return Err(entrance.refuse(&rights.caller, what, &target(&resolved), denied));
+
+        let permissions = authenticator.permissions(&caller, command_name)?;
+        // Authorize before doing any work. The leader checks writes again, against its uncommitted
+        // state.
+        let mut resolved_command = command.clone();
+        permissions
+            .resolve_command_names(&records, &mut resolved_command)
+            .map_err(rejection_status)?;
+        let project = match permissions.authorize_command(&records, &resolved_command) {
+            Err(Rejection::Denied(denied)) => {
+                return Err(authenticator.reject(
+                    &permissions.caller,
+                    command_name,
+                    &audit_target(&resolved_command),
+                    denied,
+                ));
             }
-            allowed => allowed.unwrap_or_else(|_| rights.project().to_owned()),
+            result => result.unwrap_or_else(|_| permissions.project().to_owned()),
         };
-        if rights.are_roles_on
-            && let Some(sealed) =
-                hub_tokens::seal(self.raft.keys(), &project, &request.command_json)?
+
+        if permissions.are_roles_on
+            && let Some(sealed_json) =
+                hub_tokens::encrypt_tokens(self.raft.keys(), &project, &request.command_json)?
         {
-            command = parse(&sealed)?;
+            command = parse_command(&sealed_json)?;
         }
-        let _held = match &command {
-            Command::Register { fact, .. } => Some(self.gc.hold(&fact.key).await),
+
+        let _gc_guard = match &command {
+            Command::Register { fact, .. } => Some(self.gc.lock_folder(&fact.key).await),
             _ => None,
         };
         match &command {
-            Command::Submit { spec: Spec::Job(job), .. } => {
+            Command::Submit { spec: WorkloadSpec::Job(job), .. } => {
                 job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
-                (self.validate)(job).map_err(Status::invalid_argument)?;
+                (self.validate_job)(job).map_err(Status::invalid_argument)?;
             }
-            Command::Resume { .. } => self.check_own_files(&records, &resolved).await?,
+            Command::Resume { .. } => {
+                self.check_run_folder_owned(&records, &resolved_command).await?
+            }
             Command::Apply(apply) if apply.kind == Project::NAME => {
                 self.check_project_name(&records, apply.name.as_str()).await?;
             }
             Command::StoredRuns { filter } => {
                 let records = Records::clone(&records);
-                let found = search::find(&self.flight_logs.store, &records, &rights, filter).await;
-                let found = found.map_err(|error| Status::unavailable(error.to_string()))?;
-                return reply(to_json(&found));
+                let stored_runs = search::find_stored_runs(
+                    &self.flight_logs.store,
+                    &records,
+                    &permissions,
+                    filter,
+                )
+                .await;
+                let stored_runs =
+                    stored_runs.map_err(|error| Status::unavailable(error.to_string()))?;
+                return json_reply(to_json(&stored_runs));
             }
             Command::Adopt(request) => {
-                if let Spec::Job(job) = &request.spec {
-                    (self.validate)(job).map_err(Status::invalid_argument)?;
+                if let WorkloadSpec::Job(job) = &request.spec {
+                    (self.validate_job)(job).map_err(Status::invalid_argument)?;
                 }
-                let adoption = Adoption {
+                let adoption = RunAdoption {
                     store: self.flight_logs.store.clone(),
                     records,
                     leadership,
-                    caller: rights.caller,
-                    request_id: self::request_id(what, &request.token)?,
+                    caller: permissions.caller,
+                    request_id: scoped_request_id(command_name, &request.token)?,
                     request: (**request).clone(),
                 };
-                return reply(to_json(&adoption.poll()?));
+                return json_reply(to_json(&adoption.poll()?));
             }
             Command::QueueAdopted { .. } => {
                 return Err(Status::invalid_argument(
@@ -137,139 +160,185 @@ impl Commands {
                 ));
             }
             Command::Get { kind, id } => {
-                return self.get(entrance, &rights, &leadership, kind, id).await;
+                return self.get_record(authenticator, &permissions, &leadership, kind, id).await;
             }
             Command::List { kind, id_prefix } => {
                 leadership.journal.prepare_list(&leadership, &[kind]).await?;
-                let mut all = self.index.all(&self.raft, kind.clone(), id_prefix.clone()).await?;
+                let mut matches =
+                    self.index.list_all(&self.raft, kind.clone(), id_prefix.clone()).await?;
                 let records = self.raft.records();
-                all.retain(|found| rights.sees(&records, kind, &found.json));
-                records.sound().map_err(|fault| refused(fault.into()))?;
-                return reply(to_json(&all.iter().map(recorded).collect::<Result<Vec<_>, _>>()?));
+                matches.retain(|record| permissions.can_read(&records, kind, &record.json));
+                records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
+                return json_reply(to_json(
+                    &matches.iter().map(to_recorded).collect::<Result<Vec<_>, _>>()?,
+                ));
             }
             Command::Query(query) => {
                 leadership.journal.prepare_list(&leadership, &query.kinds).await?;
-                let (mut query, mut own) = (query.clone(), rights.clone());
+                let mut query = query.clone();
+                let mut scoped_permissions = permissions.clone();
                 if let Some(project) =
-                    rights.project_of_filter(&records, &query).map_err(refused)?
+                    permissions.project_of_filter(&records, &query).map_err(rejection_status)?
                 {
-                    own.caller.project = project;
+                    scoped_permissions.caller.project = project;
                 }
-                own.narrow(&mut query);
-                let page = self.index.page(&self.raft, &query).await;
-                return reply(page.map(|page| shorten(&rights, page)));
+                scoped_permissions.restrict_query(&mut query);
+                let page = self.index.query_page(&self.raft, &query).await;
+                return json_reply(page.map(|page| shorten_names(&permissions, page)));
             }
             Command::Audit { request } => {
-                // A follower asks every second, which would keep repeated events from being combined.
+                // A client that tails the log polls every second. Flushing that often would keep
+                // repeated events from being aggregated.
                 if request.search.as_ref().is_none_or(|search| search.after.is_none()) {
-                    self.audit_recorder.hurry().await;
+                    self.audit_recorder.flush().await;
                 }
-                return reply(to_json(&self.audit_log.page(&leadership, request).await?));
+                return json_reply(to_json(&self.audit_log.read_page(&leadership, request).await?));
             }
             Command::Demand { source, demands } => {
-                return reply(to_json(&leadership.demand(source.clone(), demands.clone()).await?));
+                return json_reply(to_json(
+                    &leadership.report_demand(source.clone(), demands.clone()).await?,
+                ));
             }
             Command::Queued { node, folders } => {
-                leadership.reporters.hear(*node, folders);
-                return reply(to_json(&()));
+                leadership.reporters.record_report(*node, folders);
+                return json_reply(to_json(&()));
             }
             Command::Renewal { subject, step } => {
-                let renewal = Renewal {
-                    entrance,
+                let renewal = SecretRotation {
+                    authenticator,
                     peers: &self.peers,
                     leadership: &leadership,
                     token_file: &self.token_file,
                     has_store_role: !self.store.s3.role.is_empty(),
-                    caller: &rights.caller,
+                    caller: &permissions.caller,
                     request_id: &request_id,
                     subject: *subject,
                 };
-                return reply(to_json(&renewal.take(*step).await?));
+                return json_reply(to_json(&renewal.execute_step(*step).await?));
             }
             Command::Whoami => {
-                return reply(to_json(&Rights {
-                    store_uri: entrance.store_uri.clone(),
-                    store_prefix: rights.prefix(),
+                return json_reply(to_json(&Permissions {
+                    store_uri: authenticator.store_uri.clone(),
+                    store_prefix: permissions.project_prefix(),
                     cluster_tag: cluster_tag(&records),
-                    cluster_mark: Ownership::of(&records).map(|ownership| ownership.mark),
-                    ..rights
+                    cluster_marker: StoreOwnership::from_records(&records)
+                        .map(|ownership| ownership.marker),
+                    ..permissions
                 }));
             }
             Command::Seal { name, value } => {
-                return reply(to_json(&entrance.seal(rights.project(), name, value)?));
+                return json_reply(to_json(&authenticator.encrypt_secret(
+                    permissions.project(),
+                    name,
+                    value,
+                )?));
             }
             Command::Delete { kind, name, .. } if kind == Project::NAME => {
-                if let Err(status) = self.check_empty(name).await {
-                    let who = Who { project: name.clone(), ..Who::from(&rights.caller) };
-                    entrance.audit.refused(who, what, &target(&command), status.message());
+                if let Err(status) = self.check_project_empty(name).await {
+                    let who = AuditActor {
+                        project: name.clone(),
+                        ..AuditActor::from(&permissions.caller)
+                    };
+                    authenticator.audit.record_refusal(
+                        who,
+                        command_name,
+                        &audit_target(&command),
+                        status.message(),
+                    );
                     return Err(status);
                 }
             }
             Command::Cost { request } => {
-                let report = cost::report(&self.raft, &leadership, rights, request.clone());
-                return reply(to_json(&report.await?));
+                let report = cost::report(&self.raft, &leadership, permissions, request.clone());
+                return json_reply(to_json(&report.await?));
             }
             Command::Cleanup { rules } => {
-                let items = cost::dry_run(&self.raft, &rights, rules.clone(), &entrance.store_uri);
-                return reply(to_json(&items.await?));
+                let items = cost::dry_run(
+                    &self.raft,
+                    &permissions,
+                    rules.clone(),
+                    &authenticator.store_uri,
+                );
+                return json_reply(to_json(&items.await?));
             }
             Command::Queue => {
-                let mut view = leadership.queue().await?;
-                view.retain(|project| rights.has(Role::Viewer, project));
-                return reply(to_json(&view));
+                let mut view = leadership.list_queue().await?;
+                view.retain(|project| permissions.has_role(Role::Viewer, project));
+                return json_reply(to_json(&view));
             }
             Command::Workers | Command::AllWorkers => {
                 let mut workers =
-                    leadership.workers(matches!(command, Command::AllWorkers)).await?;
-                let may_read =
-                    |id: &str| rights.allow(&records, Action::Workload(Role::Viewer, id)).is_ok();
+                    leadership.list_workers(matches!(command, Command::AllWorkers)).await?;
+                let may_read = |id: &str| {
+                    permissions
+                        .authorize(&records, AccessRequest::Workload(Role::Viewer, id))
+                        .is_ok()
+                };
                 for worker in &mut workers {
                     worker
                         .tasks
                         .retain(|task| may_read(task.split('/').next().unwrap_or_default()));
                 }
-                return reply(to_json(&workers));
+                return json_reply(to_json(&workers));
             }
             Command::Flight { job, generation, stacks } => {
-                let key = entrance.find(
-                    &rights,
-                    what,
+                let key = authenticator.resolve_name(
+                    &permissions,
+                    command_name,
                     (&[KIND_JOB, KIND_COMMAND][..], job.as_str()),
                     |records| job_key(records, job),
                 )?;
                 return self
-                    .flight(&leadership, &format!("@{}", key.id), *generation, *stacks)
+                    .flight_report(&leadership, &format!("@{}", key.id), *generation, *stacks)
                     .await;
             }
             _ => {}
         }
-        let makes_key = matches!(&command, Command::Apply(apply) if apply.kind == Key::NAME);
+
+        let creates_key = matches!(&command, Command::Apply(apply) if apply.kind == ApiKey::NAME);
         let notices = match command {
             Command::Submit { .. } | Command::Apply(_) | Command::Resume { .. } => {
-                let may_read =
-                    |uri: &str| rights.allow(&records, Action::Address(Role::Viewer, uri)).is_ok();
-                store::unnamed::notices(&self.store, &request.command_json, &may_read)
+                let may_read = |uri: &str| {
+                    permissions.authorize(&records, AccessRequest::Uri(Role::Viewer, uri)).is_ok()
+                };
+                store::unlisted_buckets::notices_for_request(
+                    &self.store,
+                    &request.command_json,
+                    &may_read,
+                )
             }
             _ => Vec::new(),
         };
-        if let Some(name) = name_to_claim(&records, &resolved) {
-            let is_granted = ownership::claim(&self.flight_logs.store, &records, &name).await;
-            leadership.answer_claim(name, is_granted).await;
+
+        if let Some(name) = name_to_claim(&records, &resolved_command) {
+            let is_granted = ownership::claim_name(&self.flight_logs.store, &records, &name).await;
+            leadership.report_claim_result(name, is_granted).await;
         }
-        let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
-        let json = shorten(&rights, entrance.answer(&rights, what, makes_key, answer)?);
+
+        let response = leadership.request(permissions.caller.clone(), command, request_id).await?;
+        let json = shorten_names(
+            &permissions,
+            authenticator.finalize_response(&permissions, command_name, creates_key, response)?,
+        );
         Ok(pb::ExecuteReply { json, notices })
     }
 
-    /// Refuses the name of a removed project whose files are still in place. A new project would inherit them.
+    /// Rejects the name of a removed project whose files are still in place, because a new project
+    /// would inherit them.
     async fn check_project_name(&self, records: &Records, name: &str) -> Result<(), Status> {
-        let Some(own) = Ownership::of(records).filter(|_| Project::is_removed(records, name))
+        let Some(store_ownership) =
+            StoreOwnership::from_records(records).filter(|_| Project::is_removed(records, name))
         else {
             return Ok(());
         };
-        let is_kept =
-            store::ownership::is_project_kept(&self.flight_logs.store, &own.mark, name).await;
-        if is_kept.map_err(|error| Status::unavailable(error.to_string()))? {
+
+        let has_leftover_files = store::ownership::is_project_retained(
+            &self.flight_logs.store,
+            &store_ownership.marker,
+            name,
+        )
+        .await;
+        if has_leftover_files.map_err(|error| Status::unavailable(error.to_string()))? {
             return Err(Status::failed_precondition(format!(
                 "the files of the removed project `{name}` are still in place, because other clusters use the store: \
                  choose another name"
@@ -278,14 +347,22 @@ impl Commands {
         Ok(())
     }
 
-    /// Refuses to resume a run whose folder in the store is another cluster's.
-    async fn check_own_files(&self, records: &Records, command: &Command) -> Result<(), Status> {
+    /// Rejects resuming a run whose store folder belongs to another cluster.
+    async fn check_run_folder_owned(
+        &self,
+        records: &Records,
+        command: &Command,
+    ) -> Result<(), Status> {
         let Command::Resume { name, .. } = command else { return Ok(()) };
         let Ok(RecordKey { id, .. }) = job_key(records, name) else { return Ok(()) };
 
-        let own = Ownership::of(records);
-        let is_foreign = ownership::is_foreign(&self.flight_logs.store, own.as_ref(), &id);
-        if in_time(ownership::CLAIM_WAIT, is_foreign).await.unwrap_or(false) {
+        let store_ownership = StoreOwnership::from_records(records);
+        let is_foreign = ownership::is_owned_by_other_cluster(
+            &self.flight_logs.store,
+            store_ownership.as_ref(),
+            &id,
+        );
+        if with_timeout(ownership::CLAIM_TIMEOUT, is_foreign).await.unwrap_or(false) {
             return Err(Status::failed_precondition(format!(
                 "`jobs/{id}` in this store belongs to another cluster: correct `store.uri`, or submit the job again"
             )));
@@ -293,67 +370,79 @@ impl Commands {
         Ok(())
     }
 
-    /// Only the index knows whether archived records belong to a project.
-    async fn check_empty(&self, project: &str) -> Result<(), Status> {
+    /// Checks that a project has no records. Only the index knows which archived records belong to
+    /// it.
+    async fn check_project_empty(&self, project: &str) -> Result<(), Status> {
         let query = Query {
             kinds: KINDS.iter().map(|kind| kind.name().to_owned()).collect(),
             filter: vec![Condition::new("project", Operator::Equal, project)],
             limit: Some(1),
-            wanted: Wanted::Cells(Vec::new()),
+            projection: QueryProjection::Fields(Vec::new()),
             ..Query::default()
         };
-        let page = serde_json::from_slice(&self.index.page(&self.raft, &query).await?);
-        let page: Page<serde_json::Value> =
+
+        let page = serde_json::from_slice(&self.index.query_page(&self.raft, &query).await?);
+        let page: QueryPage<serde_json::Value> =
             page.map_err(|error| Status::internal(error.to_string()))?;
+
         // The core has a better message for the default project.
         let Some(first) = page.records.first().filter(|_| project != api::records::DEFAULT_PROJECT)
         else {
             return Ok(());
         };
         let id = first.record["id"].as_str().unwrap_or_default();
-        Err(refused(Project::not_empty(project, &first.kind, id)))
+        Err(rejection_status(Project::not_empty_error(project, &first.kind, id)))
     }
 
-    async fn get(
+    async fn get_record(
         &self,
-        entrance: &Entrance,
-        rights: &Rights,
-        leadership: &Leadership,
+        authenticator: &Authenticator,
+        permissions: &Permissions,
+        leadership: &LeaderHandle,
         kind: &str,
         id: &str,
     ) -> Result<pb::ExecuteReply, Status> {
         let records = self.raft.records();
-        let key = entrance.find(rights, "get", (&[kind][..], id), |records| match kind {
-            KIND_WORKLOAD => Ok(find_any(records, id)?.0),
-            KIND_ANY_RUN => run::find(records, id).map_err(refused),
-            _ => find(records, kind, id),
-        })?;
-        let found = leadership.journal.get(&key).await?;
-        // A client that learns of a run's end may delete the cluster next.
-        leadership.descriptions.flush_if_ended(&key, &found.json).await;
-        let mut answer = listed(&key, &found)?;
+        let key =
+            authenticator.resolve_name(
+                permissions,
+                "get",
+                (&[kind][..], id),
+                |records| match kind {
+                    KIND_WORKLOAD => Ok(find_workload(records, id)?.0),
+                    KIND_ANY_RUN => run::find(records, id).map_err(rejection_status),
+                    _ => find_key(records, kind, id),
+                },
+            )?;
+
+        let record = leadership.journal.get_record(&key).await?;
+        // Flush the run's description first, because a client that sees the run finish may delete
+        // the cluster next.
+        leadership.descriptions.flush_if_ended(&key, &record.json).await;
+
+        let mut response = to_listed(&key, &record)?;
         if kind == KIND_ANY_RUN {
-            let inherited = run::is_in_discarded(&records, &found.json);
-            answer.is_discarded = inherited.map_err(refused)?;
+            let is_in_discarded_experiment = run::is_experiment_discarded(&records, &record.json);
+            response.is_discarded = is_in_discarded_experiment.map_err(rejection_status)?;
         }
-        reply(to_json(&answer).map(|json| shorten(rights, json)))
+        json_reply(to_json(&response).map(|json| shorten_names(permissions, json)))
     }
 
-    async fn flight(
+    async fn flight_report(
         &self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         name: &str,
         generation: Option<Generation>,
-        stacks: bool,
+        wants_live_stacks: bool,
     ) -> Result<pb::ExecuteReply, Status> {
         let job = find_job(&self.raft.records(), name)?;
-        let stacks = if stacks { WantedStacks::Live } else { WantedStacks::Kept };
-        reply(to_json(&self.flight_logs.report(leadership, &job, generation, stacks).await?))
+        let stacks = if wants_live_stacks { StackSelection::Live } else { StackSelection::Stored };
+        json_reply(to_json(&self.flight_logs.report(leadership, &job, generation, stacks).await?))
     }
 }
 
-/// What a command is about, for the audit log.
-pub(crate) fn target(command: &Command) -> String {
+/// Returns the resource that a command targets, for the audit log.
+pub(crate) fn audit_target(command: &Command) -> String {
     match command {
         Command::Submit { spec, .. } => format!("{}/{}", spec.kind(), spec.name()),
         Command::Apply(apply) => format!("{}/{}", apply.kind, apply.name),
@@ -369,7 +458,7 @@ pub(crate) fn target(command: &Command) -> String {
         Command::Drain { worker, .. }
         | Command::Undrain { worker }
         | Command::ForgetWorker { worker } => format!("worker/{worker}"),
-        Command::Renewal { subject, .. } => subject.command().to_owned(),
+        Command::Renewal { subject, .. } => subject.subcommand_name().to_owned(),
         Command::Log(log) => format!("run/{}", log.run),
         Command::Experiment(edit) => {
             let name = edit.id.as_deref().or(edit.title.as_deref());
@@ -379,44 +468,47 @@ pub(crate) fn target(command: &Command) -> String {
     }
 }
 
-/// The key of the job with this name or id, or else of the command.
+/// Returns the key of the job with this name or id, or else of the command.
 fn job_key(records: &Records, name: &str) -> Result<RecordKey, Status> {
-    let command = |missing| find(records, KIND_COMMAND, name).map_err(|_| missing);
-    find(records, KIND_JOB, name).or_else(command)
+    let find_command = |not_found| find_key(records, KIND_COMMAND, name).map_err(|_| not_found);
+    find_key(records, KIND_JOB, name).or_else(find_command)
 }
 
-fn find_job(records: &Records, name: &str) -> Result<Workload<Spec>, Status> {
+fn find_job(records: &Records, name: &str) -> Result<Workload<WorkloadSpec>, Status> {
     let key = job_key(records, name)?;
-    let job = records.read::<Workload<Spec>>(&key.kind, &key.id);
+    let job = records.read::<Workload<WorkloadSpec>>(&key.kind, &key.id);
     let job = job.map_err(|error| Status::internal(error.to_string()))?;
     job.map(|(_, job)| job).ok_or_else(|| Status::not_found("it was deleted"))
 }
 
-fn reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {
+fn json_reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {
     json.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
 }
 
-fn parse(json: &[u8]) -> Result<Command, Status> {
-    if json.len() > COMMAND_BYTES_MAX {
+fn parse_command(json: &[u8]) -> Result<Command, Status> {
+    if json.len() > MAX_COMMAND_BYTES {
         return Err(Status::invalid_argument(format!(
-            "the command has {} bytes: expected at most {COMMAND_BYTES_MAX}",
+            "the command has {} bytes: expected at most {MAX_COMMAND_BYTES}",
             json.len()
         )));
     }
+
     serde_json::from_slice(json).map_err(|error| {
         Status::invalid_argument(format!("this coordinator cannot read the command: {error}"))
     })
 }
 
-/// The id under which a request is remembered. It begins with the command, so that it differs from the
-/// leader's own ids and from those of other commands.
-pub(crate) fn request_id(command: &str, id: &str) -> Result<String, Status> {
-    let legal =
-        !id.is_empty() && id.len() <= REQUEST_ID_MAX && id.bytes().all(|b| b.is_ascii_graphic());
-    if !legal {
+/// Returns the id under which a request is deduplicated. The id includes the command name, so that
+/// it differs from the leader's own ids and from those of other commands.
+pub(crate) fn scoped_request_id(command: &str, id: &str) -> Result<String, Status> {
+    let is_valid = !id.is_empty()
+        && id.len() <= MAX_REQUEST_ID_LEN
+        && id.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_valid {
         return Err(Status::invalid_argument(format!(
-            "request_id: expected 1 to {REQUEST_ID_MAX} printable characters"
+            "request_id: expected 1 to {MAX_REQUEST_ID_LEN} printable characters"
         )));
     }
+
     Ok(format!("client-{command}-{id}"))
 }

@@ -1,51 +1,58 @@
-//! Answers the questions about cost and about the rules for old runs and models.
+//! Serves cost reports, and previews of the cleanup rules for old runs and models.
 
 use api::caller::Role;
-use api::cleanup::{Item, Rules};
-use api::spending::{Report, Request};
-use coordinator_core::rights::Rights;
+use api::cleanup::{CleanupCandidate, CleanupRules};
+use api::spending::{SpendingQuery, SpendingReport};
+use coordinator_core::permissions::Permissions;
 use coordinator_core::{cleanup, spending};
 use tonic::Status;
 
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 use crate::raft_node::RaftHandle;
-use crate::rpc::status::refused;
+use crate::rpc::status::rejection_status;
 
-/// Whether the caller may see a project, and has not chosen another one.
-fn is_shown(rights: &Rights, project: &str) -> bool {
-    let chosen = &rights.caller.project;
-    rights.has(Role::Viewer, project) && (chosen.is_empty() || chosen == project)
+/// Returns whether the caller may see a project and has not selected another one.
+fn is_project_visible(permissions: &Permissions, project: &str) -> bool {
+    let selected_project = &permissions.caller.project;
+    permissions.has_role(Role::Viewer, project)
+        && (selected_project.is_empty() || selected_project == project)
 }
 
 pub(crate) async fn report(
     raft: &RaftHandle,
-    leadership: &Leadership,
-    rights: Rights,
-    request: Request,
-) -> Result<Report, Status> {
-    let (now, mut idle) = leadership.idle(request.clone()).await?;
-    idle.retain(|it| is_shown(&rights, &it.project));
+    leadership: &LeaderHandle,
+    permissions: Permissions,
+    request: SpendingQuery,
+) -> Result<SpendingReport, Status> {
+    let (now, mut idle_resources) = leadership.list_idle(request.clone()).await?;
+    idle_resources.retain(|it| is_project_visible(&permissions, &it.project));
+
     let records = raft.records();
-    let report = store::off_runtime(move || async move {
-        spending::report(&records, &request, now, &|project| is_shown(&rights, project))
+    let report = store::run_off_runtime(move || async move {
+        spending::build_report(&records, &request, now, &|project| {
+            is_project_visible(&permissions, project)
+        })
     });
-    Ok(Report { idle, ..report.await.map_err(refused)? })
+    Ok(SpendingReport { idle_resources, ..report.await.map_err(rejection_status)? })
 }
 
-/// What the rules would do now. `tried`: other rules than those of the caller's project.
+/// Returns the items that the cleanup rules would affect now. Non-empty `proposed_rules` are
+/// previewed on the caller's project instead of the stored rules.
 pub(crate) async fn dry_run(
     raft: &RaftHandle,
-    rights: &Rights,
-    tried: Rules,
+    permissions: &Permissions,
+    proposed_rules: CleanupRules,
     store_uri: &str,
-) -> Result<Vec<Item>, Status> {
-    tried.check(store_uri).map_err(Status::invalid_argument)?;
-    let mut rules = match tried.is_empty() {
-        true => cleanup::rules(&raft.records()),
-        false => [(rights.project().to_owned(), tried)].into(),
+) -> Result<Vec<CleanupCandidate>, Status> {
+    proposed_rules.check(store_uri).map_err(Status::invalid_argument)?;
+
+    let mut rules = match proposed_rules.is_empty() {
+        true => cleanup::rules_by_project(&raft.records()),
+        false => [(permissions.project().to_owned(), proposed_rules)].into(),
     };
-    rules.retain(|project, _| is_shown(rights, project));
-    let found = crate::cleanup::candidates(raft, rules).await;
-    let (_, all) = found.map_err(refused)?;
-    Ok(all.into_iter().map(|one| one.item).collect())
+    rules.retain(|project, _| is_project_visible(permissions, project));
+
+    let result = crate::cleanup::find_candidates(raft, rules).await;
+    let (_, candidates) = result.map_err(rejection_status)?;
+    Ok(candidates.into_iter().map(|candidate| candidate.item).collect())
 }

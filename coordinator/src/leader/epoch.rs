@@ -1,50 +1,59 @@
-//! Makes sure that only the current leader can change records, and in the right order.
+//! Fencing: ensures that only the current leader can change records, and only in order.
 //!
-//! Every transaction has two preconditions: the record with the leader's name is unchanged, and so is a
-//! record that the previous transaction has written. Therefore a transaction is only applied directly after
-//! the one before it. Late transactions of an earlier leader change nothing, nor do those after a lost one.
+//! Every transaction has two preconditions: the record with the leader's name is unchanged, and so
+//! is a record that the previous transaction wrote. A transaction therefore applies only directly
+//! after its predecessor. Late transactions from a previous leader change nothing, nor do those
+//! that follow a lost one.
 
-use coordinator_core::{Outcome, Precondition, RecordKey, Records, Transaction, Write};
+use coordinator_core::{
+    Precondition, RecordKey, RecordWrite, Records, Transaction, TransactionOutcome,
+};
 
 use crate::raft_node::{ProposeError, RaftHandle};
 
-/// Kind of the two records, as releases have stored it.
+/// The kind of the two fencing records. The string is persisted, so it cannot change.
 const KIND_EPOCH: &str = "office";
 /// Id of the record with the leader's name.
-const LEADER: &str = "leader";
+const LEADER_RECORD_ID: &str = "leader";
 /// Id of the record that every transaction writes.
-const LAST: &str = "last";
+const LAST_WRITE_RECORD_ID: &str = "last";
 
-/// Starts a term with a unique name. Returns the records, which contain everything of earlier terms.
-pub(crate) async fn begin_epoch(raft: &RaftHandle, name: &str) -> Result<Records, ProposeError> {
+/// Starts a term with a unique name. Returns the records, including all changes from earlier terms.
+pub(crate) async fn start_epoch(raft: &RaftHandle, name: &str) -> Result<Records, ProposeError> {
     let json = format!("\"{name}\"").into_bytes();
     let transaction = Transaction {
         request_id: name.to_owned(),
-        writes: vec![put(LEADER, json.clone()), put(LAST, b"null".to_vec())],
+        writes: vec![
+            put_epoch_record(LEADER_RECORD_ID, json.clone()),
+            put_epoch_record(LAST_WRITE_RECORD_ID, b"null".to_vec()),
+        ],
         ..Transaction::default()
     };
-    let outcome = raft.begin(&transaction)?.await.unwrap_or(Err(ProposeError::Stopped))?;
+    let outcome = raft.start_proposal(&transaction)?.await.unwrap_or(Err(ProposeError::Stopped))?;
+
     let records = Records::clone(&raft.records());
-    let is_ours = records.get(KIND_EPOCH, LEADER).is_some_and(|found| *found.json == *json);
-    if outcome != Outcome::Committed || !is_ours {
+    let is_current_leader =
+        records.get(KIND_EPOCH, LEADER_RECORD_ID).is_some_and(|record| *record.json == *json);
+    if outcome != TransactionOutcome::Committed || !is_current_leader {
         // Another leader has started a term since.
         return Err(ProposeError::NotLeader { leader: None });
     }
     Ok(records)
 }
 
-/// Adds the preconditions to a transaction. `records` contain all earlier ones.
-pub(crate) fn tie(records: &Records, transaction: &mut Transaction) {
-    let as_it_is = |id| match records.get(KIND_EPOCH, id) {
-        Some(found) => Precondition::VersionIs(RecordKey::new(KIND_EPOCH, id), found.version),
+/// Adds the fencing preconditions to a transaction. `records` must include all earlier
+/// transactions.
+pub(crate) fn add_fencing_preconditions(records: &Records, transaction: &mut Transaction) {
+    let unchanged = |id| match records.get(KIND_EPOCH, id) {
+        Some(record) => Precondition::VersionIs(RecordKey::new(KIND_EPOCH, id), record.version),
         None => Precondition::Absent(RecordKey::new(KIND_EPOCH, id)),
     };
-    transaction.preconditions = vec![as_it_is(LEADER), as_it_is(LAST)];
-    transaction.writes.push(put(LAST, b"null".to_vec()));
+    transaction.preconditions = vec![unchanged(LEADER_RECORD_ID), unchanged(LAST_WRITE_RECORD_ID)];
+    transaction.writes.push(put_epoch_record(LAST_WRITE_RECORD_ID, b"null".to_vec()));
 }
 
-fn put(id: &str, json: Vec<u8>) -> Write {
-    Write::Put { key: RecordKey::new(KIND_EPOCH, id), json }
+fn put_epoch_record(id: &str, json: Vec<u8>) -> RecordWrite {
+    RecordWrite::Put { key: RecordKey::new(KIND_EPOCH, id), json }
 }
 
 #[cfg(test)]
@@ -66,33 +75,45 @@ mod tests {
             cluster_id: "test".into(),
             seed: 7,
             tls: TlsSection::default(),
-            keys: store::SigningKeys::of_token(Secret::new("token")),
+            keys: store::SigningKeys::from_token(Secret::new("token")),
         };
         let (raft, _service) = RaftNode::start(options).expect("starts");
         raft.watch_status().wait_for(|status| status.is_leader).await.expect("leads");
-        let decide = |records: &mut Records, id: &str| {
-            let write = Write::Put { key: RecordKey::new("job", id), json: b"{}".to_vec() };
-            let mut decided = Transaction { writes: vec![write], ..Transaction::default() };
-            tie(records, &mut decided);
-            assert_eq!(records.apply(records.applied() + 1, &decided), Outcome::Committed);
-            decided
-        };
-        let wait = Duration::from_secs(60);
-        let mut records = begin_epoch(&raft, "first").await.expect("a new epoch");
-        for id in ["a", "b"] {
-            let decided = decide(&mut records, id);
-            assert_eq!(raft.propose(decided, wait).await, Ok(Outcome::Committed));
-        }
-        decide(&mut records, "lost");
-        let next = raft.propose(decide(&mut records, "c"), wait).await;
-        assert!(matches!(next, Ok(Outcome::Conflict { .. })), "{next:?}");
 
-        let mut newer = begin_epoch(&raft, "second").await.expect("a new epoch");
-        assert!(newer.get("job", "b").is_some(), "the changes of the earlier term are there");
-        let late = raft.propose(decide(&mut records, "d"), wait).await;
-        assert!(matches!(late, Ok(Outcome::Conflict { .. })), "{late:?}");
-        let done = raft.propose(decide(&mut newer, "e"), wait).await;
-        assert_eq!(done, Ok(Outcome::Committed));
+        let decide = |records: &mut Records, id: &str| {
+            let write = RecordWrite::Put { key: RecordKey::new("job", id), json: b"{}".to_vec() };
+            let mut transaction = Transaction { writes: vec![write], ..Transaction::default() };
+            add_fencing_preconditions(records, &mut transaction);
+            assert_eq!(
+                records.apply(records.applied_index() + 1, &transaction),
+                TransactionOutcome::Committed
+            );
+            transaction
+        };
+        let timeout = Duration::from_secs(60);
+
+        let mut records = start_epoch(&raft, "first").await.expect("a new epoch");
+        for id in ["a", "b"] {
+            let transaction = decide(&mut records, id);
+            assert_eq!(raft.propose(transaction, timeout).await, Ok(TransactionOutcome::Committed));
+        }
+
+        decide(&mut records, "lost");
+        let after_lost = raft.propose(decide(&mut records, "c"), timeout).await;
+        assert!(matches!(after_lost, Ok(TransactionOutcome::Conflict { .. })), "{after_lost:?}");
+
+        let mut new_term_records = start_epoch(&raft, "second").await.expect("a new epoch");
+        assert!(
+            new_term_records.get("job", "b").is_some(),
+            "the changes of the earlier term are there"
+        );
+        let late_outcome = raft.propose(decide(&mut records, "d"), timeout).await;
+        assert!(
+            matches!(late_outcome, Ok(TransactionOutcome::Conflict { .. })),
+            "{late_outcome:?}"
+        );
+        let outcome = raft.propose(decide(&mut new_term_records, "e"), timeout).await;
+        assert_eq!(outcome, Ok(TransactionOutcome::Committed));
         assert_eq!(raft.records().count("job"), 3);
         raft.stop().await;
     }

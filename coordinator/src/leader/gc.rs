@@ -1,9 +1,9 @@
 //! Garbage collection for the object store. Deletes checkpoints that the job's policy does not
-//! keep, checkpoints and models left behind by killed ranks, old flight logs, and old command
-//! source folders.
+//! retain, checkpoints and models left behind by killed ranks, old flight logs (each rank's recent
+//! operations), and old command source folders. A *generation* is one start of a job's ranks.
 //!
 //! Collections run in the background, one per job at a time, and may outlive the leader's term:
-//! [`Retention`] decides from the latest records what can be deleted, and that decision stays
+//! [`CheckpointRetention`] decides from the latest records what can be deleted, and that decision stays
 //! valid. Shards that a kept checkpoint refers to are not deleted. If a collection fails, the job's
 //! next one catches up, because it scans the whole folder again.
 
@@ -18,12 +18,14 @@ use std::time::Duration;
 use api::lock;
 use api::records::{KIND_JOB, KIND_MODEL, Workload};
 use api::spec::command::KIND_COMMAND;
-use api::{Generation, Name, Spec};
-use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
+use api::{Generation, Name, WorkloadSpec};
+use checkpoint::{
+    RetainedManifest, ShardReferences, StoredCheckpoint, delete_checkpoint, list_checkpoints,
+};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::kinds::model;
-use coordinator_core::ownership::Ownership;
-use coordinator_core::{RecordError, RecordKey, Records, Retention};
+use coordinator_core::ownership::StoreOwnership;
+use coordinator_core::{CheckpointRetention, RecordError, RecordKey, Records};
 use store::{Store, StoreError, delete_old_sources, keys};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -31,63 +33,65 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use self::contested::OwnCheckpoints;
-use self::deletions::Deletions;
-pub(crate) use self::deletions::note_of;
-use crate::flight::drop_old_flights;
-use crate::leader::attempts::{AttemptError, in_time, retry};
-use crate::leader::shared_store::ownership::{is_contested, is_foreign, is_shared};
+use self::deletions::DeletionTracker;
+pub(crate) use self::deletions::deletion_marker_write;
+use crate::flight::delete_old_flight_logs;
+use crate::leader::attempts::{StoreRequestError, retry, with_timeout};
+use crate::leader::shared_store::ownership::{
+    is_contested, is_owned_by_other_cluster, is_store_shared,
+};
 
 /// Limits concurrent collections, so that deletions do not slow down writes to the store.
-const COLLECTIONS_AT_ONCE: usize = 4;
-const LIST_WAIT: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_COLLECTIONS: usize = 4;
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for deleting one checkpoint.
-const DELETE_WAIT: Duration = Duration::from_secs(120);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time limit for deleting a workload folder. The next attempt deletes the remainder.
-const FOLDER_WAIT: Duration = Duration::from_secs(600);
+const FOLDER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A new leader collects the garbage of this many recently ended jobs, in case the previous leader
 /// did not. Running jobs are collected after one of their next checkpoints.
-const REPEATED_MAX: usize = 16;
-const SOURCES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const MAX_CATCH_UP_JOBS: usize = 16;
+const SOURCE_CLEANUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of jobs whose shard references are cached. Beyond that, manifests are read again.
-const REFERENCES_MAX: usize = 256;
+const MAX_CACHED_JOBS: usize = 256;
 
 /// Returns the latest records.
 type ReadRecords = Box<dyn Fn() -> Arc<Records> + Send + Sync>;
 
 /// The merged collection requests for one job.
 #[derive(Debug)]
-struct Asked {
+struct CollectionRequest {
     /// Another collection is needed.
-    is_waiting: bool,
+    is_pending: bool,
     /// The newest generation that is known to have ended.
-    ended: Option<Generation>,
+    ended_generation: Option<Generation>,
 }
 
 /// Collects garbage on behalf of the leader. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct GarbageCollector(Arc<Shared>);
+pub(crate) struct GarbageCollector(Arc<CollectorState>);
 
-struct Shared {
+struct CollectorState {
     store: Store,
     records: ReadRecords,
     /// The shards that kept checkpoints refer to, cached so that no manifest is read twice.
-    references: Mutex<BTreeMap<Name, References>>,
+    reference_cache: Mutex<BTreeMap<Name, ShardReferences>>,
     own_checkpoints: Mutex<OwnCheckpoints>,
     /// The jobs with a running or pending collection. Each job has one task.
-    jobs: Mutex<BTreeMap<Name, Asked>>,
-    slots: Semaphore,
+    requests_by_job: Mutex<BTreeMap<Name, CollectionRequest>>,
+    collection_slots: Semaphore,
     /// Separate slots for deleted workloads, so that a large one does not delay checkpoint
     /// collection.
     deletion_slots: Semaphore,
-    deletions: Deletions,
+    deletions: DeletionTracker,
     /// Whether the task that deletes old source folders has been started.
-    collects_sources: AtomicBool,
+    source_cleanup_started: AtomicBool,
     tasks: TaskTracker,
     /// Cancelled when shutdown begins, which ends all sleeps and retry delays.
-    closing: CancellationToken,
+    shutdown: CancellationToken,
     /// Cancelled when shutdown times out, which aborts the running collections.
-    over: CancellationToken,
+    abort: CancellationToken,
 }
 
 impl GarbageCollector {
@@ -95,48 +99,48 @@ impl GarbageCollector {
         store: Store,
         records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(CollectorState {
             store,
             records: Box::new(records),
-            references: Mutex::default(),
+            reference_cache: Mutex::default(),
             own_checkpoints: Mutex::default(),
-            jobs: Mutex::default(),
-            slots: Semaphore::new(COLLECTIONS_AT_ONCE),
-            deletion_slots: Semaphore::new(COLLECTIONS_AT_ONCE),
-            deletions: Deletions::default(),
-            collects_sources: AtomicBool::new(false),
+            requests_by_job: Mutex::default(),
+            collection_slots: Semaphore::new(MAX_CONCURRENT_COLLECTIONS),
+            deletion_slots: Semaphore::new(MAX_CONCURRENT_COLLECTIONS),
+            deletions: DeletionTracker::default(),
+            source_cleanup_started: AtomicBool::new(false),
             tasks: TaskTracker::new(),
-            closing: CancellationToken::new(),
-            over: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
+            abort: CancellationToken::new(),
         }))
     }
 
     /// Starts a collection, or schedules another after the one in progress. Call this inside a
     /// tokio runtime, after the commit that created the garbage.
-    pub(crate) fn ask(&self, job: Name, ended: Option<Generation>) {
+    pub(crate) fn request_collection(&self, job: Name, ended_generation: Option<Generation>) {
         {
-            let mut jobs = lock(&self.0.jobs);
-            if let Some(asked) = jobs.get_mut(&job) {
-                asked.is_waiting = true;
-                asked.ended = asked.ended.max(ended);
+            let mut requests = lock(&self.0.requests_by_job);
+            if let Some(request) = requests.get_mut(&job) {
+                request.is_pending = true;
+                request.ended_generation = request.ended_generation.max(ended_generation);
                 return;
             }
-            jobs.insert(job.clone(), Asked { is_waiting: true, ended });
+            requests.insert(job.clone(), CollectionRequest { is_pending: true, ended_generation });
         }
 
-        let shared = Arc::clone(&self.0);
+        let state = Arc::clone(&self.0);
         self.0.tasks.spawn(async move {
             tokio::select! {
-                () = shared.over.cancelled() => lock(&shared.jobs).clear(),
-                () = shared.run(&job) => {}
+                () = state.abort.cancelled() => lock(&state.requests_by_job).clear(),
+                () = state.process_requests(&job) => {}
             }
         });
     }
 
     /// Repeats the collections that the previous leader may have missed. Called at the start of a
     /// term.
-    pub(crate) fn take_over(&self) {
-        if !self.0.collects_sources.swap(true, Ordering::Relaxed) {
+    pub(crate) fn catch_up_after_election(&self) {
+        if !self.0.source_cleanup_started.swap(true, Ordering::Relaxed) {
             self.0.tasks.spawn(Arc::clone(&self.0).collect_sources());
         }
 
@@ -144,85 +148,95 @@ impl GarbageCollector {
         // There may be thousands of jobs to read, so stay off the threads that serve requests.
         self.0.tasks.spawn_blocking(move || {
             let records = (gc.0.records)();
-            let ended = |(key, _): (&RecordKey, _)| {
-                let (_, job) = records.read::<Workload<Spec>>(&key.kind, &key.id).ok()??;
-                let has_some = key.kind == KIND_JOB || job.status.checkpoint.is_some();
-                has_some.then_some((job.status.ended_ms?, job.id))
+            let end_time_and_id = |(key, _): (&RecordKey, _)| {
+                let (_, job) =
+                    records.read::<Workload<WorkloadSpec>>(&key.kind, &key.id).ok()??;
+                let may_have_checkpoints = key.kind == KIND_JOB || job.status.checkpoint.is_some();
+                may_have_checkpoints.then_some((job.status.ended_ms?, job.id))
             };
 
-            let all = records.live(KIND_JOB, "").chain(records.live(KIND_COMMAND, ""));
-            let mut jobs: Vec<(u64, Name)> = all.filter_map(ended).collect();
+            let workloads =
+                records.list_live(KIND_JOB, "").chain(records.list_live(KIND_COMMAND, ""));
+            let mut jobs: Vec<(u64, Name)> = workloads.filter_map(end_time_and_id).collect();
             jobs.sort();
-            for (_, job) in jobs.into_iter().rev().take(REPEATED_MAX) {
-                gc.ask(job, None);
+            for (_, job) in jobs.into_iter().rev().take(MAX_CATCH_UP_JOBS) {
+                gc.request_collection(job, None);
             }
         });
     }
 
     /// Waits up to `timeout` for all collections to finish.
-    pub(crate) async fn finish(&self, wait: Duration) {
-        self.0.closing.cancel();
+    pub(crate) async fn finish(&self, timeout: Duration) {
+        self.0.shutdown.cancel();
         self.0.tasks.close();
-        if tokio::time::timeout(wait, self.0.tasks.wait()).await.is_err() {
-            let jobs: Vec<String> = lock(&self.0.jobs).keys().map(ToString::to_string).collect();
+        if tokio::time::timeout(timeout, self.0.tasks.wait()).await.is_err() {
+            let jobs: Vec<String> =
+                lock(&self.0.requests_by_job).keys().map(ToString::to_string).collect();
             warn!(jobs = jobs.join(", "), "stopping before all old checkpoints are deleted");
-            self.0.over.cancel();
+            self.0.abort.cancel();
         }
     }
 }
 
-impl Shared {
+impl CollectorState {
     /// Collects the job's garbage until no request is pending.
-    async fn run(&self, job: &Name) {
-        while let Some(ended) = self.next(job) {
+    async fn process_requests(&self, job: &Name) {
+        while let Some(ended_generation) = self.take_pending_request(job) {
             // The semaphore is never closed.
-            let Ok(_slot) = self.slots.acquire().await else { return };
-            let what = format!("delete old checkpoints of `{job}`");
+            let Ok(_slot) = self.collection_slots.acquire().await else { return };
+            let description = format!("delete old checkpoints of `{job}`");
             // `retry` logs the error.
-            let _ = retry(&what, &self.closing, || self.collect_garbage(job, ended)).await;
+            let _ =
+                retry(&description, &self.shutdown, || self.collect_garbage(job, ended_generation))
+                    .await;
         }
     }
 
     /// Returns whether a recorded model has its files in this folder.
-    async fn is_of_a_model(&self, folder: &str) -> Result<bool, AttemptError> {
-        let (records, folder) = ((self.records)(), folder.to_owned());
+    async fn is_used_by_model(&self, folder: &str) -> Result<bool, StoreRequestError> {
+        let records = (self.records)();
+        let folder = folder.to_owned();
         let search = move || async move {
-            let mut is_found = false;
+            let mut is_used = false;
             let ids = match model::may_be_shared(&folder) {
                 true => records.list(KIND_MODEL, "").map(|(key, _)| key.id).collect(),
                 false => model::shared::versions(&records, &folder),
             };
 
             for id in ids {
-                let found = records.read(KIND_MODEL, &id)?;
-                is_found |= found.is_some_and(|(_, it)| model::flat(&it).fact.key == folder);
+                let record = records.read(KIND_MODEL, &id)?;
+                is_used |=
+                    record.is_some_and(|(_, it)| model::to_flat_record(&it).fact.key == folder);
             }
 
-            records.sound()?;
-            Ok(is_found)
+            records.check_archive_reads()?;
+            Ok(is_used)
         };
-        store::off_runtime(search).await
+        store::run_off_runtime(search).await
     }
 
     /// Returns the weeks whose source folders are still referenced by records. Archived commands
     /// and pipelines count too, because they need their sources to run again.
-    async fn weeks_of_sources(&self) -> Result<BTreeSet<u64>, AttemptError> {
+    async fn referenced_source_weeks(&self) -> Result<BTreeSet<u64>, StoreRequestError> {
         let records = (self.records)();
         let search = move || async move {
-            let (live, mut needed) = (records.live_only(), BTreeSet::new());
+            let live_records = records.live_only();
+            let mut needed_weeks = BTreeSet::new();
             for kind in KINDS {
-                let read = if kind.hooks().keeps_sources { &*records } else { &live };
-                for (key, found) in read.list(kind.name(), "") {
-                    let (sources, version) = (kind.sources(&found.json), found.version);
+                let records_to_scan =
+                    if kind.hooks().keeps_sources { &*records } else { &live_records };
+                for (key, record) in records_to_scan.list(kind.name(), "") {
+                    let sources = kind.sources(&record.json);
+                    let version = record.version;
                     let sources = sources.map_err(|source| RecordError { key, version, source })?;
-                    needed.extend(sources.iter().map(|id| id.week));
+                    needed_weeks.extend(sources.iter().map(|id| id.week));
                 }
             }
 
-            records.sound()?;
-            Ok(needed)
+            records.check_archive_reads()?;
+            Ok(needed_weeks)
         };
-        store::off_runtime(search).await
+        store::run_off_runtime(search).await
     }
 
     /// Deletes old source folders of commands, once a day.
@@ -230,35 +244,37 @@ impl Shared {
         loop {
             let delete = || async {
                 // In a shared store, we cannot know which folders the other clusters still need.
-                let own = Ownership::of(&(self.records)());
-                if in_time(LIST_WAIT, is_shared(&self.store, own.as_ref())).await? {
+                let ownership = StoreOwnership::from_records(&(self.records)());
+                if with_timeout(LIST_TIMEOUT, is_store_shared(&self.store, ownership.as_ref()))
+                    .await?
+                {
                     return Ok(());
                 }
 
-                let needed = self.weeks_of_sources().await?;
-                in_time(DELETE_WAIT, delete_old_sources(&self.store, &needed)).await
+                let needed_weeks = self.referenced_source_weeks().await?;
+                with_timeout(DELETE_TIMEOUT, delete_old_sources(&self.store, &needed_weeks)).await
             };
 
             // `retry` logs the error.
-            let _ = retry("delete old source folders", &self.closing, delete).await;
+            let _ = retry("delete old source folders", &self.shutdown, delete).await;
             tokio::select! {
-                () = self.closing.cancelled() => return,
-                () = tokio::time::sleep(SOURCES_INTERVAL) => {}
+                () = self.shutdown.cancelled() => return,
+                () = tokio::time::sleep(SOURCE_CLEANUP_INTERVAL) => {}
             }
         }
     }
 
     /// Takes the job's pending request and returns its ended generation. Returns `None` if no
     /// request is pending, in which case the job's task exits.
-    fn next(&self, job: &Name) -> Option<Option<Generation>> {
-        let mut jobs = lock(&self.jobs);
-        match jobs.get_mut(job) {
-            Some(asked) if asked.is_waiting => {
-                asked.is_waiting = false;
-                Some(asked.ended)
+    fn take_pending_request(&self, job: &Name) -> Option<Option<Generation>> {
+        let mut requests = lock(&self.requests_by_job);
+        match requests.get_mut(job) {
+            Some(request) if request.is_pending => {
+                request.is_pending = false;
+                Some(request.ended_generation)
             }
             _ => {
-                jobs.remove(job);
+                requests.remove(job);
                 None
             }
         }
@@ -267,123 +283,148 @@ impl Shared {
     async fn collect_garbage(
         &self,
         job: &Name,
-        ended: Option<Generation>,
-    ) -> Result<(), AttemptError> {
+        ended_generation: Option<Generation>,
+    ) -> Result<(), StoreRequestError> {
         // Read the records before listing the store. Every recorded checkpoint is then in the
         // listing, and later checkpoints refer only to ones that these records keep.
         let records = (self.records)();
-        let retention = Retention::of(&records, job)?;
-        let own = Ownership::of(&records);
+        let retention = CheckpointRetention::for_job(&records, job)?;
+        let ownership = StoreOwnership::from_records(&records);
         drop(records);
 
-        if in_time(LIST_WAIT, is_foreign(&self.store, own.as_ref(), job.as_str())).await? {
+        if with_timeout(
+            LIST_TIMEOUT,
+            is_owned_by_other_cluster(&self.store, ownership.as_ref(), job.as_str()),
+        )
+        .await?
+        {
             return Ok(());
         }
         let is_folder_contested =
-            in_time(LIST_WAIT, is_contested(&self.store, own.as_ref(), job.as_str())).await?;
+            with_timeout(LIST_TIMEOUT, is_contested(&self.store, ownership.as_ref(), job.as_str()))
+                .await?;
         if is_folder_contested && let Some(retention) = &retention {
-            lock(&self.own_checkpoints).remember(job, retention);
+            lock(&self.own_checkpoints).add_recorded(job, retention);
         }
 
-        let found = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
-        let may_go = |found: &StoredCheckpoint| {
-            if is_folder_contested && !lock(&self.own_checkpoints).contains(job, found) {
+        let checkpoints = with_timeout(LIST_TIMEOUT, list_checkpoints(&self.store, job)).await?;
+        let is_deletable = |checkpoint: &StoredCheckpoint| {
+            if is_folder_contested && !lock(&self.own_checkpoints).contains(job, checkpoint) {
                 return false;
             }
-            let StoredCheckpoint { step, generation, is_complete, .. } = *found;
-            retention.as_ref().is_some_and(|r| r.may_go(step, generation, is_complete, ended))
+            let StoredCheckpoint { step, generation, is_complete, .. } = *checkpoint;
+            retention.as_ref().is_some_and(|r| {
+                r.can_delete_checkpoint(step, generation, is_complete, ended_generation)
+            })
         };
-        let (go, stay): (Vec<_>, Vec<_>) = found.into_iter().partition(may_go);
+        let (to_delete, to_retain): (Vec<_>, Vec<_>) =
+            checkpoints.into_iter().partition(is_deletable);
 
-        let refused = match go.is_empty() {
+        let delete_error = match to_delete.is_empty() {
             true => None,
             false => {
                 // A recorded checkpoint stays even if this listing lacks its manifest.
-                let recorded = retention.iter().flat_map(Retention::manifests).collect();
-                self.delete(job, go, &stay, recorded).await?
+                let recorded_manifests =
+                    retention.iter().flat_map(CheckpointRetention::manifests).collect();
+                self.delete_checkpoints(job, to_delete, &to_retain, recorded_manifests).await?
             }
         };
 
         if is_folder_contested {
-            let remaining = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
-            lock(&self.own_checkpoints).forget_deleted(job, &remaining);
+            let remaining_checkpoints =
+                with_timeout(LIST_TIMEOUT, list_checkpoints(&self.store, job)).await?;
+            lock(&self.own_checkpoints).forget_deleted(job, &remaining_checkpoints);
             // Unrecorded models and flight logs may be the other cluster's.
-            return refused.map_or(Ok(()), Err);
+            return delete_error.map_or(Ok(()), Err);
         }
 
         if let Some(retention) = &retention {
-            in_time(DELETE_WAIT, self.drop_left_models(job, retention)).await?;
+            with_timeout(DELETE_TIMEOUT, self.delete_orphaned_models(job, retention)).await?;
         }
         // Flight logs are few and small, so one timeout covers all of them.
-        in_time(DELETE_WAIT, drop_old_flights(&self.store, job)).await?;
-        refused.map_or(Ok(()), Err)
+        with_timeout(DELETE_TIMEOUT, delete_old_flight_logs(&self.store, job)).await?;
+        delete_error.map_or(Ok(()), Err)
     }
 
     /// Deletes models of generations that were lost before their model was recorded.
-    async fn drop_left_models(&self, job: &Name, retention: &Retention) -> Result<(), StoreError> {
-        let mut left = Vec::new();
+    async fn delete_orphaned_models(
+        &self,
+        job: &Name,
+        retention: &CheckpointRetention,
+    ) -> Result<(), StoreError> {
+        let mut orphaned_keys = Vec::new();
         for object in self.store.list(&keys::models(job)).await? {
-            let generation = keys::parse_model(job, &object.key);
-            let is_left =
-                |generation| retention.model_may_go(&keys::model(job, generation), generation);
-            if generation.is_some_and(is_left) {
-                left.push(object.key);
+            let generation = keys::parse_model_generation(job, &object.key);
+            let is_orphaned =
+                |generation| retention.can_delete_model(&keys::model(job, generation), generation);
+            if generation.is_some_and(is_orphaned) {
+                orphaned_keys.push(object.key);
             }
         }
 
-        self.store.delete_all(left).await
+        self.store.delete_all(orphaned_keys).await
     }
 
     /// Deletes checkpoints, except for shards that kept checkpoints refer to. Returns
     /// `Ok(Some(error))` if a checkpoint could not be deleted. References read from manifests are
     /// cached even if this attempt fails.
-    async fn delete(
+    async fn delete_checkpoints(
         &self,
         job: &Name,
-        go: Vec<StoredCheckpoint>,
-        stay: &[StoredCheckpoint],
-        recorded: BTreeMap<&str, &str>,
-    ) -> Result<Option<AttemptError>, AttemptError> {
-        let is_recorded = |found: &&StoredCheckpoint| recorded.contains_key(&*found.manifest_key);
-        let others = stay.iter().filter(|stays| stays.is_complete && !is_recorded(stays));
-        let mut needed: Vec<Stays<'_>> =
-            others.map(|stays| stays.manifest_key.as_str().into()).collect();
-        let recorded = recorded.iter();
-        needed.extend(
-            recorded.map(|(key, digest)| Stays { manifest_key: key, digest: Some(digest) }),
+        to_delete: Vec<StoredCheckpoint>,
+        to_retain: &[StoredCheckpoint],
+        recorded_manifests: BTreeMap<&str, &str>,
+    ) -> Result<Option<StoreRequestError>, StoreRequestError> {
+        let is_recorded = |checkpoint: &&StoredCheckpoint| {
+            recorded_manifests.contains_key(&*checkpoint.manifest_key)
+        };
+        let unrecorded_checkpoints = to_retain
+            .iter()
+            .filter(|checkpoint| checkpoint.is_complete && !is_recorded(checkpoint));
+        let mut retained_manifests: Vec<RetainedManifest<'_>> = unrecorded_checkpoints
+            .map(|checkpoint| checkpoint.manifest_key.as_str().into())
+            .collect();
+        let recorded_manifests = recorded_manifests.iter();
+        retained_manifests.extend(
+            recorded_manifests
+                .map(|(key, digest)| RetainedManifest { manifest_key: key, digest: Some(digest) }),
         );
 
-        let mut references = lock(&self.references).remove(job).unwrap_or_default();
-        let done = self.delete_by(&mut references, job, go, &needed).await;
+        let mut references = lock(&self.reference_cache).remove(job).unwrap_or_default();
+        let result =
+            self.delete_unreferenced(&mut references, job, to_delete, &retained_manifests).await;
 
-        let mut known = lock(&self.references);
-        if known.len() >= REFERENCES_MAX {
-            known.clear();
+        let mut cache = lock(&self.reference_cache);
+        if cache.len() >= MAX_CACHED_JOBS {
+            cache.clear();
         }
-        known.insert(job.clone(), references);
-        done
+        cache.insert(job.clone(), references);
+        result
     }
 
-    async fn delete_by(
+    async fn delete_unreferenced(
         &self,
-        references: &mut References,
+        references: &mut ShardReferences,
         job: &Name,
-        go: Vec<StoredCheckpoint>,
-        stay: &[Stays<'_>],
-    ) -> Result<Option<AttemptError>, AttemptError> {
-        let (mut deleted, mut refused) = (0, None);
-        in_time(LIST_WAIT, references.read(&self.store, stay)).await?;
+        to_delete: Vec<StoredCheckpoint>,
+        to_retain: &[RetainedManifest<'_>],
+    ) -> Result<Option<StoreRequestError>, StoreRequestError> {
+        let mut deleted = 0;
+        let mut delete_error = None;
+        with_timeout(LIST_TIMEOUT, references.read(&self.store, to_retain)).await?;
 
         // Newest first, so that a manifest is deleted before the shards it refers to.
-        for found in go.into_iter().rev() {
-            let key = found.manifest_key.as_str();
-            match in_time(DELETE_WAIT, delete_checkpoint(&self.store, key, references)).await {
-                Ok(was_there) => deleted += usize::from(was_there),
+        for checkpoint in to_delete.into_iter().rev() {
+            let key = checkpoint.manifest_key.as_str();
+            match with_timeout(DELETE_TIMEOUT, delete_checkpoint(&self.store, key, references))
+                .await
+            {
+                Ok(existed) => deleted += usize::from(existed),
                 Err(error) if error.is_retryable() => return Err(error),
                 // Keep this checkpoint and the shards it refers to, but still delete the others.
                 Err(error) => {
-                    refused.get_or_insert(error);
-                    in_time(LIST_WAIT, references.add(&self.store, key)).await?;
+                    delete_error.get_or_insert(error);
+                    with_timeout(LIST_TIMEOUT, references.add(&self.store, key)).await?;
                 }
             }
         }
@@ -391,19 +432,21 @@ impl Shared {
         if deleted > 0 {
             info!(%job, deleted, "deleted checkpoints that are no longer needed");
         }
-        Ok(refused)
+        Ok(delete_error)
     }
 }
 
 /// Deletes this cluster's objects below a folder.
-async fn delete_folder(shared: &Shared, folder: &str) -> Result<(), AttemptError> {
-    let store = &shared.store;
-    let own = Ownership::of(&(shared.records)());
+async fn delete_folder(state: &CollectorState, folder: &str) -> Result<(), StoreRequestError> {
+    let store = &state.store;
+    let ownership = StoreOwnership::from_records(&(state.records)());
     if let Some(id) = keys::workload_id(folder) {
-        if in_time(LIST_WAIT, is_foreign(store, own.as_ref(), id)).await? {
+        if with_timeout(LIST_TIMEOUT, is_owned_by_other_cluster(store, ownership.as_ref(), id))
+            .await?
+        {
             return Ok(());
         }
-        if in_time(LIST_WAIT, is_contested(store, own.as_ref(), id)).await? {
+        if with_timeout(LIST_TIMEOUT, is_contested(store, ownership.as_ref(), id)).await? {
             warn!(
                 "`{folder}` stays in the store, because an earlier release wrote it and another cluster may use the \
                  same folder: delete it by hand if none does"
@@ -412,8 +455,9 @@ async fn delete_folder(shared: &Shared, folder: &str) -> Result<(), AttemptError
         }
     }
 
-    let stays = move |key: &str| own.as_ref().is_some_and(|own| !own.may_delete(key));
-    in_time(FOLDER_WAIT, store.delete_below(folder, stays)).await?;
+    let is_protected =
+        move |key: &str| ownership.as_ref().is_some_and(|ownership| !ownership.may_delete(key));
+    with_timeout(FOLDER_DELETE_TIMEOUT, store.delete_prefix(folder, is_protected)).await?;
 
     // These subfolders have user-chosen names, which are user data too.
     if folder.ends_with("/artifacts") || folder.starts_with("pipelines/") {

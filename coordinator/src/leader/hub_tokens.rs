@@ -3,33 +3,35 @@
 
 use std::collections::BTreeMap;
 
-use coordinator_core::hub_tokens::{NAMES, SEALED, each_plain, open_all};
-use coordinator_core::kinds::model::IMPORT;
-use coordinator_core::rights::{are_on, project_of};
-use coordinator_core::{RecordKey, Records, Task};
+use coordinator_core::hub_tokens::{
+    SEALED_PREFIX, TOKEN_VARIABLES, decrypt_all, visit_plaintext_tokens,
+};
+use coordinator_core::kinds::model::IMPORT_TASK;
+use coordinator_core::permissions::{project_of, roles_enabled};
+use coordinator_core::{BackgroundTask, RecordKey, Records};
 use serde_json::{Value, json};
-use store::{SigningKeys, seal_alike};
+use store::{SigningKeys, seal_project_secret};
 use tonic::Status;
 
 /// Returns the JSON command with its tokens encrypted as secrets of `project`, or `None` if it has
 /// no token.
-pub(super) fn seal(
+pub(super) fn encrypt_tokens(
     keys: &SigningKeys,
     project: &str,
     json: &[u8],
 ) -> Result<Option<Vec<u8>>, Status> {
     let text = String::from_utf8_lossy(json);
-    let text = Some(&text).filter(|text| NAMES.iter().any(|name| text.contains(name)));
+    let text = Some(&text).filter(|text| TOKEN_VARIABLES.iter().any(|name| text.contains(name)));
     let Some(Ok(mut command)) = text.map(|text| serde_json::from_str::<Value>(text)) else {
         return Ok(None);
     };
 
     let mut result = Ok(());
-    each_plain(&mut command, |name, value| {
+    visit_plaintext_tokens(&mut command, |name, value| {
         // The encryption must be deterministic, or a pipeline that is saved again would miss its
         // cache.
-        match seal_alike(&keys.current(), project, name, value) {
-            Some(digits) => *value = format!("{SEALED}{digits}"),
+        match seal_project_secret(&keys.current_key(), project, name, value) {
+            Some(ciphertext) => *value = format!("{SEALED_PREFIX}{ciphertext}"),
             None => result = Err(Status::invalid_argument(format!("{name} has more than 64 KiB"))),
         }
     });
@@ -38,21 +40,30 @@ pub(super) fn seal(
 }
 
 /// Decrypts the tokens that belong to an import task's project, and adds them to the task's input.
-pub(super) fn open_for(keys: &SigningKeys, records: &Records, owner: &RecordKey, task: &mut Task) {
-    if task.work != IMPORT.work {
+pub(super) fn decrypt_task_tokens(
+    keys: &SigningKeys,
+    records: &Records,
+    owner: &RecordKey,
+    task: &mut BackgroundTask,
+) {
+    if task.work_type != IMPORT_TASK.description {
         return;
     }
 
-    let project = are_on(records).then(|| project_of(records, &owner.kind, &owner.id));
-    let (project, mut opened) = (project.map(Option::unwrap_or_default), BTreeMap::new());
-    open_all(&mut task.input, |name, digits| {
-        opened.insert(digits.to_owned(), store::open_for(project.as_deref(), keys, name, digits)?);
+    let project = roles_enabled(records).then(|| project_of(records, &owner.kind, &owner.id));
+    let project = project.map(Option::unwrap_or_default);
+    let mut plaintext_tokens = BTreeMap::new();
+    decrypt_all(&mut task.input, |name, ciphertext| {
+        plaintext_tokens.insert(
+            ciphertext.to_owned(),
+            store::decrypt_for_project(project.as_deref(), keys, name, ciphertext)?,
+        );
         // Leave the encrypted token in the request, because its variables are copied back into the
         // record.
         None
     });
 
-    if let Some(input) = task.input.as_object_mut().filter(|_| !opened.is_empty()) {
-        input.insert("hub_tokens".into(), json!(opened));
+    if let Some(input) = task.input.as_object_mut().filter(|_| !plaintext_tokens.is_empty()) {
+        input.insert("hub_tokens".into(), json!(plaintext_tokens));
     }
 }

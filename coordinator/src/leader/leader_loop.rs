@@ -4,89 +4,93 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coordinator_core::kinds::feature_group::ERASE;
+use coordinator_core::kinds::feature_group::ERASE_GROUP;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::journal::{Journal, tasks};
-use crate::leader::leadership::{INPUTS_MAX, LeaderInput, Leadership};
-use crate::leader::shared_store::descriptions::Descriptions;
+use crate::journal::{MetricsJournal, tasks};
+use crate::leader::leadership::{INPUT_QUEUE_CAPACITY, LeaderHandle, LeaderLoopEvent};
+use crate::leader::shared_store::descriptions::RunDescriptionWriter;
 use crate::leader::shared_store::heartbeat;
-use crate::leader::term::{Term, TermEnded, TermOptions};
-use crate::queues::Queues;
+use crate::leader::term::{LeaderTerm, TermEnded, TermOptions};
+use crate::queues::EndpointQueues;
 
 /// How often the leader checks leases and queued work.
-const TICK: Duration = Duration::from_millis(200);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before the next term, so that Raft's status shows what ended the last one.
-const REST: Duration = Duration::from_millis(50);
+const DELAY_BETWEEN_TERMS: Duration = Duration::from_millis(50);
 
 /// Runs one term after another while this coordinator is the Raft leader.
 pub(crate) struct LeaderLoop {
     pub(crate) options: TermOptions,
-    pub(crate) queues: Queues,
+    pub(crate) queues: EndpointQueues,
     pub(crate) store: api::config::StoreSection,
-    pub(crate) features: Arc<features::Options>,
-    pub(crate) leaderships: watch::Sender<Option<Leadership>>,
+    pub(crate) features: Arc<features::FeatureStoreConfig>,
+    pub(crate) leadership_tx: watch::Sender<Option<LeaderHandle>>,
 }
 
 impl LeaderLoop {
     /// Runs until `shutdown`.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let mut terms: u64 = 0;
+        let mut term_count: u64 = 0;
         let node = self.options.node;
         let mut status = self.options.raft.watch_status();
 
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                leads = status.wait_for(|status| status.is_leader) => {
-                    if leads.is_err() {
+                election_result = status.wait_for(|status| status.is_leader) => {
+                    if election_result.is_err() {
                         return;
                     }
                 }
             }
 
-            terms += 1;
+            term_count += 1;
             let term = status.borrow_and_update().term;
             info!(%node, term, "leading");
-            let ended = self.lead(format!("{node}-{term}-{terms}"), &shutdown).await;
-            match ended {
+            let end_reason = self.run_term(format!("{node}-{term}-{term_count}"), &shutdown).await;
+            match end_reason {
                 None => return,
-                Some(why @ (TermEnded::NotLeader | TermEnded::Joined)) => {
-                    info!(%node, "stopped leading: {why}")
+                Some(reason @ (TermEnded::NotLeader | TermEnded::PeerJoined)) => {
+                    info!(%node, "stopped leading: {reason}")
                 }
                 // Stop this coordinator, so that another one that can read the record may be
                 // elected.
-                Some(TermEnded::Unreadable(cause)) => {
+                Some(TermEnded::UnreadableRecord(cause)) => {
                     let help = "it is damaged, or a newer release wrote it: run that release";
                     return self.options.raft.fail(format!("{cause}; {help}"));
                 }
-                Some(why) => error!(%node, "started over as leader: {why}"),
+                Some(reason) => error!(%node, "started over as leader: {reason}"),
             }
 
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(DELAY_BETWEEN_TERMS).await;
         }
     }
 
     /// Runs one term and returns why it ended, or `None` on shutdown.
-    async fn lead(&self, epoch: String, shutdown: &CancellationToken) -> Option<TermEnded> {
-        let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
-        let over = CancellationToken::new();
+    async fn run_term(&self, epoch: String, shutdown: &CancellationToken) -> Option<TermEnded> {
+        let (inputs, mut input_rx) = mpsc::channel(INPUT_QUEUE_CAPACITY);
+        let term_ended = CancellationToken::new();
         let TermOptions { flight_logs, raft, is_active, .. } = &self.options;
-        let (journal, appends) = Journal::new(flight_logs.store.clone(), raft.clone());
+        let (journal, appends) = MetricsJournal::new(flight_logs.store.clone(), raft.clone());
 
-        let (mut options, reader) = (self.options.clone(), raft.clone());
-        let records = move || reader.records();
-        let (has_peers, mut members) = (raft.members().has_peers(), raft.watch_members());
-        let features = Arc::new(features::Options { has_peers, ..(*self.features).clone() });
-        let features = Arc::new(features::Groups::new(features, records, over.clone()));
-        options.handlers.add(&ERASE, &features, crate::features::erase);
+        let mut options = self.options.clone();
+        let raft_reader = raft.clone();
+        let records = move || raft_reader.records();
+        let has_peers = raft.members().has_peers();
+        let mut members = raft.watch_members();
+        let features =
+            Arc::new(features::FeatureStoreConfig { has_peers, ..(*self.features).clone() });
+        let features =
+            Arc::new(features::FeatureGroups::new(features, records, term_ended.clone()));
+        options.handlers.register(&ERASE_GROUP, &features, crate::features::erase_group);
 
         let feeds = Arc::default();
         let reporters = Arc::default();
-        let descriptions = Arc::<Descriptions>::default();
-        let leadership = Leadership {
+        let descriptions = Arc::<RunDescriptionWriter>::default();
+        let leadership = LeaderHandle {
             inputs,
             feeds,
             journal,
@@ -94,83 +98,95 @@ impl LeaderLoop {
             reporters,
             descriptions: Arc::clone(&descriptions),
             adoptions: Arc::default(),
-            over: over.clone(),
+            term_ended: term_ended.clone(),
         };
 
-        let begun = tokio::select! {
+        let start_result = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,
-            begun = Term::begin(options, leadership.clone(), epoch) => begun,
+            start_result = LeaderTerm::start(options, leadership.clone(), epoch) => start_result,
         };
-        let mut term = match begun {
+        let mut term = match start_result {
             Ok(term) => term,
-            Err(ended) => return Some(ended),
+            Err(end_reason) => return Some(end_reason),
         };
 
-        let zeros =
-            self.queues.restore(raft.clone(), leadership.clone(), flight_logs.store.clone());
+        let zeros = self.queues.restore_idle_metrics(
+            raft.clone(),
+            leadership.clone(),
+            flight_logs.store.clone(),
+        );
         tasks::start(&leadership, appends, zeros, *is_active, has_peers);
         if *is_active {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
-            tokio::spawn(over.clone().run_until_cancelled_owned(cleanup));
-            self.queues.lead(raft.clone(), leadership.clone(), self.options.handlers.clone());
+            tokio::spawn(term_ended.clone().run_until_cancelled_owned(cleanup));
+            self.queues.serve_as_leader(
+                raft.clone(),
+                leadership.clone(),
+                self.options.handlers.clone(),
+            );
 
             let store = &flight_logs.store;
-            let describing = Arc::clone(&descriptions).run(store.clone(), raft.clone());
-            tokio::spawn(over.clone().run_until_cancelled_owned(describing));
-            let beating = heartbeat::run(store.clone(), raft.clone(), Arc::clone(&descriptions));
-            tokio::spawn(over.clone().run_until_cancelled_owned(beating));
+            let description_task = Arc::clone(&descriptions).run(store.clone(), raft.clone());
+            tokio::spawn(term_ended.clone().run_until_cancelled_owned(description_task));
+            let heartbeat_task =
+                heartbeat::run(store.clone(), raft.clone(), Arc::clone(&descriptions));
+            tokio::spawn(term_ended.clone().run_until_cancelled_owned(heartbeat_task));
         }
 
-        self.leaderships.send_replace(Some(leadership));
-        let ended = tokio::select! {
+        self.leadership_tx.send_replace(Some(leadership));
+        let end_reason = tokio::select! {
             biased;
             // This may interrupt a commit, which the other coordinators treat like a crash.
             () = shutdown.cancelled() => None,
             // A leader without peers takes no leases, so it needs a new term once a peer joins.
-            _ = members.wait_for(|now| now.has_peers()), if !has_peers => Some(TermEnded::Joined),
-            ended = serve_term(&mut term, &mut queue) => Some(ended),
+            _ = members.wait_for(|membership| membership.has_peers()), if !has_peers => Some(TermEnded::PeerJoined),
+            end_reason = serve_term(&mut term, &mut input_rx) => Some(end_reason),
         };
 
         // Reject new callers first, then end the term's pending requests and sessions.
-        self.leaderships.send_replace(None);
-        if ended.is_none() && *is_active {
+        self.leadership_tx.send_replace(None);
+        if end_reason.is_none() && *is_active {
             // There may be no next leader, for example after a local run.
             descriptions.flush(None).await;
-            heartbeat::write_last(&flight_logs.store, &raft.records(), &descriptions).await;
+            heartbeat::write_final_heartbeat(&flight_logs.store, &raft.records(), &descriptions)
+                .await;
         }
-        over.cancel();
-        ended
+        term_ended.cancel();
+        end_reason
     }
 }
 
 /// Feeds inputs and ticks to the term until it ends.
-async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) -> TermEnded {
-    let mut ticks = tokio::time::interval(TICK);
+async fn serve_term(
+    term: &mut LeaderTerm,
+    input_rx: &mut mpsc::Receiver<LeaderLoopEvent>,
+) -> TermEnded {
+    let mut ticks = tokio::time::interval(TICK_INTERVAL);
     loop {
-        let has_room = term.has_room();
-        let acted = tokio::select! {
+        let has_capacity = term.has_capacity();
+        let result = tokio::select! {
             biased;
-            settled = term.settle() => settled,
+            commit_result = term.await_next_commit() => commit_result,
             _ = ticks.tick() => {
-                if queue.is_empty() && has_room {
-                    term.reads(0);
+                if input_rx.is_empty() && has_capacity {
+                    term.record_queue_poll(0);
                 }
-                let ticked = if has_room { term.tick() } else { Ok(()) };
+                let tick_result = if has_capacity { term.tick() } else { Ok(()) };
                 // Count the interval from the end of the tick, or slow ticks would starve the
                 // inputs.
                 ticks.reset();
-                ticked
+                tick_result
             }
-            Some(input) = queue.recv(), if has_room => {
-                term.reads(queue.len());
-                term.act(input)
+            Some(input) = input_rx.recv(), if has_capacity => {
+                term.record_queue_poll(input_rx.len());
+                term.handle_input(input)
             }
         };
 
-        if let Err(ended) = acted {
-            return ended;
+        if let Err(end_reason) = result {
+            return end_reason;
         }
     }
 }

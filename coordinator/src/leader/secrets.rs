@@ -11,25 +11,31 @@ use api::{Generation, Name, Secret};
 /// One secret for each job and generation, created at its first use.
 #[derive(Default)]
 pub(crate) struct GangSecrets {
-    drawn: BTreeMap<(Name, Generation), Secret>,
+    by_generation: BTreeMap<(Name, Generation), Secret>,
 }
 
 impl GangSecrets {
     /// Returns the secret for a job's generation.
-    pub(crate) fn of(&mut self, job: &Name, generation: Generation) -> Result<Secret, RandomError> {
+    pub(crate) fn get_or_create(
+        &mut self,
+        job: &Name,
+        generation: Generation,
+    ) -> Result<Secret, RandomError> {
         let key = (job.clone(), generation);
-        if let Some(secret) = self.drawn.get(&key) {
+        if let Some(secret) = self.by_generation.get(&key) {
             return Ok(secret.clone());
         }
 
         let secret = Secret::new(random_hex::<SECRET_BYTES>()?);
-        self.drawn.insert(key, secret.clone());
+        self.by_generation.insert(key, secret.clone());
         Ok(secret)
     }
 
     /// Removes the secrets of this generation and of all older ones of the same job.
-    pub(crate) fn forget(&mut self, job: &Name, generation: Generation) {
-        self.drawn.retain(|(owner, drawn), _| owner != job || *drawn > generation);
+    pub(crate) fn remove_up_to(&mut self, job: &Name, generation: Generation) {
+        self.by_generation.retain(|(owner, secret_generation), _| {
+            owner != job || *secret_generation > generation
+        });
     }
 }
 
@@ -38,18 +44,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_generation_keeps_its_secret_until_it_is_forgotten() {
+    fn secret_is_stable_until_removed() {
         let mut secrets = GangSecrets::default();
         let job: Name = "a".parse().expect("a name");
 
-        let first = secrets.of(&job, Generation(1)).expect("random");
-        assert!(first == secrets.of(&job, Generation(1)).expect("random"));
+        let first = secrets.get_or_create(&job, Generation(1)).expect("random");
+        assert!(first == secrets.get_or_create(&job, Generation(1)).expect("random"));
 
-        let second = secrets.of(&job, Generation(2)).expect("random");
+        let second = secrets.get_or_create(&job, Generation(2)).expect("random");
         assert!(first != second);
 
-        secrets.forget(&job, Generation(1));
-        assert!(second == secrets.of(&job, Generation(2)).expect("random"));
-        assert!(first != secrets.of(&job, Generation(1)).expect("random"));
+        secrets.remove_up_to(&job, Generation(1));
+        assert!(second == secrets.get_or_create(&job, Generation(2)).expect("random"));
+        assert!(first != secrets.get_or_create(&job, Generation(1)).expect("random"));
     }
 }

@@ -9,54 +9,57 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use api::protocol::offload::{Offload, Outcome, TaskError};
-use api::protocol::tenant::Reach;
+use api::protocol::offload::{OffloadOutcome, OffloadedTask, TaskError};
+use api::protocol::tenant::AccessScope;
 use api::records::Workload;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::tracking::KIND_RUN;
-use coordinator_core::kinds::publish::PUBLISH;
-use coordinator_core::rights::{REFUSE, check_address};
-use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task, Weight};
+use coordinator_core::kinds::publish::PUBLISH_TASK;
+use coordinator_core::permissions::{REJECT_TASK, check_address};
+use coordinator_core::{
+    BackgroundTask, EligibleWorkers, LeaderInput, RecordKey, SessionId, TaskAttempt, TaskPlacement,
+    TaskWeight,
+};
 use serde_json::Value;
-use store::confined::{Confinement, Rule};
+use store::confined::{AccessCheck, Confinement};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::warn;
 
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 use crate::raft_node::RaftHandle;
 use crate::rpc::session_handle::SessionHandle;
-use crate::task_handlers::{Heavy, TaskHandlers};
+use crate::task_handlers::{OffloadOptions, TaskHandlers};
 
 /// The limit applies per task type, so that large uploads never delay an alarm.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_TASKS: usize = 16;
 /// How long a task is retried after temporary errors. Publishing waits for the store indefinitely.
-const RETRY_FOR: Duration = Duration::from_secs(3600);
-const PAUSE_FIRST: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The delay before requesting a placement again after [`Place::Later`].
-const PAUSE_PLACE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The delay before requesting a placement again after [`TaskPlacement::Later`].
+const PLACEMENT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Variables passed to offloaded tasks, so that the source of models does not depend on the worker.
 /// An empty value means unset.
 const HUB_VARIABLES: [&str; 4] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HOME", "HF_HUB_CACHE"];
 
 /// Tracks the tasks that publish the results of finished workloads, so that shutdown can wait for
 /// them.
-static LAST_PUBLICATIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
+static FINAL_PUBLICATIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
 /// Where an attempt runs, with the worker's session if it runs on a worker.
-type Placed = (Place, Option<SessionHandle>);
+type AttemptPlacement = (TaskPlacement, Option<SessionHandle>);
 
 /// Runs the tasks of one term, and cancels them when dropped.
-pub(crate) struct Tasks {
+pub(crate) struct TaskRunner {
     handlers: Arc<TaskHandlers>,
     raft: RaftHandle,
     slots: BTreeMap<&'static str, Arc<Semaphore>>,
-    running: BTreeMap<u64, (AbortOnDropHandle<()>, mpsc::Sender<Placed>)>,
+    running: BTreeMap<u64, (AbortOnDropHandle<()>, mpsc::Sender<AttemptPlacement>)>,
 }
 
-impl Tasks {
+impl TaskRunner {
     pub(crate) fn new(handlers: TaskHandlers, raft: RaftHandle) -> Self {
         Self {
             handlers: Arc::new(handlers),
@@ -67,34 +70,54 @@ impl Tasks {
     }
 
     /// Starts a task. The leader receives the result as an input with the same `ticket`.
-    pub(crate) fn start(&mut self, leader: Leadership, ticket: u64, owner: RecordKey, task: Task) {
+    pub(crate) fn start(
+        &mut self,
+        leader: LeaderHandle,
+        ticket: u64,
+        owner: RecordKey,
+        task: BackgroundTask,
+    ) {
         self.running.retain(|_, (task, _)| !task.is_finished());
-        let slots = self.slots.entry(task.work).or_insert_with(|| Semaphore::new(AT_ONCE).into());
-        let (slots, handlers) = (Arc::clone(slots), Arc::clone(&self.handlers));
+        let slots = self
+            .slots
+            .entry(task.work_type)
+            .or_insert_with(|| Semaphore::new(MAX_CONCURRENT_TASKS).into());
+        let slots = Arc::clone(slots);
+        let handlers = Arc::clone(&self.handlers);
 
-        let (place, places) = mpsc::channel(1);
-        let mut run =
-            Run { leader, handlers, raft: self.raft.clone(), ticket, owner, task, places };
-        let run = tokio::spawn(async move {
-            let result = run.retry(&slots).await;
-            run.leader.tell(Input::TaskEnded { ticket, result }).await;
+        let (placement_tx, placement_rx) = mpsc::channel(1);
+        let mut running_task = RunningTask {
+            leader,
+            handlers,
+            raft: self.raft.clone(),
+            ticket,
+            owner,
+            task,
+            placement_rx,
+        };
+        let join_handle = tokio::spawn(async move {
+            let result = running_task.run_with_retries(&slots).await;
+            running_task
+                .leader
+                .report_effect_result(LeaderInput::TaskEnded { ticket, result })
+                .await;
         });
-        self.running.insert(ticket, (AbortOnDropHandle::new(run), place));
+        self.running.insert(ticket, (AbortOnDropHandle::new(join_handle), placement_tx));
     }
 
-    pub(crate) fn place(
+    pub(crate) fn assign_placement(
         &self,
         ticket: u64,
-        place: Place,
+        placement: TaskPlacement,
         sessions: &BTreeMap<SessionId, SessionHandle>,
     ) {
-        let session = match &place {
-            Place::Worker(session, _) => sessions.get(session).cloned(),
+        let session = match &placement {
+            TaskPlacement::Worker(session, _) => sessions.get(session).cloned(),
             _ => None,
         };
-        if let Some((_, places)) = self.running.get(&ticket) {
+        if let Some((_, placement_tx)) = self.running.get(&ticket) {
             // A task requests one placement at a time, so the channel is never full.
-            let _ = places.try_send((place, session));
+            let _ = placement_tx.try_send((placement, session));
         }
     }
 
@@ -104,157 +127,193 @@ impl Tasks {
 }
 
 /// The state of one task across its attempts.
-struct Run {
-    leader: Leadership,
+struct RunningTask {
+    leader: LeaderHandle,
     handlers: Arc<TaskHandlers>,
     raft: RaftHandle,
     ticket: u64,
     owner: RecordKey,
-    task: Task,
-    places: mpsc::Receiver<Placed>,
+    task: BackgroundTask,
+    placement_rx: mpsc::Receiver<AttemptPlacement>,
 }
 
-impl Run {
-    async fn retry(&mut self, slots: &Semaphore) -> Result<Value, String> {
-        let Task { work, weight, .. } = self.task;
-        if work == REFUSE {
+impl RunningTask {
+    async fn run_with_retries(&mut self, slots: &Semaphore) -> Result<Value, String> {
+        let BackgroundTask { work_type: work, weight, .. } = self.task;
+        if work == REJECT_TASK {
             return Err(self.task.input.as_str().unwrap_or_default().to_owned());
         }
 
-        let publication =
-            (work == PUBLISH.work).then(|| PUBLISH.decode(&self.task.input).ok()).flatten();
-        let _awaited =
-            publication.as_ref().filter(|it| it.is_last).map(|_| LAST_PUBLICATIONS.token());
-        let heavy = self.handlers.heavy.clone().filter(|_| weight != Weight::Light);
+        let publication = (work == PUBLISH_TASK.description)
+            .then(|| PUBLISH_TASK.decode(&self.task.input).ok())
+            .flatten();
+        let _shutdown_guard =
+            publication.as_ref().filter(|it| it.is_last).map(|_| FINAL_PUBLICATIONS.token());
+        let offload_options =
+            self.handlers.offload_options.clone().filter(|_| weight != TaskWeight::Light);
 
         // A file path or loopback address would refer to something else on another host.
         let outputs = || publication.iter().flat_map(|request| &request.outputs);
         let is_local = outputs().any(|output| output.uri.starts_with("file://"))
-            || weight == Weight::HeavyWithHttp && heavy.as_ref().is_some_and(|options| options.is_http_local);
-        let mut workers = if is_local { Eligible::OnHost(own_host()) } else { Eligible::All };
+            || weight == TaskWeight::HeavyWithHttp
+                && offload_options.as_ref().is_some_and(|options| options.is_http_local);
+        let mut workers =
+            if is_local { EligibleWorkers::OnHost(local_hostname()) } else { EligibleWorkers::All };
 
         // Only this coordinator knows all forbidden paths on its host, and workers of earlier
         // releases do not confine tasks.
-        let store = format!("{}/", self.handlers.store.trim_end_matches('/'));
-        let is_of_user = |uri: &str| uri.starts_with("file://") && !uri.starts_with(&store);
-        if self.task.tenant.is_some()
-            && outputs().any(|output| is_of_user(&output.uri))
-        {
-            workers = Eligible::None;
+        let store_prefix = format!("{}/", self.handlers.store_uri.trim_end_matches('/'));
+        let is_user_path =
+            |uri: &str| uri.starts_with("file://") && !uri.starts_with(&store_prefix);
+        if self.task.tenant.is_some() && outputs().any(|output| is_user_path(&output.uri)) {
+            workers = EligibleWorkers::None;
         }
 
-        let (mut attempt, mut first_error, mut pause) = (Attempt::First, None, PAUSE_FIRST);
+        let mut attempt = TaskAttempt::First;
+        let mut first_error_at = None;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let slot = slots.acquire().await;
-            let outcome = match &heavy {
-                Some(heavy) => self.offload(heavy, &mut workers, attempt).await,
-                None => self.run_here().await,
+            let outcome = match &offload_options {
+                Some(offload_options) => self.offload(offload_options, &mut workers, attempt).await,
+                None => self.run_in_process().await,
             };
             drop(slot);
 
-            let (error, next) = match outcome {
+            let (error, next_attempt) = match outcome {
                 // Bring the records up to date with the logged metrics, or the next pipeline step
                 // could mistake an earlier value for the result.
-                Outcome::Done(output) if publication.is_some() => {
+                OffloadOutcome::Done(output) if publication.is_some() => {
                     match self.leader.journal.prepare_list(&self.leader, &[KIND_RUN]).await {
                         Ok(_) => return Ok(output),
-                        Err(status) => (temporary(status.message().into()), Attempt::AfterError),
+                        Err(status) => {
+                            (temporary_error(status.message().into()), TaskAttempt::AfterError)
+                        }
                     }
                 }
-                Outcome::Done(output) => return Ok(output),
-                Outcome::Failed(error) => (error, Attempt::AfterError),
-                Outcome::Crashed(why) => (TaskError::lasting(why), Attempt::AfterError),
-                Outcome::Lost(why) | Outcome::NotStarted(why) => {
-                    (temporary(why.clone()), Attempt::AfterLoss(why))
+                OffloadOutcome::Done(output) => return Ok(output),
+                OffloadOutcome::Failed(error) => (error, TaskAttempt::AfterError),
+                OffloadOutcome::Crashed(reason) => {
+                    (TaskError::permanent(reason), TaskAttempt::AfterError)
+                }
+                OffloadOutcome::Lost(reason) | OffloadOutcome::NotStarted(reason) => {
+                    (temporary_error(reason.clone()), TaskAttempt::AfterLoss(reason))
                 }
             };
             warn!(owner = %self.owner, error = error.message, "cannot {work}");
             let waits_for_store = publication.is_some() && error.is_store_unavailable();
             if waits_for_store {
-                if self.is_wait_stopped() {
+                if self.is_stopped_after_exit() {
                     return Err(format!("stopped while {}", error.message));
                 }
                 // An outage does not count towards the time limit.
-                first_error = None;
+                first_error_at = None;
             }
 
             // Lost attempts are limited by count instead, however long the task ran between them.
             if !error.is_temporary
-                || next == Attempt::AfterError
-                    && first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
+                || next_attempt == TaskAttempt::AfterError
+                    && first_error_at.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT
             {
                 return Err(error.message);
             }
 
-            sleep(pause).await;
-            (attempt, pause) = (next, (pause * 2).min(PAUSE_MAX));
+            sleep(backoff).await;
+            attempt = next_attempt;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     /// Returns whether the workload that owns this publication was stopped after its processes had
     /// ended.
-    fn is_wait_stopped(&self) -> bool {
-        let found = self.raft.records().read::<Workload<Spec>>(&self.owner.kind, &self.owner.id);
-        let Ok(Some((_, workload))) = found else { return false };
-        workload.status.phase.is_terminal() && workload.status.stop_asked
+    fn is_stopped_after_exit(&self) -> bool {
+        let record =
+            self.raft.records().read::<Workload<WorkloadSpec>>(&self.owner.kind, &self.owner.id);
+        let Ok(Some((_, workload))) = record else { return false };
+        workload.status.phase.is_terminal() && workload.status.stop_requested
     }
 
     /// Returns what the task's project may access, or `None` if roles are disabled.
-    async fn reach(&self) -> Option<Reach> {
-        let (handlers, tenant) = (Arc::clone(&self.handlers), self.task.tenant.clone()?);
-        Some(store::off_runtime(move || std::future::ready(handlers.reach(&tenant))).await)
+    async fn access_scope(&self) -> Option<AccessScope> {
+        let handlers = Arc::clone(&self.handlers);
+        let tenant = self.task.tenant.clone()?;
+        Some(
+            store::run_off_runtime(move || std::future::ready(handlers.access_scope(&tenant)))
+                .await,
+        )
     }
 
-    async fn run_here(&self) -> Outcome {
-        let confinement = self.reach().await.map(|reach| {
-            let (records, project) = (self.raft.records(), reach.project.clone());
-            let rule: Rule = Box::new(move |address| check_address(&records, &project, address));
-            Confinement { reach, store: self.handlers.store.clone(), rule: Some(rule) }
+    async fn run_in_process(&self) -> OffloadOutcome {
+        let confinement = self.access_scope().await.map(|access_scope| {
+            let records = self.raft.records();
+            let project = access_scope.project.clone();
+            let rule: AccessCheck = Box::new(move |uri| check_address(&records, &project, uri));
+            Confinement {
+                scope: access_scope,
+                store_uri: self.handlers.store_uri.clone(),
+                access_check: Some(rule),
+            }
         });
 
-        let (handlers, Task { work, input, .. }) = (Arc::clone(&self.handlers), self.task.clone());
+        let handlers = Arc::clone(&self.handlers);
+        let BackgroundTask { work_type: work, input, .. } = self.task.clone();
         // Spawn a separate task, so that a panic becomes an outcome.
-        let run = tokio::spawn(async move { handlers.run(work, input, confinement).await });
-        match AbortOnDropHandle::new(run).await {
-            Ok(result) => result.map_or_else(Outcome::Failed, Outcome::Done),
-            Err(panic) => Outcome::Crashed(panic.to_string()),
+        let join_handle = tokio::spawn(async move { handlers.run(work, input, confinement).await });
+        match AbortOnDropHandle::new(join_handle).await {
+            Ok(result) => result.map_or_else(OffloadOutcome::Failed, OffloadOutcome::Done),
+            Err(panic) => OffloadOutcome::Crashed(panic.to_string()),
         }
     }
 
     async fn offload(
         &mut self,
-        heavy: &Heavy,
-        workers: &mut Eligible,
-        mut attempt: Attempt,
-    ) -> Outcome {
-        let reach = self.reach().await;
-        let variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
+        offload_options: &OffloadOptions,
+        workers: &mut EligibleWorkers,
+        mut attempt: TaskAttempt,
+    ) -> OffloadOutcome {
+        let access_scope = self.access_scope().await;
+        let read_variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
         // Local files are written as our user, so that the coordinators' S3 server can replace and
         // delete them.
-        let has_files = self.task.work == PUBLISH.work
-            && (self.handlers.store.starts_with("file://") || *workers != Eligible::All);
+        let writes_local_files = self.task.work_type == PUBLISH_TASK.description
+            && (self.handlers.store_uri.starts_with("file://") || *workers != EligibleWorkers::All);
         // If the leader is in offline mode, the task is too, on any worker.
-        let offline = api::outside::variables(|_| true).into_iter();
-        let offline = offline.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let offline_variables = api::offline::child_env(|_| true).into_iter();
+        let offline_variables =
+            offline_variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
 
-        let task = Offload {
-            work: self.task.work.to_owned(),
+        let task = OffloadedTask {
+            task_type: self.task.work_type.to_owned(),
             input: self.task.input.clone(),
-            memory: heavy.memory,
-            store: self.handlers.store.clone(),
-            user: has_files.then(|| nix::unistd::geteuid().as_raw()),
-            environment: HUB_VARIABLES.map(variable).into_iter().chain(offline).collect(),
-            reach,
+            memory_limit: offload_options.memory,
+            store_uri: self.handlers.store_uri.clone(),
+            uid: writes_local_files.then(|| nix::unistd::geteuid().as_raw()),
+            environment: HUB_VARIABLES
+                .map(read_variable)
+                .into_iter()
+                .chain(offline_variables)
+                .collect(),
+            access_scope,
         };
 
         loop {
-            let (ticket, eligible, now) = (self.ticket, workers.clone(), attempt.clone());
-            self.leader.tell(Input::TaskReady { ticket, workers: eligible, attempt: now }).await;
-            let (host, session) = match self.places.recv().await {
-                Some((Place::Coordinator, _)) => return (heavy.spawn)(task).await,
-                Some((Place::Worker(_, host), session)) => (host, session),
-                Some((Place::Later, _)) | None => {
-                    sleep(PAUSE_PLACE).await;
+            let ticket = self.ticket;
+            let eligible = workers.clone();
+            let current_attempt = attempt.clone();
+            self.leader
+                .report_effect_result(LeaderInput::TaskReady {
+                    ticket,
+                    workers: eligible,
+                    attempt: current_attempt,
+                })
+                .await;
+            let (host, session) = match self.placement_rx.recv().await {
+                Some((TaskPlacement::Coordinator, _)) => {
+                    return (offload_options.spawn)(task).await;
+                }
+                Some((TaskPlacement::Worker(_, host), session)) => (host, session),
+                Some((TaskPlacement::Later, _)) | None => {
+                    sleep(PLACEMENT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -263,38 +322,39 @@ impl Run {
                 Some(session) => session.offload(task.clone()).await,
                 None => None,
             };
-            let why = match outcome {
-                None => return Outcome::Lost(format!("its worker on `{host}` was lost")),
-                Some(Outcome::NotStarted(why)) => why,
+            let reason = match outcome {
+                None => return OffloadOutcome::Lost(format!("its worker on `{host}` was lost")),
+                Some(OffloadOutcome::NotStarted(reason)) => reason,
                 // A worker may lack something that the coordinator has: a route to the hub, bucket
                 // credentials or folder permissions.
-                Some(Outcome::Failed(error)) => error.message,
+                Some(OffloadOutcome::Failed(error)) => error.message,
                 Some(outcome) => return outcome,
             };
-            warn!(owner = %self.owner, host, why, "a worker cannot {}: the coordinator tries it", task.work);
-            (*workers, attempt) = (Eligible::None, Attempt::AfterError);
+            warn!(owner = %self.owner, host, why = reason, "a worker cannot {}: the coordinator tries it", task.task_type);
+            *workers = EligibleWorkers::None;
+            attempt = TaskAttempt::AfterError;
         }
     }
 }
 
-fn temporary(message: String) -> TaskError {
+fn temporary_error(message: String) -> TaskError {
     TaskError { message, is_temporary: true, code: None }
 }
 
 /// Returns this machine's hostname, in the form that workers report.
-fn own_host() -> String {
+fn local_hostname() -> String {
     nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// Waits up to `timeout` for the results of finished workloads to be published. The next leader
 /// publishes the remainder.
-pub async fn finish_publishing(limit: Duration) {
-    if LAST_PUBLICATIONS.is_empty() {
+pub async fn finish_publishing(timeout: Duration) {
+    if FINAL_PUBLICATIONS.is_empty() {
         return;
     }
 
-    LAST_PUBLICATIONS.close();
-    match tokio::time::timeout(limit, LAST_PUBLICATIONS.wait()).await {
+    FINAL_PUBLICATIONS.close();
+    match tokio::time::timeout(timeout, FINAL_PUBLICATIONS.wait()).await {
         // Give the leader time to record the result, or the next leader would publish it again.
         Ok(()) => sleep(Duration::from_secs(1)).await,
         Err(_) => {

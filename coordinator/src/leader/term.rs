@@ -20,9 +20,10 @@ use api::protocol::session::{CoordinatorMessage, RankOrder, WorkerMessage};
 use api::random::RandomError;
 use api::records::KIND_WORKER;
 
-use coordinator_core::members::Members;
+use coordinator_core::members::RaftMembership;
 use coordinator_core::{
-    Decision, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace, Transaction,
+    Decision, Leader, LeaderInput, Millis, RecordKey, Records, SessionId, TaskLocation,
+    Transaction, TransactionOutcome,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -30,32 +31,34 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
 
-use self::lag::{AWAY, Lag};
+use self::lag::{InputLag, PAUSE_THRESHOLD};
 use crate::archive::Archiver;
-use crate::audit::{Appender, Attempt, AuditLog};
+use crate::audit::{AuditAppender, AuditLog, AuditedCommand};
 use crate::flight::FlightLogCollector;
-use crate::leader::epoch::tie;
-use crate::leader::gc::{GarbageCollector, note_of};
-use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
+use crate::leader::epoch::add_fencing_preconditions;
+use crate::leader::gc::{GarbageCollector, deletion_marker_write};
+use crate::leader::leadership::{ClientRequest, LeaderHandle, LeaderLoopEvent, RankQuery};
 use crate::leader::secrets::GangSecrets;
-use crate::leader::shared_store::descriptions::{changed_runs, deletion_for};
-use crate::leader::tasks::Tasks;
-use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
+use crate::leader::shared_store::descriptions::{changed_runs, description_deletion_for};
+use crate::leader::tasks::TaskRunner;
+use crate::raft_node::{MAX_PROPOSALS, ProposeError, ProposeResult, RaftHandle, RaftStatus};
 use crate::rpc::identity;
-use crate::rpc::reply::{get, listed, to_json};
+use crate::rpc::reply::{get_record, to_json, to_listed};
 use crate::rpc::session_handle::SessionHandle;
-use crate::rpc::status::{KIND_REFUSAL, refused, remember, remembered};
+use crate::rpc::status::{
+    KIND_REJECTION, recorded_rejection, rejection_status, rejection_transaction,
+};
 use crate::task_handlers::TaskHandlers;
 
 /// Inputs wait once this many transactions are uncommitted. A single disk write can commit many.
-const UNDER_WAY_MAX: usize = 64;
+const MAX_PENDING_COMMITS: usize = 64;
 /// Keeps ticks from starving inputs. Remaining work continues after the next input.
-const TICKS_AT_ONCE: usize = 64;
+const MAX_CONSECUTIVE_TICKS: usize = 64;
 /// After this many transactions, the term switches back to Raft's copy of the records. The next
 /// change to each kind then copies that kind's map.
-const SHARE_AFTER: u64 = 250;
+const RESHARE_RECORDS_INTERVAL: u64 = 250;
 // Each tick after an input may add one transaction, and the worker roster may add two.
-const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE + 2 < PROPOSALS_MAX);
+const _: () = assert!(MAX_PENDING_COMMITS + MAX_CONSECUTIVE_TICKS + 2 < MAX_PROPOSALS);
 
 /// Why a leader term ended.
 #[derive(Debug, thiserror::Error)]
@@ -63,15 +66,15 @@ pub(crate) enum TermEnded {
     #[error("another coordinator leads now")]
     NotLeader,
     #[error("a second coordinator has joined")]
-    Joined,
+    PeerJoined,
     #[error("another leader has written `{key}`: expected {expected}, found {found}")]
     Conflict { key: String, expected: String, found: String },
     #[error("a decision could not be recorded: {0}")]
     Unencodable(ProposeError),
     #[error("{0}")]
-    Unreadable(String),
+    UnreadableRecord(String),
     #[error(transparent)]
-    Misled(#[from] coordinator_core::Unavailable),
+    ArchiveUnavailable(#[from] coordinator_core::ArchiveUnavailable),
     #[error("`store.uri` has changed, and the new store cannot be used: {0}")]
     Store(String),
     #[error("Raft has stopped")]
@@ -92,18 +95,18 @@ impl From<ProposeError> for TermEnded {
 }
 
 /// Unix time in milliseconds that never goes backwards during a term.
-struct Clock {
-    began: Instant,
-    began_ms: u64,
+struct TermClock {
+    started_at: Instant,
+    started_ms: u64,
 }
 
-impl Clock {
+impl TermClock {
     fn start() -> Self {
-        Self { began: Instant::now(), began_ms: api::now_ms() }
+        Self { started_at: Instant::now(), started_ms: api::now_ms() }
     }
 
     fn now(&self) -> Millis {
-        Millis(self.began_ms + self.began.elapsed().as_millis() as u64)
+        Millis(self.started_ms + self.started_at.elapsed().as_millis() as u64)
     }
 }
 
@@ -119,247 +122,257 @@ pub(crate) struct TermOptions {
     pub(crate) is_active: bool,
     pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) handlers: TaskHandlers,
-    pub(crate) audit: api::audit::Sink,
+    pub(crate) audit: api::audit::AuditSink,
     pub(crate) audit_log: AuditLog,
     /// Whether tasks get short-lived keys for the store.
-    pub(crate) issues_keys: bool,
+    pub(crate) issues_store_keys: bool,
     /// The URL at which user programs reach this coordinator's HTTP port.
     pub(crate) http: crate::http::HttpUrl,
 }
 
-type Then = Box<dyn FnOnce(&mut Term) -> Result<(), TermEnded> + Send>;
+type CommitCallback = Box<dyn FnOnce(&mut LeaderTerm) -> Result<(), TermEnded> + Send>;
 
 /// A transaction that is proposed but not yet committed.
-struct UnderWay {
-    since: Instant,
-    applied: oneshot::Receiver<Applied>,
-    then: Vec<Then>,
+struct PendingCommit {
+    proposed_at: Instant,
+    result_rx: oneshot::Receiver<ProposeResult>,
+    callbacks: Vec<CommitCallback>,
 }
 
 /// A term of this coordinator as leader.
-pub(crate) struct Term {
+pub(crate) struct LeaderTerm {
     leader: Leader,
-    clock: Clock,
+    clock: TermClock,
     sessions: BTreeMap<SessionId, SessionHandle>,
     secrets: GangSecrets,
-    tasks: Tasks,
+    tasks: TaskRunner,
     status: watch::Receiver<RaftStatus>,
     raft_term: u64,
     /// The records with all decisions applied, including uncommitted ones.
     records: Records,
     /// The uncommitted transactions, in log order.
-    under_way: VecDeque<UnderWay>,
-    transactions: u64,
+    pending_commits: VecDeque<PendingCommit>,
+    transaction_count: u64,
     /// The transaction count when `records` was last taken from Raft.
-    shared_at: u64,
-    appender: Appender,
+    records_shared_at: u64,
+    audit_appender: AuditAppender,
     /// The audit entry for the command that is being decided.
-    attempt: Option<Attempt>,
-    lag: Lag,
+    audit_attempt: Option<AuditedCommand>,
+    lag: InputLag,
     last_reason: String,
     options: TermOptions,
     /// The handle through which effects send their results back to this term.
-    leadership: Leadership,
+    leadership: LeaderHandle,
     /// This term's unique name, used as the prefix of its transactions' request ids.
     epoch: String,
 }
 
-impl Term {
+impl LeaderTerm {
     /// Waits for the next commit and runs its callbacks. Fails if leadership is lost.
-    pub(crate) async fn settle(&mut self) -> Result<(), TermEnded> {
+    pub(crate) async fn await_next_commit(&mut self) -> Result<(), TermEnded> {
         let term = self.raft_term;
-        let first = self.under_way.front_mut();
-        let applied = async {
-            match first {
-                Some(first) => (&mut first.applied).await,
+        let oldest_commit = self.pending_commits.front_mut();
+        let next_commit = async {
+            match oldest_commit {
+                Some(oldest_commit) => (&mut oldest_commit.result_rx).await,
                 None => std::future::pending().await,
             }
         };
-        let applied = tokio::select! {
+        let commit_result = tokio::select! {
             biased;
-            lost = self.status.wait_for(|now| !now.is_leader || now.term != term) => {
-                return Err(if lost.is_ok() { TermEnded::NotLeader } else { TermEnded::RaftStopped });
+            status_change = self.status.wait_for(|status| !status.is_leader || status.term != term) => {
+                return Err(if status_change.is_ok() { TermEnded::NotLeader } else { TermEnded::RaftStopped });
             }
-            applied = applied => applied,
+            commit_result = next_commit => commit_result,
         };
 
-        let outcome = applied.unwrap_or(Err(ProposeError::Stopped))?;
-        let Some(done) = self.under_way.pop_front() else { return Ok(()) };
-        committed(outcome)?;
-        done.then.into_iter().try_for_each(|callback| callback(self))
+        let outcome = commit_result.unwrap_or(Err(ProposeError::Stopped))?;
+        let Some(finished_commit) = self.pending_commits.pop_front() else { return Ok(()) };
+        ensure_committed(outcome)?;
+        finished_commit.callbacks.into_iter().try_for_each(|callback| callback(self))
     }
 
     /// Returns whether the term can take another input. It cannot while a commit is slow or too
     /// many are pending.
-    pub(crate) fn has_room(&self) -> bool {
-        self.under_way.len() < UNDER_WAY_MAX
-            && self.under_way.front().is_none_or(|first| first.since.elapsed() < AWAY)
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.pending_commits.len() < MAX_PENDING_COMMITS
+            && self
+                .pending_commits
+                .front()
+                .is_none_or(|oldest_commit| oldest_commit.proposed_at.elapsed() < PAUSE_THRESHOLD)
     }
 
     /// Runs `callback` once all decisions so far are committed.
-    fn then(
+    fn after_commit(
         &mut self,
-        act: impl FnOnce(&mut Self) -> Result<(), TermEnded> + Send + 'static,
+        callback: impl FnOnce(&mut Self) -> Result<(), TermEnded> + Send + 'static,
     ) -> Result<(), TermEnded> {
-        match self.under_way.back_mut() {
-            Some(last) => {
-                last.then.push(Box::new(act));
+        match self.pending_commits.back_mut() {
+            Some(newest_commit) => {
+                newest_commit.callbacks.push(Box::new(callback));
                 Ok(())
             }
-            None => act(self),
+            None => callback(self),
         }
     }
 
     /// Sends a response once all decisions so far are committed. The caller may be gone by then.
-    fn reply<T: Send + 'static>(
+    fn reply_after_commit<T: Send + 'static>(
         &mut self,
         reply: oneshot::Sender<T>,
-        answer: T,
+        response: T,
     ) -> Result<(), TermEnded> {
-        self.then(move |_| {
-            let _ = reply.send(answer);
+        self.after_commit(move |_| {
+            let _ = reply.send(response);
             Ok(())
         })
     }
 
     /// Updates the lag estimate after polling the input queue, which still holds `queue_len`
     /// inputs.
-    pub(crate) fn reads(&mut self, waiting: usize) {
-        self.lag.reads(self.clock.now(), waiting);
+    pub(crate) fn record_queue_poll(&mut self, queue_len: usize) {
+        self.lag.record_queue_poll(self.clock.now(), queue_len);
     }
 
     /// Handles one input, then ticks until nothing is left to commit.
-    pub(crate) fn act(&mut self, input: LeaderInput) -> Result<(), TermEnded> {
+    pub(crate) fn handle_input(&mut self, input: LeaderLoopEvent) -> Result<(), TermEnded> {
         let has_written = match input {
-            LeaderInput::Client(request) => self.answer(*request)?,
-            LeaderInput::Attach { session, hello, sequence, handle } => {
+            LeaderLoopEvent::Client(request) => self.handle_client_request(*request)?,
+            LeaderLoopEvent::WorkerConnected { session, hello, sequence, handle } => {
                 // The worker's identity may have been revoked since it connected.
-                if let Err(status) = identity::label(handle.claim.as_ref(), &self.records) {
+                if let Err(status) = identity::verified_label(handle.claim.as_ref(), &self.records)
+                {
                     handle.close(status);
                     return Ok(());
                 }
                 self.sessions.insert(session, handle);
-                let hello = Input::WorkerHello { session, hello: *hello };
+                let hello = LeaderInput::WorkerHello { session, hello: *hello };
                 self.decide_and_acknowledge(hello, session, sequence)?
             }
-            LeaderInput::Message { session, sequence, message } => {
+            LeaderLoopEvent::Message { session, sequence, message } => {
                 if !self.sessions.contains_key(&session) {
                     return Ok(());
                 }
-                let message = Input::WorkerMessage { session, message: *message };
+                let message = LeaderInput::WorkerMessage { session, message: *message };
                 self.decide_and_acknowledge(message, session, sequence)?
             }
-            LeaderInput::Detached { session } => {
+            LeaderLoopEvent::WorkerDisconnected { session } => {
                 self.sessions.remove(&session);
-                self.decide(Input::WorkerDetached { session }, None)?.has_written
+                self.decide(LeaderInput::WorkerDetached { session }, None)?.has_written
             }
-            LeaderInput::Core(input) => self.decide(input, None)?.has_written,
-            LeaderInput::Claimed { name, is_granted } => {
-                self.leader.answer_claim(name, is_granted);
-                return self.repeat(Input::Committed);
+            LeaderLoopEvent::Core(input) => self.decide(input, None)?.has_written,
+            LeaderLoopEvent::ClaimResult { name, is_granted } => {
+                self.leader.record_claim_result(name, is_granted);
+                return self.decide_until_idle(LeaderInput::Committed);
             }
-            LeaderInput::Ranks { job, generation, request, question, reply } => {
-                let mut places = self.leader.places(&job, generation);
-                if let LeaderQuestion::Stacks { only: Some(only), .. } = question {
-                    places.retain(|place| place.rank == only);
+            LeaderLoopEvent::QueryRanks { job, generation, query_id, query, reply } => {
+                let mut placements = self.leader.task_locations(&job, generation);
+                if let RankQuery::Stacks { only_rank: Some(only_rank), .. } = query {
+                    placements.retain(|placement| placement.rank == only_rank);
                 }
-                let asked = places.clone();
-                self.then(move |term| term.ask_ranks(&asked, request, question))?;
-                return self.reply(reply, places);
+                let query_targets = placements.clone();
+                self.after_commit(move |term| term.query_ranks(&query_targets, query_id, query))?;
+                return self.reply_after_commit(reply, placements);
             }
-            LeaderInput::Sessions { workload, generation, reply } => {
-                let places = self.leader.places(&workload, generation);
+            LeaderLoopEvent::ListSessions { workload, generation, reply } => {
+                let placements = self.leader.task_locations(&workload, generation);
                 let sessions = self.sessions.iter().filter(|(session, _)| {
-                    places.iter().any(|place| place.session == Some(**session))
+                    placements.iter().any(|placement| placement.session == Some(**session))
                 });
                 let _ = reply.send(sessions.map(|(_, handle)| handle.clone()).collect());
                 return Ok(());
             }
-            LeaderInput::Archive { step, reply } => {
-                self.decide(Input::Archive(step), None)?;
-                return self.reply(reply, ());
+            LeaderLoopEvent::Archive { step, reply } => {
+                self.decide(LeaderInput::Archive(step), None)?;
+                return self.reply_after_commit(reply, ());
             }
-            LeaderInput::NameJournal { reply } => {
-                if let Some(transaction) = crate::journal::name_folder(&self.records) {
+            LeaderLoopEvent::AssignJournalFolder { reply } => {
+                if let Some(transaction) = crate::journal::assign_folder(&self.records) {
                     self.commit(transaction, None)?;
                 }
-                return self.reply(reply, ());
+                return self.reply_after_commit(reply, ());
             }
-            LeaderInput::Queue { reply } => {
-                return self.reply(reply, self.leader.queue(self.clock.now()));
+            LeaderLoopEvent::ListQueue { reply } => {
+                return self.reply_after_commit(reply, self.leader.queue_view(self.clock.now()));
             }
-            LeaderInput::Audit { mut writes, events, reply } => {
-                writes.extend(self.appender.append(&self.records, &events));
+            LeaderLoopEvent::Audit { mut writes, events, reply } => {
+                writes.extend(self.audit_appender.append(&self.records, &events));
                 if !writes.is_empty() {
                     self.commit(Transaction { writes, ..Transaction::default() }, None)?;
                 }
-                return self.reply(reply, ());
+                return self.reply_after_commit(reply, ());
             }
-            LeaderInput::Forget { notes, reply } => {
-                let writes = notes.into_iter().map(|key| coordinator_core::Write::Delete { key });
+            LeaderLoopEvent::RemoveDeletionMarkers { markers, reply } => {
+                let writes =
+                    markers.into_iter().map(|key| coordinator_core::RecordWrite::Delete { key });
                 self.commit(
                     Transaction { writes: writes.collect(), ..Transaction::default() },
                     None,
                 )?;
-                return self.reply(reply, ());
+                return self.reply_after_commit(reply, ());
             }
-            LeaderInput::Idle { request, reply } => {
+            LeaderLoopEvent::ListIdle { request, reply } => {
                 let now = self.clock.now();
-                let idle = self.leader.idle(&request, now);
-                return self.reply(reply, (now, idle));
+                let idle = self.leader.find_idle_resources(&request, now);
+                return self.reply_after_commit(reply, (now, idle));
             }
-            LeaderInput::Keys { former, next, reply } => {
-                let stored = crate::raft_node::stored_keys(&self.records);
-                let is_next = stored.map(|it| &it.json) == former.as_ref();
-                if is_next {
-                    self.commit(crate::raft_node::store_keys(next), None)?;
+            LeaderLoopEvent::ReplaceKeys { expected, next, reply } => {
+                let current_keys = crate::raft_node::keys_record(&self.records);
+                let is_up_to_date = current_keys.map(|it| &it.json) == expected.as_ref();
+                if is_up_to_date {
+                    self.commit(crate::raft_node::replace_keys_transaction(next), None)?;
                 }
-                return self.reply(reply, is_next);
+                return self.reply_after_commit(reply, is_up_to_date);
             }
-            LeaderInput::Members { next, reply } => {
-                let is_next =
-                    next.changes == Members::of(&self.records).map_or(0, |it| it.changes) + 1;
-                if is_next {
-                    self.commit(next.transaction(), None)?;
+            LeaderLoopEvent::ChangeMembers { next, reply } => {
+                let is_up_to_date = next.change_count
+                    == RaftMembership::from_records(&self.records).map_or(0, |it| it.change_count)
+                        + 1;
+                if is_up_to_date {
+                    self.commit(next.to_transaction(), None)?;
                 }
-                return self.reply(reply, is_next);
+                return self.reply_after_commit(reply, is_up_to_date);
             }
-            LeaderInput::Workers { all, reply } => {
-                let list = if all { Leader::all_workers } else { Leader::workers };
-                let mut workers = list(&self.leader, self.clock.now());
+            LeaderLoopEvent::ListWorkers { include_gone, reply } => {
+                let list_workers = if include_gone { Leader::all_workers } else { Leader::workers };
+                let mut workers = list_workers(&self.leader, self.clock.now());
                 let claims = self.sessions.values().filter_map(|it| it.claim.as_ref());
-                let own: BTreeSet<_> = claims.map(|claim| &claim.worker).collect();
-                workers.iter_mut().for_each(|it| it.has_identity = own.contains(&it.name));
-                return self.reply(reply, workers);
+                let identified_workers: BTreeSet<_> = claims.map(|claim| &claim.worker).collect();
+                workers
+                    .iter_mut()
+                    .for_each(|it| it.has_identity = identified_workers.contains(&it.name));
+                return self.reply_after_commit(reply, workers);
             }
         };
 
         match has_written {
-            true if self.leader.is_large() => self.repeat(Input::Committed),
+            true if self.leader.has_many_workloads() => {
+                self.decide_until_idle(LeaderInput::Committed)
+            }
             true => self.tick(),
             false => Ok(()),
         }
     }
 
-    fn ask_ranks(
+    fn query_ranks(
         &mut self,
-        places: &[TaskPlace],
-        request: u64,
-        question: LeaderQuestion,
+        placements: &[TaskLocation],
+        query_id: u64,
+        query: RankQuery,
     ) -> Result<(), TermEnded> {
-        for place in places {
-            let Some(session) = place.session else { continue };
-            let task = place.task.clone();
-            let message = match question {
-                LeaderQuestion::Flight { entries } => {
-                    let order = RankOrder::Flight { request, entries };
+        for placement in placements {
+            let Some(session) = placement.session else { continue };
+            let task = placement.task.clone();
+            let message = match query {
+                RankQuery::FlightLog { max_entries } => {
+                    let order = RankOrder::Flight { request: query_id, entries: max_entries };
                     CoordinatorMessage::Deliver { task, order }
                 }
-                LeaderQuestion::Stacks { keep, .. } => {
-                    CoordinatorMessage::Stacks { request, task, keep }
+                RankQuery::Stacks { keep, .. } => {
+                    CoordinatorMessage::Stacks { request: query_id, task, save_to_store: keep }
                 }
             };
-            self.send(session, message)?;
+            self.send_to_worker(session, message)?;
         }
         Ok(())
     }
@@ -367,147 +380,165 @@ impl Term {
     /// Lets the core make its time-based decisions, until nothing is left to commit.
     pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
         self.share_records();
-        self.repeat(Input::Tick)
+        self.decide_until_idle(LeaderInput::Tick)
     }
 
     /// Replaces the term's records with Raft's identical ones. Otherwise both would keep their own
     /// copy of everything that the term writes.
     fn share_records(&mut self) {
-        if self.under_way.is_empty() && self.transactions - self.shared_at >= SHARE_AFTER {
+        if self.pending_commits.is_empty()
+            && self.transaction_count - self.records_shared_at >= RESHARE_RECORDS_INTERVAL
+        {
             let records = self.options.raft.records();
-            if records.applied() == self.records.applied() {
-                (self.records, self.shared_at) = (Records::clone(&records), self.transactions);
+            if records.applied_index() == self.records.applied_index() {
+                (self.records, self.records_shared_at) =
+                    (Records::clone(&records), self.transaction_count);
             }
         }
     }
 
-    fn repeat(&mut self, mut input: Input) -> Result<(), TermEnded> {
-        for _ in 0..TICKS_AT_ONCE {
+    fn decide_until_idle(&mut self, mut input: LeaderInput) -> Result<(), TermEnded> {
+        for _ in 0..MAX_CONSECUTIVE_TICKS {
             if !self.decide(input, None)?.has_written {
                 break;
             }
-            input = Input::Committed;
+            input = LeaderInput::Committed;
         }
         Ok(())
     }
 
     fn decide_and_acknowledge(
         &mut self,
-        input: Input,
+        input: LeaderInput,
         session: SessionId,
         sequence: u64,
     ) -> Result<bool, TermEnded> {
-        let decided = self.decide(input, None)?;
-        self.then(move |term| {
+        let summary = self.decide(input, None)?;
+        self.after_commit(move |term| {
             if let Some(handle) = term.sessions.get(&session) {
                 handle.acknowledge(sequence);
             }
             Ok(())
         })?;
-        Ok(decided.has_written)
+        Ok(summary.has_written)
     }
 
     /// Handles a client request. Returns whether the core's decision produced a transaction.
-    fn answer(&mut self, request: ClientRequest) -> Result<bool, TermEnded> {
+    fn handle_client_request(&mut self, request: ClientRequest) -> Result<bool, TermEnded> {
         let ClientRequest { caller, command, request_id, reply } = request;
-        let is_new = self.records.outcome(&request_id).is_none();
-        if is_new && let Err(status) = self.appender.check(&self.records, &command) {
-            return self.reply(reply, Err(status)).map(|()| false);
+        let is_new = self.records.request_outcome(&request_id).is_none();
+        if is_new && let Err(status) = self.audit_appender.check_backlog(&self.records, &command) {
+            return self.reply_after_commit(reply, Err(status)).map(|()| false);
         }
 
         if let Command::RecordAudit { events } = &command {
             if is_new {
-                let writes = self.appender.append(&self.records, events);
+                let writes = self.audit_appender.append(&self.records, events);
                 self.commit(Transaction { writes, ..Transaction::default() }, Some(request_id))?;
             }
-            return self.reply(reply, to_json(&())).map(|()| false);
+            return self.reply_after_commit(reply, to_json(&())).map(|()| false);
         }
 
-        self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
+        self.audit_attempt = AuditedCommand::capture(&caller, &command).filter(|_| is_new);
         let is_deletion = matches!(command, Command::Delete { .. } | Command::ForgetWorker { .. });
         let can_revoke = identity::can_revoke(&command);
         let mut has_written = false;
         // A repeated request skips the decision, and gets the record from its first attempt.
-        if self.records.outcome(&request_id).is_none() {
-            let decided =
-                self.decide(Input::Command { caller, command }, Some(request_id.clone()))?;
-            if let Some(Err(refusal)) = decided.reply {
-                let status = refused(refusal);
-                // Record the refusal, because a delayed duplicate of the request could otherwise
+        if self.records.request_outcome(&request_id).is_none() {
+            let summary =
+                self.decide(LeaderInput::Command { caller, command }, Some(request_id.clone()))?;
+            if let Some(Err(rejection)) = summary.reply {
+                let status = rejection_status(rejection);
+                // Record the rejection, because a delayed duplicate of the request could otherwise
                 // succeed later.
-                if let Some(refusal) = remember(&status).filter(|_| !decided.has_written) {
-                    self.commit(refusal, Some(request_id))?;
+                if let Some(rejection) =
+                    rejection_transaction(&status).filter(|_| !summary.has_written)
+                {
+                    self.commit(rejection, Some(request_id))?;
                 }
-                self.reply(reply, Err(status))?;
-                return Ok(decided.has_written);
+                self.reply_after_commit(reply, Err(status))?;
+                return Ok(summary.has_written);
             }
-            has_written = decided.has_written;
+            has_written = summary.has_written;
         }
 
         if can_revoke {
-            self.then(|term| {
-                term.close_revoked();
+            self.after_commit(|term| {
+                term.close_revoked_sessions();
                 Ok(())
             })?;
         }
 
-        let answer = match (self.records.outcome(&request_id), self.records.subject(&request_id)) {
-            (_, Some(key)) if key.kind == KIND_REFUSAL => Err(remembered(key)),
-            (Some(Outcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
-            (Some(Outcome::Committed), Some(key)) => self.describe(key),
+        let response = match (
+            self.records.request_outcome(&request_id),
+            self.records.request_subject(&request_id),
+        ) {
+            (_, Some(key)) if key.kind == KIND_REJECTION => Err(recorded_rejection(key)),
+            (Some(TransactionOutcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
+            (Some(TransactionOutcome::Committed), Some(key)) => self.current_state_json(key),
             _ => {
                 Err(Status::aborted("the request met a conflict: repeat it with a new request id"))
             }
         };
-        self.reply(reply, answer)?;
+        self.reply_after_commit(reply, response)?;
         Ok(has_written)
     }
 
     /// Returns the current state of a record or worker as JSON.
-    fn describe(&self, key: &RecordKey) -> Result<Vec<u8>, Status> {
-        let gone = || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
+    fn current_state_json(&self, key: &RecordKey) -> Result<Vec<u8>, Status> {
+        let deleted_error =
+            || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
         if key.kind == KIND_WORKER {
             let mut workers = self.leader.workers(self.clock.now()).into_iter();
-            return to_json(&workers.find(|view| view.name.as_str() == key.id).ok_or_else(gone)?);
+            return to_json(
+                &workers.find(|view| view.name.as_str() == key.id).ok_or_else(deleted_error)?,
+            );
         }
-        to_json(&listed(key, &get(&self.records, key)?)?)
+        to_json(&to_listed(key, &get_record(&self.records, key)?)?)
     }
 
-    fn decide(&mut self, input: Input, request_id: Option<String>) -> Result<Decided, TermEnded> {
+    fn decide(
+        &mut self,
+        input: LeaderInput,
+        request_id: Option<String>,
+    ) -> Result<DecisionSummary, TermEnded> {
         let now = self.clock.now();
-        if let Some(milliseconds) = self.lag.take(now) {
-            warn!("the coordinator paused for {milliseconds} ms (slow disk or busy processor)");
+        if let Some(milliseconds) = self.lag.take_pause(now) {
+            warn!("the coordinator paused for {milliseconds} ms (slow disk or busy CPU)");
             // The decision can be ignored: this input only extends leases and other deadlines.
-            self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
+            self.leader.decide(&self.records, now, LeaderInput::WasPaused { milliseconds });
         }
 
         let changes_workers = match input {
             // In a large cluster, thousands arrive at once, so the next tick records them together.
-            Input::WorkerHello { .. } | Input::WorkerDetached { .. } => !self.leader.is_large(),
-            Input::Tick | Input::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. } => {
-                true
+            LeaderInput::WorkerHello { .. } | LeaderInput::WorkerDetached { .. } => {
+                !self.leader.has_many_workloads()
             }
+            LeaderInput::Tick
+            | LeaderInput::WorkerMessage { message: WorkerMessage::Leaving { .. }, .. } => true,
             _ => false,
         };
 
         let decision = self.leader.decide(&self.records, now, input);
-        if let Some(fault) = self.leader.misled() {
-            return Err(fault.clone().into());
+        if let Some(error) = self.leader.archive_error() {
+            return Err(error.clone().into());
         }
         self.start_claims();
 
         let Decision { mut transaction, mut effects, reply, reason } = decision;
-        let description_deletions: Vec<_> =
-            effects.iter().filter_map(|effect| deletion_for(&self.records, effect)).collect();
+        let description_deletions: Vec<_> = effects
+            .iter()
+            .filter_map(|effect| description_deletion_for(&self.records, effect))
+            .collect();
         effects.extend(description_deletions);
 
-        match (self.attempt.take(), &reply, &mut transaction) {
-            (Some(attempt), Some(Err(refusal)), _) => {
-                attempt.refused(&self.records, &self.options.audit, refusal);
+        match (self.audit_attempt.take(), &reply, &mut transaction) {
+            (Some(audit_attempt), Some(Err(rejection)), _) => {
+                audit_attempt.log_rejection(&self.records, &self.options.audit, rejection);
             }
-            (Some(attempt), _, Some(transaction)) => {
-                let event = attempt.accepted(&self.records, transaction);
-                transaction.writes.extend(self.appender.append(&self.records, &[event]));
+            (Some(audit_attempt), _, Some(transaction)) => {
+                let event = audit_attempt.into_accepted_event(&self.records, transaction);
+                transaction.writes.extend(self.audit_appender.append(&self.records, &[event]));
             }
             _ => {}
         }
@@ -517,26 +548,26 @@ impl Term {
 
         let has_written = transaction.is_some();
         if let Some(mut transaction) = transaction {
-            transaction.writes.extend(effects.iter().filter_map(note_of));
+            transaction.writes.extend(effects.iter().filter_map(deletion_marker_write));
             self.commit(transaction, request_id)?;
         }
-        if effects.iter().any(effects::starts_queue)
-            && let Some(transaction) = crate::journal::name_folder(&self.records)
+        if effects.iter().any(effects::starts_async_replica)
+            && let Some(transaction) = crate::journal::assign_folder(&self.records)
         {
             self.commit(transaction, None)?;
         }
 
         if !effects.is_empty() {
-            let version = self.records.applied();
-            self.then(move |term| {
-                effects.into_iter().try_for_each(|effect| term.carry_out(effect, version))
+            let version = self.records.applied_index();
+            self.after_commit(move |term| {
+                effects.into_iter().try_for_each(|effect| term.execute_effect(effect, version))
             })?;
         }
 
-        if changes_workers && let Some(transaction) = self.leader.call_roll(now) {
+        if changes_workers && let Some(transaction) = self.leader.update_roster(now) {
             self.commit(transaction, None)?;
         }
-        Ok(Decided { has_written, reply })
+        Ok(DecisionSummary { has_written, reply })
     }
 
     /// Logs a decision's reason, unless it repeats the previous one.
@@ -553,40 +584,44 @@ impl Term {
         mut transaction: Transaction,
         request_id: Option<String>,
     ) -> Result<(), TermEnded> {
-        self.transactions += 1;
-        let own = || format!("{}-{}", self.epoch, self.transactions);
-        transaction.request_id = request_id.unwrap_or_else(own);
-        tie(&self.records, &mut transaction);
+        self.transaction_count += 1;
+        let generate_id = || format!("{}-{}", self.epoch, self.transaction_count);
+        transaction.request_id = request_id.unwrap_or_else(generate_id);
+        add_fencing_preconditions(&self.records, &mut transaction);
 
-        let index = self.records.applied() + 1;
-        committed(self.records.apply(index, &transaction))?;
-        let applied = self.options.raft.begin(&transaction)?;
-        let since = Instant::now();
-        self.under_way.push_back(UnderWay { since, applied, then: Vec::new() });
+        let index = self.records.applied_index() + 1;
+        ensure_committed(self.records.apply(index, &transaction))?;
+        let result_rx = self.options.raft.start_proposal(&transaction)?;
+        let proposed_at = Instant::now();
+        self.pending_commits.push_back(PendingCommit {
+            proposed_at,
+            result_rx,
+            callbacks: Vec::new(),
+        });
 
         let runs = changed_runs(&transaction.writes);
         if runs.is_empty() || !self.options.is_active {
             return Ok(());
         }
-        self.then(move |term| {
+        self.after_commit(move |term| {
             term.leadership.descriptions.mark_changed(runs);
             Ok(())
         })
     }
 }
 
-struct Decided {
+struct DecisionSummary {
     /// Whether the decision produced a transaction.
     has_written: bool,
-    reply: Option<Result<RecordKey, coordinator_core::Refusal>>,
+    reply: Option<Result<RecordKey, coordinator_core::Rejection>>,
 }
 
 /// Ends the term on a conflict. The leader is the only writer, so a conflict means a bug or another
 /// leader.
-fn committed(outcome: Outcome) -> Result<(), TermEnded> {
+fn ensure_committed(outcome: TransactionOutcome) -> Result<(), TermEnded> {
     match outcome {
-        Outcome::Committed => Ok(()),
-        Outcome::Conflict { key, expected, found } => {
+        TransactionOutcome::Committed => Ok(()),
+        TransactionOutcome::Conflict { key, expected, found } => {
             Err(TermEnded::Conflict { key: key.to_string(), expected, found })
         }
     }

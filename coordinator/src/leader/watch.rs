@@ -11,17 +11,17 @@ use api::lock;
 use api::protocol::events::JobEvent;
 use tokio::sync::watch;
 
-const STEPS_MAX: usize = 512;
-const OTHERS_MAX: usize = 256;
+const MAX_STEP_EVENTS: usize = 512;
+const MAX_OTHER_EVENTS: usize = 256;
 /// Limits the history entries across a job's status events, since every status event repeats the
 /// whole history.
-const MOMENTS_MAX: usize = 4096;
+const MAX_HISTORY_ENTRIES: usize = 4096;
 /// The least recently used feeds are evicted first.
-const FEEDS_MAX: usize = 1024;
+const MAX_FEEDS: usize = 1024;
 /// Feeds of ended jobs are kept only for clients that start following slightly too late.
-const ENDED_MAX: usize = 64;
+const MAX_ENDED_FEEDS: usize = 64;
 /// Limits how many events are copied while the lock is held.
-const BATCH_MAX: usize = 128;
+const MAX_BATCH_SIZE: usize = 128;
 
 /// One event of a job.
 #[derive(Clone, Debug)]
@@ -34,119 +34,125 @@ pub(crate) struct FeedEntry {
 }
 
 #[derive(Default)]
-struct Feed {
+struct JobFeed {
     events: VecDeque<FeedEntry>,
-    next: u64,
-    changed: watch::Sender<u64>,
-    touched: u64,
+    next_index: u64,
+    change_tx: watch::Sender<u64>,
+    last_used: u64,
     has_ended: bool,
 }
 
-impl Feed {
+impl JobFeed {
     fn push(&mut self, event: JobEvent, version: Option<u64>) {
         if let JobEvent::Status(status) = &event {
             self.has_ended = status.phase.is_terminal();
-            let moments = |entry: &FeedEntry| match &*entry.event {
+            let history_len = |entry: &FeedEntry| match &*entry.event {
                 JobEvent::Status(status) => status.history.len(),
                 _ => 0,
             };
-            let mut left = self.events.iter().map(moments).sum::<usize>() + status.history.len();
+            let mut history_total =
+                self.events.iter().map(history_len).sum::<usize>() + status.history.len();
             self.events.retain(|entry| {
-                let stays = left <= MOMENTS_MAX || moments(entry) == 0;
-                left -= if stays { 0 } else { moments(entry) };
-                stays
+                let is_retained = history_total <= MAX_HISTORY_ENTRIES || history_len(entry) == 0;
+                history_total -= if is_retained { 0 } else { history_len(entry) };
+                is_retained
             });
         }
 
         let is_step = matches!(event, JobEvent::Step(_));
-        let max = if is_step { STEPS_MAX } else { OTHERS_MAX };
-        let mut same = (0..).zip(&self.events).filter_map(|(place, entry)| {
-            (matches!(*entry.event, JobEvent::Step(_)) == is_step).then_some(place)
+        let limit = if is_step { MAX_STEP_EVENTS } else { MAX_OTHER_EVENTS };
+        let mut same_kind_positions = (0..).zip(&self.events).filter_map(|(position, entry)| {
+            (matches!(*entry.event, JobEvent::Step(_)) == is_step).then_some(position)
         });
         // If this kind of event is at its limit, drop the oldest one.
-        if let Some(oldest) = same.next()
-            && same.count() + 1 == max
+        if let Some(oldest) = same_kind_positions.next()
+            && same_kind_positions.count() + 1 == limit
         {
             self.events.remove(oldest);
         }
 
-        self.events.push_back(FeedEntry { index: self.next, version, event: Arc::new(event) });
-        self.next += 1;
-        self.changed.send_replace(self.next);
+        self.events.push_back(FeedEntry {
+            index: self.next_index,
+            version,
+            event: Arc::new(event),
+        });
+        self.next_index += 1;
+        self.change_tx.send_replace(self.next_index);
     }
 
     /// Returns up to [`MAX_BATCH_SIZE`] events, starting at index `cursor`.
     fn read(&self, cursor: u64) -> Vec<FeedEntry> {
-        let from = self.events.partition_point(|entry| entry.index < cursor);
-        self.events.range(from..).take(BATCH_MAX).cloned().collect()
+        let start = self.events.partition_point(|entry| entry.index < cursor);
+        self.events.range(start..).take(MAX_BATCH_SIZE).cloned().collect()
     }
 }
 
 /// The feeds of all jobs.
 #[derive(Default)]
-pub(crate) struct Feeds {
+pub(crate) struct JobFeeds {
     /// Stays valid even if a thread panics while holding the lock.
-    state: Mutex<State>,
+    state: Mutex<FeedTable>,
 }
 
 #[derive(Default)]
-struct State {
-    feeds: HashMap<Name, Feed>,
-    clock: u64,
+struct FeedTable {
+    feeds: HashMap<Name, JobFeed>,
+    access_counter: u64,
 }
 
-impl State {
-    fn feed(&mut self, job: &Name) -> &mut Feed {
-        self.clock += 1;
+impl FeedTable {
+    fn get_or_create(&mut self, job: &Name) -> &mut JobFeed {
+        self.access_counter += 1;
         if !self.feeds.contains_key(job) {
-            self.make_room(ENDED_MAX, |feed| feed.has_ended);
-            self.make_room(FEEDS_MAX, |_| true);
+            self.evict_idle(MAX_ENDED_FEEDS, |feed| feed.has_ended);
+            self.evict_idle(MAX_FEEDS, |_| true);
         }
 
         let feed = self.feeds.entry(job.clone()).or_default();
-        feed.touched = self.clock;
+        feed.last_used = self.access_counter;
         feed
     }
 
     /// Evicts the oldest matching feeds that have no reader, until fewer than `limit` feeds match.
-    fn make_room(&mut self, max: usize, is_of_sort: fn(&Feed) -> bool) {
-        let count = self.feeds.values().filter(|feed| is_of_sort(feed)).count();
-        for _ in max..=count {
-            let is_idle = |feed: &Feed| is_of_sort(feed) && feed.changed.receiver_count() == 0;
-            let idle = self.feeds.iter().filter(|(_, feed)| is_idle(feed));
-            let oldest = idle.min_by_key(|(_, feed)| feed.touched).map(|(name, _)| name.clone());
+    fn evict_idle(&mut self, limit: usize, is_match: fn(&JobFeed) -> bool) {
+        let count = self.feeds.values().filter(|feed| is_match(feed)).count();
+        for _ in limit..=count {
+            let is_idle = |feed: &JobFeed| is_match(feed) && feed.change_tx.receiver_count() == 0;
+            let idle_feeds = self.feeds.iter().filter(|(_, feed)| is_idle(feed));
+            let oldest =
+                idle_feeds.min_by_key(|(_, feed)| feed.last_used).map(|(name, _)| name.clone());
             let Some(oldest) = oldest else { return };
             self.feeds.remove(&oldest);
         }
     }
 }
 
-impl Feeds {
+impl JobFeeds {
     /// Adds an event. For status events, `version` is the version of the job's record.
     pub(crate) fn publish(&self, job: &Name, event: JobEvent, version: Option<u64>) {
-        lock(&self.state).feed(job).push(event, version);
+        lock(&self.state).get_or_create(job).push(event, version);
     }
 
     /// Returns a reader that starts at the oldest buffered event.
     pub(crate) fn subscribe(self: &Arc<Self>, job: &Name) -> FeedReader {
-        let changed = lock(&self.state).feed(job).changed.subscribe();
-        FeedReader { feeds: Arc::clone(self), job: job.clone(), cursor: 0, changed }
+        let change_rx = lock(&self.state).get_or_create(job).change_tx.subscribe();
+        FeedReader { feeds: Arc::clone(self), job: job.clone(), cursor: 0, change_rx }
     }
 }
 
 /// A client's position in a job's feed.
 pub(crate) struct FeedReader {
-    feeds: Arc<Feeds>,
+    feeds: Arc<JobFeeds>,
     job: Name,
     cursor: u64,
-    changed: watch::Receiver<u64>,
+    change_rx: watch::Receiver<u64>,
 }
 
 impl FeedReader {
     /// Returns the next events, if any, without waiting. A slow reader misses events that were
     /// dropped.
     pub(crate) fn read(&mut self) -> Vec<FeedEntry> {
-        self.changed.mark_unchanged();
+        self.change_rx.mark_unchanged();
         let batch = lock(&self.feeds.state).feeds.get(&self.job).map(|feed| feed.read(self.cursor));
         let batch = batch.unwrap_or_default();
         if let Some(last) = batch.last() {
@@ -157,7 +163,7 @@ impl FeedReader {
 
     /// Waits for new events.
     pub(crate) async fn changed(&mut self) {
-        if self.changed.changed().await.is_err() {
+        if self.change_rx.changed().await.is_err() {
             // The events were dropped. The end of the term will end the client's stream.
             std::future::pending::<()>().await;
         }
@@ -169,7 +175,7 @@ mod tests {
     use api::Generation;
     use api::ids::Step;
     use api::protocol::events::StepMetrics;
-    use api::records::{JobStatus, Moment, Phase};
+    use api::records::{JobStatus, Phase, PhaseChange};
 
     use super::*;
 
@@ -178,13 +184,13 @@ mod tests {
     }
 
     fn drain(reader: &mut FeedReader) -> Vec<String> {
-        let mut seen = Vec::new();
+        let mut events = Vec::new();
         loop {
             let batch = reader.read();
             if batch.is_empty() {
-                return seen;
+                return events;
             }
-            seen.extend(batch.iter().map(|entry| match &*entry.event {
+            events.extend(batch.iter().map(|entry| match &*entry.event {
                 JobEvent::Step(metrics) => metrics.step.to_string(),
                 JobEvent::Note { text, .. } => text.clone(),
                 other => format!("{other:?}"),
@@ -194,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_late_reader_gets_the_newest_steps_and_all_notes_in_order() {
-        let feeds = Arc::new(Feeds::default());
+        let feeds = Arc::new(JobFeeds::default());
         let job: Name = "a".parse().expect("a name");
         for number in 1..=600 {
             feeds.publish(&job, step(number), None);
@@ -211,53 +217,54 @@ mod tests {
         }
 
         let mut reader = feeds.subscribe(&job);
-        let seen = drain(&mut reader);
-        assert_eq!(seen.len(), STEPS_MAX + 2);
-        assert_eq!(seen[..2], ["note 10".to_owned(), "s89".to_owned()]);
-        assert_eq!(seen[seen.len() - 11..][..2], ["note 590".to_owned(), "s591".to_owned()]);
+        let events = drain(&mut reader);
+        assert_eq!(events.len(), MAX_STEP_EVENTS + 2);
+        assert_eq!(events[..2], ["note 10".to_owned(), "s89".to_owned()]);
+        assert_eq!(events[events.len() - 11..][..2], ["note 590".to_owned(), "s591".to_owned()]);
 
         feeds.publish(&job, step(601), None);
         assert_eq!(drain(&mut reader), ["s601"]);
     }
 
     #[test]
-    fn feeds_are_bounded_and_the_idle_ones_go_first() {
-        let feeds = Arc::new(Feeds::default());
+    fn idle_feeds_are_evicted_at_the_limit() {
+        let feeds = Arc::new(JobFeeds::default());
         let name = |n: usize| format!("job-{n}").parse::<Name>().expect("a name");
-        let watched = feeds.subscribe(&name(0));
-        for number in 1..=FEEDS_MAX + 10 {
+        let reader = feeds.subscribe(&name(0));
+        for number in 1..=MAX_FEEDS + 10 {
             feeds.publish(&name(number), step(1), None);
         }
 
         let state = lock(&feeds.state);
-        assert_eq!(state.feeds.len(), FEEDS_MAX);
-        assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
+        assert_eq!(state.feeds.len(), MAX_FEEDS);
+        assert!(state.feeds.contains_key(&reader.job), "a watched feed was dropped");
         assert!(!state.feeds.contains_key(&name(1)), "the oldest idle feed was kept");
     }
 
     #[test]
-    fn of_a_long_history_only_the_newest_copies_stay() {
-        let (feeds, job) = (Arc::new(Feeds::default()), "a".parse().expect("a name"));
-        let moment = Moment {
+    fn long_histories_retain_only_the_newest_status_events() {
+        let feeds = Arc::new(JobFeeds::default());
+        let job = "a".parse().expect("a name");
+        let history_entry = PhaseChange {
             time_ms: 0,
             generation: Generation(1),
             phase: Phase::Running,
             text: String::new(),
         };
-        let status = JobStatus { history: vec![moment; 512], ..JobStatus::default() };
+        let status = JobStatus { history: vec![history_entry; 512], ..JobStatus::default() };
 
         feeds.publish(&job, step(1), None);
         for version in 0..20 {
             feeds.publish(&job, JobEvent::Status(Box::new(status.clone())), Some(version));
         }
 
-        let kept = feeds.subscribe(&job).read().into_iter().map(|entry| entry.version);
-        assert!(kept.eq([None].into_iter().chain((12..20).map(Some))));
+        let retained_versions = feeds.subscribe(&job).read().into_iter().map(|entry| entry.version);
+        assert!(retained_versions.eq([None].into_iter().chain((12..20).map(Some))));
     }
 
     #[test]
-    fn only_the_newest_feeds_of_ended_jobs_stay() {
-        let feeds = Arc::new(Feeds::default());
+    fn retains_only_the_newest_feeds_of_ended_jobs() {
+        let feeds = Arc::new(JobFeeds::default());
         let name = |n: usize| format!("job-{n}").parse::<Name>().expect("a name");
         let status =
             |phase| JobEvent::Status(Box::new(JobStatus { phase, ..JobStatus::default() }));
@@ -266,13 +273,14 @@ mod tests {
         feeds.publish(&name(0), status(Phase::Failed), None);
         feeds.publish(&name(0), status(Phase::Queued), None);
         let _reader = feeds.subscribe(&name(1));
-        for number in 1..=3 * ENDED_MAX {
+        for number in 1..=3 * MAX_ENDED_FEEDS {
             feeds.publish(&name(number), status(Phase::Succeeded), None);
         }
 
         let state = lock(&feeds.state);
-        assert_eq!(state.feeds.len(), 1 + ENDED_MAX);
-        let kept = [0, 1, 2, 3 * ENDED_MAX].map(|number| state.feeds.contains_key(&name(number)));
-        assert_eq!(kept, [true, true, false, true]);
+        assert_eq!(state.feeds.len(), 1 + MAX_ENDED_FEEDS);
+        let is_retained =
+            [0, 1, 2, 3 * MAX_ENDED_FEEDS].map(|number| state.feeds.contains_key(&name(number)));
+        assert_eq!(is_retained, [true, true, false, true]);
     }
 }

@@ -12,39 +12,39 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::leader::leadership::Leadership;
-use crate::logs::log_history::{History, LineSink, to_wire};
-use crate::logs::selection::{Positions, Selection};
-use crate::logs::task_lines::TaskLines;
+use crate::leader::leadership::LeaderHandle;
+use crate::logs::log_history::{LineSink, LogHistory, to_proto};
+use crate::logs::selection::{LogFilter, TaskPositions};
+use crate::logs::task_lines::TaskLogReader;
 use crate::logs::{LogReader, LogWindow, WindowLine};
 use crate::raft_node::RaftHandle;
-use crate::rpc::reply::find_any;
+use crate::rpc::reply::find_workload;
 use crate::rpc::status::leadership_lost;
 
 /// The number of lines buffered for a slow client.
-const LINES_MAX: usize = 64;
+const MAX_BUFFERED_LINES: usize = 64;
 /// Workers may still send lines after a job ends, so the stream stays open until they are quiet for
 /// this long.
-const DRAIN_QUIET: Duration = Duration::from_millis(300);
+const DRAIN_QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// The stream closes no later than this after the job ends.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The parts of a workload's status that log streaming needs.
-struct Workload {
+struct WorkloadLogInfo {
     id: Name,
     generation: Generation,
-    ranks: u32,
-    ended: bool,
+    rank_count: u32,
+    has_ended: bool,
 }
 
-impl Workload {
-    fn find(records: &Records, text: &str) -> Result<Self, Status> {
-        let (_, found, _) = find_any(records, text)?;
-        let status = found.status;
+impl WorkloadLogInfo {
+    fn find(records: &Records, reference: &str) -> Result<Self, Status> {
+        let (_, workload, _) = find_workload(records, reference)?;
+        let status = workload.status;
         // Spare processes log under the numbers that follow the ranks.
-        let ranks = status.ranks_most.saturating_add(status.spares_most);
-        let ended = status.phase.is_terminal();
-        Ok(Self { id: found.id, generation: status.generation, ranks, ended })
+        let rank_count = status.peak_ranks.saturating_add(status.peak_spares);
+        let has_ended = status.phase.is_terminal();
+        Ok(Self { id: workload.id, generation: status.generation, rank_count, has_ended })
     }
 }
 
@@ -58,20 +58,20 @@ pub(crate) struct LogSources {
 
 impl LogSources {
     /// Starts streaming a workload's lines, and returns the receiver.
-    pub(crate) fn open(
+    pub(crate) fn open_stream(
         self,
-        leadership: &Leadership,
+        leadership: &LeaderHandle,
         request: &pb::LogsRequest,
     ) -> Result<mpsc::Receiver<Result<pb::LogLine, Status>>, Status> {
-        let workload = Workload::find(&self.raft.records(), &request.job)?;
-        let selection = Selection::new(request)?;
+        let workload = WorkloadLogInfo::find(&self.raft.records(), &request.job)?;
+        let selection = LogFilter::new(request)?;
 
-        let (sink, lines) = mpsc::channel(LINES_MAX);
-        tokio::spawn(self.stream(
+        let (sink, lines) = mpsc::channel(MAX_BUFFERED_LINES);
+        tokio::spawn(self.stream_lines(
             workload,
             selection,
             request.follow,
-            leadership.over.clone(),
+            leadership.term_ended.clone(),
             sink,
         ));
         Ok(lines)
@@ -79,63 +79,64 @@ impl LogSources {
 
     /// Sends the lines to `sink`. With `follow`, continues until the workload ends, the client
     /// disconnects, or the term ends.
-    async fn stream(
+    async fn stream_lines(
         self,
-        workload: Workload,
-        selection: Selection,
-        follows: bool,
-        over: CancellationToken,
+        workload: WorkloadLogInfo,
+        selection: LogFilter,
+        follow: bool,
+        term_ended: CancellationToken,
         sink: LineSink,
     ) {
         let (window, reader) = self.window.snapshot(&workload.id);
-        let (job, generation) = (workload.id.clone(), workload.generation);
-        let history = History { job, ranks: workload.ranks, generation, window };
+        let job = workload.id.clone();
+        let generation = workload.generation;
+        let history = LogHistory { job, rank_count: workload.rank_count, generation, window };
 
-        let reader_left = sink.clone();
+        let client_channel = sink.clone();
         let positions = tokio::select! {
             positions = history.replay(&self.store, &selection, &sink) => positions,
-            () = reader_left.closed() => return,
-            () = over.cancelled() => return give_up(&sink).await,
+            () = client_channel.closed() => return,
+            () = term_ended.cancelled() => return send_leadership_lost(&sink).await,
         };
 
-        if let Some(positions) = positions.filter(|_| follows) {
-            let applied = self.raft.watch_applied();
+        if let Some(positions) = positions.filter(|_| follow) {
+            let applied_index = self.raft.watch_applied();
             let Self { store, raft, .. } = self;
             let follower =
-                Follower { workload, selection, reader, positions, applied, raft, store };
+                LogFollower { workload, selection, reader, positions, applied_index, raft, store };
             tokio::select! {
                 () = follower.run(&sink) => {}
-                () = reader_left.closed() => {}
-                () = over.cancelled() => give_up(&sink).await,
+                () = client_channel.closed() => {}
+                () = term_ended.cancelled() => send_leadership_lost(&sink).await,
             }
         }
     }
 }
 
-async fn give_up(sink: &LineSink) {
+async fn send_leadership_lost(sink: &LineSink) {
     // A client that does not read this error finds the stream closed.
     let _ = sink.try_send(Err(leadership_lost()));
 }
 
 /// Sends new lines as they arrive, after the history has been replayed.
-struct Follower {
-    workload: Workload,
-    selection: Selection,
+struct LogFollower {
+    workload: WorkloadLogInfo,
+    selection: LogFilter,
     reader: LogReader,
-    positions: Positions,
-    applied: watch::Receiver<u64>,
+    positions: TaskPositions,
+    applied_index: watch::Receiver<u64>,
     raft: RaftHandle,
     store: Store,
 }
 
-impl Follower {
+impl LogFollower {
     async fn run(mut self, sink: &LineSink) {
         let mut ended_at = None;
         loop {
             let lines = self.reader.read();
             if !lines.is_empty() {
                 for line in lines {
-                    if !self.give(line, sink).await {
+                    if !self.send_line(line, sink).await {
                         return;
                     }
                 }
@@ -145,18 +146,19 @@ impl Follower {
             if self.has_ended() && ended_at.is_none() {
                 ended_at = Some(Instant::now());
             }
-            let quiet_until = ended_at.map(|at| (at + DRAIN_MAX).min(Instant::now() + DRAIN_QUIET));
+            let quiet_until =
+                ended_at.map(|at| (at + DRAIN_TIMEOUT).min(Instant::now() + DRAIN_QUIET_PERIOD));
             tokio::select! {
                 () = self.reader.changed() => {}
-                changed = self.applied.changed(), if ended_at.is_none() => {
+                changed = self.applied_index.changed(), if ended_at.is_none() => {
                     if changed.is_err() {
-                        return give_up(sink).await;
+                        return send_leadership_lost(sink).await;
                     }
                 }
                 () = sleep_until(quiet_until.unwrap_or_else(Instant::now)), if ended_at.is_some() => return,
             }
 
-            if ended_at.is_some_and(|at| at.elapsed() > DRAIN_MAX) {
+            if ended_at.is_some_and(|at| at.elapsed() > DRAIN_TIMEOUT) {
                 return;
             }
         }
@@ -164,36 +166,38 @@ impl Follower {
 
     /// Sends a line, preceded by any missed lines from the store. Returns `false` if the client has
     /// disconnected.
-    async fn give(&mut self, entry: WindowLine, sink: &LineSink) -> bool {
+    async fn send_line(&mut self, entry: WindowLine, sink: &LineSink) -> bool {
         let WindowLine { generation, rank, line } = entry;
-        let (numbers, after) =
-            (self.selection.numbers(generation, rank), line.sequence.saturating_add(1));
-        let next = self.positions.entry((generation, rank)).or_insert(numbers.start);
-        if *next >= after.min(numbers.end) {
+        let sequences = self.selection.sequence_range(generation, rank);
+        let following_sequence = line.sequence.saturating_add(1);
+        let next_sequence = self.positions.entry((generation, rank)).or_insert(sequences.start);
+        if *next_sequence >= following_sequence.min(sequences.end) {
             return true;
         }
 
-        let send = async |line| sink.send(Ok(to_wire(generation, rank, line))).await.is_ok();
-        if line.sequence == *next && line.stream != LogStream::Gap {
-            *next = after;
-            return !self.selection.takes(&line, 0) || send(line).await;
+        let send = async |line| sink.send(Ok(to_proto(generation, rank, line))).await.is_ok();
+        if line.sequence == *next_sequence && line.stream != LogStream::Gap {
+            *next_sequence = following_sequence;
+            return !self.selection.includes(&line, 0) || send(line).await;
         }
 
         let mut lines =
-            TaskLines::open(&self.store, &self.workload.id, (generation, rank), vec![line]).await;
-        lines.seek(*next..after.min(numbers.end));
-        while let Some(line) = lines.next(&self.selection).await {
+            TaskLogReader::open(&self.store, &self.workload.id, (generation, rank), vec![line])
+                .await;
+        lines.seek(*next_sequence..following_sequence.min(sequences.end));
+        while let Some(line) = lines.next_selected(&self.selection).await {
             if !send(line).await {
                 return false;
             }
         }
 
-        *next = lines.left().start;
+        *next_sequence = lines.remaining_range().start;
         true
     }
 
     fn has_ended(&self) -> bool {
-        let found = Workload::find(&self.raft.records(), &format!("@{}", self.workload.id));
-        found.map_or(true, |found| found.ended)
+        let workload =
+            WorkloadLogInfo::find(&self.raft.records(), &format!("@{}", self.workload.id));
+        workload.map_or(true, |workload| workload.has_ended)
     }
 }

@@ -14,51 +14,51 @@ use std::time::Duration;
 
 use api::protocol::session::{LogLine, LogStream};
 use api::{Generation, Name, Rank};
-use history::logs::{FILE_BYTES_MAX, File, Frame, Listing};
+use history::logs::{LogFile, LogFrame, LogListing, MAX_FILE_BYTES};
 use store::{Store, keys};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::logs::selection::Selection;
+use crate::logs::selection::LogFilter;
 
 /// Prefetching keeps a long read from waiting for each file in turn.
-const AHEAD_MAX: usize = 8;
+const MAX_PREFETCHED_FILES: usize = 8;
 
 /// How long to wait for a line to reach the store. Workers need at most 5 s, unless the store is
 /// slow.
-const STORE_WAIT: Duration = Duration::from_secs(10);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check for new files while waiting.
-const STORE_POLL: Duration = Duration::from_millis(250);
+const STORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const NOT_KEPT: &str = "they were not saved";
+const NOT_SAVED_REASON: &str = "they were not saved";
 
 /// A background download of a file's frames.
-type Fetched = AbortOnDropHandle<Result<Vec<Frame>, Unread>>;
+type FrameDownload = AbortOnDropHandle<Result<Vec<LogFrame>, FetchError>>;
 
-struct Unread {
-    why: String,
-    is_gone: bool,
+struct FetchError {
+    reason: String,
+    is_not_found: bool,
 }
 
-impl Unread {
-    fn because(why: impl ToString) -> Self {
-        Self { why: why.to_string(), is_gone: false }
+impl FetchError {
+    fn from_reason(reason: impl ToString) -> Self {
+        Self { reason: reason.to_string(), is_not_found: false }
     }
 }
 
 /// A seekable reader for one task's log.
-pub(crate) struct TaskLines {
+pub(crate) struct TaskLogReader {
     pub(crate) generation: Generation,
     pub(crate) rank: Rank,
     store: Store,
     folder: String,
     /// The stored files, in ascending order.
-    files: Vec<File>,
+    files: Vec<LogFile>,
     /// The merged file that is being read backward.
-    kept: Option<(File, Vec<Frame>)>,
+    cached_file: Option<(LogFile, Vec<LogFrame>)>,
     /// Why the files could not be listed.
-    unlisted: Option<String>,
+    list_error: Option<String>,
     window: Vec<LogLine>,
     cursor: Cursor,
 }
@@ -66,25 +66,25 @@ pub(crate) struct TaskLines {
 #[derive(Default)]
 struct Cursor {
     /// The sequence numbers that are still to be read.
-    left: Range<u64>,
+    remaining_range: Range<u64>,
     /// The time of the last line that was read.
     time_ms: u64,
     /// The index of the next file.
-    file: usize,
+    next_file: usize,
     files_read: usize,
     /// Downloads of the next file and the ones after it.
-    ahead: VecDeque<Fetched>,
+    prefetches: VecDeque<FrameDownload>,
     /// The unread frames of the current file.
-    frames: VecDeque<Frame>,
+    frames: VecDeque<LogFrame>,
     /// The unread lines of the current frame.
-    stored: VecDeque<LogLine>,
+    stored_lines: VecDeque<LogLine>,
     /// The index of the next line in the window.
-    recent: usize,
+    window_index: usize,
     /// The error from reading stored lines, if one occurred since the last gap.
-    unreadable: Option<String>,
+    read_error: Option<String>,
 }
 
-impl TaskLines {
+impl TaskLogReader {
     /// Lists a task's files and returns a reader. `window` holds the task's in-memory lines.
     pub(crate) async fn open(
         store: &Store,
@@ -92,73 +92,77 @@ impl TaskLines {
         (generation, rank): (Generation, Rank),
         window: Vec<LogLine>,
     ) -> Self {
-        let (store, folder) = (store.clone(), keys::logs(job, generation, rank));
-        let mut lines = Self {
+        let store = store.clone();
+        let folder = keys::logs(job, generation, rank);
+        let mut reader = Self {
             generation,
             rank,
             store,
             folder,
             files: Vec::new(),
-            kept: None,
-            unlisted: None,
+            cached_file: None,
+            list_error: None,
             window,
             cursor: Cursor::default(),
         };
-        lines.finds_files(u64::MAX).await;
-        lines
+        reader.refresh_files(u64::MAX).await;
+        reader
     }
 
     /// Lists the files again. Switches to the new list and returns `true` if it has a new file that
     /// starts before line `end` and could contain unread lines.
-    async fn finds_files(&mut self, end: u64) -> bool {
-        let listed = Listing::read(&self.store, &self.folder).await;
-        self.unlisted = listed.as_ref().err().map(ToString::to_string);
-        let Ok(Listing { files, .. }) = listed else { return false };
+    async fn refresh_files(&mut self, end: u64) -> bool {
+        let listing = LogListing::read(&self.store, &self.folder).await;
+        self.list_error = listing.as_ref().err().map(ToString::to_string);
+        let Ok(LogListing { files, .. }) = listing else { return false };
 
-        let start = file_with(&files, self.cursor.left.start);
-        let is_new = |file: &File| self.files.get(file_with(&self.files, file.first)) != Some(file);
-        if !files[start..].iter().take_while(|file| file.first < end).any(is_new) {
+        let start = file_index_for(&files, self.cursor.remaining_range.start);
+        let is_new = |file: &LogFile| {
+            self.files.get(file_index_for(&self.files, file.first_line)) != Some(file)
+        };
+        if !files[start..].iter().take_while(|file| file.first_line < end).any(is_new) {
             return false;
         }
 
-        (self.files, self.cursor.file) = (files, start);
-        self.cursor.ahead.clear();
+        self.files = files;
+        self.cursor.next_file = start;
+        self.cursor.prefetches.clear();
         true
     }
 
     /// Restarts reading with this range of sequence numbers.
-    pub(crate) fn seek(&mut self, numbers: Range<u64>) {
+    pub(crate) fn seek(&mut self, sequences: Range<u64>) {
         self.cursor = Cursor {
-            file: file_with(&self.files, numbers.start),
-            recent: self.window.partition_point(|line| line.sequence < numbers.start),
-            left: numbers,
+            next_file: file_index_for(&self.files, sequences.start),
+            window_index: self.window.partition_point(|line| line.sequence < sequences.start),
+            remaining_range: sequences,
             ..Cursor::default()
         };
     }
 
     /// Returns the sequence numbers that are still to be read.
-    pub(crate) fn left(&self) -> Range<u64> {
-        self.cursor.left.clone()
+    pub(crate) fn remaining_range(&self) -> Range<u64> {
+        self.cursor.remaining_range.clone()
     }
 
     /// Returns the first sequence number of the last frame that starts before line `end`.
     pub(crate) async fn frame_before(&mut self, end: u64) -> u64 {
-        let file = self.files.get(file_with(&self.files, end.saturating_sub(1))).copied();
-        let Some(file) = file.filter(|file| file.first < end) else { return 0 };
+        let file = self.files.get(file_index_for(&self.files, end.saturating_sub(1))).copied();
+        let Some(file) = file.filter(|file| file.first_line < end) else { return 0 };
         if file.merged.is_none() {
-            return file.first;
+            return file.first_line;
         }
 
         // Ignore errors here, because the read that follows reports them.
-        let Ok(Ok(frames)) = self.fetch(file).await else { return file.first };
-        let first = frames.iter().map(|frame| frame.first).rfind(|first| *first < end);
-        self.kept = Some((file, frames));
-        first.unwrap_or(file.first)
+        let Ok(Ok(frames)) = self.fetch(file).await else { return file.first_line };
+        let first = frames.iter().map(|frame| frame.first_line).rfind(|first| *first < end);
+        self.cached_file = Some((file, frames));
+        first.unwrap_or(file.first_line)
     }
 
     /// Skips the files that lie entirely outside this time range.
-    pub(crate) async fn narrow(&mut self, times: &Range<u64>) {
-        let Range { mut start, mut end } = self.left();
+    pub(crate) async fn narrow_to_time_range(&mut self, times: &Range<u64>) {
+        let Range { mut start, mut end } = self.remaining_range();
         if times.start > 0 {
             start = start.max(self.bisect(times.start, true).await.start);
         }
@@ -171,19 +175,20 @@ impl TaskLines {
     /// Returns a range from a line before `time_ms` to a line at or after it, both at the start of
     /// a file. At an unreadable file, `prefers_earlier` decides in which half the search continues.
     async fn bisect(&self, time_ms: u64, prefers_earlier: bool) -> Range<u64> {
-        let (mut files, mut found) = (0..self.files.len(), 0..u64::MAX);
+        let mut files = 0..self.files.len();
+        let mut bounds = 0..u64::MAX;
         while !files.is_empty() {
             let middle = files.start.midpoint(files.end);
             let frames = self.fetch(self.files[middle]).await.ok().and_then(Result::ok);
             let lines = match frames.and_then(|frames| frames.into_iter().next()) {
-                Some(frame) => decode(frame, 2).await.unwrap_or_default(),
+                Some(frame) => decode_frame(frame, 2).await.unwrap_or_default(),
                 None => Vec::new(),
             };
 
             let first = lines.iter().find(|line| line.stream != LogStream::Gap);
             match first {
-                Some(line) if line.time_ms < time_ms => found.start = line.sequence,
-                Some(line) => found.end = line.sequence,
+                Some(line) if line.time_ms < time_ms => bounds.start = line.sequence,
+                Some(line) => bounds.end = line.sequence,
                 None => {}
             }
             match first.map_or(prefers_earlier, |line| line.time_ms >= time_ms) {
@@ -191,17 +196,17 @@ impl TaskLines {
                 false => files.start = middle + 1,
             }
         }
-        found
+        bounds
     }
 
     /// Returns the next line that `selection` includes.
-    pub(crate) async fn next(&mut self, selection: &Selection) -> Option<LogLine> {
+    pub(crate) async fn next_selected(&mut self, selection: &LogFilter) -> Option<LogLine> {
         loop {
             // Yield to other tasks, because a search can take long.
             consume_budget().await;
-            let before_ms = self.cursor.time_ms;
+            let previous_line_ms = self.cursor.time_ms;
             let line = self.read().await?;
-            if selection.takes(&line, before_ms) {
+            if selection.includes(&line, previous_line_ms) {
                 return Some(line);
             }
         }
@@ -209,58 +214,72 @@ impl TaskLines {
 
     /// Returns the next line or gap.
     pub(crate) async fn read(&mut self) -> Option<LogLine> {
-        while !self.cursor.left.is_empty() {
-            if self.cursor.stored.is_empty()
+        while !self.cursor.remaining_range.is_empty() {
+            if self.cursor.stored_lines.is_empty()
                 && let Some(frame) = self.cursor.frames.pop_front()
             {
-                match decode(frame, usize::MAX).await {
-                    Ok(lines) => self.cursor.stored = lines.into(),
-                    Err(why) => self.note_unreadable(&why),
+                match decode_frame(frame, usize::MAX).await {
+                    Ok(lines) => self.cursor.stored_lines = lines.into(),
+                    Err(reason) => self.record_read_error(&reason),
                 }
                 continue;
             }
-            if self.cursor.stored.is_empty() && self.cursor.file < self.files.len() {
+            if self.cursor.stored_lines.is_empty() && self.cursor.next_file < self.files.len() {
                 self.read_file().await;
                 continue;
             }
 
-            let next = self.cursor.left.start;
-            let fronts = [self.cursor.stored.front(), self.window.get(self.cursor.recent)];
-            let [stored, recent] = fronts.map(|line| line.map(|line| line.sequence));
-            let is_recent =
-                stored.is_none_or(|stored| recent.is_some_and(|recent| recent < stored));
-            let Some(line) = fronts[usize::from(is_recent)] else {
-                let why = self.cursor.unreadable.take().or_else(|| self.unlisted.clone())?;
-                self.cursor.left.end = next;
-                return Some(gap(next, 0, format!("later lines are missing: {why}")));
+            let next_sequence = self.cursor.remaining_range.start;
+            let candidates =
+                [self.cursor.stored_lines.front(), self.window.get(self.cursor.window_index)];
+            let [stored_sequence, window_sequence] =
+                candidates.map(|line| line.map(|line| line.sequence));
+            let is_from_window = stored_sequence.is_none_or(|stored_sequence| {
+                window_sequence.is_some_and(|window_sequence| window_sequence < stored_sequence)
+            });
+            let Some(line) = candidates[usize::from(is_from_window)] else {
+                let reason = self.cursor.read_error.take().or_else(|| self.list_error.clone())?;
+                self.cursor.remaining_range.end = next_sequence;
+                return Some(gap_line(
+                    next_sequence,
+                    0,
+                    format!("later lines are missing: {reason}"),
+                ));
             };
 
-            let (sequence, time_ms, is_note) =
-                (line.sequence, line.time_ms, line.stream == LogStream::Gap);
-            let follows_gap = sequence > next || (sequence == next && is_note);
-            if follows_gap && stored.is_none() && self.finds_more(time_ms).await {
+            let sequence = line.sequence;
+            let time_ms = line.time_ms;
+            let is_gap_line = line.stream == LogStream::Gap;
+            let follows_gap =
+                sequence > next_sequence || (sequence == next_sequence && is_gap_line);
+            if follows_gap && stored_sequence.is_none() && self.wait_for_upload(time_ms).await {
                 continue;
             }
 
             // A gap line from the worker already explains the gap, unless an unreadable file is
             // also involved.
-            if sequence > next && (!is_note || self.cursor.unreadable.is_some()) {
-                let why = self.cursor.unreadable.take().or_else(|| self.unlisted.clone());
-                let (count, why) = (sequence - next, why.as_deref().unwrap_or(NOT_KEPT));
+            if sequence > next_sequence && (!is_gap_line || self.cursor.read_error.is_some()) {
+                let reason = self.cursor.read_error.take().or_else(|| self.list_error.clone());
+                let count = sequence - next_sequence;
+                let reason = reason.as_deref().unwrap_or(NOT_SAVED_REASON);
                 let noun = if count == 1 { "line is" } else { "lines are" };
-                self.cursor.left.start = sequence;
-                return Some(gap(sequence - 1, time_ms, format!("{count} {noun} missing: {why}")));
+                self.cursor.remaining_range.start = sequence;
+                return Some(gap_line(
+                    sequence - 1,
+                    time_ms,
+                    format!("{count} {noun} missing: {reason}"),
+                ));
             }
 
-            self.cursor.recent += usize::from(is_recent);
-            let line = match is_recent {
-                true => self.window[self.cursor.recent - 1].clone(),
-                false => self.cursor.stored.pop_front()?,
+            self.cursor.window_index += usize::from(is_from_window);
+            let line = match is_from_window {
+                true => self.window[self.cursor.window_index - 1].clone(),
+                false => self.cursor.stored_lines.pop_front()?,
             };
-            if sequence >= next {
-                self.cursor.left.start = sequence.saturating_add(1);
+            if sequence >= next_sequence {
+                self.cursor.remaining_range.start = sequence.saturating_add(1);
                 self.cursor.time_ms = time_ms;
-                self.cursor.unreadable.take_if(|_| !is_recent);
+                self.cursor.read_error.take_if(|_| !is_from_window);
                 return Some(line);
             }
         }
@@ -269,92 +288,95 @@ impl TaskLines {
 
     /// Waits for the upload of lines printed before `time_ms`. Returns `false` if no new file
     /// appears.
-    async fn finds_more(&mut self, time_ms: u64) -> bool {
+    async fn wait_for_upload(&mut self, time_ms: u64) -> bool {
         let age = Duration::from_millis(api::now_ms().saturating_sub(time_ms));
-        let deadline = Instant::now() + STORE_WAIT.saturating_sub(age);
+        let deadline = Instant::now() + UPLOAD_TIMEOUT.saturating_sub(age);
         loop {
-            let has_more = self.finds_files(u64::MAX).await;
+            let has_more = self.refresh_files(u64::MAX).await;
             if has_more || Instant::now() >= deadline {
                 return has_more;
             }
-            sleep(STORE_POLL).await;
+            sleep(STORE_POLL_INTERVAL).await;
         }
     }
 
     async fn read_file(&mut self) {
-        let (index, next) = (self.cursor.file, self.cursor.left.start);
+        let index = self.cursor.next_file;
+        let next_sequence = self.cursor.remaining_range.start;
         let file = self.files[index];
         // The listing may have missed a merged file and its parts.
-        if file.first > next && self.finds_files(file.first).await {
+        if file.first_line > next_sequence && self.refresh_files(file.first_line).await {
             return;
         }
 
-        let fetched = self.cursor.ahead.pop_front().unwrap_or_else(|| self.fetch(file));
+        let download = self.cursor.prefetches.pop_front().unwrap_or_else(|| self.fetch(file));
         // Prefetch more as the read goes on, but only one file at a time for merged files, which
         // are large.
-        let wanted = self.files.partition_point(|file| file.first < self.cursor.left.end);
-        let most = if file.merged.is_some() { 1 } else { AHEAD_MAX };
-        let end = wanted.min(index + 1 + self.cursor.files_read.min(most));
-        for later in index + 1 + self.cursor.ahead.len()..end {
-            self.cursor.ahead.push_back(self.fetch(self.files[later]));
+        let needed_files =
+            self.files.partition_point(|file| file.first_line < self.cursor.remaining_range.end);
+        let max_prefetch = if file.merged.is_some() { 1 } else { MAX_PREFETCHED_FILES };
+        let end = needed_files.min(index + 1 + self.cursor.files_read.min(max_prefetch));
+        for file_index in index + 1 + self.cursor.prefetches.len()..end {
+            self.cursor.prefetches.push_back(self.fetch(self.files[file_index]));
         }
 
-        self.cursor.file += 1;
+        self.cursor.next_file += 1;
         self.cursor.files_read += 1;
-        match fetched.await.unwrap_or_else(|panic| Err(Unread::because(panic))) {
+        match download.await.unwrap_or_else(|panic| Err(FetchError::from_reason(panic))) {
             Ok(mut frames) => {
-                let later = frames.partition_point(|frame| frame.first <= next);
-                self.cursor.frames = frames.split_off(later.saturating_sub(1)).into();
+                let next_frame = frames.partition_point(|frame| frame.first_line <= next_sequence);
+                self.cursor.frames = frames.split_off(next_frame.saturating_sub(1)).into();
             }
-            Err(Unread { why, is_gone }) => {
-                let is_merged = is_gone && self.finds_files(u64::MAX).await;
+            Err(FetchError { reason, is_not_found }) => {
+                let is_merged = is_not_found && self.refresh_files(u64::MAX).await;
                 if !is_merged {
-                    self.note_unreadable(&why);
+                    self.record_read_error(&reason);
                 }
             }
         }
     }
 
     /// Records an error for the current file.
-    fn note_unreadable(&mut self, why: &str) {
-        let key = self.files[self.cursor.file - 1].key(&self.folder);
-        self.cursor.unreadable = Some(format!("`{key}`: {why}"));
+    fn record_read_error(&mut self, reason: &str) {
+        let key = self.files[self.cursor.next_file - 1].key(&self.folder);
+        self.cursor.read_error = Some(format!("`{key}`: {reason}"));
     }
 
-    fn fetch(&self, file: File) -> Fetched {
-        let (store, key) = (self.store.clone(), file.key(&self.folder));
-        let kept = self
-            .kept
+    fn fetch(&self, file: LogFile) -> FrameDownload {
+        let store = self.store.clone();
+        let key = file.key(&self.folder);
+        let cached_frames = self
+            .cached_file
             .as_ref()
             .filter(|(cached, _)| *cached == file)
             .map(|(_, frames)| frames.clone());
         AbortOnDropHandle::new(tokio::spawn(async move {
-            if let Some(frames) = kept {
+            if let Some(frames) = cached_frames {
                 return Ok(frames);
             }
 
-            let bytes = store.get_bounded(&key, FILE_BYTES_MAX).await;
-            let bytes = bytes.map_err(|error| Unread {
-                is_gone: error.is_not_found(),
-                why: error.to_string(),
+            let bytes = store.get_bounded(&key, MAX_FILE_BYTES).await;
+            let bytes = bytes.map_err(|error| FetchError {
+                is_not_found: error.is_not_found(),
+                reason: error.to_string(),
             })?;
-            let frames = tokio::task::spawn_blocking(move || Frame::split(file, bytes)).await;
-            frames.map_err(Unread::because)?.map_err(Unread::because)
+            let frames = tokio::task::spawn_blocking(move || LogFrame::split(file, bytes)).await;
+            frames.map_err(FetchError::from_reason)?.map_err(FetchError::from_reason)
         }))
     }
 }
 
 /// Returns the index of the file that would contain this line.
-fn file_with(files: &[File], number: u64) -> usize {
-    files.partition_point(|file| file.first <= number).saturating_sub(1)
+fn file_index_for(files: &[LogFile], number: u64) -> usize {
+    files.partition_point(|file| file.first_line <= number).saturating_sub(1)
 }
 
 /// Decodes up to `max_lines` lines from the start of a frame.
-async fn decode(frame: Frame, most: usize) -> Result<Vec<LogLine>, String> {
-    let lines = tokio::task::spawn_blocking(move || frame.lines(most)).await;
+async fn decode_frame(frame: LogFrame, max_lines: usize) -> Result<Vec<LogLine>, String> {
+    let lines = tokio::task::spawn_blocking(move || frame.read_lines(max_lines)).await;
     lines.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-fn gap(sequence: u64, time_ms: u64, text: String) -> LogLine {
+fn gap_line(sequence: u64, time_ms: u64, text: String) -> LogLine {
     LogLine { sequence, time_ms, stream: LogStream::Gap, text }
 }

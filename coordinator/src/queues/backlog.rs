@@ -11,35 +11,42 @@ use std::time::Duration;
 
 use api::{Name, lock, now_ms, pb};
 use history::metrics::logged;
-use queue::{Endpoint, Figures, MEASURE, Queue};
+use queue::{BacklogStats, Endpoint, METRICS_INTERVAL, Queue};
 use store::Store;
 use tracing::warn;
 
-use crate::journal::{HELD_MS, Journal};
-use crate::leader::attempts::{AttemptError, in_time};
+use crate::journal::{MAX_BUFFER_MS, MetricsJournal};
+use crate::leader::attempts::{StoreRequestError, with_timeout};
 
-const SIZE: &str = "backlog:size";
-const MEASURE_MS: u64 = MEASURE.as_millis() as u64;
+const BACKLOG_SIZE_METRIC: &str = "backlog:size";
+const SAMPLE_INTERVAL_MS: u64 = METRICS_INTERVAL.as_millis() as u64;
 /// Time limit for each store request while zeros are restored.
-const STORE_WAIT: Duration = Duration::from_secs(10);
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes backlog metrics. Maps each endpoint whose last stored point is zero to the workload that
 /// holds its metrics.
 #[derive(Default)]
-pub(super) struct Idle(Mutex<BTreeMap<Name, Name>>);
+pub(super) struct BacklogRecorder(Mutex<BTreeMap<Name, Name>>);
 
-impl Idle {
+impl BacklogRecorder {
     /// Records one sample of an endpoint's backlog.
-    pub(super) async fn measure(&self, journal: &Journal, endpoint: &Endpoint, figures: Figures) {
-        let Some(workload) = workload(endpoint) else { return };
+    pub(super) async fn record_sample(
+        &self,
+        journal: &MetricsJournal,
+        endpoint: &Endpoint,
+        stats: BacklogStats,
+    ) {
+        let Some(workload) = metrics_workload(endpoint) else { return };
         let was_idle = lock(&self.0).remove(&endpoint.name).is_some_and(|it| it == *workload);
         let replicas = endpoint.variants.iter().map(|variant| variant.replicas.len()).sum();
-        let run = points(workload, now_ms(), figures, replicas);
+        let run_points = backlog_points(workload, now_ms(), stats, replicas);
 
-        let is_idle = figures == Figures::default();
+        let is_idle = stats == BacklogStats::default();
         if is_idle && was_idle {
-            journal.hold(run);
-        } else if let Err(status) = journal.append(pb::LogPointsRequest { runs: vec![run] }).await {
+            journal.buffer_points(run_points);
+        } else if let Err(status) =
+            journal.append(pb::LogPointsRequest { runs: vec![run_points] }).await
+        {
             return warn!(endpoint = %endpoint.name, "cannot store the metrics of a backlog: {}", status.message());
         }
         if is_idle {
@@ -50,49 +57,64 @@ impl Idle {
 
 /// Adds the zeros that previous leaders had buffered to the journal. Call this after the journal is
 /// replayed, and before any request completes in this term.
-pub(super) async fn restore(
-    journal: &Journal,
+pub(super) async fn restore_buffered_zeros(
+    journal: &MetricsJournal,
     store: &Store,
     endpoint: &Endpoint,
     queue: &Queue,
-) -> Result<(), AttemptError> {
-    let Some(workload) = workload(endpoint) else { return Ok(()) };
-    let unwritten = journal.unwritten(workload.as_str()).remove(SIZE).unwrap_or_default();
-    let stored = in_time(STORE_WAIT, logged::last(store, workload, SIZE)).await?;
-    let all = unwritten.into_iter().map(|point| (point.time_ms.cast_unsigned(), point.value.0));
-    let last = all.chain(stored.map(|point| (point.time_ms, point.value))).max_by_key(|(time_ms, _)| *time_ms);
-    let Some((last_ms, _)) = last.filter(|(_, size)| *size == 0.0) else { return Ok(()) };
+) -> Result<(), StoreRequestError> {
+    let Some(workload) = metrics_workload(endpoint) else { return Ok(()) };
+    let journal_points =
+        journal.unflushed_points(workload.as_str()).remove(BACKLOG_SIZE_METRIC).unwrap_or_default();
+    let stored_point =
+        with_timeout(STORE_TIMEOUT, logged::last_point(store, workload, BACKLOG_SIZE_METRIC))
+            .await?;
+    let samples =
+        journal_points.into_iter().map(|point| (point.time_ms.cast_unsigned(), point.value.0));
+    let last_sample = samples
+        .chain(stored_point.map(|point| (point.time_ms, point.value)))
+        .max_by_key(|(time_ms, _)| *time_ms);
+    let Some((last_ms, _)) = last_sample.filter(|(_, size)| *size == 0.0) else { return Ok(()) };
 
-    let oldest_ms = in_time(STORE_WAIT, queue.oldest_ms()).await?;
-    for time_ms in held_times(last_ms, oldest_ms, now_ms()) {
-        journal.hold(points(workload, time_ms, Figures::default(), 0));
+    let oldest_ms = with_timeout(STORE_TIMEOUT, queue.oldest_ms()).await?;
+    for time_ms in buffered_sample_times(last_ms, oldest_ms, now_ms()) {
+        journal.buffer_points(backlog_points(workload, time_ms, BacklogStats::default(), 0));
     }
     Ok(())
 }
 
 /// Returns the sample times after the last stored zero at which the queue was still empty, limited
 /// to how long a leader buffers points.
-fn held_times(last_ms: u64, oldest_ms: Option<u64>, now_ms: u64) -> impl Iterator<Item = u64> {
-    let longest_ms = last_ms.saturating_add(HELD_MS + 3 * MEASURE_MS);
-    let end_ms = oldest_ms.unwrap_or(now_ms).min(now_ms).min(longest_ms);
-    (last_ms..end_ms).step_by(MEASURE_MS as usize).skip(1)
+fn buffered_sample_times(
+    last_ms: u64,
+    oldest_ms: Option<u64>,
+    now_ms: u64,
+) -> impl Iterator<Item = u64> {
+    let latest_possible_ms = last_ms.saturating_add(MAX_BUFFER_MS + 3 * SAMPLE_INTERVAL_MS);
+    let end_ms = oldest_ms.unwrap_or(now_ms).min(now_ms).min(latest_possible_ms);
+    (last_ms..end_ms).step_by(SAMPLE_INTERVAL_MS as usize).skip(1)
 }
 
 /// Returns the workload that holds an endpoint's backlog metrics. All variants share one queue, so
 /// this is the first variant's.
-fn workload(endpoint: &Endpoint) -> Option<&Name> {
+fn metrics_workload(endpoint: &Endpoint) -> Option<&Name> {
     endpoint.variants.iter().find_map(|variant| variant.id.as_ref())
 }
 
-fn points(workload: &Name, time_ms: u64, figures: Figures, replicas: usize) -> pb::RunPoints {
-    let size = figures.size as f64;
-    let age_ms = time_ms.saturating_sub(figures.oldest_ms.unwrap_or(time_ms));
+fn backlog_points(
+    workload: &Name,
+    time_ms: u64,
+    stats: BacklogStats,
+    replicas: usize,
+) -> pb::RunPoints {
+    let size = stats.size as f64;
+    let age_ms = time_ms.saturating_sub(stats.oldest_ms.unwrap_or(time_ms));
     let values = [
-        (SIZE, size),
+        (BACKLOG_SIZE_METRIC, size),
         ("backlog:per_replica", size / replicas.max(1) as f64),
-        ("backlog:without_capacity", f64::from(figures.size > 0 && replicas == 0)),
+        ("backlog:without_capacity", f64::from(stats.size > 0 && replicas == 0)),
         ("backlog:age", age_ms as f64 / 1e3),
-        ("backlog:expired", figures.expired as f64),
+        ("backlog:expired", stats.expired as f64),
     ];
 
     let time_ms = time_ms.cast_signed();
@@ -111,12 +133,13 @@ mod tests {
 
     #[test]
     fn zeros_are_restored_until_the_oldest_request_and_for_at_most_an_hour() {
-        let times = |oldest_ms, now_ms| Vec::from_iter(held_times(5_000, oldest_ms, now_ms));
+        let times =
+            |oldest_ms, now_ms| Vec::from_iter(buffered_sample_times(5_000, oldest_ms, now_ms));
         assert_eq!(times(None, 36_000), [15_000, 25_000, 35_000]);
         assert_eq!(times(Some(25_000), 36_000), [15_000]);
         // This leader's clock is behind.
         assert!(times(None, 0).is_empty());
         // The cluster was stopped for days.
-        assert_eq!(times(None, 100 * HELD_MS).last(), Some(&(HELD_MS + 25_000)));
+        assert_eq!(times(None, 100 * MAX_BUFFER_MS).last(), Some(&(MAX_BUFFER_MS + 25_000)));
     }
 }

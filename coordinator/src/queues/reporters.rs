@@ -6,28 +6,34 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use api::{NodeId, lock};
-use queue::News;
+use queue::QueueUpdate;
 
 use crate::raft_node::RaftHandle;
 
 /// A coordinator is silent after this time without a report.
-const SILENCE: Duration = Duration::from_secs(4);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The time of each coordinator's last report.
 #[derive(Default)]
-pub(crate) struct Reporters(Mutex<BTreeMap<NodeId, Instant>>);
+pub(crate) struct QueueReportTracker(Mutex<BTreeMap<NodeId, Instant>>);
 
-impl Reporters {
-    pub(crate) fn hear(&self, node: NodeId, folders: &BTreeSet<String>) {
-        folders.iter().for_each(|folder| News::Reported(folder.clone()).publish());
-        let mut heard = lock(&self.0);
-        heard.retain(|_, at| at.elapsed() < SILENCE);
-        heard.insert(node, Instant::now());
+impl QueueReportTracker {
+    pub(crate) fn record_report(&self, node: NodeId, folders: &BTreeSet<String>) {
+        folders.iter().for_each(|folder| QueueUpdate::Reported(folder.clone()).publish());
+        let mut last_reports = lock(&self.0);
+        last_reports.retain(|_, reported_at| reported_at.elapsed() < SILENCE_TIMEOUT);
+        last_reports.insert(node, Instant::now());
     }
 
-    pub(super) fn hears_all(&self, raft: &RaftHandle) -> bool {
-        let (own, seats, heard) = (raft.status().node, raft.members().seats, lock(&self.0));
-        let is_heard = |node: NodeId| heard.get(&node).is_some_and(|at| at.elapsed() < SILENCE);
-        seats.iter().all(|seat| seat.node == own || is_heard(seat.node))
+    pub(super) fn all_are_reporting(&self, raft: &RaftHandle) -> bool {
+        let local_node = raft.status().node;
+        let members = raft.members().members;
+        let last_reports = lock(&self.0);
+        let is_reporting = |node: NodeId| {
+            last_reports
+                .get(&node)
+                .is_some_and(|reported_at| reported_at.elapsed() < SILENCE_TIMEOUT)
+        };
+        members.iter().all(|member| member.node == local_node || is_reporting(member.node))
     }
 }

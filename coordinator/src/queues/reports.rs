@@ -11,61 +11,71 @@ use std::time::Duration;
 use api::pb;
 use api::protocol::command::Command;
 use api::records::KIND_ENDPOINT;
-use queue::News;
+use queue::QueueUpdate;
 use serde::de::IgnoredAny;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Status};
 
-use super::{ASYNCHRONOUS, with_word};
-use crate::leader::leadership::Leadership;
-use crate::rpc::forward::Forwarder;
+use super::{ASYNC_JSON_KEY, parse_records_containing};
+use crate::leader::leadership::LeaderHandle;
+use crate::rpc::forward::LeaderForwarder;
 use crate::rpc::status::leadership_lost;
 
-const INTERVAL: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// An unacknowledged report is sent again after this time.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends reports until the future is dropped.
-pub(crate) async fn send(forwarder: Forwarder) {
-    let mut news = News::subscribe();
+pub(crate) async fn run_reporter(forwarder: LeaderForwarder) {
+    let mut events = QueueUpdate::subscribe();
     // Start by reporting all queues (the empty folder name), since this coordinator may have been
     // killed between accepting a request and reporting it.
-    let (mut folders, mut sent) = (BTreeSet::from([String::new()]), Instant::now());
-    let mut pause = INTERVAL;
+    let mut folders = BTreeSet::from([String::new()]);
+    let mut last_sent_at = Instant::now();
+    let mut delay = REPORT_INTERVAL;
 
     loop {
-        while let Ok(received) = timeout_at(sent + pause, news.recv()).await {
-            match received {
-                Ok(News::Stored(folder, _)) => folders.insert(folder),
-                Ok(News::Reported(_)) => continue,
+        while let Ok(event) = timeout_at(last_sent_at + delay, events.recv()).await {
+            match event {
+                Ok(QueueUpdate::Stored(folder, _)) => folders.insert(folder),
+                Ok(QueueUpdate::Reported(_)) => continue,
                 Err(RecvError::Lagged(_)) => folders.insert(String::new()),
                 Err(RecvError::Closed) => return,
             };
-            pause = PAUSE;
-            if sent.elapsed() >= pause {
+            delay = MIN_REPORT_INTERVAL;
+            if last_sent_at.elapsed() >= delay {
                 break;
             }
         }
 
         let has_queues = || {
             let records = forwarder.raft.records();
-            !with_word::<IgnoredAny>(&records, KIND_ENDPOINT, ASYNCHRONOUS).is_empty()
+            !parse_records_containing::<IgnoredAny>(&records, KIND_ENDPOINT, ASYNC_JSON_KEY)
+                .is_empty()
         };
         let is_needed = forwarder.raft.members().has_peers()
             && (folders.iter().any(|folder| !folder.is_empty()) || has_queues());
 
         // After a failure, the folders stay for the next report.
-        if is_needed && matches!(timeout(ANSWER_WAIT, tell(&forwarder, &folders)).await, Ok(Ok(())))
+        if is_needed
+            && matches!(
+                timeout(RESPONSE_TIMEOUT, send_report(&forwarder, &folders)).await,
+                Ok(Ok(()))
+            )
         {
             folders.clear();
         }
-        (sent, pause) = (Instant::now(), INTERVAL);
+        last_sent_at = Instant::now();
+        delay = REPORT_INTERVAL;
     }
 }
 
-async fn tell(forwarder: &Forwarder, folders: &BTreeSet<String>) -> Result<(), Status> {
+async fn send_report(
+    forwarder: &LeaderForwarder,
+    folders: &BTreeSet<String>,
+) -> Result<(), Status> {
     let command = Command::Queued { node: forwarder.peers.node, folders: folders.clone() };
     let request = Request::new(pb::ExecuteRequest {
         request_id: "queued".into(),
@@ -76,8 +86,16 @@ async fn tell(forwarder: &Forwarder, folders: &BTreeSet<String>) -> Result<(), S
     // A leader already knows its own requests, and its successor lists them. It only has to confirm
     // that it still leads.
     let raft = forwarder.raft.clone();
-    let here = move |_: Leadership, _: pb::ExecuteRequest| async move {
-        raft.confirm().await.map(|()| pb::ExecuteReply::default()).map_err(|_| leadership_lost())
+    let handle_locally = move |_: LeaderHandle, _: pb::ExecuteRequest| async move {
+        raft.confirm_leadership()
+            .await
+            .map(|()| pb::ExecuteReply::default())
+            .map_err(|_| leadership_lost())
     };
-    forwarder.answer(request, here, async |mut rpc, r| rpc.execute(r).await).await.map(drop)
+    forwarder
+        .route_to_leader(request, handle_locally, async |mut rpc, request| {
+            rpc.execute(request).await
+        })
+        .await
+        .map(drop)
 }

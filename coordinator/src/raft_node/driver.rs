@@ -18,38 +18,38 @@ use std::time::{Duration, Instant};
 
 use api::NodeId;
 use api::lock;
-use coordinator_core::members::Members;
-use coordinator_core::{DecodeError, Outcome, Records, Transaction};
+use coordinator_core::members::RaftMembership;
+use coordinator_core::{DecodeError, Records, Transaction, TransactionOutcome};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 use tokio::sync::oneshot;
 
-use super::folder::FolderError;
-use super::handle::{Input, Proposal, ProposeError, RaftStatus, Shared};
+use super::folder::RaftFolderError;
+use super::handle::{Proposal, ProposeError, RaftInput, RaftStatus, SharedRaftState};
 use super::options::RaftOptions;
-use super::outbox::Outgoing;
-use super::probes::Probes;
+use super::outbox::OutgoingMessage;
+use super::probes::ProbeThrottle;
 use super::snapshot;
-use super::storage::{Batch, LogStore, Position};
+use super::storage::{LogPosition, LogStore, WriteBatch};
 use super::transport::Transport;
-use super::{entry, group};
+use super::{entry, membership};
 
 /// The maximum number of inputs that share one disk write.
-const INPUTS_PER_TURN: usize = 256;
+const MAX_INPUTS_PER_BATCH: usize = 256;
 /// The size limit for combining several proposals into one message.
-const PROPOSED_BYTES_MAX: usize = 1 << 20;
+const MAX_PROPOSAL_BATCH_BYTES: usize = 1 << 20;
 /// At this size, the log's older half is replaced by a snapshot, even if it has few entries.
-const LOG_BYTES_MAX: u64 = 64 << 20;
+const MAX_LOG_BYTES: u64 = 64 << 20;
 /// A snapshot triggered by log size needs at least this many new entries.
-const SNAPSHOT_WORTH: u64 = 16;
+const MIN_ENTRIES_PER_SNAPSHOT: u64 = 16;
 
 /// Why the node cannot continue.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Fatal {
+pub(super) enum FatalError {
     /// The disk failed.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] RaftFolderError),
     /// raft-rs failed.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
@@ -84,175 +84,181 @@ pub(super) enum Fatal {
 }
 
 /// A proposal that is in the log but not applied yet.
-struct Pending {
+struct PendingProposal {
     term: u64,
     proposal: Proposal,
 }
 
 /// A proposal's result, held back until the new records are visible.
-struct Answer {
-    reply: oneshot::Sender<Result<Outcome, ProposeError>>,
-    result: Result<Outcome, ProposeError>,
+struct ProposalReply {
+    reply: oneshot::Sender<Result<TransactionOutcome, ProposeError>>,
+    result: Result<TransactionOutcome, ProposeError>,
 }
 
 /// The components from which a driver is built.
 pub(super) struct DriverParts {
     pub(super) options: RaftOptions,
-    pub(super) raw: RawNode<LogStore>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) raw_node: RawNode<LogStore>,
+    pub(super) shared: Arc<SharedRaftState>,
     pub(super) transport: Transport,
-    pub(super) inputs: Receiver<Input>,
+    pub(super) inputs: Receiver<RaftInput>,
 }
 
 /// The state of the Raft thread.
-pub(super) struct Driver {
+pub(super) struct RaftDriver {
     parts: DriverParts,
-    applied: Position,
+    applied: LogPosition,
     /// Unapplied proposals by log index.
-    pending: BTreeMap<u64, Pending>,
-    answers: Vec<Answer>,
-    probes: Probes,
+    pending: BTreeMap<u64, PendingProposal>,
+    replies: Vec<ProposalReply>,
+    probes: ProbeThrottle,
     /// Records of a received snapshot that is not applied yet.
-    received: Option<(Position, Records)>,
+    received_snapshot: Option<(LogPosition, Records)>,
     /// The log index at which a failed snapshot is retried.
-    snapshot_retry: u64,
+    snapshot_retry_index: u64,
     /// Whether the members or signing keys have changed since the last snapshot.
     needs_snapshot: bool,
     /// Whether the members have changed since they were last published.
-    has_regrouped: bool,
+    members_changed: bool,
     /// The number of the latest leadership check that was passed to raft-rs.
-    asked: u64,
+    requested_check: u64,
     /// The number of the latest leadership check that raft-rs has confirmed.
-    confirmed: u64,
+    confirmed_check: u64,
     /// The version of the record from which the keys were last loaded.
     keys_version: u64,
 }
 
-impl Driver {
+impl RaftDriver {
     pub(super) fn new(parts: DriverParts) -> Self {
-        let applied = parts.raw.store().snapshot_position();
+        let applied = parts.raw_node.store().snapshot_position();
         Self {
             parts,
             applied,
             pending: BTreeMap::new(),
-            answers: Vec::new(),
-            probes: Probes::default(),
-            received: None,
-            snapshot_retry: 0,
+            replies: Vec::new(),
+            probes: ProbeThrottle::default(),
+            received_snapshot: None,
+            snapshot_retry_index: 0,
             needs_snapshot: false,
-            has_regrouped: false,
-            asked: 0,
-            confirmed: 0,
+            members_changed: false,
+            requested_check: 0,
+            confirmed_check: 0,
             keys_version: 0,
         }
     }
 
     /// Reloads the signing keys if their record has changed, and returns whether it has.
-    pub(super) fn load_keys(&mut self) -> Result<bool, Fatal> {
+    pub(super) fn load_keys(&mut self) -> Result<bool, FatalError> {
         let shared = &self.parts.shared;
         let records = shared.records.read().unwrap_or_else(PoisonError::into_inner);
-        let stored = super::stored_keys(&records).filter(|it| it.version != self.keys_version);
-        let Some(stored) = stored else { return Ok(false) };
-        if shared.keys.are_retired_by(&stored.json) {
-            return Err(Fatal::RetiredToken);
+        let keys_record = super::keys_record(&records).filter(|it| it.version != self.keys_version);
+        let Some(keys_record) = keys_record else { return Ok(false) };
+        if shared.keys.are_retired_by(&keys_record.json) {
+            return Err(FatalError::RetiredToken);
         }
 
-        self.keys_version = stored.version;
-        if !shared.keys.load(&stored.json) {
+        self.keys_version = keys_record.version;
+        if !shared.keys.load(&keys_record.json) {
             tracing::error!("{}", super::KEYS_LOCKED);
         }
         Ok(true)
     }
 
     /// Runs until a stop is requested.
-    pub(super) fn run(mut self) -> Result<(), Fatal> {
+    pub(super) fn run(mut self) -> Result<(), FatalError> {
         // The log may contain a newer membership than the snapshot.
-        self.settle()?;
-        if self.parts.raw.store().conf_state().voters == [self.parts.options.section.node.0] {
+        self.process_ready_and_publish()?;
+        if self.parts.raw_node.store().conf_state().voters == [self.parts.options.section.node.0] {
             // No other node can win, so there is no reason to wait for an election timeout.
-            self.parts.raw.campaign()?;
-            self.settle()?;
+            self.parts.raw_node.campaign()?;
+            self.process_ready_and_publish()?;
         }
 
         let interval = self.parts.options.section.heartbeat_interval.0;
         let mut next_tick = Instant::now() + interval;
         while !self.parts.shared.stopping.load(Ordering::Acquire) {
-            self.take_inputs(next_tick.saturating_duration_since(Instant::now()))?;
-            self.take_reports()?;
-            self.take_requests();
+            self.process_inputs(next_tick.saturating_duration_since(Instant::now()))?;
+            self.process_delivery_reports()?;
+            self.process_leadership_requests();
 
             let now = Instant::now();
             if now >= next_tick {
-                self.fix_election_timeout();
-                self.parts.raw.tick();
+                self.set_seeded_election_timeout();
+                self.parts.raw_node.tick();
                 self.probes.tick();
-                self.ask_whether_removed();
+                self.probe_for_removal();
                 // After a pause (slow disk, stopped process) there is only one tick. Several would look
                 // like a lost leader before its messages are read.
                 next_tick = (next_tick + interval).max(now + interval / 2);
             }
-            self.settle()?;
+            self.process_ready_and_publish()?;
         }
 
-        self.parts.raw.mut_store().flush()?;
+        self.parts.raw_node.mut_store().flush()?;
         Ok(())
     }
 
     /// Waits up to `timeout` for an input, then handles a batch of queued inputs.
-    fn take_inputs(&mut self, patience: Duration) -> Result<(), Fatal> {
+    fn process_inputs(&mut self, timeout: Duration) -> Result<(), FatalError> {
         // An error is always a timeout, because `shared` contains a sender.
-        let mut next = self.parts.inputs.recv_timeout(patience).ok();
+        let mut next = self.parts.inputs.recv_timeout(timeout).ok();
         let mut proposals = Vec::new();
-        let mut taken = 0;
+        let mut input_count = 0;
         while let Some(input) = next {
             match input {
-                Input::Message { identity, message, _room } => self.step(identity, *message)?,
-                Input::Propose(proposal) => proposals.push(proposal),
-                Input::Wake => {}
+                RaftInput::Message { identity, message, _permit } => {
+                    self.step(identity, *message)?
+                }
+                RaftInput::Propose(proposal) => proposals.push(proposal),
+                RaftInput::Wake => {}
             }
-            taken += 1;
-            next = if taken < INPUTS_PER_TURN { self.parts.inputs.try_recv().ok() } else { None };
+            input_count += 1;
+            next = if input_count < MAX_INPUTS_PER_BATCH {
+                self.parts.inputs.try_recv().ok()
+            } else {
+                None
+            };
         }
 
         self.propose(proposals)
     }
 
     /// Passes pending leadership checks and leadership transfers to raft-rs.
-    fn take_requests(&mut self) {
-        let DriverParts { raw, shared, .. } = &mut self.parts;
-        shared.is_woken.store(false, Ordering::SeqCst);
-        let asked = shared.asked.load(Ordering::SeqCst);
+    fn process_leadership_requests(&mut self) {
+        let DriverParts { raw_node, shared, .. } = &mut self.parts;
+        shared.is_wake_pending.store(false, Ordering::SeqCst);
+        let requested_check = shared.requested_check.load(Ordering::SeqCst);
         let successor = shared.successor.swap(raft::INVALID_ID, Ordering::SeqCst);
-        if raw.raft.state != StateRole::Leader || self.applied.term != raw.raft.term {
+        if raw_node.raft.state != StateRole::Leader || self.applied.term != raw_node.raft.term {
             return;
         }
 
-        if asked > self.asked {
-            self.asked = asked;
-            raw.read_index(asked.to_le_bytes().to_vec());
+        if requested_check > self.requested_check {
+            self.requested_check = requested_check;
+            raw_node.read_index(requested_check.to_le_bytes().to_vec());
         }
         if successor != raft::INVALID_ID {
-            raw.transfer_leader(successor);
+            raw_node.transfer_leader(successor);
         }
     }
 
     /// Makes a non-voter ask its peers whether it was removed, since it starts no elections and
     /// would otherwise never find out. The node stops only once a peer has stored the removal,
     /// because until then the others may need its vote.
-    fn ask_whether_removed(&mut self) {
-        if self.parts.raw.raft.promotable() {
+    fn probe_for_removal(&mut self) {
+        if self.parts.raw_node.raft.promotable() {
             return;
         }
-        let others = self.parts.shared.members.borrow().others(self.parts.options.section.node);
-        for peer in others {
-            let question = Outgoing { bytes: Vec::new(), is_snapshot: false };
-            self.parts.transport.outbox(peer.0).push(question);
+        let peers = self.parts.shared.members.borrow().peer_ids(self.parts.options.section.node);
+        for peer in peers {
+            let probe = OutgoingMessage { bytes: Vec::new(), is_snapshot: false };
+            self.parts.transport.outbox(peer.0).push(probe);
         }
     }
 
     /// Passes a peer's message to raft-rs.
-    fn step(&mut self, identity: u64, message: Message) -> Result<(), Fatal> {
-        if !self.know_peer(message.from, identity)? {
+    fn step(&mut self, identity: u64, message: Message) -> Result<(), FatalError> {
+        if !self.check_peer_identity(message.from, identity)? {
             return Ok(());
         }
 
@@ -262,22 +268,24 @@ impl Driver {
             message.get_msg_type(),
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
         ) {
-            *lock(&self.parts.shared.led) = Instant::now();
+            *lock(&self.parts.shared.last_leader_contact) = Instant::now();
         }
 
         match message.get_msg_type() {
-            MessageType::MsgHeartbeat => self.check_log(&message)?,
+            MessageType::MsgHeartbeat => self.check_for_lost_entries(&message)?,
             MessageType::MsgSnapshot => {
                 if let Err(cause) = self.receive_snapshot(&message) {
                     tracing::error!(from = %NodeId(message.from), %cause, "refused a snapshot");
                     return Ok(());
                 }
             }
-            _ if self.probes.repeats(&self.parts.raw.raft, &message) => return Ok(()),
+            _ if self.probes.is_repeated_response(&self.parts.raw_node.raft, &message) => {
+                return Ok(());
+            }
             _ => {}
         }
 
-        match self.parts.raw.step(message) {
+        match self.parts.raw_node.step(message) {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(cause) => Err(cause.into()),
@@ -286,12 +294,12 @@ impl Driver {
 
     /// Returns whether a peer's folder identity matches the stored one, and stores it on first
     /// contact. The gRPC service checks this too, but the stored identity may have changed since.
-    fn know_peer(&mut self, peer: u64, identity: u64) -> Result<bool, Fatal> {
-        match self.parts.raw.store().peers().get(&peer) {
-            Some(known) => Ok(*known == identity),
+    fn check_peer_identity(&mut self, peer: u64, identity: u64) -> Result<bool, FatalError> {
+        match self.parts.raw_node.store().peers().get(&peer) {
+            Some(stored_identity) => Ok(*stored_identity == identity),
             None => {
-                self.parts.raw.mut_store().remember_peer(peer, identity)?;
-                lock(&self.parts.shared.identities).insert(peer, identity);
+                self.parts.raw_node.mut_store().store_peer_identity(peer, identity)?;
+                lock(&self.parts.shared.peer_identities).insert(peer, identity);
                 Ok(true)
             }
         }
@@ -300,43 +308,47 @@ impl Driver {
     /// Fails if a heartbeat commits entries that this node lacks. The leader only sends a commit
     /// index that this node has acknowledged, so that means lost data, on which raft-rs would
     /// panic.
-    fn check_log(&self, message: &Message) -> Result<(), Fatal> {
-        let raft = &self.parts.raw.raft;
-        let found = raft.raft_log.last_index();
-        if message.term >= raft.term && message.commit > found {
+    fn check_for_lost_entries(&self, message: &Message) -> Result<(), FatalError> {
+        let raft = &self.parts.raw_node.raft;
+        let last_index = raft.raft_log.last_index();
+        if message.term >= raft.term && message.commit > last_index {
             let node = self.parts.options.section.node;
-            return Err(Fatal::LostLog { node, expected: message.commit, found });
+            return Err(FatalError::LostLog { node, expected: message.commit, found: last_index });
         }
         Ok(())
     }
 
-    /// Reads a snapshot before raft-rs gets it, so that an invalid one can still be refused.
+    /// Reads a snapshot before raft-rs gets it, so that an invalid one can still be rejected.
     fn receive_snapshot(&mut self, message: &Message) -> Result<(), String> {
         let snapshot = message.get_snapshot();
         let metadata = snapshot.get_metadata();
         let records = snapshot::unpack(snapshot.get_data()).map_err(|cause| cause.to_string())?;
-        self.received = Some((Position { index: metadata.index, term: metadata.term }, records));
+        self.received_snapshot =
+            Some((LogPosition { index: metadata.index, term: metadata.term }, records));
         Ok(())
     }
 
     /// Reports to raft-rs which messages were delivered or lost.
-    fn take_reports(&mut self) -> Result<(), Fatal> {
+    fn process_delivery_reports(&mut self) -> Result<(), FatalError> {
         for (peer, outbox) in self.parts.transport.outboxes() {
-            let reports = outbox.reports();
+            let reports = outbox.take_reports();
             if reports.is_removed {
-                return Err(Fatal::Removed);
+                return Err(FatalError::Removed);
             }
-            if let Some(message) = reports.folder_refused {
-                return Err(Fatal::LostFolder { node: self.parts.options.section.node, message });
+            if let Some(message) = reports.folder_rejection {
+                return Err(FatalError::LostFolder {
+                    node: self.parts.options.section.node,
+                    message,
+                });
             }
 
             if reports.unreachable {
-                self.parts.raw.report_unreachable(peer);
+                self.parts.raw_node.report_unreachable(peer);
             }
             if reports.snapshot_lost {
-                self.parts.raw.report_snapshot(peer, SnapshotStatus::Failure);
+                self.parts.raw_node.report_snapshot(peer, SnapshotStatus::Failure);
             } else if reports.snapshot_sent {
-                self.parts.raw.report_snapshot(peer, SnapshotStatus::Finish);
+                self.parts.raw_node.report_snapshot(peer, SnapshotStatus::Finish);
             }
         }
         Ok(())
@@ -344,12 +356,14 @@ impl Driver {
 
     /// Appends proposals to the log in batches, if this node is the leader. Proposals are never
     /// forwarded to another leader, because they are based on this node's records.
-    fn propose(&mut self, mut proposals: Vec<Proposal>) -> Result<(), Fatal> {
+    fn propose(&mut self, mut proposals: Vec<Proposal>) -> Result<(), FatalError> {
         while !proposals.is_empty() {
-            let raft = &self.parts.raw.raft;
+            let raft = &self.parts.raw_node.raft;
             if raft.state != StateRole::Leader {
-                let leader = known(raft.leader_id);
-                proposals.drain(..).for_each(|p| self.answers.push(not_leader(p, leader)));
+                let leader = known_leader(raft.leader_id);
+                proposals
+                    .drain(..)
+                    .for_each(|proposal| self.replies.push(not_leader_reply(proposal, leader)));
                 break;
             }
             let rest = proposals.split_off(batch_length(&proposals));
@@ -358,82 +372,84 @@ impl Driver {
         Ok(())
     }
 
-    fn propose_batch(&mut self, mut batch: Vec<Proposal>) -> Result<(), Fatal> {
+    fn propose_batch(&mut self, mut batch: Vec<Proposal>) -> Result<(), FatalError> {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.parts.options.section.node.0;
         let entry = |proposal: &mut Proposal| {
-            entry::entry(std::mem::take(&mut proposal.data), proposal.regroups)
+            entry::new_entry(std::mem::take(&mut proposal.data), proposal.changes_members)
         };
         message.set_entries(batch.iter_mut().map(entry).collect::<Vec<_>>().into());
 
-        let raw = &mut self.parts.raw;
-        match raw.step(message) {
+        let raw_node = &mut self.parts.raw_node;
+        match raw_node.step(message) {
             Ok(()) => {}
             Err(raft::Error::ProposalDropped) => {
                 // Too many proposals are uncommitted, because no majority responds. Nothing was
                 // written.
-                let leader = known(raw.raft.leader_id);
-                self.answers.extend(batch.into_iter().map(|p| not_leader(p, leader)));
+                let leader = known_leader(raw_node.raft.leader_id);
+                self.replies
+                    .extend(batch.into_iter().map(|proposal| not_leader_reply(proposal, leader)));
                 return Ok(());
             }
             Err(cause) => return Err(cause.into()),
         }
 
-        let (term, last) = (raw.raft.term, raw.raft.raft_log.last_index());
-        let first = last + 1 - batch.len() as u64;
-        let pending = batch.into_iter().map(|proposal| Pending { term, proposal });
-        self.pending.extend((first..).zip(pending));
+        let term = raw_node.raft.term;
+        let last_index = raw_node.raft.raft_log.last_index();
+        let first_index = last_index + 1 - batch.len() as u64;
+        let pending = batch.into_iter().map(|proposal| PendingProposal { term, proposal });
+        self.pending.extend((first_index..).zip(pending));
         Ok(())
     }
 
     /// Handles all pending raft-rs work, then publishes the resulting state.
-    fn settle(&mut self) -> Result<(), Fatal> {
-        while self.parts.raw.has_ready() {
+    fn process_ready_and_publish(&mut self) -> Result<(), FatalError> {
+        while self.parts.raw_node.has_ready() {
             self.handle_ready()?;
         }
 
         // Discard a received snapshot that raft-rs did not use.
-        self.received = None;
+        self.received_snapshot = None;
 
         // Snapshot new keys, so that after a restart they are loaded before any request is served.
-        let is_newer = self.applied.index > self.parts.raw.store().snapshot_position().index;
+        let is_newer = self.applied.index > self.parts.raw_node.store().snapshot_position().index;
         self.needs_snapshot |= self.load_keys()? && is_newer;
         self.compact()?;
         self.publish();
         Ok(())
     }
 
-    fn handle_ready(&mut self) -> Result<(), Fatal> {
-        let mut ready = self.parts.raw.ready();
+    fn handle_ready(&mut self) -> Result<(), FatalError> {
+        let mut ready = self.parts.raw_node.ready();
         self.send(ready.take_messages());
         // Confirmations are published only after all committed entries are applied.
         for read in ready.take_read_states() {
-            let ticket = <[u8; 8]>::try_from(read.request_ctx).map_or(0, u64::from_le_bytes);
-            self.confirmed = self.confirmed.max(ticket);
+            let check_number = <[u8; 8]>::try_from(read.request_ctx).map_or(0, u64::from_le_bytes);
+            self.confirmed_check = self.confirmed_check.max(check_number);
         }
 
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
-        let batch = Batch {
+        let batch = WriteBatch {
             snapshot: snapshot.as_ref(),
             entries: ready.entries(),
             hard_state: ready.hs(),
             must_sync: ready.must_sync(),
         };
-        self.parts.raw.mut_store().persist(&batch)?;
+        self.parts.raw_node.mut_store().persist(&batch)?;
         if let Some(snapshot) = &snapshot {
             self.apply_snapshot(snapshot)?;
         }
         self.apply(&ready.take_committed_entries())?;
         self.send(ready.take_persisted_messages());
 
-        let mut light = self.parts.raw.advance(ready);
-        if let Some(commit) = light.commit_index() {
-            self.parts.raw.mut_store().note_commit(commit);
+        let mut light_ready = self.parts.raw_node.advance(ready);
+        if let Some(commit) = light_ready.commit_index() {
+            self.parts.raw_node.mut_store().advance_commit_index(commit);
         }
-        self.send(light.take_messages());
-        self.apply(&light.take_committed_entries())?;
-        self.parts.raw.advance_apply();
+        self.send(light_ready.take_messages());
+        self.apply(&light_ready.take_committed_entries())?;
+        self.parts.raw_node.advance_apply();
         Ok(())
     }
 
@@ -443,7 +459,7 @@ impl Driver {
             match message.write_to_bytes() {
                 Ok(bytes) => {
                     let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-                    outbox.push(Outgoing { bytes, is_snapshot });
+                    outbox.push(OutgoingMessage { bytes, is_snapshot });
                 }
                 // raft-rs resends the message.
                 Err(cause) => tracing::error!(%cause, "cannot encode a Raft message"),
@@ -451,64 +467,71 @@ impl Driver {
         }
     }
 
-    fn apply_snapshot(&mut self, snapshot: &raft::eraftpb::Snapshot) -> Result<(), Fatal> {
+    fn apply_snapshot(&mut self, snapshot: &raft::eraftpb::Snapshot) -> Result<(), FatalError> {
         let metadata = snapshot.get_metadata();
-        let position = Position { index: metadata.index, term: metadata.term };
-        let records = match self.received.take() {
-            Some((received, records)) if received == position => records,
+        let position = LogPosition { index: metadata.index, term: metadata.term };
+        let records = match self.received_snapshot.take() {
+            Some((received_position, records)) if received_position == position => records,
             _ => snapshot::unpack(snapshot.get_data())
-                .map_err(|cause| Fatal::Snapshot { index: position.index, cause })?,
+                .map_err(|cause| FatalError::Snapshot { index: position.index, cause })?,
         };
 
-        *lock(&self.parts.shared.journal) = super::journal::Journal::after(records.applied());
+        *lock(&self.parts.shared.change_log) =
+            super::change_log::ChangeLog::starting_after(records.applied_index());
         *self.records_mut() = Arc::new(records);
-        (self.applied, self.has_regrouped) = (position, true);
+        self.applied = position;
+        self.members_changed = true;
         tracing::info!(node = %self.parts.options.section.node, index = position.index, "received a snapshot");
         Ok(())
     }
 
     /// Applies committed entries. Readers see the records after all of them are applied.
-    fn apply(&mut self, entries: &[Entry]) -> Result<(), Fatal> {
-        let Some(last) = entries.last() else { return Ok(()) };
+    fn apply(&mut self, entries: &[Entry]) -> Result<(), FatalError> {
+        let Some(last_entry) = entries.last() else { return Ok(()) };
         let mut transactions = Vec::with_capacity(entries.len());
         for entry in entries {
-            let (index, payload) = (entry.index, entry::payload(entry));
+            let index = entry.index;
+            let payload = entry::payload(entry);
             let decoded = (!payload.is_empty()).then(|| Transaction::decode(payload));
-            transactions.push(decoded.transpose().map_err(|cause| Fatal::Entry { index, cause })?);
+            transactions
+                .push(decoded.transpose().map_err(|cause| FatalError::Entry { index, cause })?);
         }
 
         let mut outcomes = Vec::with_capacity(entries.len());
         {
-            let mut slot = self.records_mut();
-            let records = Arc::make_mut(&mut slot);
+            let mut records_guard = self.records_mut();
+            let records = Arc::make_mut(&mut records_guard);
             for (entry, transaction) in entries.iter().zip(&transactions) {
                 outcomes.push(transaction.as_ref().map(|t| records.apply(entry.index, t)));
-                if let (Some(transaction), Some(Some(Outcome::Committed))) =
+                if let (Some(transaction), Some(Some(TransactionOutcome::Committed))) =
                     (transaction, outcomes.last())
                 {
-                    lock(&self.parts.shared.journal).push(entry.index, &transaction.writes);
+                    lock(&self.parts.shared.change_log).push(entry.index, &transaction.writes);
                 }
             }
         }
 
-        self.applied = Position { index: last.index, term: last.term };
+        self.applied = LogPosition { index: last_entry.index, term: last_entry.term };
         for (entry, outcome) in entries.iter().zip(outcomes) {
             if entry.get_entry_type() != EntryType::EntryNormal
-                && outcome == Some(Outcome::Committed)
+                && outcome == Some(TransactionOutcome::Committed)
             {
-                let members = Members::of(&self.records_mut());
-                let members = members.ok_or(Fatal::MembershipChange { index: entry.index })?;
-                group::adopt(&mut self.parts.raw, &members)?;
-                (self.needs_snapshot, self.has_regrouped) = (true, true);
+                let members = RaftMembership::from_records(&self.records_mut());
+                let members = members.ok_or(FatalError::MembershipChange { index: entry.index })?;
+                membership::apply_membership(&mut self.parts.raw_node, &members)?;
+                self.needs_snapshot = true;
+                self.members_changed = true;
             }
 
             let Some(pending) = self.pending.remove(&entry.index) else { continue };
             let result = match outcome {
                 Some(outcome) if entry.term == pending.term => Ok(outcome),
                 // Another leader's entry has replaced the proposal.
-                _ => Err(ProposeError::NotLeader { leader: known(self.parts.raw.raft.leader_id) }),
+                _ => Err(ProposeError::NotLeader {
+                    leader: known_leader(self.parts.raw_node.raft.leader_id),
+                }),
             };
-            self.answers.push(Answer { reply: pending.proposal.reply, result });
+            self.replies.push(ProposalReply { reply: pending.proposal.reply, result });
         }
         Ok(())
     }
@@ -519,15 +542,19 @@ impl Driver {
 
     /// Replaces the older half of a long log with a snapshot. A membership change also needs a new
     /// snapshot, because raft-rs rejects one that does not list its receiver.
-    fn compact(&mut self) -> Result<(), Fatal> {
-        let store = self.parts.raw.store();
-        let keep = self.parts.options.section.snapshot_entries / 2;
-        let truncated = store.first() - 1;
-        let in_log = self.applied.index - truncated;
+    fn compact(&mut self) -> Result<(), FatalError> {
+        let store = self.parts.raw_node.store();
+        let entries_to_keep = self.parts.options.section.snapshot_entries / 2;
+        let truncated_index = store.first_entry_index() - 1;
+        let applied_entries = self.applied.index - truncated_index;
         let since_snapshot = self.applied.index - store.snapshot_position().index;
-        let long = in_log >= self.parts.options.section.snapshot_entries && since_snapshot > 0;
-        let heavy = store.log_bytes() >= LOG_BYTES_MAX && since_snapshot >= SNAPSHOT_WORTH;
-        if !(long || heavy || self.needs_snapshot) || self.applied.index < self.snapshot_retry {
+        let has_many_entries =
+            applied_entries >= self.parts.options.section.snapshot_entries && since_snapshot > 0;
+        let has_many_bytes =
+            store.log_bytes() >= MAX_LOG_BYTES && since_snapshot >= MIN_ENTRIES_PER_SNAPSHOT;
+        if !(has_many_entries || has_many_bytes || self.needs_snapshot)
+            || self.applied.index < self.snapshot_retry_index
+        {
             return Ok(());
         }
 
@@ -537,46 +564,54 @@ impl Driver {
             Err(cause) => {
                 // Nothing is lost, but the log grows.
                 tracing::error!(%cause, "cannot create a snapshot, so the Raft log grows");
-                self.snapshot_retry =
+                self.snapshot_retry_index =
                     self.applied.index + self.parts.options.section.snapshot_entries;
                 return Ok(());
             }
         };
         drop(records);
 
-        let keep = if long || heavy { keep.min(in_log / 2) } else { in_log };
-        let keep_from = self.applied.index - keep + 1;
+        let entries_to_keep = if has_many_entries || has_many_bytes {
+            entries_to_keep.min(applied_entries / 2)
+        } else {
+            applied_entries
+        };
+        let keep_from = self.applied.index - entries_to_keep + 1;
         self.needs_snapshot = false;
-        self.parts.raw.mut_store().compact(self.applied, &data, keep_from)?;
+        self.parts.raw_node.mut_store().compact(self.applied, &data, keep_from)?;
         tracing::debug!(index = self.applied.index, bytes = data.len(), "created a snapshot");
         Ok(())
     }
 
     /// Publishes the status and the applied index, then replies to proposals.
     fn publish(&mut self) {
-        if std::mem::take(&mut self.has_regrouped) {
-            let configured = &self.parts.options.section.members;
-            let members = group::view(&self.records_mut(), self.parts.raw.store(), configured);
-            members.removed.iter().for_each(|peer| self.parts.transport.close(*peer));
+        if std::mem::take(&mut self.members_changed) {
+            let configured_members = &self.parts.options.section.members;
+            let members = membership::current_members(
+                &self.records_mut(),
+                self.parts.raw_node.store(),
+                configured_members,
+            );
+            members.removed_ids.iter().for_each(|peer| self.parts.transport.close(*peer));
             self.parts.shared.members.send_replace(members);
         }
 
-        let raft = &self.parts.raw.raft;
-        let leads = raft.state == StateRole::Leader;
-        let is_current = known(raft.leader_id).is_some()
+        let raft = &self.parts.raw_node.raft;
+        let is_raft_leader = raft.state == StateRole::Leader;
+        let is_current = known_leader(raft.leader_id).is_some()
             && (self.applied.term, self.applied.index) == (raft.term, raft.raft_log.last_index());
         let status = RaftStatus {
             has_caught_up: is_current || self.parts.shared.status.borrow().has_caught_up,
             node: self.parts.options.section.node,
-            leader: known(raft.leader_id),
+            leader: known_leader(raft.leader_id),
             term: raft.term,
-            is_leader: leads && self.applied.term == raft.term,
+            is_leader: is_raft_leader && self.applied.term == raft.term,
             commit_index: raft.raft_log.committed,
             applied_index: self.applied.index,
-            first_index: self.parts.raw.store().first(),
-            voters: self.parts.raw.store().conf_state().voters.len(),
+            first_index: self.parts.raw_node.store().first_entry_index(),
+            voters: self.parts.raw_node.store().conf_state().voters.len(),
         };
-        self.end_pending(leads.then_some(raft.term));
+        self.fail_stale_proposals(is_raft_leader.then_some(raft.term));
 
         let shared = &self.parts.shared;
         shared.status.send_if_modified(|published| {
@@ -588,33 +623,34 @@ impl Driver {
             *published = status;
             changed
         });
-        for (sender, new) in
-            [(&shared.applied, self.applied.index), (&shared.confirmed, self.confirmed)]
-        {
-            sender.send_if_modified(|it| std::mem::replace(it, new) != new);
+        for (sender, value) in [
+            (&shared.applied_index, self.applied.index),
+            (&shared.confirmed_check, self.confirmed_check),
+        ] {
+            sender.send_if_modified(|it| std::mem::replace(it, value) != value);
         }
 
-        for answer in self.answers.drain(..) {
+        for queued_reply in self.replies.drain(..) {
             // The caller may have given up.
-            let _ = answer.reply.send(answer.result);
+            let _ = queued_reply.reply.send(queued_reply.result);
         }
     }
 
     /// Fails the proposals from earlier terms. This node cannot know whether the next leader will
     /// commit or replace them.
-    fn end_pending(&mut self, leading_term: Option<u64>) {
-        let over = |pending: &Pending| Some(pending.term) != leading_term;
-        for (_, pending) in self.pending.extract_if(.., |_, pending| over(pending)) {
+    fn fail_stale_proposals(&mut self, leading_term: Option<u64>) {
+        let is_stale = |pending: &PendingProposal| Some(pending.term) != leading_term;
+        for (_, pending) in self.pending.extract_if(.., |_, pending| is_stale(pending)) {
             let result = Err(ProposeError::Timeout);
-            self.answers.push(Answer { reply: pending.proposal.reply, result });
+            self.replies.push(ProposalReply { reply: pending.proposal.reply, result });
         }
     }
 
     /// Replaces the random election timeout of raft-rs by one that depends only on the seed, the node and the
     /// term. It changes with every term, so that two nodes do not have the same timeout again and again.
-    fn fix_election_timeout(&mut self) {
+    fn set_seeded_election_timeout(&mut self) {
         let options = &self.parts.options;
-        let raft = &mut self.parts.raw.raft;
+        let raft = &mut self.parts.raw_node.raft;
         let ticks = raft.election_timeout();
         let timeout = election_timeout(options.seed, options.section.node, raft.term, ticks);
         raft.set_randomized_election_timeout(timeout);
@@ -623,12 +659,12 @@ impl Driver {
 
 /// Returns a pseudo-random timeout in `ticks..2 * ticks`.
 fn election_timeout(seed: u64, node: NodeId, term: u64, ticks: usize) -> usize {
-    let draw = mix(mix(seed ^ mix(node.0)) ^ term);
+    let draw = splitmix64(splitmix64(seed ^ splitmix64(node.0)) ^ term);
     ticks + (draw % ticks as u64) as usize
 }
 
 /// The output function of SplitMix64 (Steele, Lea, Flood 2014).
-fn mix(seed: u64) -> u64 {
+fn splitmix64(seed: u64) -> u64 {
     let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -636,12 +672,12 @@ fn mix(seed: u64) -> u64 {
 }
 
 /// raft-rs uses 0 for an unknown leader.
-fn known(leader: u64) -> Option<NodeId> {
+fn known_leader(leader: u64) -> Option<NodeId> {
     (leader != raft::INVALID_ID).then_some(NodeId(leader))
 }
 
-fn not_leader(proposal: Proposal, leader: Option<NodeId>) -> Answer {
-    Answer { reply: proposal.reply, result: Err(ProposeError::NotLeader { leader }) }
+fn not_leader_reply(proposal: Proposal, leader: Option<NodeId>) -> ProposalReply {
+    ProposalReply { reply: proposal.reply, result: Err(ProposeError::NotLeader { leader }) }
 }
 
 /// Returns how many proposals go into the next message: as many as fit, but at least one.
@@ -649,7 +685,7 @@ fn batch_length(proposals: &[Proposal]) -> usize {
     let mut bytes = 0_usize;
     let fits = |proposal: &&Proposal| {
         bytes = bytes.saturating_add(proposal.data.len());
-        bytes <= PROPOSED_BYTES_MAX
+        bytes <= MAX_PROPOSAL_BATCH_BYTES
     };
     proposals.iter().take_while(fits).count().max(1)
 }

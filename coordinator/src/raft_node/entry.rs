@@ -3,9 +3,9 @@
 use raft::eraftpb::{Entry, EntryType};
 
 /// Wraps an encoded transaction in a log entry.
-pub(super) fn entry(data: Vec<u8>, regroups: bool) -> Entry {
+pub(super) fn new_entry(data: Vec<u8>, changes_members: bool) -> Entry {
     let mut entry = Entry::default();
-    if regroups {
+    if changes_members {
         entry.set_entry_type(EntryType::EntryConfChange);
         entry.context = data.into();
     } else {

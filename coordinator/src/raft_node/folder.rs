@@ -34,7 +34,7 @@ pub(super) const PEERS: TableDefinition<'_, u64, u64> = TableDefinition::new("pe
 pub(super) const SNAPSHOT_ROW: u8 = 0;
 
 /// The format version of the tables and records. [`upgrade`] converts earlier versions.
-pub(super) const FORMAT: u64 = 4;
+pub(super) const FORMAT_VERSION: u64 = 4;
 pub(super) const KEY_FORMAT: &str = "format";
 const KEY_NODE: &str = "node";
 const KEY_CLUSTER: &str = "cluster_id";
@@ -44,14 +44,14 @@ pub(super) const KEY_CONF_STATE: &str = "conf_state";
 
 const LOCK_FILE: &str = "lock";
 pub(super) const DATABASE_FILE: &str = "raft.redb";
-pub(super) const UNFINISHED_FILE: &str = "raft.redb.new";
+pub(super) const TEMP_DATABASE_FILE: &str = "raft.redb.new";
 
 /// Size of redb's page cache. Only the end of the log is read often.
 const CACHE_BYTES: usize = 4 << 20;
 
 /// Why a raft folder cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum RaftFolderError {
     /// The file system returned an error.
     #[error("Raft folder: cannot {action} `{}`: {cause}", path.display())]
     Io {
@@ -94,23 +94,23 @@ pub enum FolderError {
     },
     /// The folder of an earlier release could not be upgraded.
     #[error(
-        "cannot upgrade from format {found} to {FORMAT}: {cause}; the stored data are unchanged: remove the \
+        "cannot upgrade from format {found} to {FORMAT_VERSION}: {cause}; the stored data are unchanged: remove the \
          cause and start again, or run the former release"
     )]
     Upgrade {
         /// The stored format.
         found: u64,
         /// The underlying error.
-        cause: Box<FolderError>,
+        cause: Box<RaftFolderError>,
     },
     /// The folder was written by a newer release or an unreleased version.
     #[error(
-        "Raft folder `{}` has format {found}, but this release reads formats 1, 3 and {FORMAT}; nothing was changed: \
+        "Raft folder `{}` has format {found}, but this release reads formats 1, 3 and {FORMAT_VERSION}; nothing was changed: \
          run the {} `cluster` that wrote it, or start with an empty `cluster.dir`",
         path.display(),
-        if *found > FORMAT { "newer release of" } else { "unreleased version of" }
+        if *found > FORMAT_VERSION { "newer release of" } else { "unreleased version of" }
     )]
-    Format {
+    UnsupportedFormat {
         /// The folder.
         path: PathBuf,
         /// The stored format.
@@ -143,7 +143,7 @@ pub enum FolderError {
     },
 }
 
-impl FolderError {
+impl RaftFolderError {
     /// Returns whether freeing disk space could fix the error.
     pub fn is_disk_full(&self) -> bool {
         let error = match self {
@@ -160,7 +160,7 @@ impl FolderError {
 }
 
 /// An open Raft folder. No other process can use it until it is dropped.
-pub(super) struct Folder {
+pub(super) struct RaftFolder {
     path: PathBuf,
     /// The log and all state that must stay consistent with it.
     pub(super) database: Database,
@@ -171,85 +171,92 @@ pub(super) struct Folder {
     _lock: File,
 }
 
-impl Folder {
+impl RaftFolder {
     /// Locks and opens the folder, and creates or upgrades it if necessary.
-    pub(super) fn open(options: &RaftOptions) -> Result<Self, FolderError> {
+    pub(super) fn open(options: &RaftOptions) -> Result<Self, RaftFolderError> {
         let path = options.dir.clone();
-        fs::create_dir_all(&path).map_err(io("create", &path))?;
-        fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(io("protect", &path))?;
+        fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+        fs::set_permissions(&path, Permissions::from_mode(0o700))
+            .map_err(io_error("protect", &path))?;
 
         let lock_path = path.join(LOCK_FILE);
-        let mut opening = File::options();
-        opening.read(true).write(true).create(true).truncate(false);
-        let lock = opening.open(&lock_path).map_err(io("open", &lock_path))?;
+        let mut open_options = File::options();
+        open_options.read(true).write(true).create(true).truncate(false);
+        let lock = open_options.open(&lock_path).map_err(io_error("open", &lock_path))?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(FolderError::InUse { path }),
-            Err(TryLockError::Error(cause)) => return Err(io("lock", &lock_path)(cause)),
+            Err(TryLockError::WouldBlock) => return Err(RaftFolderError::InUse { path }),
+            Err(TryLockError::Error(cause)) => return Err(io_error("lock", &lock_path)(cause)),
         }
 
         let file = path.join(DATABASE_FILE);
-        match file.try_exists().map_err(io("look for", &file))? {
-            true => upgrade::prepare(&path, options)?,
-            false => create(&path, options)?,
+        match file.try_exists().map_err(io_error("look for", &file))? {
+            true => upgrade::upgrade_if_needed(&path, options)?,
+            false => create_database(&path, options)?,
         }
 
-        let database = open_database(&file).map_err(|cause| database_fault(&path, cause))?;
+        let database = open_database(&file).map_err(|cause| database_error(&path, cause))?;
         let identity = check_identity(&database, &path, options)?;
         Ok(Self { path, database, identity, _lock: lock })
     }
 
     /// Adds the folder's path to a database error.
-    pub(super) fn fault(&self, cause: redb::Error) -> FolderError {
-        database_fault(&self.path, cause)
+    pub(super) fn wrap_error(&self, cause: redb::Error) -> RaftFolderError {
+        database_error(&self.path, cause)
     }
 }
 
 /// Returns a closure that adds the action and path to an I/O error.
-pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> FolderError {
+pub(super) fn io_error(
+    action: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> RaftFolderError {
     let path = path.to_owned();
-    move |cause| FolderError::Io { action, path, cause }
+    move |cause| RaftFolderError::Io { action, path, cause }
 }
 
-pub(super) fn database_fault(path: &Path, cause: redb::Error) -> FolderError {
+pub(super) fn database_error(path: &Path, cause: redb::Error) -> RaftFolderError {
     match cause {
         // The database was opened by a process that ignores our lock file.
-        redb::Error::DatabaseAlreadyOpen => FolderError::InUse { path: path.to_owned() },
-        cause => FolderError::Database { path: path.to_owned(), cause: Box::new(cause) },
+        redb::Error::DatabaseAlreadyOpen => RaftFolderError::InUse { path: path.to_owned() },
+        cause => RaftFolderError::Database { path: path.to_owned(), cause: Box::new(cause) },
     }
 }
 
 /// Returns a builder that verifies every page on open, so that a damaged file causes an error now
 /// rather than a panic later. The log is short, so this is fast.
-pub(super) fn builder() -> redb::Builder {
+pub(super) fn database_builder() -> redb::Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
 pub(super) fn open_database(file: &Path) -> Result<Database, redb::Error> {
-    Ok(builder().create(file)?)
+    Ok(database_builder().create(file)?)
 }
 
 /// Syncs a folder's directory entries to disk.
-pub(super) fn sync_folder(folder: &Path) -> Result<(), FolderError> {
+pub(super) fn sync_folder(folder: &Path) -> Result<(), RaftFolderError> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    File::open(folder).map_err(io("open", folder))?.sync_all().map_err(io("sync", folder))
+    File::open(folder)
+        .map_err(io_error("open", folder))?
+        .sync_all()
+        .map_err(io_error("sync", folder))
 }
 
 /// Creates the database under another name and renames it, so that a crash leaves no incomplete one.
-fn create(path: &Path, options: &RaftOptions) -> Result<(), FolderError> {
+fn create_database(path: &Path, options: &RaftOptions) -> Result<(), RaftFolderError> {
     let identity = api::random::random_u64()
-        .map_err(|cause| FolderError::Identity { path: path.to_owned(), cause })?;
+        .map_err(|cause| RaftFolderError::Identity { path: path.to_owned(), cause })?;
 
-    let unfinished = path.join(UNFINISHED_FILE);
-    if unfinished.try_exists().map_err(io("look for", &unfinished))? {
-        fs::remove_file(&unfinished).map_err(io("remove", &unfinished))?;
+    let temp_path = path.join(TEMP_DATABASE_FILE);
+    if temp_path.try_exists().map_err(io_error("look for", &temp_path))? {
+        fs::remove_file(&temp_path).map_err(io_error("remove", &temp_path))?;
     }
-    write_identity(&unfinished, options, identity).map_err(|cause| database_fault(path, cause))?;
+    write_identity(&temp_path, options, identity).map_err(|cause| database_error(path, cause))?;
 
     let file = path.join(DATABASE_FILE);
-    fs::rename(&unfinished, &file).map_err(io("rename", &unfinished))?;
+    fs::rename(&temp_path, &file).map_err(io_error("rename", &temp_path))?;
     // Without this, the file and this node's votes could be lost in a power failure.
     [Some(path), path.parent()].into_iter().flatten().try_for_each(sync_folder)?;
     tracing::info!(node = %options.section.node, folder = %path.display(), "created a new Raft folder");
@@ -261,9 +268,9 @@ fn write_identity(file: &Path, options: &RaftOptions, identity: u64) -> Result<(
     let transaction = database.begin_write()?;
     {
         let mut meta = transaction.open_table(META)?;
-        let members = ConfState { voters: options.voters(), ..ConfState::default() };
-        let members = members.write_to_bytes().map_err(|e| damaged(KEY_CONF_STATE, &e))?;
-        meta.insert(KEY_FORMAT, FORMAT.to_le_bytes().as_slice())?;
+        let members = ConfState { voters: options.initial_voters(), ..ConfState::default() };
+        let members = members.write_to_bytes().map_err(|e| corruption_error(KEY_CONF_STATE, &e))?;
+        meta.insert(KEY_FORMAT, FORMAT_VERSION.to_le_bytes().as_slice())?;
         meta.insert(KEY_NODE, options.section.node.0.to_le_bytes().as_slice())?;
         meta.insert(KEY_CLUSTER, options.cluster_id.as_bytes())?;
         meta.insert(KEY_IDENTITY, identity.to_le_bytes().as_slice())?;
@@ -279,18 +286,18 @@ fn write_identity(file: &Path, options: &RaftOptions, identity: u64) -> Result<(
 }
 
 /// Returns the error for a damaged stored value.
-pub(super) fn damaged(key: &str, cause: &dyn std::fmt::Display) -> redb::Error {
+pub(super) fn corruption_error(key: &str, cause: &dyn std::fmt::Display) -> redb::Error {
     redb::Error::Corrupted(format!("stored `{key}` is damaged: {cause}"))
 }
 
 /// Decodes a required little-endian number.
-pub(super) fn number(key: &str, value: Option<&[u8]>) -> Result<u64, redb::Error> {
-    let value = value.ok_or_else(|| damaged(key, &"it is missing"))?;
-    let bytes = value.try_into().map_err(|_| damaged(key, &"it is not a number"))?;
+pub(super) fn decode_u64(key: &str, value: Option<&[u8]>) -> Result<u64, redb::Error> {
+    let value = value.ok_or_else(|| corruption_error(key, &"it is missing"))?;
+    let bytes = value.try_into().map_err(|_| corruption_error(key, &"it is not a number"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
-struct Stored {
+struct StoredIdentity {
     node: u64,
     cluster_id: String,
     identity: u64,
@@ -299,7 +306,7 @@ struct Stored {
     voters: Option<Vec<u64>>,
 }
 
-fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
+fn read_identity(database: &Database) -> Result<StoredIdentity, redb::Error> {
     let transaction = database.begin_read()?;
     let meta = transaction.open_table(META)?;
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
@@ -308,18 +315,20 @@ fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
 
     let cluster_id = read(KEY_CLUSTER)?.unwrap_or_default();
     let members = read(KEY_CONF_STATE)?.unwrap_or_default();
-    let members = ConfState::parse_from_bytes(&members).map_err(|e| damaged(KEY_CONF_STATE, &e))?;
+    let members =
+        ConfState::parse_from_bytes(&members).map_err(|e| corruption_error(KEY_CONF_STATE, &e))?;
 
     let snapshot = SnapshotMetadata::parse_from_bytes(&read(KEY_SNAPSHOT)?.unwrap_or_default());
-    let mut later = snapshot.map_err(|e| damaged(KEY_SNAPSHOT, &e))?.take_conf_state();
-    later.voters.sort_unstable();
-    let is_first = later.voters.is_empty() || later == members;
+    let mut snapshot_members =
+        snapshot.map_err(|e| corruption_error(KEY_SNAPSHOT, &e))?.take_conf_state();
+    snapshot_members.voters.sort_unstable();
+    let has_initial_members = snapshot_members.voters.is_empty() || snapshot_members == members;
 
-    Ok(Stored {
-        node: number(KEY_NODE, read(KEY_NODE)?.as_deref())?,
-        cluster_id: String::from_utf8(cluster_id).map_err(|e| damaged(KEY_CLUSTER, &e))?,
-        identity: number(KEY_IDENTITY, read(KEY_IDENTITY)?.as_deref())?,
-        voters: Some(members.voters).filter(|voters| is_first && !voters.is_empty()),
+    Ok(StoredIdentity {
+        node: decode_u64(KEY_NODE, read(KEY_NODE)?.as_deref())?,
+        cluster_id: String::from_utf8(cluster_id).map_err(|e| corruption_error(KEY_CLUSTER, &e))?,
+        identity: decode_u64(KEY_IDENTITY, read(KEY_IDENTITY)?.as_deref())?,
+        voters: Some(members.voters).filter(|voters| has_initial_members && !voters.is_empty()),
     })
 }
 
@@ -327,9 +336,9 @@ pub(super) fn check_identity(
     database: &Database,
     path: &Path,
     options: &RaftOptions,
-) -> Result<u64, FolderError> {
-    let stored = read_identity(database).map_err(|cause| database_fault(path, cause))?;
-    let foreign = |what, found: String, expected: String, help| FolderError::Foreign {
+) -> Result<u64, RaftFolderError> {
+    let stored = read_identity(database).map_err(|cause| database_error(path, cause))?;
+    let mismatch_error = |what, found: String, expected: String, help| RaftFolderError::Foreign {
         path: path.to_owned(),
         what,
         found,
@@ -339,30 +348,33 @@ pub(super) fn check_identity(
 
     if stored.cluster_id != options.cluster_id {
         let help = "restore `cluster.id`, or give this coordinator an empty `cluster.dir`";
-        let (found, expected) = (stored.cluster_id, options.cluster_id.clone());
-        return Err(foreign("cluster", format!("`{found}`"), format!("`{expected}`"), help));
+        let found = stored.cluster_id;
+        let expected = options.cluster_id.clone();
+        return Err(mismatch_error("cluster", format!("`{found}`"), format!("`{expected}`"), help));
     }
 
     if stored.node != options.section.node.0 {
         let help = "restore `coordinator.node`, or give this coordinator its own `cluster.dir`";
-        let (found, expected) = (NodeId(stored.node), options.section.node);
-        return Err(foreign("node", found.to_string(), expected.to_string(), help));
+        let found = NodeId(stored.node);
+        let expected = options.section.node;
+        return Err(mismatch_error("node", found.to_string(), expected.to_string(), help));
     }
 
     if let Some(voters) =
-        stored.voters.filter(|it| !options.section.join && *it != options.voters())
+        stored.voters.filter(|it| !options.section.join && *it != options.initial_voters())
     {
         let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`. Only `cluster coordinator \
                     add` and `remove` change the members; if they have done so meanwhile, start with --join";
-        let (found, expected) = (list(&voters), list(&options.voters()));
-        return Err(foreign("members", found, expected, help));
+        let found = format_nodes(&voters);
+        let expected = format_nodes(&options.initial_voters());
+        return Err(mismatch_error("members", found, expected, help));
     }
 
     Ok(stored.identity)
 }
 
 /// Formats node ids as `n1, n2, n3`.
-fn list(nodes: &[u64]) -> String {
+fn format_nodes(nodes: &[u64]) -> String {
     nodes.iter().map(|id| NodeId(*id).to_string()).collect::<Vec<_>>().join(", ")
 }
 

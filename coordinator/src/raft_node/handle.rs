@@ -10,36 +10,37 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use api::config::Member;
+use api::config::CoordinatorMember;
 use api::lock;
 use api::{Address, NodeId};
 use coordinator_core::kinds::team;
-use coordinator_core::members::{KIND_MEMBERS, Members};
+use coordinator_core::members::{KIND_MEMBERS, RaftMembership};
 use coordinator_core::records::Archive;
-use coordinator_core::transaction::TRANSACTION_BYTES_MAX;
-use coordinator_core::{Outcome, Records, Transaction};
+use coordinator_core::transaction::MAX_TRANSACTION_BYTES;
+use coordinator_core::{Records, Transaction, TransactionOutcome};
 use raft::eraftpb::Message;
 use store::SigningKeys;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
-use super::journal::{Journal, Written};
+use super::change_log::{ChangeBatch, ChangeLog};
 
 /// The maximum number of uncommitted proposals.
-pub(crate) const PROPOSALS_MAX: usize = 256;
+pub(crate) const MAX_PROPOSALS: usize = 256;
 /// The capacity for received messages, in units of [`MESSAGE_UNIT_BYTES`]. Fits two maximum-size
 /// messages, or a few thousand ordinary ones.
-pub(super) const MESSAGE_UNITS: u32 = 2 * 4160;
+pub(super) const MESSAGE_CAPACITY_UNITS: u32 = 2 * 4160;
 /// Message sizes are rounded up to a multiple of this.
 pub(super) const MESSAGE_UNIT_BYTES: usize = 16 << 10;
 /// The capacity of the channel to the Raft thread. Fits everything that the two limits above allow,
 /// so sending never blocks.
-pub(super) const INPUTS_MAX: usize = PROPOSALS_MAX + MESSAGE_UNITS as usize + 16;
+pub(super) const INPUT_CHANNEL_CAPACITY: usize =
+    MAX_PROPOSALS + MESSAGE_CAPACITY_UNITS as usize + 16;
 
 /// Stopping needs at most one disk write.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message to the Raft thread.
-pub(super) enum Input {
+pub(super) enum RaftInput {
     /// A message from a peer, already validated by [`super::service`].
     Message {
         /// Identity of the sender's folder.
@@ -47,7 +48,7 @@ pub(super) enum Input {
         /// The message.
         message: Box<Message>,
         /// Released when the message has been handled.
-        _room: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     /// A transaction to commit.
     Propose(Proposal),
@@ -56,25 +57,25 @@ pub(super) enum Input {
 }
 
 /// The result of a proposal.
-pub(crate) type Applied = Result<Outcome, ProposeError>;
+pub(crate) type ProposeResult = Result<TransactionOutcome, ProposeError>;
 
 /// A transaction to write into the log.
 pub(super) struct Proposal {
     /// The encoded transaction.
     pub(super) data: Vec<u8>,
     /// Whether the transaction changes the group's membership.
-    pub(super) regroups: bool,
+    pub(super) changes_members: bool,
     /// Receives the result.
-    pub(super) reply: oneshot::Sender<Applied>,
+    pub(super) reply: oneshot::Sender<ProposeResult>,
     /// Released when the result is known.
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// Why a transaction has no known result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader. Nothing was written.
-    #[error("this coordinator is not the leader{}", leads(*leader))]
+    #[error("this coordinator is not the leader{}", format_leader_hint(*leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -88,14 +89,14 @@ pub enum ProposeError {
     #[error("this coordinator has stopped")]
     Stopped,
     /// The transaction exceeds the size limit. Nothing was written.
-    #[error("the transaction has {found} bytes, expected at most {TRANSACTION_BYTES_MAX}")]
+    #[error("the transaction has {found} bytes, expected at most {MAX_TRANSACTION_BYTES}")]
     TooLarge {
         /// The encoded size in bytes.
         found: usize,
     },
 }
 
-fn leads(leader: Option<NodeId>) -> String {
+fn format_leader_hint(leader: Option<NodeId>) -> String {
     leader.map(|leader| format!(", but {leader} is")).unwrap_or_default()
 }
 
@@ -148,98 +149,102 @@ impl fmt::Display for StopReason {
 }
 
 /// The state that the handles, the service and the Raft thread share.
-pub(super) struct Shared {
+pub(super) struct SharedRaftState {
     /// The latest records. The Raft thread holds the write lock for a whole batch, so readers never
     /// see a partial one. The records are copied only if a reader still holds the previous version.
     pub(super) records: RwLock<Arc<Records>>,
     /// The most recent writes, which are added here before they become visible in `records`.
-    pub(super) journal: Mutex<Journal>,
+    pub(super) change_log: Mutex<ChangeLog>,
     /// The records that were moved out of Raft.
     pub(super) archive: OnceLock<Arc<dyn Archive>>,
     /// See [`RaftHandle::watch_status`].
     pub(super) status: watch::Sender<RaftStatus>,
     /// See [`RaftHandle::watch_applied`].
-    pub(super) applied: watch::Sender<u64>,
+    pub(super) applied_index: watch::Sender<u64>,
     /// See [`RaftHandle::watch_members`].
-    pub(super) members: watch::Sender<Members>,
+    pub(super) members: watch::Sender<RaftMembership>,
     /// See [`RaftHandle::keys`].
     pub(super) keys: SigningKeys,
     /// When this node last led or heard from a leader. Initially the start time.
-    pub(super) led: Mutex<Instant>,
+    pub(super) last_leader_contact: Mutex<Instant>,
     /// See [`RaftHandle::is_cut_off`].
     pub(super) cut_off_after: Option<Duration>,
     /// The members in cluster.toml.
-    pub(super) configured: Vec<Member>,
+    pub(super) configured_members: Vec<CoordinatorMember>,
     /// The addresses that peers reported for themselves.
-    pub(super) announced: Mutex<BTreeMap<NodeId, Address>>,
+    pub(super) announced_addresses: Mutex<BTreeMap<NodeId, Address>>,
     /// The number of the latest [`RaftHandle::confirm_leadership`] call.
-    pub(super) asked: AtomicU64,
+    pub(super) requested_check: AtomicU64,
     /// The number of the latest call that a majority has confirmed.
-    pub(super) confirmed: watch::Sender<u64>,
+    pub(super) confirmed_check: watch::Sender<u64>,
     /// The node to transfer leadership to, or 0 for none.
     pub(super) successor: AtomicU64,
     /// Whether a wake-up is already queued for the Raft thread.
-    pub(super) is_woken: AtomicBool,
+    pub(super) is_wake_pending: AtomicBool,
     /// Set to make the Raft thread exit.
     pub(super) stopping: AtomicBool,
     /// The reason for the stop request, if it is a failure.
     pub(super) failure: OnceLock<String>,
     /// Why the thread ended.
-    pub(super) stopped: watch::Sender<Option<StopReason>>,
+    pub(super) stop_reason: watch::Sender<Option<StopReason>>,
     /// The stored folder identities of the peers.
-    pub(super) identities: Mutex<BTreeMap<u64, u64>>,
+    pub(super) peer_identities: Mutex<BTreeMap<u64, u64>>,
     /// The inputs of the Raft thread.
-    pub(super) inputs: SyncSender<Input>,
+    pub(super) inputs: SyncSender<RaftInput>,
     /// Limits the number of uncommitted proposals.
-    pub(super) proposal_room: Arc<Semaphore>,
+    pub(super) proposal_permits: Arc<Semaphore>,
     /// Limits the size of received messages.
-    pub(super) message_room: Arc<Semaphore>,
+    pub(super) message_permits: Arc<Semaphore>,
 }
 
-impl Shared {
-    fn configured(&self, node: NodeId) -> Option<Address> {
-        self.configured.iter().find(|it| it.node == node).map(|it| it.address.clone())
+impl SharedRaftState {
+    fn configured_address(&self, node: NodeId) -> Option<Address> {
+        self.configured_members.iter().find(|it| it.node == node).map(|it| it.address.clone())
     }
 
     /// Returns a node's address from the membership, cluster.toml or its own announcement, in that
     /// order.
     pub(super) fn address(&self, node: NodeId) -> Option<Address> {
-        let seated = self.members.borrow().seat(node).map(|seat| seat.address.clone());
-        seated
-            .or_else(|| self.configured(node))
-            .or_else(|| lock(&self.announced).get(&node).cloned())
+        let member_address =
+            self.members.borrow().member(node).map(|member| member.address.clone());
+        member_address
+            .or_else(|| self.configured_address(node))
+            .or_else(|| lock(&self.announced_addresses).get(&node).cloned())
     }
 
     /// Wakes the Raft thread. Concurrent callers share one input, so that they cannot fill the
     /// channel.
     fn wake(&self) {
-        if !self.is_woken.swap(true, Ordering::SeqCst) {
-            self.send(Input::Wake);
+        if !self.is_wake_pending.swap(true, Ordering::SeqCst) {
+            self.send(RaftInput::Wake);
         }
     }
 
     /// Sends an input to the Raft thread. Returns `false` if the thread has exited. The channel is
     /// never full, because every sender holds a permit.
-    pub(super) fn send(&self, input: Input) -> bool {
+    pub(super) fn send(&self, input: RaftInput) -> bool {
         self.inputs.try_send(input).is_ok()
     }
 
     /// Waits for capacity for a message of this size. Returns `None` once the thread has exited.
-    pub(super) async fn message_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_message_permit(
+        &self,
+        bytes: usize,
+    ) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(MESSAGE_UNIT_BYTES)).unwrap_or(u32::MAX);
-        let units = units.clamp(1, MESSAGE_UNITS);
-        Arc::clone(&self.message_room).acquire_many_owned(units).await.ok()
+        let units = units.clamp(1, MESSAGE_CAPACITY_UNITS);
+        Arc::clone(&self.message_permits).acquire_many_owned(units).await.ok()
     }
 
     /// Returns a peer's stored folder identity.
     pub(super) fn peer_identity(&self, peer: NodeId) -> Option<u64> {
-        lock(&self.identities).get(&peer.0).copied()
+        lock(&self.peer_identities).get(&peer.0).copied()
     }
 
     /// Waits until the thread has ended.
     pub(super) async fn stopped(&self) -> StopReason {
-        let mut stopped = self.stopped.subscribe();
-        match stopped.wait_for(Option::is_some).await {
+        let mut stop_rx = self.stop_reason.subscribe();
+        match stop_rx.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or(StopReason::Requested),
             // Unreachable, because `self` owns the sender.
             Err(_) => StopReason::Requested,
@@ -247,25 +252,25 @@ impl Shared {
     }
 
     /// Notifies all callers that the Raft thread has exited.
-    pub(super) fn finish(&self, reason: StopReason) {
+    pub(super) fn mark_stopped(&self, reason: StopReason) {
         self.status.send_modify(|status| {
             status.is_leader = false;
             status.leader = None;
         });
-        self.proposal_room.close();
-        self.message_room.close();
-        self.stopped.send_replace(Some(reason));
+        self.proposal_permits.close();
+        self.message_permits.close();
+        self.stop_reason.send_replace(Some(reason));
     }
 }
 
 /// The handle of a running Raft node; cheap to clone.
 #[derive(Clone)]
 pub struct RaftHandle {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRaftState>,
 }
 
 impl RaftHandle {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<SharedRaftState>) -> Self {
         Self { shared }
     }
 
@@ -275,14 +280,14 @@ impl RaftHandle {
     ///
     /// # Errors
     /// See [`ProposeError`]. After `Timeout` and `Stopped`, the transaction may still commit.
-    pub async fn propose(&self, transaction: Transaction, deadline: Duration) -> Applied {
-        let proposed = async {
-            let room = Arc::clone(&self.shared.proposal_room).acquire_owned().await;
-            let room = room.map_err(|_| ProposeError::Stopped)?;
-            let applied = self.send(&transaction, room)?.await;
-            applied.unwrap_or(Err(ProposeError::Stopped))
+    pub async fn propose(&self, transaction: Transaction, timeout: Duration) -> ProposeResult {
+        let commit = async {
+            let permit = Arc::clone(&self.shared.proposal_permits).acquire_owned().await;
+            let permit = permit.map_err(|_| ProposeError::Stopped)?;
+            let result = self.send_proposal(&transaction, permit)?.await;
+            result.unwrap_or(Err(ProposeError::Stopped))
         };
-        tokio::time::timeout(deadline, proposed).await.unwrap_or(Err(ProposeError::Timeout))
+        tokio::time::timeout(timeout, commit).await.unwrap_or(Err(ProposeError::Timeout))
     }
 
     /// Writes a transaction into the log without waiting for its commit. Transactions of one caller keep
@@ -291,34 +296,40 @@ impl RaftHandle {
     ///
     /// # Errors
     /// See [`RaftHandle::propose`]; `Timeout` also means that too many proposals are not committed yet.
-    pub(crate) fn begin(
+    pub(crate) fn start_proposal(
         &self,
         transaction: &Transaction,
-    ) -> Result<oneshot::Receiver<Applied>, ProposeError> {
-        let room = Arc::clone(&self.shared.proposal_room).try_acquire_owned();
-        let room = room.map_err(|error| match error {
+    ) -> Result<oneshot::Receiver<ProposeResult>, ProposeError> {
+        let permit = Arc::clone(&self.shared.proposal_permits).try_acquire_owned();
+        let permit = permit.map_err(|error| match error {
             TryAcquireError::Closed => ProposeError::Stopped,
             TryAcquireError::NoPermits => ProposeError::Timeout,
         })?;
-        self.send(transaction, room)
+        self.send_proposal(transaction, permit)
     }
 
-    fn send(
+    fn send_proposal(
         &self,
         transaction: &Transaction,
-        room: OwnedSemaphorePermit,
-    ) -> Result<oneshot::Receiver<Applied>, ProposeError> {
+        permit: OwnedSemaphorePermit,
+    ) -> Result<oneshot::Receiver<ProposeResult>, ProposeError> {
         let data = transaction.encode();
-        if data.len() > TRANSACTION_BYTES_MAX {
+        if data.len() > MAX_TRANSACTION_BYTES {
             return Err(ProposeError::TooLarge { found: data.len() });
         }
 
-        let (reply, applied) = oneshot::channel();
-        let regroups = transaction.writes.iter().any(|write| write.key().kind == KIND_MEMBERS);
-        if !self.shared.send(Input::Propose(Proposal { data, regroups, reply, _room: room })) {
+        let (reply, result_rx) = oneshot::channel();
+        let changes_members =
+            transaction.writes.iter().any(|write| write.key().kind == KIND_MEMBERS);
+        if !self.shared.send(RaftInput::Propose(Proposal {
+            data,
+            changes_members,
+            reply,
+            _permit: permit,
+        })) {
             return Err(ProposeError::Stopped);
         }
-        Ok(applied)
+        Ok(result_rx)
     }
 
     /// Waits until a majority has confirmed that this node is still the leader. The records then
@@ -328,20 +339,21 @@ impl RaftHandle {
     /// # Errors
     /// Returns `NotLeader` if this node does not lead. A leader without a majority steps down
     /// within two election timeouts.
-    pub async fn confirm(&self) -> Result<(), ProposeError> {
+    pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         let RaftStatus { is_leader, term, voters, .. } = self.status();
         if is_leader && voters == 1 {
             return Ok(());
         }
 
-        let ticket = self.shared.asked.fetch_add(1, Ordering::SeqCst) + 1;
+        let check_number = self.shared.requested_check.fetch_add(1, Ordering::SeqCst) + 1;
         self.shared.wake();
 
-        let (mut status, mut confirmed) = (self.watch_status(), self.shared.confirmed.subscribe());
+        let mut status = self.watch_status();
+        let mut confirmed_check = self.shared.confirmed_check.subscribe();
         let is_confirmed = tokio::select! {
             biased;
-            _ = status.wait_for(|now| !now.is_leader || now.term != term) => false,
-            done = confirmed.wait_for(|confirmed| *confirmed >= ticket) => done.is_ok(),
+            _ = status.wait_for(|current_status| !current_status.is_leader || current_status.term != term) => false,
+            result = confirmed_check.wait_for(|confirmed_check| *confirmed_check >= check_number) => result.is_ok(),
         };
 
         match is_confirmed {
@@ -350,8 +362,8 @@ impl RaftHandle {
         }
     }
 
-    /// Starts a leadership transfer to another member. Proposals are refused during the transfer.
-    pub(crate) fn hand_over(&self, successor: NodeId) {
+    /// Starts a leadership transfer to another member. Proposals are rejected during the transfer.
+    pub(crate) fn transfer_leadership(&self, successor: NodeId) {
         self.shared.successor.store(successor.0, Ordering::SeqCst);
         self.shared.wake();
     }
@@ -365,18 +377,19 @@ impl RaftHandle {
     /// Returns whether this node has been without a leader for longer than
     /// `coordinator.cut_off_after`.
     pub(crate) fn is_cut_off(&self) -> bool {
-        let alone = lock(&self.shared.led).elapsed();
+        let leaderless_for = lock(&self.shared.last_leader_contact).elapsed();
         let is_strict = || team::is_strict(&self.records());
-        self.status().voters != 1 && is_too_long(alone, self.shared.cut_off_after, is_strict)
+        self.status().voters != 1
+            && exceeds_leaderless_limit(leaderless_for, self.shared.cut_off_after, is_strict)
     }
 
     /// Returns the coordinators, as far as this node knows.
-    pub fn members(&self) -> Members {
+    pub fn members(&self) -> RaftMembership {
         self.shared.members.borrow().clone()
     }
 
     /// Subscribes to changes of [`RaftHandle::members`].
-    pub fn watch_members(&self) -> watch::Receiver<Members> {
+    pub fn watch_members(&self) -> watch::Receiver<RaftMembership> {
         self.shared.members.subscribe()
     }
 
@@ -386,8 +399,8 @@ impl RaftHandle {
     }
 
     /// Returns the address that the local cluster.toml lists for `node`.
-    pub(crate) fn configured(&self, node: NodeId) -> Option<Address> {
-        self.shared.configured(node)
+    pub(crate) fn configured_address(&self, node: NodeId) -> Option<Address> {
+        self.shared.configured_address(node)
     }
 
     /// Returns this node's latest records, which are guaranteed to be current only on the leader.
@@ -404,18 +417,23 @@ impl RaftHandle {
 
     /// Returns the index of the last log entry reflected in [`RaftHandle::records`].
     pub(crate) fn records_index(&self) -> u64 {
-        self.shared.records.read().unwrap_or_else(PoisonError::into_inner).applied()
+        self.shared.records.read().unwrap_or_else(PoisonError::into_inner).applied_index()
     }
 
     /// Makes [`RaftHandle::records`] include archived records from now on.
-    pub(crate) fn attach(&self, archive: Arc<dyn Archive>) {
+    pub(crate) fn attach_archive(&self, archive: Arc<dyn Archive>) {
         self.shared.archive.get_or_init(|| archive);
     }
 
     /// Returns up to about `limit` record changes between two versions, or `None` if the change log
     /// no longer reaches back that far.
-    pub(crate) fn written(&self, after: u64, until: u64, limit: usize) -> Option<Written> {
-        let tail = lock(&self.shared.journal).tail(after)?;
+    pub(crate) fn changes_between(
+        &self,
+        after: u64,
+        until: u64,
+        limit: usize,
+    ) -> Option<ChangeBatch> {
+        let tail = lock(&self.shared.change_log).tail(after)?;
         tail.read(until, limit)
     }
 
@@ -432,7 +450,7 @@ impl RaftHandle {
 
     /// Subscribes to the index of the last applied entry.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.shared.applied.subscribe()
+        self.shared.applied_index.subscribe()
     }
 
     /// Waits until the node has stopped, and returns why. After a failure the process must end with an
@@ -445,14 +463,14 @@ impl RaftHandle {
     pub(crate) fn fail(&self, cause: String) {
         self.shared.failure.get_or_init(|| cause);
         self.shared.stopping.store(true, Ordering::Release);
-        self.shared.send(Input::Wake);
+        self.shared.send(RaftInput::Wake);
     }
 
     /// Stops the node and waits until another process can use its folder, but not longer than
     /// `STOP_TIMEOUT`.
     pub async fn stop(&self) {
         self.shared.stopping.store(true, Ordering::Release);
-        self.shared.send(Input::Wake);
+        self.shared.send(RaftInput::Wake);
         if tokio::time::timeout(STOP_TIMEOUT, self.shared.stopped()).await.is_err() {
             tracing::warn!(
                 "the Raft thread did not stop within {STOP_TIMEOUT:?}: does the disk still respond?"
@@ -469,11 +487,15 @@ impl fmt::Debug for RaftHandle {
 
 /// Returns whether a coordinator has been without a leader for so long that it must reject keys.
 /// Earlier releases had no limit, so the default applies only with strict roles.
-fn is_too_long(alone: Duration, limit: Option<Duration>, is_strict: impl Fn() -> bool) -> bool {
+fn exceeds_leaderless_limit(
+    leaderless_for: Duration,
+    limit: Option<Duration>,
+    is_strict: impl Fn() -> bool,
+) -> bool {
     const STRICT_LIMIT: Duration = Duration::from_secs(300);
     match limit {
-        Some(limit) => !limit.is_zero() && alone > limit,
-        None => alone > STRICT_LIMIT && is_strict(),
+        Some(limit) => !limit.is_zero() && leaderless_for > limit,
+        None => leaderless_for > STRICT_LIMIT && is_strict(),
     }
 }
 
@@ -482,15 +504,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_setting_only_strict_roles_limit_the_time_without_a_leader() {
-        for (alone, limit, expected) in [
+    fn default_leaderless_limit_applies_only_with_strict_roles() {
+        for (leaderless_for, limit, expected) in [
             (299, None, [false, false]),
             (301, None, [false, true]),
             (4, Some(3), [true, true]),
             (301, Some(0), [false, false]),
         ] {
-            let (alone, limit) = (Duration::from_secs(alone), limit.map(Duration::from_secs));
-            assert_eq!([false, true].map(|it| is_too_long(alone, limit, || it)), expected);
+            let leaderless_for = Duration::from_secs(leaderless_for);
+            let limit = limit.map(Duration::from_secs);
+            assert_eq!(
+                [false, true].map(|is_strict| exceeds_leaderless_limit(
+                    leaderless_for,
+                    limit,
+                    || is_strict
+                )),
+                expected
+            );
         }
     }
 }

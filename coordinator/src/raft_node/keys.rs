@@ -1,10 +1,10 @@
 //! The record that holds the cluster's tokens and signing keys. Clients cannot read this record
 //! kind, and only a cluster token decrypts it.
 
-use coordinator_core::{RecordKey, Records, Transaction, Versioned, Write};
+use coordinator_core::{RecordKey, RecordWrite, Records, Transaction, VersionedRecord};
 
-const KIND: &str = "signing-keys";
-const ID: &str = "ring";
+const RECORD_KIND: &str = "signing-keys";
+const RECORD_ID: &str = "ring";
 
 /// The error message for a token that cannot decrypt the record.
 pub(crate) const KEYS_LOCKED: &str = "the token in cluster.token_file does not open the signing keys, so users' keys and \
@@ -17,12 +17,12 @@ pub(crate) const TOKEN_RETIRED: &str = "the token in cluster.token_file was reti
      and start the coordinator again";
 
 /// Returns a transaction that replaces the record.
-pub(crate) fn store_keys(json: Vec<u8>) -> Transaction {
-    let writes = vec![Write::Put { key: RecordKey::new(KIND, ID), json }];
+pub(crate) fn replace_keys_transaction(json: Vec<u8>) -> Transaction {
+    let writes = vec![RecordWrite::Put { key: RecordKey::new(RECORD_KIND, RECORD_ID), json }];
     Transaction { writes, ..Transaction::default() }
 }
 
 /// Returns the record, which does not exist until the first key renewal or restore.
-pub(crate) fn stored_keys(records: &Records) -> Option<&Versioned> {
-    records.get_live(KIND, ID)
+pub(crate) fn keys_record(records: &Records) -> Option<&VersionedRecord> {
+    records.get_live(RECORD_KIND, RECORD_ID)
 }

@@ -22,11 +22,11 @@ impl slog::Drain for TracingDrain {
         record: &slog::Record<'_>,
         values: &slog::OwnedKVList,
     ) -> Result<(), slog::Never> {
-        if !enabled(record.level()) {
+        if !is_level_enabled(record.level()) {
             return Ok(());
         }
 
-        let mut line = Line(record.msg().to_string());
+        let mut line = LineBuffer(record.msg().to_string());
         // Writing into a String cannot fail.
         let _ = record.kv().serialize(record, &mut line);
         let _ = values.serialize(record, &mut line);
@@ -41,12 +41,12 @@ impl slog::Drain for TracingDrain {
     }
 
     fn is_enabled(&self, level: Level) -> bool {
-        enabled(level)
+        is_level_enabled(level)
     }
 }
 
 /// Returns whether tracing records lines of this level.
-fn enabled(level: Level) -> bool {
+fn is_level_enabled(level: Level) -> bool {
     match level {
         Level::Critical | Level::Error => tracing::enabled!(target: "raft", tracing::Level::ERROR),
         Level::Warning => tracing::enabled!(target: "raft", tracing::Level::WARN),
@@ -56,9 +56,9 @@ fn enabled(level: Level) -> bool {
 }
 
 /// A message followed by its ` key=value` fields.
-struct Line(String);
+struct LineBuffer(String);
 
-impl slog::Serializer for Line {
+impl slog::Serializer for LineBuffer {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         // Writing into a String cannot fail.
         let _ = write!(self.0, " {key}={value}");

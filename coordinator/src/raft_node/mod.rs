@@ -22,19 +22,19 @@
 //!  peers ── Step ──▶ RaftService ────┘ channel   RawNode + LogStore └─▶ Outbox ─▶ task ─▶ peer 3
 //! ```
 //!
-//! The initial members come from cluster.toml, and later ones from a record; see [`group`]. A
+//! The initial members come from cluster.toml, and later ones from a record; see [`membership`]. A
 //! coordinator whose folder was lost must not come back with its old id, because it could vote
 //! twice in one term. Every folder therefore has an identity that the other nodes remember; see
 //! [`folder`] and [`service`].
 
+mod change_log;
 mod driver;
 mod entry;
 mod folder;
-mod group;
 mod handle;
-mod journal;
 mod keys;
 mod logger;
+mod membership;
 mod node;
 mod options;
 mod outbox;
@@ -46,11 +46,11 @@ mod storage;
 mod transport;
 mod upgrade;
 
-pub use folder::FolderError;
-pub(crate) use handle::{Applied, PROPOSALS_MAX};
+pub use folder::RaftFolderError;
+pub(crate) use handle::{MAX_PROPOSALS, ProposeResult};
 pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
-pub(crate) use keys::{KEYS_LOCKED, TOKEN_RETIRED, store_keys, stored_keys};
-pub use node::{RaftNode, StartError};
+pub(crate) use keys::{KEYS_LOCKED, TOKEN_RETIRED, keys_record, replace_keys_transaction};
+pub use node::{RaftNode, RaftStartError};
 pub use options::RaftOptions;
 pub use restore::{UnpackError, unpack_records};
 pub(crate) use restore::{pack_records, restore};

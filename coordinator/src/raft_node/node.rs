@@ -13,13 +13,14 @@ use coordinator_core::Records;
 use raft::RawNode;
 use tokio::sync::{Semaphore, watch};
 
-use super::driver::{Driver, DriverParts, Fatal};
-use super::folder::{DATABASE_FILE, FolderError};
-use super::group;
+use super::driver::{DriverParts, FatalError, RaftDriver};
+use super::folder::{DATABASE_FILE, RaftFolderError};
 use super::handle::{
-    INPUTS_MAX, Input, MESSAGE_UNITS, PROPOSALS_MAX, RaftHandle, RaftStatus, Shared, StopReason,
+    INPUT_CHANNEL_CAPACITY, MAX_PROPOSALS, MESSAGE_CAPACITY_UNITS, RaftHandle, RaftInput,
+    RaftStatus, SharedRaftState, StopReason,
 };
 use super::logger::logger;
+use super::membership;
 use super::options::RaftOptions;
 use super::service::RaftService;
 use super::storage::LogStore;
@@ -27,30 +28,30 @@ use super::transport::Transport;
 
 /// The size limit for a message with several entries. A larger entry is sent alone. Both ends of a
 /// stream keep a buffer of this size.
-const APPEND_BYTES_MAX: u64 = 256 << 10;
+const MAX_APPEND_BYTES: u64 = 256 << 10;
 /// The limit on unacknowledged append messages per peer, which is below the outbox capacity.
-const APPENDS_IN_FLIGHT: usize = 128;
-/// The leader refuses new proposals once the uncommitted ones reach this size.
-const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
+const MAX_APPENDS_IN_FLIGHT: usize = 128;
+/// The leader rejects new proposals once the uncommitted ones reach this size.
+const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 /// Limits how much is applied at once, so that heartbeats can be sent in between.
-const APPLY_BYTES_MAX: u64 = 16 << 20;
+const MAX_APPLY_BYTES: u64 = 16 << 20;
 
 /// Why a Raft node did not start.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum RaftStartError {
     /// The options are not valid.
     #[error(transparent)]
     Options(#[from] ConfigError),
     /// The folder cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] RaftFolderError),
     /// The certificates cannot be used.
     #[error(transparent)]
     Connect(#[from] api::protocol::connect::ConnectError),
     /// According to the records, this node's token was retired.
     #[error("{}", super::TOKEN_RETIRED)]
     RetiredToken,
-    /// raft-rs refuses the stored state.
+    /// raft-rs rejects the stored state.
     #[error("the stored Raft state is not valid: {0}")]
     Raft(#[from] raft::Error),
     /// The thread cannot be started.
@@ -74,17 +75,18 @@ impl RaftNode {
     /// # Errors
     /// If the options are not valid, the folder is in use or belongs to another node, or there is no tokio
     /// runtime.
-    pub fn start(options: RaftOptions) -> Result<(RaftHandle, RaftService), StartError> {
+    pub fn start(options: RaftOptions) -> Result<(RaftHandle, RaftService), RaftStartError> {
         options.section.validate()?;
         if !options.dir.join(DATABASE_FILE).exists() {
-            options.section.validate_first()?;
+            options.section.validate_bootstrap()?;
         }
 
-        let runtime = tokio::runtime::Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+        let runtime =
+            tokio::runtime::Handle::try_current().map_err(|_| RaftStartError::NoRuntime)?;
         let (store, records) = LogStore::open(&options)?;
         let identity = store.identity();
-        let (shared, inputs) = share(&options, &store, records);
-        let raw = RawNode::new(&raft_config(&options, &store), store, &logger())?;
+        let (shared, inputs) = create_shared_state(&options, &store, records);
+        let raw_node = RawNode::new(&raft_config(&options, &store), store, &logger())?;
 
         // Check the certificates now. Later, an error in them would look like unreachable peers.
         for member in &options.section.members {
@@ -94,63 +96,69 @@ impl RaftNode {
         let transport = Transport::new(options.clone(), Arc::clone(&shared), identity, runtime);
         let service = RaftService::new(Arc::clone(&shared), &options);
         let handle = RaftHandle::new(Arc::clone(&shared));
-        let mut driver = Driver::new(DriverParts {
+        let mut driver = RaftDriver::new(DriverParts {
             options,
-            raw,
+            raw_node,
             shared: Arc::clone(&shared),
             transport,
             inputs,
         });
-        driver.load_keys().map_err(|_| StartError::RetiredToken)?;
+        driver.load_keys().map_err(|_| RaftStartError::RetiredToken)?;
 
         std::thread::Builder::new()
             .name("raft".into())
             .spawn(move || supervise(driver, &shared))
-            .map_err(StartError::Thread)?;
+            .map_err(RaftStartError::Thread)?;
         Ok((handle, service))
     }
 }
 
-fn share(
+fn create_shared_state(
     options: &RaftOptions,
     store: &LogStore,
     records: Records,
-) -> (Arc<Shared>, Receiver<Input>) {
-    let applied = store.snapshot_position();
+) -> (Arc<SharedRaftState>, Receiver<RaftInput>) {
+    let snapshot_position = store.snapshot_position();
     let status = RaftStatus {
         node: options.section.node,
-        commit_index: applied.index,
-        applied_index: applied.index,
-        first_index: store.first(),
+        commit_index: snapshot_position.index,
+        applied_index: snapshot_position.index,
+        first_index: store.first_entry_index(),
         voters: store.conf_state().voters.len(),
         ..RaftStatus::default()
     };
 
-    let (sender, inputs) = sync_channel(INPUTS_MAX);
-    let configured = options.section.members.clone();
-    let shared = Shared {
-        members: watch::Sender::new(group::view(&records, store, &configured)),
-        configured,
+    let (sender, inputs) = sync_channel(INPUT_CHANNEL_CAPACITY);
+    let configured_members = options.section.members.clone();
+    let shared = SharedRaftState {
+        members: watch::Sender::new(membership::current_members(
+            &records,
+            store,
+            &configured_members,
+        )),
+        configured_members,
         keys: options.keys.clone(),
-        led: Mutex::new(std::time::Instant::now()),
+        last_leader_contact: Mutex::new(std::time::Instant::now()),
         cut_off_after: options.section.cut_off_after.map(|span| span.0),
-        announced: Mutex::default(),
-        asked: AtomicU64::new(0),
-        confirmed: watch::Sender::new(0),
+        announced_addresses: Mutex::default(),
+        requested_check: AtomicU64::new(0),
+        confirmed_check: watch::Sender::new(0),
         successor: AtomicU64::new(0),
-        is_woken: AtomicBool::new(false),
-        journal: Mutex::new(super::journal::Journal::after(records.applied())),
+        is_wake_pending: AtomicBool::new(false),
+        change_log: Mutex::new(super::change_log::ChangeLog::starting_after(
+            records.applied_index(),
+        )),
         records: RwLock::new(Arc::new(records)),
         status: watch::Sender::new(status),
-        applied: watch::Sender::new(applied.index),
+        applied_index: watch::Sender::new(snapshot_position.index),
         stopping: AtomicBool::new(false),
         failure: OnceLock::new(),
         archive: OnceLock::new(),
-        stopped: watch::Sender::new(None),
-        identities: Mutex::new(store.peers().clone()),
+        stop_reason: watch::Sender::new(None),
+        peer_identities: Mutex::new(store.peers().clone()),
         inputs: sender,
-        proposal_room: Arc::new(Semaphore::new(PROPOSALS_MAX)),
-        message_room: Arc::new(Semaphore::new(MESSAGE_UNITS as usize)),
+        proposal_permits: Arc::new(Semaphore::new(MAX_PROPOSALS)),
+        message_permits: Arc::new(Semaphore::new(MESSAGE_CAPACITY_UNITS as usize)),
     };
     (Arc::new(shared), inputs)
 }
@@ -164,41 +172,43 @@ fn raft_config(options: &RaftOptions, store: &LogStore) -> raft::Config {
         heartbeat_tick: 1,
         // The records start at the snapshot, so the commit index would be too high.
         applied: store.snapshot_position().index,
-        max_size_per_msg: APPEND_BYTES_MAX,
-        max_inflight_msgs: APPENDS_IN_FLIGHT,
+        max_size_per_msg: MAX_APPEND_BYTES,
+        max_inflight_msgs: MAX_APPENDS_IN_FLIGHT,
         check_quorum: true,
         pre_vote: true,
-        max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-        max_committed_size_per_ready: APPLY_BYTES_MAX,
+        max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+        max_committed_size_per_ready: MAX_APPLY_BYTES,
         ..raft::Config::default()
     }
 }
 
 /// Runs the driver and reports why it ended. raft-rs panics on impossible input, so panics are
 /// caught: only the node stops, and the process can report the error.
-fn supervise(driver: Driver, shared: &Shared) {
+fn supervise(driver: RaftDriver, shared: &SharedRaftState) {
     let node = shared.status.borrow().node;
     // The closure drops the driver, which unlocks the folder before the stop is reported.
-    let ended = catch_unwind(AssertUnwindSafe(move || driver.run()));
-    let reason = match ended {
+    let result = catch_unwind(AssertUnwindSafe(move || driver.run()));
+    let reason = match result {
         Ok(Ok(())) => {
             shared.failure.get().cloned().map_or(StopReason::Requested, StopReason::Failed)
         }
-        Ok(Err(fatal)) => match &fatal {
-            Fatal::Folder(error) if error.is_disk_full() => StopReason::DiskFull(fatal.to_string()),
-            Fatal::Removed => StopReason::Removed,
-            _ => StopReason::Failed(fatal.to_string()),
+        Ok(Err(fatal_error)) => match &fatal_error {
+            FatalError::Folder(error) if error.is_disk_full() => {
+                StopReason::DiskFull(fatal_error.to_string())
+            }
+            FatalError::Removed => StopReason::Removed,
+            _ => StopReason::Failed(fatal_error.to_string()),
         },
-        Err(panic) => StopReason::Failed(panic_text(node, panic.as_ref())),
+        Err(panic) => StopReason::Failed(format_panic(node, panic.as_ref())),
     };
 
     if let StopReason::Failed(cause) = &reason {
         tracing::error!(%node, %cause, "the Raft node cannot continue");
     }
-    shared.finish(reason);
+    shared.mark_stopped(reason);
 }
 
-fn panic_text(node: NodeId, panic: &(dyn Any + Send)) -> String {
+fn format_panic(node: NodeId, panic: &(dyn Any + Send)) -> String {
     let text = panic
         .downcast_ref::<String>()
         .map(String::as_str)

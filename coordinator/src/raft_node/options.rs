@@ -6,7 +6,7 @@ use api::config::{CoordinatorSection, TlsSection};
 use store::SigningKeys;
 
 /// Caps the election timeout, in heartbeats, so that arithmetic on it cannot overflow.
-const ELECTION_TICKS_MAX: u128 = 1 << 20;
+const MAX_ELECTION_TICKS: u128 = 1 << 20;
 
 /// How one coordinator takes part in the Raft group.
 #[derive(Clone, Debug)]
@@ -15,7 +15,7 @@ pub struct RaftOptions {
     pub section: CoordinatorSection,
     /// The log's folder, which is created if needed. Only one process can use it.
     pub dir: PathBuf,
-    /// Name of the cluster. Nodes of another cluster are refused.
+    /// Name of the cluster. Nodes of another cluster are rejected.
     pub cluster_id: String,
     /// Seed of the election timeouts. The same seed gives the same timeouts for each node and term.
     pub seed: u64,
@@ -28,7 +28,7 @@ pub struct RaftOptions {
 
 impl RaftOptions {
     /// Returns the sorted ids of the members that a new folder starts with.
-    pub(super) fn voters(&self) -> Vec<u64> {
+    pub(super) fn initial_voters(&self) -> Vec<u64> {
         if self.section.join {
             return Vec::new();
         }
@@ -41,6 +41,6 @@ impl RaftOptions {
     pub(super) fn election_ticks(&self) -> usize {
         let heartbeat = self.section.heartbeat_interval.0.as_nanos().max(1);
         let ticks = self.section.election_timeout.0.as_nanos().div_ceil(heartbeat);
-        ticks.min(ELECTION_TICKS_MAX) as usize
+        ticks.min(MAX_ELECTION_TICKS) as usize
     }
 }

@@ -11,15 +11,15 @@ use std::sync::Mutex;
 use api::lock;
 use tokio::sync::Notify;
 
-use super::service::FRAME_BYTES_MAX;
+use super::service::MAX_FRAME_BYTES;
 
 /// More than raft-rs sends without an acknowledgement, so a healthy peer never loses a message.
-const MESSAGES_MAX: usize = 512;
+const MAX_QUEUED_MESSAGES: usize = 512;
 /// Enough for one snapshot and the entries after it.
-const BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
 
 /// One encoded Raft message.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingMessage {
     /// The message in the raft-rs encoding.
     pub(super) bytes: Vec<u8>,
     /// A snapshot's delivery or loss must be reported to raft-rs.
@@ -28,7 +28,7 @@ pub(super) struct Outgoing {
 
 /// Delivery events for one peer that the Raft thread has not handled yet.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Reports {
+pub(super) struct DeliveryReports {
     /// A message may have been lost.
     pub(super) unreachable: bool,
     /// A snapshot was sent.
@@ -36,19 +36,19 @@ pub(super) struct Reports {
     /// A snapshot was dropped.
     pub(super) snapshot_lost: bool,
     /// The peer's error message, if it knows this node under a different folder identity.
-    pub(super) folder_refused: Option<String>,
+    pub(super) folder_rejection: Option<String>,
     /// The peer reports that this node is no longer a member.
     pub(super) is_removed: bool,
 }
 
 #[derive(Default)]
-struct State {
-    queue: VecDeque<Outgoing>,
+struct OutboxState {
+    queue: VecDeque<OutgoingMessage>,
     bytes: usize,
-    reports: Reports,
+    reports: DeliveryReports,
 }
 
-impl State {
+impl OutboxState {
     fn drop_oldest(&mut self) {
         if let Some(oldest) = self.queue.pop_front() {
             self.bytes -= oldest.bytes.len();
@@ -62,40 +62,40 @@ impl State {
 #[derive(Default)]
 pub(super) struct Outbox {
     /// No method can panic between two changes, so the queue is always valid.
-    state: Mutex<State>,
-    filled: Notify,
+    state: Mutex<OutboxState>,
+    message_added: Notify,
 }
 
 impl Outbox {
     /// Adds a message, and drops the oldest ones if the queue is full.
-    pub(super) fn push(&self, message: Outgoing) {
+    pub(super) fn push(&self, message: OutgoingMessage) {
         let mut state = lock(&self.state);
         state.bytes += message.bytes.len();
         state.queue.push_back(message);
-        while state.queue.len() > MESSAGES_MAX || state.bytes > BYTES_MAX {
+        while state.queue.len() > MAX_QUEUED_MESSAGES || state.bytes > MAX_QUEUED_BYTES {
             state.drop_oldest();
         }
         drop(state);
-        self.filled.notify_one();
+        self.message_added.notify_one();
     }
 
-    pub(super) async fn filled(&self) {
+    pub(super) async fn wait_for_message(&self) {
         while lock(&self.state).queue.is_empty() {
-            self.filled.notified().await;
+            self.message_added.notified().await;
         }
     }
 
     /// Waits for a message and takes the oldest one.
     pub(super) async fn pop(&self) -> Vec<u8> {
         loop {
-            self.filled().await;
-            if let Some(bytes) = self.take() {
+            self.wait_for_message().await;
+            if let Some(bytes) = self.try_pop() {
                 return bytes;
             }
         }
     }
 
-    fn take(&self) -> Option<Vec<u8>> {
+    fn try_pop(&self) -> Option<Vec<u8>> {
         let mut state = lock(&self.state);
         let message = state.queue.pop_front()?;
         state.bytes -= message.bytes.len();
@@ -112,18 +112,18 @@ impl Outbox {
         state.reports.unreachable = true;
     }
 
-    /// Remembers that the peer refuses this node because of its folder.
-    pub(super) fn refuse_folder(&self, message: String) {
-        lock(&self.state).reports.folder_refused = Some(message);
+    /// Records that the peer rejects this node because of its folder.
+    pub(super) fn report_folder_rejection(&self, message: String) {
+        lock(&self.state).reports.folder_rejection = Some(message);
     }
 
     /// Remembers that the peer knows of this node's removal.
-    pub(super) fn note_removal(&self) {
+    pub(super) fn report_removal(&self) {
         lock(&self.state).reports.is_removed = true;
     }
 
     /// Returns the pending delivery reports and resets them.
-    pub(super) fn reports(&self) -> Reports {
+    pub(super) fn take_reports(&self) -> DeliveryReports {
         std::mem::take(&mut lock(&self.state).reports)
     }
 }
@@ -132,42 +132,49 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    fn message(first: u8, length: usize) -> Outgoing {
+    fn message(first_byte: u8, length: usize) -> OutgoingMessage {
         let mut bytes = vec![0; length];
-        bytes[0] = first;
-        Outgoing { bytes, is_snapshot: false }
+        bytes[0] = first_byte;
+        OutgoingMessage { bytes, is_snapshot: false }
     }
 
     #[test]
-    fn a_full_queue_drops_the_oldest_and_says_so() {
+    fn full_queue_drops_the_oldest_message_and_reports_the_loss() {
         let outbox = Outbox::default();
-        outbox.push(Outgoing { bytes: vec![1], is_snapshot: true });
-        for _ in 0..MESSAGES_MAX - 1 {
+        outbox.push(OutgoingMessage { bytes: vec![1], is_snapshot: true });
+        for _ in 0..MAX_QUEUED_MESSAGES - 1 {
             outbox.push(message(2, 1));
         }
-        assert_eq!(outbox.reports(), Reports::default());
+        assert_eq!(outbox.take_reports(), DeliveryReports::default());
 
         outbox.push(message(3, 1));
-        let lost = Reports { unreachable: true, snapshot_lost: true, ..Reports::default() };
-        assert_eq!(outbox.reports(), lost);
-        assert_eq!(outbox.take().map(|bytes| bytes[0]), Some(2));
+        let expected = DeliveryReports {
+            unreachable: true,
+            snapshot_lost: true,
+            ..DeliveryReports::default()
+        };
+        assert_eq!(outbox.take_reports(), expected);
+        assert_eq!(outbox.try_pop().map(|bytes| bytes[0]), Some(2));
 
         // Only two maximum-size messages fit, so the third evicts the first.
-        for first in [4, 5, 6] {
-            outbox.push(message(first, FRAME_BYTES_MAX));
+        for first_byte in [4, 5, 6] {
+            outbox.push(message(first_byte, MAX_FRAME_BYTES));
         }
-        assert_eq!(outbox.take().map(|bytes| bytes[0]), Some(5));
+        assert_eq!(outbox.try_pop().map(|bytes| bytes[0]), Some(5));
 
         outbox.clear();
-        assert!(outbox.take().is_none());
-        assert!(outbox.reports().unreachable);
+        assert!(outbox.try_pop().is_none());
+        assert!(outbox.take_reports().unreachable);
     }
 
     #[test]
     fn a_snapshot_that_was_taken_is_reported_as_sent() {
         let outbox = Outbox::default();
-        outbox.push(Outgoing { bytes: vec![1], is_snapshot: true });
-        assert!(outbox.take().is_some());
-        assert_eq!(outbox.reports(), Reports { snapshot_sent: true, ..Reports::default() });
+        outbox.push(OutgoingMessage { bytes: vec![1], is_snapshot: true });
+        assert!(outbox.try_pop().is_some());
+        assert_eq!(
+            outbox.take_reports(),
+            DeliveryReports { snapshot_sent: true, ..DeliveryReports::default() }
+        );
     }
 }

@@ -10,13 +10,17 @@ use raft::{ProgressState, Raft, Storage};
 
 /// The probed peers that have responded to a heartbeat since the last tick.
 #[derive(Default)]
-pub(super) struct Probes(BTreeSet<u64>);
+pub(super) struct ProbeThrottle(BTreeSet<u64>);
 
-impl Probes {
+impl ProbeThrottle {
     /// Returns whether a message is a repeated heartbeat response from a probed peer. Dropping it
     /// is safe, since Raft tolerates message loss. A read that needs this peer waits for the next
     /// tick.
-    pub(super) fn repeats(&mut self, raft: &Raft<impl Storage>, message: &Message) -> bool {
+    pub(super) fn is_repeated_response(
+        &mut self,
+        raft: &Raft<impl Storage>,
+        message: &Message,
+    ) -> bool {
         message.get_msg_type() == MessageType::MsgHeartbeatResponse
             && message.term == raft.term
             && raft.prs().get(message.from).is_some_and(|peer| {
@@ -39,27 +43,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_answers_cause_one_probe_per_tick() {
+    fn late_responses_cause_one_probe_per_tick() {
         let store = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let mut raft = Raft::new(&raft::Config::new(1), store, &logger).expect("valid");
         raft.become_candidate();
         raft.become_leader();
 
-        let mut answer = Message { from: 2, to: 1, term: raft.term, ..Message::default() };
-        answer.set_msg_type(MessageType::MsgHeartbeatResponse);
-        let mut probes = Probes::default();
+        let mut response = Message { from: 2, to: 1, term: raft.term, ..Message::default() };
+        response.set_msg_type(MessageType::MsgHeartbeatResponse);
+        let mut throttle = ProbeThrottle::default();
         for ticks in 1..=2 {
             for _ in 0..100 {
-                if !probes.repeats(&raft, &answer) {
-                    raft.step(answer.clone()).expect("a known peer");
+                if !throttle.is_repeated_response(&raft, &response) {
+                    raft.step(response.clone()).expect("a known peer");
                 }
             }
             assert_eq!(raft.msgs.len(), ticks);
-            probes.tick();
+            throttle.tick();
         }
 
         raft.mut_prs().get_mut(2).expect("a known peer").become_replicate();
-        assert!(!(0..100).any(|_| probes.repeats(&raft, &answer)));
+        assert!(!(0..100).any(|_| throttle.is_repeated_response(&raft, &response)));
     }
 }

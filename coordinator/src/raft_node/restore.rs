@@ -3,21 +3,21 @@
 use std::fs;
 
 use coordinator_core::kinds::backup;
-use coordinator_core::members::Members;
-use coordinator_core::restored::Restored;
+use coordinator_core::members::RaftMembership;
+use coordinator_core::restored::RestoreMarker;
 use coordinator_core::{Records, cleanup};
 use raft::eraftpb::{HardState, Snapshot};
-use store::signing::Ring;
+use store::signing::SecretRing;
 
-use super::folder::{FolderError, io, sync_folder};
+use super::folder::{RaftFolderError, io_error, sync_folder};
 use super::options::RaftOptions;
 use super::snapshot;
-use super::storage::{Batch, LogStore};
+use super::storage::{LogStore, WriteBatch};
 
 /// A restore advances the term, log index and membership counter by this much, because the previous
 /// cluster may have used the values that follow the backup. Store objects are named after terms,
 /// and workload ids after log indexes.
-const JUMP: u64 = 1_000_000;
+const RESTORE_OFFSET: u64 = 1_000_000;
 
 /// Encodes the records in the backup format.
 pub(crate) fn pack_records(records: &Records) -> Result<Vec<u8>, String> {
@@ -30,7 +30,7 @@ pub(crate) fn pack_records(records: &Records) -> Result<Vec<u8>, String> {
 /// Fails if the records are damaged, or a newer release wrote them.
 pub fn unpack_records(packed: &[u8]) -> Result<Records, UnpackError> {
     let records = snapshot::unpack(packed).map_err(|error| UnpackError::Snapshot(error.into()))?;
-    coordinator_core::upgrade::check(&records)?;
+    coordinator_core::upgrade::check_records_readable(&records)?;
     Ok(records)
 }
 
@@ -40,53 +40,60 @@ pub(crate) fn restore(
     options: &RaftOptions,
     mut records: Records,
     term: u64,
-    origin: &Restored,
+    origin: &RestoreMarker,
     token_id: &str,
-) -> Result<(), FolderError> {
-    let changes = Members::of(&records).map_or(0, |former| former.changes) + JUMP;
-    let members = Members {
-        changes,
-        origin: origin.backup.clone(),
-        ..Members::first(&options.section.members)
+) -> Result<(), RaftFolderError> {
+    let change_count = RaftMembership::from_records(&records)
+        .map_or(0, |previous| previous.change_count)
+        + RESTORE_OFFSET;
+    let members = RaftMembership {
+        change_count,
+        restored_from: origin.backup_id.clone(),
+        ..RaftMembership::bootstrap(&options.section.members)
     };
-    let (index, term) = (records.applied() + JUMP, term + JUMP);
+    let index = records.applied_index() + RESTORE_OFFSET;
+    let term = term + RESTORE_OFFSET;
 
-    let mut transaction = members.transaction();
-    transaction.writes.push(origin.set());
+    let mut transaction = members.to_transaction();
+    transaction.writes.push(origin.to_write());
     // Disable cleanup rules, which would immediately delete the restored data again.
-    transaction.writes.extend(cleanup::switch_off(&records));
+    transaction.writes.extend(cleanup::disable_all_rules(&records));
     transaction.writes.extend(backup::stop_all(&records));
     // Record the backup's token, so that coordinators detect a different one, with which no key or
     // secret would work.
-    if super::stored_keys(&records).is_none() {
-        transaction.writes.extend(super::store_keys(Ring::of_first_token(token_id)).writes);
+    if super::keys_record(&records).is_none() {
+        transaction
+            .writes
+            .extend(super::replace_keys_transaction(SecretRing::encode_initial(token_id)).writes);
     }
 
     records.apply(index, &transaction);
     let data = pack_records(&records)
-        .map_err(|cause| FolderError::Unreadable { path: options.dir.clone(), cause })?;
+        .map_err(|cause| RaftFolderError::Unreadable { path: options.dir.clone(), cause })?;
 
     // Build the folder under a temporary name, so that no coordinator starts with a partial one.
-    let mut unfinished = options.clone();
-    unfinished.section.join = false;
-    unfinished.dir.set_extension("restoring");
-    if unfinished.dir.exists() {
-        fs::remove_dir_all(&unfinished.dir).map_err(io("remove", &unfinished.dir))?;
+    let mut temp_options = options.clone();
+    temp_options.section.join = false;
+    temp_options.dir.set_extension("restoring");
+    if temp_options.dir.exists() {
+        fs::remove_dir_all(&temp_options.dir).map_err(io_error("remove", &temp_options.dir))?;
     }
 
-    let (mut store, _) = LogStore::open(&unfinished)?;
+    let (mut store, _) = LogStore::open(&temp_options)?;
     let mut snapshot = Snapshot::default();
     snapshot.set_data(data.into());
     let metadata = snapshot.mut_metadata();
-    (metadata.index, metadata.term) = (index, term);
+    metadata.index = index;
+    metadata.term = term;
     metadata.set_conf_state(store.conf_state().clone());
 
     let hard_state = HardState { term, commit: index, ..HardState::default() };
-    let (snapshot, hard_state) = (Some(&snapshot), Some(&hard_state));
-    store.persist(&Batch { snapshot, entries: &[], hard_state, must_sync: true })?;
+    let snapshot = Some(&snapshot);
+    let hard_state = Some(&hard_state);
+    store.persist(&WriteBatch { snapshot, entries: &[], hard_state, must_sync: true })?;
     drop(store);
 
-    fs::rename(&unfinished.dir, &options.dir).map_err(io("create", &options.dir))?;
+    fs::rename(&temp_options.dir, &options.dir).map_err(io_error("create", &options.dir))?;
     options.dir.parent().into_iter().try_for_each(sync_folder)
 }
 

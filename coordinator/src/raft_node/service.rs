@@ -3,9 +3,9 @@
 //! Invariant: a message is decoded only if its sender presents the cluster token, names this
 //! cluster, and either is another member of the group or knows a newer membership than this node.
 //!
-//! A node whose folder was lost no longer knows its votes. With its old id, it could help to elect two
-//! leaders in one term. Therefore every node remembers the folder identity of each peer and refuses any
-//! other, and the refused node stops.
+//! A node whose folder was lost no longer knows its votes. With its old id, it could help to elect
+//! two leaders in one term. Therefore every node remembers the folder identity of each peer and
+//! rejects any other, and the rejected node stops.
 
 use std::fmt;
 use std::sync::{Arc, Once};
@@ -15,37 +15,37 @@ use api::pb::raft_server::{Raft, RaftServer};
 use api::pb::{RaftAck, RaftFrame};
 use api::protocol::connect::TOKEN_KEY;
 use api::{Address, NodeId};
-use coordinator_core::transaction::{VERSION, VERSIONS_READ};
+use coordinator_core::transaction::{ENCODING_VERSION, SUPPORTED_VERSIONS};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::entry::payload;
-use super::handle::{Input, MESSAGE_UNIT_BYTES, MESSAGE_UNITS, Shared};
+use super::handle::{MESSAGE_CAPACITY_UNITS, MESSAGE_UNIT_BYTES, RaftInput, SharedRaftState};
 use super::options::RaftOptions;
-use super::snapshot::SNAPSHOT_BYTES_MAX;
-use crate::rpc::token::{TokenCheck, refused};
+use super::snapshot::MAX_SNAPSHOT_BYTES;
+use crate::rpc::token::{TokenCheck, token_error};
 
 /// gRPC metadata key of the sender's folder identity.
 pub(super) const FOLDER_KEY: &str = "cohort-raft-folder";
 /// gRPC metadata key of the [`SenderInfo`]. Earlier releases do not send it.
 pub(super) const SENDER_KEY: &str = "cohort-raft-sender-bin";
 /// Large enough for a message with a snapshot.
-pub(super) const FRAME_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + (1 << 20);
+pub(super) const MAX_FRAME_BYTES: usize = MAX_SNAPSHOT_BYTES + (1 << 20);
 
 const _: () = assert!(
-    FRAME_BYTES_MAX <= MESSAGE_UNITS as usize * MESSAGE_UNIT_BYTES,
-    "the largest message must fit into the room for messages, or it would wait forever"
+    MAX_FRAME_BYTES <= MESSAGE_CAPACITY_UNITS as usize * MESSAGE_UNIT_BYTES,
+    "the largest message must fit into the message capacity, or it would wait forever"
 );
 const _: () = assert!(
-    coordinator_core::transaction::TRANSACTION_BYTES_MAX < FRAME_BYTES_MAX / 2,
+    coordinator_core::transaction::MAX_TRANSACTION_BYTES < MAX_FRAME_BYTES / 2,
     "the largest transaction must fit into a message"
 );
 
 /// The information that a node sends about itself when it connects.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Sender {
+pub(super) struct SenderInfo {
     /// The sender's address, for a receiver that does not know it yet.
     address: Option<Address>,
     /// The number of membership changes that the sender knows of.
@@ -55,21 +55,22 @@ pub(super) struct Sender {
     origin: Option<String>,
 }
 
-impl Sender {
-    pub(super) fn of(shared: &Shared, node: NodeId) -> Self {
-        let (address, members) = (shared.address(node), shared.members.borrow().clone());
-        let origin = (!members.seats.is_empty()).then_some(members.origin);
-        Self { address, changes: members.changes, origin }
+impl SenderInfo {
+    pub(super) fn from_state(shared: &SharedRaftState, node: NodeId) -> Self {
+        let address = shared.address(node);
+        let members = shared.members.borrow().clone();
+        let origin = (!members.members.is_empty()).then_some(members.restored_from);
+        Self { address, changes: members.change_count, origin }
     }
 }
 
 /// Receives Raft messages. Add it to a tonic server with [`RaftService::into_server`].
 #[derive(Clone)]
 pub struct RaftService {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRaftState>,
     node: NodeId,
     cluster_id: Arc<str>,
-    token: TokenCheck,
+    token_check: TokenCheck,
 }
 
 impl fmt::Debug for RaftService {
@@ -79,18 +80,18 @@ impl fmt::Debug for RaftService {
 }
 
 impl RaftService {
-    pub(super) fn new(shared: Arc<Shared>, options: &RaftOptions) -> Self {
+    pub(super) fn new(shared: Arc<SharedRaftState>, options: &RaftOptions) -> Self {
         Self {
             shared,
             node: options.section.node,
             cluster_id: options.cluster_id.as_str().into(),
-            token: TokenCheck::new(options.keys.clone()),
+            token_check: TokenCheck::new(options.keys.clone()),
         }
     }
 
     /// Returns a tonic service whose message size limit allows snapshots.
     pub fn into_server(self) -> RaftServer<Self> {
-        RaftServer::new(self).max_decoding_message_size(FRAME_BYTES_MAX)
+        RaftServer::new(self).max_decoding_message_size(MAX_FRAME_BYTES)
     }
 
     /// Validates a frame before its message is decoded. The folder identity is checked last,
@@ -99,7 +100,7 @@ impl RaftService {
         &self,
         frame: &RaftFrame,
         identity: u64,
-        sender: &Sender,
+        sender: &SenderInfo,
     ) -> Result<(), Status> {
         if frame.cluster_id != *self.cluster_id {
             return Err(Status::failed_precondition(format!(
@@ -109,19 +110,24 @@ impl RaftService {
             )));
         }
 
-        let (from, members) = (NodeId(frame.from), self.shared.members.borrow());
-        let is_new = members.seats.is_empty();
-        if !is_new && sender.origin.as_ref().is_some_and(|origin| *origin != members.origin) {
+        let from = NodeId(frame.from);
+        let members = self.shared.members.borrow();
+        let has_just_joined = members.members.is_empty();
+        if !has_just_joined
+            && sender.origin.as_ref().is_some_and(|origin| *origin != members.restored_from)
+        {
             return Err(Status::failed_precondition(format!(
                 "{from} and {} were not restored from the same backup: run `cluster restore` for each coordinator",
                 self.node
             )));
         }
-        if members.removed.contains(&from) {
+        if members.removed_ids.contains(&from) {
             return Err(Status::permission_denied(format!("{from} was removed")));
         }
 
-        let is_known = is_new || members.seat(from).is_some() || sender.changes > members.changes;
+        let is_known = has_just_joined
+            || members.member(from).is_some()
+            || sender.changes > members.change_count;
         drop(members);
         if frame.to != self.node.0 || from == self.node || !(is_known || frame.message.is_empty()) {
             return Err(Status::failed_precondition(format!(
@@ -132,20 +138,22 @@ impl RaftService {
         }
 
         match self.shared.peer_identity(from) {
-            Some(known) if known != identity => Err(Status::data_loss(format!(
-                "{} expected folder {known:016x} of {from}, but found folder {identity:016x}",
-                self.node
-            ))),
+            Some(stored_identity) if stored_identity != identity => {
+                Err(Status::data_loss(format!(
+                    "{} expected folder {stored_identity:016x} of {from}, but found folder {identity:016x}",
+                    self.node
+                )))
+            }
             _ => Ok(()),
         }
     }
 }
 
 /// Decodes the message in a validated frame.
-fn open(frame: &RaftFrame) -> Result<Message, Status> {
+fn decode_message(frame: &RaftFrame) -> Result<Message, Status> {
     let message = Message::parse_from_bytes(&frame.message)
         .map_err(|cause| Status::invalid_argument(format!("not a Raft message: {cause}")))?;
-    if message.from != frame.from || message.to != frame.to || !is_exchanged(&message) {
+    if message.from != frame.from || message.to != frame.to || !is_peer_message_type(&message) {
         return Err(Status::invalid_argument(format!(
             "unexpected Raft message {:?} from {} to {}",
             message.get_msg_type(),
@@ -156,10 +164,11 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
 
     // Once stored, an entry that this release cannot read would stop the node at every start.
     let mut versions = message.entries.iter().filter_map(|entry| payload(entry).first());
-    if let Some(found) = versions.find(|found| !VERSIONS_READ.contains(found)) {
-        let (from, to) = (NodeId(message.from), NodeId(message.to));
+    if let Some(version) = versions.find(|version| !SUPPORTED_VERSIONS.contains(version)) {
+        let from = NodeId(message.from);
+        let to = NodeId(message.to);
         let text = format!(
-            "{from} sends log entries of format {found}, but {to} expects format {VERSION}: stop all coordinators, \
+            "{from} sends log entries of format {version}, but {to} expects format {ENCODING_VERSION}: stop all coordinators, \
              and start them with the newer release of `cluster`"
         );
         // Log only once, because the leader keeps retrying.
@@ -172,7 +181,7 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
 
 /// Returns whether peers legitimately send this message type. Some other types make raft-rs panic
 /// if they are malformed.
-fn is_exchanged(message: &Message) -> bool {
+fn is_peer_message_type(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
         MessageType::MsgAppend
@@ -194,30 +203,31 @@ impl Raft for RaftService {
         &self,
         request: Request<Streaming<RaftFrame>>,
     ) -> Result<Response<RaftAck>, Status> {
-        let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
-        let shown = shown.as_bytes().to_vec();
-        self.token.check(&shown)?;
+        let peer_token =
+            request.metadata().get(TOKEN_KEY).ok_or_else(|| token_error("no cluster token"))?;
+        let peer_token = peer_token.as_bytes().to_vec();
+        self.token_check.check(&peer_token)?;
 
         let identity = request.metadata().get(FOLDER_KEY).and_then(|value| value.to_str().ok());
         let identity: u64 = identity
             .and_then(|text| text.parse().ok())
             .ok_or_else(|| Status::invalid_argument(format!("`{FOLDER_KEY}` is not a number")))?;
         let sender = request.metadata().get_bin(SENDER_KEY).and_then(|it| it.to_bytes().ok());
-        let mut sender: Sender =
+        let mut sender: SenderInfo =
             sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
 
         let mut frames = request.into_inner();
-        let stopped = || Status::unavailable("this coordinator has stopped");
+        let stopped_error = || Status::unavailable("this coordinator has stopped");
         loop {
             let frame = tokio::select! {
                 frame = frames.message() => frame?,
                 // Open streams would delay the server's shutdown.
-                _ = self.shared.stopped() => return Err(stopped()),
+                _ = self.shared.stopped() => return Err(stopped_error()),
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
 
             // The token can be retired while the stream is open.
-            self.token.check(&shown)?;
+            self.token_check.check(&peer_token)?;
             self.check_envelope(&frame, identity, &sender)?;
             // An empty frame only checks whether its sender was removed.
             if frame.message.is_empty() {
@@ -225,14 +235,18 @@ impl Raft for RaftService {
             }
 
             if let Some(address) = sender.address.take() {
-                lock(&self.shared.announced).insert(NodeId(frame.from), address);
+                lock(&self.shared.announced_addresses).insert(NodeId(frame.from), address);
             }
-            let message = Box::new(open(&frame)?);
+            let message = Box::new(decode_message(&frame)?);
             // If there is no capacity, only this peer has to wait.
-            let permit = self.shared.message_room(frame.message.len()).await.ok_or_else(stopped)?;
-            let input = Input::Message { identity, message, _room: permit };
+            let permit = self
+                .shared
+                .acquire_message_permit(frame.message.len())
+                .await
+                .ok_or_else(stopped_error)?;
+            let input = RaftInput::Message { identity, message, _permit: permit };
             if !self.shared.send(input) {
-                return Err(stopped());
+                return Err(stopped_error());
             }
         }
     }

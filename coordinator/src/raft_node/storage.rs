@@ -18,8 +18,8 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::folder::{
-    Folder, FolderError, KEY_CONF_STATE, KEY_SNAPSHOT, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW,
-    damaged,
+    KEY_CONF_STATE, KEY_SNAPSHOT, LOG, META, PEERS, RaftFolder, RaftFolderError, SNAPSHOT,
+    SNAPSHOT_ROW, corruption_error,
 };
 use super::options::RaftOptions;
 use super::snapshot;
@@ -29,7 +29,7 @@ pub(super) const KEY_TRUNCATED: &str = "truncated";
 
 /// Identifies a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Position {
+pub(super) struct LogPosition {
     /// The entry's index, or 0 for the position before the first entry.
     pub(super) index: u64,
     /// The term in which the entry was proposed.
@@ -37,7 +37,7 @@ pub(super) struct Position {
 }
 
 /// The disk writes for one raft-rs `Ready`.
-pub(super) struct Batch<'a> {
+pub(super) struct WriteBatch<'a> {
     /// Replaces the log and the records.
     pub(super) snapshot: Option<&'a Snapshot>,
     /// New entries. They replace entries with the same and higher indexes.
@@ -50,41 +50,44 @@ pub(super) struct Batch<'a> {
 
 /// The metadata of a stored entry, cached because raft-rs reads it often.
 #[derive(Clone, Copy)]
-struct Slot {
+struct EntryInfo {
     term: u64,
     bytes: u64,
 }
 
 /// The part of the stored data that is also in memory.
-struct Mirror {
+struct LogCache {
     /// The members as of the last applied entry. The disk holds the members as of the snapshot.
     conf_state: ConfState,
     /// The commit index on disk can be older.
     hard_state: HardState,
     /// The entry before the first one in the log.
-    truncated: Position,
+    truncated: LogPosition,
     /// The snapshot's metadata, with index 0 if there is no snapshot yet.
     snapshot: SnapshotMetadata,
-    slots: VecDeque<Slot>,
+    entry_infos: VecDeque<EntryInfo>,
     log_bytes: u64,
     peers: BTreeMap<u64, u64>,
 }
 
 /// The stored log of one node.
 pub(super) struct LogStore {
-    folder: Folder,
-    mirror: Mirror,
+    folder: RaftFolder,
+    cache: LogCache,
 }
 
 impl LogStore {
     /// Opens the folder, and returns it with the records of the last snapshot.
-    pub(super) fn open(options: &RaftOptions) -> Result<(Self, Records), FolderError> {
-        let folder = Folder::open(options)?;
-        let (mirror, data) = load(&folder.database).map_err(|cause| folder.fault(cause))?;
-        let records = data.map(|data| snapshot::unpack(&data)).transpose();
-        let records = records.map_err(|cause| folder.fault(damaged(KEY_SNAPSHOT, &cause)))?;
+    pub(super) fn open(options: &RaftOptions) -> Result<(Self, Records), RaftFolderError> {
+        let folder = RaftFolder::open(options)?;
+        let (cache, snapshot_data) =
+            load_cache(&folder.database).map_err(|cause| folder.wrap_error(cause))?;
+        let records =
+            snapshot_data.map(|snapshot_data| snapshot::unpack(&snapshot_data)).transpose();
+        let records =
+            records.map_err(|cause| folder.wrap_error(corruption_error(KEY_SNAPSHOT, &cause)))?;
         let records = records.unwrap_or_default();
-        Ok((Self { folder, mirror }, records))
+        Ok((Self { folder, cache }, records))
     }
 
     /// Returns this folder's identity.
@@ -94,115 +97,123 @@ impl LogStore {
 
     /// Returns the folder identity of each known peer.
     pub(super) fn peers(&self) -> &BTreeMap<u64, u64> {
-        &self.mirror.peers
+        &self.cache.peers
     }
 
     /// Returns the position of the last entry that the snapshot covers.
-    pub(super) fn snapshot_position(&self) -> Position {
-        Position { index: self.mirror.snapshot.index, term: self.mirror.snapshot.term }
+    pub(super) fn snapshot_position(&self) -> LogPosition {
+        LogPosition { index: self.cache.snapshot.index, term: self.cache.snapshot.term }
     }
 
     /// Returns the index of the oldest entry, or of the next one if the log is empty.
-    pub(super) fn first(&self) -> u64 {
-        self.mirror.truncated.index + 1
+    pub(super) fn first_entry_index(&self) -> u64 {
+        self.cache.truncated.index + 1
     }
 
     pub(super) fn log_bytes(&self) -> u64 {
-        self.mirror.log_bytes
+        self.cache.log_bytes
     }
 
     /// Returns the members as of the last applied entry.
     pub(super) fn conf_state(&self) -> &ConfState {
-        &self.mirror.conf_state
+        &self.cache.conf_state
     }
 
     /// Sets the members in memory. They are stored with the next snapshot, and until then recovered
     /// from the log.
-    pub(super) fn note_conf_state(&mut self, conf_state: ConfState) {
-        self.mirror.conf_state = conf_state;
+    pub(super) fn set_conf_state(&mut self, conf_state: ConfState) {
+        self.cache.conf_state = conf_state;
     }
 
     /// Stores the folder identity of a peer.
-    pub(super) fn remember_peer(&mut self, peer: u64, identity: u64) -> Result<(), FolderError> {
+    pub(super) fn store_peer_identity(
+        &mut self,
+        peer: u64,
+        identity: u64,
+    ) -> Result<(), RaftFolderError> {
         let write = || -> Result<(), redb::Error> {
             let transaction = self.folder.database.begin_write()?;
             transaction.open_table(PEERS)?.insert(peer, identity)?;
             transaction.commit()?;
             Ok(())
         };
-        write().map_err(|cause| self.folder.fault(cause))?;
-        self.mirror.peers.insert(peer, identity);
+        write().map_err(|cause| self.folder.wrap_error(cause))?;
+        self.cache.peers.insert(peer, identity);
         Ok(())
     }
 
     /// Advances the commit index in memory only.
-    pub(super) fn note_commit(&mut self, commit: u64) {
-        let hard_state = &mut self.mirror.hard_state;
+    pub(super) fn advance_commit_index(&mut self, commit: u64) {
+        let hard_state = &mut self.cache.hard_state;
         hard_state.commit = hard_state.commit.max(commit);
     }
 
     /// Writes one `Ready` to disk, in one transaction.
-    pub(super) fn persist(&mut self, batch: &Batch<'_>) -> Result<(), FolderError> {
+    pub(super) fn persist(&mut self, batch: &WriteBatch<'_>) -> Result<(), RaftFolderError> {
         if let Some(hard_state) = batch.hard_state {
-            self.mirror.hard_state = hard_state.clone();
+            self.cache.hard_state = hard_state.clone();
         }
         if let Some(snapshot) = batch.snapshot {
-            self.note_commit(snapshot.get_metadata().index);
+            self.advance_commit_index(snapshot.get_metadata().index);
         }
         if batch.snapshot.is_none() && batch.entries.is_empty() && !batch.must_sync {
             return Ok(());
         }
 
-        let rows = self.check(batch).and_then(|()| encode(batch.entries));
-        let written = rows.and_then(|rows| self.write(batch, &rows).map(|()| rows));
-        let rows = written.map_err(|cause| self.folder.fault(cause))?;
-        self.reflect(batch, &rows);
+        let rows = self.check_contiguous(batch).and_then(|()| encode_entries(batch.entries));
+        let result = rows.and_then(|rows| self.write_to_disk(batch, &rows).map(|()| rows));
+        let rows = result.map_err(|cause| self.folder.wrap_error(cause))?;
+        self.update_cache(batch, &rows);
         Ok(())
     }
 
-    /// Refuses entries after a gap or inside the snapshot. raft-rs never writes them, and a log with a gap
-    /// would lose confirmed entries.
-    fn check(&self, batch: &Batch<'_>) -> Result<(), redb::Error> {
-        let (truncated, last) = match batch.snapshot {
+    /// Rejects entries after a gap or inside the snapshot. raft-rs never writes them, and a log
+    /// with a gap would lose confirmed entries.
+    fn check_contiguous(&self, batch: &WriteBatch<'_>) -> Result<(), redb::Error> {
+        let (truncated, last_index) = match batch.snapshot {
             Some(snapshot) => (snapshot.get_metadata().index, snapshot.get_metadata().index),
-            None => (self.mirror.truncated.index, self.last()),
+            None => (self.cache.truncated.index, self.last_entry_index()),
         };
 
-        let Some(first) = batch.entries.first() else { return Ok(()) };
+        let Some(first_entry) = batch.entries.first() else { return Ok(()) };
         let contiguous = batch.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index);
-        if first.index <= truncated || first.index > last + 1 || !contiguous {
+        if first_entry.index <= truncated || first_entry.index > last_index + 1 || !contiguous {
             return Err(redb::Error::Corrupted(format!(
-                "raft-rs writes {} entries at {}, but the log goes from {} to {last}",
+                "raft-rs writes {} entries at {}, but the log goes from {} to {last_index}",
                 batch.entries.len(),
-                first.index,
+                first_entry.index,
                 truncated + 1,
             )));
         }
         Ok(())
     }
 
-    fn write(&self, batch: &Batch<'_>, rows: &[(u64, Vec<u8>)]) -> Result<(), redb::Error> {
+    fn write_to_disk(
+        &self,
+        batch: &WriteBatch<'_>,
+        rows: &[(u64, Vec<u8>)],
+    ) -> Result<(), redb::Error> {
         let transaction = self.folder.database.begin_write()?;
         {
             let mut meta = transaction.open_table(META)?;
             let mut log = transaction.open_table(LOG)?;
             if let Some(snapshot) = batch.snapshot {
                 let metadata = snapshot.get_metadata();
-                let position = Position { index: metadata.index, term: metadata.term };
+                let position = LogPosition { index: metadata.index, term: metadata.term };
                 log.retain(|_, _| false)?;
                 transaction.open_table(SNAPSHOT)?.insert(SNAPSHOT_ROW, snapshot.get_data())?;
                 meta.insert(KEY_SNAPSHOT, message_bytes(KEY_SNAPSHOT, metadata)?.as_slice())?;
                 meta.insert(KEY_TRUNCATED, position_bytes(position).as_slice())?;
             }
 
-            if let Some((first, _)) = rows.first() {
-                log.retain_in(*first.., |_, _| false)?;
+            if let Some((first_index, _)) = rows.first() {
+                log.retain_in(*first_index.., |_, _| false)?;
             }
             for (index, bytes) in rows {
                 log.insert(index, bytes.as_slice())?;
             }
 
-            let hard_state = message_bytes(KEY_HARD_STATE, &self.mirror.hard_state)?;
+            let hard_state = message_bytes(KEY_HARD_STATE, &self.cache.hard_state)?;
             meta.insert(KEY_HARD_STATE, hard_state.as_slice())?;
         }
         transaction.commit()?;
@@ -210,91 +221,96 @@ impl LogStore {
     }
 
     /// Applies the same changes to the cache that [`Self::write_to_disk`] applies to the database.
-    fn reflect(&mut self, batch: &Batch<'_>, rows: &[(u64, Vec<u8>)]) {
-        let mirror = &mut self.mirror;
+    fn update_cache(&mut self, batch: &WriteBatch<'_>, rows: &[(u64, Vec<u8>)]) {
+        let cache = &mut self.cache;
         if let Some(snapshot) = batch.snapshot {
             let metadata = snapshot.get_metadata();
-            mirror.truncated = Position { index: metadata.index, term: metadata.term };
-            mirror.snapshot = metadata.clone();
-            mirror.conf_state = metadata.get_conf_state().clone();
-            mirror.slots.clear();
+            cache.truncated = LogPosition { index: metadata.index, term: metadata.term };
+            cache.snapshot = metadata.clone();
+            cache.conf_state = metadata.get_conf_state().clone();
+            cache.entry_infos.clear();
         }
 
-        if let Some(first) = batch.entries.first() {
-            mirror.slots.truncate((first.index - mirror.truncated.index - 1) as usize);
+        if let Some(first_entry) = batch.entries.first() {
+            cache.entry_infos.truncate((first_entry.index - cache.truncated.index - 1) as usize);
         }
 
-        let slots = batch.entries.iter().zip(rows);
-        let slot = |(entry, (_, bytes)): (&Entry, &(u64, Vec<u8>))| Slot {
+        let new_entries = batch.entries.iter().zip(rows);
+        let to_info = |(entry, (_, bytes)): (&Entry, &(u64, Vec<u8>))| EntryInfo {
             term: entry.term,
             bytes: bytes.len() as u64,
         };
-        mirror.slots.extend(slots.map(slot));
-        mirror.log_bytes = mirror.slots.iter().map(|slot| slot.bytes).sum();
+        cache.entry_infos.extend(new_entries.map(to_info));
+        cache.log_bytes = cache.entry_infos.iter().map(|info| info.bytes).sum();
     }
 
     /// Replaces the entries before `keep_from` by a snapshot of the records at `applied`.
     ///
-    /// The commit index is written in the same transaction. If it were lower than the snapshot after a
-    /// restart, raft-rs would refuse the stored state.
+    /// The commit index is written in the same transaction. If it were lower than the snapshot
+    /// after a restart, raft-rs would reject the stored state.
     pub(super) fn compact(
         &mut self,
-        applied: Position,
-        data: &[u8],
+        applied: LogPosition,
+        snapshot_data: &[u8],
         keep_from: u64,
-    ) -> Result<(), FolderError> {
-        let truncated_index = keep_from.clamp(self.first(), applied.index + 1) - 1;
-        let truncated = Position { index: truncated_index, term: self.term_at(truncated_index) };
-        self.note_commit(applied.index);
+    ) -> Result<(), RaftFolderError> {
+        let truncated_index = keep_from.clamp(self.first_entry_index(), applied.index + 1) - 1;
+        let truncated = LogPosition { index: truncated_index, term: self.term_at(truncated_index) };
+        self.advance_commit_index(applied.index);
 
         let mut metadata = SnapshotMetadata { index: applied.index, ..SnapshotMetadata::default() };
         metadata.term = applied.term;
-        metadata.set_conf_state(self.mirror.conf_state.clone());
+        metadata.set_conf_state(self.cache.conf_state.clone());
 
         let write = || -> Result<(), redb::Error> {
             let transaction = self.folder.database.begin_write()?;
             {
                 let mut meta = transaction.open_table(META)?;
-                let hard_state = message_bytes(KEY_HARD_STATE, &self.mirror.hard_state)?;
+                let hard_state = message_bytes(KEY_HARD_STATE, &self.cache.hard_state)?;
                 meta.insert(KEY_HARD_STATE, hard_state.as_slice())?;
                 meta.insert(KEY_SNAPSHOT, message_bytes(KEY_SNAPSHOT, &metadata)?.as_slice())?;
                 meta.insert(KEY_TRUNCATED, position_bytes(truncated).as_slice())?;
-                transaction.open_table(SNAPSHOT)?.insert(SNAPSHOT_ROW, data)?;
+                transaction.open_table(SNAPSHOT)?.insert(SNAPSHOT_ROW, snapshot_data)?;
                 transaction.open_table(LOG)?.retain_in(..=truncated.index, |_, _| false)?;
             }
             transaction.commit()?;
             Ok(())
         };
-        write().map_err(|cause| self.folder.fault(cause))?;
+        write().map_err(|cause| self.folder.wrap_error(cause))?;
 
-        let mirror = &mut self.mirror;
-        mirror.slots.drain(..(truncated.index - mirror.truncated.index) as usize);
-        mirror.log_bytes = mirror.slots.iter().map(|slot| slot.bytes).sum();
-        mirror.truncated = truncated;
-        mirror.snapshot = metadata;
+        let cache = &mut self.cache;
+        cache.entry_infos.drain(..(truncated.index - cache.truncated.index) as usize);
+        cache.log_bytes = cache.entry_infos.iter().map(|info| info.bytes).sum();
+        cache.truncated = truncated;
+        cache.snapshot = metadata;
         Ok(())
     }
 
     /// Writes the commit index, so that the next start applies all committed entries at once.
-    pub(super) fn flush(&mut self) -> Result<(), FolderError> {
-        self.persist(&Batch { snapshot: None, entries: &[], hard_state: None, must_sync: true })
+    pub(super) fn flush(&mut self) -> Result<(), RaftFolderError> {
+        self.persist(&WriteBatch {
+            snapshot: None,
+            entries: &[],
+            hard_state: None,
+            must_sync: true,
+        })
     }
 
-    fn last(&self) -> u64 {
-        self.mirror.truncated.index + self.mirror.slots.len() as u64
+    fn last_entry_index(&self) -> u64 {
+        self.cache.truncated.index + self.cache.entry_infos.len() as u64
     }
 
     /// Returns an entry's term, or 0 if `index` is before `truncated` or after the last entry.
     fn term_at(&self, index: u64) -> u64 {
-        let mirror = &self.mirror;
-        match index.checked_sub(mirror.truncated.index) {
-            Some(0) => mirror.truncated.term,
-            Some(offset) => mirror.slots.get(offset as usize - 1).map_or(0, |slot| slot.term),
+        let cache = &self.cache;
+        match index.checked_sub(cache.truncated.index) {
+            Some(0) => cache.truncated.term,
+            Some(offset) => cache.entry_infos.get(offset as usize - 1).map_or(0, |info| info.term),
             None => 0,
         }
     }
 
-    fn read_entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, redb::Error> {
+    fn read_entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, redb::Error> {
         let transaction = self.folder.database.begin_read()?;
         let log = transaction.open_table(LOG)?;
 
@@ -304,7 +320,7 @@ impl LogStore {
             let (index, value) = row?;
             bytes = bytes.saturating_add(value.value().len() as u64);
             // raft-rs needs at least one entry, even if it is larger.
-            if bytes > bytes_max && !entries.is_empty() {
+            if bytes > max_bytes && !entries.is_empty() {
                 break;
             }
             entries.push(decode_entry(index.value(), value.value())?);
@@ -314,25 +330,26 @@ impl LogStore {
 
     fn read_snapshot(&self) -> Result<Snapshot, redb::Error> {
         let transaction = self.folder.database.begin_read()?;
-        let data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
-        let data = data.ok_or_else(|| damaged(KEY_SNAPSHOT, &"its data is missing"))?;
+        let snapshot_data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
+        let snapshot_data =
+            snapshot_data.ok_or_else(|| corruption_error(KEY_SNAPSHOT, &"its data is missing"))?;
 
         let mut snapshot = Snapshot::default();
-        snapshot.set_data(data.value().to_vec().into());
-        snapshot.set_metadata(self.mirror.snapshot.clone());
+        snapshot.set_data(snapshot_data.value().to_vec().into());
+        snapshot.set_metadata(self.cache.snapshot.clone());
         Ok(snapshot)
     }
 }
 
 /// Wraps a disk failure in an error that makes raft-rs stop the node.
-fn fatal(cause: redb::Error) -> raft::Error {
+fn fatal_storage_error(cause: redb::Error) -> raft::Error {
     raft::Error::Store(StorageError::Other(Box::new(cause)))
 }
 
 impl raft::Storage for LogStore {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let mirror = &self.mirror;
-        Ok(RaftState::new(mirror.hard_state.clone(), mirror.conf_state.clone()))
+        let cache = &self.cache;
+        Ok(RaftState::new(cache.hard_state.clone(), cache.conf_state.clone()))
     }
 
     fn entries(
@@ -342,132 +359,138 @@ impl raft::Storage for LogStore {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low < self.first() {
+        if low < self.first_entry_index() {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        if high > self.last() + 1 {
+        if high > self.last_entry_index() + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        self.read_entries(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(fatal)
+        self.read_entries(low, high, max_size.into().unwrap_or(u64::MAX))
+            .map_err(fatal_storage_error)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.mirror.truncated.index {
+        if index < self.cache.truncated.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        if index > self.last() {
+        if index > self.last_entry_index() {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
         Ok(self.term_at(index))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first())
+        Ok(self.first_entry_index())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last())
+        Ok(self.last_entry_index())
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        let index = self.mirror.snapshot.index;
+        let index = self.cache.snapshot.index;
         if index == 0 || index < request_index {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        self.read_snapshot().map_err(fatal)
+        self.read_snapshot().map_err(fatal_storage_error)
     }
 }
 
 fn message_bytes<M: protobuf::Message>(key: &str, message: &M) -> Result<Vec<u8>, redb::Error> {
-    message.write_to_bytes().map_err(|cause| damaged(key, &cause))
+    message.write_to_bytes().map_err(|cause| corruption_error(key, &cause))
 }
 
-pub(super) fn encode(entries: &[Entry]) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+pub(super) fn encode_entries(entries: &[Entry]) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
     entries.iter().map(|entry| Ok((entry.index, message_bytes("log entry", entry)?))).collect()
 }
 
 fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, redb::Error> {
-    let entry = Entry::parse_from_bytes(bytes).map_err(|cause| damaged("log entry", &cause))?;
+    let entry =
+        Entry::parse_from_bytes(bytes).map_err(|cause| corruption_error("log entry", &cause))?;
     if entry.index != index {
-        return Err(damaged("log entry", &format!("entry {} is stored at {index}", entry.index)));
+        return Err(corruption_error(
+            "log entry",
+            &format!("entry {} is stored at {index}", entry.index),
+        ));
     }
     Ok(entry)
 }
 
-pub(super) fn position_bytes(position: Position) -> Vec<u8> {
+pub(super) fn position_bytes(position: LogPosition) -> Vec<u8> {
     [position.index.to_le_bytes(), position.term.to_le_bytes()].concat()
 }
 
-fn decode_position(key: &str, bytes: &[u8]) -> Result<Position, redb::Error> {
+fn decode_position(key: &str, bytes: &[u8]) -> Result<LogPosition, redb::Error> {
     let (words, rest) = bytes.as_chunks::<8>();
     match (words, rest) {
         ([index, term], []) => {
-            Ok(Position { index: u64::from_le_bytes(*index), term: u64::from_le_bytes(*term) })
+            Ok(LogPosition { index: u64::from_le_bytes(*index), term: u64::from_le_bytes(*term) })
         }
-        _ => Err(damaged(key, &format!("{} bytes instead of 16", bytes.len()))),
+        _ => Err(corruption_error(key, &format!("{} bytes instead of 16", bytes.len()))),
     }
 }
 
 /// The position of the snapshot, its data if there is one, and the entries after it.
-pub(super) type Log = (Position, Option<Vec<u8>>, Vec<Entry>);
+pub(super) type LogContents = (LogPosition, Option<Vec<u8>>, Vec<Entry>);
 
 /// Reads everything needed to rebuild the records.
-pub(super) fn read_log(database: &redb::Database) -> Result<Log, redb::Error> {
-    let (Mirror { snapshot, .. }, data) = load(database)?;
+pub(super) fn read_log(database: &redb::Database) -> Result<LogContents, redb::Error> {
+    let (LogCache { snapshot, .. }, snapshot_data) = load_cache(database)?;
     let mut entries = Vec::new();
     for row in database.begin_read()?.open_table(LOG)?.range(snapshot.index + 1..)? {
         let (index, value) = row?;
         entries.push(decode_entry(index.value(), value.value())?);
     }
-    Ok((Position { index: snapshot.index, term: snapshot.term }, data, entries))
+    Ok((LogPosition { index: snapshot.index, term: snapshot.term }, snapshot_data, entries))
 }
 
 /// Loads the cache and the snapshot data. Checks this module's invariants, because raft-rs would
 /// panic if they were broken.
-fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Error> {
+fn load_cache(database: &redb::Database) -> Result<(LogCache, Option<Vec<u8>>), redb::Error> {
     let transaction = database.begin_read()?;
     let meta = transaction.open_table(META)?;
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
         Ok(meta.get(key)?.map(|value| value.value().to_vec()))
     };
 
-    let hard_state = parse::<HardState>(KEY_HARD_STATE, read(KEY_HARD_STATE)?)?;
-    let snapshot = parse::<SnapshotMetadata>(KEY_SNAPSHOT, read(KEY_SNAPSHOT)?)?;
+    let hard_state = parse_message::<HardState>(KEY_HARD_STATE, read(KEY_HARD_STATE)?)?;
+    let snapshot = parse_message::<SnapshotMetadata>(KEY_SNAPSHOT, read(KEY_SNAPSHOT)?)?;
     let conf_state = match snapshot.get_conf_state() {
-        later if !later.voters.is_empty() => later.clone(),
-        _ => parse::<ConfState>(KEY_CONF_STATE, read(KEY_CONF_STATE)?)?,
+        snapshot_members if !snapshot_members.voters.is_empty() => snapshot_members.clone(),
+        _ => parse_message::<ConfState>(KEY_CONF_STATE, read(KEY_CONF_STATE)?)?,
     };
     let truncated = match read(KEY_TRUNCATED)? {
         Some(bytes) => decode_position(KEY_TRUNCATED, &bytes)?,
-        None => Position::default(),
+        None => LogPosition::default(),
     };
 
-    let mut slots = VecDeque::new();
+    let mut entry_infos = VecDeque::new();
     for row in transaction.open_table(LOG)?.iter()? {
         let (index, value) = row?;
         let entry = decode_entry(index.value(), value.value())?;
-        let expected = truncated.index + 1 + slots.len() as u64;
+        let expected = truncated.index + 1 + entry_infos.len() as u64;
         if entry.index != expected {
-            let found = format!("found entry {}, expected entry {expected}", entry.index);
-            return Err(damaged("log", &found));
+            let problem = format!("found entry {}, expected entry {expected}", entry.index);
+            return Err(corruption_error("log", &problem));
         }
-        slots.push_back(Slot { term: entry.term, bytes: value.value().len() as u64 });
+        entry_infos.push_back(EntryInfo { term: entry.term, bytes: value.value().len() as u64 });
     }
 
-    let last = truncated.index + slots.len() as u64;
-    let order = [truncated.index, snapshot.index, hard_state.commit, last];
+    let last_index = truncated.index + entry_infos.len() as u64;
+    let order = [truncated.index, snapshot.index, hard_state.commit, last_index];
     if !order.is_sorted() {
         return Err(redb::Error::Corrupted(format!(
             "expected truncated ≤ snapshot ≤ commit ≤ last entry, found {order:?}"
         )));
     }
 
-    let data = match snapshot.index {
+    let snapshot_data = match snapshot.index {
         0 => None,
         _ => {
-            let data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
-            let data = data.ok_or_else(|| damaged(KEY_SNAPSHOT, &"its data is missing"))?;
-            Some(data.value().to_vec())
+            let snapshot_data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
+            let snapshot_data = snapshot_data
+                .ok_or_else(|| corruption_error(KEY_SNAPSHOT, &"its data is missing"))?;
+            Some(snapshot_data.value().to_vec())
         }
     };
 
@@ -477,14 +500,18 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
         peers.insert(peer.value(), identity.value());
     }
 
-    let log_bytes = slots.iter().map(|slot| slot.bytes).sum();
-    let mirror = Mirror { conf_state, hard_state, truncated, snapshot, slots, log_bytes, peers };
-    Ok((mirror, data))
+    let log_bytes = entry_infos.iter().map(|info| info.bytes).sum();
+    let cache =
+        LogCache { conf_state, hard_state, truncated, snapshot, entry_infos, log_bytes, peers };
+    Ok((cache, snapshot_data))
 }
 
 /// Decodes a stored message, or returns its default if it was never written.
-fn parse<M: protobuf::Message>(key: &str, bytes: Option<Vec<u8>>) -> Result<M, redb::Error> {
-    M::parse_from_bytes(&bytes.unwrap_or_default()).map_err(|cause| damaged(key, &cause))
+fn parse_message<M: protobuf::Message>(
+    key: &str,
+    bytes: Option<Vec<u8>>,
+) -> Result<M, redb::Error> {
+    M::parse_from_bytes(&bytes.unwrap_or_default()).map_err(|cause| corruption_error(key, &cause))
 }
 
 #[cfg(test)]

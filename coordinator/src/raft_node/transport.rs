@@ -19,29 +19,29 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::TOKEN_RETIRED;
-use super::handle::{RaftHandle, Shared};
+use super::handle::{RaftHandle, SharedRaftState};
 use super::options::RaftOptions;
 use super::outbox::Outbox;
-use super::service::{FOLDER_KEY, FRAME_BYTES_MAX, SENDER_KEY, Sender};
+use super::service::{FOLDER_KEY, MAX_FRAME_BYTES, SENDER_KEY, SenderInfo};
 use crate::rpc::token::is_retired;
 
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A stream that lasts this long resets the backoff.
-const HEALTHY: Duration = Duration::from_secs(1);
+const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(1);
 
 /// How long a starting coordinator waits for its peers to check its token.
-const CHECK_WAIT: Duration = Duration::from_secs(1);
+const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether any peer rejects `token` as retired, by opening an empty stream to each. A
 /// coordinator that was down cannot know this from its own records.
 pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> bool {
-    let mut asked = Vec::new();
+    let mut checks = Vec::new();
     for member in &config.coordinator.members {
         if member.node == config.coordinator.node {
             continue;
         }
-        asked.push(timeout(CHECK_WAIT, async move {
+        checks.push(timeout(TOKEN_CHECK_TIMEOUT, async move {
             let endpoint = endpoint(&member.address, &config.tls).ok()?;
             let mut client = RaftClient::new(endpoint.connect().await.ok()?);
             let mut request = Request::new(futures::stream::empty::<RaftFrame>());
@@ -50,21 +50,21 @@ pub(crate) async fn is_token_retired(config: &ClusterConfig, token: &Secret) -> 
         }));
     }
 
-    let answers = join_all(asked).await;
-    answers.iter().flatten().flatten().any(is_retired)
+    let responses = join_all(checks).await;
+    responses.iter().flatten().flatten().any(is_retired)
 }
 
 /// The connections to all peers. Each opens with the first message, and ends when it is dropped.
 pub(super) struct Transport {
-    own: Arc<Own>,
+    local_node: Arc<LocalNode>,
     runtime: tokio::runtime::Handle,
     peers: BTreeMap<u64, (Arc<Outbox>, AbortOnDropHandle<()>)>,
 }
 
 /// The details of this node that every peer connection needs.
-struct Own {
+struct LocalNode {
     options: RaftOptions,
-    shared: Arc<Shared>,
+    shared: Arc<SharedRaftState>,
     /// This node's folder identity.
     identity: u64,
 }
@@ -72,19 +72,24 @@ struct Own {
 impl Transport {
     pub(super) fn new(
         options: RaftOptions,
-        shared: Arc<Shared>,
+        shared: Arc<SharedRaftState>,
         identity: u64,
         runtime: tokio::runtime::Handle,
     ) -> Self {
-        Self { own: Arc::new(Own { options, shared, identity }), runtime, peers: BTreeMap::new() }
+        Self {
+            local_node: Arc::new(LocalNode { options, shared, identity }),
+            runtime,
+            peers: BTreeMap::new(),
+        }
     }
 
     /// Returns a peer's outbox, and starts its sender task on first use.
     pub(super) fn outbox(&mut self, to: u64) -> &Outbox {
         let (outbox, _) = self.peers.entry(to).or_insert_with(|| {
-            let (own, outbox) = (Arc::clone(&self.own), Arc::new(Outbox::default()));
-            let from = own.options.section.node;
-            let peer = Peer { from, to: NodeId(to), outbox: Arc::clone(&outbox), own };
+            let local_node = Arc::clone(&self.local_node);
+            let outbox = Arc::new(Outbox::default());
+            let from = local_node.options.section.node;
+            let peer = PeerSender { from, to: NodeId(to), outbox: Arc::clone(&outbox), local_node };
             (outbox, AbortOnDropHandle::new(self.runtime.spawn(peer.run())))
         });
         outbox
@@ -100,40 +105,41 @@ impl Transport {
 }
 
 /// Sends the messages in one peer's outbox.
-struct Peer {
+struct PeerSender {
     from: NodeId,
     to: NodeId,
     outbox: Arc<Outbox>,
-    own: Arc<Own>,
+    local_node: Arc<LocalNode>,
 }
 
-impl Peer {
+impl PeerSender {
     /// Sends until the task is aborted.
     async fn run(self) {
-        let mut pause = RETRY_MIN;
+        let mut backoff = MIN_BACKOFF;
         // Log a repeated failure only once, because a peer may be down for days.
         let mut last_failure = String::new();
-        let mut refusals = 0;
+        let mut auth_failures = 0;
 
         loop {
-            self.outbox.filled().await;
-            let started = Instant::now();
-            let status = match self.stream(refusals).await {
+            self.outbox.wait_for_message().await;
+            let started_at = Instant::now();
+            let status = match self.run_stream(auth_failures).await {
                 Ok(()) => Status::unavailable("the peer ended the stream"),
                 Err(status) => status,
             };
 
-            refusals = if status.code() == Code::Unauthenticated { refusals + 1 } else { 0 };
+            auth_failures =
+                if status.code() == Code::Unauthenticated { auth_failures + 1 } else { 0 };
             if status.code() == Code::DataLoss {
-                self.outbox.refuse_folder(status.message().to_owned());
+                self.outbox.report_folder_rejection(status.message().to_owned());
             }
             if status.code() == Code::PermissionDenied {
-                return self.outbox.note_removal();
+                return self.outbox.report_removal();
             }
 
             self.outbox.clear();
-            if started.elapsed() >= HEALTHY {
-                pause = RETRY_MIN;
+            if started_at.elapsed() >= HEALTHY_STREAM_DURATION {
+                backoff = MIN_BACKOFF;
                 last_failure.clear();
             }
 
@@ -143,14 +149,14 @@ impl Peer {
                 last_failure = failure;
             }
 
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(RETRY_MAX);
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(MAX_BACKOFF);
         }
     }
 
     /// Sends messages until the connection fails. The result is `Ok` only if the peer closes the stream.
-    async fn stream(&self, refusals: usize) -> Result<(), Status> {
-        let Own { options, shared, identity } = &*self.own;
+    async fn run_stream(&self, auth_failures: usize) -> Result<(), Status> {
+        let LocalNode { options, shared, identity } = &*self.local_node;
         // The address, its DNS entry and the certificates may all have changed since the last
         // attempt.
         let address = shared.address(self.to);
@@ -158,43 +164,46 @@ impl Peer {
         let endpoint =
             endpoint(&address, &options.tls).map_err(|e| Status::from_error(e.into()))?;
         let channel = endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
-        let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
+        let mut client = RaftClient::new(channel).max_encoding_message_size(MAX_FRAME_BYTES);
 
         // Try each token in turn. A peer that was down during a renewal knows only an older one,
         // and learns the new one from this stream.
-        let tokens = options.keys.tokens();
-        let shown = tokens.get(refusals % tokens.len().max(1));
-        let token = shown
+        let tokens = options.keys.accepted_tokens();
+        let selected_token = tokens.get(auth_failures % tokens.len().max(1));
+        let token = selected_token
             .and_then(token_metadata)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
 
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);
         request.metadata_mut().insert(FOLDER_KEY, (*identity).into());
-        let sender = serde_json::to_vec(&Sender::of(shared, self.from)).unwrap_or_default();
+        let sender =
+            serde_json::to_vec(&SenderInfo::from_state(shared, self.from)).unwrap_or_default();
         request.metadata_mut().insert_bin(SENDER_KEY, MetadataValue::from_bytes(&sender));
 
-        let ended = client.step(request).await;
+        let result = client.step(request).await;
         // Even our newest token is retired: this node missed the whole renewal, and no peer can
         // send it the new token.
-        if ended.as_ref().is_err_and(is_retired) && shown == options.keys.tokens().first() {
+        if result.as_ref().is_err_and(is_retired)
+            && selected_token == options.keys.accepted_tokens().first()
+        {
             RaftHandle::new(Arc::clone(shared)).fail(TOKEN_RETIRED.to_owned());
         }
-        ended.map(drop)
+        result.map(drop)
     }
 
     fn frames(&self) -> impl futures::Stream<Item = RaftFrame> + Send + 'static {
         let outbox = Arc::clone(&self.outbox);
-        let empty = RaftFrame {
+        let template = RaftFrame {
             from: self.from.0,
             to: self.to.0,
             message: Vec::new(),
-            cluster_id: self.own.options.cluster_id.clone(),
+            cluster_id: self.local_node.options.cluster_id.clone(),
         };
-        futures::stream::unfold((outbox, empty), |(outbox, empty)| async move {
+        futures::stream::unfold((outbox, template), |(outbox, template)| async move {
             let message = outbox.pop().await;
-            let frame = RaftFrame { message, ..empty.clone() };
-            Some((frame, (outbox, empty)))
+            let frame = RaftFrame { message, ..template.clone() };
+            Some((frame, (outbox, template)))
         })
     }
 }

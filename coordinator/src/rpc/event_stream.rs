@@ -10,70 +10,70 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 use crate::leader::watch::FeedReader;
-use crate::rpc::reply::find_any;
+use crate::rpc::reply::find_workload;
 use crate::rpc::status::leadership_lost;
 
 /// The number of events buffered for a slow client.
-const EVENTS_MAX: usize = 64;
+const MAX_BUFFERED_EVENTS: usize = 64;
 
 /// Starts streaming a job's events, and returns the receiver.
-pub(crate) fn watch(
-    leadership: &Leadership,
+pub(crate) fn stream_job_events(
+    leadership: &LeaderHandle,
     records: impl Fn() -> Arc<Records>,
     job: &str,
 ) -> Result<mpsc::Receiver<Result<pb::JobEvent, Status>>, Status> {
-    let (_, workload, _) = find_any(&records(), job)?;
+    let (_, workload, _) = find_workload(&records(), job)?;
     let id = workload.id;
 
     // The reader is created before the record is read, so that no change is missed.
     let reader = leadership.feeds.subscribe(&id);
-    let (_, record, version) = find_any(&records(), &format!("@{id}"))?;
+    let (_, record, version) = find_workload(&records(), &format!("@{id}"))?;
 
-    let (sink, events) = mpsc::channel(EVENTS_MAX);
+    let (sink, events) = mpsc::channel(MAX_BUFFERED_EVENTS);
     // Omit the tracking data, as later status events do.
     let status = JobStatus { tracking: Default::default(), ..record.status };
-    let watcher = Watcher { reader, version, status, sink };
-    tokio::spawn(watcher.run(leadership.over.clone()));
+    let sender = JobEventSender { reader, version, status, sink };
+    tokio::spawn(sender.run(leadership.term_ended.clone()));
     Ok(events)
 }
 
 /// Sends the current status, the buffered events, and then new events until the job ends.
-struct Watcher {
+struct JobEventSender {
     reader: FeedReader,
     version: u64,
     status: JobStatus,
     sink: mpsc::Sender<Result<pb::JobEvent, Status>>,
 }
 
-impl Watcher {
-    async fn run(mut self, over: CancellationToken) {
+impl JobEventSender {
+    async fn run(mut self, term_ended: CancellationToken) {
         let sink = self.sink.clone();
         tokio::select! {
-            () = self.watch() => {}
+            () = self.send_events() => {}
             () = sink.closed() => {}
-            () = over.cancelled() => {
+            () = term_ended.cancelled() => {
                 // A client that does not read this error finds the stream closed.
                 let _ = sink.try_send(Err(leadership_lost()));
             }
         }
     }
 
-    async fn watch(&mut self) {
-        let current = JobEvent::Status(Box::new(self.status.clone()));
-        if !self.send(&current).await {
+    async fn send_events(&mut self) {
+        let current_status = JobEvent::Status(Box::new(self.status.clone()));
+        if !self.send(&current_status).await {
             return;
         }
 
-        let mut sent_more = false;
+        let mut needs_final_status = false;
         loop {
             let batch = self.reader.read();
             if batch.is_empty() {
                 if self.status.phase.is_terminal() {
                     // The stream always ends with the final status, even after replaying older
                     // events.
-                    if sent_more {
+                    if needs_final_status {
                         self.send(&JobEvent::Status(Box::new(self.status.clone()))).await;
                     }
                     return;
@@ -91,12 +91,12 @@ impl Watcher {
                     self.version = entry.version.unwrap_or(self.version);
                     self.status = (**status).clone();
                     if self.status.phase.is_terminal() {
-                        sent_more = true;
+                        needs_final_status = true;
                         continue;
                     }
                 }
 
-                sent_more = true;
+                needs_final_status = true;
                 if !self.send(&entry.event).await {
                     return;
                 }

@@ -12,39 +12,39 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::leader::leadership::{Leadership, Leaderships};
+use crate::leader::leadership::{LeaderHandle, LeaderHandleWatch};
 use crate::raft_node::RaftHandle;
-use crate::rpc::peers::{FORWARDED_KEY, Peers};
+use crate::rpc::peers::{FORWARDED_KEY, PeerClients};
 
-const ELECTION_WAIT: Duration = Duration::from_secs(5);
-const MEMBERS_POLL: Duration = Duration::from_millis(500);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Routes each call to the leader, which may be this coordinator.
 #[derive(Clone)]
-pub(crate) struct Forwarder {
-    pub(crate) leaderships: Leaderships,
-    pub(crate) peers: Arc<Peers>,
+pub(crate) struct LeaderForwarder {
+    pub(crate) leaderships: LeaderHandleWatch,
+    pub(crate) peers: Arc<PeerClients>,
     pub(crate) raft: RaftHandle,
 }
 
 /// Where a call is handled.
 enum Route {
-    Here(Leadership),
-    There(NodeId, ClusterClient<Channel>),
+    Local(LeaderHandle),
+    Remote(NodeId, ClusterClient<Channel>),
 }
 
-impl Forwarder {
+impl LeaderForwarder {
     /// Calls `handle_locally` if this coordinator is the leader, and otherwise `forward` with a
     /// client for the leader.
-    pub(crate) async fn answer<Q, A, Here, There>(
+    pub(crate) async fn route_to_leader<Req, Resp, LocalFuture, RemoteFuture>(
         &self,
-        request: Request<Q>,
-        here: impl FnOnce(Leadership, Q) -> Here,
-        there: impl FnOnce(ClusterClient<Channel>, Request<Q>) -> There,
-    ) -> Result<Response<A>, Status>
+        request: Request<Req>,
+        handle_locally: impl FnOnce(LeaderHandle, Req) -> LocalFuture,
+        forward: impl FnOnce(ClusterClient<Channel>, Request<Req>) -> RemoteFuture,
+    ) -> Result<Response<Resp>, Status>
     where
-        Here: Future<Output = Result<A, Status>>,
-        There: Future<Output = Result<Response<A>, Status>>,
+        LocalFuture: Future<Output = Result<Resp, Status>>,
+        RemoteFuture: Future<Output = Result<Response<Resp>, Status>>,
     {
         let was_forwarded = request.metadata().contains_key(FORWARDED_KEY);
         // The coordinator's own requests have no caller.
@@ -52,11 +52,13 @@ impl Forwarder {
         let request = request.into_inner();
 
         match self.route(was_forwarded).await? {
-            Route::Here(leadership) => here(leadership, request).await.map(Response::new),
-            Route::There(leader, rpc) => {
-                let mut request = self.peers.forwarded(request);
-                caller.iter().for_each(|caller| caller.attach(request.metadata_mut()));
-                self.wait_for(leader, there(rpc, request)).await
+            Route::Local(leadership) => {
+                handle_locally(leadership, request).await.map(Response::new)
+            }
+            Route::Remote(leader, rpc) => {
+                let mut request = self.peers.forwarded_request(request);
+                caller.iter().for_each(|caller| caller.write_to_metadata(request.metadata_mut()));
+                self.await_leader_response(leader, forward(rpc, request)).await
             }
         }
     }
@@ -64,10 +66,10 @@ impl Forwarder {
     async fn route(&self, was_forwarded: bool) -> Result<Route, Status> {
         let mut leaderships = self.leaderships.clone();
         let mut status = self.raft.watch_status();
-        let found = async {
+        let find_route = async {
             loop {
                 if let Some(leadership) = leaderships.borrow_and_update().clone() {
-                    return Ok(Route::Here(leadership));
+                    return Ok(Route::Local(leadership));
                 }
 
                 let leader = status.borrow_and_update().leader;
@@ -75,14 +77,14 @@ impl Forwarder {
                     if was_forwarded {
                         return Err(Status::unavailable("the leader has changed: try again"));
                     }
-                    return Ok(Route::There(leader, self.peers.client(leader)?));
+                    return Ok(Route::Remote(leader, self.peers.client(leader)?));
                 }
 
-                let changed = tokio::select! {
-                    changed = leaderships.changed() => changed,
-                    changed = status.changed() => changed,
+                let result = tokio::select! {
+                    result = leaderships.changed() => result,
+                    result = status.changed() => result,
                 };
-                if changed.is_err() {
+                if result.is_err() {
                     return Err(Status::unavailable("this coordinator is stopping: try again"));
                 }
             }
@@ -90,48 +92,49 @@ impl Forwarder {
 
         tokio::select! {
             biased;
-            route = found => route,
-            status = self.no_leader() => Err(status),
+            route = find_route => route,
+            status = self.no_leader_error() => Err(status),
         }
     }
 
     /// Waits for the leader's response. If the leader is lost, returns a retryable error as soon as
     /// the leader changes, or fails immediately if no election is possible.
-    async fn wait_for<A>(
+    async fn await_leader_response<Resp>(
         &self,
         leader: NodeId,
-        answer: impl Future<Output = Result<Response<A>, Status>>,
-    ) -> Result<Response<A>, Status> {
+        response: impl Future<Output = Result<Response<Resp>, Status>>,
+    ) -> Result<Response<Resp>, Status> {
         let mut status = self.raft.watch_status();
-        let mut replaced = std::pin::pin!(status.wait_for(|now| now.leader != Some(leader)));
-        let changed = || Status::unavailable("the leader was lost: try again");
+        let mut leader_changed =
+            std::pin::pin!(status.wait_for(|current| current.leader != Some(leader)));
+        let leader_lost_error = || Status::unavailable("the leader was lost: try again");
 
         tokio::select! {
             biased;
-            answer = answer => match answer {
+            response = response => match response {
                 // A status with a source is a local transport error, not the leader's response.
                 Err(status) if status.source().is_some() => {}
-                answer => return answer,
+                response => return response,
             },
-            _ = &mut replaced => return Err(changed()),
+            _ = &mut leader_changed => return Err(leader_lost_error()),
         }
 
         tokio::select! {
             biased;
-            _ = replaced => Err(changed()),
-            status = self.no_leader() => Err(status),
+            _ = leader_changed => Err(leader_lost_error()),
+            status = self.no_leader_error() => Err(status),
         }
     }
 
     /// Returns the reason why there is no leader: immediately if no majority is reachable, and
     /// otherwise after `ELECTION_TIMEOUT`.
-    async fn no_leader(&self) -> Status {
-        let until = Instant::now() + ELECTION_WAIT;
-        while Instant::now() < until {
-            if let Err(status) = self.peers.find_majority().await {
+    async fn no_leader_error(&self) -> Status {
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        while Instant::now() < deadline {
+            if let Err(status) = self.peers.check_majority().await {
                 return status;
             }
-            sleep(MEMBERS_POLL).await;
+            sleep(MAJORITY_POLL_INTERVAL).await;
         }
         Status::unavailable("the coordinators have not elected a leader yet: try again")
     }

@@ -9,103 +9,114 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::config::ClusterConfig;
-use api::diagnosis::host::{HostFacts, STORE_WAIT};
-use api::diagnosis::settings::Settings;
+use api::diagnosis::host::{HostFacts, STORE_TEST_TIMEOUT};
+use api::diagnosis::settings::RedactedSettings;
 use api::lock;
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::team::{self, Bucket, places};
-use coordinator_core::moved::{Base, Move};
-use store::{Buckets, Store};
+use coordinator_core::kinds::team::{self, Bucket, closed_locations};
+use coordinator_core::store_move::{StoreBase, StoreMove};
+use store::{BucketBackend, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Longer than the workers' own store timeout. Workers of earlier releases never respond.
-const WORKERS_WAIT: Duration = Duration::from_secs(15);
+const WORKER_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of probes that can be queued for a session.
-const QUESTIONS_MAX: usize = 8;
+const MAX_QUEUED_PROBES: usize = 8;
 
 /// Sends probes to the workers and collects their reports.
-pub(crate) struct Hosts {
+pub(crate) struct HostInspector {
     config: ClusterConfig,
     store: Store,
     /// Broadcasts each probe object's key to all worker sessions.
-    pub(super) questions: broadcast::Sender<String>,
+    pub(super) probe_requests: broadcast::Sender<String>,
     /// The report channels of running probes, by object key.
-    waiting: Mutex<BTreeMap<String, mpsc::UnboundedSender<HostFacts>>>,
+    report_channels: Mutex<BTreeMap<String, mpsc::UnboundedSender<HostFacts>>>,
 }
 
-impl Hosts {
+impl HostInspector {
     pub(super) fn new(config: &ClusterConfig, store: Store) -> Self {
-        let (questions, _) = broadcast::channel(QUESTIONS_MAX);
-        Self { config: config.clone(), store, questions, waiting: Mutex::default() }
+        let (probe_requests, _) = broadcast::channel(MAX_QUEUED_PROBES);
+        Self { config: config.clone(), store, probe_requests, report_channels: Mutex::default() }
     }
 
     /// Returns the key of the marker object by which workers recognise the store. Returns `None` if
     /// the configured store is not a copy of the cluster's, and so has no marker.
-    pub(super) fn store_mark(&self, records: &Records) -> Option<String> {
-        let base = Base::of(records)?;
-        Move::between(&base.uri, &self.config.store_uri()).is_none().then(|| base.mark_key())
+    pub(super) fn store_marker_key(&self, records: &Records) -> Option<String> {
+        let base = StoreBase::from_records(records)?;
+        StoreMove::between(&base.uri, &self.config.store_uri()).is_none().then(|| base.marker_key())
     }
 
     /// Returns a JSON report for each host, starting with this coordinator's.
-    pub(super) async fn examine(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
+    pub(super) async fn inspect_hosts(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
         // Spawn a task, so that the probe is cleaned up even if the caller disconnects.
-        let all = tokio::spawn(Arc::clone(self).ask(Base::of(records))).await.unwrap_or_default();
-        all.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
+        let reports = tokio::spawn(Arc::clone(self).run_probe(StoreBase::from_records(records)))
+            .await
+            .unwrap_or_default();
+        reports.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
     }
 
-    async fn ask(self: Arc<Self>, base: Option<Base>) -> Vec<HostFacts> {
+    async fn run_probe(self: Arc<Self>, base: Option<StoreBase>) -> Vec<HostFacts> {
         let key = format!("probe/{}-doctor", store::nonce());
-        let written = timeout(STORE_WAIT, self.store.put(&key, key.clone().into())).await;
-        let mut error = match written {
-            Ok(written) => written.err().map(|error| error.to_string()),
-            Err(_) => Some(format!("no answer within {} s", STORE_WAIT.as_secs())),
+        let write_result =
+            timeout(STORE_TEST_TIMEOUT, self.store.put(&key, key.clone().into())).await;
+        let mut error = match write_result {
+            Ok(write_result) => write_result.err().map(|error| error.to_string()),
+            Err(_) => Some(format!("no answer within {} s", STORE_TEST_TIMEOUT.as_secs())),
         };
 
         let is_written = error.is_none();
         if is_written {
-            error = match timeout(STORE_WAIT, self.store.list("probe")).await {
-                Ok(Ok(all)) if all.iter().any(|it| it.key == key) => None,
+            error = match timeout(STORE_TEST_TIMEOUT, self.store.list("probe")).await {
+                Ok(Ok(objects)) if objects.iter().any(|it| it.key == key) => None,
                 Ok(Ok(_)) => Some("its listing lacks an object that was just written".into()),
                 Ok(Err(error)) => Some(error.to_string()),
-                Err(_) => Some(format!("no listing within {} s", STORE_WAIT.as_secs())),
+                Err(_) => Some(format!("no listing within {} s", STORE_TEST_TIMEOUT.as_secs())),
             };
         }
 
-        let (sender, mut answers) = mpsc::unbounded_channel();
-        lock(&self.waiting).insert(key.clone(), sender);
-        let asked = self.questions.send(key.clone()).unwrap_or(0);
+        let (sender, mut reports) = mpsc::unbounded_channel();
+        lock(&self.report_channels).insert(key.clone(), sender);
+        let worker_count = self.probe_requests.send(key.clone()).unwrap_or(0);
 
-        let (mut workers, deadline) = (Vec::new(), Instant::now() + WORKERS_WAIT);
-        while workers.len() < asked
-            && let Ok(Some(mut facts)) = timeout_at(deadline, answers.recv()).await
+        let mut workers = Vec::new();
+        let deadline = Instant::now() + WORKER_REPORT_TIMEOUT;
+        while workers.len() < worker_count
+            && let Ok(Some(mut facts)) = timeout_at(deadline, reports.recv()).await
         {
             if !is_written {
                 // There was no probe object to read, so the worker's store result is meaningless.
-                (facts.store_uri, facts.store_error) = (String::new(), None);
+                facts.store_uri = String::new();
+                facts.store_error = None;
             }
             workers.push(facts);
         }
 
-        lock(&self.waiting).remove(&key);
-        if is_written && let Ok(Err(error)) = timeout(STORE_WAIT, self.store.delete(&key)).await {
+        lock(&self.report_channels).remove(&key);
+        if is_written
+            && let Ok(Err(error)) = timeout(STORE_TEST_TIMEOUT, self.store.delete(&key)).await
+        {
             tracing::warn!(%error, "cannot delete the object with which the store was tested");
         }
 
         // The leader updates the records for a copied store, so a different URI there means that
         // this store is not a copy.
         let uri = self.config.store_uri();
-        let mistaken = base.and_then(|base| Move::between(&base.uri, &uri)).map(|it| {
-            format!("the cluster's files are in `{}`, and this is no copy of that", it.from)
-        });
+        let wrong_store_error =
+            base.and_then(|base| StoreMove::between(&base.uri, &uri)).map(|relocation| {
+                format!(
+                    "the cluster's files are in `{}`, and this is no copy of that",
+                    relocation.from
+                )
+            });
 
-        let own = move || HostFacts {
+        let gather_local_facts = move || HostFacts {
             lacks_landlock: !store::confined::is_available(),
-            ..HostFacts::gather(&self.config, &uri, error.or(mistaken))
+            ..HostFacts::gather(&self.config, &uri, error.or(wrong_store_error))
         };
-        let own = tokio::task::spawn_blocking(own).await;
-        own.into_iter().chain(workers).collect()
+        let local_facts = tokio::task::spawn_blocking(gather_local_facts).await;
+        local_facts.into_iter().chain(workers).collect()
     }
 
     /// Returns the URIs of the buckets that the default project can use without claiming them, or
@@ -117,49 +128,64 @@ impl Hosts {
         }
 
         let store = self.config.store_section();
-        let (mut names, error) = match timeout(STORE_WAIT, Buckets::of(&store).names()).await {
+        let (mut names, error) = match timeout(
+            STORE_TEST_TIMEOUT,
+            BucketBackend::from_config(&store).list_names(),
+        )
+        .await
+        {
             Ok(Ok(names)) => (names, String::new()),
-            Ok(Err(error)) => {
-                (Default::default(), Settings::of(&self.config).hide(&error.to_string()))
+            Ok(Err(error)) => (
+                Default::default(),
+                RedactedSettings::from_config(&self.config).redact(&error.to_string()),
+            ),
+            Err(_) => {
+                (Default::default(), format!("no answer within {} s", STORE_TEST_TIMEOUT.as_secs()))
             }
-            Err(_) => (Default::default(), format!("no answer within {} s", STORE_WAIT.as_secs())),
         };
 
-        let named = store.cloud_buckets.iter().chain([&store.uri]);
-        let named = named.filter_map(|uri| uri.strip_prefix("s3://")?.split('/').next());
-        names.extend(named.map(str::to_owned));
+        let configured_uris = store.cloud_buckets.iter().chain([&store.uri]);
+        let configured_buckets =
+            configured_uris.filter_map(|uri| uri.strip_prefix("s3://")?.split('/').next());
+        names.extend(configured_buckets.map(str::to_owned));
 
-        let mut closed = places::all(&records);
-        closed.push(places::plain(&store.uri));
-        let shown = |name: String| {
+        let mut restricted_uris = closed_locations::list(&records);
+        restricted_uris.push(closed_locations::normalize_uri(&store.uri));
+        let describe_if_open = |name: String| {
             let uri = format!("s3://{name}");
-            if !team::are_on(&records) {
+            if !team::roles_enabled(&records) {
                 return Some(uri);
             }
             let is_claimed = records.get_live(Bucket::NAME, &name).is_some();
-            if is_claimed || !team::is_open(&records, &name) || closed.contains(&uri) {
+            if is_claimed
+                || !team::is_open_to_default_project(&records, &name)
+                || restricted_uris.contains(&uri)
+            {
                 return None;
             }
 
-            let inside = format!("{uri}/");
+            let bucket_prefix = format!("{uri}/");
             Some(
-                match Vec::from_iter(closed.iter().filter_map(|it| it.strip_prefix(&inside)))[..] {
+                match Vec::from_iter(
+                    restricted_uris.iter().filter_map(|it| it.strip_prefix(&bucket_prefix)),
+                )[..]
+                {
                     [] => uri,
-                    [one] => format!("{uri} (except {one}/)"),
-                    ref all => format!("{uri} (except {} closed places)", all.len()),
+                    [prefix] => format!("{uri} (except {prefix}/)"),
+                    ref prefixes => format!("{uri} (except {} closed places)", prefixes.len()),
                 },
             )
         };
 
-        (names.into_iter().filter_map(shown).collect(), error)
+        (names.into_iter().filter_map(describe_if_open).collect(), error)
     }
 
     /// Accepts a worker's report, which was sent at `time_ms` on the worker's clock.
-    pub(super) fn answer(&self, key: &str, time_ms: u64, facts: HostFacts) {
+    pub(super) fn submit_report(&self, key: &str, time_ms: u64, facts: HostFacts) {
         let ahead_ms = time_ms.wrapping_sub(api::now_ms()).cast_signed();
-        if let Some(waiting) = lock(&self.waiting).get(key) {
+        if let Some(sender) = lock(&self.report_channels).get(key) {
             // The probe may have timed out.
-            let _ = waiting.send(HostFacts { ahead_ms, ..facts });
+            let _ = sender.send(HostFacts { clock_offset_ms: ahead_ms, ..facts });
         }
     }
 }

@@ -4,15 +4,15 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use api::protocol::command::{Apply, Command, Expected};
+use api::protocol::command::{ApplyRequest, Command, Precondition};
 use api::protocol::connect::{REVOKED_KEY, TOKEN_KEY};
 use api::protocol::session::{TaskEvent, WorkerMessage};
-use api::protocol::tenant::Isolation;
+use api::protocol::tenant::IsolationSupport;
 use api::records::Workload;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::{Name, lock, pb};
 use coordinator_core::Records;
-use coordinator_core::kinds::team::identity::{Hashes, IdentitySpec};
+use coordinator_core::kinds::team::identity::{CredentialHashes, IdentitySpec};
 use coordinator_core::kinds::team::{self, WorkerIdentity};
 use coordinator_core::kinds::{Kind, RecordOf};
 use gateway::WorkerCertificate;
@@ -23,35 +23,35 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 use tracing::warn;
 
-use crate::rpc::status::refused;
+use crate::rpc::status::rejection_status;
 
 /// A session prunes workloads that are no longer in Raft once its set exceeds the record count by
 /// this much.
-const FORMER_MAX: usize = 1024;
+const MAX_STALE_WORKLOADS: usize = 1024;
 
 /// The credentials presented by a caller that claims to be a worker.
 #[derive(Clone, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct WorkerClaim {
     pub(crate) worker: Name,
-    hashes: Hashes,
+    hashes: CredentialHashes,
     /// The workloads for which this worker is known to have had a task.
     workloads: Arc<Mutex<BTreeSet<Name>>>,
 }
 
-impl Claim {
+impl WorkerClaim {
     /// Returns `None` if the request carries no worker key.
-    pub(crate) fn of<T>(request: &Request<T>) -> Option<Self> {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Option<Self> {
         let key = WorkerKey::parse(request.metadata().get(TOKEN_KEY)?.to_str().ok()?)?;
         let certificate = request.extensions().get::<WorkerCertificate>();
         let certificate = certificate.map(|it| fingerprint(&it.0)).unwrap_or_default();
-        let hashes = Hashes { key: key.hash, certificate };
+        let hashes = CredentialHashes { key: key.hash, certificate };
         Some(Self { worker: key.worker, hashes, workloads: Arc::default() })
     }
 
     /// Verifies the credentials and returns the worker's identity record.
-    pub(crate) fn check(&self, records: &Records) -> Result<RecordOf<WorkerIdentity>, Status> {
+    pub(crate) fn verify(&self, records: &Records) -> Result<RecordOf<WorkerIdentity>, Status> {
         let name = &self.worker;
-        let Some(found) = team::read::<WorkerIdentity>(records, name.as_str()) else {
+        let Some(identity) = team::read::<WorkerIdentity>(records, name.as_str()) else {
             let mut status = Status::unauthenticated(format!(
                 "worker `{name}` was revoked, or belongs to another cluster: join again in an empty folder, or get new \
                  files with `cluster certs --workers {name}`"
@@ -60,30 +60,31 @@ impl Claim {
             return Err(status);
         };
 
-        if !found.spec.accepts(&self.hashes) {
-            let what = if found.spec.has_key(&self.hashes.key) { "certificate" } else { "key" };
+        if !identity.spec.accepts(&self.hashes) {
+            let credential_kind =
+                if identity.spec.has_key(&self.hashes.key) { "certificate" } else { "key" };
             return Err(Status::unauthenticated(format!(
-                "the {what} is not the present one of worker `{name}`: copy all three files that `cluster certs --workers \
+                "the {credential_kind} is not the present one of worker `{name}`: copy all three files that `cluster certs --workers \
                  {name} --renew` writes"
             )));
         }
-        Ok(found)
+        Ok(identity)
     }
 
     /// Records that the leader gave this worker a task of `workload`.
-    pub(crate) fn give(&self, workload: &Name) {
+    pub(crate) fn record_assignment(&self, workload: &Name) {
         lock(&self.workloads).insert(workload.clone());
     }
 
     /// Removes log lines and checkpoints for workloads that this worker does not run. The leader
     /// checks other reports against its placements.
-    pub(crate) fn confine(&self, message: &mut WorkerMessage, records: &Records) {
+    pub(crate) fn filter_message(&self, message: &mut WorkerMessage, records: &Records) {
         match message {
-            WorkerMessage::Logs { task, lines } if !self.has(&task.workload, records) => {
+            WorkerMessage::Logs { task, lines } if !self.runs_workload(&task.workload, records) => {
                 lines.clear()
             }
-            WorkerMessage::Task { task, event: TaskEvent::Saved { fact } }
-                if fact.is_some() && !self.has(&task.workload, records) =>
+            WorkerMessage::Task { task, event: TaskEvent::Saved { checkpoint: fact } }
+                if fact.is_some() && !self.runs_workload(&task.workload, records) =>
             {
                 warn!(worker = %self.worker, %task, "ignored a checkpoint of a task that is not the worker's");
                 *fact = None;
@@ -92,35 +93,39 @@ impl Claim {
         }
     }
 
-    fn has(&self, workload: &Name, records: &Records) -> bool {
+    fn runs_workload(&self, workload: &Name, records: &Records) -> bool {
         let is_placed = |kind| {
-            let found = records.get_live(kind, workload.as_str());
-            let found =
-                found.and_then(|it| serde_json::from_slice::<Workload<IgnoredAny>>(&it.json).ok());
-            found.is_some_and(|it| it.status.gang.iter().any(|place| place.worker == self.worker))
+            let entry = records.get_live(kind, workload.as_str());
+            let record =
+                entry.and_then(|it| serde_json::from_slice::<Workload<IgnoredAny>>(&it.json).ok());
+            record.is_some_and(|it| {
+                it.status.gang.iter().any(|placement| placement.worker == self.worker)
+            })
         };
 
-        let mut known = lock(&self.workloads);
-        if known.len() > records.count_all() + FORMER_MAX {
-            let is_live =
-                |id: &str| Spec::KINDS.iter().any(|kind| records.get_live(kind, id).is_some());
-            known.retain(|id| id == workload || is_live(id.as_str()));
+        let mut known_workloads = lock(&self.workloads);
+        if known_workloads.len() > records.count_all() + MAX_STALE_WORKLOADS {
+            let is_live = |id: &str| {
+                WorkloadSpec::KINDS.iter().any(|kind| records.get_live(kind, id).is_some())
+            };
+            known_workloads.retain(|id| id == workload || is_live(id.as_str()));
         }
 
         // The task may have been started in an earlier session.
-        known.contains(workload)
-            || (Spec::KINDS.into_iter().any(is_placed) && known.insert(workload.clone()))
+        known_workloads.contains(workload)
+            || (WorkloadSpec::KINDS.into_iter().any(is_placed)
+                && known_workloads.insert(workload.clone()))
     }
 
     /// Pins a worker's key to its first project if the worker cannot confine jobs, because those
     /// jobs can read the key. Returns the command that records this.
-    pub(crate) fn bind(
+    pub(crate) fn pin_to_project(
         &self,
-        found: RecordOf<WorkerIdentity>,
-        isolation: &Isolation,
+        identity: RecordOf<WorkerIdentity>,
+        isolation: &IsolationSupport,
     ) -> Result<Option<Command>, Status> {
         let worker = &self.worker;
-        match &found.spec.project {
+        match &identity.spec.project {
             Some(project) if isolation.project.as_ref() != Some(project) => {
                 return Err(Status::permission_denied(format!(
                     "the key of worker `{worker}` serves only project `{project}`, whose jobs could read it: start it with \
@@ -131,32 +136,41 @@ impl Claim {
             _ => return Ok(None),
         }
 
-        let spec = json!(IdentitySpec { project: isolation.project.clone(), ..found.spec });
-        let apply = Apply::new(WorkerIdentity::NAME, worker.clone(), spec);
-        Ok(Some(Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply })))
+        let spec = json!(IdentitySpec { project: isolation.project.clone(), ..identity.spec });
+        let apply = ApplyRequest::new(WorkerIdentity::NAME, worker.clone(), spec);
+        Ok(Some(Command::Apply(ApplyRequest {
+            expected: Precondition::Revision(identity.revision),
+            ..apply
+        })))
     }
 
     /// Returns the command that invalidates the worker's previous credentials, if it has presented
     /// its new ones.
-    pub(crate) fn end_renewal(&self, found: RecordOf<WorkerIdentity>) -> Option<Command> {
-        found.spec.former.as_ref().filter(|_| found.spec.present == self.hashes)?;
-        let spec = json!(IdentitySpec { former: None, ..found.spec });
-        let apply = Apply::new(WorkerIdentity::NAME, found.name, spec);
-        Some(Command::Apply(Apply { expected: Expected::Revision(found.revision), ..apply }))
+    pub(crate) fn finish_renewal(&self, identity: RecordOf<WorkerIdentity>) -> Option<Command> {
+        identity.spec.previous.as_ref().filter(|_| identity.spec.current == self.hashes)?;
+        let spec = json!(IdentitySpec { previous: None, ..identity.spec });
+        let apply = ApplyRequest::new(WorkerIdentity::NAME, identity.name, spec);
+        Some(Command::Apply(ApplyRequest {
+            expected: Precondition::Revision(identity.revision),
+            ..apply
+        }))
     }
 }
 
 /// Verifies a session's claim, and returns the label that identifies the worker in its tasks'
 /// credentials. The label is empty for a worker that uses the cluster token.
-pub(crate) fn label(claim: Option<&Claim>, records: &Records) -> Result<String, Status> {
-    let found = claim.map(|claim| claim.check(records)).transpose()?;
-    Ok(found.as_ref().map(WorkerIdentity::label).unwrap_or_default())
+pub(crate) fn verified_label(
+    claim: Option<&WorkerClaim>,
+    records: &Records,
+) -> Result<String, Status> {
+    let identity = claim.map(|claim| claim.verify(records)).transpose()?;
+    Ok(identity.as_ref().map(WorkerIdentity::label).unwrap_or_default())
 }
 
 /// Returns whether a command could revoke a worker's identity, and so end its session.
 pub(crate) fn can_revoke(command: &Command) -> bool {
     match command {
-        Command::Delete { kind, .. } | Command::Apply(Apply { kind, .. }) => {
+        Command::Delete { kind, .. } | Command::Apply(ApplyRequest { kind, .. }) => {
             kind == WorkerIdentity::NAME
         }
         _ => false,
@@ -165,22 +179,21 @@ pub(crate) fn can_revoke(command: &Command) -> bool {
 
 /// Handles the lookup that a worker makes before deleting a workload's folder, revealing only the
 /// phase and submission time. Returns `None` for any other command.
-pub(crate) fn answer(
+pub(crate) fn handle_worker_lookup(
     records: &Records,
     command: &Command,
 ) -> Option<Result<pb::ExecuteReply, Status>> {
     let Command::Get { kind, id } = command else { return None };
-    let id = id.strip_prefix('@').filter(|_| Spec::KINDS.contains(&kind.as_str()))?;
+    let id = id.strip_prefix('@').filter(|_| WorkloadSpec::KINDS.contains(&kind.as_str()))?;
 
-    let found = records.read::<Workload<IgnoredAny>>(kind, id);
-    if let Err(fault) = records.sound() {
-        return Some(Err(refused(fault.into())));
+    let result = records.read::<Workload<IgnoredAny>>(kind, id);
+    if let Err(error) = records.check_archive_reads() {
+        return Some(Err(rejection_status(error.into())));
     }
 
-    Some(match found {
-        Ok(Some((_, found))) => {
-            let status =
-                json!({ "phase": found.status.phase, "submitted_ms": found.status.submitted_ms });
+    Some(match result {
+        Ok(Some((_, workload))) => {
+            let status = json!({ "phase": workload.status.phase, "submitted_ms": workload.status.submitted_ms });
             let json = json!({ "record": { "status": status } });
             Ok(pb::ExecuteReply { json: json.to_string().into_bytes(), notices: Vec::new() })
         }
@@ -199,10 +212,14 @@ mod tests {
     #[test]
     fn a_worker_adds_lines_only_to_the_logs_of_its_own_workloads() {
         let name = |text: &str| text.parse::<Name>().expect("a name");
-        let claim =
-            Claim { worker: name("w1"), hashes: Hashes::default(), workloads: Arc::default() };
-        (0..FORMER_MAX).for_each(|number| claim.give(&name(&format!("former-{number}"))));
-        claim.give(&name("own"));
+        let claim = WorkerClaim {
+            worker: name("w1"),
+            hashes: CredentialHashes::default(),
+            workloads: Arc::default(),
+        };
+        (0..MAX_STALE_WORKLOADS)
+            .for_each(|number| claim.record_assignment(&name(&format!("former-{number}"))));
+        claim.record_assignment(&name("own"));
 
         for (workload, expected) in [("own", 1), ("other", 0)] {
             let task =
@@ -210,7 +227,7 @@ mod tests {
             let line =
                 LogLine { sequence: 0, time_ms: 0, stream: LogStream::Stdout, text: "a".into() };
             let mut message = WorkerMessage::Logs { task, lines: vec![line] };
-            claim.confine(&mut message, &Records::default());
+            claim.filter_message(&mut message, &Records::default());
             assert!(
                 matches!(message, WorkerMessage::Logs { lines, .. } if lines.len() == expected)
             );

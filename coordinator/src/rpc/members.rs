@@ -4,75 +4,89 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::config::Member;
+use api::config::CoordinatorMember;
 use api::{Address, NodeId, pb};
-use coordinator_core::members::{Change, Members, Seat, Seen, Step};
+use coordinator_core::members::{
+    MemberReport, MembershipChange, MembershipStep, RaftMember, RaftMembership,
+};
 use futures::future::join_all;
 use store::Store;
 use tonic::Status;
 
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 use crate::raft_node::{RaftHandle, pack_records};
-use crate::rpc::peers::Peers;
-use crate::rpc::status::{leadership_lost, refused};
+use crate::rpc::peers::PeerClients;
+use crate::rpc::status::{leadership_lost, rejection_status};
 
 /// A coordinator that responds more slowly does not count toward a majority.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Performs the next step of a membership change. Calls `audit` with a description of any committed
 /// change.
-pub(crate) async fn change(
-    peers: &Peers,
+pub(crate) async fn advance_change(
+    peers: &PeerClients,
     store: &Store,
-    leadership: &Leadership,
+    leadership: &LeaderHandle,
     request: pb::ChangeMembersRequest,
-    note: impl FnOnce(&str),
+    audit: impl FnOnce(&str),
 ) -> Result<pb::ChangeMembersReply, Status> {
     let raft = &peers.raft;
-    raft.confirm().await.map_err(|_| leadership_lost())?;
+    raft.confirm_leadership().await.map_err(|_| leadership_lost())?;
 
-    let mut add = request.add.map(|new| member(peers, &new)).transpose()?;
-    let (mut members, recorded) =
-        (raft.members(), Members::of(&raft.records()).unwrap_or_default());
-    for seat in &mut members.seats {
-        let Some(Seat { node, address, .. }) = recorded.seat(seat.node) else { continue };
+    let mut member_to_add =
+        request.add.map(|new_member| parse_new_member(peers, &new_member)).transpose()?;
+    let mut members = raft.members();
+    let recorded_members = RaftMembership::from_records(&raft.records()).unwrap_or_default();
+    for raft_member in &mut members.members {
+        let Some(RaftMember { node, address, .. }) = recorded_members.member(raft_member.node)
+        else {
+            continue;
+        };
         // The leader's cluster.toml may use other addresses for the same hosts, and its own entry
         // there is only its listen address.
         if *node == peers.node {
-            seat.address = address.clone();
+            raft_member.address = address.clone();
         }
-        if let Some(new) = add.as_mut().filter(|new| new.node == *node && new.address == *address) {
-            new.address = seat.address.clone();
+        if let Some(new_member) = member_to_add
+            .as_mut()
+            .filter(|new_member| new_member.node == *node && new_member.address == *address)
+        {
+            new_member.address = raft_member.address.clone();
         }
     }
 
-    let change = Change { add, remove: request.remove.map(NodeId) };
+    let change = MembershipChange { add: member_to_add, remove: request.remove.map(NodeId) };
     if members.voters().count() != raft.status().voters {
         let text = "the leader lacks the address of a member: list all in its coordinator.members";
         return Err(Status::unavailable(text));
     }
 
-    let seen = look(peers, &members, change.add.as_ref()).await;
-    let step = members.step(&change, peers.node, &seen).map_err(refused)?;
+    let statuses = query_statuses(peers, &members, change.add.as_ref()).await;
+    let step = members.next_step(&change, peers.node, &statuses).map_err(rejection_status)?;
     let text = match step {
-        Step::Done => return Ok(pb::ChangeMembersReply { done: true, text: String::new() }),
-        Step::Wait(text) => text,
-        Step::Silent(text) => return Err(Status::unavailable(text)),
-        Step::HandOver(successor) => {
-            raft.hand_over(successor);
+        MembershipStep::Done => {
+            return Ok(pb::ChangeMembersReply { done: true, text: String::new() });
+        }
+        MembershipStep::Wait(text) => text,
+        MembershipStep::Unreachable(text) => return Err(Status::unavailable(text)),
+        MembershipStep::TransferLeadership(successor) => {
+            raft.transfer_leadership(successor);
             format!("{} hands the lead over", peers.node)
         }
-        Step::Commit(next, text) => {
-            if let Some(new) = change.add.filter(|new| members.seat(new.node).is_none()) {
-                check_store(store, new.node).await?;
+        MembershipStep::Commit(next_members, text) => {
+            if let Some(new_member) =
+                change.add.filter(|new_member| members.member(new_member.node).is_none())
+            {
+                check_store(store, new_member.node).await?;
             }
 
-            let answer = leadership.regroup(next.clone()).await;
+            let result = leadership.change_members(next_members.clone()).await;
             // The term can end between the commit and the reply, as it does when the second
             // coordinator joins.
-            let is_committed = answer.is_err() && Members::of(&raft.records()) == Some(next);
-            if is_committed || answer? {
-                note(&text);
+            let is_committed = result.is_err()
+                && RaftMembership::from_records(&raft.records()) == Some(next_members);
+            if is_committed || result? {
+                audit(&text);
                 text
             } else {
                 "waiting for another change of the members".to_owned()
@@ -85,15 +99,20 @@ pub(crate) async fn change(
 
 /// Returns the records for a backup, including every change acknowledged before the call.
 pub(crate) async fn backup(raft: &RaftHandle) -> Result<pb::BackupReply, Status> {
-    raft.confirm().await.map_err(|_| leadership_lost())?;
-    let (records, term) = (raft.records(), raft.status().term);
-    let packed = tokio::task::spawn_blocking(move || pack_records(&records)).await;
-    let packed = packed.map_err(|panic| Status::internal(panic.to_string()))?;
-    Ok(pb::BackupReply { records: packed.map_err(Status::internal)?, term })
+    raft.confirm_leadership().await.map_err(|_| leadership_lost())?;
+    let records = raft.records();
+    let term = raft.status().term;
+    let packed_records = tokio::task::spawn_blocking(move || pack_records(&records)).await;
+    let packed_records = packed_records.map_err(|panic| Status::internal(panic.to_string()))?;
+    Ok(pb::BackupReply { records: packed_records.map_err(Status::internal)?, term })
 }
 
-fn member(peers: &Peers, new: &pb::Member) -> Result<Member, Status> {
-    let (node, address) = (NodeId(new.node), new.address.parse::<Address>());
+fn parse_new_member(
+    peers: &PeerClients,
+    new_member: &pb::Member,
+) -> Result<CoordinatorMember, Status> {
+    let node = NodeId(new_member.node);
+    let address = new_member.address.parse::<Address>();
     let address = address.map_err(|error| Status::invalid_argument(error.to_string()))?;
 
     // Without TLS, the token would be sent to that address unencrypted.
@@ -103,46 +122,67 @@ fn member(peers: &Peers, new: &pb::Member) -> Result<Member, Status> {
         )));
     }
 
-    match peers.raft.configured(node).filter(|known| *known != address) {
-        Some(known) if peers.raft.members().seat(node).is_none() => {
+    match peers
+        .raft
+        .configured_address(node)
+        .filter(|configured_address| *configured_address != address)
+    {
+        Some(configured_address) if peers.raft.members().member(node).is_none() => {
             Err(Status::failed_precondition(format!(
-                "the cluster.toml of {} has {node} at {known}, not at {address}: use that address, or another id",
+                "the cluster.toml of {} has {node} at {configured_address}, not at {address}: use that address, or another id",
                 peers.node
             )))
         }
-        _ => Ok(Member { node, address }),
+        _ => Ok(CoordinatorMember { node, address }),
     }
 }
 
 /// Queries the status of each member and of the joining coordinator.
-async fn look(peers: &Peers, members: &Members, new: Option<&Member>) -> BTreeMap<NodeId, Seen> {
-    let new = new.map(|new| (new.node, new.address.clone()));
-    let seats = members.seats.iter().map(|seat| (seat.node, seat.address.clone()));
-    let mut all: BTreeMap<NodeId, Address> = new.into_iter().chain(seats).collect();
-    all.remove(&peers.node);
+async fn query_statuses(
+    peers: &PeerClients,
+    members: &RaftMembership,
+    new_member: Option<&CoordinatorMember>,
+) -> BTreeMap<NodeId, MemberReport> {
+    let new_member = new_member.map(|new_member| (new_member.node, new_member.address.clone()));
+    let current_members =
+        members.members.iter().map(|raft_member| (raft_member.node, raft_member.address.clone()));
+    let mut addresses: BTreeMap<NodeId, Address> =
+        new_member.into_iter().chain(current_members).collect();
+    addresses.remove(&peers.node);
 
-    let applied = peers.raft.status().applied_index;
-    let own = Seen { can_change: true, waits: false, is_ready: true, applied };
-    let mut seen = BTreeMap::from([(peers.node, own)]);
+    let applied_index = peers.raft.status().applied_index;
+    let local_status = MemberReport {
+        supports_membership_changes: true,
+        is_waiting_to_join: false,
+        is_ready: true,
+        applied_index,
+    };
+    let mut statuses = BTreeMap::from([(peers.node, local_status)]);
 
-    let asked = all.into_iter().map(|(node, address)| peers.probe(node, address, ANSWER_WAIT));
-    for reply in join_all(asked).await.into_iter().flatten() {
+    let probes =
+        addresses.into_iter().map(|(node, address)| peers.probe(node, address, STATUS_TIMEOUT));
+    for reply in join_all(probes).await.into_iter().flatten() {
         let can_change = !reply.cluster_id.is_empty();
-        let waits = reply.members.is_empty() && reply.applied_index == 0;
-        let is_ready = reply.has_archive && reply.changes >= members.changes;
-        let one = Seen { can_change, waits, is_ready, applied: reply.applied_index };
-        seen.insert(NodeId(reply.node), one);
+        let is_waiting_to_join = reply.members.is_empty() && reply.applied_index == 0;
+        let is_ready = reply.has_archive && reply.changes >= members.change_count;
+        let status = MemberReport {
+            supports_membership_changes: can_change,
+            is_waiting_to_join,
+            is_ready,
+            applied_index: reply.applied_index,
+        };
+        statuses.insert(NodeId(reply.node), status);
     }
-    seen
+    statuses
 }
 
 /// Checks that the new coordinator uses the same store, without which it would lack the archive.
 async fn check_store(store: &Store, node: NodeId) -> Result<(), Status> {
-    store.size(&history::records::witness(node)).await.map(drop).map_err(|error| {
+    store.size(&history::records::witness_key(node)).await.map(drop).map_err(|error| {
         Status::unavailable(match error.is_not_found() {
             true => format!(
                 "coordinator {node} has not written to {}: give all coordinators the same `store.uri`",
-                store.place()
+                store.location()
             ),
             false => error.to_string(),
         })

@@ -1,14 +1,14 @@
 //! The gRPC services for clients, workers and other coordinators.
 
+pub(crate) mod authenticator;
 mod changes;
 pub(crate) mod cluster_service;
 pub(crate) mod enrolment;
-pub(crate) mod entrance;
 pub(crate) mod event_stream;
-mod former;
 pub(crate) mod forward;
 mod hosts;
 pub(crate) mod identity;
+mod legacy;
 mod members;
 mod metrics;
 pub(crate) mod peers;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use api::config::{ClusterConfig, TlsSection};
 use api::lock;
 use api::pb::cluster_client::ClusterClient;
-use api::protocol::command::REPLY_BYTES_MAX;
-use api::protocol::connect::{Link, NO_MAJORITY_KEY, TOKEN_KEY, token_metadata};
+use api::protocol::command::MAX_REPLY_BYTES;
+use api::protocol::connect::{LazyConnection, NO_MAJORITY_KEY, TOKEN_KEY, token_metadata};
 use api::{Address, NodeId, pb};
-use coordinator_core::members::Seat;
+use coordinator_core::members::RaftMember;
 use futures::future::join_all;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
@@ -21,23 +21,24 @@ use crate::raft_node::RaftHandle;
 /// Marks a forwarded call, so that it is not forwarded again.
 pub(crate) const FORWARDED_KEY: &str = "cohort-forwarded";
 /// Longer than the leader's own timeout, so that the leader's error reaches the client.
-pub(crate) const FORWARD_WAIT: Duration = Duration::from_secs(12);
+pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
 /// A coordinator that takes longer to report its status counts as unreachable.
-const PROBE_WAIT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A pool of gRPC connections to the other coordinators.
-pub(crate) struct Peers {
+pub(crate) struct PeerClients {
     pub(crate) node: NodeId,
     pub(crate) cluster_id: String,
     pub(crate) tls: TlsSection,
     pub(crate) raft: RaftHandle,
-    links: Mutex<HashMap<Address, Link>>,
+    links: Mutex<HashMap<Address, LazyConnection>>,
 }
 
-impl Peers {
+impl PeerClients {
     /// Creates the pool. Connections are opened on first use.
     pub(crate) fn new(config: &ClusterConfig, raft: RaftHandle) -> Self {
-        let (node, cluster_id) = (config.coordinator.node, config.cluster.id.clone());
+        let node = config.coordinator.node;
+        let cluster_id = config.cluster.id.clone();
         Self { node, cluster_id, tls: config.tls.clone(), raft, links: Mutex::default() }
     }
 
@@ -49,9 +50,9 @@ impl Peers {
 
     /// Returns a client for another coordinator, reusing an existing connection.
     pub(crate) fn client(&self, node: NodeId) -> Result<ClusterClient<Channel>, Status> {
-        let unknown =
+        let unknown_address_error =
             || Status::unavailable(format!("the address of {node} is not known: try again"));
-        self.client_at(self.raft.address(node).ok_or_else(unknown)?)
+        self.client_at(self.raft.address(node).ok_or_else(unknown_address_error)?)
     }
 
     fn client_at(&self, address: Address) -> Result<ClusterClient<Channel>, Status> {
@@ -59,7 +60,7 @@ impl Peers {
         let link = match links.get(&address) {
             Some(link) => link.clone(),
             None => {
-                let link = Link::new(&address, &self.tls).map_err(|error| {
+                let link = LazyConnection::new(&address, &self.tls).map_err(|error| {
                     Status::unavailable(format!(
                         "cannot reach the coordinator at {address}: {error}"
                     ))
@@ -68,14 +69,14 @@ impl Peers {
             }
         };
 
-        Ok(ClusterClient::new(link.channel()).max_decoding_message_size(REPLY_BYTES_MAX))
+        Ok(ClusterClient::new(link.channel()).max_decoding_message_size(MAX_REPLY_BYTES))
     }
 
     /// Builds a request with the cluster token and the forwarding header.
-    pub(crate) fn forwarded<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn forwarded_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(FORWARD_WAIT);
-        if let Some(token) = token_metadata(&self.raft.keys().token()) {
+        request.set_timeout(FORWARD_TIMEOUT);
+        if let Some(token) = token_metadata(&self.raft.keys().current_token()) {
             request.metadata_mut().insert(TOKEN_KEY, token);
         }
         request.metadata_mut().insert(FORWARDED_KEY, MetadataValue::from_static("1"));
@@ -83,14 +84,15 @@ impl Peers {
     }
 
     /// Returns the coordinators that currently respond, including this one.
-    pub(crate) async fn answering(&self) -> Vec<NodeId> {
-        let answers =
-            self.raft.members().seats.into_iter().map(|Seat { node, address, .. }| async move {
-                let answers =
-                    node == self.node || self.probe(node, address, PROBE_WAIT).await.is_some();
-                answers.then_some(node)
-            });
-        join_all(answers).await.into_iter().flatten().collect()
+    pub(crate) async fn reachable_nodes(&self) -> Vec<NodeId> {
+        let probes = self.raft.members().members.into_iter().map(
+            |RaftMember { node, address, .. }| async move {
+                let is_reachable =
+                    node == self.node || self.probe(node, address, PROBE_TIMEOUT).await.is_some();
+                is_reachable.then_some(node)
+            },
+        );
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Returns a coordinator's status, if it responds in time and has the expected node and cluster
@@ -99,45 +101,49 @@ impl Peers {
         &self,
         node: NodeId,
         address: Address,
-        wait: Duration,
+        timeout: Duration,
     ) -> Option<pb::StatusReply> {
         let mut rpc = self.client_at(address).ok()?;
-        let asked = rpc.status(self.forwarded(pb::StatusRequest::default()));
-        let reply = tokio::time::timeout(wait, asked).await.ok()?.ok()?.into_inner();
-        let is_ours = reply.cluster_id.is_empty() || reply.cluster_id == self.cluster_id;
-        (reply.node == node.0 && is_ours).then_some(reply)
+        let status_call = rpc.status(self.forwarded_request(pb::StatusRequest::default()));
+        let reply = tokio::time::timeout(timeout, status_call).await.ok()?.ok()?.into_inner();
+        let is_same_cluster = reply.cluster_id.is_empty() || reply.cluster_id == self.cluster_id;
+        (reply.node == node.0 && is_same_cluster).then_some(reply)
     }
 
     /// Fails if no majority is reachable. The error lists the coordinators to start.
-    pub(crate) async fn find_majority(&self) -> Result<(), Status> {
-        let (members, answering) = (self.raft.members(), self.answering().await);
-        if members.seats.is_empty() {
-            let text = format!("coordinator {} waits for `cluster coordinator add`", self.node);
-            return Err(Status::unavailable(text));
+    pub(crate) async fn check_majority(&self) -> Result<(), Status> {
+        let members = self.raft.members();
+        let reachable_nodes = self.reachable_nodes().await;
+        if members.members.is_empty() {
+            let message = format!("coordinator {} waits for `cluster coordinator add`", self.node);
+            return Err(Status::unavailable(message));
         }
 
-        let silent: Vec<_> = members.voters().filter(|it| !answering.contains(&it.node)).collect();
-        let all = members.voters().count();
-        let count = all - silent.len();
-        let needed = all / 2 + 1;
-        if count >= needed {
+        let unreachable_voters: Vec<_> =
+            members.voters().filter(|it| !reachable_nodes.contains(&it.node)).collect();
+        let voter_count = members.voters().count();
+        let reachable_count = voter_count - unreachable_voters.len();
+        let quorum = voter_count / 2 + 1;
+        if reachable_count >= quorum {
             return Ok(());
         }
 
-        let silent: Vec<String> =
-            silent.iter().map(|member| format!("{} at {}", member.node, member.address)).collect();
-        Err(no_majority(format!(
-            "no majority: {count} of {all} coordinators answer, {needed} are needed; start the \
+        let unreachable_voters: Vec<String> = unreachable_voters
+            .iter()
+            .map(|member| format!("{} at {}", member.node, member.address))
+            .collect();
+        Err(no_majority_error(format!(
+            "no majority: {reachable_count} of {voter_count} coordinators answer, {quorum} are needed; start the \
              others: {}",
-            silent.join(", ")
+            unreachable_voters.join(", ")
         )))
     }
 }
 
 /// Returns an error that makes the client try other coordinators, and show `message` if none can
 /// help.
-pub(crate) fn no_majority(text: String) -> Status {
-    let mut status = Status::unavailable(text);
+pub(crate) fn no_majority_error(message: String) -> Status {
+    let mut status = Status::unavailable(message);
     status.metadata_mut().insert(NO_MAJORITY_KEY, MetadataValue::from_static("1"));
     status
 }

@@ -1,75 +1,84 @@
 //! Looks up records and encodes them for gRPC responses.
 
-use api::protocol::command::Recorded;
-use api::protocol::query::Listed;
+use api::protocol::command::RecordWithVersion;
+use api::protocol::query::ListedRecord;
 use api::records::Workload;
-use api::spec::Spec;
-use coordinator_core::{RecordKey, Records, Versioned};
+use api::spec::WorkloadSpec;
+use coordinator_core::{RecordKey, Records, VersionedRecord};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tonic::Status;
 
-use crate::rpc::status::refused;
+use crate::rpc::status::rejection_status;
 
 /// Wraps a record for a response, without deserializing its JSON.
-pub(crate) fn recorded(found: &Versioned) -> Result<Recorded<&RawValue>, Status> {
-    let record = serde_json::from_slice(&found.json)
+pub(crate) fn to_recorded(entry: &VersionedRecord) -> Result<RecordWithVersion<&RawValue>, Status> {
+    let record = serde_json::from_slice(&entry.json)
         .map_err(|error| Status::internal(format!("a record is not valid JSON: {error}")))?;
-    Ok(Recorded { version: found.version, record })
+    Ok(RecordWithVersion { version: entry.version, record })
 }
 
 /// Like [`to_recorded`], but also includes the record's kind.
-pub(crate) fn listed<'a>(
+pub(crate) fn to_listed<'a>(
     key: &RecordKey,
-    found: &'a Versioned,
-) -> Result<Listed<&'a RawValue>, Status> {
-    let Recorded { version, record } = recorded(found)?;
-    Ok(Listed { kind: key.kind.clone(), version, record, is_discarded: false })
+    entry: &'a VersionedRecord,
+) -> Result<ListedRecord<&'a RawValue>, Status> {
+    let RecordWithVersion { version, record } = to_recorded(entry)?;
+    Ok(ListedRecord { kind: key.kind.clone(), version, record, is_discarded: false })
 }
 
 /// Encodes a response as JSON.
-pub(crate) fn to_json<T: Serialize>(answer: &T) -> Result<Vec<u8>, Status> {
-    serde_json::to_vec(answer)
+pub(crate) fn to_json<T: Serialize>(response: &T) -> Result<Vec<u8>, Status> {
+    serde_json::to_vec(response)
         .map_err(|error| Status::internal(format!("cannot encode an answer: {error}")))
 }
 
 /// Returns the key of the record with this name or id.
-pub(crate) fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Status> {
-    coordinator_core::find(records, kind, text).map_err(refused)
+pub(crate) fn find_key(
+    records: &Records,
+    kind: &str,
+    reference: &str,
+) -> Result<RecordKey, Status> {
+    coordinator_core::find_record(records, kind, reference).map_err(rejection_status)
 }
 
 /// Returns the record with this key.
-pub(crate) fn get(records: &Records, key: &RecordKey) -> Result<Versioned, Status> {
+pub(crate) fn get_record(records: &Records, key: &RecordKey) -> Result<VersionedRecord, Status> {
     let records = records.clone();
-    let found = records.get(&key.kind, &key.id);
-    records.sound().map_err(|fault| refused(fault.into()))?;
-    let gone = || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
-    found.ok_or_else(gone)
+    let entry = records.get(&key.kind, &key.id);
+    records.check_archive_reads().map_err(|error| rejection_status(error.into()))?;
+    let deleted_error =
+        || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
+    entry.ok_or_else(deleted_error)
 }
 
 /// Finds a workload of any kind, and returns its key, record and record version. If several match,
 /// prefers one that has not ended.
-pub(crate) fn find_any(
+pub(crate) fn find_workload(
     records: &Records,
-    text: &str,
+    reference: &str,
 ) -> Result<(RecordKey, Workload<IgnoredAny>, u64), Status> {
-    let read = |kind: &&str| {
+    let read_workload = |kind: &&str| {
         // Clone the records, so that archive errors are tracked separately for each kind.
         let records = &records.clone();
-        let key = find(records, kind, text)?;
-        let read = records.read::<Workload<IgnoredAny>>(&key.kind, &key.id);
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
-        let (version, record) = read.ok_or_else(|| Status::not_found("it was deleted"))?;
+        let key = find_key(records, kind, reference)?;
+        let result = records.read::<Workload<IgnoredAny>>(&key.kind, &key.id);
+        let entry = result.map_err(|error| Status::internal(error.to_string()))?;
+        let (version, record) = entry.ok_or_else(|| Status::not_found("it was deleted"))?;
         Ok((key, record, version))
     };
 
-    let mut found: Vec<Result<_, Status>> = Spec::KINDS.iter().map(read).collect();
-    found.sort_by_key(|found| match found {
+    let mut candidates: Vec<Result<_, Status>> =
+        WorkloadSpec::KINDS.iter().map(read_workload).collect();
+    candidates.sort_by_key(|candidate| match candidate {
         Ok((_, record, _)) if !record.status.phase.is_terminal() => 0,
         Err(status) if status.code() != tonic::Code::NotFound => 1,
         Ok(_) => 2,
         Err(_) => 3,
     });
-    found.into_iter().next().unwrap_or_else(|| Err(Status::not_found("there are no workloads")))
+    candidates
+        .into_iter()
+        .next()
+        .unwrap_or_else(|| Err(Status::not_found("there are no workloads")))
 }

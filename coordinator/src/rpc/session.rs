@@ -11,170 +11,183 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::Secret;
-use api::caller::{Caller, Front};
+use api::caller::{Caller, Frontend};
 use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::command::Command;
 use api::protocol::connect::STORE_MARK_KEY;
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
-use coordinator_core::members::Members;
+use coordinator_core::members::RaftMembership;
 use futures::stream::{self, Stream};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info, warn};
 
-use crate::flight::{Answer, Questions};
-use crate::leader::leadership::{LeaderInput, Leadership, Leaderships};
+use crate::flight::{RankQueries, RankResponse};
+use crate::leader::leadership::{LeaderHandle, LeaderHandleWatch, LeaderLoopEvent};
 use crate::logs::LogWindow;
-use crate::rpc::hosts::Hosts;
-use crate::rpc::identity::Claim;
-use crate::rpc::peers::Peers;
-use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionHandle};
-use crate::rpc::status::{leadership_lost, not_leading};
-use crate::rpc::token::{TokenCheck, refused};
+use crate::rpc::hosts::HostInspector;
+use crate::rpc::identity::WorkerClaim;
+use crate::rpc::peers::PeerClients;
+use crate::rpc::session_handle::{AckTracker, OUTBOX_CAPACITY, SessionCloser, SessionHandle};
+use crate::rpc::status::{leadership_lost, not_leader_error};
+use crate::rpc::token::{TokenCheck, token_error};
 
 /// How long to wait for a worker's first message.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// With a single coordinator, how long a connecting worker waits for the term to start.
-const TERM_WAIT: Duration = Duration::from_secs(2);
+const TERM_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Log lines count as a heartbeat this often, because they bypass the leader and real heartbeats
 /// can queue up behind them.
-const LINES_HEARTBEAT: Duration = Duration::from_millis(100);
+const LOG_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Implements the `WorkerSession` gRPC service.
 #[derive(Clone)]
 pub(crate) struct SessionService {
     pub(crate) cluster_id: String,
-    pub(crate) token: TokenCheck,
-    pub(crate) leaderships: Leaderships,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) window: Arc<LogWindow>,
-    pub(crate) questions: Arc<Questions>,
-    pub(crate) hosts: Arc<Hosts>,
+    pub(crate) token_check: TokenCheck,
+    pub(crate) leaderships: LeaderHandleWatch,
+    pub(crate) peers: Arc<PeerClients>,
+    pub(crate) log_window: Arc<LogWindow>,
+    pub(crate) rank_queries: Arc<RankQueries>,
+    pub(crate) hosts: Arc<HostInspector>,
     pub(crate) next_session: Arc<AtomicU64>,
 }
 
-type Frames = Pin<Box<dyn Stream<Item = Result<CoordinatorFrame, Status>> + Send>>;
+type FrameStream = Pin<Box<dyn Stream<Item = Result<CoordinatorFrame, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl WorkerSession for SessionService {
-    type AttachStream = Frames;
+    type AttachStream = FrameStream;
 
     async fn attach(
         &self,
         request: Request<Streaming<WorkerFrame>>,
-    ) -> Result<Response<Frames>, Status> {
+    ) -> Result<Response<FrameStream>, Status> {
         let mut leaderships = self.leaderships.clone();
-        // A single coordinator is about to become leader, and a refusal would make the worker back
-        // off.
-        if self.peers.raft.members().seats.len() == 1 {
-            let _ = tokio::time::timeout(TERM_WAIT, leaderships.wait_for(Option::is_some)).await;
+        // A single coordinator is about to become leader, and a rejection would make the worker
+        // back off.
+        if self.peers.raft.members().members.len() == 1 {
+            let _ = tokio::time::timeout(TERM_START_TIMEOUT, leaderships.wait_for(Option::is_some))
+                .await;
         }
         let leadership = leaderships.borrow().clone();
         let Some(leadership) = leadership else {
-            return Err(not_leading(self.peers.leader_address().as_ref()));
+            return Err(not_leader_error(self.peers.leader_address().as_ref()));
         };
 
-        let (members, examine) =
-            (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
-        let (mut handle, writer) = open_session(&leadership.over, members, examine);
+        let members = self.peers.raft.watch_members();
+        let probe_requests = self.hosts.probe_requests.subscribe();
+        let (mut handle, writer) = open_session(&leadership.term_ended, members, probe_requests);
 
         // Verify the claim only on the leader, because a follower may not know the worker yet.
-        handle.claim = Claim::of(&request);
+        handle.claim = WorkerClaim::from_request(&request);
         if let Some(claim) = &handle.claim {
-            let found = claim.check(&self.peers.raft.records())?;
-            if let Some(command) = claim.end_renewal(found) {
-                tokio::spawn(end_renewal(leadership.clone(), command));
+            let identity = claim.verify(&self.peers.raft.records())?;
+            if let Some(command) = claim.finish_renewal(identity) {
+                tokio::spawn(finish_renewal(leadership.clone(), command));
             }
         }
 
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
-        let reader = Reader { session, service: self.clone(), leadership, handle };
+        let reader = SessionReader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
 
         // Respond without waiting for the hello, because the worker needs the marker to check its
         // store first.
-        let frames: Frames = Box::pin(stream::unfold(writer, Writer::next));
+        let frames: FrameStream = Box::pin(stream::unfold(writer, SessionWriter::next_frame));
         let mut response = Response::new(frames);
-        let mark = self.hosts.store_mark(&self.peers.raft.records());
-        if let Some(mark) = mark.and_then(|mark| mark.parse().ok()) {
-            response.metadata_mut().insert(STORE_MARK_KEY, mark);
+        let marker = self.hosts.store_marker_key(&self.peers.raft.records());
+        if let Some(marker) = marker.and_then(|marker| marker.parse().ok()) {
+            response.metadata_mut().insert(STORE_MARK_KEY, marker);
         }
         Ok(response)
     }
 }
 
 /// Commits a change to a worker's identity.
-async fn record(leadership: &Leadership, command: Command) -> Result<(), Status> {
-    let caller = Caller::token("").at(Front::Cluster, None);
+async fn commit_identity_change(leadership: &LeaderHandle, command: Command) -> Result<(), Status> {
+    let caller = Caller::with_cluster_token("").with_source(Frontend::Cluster, None);
     leadership.request(caller, command, store::nonce()).await.map(drop)
 }
 
-async fn end_renewal(leadership: Leadership, command: Command) {
-    if let Err(status) = record(&leadership, command).await {
+async fn finish_renewal(leadership: LeaderHandle, command: Command) {
+    if let Err(status) = commit_identity_change(&leadership, command).await {
         warn!(why = status.message(), "the former key of a worker holds until it connects again");
     }
 }
 
 /// Creates a session, which closes at the latest when the term ends.
 fn open_session(
-    over: &CancellationToken,
-    mut members: watch::Receiver<Members>,
-    examine: broadcast::Receiver<String>,
-) -> (SessionHandle, Writer) {
+    term_ended: &CancellationToken,
+    mut members: watch::Receiver<RaftMembership>,
+    probe_requests: broadcast::Receiver<String>,
+) -> (SessionHandle, SessionWriter) {
     // The worker already knows the initial members from its cluster.toml.
-    if members.borrow().changes > 0 {
+    if members.borrow().change_count > 0 {
         members.mark_changed();
     }
 
-    let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
-    let (acknowledgements, acknowledged) = Acknowledgements::new();
-    let closing = Closing::new(over);
-    let _guard = closing.token.clone().drop_guard();
+    let (outbox, messages) = mpsc::channel(OUTBOX_CAPACITY);
+    let (acknowledgements, acknowledged) = AckTracker::new();
+    let closer = SessionCloser::new(term_ended);
+    let _guard = closer.token.clone().drop_guard();
     let handle = SessionHandle {
         outbox,
         acknowledgements,
-        closing: closing.clone(),
+        closer: closer.clone(),
         offloads: Arc::default(),
         uploads: Some(Arc::default()),
         claim: None,
     };
-    (handle, Writer { messages, acknowledged, members, examine, ended: false, _guard, closing })
+    (
+        handle,
+        SessionWriter {
+            messages,
+            acknowledged,
+            members,
+            probe_requests,
+            is_finished: false,
+            _guard,
+            closer,
+        },
+    )
 }
 
 /// Sends orders and acknowledgements to the worker.
-struct Writer {
+struct SessionWriter {
     messages: mpsc::Receiver<CoordinatorMessage>,
     acknowledged: watch::Receiver<u64>,
-    members: watch::Receiver<Members>,
+    members: watch::Receiver<RaftMembership>,
     /// The probe keys broadcast by [`HostInspector`].
-    examine: broadcast::Receiver<String>,
-    closing: Closing,
-    ended: bool,
+    probe_requests: broadcast::Receiver<String>,
+    closer: SessionCloser,
+    is_finished: bool,
     /// Ends the reader when the connection is closed.
     _guard: DropGuard,
 }
 
-impl Writer {
-    async fn next(mut self) -> Option<(Result<CoordinatorFrame, Status>, Self)> {
-        if self.ended {
+impl SessionWriter {
+    async fn next_frame(mut self) -> Option<(Result<CoordinatorFrame, Status>, Self)> {
+        if self.is_finished {
             return None;
         }
 
-        let (mut are_news, mut examine) = (false, String::new());
+        let mut members_changed = false;
+        let mut probe_key = String::new();
         let json = tokio::select! {
             biased;
             Ok(()) = self.members.changed() => {
-                are_news = true;
+                members_changed = true;
                 Some(Ok(Vec::new()))
             }
             // Orders from before the end of the session are still sent.
             Some(message) = self.messages.recv() => Some(serde_json::to_vec(&message)),
-            () = self.closing.token.cancelled() => None,
-            Ok(key) = self.examine.recv() => {
-                examine = key;
+            () = self.closer.token.cancelled() => None,
+            Ok(key) = self.probe_requests.recv() => {
+                probe_key = key;
                 Some(Ok(Vec::new()))
             }
             Ok(()) = self.acknowledged.changed() => Some(Ok(Vec::new())),
@@ -187,46 +200,47 @@ impl Writer {
                 let mut frame = CoordinatorFrame {
                     acknowledged,
                     json,
-                    examine,
+                    examine: probe_key,
                     reads_merged_logs: true,
                     ..CoordinatorFrame::default()
                 };
-                if are_news {
+                if members_changed {
                     let members = self.members.borrow();
                     frame.coordinators =
-                        members.seats.iter().map(|it| it.address.to_string()).collect();
-                    frame.changes = members.changes;
+                        members.members.iter().map(|it| it.address.to_string()).collect();
+                    frame.changes = members.change_count;
                 }
                 Ok(frame)
             }
             Some(Err(error)) => Err(Status::internal(format!("cannot encode an order: {error}"))),
-            None => Err(self.closing.status()),
+            None => Err(self.closer.status()),
         };
 
-        self.ended = frame.is_err();
+        self.is_finished = frame.is_err();
         Some((frame, self))
     }
 }
 
 /// Reads a worker's frames in order, and forwards them to the leader.
-struct Reader {
+struct SessionReader {
     session: SessionId,
     service: SessionService,
-    leadership: Leadership,
+    leadership: LeaderHandle,
     handle: SessionHandle,
 }
 
-impl Reader {
+impl SessionReader {
     async fn run(self, mut frames: Streaming<WorkerFrame>) {
-        match self.attach(&mut frames).await {
-            Ok((worker, hello)) => {
-                let ended = self.read(&mut frames, hello).await;
-                let why = ended.as_ref().err().map_or("closed by the worker", Status::message);
+        match self.accept_hello(&mut frames).await {
+            Ok((worker, hello_sequence)) => {
+                let result = self.read_frames(&mut frames, hello_sequence).await;
+                let why = result.as_ref().err().map_or("closed by the worker", Status::message);
                 info!(session = self.session.0, %worker, why, "a worker has disconnected");
-                self.handle.close(ended.err().unwrap_or_else(|| Status::cancelled("closed")));
-                let detached = LeaderInput::Detached { session: self.session };
+                self.handle.close(result.err().unwrap_or_else(|| Status::cancelled("closed")));
+                let disconnect_input =
+                    LeaderLoopEvent::WorkerDisconnected { session: self.session };
                 // An error means that this coordinator no longer leads.
-                let _ = self.leadership.inputs.send(detached).await;
+                let _ = self.leadership.inputs.send(disconnect_input).await;
             }
             Err(status) => {
                 warn!(session = self.session.0, why = status.message(), "refused a worker");
@@ -237,53 +251,60 @@ impl Reader {
 
     /// Reads the first frame, which must be a hello with the right cluster id and token. Returns the name of
     /// the worker and the sequence number of the frame.
-    async fn attach(&self, frames: &mut Streaming<WorkerFrame>) -> Result<(String, u64), Status> {
-        let first = tokio::select! {
-            first = tokio::time::timeout(HELLO_WAIT, frames.message()) => first,
-            () = self.handle.closing.token.cancelled() => return Err(self.handle.closing.status()),
+    async fn accept_hello(
+        &self,
+        frames: &mut Streaming<WorkerFrame>,
+    ) -> Result<(String, u64), Status> {
+        let first_frame = tokio::select! {
+            first_frame = tokio::time::timeout(HELLO_TIMEOUT, frames.message()) => first_frame,
+            () = self.handle.closer.token.cancelled() => return Err(self.handle.closer.status()),
         };
-        let first = first.map_err(|_| {
-            let wait = HELLO_WAIT.as_secs();
-            Status::deadline_exceeded(format!("the worker sent no hello within {wait} s"))
+        let first_frame = first_frame.map_err(|_| {
+            let timeout_secs = HELLO_TIMEOUT.as_secs();
+            Status::deadline_exceeded(format!("the worker sent no hello within {timeout_secs} s"))
         })??;
-        let frame = first.ok_or_else(|| Status::invalid_argument("the worker sent no hello"))?;
-        let (sequence, message) = parse(&frame)?;
+        let frame =
+            first_frame.ok_or_else(|| Status::invalid_argument("the worker sent no hello"))?;
+        let (sequence, message) = parse_frame(&frame)?;
         let WorkerMessage::Hello(mut hello) = message else {
             return Err(Status::invalid_argument("the first message of a session must be a hello"));
         };
 
-        self.check(&hello)?;
+        self.validate_hello(&hello)?;
         if self.handle.claim.is_none() {
-            let TokenCheck { keys, workers } = &self.service.token;
-            workers.admit(keys, self.session.0, self.handle.closing.clone(), &hello)?;
+            let TokenCheck { keys, workers } = &self.service.token_check;
+            workers.register(keys, self.session.0, self.handle.closer.clone(), &hello)?;
         }
 
         if let Some(claim) = &self.handle.claim {
-            let found = claim.check(&self.service.peers.raft.records())?;
-            if let Some(command) = claim.bind(found, &hello.isolation)? {
+            let identity = claim.verify(&self.service.peers.raft.records())?;
+            if let Some(command) = claim.pin_to_project(identity, &hello.isolation)? {
                 // `Unavailable` makes the worker retry.
-                let bound = record(&self.leadership, command).await;
-                bound.map_err(|status| Status::unavailable(status.message().to_owned()))?;
+                let result = commit_identity_change(&self.leadership, command).await;
+                result.map_err(|status| Status::unavailable(status.message().to_owned()))?;
             }
         }
 
         // Keep the secret out of the leader's state.
         hello.token = Secret::new("");
         // Heavy tasks need the token.
-        hello.takes_offloads &= self.handle.claim.is_none();
+        hello.supports_offloads &= self.handle.claim.is_none();
 
-        let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
+        let worker = hello.name.to_string();
+        let tasks = hello.tasks.len();
         info!(session = self.session.0, %worker, tasks, "a worker has connected");
-        self.handle.acknowledgements.forwarded(sequence);
-        let (session, mut handle) = (self.session, self.handle.clone());
-        handle.uploads.take_if(|_| !hello.holds_points);
-        self.hand_over(LeaderInput::Attach { session, hello, sequence, handle }).await?;
+        self.handle.acknowledgements.mark_forwarded(sequence);
+        let session = self.session;
+        let mut handle = self.handle.clone();
+        handle.uploads.take_if(|_| !hello.buffers_metric_points);
+        self.send_to_leader(LeaderLoopEvent::WorkerConnected { session, hello, sequence, handle })
+            .await?;
         Ok((worker, sequence))
     }
 
-    fn check(&self, hello: &WorkerHello) -> Result<(), Status> {
-        let SessionService { token, cluster_id, .. } = &self.service;
-        if let Some(Claim { worker, .. }) =
+    fn validate_hello(&self, hello: &WorkerHello) -> Result<(), Status> {
+        let SessionService { token_check, cluster_id, .. } = &self.service;
+        if let Some(WorkerClaim { worker, .. }) =
             self.handle.claim.as_ref().filter(|it| it.worker != hello.name)
         {
             return Err(Status::permission_denied(format!(
@@ -291,8 +312,8 @@ impl Reader {
                 hello.name
             )));
         }
-        if self.handle.claim.is_none() && !token.accepts(hello.token.reveal().as_bytes()) {
-            return Err(refused("the worker has a wrong cluster token"));
+        if self.handle.claim.is_none() && !token_check.accepts(hello.token.reveal().as_bytes()) {
+            return Err(token_error("the worker has a wrong cluster token"));
         }
         if hello.cluster_id != *cluster_id {
             return Err(Status::permission_denied(format!(
@@ -304,87 +325,101 @@ impl Reader {
         Ok(())
     }
 
-    async fn read(&self, frames: &mut Streaming<WorkerFrame>, hello: u64) -> Result<(), Status> {
-        let (mut last, mut heard) = (hello, Instant::now());
+    async fn read_frames(
+        &self,
+        frames: &mut Streaming<WorkerFrame>,
+        hello_sequence: u64,
+    ) -> Result<(), Status> {
+        let mut last_sequence = hello_sequence;
+        let mut last_heartbeat_at = Instant::now();
         loop {
             let frame = tokio::select! {
                 frame = frames.message() => frame?,
-                () = self.handle.closing.token.cancelled() => {
-                    return Err(self.handle.closing.status());
+                () = self.handle.closer.token.cancelled() => {
+                    return Err(self.handle.closer.status());
                 }
             };
             let Some(frame) = frame else { return Ok(()) };
-            let (sequence, mut message) = parse(&frame)?;
+            let (sequence, mut message) = parse_frame(&frame)?;
             if let Some(claim) = &self.handle.claim {
-                claim.confine(&mut message, &self.service.peers.raft.records());
+                claim.filter_message(&mut message, &self.service.peers.raft.records());
             }
 
-            if sequence <= last {
+            if sequence <= last_sequence {
                 return Err(Status::invalid_argument(format!(
-                    "frame {sequence} came after frame {last}: the numbers must increase"
+                    "frame {sequence} came after frame {last_sequence}: the numbers must increase"
                 )));
             }
-            last = sequence;
+            last_sequence = sequence;
 
-            let is_due =
-                matches!(message, WorkerMessage::Logs { .. }) && heard.elapsed() >= LINES_HEARTBEAT;
-            self.act(sequence, message).await?;
-            if is_due {
-                self.act(sequence, WorkerMessage::Heartbeat).await?;
-                heard = Instant::now();
+            let is_heartbeat_due = matches!(message, WorkerMessage::Logs { .. })
+                && last_heartbeat_at.elapsed() >= LOG_HEARTBEAT_INTERVAL;
+            self.handle_message(sequence, message).await?;
+            if is_heartbeat_due {
+                self.handle_message(sequence, WorkerMessage::Heartbeat).await?;
+                last_heartbeat_at = Instant::now();
             }
         }
     }
 
-    async fn act(&self, sequence: u64, message: WorkerMessage) -> Result<(), Status> {
+    async fn handle_message(&self, sequence: u64, message: WorkerMessage) -> Result<(), Status> {
         match message {
             WorkerMessage::Logs { task, lines } => {
                 debug!(%task, lines = lines.len(), "log lines");
-                self.service.window.push(&task, lines);
-                self.handle.acknowledgements.logged(sequence);
+                self.service.log_window.push(&task, lines);
+                self.handle.acknowledgements.mark_logged(sequence);
                 Ok(())
             }
             // Query responses are not recorded, so they are not acknowledged.
-            WorkerMessage::Flight { request, task, log, why } => {
-                self.service.questions.answer(request, &task, log.map(Answer::Flight).ok_or(why));
+            WorkerMessage::Flight { request, task, log, missing_reason: why } => {
+                self.service.rank_queries.deliver_response(
+                    request,
+                    &task,
+                    log.map(RankResponse::Flight).ok_or(why),
+                );
                 Ok(())
             }
-            WorkerMessage::Stacks { request, task, dump, why } => {
-                self.service.questions.answer(request, &task, dump.map(Answer::Stacks).ok_or(why));
+            WorkerMessage::Stacks { request, task, dump, missing_reason: why } => {
+                self.service.rank_queries.deliver_response(
+                    request,
+                    &task,
+                    dump.map(RankResponse::Stacks).ok_or(why),
+                );
                 Ok(())
             }
             WorkerMessage::Offloaded { request, outcome } => {
-                self.handle.offloaded(request, outcome);
+                self.handle.complete_offload(request, outcome);
                 Ok(())
             }
             WorkerMessage::Examined { key, time_ms, facts } => {
-                self.service.hosts.answer(&key, time_ms, *facts);
+                self.service.hosts.submit_report(&key, time_ms, *facts);
                 Ok(())
             }
             WorkerMessage::Uploaded { request } => {
-                self.handle.uploaded(request);
+                self.handle.complete_upload(request);
                 Ok(())
             }
             WorkerMessage::Hello(_) => {
                 Err(Status::invalid_argument("the worker sent a second hello in one session"))
             }
             message => {
-                self.handle.acknowledgements.forwarded(sequence);
-                let (session, message) = (self.session, Box::new(message));
-                self.hand_over(LeaderInput::Message { session, sequence, message }).await
+                self.handle.acknowledgements.mark_forwarded(sequence);
+                let session = self.session;
+                let message = Box::new(message);
+                self.send_to_leader(LeaderLoopEvent::Message { session, sequence, message }).await
             }
         }
     }
 
-    async fn hand_over(&self, input: LeaderInput) -> Result<(), Status> {
+    async fn send_to_leader(&self, input: LeaderLoopEvent) -> Result<(), Status> {
         tokio::select! {
-            sent = self.leadership.inputs.send(input) => sent.map_err(|_| leadership_lost()),
-            () = self.handle.closing.token.cancelled() => Err(self.handle.closing.status()),
+            result = self.leadership.inputs.send(input) => result.map_err(|_| leadership_lost()),
+            () = self.handle.closer.token.cancelled() => Err(self.handle.closer.status()),
         }
     }
 }
 
-fn parse(frame: &WorkerFrame) -> Result<(u64, WorkerMessage), Status> {
+fn parse_frame(frame: &WorkerFrame) -> Result<(u64, WorkerMessage), Status> {
     let message = serde_json::from_slice(&frame.json).map_err(|error| {
         Status::invalid_argument(format!(
             "frame {} is not a message that this version knows: {error}",
@@ -397,25 +432,25 @@ fn parse(frame: &WorkerFrame) -> Result<(u64, WorkerMessage), Status> {
 #[cfg(test)]
 mod tests {
     use api::NodeId;
-    use api::units::Span;
+    use api::units::TimeSpan;
 
     use super::*;
 
-    fn session() -> (SessionHandle, Writer) {
-        let members = watch::channel(Members::default()).1;
+    fn test_session() -> (SessionHandle, SessionWriter) {
+        let members = watch::channel(RaftMembership::default()).1;
         open_session(&CancellationToken::new(), members, broadcast::channel(1).1)
     }
 
     fn order(node: u64) -> CoordinatorMessage {
-        CoordinatorMessage::Welcome { node: NodeId(node), heartbeat: Span::seconds(1) }
+        CoordinatorMessage::Welcome { node: NodeId(node), heartbeat: TimeSpan::seconds(1) }
     }
 
     #[tokio::test]
     async fn orders_and_acknowledgements_become_frames_until_the_session_closes() {
-        let (handle, writer) = session();
+        let (handle, writer) = test_session();
         handle.acknowledge(3);
         handle.send(order(1));
-        let (frame, writer) = writer.next().await.expect("a frame");
+        let (frame, writer) = writer.next_frame().await.expect("a frame");
         let frame = frame.expect("an order");
         assert_eq!(frame.acknowledged, 3);
         let parsed = serde_json::from_slice::<CoordinatorMessage>(&frame.json).expect("parses");
@@ -424,7 +459,7 @@ mod tests {
         // An older acknowledgement is ignored.
         handle.acknowledge(2);
         handle.acknowledge(5);
-        let (frame, writer) = writer.next().await.expect("a frame");
+        let (frame, writer) = writer.next_frame().await.expect("a frame");
         let frame = frame.expect("an acknowledgement");
         assert_eq!((frame.acknowledged, frame.json.len()), (5, 0));
 
@@ -432,30 +467,30 @@ mod tests {
         handle.send(order(2));
         handle.close(Status::aborted("superseded"));
         handle.close(Status::aborted("later"));
-        let (frame, writer) = writer.next().await.expect("a frame");
+        let (frame, writer) = writer.next_frame().await.expect("a frame");
         assert!(frame.is_ok());
-        let (frame, writer) = writer.next().await.expect("the reason");
+        let (frame, writer) = writer.next_frame().await.expect("the reason");
         assert_eq!(frame.expect_err("closed").message(), "superseded");
-        assert!(writer.next().await.is_none());
+        assert!(writer.next_frame().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_worker_that_takes_no_orders_loses_its_session() {
-        let (handle, mut writer) = session();
-        for _ in 0..OUTBOX_MAX {
+    async fn session_closes_when_the_outbox_overflows() {
+        let (handle, mut writer) = test_session();
+        for _ in 0..OUTBOX_CAPACITY {
             handle.send(order(1));
         }
-        assert!(!writer.closing.token.is_cancelled());
+        assert!(!writer.closer.token.is_cancelled());
 
         handle.send(order(1));
-        assert!(writer.closing.token.is_cancelled());
+        assert!(writer.closer.token.is_cancelled());
 
-        for _ in 0..OUTBOX_MAX {
-            let (frame, next) = writer.next().await.expect("a frame");
+        for _ in 0..OUTBOX_CAPACITY {
+            let (frame, next_writer) = writer.next_frame().await.expect("a frame");
             assert!(frame.is_ok());
-            writer = next;
+            writer = next_writer;
         }
-        let (frame, _) = writer.next().await.expect("the reason");
+        let (frame, _) = writer.next_frame().await.expect("the reason");
         assert_eq!(frame.expect_err("closed").code(), tonic::Code::ResourceExhausted);
     }
 }

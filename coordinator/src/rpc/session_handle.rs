@@ -5,29 +5,29 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use api::protocol::offload::{Offload, Outcome};
+use api::protocol::offload::{OffloadOutcome, OffloadedTask};
 use api::protocol::session::CoordinatorMessage;
 use api::{Name, lock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::rpc::identity::Claim;
+use crate::rpc::identity::WorkerClaim;
 use crate::rpc::status::leadership_lost;
 
 /// The number of orders that can be queued for a slow worker.
-pub(crate) const OUTBOX_MAX: usize = 256;
+pub(crate) const OUTBOX_CAPACITY: usize = 256;
 
 /// Closes a session, and keeps the reason to send to the worker.
 #[derive(Clone)]
-pub(crate) struct Closing {
+pub(crate) struct SessionCloser {
     pub(crate) token: CancellationToken,
     status: Arc<OnceLock<Status>>,
 }
 
-impl Closing {
-    pub(crate) fn new(over: &CancellationToken) -> Self {
-        Self { token: over.child_token(), status: Arc::default() }
+impl SessionCloser {
+    pub(crate) fn new(term_ended: &CancellationToken) -> Self {
+        Self { token: term_ended.child_token(), status: Arc::default() }
     }
 
     pub(crate) fn close(&self, status: Status) {
@@ -43,7 +43,7 @@ impl Closing {
 
 /// The latest sequence number at each stage of frame handling.
 #[derive(Default)]
-struct Progress {
+struct FrameProgress {
     /// The last frame that was passed on to the leader.
     forwarded: u64,
     /// The last frame whose changes are committed.
@@ -54,18 +54,18 @@ struct Progress {
 
 /// Tracks which of a session's frames can be acknowledged. The worker keeps each frame until then.
 /// Log lines are acknowledged once all earlier frames are committed.
-pub(crate) struct Acknowledgements {
-    progress: Mutex<Progress>,
+pub(crate) struct AckTracker {
+    progress: Mutex<FrameProgress>,
     acknowledged: watch::Sender<u64>,
 }
 
-impl Acknowledgements {
+impl AckTracker {
     pub(crate) fn new() -> (Arc<Self>, watch::Receiver<u64>) {
         let (acknowledged, receiver) = watch::channel(0);
         (Arc::new(Self { progress: Mutex::default(), acknowledged }), receiver)
     }
 
-    fn update(&self, change: impl FnOnce(&mut Progress)) {
+    fn update(&self, change: impl FnOnce(&mut FrameProgress)) {
         // The progress stays valid even if a thread panics while holding the lock.
         let mut progress = lock(&self.progress);
         change(&mut progress);
@@ -80,15 +80,15 @@ impl Acknowledgements {
         });
     }
 
-    pub(crate) fn forwarded(&self, sequence: u64) {
+    pub(crate) fn mark_forwarded(&self, sequence: u64) {
         self.update(|progress| progress.forwarded = sequence);
     }
 
-    fn committed(&self, sequence: u64) {
+    fn mark_committed(&self, sequence: u64) {
         self.update(|progress| progress.committed = progress.committed.max(sequence));
     }
 
-    pub(crate) fn logged(&self, sequence: u64) {
+    pub(crate) fn mark_logged(&self, sequence: u64) {
         self.update(|progress| progress.logged = sequence);
     }
 }
@@ -97,78 +97,79 @@ impl Acknowledgements {
 #[derive(Clone)]
 pub(crate) struct SessionHandle {
     pub(crate) outbox: mpsc::Sender<CoordinatorMessage>,
-    pub(crate) acknowledgements: Arc<Acknowledgements>,
-    pub(crate) closing: Closing,
-    pub(crate) offloads: Arc<Mutex<Offloads>>,
+    pub(crate) acknowledgements: Arc<AckTracker>,
+    pub(crate) closer: SessionCloser,
+    pub(crate) offloads: Arc<Mutex<PendingOffloads>>,
     /// `None` if the worker does not buffer metric points.
-    pub(crate) uploads: Option<Arc<Uploads>>,
+    pub(crate) uploads: Option<Arc<PendingUploads>>,
     /// `None` if the worker uses the cluster token.
-    pub(crate) claim: Option<Claim>,
+    pub(crate) claim: Option<WorkerClaim>,
 }
 
 /// The metric upload requests that the worker has not confirmed yet.
 #[derive(Default)]
-pub(crate) struct Uploads {
-    last_request: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
+pub(crate) struct PendingUploads {
+    last_request_id: AtomicU64,
+    reply_channels: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 /// The heavy tasks that a worker runs for the leader.
 #[derive(Default)]
-pub(crate) struct Offloads {
-    last_request: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
+pub(crate) struct PendingOffloads {
+    last_request_id: u64,
+    reply_channels: BTreeMap<u64, oneshot::Sender<OffloadOutcome>>,
 }
 
 /// Cancels an unfinished offload request when dropped.
-struct Cancel<'a>(&'a SessionHandle, u64);
+struct OffloadCancelGuard<'a>(&'a SessionHandle, u64);
 
-impl Drop for Cancel<'_> {
+impl Drop for OffloadCancelGuard<'_> {
     fn drop(&mut self) {
-        let Self(session, request) = *self;
-        if lock(&session.offloads).waiting.remove(&request).is_some() {
-            session.send(CoordinatorMessage::Offload { request, task: None });
+        let Self(session, request_id) = *self;
+        if lock(&session.offloads).reply_channels.remove(&request_id).is_some() {
+            session.send(CoordinatorMessage::Offload { request: request_id, task: None });
         }
     }
 }
 
 impl SessionHandle {
     /// Runs a heavy task on the worker. Returns `None` if the session ends first.
-    pub(crate) async fn offload(&self, task: Offload) -> Option<Outcome> {
+    pub(crate) async fn offload(&self, task: OffloadedTask) -> Option<OffloadOutcome> {
         let (reply, outcome) = oneshot::channel();
-        let request = {
+        let request_id = {
             let offloads = &mut *lock(&self.offloads);
-            offloads.last_request += 1;
-            offloads.waiting.insert(offloads.last_request, reply);
-            offloads.last_request
+            offloads.last_request_id += 1;
+            offloads.reply_channels.insert(offloads.last_request_id, reply);
+            offloads.last_request_id
         };
 
-        let _cancel = Cancel(self, request);
-        self.send(CoordinatorMessage::Offload { request, task: Some(Box::new(task)) });
-        self.closing.token.run_until_cancelled(outcome).await?.ok()
+        let _cancel = OffloadCancelGuard(self, request_id);
+        self.send(CoordinatorMessage::Offload { request: request_id, task: Some(Box::new(task)) });
+        self.closer.token.run_until_cancelled(outcome).await?.ok()
     }
 
     /// Delivers the worker's response to [`Self::offload`].
-    pub(crate) fn offloaded(&self, request: u64, outcome: Outcome) {
-        if let Some(reply) = lock(&self.offloads).waiting.remove(&request) {
+    pub(crate) fn complete_offload(&self, request_id: u64, outcome: OffloadOutcome) {
+        if let Some(reply) = lock(&self.offloads).reply_channels.remove(&request_id) {
             let _ = reply.send(outcome);
         }
     }
 
     /// Requests an upload of the metric points of a workload's idle replicas. Returns once the
     /// worker has tried, or the session has ended.
-    pub(crate) async fn upload(self, workload: Name) {
+    pub(crate) async fn request_upload(self, workload: Name) {
         let Some(uploads) = &self.uploads else { return };
-        let request = uploads.last_request.fetch_add(1, Ordering::Relaxed);
-        let (reply, done) = oneshot::channel();
-        lock(&uploads.waiting).insert(request, reply);
-        self.send(CoordinatorMessage::Upload { request, workload });
-        let _ = self.closing.token.run_until_cancelled(done).await;
+        let request_id = uploads.last_request_id.fetch_add(1, Ordering::Relaxed);
+        let (reply, done_rx) = oneshot::channel();
+        lock(&uploads.reply_channels).insert(request_id, reply);
+        self.send(CoordinatorMessage::Upload { request: request_id, workload });
+        let _ = self.closer.token.run_until_cancelled(done_rx).await;
     }
 
     /// Delivers the worker's response to [`Self::request_upload`].
-    pub(crate) fn uploaded(&self, request: u64) {
-        if let Some(reply) = self.uploads.as_ref().and_then(|it| lock(&it.waiting).remove(&request))
+    pub(crate) fn complete_upload(&self, request_id: u64) {
+        if let Some(reply) =
+            self.uploads.as_ref().and_then(|it| lock(&it.reply_channels).remove(&request_id))
         {
             let _ = reply.send(());
         }
@@ -178,19 +179,19 @@ impl SessionHandle {
     pub(crate) fn send(&self, message: CoordinatorMessage) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.outbox.try_send(message) {
             self.close(Status::resource_exhausted(format!(
-                "the worker did not read its last {OUTBOX_MAX} orders: connect again"
+                "the worker did not read its last {OUTBOX_CAPACITY} orders: connect again"
             )));
         }
     }
 
     /// Acknowledges all frames up to `sequence`, because their changes are committed.
     pub(crate) fn acknowledge(&self, sequence: u64) {
-        self.acknowledgements.committed(sequence);
+        self.acknowledgements.mark_committed(sequence);
     }
 
     /// Ends the session.
     pub(crate) fn close(&self, status: Status) {
-        self.closing.close(status);
+        self.closer.close(status);
     }
 }
 
@@ -200,24 +201,24 @@ mod tests {
 
     #[test]
     fn log_lines_are_acknowledged_after_the_frames_before_them() {
-        let (acknowledgements, acknowledged) = Acknowledgements::new();
-        let now = || *acknowledged.borrow();
+        let (acknowledgements, acknowledged) = AckTracker::new();
+        let last_acknowledged = || *acknowledged.borrow();
 
-        acknowledgements.forwarded(1);
-        acknowledgements.logged(2);
-        assert_eq!(now(), 0, "the frame before the lines is not committed yet");
+        acknowledgements.mark_forwarded(1);
+        acknowledgements.mark_logged(2);
+        assert_eq!(last_acknowledged(), 0, "the frame before the lines is not committed yet");
 
-        acknowledgements.committed(1);
-        assert_eq!(now(), 2, "all frames are committed");
-        acknowledgements.logged(3);
-        assert_eq!(now(), 3);
+        acknowledgements.mark_committed(1);
+        assert_eq!(last_acknowledged(), 2, "all frames are committed");
+        acknowledgements.mark_logged(3);
+        assert_eq!(last_acknowledged(), 3);
 
-        acknowledgements.forwarded(4);
-        acknowledgements.logged(5);
-        acknowledgements.forwarded(6);
-        acknowledgements.committed(4);
-        assert_eq!(now(), 4, "frame 6 still waits");
-        acknowledgements.committed(6);
-        assert_eq!(now(), 6);
+        acknowledgements.mark_forwarded(4);
+        acknowledgements.mark_logged(5);
+        acknowledgements.mark_forwarded(6);
+        acknowledgements.mark_committed(4);
+        assert_eq!(last_acknowledged(), 4, "frame 6 still waits");
+        acknowledgements.mark_committed(6);
+        assert_eq!(last_acknowledged(), 6);
     }
 }

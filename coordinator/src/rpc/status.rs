@@ -1,31 +1,32 @@
-//! Converts errors to gRPC statuses, and records refusals so that a repeated request gets the same
-//! one.
+//! Converts errors to gRPC statuses, and records rejections so that a repeated request gets the
+//! same one.
 
 use api::Address;
 use api::protocol::connect::LEADER_KEY;
-use coordinator_core::{RecordKey, Refusal, Transaction};
+use coordinator_core::{RecordKey, Rejection, Transaction};
 use tonic::{Code, Status};
 
-/// The kind of a refused request's transaction subject. The subject's id holds the status code and
+/// The kind of a rejected request's transaction subject. The subject's id holds the status code and
 /// message.
-pub(crate) const KIND_REFUSAL: &str = "refusal";
+pub(crate) const KIND_REJECTION: &str = "refusal";
 /// Longer messages are truncated before they are recorded.
-const REFUSAL_CHARS_MAX: usize = 500;
+const MAX_REJECTION_CHARS: usize = 500;
 
-/// Returns a transaction that records a refusal, if the refusal depends on the state of the
+/// Returns a transaction that records a rejection, if the rejection depends on the state of the
 /// records.
-pub(crate) fn remember(status: &Status) -> Option<Transaction> {
-    let (code, text) = (status.code(), status.message());
-    let id = format!("{} {text:.REFUSAL_CHARS_MAX$}", i32::from(code));
-    let subject = Some(RecordKey::new(KIND_REFUSAL, id));
+pub(crate) fn rejection_transaction(status: &Status) -> Option<Transaction> {
+    let code = status.code();
+    let message = status.message();
+    let id = format!("{} {message:.limit$}", i32::from(code), limit = MAX_REJECTION_CHARS);
+    let subject = Some(RecordKey::new(KIND_REJECTION, id));
     matches!(code, Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition)
         .then(|| Transaction { subject, ..Transaction::default() })
 }
 
-/// Decodes a refusal recorded by [`refusal_transaction`].
-pub(crate) fn remembered(subject: &RecordKey) -> Status {
-    let (code, text) = subject.id.split_once(' ').unwrap_or_default();
-    Status::new(code.parse().map_or(Code::Aborted, Code::from_i32), text)
+/// Decodes a rejection recorded by [`rejection_transaction`].
+pub(crate) fn recorded_rejection(subject: &RecordKey) -> Status {
+    let (code, message) = subject.id.split_once(' ').unwrap_or_default();
+    Status::new(code.parse().map_or(Code::Aborted, Code::from_i32), message)
 }
 
 /// Returns the retryable error for a coordinator that lost leadership before it could respond.
@@ -33,21 +34,23 @@ pub(crate) fn leadership_lost() -> Status {
     Status::unavailable("this coordinator no longer leads: try again")
 }
 
-/// Converts a refusal from the decision core.
-pub(crate) fn refused(refusal: Refusal) -> Status {
-    match refusal {
-        Refusal::NotFound(text) => Status::not_found(text),
-        Refusal::Exists(text) => Status::already_exists(text),
-        Refusal::Conflict(text) => Status::failed_precondition(text),
-        Refusal::Invalid(text) => Status::invalid_argument(text),
-        Refusal::Denied(denied) if denied.is_unknown => Status::unauthenticated(denied.message),
-        Refusal::Denied(denied) => Status::permission_denied(denied.message),
-        Refusal::Unavailable(fault) => Status::unavailable(fault.to_string()),
+/// Converts a rejection from the decision core.
+pub(crate) fn rejection_status(rejection: Rejection) -> Status {
+    match rejection {
+        Rejection::NotFound(message) => Status::not_found(message),
+        Rejection::Exists(message) => Status::already_exists(message),
+        Rejection::Conflict(message) => Status::failed_precondition(message),
+        Rejection::Invalid(message) => Status::invalid_argument(message),
+        Rejection::Denied(denial) if denial.is_unauthenticated => {
+            Status::unauthenticated(denial.message)
+        }
+        Rejection::Denied(denial) => Status::permission_denied(denial.message),
+        Rejection::Unavailable(error) => Status::unavailable(error.to_string()),
     }
 }
 
 /// Returns the error for a worker that connects to a follower.
-pub(crate) fn not_leading(leader: Option<&Address>) -> Status {
+pub(crate) fn not_leader_error(leader: Option<&Address>) -> Status {
     let mut status = Status::failed_precondition(match leader {
         Some(address) => format!("this coordinator does not lead: connect to `{address}`"),
         None => "no coordinator leads yet: try again".to_owned(),

@@ -9,10 +9,10 @@ use tonic::{Request, Status};
 
 use crate::rpc::token_workers::TokenWorkers;
 
-/// The gRPC metadata key that marks a refusal caused by a retired token.
+/// The gRPC metadata key that marks a rejection caused by a retired token.
 const RETIRED_KEY: &str = "cohort-token-retired";
 
-/// Refuses every call without the cluster token.
+/// Rejects every call without the cluster token.
 #[derive(Clone)]
 pub(crate) struct TokenCheck {
     pub(crate) keys: SigningKeys,
@@ -26,21 +26,21 @@ impl TokenCheck {
     }
 
     /// Returns whether `token` is a valid cluster token.
-    pub(crate) fn accepts(&self, shown: &[u8]) -> bool {
-        self.keys.is_token(shown)
+    pub(crate) fn accepts(&self, token: &[u8]) -> bool {
+        self.keys.is_accepted_token(token)
     }
 
     /// Like [`Self::accepts`], but returns an error with the reason.
-    pub(crate) fn check(&self, shown: &[u8]) -> Result<(), Status> {
-        if self.accepts(shown) { Ok(()) } else { Err(self.refusal(shown)) }
+    pub(crate) fn check(&self, token: &[u8]) -> Result<(), Status> {
+        if self.accepts(token) { Ok(()) } else { Err(self.rejection(token)) }
     }
 
     /// Returns the error for a rejected token.
-    pub(crate) fn refusal(&self, shown: &[u8]) -> Status {
-        if !self.keys.is_retired_token(shown) {
-            return refused("wrong cluster token");
+    pub(crate) fn rejection(&self, token: &[u8]) -> Status {
+        if !self.keys.is_retired_token(token) {
+            return token_error("wrong cluster token");
         }
-        let mut status = refused("this cluster token was retired");
+        let mut status = token_error("this cluster token was retired");
         status.metadata_mut().insert(RETIRED_KEY, MetadataValue::from_static("1"));
         status
     }
@@ -48,8 +48,9 @@ impl TokenCheck {
 
 impl Interceptor for TokenCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let shown = request.metadata().get(TOKEN_KEY).ok_or_else(|| refused("no cluster token"))?;
-        self.check(shown.as_bytes())?;
+        let token =
+            request.metadata().get(TOKEN_KEY).ok_or_else(|| token_error("no cluster token"))?;
+        self.check(token.as_bytes())?;
         Ok(request)
     }
 }
@@ -60,14 +61,14 @@ pub(crate) fn is_retired(status: &Status) -> bool {
 }
 
 /// Returns the error for a missing or wrong token.
-pub(crate) fn refused(what: &str) -> Status {
+pub(crate) fn token_error(problem: &str) -> Status {
     Status::unauthenticated(format!(
-        "{what}: set `cluster.token_file` to a copy of the coordinator's token file"
+        "{problem}: set `cluster.token_file` to a copy of the coordinator's token file"
     ))
 }
 
 /// Returns the error for a caller that needs a certificate but presented none.
-pub(crate) fn uncertified() -> Status {
+pub(crate) fn missing_certificate_error() -> Status {
     Status::unauthenticated(
         "only a key works without a certificate: set `tls.certificate` and `tls.key`, or use `cluster login`",
     )
@@ -78,20 +79,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_token_passes_and_no_refusal_shows_it() {
-        let mut check = TokenCheck::new(SigningKeys::of_token(api::Secret::new("correct-horse")));
-        for (shown, passes) in [
+    fn accepts_only_the_exact_token_and_never_reveals_it() {
+        let mut check = TokenCheck::new(SigningKeys::from_token(api::Secret::new("correct-horse")));
+        for (token, is_accepted) in [
             ("correct-horse", true),
             ("correct-hors", false),
             ("Correct-horse", false),
             ("", false),
         ] {
-            assert_eq!(check.accepts(shown.as_bytes()), passes, "{shown:?}");
+            assert_eq!(check.accepts(token.as_bytes()), is_accepted, "{token:?}");
         }
 
-        let refusal = check.call(Request::new(())).expect_err("no token");
-        assert_eq!(refusal.code(), tonic::Code::Unauthenticated);
-        assert!(refusal.message().contains("cluster.token_file"), "{refusal}");
-        assert!(!format!("{refusal:?}").contains("correct-horse"));
+        let error = check.call(Request::new(())).expect_err("no token");
+        assert_eq!(error.code(), tonic::Code::Unauthenticated);
+        assert!(error.message().contains("cluster.token_file"), "{error}");
+        assert!(!format!("{error:?}").contains("correct-horse"));
     }
 }

@@ -9,8 +9,8 @@ use api::{Secret, lock};
 use store::SigningKeys;
 use tonic::Status;
 
-use crate::rpc::session_handle::Closing;
-use crate::rpc::token::refused;
+use crate::rpc::session_handle::SessionCloser;
+use crate::rpc::token::token_error;
 
 /// A connected worker that uses the cluster token.
 #[derive(Clone)]
@@ -18,7 +18,7 @@ pub(crate) struct TokenWorker {
     pub(crate) name: String,
     pub(crate) token: Secret,
     /// Whether the worker runs an earlier release, which derives task secrets from its token.
-    pub(crate) is_earlier: bool,
+    pub(crate) is_earlier_release: bool,
 }
 
 /// The token workers by session id. Cheap to clone.
@@ -32,35 +32,38 @@ impl TokenWorkers {
 
     /// Tracks a worker for as long as its session lasts, and closes the session if its token is
     /// retired.
-    pub(crate) fn admit(
+    pub(crate) fn register(
         &self,
         keys: &SigningKeys,
         session: u64,
-        closing: Closing,
+        closer: SessionCloser,
         hello: &WorkerHello,
     ) -> Result<(), Status> {
-        let (name, token) = (hello.name.to_string(), hello.token.clone());
-        let (worker, ring) =
-            (TokenWorker { name, token, is_earlier: !hello.takes_secrets }, keys.ring());
-        if worker.is_earlier && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
+        let name = hello.name.to_string();
+        let token = hello.token.clone();
+        let worker = TokenWorker { name, token, is_earlier_release: !hello.accepts_task_secrets };
+        let ring = keys.ring();
+        if worker.is_earlier_release && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
             return Err(Status::permission_denied(
                 "the worker is of an earlier release, which cannot follow a renewed token or signing key: upgrade it",
             ));
         }
 
-        let (all, token, mut changes) = (self.clone(), worker.token.clone(), keys.watch());
+        let workers = self.clone();
+        let token = worker.token.clone();
+        let mut changes = keys.watch();
         lock(&self.0).insert(session, worker);
         tokio::spawn(async move {
-            let retired = async {
-                let found = changes.wait_for(|ring| {
+            let wait_for_retirement = async {
+                let retirement = changes.wait_for(|ring| {
                     ring.tokens.iter().any(|it| it.is_retired && it.secret == token)
                 });
-                found.await.is_ok()
+                retirement.await.is_ok()
             };
-            if closing.token.run_until_cancelled(retired).await == Some(true) {
-                closing.close(refused("the worker's token was retired"));
+            if closer.token.run_until_cancelled(wait_for_retirement).await == Some(true) {
+                closer.close(token_error("the worker's token was retired"));
             }
-            lock(&all.0).remove(&session);
+            lock(&workers.0).remove(&session);
         });
         Ok(())
     }

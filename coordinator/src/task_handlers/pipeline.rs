@@ -9,7 +9,7 @@
 //! Every project except the default one keeps these files in its own subfolder of `cache`.
 
 mod code;
-mod named;
+mod named_files;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,181 +19,214 @@ use std::rc::Rc;
 use api::config::StoreSection;
 use api::json_path::JsonPath;
 use api::protocol::offload::TaskError;
-use api::spec::address::Address;
-use api::spec::buckets::{Rule, Selection};
+use api::spec::address::SpecAddress;
+use api::spec::buckets::{ObjectSelection, SelectionRule};
 use api::spec::command::SourceId;
 use api::{Name, Secret};
 use coordinator_core::kinds::pipeline::{
-    CacheEntry, Candidate, Data, Found, InFile, Inputs, KEEP, Keep, LOOK_UP, Lookup, Parts, READ,
-    Scope, StepState, StepStatus, Unresolved, cache_folder, digest,
+    CACHE_LOOKUP_TASK, CACHE_STORE_TASK, CacheCandidate, CacheEntry, CacheKeyParts, CacheLookup,
+    CacheStoreRequest, DataLocation, FileValueRef, LookupResult, READ_PROPERTY_FILE_TASK,
+    ResolveError, StepInputs, StepScope, StepState, StepStatus, cache_folder, digest,
 };
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
-use store::buckets::{folder_of, path_of, split};
+use store::buckets::{buckets_root_for, object_local_path, split_uri};
 use store::confined::{self, Sandbox};
-use store::{Bucket, Buckets, SigningKeys, Store, StoreError, derive_secret, digest_content};
+use store::{
+    BucketBackend, BucketReader, SigningKeys, Store, StoreError, derive_secret, digest_content,
+};
 
-use self::code::{Chosen, Code};
-use super::{TaskHandlers, of_store};
+use self::code::{CodeFilter, SourceIndex};
+use super::{TaskHandlers, store_task_error};
 
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// The size limit for property files and cache entries.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// Registers the handlers that pipeline runs need.
-pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, keys: &SigningKeys) {
-    handlers.add(&LOOK_UP, &(section.clone(), keys.clone()), look_up);
-    handlers.add(&KEEP, section, async |section, keep| {
-        Ok(Content::open(section)?.keep(keep).await.err())
+pub(super) fn register_handlers(
+    handlers: &mut TaskHandlers,
+    section: &StoreSection,
+    keys: &SigningKeys,
+) {
+    handlers.register(&CACHE_LOOKUP_TASK, &(section.clone(), keys.clone()), look_up);
+    handlers.register(&CACHE_STORE_TASK, section, async |section, request| {
+        Ok(StepCache::open(section)?.store_result(request).await.err())
     });
-    handlers.add(&READ, section, async |section, file: InFile| {
-        Content::open(section)?.read(&file).await
+    handlers.register(&READ_PROPERTY_FILE_TASK, section, async |section, file: FileValueRef| {
+        StepCache::open(section)?.read_property(&file).await
     });
 }
 
 async fn look_up(
-    (section, keys): (StoreSection, SigningKeys),
-    lookup: Lookup,
-) -> Result<Vec<Found>, TaskError> {
-    Ok(Content::open(section)?.look_up(lookup, &keys).await)
+    context: (StoreSection, SigningKeys),
+    lookup: CacheLookup,
+) -> Result<Vec<LookupResult>, TaskError> {
+    let (section, keys) = context;
+    Ok(StepCache::open(section)?.look_up(lookup, &keys).await)
 }
 
 /// Accesses the step cache for one task, and memoizes what it reads from the store.
-struct Content {
+struct StepCache {
     section: StoreSection,
     store: Store,
     /// Memoized data digests, since one step's output is often the next step's input.
     digests: RefCell<BTreeMap<String, String>>,
-    code: RefCell<BTreeMap<String, Rc<Code>>>,
+    source_indexes: RefCell<BTreeMap<String, Rc<SourceIndex>>>,
     packages: OnceCell<BTreeSet<String>>,
 }
 
-impl Content {
+impl StepCache {
     fn open(section: StoreSection) -> Result<Self, TaskError> {
-        let store = Store::open(&section, &section.uri).map_err(of_store)?;
-        Ok(Self { section, store, digests: RefCell::default(), code: RefCell::default(), packages: OnceCell::new() })
+        let store = Store::open(&section, &section.uri).map_err(store_task_error)?;
+        Ok(Self {
+            section,
+            store,
+            digests: RefCell::default(),
+            source_indexes: RefCell::default(),
+            packages: OnceCell::new(),
+        })
     }
 
     /// Looks up the steps that are ready, then the steps unblocked by those cache hits, and so on.
-    async fn look_up(&self, mut lookup: Lookup, keys: &SigningKeys) -> Vec<Found> {
-        let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
+    async fn look_up(&self, mut lookup: CacheLookup, keys: &SigningKeys) -> Vec<LookupResult> {
+        let mut remaining_steps = std::mem::take(&mut lookup.steps);
+        let mut results = Vec::new();
         loop {
-            let is_ready =
-                |step: &mut Candidate| step.after.iter().all(|it| lookup.before.contains_key(it));
-            let ready: Vec<_> = left.extract_if(.., is_ready).collect();
-            if ready.is_empty() {
-                return all;
+            let is_ready = |step: &mut CacheCandidate| {
+                step.after.iter().all(|it| lookup.dependencies.contains_key(it))
+            };
+            let ready_steps: Vec<_> = remaining_steps.extract_if(.., is_ready).collect();
+            if ready_steps.is_empty() {
+                return results;
             }
 
-            let lookups = stream::iter(&ready).map(|step| self.find(step, &lookup, keys));
-            for found in lookups.buffered(AT_ONCE).collect::<Vec<_>>().await {
-                if let Ok(CacheEntry { properties, record, run, .. }) = &found.entry {
-                    let (state, properties) = (StepState::Cached, properties.clone());
-                    let (record, from_run) = (Some(record.clone()), Some(run.clone()));
+            let lookups =
+                stream::iter(&ready_steps).map(|step| self.look_up_step(step, &lookup, keys));
+            for step_result in lookups.buffered(MAX_CONCURRENT_LOOKUPS).collect::<Vec<_>>().await {
+                if let Ok(CacheEntry { properties, record, run, .. }) = &step_result.entry {
+                    let state = StepState::Cached;
+                    let properties = properties.clone();
+                    let record = Some(record.clone());
+                    let from_run = Some(run.clone());
                     let status =
                         StepStatus { state, properties, record, from_run, ..StepStatus::default() };
-                    lookup.before.insert(found.name.clone(), status);
+                    lookup.dependencies.insert(step_result.name.clone(), status);
                 }
-                all.push(found);
+                results.push(step_result);
             }
         }
     }
 
-    async fn find(&self, step: &Candidate, lookup: &Lookup, keys: &SigningKeys) -> Found {
-        let (inputs, entry) = match self.inputs(step, lookup, keys).await {
-            Ok((inputs, chosen)) => {
-                let entry = self.result(step, &inputs, &chosen, lookup).await;
+    async fn look_up_step(
+        &self,
+        step: &CacheCandidate,
+        lookup: &CacheLookup,
+        keys: &SigningKeys,
+    ) -> LookupResult {
+        let (inputs, entry) = match self.collect_inputs(step, lookup, keys).await {
+            Ok((inputs, code_filter)) => {
+                let entry = self.find_valid_entry(step, &inputs, &code_filter, lookup).await;
                 (Some(inputs), entry)
             }
-            Err(why) => (None, Err(why)),
+            Err(reason) => (None, Err(reason)),
         };
-        Found { name: step.name.clone(), inputs, entry }
+        LookupResult { name: step.name.clone(), inputs, entry }
     }
 
     /// Returns a step's inputs, and the filter that selects its code files.
-    async fn inputs(
+    async fn collect_inputs(
         &self,
-        step: &Candidate,
-        lookup: &Lookup,
+        step: &CacheCandidate,
+        lookup: &CacheLookup,
         keys: &SigningKeys,
-    ) -> Result<(Inputs, Chosen), String> {
+    ) -> Result<(StepInputs, CodeFilter), String> {
         let mut files = BTreeMap::new();
         let action = loop {
-            let (steps, item) = (&lookup.before, step.item.as_ref());
-            let read = |file: &InFile| files.get(file).cloned();
-            let resolved =
-                Scope { steps, item, read: &read, ..lookup.context.scope() }.resolve(&step.action);
-            match resolved {
+            let steps = &lookup.dependencies;
+            let item = step.item.as_ref();
+            let read = |file: &FileValueRef| files.get(file).cloned();
+            let resolution =
+                StepScope { steps, item, read_file_value: &read, ..lookup.context.scope() }
+                    .resolve(&step.action);
+            match resolution {
                 Ok(action) => break action,
-                Err(Unresolved::Wrong(why)) => return Err(why),
-                Err(Unresolved::Needs(file)) => {
-                    let value = self.read(&file).await.map_err(|error| error.message);
+                Err(ResolveError::Invalid(reason)) => return Err(reason),
+                Err(ResolveError::NeedsFile(file)) => {
+                    let value = self.read_property(&file).await.map_err(|error| error.message);
                     files.insert(file, value);
                 }
             }
         };
 
-        let mut chosen = Chosen::new(step.cache.code.as_ref(), &lookup.not_code, &action);
-        let started = Chosen::new(Some(&Vec::new()), &[], &action);
-        let mut parts = Parts::of(step, action, lookup)?;
+        let mut code_filter =
+            CodeFilter::new(step.cache.code.as_ref(), &lookup.non_code_paths, &action);
+        let entry_points = CodeFilter::new(Some(&Vec::new()), &[], &action);
+        let mut parts = CacheKeyParts::from_step(step, action, lookup)?;
         if let Some(source) = parts.inputs.source.clone() {
-            let unreadable = |error: StoreError| format!("its code cannot be read: {error}");
-            let code = self.code(&source).await.map_err(unreadable)?;
-            code.add_imports(&self.store, &mut chosen).await.map_err(unreadable)?;
-            let files = code.of(&chosen);
-            let mut links_out = files.iter().filter(|(_, target)| target.starts_with('/'));
-            links_out.try_for_each(|(_, target)| parts.mention(target))?;
-            for (path, text) in code.texts(&self.store, started).await.map_err(unreadable)? {
-                parts.mention_in_code(path, &text);
+            let read_error = |error: StoreError| format!("its code cannot be read: {error}");
+            let index = self.source_index(&source).await.map_err(read_error)?;
+            index.add_imports(&self.store, &mut code_filter).await.map_err(read_error)?;
+            let files = index.selected_digests(&code_filter);
+            let mut external_links = files.iter().filter(|(_, target)| target.starts_with('/'));
+            external_links.try_for_each(|(_, target)| parts.add_mentions(target))?;
+            for (path, text) in
+                index.reachable_text_files(&self.store, entry_points).await.map_err(read_error)?
+            {
+                parts.add_code_mentions(path, &text);
             }
             parts.inputs.code = digest(&json!(files));
         }
 
-        let Parts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
+        let CacheKeyParts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
         // Key each secret's digest, so that nobody can test guesses against it. Always use the
         // first signing key, because switching keys would invalidate the cache.
-        let secret = |(name, sealed): &(String, String)| {
-            let value = keys.open(name, sealed);
-            let value = value.as_ref().map_or(sealed.as_str(), Secret::reveal);
-            derive_secret(&keys.at(0), &format!("cache {name} {value}")).reveal().to_owned()
+        let secret_digest = |(name, ciphertext): &(String, String)| {
+            let value = keys.decrypt_secret(name, ciphertext);
+            let value = value.as_ref().map_or(ciphertext.as_str(), Secret::reveal);
+            derive_secret(&keys.key_at(0), &format!("cache {name} {value}")).reveal().to_owned()
         };
-        let secrets = Vec::from_iter(secrets.iter().map(secret));
-        let shell = uses_shell
-            .then(|| (&lookup.shell, self.packages.get_or_init(|| code::packages(&lookup.shell))));
+        let secrets = Vec::from_iter(secrets.iter().map(secret_digest));
+        let shell = uses_shell.then(|| {
+            (&lookup.shell, self.packages.get_or_init(|| code::installed_packages(&lookup.shell)))
+        });
         inputs.environment = digest(&json!([secrets, shell, env!("CARGO_PKG_VERSION")]));
 
         for data in &mut inputs.data {
-            data.digest = self.digest(data).await?;
+            data.digest = self.data_digest(data).await?;
             if data.digest.is_empty() {
                 return Err(format!("the leader finds nothing at {}", data.uri));
             }
         }
 
-        self.look_at_named(&mut inputs).await?;
+        self.digest_named_before_run(&mut inputs).await?;
         if has_program {
-            inputs.leave_out(inputs.beyond());
+            inputs.mark_unchecked(inputs.describe_unchecked());
         }
-        Ok((inputs, chosen))
+        Ok((inputs, code_filter))
     }
 
     /// Returns the cache entry for these inputs, or the reason for the miss.
-    async fn result(
+    async fn find_valid_entry(
         &self,
-        step: &Candidate,
-        inputs: &Inputs,
-        chosen: &Chosen,
-        lookup: &Lookup,
+        step: &CacheCandidate,
+        inputs: &StepInputs,
+        code_filter: &CodeFilter,
+        lookup: &CacheLookup,
     ) -> Result<CacheEntry, String> {
-        if lookup.is_fresh {
+        if lookup.bypass_cache {
             return Err("the run does not use the cache".into());
         }
 
-        let Lookup { pipeline, part, .. } = lookup;
-        let Some(mut entry) = self.entry(&key(pipeline, part, &inputs.key())).await? else {
-            let last = self.entry(&last_key(pipeline, part, &step.name)).await?;
-            let last = last.ok_or("it has no earlier result")?;
-            let changes = self.changes(inputs, &last.inputs, chosen).await;
-            return Err(format!("changed since run `{}`: {}", last.run, changes.join(", ")));
+        let CacheLookup { pipeline, project_prefix: project_folder, .. } = lookup;
+        let Some(mut entry) =
+            self.read_entry(&entry_key(pipeline, project_folder, &inputs.key())).await?
+        else {
+            let previous =
+                self.read_entry(&latest_entry_key(pipeline, project_folder, &step.name)).await?;
+            let previous = previous.ok_or("it has no earlier result")?;
+            let changes = self.describe_changes(inputs, &previous.inputs, code_filter).await;
+            return Err(format!("changed since run `{}`: {}", previous.run, changes.join(", ")));
         };
 
         if step.cache.expire_ms.is_some_and(|age| entry.time_ms.saturating_add(age) < lookup.now_ms)
@@ -202,62 +235,82 @@ impl Content {
         }
 
         for output in &entry.outputs {
-            let what = match self.digest(output).await? {
-                now if now == output.digest => continue,
-                now if now.is_empty() => "deleted",
+            let change = match self.data_digest(output).await? {
+                current if current == output.digest => continue,
+                current if current.is_empty() => "deleted",
                 _ => "changed",
             };
-            return Err(format!("its output of run `{}` was {what}: {}", entry.run, output.uri));
+            return Err(format!("its output of run `{}` was {change}: {}", entry.run, output.uri));
         }
 
         entry.inputs.unchecked.clone_from(&inputs.unchecked);
-        if let Some(uri) = self.changed_named(&mut entry.inputs, inputs).await? {
+        if let Some(uri) = self.find_changed_named_file(&mut entry.inputs, inputs).await? {
             return Err(format!("changed since run `{}`: its data ({uri})", entry.run));
         }
-        if let Some(paths) = self.edited(inputs, &entry.inputs, |it| chosen.leaves_out(it)).await {
+        if let Some(paths) = self
+            .format_edited_files(inputs, &entry.inputs, |it| code_filter.is_omitted_from_list(it))
+            .await
+        {
             entry
                 .inputs
-                .leave_out(format!("the changed files that its `code` leaves out ({paths})"));
+                .mark_unchecked(format!("the changed files that its `code` leaves out ({paths})"));
         }
         Ok(entry)
     }
 
-    async fn changes(&self, now: &Inputs, last: &Inputs, chosen: &Chosen) -> Vec<String> {
+    async fn describe_changes(
+        &self,
+        current: &StepInputs,
+        previous: &StepInputs,
+        code_filter: &CodeFilter,
+    ) -> Vec<String> {
         let parts = [
-            ("its settings", &now.settings, &last.settings),
-            ("its secrets, shell or packages", &now.environment, &last.environment),
-            ("its image, model or baseline", &now.meant, &last.meant),
-            ("a step that it waits for has run again", &now.waited, &last.waited),
+            ("its settings", &current.settings, &previous.settings),
+            ("its secrets, shell or packages", &current.environment, &previous.environment),
+            ("its image, model or baseline", &current.resolved_names, &previous.resolved_names),
+            (
+                "a step that it waits for has run again",
+                &current.side_effects,
+                &previous.side_effects,
+            ),
         ];
-        let parts = parts.into_iter().filter(|(_, now, last)| now != last);
-        let mut changes = Vec::from_iter(parts.map(|(what, ..)| what.to_owned()));
+        let parts = parts.into_iter().filter(|(_, current, previous)| current != previous);
+        let mut changes = Vec::from_iter(parts.map(|(description, ..)| description.to_owned()));
 
-        if now.code != last.code {
-            let paths = self.edited(now, last, |it| chosen.has(it)).await;
+        if current.code != previous.code {
+            let paths =
+                self.format_edited_files(current, previous, |it| code_filter.includes(it)).await;
             changes.push(paths.map_or("its code".to_owned(), |it| format!("its code ({it})")));
         }
 
-        let pairs = now.data.iter().zip(&last.data);
-        let differ =
-            pairs.filter(|(now, last)| (&now.label, &now.digest) != (&last.label, &last.digest));
-        changes.extend(differ.take(3).map(|(now, _)| format!("its data ({})", now.uri)));
+        let pairs = current.data.iter().zip(&previous.data);
+        let changed_data = pairs.filter(|(current, previous)| {
+            (&current.label, &current.digest) != (&previous.label, &previous.digest)
+        });
+        changes
+            .extend(changed_data.take(3).map(|(current, _)| format!("its data ({})", current.uri)));
         changes
     }
 
     /// Lists the first few source files that differ between two runs, or returns `None` if none are
     /// known to.
-    async fn edited(
+    async fn format_edited_files(
         &self,
-        now: &Inputs,
-        last: &Inputs,
-        counts: impl Fn(&str) -> bool,
+        current: &StepInputs,
+        previous: &StepInputs,
+        is_relevant: impl Fn(&str) -> bool,
     ) -> Option<String> {
-        let (now, last) =
-            now.source.as_ref().zip(last.source.as_ref()).filter(|(now, last)| now != last)?;
-        let (now, last) = (self.code(now).await.ok()?, self.code(last).await.ok()?);
+        let (current, previous) = current
+            .source
+            .as_ref()
+            .zip(previous.source.as_ref())
+            .filter(|(current, previous)| current != previous)?;
+        let current = self.source_index(current).await.ok()?;
+        let previous = self.source_index(previous).await.ok()?;
 
-        let mut paths =
-            Vec::from_iter(now.differences(&last).into_iter().filter(|it| counts(it)).take(4));
+        let mut paths = Vec::from_iter(
+            current.differences(&previous).into_iter().filter(|it| is_relevant(it)).take(4),
+        );
         if let Some(fourth) = paths.get_mut(3) {
             *fourth = "…";
         }
@@ -265,29 +318,33 @@ impl Content {
     }
 
     /// Stores a step's result in the cache. The error explains why the result was not cached.
-    async fn keep(&self, Keep { pipeline, part, step, mut entry }: Keep) -> Result<(), String> {
+    async fn store_result(
+        &self,
+        CacheStoreRequest { pipeline, project_prefix: project_folder, step, mut entry }: CacheStoreRequest,
+    ) -> Result<(), String> {
         // If an input changed during the run, we cannot know which version the step read.
         for data in &entry.inputs.data {
-            if self.digest(data).await? != data.digest {
+            if self.data_digest(data).await? != data.digest {
                 return Err(format!("{} has changed while it ran", data.uri));
             }
         }
 
-        self.settle_named(&mut entry.inputs).await?;
+        self.digest_named_after_run(&mut entry.inputs).await?;
         for output in &mut entry.outputs {
-            output.digest = self.digest(output).await?;
+            output.digest = self.data_digest(output).await?;
         }
 
-        let (json, keys) = (
-            json!(entry).to_string(),
-            [key(&pipeline, &part, &entry.inputs.key()), last_key(&pipeline, &part, &step)],
-        );
-        let written = keys.iter().map(|key| self.store.put(key, json.clone().into()));
-        futures::future::try_join_all(written).await.map(drop).map_err(|error| error.to_string())
+        let json = json!(entry).to_string();
+        let keys = [
+            entry_key(&pipeline, &project_folder, &entry.inputs.key()),
+            latest_entry_key(&pipeline, &project_folder, &step),
+        ];
+        let writes = keys.iter().map(|key| self.store.put(key, json.clone().into()));
+        futures::future::try_join_all(writes).await.map(drop).map_err(|error| error.to_string())
     }
 
-    async fn entry(&self, key: &str) -> Result<Option<CacheEntry>, String> {
-        match self.store.get_bounded(key, FILE_BYTES_MAX).await {
+    async fn read_entry(&self, key: &str) -> Result<Option<CacheEntry>, String> {
+        match self.store.get_bounded(key, MAX_FILE_BYTES).await {
             Ok(json) => Ok(serde_json::from_slice(&json).ok()),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(format!("the cache cannot be read: {error}")),
@@ -296,96 +353,111 @@ impl Content {
 
     /// Returns the digest of the data at a URI, or an empty string if there is none. A single
     /// file's digest starts with its size and a space.
-    async fn digest(&self, Data { uri, rule, .. }: &Data) -> Result<String, String> {
-        let known = format!("{rule:?} {uri}");
-        if let Some(digest) = self.digests.borrow().get(&known) {
+    async fn data_digest(
+        &self,
+        DataLocation { uri, rule, .. }: &DataLocation,
+    ) -> Result<String, String> {
+        let memo_key = format!("{rule:?} {uri}");
+        if let Some(digest) = self.digests.borrow().get(&memo_key) {
             return Ok(digest.clone());
         }
 
-        let buckets = match (Buckets::at(&self.section, uri), rule) {
-            (Buckets::Folder(all), Some(_)) => Some(all),
-            _ => folder_of(uri, &self.section),
+        let buckets = match (BucketBackend::for_uri(&self.section, uri), rule) {
+            (BucketBackend::Folder(buckets_root), Some(_)) => Some(buckets_root),
+            _ => buckets_root_for(uri, &self.section),
         };
-        let rule = rule.or(buckets.as_ref().map(|_| Rule::Prefix));
-        let selection = rule.map(|rule| Selection { rule, buckets });
+        let rule = rule.or(buckets.as_ref().map(|_| SelectionRule::Prefix));
+        let selection = rule.map(|rule| ObjectSelection { rule, buckets });
 
         let path = uri.strip_prefix("file://").map(Path::new);
         let is_absent = path.is_some_and(|path| !path.exists());
         let digest = match digest_content(uri.clone(), selection, self.section.clone()).await {
-            Ok(found) if found.files == 1 && !path.is_some_and(Path::is_dir) => {
-                format!("{} {}", found.bytes, found.digest)
+            Ok(content) if content.files == 1 && !path.is_some_and(Path::is_dir) => {
+                format!("{} {}", content.bytes, content.digest)
             }
-            Ok(found) if found.files > 0 => found.digest,
-            Err(StoreError::Foreign(why)) => return Err(why),
-            Ok(_) | Err(StoreError::Address(_)) => String::new(),
+            Ok(content) if content.files > 0 => content.digest,
+            Err(StoreError::OutsideProject(reason)) => return Err(reason),
+            Ok(_) | Err(StoreError::InvalidAddress(_)) => String::new(),
             Err(error) if is_absent || error.is_not_found() => String::new(),
             Err(error) => return Err(format!("the leader cannot read {uri}: {error}")),
         };
 
-        self.digests.borrow_mut().insert(known, digest.clone());
+        self.digests.borrow_mut().insert(memo_key, digest.clone());
         Ok(digest)
     }
 
-    async fn code(&self, source: &SourceId) -> Result<Rc<Code>, StoreError> {
-        if let Some(code) = self.code.borrow().get(&source.digest) {
-            return Ok(Rc::clone(code));
+    async fn source_index(&self, source: &SourceId) -> Result<Rc<SourceIndex>, StoreError> {
+        if let Some(index) = self.source_indexes.borrow().get(&source.digest) {
+            return Ok(Rc::clone(index));
         }
 
-        confined::check(&Address::Source(source.digest.clone()))?;
-        let code = Rc::new(Code::read(&self.store, source).await?);
-        self.code.borrow_mut().insert(source.digest.clone(), Rc::clone(&code));
-        Ok(code)
+        confined::check_access(&SpecAddress::Source(source.digest.clone()))?;
+        let index = Rc::new(SourceIndex::read(&self.store, source).await?);
+        self.source_indexes.borrow_mut().insert(source.digest.clone(), Rc::clone(&index));
+        Ok(index)
     }
 
     /// Reads the value at a JSON path in a property file.
-    async fn read(&self, InFile { uri, path }: &InFile) -> Result<Value, TaskError> {
+    async fn read_property(
+        &self,
+        FileValueRef { uri, path }: &FileValueRef,
+    ) -> Result<Value, TaskError> {
         // Collapse the double slash that results from appending a file name to a URI with a
         // trailing slash.
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
-        let wrong =
-            |problem: &dyn std::fmt::Display| TaskError::lasting(format!("{uri}: {problem}"));
-        confined::check(&Address::Read(uri.clone())).map_err(of_store)?;
+        let file_error =
+            |problem: &dyn std::fmt::Display| TaskError::permanent(format!("{uri}: {problem}"));
+        confined::check_access(&SpecAddress::Read(uri.clone())).map_err(store_task_error)?;
 
-        let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
+        let bucket_path = buckets_root_for(uri, &self.section)
+            .and_then(|buckets_root| object_local_path(&buckets_root, uri));
         let mut json = Vec::new();
-        if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
+        if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(bucket_path) {
             if !file.is_file() {
-                return Err(wrong(&"there is no such file"));
+                return Err(file_error(&"there is no such file"));
             }
-            let sandbox = Sandbox::reading(&file).map_err(of_store)?;
-            let read = sandbox
-                .call(|| store::bucket_files::Reader::open(&file))
-                .and_then(|it| it.read(0..it.bytes.min(FILE_BYTES_MAX + 1)));
-            json = read.map_err(|error| wrong(&error))?.into();
+            let sandbox = Sandbox::for_reading(&file).map_err(store_task_error)?;
+            let result = sandbox
+                .run_blocking(|| store::bucket_files::BucketFileReader::open(&file))
+                .and_then(|it| it.read(0..it.bytes.min(MAX_FILE_BYTES + 1)));
+            json = result.map_err(|error| file_error(&error))?.into();
         } else {
             let (bucket, key) =
-                split(uri).ok_or_else(|| wrong(&"expected the address of a file"))?;
-            let bucket = Bucket::open(&self.section, bucket).map_err(of_store)?;
-            let found =
-                bucket.list(key).await.map_err(of_store)?.into_iter().find(|it| it.key == key);
-            let object = found.ok_or_else(|| wrong(&"there is no such object"))?;
+                split_uri(uri).ok_or_else(|| file_error(&"expected the address of a file"))?;
+            let bucket = BucketReader::open(&self.section, bucket).map_err(store_task_error)?;
+            let matching_object = bucket
+                .list(key)
+                .await
+                .map_err(store_task_error)?
+                .into_iter()
+                .find(|it| it.key == key);
+            let object = matching_object.ok_or_else(|| file_error(&"there is no such object"))?;
             if object.bytes > 0 {
-                let range = 0..object.bytes.min(FILE_BYTES_MAX + 1);
-                json = bucket.read(&object, range).await.map_err(of_store)?.into();
+                let range = 0..object.bytes.min(MAX_FILE_BYTES + 1);
+                json = bucket.read(&object, range).await.map_err(store_task_error)?.into();
             }
         }
 
-        if json.len() as u64 > FILE_BYTES_MAX {
-            return Err(wrong(&format!("expected at most {FILE_BYTES_MAX} bytes")));
+        if json.len() as u64 > MAX_FILE_BYTES {
+            return Err(file_error(&format!("expected at most {MAX_FILE_BYTES} bytes")));
         }
 
-        let document: Value =
-            serde_json::from_slice(&json).map_err(|e| wrong(&format!("it is not JSON: {e}")))?;
-        let path: JsonPath = path.parse().map_err(|problem| wrong(&problem))?;
-        path.get(&document).cloned().map_err(|problem| wrong(&problem))
+        let document: Value = serde_json::from_slice(&json)
+            .map_err(|e| file_error(&format!("it is not JSON: {e}")))?;
+        let path: JsonPath = path.parse().map_err(|problem| file_error(&problem))?;
+        path.get(&document).cloned().map_err(|problem| file_error(&problem))
     }
 }
 
-fn key(pipeline: &Name, part: &str, name: &str) -> String {
-    format!("{}/{part}{name}.json", cache_folder(pipeline))
+fn entry_key(pipeline: &Name, project_folder: &str, name: &str) -> String {
+    format!("{}/{project_folder}{name}.json", cache_folder(pipeline))
 }
 
-fn last_key(pipeline: &Name, part: &str, step: &str) -> String {
-    key(pipeline, part, &format!("last/{}", step.replace('[', ".").replace(']', "")))
+fn latest_entry_key(pipeline: &Name, project_folder: &str, step: &str) -> String {
+    entry_key(
+        pipeline,
+        project_folder,
+        &format!("last/{}", step.replace('[', ".").replace(']', "")),
+    )
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::Secret;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coordinator_core::kinds::team::webhooks;
-use coordinator_core::kinds::trigger::Delivery;
+use coordinator_core::kinds::trigger::WebhookDelivery;
 use hmac::{Hmac, KeyInit, Mac};
 use reqwest::{Client, Url, redirect};
 use sha2::Sha256;
@@ -19,36 +19,37 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Validates a webhook secret and returns the name under which it is encrypted. The name includes
 /// the URL, so that nobody can redirect the signed requests elsewhere. The error is a message for
 /// the user.
-pub fn sealed_as(url: &str, secret: &Secret) -> Result<String, WebhookSecretError> {
-    key(secret).map(|_| format!("webhook {url}"))
+pub fn secret_name(url: &str, secret: &Secret) -> Result<String, WebhookSecretError> {
+    decode_signing_key(secret).map(|_| format!("webhook {url}"))
 }
 
-fn key(secret: &Secret) -> Result<Vec<u8>, WebhookSecretError> {
+fn decode_signing_key(secret: &Secret) -> Result<Vec<u8>, WebhookSecretError> {
     let text = secret.reveal().trim();
     let key = BASE64_STANDARD.decode(text.strip_prefix("whsec_").unwrap_or(text)).ok();
     key.filter(|key| (24..=64).contains(&key.len())).ok_or(WebhookSecretError::Malformed)
 }
 
-fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<String, String> {
-    let mut mac =
-        Hmac::<Sha256>::new_from_slice(&key(secret)?).map_err(|error| error.to_string())?;
-    mac.update(format!("{id}.{seconds}.{body}").as_bytes());
+fn signature(secret: &Secret, id: &str, timestamp: u64, body: &str) -> Result<String, String> {
+    let mut mac = Hmac::<Sha256>::new_from_slice(&decode_signing_key(secret)?)
+        .map_err(|error| error.to_string())?;
+    mac.update(format!("{id}.{timestamp}.{body}").as_bytes());
     Ok(format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes())))
 }
 
-/// Handles [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Errors reveal neither the URL
+/// Handles [`DELIVER`](coordinator_core::kinds::trigger::DELIVER_TASK). Errors reveal neither the URL
 /// nor the response body.
 pub(super) async fn deliver(
     keys: &SigningKeys,
-    Delivery { url, secret, id, body, rules }: Delivery,
+    WebhookDelivery { url, secret, id, body, allowlist: rules }: WebhookDelivery,
 ) -> Result<(), String> {
-    let secret = keys.open(&format!("webhook {url}"), &secret).ok_or(
+    let secret = keys.decrypt_secret(&format!("webhook {url}"), &secret).ok_or(
         "its secret was encrypted for another address or token: give it again with --update",
     )?;
 
     let url = Url::parse(&url).map_err(|error| format!("its address is wrong: {error}"))?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
+    let is_loopback =
+        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
 
     let client =
         Client::builder().user_agent("cohort").redirect(redirect::Policy::none()).timeout(TIMEOUT);
@@ -57,22 +58,24 @@ pub(super) async fn deliver(
         // ones.
         Some(rules) => {
             let port = url.port_or_known_default().unwrap_or_default();
-            client.no_proxy().resolve_to_addrs(host, &allowed(&rules, host, port).await?)
+            client
+                .no_proxy()
+                .resolve_to_addrs(host, &resolve_allowed_addresses(&rules, host, port).await?)
         }
-        None if is_here => client.no_proxy(),
+        None if is_loopback => client.no_proxy(),
         None => client,
     };
     // Skip loading root certificates for plain HTTP, since this host may have none.
     let client = if url.scheme() == "http" { client.tls_certs_only([]) } else { client };
 
-    let seconds = api::now_ms() / 1_000;
-    let request = (client.build().map_err(cause)?.post(url))
+    let timestamp = api::now_ms() / 1_000;
+    let request = (client.build().map_err(describe_error)?.post(url))
         .header("content-type", "application/json")
         .header("webhook-id", &id)
-        .header("webhook-timestamp", seconds)
-        .header("webhook-signature", signature(&secret, &id, seconds, &body)?);
+        .header("webhook-timestamp", timestamp)
+        .header("webhook-signature", signature(&secret, &id, timestamp, &body)?);
 
-    match request.body(body).send().await.map_err(cause)?.status() {
+    match request.body(body).send().await.map_err(describe_error)?.status() {
         status if status.is_success() => Ok(()),
         status if status.is_redirection() => {
             Err(format!("the webhook answered {status}, and redirects are not followed"))
@@ -82,18 +85,23 @@ pub(super) async fn deliver(
 }
 
 /// Resolves a host and returns the addresses that the webhook rules allow.
-async fn allowed(rules: &[String], host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-    let found = tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((host, port))).await;
-    let found = found.ok().and_then(Result::ok).into_iter().flatten();
-    let allowed = Vec::from_iter(found.filter(|it| webhooks::allows(rules, host, it.ip(), port)));
+async fn resolve_allowed_addresses(
+    rules: &[String],
+    host: &str,
+    port: u16,
+) -> Result<Vec<SocketAddr>, String> {
+    let lookup = tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((host, port))).await;
+    let addresses = lookup.ok().and_then(Result::ok).into_iter().flatten();
+    let allowed_addresses =
+        Vec::from_iter(addresses.filter(|it| webhooks::allows(rules, host, it.ip(), port)));
 
     // Do not reveal the resolved addresses, which may belong to a private network.
     let text = "the webhook's host has no address to which webhooks may go: check its name, or ask an administrator \
                 for `cluster roles allow-webhooks`";
-    if allowed.is_empty() { Err(text.into()) } else { Ok(allowed) }
+    if allowed_addresses.is_empty() { Err(text.into()) } else { Ok(allowed_addresses) }
 }
 
-fn cause(error: reqwest::Error) -> String {
+fn describe_error(error: reqwest::Error) -> String {
     if error.is_timeout() {
         return format!("the webhook did not answer within {} s", TIMEOUT.as_secs());
     }
@@ -121,7 +129,7 @@ mod tests {
 
     /// The expected value is from the Python library `standardwebhooks`.
     #[test]
-    fn the_signature_is_that_of_standard_webhooks() {
+    fn signature_matches_standard_webhooks() {
         let secret = Secret::new("whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYX");
         assert_eq!(
             signature(&secret, "msg_1", 1_700_000_000, r#"{"a":"ä"}"#).as_deref(),
@@ -129,8 +137,8 @@ mod tests {
         );
 
         assert!(
-            key(&Secret::new("whsec_c2hvcnQ=")).is_err()
-                && key(&Secret::new("not base64")).is_err()
+            decode_signing_key(&Secret::new("whsec_c2hvcnQ=")).is_err()
+                && decode_signing_key(&Secret::new("not base64")).is_err()
         );
     }
 }

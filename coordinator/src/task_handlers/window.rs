@@ -6,193 +6,225 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::config::StoreSection;
-use api::spec::buckets::{Rule, Selection, bucket_uri};
-use api::spec::transform::Batch;
+use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_uri};
+use api::spec::transform::BatchConfig;
 use coordinator_core::kinds::analysis::{
-    Cursor, DATA, Gathered, HOUR_MS, LABELS, SETTLE_MS, Selects, Window, hour_folder,
+    CAPTURE_FLUSH_MS, CaptureWindow, DATA_CHANNEL, FileSelection, GatheredInputs, HOUR_MS,
+    LABELS_CHANNEL, WindowCursor, hour_folder,
 };
-use coordinator_core::kinds::transform::Captured;
+use coordinator_core::kinds::transform::CaptureRequest;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use store::buckets::{find_keys, path_of, split};
-use store::capture_owner::is_foreign;
-use store::{Bucket, Buckets, Inputs, Outputs, Store, StoreError};
+use store::buckets::{find_keys, object_local_path, split_uri};
+use store::capture_owner::is_from_other_cluster;
+use store::{BucketBackend, BucketReader, Store, StoreError, TransformInputs, TransformOutputs};
 
 /// A file is still picked up if it appears this long after the hour it belongs to.
-const LATE_MS: u64 = 24 * HOUR_MS;
+const MAX_LATENESS_MS: u64 = 24 * HOUR_MS;
 /// Any further files wait for the next window.
-const FILES_MAX: usize = 200_000;
+const MAX_FILES: usize = 200_000;
 /// The size limit for the list of seen files, and for a batch transform's manifest.
-const LIST_BYTES_MAX: u64 = 64 << 20;
+const MAX_LIST_BYTES: u64 = 64 << 20;
 /// The first byte of the list of seen files. The name hashes follow it.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
-type Hash = [u8; 12];
+type NameHash = [u8; 12];
 /// `(hour, file name)` pairs, which sort oldest first.
-type Files = BTreeSet<(u64, String)>;
+type HourlyFiles = BTreeSet<(u64, String)>;
 
 /// Writes a window's manifests. If `cluster_marker` is set, skips requests captured by other
 /// clusters. Does blocking I/O.
-pub async fn cut(
+pub async fn write_manifests(
     section: &StoreSection,
-    window: &Window,
-    mark: Option<&str>,
-) -> Result<Gathered, StoreError> {
-    let Window { source, labels, start_ms, end_ms, manifests, .. } = window;
-    let (now, own) = (api::now_ms(), BTreeSet::from([String::new()]));
+    window: &CaptureWindow,
+    cluster_marker: Option<&str>,
+) -> Result<GatheredInputs, StoreError> {
+    let CaptureWindow { source, labels, start_ms, end_ms, manifests, .. } = window;
+    let now = api::now_ms();
+    let root_folder = BTreeSet::from([String::new()]);
     // A replica's clock may be ahead of ours.
-    let until = now + HOUR_MS;
+    let until_ms = now + HOUR_MS;
     let list_requests = async |from_ms, to_ms| {
-        let mut files = list(section, &source.uri, &source.folders, from_ms, to_ms).await?;
-        files.retain(|(_, name)| mark.is_none_or(|mark| !is_foreign(name, mark)));
+        let mut files =
+            list_hourly_files(section, &source.uri, &source.folders, from_ms, to_ms).await?;
+        files.retain(|(_, name)| {
+            cluster_marker.is_none_or(|cluster_marker| !is_from_other_cluster(name, cluster_marker))
+        });
         Ok::<_, StoreError>(files)
     };
 
-    let mut gathered = Gathered::default();
-    let (data, labelled) = match (&window.selects, labels) {
-        (Selects::Hours, _) => {
-            let data = list_requests(*start_ms, *end_ms).await?;
-            gathered.files = data.len() as u64;
+    let mut contents = GatheredInputs::default();
+    let (request_files, label_files) = match (&window.selection, labels) {
+        (FileSelection::Hours, _) => {
+            let request_files = list_requests(*start_ms, *end_ms).await?;
+            contents.files = request_files.len() as u64;
             match labels {
-                Some(uri) => (data, list(section, uri, &own, *start_ms, until).await?),
-                None => (data, Files::new()),
+                Some(uri) => (
+                    request_files,
+                    list_hourly_files(section, uri, &root_folder, *start_ms, until_ms).await?,
+                ),
+                None => (request_files, HourlyFiles::new()),
             }
         }
-        (Selects::New { cursor, folder, labels_within_ms }, _) => {
-            let listed = match labels {
-                Some(uri) => list(section, uri, &own, cursor.hour_ms, until).await?,
-                None => list_requests(cursor.hour_ms, until).await?,
+        (FileSelection::New { cursor, folder, labels_within_ms }, _) => {
+            let listing = match labels {
+                Some(uri) => {
+                    list_hourly_files(section, uri, &root_folder, cursor.hour_ms, until_ms).await?
+                }
+                None => list_requests(cursor.hour_ms, until_ms).await?,
             };
 
             let store = Store::open(section, &section.uri)?;
-            let (new, hour_ms, seen) =
-                choose(listed, cursor.hour_ms, &read(&store, cursor).await?, now);
-            let seen = write(&store, folder, cursor, &seen).await?;
-            gathered.cursor = Some(Cursor { time_ms: *end_ms, hour_ms, seen });
-            gathered.files = new.len() as u64;
+            let (new_files, hour_ms, seen_hashes) = select_new_files(
+                listing,
+                cursor.hour_ms,
+                &read_seen_hashes(&store, cursor).await?,
+                now,
+            );
+            let seen_list_key = write_seen_hashes(&store, folder, cursor, &seen_hashes).await?;
+            contents.cursor = Some(WindowCursor { time_ms: *end_ms, hour_ms, seen_list_key });
+            contents.files = new_files.len() as u64;
 
-            match new.first().filter(|_| labels.is_some()) {
-                None if labels.is_none() => (new, Files::new()),
+            match new_files.first().filter(|_| labels.is_some()) {
+                None if labels.is_none() => (new_files, HourlyFiles::new()),
                 None => Default::default(),
-                Some((oldest, _)) => {
+                Some((oldest_hour_ms, _)) => {
                     // A label can arrive before its request, so give the request time to appear.
-                    tokio::time::sleep(Duration::from_millis(SETTLE_MS)).await;
-                    let since = oldest.saturating_sub(*labels_within_ms);
-                    (list_requests(since, until).await?, new)
+                    tokio::time::sleep(Duration::from_millis(CAPTURE_FLUSH_MS)).await;
+                    let since_ms = oldest_hour_ms.saturating_sub(*labels_within_ms);
+                    (list_requests(since_ms, until_ms).await?, new_files)
                 }
             }
         }
     };
 
-    gathered.lacks = match (labels, source.is_batch) {
-        (Some(uri), _) if labelled.is_empty() => Some(format!("no labels have arrived in `{uri}`")),
-        _ if !data.is_empty() => None,
+    contents.missing_data_reason = match (labels, source.is_batch) {
+        (Some(uri), _) if label_files.is_empty() => {
+            Some(format!("no labels have arrived in `{uri}`"))
+        }
+        _ if !request_files.is_empty() => None,
         (_, false) => Some("no requests were captured".into()),
         (_, true) => Some("no batch transform has ended".into()),
     };
-    if gathered.lacks.is_some() {
-        return Ok(gathered);
+    if contents.missing_data_reason.is_some() {
+        return Ok(contents);
     }
 
-    let names = |files: Files| Vec::from_iter(files.into_iter().map(|(_, name)| name));
-    let data = match source.is_batch {
-        true => batches(section, &source.uri, names(data)).await?,
-        false => (source.uri.clone(), names(data)),
+    let names = |files: HourlyFiles| Vec::from_iter(files.into_iter().map(|(_, name)| name));
+    let request_files = match source.is_batch {
+        true => read_batch_manifests(section, &source.uri, names(request_files)).await?,
+        false => (source.uri.clone(), names(request_files)),
     };
-    let labelled = labels.clone().map(|uri| (LABELS, (uri, names(labelled))));
-    let buckets = match Buckets::of(section) {
-        Buckets::Folder(all) => Some(all),
-        Buckets::Server(_) => None,
+    let label_channel = labels.clone().map(|uri| (LABELS_CHANNEL, (uri, names(label_files))));
+    let buckets = match BucketBackend::from_config(section) {
+        BucketBackend::Folder(buckets_root) => Some(buckets_root),
+        BucketBackend::Server(_) => None,
     };
 
-    for (channel, (prefix, names)) in [(DATA, data)].into_iter().chain(labelled) {
+    for (channel, (prefix, names)) in
+        [(DATA_CHANNEL, request_files)].into_iter().chain(label_channel)
+    {
         // Reuse one file for the long list of several days' requests. A previous leader's version
         // of it is just as good.
-        let file = match (channel, labels, &window.selects) {
-            (DATA, Some(_), Selects::New { .. }) => "requests.json".to_owned(),
+        let file = match (channel, labels, &window.selection) {
+            (DATA_CHANNEL, Some(_), FileSelection::New { .. }) => "requests.json".to_owned(),
             _ => format!("{}/{channel}-{}.json", hour_folder(window.time_ms), store::nonce()),
         };
-        put_manifest(section, (manifests, &file), &prefix, names).await?;
-        let selection = Selection { rule: Rule::Manifest, buckets: buckets.clone() };
-        gathered.channels.insert(channel.into(), (format!("{manifests}/{file}"), selection));
+        put_manifest(section, manifests, &file, &prefix, names).await?;
+        let selection = ObjectSelection { rule: SelectionRule::Manifest, buckets: buckets.clone() };
+        contents.channels.insert(channel.into(), (format!("{manifests}/{file}"), selection));
     }
-    Ok(gathered)
+    Ok(contents)
 }
 
 /// Returns the new files, the hour at which the next listing starts, and the hashes of the files
 /// seen since that hour.
-fn choose(
-    listed: Files,
+fn select_new_files(
+    listing: HourlyFiles,
     first_hour_ms: u64,
-    seen: &BTreeSet<Hash>,
+    seen_hashes: &BTreeSet<NameHash>,
     now_ms: u64,
-) -> (Files, u64, BTreeSet<Hash>) {
-    let (old, new): (Files, Files) =
-        listed.into_iter().partition(|(_, it)| seen.contains(&hash(it)));
-    let mut new = new.into_iter();
-    let taken: Files = new.by_ref().take(FILES_MAX).collect();
+) -> (HourlyFiles, u64, BTreeSet<NameHash>) {
+    let (old_files, new_files): (HourlyFiles, HourlyFiles) =
+        listing.into_iter().partition(|(_, it)| seen_hashes.contains(&hash_name(it)));
+    let mut new_files = new_files.into_iter();
+    let selected_files: HourlyFiles = new_files.by_ref().take(MAX_FILES).collect();
 
-    let open = now_ms.saturating_sub(LATE_MS) / HOUR_MS * HOUR_MS;
-    let hour_ms = new.next().map_or(open, |(left, _)| left.min(open)).max(first_hour_ms);
-    let seen = old.iter().chain(&taken).filter(|(hour, _)| *hour >= hour_ms);
-    let seen = seen.map(|(_, name)| hash(name)).collect();
-    (taken, hour_ms, seen)
+    let oldest_open_hour_ms = now_ms.saturating_sub(MAX_LATENESS_MS) / HOUR_MS * HOUR_MS;
+    let hour_ms = new_files
+        .next()
+        .map_or(oldest_open_hour_ms, |(deferred_hour_ms, _)| {
+            deferred_hour_ms.min(oldest_open_hour_ms)
+        })
+        .max(first_hour_ms);
+    let seen_hashes = old_files.iter().chain(&selected_files).filter(|(hour, _)| *hour >= hour_ms);
+    let seen_hashes = seen_hashes.map(|(_, name)| hash_name(name)).collect();
+    (selected_files, hour_ms, seen_hashes)
 }
 
-fn hash(name: &str) -> Hash {
+fn hash_name(name: &str) -> NameHash {
     Sha256::digest(name).first_chunk().copied().unwrap_or_default()
 }
 
-async fn read(store: &Store, cursor: &Cursor) -> Result<BTreeSet<Hash>, StoreError> {
-    let Some(key) = &cursor.seen else { return Ok(BTreeSet::new()) };
-    let bytes = store.get_bounded(key, LIST_BYTES_MAX).await?;
-    match bytes.strip_prefix(&[FORMAT]).map(<[u8]>::as_chunks) {
+async fn read_seen_hashes(
+    store: &Store,
+    cursor: &WindowCursor,
+) -> Result<BTreeSet<NameHash>, StoreError> {
+    let Some(key) = &cursor.seen_list_key else { return Ok(BTreeSet::new()) };
+    let bytes = store.get_bounded(key, MAX_LIST_BYTES).await?;
+    match bytes.strip_prefix(&[FORMAT_VERSION]).map(<[u8]>::as_chunks) {
         Some((hashes, [])) => Ok(hashes.iter().copied().collect()),
-        _ => Err(StoreError::Address(format!(
+        _ => Err(StoreError::InvalidAddress(format!(
             "`{key}` in the store is damaged: delete the monitor, and create it again"
         ))),
     }
 }
 
 /// Writes the next list of seen files, and deletes the lists older than the cursor's.
-async fn write(
+async fn write_seen_hashes(
     store: &Store,
     folder: &str,
-    cursor: &Cursor,
-    seen: &BTreeSet<Hash>,
+    cursor: &WindowCursor,
+    seen_hashes: &BTreeSet<NameHash>,
 ) -> Result<Option<String>, StoreError> {
     // A replaced leader has an older cursor, so it cannot delete a list that is still needed.
     let time_of = |key: &str| key.rsplit('/').next()?.split('-').next()?.parse::<u64>().ok();
-    let is_kept = |key: &str| {
-        Some(key) == cursor.seen.as_deref() || time_of(key).is_none_or(|it| it >= cursor.time_ms)
+    let is_needed = |key: &str| {
+        Some(key) == cursor.seen_list_key.as_deref()
+            || time_of(key).is_none_or(|it| it >= cursor.time_ms)
     };
-    store.delete_below(folder, is_kept).await?;
+    store.delete_prefix(folder, is_needed).await?;
 
-    if seen.is_empty() {
+    if seen_hashes.is_empty() {
         return Ok(None);
     }
     let key = format!("{folder}/{}-{}", cursor.time_ms, store::nonce());
-    store.put(&key, [FORMAT].into_iter().chain(seen.iter().flatten().copied()).collect()).await?;
+    store
+        .put(
+            &key,
+            [FORMAT_VERSION].into_iter().chain(seen_hashes.iter().flatten().copied()).collect(),
+        )
+        .await?;
     Ok(Some(key))
 }
 
 /// Lists the files in `URI/FOLDER/yyyy/mm/dd/hh` for every hour that overlaps the time range.
-async fn list(
+async fn list_hourly_files(
     section: &StoreSection,
     uri: &str,
     folders: &BTreeSet<String>,
     start_ms: u64,
     end_ms: u64,
-) -> Result<Files, StoreError> {
+) -> Result<HourlyFiles, StoreError> {
     let hours = (start_ms / HOUR_MS..end_ms.div_ceil(HOUR_MS)).map(|hour| hour * HOUR_MS);
     let hours: BTreeMap<String, u64> = hours.map(|hour| (hour_folder(hour), hour)).collect();
     let days: BTreeSet<&str> = hours.keys().filter_map(|it| Some(it.rsplit_once('/')?.0)).collect();
 
-    let mut files = Files::new();
+    let mut files = HourlyFiles::new();
     for (folder, day) in folders.iter().flat_map(|it| days.iter().map(move |day| (it, day))) {
         let folder = format!("{folder}/{day}");
         let folder = folder.trim_start_matches('/');
-        for name in names_in(section, &format!("{}/{folder}", uri.trim_end_matches('/'))).await? {
+        for name in list_names(section, &format!("{}/{folder}", uri.trim_end_matches('/'))).await? {
             let hour =
                 name.split_once('/').and_then(|(hour, _)| hours.get(&format!("{day}/{hour}")));
             let is_hidden = name.split('/').any(|part| part.is_empty() || part.starts_with('.'));
@@ -203,21 +235,22 @@ async fn list(
 }
 
 /// Lists the objects under a bucket folder, as relative paths.
-async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, StoreError> {
-    let wrong = |problem: &str| StoreError::Address(format!("{uri}: {problem}"));
-    let (bucket, key) = split(uri).ok_or_else(|| wrong("expected s3://BUCKET/PREFIX"))?;
+async fn list_names(section: &StoreSection, uri: &str) -> Result<Vec<String>, StoreError> {
+    let uri_error = |problem: &str| StoreError::InvalidAddress(format!("{uri}: {problem}"));
+    let (bucket, key) = split_uri(uri).ok_or_else(|| uri_error("expected s3://BUCKET/PREFIX"))?;
 
     let mut names = Vec::new();
-    match Buckets::at(section, uri) {
-        Buckets::Folder(all) => {
-            let path = path_of(&all, uri).ok_or_else(|| wrong("there is no such bucket here"))?;
+    match BucketBackend::for_uri(section, uri) {
+        BucketBackend::Folder(buckets_root) => {
+            let path = object_local_path(&buckets_root, uri)
+                .ok_or_else(|| uri_error("there is no such bucket here"))?;
             find_keys(&path, "", "", &mut names).map_err(|error| StoreError::Host {
                 path: path.display().to_string(),
                 problem: error.to_string(),
             })?;
         }
-        Buckets::Server(_) => {
-            let objects = Bucket::open(section, bucket)?.list(&format!("{key}/")).await?;
+        BucketBackend::Server(_) => {
+            let objects = BucketReader::open(section, bucket)?.list(&format!("{key}/")).await?;
             names.extend(
                 objects.iter().filter_map(|it| Some(it.key.get(key.len() + 1..)?.to_owned())),
             );
@@ -227,30 +260,33 @@ async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, Stor
 }
 
 /// Reads batch transform manifests, and returns the bucket URI and keys of the files they list.
-async fn batches(
+async fn read_batch_manifests(
     section: &StoreSection,
     uri: &str,
     manifests: Vec<String>,
 ) -> Result<(String, Vec<String>), StoreError> {
-    let (mut bucket, mut keys) = (None, BTreeSet::new());
+    let mut bucket = None;
+    let mut keys = BTreeSet::new();
     for name in manifests {
         let uri = format!("{}/{name}", uri.trim_end_matches('/'));
-        let wrong = |problem: &str| StoreError::Address(format!("the manifest {uri}: {problem}"));
-        let (inputs, found) = Inputs::list(&uri, None, section).await?;
-        let object = found.first().map(|(_, it)| it).filter(|it| it.bytes <= LIST_BYTES_MAX);
-        let object = object.ok_or_else(|| wrong("it is gone, or too large"))?;
+        let uri_error =
+            |problem: &str| StoreError::InvalidAddress(format!("the manifest {uri}: {problem}"));
+        let (inputs, objects) = TransformInputs::list(&uri, None, section).await?;
+        let object = objects.first().map(|(_, it)| it).filter(|it| it.bytes <= MAX_LIST_BYTES);
+        let object = object.ok_or_else(|| uri_error("it is gone, or too large"))?;
 
         let entries = serde_json::from_slice(&inputs.read(object, 0..object.bytes).await?);
         let entries: Vec<Value> = entries.unwrap_or_default();
-        let prefix = entries.first().and_then(|first| first["prefix"].as_str());
-        let prefix = prefix.ok_or_else(|| wrong(r#"expected [{"prefix": "s3://…"}, "key", …]"#))?;
+        let prefix = entries.first().and_then(|header| header["prefix"].as_str());
+        let prefix =
+            prefix.ok_or_else(|| uri_error(r#"expected [{"prefix": "s3://…"}, "key", …]"#))?;
 
         for name in &entries[1..] {
             let file = format!("{prefix}{}", name.as_str().unwrap_or_default());
-            let (of, key) =
-                split(&file).ok_or_else(|| wrong("it names a file that is not in a bucket"))?;
-            if bucket.get_or_insert_with(|| of.to_owned()) != of {
-                return Err(wrong(
+            let (file_bucket, key) = split_uri(&file)
+                .ok_or_else(|| uri_error("it names a file that is not in a bucket"))?;
+            if bucket.get_or_insert_with(|| file_bucket.to_owned()) != file_bucket {
+                return Err(uri_error(
                     "its files are in another bucket than those of other transforms",
                 ));
             }
@@ -263,33 +299,34 @@ async fn batches(
 
 /// Writes manifests of a batch transform's inputs and outputs for monitors, as SageMaker does. Does
 /// blocking I/O.
-pub(super) async fn capture(
+pub(super) async fn write_capture_manifests(
     section: &StoreSection,
-    Captured { batch, folder, file }: Captured,
+    CaptureRequest { batch, folder, file }: CaptureRequest,
 ) -> Result<(), StoreError> {
-    let Batch { data, rule, output, .. } = &batch;
-    let (_, files) = Inputs::list(data, *rule, section).await?;
-    let bucket = bucket_uri(split(data).unwrap_or_default().0);
+    let BatchConfig { data: data_uri, rule, output, .. } = &batch;
+    let (_, files) = TransformInputs::list(data_uri, *rule, section).await?;
+    let bucket = bucket_uri(split_uri(data_uri).unwrap_or_default().0);
     let keys = files.iter().map(|(_, object)| object.key.clone()).collect();
-    put_manifest(section, (&folder, &format!("input/{file}")), &bucket, keys).await?;
+    put_manifest(section, &folder, &format!("input/{file}"), &bucket, keys).await?;
 
-    let answers = files.iter().map(|(name, _)| format!("{name}.out")).collect();
-    put_manifest(section, (&folder, &format!("output/{file}")), output, answers).await
+    let output_names = files.iter().map(|(name, _)| format!("{name}.out")).collect();
+    put_manifest(section, &folder, &format!("output/{file}"), output, output_names).await
 }
 
 async fn put_manifest(
     section: &StoreSection,
-    (folder, file): (&str, &str),
+    folder: &str,
+    file: &str,
     prefix: &str,
     names: Vec<String>,
 ) -> Result<(), StoreError> {
-    let first = json!({ "prefix": format!("{}/", prefix.trim_end_matches('/')) });
-    let manifest: Value = [first].into_iter().chain(names.into_iter().map(Value::from)).collect();
-    put(section, folder, file, manifest.to_string().into_bytes()).await
+    let header = json!({ "prefix": format!("{}/", prefix.trim_end_matches('/')) });
+    let manifest: Value = [header].into_iter().chain(names.into_iter().map(Value::from)).collect();
+    write_file(section, folder, file, manifest.to_string().into_bytes()).await
 }
 
 /// Atomically writes a file under a bucket folder. Does blocking I/O.
-pub async fn put(
+pub async fn write_file(
     section: &StoreSection,
     folder: &str,
     file: &str,
@@ -297,7 +334,7 @@ pub async fn put(
 ) -> Result<(), StoreError> {
     let bytes = content.len() as u64;
     let content = tokio_stream::once(Ok(content.into()));
-    Outputs::open(folder, section)?.write(file, "monitor", bytes, content).await
+    TransformOutputs::open(folder, section)?.write(file, "monitor", bytes, content).await
 }
 
 #[cfg(test)]
@@ -305,44 +342,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_beyond_a_window_wait_and_listings_go_back_for_a_day() {
-        let files: Files = (0..=200_000).map(|number| (HOUR_MS, number.to_string())).collect();
-        let (taken, hour_ms, seen) = choose(files.clone(), 0, &BTreeSet::new(), 50 * HOUR_MS);
-        assert_eq!((taken.len(), hour_ms), (200_000, HOUR_MS));
-        let (rest, hour_ms, _) = choose(files, hour_ms, &seen, 50 * HOUR_MS);
+    fn excess_files_wait_for_the_next_window_and_listings_cover_one_day() {
+        let files: HourlyFiles =
+            (0..=200_000).map(|number| (HOUR_MS, number.to_string())).collect();
+        let (selected_files, hour_ms, seen_hashes) =
+            select_new_files(files.clone(), 0, &BTreeSet::new(), 50 * HOUR_MS);
+        assert_eq!((selected_files.len(), hour_ms), (200_000, HOUR_MS));
+        let (rest, hour_ms, _) = select_new_files(files, hour_ms, &seen_hashes, 50 * HOUR_MS);
         assert_eq!((rest.len(), hour_ms), (1, 26 * HOUR_MS));
     }
 
     /// Files arrive up to 20 hours late, monitor runs start at random times, and some runs fail.
     #[test]
-    fn each_file_is_in_exactly_one_window_that_counts() {
+    fn each_file_is_in_exactly_one_successful_window() {
         for mut seed in 1..20_u64 {
-            let mut below = |end: u64| {
+            let mut random_below = |end: u64| {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 (seed >> 33) % end
             };
-            let (mut now, mut files, mut checked) = (30 * HOUR_MS, Files::new(), Vec::new());
-            let (mut hour_ms, mut seen) = (0, BTreeSet::new());
+            let mut now = 30 * HOUR_MS;
+            let mut files = HourlyFiles::new();
+            let mut analyzed_files = Vec::new();
+            let mut hour_ms = 0;
+            let mut seen_hashes = BTreeSet::new();
 
             for round in 0..60 {
-                now += below(if round % 10 == 0 { 50 * HOUR_MS } else { HOUR_MS });
-                for number in 0..below(6) {
+                now += random_below(if round % 10 == 0 { 50 * HOUR_MS } else { HOUR_MS });
+                for number in 0..random_below(6) {
                     files.insert((
-                        now / HOUR_MS * HOUR_MS - below(20) * HOUR_MS,
+                        now / HOUR_MS * HOUR_MS - random_below(20) * HOUR_MS,
                         format!("{round}-{number}"),
                     ));
                 }
 
-                let listed = files.iter().filter(|(hour, _)| *hour >= hour_ms).cloned().collect();
-                let (new, next_ms, next) = choose(listed, hour_ms, &seen, now);
-                if round == 59 || below(4) > 0 {
-                    (hour_ms, seen) = (next_ms, next);
-                    checked.extend(new);
+                let listing = files.iter().filter(|(hour, _)| *hour >= hour_ms).cloned().collect();
+                let (new_files, next_ms, next_seen) =
+                    select_new_files(listing, hour_ms, &seen_hashes, now);
+                if round == 59 || random_below(4) > 0 {
+                    hour_ms = next_ms;
+                    seen_hashes = next_seen;
+                    analyzed_files.extend(new_files);
                 }
             }
 
-            checked.sort();
-            assert_eq!(checked, Vec::from_iter(files));
+            analyzed_files.sort();
+            assert_eq!(analyzed_files, Vec::from_iter(files));
         }
     }
 }

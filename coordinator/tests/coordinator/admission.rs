@@ -3,35 +3,37 @@
 
 use std::net::TcpListener;
 
-use crate::support::{FakeWorker, Group, TOKEN, guard, hello, spec};
+use crate::support::{CoordinatorGroup, FakeWorker, TOKEN, hello, job_spec, with_timeout};
 use api::config::{ClusterConfig, TlsSection};
 use api::{ExitClass, Secret};
 use client::{ClientError, ClusterClient};
 use coordinator::{Coordinator, CoordinatorError};
 use tonic::Code;
 
-const WRONG: &str = "token-of-another-cluster-x";
+const WRONG_TOKEN: &str = "token-of-another-cluster-x";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_token_or_cluster_id_is_refused_and_not_repeated() {
-    let mut group = Group::start(1).await;
+async fn rejects_a_wrong_token_or_cluster_id_without_printing_tokens() {
+    let mut group = CoordinatorGroup::start(1).await;
     let address = group.address(1);
-    let (addresses, no_tls) = ([address.into()], TlsSection::default());
-    let refused = ClusterClient::connect(&addresses, &no_tls, Secret::new(WRONG));
-    let refused = guard("connect", refused).await.expect_err("a wrong token");
-    assert_eq!(refused.exit_class(), ExitClass::Denied);
-    let text = refused.to_string();
+    let addresses = [address.into()];
+    let no_tls = TlsSection::default();
+    let connect = ClusterClient::connect(&addresses, &no_tls, Secret::new(WRONG_TOKEN));
+    let error = with_timeout("connect", connect).await.expect_err("a wrong token");
+    assert_eq!(error.exit_class(), ExitClass::Denied);
+    let text = error.to_string();
     assert!(text.contains("cluster.token_file"), "{text}");
-    assert!(!text.contains(TOKEN) && !text.contains(WRONG), "a token was printed: {text}");
+    assert!(!text.contains(TOKEN) && !text.contains(WRONG_TOKEN), "a token was printed: {text}");
 
     let config = ClusterConfig::default();
     let attach =
         |token: &'static str, hello| FakeWorker::attach_with(address, token, hello, &config);
-    let status = attach(WRONG, hello("w1", 1, Vec::new())).await.err().expect("a wrong token");
+    let status =
+        attach(WRONG_TOKEN, hello("w1", 1, Vec::new())).await.err().expect("a wrong token");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 
     let mut other_token = hello("w1", 1, Vec::new());
-    other_token.token = Secret::new(WRONG);
+    other_token.token = Secret::new(WRONG_TOKEN);
     let status = attach(TOKEN, other_token).await.err().expect("a wrong token in the hello");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 
@@ -47,7 +49,7 @@ async fn a_wrong_token_or_cluster_id_is_refused_and_not_repeated() {
 }
 
 #[tokio::test]
-async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
+async fn closed_and_occupied_ports_give_clear_errors() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound");
     let dir = tempfile::tempdir().expect("a folder");
@@ -56,11 +58,11 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
     config.coordinator.members[0].address = address.into();
     let options = coordinator::CoordinatorOptions {
         config,
-        keys: store::SigningKeys::of_token(Secret::new(TOKEN)),
-        validate: std::sync::Arc::new(|_| Ok(())),
+        keys: store::SigningKeys::from_token(Secret::new(TOKEN)),
+        validate_job: std::sync::Arc::new(|_| Ok(())),
         listener: None,
         is_active: true,
-        fronts: Default::default(),
+        frontends: Default::default(),
         handlers: Default::default(),
     };
 
@@ -70,9 +72,9 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
     assert!(!dir.path().join("raft").exists(), "something was left behind");
 
     drop(listener);
-    let connected =
+    let connection =
         ClusterClient::connect(&[address.into()], &TlsSection::default(), Secret::new(TOKEN)).await;
-    let error = connected.expect_err("nobody listens");
+    let error = connection.expect_err("nobody listens");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     assert_eq!(error.exit_class(), ExitClass::Unavailable);
     let text = error.to_string();
@@ -83,7 +85,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
 }
 
 /// Writes a certificate authority and one host certificate as PEM files.
-fn issue(folder: &std::path::Path) -> TlsSection {
+fn issue_certificates(folder: &std::path::Path) -> TlsSection {
     use rcgen::{
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     };
@@ -116,31 +118,31 @@ fn issue(folder: &std::path::Path) -> TlsSection {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_certificates_all_traffic_is_mutual_tls() {
     let folder = tempfile::tempdir().expect("a folder");
-    let tls = issue(folder.path());
-    let mut group = Group::start_with(3, |config| config.tls = tls.clone()).await;
+    let tls = issue_certificates(folder.path());
+    let mut group = CoordinatorGroup::start_with(3, |config| config.tls = tls.clone()).await;
 
     // The leader election, a forwarded call and a worker session all run over TLS.
     let leader = group.leader().await;
     let follower = *group.coordinators.keys().find(|node| **node != leader).expect("a follower");
-    let client = group.client_of(&[group.address(follower)]).await;
-    client.submit(&spec("a", 1)).await.expect("accepted");
+    let client = group.client_for(&[group.address(follower)]).await;
+    client.submit(&job_spec("a", 1)).await.expect("accepted");
     let address = group.address(leader);
     let hello = hello("w1", 1, Vec::new());
     let worker = FakeWorker::attach_with(address, TOKEN, hello, &group.config).await;
-    worker.expect("attaches").start().await;
+    worker.expect("attaches").expect_start().await;
 
     let other_folder = tempfile::tempdir().expect("a folder");
     let addresses = [address.into()];
-    for stranger in [TlsSection::default(), issue(other_folder.path())] {
-        let connected = ClusterClient::connect(&addresses, &stranger, Secret::new(TOKEN));
-        let error = guard("connect", connected).await.expect_err("a stranger");
+    for untrusted_tls in [TlsSection::default(), issue_certificates(other_folder.path())] {
+        let connection = ClusterClient::connect(&addresses, &untrusted_tls, Secret::new(TOKEN));
+        let error = with_timeout("connect", connection).await.expect_err("a stranger");
         assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
     }
 
     // Only a key works without a certificate.
-    let only_authority = TlsSection { ca: tls.ca.clone(), ..TlsSection::default() };
-    let connected = ClusterClient::connect(&addresses, &only_authority, Secret::new(TOKEN));
-    let error = guard("connect", connected).await.expect_err("no certificate");
+    let ca_only = TlsSection { ca: tls.ca.clone(), ..TlsSection::default() };
+    let connection = ClusterClient::connect(&addresses, &ca_only, Secret::new(TOKEN));
+    let error = with_timeout("connect", connection).await.expect_err("no certificate");
     assert_eq!(error.exit_class(), ExitClass::Denied, "{error}");
     group.stop_all().await;
 }

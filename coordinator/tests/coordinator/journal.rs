@@ -3,52 +3,59 @@
 use std::fs;
 
 use api::pb;
-use api::tracking::Log;
+use api::tracking::RunEdit;
 use coordinator::Coordinator;
-use history::curves::Selection;
+use history::curves::CurveSelection;
 
-use crate::support::{Group, guard, rpc, with_token};
+use crate::support::{CoordinatorGroup, connect_raw, with_timeout, with_token};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_journal_refuses_points_and_a_damaged_one_warns_of_its_loss() {
-    const POINTS: i64 = 2_000;
-    let mut group = Group::start(1).await;
-    let created = group.client().await.log(Log { creates: true, ..Log::default() }).await;
-    let (run, metric) = (created.expect("created").id, "m".repeat(1_024));
+async fn full_journal_rejects_points_and_damaged_journal_warns() {
+    const POINTS_PER_REQUEST: i64 = 2_000;
+    let mut group = CoordinatorGroup::start(1).await;
+    let new_run =
+        group.client().await.log_run(RunEdit { create_run: true, ..RunEdit::default() }).await;
+    let run = new_run.expect("created").id;
+    let metric = "m".repeat(1_024);
     group.stop_all().await;
 
     // An inactive coordinator never flushes the journal.
     let mut options = group.options(1, None);
     options.is_active = false;
     let mut handle = Coordinator::start(options).expect("starts");
-    guard("ready", handle.ready()).await.expect("ready");
+    with_timeout("ready", handle.wait_until_ready()).await.expect("ready");
     group.coordinators.insert(1, handle);
 
-    let (mut rpc, mut taken) = (rpc(group.address(1)).await, 0);
-    let refusal = loop {
+    let mut rpc = connect_raw(group.address(1)).await;
+    let mut accepted_count = 0;
+    let rejection = loop {
         let point = |step| pb::LoggedPoint { metric: metric.clone(), step, ..Default::default() };
-        let points = (taken..taken + POINTS).map(point).collect();
+        let points = (accepted_count..accepted_count + POINTS_PER_REQUEST).map(point).collect();
         let runs = vec![pb::RunPoints { run: run.clone(), points }];
         match rpc.log_points(with_token(pb::LogPointsRequest { runs })).await {
-            Ok(reply) => assert!(reply.get_ref().refusals.is_empty() && taken < 140_000),
+            Ok(reply) => assert!(reply.get_ref().refusals.is_empty() && accepted_count < 140_000),
             Err(status) => break status,
         }
-        taken += POINTS;
+        accepted_count += POINTS_PER_REQUEST;
     };
-    assert!(taken > 120_000 && refusal.message().contains("faster than"), "{taken} {refusal}");
+    assert!(
+        accepted_count > 120_000 && rejection.message().contains("faster than"),
+        "{accepted_count} {rejection}"
+    );
     group.stop_all().await;
 
-    let first = |folder| fs::read_dir(folder).expect("a folder").flatten().next().expect("one");
-    let damaged = first(first(group.dir.path().join("store/journal")).path());
-    fs::write(damaged.path(), "damaged").expect("written");
+    let first_entry =
+        |folder| fs::read_dir(folder).expect("a folder").flatten().next().expect("one");
+    let damaged_file = first_entry(first_entry(group.dir.path().join("store/journal")).path());
+    fs::write(damaged_file.path(), "damaged").expect("written");
     group.restart(1).await;
 
     let client = group.client().await;
-    let found = client.logged_points(&run, &metric).await.expect("points");
-    assert_eq!(found.len() as i64, taken - POINTS);
+    let stored_points = client.logged_points(&run, &metric).await.expect("points");
+    assert_eq!(stored_points.len() as i64, accepted_count - POINTS_PER_REQUEST);
 
-    let selection = Selection { runs: vec![run], ..Selection::default() };
+    let selection = CurveSelection { runs: vec![run], ..CurveSelection::default() };
     let warning = client.metrics(&selection).await.expect("curves").remove(0).warning;
-    assert!(warning.expect("a warning").contains(&*damaged.file_name().to_string_lossy()));
+    assert!(warning.expect("a warning").contains(&*damaged_file.file_name().to_string_lossy()));
     group.stop_all().await;
 }

@@ -3,8 +3,8 @@
 
 mod admission;
 mod flight;
-mod former_methods;
 mod journal;
+mod legacy_methods;
 mod one_coordinator;
 mod raft_group;
 mod raft_kill;

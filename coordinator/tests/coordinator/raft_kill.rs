@@ -7,66 +7,69 @@ use std::time::{Duration, Instant};
 
 use chaos::Random;
 
-use crate::raft_support::{counter, counters, lone_options, status_is};
-use crate::support::guard;
+use crate::raft_support::{counters, create_counter, single_node_options, wait_for_status};
+use crate::support::with_timeout;
 use coordinator::RaftNode;
-use coordinator_core::Outcome;
+use coordinator_core::TransactionOutcome;
 
 /// The environment variable that enables `child_process`, and names its Raft folder.
-const CHILD_DIR: &str = "COHORT_RAFT_CHILD_DIR";
-const KILLS: usize = 30;
+const CHILD_DIR_VARIABLE: &str = "COHORT_RAFT_CHILD_DIR";
+const KILL_COUNT: usize = 30;
 
 /// Prints how many counters were recovered, then proposes more and prints each acknowledged one,
 /// until killed. Does nothing when run as an ordinary test.
 #[tokio::test]
 async fn child_process() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
-    let say = |word: &str, number: u64| {
-        let mut out = std::io::stdout().lock();
+    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else { return };
+    let print_number = |label: &str, number: u64| {
+        let mut stdout = std::io::stdout().lock();
         // The parent may have stopped reading.
-        let _ = writeln!(out, "{word} {number}").and_then(|()| out.flush());
+        let _ = writeln!(stdout, "{label} {number}").and_then(|()| stdout.flush());
     };
 
-    let (handle, _service) = RaftNode::start(lone_options(dir.as_ref())).expect("starts");
-    status_is(&handle, "leading", |status| status.is_leader).await;
-    let have = counters(&handle);
-    let next = have.len() as u64;
-    assert_eq!(have, (0..next).collect::<Vec<_>>(), "a gap");
-    say("have", next);
+    let (handle, _service) = RaftNode::start(single_node_options(dir.as_ref())).expect("starts");
+    wait_for_status(&handle, "leading", |status| status.is_leader).await;
+    let recovered_counters = counters(&handle);
+    let next_counter = recovered_counters.len() as u64;
+    assert_eq!(recovered_counters, (0..next_counter).collect::<Vec<_>>(), "a gap");
+    print_number("have", next_counter);
 
     // Start by repeating the last proposal, like a client that got no response before the kill.
-    for number in next.saturating_sub(1).. {
-        let outcome =
-            guard("a commit", handle.propose(counter(number), Duration::from_secs(30))).await;
-        assert_eq!(outcome, Ok(Outcome::Committed), "counter {number}");
-        say("acknowledged", number);
+    for number in next_counter.saturating_sub(1).. {
+        let outcome = with_timeout(
+            "a commit",
+            handle.propose(create_counter(number), Duration::from_secs(30)),
+        )
+        .await;
+        assert_eq!(outcome, Ok(TransactionOutcome::Committed), "counter {number}");
+        print_number("acknowledged", number);
     }
 }
 
-struct Running {
+struct ChildNode {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Running {
+impl ChildNode {
     fn start(dir: &std::path::Path) -> Self {
         let mut child = Command::new(std::env::current_exe().expect("this binary"))
             .args(["raft_kill::child_process", "--exact", "--nocapture"])
-            .env(CHILD_DIR, dir)
+            .env(CHILD_DIR_VARIABLE, dir)
             .stdout(Stdio::piped())
             .spawn()
             .expect("starts");
-        let out = child.stdout.take().expect("piped");
-        Self { child, lines: BufReader::new(out).lines() }
+        let stdout = child.stdout.take().expect("piped");
+        Self { child, lines: BufReader::new(stdout).lines() }
     }
 
     /// Returns the next number printed after `label`, or `None` once the child has exited.
-    fn next(&mut self, word: &str) -> Option<u64> {
+    fn next_number(&mut self, label: &str) -> Option<u64> {
         loop {
             let line = self.lines.next()?.ok()?;
             // The test harness writes to the same stream, and leaves no newline before our first
             // line.
-            if let Some((_, number)) = line.rsplit_once(&format!("{word} ")) {
+            if let Some((_, number)) = line.rsplit_once(&format!("{label} ")) {
                 return Some(number.parse().expect("a number"));
             }
         }
@@ -76,7 +79,7 @@ impl Running {
     fn kill(mut self) -> Option<u64> {
         self.child.kill().expect("it is ours");
         self.child.wait().expect("it is ours");
-        std::iter::from_fn(|| self.next("acknowledged")).last()
+        std::iter::from_fn(|| self.next_number("acknowledged")).last()
     }
 }
 
@@ -89,38 +92,47 @@ fn spin(duration: Duration) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_kills() {
+fn acknowledged_commits_survive_kills() {
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_nanos() as u64;
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(seed);
     println!("SEED={seed}");
-    let mut random = Random::new(seed);
+    let mut rng = Random::new(seed);
     let dir = tempfile::tempdir().expect("a folder");
 
     // The number of counters acknowledged across all restarts.
-    let mut acknowledged = 0;
-    for kill in 0..KILLS {
-        let mut running = Running::start(dir.path());
+    let mut acknowledged_count = 0;
+    for round in 0..KILL_COUNT {
+        let mut node = ChildNode::start(dir.path());
         // Kill one in five during startup, while the log is being created, repaired or replayed.
-        if random.below(5) == 0 {
-            spin(Duration::from_micros(random.below(40_000)));
+        if rng.below(5) == 0 {
+            spin(Duration::from_micros(rng.below(40_000)));
         } else {
-            let have = running.next("have").expect("it comes up");
-            assert!(have >= acknowledged, "kill {kill}: {acknowledged} acknowledged, {have} left");
-            for _ in 0..random.below(25) {
-                let number = running.next("acknowledged").expect("it commits");
-                acknowledged = acknowledged.max(number + 1);
+            let recovered_count = node.next_number("have").expect("it comes up");
+            assert!(
+                recovered_count >= acknowledged_count,
+                "kill {round}: {acknowledged_count} acknowledged, {recovered_count} left"
+            );
+            for _ in 0..rng.below(25) {
+                let number = node.next_number("acknowledged").expect("it commits");
+                acknowledged_count = acknowledged_count.max(number + 1);
             }
-            spin(Duration::from_micros(random.below(3_000)));
+            spin(Duration::from_micros(rng.below(3_000)));
         }
 
-        if let Some(number) = running.kill() {
-            acknowledged = acknowledged.max(number + 1);
+        if let Some(number) = node.kill() {
+            acknowledged_count = acknowledged_count.max(number + 1);
         }
     }
 
-    let mut running = Running::start(dir.path());
-    let have = running.next("have").expect("it comes up");
-    assert!(have >= acknowledged, "at the end: {acknowledged} acknowledged, {have} left");
-    assert!(acknowledged > KILLS as u64, "only {acknowledged} were ever acknowledged");
-    running.kill();
+    let mut node = ChildNode::start(dir.path());
+    let recovered_count = node.next_number("have").expect("it comes up");
+    assert!(
+        recovered_count >= acknowledged_count,
+        "at the end: {acknowledged_count} acknowledged, {recovered_count} left"
+    );
+    assert!(
+        acknowledged_count > KILL_COUNT as u64,
+        "only {acknowledged_count} were ever acknowledged"
+    );
+    node.kill();
 }

@@ -6,12 +6,12 @@ use api::JobSpec;
 use api::protocol::filter;
 use api::protocol::query::Query;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
-use api::tracking::{ExperimentEdit, Log};
-use api::units::Span;
+use api::tracking::{ExperimentEdit, RunEdit};
+use api::units::TimeSpan;
 use client::{ClientError, ClusterClient};
 use serde_json::json;
 
-use crate::support::{Group, name, spec, until};
+use crate::support::{CoordinatorGroup, job_spec, name, wait_until};
 
 fn query(text: &str) -> Query {
     Query {
@@ -23,13 +23,14 @@ fn query(text: &str) -> Query {
 
 /// Lists the matching runs one page at a time, and returns their names. Discarded runs are in
 /// brackets.
-async fn names(client: &ClusterClient, text: &str) -> String {
-    let (mut query, mut names) = (Query { limit: Some(1), ..query(text) }, Vec::new());
+async fn list_names(client: &ClusterClient, text: &str) -> String {
+    let mut query = Query { limit: Some(1), ..query(text) };
+    let mut names = Vec::new();
     loop {
         let (runs, cursor) = client.runs(&query).await.expect(text);
         for run in runs {
-            let alone = client.run(&format!("@{}", run.id)).await.expect("a run");
-            assert_eq!(alone.tracking, run.tracking);
+            let fetched_run = client.run(&format!("@{}", run.id)).await.expect("a run");
+            assert_eq!(fetched_run.tracking, run.tracking);
             names.push(if run.tracking.is_discarded {
                 format!("[{}]", run.name)
             } else {
@@ -46,11 +47,13 @@ async fn names(client: &ClusterClient, text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
-    let mut group =
-        Group::start_with(1, |config| config.coordinator.archive_after = Span::millis(1)).await;
+    let mut group = CoordinatorGroup::start_with(1, |config| {
+        config.coordinator.archive_after = TimeSpan::millis(1)
+    })
+    .await;
     let client = group.client().await;
 
-    let job = JobSpec { experiment: Some("0".into()), ..spec("job", 1) };
+    let job = JobSpec { experiment: Some("0".into()), ..job_spec("job", 1) };
     let id =
         client.submit(&job).await.expect("accepted").status.tracking.experiment.expect("an id");
     // This title is also the id of the default experiment.
@@ -69,81 +72,86 @@ async fn runs_are_listed_by_their_experiments_in_raft_and_in_the_archive() {
         ("c", "0", "2", false),
         ("d", "0", "x", true),
     ] {
-        let log = Log {
-            creates: true,
+        let log = RunEdit {
+            create_run: true,
             title: Some(title.into()),
             experiment: Some(experiment.into()),
             parameters: BTreeMap::from([("lr".into(), rate.into())]),
             is_discarded: Some(is_discarded),
-            ..Log::default()
+            ..RunEdit::default()
         };
-        client.log(log).await.expect("created");
+        client.log_run(log).await.expect("created");
     }
 
-    let records = group.dir.path().join("store/records");
-    until("a segment", || records.exists()).await;
+    let archive_folder = group.dir.path().join("store/records");
+    wait_until("a segment", || archive_folder.exists()).await;
 
-    assert_eq!(names(&client, "ended = null").await, "a [b] c [d] job");
-    assert_eq!(names(&client, "experiment = rates and discarded = false").await, "a job");
-    assert_eq!(names(&client, "hyperparameters.lr = 0.001").await, "a [b]");
-    assert_eq!(names(&client, "hyperparameters.lr contains e-").await, "a");
-    let wrong = Query { checks_names: true, ..query("experiment = rate") };
-    assert!(matches!(client.runs(&wrong).await, Err(ClientError::Invalid(_))));
+    assert_eq!(list_names(&client, "ended = null").await, "a [b] c [d] job");
+    assert_eq!(list_names(&client, "experiment = rates and discarded = false").await, "a job");
+    assert_eq!(list_names(&client, "hyperparameters.lr = 0.001").await, "a [b]");
+    assert_eq!(list_names(&client, "hyperparameters.lr contains e-").await, "a");
+    let misspelled_query = Query { validate_names: true, ..query("experiment = rate") };
+    assert!(matches!(client.runs(&misspelled_query).await, Err(ClientError::Invalid(_))));
 
     for fields in [["title", "hyperparameters.lr"], ["title", "hyperparameters."]] {
         let (rows, _) = client
-            .cells(&query("title in (a, b)"), &fields.map(String::from))
+            .run_cells(&query("title in (a, b)"), &fields.map(String::from))
             .await
             .expect("cells");
-        let found = Vec::from_iter(
+        let cells = Vec::from_iter(
             rows.iter().map(|it| json!([it["title"], it["hyperparameters.lr"], it.len()])),
         );
-        assert_eq!(json!(found), json!([["a", "1e-3", 5], ["b", "0.0010", 5]]));
+        assert_eq!(json!(cells), json!([["a", "1e-3", 5], ["b", "0.0010", 5]]));
     }
-    for (limit, is_named) in [(None, true), (Some(9), false)] {
-        let fields = client.fields(&Query { limit, ..query("title = job") }).await.expect("names");
+    for (limit, has_hyperparameter) in [(None, true), (Some(9), false)] {
+        let fields =
+            client.run_field_names(&Query { limit, ..query("title = job") }).await.expect("names");
         assert!(fields.contains(&"algorithm".to_owned()), "{fields:?}");
-        assert_eq!(fields.contains(&"hyperparameters.lr".to_owned()), is_named);
+        assert_eq!(fields.contains(&"hyperparameters.lr".to_owned()), has_hyperparameter);
     }
 
     client
         .edit_experiment(ExperimentEdit { is_discarded: Some(true), ..edit.clone() })
         .await
         .expect("discarded");
-    assert_eq!(names(&client, "discarded = null").await, "c");
-    assert_eq!(names(&client, "discarded != null").await, "[a] [b] [d] [job]");
+    assert_eq!(list_names(&client, "discarded = null").await, "c");
+    assert_eq!(list_names(&client, "discarded != null").await, "[a] [b] [d] [job]");
 
     client
         .edit_experiment(ExperimentEdit { is_discarded: Some(false), ..edit })
         .await
         .expect("restored");
-    assert_eq!(names(&client, "discarded = true").await, "[b] [d]");
+    assert_eq!(list_names(&client, "discarded = true").await, "[b] [d]");
     assert!(matches!(client.delete("experiment", &id).await, Err(ClientError::Conflict(_))));
     group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_source_of_an_archived_command_stays_for_its_rerun() {
-    let mut group =
-        Group::start_with(1, |config| config.coordinator.archive_after = Span::millis(1)).await;
-    let (client, store) = (group.client().await, group.dir.path().join("store"));
+async fn archived_command_retains_its_source_for_reruns() {
+    let mut group = CoordinatorGroup::start_with(1, |config| {
+        config.coordinator.archive_after = TimeSpan::millis(1)
+    })
+    .await;
+    let client = group.client().await;
+    let store = group.dir.path().join("store");
 
     let source = Some(SourceId { week: 1, digest: "0".repeat(64) });
     let command = CommandSpec { source, ..CommandSpec::new(name("old"), vec!["true".into()]) };
     client.submit(&command).await.expect("accepted");
     client.stop::<CommandSpec>(KIND_COMMAND, "old").await.expect("stopped");
-    until("a segment", || store.join("records").exists()).await;
+    wait_until("a segment", || store.join("records").exists()).await;
     group.stop_all().await;
 
     // Weeks are deleted in order, so once week 2 is gone, week 1 has been considered.
-    let [needed, other] = [1, 2].map(|week| store.join(format!("source/{week}/content/a")));
-    for file in [&needed, &other] {
+    let [needed_file, unused_file] =
+        [1, 2].map(|week| store.join(format!("source/{week}/content/a")));
+    for file in [&needed_file, &unused_file] {
         std::fs::create_dir_all(file.parent().expect("one")).expect("created");
         std::fs::write(file, "").expect("written");
     }
 
     group.restart(1).await;
-    until("the garbage collection", || !other.exists()).await;
-    assert!(needed.exists());
+    wait_until("the garbage collection", || !unused_file.exists()).await;
+    assert!(needed_file.exists());
     group.stop_all().await;
 }

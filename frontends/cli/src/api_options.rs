@@ -1,33 +1,35 @@
 //! Builds the configuration that the SageMaker API and the task handlers share.
 
 use sagemaker::ApiOptions;
-use store::{Buckets, SigningKeys};
-use worker::offload::Host;
+use store::{BucketBackend, SigningKeys};
+use worker::offload::OffloadHost;
 
-use crate::commands::import::published::for_sagemaker;
+use crate::commands::import::on_demand::convert_for_sagemaker;
 
 /// Returns the options for a process on this host. The instance types and the catalogue from
 /// cluster.toml are left empty.
-pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOptions {
+pub fn from_host(
+    OffloadHost { coordinators, tls, token, store, staging_dir: staging, .. }: OffloadHost,
+) -> ApiOptions {
     ApiOptions {
         coordinators,
         tls,
-        keys: SigningKeys::of_token(token),
-        buckets: Buckets::of(&store),
+        keys: SigningKeys::from_token(token),
+        buckets: BucketBackend::from_config(&store),
         store,
-        staging,
+        staging_dir: staging,
         instance_types: Default::default(),
         catalogue: Default::default(),
-        algorithms: algorithms::algorithms().into(),
-        convert: |algorithm, folder| {
-            algorithms::import_learned(algorithm, folder)
+        algorithms: algorithms::algorithm_schemas().into(),
+        convert_model: |algorithm, folder| {
+            algorithms::import_learner_model(algorithm, folder)
                 .map(drop)
                 .map_err(|error| error.to_string())
         },
-        convert_text: |model| {
-            let converting = for_sagemaker(model);
+        convert_language_model: |model| {
+            let conversion = convert_for_sagemaker(model);
             Box::pin(async {
-                converting.await.map_err(|it| it.to_string().replace("\nhint: ", "; "))
+                conversion.await.map_err(|error| error.to_string().replace("\nhint: ", "; "))
             })
         },
     }

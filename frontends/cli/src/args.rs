@@ -1,12 +1,15 @@
 //! Command-line arguments, with one struct per command. Settings live in files; flags select those
 //! files and override single values.
+//!
+//! Where the help names a "command" as a workload, it means a user's program started with
+//! `cluster run`. A "job" trains a built-in algorithm from a job file.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use ::queue::Id;
+use ::queue::RequestId;
 use api::Name;
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::{Args, Subcommand, ValueEnum};
 
 mod bench;
@@ -24,24 +27,24 @@ mod resources;
 mod run;
 
 pub use bench::{
-    BenchCheckpoint, BenchCollective, BenchCommand, BenchFault, BenchRecovery, BenchTrain, Carrier,
-    Operation,
+    BenchCheckpointArgs, BenchCollectiveArgs, BenchCommand, BenchFault, BenchRecoveryArgs,
+    BenchTrainArgs, CollectiveOperation, TransportChoice,
 };
-pub use chaos::{ChaosCommand, ChaosRun};
-pub use collective::{Calls, Pacing, RetiredFlags};
+pub use chaos::{ChaosCommand, ChaosRunArgs};
+pub use collective::{MeasurementFlags, Pacing, RetiredFlags};
 pub use cost::{BudgetFlags, CleanupFlags, PriceFlags};
-pub use hosts::{Certs, CoordinatorArgs, Env, Invite, Join, WorkerArgs};
-pub use install::{Completions, Example, Manual};
-pub use launch::{Launch, LaunchPlace};
-pub use plan::Plan;
-pub use queue::{QueueFlags, QuotaFlags, label};
-pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
-pub use resources::Resources;
-pub use run::Run;
+pub use hosts::{CertsArgs, CoordinatorArgs, EnvArgs, InviteArgs, JoinArgs, WorkerArgs};
+pub use install::{CompletionsArgs, ExampleArgs, ManualArgs};
+pub use launch::{LaunchArgs, LaunchTarget};
+pub use plan::PlanArgs;
+pub use queue::{QueueFlags, QuotaFlags, parse_label};
+pub use replay::{ChaosReplayArgs, ChaosSampleArgs, RecoveryTimeFlags, ReplayMode};
+pub use resources::ResourceFlags;
+pub use run::RunArgs;
 
 /// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Print results as JSON, one document per line.
     #[arg(long, global = true)]
     pub json: bool,
@@ -63,19 +66,19 @@ pub struct Global {
     pub is_local: bool,
     /// Whether the command starts its own cluster.
     #[command(flatten)]
-    pub own_cluster: own_cluster::OwnCluster,
+    pub own_cluster: own_cluster::StartsOwnCluster,
 }
 
-impl Global {
+impl GlobalArgs {
     /// Returns a copy with `is_local` set, for work that must not import a model into the cluster.
-    pub fn local(&self) -> Self {
+    pub fn for_local_run(&self) -> Self {
         Self { is_local: true, ..self.clone() }
     }
 }
 
 /// Arguments of `cluster start-on-host`.
 #[derive(Debug, Args)]
-pub struct StartOnHost {
+pub struct StartOnHostArgs {
     /// File that describes the hosts.
     pub hosts: PathBuf,
     /// The arguments that `ssh` would receive.
@@ -85,7 +88,7 @@ pub struct StartOnHost {
 
 /// Arguments of `cluster up`.
 #[derive(Debug, Args)]
-pub struct Up {
+pub struct UpArgs {
     /// Number of workers, 1 to 64.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub workers: u32,
@@ -105,7 +108,7 @@ pub struct Up {
 
 /// A job file and its `--set` overrides.
 #[derive(Clone, Debug, Args)]
-pub struct JobFile {
+pub struct JobFileArgs {
     /// The job file.
     #[arg(value_name = "JOB.toml")]
     pub path: PathBuf,
@@ -116,10 +119,10 @@ pub struct JobFile {
 
 /// Arguments of `cluster submit`.
 #[derive(Debug, Args)]
-pub struct Submit {
+pub struct SubmitArgs {
     /// The job to run.
     #[command(flatten)]
-    pub job: JobFile,
+    pub job: JobFileArgs,
     /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]
     pub experiment: Option<String>,
@@ -138,26 +141,26 @@ pub struct Submit {
 
 /// Arguments of `cluster run`. Searches and schedules accept only the options in the `run` field.
 #[derive(Debug, Args)]
-pub struct RunOnce {
+pub struct RunOnceArgs {
     /// Resume the command if it is unfinished in this cluster or the store, do nothing if it has
     /// succeeded, and otherwise start it. Needs --name.
     #[arg(long)]
     pub resume: bool,
     /// The program to run, and its options.
     #[command(flatten)]
-    pub run: Run,
+    pub run: RunArgs,
 }
 
 /// The name of a job. Some commands also accept an endpoint or a command of `cluster run`.
 #[derive(Debug, Args)]
-pub struct Named {
+pub struct NameArgs {
     /// The name or id, as shown by `cluster jobs`.
     pub name: String,
 }
 
-/// Arguments of `cluster flight`.
+/// Arguments of `cluster flight`, which shows the most recent operations of a job's ranks.
 #[derive(Debug, Args)]
-pub struct Flight {
+pub struct FlightArgs {
     /// The job's name or id.
     pub name: String,
     /// Show this rank only, with its last operations.
@@ -173,7 +176,7 @@ pub struct Flight {
 
 /// Arguments of `cluster resume`.
 #[derive(Debug, Args)]
-pub struct Resume {
+pub struct ResumeArgs {
     /// The job's name or id.
     pub name: String,
     /// Change a value of the job, such as `--set stop.max_epochs=40`, which trains a finished job further. May be
@@ -201,18 +204,18 @@ pub struct Resume {
 
 /// Arguments of `cluster drain`.
 #[derive(Debug, Args)]
-pub struct Drain {
+pub struct DrainArgs {
     /// The worker's name.
     pub worker: String,
     /// Kill tasks that still run on the worker after this time, such as 2m [default:
     /// worker.stop_timeout in the worker's cluster.toml].
     #[arg(long, value_name = "TIME")]
-    pub deadline: Option<Span>,
+    pub deadline: Option<TimeSpan>,
 }
 
 /// Arguments of the commands that take only a worker's name.
 #[derive(Debug, Args)]
-pub struct WorkerName {
+pub struct WorkerNameArgs {
     /// The worker's name.
     pub worker: String,
 }
@@ -262,7 +265,7 @@ pub enum CheckpointCommand {
 
 /// Arguments of `cluster serve`.
 #[derive(Debug, Args)]
-pub struct Serve {
+pub struct ServeArgs {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// Address to listen on [default: serve.listen in cluster.toml].
@@ -283,7 +286,7 @@ pub struct Serve {
 
 /// Arguments of `cluster predict`.
 #[derive(Debug, Args)]
-pub struct Predict {
+pub struct PredictArgs {
     /// An endpoint or its URL. Or a model to run on this machine, as for `cluster serve`.
     pub model: String,
     /// File with the request (.csv, .tsv, .xlsx, .parquet, .json, .jsonl, .png, .jpg or .txt); `-` for standard input.
@@ -324,12 +327,12 @@ pub struct Predict {
     #[arg(long)]
     pub trust_code: bool,
     #[command(flatten)]
-    pub queued: Queued,
+    pub queued: AsyncRequestFlags,
 }
 
 /// Arguments of `cluster download`.
 #[derive(Debug, Args)]
-pub struct Download {
+pub struct DownloadArgs {
     /// A command, or another run.
     pub name: String,
     /// Folder to write; it must not exist yet [default: NAME in the current folder].
@@ -339,7 +342,7 @@ pub struct Download {
 
 /// Arguments of `cluster export`.
 #[derive(Debug, Args)]
-pub struct Export {
+pub struct ExportArgs {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// The output format.
@@ -357,7 +360,7 @@ pub struct Export {
 
 /// Arguments of `cluster import`.
 #[derive(Debug, Args)]
-pub struct Import {
+pub struct ImportArgs {
     /// A model on the Hugging Face hub as `hf://ORG/NAME[@REVISION][/FILE.gguf]`, a folder in the
     /// hub's layout (config.json, tokenizer.json, *.safetensors), or a .gguf file.
     pub path: PathBuf,
@@ -366,7 +369,7 @@ pub struct Import {
     pub name: Option<Name>,
     /// Convert the weights to this type [default: no conversion].
     #[arg(long, value_enum, value_name = "TYPE")]
-    pub weights: Option<Weights>,
+    pub weights: Option<WeightFormatArg>,
     /// Import the model even if its generation_config.json has unsupported settings.
     #[arg(long)]
     pub ignore_generation_config: bool,
@@ -374,7 +377,7 @@ pub struct Import {
 
 /// The types that `cluster import` can convert weights to.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Weights {
+pub enum WeightFormatArg {
     /// 32-bit floats.
     F32,
     /// 16-bit floats.
@@ -406,14 +409,14 @@ pub enum ExportFormat {
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
     /// Read data as a job would, and report what is used and what is left out.
-    Check(Check),
+    Check(DataCheckArgs),
     /// Convert text files into one file of tokens.
-    Pack(Pack),
+    Pack(DataPackArgs),
 }
 
 /// Arguments of `cluster data check`.
 #[derive(Debug, Args)]
-pub struct Check {
+pub struct DataCheckArgs {
     /// A job file, or the data itself: files, folders or s3:// URIs. The first is checked as
     /// training data, the others as validation data. NAME=PATH checks the data as channel NAME. If
     /// a folder has both training and test files, `train=` checks the training files and
@@ -430,7 +433,7 @@ pub struct Check {
 
 /// Arguments of `cluster data pack`.
 #[derive(Debug, Args)]
-pub struct Pack {
+pub struct DataPackArgs {
     /// Files and folders with text.
     pub inputs: Vec<PathBuf>,
     /// The file to write.
@@ -456,7 +459,7 @@ pub struct Pack {
 
 /// Arguments of `cluster algorithms`.
 #[derive(Debug, Args)]
-pub struct Algorithms {
+pub struct AlgorithmsArgs {
     /// The algorithm to describe [default: list all].
     pub name: Option<String>,
     /// Describe all algorithms in Markdown, as in docs/reference/algorithms.md.
@@ -466,7 +469,7 @@ pub struct Algorithms {
 
 /// Arguments of `cluster catalogue`.
 #[derive(Debug, Args)]
-pub struct Catalogue {
+pub struct CatalogueArgs {
     /// The entry to describe [default: list all].
     pub id: Option<String>,
     /// List only the entries of this task, such as text-generation.
@@ -484,13 +487,13 @@ pub struct Catalogue {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Asynchronous requests")]
 #[command(group = clap::ArgGroup::new("queue").multiple(true))]
-pub struct Queued {
+pub struct AsyncRequestFlags {
     /// Put the request into the endpoint's queue, and print its id. The input can be up to 1 GiB.
     #[arg(long = "async", conflicts_with_all = ["gpu", "stream"], group = "queue")]
     pub is_async: bool,
     /// Print the output of the request with this id.
     #[arg(long, value_name = "ID", conflicts_with_all = ["input", "text", "chat", "gpu", "backlog", "ttl", "timeout"], group = "queue")]
-    pub result: Option<Id>,
+    pub result: Option<RequestId>,
     /// List the unfinished requests.
     #[arg(long, conflicts_with_all = ["input", "text", "chat", "gpu", "wait", "output", "ttl", "timeout"], group = "queue")]
     pub backlog: bool,
@@ -502,8 +505,8 @@ pub struct Queued {
     pub output: Option<PathBuf>,
     /// The request fails if no replica has taken it within this time [default and limit: 6h].
     #[arg(long, value_name = "TIME", requires = "is_async")]
-    pub ttl: Option<Span>,
+    pub ttl: Option<TimeSpan>,
     /// The request fails if the model takes longer than this [default: 15m; limit: 1h].
     #[arg(long, value_name = "TIME", requires = "is_async")]
-    pub timeout: Option<Span>,
+    pub timeout: Option<TimeSpan>,
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use store::Credential;
 
 pub use self::folder::cluster_dir;
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 
 /// The file in a cluster's folder that describes how clients connect. It holds paths to secrets,
@@ -27,11 +27,11 @@ pub const LOGIN_FILE: &str = "login.json";
 /// The environment variable whose API key overrides the token or the login.
 pub const KEY_VARIABLE: &str = "COHORT_KEY";
 /// The name of the cluster's folder if --dir is not given. [`cluster_dir`] finds the one in use.
-pub const DIR_DEFAULT: &str = ".cohort";
+pub const DEFAULT_DIR: &str = ".cohort";
 
 /// The addresses, credentials and project with which the CLI reaches a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Access {
+pub struct ClusterAccess {
     /// Coordinators to try.
     pub coordinators: Vec<Address>,
     /// This client's certificates.
@@ -57,20 +57,23 @@ pub struct Access {
     pub key: Option<Secret>,
     /// Persists the addresses of newly discovered coordinators.
     #[serde(skip)]
-    pub book: AddressBook,
+    pub address_book: AddressBook,
 }
 
 /// Returns the folder in which a login is kept if --dir is not given.
 pub fn login_folder() -> Option<PathBuf> {
-    let folder = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+    let path_from_env =
+        |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
     Some(
-        folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?.join("cohort"),
+        path_from_env("XDG_CONFIG_HOME")
+            .or_else(|| Some(path_from_env("HOME")?.join(".config")))?
+            .join("cohort"),
     )
 }
 
 /// Parses an API key, ignoring surrounding whitespace, quotes and a byte order mark. `origin` names
 /// its source in error messages.
-pub fn key(text: &str, origin: &str) -> Result<Credential> {
+pub fn parse_api_key(text: &str, origin: &str) -> Result<Credential> {
     let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
     Credential::parse(text.trim_matches(is_noise)).ok_or_else(|| {
         CliError::usage(format!("{origin} is no key, or not a whole one"))
@@ -80,21 +83,21 @@ pub fn key(text: &str, origin: &str) -> Result<Credential> {
 
 /// Returns the store URI as the cluster's hosts see it, and the project for new records. Never
 /// fails, so that files can be checked without a cluster.
-pub async fn store_and_project(global: &Global) -> (String, String) {
-    let access = Access::find(global).map(|(access, _)| access).unwrap_or_default();
+pub async fn store_and_project(global: &GlobalArgs) -> (String, String) {
+    let access = ClusterAccess::find(global).map(|(access, _)| access).unwrap_or_default();
     if let Ok(Some(_)) = access.credential()
         && let Ok(client) = access.connect().await
-        && let Ok(rights) = client.whoami().await
+        && let Ok(permissions) = client.whoami().await
     {
-        return (rights.store_uri.clone(), rights.project().to_owned());
+        return (permissions.store_uri.clone(), permissions.project().to_owned());
     }
     (access.store_uri, access.project)
 }
 
 /// Returns the URI prefix for files whose location the user has not specified.
-pub async fn files(global: &Global) -> String {
+pub async fn default_files_uri(global: &GlobalArgs) -> String {
     let (store_uri, project) = store_and_project(global).await;
-    store::buckets::default_uri(&store_uri, &api::records::place(&project, ""))
+    store::buckets::default_uri(&store_uri, &api::records::project_folder(&project, ""))
 }
 
 /// Reads this process's cluster.toml. If the file sets `offline`, the process stays offline from
@@ -102,13 +105,13 @@ pub async fn files(global: &Global) -> String {
 pub fn read_config(path: &Path) -> Result<ClusterConfig> {
     let config = ClusterConfig::load(path)?;
     if config.cluster.offline {
-        api::outside::go_offline();
+        api::offline::go_offline();
     }
     Ok(config)
 }
 
 /// Returns the configuration that `--config` names, or the defaults.
-pub fn load_config(global: &Global) -> Result<ClusterConfig> {
+pub fn load_config(global: &GlobalArgs) -> Result<ClusterConfig> {
     crate::retired::warn_about_settings(global.config.as_deref(), &[]);
     match &global.config {
         Some(path) => read_config(path),
@@ -117,27 +120,27 @@ pub fn load_config(global: &Global) -> Result<ClusterConfig> {
 }
 
 /// Connects to the cluster that the command line names.
-pub async fn connect(global: &Global) -> Result<ClusterClient> {
-    let (access, _) = Access::find(global)?;
+pub async fn connect(global: &GlobalArgs) -> Result<ClusterClient> {
+    let (access, _) = ClusterAccess::find(global)?;
     access.connect().await
 }
 
-impl Access {
+impl ClusterAccess {
     /// Finds the cluster that the command line names.
-    pub fn find(global: &Global) -> Result<(Self, StoreSection)> {
+    pub fn find(global: &GlobalArgs) -> Result<(Self, StoreSection)> {
         let dir = cluster_dir(global);
         if let Some(path) = &global.config {
             let config = read_config(path)?;
             // If `cluster up` is running with this file, use the certificates that it generated.
-            let real = |file: &Path| file.canonicalize().ok();
+            let canonicalize = |file: &Path| file.canonicalize().ok();
             if !config.tls.is_enabled()
                 && let Ok(access) = Self::read(&dir)
-                && access.is_here()
+                && access.is_local()
                 && !access.is_stopped(global)
-                && access.config.as_deref().and_then(real) == real(path)
+                && access.config.as_deref().and_then(canonicalize) == canonicalize(path)
             {
                 let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
-                return Ok((access.chosen(global)?, store));
+                return Ok((access.with_overrides(global)?, store));
             }
 
             let access = Self {
@@ -149,48 +152,51 @@ impl Access {
                 pid: 0,
                 ..Self::default()
             }
-            .remembering(&config.cluster.dir)
-            .chosen(global)?;
+            .with_discovered_coordinators(&config.cluster.dir)
+            .with_overrides(global)?;
             let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
             return Ok((access, store));
         }
 
-        let is_unknown = global.dir.is_none() && !dir.join(CLIENT_FILE).exists();
-        let logins = [Some(dir.clone()), login_folder().filter(|_| is_unknown)];
-        let access = match logins.into_iter().flatten().find(|it| it.join(LOGIN_FILE).exists()) {
+        let has_no_local_cluster = global.dir.is_none() && !dir.join(CLIENT_FILE).exists();
+        let login_dirs = [Some(dir.clone()), login_folder().filter(|_| has_no_local_cluster)];
+        let access = match login_dirs.into_iter().flatten().find(|it| it.join(LOGIN_FILE).exists())
+        {
             Some(folder) => Self::read_file(&folder, LOGIN_FILE)?,
             None => Self::read(&dir)?,
         };
 
-        let access = access.chosen(global)?;
-        let store = access.store()?;
+        let access = access.with_overrides(global)?;
+        let store = access.store_config()?;
         Ok((access, store))
     }
 
     /// Returns this client's store settings. After a login, the store is reached through a
     /// coordinator, and otherwise directly.
-    pub fn store(&self) -> Result<StoreSection> {
+    pub fn store_config(&self) -> Result<StoreSection> {
         if self.store_uri.is_empty()
             && let Some(credential) = self.credential()?
         {
-            return Ok(store::through_coordinator(
+            return Ok(store::coordinator_store_config(
                 &self.coordinators,
                 &self.http,
                 &self.tls,
                 &credential,
             ));
         }
-        self.store_section()
+        self.host_store_config()
     }
 
     /// Returns the store settings that the cluster's hosts use.
-    fn store_section(&self) -> Result<StoreSection> {
+    fn host_store_config(&self) -> Result<StoreSection> {
         let config = self.config.as_deref().map(read_config).transpose()?.unwrap_or_default();
         Ok(StoreSection { uri: self.store_uri.clone(), ..config.store })
     }
 
     /// Finds the cluster, like [`Self::find`], and connects to it.
-    pub async fn connected(global: &Global) -> Result<(Self, StoreSection, ClusterClient)> {
+    pub async fn find_and_connect(
+        global: &GlobalArgs,
+    ) -> Result<(Self, StoreSection, ClusterClient)> {
         let (access, store) = Self::find(global)?;
         let client = access.connect().await?;
         Ok((access, store, client))
@@ -198,19 +204,19 @@ impl Access {
 
     /// Reads the [`CLIENT_FILE`] in a cluster's folder.
     pub fn read(dir: &Path) -> Result<Self> {
-        Ok(Self::read_file(dir, CLIENT_FILE)?.moved_to(dir))
+        Ok(Self::read_file(dir, CLIENT_FILE)?.with_relocated_paths(dir))
     }
 
     /// Points the token and store paths into `dir` if the cluster's folder has been moved or copied
     /// since `cluster up` last ran.
-    fn moved_to(mut self, dir: &Path) -> Self {
-        let former = self.token_file.parent().map(Path::to_owned).unwrap_or_default();
+    fn with_relocated_paths(mut self, dir: &Path) -> Self {
+        let previous_dir = self.token_file.parent().map(Path::to_owned).unwrap_or_default();
         let Ok(dir) = std::path::absolute(dir) else { return self };
-        let is_same = former.canonicalize().ok() == dir.canonicalize().ok();
-        if self.is_here() && !is_same && dir.join("raft").is_dir() && dir.join("token").is_file() {
-            let store = |folder: &Path| format!("file://{}", folder.join("store").display());
-            if self.store_uri == store(&former) {
-                self.store_uri = store(&dir);
+        let is_same = previous_dir.canonicalize().ok() == dir.canonicalize().ok();
+        if self.is_local() && !is_same && dir.join("raft").is_dir() && dir.join("token").is_file() {
+            let store_uri_in = |folder: &Path| format!("file://{}", folder.join("store").display());
+            if self.store_uri == store_uri_in(&previous_dir) {
+                self.store_uri = store_uri_in(&dir);
             }
             self.token_file = dir.join("token");
         }
@@ -218,10 +224,11 @@ impl Access {
     }
 
     /// Applies the key in [`KEY_VARIABLE`] and the `--project` option.
-    pub fn chosen(mut self, global: &Global) -> Result<Self> {
+    pub fn with_overrides(mut self, global: &GlobalArgs) -> Result<Self> {
         if let Some(text) = std::env::var_os(KEY_VARIABLE).filter(|text| !text.is_empty()) {
-            let key = key(&text.to_string_lossy(), KEY_VARIABLE)?;
-            (self.project, self.key) = (key.caller().project, Some(key.text()));
+            let key = parse_api_key(&text.to_string_lossy(), KEY_VARIABLE)?;
+            self.project = key.caller().project;
+            self.key = Some(key.to_token());
         }
         if let Some(project) = &global.project {
             self.project = project.to_string();
@@ -231,8 +238,8 @@ impl Access {
 
     fn read_file(dir: &Path, name: &str) -> Result<Self> {
         let path = dir.join(name);
-        let text = std::fs::read(&path).map_err(|error| {
-            let text = format!("no cluster in `{}`: `{name}`: {error}", dir.display());
+        let bytes = std::fs::read(&path).map_err(|error| {
+            let message = format!("no cluster in `{}`: `{name}`: {error}", dir.display());
             let hint = match dir.join("runs").is_dir() {
                 true => "the local runs are in the folder `runs` there: name one with --dir",
                 false => {
@@ -240,10 +247,11 @@ impl Access {
                      --config cluster.toml; `cluster submit --local` needs no cluster"
                 }
             };
-            CliError::new(ExitClass::Unavailable, text).with_hint(hint)
+            CliError::new(ExitClass::Unavailable, message).with_hint(hint)
         })?;
 
-        let access = serde_json::from_slice(&text).map(|access: Self| access.remembering(dir));
+        let access = serde_json::from_slice(&bytes)
+            .map(|access: Self| access.with_discovered_coordinators(dir));
         access.map_err(|error| {
             CliError::usage(format!("`{}` is damaged: {error}", path.display())).with_hint(
                 match name {
@@ -256,22 +264,22 @@ impl Access {
 
     /// Adds the coordinators that this host has discovered. A `cluster up` cluster needs none,
     /// because its coordinators never change.
-    fn remembering(mut self, dir: &Path) -> Self {
-        if !self.is_here() {
-            self.book = AddressBook::new(dir, &self.coordinators);
-            self.coordinators = self.book.addresses();
+    fn with_discovered_coordinators(mut self, dir: &Path) -> Self {
+        if !self.is_local() {
+            self.address_book = AddressBook::new(dir, &self.coordinators);
+            self.coordinators = self.address_book.addresses();
         }
         self
     }
 
     /// Returns whether this is a `cluster up` cluster on this machine.
-    pub fn is_here(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         self.pid != 0
     }
 
     /// Returns whether this is a `cluster up` cluster that is not running.
-    pub fn is_stopped(&self, global: &Global) -> bool {
-        self.is_here() && !is_running(&cluster_dir(global))
+    pub fn is_stopped(&self, global: &GlobalArgs) -> bool {
+        self.is_local() && !is_running(&cluster_dir(global))
     }
 
     /// Returns the cluster token, or the key that is used in its place.
@@ -297,9 +305,9 @@ impl Access {
 
     /// Encrypts a command's or webhook's secret. The cluster does the encryption if this client
     /// lacks the token or has selected a project.
-    pub async fn seal(&self, name: &str, value: &Secret) -> Result<String> {
+    pub async fn encrypt_secret(&self, name: &str, value: &Secret) -> Result<String> {
         if self.credential()?.is_some() || !self.project.is_empty() {
-            return Ok(self.connect().await?.seal(name, value).await?);
+            return Ok(self.connect().await?.encrypt_secret(name, value).await?);
         }
 
         let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
@@ -309,16 +317,22 @@ impl Access {
     /// Connects to the cluster, in the selected project.
     pub async fn connect(&self) -> Result<ClusterClient> {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
-        let client =
-            if self.is_here() { client } else { client.following_members(self.book.clone()) };
-        let client = client.printing_notices();
+        let client = if self.is_local() {
+            client
+        } else {
+            client.with_member_discovery(self.address_book.clone())
+        };
+        let client = client.with_notices();
 
         // A run may have a private view of its folder. A cluster that the run started itself shares
         // that view.
-        let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
-        let client = match std::env::var_os(api::protocol::environment::APART_VARIABLE) {
-            Some(own) if mounts(&self.pid.to_string()) != mounts("self") => {
-                client.in_run(Path::new(&own))
+        let mount_namespace =
+            |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+        let client = match std::env::var_os(api::protocol::environment::PRIVATE_DIR_VARIABLE) {
+            Some(run_folder)
+                if mount_namespace(&self.pid.to_string()) != mount_namespace("self") =>
+            {
+                client.with_isolated_folder(Path::new(&run_folder))
             }
             _ => client,
         };
@@ -335,21 +349,21 @@ pub(crate) fn free_run_folder(name: &str) -> PathBuf {
 
 /// Returns a local run's folder: the --dir folder if given, else the latest folder for this name if
 /// resuming, else a new one.
-pub(crate) fn local_run_folder(global: &Global, name: &str, resume: bool) -> PathBuf {
-    let existing = run_folders(name).take_while(|folder| resume && folder.exists());
+pub(crate) fn local_run_folder(global: &GlobalArgs, name: &str, resume: bool) -> PathBuf {
+    let existing_folders = run_folders(name).take_while(|folder| resume && folder.exists());
     // The folder `a-2` could belong to a run named `a-2`, rather than to the second run of `a`.
-    let is_of_other_name = |folder: &PathBuf| {
-        let runs = folder.join("store").join(store::keys::RUNS);
+    let belongs_to_other_name = |folder: &PathBuf| {
+        let runs = folder.join("store").join(store::keys::RUNS_FOLDER);
         runs.exists() && !runs.join(name).exists()
     };
-    let last = existing.filter(|folder| !is_of_other_name(folder)).last();
-    global.dir.clone().or(last).unwrap_or_else(|| free_run_folder(name))
+    let latest_folder = existing_folders.filter(|folder| !belongs_to_other_name(folder)).last();
+    global.dir.clone().or(latest_folder).unwrap_or_else(|| free_run_folder(name))
 }
 
 fn run_folders(name: &str) -> impl Iterator<Item = PathBuf> {
-    let numbered = (2u32..).map(move |number| format!("{name}-{number}"));
-    let names = std::iter::once(name.to_owned()).chain(numbered);
-    names.map(|name| Path::new(DIR_DEFAULT).join("runs").join(name))
+    let numbered_names = (2u32..).map(move |number| format!("{name}-{number}"));
+    let names = std::iter::once(name.to_owned()).chain(numbered_names);
+    names.map(|name| Path::new(DEFAULT_DIR).join("runs").join(name))
 }
 
 /// The process that runs the cluster holds a lock on this file.

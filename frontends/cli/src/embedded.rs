@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, Member, TlsSection};
+use api::config::{ClusterConfig, CoordinatorMember, TlsSection};
 use api::protocol::app::PORT_FILE_VARIABLE;
 use api::protocol::data_plane::DataPlane;
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{ExitClass, Name, NodeId};
 use client::ClusterClient;
 use coordinator::{Coordinator, CoordinatorOptions};
@@ -19,28 +19,30 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use worker::{Worker, WorkerOptions};
 
-use crate::args::Global;
-use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
-use crate::context::{Access, CLIENT_FILE, LOCK_FILE};
-use crate::error::{CliError, Context, Result};
-use crate::processes::own_program;
+use crate::args::GlobalArgs;
+use crate::certificates::{
+    CertificateAuthority, create_private_folder, ensure_token, write_private,
+};
+use crate::context::{CLIENT_FILE, ClusterAccess, LOCK_FILE};
+use crate::error::{CliError, ErrorContext, Result};
+use crate::processes::current_binary;
 use crate::signals::Signals;
 use crate::task_handlers::validate_job;
-use crate::{fronts, waiting};
+use crate::{frontends, waiting};
 
 /// This file exists from when the cluster is asked to stop until it has stopped.
 pub const STOPPING_FILE: &str = "stopping";
 /// A process holds a lock on this file while it uses the cluster's records.
 const RECORDS_LOCK_FILE: &str = "records.lock";
 /// How often to check whether a lock is free.
-const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Attempts to lock the cluster. One is not enough, because `is_running` holds the lock briefly.
 const LOCK_ATTEMPTS: u32 = 10;
 /// Attempts to lock the records, for about a minute.
-const RECORDS_ATTEMPTS: u32 = 3_000;
+const RECORDS_LOCK_ATTEMPTS: u32 = 3_000;
 
 /// The distance from a coordinator's port to its HTTP port, as from 7070 to 7080.
-const HTTP_OFFSET: u16 = 10;
+const HTTP_PORT_OFFSET: u16 = 10;
 
 /// Extra time for a shutdown, after the time that ranks have to stop. In this time, workers kill
 /// the remaining ranks and report the last events and log lines.
@@ -65,7 +67,7 @@ pub struct EmbeddedOptions {
     /// Port of the first coordinator. 0 chooses free ports.
     pub port: u16,
     /// Whether the cluster starts only so that its records can be read.
-    pub is_reader: bool,
+    pub is_read_only: bool,
     /// Whether the cluster stops when one command's work is done.
     pub is_temporary: bool,
 }
@@ -73,7 +75,7 @@ pub struct EmbeddedOptions {
 impl EmbeddedOptions {
     /// Returns options for one coordinator and one worker on free ports, for a single job or
     /// command.
-    pub fn local(global: &Global, dir: PathBuf, config: ClusterConfig, slots: u32) -> Self {
+    pub fn local(global: &GlobalArgs, dir: PathBuf, config: ClusterConfig, slots: u32) -> Self {
         let config_file = global.config.clone();
         Self {
             dir,
@@ -84,29 +86,29 @@ impl EmbeddedOptions {
             slots,
             endpoint_slots: 0,
             port: 0,
-            is_reader: false,
+            is_read_only: false,
             is_temporary: true,
         }
     }
 
     /// Returns options that start only a stopped cluster's coordinators, to read its records.
-    pub fn reader(dir: PathBuf, access: &Access) -> Result<Self> {
+    pub fn read_only(dir: PathBuf, access: &ClusterAccess) -> Result<Self> {
         let config_file = access.config.clone();
         let config = config_file.as_deref().map(crate::context::read_config).transpose()?;
         let coordinators = access.coordinators.len() as u32;
         for node in 1..=coordinators {
             let log = dir.join(format!("raft/n{node}/raft.redb"));
             if !log.exists() {
-                let text =
+                let message =
                     format!("the records of coordinator {node} are missing: `{}`", log.display());
-                return Err(CliError::new(ExitClass::Corrupt, text));
+                return Err(CliError::new(ExitClass::Corrupt, message));
             }
         }
 
         let mut config = config.unwrap_or_default();
         // Reading must not change anything: the jobs of lost workers stay as they are, and nothing expires.
-        config.coordinator.grace_period = Span::seconds(24 * 3600);
-        config.coordinator.retention = Span::seconds(0);
+        config.coordinator.grace_period = TimeSpan::seconds(24 * 3600);
+        config.coordinator.retention = TimeSpan::seconds(0);
         Ok(Self {
             dir,
             config,
@@ -116,38 +118,38 @@ impl EmbeddedOptions {
             slots: 0,
             endpoint_slots: 0,
             port: 0,
-            is_reader: true,
+            is_read_only: true,
             is_temporary: true,
         })
     }
 }
 
 /// A cluster that is running inside this process.
-pub struct Embedded {
+pub struct EmbeddedCluster {
     /// How clients reach the cluster.
-    pub access: Access,
+    pub access: ClusterAccess,
     /// The cluster's effective settings.
     pub config: ClusterConfig,
-    workers: Parts,
-    coordinators: Parts,
+    workers: NodeGroup,
+    coordinators: NodeGroup,
     _locks: Vec<Flock<File>>,
 }
 
 /// The tasks that run either all coordinators or all workers, which stop together.
-struct Parts {
-    running: JoinSet<Result<()>>,
+struct NodeGroup {
+    tasks: JoinSet<Result<()>>,
     shutdown: CancellationToken,
 }
 
-impl Parts {
+impl NodeGroup {
     fn new() -> Self {
-        Self { running: JoinSet::new(), shutdown: CancellationToken::new() }
+        Self { tasks: JoinSet::new(), shutdown: CancellationToken::new() }
     }
 
     /// Waits until a node fails, ignoring nodes that exit without an error.
-    async fn failed(&mut self) -> CliError {
+    async fn wait_for_failure(&mut self) -> CliError {
         loop {
-            match self.running.join_next().await {
+            match self.tasks.join_next().await {
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(error))) => return error,
                 Some(Err(panic)) => {
@@ -159,54 +161,56 @@ impl Parts {
     }
 
     /// Stops all nodes and waits for them to exit. Returns the first error.
-    async fn stop(mut self, what: &str, limit: Duration) -> Result<()> {
+    async fn stop(mut self, description: &str, timeout: Duration) -> Result<()> {
         self.shutdown.cancel();
-        let mut first = Ok(());
-        let drained = tokio::time::timeout(limit, async {
-            while let Some(ended) = self.running.join_next().await {
-                if let (Ok(Err(error)), true) = (ended, first.is_ok()) {
-                    first = Err(error);
+        let mut first_error = Ok(());
+        let join_all = tokio::time::timeout(timeout, async {
+            while let Some(result) = self.tasks.join_next().await {
+                if let (Ok(Err(error)), true) = (result, first_error.is_ok()) {
+                    first_error = Err(error);
                 }
             }
         });
 
-        if drained.await.is_err() {
-            return Err(CliError::internal(format!("{what} did not stop within {limit:?}")));
+        if join_all.await.is_err() {
+            return Err(CliError::internal(format!(
+                "{description} did not stop within {timeout:?}"
+            )));
         }
-        first
+        first_error
     }
 }
 
-impl Embedded {
+impl EmbeddedCluster {
     /// Starts the cluster. Binds the ports and locks the folder before it writes any file, so that
     /// a failed start does not damage a cluster that already runs there.
     pub async fn start(options: EmbeddedOptions) -> Result<Self> {
-        let dir = absolute(&options.dir)?;
+        let dir = absolute_path(&options.dir)?;
         if std::env::var_os(PORT_FILE_VARIABLE)
             .is_some_and(|it| Path::new(&it).parent() == Some(&*dir))
         {
-            let text =
+            let message =
                 format!("this notebook reaches its cluster through the folder `{}`", dir.display());
-            return Err(CliError::usage(text)
+            return Err(CliError::usage(message)
                 .with_hint("for another cluster, choose another folder with --dir"));
         }
 
         if options.config_file.is_none()
-            && !options.is_reader
-            && !api::outside::is_offline()
+            && !options.is_read_only
+            && !api::offline::is_offline()
             && ClusterConfig::load(Path::new("cluster.toml")).is_ok_and(|it| it.cluster.offline)
         {
             eprintln!(
                 "warning: this cluster is not offline, because ./cluster.toml only counts with `--config cluster.toml`"
             );
         }
-        if !options.is_reader {
+        if !options.is_read_only {
             warn_about_unused_tls(&options.config.tls, &dir, options.is_temporary);
         }
 
-        let listeners = bind(options.coordinators, options.port)?;
-        make_private_folder(&dir)?;
-        let locks = lock(&dir, options.is_reader).await?;
+        let listeners = bind_listeners(options.coordinators, options.port)?;
+        create_private_folder(&dir)?;
+        let locks = lock_cluster_folder(&dir, options.is_read_only).await?;
         // Check the format before touching the store and the workers' folders, which a newer
         // release may also have changed.
         for node in 1..=options.coordinators {
@@ -221,57 +225,62 @@ impl Embedded {
         config.cluster.token_file = dir.join("token");
         ensure_token(&config.cluster.token_file)?;
 
-        let authority = Authority::open(&dir.join("tls"))?;
-        let listen = config.http.listen.ip();
-        let reached = if listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen };
-        let names = Vec::from_iter((!listen.is_loopback()).then(|| reached.to_string()));
+        let authority = CertificateAuthority::open(&dir.join("tls"))?;
+        let listen_ip = config.http.listen.ip();
+        let reachable_ip =
+            if listen_ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen_ip };
+        let names = Vec::from_iter((!listen_ip.is_loopback()).then(|| reachable_ip.to_string()));
         config.tls = authority.issue("host", &names)?;
 
         config.store.uri = config.store_uri();
         probe_store(&config).await?;
         probe_data_plane(&config)?;
 
-        config.coordinator.members = members(&listeners)?;
+        config.coordinator.members = raft_members(&listeners)?;
         if options.port == 0 {
             config.http.listen.set_port(0);
         } else if config.http.listen == ClusterConfig::default().http.listen {
-            config.http.listen.set_port(options.port.checked_add(HTTP_OFFSET).unwrap_or(0));
+            config.http.listen.set_port(options.port.checked_add(HTTP_PORT_OFFSET).unwrap_or(0));
         }
 
-        let access = Access {
+        let access = ClusterAccess {
             coordinators: config.coordinator.addresses(),
             tls: authority.issue("client", &[])?,
             token_file: config.cluster.token_file.clone(),
             store_uri: config.store.uri.clone(),
-            config: options.config_file.as_deref().map(absolute).transpose()?,
+            config: options.config_file.as_deref().map(absolute_path).transpose()?,
             pid: std::process::id(),
-            ..Access::default()
+            ..ClusterAccess::default()
         };
 
-        let mut embedded = Self {
+        let mut cluster = Self {
             access,
             config,
-            workers: Parts::new(),
-            coordinators: Parts::new(),
+            workers: NodeGroup::new(),
+            coordinators: NodeGroup::new(),
             _locks: locks,
         };
-        embedded.start_coordinators(listeners, options.is_reader)?;
-        embedded.start_workers(
+        cluster.start_coordinators(listeners, options.is_read_only)?;
+        cluster.start_workers(
             options.workers,
             options.slots,
             options.endpoint_slots,
             options.is_temporary,
         )?;
 
-        if !options.is_reader {
-            let document = serde_json::to_vec_pretty(&embedded.access)
+        if !options.is_read_only {
+            let document = serde_json::to_vec_pretty(&cluster.access)
                 .or_internal("cannot describe the cluster")?;
             write_private(&dir.join(CLIENT_FILE), &document)?;
         }
-        Ok(embedded)
+        Ok(cluster)
     }
 
-    fn start_coordinators(&mut self, listeners: Vec<TcpListener>, is_reader: bool) -> Result<()> {
+    fn start_coordinators(
+        &mut self,
+        listeners: Vec<TcpListener>,
+        is_read_only: bool,
+    ) -> Result<()> {
         let token = self.access.token()?;
         for (index, listener) in listeners.into_iter().enumerate() {
             let mut config = self.config.clone();
@@ -285,24 +294,24 @@ impl Embedded {
                 config.http.apps_port = config.http.apps_port.saturating_add(index as u16);
             }
 
-            let keys = store::SigningKeys::of_token(token.clone());
-            let (fronts, handlers) = match is_reader {
+            let keys = store::SigningKeys::from_token(token.clone());
+            let (frontends, handlers) = match is_read_only {
                 true => Default::default(),
-                false => fronts::start(&config, &self.access.coordinators, &keys)?,
+                false => frontends::build_frontends(&config, &self.access.coordinators, &keys)?,
             };
             let options = CoordinatorOptions {
-                fronts,
+                frontends,
                 handlers,
                 config,
                 keys,
-                validate: Arc::new(validate_job),
+                validate_job: Arc::new(validate_job),
                 listener: Some(listener),
-                is_active: !is_reader,
+                is_active: !is_read_only,
             };
 
             let shutdown = self.coordinators.shutdown.clone();
             let run = async move { Ok(Coordinator::run(options, shutdown).await?) };
-            self.coordinators.running.spawn(run);
+            self.coordinators.tasks.spawn(run);
         }
         Ok(())
     }
@@ -314,7 +323,7 @@ impl Embedded {
         endpoint_slots: u32,
         is_temporary: bool,
     ) -> Result<()> {
-        let program = own_program()?;
+        let binary = current_binary()?;
         for index in 1..=workers {
             let name: Name = format!("w{index}").parse()?;
             let options = WorkerOptions {
@@ -326,13 +335,13 @@ impl Embedded {
                 endpoint_slots,
                 coordinators: self.access.coordinators.clone(),
                 token: self.access.token()?,
-                program: program.clone(),
+                binary_path: binary.clone(),
                 config_file: self.access.config.clone(),
                 is_temporary,
             };
             let shutdown = self.workers.shutdown.clone();
             let run = async move { Ok(Worker::run(options, shutdown).await?) };
-            self.workers.running.spawn(run);
+            self.workers.tasks.spawn(run);
         }
         Ok(())
     }
@@ -342,29 +351,29 @@ impl Embedded {
     pub async fn run<T>(
         options: EmbeddedOptions,
         signals: &mut Signals,
-        work: impl AsyncFnOnce(Access, ClusterClient, &mut Signals) -> Result<T>,
+        work: impl AsyncFnOnce(ClusterAccess, ClusterClient, &mut Signals) -> Result<T>,
     ) -> Result<T> {
-        let mut embedded = signals.or_exit(Self::start(options)).await?;
-        let access = embedded.access.clone();
+        let mut cluster = signals.or_exit(Self::start(options)).await?;
+        let access = cluster.access.clone();
 
-        let worked = async {
+        let work_future = async {
             let client = access.connect().await?;
             work(access, client, signals).await
         };
-        let ended = tokio::select! {
-            ended = worked => ended,
-            error = embedded.failed() => Err(error),
+        let result = tokio::select! {
+            result = work_future => result,
+            error = cluster.wait_for_failure() => Err(error),
         };
 
-        let stopped = signals.or_exit(embedded.stop()).await;
-        ended.and_then(|done| stopped.map(|()| done))
+        let stop_result = signals.or_exit(cluster.stop()).await;
+        result.and_then(|value| stop_result.map(|()| value))
     }
 
     /// Waits until a coordinator or worker fails.
-    pub async fn failed(&mut self) -> CliError {
+    pub async fn wait_for_failure(&mut self) -> CliError {
         tokio::select! {
-            error = self.workers.failed() => error,
-            error = self.coordinators.failed() => error,
+            error = self.workers.wait_for_failure() => error,
+            error = self.coordinators.wait_for_failure() => error,
         }
     }
 
@@ -372,15 +381,15 @@ impl Embedded {
     /// coordinators can record the last checkpoints. Jobs continue from these when the cluster runs
     /// again.
     pub async fn stop(self) -> Result<()> {
-        let limit = self.config.worker.stop_timeout.0 + STOP_MARGIN;
-        let stopping = self.config.cluster.dir.join(STOPPING_FILE);
+        let timeout = self.config.worker.stop_timeout.0 + STOP_MARGIN;
+        let stopping_file = self.config.cluster.dir.join(STOPPING_FILE);
         // A full disk must not keep the cluster from stopping.
-        let _ = File::create(&stopping);
+        let _ = File::create(&stopping_file);
 
-        let workers = self.workers.stop("the workers", limit).await;
+        let workers = self.workers.stop("the workers", timeout).await;
         coordinator::finish_publishing(STOP_MARGIN).await;
         let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
-        let _ = std::fs::remove_file(stopping);
+        let _ = std::fs::remove_file(stopping_file);
         workers.and(coordinators)
     }
 }
@@ -388,25 +397,28 @@ impl Embedded {
 /// Locks a cluster's folder for this process. The kernel releases the locks when the process ends,
 /// even after a crash. A read-only cluster locks only the records, and other processes wait for it
 /// to finish.
-async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
-    let running = match is_reader {
+async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<Vec<Flock<File>>> {
+    let cluster_lock = match is_read_only {
         true => None,
         false => Some(
-            wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?.ok_or_else(|| already_runs(dir))?,
+            wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS)
+                .await?
+                .ok_or_else(|| already_running_error(dir))?,
         ),
     };
 
     // A read-only cluster tries only once. Its caller then checks whether the real cluster has
     // started.
-    let attempts = if is_reader { 1 } else { RECORDS_ATTEMPTS };
-    let locking = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
-    let records =
-        waiting::announce("another command that reads this cluster's records", locking).await?;
-    let records = records.ok_or_else(|| {
-        let text = format!("another command reads the records in `{}`", dir.display());
-        CliError::new(ExitClass::Conflict, text).with_hint("try again when it has ended")
+    let attempts = if is_read_only { 1 } else { RECORDS_LOCK_ATTEMPTS };
+    let lock_future = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
+    let records_lock =
+        waiting::announce_if_slow("another command that reads this cluster's records", lock_future)
+            .await?;
+    let records_lock = records_lock.ok_or_else(|| {
+        let message = format!("another command reads the records in `{}`", dir.display());
+        CliError::new(ExitClass::Conflict, message).with_hint("try again when it has ended")
     })?;
-    Ok(running.into_iter().chain([records]).collect())
+    Ok(cluster_lock.into_iter().chain([records_lock]).collect())
 }
 
 /// Takes the lock, or returns `None` if another process still holds it after `attempts` tries.
@@ -415,7 +427,7 @@ async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<F
         if let Some(lock) = try_lock(dir, name)? {
             return Ok(Some(lock));
         }
-        tokio::time::sleep(LOCK_INTERVAL).await;
+        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
     }
     Ok(None)
 }
@@ -434,10 +446,11 @@ fn try_lock(dir: &Path, name: &str) -> Result<Option<Flock<File>>> {
     }
 }
 
-fn already_runs(dir: &Path) -> CliError {
-    let holder = Access::read(dir).map_or(String::new(), |a| format!(" (process {})", a.pid));
-    let text = format!("a cluster is already running in `{}`{holder}", dir.display());
-    CliError::new(ExitClass::Conflict, text)
+fn already_running_error(dir: &Path) -> CliError {
+    let holder =
+        ClusterAccess::read(dir).map_or(String::new(), |a| format!(" (process {})", a.pid));
+    let message = format!("a cluster is already running in `{}`{holder}", dir.display());
+    CliError::new(ExitClass::Conflict, message)
         .with_hint("use that cluster without --local, or choose another folder with --dir")
 }
 
@@ -463,9 +476,10 @@ pub fn unreadable_tls_files(tls: &TlsSection) -> Vec<String> {
 /// Warns that `[tls]` is ignored, because an embedded cluster issues its own certificates. Missing
 /// files are not an error, because earlier releases started anyway.
 fn warn_about_unused_tls(tls: &TlsSection, dir: &Path, is_temporary: bool) {
-    let own_folder = dir.join("tls");
-    let is_own = std::path::absolute(&tls.ca).is_ok_and(|ca| ca.starts_with(&own_folder));
-    if !tls.is_enabled() || is_own {
+    let generated_tls_dir = dir.join("tls");
+    let uses_generated_certificates =
+        std::path::absolute(&tls.ca).is_ok_and(|ca| ca.starts_with(&generated_tls_dir));
+    if !tls.is_enabled() || uses_generated_certificates {
         return;
     }
 
@@ -476,43 +490,43 @@ fn warn_about_unused_tls(tls: &TlsSection, dir: &Path, is_temporary: bool) {
     if !is_temporary || !problems.is_empty() {
         eprintln!(
             "warning: [tls] is only for `cluster coordinator` and `cluster worker`; this cluster uses its own certificates in `{}`",
-            own_folder.display()
+            generated_tls_dir.display()
         );
     }
 }
 
 /// Returns an error if ranks could not use the certificates and addresses.
 pub fn probe_data_plane(config: &ClusterConfig) -> Result<()> {
-    trainer::tcp_options(&DataPlane::of(config))?;
+    trainer::tcp_options(&DataPlane::from_config(config))?;
     Ok(())
 }
 
-fn absolute(path: &Path) -> Result<PathBuf> {
+fn absolute_path(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).or_usage(format!("cannot use `{}`", path.display()))
 }
 
-fn bind(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
+fn bind_listeners(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
     if ![1, 3, 5].contains(&coordinators) {
-        let text = format!("--coordinators {coordinators}: expected 1, 3 or 5");
-        return Err(CliError::usage(text)
+        let message = format!("--coordinators {coordinators}: expected 1, 3 or 5");
+        return Err(CliError::usage(message)
             .with_hint("an even number tolerates no more failures than the next smaller odd one"));
     }
 
     (0..coordinators)
         .map(|index| {
-            let wanted = if port == 0 { Some(0) } else { port.checked_add(index as u16) };
-            let wanted = wanted.ok_or_else(|| {
-                let last = u16::MAX - (coordinators as u16 - 1);
+            let listen_port = if port == 0 { Some(0) } else { port.checked_add(index as u16) };
+            let listen_port = listen_port.ok_or_else(|| {
+                let max_port = u16::MAX - (coordinators as u16 - 1);
                 CliError::usage(format!(
-                    "--port {port}: expected at most {last}, as each of the {coordinators} \
+                    "--port {port}: expected at most {max_port}, as each of the {coordinators} \
                      coordinators needs a port"
                 ))
             })?;
 
-            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, wanted));
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, listen_port));
             let listener = TcpListener::bind(address).map_err(|error| {
-                let text = format!("cannot listen on {address}: {error}");
-                CliError::new(ExitClass::Unavailable, text).with_hint(
+                let message = format!("cannot listen on {address}: {error}");
+                CliError::new(ExitClass::Unavailable, message).with_hint(
                     "another cluster may be running: stop it, or choose another port with --port",
                 )
             })?;
@@ -522,10 +536,10 @@ fn bind(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
         .collect()
 }
 
-fn members(listeners: &[TcpListener]) -> Result<Vec<Member>> {
+fn raft_members(listeners: &[TcpListener]) -> Result<Vec<CoordinatorMember>> {
     let member = |(node, listener): (u64, &TcpListener)| {
         let address = listener.local_addr().or_internal("a listener has no address")?;
-        Ok(Member { node: NodeId(node), address: address.into() })
+        Ok(CoordinatorMember { node: NodeId(node), address: address.into() })
     };
     (1..).zip(listeners).map(member).collect()
 }

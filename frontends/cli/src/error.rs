@@ -12,7 +12,7 @@ pub struct CliError {
     class: ExitClass,
     message: String,
     hint: Option<String>,
-    in_result: bool,
+    is_in_result: bool,
 }
 
 /// The result type of every command.
@@ -21,7 +21,7 @@ pub type Result<T, E = CliError> = std::result::Result<T, E>;
 impl CliError {
     /// Creates an error whose `class` determines the exit code.
     pub fn new(class: ExitClass, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), hint: None, in_result: false }
+        Self { class, message: message.into(), hint: None, is_in_result: false }
     }
 
     /// Creates an error for a mistake in the command line or a file.
@@ -43,7 +43,7 @@ impl CliError {
 
     /// Changes the message, for example to say where the mistake is.
     #[must_use]
-    pub fn reworded(mut self, change: impl FnOnce(&str) -> String) -> Self {
+    pub fn map_message(mut self, change: impl FnOnce(&str) -> String) -> Self {
         self.message = change(&self.message);
         self
     }
@@ -51,14 +51,14 @@ impl CliError {
     /// Marks an error that the printed result already contains. With --json it is not printed
     /// again, so that the result stays the last line.
     #[must_use]
-    pub fn told_by_result(mut self) -> Self {
-        self.in_result = true;
+    pub fn mark_reported_in_result(mut self) -> Self {
+        self.is_in_result = true;
         self
     }
 
     /// Returns whether the printed result already contains the error.
-    pub fn is_told_by_result(&self) -> bool {
-        self.in_result
+    pub fn is_reported_in_result(&self) -> bool {
+        self.is_in_result
     }
 
     /// Returns the message without the hint.
@@ -89,21 +89,21 @@ impl fmt::Display for CliError {
 
 /// Converts an error to a [`CliError`] with a context prefix, as in "cannot read `x`: no such
 /// file".
-pub trait Context<T> {
+pub trait ErrorContext<T> {
     /// Reports the error as a mistake in the command line, a file or a value.
-    fn or_usage(self, tried: impl fmt::Display) -> Result<T>;
+    fn or_usage(self, context: impl fmt::Display) -> Result<T>;
 
     /// Reports the error as an internal failure.
-    fn or_internal(self, tried: impl fmt::Display) -> Result<T>;
+    fn or_internal(self, context: impl fmt::Display) -> Result<T>;
 }
 
-impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
-    fn or_usage(self, tried: impl fmt::Display) -> Result<T> {
-        self.map_err(|error| CliError::usage(format!("{tried}: {error}")))
+impl<T, E: fmt::Display> ErrorContext<T> for std::result::Result<T, E> {
+    fn or_usage(self, context: impl fmt::Display) -> Result<T> {
+        self.map_err(|error| CliError::usage(format!("{context}: {error}")))
     }
 
-    fn or_internal(self, tried: impl fmt::Display) -> Result<T> {
-        self.map_err(|error| CliError::internal(format!("{tried}: {error}")))
+    fn or_internal(self, context: impl fmt::Display) -> Result<T> {
+        self.map_err(|error| CliError::internal(format!("{context}: {error}")))
     }
 }
 
@@ -142,15 +142,15 @@ from_errors!(
     planner::PlanError,
 );
 
-impl From<requests::Error> for CliError {
-    fn from(requests::Error { class, message, hint }: requests::Error) -> Self {
-        Self { class, message, hint, in_result: false }
+impl From<requests::RequestError> for CliError {
+    fn from(requests::RequestError { class, message, hint }: requests::RequestError) -> Self {
+        Self { class, message, hint, is_in_result: false }
     }
 }
 
 impl From<store::StoreError> for CliError {
     fn from(error: store::StoreError) -> Self {
-        requests::Error::from(error).into()
+        requests::RequestError::from(error).into()
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use api::ExitClass;
 use api::protocol::events::{JobEvent, StepMetrics};
-use api::queue::Waiting;
-use api::records::{Failure, JobStatus, Phase};
-use api::rules::{RuleState, Verdict};
-use client::{ClusterClient, Entry, Waits};
+use api::queue::QueueEntry;
+use api::records::{GenerationFailure, JobStatus, Phase};
+use api::rules::{RuleState, RuleVerdict};
+use client::{ClusterClient, ListEntry, WaitReasons};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -24,24 +24,24 @@ use crate::{output, waiting};
 /// Shortest time between two printed steps, so that log files stay short.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to ask the leader why work is waiting.
-const WAITS_INTERVAL: Duration = Duration::from_secs(2);
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shows a job's events until it ends, and returns its last status.
-pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
+pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
     let mut events = client.watch(job).await?;
-    let mut view = View::new(json);
-    let mut last: Option<JobStatus> = None;
+    let mut view = ProgressView::new(json);
+    let mut last_status: Option<JobStatus> = None;
 
     loop {
-        let queued = last.as_mut().filter(|status| status.phase == Phase::Queued);
+        let queued_status = last_status.as_mut().filter(|status| status.phase == Phase::Queued);
         let event = tokio::select! {
             event = events.next() => event,
-            why = next_reason(client, job), if queued.is_some() => {
-                if let Some(status) = queued.filter(|status| status.reason != why.reason) {
-                    status.reason.clone_from(&why.reason);
+            queue_entry = poll_queue_entry(client, job), if queued_status.is_some() => {
+                if let Some(status) = queued_status.filter(|status| status.reason != queue_entry.reason) {
+                    status.reason.clone_from(&queue_entry.reason);
                     view.show_status(status);
                     if json {
-                        print_waiting(&why.kind, why.id.as_str(), &why.reason, None);
+                        print_waiting(&queue_entry.kind, queue_entry.id.as_str(), &queue_entry.reason, None);
                     }
                 }
                 continue;
@@ -52,42 +52,55 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
         view.show(&event);
         if let JobEvent::Status(status) = event {
             for (index, report) in status.data.iter().enumerate() {
-                let known = last.as_ref().and_then(|last| last.data.get(index));
-                if known != Some(report) {
+                let previous_report = last_status.as_ref().and_then(|last| last.data.get(index));
+                if previous_report != Some(report) {
                     // A report can gain a warning at the end of the job. Print only the new part.
-                    let (text, known) = (report.to_string(), known.map(|it| format!("{it}\n  ")));
-                    view.say(known.and_then(|it| text.strip_prefix(&it)).unwrap_or(&text));
+                    let text = report.to_string();
+                    let printed_prefix = previous_report.map(|it| format!("{it}\n  "));
+                    view.print_line(
+                        printed_prefix.and_then(|it| text.strip_prefix(&it)).unwrap_or(&text),
+                    );
                 }
             }
 
-            let known = last.as_ref().and_then(|last| last.warning.as_ref());
-            if let Some(warning) = status.warning.as_ref().filter(|it| Some(*it) != known) {
-                view.say(&format!("warning: {warning}"));
+            let previous_warning = last_status.as_ref().and_then(|last| last.warning.as_ref());
+            if let Some(warning) =
+                status.warning.as_ref().filter(|it| Some(*it) != previous_warning)
+            {
+                view.print_line(&format!("warning: {warning}"));
             }
 
             // Skip the rule that stopped the job, because the status reason already includes its
             // evidence.
-            let is_news = |verdict: &&Verdict| {
+            let is_new_finding = |verdict: &&RuleVerdict| {
                 matches!(verdict.state, RuleState::Found | RuleState::Unjudged)
                     && status.stopped_by.as_ref() != Some(&verdict.rule)
-                    && last.as_ref().is_none_or(|last| !last.rules.contains(verdict))
+                    && last_status.as_ref().is_none_or(|last| !last.rules.contains(verdict))
             };
-            status.rules.iter().filter(is_news).for_each(|verdict| view.say(&verdict.to_string()));
+            status
+                .rules
+                .iter()
+                .filter(is_new_finding)
+                .for_each(|verdict| view.print_line(&verdict.to_string()));
 
-            let ended = status.phase.is_terminal();
-            if ended && !status.not_finite.is_empty() {
-                let values = api::metrics::join(Default::default(), &status.not_finite);
-                view.say(&format!("not finite at the end: {}", output::metrics(&values)));
+            let is_finished = status.phase.is_terminal();
+            if is_finished && !status.non_finite_metrics.is_empty() {
+                let values =
+                    api::metrics::merge_non_finite(Default::default(), &status.non_finite_metrics);
+                view.print_line(&format!(
+                    "not finite at the end: {}",
+                    output::format_metrics(&values)
+                ));
             }
-            last = Some(*status);
-            if ended {
+            last_status = Some(*status);
+            if is_finished {
                 break;
             }
         }
     }
 
     view.finish();
-    last.filter(|status| status.phase.is_terminal()).ok_or_else(|| {
+    last_status.filter(|status| status.phase.is_terminal()).ok_or_else(|| {
         let text = format!("the connection closed before job `{job}` ended");
         CliError::new(ExitClass::Unavailable, text)
             .with_hint(format!("the job continues: `cluster follow {job}` shows its progress"))
@@ -109,25 +122,30 @@ async fn print_throttled(mut lines: watch::Receiver<String>) -> Infallible {
 
 /// Shows the progress of a record that is not a workload, such as a search, and returns the record
 /// once it ends. With `json`, each change is printed as an event.
-pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) -> Result<Entry> {
+pub async fn follow_record(
+    client: &ClusterClient,
+    kind: &str,
+    id: &str,
+    json: bool,
+) -> Result<ListEntry> {
     let bar = if json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     set_template(&bar, "  [{bar:24}] {percent}% {wide_msg}");
     let (latest_line, lines) = watch::channel(String::new());
     let mut previous = String::new();
     #[allow(clippy::borrowed_box, reason = "the type of the watched records")]
-    let has_ended = |record: &Box<RawValue>| {
-        let Ok(Entry { row, .. }) = Entry::new(kind.to_owned(), record.clone()) else {
+    let update_and_check_finished = |record: &Box<RawValue>| {
+        let Ok(ListEntry { row, .. }) = ListEntry::new(kind.to_owned(), record.clone()) else {
             return true;
         };
         let [done, total] = ["done", "total"].map(|it| row.columns.get(it)?.as_u64());
-        let text = output::cell(&sentence(row.phase, &row.reason));
+        let text = output::sanitize(&format_status(row.phase, &row.reason));
         bar.set_length(total.unwrap_or(1).max(1));
         bar.set_position(done.unwrap_or(0));
         bar.set_message(text.clone());
 
         if text != previous {
             if json {
-                output::json(&json!({
+                output::print_json(&json!({
                     "event": "progress", "phase": row.phase, "reason": row.reason, "done": done, "total": total,
                 }));
             } else if bar.is_hidden() && row.phase == Phase::Queued {
@@ -141,29 +159,29 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
         row.ended_ms.is_some()
     };
 
-    let ended = tokio::select! {
-        ended = client.wait_until(kind, id, has_ended) => ended?,
-        never = tell_wait(client, &bar, kind, id, json) => match never {},
+    let final_record = tokio::select! {
+        result = client.wait_until(kind, id, update_and_check_finished) => result?,
+        never = report_wait_reasons(client, &bar, kind, id, json) => match never {},
         never = print_throttled(lines) => match never {},
     };
 
     bar.finish_and_clear();
-    let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
-    Ok(Entry::new(kind.to_owned(), ended.ok_or_else(deleted)?)?)
+    let deleted_error = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
+    Ok(ListEntry::new(kind.to_owned(), final_record.ok_or_else(deleted_error)?)?)
 }
 
 /// Like [`follow_record`], but Ctrl-C exits the process and leaves the work running. `hint`
 /// describes what `cluster follow` would then do.
-pub async fn or_leave(
+pub async fn follow_or_detach(
     client: &ClusterClient,
     kind: &str,
     id: &str,
     json: bool,
     hint: &str,
-) -> Result<Entry> {
+) -> Result<ListEntry> {
     let mut signals = Signals::new()?;
     tokio::select! {
-        ended = record(client, kind, id, json) => ended,
+        result = follow_record(client, kind, id, json) => result,
         () = signals.wait() => {
             eprintln!("\n`{id}` continues: `cluster follow {id}` {hint}, `cluster stop {id}` stops it");
             std::process::exit(EXIT_INTERRUPTED)
@@ -173,37 +191,37 @@ pub async fn or_leave(
 
 /// Sleeps, then fetches the reasons why work is waiting. Returns `None` on failure, because the
 /// caller's concurrent watch reports a lost cluster.
-pub async fn next_waits(client: &ClusterClient) -> Option<Waits> {
-    tokio::time::sleep(WAITS_INTERVAL).await;
-    client.waits().await.ok()
+pub async fn poll_wait_reasons(client: &ClusterClient) -> Option<WaitReasons> {
+    tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
+    client.wait_reasons().await.ok()
 }
 
 /// Polls until the workload appears in the queue, and returns its entry. Polling is needed because
 /// only the first workloads in the queue have their reasons in their records. `name` is a name or
 /// an id, with or without `@`.
-pub async fn next_reason(client: &ClusterClient, name: &str) -> Waiting {
+pub async fn poll_queue_entry(client: &ClusterClient, name: &str) -> QueueEntry {
     loop {
-        tokio::time::sleep(WAITS_INTERVAL).await;
+        tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
         let waiting = client.queue().await.unwrap_or_default().waiting;
-        let is_meant = |it: &Waiting| {
-            coordinator_core::full_name::same(&it.name, name)
+        let is_match = |it: &QueueEntry| {
+            coordinator_core::full_name::is_same_name(&it.name, name)
                 || it.id.as_str() == name.trim_start_matches('@')
         };
-        if let Some(found) = waiting.into_iter().find(is_meant) {
-            return found;
+        if let Some(entry) = waiting.into_iter().find(is_match) {
+            return entry;
         }
     }
 }
 
 /// Prints the JSON event that explains why a record or a pipeline step is waiting.
 pub fn print_waiting(kind: &str, id: &str, reason: &str, step: Option<&str>) {
-    output::json(
+    output::print_json(
         &json!({ "event": "waiting", "kind": kind, "id": id, "step": step, "reason": reason }),
     );
 }
 
 /// Prints why a record waits, whenever that changes: as an event with `json`, or else above the bar.
-pub async fn tell_wait(
+pub async fn report_wait_reasons(
     client: &ClusterClient,
     bar: &ProgressBar,
     kind: &str,
@@ -223,22 +241,26 @@ async fn print_queue_reasons(
     id: &str,
     json: bool,
 ) -> Infallible {
-    let mut said = String::new();
+    let mut last_message = String::new();
     loop {
-        let waits = next_waits(client).await.unwrap_or_default();
-        if let Some(why) = waits.of(kind, id).as_deref().filter(|why| *why != said) {
+        let waits = poll_wait_reasons(client).await.unwrap_or_default();
+        if let Some(reason) =
+            waits.message_for(kind, id).as_deref().filter(|reason| *reason != last_message)
+        {
             match json {
-                true => print_waiting(kind, id, waits.bare(kind, id).unwrap_or(why), None),
-                false => bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::cell(why))),
+                true => {
+                    print_waiting(kind, id, waits.queue_reason(kind, id).unwrap_or(reason), None)
+                }
+                false => bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::sanitize(reason))),
             }
-            why.clone_into(&mut said);
+            reason.clone_into(&mut last_message);
         }
     }
 }
 
 /// Returns an error if the finished record failed or was stopped.
-pub fn outcome_of(Entry { kind, envelope, row, .. }: &Entry) -> Result<()> {
-    let text = format!("{kind} `{}` {}", envelope.id, sentence(row.phase, &row.reason));
+pub fn record_outcome(ListEntry { kind, envelope, row, .. }: &ListEntry) -> Result<()> {
+    let text = format!("{kind} `{}` {}", envelope.id, format_status(row.phase, &row.reason));
     match row.phase {
         Phase::Succeeded => Ok(()),
         Phase::Stopped => Err(CliError::new(ExitClass::JobStopped, text)),
@@ -247,15 +269,15 @@ pub fn outcome_of(Entry { kind, envelope, row, .. }: &Entry) -> Result<()> {
 }
 
 /// Formats a failure, such as "rank 1 on w2: exited with code 3".
-pub fn first_failure(failure: &Failure) -> String {
+pub fn format_failure(failure: &GenerationFailure) -> String {
     let rank = failure.rank.map_or_else(String::new, |rank| format!("rank {} on ", rank.0));
     format!("{rank}{}: {}", failure.worker, failure.cause)
 }
 
 /// Formats a phase and its reason, such as "succeeded: its model is recorded". The phase is not
 /// repeated if the reason starts with it.
-pub fn sentence(phase: Phase, reason: &str) -> String {
-    let reason = worker::plain(reason);
+pub fn format_status(phase: Phase, reason: &str) -> String {
+    let reason = worker::strip_escapes(reason);
     match reason.starts_with(&phase.to_string()) {
         true => reason.into_owned(),
         false => format!("{phase}: {reason}"),
@@ -263,8 +285,8 @@ pub fn sentence(phase: Phase, reason: &str) -> String {
 }
 
 /// Returns an error if the job has failed or was stopped.
-pub fn outcome(job: &str, status: &JobStatus) -> Result<()> {
-    let text = format!("job `{job}` {}", sentence(status.phase, &status.reason));
+pub fn job_outcome(job: &str, status: &JobStatus) -> Result<()> {
+    let text = format!("job `{job}` {}", format_status(status.phase, &status.reason));
     match status.phase {
         Phase::Failed => Err(with_first_cause(CliError::new(ExitClass::JobFailed, text), status)),
         Phase::Stopped => Err(CliError::new(ExitClass::JobStopped, text)),
@@ -276,7 +298,7 @@ pub fn outcome(job: &str, status: &JobStatus) -> Result<()> {
 pub fn with_first_cause(error: CliError, status: &JobStatus) -> CliError {
     match &status.first_cause {
         Some(failure) if !status.reason.contains(&failure.cause.to_string()) => {
-            error.with_hint(format!("the first failure was {}", first_failure(failure)))
+            error.with_hint(format!("the first failure was {}", format_failure(failure)))
         }
         _ => error,
     }
@@ -289,31 +311,31 @@ fn set_template(bar: &ProgressBar, template: &str) {
 }
 
 /// One of the three ways to show events.
-enum View {
+enum ProgressView {
     Json,
-    Bar(ProgressBar, Rate),
+    Bar(ProgressBar, StepRate),
     /// Plain lines, for output that is not a terminal.
     Lines {
-        last: Option<Instant>,
-        said: String,
+        last_printed_at: Option<Instant>,
+        last_message: String,
     },
 }
 
 /// Measures the steps per second since the first update.
 #[derive(Default)]
-struct Rate {
-    first: Option<(Instant, u64)>,
+struct StepRate {
+    first_update: Option<(Instant, u64)>,
 }
 
-impl Rate {
+impl StepRate {
     fn update(&mut self, step: u64) -> f64 {
-        let (since, first) = *self.first.get_or_insert((Instant::now(), step));
-        let elapsed = since.elapsed().as_secs_f64();
-        if elapsed > 0.0 { step.saturating_sub(first) as f64 / elapsed } else { 0.0 }
+        let (started_at, first_step) = *self.first_update.get_or_insert((Instant::now(), step));
+        let elapsed = started_at.elapsed().as_secs_f64();
+        if elapsed > 0.0 { step.saturating_sub(first_step) as f64 / elapsed } else { 0.0 }
     }
 }
 
-impl View {
+impl ProgressView {
     fn new(json: bool) -> Self {
         if json {
             return Self::Json;
@@ -323,29 +345,29 @@ impl View {
             let bar = ProgressBar::no_length();
             set_template(&bar, "{prefix:>9} {wide_msg}");
             bar.enable_steady_tick(Duration::from_millis(200));
-            return Self::Bar(bar, Rate::default());
+            return Self::Bar(bar, StepRate::default());
         }
-        Self::Lines { last: None, said: String::new() }
+        Self::Lines { last_printed_at: None, last_message: String::new() }
     }
 
     fn show(&mut self, event: &JobEvent) {
         match event {
-            _ if matches!(self, Self::Json) => output::json(event),
+            _ if matches!(self, Self::Json) => output::print_json(event),
             JobEvent::Status(status) => self.show_status(status),
             JobEvent::Step(metrics) => self.show_step(metrics),
             JobEvent::Evaluation(evaluation) => {
-                let metrics = output::metrics(&evaluation.metrics);
-                self.say(&format!("step {}: {metrics}", evaluation.step.0));
+                let metrics = output::format_metrics(&evaluation.metrics);
+                self.print_line(&format!("step {}: {metrics}", evaluation.step.0));
             }
             JobEvent::Note { rank: Some(rank), text, .. } => {
-                self.say(&format!("rank {}: {text}", rank.0));
+                self.print_line(&format!("rank {}: {text}", rank.0));
             }
-            JobEvent::Note { text, .. } => self.say(text),
-            JobEvent::Checkpoint(fact) => {
+            JobEvent::Note { text, .. } => self.print_line(text),
+            JobEvent::Checkpoint(checkpoint) => {
                 // Above a progress bar, these would be too many lines.
                 if let Self::Lines { .. } = self {
-                    let size = output::bytes(fact.bytes);
-                    self.say(&format!("checkpoint at step {} ({size})", fact.step.0));
+                    let size = output::format_bytes(checkpoint.bytes);
+                    self.print_line(&format!("checkpoint at step {} ({size})", checkpoint.step.0));
                 }
             }
         }
@@ -357,23 +379,24 @@ impl View {
             Self::Bar(bar, _) => {
                 bar.set_prefix(status.phase.to_string());
                 if status.phase != Phase::Running || bar.length().is_none() {
-                    bar.set_message(output::cell(&status.reason));
+                    bar.set_message(output::sanitize(&status.reason));
                 }
             }
             // The command prints the last status as its result.
             Self::Lines { .. } if status.phase.is_terminal() => {}
-            Self::Lines { said, .. } => {
-                let text = sentence(status.phase, &status.reason);
-                if *said != text {
+            Self::Lines { last_message, .. } => {
+                let text = format_status(status.phase, &status.reason);
+                if *last_message != text {
                     eprintln!("{text}");
-                    *said = text;
+                    *last_message = text;
                 }
             }
         }
     }
 
     fn show_step(&mut self, metrics: &StepMetrics) {
-        let (step, last_step) = (metrics.step.0, metrics.last_step.0);
+        let step = metrics.step.0;
+        let last_step = metrics.last_step.0;
         let loss = metrics.loss.map_or(String::new(), |loss| format!("loss {loss:.4}, "));
         match self {
             Self::Json => {}
@@ -386,8 +409,10 @@ impl View {
                 bar.set_position(step);
                 bar.set_message(format!("{loss}{:.1} steps/s", rate.update(step)));
             }
-            Self::Lines { last, .. } => {
-                if step != last_step && last.is_some_and(|at| at.elapsed() < LINE_INTERVAL) {
+            Self::Lines { last_printed_at: last, .. } => {
+                if step != last_step
+                    && last.is_some_and(|printed_at| printed_at.elapsed() < LINE_INTERVAL)
+                {
                     return;
                 }
                 *last = Some(Instant::now());
@@ -401,8 +426,8 @@ impl View {
     }
 
     /// Prints a line, above the progress bar if there is one.
-    fn say(&self, text: &str) {
-        let text = worker::plain(text);
+    fn print_line(&self, text: &str) {
+        let text = worker::strip_escapes(text);
         match self {
             Self::Json => {}
             Self::Bar(bar, _) => bar.println(text),

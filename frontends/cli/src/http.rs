@@ -4,7 +4,7 @@ use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use api::caller::Proof;
+use api::caller::AuthMethod;
 use api::config::TlsSection;
 use api::protocol::connect::{CERTIFICATE_NAME, HTTP_PROBE_PATH};
 use api::protocol::tenant::http_url;
@@ -13,18 +13,18 @@ use api::{Address, ExitClass, Secret};
 use client::{ClusterClient, CoordinatorView};
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 
 /// The timeout for probing a port.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The message to show when there is no HTTP URL.
-pub const NO_HTTP: &str = "no coordinator accepts HTTP requests";
+pub const NO_HTTP_MESSAGE: &str = "no coordinator accepts HTTP requests";
 
 /// Returns the URL for invoking an endpoint, or `None` if no coordinator serves HTTP.
-pub async fn invocations(
-    access: &Access,
+pub async fn invocations_url(
+    access: &ClusterAccess,
     client: &ClusterClient,
     name: &str,
 ) -> Result<Option<String>> {
@@ -34,112 +34,143 @@ pub async fn invocations(
 
 /// Returns a coordinator's HTTP URL, such as `https://host1:7080`, or `None` if no coordinator
 /// serves HTTP.
-pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
-    Ok(find(access, client).await?.map(|(listen, reached)| url_with_warning(listen, &reached)))
+pub async fn base_url(access: &ClusterAccess, client: &ClusterClient) -> Result<Option<String>> {
+    Ok(find_http_coordinator(access, client).await?.map(|(listen_address, reachable_address)| {
+        url_with_warning(listen_address, &reachable_address)
+    }))
 }
 
 /// Like [`base_url`], for programs that send the CLI's credentials. With an API key, they can also
 /// use a coordinator's main port.
-pub async fn url_for_programs(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
-    let proof = access.credential()?.map(|credential| credential.caller().proof);
-    if matches!(proof, Some(Proof::Job(_))) && !access.http.is_empty() {
+pub async fn url_for_programs(
+    access: &ClusterAccess,
+    client: &ClusterClient,
+) -> Result<Option<String>> {
+    let proof = access.credential()?.map(|credential| credential.caller().auth_method);
+    if matches!(proof, Some(AuthMethod::Job(_))) && !access.http.is_empty() {
         return Ok(Some(access.http.clone()));
     }
 
-    let Some((listen, reached)) = find(access, client).await? else { return Ok(None) };
-    if proof.is_some() && access.tls.is_enabled() && is_closed(listen, &reached) {
+    let Some((listen_address, reachable_address)) = find_http_coordinator(access, client).await?
+    else {
+        return Ok(None);
+    };
+    if proof.is_some()
+        && access.tls.is_enabled()
+        && is_remote_loopback(listen_address, &reachable_address)
+    {
         // Probe the main port first. It is unusable if the coordinator runs an earlier release, or
         // its certificate lacks this name.
-        let (own, asking) = (format!("https://{reached}"), member(&access.tls)?);
-        let asking =
-            asking.timeout(CHECK_TIMEOUT).build().map_err(|error| no_answer(&own, &error))?;
-        let answer = asking.get(format!("{own}{HTTP_PROBE_PATH}")).send().await;
-        if answer.is_ok_and(|it| it.status() == StatusCode::NO_CONTENT) {
-            return Ok(Some(own));
+        let main_port_url = format!("https://{reachable_address}");
+        let client_builder = cluster_tls_client(&access.tls)?;
+        let http_client = client_builder
+            .timeout(PROBE_TIMEOUT)
+            .build()
+            .map_err(|error| no_response_error(&main_port_url, &error))?;
+        let response = http_client.get(format!("{main_port_url}{HTTP_PROBE_PATH}")).send().await;
+        if response.is_ok_and(|it| it.status() == StatusCode::NO_CONTENT) {
+            return Ok(Some(main_port_url));
         }
     }
 
-    Ok(Some(url_with_warning(listen, &reached)))
+    Ok(Some(url_with_warning(listen_address, &reachable_address)))
 }
 
 /// Finds a live coordinator that serves HTTP. Returns its HTTP listen address, and the address by
 /// which this client reaches it.
-async fn find(access: &Access, client: &ClusterClient) -> Result<Option<(SocketAddr, Address)>> {
-    let (known, all) = (&access.coordinators, client.status().await?.coordinators);
-    let is_direct = |one: &CoordinatorView| {
-        one.http.is_some() && known.iter().any(|known| known.to_string() == one.address)
+async fn find_http_coordinator(
+    access: &ClusterAccess,
+    client: &ClusterClient,
+) -> Result<Option<(SocketAddr, Address)>> {
+    let known_addresses = &access.coordinators;
+    let coordinators = client.status().await?.coordinators;
+    let is_direct = |coordinator: &CoordinatorView| {
+        coordinator.http.is_some()
+            && known_addresses.iter().any(|address| address.to_string() == coordinator.address)
     };
 
     // The cluster knows its coordinators by other names, so try each address to see which is alive.
-    if known.len() > 1 && !all.iter().any(is_direct) {
-        for one in known.chunks(1) {
-            let alone = ClusterClient::new(one, &access.tls, &access.token()?)?;
-            if let Ok(status) = alone.status().await
-                && let Some((listen, reached)) = choose(one, &status.coordinators)
+    if known_addresses.len() > 1 && !coordinators.iter().any(is_direct) {
+        for single_address in known_addresses.chunks(1) {
+            let single_client = ClusterClient::new(single_address, &access.tls, &access.token()?)?;
+            if let Ok(status) = single_client.status().await
+                && let Some((listen_address, reachable_address)) =
+                    choose_coordinator(single_address, &status.coordinators)
             {
-                return Ok(Some((listen, reached.clone())));
+                return Ok(Some((listen_address, reachable_address.clone())));
             }
         }
     }
 
-    Ok(choose(known, &all).map(|(listen, reached)| (listen, reached.clone())))
+    Ok(choose_coordinator(known_addresses, &coordinators)
+        .map(|(listen_address, reachable_address)| (listen_address, reachable_address.clone())))
 }
 
 /// Returns whether the HTTP port listens only on another host's loopback interface.
-fn is_closed(listen: SocketAddr, reached: &Address) -> bool {
+fn is_remote_loopback(listen_address: SocketAddr, reachable_address: &Address) -> bool {
     // Only an address of this host can be bound.
-    let is_elsewhere = |found: SocketAddr| UdpSocket::bind((found.ip(), 0)).is_err();
-    listen.ip().is_loopback() && reached.resolve().is_ok_and(is_elsewhere)
+    let is_remote = |address: SocketAddr| UdpSocket::bind((address.ip(), 0)).is_err();
+    listen_address.ip().is_loopback() && reachable_address.resolve().is_ok_and(is_remote)
 }
 
-fn url_with_warning(listen: SocketAddr, reached: &Address) -> String {
-    if is_closed(listen, reached) {
+fn url_with_warning(listen_address: SocketAddr, reachable_address: &Address) -> String {
+    if is_remote_loopback(listen_address, reachable_address) {
         eprintln!(
             "warning: the HTTP port accepts only programs on `{}`: set http.listen = \"0.0.0.0:{}\" there, or \
              forward the port with ssh",
-            host(reached),
-            listen.port()
+            host_name(reachable_address),
+            listen_address.port()
         );
     }
-    http_url(listen, reached)
+    http_url(listen_address, reachable_address)
 }
 
 /// Returns the HTTP URL of one of these coordinators.
-pub fn url_among(known: &[Address], coordinators: &[CoordinatorView]) -> Option<String> {
-    choose(known, coordinators).map(|(listen, reached)| http_url(listen, reached))
+pub fn url_among(known_addresses: &[Address], coordinators: &[CoordinatorView]) -> Option<String> {
+    choose_coordinator(known_addresses, coordinators)
+        .map(|(listen_address, reachable_address)| http_url(listen_address, reachable_address))
 }
 
-/// Picks a coordinator's HTTP listen address and the `known` address that reaches it. Behind a
+/// Picks a coordinator's HTTP listen address and the known address that reaches it. Behind a
 /// forwarded port no known address matches, so the first is used.
-fn choose<'a>(
-    known: &'a [Address],
+fn choose_coordinator<'a>(
+    known_addresses: &'a [Address],
     coordinators: &[CoordinatorView],
 ) -> Option<(SocketAddr, &'a Address)> {
-    let listen = |one: &CoordinatorView| one.http.as_ref()?.parse::<SocketAddr>().ok();
-    let direct = coordinators.iter().find_map(|one| {
-        Some((listen(one)?, known.iter().find(|known| known.to_string() == one.address)?))
+    let listen_address =
+        |coordinator: &CoordinatorView| coordinator.http.as_ref()?.parse::<SocketAddr>().ok();
+    let direct_match = coordinators.iter().find_map(|coordinator| {
+        Some((
+            listen_address(coordinator)?,
+            known_addresses.iter().find(|address| address.to_string() == coordinator.address)?,
+        ))
     });
-    direct.or_else(|| coordinators.iter().find_map(listen).zip(known.first()))
+    direct_match
+        .or_else(|| coordinators.iter().find_map(listen_address).zip(known_addresses.first()))
 }
 
-fn host(address: &Address) -> String {
+fn host_name(address: &Address) -> String {
     let text = address.to_string();
     text.rsplit_once(':').map_or(&*text, |(host, _)| host).to_owned()
 }
 
 /// Returns a builder for a client that trusts only the cluster's certificate authority.
-fn member(tls: &TlsSection) -> Result<ClientBuilder> {
-    let tls = Certificates::load(tls).and_then(|found| found.client());
+fn cluster_tls_client(tls: &TlsSection) -> Result<ClientBuilder> {
+    let tls = Certificates::load(tls).and_then(|certificates| certificates.client_config());
     Ok(Client::builder().no_proxy().tls_backend_preconfigured(tls.or_usage("cannot use [tls]")?))
 }
 
 /// Builds a POST request to a coordinator, authenticated with the API key or the cluster token.
-pub fn post(access: &Access, url: &str) -> Result<RequestBuilder> {
-    post_as(&access.tls, &access.token()?, url)
+pub fn post(access: &ClusterAccess, url: &str) -> Result<RequestBuilder> {
+    post_with_credentials(&access.tls, &access.token()?, url)
 }
 
 /// Builds a POST request with explicit certificates and token. An `http` URL must be on loopback.
-pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBuilder> {
+pub fn post_with_credentials(
+    tls: &TlsSection,
+    token: &Secret,
+    url: &str,
+) -> Result<RequestBuilder> {
     request(Method::POST, tls, token, url)
 }
 
@@ -153,23 +184,24 @@ pub fn request(
     if url.starts_with("http:") {
         let client = Client::builder().no_proxy().build();
         return Ok(client
-            .map_err(|error| no_answer(url, &error))?
+            .map_err(|error| no_response_error(url, &error))?
             .request(method, url)
             .bearer_auth(token.reveal()));
     }
 
-    let mut parsed = Url::parse(url).or_usage(url)?;
-    let addresses = parsed.socket_addrs(|| None).map_err(|error| no_answer(url, &error))?;
+    let mut parsed_url = Url::parse(url).or_usage(url)?;
+    let addresses =
+        parsed_url.socket_addrs(|| None).map_err(|error| no_response_error(url, &error))?;
     // This name is in every certificate of the cluster.
-    parsed.set_host(Some(CERTIFICATE_NAME)).or_usage(url)?;
-    let client = member(tls)?.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build();
-    let client = client.map_err(|error| no_answer(url, &error))?;
-    Ok(client.request(method, parsed).bearer_auth(token.reveal()))
+    parsed_url.set_host(Some(CERTIFICATE_NAME)).or_usage(url)?;
+    let client = cluster_tls_client(tls)?.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build();
+    let client = client.map_err(|error| no_response_error(url, &error))?;
+    Ok(client.request(method, parsed_url).bearer_auth(token.reveal()))
 }
 
 /// Warns if other programs cannot use `url`. Unlike this CLI, they check an `https` host against
 /// the names in the certificate.
-pub async fn check(access: &Access, url: &str) -> Result<()> {
+pub async fn warn_if_unreachable(access: &ClusterAccess, url: &str) -> Result<()> {
     if let Err(mut error) = ping(access, url).await? {
         if error.message().contains("not valid for name") {
             error = error.with_hint(
@@ -183,16 +215,18 @@ pub async fn check(access: &Access, url: &str) -> Result<()> {
 
 /// Checks whether an HTTP port responds at `url`. The outer error is a problem with this machine's
 /// certificates or token.
-pub async fn ping(access: &Access, url: &str) -> Result<Result<()>> {
+pub async fn ping(access: &ClusterAccess, url: &str) -> Result<Result<()>> {
     let is_plain = url.starts_with("http:");
-    let client = if is_plain { Client::builder().no_proxy() } else { member(&access.tls)? };
-    let client = client.timeout(CHECK_TIMEOUT).build().map_err(|error| no_answer(url, &error))?;
+    let client =
+        if is_plain { Client::builder().no_proxy() } else { cluster_tls_client(&access.tls)? };
+    let client =
+        client.timeout(PROBE_TIMEOUT).build().map_err(|error| no_response_error(url, &error))?;
     let ping = client.get(format!("{url}/ping")).bearer_auth(access.token()?.reveal());
-    Ok(ping.send().await.map(drop).map_err(|error| no_answer(url, &error)))
+    Ok(ping.send().await.map(drop).map_err(|error| no_response_error(url, &error)))
 }
 
 /// Builds the error for a failed request from its innermost cause.
-pub fn no_answer(url: &str, error: &(dyn Error + 'static)) -> CliError {
+pub fn no_response_error(url: &str, error: &(dyn Error + 'static)) -> CliError {
     let cause = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
     CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {cause}"))
 }
@@ -205,8 +239,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_url_has_the_scheme_of_the_port_and_a_host_that_can_be_reached() {
-        for (known, member, listen, expected) in [
+    fn url_has_the_ports_scheme_and_a_reachable_host() {
+        for (known_address, member, listen_address, expected) in [
             ("127.0.0.1:7070", "127.0.0.1:7070", "127.0.0.1:7080", "http://127.0.0.1:7080"),
             ("c1:7070", "c1:7070", "0.0.0.0:7080", "https://c1:7080"),
             ("[fd00::1]:7070", "[fd00::1]:7070", "[::]:7080", "https://[fd00::1]:7080"),
@@ -217,12 +251,13 @@ mod tests {
                 node: NodeId(1),
                 address: member.to_owned(),
                 state: CoordinatorState::Leader,
-                http: Some(listen.to_owned()),
+                http: Some(listen_address.to_owned()),
             };
-            let known = [known.parse().expect("an address")];
+            let known_addresses = [known_address.parse().expect("an address")];
 
-            let (listen, reached) = choose(&known, &[view]).expect("one serves HTTP");
-            assert_eq!(http_url(listen, reached), expected);
+            let (listen_address, reachable_address) =
+                choose_coordinator(&known_addresses, &[view]).expect("one serves HTTP");
+            assert_eq!(http_url(listen_address, reachable_address), expected);
         }
     }
 }

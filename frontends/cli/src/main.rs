@@ -19,7 +19,7 @@ mod context;
 mod embedded;
 mod error;
 mod follow;
-mod fronts;
+mod frontends;
 mod http;
 mod hub;
 mod output;
@@ -42,25 +42,26 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::commands::{Command, spelling};
-use crate::error::Context;
+use crate::error::ErrorContext;
 
 /// The cap when raising the open file limit. Some programs start slowly if the limit is much
 /// higher.
-const FILES_MAX: u64 = 1 << 16;
+const MAX_OPEN_FILES: u64 = 1 << 16;
 /// The flags that take `true`, `false` or nothing.
-const OPTIONAL_VALUES: [&str; 2] = ["--administrator", "--require-approval"];
+const OPTIONAL_BOOL_FLAGS: [&str; 2] = ["--administrator", "--require-approval"];
 
 fn main() -> ExitCode {
-    python::provide(include!(concat!(env!("OUT_DIR"), "/python.rs")));
+    python::register_files(include!(concat!(env!("OUT_DIR"), "/python.rs")));
     // Must come before any use of TLS.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_file_limit();
 
-    let parsed = spelling::parse(std::env::args_os().collect());
-    let parsed = parsed.or_else(|_| spelling::parse(with_equals()));
-    let (cli, note) = parsed.unwrap_or_else(|error| error.exit());
+    let parse_result = spelling::parse_command_line(std::env::args_os().collect());
+    let parse_result =
+        parse_result.or_else(|_| spelling::parse_command_line(args_with_joined_bool_values()));
+    let (cli, note) = parse_result.unwrap_or_else(|error| error.exit());
     if let Some(note) = note {
         eprintln!("note: {note}");
     }
@@ -77,18 +78,19 @@ fn main() -> ExitCode {
         Command::Exec => return commands::exec(),
         Command::StartOnHost(args) => return commands::start_on_host(&args),
         Command::LeaderTask => {
-            let served = worker::offload::serve(task_handlers::run_heavy);
-            let served = served.inspect_err(|error| eprintln!("error: {error}"));
-            return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+            let result = worker::offload::serve(task_handlers::run_heavy_task);
+            let result = result.inspect_err(|error| eprintln!("error: {error}"));
+            return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         Command::TableReader => {
-            let served = sniff::service::serve(std::io::stdin().lock(), std::io::stdout().lock());
-            return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+            let result =
+                table_reader::service::serve(std::io::stdin().lock(), std::io::stdout().lock());
+            return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         Command::Rank => return trainer::run_rank(),
         Command::Replica => return serve::run_replica(),
         Command::SelfTest { gpu } => return trainer::run_self_test(gpu),
-        Command::CheckPart => return trainer::check::run_part(),
+        Command::CheckPart => return trainer::check::run_check_stage(),
         _ => {}
     }
 
@@ -106,10 +108,10 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::from(ExitClass::Success.code()),
         Err(error) => {
-            if json && !error.is_told_by_result() {
-                output::json(&error.to_json());
+            if json && !error.is_reported_in_result() {
+                output::print_json(&error.to_json());
             }
-            eprintln!("error: {}", worker::plain(&error.to_string()));
+            eprintln!("error: {}", worker::strip_escapes(&error.to_string()));
             ExitCode::from(error.class().code())
         }
     }
@@ -117,12 +119,14 @@ fn main() -> ExitCode {
 
 /// Returns the arguments with `--administrator false` rewritten as `--administrator=false`. Clap
 /// accepts only that form, because such a flag may also stand alone before a name.
-fn with_equals() -> Vec<OsString> {
+fn args_with_joined_bool_values() -> Vec<OsString> {
     let mut words: Vec<OsString> = Vec::new();
     for word in std::env::args_os() {
         let is_value = word == "true" || word == "false";
         match words.last_mut() {
-            Some(flag) if is_value && OPTIONAL_VALUES.iter().any(|it| flag.as_os_str() == *it) => {
+            Some(flag)
+                if is_value && OPTIONAL_BOOL_FLAGS.iter().any(|it| flag.as_os_str() == *it) =>
+            {
                 flag.push("=");
                 flag.push(word);
             }
@@ -135,10 +139,10 @@ fn with_equals() -> Vec<OsString> {
 /// Warns about relative CUDA library folders, which are ignored because ranks run in a different
 /// working folder.
 fn warn_about_relative_libraries() {
-    let name = cuda::library::FOLDERS_VARIABLE;
+    let name = cuda::library::LIBRARY_DIRS_ENV_VAR;
     for folder in std::env::split_paths(&std::env::var_os(name).unwrap_or_default()) {
         if folder.is_relative() && !folder.as_os_str().is_empty() {
-            let folder = output::cell(&folder.to_string_lossy());
+            let folder = output::sanitize(&folder.to_string_lossy());
             eprintln!("warning: `{folder}` in {name} is ignored: expected an absolute path");
         }
     }
@@ -148,12 +152,12 @@ fn warn_about_relative_libraries() {
 fn raise_file_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         // A failure only limits the number of connections.
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(FILES_MAX)), hard);
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard);
     }
 }
 
 /// Logs go to standard error; only results go to standard output.
-fn start_logging(global: &Global, command: &Command) {
+fn start_logging(global: &GlobalArgs, command: &Command) {
     let level = match global.verbose {
         // s3s logs each refused request as two errors, although the audit log already has it. The
         // verifier logs each connection with a bad certificate, which duplicates the connection's
@@ -173,7 +177,7 @@ fn start_logging(global: &Global, command: &Command) {
         EnvFilter::try_from_env("COHORT_LOG").unwrap_or_else(|_| EnvFilter::new(directives));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_timer(stamp as fn(&mut Writer<'_>) -> _)
+        .with_timer(write_log_prefix as fn(&mut Writer<'_>) -> _)
         .with_writer(std::io::stderr)
         // If the terminal has closed, the logger's own errors cannot be printed either.
         .log_internal_errors(false)
@@ -182,7 +186,7 @@ fn start_logging(global: &Global, command: &Command) {
 }
 
 /// Writes the start of a log line: the time, and the id of the request being handled.
-fn stamp(line: &mut Writer<'_>) -> std::fmt::Result {
+fn write_log_prefix(line: &mut Writer<'_>) -> std::fmt::Result {
     SystemTime.format_time(line)?;
     gateway::RequestId::current().map_or(Ok(()), |id| write!(line, " request{{id={id}}}"))
 }

@@ -5,48 +5,48 @@ use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
-pub use api::shown::{ago, bytes, clip, metric, span};
-pub use api::{count, now_ms};
+pub use api::display::{format_ago, format_bytes, format_duration, format_metric, truncate};
+pub use api::{format_count, now_ms};
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use crate::args::Global;
-use crate::error::{Context, Result};
+use crate::args::GlobalArgs;
+use crate::error::{ErrorContext, Result};
 
 /// The exit code when the reader of standard output has closed it, the same as after SIGPIPE.
 const EXIT_CLOSED_PIPE: i32 = 141;
 
 /// Prints a JSON document as one line. Exits if the write fails: see [`exit_on_write_error`].
-pub fn json(document: &impl Serialize) {
+pub fn print_json(document: &impl Serialize) {
     match serde_json::to_string(document) {
-        Ok(text) => line(&text),
+        Ok(text) => print_line(&text),
         Err(error) => eprintln!("error: cannot print the result as JSON: {error}"),
     }
 }
 
 /// Prints one line. Exits if the write fails: see [`exit_on_write_error`]. An embedded cluster and
 /// its ranks then end too, and `cluster resume` continues the job.
-pub fn line(text: &str) {
+pub fn print_line(text: &str) {
     if let Err(error) = writeln!(std::io::stdout(), "{text}")
         && !is_closed_terminal(&error)
     {
-        end_unread(&error);
+        exit_on_write_error(&error);
     }
 }
 
 /// Returns whether a write failed because the terminal closed. That also sends SIGHUP, which ends
 /// the command as Ctrl-C does.
 fn is_closed_terminal(error: &std::io::Error) -> bool {
-    let is_device = |found: std::fs::Metadata| found.file_type().is_char_device();
+    let is_device = |metadata: std::fs::Metadata| metadata.file_type().is_char_device();
     error.raw_os_error() == Some(nix::errno::Errno::EIO as i32)
         && std::fs::metadata("/proc/self/fd/1").is_ok_and(is_device)
 }
 
 /// Ends the process because standard output cannot be written. There is no message if the reader
 /// has closed it, as `head` does. Other errors, such as a full disk, are printed.
-pub fn end_unread(error: &std::io::Error) -> ! {
+pub fn exit_on_write_error(error: &std::io::Error) -> ! {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         std::process::exit(EXIT_CLOSED_PIPE);
     }
@@ -55,20 +55,20 @@ pub fn end_unread(error: &std::io::Error) -> ! {
 }
 
 /// Prints one line. Returns an error if that fails, for callers that must clean up first.
-pub fn try_line(text: &str) -> Result<()> {
+pub fn try_print_line(text: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{text}").or_internal("cannot write the result")
 }
 
 /// Restricts a redirected standard output to its owner. Call this before printing a secret, or jobs
 /// on this host could read the file.
-pub fn keep_private() {
+pub fn make_stdout_private() {
     make_private(Path::new("/proc/self/fd/1"));
 }
 
 /// Restricts a file that holds a secret to its owner. Pipes and terminals are left unchanged.
 pub fn make_private(path: &Path) {
-    let found = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
-    let mode = found.map_or(0, |found| found.permissions().mode());
+    let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
+    let mode = metadata.map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o077 != 0
         && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(mode & 0o700))
     {
@@ -81,93 +81,103 @@ pub fn make_private(path: &Path) {
 }
 
 /// Prints `document` with --json, and otherwise `text`.
-pub fn result(global: &Global, document: &impl Serialize, text: &str) {
+pub fn print_result(global: &GlobalArgs, document: &impl Serialize, text: &str) {
     match global.json {
-        true => json(document),
-        false => line(text),
+        true => print_json(document),
+        false => print_line(text),
     }
 }
 
 /// Prints one document per record with --json, and otherwise a table.
-pub fn list<T: Serialize>(
-    global: &Global,
+pub fn print_list<T: Serialize>(
+    global: &GlobalArgs,
     records: &[T],
     header: &[&str],
-    row: impl FnMut(&T) -> Vec<String>,
-    empty: &str,
+    format_row: impl FnMut(&T) -> Vec<String>,
+    empty_message: &str,
 ) {
     match global.json {
-        true => records.iter().for_each(json),
-        false => table(header, records.iter().map(row).collect(), empty),
+        true => records.iter().for_each(print_json),
+        false => print_table(header, records.iter().map(format_row).collect(), empty_message),
     }
 }
 
 /// Prints rows under a header, or only `empty_message` if there are none.
-pub fn table(header: &[&str], rows: Vec<Vec<String>>, empty: &str) {
+pub fn print_table(header: &[&str], rows: Vec<Vec<String>>, empty_message: &str) {
     if rows.is_empty() {
-        return line(empty);
+        return print_line(empty_message);
     }
-    let header = header.iter().map(|name| cell(name).to_uppercase()).collect();
-    self::rows([header].into_iter().chain(rows).collect());
+    let header = header.iter().map(|name| sanitize(name).to_uppercase()).collect();
+    print_rows([header].into_iter().chain(rows).collect());
 }
 
 /// Like [`print_table`], but inserts a project column if the rows belong to several projects.
-pub fn table_of_projects<'a>(
+pub fn print_table_with_projects<'a>(
     header: &[&str],
     mut rows: Vec<Vec<String>>,
     projects: impl IntoIterator<Item = &'a str>,
-    empty: &str,
+    empty_message: &str,
 ) {
-    let (mut header, projects) = (header.to_vec(), Vec::from_iter(projects));
+    let mut header = header.to_vec();
+    let projects = Vec::from_iter(projects);
     if projects.iter().any(|it| *it != projects[0]) && !header.contains(&"project") {
         header.insert(1, "project");
         for (row, project) in rows.iter_mut().zip(projects) {
             row.insert(1, project.to_owned());
         }
     }
-    table(&header, rows, empty);
+    print_table(&header, rows, empty_message);
 }
 
 /// Like [`print_list`], but inserts a project column if the records belong to several projects.
-pub fn list_of_projects<'a, T: Serialize>(
-    global: &Global,
+pub fn print_list_with_projects<'a, T: Serialize>(
+    global: &GlobalArgs,
     records: &[T],
     header: &[&str],
-    row: impl FnMut(&T) -> Vec<String>,
+    format_row: impl FnMut(&T) -> Vec<String>,
     projects: impl IntoIterator<Item = &'a str>,
-    empty: &str,
+    empty_message: &str,
 ) {
     match global.json {
-        true => records.iter().for_each(json),
-        false => table_of_projects(header, records.iter().map(row).collect(), projects, empty),
+        true => records.iter().for_each(print_json),
+        false => print_table_with_projects(
+            header,
+            records.iter().map(format_row).collect(),
+            projects,
+            empty_message,
+        ),
     }
 }
 
 /// Prints rows in aligned columns.
-pub fn rows(table_rows: Vec<Vec<String>>) {
+pub fn print_rows(table_rows: Vec<Vec<String>>) {
     let mut table = Table::new();
     table.load_preset(NOTHING);
-    table.add_rows(table_rows.iter().map(|row| row.iter().map(|text| cell(text)).collect::<Vec<_>>()));
+    table.add_rows(
+        table_rows.iter().map(|row| row.iter().map(|text| sanitize(text)).collect::<Vec<_>>()),
+    );
     for text in table.to_string().lines() {
-        line(text.trim_end());
+        print_line(text.trim_end());
     }
 }
 
 /// Converts untrusted text to a single line that cannot control the terminal.
-pub fn cell(text: &str) -> String {
-    worker::plain(text).replace(['\n', '\t'], " ")
+pub fn sanitize(text: &str) -> String {
+    worker::strip_escapes(text).replace(['\n', '\t'], " ")
 }
 
 /// Formats metrics, such as "accuracy 0.9731, loss 0.0912".
-pub fn metrics(values: &BTreeMap<String, f64>) -> String {
-    let shown: Vec<String> =
-        values.iter().map(|(name, value)| format!("{} {}", cell(name), metric(*value))).collect();
-    shown.join(", ")
+pub fn format_metrics(values: &BTreeMap<String, f64>) -> String {
+    let parts: Vec<String> = values
+        .iter()
+        .map(|(name, value)| format!("{} {}", sanitize(name), format_metric(*value)))
+        .collect();
+    parts.join(", ")
 }
 
 /// Creates a progress bar that counts bytes, and is hidden if there is no terminal.
-pub fn progress_bar(doing: &str) -> ProgressBar {
-    let bar = ProgressBar::new(0).with_message(doing.to_owned());
+pub fn progress_bar(label: &str) -> ProgressBar {
+    let bar = ProgressBar::new(0).with_message(label.to_owned());
     match ProgressStyle::with_template("  {msg} [{bar:32}] {bytes}/{total_bytes}") {
         Ok(style) => bar.with_style(style.progress_chars("=> ")),
         Err(_) => bar,

@@ -5,11 +5,11 @@ mod target;
 pub mod terminal;
 
 use history::axis::Axis;
-pub use history::axis::Scale;
-pub use target::Target;
+pub use history::axis::AxisScale;
+pub use target::PlotTarget;
 
 /// One line of a chart, in data coordinates.
-pub struct Line {
+pub struct ChartLine {
     /// The name in the legend.
     pub label: String,
     /// The palette index. The same index gives the same colour in all charts.
@@ -31,7 +31,7 @@ pub struct Point {
 
 /// A symbol above a chart for something that cannot be plotted, in increasing order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mark {
+enum Marker {
     Gap,
     NotPositive,
     NegativeInfinity,
@@ -39,7 +39,7 @@ enum Mark {
     Nan,
 }
 
-impl Mark {
+impl Marker {
     fn symbol(self) -> char {
         match self {
             Self::Gap => '?',
@@ -67,7 +67,7 @@ struct Trace {
     colour: usize,
     /// The runs of connected points. Each has at least one point.
     strokes: Vec<Vec<(f64, f64)>>,
-    marks: Vec<(f64, Mark)>,
+    markers: Vec<(f64, Marker)>,
 }
 
 /// A set of lines with their axes, ready to draw.
@@ -82,26 +82,36 @@ pub struct Chart {
 impl Chart {
     /// Creates a chart whose axes cover all points. `scales` is the x and y scale. Titles and
     /// labels must not contain control characters.
-    pub fn new(title: String, x_label: String, scales: (Scale, Scale), lines: Vec<Line>) -> Self {
+    pub fn new(
+        title: String,
+        x_label: String,
+        scales: (AxisScale, AxisScale),
+        lines: Vec<ChartLine>,
+    ) -> Self {
         let points = || lines.iter().flat_map(|line| &line.points);
         let (x_scale, y_scale) = scales;
         let x = Axis::new(x_scale, points().map(|point| point.x));
-        let y = Axis::new(y_scale, points().map(|point| point.y)).padded();
-        let traces = lines.into_iter().map(|line| trace(line, &x, &y)).collect();
+        let y = Axis::new(y_scale, points().map(|point| point.y)).with_padding();
+        let traces = lines.into_iter().map(|line| build_trace(line, &x, &y)).collect();
         Self { title, x_label, x, y, traces }
     }
 
     /// Returns a line that explains the markers in this chart.
-    fn key(&self) -> String {
-        let marks = self.traces.iter().flat_map(|trace| &trace.marks).map(|(_, mark)| *mark);
-        let marks: std::collections::BTreeSet<Mark> = marks.collect();
-        let texts = marks.iter().rev().map(|mark| format!("{} {}", mark.symbol(), mark.description()));
-        texts.collect::<Vec<_>>().join("   ")
+    fn marker_legend(&self) -> String {
+        let markers =
+            self.traces.iter().flat_map(|trace| &trace.markers).map(|(_, marker)| *marker);
+        let markers: std::collections::BTreeSet<Marker> = markers.collect();
+        let entries = markers
+            .iter()
+            .rev()
+            .map(|marker| format!("{} {}", marker.symbol(), marker.description()));
+        entries.collect::<Vec<_>>().join("   ")
     }
 }
 
-fn trace(line: Line, x_axis: &Axis, y_axis: &Axis) -> Trace {
-    let (mut strokes, mut marks) = (Vec::<Vec<(f64, f64)>>::new(), Vec::new());
+fn build_trace(line: ChartLine, x_axis: &Axis, y_axis: &Axis) -> Trace {
+    let mut strokes = Vec::<Vec<(f64, f64)>>::new();
+    let mut markers = Vec::new();
     let mut is_connected = false;
     for point in line.points {
         let x = x_axis.position(point.x).unwrap_or_default();
@@ -111,27 +121,28 @@ fn trace(line: Line, x_axis: &Axis, y_axis: &Axis) -> Trace {
                 stroke.push((x, y));
             }
             (Some(y), _) => strokes.push(vec![(x, y)]),
-            (None, _) if point.y.is_nan() => marks.push((x, Mark::Nan)),
-            (None, _) if point.y == f64::INFINITY => marks.push((x, Mark::Infinity)),
-            (None, _) if point.y.is_infinite() => marks.push((x, Mark::NegativeInfinity)),
-            (None, _) => marks.push((x, Mark::NotPositive)),
+            (None, _) if point.y.is_nan() => markers.push((x, Marker::Nan)),
+            (None, _) if point.y == f64::INFINITY => markers.push((x, Marker::Infinity)),
+            (None, _) if point.y.is_infinite() => markers.push((x, Marker::NegativeInfinity)),
+            (None, _) => markers.push((x, Marker::NotPositive)),
         }
 
         is_connected = y_axis.position(point.y).is_some() && !point.precedes_gap;
-        marks.extend(point.precedes_gap.then_some((x, Mark::Gap)));
+        markers.extend(point.precedes_gap.then_some((x, Marker::Gap)));
     }
 
-    Trace { label: line.label, colour: line.colour, strokes, marks }
+    Trace { label: line.label, colour: line.colour, strokes, markers }
 }
 
 /// Shortens `text` to at most `max_chars` by cutting out the middle, because run names often differ
 /// only at the end.
-fn shorten(text: &str, max: usize) -> String {
+fn shorten(text: &str, max_chars: usize) -> String {
     let count = text.chars().count();
-    if count <= max {
+    if count <= max_chars {
         return text.to_owned();
     }
-    let (head, tail) = (max.saturating_sub(1) / 2, max / 2);
+    let head = max_chars.saturating_sub(1) / 2;
+    let tail = max_chars / 2;
     text.chars().take(head).chain(['…']).chain(text.chars().skip(count - tail)).collect()
 }
 
@@ -139,39 +150,42 @@ fn shorten(text: &str, max: usize) -> String {
 mod tests {
     use super::*;
 
-    fn chart(title: &str, scale: Scale, values: &[f64]) -> Chart {
+    fn test_chart(title: &str, scale: AxisScale, values: &[f64]) -> Chart {
         let point = |(x, y): (u32, &f64)| Point { x: x.into(), y: *y, precedes_gap: x == 4 };
         let points = (0..).zip(values).map(point).collect();
-        let line = Line { label: title.into(), colour: 0, points };
-        Chart::new(title.into(), "step".into(), (Scale::Whole, scale), vec![line])
+        let line = ChartLine { label: title.into(), colour: 0, points };
+        Chart::new(title.into(), "step".into(), (AxisScale::Integer, scale), vec![line])
     }
 
     #[test]
     fn a_line_breaks_at_gaps_and_at_values_that_cannot_be_drawn() {
-        let chart = chart("a", Scale::Logarithmic, &[1.0, 2.0, f64::NAN, 3.0, 4.0, 5.0, 0.0]);
+        let chart =
+            test_chart("a", AxisScale::Logarithmic, &[1.0, 2.0, f64::NAN, 3.0, 4.0, 5.0, 0.0]);
         let trace = &chart.traces[0];
         assert_eq!(trace.strokes.iter().map(Vec::len).collect::<Vec<_>>(), [2, 2, 1]);
-        assert_eq!(chart.key(), "× NaN   o 0 or less   ? points may be missing");
+        assert_eq!(chart.marker_legend(), "× NaN   o 0 or less   ? points may be missing");
     }
 
     #[test]
-    fn any_values_can_be_drawn_and_names_stay_text() {
-        let odd = [0.0, -0.0, 1.0, 1.0 + f64::EPSILON, -3.5, 5e-324, 1e-300, 1e300, f64::MAX];
-        let odd = [&odd[..], &[f64::MIN, f64::NAN, f64::INFINITY]].concat();
-        for (a, b) in odd.iter().flat_map(|a| odd.iter().map(move |b| (*a, *b))) {
-            for scale in [Scale::Linear, Scale::Logarithmic] {
-                let chart = chart("a", scale, &[a, b]);
+    fn extreme_values_can_be_drawn_and_labels_are_escaped() {
+        let edge_values =
+            [0.0, -0.0, 1.0, 1.0 + f64::EPSILON, -3.5, 5e-324, 1e-300, 1e300, f64::MAX];
+        let edge_values = [&edge_values[..], &[f64::MIN, f64::NAN, f64::INFINITY]].concat();
+        for (a, b) in edge_values.iter().flat_map(|a| edge_values.iter().map(move |b| (*a, *b))) {
+            for scale in [AxisScale::Linear, AxisScale::Logarithmic] {
+                let chart = test_chart("a", scale, &[a, b]);
                 let mut points = chart.traces[0].strokes.iter().flatten();
                 assert!(points.all(|(_, y)| (0.0..=1.0).contains(y)), "{a} {b}");
 
                 let ticks = chart.y.ticks(5);
-                assert!(ticks.len() < 12 && ticks.windows(2).all(|two| two[0].1 != two[1].1));
+                assert!(ticks.len() < 12 && ticks.windows(2).all(|pair| pair[0].1 != pair[1].1));
                 let text = terminal::draw(&chart, 60, false);
                 assert!(text.lines().all(|line| line.chars().count() <= 60), "{text}");
             }
         }
 
-        let svg = image::svg(&[chart("<script>&", Scale::Linear, &[1.0])]).expect("drawn");
+        let svg = image::render_svg(&[test_chart("<script>&", AxisScale::Linear, &[1.0])])
+            .expect("drawn");
         assert!(svg.contains("&lt;script&gt;&amp;") && !svg.contains("<script"));
     }
 }

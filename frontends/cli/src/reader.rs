@@ -7,28 +7,28 @@ use std::time::{Duration, Instant};
 use api::ExitClass;
 use client::ClusterClient;
 
-use crate::args::Global;
-use crate::context::{Access, cluster_dir, is_running};
-use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::args::GlobalArgs;
+use crate::context::{ClusterAccess, cluster_dir, is_running};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
 
 /// Reads a cluster's records, even while the cluster is stopped.
-pub struct Reader {
+pub struct RecordReader {
     client: ClusterClient,
     /// The coordinators, if they run in this process.
-    embedded: Option<Embedded>,
+    embedded: Option<EmbeddedCluster>,
 }
 
 /// How long to wait for a starting cluster, or for another reader.
-const PATIENCE: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-fn is_passing(error: &CliError) -> bool {
+fn is_transient(error: &CliError) -> bool {
     matches!(error.class(), ExitClass::Conflict | ExitClass::Unavailable)
 }
 
-impl Deref for Reader {
+impl Deref for RecordReader {
     type Target = ClusterClient;
 
     fn deref(&self) -> &ClusterClient {
@@ -36,51 +36,53 @@ impl Deref for Reader {
     }
 }
 
-impl Reader {
+impl RecordReader {
     /// Connects to the cluster. If the cluster is stopped, its coordinators run in this process,
     /// without workers, until the reader is dropped.
-    pub async fn open(global: &Global, access: &Access) -> Result<Self> {
-        if !access.is_here() || global.config.is_some() {
+    pub async fn open(global: &GlobalArgs, access: &ClusterAccess) -> Result<Self> {
+        if !access.is_local() || global.config.is_some() {
             return Ok(Self { client: access.connect().await?, embedded: None });
         }
 
         let dir = cluster_dir(global);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             // Retry, because the cluster may be starting or stopping, or another reader may hold
             // the lock.
-            let opened = match is_running(&dir) {
-                true => {
-                    Access::read(&dir)?.chosen(global)?.connect().await.map(|client| (client, None))
-                }
-                false => Self::embed(global, &dir, access).await,
+            let result = match is_running(&dir) {
+                true => ClusterAccess::read(&dir)?
+                    .with_overrides(global)?
+                    .connect()
+                    .await
+                    .map(|client| (client, None)),
+                false => Self::start_embedded(global, &dir, access).await,
             };
-            match opened {
+            match result {
                 Ok((client, embedded)) => {
                     if embedded.is_some() && !global.json {
                         eprintln!("the cluster in `{}` is stopped", dir.display());
                     }
                     return Ok(Self { client, embedded });
                 }
-                Err(error) if !is_passing(&error) || begun.elapsed() > PATIENCE => {
+                Err(error) if !is_transient(&error) || started_at.elapsed() > OPEN_TIMEOUT => {
                     return Err(error);
                 }
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    async fn embed(
-        global: &Global,
+    async fn start_embedded(
+        global: &GlobalArgs,
         dir: &Path,
-        access: &Access,
-    ) -> Result<(ClusterClient, Option<Embedded>)> {
+        access: &ClusterAccess,
+    ) -> Result<(ClusterClient, Option<EmbeddedCluster>)> {
         let mut embedded =
-            Embedded::start(EmbeddedOptions::reader(dir.to_owned(), access)?).await?;
-        let access = embedded.access.clone().chosen(global)?;
+            EmbeddedCluster::start(EmbeddedOptions::read_only(dir.to_owned(), access)?).await?;
+        let access = embedded.access.clone().with_overrides(global)?;
         let client = tokio::select! {
             client = access.connect() => client?,
-            error = embedded.failed() => return Err(error),
+            error = embedded.wait_for_failure() => return Err(error),
         };
         Ok((client, Some(embedded)))
     }
@@ -91,8 +93,8 @@ impl Reader {
     }
 
     /// Opens the cluster that the command line selects. See [`Self::open`].
-    pub async fn find(global: &Global) -> Result<Self> {
-        let (access, _) = Access::find(global)?;
+    pub async fn find(global: &GlobalArgs) -> Result<Self> {
+        let (access, _) = ClusterAccess::find(global)?;
         Self::open(global, &access).await
     }
 }

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use api::document;
-use api::retired::{SETTINGS, Setting};
+use api::retired::{RetiredSetting, SETTINGS};
 
 /// Warns about a retired flag or setting, only once even if its file is read several times.
-pub fn warn(name: &str, why: &str) {
+pub fn warn(name: &str, reason: &str) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
-        eprintln!("warning: `{name}` no longer has an effect: {why}; you can remove it");
+        eprintln!("warning: `{name}` no longer has an effect: {reason}; you can remove it");
     }
 }
 
@@ -21,8 +21,8 @@ pub fn warn(name: &str, why: &str) {
 pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
     let text = file.and_then(|path| document::read_text(path).ok()).unwrap_or_default();
     let mut table: toml::Table = text.parse().unwrap_or_default();
-    let _ = api::job::apply(&mut table, overrides);
-    for Setting { section, key, why } in SETTINGS {
+    let _ = api::job::apply_overrides(&mut table, overrides);
+    for RetiredSetting { section, key, explanation: why } in SETTINGS {
         if table.get(section).is_some_and(|section| section.get(key).is_some()) {
             warn(&format!("{section}.{key}"), why);
         }

@@ -3,33 +3,36 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::error::{Context, Result};
+use crate::error::{ErrorContext, Result};
 
 /// Exit code of a command that a signal has interrupted.
 pub const EXIT_INTERRUPTED: i32 = 130;
 
 /// Signals that stay ignored if they were ignored at the start. `nohup` starts programs that way.
-const IGNORABLE: [SignalKind; 2] = [SignalKind::hangup(), SignalKind::quit()];
+const IGNORABLE_SIGNALS: [SignalKind; 2] = [SignalKind::hangup(), SignalKind::quit()];
 
 /// A listener for the signals that ask this process to stop.
 pub struct Signals {
-    all: Vec<(SignalKind, Signal)>,
+    listeners: Vec<(SignalKind, Signal)>,
 }
 
 impl Signals {
     /// Starts to listen for the signals. From now on they do not end the process.
     pub fn new() -> Result<Self> {
-        let ignored = ignored(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
-        let others = IGNORABLE.into_iter().filter(|kind| !is_in(ignored, *kind));
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(others);
+        let ignored_mask =
+            parse_ignored_mask(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
+        let optional_kinds =
+            IGNORABLE_SIGNALS.into_iter().filter(|kind| !mask_contains(ignored_mask, *kind));
+        let kinds =
+            [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(optional_kinds);
         let listen = |kind| Ok((kind, signal(kind).or_internal("cannot listen for signals")?));
-        Ok(Self { all: kinds.map(listen).collect::<Result<_>>()? })
+        Ok(Self { listeners: kinds.map(listen).collect::<Result<_>>()? })
     }
 
     /// Waits for `work`. If a signal arrives first, the process exits.
     pub async fn or_exit<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::select! {
-            ended = work => ended,
+            output = work => output,
             () = self.wait() => std::process::exit(EXIT_INTERRUPTED),
         }
     }
@@ -39,24 +42,24 @@ impl Signals {
     /// jobs have saved.
     pub async fn wait(&mut self) {
         std::future::poll_fn(|context| {
-            let has_come = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();
-            match self.all.iter_mut().any(has_come) {
+            let has_arrived = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();
+            match self.listeners.iter_mut().any(has_arrived) {
                 true => std::task::Poll::Ready(()),
                 false => std::task::Poll::Pending,
             }
         })
         .await;
-        self.all.retain(|(kind, _)| *kind != SignalKind::hangup());
+        self.listeners.retain(|(kind, _)| *kind != SignalKind::hangup());
     }
 }
 
 /// Parses the mask of ignored signals from the content of /proc/PID/status.
-fn ignored(status: &str) -> u64 {
+fn parse_ignored_mask(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
-fn is_in(mask: u64, kind: SignalKind) -> bool {
+fn mask_contains(mask: u64, kind: SignalKind) -> bool {
     // Bit 0 is signal 1.
     mask >> (kind.as_raw_value() - 1) & 1 == 1
 }
@@ -68,9 +71,14 @@ mod tests {
     #[test]
     fn ignored_signals_are_read_from_the_mask() {
         // This is the mask that `nohup` sets.
-        let mask = ignored("SigBlk:\t0000000000000000\nSigIgn:\t0000000000000001\n");
-        assert!(is_in(mask, SignalKind::hangup()) && !is_in(mask, SignalKind::quit()));
-        assert!(!is_in(ignored(""), SignalKind::hangup()));
-        assert!(is_in(ignored("SigIgn:\t0000000000001004\n"), SignalKind::quit()));
+        let mask = parse_ignored_mask("SigBlk:\t0000000000000000\nSigIgn:\t0000000000000001\n");
+        assert!(
+            mask_contains(mask, SignalKind::hangup()) && !mask_contains(mask, SignalKind::quit())
+        );
+        assert!(!mask_contains(parse_ignored_mask(""), SignalKind::hangup()));
+        assert!(mask_contains(
+            parse_ignored_mask("SigIgn:\t0000000000001004\n"),
+            SignalKind::quit()
+        ));
     }
 }

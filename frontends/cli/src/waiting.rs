@@ -31,12 +31,12 @@ const SLOW_STEPS: &str = "installing|adding|building|getting|unpacking|download|
 const NESTED_KINDS: [&str; 3] = [Analysis::NAME, Transform::NAME, Tuning::NAME];
 
 /// Awaits `work`, and prints "waiting for DESCRIPTION" if it takes a while.
-pub async fn announce<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub async fn announce_if_slow<T>(description: &str, work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
     if let Ok(result) = tokio::time::timeout(QUIET_TIME, &mut work).await {
         return result;
     }
-    eprintln!("waiting for {}", output::cell(what));
+    eprintln!("waiting for {}", output::sanitize(description));
     work.await
 }
 
@@ -49,7 +49,7 @@ pub async fn print_setup_steps(
     id: &str,
 ) -> Infallible {
     let since_ms = api::now_ms().saturating_sub(LOOK_BACK_MS);
-    let mut printed = BTreeSet::new();
+    let mut printed_steps = BTreeSet::new();
     loop {
         tokio::time::sleep(QUIET_TIME).await;
 
@@ -74,9 +74,9 @@ pub async fn print_setup_steps(
                 },
             };
             if let Some(step) = line.text.strip_prefix(NOTE_PREFIX)
-                && printed.insert(step.to_owned())
+                && printed_steps.insert(step.to_owned())
             {
-                bar.suspend(|| eprintln!("{}", output::cell(step)));
+                bar.suspend(|| eprintln!("{}", output::sanitize(step)));
             }
         }
     }
@@ -90,9 +90,13 @@ async fn newest_active_workload(
 ) -> Result<Option<String>, ClientError> {
     let mut kind = kind.to_owned();
     let mut id = id.to_owned();
-    while !api::Spec::KINDS.contains(&kind.as_str()) {
+    while !api::WorkloadSpec::KINDS.contains(&kind.as_str()) {
         let query = Query {
-            kinds: api::Spec::KINDS.iter().chain(&NESTED_KINDS).map(ToString::to_string).collect(),
+            kinds: api::WorkloadSpec::KINDS
+                .iter()
+                .chain(&NESTED_KINDS)
+                .map(ToString::to_string)
+                .collect(),
             filter: vec![
                 Condition::new("parent", Operator::Equal, format!("{kind}/{id}")),
                 Condition::new("ended", Operator::Equal, Value::Null),

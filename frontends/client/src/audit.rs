@@ -1,6 +1,6 @@
 //! Searches and verifies the audit log.
 
-use api::audit::{Page, Request, Search};
+use api::audit::{AuditFilter, AuditPage, AuditRequest};
 use api::protocol::command::Command;
 
 use crate::client::ClusterClient;
@@ -12,18 +12,19 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Denied` unless the caller is an administrator.
-    pub async fn audit(&self, search: Option<Search>) -> Result<Page> {
+    pub async fn audit(&self, search: Option<AuditFilter>) -> Result<AuditPage> {
         let limit = search.as_ref().map_or(usize::MAX, |search| search.limit);
-        let ask = |from| Command::Audit { request: Request { search: search.clone(), from } };
-        let mut all: Page = self.execute(&ask(None)).await?;
-        while all.next.is_some() && all.entries.len() < limit {
-            let page: Page = self.execute(&ask(all.next.take())).await?;
-            all.entries.extend(page.entries);
-            all.problems.extend(page.problems);
-            all.next = page.next;
+        let page_request =
+            |from| Command::Audit { request: AuditRequest { search: search.clone(), from } };
+        let mut combined_page: AuditPage = self.execute(&page_request(None)).await?;
+        while combined_page.next.is_some() && combined_page.entries.len() < limit {
+            let page: AuditPage = self.execute(&page_request(combined_page.next.take())).await?;
+            combined_page.entries.extend(page.entries);
+            combined_page.problems.extend(page.problems);
+            combined_page.next = page.next;
         }
 
-        all.entries.truncate(limit);
-        Ok(all)
+        combined_page.entries.truncate(limit);
+        Ok(combined_page)
     }
 }

@@ -7,25 +7,25 @@ use api::config::TlsSection;
 use api::diagnosis::finding::FlightReport;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
-use api::protocol::command::{Command, Recorded};
-use api::protocol::events::ModelFact;
+use api::protocol::command::{Command, RecordWithVersion};
+use api::protocol::events::ModelArtifact;
 use api::protocol::query::{Condition, Operator};
 use api::random::random_hex;
 use api::records::{
     CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS,
     KIND_WORKLOAD, ReplicasRecord, WorkerView, Workload,
 };
-use api::spec::Spec;
-use api::units::Span;
+use api::spec::WorkloadSpec;
+use api::units::TimeSpan;
 use api::{Address, Generation, Name, Secret};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
 use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::apart::Apart;
-use crate::coordinators::{Coordinators, STATUS_WAIT};
+use crate::coordinators::{CoordinatorPool, STATUS_TIMEOUT};
 use crate::error::{ClientError, Result};
+use crate::isolated_folder::IsolatedFolder;
 use crate::points::Outbox;
 use crate::status::ClusterStatus;
 use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
@@ -36,9 +36,9 @@ const REQUEST_ID_BYTES: usize = 16;
 /// A cluster client, which is cheap to clone.
 #[derive(Clone)]
 pub struct ClusterClient {
-    pub(crate) coordinators: Coordinators,
+    pub(crate) coordinators: CoordinatorPool,
     pub(crate) outbox: Arc<Mutex<Outbox>>,
-    apart: Option<Arc<Apart>>,
+    isolated_folder: Option<Arc<IsolatedFolder>>,
     /// Whether to print the leader's notices.
     prints_notices: bool,
     /// The request id for all commands, or `None` to generate a new one for each.
@@ -47,8 +47,8 @@ pub struct ClusterClient {
 
 impl std::fmt::Debug for ClusterClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let tried = self.coordinators.addresses();
-        f.debug_struct("ClusterClient").field("tried", &tried).finish_non_exhaustive()
+        let addresses = self.coordinators.addresses();
+        f.debug_struct("ClusterClient").field("tried", &addresses).finish_non_exhaustive()
     }
 }
 
@@ -59,7 +59,7 @@ impl ClusterClient {
     /// `Unreachable` if none responds; `Denied` if the token is refused.
     pub async fn connect(addresses: &[Address], tls: &TlsSection, token: Secret) -> Result<Self> {
         let client = Self::new(addresses, tls, &token)?;
-        client.coordinators.learn().await?;
+        client.coordinators.refresh_members().await?;
         Ok(client)
     }
 
@@ -69,7 +69,7 @@ impl ClusterClient {
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
-        Self::with_keys(addresses, tls, &store::SigningKeys::of_token(token.clone()))
+        Self::with_keys(addresses, tls, &store::SigningKeys::from_token(token.clone()))
     }
 
     /// Like [`ClusterClient::new`], for use inside a coordinator. The client picks up a renewed
@@ -82,18 +82,20 @@ impl ClusterClient {
         tls: &TlsSection,
         keys: &store::SigningKeys,
     ) -> Result<Self> {
-        let coordinators = Coordinators::new(addresses, tls, keys.clone())?;
+        let coordinators = CoordinatorPool::new(addresses, tls, keys.clone())?;
         let client = Self {
             coordinators,
             outbox: Arc::default(),
-            apart: None,
+            isolated_folder: None,
             prints_notices: false,
             request_id: None,
         };
 
-        Ok(client.as_caller(match store::Credential::parse(keys.token().reveal()) {
+        Ok(client.as_caller(match store::Credential::parse(keys.current_token().reveal()) {
             Some(key) => key.caller(),
-            None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
+            None => {
+                api::caller::Caller::with_cluster_token(&std::env::var("USER").unwrap_or_default())
+            }
         }))
     }
 
@@ -122,10 +124,10 @@ impl ClusterClient {
                 user: Some(self.caller().user.clone()),
             };
 
-            let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
-            let reply: pb::ExecuteReply = self.coordinators.call(request, ask).await?;
+            let send_rpc = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
+            let reply: pb::ExecuteReply = self.coordinators.call(request, send_rpc).await?;
             if self.prints_notices {
-                reply.notices.iter().for_each(|notice| store::unnamed::tell(notice));
+                reply.notices.iter().for_each(|notice| store::unlisted_buckets::print_once(notice));
             }
             Ok(reply.json)
         })
@@ -139,16 +141,17 @@ impl ClusterClient {
     /// wrong specification.
     pub async fn submit<S>(&self, spec: &S) -> Result<Workload<S>>
     where
-        S: Clone + Into<Spec> + DeserializeOwned,
+        S: Clone + Into<WorkloadSpec> + DeserializeOwned,
     {
-        self.change(&Command::Submit { owner: String::new(), spec: spec.clone().into() }).await
+        self.execute_change(&Command::Submit { owner: String::new(), spec: spec.clone().into() })
+            .await
     }
 
     /// Returns one job, endpoint or command.
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
-    pub async fn workload(&self, kind: &str, name: &str) -> Result<Workload<Spec>> {
+    pub async fn workload(&self, kind: &str, name: &str) -> Result<Workload<WorkloadSpec>> {
         Ok(self.get(kind, name).await?.1)
     }
 
@@ -182,14 +185,14 @@ impl ClusterClient {
     /// See [`ClientError`].
     pub async fn models(&self, name: Option<&Name>) -> Result<Vec<RecordOf<Model>>> {
         let filter = name.map(|name| Condition::new("name", Operator::Equal, name.as_str()));
-        let mut all: Vec<RecordOf<Model>> =
+        let mut versions: Vec<RecordOf<Model>> =
             self.records(KIND_MODEL, Vec::from_iter(filter)).await?;
         // Filter again, because the query treats names such as `1` and `01` as equal numbers.
-        all.retain(|one| {
-            name.is_none_or(|name| coordinator_core::full_name::same(&one.name, name))
+        versions.retain(|version| {
+            name.is_none_or(|name| coordinator_core::full_name::is_same_name(&version.name, name))
         });
-        all.sort_by_cached_key(model::id);
-        Ok(all)
+        versions.sort_by_cached_key(model::id);
+        Ok(versions)
     }
 
     /// Returns a job's committed checkpoints in step order, each with its record version.
@@ -206,7 +209,7 @@ impl ClusterClient {
     /// # Errors
     /// `NotFound`.
     pub async fn stop<S: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Workload<S>> {
-        self.change(&Command::Stop { kind: kind.to_owned(), name: name.to_owned() }).await
+        self.execute_change(&Command::Stop { kind: kind.to_owned(), name: name.to_owned() }).await
     }
 
     /// Resumes a job or command that has ended. Resuming a successful job requires a changed
@@ -217,9 +220,9 @@ impl ClusterClient {
     pub async fn resume(
         &self,
         name: impl AsRef<str>,
-        spec: Option<Spec>,
+        spec: Option<WorkloadSpec>,
     ) -> Result<Workload<IgnoredAny>> {
-        self.change(&Command::Resume { name: name.as_ref().to_owned(), spec }).await
+        self.execute_change(&Command::Resume { name: name.as_ref().to_owned(), spec }).await
     }
 
     /// Deletes a job, an endpoint or a command that has ended, with everything that belongs to it,
@@ -245,10 +248,11 @@ impl ClusterClient {
         &self,
         name: Name,
         algorithm: &str,
-        fact: ModelFact,
+        model_info: ModelArtifact,
     ) -> Result<RecordOf<Model>> {
-        let (algorithm, fact) = (algorithm.to_owned(), Box::new(fact));
-        self.change(&Command::Register { name, algorithm, fact }).await
+        let algorithm = algorithm.to_owned();
+        let model_info = Box::new(model_info);
+        self.execute_change(&Command::Register { name, algorithm, fact: model_info }).await
     }
 
     /// Returns the workers that the leader knows.
@@ -280,7 +284,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` lists the workers. `Conflict` if it is not connected or is leaving anyway.
-    pub async fn drain(&self, worker: &Name, deadline: Option<Span>) -> Result<WorkerView> {
+    pub async fn drain(&self, worker: &Name, deadline: Option<TimeSpan>) -> Result<WorkerView> {
         self.execute(&Command::Drain { worker: worker.clone(), deadline, if_idle: false }).await
     }
 
@@ -298,9 +302,9 @@ impl ClusterClient {
     /// `Unreachable` if none responds.
     pub async fn status(&self) -> Result<ClusterStatus> {
         let request = pb::StatusRequest { ask_members: true, ask_hosts: false };
-        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        let replies = self.coordinators.call_all(request, ask, STATUS_WAIT).await?;
-        Ok(ClusterStatus::of(&replies))
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        let replies = self.coordinators.call_all(request, send_rpc, STATUS_TIMEOUT).await?;
+        Ok(ClusterStatus::from_replies(&replies))
     }
 
     /// Streams the log lines of a job, an endpoint or a command, oldest first. With `follow`, new
@@ -324,7 +328,7 @@ impl ClusterClient {
     /// # Errors
     /// As for [`logs`](Self::logs), and `Invalid`.
     pub async fn read_logs(&self, mut request: pb::LogsRequest) -> Result<LineStream> {
-        request.job = self.id_of(&request.job).await?;
+        request.job = self.resolve_workload_id(&request.job).await?;
         follow_lines(self.coordinators.clone(), request, false).await
     }
 
@@ -338,11 +342,11 @@ impl ClusterClient {
         request: pb::LogsRequest,
         count: u64,
     ) -> Result<(Vec<pb::LogPosition>, LineStream)> {
-        let job = self.id_of(&request.job).await?;
+        let job = self.resolve_workload_id(&request.job).await?;
         let request = pb::LogsRequest { job, tail: Some(count), ..request };
         let mut lines = follow_lines(self.coordinators.clone(), request, true).await?;
-        let first = tokio_stream::StreamExt::next(&mut lines).await.transpose()?;
-        Ok((first.unwrap_or_default().starts, lines))
+        let first_line = tokio_stream::StreamExt::next(&mut lines).await.transpose()?;
+        Ok((first_line.unwrap_or_default().starts, lines))
     }
 
     /// Streams a job's events: its status, the recent events, and then new ones up to its final
@@ -352,7 +356,7 @@ impl ClusterClient {
     /// # Errors
     /// `NotFound`. A later error is the last item of the stream.
     pub async fn watch(&self, job: impl AsRef<str>) -> Result<EventStream> {
-        let request = pb::WatchRequest { job: self.id_of(job.as_ref()).await? };
+        let request = pb::WatchRequest { job: self.resolve_workload_id(job.as_ref()).await? };
         follow_events(self.coordinators.clone(), request).await
     }
 
@@ -361,7 +365,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`, or `Conflict` if the job has not run or has no flight log.
-    pub async fn flight(
+    pub async fn flight_report(
         &self,
         job: impl AsRef<str>,
         generation: Option<u64>,
@@ -373,21 +377,21 @@ impl ClusterClient {
 
     /// Resolves a workload name to `@ID`, so that a reconnecting stream does not switch to a later
     /// workload with the same name.
-    async fn id_of(&self, name: &str) -> Result<String> {
-        let (_, found) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
-        Ok(format!("@{}", found.id))
+    async fn resolve_workload_id(&self, name: &str) -> Result<String> {
+        let (_, response) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
+        Ok(format!("@{}", response.id))
     }
 
     /// Configures the client for a run whose new files the cluster cannot see yet. `run_dir` is the
     /// value of `COHORT_APART`.
     #[must_use]
-    pub fn in_run(self, own: &std::path::Path) -> Self {
-        Self { apart: Apart::at(own).map(Arc::new), ..self }
+    pub fn with_isolated_folder(self, run_dir: &std::path::Path) -> Self {
+        Self { isolated_folder: IsolatedFolder::from_run_dir(run_dir).map(Arc::new), ..self }
     }
 
     /// Makes the client print the leader's notices, such as a warning about an unknown AWS bucket.
     #[must_use]
-    pub fn printing_notices(self) -> Self {
+    pub fn with_notices(self) -> Self {
         Self { prints_notices: true, ..self }
     }
 
@@ -399,10 +403,17 @@ impl ClusterClient {
     }
 
     /// Executes a command that changes a record, and returns the changed record.
-    pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
-        let adapted = self.apart.as_ref().map_or(Ok(None), |apart| apart.adapt(command));
-        let adapted = adapted.map_err(|error| ClientError::Invalid(error.to_string()))?;
-        Ok(self.execute::<Recorded<T>>(adapted.as_ref().unwrap_or(command)).await?.record)
+    pub(crate) async fn execute_change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
+        let adapted_command = self
+            .isolated_folder
+            .as_ref()
+            .map_or(Ok(None), |folder| folder.share_files_with(command));
+        let adapted_command =
+            adapted_command.map_err(|error| ClientError::Invalid(error.to_string()))?;
+        Ok(self
+            .execute::<RecordWithVersion<T>>(adapted_command.as_ref().unwrap_or(command))
+            .await?
+            .record)
     }
 
     async fn list<T: DeserializeOwned>(
@@ -411,8 +422,8 @@ impl ClusterClient {
         id_prefix: &str,
     ) -> Result<Vec<(u64, T)>> {
         let command = Command::List { kind: kind.to_owned(), id_prefix: id_prefix.to_owned() };
-        let listed: Vec<Recorded<T>> = self.execute(&command).await?;
-        Ok(listed.into_iter().map(|found| (found.version, found.record)).collect())
+        let records: Vec<RecordWithVersion<T>> = self.execute(&command).await?;
+        Ok(records.into_iter().map(|response| (response.version, response.record)).collect())
     }
 
     /// Returns a record of any kind by name or id, with its version.
@@ -421,7 +432,7 @@ impl ClusterClient {
     /// `NotFound`.
     pub async fn get<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Result<(u64, T)> {
         let command = Command::Get { kind: kind.to_owned(), id: id.to_owned() };
-        let found: Recorded<T> = self.execute(&command).await?;
-        Ok((found.version, found.record))
+        let response: RecordWithVersion<T> = self.execute(&command).await?;
+        Ok((response.version, response.record))
     }
 }

@@ -1,6 +1,6 @@
-//! Connections to the coordinators of a cluster. They are asked one after another with a short
-//! pause in between, and the first answer counts. A coordinator that does not answer costs this
-//! pause once.
+//! Manages the connections to a cluster's coordinators. Requests are hedged: they go to one
+//! coordinator after another with a short delay in between, and the first response wins. An
+//! unresponsive coordinator costs that delay only once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::config::TlsSection;
 use api::pb::cluster_client::ClusterClient as Rpc;
-use api::protocol::command::REPLY_BYTES_MAX;
-use api::protocol::connect::{Link, TOKEN_KEY, token_metadata};
+use api::protocol::command::MAX_REPLY_BYTES;
+use api::protocol::connect::{LazyConnection, TOKEN_KEY, token_metadata};
 use api::protocol::members::AddressBook;
 use api::{Address, pb};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -19,38 +19,39 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::error::{ClientError, Result, is_no_majority, is_retryable, most_telling};
+use crate::error::{ClientError, Result, is_no_majority, is_retryable, most_informative_failure};
 
-/// If there is no answer after this time, the next coordinator is asked, too. Most answers take
-/// less.
-const HEDGE: Duration = Duration::from_millis(300);
-/// After a coordinator has answered that it sees no majority, how long to wait for the others.
-const OBJECTION_WAIT: Duration = Duration::from_millis(300);
-/// Time limit of a request: several elections, and longer than the coordinator's own limit, so that
-/// its error message arrives.
-const CALL_WAIT: Duration = Duration::from_secs(20);
-/// First pause before a coordinator that failed is asked again.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for a response before also trying the next coordinator. Most responses are
+/// faster.
+const HEDGE_DELAY: Duration = Duration::from_millis(300);
+/// How long to wait for the other coordinators after one reports that it sees no majority, or after
+/// the first response to a broadcast.
+const OTHER_RESPONSES_WAIT: Duration = Duration::from_millis(300);
+/// The request timeout. It spans several elections, and exceeds the coordinator's own timeout so
+/// that the coordinator's error message arrives.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The initial delay before retrying a coordinator that failed.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// The longest delay between retries.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The coordinators that a client knows.
 #[derive(Default)]
-struct Known {
-    /// They keep their places, and new ones are appended.
-    links: Vec<(Address, Link)>,
+struct Membership {
+    /// The connections. New ones are appended, so indexes stay valid.
+    links: Vec<(Address, LazyConnection)>,
     tls: TlsSection,
-    /// The members after so many changes.
-    changes: u64,
-    present: Vec<Address>,
-    book: AddressBook,
+    /// The number of membership changes that `members` reflects.
+    version: u64,
+    members: Vec<Address>,
+    address_book: AddressBook,
 }
 
-impl Known {
+impl Membership {
     fn add(&mut self, addresses: &[Address]) -> Result<()> {
         for address in addresses {
-            if self.links.iter().all(|(known, _)| known != address) {
-                self.links.push((address.clone(), Link::new(address, &self.tls)?));
+            if self.links.iter().all(|(existing, _)| existing != address) {
+                self.links.push((address.clone(), LazyConnection::new(address, &self.tls)?));
             }
         }
         Ok(())
@@ -59,206 +60,222 @@ impl Known {
 
 /// Connections to coordinators; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Coordinators {
-    known: Arc<Mutex<Known>>,
+pub(crate) struct CoordinatorPool {
+    membership: Arc<Mutex<Membership>>,
     keys: SigningKeys,
     pub(crate) caller: Arc<api::caller::Caller>,
-    /// Index of the one that answered last.
-    preferred: Arc<AtomicUsize>,
+    /// The index of the coordinator that responded most recently.
+    preferred_index: Arc<AtomicUsize>,
 }
 
-impl Coordinators {
-    /// Does not connect yet.
+impl CoordinatorPool {
+    /// Creates the pool without connecting.
     pub(crate) fn new(addresses: &[Address], tls: &TlsSection, keys: SigningKeys) -> Result<Self> {
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
-        // Fails if the process has chosen a provider already, which is fine, too.
+
+        // Ignore the error, which only means that the process already has a provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        token_metadata(&keys.token()).ok_or_else(|| {
+        token_metadata(&keys.current_token()).ok_or_else(|| {
             ClientError::Denied("the cluster token is not one line of printable ASCII".into())
         })?;
-        let mut known = Known { tls: tls.clone(), ..Known::default() };
-        known.add(addresses)?;
+
+        let mut membership = Membership { tls: tls.clone(), ..Membership::default() };
+        membership.add(addresses)?;
         Ok(Self {
-            known: Arc::new(Mutex::new(known)),
+            membership: Arc::new(Mutex::new(membership)),
             keys,
             caller: Arc::default(),
-            preferred: Arc::default(),
+            preferred_index: Arc::default(),
         })
     }
 
-    /// Asks a coordinator for the members. From then on they are asked, too.
-    pub(crate) async fn learn(&self) -> Result<()> {
-        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        let reply = self.first(pb::StatusRequest::default(), ask, STATUS_WAIT, false).await?;
-        let present: Vec<Address> =
+    /// Fetches the member list, so that later requests can also go to new coordinators.
+    pub(crate) async fn refresh_members(&self) -> Result<()> {
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        let reply =
+            self.call_hedged(pb::StatusRequest::default(), send_rpc, STATUS_TIMEOUT, false).await?;
+        let members: Vec<Address> =
             reply.members.iter().flat_map(|it| it.address.parse()).collect();
-        let mut known = self.known();
-        // Behind a forwarded port, their own addresses are of no use.
-        let is_direct = known.links.iter().any(|(address, _)| present.contains(address));
-        if reply.changes > known.changes && is_direct {
-            known.add(&present)?;
-            known.book.note(reply.changes, &present);
-            (known.changes, known.present) = (reply.changes, present);
+
+        let mut membership = self.lock_membership();
+        // Behind a forwarded port, the members' advertised addresses are unreachable.
+        let is_direct = membership.links.iter().any(|(address, _)| members.contains(address));
+        if reply.changes > membership.version && is_direct {
+            membership.add(&members)?;
+            membership.address_book.save_members(reply.changes, &members);
+            membership.version = reply.changes;
+            membership.members = members;
         }
         Ok(())
     }
 
-    /// Notes what it has learned in the book, now and later.
-    pub(crate) fn keep(&self, book: AddressBook) {
-        let mut known = self.known();
-        book.note(known.changes, &known.present);
-        known.book = book;
+    /// Records the current members in `address_book`, and keeps it up to date.
+    pub(crate) fn set_address_book(&self, address_book: AddressBook) {
+        let mut membership = self.lock_membership();
+        address_book.save_members(membership.version, &membership.members);
+        membership.address_book = address_book;
     }
 
-    /// Whether all its clones are gone.
-    pub(crate) fn is_last(&self) -> bool {
-        Arc::strong_count(&self.known) == 1
+    /// Returns whether all other clones have been dropped.
+    pub(crate) fn is_last_clone(&self) -> bool {
+        Arc::strong_count(&self.membership) == 1
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_membership(&self) -> MutexGuard<'_, Membership> {
+        self.membership.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first answer. Coordinators that fail are asked again for a while, as there may be an
-    /// election.
-    pub(crate) async fn call<Q, A, F, Fut>(&self, request: Q, ask: F) -> Result<A>
+    /// Returns the first response. Failed coordinators are retried for a while, because an election
+    /// may be in progress.
+    pub(crate) async fn call<Q, A, F, Fut>(&self, request: Q, send_rpc: F) -> Result<A>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
-        self.first(request, ask, CALL_WAIT, true).await
+        self.call_hedged(request, send_rpc, REQUEST_TIMEOUT, true).await
     }
 
-    /// Asks the coordinators one after another until one answers, starting with the one that
-    /// answered last. Without `retries`, it asks each only once.
-    async fn first<Q, A, F, Fut>(
+    /// Tries the coordinators in turn until one responds, starting with the one that responded most
+    /// recently. Without `should_retry`, each is tried only once.
+    async fn call_hedged<Q, A, F, Fut>(
         &self,
         request: Q,
-        ask: F,
-        wait: Duration,
-        retries: bool,
+        send_rpc: F,
+        timeout: Duration,
+        should_retry: bool,
     ) -> Result<A>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
-        let ask = |index| {
-            let answer = ask(self.rpc(index), self.request(request.clone()));
-            async move { (index, answer.await) }
+        let send_to = |index| {
+            let response =
+                send_rpc(self.rpc_client(index), self.authenticated_request(request.clone()));
+            async move { (index, response.await) }
         };
-        let count = self.known().links.len();
-        let first = self.preferred.load(Ordering::Relaxed);
-        let mut unasked = (0..count).map(|offset| (first + offset) % count).peekable();
-        let mut next_at = Instant::now();
-        let deadline = next_at + wait;
-        let mut until = deadline;
-        let mut asked = FuturesUnordered::new();
-        // Those that have failed, and when to ask them again.
-        let mut again: VecDeque<(Instant, usize)> = VecDeque::new();
-        let mut pause = PAUSE_MIN;
-        // The last failure of each.
+
+        let count = self.lock_membership().links.len();
+        let first_index = self.preferred_index.load(Ordering::Relaxed);
+        let mut untried = (0..count).map(|offset| (first_index + offset) % count).peekable();
+        let mut next_send_at = Instant::now();
+        let deadline = next_send_at + timeout;
+        let mut give_up_at = deadline;
+
+        let mut in_flight = FuturesUnordered::new();
+        // The failed coordinators, each with the time of its next attempt.
+        let mut retry_queue: VecDeque<(Instant, usize)> = VecDeque::new();
+        let mut backoff = MIN_BACKOFF;
+        // The latest failure of each coordinator.
         let mut failures: BTreeMap<usize, Status> = BTreeMap::new();
-        while !asked.is_empty() || !again.is_empty() || unasked.peek().is_some() {
-            let again_at = again.front().map_or(until, |(at, _)| *at);
+
+        while !in_flight.is_empty() || !retry_queue.is_empty() || untried.peek().is_some() {
+            let retry_at = retry_queue.front().map_or(give_up_at, |(at, _)| *at);
             tokio::select! {
                 biased;
-                Some((index, answer)) = asked.next() => match answer {
-                    Ok(answer) => {
-                        self.preferred.store(index, Ordering::Relaxed);
-                        return Ok(Response::into_inner(answer));
+                Some((index, response)) = in_flight.next() => match response {
+                    Ok(response) => {
+                        self.preferred_index.store(index, Ordering::Relaxed);
+                        return Ok(Response::into_inner(response));
                     }
                     Err(status) if !is_retryable(&status) => {
-                        return Err(ClientError::new(&self.addresses(), &status));
+                        return Err(ClientError::from_status(&self.addresses(), &status));
                     }
                     Err(status) => {
-                        next_at = Instant::now();
-                        if retries {
-                            again.push_back((next_at + pause, index));
-                            pause = (pause * 2).min(PAUSE_MAX);
+                        next_send_at = Instant::now();
+                        if should_retry {
+                            retry_queue.push_back((next_send_at + backoff, index));
+                            backoff = (backoff * 2).min(MAX_BACKOFF);
                         }
                         failures.insert(index, status);
-                        until = match most_telling(&failures) {
-                            Some(told) if is_no_majority(told) => {
-                                until.min(next_at + OBJECTION_WAIT)
+                        give_up_at = match most_informative_failure(&failures) {
+                            Some(failure) if is_no_majority(failure) => {
+                                give_up_at.min(next_send_at + OTHER_RESPONSES_WAIT)
                             }
                             _ => deadline,
                         };
                     }
                 },
-                () = sleep_until(next_at), if unasked.peek().is_some() => {
-                    asked.extend(unasked.next().map(&ask));
-                    next_at = Instant::now() + HEDGE;
+                () = sleep_until(next_send_at), if untried.peek().is_some() => {
+                    in_flight.extend(untried.next().map(&send_to));
+                    next_send_at = Instant::now() + HEDGE_DELAY;
                 }
-                () = sleep_until(again_at), if !again.is_empty() => {
-                    asked.extend(again.pop_front().map(|(_, index)| ask(index)));
+                () = sleep_until(retry_at), if !retry_queue.is_empty() => {
+                    in_flight.extend(retry_queue.pop_front().map(|(_, index)| send_to(index)));
                 }
-                () = sleep_until(until) => break,
+                () = sleep_until(give_up_at) => break,
             }
         }
-        let late = late(wait);
-        Err(ClientError::new(&self.addresses(), most_telling(&failures).unwrap_or(&late)))
+
+        let timed_out = timeout_status(timeout);
+        Err(ClientError::from_status(
+            &self.addresses(),
+            most_informative_failure(&failures).unwrap_or(&timed_out),
+        ))
     }
 
-    /// Asks all coordinators at the same time. Returns the answers that come within `wait` and soon
-    /// after the first one.
+    /// Sends the request to all coordinators at once. Returns the responses that arrive within
+    /// `timeout` and soon after the first one.
     pub(crate) async fn call_all<Q, A, F, Fut>(
         &self,
         request: Q,
-        ask: F,
-        wait: Duration,
+        send_rpc: F,
+        timeout: Duration,
     ) -> Result<Vec<A>>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
-        let ask = |index| ask(self.rpc(index), self.request(request.clone()));
-        let count = self.known().links.len();
-        let mut asked: FuturesUnordered<_> = (0..count).map(ask).collect();
-        let mut until = Instant::now() + wait;
-        let (mut answers, mut failure) = (Vec::new(), late(wait));
-        while let Ok(Some(answer)) = timeout_at(until, asked.next()).await {
-            match answer {
-                Ok(answer) => {
-                    answers.push(answer.into_inner());
-                    until = until.min(Instant::now() + OBJECTION_WAIT);
+        let send_to =
+            |index| send_rpc(self.rpc_client(index), self.authenticated_request(request.clone()));
+        let count = self.lock_membership().links.len();
+        let mut in_flight: FuturesUnordered<_> = (0..count).map(send_to).collect();
+
+        let mut give_up_at = Instant::now() + timeout;
+        let mut responses = Vec::new();
+        let mut failure = timeout_status(timeout);
+        while let Ok(Some(response)) = timeout_at(give_up_at, in_flight.next()).await {
+            match response {
+                Ok(response) => {
+                    responses.push(response.into_inner());
+                    give_up_at = give_up_at.min(Instant::now() + OTHER_RESPONSES_WAIT);
                 }
                 Err(status) => failure = status,
             }
         }
-        if answers.is_empty() {
-            return Err(ClientError::new(&self.addresses(), &failure));
+
+        if responses.is_empty() {
+            return Err(ClientError::from_status(&self.addresses(), &failure));
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    fn rpc(&self, index: usize) -> Rpc<Channel> {
-        let channel = self.known().links[index].1.channel();
-        Rpc::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+    fn rpc_client(&self, index: usize) -> Rpc<Channel> {
+        let channel = self.lock_membership().links[index].1.channel();
+        Rpc::new(channel).max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
+    fn authenticated_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(token) = token_metadata(&self.keys.token()) {
+        if let Some(token) = token_metadata(&self.keys.current_token()) {
             request.metadata_mut().insert(TOKEN_KEY, token);
         }
-        self.caller.attach(request.metadata_mut());
+        self.caller.write_to_metadata(request.metadata_mut());
         request
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {
-        self.known().links.iter().map(|(address, _)| address.clone()).collect()
+        self.lock_membership().links.iter().map(|(address, _)| address.clone()).collect()
     }
 }
 
-fn late(wait: Duration) -> Status {
-    Status::deadline_exceeded(format!("no answer within {} s", wait.as_secs()))
+fn timeout_status(timeout: Duration) -> Status {
+    Status::deadline_exceeded(format!("no answer within {} s", timeout.as_secs()))
 }
 
-/// Time for a coordinator to answer a question about its status. It asks the other coordinators,
-/// too.
-pub(crate) const STATUS_WAIT: Duration = Duration::from_secs(2);
+/// The timeout for a status request, during which the coordinator also queries its peers.
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Why a request to a cluster failed.
+//! Defines the client's errors, and converts gRPC statuses to them.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,16 +16,16 @@ pub enum ClientError {
     Unreachable {
         /// The addresses that were tried.
         tried: String,
-        /// What went wrong with the last one.
+        /// The error from the last address.
         problem: String,
     },
-    /// Too few coordinators answer.
+    /// Too few coordinators respond to form a majority.
     #[error("{0}")]
     NoMajority(String),
-    /// The coordinators answer, but cannot carry out the request now.
+    /// The coordinators respond, but cannot execute the request now.
     #[error("the cluster cannot do this now: {0}")]
     Unavailable(String),
-    /// The cluster token or a certificate was refused.
+    /// The cluster token or a certificate was rejected.
     #[error("{0}")]
     Denied(String),
     /// There is no such record.
@@ -34,10 +34,10 @@ pub enum ClientError {
     /// A record of this name exists.
     #[error("{0}")]
     Exists(String),
-    /// The state does not allow it.
+    /// The record's current state does not allow the request.
     #[error("{0}")]
     Conflict(String),
-    /// The request is wrong.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
     /// Certificates or token cannot be used.
@@ -46,17 +46,17 @@ pub enum ClientError {
     /// No coordinator's address was given.
     #[error("coordinator.members is empty: it needs the address of at least one coordinator")]
     NoAddress,
-    /// No randomness.
+    /// The system's random number generator failed.
     #[error(transparent)]
     Random(#[from] RandomError),
-    /// The answer cannot be read, perhaps because the coordinator has another version.
+    /// The response cannot be parsed, perhaps because the coordinator runs a different release.
     #[error("cannot read the answer of the coordinator: {0}")]
     Protocol(String),
 }
 
 pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// For requests whose record may be absent.
+/// Extends the results of requests whose record may not exist.
 pub trait Optional<T> {
     /// Turns [`ClientError::NotFound`] into `None`.
     fn optional(self) -> Result<Option<T>>;
@@ -66,13 +66,13 @@ impl<T> Optional<T> for Result<T> {
     fn optional(self) -> Result<Option<T>> {
         match self {
             Err(ClientError::NotFound(_)) => Ok(None),
-            found => found.map(Some),
+            result => result.map(Some),
         }
     }
 }
 
 impl ClientError {
-    /// The class of the exit code.
+    /// Returns the class that determines the exit code.
     pub fn exit_class(&self) -> ExitClass {
         match self {
             Self::Unreachable { .. } | Self::NoMajority(_) | Self::Unavailable(_) => {
@@ -86,34 +86,39 @@ impl ClientError {
         }
     }
 
-    /// The error for a status with which a request to the coordinators at `tried` ended.
-    pub(crate) fn new(tried: &[Address], status: &Status) -> Self {
-        let text = status.message().to_owned();
+    /// Converts the final status of a request that was sent to `addresses`.
+    pub(crate) fn from_status(addresses: &[Address], status: &Status) -> Self {
+        let message = status.message().to_owned();
         match status.code() {
-            _ if is_no_majority(status) => Self::NoMajority(text),
-            _ if is_retryable(status) && came_from_coordinator(status) => Self::Unavailable(text),
-            _ if is_retryable(status) => {
-                let tried: Vec<String> = tried.iter().map(ToString::to_string).collect();
-                Self::Unreachable { tried: tried.join(", "), problem: chain(status) }
+            _ if is_no_majority(status) => Self::NoMajority(message),
+            _ if is_retryable(status) && came_from_coordinator(status) => {
+                Self::Unavailable(message)
             }
-            Code::Unauthenticated | Code::PermissionDenied => Self::Denied(text),
-            Code::NotFound => Self::NotFound(text),
-            Code::AlreadyExists => Self::Exists(text),
-            Code::FailedPrecondition | Code::Aborted => Self::Conflict(text),
+            _ if is_retryable(status) => {
+                let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+                Self::Unreachable {
+                    tried: addresses.join(", "),
+                    problem: format_error_chain(status),
+                }
+            }
+            Code::Unauthenticated | Code::PermissionDenied => Self::Denied(message),
+            Code::NotFound => Self::NotFound(message),
+            Code::AlreadyExists => Self::Exists(message),
+            Code::FailedPrecondition | Code::Aborted => Self::Conflict(message),
             Code::InvalidArgument | Code::OutOfRange | Code::ResourceExhausted => {
-                Self::Invalid(text)
+                Self::Invalid(message)
             }
             code => {
                 let id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
                 let id = id.map(|id| format!(" (request {id})")).unwrap_or_default();
-                Self::Protocol(format!("{code}: {text}{id}"))
+                Self::Protocol(format!("{code}: {message}{id}"))
             }
         }
     }
 }
 
-/// Whether it can help to try again, perhaps with another coordinator. Requests have an id, so they
-/// can be repeated. A broken connection appears as any of these codes.
+/// Returns whether a retry could succeed, perhaps on another coordinator. Request ids make retries
+/// safe. A broken connection can appear as any of these codes.
 pub(crate) fn is_retryable(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -121,32 +126,32 @@ pub(crate) fn is_retryable(status: &Status) -> bool {
     ) || (status.code() == Code::Internal && !came_from_coordinator(status))
 }
 
-/// Whether a coordinator reports that it sees no majority.
+/// Returns whether a coordinator reports that it sees no majority.
 pub(crate) fn is_no_majority(status: &Status) -> bool {
     status.metadata().contains_key(NO_MAJORITY_KEY)
 }
 
-/// The most informative failure: an answer of a coordinator before a broken connection, and one
-/// that sees a majority before one that does not.
-pub(crate) fn most_telling(failures: &BTreeMap<usize, Status>) -> Option<&Status> {
+/// Picks the failure to report. A coordinator's response ranks above a broken connection, and a
+/// coordinator that sees a majority ranks above one that does not.
+pub(crate) fn most_informative_failure(failures: &BTreeMap<usize, Status>) -> Option<&Status> {
     failures.values().max_by_key(|status| (came_from_coordinator(status), !is_no_majority(status)))
 }
 
-/// A status that a coordinator sent has no local cause.
+/// Returns whether a coordinator sent the status. Such a status has no local source error.
 fn came_from_coordinator(status: &Status) -> bool {
     status.source().is_none() && status.code() != Code::DeadlineExceeded
 }
 
-/// The message with its causes, each only once.
-fn chain(status: &Status) -> String {
-    let mut text = status.message().to_owned();
+/// Formats the message and its causes, without repetitions.
+fn format_error_chain(status: &Status) -> String {
+    let mut message = status.message().to_owned();
     let mut cause = status.source();
     while let Some(error) = cause {
-        let next = error.to_string();
-        if !text.contains(&next) {
-            text = format!("{text}: {next}");
+        let cause_message = error.to_string();
+        if !message.contains(&cause_message) {
+            message = format!("{message}: {cause_message}");
         }
         cause = error.source();
     }
-    text
+    message
 }

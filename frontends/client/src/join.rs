@@ -9,39 +9,41 @@ use tonic::Status;
 
 use crate::error::{ClientError, Result};
 
-/// Asks the coordinators for what a worker needs, one after another. `tls`: files with the invitation's certificates.
-/// `key`: the one that this host has made, in case it gets an identity.
+/// Fetches a worker's settings, trying each coordinator in turn. `tls` names the files with the
+/// invitation's certificates. `key` is the key that this host generated, in case the cluster
+/// assigns it an identity.
 ///
 /// # Errors
-/// `Denied` if the invitation has expired, and `Unreachable` if no coordinator answers.
+/// `Denied` if the invitation has expired, and `Unreachable` if no coordinator responds.
 pub async fn join(
     invitation: &Invitation,
     tls: &TlsSection,
     key: &store::WorkerKey,
 ) -> Result<WorkerSettings> {
-    let mut last = ClientError::NoAddress;
+    let mut last_error = ClientError::NoAddress;
     for address in &invitation.coordinators {
         let endpoint = endpoint(address, tls)?;
-        let asked = async {
+        let attempt = async {
             let channel =
                 endpoint.connect().await.map_err(|error| Status::from_error(error.into()))?;
             let request = JoinRequest {
-                pass: invitation.pass.reveal().to_owned(),
+                pass: invitation.join_token.reveal().to_owned(),
                 worker: key.worker.to_string(),
                 key_hash: key.hash.clone(),
             };
             EnrolmentClient::new(channel).join(request).await
         };
-        match asked.await {
+
+        match attempt.await {
             Ok(reply) => {
                 return serde_json::from_slice(&reply.into_inner().json)
                     .map_err(|error| ClientError::Protocol(error.to_string()));
             }
-            Err(status) => last = ClientError::new(&invitation.coordinators, &status),
+            Err(status) => last_error = ClientError::from_status(&invitation.coordinators, &status),
         }
-        if matches!(last, ClientError::Denied(_) | ClientError::Exists(_)) {
+        if matches!(last_error, ClientError::Denied(_) | ClientError::Exists(_)) {
             break;
         }
     }
-    Err(last)
+    Err(last_error)
 }

@@ -1,9 +1,8 @@
-//! The client of a cluster. It sends each request to any coordinator, and to another one if that
-//! fails, always with the same request id.
+//! The cluster client. Each request can go to any coordinator, and fails over to another one with
+//! the same request id.
 
 #![forbid(unsafe_code)]
 
-mod apart;
 mod audit;
 mod client;
 mod coordinators;
@@ -11,6 +10,7 @@ mod cost;
 mod entry;
 mod error;
 pub mod features;
+mod isolated_folder;
 mod join;
 pub mod lineage;
 mod members;
@@ -27,12 +27,12 @@ mod stream;
 mod team;
 mod waits;
 
-pub use apart::refresh_working_folder;
 pub use client::ClusterClient;
 pub use coordinator_core::kinds::experiment::Experiment;
-pub use entry::Entry;
+pub use entry::ListEntry;
 pub use error::{ClientError, Optional};
+pub use isolated_folder::refresh_working_folder;
 pub use join::join;
 pub use status::{ClusterStatus, CoordinatorState, CoordinatorView};
 pub use stream::{ChangeStream, EventStream, LineStream};
-pub use waits::Waits;
+pub use waits::WaitReasons;

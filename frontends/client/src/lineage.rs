@@ -1,55 +1,59 @@
-//! Follows the links of records: from data through jobs and models to endpoints, or back.
+//! Builds lineage graphs by following the links between records: from data through jobs and models
+//! to endpoints, or the reverse.
 //!
-//! An address can be written again and again. So a reader is linked to those who wrote there last before it began.
+//! A URI can be overwritten many times, so a record that reads it is linked to the last records
+//! that wrote it before the read started.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::protocol::query::{Condition, Operator, Query};
-use api::records::{KIND_MODEL, Phase, Reference};
+use api::records::{KIND_MODEL, Phase, RecordRef};
 use api::tracking::{KIND_RUN, RUN_KINDS};
-use coordinator_core::kinds::links::{INPUTS, Link, Links, Node, OUTPUTS};
+use coordinator_core::kinds::links::{
+    INPUTS_FIELD, LineageLink, LineageLinks, LineageNode, OUTPUTS_FIELD,
+};
 use coordinator_core::kinds::{self, KINDS};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::client::ClusterClient;
-use crate::entry::Entry;
+use crate::entry::ListEntry;
 use crate::error::{Optional, Result};
 
-/// A walk ends when it has found so many nodes.
-pub const VERTICES_MAX: usize = 300;
-/// The newest records that are followed from one node.
-const NEIGHBOURS_MAX: u32 = 100;
+/// A traversal stops adding vertices at this count.
+pub const MAX_VERTICES: usize = 300;
+/// The maximum number of records followed from one node, newest first.
+const MAX_NEIGHBOURS: u32 = 100;
 
 /// Which way links are followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// To what something was made from.
+    /// Towards a node's sources.
     Up,
-    /// To what was made from it.
+    /// Towards the results derived from a node.
     Down,
 }
 
-/// A node, and what is known about it.
+/// A node in the lineage graph, with its metadata.
 #[derive(Clone, Debug, Serialize)]
 pub struct Vertex {
     /// The node.
     #[serde(skip)]
-    pub node: Node,
-    /// How edges name it.
+    pub node: LineageNode,
+    /// The key by which edges refer to this vertex.
     pub key: String,
-    /// `data`, `image`, or the kind of its record.
+    /// `data`, `image`, or the record's kind.
     pub kind: String,
-    /// The id of its record, or its address.
+    /// The record's id, the data's URI, or the image's name.
     pub id: String,
-    /// The state of its record.
+    /// The record's state.
     pub state: Option<Phase>,
-    /// Its record no longer exists.
+    /// Whether the record no longer exists.
     pub is_deleted: bool,
-    /// When its record was created, or when the data were first met.
+    /// When the record was created, or when the data was first seen.
     pub created_ms: u64,
-    /// What has started its record, such as a run of a pipeline.
-    pub parent: Option<Reference>,
+    /// The record that started this one, such as a pipeline run.
+    pub parent: Option<RecordRef>,
 }
 
 /// A link between two nodes, in the direction in which data flow.
@@ -65,38 +69,39 @@ pub struct Edge {
     pub digest: Option<String>,
 }
 
-/// What a walk has found.
+/// A lineage graph.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Lineage {
-    /// The start comes first, and then the nearest.
+    /// The start vertex, followed by the others, nearest first.
     pub vertices: Vec<Vertex>,
-    /// All of them are between these vertices.
+    /// The edges, all of which connect two of `vertices`.
     pub edges: BTreeSet<Edge>,
-    /// There are more nodes than a walk follows.
-    pub is_cut: bool,
+    /// Whether nodes were omitted because of a traversal limit.
+    #[serde(rename = "is_cut")]
+    pub is_truncated: bool,
 }
 
 impl Lineage {
-    /// The vertex with this key.
+    /// Returns the vertex with this key.
     pub fn vertex(&self, key: &str) -> Option<&Vertex> {
         self.vertices.iter().find(|vertex| vertex.key == key)
     }
 }
 
 /// A record with its links.
-struct Linked {
+struct LinkedRecord {
     vertex: Vertex,
-    links: Links,
+    links: LineageLinks,
     ended_ms: Option<u64>,
 }
 
-impl Linked {
-    fn of(Entry { kind, envelope, row, json }: Entry) -> Self {
-        let links = kinds::named(&kind).and_then(|it| it.links(json.get().as_bytes()).ok());
+impl LinkedRecord {
+    fn from_entry(ListEntry { kind, envelope, row, json }: ListEntry) -> Self {
+        let links = kinds::by_name(&kind).and_then(|it| it.links(json.get().as_bytes()).ok());
         let vertex = Vertex {
             state: Some(row.phase),
             parent: envelope.parent,
-            ..Vertex::bare(Node::record(&kind, &envelope.id), row.created_ms)
+            ..Vertex::without_record(LineageNode::record(&kind, &envelope.id), row.created_ms)
         };
         let vertex = Vertex { kind, is_deleted: false, ..vertex };
         Self { vertex, links: links.unwrap_or_default(), ended_ms: row.ended_ms }
@@ -106,11 +111,11 @@ impl Linked {
         self.links.read_ms.unwrap_or(self.vertex.created_ms)
     }
 
-    /// Its links on one side, and from or until when they count.
-    fn side(&self, direction: Direction) -> (&[Link], Option<u64>) {
+    /// Returns the inputs and when they were read, or the outputs and when they were written.
+    fn links_towards(&self, direction: Direction) -> (&[LineageLink], Option<u64>) {
         match direction {
             Direction::Up => (&self.links.inputs, Some(self.read_ms())),
-            // Nobody has read the outputs of what has not ended well.
+            // The outputs of a failed or unfinished record have no readers.
             Direction::Down => {
                 let has_written = self.vertex.state != Some(Phase::Failed);
                 (&self.links.outputs, self.ended_ms.filter(|_| has_written).or(Some(u64::MAX)))
@@ -120,183 +125,220 @@ impl Linked {
 }
 
 impl Vertex {
-    /// One without a record.
-    fn bare(node: Node, created_ms: u64) -> Self {
+    /// Creates a vertex for data, an image or a deleted record.
+    fn without_record(node: LineageNode, created_ms: u64) -> Self {
         let (kind, id) = match node.clone() {
-            Node::Record(Reference { kind, id }) => (kind, id),
-            Node::Data(uri) => ("data".to_owned(), uri),
-            Node::Image(name) => ("image".to_owned(), name),
+            LineageNode::Record(RecordRef { kind, id }) => (kind, id),
+            LineageNode::Data(uri) => ("data".to_owned(), uri),
+            LineageNode::Image(name) => ("image".to_owned(), name),
         };
-        let (key, is_deleted) = (node.key(), matches!(node, Node::Record(_)));
+        let key = node.key();
+        let is_deleted = matches!(node, LineageNode::Record(_));
         Self { node, key, kind, id, state: None, is_deleted, created_ms, parent: None }
     }
 }
 
-/// Whether `inner` is `outer`, or lies below it.
-fn contains(outer: &Node, inner: &Node) -> bool {
+/// Returns whether `inner` equals `outer`, or is a URI under it.
+fn contains(outer: &LineageNode, inner: &LineageNode) -> bool {
     match (outer, inner) {
-        (Node::Data(outer), Node::Data(inner)) => {
+        (LineageNode::Data(outer), LineageNode::Data(inner)) => {
             inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         }
         _ => outer == inner,
     }
 }
 
-/// What the field of a record contains if it names the node, or data above or below it.
-fn needles(node: &Node) -> Vec<String> {
-    let Node::Data(uri) = node else { return vec![node.line()] };
-    let root = uri.find("://").map_or(0, |at| at + 3);
-    let above = uri.match_indices('/').filter(|(at, _)| *at > root);
-    let above = above.map(|(at, _)| Node::Data(uri[..at].to_owned()).line());
-    above.chain([node.line(), format!("\n{uri}/")]).collect()
+/// Returns the substrings by which a record's link field refers to the node, or to a parent or
+/// child URI.
+fn search_strings(node: &LineageNode) -> Vec<String> {
+    let LineageNode::Data(uri) = node else { return vec![node.index_line()] };
+    let root = uri.find("://").map_or(0, |offset| offset + 3);
+    let ancestors = uri.match_indices('/').filter(|(offset, _)| *offset > root);
+    let ancestors =
+        ancestors.map(|(offset, _)| LineageNode::Data(uri[..offset].to_owned()).index_line());
+    ancestors.chain([node.index_line(), format!("\n{uri}/")]).collect()
 }
 
-struct Walk<'a> {
+struct LineageWalk<'a> {
     client: &'a ClusterClient,
-    found: Lineage,
+    lineage: Lineage,
 }
 
-impl Walk<'_> {
-    /// The records whose field contains a text, and whether there are more.
-    async fn naming(
+impl LineageWalk<'_> {
+    /// Returns the records whose `field` contains `search_string`, and whether there are more.
+    async fn find_records_containing(
         &self,
         field: &str,
-        needle: &str,
+        search_string: &str,
         query: &Query,
-    ) -> Result<(Vec<Linked>, bool)> {
+    ) -> Result<(Vec<LinkedRecord>, bool)> {
         let mut query = query.clone();
         query.kinds = KINDS.iter().map(|kind| kind.name().to_owned()).collect();
-        query.filter.push(Condition::new(field, Operator::Contains, needle));
-        let (entries, more) = self.client.entries(&query).await?;
-        Ok((entries.into_iter().map(Linked::of).collect(), more.is_some()))
+        query.filter.push(Condition::new(field, Operator::Contains, search_string));
+        let (entries, next_page) = self.client.entries(&query).await?;
+        Ok((entries.into_iter().map(LinkedRecord::from_entry).collect(), next_page.is_some()))
     }
 
-    async fn record(&self, node: &Node) -> Result<Option<Linked>> {
-        let Node::Record(Reference { kind, id }) = node else { return Ok(None) };
+    async fn fetch_record(&self, node: &LineageNode) -> Result<Option<LinkedRecord>> {
+        let LineageNode::Record(RecordRef { kind, id }) = node else { return Ok(None) };
         let (kinds, name) = match kind == KIND_RUN {
             true => (RUN_KINDS.to_vec(), format!("@{id}")),
             false => (vec![kind.as_str()], id.clone()),
         };
+
         for kind in kinds {
             if let Some((_, json)) = self.client.get(kind, &name).await.optional()? {
-                return Ok(Some(Linked::of(Entry::new(kind.to_owned(), json)?)));
+                return Ok(Some(LinkedRecord::from_entry(ListEntry::new(kind.to_owned(), json)?)));
             }
         }
         Ok(None)
     }
 
-    /// The records that name a node, with their links to it. `time`: for data, when they were read or written.
-    async fn others(
+    /// Returns the records that refer to a node, with their links to it. For data, `time_ms` is
+    /// when the data was read or written.
+    async fn find_neighbours(
         &mut self,
-        node: &Node,
+        node: &LineageNode,
         direction: Direction,
-        time: Option<u64>,
-    ) -> Result<Vec<(Linked, Vec<Link>)>> {
-        let (is_data, is_up) = (matches!(node, Node::Data(_)), direction == Direction::Up);
-        let time = time.filter(|_| is_data);
-        let mut query = Query { descending: true, limit: Some(NEIGHBOURS_MAX), ..Query::default() };
-        let writers = |operator, time: Option<u64>| {
+        time_ms: Option<u64>,
+    ) -> Result<Vec<(LinkedRecord, Vec<LineageLink>)>> {
+        let is_data = matches!(node, LineageNode::Data(_));
+        let is_up = direction == Direction::Up;
+        let time_ms = time_ms.filter(|_| is_data);
+        let mut query = Query { descending: true, limit: Some(MAX_NEIGHBOURS), ..Query::default() };
+        let writers_query = |operator, time_ms: Option<u64>| {
             let states = json!([Phase::Succeeded, Phase::Stopped]);
-            let when = time.map(|time| Condition::new("ended", operator, time));
-            let filter = when.into_iter().chain([Condition::new("state", Operator::In, states)]);
+            let time_condition = time_ms.map(|time_ms| Condition::new("ended", operator, time_ms));
+            let filter =
+                time_condition.into_iter().chain([Condition::new("state", Operator::In, states)]);
             Query { filter: filter.collect(), order: Some("ended".into()), ..query.clone() }
         };
-        let mut until = u64::MAX;
-        match time {
+
+        let mut overwritten_ms = u64::MAX;
+        match time_ms {
             Some(u64::MAX) => return Ok(Vec::new()),
-            _ if is_data && is_up => query = writers(Operator::LessOrEqual, time),
+            _ if is_data && is_up => query = writers_query(Operator::LessOrEqual, time_ms),
             Some(_) => {
-                let later = writers(Operator::Greater, time);
-                let later = Query { descending: false, limit: Some(1), ..later };
-                let (next, _) = self.naming(OUTPUTS, &node.line(), &later).await?;
-                if let Some(ended) = next.first().and_then(|next| next.ended_ms) {
-                    query.filter.push(Condition::new("created", Operator::Less, ended));
-                    until = ended;
+                let later_writers = writers_query(Operator::Greater, time_ms);
+                let later_writers = Query { descending: false, limit: Some(1), ..later_writers };
+                let (next_writers, _) = self
+                    .find_records_containing(OUTPUTS_FIELD, &node.index_line(), &later_writers)
+                    .await?;
+                if let Some(end_ms) = next_writers.first().and_then(|writer| writer.ended_ms) {
+                    query.filter.push(Condition::new("created", Operator::Less, end_ms));
+                    overwritten_ms = end_ms;
                 }
             }
             None => {}
         }
-        let mut all = BTreeMap::new();
-        for needle in needles(node) {
-            let (found, has_more) =
-                self.naming(if is_up { OUTPUTS } else { INPUTS }, &needle, &query).await?;
-            let reaches_back = |last: &Linked| time.is_some_and(|since| last.read_ms() < since);
-            self.found.is_cut |= has_more
+
+        let mut records_by_key = BTreeMap::new();
+        for search_string in search_strings(node) {
+            let (records, has_more) = self
+                .find_records_containing(
+                    if is_up { OUTPUTS_FIELD } else { INPUTS_FIELD },
+                    &search_string,
+                    &query,
+                )
+                .await?;
+            let predates_write =
+                |last: &LinkedRecord| time_ms.is_some_and(|since| last.read_ms() < since);
+            self.lineage.is_truncated |= has_more
                 && match is_data && is_up {
-                    true => needle.ends_with('/'),
-                    false => !found.last().is_some_and(reaches_back),
+                    true => search_string.ends_with('/'),
+                    false => !records.last().is_some_and(predates_write),
                 };
-            all.extend(found.into_iter().map(|it| (it.vertex.key.clone(), it)));
+            records_by_key.extend(records.into_iter().map(|it| (it.vertex.key.clone(), it)));
         }
-        let mut all: Vec<Linked> = all.into_values().collect();
-        all.sort_by_key(|it| std::cmp::Reverse((it.ended_ms, it.vertex.created_ms)));
-        all.retain(|it| is_up || time.is_none_or(|since| (since..until).contains(&it.read_ms())));
-        // What a newer writer has covered hides the older ones.
-        let mut covered: Vec<Node> = Vec::new();
-        let with_links = |other: Linked| {
-            let links = if is_up { &other.links.outputs } else { &other.links.inputs };
-            let counts = |link: &&Link| {
-                let shared = if contains(&link.node, node) { node } else { &link.node };
-                contains(node, shared) && !covered.iter().any(|newer| contains(newer, shared))
+
+        let mut candidates: Vec<LinkedRecord> = records_by_key.into_values().collect();
+        candidates.sort_by_key(|it| std::cmp::Reverse((it.ended_ms, it.vertex.created_ms)));
+        candidates.retain(|it| {
+            is_up || time_ms.is_none_or(|since| (since..overwritten_ms).contains(&it.read_ms()))
+        });
+
+        // A newer writer hides the older writers of the same data.
+        let mut overwritten_nodes: Vec<LineageNode> = Vec::new();
+        let with_links = |neighbour: LinkedRecord| {
+            let links = if is_up { &neighbour.links.outputs } else { &neighbour.links.inputs };
+            let is_relevant = |link: &&LineageLink| {
+                let overlap = if contains(&link.node, node) { node } else { &link.node };
+                contains(node, overlap)
+                    && !overwritten_nodes.iter().any(|newer| contains(newer, overlap))
             };
-            let links: Vec<Link> = links.iter().filter(counts).cloned().collect();
-            covered.extend(links.iter().filter(|_| is_data && is_up).map(|it| it.node.clone()));
-            (!links.is_empty()).then_some((other, links))
+            let links: Vec<LineageLink> = links.iter().filter(is_relevant).cloned().collect();
+            overwritten_nodes
+                .extend(links.iter().filter(|_| is_data && is_up).map(|it| it.node.clone()));
+            (!links.is_empty()).then_some((neighbour, links))
         };
-        Ok(all.into_iter().filter_map(with_links).collect())
+        Ok(candidates.into_iter().filter_map(with_links).collect())
     }
 
-    /// Adds a vertex unless it is known. False: there is no room.
-    fn add(&mut self, vertex: &Vertex) -> bool {
-        let is_known = self.found.vertex(&vertex.key).is_some();
-        let has_room = is_known || self.found.vertices.len() < VERTICES_MAX;
-        self.found.vertices.extend((has_room && !is_known).then(|| vertex.clone()));
-        self.found.is_cut |= !has_room;
-        has_room
+    /// Adds a vertex unless it is already present. Returns `false` if the graph is full.
+    fn add_vertex(&mut self, vertex: &Vertex) -> bool {
+        let is_known = self.lineage.vertex(&vertex.key).is_some();
+        let has_capacity = is_known || self.lineage.vertices.len() < MAX_VERTICES;
+        self.lineage.vertices.extend((has_capacity && !is_known).then(|| vertex.clone()));
+        self.lineage.is_truncated |= !has_capacity;
+        has_capacity
     }
 
-    async fn follow(&mut self, start: &Node, direction: Direction, depth: u32) -> Result<()> {
-        let mut queue = VecDeque::from([(start.clone(), self.record(start).await?, None, 0)]);
+    async fn traverse(
+        &mut self,
+        start: &LineageNode,
+        direction: Direction,
+        depth: u32,
+    ) -> Result<()> {
+        let mut queue = VecDeque::from([(start.clone(), self.fetch_record(start).await?, None, 0)]);
         let mut seen = BTreeSet::from([(start.clone(), None)]);
-        while let Some((node, own, time, distance)) = queue.pop_front() {
+
+        while let Some((node, record, time_ms, distance)) = queue.pop_front() {
             if distance == depth {
                 break;
             }
-            let mut next = Vec::new();
-            if let Some(own) = &own {
-                let (links, time) = own.side(direction);
+
+            let mut neighbours = Vec::new();
+            if let Some(record) = &record {
+                let (links, time_ms) = record.links_towards(direction);
                 for link in links {
-                    let other = self.record(&link.node).await?;
-                    let bare = || Vertex::bare(link.node.clone(), own.vertex.created_ms);
-                    let vertex = other.as_ref().map_or_else(bare, |it| it.vertex.clone());
-                    let time = time.filter(|_| matches!(link.node, Node::Data(_)));
-                    next.push((vertex, other, vec![link.clone()], time));
+                    let neighbour = self.fetch_record(&link.node).await?;
+                    let placeholder =
+                        || Vertex::without_record(link.node.clone(), record.vertex.created_ms);
+                    let vertex =
+                        neighbour.as_ref().map_or_else(placeholder, |it| it.vertex.clone());
+                    let time_ms = time_ms.filter(|_| matches!(link.node, LineageNode::Data(_)));
+                    neighbours.push((vertex, neighbour, vec![link.clone()], time_ms));
                 }
             }
-            // An image is made by nobody here.
-            if !matches!((&node, direction), (Node::Image(_), Direction::Up)) {
-                for (other, links) in self.others(&node, direction, time).await? {
-                    next.push((other.vertex.clone(), Some(other), links, None));
+
+            // No record produces an image.
+            if !matches!((&node, direction), (LineageNode::Image(_), Direction::Up)) {
+                for (neighbour, links) in self.find_neighbours(&node, direction, time_ms).await? {
+                    neighbours.push((neighbour.vertex.clone(), Some(neighbour), links, None));
                 }
             }
-            for (vertex, other, links, time) in next {
-                if !self.add(&vertex) {
+
+            for (vertex, neighbour, links, time_ms) in neighbours {
+                if !self.add_vertex(&vertex) {
                     continue;
                 }
-                let (mut from, mut to) = (node.key(), vertex.key.clone());
+
+                let mut from = node.key();
+                let mut to = vertex.key.clone();
                 if direction == Direction::Up {
                     std::mem::swap(&mut from, &mut to);
                 }
-                for Link { label, digest, .. } in links {
-                    self.found.edges.insert(Edge {
+                for LineageLink { label, digest, .. } in links {
+                    self.lineage.edges.insert(Edge {
                         from: from.clone(),
                         to: to.clone(),
                         label,
                         digest,
                     });
                 }
-                if seen.insert((vertex.node.clone(), time)) {
-                    queue.push_back((vertex.node, other, time, distance + 1));
+
+                if seen.insert((vertex.node.clone(), time_ms)) {
+                    queue.push_back((vertex.node, neighbour, time_ms, distance + 1));
                 }
             }
         }
@@ -306,74 +348,96 @@ impl Walk<'_> {
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// The nodes that are at most `depth` links away. A node that nothing names is alone in it.
+    /// Returns the graph within `depth` links of `start`. If nothing refers to `start`, it is the
+    /// only vertex.
     pub async fn lineage(
         &self,
-        start: &Node,
+        start: &LineageNode,
         directions: &[Direction],
         depth: u32,
     ) -> Result<Lineage> {
-        let mut walk = Walk { client: self, found: Lineage::default() };
-        let own = walk.record(start).await?.map(|own| own.vertex);
-        walk.add(&own.unwrap_or_else(|| Vertex::bare(start.clone(), 0)));
+        let mut walk = LineageWalk { client: self, lineage: Lineage::default() };
+        let start_vertex = walk.fetch_record(start).await?.map(|start_vertex| start_vertex.vertex);
+        walk.add_vertex(&start_vertex.unwrap_or_else(|| Vertex::without_record(start.clone(), 0)));
         for direction in directions {
-            walk.follow(start, *direction, depth).await?;
+            walk.traverse(start, *direction, depth).await?;
         }
-        // A registered version names its run, too, in case its original is deleted.
-        let all = walk.found.edges.clone();
+
+        // Drop implied edges: a registered version also links directly to its run, in case the
+        // original model is deleted.
+        let all_edges = walk.lineage.edges.clone();
         let is_implied = |edge: &Edge| {
             let mut originals =
-                all.iter().filter(|it| it.from == edge.from && it.label == edge.label);
+                all_edges.iter().filter(|it| it.from == edge.from && it.label == edge.label);
             edge.to.starts_with(KIND_MODEL)
-                && originals
-                    .any(|first| all.iter().any(|it| it.from == first.to && it.to == edge.to))
+                && originals.any(|original| {
+                    all_edges.iter().any(|it| it.from == original.to && it.to == edge.to)
+                })
         };
-        walk.found.edges.retain(|edge| !is_implied(edge));
-        let first = walk.found.vertices.iter().skip(1).map(|it| it.created_ms).min();
-        if let Some(own) = walk.found.vertices.first_mut().filter(|it| it.state.is_none()) {
-            own.created_ms = first.unwrap_or_default();
+        walk.lineage.edges.retain(|edge| !is_implied(edge));
+
+        let earliest_ms = walk.lineage.vertices.iter().skip(1).map(|it| it.created_ms).min();
+        if let Some(start_vertex) =
+            walk.lineage.vertices.first_mut().filter(|it| it.state.is_none())
+        {
+            start_vertex.created_ms = earliest_ms.unwrap_or_default();
         }
-        Ok(walk.found)
+        Ok(walk.lineage)
     }
 
-    /// The data or the image with this [`Node::hash`], if a record names it.
-    pub async fn node_of_hash(&self, hash: &str) -> Result<Option<Vertex>> {
-        let walk = Walk { client: self, found: Lineage::default() };
-        let oldest = Query { limit: Some(1), ..Query::default() };
-        for field in [OUTPUTS, INPUTS] {
-            for one in walk.naming(field, &format!("\t{hash}"), &oldest).await?.0 {
-                let mut links = one.links.outputs.into_iter().chain(one.links.inputs);
-                if let Some(link) = links.find(|it| it.node.hash().as_deref() == Some(hash)) {
-                    return Ok(Some(Vertex::bare(link.node, one.vertex.created_ms)));
+    /// Returns the data or image with this [`LineageNode::artifact_id`], if a record refers to it.
+    pub async fn find_node_by_hash(&self, hash: &str) -> Result<Option<Vertex>> {
+        let walk = LineageWalk { client: self, lineage: Lineage::default() };
+        let oldest_query = Query { limit: Some(1), ..Query::default() };
+
+        for field in [OUTPUTS_FIELD, INPUTS_FIELD] {
+            for record in
+                walk.find_records_containing(field, &format!("\t{hash}"), &oldest_query).await?.0
+            {
+                let mut links = record.links.outputs.into_iter().chain(record.links.inputs);
+                if let Some(link) = links.find(|it| it.node.artifact_id().as_deref() == Some(hash))
+                {
+                    return Ok(Some(Vertex::without_record(link.node, record.vertex.created_ms)));
                 }
             }
         }
         Ok(None)
     }
 
-    /// The newest `count` records with inputs and with outputs, the nodes that they name, and these links.
+    /// Returns the graph of the newest `count` records with inputs, the newest `count` with
+    /// outputs, and the nodes that they refer to.
     pub async fn newest_lineage(&self, count: u32) -> Result<Lineage> {
-        let walk = Walk { client: self, found: Lineage::default() };
-        let newest = Query { descending: true, limit: Some(count), ..Query::default() };
-        let (mut all, mut found) = (BTreeMap::new(), Lineage::default());
-        for field in [INPUTS, OUTPUTS] {
-            let (records, has_more) = walk.naming(field, "\n", &newest).await?;
-            found.is_cut |= has_more;
-            for Linked { vertex, links, .. } in records {
-                for (is_input, side) in [(true, links.inputs), (false, links.outputs)] {
-                    for Link { node, label, digest } in side {
-                        let named = Vertex::bare(node, vertex.created_ms);
-                        let (own, other) = (vertex.key.clone(), named.key.clone());
-                        let (from, to) = if is_input { (other, own) } else { (own, other) };
-                        found.edges.insert(Edge { from, to, label, digest });
-                        let known = all.entry(named.key.clone()).or_insert(named);
-                        known.created_ms = known.created_ms.min(vertex.created_ms);
+        let walk = LineageWalk { client: self, lineage: Lineage::default() };
+        let newest_query = Query { descending: true, limit: Some(count), ..Query::default() };
+        let mut vertices = BTreeMap::new();
+        let mut lineage = Lineage::default();
+
+        for field in [INPUTS_FIELD, OUTPUTS_FIELD] {
+            let (records, has_more) =
+                walk.find_records_containing(field, "\n", &newest_query).await?;
+            lineage.is_truncated |= has_more;
+            for LinkedRecord { vertex, links, .. } in records {
+                for (is_input, side_links) in [(true, links.inputs), (false, links.outputs)] {
+                    for LineageLink { node, label, digest } in side_links {
+                        let linked_vertex = Vertex::without_record(node, vertex.created_ms);
+                        let record_key = vertex.key.clone();
+                        let linked_key = linked_vertex.key.clone();
+                        let (from, to) = if is_input {
+                            (linked_key, record_key)
+                        } else {
+                            (record_key, linked_key)
+                        };
+                        lineage.edges.insert(Edge { from, to, label, digest });
+                        let existing =
+                            vertices.entry(linked_vertex.key.clone()).or_insert(linked_vertex);
+                        existing.created_ms = existing.created_ms.min(vertex.created_ms);
                     }
                 }
-                all.insert(vertex.key.clone(), vertex);
+                vertices.insert(vertex.key.clone(), vertex);
             }
         }
-        found.vertices = all.into_values().collect();
-        Ok(found)
+
+        lineage.vertices = vertices.into_values().collect();
+        Ok(lineage)
     }
 }

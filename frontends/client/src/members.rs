@@ -1,8 +1,8 @@
-//! Changes of the coordinators, backups of their records, and the examination of their hosts.
+//! Requests for changing the coordinator membership, backing up the records, and diagnosing hosts.
 
 use std::time::Duration;
 
-use api::config::Member;
+use api::config::CoordinatorMember;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::members::AddressBook;
 use api::{NodeId, pb};
@@ -11,26 +11,28 @@ use tokio::time::{Instant, sleep};
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Result};
 
-/// How often a client that follows the members asks for them.
-const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause while a change waits.
-const STEP_PAUSE: Duration = Duration::from_millis(100);
-/// Longest time for one step, such as catching up.
-const STEP_WAIT: Duration = Duration::from_secs(600);
-/// Longer than a coordinator waits for its store and its workers.
-const EXAMINE_WAIT: Duration = Duration::from_secs(55);
+/// How often a client with member discovery refreshes the member list.
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to poll a membership change that is in progress.
+const STEP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout for one step of a membership change, such as catching up.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// This timeout exceeds the time that a coordinator waits for its store and its workers.
+const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(55);
 
 impl ClusterClient {
-    /// From now on, and for as long as it exists, the client learns of new coordinators and notes them in the book.
+    /// Discovers new coordinators in the background for as long as the client exists, and records
+    /// them in `address_book`.
     #[must_use]
-    pub fn following_members(self, book: AddressBook) -> Self {
+    pub fn with_member_discovery(self, address_book: AddressBook) -> Self {
         let coordinators = self.coordinators.clone();
-        coordinators.keep(book);
+        coordinators.set_address_book(address_book);
+
         tokio::spawn(async move {
             loop {
-                sleep(FOLLOW_INTERVAL).await;
-                if coordinators.is_last()
-                    || matches!(coordinators.learn().await, Err(ClientError::Denied(_)))
+                sleep(MEMBER_REFRESH_INTERVAL).await;
+                if coordinators.is_last_clone()
+                    || matches!(coordinators.refresh_members().await, Err(ClientError::Denied(_)))
                 {
                     return;
                 }
@@ -39,58 +41,66 @@ impl ClusterClient {
         self
     }
 
-    /// Adds a coordinator, removes one, or does both in this order. `tell` gets each step. It is harmless to repeat.
+    /// Adds a coordinator, removes one, or does both in that order. Calls `on_step` for each step.
+    /// Safe to repeat.
     ///
     /// # Errors
-    /// `Conflict` if the cluster needs the old coordinator, and `Unavailable` if the new one does not answer.
+    /// `Conflict` if the cluster needs the old coordinator, and `Unavailable` if the new one does
+    /// not respond.
     pub async fn change_members(
         &self,
-        add: Option<&Member>,
+        add: Option<&CoordinatorMember>,
         remove: Option<NodeId>,
-        mut tell: impl FnMut(&str),
+        mut on_step: impl FnMut(&str),
     ) -> Result<()> {
-        let add = add.map(|new| pb::Member {
-            node: new.node.0,
-            address: new.address.to_string(),
+        let add = add.map(|member| pb::Member {
+            node: member.node.0,
+            address: member.address.to_string(),
             ..pb::Member::default()
         });
         let request = pb::ChangeMembersRequest { add, remove: remove.map(|node| node.0) };
-        let (mut last, mut since) = (String::new(), Instant::now());
+
+        let mut last_step = String::new();
+        let mut step_started_at = Instant::now();
         loop {
-            let ask = async |mut rpc: Rpc<_>, request| rpc.change_members(request).await;
-            let reply = self.coordinators.call(request.clone(), ask).await?;
-            // The next step may remove the only coordinator that it has known. An error shows in that step.
-            let _ = self.coordinators.learn().await;
+            let send_rpc = async |mut rpc: Rpc<_>, request| rpc.change_members(request).await;
+            let reply = self.coordinators.call(request.clone(), send_rpc).await?;
+            // Refresh now, because the next step may remove the only coordinator that this client
+            // knows. Any error will surface in that step.
+            let _ = self.coordinators.refresh_members().await;
             if reply.done {
                 return Ok(());
             }
-            if reply.text != last {
-                tell(&reply.text);
-                (last, since) = (reply.text, Instant::now());
-            } else if since.elapsed() > STEP_WAIT {
-                let text = format!("still {last}: read its log, and repeat this command");
-                return Err(ClientError::Unavailable(text));
+
+            if reply.text != last_step {
+                on_step(&reply.text);
+                last_step = reply.text;
+                step_started_at = Instant::now();
+            } else if step_started_at.elapsed() > STEP_TIMEOUT {
+                let message = format!("still {last_step}: read its log, and repeat this command");
+                return Err(ClientError::Unavailable(message));
             }
-            sleep(STEP_PAUSE).await;
+            sleep(STEP_POLL_INTERVAL).await;
         }
     }
 
-    /// The status of the first coordinator that answers. Administrators also get the facts about its host and its workers.
+    /// Returns the status of the first coordinator that responds. For administrators, it includes
+    /// details of the host and the workers.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn examine(&self) -> Result<pb::StatusReply> {
+    pub async fn host_diagnostics(&self) -> Result<pb::StatusReply> {
         let request = pb::StatusRequest { ask_members: false, ask_hosts: true };
-        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        Ok(self.coordinators.call_all(request, ask, EXAMINE_WAIT).await?.swap_remove(0))
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        Ok(self.coordinators.call_all(request, send_rpc, DIAGNOSTICS_TIMEOUT).await?.swap_remove(0))
     }
 
-    /// All records that are not archived.
+    /// Returns all records that are not archived.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn backup(&self) -> Result<pb::BackupReply> {
-        let ask = async |mut rpc: Rpc<_>, request| rpc.backup(request).await;
-        self.coordinators.call(pb::BackupRequest {}, ask).await
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.backup(request).await;
+        self.coordinators.call(pb::BackupRequest {}, send_rpc).await
     }
 }

@@ -1,50 +1,56 @@
-//! Reads the curves of runs.
+//! Reads the metric curves of runs.
 
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
-use history::curves::{Part, Run, Selection, Unpacker};
+use history::curves::{CurveMessage, CurveSelection, MessageDecoder, RunCurves};
 
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Result, is_retryable};
 
-/// How often an answer is asked for that breaks off.
-const ATTEMPTS_MAX: u32 = 3;
+/// The maximum number of attempts if the response stream is interrupted.
+const MAX_ATTEMPTS: u32 = 3;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// The selected runs with their curves, in the order of the selection.
-    pub async fn metrics(&self, selection: &Selection) -> Result<Vec<Run>> {
+    /// Returns the selected runs with their curves, in selection order.
+    pub async fn metrics(&self, selection: &CurveSelection) -> Result<Vec<RunCurves>> {
         let mut attempts = 0;
         loop {
             attempts += 1;
             let mut runs = Vec::new();
             match self.read_metrics(selection, |part| part.add_to(&mut runs)).await {
-                Err(ClientError::Unavailable(_)) if !runs.is_empty() && attempts < ATTEMPTS_MAX => {
+                Err(ClientError::Unavailable(_)) if !runs.is_empty() && attempts < MAX_ATTEMPTS => {
                 }
-                read => return read.map(|()| runs),
+                result => return result.map(|()| runs),
             }
         }
     }
 
-    /// The same part by part, for curves that need not be in memory together.
+    /// Streams the selected curves to `on_part`, so that they need not all fit in memory.
     pub async fn read_metrics(
         &self,
-        selection: &Selection,
-        mut each: impl FnMut(Part),
+        selection: &CurveSelection,
+        mut on_part: impl FnMut(CurveMessage),
     ) -> Result<()> {
         let json =
             serde_json::to_vec(selection).map_err(|e| ClientError::Invalid(e.to_string()))?;
-        let ask = async |mut rpc: Rpc<_>, request| rpc.metrics(request).await;
-        let mut frames = self.coordinators.call(pb::MetricsRequest { json }, ask).await?;
-        let broken = |status: tonic::Status| match is_retryable(&status) {
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.metrics(request).await;
+        let mut frames = self.coordinators.call(pb::MetricsRequest { json }, send_rpc).await?;
+
+        let stream_error = |status: tonic::Status| match is_retryable(&status) {
             true => ClientError::Unavailable(status.message().to_owned()),
-            false => ClientError::new(&[], &status),
+            false => ClientError::from_status(&[], &status),
         };
-        let damaged = || ClientError::Protocol("the curves are incomplete".into());
-        let mut unpacker = Unpacker::default();
-        while let Some(frame) = frames.message().await.map_err(broken)? {
-            unpacker.push(&frame.packed).ok_or_else(damaged)?.into_iter().for_each(&mut each);
+        let incomplete_error = || ClientError::Protocol("the curves are incomplete".into());
+
+        let mut unpacker = MessageDecoder::default();
+        while let Some(frame) = frames.message().await.map_err(stream_error)? {
+            unpacker
+                .push(&frame.packed)
+                .ok_or_else(incomplete_error)?
+                .into_iter()
+                .for_each(&mut on_part);
         }
-        unpacker.is_between_parts().then_some(()).ok_or_else(damaged)
+        unpacker.is_between_messages().then_some(()).ok_or_else(incomplete_error)
     }
 }

@@ -1,180 +1,206 @@
-//! Work on the offline feature store, as commands that run `python/cohort/features`.
+//! Builds the commands that work on the offline feature store by running `python/cohort/features`.
 //!
-//! The task is a file in the source folder of its command, because SQL can be longer than an argument or a variable.
+//! The task is passed as a file in the command's source folder, because SQL can exceed the size
+//! limit of an argument or environment variable.
 
 use std::collections::BTreeMap;
 
 use api::Name;
 use api::config::StoreSection;
-use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
+use api::spec::buckets::{OutputFormat, OutputSpec, PublishTime, SAVED_OUTPUT};
 use api::spec::command::CommandSpec;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
-    Feature, FeatureGroup, FeatureGroupRecord, name_of, title,
+    Feature, FeatureGroup, FeatureGroupRecord, display_title, name_from_title,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use store::{Buckets, Store, StoreError, Tree, save_source};
+use store::{BucketBackend, FileTree, Store, StoreError, save_source};
 
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Result};
 
-const MODULE: &str = "features";
-const TASK: &str = "task.json";
-/// The folder with the result, among what the command saves.
-pub const RESULT: &str = "output/result";
-/// Longest query, as in Athena.
-pub const SQL_BYTES_MAX: usize = 256 << 10;
+const PYTHON_MODULE: &str = "features";
+const TASK_FILE: &str = "task.json";
+/// The folder among the command's saved files that holds the result.
+pub const RESULT_FOLDER: &str = "output/result";
+/// The maximum query length, as in Athena.
+pub const MAX_SQL_BYTES: usize = 256 << 10;
 
-/// What a command is to do.
+/// A task on the offline store, with its inputs and output.
 #[derive(Default)]
-pub struct Work<'a> {
-    /// An object, as `python/cohort/features/__main__.py` describes it.
+pub struct OfflineTask<'a> {
+    /// The task as a JSON object, in the format that `python/cohort/features/__main__.py`
+    /// describes.
     pub task: Value,
-    /// The groups whose history it reads.
+    /// The groups whose history the task reads.
     pub groups: Vec<&'a FeatureGroupRecord>,
-    /// The addresses of other tables, by the names of their channels.
+    /// The URIs of additional tables, by channel name.
     pub channels: BTreeMap<String, String>,
-    /// The folder in a bucket that gets the result.
+    /// The bucket folder that receives the result.
     pub output: Option<String>,
 }
 
-/// What a command says at its end.
+/// The summary that the command writes when it finishes.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Summary {
-    /// What is wrong with its input.
+pub struct OfflineTaskSummary {
+    /// The problem with the task's input, if any.
     pub error: Option<String>,
-    /// The rows of its result.
+    /// The number of rows in the result.
     pub rows: u64,
-    /// What the user should know.
+    /// Notes for the user.
     pub notes: Vec<String>,
-    /// What only this task has.
+    /// Task-specific details.
     pub details: Value,
 }
 
 /// Why work on the offline store cannot start, or its result cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum WorkError {
-    /// The cluster refuses.
+pub enum OfflineTaskError {
+    /// A request to the cluster failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The store fails.
+    /// A request to the object store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The disk of this host fails.
+    /// A local file could not be written.
     #[error("cannot write a temporary file: {0}")]
     Host(#[from] std::io::Error),
 }
 
-/// The name of a group's table in Athena.
+/// Returns the name of a group's Athena table.
 pub fn table_name(group: &FeatureGroupRecord) -> String {
     let request = group.spec.request.as_ref().unwrap_or(&Value::Null);
     match request["OfflineStoreConfig"]["DataCatalogConfig"]["TableName"].as_str() {
         Some(name) => name.to_owned(),
         None => {
-            format!("{}_{}", title(group).to_lowercase().replace('-', "_"), group.created_ms / 1000)
+            format!(
+                "{}_{}",
+                display_title(group).to_lowercase().replace('-', "_"),
+                group.created_ms / 1000
+            )
         }
     }
 }
 
-/// The groups that a query may name. One too many only costs time.
-pub fn named_in<'a>(sql: &str, all: &'a [FeatureGroupRecord]) -> Vec<&'a FeatureGroupRecord> {
+/// Returns the groups whose names occur in a query. A false match only costs time.
+pub fn groups_named_in_sql<'a>(
+    sql: &str,
+    groups: &'a [FeatureGroupRecord],
+) -> Vec<&'a FeatureGroupRecord> {
     let sql = sql.to_lowercase();
-    let is_letter = |it: char| it.is_alphanumeric() || it == '_' || it == '-';
+    let is_name_char = |it: char| it.is_alphanumeric() || it == '_' || it == '-';
     let occurs = |name: &str| {
-        sql.match_indices(&name.to_lowercase()).any(|(at, found)| {
-            !sql[..at].ends_with(is_letter) && !sql[at + found.len()..].starts_with(is_letter)
+        sql.match_indices(&name.to_lowercase()).any(|(offset, matched)| {
+            !sql[..offset].ends_with(is_name_char)
+                && !sql[offset + matched.len()..].starts_with(is_name_char)
         })
     };
-    all.iter().filter(|group| occurs(title(group)) || occurs(&table_name(group))).collect()
+    groups
+        .iter()
+        .filter(|group| occurs(display_title(group)) || occurs(&table_name(group)))
+        .collect()
 }
 
-/// The features for which all words occur in their names, descriptions and parameters, or in those of their groups.
-pub fn search<'a>(
-    all: &'a [FeatureGroupRecord],
+/// Returns the features that match all of `words`. Searches each feature's name, description and
+/// parameters, and its group's title, description and tags.
+pub fn search_features<'a>(
+    groups: &'a [FeatureGroupRecord],
     words: &str,
 ) -> Vec<(&'a FeatureGroupRecord, &'a Feature)> {
     let words = words.to_lowercase();
     let matches = |(group, feature): &(&FeatureGroupRecord, &Feature)| {
-        let mut texts = vec![title(group), group.spec.description.as_str()];
-        texts.extend([feature.name.as_str(), feature.description.as_str()]);
+        let mut searchable_fields = vec![display_title(group), group.spec.description.as_str()];
+        searchable_fields.extend([feature.name.as_str(), feature.description.as_str()]);
         let pairs = feature.parameters.iter().chain(&group.tags);
-        texts.extend(pairs.flat_map(|(key, value)| [key.as_str(), value.as_str()]));
-        let text = texts.join(" ").to_lowercase();
+        searchable_fields.extend(pairs.flat_map(|(key, value)| [key.as_str(), value.as_str()]));
+        let text = searchable_fields.join(" ").to_lowercase();
         words.split_whitespace().all(|word| text.contains(word))
     };
+
     let features =
-        all.iter().flat_map(|group| group.spec.features.iter().map(move |it| (group, it)));
+        groups.iter().flat_map(|group| group.spec.features.iter().map(move |it| (group, it)));
     features.filter(matches).collect()
 }
 
-/// A small file of a tree, as JSON.
-async fn read<T: for<'a> Deserialize<'a>>(
+/// Parses a small JSON file in a tree. Returns `None` if it is missing or invalid.
+async fn read_json_file<T: for<'a> Deserialize<'a>>(
     store: &Store,
-    tree: &Tree,
+    tree: &FileTree,
     path: &str,
 ) -> Result<Option<T>, StoreError> {
-    let key = tree.files().find(|(known, _)| *known == path).map(|(_, file)| file.key.clone());
+    let key =
+        tree.files().find(|(file_path, _)| *file_path == path).map(|(_, file)| file.key.clone());
     let Some(key) = key else { return Ok(None) };
     Ok(serde_json::from_slice(&store.get(&key).await?).ok())
 }
 
-/// The task of a command. `null` if it has none.
+/// Returns a command's task, or `null` if it has none.
 ///
 /// # Errors
-/// Those of the store.
-pub async fn task_of(store: &Store, command: &CommandSpec) -> Result<Value, StoreError> {
-    let source = command.source.as_ref().filter(|_| command.module() == Some(MODULE));
+/// If the store cannot be read.
+pub async fn read_task(store: &Store, command: &CommandSpec) -> Result<Value, StoreError> {
+    let source = command.source.as_ref().filter(|_| command.module() == Some(PYTHON_MODULE));
     let Some(source) = source else { return Ok(Value::Null) };
-    let tree = Tree::of_source(store, source).await?;
-    Ok(read(store, &tree, TASK).await?.unwrap_or_default())
+    let tree = FileTree::load_source(store, source).await?;
+    Ok(read_json_file(store, &tree, TASK_FILE).await?.unwrap_or_default())
 }
 
-/// The summary among what a command has saved. `None`: it has not come so far.
+/// Returns the summary among a command's saved files, or `None` if the command has not written one.
 ///
 /// # Errors
-/// Those of the store.
-pub async fn summary_of(store: &Store, saved: &Tree) -> Result<Option<Summary>, StoreError> {
-    read(store, saved, &format!("{SAVED_OUTPUT}/summary.json")).await
+/// If the store cannot be read.
+pub async fn read_summary(
+    store: &Store,
+    saved_files: &FileTree,
+) -> Result<Option<OfflineTaskSummary>, StoreError> {
+    read_json_file(store, saved_files, &format!("{SAVED_OUTPUT}/summary.json")).await
 }
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// A feature group by its title or its name.
+    /// Returns the feature group with this title or name.
     pub async fn feature_group(&self, group: &str) -> Result<FeatureGroupRecord> {
-        self.record::<FeatureGroup>(name_of(group).as_str()).await
+        self.record::<FeatureGroup>(name_from_title(group).as_str()).await
     }
 
-    /// All feature groups, the oldest first.
+    /// Returns all feature groups, oldest first.
     pub async fn feature_groups(&self) -> Result<Vec<FeatureGroupRecord>> {
         self.records(FeatureGroup::NAME, Vec::new()).await
     }
 
-    /// The command that does some work. It sees all writes that were acknowledged before this call.
+    /// Builds the command that runs a task. The command sees all writes that were acknowledged
+    /// before this call.
     pub async fn offline_command(
         &self,
-        section: &StoreSection,
+        store_config: &StoreSection,
         name: Name,
-        Work { mut task, groups, mut channels, output }: Work<'_>,
-    ) -> Result<CommandSpec, WorkError> {
-        let mut described = Vec::new();
-        if let Some(uri) = output.as_ref().filter(|uri| !Buckets::at(section, uri).accepts(uri)) {
-            let text = format!("cannot write the result to {uri}: there is no such bucket here");
-            return Err(ClientError::Invalid(text).into());
+        OfflineTask { mut task, groups, mut channels, output }: OfflineTask<'_>,
+    ) -> Result<CommandSpec, OfflineTaskError> {
+        let mut group_descriptions = Vec::new();
+        if let Some(uri) = output
+            .as_ref()
+            .filter(|uri| !BucketBackend::for_uri(store_config, uri).can_write_to(uri))
+        {
+            let message = format!("cannot write the result to {uri}: there is no such bucket here");
+            return Err(ClientError::Invalid(message).into());
         }
-        for (number, group) in groups.into_iter().enumerate() {
-            let (spec, mut channel) = (&group.spec, None);
+
+        for (index, group) in groups.into_iter().enumerate() {
+            let spec = &group.spec;
+            let mut channel = None;
             if let Some(uri) = &group.status.offline_uri {
-                self.flush_features(title(group)).await?;
+                self.flush_features(display_title(group)).await?;
                 // A channel must not be empty.
-                if !Buckets::at(section, uri).objects(uri).await?.is_empty() {
-                    channels.insert(format!("group{number}"), uri.clone());
-                    channel = Some(format!("group{number}"));
+                if !BucketBackend::for_uri(store_config, uri).list_objects(uri).await?.is_empty() {
+                    channels.insert(format!("group{index}"), uri.clone());
+                    channel = Some(format!("group{index}"));
                 }
             }
-            described.push(json!({
-                "name": title(group),
+
+            group_descriptions.push(json!({
+                "name": display_title(group),
                 "table": table_name(group),
                 "channel": channel,
                 "is_offline": group.status.offline_uri.is_some(),
@@ -184,23 +210,26 @@ impl ClusterClient {
                 "ttl_seconds": spec.ttl_seconds,
             }));
         }
-        task["groups"] = described.into();
-        let (folder, store) = (tempfile::tempdir()?, Store::open(section, &section.uri)?);
+        task["groups"] = group_descriptions.into();
+
+        let folder = tempfile::tempdir()?;
+        let store = Store::open(store_config, &store_config.uri)?;
         let store = store.for_project(&self.store_prefix().await?);
-        std::fs::write(folder.path().join(TASK), task.to_string())?;
-        let tree = Tree::of_folder(folder.path())?;
+        std::fs::write(folder.path().join(TASK_FILE), task.to_string())?;
+        let tree = FileTree::scan_folder(folder.path())?;
         let source = save_source(&store, folder.path(), tree, |_| (), &mut |_| ()).await?;
-        let output = output.map(|uri| Output {
-            folder: RESULT.into(),
+
+        let output = output.map(|uri| OutputSpec {
+            folder: RESULT_FOLDER.into(),
             uri,
-            form: Form::Objects,
-            when: When::UnlessFailed,
+            form: OutputFormat::Objects,
+            when: PublishTime::UnlessFailed,
         });
         Ok(CommandSpec {
             source: Some(source),
             channels,
             outputs: output.into_iter().collect(),
-            ..CommandSpec::of_module(name, MODULE, [TASK])
+            ..CommandSpec::from_module(name, PYTHON_MODULE, [TASK_FILE])
         })
     }
 }

@@ -1,7 +1,7 @@
-//! The points that programs log for runs.
+//! Logs and reads the metric points of runs.
 //!
-//! A client sends one request at a time for each caller. Calls that come meanwhile share the next one, as they would share the leader's
-//! next write anyway.
+//! A client has one request in flight per caller. Calls that arrive meanwhile are batched into the
+//! next request, since they would share the leader's next write anyway.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -10,25 +10,27 @@ use api::caller::Caller;
 use api::lock;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
-use api::tracking::{LoggedPoint, Measured, Number};
-use history::curves::{Detail, Point, Selection};
+use api::tracking::{LoggedPoint, Measurement, Number};
+use history::curves::{CurveDetail, CurvePoint, CurveSelection};
 use history::metrics::logged;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use crate::client::ClusterClient;
-use crate::coordinators::Coordinators;
+use crate::coordinators::CoordinatorPool;
 use crate::error::{ClientError, Result};
 
-/// Largest size of one call. A request ends when it has reached this size, so it has less than twice as much.
-const BYTES_MAX: usize = 3 << 19;
-/// What a point or a run needs in a request at most, besides its name.
+/// The maximum size of one call. A request takes no more calls once it reaches this size, so it
+/// stays below twice the size.
+const MAX_CALL_BYTES: usize = 3 << 19;
+/// An upper bound on the encoded size of a point or a run, excluding its name.
 const OVERHEAD_BYTES: usize = 40;
 
-/// The calls that wait, by the callers for whom a request is under way. Clones of a client share it.
-pub(crate) type Outbox = HashMap<Arc<Caller>, VecDeque<Call>>;
+/// The queued calls of each caller that has a request in flight. A client's clones share the
+/// outbox.
+pub(crate) type Outbox = HashMap<Arc<Caller>, VecDeque<PendingCall>>;
 
-pub(crate) struct Call {
+pub(crate) struct PendingCall {
     points: pb::RunPoints,
     bytes: usize,
     reply: oneshot::Sender<Result<()>>,
@@ -36,66 +38,75 @@ pub(crate) struct Call {
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// Adds points to the run with this id, all or none. They are durable when this returns, and every read sees them.
-    /// A point that the run has already changes nothing. `Conflict` if the run is discarded.
+    /// Adds points atomically to the run with this id. On return they are durable and visible to
+    /// every read. Duplicate points are ignored. Fails with `Conflict` if the run is discarded.
     pub async fn log_points(&self, run: &str, points: Vec<LoggedPoint>) -> Result<()> {
-        let names: usize = points.iter().map(|point| point.metric.len()).sum();
-        let bytes = run.len() + names + (points.len() + 1) * OVERHEAD_BYTES;
-        if bytes > BYTES_MAX {
+        let name_bytes: usize = points.iter().map(|point| point.metric.len()).sum();
+        let bytes = run.len() + name_bytes + (points.len() + 1) * OVERHEAD_BYTES;
+        if bytes > MAX_CALL_BYTES {
             return Err(ClientError::Invalid(format!(
-                "the points have {bytes} bytes: expected at most {BYTES_MAX}; log them in smaller batches"
+                "the points have {bytes} bytes: expected at most {MAX_CALL_BYTES}; log them in smaller batches"
             )));
         }
-        let point = |LoggedPoint { metric, measured: Measured { step, time_ms, value } }| {
-            pb::LoggedPoint { metric, step, time_ms, value_bits: value.0.to_bits() }
-        };
-        let points = points.into_iter().map(point).collect();
+
+        let to_proto =
+            |LoggedPoint { metric, measurement: Measurement { step, time_ms, value } }| {
+                pb::LoggedPoint { metric, step, time_ms, value_bits: value.0.to_bits() }
+            };
+        let points = points.into_iter().map(to_proto).collect();
         let points = pb::RunPoints { run: run.to_owned(), points };
-        let (reply, answer) = oneshot::channel();
+
+        let (reply, receiver) = oneshot::channel();
         {
             let mut outbox = lock(&self.outbox);
             let calls = outbox.entry(Arc::clone(&self.coordinators.caller)).or_insert_with(|| {
-                tokio::spawn(send(self.coordinators.clone(), Arc::clone(&self.outbox)));
+                tokio::spawn(drain_outbox(self.coordinators.clone(), Arc::clone(&self.outbox)));
                 VecDeque::new()
             });
-            calls.push_back(Call { points, bytes, reply });
+            calls.push_back(PendingCall { points, bytes, reply });
         }
-        answer.await.unwrap_or_else(|_| Err(ClientError::Unavailable("the client stops".into())))
+
+        receiver.await.unwrap_or_else(|_| Err(ClientError::Unavailable("the client stops".into())))
     }
 
-    /// All points that were logged for a metric of the run with this id, sorted by step, time and value. If there are
-    /// none, those that the worker has captured of the first rank.
-    pub async fn logged_points(&self, run: &str, metric: &str) -> Result<Vec<Measured>> {
-        let selection = Selection {
+    /// Returns all points logged for a metric of the run with this id, sorted by step, time and
+    /// value. If there are none, returns the points that the worker captured from the first rank.
+    pub async fn logged_points(&self, run: &str, metric: &str) -> Result<Vec<Measurement>> {
+        let selection = CurveSelection {
             runs: vec![format!("@{run}")],
             metrics: vec![metric.to_owned()],
-            detail: Detail::Surviving,
-            keeps_steps: true,
-            ..Selection::default()
+            detail: CurveDetail::Surviving,
+            keeps_zero_steps: true,
+            ..CurveSelection::default()
         };
+
         let run = self.metrics(&selection).await?.pop().unwrap_or_default();
         if let Some(gap) = run.gaps.iter().find(|gap| gap.generation == logged::GENERATION.0) {
             return Err(ClientError::Protocol(gap.to_string()));
         }
+
         let curves = run.curves.into_iter().filter(|curve| curve.metric == metric);
-        let best = curves.min_by_key(|it| (!it.last.is_some_and(|it| it.is_logged()), it.rank));
-        let measured = |point: Point| Measured {
+        let preferred_curve =
+            curves.min_by_key(|it| (!it.last.is_some_and(|it| it.is_logged()), it.rank));
+        let to_measurement = |point: CurvePoint| Measurement {
             step: point.step,
             time_ms: point.time_ms.cast_signed(),
             value: Number(point.value),
         };
-        Ok(best.unwrap_or_default().points.into_iter().map(measured).collect())
+        Ok(preferred_curve.unwrap_or_default().points.into_iter().map(to_measurement).collect())
     }
 }
 
-/// Sends requests until no call waits.
-async fn send(coordinators: Coordinators, outbox: Arc<Mutex<Outbox>>) {
+/// Sends requests until the caller's queue is empty.
+async fn drain_outbox(coordinators: CoordinatorPool, outbox: Arc<Mutex<Outbox>>) {
     let caller = &coordinators.caller;
     loop {
-        let (mut runs, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut replies = Vec::new();
+        let mut bytes = 0;
         {
             let mut outbox = lock(&outbox);
-            while bytes < BYTES_MAX
+            while bytes < MAX_CALL_BYTES
                 && let Some(call) = outbox.get_mut(caller).and_then(VecDeque::pop_front)
             {
                 bytes += call.bytes;
@@ -107,23 +118,32 @@ async fn send(coordinators: Coordinators, outbox: Arc<Mutex<Outbox>>) {
                 return;
             }
         }
-        let ask = async |mut rpc: Rpc<_>, request| rpc.log_points(request).await;
-        let answer = coordinators.call(pb::LogPointsRequest { runs }, ask).await;
-        if answer.is_err() {
-            // It was tried for a long time. Calls must not pile up behind it.
-            let waiting = lock(&outbox).get_mut(caller).map(std::mem::take).unwrap_or_default();
-            replies.extend(waiting.into_iter().map(|call| call.reply));
+
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.log_points(request).await;
+        let response = coordinators.call(pb::LogPointsRequest { runs }, send_rpc).await;
+        if response.is_err() {
+            // The request was already retried for a long time. Fail the queued calls too, so that
+            // they do not pile up.
+            let queued_calls =
+                lock(&outbox).get_mut(caller).map(std::mem::take).unwrap_or_default();
+            replies.extend(queued_calls.into_iter().map(|call| call.reply));
         }
-        for (place, reply) in (0..).zip(replies) {
-            let result = match &answer {
-                Ok(answer) => answer.refusals.get(&place).map_or(Ok(()), |refusal| {
-                    Err(ClientError::new(&[], &Status::new(refusal.code.into(), &refusal.message)))
+
+        for (index, reply) in (0..).zip(replies) {
+            let result = match &response {
+                Ok(response) => response.refusals.get(&index).map_or(Ok(()), |rejection| {
+                    Err(ClientError::from_status(
+                        &[],
+                        &Status::new(rejection.code.into(), &rejection.message),
+                    ))
                 }),
-                Err(ClientError::Denied(text)) => Err(ClientError::Denied(text.clone())),
-                Err(ClientError::Unavailable(text)) => Err(ClientError::Unavailable(text.clone())),
+                Err(ClientError::Denied(message)) => Err(ClientError::Denied(message.clone())),
+                Err(ClientError::Unavailable(message)) => {
+                    Err(ClientError::Unavailable(message.clone()))
+                }
                 Err(error) => Err(ClientError::Unavailable(error.to_string())),
             };
-            // The caller may have left.
+            // The caller may have stopped waiting.
             let _ = reply.send(result);
         }
     }

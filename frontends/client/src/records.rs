@@ -1,10 +1,10 @@
-//! The commands that work for records of any kind.
+//! Requests that work for records of any kind.
 
 use std::collections::BTreeMap;
 
 use api::Name;
-use api::protocol::command::{Apply, Command, Expected};
-use api::protocol::query::{Condition, Listed, Page, Query, Watch};
+use api::protocol::command::{ApplyRequest, Command, Precondition};
+use api::protocol::query::{Condition, ListedRecord, Query, QueryPage, RecordWatch};
 use api::records::AnyRecord;
 use coordinator_core::kinds::tuning::{self, Trial, Tuning};
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -17,30 +17,32 @@ use crate::stream::{ChangeStream, follow_changes};
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// One record by its name or id.
+    /// Returns the record with this name or id.
     pub async fn record<K: Kind>(&self, name: &str) -> Result<RecordOf<K>> {
         Ok(self.get(K::NAME, name).await?.1)
     }
 
-    /// Creates a record, or replaces its specification. `Exists` or `Conflict` if it is not as `expected`.
+    /// Creates a record or replaces its spec. Fails with `Exists` or `Conflict` if the current
+    /// record does not match `expected`.
     pub async fn apply<K: Kind>(
         &self,
         name: Name,
         spec: &K::Spec,
         tags: BTreeMap<String, String>,
-        expected: Expected,
+        expected: Precondition,
     ) -> Result<RecordOf<K>> {
         let spec = serde_json::to_value(spec).map_err(|e| ClientError::Invalid(e.to_string()))?;
-        let apply = Apply { tags, expected, ..Apply::new(K::NAME, name, spec) };
-        self.applied::<K>(apply).await
+        let apply = ApplyRequest { tags, expected, ..ApplyRequest::new(K::NAME, name, spec) };
+        self.apply_request::<K>(apply).await
     }
 
-    /// The same with a whole request.
-    pub async fn applied<K: Kind>(&self, apply: Apply) -> Result<RecordOf<K>> {
-        self.change(&Command::Apply(apply)).await
+    /// Like `apply`, with a complete request.
+    pub async fn apply_request<K: Kind>(&self, apply: ApplyRequest) -> Result<RecordOf<K>> {
+        self.execute_change(&Command::Apply(apply)).await
     }
 
-    /// Reads a record and applies the specification that `change` leaves in it, again if another user was faster.
+    /// Reads a record, lets `change` edit its spec, and writes it back. Retries after a concurrent
+    /// update.
     pub async fn update<K: Kind, E: From<ClientError>>(
         &self,
         name: &str,
@@ -49,9 +51,10 @@ impl ClusterClient {
         let mut record = self.record::<K>(name).await?;
         loop {
             change(&mut record)?;
-            let (revision, tags) = (record.revision, BTreeMap::new());
+            let revision = record.revision;
+            let tags = BTreeMap::new();
             match self
-                .apply::<K>(record.name, &record.spec, tags, Expected::Revision(revision))
+                .apply::<K>(record.name, &record.spec, tags, Precondition::Revision(revision))
                 .await
             {
                 Err(conflict @ ClientError::Conflict(_)) => {
@@ -60,18 +63,18 @@ impl ClusterClient {
                         return Err(conflict.into());
                     }
                 }
-                applied => return Ok(applied?),
+                result => return Ok(result?),
             }
         }
     }
 
-    /// All trials of a search, by their numbers.
+    /// Returns all trials of a search, ordered by number.
     pub async fn trials(&self, search: &RecordOf<Tuning>) -> Result<Vec<Trial>> {
         let mut pages = Vec::new();
         for id in tuning::page_ids(search) {
-            pages.push(self.record::<tuning::Page>(&id).await?);
+            pages.push(self.record::<tuning::TrialPage>(&id).await?);
         }
-        Ok(tuning::assemble(search, pages))
+        Ok(tuning::merge_trial_pages(search, pages))
     }
 
     /// Sets and removes tags.
@@ -82,36 +85,43 @@ impl ClusterClient {
         set: BTreeMap<String, String>,
         remove: Vec<String>,
     ) -> Result<AnyRecord> {
-        self.change(&Command::Tag { kind: kind.to_owned(), name: name.to_owned(), set, remove })
-            .await
+        self.execute_change(&Command::Tag {
+            kind: kind.to_owned(),
+            name: name.to_owned(),
+            set,
+            remove,
+        })
+        .await
     }
 
-    /// One page of a list.
-    pub async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<Page<T>> {
+    /// Returns one page of a query's results.
+    pub async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<QueryPage<T>> {
         self.execute(&Command::Query(query.clone())).await
     }
 
-    /// The changes of records after a version, without gaps, also if the leader changes. `Conflict`, now or as the last
-    /// item: the version is too old, and the records must be listed again.
-    pub async fn changes<T: DeserializeOwned + Send + 'static>(
+    /// Streams all record changes after a version, even across leader changes. A `Conflict` error,
+    /// returned now or as the last item, means that the version is too old and the records must be
+    /// listed again.
+    pub async fn watch_changes<T: DeserializeOwned + Send + 'static>(
         &self,
-        watch: Watch,
+        watch: RecordWatch,
     ) -> Result<ChangeStream<T>> {
         follow_changes(self.coordinators.clone(), watch).await
     }
 
-    /// Waits until the record with this id is as wanted. `None`: there is no such record, or no longer.
+    /// Waits until the record with this id satisfies `predicate`. Returns `None` if the record does
+    /// not exist or is deleted.
     pub async fn wait_until<T: DeserializeOwned + Send + 'static>(
         &self,
         kind: &str,
         id: &str,
-        mut is_wanted: impl FnMut(&T) -> bool,
+        mut predicate: impl FnMut(&T) -> bool,
     ) -> Result<Option<T>> {
-        let watch = Watch { kinds: vec![kind.to_owned()], id: Some(id.to_owned()), after: 0 };
-        let mut stream = self.changes(watch).await?;
+        let watch = RecordWatch { kinds: vec![kind.to_owned()], id: Some(id.to_owned()), after: 0 };
+        let mut stream = self.watch_changes(watch).await?;
         while let Some(changes) = stream.next().await {
             if let Some(change) = changes?.changes.pop()
-                && change.record.as_ref().is_none_or(&mut is_wanted)
+                && change.record.as_ref().is_none_or(&mut predicate)
             {
                 return Ok(change.record);
             }
@@ -119,7 +129,7 @@ impl ClusterClient {
         Err(ClientError::Unavailable(format!("the watch of {kind} `{id}` has ended")))
     }
 
-    /// All records of a kind that meet some conditions, the oldest first.
+    /// Returns all records of a kind that match `filter`, oldest first.
     pub async fn records<T: DeserializeOwned>(
         &self,
         kind: &str,
@@ -129,22 +139,25 @@ impl ClusterClient {
         Ok(self.query_all(query).await?.into_iter().map(|it| it.record).collect())
     }
 
-    /// The records of a kind that the caller may see, in the order of their ids.
-    pub async fn all<K: Kind>(&self) -> Result<Vec<RecordOf<K>>> {
-        let mut all: Vec<RecordOf<K>> = self.records(K::NAME, Vec::new()).await?;
-        all.sort_by(|one, other| one.id.cmp(&other.id));
-        Ok(all)
+    /// Returns all records of a kind that the caller may see, sorted by id.
+    pub async fn all_records<K: Kind>(&self) -> Result<Vec<RecordOf<K>>> {
+        let mut records: Vec<RecordOf<K>> = self.records(K::NAME, Vec::new()).await?;
+        records.sort_by(|left, right| left.id.cmp(&right.id));
+        Ok(records)
     }
 
-    /// All pages of a list.
-    pub async fn query_all<T: DeserializeOwned>(&self, mut query: Query) -> Result<Vec<Listed<T>>> {
-        let mut all = Vec::new();
+    /// Returns the results from all pages of a query.
+    pub async fn query_all<T: DeserializeOwned>(
+        &self,
+        mut query: Query,
+    ) -> Result<Vec<ListedRecord<T>>> {
+        let mut records = Vec::new();
         loop {
             let page = self.query(&query).await?;
-            all.extend(page.records);
+            records.extend(page.records);
             query.cursor = page.cursor;
             if query.cursor.is_none() {
-                return Ok(all);
+                return Ok(records);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Metrics as CloudWatch has them: statistics of periods. Alarms, CloudWatch's API and the console all read them here.
+//! Computes CloudWatch-style metrics, which are statistics over time periods. Alarms, the
+//! CloudWatch API and the console all read them here.
 
 mod custom;
 mod endpoints;
@@ -10,140 +11,167 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{AnyRecord, KIND_JOB};
 use api::spec::command::KIND_COMMAND;
-use coordinator_core::kinds::alarm::{Datapoint, Metric, MetricError, Owner, Reading};
-use history::curves::{Curve, Detail, Run, Selection, matches};
+use coordinator_core::kinds::alarm::{Datapoint, Metric, MetricError, MetricOwner, MetricQuery};
+use history::curves::{Curve, CurveDetail, CurveSelection, RunCurves, matches_glob};
 
-pub use self::periods::{Period, Periods};
-pub use self::shadow::{Latency, ShadowReport};
+pub use self::periods::{PeriodSamples, PeriodSeries};
+pub use self::shadow::{LatencyPercentiles, ShadowReport};
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Optional, Result};
 
-/// The metrics of an instance. Each is the sum of the metrics of a process that fit a pattern.
-const USAGE: [(&str, &str); 4] = [
+/// The instance usage metrics. Each is the sum of a process's curves that match the pattern.
+const USAGE_METRICS: [(&str, &str); 4] = [
     ("CPUUtilization", "system:cpu_percent"),
     ("MemoryUtilization", "system:memory_percent"),
     ("GPUUtilization", "system:gpu*_percent"),
     ("GPUMemoryUtilization", "system:gpu*_memory_percent"),
 ];
 
-/// What a process has reported at one time, by rank, generation and time.
-type Reports<'a> = BTreeMap<(u32, u32, u64), BTreeMap<&'a str, f64>>;
+/// The values that a process reported together, keyed by rank, generation (restart) and time.
+type ProcessReports<'a> = BTreeMap<(u32, u32, u64), BTreeMap<&'a str, f64>>;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// Adds the samples of a metric. One that does not exist has none, as at AWS.
-    pub async fn read_metric(&self, metric: &Metric, to: &mut Periods) -> Result<()> {
-        metric.check().map_err(|error| ClientError::Invalid(error.to_string()))?;
-        let (name, owner) = (metric.name.as_str(), metric.owner());
-        to.unit = unit(metric).to_owned();
-        if owner != Owner::User && metric.unit.as_ref().is_some_and(|unit| *unit != to.unit) {
+    /// Adds a metric's samples to `periods`. As on AWS, an unknown metric has no samples.
+    pub async fn read_metric(&self, metric: &Metric, periods: &mut PeriodSeries) -> Result<()> {
+        metric.validate().map_err(|error| ClientError::Invalid(error.to_string()))?;
+        let name = metric.name.as_str();
+        let owner = metric.owner();
+        periods.unit = metric_unit(metric).to_owned();
+        if owner != MetricOwner::User
+            && metric.unit.as_ref().is_some_and(|unit| *unit != periods.unit)
+        {
             return Ok(());
         }
+
         match (owner, usage_pattern(name)) {
-            (Owner::User, _) => self.read_custom(metric, to).await?,
-            (Owner::Endpoint(endpoint), _) => self.read_endpoint(endpoint, metric, to).await?,
-            (Owner::Job(job), _) => {
-                let run = self.job_run(job, to.selection(vec![name.to_owned()])).await?;
-                // A value that a program both prints and logs counts once.
-                let is_own = |curve: &&Curve| curve.metric == name && curve.variant.is_empty();
-                let points = run.curves.iter().filter(is_own).flat_map(|curve| &curve.points);
-                points.for_each(|point| to.add(point.time_ms, point.value));
-                (to.gaps, to.has_curves) = (run.gaps, !run.names.is_empty());
+            (MetricOwner::User, _) => self.read_custom(metric, periods).await?,
+            (MetricOwner::Endpoint(endpoint), _) => {
+                self.read_endpoint(endpoint, metric, periods).await?
             }
-            (Owner::Host(host), Some(pattern)) => {
+            (MetricOwner::Job(job), _) => {
+                let run = self.job_curves(job, periods.selection(vec![name.to_owned()])).await?;
+                // A value that a program both prints and logs counts once.
+                let is_primary_curve =
+                    |curve: &&Curve| curve.metric == name && curve.variant.is_empty();
+                let points =
+                    run.curves.iter().filter(is_primary_curve).flat_map(|curve| &curve.points);
+                points.for_each(|point| periods.add(point.time_ms, point.value));
+                periods.gaps = run.gaps;
+                periods.has_curves = !run.metric_names.is_empty();
+            }
+            (MetricOwner::Host(host), Some(pattern)) => {
                 let (job, number) = host.split_once("/algo-").unwrap_or_default();
                 let rank = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1));
                 if rank.is_some() {
-                    let selection = Selection { rank, ..to.selection(vec![pattern.to_owned()]) };
-                    let run = self.job_run(job, selection).await?;
-                    add_usage(&run, name, to);
-                    to.gaps = run.gaps;
+                    let selection =
+                        CurveSelection { rank, ..periods.selection(vec![pattern.to_owned()]) };
+                    let run = self.job_curves(job, selection).await?;
+                    add_usage(&run, name, periods);
+                    periods.gaps = run.gaps;
                 }
             }
-            (Owner::Host(_), None) => {}
+            (MetricOwner::Host(_), None) => {}
         }
         Ok(())
     }
 
-    /// The periods that an alarm judges, the oldest first.
-    pub async fn datapoints(&self, of: &Reading) -> Result<Vec<Option<Datapoint>>> {
-        let mut periods = Periods::ending(of.end_ms, of.period_seconds, of.periods);
-        self.read_metric(&of.metric, &mut periods).await?;
-        Ok(periods.datapoints(of.statistic).into_iter().map(|(_, point)| point).collect())
+    /// Returns the datapoints that an alarm evaluates, oldest first.
+    pub async fn datapoints(&self, reading: &MetricQuery) -> Result<Vec<Option<Datapoint>>> {
+        let mut periods =
+            PeriodSeries::ending_at(reading.end_ms, reading.period_seconds, reading.periods);
+        self.read_metric(&reading.metric, &mut periods).await?;
+        Ok(periods.datapoints(reading.statistic).into_iter().map(|(_, point)| point).collect())
     }
 
-    /// The names of the curves of a run, if there is such a run.
+    /// Returns the names of a run's curves, or none if the run does not exist.
     pub async fn curve_names(&self, job: &str) -> Result<Vec<String>> {
         // No metric has an empty name, so no points are read.
-        let selection = Selection { metrics: vec![String::new()], ..Selection::default() };
-        Ok(self.job_run(job, selection).await?.names)
+        let selection =
+            CurveSelection { metrics: vec![String::new()], ..CurveSelection::default() };
+        Ok(self.job_curves(job, selection).await?.metric_names)
     }
 
-    /// The curves of a run. One that a request of SageMaker has created comes before later ones of its name.
-    async fn job_run(&self, name: &str, selection: Selection) -> Result<Run> {
+    /// Returns a run's curves. A run created through the SageMaker API takes precedence over later
+    /// runs with the same name.
+    async fn job_curves(&self, name: &str, selection: CurveSelection) -> Result<RunCurves> {
         let filter = vec![
             Condition::new("name", Operator::Equal, name.to_lowercase()),
             Condition::new("request", Operator::In, vec!["training", "processing"]),
         ];
         let kinds = vec![KIND_JOB.to_owned(), KIND_COMMAND.to_owned()];
         let query = Query { kinds, filter, descending: true, limit: Some(1), ..Query::default() };
-        let requested = self.query::<AnyRecord>(&query).await?.records.pop();
-        let requested =
-            requested.as_ref().map(|it| (Some(it.kind.as_str()), format!("@{}", it.record.id)));
-        let plain = name.to_lowercase();
-        let others = [
-            (Some(KIND_JOB), format!("@{plain}")),
-            (Some(KIND_COMMAND), format!("@{plain}")),
+        let sagemaker_run = self.query::<AnyRecord>(&query).await?.records.pop();
+        let sagemaker_run =
+            sagemaker_run.as_ref().map(|it| (Some(it.kind.as_str()), format!("@{}", it.record.id)));
+
+        let lowercase_name = name.to_lowercase();
+        let fallbacks = [
+            (Some(KIND_JOB), format!("@{lowercase_name}")),
+            (Some(KIND_COMMAND), format!("@{lowercase_name}")),
             (None, name.to_owned()),
         ];
-        for (kind, name) in requested.into_iter().chain(others) {
-            let (runs, kind) = (vec![name], kind.map(str::to_owned));
-            if let Some(run) =
-                self.curves(&Selection { runs, kind, ..selection.clone() }).await?.pop()
+
+        for (kind, name) in sagemaker_run.into_iter().chain(fallbacks) {
+            let runs = vec![name];
+            let kind = kind.map(str::to_owned);
+            if let Some(run) = self
+                .curves_or_empty(&CurveSelection { runs, kind, ..selection.clone() })
+                .await?
+                .pop()
             {
                 return Ok(run);
             }
         }
-        Ok(Run::default())
+        Ok(RunCurves::default())
     }
 
-    async fn curves(&self, selection: &Selection) -> Result<Vec<Run>> {
+    async fn curves_or_empty(&self, selection: &CurveSelection) -> Result<Vec<RunCurves>> {
         Ok(self.metrics(selection).await.optional()?.unwrap_or_default())
     }
 }
 
-impl Periods {
-    /// Selects all points of some curves within these periods.
-    fn selection(&self, metrics: Vec<String>) -> Selection {
-        let (start, end) = (self.times_ms.start, self.times_ms.end);
+impl PeriodSeries {
+    /// Selects all points of the named curves within these periods.
+    fn selection(&self, metrics: Vec<String>) -> CurveSelection {
+        let start = self.times_ms.start;
+        let end = self.times_ms.end;
         let times_ms = (Some(start), Some(end.saturating_sub(1).max(start)));
-        Selection { metrics, times_ms, detail: Detail::Everything, ..Selection::default() }
+        CurveSelection {
+            metrics,
+            times_ms,
+            detail: CurveDetail::Everything,
+            ..CurveSelection::default()
+        }
     }
 }
 
-/// The unit of a metric of the cluster.
-pub fn unit(metric: &Metric) -> &'static str {
+/// Returns the unit of a metric that the cluster measures.
+pub fn metric_unit(metric: &Metric) -> &'static str {
     match metric.owner() {
-        Owner::Job(_) | Owner::User => "None",
+        MetricOwner::Job(_) | MetricOwner::User => "None",
         _ if usage_pattern(&metric.name).is_some() => "Percent",
-        _ => endpoints::row(&metric.name).map_or("None", |row| row.2),
+        _ => endpoints::metric_definition(&metric.name).map_or("None", |row| row.2),
     }
 }
 
-/// The namespace and the name of each metric that an endpoint can have.
-pub fn of_endpoints() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let usage = USAGE.iter().map(|(name, _)| (Metric::INSTANCES, *name));
+/// Returns the namespace and name of each metric that an endpoint can have.
+pub fn endpoint_metric_names() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let usage = USAGE_METRICS.iter().map(|(name, _)| (Metric::INSTANCES_NAMESPACE, *name));
     endpoints::METRICS.iter().map(|(namespace, name, ..)| (*namespace, *name)).chain(usage)
 }
 
-/// Checks a metric that an alarm or a policy is to follow. With one that no endpoint has, it would never act.
+/// Validates the metric of an alarm or scaling policy. Rejects unknown endpoint metrics, which
+/// would never trigger an action.
 ///
 /// # Errors
 /// A message for the user.
-pub fn check_followed(metric: &Metric) -> Result<(), FollowedMetricError> {
-    metric.check()?;
-    let names = Vec::from_iter(of_endpoints().map(|(_, name)| name));
-    match matches!(metric.owner(), Owner::Endpoint(_)) && !names.contains(&metric.name.as_str()) {
+pub fn validate_tracked_metric(metric: &Metric) -> Result<(), FollowedMetricError> {
+    metric.validate()?;
+    let names = Vec::from_iter(endpoint_metric_names().map(|(_, name)| name));
+    match matches!(metric.owner(), MetricOwner::Endpoint(_))
+        && !names.contains(&metric.name.as_str())
+    {
         true => Err(FollowedMetricError::UnknownEndpointMetric {
             name: metric.name.clone(),
             known: names,
@@ -152,28 +180,33 @@ pub fn check_followed(metric: &Metric) -> Result<(), FollowedMetricError> {
     }
 }
 
-/// The metrics of an instance that follow from curves with these names.
-pub fn usage_among(curves: &[String]) -> BTreeSet<&'static str> {
-    curves.iter().filter_map(|curve| usage_of(curve)).collect()
+/// Returns the usage metrics that can be computed from these curves.
+pub fn usage_metrics_for_curves(curves: &[String]) -> BTreeSet<&'static str> {
+    curves.iter().filter_map(|curve| usage_metric_for_curve(curve)).collect()
 }
 
 fn usage_pattern(metric: &str) -> Option<&'static str> {
-    USAGE.iter().find(|(name, _)| *name == metric).map(|(_, pattern)| *pattern)
+    USAGE_METRICS.iter().find(|(name, _)| *name == metric).map(|(_, pattern)| *pattern)
 }
 
-/// The metric of an instance for which a curve counts. The last pattern that fits decides.
-fn usage_of(curve: &str) -> Option<&'static str> {
-    USAGE.iter().rfind(|(_, pattern)| matches(pattern, curve)).map(|(metric, _)| *metric)
+/// Returns the usage metric that a curve contributes to. The last matching pattern wins.
+fn usage_metric_for_curve(curve: &str) -> Option<&'static str> {
+    USAGE_METRICS
+        .iter()
+        .rfind(|(_, pattern)| matches_glob(pattern, curve))
+        .map(|(metric, _)| *metric)
 }
 
-fn add_usage(run: &Run, metric: &str, to: &mut Periods) {
-    for ((.., time_ms), report) in reports(run, |curve| usage_of(curve) == Some(metric)) {
-        to.add(time_ms, report.values().sum());
+fn add_usage(run: &RunCurves, metric: &str, periods: &mut PeriodSeries) {
+    for ((.., time_ms), report) in
+        group_into_reports(run, |curve| usage_metric_for_curve(curve) == Some(metric))
+    {
+        periods.add(time_ms, report.values().sum());
     }
 }
 
-fn reports(run: &Run, is_wanted: impl Fn(&str) -> bool) -> Reports<'_> {
-    let mut reports = Reports::new();
+fn group_into_reports(run: &RunCurves, is_wanted: impl Fn(&str) -> bool) -> ProcessReports<'_> {
+    let mut reports = ProcessReports::new();
     for curve in run.curves.iter().filter(|curve| is_wanted(&curve.metric)) {
         for point in &curve.points {
             let key = (curve.rank, point.generation, point.time_ms);

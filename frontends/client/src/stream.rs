@@ -1,5 +1,5 @@
-//! Streams that survive the loss of the coordinator that serves them: they continue with another
-//! one and repeat nothing.
+//! Streams that survive the loss of their coordinator: they reconnect to another one and skip
+//! duplicate items.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::events::JobEvent;
-use api::protocol::query::{Changes, Watch};
+use api::protocol::query::{ChangeBatch, RecordWatch};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -16,97 +16,112 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::coordinators::Coordinators;
+use crate::coordinators::CoordinatorPool;
 use crate::error::{ClientError, Result, is_retryable};
 
 /// A job's log lines.
 pub type LineStream = ReceiverStream<Result<pb::LogLine>>;
 /// A job's events.
 pub type EventStream = ReceiverStream<Result<JobEvent>>;
-/// The changes of records.
-pub type ChangeStream<T> = ReceiverStream<Result<Changes<T>>>;
+/// A stream of record changes.
+pub type ChangeStream<T> = ReceiverStream<Result<ChangeBatch<T>>>;
 
 /// Items read ahead of the caller.
-const AHEAD_MAX: usize = 64;
-/// Events remembered to recognise repeated ones: more than a coordinator keeps.
-const REMEMBERED_MAX: usize = 2048;
-/// A stream fails after so many reconnections without a new item in between.
-const BARREN_MAX: u32 = 5;
-/// How long a stream that broke off waits for a majority of the coordinators.
-const MAJORITY_WAIT: Duration = Duration::from_secs(20);
-/// How often it looks for one.
-const MAJORITY_POLL: Duration = Duration::from_secs(1);
+const READ_AHEAD_ITEMS: usize = 64;
+/// How many events are remembered to detect duplicates. This exceeds the number that a coordinator
+/// retains.
+const MAX_REMEMBERED_EVENTS: usize = 2048;
+/// A stream fails after this many consecutive reconnections without a new item.
+const MAX_RECONNECTS: u32 = 5;
+/// How long an interrupted stream waits for a majority of the coordinators.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often to check for a majority.
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `tells_starts`: whether the reply that says where a tail begins is passed on.
+/// Streams log lines. With `include_start_positions`, the initial reply that says where a tail
+/// starts is also forwarded.
 pub(crate) async fn follow_lines(
-    coordinators: Coordinators,
+    coordinators: CoordinatorPool,
     request: pb::LogsRequest,
-    tells_starts: bool,
+    include_start_positions: bool,
 ) -> Result<LineStream> {
-    // The number of the next line of each generation and rank.
-    let mut next = HashMap::new();
-    let is_new = move |line: &pb::LogLine, again: &mut pb::LogsRequest, _| {
-        if again.tail.take().is_some() {
+    // The next expected sequence number for each generation (restart) and rank.
+    let mut next_sequences = HashMap::new();
+    let is_new = move |line: &pb::LogLine, retry_request: &mut pb::LogsRequest, _| {
+        if retry_request.tail.take().is_some() {
             // On a new connection the tail would begin later, and lines would be lost.
-            again.starts.extend(&line.starts);
-            return tells_starts;
+            retry_request.starts.extend(&line.starts);
+            return include_start_positions;
         }
-        let next = next.entry((line.generation, line.rank)).or_insert(0);
-        let is_new = line.sequence >= *next;
-        *next = line.sequence.saturating_add(1).max(*next);
+
+        let next_sequence = next_sequences.entry((line.generation, line.rank)).or_insert(0);
+        let is_new = line.sequence >= *next_sequence;
+        *next_sequence = line.sequence.saturating_add(1).max(*next_sequence);
         is_new
     };
+
     let open = async |mut rpc: Rpc<_>, request| rpc.logs(request).await;
-    follow(coordinators, request, open, is_new, Ok).await
+    stream_with_reconnect(coordinators, request, open, is_new, Ok).await
 }
 
 pub(crate) async fn follow_events(
-    coordinators: Coordinators,
+    coordinators: CoordinatorPool,
     request: pb::WatchRequest,
 ) -> Result<EventStream> {
-    // Events have no number, so they are compared by their hashes. Only a new connection repeats
-    // events; equal ones on the same connection have both happened.
-    let (hasher, mut hashes) = (RandomState::new(), VecDeque::new());
+    // Events have no sequence number, so duplicates are detected by hash. Only a reconnection
+    // repeats events: equal events on the same connection are distinct.
+    let hasher = RandomState::new();
+    let mut hashes = VecDeque::new();
     let is_new = move |event: &pb::JobEvent, _: &mut _, has_reconnected: bool| {
         let hash = hasher.hash_one(&event.json);
         let is_known = hashes.contains(&hash);
         if !is_known {
             hashes.push_back(hash);
-            hashes.drain(..hashes.len().saturating_sub(REMEMBERED_MAX));
+            hashes.drain(..hashes.len().saturating_sub(MAX_REMEMBERED_EVENTS));
         }
         !is_known || !has_reconnected
     };
+
     let open = async |mut rpc: Rpc<_>, request| rpc.watch(request).await;
     let parse = |event: pb::JobEvent| {
         let parsed = serde_json::from_slice(&event.json);
         parsed.map_err(|error| ClientError::Protocol(format!("an event: {error}")))
     };
-    follow(coordinators, request, open, is_new, parse).await
+    stream_with_reconnect(coordinators, request, open, is_new, parse).await
 }
 
 pub(crate) async fn follow_changes<T: DeserializeOwned + Send + 'static>(
-    coordinators: Coordinators,
-    Watch { kinds, id, after }: Watch,
+    coordinators: CoordinatorPool,
+    RecordWatch { kinds, id, after }: RecordWatch,
 ) -> Result<ChangeStream<T>> {
     let is_new = |reply: &pb::ChangesReply, request: &mut pb::ChangesRequest, _| {
         request.after = reply.version;
         true
     };
+
     let open = async |mut rpc: Rpc<_>, request| rpc.changes(request).await;
     let parse = |reply: pb::ChangesReply| {
         let changes = reply.changes_json.iter().map(|json| serde_json::from_slice(json));
         let changes = changes.collect::<Result<_, _>>();
         let changes =
             changes.map_err(|error| ClientError::Protocol(format!("a change: {error}")))?;
-        Ok(Changes { changes, version: reply.version })
+        Ok(ChangeBatch { changes, version: reply.version })
     };
-    follow(coordinators, pb::ChangesRequest { kinds, id, after }, open, is_new, parse).await
+    stream_with_reconnect(
+        coordinators,
+        pb::ChangesRequest { kinds, id, after },
+        open,
+        is_new,
+        parse,
+    )
+    .await
 }
 
-/// Opens a stream, and again when its coordinator is lost. `is_new` decides whether an item is
-/// passed on; it may change the request, and is told whether the stream has been opened again.
-async fn follow<Q, W, T, F, Fut>(
-    coordinators: Coordinators,
+/// Opens a stream, and reopens it when its coordinator is lost. `is_new` decides whether to forward
+/// an item. That callback may update the request for the next connection, and its last argument is
+/// whether the stream has reconnected.
+async fn stream_with_reconnect<Q, W, T, F, Fut>(
+    coordinators: CoordinatorPool,
     mut request: Q,
     open: F,
     mut is_new: impl FnMut(&W, &mut Q, bool) -> bool + Send + 'static,
@@ -119,56 +134,62 @@ where
     F: Fn(Rpc<Channel>, Request<Q>) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<Response<Streaming<W>>, Status>> + Send,
 {
-    let (sink, items) = mpsc::channel(AHEAD_MAX);
+    let (sink, items) = mpsc::channel(READ_AHEAD_ITEMS);
     let mut stream = coordinators.call(request.clone(), &open).await?;
+
     tokio::spawn(async move {
-        let pass_on = async {
-            let (mut has_reconnected, mut barren) = (false, 0);
+        let forward_items = async {
+            let mut has_reconnected = false;
+            let mut reconnects_without_progress = 0;
             loop {
                 match stream.message().await {
                     Ok(Some(item)) if is_new(&item, &mut request, has_reconnected) => {
-                        barren = 0;
+                        reconnects_without_progress = 0;
                         if sink.send(convert(item)).await.is_err() {
                             return Ok(());
                         }
                     }
                     Ok(Some(_)) => {}
                     Ok(None) => return Ok(()),
-                    Err(status) if !is_lost(&status) => return Err(ClientError::new(&[], &status)),
-                    Err(status) if barren == BARREN_MAX => {
+                    Err(status) if !is_connection_lost(&status) => {
+                        return Err(ClientError::from_status(&[], &status));
+                    }
+                    Err(status) if reconnects_without_progress == MAX_RECONNECTS => {
                         return Err(ClientError::Unavailable(format!(
-                            "the connection broke {BARREN_MAX} times in a row: {}",
+                            "the connection broke {MAX_RECONNECTS} times in a row: {}",
                             status.message()
                         )));
                     }
                     Err(_) => {
-                        (has_reconnected, barren) = (true, barren + 1);
-                        let until = Instant::now() + MAJORITY_WAIT;
+                        has_reconnected = true;
+                        reconnects_without_progress += 1;
+                        let deadline = Instant::now() + MAJORITY_TIMEOUT;
                         stream = loop {
                             match coordinators.call(request.clone(), &open).await {
-                                Err(ClientError::NoMajority(_)) if Instant::now() < until => {
-                                    sleep(MAJORITY_POLL).await;
+                                Err(ClientError::NoMajority(_)) if Instant::now() < deadline => {
+                                    sleep(MAJORITY_POLL_INTERVAL).await;
                                 }
-                                opened => break opened?,
+                                result => break result?,
                             }
                         };
                     }
                 }
             }
         };
-        let ended = tokio::select! {
+
+        let result = tokio::select! {
             () = sink.closed() => return,
-            ended = pass_on => ended,
+            result = forward_items => result,
         };
-        if let Err(error) = ended {
-            // The reader may have left.
+        if let Err(error) = result {
+            // The receiver may have been dropped.
             let _ = sink.send(Err(error)).await;
         }
     });
     Ok(ReceiverStream::new(items))
 }
 
-/// A broken connection can also show as an internal error.
-fn is_lost(status: &Status) -> bool {
+/// Returns whether the connection broke, which can also appear as an internal error.
+fn is_connection_lost(status: &Status) -> bool {
     is_retryable(status) || status.code() == Code::Internal
 }

@@ -1,12 +1,13 @@
-//! Who a client is, and what only the cluster's token can compute for it.
+//! Selects the client's identity and project, and requests operations that need the cluster's
+//! token, such as creating keys and encrypting secrets.
 
-use api::caller::{Caller, Proof};
-use api::protocol::command::{Apply, Command};
+use api::caller::{AuthMethod, Caller};
+use api::protocol::command::{ApplyRequest, Command};
 use api::records::project_name;
 use api::{Name, Secret};
-use coordinator_core::kinds::team::{Key, KeySpec};
+use coordinator_core::kinds::team::{ApiKey, ApiKeySpec};
 use coordinator_core::kinds::{Kind, RecordOf};
-use coordinator_core::rights::Rights;
+use coordinator_core::permissions::Permissions;
 use serde::Deserialize;
 
 use crate::client::ClusterClient;
@@ -14,8 +15,8 @@ use crate::error::Result;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
-    /// A client with the rights of a caller whom a front has authenticated. Coordinators believe this only with the cluster's
-    /// token.
+    /// Returns a client with the permissions of a caller whom a frontend has authenticated.
+    /// Coordinators accept this only from a client with the cluster's token.
     #[must_use]
     pub fn as_caller(&self, caller: Caller) -> Self {
         let mut client = self.clone();
@@ -23,63 +24,74 @@ impl ClusterClient {
         client
     }
 
-    /// The same for credentials that only name a user. While roles are on, they are refused.
+    /// Like `as_caller`, for credentials that only name a user. These are rejected while roles are
+    /// on.
     #[must_use]
     pub fn as_user(&self, user: &str) -> Self {
-        self.as_caller(Caller::named(user))
+        self.as_caller(Caller::from_user_name(user))
     }
 
-    /// The same caller with this project for new records and lists; empty: none.
+    /// Returns a client that uses `project` for new records and lists. An empty string selects no
+    /// project.
     #[must_use]
     pub fn in_project(&self, project: &str) -> Self {
         self.as_caller(Caller { project: project.to_owned(), ..self.caller().clone() })
     }
 
-    /// The same caller before it creates a record: a name that only another project has is `NotFound`, not `Denied`.
+    /// Returns a client for checking whether a name is free. A name that exists only in another
+    /// project gives `NotFound` instead of `Denied`.
     #[must_use]
-    pub fn probing(&self) -> Self {
-        self.as_caller(Caller { is_probing: true, ..self.caller().clone() })
+    pub fn for_name_check(&self) -> Self {
+        self.as_caller(Caller { is_name_check: true, ..self.caller().clone() })
     }
 
-    /// Who it is.
+    /// Returns the client's identity.
     pub fn caller(&self) -> &Caller {
         &self.coordinators.caller
     }
 
-    /// What it may do.
-    pub async fn whoami(&self) -> Result<Rights> {
+    /// Returns the caller's permissions.
+    pub async fn whoami(&self) -> Result<Permissions> {
         self.execute(&Command::Whoami).await
     }
 
-    /// The [prefix](api::spec::prefix) for the source folders and models that it stores.
+    /// Returns the [prefix](api::spec::prefix) for the caller's source folders and models in the
+    /// store.
     pub async fn store_prefix(&self) -> Result<String> {
         Ok(self.whoami().await?.store_prefix)
     }
 
-    /// The project of its new records.
+    /// Returns the project in which the caller's new records are created.
     pub async fn project(&self) -> Result<String> {
         match self.caller() {
-            Caller { proof: Proof::Token | Proof::Named | Proof::Leader, project, .. } => {
-                Ok(project_name(project).to_owned())
-            }
+            Caller {
+                auth_method: AuthMethod::Token | AuthMethod::Named | AuthMethod::Leader,
+                project,
+                ..
+            } => Ok(project_name(project).to_owned()),
             _ => Ok(self.whoami().await?.project().to_owned()),
         }
     }
 
-    /// Creates a key. Its text cannot be read again.
-    pub async fn create_key(&self, label: Name, spec: &KeySpec) -> Result<(RecordOf<Key>, Secret)> {
+    /// Creates an API key. Its secret cannot be retrieved again.
+    pub async fn create_key(
+        &self,
+        label: Name,
+        spec: &ApiKeySpec,
+    ) -> Result<(RecordOf<ApiKey>, Secret)> {
         #[derive(Deserialize)]
-        struct Created {
-            record: RecordOf<Key>,
+        struct CreateKeyResponse {
+            record: RecordOf<ApiKey>,
             secret: Secret,
         }
-        let apply = Apply::new(Key::NAME, label, serde_json::json!(spec));
-        let Created { record, secret } = self.execute(&Command::Apply(apply)).await?;
+
+        let apply = ApplyRequest::new(ApiKey::NAME, label, serde_json::json!(spec));
+        let CreateKeyResponse { record, secret } = self.execute(&Command::Apply(apply)).await?;
         Ok((record, secret))
     }
 
-    /// Has a secret of a command or a webhook encrypted.
-    pub async fn seal(&self, name: &str, value: &Secret) -> Result<String> {
+    /// Asks the cluster to encrypt a command's or webhook's secret.
+    pub async fn encrypt_secret(&self, name: &str, value: &Secret) -> Result<String> {
         self.execute(&Command::Seal { name: name.to_owned(), value: value.clone() }).await
     }
 }

@@ -1,39 +1,46 @@
-//! Stop, resume, approve, reject, deploy, roll back and delete. Each is a page that asks, and a form that it sends to its own address.
+//! Actions on records: stop, resume, approve, reject, deploy, roll back and delete. Each action has
+//! a confirmation page, whose form posts back to the same URL.
 
 use api::caller::Role;
 use api::protocol::command::Command;
-use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Phase, noun};
+use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Phase, kind_display_name};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_LOGGED_MODEL, RUN_KINDS};
-use api::{Name, Spec};
+use api::{Name, WorkloadSpec};
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::{ClientError, Entry};
+use client::{ClientError, ListEntry};
 use coordinator_core::kinds;
-use coordinator_core::kinds::endpoint::{Edit, Endpoint};
+use coordinator_core::kinds::endpoint::{Endpoint, EndpointEdit};
 use coordinator_core::kinds::model::{self, Approval};
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::notebook::Notebook;
-use coordinator_core::kinds::team::{self, Key, Project, User};
+use coordinator_core::kinds::team::{self, ApiKey, Project, User};
 use coordinator_core::kinds::{Kind, RecordOf};
-use coordinator_core::rights::Action;
+use coordinator_core::permissions::AccessRequest;
 use maud::{Markup, html};
-use requests::endpoint::deployment;
+use requests::endpoint::deploy_edit;
 use serde::de::IgnoredAny;
 
-use crate::page::{Page, Problem, Result, TEAM_PATH, check_kind};
-use crate::parts::{self, path_of, segment};
-use crate::visit::{Fields, Visit};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result, TEAM_PATH, find_kind};
+use crate::parts::{self, encode_segment, record_path};
 
-/// Links to the actions that suit a record in this state, if the visitor may change it.
-pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Markup {
-    let is_workload = Spec::KINDS.contains(&kind);
-    let is_active = is_workload || kinds::named(kind).is_some_and(|kind| kind.is_active());
-    let is_going = !phase.is_terminal();
+/// Renders links to the actions available for a record in this phase, if the user may change it.
+pub(crate) fn action_buttons(
+    context: &RequestContext,
+    kind: &str,
+    id: &str,
+    phase: Phase,
+) -> Markup {
+    let is_workload = WorkloadSpec::KINDS.contains(&kind);
+    let is_active = is_workload || kinds::by_name(kind).is_some_and(|kind| kind.is_reconciled());
+    let is_unfinished = !phase.is_terminal();
     let is_model = [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind);
-    let is_default = (kind, id) == (KIND_EXPERIMENT, DEFAULT_EXPERIMENT);
-    let offered = [
+    let is_default_experiment = (kind, id) == (KIND_EXPERIMENT, DEFAULT_EXPERIMENT);
+
+    let actions = [
         ("deploy", "Deploy", is_model && phase == Phase::Succeeded),
         (
             "resume",
@@ -41,49 +48,72 @@ pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Mark
             [KIND_JOB, KIND_COMMAND].contains(&kind)
                 && matches!(phase, Phase::Stopped | Phase::Failed),
         ),
-        ("start", "Start", kind == Notebook::NAME && !is_going),
-        ("stop", "Stop", is_active && is_going && phase != Phase::Stopping && !is_model),
-        ("delete", "Delete", !(is_default || is_going && (is_workload || kind == KIND_ENDPOINT))),
+        ("start", "Start", kind == Notebook::NAME && !is_unfinished),
+        ("stop", "Stop", is_active && is_unfinished && phase != Phase::Stopping && !is_model),
+        (
+            "delete",
+            "Delete",
+            !(is_default_experiment || is_unfinished && (is_workload || kind == KIND_ENDPOINT)),
+        ),
     ];
-    let may_change = visit.may_change(kind, id);
+
+    let may_change = context.may_change(kind, id);
     html! {
         (crate::lineage::button(kind, id))
         @if may_change && is_model && phase == Phase::Succeeded {
-            a.button href={ "/new/version/" (segment(kind)) "/" (segment(id)) } { "Register" }
+            a.button href={ "/new/version/" (encode_segment(kind)) "/" (encode_segment(id)) } { "Register" }
         }
-        @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| may_change && *is_offered) {
+        @for (action, name, _) in actions.into_iter().filter(|(.., is_offered)| may_change && *is_offered) {
             a.button.primary[["deploy", "resume", "start"].contains(&action)]
-                href={ "/records/" (segment(kind)) "/" (segment(id)) "/" (action) } { (name) }
+                href={ "/records/" (encode_segment(kind)) "/" (encode_segment(id)) "/" (action) } { (name) }
         }
     }
 }
 
-/// A name can mean a newer workload than the one with this id.
-fn exactly(kind: &str, id: &str) -> String {
-    if Spec::KINDS.contains(&kind) { format!("@{id}") } else { id.to_owned() }
+/// Returns an unambiguous reference to a record. Without `@`, the ID could resolve as a name to a
+/// newer workload.
+fn exact_reference(kind: &str, id: &str) -> String {
+    if WorkloadSpec::KINDS.contains(&kind) { format!("@{id}") } else { id.to_owned() }
 }
 
-/// The record with this id.
-pub(crate) async fn find(visit: &Visit, kind: &str, id: &str) -> Result<Entry> {
-    check_kind(kind)?;
-    Ok(Entry::new(kind.to_owned(), visit.client.get(kind, &exactly(kind, id)).await?.1)?)
+/// Fetches the record with this ID.
+pub(crate) async fn find_record(
+    context: &RequestContext,
+    kind: &str,
+    id: &str,
+) -> Result<ListEntry> {
+    find_kind(kind)?;
+    Ok(ListEntry::new(
+        kind.to_owned(),
+        context.client.get(kind, &exact_reference(kind, id)).await?.1,
+    )?)
 }
 
-type Target = Path<(String, String, String)>;
+/// The record kind, record ID and action in the URL.
+type ActionPath = Path<(String, String, String)>;
 
-pub(crate) async fn ask(visit: Visit, Path((kind, id, action)): Target) -> Result<Page> {
-    let entry = find(&visit, &kind, &id).await?;
+pub(crate) async fn show_confirmation(
+    context: RequestContext,
+    Path((kind, id, action)): ActionPath,
+) -> Result<Page> {
+    let entry = find_record(&context, &kind, &id).await?;
     let role = if ["approve", "reject"].contains(&action.as_str()) {
         Role::Approver
     } else {
         Role::Member
     };
-    visit.pass.allow(Action::Record(role, &kind, &entry.envelope.id)).await?;
-    question(&entry, &action, &Fields::default(), None)
+    context.authorization.authorize(AccessRequest::Record(role, &kind, &entry.envelope.id)).await?;
+    confirmation_page(&entry, &action, &FormFields::default(), None)
 }
 
-fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -> Result<Page> {
-    let (kind, id) = (entry.kind.as_str(), entry.envelope.id.as_str());
+fn confirmation_page(
+    entry: &ListEntry,
+    action: &str,
+    form: &FormFields,
+    error_message: Option<&str>,
+) -> Result<Page> {
+    let kind = entry.kind.as_str();
+    let id = entry.envelope.id.as_str();
     let (verb, effect) = match (action, kind) {
         ("stop", KIND_JOB) => ("Stop", "It saves a checkpoint first, and can be resumed later."),
         ("stop", KIND_COMMAND) => {
@@ -119,7 +149,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
             "Delete",
             "Its checkpoints, logs, metrics and artifacts are deleted for good. Its models are kept.",
         ),
-        ("delete", Key::NAME) => (
+        ("delete", ApiKey::NAME) => (
             "Revoke",
             "It stops working at once, also for its sessions and links. Open connections to a notebook stay.",
         ),
@@ -138,14 +168,18 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
             ("Delete", "It is deleted for good, with everything that it has started or stored.")
         }
         _ => {
-            return Err(Problem::missing(format!("a {} has no action `{action:.80}`", noun(kind))));
+            return Err(PageError::not_found(format!(
+                "a {} has no action `{action:.80}`",
+                kind_display_name(kind)
+            )));
         }
     };
+
     let body = html! {
         form.card.narrow method="post" {
-            @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
-            (parts::once())
-            p { (noun(kind)) " " code { (id) } " " (parts::state(entry.row.phase)) }
+            @if let Some(error_message) = error_message { (parts::error_notice(error_message)) }
+            (parts::idempotency_field())
+            p { (kind_display_name(kind)) " " code { (id) } " " (parts::state_badge(entry.row.phase)) }
             p { (effect) }
             @if ["approve", "reject"].contains(&action) {
                 label { "Reason" input name="reason" maxlength="1024" value=[form.get("reason")]; }
@@ -160,103 +194,123 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
             }
             .row {
                 button.primary[action != "delete"].danger[action == "delete"] { (verb) }
-                a.button href=(path_of(kind, id)) { "Cancel" }
+                a.button href=(record_path(kind, id)) { "Cancel" }
             }
         }
     };
-    let target = exactly(kind, id);
+
+    // The equivalent CLI command, which the page displays.
+    let target = exact_reference(kind, id);
     let mut command = vec![if action == "start" { kind } else { action }, &target];
     command.splice(..0, (action == "run").then_some(kind));
     command.extend(["--kind", kind].into_iter().filter(|_| ["stop", "delete"].contains(&action)));
-    let name = parts::title(entry);
-    Ok(Page::new(format!("{verb} {name}?"), body).placed(&list_of(kind), command))
+
+    let name = parts::record_title(entry);
+    Ok(Page::new(format!("{verb} {name}?"), body)
+        .with_section_and_command(&list_path(kind), command))
 }
 
-fn list_of(kind: &str) -> String {
+fn list_path(kind: &str) -> String {
     match kind {
         _ if RUN_KINDS.contains(&kind) => "/runs".to_owned(),
-        _ if team::SHARED.contains(&kind) => TEAM_PATH.to_owned(),
+        _ if team::CLUSTER_WIDE_KINDS.contains(&kind) => TEAM_PATH.to_owned(),
         _ => format!("/records/{kind}"),
     }
 }
 
-pub(crate) async fn carry_out(
-    visit: Visit,
-    Path((kind, id, action)): Target,
+pub(crate) async fn perform_action(
+    context: RequestContext,
+    Path((kind, id, action)): ActionPath,
     form: Bytes,
 ) -> Result<Response> {
-    let (entry, form) = (find(&visit, &kind, &id).await?, Fields::parse(&form));
-    // Refuses what has no confirmation.
-    question(&entry, &action, &form, None)?;
-    let (client, name) = (&visit.once(&form, &action), exactly(&kind, &id));
-    let done = async {
-        Ok::<_, Problem>(match action.as_str() {
-            "deploy" => path_of(KIND_ENDPOINT, deploy(&visit, &entry, &form).await?.as_str()),
+    let entry = find_record(&context, &kind, &id).await?;
+    let form = FormFields::parse(&form);
+    // Reject any action that has no confirmation page.
+    confirmation_page(&entry, &action, &form, None)?;
+
+    let client = &context.idempotent_client(&form, &action);
+    let name = exact_reference(&kind, &id);
+    let redirect_path = async {
+        Ok::<_, PageError>(match action.as_str() {
+            "deploy" => record_path(KIND_ENDPOINT, deploy(&context, &entry, &form).await?.as_str()),
             "approve" | "reject" => {
                 let approval =
                     if action == "approve" { Approval::Approved } else { Approval::Rejected };
-                let edit = model::Edit::review(approval, form.get("reason").unwrap_or_default());
+                let edit =
+                    model::ModelEdit::review(approval, form.get("reason").unwrap_or_default());
                 client
                     .edit_model(&entry.envelope.id, edit)
                     .await
-                    .map(|version| path_of(&kind, &version.id))?
+                    .map(|version| record_path(&kind, &version.id))?
             }
             "rollback" => {
-                let request = Edit::Rollback.of(entry.envelope.name.clone());
-                client.applied::<Endpoint>(request).await.map(|_| path_of(&kind, &id))?
+                let request = EndpointEdit::Rollback.into_request(entry.envelope.name.clone());
+                client.apply_request::<Endpoint>(request).await.map(|_| record_path(&kind, &id))?
             }
             "run" => {
-                let ask = |it: &mut RecordOf<Monitor>| {
-                    it.spec.paused |= it.status.ended_ms.is_some();
-                    it.spec.runs_now = true;
+                let request_run = |monitor: &mut RecordOf<Monitor>| {
+                    monitor.spec.paused |= monitor.status.ended_ms.is_some();
+                    monitor.spec.runs_now = true;
                     Ok::<_, ClientError>(())
                 };
-                client.update::<Monitor, _>(&id, ask).await.map(|_| path_of(&kind, &id))?
+                client
+                    .update::<Monitor, _>(&id, request_run)
+                    .await
+                    .map(|_| record_path(&kind, &id))?
             }
             "start" => {
-                let start = |it: &mut RecordOf<Notebook>| {
-                    it.spec.starts = it.spec.starts.wrapping_add(1);
+                let start = |notebook: &mut RecordOf<Notebook>| {
+                    notebook.spec.start_counter = notebook.spec.start_counter.wrapping_add(1);
                     Ok::<_, ClientError>(())
                 };
-                client.update::<Notebook, _>(&id, start).await.map(|_| path_of(&kind, &id))?
+                client.update::<Notebook, _>(&id, start).await.map(|_| record_path(&kind, &id))?
             }
-            "resume" => client.resume(name, None).await.map(|_| path_of(&kind, &id))?,
+            "resume" => client.resume(name, None).await.map(|_| record_path(&kind, &id))?,
             "delete" if kind == "flow" => {
-                crate::flow::end_preview(&visit, &entry.envelope.name).await?;
-                client.delete(&kind, &name).await.map(|_| list_of(&kind))?
+                crate::flow::end_preview(&context, &entry.envelope.name).await?;
+                client.delete(&kind, &name).await.map(|_| list_path(&kind))?
             }
-            "delete" => client.delete(&kind, &name).await.map(|_| list_of(&kind))?,
+            "delete" => client.delete(&kind, &name).await.map(|_| list_path(&kind))?,
             _ => match client
                 .execute::<IgnoredAny>(&Command::Stop { kind: kind.clone(), name })
                 .await
             {
-                // An endpoint has no record after its end.
-                Ok(_) | Err(ClientError::NotFound(_)) if kind == KIND_ENDPOINT => list_of(&kind),
-                stopped => stopped.map(|_| path_of(&kind, &id))?,
+                // A stopped endpoint no longer has a record.
+                Ok(_) | Err(ClientError::NotFound(_)) if kind == KIND_ENDPOINT => list_path(&kind),
+                result => result.map(|_| record_path(&kind, &id))?,
             },
         })
     };
-    Ok(match done.await {
+
+    Ok(match redirect_path.await {
         Ok(path) => Redirect::to(&path).into_response(),
-        Err(Problem { status, message }) => {
-            Page { status, ..question(&entry, &action, &form, Some(&message))? }.into_response()
+        Err(PageError { status, message }) => {
+            Page { status, ..confirmation_page(&entry, &action, &form, Some(&message))? }
+                .into_response()
         }
     })
 }
 
-async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
-    let invalid = |error: &dyn std::fmt::Display| Problem::invalid(error.to_string());
-    let name: Name =
-        form.get("name").unwrap_or_default().trim().parse().map_err(|e| invalid(&e))?;
+async fn deploy(context: &RequestContext, model: &ListEntry, form: &FormFields) -> Result<Name> {
+    let invalid_input = |error: &dyn std::fmt::Display| PageError::invalid(error.to_string());
+    let name: Name = form
+        .get("name")
+        .unwrap_or_default()
+        .trim()
+        .parse()
+        .map_err(|error| invalid_input(&error))?;
     let replicas = form
         .get("replicas")
         .map(|text| text.trim().parse())
         .transpose()
-        .map_err(|e| invalid(&e))?;
-    let client = visit.client.in_project(model.envelope.project());
-    let model = client.version_of(client.model(&model.envelope.id, &|_| ()).await?).await?.id;
-    let edit = deployment(model, replicas, None);
-    let client = visit.in_project(&client.caller().project).once(form, "deploy");
-    client.applied::<Endpoint>(edit.of(name.clone())).await?;
+        .map_err(|error| invalid_input(&error))?;
+
+    let client = context.client.in_project(model.envelope.project());
+    let model =
+        client.ensure_version(client.resolve_model(&model.envelope.id, &|_| ()).await?).await?.id;
+    let edit = deploy_edit(model, replicas, None);
+
+    let client = context.in_project(&client.caller().project).idempotent_client(form, "deploy");
+    client.apply_request::<Endpoint>(edit.into_request(name.clone())).await?;
     Ok(name)
 }

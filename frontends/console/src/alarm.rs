@@ -1,85 +1,99 @@
-//! The pictures of an alarm: its metric beside the threshold, and its changes of state.
+//! The alarm page: a chart of the metric against its threshold, and the history of state changes.
 
 use api::now_ms;
 use api::records::KIND_ENDPOINT;
 use axum::Json;
 use axum::extract::Path;
-use client::statistics::Periods;
-use client::{ClientError, Entry};
-use coordinator_core::kinds::alarm::{Alarm, AlarmRecord, Metric, State};
+use client::statistics::PeriodSeries;
+use client::{ClientError, ListEntry};
+use coordinator_core::kinds::alarm::{Alarm, AlarmRecord, AlarmState, Metric};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
+use crate::context::RequestContext;
 use crate::page::{Page, Result};
-use crate::parts::{self, card, path_of, segment};
-use crate::visit::Visit;
+use crate::parts::{self, card, encode_segment, record_path};
 
-/// The chart shows at least so many periods.
-const PERIODS_MIN: u32 = 60;
+/// Minimum number of periods in the chart.
+const MIN_CHART_PERIODS: u32 = 60;
 
-/// The state of an alarm, by its name.
-pub(crate) fn badge(state: &str) -> Markup {
-    let known = [(State::Ok, "succeeded", "ok"), (State::Alarm, "failed", "alarm")];
-    let found = known.iter().find(|(known, ..)| known.to_string() == state);
-    let (tone, text) = found.map_or(("stopped", "not enough data"), |it| (it.1, it.2));
+/// Renders the badge for an alarm state, given its name.
+pub(crate) fn state_badge(state: &str) -> Markup {
+    let styles = [(AlarmState::Ok, "succeeded", "ok"), (AlarmState::Alarm, "failed", "alarm")];
+    let style = styles.iter().find(|(candidate, ..)| candidate.to_string() == state);
+    let (tone, text) = style.map_or(("stopped", "not enough data"), |it| (it.1, it.2));
     html! { span class={ "state " (tone) } title=(state) { (text) } }
 }
 
-pub(crate) async fn pictures(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    _: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let alarm: AlarmRecord = entry.record()?;
-    let (spec, status) = (&alarm.spec, &alarm.status);
-    let changes = html! {
+    let spec = &alarm.spec;
+    let status = &alarm.status;
+    let history_rows = html! {
         @for change in status.history.iter().rev() {
             tr {
-                th scope="row" { (parts::ago(change.time_ms)) }
-                td { (badge(&change.to.to_string())) }
-                td.prose { (parts::sentence(&change.reason)) }
+                th scope="row" { (parts::time_ago(change.time_ms)) }
+                td { (state_badge(&change.to.to_string())) }
+                td.prose { (parts::render_message(&change.reason)) }
             }
         }
     };
-    page.beside = badge(&status.state.to_string());
+
+    page.title_badge = state_badge(&status.state.to_string());
     page.body = html! {
         @if !spec.description.is_empty() { p { (spec.description) } }
         @if let Some(rule) = &spec.rule {
             section #metric {
                 h2 { "Watches for " (rule) }
-                @if let Some(name) = rule.metric.dimension(Metric::ENDPOINT) {
-                    p { a href=(path_of(KIND_ENDPOINT, &name.to_lowercase())) { "Show the endpoint" } }
+                @if let Some(name) = rule.metric.dimension(Metric::ENDPOINT_DIMENSION) {
+                    p { a href=(record_path(KIND_ENDPOINT, &name.to_lowercase())) { "Show the endpoint" } }
                 }
-                .charts data-keep data-source={ "/alarms/" (segment(&alarm.id)) } data-live {}
+                .charts data-keep data-source={ "/alarms/" (encode_segment(&alarm.id)) } data-live {}
             }
         }
         @if !status.history.is_empty() {
-            (card("History", parts::table("History", ["When", "State", "Reason"], changes)))
+            (card("History", parts::table("History", ["When", "State", "Reason"], history_rows)))
         }
     };
+
     page.assets.extend(crate::charts::ASSETS);
     page.command = ["alarm", "show", &alarm.id].map(str::to_owned).into();
     Ok(())
 }
 
-pub(crate) async fn chart(visit: Visit, Path(name): Path<String>) -> Result<Json<Value>> {
-    let rule = visit.client.record::<Alarm>(&name).await?.spec.rule;
+pub(crate) async fn chart_data(
+    context: RequestContext,
+    Path(name): Path<String>,
+) -> Result<Json<Value>> {
+    let rule = context.client.record::<Alarm>(&name).await?.spec.rule;
     let rule = rule.ok_or_else(|| ClientError::NotFound("this alarm has no metric".into()))?;
-    let (end_ms, count) = (rule.metric.known_until(now_ms()), rule.periods.max(PERIODS_MIN));
-    let mut periods = Periods::ending(end_ms, rule.period_seconds, count);
-    visit.client.read_metric(&rule.metric, &mut periods).await?;
+    let end_ms = rule.metric.complete_until(now_ms());
+    let period_count = rule.periods.max(MIN_CHART_PERIODS);
+    let mut periods = PeriodSeries::ending_at(end_ms, rule.period_seconds, period_count);
+    context.client.read_metric(&rule.metric, &mut periods).await?;
+
     let (scale, unit) = match periods.unit.as_str() {
         "None" => (1.0, String::new()),
         "Microseconds" => (1e-3, " in ms".to_owned()),
         other => (1.0, format!(" in {other}")),
     };
-    // Each value stands at the end of its period, when the alarm sees it.
-    let each = periods.datapoints(rule.statistic).into_iter().map(|(start, point)| {
+
+    // Plot each value at the end of its period, which is when the alarm evaluates it.
+    let points = periods.datapoints(rule.statistic).into_iter().map(|(start, point)| {
         (start + rule.period_seconds * 1_000, point.map(|point| point.value * scale))
     });
-    let (x, y): (Vec<_>, Vec<_>) = each.unzip();
+    let (x, y): (Vec<_>, Vec<_>) = points.unzip();
     let lines = json!([
         { "label": rule.statistic, "x": x, "y": y },
         { "label": "threshold", "x": x, "y": vec![rule.threshold * scale; x.len()] },
     ]);
+
     Ok(Json(json!({
         "charts": [{ "title": format!("{}{unit}", rule.metric.name), "axis": "time", "lines": lines }],
-        "notes": periods.messages().collect::<Vec<_>>(),
+        "notes": periods.warnings().collect::<Vec<_>>(),
     })))
 }

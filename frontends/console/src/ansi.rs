@@ -1,46 +1,48 @@
-//! Shows a program's text with the colours that it has in a terminal.
+//! Converts process output with ANSI colour codes to HTML.
 
 use std::ops::Range;
 
-use api::terminal::{Piece, pieces};
+use api::terminal::{OutputSegment, split_segments};
 use maud::{Markup, html};
 use regex::Regex;
 
-/// A terminal's eight colours, as classes. Each has a shade for both themes, so bright ones look the same.
+/// CSS class names for the eight terminal colours. Each has one shade per theme, so bright variants
+/// look the same.
 const COLORS: [&str; 8] = ["grey", "red", "green", "yellow", "blue", "magenta", "cyan", "white"];
 /// The codes that switch an effect on and off, and its class.
 const EFFECTS: [(u32, u32, &str); 5] =
     [(1, 22, "bold"), (2, 22, "dim"), (3, 23, "italic"), (4, 24, "underline"), (7, 27, "inverse")];
 
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Style {
-    text: Option<usize>,
-    back: Option<usize>,
+struct TextStyle {
+    foreground: Option<usize>,
+    background: Option<usize>,
     effects: [bool; EFFECTS.len()],
 }
 
-impl Style {
+impl TextStyle {
     fn apply(&mut self, parameters: &str) {
-        let number =
+        let parse_number =
             |text: &str| if text.is_empty() { 0 } else { text.parse().unwrap_or(u32::MAX) };
         let mut groups = parameters.split(';');
         while let Some(group) = groups.next() {
-            let own: Vec<u32> = group.split(':').map(number).collect();
-            let mut extended = || match own[1..] {
-                [] => color(&mut groups.by_ref().map(number)),
+            let codes: Vec<u32> = group.split(':').map(parse_number).collect();
+            let mut extended_color = || match codes[1..] {
+                [] => parse_extended_color(&mut groups.by_ref().map(parse_number)),
                 // The form with colons may name a colour space first.
-                [2, _, red, green, blue, ..] => Some(nearest([red, green, blue])),
-                _ => color(&mut own[1..].iter().copied()),
+                [2, _, red, green, blue, ..] => Some(nearest_color([red, green, blue])),
+                _ => parse_extended_color(&mut codes[1..].iter().copied()),
             };
-            match own[0] {
+
+            match codes[0] {
                 0 => *self = Self::default(),
-                code @ (30..=37 | 90..=97) => self.text = Some(code as usize % 10),
-                code @ (40..=47 | 100..=107) => self.back = Some(code as usize % 10),
-                38 => self.text = extended(),
-                48 => self.back = extended(),
-                58 => _ = extended(),
-                39 => self.text = None,
-                49 => self.back = None,
+                code @ (30..=37 | 90..=97) => self.foreground = Some(code as usize % 10),
+                code @ (40..=47 | 100..=107) => self.background = Some(code as usize % 10),
+                38 => self.foreground = extended_color(),
+                48 => self.background = extended_color(),
+                58 => _ = extended_color(),
+                39 => self.foreground = None,
+                49 => self.background = None,
                 code => {
                     for (is_on, (on, off, _)) in self.effects.iter_mut().zip(EFFECTS) {
                         *is_on = code == on || (*is_on && code != off);
@@ -51,81 +53,89 @@ impl Style {
     }
 
     fn classes(self) -> String {
-        let colors = [("ansi", self.text), ("on", self.back)];
-        let colors =
-            colors.into_iter().filter_map(|(to, it)| Some(format!("{to}-{}", COLORS[it?])));
+        let colors = [("ansi", self.foreground), ("on", self.background)];
+        let colors = colors
+            .into_iter()
+            .filter_map(|(prefix, index)| Some(format!("{prefix}-{}", COLORS[index?])));
         let effects = EFFECTS.iter().zip(self.effects).filter(|(_, is_on)| *is_on);
         let effects = effects.map(|((.., name), _)| format!("ansi-{name}"));
         colors.chain(effects).collect::<Vec<_>>().join(" ")
     }
 }
 
-/// Reads one of 256 colours, or red, green and blue.
-fn color(numbers: &mut impl Iterator<Item = u32>) -> Option<usize> {
+/// Parses a 256-colour or RGB specification into an index into `COLORS`.
+fn parse_extended_color(numbers: &mut impl Iterator<Item = u32>) -> Option<usize> {
     match numbers.next()? {
-        2 => Some(nearest([numbers.next()?, numbers.next()?, numbers.next()?])),
+        2 => Some(nearest_color([numbers.next()?, numbers.next()?, numbers.next()?])),
         5 => Some(match numbers.next()? {
             basic @ 0..16 => basic as usize % 8,
-            cube @ 16..232 => nearest([36, 6, 1].map(|unit| (cube - 16) / unit % 6 * 51)),
-            grey => nearest([(grey.min(255) - 232) * 10; 3]),
+            cube @ 16..232 => nearest_color([36, 6, 1].map(|unit| (cube - 16) / unit % 6 * 51)),
+            grey => nearest_color([(grey.min(255) - 232) * 10; 3]),
         }),
         _ => None,
     }
 }
 
-/// The colour with the most similar hue. Its number has a bit for red, green and blue.
-fn nearest(parts: [u32; 3]) -> usize {
-    let (least, most) = parts.iter().fold((u32::MAX, 0), |(a, b), it| (a.min(*it), b.max(*it)));
-    if most - least < 40 {
-        return if most < 170 { 0 } else { 7 };
+/// Returns the index of the colour with the closest hue. The index has one bit each for red, green
+/// and blue.
+fn nearest_color(rgb: [u32; 3]) -> usize {
+    let (min, max) = rgb.iter().fold((u32::MAX, 0), |(a, b), it| (a.min(*it), b.max(*it)));
+    if max - min < 40 {
+        return if max < 170 { 0 } else { 7 };
     }
-    parts.iter().rev().fold(0, |bits, part| bits * 2 + usize::from(*part >= least.midpoint(most)))
+    rgb.iter().rev().fold(0, |bits, channel| bits * 2 + usize::from(*channel >= min.midpoint(max)))
 }
 
-/// What a terminal would show of a line, and the style of each part.
-fn styled(line: &str) -> (String, Vec<(Range<usize>, Style)>) {
-    let (mut text, mut parts, mut style) = (String::new(), Vec::new(), Style::default());
-    for state in line.split('\r') {
+/// Returns the text that a terminal would show for a line, and the style of each span.
+fn parse_styled_line(line: &str) -> (String, Vec<(Range<usize>, TextStyle)>) {
+    let mut text = String::new();
+    let mut spans = Vec::new();
+    let mut style = TextStyle::default();
+    for frame in line.split('\r') {
         let mut overwrites = true;
-        for piece in pieces(state) {
+        for piece in split_segments(frame) {
             match piece {
                 // Private sequences, such as those for the keyboard.
-                Piece::Style(parameters) if parameters.starts_with(['<', '=', '>', '?']) => {}
-                Piece::Style(parameters) => style.apply(parameters),
-                Piece::Text(shown) => {
-                    // Of a progress bar only the last state remains.
+                OutputSegment::Style(parameters)
+                    if parameters.starts_with(['<', '=', '>', '?']) => {}
+                OutputSegment::Style(parameters) => style.apply(parameters),
+                OutputSegment::Text(fragment) => {
+                    // A carriage return overwrites the line, so only a progress bar's last frame
+                    // remains.
                     if std::mem::take(&mut overwrites) {
                         text.clear();
-                        parts.clear();
+                        spans.clear();
                     }
-                    parts.push((text.len()..text.len() + shown.len(), style));
-                    text.push_str(shown);
+                    spans.push((text.len()..text.len() + fragment.len(), style));
+                    text.push_str(fragment);
                 }
             }
         }
     }
-    (text, parts)
+    (text, spans)
 }
 
-/// One line, with marks on what `sought` matches.
-pub(crate) fn line(line: &str, sought: Option<&Regex>) -> Markup {
-    let (text, parts) = styled(line);
-    let found = sought.iter().flat_map(|regex| regex.find_iter(&text)).map(|it| it.range());
-    let found: Vec<_> = found.filter(|range| !range.is_empty()).collect();
-    let marked = |part: &Range<usize>| {
-        let inside = found[found.partition_point(|it| it.end <= part.start)..].iter();
-        let mut at = part.start;
+/// Renders one line, highlighting the matches of `search`.
+pub(crate) fn render_line(raw_line: &str, search: Option<&Regex>) -> Markup {
+    let (text, spans) = parse_styled_line(raw_line);
+    let matches = search.iter().flat_map(|regex| regex.find_iter(&text)).map(|it| it.range());
+    let matches: Vec<_> = matches.filter(|range| !range.is_empty()).collect();
+
+    let highlight = |part: &Range<usize>| {
+        let later_matches = matches[matches.partition_point(|it| it.end <= part.start)..].iter();
+        let mut position = part.start;
         html! {
-            @for it in inside.take_while(|it| it.start < part.end) {
-                @let (start, end) = (it.start.max(part.start), it.end.min(part.end));
-                (text[std::mem::replace(&mut at, end)..start]) mark { (text[start..end]) }
+            @for range in later_matches.take_while(|range| range.start < part.end) {
+                @let (start, end) = (range.start.max(part.start), range.end.min(part.end));
+                (text[std::mem::replace(&mut position, end)..start]) mark { (text[start..end]) }
             }
-            (text[at..part.end])
+            (text[position..part.end])
         }
     };
+
     html! {
-        @for (part, style) in &parts {
-            @if *style == Style::default() { (marked(part)) } @else { span class=(style.classes()) { (marked(part)) } }
+        @for (part, style) in &spans {
+            @if *style == TextStyle::default() { (highlight(part)) } @else { span class=(style.classes()) { (highlight(part)) } }
         }
     }
 }
@@ -144,10 +154,10 @@ mod tests {
             ("\x1b[32m 10%\r 50%\r100%\r\x1b[K", "[ansi-green|100%]"),
             ("\x1b[2J\x1b]0;title\x07\x1b[>4;1m<b>\u{202e}", "&lt;b&gt;"),
         ] {
-            let found = line(text, None).into_string();
-            let short =
-                found.replace("<span class=\"", "[").replace("\">", "|").replace("</span>", "]");
-            assert_eq!(short, expected, "{text:?}");
+            let markup = render_line(text, None).into_string();
+            let abbreviated =
+                markup.replace("<span class=\"", "[").replace("\">", "|").replace("</span>", "]");
+            assert_eq!(abbreviated, expected, "{text:?}");
         }
     }
 
@@ -155,14 +165,14 @@ mod tests {
     fn a_match_is_marked_across_colours() {
         let regex = Regex::new("or: ä").expect("valid");
         assert_eq!(
-            line("\x1b[31merror\x1b[0m: äh", Some(&regex)).into_string(),
+            render_line("\x1b[31merror\x1b[0m: äh", Some(&regex)).into_string(),
             "<span class=\"ansi-red\">err<mark>or</mark></span><mark>: ä</mark>h"
         );
     }
 
     #[test]
-    fn any_mixture_shows_its_plain_text_and_no_tag_of_its_own() {
-        let parts = [
+    fn random_input_renders_its_plain_text_without_injecting_tags() {
+        let fragments = [
             "\x1b[",
             "\x1b[",
             "\x1b",
@@ -182,16 +192,17 @@ mod tests {
         ];
         let regex = Regex::new("ä.?|m*").expect("valid");
         let tags = Regex::new(r#"</?mark>|</span>|<span class="[a-z -]+">"#).expect("valid");
+
         let mut seed = 7_u64;
         for _ in 0..5_000 {
-            let mut next = || {
+            let mut next_fragment = || {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                parts[(seed >> 33) as usize % parts.len()]
+                fragments[(seed >> 33) as usize % fragments.len()]
             };
-            let text: String = (0..14).map(|_| next()).collect();
-            let found = line(&text, Some(&regex)).into_string();
-            let expected = html! { (api::terminal::plain(&text)) }.into_string();
-            assert_eq!(tags.replace_all(&found, ""), expected, "{text:?}");
+            let text: String = (0..14).map(|_| next_fragment()).collect();
+            let markup = render_line(&text, Some(&regex)).into_string();
+            let expected = html! { (api::terminal::strip_escapes(&text)) }.into_string();
+            assert_eq!(tags.replace_all(&markup, ""), expected, "{text:?}");
         }
     }
 }

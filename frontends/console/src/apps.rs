@@ -1,6 +1,8 @@
-//! Apps: commands whose programs answer HTTP, such as JupyterLab. This file finds them and sends them requests.
+//! Locates apps and forwards requests to them. An app is a user command that serves HTTP, such as
+//! JupyterLab.
 //!
-//! Browsers reach them at a second port ([`port`]), so their scripts cannot act as the console. [`entry`] leads there.
+//! Browsers reach apps on a separate port ([`port`]), so that an app's scripts cannot act as the
+//! console. [`entry`] redirects there.
 
 mod entry;
 mod headers;
@@ -15,174 +17,204 @@ use std::time::{Duration, Instant};
 
 use api::caller::Role;
 use api::config::TlsSection;
-use api::protocol::app::{SECRET_HEADER, USER_HEADER, prefix};
+use api::protocol::app::{SECRET_HEADER, USER_HEADER, path_prefix};
 use api::spec::command::KIND_COMMAND;
-use api::{Name, Secret, Spec};
+use api::{Name, Secret, WorkloadSpec};
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use client::ClientError;
 use coordinator_core::Records;
-use coordinator_core::rights::{Action, Rights};
-use gate::{Pass, Refused};
-use gateway::{Failure, Relay, TlsError};
+use coordinator_core::permissions::{AccessRequest, Permissions};
+use gate::{AccessError, AuthorizedRequest};
+use gateway::{ReplicaError, ReverseProxy, TlsError};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-pub(crate) use self::entry::{follow_link, hand_over};
+pub(crate) use self::entry::{follow_link, open_app};
 pub use self::port::apps_router;
-use crate::visit::{ConsoleOptions, Visit};
+use crate::context::{ConsoleOptions, RequestContext};
 
-/// For how long the place of an app is used without asking the leader again.
-const FRESH: Duration = Duration::from_secs(2);
-/// How long to wait for the leader then. Apps that run need none.
-const LEADER_WAIT: Duration = Duration::from_secs(1);
+/// How long an app's location is cached before the leader is queried again.
+const LOCATION_CACHE_TTL: Duration = Duration::from_secs(2);
+/// How long a refresh waits for the leader before reusing the cached location. Running apps do not
+/// need a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The way to the apps of a cluster.
-pub struct Apps {
-    relay: Relay,
-    /// `http.apps_url`, without a `/` at its end.
+/// Proxies requests to the cluster's apps.
+pub struct AppProxy {
+    relay: ReverseProxy,
+    /// `http.apps_url`, without a trailing `/`.
     url: String,
-    known: Mutex<HashMap<String, (Instant, Place)>>,
+    locations: Mutex<HashMap<String, (Instant, AppLocation)>>,
 }
 
 #[derive(Clone)]
-struct Place {
-    /// The id of its command.
+struct AppLocation {
+    /// The ID of the command that runs the app.
     id: Name,
     address: SocketAddr,
     secret: Secret,
 }
 
-/// Why an app gives no answer.
+/// The reason a request to an app got no response.
 #[derive(Debug)]
-pub(crate) enum NoAnswer {
-    /// It may answer soon.
+pub(crate) enum AppError {
+    /// The app is not ready yet.
     Starting(String),
-    /// It has ended, or there is none.
-    Ended(String),
-    /// The request may have reached it.
+    /// The app has exited or does not exist.
+    Gone(String),
+    /// The request failed, but may have reached the app.
     Failed(String),
-    /// The caller may not use it.
-    Refused(Refused),
+    /// The caller may not use the app.
+    Forbidden(AccessError),
 }
 
-impl fmt::Display for NoAnswer {
+impl fmt::Display for AppError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Starting(text)
-        | Self::Ended(text)
-        | Self::Failed(text)
-        | Self::Refused(Refused { message: text, .. })) = self;
-        f.write_str(text)
+        let (Self::Starting(message)
+        | Self::Gone(message)
+        | Self::Failed(message)
+        | Self::Forbidden(AccessError { message, .. })) = self;
+        f.write_str(message)
     }
 }
 
-impl Apps {
-    /// `url`: `http.apps_url` of cluster.toml.
+impl AppProxy {
+    /// Creates a proxy. `url` is `http.apps_url` from cluster.toml.
     ///
     /// # Errors
     /// If the certificates cannot be used.
     pub fn new(tls: &TlsSection, url: &str) -> Result<Self, TlsError> {
         let url = url.trim_end_matches('/').to_owned();
-        Ok(Self { relay: Relay::new(tls)?, url, known: Mutex::default() })
+        Ok(Self { relay: ReverseProxy::new(tls)?, url, locations: Mutex::default() })
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<String, (Instant, Place)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_locations(&self) -> MutexGuard<'_, HashMap<String, (Instant, AppLocation)>> {
+        self.locations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Asks the leader where an app answers.
-async fn look_up(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer> {
+/// Queries the leader for an app's location.
+async fn query_leader(options: &ConsoleOptions, name: &str) -> Result<AppLocation, AppError> {
     let command =
         options.client.workload(KIND_COMMAND, name).await.map_err(|error| match error {
-            // Its message suggests the names of all projects.
-            ClientError::NotFound(_) => NoAnswer::Ended(format!("there is no app `{name}`")),
-            error => NoAnswer::Failed(error.to_string()),
+            // Replace the original message, whose suggestions would leak names from other projects.
+            ClientError::NotFound(_) => AppError::Gone(format!("there is no app `{name}`")),
+            error => AppError::Failed(error.to_string()),
         })?;
-    if !matches!(&command.spec, Spec::Command(spec) if spec.app && spec.name.as_str() == name) {
-        return Err(NoAnswer::Ended(format!("the command `{name}` is not an app")));
+    if !matches!(&command.spec, WorkloadSpec::Command(spec) if spec.app && spec.name.as_str() == name)
+    {
+        return Err(AppError::Gone(format!("the command `{name}` is not an app")));
     }
+
     let status = &command.status;
     let state = format!("{}: {}", status.phase, status.reason);
     match status.app {
         _ if status.phase.is_terminal() => {
-            Err(NoAnswer::Ended(format!("`{name}` has ended ({state})")))
+            Err(AppError::Gone(format!("`{name}` has ended ({state})")))
         }
-        None => Err(NoAnswer::Starting(format!("`{name}` is not ready yet ({state})"))),
+        None => Err(AppError::Starting(format!("`{name}` is not ready yet ({state})"))),
         Some(address) => {
-            let key = options.keys.at(status.submitted_ms);
+            let key = options.keys.key_at(status.submitted_ms);
             let secret = store::app_secret(&key, &command.id, status.generation);
-            Ok(Place { id: command.id, address, secret })
+            Ok(AppLocation { id: command.id, address, secret })
         }
     }
 }
 
-async fn find(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer> {
-    let known = options.apps.known().get(name).cloned();
-    let found = match known {
-        Some((when, place)) if when.elapsed() < FRESH => return Ok(place),
-        Some((_, place)) => match tokio::time::timeout(LEADER_WAIT, look_up(options, name)).await {
-            Err(_) | Ok(Err(NoAnswer::Failed(_))) => Ok(place),
-            Ok(found) => found,
-        },
-        None => look_up(options, name).await,
+async fn locate_app(options: &ConsoleOptions, name: &str) -> Result<AppLocation, AppError> {
+    let cached = options.apps.lock_locations().get(name).cloned();
+    let lookup = match cached {
+        Some((cached_at, location)) if cached_at.elapsed() < LOCATION_CACHE_TTL => {
+            return Ok(location);
+        }
+        Some((_, location)) => {
+            match tokio::time::timeout(LEADER_TIMEOUT, query_leader(options, name)).await {
+                Err(_) | Ok(Err(AppError::Failed(_))) => Ok(location),
+                Ok(lookup) => lookup,
+            }
+        }
+        None => query_leader(options, name).await,
     };
-    match &found {
-        Ok(place) => options.apps.known().insert(name.to_owned(), (Instant::now(), place.clone())),
-        Err(_) => options.apps.known().remove(name),
+
+    match &lookup {
+        Ok(location) => options
+            .apps
+            .lock_locations()
+            .insert(name.to_owned(), (Instant::now(), location.clone())),
+        Err(_) => options.apps.lock_locations().remove(name),
     };
-    found
+    lookup
 }
 
-/// An app runs code in its project, so it needs the role member. `id`: that of its command, if that has answered.
-async fn allow(pass: &Pass, name: &str, id: Option<&Name>) -> Result<(), Refused> {
-    let rule = |rights: &Rights, records: &Records| {
-        let named = || coordinator_core::locate(records, KIND_COMMAND, name).map(|key| key.id);
-        match id.map(Name::to_string).or_else(named) {
-            Some(id) => Ok(rights.allow(records, Action::Workload(Role::Member, &id))?),
+/// Requires the member role, because an app runs code in its project. `id` is the ID of the app's
+/// command, if it was located.
+async fn authorize(
+    auth: &AuthorizedRequest,
+    name: &str,
+    id: Option<&Name>,
+) -> Result<(), AccessError> {
+    let rule = |permissions: &Permissions, records: &Records| {
+        let id_by_name =
+            || coordinator_core::locate_record(records, KIND_COMMAND, name).map(|key| key.id);
+        match id.map(Name::to_string).or_else(id_by_name) {
+            Some(id) => {
+                Ok(permissions.authorize(records, AccessRequest::Workload(Role::Member, &id))?)
+            }
             None => Ok(()),
         }
     };
-    pass.decide(&format!("{KIND_COMMAND}/{name}"), rule).await
+    auth.authorize_with(&format!("{KIND_COMMAND}/{name}"), rule).await
 }
 
-/// Sends a request whose path has the app's prefix. `user`: who the app is told has sent it.
-async fn send(
+/// Forwards a request whose path already has the app's prefix. `user` is reported to the app as the
+/// sender.
+async fn forward_request(
     options: &ConsoleOptions,
-    pass: &Pass,
+    auth: &AuthorizedRequest,
     name: &str,
     user: &str,
     mut request: Request,
-) -> Result<Response, NoAnswer> {
-    let found = find(options, name).await;
-    allow(pass, name, found.as_ref().ok().map(|place| &place.id))
+) -> Result<Response, AppError> {
+    let lookup = locate_app(options, name).await;
+    authorize(auth, name, lookup.as_ref().ok().map(|location| &location.id))
         .await
-        .map_err(NoAnswer::Refused)?;
-    let Place { address, secret, .. } = found?;
+        .map_err(AppError::Forbidden)?;
+
+    let AppLocation { address, secret, .. } = lookup?;
     let user = utf8_percent_encode(user, NON_ALPHANUMERIC).to_string();
     for (header, value) in [(SECRET_HEADER, secret.reveal()), (USER_HEADER, user.as_str())] {
-        let value = HeaderValue::from_str(value).map_err(|it| NoAnswer::Failed(it.to_string()))?;
+        let value =
+            HeaderValue::from_str(value).map_err(|error| AppError::Failed(error.to_string()))?;
         request.headers_mut().insert(header, value);
     }
-    options.apps.relay.pass(address, request).await.map_err(|failure| {
-        let text = format!("`{name}` {failure}");
-        let Failure::Unreachable(_) = failure else { return NoAnswer::Failed(text) };
-        options.apps.known().remove(name);
-        NoAnswer::Starting(text)
+
+    options.apps.relay.forward(address, request).await.map_err(|failure| {
+        let message = format!("`{name}` {failure}");
+        let ReplicaError::Unreachable(_) = failure else { return AppError::Failed(message) };
+        options.apps.lock_locations().remove(name);
+        AppError::Starting(message)
     })
 }
 
-impl Visit {
-    /// Sends a request to the app with this name. Its path gets the app's prefix.
-    pub(crate) async fn ask_app(
+impl RequestContext {
+    /// Sends a request to the app `name`, prepending the app's prefix to the path.
+    pub(crate) async fn send_to_app(
         &self,
         name: &str,
         mut request: Request,
-    ) -> Result<Response, NoAnswer> {
+    ) -> Result<Response, AppError> {
         let path = request.uri().path_and_query().map_or("", |path| path.as_str());
-        let path = format!("{}{}", prefix(name), path.trim_start_matches('/'));
+        let path = format!("{}{}", path_prefix(name), path.trim_start_matches('/'));
         *request.uri_mut() =
-            path.parse().map_err(|_| NoAnswer::Failed(format!("`{path}` is not a valid path")))?;
-        send(&self.options, &self.pass, name, &self.pass.caller().user, request).await
+            path.parse().map_err(|_| AppError::Failed(format!("`{path}` is not a valid path")))?;
+        forward_request(
+            &self.options,
+            &self.authorization,
+            name,
+            &self.authorization.caller().user,
+            request,
+        )
+        .await
     }
 }

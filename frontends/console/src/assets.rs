@@ -1,4 +1,4 @@
-//! The styles and scripts, which are part of the program.
+//! The stylesheets and scripts that are embedded in the binary.
 
 use std::sync::LazyLock;
 
@@ -37,7 +37,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "vendor/uPlot.min.css",
 ];
 
-/// Changes with any asset, so browsers can keep them for good.
+/// A hash of all assets, added to their URLs so that browsers can cache them indefinitely.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = blake3::Hasher::new();
     for (_, content) in ASSETS {
@@ -46,25 +46,30 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
     hasher.finalize().to_hex()[..12].to_owned()
 });
 
-/// The address of an asset, by its name without a folder.
-pub(crate) fn url(name: &str) -> String {
+/// Returns the URL of the asset with this file name.
+pub(crate) fn asset_url(name: &str) -> String {
     format!("/assets/{name}?{}", *VERSION)
 }
 
-/// Its content, by the same name.
-pub(crate) fn text(name: &str) -> Option<&'static str> {
-    ASSETS.iter().find(|(path, _)| path.rsplit('/').next() == Some(name)).map(|(_, text)| *text)
+/// Returns the content of the asset with this file name.
+pub(crate) fn asset_content(name: &str) -> Option<&'static str> {
+    ASSETS
+        .iter()
+        .find(|(path, _)| path.rsplit('/').next() == Some(name))
+        .map(|(_, content)| *content)
 }
 
 pub(crate) async fn serve(Path(name): Path<String>) -> Response {
-    let Some(content) = text(&name) else {
+    let Some(content) = asset_content(&name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
+
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
+
     (
         [
             (header::CONTENT_TYPE, content_type),

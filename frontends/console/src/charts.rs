@@ -1,4 +1,5 @@
-//! The charts of some runs. A page has only their controls; `charts.js` asks `/curves` for those that are visible.
+//! Metric charts for one or more runs. The page contains only the controls, and `charts.js` fetches
+//! the visible charts from `/curves`.
 
 mod curves;
 mod lines;
@@ -6,39 +7,43 @@ mod lines;
 use coordinator_core::kinds::run::Run;
 use maud::{Markup, html};
 
-pub(crate) use self::curves::curves;
-use crate::visit::{Fields, Visit};
+pub(crate) use self::curves::get_curves;
+use crate::context::{FormFields, RequestContext};
 
-/// What a page with charts needs.
+/// The assets that a page with charts needs.
 pub(crate) const ASSETS: [&str; 5] =
     ["uPlot.min.css", "charts.css", "uPlot.iife.min.js", "plot.js", "charts.js"];
 
-/// The charts of one run.
-pub(crate) fn of_run(visit: &Visit, run: &Run) -> Markup {
-    of_runs(visit, &Fields::default().with("run", Some(&run.id)), html! {})
+/// Renders the charts section for one run.
+pub(crate) fn for_run(context: &RequestContext, run: &Run) -> Markup {
+    for_runs(context, &FormFields::default().with("run", Some(&run.id)), html! {})
 }
 
-/// `source`: the fields that tell `/curves` the runs and their groups. `more`: further controls.
-pub(crate) fn of_runs(visit: &Visit, source: &Fields, more: Markup) -> Markup {
-    let field = |name| visit.query.get(name);
+/// Renders the charts section. `source` is the `/curves` query that selects and groups the runs.
+pub(crate) fn for_runs(
+    context: &RequestContext,
+    source: &FormFields,
+    extra_controls: Markup,
+) -> Markup {
+    let query_value = |name| context.query.get(name);
     html! {
         section #charts data-keep {
             .chart-controls {
                 h2 { "Metrics" }
-                input.grow type="search" name="metric" value=[field("metric")] aria-label="Filter the charts" placeholder="Filter the charts" autocomplete="off";
-                (more)
+                input.grow type="search" name="metric" value=[query_value("metric")] aria-label="Filter the charts" placeholder="Filter the charts" autocomplete="off";
+                (extra_controls)
                 label {
                     "X axis"
-                    select name="x" { option value="" { "step" } option selected[field("x").is_some()] { "time" } }
+                    select name="x" { option value="" { "step" } option selected[query_value("x").is_some()] { "time" } }
                 }
                 label {
                     "Smoothing"
-                    input type="range" name="smooth" min="0" max="0.99" step="0.01" value=(field("smooth").unwrap_or("0"));
+                    input type="range" name="smooth" min="0" max="0.99" step="0.01" value=(query_value("smooth").unwrap_or("0"));
                     span.amount aria-hidden="true" {}
                 }
-                label { input type="checkbox" name="log" checked[field("log").is_some()]; "Logarithmic" }
+                label { input type="checkbox" name="log" checked[query_value("log").is_some()]; "Logarithmic" }
             }
-            .charts data-source=(source.at("/curves")) {}
+            .charts data-source=(source.to_url("/curves")) {}
         }
     }
 }

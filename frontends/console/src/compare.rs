@@ -1,163 +1,187 @@
-//! Compares runs: those that `run` names, or with `all` those that match as in the table of runs.
+//! The run comparison page. Runs are selected by repeated `run` parameters or, with `all`, by the
+//! same filter as in the runs table.
 
 pub(crate) mod parallel;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::count;
-use api::protocol::query::{PAGE_RECORDS_MAX, Query};
-use api::shown::clip;
-use coordinator_core::kinds::run::{Line, Run, Section, compare, is_same_value};
-use history::curves::prominence;
+use api::display::truncate;
+use api::format_count;
+use api::protocol::query::{MAX_PAGE_RECORDS, Query};
+use coordinator_core::kinds::run::{AttributeSection, ComparisonRow, Run, compare, is_same_value};
+use history::curves::display_order;
 use maud::{Markup, html};
 
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, path_of};
-use crate::runs::columns::{PARAMETERS, Row};
-use crate::visit::{Fields, Visit};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{self, record_path};
+use crate::runs::columns::{PARAMETER_PREFIX, RunRow};
 use crate::{charts, runs};
 
-const RUNS_MAX: usize = PAGE_RECORDS_MAX as usize;
-/// Up to so many runs are the columns of the table. More are its rows.
-const SIDE_BY_SIDE_MAX: usize = 5;
-/// Cells that the table has of one section.
-const SECTION_CELLS_MAX: usize = 1_500;
-const SECTION_LINES_MIN: usize = 6;
-/// In `charts.css`.
-const COLOURS: usize = 10;
+const MAX_RUNS: usize = MAX_PAGE_RECORDS as usize;
+/// Up to this many runs are shown as table columns. More are shown as rows.
+const MAX_SIDE_BY_SIDE_RUNS: usize = 5;
+/// Maximum number of table cells per section.
+const MAX_SECTION_CELLS: usize = 1_500;
+const MIN_SECTION_LINES: usize = 6;
+/// The number of colours defined in `charts.css`.
+const PALETTE_SIZE: usize = 10;
 
-/// The runs that `run` names, each once.
-fn named(fields: &Fields) -> Vec<&str> {
+/// Returns the IDs in the `run` parameters, without duplicates.
+fn selected_ids(fields: &FormFields) -> Vec<&str> {
     let mut seen = BTreeSet::new();
-    fields.all("run").filter(|id| seen.insert(*id)).collect()
+    fields.get_all("run").filter(|id| seen.insert(*id)).collect()
 }
 
-/// Asks for the chosen runs, the oldest first.
-fn query(fields: &Fields) -> Result<Query> {
-    match named(fields) {
-        _ if fields.get("all").is_some() => {
-            Ok(Query { limit: None, descending: false, ..runs::query(&runs::matching(fields))? })
-        }
-        ids if ids.len() > RUNS_MAX => Err(too_many()),
-        ids => Ok(runs::query_ids(ids)),
+/// Builds the query for the selected runs, oldest first.
+fn selection_query(fields: &FormFields) -> Result<Query> {
+    match selected_ids(fields) {
+        _ if fields.get("all").is_some() => Ok(Query {
+            limit: None,
+            descending: false,
+            ..runs::build_query(&runs::selection_params(fields))?
+        }),
+        ids if ids.len() > MAX_RUNS => Err(too_many_runs_error()),
+        ids => Ok(runs::query_by_ids(ids)),
     }
 }
 
-fn too_many() -> Problem {
-    Problem::invalid(format!(
-        "more than {RUNS_MAX} runs are chosen: narrow the filter, or tick the runs to compare"
+fn too_many_runs_error() -> PageError {
+    PageError::invalid(format!(
+        "more than {MAX_RUNS} runs are chosen: narrow the filter, or tick the runs to compare"
     ))
 }
 
-/// Some fields of the chosen runs, of which there is at least one.
-pub(crate) async fn chosen<'a>(
-    visit: &Visit,
+/// Fetches `fields` of the selected runs. Fails if there are none.
+pub(crate) async fn selected_rows<'a>(
+    context: &RequestContext,
     fields: impl Iterator<Item = &'a str>,
-) -> Result<Vec<Row>> {
+) -> Result<Vec<RunRow>> {
     let fields: Vec<_> = fields.map(str::to_owned).collect();
-    match runs::rows(visit, &query(&visit.query)?, &fields).await? {
-        (_, Some(_)) => Err(too_many()),
-        (rows, _) if rows.is_empty() => Err(Problem::missing("none of these runs exists")),
+    match runs::read_rows(context, &selection_query(&context.query)?, &fields).await? {
+        (_, Some(_)) => Err(too_many_runs_error()),
+        (rows, _) if rows.is_empty() => Err(PageError::not_found("none of these runs exists")),
         (rows, _) => Ok(rows),
     }
 }
 
-/// The names of runs, given with their ids. Runs of the same name get a part of their id.
-pub(crate) fn labels(runs: &[(&str, &str)]) -> Vec<String> {
-    let mut uses = BTreeMap::<&str, usize>::new();
-    runs.iter().for_each(|(name, _)| *uses.entry(name).or_default() += 1);
-    let label = |(name, id): &(&str, &str)| match uses[name] {
-        1 => clip(name, 80),
+/// Returns a label for each `(name, id)` pair. Duplicate names are disambiguated with the ID.
+pub(crate) fn unique_labels(runs: &[(&str, &str)]) -> Vec<String> {
+    let mut name_counts = BTreeMap::<&str, usize>::new();
+    runs.iter().for_each(|(name, _)| *name_counts.entry(name).or_default() += 1);
+
+    let label = |(name, id): &(&str, &str)| match name_counts[name] {
+        1 => truncate(name, 80),
         _ if id.starts_with(name) => (*id).to_owned(),
-        _ => format!("{} ({id:.6})", clip(name, 80)),
+        _ => format!("{} ({id:.6})", truncate(name, 80)),
     };
     runs.iter().map(label).collect()
 }
 
-/// The different values, numbers first and by size, and the place of each value among them.
-pub(crate) fn distinct(values: &[Option<String>]) -> (Vec<&str>, Vec<Option<usize>>) {
-    let keyed = |(at, value): (usize, &Option<String>)| {
+/// Returns the distinct values, with numbers first in numeric order, and each input's position
+/// among them.
+pub(crate) fn distinct_values(values: &[Option<String>]) -> (Vec<&str>, Vec<Option<usize>>) {
+    let sort_key = |(index, value): (usize, &Option<String>)| {
         let text = value.as_ref()?;
-        Some((text.parse().unwrap_or(f64::INFINITY), text.to_lowercase(), at))
+        Some((text.parse().unwrap_or(f64::INFINITY), text.to_lowercase(), index))
     };
-    let mut order: Vec<_> = values.iter().enumerate().filter_map(keyed).collect();
+    let mut order: Vec<_> = values.iter().enumerate().filter_map(sort_key).collect();
     order.sort_by(|a, b| f64::total_cmp(&a.0, &b.0).then_with(|| a.1.cmp(&b.1)));
-    let (mut found, mut places) = (Vec::<&str>::new(), vec![None; values.len()]);
-    for (number, _, at) in order {
-        let value = values[at].as_deref().unwrap_or_default();
+
+    let mut unique_values = Vec::<&str>::new();
+    let mut positions = vec![None; values.len()];
+    for (number, _, index) in order {
+        let value = values[index].as_deref().unwrap_or_default();
         // Long integers can differ although they have the same nearest float.
-        let mut near = found
+        let mut candidates = unique_values
             .iter()
             .enumerate()
             .rev()
             .take_while(|(_, it)| it.eq_ignore_ascii_case(value) || it.parse() == Ok(number));
-        let place = near.find(|(_, it)| is_same_value(it, value)).map(|(place, _)| place);
-        places[at] = place.or(Some(found.len()));
-        found.extend(place.is_none().then_some(value));
+        let position =
+            candidates.find(|(_, it)| is_same_value(it, value)).map(|(position, _)| position);
+        positions[index] = position.or(Some(unique_values.len()));
+        unique_values.extend(position.is_none().then_some(value));
     }
-    (found, places)
+
+    (unique_values, positions)
 }
 
-pub(crate) async fn show(visit: Visit) -> Result<Page> {
-    let fields = &visit.query;
-    let (is_all, ids) = (fields.get("all").is_some(), named(fields));
-    if !is_all && ids.is_empty() {
+pub(crate) async fn show(context: RequestContext) -> Result<Page> {
+    let fields = &context.query;
+    let selects_all = fields.get("all").is_some();
+    let ids = selected_ids(fields);
+    if !selects_all && ids.is_empty() {
         let body = html! { p.card { "Tick runs in the " a href="/runs" { "table of runs" } " to compare them." } };
-        return Ok(Page::new("Compare", body).placed("/runs", ["compare", "--help"]));
+        return Ok(
+            Page::new("Compare", body).with_section_and_command("/runs", ["compare", "--help"])
+        );
     }
-    chosen(&visit, std::iter::empty()).await?;
+
+    selected_rows(&context, std::iter::empty()).await?;
     let mut runs = Vec::new();
-    let mut query = query(fields)?;
-    // Large records make a page shorter.
+    let mut query = selection_query(fields)?;
+    // Large records can split the result over several pages.
     loop {
-        let (page, cursor) = visit.client.runs(&query).await?;
+        let (page, cursor) = context.client.runs(&query).await?;
         runs.extend(page);
         query.cursor = cursor;
         if query.cursor.is_none() {
             break;
         }
     }
-    let lists =
-        store::read_packages(&visit.options.store, runs.iter().filter_map(Run::packages_digest))
+
+    let package_lists =
+        store::read_packages(&context.options.store, runs.iter().filter_map(Run::packages_digest))
             .await;
-    let mut lines = compare(&runs, &lists);
-    lines.retain(|line| line.differs || line.section == Section::Metrics);
-    lines.sort_by_cached_key(|it| {
-        (it.section, (it.section == Section::Metrics).then(|| prominence(&it.name)))
+    let mut lines = compare(&runs, &package_lists);
+    lines.retain(|line| line.differs || line.section == AttributeSection::Metrics);
+    lines.sort_by_cached_key(|line| {
+        (
+            line.section,
+            (line.section == AttributeSection::Metrics).then(|| display_order(&line.name)),
+        )
     });
+
     let labels =
-        labels(&Vec::from_iter(runs.iter().map(|run| (run.name.as_str(), run.id.as_str()))));
-    let missing: Vec<_> = ids
+        unique_labels(&Vec::from_iter(runs.iter().map(|run| (run.name.as_str(), run.id.as_str()))));
+    let missing_ids: Vec<_> = ids
         .iter()
         .filter(|id| !runs.iter().any(|run| run.id == **id))
-        .map(|id| clip(id, 64))
+        .map(|id| truncate(id, 64))
         .collect();
-    let source = fields.only(&["run", "all", "experiment", "state", "filter", "group"]);
+
+    let source = fields.select(&["run", "all", "experiment", "state", "filter", "group"]);
     let body = html! {
-        @if !is_all && !missing.is_empty() {
-            p.notice.warning { "Left out, because there is no such run: " (missing.join(", ")) }
+        @if !selects_all && !missing_ids.is_empty() {
+            p.notice.warning { "Left out, because there is no such run: " (missing_ids.join(", ")) }
         }
-        (charts::of_runs(&visit, &source, grouping(&lines, fields.get("group"))))
-        (parallel::card(&runs, &labels, &lines, fields))
-        section.card #differences { h2 { "What differs" } (differences(&runs, &labels, &lines, fields)) }
+        (charts::for_runs(&context, &source, group_selector(&lines, fields.get("group"))))
+        (parallel::parallel_card(&runs, &labels, &lines, fields))
+        section.card #differences { h2 { "What differs" } (differences_table(&runs, &labels, &lines, fields)) }
     };
+
     let command =
         ["compare".to_owned()].into_iter().chain(runs.iter().map(|run| format!("@{}", run.id)));
-    let mut page =
-        Page::new(format!("Compare {}", count(runs.len(), "run")), body).placed("/runs", command);
+    let mut page = Page::new(format!("Compare {}", format_count(runs.len(), "run")), body)
+        .with_section_and_command("/runs", command);
     page.assets.extend(charts::ASSETS.into_iter().chain(["runs.css"]));
     page.is_live = runs.iter().any(|run| !run.phase.is_terminal());
-    page.actions =
-        html! { a.button href=(runs::matching(fields).at("/runs")) { "Choose other runs" } };
+    page.actions = html! { a.button href=(runs::selection_params(fields).to_url("/runs")) { "Choose other runs" } };
     Ok(page)
 }
 
-/// Offers the parameters that differ.
-fn grouping(lines: &[Line], chosen: Option<&str>) -> Markup {
-    let parameters = lines.iter().filter(|line| line.section == Section::Parameters);
+/// Renders a selector for grouping by any parameter that differs.
+fn group_selector(lines: &[ComparisonRow], selected_field: Option<&str>) -> Markup {
+    let parameters = lines.iter().filter(|line| line.section == AttributeSection::Parameters);
     let mut fields: Vec<String> =
-        parameters.map(|line| format!("{PARAMETERS}{}", line.name)).collect();
-    fields.extend(chosen.filter(|chosen| !fields.iter().any(|it| it == chosen)).map(str::to_owned));
+        parameters.map(|line| format!("{PARAMETER_PREFIX}{}", line.name)).collect();
+    fields.extend(
+        selected_field
+            .filter(|selected_field| !fields.iter().any(|it| it == selected_field))
+            .map(str::to_owned),
+    );
+
     html! {
         @if !fields.is_empty() {
             label {
@@ -165,7 +189,7 @@ fn grouping(lines: &[Line], chosen: Option<&str>) -> Markup {
                 select name="group" data-reloads {
                     option value="" { "nothing" }
                     @for field in &fields {
-                        option value=(field) selected[chosen == Some(field)] { (clip(field.strip_prefix(PARAMETERS).unwrap_or(field), 40)) }
+                        option value=(field) selected[selected_field == Some(field)] { (truncate(field.strip_prefix(PARAMETER_PREFIX).unwrap_or(field), 40)) }
                     }
                 }
             }
@@ -173,63 +197,71 @@ fn grouping(lines: &[Line], chosen: Option<&str>) -> Markup {
     }
 }
 
-fn differences(runs: &[Run], labels: &[String], lines: &[Line], fields: &Fields) -> Markup {
-    let lines_max = (SECTION_CELLS_MAX / runs.len().max(1)).max(SECTION_LINES_MIN);
-    let all = lines.chunk_by(|a, b| a.section == b.section);
-    let sections: Vec<&[Line]> =
-        all.clone().map(|lines| &lines[..lines.len().min(lines_max)]).collect();
-    let left_out = all.filter(|lines| lines.len() > lines_max);
-    let left_out: Vec<_> = left_out
-        .map(|it| format!("{} more of {}", it.len() - lines_max, it[0].section.title()))
+fn differences_table(
+    runs: &[Run],
+    labels: &[String],
+    lines: &[ComparisonRow],
+    fields: &FormFields,
+) -> Markup {
+    let max_lines = (MAX_SECTION_CELLS / runs.len().max(1)).max(MIN_SECTION_LINES);
+    let all_sections = lines.chunk_by(|a, b| a.section == b.section);
+    let sections: Vec<&[ComparisonRow]> =
+        all_sections.clone().map(|lines| &lines[..lines.len().min(max_lines)]).collect();
+    let truncated_sections = all_sections.filter(|lines| lines.len() > max_lines);
+    let omissions: Vec<_> = truncated_sections
+        .map(|it| format!("{} more of {}", it.len() - max_lines, it[0].section.title()))
         .collect();
-    let name = |at: usize| {
+
+    let run_link = |index: usize| {
         html! {
-            @if fields.get("group").is_none() { span class=(swatch(at)) data-run=(runs[at].id) {} }
-            a href=(path_of(runs[at].kind, &runs[at].id)) { (parts::clipped(&labels[at], 40)) }
+            @if fields.get("group").is_none() { span class=(swatch_classes(index)) data-run=(runs[index].id) {} }
+            a href=(record_path(runs[index].kind, &runs[index].id)) { (parts::render_truncated(&labels[index], 40)) }
         }
     };
-    let cell = |value: &Option<String>, chars| {
+    let cell = |value: &Option<String>, max_chars| {
         html! {
-            td { @match value { Some(value) => (parts::clipped(value, chars)), None => span.muted { "–" } } }
+            td { @match value { Some(value) => (parts::render_truncated(value, max_chars)), None => span.muted { "–" } } }
         }
     };
+
     html! {
         .scroll.differences tabindex="0" role="group" aria-label="What differs" {
-            @if runs.len() <= SIDE_BY_SIDE_MAX {
+            @if runs.len() <= MAX_SIDE_BY_SIDE_RUNS {
                 table.beside {
-                    thead { tr { td {} @for at in 0..runs.len() { th scope="col" { (name(at)) } } } }
-                    tbody { tr { th scope="row" { "State" } @for run in runs { td { (parts::state(run.phase)) } } } }
+                    thead { tr { td {} @for index in 0..runs.len() { th scope="col" { (run_link(index)) } } } }
+                    tbody { tr { th scope="row" { "State" } @for run in runs { td { (parts::state_badge(run.phase)) } } } }
                     @for section in &sections { tbody {
                         tr { th scope="rowgroup" colspan=(runs.len() + 1) { (section[0].section.title()) } }
                         @for line in *section {
-                            tr { th scope="row" { (parts::clipped(&line.name, 80)) } @for value in &line.shown() { (cell(value, 200)) } }
+                            tr { th scope="row" { (parts::render_truncated(&line.name, 80)) } @for value in &line.display_values() { (cell(value, 200)) } }
                         }
                     } }
                 }
             } @else {
-                @let shown: Vec<_> = sections.iter().copied().flatten().map(Line::shown).collect();
+                @let formatted_lines: Vec<_> = sections.iter().copied().flatten().map(ComparisonRow::display_values).collect();
                 table {
                     thead {
                         tr { td colspan="2" {} @for section in &sections { th scope="colgroup" colspan=(section.len()) { (section[0].section.title()) } } }
                         tr {
                             th scope="col" { "Run" } th scope="col" { "State" }
-                            @for line in sections.iter().copied().flatten() { th scope="col" { (parts::clipped(&line.name, 32)) } }
+                            @for line in sections.iter().copied().flatten() { th scope="col" { (parts::render_truncated(&line.name, 32)) } }
                         }
                     }
-                    tbody { @for (at, run) in runs.iter().enumerate() {
-                        tr { th scope="row" { (name(at)) } td { (parts::state(run.phase)) } @for values in &shown { (cell(&values[at], 32)) } }
+                    tbody { @for (index, run) in runs.iter().enumerate() {
+                        tr { th scope="row" { (run_link(index)) } td { (parts::state_badge(run.phase)) } @for values in &formatted_lines { (cell(&values[index], 32)) } }
                     } }
                 }
             }
         }
-        @if runs.len() > 1 && lines.iter().all(|line| line.section != Section::Parameters) { p.muted { "No parameter differs." } }
-        @if !left_out.is_empty() { p.muted { "Not shown: " (left_out.join(", ")) ". The command below lists all that differ." } }
+        @if runs.len() > 1 && lines.iter().all(|line| line.section != AttributeSection::Parameters) { p.muted { "No parameter differs." } }
+        @if !omissions.is_empty() { p.muted { "Not shown: " (omissions.join(", ")) ". The command below lists all that differ." } }
     }
 }
 
-/// The classes of the colour that `charts.js` first gives to the run at this place. It keeps `data-run` in step with the charts.
-fn swatch(at: usize) -> String {
-    format!("swatch c{} shade{}", at % COLOURS, at / COLOURS % 5)
+/// Returns the CSS classes for the colour that `charts.js` initially gives the run at `index`. The
+/// script then keeps elements with `data-run` in sync with the charts.
+fn swatch_classes(index: usize) -> String {
+    format!("swatch c{} shade{}", index % PALETTE_SIZE, index / PALETTE_SIZE % 5)
 }
 
 #[cfg(test)]
@@ -237,17 +269,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_sorted_by_size_and_equal_numbers_are_one() {
+    fn values_sort_numerically_and_equal_numbers_are_merged() {
         let values =
             ["b", "10", "", "9", "1e1", "a", "b"].map(|it| (!it.is_empty()).then(|| it.to_owned()));
-        let (found, places) = distinct(&values);
-        assert_eq!(found, ["9", "10", "a", "b"]);
-        assert_eq!(places, [Some(3), Some(1), None, Some(0), Some(1), Some(2), Some(3)]);
+        let (unique_values, positions) = distinct_values(&values);
+        assert_eq!(unique_values, ["9", "10", "a", "b"]);
+        assert_eq!(positions, [Some(3), Some(1), None, Some(0), Some(1), Some(2), Some(3)]);
     }
 
     #[test]
-    fn runs_of_one_name_get_different_labels() {
+    fn runs_with_the_same_name_get_different_labels() {
         let runs = [("a", "a"), ("a", "a-2"), ("a", "0123456789"), ("b", "9876543210")];
-        assert_eq!(labels(&runs), ["a", "a-2", "a (012345)", "b"]);
+        assert_eq!(unique_labels(&runs), ["a", "a-2", "a (012345)", "b"]);
     }
 }

@@ -1,77 +1,94 @@
-//! What the projects have spent, their budgets, and what is idle.
+//! The cost page: spending per project, budgets and idle resources.
 
-use api::spending::{BudgetLine, Idle, Line, Request, money};
+use api::spending::{BudgetLine, IdleResource, SpendingLine, SpendingQuery, format_optional_money};
 use maud::html;
 
+use crate::context::RequestContext;
 use crate::page::{Page, Result};
-use crate::parts::{self, card, figure, path_of};
-use crate::visit::Visit;
+use crate::parts::{self, card, record_path, stat_tile};
 
-/// Lines that are shown.
-const SHOWN_MAX: usize = 500;
+const MAX_ROWS: usize = 500;
 
-/// A heading of the command line's tables, as the console writes them.
-fn capital(name: &str) -> String {
+/// Capitalizes a CLI table heading for display in the console.
+fn capitalize(name: &str) -> String {
     name.chars().take(1).flat_map(char::to_uppercase).chain(name.chars().skip(1)).collect()
 }
 
-pub(crate) async fn show(visit: Visit) -> Result<Page> {
-    let given = |name| visit.query.get(name).map(|text| text.trim().to_owned());
-    let by = given("by").unwrap_or_else(|| "project".into());
-    let by = by.split(',').map(|it| it.trim().to_owned()).collect();
-    let request = Request { from: given("from"), to: given("to"), by, idle: None };
-    let report = visit.client.cost(request).await?;
-    let (total, by) = (&report.total, report.by.join(","));
-    let lines = html! {
-        @for line in report.lines.iter().take(SHOWN_MAX) {
+pub(crate) async fn show(context: RequestContext) -> Result<Page> {
+    let query_value = |name| context.query.get(name).map(|text| text.trim().to_owned());
+    let group_by = query_value("by").unwrap_or_else(|| "project".into());
+    let group_by = group_by.split(',').map(|it| it.trim().to_owned()).collect();
+    let request = SpendingQuery {
+        from: query_value("from"),
+        to: query_value("to"),
+        group_by,
+        idle_threshold: None,
+    };
+    let report = context.client.cost_report(request).await?;
+
+    let total = &report.total;
+    let group_by = report.group_by.join(",");
+    let cost_rows = html! {
+        @for line in report.lines.iter().take(MAX_ROWS) {
             tr {
                 @for name in &line.group { th scope="row" { @if name.is_empty() { "-" } @else { (name) } } }
                 @for cell in line.cells() { td { (cell) } }
             }
         }
     };
-    let budgets = html! {
-        @for it in &report.budgets { tr { @for cell in it.cells() { td { (cell) } } } }
+    let budget_rows = html! {
+        @for budget in &report.budgets { tr { @for cell in budget.cells() { td { (cell) } } } }
     };
-    let idle = html! {
-        @for it in &report.idle {
+    let idle_rows = html! {
+        @for resource in &report.idle_resources {
             tr {
-                th scope="row" { a href=(path_of(&it.kind, it.name.as_str())) { (it.name) } }
-                @for cell in it.cells().iter().skip(1) { td { (cell) } }
+                th scope="row" { a href=(record_path(&resource.kind, resource.name.as_str())) { (resource.name) } }
+                @for cell in resource.cells().iter().skip(1) { td { (cell) } }
             }
         }
     };
-    let header = report.by.iter().map(String::as_str).chain(Line::HEADER).map(capital);
-    let sums = html! {
+
+    let header =
+        report.group_by.iter().map(String::as_str).chain(SpendingLine::HEADER).map(capitalize);
+    let cost_table = html! {
         @if report.lines.is_empty() { p.muted { "Nothing has run in this time." } }
-        @else { (parts::table("Spent", header, lines)) }
-        @if report.lines.len() > SHOWN_MAX {
-            p.muted { (parts::sentence(&format!("`cluster cost` lists all {}.", report.lines.len()))) }
+        @else { (parts::table("Spent", header, cost_rows)) }
+        @if report.lines.len() > MAX_ROWS {
+            p.muted { (parts::render_message(&format!("`cluster cost` lists all {}.", report.lines.len()))) }
         }
-        @if let Some(text) = total.caveat() { p.muted { (parts::sentence(&text)) } }
+        @if let Some(text) = total.unpriced_warning() { p.muted { (parts::render_message(&text)) } }
     };
+
     let [_, _, slot_hours, spot_hours, gpu_hours] = total.cells();
     let body = html! {
-        @for text in report.budgets.iter().filter_map(|it| it.standing.warning.as_ref()) {
-            p.notice.warning { (parts::sentence(text)) }
+        @for text in report.budgets.iter().filter_map(|it| it.status.warning.as_ref()) {
+            p.notice.warning { (parts::render_message(text)) }
         }
         form.row {
             label { "From " input type="date" name="from" value=(report.from); }
             label { "To " input type="date" name="to" value=(report.to); }
-            label { "By project, user, kind, day, month or tag:KEY " input name="by" value=(by); }
+            label { "By project, user, kind, day, month or tag:KEY " input name="by" value=(group_by); }
             button { "Show" }
         }
         .figures {
-            (figure("Paid", money(total.paid), "days are in UTC"))
-            (figure("Saved", money(total.saved), "by spot hosts"))
-            (figure("Slot-hours", slot_hours, &format!("{spot_hours} on spot hosts")))
-            (figure("GPU-hours", gpu_hours, ""))
+            (stat_tile("Paid", format_optional_money(total.cost), "days are in UTC"))
+            (stat_tile("Saved", format_optional_money(total.spot_savings), "by spot hosts"))
+            (stat_tile("Slot-hours", slot_hours, &format!("{spot_hours} on spot hosts")))
+            (stat_tile("GPU-hours", gpu_hours, ""))
         }
-        (card("Spent", sums))
-        @if !report.budgets.is_empty() { (card("Budgets", parts::table("Budgets", BudgetLine::HEADER.map(capital), budgets))) }
-        @if !report.idle.is_empty() { (card("Idle", parts::table("Idle", Idle::HEADER.map(capital), idle))) }
+        (card("Spent", cost_table))
+        @if !report.budgets.is_empty() { (card("Budgets", parts::table("Budgets", BudgetLine::HEADER.map(capitalize), budget_rows))) }
+        @if !report.idle_resources.is_empty() { (card("Idle", parts::table("Idle", IdleResource::HEADER.map(capitalize), idle_rows))) }
     };
-    let command =
-        ["cost", "--by", by.as_str(), "--from", report.from.as_str(), "--to", report.to.as_str()];
-    Ok(Page::new("Cost", body).placed("/", command))
+
+    let command = [
+        "cost",
+        "--by",
+        group_by.as_str(),
+        "--from",
+        report.from.as_str(),
+        "--to",
+        report.to.as_str(),
+    ];
+    Ok(Page::new("Cost", body).with_section_and_command("/", command))
 }

@@ -1,4 +1,5 @@
-//! The editor of flows. The address names the part that is shown, and each form is sent to that address and saved at once.
+//! The editor for flows, which prepare a table for training in a series of steps. The URL selects
+//! the part of the flow to show. Each form posts back to that URL and is saved immediately.
 
 mod data;
 mod edit;
@@ -6,7 +7,7 @@ mod form;
 mod preview;
 
 use api::caller::Role;
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::protocol::query::{Condition, Operator, Query};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::{Name, Secret};
@@ -14,38 +15,38 @@ use axum::body::Bytes;
 use axum::extract::Path;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::flow::Flow as Saved;
-use coordinator_core::rights::Action;
+use coordinator_core::kinds::flow::Flow as FlowKind;
+use coordinator_core::permissions::AccessRequest;
 use history::artifacts::download_headers;
 use maud::{Markup, html};
-use python::flow::{Keys, description};
+use python::flow::{FlowSection, schema};
 
-use self::edit::{Draft, Place};
-pub(crate) use self::preview::end as end_preview;
-use self::preview::{Answer, Preview};
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, capital, card, path_of, segment};
-use crate::visit::{Fields, Visit};
+use self::edit::{FlowDraft, FlowPart};
+pub(crate) use self::preview::stop_app as end_preview;
+use self::preview::{FlowPreview, PreviewState};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{self, capitalize, card, encode_segment, record_path};
 
-/// Its runs have its name in this tag.
-const TAG: &str = "flow";
-const RUNS_SHOWN: u32 = 5;
-const LIST: &str = "/records/flow";
+/// The tag that holds the flow's name on each of its runs.
+const FLOW_TAG: &str = "flow";
+const MAX_RUNS_SHOWN: u32 = 5;
+const LIST_PATH: &str = "/records/flow";
 
-/// The address of the editor.
-pub(crate) fn path(name: &str) -> String {
-    format!("/flows/{}", segment(name))
+/// Returns the URL path of a flow's editor.
+pub(crate) fn editor_path(name: &str) -> String {
+    format!("/flows/{}", encode_segment(name))
 }
 
-pub(crate) async fn ask_new(visit: Visit) -> Page {
-    new_page(&visit.query.only(&["name", "uri"]), None)
+pub(crate) async fn show_new_form(context: RequestContext) -> Page {
+    new_page(&context.query.select(&["name", "uri"]), None)
 }
 
-fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
+fn new_page(form: &FormFields, error: Option<&str>) -> Page {
     let body = html! {
         form.card.narrow method="post" {
-            @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
-            (parts::once())
+            @if let Some(error) = error { (parts::error_notice(error)) }
+            (parts::idempotency_field())
             p { "A flow prepares a table for training, step by step. You see the data after each step." }
             label { "Name" input name="name" required value=[form.get("name")]; }
             label { "Data: a file or folder of the workers, or an address"
@@ -55,157 +56,198 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
                 summary { "Or begin with a flow file" }
                 label { "Text of the file" textarea name="file" rows="12" spellcheck="false" { (form.get("file").unwrap_or_default()) } }
             }
-            p.row { button.primary { "Create" } a.button href=(LIST) { "Cancel" } }
+            p.row { button.primary { "Create" } a.button href=(LIST_PATH) { "Cancel" } }
         }
     };
-    Page::new("New flow", body).placed(LIST, ["flow", "--help"])
+    Page::new("New flow", body).with_section_and_command(LIST_PATH, ["flow", "--help"])
 }
 
-pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {
-    let form = Fields::parse(&form);
-    let created = async {
+pub(crate) async fn create(context: RequestContext, form: Bytes) -> Response {
+    let form = FormFields::parse(&form);
+    let creation = async {
         let name = form.get("name").unwrap_or_default().trim().parse::<Name>();
-        let name = name.map_err(|error| Problem::invalid(error.to_string()))?;
-        let spec = Draft::new(&form).and_then(|draft| draft.spec()).map_err(Problem::invalid)?;
-        let client = visit.once(&form, "create");
-        let applied = client.apply::<Saved>(name, &spec, Default::default(), Expected::Absent);
-        Ok::<_, Problem>(applied.await?.id)
+        let name = name.map_err(|error| PageError::invalid(error.to_string()))?;
+        let spec = FlowDraft::from_form(&form)
+            .and_then(|draft| draft.to_spec())
+            .map_err(PageError::invalid)?;
+        let client = context.idempotent_client(&form, "create");
+        let request =
+            client.apply::<FlowKind>(name, &spec, Default::default(), Precondition::Absent);
+        Ok::<_, PageError>(request.await?.id)
     };
-    match created.await {
-        Ok(id) => Redirect::to(&path(&id)).into_response(),
-        Err(Problem { status, message }) => {
+
+    match creation.await {
+        Ok(id) => Redirect::to(&editor_path(&id)).into_response(),
+        Err(PageError { status, message }) => {
             Page { status, ..new_page(&form, Some(&message)) }.into_response()
         }
     }
 }
 
 /// A flow that is open in the editor.
-struct Opened {
+struct OpenFlow {
     name: Name,
     revision: u64,
-    draft: Draft,
+    draft: FlowDraft,
 }
 
-/// Also returns the visit in the flow's project, to which its preview and its runs belong.
-async fn open(visit: &Visit, name: &str) -> Result<(Visit, Opened)> {
-    let record = visit.client.record::<Saved>(name).await?;
-    let visit = visit.in_project(record.project());
+/// Loads a flow. Also returns a request context for the flow's project, which its preview and runs
+/// belong to.
+async fn load_flow(context: &RequestContext, name: &str) -> Result<(RequestContext, OpenFlow)> {
+    let record = context.client.record::<FlowKind>(name).await?;
+    let context = context.in_project(record.project());
     Ok((
-        visit,
-        Opened { name: record.name, revision: record.revision, draft: Draft::of(record.spec)? },
+        context,
+        OpenFlow {
+            name: record.name,
+            revision: record.revision,
+            draft: FlowDraft::from_spec(record.spec)?,
+        },
     ))
 }
 
-/// The flow as a file for `cluster flow run`.
-pub(crate) async fn download(visit: Visit, Path(name): Path<String>) -> Result<Response> {
-    let (_, Opened { name, mut draft, .. }) = open(&visit, &name).await?;
+/// Downloads the flow as a file for `cluster flow run`.
+pub(crate) async fn download(
+    context: RequestContext,
+    Path(name): Path<String>,
+) -> Result<Response> {
+    let (_, OpenFlow { name, mut draft, .. }) = load_flow(&context, &name).await?;
     draft.flow.name = Some(name.clone());
-    let text = toml::to_string(&draft.flow).map_err(|error| Problem::invalid(error.to_string()))?;
+    let text =
+        toml::to_string(&draft.flow).map_err(|error| PageError::invalid(error.to_string()))?;
     Ok((AppendHeaders(download_headers(&format!("{name}.toml"))), text).into_response())
 }
 
-pub(crate) async fn show(visit: Visit, Path(name): Path<String>) -> Result<Page> {
-    let (visit, opened) = open(&visit, &name).await?;
-    render(&visit, &opened, None).await
+pub(crate) async fn show(context: RequestContext, Path(name): Path<String>) -> Result<Page> {
+    let (context, open_flow) = load_flow(&context, &name).await?;
+    render(&context, &open_flow, None).await
 }
 
-pub(crate) async fn change(
-    visit: Visit,
+pub(crate) async fn submit_form(
+    context: RequestContext,
     Path(name): Path<String>,
     form: Bytes,
 ) -> Result<Response> {
-    let ((visit, opened), form) = (open(&visit, &name).await?, Fields::parse(&form));
-    visit.pass.allow(Action::Record(Role::Member, Saved::NAME, opened.name.as_str())).await?;
-    Ok(match carry_out(&visit, &opened, &form).await {
-        Ok(next) => Redirect::to(&next).into_response(),
-        Err(Problem { status, message }) => {
-            // A live page would lose the message.
-            let page = render(&visit, &opened, Some((&form, &message))).await?;
+    let (context, open_flow) = load_flow(&context, &name).await?;
+    let form = FormFields::parse(&form);
+    context
+        .authorization
+        .authorize(AccessRequest::Record(Role::Member, FlowKind::NAME, open_flow.name.as_str()))
+        .await?;
+    Ok(match apply_form(&context, &open_flow, &form).await {
+        Ok(next_url) => Redirect::to(&next_url).into_response(),
+        Err(PageError { status, message }) => {
+            // A live update would erase the error message.
+            let page = render(&context, &open_flow, Some((&form, &message))).await?;
             Page { status, is_live: false, ..page }.into_response()
         }
     })
 }
 
-/// Returns the address of the next page.
-async fn carry_out(visit: &Visit, opened: &Opened, form: &Fields) -> Result<String> {
-    let (Opened { name, revision, draft }, client) = (opened, &visit.client);
+/// Applies a submitted form and returns the URL to redirect to.
+async fn apply_form(
+    context: &RequestContext,
+    open_flow: &OpenFlow,
+    form: &FormFields,
+) -> Result<String> {
+    let OpenFlow { name, revision, draft } = open_flow;
+    let client = &context.client;
     if form.get("revision") != Some(revision.to_string().as_str()) {
-        return Err(Problem {
+        return Err(PageError {
             status: axum::http::StatusCode::CONFLICT,
             message:
                 "the flow was changed meanwhile, so nothing was done; this is its present state"
                     .into(),
         });
     }
-    let mut place = Place::of(&visit.query, &draft.flow);
+
+    let mut part = FlowPart::from_query(&context.query, &draft.flow);
     match form.get("action") {
         Some("run") => {
-            let command = draft.flow.command(name.clone(), draft.output.as_deref());
-            let mut command: CommandSpec = command.map_err(Problem::invalid)?;
+            let command = draft.flow.build_command(name.clone(), draft.output.as_deref());
+            let mut command: CommandSpec = command.map_err(PageError::invalid)?;
             command.secrets.extend(draft.secrets.clone());
-            command.tags.insert(TAG.into(), name.to_string());
+            command.tags.insert(FLOW_TAG.into(), name.to_string());
             let id = client.submit(&command).await?.id;
-            // The run may need its slot.
-            preview::end(visit, name).await?;
-            return Ok(path_of(KIND_COMMAND, id.as_str()));
+            // Stop the preview, because the run may need its slot.
+            preview::stop_app(context, name).await?;
+            return Ok(record_path(KIND_COMMAND, id.as_str()));
         }
-        Some("reload") => preview::end(visit, name).await?,
+        Some("reload") => preview::stop_app(context, name).await?,
         _ => {
             let mut draft = draft.clone();
-            place = draft.change(place, form).map_err(Problem::invalid)?;
-            // Not for a removal, after which the place is another one.
+            part = draft.apply_form(part, form).map_err(PageError::invalid)?;
+
+            // Ignore the password for actions such as removal, after which `part` refers to
+            // something else.
             let password = form.get("password").filter(|_| form.get("action").is_none());
-            if let Some((secret, password)) = draft.secret(&place).zip(password) {
-                // Its name must be valid first. The leader binds it to the flow's project.
-                draft.flow.check().map_err(Problem::invalid)?;
-                let sealed = client.seal(&secret, &Secret::new(password)).await?;
-                draft.secrets.insert(secret, sealed);
+            if let Some((secret, password)) = draft.secret_name(&part).zip(password) {
+                // Validate the secret's name first. The leader binds the secret to the flow's
+                // project.
+                draft.flow.validate().map_err(PageError::invalid)?;
+                let encrypted_password =
+                    client.encrypt_secret(&secret, &Secret::new(password)).await?;
+                draft.secrets.insert(secret, encrypted_password);
             }
-            let (spec, expected) =
-                (draft.spec().map_err(Problem::invalid)?, Expected::Revision(*revision));
-            client.apply::<Saved>(name.clone(), &spec, Default::default(), expected).await?;
+
+            let spec = draft.to_spec().map_err(PageError::invalid)?;
+            let expected = Precondition::Revision(*revision);
+            client.apply::<FlowKind>(name.clone(), &spec, Default::default(), expected).await?;
         }
     }
-    Ok(place.at(&path(name.as_str())))
+
+    Ok(part.url(&editor_path(name.as_str())))
 }
 
-/// `refused`: a form that was sent, and what is wrong with it.
-async fn render(visit: &Visit, opened: &Opened, refused: Option<(&Fields, &str)>) -> Result<Page> {
-    let Opened { name, revision, draft } = opened;
-    let place = Place::of(&visit.query, &draft.flow);
-    let filter = vec![Condition::new(&format!("tags.{TAG}"), Operator::Equal, name.as_str())];
-    let (kinds, limit) = (vec![KIND_COMMAND.to_owned()], Some(RUNS_SHOWN));
-    let runs = Query { kinds, filter, descending: true, limit, ..Query::default() };
-    let (answer, runs) = tokio::join!(
-        preview::ask(visit, name, draft, place.stage(&draft.flow)),
-        crate::explained::entries(visit, &runs)
+/// Renders the editor. `rejected_form` is a submitted form and its error message.
+async fn render(
+    context: &RequestContext,
+    open_flow: &OpenFlow,
+    rejected_form: Option<(&FormFields, &str)>,
+) -> Result<Page> {
+    let OpenFlow { name, revision, draft } = open_flow;
+    let part = FlowPart::from_query(&context.query, &draft.flow);
+
+    let filter = vec![Condition::new(&format!("tags.{FLOW_TAG}"), Operator::Equal, name.as_str())];
+    let kinds = vec![KIND_COMMAND.to_owned()];
+    let limit = Some(MAX_RUNS_SHOWN);
+    let runs_query = Query { kinds, filter, descending: true, limit, ..Query::default() };
+    let (preview_state, runs) = tokio::join!(
+        preview::request_preview(context, name, draft, part.preview_stage(&draft.flow)),
+        crate::annotations::list_annotated(context, &runs_query)
     );
-    let (answer, (runs, _), nothing) = (answer?, runs?, Preview::default());
-    let shown = if let Answer::Ready(preview) = &answer { preview } else { &nothing };
+
+    let preview_state = preview_state?;
+    let (runs, _) = runs?;
+    let empty_preview = FlowPreview::default();
+    let shown_preview =
+        if let PreviewState::Ready(preview) = &preview_state { preview } else { &empty_preview };
     let revision_field = html! { input type="hidden" name="revision" value=(revision); };
-    // What was typed for another revision may belong to another step.
-    let typed = refused.map(|(form, _)| form).filter(|form| {
+    // Discard input from another revision, which may belong to a different step.
+    let submitted_form = rejected_form.map(|(form, _)| form).filter(|form| {
         form.get("action").is_none() && form.get("revision") == Some(revision.to_string().as_str())
     });
+
     let body = html! {
-        @if let Some((_, mistake)) = refused { (parts::mistake(mistake)) }
+        @if let Some((_, error)) = rejected_form { (parts::error_notice(error)) }
         .editor {
-            .outline { (outline(draft, &place, shown)) (adder(draft, &place)) }
+            .outline { (outline(draft, &part, shown_preview)) (add_step_form(draft, &part)) }
             .work {
-                form.card #edit method="post" { (revision_field) (form::of(draft, &place, shown, typed)) }
-                @match &answer {
-                    Answer::Ready(preview) => (data::of(preview, &draft.flow)),
-                    Answer::Starting(why) => p.notice role="status" { "The preview starts: " (parts::sentence(why)) },
-                    Answer::Failed(why) => (parts::mistake(&format!("There is no preview: {why}"))),
+                form.card #edit method="post" { (revision_field) (form::render(draft, &part, shown_preview, submitted_form)) }
+                @match &preview_state {
+                    PreviewState::Ready(preview) => (data::render(preview, &draft.flow)),
+                    PreviewState::Starting(reason) => p.notice role="status" { "The preview starts: " (parts::render_message(reason)) },
+                    PreviewState::Failed(reason) => (parts::error_notice(&format!("There is no preview: {reason}"))),
                 }
             }
         }
-        @if !runs.is_empty() { (card("Runs", crate::records::table(KIND_COMMAND, &runs, None))) }
+        @if !runs.is_empty() { (card("Runs", crate::records::render_table(KIND_COMMAND, &runs, None))) }
     };
+
     let mut command = ["flow", "run", &format!("{name}.toml")].map(str::to_owned).to_vec();
     command.extend(draft.output.iter().flat_map(|uri| ["--output".to_owned(), uri.clone()]));
-    let mut page = Page::new(name.as_str(), body).placed(LIST, command);
-    let may_change = visit.may_change(Saved::NAME, name.as_str());
+    let mut page = Page::new(name.as_str(), body).with_section_and_command(LIST_PATH, command);
+    let may_change = context.may_change(FlowKind::NAME, name.as_str());
     page.actions = html! {
         @if may_change {
             form.row method="post" {
@@ -214,65 +256,68 @@ async fn render(visit: &Visit, opened: &Opened, refused: Option<(&Fields, &str)>
                 button name="action" value="reload" { "Read the data again" }
             }
         }
-        a.button href={ (path(name.as_str())) "/file" } { "Download" }
-        @if may_change { a.button href={ (path_of(Saved::NAME, name.as_str())) "/delete" } { "Delete" } }
+        a.button href={ (editor_path(name.as_str())) "/file" } { "Download" }
+        @if may_change { a.button href={ (record_path(FlowKind::NAME, name.as_str())) "/delete" } { "Delete" } }
     };
-    page.is_live = matches!(answer, Answer::Starting(_));
+
+    page.is_live = matches!(preview_state, PreviewState::Starting(_));
     page.assets.extend(["flow.css", "flow.js"]);
     Ok(page)
 }
 
-/// The sources and the steps, with the size of the table after each.
-fn outline(draft: &Draft, current: &Place, preview: &Preview) -> Markup {
+/// Renders the list of sources and steps, with the table size after each.
+fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) -> Markup {
     let flow = &draft.flow;
-    let item = |place: Place, title: &str, summary: &str, stage: Option<usize>| {
+    let item = |part: FlowPart, title: &str, summary: &str, stage: Option<usize>| {
         let has_failed = preview.error.as_ref().is_some_and(|error| Some(error.step) == stage);
         html! {
-            li { a href=(place.at("")) aria-current=[(place == *current).then_some("true")] {
+            li { a href=(part.url("")) aria-current=[(part == *current_part).then_some("true")] {
                 strong { (title) }
                 @if has_failed { span.state.failed { "fails" } }
                 @else if let Some(stage) = stage.and_then(|stage| preview.stages.get(stage)) {
                     small.muted { (stage.rows) " × " (stage.columns.len()) }
                 }
-                span.muted.summary { (api::shown::clip(summary, 80)) }
+                span.muted.summary { (api::display::truncate(summary, 80)) }
             } }
         }
     };
-    let file = |keys: &Keys| {
+    let file_name = |keys: &FlowSection| {
         let uri = keys.get("uri").and_then(|uri| uri.as_str()).unwrap_or_default();
         uri.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_owned()
     };
+
     html! {
         nav.card aria-label="Parts of the flow" {
             ul {
-                (item(Place::Source, "Source", &file(&flow.source), Some(0)))
-                @for (name, keys) in &flow.tables { (item(Place::Table(name.clone()), &format!("Table {name}"), &file(keys), None)) }
+                (item(FlowPart::Source, "Source", &file_name(&flow.source), Some(0)))
+                @for (name, keys) in &flow.tables { (item(FlowPart::Table(name.clone()), &format!("Table {name}"), &file_name(keys), None)) }
                 @for (step, number) in flow.steps.iter().zip(1..) {
-                    @let title = format!("{number}. {}", capital(edit::type_of(step)));
-                    (item(Place::Step(number), &title, &form::summary(step), Some(number)))
+                    @let title = format!("{number}. {}", capitalize(edit::step_type_name(step)));
+                    (item(FlowPart::Step(number), &title, &form::summary(step), Some(number)))
                 }
-                (item(Place::Result, "Target and output", flow.target.as_deref().unwrap_or_default(), None))
+                (item(FlowPart::Result, "Target and output", flow.target.as_deref().unwrap_or_default(), None))
             }
         }
     }
 }
 
-/// Leads to the form of a new step.
-fn adder(draft: &Draft, place: &Place) -> Markup {
-    // Only the page of a step adds in the middle.
-    let after = match place {
-        Place::Step(number) | Place::NewStep(number, _) => *number,
+/// Renders the selector that opens the form for a new step.
+fn add_step_form(draft: &FlowDraft, part: &FlowPart) -> Markup {
+    // On a step's page, insert after that step. Otherwise, append.
+    let after = match part {
+        FlowPart::Step(number) | FlowPart::NewStep(number, _) => *number,
         _ => draft.flow.steps.len(),
     };
+
     html! {
         form.card #add {
             input type="hidden" name="step" value=(after);
             label { @if after == 0 { "First step" } @else { "New step after step " (after) }
                 select name="add" {
-                    @for step in &description().steps { option value=(step.name) title=(step.description) { (capital(&step.name)) } }
+                    @for step in &schema().steps { option value=(step.name) title=(step.description) { (capitalize(&step.name)) } }
                 }
             }
-            .row { button { "Add step" } a href=(Place::NewTable.at("")) { "Add a table" } }
+            .row { button { "Add step" } a href=(FlowPart::NewTable.url("")) { "Add a table" } }
         }
     }
 }

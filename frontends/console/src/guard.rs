@@ -1,4 +1,5 @@
-//! Refuses requests that other sites can make a browser send, and tells the browser what the pages may do.
+//! Protects the console from cross-site request forgery and DNS rebinding, and adds security
+//! headers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,14 +10,14 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::visit::ConsoleOptions;
+use crate::context::ConsoleOptions;
 
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// An answer may have its own.
-const HEADERS: [(&str, &str); 6] = [
-    ("content-security-policy", POLICY),
+/// Default headers, which a response may override.
+const SECURITY_HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
     // With `no-referrer`, browsers would hide the origin of our own forms.
     ("referrer-policy", "same-origin"),
@@ -25,17 +26,18 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-pub(crate) async fn check(
+pub(crate) async fn guard_request(
     State(options): State<Arc<ConsoleOptions>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let mut response = match refusal(&options.hosts, &request) {
-        // Plain text: such a browser would not get the styles either.
-        Some(mistake) => (StatusCode::FORBIDDEN, mistake).into_response(),
+    let mut response = match rejection_reason(&options.hosts, &request) {
+        // Use plain text, because the browser's requests for stylesheets would be rejected too.
+        Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
         None => next.run(request).await,
     };
-    for (name, value) in HEADERS {
+
+    for (name, value) in SECURITY_HEADERS {
         response
             .headers_mut()
             .entry(HeaderName::from_static(name))
@@ -44,45 +46,52 @@ pub(crate) async fn check(
     response
 }
 
-/// The host and port that the browser has asked for.
-pub(crate) fn host(request: &Request) -> &str {
+/// Returns the host and port that the browser requested.
+pub(crate) fn request_host(request: &Request) -> &str {
     let header = request.headers().get(header::HOST).map(|it| it.to_str().unwrap_or_default());
-    // HTTP/2 has the host in the address.
+    // HTTP/2 puts the host in the URI.
     header.or(request.uri().authority().map(Authority::as_str)).unwrap_or_default()
 }
 
-/// Why a request is refused.
-pub(crate) fn refusal(hosts: &[String], request: &Request) -> Option<String> {
+/// Returns the reason to reject a request, if any.
+pub(crate) fn rejection_reason(hosts: &[String], request: &Request) -> Option<String> {
     let origin = request.headers().get(header::ORIGIN).map(|it| it.to_str().unwrap_or_default());
-    let is_reading = [Method::GET, Method::HEAD].contains(request.method());
-    mistake(hosts, host(request), origin, is_reading)
+    let is_read_only = [Method::GET, Method::HEAD].contains(request.method());
+    host_or_origin_error(hosts, request_host(request), origin, is_read_only)
 }
 
-/// The host in an authority, without its port.
-pub(crate) fn name_of(authority: &str) -> Option<String> {
+/// Returns the host in an authority, without its port.
+pub(crate) fn host_name(authority: &str) -> Option<String> {
     let parsed: Authority = authority.parse().ok().filter(|_| !authority.contains('@'))?;
     Some(parsed.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase())
 }
 
-/// Why a request is refused. Another site can point a name of its own at this machine, but not an IP address.
-fn mistake(hosts: &[String], host: &str, origin: Option<&str>, is_reading: bool) -> Option<String> {
+/// Checks the `Host` and `Origin` headers. IP addresses are always allowed as hosts, because DNS
+/// rebinding needs a domain name.
+fn host_or_origin_error(
+    hosts: &[String],
+    host: &str,
+    origin: Option<&str>,
+    is_read_only: bool,
+) -> Option<String> {
     let is_known = |name: String| {
         name == "localhost"
             || name.parse::<IpAddr>().is_ok()
-            || hosts.iter().any(|it| name_of(it).as_ref() == Some(&name))
+            || hosts.iter().any(|it| host_name(it).as_ref() == Some(&name))
     };
-    if !name_of(host).is_some_and(is_known) {
+    if !host_name(host).is_some_and(is_known) {
         return Some(format!(
             "the console does not answer under the name `{host:.100}`: use an IP address or the name of a coordinator, \
              or add the name to http.hosts in cluster.toml"
         ));
     }
+
     match origin {
-        None if is_reading => None,
+        None if is_read_only => None,
         Some(origin)
             if origin
                 .split_once("://")
-                .is_some_and(|(_, from)| from.eq_ignore_ascii_case(host)) =>
+                .is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host)) =>
         {
             None
         }
@@ -99,9 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_hosts_and_the_own_origin_pass() {
+    fn only_known_hosts_and_same_origin_requests_are_accepted() {
         let hosts = ["C1:7070".to_owned(), "ml.example".to_owned()];
-        for (host, origin, is_reading, passes) in [
+        for (host, origin, is_read_only, is_accepted) in [
             ("127.0.0.1:7080", None, true, true),
             ("[::1]:7080", Some("http://[::1]:7080"), false, true),
             ("localhost:9000", Some("http://localhost:9000"), false, true),
@@ -117,8 +126,8 @@ mod tests {
             ("localhost:7080", Some("http://other.example"), true, false),
         ] {
             assert_eq!(
-                mistake(&hosts, host, origin, is_reading).is_none(),
-                passes,
+                host_or_origin_error(&hosts, host, origin, is_read_only).is_none(),
+                is_accepted,
                 "{host} {origin:?}"
             );
         }

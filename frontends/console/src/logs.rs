@@ -1,66 +1,73 @@
-//! The viewer for the log of a workload. `log.js` asks for its lines in parts, which are rendered here.
+//! The log viewer for a workload. `log.js` fetches the lines in pages, which are rendered here.
 
 mod pages;
 
 use std::fmt::Write as _;
 
 use api::pb::{LogLine, LogsRequest};
-use api::records::{JobStatus, KIND_WORKLOAD, ReplicasRecord, StartedAs};
-use api::{Name, count, now_ms};
+use api::records::{InitialRank, JobStatus, KIND_WORKLOAD, ReplicasRecord};
+use api::{Name, format_count, now_ms};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{AppendHeaders, Html, IntoResponse, Response};
-use client::{ClientError, Entry, Optional};
+use client::{ClientError, ListEntry, Optional};
 use futures::StreamExt;
 use maud::{Markup, html};
 use regex::Regex;
 
-use self::pages::{Cursor, Log, Part, is_gap, is_unread, position};
+use self::pages::{LogCursor, LogPage, LogPager, is_gap, is_read_failure, parse_position};
 use crate::ansi;
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, segment};
-use crate::visit::{Fields, Visit};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{self, encode_segment};
 
-/// What the errors of Python, Rust, C++, shells and loggers look like. Metrics such as `train-error: 0.1` do not match.
-const ERRORS: &str = r"(?-u:\b)(Traceback \(most recent call last\)|[A-Za-z]*(Error|Exception)(?-u:\b)|ERROR|FATAL|CRITICAL|panicked at|Segmentation fault|[Oo]ut of memory|command not found)|(^|[\]:] )(error|fatal)(\[\w+\])?: ";
-/// Workers may still send lines for this long after the end.
-const LATE_MS: u64 = 10_000;
-/// Lines that a download sends at once.
+/// Matches errors from Python, Rust, C++, shells and loggers, but not metrics such as
+/// `train-error: 0.1`.
+const ERROR_PATTERN: &str = r"(?-u:\b)(Traceback \(most recent call last\)|[A-Za-z]*(Error|Exception)(?-u:\b)|ERROR|FATAL|CRITICAL|panicked at|Segmentation fault|[Oo]ut of memory|command not found)|(^|[\]:] )(error|fatal)(\[\w+\])?: ";
+/// Workers may still send lines for this long after a workload finishes.
+const LATE_LINES_GRACE_MS: u64 = 10_000;
+/// Lines per chunk of a download.
 const CHUNK_LINES: usize = 1_024;
 
-/// The processes that are shown.
+/// Selects which processes' logs to show, by rank and by generation (restart number).
 #[derive(Clone, Copy, Default)]
-struct Filter {
+struct ProcessFilter {
     rank: Option<u32>,
     generation: Option<u64>,
 }
 
-impl Filter {
-    fn read(fields: &Fields, status: &JobStatus) -> Result<Self> {
-        let (rank, generation) = (number(fields, "rank")?, number(fields, "generation")?);
-        let (ranks, newest) = (u64::from(ranks(status)), status.generation.0);
-        if let Some(rank) = rank.filter(|rank| *rank >= ranks) {
-            return Err(Problem::missing(format!(
+impl ProcessFilter {
+    fn from_query(query: &FormFields, status: &JobStatus) -> Result<Self> {
+        let rank = numeric_parameter(query, "rank")?;
+        let generation = numeric_parameter(query, "generation")?;
+        let rank_total = u64::from(rank_count(status));
+        let latest_generation = status.generation.0;
+
+        if let Some(rank) = rank.filter(|rank| *rank >= rank_total) {
+            return Err(PageError::not_found(format!(
                 "there is no rank {rank}: it has had {}",
-                count(ranks, "rank")
+                format_count(rank_total, "rank")
             )));
         }
-        if let Some(found) = generation.filter(|found| !(1..=newest).contains(found)) {
-            let had = count(newest, "generation");
-            return Err(Problem::missing(format!(
-                "there is no generation {found}: it has had {had}"
+        if let Some(requested) =
+            generation.filter(|requested| !(1..=latest_generation).contains(requested))
+        {
+            let generation_count = format_count(latest_generation, "generation");
+            return Err(PageError::not_found(format!(
+                "there is no generation {requested}: it has had {generation_count}"
             )));
         }
+
         Ok(Self { rank: rank.map(|rank| rank as u32), generation })
     }
 
-    fn fields(self) -> Fields {
+    fn to_query(self) -> FormFields {
         let rank = self.rank.map(|rank| ("rank".to_owned(), rank.to_string()));
         let generation = self.generation.map(|it| ("generation".to_owned(), it.to_string()));
-        Fields(rank.into_iter().chain(generation).collect())
+        FormFields(rank.into_iter().chain(generation).collect())
     }
 
-    fn log<'a>(self, visit: &'a Visit, id: &str) -> Log<'a> {
+    fn pager<'a>(self, context: &'a RequestContext, id: &str) -> LogPager<'a> {
         let request = LogsRequest {
             job: format!("@{id}"),
             rank: self.rank,
@@ -69,60 +76,73 @@ impl Filter {
             by_time: true,
             ..LogsRequest::default()
         };
-        Log { client: &visit.client, request }
+        LogPager { client: &context.client, request }
     }
 }
 
-impl From<StartedAs> for Filter {
-    fn from(process: StartedAs) -> Self {
+impl From<InitialRank> for ProcessFilter {
+    fn from(process: InitialRank) -> Self {
         Self { rank: Some(process.rank.0), generation: Some(process.generation.0) }
     }
 }
 
-fn number(fields: &Fields, name: &str) -> Result<Option<u64>> {
-    let wrong = |text: &str| Problem::invalid(format!("{name} is `{text:.40}`, expected a number"));
-    fields.get(name).map(|text| text.parse().map_err(|_| wrong(text))).transpose()
+fn numeric_parameter(query: &FormFields, name: &str) -> Result<Option<u64>> {
+    let invalid_number =
+        |text: &str| PageError::invalid(format!("{name} is `{text:.40}`, expected a number"));
+    query.get(name).map(|text| text.parse().map_err(|_| invalid_number(text))).transpose()
 }
 
-/// The logs of spares are numbered after those of the ranks.
-fn ranks(status: &JobStatus) -> u32 {
-    status.ranks_most.saturating_add(status.spares_most)
+/// Returns the number of ranks with logs, including spare processes, which are numbered last.
+fn rank_count(status: &JobStatus) -> u32 {
+    status.peak_ranks.saturating_add(status.peak_spares)
 }
 
-/// The regular expression that is searched for.
-fn pattern(fields: &Fields) -> Option<String> {
-    match fields.get("q") {
-        _ if fields.get("errors").is_some() => Some(ERRORS.to_owned()),
-        Some(text) if fields.get("regex").is_none() => Some(format!("(?i){}", regex::escape(text))),
+/// Returns the regular expression to search for, if any.
+fn search_pattern(query: &FormFields) -> Option<String> {
+    match query.get("q") {
+        _ if query.get("errors").is_some() => Some(ERROR_PATTERN.to_owned()),
+        Some(text) if query.get("regex").is_none() => Some(format!("(?i){}", regex::escape(text))),
         text => text.map(str::to_owned),
     }
 }
 
-/// The address of a run's log: that of one process or of all, at a time or at its end.
-pub(crate) fn link(id: &str, process: Option<StartedAs>, time_ms: Option<u64>) -> String {
-    let fields = process.map(Filter::from).unwrap_or_default().fields();
+/// Returns the URL of a run's log, for one process or all, positioned at a time or at the end.
+pub(crate) fn log_url(id: &str, process: Option<InitialRank>, time_ms: Option<u64>) -> String {
+    let query = process.map(ProcessFilter::from).unwrap_or_default().to_query();
     let time = time_ms.map(|time| time.to_string());
-    fields.with("time", time.as_deref()).at(&format!("/runs/{}/logs", segment(id)))
+    query.with("time", time.as_deref()).to_url(&format!("/runs/{}/logs", encode_segment(id)))
 }
 
-/// The last lines of a process, for another page.
-pub(crate) async fn excerpt(visit: &Visit, id: &str, process: StartedAs, lines: usize) -> Markup {
-    match Filter::from(process).log(visit, id).end(Some(lines)).await {
-        Err(problem) => {
-            html! { p.muted { "Its log cannot be read: " (parts::sentence(&problem.message)) } }
+/// Renders the last lines of a process's log, for embedding in another page.
+pub(crate) async fn excerpt(
+    context: &RequestContext,
+    id: &str,
+    process: InitialRank,
+    line_count: usize,
+) -> Markup {
+    match ProcessFilter::from(process).pager(context, id).last_page(Some(line_count)).await {
+        Err(error) => {
+            html! { p.muted { "Its log cannot be read: " (parts::render_message(&error.message)) } }
         }
-        Ok(part) if part.lines.is_empty() => html! {},
-        Ok(part) => {
-            html! { pre.terminal tabindex="0" { @for line in &part.lines { (ansi::line(&line.text, None)) "\n" } } }
+        Ok(log_page) if log_page.lines.is_empty() => html! {},
+        Ok(log_page) => {
+            html! { pre.terminal tabindex="0" { @for line in &log_page.lines { (ansi::render_line(&line.text, None)) "\n" } } }
         }
     }
 }
 
 /// Adds the viewer to a page.
-pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Page) -> Result<()> {
-    let (fields, source) = (&visit.query, format!("/logs/{}", segment(id)));
-    let filter = Filter::read(fields, status)?;
-    let sought = fields.get("q").filter(|_| fields.get("errors").is_none());
+pub(crate) fn add_viewer(
+    context: &RequestContext,
+    id: &str,
+    status: &JobStatus,
+    page: &mut Page,
+) -> Result<()> {
+    let query = &context.query;
+    let source = format!("/logs/{}", encode_segment(id));
+    let filter = ProcessFilter::from_query(query, status)?;
+    let search_text = query.get("q").filter(|_| query.get("errors").is_none());
+
     page.body = html! {
         (page.body)
         @if status.generation.0 == 0 {
@@ -130,15 +150,15 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
         } @else {
             section.log #log aria-label="Log" {
                 form.row role="search" {
-                    input.grow type="search" name="q" value=[sought] aria-label="Search" placeholder="Search the whole log";
-                    label { input type="checkbox" name="regex" value="1" checked[fields.get("regex").is_some()]; " Regular expression" }
+                    input.grow type="search" name="q" value=[search_text] aria-label="Search" placeholder="Search the whole log";
+                    label { input type="checkbox" name="regex" value="1" checked[query.get("regex").is_some()]; " Regular expression" }
                     select name="rank" aria-label="Rank" {
                         option value="" { "All ranks" }
-                        @for rank in 0..ranks(status) { option value=(rank) selected[filter.rank == Some(rank)] { "Rank " (rank) } }
+                        @for rank in 0..rank_count(status) { option value=(rank) selected[filter.rank == Some(rank)] { "Rank " (rank) } }
                     }
                     select name="generation" aria-label="Generation" {
                         option value="" { "All generations" }
-                        @for it in status.adopted_generation.next().0..=status.generation.0 { option value=(it) selected[filter.generation == Some(it)] { "Generation " (it) } }
+                        @for generation in status.adopted_generation.next().0..=status.generation.0 { option value=(generation) selected[filter.generation == Some(generation)] { "Generation " (generation) } }
                     }
                     button { "Search" }
                     button name="errors" value="1" { "First error" }
@@ -152,99 +172,120 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
                         span.grow.log-status role="status" { "Loading…" }
                         button.quiet type="button" data-jump="newer" { "Beginning" }
                         button.quiet type="button" data-jump="end" { "End" }
-                        a href=(filter.fields().at(&format!("{source}/download"))) { "Download" }
+                        a href=(filter.to_query().to_url(&format!("{source}/download"))) { "Download" }
                     }
                     .log-lines.terminal tabindex="0" role="group" aria-label="Lines" {}
                 }
             }
         }
     };
+
     page.assets.extend(["run.css", "log.js"]);
-    let grep = sought.and(pattern(fields)).map(|pattern| ("grep".to_owned(), pattern));
-    let options = filter.fields().0.into_iter().chain(grep);
-    let options = options.flat_map(|(name, value)| [format!("--{name}"), value]);
-    page.command = ["logs".to_owned(), format!("@{id}")].into_iter().chain(options).collect();
+    let grep = search_text.and(search_pattern(query)).map(|pattern| ("grep".to_owned(), pattern));
+    let flags = filter.to_query().0.into_iter().chain(grep);
+    let flags = flags.flat_map(|(name, value)| [format!("--{name}"), value]);
+    page.command = ["logs".to_owned(), format!("@{id}")].into_iter().chain(flags).collect();
     Ok(())
 }
 
-/// The status of the command that works for a record, unless it was deleted.
-pub(crate) async fn status_of(visit: &Visit, command: &Name) -> Result<Option<JobStatus>> {
-    let found = visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await.optional()?;
-    Ok(found.map(|it| it.status))
+/// Returns the status of the command that runs a record's work, or `None` if it was deleted.
+pub(crate) async fn command_status(
+    context: &RequestContext,
+    command: &Name,
+) -> Result<Option<JobStatus>> {
+    let workload =
+        context.client.workload(KIND_WORKLOAD, &format!("@{command}")).await.optional()?;
+    Ok(workload.map(|it| it.status))
 }
 
-/// The log of the replicas of a model.
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+/// Fills a replica set's page with its log.
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let replicas: ReplicasRecord = entry.record()?;
-    viewer(visit, replicas.id.as_str(), &replicas.status, page)
+    add_viewer(context, replicas.id.as_str(), &replicas.status, page)
 }
 
-async fn open(visit: &Visit, id: &str) -> Result<(JobStatus, Filter)> {
-    let status = visit.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?.status;
-    let filter = Filter::read(&visit.query, &status)?;
+async fn load_status_and_filter(
+    context: &RequestContext,
+    id: &str,
+) -> Result<(JobStatus, ProcessFilter)> {
+    let status = context.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?.status;
+    let filter = ProcessFilter::from_query(&context.query, &status)?;
     Ok((status, filter))
 }
 
-/// A part of the log. The body is the cursor, which can be too long for an address.
-pub(crate) async fn lines(
-    visit: Visit,
+/// Returns one page of the log. The cursor is sent in the body, because it can be too long for a
+/// URL.
+pub(crate) async fn get_lines(
+    context: RequestContext,
     Path(id): Path<String>,
     body: String,
 ) -> Result<Html<String>> {
-    let ((status, filter), fields) = (open(&visit, &id).await?, &visit.query);
-    let is_live = status.ended_ms.is_none_or(|ended| now_ms() < ended.saturating_add(LATE_MS));
-    let (mut log, cursor, pattern) =
-        (filter.log(&visit, &id), body.parse::<Cursor>()?, pattern(fields));
-    let part = match (fields.get("part"), fields.get("line"), number(fields, "time")?) {
-        (Some("older"), ..) => log.older(cursor).await?,
-        (Some("newer"), ..) => log.newer(cursor).await?,
+    let (status, filter) = load_status_and_filter(&context, &id).await?;
+    let query = &context.query;
+    let is_live = status
+        .ended_ms
+        .is_none_or(|ended_ms| now_ms() < ended_ms.saturating_add(LATE_LINES_GRACE_MS));
+    let mut pager = filter.pager(&context, &id);
+    let cursor = body.parse::<LogCursor>()?;
+    let pattern = search_pattern(query);
+
+    let log_page = match (query.get("part"), query.get("line"), numeric_parameter(query, "time")?) {
+        (Some("older"), ..) => pager.page_before(cursor).await?,
+        (Some("newer"), ..) => pager.page_after(cursor).await?,
         (Some("matches"), ..) => {
-            (log.request.patterns, log.request.matches_plain) =
-                (pattern.iter().cloned().collect(), true);
-            // Processes without a match are not searched again from their beginning.
-            log.request.since_ms = number(fields, "since")?.unwrap_or(0);
-            log.newer(cursor).await?
+            pager.request.patterns = pattern.iter().cloned().collect();
+            pager.request.matches_plain = true;
+            // This avoids rescanning, from the start, the logs of processes that had no match.
+            pager.request.since_ms = numeric_parameter(query, "since")?.unwrap_or(0);
+            pager.page_after(cursor).await?
         }
-        (None, Some(line), _) => log.around_line(position(line)?).await?,
-        (None, _, Some(time_ms)) => log.around_time(time_ms).await?,
-        _ => log.end(None).await?,
+        (None, Some(line), _) => pager.around_line(parse_position(line)?).await?,
+        (None, _, Some(time_ms)) => pager.around_time(time_ms).await?,
+        _ => pager.last_page(None).await?,
     };
-    // The coordinator says what is wrong with a pattern.
-    let sought = pattern.and_then(|pattern| Regex::new(&pattern).ok());
-    let Part { from, to, lines, has_newer, target } = part;
-    let (has_several, kept) = (ranks(&status) > 1 || status.generation.0 > 1, filter.fields());
-    let part = html! {
-        .part data-from=(from) data-to=(to) data-older[!from.is_beginning()] data-newer[has_newer] data-live[is_live]
+
+    // An invalid pattern is reported by the coordinator, so it can be ignored here.
+    let highlight = pattern.and_then(|pattern| Regex::new(&pattern).ok());
+    let LogPage { from, to, lines, has_newer, target } = log_page;
+    let has_several_processes = rank_count(&status) > 1 || status.generation.0 > 1;
+    let filter_query = filter.to_query();
+    let markup = html! {
+        .part data-from=(from) data-to=(to) data-older[!from.is_at_start()] data-newer[has_newer] data-live[is_live]
             data-time=[lines.iter().map(|line| line.time_ms).max()] {
             @for (index, line) in lines.iter().enumerate() {
                 @let LogLine { generation, rank, sequence, .. } = line;
-                @let (name, time) = (format!("{generation}.{rank}.{sequence}"), timestamp(line));
-                .line.gap[is_gap(line)].unread[is_unread(line)].target[target == Some(index)] data-line=(name) {
-                    a href=(kept.with("line", Some(&name)).at("")) title={ (time) ", line " (sequence) " of " (line.stream) } {
+                @let (line_id, time) = (format!("{generation}.{rank}.{sequence}"), timestamp(line));
+                .line.gap[is_gap(line)].unread[is_read_failure(line)].target[target == Some(index)] data-line=(line_id) {
+                    a href=(filter_query.with("line", Some(&line_id)).to_url("")) title={ (time) ", line " (sequence) " of " (line.stream) } {
                         (time.get(11..19).unwrap_or_default())
-                        @if has_several { " g" (generation) " r" (rank) }
+                        @if has_several_processes { " g" (generation) " r" (rank) }
                     }
-                    span.text { (ansi::line(&line.text, sought.as_ref().filter(|_| !is_gap(line)))) }
+                    span.text { (ansi::render_line(&line.text, highlight.as_ref().filter(|_| !is_gap(line)))) }
                 }
             }
         }
     };
-    Ok(Html(part.into_string()))
+    Ok(Html(markup.into_string()))
 }
 
 fn timestamp(line: &LogLine) -> String {
     format!("{:.3}", parts::timestamp(line.time_ms))
 }
 
-/// The whole log as a file. If reading fails, the connection breaks, so that no browser keeps a part as the whole.
-pub(crate) async fn download(visit: Visit, Path(id): Path<String>) -> Result<Response> {
-    let log = open(&visit, &id).await?.1.log(&visit, &id);
+/// Downloads the whole log. A read error aborts the connection, so that the browser does not save a
+/// partial file as complete.
+pub(crate) async fn download(context: RequestContext, Path(id): Path<String>) -> Result<Response> {
+    let pager = load_status_and_filter(&context, &id).await?.1.pager(&context, &id);
     let chunks =
-        visit.client.read_logs(log.request).await?.ready_chunks(CHUNK_LINES).map(|lines| {
+        context.client.read_logs(pager.request).await?.ready_chunks(CHUNK_LINES).map(|lines| {
             let mut text = String::new();
             for line in lines {
                 let line = line?;
-                let mark = if is_gap(&line) {
+                let marker = if is_gap(&line) {
                     "…"
                 } else if line.stream == "stderr" {
                     "!"
@@ -253,7 +294,7 @@ pub(crate) async fn download(visit: Visit, Path(id): Path<String>) -> Result<Res
                 };
                 let _ = writeln!(
                     text,
-                    "{} g{} r{}{mark} {}",
+                    "{} g{} r{}{marker} {}",
                     timestamp(&line),
                     line.generation,
                     line.rank,
@@ -262,6 +303,7 @@ pub(crate) async fn download(visit: Visit, Path(id): Path<String>) -> Result<Res
             }
             Ok::<_, ClientError>(text)
         });
+
     let headers = history::artifacts::download_headers(&format!("{id}.log"));
     Ok((AppendHeaders(headers), Body::from_stream(chunks)).into_response())
 }
@@ -271,8 +313,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_from_metrics() {
-        let errors = Regex::new(ERRORS).expect("valid");
+    fn error_pattern_matches_errors_but_not_metrics() {
+        let errors = Regex::new(ERROR_PATTERN).expect("valid");
         for (line, is_error) in [
             ("Traceback (most recent call last):", true),
             ("torch.OutOfMemoryError: CUDA", true),

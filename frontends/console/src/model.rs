@@ -1,211 +1,251 @@
-//! The pictures of the registry: a version with its approvals and endpoints, and a group with its versions.
+//! The model registry pages: a version with its approvals and endpoints, and a group with its
+//! versions.
 
 use std::collections::BTreeMap;
 
 use api::protocol::query::Query;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::tracking::KIND_RUN;
-use api::{Name, shown};
-use client::Entry;
+use api::{Name, display};
+use client::ListEntry;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Approval, Model};
 use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
 
+use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
-use crate::parts::{self, card, path_of};
-use crate::visit::{Fields, Visit};
+use crate::parts::{self, card, record_path};
 
-/// The newest versions that a page lists.
-const VERSIONS_MAX: u32 = 30;
-/// The metrics that their table has.
-const METRICS_MAX: usize = 3;
+/// Maximum number of versions listed on a page.
+const MAX_VERSIONS: u32 = 30;
+/// Maximum number of metrics in the versions table.
+const MAX_METRIC_COLUMNS: usize = 3;
 
-/// The columns that lists leave out: those for filters, and those that the id or the lineage shows.
-pub(crate) const HIDDEN: [&str; 10] = {
-    let [a, b, c, d, e, f] = model::UNLISTED;
+/// Columns omitted from lists, because they exist only for filtering or are shown by the ID or
+/// lineage.
+pub(crate) const HIDDEN_COLUMNS: [&str; 10] = {
+    let [a, b, c, d, e, f] = model::HIDDEN_COLUMNS;
     [a, b, c, d, e, f, "version", "from", "job", "run"]
 };
 
-type Version = RecordOf<Model>;
-type Group = RecordOf<ModelGroup>;
+type VersionRecord = RecordOf<Model>;
+type GroupRecord = RecordOf<ModelGroup>;
 
-/// The page of a version.
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let version: Version = entry.record()?;
-    let group = visit.client.group_of(&version.name).await?;
-    let (spec, status, metrics) = (&version.spec, &version.status, model::metrics(&version));
-    let (serving, approval) = (model::serving(&version), model::approval(&version));
-    let endpoints = crate::endpoint::all(visit).await?;
-    let fact = model::flat(&version).fact;
-    let drawn = crate::pictures::section(visit, (KIND_MODEL, &version.id), &fact.key).await;
+/// Fills a model version's page.
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
+    let version: VersionRecord = entry.record()?;
+    let group = context.client.model_group_by_name(&version.name).await?;
+    let spec = &version.spec;
+    let status = &version.status;
+    let metrics = model::metrics(&version);
+    let serving_endpoints = model::serving_endpoints(&version);
+    let approval = model::approval(&version);
+    let endpoints = crate::endpoint::list_endpoints(context).await?;
+    let fact = model::to_flat_record(&version).fact;
+    let plots =
+        crate::pictures::render_section(context, (KIND_MODEL, &version.id), &fact.key).await;
     let chain = fact.chain;
-    let origin = [
-        ("Group", group.as_ref().map(|it| link(ModelGroup::NAME, &it.id))),
+
+    let lineage_facts = [
+        ("Group", group.as_ref().map(|it| record_link(ModelGroup::NAME, &it.id))),
         ("Aliases", Some(aliases(&version, group.as_ref())).filter(|it| !it.0.is_empty())),
-        ("Registered from", spec.from.as_ref().map(|from| link(KIND_MODEL, from))),
+        ("Registered from", spec.from.as_ref().map(|from| record_link(KIND_MODEL, from))),
         (
             "Files from",
-            Some(model::uri(&version)).filter(|it| !it.is_empty()).map(|it| html! { (it) }),
+            Some(model::source_uri(&version)).filter(|it| !it.is_empty()).map(|it| html! { (it) }),
         ),
         (
             "Made by",
-            Some(match (&spec.job, spec.about.run.as_str()) {
-                (Some(job), _) => link(KIND_JOB, job.as_str()),
+            Some(match (&spec.job, spec.annotations.run.as_str()) {
+                (Some(job), _) => record_link(KIND_JOB, job.as_str()),
                 (None, "") if chain.is_some() && spec.source.is_none() => {
                     html! { code { "cluster combine" } }
                 }
                 (None, "") => html! { "an import" },
-                (None, run) => link(KIND_RUN, run),
+                (None, run) => record_link(KIND_RUN, run),
             }),
         ),
         (
             "Served by",
             Some(
-                html! { (links(&serving)) @if serving.is_empty() { span.muted { "no endpoint" } } },
+                html! { (endpoint_links(&serving_endpoints)) @if serving_endpoints.is_empty() { span.muted { "no endpoint" } } },
             ),
         ),
     ];
-    let reviews = html! {
+
+    let review_rows = html! {
         @for review in status.reviews.iter().rev() {
-            tr { th scope="row" { (badge(review.approval)) } td { (review.user) } td { (parts::ago(review.time_ms)) } td.prose { (review.reason) } }
+            tr { th scope="row" { (approval_badge(review.approval)) } td { (review.user) } td { (parts::time_ago(review.time_ms)) } td.prose { (review.reason) } }
         }
     };
-    let served = html! {
-        @for served in status.served.iter().rev() {
-            @let endpoint = endpoints.iter().find(|it| it.name == served.endpoint);
+    let deployment_rows = html! {
+        @for deployment in status.serving_periods.iter().rev() {
+            @let endpoint = endpoints.iter().find(|it| it.name == deployment.endpoint);
             tr {
-                th scope="row" { @if endpoint.is_some() { (link(KIND_ENDPOINT, served.endpoint.as_str())) } @else { (served.endpoint) } }
-                td { (parts::ago(served.from_ms)) }
-                td { @match served.until_ms { Some(time) => (parts::ago(time)), None => { "now " @if let Some(it) = endpoint { (rollback(visit, it)) } } } }
+                th scope="row" { @if endpoint.is_some() { (record_link(KIND_ENDPOINT, deployment.endpoint.as_str())) } @else { (deployment.endpoint) } }
+                td { (parts::time_ago(deployment.from_ms)) }
+                td { @match deployment.until_ms { Some(time) => (parts::time_ago(time)), None => { "now " @if let Some(it) = endpoint { (rollback_button(context, it)) } } } }
             }
         }
     };
+
     page.is_live = true;
     page.assets.extend(["charts.css"].into_iter().chain(crate::pictures::ASSETS));
     if model::has_approval(&version) || group.is_some() {
-        page.beside = html! { (page.beside) (badge(approval)) };
+        page.title_badge = html! { (page.title_badge) (approval_badge(approval)) };
     }
-    page.actions = html! { (decisions(visit, &version)) (page.actions) };
+    page.actions = html! { (review_buttons(context, &version)) (page.actions) };
     page.command = vec!["models".into(), version.id.clone()];
     page.body = html! {
-        @if approval == Approval::Rejected && !serving.is_empty() {
-            p.notice.warning { "It was rejected, but still gets the requests of " (links(&serving)) "." }
+        @if approval == Approval::Rejected && !serving_endpoints.is_empty() {
+            p.notice.warning { "It was rejected, but still gets the requests of " (endpoint_links(&serving_endpoints)) "." }
         }
-        @if !spec.about.description.is_empty() { p { (spec.about.description) } }
+        @if !spec.annotations.description.is_empty() { p { (spec.annotations.description) } }
         .columns {
-            (card("Lineage", parts::facts(origin.into_iter().filter_map(|(name, it)| Some((name, it?))))))
+            (card("Lineage", parts::definition_list(lineage_facts.into_iter().filter_map(|(name, it)| Some((name, it?))))))
             @if !metrics.is_empty() {
-                (card("Metrics", parts::facts(metrics.iter().map(|(name, value)| (name, shown::metric(*value))))))
+                (card("Metrics", parts::definition_list(metrics.iter().map(|(name, value)| (name, display::format_metric(*value))))))
             }
-            @if !spec.about.metadata.is_empty() { (card("Metadata", parts::facts(&spec.about.metadata))) }
+            @if !spec.annotations.metadata.is_empty() { (card("Metadata", parts::definition_list(&spec.annotations.metadata))) }
         }
-        (drawn)
+        (plots)
         @if let Some(chain) = &chain { (crate::endpoint::containers::section(&version.id, chain)) }
         .columns {
-            @if !status.reviews.is_empty() { (card("Approval", parts::table("Approval", ["Decision", "By", "When", "Why"], reviews))) }
-            @if !status.served.is_empty() { (card("Endpoints", parts::table("Endpoints", ["Endpoint", "From", "Until"], served))) }
+            @if !status.reviews.is_empty() { (card("Approval", parts::table("Approval", ["Decision", "By", "When", "Why"], review_rows))) }
+            @if !status.serving_periods.is_empty() { (card("Endpoints", parts::table("Endpoints", ["Endpoint", "From", "Until"], deployment_rows))) }
         }
-        (versions(visit, &version.name, group.as_ref()).await?)
+        (versions_card(context, &version.name, group.as_ref()).await?)
     };
     Ok(())
 }
 
-/// The page of a group.
-pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let group: Group = entry.record()?;
-    let mut endpoints = crate::endpoint::all(visit).await?;
-    endpoints.retain(|it| it.status.variants.iter().any(|one| one.spec.model.name == group.name));
-    let waits = crate::explained::waits(visit).await;
+/// Fills a model group's page.
+pub(crate) async fn fill_group_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
+    let group: GroupRecord = entry.record()?;
+    let mut endpoints = crate::endpoint::list_endpoints(context).await?;
+    endpoints.retain(|it| {
+        it.status.variants.iter().any(|variant| variant.spec.model.name == group.name)
+    });
+    let wait_reasons = crate::annotations::wait_reasons(context).await;
+
     let rows = html! {
         @for endpoint in &endpoints {
             tr {
-                th scope="row" { (link(KIND_ENDPOINT, &endpoint.id)) }
-                td.prose { (parts::sentence(&waits.reason(KIND_ENDPOINT, &endpoint.id, &endpoint.status.reason))) }
-                td { (rollback(visit, endpoint)) }
+                th scope="row" { (record_link(KIND_ENDPOINT, &endpoint.id)) }
+                td.prose { (parts::render_message(&wait_reasons.display_reason(KIND_ENDPOINT, &endpoint.id, &endpoint.status.reason))) }
+                td { (rollback_button(context, endpoint)) }
             }
         }
     };
-    (page.beside, page.section) = (html! {}, format!("/records/{KIND_MODEL}"));
+
+    page.title_badge = html! {};
+    page.section = format!("/records/{KIND_MODEL}");
     page.command = vec!["models".into(), group.id.clone()];
     page.body = html! {
         @if !group.spec.description.is_empty() { p { (group.spec.description) } }
-        (versions(visit, &group.name, Some(&group)).await?)
+        (versions_card(context, &group.name, Some(&group)).await?)
         @if !endpoints.is_empty() { (card("Endpoints", parts::table("Endpoints", ["Endpoint", "State", "Action"], rows))) }
     };
     Ok(())
 }
 
-/// The newest versions of a name, side by side.
-async fn versions(visit: &Visit, name: &Name, group: Option<&Group>) -> Result<Markup> {
-    let query = Query::newest(KIND_MODEL, "name", name.as_str(), VERSIONS_MAX);
-    let page = visit.client.query::<Version>(&query).await?;
-    // A filter compares names such as `1` and `01` as numbers.
-    let all: Vec<_> =
+/// Renders a table that compares the newest versions of a model.
+async fn versions_card(
+    context: &RequestContext,
+    name: &Name,
+    group: Option<&GroupRecord>,
+) -> Result<Markup> {
+    let query = Query::newest(KIND_MODEL, "name", name.as_str(), MAX_VERSIONS);
+    let page = context.client.query::<VersionRecord>(&query).await?;
+    // Check the name again, because the query compares names such as `1` and `01` as numbers.
+    let records: Vec<_> =
         page.records.iter().map(|it| &it.record).filter(|it| it.name == *name).collect();
-    if all.is_empty() {
+    if records.is_empty() {
         let command = format!("cluster register MODEL --group {name}");
-        return Ok(parts::empty("No versions yet", "Register the result of a job.", &command));
+        return Ok(parts::empty_state(
+            "No versions yet",
+            "Register the result of a job.",
+            &command,
+        ));
     }
-    // Those that a user has added say more than those of the training.
-    let known: BTreeMap<String, f64> = all.iter().flat_map(|it| model::metrics(it)).collect();
-    let (mut metrics, best) =
-        (Vec::from_iter(known.keys().cloned()), crate::quality::quality(&known));
+
+    // Prefer metrics that a user added, which are more informative than training metrics.
+    let all_metrics: BTreeMap<String, f64> =
+        records.iter().flat_map(|it| model::metrics(it)).collect();
+    let mut metrics = Vec::from_iter(all_metrics.keys().cloned());
+    let ranked_metrics = crate::quality::top_quality_metrics(&all_metrics);
     metrics.sort_by_key(|name| {
-        let is_added = all.iter().any(|it| it.spec.about.metrics.contains_key(name));
-        (!is_added, best.iter().position(|(it, _)| it == name).unwrap_or(best.len()))
+        let is_user_metric =
+            records.iter().any(|it| it.spec.annotations.metrics.contains_key(name));
+        (
+            !is_user_metric,
+            ranked_metrics.iter().position(|(it, _)| it == name).unwrap_or(ranked_metrics.len()),
+        )
     });
-    metrics.truncate(METRICS_MAX);
+    metrics.truncate(MAX_METRIC_COLUMNS);
+
     let rows = html! {
-        @for version in all {
+        @for version in records {
             @let values = model::metrics(version);
             tr id={ "version-" (version.id) } {
-                th scope="row" { (link(KIND_MODEL, &version.id)) }
+                th scope="row" { (record_link(KIND_MODEL, &version.id)) }
                 @if let Some(group) = group {
-                    td { (badge(model::approval(version))) }
+                    td { (approval_badge(model::approval(version))) }
                     td { (aliases(version, Some(group))) }
                 }
-                td { (links(&model::serving(version))) }
-                @for name in &metrics { td { @if let Some(value) = values.get(name) { (shown::metric(*value)) } } }
-                td { (parts::ago(version.created_ms)) }
-                @if group.is_some() { td { .row { (decisions(visit, version)) } } }
+                td { (endpoint_links(&model::serving_endpoints(version))) }
+                @for name in &metrics { td { @if let Some(value) = values.get(name) { (display::format_metric(*value)) } } }
+                td { (parts::time_ago(version.created_ms)) }
+                @if group.is_some() { td { .row { (review_buttons(context, version)) } } }
             }
         }
     };
-    let of_group =
+
+    let group_columns =
         |names: &'static [&'static str]| names.iter().copied().filter(|_| group.is_some());
     let header =
-        ["Version"].into_iter().chain(of_group(&["Approval", "Aliases"])).chain(["Serving"]);
-    let header = header.chain(["Created"]).chain(of_group(&["Action"]));
+        ["Version"].into_iter().chain(group_columns(&["Approval", "Aliases"])).chain(["Serving"]);
+    let header = header.chain(["Created"]).chain(group_columns(&["Action"]));
     let mut header: Vec<&str> = header.collect();
-    let place = if group.is_some() { 4 } else { 2 };
-    header.splice(place..place, metrics.iter().map(String::as_str));
-    let older = Fields::default().with("filter", Some(&format!("name = '{name}'")));
+    let metrics_column = if group.is_some() { 4 } else { 2 };
+    header.splice(metrics_column..metrics_column, metrics.iter().map(String::as_str));
+
+    let all_versions_query =
+        FormFields::default().with("filter", Some(&format!("name = '{name}'")));
     Ok(card(
         "Versions",
         html! {
             (parts::table("Versions", header, rows))
-            @if page.cursor.is_some() { p { a href=(older.at("/records/model")) { "Show all" } } }
+            @if page.cursor.is_some() { p { a href=(all_versions_query.to_url("/records/model")) { "Show all" } } }
         },
     ))
 }
 
-fn link(kind: &str, id: &str) -> Markup {
-    html! { a href=(path_of(kind, id)) { (id) } }
+fn record_link(kind: &str, id: &str) -> Markup {
+    html! { a href=(record_path(kind, id)) { (id) } }
 }
 
-fn links(endpoints: &[&str]) -> Markup {
-    html! { @for (place, name) in endpoints.iter().enumerate() { @if place > 0 { ", " } (link(KIND_ENDPOINT, name)) } }
+fn endpoint_links(endpoints: &[&str]) -> Markup {
+    html! { @for (index, name) in endpoints.iter().enumerate() { @if index > 0 { ", " } (record_link(KIND_ENDPOINT, name)) } }
 }
 
-fn aliases(version: &Version, group: Option<&Group>) -> Markup {
-    let of = group.zip(model::id(version).version);
-    html! { @for alias in of.iter().flat_map(|(group, number)| group.status.aliases_of(*number)) { code { "@" (alias) } " " } }
+fn aliases(version: &VersionRecord, group: Option<&GroupRecord>) -> Markup {
+    let group_and_number = group.zip(model::id(version).version);
+    html! { @for alias in group_and_number.iter().flat_map(|(group, number)| group.status.aliases_of(*number)) { code { "@" (alias) } " " } }
 }
 
-/// In the colours of the states.
-fn badge(approval: Approval) -> Markup {
+/// Renders an approval status, reusing the colours of the run states.
+fn approval_badge(approval: Approval) -> Markup {
     let class = match approval {
         Approval::Pending => "state queued",
         Approval::Approved => "state succeeded",
@@ -214,20 +254,22 @@ fn badge(approval: Approval) -> Markup {
     html! { span class=(class) { (approval) } }
 }
 
-/// Links to the decisions that would change something.
-fn decisions(visit: &Visit, version: &Version) -> Markup {
-    if !visit.may(api::caller::Role::Approver, KIND_MODEL, &version.id) {
+/// Renders Approve and Reject buttons, omitting the one that is already in effect.
+fn review_buttons(context: &RequestContext, version: &VersionRecord) -> Markup {
+    if !context.has_role_for(api::caller::Role::Approver, KIND_MODEL, &version.id) {
         return html! {};
     }
-    let (path, approval) = (path_of(KIND_MODEL, &version.id), model::approval(version));
+
+    let path = record_path(KIND_MODEL, &version.id);
+    let approval = model::approval(version);
     html! {
         @if approval != Approval::Approved { a.button href={ (path) "/approve" } { "Approve" } }
         @if approval != Approval::Rejected { a.button href={ (path) "/reject" } { "Reject" } }
     }
 }
 
-/// A link to the rollback of an endpoint, if it has served another model or is trying one.
-pub(crate) fn rollback(visit: &Visit, endpoint: &EndpointRecord) -> Markup {
-    let can = !endpoint.status.earlier.is_empty() || endpoint.status.rollout().is_some();
-    html! { @if can && visit.may_change(KIND_ENDPOINT, &endpoint.id) { a.button href={ (path_of(KIND_ENDPOINT, &endpoint.id)) "/rollback" } { "Roll back" } } }
+/// Renders a rollback link, if the endpoint has served another model or is rolling one out.
+pub(crate) fn rollback_button(context: &RequestContext, endpoint: &EndpointRecord) -> Markup {
+    let can_roll_back = !endpoint.status.history.is_empty() || endpoint.status.rollout().is_some();
+    html! { @if can_roll_back && context.may_change(KIND_ENDPOINT, &endpoint.id) { a.button href={ (record_path(KIND_ENDPOINT, &endpoint.id)) "/rollback" } { "Roll back" } } }
 }

@@ -1,176 +1,182 @@
-//! The pages of monitors and analyses, and the readable report.
+//! The pages for model monitors, their analyses (individual checks) and their HTML reports.
 
 use std::collections::BTreeMap;
 
+use api::display;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::KIND_ENDPOINT;
-use api::shown;
 use api::spec::command::KIND_COMMAND;
 use axum::extract::Path;
 use axum::http::header;
 use axum::response::{Html, IntoResponse, Response};
-use client::Entry;
-use coordinator_core::kinds::alarm::{Alarm, State};
-use coordinator_core::kinds::analysis::{Analysis, Findings, Outcome, Violation};
-use coordinator_core::kinds::monitor::{Input, Monitor};
+use client::ListEntry;
+use coordinator_core::kinds::alarm::{Alarm, AlarmState};
+use coordinator_core::kinds::analysis::{Analysis, AnalysisOutcome, Findings, Violation};
+use coordinator_core::kinds::monitor::{Monitor, MonitorInput};
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
-use store::Tree;
+use store::FileTree;
 
-use crate::explained;
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, card, figure, path_of, segment};
-use crate::visit::{Fields, Visit};
+use crate::annotations;
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{self, card, encode_segment, record_path, stat_tile};
 
-const RUNS_CHARTED: u32 = 60;
-const RUNS_LISTED: usize = 15;
-const CHARTS_MAX: usize = 12;
-const REPORT_BYTES_MAX: u64 = 64 << 20;
-/// A user's container can write the report, so it runs nothing and loads nothing.
+const MAX_RUNS_CHARTED: u32 = 60;
+const MAX_RUNS_LISTED: usize = 15;
+const MAX_CHARTS: usize = 12;
+const MAX_REPORT_BYTES: u64 = 64 << 20;
+/// A report may come from a user's container, so it must not run scripts or load external
+/// resources.
 const REPORT_POLICY: &str =
     "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
 
-type Run = RecordOf<Analysis>;
+type AnalysisRecord = RecordOf<Analysis>;
 
-fn alarm(state: State) -> Markup {
-    crate::alarm::badge(&state.to_string())
+fn alarm_badge(state: AlarmState) -> Markup {
+    crate::alarm::state_badge(&state.to_string())
 }
 
-/// The class of the state whose colour an outcome has.
-fn tone(outcome: Option<Outcome>) -> &'static str {
+/// Returns the CSS class of the run state whose colour an outcome uses.
+fn outcome_class(outcome: Option<AnalysisOutcome>) -> &'static str {
     match outcome {
         None => "running",
-        Some(Outcome::Passed) => "succeeded",
-        Some(Outcome::Violations) => "failed",
-        Some(Outcome::Failed) => "queued",
-        Some(Outcome::NoData | Outcome::Described) => "stopped",
+        Some(AnalysisOutcome::Passed) => "succeeded",
+        Some(AnalysisOutcome::Violations) => "failed",
+        Some(AnalysisOutcome::Failed) => "queued",
+        Some(AnalysisOutcome::NoData | AnalysisOutcome::Described) => "stopped",
     }
 }
 
-fn outcome(outcome: Option<Outcome>) -> Markup {
-    html! { span class={ "state " (tone(outcome)) } { (outcome.map_or("running".into(), |it| it.to_string())) } }
+fn outcome_badge(outcome: Option<AnalysisOutcome>) -> Markup {
+    html! { span class={ "state " (outcome_class(outcome)) } { (outcome.map_or("running".into(), |it| it.to_string())) } }
 }
 
-fn time_of(run: &Run) -> u64 {
+fn run_time_ms(run: &AnalysisRecord) -> u64 {
     run.spec.window.as_ref().map_or(run.created_ms, |window| window.time_ms)
 }
 
-fn report_link(run: &Run, text: &str, is_button: bool) -> Markup {
+fn report_link(run: &AnalysisRecord, text: &str, is_button: bool) -> Markup {
     let has_report = run.status.findings.as_ref().is_some_and(|it| it.report.is_some());
-    html! { @if has_report { a.button[is_button] href={ "/reports/" (segment(&run.id)) } { (text) } } }
+    html! { @if has_report { a.button[is_button] href={ "/reports/" (encode_segment(&run.id)) } { (text) } } }
 }
 
-fn checks(title: &str, all: &[Violation]) -> Markup {
+fn checks_table(title: &str, failed_checks: &[Violation]) -> Markup {
     let rows = html! {
-        @for it in all {
-            tr { th scope="row" { (parts::clipped(&it.name, 60)) } td { code { (it.check) } } td.prose { (it.description) } }
+        @for violation in failed_checks {
+            tr { th scope="row" { (parts::render_truncated(&violation.name, 60)) } td { code { (violation.check) } } td.prose { (violation.description) } }
         }
     };
     parts::table(title, ["Of", "Check", "What was found"], rows)
 }
 
-fn violations(found: &Findings) -> Markup {
-    let more = found.count.saturating_sub(found.violations.len() as u64);
+fn violations_table(findings: &Findings) -> Markup {
+    let omitted_count = findings.violation_count.saturating_sub(findings.violations.len() as u64);
     html! {
-        (checks("Violations", &found.violations))
-        @if more > 0 { p.muted { "The report has " (more) " more." } }
+        (checks_table("Violations", &findings.violations))
+        @if omitted_count > 0 { p.muted { "The report has " (omitted_count) " more." } }
     }
 }
 
-/// The figure beside the verdict that says what it leaves out.
-fn untested(found: &Findings) -> Markup {
-    let columns = found.untested.len() + found.more_untested;
-    html! { @if columns > 0 { (figure("Not tested", columns, &shown::clip(&found.untested_names(), 80))) } }
+/// Renders the number of columns that the verdict does not cover.
+fn untested_figure(findings: &Findings) -> Markup {
+    let columns = findings.untested.len() + findings.more_untested;
+    html! { @if columns > 0 { (stat_tile("Not tested", columns, &display::truncate(&findings.untested_names(), 80))) } }
 }
 
-/// What has changed without an alarm, and what could change unseen.
-fn reservations(found: &Findings) -> Markup {
+/// Renders the changes that raised no alarm, and the columns that were not tested.
+fn caveat_cards(findings: &Findings) -> Markup {
     let rows = html! {
-        @for it in &found.untested {
-            tr { th scope="row" { (parts::clipped(&it.name, 60)) } td.prose { (parts::sentence(&it.reason)) } }
+        @for column in &findings.untested {
+            tr { th scope="row" { (parts::render_truncated(&column.name, 60)) } td.prose { (parts::render_message(&column.reason)) } }
         }
     };
     html! {
-        @if !found.warnings.is_empty() { (card("Changed without an alarm", checks("Warnings", &found.warnings))) }
-        @if !found.untested.is_empty() {
+        @if !findings.warnings.is_empty() { (card("Changed without an alarm", checks_table("Warnings", &findings.warnings))) }
+        @if !findings.untested.is_empty() {
             (card("Not tested", html! {
                 (parts::table("Not tested", ["Column", "Why"], rows))
-                @if found.more_untested > 0 { p.muted { "The report has " (found.more_untested) " more." } }
+                @if findings.more_untested > 0 { p.muted { "The report has " (findings.more_untested) " more." } }
             }))
         }
     }
 }
 
-pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_monitor_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Monitor> { id, spec, status, .. } = entry.record()?;
-    let query = Query::newest(Analysis::NAME, "monitor", id.as_str(), RUNS_CHARTED);
-    let found = visit.client.query::<Run>(&query).await?;
-    let mut runs = Vec::from_iter(found.records.into_iter().map(|it| it.record));
-    let waits = explained::waits(visit).await;
+    let query = Query::newest(Analysis::NAME, "monitor", id.as_str(), MAX_RUNS_CHARTED);
+    let response = context.client.query::<AnalysisRecord>(&query).await?;
+    let mut runs = Vec::from_iter(response.records.into_iter().map(|it| it.record));
+    let wait_reasons = annotations::wait_reasons(context).await;
     for run in &mut runs {
-        run.status.reason = waits.reason(Analysis::NAME, &run.id, &run.status.reason);
+        run.status.reason =
+            wait_reasons.display_reason(Analysis::NAME, &run.id, &run.status.reason);
     }
-    // What was found with an earlier baseline is history.
-    let present = runs.iter().filter(|it| it.created_ms >= status.baseline_ms);
-    let mut checked = present.filter_map(|run| Some((run, run.status.findings.as_ref()?)));
-    let checked = checked.find(|(_, found)| found.outcome.is_verdict());
-    let watched = match &spec.input {
-        Input::Endpoint(name) => {
-            html! { a href=(path_of(KIND_ENDPOINT, name.as_str())) { (name) } }
+
+    // Findings against an earlier baseline no longer apply.
+    let current_runs = runs.iter().filter(|it| it.created_ms >= status.baseline_ms);
+    let mut runs_with_findings =
+        current_runs.filter_map(|run| Some((run, run.status.findings.as_ref()?)));
+    let latest_verdict = runs_with_findings.find(|(_, findings)| findings.outcome.is_verdict());
+
+    let input_link = match &spec.input {
+        MonitorInput::Endpoint(name) => {
+            html! { a href=(record_path(KIND_ENDPOINT, name.as_str())) { (name) } }
         }
-        Input::Batches(uri) => html! { "the batches in " code { (uri) } },
+        MonitorInput::Batches(uri) => html! { "the batches in " code { (uri) } },
     };
     let alert = spec.alert;
     let mut facts = vec![
-        ("Watches", html! { "the " (spec.subject.name()) " of " (watched) }),
-        ("When", html! { (spec.when()) }),
+        ("Watches", html! { "the " (spec.subject.name()) " of " (input_link) }),
+        ("When", html! { (spec.describe_schedule()) }),
         (
             "Window",
             html! { @match spec.offsets { Some(it) => { "from " (it.start) " to " (it.end) " before each run" }, None => "what is new since the last run" } },
         ),
         (
             "Alarm",
-            html! { a href=(path_of(Alarm::NAME, &id)) { (id) } ", for violations in " (alert.violations) " of the last " (api::count(alert.of_last, "run")) },
+            html! { a href=(record_path(Alarm::NAME, &id)) { (id) } ", for violations in " (alert.violations) " of the last " (api::format_count(alert.of_last, "run")) },
         ),
     ];
-    facts.extend(
-        spec.on_violation.iter().map(|run| {
-            ("Then starts", html! { a href=(path_of("trigger", &id)) { (run.name()) } })
-        }),
-    );
-    facts.extend(
-        status
-            .baseline
-            .iter()
-            .map(|(of, _)| ("Baseline", html! { a href=(path_of(Analysis::NAME, of)) { (of) } })),
-    );
+    facts.extend(spec.on_violation.iter().map(|run| {
+        ("Then starts", html! { a href=(record_path("trigger", &id)) { (run.name()) } })
+    }));
+    facts.extend(status.baseline.iter().map(|(baseline_id, _)| {
+        ("Baseline", html! { a href=(record_path(Analysis::NAME, baseline_id)) { (baseline_id) } })
+    }));
     facts.extend(spec.labels.iter().map(|uri| ("Labels", html! { code { (uri) } })));
-    let last = status.last.as_ref();
-    let all = Fields::default().with("filter", Some(&format!("monitor = '{id}'")));
+
+    let last_run = status.last_run.as_ref();
+    let all_runs_query = FormFields::default().with("filter", Some(&format!("monitor = '{id}'")));
     page.body = html! {
         .figures {
-            (figure("Alarm", alarm(status.alarm), &status.drifting))
-            (figure("Last run", html! { @if let Some(last) = last { (outcome(Some(last.outcome))) } @else { "none" } },
-                &last.map(|it| shown::ago(it.ended_ms)).unwrap_or_default()))
-            @if let Some((_, found)) = checked { (untested(found)) }
-            (figure("Runs", status.runs, &spec.when()))
+            (stat_tile("Alarm", alarm_badge(status.alarm), &status.drifting_columns))
+            (stat_tile("Last run", html! { @if let Some(last) = last_run { (outcome_badge(Some(last.outcome))) } @else { "none" } },
+                &last_run.map(|it| display::format_ago(it.ended_ms)).unwrap_or_default()))
+            @if let Some((_, findings)) = latest_verdict { (untested_figure(findings)) }
+            (stat_tile("Runs", status.runs, &spec.describe_schedule()))
         }
-        @if let Some((run, found)) = checked.filter(|(_, found)| !found.violations.is_empty()) {
-            (card(&format!("Violations of {}", shown::ago(time_of(run))), violations(found)))
+        @if let Some((run, findings)) = latest_verdict.filter(|(_, findings)| !findings.violations.is_empty()) {
+            (card(&format!("Violations of {}", display::format_ago(run_time_ms(run))), violations_table(findings)))
         }
-        @if let Some((_, found)) = checked { (reservations(found)) }
+        @if let Some((_, findings)) = latest_verdict { (caveat_cards(findings)) }
         @if !runs.is_empty() {
-            (card("History", html! { (strip(&runs)) (charts(&runs)) }))
+            (card("History", html! { (outcome_strip(&runs)) (trend_charts(&runs)) }))
             (card("Runs", html! {
-                (table(&runs[..runs.len().min(RUNS_LISTED)]))
-                @if runs.len() > RUNS_LISTED { p { a href=(all.at("/records/analysis")) { "Show all" } } }
+                (runs_table(&runs[..runs.len().min(MAX_RUNS_LISTED)]))
+                @if runs.len() > MAX_RUNS_LISTED { p { a href=(all_runs_query.to_url("/records/analysis")) { "Show all" } } }
             }))
         }
-        (card("What it does", parts::facts(facts)))
+        (card("What it does", parts::definition_list(facts)))
     };
+
     page.actions = html! {
-        @if let Some((run, _)) = checked { (report_link(run, "Report", true)) }
-        @if visit.may_change(Monitor::NAME, &id) { a.button.primary href={ (path_of(Monitor::NAME, &id)) "/run" } { "Run now" } }
+        @if let Some((run, _)) = latest_verdict { (report_link(run, "Report", true)) }
+        @if context.may_change(Monitor::NAME, &id) { a.button.primary href={ (record_path(Monitor::NAME, &id)) "/run" } { "Run now" } }
         (page.actions)
     };
     page.assets.push("monitor.css");
@@ -178,74 +184,80 @@ pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
     Ok(())
 }
 
-fn table(runs: &[Run]) -> Markup {
+fn runs_table(runs: &[AnalysisRecord]) -> Markup {
     let rows = html! {
         @for run in runs {
             tr id={ "analysis-" (run.id) } {
-                th scope="row" { a href=(path_of(Analysis::NAME, &run.id)) { (run.id) } }
-                td { (parts::ago(time_of(run))) }
-                td { (outcome(run.status.outcome())) }
+                th scope="row" { a href=(record_path(Analysis::NAME, &run.id)) { (run.id) } }
+                td { (parts::time_ago(run_time_ms(run))) }
+                td { (outcome_badge(run.status.outcome())) }
                 td { (report_link(run, "Report", false)) }
-                td.prose { (parts::sentence(&shown::clip(&run.status.reason, 200))) }
+                td.prose { (parts::render_message(&display::truncate(&run.status.reason, 200))) }
             }
         }
     };
     parts::table("Runs", ["Analysis", "Time", "Outcome", "Report", "Result"], rows)
 }
 
-/// One mark for each run, the oldest first.
-fn strip(runs: &[Run]) -> Markup {
+/// Renders one coloured marker per run, oldest first.
+fn outcome_strip(runs: &[AnalysisRecord]) -> Markup {
     html! {
         ol.strip aria-label="The outcomes, the oldest first" {
             @for run in runs.iter().rev() {
-                @let text = format!("{}: {}", parts::timestamp(time_of(run)).strftime("%F %R UTC"), shown::clip(&run.status.reason, 200));
-                li { a class={ "state " (tone(run.status.outcome())) } href=(path_of(Analysis::NAME, &run.id)) title=(text) aria-label=(text) {} }
+                @let text = format!("{}: {}", parts::timestamp(run_time_ms(run)).strftime("%F %R UTC"), display::truncate(&run.status.reason, 200));
+                li { a class={ "state " (outcome_class(run.status.outcome())) } href=(record_path(Analysis::NAME, &run.id)) title=(text) aria-label=(text) {} }
             }
         }
     }
 }
 
-/// The numbers over time. Those that have had a violation come first.
-fn charts(runs: &[Run]) -> Markup {
+/// Renders each metric over time, starting with those that have had a violation.
+fn trend_charts(runs: &[AnalysisRecord]) -> Markup {
     let mut curves = BTreeMap::<&str, Vec<(usize, f64, bool)>>::new();
-    for (place, run) in runs.iter().rev().enumerate() {
-        let Some(found) = &run.status.findings else { continue };
-        for (name, value) in &found.metrics {
-            let is_of = |it: &str| {
-                name == it || name.strip_suffix(it).is_some_and(|start| start.ends_with('_'))
+    for (run_index, run) in runs.iter().rev().enumerate() {
+        let Some(findings) = &run.status.findings else { continue };
+        for (name, value) in &findings.metrics {
+            let is_about_column = |column: &str| {
+                name == column
+                    || name.strip_suffix(column).is_some_and(|start| start.ends_with('_'))
             };
-            let is_violated = found.violations.iter().any(|it| is_of(&it.name));
-            curves.entry(name).or_default().push((place, *value, is_violated));
+            let is_violated = findings.violations.iter().any(|it| is_about_column(&it.name));
+            curves.entry(name).or_default().push((run_index, *value, is_violated));
         }
     }
-    // The other statistics of columns are in the reports.
+
+    // If there are drift metrics, chart only those. Other column statistics are in the reports.
     if curves.keys().any(|name| name.contains("drift")) {
         curves.retain(|name, _| name.contains("drift"));
     }
     let mut curves = Vec::from_iter(curves);
     curves.sort_by_key(|(_, points)| !points.iter().any(|point| point.2));
+
     html! {
-        .trends { @for (name, points) in curves.iter().take(CHARTS_MAX) { (chart(name, points, runs.len())) } }
-        @if curves.len() > CHARTS_MAX { p.muted { "The reports have " (curves.len() - CHARTS_MAX) " more." } }
+        .trends { @for (name, points) in curves.iter().take(MAX_CHARTS) { (sparkline(name, points, runs.len())) } }
+        @if curves.len() > MAX_CHARTS { p.muted { "The reports have " (curves.len() - MAX_CHARTS) " more." } }
     }
 }
 
-fn chart(name: &str, points: &[(usize, f64, bool)], runs: usize) -> Markup {
+fn sparkline(name: &str, points: &[(usize, f64, bool)], run_count: usize) -> Markup {
     let (low, high) =
         points.iter().fold((0_f64, 0_f64), |(low, high), it| (low.min(it.1), high.max(it.1)));
-    let x = |place: usize| 6.0 + 228.0 * (place as f64 + 0.5) / runs as f64;
+    let x = |run_index: usize| 6.0 + 228.0 * (run_index as f64 + 0.5) / run_count as f64;
     let y = |value: f64| 58.0 - 52.0 * (value - low) / (high - low).max(f64::MIN_POSITIVE);
-    let line = points.iter().map(|(place, value, _)| format!("{:.1},{:.1} ", x(*place), y(*value)));
-    let last = points.last().map(|it| shown::metric(it.1)).unwrap_or_default();
+    let line = points
+        .iter()
+        .map(|(run_index, value, _)| format!("{:.1},{:.1} ", x(*run_index), y(*value)));
+    let last_value = points.last().map(|it| display::format_metric(it.1)).unwrap_or_default();
+
     html! {
         figure {
-            figcaption { span { (parts::clipped(name.trim_start_matches("feature_baseline_"), 32)) } strong { (last) } }
-            svg viewBox="0 0 240 64" role="img" aria-label={ (name) " between " (shown::metric(low)) " and " (shown::metric(high)) } {
+            figcaption { span { (parts::render_truncated(name.trim_start_matches("feature_baseline_"), 32)) } strong { (last_value) } }
+            svg viewBox="0 0 240 64" role="img" aria-label={ (name) " between " (display::format_metric(low)) " and " (display::format_metric(high)) } {
                 line x1="0" x2="240" y1=(y(0.0)) y2=(y(0.0)) {}
                 polyline points=(line.collect::<String>()) {}
-                @for (place, value, is_violated) in points {
-                    circle.violated[*is_violated] cx=(format!("{:.1}", x(*place))) cy=(format!("{:.1}", y(*value))) r=(if *is_violated { 3 } else { 2 }) {
-                        title { (shown::metric(*value)) }
+                @for (run_index, value, is_violated) in points {
+                    circle.violated[*is_violated] cx=(format!("{:.1}", x(*run_index))) cy=(format!("{:.1}", y(*value))) r=(if *is_violated { 3 } else { 2 }) {
+                        title { (display::format_metric(*value)) }
                     }
                 }
             }
@@ -253,86 +265,99 @@ fn chart(name: &str, points: &[(usize, f64, bool)], runs: usize) -> Markup {
     }
 }
 
-pub(crate) async fn analysis(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let run: Run = entry.record()?;
-    let (spec, status) = (&run.spec, &run.status);
-    let mut places =
+pub(crate) async fn fill_analysis_page(
+    _: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
+    let run: AnalysisRecord = entry.record()?;
+    let spec = &run.spec;
+    let status = &run.status;
+    let mut facts =
         Vec::from_iter(spec.output.iter().map(|uri| ("Results", html! { code { (uri) } })));
-    places.extend(spec.window.iter().map(|it| {
-        let [start, end] = [it.start_ms, it.end_ms].map(|time| parts::timestamp(time).strftime("%F %T").to_string());
-        ("Window", html! { (start) " to " (end) " UTC" @if let Some(files) = status.files { ", " (api::count(files, "file")) } })
+    facts.extend(spec.window.iter().map(|window| {
+        let [start, end] = [window.start_ms, window.end_ms].map(|time| parts::timestamp(time).strftime("%F %T").to_string());
+        ("Window", html! { (start) " to " (end) " UTC" @if let Some(files) = status.files { ", " (api::format_count(files, "file")) } })
     }));
-    places.extend(
-        spec.model.iter().map(|id| ("Model", html! { a href=(path_of("model", id)) { (id) } })),
+    facts.extend(
+        spec.model.iter().map(|id| ("Model", html! { a href=(record_path("model", id)) { (id) } })),
     );
+
     page.body = html! {
-        @if let Some(found) = &status.findings {
+        @if let Some(findings) = &status.findings {
             .figures {
-                (figure("Outcome", outcome(status.outcome()), &found.names()))
-                @if let Some(rows) = found.rows { (figure("Rows", rows, &format!("{} could not be read", found.unreadable))) }
-                @if found.outcome.is_verdict() { (figure("Violations", found.count, "")) }
-                (untested(found))
+                (stat_tile("Outcome", outcome_badge(status.outcome()), &findings.violation_names()))
+                @if let Some(rows) = findings.rows { (stat_tile("Rows", rows, &format!("{} could not be read", findings.unreadable_rows))) }
+                @if findings.outcome.is_verdict() { (stat_tile("Violations", findings.violation_count, "")) }
+                (untested_figure(findings))
             }
-            @for note in &found.notes { p.notice { (parts::sentence(note)) } }
-            @if !found.violations.is_empty() { (card("Violations", violations(found))) }
-            (reservations(found))
-            @if !found.metrics.is_empty() {
-                details.card open[found.metrics.len() <= 40] {
+            @for note in &findings.notes { p.notice { (parts::render_message(note)) } }
+            @if !findings.violations.is_empty() { (card("Violations", violations_table(findings))) }
+            (caveat_cards(findings))
+            @if !findings.metrics.is_empty() {
+                details.card open[findings.metrics.len() <= 40] {
                     summary { "Numbers" }
-                    (parts::facts(found.metrics.iter().map(|(name, value)| (name, shown::metric(*value)))))
+                    (parts::definition_list(findings.metrics.iter().map(|(name, value)| (name, display::format_metric(*value)))))
                 }
             }
         }
-        @if !places.is_empty() { (card("Files", parts::facts(places))) }
+        @if !facts.is_empty() { (card("Files", parts::definition_list(facts))) }
     };
+
     page.actions = html! {
         (report_link(&run, "Report", true))
-        @if let Some(command) = &status.command { a.button href=(path_of(KIND_COMMAND, command.as_str())) { "Processes" } }
+        @if let Some(command) = &status.command { a.button href=(record_path(KIND_COMMAND, command.as_str())) { "Processes" } }
         (page.actions)
     };
     Ok(())
 }
 
-/// The monitors of an endpoint, for its page.
-pub(crate) async fn of_endpoint(visit: &Visit, endpoint: &str) -> Result<Markup> {
+/// Renders an endpoint's monitors, for the endpoint page.
+pub(crate) async fn endpoint_monitors(context: &RequestContext, endpoint: &str) -> Result<Markup> {
     let filter = vec![Condition::new("endpoint", Operator::Equal, endpoint)];
     let query = Query { kinds: vec![Monitor::NAME.into()], filter, ..Query::default() };
-    let all = visit.client.query::<RecordOf<Monitor>>(&query).await?.records;
-    let waits =
-        if all.is_empty() { client::Waits::default() } else { explained::waits(visit).await };
+    let monitors = context.client.query::<RecordOf<Monitor>>(&query).await?.records;
+    let wait_reasons = if monitors.is_empty() {
+        client::WaitReasons::default()
+    } else {
+        annotations::wait_reasons(context).await
+    };
+
     let rows = html! {
-        @for RecordOf::<Monitor> { id, spec, status, .. } in all.iter().map(|it| &it.record) {
+        @for RecordOf::<Monitor> { id, spec, status, .. } in monitors.iter().map(|it| &it.record) {
             tr {
-                th scope="row" { a href=(path_of(Monitor::NAME, id)) { (id) } }
+                th scope="row" { a href=(record_path(Monitor::NAME, id)) { (id) } }
                 td { (spec.subject.name()) }
-                td { (alarm(status.alarm)) }
-                td.prose { (parts::sentence(&shown::clip(&waits.reason(Monitor::NAME, id, &status.reason), 300))) }
+                td { (alarm_badge(status.alarm)) }
+                td.prose { (parts::render_message(&display::truncate(&wait_reasons.display_reason(Monitor::NAME, id, &status.reason), 300))) }
             }
         }
     };
     Ok(
-        html! { @if !all.is_empty() { (card("Monitors", parts::table("Monitors", ["Name", "Watches", "Alarm", "State"], rows))) } },
+        html! { @if !monitors.is_empty() { (card("Monitors", parts::table("Monitors", ["Name", "Watches", "Alarm", "State"], rows))) } },
     )
 }
 
-/// The page that the program of an analysis has written.
-pub(crate) async fn report(visit: Visit, Path(id): Path<String>) -> Result<Response> {
-    let status = visit.client.record::<Analysis>(&id).await?.status;
-    let missing = || Problem::missing(format!("the analysis `{id:.80}` has no report"));
+/// Serves the HTML report that an analysis wrote.
+pub(crate) async fn report(context: RequestContext, Path(id): Path<String>) -> Result<Response> {
+    let status = context.client.record::<Analysis>(&id).await?.status;
+    let not_found_error = || PageError::not_found(format!("the analysis `{id:.80}` has no report"));
     let (path, command) =
-        status.findings.and_then(|it| it.report).zip(status.command).ok_or_else(missing)?;
-    saved_page(&visit, &command, &path).await?.ok_or_else(missing)
+        status.findings.and_then(|it| it.report).zip(status.command).ok_or_else(not_found_error)?;
+    serve_saved_html(&context, &command, &path).await?.ok_or_else(not_found_error)
 }
 
-/// A page among the files that a command has saved, in a sandbox.
-pub(crate) async fn saved_page(
-    visit: &Visit,
+/// Serves an HTML file that a command saved, in a CSP sandbox.
+pub(crate) async fn serve_saved_html(
+    context: &RequestContext,
     command: &api::Name,
     path: &str,
 ) -> Result<Option<Response>> {
-    let store = &visit.options.store;
-    let saved = Tree::of_saved(store, command).await?;
-    let Some((_, file)) = saved.files().find(|(known, _)| *known == path) else { return Ok(None) };
-    let page = store.get_bounded(&file.key, REPORT_BYTES_MAX).await?;
+    let store = &context.options.store;
+    let saved_tree = FileTree::load_saved(store, command).await?;
+    let Some((_, file)) = saved_tree.files().find(|(file_path, _)| *file_path == path) else {
+        return Ok(None);
+    };
+    let page = store.get_bounded(&file.key, MAX_REPORT_BYTES).await?;
     Ok(Some(([(header::CONTENT_SECURITY_POLICY, REPORT_POLICY)], Html(page)).into_response()))
 }

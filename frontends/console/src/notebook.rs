@@ -1,41 +1,43 @@
-//! The form for a new notebook, and the pictures of one: the way to its JupyterLab, its start script and its log.
+//! The form for creating a notebook, and the notebook page with its JupyterLab link, start script
+//! and log.
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::records::Phase;
 use api::resources::TaskResources;
 use axum::body::Bytes;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::notebook::{Notebook, NotebookSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::html;
 
+use crate::context::{FormFields, RequestContext};
 use crate::logs;
-use crate::page::{Page, Problem, Result, field};
-use crate::parts::{self, card, path_of};
-use crate::visit::{Fields, Visit};
+use crate::page::{Page, PageError, Result, parse_field};
+use crate::parts::{self, card, record_path};
 
-const LIST: &str = "/records/notebook";
+const LIST_PATH: &str = "/records/notebook";
 
-pub(crate) async fn ask_new(_: Visit) -> Page {
-    new_page(&Fields::default(), None)
+pub(crate) async fn show_new_form(_: RequestContext) -> Page {
+    new_page(&FormFields::default(), None)
 }
 
-fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
+fn new_page(form: &FormFields, error: Option<&str>) -> Page {
     let settings = [
         ("cpus", "number", "Processor cores", "no limit"),
         ("memory", "text", "Memory, such as 8GiB", "no limit"),
         ("gpus", "number", "GPUs", "0"),
         ("idle", "text", "Stop after this time without activity; 0s never stops it", "1h"),
     ];
+
     let body = html! {
         form.card.narrow method="post" {
-            @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
-            (parts::once())
+            @if let Some(error) = error { (parts::error_notice(error)) }
+            (parts::idempotency_field())
             p { "A notebook is JupyterLab on a worker. Its files are kept when it stops." }
             label { "Name" input name="name" required value=[form.get("name")]; }
-            @for (name, kind, label, default) in settings {
-                label { (label) input name=(name) type=(kind) step=[(name == "cpus").then_some("any")] placeholder=(default) value=[form.get(name)]; }
+            @for (name, input_type, label, default) in settings {
+                label { (label) input name=(name) type=(input_type) step=[(name == "cpus").then_some("any")] placeholder=(default) value=[form.get(name)]; }
             }
             details open[form.get("script").is_some()] {
                 summary { "Start script" }
@@ -43,57 +45,68 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
                     textarea name="script" rows="8" spellcheck="false" { (form.get("script").unwrap_or_default()) }
                 }
             }
-            p.row { button.primary { "Create" } a.button href=(LIST) { "Cancel" } }
+            p.row { button.primary { "Create" } a.button href=(LIST_PATH) { "Cancel" } }
         }
     };
-    Page::new("New notebook", body).placed(LIST, ["notebook", "--help"])
+    Page::new("New notebook", body).with_section_and_command(LIST_PATH, ["notebook", "--help"])
 }
 
-pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {
-    let form = Fields::parse(&form);
-    let created = async {
-        let name = field(&form, "name")?.ok_or_else(|| Problem::invalid("expected a name"))?;
+pub(crate) async fn create(context: RequestContext, form: Bytes) -> Response {
+    let form = FormFields::parse(&form);
+    let creation = async {
+        let name =
+            parse_field(&form, "name")?.ok_or_else(|| PageError::invalid("expected a name"))?;
         let spec = NotebookSpec {
             resources: TaskResources {
-                cpus: field(&form, "cpus")?,
-                memory: field(&form, "memory")?,
-                gpus: field(&form, "gpus")?.unwrap_or(0),
+                cpus: parse_field(&form, "cpus")?,
+                memory: parse_field(&form, "memory")?,
+                gpus: parse_field(&form, "gpus")?.unwrap_or(0),
             },
-            idle: field(&form, "idle")?,
+            idle: parse_field(&form, "idle")?,
             start_script: form.get("script").map(|text| text.replace("\r\n", "\n")),
             ..NotebookSpec::default()
         };
-        let client = visit.once(&form, "create");
-        let applied = client.apply::<Notebook>(name, &spec, Default::default(), Expected::Absent);
-        Ok::<_, Problem>(applied.await?.id)
+
+        let client = context.idempotent_client(&form, "create");
+        let request =
+            client.apply::<Notebook>(name, &spec, Default::default(), Precondition::Absent);
+        Ok::<_, PageError>(request.await?.id)
     };
-    match created.await {
-        Ok(id) => Redirect::to(&path_of(Notebook::NAME, &id)).into_response(),
-        Err(Problem { status, message }) => {
+
+    match creation.await {
+        Ok(id) => Redirect::to(&record_path(Notebook::NAME, &id)).into_response(),
+        Err(PageError { status, message }) => {
             Page { status, ..new_page(&form, Some(&message)) }.into_response()
         }
     }
 }
 
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Notebook> { spec, status, id, .. } = entry.record()?;
     let can_open = matches!(status.phase, Phase::Queued | Phase::Starting | Phase::Running);
     page.actions = html! {
-        @if can_open && visit.may_change(Notebook::NAME, &id) { a.button.primary href={ "/apps/" (id) } target="_blank" rel="noopener" { "Open JupyterLab" } }
+        @if can_open && context.may_change(Notebook::NAME, &id) { a.button.primary href={ "/apps/" (id) } target="_blank" rel="noopener" { "Open JupyterLab" } }
         (page.actions)
     };
-    let idle =
-        spec.idle().map_or("never".to_owned(), |time| format!("after {time} without activity"));
+
+    let idle_policy = spec
+        .idle_timeout()
+        .map_or("never".to_owned(), |time| format!("after {time} without activity"));
     let files = html! { "kept when it stops; " code { "cluster download " (id) } " copies them" };
     page.body = html! {
-        (card("Notebook", parts::facts([("Stops by itself", html! { (idle) }), ("Files", files)])))
+        (card("Notebook", parts::definition_list([("Stops by itself", html! { (idle_policy) }), ("Files", files)])))
         @if let Some(script) = &spec.start_script {
             details.card { summary { "Start script" } pre tabindex="0" { code { (script) } } }
         }
     };
+
     let Some(command) = &status.command else { return Ok(()) };
-    let Some(of) = logs::status_of(visit, command).await? else { return Ok(()) };
-    logs::viewer(visit, command.as_str(), &of, page)?;
+    let Some(command_status) = logs::command_status(context, command).await? else { return Ok(()) };
+    logs::add_viewer(context, command.as_str(), &command_status, page)?;
     page.command = vec!["notebook".to_owned(), id];
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! The result of `cluster run NOTEBOOK.ipynb`.
+//! Serves the rendered output of `cluster run NOTEBOOK.ipynb`.
 
-use api::Spec;
+use api::WorkloadSpec;
 use api::records::KIND_WORKLOAD;
 use axum::extract::Path;
 use axum::response::Response;
@@ -8,35 +8,40 @@ use coordinator_core::kinds::run::Run;
 use maud::{Markup, html};
 use store::SAVED_OUTPUT;
 
-use crate::page::{Problem, Result};
-use crate::parts::segment;
-use crate::visit::Visit;
+use crate::context::RequestContext;
+use crate::page::{PageError, Result};
+use crate::parts::encode_segment;
 
-/// The path of the page among the files that a command saves, if it runs a notebook.
-fn page_of(spec: &Spec) -> Option<String> {
-    let Spec::Command(command) = spec else { return None };
+/// Returns the path of the rendered HTML among a command's saved files, if the command runs a
+/// notebook.
+fn rendered_notebook_path(spec: &WorkloadSpec) -> Option<String> {
+    let WorkloadSpec::Command(command) = spec else { return None };
     let stem = command.notebook()?.rsplit('/').next()?.strip_suffix(".ipynb")?;
     Some(format!("{SAVED_OUTPUT}/{stem}.html"))
 }
 
-/// The link on the page of a run.
+/// Renders the link to the notebook on a run's page.
 pub(crate) fn button(run: &Run) -> Markup {
-    let has_one = run.workload.as_ref().is_some_and(|(spec, _)| page_of(spec).is_some());
+    let runs_notebook =
+        run.workload.as_ref().is_some_and(|(spec, _)| rendered_notebook_path(spec).is_some());
     html! {
-        @if has_one && run.phase.is_terminal() {
-            a.button.primary href={ "/notebook-runs/" (segment(&run.id)) } { "Read the notebook" }
+        @if runs_notebook && run.phase.is_terminal() {
+            a.button.primary href={ "/notebook-runs/" (encode_segment(&run.id)) } { "Read the notebook" }
         }
     }
 }
 
-pub(crate) async fn show(visit: Visit, Path(id): Path<String>) -> Result<Response> {
-    let found = visit.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?;
-    let missing = || {
-        Problem::missing(format!(
+pub(crate) async fn show(context: RequestContext, Path(id): Path<String>) -> Result<Response> {
+    let workload = context.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?;
+    let not_found_error = || {
+        PageError::not_found(format!(
             "`{}` has left no page of a notebook; its log says why, and its artifacts have the cells that have run",
-            found.id
+            workload.id
         ))
     };
-    let path = page_of(&found.spec).ok_or_else(missing)?;
-    crate::monitor::saved_page(&visit, &found.id, &path).await?.ok_or_else(missing)
+
+    let path = rendered_notebook_path(&workload.spec).ok_or_else(not_found_error)?;
+    crate::monitor::serve_saved_html(&context, &workload.id, &path)
+        .await?
+        .ok_or_else(not_found_error)
 }

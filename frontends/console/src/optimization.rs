@@ -1,64 +1,76 @@
-//! The picture of an optimisation: the model before and after, and the log of its command.
+//! The page for a model optimisation: metrics before and after, and the log of the process that ran
+//! it.
 
+use api::display;
 use api::records::KIND_MODEL;
-use api::shown;
 use api::spec::command::KIND_COMMAND;
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::optimization::{Optimization, OptimizationSpec, OptimizationStatus};
 use maud::{Markup, html};
 
+use crate::context::RequestContext;
 use crate::logs;
 use crate::page::{Page, Result};
-use crate::parts::{self, card, path_of};
-use crate::visit::Visit;
+use crate::parts::{self, card, record_path};
 
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Optimization> { spec, status, .. } = entry.record()?;
     page.body = html! {
         @if !status.metrics.is_empty() {
-            (figures(&spec, &status))
-            (card("Before and after", bars(&status)))
+            (render_summary(&spec, &status))
+            (card("Before and after", render_comparison(&status)))
         }
-        (card("Models", places(&spec, &status)))
+        (card("Models", render_model_locations(&spec, &status)))
     };
+
     let Some(command) = &status.command else { return Ok(()) };
-    let of = logs::status_of(visit, command).await?.unwrap_or_default();
-    let link = html! { a.button href=(path_of(KIND_COMMAND, command.as_str())) { "Process" } };
+    let command_status = logs::command_status(context, command).await?.unwrap_or_default();
+    let link = html! { a.button href=(record_path(KIND_COMMAND, command.as_str())) { "Process" } };
     page.actions = html! { (link) (page.actions) };
-    let own = page.command.clone();
-    logs::viewer(visit, command.as_str(), &of, page)?;
-    page.command = own;
+
+    let page_command = page.command.clone();
+    logs::add_viewer(context, command.as_str(), &command_status, page)?;
+    page.command = page_command;
     Ok(())
 }
 
-fn figures(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
-    let (found, asked) = (|name: &str| status.metrics.get(name).copied(), spec.demands);
-    let percent = |share: Option<f64>| format!("{} %", (1e3 * share.unwrap_or(0.0)).floor() / 10.0);
-    let speed = format!("at least {} is needed", asked.speedup.unwrap_or(0.0));
-    let rows = found("rows").unwrap_or(0.0);
-    let same = format!("of {rows}; at least {} is needed", percent(asked.agreement));
-    let tolerance = format!("of the range; the tolerance is {}", asked.tolerance.unwrap_or(0.0));
+fn render_summary(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
+    let metric = |name: &str| status.metrics.get(name).copied();
+    let requirements = spec.criteria;
+    let percent =
+        |fraction: Option<f64>| format!("{} %", (1e3 * fraction.unwrap_or(0.0)).floor() / 10.0);
+    let speed_note = format!("at least {} is needed", requirements.speedup.unwrap_or(0.0));
+    let rows = metric("rows").unwrap_or(0.0);
+    let agreement_note =
+        format!("of {rows}; at least {} is needed", percent(requirements.agreement));
+    let tolerance_note =
+        format!("of the range; the tolerance is {}", requirements.tolerance.unwrap_or(0.0));
+
     html! {
         .figures {
-            @if let Some(it) = found("speedup") { (parts::figure("Speed", format!("{it:.1} ×"), &speed)) }
-            (parts::figure("Same answers", percent(found("agreement")), &same))
-            @if let Some(it) = found("difference") { (parts::figure("Largest difference", format!("{it:.1e}"), &tolerance)) }
+            @if let Some(speedup) = metric("speedup") { (parts::stat_tile("Speed", format!("{speedup:.1} ×"), &speed_note)) }
+            (parts::stat_tile("Same answers", percent(metric("agreement")), &agreement_note))
+            @if let Some(difference) = metric("difference") { (parts::stat_tile("Largest difference", format!("{difference:.1e}"), &tolerance_note)) }
         }
     }
 }
 
-fn bars(status: &OptimizationStatus) -> Markup {
+fn render_comparison(status: &OptimizationStatus) -> Markup {
     html! {
         .pairs {
-            @for (what, old, new) in status.compared() {
+            @for (metric_name, old, new) in status.metric_comparisons() {
                 section {
-                    h3 { (what) }
+                    h3 { (metric_name) }
                     @for (side, value) in [("Original", old), ("Optimised", new)] {
                         label class=(side.to_lowercase()) {
                             span.muted { (side) }
                             progress value=(value) max=(old.max(new).max(f64::MIN_POSITIVE)) {}
-                            span { (shown::metric(value)) }
+                            span { (display::format_metric(value)) }
                         }
                     }
                 }
@@ -67,17 +79,21 @@ fn bars(status: &OptimizationStatus) -> Markup {
     }
 }
 
-fn places(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
-    let version = |id: &str| html! { a href=(path_of(KIND_MODEL, id)) { (id) } };
+fn render_model_locations(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
+    let version_link = |id: &str| html! { a href=(record_path(KIND_MODEL, id)) { (id) } };
     let (original, result) = match &spec.compilation {
         Some(job) => {
             let archive = job.request["InputConfig"]["S3Uri"].as_str().unwrap_or_default();
             (html! { (archive) }, html! { (job.output) })
         }
-        None => (version(&spec.model), status.version.as_deref().map_or(html! { "none" }, version)),
+        None => (
+            version_link(&spec.model),
+            status.version.as_deref().map_or(html! { "none" }, version_link),
+        ),
     };
+
     let data = if spec.data.is_empty() { "random inputs" } else { &spec.data };
-    parts::facts([
+    parts::definition_list([
         ("Original", original),
         ("Optimised", result),
         ("Verified with", html! { (data) }),

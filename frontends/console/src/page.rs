@@ -1,4 +1,4 @@
-//! The frame of every page, and errors as pages.
+//! The layout shared by all console pages, and error pages.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -9,14 +9,14 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use client::ClientError;
 use coordinator_core::kinds;
-use gate::Refused;
+use gate::AccessError;
 use maud::{DOCTYPE, Markup, html};
 use store::StoreError;
 
 use crate::assets;
-use crate::visit::Fields;
+use crate::context::FormFields;
 
-/// The links at the top, in the order of the work: data, training, models, serving, monitoring.
+/// The navigation links, in workflow order: data, training, models, serving, monitoring.
 const SECTIONS: [(&str, &str); 13] = [
     ("/", "Overview"),
     ("/data", "Data"),
@@ -34,37 +34,38 @@ const SECTIONS: [(&str, &str); 13] = [
 ];
 
 tokio::task_local! {
-    /// For whom the pages of this request are made.
+    /// The signed-in caller of the current request.
     pub(crate) static SIGNED_IN: Caller;
 }
 
-/// A page.
+/// The content of a console page, which is wrapped in the shared layout when it becomes a response.
 pub(crate) struct Page {
     pub(crate) status: StatusCode,
     pub(crate) title: String,
-    /// The path of the section to which it belongs.
+    /// The path of the navigation section to highlight.
     pub(crate) section: String,
-    /// Stands beside the title, such as a state.
-    pub(crate) beside: Markup,
-    /// Links and buttons at the end of the title's line.
+    /// Markup shown next to the title, such as a state.
+    pub(crate) title_badge: Markup,
+    /// Links and buttons at the end of the title row.
     pub(crate) actions: Markup,
     pub(crate) body: Markup,
-    /// The words after `cluster` that show or do the same.
+    /// The arguments of the equivalent `cluster` command.
     pub(crate) command: Vec<String>,
-    /// Whether it is fetched again while it is visible. Only what differs is replaced, and nothing in `data-keep`.
+    /// Whether the browser refreshes the page while it is visible. Only changed elements are
+    /// replaced, and never those inside `data-keep`.
     pub(crate) is_live: bool,
-    /// Further styles and scripts.
+    /// Additional stylesheets and scripts.
     pub(crate) assets: Vec<&'static str>,
 }
 
 impl Page {
     pub(crate) fn new(title: impl Into<String>, body: Markup) -> Self {
-        let (section, beside, actions, command, assets) = Default::default();
+        let (section, title_badge, actions, command, assets) = Default::default();
         Self {
             status: StatusCode::OK,
             title: title.into(),
             section,
-            beside,
+            title_badge,
             actions,
             body,
             command,
@@ -73,8 +74,8 @@ impl Page {
         }
     }
 
-    /// Sets its section and its command.
-    pub(crate) fn placed<W: ToString>(
+    /// Sets the navigation section and the equivalent CLI command.
+    pub(crate) fn with_section_and_command<W: ToString>(
         self,
         section: &str,
         command: impl IntoIterator<Item = W>,
@@ -86,24 +87,26 @@ impl Page {
         }
     }
 
-    fn bar(&self) -> Markup {
-        let is_named = SECTIONS.iter().any(|(path, _)| *path == self.section);
-        let current = if is_named || self.section.is_empty() { &self.section } else { "/records" };
+    fn render_nav_bar(&self) -> Markup {
+        let has_nav_link = SECTIONS.iter().any(|(path, _)| *path == self.section);
+        let current_section =
+            if has_nav_link || self.section.is_empty() { &self.section } else { "/records" };
         let caller = SIGNED_IN.try_with(Caller::clone).ok();
+
         html! {
             header.bar {
-                a.brand href="/" { img src=(assets::url("icon.svg")) alt="" width="22" height="22"; "Cohort" }
+                a.brand href="/" { img src=(assets::asset_url("icon.svg")) alt="" width="22" height="22"; "Cohort" }
                 @if caller.is_some() {
                     nav aria-label="Sections" {
-                        @for (path, name) in SECTIONS { a href=(path) aria-current=[(path == current).then_some("page")] { (name) } }
+                        @for (path, name) in SECTIONS { a href=(path) aria-current=[(path == current_section).then_some("page")] { (name) } }
                     }
                 }
                 .tools {
                     button.quiet #theme type="button" { "Theme" }
                     @if let Some(Caller { user, project, .. }) = &caller {
                         a #who href=(TEAM_PATH) {
-                            @if user.is_empty() { "Team" } @else { (api::shown::clip(user, 20)) }
-                            @if !project.is_empty() { " · " (api::shown::clip(project, 20)) }
+                            @if user.is_empty() { "Team" } @else { (api::display::truncate(user, 20)) }
+                            @if !project.is_empty() { " · " (api::display::truncate(project, 20)) }
                         }
                         form method="post" action="/sign-out" { button.quiet { "Sign out" } }
                     }
@@ -115,7 +118,8 @@ impl Page {
 
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
-        let all = || ["console.css", "console.js"].into_iter().chain(self.assets.iter().copied());
+        let asset_names =
+            || ["console.css", "console.js"].into_iter().chain(self.assets.iter().copied());
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -123,24 +127,24 @@ impl IntoResponse for Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · Cohort" }
-                    link rel="icon" href=(assets::url("icon.svg"));
-                    script src=(assets::url("theme.js")) {}
-                    @for name in all() {
-                        @if name.ends_with(".css") { link rel="stylesheet" href=(assets::url(name)); }
-                        @else { script defer src=(assets::url(name)) {} }
+                    link rel="icon" href=(assets::asset_url("icon.svg"));
+                    script src=(assets::asset_url("theme.js")) {}
+                    @for name in asset_names() {
+                        @if name.ends_with(".css") { link rel="stylesheet" href=(assets::asset_url(name)); }
+                        @else { script defer src=(assets::asset_url(name)) {} }
                     }
                 }
                 body {
                     a.skip href="#main" { "Skip to the content" }
-                    (self.bar())
+                    (self.render_nav_bar())
                     p.notice.warning #stale role="status" hidden {}
                     main #main data-live[self.is_live] {
-                        .heading { h1 { (self.title) } (self.beside) .actions { (self.actions) } }
+                        .heading { h1 { (self.title) } (self.title_badge) .actions { (self.actions) } }
                         (self.body)
                         @if !self.command.is_empty() {
                             footer.command {
                                 span.muted { "On the command line" }
-                                code { (command_line(&self.command)) }
+                                code { (format_command_line(&self.command)) }
                                 button.quiet type="button" data-copy { "Copy" }
                             }
                         }
@@ -148,43 +152,45 @@ impl IntoResponse for Page {
                 }
             }
         };
+
         (self.status, Html(page.into_string())).into_response()
     }
 }
 
-/// A command that a shell reads as these words, whatever they contain.
-pub(crate) fn command_line(words: &[String]) -> String {
-    words.iter().fold("cluster".to_owned(), |line, word| line + " " + &quoted(word))
+/// Formats a `cluster` command, quoted so that a shell parses it back into `words`.
+pub(crate) fn format_command_line(words: &[String]) -> String {
+    words.iter().fold("cluster".to_owned(), |line, word| line + " " + &shell_quote(word))
 }
 
-/// A terminal acts on pasted control characters even between quotes, so they are written as escapes.
-pub(crate) fn quoted(word: &str) -> String {
+/// Quotes a word for the shell. Control characters are escaped, because a terminal acts on them
+/// when pasted, even inside quotes.
+pub(crate) fn shell_quote(word: &str) -> String {
     match shlex::try_quote(word) {
         Ok(quoted) if !word.contains(char::is_control) => quoted.into_owned(),
         _ => format!("$'{}'", word.as_bytes().escape_ascii().to_string().replace(r"\'", r"\x27")),
     }
 }
 
-/// Why there is no page.
+/// An error that is rendered as an HTML page.
 #[derive(Debug)]
-pub(crate) struct Problem {
+pub(crate) struct PageError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
 }
 
-pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = PageError> = std::result::Result<T, E>;
 
-impl Problem {
+impl PageError {
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, message: message.into() }
     }
 
-    pub(crate) fn missing(message: impl Into<String>) -> Self {
+    pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, message: message.into() }
     }
 }
 
-impl From<ClientError> for Problem {
+impl From<ClientError> for PageError {
     fn from(error: ClientError) -> Self {
         let status = match error {
             ClientError::NotFound(_) => StatusCode::NOT_FOUND,
@@ -198,8 +204,8 @@ impl From<ClientError> for Problem {
     }
 }
 
-impl From<requests::Error> for Problem {
-    fn from(requests::Error { class, message, hint }: requests::Error) -> Self {
+impl From<requests::RequestError> for PageError {
+    fn from(requests::RequestError { class, message, hint }: requests::RequestError) -> Self {
         let status = match class {
             ExitClass::Usage | ExitClass::NotFound => StatusCode::BAD_REQUEST,
             ExitClass::Conflict => StatusCode::CONFLICT,
@@ -211,13 +217,13 @@ impl From<requests::Error> for Problem {
     }
 }
 
-impl From<Refused> for Problem {
-    fn from(Refused { status, message }: Refused) -> Self {
+impl From<AccessError> for PageError {
+    fn from(AccessError { status, message }: AccessError) -> Self {
         Self { status, message }
     }
 }
 
-impl From<StoreError> for Problem {
+impl From<StoreError> for PageError {
     fn from(error: StoreError) -> Self {
         let status = if error.is_not_found() {
             StatusCode::NOT_FOUND
@@ -228,13 +234,13 @@ impl From<StoreError> for Problem {
     }
 }
 
-impl From<serde_json::Error> for Problem {
+impl From<serde_json::Error> for PageError {
     fn from(error: serde_json::Error) -> Self {
         ClientError::Protocol(error.to_string()).into()
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for PageError {
     fn into_response(self) -> Response {
         let title = match self.status {
             StatusCode::NOT_FOUND => "Not found",
@@ -242,8 +248,9 @@ impl IntoResponse for Problem {
             status if status.is_client_error() => "That is not possible",
             _ => "The cluster cannot answer",
         };
+
         let body = html! {
-            (crate::parts::mistake(&self.message))
+            (crate::parts::error_notice(&self.message))
             @if let Some(id) = gateway::RequestId::current() { p.muted { "Request " (id.to_string()) } }
             p { a href="/" { "Back to the overview" } }
         };
@@ -251,19 +258,23 @@ impl IntoResponse for Problem {
     }
 }
 
-pub(crate) fn check_kind(kind: &str) -> Result<&'static dyn kinds::AnyKind> {
-    kinds::named(kind).ok_or_else(|| Problem::missing(format!("there is no kind `{kind:.80}`")))
+pub(crate) fn find_kind(kind: &str) -> Result<&'static dyn kinds::AnyKind> {
+    kinds::by_name(kind)
+        .ok_or_else(|| PageError::not_found(format!("there is no kind `{kind:.80}`")))
 }
 
 pub(crate) const TEAM_PATH: &str = "/team";
 
-/// The value of a field, unless it is empty.
-pub(crate) fn field<T: FromStr<Err: Display>>(form: &Fields, name: &str) -> Result<Option<T>> {
+/// Parses a form field. Returns `None` if it is missing or blank.
+pub(crate) fn parse_field<T: FromStr<Err: Display>>(
+    form: &FormFields,
+    name: &str,
+) -> Result<Option<T>> {
     let Some(text) = form.get(name).map(str::trim).filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
-    let invalid = |error: T::Err| Problem::invalid(format!("{name}: {error}"));
-    text.parse().map(Some).map_err(invalid)
+    let parse_error = |error: T::Err| PageError::invalid(format!("{name}: {error}"));
+    text.parse().map(Some).map_err(parse_error)
 }
 
 #[cfg(test)]
@@ -271,9 +282,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_reads_a_command_as_its_words() {
+    fn command_line_round_trips_through_shell_quoting() {
         let words = ["jobs", "--filter", "name = '$(a)`b`;!'"].map(String::from);
-        assert_eq!(shlex::split(&command_line(&words)).expect("words")[1..], words);
-        assert_eq!(command_line(&["a\x03'\\\n".into()]), r"cluster $'a\x03\x27\\\n'");
+        assert_eq!(shlex::split(&format_command_line(&words)).expect("words")[1..], words);
+        assert_eq!(format_command_line(&["a\x03'\\\n".into()]), r"cluster $'a\x03\x27\\\n'");
     }
 }

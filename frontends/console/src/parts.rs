@@ -1,51 +1,54 @@
-//! Pieces that several pages show.
+//! HTML components and formatting helpers shared by the console's pages.
 
 use std::time::Duration;
 
+use api::display;
 use api::records::Phase;
-use api::shown;
 use api::tracking::RUN_KINDS;
-use client::Entry;
+use client::ListEntry;
 use maud::{Markup, Render, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':');
+const PATH_SEGMENT_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':');
 
-/// A text as one part of a path.
-pub(crate) fn segment(text: &str) -> String {
-    utf8_percent_encode(text, SEGMENT).to_string()
+/// Percent-encodes a string as one URL path segment.
+pub(crate) fn encode_segment(text: &str) -> String {
+    utf8_percent_encode(text, PATH_SEGMENT_ESCAPES).to_string()
 }
 
-/// The path of the page of a record.
-pub(crate) fn path_of(kind: &str, id: &str) -> String {
+/// Returns the URL path of a record's page.
+pub(crate) fn record_path(kind: &str, id: &str) -> String {
     match RUN_KINDS.contains(&kind) {
-        true => format!("/runs/{}", segment(id)),
-        false => format!("/records/{}/{}", segment(kind), segment(id)),
+        true => format!("/runs/{}", encode_segment(id)),
+        false => format!("/records/{}/{}", encode_segment(kind), encode_segment(id)),
     }
 }
 
-pub(crate) fn title(entry: &Entry) -> &str {
+pub(crate) fn record_title(entry: &ListEntry) -> &str {
     let title = entry.row.columns.get("title").and_then(|title| title.as_str());
-    // People can choose their titles at a provider, so only the name says who a user is.
+    // People choose their own display names at the identity provider, so only the username
+    // identifies a user.
     title.filter(|title| !title.is_empty() && entry.kind != "user").unwrap_or(&entry.envelope.id)
 }
 
-/// The field with which [`crate::visit::Visit::once`] recognizes a form.
-pub(crate) fn once() -> Markup {
-    html! { input type="hidden" name=(crate::visit::ONCE) value=[api::random::random_hex::<16>().ok()]; }
+/// Renders a hidden field with a random token, which lets the server recognize a form that is
+/// submitted twice.
+pub(crate) fn idempotency_field() -> Markup {
+    html! { input type="hidden" name=(crate::context::IDEMPOTENCY_FIELD) value=[api::random::random_hex::<16>().ok()]; }
 }
 
-pub(crate) fn state(phase: Phase) -> Markup {
+pub(crate) fn state_badge(phase: Phase) -> Markup {
     html! { span class={ "state " (phase) } { (phase) } }
 }
 
-/// How long ago. The browser adds the local time as a tooltip.
-pub(crate) fn ago(time_ms: u64) -> Markup {
-    html! { time datetime=(timestamp(time_ms)) { (shown::ago(time_ms)) } }
+/// Renders a relative time. The browser adds the local time as a tooltip.
+pub(crate) fn time_ago(time_ms: u64) -> Markup {
+    html! { time datetime=(timestamp(time_ms)) { (display::format_ago(time_ms)) } }
 }
 
-pub(crate) fn span(ms: u64) -> String {
-    shown::span(Duration::from_millis(ms))
+pub(crate) fn format_duration(ms: u64) -> String {
+    display::format_duration(Duration::from_millis(ms))
 }
 
 pub(crate) fn timestamp(time_ms: u64) -> jiff::Timestamp {
@@ -53,45 +56,46 @@ pub(crate) fn timestamp(time_ms: u64) -> jiff::Timestamp {
     time.and_then(Result::ok).unwrap_or(jiff::Timestamp::MAX)
 }
 
-/// A message of the cluster, whose names and commands stand between backticks.
-pub(crate) fn sentence(text: &str) -> Markup {
-    let is_paired = text.matches('`').count().is_multiple_of(2);
+/// Renders a cluster message, with the names and commands in backticks as code.
+pub(crate) fn render_message(text: &str) -> Markup {
+    let has_paired_backticks = text.matches('`').count().is_multiple_of(2);
     html! {
-        @if is_paired {
+        @if has_paired_backticks {
             @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
         } @else { (text) }
     }
 }
 
-/// The beginning of a text. More of it is in the tooltip.
-pub(crate) fn clipped(text: &str, chars_max: usize) -> Markup {
-    let short = shown::clip(text, chars_max);
-    html! { @if short == text { (text) } @else { span title=(shown::clip(text, 1_000)) { (short) } } }
+/// Renders the start of `text`, with more of it in a tooltip.
+pub(crate) fn render_truncated(text: &str, max_chars: usize) -> Markup {
+    let short_text = display::truncate(text, max_chars);
+    html! { @if short_text == text { (text) } @else { span title=(display::truncate(text, 1_000)) { (short_text) } } }
 }
 
-/// As [`clipped`], but a fraction with many digits is rounded. All of them are in the tooltip.
-pub(crate) fn rounded(text: &str, chars_max: usize) -> Markup {
+/// Works like [`render_truncated`], but rounds a number with many decimals. The tooltip has the
+/// full value.
+pub(crate) fn render_rounded(text: &str, max_chars: usize) -> Markup {
     let is_long = text.split_once('.').is_some_and(|(_, digits)| digits.len() > 6);
-    let short = match text.parse::<f64>().ok().filter(|value| is_long && value.abs() < 1e6) {
-        // Such as learning rates, of which four places would leave two digits.
+    let short_text = match text.parse::<f64>().ok().filter(|value| is_long && value.abs() < 1e6) {
+        // Four decimals would leave only two significant digits of a value such as a learning rate.
         Some(value) if (1e-3..0.1).contains(&value.abs()) => format!("{value:.6}"),
-        Some(value) => shown::metric(value),
-        None => return clipped(text, chars_max),
+        Some(value) => display::format_metric(value),
+        None => return render_truncated(text, max_chars),
     };
-    html! { span title=(shown::clip(text, 1_000)) { (short) } }
+    html! { span title=(display::truncate(text, 1_000)) { (short_text) } }
 }
 
-/// What was wrong with a request.
-pub(crate) fn mistake(text: &str) -> Markup {
-    html! { p.notice.error role="alert" { (sentence(text)) } }
+/// Renders an error message about the request.
+pub(crate) fn error_notice(text: &str) -> Markup {
+    html! { p.notice.error role="alert" { (render_message(text)) } }
 }
 
-/// A part of a page with a heading.
+/// Renders a page section with a heading.
 pub(crate) fn card(title: &str, content: Markup) -> Markup {
     html! { section.card { h2 { (title) } (content) } }
 }
 
-/// A table that can be scrolled sideways, also with the keyboard.
+/// Renders a table that scrolls horizontally, by mouse or keyboard.
 pub(crate) fn table<H: Render>(
     label: &str,
     header: impl IntoIterator<Item = H>,
@@ -104,19 +108,21 @@ pub(crate) fn table<H: Render>(
     }
 }
 
-/// The first rows of a table, below the names and types of its columns. `flow.css` styles it within `#rows`.
-pub(crate) fn first_rows(columns: &[(&str, &str)], rows: &[Vec<Option<String>>]) -> Markup {
-    const CELL_CHARS_MAX: usize = 40;
-    let is_number = |at: usize| ["integer", "number"].contains(&columns[at].1);
+/// Renders a table's first rows under its column names and types. `flow.css` styles it within
+/// `#rows`.
+pub(crate) fn table_preview(columns: &[(&str, &str)], rows: &[Vec<Option<String>>]) -> Markup {
+    const MAX_CELL_CHARS: usize = 40;
+    let is_number = |index: usize| ["integer", "number"].contains(&columns[index].1);
+
     html! {
         .scroll tabindex="0" role="group" aria-label="First rows" {
             table {
-                thead { tr { @for (at, (name, of)) in columns.iter().enumerate() {
-                    th.number[is_number(at)] scope="col" { (clipped(name, CELL_CHARS_MAX)) small { (of) } }
+                thead { tr { @for (index, (name, column_type)) in columns.iter().enumerate() {
+                    th.number[is_number(index)] scope="col" { (render_truncated(name, MAX_CELL_CHARS)) small { (column_type) } }
                 } } }
-                tbody { @for row in rows { tr { @for (at, cell) in row.iter().take(columns.len()).enumerate() {
-                    td.number[is_number(at)] {
-                        @match cell { Some(text) => (clipped(text, CELL_CHARS_MAX)), None => i.muted { "missing" } }
+                tbody { @for row in rows { tr { @for (index, cell) in row.iter().take(columns.len()).enumerate() {
+                    td.number[is_number(index)] {
+                        @match cell { Some(text) => (render_truncated(text, MAX_CELL_CHARS)), None => i.muted { "missing" } }
                     }
                 } } } }
             }
@@ -124,22 +130,24 @@ pub(crate) fn first_rows(columns: &[(&str, &str)], rows: &[Vec<Option<String>>])
     }
 }
 
-/// Names with their values.
-pub(crate) fn facts<N: Render, V: Render>(facts: impl IntoIterator<Item = (N, V)>) -> Markup {
-    html! { dl.facts { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }
+/// Renders name-value pairs.
+pub(crate) fn definition_list<N: Render, V: Render>(
+    entries: impl IntoIterator<Item = (N, V)>,
+) -> Markup {
+    html! { dl.facts { @for (name, value) in entries { div { dt { (name) } dd { (value) } } } } }
 }
 
-/// A number that stands out.
-pub(crate) fn figure(name: &str, value: impl Render, note: &str) -> Markup {
+/// Renders a headline number with a label and a note.
+pub(crate) fn stat_tile(name: &str, value: impl Render, note: &str) -> Markup {
     html! { .figure { span.muted { (name) } strong { (value) } small.muted { (note) } } }
 }
 
-/// Says that there is nothing yet, and with which commands to begin.
-pub(crate) fn empty(title: &str, advice: &str, commands: &str) -> Markup {
-    html! { section.card.empty { h2 { (title) } p.muted { (sentence(advice)) } pre tabindex="0" { code { (commands) } } } }
+/// Renders the placeholder for a page with no content yet, with commands to get started.
+pub(crate) fn empty_state(title: &str, advice: &str, commands: &str) -> Markup {
+    html! { section.card.empty { h2 { (title) } p.muted { (render_message(advice)) } pre tabindex="0" { code { (commands) } } } }
 }
 
-pub(crate) fn capital(name: &str) -> String {
+pub(crate) fn capitalize(name: &str) -> String {
     let (first, rest) = name.split_at_checked(1).unwrap_or(("", name));
     format!("{}{}", first.to_uppercase(), rest.replace(['-', '_'], " "))
 }
@@ -150,16 +158,17 @@ mod tests {
 
     #[test]
     fn only_long_fractions_are_rounded() {
-        for (text, short) in [
+        for (text, short_text) in [
             ("0.8011482680743381", "0.8011"),
             ("0.0012345678912", "0.001235"),
             ("3.14159265358e-07", "3.1416e-7"),
         ] {
             assert_eq!(
-                rounded(text, 30).into_string(),
-                format!(r#"<span title="{text}">{short}</span>"#)
+                render_rounded(text, 30).into_string(),
+                format!(r#"<span title="{text}">{short_text}</span>"#)
             );
         }
+
         for text in [
             "0.003",
             "1.10",
@@ -168,7 +177,7 @@ mod tests {
             "1700000000.123456789",
             "a.safetensors",
         ] {
-            assert_eq!(rounded(text, 30).into_string(), text);
+            assert_eq!(render_rounded(text, 30).into_string(), text);
         }
     }
 }

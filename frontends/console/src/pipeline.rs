@@ -1,4 +1,5 @@
-//! The pictures of a pipeline and of its runs: the graph of the steps, their states, and what waits for a person.
+//! The pages for a pipeline and its runs: the step graph, step states, and steps that are waiting
+//! for a person.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +9,26 @@ use api::records::Phase;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::response::Redirect;
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{
-    self, Answer, KIND_PIPELINE, KIND_PIPELINE_RUN, Node, Pipeline, PipelineCopy, PipelineRun,
-    StepState, StepStatus,
+    self, CallbackResponse, KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline, PipelineCopy, PipelineRun,
+    StepNode, StepState, StepStatus,
 };
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, card, path_of, segment};
-use crate::visit::{Fields, Visit};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{self, card, encode_segment, record_path};
 use crate::{graph, records, start};
 
-/// The newest runs that the page of a pipeline lists.
-const RUNS_MAX: u32 = 20;
+/// How many of the newest runs a pipeline's page lists.
+const MAX_LISTED_RUNS: u32 = 20;
 
-/// The class that gives a state its colour.
-fn tone(state: StepState) -> &'static str {
+/// Returns the CSS class that colours a step state.
+fn state_css_class(state: StepState) -> &'static str {
     match state {
         StepState::Running => "running",
         StepState::Waiting | StepState::Retrying => "queued",
@@ -38,129 +39,157 @@ fn tone(state: StepState) -> &'static str {
     }
 }
 
-fn took(status: &StepStatus) -> Option<String> {
+fn format_step_duration(status: &StepStatus) -> Option<String> {
     let start = status.started_ms.filter(|_| status.from_run.is_none())?;
-    Some(parts::span(status.ended_ms.unwrap_or_else(api::now_ms).saturating_sub(start)))
+    Some(parts::format_duration(status.ended_ms.unwrap_or_else(api::now_ms).saturating_sub(start)))
 }
 
-fn link(status: &StepStatus) -> Option<String> {
-    status.record.as_ref().map(|record| path_of(&record.kind, &record.id))
+fn step_link(status: &StepStatus) -> Option<String> {
+    status.record.as_ref().map(|record| record_path(&record.kind, &record.id))
 }
 
-fn picture(steps: &[Node], is_run: bool) -> Markup {
-    let drawn = |Node { name, kind, status, elements, .. }: &Node| {
-        let done = elements.iter().filter(|it| it.status.state.is_over()).count();
-        let more = (!elements.is_empty()).then(|| format!("{done} of {}", elements.len()));
+fn render_graph(steps: &[StepNode], is_run: bool) -> Markup {
+    let to_graph_node = |StepNode { name, kind, status, elements, .. }: &StepNode| {
+        let finished_count = elements.iter().filter(|it| it.status.state.is_terminal()).count();
+        let progress =
+            (!elements.is_empty()).then(|| format!("{finished_count} of {}", elements.len()));
         let state = is_run.then(|| status.state.to_string());
-        let notes = [state.or(Some(kind.clone())), more.or_else(|| took(status))];
-        graph::Node {
+        let notes =
+            [state.or(Some(kind.clone())), progress.or_else(|| format_step_duration(status))];
+        graph::GraphNode {
             title: name.clone(),
-            note: notes.into_iter().flatten().collect::<Vec<_>>().join(" · "),
-            detail: format!("{name} ({kind})\n{}", status.reason),
-            class: tone(status.state).to_owned(),
-            link: link(status),
+            subtitle: notes.into_iter().flatten().collect::<Vec<_>>().join(" · "),
+            tooltip: format!("{name} ({kind})\n{}", status.reason),
+            class: state_css_class(status.state).to_owned(),
+            link: step_link(status),
         }
     };
-    let numbers: BTreeMap<_, usize> = steps.iter().map(|it| &it.name).zip(0..).collect();
-    let (mut edges, mut ancestors) = (Vec::new(), Vec::<Vec<bool>>::new());
+
+    let step_indices: BTreeMap<_, usize> = steps.iter().map(|it| &it.name).zip(0..).collect();
+    let mut edges = Vec::new();
+    let mut ancestors = Vec::<Vec<bool>>::new();
     for (to, step) in steps.iter().enumerate() {
-        let direct = step.after.iter().filter_map(|it| Some((it, *numbers.get(it)?)));
-        let direct: Vec<_> = direct.filter(|(_, from)| *from < to).collect();
+        let dependencies = step.after.iter().filter_map(|it| Some((it, *step_indices.get(it)?)));
+        let dependencies: Vec<_> = dependencies.filter(|(_, from)| *from < to).collect();
         let is_implied =
-            |at| direct.iter().any(|(_, from)| ancestors[*from].get(at) == Some(&true));
-        let mut own: Vec<bool> = (0..to).map(is_implied).collect();
-        for (before, from) in direct {
-            let side = step.branch.as_ref().filter(|it| it.step == *before);
-            let label = side.map_or("", |it| if it.outcome { "yes" } else { "no" }).to_owned();
-            // An arrow that others imply would only clutter the picture.
-            if !std::mem::replace(&mut own[from], true) || side.is_some() {
-                edges.push(graph::Edge { from, to, label, is_label_shown: true });
+            |index| dependencies.iter().any(|(_, from)| ancestors[*from].get(index) == Some(&true));
+        let mut step_ancestors: Vec<bool> = (0..to).map(is_implied).collect();
+        for (dependency, from) in dependencies {
+            let branch = step.branch.as_ref().filter(|it| it.step == *dependency);
+            let label = branch.map_or("", |it| if it.outcome { "yes" } else { "no" }).to_owned();
+            // Skip transitively implied edges, which would only clutter the graph.
+            if !std::mem::replace(&mut step_ancestors[from], true) || branch.is_some() {
+                edges.push(graph::GraphEdge { from, to, label, is_label_shown: true });
             }
         }
-        ancestors.push(own);
+        ancestors.push(step_ancestors);
     }
-    let nodes: Vec<_> = steps.iter().map(drawn).collect();
+
+    let nodes: Vec<_> = steps.iter().map(to_graph_node).collect();
     card("Graph", graph::draw("The steps and their order", &nodes, &edges))
 }
 
-fn shown(value: &Value) -> Markup {
-    parts::clipped(&value.as_str().map_or_else(|| value.to_string(), str::to_owned), 200)
+fn render_value(value: &Value) -> Markup {
+    parts::render_truncated(&value.as_str().map_or_else(|| value.to_string(), str::to_owned), 200)
 }
 
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     page.assets.push("graph.css");
     if entry.kind == KIND_PIPELINE_RUN {
-        return of_run(visit, entry.record()?, page).await;
+        return fill_run_page(context, entry.record()?, page).await;
     }
+
     let record: RecordOf<Pipeline> = entry.record()?;
-    let query = Query::newest(KIND_PIPELINE_RUN, "pipeline", record.id.as_str(), RUNS_MAX);
-    let (runs, older) = crate::explained::entries(visit, &query).await?;
-    let all = Fields::default().with("filter", Some(&format!("pipeline = '{}'", record.id)));
-    let parameters = record.spec.definition.parameters.iter().map(|it| {
-        (&it.name, it.default.as_ref().map_or(html! { span.muted { "no default" } }, shown))
+    let query = Query::newest(KIND_PIPELINE_RUN, "pipeline", record.id.as_str(), MAX_LISTED_RUNS);
+    let (runs, next_page) = crate::annotations::list_annotated(context, &query).await?;
+    let all_runs_query =
+        FormFields::default().with("filter", Some(&format!("pipeline = '{}'", record.id)));
+    let parameters = record.spec.definition.parameters.iter().map(|parameter| {
+        (
+            &parameter.name,
+            parameter.default.as_ref().map_or(html! { span.muted { "no default" } }, render_value),
+        )
     });
+
     page.is_live = true;
     page.actions = html! {
-        @if visit.may_change(KIND_PIPELINE, &record.id) { a.button.primary href=(start::pipeline::path(&record.id, None)) { "Run" } }
+        @if context.may_change(KIND_PIPELINE, &record.id) { a.button.primary href=(start::pipeline::form_path(&record.id, None)) { "Run" } }
         (page.actions)
     };
     page.body = html! {
         @if !record.spec.description.is_empty() { p { (record.spec.description) } }
         (card("Runs", html! {
             @if runs.is_empty() { p.muted { "None yet." } }
-            @else { (records::table(KIND_PIPELINE_RUN, &runs, None)) }
-            @if older.is_some() { p { a href=(all.at(&format!("/records/{KIND_PIPELINE_RUN}"))) { "Show all" } } }
+            @else { (records::render_table(KIND_PIPELINE_RUN, &runs, None)) }
+            @if next_page.is_some() { p { a href=(all_runs_query.to_url(&format!("/records/{KIND_PIPELINE_RUN}"))) { "Show all" } } }
         }))
-        (picture(&pipeline::graph(&record.spec.definition, None), false))
-        @if parameters.len() > 0 { (card("Parameters", parts::facts(parameters))) }
+        (render_graph(&pipeline::build_graph(&record.spec.definition, None), false))
+        @if parameters.len() > 0 { (card("Parameters", parts::definition_list(parameters))) }
     };
     Ok(())
 }
 
-async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) -> Result<()> {
+async fn fill_run_page(
+    context: &RequestContext,
+    mut run: RecordOf<PipelineRun>,
+    page: &mut Page,
+) -> Result<()> {
     if run.status.ended_ms.is_none() {
-        crate::explained::waits(visit).await.explain(&mut run.status);
+        crate::annotations::wait_reasons(context).await.annotate_steps(&mut run.status);
     }
-    let copy = visit.client.record::<PipelineCopy>(&run.id).await?;
-    let steps = pipeline::graph(&copy.spec.definition, Some(&run.status));
-    let trained =
-        crate::trained::of_pipeline(visit, (&run.spec, &copy.spec.definition), &steps, page)
-            .await?;
-    let all = || steps.iter().flat_map(|step| std::iter::once(step).chain(&step.elements));
-    let target = format!("/pipeline-runs/{}", segment(&run.id));
+
+    let snapshot = context.client.record::<PipelineCopy>(&run.id).await?;
+    let steps = pipeline::build_graph(&snapshot.spec.definition, Some(&run.status));
+    let training_summary = crate::automl_result::render_pipeline_summary(
+        context,
+        (&run.spec, &snapshot.spec.definition),
+        &steps,
+        page,
+    )
+    .await?;
+
+    let all_steps = || steps.iter().flat_map(|step| std::iter::once(step).chain(&step.elements));
+    let form_action = format!("/pipeline-runs/{}", encode_segment(&run.id));
     let rows = html! {
-        @for Node { name, status, .. } in all() {
+        @for StepNode { name, status, .. } in all_steps() {
             tr id={ "step-" (name) } {
-                th scope="row" { @match link(status) { Some(link) => a href=(link) { (name) }, None => (name) } }
-                td { span class={ "state " (tone(status.state)) } { (status.state) } }
-                td { (took(status).unwrap_or_default()) @if status.attempts > 1 { ", " (status.attempts) " attempts" } }
+                th scope="row" { @match step_link(status) { Some(link) => a href=(link) { (name) }, None => (name) } }
+                td { span class={ "state " (state_css_class(status.state)) } { (status.state) } }
+                td { (format_step_duration(status).unwrap_or_default()) @if status.attempts > 1 { ", " (status.attempts) " attempts" } }
                 td.prose {
-                    @if !status.reason.is_empty() || status.cache.is_empty() { (parts::sentence(&status.reason)) }
-                    @else { @if status.from_run.is_none() { "not cached: " } (parts::sentence(&status.cache)) }
+                    @if !status.reason.is_empty() || status.cache_note.is_empty() { (parts::render_message(&status.reason)) }
+                    @else { @if status.from_run.is_none() { "not cached: " } (parts::render_message(&status.cache_note)) }
                 }
             }
         }
     };
-    let waiting = all().filter(|it| it.status.state == StepState::Waiting);
-    let may_change = visit.may_change(KIND_PIPELINE_RUN, &run.id);
-    let parameters = run.spec.parameters.iter().map(|(name, value)| (name, shown(value)));
+
+    let waiting_steps = all_steps().filter(|it| it.status.state == StepState::Waiting);
+    let may_change = context.may_change(KIND_PIPELINE_RUN, &run.id);
+    let parameters = run.spec.parameters.iter().map(|(name, value)| (name, render_value(value)));
+
     page.section = format!("/records/{KIND_PIPELINE}");
     page.command = ["pipeline", "show", &run.id].map(str::to_owned).into();
     page.actions = html! {
         @if may_change && matches!(run.status.phase, Phase::Failed | Phase::Stopped) {
-            form method="post" action=(target) { (parts::once()) button.primary { "Retry" } }
+            form method="post" action=(form_action) { (parts::idempotency_field()) button.primary { "Retry" } }
         }
-        @if run.status.ended_ms.is_some() && visit.may_change(KIND_PIPELINE, run.spec.pipeline.as_str()) {
-            a.button href=(start::pipeline::path(run.spec.pipeline.as_str(), Some(&run.id))) { "Run again" }
+        @if run.status.ended_ms.is_some() && context.may_change(KIND_PIPELINE, run.spec.pipeline.as_str()) {
+            a.button href=(start::pipeline::form_path(run.spec.pipeline.as_str(), Some(&run.id))) { "Run again" }
         }
-        a.button href=(path_of(KIND_PIPELINE, run.spec.pipeline.as_str())) { "Pipeline" }
+        a.button href=(record_path(KIND_PIPELINE, run.spec.pipeline.as_str())) { "Pipeline" }
         (page.actions)
     };
+
     page.body = html! {
-        @for (step, token) in waiting.filter_map(|it| Some((it, it.status.token.as_ref()?))) {
-            form.notice.warning.row method="post" action=(target) {
-                span.grow { "The step " code { (step.name) } " waits for an answer. " @if !step.status.arguments.is_null() { (shown(&step.status.arguments)) } }
-                (parts::once())
+        @for (step, token) in waiting_steps.filter_map(|it| Some((it, it.status.token.as_ref()?))) {
+            form.notice.warning.row method="post" action=(form_action) {
+                span.grow { "The step " code { (step.name) } " waits for an answer. " @if !step.status.arguments.is_null() { (render_value(&step.status.arguments)) } }
+                (parts::idempotency_field())
                 input type="hidden" name="token" value=(token);
                 @if may_change {
                     input name="note" aria-label="Why" placeholder="Why";
@@ -169,32 +198,40 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
                 }
             }
         }
-        (trained)
+        (training_summary)
         .columns #steps {
-            (picture(&steps, true))
+            (render_graph(&steps, true))
             (card("Steps", html! { .stacked { (parts::table("Steps", ["Step", "State", "Took", "Why"], rows)) } }))
         }
-        @if parameters.len() > 0 { (card("Parameters", parts::facts(parameters))) }
+        @if parameters.len() > 0 { (card("Parameters", parts::definition_list(parameters))) }
     };
     Ok(())
 }
 
-/// Answers a step that waits, or else retries the run.
-pub(crate) async fn change(visit: Visit, Path(id): Path<String>, form: Bytes) -> Result<Redirect> {
-    let (form, name) = (Fields::parse(&form), |text: &str| text.parse::<api::Name>());
-    let invalid = |error: api::ids::NameError| Problem::invalid(error.to_string());
+/// Responds to a waiting step if the form has a token; otherwise retries the run.
+pub(crate) async fn respond_or_retry(
+    context: RequestContext,
+    Path(id): Path<String>,
+    form: Bytes,
+) -> Result<Redirect> {
+    let form = FormFields::parse(&form);
+    let parse_name = |text: &str| text.parse::<api::Name>();
+    let name_error = |error: api::ids::NameError| PageError::invalid(error.to_string());
+
     let apply = match form.get("token") {
         Some(token) => {
             let note = form.get("note").unwrap_or_default().to_owned();
-            let why = if note.is_empty() { "no reason was given" } else { &note };
-            let failure = (form.get("answer") != Some("continue")).then(|| why.to_owned());
-            Answer { failure, note, ..Answer::default() }.to(name(token).map_err(invalid)?)
+            let reason = if note.is_empty() { "no reason was given" } else { &note };
+            let failure = (form.get("answer") != Some("continue")).then(|| reason.to_owned());
+            CallbackResponse { failure, note, ..CallbackResponse::default() }
+                .to_request(parse_name(token).map_err(name_error)?)
         }
         None => {
-            let run = visit.client.record::<PipelineRun>(&id).await?;
-            run.spec.retry(name(&run.id).map_err(invalid)?, run.revision)
+            let run = context.client.record::<PipelineRun>(&id).await?;
+            run.spec.retry_request(parse_name(&run.id).map_err(name_error)?, run.revision)
         }
     };
-    visit.once(&form, &id).execute::<IgnoredAny>(&Command::Apply(apply)).await?;
-    Ok(Redirect::to(&path_of(KIND_PIPELINE_RUN, &id)))
+
+    context.idempotent_client(&form, &id).execute::<IgnoredAny>(&Command::Apply(apply)).await?;
+    Ok(Redirect::to(&record_path(KIND_PIPELINE_RUN, &id)))
 }

@@ -1,59 +1,72 @@
-//! The pictures of a recommendation: latency against cost, and the tests.
+//! The page for a deployment recommendation: a chart of latency against cost, and the load test
+//! results.
 
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::recommendation::{
-    Recommendation, RecommendationSpec, RecommendationStatus, Test,
+    LoadTestResult, Recommendation, RecommendationSpec, RecommendationStatus,
 };
-use history::axis::{Axis, Scale};
+use history::axis::{Axis, AxisScale};
 use maud::{Markup, html};
 
+use crate::context::RequestContext;
 use crate::page::{Page, Result};
 use crate::parts::{self, card};
-use crate::scatter::Scatter;
-use crate::visit::Visit;
+use crate::scatter::ScatterPlot;
 
-pub(crate) async fn pictures(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    _: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Recommendation> { spec, status, id, .. } = entry.record()?;
     let rows = html! {
-        @for (at, test) in status.tests.iter().enumerate() {
-            tr { @for cell in test.cells(status.best == Some(at)) { td { (parts::clipped(&cell, 60)) } } }
+        @for (index, test) in status.tests.iter().enumerate() {
+            tr { @for cell in test.cells(status.best == Some(index)) { td { (parts::render_truncated(&cell, 60)) } } }
         }
     };
+
     page.body = html! {
         @if let Some(best) = status.best.and_then(|best| status.tests.get(best)) {
-            p.notice { "The cheapest setting that is good enough: " code { "cluster deploy " (spec.model) " " (best.setting.options()) } }
+            p.notice { "The cheapest setting that is good enough: " code { "cluster deploy " (spec.model) " " (best.setting.deploy_options()) } }
         }
-        (card("99th percentile of the latency, in ms", chart(&spec, &status)))
-        (card("Tests", parts::table("Tests", Test::HEADER, rows)))
+        (card("99th percentile of the latency, in ms", render_chart(&spec, &status)))
+        (card("Tests", parts::table("Tests", LoadTestResult::HEADER, rows)))
     };
     page.assets.push("tuning.css");
     page.command = vec!["follow".into(), id];
     Ok(())
 }
 
-fn chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Markup {
-    let (costs, unit) = Test::costs(&status.tests);
+fn render_chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Markup {
+    let (costs, unit) = LoadTestResult::costs(&status.tests);
     if costs.is_empty() {
         return html! { p.muted { "No test has a result." } };
     }
-    let limit = spec.p99.map(|limit| limit.0.as_secs_f64() * 1e3);
-    let scatter = Scatter {
-        across: Axis::new(Scale::Linear, costs.iter().map(|it| it.1)).padded(),
-        up: Axis::new(Scale::Logarithmic, costs.iter().map(|it| it.2.p99_ms).chain(limit)).padded(),
+
+    let latency_limit = spec.p99.map(|latency_limit| latency_limit.0.as_secs_f64() * 1e3);
+    let scatter = ScatterPlot {
+        x_axis: Axis::new(AxisScale::Linear, costs.iter().map(|it| it.1)).with_padding(),
+        y_axis: Axis::new(
+            AxisScale::Logarithmic,
+            costs.iter().map(|it| it.2.p99_ms).chain(latency_limit),
+        )
+        .with_padding(),
         height: 200.0,
     };
+
     let marks = html! {
-        @if let Some(limit) = limit { path d={ "M" (Scatter::LEFT) " " (scatter.place(0.0, limit).1) "H" (Scatter::RIGHT) } {} }
-        @for (at, cost, found) in &costs {
-            @let ((x, y), test) = (scatter.place(*cost, found.p99_ms), &status.tests[*at]);
-            circle.short[!test.is_good] cx=(x) cy=(y) r=(if status.best == Some(*at) { 7 } else { 4 }) {
-                title { (test.setting) ": " (format!("{:.1} ms", found.p99_ms)) }
+        @if let Some(latency_limit) = latency_limit { path d={ "M" (ScatterPlot::LEFT) " " (scatter.to_coordinates(0.0, latency_limit).1) "H" (ScatterPlot::RIGHT) } {} }
+        @for (index, cost, result) in &costs {
+            @let ((x, y), test) = (scatter.to_coordinates(*cost, result.p99_ms), &status.tests[*index]);
+            circle.short[!test.meets_targets] cx=(x) cy=(y) r=(if status.best == Some(*index) { 7 } else { 4 }) {
+                title { (test.setting) ": " (format!("{:.1} ms", result.p99_ms)) }
             }
         }
     };
+
     html! {
         (scatter.draw("Latency against cost; the table of tests has the same values", unit, marks))
-        p.muted { "Rings are not good enough, and the large dot is recommended." @if limit.is_some() { " The line is the limit." } }
+        p.muted { "Rings are not good enough, and the large dot is recommended." @if latency_limit.is_some() { " The line is the limit." } }
     }
 }

@@ -1,49 +1,58 @@
-//! A list and a page for every kind of record. The table in `lib.rs` says what a kind adds.
+//! Generic list and detail pages for every record kind (a resource type, such as `model` or
+//! `endpoint`). The table in `lib.rs` holds the per-kind additions.
 
-use api::Spec;
+use api::WorkloadSpec;
+use api::display::truncate;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_MODEL, KIND_REPLICAS, Record};
-use api::shown::clip;
 use api::tracking::{KIND_LOGGED_MODEL, KIND_RUN, RUN_KINDS};
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::tuning::TUNING_TAG;
 use coordinator_core::kinds::{self, KINDS, team};
 use maud::{Markup, html};
 
-use crate::explained::{self, EXPERIMENT_TITLE};
-use crate::list::List;
+use crate::annotations::{self, EXPERIMENT_TITLE_COLUMN};
+use crate::context::{FormFields, RequestContext};
+use crate::list::ListView;
 use crate::page::{self, Page, Result};
-use crate::parts::{self, capital, card, path_of, title};
-use crate::visit::{Fields, Visit};
+use crate::parts::{self, capitalize, card, record_path, record_title};
 use crate::{actions, look, pictures_of};
 
-/// The field of an address that asks for the trials, too.
-pub(crate) const UNFOLDED: &str = "unfolded";
+/// The query parameter that includes tuning trials in a list.
+pub(crate) const SHOW_TRIALS_PARAM: &str = "unfolded";
 pub(crate) const KIND_TUNING: &str = "tuning";
-const SEARCHES_MAX: u32 = 5;
-/// The column with the first metric of a model. No record has it, so it cannot sort.
-const QUALITY: &str = "quality";
+const MAX_TUNING_JOBS: u32 = 5;
+/// The column for a model's top quality metric. It is computed rather than stored, so it is not
+/// sortable.
+const QUALITY_COLUMN: &str = "quality";
 
-/// How the list and the page of a kind differ from those of others.
-pub(crate) struct Look {
-    /// The columns that are left out, because its pictures show them or they are only for filters.
-    pub(crate) hidden: &'static [&'static str],
-    /// The kinds of the children that its page lists. `None`: all.
-    pub(crate) children: Option<&'static [&'static str]>,
-    /// The addresses and texts of the buttons above its list.
+/// Per-kind customization of the list and detail pages.
+pub(crate) struct KindLayout {
+    /// Columns to omit, because the kind's own page content shows them or they exist only for
+    /// filtering.
+    pub(crate) hidden_columns: &'static [&'static str],
+    /// The kinds of child records to list on the detail page. `None` lists all kinds.
+    pub(crate) child_kinds: Option<&'static [&'static str]>,
+    /// The URL and label of each button above the list.
     pub(crate) links: &'static [[&'static str; 2]],
-    /// The same for the form that creates one.
-    pub(crate) form: Option<[&'static str; 2]>,
+    /// The URL and label of the button that opens the creation form.
+    pub(crate) create_link: Option<[&'static str; 2]>,
     pub(crate) has_lineage: bool,
 }
 
-pub(crate) const PLAIN: Look =
-    Look { hidden: &[], children: None, links: &[], form: None, has_lineage: false };
+pub(crate) const DEFAULT_LAYOUT: KindLayout = KindLayout {
+    hidden_columns: &[],
+    child_kinds: None,
+    links: &[],
+    create_link: None,
+    has_lineage: false,
+};
 
-/// The kinds by the stage of the work. One that is neither here nor internal is listed after them.
-const STAGES: [(&str, &[&str]); 7] = [
+/// Kinds grouped by workflow stage. A kind that is neither here nor internal is listed under
+/// "Others".
+const KINDS_BY_STAGE: [(&str, &[&str]); 7] = [
     ("Prepare data", &["notebook", "flow", "feature-group", "labeling"]),
     ("Train", &["experiment", "tuning", "image"]),
     ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
@@ -52,8 +61,9 @@ const STAGES: [(&str, &[&str]); 7] = [
     ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger", "function"]),
     ("Team", &["user", "project", "key", "bucket"]),
 ];
-/// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.
-const INTERNAL: [&str; 18] = [
+/// Kinds that exist only to support other records or the SageMaker API, plus the run kinds, whose
+/// lists here hide no runs.
+const INTERNAL_KINDS: [&str; 18] = [
     "job",
     "command",
     "run",
@@ -74,110 +84,128 @@ const INTERNAL: [&str; 18] = [
     "invitation",
 ];
 
-/// "Endpoint configs".
-fn plural(kind: &str) -> String {
+/// Returns a kind's capitalized plural, such as "Endpoint configs".
+fn plural_title(kind: &str) -> String {
     let kind = if kind == KIND_TUNING { "tuning job" } else { kind };
-    let regular = format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" });
-    capital(kinds::named(kind).and_then(|it| it.plural()).unwrap_or(&regular))
+    let regular_plural = format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" });
+    capitalize(kinds::by_name(kind).and_then(|it| it.plural()).unwrap_or(&regular_plural))
 }
 
-pub(crate) async fn kinds() -> Page {
-    let link = |kind: &str| html! { a.card.tile href={ "/records/" (kind) } { strong { (plural(kind)) } code { "cluster get " (kind) } } };
-    let is_placed = |kind: &&str| {
-        INTERNAL.contains(kind) || STAGES.iter().any(|(_, kinds)| kinds.contains(kind))
+pub(crate) async fn show_kinds() -> Page {
+    let link = |kind: &str| html! { a.card.tile href={ "/records/" (kind) } { strong { (plural_title(kind)) } code { "cluster get " (kind) } } };
+    let is_categorized = |kind: &&str| {
+        INTERNAL_KINDS.contains(kind)
+            || KINDS_BY_STAGE.iter().any(|(_, kinds)| kinds.contains(kind))
     };
-    let others =
-        Vec::from_iter(KINDS.iter().map(|kind| kind.name()).filter(|kind| !is_placed(kind)));
+    let other_kinds =
+        Vec::from_iter(KINDS.iter().map(|kind| kind.name()).filter(|kind| !is_categorized(kind)));
     let tiles = |kinds: &[&str]| html! { .tiles { @for kind in kinds { (link(kind)) } } };
+
     let body = html! {
-        @for (stage, kinds) in STAGES { section { h2 { (stage) } (tiles(kinds)) } }
-        @if !others.is_empty() { section { h2 { "Others" } (tiles(&others)) } }
-        details #internal { summary { "Internal records, and all runs by kind" } (tiles(&INTERNAL)) }
+        @for (stage, kinds) in KINDS_BY_STAGE { section { h2 { (stage) } (tiles(kinds)) } }
+        @if !other_kinds.is_empty() { section { h2 { "Others" } (tiles(&other_kinds)) } }
+        details #internal { summary { "Internal records, and all runs by kind" } (tiles(&INTERNAL_KINDS)) }
     };
-    Page::new("All kinds of records", body).placed("/records", ["get", "--help"])
+    Page::new("All kinds of records", body).with_section_and_command("/records", ["get", "--help"])
 }
 
-pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page> {
-    let known = page::check_kind(&kind)?;
-    let (fields, path) = (&visit.query, format!("/records/{kind}"));
-    let (text, list) = (fields.get("filter"), List { path: &path, fields });
-    // Whoever filters gets all that match.
-    let is_folded = kind == KIND_MODEL && text.is_none() && fields.get(UNFOLDED).is_none();
-    let found = async {
+pub(crate) async fn list_records(
+    context: RequestContext,
+    Path(kind): Path<String>,
+) -> Result<Page> {
+    let kind_info = page::find_kind(&kind)?;
+    let fields = &context.query;
+    let path = format!("/records/{kind}");
+    let filter_text = fields.get("filter");
+    let list = ListView { path: &path, fields };
+
+    // An explicit filter returns every match, including models from tuning trials.
+    let hides_trials =
+        kind == KIND_MODEL && filter_text.is_none() && fields.get(SHOW_TRIALS_PARAM).is_none();
+    let result = async {
         let mut query = list.query(&[&kind])?;
-        let no_trial =
+        let exclude_trials =
             Condition::new(&format!("tags.{TUNING_TAG}"), Operator::Equal, serde_json::Value::Null);
-        query.filter.extend(is_folded.then_some(no_trial));
-        explained::entries(&visit, &query).await
+        query.filter.extend(hides_trials.then_some(exclude_trials));
+        annotations::list_annotated(&context, &query).await
     };
-    let found = found.await;
-    let searches = if is_folded {
-        searches(&visit, None).await?
+    let result = result.await;
+
+    let tuning_jobs = if hides_trials {
+        render_tuning_jobs(&context, None).await?
     } else {
         html! {}
     };
-    let is_new = searches.0.is_empty()
+    let has_no_records = tuning_jobs.0.is_empty()
         && fields.0.is_empty()
-        && found.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
-    let [advice, commands] = known.first();
+        && result.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
+
+    let [advice, commands] = kind_info.empty_list_help();
     let body = html! {
-        @if is_new { (parts::empty(&format!("No {} yet", plural(&kind).to_lowercase()), advice, commands)) }
+        @if has_no_records { (parts::empty_state(&format!("No {} yet", plural_title(&kind).to_lowercase()), advice, commands)) }
         @else {
             form.row role="search" {
-                input.grow type="search" name="filter" aria-label="Filter" value=[text] placeholder="text contains digits and state = succeeded";
+                input.grow type="search" name="filter" aria-label="Filter" value=[filter_text] placeholder="text contains digits and state = succeeded";
                 input type="hidden" name="sort" value=[fields.get("sort")];
                 button { "Filter" }
             }
-            @match &found {
-                Err(problem) => (parts::mistake(&problem.message)),
-                Ok((entries, _)) if entries.is_empty() => p.muted { (if is_folded { "There are only the models of trials." } else { "Nothing matches." }) },
-                Ok((entries, next)) => {
-                    section.card.flush { (table(&kind, entries, Some(list))) }
-                    (list.pages(next.as_deref()))
+            @match &result {
+                Err(error) => (parts::error_notice(&error.message)),
+                Ok((entries, _)) if entries.is_empty() => p.muted { (if hides_trials { "There are only the models of trials." } else { "Nothing matches." }) },
+                Ok((entries, next_page)) => {
+                    section.card.flush { (render_table(&kind, entries, Some(list))) }
+                    (list.pagination(next_page.as_deref()))
                 }
             }
-            @if !searches.0.is_empty() {
-                (searches)
+            @if !tuning_jobs.0.is_empty() {
+                (tuning_jobs)
                 p.muted #folded {
                     "The models of trials are listed under their tuning job. Filters include them. "
-                    a href=(fields.only(&["sort"]).with(UNFOLDED, Some("1")).at(&path)) { "List them here too" }
+                    a href=(fields.select(&["sort"]).with(SHOW_TRIALS_PARAM, Some("1")).to_url(&path)) { "List them here too" }
                 }
             }
         }
     };
-    let command = ["get".to_owned(), kind.clone()].into_iter().chain(list.flags());
-    let page =
-        Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
-    let Look { links, form, .. } = look(&kind);
+
+    let command = ["get".to_owned(), kind.clone()].into_iter().chain(list.cli_flags());
+    let page = Page { is_live: result.is_ok(), ..Page::new(plural_title(&kind), body) }
+        .with_section_and_command(&path, command);
+    let KindLayout { links, create_link, .. } = look(&kind);
     let actions = html! {
         @for [href, text] in links { a.button href=(href) { (text) } }
-        @if let Some([href, text]) = form.filter(|_| visit.may_create()) { a.button.primary href=(href) { (text) } }
+        @if let Some([href, text]) = create_link.filter(|_| context.may_create()) { a.button.primary href=(href) { (text) } }
     };
-    Ok(Page { actions, status: found.err().map_or(page.status, |problem| problem.status), ..page })
+    Ok(Page { actions, status: result.err().map_or(page.status, |error| error.status), ..page })
 }
 
-/// The newest searches that meet a condition. Empty if there are none.
-pub(crate) async fn searches(visit: &Visit, condition: Option<Condition>) -> Result<Markup> {
-    let (kinds, filter) = (vec![KIND_TUNING.to_owned()], Vec::from_iter(condition));
+/// Renders the newest tuning jobs that match `condition`. The markup is empty if there are none.
+pub(crate) async fn render_tuning_jobs(
+    context: &RequestContext,
+    condition: Option<Condition>,
+) -> Result<Markup> {
+    let kinds = vec![KIND_TUNING.to_owned()];
+    let filter = Vec::from_iter(condition);
     let query =
-        Query { kinds, filter, descending: true, limit: Some(SEARCHES_MAX), ..Query::default() };
-    let (searches, next) = explained::entries(visit, &query).await?;
+        Query { kinds, filter, descending: true, limit: Some(MAX_TUNING_JOBS), ..Query::default() };
+    let (tuning_jobs, next_page) = annotations::list_annotated(context, &query).await?;
+
     Ok(html! {
-        @if !searches.is_empty() {
+        @if !tuning_jobs.is_empty() {
             section.card #searches {
                 h2 { "Tuning jobs" }
-                (table(KIND_TUNING, &searches, None))
-                @if next.is_some() { p { a href="/records/tuning" { "Show all" } } }
+                (render_table(KIND_TUNING, &tuning_jobs, None))
+                @if next_page.is_some() { p { a href="/records/tuning" { "Show all" } } }
             }
         }
     })
 }
 
-/// The columns of a kind that people want to see.
-fn columns(kind: &str) -> Vec<&'static str> {
-    let all = kinds::named(kind).map_or(&[][..], |kind| kind.columns()).iter().copied();
-    let all = all.filter(|column| !look(kind).hidden.contains(column));
-    all.filter(|column| !column.ends_with('.') && !["title", "key", "listed"].contains(column))
+/// Returns the columns to display for a kind.
+fn visible_columns(kind: &str) -> Vec<&'static str> {
+    let all_columns = kinds::by_name(kind).map_or(&[][..], |kind| kind.columns()).iter().copied();
+    let unhidden_columns = all_columns.filter(|column| !look(kind).hidden_columns.contains(column));
+    unhidden_columns
+        .filter(|column| !column.ends_with('.') && !["title", "key", "listed"].contains(column))
         .collect()
 }
 
@@ -185,142 +213,164 @@ fn column_name(column: &str) -> String {
     match column {
         "bytes" => "Size".into(),
         "gpus" => "GPUs".into(),
-        other => capital(other),
+        other => capitalize(other),
     }
 }
 
-/// A field. One that names another record is a link.
-fn cell(entry: &Entry, column: &str) -> Markup {
-    let (value, text) = (entry.row.columns.get(column), entry.cell(column));
+/// Renders one field of a record. References to other records become links.
+fn render_cell(entry: &ListEntry, column: &str) -> Markup {
+    let value = entry.row.columns.get(column);
+    let text = entry.format_field(column);
     match (column, value.and_then(|value| value.as_u64())) {
-        ("bytes", Some(bytes)) => html! { (api::shown::bytes(bytes)) },
-        (QUALITY, _) => crate::quality::cell(&entry.row.columns),
+        ("bytes", Some(bytes)) => html! { (api::display::format_bytes(bytes)) },
+        (QUALITY_COLUMN, _) => crate::quality::render_quality_cell(&entry.row.columns),
         ("alarm", _) if ["alarm", "monitor"].contains(&entry.kind.as_str()) => {
-            crate::alarm::badge(&text)
+            crate::alarm::state_badge(&text)
         }
-        ("updated", Some(time)) => parts::ago(time),
-        ("expires", time) if entry.kind == "key" => html! { (crate::team::expiry(time)) },
+        ("updated", Some(time)) => parts::time_ago(time),
+        ("expires", time) if entry.kind == "key" => html! { (crate::team::format_expiry(time)) },
         ("cost", _) => {
-            html! { (api::spending::money(value.and_then(|it| it.as_f64()))) }
+            html! { (api::spending::format_optional_money(value.and_then(|it| it.as_f64()))) }
         }
-        ("duration", Some(ms)) => html! { (parts::span(ms)) },
-        ("experiment", _) if entry.row.columns.contains_key(EXPERIMENT_TITLE) => {
-            html! { a href=(path_of(column, &text)) { (clip(&entry.cell(EXPERIMENT_TITLE), 60)) } }
+        ("duration", Some(ms)) => html! { (parts::format_duration(ms)) },
+        ("experiment", _) if entry.row.columns.contains_key(EXPERIMENT_TITLE_COLUMN) => {
+            html! { a href=(record_path(column, &text)) { (truncate(&entry.format_field(EXPERIMENT_TITLE_COLUMN), 60)) } }
         }
         ("experiment" | "run" | "job" | "model", _)
             if value.is_some() && entry.kind != KIND_REPLICAS =>
         {
-            html! { a href=(path_of(column, &text)) { (clip(&text, 60)) } }
+            html! { a href=(record_path(column, &text)) { (truncate(&text, 60)) } }
         }
-        _ if value.is_some_and(serde_json::Value::is_f64) => parts::rounded(&text, 60),
-        _ => html! { (clip(&text, 60)) },
+        _ if value.is_some_and(serde_json::Value::is_f64) => parts::render_rounded(&text, 60),
+        _ => html! { (truncate(&text, 60)) },
     }
 }
 
-/// False for records that only describe something, such as experiments.
+/// Returns false for purely descriptive records, such as experiments.
 fn has_state(kind: &str) -> bool {
-    Spec::KINDS.contains(&kind)
+    WorkloadSpec::KINDS.contains(&kind)
         || kind == KIND_RUN
-        || kinds::named(kind).is_some_and(|it| it.is_active()) && !team::has_kind(kind)
+        || kinds::by_name(kind).is_some_and(|it| it.is_reconciled())
+            && !team::is_access_control_kind(kind)
 }
 
-/// Records of one kind. The headings of a `list` sort it.
-pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Markup {
-    let mut columns = columns(kind);
+/// Renders records of one kind. If `list` is set, the column headings are sort links.
+pub(crate) fn render_table(
+    kind: &str,
+    entries: &[ListEntry],
+    list: Option<ListView<'_>>,
+) -> Markup {
+    let mut columns = visible_columns(kind);
     columns.retain(|column| entries.iter().any(|entry| entry.row.columns.contains_key(*column)));
     if [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind) {
-        columns.insert(0, QUALITY);
+        columns.insert(0, QUALITY_COLUMN);
     }
-    let is_mixed = entries.iter().any(|it| it.envelope.project != entries[0].envelope.project);
-    if is_mixed && !team::SHARED.contains(&kind) {
+    let spans_projects =
+        entries.iter().any(|it| it.envelope.project != entries[0].envelope.project);
+    if spans_projects && !team::CLUSTER_WIDE_KINDS.contains(&kind) {
         columns.push("project");
     }
     if entries.iter().any(|entry| !entry.envelope.owner.is_empty()) {
         columns.push("user");
     }
+
     let heading = |field: &str| {
         let name = column_name(field);
-        list.filter(|_| field != QUALITY)
-            .map_or_else(|| html! { (name) }, |list| list.heading(&name, field))
+        list.filter(|_| field != QUALITY_COLUMN)
+            .map_or_else(|| html! { (name) }, |list| list.sortable_heading(&name, field))
     };
-    let first = if kinds::named(kind).is_some_and(|it| it.columns().contains(&"title")) {
+    let name_column = if kinds::by_name(kind).is_some_and(|it| it.columns().contains(&"title")) {
         "title"
     } else {
         "name"
     };
-    let fields =
-        [first, "state"].into_iter().chain(columns.iter().copied()).chain(["created", "reason"]);
+    let fields = [name_column, "state"]
+        .into_iter()
+        .chain(columns.iter().copied())
+        .chain(["created", "reason"]);
     let fields = fields.filter(|field| has_state(kind) || !["state", "reason"].contains(field));
+
     let rows = html! {
         @for entry in entries {
             tr id={ (kind) "-" (entry.envelope.id) } {
-                th scope="row" { a href=(path_of(kind, &entry.envelope.id)) { (clip(title(entry), 80)) } }
-                @if has_state(kind) { td { (parts::state(entry.row.phase)) } }
+                th scope="row" { a href=(record_path(kind, &entry.envelope.id)) { (truncate(record_title(entry), 80)) } }
+                @if has_state(kind) { td { (parts::state_badge(entry.row.phase)) } }
                 @for column in &columns {
-                    @let is_absent = *column != QUALITY && entry.cell(column) == "-";
-                    td.absent[is_absent] data-label=(column_name(column)) { (cell(entry, column)) }
+                    @let is_absent = *column != QUALITY_COLUMN && entry.format_field(column) == "-";
+                    td.absent[is_absent] data-label=(column_name(column)) { (render_cell(entry, column)) }
                 }
-                td { (parts::ago(entry.row.created_ms)) }
-                @if has_state(kind) { td.prose { (parts::sentence(&clip(&entry.row.reason, 300))) } }
+                td { (parts::time_ago(entry.row.created_ms)) }
+                @if has_state(kind) { td.prose { (parts::render_message(&truncate(&entry.row.reason, 300))) } }
             }
         }
     };
-    html! { .stacked { (parts::table(&plural(kind), fields.map(heading), rows)) } }
+    html! { .stacked { (parts::table(&plural_title(kind), fields.map(heading), rows)) } }
 }
 
-pub(crate) async fn show(
-    visit: Visit,
+pub(crate) async fn show_record(
+    context: RequestContext,
     Path((kind, id)): Path<(String, String)>,
 ) -> Result<Response> {
     if RUN_KINDS.contains(&kind.as_str()) {
-        return Ok(Redirect::to(&path_of(&kind, &id)).into_response());
+        return Ok(Redirect::to(&record_path(&kind, &id)).into_response());
     }
     if kind == "flow" {
-        return Ok(Redirect::to(&crate::flow::path(&id)).into_response());
+        return Ok(Redirect::to(&crate::flow::editor_path(&id)).into_response());
     }
-    let mut entry = actions::find(&visit, &kind, &id).await?;
-    explained::complete(&visit, std::slice::from_mut(&mut entry)).await;
-    let (Record { id, tags, parent, .. }, row) = (&entry.envelope, &entry.row);
-    let mut page =
-        Page::new(title(&entry), html! {}).placed(&format!("/records/{kind}"), ["get", &kind, id]);
-    page.beside = html! { @if has_state(&kind) { (parts::state(row.phase)) } };
-    page.actions = actions::buttons(&visit, &kind, id, row.phase);
+
+    let mut entry = actions::find_record(&context, &kind, &id).await?;
+    annotations::annotate(&context, std::slice::from_mut(&mut entry)).await;
+    let Record { id, tags, parent, .. } = &entry.envelope;
+    let row = &entry.row;
+
+    let mut page = Page::new(record_title(&entry), html! {})
+        .with_section_and_command(&format!("/records/{kind}"), ["get", &kind, id]);
+    page.title_badge = html! { @if has_state(&kind) { (parts::state_badge(row.phase)) } };
+    page.actions = actions::action_buttons(&context, &kind, id, row.phase);
     page.is_live = row.ended_ms.is_none();
-    pictures_of(&visit, &entry, &mut page).await?;
-    let mut facts = vec![
-        ("Created".to_owned(), parts::ago(row.created_ms)),
-        ("User".to_owned(), html! { (entry.cell("user")) }),
+    pictures_of(&context, &entry, &mut page).await?;
+
+    let mut details = vec![
+        ("Created".to_owned(), parts::time_ago(row.created_ms)),
+        ("User".to_owned(), html! { (entry.format_field("user")) }),
     ];
-    if !entry.envelope.project.is_empty() && !team::SHARED.contains(&kind.as_str()) {
-        facts.push(("Project".to_owned(), html! { (entry.envelope.project) }));
+    if !entry.envelope.project.is_empty() && !team::CLUSTER_WIDE_KINDS.contains(&kind.as_str()) {
+        details.push(("Project".to_owned(), html! { (entry.envelope.project) }));
     }
-    facts.extend(parent.iter().map(|it| {
-        ("Belongs to".to_owned(), html! { a href=(path_of(&it.kind, &it.id)) { (it) } })
+    details.extend(parent.iter().map(|owner| {
+        (
+            "Belongs to".to_owned(),
+            html! { a href=(record_path(&owner.kind, &owner.id)) { (owner) } },
+        )
     }));
-    let known = columns(&kind).into_iter().filter(|column| row.columns.contains_key(*column));
-    facts.extend(known.map(|column| (column_name(column), cell(&entry, column))));
+    let present_columns =
+        visible_columns(&kind).into_iter().filter(|column| row.columns.contains_key(*column));
+    details
+        .extend(present_columns.map(|column| (column_name(column), render_cell(&entry, column))));
+
     let record: serde_json::Value = entry.record()?;
-    let children = children(&visit, &entry).await?;
+    let children = render_children(&context, &entry).await?;
     page.body = html! {
-        @if has_state(&kind) { p.lead { (parts::sentence(&row.reason)) } }
+        @if has_state(&kind) { p.lead { (parts::render_message(&row.reason)) } }
         (page.body)
         (children)
         .columns {
-            (card("Details", parts::facts(facts)))
-            @if !tags.is_empty() { (card("Tags", parts::facts(tags))) }
+            (card("Details", parts::definition_list(details)))
+            @if !tags.is_empty() { (card("Tags", parts::definition_list(tags))) }
         }
         details.card { summary { "The whole record" } pre tabindex="0" { code { (format!("{record:#}")) } } }
     };
     Ok(page.into_response())
 }
 
-/// The newest records that it has started, by kind.
-async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
-    let kinds = match look(&entry.kind).children {
+/// Renders a record's newest children, grouped by kind.
+async fn render_children(context: &RequestContext, entry: &ListEntry) -> Result<Markup> {
+    let kinds = match look(&entry.kind).child_kinds {
         Some([]) => return Ok(html! {}),
         Some(kinds) => kinds.iter().map(|kind| (*kind).to_owned()).collect(),
         None => KINDS.iter().map(|kind| kind.name().to_owned()).collect(),
     };
+
     let parent = format!("{}/{}", entry.kind, entry.envelope.id);
     let query = Query {
         kinds,
@@ -329,15 +379,17 @@ async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
         limit: Some(20),
         ..Query::default()
     };
-    let (mut entries, next) = explained::entries(visit, &query).await?;
+    let (mut entries, next_page) = annotations::list_annotated(context, &query).await?;
     entries.sort_by(|a, b| a.kind.cmp(&b.kind));
-    let all = Fields::default().with("filter", Some(&format!("parent = '{parent}'")));
+
+    let all_children_query =
+        FormFields::default().with("filter", Some(&format!("parent = '{parent}'")));
     Ok(html! {
         @for group in entries.chunk_by(|a, b| a.kind == b.kind) {
             @let kind = &group[0].kind;
-            (card(&plural(kind), html! {
-                (table(kind, group, None))
-                @if next.is_some() { p { a href=(all.at(&format!("/records/{kind}"))) { "Show all" } } }
+            (card(&plural_title(kind), html! {
+                (render_table(kind, group, None))
+                @if next_page.is_some() { p { a href=(all_children_query.to_url(&format!("/records/{kind}"))) { "Show all" } } }
             }))
         }
     })
@@ -348,9 +400,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stages_have_only_kinds() {
-        for kind in STAGES.iter().flat_map(|(_, kinds)| *kinds).chain(&INTERNAL) {
-            assert!(kinds::named(kind).is_some(), "{kind}");
+    fn every_listed_kind_exists() {
+        for kind in KINDS_BY_STAGE.iter().flat_map(|(_, kinds)| *kinds).chain(&INTERNAL_KINDS) {
+            assert!(kinds::by_name(kind).is_some(), "{kind}");
         }
     }
 }

@@ -1,27 +1,28 @@
-//! A model's report as one file of HTML, with the styles and the pictures of the console. It needs no server and has no script.
+//! Renders a model report as a self-contained HTML file with the console's styles and plots. The
+//! file needs no server and contains no scripts.
 
 use maud::{DOCTYPE, PreEscaped, html};
 
 use crate::{assets, parts, pictures};
 
-/// What a report says besides its pictures. All of it is text.
+/// The plain-text content of a report, without its plots.
 #[derive(Debug)]
-pub struct Report {
-    /// Its heading.
+pub struct ModelReport {
+    /// The report's heading.
     pub title: String,
-    /// The sentences with which it begins.
+    /// The opening sentences.
     pub summary: Vec<String>,
-    /// What the reader must not miss.
+    /// Warnings, highlighted below the summary.
     pub warnings: Vec<String>,
-    /// Titles with rows, of which the first is the header.
+    /// The title and rows of each table. The first row is the header.
     pub tables: Vec<(&'static str, Vec<Vec<String>>)>,
-    /// The sentences at its end.
+    /// The closing sentences.
     pub notes: Vec<String>,
 }
 
-impl Report {
-    /// `pictures`: the text of a model's pictures.json.
-    pub fn html(&self, pictures: &str) -> String {
+impl ModelReport {
+    /// Renders the report. `plots_json` is the content of the model's `pictures.json`.
+    pub fn render_html(&self, plots_json: &str) -> String {
         let styles = ["console.css", "charts.css"].into_iter().chain(pictures::ASSETS);
         let page = html! {
             (DOCTYPE)
@@ -30,13 +31,13 @@ impl Report {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) }
-                    style { @for name in styles { (PreEscaped(assets::text(name).unwrap_or_default())) } }
+                    style { @for name in styles { (PreEscaped(assets::asset_content(name).unwrap_or_default())) } }
                 }
                 body {
                     main {
                         .heading { h1 { (self.title) } }
-                        @for line in &self.summary { p.lead { (parts::sentence(line)) } }
-                        @for line in &self.warnings { p.notice.warning { (parts::sentence(line)) } }
+                        @for line in &self.summary { p.lead { (parts::render_message(line)) } }
+                        @for line in &self.warnings { p.notice.warning { (parts::render_message(line)) } }
                         @for (title, rows) in &self.tables {
                             @if let Some((header, rows)) = rows.split_first() {
                                 (parts::card(title, parts::table(title, header, html! {
@@ -44,9 +45,9 @@ impl Report {
                                 })))
                             }
                         }
-                        (pictures::draw_all(serde_json::from_str(pictures).unwrap_or_default(), ""))
+                        (pictures::draw_all(serde_json::from_str(plots_json).unwrap_or_default(), ""))
                         @if !self.notes.is_empty() {
-                            (parts::card("Notes", html! { @for line in &self.notes { p { (parts::sentence(line)) } } }))
+                            (parts::card("Notes", html! { @for line in &self.notes { p { (parts::render_message(line)) } } }))
                         }
                     }
                 }

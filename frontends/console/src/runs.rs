@@ -1,47 +1,51 @@
-//! The table of all runs. It reads only the fields that it shows, and everything that the user chooses is in its address.
+//! The runs table. Only the displayed fields are read, and all user choices are stored in the URL.
 
 pub(crate) mod columns;
 mod export;
-mod folded;
+mod hidden_runs;
 
 use std::collections::BTreeSet;
 
+use api::display::truncate;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
-use api::shown::clip;
 use api::tracking::RUN_KINDS;
-use client::{Entry, Experiment, Waits};
+use client::{Experiment, ListEntry, WaitReasons};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::columns::{GENERAL, METRICS, PARAMETERS, Row, TAGS, Titles};
-pub(crate) use self::export::export;
-use self::folded::AS_OF;
-pub(crate) use self::folded::Folded;
-use crate::list::List;
-use crate::page::{Page, Result, command_line};
-use crate::parts::{self, path_of};
-use crate::records::UNFOLDED;
-use crate::visit::{Fields, Visit};
+use self::columns::{
+    ExperimentTitles, GENERAL_COLUMNS, METRIC_PREFIX, PARAMETER_PREFIX, RunRow, TAG_PREFIX,
+};
+pub(crate) use self::export::export_csv;
+use self::hidden_runs::AS_OF_PARAM;
+pub(crate) use self::hidden_runs::HiddenRuns;
+use crate::context::{FormFields, RequestContext};
+use crate::list::ListView;
+use crate::page::{Page, Result, format_command_line};
+use crate::parts::{self, record_path};
+use crate::records::SHOW_TRIALS_PARAM;
 
 const PATH: &str = "/runs";
 const ASSETS: [&str; 2] = ["runs.css", "runs.js"];
-const PARENT: &str = "tags.mlflow.parentRunId";
-/// The last one is no state: it stands for the runs that were deleted with MLflow.
+const PARENT_FIELD: &str = "tags.mlflow.parentRunId";
+/// `discarded` is not a real state: it selects runs that were deleted through MLflow.
 const STATES: [&str; 8] =
     ["queued", "starting", "running", "stopping", "stopped", "succeeded", "failed", "discarded"];
-/// Metrics, parameters and tags that the menu offers of each. Others can be typed.
-const OFFERED_MAX: usize = 2_000;
+/// The column menu lists up to this many each of metrics, parameters and tags. Others can be typed
+/// in.
+const MAX_MENU_FIELDS: usize = 2_000;
 
-/// Asks for the runs that the fields `experiment`, `state` and `filter` select.
-pub(crate) fn query(fields: &Fields) -> Result<Query> {
-    let mut query = List { path: PATH, fields }.query(&RUN_KINDS)?;
+/// Builds the query for the runs selected by the `experiment`, `state` and `filter` URL parameters.
+pub(crate) fn build_query(fields: &FormFields) -> Result<Query> {
+    let mut query = ListView { path: PATH, fields }.query(&RUN_KINDS)?;
     let is_discarded = fields.get("state") == Some("discarded");
     if !query.filter.iter().any(|condition| condition.field == "discarded") || is_discarded {
         let operator = if is_discarded { Operator::NotEqual } else { Operator::Equal };
         query.filter.push(Condition::new("discarded", operator, Value::Null));
     }
+
     for field in ["experiment", "state"] {
         let value = fields.get(field).filter(|_| field != "state" || !is_discarded);
         query.filter.extend(value.map(|value| Condition::new(field, Operator::Equal, value)));
@@ -49,88 +53,125 @@ pub(crate) fn query(fields: &Fields) -> Result<Query> {
     Ok(query)
 }
 
-/// Asks for the runs with these ids.
-pub(crate) fn query_ids(ids: Vec<&str>) -> Query {
-    let (kinds, filter) = (RUN_KINDS.map(str::to_owned), Condition::new("id", Operator::In, ids));
+/// Builds a query for the runs with these ids.
+pub(crate) fn query_by_ids(ids: Vec<&str>) -> Query {
+    let kinds = RUN_KINDS.map(str::to_owned);
+    let filter = Condition::new("id", Operator::In, ids);
     Query { kinds: kinds.into(), filter: vec![filter], ..Query::default() }
 }
 
-/// Those fields of an address that say which runs match.
-pub(crate) fn matching(fields: &Fields) -> Fields {
-    fields.only(&["experiment", "state", "filter"])
+/// Returns the URL parameters that determine which runs match.
+pub(crate) fn selection_params(fields: &FormFields) -> FormFields {
+    fields.select(&["experiment", "state", "filter"])
 }
 
-/// Some fields of one page of runs, and the cursor of the next page.
-pub(crate) async fn rows(
-    visit: &Visit,
+/// Reads `fields` for one page of runs. Also returns the next page's cursor.
+pub(crate) async fn read_rows(
+    context: &RequestContext,
     query: &Query,
     fields: &[String],
-) -> Result<(Vec<Row>, Option<String>)> {
-    let (rows, next) = visit.client.cells(query, fields).await?;
-    Ok((rows.into_iter().map(Row).collect(), next))
+) -> Result<(Vec<RunRow>, Option<String>)> {
+    let (rows, next_cursor) = context.client.run_cells(query, fields).await?;
+    Ok((rows.into_iter().map(RunRow).collect(), next_cursor))
 }
 
-fn titles(experiments: &[Experiment]) -> Titles<'_> {
+fn experiment_titles(experiments: &[Experiment]) -> ExperimentTitles<'_> {
     experiments.iter().map(|it| (it.id.as_str(), it.title.as_str())).collect()
 }
 
-/// One page.
-struct Table {
+/// One page of the runs table.
+struct RunsTable {
     query: Query,
     columns: Vec<String>,
-    /// The fields that its runs have.
-    known: Vec<String>,
-    rows: Vec<Row>,
-    /// The runs in which they are nested.
-    parents: Vec<Row>,
-    next: Option<String>,
-    waits: Waits,
-    /// Whether it shows the first metric of each run, because they have none in common.
+    /// The fields that the matching runs have.
+    available_fields: Vec<String>,
+    rows: Vec<RunRow>,
+    /// The parents of nested runs.
+    parents: Vec<RunRow>,
+    next_cursor: Option<String>,
+    wait_reasons: WaitReasons,
+    /// Whether to show each run's top quality metric, because the runs have no metric in common.
     has_quality: bool,
-    /// Its address. Links keep the default columns in `shown`, so that these do not change with the page or the order.
-    fields: Fields,
+    /// The URL parameters. Links carry the default columns in `shown`, so that paging and sorting
+    /// do not change them.
+    fields: FormFields,
 }
 
-impl Table {
-    /// `also`: conditions that are not in the address.
-    async fn read(visit: &Visit, fields: &Fields, also: Vec<Condition>) -> Result<Self> {
-        let mut query = query(fields)?;
-        query.filter.extend(also);
+impl RunsTable {
+    /// Reads the page that `fields` selects. `extra_conditions` are filters that are not part of
+    /// the URL.
+    async fn read(
+        context: &RequestContext,
+        fields: &FormFields,
+        extra_conditions: Vec<Condition>,
+    ) -> Result<Self> {
+        let mut query = build_query(fields)?;
+        query.filter.extend(extra_conditions);
+
         let mut seen = BTreeSet::new();
-        let name = if fields.get("column").is_some() { "column" } else { "shown" };
-        let chosen: Vec<&str> = fields.all(name).filter(|it| seen.insert(*it)).collect();
-        columns::check(&chosen)?;
-        let known = visit.client.fields(&query).await?;
-        let wanted =
-            if chosen.is_empty() { columns::candidates(&query, &known) } else { chosen.clone() };
-        let scores = if name == "column" { Vec::new() } else { columns::of_quality(&known) };
-        let wanted = columns::fields_for(
-            wanted.into_iter().chain([PARENT]).chain(scores.iter().map(String::as_str)),
+        let column_param = if fields.get("column").is_some() { "column" } else { "shown" };
+        let selected_columns: Vec<&str> =
+            fields.get_all(column_param).filter(|it| seen.insert(*it)).collect();
+        columns::validate_selection(&selected_columns)?;
+
+        let available_fields = context.client.run_field_names(&query).await?;
+        let requested_fields = if selected_columns.is_empty() {
+            columns::default_candidates(&query, &available_fields)
+        } else {
+            selected_columns.clone()
+        };
+        let quality_fields = if column_param == "column" {
+            Vec::new()
+        } else {
+            columns::quality_fields(&available_fields)
+        };
+        let requested_fields = columns::with_required_fields(
+            requested_fields
+                .into_iter()
+                .chain([PARENT_FIELD])
+                .chain(quality_fields.iter().map(String::as_str)),
         );
-        let (page, next) = rows(visit, &query, &wanted).await?;
-        let mut columns: Vec<String> = chosen.iter().map(|it| (*it).to_owned()).collect();
+        let (page, next_cursor) = read_rows(context, &query, &requested_fields).await?;
+
+        let mut columns: Vec<String> = selected_columns.iter().map(|it| (*it).to_owned()).collect();
         let mut fields = fields.clone();
-        if chosen.is_empty() {
-            columns = columns::defaults(&query, &page);
+        if selected_columns.is_empty() {
+            columns = columns::choose_defaults(&query, &page);
             fields.0.extend(columns.iter().map(|column| ("shown".to_owned(), column.clone())));
         }
         columns.retain(|column| column != "title" && column != "state");
-        let parents: Vec<&str> =
-            page.iter().map(|row| row.text(PARENT)).filter(|id| !id.is_empty()).collect();
-        let parents = match parents.is_empty() {
+
+        let parent_ids: Vec<&str> =
+            page.iter().map(|row| row.text(PARENT_FIELD)).filter(|id| !id.is_empty()).collect();
+        let parents = match parent_ids.is_empty() {
             true => Vec::new(),
-            false => rows(visit, &query_ids(parents), &["title".to_owned()]).await?.0,
+            false => read_rows(context, &query_by_ids(parent_ids), &["title".to_owned()]).await?.0,
         };
-        let has_quality = !scores.is_empty() && !columns.iter().any(|it| it.starts_with(METRICS));
+
+        let has_quality =
+            !quality_fields.is_empty() && !columns.iter().any(|it| it.starts_with(METRIC_PREFIX));
         let has_queued = page.iter().any(|row| row.text("state") == "queued");
-        let waits =
-            if has_queued { crate::explained::waits(visit).await } else { Waits::default() };
-        Ok(Self { query, columns, known, rows: page, parents, next, waits, has_quality, fields })
+        let wait_reasons = if has_queued {
+            crate::annotations::wait_reasons(context).await
+        } else {
+            WaitReasons::default()
+        };
+        Ok(Self {
+            query,
+            columns,
+            available_fields,
+            rows: page,
+            parents,
+            next_cursor,
+            wait_reasons,
+            has_quality,
+            fields,
+        })
     }
 
-    fn name(&self, row: &Row) -> Markup {
-        let link = |row: &Row, chars| html! { a href=(path_of(row.text("kind"), row.text("id"))) { (parts::clipped(row.text("title"), chars)) } };
-        let parent = self.parents.iter().find(|parent| parent.text("id") == row.text(PARENT));
+    fn render_name_cell(&self, row: &RunRow) -> Markup {
+        let link = |row: &RunRow, max_chars| html! { a href=(record_path(row.text("kind"), row.text("id"))) { (parts::render_truncated(row.text("title"), max_chars)) } };
+        let parent = self.parents.iter().find(|parent| parent.text("id") == row.text(PARENT_FIELD));
         html! {
             th.nested[parent.is_some()] scope="row" {
                 (link(row, 48))
@@ -139,18 +180,19 @@ impl Table {
         }
     }
 
-    fn show(&self, titles: &Titles<'_>) -> Markup {
-        let list = List { path: PATH, fields: &self.fields };
-        let heading = |field: &str, (name, sort): (&str, Option<&str>)| {
+    fn render(&self, titles: &ExperimentTitles<'_>) -> Markup {
+        let list = ListView { path: PATH, fields: &self.fields };
+        let heading = |field: &str, (name, category): (&str, Option<&str>)| {
             let order = Some(list.order()).filter(|(order, _)| *order == field);
             html! {
                 th.number[columns::is_numeric(field)] scope="col"
-                    aria-sort=[order.map(|(_, is_down)| if is_down { "descending" } else { "ascending" })] {
-                    @if let Some(sort) = sort { small { (sort) " " } }
-                    (list.heading(parts::clipped(name, 32), field))
+                    aria-sort=[order.map(|(_, is_descending)| if is_descending { "descending" } else { "ascending" })] {
+                    @if let Some(category) = category { small { (category) " " } }
+                    (list.sortable_heading(parts::render_truncated(name, 32), field))
                 }
             }
         };
+
         html! {
             form #runs action="/compare" {
                 .card.flush { .scroll tabindex="0" role="group" aria-label="Runs" { table.runs {
@@ -163,14 +205,14 @@ impl Table {
                     } }
                     tbody { @for row in &self.rows {
                         tr id={ "run-" (row.text("id")) } {
-                            td { input type="checkbox" name="run" value=(row.text("id")) aria-label={ "Tick " (clip(row.text("title"), 80)) }; }
-                            (self.name(row))
-                            td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state(phase)) }
-                                @let wait_reason = self.waits.reason(row.text("kind"), row.text("id"), "");
-                                @if !wait_reason.is_empty() { small.why { (parts::sentence(&clip(&wait_reason, 300))) } }
+                            td { input type="checkbox" name="run" value=(row.text("id")) aria-label={ "Tick " (truncate(row.text("title"), 80)) }; }
+                            (self.render_name_cell(row))
+                            td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state_badge(phase)) }
+                                @let wait_reason = self.wait_reasons.display_reason(row.text("kind"), row.text("id"), "");
+                                @if !wait_reason.is_empty() { small.why { (parts::render_message(&truncate(&wait_reason, 300))) } }
                             }
-                            @if self.has_quality { td { (crate::quality::cell(&row.0)) } }
-                            @for column in &self.columns { (row.cell(column, titles)) }
+                            @if self.has_quality { td { (crate::quality::render_quality_cell(&row.0)) } }
+                            @for column in &self.columns { (row.render_cell(column, titles)) }
                         }
                     } }
                 } } }
@@ -180,83 +222,100 @@ impl Table {
                     button.quiet type="reset" { "Clear" }
                 }
             }
-            (list.pages(self.next.as_deref()))
+            (list.pagination(self.next_cursor.as_deref()))
         }
     }
 
-    fn actions(&self) -> Markup {
+    fn render_actions(&self) -> Markup {
         html! {
-            a.button href=(matching(&self.fields).with("all", Some("1")).at("/compare")) { "Compare all that match" }
-            a.button href=(self.fields.with("cursor", None).at("/runs.csv")) { "Export CSV" }
+            a.button href=(selection_params(&self.fields).with("all", Some("1")).to_url("/compare")) { "Compare all that match" }
+            a.button href=(self.fields.with("cursor", None).to_url("/runs.csv")) { "Export CSV" }
         }
     }
 
-    fn menu(&self, fields: &Fields) -> Markup {
-        let general = GENERAL.iter().map(|(field, _)| *field);
+    fn render_column_menu(&self, fields: &FormFields) -> Markup {
+        let general_fields = GENERAL_COLUMNS.iter().map(|(field, _)| *field);
         let mut groups = vec![("Shown", Vec::from_iter(self.columns.iter().map(String::as_str)))];
         let is_hidden = |field: &&str| !self.columns.iter().any(|column| column == field);
-        groups.push(("General", general.filter(is_hidden).collect()));
-        for (title, prefix) in [("Metrics", METRICS), ("Parameters", PARAMETERS), ("Tags", TAGS)] {
-            let known =
-                self.known.iter().map(String::as_str).filter(|field| field.starts_with(prefix));
-            groups.push((title, known.filter(is_hidden).take(OFFERED_MAX).collect()));
+        groups.push(("General", general_fields.filter(is_hidden).collect()));
+        for (title, prefix) in
+            [("Metrics", METRIC_PREFIX), ("Parameters", PARAMETER_PREFIX), ("Tags", TAG_PREFIX)]
+        {
+            let available_fields = self
+                .available_fields
+                .iter()
+                .map(String::as_str)
+                .filter(|field| field.starts_with(prefix));
+            groups
+                .push((title, available_fields.filter(is_hidden).take(MAX_MENU_FIELDS).collect()));
         }
-        let others =
-            fields.only(&["experiment", "state", "filter", "sort", "cursor", UNFOLDED, AS_OF]);
+
+        let other_params = fields.select(&[
+            "experiment",
+            "state",
+            "filter",
+            "sort",
+            "cursor",
+            SHOW_TRIALS_PARAM,
+            AS_OF_PARAM,
+        ]);
         html! {
             details.menu #columns {
                 summary.button { "Columns" }
                 form.card action=(PATH) {
-                    (hidden(&others))
-                    // With it, a choice of no column is a choice, too.
+                    (hidden_inputs(&other_params))
+                    // Always submit one column, so that an empty selection does not fall back to
+                    // the defaults.
                     input type="hidden" name="column" value="title";
                     input #find-column type="text" aria-label="Find a column" placeholder="Find a column" autocomplete="off";
                     .choices { @for (index, (title, fields)) in groups.iter().enumerate() { @if !fields.is_empty() {
                         fieldset {
                             legend { (title) }
                             @for field in fields {
-                                label { input type="checkbox" name="column" value=(field) checked[index == 0]; (clip(columns::heading(field).0, 80)) }
+                                label { input type="checkbox" name="column" value=(field) checked[index == 0]; (truncate(columns::heading(field).0, 80)) }
                             }
                         }
                     } } }
                     input type="text" name="column" aria-label="Another column" placeholder="Another one, such as tags.team";
-                    .row { button.primary { "Apply" } a href=(others.at(PATH)) { "Default columns" } }
+                    .row { button.primary { "Apply" } a href=(other_params.to_url(PATH)) { "Default columns" } }
                 }
             }
         }
     }
 }
 
-fn hidden(fields: &Fields) -> Markup {
+fn hidden_inputs(fields: &FormFields) -> Markup {
     html! { @for (name, value) in &fields.0 { input type="hidden" name=(name) value=(value); } }
 }
 
-fn search(fields: &Fields, experiments: &[Experiment]) -> Markup {
-    let (experiment, state) = (fields.get("experiment"), fields.get("state"));
-    let is_chosen = |it: &Experiment| Some(it.id.as_str()) == experiment;
+fn render_search_form(fields: &FormFields, experiments: &[Experiment]) -> Markup {
+    let experiment = fields.get("experiment");
+    let state = fields.get("state");
+    let is_selected = |it: &Experiment| Some(it.id.as_str()) == experiment;
     html! {
         form.row.grow role="search" action=(PATH) {
             select name="experiment" aria-label="Experiment" {
                 option value="" { "All experiments" }
-                @for it in experiments.iter().filter(|it| !it.is_discarded || is_chosen(it)) {
-                    option value=(it.id) selected[is_chosen(it)] { (clip(&it.title, 60)) }
+                @for candidate in experiments.iter().filter(|candidate| !candidate.is_discarded || is_selected(candidate)) {
+                    option value=(candidate.id) selected[is_selected(candidate)] { (truncate(&candidate.title, 60)) }
                 }
-                @if let Some(other) = experiment.filter(|_| !experiments.iter().any(is_chosen)) { option selected { (other) } }
+                @if let Some(unknown_id) = experiment.filter(|_| !experiments.iter().any(is_selected)) { option selected { (unknown_id) } }
             }
             select name="state" aria-label="State" {
                 option value="" { "Any state" }
-                @for it in STATES { option selected[state == Some(it)] { (it) } }
+                @for state_name in STATES { option selected[state == Some(state_name)] { (state_name) } }
             }
             input.grow type="search" name="filter" aria-label="Filter" value=[fields.get("filter")] spellcheck="false"
                 placeholder="A word, or metrics.loss < 0.5 and hyperparameters.lr = 0.01";
-            (hidden(&fields.only(&["sort", "column"])))
+            (hidden_inputs(&fields.select(&["sort", "column"])))
             button { "Filter" }
         }
     }
 }
 
-/// These words and the option that names an experiment. Without `=`, a title such as `-a` would be an option.
-fn in_experiment(words: &[&str], title: &str) -> Vec<String> {
+/// Appends `--experiment` to `words`. A title such as `-a` needs the `=` form, or it would be
+/// parsed as a flag.
+fn with_experiment_flag(words: &[&str], title: &str) -> Vec<String> {
     let option = match title.starts_with('-') {
         true => vec![format!("--experiment={title}")],
         false => vec!["--experiment".to_owned(), title.to_owned()],
@@ -264,9 +323,9 @@ fn in_experiment(words: &[&str], title: &str) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).chain(option).collect()
 }
 
-fn command(fields: &Fields, titles: &Titles<'_>) -> Vec<String> {
+fn cli_command(fields: &FormFields, titles: &ExperimentTitles<'_>) -> Vec<String> {
     let mut words = match fields.get("experiment") {
-        Some(id) => in_experiment(&["runs"], titles.get(id).copied().unwrap_or(id)),
+        Some(id) => with_experiment_flag(&["runs"], titles.get(id).copied().unwrap_or(id)),
         None => vec!["runs".to_owned()],
     };
     match fields.get("state") {
@@ -274,83 +333,95 @@ fn command(fields: &Fields, titles: &Titles<'_>) -> Vec<String> {
         Some(state) => words.extend(["--state", state].map(str::to_owned)),
         None => {}
     }
-    words.into_iter().chain(List { path: PATH, fields }.flags()).collect()
+    words.into_iter().chain(ListView { path: PATH, fields }.cli_flags()).collect()
 }
 
-pub(crate) async fn show(visit: Visit) -> Result<Page> {
-    let fields = &visit.query;
-    let folded = Folded::read(&visit, fields).await?;
-    let (table, experiments, searches) = tokio::join!(
-        Table::read(&visit, &folded.fields, folded.conditions()),
-        visit.client.experiments(),
-        folded.show(&visit),
+pub(crate) async fn show_runs(context: RequestContext) -> Result<Page> {
+    let fields = &context.query;
+    let hidden_runs = HiddenRuns::read(&context, fields).await?;
+    let (table, experiments, tuning_jobs) = tokio::join!(
+        RunsTable::read(&context, &hidden_runs.fields, hidden_runs.conditions()),
+        context.client.experiments(),
+        hidden_runs.render_notice(&context),
     );
-    let (experiments, searches) = (experiments?, searches?);
-    let is_folded = !searches.0.is_empty();
-    let titles = titles(&experiments);
-    let filled = table.as_ref().ok().filter(|table| !table.rows.is_empty());
+    let experiments = experiments?;
+    let tuning_jobs = tuning_jobs?;
+
+    let has_hidden_runs = !tuning_jobs.0.is_empty();
+    let titles = experiment_titles(&experiments);
+    let non_empty_table = table.as_ref().ok().filter(|table| !table.rows.is_empty());
     let body = html! {
-        @if table.is_ok() && filled.is_none() && fields.0.is_empty() && !is_folded {
-            (parts::empty(
+        @if table.is_ok() && non_empty_table.is_none() && fields.0.is_empty() && !has_hidden_runs {
+            (parts::empty_state(
                 "No runs yet",
                 "Every job and every command is a run. MLflow's clients log here after `eval \"$(cluster env)\"`.",
                 "cluster example digits\ncluster submit digits/job.toml --experiment digits\ncluster run -- python train.py",
             ))
         } @else {
-            .toolbar data-keep { (search(fields, &experiments)) @if let Some(table) = filled { (table.menu(fields)) } }
-            (searches)
-            @match (&table, filled) {
-                (_, Some(table)) => (table.show(&titles)),
-                (Ok(_), None) if is_folded => p.card.muted { "There are no other runs." },
+            .toolbar data-keep { (render_search_form(fields, &experiments)) @if let Some(table) = non_empty_table { (table.render_column_menu(fields)) } }
+            (tuning_jobs)
+            @match (&table, non_empty_table) {
+                (_, Some(table)) => (table.render(&titles)),
+                (Ok(_), None) if has_hidden_runs => p.card.muted { "There are no other runs." },
                 (Ok(_), None) => p.card.muted { "No run matches. " a href=(PATH) { "Show all runs" } },
-                (Err(problem), _) => {
-                    (parts::mistake(&problem.message))
+                (Err(error), _) => {
+                    (parts::error_notice(&error.message))
                     p.muted { @if fields.get("filter").is_some() { "To search for signs such as < or =, put the text in quotes. " } a href=(PATH) { "Show all runs" } }
                 }
             }
         }
     };
-    let mut page = Page::new("Runs", body).placed(PATH, command(fields, &titles));
+
+    let mut page =
+        Page::new("Runs", body).with_section_and_command(PATH, cli_command(fields, &titles));
     page.assets = ASSETS.into();
     page.actions = html! {
-        @if let Some(table) = filled { (table.actions()) }
-        @if visit.may_create() { a.button.primary href="/new/job" { "New job" } }
+        @if let Some(table) = non_empty_table { (table.render_actions()) }
+        @if context.may_create() { a.button.primary href="/new/job" { "New job" } }
     };
     page.is_live = table.is_ok();
-    Ok(Page { status: table.err().map_or(page.status, |problem| problem.status), ..page })
+    Ok(Page { status: table.err().map_or(page.status, |error| error.status), ..page })
 }
 
-/// The pictures of an experiment: its newest runs.
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let fields = Fields::default().with("experiment", Some(&entry.envelope.id));
-    let folded = Folded::read(visit, &Fields::default()).await?;
-    let mut table = Table::read(visit, &fields, folded.conditions()).await?;
-    // The next pages are those of the table of all runs, which folds nothing in an experiment.
-    let has_more = table.next.take().is_some();
-    let all = query(&fields)?;
-    let (all, _) = rows(visit, &all, &["state".to_owned()]).await?;
-    let has_folded =
-        all.iter().any(|one| table.rows.iter().all(|it| it.text("id") != one.text("id")));
-    let title = entry.cell("title");
+/// Fills an experiment's page with its newest runs.
+pub(crate) async fn fill_experiment_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
+    let fields = FormFields::default().with("experiment", Some(&entry.envelope.id));
+    let hidden_runs = HiddenRuns::read(context, &FormFields::default()).await?;
+    let mut table = RunsTable::read(context, &fields, hidden_runs.conditions()).await?;
+
+    // Further pages are left to the main runs table, which hides no runs when filtered by
+    // experiment.
+    let has_more = table.next_cursor.take().is_some();
+    let all_runs_query = build_query(&fields)?;
+    let (all_rows, _) = read_rows(context, &all_runs_query, &["state".to_owned()]).await?;
+    let has_hidden_runs =
+        all_rows.iter().any(|row| table.rows.iter().all(|it| it.text("id") != row.text("id")));
+
+    let title = entry.format_field("title");
     page.body = html! {
-        @if table.rows.is_empty() && !has_folded {
-            (parts::empty(
+        @if table.rows.is_empty() && !has_hidden_runs {
+            (parts::empty_state(
                 "No runs to show",
                 "Name the experiment when you start a run, or with `mlflow.set_experiment`.",
-                &command_line(&in_experiment(&["submit", "job.toml"], &title)),
+                &format_command_line(&with_experiment_flag(&["submit", "job.toml"], &title)),
             ))
         } @else {
-            .row { h2 { "Runs" } .actions { a.button href=(fields.at(PATH)) { "Filter and choose columns" } (table.actions()) } }
-            @if !table.rows.is_empty() { (table.show(&Titles::new())) }
-            @if has_more || has_folded {
+            .row { h2 { "Runs" } .actions { a.button href=(fields.to_url(PATH)) { "Filter and choose columns" } (table.render_actions()) } }
+            @if !table.rows.is_empty() { (table.render(&ExperimentTitles::new())) }
+            @if has_more || has_hidden_runs {
                 p.muted #folded {
-                    @if has_folded { "Trials are listed under their tuning job, and checks under their monitor. " }
-                    a href=(fields.at(PATH)) { "Show all runs of this experiment" }
+                    @if has_hidden_runs { "Trials are listed under their tuning job, and checks under their monitor. " }
+                    a href=(fields.to_url(PATH)) { "Show all runs of this experiment" }
                 }
             }
         }
     };
-    page.command = in_experiment(&["runs"], &title);
+
+    page.command = with_experiment_flag(&["runs"], &title);
     page.assets.extend(ASSETS);
     page.is_live = true;
     Ok(())
@@ -361,10 +432,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_title_of_an_experiment_is_no_option() {
-        let fields = Fields::parse(b"experiment=7&state=failed");
+    fn experiment_title_is_not_parsed_as_a_flag() {
+        let fields = FormFields::parse(b"experiment=7&state=failed");
         assert_eq!(
-            command(&fields, &[("7", "-a")].into()).join(" "),
+            cli_command(&fields, &[("7", "-a")].into()).join(" "),
             "runs --experiment=-a --state failed"
         );
     }

@@ -1,4 +1,5 @@
-//! The forms that start work. Each is sent to its own address, and leads to the page of what it has started.
+//! Forms that start work. Each form posts to its own URL and redirects to the page of the new
+//! record.
 
 mod inputs;
 pub(crate) mod job;
@@ -14,52 +15,62 @@ use api::Name;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 
-use crate::page::{Page, Problem, Result, field};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result, parse_field};
 use crate::parts;
-use crate::visit::{Fields, Visit};
 
-/// A form, with the reason why it was refused. `back`: where Cancel leads.
-fn form(fields: Markup, mistake: Option<&str>, verb: &str, back: &str) -> Markup {
+/// Renders a form, with the error from the previous submission, if any.
+fn render_form(
+    fields: Markup,
+    error: Option<&str>,
+    submit_label: &str,
+    cancel_url: &str,
+) -> Markup {
     html! {
         form.card.start method="post" {
-            @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
+            @if let Some(error) = error { (parts::error_notice(error)) }
             (fields)
-            (parts::once())
-            p.row { button.primary { (verb) } a.button href=(back) { "Cancel" } }
+            (parts::idempotency_field())
+            p.row { button.primary { (submit_label) } a.button href=(cancel_url) { "Cancel" } }
         }
     }
 }
 
-/// Leads to the path of what has started, or shows the form again.
-fn answer(started: Result<String>, page: impl FnOnce(&str) -> Page) -> Response {
-    match started {
+/// Redirects to the new record's path on success, or shows the form again with the error.
+fn redirect_or_show_error(
+    result: Result<String>,
+    render_page: impl FnOnce(&str) -> Page,
+) -> Response {
+    match result {
         Ok(path) => Redirect::to(&path).into_response(),
-        Err(Problem { status, message }) => {
-            // The form has no such option.
+        Err(PageError { status, message }) => {
+            // Errors can mention the CLI's `--set` flag, which the form does not have.
             let message = message.replace(" with --set", "").replace("--set ", "");
-            Page { status, ..page(&message) }.into_response()
+            Page { status, ..render_page(&message) }.into_response()
         }
     }
 }
 
-/// A name that the form must have.
-fn name(form: &Fields, key: &str) -> Result<Name> {
-    field(form, key)?.ok_or_else(|| Problem::invalid(format!("{key}: expected a name")))
+/// Parses a required name field.
+fn required_name(form: &FormFields, key: &str) -> Result<Name> {
+    parse_field(form, key)?.ok_or_else(|| PageError::invalid(format!("{key}: expected a name")))
 }
 
-/// Refuses a path that does not exist, if the workers are on this machine. Only administrators learn about its files.
-fn check_exists(visit: &Visit, key: &str, uri: &str) -> Result<()> {
-    let may_look = visit.is_on_one_host() && visit.pass.rights().is_administrator;
-    match uri.strip_prefix("file://").filter(|path| may_look && !Path::new(path).exists()) {
-        Some(path) => Err(Problem::invalid(format!(
+/// Rejects a nonexistent local path, if the workers run on this machine. Only administrators get
+/// this check, because it reveals which files exist.
+fn check_path_exists(context: &RequestContext, key: &str, uri: &str) -> Result<()> {
+    let may_check_files =
+        context.is_on_one_host() && context.authorization.permissions().is_administrator;
+    match uri.strip_prefix("file://").filter(|path| may_check_files && !Path::new(path).exists()) {
+        Some(path) => Err(PageError::invalid(format!(
             "{key}: `{path}` does not exist: expected a file or folder of the workers, or `s3://bucket/key`"
         ))),
         None => Ok(()),
     }
 }
 
-/// The value of a field that names a variant of an enum.
-fn choice<T: serde::de::DeserializeOwned>(form: &Fields, key: &str) -> Result<Option<T>> {
-    let chosen = form.get(key).map(|text| serde_json::from_value(text.into()));
-    chosen.transpose().map_err(|error| Problem::invalid(format!("{key}: {error}")))
+/// Parses a form field as an enum variant.
+fn parse_choice<T: serde::de::DeserializeOwned>(form: &FormFields, key: &str) -> Result<Option<T>> {
+    let variant = form.get(key).map(|text| serde_json::from_value(text.into()));
+    variant.transpose().map_err(|error| PageError::invalid(format!("{key}: {error}")))
 }

@@ -1,133 +1,159 @@
-//! The pages of schedules and triggers.
+//! The pages for schedules and triggers, the two kinds of record that start runs automatically.
 
 use api::protocol::query::Query;
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, Schedule, TIME_TAG};
-use coordinator_core::kinds::starter::{Overlap, Pass};
-use coordinator_core::kinds::trigger::{EVENT_TAG, Source, TRIGGER_TAG, Target, Trigger};
+use coordinator_core::kinds::starter::{OverlapPolicy, ParameterBindings};
+use coordinator_core::kinds::trigger::{
+    EVENT_TAG, TRIGGER_TAG, Trigger, TriggerSource, TriggerTarget,
+};
 use maud::{Markup, html};
 
+use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
-use crate::parts::{self, card, figure, path_of};
-use crate::visit::{Fields, Visit};
+use crate::parts::{self, card, record_path, stat_tile};
 
-const RUNS_SHOWN: u32 = 20;
-const TIMES_SHOWN: usize = 5;
+const MAX_LISTED_RUNS: u32 = 20;
+const MAX_UPCOMING_TIMES: usize = 5;
 
-pub(crate) async fn schedule(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_schedule_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Schedule> { id, spec, status, .. } = entry.record()?;
-    let mut rules = vec![("When", html! { (spec.timing()) })];
-    rules.extend(about(&spec.run, &spec.pass, spec.overlap));
-    rules.push(("Missed times", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
-    let times = spec.times().ok();
-    let next = times.iter().flat_map(|times| {
-        let all = std::iter::successors(status.next_ms, |time| times.after(*time));
-        all.take(TIMES_SHOWN).map(|time| times.show(time))
+    let mut settings = vec![("When", html! { (spec.timing()) })];
+    settings.extend(describe_target(&spec.run, &spec.bindings, spec.overlap));
+    settings.push(("Missed times", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
+
+    let times = spec.parse_schedule().ok();
+    let upcoming_times = times.iter().flat_map(|times| {
+        let future_times = std::iter::successors(status.next_ms, |time| times.next_after(*time));
+        future_times.take(MAX_UPCOMING_TIMES).map(|time| times.format_local(time))
     });
+
     page.body = html! {
         .figures {
-            (figure("Runs", status.runs.started, &format!("{} running", status.runs.running.len())))
-            (figure("Missed", status.missed, "the cluster did not run"))
-            (figure("Left out", status.runs.overlapped, "the last run had not ended"))
-            (figure("Refused", status.runs.refused, "the run could not start"))
+            (stat_tile("Runs", status.runs.started_count, &format!("{} running", status.runs.running.len())))
+            (stat_tile("Missed", status.missed_count, "the cluster did not run"))
+            (stat_tile("Left out", status.runs.overlap_skips, "the last run had not ended"))
+            (stat_tile("Refused", status.runs.rejected_count, "the run could not start"))
         }
-        @if let Some(last) = status.runs.last.as_ref().filter(|last| last.id.is_none()) { (parts::mistake(&last.reason)) }
+        @if let Some(last_run) = status.runs.last.as_ref().filter(|last_run| last_run.id.is_none()) { (parts::error_notice(&last_run.reason)) }
         .columns {
-            (card("What it does", parts::facts(rules)))
-            @if status.next_ms.is_some() { (card("Next times", html! { ul { @for time in next { li { code { (time) } } } } })) }
+            (card("What it does", parts::definition_list(settings)))
+            @if status.next_ms.is_some() { (card("Next times", html! { ul { @for time in upcoming_times { li { code { (time) } } } } })) }
         }
-        (runs(visit, &spec.run, (SCHEDULE_TAG, &id), ("Scheduled for", TIME_TAG)).await?)
+        (render_recent_runs(context, &spec.run, (SCHEDULE_TAG, &id), ("Scheduled for", TIME_TAG)).await?)
     };
     Ok(())
 }
 
-pub(crate) async fn trigger(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_trigger_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Trigger> { id, spec, status, .. } = entry.record()?;
-    let mut rules = vec![("Waits for", parts::sentence(&spec.source.shown()))];
-    if let Source::Objects(it) = &spec.source {
-        rules.push(("Looks", html! { "every " (it.every) ", for up to " (api::count(it.batch, "object")) " unchanged for " (it.settle) }));
+    let mut settings = vec![("Waits for", parts::render_message(&spec.source.describe()))];
+    if let TriggerSource::Objects(watch) = &spec.source {
+        settings.push(("Looks", html! { "every " (watch.scan_interval) ", for up to " (api::format_count(watch.batch_size, "object")) " unchanged for " (watch.settle_time) }));
     }
-    let (done, started) = match &spec.target {
-        Target::Start { run, pass, overlap } => {
-            rules.extend(about(run, pass, *overlap));
-            ("Runs", runs(visit, run, (TRIGGER_TAG, &id), ("Event", EVENT_TAG)).await?)
+
+    let (count_label, runs_card) = match &spec.target {
+        TriggerTarget::Start { run, bindings: pass, overlap } => {
+            settings.extend(describe_target(run, pass, *overlap));
+            (
+                "Runs",
+                render_recent_runs(context, run, (TRIGGER_TAG, &id), ("Event", EVENT_TAG)).await?,
+            )
         }
         webhook => {
-            rules.push(("Action", parts::sentence(&webhook.shown())));
+            settings.push(("Action", parts::render_message(&webhook.describe())));
             ("Delivered", html! {})
         }
     };
-    let last = status
+
+    let last_run_note = status
         .runs
         .last
         .as_ref()
-        .map(|it| format!("the last {} {}", it.phase, api::shown::ago(it.ended_ms)));
+        .map(|it| format!("the last {} {}", it.phase, api::display::format_ago(it.ended_ms)));
     let retries = status.retries.values().map(|retry| ("tried again", retry));
     let failures = html! {
-        @for (state, it) in retries.chain(status.failures.iter().map(|it| ("given up", it))) {
-            tr { th scope="row" { (parts::clipped(&it.event, 80)) } td { (it.attempts) } td { (state) } td.prose { (parts::sentence(&it.reason)) } }
+        @for (state, failure) in retries.chain(status.failures.iter().map(|failure| ("given up", failure))) {
+            tr { th scope="row" { (parts::render_truncated(&failure.event, 80)) } td { (failure.attempts) } td { (state) } td.prose { (parts::render_message(&failure.reason)) } }
         }
     };
+
     page.body = html! {
-        @if let Source::Topic(_) = spec.source {
+        @if let TriggerSource::Topic(_) = spec.source {
             p.muted { "The page of each endpoint shows its notifications that are not delivered yet." }
         } @else {
             .figures {
-                (figure(done, status.runs.started, &last.unwrap_or_default()))
-                (figure("Waiting", status.waiting, "events"))
-                (figure("Left out", status.runs.overlapped, "the last run had not ended"))
-                (figure("Failed", status.runs.refused + status.lost, "given up or lost"))
+                (stat_tile(count_label, status.runs.started_count, &last_run_note.unwrap_or_default()))
+                (stat_tile("Waiting", status.queued_events, "events"))
+                (stat_tile("Left out", status.runs.overlap_skips, "the last run had not ended"))
+                (stat_tile("Failed", status.runs.rejected_count + status.dropped_events, "given up or lost"))
             }
         }
-        (card("What it does", parts::facts(rules)))
+        (card("What it does", parts::definition_list(settings)))
         @if status.retries.len() + status.failures.len() > 0 {
             (card("Failures", parts::table("Failures", ["Event", "Attempts", "State", "Failure"], failures)))
         }
-        (started)
+        (runs_card)
     };
     Ok(())
 }
 
-fn about(run: &Child, pass: &Pass, overlap: Overlap) -> Vec<(&'static str, Markup)> {
-    let passed = html! { @for (name, fact) in pass { code { (name) "=" (fact) } " " } };
+fn describe_target(
+    run: &ChildSpec,
+    pass: &ParameterBindings,
+    overlap: OverlapPolicy,
+) -> Vec<(&'static str, Markup)> {
+    let passed_values = html! { @for (name, fact) in pass { code { (name) "=" (fact) } " " } };
     let mut facts = vec![("Starts", html! { "the " (run.kind()) " " code { (run.name()) } })];
-    facts.extend((!pass.is_empty()).then_some(("Passes", passed)));
+    facts.extend((!pass.is_empty()).then_some(("Passes", passed_values)));
     facts.push(("Overlap", html! { (format!("{overlap:?}").to_lowercase()) }));
     facts
 }
 
-/// The last runs, which have the id of their owner in a tag. `cause`: the heading and the tag that say why each has started.
-async fn runs(
-    visit: &Visit,
-    run: &Child,
+/// Renders the latest runs whose `tag` is `id`. `cause_column` is the heading and tag of the column
+/// that shows why each run started.
+async fn render_recent_runs(
+    context: &RequestContext,
+    run: &ChildSpec,
     (tag, id): (&str, &str),
-    cause: (&str, &str),
+    cause_column: (&str, &str),
 ) -> Result<Markup> {
-    let (kind, field) = (run.kind(), format!("tags.{tag}"));
-    let query = Query::newest(kind, &field, id, RUNS_SHOWN);
-    let (entries, next) = crate::explained::entries(visit, &query).await?;
+    let kind = run.kind();
+    let field = format!("tags.{tag}");
+    let query = Query::newest(kind, &field, id, MAX_LISTED_RUNS);
+    let (entries, next_page) = crate::annotations::list_annotated(context, &query).await?;
+
     let rows = html! {
         @for entry in &entries {
-            @let (own, row) = (&entry.envelope.id, &entry.row);
-            tr id={ (kind) "-" (own) } {
-                th scope="row" { a href=(path_of(kind, own)) { (own) } }
-                td { (parts::clipped(&entry.cell(&format!("tags.{}", cause.1)), 60)) }
-                td { (parts::state(row.phase)) }
-                td { (parts::ago(row.created_ms)) }
-                td { @if let Some(ended) = row.ended_ms { (parts::span(ended.saturating_sub(row.created_ms))) } }
-                td.prose { (parts::sentence(&api::shown::clip(&row.reason, 200))) }
+            @let (run_id, row) = (&entry.envelope.id, &entry.row);
+            tr id={ (kind) "-" (run_id) } {
+                th scope="row" { a href=(record_path(kind, run_id)) { (run_id) } }
+                td { (parts::render_truncated(&entry.format_field(&format!("tags.{}", cause_column.1)), 60)) }
+                td { (parts::state_badge(row.phase)) }
+                td { (parts::time_ago(row.created_ms)) }
+                td { @if let Some(ended_ms) = row.ended_ms { (parts::format_duration(ended_ms.saturating_sub(row.created_ms))) } }
+                td.prose { (parts::render_message(&api::display::truncate(&row.reason, 200))) }
             }
         }
     };
-    let all = Fields::default().with("filter", Some(&format!("{field} = '{id}'")));
+
+    let all_runs_query = FormFields::default().with("filter", Some(&format!("{field} = '{id}'")));
     Ok(card(
         "Runs",
         html! {
             @if entries.is_empty() { p.muted { "No runs yet." } }
-            @else { (parts::table("Runs", ["Run", cause.0, "State", "Started", "Took", "Reason"], rows)) }
-            @if next.is_some() { p { a href=(all.at(&format!("/records/{kind}"))) { "Show all" } } }
+            @else { (parts::table("Runs", ["Run", cause_column.0, "State", "Started", "Took", "Reason"], rows)) }
+            @if next_page.is_some() { p { a href=(all_runs_query.to_url(&format!("/records/{kind}"))) { "Show all" } } }
         },
     ))
 }

@@ -1,76 +1,94 @@
-//! The pictures of a batch transform: its progress, its processes and their log.
+//! The page for a batch transform: its progress, processes and log.
 
+use api::display;
 use api::records::{JobStatus, Phase};
-use api::shown;
 use api::spec::command::KIND_COMMAND;
-use client::Entry;
+use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::transform::{Transform, TransformStatus};
 use maud::{Markup, html};
 
+use crate::context::RequestContext;
 use crate::logs;
 use crate::page::{Page, Result};
-use crate::parts::{self, card, path_of};
-use crate::visit::Visit;
+use crate::parts::{self, card, record_path};
 
-pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn fill_page(
+    context: &RequestContext,
+    entry: &ListEntry,
+    page: &mut Page,
+) -> Result<()> {
     let RecordOf::<Transform> { spec, status, id, .. } = entry.record()?;
-    let places = [("Data", &spec.batch.data), ("Output", &spec.batch.output)];
-    page.body = card("Files", parts::facts(places));
+    let locations = [("Data", &spec.batch.data), ("Output", &spec.batch.output)];
+    page.body = card("Files", parts::definition_list(locations));
+
     let Some(command) = &status.command else { return Ok(()) };
-    let of = logs::status_of(visit, command).await?.unwrap_or_default();
+    let command_status = logs::command_status(context, command).await?.unwrap_or_default();
     page.body = html! {
-        @if let Some(warning) = &status.warning { p.notice.warning { (parts::sentence(warning)) } }
+        @if let Some(warning) = &status.warning { p.notice.warning { (parts::render_message(warning)) } }
         @if matches!(status.phase, Phase::Stopped | Phase::Failed) {
             p.notice { "The answers so far are saved. " code { "cluster resume " (id) } " continues with the rest." }
         }
-        (figures(&status, &of))
+        (render_stats(&status, &command_status))
         (page.body)
-        @if of.progress.len() > 1 { (card("Instances", instances(&of))) }
+        @if command_status.progress.len() > 1 { (card("Instances", render_instances(&command_status))) }
     };
-    let link = html! { a.button href=(path_of(KIND_COMMAND, command.as_str())) { "Processes" } };
+
+    let link =
+        html! { a.button href=(record_path(KIND_COMMAND, command.as_str())) { "Processes" } };
     page.actions = html! { (link) (page.actions) };
-    let own = page.command.clone();
-    logs::viewer(visit, command.as_str(), &of, page)?;
-    page.command = own;
+
+    let page_command = page.command.clone();
+    logs::add_viewer(context, command.as_str(), &command_status, page)?;
+    page.command = page_command;
     Ok(())
 }
 
-fn figures(status: &TransformStatus, of: &JobStatus) -> Markup {
-    let TransformStatus { records, bytes, all_bytes, all_files, .. } = *status;
+fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Markup {
+    let TransformStatus { records, bytes, total_bytes: all_bytes, total_files: all_files, .. } =
+        *status;
     let percent = match status.phase {
         Phase::Succeeded => 100,
         _ => (u128::from(bytes) * 100 / u128::from(all_bytes.max(1))).min(99),
     };
-    let done = html! { progress aria-label="Data that are answered" value=(percent) max="100" {} " " (percent) " %" };
-    let data = format!("of {} in {}", shown::bytes(all_bytes), api::count(all_files, "file"));
-    let running = of.running_since_ms.map_or(0, |since| api::now_ms().saturating_sub(since));
-    let took = of.elapsed_ms + running;
-    let left = (bytes > 0 && status.phase == Phase::Running)
-        .then(|| took as f64 * all_bytes.saturating_sub(bytes) as f64 / bytes as f64);
-    let note = match (left, status.restarts) {
-        (Some(left), _) => format!("about {} left", parts::span(left as u64)),
+    let progress_bar = html! { progress aria-label="Data that are answered" value=(percent) max="100" {} " " (percent) " %" };
+    let size_note = format!(
+        "of {} in {}",
+        display::format_bytes(all_bytes),
+        api::format_count(all_files, "file")
+    );
+
+    let running_ms =
+        command_status.running_since_ms.map_or(0, |since| api::now_ms().saturating_sub(since));
+    let elapsed_ms = command_status.elapsed_ms + running_ms;
+    let remaining_ms = (bytes > 0 && status.phase == Phase::Running)
+        .then(|| elapsed_ms as f64 * all_bytes.saturating_sub(bytes) as f64 / bytes as f64);
+    let note = match (remaining_ms, status.restarts) {
+        (Some(remaining_ms), _) => {
+            format!("about {} left", parts::format_duration(remaining_ms as u64))
+        }
         (None, 0) => String::new(),
-        (None, restarts) => format!("with {}", api::count(restarts, "restart")),
+        (None, restarts) => format!("with {}", api::format_count(restarts, "restart")),
     };
-    let speed = format!("{:.1} per second", records as f64 * 1e3 / took.max(1) as f64);
+    let speed = format!("{:.1} per second", records as f64 * 1e3 / elapsed_ms.max(1) as f64);
+
     html! {
         .figures {
-            (parts::figure("Progress", done, &data))
-            (parts::figure("Records", records, &speed))
-            (parts::figure("Time", parts::span(took), &note))
+            (parts::stat_tile("Progress", progress_bar, &size_note))
+            (parts::stat_tile("Records", records, &speed))
+            (parts::stat_tile("Time", parts::format_duration(elapsed_ms), &note))
         }
     }
 }
 
-fn instances(of: &JobStatus) -> Markup {
+fn render_instances(command_status: &JobStatus) -> Markup {
     let rows = html! {
-        @for (rank, share) in of.progress.iter().enumerate() {
+        @for (rank, progress) in command_status.progress.iter().enumerate() {
             tr {
                 th scope="row" { (rank) }
-                td { (parts::state(if share.is_last { Phase::Succeeded } else { of.phase })) }
-                td { (share.records) }
-                td { (shown::bytes(share.bytes)) }
+                td { (parts::state_badge(if progress.is_finished { Phase::Succeeded } else { command_status.phase })) }
+                td { (progress.records) }
+                td { (display::format_bytes(progress.bytes)) }
             }
         }
     };

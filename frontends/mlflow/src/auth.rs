@@ -1,8 +1,8 @@
-//! Who calls. Every request has credentials in its header `Authorization`. Cookies do not count, so no page in a browser
-//! can act for the user of the console.
+//! Authenticates MLflow requests by their `Authorization` header. Cookies are ignored, so that a
+//! web page cannot act as a user who is signed in to the console.
 
 use api::TaskId;
-use api::caller::{self, Front, Proof};
+use api::caller::{self, AuthMethod, Frontend};
 use api::records::DEFAULT_PROJECT;
 use axum::extract::FromRequestParts;
 use axum::http::header;
@@ -10,96 +10,121 @@ use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client::ClusterClient;
-use coordinator_core::rights::{Action, are_on, project_of_workload};
-use gate::{Gate, Pass};
-use store::{Identity, Store};
+use coordinator_core::permissions::{AccessRequest, project_of_workload, roles_enabled};
+use gate::{AccessGate, AuthorizedRequest};
+use store::{Store, TrackingIdentity};
 
 use crate::MlflowOptions;
-use crate::error::{Error, Result};
+use crate::error::{MlflowError, Result};
 
-/// A caller whose credentials are right.
-pub(crate) struct Caller {
-    /// Acts as this user.
+/// An authenticated caller.
+pub(crate) struct MlflowCaller {
+    /// A client that acts as this user.
     pub(crate) client: ClusterClient,
     pub(crate) user: String,
-    /// Where the artifacts are.
+    /// The store that holds the artifacts.
     pub(crate) store: Store,
-    /// For artifacts, about which the leader is not asked.
-    pub(crate) pass: Pass,
-    /// The process of a command; absent: a program outside the cluster.
+    /// Checks permissions for artifact requests, which do not go through the leader.
+    pub(crate) authorization: AuthorizedRequest,
+    /// The calling process, if it belongs to a command on the cluster. `None` for an outside
+    /// client.
     pub(crate) task: Option<TaskId>,
 }
 
-impl FromRequestParts<MlflowOptions> for Caller {
-    type Rejection = Error;
+impl FromRequestParts<MlflowOptions> for MlflowCaller {
+    type Rejection = MlflowError;
 
     async fn from_request_parts(head: &mut Parts, options: &MlflowOptions) -> Result<Self> {
-        let (gate, path) = (Gate::of(&head.extensions)?, head.uri.path());
-        // The rest of the path of an artifact would make each refusal another entry of the audit log.
-        let what = format!("{} {}", head.method, Vec::from_iter(path.split('/').take(5)).join("/"));
-        let at = |caller: caller::Caller| caller.at(Front::Mlflow, gate::address(&head.extensions));
-        // Without `WWW-Authenticate`: a browser would ask for a password, and then add it to the requests of any page.
-        let refused = |found: &str| {
-            let text =
-                format!("{found}: run `eval \"$(cluster env)\"` before you start the program");
-            gate.refuse(&at(caller::Caller::default()), &what, &text)
+        let gate = AccessGate::from_extensions(&head.extensions)?;
+        let path = head.uri.path();
+        // Truncate the path, or each rejected artifact would get its own audit log entry.
+        let action =
+            format!("{} {}", head.method, Vec::from_iter(path.split('/').take(5)).join("/"));
+        let with_origin = |caller: caller::Caller| {
+            caller.with_source(Frontend::Mlflow, gate::peer_ip(&head.extensions))
         };
-        let sent = head.headers.get(header::AUTHORIZATION);
-        let sent = sent.ok_or_else(|| refused("The request has no credentials"))?.to_str();
-        let (scheme, value) = sent.unwrap_or_default().split_once(' ').unwrap_or_default();
-        let foreign = "The credentials are not those of this cluster, or a job has not sent them to its \
+        // Do not send `WWW-Authenticate`: a browser would prompt for a password and then attach it
+        // to any page's requests.
+        let reject = |reason: &str| {
+            let message =
+                format!("{reason}: run `eval \"$(cluster env)\"` before you start the program");
+            gate.reject_unauthenticated(&with_origin(caller::Caller::default()), &action, &message)
+        };
+
+        let auth_header = head.headers.get(header::AUTHORIZATION);
+        let auth_header =
+            auth_header.ok_or_else(|| reject("The request has no credentials"))?.to_str();
+        let (scheme, value) = auth_header.unwrap_or_default().split_once(' ').unwrap_or_default();
+        let unknown_credentials = "The credentials are not those of this cluster, or a job has not sent them to its \
                        MLFLOW_TRACKING_URI";
-        let (text, wrong) = match scheme.to_ascii_lowercase().as_str() {
-            "bearer" => (value.trim().to_owned(), foreign),
+        let (credential, failure_message) = match scheme.to_ascii_lowercase().as_str() {
+            "bearer" => (value.trim().to_owned(), unknown_credentials),
             // MLflow prefers a password to a token.
             "basic" => (
-                password(value).unwrap_or_default(),
+                parse_basic_password(value).unwrap_or_default(),
                 "The password is not one of this cluster. Remove MLFLOW_TRACKING_PASSWORD or \
                  ~/.mlflow/credentials",
             ),
-            _ => (String::new(), foreign),
+            _ => (String::new(), unknown_credentials),
         };
-        let identity = options.keys.accepted().iter().find_map(|key| Identity::of(key, &text));
-        let (shown, task) = match (gate.identify(&text), identity) {
-            (Some(shown), _) => (shown, None),
+
+        let identity = options
+            .keys
+            .verification_secrets()
+            .iter()
+            .find_map(|key| TrackingIdentity::from_credentials(key, &credential));
+        let (claimed_caller, task) = match (gate.identify_caller(&credential), identity) {
+            (Some(claimed_caller), _) => (claimed_caller, None),
             (None, Some(identity)) => {
-                gate.ready().await?;
-                (of_identity(&gate, &identity), identity.task)
+                gate.wait_until_ready().await?;
+                (caller_from_identity(&gate, &identity), identity.task)
             }
-            (None, None) => return Err(refused(wrong).into()),
+            (None, None) => return Err(reject(failure_message).into()),
         };
-        let pass = gate.admit(at(shown), &what).await?;
+
+        let authorization = gate.admit(with_origin(claimed_caller), &action).await?;
         match head.method.is_safe() || path.contains("/search") || path.contains("/get-") {
-            true => pass.allow(Action::Enter).await?,
-            false => pass.allow_changes().await?,
+            true => authorization.authorize(AccessRequest::AnyUser).await?,
+            false => authorization.require_write_access().await?,
         }
-        let client = options.client.as_caller(pass.caller().clone());
+
+        let client = options.client.as_caller(authorization.caller().clone());
         Ok(Self {
             client,
             store: options.store.clone(),
-            user: pass.caller().user.clone(),
-            pass,
+            user: authorization.caller().user.clone(),
+            authorization,
             task,
         })
     }
 }
 
-/// Credentials that name a process are those of its job. While roles are off, it may still do everything.
-fn of_identity(gate: &Gate, Identity { user, task, worker }: &Identity) -> caller::Caller {
-    let named = caller::Caller::named(user);
-    let Some(task) = task else { return named };
+/// Converts signed credentials to a caller. Credentials that name a process get its job's
+/// permissions, but are unrestricted while roles are off.
+fn caller_from_identity(
+    gate: &AccessGate,
+    TrackingIdentity { user, task, worker }: &TrackingIdentity,
+) -> caller::Caller {
+    let named_caller = caller::Caller::from_user_name(user);
+    let Some(task) = task else { return named_caller };
+
     let records = gate.records();
-    if are_on(&records) {
-        return caller::Caller { proof: Proof::Job(task.clone()), worker: worker.clone(), ..named };
+    if roles_enabled(&records) {
+        return caller::Caller {
+            auth_method: AuthMethod::Job(task.clone()),
+            worker: worker.clone(),
+            ..named_caller
+        };
     }
+
     let project = project_of_workload(&records, task.workload.as_str());
     caller::Caller {
         project: project.filter(|it| it != DEFAULT_PROJECT).unwrap_or_default(),
-        ..named
+        ..named_caller
     }
 }
 
-fn password(basic: &str) -> Option<String> {
-    let pair = String::from_utf8(STANDARD.decode(basic.trim()).ok()?).ok()?;
+fn parse_basic_password(encoded: &str) -> Option<String> {
+    let pair = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
     Some(pair.rsplit_once(':')?.1.to_owned())
 }

@@ -1,125 +1,153 @@
-//! The routes that read all points of a metric.
+//! Routes that read a metric's history.
 
 use std::collections::BTreeSet;
 
-use api::tracking::Measured;
+use api::tracking::Measurement;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use client::Optional;
 
-use crate::auth::Caller;
-use crate::entities::{Each, Paged, Point};
-use crate::error::{Error, Result};
-use crate::request::Fields;
+use crate::auth::MlflowCaller;
+use crate::entities::{MetricRef, PagedResponse, SerializeIter};
+use crate::error::{MlflowError, Result};
+use crate::request::RequestFields;
 use crate::{MlflowOptions, runs};
 
-const RUNS_MAX: usize = 100;
-const BULK_POINTS_MAX: usize = 25_000;
-const SAMPLED_POINTS_MAX: i64 = 2_500;
+const MAX_RUNS: usize = 100;
+const MAX_BULK_POINTS: usize = 25_000;
+const MAX_SAMPLED_POINTS: i64 = 2_500;
 
 pub(crate) fn routes() -> Router<MlflowOptions> {
     Router::new()
-        .route("/mlflow/metrics/get-history", get(history))
-        .route("/mlflow/metrics/get-history-bulk", get(bulk))
-        .route("/mlflow/metrics/get-history-bulk-interval", get(sampled))
+        .route("/mlflow/metrics/get-history", get(get_history))
+        .route("/mlflow/metrics/get-history-bulk", get(get_history_bulk))
+        .route("/mlflow/metrics/get-history-bulk-interval", get(get_history_bulk_interval))
 }
 
-/// MLflow's order. New points usually come last, so they do not shift pages.
-fn sort_by_time(points: &mut [Measured]) {
+/// Sorts points in MLflow's order. New points usually sort last, so they do not shift pages.
+fn sort_by_time(points: &mut [Measurement]) {
     points.sort_by_key(|point| (point.time_ms, point.step));
 }
 
-/// Sorted by step, time and value. An unknown run has none.
-async fn points(caller: &Caller, id: &str, key: &str) -> Result<Vec<Measured>> {
+/// Returns a metric's points, sorted by step, time and value. An unknown run has none.
+async fn read_points(caller: &MlflowCaller, id: &str, key: &str) -> Result<Vec<Measurement>> {
     Ok(caller.client.logged_points(id, key).await.optional()?.unwrap_or_default())
 }
 
-async fn history(caller: Caller, fields: Fields) -> Result<Response> {
-    let (id, key) = (runs::id_in(&fields)?, fields.required("metric_key")?);
+async fn get_history(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    let id = runs::parse_run_id(&fields)?;
+    let key = fields.required("metric_key")?;
     let limit = fields.max_results(usize::MAX, usize::MAX)?;
-    let wrong = |_| Error::invalid("Invalid page token: expected the one of the former page.");
-    let first: usize = fields.text("page_token")?.unwrap_or("0").parse().map_err(wrong)?;
+    let invalid_token =
+        |_| MlflowError::invalid("Invalid page token: expected the one of the former page.");
+    let offset: usize =
+        fields.string("page_token")?.unwrap_or("0").parse().map_err(invalid_token)?;
+
     let mut points = match caller.client.logged_points(id, key).await {
         Ok(points) => points,
-        Err(error) => return Err(runs::refusal(&caller.client, id, error).await),
+        Err(error) => return Err(runs::translate_error(&caller.client, id, error).await),
     };
     sort_by_time(&mut points);
-    let end = first.saturating_add(limit);
+
+    let end = offset.saturating_add(limit);
     let token = (end < points.len()).then(|| end.to_string());
-    let items = Each(points.iter().skip(first).take(limit).map(|it| Point::new(key, *it, None)));
-    Ok(Json(Paged { name: "metrics", items, token }).into_response())
+    let items = SerializeIter(
+        points.iter().skip(offset).take(limit).map(|it| MetricRef::new(key, *it, None)),
+    );
+    Ok(Json(PagedResponse { name: "metrics", items, token }).into_response())
 }
 
-fn of_runs(key: &str, points: &[(&str, Measured)]) -> Response {
-    let items = Each(points.iter().map(|(id, point)| Point::new(key, *point, Some(id))));
-    Json(Paged { name: "metrics", items, token: None }).into_response()
+fn bulk_response(key: &str, points: &[(&str, Measurement)]) -> Response {
+    let items =
+        SerializeIter(points.iter().map(|(id, point)| MetricRef::new(key, *point, Some(id))));
+    Json(PagedResponse { name: "metrics", items, token: None }).into_response()
 }
 
-async fn bulk(caller: Caller, fields: Fields) -> Result<Response> {
-    let refuse = |what: &str| Error::invalid(format!("GetMetricHistoryBulk request {what}."));
-    let ids = BTreeSet::from_iter(fields.texts("run_id")?);
+async fn get_history_bulk(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    let invalid_request =
+        |reason: &str| MlflowError::invalid(format!("GetMetricHistoryBulk request {reason}."));
+    let ids = BTreeSet::from_iter(fields.strings("run_id")?);
     if ids.is_empty() {
-        return Err(refuse("must specify at least one run_id"));
-    } else if ids.len() > RUNS_MAX {
-        return Err(refuse(&format!("cannot specify more than {RUNS_MAX} run_ids")));
+        return Err(invalid_request("must specify at least one run_id"));
+    } else if ids.len() > MAX_RUNS {
+        return Err(invalid_request(&format!("cannot specify more than {MAX_RUNS} run_ids")));
     }
-    let key = fields.text("metric_key")?.ok_or_else(|| refuse("must specify a metric_key"))?;
-    let limit = fields.max_results(BULK_POINTS_MAX, usize::MAX)?.min(BULK_POINTS_MAX);
-    let mut all = Vec::new();
+
+    let key =
+        fields.string("metric_key")?.ok_or_else(|| invalid_request("must specify a metric_key"))?;
+    let limit = fields.max_results(MAX_BULK_POINTS, usize::MAX)?.min(MAX_BULK_POINTS);
+
+    let mut all_points = Vec::new();
     for id in ids {
-        let mut points = points(&caller, id, key).await?;
+        let mut points = read_points(&caller, id, key).await?;
         sort_by_time(&mut points);
-        all.extend(points.into_iter().take(limit - all.len()).map(|point| (id, point)));
+        all_points
+            .extend(points.into_iter().take(limit - all_points.len()).map(|point| (id, point)));
     }
-    Ok(of_runs(key, &all))
+    Ok(bulk_response(key, &all_points))
 }
 
-/// The places of at most `most` of `count` points. As in MLflow, they are split into groups, the larger ones first. The
-/// last group gives its last point, and every other one its first.
-fn sample(count: usize, most: usize) -> impl Iterator<Item = usize> {
-    let (size, larger) = (count / most, count % most);
-    let place = move |at| if at + 1 == most { count - 1 } else { at * size + larger.min(at) };
-    (0..most.min(count)).map(place)
+/// Picks at most `max_points` indices out of `count`. As in MLflow, the points are split into
+/// groups, larger groups first. The last group contributes its last point, and every other group
+/// its first.
+fn sample_indices(count: usize, max_points: usize) -> impl Iterator<Item = usize> {
+    let group_size = count / max_points;
+    let larger_groups = count % max_points;
+    let index_for_group = move |group| {
+        if group + 1 == max_points {
+            count - 1
+        } else {
+            group * group_size + larger_groups.min(group)
+        }
+    };
+    (0..max_points.min(count)).map(index_for_group)
 }
 
-/// Evenly spaced points of each run, also if they all have the same step.
-async fn sampled(caller: Caller, fields: Fields) -> Result<Response> {
-    let ids = fields.texts("run_ids")?;
+/// Returns evenly spaced points for each run, even if all points have the same step.
+async fn get_history_bulk_interval(
+    caller: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Response> {
+    let ids = fields.strings("run_ids")?;
     if ids.is_empty() {
-        return Err(fields.missing("run_ids"));
-    } else if ids.len() > RUNS_MAX {
-        return Err(Error::invalid(format!(
-            "GetMetricHistoryBulkInterval request must specify at most {RUNS_MAX} run_ids."
+        return Err(fields.missing_error("run_ids"));
+    } else if ids.len() > MAX_RUNS {
+        return Err(MlflowError::invalid(format!(
+            "GetMetricHistoryBulkInterval request must specify at most {MAX_RUNS} run_ids."
         )));
     }
+
     let key = fields.required("metric_key")?;
-    let count = fields.integer("max_results")?.unwrap_or(SAMPLED_POINTS_MAX);
-    if !(1..=SAMPLED_POINTS_MAX).contains(&count) {
-        return Err(Error::invalid(format!(
-            "max_results must be between 1 and {SAMPLED_POINTS_MAX}."
+    let count = fields.integer("max_results")?.unwrap_or(MAX_SAMPLED_POINTS);
+    if !(1..=MAX_SAMPLED_POINTS).contains(&count) {
+        return Err(MlflowError::invalid(format!(
+            "max_results must be between 1 and {MAX_SAMPLED_POINTS}."
         )));
     }
+
     let range = match (fields.integer("start_step")?, fields.integer("end_step")?) {
         (None, None) => i64::MIN..=i64::MAX,
         (Some(start), Some(end)) if start <= end => start..=end,
         (Some(start), Some(end)) => {
-            return Err(Error::invalid(format!(
+            return Err(MlflowError::invalid(format!(
                 "end_step must be greater than start_step. Found start_step={start} and end_step={end}."
             )));
         }
         _ => {
             let message = "If either start step or end step are specified, both must be specified.";
-            return Err(Error::invalid(message));
+            return Err(MlflowError::invalid(message));
         }
     };
-    let mut all = Vec::new();
+
+    let mut all_points = Vec::new();
     for id in ids {
-        let mut points = points(&caller, id, key).await?;
+        let mut points = read_points(&caller, id, key).await?;
         points.retain(|point| range.contains(&point.step));
-        all.extend(sample(points.len(), count as usize).map(|at| (id, points[at])));
+        all_points
+            .extend(sample_indices(points.len(), count as usize).map(|index| (id, points[index])));
     }
-    Ok(of_runs(key, &all))
+    Ok(bulk_response(key, &all_points))
 }
 
 #[cfg(test)]
@@ -128,14 +156,17 @@ mod tests {
 
     #[test]
     fn a_sample_is_bounded_and_has_both_ends() {
-        assert_eq!(Vec::from_iter(sample(10, 5)), [0, 2, 4, 6, 9]);
-        assert_eq!(Vec::from_iter(sample(10, 4)), [0, 3, 6, 9]);
-        for (count, most) in (0..30).flat_map(|count| (1..30).map(move |most| (count, most))) {
-            let places = Vec::from_iter(sample(count, most));
-            assert_eq!(places.len(), count.min(most));
-            assert!(places.is_sorted_by(|one, next| one < next));
-            assert_eq!(places.last().copied(), count.checked_sub(1));
-            assert!(places.len() < 2 || places[0] == 0);
+        assert_eq!(Vec::from_iter(sample_indices(10, 5)), [0, 2, 4, 6, 9]);
+        assert_eq!(Vec::from_iter(sample_indices(10, 4)), [0, 3, 6, 9]);
+
+        for (count, max_points) in
+            (0..30).flat_map(|count| (1..30).map(move |max_points| (count, max_points)))
+        {
+            let indices = Vec::from_iter(sample_indices(count, max_points));
+            assert_eq!(indices.len(), count.min(max_points));
+            assert!(indices.is_sorted_by(|previous, next| previous < next));
+            assert_eq!(indices.last().copied(), count.checked_sub(1));
+            assert!(indices.len() < 2 || indices[0] == 0);
         }
     }
 }

@@ -1,28 +1,30 @@
-//! Runs as MLflow's clients see them.
+//! Serializes runs in MLflow's format. A run's "details" are a free-form map for MLflow data that
+//! has no field in the record.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use api::records::Phase;
-use api::tracking::{Dataset, Measured, Number};
+use api::tracking::{Dataset, Measurement, Number};
 use coordinator_core::kinds::run::Run;
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::error::Result;
-use crate::request::Fields;
+use crate::request::RequestFields;
 
-pub(crate) const RUN_NAME: &str = api::tracking::TITLE_TAG;
-pub(crate) const DATASET_CONTEXT: &str = "mlflow.data.context";
-const USER: &str = "mlflow.user";
-/// The detail with the user whom the client has named. The record has the one who was authenticated.
+pub(crate) const RUN_NAME_TAG: &str = api::tracking::TITLE_TAG;
+pub(crate) const DATASET_CONTEXT_TAG: &str = "mlflow.data.context";
+const USER_TAG: &str = "mlflow.user";
+/// The details key for the user named by the client. The record itself holds the authenticated
+/// user.
 pub(crate) const USER_DETAIL: &str = "mlflow.user_id";
-/// The detail with the location of artifacts that are not in the cluster's store.
+/// The details key for an artifact location outside the cluster's store.
 pub(crate) const ARTIFACTS_DETAIL: &str = "mlflow.artifact_location";
-/// The detail of a job with the state and the time with which its script has ended its run.
+/// The details key for the status and time with which a job's script ended its MLflow run.
 pub(crate) const END_DETAIL: &str = "mlflow.end";
 
-pub(crate) const STATES: [Phase; 7] = [
+pub(crate) const ALL_PHASES: [Phase; 7] = [
     Phase::Queued,
     Phase::Starting,
     Phase::Running,
@@ -40,15 +42,19 @@ pub(crate) const STATUSES: [(&str, i64, Phase); 5] = [
     ("KILLED", 5, Phase::Stopped),
 ];
 
-/// The state and the end of a run. A script ends the run that is its job, as it ends any other; until then, they are the job's.
-pub(crate) fn state(run: &Run) -> (Phase, Option<u64>) {
+/// Returns a run's phase and end time. A script can end its job's run like any other run; until it
+/// does, the job's values apply.
+pub(crate) fn phase_and_end_time(run: &Run) -> (Phase, Option<u64>) {
     let end =
         run.tracking.details.get(END_DETAIL).and_then(|it| <(Phase, u64)>::deserialize(it).ok());
     end.map_or((run.phase, run.ended_ms), |(phase, time)| (phase, Some(time)))
 }
 
-pub(crate) fn status(phase: Phase) -> &'static str {
-    STATUSES.iter().find(|(.., own)| *own == phase).map_or("RUNNING", |(name, ..)| name)
+pub(crate) fn status_name(phase: Phase) -> &'static str {
+    STATUSES
+        .iter()
+        .find(|(.., status_phase)| *status_phase == phase)
+        .map_or("RUNNING", |(name, ..)| name)
 }
 
 pub(crate) fn lifecycle_stage(is_discarded: bool) -> &'static str {
@@ -57,23 +63,23 @@ pub(crate) fn lifecycle_stage(is_discarded: bool) -> &'static str {
 
 /// MLflow's `ViewType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum View {
+pub(crate) enum ViewType {
     Active,
     Deleted,
     All,
 }
 
-impl View {
-    pub(crate) fn read(fields: &Fields, name: &str) -> Result<Self> {
-        let all = [
+impl ViewType {
+    pub(crate) fn read(fields: &RequestFields, name: &str) -> Result<Self> {
+        let variants = [
             ("ACTIVE_ONLY", 1, Self::Active),
             ("DELETED_ONLY", 2, Self::Deleted),
             ("ALL", 3, Self::All),
         ];
-        Ok(fields.choice(name, &all)?.unwrap_or(Self::Active))
+        Ok(fields.enum_value(name, &variants)?.unwrap_or(Self::Active))
     }
 
-    pub(crate) fn shows(self, is_discarded: bool) -> bool {
+    pub(crate) fn includes(self, is_discarded: bool) -> bool {
         self == Self::All || is_discarded == (self == Self::Deleted)
     }
 }
@@ -82,7 +88,7 @@ fn detail<'a>(run: &'a Run, name: &str) -> Option<&'a str> {
     run.tracking.details.get(name)?.as_str()
 }
 
-pub(crate) fn user(run: &Run) -> &str {
+pub(crate) fn user_id(run: &Run) -> &str {
     detail(run, USER_DETAIL).unwrap_or(&run.user)
 }
 
@@ -96,27 +102,27 @@ pub(crate) fn artifact_uri(run: &Run) -> String {
     }
 }
 
-/// Whether a workload can show this tag without having it in its record.
+/// Returns whether this tag can be derived for a workload without being stored in its record.
 pub(crate) fn is_derived_tag(key: &str) -> bool {
-    key == USER || key.starts_with("mlflow.source.")
+    key == USER_TAG || key.starts_with("mlflow.source.")
 }
 
-/// What MLflow's client would have logged about a workload.
+/// Returns the tags that MLflow's client would have logged for a workload.
 fn derived_tags(run: &Run) -> BTreeMap<String, String> {
     let mut tags = run.source_tags();
     if run.workload.is_some() && !run.user.is_empty() {
-        tags.insert(USER.to_owned(), run.user.clone());
+        tags.insert(USER_TAG.to_owned(), run.user.clone());
     }
     tags
 }
 
-pub(crate) fn tag<'a>(run: &'a Run, key: &str) -> Option<Cow<'a, str>> {
-    let own = if key == RUN_NAME { Some(&run.name) } else { run.tags.get(key) };
-    let derived = || is_derived_tag(key).then(|| derived_tags(run).remove(key))?;
-    own.map(Cow::from).or_else(|| derived().map(Cow::from))
+pub(crate) fn find_tag<'a>(run: &'a Run, key: &str) -> Option<Cow<'a, str>> {
+    let stored_value = if key == RUN_NAME_TAG { Some(&run.name) } else { run.tags.get(key) };
+    let derived_value = || is_derived_tag(key).then(|| derived_tags(run).remove(key))?;
+    stored_value.map(Cow::from).or_else(|| derived_value().map(Cow::from))
 }
 
-/// A point of a metric, in requests and answers.
+/// A metric point in requests and responses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Metric {
     pub(crate) key: String,
@@ -133,9 +139,9 @@ pub(crate) struct Metric {
     pub(crate) run_id: Option<String>,
 }
 
-/// The same without copies, for long answers.
+/// A borrowed metric point, which avoids copies in large responses.
 #[derive(Debug, Serialize)]
-pub(crate) struct Point<'a> {
+pub(crate) struct MetricRef<'a> {
     key: &'a str,
     value: Number,
     timestamp: i64,
@@ -144,39 +150,39 @@ pub(crate) struct Point<'a> {
     run_id: Option<&'a str>,
 }
 
-impl<'a> Point<'a> {
-    pub(crate) fn new(key: &'a str, measured: Measured, run_id: Option<&'a str>) -> Self {
-        let Measured { step, time_ms: timestamp, value } = measured;
+impl<'a> MetricRef<'a> {
+    pub(crate) fn new(key: &'a str, point: Measurement, run_id: Option<&'a str>) -> Self {
+        let Measurement { step, time_ms: timestamp, value } = point;
         Self { key, value, timestamp, step, run_id }
     }
 }
 
-/// Writes what an iterator gives as a list.
-pub(crate) struct Each<I>(pub(crate) I);
+/// Serializes an iterator as a list.
+pub(crate) struct SerializeIter<I>(pub(crate) I);
 
-impl<I: Iterator<Item: Serialize> + Clone> Serialize for Each<I> {
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for SerializeIter<I> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.clone())
     }
 }
 
 #[derive(Serialize)]
-struct Pair<'a> {
+struct KeyValue<'a> {
     key: &'a str,
     value: &'a str,
 }
 
-/// Writes a map as a list of objects with `key` and `value`.
-pub(crate) struct Pairs<'a>(pub(crate) &'a BTreeMap<String, String>);
+/// Serializes a map as a list of objects with `key` and `value`.
+pub(crate) struct KeyValueList<'a>(pub(crate) &'a BTreeMap<String, String>);
 
-impl Serialize for Pairs<'_> {
+impl Serialize for KeyValueList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.iter().map(|(key, value)| Pair { key, value }))
+        serializer.collect_seq(self.0.iter().map(|(key, value)| KeyValue { key, value }))
     }
 }
 
 #[derive(Serialize)]
-pub(crate) struct Info<'a> {
+pub(crate) struct RunInfo<'a> {
     run_id: &'a str,
     run_uuid: &'a str,
     run_name: &'a str,
@@ -190,16 +196,16 @@ pub(crate) struct Info<'a> {
     lifecycle_stage: &'static str,
 }
 
-impl<'a> Info<'a> {
-    pub(crate) fn of(run: &'a Run) -> Self {
-        let (phase, end_time) = state(run);
+impl<'a> RunInfo<'a> {
+    pub(crate) fn from_run(run: &'a Run) -> Self {
+        let (phase, end_time) = phase_and_end_time(run);
         Self {
             run_id: &run.id,
             run_uuid: &run.id,
             run_name: &run.name,
             experiment_id: &run.experiment,
-            user_id: user(run),
-            status: status(phase),
+            user_id: user_id(run),
+            status: status_name(phase),
             start_time: run.created_ms,
             end_time,
             artifact_uri: artifact_uri(run),
@@ -209,26 +215,26 @@ impl<'a> Info<'a> {
 }
 
 #[derive(Serialize)]
-struct Data<'a, M, T> {
+struct RunData<'a, M, T> {
     metrics: M,
-    params: Pairs<'a>,
+    params: KeyValueList<'a>,
     tags: T,
 }
 
 #[derive(Serialize)]
-struct Inputs<D, M> {
+struct RunInputs<D, M> {
     dataset_inputs: D,
     model_inputs: M,
 }
 
 #[derive(Serialize)]
-struct Outputs<M> {
+struct RunOutputs<M> {
     model_outputs: M,
 }
 
 #[derive(Serialize)]
 struct DatasetInput<'a> {
-    tags: Pairs<'a>,
+    tags: KeyValueList<'a>,
     dataset: DatasetFields<'a>,
 }
 
@@ -245,63 +251,81 @@ struct DatasetFields<'a> {
 }
 
 impl<'a> DatasetInput<'a> {
-    fn of(
+    fn from_dataset(
         Dataset { name, digest, source_type, source, schema, profile, tags }: &'a Dataset,
     ) -> Self {
         let dataset = DatasetFields { name, digest, source_type, source, schema, profile };
-        Self { tags: Pairs(tags), dataset }
+        Self { tags: KeyValueList(tags), dataset }
     }
 }
 
 #[derive(Serialize)]
-struct Model<'a> {
+struct ModelReference<'a> {
     model_id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     step: Option<i64>,
 }
 
-/// Writes MLflow's `Run`.
-pub(crate) struct Whole<'a>(pub(crate) &'a Run);
+/// Serializes a run as MLflow's `Run`.
+pub(crate) struct RunEntity<'a>(pub(crate) &'a Run);
 
-impl Serialize for Whole<'_> {
+impl Serialize for RunEntity<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(run) = *self;
-        // Of the metrics that workers have captured, the record has only the value.
-        let step = run.workload.as_ref().map_or(0, |(_, status)| status.reported.0.cast_signed());
+
+        // For metrics captured by workers, the record holds only the value, without a step or time.
+        let step = run
+            .workload
+            .as_ref()
+            .map_or(0, |(_, status)| status.last_reported_step.0.cast_signed());
         let time_ms = run.ended_ms.unwrap_or(run.created_ms).cast_signed();
         let metrics = run.metrics.iter().map(|(key, value)| {
-            let captured = Measured { step, time_ms, value: Number(*value) };
-            Point::new(key, run.tracking.metrics.get(key).copied().unwrap_or(captured), None)
+            let fallback_point = Measurement { step, time_ms, value: Number(*value) };
+            MetricRef::new(
+                key,
+                run.tracking.metrics.get(key).copied().unwrap_or(fallback_point),
+                None,
+            )
         });
-        let derived = derived_tags(run);
-        let derived = derived.iter().filter(|(key, _)| !run.tags.contains_key(*key));
-        let tags = derived.chain(&run.tags).filter(|(key, _)| *key != RUN_NAME);
-        let name = Pair { key: RUN_NAME, value: &run.name };
-        let tags: Vec<Pair<'_>> =
-            tags.map(|(key, value)| Pair { key, value }).chain([name]).collect();
-        let models = |are_made: bool| {
-            let links = run.tracking.models.iter().filter(move |it| it.step.is_some() == are_made);
-            Each(links.map(|link| Model { model_id: &link.model, step: link.step }))
+
+        let implicit_tags = derived_tags(run);
+        let implicit_tags = implicit_tags.iter().filter(|(key, _)| !run.tags.contains_key(*key));
+        let tags = implicit_tags.chain(&run.tags).filter(|(key, _)| *key != RUN_NAME_TAG);
+        let name = KeyValue { key: RUN_NAME_TAG, value: &run.name };
+        let tags: Vec<KeyValue<'_>> =
+            tags.map(|(key, value)| KeyValue { key, value }).chain([name]).collect();
+
+        let models = |is_output: bool| {
+            let links = run.tracking.models.iter().filter(move |it| it.step.is_some() == is_output);
+            SerializeIter(
+                links.map(|link| ModelReference { model_id: &link.model, step: link.step }),
+            )
         };
-        let dataset_inputs = Each(run.tracking.datasets.iter().map(DatasetInput::of));
-        let data = Data { metrics: Each(metrics), params: Pairs(&run.parameters), tags };
+        let dataset_inputs =
+            SerializeIter(run.tracking.datasets.iter().map(DatasetInput::from_dataset));
+        let data = RunData {
+            metrics: SerializeIter(metrics),
+            params: KeyValueList(&run.parameters),
+            tags,
+        };
+
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("info", &Info::of(run))?;
+        map.serialize_entry("info", &RunInfo::from_run(run))?;
         map.serialize_entry("data", &data)?;
-        map.serialize_entry("inputs", &Inputs { dataset_inputs, model_inputs: models(false) })?;
-        map.serialize_entry("outputs", &Outputs { model_outputs: models(true) })?;
+        map.serialize_entry("inputs", &RunInputs { dataset_inputs, model_inputs: models(false) })?;
+        map.serialize_entry("outputs", &RunOutputs { model_outputs: models(true) })?;
         map.end()
     }
 }
 
-/// The answer with one page of a list, which is called `name`.
-pub(crate) struct Paged<T> {
+/// A response with one page of `items`, under the key `name`.
+pub(crate) struct PagedResponse<T> {
     pub(crate) name: &'static str,
     pub(crate) items: T,
     pub(crate) token: Option<String>,
 }
 
-impl<T: Serialize> Serialize for Paged<T> {
+impl<T: Serialize> Serialize for PagedResponse<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry(self.name, &self.items)?;

@@ -1,4 +1,4 @@
-//! Errors as MLflow's clients read them.
+//! Errors in the format that MLflow clients expect.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -6,14 +6,14 @@ use axum::response::{IntoResponse, Response};
 use client::ClientError;
 use serde::Serialize;
 
-/// Most characters of a user's text in a message.
-const SHOWN_MAX: usize = 200;
+/// The maximum number of characters of user input quoted in a message.
+const MAX_QUOTED_CHARS: usize = 200;
 
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = MlflowError> = std::result::Result<T, E>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(crate) enum Code {
+pub(crate) enum ErrorCode {
     InvalidParameterValue,
     BadRequest,
     InvalidState,
@@ -27,8 +27,9 @@ pub(crate) enum Code {
     InternalError,
 }
 
-impl Code {
-    /// Clients repeat a request for minutes after 429 and 5xx. So `InvalidState` is not 500, as it is in MLflow.
+impl ErrorCode {
+    /// Returns the HTTP status. Unlike in MLflow, `InvalidState` is not a 500, because clients
+    /// retry 429 and 5xx responses for minutes.
     fn status(self) -> StatusCode {
         match self {
             Self::InvalidParameterValue
@@ -46,76 +47,76 @@ impl Code {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Error {
+pub(crate) struct MlflowError {
     #[serde(rename = "error_code")]
-    pub(crate) code: Code,
+    pub(crate) code: ErrorCode,
     pub(crate) message: String,
 }
 
-impl Error {
-    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
+impl MlflowError {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        Self::new(Code::InvalidParameterValue, message)
+        Self::new(ErrorCode::InvalidParameterValue, message)
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
-        Self::new(Code::ResourceDoesNotExist, message)
+        Self::new(ErrorCode::ResourceDoesNotExist, message)
     }
 
-    pub(crate) fn missing(name: &str) -> Self {
+    pub(crate) fn missing_parameter(name: &str) -> Self {
         Self::invalid(format!("Missing value for required parameter '{name}'."))
     }
 
-    /// The parameter `name` has a value that it cannot have.
-    pub(crate) fn value(name: &str, value: &(impl Serialize + ?Sized), why: &str) -> Self {
-        let value = shown(&serde_json::to_string(value).unwrap_or_default());
-        Self::invalid(format!("Invalid value {value} for parameter '{name}' supplied: {why}"))
+    /// Creates an error for an invalid value of the parameter `name`.
+    pub(crate) fn value(name: &str, value: &(impl Serialize + ?Sized), reason: &str) -> Self {
+        let value = sanitize_for_message(&serde_json::to_string(value).unwrap_or_default());
+        Self::invalid(format!("Invalid value {value} for parameter '{name}' supplied: {reason}"))
     }
 }
 
-impl From<ClientError> for Error {
+impl From<ClientError> for MlflowError {
     fn from(error: ClientError) -> Self {
         let code = match error {
             ClientError::Unreachable { .. }
             | ClientError::NoMajority(_)
-            | ClientError::Unavailable(_) => Code::TemporarilyUnavailable,
-            ClientError::Denied(_) => Code::PermissionDenied,
-            ClientError::NotFound(_) => Code::ResourceDoesNotExist,
+            | ClientError::Unavailable(_) => ErrorCode::TemporarilyUnavailable,
+            ClientError::Denied(_) => ErrorCode::PermissionDenied,
+            ClientError::NotFound(_) => ErrorCode::ResourceDoesNotExist,
             ClientError::Exists(_) | ClientError::Conflict(_) | ClientError::Invalid(_) => {
-                Code::InvalidParameterValue
+                ErrorCode::InvalidParameterValue
             }
-            _ => Code::InternalError,
+            _ => ErrorCode::InternalError,
         };
         Self::new(code, error.to_string())
     }
 }
 
-impl From<gate::Refused> for Error {
-    fn from(gate::Refused { status, message }: gate::Refused) -> Self {
+impl From<gate::AccessError> for MlflowError {
+    fn from(gate::AccessError { status, message }: gate::AccessError) -> Self {
         let code = match status {
-            StatusCode::UNAUTHORIZED => Code::Unauthenticated,
-            StatusCode::NOT_FOUND => Code::ResourceDoesNotExist,
-            StatusCode::TOO_MANY_REQUESTS => Code::RequestLimitExceeded,
-            StatusCode::SERVICE_UNAVAILABLE => Code::TemporarilyUnavailable,
-            _ => Code::PermissionDenied,
+            StatusCode::UNAUTHORIZED => ErrorCode::Unauthenticated,
+            StatusCode::NOT_FOUND => ErrorCode::ResourceDoesNotExist,
+            StatusCode::TOO_MANY_REQUESTS => ErrorCode::RequestLimitExceeded,
+            StatusCode::SERVICE_UNAVAILABLE => ErrorCode::TemporarilyUnavailable,
+            _ => ErrorCode::PermissionDenied,
         };
         Self::new(code, message)
     }
 }
 
-impl IntoResponse for Error {
+impl IntoResponse for MlflowError {
     fn into_response(self) -> Response {
         (self.code.status(), Json(self)).into_response()
     }
 }
 
-/// A user's text in a message: short, and on one line.
-pub(crate) fn shown(text: &str) -> String {
-    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
-    let mut letters = text.chars();
-    let start: String = letters.by_ref().take(SHOWN_MAX).map(printable).collect();
-    if letters.next().is_some() { start + "…" } else { start }
+/// Truncates user input and puts it on one line, for quoting in a message.
+pub(crate) fn sanitize_for_message(text: &str) -> String {
+    let printable = |character: char| if character.is_control() { ' ' } else { character };
+    let mut characters = text.chars();
+    let prefix: String = characters.by_ref().take(MAX_QUOTED_CHARS).map(printable).collect();
+    if characters.next().is_some() { prefix + "…" } else { prefix }
 }

@@ -1,4 +1,4 @@
-//! MLflow's filter language and `order_by`, with the meaning that its SQL store gives them.
+//! MLflow's filter language and `order_by`, with the semantics of MLflow's SQL store.
 
 mod order;
 mod parse;
@@ -11,30 +11,30 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::order::{Key, Order, Pager, page};
+pub(crate) use self::order::{PageCollector, SortKey, SortOrder, paginate};
 
-/// What can be searched for in one kind of thing.
+/// The searchable fields of one resource type, such as runs or experiments.
 #[derive(Debug)]
-pub(crate) struct Language {
-    pub(crate) attributes: &'static [(&'static str, Type)],
-    /// Other names of attributes, each with the usual one.
+pub(crate) struct SearchSchema {
+    pub(crate) attributes: &'static [(&'static str, FieldType)],
+    /// Alternative attribute names, each paired with its canonical name.
     pub(crate) aliases: &'static [(&'static str, &'static str)],
-    /// What it has besides attributes.
-    pub(crate) entities: &'static [Entity],
+    /// The entities that the resource has in addition to attributes.
+    pub(crate) entities: &'static [FieldEntity],
     /// Whether parameters and tags can be compared with lists.
-    pub(crate) lists: bool,
+    pub(crate) allows_lists: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Type {
+pub(crate) enum FieldType {
     Text,
-    /// A text that can also be compared with a list.
+    /// A string that also supports `IN` and `NOT IN`.
     Id,
     Number,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Entity {
+pub(crate) enum FieldEntity {
     Attribute,
     Metric,
     Parameter,
@@ -42,68 +42,68 @@ pub(crate) enum Entity {
     Dataset,
 }
 
-/// For example `metrics.loss`.
+/// A field reference, such as `metrics.loss`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Field {
-    pub(crate) entity: Entity,
+pub(crate) struct SearchField {
+    pub(crate) entity: FieldEntity,
     pub(crate) key: String,
 }
 
-impl Field {
+impl SearchField {
     pub(crate) fn attribute(key: &str) -> Self {
-        Self { entity: Entity::Attribute, key: key.to_owned() }
+        Self { entity: FieldEntity::Attribute, key: key.to_owned() }
     }
 
-    /// Its parts, for patterns.
-    pub(crate) fn parts(&self) -> (Entity, &str) {
+    /// Returns the entity and key, for pattern matching.
+    pub(crate) fn parts(&self) -> (FieldEntity, &str) {
         (self.entity, &self.key)
     }
 }
 
-/// What a thing has in a field.
+/// An item's value for a field.
 #[derive(Clone, Debug)]
-pub(crate) enum Value<'a> {
+pub(crate) enum FieldValue<'a> {
     Number(f64),
     Text(Cow<'a, str>),
-    /// A clause holds if it holds for one of them.
-    Several(Vec<&'a str>),
+    /// Multiple values. A clause matches if any of them matches.
+    AnyOf(Vec<&'a str>),
     Absent,
 }
 
-impl<'a> From<Option<&'a String>> for Value<'a> {
+impl<'a> From<Option<&'a String>> for FieldValue<'a> {
     fn from(text: Option<&'a String>) -> Self {
         text.map_or(Self::Absent, |text| Self::Text(text.into()))
     }
 }
 
-/// A thing that can be filtered and sorted.
-pub(crate) trait Searched {
-    fn value(&self, field: &Field) -> Value<'_>;
+/// An item that can be filtered and sorted.
+pub(crate) trait Searchable {
+    fn value(&self, field: &SearchField) -> FieldValue<'_>;
 }
 
-/// One comparison. A filter holds if all its clauses do.
+/// A single comparison. A filter matches if all its clauses match.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Clause {
-    pub(crate) field: Field,
-    pub(crate) test: Test,
+pub(crate) struct FilterClause {
+    pub(crate) field: SearchField,
+    pub(crate) predicate: Predicate,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Test {
-    Number(Sign, f64),
+pub(crate) enum Predicate {
+    Number(Comparator, f64),
     /// `=` and `IN`.
-    Among(BTreeSet<String>),
+    In(BTreeSet<String>),
     /// `!=` and `NOT IN`.
-    NotAmong(BTreeSet<String>),
+    NotIn(BTreeSet<String>),
     Like(String),
     /// `ILIKE`; the pattern is in lower case.
-    LikeInAnyCase(String),
-    Absent,
-    Present,
+    LikeIgnoreCase(String),
+    IsNull,
+    IsNotNull,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sign {
+pub(crate) enum Comparator {
     Equal,
     NotEqual,
     Less,
@@ -112,66 +112,86 @@ pub(crate) enum Sign {
     GreaterOrEqual,
 }
 
-impl Clause {
-    pub(crate) fn holds(&self, thing: &impl Searched) -> bool {
-        match (&self.test, thing.value(&self.field)) {
-            (test, Value::Absent) => *test == Test::Absent,
-            (test, Value::Text(text)) => test.accepts(&text),
-            (test, Value::Several(texts)) => texts.iter().any(|text| test.accepts(text)),
-            (Test::Number(sign, bound), Value::Number(number)) => match number.partial_cmp(bound) {
-                None => *sign == Sign::NotEqual,
+impl FilterClause {
+    pub(crate) fn matches(&self, item: &impl Searchable) -> bool {
+        match (&self.predicate, item.value(&self.field)) {
+            (predicate, FieldValue::Absent) => *predicate == Predicate::IsNull,
+            (predicate, FieldValue::Text(text)) => predicate.accepts(&text),
+            (predicate, FieldValue::AnyOf(values)) => {
+                values.iter().any(|text| predicate.accepts(text))
+            }
+            (Predicate::Number(comparator, bound), FieldValue::Number(number)) => match number
+                .partial_cmp(bound)
+            {
+                None => *comparator == Comparator::NotEqual,
                 Some(Ordering::Less) => {
-                    matches!(sign, Sign::Less | Sign::LessOrEqual | Sign::NotEqual)
+                    matches!(
+                        comparator,
+                        Comparator::Less | Comparator::LessOrEqual | Comparator::NotEqual
+                    )
                 }
                 Some(Ordering::Equal) => {
-                    matches!(sign, Sign::Equal | Sign::LessOrEqual | Sign::GreaterOrEqual)
+                    matches!(
+                        comparator,
+                        Comparator::Equal | Comparator::LessOrEqual | Comparator::GreaterOrEqual
+                    )
                 }
                 Some(Ordering::Greater) => {
-                    matches!(sign, Sign::Greater | Sign::GreaterOrEqual | Sign::NotEqual)
+                    matches!(
+                        comparator,
+                        Comparator::Greater | Comparator::GreaterOrEqual | Comparator::NotEqual
+                    )
                 }
             },
-            (test, Value::Number(_)) => *test == Test::Present,
+            (predicate, FieldValue::Number(_)) => *predicate == Predicate::IsNotNull,
         }
     }
 }
 
-impl Test {
+impl Predicate {
     pub(crate) fn accepts(&self, text: &str) -> bool {
         match self {
-            Self::Among(texts) => texts.contains(text),
-            Self::NotAmong(texts) => !texts.contains(text),
-            Self::Like(pattern) => is_like(text, pattern),
-            Self::LikeInAnyCase(pattern) => is_like(&lower_case(text), pattern),
-            Self::Present => true,
-            Self::Absent | Self::Number(..) => false,
+            Self::In(values) => values.contains(text),
+            Self::NotIn(values) => !values.contains(text),
+            Self::Like(pattern) => matches_like(text, pattern),
+            Self::LikeIgnoreCase(pattern) => matches_like(&lower_case(text), pattern),
+            Self::IsNotNull => true,
+            Self::IsNull | Self::Number(..) => false,
         }
     }
 }
 
-/// Letter by letter, so that `_` still stands for one of them.
+/// Lowercases each character to exactly one character, so that `_` still matches it.
 fn lower_case(text: &str) -> String {
-    text.chars().filter_map(|letter| letter.to_lowercase().next()).collect()
+    text.chars().filter_map(|character| character.to_lowercase().next()).collect()
 }
 
-/// SQL's `LIKE`: `%` stands for any text and `_` for one character. Nothing escapes them.
-fn is_like(text: &str, pattern: &str) -> bool {
-    let (mut text, mut pattern) = (text.chars(), pattern.chars());
-    // After a mismatch, the last `%` takes one more character. Earlier ones never have to.
-    let mut retry = None;
+/// Implements SQL's `LIKE`: `%` matches any string and `_` matches one character. There is no
+/// escape character.
+fn matches_like(text: &str, pattern: &str) -> bool {
+    let mut text = text.chars();
+    let mut pattern = pattern.chars();
+
+    // After a mismatch, the most recent `%` consumes one more character. Earlier wildcards never
+    // need to.
+    let mut backtrack = None;
     loop {
-        let wanted = pattern.next();
-        if wanted == Some('%') {
-            retry = Some((text.clone(), pattern.clone()));
+        let pattern_char = pattern.next();
+        if pattern_char == Some('%') {
+            backtrack = Some((text.clone(), pattern.clone()));
             continue;
         }
-        match (wanted, text.next()) {
+
+        match (pattern_char, text.next()) {
             (None, None) => return true,
             (Some(_), None) => return false,
-            (Some(wanted), Some(found)) if wanted == '_' || wanted == found => {}
+            (Some(pattern_char), Some(text_char))
+                if pattern_char == '_' || pattern_char == text_char => {}
             _ => {
-                let Some((rest, after)) = &mut retry else { return false };
-                rest.next();
-                (text, pattern) = (rest.clone(), after.clone());
+                let Some((saved_text, saved_pattern)) = &mut backtrack else { return false };
+                saved_text.next();
+                text = saved_text.clone();
+                pattern = saved_pattern.clone();
             }
         }
     }

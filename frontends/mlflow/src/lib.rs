@@ -1,4 +1,5 @@
-//! MLflow's tracking API and model registry in front of the cluster. It only translates: it keeps no state and decides nothing.
+//! A frontend that serves MLflow's tracking API and model registry. It only translates requests;
+//! the cluster holds all state and makes all decisions.
 
 #![forbid(unsafe_code)]
 
@@ -25,24 +26,25 @@ use client::ClusterClient;
 use serde_json::{Value, json};
 use store::{SigningKeys, Store};
 
-use crate::error::{Code, Error, shown};
-pub use crate::registry::import::{download_logged, import_logged, logged_program};
+use crate::error::{ErrorCode, MlflowError, sanitize_for_message};
+pub use crate::registry::import::{download_logged, import_logged, logged_model_command};
 
-/// The release of MLflow whose tracking API this is. To later ones, clients send the spans of traces.
-const VERSION: &str = "3.0.0";
+/// The MLflow version that the server reports. With a later version, clients would send trace
+/// spans.
+const MLFLOW_VERSION: &str = "3.0.0";
 
-/// What the API needs.
+/// The dependencies of the MLflow frontend.
 #[derive(Clone)]
 pub struct MlflowOptions {
-    /// The cluster.
+    /// The cluster client.
     pub client: ClusterClient,
-    /// Its store, for artifacts.
+    /// The store that holds artifacts.
     pub store: Store,
-    /// Its keys, from which the credentials of users follow.
+    /// The cluster's signing keys, from which user credentials are derived.
     pub keys: SigningKeys,
 }
 
-/// The routes. There is no fallback.
+/// Builds the MLflow router, which has no fallback route.
 pub fn router(options: MlflowOptions) -> Router {
     let api = Router::new()
         .merge(experiments::routes())
@@ -53,20 +55,22 @@ pub fn router(options: MlflowOptions) -> Router {
         .merge(logged_models::routes())
         .merge(registry::routes())
         .merge(artifacts::routes())
-        .method_not_allowed_fallback(not_offered);
+        .method_not_allowed_fallback(unsupported_endpoint);
+
     Router::new()
         .nest("/api/2.0", api.clone())
         .nest("/ajax-api/2.0", api)
         .route("/api/3.0/mlflow/server-info", get(server_info))
-        .route("/api/{*rest}", any(not_offered))
-        .route("/ajax-api/{*rest}", any(not_offered))
-        .route("/get-artifact", get(artifacts::file_of_run))
+        .route("/api/{*rest}", any(unsupported_endpoint))
+        .route("/ajax-api/{*rest}", any(unsupported_endpoint))
+        .route("/get-artifact", get(artifacts::get_run_artifact))
         .route("/health", get(|| async { "OK" }))
-        .route("/version", get(|| async { VERSION }))
+        .route("/version", get(|| async { MLFLOW_VERSION }))
         .with_state(options)
 }
 
-/// Clients ask this before they use workspaces, or upload an artifact in parts.
+/// Reports the server's capabilities. Clients check them before using workspaces or multipart
+/// uploads.
 async fn server_info() -> Json<Value> {
     Json(json!({
         "artifact_serving_enabled": true,
@@ -76,11 +80,11 @@ async fn server_info() -> Json<Value> {
     }))
 }
 
-async fn not_offered(method: Method, uri: Uri) -> Error {
+async fn unsupported_endpoint(method: Method, uri: Uri) -> MlflowError {
     let message = format!(
         "Cohort does not offer {method} {}. It has MLflow's experiments, runs, artifacts, logged models and model \
          registry, but no traces, webhooks or gateway.",
-        shown(uri.path())
+        sanitize_for_message(uri.path())
     );
-    Error::new(Code::EndpointNotFound, message)
+    MlflowError::new(ErrorCode::EndpointNotFound, message)
 }

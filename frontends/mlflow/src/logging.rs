@@ -1,194 +1,239 @@
-//! The routes that add to a run: metrics, parameters, tags, data and models.
+//! Routes that log metrics, parameters, tags, datasets and models to a run.
 
 use std::collections::BTreeMap;
 
-use api::tracking::{Dataset, Log, LoggedPoint, Measured, ModelLink, Number};
+use api::tracking::{Dataset, LoggedPoint, Measurement, ModelLink, Number, RunEdit};
 use axum::routing::post;
 use axum::{Json, Router};
 use serde_json::{Map, Value};
 
-use crate::auth::Caller;
+use crate::auth::MlflowCaller;
 use crate::entities::{self, Metric};
-use crate::error::{Error, Result, shown};
-use crate::request::{Done, Fields, Item, done};
+use crate::error::{MlflowError, Result, sanitize_for_message};
+use crate::request::{EmptyResponse, NestedFields, RequestFields, empty_response};
 use crate::{MlflowOptions, job, logged_models, runs, validation};
 
 /// The tag in which clients before MLflow 3 list the models of a run.
-const MODEL_HISTORY: &str = "mlflow.log-model.history";
-const MODEL_FIELDS: [&str; 4] = ["artifact_path", "flavors", "run_id", "utc_time_created"];
+const MODEL_HISTORY_TAG: &str = "mlflow.log-model.history";
+const REQUIRED_MODEL_FIELDS: [&str; 4] = ["artifact_path", "flavors", "run_id", "utc_time_created"];
 
 pub(crate) fn routes() -> Router<MlflowOptions> {
     Router::new()
-        .route("/mlflow/runs/log-metric", post(metric))
-        .route("/mlflow/runs/log-parameter", post(parameter))
+        .route("/mlflow/runs/log-metric", post(log_metric))
+        .route("/mlflow/runs/log-parameter", post(log_parameter))
         .route("/mlflow/runs/set-tag", post(set_tag))
         .route("/mlflow/runs/delete-tag", post(delete_tag))
-        .route("/mlflow/runs/log-batch", post(batch))
-        .route("/mlflow/runs/log-inputs", post(inputs))
-        .route("/mlflow/runs/outputs", post(outputs))
-        .route("/mlflow/runs/log-model", post(model))
+        .route("/mlflow/runs/log-batch", post(log_batch))
+        .route("/mlflow/runs/log-inputs", post(log_inputs))
+        .route("/mlflow/runs/outputs", post(log_outputs))
+        .route("/mlflow/runs/log-model", post(log_model))
 }
 
-fn read_metric(item: &Item<'_>) -> Result<Metric> {
-    let owned = |name| item.text(name).map(|text| text.map(str::to_owned));
+fn read_metric(item: &NestedFields<'_>) -> Result<Metric> {
+    let optional_string = |name| item.string(name).map(|text| text.map(str::to_owned));
     let key = item.required("key")?;
-    validation::key(key)?;
+    validation::check_key(key)?;
+
     Ok(Metric {
         key: key.to_owned(),
-        value: Number(item.number("value")?.ok_or_else(|| item.missing("value"))?),
-        timestamp: item.time("timestamp")?.ok_or_else(|| item.missing("timestamp"))?.cast_signed(),
+        value: Number(item.number("value")?.ok_or_else(|| item.missing_error("value"))?),
+        timestamp: item
+            .time("timestamp")?
+            .ok_or_else(|| item.missing_error("timestamp"))?
+            .cast_signed(),
         step: item.integer("step")?.unwrap_or(0),
-        model_id: owned("model_id")?,
-        dataset_name: owned("dataset_name")?,
-        dataset_digest: owned("dataset_digest")?,
+        model_id: optional_string("model_id")?,
+        dataset_name: optional_string("dataset_name")?,
+        dataset_digest: optional_string("dataset_digest")?,
         run_id: None,
     })
 }
 
-async fn record_metrics(caller: &Caller, id: &str, metrics: Vec<Metric>) -> Result<Json<Done>> {
-    let of_models: Vec<_> = metrics.iter().filter(|it| it.model_id.is_some()).cloned().collect();
+async fn record_metrics(
+    caller: &MlflowCaller,
+    id: &str,
+    metrics: Vec<Metric>,
+) -> Result<Json<EmptyResponse>> {
+    let model_metrics: Vec<_> =
+        metrics.iter().filter(|it| it.model_id.is_some()).cloned().collect();
     let points = metrics.into_iter().map(|Metric { key, value, timestamp, step, .. }| {
-        LoggedPoint { metric: key, measured: Measured { step, time_ms: timestamp, value } }
+        LoggedPoint { metric: key, measurement: Measurement { step, time_ms: timestamp, value } }
     });
     let points = points.collect();
+
     if let Err(error) = caller.client.log_points(id, points).await {
-        return Err(runs::refusal(&caller.client, id, error).await);
+        return Err(runs::translate_error(&caller.client, id, error).await);
     }
-    if !of_models.is_empty() {
-        logged_models::record_metrics(caller, id, &of_models).await?;
+
+    if !model_metrics.is_empty() {
+        logged_models::record_metrics(caller, id, &model_metrics).await?;
     }
-    Ok(done())
+    Ok(empty_response())
 }
 
 /// Records everything but metrics.
-async fn record(caller: &Caller, id: &str, log: Log) -> Result<Json<Done>> {
-    let log = Log { replaces_parameters: job::is_continued(caller, id), ..log };
-    runs::change(&caller.client, id, log).await.map(|_| done())
+async fn record_update(
+    caller: &MlflowCaller,
+    id: &str,
+    log: RunEdit,
+) -> Result<Json<EmptyResponse>> {
+    let log = RunEdit { replaces_parameters: job::is_restarted_job(caller, id), ..log };
+    runs::apply_update(&caller.client, id, log).await.map(|_| empty_response())
 }
 
-async fn metric(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let id = runs::id_in(&fields)?;
-    record_metrics(&caller, id, vec![read_metric(&fields.item())?]).await
+async fn log_metric(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    record_metrics(&caller, id, vec![read_metric(&fields.as_nested())?]).await
 }
 
-fn pair(fields: &Fields) -> Result<[(&str, &str); 1]> {
-    Ok([(fields.required("key")?, fields.text("value")?.unwrap_or_default())])
+fn single_pair(fields: &RequestFields) -> Result<[(&str, &str); 1]> {
+    Ok([(fields.required("key")?, fields.string("value")?.unwrap_or_default())])
 }
 
-fn parameters(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, String>> {
-    let mut all = BTreeMap::new();
+fn validate_parameters(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, String>> {
+    let mut values = BTreeMap::new();
     for &(key, value) in pairs {
-        if all.insert(key.to_owned(), validation::parameter(key, value)?.to_owned()).is_some() {
-            return Err(Error::invalid(format!(
+        if values
+            .insert(key.to_owned(), validation::check_parameter(key, value)?.to_owned())
+            .is_some()
+        {
+            return Err(MlflowError::invalid(format!(
                 "Duplicate parameter keys have been submitted: ['{key}']. Send one value for each key."
             )));
         }
     }
-    Ok(all)
+    Ok(values)
 }
 
-async fn parameter(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let (id, parameters) = (runs::id_in(&fields)?, parameters(&pair(&fields)?)?);
-    record(&caller, id, Log { parameters, ..Log::default() }).await
+async fn log_parameter(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let parameters = validate_parameters(&single_pair(&fields)?)?;
+    record_update(&caller, id, RunEdit { parameters, ..RunEdit::default() }).await
 }
 
-async fn set_tag(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let (id, tags) = (runs::id_in(&fields)?, runs::tags(&pair(&fields)?)?);
-    record(&caller, id, Log { tags, ..Log::default() }).await
+async fn set_tag(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let tags = runs::validate_tags(&single_pair(&fields)?)?;
+    record_update(&caller, id, RunEdit { tags, ..RunEdit::default() }).await
 }
 
-async fn delete_tag(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let (id, key) = (runs::id_in(&fields)?, fields.required("key")?);
-    let run = runs::active(&caller.client, id).await?;
-    if entities::tag(&run, key).is_none() {
-        let key = shown(key);
-        return Err(Error::not_found(format!("No tag with name: {key} in run with id {id}")));
+async fn delete_tag(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let key = fields.required("key")?;
+    let run = runs::find_active(&caller.client, id).await?;
+    if entities::find_tag(&run, key).is_none() {
+        let key = sanitize_for_message(key);
+        return Err(MlflowError::not_found(format!("No tag with name: {key} in run with id {id}")));
     } else if !run.tags.contains_key(key) {
-        return Err(
-            fields.wrong("key", "this tag follows from the run; it can be set, but not deleted.")
-        );
+        return Err(fields.invalid_error(
+            "key",
+            "this tag is derived from the run; it can be set, but not deleted.",
+        ));
     }
-    record(&caller, id, Log { tags: [(key.to_owned(), None)].into(), ..Log::default() }).await
+
+    record_update(
+        &caller,
+        id,
+        RunEdit { tags: [(key.to_owned(), None)].into(), ..RunEdit::default() },
+    )
+    .await
 }
 
-async fn batch(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let id = runs::id_in(&fields)?;
-    let (metrics, pairs, tags) =
-        (fields.list("metrics")?, fields.pairs("params")?, fields.pairs("tags")?);
-    validation::batch(metrics.len(), pairs.len(), tags.len())?;
+async fn log_batch(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let metrics = fields.list("metrics")?;
+    let pairs = fields.pairs("params")?;
+    let tags = fields.pairs("tags")?;
+    validation::check_batch_size(metrics.len(), pairs.len(), tags.len())?;
+
     let metrics: Result<Vec<Metric>> = metrics.iter().map(read_metric).collect();
-    let metrics = metrics.map_err(|error| fields.wrong("metrics", &error.message))?;
-    let log = Log { parameters: parameters(&pairs)?, tags: runs::tags(&tags)?, ..Log::default() };
+    let metrics = metrics.map_err(|error| fields.invalid_error("metrics", &error.message))?;
+    let log = RunEdit {
+        parameters: validate_parameters(&pairs)?,
+        tags: runs::validate_tags(&tags)?,
+        ..RunEdit::default()
+    };
+
     if metrics.is_empty() {
-        return record(&caller, id, log).await;
-    } else if log != Log::default() {
-        // First, so that a changed parameter refuses the whole batch.
-        let Json(Done {}) = record(&caller, id, log).await?;
+        return record_update(&caller, id, log).await;
+    } else if log != RunEdit::default() {
+        // Record parameters first, so that a changed parameter rejects the whole batch.
+        let Json(EmptyResponse {}) = record_update(&caller, id, log).await?;
     }
     record_metrics(&caller, id, metrics).await
 }
 
-fn read_dataset(input: &Item<'_>) -> Result<Dataset> {
-    let dataset = input.object("dataset")?.ok_or_else(|| input.missing("dataset"))?;
-    let text = |name: &str, most| -> Result<Option<String>> {
-        let text = dataset.text(name)?;
-        validation::length(name, text.unwrap_or_default(), most)?;
+fn read_dataset(input: &NestedFields<'_>) -> Result<Dataset> {
+    let dataset = input.object("dataset")?.ok_or_else(|| input.missing_error("dataset"))?;
+    let bounded_string = |name: &str, max_length| -> Result<Option<String>> {
+        let text = dataset.string(name)?;
+        validation::check_length(name, text.unwrap_or_default(), max_length)?;
         Ok(text.map(str::to_owned))
     };
+
     let mut tags = BTreeMap::new();
     for (key, value) in input.pairs("tags")? {
-        validation::length("key", key, 255)?;
-        validation::length("value", value, 500)?;
+        validation::check_length("key", key, 255)?;
+        validation::check_length("value", value, 500)?;
         tags.insert(key.to_owned(), value.to_owned());
     }
+
     Ok(Dataset {
-        name: text("name", 500)?.unwrap_or_default(),
-        digest: text("digest", 36)?.unwrap_or_default(),
-        source_type: text("source_type", 500)?.unwrap_or_default(),
-        source: text("source", 65_535)?.unwrap_or_default(),
-        schema: text("schema", 1_048_575)?,
-        profile: text("profile", 1_048_575)?,
+        name: bounded_string("name", 500)?.unwrap_or_default(),
+        digest: bounded_string("digest", 36)?.unwrap_or_default(),
+        source_type: bounded_string("source_type", 500)?.unwrap_or_default(),
+        source: bounded_string("source", 65_535)?.unwrap_or_default(),
+        schema: bounded_string("schema", 1_048_575)?,
+        profile: bounded_string("profile", 1_048_575)?,
         tags,
     })
 }
 
-fn read_models(fields: &Fields, are_made: bool) -> Result<Vec<ModelLink>> {
-    let link = |item: &Item<'_>| {
+fn read_models(fields: &RequestFields, is_output: bool) -> Result<Vec<ModelLink>> {
+    let link = |item: &NestedFields<'_>| {
         let model = item.required("model_id")?;
-        validation::length("model_id", model, 256)?;
-        let step = are_made.then_some(item.integer("step")?.unwrap_or(0));
+        validation::check_length("model_id", model, 256)?;
+        let step = is_output.then_some(item.integer("step")?.unwrap_or(0));
         Ok(ModelLink { model: model.to_owned(), step })
     };
     fields.list("models")?.iter().map(link).collect()
 }
 
-async fn inputs(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let id = runs::id_in(&fields)?;
+async fn log_inputs(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
     let datasets = fields.list("datasets")?.iter().map(read_dataset).collect::<Result<_>>()?;
     let models = read_models(&fields, false)?;
-    record(&caller, id, Log { datasets, models, ..Log::default() }).await
+    record_update(&caller, id, RunEdit { datasets, models, ..RunEdit::default() }).await
 }
 
-async fn outputs(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let (id, models) = (runs::id_in(&fields)?, read_models(&fields, true)?);
+async fn log_outputs(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let models = read_models(&fields, true)?;
     if models.is_empty() {
-        return Err(fields.missing("models"));
+        return Err(fields.missing_error("models"));
     }
-    record(&caller, id, Log { models, ..Log::default() }).await
+    record_update(&caller, id, RunEdit { models, ..RunEdit::default() }).await
 }
 
-async fn model(caller: Caller, fields: Fields) -> Result<Json<Done>> {
-    let id = runs::id_in(&fields)?;
-    let model: Map<String, Value> = serde_json::from_str(fields.required("model_json")?)
-        .map_err(|error| fields.wrong("model_json", &format!("Malformed model info: {error}.")))?;
-    if let Some(name) = MODEL_FIELDS.iter().find(|name| !model.contains_key(**name)) {
-        return Err(Error::invalid(format!("Model json is missing mandatory fields: {name}")));
+async fn log_model(caller: MlflowCaller, fields: RequestFields) -> Result<Json<EmptyResponse>> {
+    let id = runs::parse_run_id(&fields)?;
+    let model: Map<String, Value> =
+        serde_json::from_str(fields.required("model_json")?).map_err(|error| {
+            fields.invalid_error("model_json", &format!("Malformed model info: {error}."))
+        })?;
+    if let Some(name) = REQUIRED_MODEL_FIELDS.iter().find(|name| !model.contains_key(**name)) {
+        return Err(MlflowError::invalid(format!(
+            "Model json is missing mandatory fields: {name}"
+        )));
     }
-    let run = runs::active(&caller.client, id).await?;
-    let former = run.tags.get(MODEL_HISTORY).map_or("[]", String::as_str);
-    let mut models: Vec<Value> = serde_json::from_str(former)
-        .map_err(|_| Error::value(MODEL_HISTORY, former, "this tag must be a JSON list."))?;
+
+    let run = runs::find_active(&caller.client, id).await?;
+    let history_json = run.tags.get(MODEL_HISTORY_TAG).map_or("[]", String::as_str);
+    let mut models: Vec<Value> = serde_json::from_str(history_json).map_err(|_| {
+        MlflowError::value(MODEL_HISTORY_TAG, history_json, "this tag must be a JSON list.")
+    })?;
+
     models.push(model.into());
-    let tags = [(MODEL_HISTORY.to_owned(), Some(Value::from(models).to_string()))].into();
-    record(&caller, id, Log { tags, ..Log::default() }).await
+    let tags = [(MODEL_HISTORY_TAG.to_owned(), Some(Value::from(models).to_string()))].into();
+    record_update(&caller, id, RunEdit { tags, ..RunEdit::default() }).await
 }

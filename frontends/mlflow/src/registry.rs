@@ -1,4 +1,5 @@
-//! The routes of registered models. Each is a group of the cluster's registry, or a name that has versions but no group.
+//! Routes for registered models. Each is a model group in the cluster's registry, or a model name
+//! that has versions but no group record. MLflow's name for a model is the group's `title`.
 
 pub(crate) mod import;
 mod search;
@@ -8,7 +9,7 @@ mod versions;
 use std::collections::BTreeMap;
 
 use api::Name;
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
 use client::{ClientError, ClusterClient};
@@ -17,117 +18,137 @@ use coordinator_core::kinds::model_group::{ModelGroup, ModelGroupSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use crate::auth::Caller;
-use crate::entities::Pairs;
-use crate::error::{Code, Error, Result, shown};
-use crate::request::{Done, Fields, done};
+use crate::auth::MlflowCaller;
+use crate::entities::KeyValueList;
+use crate::error::{ErrorCode, MlflowError, Result, sanitize_for_message};
+use crate::request::{EmptyResponse, RequestFields, empty_response};
 use crate::{MlflowOptions, validation};
 
-/// Its revision is 0 if there is no such record.
-type Group = RecordOf<ModelGroup>;
-type Version = RecordOf<Model>;
+/// A model group. Revision 0 marks an implicit group, which has no stored record.
+type GroupRecord = RecordOf<ModelGroup>;
+type VersionRecord = RecordOf<Model>;
 
-/// MLflow keeps prompts as registered models with this tag.
+/// MLflow stores prompts as registered models with this tag.
 const PROMPT_TAG: &str = "mlflow.prompt.is_prompt";
-const NAME_MAX: usize = 256;
+const MAX_NAME_LENGTH: usize = 256;
 
 pub(crate) fn routes() -> Router<MlflowOptions> {
-    let latest = versions::latest;
-    let alias = get(versions::by_alias).post(versions::set_alias).delete(versions::delete_alias);
+    let latest = versions::get_latest_versions;
+    let alias =
+        get(versions::get_by_alias).post(versions::set_alias).delete(versions::delete_alias);
     Router::new()
         .route("/mlflow/registered-models/create", post(create))
-        .route("/mlflow/registered-models/get", get(read))
-        .route("/mlflow/registered-models/search", get(search::groups))
-        .route("/mlflow/registered-models/update", patch(describe))
+        .route("/mlflow/registered-models/get", get(get_model))
+        .route("/mlflow/registered-models/search", get(search::search_models))
+        .route("/mlflow/registered-models/update", patch(update_description))
         .route("/mlflow/registered-models/rename", post(rename))
-        .route("/mlflow/registered-models/delete", delete(remove))
+        .route("/mlflow/registered-models/delete", delete(delete_model))
         .route(
             "/mlflow/registered-models/set-tag",
-            post(|caller, fields| tag(caller, fields, true)),
+            post(|caller, fields| update_tag(caller, fields, true)),
         )
         .route(
             "/mlflow/registered-models/delete-tag",
-            delete(|caller, fields| tag(caller, fields, false)),
+            delete(|caller, fields| update_tag(caller, fields, false)),
         )
         .route("/mlflow/registered-models/get-latest-versions", get(latest).post(latest))
         .route("/mlflow/registered-models/alias", alias)
         .merge(versions::routes())
 }
 
-/// The name of a registered model in a request.
-fn title<'a>(fields: &'a Fields, name: &str) -> Result<&'a str> {
+/// Parses and validates a registered model's name from the field `name`.
+fn parse_model_name<'a>(fields: &'a RequestFields, name: &str) -> Result<&'a str> {
     let title = fields.required(name)?;
     if title.trim().is_empty() {
-        return Err(fields.missing(name));
+        return Err(fields.missing_error(name));
     } else if title.contains(['/', ':']) || title == "." || title.starts_with("..") {
-        let title = shown(title);
-        return Err(Error::invalid(format!(
+        let title = sanitize_for_message(title);
+        return Err(MlflowError::invalid(format!(
             "Invalid model name '{title}'. Names cannot contain '/' or ':', be '.' or begin with '..'."
         )));
     }
-    validation::length(name, title, NAME_MAX).map(|()| title)
+    validation::check_length(name, title, MAX_NAME_LENGTH).map(|()| title)
 }
 
-/// The tags of something new.
-fn tags(fields: &Fields) -> Result<BTreeMap<String, String>> {
+/// Parses and validates the tags of a create request.
+fn parse_tags(fields: &RequestFields) -> Result<BTreeMap<String, String>> {
     let pairs = fields.pairs("tags")?;
     if pairs.iter().any(|(key, value)| *key == PROMPT_TAG && value.eq_ignore_ascii_case("true")) {
-        return Err(Error::invalid("Cohort's registry keeps models, but no prompts."));
+        return Err(MlflowError::invalid("Cohort's registry keeps models, but no prompts."));
     }
-    let checked =
-        |(key, value): (&str, &str)| validation::key(key).map(|()| (key.into(), value.into()));
-    pairs.into_iter().map(checked).collect()
+
+    let validate = |(key, value): (&str, &str)| {
+        validation::check_key(key).map(|()| (key.into(), value.into()))
+    };
+    pairs.into_iter().map(validate).collect()
 }
 
-/// The tags to set and to remove for a request that names one.
-fn tag_change(fields: &Fields, is_set: bool) -> Result<(BTreeMap<String, String>, Vec<String>)> {
-    let (key, value) = (fields.required("key")?, fields.text("value")?.unwrap_or_default());
-    validation::key(key)?;
-    let set = is_set.then(|| (key.to_owned(), value.to_owned()));
-    Ok((set.into_iter().collect(), vec![key.to_owned()]))
+/// Returns the tags to set and the keys to remove for a set-tag or delete-tag request.
+fn parse_tag_change(
+    fields: &RequestFields,
+    is_set: bool,
+) -> Result<(BTreeMap<String, String>, Vec<String>)> {
+    let key = fields.required("key")?;
+    let value = fields.string("value")?.unwrap_or_default();
+    validation::check_key(key)?;
+    let tags_to_set = is_set.then(|| (key.to_owned(), value.to_owned()));
+    Ok((tags_to_set.into_iter().collect(), vec![key.to_owned()]))
 }
 
-/// The versions of one name or of all, without those that are deleted and those that are only models of SageMaker's API.
-async fn versions_of(client: &ClusterClient, name: Option<&Name>) -> Result<Vec<Version>> {
-    let mut all = client.models(name).await?;
-    all.retain(is_in_registry);
-    Ok(all)
+/// Lists the versions of one model or of all, omitting deleted versions and models that exist only
+/// for the SageMaker API.
+async fn list_versions(client: &ClusterClient, name: Option<&Name>) -> Result<Vec<VersionRecord>> {
+    let mut records = client.models(name).await?;
+    records.retain(is_in_registry);
+    Ok(records)
 }
 
-/// Stands for the group of a name that has none. `None`: it has no versions either.
-fn implied(versions: &[Version]) -> Option<Group> {
+/// Builds a placeholder group for versions that have no group record. Returns `None` if `versions`
+/// is empty.
+fn implicit_group(versions: &[VersionRecord]) -> Option<GroupRecord> {
     let first = versions.iter().min_by_key(|version| version.created_ms)?;
     let spec = ModelGroupSpec { title: first.name.to_string(), ..ModelGroupSpec::default() };
-    let mut group = Group::of(first.name.to_string(), first.name.clone(), spec, Default::default());
+    let mut group = GroupRecord::from_parts(
+        first.name.to_string(),
+        first.name.clone(),
+        spec,
+        Default::default(),
+    );
     group.created_ms = first.created_ms;
     group.status.updated_ms = versions.iter().map(versions::updated_ms).max()?;
     Some(group)
 }
 
-async fn look_up(client: &ClusterClient, title: &str) -> Result<Option<Group>> {
-    if let Some(group) = client.group(title).await? {
+async fn find_optional(client: &ClusterClient, title: &str) -> Result<Option<GroupRecord>> {
+    if let Some(group) = client.model_group_by_title(title).await? {
         return Ok(Some(group));
     }
+
     let Ok(name) = title.parse::<Name>() else { return Ok(None) };
-    match client.group_of(&name).await? {
-        // It has another title.
+    match client.model_group_by_name(&name).await? {
+        // The group with this name has a different title.
         Some(_) => Ok(None),
-        None => Ok(implied(&versions_of(client, Some(&name)).await?)),
+        None => Ok(implicit_group(&list_versions(client, Some(&name)).await?)),
     }
 }
 
-async fn find(client: &ClusterClient, title: &str) -> Result<Group> {
-    let absent =
-        || Error::not_found(format!("Registered Model with name={} not found", shown(title)));
-    look_up(client, title).await?.ok_or_else(absent)
+async fn find(client: &ClusterClient, title: &str) -> Result<GroupRecord> {
+    let not_found = || {
+        MlflowError::not_found(format!(
+            "Registered Model with name={} not found",
+            sanitize_for_message(title)
+        ))
+    };
+    find_optional(client, title).await?.ok_or_else(not_found)
 }
 
-/// The group of a request, as a record that can be changed.
-async fn recorded(client: &ClusterClient, fields: &Fields) -> Result<Name> {
-    let Group { name, spec, revision, .. } = find(client, title(fields, "name")?).await?;
+/// Returns the name of the request's group, first creating its record if the group is implicit.
+async fn ensure_group_record(client: &ClusterClient, fields: &RequestFields) -> Result<Name> {
+    let GroupRecord { name, spec, revision, .. } =
+        find(client, parse_model_name(fields, "name")?).await?;
     if revision == 0 {
         match client
-            .apply::<ModelGroup>(name.clone(), &spec, BTreeMap::new(), Expected::Absent)
+            .apply::<ModelGroup>(name.clone(), &spec, BTreeMap::new(), Precondition::Absent)
             .await
         {
             Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {}
@@ -137,89 +158,123 @@ async fn recorded(client: &ClusterClient, fields: &Fields) -> Result<Name> {
     Ok(name)
 }
 
-fn written(group: &Group, versions: &[Version]) -> Value {
-    let latest = versions::latest_of(versions).map(|it| versions::written(group, it, false));
+fn to_entity(group: &GroupRecord, versions: &[VersionRecord]) -> Value {
+    let latest =
+        versions::latest_per_stage(versions).map(|it| versions::to_entity(group, it, false));
     let alias = |(alias, version): (&String, &u32)| json!({ "alias": alias, "version": version.to_string() });
-    let mut written = json!({
+
+    let mut entity = json!({
         "name": group.spec.title,
         "creation_timestamp": group.created_ms,
         "last_updated_timestamp": group.status.updated_ms,
         "latest_versions": latest.collect::<Value>(),
-        "tags": Pairs(&group.tags),
+        "tags": KeyValueList(&group.tags),
         "aliases": group.status.aliases.iter().map(alias).collect::<Value>(),
     });
     if !group.spec.description.is_empty() {
-        written["description"] = json!(group.spec.description);
+        entity["description"] = json!(group.spec.description);
     }
-    written
+    entity
 }
 
-async fn whole(client: &ClusterClient, group: &Group) -> Result<Json<Value>> {
-    let versions = versions_of(client, Some(&group.name)).await?;
-    Ok(Json(json!({ "registered_model": written(group, &versions) })))
+async fn model_response(client: &ClusterClient, group: &GroupRecord) -> Result<Json<Value>> {
+    let versions = list_versions(client, Some(&group.name)).await?;
+    Ok(Json(json!({ "registered_model": to_entity(group, &versions) })))
 }
 
-fn taken(title: &str) -> Error {
-    Error::new(
-        Code::ResourceAlreadyExists,
-        format!("Registered Model (name={}) already exists.", shown(title)),
+fn already_exists(title: &str) -> MlflowError {
+    MlflowError::new(
+        ErrorCode::ResourceAlreadyExists,
+        format!("Registered Model (name={}) already exists.", sanitize_for_message(title)),
     )
 }
 
-async fn create(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let (title, tags) = (title(&fields, "name")?, tags(&fields)?);
-    let description = fields.text("description")?.unwrap_or_default().to_owned();
-    if look_up(&client.probing(), title).await?.is_some() {
-        return Err(taken(title));
+async fn create(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let title = parse_model_name(&fields, "name")?;
+    let tags = parse_tags(&fields)?;
+    let description = fields.string("description")?.unwrap_or_default().to_owned();
+    if find_optional(&client.for_name_check(), title).await?.is_some() {
+        return Err(already_exists(title));
     }
+
     let spec = ModelGroupSpec { title: title.to_owned(), description, ..ModelGroupSpec::default() };
     match client.create_group(spec, tags).await {
-        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(title)),
-        created => whole(&client, &created?).await,
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(already_exists(title)),
+        result => model_response(&client, &result?).await,
     }
 }
 
-async fn read(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    whole(&client, &find(&client, title(&fields, "name")?).await?).await
+async fn get_model(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    model_response(&client, &find(&client, parse_model_name(&fields, "name")?).await?).await
 }
 
-async fn change(
+async fn update_spec(
     client: &ClusterClient,
     name: &Name,
     edit: impl Fn(&mut ModelGroupSpec),
-) -> Result<Group, ClientError> {
-    let edit = |group: &mut Group| {
+) -> Result<GroupRecord, ClientError> {
+    let edit = |group: &mut GroupRecord| {
         edit(&mut group.spec);
         Ok(())
     };
     client.update::<ModelGroup, _>(name.as_str(), edit).await
 }
 
-async fn describe(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let (text, name) =
-        (fields.text("description")?.unwrap_or_default(), recorded(&client, &fields).await?);
-    whole(&client, &change(&client, &name, |spec| spec.description = text.to_owned()).await?).await
+async fn update_description(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let description = fields.string("description")?.unwrap_or_default();
+    let name = ensure_group_record(&client, &fields).await?;
+    model_response(
+        &client,
+        &update_spec(&client, &name, |spec| spec.description = description.to_owned()).await?,
+    )
+    .await
 }
 
-/// The versions keep their name in the cluster, because endpoints and runs refer to it.
-async fn rename(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let (new, name) = (title(&fields, "new_name")?, recorded(&client, &fields).await?);
-    if look_up(&client.probing(), new).await?.is_some_and(|other| other.name != name) {
-        return Err(taken(new));
+/// Changes only the title. Versions retain their cluster name, because endpoints and runs refer to
+/// it.
+async fn rename(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let new_title = parse_model_name(&fields, "new_name")?;
+    let name = ensure_group_record(&client, &fields).await?;
+    if find_optional(&client.for_name_check(), new_title)
+        .await?
+        .is_some_and(|other| other.name != name)
+    {
+        return Err(already_exists(new_title));
     }
-    match change(&client, &name, |spec| spec.title = new.to_owned()).await {
-        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(new)),
-        changed => whole(&client, &changed?).await,
+
+    match update_spec(&client, &name, |spec| spec.title = new_title.to_owned()).await {
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(already_exists(new_title)),
+        result => model_response(&client, &result?).await,
     }
 }
 
-async fn remove(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Done>> {
-    client.delete_group(&recorded(&client, &fields).await?).await?;
-    Ok(done())
+async fn delete_model(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<EmptyResponse>> {
+    client.delete_group(&ensure_group_record(&client, &fields).await?).await?;
+    Ok(empty_response())
 }
 
-async fn tag(Caller { client, .. }: Caller, fields: Fields, is_set: bool) -> Result<Json<Done>> {
-    let ((set, remove), name) = (tag_change(&fields, is_set)?, recorded(&client, &fields).await?);
-    client.tag(ModelGroup::NAME, name.as_str(), set, remove).await?;
-    Ok(done())
+async fn update_tag(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+    is_set: bool,
+) -> Result<Json<EmptyResponse>> {
+    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set)?;
+    let name = ensure_group_record(&client, &fields).await?;
+    client.tag(ModelGroup::NAME, name.as_str(), tags_to_set, keys_to_remove).await?;
+    Ok(empty_response())
 }

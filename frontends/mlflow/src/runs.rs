@@ -1,11 +1,11 @@
-//! The routes that create, read, end and delete runs.
+//! Routes that create, read, finish and delete runs.
 
 use std::collections::BTreeMap;
 
 use api::Name;
 use api::random::random_u64;
 use api::records::Phase;
-use api::tracking::{DEFAULT_EXPERIMENT, Log};
+use api::tracking::{DEFAULT_EXPERIMENT, RunEdit};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -13,13 +13,13 @@ use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::run::Run;
 use serde_json::json;
 
-use crate::auth::Caller;
-use crate::entities::{ARTIFACTS_DETAIL, Info, RUN_NAME, STATUSES, USER_DETAIL, Whole};
-use crate::error::{Error, Result, shown};
-use crate::request::{Done, Fields, done};
+use crate::auth::MlflowCaller;
+use crate::entities::{ARTIFACTS_DETAIL, RUN_NAME_TAG, RunEntity, RunInfo, STATUSES, USER_DETAIL};
+use crate::error::{MlflowError, Result, sanitize_for_message};
+use crate::request::{EmptyResponse, RequestFields, empty_response};
 use crate::{MlflowOptions, experiments, job, validation};
 
-const USER_MAX: usize = 256;
+const MAX_USER_LENGTH: usize = 256;
 const NAME_WORDS: [&str; 2] = [
     "bold brave bright calm eager fair gentle glad keen kind lively merry proud quick quiet wise",
     "bear crane deer finch fox hare heron lark lynx moth otter owl robin seal swan wolf",
@@ -28,72 +28,81 @@ const NAME_WORDS: [&str; 2] = [
 pub(crate) fn routes() -> Router<MlflowOptions> {
     Router::new()
         .route("/mlflow/runs/create", post(create))
-        .route("/mlflow/runs/get", get(read))
+        .route("/mlflow/runs/get", get(get_run))
         .route("/mlflow/runs/update", post(update))
-        .route("/mlflow/runs/delete", post(|caller, fields| discard(caller, fields, true)))
-        .route("/mlflow/runs/restore", post(|caller, fields| discard(caller, fields, false)))
+        .route("/mlflow/runs/delete", post(|caller, fields| set_deleted(caller, fields, true)))
+        .route("/mlflow/runs/restore", post(|caller, fields| set_deleted(caller, fields, false)))
 }
 
-fn absent(id: &str) -> Error {
-    Error::not_found(format!("Run with id={} not found", shown(id)))
+fn run_not_found(id: &str) -> MlflowError {
+    MlflowError::not_found(format!("Run with id={} not found", sanitize_for_message(id)))
 }
 
-fn deleted(id: &str) -> Error {
-    Error::invalid(format!("The run {id} must be in the 'active' state. Current state is deleted."))
+fn run_deleted(id: &str) -> MlflowError {
+    MlflowError::invalid(format!(
+        "The run {id} must be in the 'active' state. Current state is deleted."
+    ))
 }
 
-/// The id that a request names, if a run can have it.
-pub(crate) fn id_in(fields: &Fields) -> Result<&str> {
+/// Returns the request's run id. A malformed id is reported as not found.
+pub(crate) fn parse_run_id(fields: &RequestFields) -> Result<&str> {
     let id = fields.run_id()?;
-    id.parse::<Name>().map(|_| id).map_err(|_| absent(id))
+    id.parse::<Name>().map(|_| id).map_err(|_| run_not_found(id))
 }
 
 pub(crate) async fn find(client: &ClusterClient, id: &str) -> Result<Run> {
     match client.run(&format!("@{id}")).await {
-        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => Err(absent(id)),
-        found => Ok(found?),
+        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => Err(run_not_found(id)),
+        result => Ok(result?),
     }
 }
 
-/// A run that is not deleted.
-pub(crate) async fn active(client: &ClusterClient, id: &str) -> Result<Run> {
+/// Finds a run, and fails if it is deleted.
+pub(crate) async fn find_active(client: &ClusterClient, id: &str) -> Result<Run> {
     Some(find(client, id).await?)
         .filter(|run| !run.tracking.is_discarded)
-        .ok_or_else(|| deleted(id))
+        .ok_or_else(|| run_deleted(id))
 }
 
-/// Why a change of a run was refused, in MLflow's words.
-pub(crate) async fn refusal(client: &ClusterClient, id: &str, error: ClientError) -> Error {
+/// Converts the cluster's rejection of a run update to the error that MLflow would return.
+pub(crate) async fn translate_error(
+    client: &ClusterClient,
+    id: &str,
+    error: ClientError,
+) -> MlflowError {
     match error {
-        ClientError::NotFound(_) => absent(id),
-        ClientError::Conflict(_) => active(client, id).await.err().unwrap_or_else(|| error.into()),
+        ClientError::NotFound(_) => run_not_found(id),
+        ClientError::Conflict(_) => {
+            find_active(client, id).await.err().unwrap_or_else(|| error.into())
+        }
         other => other.into(),
     }
 }
 
-pub(crate) async fn change(client: &ClusterClient, id: &str, log: Log) -> Result<Run> {
-    match client.log(Log { run: id.to_owned(), ..log }).await {
+pub(crate) async fn apply_update(client: &ClusterClient, id: &str, log: RunEdit) -> Result<Run> {
+    match client.log_run(RunEdit { run: id.to_owned(), ..log }).await {
         Ok(run) => Ok(run),
-        Err(error) => Err(refusal(client, id, error).await),
+        Err(error) => Err(translate_error(client, id, error).await),
     }
 }
 
-/// The last value of a key counts.
-pub(crate) fn tags(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, Option<String>>> {
-    let checked = |&(key, value): &(&str, &str)| {
-        Ok((key.to_owned(), Some(validation::tag(key, value)?.to_owned())))
+/// Validates tags. For duplicate keys, the last value wins.
+pub(crate) fn validate_tags(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, Option<String>>> {
+    let validate = |&(key, value): &(&str, &str)| {
+        Ok((key.to_owned(), Some(validation::check_tag(key, value)?.to_owned())))
     };
-    pairs.iter().map(checked).collect()
+    pairs.iter().map(validate).collect()
 }
 
-fn name_in(fields: &Fields) -> Result<Option<String>> {
-    let checked = |name| validation::tag(RUN_NAME, name).map(str::to_owned);
-    fields.text("run_name")?.map(checked).transpose()
+fn parse_run_name(fields: &RequestFields) -> Result<Option<String>> {
+    let validate = |name| validation::check_tag(RUN_NAME_TAG, name).map(str::to_owned);
+    fields.string("run_name")?.map(validate).transpose()
 }
 
-/// For example `calm-otter-412`. People tell such names apart more easily than ids.
+/// Generates a name such as `calm-otter-412`, which is easier to recognize than an id.
 fn random_name() -> Option<String> {
-    let (mut number, mut name) = (random_u64().ok()? as usize, String::new());
+    let mut number = random_u64().ok()? as usize;
+    let mut name = String::new();
     for words in NAME_WORDS {
         let words: Vec<&str> = words.split(' ').collect();
         name = name + words[number % words.len()] + "-";
@@ -102,72 +111,84 @@ fn random_name() -> Option<String> {
     Some(format!("{name}{}", number % 1_000))
 }
 
-fn whole(run: &Run) -> Response {
-    Json(BTreeMap::from([("run", Whole(run))])).into_response()
+fn run_response(run: &Run) -> Response {
+    Json(BTreeMap::from([("run", RunEntity(run))])).into_response()
 }
 
-async fn create(caller: Caller, fields: Fields) -> Result<Response> {
-    let mut tags = tags(&fields.pairs("tags")?)?;
-    let tagged = tags.remove(RUN_NAME).flatten().filter(|name| !name.is_empty());
-    let title = match (name_in(&fields)?, tagged) {
-        (Some(name), Some(tagged)) if name != tagged => {
-            let (name, tagged) = (shown(&name), shown(&tagged));
-            return Err(Error::invalid(format!(
-                "Both 'run_name' argument and '{RUN_NAME}' tag are specified, but with different values \
-                 (run_name='{name}', {RUN_NAME}='{tagged}')."
+async fn create(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    let mut tags = validate_tags(&fields.pairs("tags")?)?;
+    let name_from_tag = tags.remove(RUN_NAME_TAG).flatten().filter(|name| !name.is_empty());
+    let title = match (parse_run_name(&fields)?, name_from_tag) {
+        (Some(name), Some(name_from_tag)) if name != name_from_tag => {
+            let name = sanitize_for_message(&name);
+            let name_from_tag = sanitize_for_message(&name_from_tag);
+            return Err(MlflowError::invalid(format!(
+                "Both 'run_name' argument and '{RUN_NAME_TAG}' tag are specified, but with different values \
+                 (run_name='{name}', {RUN_NAME_TAG}='{name_from_tag}')."
             )));
         }
-        (name, tagged) => name.or(tagged),
+        (name, name_from_tag) => name.or(name_from_tag),
     };
-    // Inside a job, a run without a parent may be the job, which has a name.
-    let title = title
-        .or_else(|| (caller.task.is_none() || tags.contains_key(job::PARENT)).then(random_name)?);
-    let (started_ms, user) = (fields.time("start_time")?, fields.text("user_id")?);
-    validation::length("user_id", user.unwrap_or_default(), USER_MAX)?;
-    let experiment = fields.text("experiment_id")?.unwrap_or(DEFAULT_EXPERIMENT);
-    let job = job::of(&caller).await?;
-    let experiment = job::experiment(&caller, job.as_ref(), experiment).await?;
+    // Inside a job, a top-level run gets no random name: it may adopt the job, which already has
+    // one.
+    let title = title.or_else(|| {
+        (caller.task.is_none() || tags.contains_key(job::PARENT_RUN_TAG)).then(random_name)?
+    });
+
+    let started_ms = fields.time("start_time")?;
+    let user = fields.string("user_id")?;
+    validation::check_length("user_id", user.unwrap_or_default(), MAX_USER_LENGTH)?;
+
+    let experiment = fields.string("experiment_id")?.unwrap_or(DEFAULT_EXPERIMENT);
+    let job = job::calling_job(&caller).await?;
+    let experiment = job::resolve_experiment(&caller, job.as_ref(), experiment).await?;
+
     let details = [
         (USER_DETAIL, user.filter(|user| *user != caller.user)),
         (ARTIFACTS_DETAIL, experiment.artifact_location.as_deref()),
     ];
     let details = details.into_iter().filter_map(|(name, text)| Some((name.into(), text?.into())));
-    let log = Log {
-        creates: true,
+    let log = RunEdit {
+        create_run: true,
         details: details.collect(),
         experiment: Some(experiment.id),
         title,
         phase: Some(Phase::Running),
         started_ms,
         tags,
-        ..Log::default()
+        ..RunEdit::default()
     };
-    Ok(whole(&job::create(&caller, job, log).await?))
+    Ok(run_response(&job::create_or_adopt(&caller, job, log).await?))
 }
 
-async fn read(caller: Caller, fields: Fields) -> Result<Response> {
-    Ok(whole(&find(&caller.client, id_in(&fields)?).await?))
+async fn get_run(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    Ok(run_response(&find(&caller.client, parse_run_id(&fields)?).await?))
 }
 
-async fn update(caller: Caller, fields: Fields) -> Result<Response> {
-    let id = id_in(&fields)?;
-    let mut log = Log {
-        title: name_in(&fields)?,
-        phase: fields.choice("status", &STATUSES)?,
+async fn update(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    let id = parse_run_id(&fields)?;
+    let mut log = RunEdit {
+        title: parse_run_name(&fields)?,
+        phase: fields.enum_value("status", &STATUSES)?,
         ended_ms: fields.time("end_time")?,
-        ..Log::default()
+        ..RunEdit::default()
     };
-    job::note_state(&caller, id, &mut log).await?;
-    let run = change(&caller.client, id, log).await?;
-    Ok(Json(json!({ "run_info": Info::of(&run) })).into_response())
+
+    job::record_end_state(&caller, id, &mut log).await?;
+    let run = apply_update(&caller.client, id, log).await?;
+    Ok(Json(json!({ "run_info": RunInfo::from_run(&run) })).into_response())
 }
 
-async fn discard(caller: Caller, fields: Fields, is_discarded: bool) -> Result<Json<Done>> {
-    let log = Log { is_discarded: Some(is_discarded), ..Log::default() };
-    let run = change(&caller.client, id_in(&fields)?, log).await?;
+async fn set_deleted(
+    caller: MlflowCaller,
+    fields: RequestFields,
+    is_discarded: bool,
+) -> Result<Json<EmptyResponse>> {
+    let log = RunEdit { is_discarded: Some(is_discarded), ..RunEdit::default() };
+    let run = apply_update(&caller.client, parse_run_id(&fields)?, log).await?;
     if run.tracking.is_discarded && !is_discarded {
-        // It stays hidden as long as its experiment is.
-        experiments::active(&caller.client, &run.experiment).await?;
+        // The run stays hidden while its experiment is deleted, so report that.
+        experiments::find_active(&caller.client, &run.experiment).await?;
     }
-    Ok(done())
+    Ok(empty_response())
 }

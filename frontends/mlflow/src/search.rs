@@ -1,10 +1,11 @@
-//! Searches runs. The index narrows and sorts them; MLflow's exact rules are applied to what it returns.
+//! Searches runs. The cluster's record index prefilters and sorts them, and MLflow's exact rules
+//! are then applied to the result.
 
 mod plan;
 
 use std::collections::{BTreeSet, HashSet};
 
-use api::protocol::query::PAGE_RECORDS_MAX;
+use api::protocol::query::MAX_PAGE_RECORDS;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
@@ -12,25 +13,30 @@ use client::ClusterClient;
 use coordinator_core::kinds::run::Run;
 use serde::Serialize;
 
-use crate::auth::Caller;
-use crate::entities::{self, DATASET_CONTEXT, Each, Paged, View, Whole};
-use crate::error::{Code, Error, Result};
-use crate::filter::{Clause, Entity, Field, Language, Order, Pager, Searched, Test, Type, Value};
-use crate::request::{Fields, RESULTS_DEFAULT, RESULTS_MAX};
+use crate::auth::MlflowCaller;
+use crate::entities::{
+    self, DATASET_CONTEXT_TAG, PagedResponse, RunEntity, SerializeIter, ViewType,
+};
+use crate::error::{ErrorCode, MlflowError, Result};
+use crate::filter::{
+    FieldEntity, FieldType, FieldValue, FilterClause, PageCollector, Predicate, SearchField,
+    SearchSchema, Searchable, SortOrder,
+};
+use crate::request::{DEFAULT_MAX_RESULTS, MAX_RESULTS, RequestFields};
 use crate::{MlflowOptions, job};
 
-const DATASET_EXPERIMENTS_MAX: usize = 20;
-const DATASETS_MAX: usize = 1_000;
+const MAX_DATASET_EXPERIMENTS: usize = 20;
+const MAX_DATASETS: usize = 1_000;
 
-pub(crate) const RUNS: Language = Language {
+pub(crate) const RUN_SCHEMA: SearchSchema = SearchSchema {
     attributes: &[
-        ("run_id", Type::Id),
-        ("run_name", Type::Text),
-        ("status", Type::Text),
-        ("user_id", Type::Text),
-        ("artifact_uri", Type::Text),
-        ("start_time", Type::Number),
-        ("end_time", Type::Number),
+        ("run_id", FieldType::Id),
+        ("run_name", FieldType::Text),
+        ("status", FieldType::Text),
+        ("user_id", FieldType::Text),
+        ("artifact_uri", FieldType::Text),
+        ("start_time", FieldType::Number),
+        ("end_time", FieldType::Number),
     ],
     aliases: &[
         ("created", "start_time"),
@@ -39,101 +45,127 @@ pub(crate) const RUNS: Language = Language {
         ("Run name", "run_name"),
         ("Run Name", "run_name"),
     ],
-    entities: &[Entity::Metric, Entity::Parameter, Entity::Tag, Entity::Dataset],
-    lists: false,
+    entities: &[
+        FieldEntity::Metric,
+        FieldEntity::Parameter,
+        FieldEntity::Tag,
+        FieldEntity::Dataset,
+    ],
+    allows_lists: false,
 };
 
 pub(crate) fn routes() -> Router<MlflowOptions> {
     Router::new()
-        .route("/mlflow/runs/search", post(runs))
-        .route("/mlflow/experiments/search-datasets", post(datasets))
+        .route("/mlflow/runs/search", post(search_runs))
+        .route("/mlflow/experiments/search-datasets", post(search_datasets))
 }
 
-impl Searched for Run {
-    fn value(&self, field: &Field) -> Value<'_> {
-        let number = |number: Option<f64>| number.map_or(Value::Absent, Value::Number);
+impl Searchable for Run {
+    fn value(&self, field: &SearchField) -> FieldValue<'_> {
+        let number = |number: Option<f64>| number.map_or(FieldValue::Absent, FieldValue::Number);
         let datasets = self.tracking.datasets.iter();
         match field.parts() {
-            (Entity::Metric, key) => number(self.metrics.get(key).copied()),
-            (Entity::Parameter, key) => self.parameters.get(key).into(),
-            (Entity::Tag, key) => entities::tag(self, key).map_or(Value::Absent, Value::Text),
-            (Entity::Dataset, "name") => Value::Several(datasets.map(|it| &*it.name).collect()),
-            (Entity::Dataset, "digest") => Value::Several(datasets.map(|it| &*it.digest).collect()),
-            (Entity::Dataset, _) => Value::Several(
-                datasets.filter_map(|it| Some(it.tags.get(DATASET_CONTEXT)?.as_str())).collect(),
+            (FieldEntity::Metric, key) => number(self.metrics.get(key).copied()),
+            (FieldEntity::Parameter, key) => self.parameters.get(key).into(),
+            (FieldEntity::Tag, key) => {
+                entities::find_tag(self, key).map_or(FieldValue::Absent, FieldValue::Text)
+            }
+            (FieldEntity::Dataset, "name") => {
+                FieldValue::AnyOf(datasets.map(|it| &*it.name).collect())
+            }
+            (FieldEntity::Dataset, "digest") => {
+                FieldValue::AnyOf(datasets.map(|it| &*it.digest).collect())
+            }
+            (FieldEntity::Dataset, _) => FieldValue::AnyOf(
+                datasets
+                    .filter_map(|it| Some(it.tags.get(DATASET_CONTEXT_TAG)?.as_str()))
+                    .collect(),
             ),
-            (_, "start_time") => Value::Number(self.created_ms as f64),
-            (_, "end_time") => number(entities::state(self).1.map(|time| time as f64)),
+            (_, "start_time") => FieldValue::Number(self.created_ms as f64),
+            (_, "end_time") => number(entities::phase_and_end_time(self).1.map(|time| time as f64)),
             (_, "run_id") => Some(&self.id).into(),
             (_, "run_name") => Some(&self.name).into(),
             (_, "experiment_id") => Some(&self.experiment).into(),
-            (_, "status") => Value::Text(entities::status(entities::state(self).0).into()),
-            (_, "user_id") => Value::Text(entities::user(self).into()),
-            (_, "artifact_uri") => Value::Text(entities::artifact_uri(self).into()),
-            _ => Value::Absent,
+            (_, "status") => {
+                FieldValue::Text(entities::status_name(entities::phase_and_end_time(self).0).into())
+            }
+            (_, "user_id") => FieldValue::Text(entities::user_id(self).into()),
+            (_, "artifact_uri") => FieldValue::Text(entities::artifact_uri(self).into()),
+            _ => FieldValue::Absent,
         }
     }
 }
 
-async fn runs(caller: Caller, fields: Fields) -> Result<Response> {
-    let limit = fields.max_results(RESULTS_DEFAULT, RESULTS_MAX)?;
-    let view = View::read(&fields, "run_view_type")?;
-    let ids = job::searched(&caller, fields.texts("experiment_ids")?).await?;
-    let mut clauses = vec![in_experiments(&ids)];
-    clauses.extend(RUNS.filter(fields.text("filter")?.unwrap_or_default())?);
-    let mut orders = RUNS.orders(&fields.texts("order_by")?)?;
+async fn search_runs(caller: MlflowCaller, fields: RequestFields) -> Result<Response> {
+    let limit = fields.max_results(DEFAULT_MAX_RESULTS, MAX_RESULTS)?;
+    let view = ViewType::read(&fields, "run_view_type")?;
+    let ids = job::experiments_to_search(&caller, fields.strings("experiment_ids")?).await?;
+    let mut clauses = vec![experiment_clause(&ids)];
+    clauses.extend(RUN_SCHEMA.parse_filter(fields.string("filter")?.unwrap_or_default())?);
+
+    let mut orders = RUN_SCHEMA.parse_order_by(&fields.strings("order_by")?)?;
     for (key, descending) in [("start_time", true), ("run_id", false)] {
-        let field = Field::attribute(key);
+        let field = SearchField::attribute(key);
         if orders.iter().all(|order| order.field != field) {
-            orders.push(Order { field, descending });
+            orders.push(SortOrder { field, descending });
         }
     }
-    let mut pager = Pager::new(&orders, limit, fields.text("page_token")?)?;
-    let scans = plan::scans(&plan::query(&clauses, view), &orders, pager.after());
-    fill(&caller.client, &mut pager, scans, &clauses).await?;
+
+    let mut pager = PageCollector::new(&orders, limit, fields.string("page_token")?)?;
+    let scans = plan::plan_scans(&plan::build_query(&clauses, view), &orders, pager.start_after());
+    fill_page(&caller.client, &mut pager, scans, &clauses).await?;
     let (runs, token) = pager.finish();
-    // Thousands of runs would hold up the coordinator's other work.
-    let answer = tokio::task::spawn_blocking(move || {
-        Json(Paged { name: "runs", items: Each(runs.iter().map(Whole)), token }).into_response()
+
+    // Serializing thousands of runs would block the coordinator's other work.
+    let response = tokio::task::spawn_blocking(move || {
+        Json(PagedResponse {
+            name: "runs",
+            items: SerializeIter(runs.iter().map(RunEntity)),
+            token,
+        })
+        .into_response()
     });
-    answer.await.map_err(|error| Error::new(Code::InternalError, error.to_string()))
+    response.await.map_err(|error| MlflowError::new(ErrorCode::InternalError, error.to_string()))
 }
 
-fn in_experiments(ids: &[impl AsRef<str>]) -> Clause {
+fn experiment_clause(ids: &[impl AsRef<str>]) -> FilterClause {
     let ids = ids.iter().map(|id| id.as_ref().to_owned()).collect();
-    Clause { field: Field::attribute("experiment_id"), test: Test::Among(ids) }
+    FilterClause { field: SearchField::attribute("experiment_id"), predicate: Predicate::In(ids) }
 }
 
-/// Reads from the index until nothing that it still has can belong on the page.
-async fn fill(
+/// Reads from the index until no remaining run can belong on the page.
+async fn fill_page(
     client: &ClusterClient,
-    pager: &mut Pager<'_, Run>,
-    scans: Vec<plan::Scan>,
-    clauses: &[Clause],
+    pager: &mut PageCollector<'_, Run>,
+    scans: Vec<plan::IndexScan>,
+    clauses: &[FilterClause],
 ) -> Result<()> {
-    // A run that changes meanwhile can come twice.
+    // A run that changes during the search can be returned twice.
     let mut seen = HashSet::new();
-    for plan::Scan { mut query, sorted_fields } in scans {
-        let most = PAGE_RECORDS_MAX as usize;
-        // It grows while ties, or runs that fail the filter, make more pages necessary.
-        let mut spare = if sorted_fields == 0 { most } else { 2 };
+    for plan::IndexScan { mut query, sorted_fields } in scans {
+        let max_batch = MAX_PAGE_RECORDS as usize;
+        // The over-fetch grows when ties or filtered-out runs require further reads.
+        let mut extra_rows = if sorted_fields == 0 { max_batch } else { 2 };
         loop {
-            query.limit = Some((pager.lacks() + spare).min(most) as u32);
-            spare = (spare * 8).min(most);
+            query.limit = Some((pager.remaining_needed() + extra_rows).min(max_batch) as u32);
+            extra_rows = (extra_rows * 8).min(max_batch);
+
             let (runs, cursor) = client.runs(&query).await?;
-            let reached = runs.last().map(|run| pager.keys(run));
+            let last_scanned = runs.last().map(|run| pager.sort_keys(run));
             for run in runs {
-                if clauses.iter().all(|clause| clause.holds(&run)) && seen.insert(run.id.clone()) {
+                if clauses.iter().all(|clause| clause.matches(&run)) && seen.insert(run.id.clone())
+                {
                     pager.add(run);
                 }
             }
-            let is_final = reached.is_some_and(|keys| pager.is_final(&keys, sorted_fields));
+
+            let is_final = last_scanned.is_some_and(|keys| pager.is_final(&keys, sorted_fields));
             if is_final || cursor.is_none() {
                 break;
             }
             query.cursor = cursor;
         }
-        if pager.lacks() == 0 {
+        if pager.remaining_needed() == 0 {
             break;
         }
     }
@@ -149,33 +181,39 @@ struct DatasetSummary {
     context: Option<String>,
 }
 
-async fn datasets(caller: Caller, fields: Fields) -> Result<Json<serde_json::Value>> {
-    let ids = fields.texts("experiment_ids")?;
+async fn search_datasets(
+    caller: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<serde_json::Value>> {
+    let ids = fields.strings("experiment_ids")?;
     if ids.is_empty() {
-        return Err(Error::invalid(
+        return Err(MlflowError::invalid(
             "SearchDatasets request must specify at least one experiment_id.",
         ));
-    } else if ids.len() > DATASET_EXPERIMENTS_MAX {
-        return Err(Error::invalid(format!(
-            "SearchDatasets request cannot specify more than {DATASET_EXPERIMENTS_MAX} experiment_ids. Received {}.",
+    } else if ids.len() > MAX_DATASET_EXPERIMENTS {
+        return Err(MlflowError::invalid(format!(
+            "SearchDatasets request cannot specify more than {MAX_DATASET_EXPERIMENTS} experiment_ids. Received {}.",
             ids.len()
         )));
     }
-    let clauses = [in_experiments(&ids)];
-    let (mut query, mut found) = (plan::query(&clauses, View::All), BTreeSet::new());
+
+    let clauses = [experiment_clause(&ids)];
+    let mut query = plan::build_query(&clauses, ViewType::All);
+    let mut summaries = BTreeSet::new();
     loop {
         let (runs, cursor) = caller.client.runs(&query).await?;
-        for run in runs.into_iter().filter(|run| clauses[0].holds(run)) {
-            found.extend(run.tracking.datasets.into_iter().map(|mut dataset| DatasetSummary {
+        for run in runs.into_iter().filter(|run| clauses[0].matches(run)) {
+            summaries.extend(run.tracking.datasets.into_iter().map(|mut dataset| DatasetSummary {
                 experiment_id: run.experiment.clone(),
-                context: dataset.tags.remove(DATASET_CONTEXT),
+                context: dataset.tags.remove(DATASET_CONTEXT_TAG),
                 name: dataset.name,
                 digest: dataset.digest,
             }));
         }
-        if cursor.is_none() || found.len() >= DATASETS_MAX {
-            let found: Vec<_> = found.into_iter().take(DATASETS_MAX).collect();
-            return Ok(Json(serde_json::json!({ "dataset_summaries": found })));
+
+        if cursor.is_none() || summaries.len() >= MAX_DATASETS {
+            let summaries: Vec<_> = summaries.into_iter().take(MAX_DATASETS).collect();
+            return Ok(Json(serde_json::json!({ "dataset_summaries": summaries })));
         }
         query.cursor = cursor;
     }

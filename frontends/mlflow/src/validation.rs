@@ -1,62 +1,66 @@
 //! MLflow's rules for names, and its limits.
 
-use crate::error::{Error, Result, shown};
+use crate::error::{MlflowError, Result, sanitize_for_message};
 
-const KEY_MAX: usize = 250;
-const PARAMETER_MAX: usize = 6_000;
-const TAG_MAX: usize = 8_000;
+const MAX_KEY_LENGTH: usize = 250;
+const MAX_PARAMETER_LENGTH: usize = 6_000;
+const MAX_TAG_LENGTH: usize = 8_000;
 
-/// Checks the name of a metric, parameter or tag. Clients use such names as paths of files.
-pub(crate) fn key(key: &str) -> Result<()> {
-    if !key.chars().all(|letter| letter.is_alphanumeric() || "_-. :/".contains(letter)) {
-        let why = "Names may only contain alphanumerics, underscores (_), dashes (-), periods (.), spaces ( ), \
+/// Checks the name of a metric, parameter or tag. Clients use these names as file paths.
+pub(crate) fn check_key(name: &str) -> Result<()> {
+    if !name.chars().all(|character| character.is_alphanumeric() || "_-. :/".contains(character)) {
+        let reason = "Names may only contain alphanumerics, underscores (_), dashes (-), periods (.), spaces ( ), \
                    colon(:) and slashes (/).";
-        return Err(Error::value("key", key, why));
+        return Err(MlflowError::value("key", name, reason));
     }
-    if key.starts_with("..") || key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        let why = "Names may be treated as files in certain cases, so no part between slashes can be empty, \
+
+    if name.starts_with("..") || name.split('/').any(|part| matches!(part, "" | "." | "..")) {
+        let reason = "Names may be treated as files in certain cases, so no part between slashes can be empty, \
                    `.` or `..`.";
-        return Err(Error::value("key", key, why));
+        return Err(MlflowError::value("key", name, reason));
     }
-    length("key", key, KEY_MAX)
+
+    check_length("key", name, MAX_KEY_LENGTH)
 }
 
-pub(crate) fn length(name: &str, text: &str, most: usize) -> Result<()> {
-    if text.len() <= most || text.chars().count() <= most {
+pub(crate) fn check_length(name: &str, text: &str, limit: usize) -> Result<()> {
+    if text.len() <= limit || text.chars().count() <= limit {
         return Ok(());
     }
-    let text = shown(text);
-    Err(Error::invalid(format!("'{name}' exceeds the maximum length of {most} characters: {text}")))
+    let text = sanitize_for_message(text);
+    Err(MlflowError::invalid(format!(
+        "'{name}' exceeds the maximum length of {limit} characters: {text}"
+    )))
 }
 
-/// Checks a parameter, and gives the value to keep.
-pub(crate) fn parameter<'a>(name: &str, value: &'a str) -> Result<&'a str> {
-    key(name).map(|()| cut(name, value, PARAMETER_MAX))
+/// Validates a parameter and returns the value to store.
+pub(crate) fn check_parameter<'a>(name: &str, value: &'a str) -> Result<&'a str> {
+    check_key(name).map(|()| truncate(name, value, MAX_PARAMETER_LENGTH))
 }
 
-/// Checks a tag, and gives the value to keep.
-pub(crate) fn tag<'a>(name: &str, value: &'a str) -> Result<&'a str> {
-    key(name).map(|()| cut(name, value, TAG_MAX))
+/// Validates a tag and returns the value to store.
+pub(crate) fn check_tag<'a>(name: &str, value: &'a str) -> Result<&'a str> {
+    check_key(name).map(|()| truncate(name, value, MAX_TAG_LENGTH))
 }
 
-/// MLflow cuts long values, too. A refusal would end programs that work with it.
-fn cut<'a>(name: &str, value: &'a str, most: usize) -> &'a str {
-    let Some((end, _)) = value.char_indices().nth(most) else { return value };
-    tracing::warn!("the value of `{name}` from an MLflow client was cut to {most} characters");
+/// Truncates a long value, as MLflow does. Rejecting it would break scripts that work with MLflow.
+fn truncate<'a>(name: &str, value: &'a str, limit: usize) -> &'a str {
+    let Some((end, _)) = value.char_indices().nth(limit) else { return value };
+    tracing::warn!("the value of `{name}` from an MLflow client was cut to {limit} characters");
     &value[..end]
 }
 
 /// Checks the size of a batch.
-pub(crate) fn batch(metrics: usize, parameters: usize, tags: usize) -> Result<()> {
+pub(crate) fn check_batch_size(metrics: usize, parameters: usize, tags: usize) -> Result<()> {
     let limits = [
         ("metrics", metrics, 1_000),
         ("params", parameters, 100),
         ("tags", tags, 100),
         ("metrics, params, and tags", metrics + parameters + tags, 1_000),
     ];
-    match limits.into_iter().find(|(_, count, most)| count > most) {
-        Some((what, count, most)) => Err(Error::invalid(format!(
-            "A batch logging request can contain at most {most} {what}. Got {count} {what}. Please split up {what} \
+    match limits.into_iter().find(|(_, count, limit)| count > limit) {
+        Some((item_type, count, limit)) => Err(MlflowError::invalid(format!(
+            "A batch logging request can contain at most {limit} {item_type}. Got {count} {item_type}. Please split up {item_type} \
              across multiple requests and try again."
         ))),
         None => Ok(()),
@@ -69,12 +73,14 @@ mod tests {
 
     #[test]
     fn names_are_checked_as_mlflow_does() {
-        for good in ["val/loss", "a b:c-d_e.f", "größe", ".a", "a..b", &"é".repeat(250)] {
-            assert!(key(good).is_ok(), "{good}");
+        for valid_key in ["val/loss", "a b:c-d_e.f", "größe", ".a", "a..b", &"é".repeat(250)] {
+            assert!(check_key(valid_key).is_ok(), "{valid_key}");
         }
-        for bad in ["", ".", "..a", "/a", "a/", "a//b", "a/../b", "a=b", "a\n", &"a".repeat(251)] {
-            assert!(key(bad).is_err(), "{bad}");
+        for invalid_key in
+            ["", ".", "..a", "/a", "a/", "a//b", "a/../b", "a=b", "a\n", &"a".repeat(251)]
+        {
+            assert!(check_key(invalid_key).is_err(), "{invalid_key}");
         }
-        assert_eq!(parameter("p", &"é".repeat(6_001)).expect("a name"), "é".repeat(6_000));
+        assert_eq!(check_parameter("p", &"é".repeat(6_001)).expect("a name"), "é".repeat(6_000));
     }
 }

@@ -1,50 +1,70 @@
-//! Who calls. The password of a request is the cluster's token or a key; its user name does not count.
+//! Authenticates container registry requests. The password is the cluster token or a key; the
+//! username is ignored.
 
-use api::caller::{Caller, Front};
+use api::caller::{Caller, Frontend};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use gate::{Gate, Pass};
-use store::{Identity, SigningKeys};
+use gate::{AccessGate, AuthorizedRequest};
+use store::{SigningKeys, TrackingIdentity};
 
-use crate::error::{Error, Result};
+use crate::error::{RegistryError, Result};
 
-/// `project`: the one that the path names.
-pub(crate) async fn admit(keys: &SigningKeys, head: &Parts, project: Option<&str>) -> Result<Pass> {
-    // A browser would ask for a password, and then add it to the requests of any page.
+/// Authenticates a request. `project` is the project named in the URL path.
+pub(crate) async fn authenticate(
+    keys: &SigningKeys,
+    head: &Parts,
+    project: Option<&str>,
+) -> Result<AuthorizedRequest> {
+    // Reject browsers, which would prompt for a password and then attach it to any page's requests.
     if ["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name)) {
-        let text = "the registry answers no browsers: use a client such as podman or skopeo";
-        return Err(Error::new(StatusCode::FORBIDDEN, "DENIED", text));
+        let message = "the registry answers no browsers: use a client such as podman or skopeo";
+        return Err(RegistryError::new(StatusCode::FORBIDDEN, "DENIED", message));
     }
-    let (gate, what) = (Gate::of(&head.extensions)?, format!("{} /v2", head.method));
-    let at = |caller: Caller| caller.at(Front::Registry, gate::address(&head.extensions));
-    let identify = |text: String| {
-        let named = || keys.accepted().iter().find_map(|key| Identity::of(key, &text));
-        let named = || named().filter(|it| it.task.is_none()).map(|it| Caller::named(&it.user));
-        let token = || keys.is_token(text.as_bytes()).then(|| Caller::token(""));
-        gate.identify(&text).or_else(token).or_else(named)
+
+    let gate = AccessGate::from_extensions(&head.extensions)?;
+    let action = format!("{} /v2", head.method);
+    let with_origin =
+        |caller: Caller| caller.with_source(Frontend::Registry, gate::peer_ip(&head.extensions));
+    let identify = |credential: String| {
+        let identity = || {
+            keys.verification_secrets()
+                .iter()
+                .find_map(|key| TrackingIdentity::from_credentials(key, &credential))
+        };
+        let named_caller =
+            || identity().filter(|it| it.task.is_none()).map(|it| Caller::from_user_name(&it.user));
+        let token_caller = || {
+            keys.is_accepted_token(credential.as_bytes()).then(|| Caller::with_cluster_token(""))
+        };
+        gate.identify_caller(&credential).or_else(token_caller).or_else(named_caller)
     };
-    let password = password(head);
+
+    let password = parse_password(head);
     let Some(mut caller) = password.clone().and_then(identify) else {
-        let text = "the registry needs the cluster's token or a key as the password: use `podman login` or its like; Triton's routes are below /endpoints/NAME";
+        let message = "the registry needs the cluster's token or a key as the password: use `podman login` or its like; Triton's routes are below /endpoints/NAME";
         return Err(match (password, head.uri.path()) {
-            // Every client begins so, and the audit log would be full of it.
-            (None, "/v2/") => Error::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", text),
-            _ => gate.refuse(&at(Caller::default()), &what, text).into(),
+            // Every client starts with this anonymous probe, so leave it out of the audit log.
+            (None, "/v2/") => RegistryError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message),
+            _ => gate
+                .reject_unauthenticated(&with_origin(Caller::default()), &action, message)
+                .into(),
         });
     };
+
     if let Some(project) = project {
         project.clone_into(&mut caller.project);
     }
-    Ok(gate.admit(at(caller), &what).await?)
+    Ok(gate.admit(with_origin(caller), &action).await?)
 }
 
-fn password(head: &Parts) -> Option<String> {
+fn parse_password(head: &Parts) -> Option<String> {
     let (scheme, value) =
         head.headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(value.trim().to_owned());
     }
+
     let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
     Some(pair.split_once(':')?.1.trim().to_owned())
 }

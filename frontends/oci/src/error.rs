@@ -1,4 +1,4 @@
-//! Errors as registries report them.
+//! Errors in the format of the OCI distribution specification.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,20 +6,20 @@ use client::ClientError;
 use serde_json::json;
 use store::StoreError;
 
-/// A request that has failed.
+/// The error response to a registry request.
 #[derive(Clone, Debug)]
-pub struct Error {
-    /// Clients repeat a request after 503.
+pub struct RegistryError {
+    /// The HTTP status. Clients retry after a 503.
     pub status: StatusCode,
-    /// One of the specification, such as `NAME_UNKNOWN`.
+    /// An error code from the specification, such as `NAME_UNKNOWN`.
     pub code: &'static str,
-    /// For the user.
+    /// The message shown to the user.
     pub message: String,
 }
 
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = RegistryError> = std::result::Result<T, E>;
 
-impl Error {
+impl RegistryError {
     pub(crate) fn new(status: StatusCode, code: &'static str, message: impl ToString) -> Self {
         Self { status, code, message: message.to_string() }
     }
@@ -28,7 +28,7 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    pub(crate) fn missing(code: &'static str, message: impl ToString) -> Self {
+    pub(crate) fn not_found(code: &'static str, message: impl ToString) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, message)
     }
 
@@ -37,20 +37,20 @@ impl Error {
     }
 }
 
-impl From<ClientError> for Error {
+impl From<ClientError> for RegistryError {
     fn from(error: ClientError) -> Self {
         match error {
-            ClientError::Denied(text) => Self::new(StatusCode::FORBIDDEN, "DENIED", text),
-            ClientError::NotFound(text) => Self::missing("MANIFEST_UNKNOWN", text),
-            ClientError::Invalid(text) => Self::invalid("MANIFEST_INVALID", text),
-            ClientError::Exists(text) => Self::new(StatusCode::CONFLICT, "DENIED", text),
+            ClientError::Denied(message) => Self::new(StatusCode::FORBIDDEN, "DENIED", message),
+            ClientError::NotFound(message) => Self::not_found("MANIFEST_UNKNOWN", message),
+            ClientError::Invalid(message) => Self::invalid("MANIFEST_INVALID", message),
+            ClientError::Exists(message) => Self::new(StatusCode::CONFLICT, "DENIED", message),
             error => Self::unavailable(error),
         }
     }
 }
 
-impl From<gate::Refused> for Error {
-    fn from(gate::Refused { status, message }: gate::Refused) -> Self {
+impl From<gate::AccessError> for RegistryError {
+    fn from(gate::AccessError { status, message }: gate::AccessError) -> Self {
         let code = match status {
             StatusCode::UNAUTHORIZED => "UNAUTHORIZED",
             StatusCode::TOO_MANY_REQUESTS => "TOOMANYREQUESTS",
@@ -61,13 +61,13 @@ impl From<gate::Refused> for Error {
     }
 }
 
-impl From<StoreError> for Error {
+impl From<StoreError> for RegistryError {
     fn from(error: StoreError) -> Self {
         Self::unavailable(error)
     }
 }
 
-impl IntoResponse for Error {
+impl IntoResponse for RegistryError {
     fn into_response(self) -> Response {
         let errors = json!({ "errors": [{ "code": self.code, "message": self.message }] });
         let mut response = (self.status, axum::Json(errors)).into_response();

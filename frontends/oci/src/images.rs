@@ -1,51 +1,54 @@
-//! The images of one project, for the registry's routes and for ECR's operations.
+//! A project's container images, shared by the registry routes and the ECR API.
 
 use std::time::{Duration, Instant};
 
 use api::caller::{Caller, Role};
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::records::DEFAULT_PROJECT;
 use api::spec::image::{MANIFEST_TYPES, Manifest, check_tag};
 use bytes::Bytes;
 use client::{ClusterClient, Optional};
-use coordinator_core::kinds::image::{Edit, Image, RepositorySpec, Stored, record_name};
+use coordinator_core::kinds::image::{
+    Image, RepositoryEdit, RepositorySpec, StoredImage, record_name,
+};
 use coordinator_core::kinds::{Kind, RecordOf, team};
-use coordinator_core::moved::Base;
-use coordinator_core::rights::Action;
-use gate::Pass;
+use coordinator_core::permissions::AccessRequest;
+use coordinator_core::store_move::StoreBase;
+use gate::AuthorizedRequest;
 use store::{Store, keys};
 
-use crate::blobs::{Blobs, Reached, digest_of};
-use crate::error::{Error, Result};
+use crate::blobs::{BlobStore, ReachableBlobs, digest_of};
+use crate::error::{RegistryError, Result};
 use crate::sweep;
 
-const START_WAIT: Duration = Duration::from_secs(5);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The images of a project in which the caller has a role.
-pub struct Images {
-    /// Acts as the caller, in that project.
+pub struct ProjectImages {
+    /// A client that acts as the caller, in that project.
     client: ClusterClient,
     project: String,
-    pub(crate) blobs: Blobs,
+    pub(crate) blobs: BlobStore,
 }
 
-/// A manifest, as it was pushed.
-pub(crate) struct Pushed {
+/// A manifest's exact bytes, as pushed.
+pub(crate) struct RawManifest {
     pub(crate) digest: String,
     pub(crate) media_type: String,
     pub(crate) content: Bytes,
 }
 
-impl Pushed {
-    /// `media_type` counts if the manifest does not name its own.
+impl RawManifest {
+    /// Validates a manifest. `media_type` is the fallback if the manifest does not declare one.
     pub(crate) fn new(content: Bytes, media_type: &str) -> Result<Self> {
-        let manifest = parse(&content)?;
+        let manifest = parse_manifest(&content)?;
         let is_index = manifest.manifests.is_some();
-        let given = Some(media_type).filter(|it| MANIFEST_TYPES.contains(it));
-        let media_type = manifest.media_type.as_deref().or(given);
+        let header_type = Some(media_type).filter(|it| MANIFEST_TYPES.contains(it));
+        let media_type = manifest.media_type.as_deref().or(header_type);
         let media_type = media_type.unwrap_or(MANIFEST_TYPES[usize::from(is_index)]);
+
         if !MANIFEST_TYPES.contains(&media_type) || manifest.config.is_some() == is_index {
-            return Err(invalid(
+            return Err(invalid_manifest(
                 "expected an image or an index of the OCI, or of Docker's schema 2",
             ));
         }
@@ -53,146 +56,188 @@ impl Pushed {
     }
 }
 
-fn invalid(why: impl std::fmt::Display) -> Error {
-    Error::invalid("MANIFEST_INVALID", format!("the manifest is refused: {why}"))
+fn invalid_manifest(reason: impl std::fmt::Display) -> RegistryError {
+    RegistryError::invalid("MANIFEST_INVALID", format!("the manifest is refused: {reason}"))
 }
 
-fn parse(content: &[u8]) -> Result<Manifest> {
-    serde_json::from_slice(content).map_err(invalid)
+fn parse_manifest(content: &[u8]) -> Result<Manifest> {
+    serde_json::from_slice(content).map_err(invalid_manifest)
 }
 
-impl Images {
-    /// Those of `project`, or else of the caller's own. It needs `role` there.
-    pub async fn of(
+impl ProjectImages {
+    /// Opens the images of `project`, or of the caller's own project. The caller must have `role`
+    /// there.
+    pub async fn open(
         client: &ClusterClient,
         store: Store,
-        pass: &Pass,
+        authorization: &AuthorizedRequest,
         project: Option<&str>,
         role: Role,
     ) -> Result<Self> {
-        let project = project.unwrap_or(pass.rights().project()).to_owned();
-        pass.allow(Action::In(role, &project)).await?;
-        // A new cluster's port is open before it has records.
-        let began = Instant::now();
-        while Base::of(&pass.records()).is_none() && began.elapsed() < START_WAIT {
-            tokio::time::sleep(START_WAIT / 100).await;
+        let project = project.unwrap_or(authorization.permissions().project()).to_owned();
+        authorization.authorize(AccessRequest::InProject(role, &project)).await?;
+
+        // A new cluster opens its port before its first records exist.
+        let started_at = Instant::now();
+        while StoreBase::from_records(&authorization.records()).is_none()
+            && started_at.elapsed() < STARTUP_TIMEOUT
+        {
+            tokio::time::sleep(STARTUP_TIMEOUT / 100).await;
         }
-        let records = pass.records();
-        let lags = || Error::unavailable("this coordinator is catching up");
-        // A later project of the same name gets another folder.
-        let since = match project.as_str() {
+
+        let records = authorization.records();
+        let catching_up = || RegistryError::unavailable("this coordinator is catching up");
+        // Include the creation time, so that a later project with the same name gets a different
+        // folder.
+        let project_created_ms = match project.as_str() {
             DEFAULT_PROJECT => 0,
-            _ => team::read::<team::Project>(&records, &project).ok_or_else(lags)?.created_ms,
+            _ => {
+                team::read::<team::Project>(&records, &project).ok_or_else(catching_up)?.created_ms
+            }
         };
-        let all = keys::images(&Base::of(&records).ok_or_else(lags)?.mark);
-        let folder = format!("{all}/{project}.{since}");
-        let client = client.as_caller(Caller { project: project.clone(), ..pass.caller().clone() });
-        Ok(Self { client, project, blobs: Blobs { store, folder } })
+        let images_root =
+            keys::images(&StoreBase::from_records(&records).ok_or_else(catching_up)?.marker);
+        let folder = format!("{images_root}/{project}.{project_created_ms}");
+
+        let client =
+            client.as_caller(Caller { project: project.clone(), ..authorization.caller().clone() });
+        Ok(Self { client, project, blobs: BlobStore { store, folder } })
     }
 
-    fn id(&self, repository: &str) -> Result<api::Name> {
-        record_name(&self.project, repository).map_err(|why| Error::invalid("NAME_INVALID", why))
+    fn record_id(&self, repository: &str) -> Result<api::Name> {
+        record_name(&self.project, repository)
+            .map_err(|reason| RegistryError::invalid("NAME_INVALID", reason))
     }
 
-    /// All repositories.
+    /// Lists the project's repositories.
     pub async fn repositories(&self) -> Result<Vec<RecordOf<Image>>> {
-        let mut all = self.client.all::<Image>().await?;
-        all.retain(|it| it.project() == self.project);
-        Ok(all)
+        let mut records = self.client.all_records::<Image>().await?;
+        records.retain(|it| it.project() == self.project);
+        Ok(records)
     }
 
-    /// One of them.
+    /// Returns the repository called `name`.
     pub async fn repository(&self, name: &str) -> Result<RecordOf<Image>> {
-        let found = self.client.record::<Image>(self.id(name)?.as_str()).await.optional()?;
-        let text = format!("project `{}` has no image `{name}`", self.project);
-        let is_meant =
+        let record =
+            self.client.record::<Image>(self.record_id(name)?.as_str()).await.optional()?;
+        let message = format!("project `{}` has no image `{name}`", self.project);
+        let is_match =
             |it: &RecordOf<Image>| it.project() == self.project && it.spec.repository == name;
-        found.filter(is_meant).ok_or_else(|| Error::missing("NAME_UNKNOWN", text))
+        record.filter(is_match).ok_or_else(|| RegistryError::not_found("NAME_UNKNOWN", message))
     }
 
-    async fn apply(&self, name: &str, edit: Option<Edit>, is: Expected) -> Result<RecordOf<Image>> {
+    async fn apply(
+        &self,
+        name: &str,
+        edit: Option<RepositoryEdit>,
+        expected: Precondition,
+    ) -> Result<RecordOf<Image>> {
         let spec = RepositorySpec { repository: name.to_owned(), edit };
-        Ok(self.client.apply::<Image>(self.id(name)?, &spec, Default::default(), is).await?)
+        Ok(self
+            .client
+            .apply::<Image>(self.record_id(name)?, &spec, Default::default(), expected)
+            .await?)
     }
 
     /// Creates an empty repository.
     pub async fn create(&self, name: &str) -> Result<RecordOf<Image>> {
-        self.apply(name, None, Expected::Absent).await
+        self.apply(name, None, Precondition::Absent).await
     }
 
     /// Removes a tag, or the image with a digest.
     pub async fn remove(&self, name: &str, version: &str) -> Result<RecordOf<Image>> {
-        self.apply(name, Some(Edit::Remove(version.to_owned())), Expected::Any).await
+        self.apply(name, Some(RepositoryEdit::Remove(version.to_owned())), Precondition::Any).await
     }
 
     /// Deletes a repository with its images.
     pub async fn delete(&self, name: &str) -> Result<()> {
-        self.client.delete(Image::NAME, self.id(name)?.as_str()).await?;
+        self.client.delete(Image::NAME, self.record_id(name)?.as_str()).await?;
         Ok(())
     }
 
-    /// The manifest with this tag or digest.
-    pub(crate) async fn manifest(&self, name: &str, version: &str) -> Result<Pushed> {
-        let kept = self.repository(name).await?.status;
-        let unknown = |text: String| Error::missing("MANIFEST_UNKNOWN", text);
-        let (digest, media_type) = match kept.find(version) {
+    /// Reads the manifest with the tag or digest `version`.
+    pub(crate) async fn manifest(&self, name: &str, version: &str) -> Result<RawManifest> {
+        let status = self.repository(name).await?.status;
+        let manifest_unknown =
+            |message: String| RegistryError::not_found("MANIFEST_UNKNOWN", message);
+        let (digest, media_type) = match status.find(version) {
             Some((digest, image)) => (digest.as_str(), image.media_type.as_str()),
-            None if kept.has_part(version) => (version, ""),
+            None if status.is_listed_in_index(version) => (version, ""),
             None => {
-                return Err(unknown(format!(
+                return Err(manifest_unknown(format!(
                     "image `{name}` has no tag or digest `{version:.80}`"
                 )));
             }
         };
+
         let content = self.blobs.read(&self.blobs.key(digest)?).await?;
-        let lost = || unknown(format!("the manifest {digest} is lost or damaged in the store"));
-        Pushed::new(content.filter(|it| digest_of(it) == digest).ok_or_else(lost)?, media_type)
+        let manifest_lost =
+            || manifest_unknown(format!("the manifest {digest} is lost or damaged in the store"));
+        RawManifest::new(
+            content.filter(|it| digest_of(it) == digest).ok_or_else(manifest_lost)?,
+            media_type,
+        )
     }
 
-    /// Adds an image whose blobs the project has. `version`: its tag or digest. `hosts`: names of the HTTP ports.
+    /// Adds an image whose blobs are already uploaded. `version` is its tag or digest, and `hosts`
+    /// are the registry's `HOST:PORT` names.
     pub(crate) async fn push(
         &self,
         name: &str,
         version: &str,
-        pushed: &Pushed,
+        raw_manifest: &RawManifest,
         hosts: Vec<String>,
     ) -> Result<()> {
-        let Pushed { digest, media_type, content } = pushed;
+        let RawManifest { digest, media_type, content } = raw_manifest;
         let tag = Some(version.to_owned()).filter(|it| !it.contains(':'));
-        tag.as_deref().map(check_tag).transpose().map_err(invalid)?;
+        tag.as_deref().map(check_tag).transpose().map_err(invalid_manifest)?;
         if tag.is_none() && version != digest {
-            let text = format!("the manifest has the digest {digest}, expected {version:.80}");
-            return Err(Error::invalid("DIGEST_INVALID", text));
+            let message = format!("the manifest has the digest {digest}, expected {version:.80}");
+            return Err(RegistryError::invalid("DIGEST_INVALID", message));
         }
-        let (blobs, manifest, mut reached) = (&self.blobs, parse(content)?, Reached::default());
-        sweep::announce(blobs, content).await?;
-        let parts = reached.add(&manifest);
-        blobs.reach(parts.clone(), &mut reached).await?;
+
+        let blobs = &self.blobs;
+        let manifest = parse_manifest(content)?;
+        let mut reachable = ReachableBlobs::default();
+        sweep::announce_push(blobs, content).await?;
+        let child_manifests = reachable.add(&manifest);
+        blobs.collect_reachable(child_manifests.clone(), &mut reachable).await?;
+
         let mut bytes = 0;
-        for needed in &reached.all {
-            let named = manifest.blobs().find(|blob| blob.digest == *needed);
-            let (found, size) = (blobs.open(needed).await?, named.map_or(0, |it| it.size));
-            match found.map(|it| it.bytes) {
-                Some(found) if ![0, found].contains(&size) => {
-                    return Err(invalid(format!(
-                        "the blob {needed} has {found} bytes, not {size}"
+        for blob_digest in &reachable.digests {
+            let descriptor = manifest.blobs().find(|blob| blob.digest == *blob_digest);
+            let stored_blob = blobs.open(blob_digest).await?;
+            let declared_size = descriptor.map_or(0, |it| it.size);
+            match stored_blob.map(|it| it.bytes) {
+                Some(stored_bytes) if ![0, stored_bytes].contains(&declared_size) => {
+                    return Err(invalid_manifest(format!(
+                        "the blob {blob_digest} has {stored_bytes} bytes, not {declared_size}"
                     )));
                 }
-                Some(found) => bytes += named.map_or(0, |_| found),
-                None if named.is_some_and(|it| it.urls.is_some()) => {}
+                Some(stored_bytes) => bytes += descriptor.map_or(0, |_| stored_bytes),
+                None if descriptor.is_some_and(|it| it.urls.is_some()) => {}
                 None => {
-                    let text = format!("the project lacks the blob {needed}: push the image again");
-                    return Err(Error::invalid("MANIFEST_BLOB_UNKNOWN", text));
+                    let message =
+                        format!("the project lacks the blob {blob_digest}: push the image again");
+                    return Err(RegistryError::invalid("MANIFEST_BLOB_UNKNOWN", message));
                 }
             }
         }
+
         let key = blobs.key(digest)?;
         if blobs.read(&key).await?.as_ref() != Some(content) {
             blobs.store.put(&key, content.clone()).await?;
         }
+
         let tags = tag.into_iter().collect();
-        let image = Stored { media_type: media_type.clone(), bytes, pushed_ms: 0, tags, parts };
-        let edit = Edit::Put { digest: digest.clone(), image, hosts };
-        self.apply(name, Some(edit), Expected::Any).await.map(drop)
+        let image = StoredImage {
+            media_type: media_type.clone(),
+            bytes,
+            pushed_ms: 0,
+            tags,
+            child_manifests,
+        };
+        let edit = RepositoryEdit::Put { digest: digest.clone(), image, hosts };
+        self.apply(name, Some(edit), Precondition::Any).await.map(drop)
     }
 }

@@ -1,7 +1,7 @@
-//! The registry of container images at the HTTP port. It keeps no state: blobs and unfinished uploads are in the store, and
-//! tags are in the records of the kind `image`.
+//! The container image registry, served on the cluster's HTTP port. It is stateless: blobs and
+//! unfinished uploads are in the store, and tags are in `image` records.
 //!
-//! Source: the OCI distribution specification 1.1.
+//! Implements the OCI distribution specification 1.1.
 
 #![forbid(unsafe_code)]
 
@@ -17,23 +17,23 @@ use axum::routing::any;
 use client::ClusterClient;
 use store::{SigningKeys, Store};
 
-pub use self::error::Error;
-pub use self::images::Images;
+pub use self::error::RegistryError;
+pub use self::images::ProjectImages;
 pub use self::sweep::sweep_forever;
 
-/// What the registry needs.
+/// The registry's dependencies.
 #[derive(Clone)]
 pub struct RegistryOptions {
-    /// Has the cluster's token.
+    /// A client authenticated with the cluster token.
     pub client: ClusterClient,
     /// The cluster's store.
     pub store: Store,
-    /// Its token and signing keys.
+    /// The cluster's token and signing keys.
     pub keys: SigningKeys,
 }
 
-/// Answers below `/v2/`.
+/// Builds the router for paths under `/v2/`.
 pub fn router(options: RegistryOptions) -> Router {
-    let answer = any(routes::answer);
-    Router::new().route("/v2/", answer.clone()).route("/v2/{*path}", answer).with_state(options)
+    let handler = any(routes::handle_request);
+    Router::new().route("/v2/", handler.clone()).route("/v2/{*path}", handler).with_state(options)
 }

@@ -1,22 +1,22 @@
-//! Why a request cannot be made.
+//! The error type for building requests.
 
 use api::ExitClass;
 
-/// Says what was found and what was expected.
+/// An error whose message states what was found and what was expected.
 #[derive(Debug)]
-pub struct Error {
-    /// It decides the exit code, or the status of a page.
+pub struct RequestError {
+    /// Determines the CLI's exit code or the console's HTTP status.
     pub class: ExitClass,
-    /// What has happened.
+    /// A description of the problem.
     pub message: String,
-    /// What to do, if the message does not say it.
+    /// A suggested fix, if the message does not include one.
     pub hint: Option<String>,
 }
 
-/// What all functions here return.
-pub type Result<T, E = Error> = std::result::Result<T, E>;
+/// The result type of this crate.
+pub type Result<T, E = RequestError> = std::result::Result<T, E>;
 
-impl Error {
+impl RequestError {
     pub(crate) fn new(class: ExitClass, message: impl Into<String>) -> Self {
         Self { class, message: message.into(), hint: None }
     }
@@ -25,8 +25,8 @@ impl Error {
         Self::new(ExitClass::Usage, message)
     }
 
-    pub(crate) fn internal(tried: &str, error: impl std::fmt::Display) -> Self {
-        Self::new(ExitClass::Internal, format!("{tried}: {error}"))
+    pub(crate) fn internal(context: &str, error: impl std::fmt::Display) -> Self {
+        Self::new(ExitClass::Internal, format!("{context}: {error}"))
     }
 
     pub(crate) fn with_hint(self, hint: &str) -> Self {
@@ -37,7 +37,7 @@ impl Error {
 /// Converts errors whose text is already a complete message. `$class` returns the exit class.
 macro_rules! from_errors {
     ($class:expr; $($error:ty),+) => {$(
-        impl From<$error> for Error {
+        impl From<$error> for RequestError {
             fn from(error: $error) -> Self {
                 let class: fn(&$error) -> ExitClass = $class;
                 Self::new(class(&error), error.to_string())
@@ -56,7 +56,7 @@ from_errors!(
     planner::PlanError
 );
 
-impl From<store::StoreError> for Error {
+impl From<store::StoreError> for RequestError {
     fn from(error: store::StoreError) -> Self {
         use store::StoreError as E;
         let class = match &error {

@@ -1,5 +1,5 @@
-//! Checks and builds the requests that start work: jobs, reruns, searches and monitors. The command line and the console
-//! share them. Nothing here prints or waits for a result.
+//! Validates and builds the requests that start work: jobs, reruns, searches and monitors. Shared
+//! by the CLI and the console. Nothing here prints or waits for a result.
 
 #![forbid(unsafe_code)]
 
@@ -13,5 +13,5 @@ pub mod rerun;
 pub mod search;
 pub mod training;
 
-pub use error::{Error, Result};
+pub use error::{RequestError, Result};
 pub use sagemaker::catalogue;

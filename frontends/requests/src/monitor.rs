@@ -1,81 +1,88 @@
-//! Monitors: their options, and the record that these describe.
+//! The options for creating a monitor, and the request built from them.
 
 mod program;
 
 use api::Name;
-use api::protocol::command::{Apply, Expected};
+use api::protocol::command::{ApplyRequest, Precondition};
 use api::records::Phase;
-use api::spec::buckets::is_object;
-use api::units::Span;
+use api::spec::buckets::is_object_uri;
+use api::units::TimeSpan;
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::monitor::{Alert, Input, Monitor, MonitorSpec, Subject};
+use coordinator_core::kinds::child::ChildSpec;
+use coordinator_core::kinds::monitor::{
+    AlertThreshold, Monitor, MonitorInput, MonitorSpec, MonitorSubject,
+};
 use serde_json::{Value, json};
 
-pub use self::program::{Columns, Program};
-use crate::error::{Error, Result};
-use crate::options::one_of;
+pub use self::program::{AnalysisCommand, ColumnArgs};
+use crate::error::{RequestError, Result};
+use crate::options::enum_parser;
 
-/// The default of [`Create::min_rows`].
-pub const MIN_ROWS: u64 = 100;
+/// The default for [`CreateMonitorArgs::min_rows`].
+pub const DEFAULT_MIN_ROWS: u64 = 100;
 const SUBJECTS: [&str; 4] = ["data", "quality", "bias", "attributions"];
-const PROBLEMS: [(&str, &str); 3] = [
+const PROBLEM_TYPES: [(&str, &str); 3] = [
     ("binary", "BinaryClassification"),
     ("multiclass", "MulticlassClassification"),
     ("regression", "Regression"),
 ];
 
-/// A monitor.
+/// Options for creating a monitor.
 #[derive(Clone, Debug, Default, Args)]
-pub struct Create {
-    /// An endpoint that captures its requests; or the s3://BUCKET/PREFIX to which `cluster transform --capture` writes.
+pub struct CreateMonitorArgs {
+    /// An endpoint that captures its requests, or the s3://BUCKET/PREFIX that
+    /// `cluster transform --capture` writes to.
     pub endpoint: String,
-    /// A table like the one on which the model was trained, as a path or as s3://bucket/key. For quality: one that it has
-    /// not seen.
+    /// A table like the model's training data, as a path or s3://bucket/key. For quality, use data
+    /// that the model has not seen.
     #[arg(long, value_name = "URI")]
     pub baseline: String,
-    /// The drift of the requests and the answers, the quality of the answers, their bias, or the drift of the columns that decide them.
-    #[arg(long, default_value = "data", value_parser = one_of::<Subject>(&SUBJECTS))]
-    pub watch: Subject,
+    /// The property to monitor: drift in requests and responses, prediction quality, bias, or drift
+    /// in feature attributions.
+    #[arg(long, default_value = "data", value_parser = enum_parser::<MonitorSubject>(&SUBJECTS))]
+    pub watch: MonitorSubject,
     #[command(flatten)]
     #[allow(missing_docs, reason = "its fields are the options")]
-    pub columns: Columns,
-    /// For quality: what the model does [default: as the model says, or else a guess, which is reported].
-    #[arg(long, value_parser = PROBLEMS.map(|(name, _)| name))]
+    pub columns: ColumnArgs,
+    /// For quality: the problem type [default: from the model, or else guessed and reported].
+    #[arg(long, value_parser = PROBLEM_TYPES.map(|(name, _)| name))]
     pub problem: Option<String>,
-    /// The name of the monitor and of its alarm [default: ENDPOINT for data, else such as ENDPOINT-quality].
+    /// The name of the monitor and its alarm [default: ENDPOINT for data, otherwise a name such as
+    /// ENDPOINT-quality].
     #[arg(long)]
     pub name: Option<Name>,
-    /// The time between two runs [default: 1h].
+    /// The interval between runs [default: 1h].
     #[arg(long, value_name = "TIME", conflicts_with = "cron")]
-    pub every: Option<Span>,
-    /// Or their times, as in a crontab, such as '0 6 * * *'.
+    pub every: Option<TimeSpan>,
+    /// A cron schedule for the runs instead of an interval, such as '0 6 * * *'.
     #[arg(long, value_name = "EXPRESSION")]
     pub cron: Option<String>,
     /// The time zone of --cron [default: UTC].
     #[arg(long, value_name = "ZONE", requires = "cron")]
     pub time_zone: Option<String>,
-    /// A run with fewer rows checks nothing, and leaves them to the next one.
-    #[arg(long, value_name = "N", default_value_t = MIN_ROWS)]
+    /// A run with fewer rows skips its check and leaves the rows to the next run.
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_MIN_ROWS)]
     pub min_rows: u64,
     /// Raise the alarm only while M of the last N runs have found violations, such as 2/3 [default: 1/1].
-    #[arg(long, value_name = "M/N", value_parser = alert)]
-    pub alarm_after: Option<Alert>,
-    /// Start this pipeline when the alarm is raised: the name of a saved one, or its file.
+    #[arg(long, value_name = "M/N", value_parser = parse_alert)]
+    pub alarm_after: Option<AlertThreshold>,
+    /// Start this pipeline when the alarm is raised: a saved pipeline's name, or a pipeline file.
     #[arg(long, value_name = "PIPELINE")]
     pub on_violation: Option<String>,
     /// How long after its request a label can arrive [default: 7d].
     #[arg(long, value_name = "TIME")]
-    pub labels_within: Option<Span>,
+    pub labels_within: Option<TimeSpan>,
     /// The folder to which labels are sent [default: s3://cohort/labels/ENDPOINT].
     #[arg(long, value_name = "S3_URI")]
     pub labels: Option<String>,
-    /// The folder for the baseline and the reports, which are in ENDPOINT/MONITOR [default: s3://cohort/monitors].
+    /// The folder for the baseline and reports, which are written under ENDPOINT/MONITOR [default:
+    /// s3://cohort/monitors].
     #[arg(long, value_name = "S3_URI")]
     pub output: Option<String>,
-    /// Replace the monitor of this name, with a new baseline. It keeps its runs, and checks no request again.
+    /// Replace the monitor with this name and recompute its baseline. Past runs are retained, and
+    /// no request is checked twice.
     #[arg(long)]
     pub update: bool,
     /// Do not wait for the baseline.
@@ -83,62 +90,84 @@ pub struct Create {
     pub detach: bool,
 }
 
-fn alert(text: &str) -> Result<Alert, &'static str> {
+fn parse_alert(text: &str) -> Result<AlertThreshold, &'static str> {
     let numbers = text.split_once('/').and_then(|(m, n)| m.parse().ok().zip(n.parse().ok()));
     let (violations, of_last) = numbers.ok_or("expected two numbers, such as 2/3")?;
-    Ok(Alert { violations, of_last })
+    Ok(AlertThreshold { violations, of_last })
 }
 
-/// The record of a monitor. `files`: how the addresses begin for which the user names no place.
-pub fn apply(args: &Create, files: &str, on_violation: Option<Child>) -> Result<Apply> {
-    let (subject, has_labels) = (args.watch, program::needs_labels(args.watch));
-    let input = match is_object(&args.endpoint) {
-        true => Input::Batches(args.endpoint.clone()),
-        false => Input::Endpoint(args.endpoint.to_lowercase().parse()?),
+/// Builds the request that creates a monitor. `default_bucket_uri` is the prefix for locations that
+/// the user does not specify.
+pub fn build_request(
+    args: &CreateMonitorArgs,
+    default_bucket_uri: &str,
+    on_violation: Option<ChildSpec>,
+) -> Result<ApplyRequest> {
+    let subject = args.watch;
+    let uses_labels = program::needs_labels(args.watch);
+    let input = match is_object_uri(&args.endpoint) {
+        true => MonitorInput::Batches(args.endpoint.clone()),
+        false => MonitorInput::Endpoint(args.endpoint.to_lowercase().parse()?),
     };
     let name = match (&args.name, input.endpoint(), subject) {
-        (_, None, Subject::Quality | Subject::Bias | Subject::Attributions) => {
-            return Err(Error::usage("of batch transforms, only the data can be watched"));
+        (
+            _,
+            None,
+            MonitorSubject::Quality | MonitorSubject::Bias | MonitorSubject::Attributions,
+        ) => {
+            return Err(RequestError::usage("of batch transforms, only the data can be watched"));
         }
-        (Some(name), ..) | (_, Some(name), Subject::Data) => name.clone(),
+        (Some(name), ..) | (_, Some(name), MonitorSubject::Data) => name.clone(),
         (_, Some(endpoint), _) => format!("{endpoint}-{}", subject.name()).parse()?,
-        (None, None, _) => return Err(Error::usage("the monitor needs a name: add --name")),
+        (None, None, _) => return Err(RequestError::usage("the monitor needs a name: add --name")),
     };
-    if !has_labels && (args.labels.is_some() || args.labels_within.is_some()) {
-        return Err(Error::usage("only --watch quality and --watch bias read labels"));
+
+    if !uses_labels && (args.labels.is_some() || args.labels_within.is_some()) {
+        return Err(RequestError::usage("only --watch quality and --watch bias read labels"));
     }
-    let problem = PROBLEMS.iter().find(|(name, _)| Some(*name) == args.problem.as_deref());
-    let (baseline, check) =
-        program::of_monitor(subject, &name, &args.baseline, &args.columns, problem.map(|it| it.1))?;
-    let usual = || format!("{files}labels/{}", args.endpoint.to_lowercase());
-    let output = args.output.clone().unwrap_or_else(|| format!("{files}monitors"));
-    let command = check.with("min_rows", Some(args.min_rows)).command();
-    let plain = MonitorSpec::new(subject, input, command, output);
+
+    let problem = PROBLEM_TYPES.iter().find(|(name, _)| Some(*name) == args.problem.as_deref());
+    let (baseline, check) = program::build_monitor_commands(
+        subject,
+        &name,
+        &args.baseline,
+        &args.columns,
+        problem.map(|it| it.1),
+    )?;
+    let default_labels_uri =
+        || format!("{default_bucket_uri}labels/{}", args.endpoint.to_lowercase());
+    let output = args.output.clone().unwrap_or_else(|| format!("{default_bucket_uri}monitors"));
+    let command = check.with_env("min_rows", Some(args.min_rows)).into_spec();
+    let defaults = MonitorSpec::new(subject, input, command, output);
+
     let spec = MonitorSpec {
-        labels: has_labels.then(|| args.labels.clone().unwrap_or_else(usual)),
-        labels_within: args.labels_within.unwrap_or(plain.labels_within),
+        labels: uses_labels.then(|| args.labels.clone().unwrap_or_else(default_labels_uri)),
+        labels_within: args.labels_within.unwrap_or(defaults.labels_within),
         baseline: Some(baseline),
-        asks_model: subject == Subject::Attributions,
-        every: args.every.or(args.cron.is_none().then_some(Span::seconds(3_600))),
+        queries_model: subject == MonitorSubject::Attributions,
+        every: args.every.or(args.cron.is_none().then_some(TimeSpan::seconds(3_600))),
         cron: args.cron.clone(),
         time_zone: args.time_zone.clone(),
         alert: args.alarm_after.unwrap_or_default(),
         on_violation,
         renews_baseline: true,
-        ..plain
+        ..defaults
     };
-    spec.times().map_err(Error::usage)?;
-    Ok(Apply::new(Monitor::NAME, name, json!(spec)))
+
+    spec.parse_schedule().map_err(RequestError::usage)?;
+    Ok(ApplyRequest::new(Monitor::NAME, name, json!(spec)))
 }
 
-/// What a new monitor may replace: one without a baseline must not be in the way of the corrected request.
-pub async fn replaceable(client: &ClusterClient, name: &Name) -> Expected {
-    let former = client.probing().record::<Monitor>(name.as_str()).await;
-    let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
-    if has_failed { Expected::Any } else { Expected::Absent }
+/// Returns the precondition for creating a monitor. A monitor whose baseline failed may be
+/// replaced, so that it does not block the corrected request.
+pub async fn creation_precondition(client: &ClusterClient, name: &Name) -> Precondition {
+    let existing_monitor = client.for_name_check().record::<Monitor>(name.as_str()).await;
+    let has_failed = existing_monitor.is_ok_and(|it| it.status.phase == Phase::Failed);
+    if has_failed { Precondition::Any } else { Precondition::Absent }
 }
 
-/// The change of an endpoint's setting `capture` that keeps its place, or else takes the usual one.
-pub fn capture(percent: u32, files: &str) -> Value {
-    json!({ "percent": percent, "first_uri": format!("{files}capture") })
+/// Builds an update for an endpoint's `capture` setting. An existing capture location is retained;
+/// otherwise the default is used.
+pub fn capture_setting(percent: u32, default_bucket_uri: &str) -> Value {
+    json!({ "percent": percent, "first_uri": format!("{default_bucket_uri}capture") })
 }

@@ -1,30 +1,31 @@
-//! The values of options that several requests have.
+//! Option parsing shared by several requests.
 
 use api::{JobSpec, Name};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 
-use crate::error::{Error, Result};
+use crate::error::{RequestError, Result};
 
-/// Reads an enum by these names.
-pub fn one_of<T>(names: &'static [&'static str]) -> impl TypedValueParser<Value = T>
+/// Returns a clap parser for an enum with these variant names.
+pub fn enum_parser<T>(names: &'static [&'static str]) -> impl TypedValueParser<Value = T>
 where
     T: DeserializeOwned + Clone + Send + Sync + 'static,
 {
     PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.into()))
 }
 
-/// An absolute address. One that begins with a placeholder stays as it is.
-pub fn address(name: &str, text: &str) -> Result<String> {
+/// Converts a path or URI to an absolute URI. A value that starts with a placeholder is returned
+/// unchanged.
+pub fn absolute_uri(name: &str, text: &str) -> Result<String> {
     if text.starts_with(['{', '$']) {
         return Ok(text.to_owned());
     }
-    Ok(JobSpec::of_channel(name, text)?.channel_uris().into_values().collect())
+    Ok(JobSpec::from_channel(name, text)?.channel_uris().into_values().collect())
 }
 
-/// A new name: the beginning of `stem`, then `infix` and a random number.
-pub fn numbered(stem: &str, infix: &str) -> Result<Name> {
-    let number = api::random::random_hex::<3>();
-    let number = number.map_err(|error| Error::internal("cannot choose a name", error))?;
-    Ok(format!("{}{infix}{number}", format!("{stem:.40}").trim_end_matches('-')).parse()?)
+/// Generates a name from the start of `stem`, `infix` and a random hex suffix.
+pub fn name_with_random_suffix(stem: &str, infix: &str) -> Result<Name> {
+    let suffix = api::random::random_hex::<3>();
+    let suffix = suffix.map_err(|error| RequestError::internal("cannot choose a name", error))?;
+    Ok(format!("{}{infix}{suffix}", format!("{stem:.40}").trim_end_matches('-')).parse()?)
 }

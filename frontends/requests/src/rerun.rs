@@ -1,4 +1,4 @@
-//! Repeats a job or a command from its record.
+//! Reruns a job or command from its record.
 
 mod changes;
 mod source;
@@ -8,9 +8,9 @@ use std::path::Path;
 
 use algorithms::BASE_CHANNEL;
 use api::config::StoreSection;
-use api::provenance::{Origin, Repeated};
+use api::provenance::{Origin, OriginalRun};
 use api::records::JobStatus;
-use api::schema::Value;
+use api::schema::HyperparameterValue;
 use api::spec::command::CommandSpec;
 use api::tracking::Dataset;
 use api::{ExitClass, JobSpec, Name};
@@ -20,130 +20,152 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
 use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
 
-pub use self::source::{Restored, restore as restore_source, where_files_go};
-use crate::error::{Error, Result};
-use crate::options::numbered;
+pub use self::source::{RestoreReport, linked_output_warning, restore as restore_source};
+use crate::error::{RequestError, Result};
+use crate::options::name_with_random_suffix;
 
-/// Between the name of the original and a random number.
-const INFIX: &str = "-rerun-";
+/// Separates the original's name from the random suffix.
+const RERUN_INFIX: &str = "-rerun-";
 
-/// Another name, so that the original keeps its name and that of its model.
+/// Generates a name for a rerun, so that it does not take over the original's name or model name.
 pub fn new_name(original: &Run) -> Result<Name> {
     let name = original.workload.as_ref().map_or("run", |it| it.0.name().as_str());
-    numbered(name.split(INFIX).next().unwrap_or(name), INFIX)
+    name_with_random_suffix(name.split(RERUN_INFIX).next().unwrap_or(name), RERUN_INFIX)
 }
 
-/// The rerun that a user asks for.
+/// A user's request to rerun a job or command.
 #[derive(Debug)]
-pub struct Wish<'a> {
-    /// What is repeated.
+pub struct RerunRequest<'a> {
+    /// The run to repeat.
     pub original: &'a Run,
     /// The name of the new run.
     pub name: Name,
-    /// The title of its experiment.
+    /// The title of the new run's experiment.
     pub experiment: String,
-    /// As the values of `--set`.
+    /// The `--set` values to apply.
     pub overrides: &'a [String],
 }
 
-/// A job with its changes, as if a file contained it.
+/// A job with the overrides applied, as if parsed from a job file.
 #[derive(Debug)]
-pub struct ChangedJob {
-    /// It must be resolved before [`Self::finish`], and settled after it.
+pub struct RerunJob {
+    /// The new spec. Resolve its defaults before [`Self::finish`], and plan and validate it
+    /// afterwards.
     pub job: JobSpec,
-    /// Whether the model from which it starts must be found.
-    pub has_other_model: bool,
-    former: JobSpec,
-    requested: Option<Box<api::spec::Requested>>,
+    /// Whether the base model changed and must be looked up.
+    pub base_model_changed: bool,
+    original_job: JobSpec,
+    sagemaker_request: Option<Box<api::spec::SageMakerRequest>>,
     origin: Origin,
 }
 
-impl ChangedJob {
-    /// Adds what no file has.
+impl RerunJob {
+    /// Adds the fields that a job file cannot contain: the origin and the SageMaker request.
     pub fn finish(self) -> JobSpec {
-        let Self { job, former, requested, origin, .. } = self;
-        let requested = requested.map(|it| Box::new(sagemaker::repeated(*it, &former, &job)));
-        JobSpec { requested, origin, ..job }
+        let Self { job, original_job, sagemaker_request, origin, .. } = self;
+        let sagemaker_request = sagemaker_request
+            .map(|it| Box::new(sagemaker::update_request_for_rerun(*it, &original_job, &job)));
+        JobSpec { requested: sagemaker_request, origin, ..job }
     }
 }
 
-impl Wish<'_> {
-    /// The rerun of a job. `job` and `status` are those of the original.
-    pub async fn of_job(
+impl RerunRequest<'_> {
+    /// Builds the rerun of a job. `job` and `status` belong to the original.
+    pub async fn build_job(
         self,
         client: &ClusterClient,
         job: &JobSpec,
         status: &JobStatus,
-    ) -> Result<ChangedJob> {
-        let mut former =
+    ) -> Result<RerunJob> {
+        let mut original_job =
             JobSpec { name: self.name, experiment: Some(self.experiment), ..job.clone() };
-        (former.origin, former.marks) = Default::default();
-        let requested = former.requested.take();
-        unschedule(&mut former.tags);
-        // A job of a release without these has read its data in this way, which is no longer the default.
-        if former.algorithm == "transformer" {
+        (original_job.origin, original_job.marks) = Default::default();
+        let sagemaker_request = original_job.requested.take();
+        remove_scheduler_tags(&mut original_job.tags);
+
+        // Jobs from releases that predate these hyperparameters behaved like these values, which
+        // are no longer the defaults.
+        if original_job.algorithm == "transformer" {
             for (name, value) in [("text_layout", "joined"), ("loss_on", "windows")] {
-                former.hyperparameters.entry(name.into()).or_insert(Value::Text(value.into()));
+                original_job
+                    .hyperparameters
+                    .entry(name.into())
+                    .or_insert(HyperparameterValue::Text(value.into()));
             }
         }
-        changes::refuse_bare(&former, self.overrides)?;
-        let text = toml::to_string(&former);
-        let text = text.map_err(|error| Error::internal("cannot change the job", error))?;
+
+        changes::reject_unprefixed_keys(&original_job, self.overrides)?;
+        let text = toml::to_string(&original_job);
+        let text = text.map_err(|error| RequestError::internal("cannot change the job", error))?;
         let title = format!("job {}", self.original.id);
         let job = JobSpec::parse(&text, &title, Path::new("."), self.overrides)?;
-        // A relative path to the same model would now start in another folder.
-        let has_other_model = job.model != former.model;
+
+        // Do not look up an unchanged model again: a relative path would now resolve against a
+        // different folder.
+        let base_model_changed = job.model != original_job.model;
         let mut channels = job.channel_uris();
-        match has_other_model {
+        match base_model_changed {
             true => drop(channels.remove(BASE_CHANNEL)),
-            false => check_base(client, &former).await?,
+            false => check_base_model_exists(client, &original_job).await?,
         }
-        let origin = origin(self.original, status, &channels);
-        Ok(ChangedJob { job, has_other_model, former, requested, origin })
+
+        let origin = build_origin(self.original, status, &channels);
+        Ok(RerunJob { job, base_model_changed, original_job, sagemaker_request, origin })
     }
 
-    /// The rerun of a command. It reads the command's folder on this machine, if it has one. `is_here`: whether the workers
-    /// run on this machine.
-    pub async fn of_command(
+    /// Builds the rerun of a command, reading the command's folder on this machine if it has one.
+    pub async fn build_command(
         self,
         client: &ClusterClient,
         command: &CommandSpec,
         status: &JobStatus,
-        section: &StoreSection,
-        is_here: bool,
-    ) -> Result<(CommandSpec, Restored)> {
-        let (mut command, doubts) =
-            changes::of_command(command.clone(), self.name, self.overrides)?;
-        let (mut origin, id) =
-            (origin(self.original, status, &command.channels), &self.original.id);
-        let mut restored =
-            source::restore(client, &mut command, id, status, &mut origin.git, is_here, section)
-                .await?;
-        restored.warnings.splice(..0, doubts);
-        unschedule(&mut command.tags);
-        Ok((CommandSpec { experiment: Some(self.experiment), origin, ..command }, restored))
+        store_config: &StoreSection,
+        workers_are_local: bool,
+    ) -> Result<(CommandSpec, RestoreReport)> {
+        let (mut command, ambiguity_warnings) =
+            changes::apply_to_command(command.clone(), self.name, self.overrides)?;
+        let mut origin = build_origin(self.original, status, &command.channels);
+        let id = &self.original.id;
+
+        let mut report = source::restore(
+            client,
+            &mut command,
+            id,
+            status,
+            &mut origin.git,
+            workers_are_local,
+            store_config,
+        )
+        .await?;
+        report.warnings.splice(..0, ambiguity_warnings);
+
+        remove_scheduler_tags(&mut command.tags);
+        Ok((CommandSpec { experiment: Some(self.experiment), origin, ..command }, report))
     }
 }
 
-/// An error if the model from which the job has started is gone.
-async fn check_base(client: &ClusterClient, job: &JobSpec) -> Result<()> {
+/// Fails if the job's base model no longer exists.
+async fn check_base_model_exists(client: &ClusterClient, job: &JobSpec) -> Result<()> {
     let Some((model, channel)) = job.model.as_ref().zip(job.channels.get(BASE_CHANNEL)) else {
         return Ok(());
     };
-    let is_gone = match channel.uri.strip_prefix("file://") {
+
+    let is_missing = match channel.uri.strip_prefix("file://") {
         Some(folder) => !Path::new(folder).join(store::keys::MODEL_DESCRIPTOR).exists(),
         None => matches!(client.record::<Model>(&model.from).await, Err(ClientError::NotFound(_))),
     };
-    if !is_gone {
+    if !is_missing {
         return Ok(());
     }
-    let text = format!("the job has started from the model `{}`, whose files are gone", model.from);
-    Err(Error::new(ExitClass::NotFound, text)
+
+    let message =
+        format!("the job has started from the model `{}`, whose files are gone", model.from);
+    Err(RequestError::new(ExitClass::NotFound, message)
         .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
 }
 
-/// No schedule or trigger has started a rerun.
-fn unschedule(tags: &mut BTreeMap<String, String>) {
+/// Removes schedule and trigger tags, because neither started the rerun.
+fn remove_scheduler_tags(tags: &mut BTreeMap<String, String>) {
     if tags.remove(TIME_TAG).is_some() {
         tags.remove(SCHEDULE_TAG);
     }
@@ -152,17 +174,18 @@ fn unschedule(tags: &mut BTreeMap<String, String>) {
     }
 }
 
-/// `channels`: those of the new run.
-fn origin(original: &Run, status: &JobStatus, channels: &BTreeMap<String, String>) -> Origin {
+/// Records what the rerun repeats. `channels` are the new run's channels.
+fn build_origin(original: &Run, status: &JobStatus, channels: &BTreeMap<String, String>) -> Origin {
     let is_read_again = |data: &&Dataset| {
-        data.digest_of().is_some() && channels.get(&data.name) == Some(&data.address())
+        data.digest_coverage().is_some() && channels.get(&data.name) == Some(&data.uri())
     };
     let data = original.tracking.datasets.iter().filter(is_read_again);
-    let repeated = Repeated {
+
+    let original_run = OriginalRun {
         run: original.id.clone(),
         data: data.map(|data| (data.name.clone(), data.digest.clone())).collect(),
         packages: original.packages_digest().map(str::to_owned),
         image: status.provenance.image.clone(),
     };
-    Origin { git: original.git().cloned().map(Box::new), repeats: Some(Box::new(repeated)) }
+    Origin { git: original.git().cloned().map(Box::new), repeats: Some(Box::new(original_run)) }
 }

@@ -1,59 +1,76 @@
-//! Searches whose trials are jobs of an algorithm with a schema.
+//! Builds hyperparameter searches for algorithms that have a schema.
 
-use api::document::unknown;
-use api::schema::{AlgorithmSchema, Direction, Engine};
-use api::space::Space;
-use api::{JobSpec, Spec};
+use api::document::unknown_name_message;
+use api::schema::{AlgorithmSchema, Engine, MetricDirection};
+use api::space::SearchSpace;
+use api::{JobSpec, WorkloadSpec};
 use coordinator_core::kinds::tuning::{
-    self, Definition, Strategy, TRIALS_MAX, Template, TuningSpec,
+    self, MAX_TRIALS, SearchStrategy, TrialDefinition, TrialTemplate, TuningSpec,
 };
 use python::SEED_VARIABLE;
 
-use crate::error::{Error, Result};
+use crate::error::{RequestError, Result};
 use crate::library;
 
-const TRIALS_DEFAULT: u32 = 20;
-/// The objective if the user names none.
-pub const JOB_OBJECTIVE: &str = "validation:loss";
+const DEFAULT_TRIALS: u32 = 20;
+/// The objective used if the user specifies none.
+pub const DEFAULT_OBJECTIVE: &str = "validation:loss";
 
-/// Checks the objective and the ranges of the definition at `at` against a job, and sets its template. `workload`: what the
-/// cluster runs for this job.
-pub fn define(spec: &mut TuningSpec, at: usize, job: &JobSpec, workload: Spec) -> Result<()> {
-    let (definition, schema) = (&spec.definitions[at], library::schema(job)?);
-    check_objective(spec, definition, job, &schema).map_err(Error::usage)?;
-    check_ranges(&definition.space, job, &schema).map_err(Error::usage)?;
-    let template = template(workload, &job.algorithm, &definition.space, &definition.objective)?;
-    spec.definitions[at].template = Template::Workload(Box::new(template));
+/// Validates the objective and ranges of definition `index` against `job`, and sets the
+/// definition's trial template. `workload` is the spec that the cluster runs for `job`.
+pub fn set_trial_template(
+    spec: &mut TuningSpec,
+    index: usize,
+    job: &JobSpec,
+    workload: WorkloadSpec,
+) -> Result<()> {
+    let definition = &spec.definitions[index];
+    let schema = library::schema_for_job(job)?;
+    check_objective(spec, definition, job, &schema).map_err(RequestError::usage)?;
+    check_ranges(&definition.space, job, &schema).map_err(RequestError::usage)?;
+
+    let template =
+        insert_placeholders(workload, &job.algorithm, &definition.space, &definition.objective)?;
+    spec.definitions[index].template = TrialTemplate::Workload(Box::new(template));
     Ok(())
 }
 
-/// The number of trials if the user names none.
+/// Returns the number of trials to run if the user specifies none.
 pub fn default_trials(spec: &TuningSpec) -> Result<u32> {
-    let counts = spec.definitions.iter().filter_map(|it| it.space.count().ok());
+    let counts = spec.definitions.iter().filter_map(|it| it.space.point_count().ok());
     match counts.fold(0, u64::saturating_add) {
-        _ if spec.strategy != Strategy::Grid => Ok(TRIALS_DEFAULT),
-        points if points <= TRIALS_MAX.into() => Ok(points.max(1) as u32),
-        points => Err(Error::usage(format!(
-            "the grid has {points} combinations, expected at most {TRIALS_MAX}: list fewer values, or set --trials"
+        _ if spec.strategy != SearchStrategy::Grid => Ok(DEFAULT_TRIALS),
+        points if points <= MAX_TRIALS.into() => Ok(points.max(1) as u32),
+        points => Err(RequestError::usage(format!(
+            "the grid has {points} combinations, expected at most {MAX_TRIALS}: list fewer values, or set --trials"
         ))),
     }
 }
 
-/// Gives the command of a library a place for each parameter.
-fn template(mut spec: Spec, algorithm: &str, space: &Space, objective: &str) -> Result<Spec> {
-    let Spec::Command(command) = &mut spec else { return Ok(spec) };
-    let all = command.hyperparameters.get_or_insert_default();
-    // As in SageMaker's searches, so that the trials measure it.
+/// Adds a `{name}` placeholder for each searched parameter, if the algorithm runs as a command.
+fn insert_placeholders(
+    mut spec: WorkloadSpec,
+    algorithm: &str,
+    space: &SearchSpace,
+    objective: &str,
+) -> Result<WorkloadSpec> {
+    let WorkloadSpec::Command(command) = &mut spec else { return Ok(spec) };
+    let hyperparameters = command.hyperparameters.get_or_insert_default();
+
+    // As in SageMaker, pass the objective so that the trials compute that metric.
     if objective.starts_with("validation:") {
-        all.insert("_tuning_objective_metric".into(), objective.into());
+        hyperparameters.insert("_tuning_objective_metric".into(), objective.into());
     }
+
     for name in space.ranges().keys() {
-        let place = format!("{{{name}}}");
+        let placeholder = format!("{{{name}}}");
         match name.strip_prefix("hyperparameters.").unwrap_or(name) {
-            _ if name == "seed" => command.environment.insert(SEED_VARIABLE.into(), place),
-            own if !own.contains('.') => all.insert(own.into(), place),
+            _ if name == "seed" => command.environment.insert(SEED_VARIABLE.into(), placeholder),
+            bare_name if !bare_name.contains('.') => {
+                hyperparameters.insert(bare_name.into(), placeholder)
+            }
             _ => {
-                return Err(Error::usage(format!(
+                return Err(RequestError::usage(format!(
                     "parameter `{name}`: a search with `{algorithm}` can change only hyperparameters and `seed`"
                 )));
             }
@@ -64,25 +81,31 @@ fn template(mut spec: Spec, algorithm: &str, space: &Space, objective: &str) -> 
 
 fn check_objective(
     spec: &TuningSpec,
-    Definition { objective, .. }: &Definition,
+    TrialDefinition { objective, .. }: &TrialDefinition,
     job: &JobSpec,
     schema: &AlgorithmSchema,
 ) -> Result<(), String> {
     let Some(metric) = schema.metrics.iter().find(|metric| metric.name == *objective) else {
         let names = Vec::from_iter(schema.metrics.iter().map(|metric| metric.name.as_str()));
-        return Err(unknown(&format!("metric of `{}`:", schema.name), objective, &names));
+        return Err(unknown_name_message(
+            &format!("metric of `{}`:", schema.name),
+            objective,
+            &names,
+        ));
     };
+
     let is_validation = objective.starts_with("validation:");
     let is_network = schema.engine == Engine::Network;
-    let stops_early = spec.early_stopping || spec.strategy == Strategy::Hyperband;
+    let stops_early = spec.early_stopping || spec.strategy == SearchStrategy::Hyperband;
+
     Err(match metric.direction {
-        Direction::Maximize if spec.direction != metric.direction => {
+        MetricDirection::Maximize if spec.direction != metric.direction => {
             format!("larger values of `{objective}` are better: use maximize, not minimize")
         }
-        Direction::Minimize if spec.direction != metric.direction => {
+        MetricDirection::Minimize if spec.direction != metric.direction => {
             format!("smaller values of `{objective}` are better: use minimize, not maximize")
         }
-        _ if is_validation && !job.is_validated() => format!(
+        _ if is_validation && !job.has_validation_data() => format!(
             "the objective is `{objective}`, but the job has no validation data: set channels.validation or \
              hyperparameters.validation_fraction"
         ),
@@ -95,11 +118,16 @@ fn check_objective(
     })
 }
 
-fn check_ranges(space: &Space, job: &JobSpec, schema: &AlgorithmSchema) -> Result<(), String> {
+fn check_ranges(
+    space: &SearchSpace,
+    job: &JobSpec,
+    schema: &AlgorithmSchema,
+) -> Result<(), String> {
     for (name, range) in space.ranges() {
-        for value in tuning::examples(range) {
-            // What is wrong whatever the algorithm is, is reported later.
-            if let Ok(mut trial) = tuning::job_with(job, &[(name.clone(), value)].into()) {
+        for value in tuning::sample_values(range) {
+            // Errors that do not depend on the algorithm are reported later.
+            if let Ok(mut trial) = tuning::job_with_parameters(job, &[(name.clone(), value)].into())
+            {
                 trial.resolve(schema).map_err(|error| format!("parameter `{name}`: {error}"))?;
             }
         }

@@ -7,37 +7,38 @@ mod definition;
 mod file;
 
 use api::Name;
-use coordinator_core::kinds::pipeline::{Branch, Type};
-use python::automl::{SECONDS_DEFAULT, Training};
+use coordinator_core::kinds::pipeline::{Branch, ParameterType};
+use python::automl::{AutoMlRequest, DEFAULT_TIME_LIMIT_SECONDS};
 use serde_json::{Value, json};
 
 /// The percentage of requests that the endpoint captures for its monitor.
 const CAPTURE_PERCENT: u32 = 100;
 
-/// The builder of a training pipeline.
+/// Builds a training pipeline.
 #[derive(Debug)]
 pub struct TrainingPipeline<'a> {
     /// The name of the pipeline, its model group and its endpoint.
     pub name: &'a Name,
-    /// The data and the options of the training.
-    pub training: &'a Training,
+    /// The training data and options.
+    pub training: &'a AutoMlRequest,
     /// Whether a model that passes the quality check is deployed.
     pub deploys: bool,
 }
 
 impl TrainingPipeline<'_> {
-    /// A database cannot be a baseline, and the requests of a forecast always move on in time.
-    pub fn monitors(&self) -> bool {
-        self.deploys && self.training.data.is_some() && self.training.horizon.is_none()
+    /// Returns whether the pipeline creates a drift monitor. A database cannot be a baseline, and
+    /// forecast requests always drift, because time advances.
+    pub fn has_monitor(&self) -> bool {
+        self.deploys && self.training.data_uri.is_some() && self.training.horizon.is_none()
     }
 
     fn steps(&self) -> impl Iterator<Item = TrainingStep> {
         TrainingStep::ALL.into_iter().filter(|step| match step {
             TrainingStep::Train | TrainingStep::Register => true,
-            TrainingStep::CheckQuality | TrainingStep::Refuse | TrainingStep::Deploy => {
+            TrainingStep::CheckQuality | TrainingStep::Reject | TrainingStep::Deploy => {
                 self.deploys
             }
-            TrainingStep::Monitor => self.monitors(),
+            TrainingStep::Monitor => self.has_monitor(),
         })
     }
 
@@ -48,14 +49,14 @@ impl TrainingPipeline<'_> {
             parameters.push(NumericParameter { name, value_type, default })
         };
 
-        if let Some(seconds) = limit(self.training) {
-            add("seconds", Type::Integer, json!(seconds));
+        if let Some(seconds) = time_limit_seconds(self.training) {
+            add("seconds", ParameterType::Integer, json!(seconds));
         }
-        if let Some(trials) = self.training.trials {
-            add("trials", Type::Integer, json!(trials));
+        if let Some(trials) = self.training.max_trials {
+            add("trials", ParameterType::Integer, json!(trials));
         }
         if self.deploys {
-            add("min_gain", Type::Float, json!(self.training.min_gain()));
+            add("min_gain", ParameterType::Float, json!(self.training.min_gain()));
         }
 
         parameters
@@ -64,7 +65,7 @@ impl TrainingPipeline<'_> {
 
 struct NumericParameter {
     name: &'static str,
-    value_type: Type,
+    value_type: ParameterType,
     default: Value,
 }
 
@@ -73,7 +74,7 @@ enum TrainingStep {
     Train,
     Register,
     CheckQuality,
-    Refuse,
+    Reject,
     Deploy,
     Monitor,
 }
@@ -83,7 +84,7 @@ impl TrainingStep {
         Self::Train,
         Self::Register,
         Self::CheckQuality,
-        Self::Refuse,
+        Self::Reject,
         Self::Deploy,
         Self::Monitor,
     ];
@@ -93,13 +94,13 @@ impl TrainingStep {
             Self::Train => "train",
             Self::Register => "register",
             Self::CheckQuality => "good",
-            Self::Refuse => "refuse",
+            Self::Reject => "refuse",
             Self::Deploy => "deploy",
             Self::Monitor => "monitor",
         }
     }
 
-    /// The step that must end first, although this step uses none of its results.
+    /// Returns the step that must finish first, even though this step uses none of its results.
     fn predecessor(self) -> Option<Self> {
         match self {
             Self::CheckQuality => Some(Self::Register),
@@ -108,11 +109,11 @@ impl TrainingStep {
         }
     }
 
-    /// The outcome of the quality check that this step requires.
+    /// Returns the quality check outcome that this step requires.
     fn branch(self) -> Option<Branch> {
         let outcome = match self {
             Self::Deploy => true,
-            Self::Refuse => false,
+            Self::Reject => false,
             _ => return None,
         };
 
@@ -120,12 +121,14 @@ impl TrainingStep {
     }
 }
 
-/// Whether a generated pipeline can have a step with this name.
+/// Returns whether a generated pipeline can have a step with this name.
 pub fn is_generated_step(name: &str) -> bool {
     TrainingStep::ALL.iter().any(|step| step.name() == name)
 }
 
-/// The limit of a training in seconds, if it has one.
-pub fn limit(training: &Training) -> Option<u64> {
-    training.seconds.or(training.trials.is_none().then_some(SECONDS_DEFAULT))
+/// Returns the training time limit, if there is one.
+pub fn time_limit_seconds(training: &AutoMlRequest) -> Option<u64> {
+    training
+        .time_limit_seconds
+        .or(training.max_trials.is_none().then_some(DEFAULT_TIME_LIMIT_SECONDS))
 }

@@ -1,4 +1,5 @@
-//! AutoML jobs. Each one is a training job of the algorithm `automl`, whose request also keeps the one of AutoML.
+//! SageMaker's AutoML jobs. Each runs as a training job of the `automl` algorithm, with the AutoML
+//! request embedded in the training request.
 
 pub(crate) mod candidates;
 pub(crate) mod containers;
@@ -8,23 +9,25 @@ pub(crate) mod request;
 
 use api::protocol::query::{Condition, Operator};
 use api::records::{Phase, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN;
 use futures::future::try_join_all;
 use serde_json::{Map, Value, json};
 
-use self::candidates::Results;
-use self::request::{Asked, NAME};
-use crate::context::{Api, Call, Caller};
+use self::candidates::AutoMlResults;
+use self::request::{AutoMlRequest, NAME_FIELD};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::experiments::trials::Assignment;
+use crate::experiments::trials::ExperimentAssignment;
 use crate::jobs;
-use crate::model::{self, Form};
-use crate::resources::{self, IN_USE, NOT_FOUND, Tagged};
-use crate::values::{self, Listing, items, name_of, present, seconds, text};
+use crate::model::{self, ShapeLayout};
+use crate::resources::{self, IN_USE, NOT_FOUND, TagLookup};
+use crate::values::{
+    self, ListOperation, array_items, get_str, non_null_fields, to_epoch_seconds, to_record_name,
+};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 7] = [
     "CreateAutoMLJob",
     "CreateAutoMLJobV2",
@@ -34,11 +37,11 @@ pub(crate) const OPERATIONS: [&str; 7] = [
     "ListCandidatesForAutoMLJob",
     "StopAutoMLJob",
 ];
-const ARN: &str = "automl-job";
-const TRAINING_NAME: &str = "TrainingJobName";
-/// The member with what has gone wrong in a job that has not failed, and its length.
-const PARTIAL: &str = "PartialFailureReasons";
-const PARTIAL_MAX: usize = 5;
+const ARN_TYPE: &str = "automl-job";
+const TRAINING_NAME_FIELD: &str = "TrainingJobName";
+/// The response field that lists problems in a job that did not fail.
+const PARTIAL_FAILURES_FIELD: &str = "PartialFailureReasons";
+const MAX_PARTIAL_FAILURES: usize = 5;
 /// A job is in progress until its model is deployed.
 const STATUSES: &[(&str, &[Phase])] = &[
     ("Completed", &[Phase::Succeeded]),
@@ -48,25 +51,28 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("Stopping", &[Phase::Stopping]),
 ];
 
-type Job = Workload<Spec>;
+type Job = Workload<WorkloadSpec>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, NAME);
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, NAME_FIELD);
     match operation {
         "CreateAutoMLJob" | "CreateAutoMLJobV2" => create(call).await,
         "ListAutoMLJobs" => list(call).await,
         "ListCandidatesForAutoMLJob" => {
             let job = find(api, name).await?;
-            let results = Results::read(api, &job).await?;
-            candidates::page(request, results.map(|it| it.candidates(caller)).unwrap_or_default())
+            let results = AutoMlResults::read(api, &job).await?;
+            candidates::list_page(
+                request,
+                results.map(|it| it.candidates(caller)).unwrap_or_default(),
+            )
         }
         "StopAutoMLJob" => {
             let job = find(api, name).await?;
-            match deployment::run(api, &job).await? {
-                _ if !jobs::phase(&job).is_terminal() => jobs::stop(api, &job).await?,
+            match deployment::find_run(api, &job).await? {
+                _ if !jobs::reported_phase(&job).is_terminal() => jobs::stop(api, &job).await?,
                 Some(run) if !run.status.phase.is_terminal() => {
-                    resources::stop(api, KIND_PIPELINE_RUN, &run.id).await?;
+                    resources::stop_record(api, KIND_PIPELINE_RUN, &run.id).await?;
                 }
                 _ => {}
             }
@@ -74,132 +80,153 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         }
         _ => {
             find(api, name).await?;
-            let job = jobs::wait_for_end(api, caller, TRAINING_NAME, name).await?;
-            let mut reply = description(api, caller, &job).await?;
-            // Both versions describe every job, because the SDK mixes them.
-            if let Form::Structure(members) = model::form(model::output(operation)) {
-                reply.retain(|name, _| members.iter().any(|(known, _)| known == name));
+            let job = jobs::wait_for_completion(api, caller, TRAINING_NAME_FIELD, name).await?;
+            let mut response = describe(api, caller, &job).await?;
+            // Either API version can describe any job, because the SDK mixes them.
+            if let ShapeLayout::Structure(members) =
+                model::shape_layout(model::output_shape(operation))
+            {
+                response
+                    .retain(|name, _| members.iter().any(|(member_name, _)| member_name == name));
             }
-            Ok(reply.into())
+            Ok(response.into())
         }
     }
 }
 
-pub(crate) async fn tagged(api: &Api, _: &Caller, arn: &str, name: &str) -> Tagged {
-    if arn != ARN {
+pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: &str) -> TagLookup {
+    if arn != ARN_TYPE {
         return Ok(None);
     }
     find(api, name).await.map(|job| Some((KIND_COMMAND, format!("@{}", job.id), job.tags)))
 }
 
-async fn find(api: &Api, name: &str) -> Result<Job> {
-    let missing = || ApiError::new(NOT_FOUND, format!("Cannot find the AutoML job {name}."));
-    let found = jobs::requested(api, &name_of(name)?).await?;
-    found.filter(|job| request::of(job).is_object()).ok_or_else(missing)
+async fn find(api: &ApiContext, name: &str) -> Result<Job> {
+    let not_found = || ApiError::new(NOT_FOUND, format!("Cannot find the AutoML job {name}."));
+    let record = jobs::find_api_job(api, &to_record_name(name)?).await?;
+    record.filter(|job| request::from_job(job).is_object()).ok_or_else(not_found)
 }
 
-async fn create(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, request, .. } = call;
-    let name = text(request, NAME);
-    let spec = request::workload(api, caller, request).await?;
-    if jobs::requested(&api.probing(), spec.name()).await?.is_some() {
-        let text = format!("A job with the name {name} exists already: choose another name.");
-        return Err(ApiError::new(IN_USE, text));
+async fn create(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, request, .. } = call;
+    let name = get_str(request, NAME_FIELD);
+    let spec = request::build_workload(api, caller, request).await?;
+    if jobs::find_api_job(&api.probing(), spec.name()).await?.is_some() {
+        let message = format!("A job with the name {name} exists already: choose another name.");
+        return Err(ApiError::new(IN_USE, message));
     }
-    match Asked::of(request).endpoint() {
+
+    match AutoMlRequest::new(request).endpoint_name() {
         Some(endpoint) => deployment::start(call, &endpoint).await?,
         None => jobs::submit(api, spec, "AutoML").await?,
     }
-    // Programs delete this experiment when they clean up.
+
+    // Create the experiment that AWS would, because user scripts delete it during cleanup.
     let names = json!({
         "ExperimentName": format!("{name}-aws-auto-ml-job"),
         "TrialName": format!("{name}-aws-trial"),
     });
     let job = find(api, name).await?;
-    Assignment::of(api, &names).await?.complete(api, job.id.as_str()).await?;
-    Ok(json!({ "AutoMLJobArn": caller.arn(ARN, name) }))
+    ExperimentAssignment::from_config(api, &names)
+        .await?
+        .add_job_to_trial(api, job.id.as_str())
+        .await?;
+    Ok(json!({ "AutoMLJobArn": caller.arn(ARN_TYPE, name) }))
 }
 
-async fn list(Call { api, caller, request, .. }: Call<'_>) -> Result<Value> {
+async fn list(OperationCall { api, caller, request, .. }: OperationCall<'_>) -> Result<Value> {
     let filter = [("algorithm", "automl"), ("request", "training")];
-    let listing = Listing {
+    let listing = ListOperation {
         filter: filter.map(|(field, value)| Condition::new(field, Operator::Equal, value)).into(),
         statuses: STATUSES,
-        ..Listing::plain("AutoMLJob", &[KIND_COMMAND], "AutoMLJobSummaries")
+        ..ListOperation::unfiltered("AutoMLJob", &[KIND_COMMAND], "AutoMLJobSummaries")
     };
+
     let summaries = |mut page: Vec<Job>| async move {
-        page.retain(|job| request::of(job).is_object());
-        try_join_all(Vec::from_iter(page.iter().map(|job| summary(api, caller, job)))).await
+        page.retain(|job| request::from_job(job).is_object());
+        try_join_all(Vec::from_iter(page.iter().map(|job| summarize(api, caller, job)))).await
     };
     values::list_pages(api, request, &listing, summaries).await
 }
 
 fn secondary_status(job: &Job) -> &'static str {
-    match jobs::phase(job) {
+    match jobs::reported_phase(job) {
         Phase::Queued | Phase::Starting => "Starting",
-        // The first trial brings the first metric.
+        // No metrics exist until the first trial reports.
         Phase::Running if job.status.metrics.is_empty() => "AnalyzingData",
         Phase::Running => "ModelTuning",
-        Phase::Succeeded if Asked::of(request::of(job)).is_draft => "CandidateDefinitionsGenerated",
-        phase => jobs::status_of(phase),
+        Phase::Succeeded if AutoMlRequest::new(request::from_job(job)).is_definitions_only => {
+            "CandidateDefinitionsGenerated"
+        }
+        phase => jobs::status_for_phase(phase),
     }
 }
 
-fn partial_failure(why: &str) -> Value {
-    json!({ "PartialFailureMessage": jobs::failure(why) })
+fn partial_failure(reason: &str) -> Value {
+    json!({ "PartialFailureMessage": jobs::truncate_failure_reason(reason) })
 }
 
-/// What lists and descriptions have.
-async fn summary(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String, Value>> {
-    let (name, trained) = (text(request::of(job), NAME), jobs::summary(caller, job, "Training"));
-    let (mut status, mut secondary) = (jobs::status(job), secondary_status(job));
-    let (mut end, mut changed) =
-        (trained.get("TrainingEndTime").cloned(), trained.get("LastModifiedTime").cloned());
-    let mut partial = None;
-    let run = deployment::run(api, job).await?;
-    if let Some(run) = run.filter(|_| jobs::phase(job) == Phase::Succeeded) {
-        end = run.status.ended_ms.map(seconds);
-        changed = end.clone().or(changed);
+/// Returns the fields shared by list and describe responses.
+async fn summarize(api: &ApiContext, caller: &ApiCaller, job: &Job) -> Result<Map<String, Value>> {
+    let name = get_str(request::from_job(job), NAME_FIELD);
+    let training_summary = jobs::summarize_job(caller, job, "Training");
+    let mut status = jobs::job_status(job);
+    let mut secondary_state = secondary_status(job);
+    let mut end_time = training_summary.get("TrainingEndTime").cloned();
+    let mut modified_time = training_summary.get("LastModifiedTime").cloned();
+    let mut partial_failures = None;
+
+    let run = deployment::find_run(api, job).await?;
+    if let Some(run) = run.filter(|_| jobs::reported_phase(job) == Phase::Succeeded) {
+        end_time = run.status.ended_ms.map(to_epoch_seconds);
+        modified_time = end_time.clone().or(modified_time);
         match run.status.phase {
             Phase::Succeeded => {}
             Phase::Failed | Phase::Stopped => {
-                let why = format!("the pipeline `{}`: {}", run.spec.pipeline, run.status.reason);
-                partial = Some([partial_failure(&why)]);
-                secondary = "ModelDeploymentError";
+                let reason = format!("the pipeline `{}`: {}", run.spec.pipeline, run.status.reason);
+                partial_failures = Some([partial_failure(&reason)]);
+                secondary_state = "ModelDeploymentError";
             }
-            _ => (status, secondary) = ("InProgress", "DeployingModel"),
+            _ => (status, secondary_state) = ("InProgress", "DeployingModel"),
         }
     }
-    Ok(present(json!({
-        NAME: name,
-        "AutoMLJobArn": caller.arn(ARN, name),
+
+    Ok(non_null_fields(json!({
+        NAME_FIELD: name,
+        "AutoMLJobArn": caller.arn(ARN_TYPE, name),
         "AutoMLJobStatus": status,
-        "AutoMLJobSecondaryStatus": secondary,
-        "CreationTime": trained.get("CreationTime"),
-        "EndTime": end,
-        "LastModifiedTime": changed,
-        "FailureReason": jobs::description(job).get("FailureReason"),
-        PARTIAL: partial,
+        "AutoMLJobSecondaryStatus": secondary_state,
+        "CreationTime": training_summary.get("CreationTime"),
+        "EndTime": end_time,
+        "LastModifiedTime": modified_time,
+        "FailureReason": jobs::common_description(job).get("FailureReason"),
+        PARTIAL_FAILURES_FIELD: partial_failures,
     })))
 }
 
-/// The members of both versions.
-async fn description(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String, Value>> {
-    let (request, summary) = (request::of(job), summary(api, caller, job).await?);
-    let asked = Asked::of(request);
-    let mut reply = asked.members();
+/// Returns the describe response, with the fields of both API versions.
+async fn describe(api: &ApiContext, caller: &ApiCaller, job: &Job) -> Result<Map<String, Value>> {
+    let request = request::from_job(job);
+    let summary = summarize(api, caller, job).await?;
+    let automl_request = AutoMlRequest::new(request);
+    let mut response = automl_request.description_fields();
     if summary["AutoMLJobSecondaryStatus"] == "Completed"
-        && let Some(name) = asked.endpoint()
+        && let Some(name) = automl_request.endpoint_name()
     {
-        reply.insert("ModelDeployResult".into(), json!({ "EndpointName": name }));
+        response.insert("ModelDeployResult".into(), json!({ "EndpointName": name }));
     }
-    reply.extend(summary);
-    if let Some(results) = Results::read(api, job).await? {
-        reply.extend(results.members(caller));
-        let mut all = items(reply.get(PARTIAL).unwrap_or(&Value::Null)).to_vec();
-        all.extend(results.warnings().map(|it| partial_failure(&it)));
-        all.truncate(PARTIAL_MAX);
-        reply.extend((!all.is_empty()).then(|| (PARTIAL.to_owned(), Value::from(all))));
+    response.extend(summary);
+
+    if let Some(results) = AutoMlResults::read(api, job).await? {
+        response.extend(results.description_fields(caller));
+        let mut failures =
+            array_items(response.get(PARTIAL_FAILURES_FIELD).unwrap_or(&Value::Null)).to_vec();
+        failures.extend(results.warnings().map(|it| partial_failure(&it)));
+        failures.truncate(MAX_PARTIAL_FAILURES);
+        response.extend(
+            (!failures.is_empty())
+                .then(|| (PARTIAL_FAILURES_FIELD.to_owned(), Value::from(failures))),
+        );
     }
-    Ok(reply)
+    Ok(response)
 }

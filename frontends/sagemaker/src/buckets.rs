@@ -1,22 +1,25 @@
-//! S3. If the store of the cluster is a folder, each bucket is a folder in it, each object a file, and this API is the server.
-//! If the store is S3, the buckets are those of that server. Clients with the cluster's keys for it use it directly,
-//! and all other requests are sent on. So are those for the one bucket of a store at Google or Azure.
+//! The S3 API.
+//!
+//! If the cluster's store is a folder, this module is the server: each bucket is a subfolder and
+//! each object a file. If the store is S3, the buckets are that server's. Clients that have the
+//! cluster's keys for the server use it directly, and all other requests are forwarded, as are
+//! requests for the single bucket of a Google or Azure store.
 
 mod access;
 mod built_in;
 mod checksums;
 mod forward;
-mod front;
+mod frontend;
 mod layout;
 mod listing;
 mod objects;
 pub(crate) mod outside;
-mod received;
 mod server;
-mod stored;
+mod store_bucket;
+mod store_writes;
 mod uploads;
 
-pub(crate) use access::allow_reading;
-pub(crate) use front::S3Front;
-pub use store::Buckets;
-pub(crate) use store::buckets::{path_of, split};
+pub(crate) use access::authorize_read;
+pub(crate) use frontend::S3Frontend;
+pub use store::BucketBackend;
+pub(crate) use store::buckets::{object_local_path, split_uri};

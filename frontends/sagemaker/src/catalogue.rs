@@ -1,59 +1,61 @@
-//! The catalogue of pretrained models: catalogue.toml, and the administrator's file. All fronts show the same.
+//! The catalogue of pretrained models: the built-in `catalogue.toml` plus the administrator's file.
+//! All frontends share it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
-use api::document::{self, nearest, unknown};
+use api::document::{self, closest_name, unknown_name_message};
 use axum::{Json, Router};
-use coordinator_core::rights::is_built_in;
+use coordinator_core::permissions::is_built_in;
 use serde::{Deserialize, Serialize};
 
 use crate::instances;
 
-/// Where a coordinator answers with its catalogue.
+/// The URL path at which a coordinator serves its catalogue.
 pub const PATH: &str = "/catalogue.json";
-/// How the command line names an entry as a model.
+/// The URI scheme with which the CLI refers to a catalogue model.
 pub const SCHEME: &str = "catalogue://";
 /// The task of the language models that can be fine-tuned.
-pub(crate) const GENERATION: &str = "text-generation";
-/// The library that fine-tunes the others.
-pub(crate) const CLASSIFIER: &str = "pretrained-classifier";
-const TUNABLE: [&str; 3] = [GENERATION, "text-classification", "image-classification"];
+pub(crate) const TEXT_GENERATION_TASK: &str = "text-generation";
+/// The algorithm that fine-tunes text and image classifiers.
+pub(crate) const CLASSIFIER_ALGORITHM: &str = "pretrained-classifier";
+const FINE_TUNABLE_TASKS: [&str; 3] =
+    [TEXT_GENERATION_TASK, "text-classification", "image-classification"];
 
-static BUILT_IN: LazyLock<BuiltIn> =
+static BUILT_IN: LazyLock<BuiltInCatalogue> =
     LazyLock::new(|| toml::from_str(include_str!("catalogue.toml")).expect("a test reads it"));
 
 #[derive(Deserialize)]
-struct BuiltIn {
-    entry: Vec<Entry>,
-    /// By task.
-    example: BTreeMap<String, Example>,
+struct BuiltInCatalogue {
+    entry: Vec<CatalogueEntry>,
+    /// The default example request for each task.
+    example: BTreeMap<String, ExampleRequest>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Added {
+struct CustomCatalogue {
     #[serde(default)]
-    entry: Vec<Entry>,
+    entry: Vec<CatalogueEntry>,
 }
 
-/// One model. docs/reference/catalogue.md describes the fields.
+/// A pretrained model. docs/reference/catalogue.md describes the fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs)]
-pub struct Entry {
+pub struct CatalogueEntry {
     pub id: String,
-    /// `ORG/NAME` on the hub.
+    /// `ORG/NAME` on the Hugging Face Hub.
     pub model: String,
     pub task: String,
     pub licence: String,
     #[serde(default)]
     pub description: String,
     #[serde(default)]
-    pub example: Example,
-    /// False if it has no use before it is fine-tuned.
-    #[serde(default = "yes")]
+    pub example: ExampleRequest,
+    /// False if the model must be fine-tuned before it is useful.
+    #[serde(default = "default_deploy")]
     pub deploy: bool,
     #[serde(default)]
     pub fine_tune: bool,
@@ -61,52 +63,57 @@ pub struct Entry {
     pub gated: bool,
     #[serde(default)]
     pub tested: bool,
-    #[serde(default = "common")]
+    #[serde(default = "default_instance_type")]
     pub instance_type: String,
 }
 
-/// A request.
+/// An example inference request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Example {
-    /// Its content type.
+pub struct ExampleRequest {
+    /// The request's content type.
     pub content_type: String,
-    /// As for `curl`, one that begins with `@` names a file.
+    /// The request body. As with `curl`, a leading `@` names a file.
     pub body: String,
 }
 
-fn yes() -> bool {
+fn default_deploy() -> bool {
     true
 }
 
-fn common() -> String {
-    instances::COMMON.into()
+fn default_instance_type() -> String {
+    instances::UNIVERSAL_INSTANCE_TYPE.into()
 }
 
-/// Why a model without [`Entry::deploy`] is refused.
-pub fn untrained(model: &str) -> String {
+/// Explains why a model without [`CatalogueEntry::deploy`] cannot be deployed.
+pub fn untrained_model_message(model: &str) -> String {
     format!("`{model}` knows no classes yet, so its answers would be random: fine-tune it first")
 }
 
-/// An id without its framework and task, as a name for a job or an endpoint.
+/// Strips the framework and task from an id, to name a job or an endpoint.
 pub fn short_name(id: &str) -> String {
     id.splitn(3, '-').last().unwrap_or_default().to_lowercase()
 }
 
-impl Entry {
-    fn mistake(&self) -> Option<String> {
+impl CatalogueEntry {
+    fn validation_error(&self) -> Option<String> {
         let Self { id, model, task, .. } = self;
         let tasks = Vec::from_iter(BUILT_IN.example.keys().map(String::as_str));
-        let is_part = |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric());
-        Some(if !id.split('-').all(is_part) || id.len() > 63 {
+        let is_valid_segment =
+            |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric());
+
+        Some(if !id.split('-').all(is_valid_segment) || id.len() > 63 {
             "expected an id of at most 63 letters, digits and single hyphens".into()
         } else if !tasks.contains(&task.as_str()) {
-            unknown("task", task, &tasks)
+            unknown_name_message("task", task, &tasks)
         } else if !is_built_in(&format!("s3://cohort/built-in/hub/{task}/{model}/model.tar.gz")) {
             format!("found the model {model:?}, expected ORG/NAME, as on the hub")
-        } else if self.fine_tune && !TUNABLE.contains(&task.as_str()) {
-            format!("fine_tune is not available for {task}, only for {}", TUNABLE.join(", "))
-        } else if !instances::names().any(|it| it == self.instance_type) {
+        } else if self.fine_tune && !FINE_TUNABLE_TASKS.contains(&task.as_str()) {
+            format!(
+                "fine_tune is not available for {task}, only for {}",
+                FINE_TUNABLE_TASKS.join(", ")
+            )
+        } else if !instances::type_names().any(|it| it == self.instance_type) {
             format!(
                 "found the instance_type {:?}, expected such as ml.g5.xlarge",
                 self.instance_type
@@ -118,22 +125,24 @@ impl Entry {
         })
     }
 
-    /// What users should know before they choose it, in a few words each.
-    pub fn marks(&self) -> Vec<&'static str> {
-        let all = [
+    /// Returns short labels for what users should know before choosing this model.
+    pub fn badges(&self) -> Vec<&'static str> {
+        let conditions = [
             (self.fine_tune && self.deploy, "can be fine-tuned"),
             (!self.deploy, "must be fine-tuned"),
             (self.gated, "gated"),
             (!self.tested, "untested"),
         ];
-        all.into_iter().filter_map(|(holds, mark)| holds.then_some(mark)).collect()
+        conditions.into_iter().filter_map(|(applies, badge)| applies.then_some(badge)).collect()
     }
 
-    /// The commands that deploy it and send its example. `quoted`: a word for the shell.
-    pub fn commands(&self, quoted: impl Fn(&str) -> String) -> String {
-        let (id, Example { content_type, body }) = (&self.id, &self.example);
+    /// Returns the shell commands that deploy the model and send its example request.
+    pub fn example_commands(&self, shell_quote: impl Fn(&str) -> String) -> String {
+        let id = &self.id;
+        let ExampleRequest { content_type, body } = &self.example;
         let model = if self.deploy { format!("{SCHEME}{id}") } else { self.tuned_name() };
-        let (header, body) = (quoted(&format!("Content-Type: {content_type}")), quoted(body));
+        let header = shell_quote(&format!("Content-Type: {content_type}"));
+        let body = shell_quote(body);
         format!("cluster deploy {model}\ncurl -H {header} --data-binary {body} URL")
     }
 
@@ -141,104 +150,119 @@ impl Entry {
         format!("my-{}", short_name(&self.id))
     }
 
-    /// A job file that fine-tunes it, if that is possible.
-    pub fn job(&self) -> Option<String> {
-        let (name, model) = (self.tuned_name(), &self.model);
+    /// Returns a job file that fine-tunes the model, if it supports fine-tuning.
+    pub fn fine_tune_job_file(&self) -> Option<String> {
+        let name = self.tuned_name();
+        let model = &self.model;
         let classifier = format!("pretrained_model = \"{model}\"\nepochs = 3");
         let lora = format!(
             "lora_rank = 16\nlearning_rate = 0.0005\n\n[model]\nfrom = \"hf://{model}\"\n\n\
              [batch]\nglobal = 8\n\n[stop]\nmax_epochs = 3"
         );
         let rows = "Rows with `messages`, `prompt` and `completion`, or `text`";
-        let (algorithm, data, uri, rest) = match self.task.as_str() {
+
+        let (algorithm, data_hint, uri, settings) = match self.task.as_str() {
             _ if !self.fine_tune => return None,
-            GENERATION => ("transformer", rows, "train.jsonl", lora),
-            "text-classification" => (CLASSIFIER, "Rows of class and text", "data.csv", classifier),
-            _ => (CLASSIFIER, "A folder of images for each class", "images", classifier),
+            TEXT_GENERATION_TASK => ("transformer", rows, "train.jsonl", lora),
+            "text-classification" => {
+                (CLASSIFIER_ALGORITHM, "Rows of class and text", "data.csv", classifier)
+            }
+            _ => (CLASSIFIER_ALGORITHM, "A folder of images for each class", "images", classifier),
         };
+
         Some(format!(
-            "name = \"{name}\"\nalgorithm = \"{algorithm}\"\n\n[channels]\n# {data}.\n\
-             train = {{ uri = \"{uri}\" }}\n\n[hyperparameters]\n{rest}"
+            "name = \"{name}\"\nalgorithm = \"{algorithm}\"\n\n[channels]\n# {data_hint}.\n\
+             train = {{ uri = \"{uri}\" }}\n\n[hyperparameters]\n{settings}"
         ))
     }
 }
 
 /// All entries; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Catalogue(pub Arc<[Entry]>);
+pub struct Catalogue(pub Arc<[CatalogueEntry]>);
 
 impl Default for Catalogue {
     fn default() -> Self {
-        Self::of(BUILT_IN.entry.clone())
+        Self::from_entries(BUILT_IN.entry.clone())
     }
 }
 
 impl Catalogue {
-    fn of(mut entries: Vec<Entry>) -> Self {
+    fn from_entries(mut entries: Vec<CatalogueEntry>) -> Self {
         for entry in entries.iter_mut().filter(|it| it.example.body.is_empty()) {
             entry.example = BUILT_IN.example.get(&entry.task).cloned().unwrap_or_default();
         }
         Self(entries.into())
     }
 
-    /// The entries of the administrator's file, and the built-in ones with other ids.
+    /// Loads the administrator's entries, and adds the built-in entries that they do not override.
     ///
     /// # Errors
-    /// What is wrong with the file.
+    /// Fails if the file is unreadable or has an invalid entry.
     pub fn load(path: Option<&Path>) -> Result<Self, CatalogueError> {
         let Some(path) = path else { return Ok(Self::default()) };
         let origin = path.display().to_string();
-        let read = document::read_text(path).and_then(|text| document::parse(&text, &origin));
-        let Added { entry: mut all } = read.map_err(CatalogueError::Document)?;
-        for (at, entry) in all.iter().enumerate() {
+        let parse_result =
+            document::read_text(path).and_then(|text| document::parse(&text, &origin));
+        let CustomCatalogue { entry: mut entries } =
+            parse_result.map_err(CatalogueError::Document)?;
+
+        for (index, entry) in entries.iter().enumerate() {
             let id = &entry.id;
-            let is_twice = all[..at].iter().any(|it| it.id.eq_ignore_ascii_case(id));
-            let twice = is_twice.then(|| "an earlier entry has this id: remove one".to_owned());
-            if let Some(mistake) = entry.mistake().or(twice) {
+            let is_duplicate = entries[..index].iter().any(|it| it.id.eq_ignore_ascii_case(id));
+            let duplicate_error =
+                is_duplicate.then(|| "an earlier entry has this id: remove one".to_owned());
+            if let Some(error) = entry.validation_error().or(duplicate_error) {
                 return Err(CatalogueError::InvalidEntry {
                     path: origin,
                     id: id.clone(),
-                    problem: mistake,
+                    problem: error,
                 });
             }
         }
-        let is_kept = |own: &&Entry| !all.iter().any(|it| it.id.eq_ignore_ascii_case(&own.id));
-        let kept = Vec::from_iter(BUILT_IN.entry.iter().filter(is_kept).cloned());
-        all.extend(kept);
-        Ok(Self::of(all))
+
+        let is_not_overridden = |built_in: &&CatalogueEntry| {
+            !entries.iter().any(|it| it.id.eq_ignore_ascii_case(&built_in.id))
+        };
+        let built_in_entries =
+            Vec::from_iter(BUILT_IN.entry.iter().filter(is_not_overridden).cloned());
+        entries.extend(built_in_entries);
+        Ok(Self::from_entries(entries))
     }
 
-    /// The entry with an id.
+    /// Finds an entry by id, ignoring case.
     ///
     /// # Errors
-    /// If there is none.
-    pub fn entry(&self, id: &str) -> Result<&Entry, CatalogueError> {
+    /// Fails if there is no such entry.
+    pub fn entry(&self, id: &str) -> Result<&CatalogueEntry, CatalogueError> {
         self.0.iter().find(|it| it.id.eq_ignore_ascii_case(id)).ok_or_else(|| {
             let ids = Vec::from_iter(self.0.iter().map(|it| it.id.as_str()));
-            let near = nearest(id, &ids).or_else(|| ids.iter().copied().find(|it| it.contains(id)));
-            let advice = near.map(|it| format!("did you mean `{it}`? ")).unwrap_or_default();
+            let closest_id =
+                closest_name(id, &ids).or_else(|| ids.iter().copied().find(|it| it.contains(id)));
+            let advice = closest_id.map(|it| format!("did you mean `{it}`? ")).unwrap_or_default();
             let id = id.escape_debug().to_string();
             CatalogueError::UnknownEntry { id, advice }
         })
     }
 
-    /// The entries of a task that contain all words of a text.
-    pub fn search(&self, text: &str, task: Option<&str>) -> impl Iterator<Item = &Entry> {
+    /// Returns the entries that contain every word of `text`, optionally limited to one task.
+    pub fn search(&self, text: &str, task: Option<&str>) -> impl Iterator<Item = &CatalogueEntry> {
         let text = text.to_lowercase();
-        self.0.iter().filter(move |it| {
-            let Entry { id, model, licence, description, .. } = it;
-            let own = format!("{id} {model} {} {licence} {description}", it.task).to_lowercase();
-            task.is_none_or(|task| it.task == task)
-                && text.split_whitespace().all(|word| own.contains(word))
+        self.0.iter().filter(move |candidate| {
+            let CatalogueEntry { id, model, licence, description, .. } = candidate;
+            let haystack =
+                format!("{id} {model} {} {licence} {description}", candidate.task).to_lowercase();
+            task.is_none_or(|task| candidate.task == task)
+                && text.split_whitespace().all(|word| haystack.contains(word))
         })
     }
 
-    /// The tasks that have entries, sorted.
+    /// Returns the tasks that have entries, sorted.
     pub fn tasks(&self) -> Vec<&str> {
         Vec::from_iter(BTreeSet::from_iter(self.0.iter().map(|it| it.task.as_str())))
     }
 
-    /// Answers [`PATH`]. The gateway checks the callers.
+    /// Builds the router that serves [`PATH`]. The gateway authenticates the callers.
     pub fn router(self) -> Router {
         Router::new().route(PATH, axum::routing::get(move || async move { Json(self.0.to_vec()) }))
     }
@@ -277,9 +301,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_built_in_entries_obey_the_rules_for_added_ones() {
+    fn built_in_entries_pass_validation() {
         for entry in Catalogue::default().0.iter() {
-            assert_eq!(entry.mistake(), None, "{}", entry.id);
+            assert_eq!(entry.validation_error(), None, "{}", entry.id);
         }
     }
 }

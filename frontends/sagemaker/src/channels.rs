@@ -1,85 +1,94 @@
-//! Turns the data sources of a request into the channels of a job or command.
+//! Converts a request's data sources to the input channels of a job or command.
 
 use std::collections::BTreeMap;
 
 use api::JobSpec;
-use api::spec::buckets::{REFERENCE_SUFFIX, Rule, Selection};
+use api::spec::buckets::{ObjectSelection, REFERENCE_SUFFIX, SelectionRule};
 use serde_json::Value;
-use store::{check_selection, off_runtime};
+use store::{check_selection, run_off_runtime};
 
-use crate::buckets::{Buckets, path_of};
-use crate::context::Api;
+use crate::buckets::{BucketBackend, object_local_path};
+use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
-use crate::values::text;
+use crate::values::get_str;
 
 /// The `S3DataType` of a file whose lines are the records.
-const AUGMENTED: &str = "AugmentedManifestFile";
+const AUGMENTED_MANIFEST: &str = "AugmentedManifestFile";
 
-/// The content type of a channel that is an augmented manifest. Its lines are the records, whatever they would be wrapped in on
-/// their way.
+/// Returns the content type if `channel` is an augmented manifest. Its lines are the records,
+/// regardless of how SageMaker would wrap them in transit.
 pub(crate) fn manifest_type(channel: &Value) -> Option<String> {
     let source = &channel["DataSource"]["S3DataSource"];
-    (source["S3DataType"] == AUGMENTED).then(|| match attributes(source).join(",").as_str() {
-        "" => "application/jsonlines".to_owned(),
-        names => format!("application/jsonlines;attributes={names}"),
+    (source["S3DataType"] == AUGMENTED_MANIFEST).then(|| {
+        match attribute_names(source).join(",").as_str() {
+            "" => "application/jsonlines".to_owned(),
+            names => format!("application/jsonlines;attributes={names}"),
+        }
     })
 }
 
-/// Refuses an augmented manifest whose attributes are not an image and its label.
+/// Rejects an augmented manifest whose attributes are not an image and its label.
 pub(crate) fn check_image_attributes(channel: &Value) -> Result<()> {
-    match attributes(&channel["DataSource"]["S3DataSource"])[..] {
+    match attribute_names(&channel["DataSource"]["S3DataSource"])[..] {
         [image, _] if image.ends_with(REFERENCE_SUFFIX) => Ok(()),
         ref names => Err(ApiError::validation(format!(
             "the AttributeNames of the channel {} are {names:?}, expected those of the image and of its label, such as \
              [\"source-ref\", \"animal\"]",
-            text(channel, "ChannelName")
+            get_str(channel, "ChannelName")
         ))),
     }
 }
 
-fn attributes(source: &Value) -> Vec<&str> {
+fn attribute_names(source: &Value) -> Vec<&str> {
     source["AttributeNames"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
 /// The channels of a job or command.
 #[derive(Default)]
-pub(crate) struct Channels {
+pub(crate) struct InputChannels {
     pub(crate) uris: BTreeMap<String, String>,
-    pub(crate) selections: BTreeMap<String, Selection>,
+    pub(crate) selections: BTreeMap<String, ObjectSelection>,
 }
 
-impl Channels {
-    /// `source`: the part of a request with `S3Uri` and `S3DataType`.
-    pub(crate) async fn add(&mut self, api: &Api, name: &str, source: &Value) -> Result<()> {
-        let uri = text(source, "S3Uri").to_owned();
+impl InputChannels {
+    /// Adds and validates a channel. `source` is the request object with `S3Uri` and `S3DataType`.
+    pub(crate) async fn add(&mut self, api: &ApiContext, name: &str, source: &Value) -> Result<()> {
+        let uri = get_str(source, "S3Uri").to_owned();
         if uri.split('/').any(|part| part == "..") {
             return Err(ApiError::validation(format!("{uri}: `..` is not allowed")));
         }
-        let checked = JobSpec::of_channel(name, &uri);
+
+        let channel_spec = JobSpec::from_channel(name, &uri);
         self.uris.extend(
-            checked.map_err(|error| ApiError::validation(error.to_string()))?.channel_uris(),
+            channel_spec.map_err(|error| ApiError::validation(error.to_string()))?.channel_uris(),
         );
-        let rule = match text(source, "S3DataType") {
-            "ManifestFile" => Rule::Manifest,
-            AUGMENTED if attributes(source).iter().any(|it| it.ends_with(REFERENCE_SUFFIX)) => {
-                Rule::Augmented
+
+        let rule = match get_str(source, "S3DataType") {
+            "ManifestFile" => SelectionRule::Manifest,
+            AUGMENTED_MANIFEST
+                if attribute_names(source).iter().any(|it| it.ends_with(REFERENCE_SUFFIX)) =>
+            {
+                SelectionRule::Augmented
             }
-            AUGMENTED => Rule::Object,
-            _ => Rule::Prefix,
+            AUGMENTED_MANIFEST => SelectionRule::Object,
+            _ => SelectionRule::Prefix,
         };
+
         let bucket = uri.split('/').take(3).collect::<Vec<_>>().join("/");
-        let (buckets, is_here) = match &api.options.buckets {
-            Buckets::Folder(folder) if path_of(folder, &bucket).is_some() => {
+        let (buckets, is_accessible) = match &api.options.buckets {
+            BucketBackend::Folder(folder) if object_local_path(folder, &bucket).is_some() => {
                 (Some(folder.clone()), true)
             }
             // Only the workers have keys for other buckets.
-            Buckets::Folder(_) => (None, false),
-            Buckets::Server(_) => (None, true),
+            BucketBackend::Folder(_) => (None, false),
+            BucketBackend::Server(_) => (None, true),
         };
-        let (selection, store) = (Selection { rule, buckets }, api.options.store.clone());
+
+        let selection = ObjectSelection { rule, buckets };
+        let store = api.options.store.clone();
         self.selections.insert(name.to_owned(), selection.clone());
-        if is_here {
-            off_runtime(move || async move { check_selection(&uri, &selection, &store).await })
+        if is_accessible {
+            run_off_runtime(move || async move { check_selection(&uri, &selection, &store).await })
                 .await?;
         }
         Ok(())

@@ -1,25 +1,26 @@
-//! Compilation jobs (Neo). Each one is an optimisation of the cluster whose model comes from an archive and goes to one.
+//! SageMaker Neo compilation jobs. Each runs as a cluster optimisation that reads a model archive
+//! and writes a new one.
 
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
-use api::spec::limit::Limit;
-use api::units::Span;
+use api::spec::limit::TimeLimit;
+use api::units::TimeSpan;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::model::Source;
+use coordinator_core::kinds::model::SageMakerSource;
 use coordinator_core::kinds::optimization::{
-    Compilation, Demands, KIND_OPTIMIZATION, Optimization, OptimizationSpec,
+    AcceptanceCriteria, Compilation, KIND_OPTIMIZATION, Optimization, OptimizationSpec,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::channels::Channels;
-use crate::context::{Api, Call, Caller};
+use crate::channels::InputChannels;
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::{IN_USE, NOT_FOUND, Resource, without_tags};
-use crate::values::{self, Listing, present, seconds, text};
+use crate::resources::{ApiResource, IN_USE, NOT_FOUND, without_tags};
+use crate::values::{self, ListOperation, get_str, non_null_fields, to_epoch_seconds};
 use crate::{hosting, jobs};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 5] = [
     "CreateCompilationJob",
     "DeleteCompilationJob",
@@ -27,12 +28,12 @@ pub(crate) const OPERATIONS: [&str; 5] = [
     "ListCompilationJobs",
     "StopCompilationJob",
 ];
-pub(crate) const JOB: Resource<Optimization> = Resource {
+pub(crate) const JOB: ApiResource<Optimization> = ApiResource {
     statuses: STATUSES,
-    missing: (NOT_FOUND, "Compilation job {name} does not exist"),
-    taken: Some((IN_USE, "A job with this name already exists ({arn})")),
-    is_shown: |job| job.spec.compilation.is_some(),
-    ..Resource::new("CompilationJob", "compilation-job", "CompilationJobSummaries")
+    not_found_error: (NOT_FOUND, "Compilation job {name} does not exist"),
+    name_taken_error: Some((IN_USE, "A job with this name already exists ({arn})")),
+    is_visible: |job| job.spec.compilation.is_some(),
+    ..ApiResource::new("CompilationJob", "compilation-job", "CompilationJobSummaries")
 };
 
 const STATUSES: &[(&str, &[Phase])] = &[
@@ -43,8 +44,9 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("STOPPED", &[Phase::Stopped]),
     ("STOPPING", &[Phase::Stopping]),
 ];
-/// The image in which a model of each framework is converted and served: its name, and its version unless the job names one.
-const IMAGES: [(&str, &str, &str); 6] = [
+/// The image that converts and serves each framework's models: (framework, image name, default
+/// version).
+const FRAMEWORK_IMAGES: [(&str, &str, &str); 6] = [
     ("KERAS", "tensorflow-inference", "2.19"),
     ("ONNX", "sagemaker-scikit-learn", "1.4"),
     ("PYTORCH", "pytorch-inference", "2.6"),
@@ -52,15 +54,16 @@ const IMAGES: [(&str, &str, &str); 6] = [
     ("TENSORFLOW", "tensorflow-inference", "2.19"),
     ("XGBOOST", "sagemaker-xgboost", "1.7"),
 ];
-/// How the targets begin that have processors for which there is ONNX Runtime.
-const TARGETS: [&str; 6] = ["lambda", "ml_c", "ml_g", "ml_m", "ml_p", "x86_win64"];
+/// Prefixes of the target devices whose CPUs ONNX Runtime supports.
+const SUPPORTED_TARGET_PREFIXES: [&str; 6] =
+    ["lambda", "ml_c", "ml_g", "ml_m", "ml_p", "x86_win64"];
 
 type Job = RecordOf<Optimization>;
 
-/// The keys of `CompilerOptions`. They are options of `cluster optimize`.
+/// The keys of `CompilerOptions`, which match the options of `cluster optimize`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-struct Options {
+struct CompilerOptions {
     data: String,
     label: Option<String>,
     content_type: Option<String>,
@@ -70,168 +73,192 @@ struct Options {
     speedup: Option<f64>,
 }
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
     match operation {
-        "CreateCompilationJob" => JOB.create(call, &spec(api, request).await?).await,
+        "CreateCompilationJob" => JOB.create(call, &build_spec(api, request).await?).await,
         "ListCompilationJobs" => {
             let filter = vec![Condition::new("request", Operator::Equal, "compilation")];
-            let listing = Listing { filter, ..JOB.listing() };
-            values::list(api, request, &listing, |job| listed(caller, &job)).await
+            let listing = ListOperation { filter, ..JOB.listing() };
+            values::list_records(api, request, &listing, |job| list_entry(caller, &job)).await
         }
         "DeleteCompilationJob" => {
-            let name = JOB.name(request);
+            let name = JOB.name_from_request(request);
             let job = JOB.find(api, caller, name).await?;
             if job.status.ended_ms.is_none() {
-                let text = format!("Compilation job {name} has not ended: stop it first");
-                return Err(ApiError::validation(text));
+                let message = format!("Compilation job {name} has not ended: stop it first");
+                return Err(ApiError::validation(message));
             }
             Ok(api.client.delete(KIND_OPTIMIZATION, &job.id).await.map(|_| json!({}))?)
         }
-        _ => JOB.answer(call, listed, description).await,
+        _ => JOB.handle_job_operation(call, list_entry, describe).await,
     }
 }
 
-async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec> {
-    let (input, output) = (&request["InputConfig"], &request["OutputConfig"]);
-    let (device, platform) = (text(output, "TargetDevice"), &output["TargetPlatform"]);
-    let is_known = device.is_empty() || TARGETS.iter().any(|start| device.starts_with(start));
-    values::refuse(&[
+async fn build_spec(api: &ApiContext, request: &Value) -> Result<OptimizationSpec> {
+    let input = &request["InputConfig"];
+    let output = &request["OutputConfig"];
+    let device = get_str(output, "TargetDevice");
+    let platform = &output["TargetPlatform"];
+    let is_supported = device.is_empty()
+        || SUPPORTED_TARGET_PREFIXES.iter().any(|prefix| device.starts_with(prefix));
+    values::reject_if_used(&[
         ("ModelPackageVersionArn", request["ModelPackageVersionArn"].is_string()),
-        (&format!("The target {device}"), !is_known),
+        (&format!("The target {device}"), !is_supported),
         ("TargetPlatform.Accelerator", platform["Accelerator"].is_string()),
     ])?;
+
     let target = match (device, platform.is_object()) {
-        ("", true) => format!("{}_{}", text(platform, "Os"), text(platform, "Arch")),
+        ("", true) => format!("{}_{}", get_str(platform, "Os"), get_str(platform, "Arch")),
         (device, false) if !device.is_empty() => device.to_owned(),
         _ => return Err(ApiError::validation("Expected either TargetDevice or TargetPlatform.")),
     };
-    let options = match text(output, "CompilerOptions") {
-        "" => Options::default(),
-        given => serde_json::from_str(given)
+    let options = match get_str(output, "CompilerOptions") {
+        "" => CompilerOptions::default(),
+        options_json => serde_json::from_str(options_json)
             .map_err(|error| ApiError::validation(format!("CompilerOptions: {error}")))?,
     };
-    let archive = text(input, "S3Uri");
-    let container = json!({ "Image": image(input)?, "ModelDataUrl": archive });
-    let model = json!({ "ModelName": JOB.name(request), "PrimaryContainer": container });
-    let fingerprint = Some(hosting::present_fingerprint(&api.options.buckets, &model).await?);
+
+    let archive = get_str(input, "S3Uri");
+    let container = json!({ "Image": framework_image(input)?, "ModelDataUrl": archive });
+    let model =
+        json!({ "ModelName": JOB.name_from_request(request), "PrimaryContainer": container });
+    let fingerprint = Some(hosting::require_fingerprint(&api.options.buckets, &model).await?);
+
     let stem = archive.rsplit('/').next().unwrap_or_default().trim_end_matches(".tar.gz");
-    let folder = text(output, "S3OutputLocation").trim_end_matches('/');
-    let result = format!("{folder}/{stem}-{target}.tar.gz");
-    if !api.options.buckets.accepts(&format!("{folder}/")) {
-        let text = format!("S3OutputLocation: {folder}: there is no such bucket here");
-        return Err(ApiError::validation(text));
+    let folder = get_str(output, "S3OutputLocation").trim_end_matches('/');
+    let output_uri = format!("{folder}/{stem}-{target}.tar.gz");
+    if !api.options.buckets.can_write_to(&format!("{folder}/")) {
+        let message = format!("S3OutputLocation: {folder}: there is no such bucket here");
+        return Err(ApiError::validation(message));
     }
-    let mut channels = Channels::default();
+
+    let mut channels = InputChannels::default();
     if !options.data.is_empty() {
         channels.add(api, "data", &json!({ "S3Uri": options.data })).await?;
     }
-    let Options { data, label, content_type, int8, tolerance, agreement, speedup } = options;
+
+    let CompilerOptions { data, label, content_type, int8, tolerance, agreement, speedup } =
+        options;
     let seconds = request["StoppingCondition"]["MaxRuntimeInSeconds"].as_u64();
     let spec = OptimizationSpec {
         compilation: Some(Compilation {
             request: without_tags(request),
-            source: Source { request: model, fingerprint, ..Source::default() },
-            shapes: shapes(text(input, "DataInputConfig"), data.is_empty())?,
+            source: SageMakerSource { request: model, fingerprint, ..SageMakerSource::default() },
+            shapes: parse_shapes(get_str(input, "DataInputConfig"), data.is_empty())?,
             selection: channels.selections.into_values().next(),
-            output: result,
+            output: output_uri,
         }),
         data,
         label,
         content_type,
         int8,
-        // Neo does not fail because of the speed.
-        demands: Demands {
+        // Neo does not fail a job for being too slow, so no speedup is required by default.
+        criteria: AcceptanceCriteria {
             tolerance,
             agreement,
             speedup: speedup.or(Some(0.0)),
-            ..Demands::default()
+            ..AcceptanceCriteria::default()
         },
-        limits: seconds.map(|it| (Limit::Running, Span::seconds(it))).into_iter().collect(),
+        limits: seconds.map(|it| (TimeLimit::Running, TimeSpan::seconds(it))).into_iter().collect(),
         ..OptimizationSpec::default()
     };
-    spec.check().map_err(ApiError::validation)?;
+
+    spec.validate().map_err(ApiError::validation)?;
     Ok(spec)
 }
 
-fn image(input: &Value) -> Result<String> {
-    let framework = text(input, "Framework");
-    let Some((_, name, usual)) = IMAGES.iter().find(|(known, ..)| *known == framework) else {
-        let (found, known) = (input["Framework"].to_string(), IMAGES.map(|it| it.0).join(", "));
+fn framework_image(input: &Value) -> Result<String> {
+    let framework = get_str(input, "Framework");
+    let Some((_, name, default_version)) =
+        FRAMEWORK_IMAGES.iter().find(|(candidate, ..)| *candidate == framework)
+    else {
+        let actual = input["Framework"].to_string();
+        let supported = FRAMEWORK_IMAGES.map(|it| it.0).join(", ");
         return Err(ApiError::validation(format!(
-            "InputConfig.Framework is {found}, expected {known}"
+            "InputConfig.Framework is {actual}, expected {supported}"
         )));
     };
-    // For these two, it is not the version of the image's library.
-    let given =
+
+    // For Keras and ONNX, `FrameworkVersion` is not the version of the image's library.
+    let requested_version =
         input["FrameworkVersion"].as_str().filter(|_| !["KERAS", "ONNX"].contains(&framework));
     let suffix = if name.starts_with("sagemaker-") { "-1" } else { "-cpu" };
     Ok(format!(
         "000000000000.dkr.ecr.us-east-1.amazonaws.com/{name}:{}{suffix}",
-        given.unwrap_or(usual)
+        requested_version.unwrap_or(default_version)
     ))
 }
 
-/// The shapes in `{"a": [1, 3], "b": [1]}` or `[[1, 3], [1]]`, in their order.
-fn shapes(config: &str, is_needed: bool) -> Result<Vec<Vec<u64>>> {
-    let wrong = || {
+/// Parses `{"a": [1, 3], "b": [1]}` or `[[1, 3], [1]]` into shapes, preserving their order.
+fn parse_shapes(config: &str, is_required: bool) -> Result<Vec<Vec<u64>>> {
+    let invalid_config = || {
         ApiError::validation(format!(
             "InputConfig.DataInputConfig is `{config:.80}`, expected shapes such as {{\"input0\": [1, 3, 224, 224]}}"
         ))
     };
-    if config.is_empty() && !is_needed {
+    if config.is_empty() && !is_required {
         return Ok(Vec::new());
     }
-    // The maps of `serde_json` sort their keys.
+
+    // `serde_json` maps sort their keys, so recover the order from each key's position in the text.
     let json = config.replace('\'', "\"");
-    let mut all: Vec<(Option<usize>, Value)> = match serde_json::from_str(&json) {
-        Ok(Value::Object(named)) => {
-            named.into_iter().map(|(name, it)| (json.find(&json!(name).to_string()), it)).collect()
-        }
-        Ok(Value::Array(listed)) => listed.into_iter().map(|shape| (None, shape)).collect(),
-        _ => return Err(wrong()),
+    let mut entries: Vec<(Option<usize>, Value)> = match serde_json::from_str(&json) {
+        Ok(Value::Object(by_name)) => by_name
+            .into_iter()
+            .map(|(name, it)| (json.find(&json!(name).to_string()), it))
+            .collect(),
+        Ok(Value::Array(list)) => list.into_iter().map(|shape| (None, shape)).collect(),
+        _ => return Err(invalid_config()),
     };
-    all.sort_by_key(|(place, _)| *place);
-    let shapes = all.into_iter().map(|(_, shape)| serde_json::from_value(shape).ok());
-    shapes.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty()).ok_or_else(wrong)
+    entries.sort_by_key(|(position, _)| *position);
+
+    let shapes = entries.into_iter().map(|(_, shape)| serde_json::from_value(shape).ok());
+    shapes
+        .collect::<Option<Vec<_>>>()
+        .filter(|entries| !entries.is_empty())
+        .ok_or_else(invalid_config)
 }
 
 fn compilation(job: &Job) -> Compilation {
     job.spec.compilation.clone().unwrap_or_default()
 }
 
-/// What lists and descriptions have.
-fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
-    let (status, request) = (&job.status, compilation(job).request);
-    let more = json!({
-        "CompilationJobStatus": JOB.status(status.phase),
-        "CompilationStartTime": status.started_ms.map(seconds),
-        "CompilationEndTime": status.ended_ms.map(seconds),
-        "LastModifiedTime": seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
+/// Returns the fields shared by list and describe responses.
+fn summarize(caller: &ApiCaller, job: &Job) -> Map<String, Value> {
+    let status = &job.status;
+    let request = compilation(job).request;
+    let extra_fields = json!({
+        "CompilationJobStatus": JOB.status_for_phase(status.phase),
+        "CompilationStartTime": status.started_ms.map(to_epoch_seconds),
+        "CompilationEndTime": status.ended_ms.map(to_epoch_seconds),
+        "LastModifiedTime": to_epoch_seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
     });
-    JOB.summary(caller, JOB.name(&request), job.created_ms, more)
+    JOB.summary(caller, JOB.name_from_request(&request), job.created_ms, extra_fields)
 }
 
-fn listed(caller: &Caller, job: &Job) -> Map<String, Value> {
+fn list_entry(caller: &ApiCaller, job: &Job) -> Map<String, Value> {
     let output = &compilation(job).request["OutputConfig"];
-    let targets = present(json!({
+    let targets = non_null_fields(json!({
         "CompilationTargetDevice": output["TargetDevice"],
         "CompilationTargetPlatformOs": output["TargetPlatform"]["Os"],
         "CompilationTargetPlatformArch": output["TargetPlatform"]["Arch"],
     }));
-    summary(caller, job).into_iter().chain(targets).collect()
+    summarize(caller, job).into_iter().chain(targets).collect()
 }
 
-fn description(caller: &Caller, job: &Job) -> Value {
-    let (Compilation { request, source, output, .. }, status) = (compilation(job), &job.status);
-    let failure = jobs::failure(&format!("ClientError: {}", status.reason));
-    let results = present(json!({
+fn describe(caller: &ApiCaller, job: &Job) -> Value {
+    let Compilation { request, source, output, .. } = compilation(job);
+    let status = &job.status;
+    let failure = jobs::truncate_failure_reason(&format!("ClientError: {}", status.reason));
+    let results = non_null_fields(json!({
         "FailureReason": if status.phase == Phase::Failed { &failure } else { "" },
         "InferenceImage": source.request["PrimaryContainer"]["Image"],
         "ModelArtifacts": { "S3ModelArtifacts": output },
     }));
-    let asked = request.as_object().cloned().unwrap_or_default();
-    Value::Object(asked.into_iter().chain(summary(caller, job)).chain(results).collect())
+
+    let request_fields = request.as_object().cloned().unwrap_or_default();
+    Value::Object(request_fields.into_iter().chain(summarize(caller, job)).chain(results).collect())
 }
 
 #[cfg(test)]
@@ -241,10 +268,14 @@ mod tests {
     #[test]
     fn shapes_keep_their_order() {
         for config in [r#"{"b": [1, 3], "a": [2]}"#, "{'b':[1,3],'a':[2]}", "[[1, 3], [2]]"] {
-            assert_eq!(shapes(config, true).ok(), Some(vec![vec![1, 3], vec![2]]), "{config}");
+            assert_eq!(
+                parse_shapes(config, true).ok(),
+                Some(vec![vec![1, 3], vec![2]]),
+                "{config}"
+            );
         }
         for config in ["", "{}", "[1, 3]", r#"{"a": [-1]}"#, r#"{"a": {"shape": [1]}}"#] {
-            assert!(shapes(config, true).is_err(), "{config}");
+            assert!(parse_shapes(config, true).is_err(), "{config}");
         }
     }
 }

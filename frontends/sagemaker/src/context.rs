@@ -1,4 +1,4 @@
-//! What a request is answered with, and who sends it.
+//! The SageMaker frontend's dependencies, and the context and caller of each request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,95 +9,105 @@ use api::Address;
 use api::config::{StoreSection, TlsSection};
 use api::resources::InstanceSize;
 use api::schema::AlgorithmSchema;
-pub(crate) use api::spec::image::ACCOUNT;
+pub(crate) use api::spec::image::AWS_ACCOUNT_ID;
 use client::ClusterClient;
-use coordinator_core::kinds::child::Sender;
-use coordinator_core::rights::Action;
+use coordinator_core::kinds::child::RequestSender;
+use coordinator_core::permissions::AccessRequest;
 use futures::future::LocalBoxFuture;
-use gate::Pass;
+use gate::AuthorizedRequest;
 use serde_json::Value;
-use store::{Buckets, SigningKeys, Store, StoreError};
+use store::{BucketBackend, SigningKeys, Store, StoreError};
 
 use crate::catalogue::Catalogue;
 use crate::error::Result;
 
-/// How long an answer waits for a change, if the caller would only ask again much later. Clients wait a minute for an
-/// answer.
-pub(crate) const HOLD: Duration = Duration::from_secs(45);
-/// The SDK shows no logs while it waits for an answer. So it only waits while the job is young, in milliseconds.
-const YOUNG_MS: u64 = 15_000;
+/// How long a response may wait for a state change when the client would otherwise poll again much
+/// later. Clients time out after a minute.
+pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(45);
+/// The SDK shows no logs while it waits for a response, so its responses are delayed only until the
+/// job is this old.
+const SDK_LONG_POLL_WINDOW_MS: u64 = 15_000;
 
-/// What the API needs.
+/// The configuration of the SageMaker frontend.
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
-    /// All coordinators.
+    /// The addresses of all coordinators.
     pub coordinators: Vec<Address>,
-    /// Certificates for them.
+    /// The TLS settings for connecting to the coordinators.
     pub tls: TlsSection,
     /// The cluster's token and signing keys.
     pub keys: SigningKeys,
     /// The cluster's store.
     pub store: StoreSection,
     /// Where the buckets are.
-    pub buckets: Buckets,
-    /// A folder for files on their way to a bucket, on the same disk if the buckets are folders.
-    pub staging: PathBuf,
-    /// The instance types of cluster.toml.
+    pub buckets: BucketBackend,
+    /// A folder for files being written to a bucket. If the buckets are folders, it is on the same
+    /// disk.
+    pub staging_dir: PathBuf,
+    /// The instance types defined in cluster.toml.
     pub instance_types: BTreeMap<String, InstanceSize>,
     /// The pretrained models.
     pub catalogue: Catalogue,
     /// The built-in algorithms.
     pub algorithms: Arc<[AlgorithmSchema]>,
-    /// Adds the files of an algorithm's model to a folder with a model of other software, if the algorithm reads that. It
-    /// blocks.
-    pub convert: fn(&str, &Path) -> Result<(), String>,
-    /// Converts a language model of other software. It blocks, too.
-    pub convert_text: fn(TextModel) -> LocalBoxFuture<'static, Result<(), String>>,
+    /// Converts a third-party model in a folder to the named algorithm's format, if the algorithm
+    /// can read it. The new files are added to the folder. Blocking.
+    pub convert_model: fn(&str, &Path) -> Result<(), String>,
+    /// Converts a third-party language model. Blocking.
+    pub convert_language_model:
+        fn(LanguageModelConversion) -> LocalBoxFuture<'static, Result<(), String>>,
 }
 
-/// What requests are answered with.
+/// The state that operation handlers use.
 #[derive(Clone)]
-pub(crate) struct Api {
+pub(crate) struct ApiContext {
     pub(crate) options: Arc<ApiOptions>,
-    /// The cluster. Its commands carry the user who has signed the request.
+    /// A cluster client that acts as the user who signed the request.
     pub(crate) client: ClusterClient,
-    /// Absent in a task of the leader, whose input was checked when it began.
-    pub(crate) pass: Option<Pass>,
+    /// `None` in a leader task, whose input was authorized when the task started.
+    pub(crate) authorization: Option<AuthorizedRequest>,
     pub(crate) are_roles_on: bool,
 }
 
-impl Api {
-    /// Does not connect yet: the coordinator in this process starts later.
+impl ApiContext {
+    /// Creates the context without connecting, because the coordinator in this process starts
+    /// later.
     pub(crate) fn new(options: ApiOptions) -> std::io::Result<Self> {
-        std::fs::create_dir_all(&options.staging)?;
+        std::fs::create_dir_all(&options.staging_dir)?;
         let client = ClusterClient::with_keys(&options.coordinators, &options.tls, &options.keys);
         let client = client.map_err(std::io::Error::other)?;
-        Ok(Self { options: Arc::new(options), client, pass: None, are_roles_on: false })
+        Ok(Self { options: Arc::new(options), client, authorization: None, are_roles_on: false })
     }
 
-    /// The same for one request.
-    pub(crate) fn with_pass(&self, pass: &Pass) -> Self {
-        let (client, are_roles_on) =
-            (self.client.as_caller(pass.caller().clone()), pass.rights().are_roles_on);
-        Self { options: Arc::clone(&self.options), client, pass: Some(pass.clone()), are_roles_on }
+    /// Returns a copy that acts as the caller of one request.
+    pub(crate) fn with_authorization(&self, authorization: &AuthorizedRequest) -> Self {
+        let client = self.client.as_caller(authorization.caller().clone());
+        let are_roles_on = authorization.permissions().are_roles_on;
+        Self {
+            options: Arc::clone(&self.options),
+            client,
+            authorization: Some(authorization.clone()),
+            are_roles_on,
+        }
     }
 
-    /// The same to ask whether a name is free. See [`ClusterClient::probing`].
+    /// Returns a copy for checking whether a name is free. See [`ClusterClient::for_name_check`].
     pub(crate) fn probing(&self) -> Self {
-        Self { client: self.client.probing(), ..self.clone() }
+        Self { client: self.client.for_name_check(), ..self.clone() }
     }
 
-    /// The same for the request of a record.
-    pub(crate) async fn of_sender(options: ApiOptions, sender: &Sender) -> Result<Self> {
+    /// Creates the context for a request that a record, such as a pipeline run, makes on a user's
+    /// behalf.
+    pub(crate) async fn for_sender(options: ApiOptions, sender: &RequestSender) -> Result<Self> {
         let api = Self::new(options)?;
         let client = api.client.as_caller(sender.caller());
         Ok(Self { are_roles_on: client.whoami().await?.are_roles_on, client, ..api })
     }
 
-    /// Decides about what the leader is not asked for.
-    pub(crate) async fn allow(&self, action: Action<'_>) -> Result<()> {
-        match &self.pass {
-            Some(pass) => Ok(pass.allow(action).await?),
+    /// Authorizes an action that does not go through the leader.
+    pub(crate) async fn authorize(&self, action: AccessRequest<'_>) -> Result<()> {
+        match &self.authorization {
+            Some(authorization) => Ok(authorization.authorize(action).await?),
             None => Ok(()),
         }
     }
@@ -107,19 +117,19 @@ impl Api {
     }
 }
 
-/// An operation that is to be answered.
+/// A call to an API operation.
 #[derive(Clone, Copy)]
-pub(crate) struct Call<'a> {
-    pub(crate) api: &'a Api,
-    pub(crate) caller: &'a Caller,
+pub(crate) struct OperationCall<'a> {
+    pub(crate) api: &'a ApiContext,
+    pub(crate) caller: &'a ApiCaller,
     pub(crate) operation: &'a str,
     pub(crate) request: &'a Value,
 }
 
-impl<'a> Call<'a> {
+impl<'a> OperationCall<'a> {
     pub(crate) fn new(
-        api: &'a Api,
-        caller: &'a Caller,
+        api: &'a ApiContext,
+        caller: &'a ApiCaller,
         operation: &'a str,
         request: &'a Value,
     ) -> Self {
@@ -127,73 +137,74 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Who sends a request.
+/// The sender of a request.
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub(crate) struct ApiCaller {
     pub(crate) user: String,
     pub(crate) region: String,
-    /// Where the caller has found this API. Jobs use the same address.
+    /// The URL at which the caller reached this API. Jobs use the same URL.
     pub(crate) url: String,
-    /// How it asks.
-    pub(crate) asks: Asks,
+    /// How the caller polls for state changes.
+    pub(crate) polling: PollingStyle,
 }
 
-impl Caller {
-    /// The one in whose name a record makes a request.
-    pub(crate) fn of(Sender { user, region, url, .. }: Sender) -> Self {
-        Self { user, region, url, asks: Asks::Once }
+impl ApiCaller {
+    /// Restores the caller on whose behalf a record makes requests.
+    pub(crate) fn from_sender(RequestSender { user, region, url, .. }: RequestSender) -> Self {
+        Self { user, region, url, polling: PollingStyle::Once }
     }
 
-    /// What a record keeps of it.
-    pub(crate) fn sender(&self) -> Sender {
+    /// Converts the caller to the form that records store.
+    pub(crate) fn to_sender(&self) -> RequestSender {
         let Self { user, region, url, .. } = self.clone();
-        // The leader adds the project of the record.
-        Sender { user, region, url, project: String::new() }
+        // The leader fills in the record's project.
+        RequestSender { user, region, url, project: String::new() }
     }
 
-    /// How long an answer waits for the end of a job that was created at this time.
-    pub(crate) fn hold(&self, created_ms: u64) -> Duration {
-        match self.asks {
-            Asks::Waiter => HOLD,
-            Asks::Sdk => left(created_ms, YOUNG_MS),
-            Asks::Once => Duration::ZERO,
+    /// Returns how long a response may wait for a job created at `created_ms` to finish.
+    pub(crate) fn long_poll_duration(&self, created_ms: u64) -> Duration {
+        match self.polling {
+            PollingStyle::Waiter => LONG_POLL_TIMEOUT,
+            PollingStyle::Sdk => remaining_wait(created_ms, SDK_LONG_POLL_WINDOW_MS),
+            PollingStyle::Once => Duration::ZERO,
         }
     }
 
-    /// The name of a resource.
+    /// Formats a resource's ARN.
     pub(crate) fn arn(&self, kind: &str, name: &str) -> String {
-        format!("arn:aws:sagemaker:{}:{ACCOUNT}:{kind}/{name}", self.region)
+        format!("arn:aws:sagemaker:{}:{AWS_ACCOUNT_ID}:{kind}/{name}", self.region)
     }
 }
 
-/// What is left of a wait that has begun at this time.
-pub(crate) fn left(since_ms: u64, hold_ms: u64) -> Duration {
-    Duration::from_millis((since_ms + hold_ms).saturating_sub(api::now_ms()).min(hold_ms))
+/// Returns the time left in a window of `window_ms` that started at `since_ms`.
+pub(crate) fn remaining_wait(since_ms: u64, window_ms: u64) -> Duration {
+    Duration::from_millis((since_ms + window_ms).saturating_sub(api::now_ms()).min(window_ms))
 }
 
-/// How a client asks for the state of something.
+/// How a client polls for a resource's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asks {
+pub(crate) enum PollingStyle {
     Once,
-    /// As the SageMaker SDK: every half minute until it has ended. Meanwhile it shows the logs.
+    /// The SageMaker SDK: polls every 30 seconds until the job finishes, showing logs in between.
     Sdk,
-    /// As the waiters of boto3: every one or two minutes until it has ended.
+    /// A boto3 waiter: polls every one or two minutes until the job finishes.
     Waiter,
 }
 
-/// A language model that is to be converted.
-pub struct TextModel {
-    /// Where it is.
-    pub source: TextSource,
-    /// The type of its matrices, such as `q8_0`; absent: their own.
+/// A request to convert a language model.
+pub struct LanguageModelConversion {
+    /// The model to convert.
+    pub source: LanguageModelSource,
+    /// The data type for the weight matrices, such as `q8_0`. `None` leaves it unchanged.
     pub weights: Option<&'static str>,
-    /// An empty folder for `model.safetensors` and `model.json`, or for its own files if the built-in engine lacks it.
-    pub to: PathBuf,
+    /// An empty folder for `model.safetensors` and `model.json`, or for the original files if the
+    /// built-in engine does not support the model.
+    pub output_dir: PathBuf,
 }
 
-/// Where a language model is.
-pub enum TextSource {
-    /// A folder as Hugging Face stores models, or a GGUF file.
+/// The location of a language model.
+pub enum LanguageModelSource {
+    /// A folder in Hugging Face's layout, or a GGUF file.
     Folder(PathBuf),
     /// The Hugging Face hub.
     Hub {
@@ -201,7 +212,7 @@ pub enum TextSource {
         name: String,
         /// A branch, a tag or a commit.
         revision: Option<String>,
-        /// That of the request.
+        /// The Hub access token from the request.
         token: Option<String>,
         /// An empty folder for the download.
         cache: PathBuf,

@@ -1,87 +1,105 @@
-//! ECR, as far as notebooks use it to push their images. Its repositories are those of the cluster's registry.
+//! The subset of ECR that notebooks use to push images. Its repositories are those of the cluster's
+//! registry.
 //!
-//! Source: the service model `ecr` of botocore.
+//! Follows botocore's `ecr` service model.
 
 use api::caller::Role;
-use api::spec::image::Reference;
+use api::spec::image::ImageReference;
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::Optional;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::image::{self, Image, Stored};
-use gate::Pass;
-use oci::Images;
+use coordinator_core::kinds::image::{self, Image, StoredImage};
+use gate::AuthorizedRequest;
+use oci::ProjectImages;
 use serde_json::{Value, json};
-use store::Identity;
+use store::TrackingIdentity;
 
-use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::context::{AWS_ACCOUNT_ID, ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::images;
-use crate::values::{cut, items, present, seconds, text, texts};
+use crate::values::{
+    array_items, get_str, non_null_fields, paginate_entries, string_items, to_epoch_seconds,
+};
 
-/// What `GetAuthorizationToken` says. The password holds for as long as the caller's own keys.
-const TOKEN_MS: u64 = 12 * 3_600_000;
-const PAGE_ITEMS: u64 = 100;
+/// The lifetime that `GetAuthorizationToken` reports. The password is actually valid as long as the
+/// caller's own keys.
+const REPORTED_TOKEN_LIFETIME_MS: u64 = 12 * 3_600_000;
+const DEFAULT_PAGE_SIZE: u64 = 100;
 
-impl From<oci::Error> for ApiError {
-    fn from(oci::Error { status, code, message }: oci::Error) -> Self {
+impl From<oci::RegistryError> for ApiError {
+    fn from(oci::RegistryError { status, code, message }: oci::RegistryError) -> Self {
         match (code, status) {
             ("NAME_UNKNOWN", _) => Self::new("RepositoryNotFoundException", message),
             ("MANIFEST_UNKNOWN", _) => Self::new("ImageNotFoundException", message),
             (_, StatusCode::CONFLICT) => Self::new("RepositoryAlreadyExistsException", message),
             (_, StatusCode::BAD_REQUEST) => Self::new("InvalidParameterException", message),
-            _ => gate::Refused { status, message }.into(),
+            _ => gate::AccessError { status, message }.into(),
         }
     }
 }
 
-/// `access_key`: that of the signature.
-pub(crate) async fn answer(call: Call<'_>, pass: &Pass, access_key: &str) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+/// Handles an ECR operation. `access_key` is the key that signed the request.
+pub(crate) async fn handle_operation(
+    call: OperationCall<'_>,
+    authorization: &AuthorizedRequest,
+    access_key: &str,
+) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
     if operation == "GetAuthorizationToken" {
-        return Ok(token(api, caller, access_key));
+        return Ok(authorization_token(api, caller, access_key));
     }
-    let reads = ["Describe", "List"].iter().any(|verb| operation.starts_with(verb));
-    let role = if reads { Role::Viewer } else { Role::Member };
-    let images = Images::of(&api.client, api.store()?, pass, None, role).await?;
-    let name = text(request, "repositoryName");
+
+    let is_read_only = ["Describe", "List"].iter().any(|verb| operation.starts_with(verb));
+    let role = if is_read_only { Role::Viewer } else { Role::Member };
+    let images = ProjectImages::open(&api.client, api.store()?, authorization, None, role).await?;
+    let name = get_str(request, "repositoryName");
     let repository = || images.repository(name);
+
     match operation {
-        "CreateRepository" if text(request, "imageTagMutability").starts_with("IMMUTABLE") => {
-            let text = "tags can always be moved here: name an image by its digest";
-            Err(ApiError::new("InvalidParameterException", text))
+        "CreateRepository" if get_str(request, "imageTagMutability").starts_with("IMMUTABLE") => {
+            let message = "tags can always be moved here: name an image by its digest";
+            Err(ApiError::new("InvalidParameterException", message))
         }
         "CreateRepository" => {
-            Ok(json!({ "repository": described(caller, &images.create(name).await?) }))
+            Ok(json!({ "repository": describe_repository(caller, &images.create(name).await?) }))
         }
         "DescribeRepositories" => {
-            let names = texts(&request["repositoryNames"]);
-            let mut all = if names.is_empty() { images.repositories().await? } else { Vec::new() };
+            let names = string_items(&request["repositoryNames"]);
+            let mut records =
+                if names.is_empty() { images.repositories().await? } else { Vec::new() };
             for name in names {
-                all.push(images.repository(&name).await?);
+                records.push(images.repository(&name).await?);
             }
-            let all = all.iter().map(|it| (it.spec.repository.clone(), described(caller, it)));
-            page(request, "repositories", all.collect())
+            let entries = records
+                .iter()
+                .map(|it| (it.spec.repository.clone(), describe_repository(caller, it)));
+            paginate(request, "repositories", entries.collect())
         }
         "DeleteRepository" => {
-            let found = repository().await?;
-            if !found.status.images.is_empty() && request["force"] != true {
-                let text = format!("`{name}` has images: delete them first, or use force");
-                return Err(ApiError::new("RepositoryNotEmptyException", text));
+            let record = repository().await?;
+            if !record.status.images.is_empty() && request["force"] != true {
+                let message = format!("`{name}` has images: delete them first, or use force");
+                return Err(ApiError::new("RepositoryNotEmptyException", message));
             }
             images.delete(name).await?;
-            Ok(json!({ "repository": described(caller, &found) }))
+            Ok(json!({ "repository": describe_repository(caller, &record) }))
         }
-        // Notebooks let SageMaker pull. Here, the roles in the project decide that.
+        // Notebooks call this to let SageMaker pull. It has no effect here, because project roles
+        // control access.
         "SetRepositoryPolicy" => {
             let (_, policy) = (repository().await?, &request["policyText"]);
-            Ok(json!({ "registryId": ACCOUNT, "repositoryName": name, "policyText": policy }))
+            Ok(
+                json!({ "registryId": AWS_ACCOUNT_ID, "repositoryName": name, "policyText": policy }),
+            )
         }
-        "ListImages" | "DescribeImages" => list(call, &repository().await?),
+        "ListImages" | "DescribeImages" => list_images(call, &repository().await?),
         "BatchDeleteImage" => {
-            let (mut found, mut done, mut failures) = (repository().await?, Vec::new(), Vec::new());
-            for id in items(&request["imageIds"]) {
-                let (code, reason) = match found.status.find(version_of(id)) {
+            let mut record = repository().await?;
+            let mut deleted_ids = Vec::new();
+            let mut failures = Vec::new();
+            for id in array_items(&request["imageIds"]) {
+                let (code, reason) = match record.status.find(tag_or_digest(id)) {
                     None => ("ImageNotFound", "Requested image not found"),
                     Some((digest, _))
                         if id["imageDigest"].as_str().is_some_and(|it| it != digest) =>
@@ -89,100 +107,123 @@ pub(crate) async fn answer(call: Call<'_>, pass: &Pass, access_key: &str) -> Res
                         ("ImageTagDoesNotMatchDigest", "The tag is that of another image")
                     }
                     Some((digest, _)) => {
-                        done.push(id_of(digest, id["imageTag"].as_str()));
-                        found = images.remove(name, version_of(id)).await?;
+                        deleted_ids.push(image_id(digest, id["imageTag"].as_str()));
+                        record = images.remove(name, tag_or_digest(id)).await?;
                         continue;
                     }
                 };
                 failures
                     .push(json!({ "imageId": id, "failureCode": code, "failureReason": reason }));
             }
-            Ok(json!({ "imageIds": done, "failures": failures }))
+            Ok(json!({ "imageIds": deleted_ids, "failures": failures }))
         }
         _ => {
-            let text = format!("ECR lacks `{operation:.80}` here; see docs/reference/images.md");
-            Err(ApiError::new("UnknownOperationException", text))
+            let message = format!("ECR lacks `{operation:.80}` here; see docs/reference/images.md");
+            Err(ApiError::new("UnknownOperationException", message))
         }
     }
 }
 
-/// The password is no more than the caller has shown.
-fn token(api: &Api, caller: &Caller, access_key: &str) -> Value {
+/// Builds a registry password that grants no more than the credentials the caller presented.
+fn authorization_token(api: &ApiContext, caller: &ApiCaller, access_key: &str) -> Value {
     let keys = &api.options.keys;
-    let named = Identity { user: caller.user.clone(), task: None, worker: String::new() };
+    let identity =
+        TrackingIdentity { user: caller.user.clone(), task: None, worker: String::new() };
     let password = keys
         .credential(access_key)
-        .map_or_else(|| named.credentials(&keys.token()), |it| it.text());
+        .map_or_else(|| identity.credentials(&keys.current_token()), |it| it.to_token());
+
     let token = BASE64_STANDARD.encode(format!("AWS:{}", password.reveal()));
-    let expires = seconds(api::now_ms() + TOKEN_MS);
+    let expires = to_epoch_seconds(api::now_ms() + REPORTED_TOKEN_LIFETIME_MS);
     json!({ "authorizationData": [{ "authorizationToken": token, "expiresAt": expires, "proxyEndpoint": caller.url }] })
 }
 
-fn described(caller: &Caller, record: &RecordOf<Image>) -> Value {
-    let (name, region) = (&record.spec.repository, &caller.region);
+fn describe_repository(caller: &ApiCaller, record: &RecordOf<Image>) -> Value {
+    let name = &record.spec.repository;
+    let region = &caller.region;
     json!({
-        "registryId": ACCOUNT, "repositoryName": name, "createdAt": seconds(record.created_ms), "imageTagMutability": "MUTABLE",
-        "repositoryArn": format!("arn:aws:ecr:{region}:{ACCOUNT}:repository/{name}"),
-        "repositoryUri": format!("{ACCOUNT}.dkr.ecr.{region}.amazonaws.com/{name}"),
+        "registryId": AWS_ACCOUNT_ID, "repositoryName": name, "createdAt": to_epoch_seconds(record.created_ms), "imageTagMutability": "MUTABLE",
+        "repositoryArn": format!("arn:aws:ecr:{region}:{AWS_ACCOUNT_ID}:repository/{name}"),
+        "repositoryUri": format!("{AWS_ACCOUNT_ID}.dkr.ecr.{region}.amazonaws.com/{name}"),
     })
 }
 
-fn version_of(id: &Value) -> &str {
-    id["imageTag"].as_str().unwrap_or(text(id, "imageDigest"))
+fn tag_or_digest(id: &Value) -> &str {
+    id["imageTag"].as_str().unwrap_or(get_str(id, "imageDigest"))
 }
 
-fn id_of(digest: &str, tag: Option<&str>) -> Value {
-    present(json!({ "imageDigest": digest, "imageTag": tag })).into()
+fn image_id(digest: &str, tag: Option<&str>) -> Value {
+    non_null_fields(json!({ "imageDigest": digest, "imageTag": tag })).into()
 }
 
-fn list(Call { operation, request, .. }: Call<'_>, record: &RecordOf<Image>) -> Result<Value> {
-    let (name, kept) = (&record.spec.repository, &record.status);
-    let named = items(&request["imageIds"]).iter().map(version_of).map(|version| {
-        let text = format!("image `{name}` has no tag or digest `{version:.80}`");
-        kept.find(version).ok_or_else(|| ApiError::new("ImageNotFoundException", text))
-    });
-    let named = named.collect::<Result<Vec<_>>>()?;
-    let mut all = if named.is_empty() { kept.images.iter().collect() } else { named };
-    let unwanted = |image: &Stored| if image.tags.is_empty() { "TAGGED" } else { "UNTAGGED" };
-    all.retain(|(_, image)| request["filter"]["tagStatus"] != unwanted(image));
+fn list_images(
+    OperationCall { operation, request, .. }: OperationCall<'_>,
+    record: &RecordOf<Image>,
+) -> Result<Value> {
+    let name = &record.spec.repository;
+    let status = &record.status;
+    let requested_images =
+        array_items(&request["imageIds"]).iter().map(tag_or_digest).map(|version| {
+            let message = format!("image `{name}` has no tag or digest `{version:.80}`");
+            status.find(version).ok_or_else(|| ApiError::new("ImageNotFoundException", message))
+        });
+    let requested_images = requested_images.collect::<Result<Vec<_>>>()?;
+
+    let mut selected_images =
+        if requested_images.is_empty() { status.images.iter().collect() } else { requested_images };
+    let excluding_status =
+        |image: &StoredImage| if image.tags.is_empty() { "TAGGED" } else { "UNTAGGED" };
+    selected_images.retain(|(_, image)| request["filter"]["tagStatus"] != excluding_status(image));
+
     if operation == "ListImages" {
-        let ids = all.into_iter().flat_map(|(digest, image)| {
+        let ids = selected_images.into_iter().flat_map(|(digest, image)| {
             let tags = image.tags.iter().map(|tag| Some(tag.as_str()));
             let tags = tags.chain(image.tags.is_empty().then_some(None));
-            tags.map(move |tag| (format!("{digest} {tag:?}"), id_of(digest, tag)))
+            tags.map(move |tag| (format!("{digest} {tag:?}"), image_id(digest, tag)))
         });
-        return page(request, "imageIds", ids.collect());
+        return paginate(request, "imageIds", ids.collect());
     }
-    let details = all.into_iter().map(|(digest, image)| {
+
+    let details = selected_images.into_iter().map(|(digest, image)| {
         let details = json!({
-            "registryId": ACCOUNT, "repositoryName": name, "imageDigest": digest, "imageSizeInBytes": image.bytes,
-            "imageTags": Some(&image.tags).filter(|it| !it.is_empty()), "imagePushedAt": seconds(image.pushed_ms),
+            "registryId": AWS_ACCOUNT_ID, "repositoryName": name, "imageDigest": digest, "imageSizeInBytes": image.bytes,
+            "imageTags": Some(&image.tags).filter(|it| !it.is_empty()), "imagePushedAt": to_epoch_seconds(image.pushed_ms),
             "imageManifestMediaType": image.media_type,
         });
-        (digest.clone(), present(details).into())
+        (digest.clone(), non_null_fields(details).into())
     });
-    page(request, "imageDetails", details.collect())
+    paginate(request, "imageDetails", details.collect())
 }
 
-/// The names of ECR's members begin with a small letter.
-fn page(request: &Value, member: &str, all: Vec<(String, Value)>) -> Result<Value> {
-    let count = request["maxResults"].as_u64().unwrap_or(PAGE_ITEMS).max(1);
-    let reply = cut(&json!({ "NextToken": request["nextToken"] }), member, all, true, count)?;
-    Ok(present(json!({ member: reply[member], "nextToken": reply["NextToken"] })).into())
+/// Returns one page, using ECR's camelCase field names.
+fn paginate(request: &Value, member: &str, entries: Vec<(String, Value)>) -> Result<Value> {
+    let count = request["maxResults"].as_u64().unwrap_or(DEFAULT_PAGE_SIZE).max(1);
+    let response = paginate_entries(
+        &json!({ "NextToken": request["nextToken"] }),
+        member,
+        entries,
+        true,
+        count,
+    )?;
+    Ok(non_null_fields(json!({ member: response[member], "nextToken": response["NextToken"] }))
+        .into())
 }
 
-/// Names a kept image in a request by its digest, if its name would be taken for that of an image of AWS.
-pub(crate) async fn prefer_kept(api: &Api, request: &mut Value) -> Result<()> {
-    let mut open = vec![("", request)];
-    while let Some((key, value)) = open.pop() {
+/// Pins a request's images by digest if they are in the cluster's registry and their names would be
+/// mistaken for AWS images.
+pub(crate) async fn pin_registry_images(api: &ApiContext, request: &mut Value) -> Result<()> {
+    let mut pending = vec![("", request)];
+    while let Some((key, value)) = pending.pop() {
         match value {
-            Value::Array(all) => open.extend(all.iter_mut().map(|one| ("", one))),
-            Value::Object(all) => open.extend(all.iter_mut().map(|(key, one)| (key.as_str(), one))),
+            Value::Array(elements) => pending.extend(elements.iter_mut().map(|child| ("", child))),
+            Value::Object(fields) => {
+                pending.extend(fields.iter_mut().map(|(key, child)| (key.as_str(), child)))
+            }
             Value::String(name)
                 if ["Image", "ImageUri", "TrainingImage"].contains(&key)
                     && images::is_replaced(&api.options, name) =>
             {
-                *name = kept(api, name).await?.unwrap_or_else(|| name.clone());
+                *name = pinned_reference(api, name).await?.unwrap_or_else(|| name.clone());
             }
             _ => {}
         }
@@ -190,14 +231,17 @@ pub(crate) async fn prefer_kept(api: &Api, request: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// The name with the digest in place of the tag, if the project keeps such an image.
-async fn kept(api: &Api, name: &str) -> Result<Option<String>> {
-    let Some(read) = Reference::parse(name).ok().filter(Reference::is_of_cluster) else {
+/// Returns `name` with its tag replaced by the digest, if the project's registry has the image.
+async fn pinned_reference(api: &ApiContext, name: &str) -> Result<Option<String>> {
+    let Some(reference) =
+        ImageReference::parse(name).ok().filter(ImageReference::is_in_cluster_registry)
+    else {
         return Ok(None);
     };
+
     let project = api.client.whoami().await?.project().to_owned();
-    let id = image::record_name(&project, &read.repository).map_err(ApiError::validation)?;
-    let found = api.client.record::<Image>(id.as_str()).await.optional()?;
-    let digest = found.and_then(|it| Some(it.status.find(read.version())?.0.clone()));
-    Ok(digest.map(|it| Reference { tag: None, digest: Some(it), ..read }.to_string()))
+    let id = image::record_name(&project, &reference.repository).map_err(ApiError::validation)?;
+    let record = api.client.record::<Image>(id.as_str()).await.optional()?;
+    let digest = record.and_then(|it| Some(it.status.find(reference.version())?.0.clone()));
+    Ok(digest.map(|it| ImageReference { tag: None, digest: Some(it), ..reference }.to_string()))
 }

@@ -1,33 +1,36 @@
-//! Translates the operations on endpoints. The coordinators make the changes (`kinds/endpoint` in their core).
+//! Translates SageMaker's endpoint operations. The coordinators carry out the changes; see
+//! `coordinator_core::kinds::endpoint`.
 //!
-//! `DeleteEndpoint` stops an endpoint: then its record is gone, and its logs stay.
+//! `DeleteEndpoint` stops an endpoint, which removes its record but retains its logs.
 
 pub(crate) mod asynchronous;
 pub(crate) mod capture;
 pub(crate) mod rollout;
 pub(crate) mod serverless;
 
-use api::protocol::command::{Apply, Command};
-use api::records::{Desired, KIND_ENDPOINT, Phase};
+use api::protocol::command::{ApplyRequest, Command};
+use api::records::{DesiredState, KIND_ENDPOINT, Phase};
 use client::Optional;
 use coordinator_core::kinds::endpoint::{
-    Deployment, Edit, Endpoint, EndpointRecord, EndpointSpec, Pool, VariantSpec,
+    ComponentPool, Deployment, Endpoint, EndpointEdit, EndpointRecord, EndpointSpec, VariantSpec,
 };
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
-use crate::context::{Api, Asks, Call, Caller, HOLD};
+use crate::context::{ApiCaller, ApiContext, LONG_POLL_TIMEOUT, OperationCall, PollingStyle};
 use crate::error::{ApiError, Result};
-use crate::jobs::REASON_CHARS_MAX;
-use crate::resources::{INVALID, Resource};
-use crate::values::{self, name_of, seconds, text};
+use crate::jobs::MAX_FAILURE_REASON_CHARS;
+use crate::resources::{ApiResource, VALIDATION_ERROR};
+use crate::values::{self, get_str, to_epoch_seconds, to_record_name};
 use crate::{configs, instances, models};
 
-/// Longest time for a change, in seconds, besides the times that its configuration allows.
-pub(crate) const CHANGE_SECONDS_MAX: u64 = 30 * 60;
-/// The time within which a container must pass its health check, and SageMaker's default for it.
-pub(crate) const PING_LIMIT: (&str, u64) = ("ContainerStartupHealthCheckTimeoutInSeconds", 8 * 60);
+/// The time limit for a change, before adding the timeouts in its configuration.
+pub(crate) const BASE_CHANGE_TIMEOUT_SECONDS: u64 = 30 * 60;
+/// The request field for a container's startup health check timeout, and SageMaker's default in
+/// seconds.
+pub(crate) const HEALTH_CHECK_TIMEOUT: (&str, u64) =
+    ("ContainerStartupHealthCheckTimeoutInSeconds", 8 * 60);
 /// The values of `EndpointStatus`, and their phases.
 pub(crate) const STATUSES: &[(&str, &[Phase])] = &[
     ("Creating", &[Phase::Starting]),
@@ -37,7 +40,7 @@ pub(crate) const STATUSES: &[(&str, &[Phase])] = &[
     ("Updating", &[Phase::Running]),
 ];
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 6] = [
     "CreateEndpoint",
     "DeleteEndpoint",
@@ -46,39 +49,45 @@ pub(crate) const OPERATIONS: [&str; 6] = [
     "UpdateEndpoint",
     "UpdateEndpointWeightsAndCapacities",
 ];
-pub(crate) const ENDPOINT: Resource<Endpoint> = Resource {
+pub(crate) const ENDPOINT: ApiResource<Endpoint> = ApiResource {
     statuses: STATUSES,
-    missing: (INVALID, "Could not find endpoint \"{arn}\"."),
-    taken: Some((INVALID, "Cannot create already existing endpoint \"{arn}\".")),
-    is_shown: |it| it.spec.component.is_none(),
-    ..Resource::new("Endpoint", "endpoint", "Endpoints")
+    not_found_error: (VALIDATION_ERROR, "Could not find endpoint \"{arn}\"."),
+    name_taken_error: Some((
+        VALIDATION_ERROR,
+        "Cannot create already existing endpoint \"{arn}\".",
+    )),
+    is_visible: |it| it.spec.component.is_none(),
+    ..ApiResource::new("Endpoint", "endpoint", "Endpoints")
 };
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, "EndpointName");
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, "EndpointName");
     match operation {
         "CreateEndpoint" => {
-            let (title, deployment) =
-                (Some(name.to_owned()), deployment(api, caller, request).await?);
+            let title = Some(name.to_owned());
+            let deployment = build_deployment(api, caller, request).await?;
             let spec = EndpointSpec { title, deployment, ..EndpointSpec::default() };
             ENDPOINT.create(call, &spec).await
         }
         "UpdateEndpoint" => {
             check_settled(&ENDPOINT.find(api, caller, name).await?)?;
-            let wanted = deployment(api, caller, request).await?;
-            change(api, caller, name, |endpoint| {
-                let next = endpoint.spec.replace(&endpoint.status, wanted.clone());
+            let new_deployment = build_deployment(api, caller, request).await?;
+            update_endpoint(api, caller, name, |endpoint| {
+                let next_deployment =
+                    endpoint.spec.replace(&endpoint.status, new_deployment.clone());
                 if request["RetainDeploymentConfig"] == true {
-                    next.strategy.clone_from(&endpoint.status.strategy);
+                    next_deployment.strategy.clone_from(&endpoint.status.strategy);
                 }
-                for variant in &mut next.variants {
-                    let Some(known) = endpoint.status.variant(&variant.name) else { continue };
+                for variant in &mut next_deployment.variants {
+                    let Some(current_variant) = endpoint.status.variant(&variant.name) else {
+                        continue;
+                    };
                     if is_retained(request, "DesiredInstanceCount") {
-                        variant.replicas = known.spec.replicas.max(1);
+                        variant.replicas = current_variant.spec.replicas.max(1);
                     }
                     if is_retained(request, "DesiredWeight") {
-                        variant.weight = known.spec.weight;
+                        variant.weight = current_variant.spec.weight;
                     }
                 }
                 Ok(())
@@ -86,15 +95,18 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             .await
         }
         "UpdateEndpointWeightsAndCapacities" => {
-            change(api, caller, name, |endpoint| reweigh(endpoint, request)).await
+            update_endpoint(api, caller, name, |endpoint| {
+                update_weights_and_capacities(endpoint, request)
+            })
+            .await
         }
         "DeleteEndpoint" => {
             delete(api, &ENDPOINT.find(api, caller, name).await?.id).await.map(|()| json!({}))
         }
         "ListEndpoints" => {
             let summaries = |page: Vec<EndpointRecord>| {
-                let shown = page.iter().filter(|it| (ENDPOINT.is_shown)(it));
-                std::future::ready(Ok(shown.map(|it| summary(caller, it)).collect()))
+                let visible_endpoints = page.iter().filter(|it| (ENDPOINT.is_visible)(it));
+                std::future::ready(Ok(visible_endpoints.map(|it| summarize(caller, it)).collect()))
             };
             values::list_pages(api, request, &ENDPOINT.listing(), summaries).await
         }
@@ -102,75 +114,104 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     }
 }
 
-/// Stops an endpoint or a component.
-pub(crate) async fn delete(api: &Api, id: &str) -> Result<()> {
+/// Stops an endpoint or an inference component.
+pub(crate) async fn delete(api: &ApiContext, id: &str) -> Result<()> {
     let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.to_owned() };
     api.client.execute::<IgnoredAny>(&stop).await.optional()?;
-    // So that an endpoint of this name can be created at once.
-    wait(api, id, |newer| newer.desired == Desired::Running).await
+    // Wait, so that the name can be reused immediately.
+    wait_for_state(api, id, |record| record.desired_state == DesiredState::Running).await
 }
 
-/// What a step of a pipeline applies: it creates the endpoint, or updates it.
-pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
-    let name = text(request, "EndpointName");
-    let edit = Some(Edit::Replace(deployment(api, caller, request).await?));
+/// Builds the command for a pipeline step, which creates or updates the endpoint.
+pub(crate) async fn build_step_request(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    let name = get_str(request, "EndpointName");
+    let edit = Some(EndpointEdit::Replace(build_deployment(api, caller, request).await?));
     let spec = EndpointSpec { title: Some(name.to_owned()), edit, ..EndpointSpec::default() };
-    Ok(Apply {
-        tags: values::tags(request),
-        ..Apply::new(KIND_ENDPOINT, name_of(name)?, json!(spec))
+    Ok(ApplyRequest {
+        tags: values::parse_tags(request),
+        ..ApplyRequest::new(KIND_ENDPOINT, to_record_name(name)?, json!(spec))
     })
 }
 
-/// Waits for some time until an endpoint is in a state, or gone.
-async fn wait(api: &Api, id: &str, is_done: fn(&EndpointRecord) -> bool) -> Result<()> {
-    let waited = timeout(HOLD, api.client.wait_until(KIND_ENDPOINT, id, is_done)).await;
-    Ok(waited.unwrap_or(Ok(None)).map(drop)?)
+/// Waits until `is_done` holds, the endpoint is gone, or the long-poll timeout expires.
+async fn wait_for_state(
+    api: &ApiContext,
+    id: &str,
+    is_done: fn(&EndpointRecord) -> bool,
+) -> Result<()> {
+    let result =
+        timeout(LONG_POLL_TIMEOUT, api.client.wait_until(KIND_ENDPOINT, id, is_done)).await;
+    Ok(result.unwrap_or(Ok(None)).map(drop)?)
 }
 
-/// The variants of the configuration that a request names.
-async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deployment> {
-    let name = text(request, "EndpointConfigName");
+/// Builds a deployment from the endpoint configuration that the request names.
+async fn build_deployment(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<Deployment> {
+    let name = get_str(request, "EndpointConfigName");
     let config = configs::find(api, caller, name).await?.spec.request;
-    let (mut variants, mut pools, mut allowed) = (Vec::new(), Vec::new(), 0);
-    for asked in rollout::variants(&config) {
-        let replicas = count(&asked["InitialInstanceCount"]).unwrap_or(1).max(1);
-        let (name, instance) = (text(asked, "VariantName"), instances::of(api, asked));
-        let ping_seconds = asked[PING_LIMIT.0].as_u64().or(Some(PING_LIMIT.1));
-        let Some(model) = asked["ModelName"].as_str() else {
-            pools.push(Pool { name: name.to_owned(), instances: replicas, instance, ping_seconds });
+
+    let mut variants = Vec::new();
+    let mut pools = Vec::new();
+    let mut extra_seconds = 0;
+    for variant_config in rollout::all_variants(&config) {
+        let replicas = parse_count(&variant_config["InitialInstanceCount"]).unwrap_or(1).max(1);
+        let name = get_str(variant_config, "VariantName");
+        let instance = instances::from_request(api, variant_config);
+        let ping_seconds =
+            variant_config[HEALTH_CHECK_TIMEOUT.0].as_u64().or(Some(HEALTH_CHECK_TIMEOUT.1));
+        let Some(model) = variant_config["ModelName"].as_str() else {
+            pools.push(ComponentPool {
+                name: name.to_owned(),
+                instances: replicas,
+                instance,
+                ping_seconds,
+            });
             continue;
         };
-        let model = models::version(api, caller, model).await?;
+
+        let model = models::resolve_version(api, caller, model).await?;
         variants.push(VariantSpec {
             replicas,
-            weight: asked["InitialVariantWeight"].as_f64().unwrap_or(1.0),
+            weight: variant_config["InitialVariantWeight"].as_f64().unwrap_or(1.0),
             instance,
             ping_seconds,
             ..VariantSpec::new(name, model)
         });
-        // In an update, one replica starts after another.
-        let limits = [PING_LIMIT.0, "ModelDataDownloadTimeoutInSeconds"];
-        let each: u64 = limits.iter().filter_map(|limit| asked[limit].as_u64()).sum();
-        allowed = each.saturating_mul(replicas.into()).max(allowed);
+
+        // During an update, replicas start one at a time.
+        let limits = [HEALTH_CHECK_TIMEOUT.0, "ModelDataDownloadTimeoutInSeconds"];
+        let seconds_per_replica: u64 =
+            limits.iter().filter_map(|limit| variant_config[limit].as_u64()).sum();
+        extra_seconds = seconds_per_replica.saturating_mul(replicas.into()).max(extra_seconds);
     }
-    let asked = config["ProductionVariants"].as_array().into_iter().flatten();
+
+    let variant_configs = config["ProductionVariants"].as_array().into_iter().flatten();
+    variants.iter_mut().zip(variant_configs).for_each(|(it, variant_config)| {
+        it.serving.serverless = serverless::from_variant(variant_config)
+    });
     variants
         .iter_mut()
-        .zip(asked)
-        .for_each(|(it, asked)| it.serving.serverless = serverless::of(asked));
-    variants.iter_mut().for_each(|it| it.serving.asynchronous = asynchronous::settings(&config));
-    let capture = capture::of(api, &config)?;
+        .for_each(|it| it.serving.asynchronous = asynchronous::parse_settings(&config));
+    let capture = capture::from_config(api, &config)?;
     variants.iter_mut().for_each(|variant| variant.serving.capture.clone_from(&capture));
-    let limit_seconds = Some(CHANGE_SECONDS_MAX.saturating_add(allowed));
+
+    let limit_seconds = Some(BASE_CHANGE_TIMEOUT_SECONDS.saturating_add(extra_seconds));
     let shadow = config["ShadowProductionVariants"]
         .as_array()
         .filter(|it| !it.is_empty())
         .and_then(|_| variants.pop());
     Ok(Deployment {
         shadow,
-        strategy: rollout::strategy(request)?,
+        strategy: rollout::parse_strategy(request)?,
         number: 1,
-        limits: serverless::limits(&config),
+        limits: serverless::scaling_limits(&config),
         config: Some(name.to_owned()),
         variants,
         pools,
@@ -178,40 +219,46 @@ async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deplo
     })
 }
 
-pub(crate) fn count(member: &Value) -> Option<u32> {
+pub(crate) fn parse_count(member: &Value) -> Option<u32> {
     member.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 fn is_retained(request: &Value, property: &str) -> bool {
     let mut excluded = request["ExcludeRetainedVariantProperties"].as_array().into_iter().flatten();
     request["RetainAllVariantProperties"] == true
-        && !excluded.any(|one| one["VariantPropertyType"] == property)
+        && !excluded.any(|entry| entry["VariantPropertyType"] == property)
 }
 
-fn reweigh(endpoint: &mut EndpointRecord, request: &Value) -> Result<()> {
+fn update_weights_and_capacities(endpoint: &mut EndpointRecord, request: &Value) -> Result<()> {
     let scaling = endpoint.spec.scaling.clone();
-    let next = endpoint.spec.next_deployment(&endpoint.status);
-    next.limit_seconds.get_or_insert(CHANGE_SECONDS_MAX);
+    let next_deployment = endpoint.spec.next_deployment(&endpoint.status);
+    next_deployment.limit_seconds.get_or_insert(BASE_CHANGE_TIMEOUT_SECONDS);
+
     for desired in request["DesiredWeightsAndCapacities"].as_array().into_iter().flatten() {
-        let name = text(desired, "VariantName");
-        if let Some(shadow) = next.shadow.as_mut().filter(|shadow| shadow.name == name) {
+        let name = get_str(desired, "VariantName");
+        if let Some(shadow) = next_deployment.shadow.as_mut().filter(|shadow| shadow.name == name) {
             shadow.weight = desired["DesiredWeight"].as_f64().unwrap_or(shadow.weight);
-            shadow.replicas = count(&desired["DesiredInstanceCount"]).unwrap_or(shadow.replicas);
+            shadow.replicas =
+                parse_count(&desired["DesiredInstanceCount"]).unwrap_or(shadow.replicas);
             continue;
         }
-        let variant = next.variants.iter_mut().find(|variant| variant.name == name);
+
+        let variant = next_deployment.variants.iter_mut().find(|variant| variant.name == name);
         let variant = variant.filter(|_| endpoint.status.variant(name).is_some());
         let variant =
             variant.ok_or_else(|| ApiError::validation(format!("there is no variant {name}")))?;
         variant.weight = desired["DesiredWeight"].as_f64().unwrap_or(variant.weight);
-        serverless::update(variant, desired)?;
-        let Some(replicas) = count(&desired["DesiredInstanceCount"]) else { continue };
+        serverless::apply_update(variant, desired)?;
+
+        let Some(replicas) = parse_count(&desired["DesiredInstanceCount"]) else { continue };
         variant.replicas = replicas;
         if variant.replicas == 0 {
             return Err(ApiError::validation("DesiredInstanceCount must be at least 1"));
         }
-        let known = scaling.get(name).zip(endpoint.status.variant(name));
-        if let Some((min, max)) = known.map(|(scaling, known)| scaling.limits(&known.trend))
+
+        let autoscaled = scaling.get(name).zip(endpoint.status.variant(name));
+        if let Some((min, max)) = autoscaled
+            .map(|(scaling, current_variant)| scaling.limits(&current_variant.scaling_state))
             && !(min..=max).contains(&variant.replicas)
         {
             return Err(ApiError::validation(format!(
@@ -222,40 +269,41 @@ fn reweigh(endpoint: &mut EndpointRecord, request: &Value) -> Result<()> {
     Ok(())
 }
 
-async fn change(
-    api: &Api,
-    caller: &Caller,
+async fn update_endpoint(
+    api: &ApiContext,
+    caller: &ApiCaller,
     name: &str,
     edit: impl Fn(&mut EndpointRecord) -> Result<()>,
 ) -> Result<Value> {
     let id = ENDPOINT.find(api, caller, name).await?.id;
     let edit =
         |endpoint: &mut EndpointRecord| check_settled(endpoint).and_then(|()| edit(endpoint));
-    let changed = api.client.update::<Endpoint, ApiError>(&id, edit).await?;
-    Ok(json!({ "EndpointArn": caller.arn("endpoint", title(&changed)) }))
+    let updated_endpoint = api.client.update::<Endpoint, ApiError>(&id, edit).await?;
+    Ok(json!({ "EndpointArn": caller.arn("endpoint", title(&updated_endpoint)) }))
 }
 
 fn is_settled(endpoint: &EndpointRecord) -> bool {
-    matches!(status(endpoint), "InService" | "Failed")
+    matches!(status_name(endpoint), "InService" | "Failed")
 }
 
 pub(crate) fn check_settled(endpoint: &EndpointRecord) -> Result<()> {
-    let text = || format!("Cannot update in-progress endpoint \"{}\".", title(endpoint));
-    is_settled(endpoint).then_some(()).ok_or_else(|| ApiError::validation(text()))
+    let message = || format!("Cannot update in-progress endpoint \"{}\".", title(endpoint));
+    is_settled(endpoint).then_some(()).ok_or_else(|| ApiError::validation(message()))
 }
 
 pub(crate) fn title(endpoint: &EndpointRecord) -> &str {
     endpoint.spec.title.as_deref().unwrap_or(&endpoint.id)
 }
 
-/// An update shows its configuration when it is complete. An endpoint of `cluster deploy` has none.
-pub(crate) fn config(endpoint: &EndpointRecord) -> Option<&str> {
+/// Returns the configuration's name, which changes only once an update completes. An endpoint
+/// created by `cluster deploy` has none.
+pub(crate) fn config_name(endpoint: &EndpointRecord) -> Option<&str> {
     endpoint.status.config.as_deref().or(endpoint.spec.deployment.config.as_deref())
 }
 
-pub(crate) fn status(endpoint: &EndpointRecord) -> &'static str {
+pub(crate) fn status_name(endpoint: &EndpointRecord) -> &'static str {
     match endpoint.status.phase {
-        _ if endpoint.desired != Desired::Running => "Deleting",
+        _ if endpoint.desired_state != DesiredState::Running => "Deleting",
         Phase::Stopping => "Deleting",
         Phase::Failed => "Failed",
         Phase::Running if endpoint.status.is_changing() => "Updating",
@@ -264,63 +312,77 @@ pub(crate) fn status(endpoint: &EndpointRecord) -> &'static str {
     }
 }
 
-fn summary(caller: &Caller, endpoint: &EndpointRecord) -> Map<String, Value> {
-    let mut members = ENDPOINT.summary(caller, title(endpoint), endpoint.created_ms, Value::Null);
-    members.insert("EndpointStatus".into(), status(endpoint).into());
-    members.insert("LastModifiedTime".into(), seconds(endpoint.status.modified_ms));
-    members
+fn summarize(caller: &ApiCaller, endpoint: &EndpointRecord) -> Map<String, Value> {
+    let mut fields = ENDPOINT.summary(caller, title(endpoint), endpoint.created_ms, Value::Null);
+    fields.insert("EndpointStatus".into(), status_name(endpoint).into());
+    fields.insert("LastModifiedTime".into(), to_epoch_seconds(endpoint.status.modified_ms));
+    fields
 }
 
-/// Finds an endpoint or a component, and waits for the end of its change if the caller would only ask again much later.
-pub(crate) async fn settled(
-    api: &Api,
-    caller: &Caller,
-    of: &Resource<Endpoint>,
+/// Finds an endpoint or inference component. For slow-polling clients, waits for any change in
+/// progress to finish.
+pub(crate) async fn find_when_settled(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    resource: &ApiResource<Endpoint>,
     name: &str,
 ) -> Result<EndpointRecord> {
-    let endpoint = of.find(api, caller, name).await?;
-    if caller.asks == Asks::Once || is_settled(&endpoint) {
+    let endpoint = resource.find(api, caller, name).await?;
+    if caller.polling == PollingStyle::Once || is_settled(&endpoint) {
         return Ok(endpoint);
     }
-    wait(api, &endpoint.id, is_settled).await?;
-    of.find(api, caller, name).await
+
+    wait_for_state(api, &endpoint.id, is_settled).await?;
+    resource.find(api, caller, name).await
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
-    let endpoint = settled(api, caller, &ENDPOINT, name).await?;
-    let (mut reply, status) = (summary(caller, &endpoint), &endpoint.status);
-    reply.insert("EndpointConfigName".into(), config(&endpoint).unwrap_or(title(&endpoint)).into());
+async fn describe(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Value> {
+    let endpoint = find_when_settled(api, caller, &ENDPOINT, name).await?;
+    let mut response = summarize(caller, &endpoint);
+    let status = &endpoint.status;
+    response.insert(
+        "EndpointConfigName".into(),
+        config_name(&endpoint).unwrap_or(title(&endpoint)).into(),
+    );
     if let Some(failure) = &status.failure {
-        let reason: String = failure.chars().take(REASON_CHARS_MAX).collect();
-        reply.insert("FailureReason".into(), reason.into());
+        let reason: String = failure.chars().take(MAX_FAILURE_REASON_CHARS).collect();
+        response.insert("FailureReason".into(), reason.into());
     }
-    reply.extend(capture::summary(&endpoint));
-    reply.extend(asynchronous::summary(api, caller, &endpoint));
-    reply.extend(rollout::summary(api, &endpoint).await?);
+    response.extend(capture::describe(&endpoint));
+    response.extend(asynchronous::describe(api, caller, &endpoint));
+    response.extend(rollout::describe(api, &endpoint).await?);
+
     let mut variants = Vec::new();
     for variant in &status.variants {
-        let ready = rollout::ready(api, variant).await?;
-        if ready == 0 && is_settled(&endpoint) && rollout::is_unconfirmed(api, variant).await? {
-            // SageMaker's SDK would take `SystemUpdating` for a failure.
-            reply.insert("EndpointStatus".into(), "Updating".into());
+        let ready_count = rollout::count_ready_replicas(api, variant).await?;
+        if ready_count == 0
+            && is_settled(&endpoint)
+            && rollout::is_unconfirmed(api, variant).await?
+        {
+            // The SageMaker SDK would treat `SystemUpdating` as a failure.
+            response.insert("EndpointStatus".into(), "Updating".into());
         }
-        let mut newest = status.newest_variants().iter();
-        let desired = newest.find(|new| new.spec.name == variant.spec.name).unwrap_or(variant);
+
+        let mut newest_variants = status.newest_variants().iter();
+        let desired = newest_variants
+            .find(|candidate| candidate.spec.name == variant.spec.name)
+            .unwrap_or(variant);
         let mut summary = json!({
             "VariantName": variant.spec.name,
             "CurrentWeight": variant.spec.weight,
             "DesiredWeight": desired.spec.weight,
-            "CurrentInstanceCount": ready,
+            "CurrentInstanceCount": ready_count,
             "DesiredInstanceCount": desired.spec.replicas,
         });
         serverless::describe(&mut summary, &endpoint.spec, variant, desired);
         variants.push(summary);
     }
-    variants.extend(endpoint.spec.deployment.pools.iter().map(|Pool { name, instances, .. }| {
+
+    variants.extend(endpoint.spec.deployment.pools.iter().map(|ComponentPool { name, instances, .. }| {
         json!({ "VariantName": name, "CurrentInstanceCount": instances, "DesiredInstanceCount": instances })
     }));
     if !variants.is_empty() {
-        reply.insert("ProductionVariants".into(), variants.into());
+        response.insert("ProductionVariants".into(), variants.into());
     }
-    Ok(reply.into())
+    Ok(response.into())
 }

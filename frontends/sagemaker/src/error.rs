@@ -1,14 +1,14 @@
-//! Errors as AWS reports them.
+//! Errors in the format of AWS's JSON protocol.
 
 use api::protocol::offload::TaskError;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-/// An error of the API. Clients read its kind.
+/// An API error. Clients distinguish errors by `kind`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
-    /// Such as `ValidationException`.
+    /// The AWS error code, such as `ValidationException`.
     pub(crate) kind: &'static str,
     pub(crate) message: String,
     pub(crate) status: StatusCode,
@@ -25,17 +25,17 @@ impl ApiError {
         Self::new("ValidationException", message)
     }
 
-    /// The caller's signature or keys are wrong.
+    /// Creates a 403 error, such as for an invalid signature or key.
     pub(crate) fn denied(kind: &'static str, message: impl Into<String>) -> Self {
         Self { status: StatusCode::FORBIDDEN, ..Self::new(kind, message) }
     }
 
-    /// Whether the same request can succeed later.
+    /// Returns whether the same request can succeed later.
     pub(crate) fn is_temporary(&self) -> bool {
         self.status.is_server_error()
     }
 
-    /// Clients repeat the request.
+    /// Creates a 503 error, which clients retry.
     pub(crate) fn unavailable(error: &impl ToString) -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Self { status, ..Self::new("ServiceUnavailable", error.to_string()) }
@@ -51,19 +51,19 @@ impl From<ApiError> for TaskError {
 impl From<client::ClientError> for ApiError {
     fn from(error: client::ClientError) -> Self {
         match error {
-            client::ClientError::Invalid(text) => Self::validation(text),
-            client::ClientError::NotFound(text) => Self::new("ResourceNotFound", text),
-            client::ClientError::Exists(text) | client::ClientError::Conflict(text) => {
-                Self::new("ResourceInUse", text)
+            client::ClientError::Invalid(message) => Self::validation(message),
+            client::ClientError::NotFound(message) => Self::new("ResourceNotFound", message),
+            client::ClientError::Exists(message) | client::ClientError::Conflict(message) => {
+                Self::new("ResourceInUse", message)
             }
-            client::ClientError::Denied(text) => Self::denied("AccessDeniedException", text),
+            client::ClientError::Denied(message) => Self::denied("AccessDeniedException", message),
             error => Self::unavailable(&error),
         }
     }
 }
 
-impl From<gate::Refused> for ApiError {
-    fn from(gate::Refused { status, message }: gate::Refused) -> Self {
+impl From<gate::AccessError> for ApiError {
+    fn from(gate::AccessError { status, message }: gate::AccessError) -> Self {
         match status {
             StatusCode::TOO_MANY_REQUESTS => {
                 Self { status, ..Self::new("ThrottlingException", message) }
@@ -77,7 +77,7 @@ impl From<gate::Refused> for ApiError {
 
 impl From<store::StoreError> for ApiError {
     fn from(error: store::StoreError) -> Self {
-        // The disk of this host can be full, for example.
+        // Host errors, such as a full disk, are temporary too.
         match error.is_retryable() || matches!(error, store::StoreError::Host { .. }) {
             true => Self::unavailable(&error),
             false => Self::validation(error.to_string()),

@@ -1,4 +1,5 @@
-//! SageMaker Experiments. An experiment is one of the cluster, a trial component is a run, and a trial is a group of runs.
+//! SageMaker Experiments. An experiment maps to a cluster experiment, a trial component to a run,
+//! and a trial to a group of runs.
 
 pub(crate) mod artifacts;
 pub(crate) mod catalog;
@@ -18,16 +19,19 @@ use coordinator_core::kinds::artifact::Artifact;
 use coordinator_core::kinds::trial::Trial;
 use serde_json::{Value, json};
 
-use self::catalog::Catalog;
-use self::documents::{COMPONENT, DISPLAY_NAME, EXPERIMENT, TRIAL, document, taken};
-use self::reserved::DESCRIPTION;
-use crate::context::{Api, Call, Caller};
+use self::catalog::ExperimentCatalog;
+use self::documents::{
+    COMPONENT_ARN_TYPE, DISPLAY_NAME_KEY, EXPERIMENT_ARN_TYPE, TRIAL_ARN_TYPE, already_exists,
+    describe_experiment,
+};
+use self::reserved::DESCRIPTION_TAG;
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::Tagged;
-use crate::search::{self, Resource};
-use crate::values::{self, text};
+use crate::resources::TagLookup;
+use crate::search::{self, SearchResource};
+use crate::values::{self, get_str};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 23] = [
     "CreateExperiment",
     "DeleteExperiment",
@@ -54,48 +58,53 @@ pub(crate) const OPERATIONS: [&str; 23] = [
     "ListAssociations",
 ];
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
     if operation.contains("Artifact") || operation.contains("Association") {
         return artifacts::answer(call).await;
     }
-    let catalog = Catalog::read(api).await?;
+
+    let catalog = ExperimentCatalog::read(api).await?;
     if operation.contains("TrialComponent") {
-        return components::answer(call, &catalog).await;
+        return components::handle_operation(call, &catalog).await;
     }
     if operation.contains("Trial") {
-        return trial_operations::answer(call, &catalog).await;
+        return trial_operations::handle_operation(call, &catalog).await;
     }
-    let name = text(request, "ExperimentName");
+
+    let name = get_str(request, "ExperimentName");
     match operation {
         "ListExperiments" => {
-            return search::list(call, &catalog, Resource::Experiment, vec![]).await;
+            return search::list(call, &catalog, SearchResource::Experiment, vec![]).await;
         }
-        "CreateExperiment" if catalog.named(name).is_ok() => return Err(taken(EXPERIMENT, name)),
+        "CreateExperiment" if catalog.find_by_name(name).is_ok() => {
+            return Err(already_exists(EXPERIMENT_ARN_TYPE, name));
+        }
         "CreateExperiment" => create(api, name, request).await?,
         "DescribeExperiment" => {
-            let (name, found) = catalog.named(name)?;
-            return Ok(document(caller, name, found));
+            let (name, record) = catalog.find_by_name(name)?;
+            return Ok(describe_experiment(caller, name, record));
         }
         "UpdateExperiment" => {
-            let id = Some(catalog.named(name)?.1.id.clone());
-            api.client.edit_experiment(ExperimentEdit { id, ..edit(request) }).await?;
+            let id = Some(catalog.find_by_name(name)?.1.id.clone());
+            api.client.edit_experiment(ExperimentEdit { id, ..edit_from_request(request) }).await?;
         }
         _ => {
-            let id = &catalog.named(name)?.1.id;
-            if !trials::all(api, &catalog, Some(id)).await?.is_empty() {
-                let text = format!("Experiment '{name}' still has trials: delete them first.");
-                return Err(ApiError::validation(text));
+            let id = &catalog.find_by_name(name)?.1.id;
+            if !trials::list_all(api, &catalog, Some(id)).await?.is_empty() {
+                let message = format!("Experiment '{name}' still has trials: delete them first.");
+                return Err(ApiError::validation(message));
             }
             api.client.delete(KIND_EXPERIMENT, id).await?;
         }
     }
-    let name = catalog.named(name).map_or(name, |(name, _)| name);
-    Ok(json!({ "ExperimentArn": caller.arn(EXPERIMENT, name) }))
+
+    let name = catalog.find_by_name(name).map_or(name, |(name, _)| name);
+    Ok(json!({ "ExperimentArn": caller.arn(EXPERIMENT_ARN_TYPE, name) }))
 }
 
-async fn create(api: &Api, name: &str, request: &Value) -> Result<()> {
-    let edit = ExperimentEdit { title: Some(name.to_owned()), ..edit(request) };
+async fn create(api: &ApiContext, name: &str, request: &Value) -> Result<()> {
+    let edit = ExperimentEdit { title: Some(name.to_owned()), ..edit_from_request(request) };
     match api.client.edit_experiment(edit).await {
         Err(ClientError::Exists(_) | ClientError::Conflict(_))
             if api.client.experiment_named(name).await?.is_discarded =>
@@ -104,40 +113,48 @@ async fn create(api: &Api, name: &str, request: &Value) -> Result<()> {
                 "Experiment '{name}' was deleted with MLflow: restore it there, or choose another name."
             )))
         }
-        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(EXPERIMENT, name)),
-        created => Ok(created.map(drop)?),
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {
+            Err(already_exists(EXPERIMENT_ARN_TYPE, name))
+        }
+        result => Ok(result.map(drop)?),
     }
 }
 
-fn edit(request: &Value) -> ExperimentEdit {
-    let description = request["Description"].as_str().map(|it| (DESCRIPTION.into(), it.into()));
-    let tags = values::tags(request).into_iter().chain(description);
-    let shown = request["DisplayName"].as_str().map(|it| (DISPLAY_NAME.to_owned(), it.into()));
+fn edit_from_request(request: &Value) -> ExperimentEdit {
+    let description = request["Description"].as_str().map(|it| (DESCRIPTION_TAG.into(), it.into()));
+    let tags = values::parse_tags(request).into_iter().chain(description);
+    let display_name =
+        request["DisplayName"].as_str().map(|it| (DISPLAY_NAME_KEY.to_owned(), it.into()));
     ExperimentEdit {
         tags: tags.map(|(key, value)| (key, Some(value))).collect(),
-        details: shown.into_iter().collect(),
+        details: display_name.into_iter().collect(),
         ..ExperimentEdit::default()
     }
 }
 
-pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tagged {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    _: &ApiCaller,
+    kind: &str,
+    name: &str,
+) -> TagLookup {
     match kind {
-        EXPERIMENT => {
-            let found = Catalog::read(api).await?.named(name)?.1.clone();
-            Ok(Some((KIND_EXPERIMENT, found.id, found.tags)))
+        EXPERIMENT_ARN_TYPE => {
+            let record = ExperimentCatalog::read(api).await?.find_by_name(name)?.1.clone();
+            Ok(Some((KIND_EXPERIMENT, record.id, record.tags)))
         }
-        TRIAL => {
-            let found = trials::find(api, &Catalog::read(api).await?, name).await?;
-            Ok(Some((Trial::NAME, found.id, found.tags)))
+        TRIAL_ARN_TYPE => {
+            let record = trials::find(api, &ExperimentCatalog::read(api).await?, name).await?;
+            Ok(Some((Trial::NAME, record.id, record.tags)))
         }
-        COMPONENT => {
+        COMPONENT_ARN_TYPE => {
             let run = runs::find(api, name).await?;
             let id = if run.workload.is_some() { format!("@{}", run.id) } else { run.id };
             Ok(Some((run.kind, id, run.tags)))
         }
         Artifact::NAME => {
-            let found = api.client.record::<Artifact>(name).await?;
-            Ok(Some((Artifact::NAME, found.id, found.tags)))
+            let record = api.client.record::<Artifact>(name).await?;
+            Ok(Some((Artifact::NAME, record.id, record.tags)))
         }
         _ => Ok(None),
     }

@@ -1,27 +1,30 @@
-//! Feature groups. They are the cluster's own records, which keep the members of the request that mean nothing here.
+//! SageMaker's feature group operations. Groups are native cluster records, which also store the
+//! request fields that have no effect here.
 
 pub(crate) mod athena;
 pub(crate) mod records;
 mod rows;
 
-use api::protocol::command::Expected;
-use api::records::Desired;
+use api::protocol::command::Precondition;
+use api::records::DesiredState;
 use client::Optional;
 use client::offline::table_name;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
-    Collection, Feature, FeatureGroup, FeatureGroupRecord, FeatureGroupSpec, FeatureType, name_of,
-    title,
+    CollectionType, Feature, FeatureGroup, FeatureGroupRecord, FeatureGroupSpec, FeatureType,
+    display_title, name_from_title,
 };
 use serde_json::{Value, json};
 
-use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::context::{AWS_ACCOUNT_ID, ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::Tagged;
+use crate::resources::TagLookup;
 use crate::tags;
-use crate::values::{self, cut, items, seconds, text, time};
+use crate::values::{
+    self, array_items, get_str, get_timestamp, paginate_entries, to_epoch_seconds,
+};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 7] = [
     "CreateFeatureGroup",
     "DeleteFeatureGroup",
@@ -31,39 +34,44 @@ pub(crate) const OPERATIONS: [&str; 7] = [
     "UpdateFeatureGroup",
     "UpdateFeatureMetadata",
 ];
-/// What a group is called in names of resources.
-pub(crate) const ARN: &str = "feature-group";
-/// The database of Athena that has the tables.
-const DATABASE: &str = "sagemaker_featurestore";
-const TYPES: [(&str, FeatureType); 3] = [
+/// The resource type in a feature group's ARN.
+pub(crate) const ARN_TYPE: &str = "feature-group";
+/// The Athena database that contains the offline tables.
+const ATHENA_DATABASE: &str = "sagemaker_featurestore";
+const FEATURE_TYPES: [(&str, FeatureType); 3] = [
     ("String", FeatureType::String),
     ("Integral", FeatureType::Integer),
     ("Fractional", FeatureType::Float),
 ];
-const UNITS: [(&str, u64); 5] =
+const TTL_UNITS: [(&str, u64); 5] =
     [("Weeks", 604_800), ("Days", 86_400), ("Hours", 3_600), ("Minutes", 60), ("Seconds", 1)];
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(crate) async fn handle_operation(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<Value> {
     match operation {
         "CreateFeatureGroup" => return create(api, caller, request).await,
         "ListFeatureGroups" => return list(api, caller, request).await,
         _ => {}
     }
-    let group = find(api, text(request, "FeatureGroupName")).await?;
+
+    let group = find(api, get_str(request, "FeatureGroupName")).await?;
     match operation {
         "DeleteFeatureGroup" => {
             api.client.delete(FeatureGroup::NAME, &group.id).await?;
             Ok(json!({}))
         }
-        "DescribeFeatureGroup" => Ok(with_status(api, &group, document(caller, &group)).await),
+        "DescribeFeatureGroup" => {
+            Ok(with_offline_status(api, &group, describe(caller, &group)).await)
+        }
         "DescribeFeatureMetadata" => {
-            let at = position(&group, text(request, "FeatureName"))?;
-            Ok(metadata(caller, &group, &group.spec.features[at]))
+            let index = feature_index(&group, get_str(request, "FeatureName"))?;
+            Ok(describe_feature(caller, &group, &group.spec.features[index]))
         }
         "UpdateFeatureGroup" => {
             let change = |group: &mut FeatureGroupRecord| update(&mut group.spec, request);
             api.client.update::<FeatureGroup, ApiError>(&group.id, change).await?;
-            Ok(json!({ "FeatureGroupArn": caller.arn(ARN, title(&group)) }))
+            Ok(json!({ "FeatureGroupArn": caller.arn(ARN_TYPE, display_title(&group)) }))
         }
         _ => {
             let change = |group: &mut FeatureGroupRecord| update_metadata(group, request);
@@ -73,66 +81,68 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
     }
 }
 
-pub(crate) async fn tagged(api: &Api, _: &Caller, arn: &str, name: &str) -> Tagged {
-    if arn != ARN {
+pub(crate) async fn find_tags(api: &ApiContext, _: &ApiCaller, arn: &str, name: &str) -> TagLookup {
+    if arn != ARN_TYPE {
         return Ok(None);
     }
     find(api, name).await.map(|it| Some((FeatureGroup::NAME, it.id, it.tags)))
 }
 
-/// The name of a group, which may be given as that of a resource.
-fn name_in(name: &str) -> &str {
+/// Extracts a group's name from an ARN. A plain name is returned unchanged.
+fn name_from_arn(name: &str) -> &str {
     name.rsplit_once(":feature-group/").map_or(name, |(_, name)| name)
 }
 
-pub(crate) async fn find(api: &Api, name: &str) -> Result<FeatureGroupRecord> {
-    let name = name_in(name);
-    let text = || format!("Resource Not Found: there is no feature group '{name:.150}'.");
-    let found = api.client.feature_group(name).await.optional()?;
-    found.ok_or_else(|| ApiError::new("ResourceNotFound", text()))
+pub(crate) async fn find(api: &ApiContext, name: &str) -> Result<FeatureGroupRecord> {
+    let name = name_from_arn(name);
+    let message = || format!("Resource Not Found: there is no feature group '{name:.150}'.");
+    let record = api.client.feature_group(name).await.optional()?;
+    record.ok_or_else(|| ApiError::new("ResourceNotFound", message()))
 }
 
-fn position(group: &FeatureGroupRecord, name: &str) -> Result<usize> {
+fn feature_index(group: &FeatureGroupRecord, name: &str) -> Result<usize> {
     group.spec.features.iter().position(|it| it.name == name).ok_or_else(|| {
-        let text = format!("The feature group '{}' has no feature '{name}'.", title(group));
-        ApiError::new("ResourceNotFound", text)
+        let message =
+            format!("The feature group '{}' has no feature '{name}'.", display_title(group));
+        ApiError::new("ResourceNotFound", message)
     })
 }
 
-fn feature(definition: &Value) -> Result<Feature> {
-    let kind = TYPES.iter().find(|(name, _)| definition["FeatureType"] == *name);
-    let name = text(definition, "FeatureName");
+fn parse_feature(definition: &Value) -> Result<Feature> {
+    let kind = FEATURE_TYPES.iter().find(|(name, _)| definition["FeatureType"] == *name);
+    let name = get_str(definition, "FeatureName");
     let dimension = definition["CollectionConfig"]["VectorConfig"]["Dimension"].as_u64();
     let dimension = dimension.and_then(|it| u32::try_from(it).ok());
-    let collection = match text(definition, "CollectionType") {
-        "List" => Some(Collection::List),
-        "Set" => Some(Collection::Set),
-        "Vector" => Some(Collection::Vector(dimension.ok_or_else(|| {
+    let collection = match get_str(definition, "CollectionType") {
+        "List" => Some(CollectionType::List),
+        "Set" => Some(CollectionType::Set),
+        "Vector" => Some(CollectionType::Vector(dimension.ok_or_else(|| {
             ApiError::validation(format!("The vector '{name}' needs a VectorConfig."))
         })?)),
         _ => None,
     };
+
     Ok(Feature { collection, ..Feature::new(name, kind.map_or(FeatureType::String, |it| it.1)) })
 }
 
-fn definition(feature: &Feature) -> Value {
-    let kind = TYPES.iter().find(|(_, kind)| *kind == feature.kind).map(|it| it.0);
-    let mut found = json!({ "FeatureName": feature.name, "FeatureType": kind });
+fn feature_definition(feature: &Feature) -> Value {
+    let kind = FEATURE_TYPES.iter().find(|(_, kind)| *kind == feature.kind).map(|it| it.0);
+    let mut entry = json!({ "FeatureName": feature.name, "FeatureType": kind });
     match feature.collection {
         None => {}
-        Some(Collection::List) => found["CollectionType"] = "List".into(),
-        Some(Collection::Set) => found["CollectionType"] = "Set".into(),
-        Some(Collection::Vector(dimension)) => {
-            found["CollectionType"] = "Vector".into();
-            found["CollectionConfig"] = json!({ "VectorConfig": { "Dimension": dimension } });
+        Some(CollectionType::List) => entry["CollectionType"] = "List".into(),
+        Some(CollectionType::Set) => entry["CollectionType"] = "Set".into(),
+        Some(CollectionType::Vector(dimension)) => {
+            entry["CollectionType"] = "Vector".into();
+            entry["CollectionConfig"] = json!({ "VectorConfig": { "Dimension": dimension } });
         }
     }
-    found
+    entry
 }
 
-/// The seconds of a `TtlDuration`.
-fn ttl(duration: &Value) -> Result<Option<u64>> {
-    let unit = UNITS.iter().find(|(name, _)| duration["Unit"] == *name);
+/// Converts a `TtlDuration` to seconds.
+fn parse_ttl_seconds(duration: &Value) -> Result<Option<u64>> {
+    let unit = TTL_UNITS.iter().find(|(name, _)| duration["Unit"] == *name);
     match (unit, duration["Value"].as_u64().filter(|value| *value > 0)) {
         (Some((_, unit)), Some(value)) => Ok(Some(value.saturating_mul(*unit))),
         _ if duration["Unit"].is_null() && duration["Value"].is_null() => Ok(None),
@@ -142,84 +152,102 @@ fn ttl(duration: &Value) -> Result<Option<u64>> {
     }
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let (name, config) = (text(request, "FeatureGroupName"), &request["OfflineStoreConfig"]);
+async fn create(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let name = get_str(request, "FeatureGroupName");
+    let config = &request["OfflineStoreConfig"];
     if config["TableFormat"] == "Iceberg" {
-        let text = "TableFormat Iceberg is not available here: the offline store is Parquet (Glue)";
-        return Err(ApiError::validation(text));
+        let message =
+            "TableFormat Iceberg is not available here: the offline store is Parquet (Glue)";
+        return Err(ApiError::validation(message));
     }
     let uri = config["S3StorageConfig"]["S3Uri"].as_str().map(|uri| uri.trim_end_matches('/'));
-    if let Some(uri) = uri.filter(|uri| !api.options.buckets.accepts(uri)) {
-        let text = format!("OfflineStoreConfig: {uri}: there is no such bucket here");
-        return Err(ApiError::validation(text));
+    if let Some(uri) = uri.filter(|uri| !api.options.buckets.can_write_to(uri)) {
+        let message = format!("OfflineStoreConfig: {uri}: there is no such bucket here");
+        return Err(ApiError::validation(message));
     }
-    let kept = ["OnlineStoreConfig", "OfflineStoreConfig", "ThroughputConfig", "RoleArn"];
-    let kept = kept.iter().filter_map(|name| Some((*name, request.get(*name)?.clone())));
-    let features = items(&request["FeatureDefinitions"]).iter().map(feature);
+
+    let stored_fields = ["OnlineStoreConfig", "OfflineStoreConfig", "ThroughputConfig", "RoleArn"];
+    let stored_fields =
+        stored_fields.iter().filter_map(|name| Some((*name, request.get(*name)?.clone())));
+    let features = array_items(&request["FeatureDefinitions"]).iter().map(parse_feature);
     let spec = FeatureGroupSpec {
         title: Some(name.to_owned()),
-        description: text(request, "Description").to_owned(),
-        identifier: text(request, "RecordIdentifierFeatureName").to_owned(),
-        event_time: text(request, "EventTimeFeatureName").to_owned(),
+        description: get_str(request, "Description").to_owned(),
+        identifier: get_str(request, "RecordIdentifierFeatureName").to_owned(),
+        event_time: get_str(request, "EventTimeFeatureName").to_owned(),
         features: features.collect::<Result<_, _>>()?,
         online: request["OnlineStoreConfig"]["EnableOnlineStore"] == true,
-        offline: uri.map(|it| format!("{it}/{ACCOUNT}/sagemaker/{}/offline-store", caller.region)),
-        ttl_seconds: ttl(&request["OnlineStoreConfig"]["TtlDuration"])?,
-        request: Some(kept.collect()),
+        offline: uri
+            .map(|it| format!("{it}/{AWS_ACCOUNT_ID}/sagemaker/{}/offline-store", caller.region)),
+        ttl_seconds: parse_ttl_seconds(&request["OnlineStoreConfig"]["TtlDuration"])?,
+        request: Some(stored_fields.collect()),
     };
-    let tags = values::tags(request);
-    api.client.apply::<FeatureGroup>(name_of(name), &spec, tags, Expected::Absent).await?;
-    Ok(json!({ "FeatureGroupArn": caller.arn(ARN, name) }))
+
+    let tags = values::parse_tags(request);
+    api.client
+        .apply::<FeatureGroup>(name_from_title(name), &spec, tags, Precondition::Absent)
+        .await?;
+    Ok(json!({ "FeatureGroupArn": caller.arn(ARN_TYPE, name) }))
 }
 
 fn update(spec: &mut FeatureGroupSpec, request: &Value) -> Result<()> {
-    for added in items(&request["FeatureAdditions"]) {
-        spec.features.push(feature(added)?);
+    for addition in array_items(&request["FeatureAdditions"]) {
+        spec.features.push(parse_feature(addition)?);
     }
-    let kept = spec.request.get_or_insert_with(|| json!({}));
+
+    let stored_fields = spec.request.get_or_insert_with(|| json!({}));
     for (name, value) in request["OnlineStoreConfig"].as_object().into_iter().flatten() {
-        kept["OnlineStoreConfig"][name] = value.clone();
+        stored_fields["OnlineStoreConfig"][name] = value.clone();
         if name == "TtlDuration" {
-            spec.ttl_seconds = ttl(value)?;
+            spec.ttl_seconds = parse_ttl_seconds(value)?;
         }
     }
     for (name, value) in request["ThroughputConfig"].as_object().into_iter().flatten() {
-        kept["ThroughputConfig"][name] = value.clone();
+        stored_fields["ThroughputConfig"][name] = value.clone();
     }
     Ok(())
 }
 
 fn update_metadata(group: &mut FeatureGroupRecord, request: &Value) -> Result<()> {
-    let at = position(group, text(request, "FeatureName"))?;
-    let feature = &mut group.spec.features[at];
+    let index = feature_index(group, get_str(request, "FeatureName"))?;
+    let feature = &mut group.spec.features[index];
     if let Some(description) = request["Description"].as_str() {
         description.clone_into(&mut feature.description);
     }
-    let removed = items(&request["ParameterRemovals"]);
-    feature.parameters.retain(|key, _| !removed.iter().any(|it| it == key));
-    let added = items(&request["ParameterAdditions"]).iter();
-    feature.parameters.extend(added.map(|it| (text(it, "Key").into(), text(it, "Value").into())));
+
+    let removals = array_items(&request["ParameterRemovals"]);
+    feature.parameters.retain(|key, _| !removals.iter().any(|it| it == key));
+    let additions = array_items(&request["ParameterAdditions"]).iter();
+    feature
+        .parameters
+        .extend(additions.map(|it| (get_str(it, "Key").into(), get_str(it, "Value").into())));
     Ok(())
 }
 
-fn summary(caller: &Caller, group: &FeatureGroupRecord) -> Value {
-    let status = match (group.desired == Desired::Deleted, &group.status.problem) {
+fn summarize(caller: &ApiCaller, group: &FeatureGroupRecord) -> Value {
+    let status = match (group.desired_state == DesiredState::Deleted, &group.status.deletion_error)
+    {
         (false, _) => "Created",
         (true, None) => "Deleting",
         (true, Some(_)) => "DeleteFailed",
     };
     json!({
-        "FeatureGroupName": title(group),
-        "FeatureGroupArn": caller.arn(ARN, title(group)),
-        "CreationTime": seconds(group.created_ms),
+        "FeatureGroupName": display_title(group),
+        "FeatureGroupArn": caller.arn(ARN_TYPE, display_title(group)),
+        "CreationTime": to_epoch_seconds(group.created_ms),
         "FeatureGroupStatus": status,
     })
 }
 
-/// Adds whether rows reach the offline store. Nothing is said while that is unknown.
-async fn with_status(api: &Api, group: &FeatureGroupRecord, mut document: Value) -> Value {
+/// Adds `OfflineStoreStatus`, which says whether rows are reaching the offline store. It is omitted
+/// while unknown.
+async fn with_offline_status(
+    api: &ApiContext,
+    group: &FeatureGroupRecord,
+    mut document: Value,
+) -> Value {
     if group.spec.offline.is_some()
-        && let Ok(backlog) = api.client.feature_backlog(title(group)).await
+        && let Ok(backlog) = api.client.feature_backlog(display_title(group)).await
     {
         document["OfflineStoreStatus"] = match backlog.problem {
             Some(reason) => json!({ "Status": "Blocked", "BlockedReason": reason }),
@@ -229,38 +257,44 @@ async fn with_status(api: &Api, group: &FeatureGroupRecord, mut document: Value)
     document
 }
 
-fn document(caller: &Caller, group: &FeatureGroupRecord) -> Value {
-    let (spec, status, mut found) = (&group.spec, &group.status, summary(caller, group));
+fn describe(caller: &ApiCaller, group: &FeatureGroupRecord) -> Value {
+    let spec = &group.spec;
+    let status = &group.status;
+    let mut response = summarize(caller, group);
     for (name, value) in spec.request.iter().filter_map(Value::as_object).flatten() {
-        found[name] = value.clone();
+        response[name] = value.clone();
     }
-    found["RecordIdentifierFeatureName"] = json!(spec.identifier);
-    found["EventTimeFeatureName"] = json!(spec.event_time);
-    found["FeatureDefinitions"] = spec.features.iter().map(definition).collect();
-    found["LastModifiedTime"] = seconds(status.updated_ms.max(group.created_ms));
-    found["LastUpdateStatus"] = json!({ "Status": "Successful" });
+
+    response["RecordIdentifierFeatureName"] = json!(spec.identifier);
+    response["EventTimeFeatureName"] = json!(spec.event_time);
+    response["FeatureDefinitions"] = spec.features.iter().map(feature_definition).collect();
+    response["LastModifiedTime"] = to_epoch_seconds(status.updated_ms.max(group.created_ms));
+    response["LastUpdateStatus"] = json!({ "Status": "Successful" });
     if !spec.description.is_empty() {
-        found["Description"] = json!(spec.description);
+        response["Description"] = json!(spec.description);
     }
-    if let Some(problem) = &status.problem {
-        found["FailureReason"] = json!(problem);
+    if let Some(problem) = &status.deletion_error {
+        response["FailureReason"] = json!(problem);
     }
-    if found.get("ThroughputConfig").is_none() {
-        found["ThroughputConfig"] = json!({ "ThroughputMode": "OnDemand" });
+    if response.get("ThroughputConfig").is_none() {
+        response["ThroughputConfig"] = json!({ "ThroughputMode": "OnDemand" });
     }
+
     if spec.online {
-        let config = &mut found["OnlineStoreConfig"];
+        let config = &mut response["OnlineStoreConfig"];
         config["EnableOnlineStore"] = true.into();
-        // The command line may have changed it.
-        if ttl(&config["TtlDuration"]).ok().flatten() != spec.ttl_seconds {
+        // The TTL may have been changed through the CLI since the request was stored.
+        if parse_ttl_seconds(&config["TtlDuration"]).ok().flatten() != spec.ttl_seconds {
             config["TtlDuration"] = json!(spec.ttl_seconds.and_then(|seconds| {
-                let (unit, size) = UNITS.iter().find(|(_, size)| seconds.is_multiple_of(*size))?;
+                let (unit, size) =
+                    TTL_UNITS.iter().find(|(_, size)| seconds.is_multiple_of(*size))?;
                 Some(json!({ "Unit": unit, "Value": seconds / size }))
             }));
         }
     }
+
     if let Some(uri) = &spec.offline {
-        let config = &mut found["OfflineStoreConfig"];
+        let config = &mut response["OfflineStoreConfig"];
         let storage = &mut config["S3StorageConfig"];
         storage["S3Uri"] = storage["S3Uri"].as_str().unwrap_or(uri).into();
         storage["ResolvedOutputS3Uri"] = json!(status.offline_uri);
@@ -268,77 +302,94 @@ fn document(caller: &Caller, group: &FeatureGroupRecord) -> Value {
         config["DisableGlueTableCreation"] = is_disabled.into();
         if !is_disabled && config.get("DataCatalogConfig").is_none() {
             config["DataCatalogConfig"] = json!({
-                "TableName": table_name(group), "Catalog": "AwsDataCatalog", "Database": DATABASE,
+                "TableName": table_name(group), "Catalog": "AwsDataCatalog", "Database": ATHENA_DATABASE,
             });
         }
     }
-    found
+    response
 }
 
-fn metadata(caller: &Caller, group: &FeatureGroupRecord, feature: &Feature) -> Value {
+fn describe_feature(caller: &ApiCaller, group: &FeatureGroupRecord, feature: &Feature) -> Value {
     let parameters = feature.parameters.iter().map(|(k, v)| json!({ "Key": k, "Value": v }));
-    let mut found = json!({
-        "FeatureGroupName": title(group),
-        "FeatureGroupArn": caller.arn(ARN, title(group)),
+    let mut response = json!({
+        "FeatureGroupName": display_title(group),
+        "FeatureGroupArn": caller.arn(ARN_TYPE, display_title(group)),
         "FeatureName": feature.name,
-        "FeatureType": definition(feature)["FeatureType"],
-        "CreationTime": seconds(feature.created_ms),
-        "LastModifiedTime": seconds(feature.updated_ms),
+        "FeatureType": feature_definition(feature)["FeatureType"],
+        "CreationTime": to_epoch_seconds(feature.created_ms),
+        "LastModifiedTime": to_epoch_seconds(feature.updated_ms),
         "Parameters": parameters.collect::<Value>(),
     });
     if !feature.description.is_empty() {
-        found["Description"] = json!(feature.description);
+        response["Description"] = json!(feature.description);
     }
-    found
+    response
 }
 
-/// What `Search` finds, with unique ids: all groups, or else all their features.
-pub(crate) async fn searched(
-    api: &Api,
-    caller: &Caller,
-    are_groups: bool,
+/// Returns `Search` documents with unique ids: all groups if `search_groups` is set, otherwise all
+/// their features.
+pub(crate) async fn search_documents(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    search_groups: bool,
 ) -> Result<Vec<(String, Value)>> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for group in api.client.feature_groups().await? {
-        if are_groups {
-            let mut found = with_status(api, &group, document(caller, &group)).await;
-            found["Tags"] = tags::listed(&group.tags);
-            all.push((group.id, found));
+        if search_groups {
+            let mut response = with_offline_status(api, &group, describe(caller, &group)).await;
+            response["Tags"] = tags::to_json(&group.tags);
+            entries.push((group.id, response));
             continue;
         }
         for feature in &group.spec.features {
-            all.push((format!("{} {}", group.id, feature.name), metadata(caller, &group, feature)));
+            entries.push((
+                format!("{} {}", group.id, feature.name),
+                describe_feature(caller, &group, feature),
+            ));
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let (after, before) =
-        (time(request, "CreationTimeAfter")?, time(request, "CreationTimeBefore")?);
-    let (part, mut all) = (text(request, "NameContains").to_lowercase(), Vec::new());
+async fn list(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let after = get_timestamp(request, "CreationTimeAfter")?;
+    let before = get_timestamp(request, "CreationTimeBefore")?;
+    let name_filter = get_str(request, "NameContains").to_lowercase();
+    let mut entries = Vec::new();
     for group in api.client.feature_groups().await? {
-        let created = group.created_ms as f64 / 1e3;
-        if !title(&group).to_lowercase().contains(&part)
-            || after.is_some_and(|after| created <= after)
-            || before.is_some_and(|before| created >= before)
+        let creation_time = group.created_ms as f64 / 1e3;
+        if !display_title(&group).to_lowercase().contains(&name_filter)
+            || after.is_some_and(|after| creation_time <= after)
+            || before.is_some_and(|before| creation_time >= before)
         {
             continue;
         }
-        let found = with_status(api, &group, summary(caller, &group)).await;
+
+        let response = with_offline_status(api, &group, summarize(caller, &group)).await;
         let statuses = [
-            ("FeatureGroupStatus", text(&found, "FeatureGroupStatus")),
-            ("OfflineStoreStatus", text(&found["OfflineStoreStatus"], "Status")),
+            ("FeatureGroupStatus", get_str(&response, "FeatureGroupStatus")),
+            ("OfflineStoreStatus", get_str(&response["OfflineStoreStatus"], "Status")),
         ];
-        let is_wanted = |(name, status): &(&str, &str)| {
-            request[format!("{name}Equals")].as_str().is_none_or(|wanted| wanted == *status)
+        let matches_filter = |(name, status): &(&str, &str)| {
+            request[format!("{name}Equals")]
+                .as_str()
+                .is_none_or(|filter_value| filter_value == *status)
         };
-        let orders = [statuses[0], statuses[1], ("Name", title(&group))];
-        let first = orders.iter().find(|it| request["SortBy"] == it.0).map_or("", |it| it.1);
-        let key = format!("{first}\0{:020} {}", group.created_ms, group.id);
-        if statuses.iter().all(is_wanted) {
-            all.push((key, found));
+
+        let sort_fields = [statuses[0], statuses[1], ("Name", display_title(&group))];
+        let sort_value =
+            sort_fields.iter().find(|it| request["SortBy"] == it.0).map_or("", |it| it.1);
+        let key = format!("{sort_value}\0{:020} {}", group.created_ms, group.id);
+        if statuses.iter().all(matches_filter) {
+            entries.push((key, response));
         }
     }
-    cut(request, "FeatureGroupSummaries", all, request["SortOrder"] == "Ascending", 10)
+
+    paginate_entries(
+        request,
+        "FeatureGroupSummaries",
+        entries,
+        request["SortOrder"] == "Ascending",
+        10,
+    )
 }

@@ -1,20 +1,21 @@
-//! Notices that objects have changed, without reading them.
+//! Detects changes to objects without reading their content.
 
 use sha2::{Digest, Sha256};
-use store::Object;
+use store::BucketObject;
 
-use crate::buckets::Buckets;
+use crate::buckets::BucketBackend;
 use crate::error::Result;
 
-/// A text that changes with the objects at these addresses. `None` if there is nothing at one of them.
-pub(crate) async fn of(buckets: &Buckets, uris: &[&str]) -> Result<Option<String>> {
+/// Hashes the keys, sizes and ETags of the objects at `uris`. Returns `None` if any URI has no
+/// objects.
+pub(crate) async fn compute(buckets: &BucketBackend, uris: &[&str]) -> Result<Option<String>> {
     let mut hash = Sha256::new();
     for uri in uris {
-        let objects = buckets.objects(uri).await?;
+        let objects = buckets.list_objects(uri).await?;
         if objects.is_empty() {
             return Ok(None);
         }
-        for Object { key, bytes, etag } in objects {
+        for BucketObject { key, bytes, etag } in objects {
             hash.update(format!("{key}\0{bytes}\0{etag}\0"));
         }
     }

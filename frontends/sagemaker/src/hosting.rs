@@ -1,89 +1,107 @@
-//! Imports the models of SageMaker's API: their files, and the program that serves them.
+//! Imports models created through the SageMaker API: copies their files into the cluster's store
+//! and builds the command that serves them.
 
-mod text;
+mod text_generation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::ids::Name;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::offload::TaskError;
-use api::spec::buckets::is_object;
+use api::spec::buckets::is_object_uri;
 use api::spec::command::CommandSpec;
-use api::spec::model::{Chain, Member};
-use coordinator_core::kinds::model::{Files, Import, Imported, Source};
-use coordinator_core::rights::is_built_in;
+use api::spec::model::{ChainContainer, ContainerChain};
+use coordinator_core::kinds::model::{ImportInput, ImportOutput, ModelFiles, SageMakerSource};
+use coordinator_core::permissions::is_built_in;
 use serde_json::Value;
-use store::{Store, Tree, import_weights, keys};
+use store::{FileTree, Store, import_weights, keys};
 
-use crate::automl::containers::working;
-use crate::buckets::Buckets;
+use crate::automl::containers::remove_placeholders;
+use crate::buckets::BucketBackend;
 use crate::context::ApiOptions;
 use crate::error::{ApiError, Result};
 use crate::images::Algorithm;
-use crate::values::{name_of, refuse, text};
+use crate::values::{get_str, reject_if_used, to_record_name};
 use crate::{images, jumpstart, packages};
-pub(crate) use text::{check as check_text_generation, check_added};
+pub(crate) use text_generation::{
+    validate_added_variable, validate_container as check_text_generation,
+};
 
-/// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
-pub(crate) const SOURCE_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
-/// The folder for them in the model.
-const CODE: &str = "code";
-/// Names the script with them.
+/// The variable in which the SDK gives the location of the user's inference code: an S3 archive or
+/// a folder in the model.
+pub(crate) const SUBMIT_DIRECTORY_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
+/// The model folder that holds the inference code.
+const CODE_FOLDER: &str = "code";
+/// The variable that names the inference script.
 const PROGRAM_VARIABLE: &str = "SAGEMAKER_PROGRAM";
-/// Tells the handlers which of AWS's images they stand for. Without it, they are those of `cluster deploy`.
+/// Tells the inference handlers which AWS image to emulate. When unset, they behave as for
+/// `cluster deploy`.
 const IMAGE_VARIABLE: &str = "COHORT_IMAGE";
-/// What `ModelBuilder` of the SDK adds to the user's functions.
-const MODEL_BUILDER: &str = "serve.pkl";
-/// Says which library has trained a model.
-const LIBRARY: &str = "algorithm.json";
-/// A larger archive has files with content.
-const EMPTY_ARCHIVE_BYTES_MAX: u64 = 64 << 10;
+/// The file that the SDK's `ModelBuilder` adds to the inference code.
+const MODEL_BUILDER_FILE: &str = "serve.pkl";
+/// Records which library trained a model.
+const LIBRARY_MARKER_FILE: &str = "algorithm.json";
+/// Larger archives are assumed to contain data.
+const MAX_EMPTY_ARCHIVE_BYTES: u64 = 64 << 10;
 /// Largest `model.json` that is served.
-const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
+const MAX_DESCRIPTOR_BYTES: u64 = 64 << 20;
 
-/// The handler of [`IMPORT`](coordinator_core::kinds::model::IMPORT). It blocks.
+/// Handles the [`IMPORT`](coordinator_core::kinds::model::IMPORT) task. Blocks the calling thread.
 ///
 /// # Errors
-/// Why the model cannot be imported.
-pub async fn import_model(options: ApiOptions, input: Import) -> Result<Imported, TaskError> {
-    fs::create_dir_all(&options.staging).map_err(ApiError::from)?;
-    Ok(import(&options, input).await?)
+/// Returns the reason why the model cannot be imported.
+pub async fn import_model(
+    options: ApiOptions,
+    input: ImportInput,
+) -> Result<ImportOutput, TaskError> {
+    fs::create_dir_all(&options.staging_dir).map_err(ApiError::from)?;
+    Ok(import_containers(&options, input).await?)
 }
 
-/// A text that changes with the data and the code that a request `CreateModel` names. `None`: they are not there.
-pub(crate) async fn fingerprint(buckets: &Buckets, request: &Value) -> Result<Option<String>> {
-    crate::fingerprint::of(buckets, &all_sources(request)?).await
+/// Returns a fingerprint of the data and code that a `CreateModel` request refers to, or `None` if
+/// they do not exist.
+pub(crate) async fn fingerprint_sources(
+    buckets: &BucketBackend,
+    request: &Value,
+) -> Result<Option<String>> {
+    crate::fingerprint::compute(buckets, &all_source_uris(request)?).await
 }
 
-/// The same for data that must be there.
-pub(crate) async fn present_fingerprint(buckets: &Buckets, request: &Value) -> Result<String> {
-    let uris = all_sources(request)?;
-    let missing =
+/// Returns the fingerprint of the model's data and code, or an error if they do not exist.
+pub(crate) async fn require_fingerprint(
+    buckets: &BucketBackend,
+    request: &Value,
+) -> Result<String> {
+    let uris = all_source_uris(request)?;
+    let missing_data =
         || ApiError::validation(format!("Could not find model data at {}.", uris.join(" or ")));
-    fingerprint(buckets, request).await?.ok_or_else(missing)
+    fingerprint_sources(buckets, request).await?.ok_or_else(missing_data)
 }
 
-/// Refuses the data of a container if they have no content, as those of a job that was stopped before it saved its model.
-pub(crate) async fn refuse_empty(options: &ApiOptions, container: &Value) -> Result<()> {
-    let [Some(uri), _] = sources(container) else { return Ok(()) };
+/// Rejects empty model data, such as the output of a job that was stopped before it saved its
+/// model.
+pub(crate) async fn reject_empty_data(options: &ApiOptions, container: &Value) -> Result<()> {
+    let [Some(uri), _] = source_uris(container) else { return Ok(()) };
     if is_built_in(uri) {
         return Ok(());
     }
-    // Whoever imports them says what else is wrong.
-    let objects = options.buckets.objects(uri).await.unwrap_or_default();
+
+    // The import reports any other errors.
+    let objects = options.buckets.list_objects(uri).await.unwrap_or_default();
     let is_empty = match &objects[..] {
         [] => false,
-        all if all.iter().all(|object| object.bytes == 0) => true,
-        [one] if one.bytes <= EMPTY_ARCHIVE_BYTES_MAX => {
-            fs::create_dir_all(&options.staging)?;
-            let folder = tempfile::tempdir_in(&options.staging)?;
-            unpack(options, uri, folder.path()).await.is_ok()
-                && Tree::of_folder(folder.path())?.bytes() == 0
+        files if files.iter().all(|object| object.bytes == 0) => true,
+        [archive] if archive.bytes <= MAX_EMPTY_ARCHIVE_BYTES => {
+            fs::create_dir_all(&options.staging_dir)?;
+            let folder = tempfile::tempdir_in(&options.staging_dir)?;
+            download_and_unpack(options, uri, folder.path()).await.is_ok()
+                && FileTree::scan_folder(folder.path())?.total_bytes() == 0
         }
         _ => false,
     };
+
     match is_empty {
         true => Err(ApiError::validation(format!(
             "The model data at {uri} is empty: expected the files of a model. Its job may have been stopped before it \
@@ -93,280 +111,338 @@ pub(crate) async fn refuse_empty(options: &ApiOptions, container: &Value) -> Res
     }
 }
 
-/// Where the data and the code of all containers are in S3.
-fn all_sources(request: &Value) -> Result<Vec<&str>> {
-    let all = |container| sources(container).into_iter().chain([text::in_s3(container)]);
-    let all = containers(request)?.into_iter().flat_map(all).flatten();
-    Ok(all.filter(|uri| !is_built_in(uri)).collect())
+/// Returns the S3 URIs of every container's data and code.
+fn all_source_uris(request: &Value) -> Result<Vec<&str>> {
+    let container_uris = |container| {
+        source_uris(container).into_iter().chain([text_generation::model_s3_uri(container)])
+    };
+    let uris = parse_containers(request)?.into_iter().flat_map(container_uris).flatten();
+    Ok(uris.filter(|uri| !is_built_in(uri)).collect())
 }
 
 fn data_uri(container: &Value) -> &str {
-    match text(container, "ModelDataUrl") {
-        "" => text(&container["ModelDataSource"]["S3DataSource"], "S3Uri"),
+    match get_str(container, "ModelDataUrl") {
+        "" => get_str(&container["ModelDataSource"]["S3DataSource"], "S3Uri"),
         uri => uri,
     }
 }
 
-/// Where the models are, if a container has many. Replicas fetch them, so they are not imported.
-fn prefix(container: &Value) -> Option<&str> {
+/// Returns the S3 prefix of a multi-model container. Replicas fetch these models themselves, so
+/// they are not imported.
+fn multi_model_prefix(container: &Value) -> Option<&str> {
     (container["Mode"] == "MultiModel").then(|| data_uri(container))
 }
 
-/// Refuses a container with many models that cannot work.
-fn check_many(container: &Value) -> Result<()> {
-    let Some(prefix) = prefix(container) else { return Ok(()) };
-    if crate::buckets::split(prefix).is_none() {
+/// Rejects invalid or unsupported multi-model settings.
+fn validate_multi_model(container: &Value) -> Result<()> {
+    let Some(prefix) = multi_model_prefix(container) else { return Ok(()) };
+    if crate::buckets::split_uri(prefix).is_none() {
         return Err(ApiError::validation(format!(
             "With Mode MultiModel, ModelDataUrl is the prefix of the models: found `{prefix}`, expected s3://BUCKET/PREFIX/."
         )));
     }
+
     let is_uncached = container["MultiModelConfig"]["ModelCacheSetting"] == "Disabled";
-    refuse(&[("ModelCacheSetting Disabled", is_uncached)])
+    reject_if_used(&[("ModelCacheSetting Disabled", is_uncached)])
 }
 
-/// Where the data and the code of a container are in S3.
-fn sources(container: &Value) -> [Option<&str>; 2] {
-    let data = if prefix(container).is_some() { "" } else { data_uri(container) };
-    let code = text(&container["Environment"], SOURCE_VARIABLE);
-    [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| is_object(uri))]
+/// Returns the S3 URIs of a container's data and code, in that order.
+fn source_uris(container: &Value) -> [Option<&str>; 2] {
+    let data = if multi_model_prefix(container).is_some() { "" } else { data_uri(container) };
+    let code = get_str(&container["Environment"], SUBMIT_DIRECTORY_VARIABLE);
+    [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| is_object_uri(uri))]
 }
 
-async fn import(
+async fn import_containers(
     options: &ApiOptions,
-    Import { source, key, hub_tokens }: Import,
-) -> Result<Imported> {
-    let Source { mut request, has_plain_handlers, .. } = source;
-    text::open_tokens(&mut request, &hub_tokens);
-    // Before they are read, so that a change meanwhile is noticed later.
-    let fingerprint = fingerprint(&options.buckets, &request).await?.unwrap_or_default();
-    let (name, all) = (name_of(text(&request, "ModelName"))?, containers(&request)?);
-    let is_direct = is_direct(&request);
-    let all = working(all, is_direct)?;
+    ImportInput { source, key, hub_tokens }: ImportInput,
+) -> Result<ImportOutput> {
+    let SageMakerSource { mut request, has_plain_handlers, .. } = source;
+    text_generation::unseal_hub_tokens(&mut request, &hub_tokens);
+    // Take the fingerprint before reading the files, so that a concurrent change is detected later.
+    let fingerprint = fingerprint_sources(&options.buckets, &request).await?.unwrap_or_default();
+
+    let name = to_record_name(get_str(&request, "ModelName"))?;
+    let model_containers = parse_containers(&request)?;
+    let is_direct = is_direct_mode(&request);
+    let model_containers = remove_placeholders(model_containers, is_direct)?;
     let is_isolated = request["EnableNetworkIsolation"] == true;
-    if let ([only], false) = (&all[..], is_direct) {
-        let files =
-            import_container(options, &name, (only, is_isolated), has_plain_handlers, key).await?;
-        return Ok(Imported { files, fingerprint });
+    if let ([single_container], false) = (&model_containers[..], is_direct) {
+        let files = import_container(
+            options,
+            &name,
+            single_container,
+            is_isolated,
+            has_plain_handlers,
+            key,
+        )
+        .await?;
+        return Ok(ImportOutput { files, fingerprint });
     }
-    let mut chain = Chain { is_direct, containers: Vec::new() };
-    for (index, container) in all.into_iter().enumerate() {
-        let (own, key) = (hostname(container, index), Chain::key(&key, index));
+
+    let mut chain = ContainerChain { is_direct, containers: Vec::new() };
+    for (index, container) in model_containers.into_iter().enumerate() {
+        let container_name = container_hostname(container, index);
+        let key = ContainerChain::container_key(&key, index);
         let files =
-            import_container(options, &name, (container, is_isolated), has_plain_handlers, key)
-                .await;
+            import_container(options, &name, container, is_isolated, has_plain_handlers, key).await;
         let files = files.map_err(|error| ApiError {
-            message: format!("container `{own}`: {}", error.message),
+            message: format!("container `{container_name}`: {}", error.message),
             ..error
         })?;
-        chain.containers.push(Member { name: own, from: None, fact: files.fact });
+        chain.containers.push(ChainContainer {
+            name: container_name,
+            source_version: None,
+            artifact: files.artifact,
+        });
     }
-    let files = Files { algorithm: String::new(), fact: store::join_models(&name, key, chain) };
-    Ok(Imported { files, fingerprint })
+
+    let files =
+        ModelFiles { algorithm: String::new(), artifact: store::join_models(&name, key, chain) };
+    Ok(ImportOutput { files, fingerprint })
 }
 
-/// Copies the data and the code of a container to the folder `key` of the store. `name`: that of its model.
+/// Copies a container's data and code to the store folder `key`. `name` is the model's name.
 async fn import_container(
     options: &ApiOptions,
     name: &Name,
-    (container, network_isolation): (&Value, bool),
+    container: &Value,
+    network_isolation: bool,
     has_plain_handlers: bool,
     key: String,
-) -> Result<Files> {
-    let image = text(container, "Image");
-    // Models can be larger than the folder for temporary files.
-    let folder = tempfile::tempdir_in(&options.staging)?;
-    let [data, scripts] = sources(container);
+) -> Result<ModelFiles> {
+    let image = get_str(container, "Image");
+    // Models may not fit in the system's temporary directory.
+    let folder = tempfile::tempdir_in(&options.staging_dir)?;
+    let [data, code_uri] = source_uris(container);
     if let Some(data) = data {
-        unpack(options, data, folder.path()).await?;
+        download_and_unpack(options, data, folder.path()).await?;
     }
-    let container = &jumpstart::completed(container, folder.path())?;
-    // It has no code of the user, and its replicas must reach the hub.
-    let is_of_catalogue = data.is_some_and(is_built_in)
-        && scripts.is_none()
-        && images::find(image).is_some()
+
+    let container = &jumpstart::resolve_container(container, folder.path())?;
+    // A catalog model runs no user code, and its replicas must reach the Hugging Face Hub.
+    let is_catalog_model = data.is_some_and(is_built_in)
+        && code_uri.is_none()
+        && images::find_environment(image).is_some()
         && container["Environment"]["HF_TRUST_REMOTE_CODE"].is_null();
-    let network_isolation = network_isolation && !is_of_catalogue;
+    let network_isolation = network_isolation && !is_catalog_model;
+
     let mut environment: BTreeMap<String, String> =
         serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
-    if let Some(settings) = text::Settings::of(container) {
-        return text::import(options, (name, key), settings, folder.path()).await;
+    if let Some(settings) = text_generation::TextGenerationSettings::from_container(container) {
+        return text_generation::import_text_model(options, name, key, settings, folder.path())
+            .await;
     }
-    // A script or an image of the user may have the model itself, or fetch it.
-    if scripts.is_none()
+
+    // A user's script or image may bundle or download the model, so its data may be empty.
+    if code_uri.is_none()
         && !environment.contains_key("HF_MODEL_ID")
-        && images::find(image).is_some()
+        && images::find_environment(image).is_some()
     {
-        refuse_empty(options, container).await?;
+        reject_empty_data(options, container).await?;
     }
-    let code = folder.path().join(CODE);
-    if code.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
-        // It could lead out of the folder.
-        fs::remove_file(&code)?;
+
+    let code_dir = folder.path().join(CODE_FOLDER);
+    if code_dir.symlink_metadata().is_ok_and(|metadata| !metadata.is_dir()) {
+        // A symlink could point outside the folder.
+        fs::remove_file(&code_dir)?;
     }
-    if let Some(uri) = scripts {
-        environment.insert(SOURCE_VARIABLE.into(), format!("/opt/ml/model/{CODE}"));
-        unpack(options, uri, &code).await?;
+    if let Some(uri) = code_uri {
+        environment
+            .insert(SUBMIT_DIRECTORY_VARIABLE.into(), format!("/opt/ml/model/{CODE_FOLDER}"));
+        download_and_unpack(options, uri, &code_dir).await?;
     }
-    let many = prefix(container).map(str::to_owned);
-    let schema = images::schema(options, image);
-    // A library of the same name leaves this file in its models.
-    if let Some(schema) = schema.filter(|_| many.is_none() && !folder.path().join(LIBRARY).exists())
+
+    let models_prefix = multi_model_prefix(container).map(str::to_owned);
+    let schema = images::native_algorithm_schema(options, image);
+    // The marker file means that a library with the same name as the native algorithm trained this
+    // model.
+    if let Some(schema) = schema
+        .filter(|_| models_prefix.is_none() && !folder.path().join(LIBRARY_MARKER_FILE).exists())
     {
         if !folder.path().join(keys::MODEL_DESCRIPTOR).exists() {
             if store::confined::is_confined() {
-                text::check_links(folder.path(), &folder.path().canonicalize()?)?;
+                text_generation::reject_escaping_symlinks(
+                    folder.path(),
+                    &folder.path().canonicalize()?,
+                )?;
             }
-            (options.convert)(&schema.name, folder.path()).map_err(ApiError::validation)?;
+            (options.convert_model)(&schema.name, folder.path()).map_err(ApiError::validation)?;
         }
+
         let store = Store::open(&options.store, &options.store.uri)?;
-        let fact = import_own(&store, name, key, folder.path(), &schema.name).await?;
-        return Ok(Files {
+        let fact = import_native_model(&store, name, key, folder.path(), &schema.name).await?;
+        return Ok(ModelFiles {
             algorithm: schema.name.clone(),
-            fact: ModelFact { environment, ..fact },
+            artifact: ModelArtifact { environment, ..fact },
         });
     }
-    // Replicas load many built-in models by themselves, so their program needs no packages.
-    let is_bare = many.is_some() && schema.is_some();
-    let triton = images::triton(image, many.is_none().then(|| folder.path()));
+
+    // Multi-model replicas load built-in models natively, so they need no Python packages.
+    let needs_no_packages = models_prefix.is_some() && schema.is_some();
+    let triton = images::triton_environment(image, models_prefix.is_none().then(|| folder.path()));
     let triton = triton.filter(|_| !has_plain_handlers);
     if triton.is_some() {
-        environment.insert(python::triton::REPLACED_VARIABLE.into(), image.into());
+        environment.insert(python::triton::REPLACED_IMAGE_VARIABLE.into(), image.into());
     }
-    let mut runtime = is_bare.then(Default::default).or_else(|| images::find(image)).or(triton);
+
+    let mut runtime = needs_no_packages
+        .then(Default::default)
+        .or_else(|| images::find_environment(image))
+        .or(triton);
     if let Some(runtime) = &mut runtime
-        && code.join(MODEL_BUILDER).exists()
+        && code_dir.join(MODEL_BUILDER_FILE).exists()
     {
-        // Images of AWS have it.
+        // The AWS images include this package.
         runtime.packages.push("sagemaker-serve".into());
     }
+
     let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
-    // No release has served a Booster, so nobody relies on its format.
+    // No release has served an XGBoost Booster, so there is no format to stay compatible with.
     if runtime.is_some() && (!has_plain_handlers || algorithm == Some(Algorithm::Xgboost)) {
         environment.insert(IMAGE_VARIABLE.into(), images::short_name(image).into());
     }
-    if many.is_some() {
+    if models_prefix.is_some() {
         environment.insert("SAGEMAKER_MULTI_MODEL".into(), "true".into());
     }
+
     let script = environment.get(PROGRAM_VARIABLE).cloned().unwrap_or_default();
     let program = CommandSpec {
         environment,
         network_isolation,
-        ..images::command(image, runtime.as_ref(), name.clone(), Vec::new())
+        ..images::build_command(image, runtime.as_ref(), name.clone(), Vec::new())
     };
+
     if let Some(runtime) = &runtime {
-        let files = Tree::of_folder(folder.path())?.entries.into_keys().collect();
-        let own = folder.path().join(requirements_folder(&files, &script));
-        let written = packages::write_environment(&own, runtime, folder.path());
-        written.map_err(|error| ApiError::validation(format!("requirements.txt: {error}")))?;
+        let files = FileTree::scan_folder(folder.path())?.entries.into_keys().collect();
+        let requirements_dir = folder.path().join(find_requirements_folder(&files, &script));
+        let write_result = packages::write_environment(&requirements_dir, runtime, folder.path());
+        write_result.map_err(|error| ApiError::validation(format!("requirements.txt: {error}")))?;
     }
-    let (store, program) =
-        (Store::open(&options.store, &options.store.uri)?, Some(Box::new(program)));
-    let fact =
-        ModelFact { program, many, ..store::import_model(&store, folder.path(), key).await? };
-    Ok(Files { algorithm: String::new(), fact })
+
+    let store = Store::open(&options.store, &options.store.uri)?;
+    let program = Some(Box::new(program));
+    let fact = ModelArtifact {
+        program,
+        multi_model_uri: models_prefix,
+        ..store::import_model(&store, folder.path(), key).await?
+    };
+    Ok(ModelFiles { algorithm: String::new(), artifact: fact })
 }
 
-/// The folder among a model's files that says which packages its script needs: `code`, or the nearest one around
-/// the script. `script`: its name, if it is given.
-fn requirements_folder(files: &BTreeSet<String>, script: &str) -> PathBuf {
+/// Finds the model folder that declares the script's dependencies: `code`, or else the script's
+/// nearest ancestor that does. `script` is the script's name, or empty for the default.
+fn find_requirements_folder(files: &BTreeSet<String>, script: &str) -> PathBuf {
     let name = Path::new(script).file_stem().unwrap_or("inference".as_ref());
     let is_script = |path: &&Path| {
         path.file_stem() == Some(name) && path.extension().is_some_and(|suffix| suffix == "py")
     };
     let mut scripts: Vec<&Path> = files.iter().map(Path::new).filter(is_script).collect();
     scripts.sort_by_key(|path| path.components().count());
-    let around = scripts.first().into_iter().flat_map(|path| path.ancestors().skip(1));
-    let is_named = |folder: &&Path| {
-        let has = |name: &&str| files.contains(&*folder.join(name).to_string_lossy());
-        ["requirements.txt", "setup.py"].iter().any(has)
+
+    let script_ancestors = scripts.first().into_iter().flat_map(|path| path.ancestors().skip(1));
+    let declares_requirements = |folder: &&Path| {
+        let has_file = |name: &&str| files.contains(&*folder.join(name).to_string_lossy());
+        ["requirements.txt", "setup.py"].iter().any(has_file)
     };
-    let mut folders = [Path::new(CODE)].into_iter().chain(around).chain([Path::new("")]);
-    folders.find(is_named).unwrap_or(Path::new("")).to_owned()
+    let mut folders =
+        [Path::new(CODE_FOLDER)].into_iter().chain(script_ancestors).chain([Path::new("")]);
+    folders.find(declares_requirements).unwrap_or(Path::new("")).to_owned()
 }
 
-/// Stores a model of Cohort's own algorithms. It needs no program.
-async fn import_own(
+/// Stores a model trained by one of Cohort's native algorithms, which needs no serving command.
+async fn import_native_model(
     store: &Store,
     name: &Name,
     key: String,
     folder: &Path,
     algorithm: &str,
-) -> Result<ModelFact> {
+) -> Result<ModelArtifact> {
     let [weights, descriptor] =
         [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR].map(|name| folder.join(name));
     for path in [&weights, &descriptor] {
-        // The user could have put links to files of this host there.
-        if !path.symlink_metadata().is_ok_and(|found| found.is_file()) {
+        // Reject symlinks, which could point to files on this host.
+        if !path.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(ApiError::validation(format!(
                 "the model data has no file {}: only models that were trained here can be deployed",
                 path.file_name().unwrap_or_default().display()
             )));
         }
     }
+
     let bytes = descriptor.metadata()?.len();
-    if bytes > DESCRIPTOR_BYTES_MAX {
+    if bytes > MAX_DESCRIPTOR_BYTES {
         return Err(ApiError::validation(format!(
-            "model.json has {bytes} bytes, expected at most {DESCRIPTOR_BYTES_MAX}"
+            "model.json has {bytes} bytes, expected at most {MAX_DESCRIPTOR_BYTES}"
         )));
     }
+
     let json = fs::read(&descriptor)?;
-    let found = serde_json::from_slice::<Value>(&json).unwrap_or_default()["algorithm"].clone();
-    if found != algorithm {
+    let model_algorithm =
+        serde_json::from_slice::<Value>(&json).unwrap_or_default()["algorithm"].clone();
+    if model_algorithm != algorithm {
         return Err(ApiError::validation(format!(
             "model.json names the algorithm {:.80}, but the image is that of `{algorithm}`: use the image that has trained it",
-            found.to_string()
+            model_algorithm.to_string()
         )));
     }
+
     Ok(import_weights(store, name, Some(key), json.into(), &weights, &|_| ()).await?)
 }
 
-/// The containers of a model: at least one.
-pub(crate) fn containers(request: &Value) -> Result<Vec<&Value>> {
-    let all: Vec<&Value> = match request["Containers"].as_array() {
-        Some(all) if !all.is_empty() => all.iter().collect(),
+/// Validates and returns a model's containers. The result is never empty.
+pub(crate) fn parse_containers(request: &Value) -> Result<Vec<&Value>> {
+    let model_containers: Vec<&Value> = match request["Containers"].as_array() {
+        Some(model_containers) if !model_containers.is_empty() => model_containers.iter().collect(),
         _ => vec![&request["PrimaryContainer"]],
     };
-    for one in &all {
-        check_many(one)?;
-        if !one["Image"].is_string() && !one["ModelPackageName"].is_string() {
-            let text = "the model names neither an Image nor a ModelPackageName";
-            return Err(ApiError::validation(text));
+
+    for container in &model_containers {
+        validate_multi_model(container)?;
+        if !container["Image"].is_string() && !container["ModelPackageName"].is_string() {
+            let message = "the model names neither an Image nor a ModelPackageName";
+            return Err(ApiError::validation(message));
         }
     }
-    Ok(all)
+    Ok(model_containers)
 }
 
-/// Whether each request for a model chooses one of its containers.
-pub(crate) fn is_direct(request: &Value) -> bool {
+/// Returns whether each inference request selects one of the model's containers.
+pub(crate) fn is_direct_mode(request: &Value) -> bool {
     request["InferenceExecutionConfig"]["Mode"] == "Direct"
 }
 
-/// The name of a container: its own, or the one that SageMaker gives to this place.
-pub(crate) fn hostname(container: &Value, index: usize) -> String {
-    match text(container, "ContainerHostname") {
+/// Returns the container's hostname, or SageMaker's default for its position.
+pub(crate) fn container_hostname(container: &Value, index: usize) -> String {
+    match get_str(container, "ContainerHostname") {
         "" => format!("container-{}", index + 1),
         name => name.to_owned(),
     }
 }
 
-/// Unpacks an archive in S3, or copies a folder of S3.
-pub(crate) async fn unpack(options: &ApiOptions, uri: &str, to: &Path) -> Result<()> {
-    let copy = tempfile::tempdir_in(&options.staging)?;
-    let found = match is_built_in(uri) {
+/// Unpacks an S3 archive, or copies an S3 folder, into `destination`.
+pub(crate) async fn download_and_unpack(
+    options: &ApiOptions,
+    uri: &str,
+    destination: &Path,
+) -> Result<()> {
+    let download_dir = tempfile::tempdir_in(&options.staging_dir)?;
+    let local_path = match is_built_in(uri) {
         true => {
-            let path = copy.path().join("archive.tar.gz");
-            fs::write(&path, jumpstart::archive(uri)?)?;
+            let path = download_dir.path().join("archive.tar.gz");
+            fs::write(&path, jumpstart::build_archive(uri)?)?;
             Some(path)
         }
-        false => options.buckets.read(uri, copy.path()).await?,
+        false => options.buckets.materialize(uri, download_dir.path()).await?,
     };
-    let found = found
+    let local_path = local_path
         .ok_or_else(|| ApiError::validation(format!("Could not find model data at {uri}.")))?;
-    let unpacked = match found.is_dir() {
-        true => store::archive::copy(&found, to),
-        false => store::archive::unpack(found, to.to_owned()).await,
+
+    let result = match local_path.is_dir() {
+        true => store::archive::copy_folder(&local_path, destination),
+        false => store::archive::unpack(local_path, destination.to_owned()).await,
     };
-    unpacked.map_err(|error| ApiError::validation(format!("cannot unpack {uri}: {error}")))
+    result.map_err(|error| ApiError::validation(format!("cannot unpack {uri}: {error}")))
 }
 
 #[cfg(test)]
@@ -374,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requirements_are_found_beside_a_script_wherever_it_is() {
+    fn finds_requirements_next_to_script_at_any_depth() {
         for (files, script, expected) in [
             ("requirements.txt code/requirements.txt code/inference.py", "", "code"),
             ("requirements.txt code/inference.py", "", ""),
@@ -383,7 +459,7 @@ mod tests {
             ("model.joblib tokenizer/requirements.txt", "", ""),
         ] {
             let paths = files.split(' ').map(str::to_owned).collect();
-            assert_eq!(requirements_folder(&paths, script), Path::new(expected), "{files}");
+            assert_eq!(find_requirements_folder(&paths, script), Path::new(expected), "{files}");
         }
     }
 }

@@ -1,30 +1,33 @@
-//! Inference components. Each is an endpoint of the cluster that names its host (`kinds/endpoint/components.rs` in the core), so
-//! copies are replicas, and scaling, updates, metrics and logs are those of endpoints.
+//! Implements SageMaker inference components. Each component is a cluster endpoint that refers to a
+//! host endpoint (see `kinds/endpoint/components.rs` in the coordinator core). Its copies are
+//! replicas, so scaling, updates, metrics and logs work as for any endpoint.
 
 use std::num::NonZeroU32;
 
 use api::ids::ModelId;
 use api::protocol::command::Command;
 use api::records::KIND_ENDPOINT;
-use api::resources::{Instance, InstanceSize};
+use api::resources::{InstanceSize, InstanceType};
 use api::units::ByteSize;
 use axum::http::HeaderMap;
 use coordinator_core::full_name;
 use coordinator_core::kinds::endpoint::{
-    Component, Deployment, Endpoint, EndpointRecord, EndpointSpec, Pool, VariantSpec,
+    ComponentPool, ComponentSpec, Deployment, Endpoint, EndpointRecord, EndpointSpec, VariantSpec,
 };
-use gate::Pass;
+use gate::AuthorizedRequest;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Call, Caller};
-use crate::endpoints::{self, CHANGE_SECONDS_MAX, ENDPOINT, PING_LIMIT, rollout, status, title};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
+use crate::endpoints::{
+    self, BASE_CHANGE_TIMEOUT_SECONDS, ENDPOINT, HEALTH_CHECK_TIMEOUT, rollout, status_name, title,
+};
 use crate::error::{ApiError, Result};
-use crate::resources::{INVALID, Resource, without_tags};
-use crate::values::{self, id_of, seconds, text};
+use crate::resources::{ApiResource, VALIDATION_ERROR, without_tags};
+use crate::values::{self, get_str, to_epoch_seconds, to_record_id};
 use crate::{jobs, models};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 6] = [
     "CreateInferenceComponent",
     "DeleteInferenceComponent",
@@ -33,119 +36,144 @@ pub(crate) const OPERATIONS: [&str; 6] = [
     "UpdateInferenceComponent",
     "UpdateInferenceComponentRuntimeConfig",
 ];
-pub(crate) const COMPONENT: Resource<Endpoint> = Resource {
+pub(crate) const COMPONENT: ApiResource<Endpoint> = ApiResource {
     statuses: endpoints::STATUSES,
-    missing: (INVALID, "Could not find inference component \"{arn}\"."),
-    taken: Some((
-        INVALID,
+    not_found_error: (VALIDATION_ERROR, "Could not find inference component \"{arn}\"."),
+    name_taken_error: Some((
+        VALIDATION_ERROR,
         "An inference component or an endpoint {name} already exists: choose another name.",
     )),
-    is_shown: |it| it.spec.component.is_some(),
-    ..Resource::new("InferenceComponent", "inference-component", "InferenceComponents")
+    is_visible: |it| it.spec.component.is_some(),
+    ..ApiResource::new("InferenceComponent", "inference-component", "InferenceComponents")
 };
-/// The header with which an invocation names one.
-const HEADER: &str = "x-amzn-sagemaker-inference-component";
-const SPECIFICATION: &str = "Specification";
-/// The member of the kept request with the specification before the last update.
-const FORMER: &str = "former";
+/// The header that selects a component in an invocation.
+const COMPONENT_HEADER: &str = "x-amzn-sagemaker-inference-component";
+const SPECIFICATION_FIELD: &str = "Specification";
+/// The field in the stored request that holds the specification from before the last update.
+const PREVIOUS_SPECIFICATION_FIELD: &str = "former";
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = COMPONENT.name(request);
-    values::refuse(&[("Specifications", request["Specifications"].is_array())])?;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = COMPONENT.name_from_request(request);
+    values::reject_if_used(&[("Specifications", request["Specifications"].is_array())])?;
+
     match operation {
-        "DescribeInferenceComponent" => describe(api, caller, name).await,
+        "DescribeInferenceComponent" => describe_component(api, caller, name).await,
         "DeleteInferenceComponent" => {
             endpoints::delete(api, &COMPONENT.find(api, caller, name).await?.id).await?;
             Ok(json!({}))
         }
         "ListInferenceComponents" => {
-            let is_meant = |one: &Map<String, Value>| {
-                ["EndpointName", "VariantName"].iter().all(|member| {
-                    let found = one[*member].as_str().unwrap_or_default();
-                    let wanted = request[format!("{member}Equals")].as_str();
-                    wanted.is_none_or(|it| it.eq_ignore_ascii_case(found))
+            let matches_filters = |fields: &Map<String, Value>| {
+                ["EndpointName", "VariantName"].iter().all(|field| {
+                    let actual = fields[*field].as_str().unwrap_or_default();
+                    let expected = request[format!("{field}Equals")].as_str();
+                    expected.is_none_or(|it| it.eq_ignore_ascii_case(actual))
                 })
             };
             let summaries = |page: Vec<EndpointRecord>| {
-                let all = page.iter().filter_map(|it| summary(caller, it)).filter(is_meant);
-                std::future::ready(Ok(all.collect()))
+                let matching_summaries = page
+                    .iter()
+                    .filter_map(|it| summarize_component(caller, it))
+                    .filter(matches_filters);
+                std::future::ready(Ok(matching_summaries.collect()))
             };
             values::list_pages(api, request, &COMPONENT.listing(), summaries).await
         }
-        _ => change(call).await,
+        _ => create_or_update(call).await,
     }
 }
 
-/// The id of the component that an invocation of the endpoint `host` names. Whoever may call that may call its components.
-pub(crate) fn invoked(pass: &Pass, host: &str, headers: &HeaderMap) -> Result<Option<String>> {
-    let Some(name) = headers.get(HEADER) else { return Ok(None) };
-    let (name, records) = (String::from_utf8_lossy(name.as_bytes()), pass.records());
-    let read = |id: &str| {
+/// Returns the ID of the component selected by an invocation of the endpoint `host`. Permission to
+/// invoke an endpoint covers its components.
+pub(crate) fn resolve_invoked_component(
+    authorized_request: &AuthorizedRequest,
+    host: &str,
+    headers: &HeaderMap,
+) -> Result<Option<String>> {
+    let Some(name) = headers.get(COMPONENT_HEADER) else { return Ok(None) };
+    let name = String::from_utf8_lossy(name.as_bytes());
+    let records = authorized_request.records();
+    let read_endpoint = |id: &str| {
         serde_json::from_slice::<EndpointRecord>(&records.get_live(KIND_ENDPOINT, id)?.json).ok()
     };
-    let found = read(host).and_then(|own| {
-        let found =
-            read(&full_name::live(&records, KIND_ENDPOINT, &name.to_lowercase(), own.project()))?;
-        (found.spec.host() == Some(host) && found.project == own.project).then_some(found.id)
+
+    let component_id = read_endpoint(host).and_then(|host_endpoint| {
+        let component = read_endpoint(&full_name::resolve_live_id(
+            &records,
+            KIND_ENDPOINT,
+            &name.to_lowercase(),
+            host_endpoint.project(),
+        ))?;
+        (component.spec.host_id() == Some(host) && component.project == host_endpoint.project)
+            .then_some(component.id)
     });
-    let text = || format!("Inference component {name:.80} of endpoint {host} not found.");
-    found.map(Some).ok_or_else(|| crate::runtime::invalid(text()))
+
+    let message = || format!("Inference component {name:.80} of endpoint {host} not found.");
+    component_id.map(Some).ok_or_else(|| crate::runtime::invalid_request(message()))
 }
 
 /// Creates or updates a component.
-async fn change(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let (is_new, name) = (operation.starts_with("Create"), COMPONENT.name(request));
-    let found = match is_new {
-        true => ENDPOINT.find(api, caller, text(request, "EndpointName")).await?,
+async fn create_or_update(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let is_new = operation.starts_with("Create");
+    let name = COMPONENT.name_from_request(request);
+    let endpoint = match is_new {
+        true => ENDPOINT.find(api, caller, get_str(request, "EndpointName")).await?,
         false => COMPONENT.find(api, caller, name).await?,
     };
-    let api = &Api { client: api.client.in_project(found.project()), ..api.clone() };
-    let (call, given) = (Call { api, ..call }, &request[SPECIFICATION]);
-    if !given["BaseInferenceComponentName"].is_null() {
+
+    let api = &ApiContext { client: api.client.in_project(endpoint.project()), ..api.clone() };
+    let call = OperationCall { api, ..call };
+    let requested_spec = &request[SPECIFICATION_FIELD];
+    if !requested_spec["BaseInferenceComponentName"].is_null() {
         return Err(ApiError::validation(
             "an adapter cannot be a component here: add it to the model with `cluster adapt`, and name it in each request as `adapter_id`",
         ));
     }
-    let (own, container) = (id_of(&format!("{name}--container"))?, &given["Container"]);
-    let model = match (given["ModelName"].as_str(), container.is_object()) {
+
+    let temp_model_id = to_record_id(&format!("{name}--container"))?;
+    let container = &requested_spec["Container"];
+    let model = match (requested_spec["ModelName"].as_str(), container.is_object()) {
         (None, true) => {
-            let container = values::present(json!({
+            let container = values::non_null_fields(json!({
                 "Image": container["Image"], "ModelDataUrl": container["ArtifactUrl"], "Environment": container["Environment"],
             }));
-            let request = json!({ "ModelName": own.as_str(), "PrimaryContainer": container });
-            let apply = models::model(api, caller, &request).await?;
+            let request =
+                json!({ "ModelName": temp_model_id.as_str(), "PrimaryContainer": container });
+            let apply = models::build_model_apply(api, caller, &request).await?;
             api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await?;
-            Some(own.as_str())
+            Some(temp_model_id.as_str())
         }
         (model, false) if model.is_some() || !is_new => model,
         _ => {
-            let text = "a Specification needs either a ModelName or a Container";
-            return Err(ApiError::validation(text));
+            let message = "a Specification needs either a ModelName or a Container";
+            return Err(ApiError::validation(message));
         }
     };
-    let changed = async {
-        let Some(model) = model else { return update(call, &found, None).await };
-        let model = models::version(api, caller, model).await?;
+
+    let apply_change = async {
+        let Some(model) = model else { return update_component(call, &endpoint, None).await };
+        let model = models::resolve_version(api, caller, model).await?;
         match is_new {
-            true => create(call, &found, model).await,
-            false => update(call, &found, Some(model)).await,
+            true => create_component(call, &endpoint, model).await,
+            false => update_component(call, &endpoint, Some(model)).await,
         }
     };
-    let changed = changed.await;
-    // Its files stay for as long as they are served.
+    let result = apply_change.await;
+
+    // Deleting the temporary model is safe: its files are retained while they are being served.
     if container.is_object() {
-        models::delete(api, caller, own.as_str()).await?;
+        models::delete_model(api, caller, temp_model_id.as_str()).await?;
     }
-    changed
+    result
 }
 
-fn pool<'a>(host: &'a EndpointRecord, variant: &str) -> Result<&'a Pool> {
+fn find_pool<'a>(host: &'a EndpointRecord, variant: &str) -> Result<&'a ComponentPool> {
     let pools = &host.spec.deployment.pools;
-    let found =
+    let matching_pool =
         pools.iter().find(|it| it.name == variant || (variant.is_empty() && pools.len() == 1));
-    found.ok_or_else(|| {
+    matching_pool.ok_or_else(|| {
         let names = Vec::from_iter(pools.iter().map(|it| it.name.as_str())).join(", ");
         ApiError::validation(match pools.is_empty() {
             true => format!(
@@ -159,8 +187,8 @@ fn pool<'a>(host: &'a EndpointRecord, variant: &str) -> Result<&'a Pool> {
     })
 }
 
-fn copies(config: &Value) -> Result<Option<u32>> {
-    match endpoints::count(&config["CopyCount"]) {
+fn parse_copy_count(config: &Value) -> Result<Option<u32>> {
+    match endpoints::parse_count(&config["CopyCount"]) {
         Some(0) => Err(ApiError::validation(
             "CopyCount is 0, expected at least 1: a scalable target with the MinCapacity 0 stops idle copies",
         )),
@@ -168,16 +196,19 @@ fn copies(config: &Value) -> Result<Option<u32>> {
     }
 }
 
-/// The machine that each copy would like. Its name has all numbers, because replicas are replaced when that changes.
-fn instance(pool: &Pool, needs: &Value) -> Result<Option<Instance>> {
-    let Some(megabytes) = needs["MinMemoryRequiredInMb"].as_u64() else {
+/// Returns the instance size that each copy requests. The name encodes every dimension, because
+/// replicas are replaced when the name changes.
+fn instance_for_copy(pool: &ComponentPool, requirements: &Value) -> Result<Option<InstanceType>> {
+    let Some(megabytes) = requirements["MinMemoryRequiredInMb"].as_u64() else {
         return Ok(pool.instance.clone());
     };
-    let number = |member: &str| needs[member].as_f64().unwrap_or_default().ceil() as u32;
-    let cpus = NonZeroU32::new(number("NumberOfCpuCoresRequired")).unwrap_or(NonZeroU32::MIN);
-    let (memory, gpus) =
-        (ByteSize(megabytes.saturating_mul(1 << 20)), number("NumberOfAcceleratorDevicesRequired"));
-    if let Some(Instance { name, size }) = &pool.instance
+
+    let read_count = |field: &str| requirements[field].as_f64().unwrap_or_default().ceil() as u32;
+    let cpus = NonZeroU32::new(read_count("NumberOfCpuCoresRequired")).unwrap_or(NonZeroU32::MIN);
+    let memory = ByteSize(megabytes.saturating_mul(1 << 20));
+    let gpus = read_count("NumberOfAcceleratorDevicesRequired");
+
+    if let Some(InstanceType { name, size }) = &pool.instance
         && (cpus > size.cpus
             || memory > size.memory
             || (gpus > size.gpus && size.accelerator.is_none()))
@@ -187,135 +218,182 @@ fn instance(pool: &Pool, needs: &Value) -> Result<Option<Instance>> {
             size.cpus, size.memory, size.gpus
         )));
     }
+
     let name = format!("copy.{cpus}cpu.{megabytes}mb.{gpus}gpu");
-    Ok(Some(Instance { name, size: InstanceSize { cpus, memory, gpus, accelerator: None } }))
+    Ok(Some(InstanceType { name, size: InstanceSize { cpus, memory, gpus, accelerator: None } }))
 }
 
-/// Gives a variant what a specification asks for besides the model.
-fn configure(variant: &mut VariantSpec, pool: &Pool, specification: &Value) -> Result<()> {
-    variant.instance = instance(pool, &specification["ComputeResourceRequirements"])?;
+/// Applies a specification to a variant, except for the model.
+fn apply_specification(
+    variant: &mut VariantSpec,
+    pool: &ComponentPool,
+    specification: &Value,
+) -> Result<()> {
+    variant.instance = instance_for_copy(pool, &specification["ComputeResourceRequirements"])?;
     variant.ping_seconds =
-        specification["StartupParameters"][PING_LIMIT.0].as_u64().or(pool.ping_seconds);
+        specification["StartupParameters"][HEALTH_CHECK_TIMEOUT.0].as_u64().or(pool.ping_seconds);
     Ok(())
 }
 
-/// The time for a change. One copy starts after another.
-fn limit_seconds(variant: &VariantSpec) -> Option<u64> {
-    let each = variant.ping_seconds.unwrap_or_default();
-    Some(each.saturating_mul(variant.replicas.into()).saturating_add(CHANGE_SECONDS_MAX))
+/// Returns the time limit for a deployment, given that copies start one at a time.
+fn deployment_timeout_seconds(variant: &VariantSpec) -> Option<u64> {
+    let seconds_per_copy = variant.ping_seconds.unwrap_or_default();
+    Some(
+        seconds_per_copy
+            .saturating_mul(variant.replicas.into())
+            .saturating_add(BASE_CHANGE_TIMEOUT_SECONDS),
+    )
 }
 
-async fn create(call: Call<'_>, host: &EndpointRecord, model: ModelId) -> Result<Value> {
+async fn create_component(
+    call: OperationCall<'_>,
+    host: &EndpointRecord,
+    model: ModelId,
+) -> Result<Value> {
     let request = call.request;
-    let pool = pool(host, text(request, "VariantName"))?;
-    let replicas = copies(&request["RuntimeConfig"])?.unwrap_or(1);
+    let pool = find_pool(host, get_str(request, "VariantName"))?;
+    let replicas = parse_copy_count(&request["RuntimeConfig"])?.unwrap_or(1);
     let mut variant = VariantSpec { replicas, ..VariantSpec::new(&pool.name, model) };
-    configure(&mut variant, pool, &request[SPECIFICATION])?;
-    let limit_seconds = limit_seconds(&variant);
+    apply_specification(&mut variant, pool, &request[SPECIFICATION_FIELD])?;
+
+    let limit_seconds = deployment_timeout_seconds(&variant);
     let spec = EndpointSpec {
-        title: Some(COMPONENT.name(request).to_owned()),
+        title: Some(COMPONENT.name_from_request(request).to_owned()),
         deployment: Deployment {
             number: 1,
             variants: vec![variant],
             limit_seconds,
             ..Deployment::default()
         },
-        component: Some(Component { host: host.id.clone(), request: without_tags(request) }),
+        component: Some(ComponentSpec { host: host.id.clone(), request: without_tags(request) }),
         ..EndpointSpec::default()
     };
     COMPONENT.create(call, &spec).await
 }
 
-/// What it serves, or is changing to. After an update that has failed, that is the former one.
-fn specification(component: &EndpointRecord) -> Value {
-    let Some(Component { request, .. }) = &component.spec.component else { return Value::Null };
-    let both =
+/// Returns the specification being served or rolled out. After a failed update, this is the
+/// previous specification.
+fn current_specification(component: &EndpointRecord) -> Value {
+    let Some(ComponentSpec { request, .. }) = &component.spec.component else { return Value::Null };
+    let variant_pair =
         component.status.newest_variants().first().zip(component.spec.deployment.variants.first());
-    let has_returned = both.is_some_and(|(served, wanted)| {
-        (&served.spec.model, &served.spec.instance) != (&wanted.model, &wanted.instance)
+    let has_rolled_back = variant_pair.is_some_and(|(serving_variant, desired_variant)| {
+        (&serving_variant.spec.model, &serving_variant.spec.instance)
+            != (&desired_variant.model, &desired_variant.instance)
     });
-    request[if has_returned && request[FORMER].is_object() { FORMER } else { SPECIFICATION }]
-        .clone()
+
+    request[if has_rolled_back && request[PREVIOUS_SPECIFICATION_FIELD].is_object() {
+        PREVIOUS_SPECIFICATION_FIELD
+    } else {
+        SPECIFICATION_FIELD
+    }]
+    .clone()
 }
 
-/// Answers both operations that change a component. What a request leaves out stays as it is.
-async fn update(call: Call<'_>, found: &EndpointRecord, model: Option<ModelId>) -> Result<Value> {
-    let Call { api, caller, request, .. } = call;
-    let count = copies(&request["RuntimeConfig"])?.or(copies(&request["DesiredRuntimeConfig"])?);
-    let (former, strategy) = (specification(found), rollout::strategy(request)?);
-    let mut wanted = values::present(former.clone());
-    wanted.retain(|member, _| model.is_none() || (member != "ModelName" && member != "Container"));
-    wanted.extend(values::present(request[SPECIFICATION].clone()));
-    let wanted = Value::from(wanted);
-    let host = api.client.record::<Endpoint>(found.spec.host().unwrap_or_default()).await?;
-    let pool = pool(&host, variant_name(found))?;
+/// Handles both update operations. Fields omitted from the request keep their values.
+async fn update_component(
+    call: OperationCall<'_>,
+    record: &EndpointRecord,
+    model: Option<ModelId>,
+) -> Result<Value> {
+    let OperationCall { api, caller, request, .. } = call;
+    let count = parse_copy_count(&request["RuntimeConfig"])?
+        .or(parse_copy_count(&request["DesiredRuntimeConfig"])?);
+    let previous_specification = current_specification(record);
+    let strategy = rollout::parse_strategy(request)?;
+
+    let mut new_specification = values::non_null_fields(previous_specification.clone());
+    new_specification
+        .retain(|field, _| model.is_none() || (field != "ModelName" && field != "Container"));
+    new_specification.extend(values::non_null_fields(request[SPECIFICATION_FIELD].clone()));
+    let new_specification = Value::from(new_specification);
+
+    let host = api.client.record::<Endpoint>(record.spec.host_id().unwrap_or_default()).await?;
+    let pool = find_pool(&host, variant_name(record))?;
+
     let edit = |component: &mut EndpointRecord| {
         endpoints::check_settled(component)?;
         let EndpointRecord { spec, status, .. } = component;
-        let scaled = status
+        let scaling_limits = status
             .variants
             .first()
-            .and_then(|it| Some(spec.scaling.get(&it.spec.name)?.limits(&it.trend)));
+            .and_then(|it| Some(spec.scaling.get(&it.spec.name)?.limits(&it.scaling_state)));
         if let Some((count, (min, max))) =
-            count.zip(scaled).filter(|(count, (min, max))| count < min || count > max)
+            count.zip(scaling_limits).filter(|(count, (min, max))| count < min || count > max)
         {
             return Err(ApiError::validation(format!(
                 "CopyCount is {count}, but the component is scaled automatically: expected {min} to {max}"
             )));
         }
-        let next = spec.next_deployment(status);
-        if let Some(own) = next.variants.first_mut() {
-            own.model = model.clone().unwrap_or_else(|| own.model.clone());
-            configure(own, pool, &wanted)?;
-            own.replicas = count.unwrap_or(own.replicas).max(1);
-            next.limit_seconds = limit_seconds(own);
+
+        let next_deployment = spec.next_deployment(status);
+        if let Some(variant) = next_deployment.variants.first_mut() {
+            variant.model = model.clone().unwrap_or_else(|| variant.model.clone());
+            apply_specification(variant, pool, &new_specification)?;
+            variant.replicas = count.unwrap_or(variant.replicas).max(1);
+            next_deployment.limit_seconds = deployment_timeout_seconds(variant);
         }
-        next.strategy.clone_from(&strategy);
-        if let Some(Value::Object(kept)) = spec.component.as_mut().map(|it| &mut it.request) {
-            kept.extend([(SPECIFICATION.into(), wanted.clone()), (FORMER.into(), former.clone())]);
+
+        next_deployment.strategy.clone_from(&strategy);
+        if let Some(Value::Object(stored_request)) =
+            spec.component.as_mut().map(|it| &mut it.request)
+        {
+            stored_request.extend([
+                (SPECIFICATION_FIELD.into(), new_specification.clone()),
+                (PREVIOUS_SPECIFICATION_FIELD.into(), previous_specification.clone()),
+            ]);
         }
         Ok(())
     };
-    let changed = api.client.update::<Endpoint, ApiError>(&found.id, edit).await?;
-    Ok(json!({ "InferenceComponentArn": caller.arn(COMPONENT.arn, title(&changed)) }))
+
+    let updated_record = api.client.update::<Endpoint, ApiError>(&record.id, edit).await?;
+    Ok(json!({ "InferenceComponentArn": caller.arn(COMPONENT.arn_type, title(&updated_record)) }))
 }
 
 fn variant_name(component: &EndpointRecord) -> &str {
     component.spec.deployment.variants.first().map_or("", |it| it.name.as_str())
 }
 
-/// `None`: it is another endpoint.
-fn summary(caller: &Caller, component: &EndpointRecord) -> Option<Map<String, Value>> {
-    let host = text(&component.spec.component.as_ref()?.request, "EndpointName");
-    let more = json!({
+/// Returns `None` if the endpoint is not an inference component.
+fn summarize_component(
+    caller: &ApiCaller,
+    component: &EndpointRecord,
+) -> Option<Map<String, Value>> {
+    let host = get_str(&component.spec.component.as_ref()?.request, "EndpointName");
+    let extra_fields = json!({
         "EndpointName": host,
-        "EndpointArn": caller.arn(ENDPOINT.arn, host),
+        "EndpointArn": caller.arn(ENDPOINT.arn_type, host),
         "VariantName": variant_name(component),
-        "InferenceComponentStatus": status(component),
-        "LastModifiedTime": seconds(component.status.modified_ms),
+        "InferenceComponentStatus": status_name(component),
+        "LastModifiedTime": to_epoch_seconds(component.status.modified_ms),
     });
-    Some(COMPONENT.summary(caller, title(component), component.created_ms, more))
+    Some(COMPONENT.summary(caller, title(component), component.created_ms, extra_fields))
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
-    let component = endpoints::settled(api, caller, &COMPONENT, name).await?;
-    let (status, mut current) = (&component.status, 0);
-    if let Some(variant) = status.routes().first() {
-        current = rollout::ready(api, variant).await?;
+async fn describe_component(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Value> {
+    let component = endpoints::find_when_settled(api, caller, &COMPONENT, name).await?;
+    let status = &component.status;
+    let mut current_copies = 0;
+    if let Some(variant) = status.routed_variants().first() {
+        current_copies = rollout::count_ready_replicas(api, variant).await?;
     }
-    let desired = status.newest_variants().first().map(|it| &it.spec);
-    let desired = desired.or(component.spec.deployment.variants.first()).map(|it| it.replicas);
-    let mut specification = specification(&component);
+
+    let desired_variant = status.newest_variants().first().map(|it| &it.spec);
+    let desired_copies =
+        desired_variant.or(component.spec.deployment.variants.first()).map(|it| it.replicas);
+
+    let mut specification = current_specification(&component);
     if let Some(Value::Object(container)) = specification.get_mut("Container") {
         let image = container.remove("Image");
         container.insert("DeployedImage".into(), json!({ "SpecifiedImage": image }));
     }
-    let mut reply = summary(caller, &component).unwrap_or_default();
-    reply.extend(values::present(json!({
-        SPECIFICATION: specification,
-        "RuntimeConfig": { "DesiredCopyCount": desired, "CurrentCopyCount": current },
-        "FailureReason": status.failure.as_deref().map(jobs::failure),
+
+    let mut response = summarize_component(caller, &component).unwrap_or_default();
+    response.extend(values::non_null_fields(json!({
+        SPECIFICATION_FIELD: specification,
+        "RuntimeConfig": { "DesiredCopyCount": desired_copies, "CurrentCopyCount": current_copies },
+        "FailureReason": status.failure.as_deref().map(jobs::truncate_failure_reason),
         "LastDeploymentConfig": status.strategy.as_ref().and_then(|it| it.request.as_ref()),
     })));
-    Ok(reply.into())
+    Ok(response.into())
 }

@@ -1,66 +1,83 @@
-//! What instance types mean: those of SageMaker, and those that cluster.toml adds or changes.
+//! Maps instance type names to sizes. cluster.toml can add to or override SageMaker's types.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use api::resources::{Instance, InstanceSize};
+use api::resources::{InstanceSize, InstanceType};
 use serde_json::Value;
 
-use crate::context::Api;
+use crate::context::ApiContext;
 
-type Types = BTreeMap<String, InstanceSize>;
+type InstanceTypes = BTreeMap<String, InstanceSize>;
 
-static TYPES: LazyLock<Types> = LazyLock::new(|| {
+static SAGEMAKER_INSTANCE_TYPES: LazyLock<InstanceTypes> = LazyLock::new(|| {
     toml::from_str(include_str!("instances.toml")).expect("a test reads this file")
 });
 
-const MEMBER: &str = "InstanceType";
-/// A type that jobs and endpoints of every kind can have.
-pub(crate) const COMMON: &str = "ml.m5.xlarge";
+const INSTANCE_TYPE_FIELD: &str = "InstanceType";
+/// An instance type that is valid for every kind of job and endpoint.
+pub(crate) const UNIVERSAL_INSTANCE_TYPE: &str = "ml.m5.xlarge";
 
-/// SageMaker's types.
-pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    TYPES.keys().map(String::as_str)
+/// Returns the names of SageMaker's instance types.
+pub(crate) fn type_names() -> impl Iterator<Item = &'static str> {
+    SAGEMAKER_INSTANCE_TYPES.keys().map(String::as_str)
 }
 
-/// The instance that a part of a request asks for with its member `InstanceType`.
-pub(crate) fn of(api: &Api, part: &Value) -> Option<Instance> {
-    let name = part[MEMBER].as_str()?;
-    let size = api.options.instance_types.get(name).or_else(|| TYPES.get(name))?;
-    Some(Instance { name: name.to_owned(), size: size.clone() })
+/// Looks up the instance named by the `InstanceType` field in a section of a request.
+pub(crate) fn from_request(api: &ApiContext, section: &Value) -> Option<InstanceType> {
+    let name = section[INSTANCE_TYPE_FIELD].as_str()?;
+    let size =
+        api.options.instance_types.get(name).or_else(|| SAGEMAKER_INSTANCE_TYPES.get(name))?;
+    Some(InstanceType { name: name.to_owned(), size: size.clone() })
 }
 
-/// The type of a family, such as `ml.m5.`, that has the least memory of those with at least `bytes`.
-pub(crate) fn smallest(api: &Api, family: &str, bytes: u64) -> Option<&'static str> {
-    let sizes = TYPES.iter().filter(|(name, _)| name.starts_with(family)).map(|(name, size)| {
-        (api.options.instance_types.get(name).unwrap_or(size).memory.0, name.as_str())
-    });
+/// Returns the smallest type in a family, such as `ml.m5.`, that has at least `bytes` of memory.
+pub(crate) fn smallest_with_memory(
+    api: &ApiContext,
+    family: &str,
+    bytes: u64,
+) -> Option<&'static str> {
+    let sizes = SAGEMAKER_INSTANCE_TYPES.iter().filter(|(name, _)| name.starts_with(family)).map(
+        |(name, size)| {
+            (api.options.instance_types.get(name).unwrap_or(size).memory.0, name.as_str())
+        },
+    );
     sizes.filter(|(memory, _)| *memory >= bytes).min().map(|(_, name)| name)
 }
 
-/// A request as it is checked against the service model, which does not know the `added` types.
-pub(crate) fn for_check<'a>(added: &Types, request: &'a Value) -> Cow<'a, Value> {
-    let variants = request["ProductionVariants"].as_array().map_or(0, Vec::len);
-    let jobs = ["/ResourceConfig", "/ProcessingResources/ClusterConfig", "/TransformResources"]
-        .map(str::to_owned);
-    let parts = (0..variants).map(|number| format!("/ProductionVariants/{number}")).chain(jobs);
-    // That of a notebook is at the top.
-    let parts = parts.chain([String::new()]);
-    let definitions = request["TrainingJobDefinitions"].as_array().map_or(0, Vec::len);
-    let trials = (0..definitions).map(|number| format!("s/{number}")).chain([String::new()]);
-    let parts =
-        parts.chain(trials.map(|end| format!("/TrainingJobDefinition{end}/ResourceConfig")));
-    let mut checked = Cow::Borrowed(request);
-    for path in parts.map(|part| format!("{part}/{MEMBER}")) {
+/// Replaces custom instance types with a standard one, so that the request can be validated against
+/// the service model.
+pub(crate) fn mask_custom_types<'a>(
+    custom_types: &InstanceTypes,
+    request: &'a Value,
+) -> Cow<'a, Value> {
+    let variant_count = request["ProductionVariants"].as_array().map_or(0, Vec::len);
+    let job_paths =
+        ["/ResourceConfig", "/ProcessingResources/ClusterConfig", "/TransformResources"]
+            .map(str::to_owned);
+    let section_paths =
+        (0..variant_count).map(|index| format!("/ProductionVariants/{index}")).chain(job_paths);
+    // A notebook request has its instance type at the top level.
+    let section_paths = section_paths.chain([String::new()]);
+
+    let definition_count = request["TrainingJobDefinitions"].as_array().map_or(0, Vec::len);
+    let definition_suffixes =
+        (0..definition_count).map(|index| format!("s/{index}")).chain([String::new()]);
+    let section_paths = section_paths.chain(
+        definition_suffixes.map(|suffix| format!("/TrainingJobDefinition{suffix}/ResourceConfig")),
+    );
+
+    let mut masked_request = Cow::Borrowed(request);
+    for path in section_paths.map(|section| format!("{section}/{INSTANCE_TYPE_FIELD}")) {
         let name = request.pointer(&path).and_then(Value::as_str);
-        if name.is_some_and(|name| added.contains_key(name))
-            && let Some(name) = checked.to_mut().pointer_mut(&path)
+        if name.is_some_and(|name| custom_types.contains_key(name))
+            && let Some(name) = masked_request.to_mut().pointer_mut(&path)
         {
-            *name = COMMON.into();
+            *name = UNIVERSAL_INSTANCE_TYPE.into();
         }
     }
-    checked
+    masked_request
 }
 
 #[cfg(test)]
@@ -68,19 +85,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_type_of_the_service_model_has_a_size() {
+    fn every_service_model_instance_type_has_a_size() {
         let model: Value = serde_json::from_str(include_str!("api-model.json")).expect("JSON");
         for kind in ["Training", "Processing", "ProductionVariant", "Transform"] {
             let names = &model["shapes"][format!("{kind}InstanceType")]["enum"];
             let names = names.as_array().expect("a list");
-            assert!(names.contains(&COMMON.into()), "{kind}");
+            assert!(names.contains(&UNIVERSAL_INSTANCE_TYPE.into()), "{kind}");
             for name in names.iter().filter_map(Value::as_str) {
-                let size = TYPES.get(name).unwrap_or_else(|| panic!("{name} is missing"));
+                let size = SAGEMAKER_INSTANCE_TYPES
+                    .get(name)
+                    .unwrap_or_else(|| panic!("{name} is missing"));
                 let has_gpus = name.starts_with("ml.g") || name.starts_with("ml.p");
                 assert_eq!(size.gpus > 0, has_gpus, "{name}");
             }
         }
-        let size = &TYPES["ml.g5.12xlarge"];
+
+        let size = &SAGEMAKER_INSTANCE_TYPES["ml.g5.12xlarge"];
         assert_eq!((size.cpus.get(), size.memory.0 >> 30, size.gpus), (48, 192, 4));
     }
 }

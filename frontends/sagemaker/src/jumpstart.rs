@@ -1,135 +1,152 @@
-//! The catalogue as the files of JumpStart, which the SDK reads from a bucket. They also lead it to LightGBM and CatBoost.
+//! Exposes the model catalog as the JumpStart files that the SageMaker SDK reads from a bucket. The
+//! SDK also finds LightGBM and CatBoost through these files.
 //!
-//! The archive of a model has only its name on the hub and its task. Its key says the same, so a request that names it needs no
-//! catalogue.
+//! A model's archive holds only its Hugging Face Hub name and its task. The archive's key encodes
+//! both, so a request that refers to it needs no catalog lookup.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use coordinator_core::rights::{is_built_in, jumpstart_key};
+use coordinator_core::permissions::{is_built_in, jumpstart_key};
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
-use crate::catalogue::{CLASSIFIER, Catalogue, Entry, GENERATION, untrained};
+use crate::catalogue::{
+    CLASSIFIER_ALGORITHM, Catalogue, CatalogueEntry, TEXT_GENERATION_TASK, untrained_model_message,
+};
 use crate::error::{ApiError, Result};
 use crate::instances;
 
-/// The variables with which the SDK would read a folder instead. Earlier releases set them.
+/// The variables that make the SDK read a local folder instead of the bucket. Earlier releases set
+/// them.
 pub const FOLDER_VARIABLES: [&str; 2] = [
     "AWS_JUMPSTART_MANIFEST_LOCAL_ROOT_DIR_OVERRIDE",
     "AWS_JUMPSTART_SPECS_LOCAL_ROOT_DIR_OVERRIDE",
 ];
-/// The variable with the bucket for all regions, and its value.
+/// The name and value of the variable that selects one bucket for all regions.
 pub const BUCKET_VARIABLE: (&str, &str) =
     ("AWS_JUMPSTART_CONTENT_BUCKET_OVERRIDE", "jumpstart-cache-prod-us-east-1");
-/// The image that fine-tunes language models, and the module of `python/cohort` that stands for it.
-pub(crate) const LORA: (&str, &str) = ("built-in/lora", "lora");
-/// Stands for the scripts, which programs pass on.
-const SCRIPTS: &str = "built-in/sourcedir.tar.gz";
-const SPECIFICATIONS: &str = "built-in/specs/";
-const MANIFEST: &str = "models_manifest.json";
-const PROPRIETARY: &str = "proprietary-sdk-manifest.json";
-/// The file in the archive of a model. It has the task and the name.
-const MARKER: &str = "cohort-hub.json";
-/// Takes the place of the task of a model that must be fine-tuned.
-const UNTRAINED: &str = "untrained";
-/// Programs ask for the major version that AWS had, such as `1.*`. All are the same here.
+/// The image that fine-tunes language models, and the `python/cohort` module that replaces it.
+pub(crate) const LORA_IMAGE_AND_MODULE: (&str, &str) = ("built-in/lora", "lora");
+/// A placeholder for the script archive, whose URI clients pass on in their requests.
+const PLACEHOLDER_SCRIPTS_KEY: &str = "built-in/sourcedir.tar.gz";
+const SPECS_PREFIX: &str = "built-in/specs/";
+const MANIFEST_KEY: &str = "models_manifest.json";
+const PROPRIETARY_MANIFEST_KEY: &str = "proprietary-sdk-manifest.json";
+/// The only file in a model's archive. Holds the task and the model name.
+const HUB_MARKER_FILE: &str = "cohort-hub.json";
+/// Used in place of the task for a model that must be fine-tuned before deployment.
+const UNTRAINED_TASK: &str = "untrained";
+/// Clients request the major version that AWS published, such as `1.*`. Here all versions are
+/// identical.
 const VERSIONS: [&str; 4] = ["1.0.0", "2.0.0", "3.0.0", "4.0.0"];
 const REGISTRY: &str = "763104351884.dkr.ecr.us-east-1.amazonaws.com";
-const TGI: &str = "huggingface-pytorch-tgi-inference:1";
+const TGI_IMAGE: &str = "huggingface-pytorch-tgi-inference:1";
 
-/// What a specification is made from.
-enum Listed<'a> {
-    Trees(&'static str, &'static str),
-    Entry(&'a Entry),
+/// A model listed in the JumpStart manifest.
+enum JumpStartModel<'a> {
+    BoostedTrees(&'static str, &'static str),
+    Entry(&'a CatalogueEntry),
 }
 
-fn listed(catalogue: &Catalogue) -> impl Iterator<Item = (String, Listed<'_>)> {
+fn list_models(catalogue: &Catalogue) -> impl Iterator<Item = (String, JumpStartModel<'_>)> {
     let trees = ["lightgbm", "catboost"].into_iter().flat_map(|name| {
-        ["classification", "regression"]
-            .map(|problem| (format!("{name}-{problem}-model"), Listed::Trees(name, problem)))
+        ["classification", "regression"].map(|problem| {
+            (format!("{name}-{problem}-model"), JumpStartModel::BoostedTrees(name, problem))
+        })
     });
-    trees.chain(catalogue.0.iter().map(|it| (it.id.clone(), Listed::Entry(it))))
+    trees.chain(catalogue.0.iter().map(|it| (it.id.clone(), JumpStartModel::Entry(it))))
 }
 
-fn key_of(id: &str) -> String {
-    format!("{SPECIFICATIONS}{id}.json")
+fn spec_key(id: &str) -> String {
+    format!("{SPECS_PREFIX}{id}.json")
 }
 
-fn header(id: &str, version: &str, sdk: &str) -> Value {
-    json!({ "model_id": id, "version": version, "min_version": sdk, "spec_key": key_of(id) })
+fn manifest_entry(id: &str, version: &str, min_sdk_version: &str) -> Value {
+    json!({ "model_id": id, "version": version, "min_version": min_sdk_version, "spec_key": spec_key(id) })
 }
 
-/// Whether [`object`] answers for an address, whatever the bucket has.
-pub(crate) fn has_object(uri: &str) -> bool {
+/// Returns whether [`read_virtual_object`] serves this URI, regardless of what the bucket contains.
+pub(crate) fn is_virtual_object(uri: &str) -> bool {
     // The cluster's own bucket belongs to the users.
     let key = jumpstart_key(uri).filter(|_| !uri.starts_with("s3://cohort/")).unwrap_or_default();
-    [MANIFEST, PROPRIETARY].contains(&key) || key.starts_with(SPECIFICATIONS) || is_built_in(uri)
+    [MANIFEST_KEY, PROPRIETARY_MANIFEST_KEY].contains(&key)
+        || key.starts_with(SPECS_PREFIX)
+        || is_built_in(uri)
 }
 
-/// The content at such an address.
-pub(crate) fn object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<u8>>> {
-    let versions = |(id, _): (String, _)| VERSIONS.map(|it| header(&id, it, "2.0.0"));
+/// Generates the contents of the JumpStart object at `uri`.
+pub(crate) fn read_virtual_object(catalogue: &Catalogue, uri: &str) -> io::Result<Option<Vec<u8>>> {
+    let versions = |(id, _): (String, _)| VERSIONS.map(|it| manifest_entry(&id, it, "2.0.0"));
     let json = match jumpstart_key(uri).unwrap_or_default() {
-        _ if is_built_in(uri) => return archive(uri).map(Some),
-        MANIFEST => Some(listed(catalogue).flat_map(versions).collect()),
+        _ if is_built_in(uri) => return build_archive(uri).map(Some),
+        MANIFEST_KEY => Some(list_models(catalogue).flat_map(versions).collect()),
         // The SDK fails on an empty list, and hides an entry that needs a later SDK.
-        PROPRIETARY => Some(json!([header("none", VERSIONS[0], "9999.0.0")])),
-        key => listed(catalogue)
-            .find(|(id, _)| key_of(id) == key)
-            .map(|(id, it)| specification(&id, &it)),
+        PROPRIETARY_MANIFEST_KEY => Some(json!([manifest_entry("none", VERSIONS[0], "9999.0.0")])),
+        key => list_models(catalogue)
+            .find(|(id, _)| spec_key(id) == key)
+            .map(|(id, it)| build_specification(&id, &it)),
     };
     Ok(json.map(|it| it.to_string().into()))
 }
 
-fn specification(id: &str, listed: &Listed) -> Value {
-    let (hosting, training, folder) = match *listed {
-        Listed::Trees(name, problem) => {
+fn build_specification(id: &str, model: &JumpStartModel) -> Value {
+    let (hosting_image, training_image, folder) = match *model {
+        JumpStartModel::BoostedTrees(name, problem) => {
             let image = format!("built-in/{name}:{problem}");
             (image.clone(), image, format!("algorithms/{name}"))
         }
-        Listed::Entry(it) if it.task == GENERATION => (image_of(it), LORA.0.into(), LORA.1.into()),
-        Listed::Entry(it) => {
-            let folder = format!("algorithms/{}", CLASSIFIER.replace('-', "_"));
-            (image_of(it), format!("built-in/{CLASSIFIER}"), folder)
+        JumpStartModel::Entry(entry) if entry.task == TEXT_GENERATION_TASK => (
+            hosting_image_for(entry),
+            LORA_IMAGE_AND_MODULE.0.into(),
+            LORA_IMAGE_AND_MODULE.1.into(),
+        ),
+        JumpStartModel::Entry(entry) => {
+            let folder = format!("algorithms/{}", CLASSIFIER_ALGORITHM.replace('-', "_"));
+            (hosting_image_for(entry), format!("built-in/{CLASSIFIER_ALGORITHM}"), folder)
         }
     };
+
     let variants = |image: String| {
         let image = json!({ "properties": { "image_uri": image } });
-        let families = instances::names().filter_map(|name| name.split('.').nth(1));
+        let families = instances::type_names().filter_map(|name| name.split('.').nth(1));
         json!({ "variants": BTreeMap::from_iter(families.map(|name| (name, &image))) })
     };
-    let mut all = json!({
+
+    let mut spec = json!({
         "model_id": id,
         "version": VERSIONS[VERSIONS.len() - 1],
         "min_sdk_version": "2.0.0",
         "resource_name_base": id,
         "training_supported": true,
-        "hyperparameters": hyperparameters(&folder),
-        "training_artifact_key": SCRIPTS,
-        "training_script_key": SCRIPTS,
-        "hosting_artifact_key": SCRIPTS,
-        "hosting_script_key": SCRIPTS,
-        "training_instance_type_variants": variants(training),
-        "hosting_instance_type_variants": variants(hosting),
+        "hyperparameters": describe_hyperparameters(&folder),
+        "training_artifact_key": PLACEHOLDER_SCRIPTS_KEY,
+        "training_script_key": PLACEHOLDER_SCRIPTS_KEY,
+        "hosting_artifact_key": PLACEHOLDER_SCRIPTS_KEY,
+        "hosting_script_key": PLACEHOLDER_SCRIPTS_KEY,
+        "training_instance_type_variants": variants(training_image),
+        "hosting_instance_type_variants": variants(hosting_image),
     });
-    let mut instance = instances::COMMON;
-    if let Listed::Entry(entry) = listed {
+
+    let mut instance = instances::UNIVERSAL_INSTANCE_TYPE;
+    if let JumpStartModel::Entry(entry) = model {
         instance = &entry.instance_type;
-        for (name, value) in of_entry(entry).as_object().into_iter().flatten() {
-            all[name] = value.clone();
+        for (name, value) in catalog_entry_fields(entry).as_object().into_iter().flatten() {
+            spec[name] = value.clone();
         }
     }
+
     for scope in ["training", "inference"] {
-        all[format!("default_{scope}_instance_type")] = instance.into();
-        all[format!("supported_{scope}_instance_types")] = json!([instance]);
+        spec[format!("default_{scope}_instance_type")] = instance.into();
+        spec[format!("supported_{scope}_instance_types")] = json!([instance]);
     }
-    all
+    spec
 }
 
-fn of_entry(entry: &Entry) -> Value {
-    let (content_type, body) = (&entry.example.content_type, &entry.example.body);
+fn catalog_entry_fields(entry: &CatalogueEntry) -> Value {
+    let content_type = &entry.example.content_type;
+    let body = &entry.example.body;
     let body = serde_json::from_str::<Value>(body).unwrap_or_else(|_| body.as_str().into());
     let example = json!({ "example": { "content_type": content_type, "body": body } });
     json!({
@@ -137,7 +154,7 @@ fn of_entry(entry: &Entry) -> Value {
         "training_supported": entry.fine_tune,
         "incremental_training_supported": entry.fine_tune,
         "training_artifact_key": model_key(&entry.task, &entry.model),
-        "hosting_prepacked_artifact_key": model_key(if entry.deploy { &entry.task } else { UNTRAINED }, &entry.model),
+        "hosting_prepacked_artifact_key": model_key(if entry.deploy { &entry.task } else { UNTRAINED_TASK }, &entry.model),
         "predictor_specs": {
             "default_content_type": content_type,
             "supported_content_types": [content_type],
@@ -148,14 +165,15 @@ fn of_entry(entry: &Entry) -> Value {
     })
 }
 
-/// Those of the schema in a folder of `python/cohort`.
-fn hyperparameters(folder: &str) -> Value {
+/// Converts the hyperparameter schema in a `python/cohort` folder to JumpStart's format.
+fn describe_hyperparameters(folder: &str) -> Value {
     let schema = python::file(&format!("{folder}/schema.toml")).unwrap_or_default();
     let schema: Value = toml::from_str(schema).unwrap_or_default();
     let describe = |(name, rule): (&String, &Value)| {
         let default = rule.get("default").unwrap_or(&rule["options"][0]);
         let text = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
-        // The SDK accepts those of the other scope, but sends no default for them.
+        // The SDK accepts hyperparameters in the `container` scope, but does not send their
+        // defaults.
         let is_sent = !default.is_null() && !text.is_empty() && rule["ignored"] != true;
         let scope = if is_sent { "algorithm" } else { "container" };
         json!({ "name": name, "type": "text", "default": text, "scope": scope })
@@ -163,12 +181,13 @@ fn hyperparameters(folder: &str) -> Value {
     schema["hyperparameters"].as_object().into_iter().flatten().map(describe).collect()
 }
 
-/// As at AWS, the id decides about the form of a language model's answers.
-fn image_of(entry: &Entry) -> String {
-    let has_older_forms = entry.id.starts_with("huggingface-text");
-    match entry.task.ends_with("-generation") && !has_older_forms {
+/// Selects the serving image. As on AWS, the model ID determines a language model's response
+/// format.
+fn hosting_image_for(entry: &CatalogueEntry) -> String {
+    let uses_legacy_format = entry.id.starts_with("huggingface-text");
+    match entry.task.ends_with("-generation") && !uses_legacy_format {
         true if entry.id.starts_with("meta-") => format!("{REGISTRY}/djl-inference:1"),
-        true => format!("{REGISTRY}/{TGI}"),
+        true => format!("{REGISTRY}/{TGI_IMAGE}"),
         false => format!("{REGISTRY}/{}:1", python::hub::IMAGE),
     }
 }
@@ -177,19 +196,20 @@ fn model_key(task: &str, model: &str) -> String {
     format!("built-in/hub/{task}/{model}/model.tar.gz")
 }
 
-/// The task and the name of the model, if an address is that of its archive.
-pub(crate) fn model_at(uri: &str) -> Option<(&str, &str)> {
+/// Extracts the task and model name from the URI of a model archive.
+pub(crate) fn parse_model_uri(uri: &str) -> Option<(&str, &str)> {
     let key = jumpstart_key(uri).filter(|_| is_built_in(uri))?;
     key.strip_prefix("built-in/hub/")?.strip_suffix("/model.tar.gz")?.split_once('/')
 }
 
-/// The built-in archive at an address.
-pub(crate) fn archive(uri: &str) -> io::Result<Vec<u8>> {
+/// Generates the built-in archive for `uri`.
+pub(crate) fn build_archive(uri: &str) -> io::Result<Vec<u8>> {
     let script = |name| (name, "# The built-in algorithm does the work.\n".to_owned());
-    let files = match model_at(uri) {
-        Some(model) => vec![(MARKER, json!(model).to_string())],
+    let files = match parse_model_uri(uri) {
+        Some(model) => vec![(HUB_MARKER_FILE, json!(model).to_string())],
         None => ["inference.py", "transfer_learning.py"].map(script).into(),
     };
+
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), flate2::Compression::fast()));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
@@ -200,23 +220,31 @@ pub(crate) fn archive(uri: &str) -> io::Result<Vec<u8>> {
     archive.into_inner()?.finish()
 }
 
-/// A container with the variables that name its model, if its unpacked `data` are those of an entry. Its own variables win.
-pub(crate) fn completed(container: &Value, data: &Path) -> Result<Value> {
-    let (mut container, marker) = (container.clone(), data.join(MARKER));
-    // Only the built-in engine reads the result of `LORA`.
-    let is_of_hub = container["Image"] == format!("{REGISTRY}/{}:1", python::hub::IMAGE);
-    if is_of_hub && data.join(store::keys::MODEL_DESCRIPTOR).exists() {
-        container["Image"] = format!("{REGISTRY}/{TGI}").into();
+/// Adds the model ID and task variables to a container if `data_dir` holds a catalog model.
+/// Variables that the container already sets take precedence.
+pub(crate) fn resolve_container(container: &Value, data_dir: &Path) -> Result<Value> {
+    let mut container = container.clone();
+    let marker = data_dir.join(HUB_MARKER_FILE);
+
+    // Only the built-in engine can load the output of LoRA fine-tuning.
+    let is_hub_image = container["Image"] == format!("{REGISTRY}/{}:1", python::hub::IMAGE);
+    if is_hub_image && data_dir.join(store::keys::MODEL_DESCRIPTOR).exists() {
+        container["Image"] = format!("{REGISTRY}/{TGI_IMAGE}").into();
     }
+
     if !marker.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() < 1024) {
         return Ok(container);
     }
-    let (task, model): (String, String) = serde_json::from_slice(&fs::read(&marker)?)
-        .map_err(|error| ApiError::validation(format!("{MARKER} in the model data: {error}")))?;
+
+    let (task, model): (String, String) =
+        serde_json::from_slice(&fs::read(&marker)?).map_err(|error| {
+            ApiError::validation(format!("{HUB_MARKER_FILE} in the model data: {error}"))
+        })?;
     fs::remove_file(marker)?;
-    if task == UNTRAINED {
-        return Err(ApiError::validation(untrained(&model)));
+    if task == UNTRAINED_TASK {
+        return Err(ApiError::validation(untrained_model_message(&model)));
     }
+
     for (name, value) in [("HF_MODEL_ID", model), ("HF_TASK", task)] {
         let variable = &mut container["Environment"][name];
         if variable.is_null() {

@@ -1,38 +1,38 @@
-//! Labeling jobs of Ground Truth. Each one is a labeling job of the cluster that keeps the request. The name of its Lambda
-//! function says what people do; no function is called.
+//! Implements Ground Truth labeling jobs. Each is a cluster labeling job that stores the original
+//! request. The Lambda function's name selects the task type, but the function is never called.
 
 use api::records::Phase;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::labeling::{
-    ACCURACY, Labeling, LabelingSpec, LabelingStatus, TaskType,
+    DEFAULT_ACCURACY, Labeling, LabelingSpec, LabelingStatus, LabelingTask,
 };
 use serde_json::{Map, Value, json};
 
-use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::context::{AWS_ACCOUNT_ID, ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::{NOT_FOUND, Resource, without_tags};
-use crate::values::{seconds, text};
+use crate::resources::{ApiResource, NOT_FOUND, without_tags};
+use crate::values::{get_str, to_epoch_seconds};
 use crate::{jobs, values};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateLabelingJob", "DescribeLabelingJob", "ListLabelingJobs", "StopLabelingJob"];
-pub(crate) const JOB: Resource<Labeling> = Resource {
+pub(crate) const JOB: ApiResource<Labeling> = ApiResource {
     statuses: STATUSES,
-    missing: (NOT_FOUND, "Labeling job '{name}' not found"),
-    holds: false,
-    ..Resource::new("LabelingJob", "labeling-job", "LabelingJobSummaryList")
+    not_found_error: (NOT_FOUND, "Labeling job '{name}' not found"),
+    waits_for_completion: false,
+    ..ApiResource::new("LabelingJob", "labeling-job", "LabelingJobSummaryList")
 };
 
-/// Largest file with the classes.
-const CATEGORIES_BYTES_MAX: u64 = 1 << 20;
-/// The names of AWS's functions, after `PRE-` and `ACS-`.
-const FUNCTIONS: [(&str, TaskType); 5] = [
-    ("TextMultiClass", TaskType::TextClasses),
-    ("NamedEntityRecognition", TaskType::TextSpans),
-    ("ImageMultiClass", TaskType::ImageClasses),
-    ("BoundingBox", TaskType::ImageBoxes),
-    ("VideoMultiClass", TaskType::VideoClasses),
+/// The size limit for a label category configuration file.
+const MAX_CATEGORY_FILE_BYTES: u64 = 1 << 20;
+/// The names of AWS's built-in Lambda functions, without the `PRE-` or `ACS-` prefix.
+const BUILT_IN_FUNCTIONS: [(&str, LabelingTask); 5] = [
+    ("TextMultiClass", LabelingTask::TextClasses),
+    ("NamedEntityRecognition", LabelingTask::TextSpans),
+    ("ImageMultiClass", LabelingTask::ImageClasses),
+    ("BoundingBox", LabelingTask::ImageBoxes),
+    ("VideoMultiClass", LabelingTask::VideoClasses),
 ];
 const STATUSES: &[(&str, &[Phase])] = &[
     ("Completed", &[Phase::Succeeded]),
@@ -43,132 +43,169 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("Stopping", &[Phase::Stopping]),
 ];
 
-type Job = RecordOf<Labeling>;
+type LabelingRecord = RecordOf<Labeling>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, operation, request, .. } = call;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, operation, request, .. } = call;
     if operation == "CreateLabelingJob" {
-        return JOB.create(call, &spec(api, request).await?).await;
+        return JOB.create(call, &build_spec(api, request).await?).await;
     }
-    JOB.answer(call, summary, description).await
+    JOB.handle_job_operation(call, summarize_job, describe_job).await
 }
 
-async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec> {
-    let (human, source) = (&request["HumanTaskConfig"], &request["InputConfig"]["DataSource"]);
-    let (model, stops) = (&request["LabelingJobAlgorithmsConfig"], &request["StoppingConditions"]);
-    let team = text(human, "WorkteamArn");
-    values::refuse(&[
+async fn build_spec(api: &ApiContext, request: &Value) -> Result<LabelingSpec> {
+    let task_config = &request["HumanTaskConfig"];
+    let source = &request["InputConfig"]["DataSource"];
+    let algorithm_config = &request["LabelingJobAlgorithmsConfig"];
+    let stopping_conditions = &request["StoppingConditions"];
+    let team = get_str(task_config, "WorkteamArn");
+    values::reject_if_used(&[
         ("SnsDataSource", !source["SnsDataSource"].is_null()),
         ("SnsTopicArn", !request["OutputConfig"]["SnsTopicArn"].is_null()),
-        ("InitialActiveLearningModelArn", !model["InitialActiveLearningModelArn"].is_null()),
+        (
+            "InitialActiveLearningModelArn",
+            !algorithm_config["InitialActiveLearningModelArn"].is_null(),
+        ),
         (team, team.contains("/public-crowd/") || team.contains("/vendor-crowd/")),
     ])?;
-    let task = task_type(human)?;
-    let output = text(&request["OutputConfig"], "S3OutputPath").to_owned();
-    if !api.options.buckets.accepts(&output) {
-        let text = format!("OutputConfig: {output}: there is no such bucket here");
-        return Err(ApiError::validation(text));
+
+    let task = parse_task_type(task_config)?;
+    let output = get_str(&request["OutputConfig"], "S3OutputPath").to_owned();
+    if !api.options.buckets.can_write_to(&output) {
+        let message = format!("OutputConfig: {output}: there is no such bucket here");
+        return Err(ApiError::validation(message));
     }
-    let people = human["NumberOfHumanWorkersPerDataObject"].as_u64().unwrap_or(1);
+
+    let labelers_per_item = task_config["NumberOfHumanWorkersPerDataObject"].as_u64().unwrap_or(1);
     let spec = LabelingSpec {
         task,
-        data: text(&source["S3DataSource"], "ManifestS3Uri").to_owned(),
+        data: get_str(&source["S3DataSource"], "ManifestS3Uri").to_owned(),
         output,
-        classes: classes(api, text(request, "LabelCategoryConfigS3Uri")).await?,
-        attribute: text(request, "LabelAttributeName").to_owned(),
-        instructions: format!("{}\n{}", text(human, "TaskTitle"), text(human, "TaskDescription")),
-        people: u32::try_from(people).unwrap_or(u32::MAX),
-        accuracy: model.is_object().then_some(ACCURACY),
-        human_max: stops["MaxHumanLabeledObjectCount"].as_u64(),
-        percent_max: stops["MaxPercentageOfInputDatasetLabeled"].as_u64(),
+        classes: read_classes(api, get_str(request, "LabelCategoryConfigS3Uri")).await?,
+        attribute: get_str(request, "LabelAttributeName").to_owned(),
+        instructions: format!(
+            "{}\n{}",
+            get_str(task_config, "TaskTitle"),
+            get_str(task_config, "TaskDescription")
+        ),
+        labelers_per_item: u32::try_from(labelers_per_item).unwrap_or(u32::MAX),
+        accuracy: algorithm_config.is_object().then_some(DEFAULT_ACCURACY),
+        human_max: stopping_conditions["MaxHumanLabeledObjectCount"].as_u64(),
+        percent_max: stopping_conditions["MaxPercentageOfInputDatasetLabeled"].as_u64(),
         request: Some(without_tags(request)),
         ..LabelingSpec::default()
     };
-    spec.check().map_err(ApiError::validation)?;
+    spec.validate().map_err(ApiError::validation)?;
     Ok(spec)
 }
 
-fn task_type(human: &Value) -> Result<TaskType> {
-    let first = text(human, "PreHumanTaskLambdaArn");
-    let named = |(name, _): &(&str, TaskType)| first.ends_with(&format!(":function:PRE-{name}"));
-    let Some((name, task)) = FUNCTIONS.into_iter().find(named) else {
-        let all = FUNCTIONS.map(|(name, _)| format!("PRE-{name}")).join(", ");
+fn parse_task_type(task_config: &Value) -> Result<LabelingTask> {
+    let pre_task_arn = get_str(task_config, "PreHumanTaskLambdaArn");
+    let matches_arn =
+        |(name, _): &(&str, LabelingTask)| pre_task_arn.ends_with(&format!(":function:PRE-{name}"));
+    let Some((name, task)) = BUILT_IN_FUNCTIONS.into_iter().find(matches_arn) else {
+        let supported_names = BUILT_IN_FUNCTIONS.map(|(name, _)| format!("PRE-{name}")).join(", ");
         return Err(ApiError::validation(format!(
-            "PreHumanTaskLambdaArn is `{first}`, expected one of the functions {all}: other tasks have no editor here"
+            "PreHumanTaskLambdaArn is `{pre_task_arn}`, expected one of the functions {supported_names}: other tasks have no editor here"
         )));
     };
-    let last = text(&human["AnnotationConsolidationConfig"], "AnnotationConsolidationLambdaArn");
-    if !last.is_empty() && !last.ends_with(&format!(":function:ACS-{name}")) {
+
+    let consolidation_arn =
+        get_str(&task_config["AnnotationConsolidationConfig"], "AnnotationConsolidationLambdaArn");
+    if !consolidation_arn.is_empty()
+        && !consolidation_arn.ends_with(&format!(":function:ACS-{name}"))
+    {
         return Err(ApiError::validation(format!(
-            "AnnotationConsolidationLambdaArn is `{last}`, expected the function ACS-{name}: a labelling job calls no function of yours"
+            "AnnotationConsolidationLambdaArn is `{consolidation_arn}`, expected the function ACS-{name}: a labelling job calls no function of yours"
         )));
     }
     Ok(task)
 }
 
-/// The names in a label category configuration file.
-async fn classes(api: &Api, uri: &str) -> Result<Vec<String>> {
-    let wrong =
-        |what: &str| ApiError::validation(format!("LabelCategoryConfigS3Uri `{uri}` {what}"));
-    let copy = tempfile::tempdir_in(&api.options.staging)?;
-    let path = api.options.buckets.read(uri, copy.path()).await?.filter(|path| path.is_file());
-    let path = path.ok_or_else(|| wrong("names no object"))?;
-    if path.metadata()?.len() > CATEGORIES_BYTES_MAX {
-        return Err(wrong(&format!("has more than {CATEGORIES_BYTES_MAX} bytes")));
+/// Reads the class names from a label category configuration file.
+async fn read_classes(api: &ApiContext, uri: &str) -> Result<Vec<String>> {
+    let invalid_file =
+        |problem: &str| ApiError::validation(format!("LabelCategoryConfigS3Uri `{uri}` {problem}"));
+
+    let download_dir = tempfile::tempdir_in(&api.options.staging_dir)?;
+    let path = api
+        .options
+        .buckets
+        .materialize(uri, download_dir.path())
+        .await?
+        .filter(|path| path.is_file());
+    let path = path.ok_or_else(|| invalid_file("names no object"))?;
+    if path.metadata()?.len() > MAX_CATEGORY_FILE_BYTES {
+        return Err(invalid_file(&format!("has more than {MAX_CATEGORY_FILE_BYTES} bytes")));
     }
+
     let bytes = tokio::fs::read(path).await?;
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
     let file: Value = serde_json::from_slice(bytes)
-        .map_err(|error| wrong(&format!("is not JSON in UTF-8: {error}")))?;
-    let name = |entry: &Value| entry["label"].as_str().map(str::to_owned);
+        .map_err(|error| invalid_file(&format!("is not JSON in UTF-8: {error}")))?;
+
+    let label_name = |entry: &Value| entry["label"].as_str().map(str::to_owned);
     let names: Option<Vec<String>> =
-        file["labels"].as_array().and_then(|all| all.iter().map(name).collect());
-    names.ok_or_else(|| wrong(r#"has no list such as "labels": [{"label": "cat"}]"#))
+        file["labels"].as_array().and_then(|labels| labels.iter().map(label_name).collect());
+    names.ok_or_else(|| invalid_file(r#"has no list such as "labels": [{"label": "cat"}]"#))
 }
 
-/// Its request. For a job of `cluster label`, one that means the same.
-fn request_of(caller: &Caller, job: &Job) -> Value {
+/// Returns the job's original request, or builds an equivalent one for a job created with
+/// `cluster label`.
+fn equivalent_request(caller: &ApiCaller, job: &LabelingRecord) -> Value {
     let spec = &job.spec;
     spec.request.clone().unwrap_or_else(|| {
-        let found = FUNCTIONS.into_iter().find(|(_, task)| *task == spec.task);
-        let (name, region) = (found.map_or("", |(name, _)| name), &caller.region);
+        let function = BUILT_IN_FUNCTIONS.into_iter().find(|(_, task)| *task == spec.task);
+        let name = function.map_or("", |(name, _)| name);
+        let region = &caller.region;
         json!({
             "LabelAttributeName": spec.attribute,
             "InputConfig": { "DataSource": { "S3DataSource": { "ManifestS3Uri": spec.data } } },
             "OutputConfig": { "S3OutputPath": spec.output },
-            "RoleArn": format!("arn:aws:iam::{ACCOUNT}:role/cohort"),
+            "RoleArn": format!("arn:aws:iam::{AWS_ACCOUNT_ID}:role/cohort"),
             "HumanTaskConfig": {
                 "WorkteamArn": caller.arn("workteam", "private-crowd/cluster"),
-                "PreHumanTaskLambdaArn": format!("arn:aws:lambda:{region}:{ACCOUNT}:function:PRE-{name}"),
+                "PreHumanTaskLambdaArn": format!("arn:aws:lambda:{region}:{AWS_ACCOUNT_ID}:function:PRE-{name}"),
                 "UiConfig": {}, "TaskTitle": job.id, "TaskDescription": job.id,
-                "NumberOfHumanWorkersPerDataObject": spec.people, "TaskTimeLimitInSeconds": 600,
+                "NumberOfHumanWorkersPerDataObject": spec.labelers_per_item, "TaskTimeLimitInSeconds": 600,
             },
         })
     })
 }
 
-/// What lists and descriptions have in common.
-fn state(caller: &Caller, job: &Job) -> Map<String, Value> {
-    let LabelingStatus { phase, items, human, machine, skipped, ended_ms, .. } = job.status;
-    let (name, labelled) = (job.spec.title(&job.name), job.status.labelled());
+/// Returns the fields shared by list and describe responses.
+fn common_fields(caller: &ApiCaller, job: &LabelingRecord) -> Map<String, Value> {
+    let LabelingStatus {
+        phase,
+        items,
+        human_labelled: human,
+        machine_labelled: machine,
+        skipped,
+        ended_ms,
+        ..
+    } = job.status;
+    let name = job.spec.title(&job.name);
+    let labeled_count = job.status.labelled_count();
     let counters = json!({
-        "TotalLabeled": labelled, "HumanLabeled": human, "MachineLabeled": machine,
-        "FailedNonRetryableError": skipped, "Unlabeled": items.saturating_sub(labelled).saturating_sub(skipped),
+        "TotalLabeled": labeled_count, "HumanLabeled": human, "MachineLabeled": machine,
+        "FailedNonRetryableError": skipped, "Unlabeled": items.saturating_sub(labeled_count).saturating_sub(skipped),
     });
-    let has_output = phase == Phase::Succeeded || (phase == Phase::Stopped && labelled > 0);
-    let output = json!({ "OutputDatasetS3Uri": job.spec.manifest(&job.name) });
-    let more = json!({
-        "LabelingJobStatus": JOB.status(phase),
+
+    let has_output = phase == Phase::Succeeded || (phase == Phase::Stopped && labeled_count > 0);
+    let output = json!({ "OutputDatasetS3Uri": job.spec.manifest_uri(&job.name) });
+    let extra_fields = json!({
+        "LabelingJobStatus": JOB.status_for_phase(phase),
         "LabelCounters": counters,
-        "LastModifiedTime": seconds(ended_ms.unwrap_or(job.created_ms)),
-        "FailureReason": (phase == Phase::Failed).then(|| jobs::failure(&job.status.reason)),
+        "LastModifiedTime": to_epoch_seconds(ended_ms.unwrap_or(job.created_ms)),
+        "FailureReason": (phase == Phase::Failed).then(|| jobs::truncate_failure_reason(&job.status.reason)),
         "LabelingJobOutput": has_output.then_some(output),
     });
-    JOB.summary(caller, name, job.created_ms, more)
+    JOB.summary(caller, name, job.created_ms, extra_fields)
 }
 
-fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
-    let (request, mut summary) = (request_of(caller, job), state(caller, job));
+fn summarize_job(caller: &ApiCaller, job: &LabelingRecord) -> Map<String, Value> {
+    let request = equivalent_request(caller, job);
+    let mut summary = common_fields(caller, job);
     for name in ["WorkteamArn", "PreHumanTaskLambdaArn"] {
         summary.insert(name.into(), request["HumanTaskConfig"][name].clone());
     }
@@ -176,9 +213,9 @@ fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
     summary
 }
 
-fn description(caller: &Caller, job: &Job) -> Value {
-    let mut reply = request_of(caller, job).as_object().cloned().unwrap_or_default();
-    reply.extend(state(caller, job));
-    reply.insert("JobReferenceCode".into(), job.created_ms.to_string().into());
-    reply.into()
+fn describe_job(caller: &ApiCaller, job: &LabelingRecord) -> Value {
+    let mut response = equivalent_request(caller, job).as_object().cloned().unwrap_or_default();
+    response.extend(common_fields(caller, job));
+    response.insert("JobReferenceCode".into(), job.created_ms.to_string().into());
+    response.into()
 }

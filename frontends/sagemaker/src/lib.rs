@@ -1,8 +1,9 @@
-//! SageMaker's API and the services of AWS that its clients use, in front of a cluster. boto3, the `aws` command and the
-//! SageMaker SDK find it at `AWS_ENDPOINT_URL`.
+//! Serves the SageMaker API, and the other AWS services that its clients use, on top of a Cohort
+//! cluster. boto3, the `aws` CLI and the SageMaker SDK connect through `AWS_ENDPOINT_URL`.
 //!
-//! All services have one port. The signature of a request tells for which one it is.
-//! Requests are checked against `api-model.json`. The API is a client of the cluster: it keeps no state and decides nothing.
+//! All services share one port, and the request signature identifies the service. Requests are
+//! validated against `api-model.json`. This frontend is an ordinary cluster client: it holds no
+//! state and makes no decisions.
 
 #![forbid(unsafe_code)]
 
@@ -12,10 +13,11 @@ pub mod catalogue;
 mod channels;
 mod codebuild;
 mod context;
+mod deployment_recommendation;
+mod dispatch;
 mod ecr;
 mod error;
 mod fingerprint;
-mod front;
 mod functions;
 mod hosting;
 mod identity;
@@ -29,11 +31,10 @@ mod metrics;
 mod model;
 mod operations;
 mod packages;
+mod permissions;
 mod prepare;
-mod recommended;
 mod rerun;
 mod resources;
-mod rights;
 mod runtime;
 mod scaling;
 mod scheduler;
@@ -45,23 +46,25 @@ mod topics;
 mod urls;
 mod values;
 
-pub use buckets::Buckets;
-pub use context::{ApiOptions, TextModel, TextSource};
-pub use front::router;
+pub use buckets::BucketBackend;
+pub use context::{ApiOptions, LanguageModelConversion, LanguageModelSource};
+pub use dispatch::router;
 pub use hosting::import_model;
-pub use keys::{is_direct, variables, variables_of};
+pub use keys::{client_variables, clients_use_s3_directly, credential_variables};
 pub use models::current_model;
-pub use packages::write_image;
+pub use packages::write_image_environment;
 pub use pipelines::describe_step;
 pub use prepare::prepare;
-pub use rerun::{is_reserved, renamed, repeated, set_hyperparameter};
+pub use rerun::{
+    is_reserved_hyperparameter, rename_command, set_hyperparameter, update_request_for_rerun,
+};
 use serde_json::Value;
 
-use self::context::{Api, Call, Caller};
+use self::context::{ApiCaller, ApiContext, OperationCall};
 use self::error::Result;
 
-/// Declares the modules with operations. Each has `OPERATIONS` and `answer`. After a colon follows what finds the
-/// records of its resource names, for their tags.
+/// Declares the operation modules. Each provides `OPERATIONS` and `handle_operation`. The functions
+/// after a colon resolve the module's ARNs to records for the tagging operations.
 macro_rules! kinds {
     ($(mod $module:ident $(: $($of:ident::$($tagged:ident).+),+)?;)*) => {
         $(mod $module;)*
@@ -70,14 +73,14 @@ macro_rules! kinds {
             $($module::OPERATIONS.contains(&operation))||*
         }
 
-        async fn dispatch(call: Call<'_>) -> Option<Result<Value>> {
+        async fn dispatch_operation(call: OperationCall<'_>) -> Option<Result<Value>> {
             $(if $module::OPERATIONS.contains(&call.operation) {
-                return Some($module::answer(call).await);
+                return Some($module::handle_operation(call).await);
             })*
             None
         }
 
-        async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> resources::Tagged {
+        async fn tagged(api: &ApiContext, caller: &ApiCaller, arn: &str, name: &str) -> resources::TagLookup {
             $($($(if let Some(found) = $of::$($tagged).+(api, caller, arn, name).await? {
                 return Ok(Some(found));
             })+)?)*
@@ -87,27 +90,27 @@ macro_rules! kinds {
 }
 
 kinds! {
-    mod automl: automl::tagged;
+    mod automl: automl::find_tags;
     mod cards: cards::CARD.tagged;
     mod compilation: compilation::JOB.tagged;
-    mod configs: configs::tagged;
+    mod configs: configs::find_tags;
     mod endpoints: endpoints::ENDPOINT.tagged;
-    mod experiments: experiments::tagged;
-    mod features: features::tagged;
+    mod experiments: experiments::find_tags;
+    mod features: features::find_tags;
     mod inference_components: inference_components::COMPONENT.tagged;
     mod labeling: labeling::JOB.tagged;
     mod lineage;
-    mod models: models::tagged;
-    mod monitors: monitors::tagged;
+    mod models: models::find_tags;
+    mod monitors: monitors::find_tags;
     mod notebooks: notebooks::INSTANCE.tagged, notebooks::CONFIG.tagged;
-    mod pipelines: pipelines::tagged;
+    mod pipelines: pipelines::find_tags;
     mod processing;
     mod recommendations: recommendations::JOB.tagged;
-    mod registry: registry::tagged;
+    mod registry: registry::find_tags;
     mod search;
     mod tags;
-    mod tracking_servers: tracking_servers::tagged;
-    mod training: jobs::tagged;
+    mod tracking_servers: tracking_servers::find_tags;
+    mod training: jobs::find_tags;
     mod transform: transform::JOB.tagged;
     mod tuning: tuning::JOB.tagged;
 }

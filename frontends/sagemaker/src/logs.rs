@@ -1,5 +1,6 @@
-//! CloudWatch Logs: the output of jobs and endpoints, one stream for each process. Requests are translated to the
-//! ranges and searches of `cluster logs`.
+//! Implements CloudWatch Logs for job and endpoint output, with one stream per process. Requests
+//! are translated to the range reads and searches behind `cluster logs`. A line's position is its
+//! generation, which increases when the process restarts, and its sequence number.
 
 mod pattern;
 mod streams;
@@ -10,22 +11,26 @@ use api::pb::{LogLine, LogsRequest};
 use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 
-use self::streams::{Stream, missing, streams};
-use crate::context::Api;
+use self::streams::{LogStream, list_streams, stream_not_found};
+use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
 
-/// Most lines in an answer.
-const EVENTS_MAX: usize = 10_000;
-/// Most bytes of the lines in an answer.
-const BYTES_MAX: usize = 1 << 20;
-/// Most streams in an answer.
-const STREAMS_MAX: usize = 50;
+/// The maximum number of log lines in a response.
+const MAX_PAGE_EVENTS: usize = 10_000;
+/// The maximum total size of the lines in a response.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+/// The maximum number of streams in a response.
+const MAX_PAGE_STREAMS: usize = 50;
 
-pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Result<Value> {
+pub(crate) async fn handle_operation(
+    api: &ApiContext,
+    operation: &str,
+    request: &Value,
+) -> Result<Value> {
     match operation {
-        "DescribeLogStreams" => describe(api, request).await,
-        "GetLogEvents" => get(api, request).await,
-        "FilterLogEvents" => filter(api, request).await,
+        "DescribeLogStreams" => describe_log_streams(api, request).await,
+        "GetLogEvents" => get_log_events(api, request).await,
+        "FilterLogEvents" => filter_log_events(api, request).await,
         other => Err(ApiError::new(
             "UnknownOperationException",
             format!("the operation `{other}` of CloudWatch Logs is not available here"),
@@ -33,201 +38,250 @@ pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Resul
     }
 }
 
-async fn describe(api: &Api, request: &Value) -> Result<Value> {
-    let mut all = streams(api, request, text(request, "logStreamNamePrefix")).await?;
-    let time_of = |stream: &Stream, is_last: bool| {
-        let lines = LogsRequest { tail: is_last.then_some(1), ..stream.lines(Default::default()) };
-        async move { Ok::<_, ApiError>(page(api, lines, 1).await?.front().map(|l| l.time_ms)) }
-    };
-    if request["orderBy"] == "LastEventTime" {
-        let mut timed = Vec::new();
-        for stream in all {
-            timed.push((time_of(&stream, true).await?, stream));
+async fn describe_log_streams(api: &ApiContext, request: &Value) -> Result<Value> {
+    let mut log_streams =
+        list_streams(api, request, string_field(request, "logStreamNamePrefix")).await?;
+    let event_time = |stream: &LogStream, is_last: bool| {
+        let logs_request =
+            LogsRequest { tail: is_last.then_some(1), ..stream.scope_request(Default::default()) };
+        async move {
+            Ok::<_, ApiError>(read_page(api, logs_request, 1).await?.front().map(|l| l.time_ms))
         }
-        timed.sort_by_key(|(time, _)| *time);
-        all = timed.into_iter().map(|(_, stream)| stream).collect();
+    };
+
+    if request["orderBy"] == "LastEventTime" {
+        let mut streams_by_time = Vec::new();
+        for stream in log_streams {
+            streams_by_time.push((event_time(&stream, true).await?, stream));
+        }
+        streams_by_time.sort_by_key(|(time, _)| *time);
+        log_streams = streams_by_time.into_iter().map(|(_, stream)| stream).collect();
     }
     if request["descending"] == true {
-        all.reverse();
+        log_streams.reverse();
     }
-    // A token is the name of the last stream of a page.
-    let start = match text(request, "nextToken") {
+
+    // The pagination token is the name of the previous page's last stream.
+    let start = match string_field(request, "nextToken") {
         "" => 0,
-        last => 1 + all.iter().position(|stream| stream.name == last).ok_or_else(bad_token)?,
-    };
-    let end = all.len().min(start + limit(request, STREAMS_MAX));
-    let mut described = Vec::new();
-    for stream in &all[start..end] {
-        let mut one = json!({ "logStreamName": stream.name, "creationTime": stream.created_ms });
-        let (first, last) = tokio::try_join!(time_of(stream, false), time_of(stream, true))?;
-        if let Some((first, last)) = first.zip(last) {
-            one["firstEventTimestamp"] = first.into();
-            one["lastEventTimestamp"] = last.into();
-            one["lastIngestionTime"] = last.into();
+        last_name => {
+            1 + log_streams
+                .iter()
+                .position(|stream| stream.name == last_name)
+                .ok_or_else(bad_token)?
         }
-        described.push(one);
+    };
+    let end = log_streams.len().min(start + page_limit(request, MAX_PAGE_STREAMS));
+
+    let mut descriptions = Vec::new();
+    for stream in &log_streams[start..end] {
+        let mut description =
+            json!({ "logStreamName": stream.name, "creationTime": stream.created_ms });
+        let (first, last) = tokio::try_join!(event_time(stream, false), event_time(stream, true))?;
+        if let Some((first, last)) = first.zip(last) {
+            description["firstEventTimestamp"] = first.into();
+            description["lastEventTimestamp"] = last.into();
+            description["lastIngestionTime"] = last.into();
+        }
+        descriptions.push(description);
     }
-    let mut reply = json!({ "logStreams": described });
-    if end < all.len() {
-        reply["nextToken"] = all[end - 1].name.as_str().into();
+
+    let mut response = json!({ "logStreams": descriptions });
+    if end < log_streams.len() {
+        response["nextToken"] = log_streams[end - 1].name.as_str().into();
     }
-    Ok(reply)
+    Ok(response)
 }
 
-/// A token is a direction, a generation and the number of a line in it. Clients stop when they get their own back.
-async fn get(api: &Api, request: &Value) -> Result<Value> {
-    let name = text(request, "logStreamName").to_lowercase();
-    let found = streams(api, request, &name).await?.into_iter().find(|stream| stream.name == name);
-    let (since_ms, until_ms) = (time(request, "startTime"), time(request, "endTime"));
-    let all = LogsRequest { since_ms: since_ms.unwrap_or(0), until_ms, ..Default::default() };
-    let all = found.ok_or_else(missing)?.lines(all);
-    let (is_forward, at) = match text(request, "nextToken").split_once('/') {
-        None if text(request, "nextToken").is_empty() => (request["startFromHead"] == true, None),
-        Some((direction @ ("f" | "b"), at)) => (direction == "f", Some(pair(at)?)),
+/// Handles `GetLogEvents`. A token has the form `direction/generation/sequence`. Clients stop when
+/// they receive the token that they sent.
+async fn get_log_events(api: &ApiContext, request: &Value) -> Result<Value> {
+    let name = string_field(request, "logStreamName").to_lowercase();
+    let log_stream =
+        list_streams(api, request, &name).await?.into_iter().find(|stream| stream.name == name);
+    let since_ms = time_field(request, "startTime");
+    let until_ms = time_field(request, "endTime");
+    let time_range =
+        LogsRequest { since_ms: since_ms.unwrap_or(0), until_ms, ..Default::default() };
+    let base_request = log_stream.ok_or_else(stream_not_found)?.scope_request(time_range);
+
+    let (is_forward, cursor) = match string_field(request, "nextToken").split_once('/') {
+        None if string_field(request, "nextToken").is_empty() => {
+            (request["startFromHead"] == true, None)
+        }
+        Some((direction @ ("f" | "b"), cursor)) => {
+            (direction == "f", Some(parse_position(cursor)?))
+        }
         _ => return Err(bad_token()),
     };
-    let limit = limit(request, EVENTS_MAX);
-    let (generation, sequence) = at.unwrap_or_default();
-    let wanted = match is_forward {
-        true => LogsRequest { generation, sequence, ..all },
+
+    let limit = page_limit(request, MAX_PAGE_EVENTS);
+    let (generation, sequence) = cursor.unwrap_or_default();
+    let logs_request = match is_forward {
+        true => LogsRequest { generation, sequence, ..base_request },
         false => LogsRequest {
-            end_generation: at.map(|_| generation),
+            end_generation: cursor.map(|_| generation),
             end_sequence: sequence,
             tail: Some(limit as u64),
-            ..all
+            ..base_request
         },
     };
-    let lines = page(api, wanted, limit).await?;
-    // A gap without a time is the end of what can be read now. The next request tries it again.
-    let after = |line: &LogLine| (line.generation, line.sequence + u64::from(line.time_ms > 0));
-    let forward = lines.back().map_or((generation, sequence), after);
-    let backward = lines.front().map_or((generation, sequence), position);
+    let lines = read_page(api, logs_request, limit).await?;
+
+    // A gap marker without a timestamp ends what is currently readable. Do not advance past it, so
+    // that the next request retries.
+    let position_after =
+        |line: &LogLine| (line.generation, line.sequence + u64::from(line.time_ms > 0));
+    let forward = lines.back().map_or((generation, sequence), position_after);
+    let backward = lines.front().map_or((generation, sequence), line_position);
     Ok(json!({
         "nextForwardToken": format!("f/{}/{}", forward.0, forward.1),
         "nextBackwardToken": format!("b/{}/{}", backward.0, backward.1),
-        "events": lines.iter().map(event).collect::<Vec<_>>(),
+        "events": lines.iter().map(to_event).collect::<Vec<_>>(),
     }))
 }
 
-/// The order of the events of several streams: time, stream, generation and line. A token is that of the last event.
-type Key = (u64, String, (u64, u64));
+/// Orders events across streams by time, stream, generation and sequence. The pagination token is
+/// the last event's key.
+type EventKey = (u64, String, (u64, u64));
 
-async fn filter(api: &Api, request: &Value) -> Result<Value> {
+async fn filter_log_events(api: &ApiContext, request: &Value) -> Result<Value> {
     if request["startFromHead"] == false {
-        return Err(invalid("startFromHead = false is not available here: use GetLogEvents"));
+        return Err(invalid_parameter(
+            "startFromHead = false is not available here: use GetLogEvents",
+        ));
     }
-    let prefix = text(request, "logStreamNamePrefix");
-    let mut all = Vec::new();
+
+    let prefix = string_field(request, "logStreamNamePrefix");
+    let mut log_streams = Vec::new();
     let names = request["logStreamNames"].as_array().filter(|names| !names.is_empty());
     for name in names.into_iter().flatten().filter_map(Value::as_str).map(str::to_lowercase) {
-        all.extend(streams(api, request, &name).await?.into_iter().filter(|s| s.name == name));
+        log_streams.extend(
+            list_streams(api, request, &name).await?.into_iter().filter(|s| s.name == name),
+        );
     }
     if names.is_none() {
-        all = streams(api, request, prefix).await?;
+        log_streams = list_streams(api, request, prefix).await?;
     }
-    let last: Option<Key> = match text(request, "nextToken") {
+
+    let last_key: Option<EventKey> = match string_field(request, "nextToken") {
         "" => None,
         token => Some(serde_json::from_str(token).map_err(|_| bad_token())?),
     };
-    let (patterns, excluded) =
-        pattern::translate(text(request, "filterPattern")).map_err(invalid)?;
+    let (patterns, excluded_patterns) =
+        pattern::to_regexes(string_field(request, "filterPattern")).map_err(invalid_parameter)?;
     let mut search = LogsRequest {
-        since_ms: time(request, "startTime").max(last.as_ref().map(|key| key.0)).unwrap_or(0),
-        until_ms: time(request, "endTime").map(|end| end.saturating_add(1)),
+        since_ms: time_field(request, "startTime")
+            .max(last_key.as_ref().map(|key| key.0))
+            .unwrap_or(0),
+        until_ms: time_field(request, "endTime").map(|end| end.saturating_add(1)),
         patterns,
-        excluded,
+        excluded: excluded_patterns,
         ..Default::default()
     };
-    let limit = limit(request, EVENTS_MAX);
-    let (mut found, mut bytes) = (BTreeMap::<Key, LogLine>::new(), 0);
+
+    let limit = page_limit(request, MAX_PAGE_EVENTS);
+    let mut page_events = BTreeMap::<EventKey, LogLine>::new();
+    let mut bytes = 0;
     // The first event that does not fit into the page.
-    let mut beyond: Option<Key> = None;
-    for stream in &all {
-        let mut lines = api.client.read_logs(stream.lines(search.clone())).await?;
+    let mut overflow_key: Option<EventKey> = None;
+    for stream in &log_streams {
+        let mut lines = api.client.read_logs(stream.scope_request(search.clone())).await?;
         while let Some(line) = lines.try_next().await? {
-            let key = (line.time_ms.max(search.since_ms), stream.name.clone(), position(&line));
-            if beyond.as_ref().is_some_and(|beyond| key > *beyond) {
-                // The clock of the next generation's host can be behind.
-                let rest = LogsRequest { generation: line.generation + 1, ..search.clone() };
-                lines = api.client.read_logs(stream.lines(rest)).await?;
-            } else if last.as_ref().is_none_or(|last| key > *last) {
+            let key =
+                (line.time_ms.max(search.since_ms), stream.name.clone(), line_position(&line));
+            if overflow_key.as_ref().is_some_and(|overflow_key| key > *overflow_key) {
+                // Still read the next generation, because its host's clock may be behind.
+                let next_generation_request =
+                    LogsRequest { generation: line.generation + 1, ..search.clone() };
+                lines = api.client.read_logs(stream.scope_request(next_generation_request)).await?;
+            } else if last_key.as_ref().is_none_or(|last_key| key > *last_key) {
                 bytes += line.text.len();
-                found.insert(key, line);
+                page_events.insert(key, line);
             }
-            while (found.len() > limit || bytes > BYTES_MAX)
-                && let Some((key, line)) = found.pop_last()
+            while (page_events.len() > limit || bytes > MAX_PAGE_BYTES)
+                && let Some((key, line)) = page_events.pop_last()
             {
                 bytes -= line.text.len();
                 search.until_ms = Some(key.0.saturating_add(1));
-                beyond = Some(key);
+                overflow_key = Some(key);
             }
         }
     }
-    let events = found.iter().map(|((_, name, (generation, sequence)), line)| {
-        let mut event = event(line);
+
+    let events = page_events.iter().map(|((_, name, (generation, sequence)), line)| {
+        let mut event = to_event(line);
         event["logStreamName"] = name.as_str().into();
         event["eventId"] = format!("{name}-{generation}-{sequence}").into();
         event
     });
-    let mut reply = json!({ "events": events.collect::<Vec<_>>() });
-    if let Some((key, _)) = found.last_key_value().filter(|_| beyond.is_some()) {
-        reply["nextToken"] = json!(key).to_string().into();
+
+    let mut response = json!({ "events": events.collect::<Vec<_>>() });
+    if let Some((key, _)) = page_events.last_key_value().filter(|_| overflow_key.is_some()) {
+        response["nextToken"] = json!(key).to_string().into();
     }
-    Ok(reply)
+    Ok(response)
 }
 
-/// As many lines as fit into an answer: the last ones of a tail, or else the first ones.
-async fn page(api: &Api, wanted: LogsRequest, limit: usize) -> Result<VecDeque<LogLine>> {
-    let is_tail = wanted.tail.is_some();
-    let end = (wanted.end_generation.unwrap_or(u64::MAX), wanted.end_sequence);
-    let mut lines = api.client.read_logs(wanted).await?;
-    let (mut found, mut bytes) = (VecDeque::new(), 0);
-    // A gap that reaches beyond the end was on the former page.
-    while let Some(line) = lines.try_next().await?.filter(|line| position(line) < end) {
+/// Reads as many lines as fit in a response: the last lines for a tail request, otherwise the
+/// first.
+async fn read_page(
+    api: &ApiContext,
+    logs_request: LogsRequest,
+    limit: usize,
+) -> Result<VecDeque<LogLine>> {
+    let is_tail = logs_request.tail.is_some();
+    let end = (logs_request.end_generation.unwrap_or(u64::MAX), logs_request.end_sequence);
+    let mut lines = api.client.read_logs(logs_request).await?;
+
+    let mut page_lines = VecDeque::new();
+    let mut bytes = 0;
+    // A gap that extends past `end` was already returned on the previous page.
+    while let Some(line) = lines.try_next().await?.filter(|line| line_position(line) < end) {
         bytes += line.text.len();
-        if !is_tail && bytes > BYTES_MAX {
+        if !is_tail && bytes > MAX_PAGE_BYTES {
             break;
         }
-        found.push_back(line);
-        if !is_tail && found.len() == limit {
+        page_lines.push_back(line);
+        if !is_tail && page_lines.len() == limit {
             break;
         }
-        while found.len() > limit || bytes > BYTES_MAX {
-            bytes -= found.pop_front().map_or(0, |line| line.text.len());
+        while page_lines.len() > limit || bytes > MAX_PAGE_BYTES {
+            bytes -= page_lines.pop_front().map_or(0, |line| line.text.len());
         }
     }
-    Ok(found)
+    Ok(page_lines)
 }
 
-fn text<'a>(request: &'a Value, member: &str) -> &'a str {
-    request[member].as_str().unwrap_or_default()
+fn string_field<'a>(request: &'a Value, field: &str) -> &'a str {
+    request[field].as_str().unwrap_or_default()
 }
 
-fn time(request: &Value, member: &str) -> Option<u64> {
-    request[member].as_u64()
+fn time_field(request: &Value, field: &str) -> Option<u64> {
+    request[field].as_u64()
 }
 
-fn limit(request: &Value, most: usize) -> usize {
-    request["limit"].as_u64().map_or(most, |limit| limit.clamp(1, most as u64) as usize)
+fn page_limit(request: &Value, max_limit: usize) -> usize {
+    request["limit"].as_u64().map_or(max_limit, |limit| limit.clamp(1, max_limit as u64) as usize)
 }
 
-fn position(line: &LogLine) -> (u64, u64) {
+fn line_position(line: &LogLine) -> (u64, u64) {
     (line.generation, line.sequence)
 }
 
-fn pair(text: &str) -> Result<(u64, u64)> {
-    let (first, second) = text.split_once('/').ok_or_else(bad_token)?;
-    first.parse().ok().zip(second.parse().ok()).ok_or_else(bad_token)
+fn parse_position(text: &str) -> Result<(u64, u64)> {
+    let (generation, sequence) = text.split_once('/').ok_or_else(bad_token)?;
+    generation.parse().ok().zip(sequence.parse().ok()).ok_or_else(bad_token)
 }
 
-fn invalid(message: impl Into<String>) -> ApiError {
+fn invalid_parameter(message: impl Into<String>) -> ApiError {
     ApiError::new("InvalidParameterException", message)
 }
 
 fn bad_token() -> ApiError {
-    invalid("The specified nextToken is invalid.")
+    invalid_parameter("The specified nextToken is invalid.")
 }
 
-fn event(line: &LogLine) -> Value {
+fn to_event(line: &LogLine) -> Value {
     json!({ "timestamp": line.time_ms, "ingestionTime": line.time_ms, "message": line.text })
 }

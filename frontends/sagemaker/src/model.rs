@@ -1,7 +1,8 @@
-//! The service model: every operation and shape of SageMaker's API with its constraints. Requests are checked against it,
-//! with the messages of the real service.
+//! The service model, which defines every SageMaker operation and shape (data type) with its
+//! constraints. Requests are validated against it, with the same error messages as on AWS.
 //!
-//! `api-model.json` comes from botocore (see NOTICE). `ModelCardContent` lacks its pattern `.*`, which would refuse indented JSON.
+//! `api-model.json` comes from botocore (see NOTICE). The `.*` pattern is omitted from
+//! `ModelCardContent`, because it would reject indented JSON.
 
 #[cfg(test)]
 mod spelling_tests;
@@ -14,14 +15,14 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::{ApiError, Result};
-use crate::sizes::shown;
+use crate::sizes::truncate_for_display;
 
-static MODEL: LazyLock<ServiceModel> = LazyLock::new(|| {
+static SERVICE_MODEL: LazyLock<ServiceModel> = LazyLock::new(|| {
     serde_json::from_str(include_str!("api-model.json")).expect("a test reads this file")
 });
 
-/// Violations that one error lists.
-const VIOLATIONS_MAX: usize = 20;
+/// The maximum number of violations listed in one error.
+const MAX_VIOLATIONS: usize = 20;
 
 #[derive(Debug, Deserialize)]
 struct ServiceModel {
@@ -31,28 +32,28 @@ struct ServiceModel {
 
 #[derive(Debug, Deserialize)]
 struct Operation {
-    input: Option<Reference>,
-    output: Option<Reference>,
+    input: Option<ShapeRef>,
+    output: Option<ShapeRef>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Reference {
+struct ShapeRef {
     shape: String,
 }
 
 #[derive(Debug, Deserialize)]
 struct Shape {
     #[serde(rename = "type")]
-    kind: Kind,
+    kind: ShapeKind,
     #[serde(default)]
     required: Vec<String>,
     #[serde(default)]
-    members: BTreeMap<String, Reference>,
-    /// Of a list.
-    member: Option<Reference>,
-    /// Of a map.
-    key: Option<Reference>,
-    value: Option<Reference>,
+    members: BTreeMap<String, ShapeRef>,
+    /// The element shape of a list.
+    member: Option<ShapeRef>,
+    /// The key shape of a map.
+    key: Option<ShapeRef>,
+    value: Option<ShapeRef>,
     min: Option<f64>,
     max: Option<f64>,
     pattern: Option<String>,
@@ -65,7 +66,7 @@ struct Shape {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Kind {
+enum ShapeKind {
     Structure,
     List,
     Map,
@@ -79,14 +80,14 @@ enum Kind {
     Blob,
 }
 
-/// Whether the API has an operation of this name.
+/// Returns whether the API has an operation with this name.
 pub(crate) fn is_operation(name: &str) -> bool {
-    MODEL.operations.contains_key(name)
+    SERVICE_MODEL.operations.contains_key(name)
 }
 
-/// What the values of a shape are. The texts are names of shapes.
-pub(crate) enum Form {
-    /// Each member with its shape.
+/// A simplified view of a shape. Nested shapes are referenced by name.
+pub(crate) enum ShapeLayout {
+    /// `(member name, shape name)` pairs.
     Structure(Vec<(&'static str, &'static str)>),
     List(&'static str),
     Map(&'static str),
@@ -95,82 +96,93 @@ pub(crate) enum Form {
     Text,
 }
 
-pub(crate) fn form(shape: &str) -> Form {
-    let Some(shape) = MODEL.shapes.get(shape) else { return Form::Text };
+pub(crate) fn shape_layout(shape: &str) -> ShapeLayout {
+    let Some(shape) = SERVICE_MODEL.shapes.get(shape) else { return ShapeLayout::Text };
     match (shape.kind, shape.member.as_ref().or(shape.value.as_ref())) {
-        (Kind::Structure, _) => {
-            Form::Structure(shape.members.iter().map(|(name, it)| (&**name, &*it.shape)).collect())
+        (ShapeKind::Structure, _) => ShapeLayout::Structure(
+            shape.members.iter().map(|(name, it)| (&**name, &*it.shape)).collect(),
+        ),
+        (ShapeKind::List, Some(inner)) => ShapeLayout::List(&inner.shape),
+        (ShapeKind::Map, Some(inner)) => ShapeLayout::Map(&inner.shape),
+        (ShapeKind::Integer | ShapeKind::Long | ShapeKind::Float | ShapeKind::Double, _) => {
+            ShapeLayout::Number
         }
-        (Kind::List, Some(inner)) => Form::List(&inner.shape),
-        (Kind::Map, Some(inner)) => Form::Map(&inner.shape),
-        (Kind::Integer | Kind::Long | Kind::Float | Kind::Double, _) => Form::Number,
-        (Kind::Timestamp, _) => Form::Time,
-        _ => Form::Text,
+        (ShapeKind::Timestamp, _) => ShapeLayout::Time,
+        _ => ShapeLayout::Text,
     }
 }
 
-fn input(operation: &str) -> Option<&'static Reference> {
-    MODEL.operations.get(operation)?.input.as_ref()
+fn input_shape(operation: &str) -> Option<&'static ShapeRef> {
+    SERVICE_MODEL.operations.get(operation)?.input.as_ref()
 }
 
-/// The shape of the answer to an operation.
-pub(crate) fn output(operation: &str) -> &'static str {
-    let output = MODEL.operations.get(operation).and_then(|operation| operation.output.as_ref());
+/// Returns the name of an operation's response shape.
+pub(crate) fn output_shape(operation: &str) -> &'static str {
+    let output =
+        SERVICE_MODEL.operations.get(operation).and_then(|operation| operation.output.as_ref());
     output.map_or("", |output| &output.shape)
 }
 
-/// Gives the values in a request the types of their members, where that loses nothing. In a pipeline, a number can be a
-/// hyperparameter, and a text from a file can be a count.
-pub(crate) fn convert(operation: &str, request: &mut Value) {
-    input(operation).into_iter().for_each(|input| MODEL.convert(input, request));
+/// Converts request values to their declared types where this is lossless. A pipeline may pass a
+/// number as a hyperparameter, or a string read from a file as a count.
+pub(crate) fn coerce_types(operation: &str, request: &mut Value) {
+    input_shape(operation).into_iter().for_each(|input| SERVICE_MODEL.coerce_types(input, request));
 }
 
-/// Checks a request.
-pub(crate) fn check(operation: &str, request: &Value) -> Result<()> {
-    check_except(operation, request, |_| false)
+/// Validates a request against the service model.
+pub(crate) fn validate_request(operation: &str, request: &Value) -> Result<()> {
+    validate_partial_request(operation, request, |_| false)
 }
 
-/// The same without the values that are not known yet.
-pub(crate) fn check_except(
+/// Validates a request, skipping values that are not resolved yet.
+pub(crate) fn validate_partial_request(
     operation: &str,
     request: &Value,
-    is_open: fn(&Value) -> bool,
+    is_unresolved: fn(&Value) -> bool,
 ) -> Result<()> {
-    let Some(input) = input(operation) else { return Ok(()) };
+    let Some(input) = input_shape(operation) else { return Ok(()) };
     let mut violations = Vec::new();
-    MODEL.check(input, request, "", is_open, &mut violations)?;
+    SERVICE_MODEL.validate_value(input, request, "", is_unresolved, &mut violations)?;
     if violations.is_empty() {
         return Ok(());
     }
-    let (count, noun) = (violations.len(), if violations.len() == 1 { "error" } else { "errors" });
-    violations.truncate(VIOLATIONS_MAX);
-    let text = violations.join("; ");
-    Err(ApiError::validation(format!("{count} validation {noun} detected: {text}")))
+
+    let count = violations.len();
+    let noun = if violations.len() == 1 { "error" } else { "errors" };
+    violations.truncate(MAX_VIOLATIONS);
+    let details = violations.join("; ");
+    Err(ApiError::validation(format!("{count} validation {noun} detected: {details}")))
 }
 
 impl ServiceModel {
-    fn convert(&self, reference: &Reference, value: &mut Value) {
+    fn coerce_types(&self, reference: &ShapeRef, value: &mut Value) {
         let Some(shape) = self.shapes.get(&reference.shape) else { return };
         match (shape.kind, &mut *value) {
-            (Kind::String, Value::Number(_) | Value::Bool(_)) => *value = value.to_string().into(),
+            (ShapeKind::String, Value::Number(_) | Value::Bool(_)) => {
+                *value = value.to_string().into()
+            }
             (
-                Kind::Integer | Kind::Long | Kind::Float | Kind::Double | Kind::Boolean,
+                ShapeKind::Integer
+                | ShapeKind::Long
+                | ShapeKind::Float
+                | ShapeKind::Double
+                | ShapeKind::Boolean,
                 Value::String(text),
             ) => {
-                if let Ok(read) = text.to_lowercase().parse() {
-                    *value = read;
+                if let Ok(parsed_value) = text.to_lowercase().parse() {
+                    *value = parsed_value;
                 }
             }
-            (_, Value::Array(all)) => {
-                for (one, reference) in all.iter_mut().zip(shape.member.iter().cycle()) {
-                    self.convert(reference, one);
+            (_, Value::Array(items)) => {
+                for (item, reference) in items.iter_mut().zip(shape.member.iter().cycle()) {
+                    self.coerce_types(reference, item);
                 }
             }
-            (Kind::Structure | Kind::Map, Value::Object(members)) => {
+            (ShapeKind::Structure | ShapeKind::Map, Value::Object(members)) => {
                 members.retain(|_, member| !member.is_null());
                 for (name, member) in members {
                     if let Some(reference) = shape.members.get(name).or(shape.value.as_ref()) {
-                        self.convert(reference, member);
+                        self.coerce_types(reference, member);
                     }
                 }
             }
@@ -178,86 +190,109 @@ impl ServiceModel {
         }
     }
 
-    fn check(
+    fn validate_value(
         &self,
-        reference: &Reference,
+        reference: &ShapeRef,
         value: &Value,
         path: &str,
-        is_open: fn(&Value) -> bool,
+        is_unresolved: fn(&Value) -> bool,
         violations: &mut Vec<String>,
     ) -> Result<()> {
-        let shape = self.shapes.get(&reference.shape).filter(|_| !is_open(value));
+        let shape = self.shapes.get(&reference.shape).filter(|_| !is_unresolved(value));
         let Some(shape) = shape else { return Ok(()) };
+
         let kind = shape.kind;
-        let is_right = match kind {
-            Kind::Structure | Kind::Map => value.is_object(),
-            Kind::List => value.is_array(),
-            Kind::String | Kind::Blob => value.is_string(),
-            Kind::Integer | Kind::Long => value.is_i64() || value.is_u64(),
-            Kind::Float | Kind::Double => value.is_number(),
-            Kind::Boolean => value.is_boolean(),
-            Kind::Timestamp => value.is_number() || value.is_string(),
+        let has_expected_type = match kind {
+            ShapeKind::Structure | ShapeKind::Map => value.is_object(),
+            ShapeKind::List => value.is_array(),
+            ShapeKind::String | ShapeKind::Blob => value.is_string(),
+            ShapeKind::Integer | ShapeKind::Long => value.is_i64() || value.is_u64(),
+            ShapeKind::Float | ShapeKind::Double => value.is_number(),
+            ShapeKind::Boolean => value.is_boolean(),
+            ShapeKind::Timestamp => value.is_number() || value.is_string(),
         };
-        if !is_right {
-            let text = format!("{} can not be converted to {}", name(value), expected(kind));
-            return Err(ApiError::new("SerializationException", text));
+        if !has_expected_type {
+            let message = format!(
+                "{} can not be converted to {}",
+                json_type_name(value),
+                expected_type_name(kind)
+            );
+            return Err(ApiError::new("SerializationException", message));
         }
-        let mut violate = |constraint: String| {
-            let shown = value.as_str().map_or_else(|| shown(&value.to_string()), shown);
+
+        let mut report_violation = |constraint: String| {
+            let value_preview = value
+                .as_str()
+                .map_or_else(|| truncate_for_display(&value.to_string()), truncate_for_display);
             violations.push(format!(
-                "Value '{shown}' at '{path}' failed to satisfy constraint: Member must {constraint}"
+                "Value '{value_preview}' at '{path}' failed to satisfy constraint: Member must {constraint}"
             ));
         };
-        // What is too long may be much too long, so its content is not looked at.
-        if shape.check_size(value, &mut violate) {
+        // An oversized value may be huge, so do not inspect its contents.
+        if shape.check_size(value, &mut report_violation) {
             return Ok(());
         }
         if let Some(text) = value.as_str() {
-            shape.check_text(text, &mut violate);
+            shape.check_string(text, &mut report_violation);
         }
-        let within = |name: &str| {
-            // The service writes the names of members with a small letter.
+
+        let member_path = |name: &str| {
+            // AWS lowercases the first letter of member names in its messages.
             let mut letters = name.chars();
             let first = letters.next().map(|letter| letter.to_ascii_lowercase());
             let name: String = first.into_iter().chain(letters).collect();
             if path.is_empty() { name } else { format!("{path}.{name}") }
         };
-        if let (Kind::Structure, Some(members)) = (kind, value.as_object()) {
+        if let (ShapeKind::Structure, Some(members)) = (kind, value.as_object()) {
             for required in &shape.required {
                 if members.get(required).is_none_or(Value::is_null) {
                     violations.push(format!(
                         "Value null at '{}' failed to satisfy constraint: Member must not be null",
-                        within(required)
+                        member_path(required)
                     ));
                 }
             }
             for (name, member) in members.iter().filter(|(_, member)| !member.is_null()) {
                 if let Some(reference) = shape.members.get(name) {
-                    self.check(reference, member, &within(name), is_open, violations)?;
+                    self.validate_value(
+                        reference,
+                        member,
+                        &member_path(name),
+                        is_unresolved,
+                        violations,
+                    )?;
                 }
             }
         }
+
         if let (Some(reference), Some(members)) = (&shape.member, value.as_array()) {
             for (member, number) in members.iter().zip(1..) {
-                self.check(
+                self.validate_value(
                     reference,
                     member,
                     &format!("{path}.{number}.member"),
-                    is_open,
+                    is_unresolved,
                     violations,
                 )?;
             }
         }
-        if let (Some(key), Some(of_value), Some(members)) =
+
+        if let (Some(key), Some(value_shape), Some(members)) =
             (&shape.key, &shape.value, value.as_object())
         {
             for (name, member) in members {
-                self.check(key, &Value::from(name.as_str()), path, is_open, violations)?;
-                self.check(
-                    of_value,
+                self.validate_value(
+                    key,
+                    &Value::from(name.as_str()),
+                    path,
+                    is_unresolved,
+                    violations,
+                )?;
+                self.validate_value(
+                    value_shape,
                     member,
-                    &format!("{path}.{}.member", shown(name)),
-                    is_open,
+                    &format!("{path}.{}.member", truncate_for_display(name)),
+                    is_unresolved,
                     violations,
                 )?;
             }
@@ -267,50 +302,53 @@ impl ServiceModel {
 }
 
 impl Shape {
-    /// The length of texts, lists and maps, and the value of numbers. Returns whether it is too large.
-    fn check_size(&self, value: &Value, violate: &mut impl FnMut(String)) -> bool {
-        let (size, what) = match value {
+    /// Checks the length of a string, list or map, or the range of a number. Returns whether the
+    /// maximum is exceeded.
+    fn check_size(&self, value: &Value, report_violation: &mut impl FnMut(String)) -> bool {
+        let (size, measure) = match value {
             Value::Number(number) => (number.as_f64(), "value"),
-            Value::String(text) if self.kind == Kind::String => {
+            Value::String(text) if self.kind == ShapeKind::String => {
                 (Some(text.chars().count() as f64), "length")
             }
             Value::Array(members) => (Some(members.len() as f64), "length"),
             Value::Object(members) => (Some(members.len() as f64), "length"),
             _ => return false,
         };
+
         let size = size.unwrap_or_default();
         if let Some(max) = self.max.filter(|max| size > *max) {
-            violate(format!("have {what} less than or equal to {max}"));
+            report_violation(format!("have {measure} less than or equal to {max}"));
         }
         if let Some(min) = self.min.filter(|min| size < *min) {
-            violate(format!("have {what} greater than or equal to {min}"));
+            report_violation(format!("have {measure} greater than or equal to {min}"));
         }
         self.max.is_some_and(|max| size > max)
     }
 
-    fn check_text(&self, text: &str, violate: &mut impl FnMut(String)) {
+    fn check_string(&self, text: &str, report_violation: &mut impl FnMut(String)) {
         if !self.values.is_empty() && !self.values.iter().any(|value| value == text) {
-            violate(format!("satisfy enum value set: [{}]", self.values.join(", ")));
+            report_violation(format!("satisfy enum value set: [{}]", self.values.join(", ")));
         }
         if let Some(pattern) = &self.pattern
-            && let Some(regex) = self.regex.get_or_init(|| whole(pattern))
+            && let Some(regex) = self.regex.get_or_init(|| compile_full_match(pattern))
             && !regex.is_match(text).unwrap_or(false)
         {
-            violate(format!("satisfy regular expression pattern: {pattern}"));
+            report_violation(format!("satisfy regular expression pattern: {pattern}"));
         }
     }
 }
 
-/// Reads a pattern of Java, which must match the whole text. `None`: the library cannot read it.
-fn whole(pattern: &str) -> Option<Regex> {
+/// Compiles a Java regex that must match the entire string. Returns `None` if `fancy_regex` cannot
+/// parse it.
+fn compile_full_match(pattern: &str) -> Option<Regex> {
     let pattern = pattern
         .replace(r"\p{Alnum}", "[a-zA-Z0-9]")
         .replace(r"\uD800\uDC00-\uDBFF\uDFFF", r"\x{10000}-\x{10FFFF}");
     Regex::new(&format!("^(?:{pattern})$")).ok()
 }
 
-/// What the service calls a value.
-fn name(value: &Value) -> &'static str {
+/// Returns the name that AWS error messages use for a JSON value's type.
+fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "NULL_VALUE",
         Value::Bool(true) => "TRUE_VALUE",
@@ -322,18 +360,18 @@ fn name(value: &Value) -> &'static str {
     }
 }
 
-fn expected(kind: Kind) -> &'static str {
+fn expected_type_name(kind: ShapeKind) -> &'static str {
     match kind {
-        Kind::Structure => "a structure",
-        Kind::Map => "a map",
-        Kind::List => "a list",
-        Kind::String => "String",
-        Kind::Integer => "an Integer",
-        Kind::Long => "a Long",
-        Kind::Float | Kind::Double => "a Float",
-        Kind::Boolean => "a Boolean",
-        Kind::Timestamp => "a Timestamp",
-        Kind::Blob => "a Blob",
+        ShapeKind::Structure => "a structure",
+        ShapeKind::Map => "a map",
+        ShapeKind::List => "a list",
+        ShapeKind::String => "String",
+        ShapeKind::Integer => "an Integer",
+        ShapeKind::Long => "a Long",
+        ShapeKind::Float | ShapeKind::Double => "a Float",
+        ShapeKind::Boolean => "a Boolean",
+        ShapeKind::Timestamp => "a Timestamp",
+        ShapeKind::Blob => "a Blob",
     }
 }
 
@@ -343,33 +381,41 @@ mod tests {
 
     use super::*;
 
-    fn message(request: Value) -> String {
-        check("ListTrainingJobs", &request).expect_err("refused").message
+    fn validation_message(request: Value) -> String {
+        validate_request("ListTrainingJobs", &request).expect_err("refused").message
     }
 
     #[test]
-    fn constraints_are_checked_with_the_words_of_the_service() {
-        check("ListTrainingJobs", &json!({ "MaxResults": 10, "Unknown": 1 })).expect("valid");
+    fn constraint_violations_use_aws_messages() {
+        validate_request("ListTrainingJobs", &json!({ "MaxResults": 10, "Unknown": 1 }))
+            .expect("valid");
         assert_eq!(
-            message(json!({ "MaxResults": 101 })),
+            validation_message(json!({ "MaxResults": 101 })),
             "1 validation error detected: Value '101' at 'maxResults' failed to satisfy constraint: \
              Member must have value less than or equal to 100"
         );
-        let text = message(json!({ "StatusEquals": "Done", "NameContains": "a b" }));
+
+        let text = validation_message(json!({ "StatusEquals": "Done", "NameContains": "a b" }));
         assert!(text.starts_with("2 validation errors detected: "), "{text}");
         assert!(text.contains("Member must satisfy enum value set: [InProgress, "), "{text}");
         assert!(text.contains("satisfy regular expression pattern: [a-zA-Z0-9\\-]+"), "{text}");
-        let wrong = check("ListTrainingJobs", &json!({ "MaxResults": "x" })).expect_err("refused");
-        assert_eq!(wrong.kind, "SerializationException");
-        let missing = check("DescribeTrainingJob", &json!({})).expect_err("refused").message;
-        assert!(missing.contains("Value null at 'trainingJobName'"), "{missing}");
+
+        let type_error = validate_request("ListTrainingJobs", &json!({ "MaxResults": "x" }))
+            .expect_err("refused");
+        assert_eq!(type_error.kind, "SerializationException");
+        let missing_field_error =
+            validate_request("DescribeTrainingJob", &json!({})).expect_err("refused").message;
+        assert!(
+            missing_field_error.contains("Value null at 'trainingJobName'"),
+            "{missing_field_error}"
+        );
     }
 
     #[test]
-    fn what_is_too_long_is_one_short_error() {
+    fn oversized_value_produces_one_short_error() {
         let tags = vec![json!({ "Key": "?", "Value": "?" }); 5_000];
         let request = json!({ "ModelName": "?".repeat(100_000), "Tags": tags });
-        let text = check("CreateModel", &request).expect_err("refused").message;
+        let text = validate_request("CreateModel", &request).expect_err("refused").message;
         assert!(text.starts_with("2 validation errors") && text.len() < 1000, "{text}");
         assert!(text.ends_with("length less than or equal to 50"), "{text}");
     }
@@ -377,14 +423,16 @@ mod tests {
     #[test]
     fn most_patterns_can_be_checked() {
         let patterns: Vec<&String> =
-            MODEL.shapes.values().filter_map(|shape| shape.pattern.as_ref()).collect();
-        let unread = patterns.iter().filter(|pattern| whole(pattern).is_none());
-        let unread: Vec<_> = unread.collect();
-        // No available operation has these three.
-        assert_eq!(unread.len(), 3, "{unread:#?}");
+            SERVICE_MODEL.shapes.values().filter_map(|shape| shape.pattern.as_ref()).collect();
+        let unsupported_patterns =
+            patterns.iter().filter(|pattern| compile_full_match(pattern).is_none());
+        let unsupported_patterns: Vec<_> = unsupported_patterns.collect();
+        // No supported operation uses these three patterns.
+        assert_eq!(unsupported_patterns.len(), 3, "{unsupported_patterns:#?}");
     }
 
-    /// The features of SageMaker, each with words from the names of its operations. The first match counts.
+    /// SageMaker features, each with the keywords that identify its operations. The first match
+    /// wins.
     const FEATURES: [(&str, &[&str]); 24] = [
         ("Tuning", &["Tuning"]),
         ("Training jobs", &["TrainingJob"]),
@@ -414,41 +462,45 @@ mod tests {
 
     fn feature_of(operation: &str) -> &'static str {
         let matches = |words: &[&str]| words.iter().any(|word| operation.contains(word));
-        let found = FEATURES.iter().find(|(_, words)| matches(words));
-        found.unwrap_or_else(|| panic!("add a feature for {operation}")).0
+        let entry = FEATURES.iter().find(|(_, words)| matches(words));
+        entry.unwrap_or_else(|| panic!("add a feature for {operation}")).0
     }
 
-    /// Run it with `UPDATE_GOLDEN=1` to write the table again.
+    /// Run with `UPDATE_GOLDEN=1` to regenerate the table.
     #[test]
     fn the_documentation_lists_all_operations() {
-        const MARK: &str = "<!-- operations -->\n";
+        const TABLE_MARKER: &str = "<!-- operations -->\n";
         let path =
             concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/sagemaker-operations.md");
         let text = std::fs::read_to_string(path).expect("readable");
-        let (intro, found) = text.split_once(MARK).expect("a mark");
-        let list = |feature: Option<&str>, is_available: bool| {
-            let names = MODEL.operations.keys().filter(|name| {
+        let (intro, actual) = text.split_once(TABLE_MARKER).expect("a mark");
+
+        let format_operations = |feature: Option<&str>, is_available: bool| {
+            let names = SERVICE_MODEL.operations.keys().filter(|name| {
                 crate::is_available(name) == is_available
                     && feature.is_none_or(|feature| feature == feature_of(name))
             });
             names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
         };
+
         let mut features = FEATURES.map(|(feature, _)| feature);
-        features.sort_by_key(|feature| list(Some(feature), true).is_empty());
+        features.sort_by_key(|feature| format_operations(Some(feature), true).is_empty());
         let rows = features.map(|feature| {
-            let (here, missing) = (list(Some(feature), true), list(Some(feature), false));
-            format!("| {feature} | {here} | {missing} |\n")
+            let supported = format_operations(Some(feature), true);
+            let unsupported = format_operations(Some(feature), false);
+            format!("| {feature} | {supported} | {unsupported} |\n")
         });
         // tests/cluster/sagemaker/operations.py reads the last line.
         let expected = format!(
             "\n| feature | available | not available |\n|---|---|---|\n{}\nAvailable: {}.\n",
             rows.concat(),
-            list(None, true)
+            format_operations(None, true)
         );
+
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(path, format!("{intro}{MARK}{expected}")).expect("written");
+            std::fs::write(path, format!("{intro}{TABLE_MARKER}{expected}")).expect("written");
         } else {
-            assert_eq!(found, expected, "run this test with UPDATE_GOLDEN=1");
+            assert_eq!(actual, expected, "run this test with UPDATE_GOLDEN=1");
         }
     }
 }

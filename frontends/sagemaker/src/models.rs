@@ -1,150 +1,179 @@
-//! Models. They are those of the cluster, which has versions; SageMaker's API shows one version of each name.
+//! Implements the SageMaker model operations. Cluster models are versioned, but this API exposes
+//! one version per name.
 
 use std::collections::BTreeSet;
 
-use api::caller::Proof;
+use api::caller::AuthMethod;
 use api::ids::ModelId;
-use api::protocol::command::{Apply, Command, Expected};
+use api::protocol::command::{ApplyRequest, Command, Precondition};
 use api::protocol::query::{Condition, Operator};
-use api::records::{Desired, KIND_MODEL};
+use api::records::{DesiredState, KIND_MODEL};
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::model::{self, Approval, Edit, Model, ModelSpec, Source, State};
+use coordinator_core::kinds::model::{
+    self, Approval, Model, ModelEdit, ModelSpec, ModelState, SageMakerSource,
+};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
-use crate::automl::containers::working;
-use crate::buckets::Buckets;
-use crate::context::{Api, Call, Caller, HOLD};
+use crate::automl::containers::remove_placeholders;
+use crate::buckets::BucketBackend;
+use crate::context::{ApiCaller, ApiContext, LONG_POLL_TIMEOUT, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
-use crate::values::{self, Listing, name_of, text};
+use crate::resources::{self, ApiResource, TagLookup, VALIDATION_ERROR, without_tags};
+use crate::values::{self, ListOperation, get_str, to_record_name};
 use crate::{hosting, images, registry};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateModel", "DeleteModel", "DescribeModel", "ListModels"];
-const MODEL: Resource<Model> = Resource {
-    missing: (INVALID, "Could not find model \"{arn}\"."),
-    taken: Some((INVALID, "Cannot create already existing model \"{arn}\".")),
-    ..Resource::new("Model", "model", "Models")
+const MODEL: ApiResource<Model> = ApiResource {
+    not_found_error: (VALIDATION_ERROR, "Could not find model \"{arn}\"."),
+    name_taken_error: Some((VALIDATION_ERROR, "Cannot create already existing model \"{arn}\".")),
+    ..ApiResource::new("Model", "model", "Models")
 };
 
-type Version = RecordOf<Model>;
+type ModelRecord = RecordOf<Model>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, "ModelName");
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, "ModelName");
     match operation {
-        "CreateModel" => MODEL.send(call, model(api, caller, request).await?).await,
-        "DeleteModel" => delete(api, caller, name).await.map(|()| json!({})),
-        "DescribeModel" => {
-            let found = find(api, caller, name).await?;
-            let mut reply = describe(api, caller, &found);
-            reply["DeploymentRecommendation"] = crate::recommended::deployment(api, &found, &reply);
-            Ok(reply)
+        "CreateModel" => {
+            MODEL.submit_apply(call, build_model_apply(api, caller, request).await?).await
         }
-        _ => list(api, caller, request).await,
+        "DeleteModel" => delete_model(api, caller, name).await.map(|()| json!({})),
+        "DescribeModel" => {
+            let record = find_model(api, caller, name).await?;
+            let mut response = describe_model(api, caller, &record);
+            response["DeploymentRecommendation"] =
+                crate::deployment_recommendation::recommend_instance(api, &record, &response);
+            Ok(response)
+        }
+        _ => list_models(api, caller, request).await,
     }
 }
 
-pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
-    if arn != MODEL.arn {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    arn: &str,
+    name: &str,
+) -> TagLookup {
+    if arn != MODEL.arn_type {
         return Ok(None);
     }
-    find(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
+    find_model(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
 }
 
-/// The version that a name means.
-pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Version> {
-    let versions = api.client.models(Some(&name_of(name)?)).await?;
-    model::of_sagemaker(&versions).cloned().ok_or_else(|| MODEL.missing(caller, name))
+/// Finds the version that this API exposes for a model name.
+pub(crate) async fn find_model(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    name: &str,
+) -> Result<ModelRecord> {
+    let versions = api.client.models(Some(&to_record_name(name)?)).await?;
+    model::sagemaker_version(&versions).cloned().ok_or_else(|| MODEL.not_found(caller, name))
 }
 
-/// The version for a deployment. It may still be being imported.
-pub(crate) async fn version(api: &Api, caller: &Caller, name: &str) -> Result<ModelId> {
-    let found = find(api, caller, name).await?;
-    if let Some(package) = found.spec.source.as_ref().and(found.spec.from.as_ref()) {
-        // The package itself, unless it is gone, or the model has added variables or was rejected.
-        let is_rejected = model::approval(&found) == Approval::Rejected;
-        return match registry::find(api, caller, package).await {
-            Ok(package) if model::state(&package) == model::state(&found) && !is_rejected => {
+/// Returns the version to deploy. Its import may still be running.
+pub(crate) async fn resolve_version(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    name: &str,
+) -> Result<ModelId> {
+    let record = find_model(api, caller, name).await?;
+    if let Some(package) = record.spec.source.as_ref().and(record.spec.from.as_ref()) {
+        // Deploy the package itself, unless it was deleted, or the model adds variables or was
+        // rejected.
+        let is_rejected = model::approval(&record) == Approval::Rejected;
+        return match registry::find_package(api, caller, package).await {
+            Ok(package) if model::state(&package) == model::state(&record) && !is_rejected => {
                 Ok(model::id(&package))
             }
             Err(error) if error.is_temporary() => Err(error),
-            _ => Ok(model::id(&found)),
+            _ => Ok(model::id(&record)),
         };
     }
-    let Some(source) = &found.spec.source else { return Ok(model::id(&found)) };
-    let fingerprint = hosting::fingerprint(&api.options.buckets, &source.request).await;
-    // The import says what is wrong with the data.
+
+    let Some(source) = &record.spec.source else { return Ok(model::id(&record)) };
+    let fingerprint = hosting::fingerprint_sources(&api.options.buckets, &source.request).await;
+    // Leave permanent errors for the import to report.
     let fingerprint = fingerprint.or_else(|e| if e.is_temporary() { Err(e) } else { Ok(None) })?;
     let fingerprint = fingerprint.unwrap_or_else(|| "missing".to_owned());
-    Ok(model::id(&renew(&api.client, found, fingerprint).await?))
+    Ok(model::id(&reimport_if_changed(&api.client, record, fingerprint).await?))
 }
 
-/// The version of a model that has the data which are in S3 now; `found` itself if they cannot be seen from here.
+/// Returns the model version that matches the data currently in S3, or `record` itself if the data
+/// is not visible from here.
 ///
 /// # Errors
-/// Those of the cluster.
+/// Fails if a request to the cluster fails.
 pub async fn current_model(
     client: &ClusterClient,
-    buckets: &Buckets,
-    found: Version,
-) -> Result<Version, ClientError> {
-    // The files of a package never change.
-    let is_fixed = found.spec.from.is_some()
-        || (found.spec.is_registered && !matches!(model::state(&found), State::Failed(_)));
-    let Some(source) = found.spec.source.as_ref().filter(|_| !is_fixed) else { return Ok(found) };
-    match hosting::fingerprint(buckets, &source.request).await {
-        Ok(Some(present))
-            if !found.spec.is_registered || source.fingerprint.as_ref() == Some(&present) =>
+    buckets: &BucketBackend,
+    record: ModelRecord,
+) -> Result<ModelRecord, ClientError> {
+    // A package's files never change.
+    let is_fixed = record.spec.from.is_some()
+        || (record.spec.is_registered && !matches!(model::state(&record), ModelState::Failed(_)));
+    let Some(source) = record.spec.source.as_ref().filter(|_| !is_fixed) else { return Ok(record) };
+
+    match hosting::fingerprint_sources(buckets, &source.request).await {
+        Ok(Some(current_fingerprint))
+            if !record.spec.is_registered
+                || source.fingerprint.as_ref() == Some(&current_fingerprint) =>
         {
-            renew(client, found, present).await
+            reimport_if_changed(client, record, current_fingerprint).await
         }
-        _ => Ok(found),
+        _ => Ok(record),
     }
 }
 
-/// Asks for an import, unless a version has data with this fingerprint, or is getting them.
-async fn renew(
+/// Requests a new import unless the version already has, or is importing, data with this
+/// fingerprint.
+async fn reimport_if_changed(
     client: &ClusterClient,
-    found: Version,
+    record: ModelRecord,
     fingerprint: String,
-) -> Result<Version, ClientError> {
-    let has_failed = matches!(model::state(&found), State::Failed(_));
-    if model::fingerprint(&found) == Some(&fingerprint) && !has_failed {
-        return Ok(found);
+) -> Result<ModelRecord, ClientError> {
+    let has_failed = matches!(model::state(&record), ModelState::Failed(_));
+    if model::fingerprint(&record) == Some(&fingerprint) && !has_failed {
+        return Ok(record);
     }
-    let source = found.spec.source.map(|it| Source { fingerprint: Some(fingerprint), ..it });
-    if found.spec.is_registered {
-        return client.edit_model(&found.id, Edit { source, ..Edit::default() }).await;
+
+    let source =
+        record.spec.source.map(|it| SageMakerSource { fingerprint: Some(fingerprint), ..it });
+    if record.spec.is_registered {
+        return client.edit_model(&record.id, ModelEdit { source, ..ModelEdit::default() }).await;
     }
+
     let spec = ModelSpec { source, ..ModelSpec::default() };
-    // The new version belongs to the same user, unless a key or a session says who asks.
+    // The new version keeps its owner, unless the caller is identified by a key or session.
     let mut caller = client.caller().clone();
-    if !found.owner.is_empty()
-        && matches!(caller.proof, Proof::Token | Proof::Named | Proof::Leader)
+    if !record.owner.is_empty()
+        && matches!(caller.auth_method, AuthMethod::Token | AuthMethod::Named | AuthMethod::Leader)
     {
-        caller.user = found.owner;
+        caller.user = record.owner;
     }
     let client = client.as_caller(caller);
-    client.apply::<Model>(found.name, &spec, found.tags, Expected::Any).await
+    client.apply::<Model>(record.name, &spec, record.tags, Precondition::Any).await
 }
 
-/// Whether the containers of a request `CreateModel` can be served.
-pub(crate) fn check(api: &Api, request: &Value) -> Result<()> {
-    working(hosting::containers(request)?, hosting::is_direct(request))?;
+/// Checks that the containers in a `CreateModel` request can be served.
+pub(crate) fn validate_containers(api: &ApiContext, request: &Value) -> Result<()> {
+    remove_placeholders(hosting::parse_containers(request)?, hosting::is_direct_mode(request))?;
+
     let mut names = BTreeSet::new();
-    for (index, container) in hosting::containers(request)?.into_iter().enumerate() {
+    for (index, container) in hosting::parse_containers(request)?.into_iter().enumerate() {
         let is_package = container["ModelPackageName"].is_string();
-        values::refuse(&[
+        values::reject_if_used(&[
             ("AdditionalModelDataSources", container["AdditionalModelDataSources"][0].is_object()),
             ("A ModelPackageName as one of several containers", is_package),
         ])?;
-        images::check(&api.options, text(container, "Image"))?;
+        images::ensure_supported(&api.options, get_str(container, "Image"))?;
         hosting::check_text_generation(container)?;
-        if let Some(name) = names.replace(hosting::hostname(container, index)) {
+        if let Some(name) = names.replace(hosting::container_hostname(container, index)) {
             return Err(ApiError::validation(format!(
                 "Two containers have the ContainerHostname {name}: give each its own."
             )));
@@ -153,106 +182,161 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<()> {
     Ok(())
 }
 
-/// What `CreateModel` applies.
-pub(crate) async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
-    // Release 2e51e9c accepted the same container in both places.
-    let (primary, all) = (&request["PrimaryContainer"], &request["Containers"]);
-    if primary.is_object() && all[0].is_object() && (all[0] != *primary || all[1].is_object()) {
-        let text = "A model cannot have both a PrimaryContainer and Containers: give only one.";
-        return Err(ApiError::validation(text));
+/// Builds the `Apply` command for `CreateModel`.
+pub(crate) async fn build_model_apply(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    // The same container in both fields is accepted for compatibility with release 2e51e9c.
+    let primary = &request["PrimaryContainer"];
+    let containers = &request["Containers"];
+    if primary.is_object()
+        && containers[0].is_object()
+        && (containers[0] != *primary || containers[1].is_object())
+    {
+        let message = "A model cannot have both a PrimaryContainer and Containers: give only one.";
+        return Err(ApiError::validation(message));
     }
-    let (spec, fingerprint) = if let [container] = hosting::containers(request)?[..]
+
+    let (spec, fingerprint) = if let [container] = hosting::parse_containers(request)?[..]
         && container["ModelPackageName"].is_string()
     {
-        values::refuse(&[("The mode Direct for a model package", hosting::is_direct(request))])?;
-        (of_package(api, caller, container).await?, Some(String::new()))
+        values::reject_if_used(&[(
+            "The mode Direct for a model package",
+            hosting::is_direct_mode(request),
+        )])?;
+        (spec_from_package(api, caller, container).await?, Some(String::new()))
     } else {
-        check(api, request)?;
-        // The data need not be there before it is deployed.
-        let fingerprint = hosting::fingerprint(&api.options.buckets, request).await;
+        validate_containers(api, request)?;
+        // The data does not have to exist until the model is deployed.
+        let fingerprint = hosting::fingerprint_sources(&api.options.buckets, request).await;
         (ModelSpec::default(), fingerprint.unwrap_or_default())
     };
-    let source = Some(Source { request: without_tags(request), fingerprint, ..Source::default() });
-    let (name, tags) = (text(request, "ModelName"), values::tags(request));
-    resources::new::<Model>(name, &ModelSpec { source, ..spec }, tags)
+
+    let source = Some(SageMakerSource {
+        request: without_tags(request),
+        fingerprint,
+        ..SageMakerSource::default()
+    });
+    let name = get_str(request, "ModelName");
+    let tags = values::parse_tags(request);
+    resources::build_create_apply::<Model>(name, &ModelSpec { source, ..spec }, tags)
 }
 
-/// The same for a step of a pipeline, which would wait for missing data for ever.
-pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
-    hosting::present_fingerprint(&api.options.buckets, request).await?;
-    model(api, caller, request).await
+/// Builds the `Apply` command for a pipeline's model step. The data must exist, or the step would
+/// wait forever.
+pub(crate) async fn build_step_apply(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    hosting::require_fingerprint(&api.options.buckets, request).await?;
+    build_model_apply(api, caller, request).await
 }
 
-/// Waits for the end of an import. `None`: an answer cannot wait so long.
-pub(crate) async fn imported(api: &Api, id: &str) -> Option<Result<Option<Version>, ClientError>> {
-    let has_ended = |version: &Version| model::state(version) != State::Importing;
-    timeout(HOLD, api.client.wait_until(KIND_MODEL, id, has_ended)).await.ok()
+/// Waits for an import to finish. Returns `None` if it takes longer than a response may be delayed.
+pub(crate) async fn wait_for_import(
+    api: &ApiContext,
+    id: &str,
+) -> Option<Result<Option<ModelRecord>, ClientError>> {
+    let has_finished = |version: &ModelRecord| model::state(version) != ModelState::Importing;
+    timeout(LONG_POLL_TIMEOUT, api.client.wait_until(KIND_MODEL, id, has_finished)).await.ok()
 }
 
-/// A model that shares the files of a package. The leader checks its approval.
-async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<ModelSpec> {
+/// Builds a model that shares a package's files. The leader checks the package's approval status.
+async fn spec_from_package(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    container: &Value,
+) -> Result<ModelSpec> {
     if !container["Image"].is_null() || !container["ModelDataUrl"].is_null() {
-        let text = "A container with a ModelPackageName cannot have an Image or a ModelDataUrl.";
-        return Err(ApiError::validation(text));
+        let message = "A container with a ModelPackageName cannot have an Image or a ModelDataUrl.";
+        return Err(ApiError::validation(message));
     }
-    let other = !container["InferenceSpecificationName"].is_null();
-    values::refuse(&[("InferenceSpecificationName", other)])?;
-    let found = registry::find(api, caller, text(container, "ModelPackageName")).await?;
-    registry::servable(api, &found)?;
-    let id = current_model(&api.client, &api.options.buckets, found).await?.id;
-    let importing = format!("the data of model `{id}` are still being imported: try again later");
-    let package = imported(api, &id).await.ok_or_else(|| ApiError::unavailable(&importing))??;
+    let has_specification_name = !container["InferenceSpecificationName"].is_null();
+    values::reject_if_used(&[("InferenceSpecificationName", has_specification_name)])?;
+
+    let record =
+        registry::find_package(api, caller, get_str(container, "ModelPackageName")).await?;
+    registry::ensure_servable(api, &record)?;
+    let id = current_model(&api.client, &api.options.buckets, record).await?.id;
+    let importing_message =
+        format!("the data of model `{id}` are still being imported: try again later");
+    let package = wait_for_import(api, &id)
+        .await
+        .ok_or_else(|| ApiError::unavailable(&importing_message))??;
     let package =
         package.ok_or_else(|| ApiError::validation(format!("model `{id}` was deleted")))?;
+
     let mut files = match model::state(&package) {
-        State::Ready(files) => files.clone(),
-        State::Importing => return Err(ApiError::unavailable(&importing)),
-        State::Failed(why) => {
-            return Err(ApiError::validation(format!("model `{id}` has no files: {why}")));
+        ModelState::Ready(files) => files.clone(),
+        ModelState::Importing => return Err(ApiError::unavailable(&importing_message)),
+        ModelState::Failed(reason) => {
+            return Err(ApiError::validation(format!("model `{id}` has no files: {reason}")));
         }
     };
-    let own = package.spec.source.as_ref().map(|source| hosting::containers(&source.request));
+
+    let package_containers =
+        package.spec.source.as_ref().map(|source| hosting::parse_containers(&source.request));
     // The SDK repeats the variables of the first container.
-    let first = own.transpose()?.map_or(&Value::Null, |all| all[0]);
-    let own = &first["Environment"];
+    let first_container =
+        package_containers.transpose()?.map_or(&Value::Null, |containers| containers[0]);
+    let package_environment = &first_container["Environment"];
     let variables = container["Environment"].as_object().into_iter().flatten();
-    for (name, value) in variables.filter(|(name, value)| own[name.as_str()] != **value) {
-        if name == hosting::SOURCE_VARIABLE {
+    for (name, value) in
+        variables.filter(|(name, value)| package_environment[name.as_str()] != **value)
+    {
+        if name == hosting::SUBMIT_DIRECTORY_VARIABLE {
             return Err(ApiError::validation(format!(
                 "{name} would change the code of model `{id}`: register another version"
             )));
         }
-        hosting::check_added(first, name, value.as_str().unwrap_or_default())?;
-        files.fact.environment_mut().extend(value.as_str().map(|it| (name.clone(), it.to_owned())));
+        hosting::validate_added_variable(
+            first_container,
+            name,
+            value.as_str().unwrap_or_default(),
+        )?;
+        files
+            .artifact
+            .environment_mut()
+            .extend(value.as_str().map(|it| (name.clone(), it.to_owned())));
     }
+
     Ok(ModelSpec { from: Some(id), files: Some(files), ..ModelSpec::default() })
 }
 
-/// Deletes what `CreateModel` has made; endpoints keep what they serve. Other models may be the only copy of a job's
-/// result, and scripts delete names that they want to use. So these only leave this API.
-pub(crate) async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<()> {
-    let mut all = api.client.models(Some(&name_of(name)?)).await?;
-    model::of_sagemaker(&all).ok_or_else(|| MODEL.missing(caller, name))?;
-    all.retain(|one| {
-        one.desired != Desired::Deleted && (!one.spec.is_registered || one.spec.files.is_some())
+/// Deletes the versions created by `CreateModel`. Endpoints retain the versions that they serve.
+/// Other versions are only hidden from this API: they may be the only copy of a job's output, and
+/// scripts often delete a name just to reuse it.
+pub(crate) async fn delete_model(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<()> {
+    let mut all_versions = api.client.models(Some(&to_record_name(name)?)).await?;
+    model::sagemaker_version(&all_versions).ok_or_else(|| MODEL.not_found(caller, name))?;
+    all_versions.retain(|candidate| {
+        candidate.desired_state != DesiredState::Deleted
+            && (!candidate.spec.is_registered || candidate.spec.files.is_some())
     });
-    let (created, others): (Vec<_>, _) = all.into_iter().partition(|one| one.spec.source.is_some());
-    if let Some(other) = model::of_sagemaker(&others) {
+
+    let (api_versions, cluster_versions): (Vec<_>, _) =
+        all_versions.into_iter().partition(|candidate| candidate.spec.source.is_some());
+    if let Some(visible_version) = model::sagemaker_version(&cluster_versions) {
         let tags = [(model::HIDDEN_TAG.to_owned(), "true".to_owned())];
-        api.client.tag(KIND_MODEL, &other.id, tags.into(), Vec::new()).await?;
+        api.client.tag(KIND_MODEL, &visible_version.id, tags.into(), Vec::new()).await?;
     }
-    for one in created {
-        let delete = Command::Delete { kind: KIND_MODEL.into(), name: one.id, when_unused: true };
+
+    for candidate in api_versions {
+        let delete =
+            Command::Delete { kind: KIND_MODEL.into(), name: candidate.id, when_unused: true };
         api.client.execute::<String>(&delete).await.optional()?;
     }
     Ok(())
 }
 
-fn summary(caller: &Caller, model: &Version) -> Map<String, Value> {
+fn summarize_model(caller: &ApiCaller, model: &ModelRecord) -> Map<String, Value> {
     match &model.spec.source {
         Some(source) => MODEL.summary(
             caller,
-            text(&source.request, "ModelName"),
+            get_str(&source.request, "ModelName"),
             source.created_ms,
             Value::Null,
         ),
@@ -260,34 +344,39 @@ fn summary(caller: &Caller, model: &Version) -> Map<String, Value> {
     }
 }
 
-/// Where the files of a version are in the cluster's store.
-pub(crate) fn files_url(api: &Api, model: &Version) -> Option<String> {
-    let State::Ready(files) = model::state(model) else { return None };
-    Some(format!("{}/{}/", api.options.store.uri.trim_end_matches('/'), files.fact.key))
+/// Returns the URI of a version's files in the cluster's store.
+pub(crate) fn files_url(api: &ApiContext, model: &ModelRecord) -> Option<String> {
+    let ModelState::Ready(files) = model::state(model) else { return None };
+    Some(format!("{}/{}/", api.options.store.uri.trim_end_matches('/'), files.artifact.key))
 }
 
-fn describe(api: &Api, caller: &Caller, model: &Version) -> Value {
-    let mut reply = match &model.spec.source {
+fn describe_model(api: &ApiContext, caller: &ApiCaller, model: &ModelRecord) -> Value {
+    let mut response = match &model.spec.source {
         Some(source) => source.request.clone(),
         None => json!({ "PrimaryContainer": { "ModelDataUrl": files_url(api, model) } }),
     };
-    if let Value::Object(reply) = &mut reply {
-        reply.extend(summary(caller, model));
+    if let Value::Object(response) = &mut response {
+        response.extend(summarize_model(caller, model));
     }
-    reply
+    response
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let listing = Listing::plain("Model", &[KIND_MODEL], "Models");
-    let summaries = |page: Vec<Version>| async move {
-        let names: Value = page.iter().map(|one| one.name.as_str()).collect();
+async fn list_models(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let listing = ListOperation::unfiltered("Model", &[KIND_MODEL], "Models");
+    let summaries = |page: Vec<ModelRecord>| async move {
+        let names: Value = page.iter().map(|candidate| candidate.name.as_str()).collect();
         let filter = vec![Condition::new("name", Operator::In, names)];
-        let all = api.client.records::<Version>(KIND_MODEL, filter).await?;
-        let is_shown = |one: &&Version| {
-            let versions = all.iter().filter(|other| other.name == one.name);
-            model::of_sagemaker(versions).is_some_and(|meant| meant.id == one.id)
+        let all_versions = api.client.records::<ModelRecord>(KIND_MODEL, filter).await?;
+        let is_visible = |candidate: &&ModelRecord| {
+            let versions = all_versions.iter().filter(|other| other.name == candidate.name);
+            model::sagemaker_version(versions)
+                .is_some_and(|visible_version| visible_version.id == candidate.id)
         };
-        Ok(page.iter().filter(is_shown).map(|one| summary(caller, one)).collect())
+        Ok(page
+            .iter()
+            .filter(is_visible)
+            .map(|candidate| summarize_model(caller, candidate))
+            .collect())
     };
     values::list_pages(api, request, &listing, summaries).await
 }

@@ -1,23 +1,23 @@
-//! Notebook instances. Each one is a notebook of the cluster that keeps the request.
+//! Implements notebook instances. Each is a cluster notebook that stores the original request.
 
 mod lifecycle;
 
 use api::caller::Role;
 use api::protocol::query::{Condition, Operator};
-use api::records::{Desired, Phase};
+use api::records::{DesiredState, Phase};
 use coordinator_core::kinds::notebook::{Notebook, NotebookSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
-use coordinator_core::rights::Action;
+use coordinator_core::permissions::AccessRequest;
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::lifecycle::CONFIG;
-use crate::context::{Api, Asks, Call, Caller, HOLD};
+use crate::context::{ApiCaller, ApiContext, LONG_POLL_TIMEOUT, OperationCall, PollingStyle};
 use crate::error::{ApiError, Result};
-use crate::resources::{INVALID, Resource, stop, without_tags};
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{ApiResource, VALIDATION_ERROR, stop_record, without_tags};
+use crate::values::{self, ListOperation, get_str, to_epoch_seconds, to_record_name};
 use crate::{instances, jobs};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 13] = [
     "CreateNotebookInstance",
     "CreateNotebookInstanceLifecycleConfig",
@@ -33,17 +33,20 @@ pub(crate) const OPERATIONS: [&str; 13] = [
     "UpdateNotebookInstance",
     "UpdateNotebookInstanceLifecycleConfig",
 ];
-pub(crate) const INSTANCE: Resource<Notebook> = Resource {
+pub(crate) const INSTANCE: ApiResource<Notebook> = ApiResource {
     statuses: STATUSES,
-    missing: (INVALID, "RecordNotFound"),
-    taken: Some((INVALID, "Cannot create a duplicate Notebook Instance ({arn})")),
-    ..Resource::new("NotebookInstance", "notebook-instance", "NotebookInstances")
+    not_found_error: (VALIDATION_ERROR, "RecordNotFound"),
+    name_taken_error: Some((
+        VALIDATION_ERROR,
+        "Cannot create a duplicate Notebook Instance ({arn})",
+    )),
+    ..ApiResource::new("NotebookInstance", "notebook-instance", "NotebookInstances")
 };
 
-const NAME: &str = "NotebookInstanceName";
-const LIFECYCLE: &str = "LifecycleConfigName";
-/// How long a presigned URL can be opened, as on AWS.
-const LINK_MS: u64 = 300_000;
+const INSTANCE_NAME_FIELD: &str = "NotebookInstanceName";
+const LIFECYCLE_CONFIG_FIELD: &str = "LifecycleConfigName";
+/// How long a presigned URL stays valid, as on AWS.
+const PRESIGNED_URL_TTL_MS: u64 = 300_000;
 const DELETING: &str = "Deleting";
 const STATUSES: &[(&str, &[Phase])] = &[
     (DELETING, &[Phase::Stopping, Phase::Stopped, Phase::Failed]),
@@ -53,169 +56,194 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("Stopped", &[Phase::Stopped]),
     ("Stopping", &[Phase::Stopping]),
 ];
-const ENDED: [&str; 2] = ["Stopped", "Failed"];
+const TERMINAL_STATUSES: [&str; 2] = ["Stopped", "Failed"];
 
-type Instance = RecordOf<Notebook>;
+type NotebookRecord = RecordOf<Notebook>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, NAME);
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, INSTANCE_NAME_FIELD);
     match operation {
-        _ if operation.contains("LifecycleConfig") => lifecycle::answer(call).await,
+        _ if operation.contains("LifecycleConfig") => lifecycle::handle_operation(call).await,
         "CreateNotebookInstance" => {
             let mut spec = NotebookSpec::default();
-            configure(api, &mut spec, without_tags(request))?;
+            apply_request(api, &mut spec, without_tags(request))?;
             INSTANCE.create(call, &spec).await
         }
-        "ListNotebookInstances" => list(api, caller, request).await,
+        "ListNotebookInstances" => list_instances(api, caller, request).await,
         "DescribeNotebookInstance" => {
-            let mut found = INSTANCE.find(api, caller, name).await?;
-            let is_settled =
-                |found: &Instance| ![DELETING, "Pending", "Stopping"].contains(&status(found));
-            if caller.asks == Asks::Waiter && !is_settled(&found) {
-                let settled = api.client.wait_until(Notebook::NAME, &found.id, is_settled);
-                let _ = tokio::time::timeout(HOLD, settled).await;
-                found = INSTANCE.find(api, caller, name).await?;
+            let mut notebook = INSTANCE.find(api, caller, name).await?;
+            let is_settled = |notebook: &NotebookRecord| {
+                ![DELETING, "Pending", "Stopping"].contains(&instance_status(notebook))
+            };
+            if caller.polling == PollingStyle::Waiter && !is_settled(&notebook) {
+                let wait_until_settled =
+                    api.client.wait_until(Notebook::NAME, &notebook.id, is_settled);
+                let _ = tokio::time::timeout(LONG_POLL_TIMEOUT, wait_until_settled).await;
+                notebook = INSTANCE.find(api, caller, name).await?;
             }
-            Ok(description(caller, &found))
+            Ok(describe_instance(caller, &notebook))
         }
         "CreatePresignedNotebookInstanceUrl" => {
-            let found = INSTANCE.find(api, caller, name).await?;
-            api.allow(Action::In(Role::Member, found.project())).await?;
-            if found.status.phase.is_terminal() {
-                let text =
-                    format!("Notebook instance {name} is {}: start it first", status(&found));
-                return Err(ApiError::validation(text));
+            let notebook = INSTANCE.find(api, caller, name).await?;
+            api.authorize(AccessRequest::InProject(Role::Member, notebook.project())).await?;
+            if notebook.status.phase.is_terminal() {
+                let message = format!(
+                    "Notebook instance {name} is {}: start it first",
+                    instance_status(&notebook)
+                );
+                return Err(ApiError::validation(message));
             }
-            let until_ms = api::now_ms() + LINK_MS;
+
+            let expires_ms = api::now_ms() + PRESIGNED_URL_TTL_MS;
             let link = store::app_link(
-                &api.options.keys.token(),
-                &found.id,
+                &api.options.keys.current_token(),
+                &notebook.id,
                 api.client.caller(),
-                until_ms,
+                expires_ms,
             );
             Ok(json!({ "AuthorizedUrl": format!("{}{link}", caller.url) }))
         }
-        _ => change(call).await.map(|()| json!({})),
+        _ => modify_instance(call).await.map(|()| json!({})),
     }
 }
 
-/// Sets what a request for a new instance says.
-fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<()> {
-    let has = |member: &str| request[member].as_array().is_some_and(|all| !all.is_empty());
-    values::refuse(&[
-        ("AcceleratorTypes", has("AcceleratorTypes")),
+/// Applies a `CreateNotebookInstance` request to `spec`.
+fn apply_request(api: &ApiContext, spec: &mut NotebookSpec, request: Value) -> Result<()> {
+    let has_items = |field: &str| request[field].as_array().is_some_and(|items| !items.is_empty());
+    values::reject_if_used(&[
+        ("AcceleratorTypes", has_items("AcceleratorTypes")),
         ("DefaultCodeRepository", request["DefaultCodeRepository"].is_string()),
-        ("AdditionalCodeRepositories", has("AdditionalCodeRepositories")),
-        // Whoever asks for this relies on it.
+        ("AdditionalCodeRepositories", has_items("AdditionalCodeRepositories")),
+        // Users rely on this setting for isolation, so it cannot be ignored.
         ("DirectInternetAccess=Disabled", request["DirectInternetAccess"] == "Disabled"),
     ])?;
-    let ignored = ["KmsKeyId", "RootAccess", "SecurityGroupIds", "SubnetId"];
-    let ignored: Vec<&str> = ignored.into_iter().filter(|it| !request[it].is_null()).collect();
-    spec.note = jobs::note_ignored(&ignored);
-    spec.instance = instances::of(api, &request);
-    spec.lifecycle = request[LIFECYCLE].as_str().map(name_of).transpose()?;
+
+    let ignored_settings = ["KmsKeyId", "RootAccess", "SecurityGroupIds", "SubnetId"];
+    let ignored_settings: Vec<&str> =
+        ignored_settings.into_iter().filter(|it| !request[it].is_null()).collect();
+    spec.note = jobs::format_ignored_note(&ignored_settings);
+    spec.instance = instances::from_request(api, &request);
+    spec.lifecycle = request[LIFECYCLE_CONFIG_FIELD].as_str().map(to_record_name).transpose()?;
     spec.request = Some(request);
     Ok(())
 }
 
 /// Starts, stops, updates or deletes an instance.
-async fn change(Call { api, caller, operation, request }: Call<'_>) -> Result<()> {
-    let (name, client) = (text(request, NAME), &api.client);
-    let expect = |found: &Instance, allowed: [&str; 2], next: &str| {
-        let (now, arn) = (status(found), caller.arn(INSTANCE.arn, name));
-        allowed.contains(&now).then_some(()).ok_or_else(|| {
+async fn modify_instance(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<()> {
+    let name = get_str(request, INSTANCE_NAME_FIELD);
+    let client = &api.client;
+    let require_status = |notebook: &NotebookRecord,
+                          allowed_statuses: [&str; 2],
+                          next_status: &str| {
+        let current_status = instance_status(notebook);
+        let arn = caller.arn(INSTANCE.arn_type, name);
+        allowed_statuses.contains(&current_status).then_some(()).ok_or_else(|| {
             ApiError::validation(format!(
-                "Status ({now}) not in ([{}]). Unable to transition to ({next}) for Notebook Instance ({arn})",
-                allowed.join(", ")
+                "Status ({current_status}) not in ([{}]). Unable to transition to ({next_status}) for Notebook Instance ({arn})",
+                allowed_statuses.join(", ")
             ))
         })
     };
-    let found = INSTANCE.find(api, caller, name).await?;
+
+    let notebook = INSTANCE.find(api, caller, name).await?;
     match operation {
         "StopNotebookInstance" => {
-            // It may wait for a GPU that never comes.
-            expect(&found, ["InService", "Pending"], "Stopping")?;
-            stop(api, Notebook::NAME, &found.id).await?;
+            // A pending instance can be stopped too, because it may be waiting for a GPU that never
+            // becomes free.
+            require_status(&notebook, ["InService", "Pending"], "Stopping")?;
+            stop_record(api, Notebook::NAME, &notebook.id).await?;
         }
         "DeleteNotebookInstance" => {
-            expect(&found, ENDED, DELETING)?;
-            client.delete(Notebook::NAME, &found.id).await?;
+            require_status(&notebook, TERMINAL_STATUSES, DELETING)?;
+            client.delete(Notebook::NAME, &notebook.id).await?;
         }
         "StartNotebookInstance" => {
-            let start = |found: &mut Instance| {
-                found.spec.starts = found.spec.starts.wrapping_add(1);
-                expect(found, ENDED, "Pending")
+            let start = |notebook: &mut NotebookRecord| {
+                notebook.spec.start_counter = notebook.spec.start_counter.wrapping_add(1);
+                require_status(notebook, TERMINAL_STATUSES, "Pending")
             };
-            client.update::<Notebook, _>(&found.id, start).await?;
+            client.update::<Notebook, _>(&notebook.id, start).await?;
         }
         _ => {
-            let update = |found: &mut Instance| {
-                expect(found, ENDED, "Updating")?;
-                let request = updated(found.spec.request.as_ref(), request);
-                configure(api, &mut found.spec, request)
+            let update = |notebook: &mut NotebookRecord| {
+                require_status(notebook, TERMINAL_STATUSES, "Updating")?;
+                let request = merge_update(notebook.spec.request.as_ref(), request);
+                apply_request(api, &mut notebook.spec, request)
             };
-            client.update::<Notebook, _>(&found.id, update).await?;
+            client.update::<Notebook, _>(&notebook.id, update).await?;
         }
     }
     Ok(())
 }
 
-/// The request that would have created an instance as it is after an update.
-fn updated(former: Option<&Value>, update: &Value) -> Value {
-    let mut all = former.and_then(Value::as_object).cloned().unwrap_or_default();
-    let new = update.as_object().into_iter().flatten();
-    let new = new.filter(|(member, _)| *member != NAME && !member.starts_with("Disassociate"));
-    all.extend(new.map(|(member, value)| (member.clone(), value.clone())));
+/// Merges an update into the stored creation request.
+fn merge_update(previous_request: Option<&Value>, update: &Value) -> Value {
+    let mut fields = previous_request.and_then(Value::as_object).cloned().unwrap_or_default();
+    let changes = update.as_object().into_iter().flatten();
+    let changes = changes
+        .filter(|(field, _)| *field != INSTANCE_NAME_FIELD && !field.starts_with("Disassociate"));
+    fields.extend(changes.map(|(field, value)| (field.clone(), value.clone())));
     if update["DisassociateLifecycleConfig"] == true {
-        all.remove(LIFECYCLE);
+        fields.remove(LIFECYCLE_CONFIG_FIELD);
     }
-    all.into()
+    fields.into()
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
+async fn list_instances(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
     let repositories = ["DefaultCodeRepositoryContains", "AdditionalCodeRepositoryEquals"];
-    if repositories.iter().any(|member| request[member].is_string()) {
-        return Ok(json!({ INSTANCE.list: [] }));
+    if repositories.iter().any(|field| request[field].is_string()) {
+        return Ok(json!({ INSTANCE.list_field: [] }));
     }
-    let part = request["NotebookInstanceLifecycleConfigNameContains"].as_str();
-    let filter = part.map(|it| Condition::new("lifecycle", Operator::Contains, it.to_lowercase()));
-    let listing = Listing { filter: filter.into_iter().collect(), ..INSTANCE.listing() };
-    values::list(api, request, &listing, |found| summary(caller, &found)).await
+
+    let name_fragment = request["NotebookInstanceLifecycleConfigNameContains"].as_str();
+    let filter =
+        name_fragment.map(|it| Condition::new("lifecycle", Operator::Contains, it.to_lowercase()));
+    let listing = ListOperation { filter: filter.into_iter().collect(), ..INSTANCE.listing() };
+    values::list_records(api, request, &listing, |notebook| summarize_instance(caller, &notebook))
+        .await
 }
 
-fn status(found: &Instance) -> &'static str {
-    let mut statuses = STATUSES[1..].iter().filter(|_| found.desired != Desired::Deleted);
-    statuses.find(|(_, phases)| phases.contains(&found.status.phase)).map_or(DELETING, |it| it.0)
+fn instance_status(notebook: &NotebookRecord) -> &'static str {
+    let mut statuses =
+        STATUSES[1..].iter().filter(|_| notebook.desired_state != DesiredState::Deleted);
+    statuses.find(|(_, phases)| phases.contains(&notebook.status.phase)).map_or(DELETING, |it| it.0)
 }
 
-fn summary(caller: &Caller, found: &Instance) -> Map<String, Value> {
-    let request = found.spec.request.as_ref().unwrap_or(&Value::Null);
-    let name = request[NAME].as_str().unwrap_or(&found.id);
-    // As on AWS, it has no scheme.
+fn summarize_instance(caller: &ApiCaller, notebook: &NotebookRecord) -> Map<String, Value> {
+    let request = notebook.spec.request.as_ref().unwrap_or(&Value::Null);
+    let name = request[INSTANCE_NAME_FIELD].as_str().unwrap_or(&notebook.id);
+    // As on AWS, the URL has no scheme.
     let host = caller.url.rsplit("://").next().unwrap_or_default();
-    let more = json!({
-        "NotebookInstanceStatus": status(found),
-        "Url": format!("{host}/apps/{}", found.id),
-        "InstanceType": request["InstanceType"].as_str().unwrap_or(instances::COMMON),
-        "LastModifiedTime": seconds(found.status.changed_ms),
-        "NotebookInstanceLifecycleConfigName": request[LIFECYCLE],
+    let extra_fields = json!({
+        "NotebookInstanceStatus": instance_status(notebook),
+        "Url": format!("{host}/apps/{}", notebook.id),
+        "InstanceType": request["InstanceType"].as_str().unwrap_or(instances::UNIVERSAL_INSTANCE_TYPE),
+        "LastModifiedTime": to_epoch_seconds(notebook.status.changed_ms),
+        "NotebookInstanceLifecycleConfigName": request[LIFECYCLE_CONFIG_FIELD],
     });
-    INSTANCE.summary(caller, name, found.created_ms, more)
+    INSTANCE.summary(caller, name, notebook.created_ms, extra_fields)
 }
 
-fn description(caller: &Caller, found: &Instance) -> Value {
-    let request = found.spec.request.as_ref().and_then(Value::as_object);
-    let mut reply = request.cloned().unwrap_or_default();
-    reply.remove(LIFECYCLE);
-    if let Some(groups) = reply.remove("SecurityGroupIds") {
-        reply.insert("SecurityGroups".into(), groups);
+fn describe_instance(caller: &ApiCaller, notebook: &NotebookRecord) -> Value {
+    let request = notebook.spec.request.as_ref().and_then(Value::as_object);
+    let mut response = request.cloned().unwrap_or_default();
+    response.remove(LIFECYCLE_CONFIG_FIELD);
+    if let Some(groups) = response.remove("SecurityGroupIds") {
+        response.insert("SecurityGroups".into(), groups);
     }
-    reply.entry("DirectInternetAccess").or_insert_with(|| "Enabled".into());
-    reply.entry("VolumeSizeInGB").or_insert_with(|| 5.into());
-    if found.status.phase == Phase::Failed {
-        reply.insert("FailureReason".into(), jobs::failure(&found.status.reason).into());
+
+    response.entry("DirectInternetAccess").or_insert_with(|| "Enabled".into());
+    response.entry("VolumeSizeInGB").or_insert_with(|| 5.into());
+    if notebook.status.phase == Phase::Failed {
+        response.insert(
+            "FailureReason".into(),
+            jobs::truncate_failure_reason(&notebook.status.reason).into(),
+        );
     }
-    reply.extend(summary(caller, found));
-    reply.into()
+
+    response.extend(summarize_instance(caller, notebook));
+    response.into()
 }

@@ -1,30 +1,37 @@
-//! Checks and answers an operation of SageMaker's API. The table in `lib.rs` says who answers it.
+//! Validates SageMaker requests and dispatches them to the modules listed in `lib.rs`.
 
 use serde_json::Value;
 
-use crate::context::{Api, Call};
+use crate::context::{ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::{is_available, model};
 
-/// Checks a request against the service model, and gives its addresses one form.
-pub(crate) fn check(api: &Api, operation: &str, request: &mut Value) -> Result<()> {
+/// Validates a request against the service model and normalizes its URIs.
+pub(crate) fn validate_and_normalize(
+    api: &ApiContext,
+    operation: &str,
+    request: &mut Value,
+) -> Result<()> {
     if is_available(operation) {
-        let added = &api.options.instance_types;
-        model::check(operation, &crate::instances::for_check(added, request))?;
+        let custom_types = &api.options.instance_types;
+        model::validate_request(
+            operation,
+            &crate::instances::mask_custom_types(custom_types, request),
+        )?;
     }
-    crate::urls::shorten(request);
+    crate::urls::normalize_s3_urls(request);
     Ok(())
 }
 
-/// Answers an operation whose request was checked.
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { operation, .. } = call;
-    crate::dispatch(call).await.unwrap_or_else(|| {
+/// Dispatches a request that has already been validated.
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { operation, .. } = call;
+    crate::dispatch_operation(call).await.unwrap_or_else(|| {
         let is_known = model::is_operation(operation);
-        let what = if is_known { "is not available here yet" } else { "does not exist" };
-        let text = format!(
-            "the operation `{operation}` {what}; see docs/reference/sagemaker-operations.md"
+        let problem = if is_known { "is not available here yet" } else { "does not exist" };
+        let message = format!(
+            "the operation `{operation}` {problem}; see docs/reference/sagemaker-operations.md"
         );
-        Err(ApiError::new("UnknownOperationException", text))
+        Err(ApiError::new("UnknownOperationException", message))
     })
 }

@@ -1,5 +1,6 @@
-//! Pipelines. They are those of the cluster (`kinds/pipeline` in the coordinators' core), and an execution is a run. The
-//! record of a pipeline keeps the request besides the translated definition.
+//! Implements SageMaker Pipelines on top of cluster pipelines (`kinds/pipeline` in the coordinator
+//! core). An execution is a pipeline run. A pipeline's record stores both the original request and
+//! the translated definition.
 
 mod definition;
 mod executions;
@@ -9,7 +10,7 @@ mod steps;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::protocol::query::{Condition, Operator, Query};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::{ClientError, Optional};
@@ -21,16 +22,18 @@ use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use serde_json::{Map, Value, json};
 
-use self::executions::Run;
-pub(crate) use self::executions::start;
+use self::executions::RunRecord;
+pub(crate) use self::executions::build_start_apply;
 pub use self::properties::describe_step;
-use crate::context::{Api, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::experiments::documents::history;
-use crate::resources::Tagged;
-use crate::values::{self, Listing, id_of, present, seconds, text};
+use crate::experiments::documents::audit_fields;
+use crate::resources::TagLookup;
+use crate::values::{
+    self, ListOperation, get_str, non_null_fields, to_epoch_seconds, to_record_id,
+};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 16] = [
     "CreatePipeline",
     "DeletePipeline",
@@ -49,306 +52,377 @@ pub(crate) const OPERATIONS: [&str; 16] = [
     "UpdatePipeline",
     "UpdatePipelineExecution",
 ];
-/// Largest definition, as on AWS.
-const DEFINITION_BYTES_MAX: u64 = 1 << 20;
-/// The length of a page unless the request names one. The SDK reads only the first.
-const PAGE: u64 = 100;
-/// The member of the kept request that has the text of the definition. It is compressed, because a record has at most 1 MiB.
-const PACKED: &str = "PackedDefinition";
+/// The size limit for a definition, as on AWS.
+const MAX_DEFINITION_BYTES: u64 = 1 << 20;
+/// The page size when the request sets none. The SDK reads only the first page.
+const DEFAULT_PAGE_SIZE: u64 = 100;
+/// The field in the stored request that holds the definition JSON, compressed because records are
+/// limited to 1 MiB.
+const COMPRESSED_DEFINITION_FIELD: &str = "PackedDefinition";
 
-type Saved = RecordOf<Pipeline>;
+type PipelineRecord = RecordOf<Pipeline>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, "PipelineName");
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, "PipelineName");
     match operation {
-        "CreatePipeline" => create(api, caller, request).await,
+        "CreatePipeline" => create_pipeline(api, caller, request).await,
         "UpdatePipeline" => {
-            let (id, given) = (find(api, caller, name).await?.id, read(api, request).await?);
-            let change = |saved: &mut Saved| {
-                let name = title(&saved.spec, &saved.id).to_owned();
-                edit(api, caller, &mut saved.spec, &name, request, given.as_deref())
+            let id = find_pipeline(api, caller, name).await?.id;
+            let definition_json = read_definition(api, request).await?;
+            let change = |pipeline: &mut PipelineRecord| {
+                let name = display_name(&pipeline.spec, &pipeline.id).to_owned();
+                apply_request(
+                    api,
+                    caller,
+                    &mut pipeline.spec,
+                    &name,
+                    request,
+                    definition_json.as_deref(),
+                )
             };
-            let saved = api.client.update::<Pipeline, ApiError>(&id, change).await?;
-            Ok(json!({ "PipelineArn": arn(caller, &saved), "PipelineVersionId": saved.revision }))
+            let pipeline = api.client.update::<Pipeline, ApiError>(&id, change).await?;
+            Ok(
+                json!({ "PipelineArn": pipeline_arn(caller, &pipeline), "PipelineVersionId": pipeline.revision }),
+            )
         }
         "DeletePipeline" => {
-            let saved = find(api, caller, name).await?;
-            let runs = Condition::new("ended", Operator::Equal, Value::Null);
-            if newest_run(api, &saved, Some(runs)).await?.is_some() {
+            let pipeline = find_pipeline(api, caller, name).await?;
+            let still_running = Condition::new("ended", Operator::Equal, Value::Null);
+            if find_latest_run(api, &pipeline, Some(still_running)).await?.is_some() {
                 return Err(ApiError::validation(format!(
                     "Pipeline '{name}' has running executions: stop them before you delete it."
                 )));
             }
-            api.client.delete(KIND_PIPELINE, &saved.id).await?;
-            Ok(json!({ "PipelineArn": arn(caller, &saved) }))
+            api.client.delete(KIND_PIPELINE, &pipeline.id).await?;
+            Ok(json!({ "PipelineArn": pipeline_arn(caller, &pipeline) }))
         }
-        "DescribePipeline" => describe(api, caller, request).await,
-        "ListPipelines" => list(api, caller, request).await,
-        _ => executions::answer(call).await,
+        "DescribePipeline" => describe_pipeline(api, caller, request).await,
+        "ListPipelines" => list_pipelines(api, caller, request).await,
+        _ => executions::handle_operation(call).await,
     }
 }
 
-/// `name`: `NAME` or `NAME/execution/ID`.
-pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
+/// Resolves an ARN for tagging. `name` is either `NAME` or `NAME/execution/ID`.
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    arn: &str,
+    name: &str,
+) -> TagLookup {
     match arn {
         "pipeline" if name.contains('/') => {
-            let run = executions::find(api, &caller.arn(arn, name)).await?;
+            let run = executions::find_execution(api, &caller.arn(arn, name)).await?;
             Ok(Some((KIND_PIPELINE_RUN, run.id, run.tags)))
         }
-        "pipeline" => find(api, caller, name).await.map(|it| Some((KIND_PIPELINE, it.id, it.tags))),
+        "pipeline" => {
+            find_pipeline(api, caller, name).await.map(|it| Some((KIND_PIPELINE, it.id, it.tags)))
+        }
         _ => Ok(None),
     }
 }
 
-/// A pipeline by its name or resource name.
-async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Saved> {
+/// Finds a pipeline by name or ARN.
+async fn find_pipeline(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<PipelineRecord> {
     let name = name.split_once(":pipeline/").map_or(name, |(_, name)| name);
-    let found = api.client.record::<Pipeline>(id_of(name)?.as_str()).await.optional()?;
-    found.ok_or_else(|| missing("Pipeline", &caller.arn("pipeline", name)))
+    let pipeline = api.client.record::<Pipeline>(to_record_id(name)?.as_str()).await.optional()?;
+    pipeline.ok_or_else(|| not_found("Pipeline", &caller.arn("pipeline", name)))
 }
 
-fn missing(noun: &str, arn: &str) -> ApiError {
-    ApiError::new("ResourceNotFound", format!("{noun} '{arn}' does not exist."))
+fn not_found(resource_label: &str, arn: &str) -> ApiError {
+    ApiError::new("ResourceNotFound", format!("{resource_label} '{arn}' does not exist."))
 }
 
-/// What a record keeps of a request. That of a pipeline from `pipeline.toml` has no members.
-fn kept(request: Option<&Value>) -> &Value {
+/// Returns a record's stored request, or JSON null for a pipeline created from `pipeline.toml`.
+fn stored_request(request: Option<&Value>) -> &Value {
     request.unwrap_or(&Value::Null)
 }
 
-/// The name with its capitals.
-fn title<'a>(spec: &'a PipelineSpec, id: &'a str) -> &'a str {
-    kept(spec.request.as_ref())["PipelineName"].as_str().unwrap_or(id)
+/// Returns the pipeline's name with its original capitalization.
+fn display_name<'a>(spec: &'a PipelineSpec, id: &'a str) -> &'a str {
+    stored_request(spec.request.as_ref())["PipelineName"].as_str().unwrap_or(id)
 }
 
-fn arn(caller: &Caller, saved: &Saved) -> String {
-    caller.arn("pipeline", title(&saved.spec, &saved.id))
+fn pipeline_arn(caller: &ApiCaller, pipeline: &PipelineRecord) -> String {
+    caller.arn("pipeline", display_name(&pipeline.spec, &pipeline.id))
 }
 
-/// Copies those of these members that a request has.
-fn keep(kept: &mut Option<Value>, request: &Value, members: &[&str]) {
-    for member in members.iter().filter(|member| !request[member].is_null()) {
-        kept.get_or_insert_default()[member] = request[member].clone();
+/// Copies each of `fields` that is set in the request.
+fn copy_fields(stored_fields: &mut Option<Value>, request: &Value, fields: &[&str]) {
+    for field in fields.iter().filter(|field| !request[field].is_null()) {
+        stored_fields.get_or_insert_default()[field] = request[field].clone();
     }
 }
 
-/// The limit of parallel steps in a request.
-fn parallel(request: &Value) -> Option<u32> {
+/// Reads the request's limit on parallel steps.
+fn parse_max_parallel_steps(request: &Value) -> Option<u32> {
     let steps = request["ParallelismConfiguration"]["MaxParallelExecutionSteps"].as_u64()?;
     Some(u32::try_from(steps).unwrap_or(u32::MAX))
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let name = text(request, "PipelineName");
-    let given = read(api, request).await?.ok_or_else(|| {
+async fn create_pipeline(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let name = get_str(request, "PipelineName");
+    let definition_json = read_definition(api, request).await?.ok_or_else(|| {
         ApiError::validation("expected PipelineDefinition or PipelineDefinitionS3Location")
     })?;
+
     let mut spec = PipelineSpec::default();
-    edit(api, caller, &mut spec, name, request, Some(&given))?;
-    keep(&mut spec.request, request, &["ClientRequestToken"]);
-    let tags = values::tags(request);
-    let saved =
-        match api.client.apply::<Pipeline>(id_of(name)?, &spec, tags, Expected::Absent).await {
-            Err(ClientError::Exists(_)) => {
-                let saved = find(api, caller, name).await?;
-                if kept(saved.spec.request.as_ref())["ClientRequestToken"]
-                    != request["ClientRequestToken"]
-                {
-                    // The SDK's `upsert` looks for the last two words.
-                    return Err(ApiError::validation(format!(
-                        "Pipeline names must be unique within an AWS account and region. Pipeline \
+    apply_request(api, caller, &mut spec, name, request, Some(&definition_json))?;
+    copy_fields(&mut spec.request, request, &["ClientRequestToken"]);
+
+    let tags = values::parse_tags(request);
+    let pipeline = match api
+        .client
+        .apply::<Pipeline>(to_record_id(name)?, &spec, tags, Precondition::Absent)
+        .await
+    {
+        Err(ClientError::Exists(_)) => {
+            let pipeline = find_pipeline(api, caller, name).await?;
+            if stored_request(pipeline.spec.request.as_ref())["ClientRequestToken"]
+                != request["ClientRequestToken"]
+            {
+                // The SDK's `upsert` matches on "already exists".
+                return Err(ApiError::validation(format!(
+                    "Pipeline names must be unique within an AWS account and region. Pipeline \
                      with name ({name}) already exists."
-                    )));
-                }
-                saved
+                )));
             }
-            created => created?,
-        };
-    Ok(json!({ "PipelineArn": arn(caller, &saved) }))
+            pipeline
+        }
+        result => result?,
+    };
+
+    Ok(json!({ "PipelineArn": pipeline_arn(caller, &pipeline) }))
 }
 
-/// Changes what a request to create or update a pipeline names. `given`: the text of its definition.
-fn edit(
-    api: &Api,
-    caller: &Caller,
+/// Applies a create or update request to `spec`. Omitted settings keep their values.
+fn apply_request(
+    api: &ApiContext,
+    caller: &ApiCaller,
     spec: &mut PipelineSpec,
     name: &str,
     request: &Value,
-    given: Option<&str>,
+    definition_json: Option<&str>,
 ) -> Result<()> {
-    refuse_aliases(request)?;
-    keep(&mut spec.request, request, &["PipelineDisplayName", "RoleArn"]);
+    reject_version_aliases(request)?;
+    copy_fields(&mut spec.request, request, &["PipelineDisplayName", "RoleArn"]);
     if let Some(description) = request["PipelineDescription"].as_str() {
         description.clone_into(&mut spec.description);
     }
-    let parallel = parallel(request).or(spec.definition.parallel);
-    if let Some(given) = given {
-        let translated = definition::translate(&api.options.instance_types, given)?;
-        let mut packed = DeflateEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(without_tokens(api, given).as_bytes())?;
-        let kept = spec.request.get_or_insert_default();
-        kept[PACKED] = BASE64_STANDARD.encode(packed.finish()?).into();
-        kept["PipelineName"] = name.into();
-        kept["PipelineExperimentConfig"] = translated.experiment;
-        kept["SqsQueueUrls"] = translated.queues.into();
+
+    let max_parallel_steps = parse_max_parallel_steps(request).or(spec.definition.parallel);
+    if let Some(definition_json) = definition_json {
+        let translation = definition::translate(&api.options.instance_types, definition_json)?;
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(seal_hub_tokens(api, definition_json).as_bytes())?;
+
+        let stored_fields = spec.request.get_or_insert_default();
+        stored_fields[COMPRESSED_DEFINITION_FIELD] =
+            BASE64_STANDARD.encode(encoder.finish()?).into();
+        stored_fields["PipelineName"] = name.into();
+        stored_fields["PipelineExperimentConfig"] = translation.experiment_config;
+        stored_fields["SqsQueueUrls"] = translation.queue_urls.into();
+
         let arn = caller.arn("pipeline", name);
         spec.variables = BTreeMap::from([
             ("PipelineName".to_owned(), name.to_owned()),
             ("PipelineExecutionArn".to_owned(), format!("{arn}/execution/{{id}}")),
             ("PipelineArn".to_owned(), arn),
         ]);
-        (spec.definition, spec.sender) = (translated.definition, Some(caller.sender()));
+        spec.definition = translation.definition;
+        spec.sender = Some(caller.to_sender());
     }
-    spec.definition.parallel = parallel;
+    spec.definition.parallel = max_parallel_steps;
     Ok(())
 }
 
-/// The text of a definition as it is kept. While roles are on, its tokens of the hub are encrypted, as those of its steps.
-fn without_tokens(api: &Api, given: &str) -> String {
-    let mut kept = given.to_owned();
-    let Some(pass) = api.pass.as_ref().filter(|_| api.are_roles_on) else { return kept };
-    let (key, project) = (api.options.keys.current(), pass.rights().project());
-    hub_tokens::each_plain(&mut serde_json::from_str(given).unwrap_or_default(), |name, token| {
-        let digits = store::seal_alike(&key, project, name, token).unwrap_or_default();
-        kept =
-            kept.replace(&format!("\"{token}\""), &format!("\"{}{digits}\"", hub_tokens::SEALED));
-    });
-    kept
+/// Prepares a definition for storage. When roles are enabled, its Hugging Face Hub tokens are
+/// encrypted, like those in the translated steps.
+fn seal_hub_tokens(api: &ApiContext, definition_json: &str) -> String {
+    let mut sealed_json = definition_json.to_owned();
+    let Some(authorized_request) = api.authorization.as_ref().filter(|_| api.are_roles_on) else {
+        return sealed_json;
+    };
+
+    let key = api.options.keys.current_key();
+    let project = authorized_request.permissions().project();
+    hub_tokens::visit_plaintext_tokens(
+        &mut serde_json::from_str(definition_json).unwrap_or_default(),
+        |name, token| {
+            let ciphertext =
+                store::seal_project_secret(&key, project, name, token).unwrap_or_default();
+            sealed_json = sealed_json.replace(
+                &format!("\"{token}\""),
+                &format!("\"{}{ciphertext}\"", hub_tokens::SEALED_PREFIX),
+            );
+        },
+    );
+    sealed_json
 }
 
-/// The text of the definition that a request has or names.
-async fn read(api: &Api, request: &Value) -> Result<Option<String>> {
-    let (inline, place) =
-        (&request["PipelineDefinition"], &request["PipelineDefinitionS3Location"]);
-    if place.is_null() {
-        return Ok(inline.as_str().map(str::to_owned));
+/// Reads the definition JSON, which is either inline or in S3.
+async fn read_definition(api: &ApiContext, request: &Value) -> Result<Option<String>> {
+    let inline_definition = &request["PipelineDefinition"];
+    let s3_location = &request["PipelineDefinitionS3Location"];
+    if s3_location.is_null() {
+        return Ok(inline_definition.as_str().map(str::to_owned));
     }
-    if !inline.is_null() {
-        let text = "expected PipelineDefinition or PipelineDefinitionS3Location, but not both";
-        return Err(ApiError::validation(text));
+    if !inline_definition.is_null() {
+        let message = "expected PipelineDefinition or PipelineDefinitionS3Location, but not both";
+        return Err(ApiError::validation(message));
     }
-    values::refuse(&[("VersionId", place["VersionId"].is_string())])?;
-    let uri = format!("s3://{}/{}", text(place, "Bucket"), text(place, "ObjectKey"));
-    let wrong = |what: &str| ApiError::validation(format!("the definition {uri} {what}"));
-    let copy = tempfile::tempdir_in(&api.options.staging)?;
-    let path = api.options.buckets.read(&uri, copy.path()).await?.filter(|path| path.is_file());
-    let path = path.ok_or_else(|| wrong("does not exist"))?;
+    values::reject_if_used(&[("VersionId", s3_location["VersionId"].is_string())])?;
+
+    let uri =
+        format!("s3://{}/{}", get_str(s3_location, "Bucket"), get_str(s3_location, "ObjectKey"));
+    let invalid_definition =
+        |problem: &str| ApiError::validation(format!("the definition {uri} {problem}"));
+    let download_dir = tempfile::tempdir_in(&api.options.staging_dir)?;
+    let path = api
+        .options
+        .buckets
+        .materialize(&uri, download_dir.path())
+        .await?
+        .filter(|path| path.is_file());
+    let path = path.ok_or_else(|| invalid_definition("does not exist"))?;
+
     let bytes = path.metadata()?.len();
-    if bytes > DEFINITION_BYTES_MAX {
-        return Err(wrong(&format!("has {bytes} bytes, expected at most {DEFINITION_BYTES_MAX}")));
+    if bytes > MAX_DEFINITION_BYTES {
+        return Err(invalid_definition(&format!(
+            "has {bytes} bytes, expected at most {MAX_DEFINITION_BYTES}"
+        )));
     }
-    String::from_utf8(tokio::fs::read(path).await?).map(Some).map_err(|_| wrong("is not UTF-8"))
+    String::from_utf8(tokio::fs::read(path).await?)
+        .map(Some)
+        .map_err(|_| invalid_definition("is not UTF-8"))
 }
 
-/// The definition as it was sent. A pipeline from `pipeline.toml` has none.
-fn original(spec: &PipelineSpec) -> Option<String> {
-    let packed = BASE64_STANDARD.decode(kept(spec.request.as_ref())[PACKED].as_str()?).ok()?;
-    // A character has up to four bytes.
-    std::io::read_to_string(DeflateDecoder::new(&packed[..]).take(4 * DEFINITION_BYTES_MAX)).ok()
+/// Returns the definition as it was submitted, or `None` for a pipeline created from
+/// `pipeline.toml`.
+fn original_definition(spec: &PipelineSpec) -> Option<String> {
+    let compressed_bytes = BASE64_STANDARD
+        .decode(stored_request(spec.request.as_ref())[COMPRESSED_DEFINITION_FIELD].as_str()?)
+        .ok()?;
+    // A character takes up to four bytes in UTF-8.
+    std::io::read_to_string(
+        DeflateDecoder::new(&compressed_bytes[..]).take(4 * MAX_DEFINITION_BYTES),
+    )
+    .ok()
 }
 
-fn refuse_aliases(request: &Value) -> Result<()> {
-    values::refuse(&[
+fn reject_version_aliases(request: &Value) -> Result<()> {
+    values::reject_if_used(&[
         ("PipelineVersionAlias", request["PipelineVersionAlias"].is_string()),
         ("PipelineVersionAliases", request["PipelineVersionAliases"][0].is_string()),
     ])
 }
 
-/// Refuses a request for another version than the newest.
-fn check_version(saved: &Saved, request: &Value) -> Result<()> {
-    refuse_aliases(request)?;
-    match request["PipelineVersionId"].as_u64().filter(|wanted| *wanted != saved.revision) {
-        Some(wanted) => Err(ApiError::validation(format!(
-            "PipelineVersionId is {wanted}, expected {}: only the newest version is kept",
-            saved.revision
+/// Rejects a request for any version but the newest.
+fn check_version(pipeline: &PipelineRecord, request: &Value) -> Result<()> {
+    reject_version_aliases(request)?;
+    match request["PipelineVersionId"]
+        .as_u64()
+        .filter(|requested_version| *requested_version != pipeline.revision)
+    {
+        Some(requested_version) => Err(ApiError::validation(format!(
+            "PipelineVersionId is {requested_version}, expected {}: only the newest version is kept",
+            pipeline.revision
         ))),
         None => Ok(()),
     }
 }
 
-/// Selects the runs of a pipeline, but not those of a deleted one with its name.
-fn runs_of(saved: &Saved) -> Vec<Condition> {
+/// Returns a filter for a pipeline's runs that excludes the runs of a deleted pipeline with the
+/// same name.
+fn run_filter(pipeline: &PipelineRecord) -> Vec<Condition> {
     vec![
-        // With `Equal` it would be a name, which several projects can have.
-        Condition::new("pipeline", Operator::In, vec![saved.id.as_str()]),
-        Condition::new("created", Operator::GreaterOrEqual, saved.created_ms),
+        // `Equal` would treat the ID as a name, and names are not unique across projects.
+        Condition::new("pipeline", Operator::In, vec![pipeline.id.as_str()]),
+        Condition::new("created", Operator::GreaterOrEqual, pipeline.created_ms),
     ]
 }
 
-async fn newest_run(api: &Api, saved: &Saved, condition: Option<Condition>) -> Result<Option<Run>> {
+async fn find_latest_run(
+    api: &ApiContext,
+    pipeline: &PipelineRecord,
+    condition: Option<Condition>,
+) -> Result<Option<RunRecord>> {
     let query = Query {
         kinds: vec![KIND_PIPELINE_RUN.into()],
-        filter: runs_of(saved).into_iter().chain(condition).collect(),
+        filter: run_filter(pipeline).into_iter().chain(condition).collect(),
         descending: true,
         limit: Some(1),
         ..Query::default()
     };
-    Ok(api.client.query(&query).await?.records.pop().map(|found| found.record))
+    Ok(api.client.query(&query).await?.records.pop().map(|row| row.record))
 }
 
-/// `last_run`: the name of the member that says when it last ran.
-async fn summary(
-    api: &Api,
-    caller: &Caller,
-    saved: &Saved,
-    last_run: &str,
+/// Builds a pipeline summary, with the time of the latest run in the field `last_run_field`.
+async fn summarize_pipeline(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    pipeline: &PipelineRecord,
+    last_run_field: &str,
 ) -> Result<Map<String, Value>> {
-    let (kept, name) = (kept(saved.spec.request.as_ref()), title(&saved.spec, &saved.id));
-    Ok(present(json!({
-        "PipelineArn": arn(caller, saved),
+    let stored_fields = stored_request(pipeline.spec.request.as_ref());
+    let name = display_name(&pipeline.spec, &pipeline.id);
+    Ok(non_null_fields(json!({
+        "PipelineArn": pipeline_arn(caller, pipeline),
         "PipelineName": name,
-        "PipelineDisplayName": kept["PipelineDisplayName"].as_str().unwrap_or(name),
-        "PipelineDescription": Some(&saved.spec.description).filter(|it| !it.is_empty()),
-        "RoleArn": kept["RoleArn"],
-        "CreationTime": seconds(saved.created_ms),
-        "LastModifiedTime": seconds(saved.status.changed_ms),
-        last_run: newest_run(api, saved, None).await?.map(|run| seconds(run.created_ms)),
+        "PipelineDisplayName": stored_fields["PipelineDisplayName"].as_str().unwrap_or(name),
+        "PipelineDescription": Some(&pipeline.spec.description).filter(|it| !it.is_empty()),
+        "RoleArn": stored_fields["RoleArn"],
+        "CreationTime": to_epoch_seconds(pipeline.created_ms),
+        "LastModifiedTime": to_epoch_seconds(pipeline.status.changed_ms),
+        last_run_field: find_latest_run(api, pipeline, None).await?.map(|run| to_epoch_seconds(run.created_ms)),
     })))
 }
 
-async fn describe(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let saved = find(api, caller, text(request, "PipelineName")).await?;
-    check_version(&saved, request)?;
-    let mut reply = history(&saved.owner, saved.created_ms, saved.status.changed_ms);
-    reply.extend(summary(api, caller, &saved, "LastRunTime").await?);
-    let last_user = saved.spec.sender.as_ref().map_or(&saved.owner, |sender| &sender.user);
-    reply.extend(present(json!({
+async fn describe_pipeline(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let pipeline = find_pipeline(api, caller, get_str(request, "PipelineName")).await?;
+    check_version(&pipeline, request)?;
+
+    let mut response =
+        audit_fields(&pipeline.owner, pipeline.created_ms, pipeline.status.changed_ms);
+    response.extend(summarize_pipeline(api, caller, &pipeline, "LastRunTime").await?);
+    let last_user = pipeline.spec.sender.as_ref().map_or(&pipeline.owner, |sender| &sender.user);
+    response.extend(non_null_fields(json!({
         "PipelineStatus": "Active",
-        "PipelineDefinition": original(&saved.spec),
+        "PipelineDefinition": original_definition(&pipeline.spec),
         "LastModifiedBy": { "UserProfileName": last_user },
-        "ParallelismConfiguration": parallelism(saved.spec.definition.parallel),
+        "ParallelismConfiguration": parallelism_config(pipeline.spec.definition.parallel),
     })));
-    Ok(reply.into())
+    Ok(response.into())
 }
 
-fn parallelism(steps: Option<u32>) -> Option<Value> {
+fn parallelism_config(steps: Option<u32>) -> Option<Value> {
     steps.map(|steps| json!({ "MaxParallelExecutionSteps": steps }))
 }
 
-/// A request for a list, with the names that [`values::list`] knows.
-fn for_listing(request: &Value) -> Value {
+/// Renames a list request's fields to those that [`values::list_records`] expects.
+fn normalize_list_request(request: &Value) -> Value {
     json!({
         "CreationTimeAfter": request["CreatedAfter"],
         "CreationTimeBefore": request["CreatedBefore"],
         "SortBy": request["SortBy"],
         "SortOrder": request["SortOrder"],
         "NextToken": request["NextToken"],
-        "MaxResults": request["MaxResults"].as_u64().unwrap_or(PAGE),
+        "MaxResults": request["MaxResults"].as_u64().unwrap_or(DEFAULT_PAGE_SIZE),
     })
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let prefix = &text(request, "PipelineNamePrefix").to_lowercase();
-    let summaries = |page: Vec<Saved>| async move {
-        let mut all = Vec::new();
-        for saved in page.iter().filter(|_| request["ManagedBy"] != "AWS") {
-            if title(&saved.spec, &saved.id).to_lowercase().starts_with(prefix) {
-                all.push(summary(api, caller, saved, "LastExecutionTime").await?);
+async fn list_pipelines(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let prefix = &get_str(request, "PipelineNamePrefix").to_lowercase();
+    let summaries = |page: Vec<PipelineRecord>| async move {
+        let mut entries = Vec::new();
+        for pipeline in page.iter().filter(|_| request["ManagedBy"] != "AWS") {
+            if display_name(&pipeline.spec, &pipeline.id).to_lowercase().starts_with(prefix) {
+                entries.push(summarize_pipeline(api, caller, pipeline, "LastExecutionTime").await?);
             }
         }
-        Ok(all)
+        Ok(entries)
     };
-    let listing = Listing::plain("Pipeline", &[KIND_PIPELINE], "PipelineSummaries");
-    values::list_pages(api, &for_listing(request), &listing, summaries).await
+
+    let listing = ListOperation::unfiltered("Pipeline", &[KIND_PIPELINE], "PipelineSummaries");
+    values::list_pages(api, &normalize_list_request(request), &listing, summaries).await
 }

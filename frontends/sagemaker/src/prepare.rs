@@ -1,68 +1,92 @@
-//! Turns the requests that tuning jobs and pipelines make into the records that they start. They pass the same checks and
-//! translations as those of clients.
+//! Converts the requests made by tuning jobs and pipelines into the child records that they start.
+//! These requests are validated and translated in the same way as client requests.
 
 use api::protocol::offload::TaskError;
-use coordinator_core::kinds::child::{Child, Request};
-use coordinator_core::kinds::function::INVOKE;
+use coordinator_core::kinds::child::{ChildSpec, SageMakerRequest};
+use coordinator_core::kinds::function::INVOKE_OPERATION;
 use serde_json::Value;
 
-use crate::context::{Api, ApiOptions, Caller};
+use crate::context::{ApiCaller, ApiContext, ApiOptions};
 use crate::error::{ApiError, Result};
 use crate::monitors::checks;
-use crate::values::{name_of, text};
+use crate::values::{get_str, to_record_name};
 use crate::{
     automl, configs, endpoints, models, operations, processing, registry, training, transform,
     tuning,
 };
 
-/// The handler of [`PREPARE`](coordinator_core::kinds::child::PREPARE). It blocks.
+/// Handles the [`PREPARE`](coordinator_core::kinds::child::PREPARE_REQUEST) task. Blocks the calling
+/// thread.
 ///
 /// # Errors
-/// Why the request is refused.
-pub async fn prepare(options: ApiOptions, request: Request) -> Result<Child, TaskError> {
-    let Request { operation, mut arguments, sender } = request;
-    let api = Api::of_sender(options, &sender).await?;
-    crate::model::convert(&operation, &mut arguments);
-    operations::check(&api, &operation, &mut arguments)?;
-    // A function gets its event as it was written.
-    if operation != INVOKE {
-        crate::ecr::prefer_kept(&api, &mut arguments).await?;
+/// Returns the reason why the request is rejected.
+pub async fn prepare(
+    options: ApiOptions,
+    request: SageMakerRequest,
+) -> Result<ChildSpec, TaskError> {
+    let SageMakerRequest { operation, mut arguments, sender } = request;
+    let api = ApiContext::for_sender(options, &sender).await?;
+
+    crate::model::coerce_types(&operation, &mut arguments);
+    operations::validate_and_normalize(&api, &operation, &mut arguments)?;
+    // A Lambda function must receive its event unmodified.
+    if operation != INVOKE_OPERATION {
+        crate::ecr::pin_registry_images(&api, &mut arguments).await?;
     }
-    Ok(child(&api, &Caller::of(sender), &operation, &arguments).await?)
+
+    Ok(build_child(&api, &ApiCaller::from_sender(sender), &operation, &arguments).await?)
 }
 
-async fn child(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Result<Child> {
+async fn build_child(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    operation: &str,
+    request: &Value,
+) -> Result<ChildSpec> {
     let spec = match operation {
         "CreateTrainingJob" => {
-            let name = name_of(text(request, "TrainingJobName"))?;
-            training::workload(api, caller, name, &tuning::of_trial(request)).await?
+            let name = to_record_name(get_str(request, "TrainingJobName"))?;
+            training::build_workload(api, caller, name, &tuning::with_trial_checkpoint_uri(request))
+                .await?
         }
         "CreateAutoMLJob" | "CreateAutoMLJobV2" => {
-            automl::request::workload(api, caller, request).await?
+            automl::request::build_workload(api, caller, request).await?
         }
         "CreateHyperParameterTuningJob" => {
-            return Ok(Child::Record(tuning::apply(api, caller, request).await?));
+            return Ok(ChildSpec::Record(tuning::build_apply(api, caller, request).await?));
         }
-        "CreateProcessingJob" if request[checks::CHECK].is_object() => {
-            return Ok(Child::Record(checks::apply(api, caller, request).await?));
+        "CreateProcessingJob" if request[checks::CHECK_FIELD].is_object() => {
+            return Ok(ChildSpec::Record(
+                checks::build_check_analysis(api, caller, request).await?,
+            ));
         }
         "CreateProcessingJob" => {
-            let name = name_of(text(request, "ProcessingJobName"))?;
-            processing::command(api, caller, name, request).await?.into()
+            let name = to_record_name(get_str(request, "ProcessingJobName"))?;
+            processing::build_command(api, caller, name, request).await?.into()
         }
         "CreateTransformJob" => {
-            return Ok(Child::Record(transform::apply(api, caller, request).await?));
+            return Ok(ChildSpec::Record(transform::build_apply(api, caller, request).await?));
         }
-        INVOKE => crate::functions::invocation::step(api, caller, request).await?,
-        "CreateModel" => return Ok(Child::Record(models::step(api, caller, request).await?)),
-        "CreateModelPackage" => return Ok(Child::Record(registry::package(api, request).await?)),
+        INVOKE_OPERATION => {
+            crate::functions::invocation::build_step_spec(api, caller, request).await?
+        }
+        "CreateModel" => {
+            return Ok(ChildSpec::Record(models::build_step_apply(api, caller, request).await?));
+        }
+        "CreateModelPackage" => {
+            return Ok(ChildSpec::Record(registry::build_package_apply(api, request).await?));
+        }
         "CreateEndpointConfig" => {
-            return Ok(Child::Record(configs::config(api, caller, request).await?));
+            return Ok(ChildSpec::Record(
+                configs::build_create_request(api, caller, request).await?,
+            ));
         }
         "CreateEndpoint" | "UpdateEndpoint" => {
-            return Ok(Child::Record(endpoints::step(api, caller, request).await?));
+            return Ok(ChildSpec::Record(
+                endpoints::build_step_request(api, caller, request).await?,
+            ));
         }
         other => return Err(ApiError::validation(format!("`{other}` cannot be a step here"))),
     };
-    Ok(Child::Workload(spec))
+    Ok(ChildSpec::Workload(spec))
 }

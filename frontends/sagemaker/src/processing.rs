@@ -1,178 +1,209 @@
-//! Processing jobs. Each one is a command of the cluster, like a training job.
+//! Implements processing jobs. Like a training job, each runs as a cluster command.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use api::Name;
-use api::job::Ranks;
+use api::job::RankCount;
 use api::protocol::query::{Condition, Operator};
 use api::spec::command::{CommandSpec, KIND_COMMAND, ProcessingPaths};
-use coordinator_core::kinds::analysis::{BIAS, CLARIFY};
+use coordinator_core::kinds::analysis::{BIAS_MODULE, CLARIFY_MODULE};
 use serde_json::{Value, json};
-use store::{EXIT_MESSAGE, Tree};
+use store::{EXIT_MESSAGE_FILE, FileTree};
 
-use crate::channels::Channels;
-use crate::context::{Api, Call, Caller};
+use crate::channels::InputChannels;
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::values::{self, Listing, name_of, text};
+use crate::values::{self, ListOperation, get_str, to_record_name};
 use crate::{images, jobs};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateProcessingJob", "DescribeProcessingJob", "ListProcessingJobs", "StopProcessingJob"];
 
-const NAME: &str = "ProcessingJobName";
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
+const JOB_NAME_FIELD: &str = "ProcessingJobName";
+const MAX_CLARIFY_CONFIG_BYTES: u64 = 1 << 20;
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
-    let name = text(request, NAME);
+pub(crate) async fn handle_operation(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<Value> {
+    let name = get_str(request, JOB_NAME_FIELD);
     match operation {
         "CreateProcessingJob" => {
-            let command = command(api, caller, name_of(name)?, request).await?;
+            let command = build_command(api, caller, to_record_name(name)?, request).await?;
             jobs::submit(api, command.into(), "Processing").await?;
             Ok(json!({ "ProcessingJobArn": caller.arn("processing-job", name) }))
         }
-        "StopProcessingJob" => {
-            jobs::stop(api, &jobs::find(api, NAME, name).await?).await.map(|()| json!({}))
-        }
+        "StopProcessingJob" => jobs::stop(api, &jobs::find_job(api, JOB_NAME_FIELD, name).await?)
+            .await
+            .map(|()| json!({})),
         "ListProcessingJobs" => {
-            let listing = Listing {
+            let listing = ListOperation {
                 filter: vec![Condition::new("request", Operator::Equal, "processing")],
                 statuses: jobs::STATUSES,
-                ..Listing::plain("ProcessingJob", &[KIND_COMMAND], "ProcessingJobSummaries")
+                ..ListOperation::unfiltered(
+                    "ProcessingJob",
+                    &[KIND_COMMAND],
+                    "ProcessingJobSummaries",
+                )
             };
-            let summary = |job| jobs::summary(caller, &job, "Processing");
-            values::list(api, request, &listing, summary).await
+            let summarize = |job| jobs::summarize_job(caller, &job, "Processing");
+            values::list_records(api, request, &listing, summarize).await
         }
-        _ => describe(api, caller, name).await,
+        _ => describe_job(api, caller, name).await,
     }
 }
 
-/// The command that does what a request asks for.
-pub(crate) async fn command(
-    api: &Api,
-    caller: &Caller,
+/// Builds the command for a `CreateProcessingJob` request.
+pub(crate) async fn build_command(
+    api: &ApiContext,
+    caller: &ApiCaller,
     id: Name,
     request: &Value,
 ) -> Result<CommandSpec> {
     let app = &request["AppSpecification"];
-    let argv = jobs::argv(app);
+    let argv = jobs::container_argv(app);
     let folder = tempfile::tempdir()?;
-    let image = text(app, "ImageUri");
-    let environment = images::find(image);
+    let image = get_str(app, "ImageUri");
+    let environment = images::find_environment(image);
     let source = match &environment {
         Some(_) if argv.is_empty() => {
             return Err(ApiError::validation(format!(
                 "the image {image} needs a ContainerEntrypoint"
             )));
         }
-        Some(environment) => Some(jobs::source(api, folder.path(), environment).await?),
+        Some(environment) => Some(jobs::store_source(api, folder.path(), environment).await?),
         None => None,
     };
-    let (mut paths, mut channels) = (ProcessingPaths::default(), Channels::default());
-    let mut sharded = BTreeSet::new();
+
+    let mut paths = ProcessingPaths::default();
+    let mut channels = InputChannels::default();
+    let mut sharded_channels = BTreeSet::new();
     let inputs = request["ProcessingInputs"].as_array().into_iter().flatten();
-    for (input, number) in inputs.zip(0..) {
-        let from = &input["S3Input"];
-        if from["S3Uri"].is_null() || input["AppManaged"] == true {
-            let text = "inputs other than S3Input are not available here yet";
-            return Err(ApiError::validation(text));
+    for (input, index) in inputs.zip(0..) {
+        let s3_input = &input["S3Input"];
+        if s3_input["S3Uri"].is_null() || input["AppManaged"] == true {
+            let message = "inputs other than S3Input are not available here yet";
+            return Err(ApiError::validation(message));
         }
-        if from["S3InputMode"] == "Pipe" {
-            let text = "Pipe is not available here yet for processing jobs";
-            return Err(ApiError::validation(text));
+        if s3_input["S3InputMode"] == "Pipe" {
+            let message = "Pipe is not available here yet for processing jobs";
+            return Err(ApiError::validation(message));
         }
-        let channel = format!("input-{number}");
-        channels.add(api, &channel, from).await?;
-        if from["S3DataDistributionType"] == "ShardedByS3Key" {
-            sharded.insert(channel.clone());
+
+        let channel = format!("input-{index}");
+        channels.add(api, &channel, s3_input).await?;
+        if s3_input["S3DataDistributionType"] == "ShardedByS3Key" {
+            sharded_channels.insert(channel.clone());
         }
-        paths.inputs.insert(channel, inside(text(from, "LocalPath"))?);
+        paths.inputs.insert(channel, parse_local_path(get_str(s3_input, "LocalPath"))?);
     }
+
     let outputs = request["ProcessingOutputConfig"]["Outputs"].as_array().into_iter().flatten();
-    for (output, number) in outputs.zip(0..) {
-        let to = &output["S3Output"];
-        let uri = text(to, "S3Uri");
-        if !api.options.buckets.accepts(uri) {
-            let text = format!("ProcessingOutputConfig: {uri}: there is no such bucket here");
-            return Err(ApiError::validation(text));
+    for (output, index) in outputs.zip(0..) {
+        let s3_output = &output["S3Output"];
+        let uri = get_str(s3_output, "S3Uri");
+        if !api.options.buckets.can_write_to(uri) {
+            let message = format!("ProcessingOutputConfig: {uri}: there is no such bucket here");
+            return Err(ApiError::validation(message));
         }
-        paths.outputs.insert(number.to_string(), inside(text(to, "LocalPath"))?);
+        paths.outputs.insert(index.to_string(), parse_local_path(get_str(s3_output, "LocalPath"))?);
     }
-    let count = request["ProcessingResources"]["ClusterConfig"]["InstanceCount"].as_u64();
-    let count = count.and_then(|count| u32::try_from(count).ok()).and_then(NonZeroU32::new);
-    let (command, count) = match images::module(image) {
+
+    let instance_count = request["ProcessingResources"]["ClusterConfig"]["InstanceCount"].as_u64();
+    let instance_count = instance_count
+        .and_then(|instance_count| u32::try_from(instance_count).ok())
+        .and_then(NonZeroU32::new);
+    let (command, instance_count) = match images::replacement_module(image) {
         Some(_) if !argv.is_empty() => {
-            let text = format!(
+            let message = format!(
                 "the image {image} takes no ContainerEntrypoint or ContainerArguments here"
             );
-            return Err(ApiError::validation(text));
+            return Err(ApiError::validation(message));
         }
         Some(module) => {
-            let module =
-                if module == CLARIFY && !explains(api, request).await? { BIAS } else { module };
-            let note = count
+            let module = if module == CLARIFY_MODULE && !may_need_shap(api, request).await? {
+                BIAS_MODULE
+            } else {
+                module
+            };
+            let note = instance_count
                 .filter(|it| it.get() > 1)
                 .map(|_| "one instance does all the work".to_owned());
-            let command = CommandSpec::of_module(id, module, Vec::<String>::new());
+            let command = CommandSpec::from_module(id, module, Vec::<String>::new());
             (CommandSpec { sagemaker: true, note, ..command }, None)
         }
-        None => (images::command(image, environment.as_ref(), id, argv), count),
+        None => (images::build_command(image, environment.as_ref(), id, argv), instance_count),
     };
-    // The job reads the request from a file, and the SDK looks for this member in it.
-    let mut kept = request.clone();
-    kept["ProcessingJobArn"] = caller.arn("processing-job", text(request, NAME)).into();
+
+    // The job reads the request from a file, in which the SDK expects this field.
+    let mut stored_request = request.clone();
+    stored_request["ProcessingJobArn"] =
+        caller.arn("processing-job", get_str(request, JOB_NAME_FIELD)).into();
     Ok(CommandSpec {
-        ranks: Ranks::Fixed(count.unwrap_or(NonZeroU32::MIN)),
+        ranks: RankCount::Fixed(instance_count.unwrap_or(NonZeroU32::MIN)),
         channels: channels.uris,
         selections: channels.selections,
-        sharded,
+        sharded_channels,
         source,
         processing: Some(paths),
-        secrets: jobs::access(api, caller),
+        secrets: jobs::sealed_api_variables(api, caller),
         environment: serde_json::from_value(request["Environment"].clone()).unwrap_or_default(),
-        instance: crate::instances::of(api, &request["ProcessingResources"]["ClusterConfig"]),
-        ..command.with_request(kept)
+        instance: crate::instances::from_request(
+            api,
+            &request["ProcessingResources"]["ClusterConfig"],
+        ),
+        ..command.with_request(stored_request)
     })
 }
 
-/// Whether a job of Clarify may need the large packages for explanations.
-async fn explains(api: &Api, request: &Value) -> Result<bool> {
+/// Returns whether a Clarify job may need the large explainability packages.
+async fn may_need_shap(api: &ApiContext, request: &Value) -> Result<bool> {
     let mut inputs = request["ProcessingInputs"].as_array().into_iter().flatten();
     let Some(input) = inputs.find(|it| it["InputName"] == "analysis_config") else {
         return Ok(true);
     };
-    let copy = tempfile::tempdir()?;
-    let file = api.options.buckets.read(text(&input["S3Input"], "S3Uri"), copy.path()).await?;
-    let file = file.filter(|it| it.metadata().is_ok_and(|found| found.len() <= CONFIG_BYTES_MAX));
+
+    let download_dir = tempfile::tempdir()?;
+    let file = api
+        .options
+        .buckets
+        .materialize(get_str(&input["S3Input"], "S3Uri"), download_dir.path())
+        .await?;
+    let file = file.filter(|it| {
+        it.metadata().is_ok_and(|metadata| metadata.len() <= MAX_CLARIFY_CONFIG_BYTES)
+    });
     let config = file.and_then(|it| serde_json::from_slice::<Value>(&std::fs::read(it).ok()?).ok());
     Ok(config.is_none_or(|config| !config["methods"]["shap"].is_null()))
 }
 
-/// A path below `/opt/ml`, where SageMaker wants it.
-pub(crate) fn inside(path: &str) -> Result<PathBuf> {
-    let rest = path.strip_prefix("/opt/ml/").filter(|rest| {
-        rest.starts_with("processing") && rest.split('/').all(|part| !matches!(part, "." | ".."))
+/// Checks that a path is under `/opt/ml/processing`, as SageMaker requires, and returns it relative
+/// to `/opt/ml`.
+pub(crate) fn parse_local_path(path: &str) -> Result<PathBuf> {
+    let relative_path = path.strip_prefix("/opt/ml/").filter(|relative_path| {
+        relative_path.starts_with("processing")
+            && relative_path.split('/').all(|part| !matches!(part, "." | ".."))
     });
-    rest.map(PathBuf::from).ok_or_else(|| {
+    relative_path.map(PathBuf::from).ok_or_else(|| {
         ApiError::validation(format!("LocalPath {path}: expected a path in /opt/ml/processing"))
     })
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
-    let job = jobs::wait_for_end(api, caller, NAME, name).await?;
-    let mut reply = jobs::description(&job);
-    reply.extend(jobs::summary(caller, &job, "Processing"));
-    if jobs::phase(&job).is_terminal() {
+async fn describe_job(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Value> {
+    let job = jobs::wait_for_completion(api, caller, JOB_NAME_FIELD, name).await?;
+    let mut response = jobs::common_description(&job);
+    response.extend(jobs::summarize_job(caller, &job, "Processing"));
+
+    if jobs::reported_phase(&job).is_terminal() {
         let store = api.store()?;
-        let saved = Tree::of_saved(&store, &job.id).await?;
-        let message = saved.files().find(|(path, _)| *path == EXIT_MESSAGE);
-        if let Some((_, file)) = message {
-            let text = store.get(&file.key).await?;
-            let text: String = String::from_utf8_lossy(&text).chars().take(1024).collect();
-            reply.insert("ExitMessage".into(), text.into());
+        let output_tree = FileTree::load_saved(&store, &job.id).await?;
+        let message_file = output_tree.files().find(|(path, _)| *path == EXIT_MESSAGE_FILE);
+        if let Some((_, file)) = message_file {
+            let bytes = store.get(&file.key).await?;
+            let exit_message: String = String::from_utf8_lossy(&bytes).chars().take(1024).collect();
+            response.insert("ExitMessage".into(), exit_message.into());
         }
     }
-    Ok(reply.into())
+    Ok(response.into())
 }

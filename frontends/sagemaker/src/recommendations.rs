@@ -1,24 +1,26 @@
-//! Jobs of the Inference Recommender. Each one is a recommendation of the cluster that keeps the request.
+//! Implements Inference Recommender jobs. Each is a cluster recommendation (a series of load tests)
+//! that stores the original request.
 
 use std::path::Path;
 
 use api::records::Phase;
-use api::units::Span;
+use api::units::TimeSpan;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::recommendation::{
-    Recommendation, RecommendationSpec, SAMPLE_BYTES_MAX, Samples, Setting, Test, workload,
+    DeploymentSetting, LoadTestResult, MAX_SAMPLE_BYTES, Recommendation, RecommendationSpec,
+    SampleRequests, workload_name,
 };
 use serde_json::{Map, Value, json};
 
-use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::context::{AWS_ACCOUNT_ID, ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::{Resource, without_tags};
-use crate::values::{self, Listing, items, seconds, text};
+use crate::resources::{ApiResource, without_tags};
+use crate::values::{self, ListOperation, array_items, get_str, to_epoch_seconds};
 use crate::{hosting, instances, models, registry};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 5] = [
     "CreateInferenceRecommendationsJob",
     "DescribeInferenceRecommendationsJob",
@@ -26,9 +28,9 @@ pub(crate) const OPERATIONS: [&str; 5] = [
     "ListInferenceRecommendationsJobs",
     "StopInferenceRecommendationsJob",
 ];
-pub(crate) const JOB: Resource<Recommendation> = Resource {
+pub(crate) const JOB: ApiResource<Recommendation> = ApiResource {
     statuses: STATUSES,
-    ..Resource::new("Job", "inference-recommendations-job", "InferenceRecommendationsJobs")
+    ..ApiResource::new("Job", "inference-recommendations-job", "InferenceRecommendationsJobs")
 };
 const STATUSES: &[(&str, &[Phase])] = &[
     ("COMPLETED", &[Phase::Succeeded]),
@@ -37,59 +39,72 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("PENDING", &[Phase::Queued]),
     ("STOPPED", &[Phase::Stopped]),
 ];
-/// The types that are tried if the request names none.
-const TYPES: [&str; 2] = ["ml.c5.large", "ml.c5.xlarge"];
-/// The variable of a container that stands for its threads.
-const THREADS: &str = "OMP_NUM_THREADS";
+/// The instance types to test if the request lists none.
+const DEFAULT_INSTANCE_TYPES: [&str; 2] = ["ml.c5.large", "ml.c5.xlarge"];
+/// The environment variable that sets a container's thread count.
+const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
 
-type Job = RecordOf<Recommendation>;
+type RecommendationRecord = RecordOf<Recommendation>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
     match operation {
         "CreateInferenceRecommendationsJob" => {
-            JOB.create(call, &spec(api, caller, request).await?).await
+            JOB.create(call, &build_spec(api, caller, request).await?).await
         }
         "ListInferenceRecommendationsJobs" => {
-            // Its member is `Status`.
-            let listing = Listing { noun: "", ..JOB.listing() };
-            let mut reply =
-                values::list(api, request, &listing, |job| summary(caller, &job)).await?;
-            let is_wanted = |job: &Value| {
-                ["ModelName", "ModelPackageVersionArn"].iter().all(|member| {
-                    let wanted = &request[format!("{member}Equals")];
-                    wanted.is_null() || *wanted == job[member]
+            // The status field has no prefix here: it is just `Status`.
+            let listing = ListOperation { field_prefix: "", ..JOB.listing() };
+            let mut response =
+                values::list_records(api, request, &listing, |job| summarize_job(caller, &job))
+                    .await?;
+            let matches_filters = |job: &Value| {
+                ["ModelName", "ModelPackageVersionArn"].iter().all(|field| {
+                    let expected = &request[format!("{field}Equals")];
+                    expected.is_null() || *expected == job[field]
                 })
             };
-            reply[listing.member]
+            response[listing.list_field]
                 .as_array_mut()
                 .into_iter()
-                .for_each(|jobs| jobs.retain(is_wanted));
-            Ok(reply)
+                .for_each(|jobs| jobs.retain(matches_filters));
+            Ok(response)
         }
         "ListInferenceRecommendationsJobSteps" => {
-            let name = JOB.name(request);
+            let name = JOB.name_from_request(request);
             let job = JOB.find(api, caller, name).await?;
-            let steps = job.status.tests.iter().enumerate().map(|(at, test)| {
-                let status = if test.measured.is_some() { "COMPLETED" } else { "FAILED" };
-                json!({ "StepType": "BENCHMARK", "JobName": name, "Status": status, "InferenceBenchmark": benchmark(&job, at, test) })
+            let steps = job.status.tests.iter().enumerate().map(|(index, test)| {
+                let status = if test.metrics.is_some() { "COMPLETED" } else { "FAILED" };
+                json!({ "StepType": "BENCHMARK", "JobName": name, "Status": status, "InferenceBenchmark": describe_benchmark(&job, index, test) })
             });
-            let wanted = &request["Status"];
-            let numbered = steps.enumerate().map(|(at, step)| (format!("{at:010}"), step));
-            let all = numbered.filter(|(_, it)| wanted.is_null() || it["Status"] == *wanted);
-            values::cut(request, "Steps", all.collect(), true, u32::MAX.into())
+            let status_filter = &request["Status"];
+            let keyed_steps = steps.enumerate().map(|(index, step)| (format!("{index:010}"), step));
+            let matching_steps = keyed_steps
+                .filter(|(_, it)| status_filter.is_null() || it["Status"] == *status_filter);
+            values::paginate_entries(
+                request,
+                "Steps",
+                matching_steps.collect(),
+                true,
+                u32::MAX.into(),
+            )
         }
-        _ => JOB.answer(call, summary, description).await,
+        _ => JOB.handle_job_operation(call, summarize_job, describe_job).await,
     }
 }
 
-async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<RecommendationSpec> {
-    let (input, limits) = (&request["InputConfig"], &request["StoppingConditions"]);
+async fn build_spec(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<RecommendationSpec> {
+    let input = &request["InputConfig"];
+    let limits = &request["StoppingConditions"];
     let mut container = input["ContainerConfig"].clone();
-    let model = match text(input, "ModelPackageVersionArn") {
-        "" => models::version(api, caller, text(input, "ModelName")).await?.to_string(),
+    let model = match get_str(input, "ModelPackageVersionArn") {
+        "" => models::resolve_version(api, caller, get_str(input, "ModelName")).await?.to_string(),
         arn => {
-            let package = registry::describe(api, caller, arn).await?;
+            let package = registry::describe_package(api, caller, arn).await?;
             let inference = &package["InferenceSpecification"];
             if container["PayloadConfig"].is_null() {
                 container["PayloadConfig"] = json!({
@@ -100,188 +115,214 @@ async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<Recommendat
                 container["SupportedInstanceTypes"] =
                     inference["SupportedRealtimeInferenceInstanceTypes"].clone();
             }
-            registry::find(api, caller, arn).await?.id
+            registry::find_package(api, caller, arn).await?.id
         }
     };
-    let mut settings = settings(api, input, &container)?;
-    let most = input["ResourceLimit"]["MaxNumberOfTests"].as_u64();
-    settings.truncate(most.map_or(usize::MAX, |most| most as usize));
-    let limit = |percentile: &str| {
-        let mut all = items(&limits["ModelLatencyThresholds"]).iter();
-        all.find(|it| it["Percentile"] == percentile)?["ValueInMilliseconds"]
+
+    let mut settings = build_test_settings(api, input, &container)?;
+    let max_tests = input["ResourceLimit"]["MaxNumberOfTests"].as_u64();
+    settings.truncate(max_tests.map_or(usize::MAX, |max_tests| max_tests as usize));
+
+    let latency_limit = |percentile: &str| {
+        let mut thresholds = array_items(&limits["ModelLatencyThresholds"]).iter();
+        thresholds.find(|it| it["Percentile"] == percentile)?["ValueInMilliseconds"]
             .as_u64()
-            .map(Span::millis)
+            .map(TimeSpan::millis)
     };
-    let is_known = |it: &Value| matches!(text(it, "Percentile"), "P95" | "P99");
-    if !items(&limits["ModelLatencyThresholds"]).iter().all(is_known) {
+    let is_supported = |it: &Value| matches!(get_str(it, "Percentile"), "P95" | "P99");
+    if !array_items(&limits["ModelLatencyThresholds"]).iter().all(is_supported) {
         return Err(ApiError::validation(
             "ModelLatencyThresholds: expected the Percentile P95 or P99",
         ));
     }
+
     let spec = RecommendationSpec {
         model,
         settings,
-        samples: samples(api, &container["PayloadConfig"]).await?,
+        samples: read_sample_payloads(api, &container["PayloadConfig"]).await?,
         rate: limits["MaxInvocations"].as_f64().map(|per_minute| per_minute / 60.0),
-        p99: limit("P99"),
-        p95: limit("P95"),
-        duration: Span::seconds(5),
+        p99: latency_limit("P99"),
+        p95: latency_limit("P95"),
+        duration: TimeSpan::seconds(5),
         request: Some(without_tags(request)),
     };
-    spec.check().map(|()| spec).map_err(ApiError::validation)
+    spec.validate().map(|()| spec).map_err(ApiError::validation)
 }
 
-/// One replica on each type, with each number of threads.
-fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>> {
-    let mut asked = Vec::from_iter(items(&input["EndpointConfigurations"]).iter().cloned());
-    if asked.is_empty() {
-        let named = items(&container["SupportedInstanceTypes"]).iter().cloned();
-        asked.extend(named.map(|name| json!({ "InstanceType": name })));
+/// Returns a single-replica test for each combination of instance type and thread count.
+fn build_test_settings(
+    api: &ApiContext,
+    input: &Value,
+    container: &Value,
+) -> Result<Vec<DeploymentSetting>> {
+    let mut configs = Vec::from_iter(array_items(&input["EndpointConfigurations"]).iter().cloned());
+    if configs.is_empty() {
+        let type_names = array_items(&container["SupportedInstanceTypes"]).iter().cloned();
+        configs.extend(type_names.map(|name| json!({ "InstanceType": name })));
     }
-    if asked.is_empty() {
-        asked.extend(TYPES.map(|name| json!({ "InstanceType": name })));
+    if configs.is_empty() {
+        configs.extend(DEFAULT_INSTANCE_TYPES.map(|name| json!({ "InstanceType": name })));
     }
+
     let mut settings = Vec::new();
-    for one in &asked {
-        let ranges =
-            || items(&one["EnvironmentParameterRanges"]["CategoricalParameterRanges"]).iter();
-        values::refuse(&[
+    for config in &configs {
+        let ranges = || {
+            array_items(&config["EnvironmentParameterRanges"]["CategoricalParameterRanges"]).iter()
+        };
+        values::reject_if_used(&[
             ("a load test of existing Endpoints", !input["Endpoints"].is_null()),
             (
                 "a load test with a ServerlessConfig",
-                !one["ServerlessConfig"].is_null()
+                !config["ServerlessConfig"].is_null()
                     || container["SupportedEndpointType"] == "Serverless",
             ),
-            ("InferenceSpecificationName", !one["InferenceSpecificationName"].is_null()),
+            ("InferenceSpecificationName", !config["InferenceSpecificationName"].is_null()),
             (
                 "a range of another variable than OMP_NUM_THREADS",
-                ranges().any(|it| it["Name"] != THREADS),
+                ranges().any(|it| it["Name"] != THREADS_VARIABLE),
             ),
         ])?;
-        let unknown = || {
+
+        let unknown_type = || {
             ApiError::validation(format!(
                 "the instance type {} is not known here",
-                one["InstanceType"]
+                config["InstanceType"]
             ))
         };
-        let instance = instances::of(api, one).ok_or_else(unknown)?;
-        let numbers = ranges().flat_map(|range| items(&range["Value"]).iter());
+        let instance = instances::from_request(api, config).ok_or_else(unknown_type)?;
+
+        let thread_values = ranges().flat_map(|range| array_items(&range["Value"]).iter());
         let mut threads = Vec::from_iter(
-            numbers.map(|it| it.as_str().and_then(|it| it.parse().ok()).unwrap_or(0)),
+            thread_values.map(|it| it.as_str().and_then(|it| it.parse().ok()).unwrap_or(0)),
         );
         threads.extend(threads.is_empty().then_some(instance.size.cpus.get()));
-        let with = |threads| Setting {
+
+        let setting_for = |threads| DeploymentSetting {
             replicas: 1,
             threads,
             batch_max: None,
             instance: Some(instance.clone()),
         };
-        settings.extend(threads.into_iter().map(with));
+        settings.extend(threads.into_iter().map(setting_for));
     }
     Ok(settings)
 }
 
-/// The files of an archive, as far as they fit.
-async fn samples(api: &Api, payload: &Value) -> Result<Samples> {
-    let (uri, content_type) =
-        (text(payload, "SamplePayloadUrl"), payload["SupportedContentTypes"][0].as_str());
+/// Reads request bodies from the sample payload archive, skipping files that exceed the remaining
+/// size budget.
+async fn read_sample_payloads(api: &ApiContext, payload: &Value) -> Result<SampleRequests> {
+    let uri = get_str(payload, "SamplePayloadUrl");
+    let content_type = payload["SupportedContentTypes"][0].as_str();
     let Some(content_type) = content_type.filter(|_| !uri.is_empty()) else {
         return Err(ApiError::validation(
             "expected a SamplePayloadUrl and SupportedContentTypes, in the request or in the model package",
         ));
     };
-    let folder = tempfile::tempdir_in(&api.options.staging)?;
-    hosting::unpack(&api.options, uri, folder.path()).await?;
-    let (mut names, mut bodies, mut room) = (Vec::new(), Vec::new(), SAMPLE_BYTES_MAX as u64);
+
+    let folder = tempfile::tempdir_in(&api.options.staging_dir)?;
+    hosting::download_and_unpack(&api.options, uri, folder.path()).await?;
+
+    let mut names = Vec::new();
+    let mut bodies = Vec::new();
+    let mut remaining_bytes = MAX_SAMPLE_BYTES as u64;
     store::buckets::find_keys(folder.path(), "", "", &mut names)?;
     names.sort();
     let is_hidden =
         |name: &&String| Path::new(name).iter().any(|it| it.as_encoded_bytes().starts_with(b"."));
     for path in names.iter().filter(|name| !is_hidden(name)).map(|name| folder.path().join(name)) {
-        // A link could lead to a file of this host.
-        let found = path.symlink_metadata()?;
-        if let Some(left) = room.checked_sub(found.len() + 2).filter(|_| found.is_file()) {
+        // Skip symlinks, which could point to files on this host.
+        let metadata = path.symlink_metadata()?;
+        if let Some(bytes_left) =
+            remaining_bytes.checked_sub(metadata.len() + 2).filter(|_| metadata.is_file())
+        {
             bodies.push(STANDARD.encode(std::fs::read(path)?));
-            room = left;
+            remaining_bytes = bytes_left;
         }
     }
+
     if bodies.is_empty() {
         return Err(ApiError::validation(format!(
-            "{uri} has no file of at most {SAMPLE_BYTES_MAX} bytes"
+            "{uri} has no file of at most {MAX_SAMPLE_BYTES} bytes"
         )));
     }
-    Ok(Samples { content_type: content_type.into(), bodies })
+    Ok(SampleRequests { content_type: content_type.into(), bodies })
 }
 
-fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
-    // For one that `cluster recommend` has started.
-    let own = json!({
-        "JobName": job.id, "JobType": "Advanced", "RoleArn": format!("arn:aws:iam::{ACCOUNT}:role/cohort"), "InputConfig": { "ModelName": job.spec.model.split(':').next() },
+fn summarize_job(caller: &ApiCaller, job: &RecommendationRecord) -> Map<String, Value> {
+    // A job started with `cluster recommend` has no stored request.
+    let fallback_request = json!({
+        "JobName": job.id, "JobType": "Advanced", "RoleArn": format!("arn:aws:iam::{AWS_ACCOUNT_ID}:role/cohort"), "InputConfig": { "ModelName": job.spec.model.split(':').next() },
     });
-    let (request, status) = (job.spec.request.as_ref().unwrap_or(&own), &job.status);
+    let request = job.spec.request.as_ref().unwrap_or(&fallback_request);
+    let status = &job.status;
     let has_failed = status.phase == Phase::Failed
         || (status.phase == Phase::Succeeded && status.best.is_none());
-    let more = json!({
-        "JobDescription": text(request, "JobDescription"),
+
+    let extra_fields = json!({
+        "JobDescription": get_str(request, "JobDescription"),
         "JobType": request["JobType"],
         "RoleArn": request["RoleArn"],
-        "Status": JOB.status(status.phase),
-        "CompletionTime": status.ended_ms.map(seconds),
-        "LastModifiedTime": seconds(status.ended_ms.unwrap_or(job.created_ms)),
+        "Status": JOB.status_for_phase(status.phase),
+        "CompletionTime": status.ended_ms.map(to_epoch_seconds),
+        "LastModifiedTime": to_epoch_seconds(status.ended_ms.unwrap_or(job.created_ms)),
         "FailureReason": has_failed.then_some(&status.reason),
         "ModelName": request["InputConfig"]["ModelName"],
         "ModelPackageVersionArn": request["InputConfig"]["ModelPackageVersionArn"],
     });
-    JOB.summary(caller, JOB.name(request), job.created_ms, more)
+    JOB.summary(caller, JOB.name_from_request(request), job.created_ms, extra_fields)
 }
 
-fn description(caller: &Caller, job: &Job) -> Value {
-    let mut members = summary(caller, job);
+fn describe_job(caller: &ApiCaller, job: &RecommendationRecord) -> Value {
+    let mut fields = summarize_job(caller, job);
     let model = ["ModelName", "ModelPackageVersionArn"]
         .into_iter()
-        .filter_map(|it| members.remove_entry(it));
-    let mut reply = json!({ "InputConfig": Map::from_iter(model) });
+        .filter_map(|it| fields.remove_entry(it));
+    let mut response = json!({ "InputConfig": Map::from_iter(model) });
     for (name, value) in job.spec.request.iter().filter_map(Value::as_object).flatten() {
         if ["InputConfig", "StoppingConditions"].contains(&name.as_str()) {
-            reply[name] = value.clone();
+            response[name] = value.clone();
         }
     }
-    let (tests, mut good) = (&job.status.tests, Test::costs(&job.status.tests).0);
-    good.retain(|(at, ..)| tests[*at].is_good);
-    // The SDK deploys the last one.
-    good.sort_by(|a, b| b.1.total_cmp(&a.1).then(b.2.p99_ms.total_cmp(&a.2.p99_ms)));
-    let recommendations = good.iter().map(|(at, ..)| {
-        let mut one = benchmark(job, *at, &tests[*at]);
-        one["RecommendationId"] =
-            format!("{}/{at:08}", text(&members.clone().into(), "JobName")).into();
-        one
+
+    let tests = &job.status.tests;
+    let mut passing_tests = LoadTestResult::costs(&job.status.tests).0;
+    passing_tests.retain(|(index, ..)| tests[*index].meets_targets);
+    // Put the cheapest last, because the SDK deploys the last recommendation.
+    passing_tests.sort_by(|a, b| b.1.total_cmp(&a.1).then(b.2.p99_ms.total_cmp(&a.2.p99_ms)));
+    let recommendations = passing_tests.iter().map(|(index, ..)| {
+        let mut recommendation = describe_benchmark(job, *index, &tests[*index]);
+        recommendation["RecommendationId"] =
+            format!("{}/{index:08}", get_str(&fields.clone().into(), "JobName")).into();
+        recommendation
     });
-    reply["InferenceRecommendations"] = recommendations.collect();
-    reply.as_object_mut().into_iter().for_each(|reply| reply.append(&mut members));
-    reply
+
+    response["InferenceRecommendations"] = recommendations.collect();
+    response.as_object_mut().into_iter().for_each(|response| response.append(&mut fields));
+    response
 }
 
-fn benchmark(job: &Job, at: usize, test: &Test) -> Value {
-    let instance = test.setting.instance.as_ref().map_or(instances::COMMON, |it| &it.name);
-    let threads =
-        json!({ "Key": THREADS, "ValueType": "String", "Value": test.setting.threads.to_string() });
-    let mut reply = json!({
+fn describe_benchmark(job: &RecommendationRecord, index: usize, test: &LoadTestResult) -> Value {
+    let instance =
+        test.setting.instance.as_ref().map_or(instances::UNIVERSAL_INSTANCE_TYPE, |it| &it.name);
+    let threads = json!({ "Key": THREADS_VARIABLE, "ValueType": "String", "Value": test.setting.threads.to_string() });
+    let mut response = json!({
         "EndpointConfiguration": {
-            "EndpointName": workload(&job.name, at), "VariantName": "test", "InstanceType": instance,
+            "EndpointName": workload_name(&job.name, index), "VariantName": "test", "InstanceType": instance,
             "InitialInstanceCount": test.setting.replicas,
         },
         "ModelConfiguration": { "EnvironmentParameters": [threads] },
     });
-    if let Some(found) = &test.measured {
-        reply["Metrics"] = json!({ "MaxInvocations": (found.capacity * 60.0) as u64, "ModelLatency": found.p50_ms.ceil() as u64 });
+
+    if let Some(measurement) = &test.metrics {
+        response["Metrics"] = json!({ "MaxInvocations": (measurement.capacity * 60.0) as u64, "ModelLatency": measurement.p50_ms.ceil() as u64 });
         if let Some(price) = test.price {
-            reply["Metrics"]["CostPerHour"] = price.into();
-            reply["Metrics"]["CostPerInference"] =
-                (price / 3600.0 / found.capacity.max(f64::MIN_POSITIVE)).into();
+            response["Metrics"]["CostPerHour"] = price.into();
+            response["Metrics"]["CostPerInference"] =
+                (price / 3600.0 / measurement.capacity.max(f64::MIN_POSITIVE)).into();
         }
     }
     if let Some(failure) = &test.failure {
-        reply["FailureReason"] = failure.as_str().into();
+        response["FailureReason"] = failure.as_str().into();
     }
-    reply
+    response
 }

@@ -1,100 +1,123 @@
-//! Changes a training or processing job for `cluster rerun`, together with the request that describes it.
+//! Modifies a training or processing job for `cluster rerun`, keeping its stored SageMaker request
+//! in sync.
 
-use api::spec::Requested;
-use api::spec::buckets::is_object;
+use api::spec::SageMakerRequest;
+use api::spec::buckets::is_object_uri;
 use api::spec::command::CommandSpec;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
-use crate::automl::request::KEPT;
-use crate::training::argument;
-use crate::values::OWN;
+use crate::automl::request::EMBEDDED_REQUEST_FIELD;
+use crate::training::format_argument;
+use crate::values::RESERVED_HYPERPARAMETER_PREFIX;
 
-/// Whether a hyperparameter is for the container. The source and the program follow from these, so they cannot change.
-pub fn is_reserved(hyperparameter: &str) -> bool {
-    hyperparameter.starts_with(OWN)
+/// Returns whether a hyperparameter configures the container. These determine the source code and
+/// entry point, so a rerun cannot change them.
+pub fn is_reserved_hyperparameter(hyperparameter: &str) -> bool {
+    hyperparameter.starts_with(RESERVED_HYPERPARAMETER_PREFIX)
 }
 
-/// The same command under another name. Its results go to other places than those of the original.
-pub fn renamed(mut spec: CommandSpec, name: Name) -> CommandSpec {
+/// Renames a command and redirects its outputs so that they do not overwrite the original's.
+pub fn rename_command(mut spec: CommandSpec, name: Name) -> CommandSpec {
     spec.name = name;
     let Some(mut request) = spec.request.take() else { return spec };
+
     // The rerun of an AutoML job is a plain training job.
-    request.as_object_mut().and_then(|members| members.remove(KEPT));
-    let new = spec.name.to_string();
-    let member = if spec.processing.is_some() { "ProcessingJobName" } else { "TrainingJobName" };
-    let former = std::mem::replace(&mut request[member], new.as_str().into());
-    let former = former.as_str().unwrap_or_default();
-    // The name is a part of the path of the model, so `S3OutputPath` stays.
-    let outputs = request["ProcessingOutputConfig"]["Outputs"].as_array().map_or(0, Vec::len);
-    let outputs =
-        (0..outputs).map(|at| format!("/ProcessingOutputConfig/Outputs/{at}/S3Output/S3Uri"));
-    for pointer in outputs.chain(["/CheckpointConfig/S3Uri".to_owned()]) {
+    request.as_object_mut().and_then(|fields| fields.remove(EMBEDDED_REQUEST_FIELD));
+    let new_name = spec.name.to_string();
+    let name_field =
+        if spec.processing.is_some() { "ProcessingJobName" } else { "TrainingJobName" };
+    let old_name = std::mem::replace(&mut request[name_field], new_name.as_str().into());
+    let old_name = old_name.as_str().unwrap_or_default();
+
+    // The model's path already includes the job name, so `S3OutputPath` stays the same.
+    let output_count = request["ProcessingOutputConfig"]["Outputs"].as_array().map_or(0, Vec::len);
+    let output_pointers = (0..output_count)
+        .map(|index| format!("/ProcessingOutputConfig/Outputs/{index}/S3Output/S3Uri"));
+    for pointer in output_pointers.chain(["/CheckpointConfig/S3Uri".to_owned()]) {
         if let Some(Value::String(uri)) = request.pointer_mut(&pointer) {
-            *uri = moved(uri, former, &new);
+            *uri = relocate_uri(uri, old_name, &new_name);
         }
     }
+
     if let Some(arn) = spec.environment.get_mut("TRAINING_JOB_ARN") {
-        *arn = format!("{}/{new}", arn.rsplit_once('/').map_or("", |(start, _)| start));
+        *arn = format!("{}/{new_name}", arn.rsplit_once('/').map_or("", |(prefix, _)| prefix));
     }
+
     let mut spec = spec.with_request(request);
-    set_hyperparameter(&mut spec, &format!("{OWN}job_name"), &new);
-    // The SDK tells the scripts of TensorFlow where to write in S3.
-    let folder = spec.hyperparameters.as_ref().and_then(|all| all.get("model_dir"));
-    let folder = folder.map(|uri| uri.trim_matches('"')).filter(|uri| is_object(uri));
-    if let Some(folder) = folder.map(|uri| moved(uri, former, &new)) {
-        set_hyperparameter(&mut spec, "model_dir", &folder);
+    set_hyperparameter(&mut spec, &format!("{RESERVED_HYPERPARAMETER_PREFIX}job_name"), &new_name);
+
+    // The SDK passes TensorFlow scripts an S3 output location in `model_dir`.
+    let model_dir =
+        spec.hyperparameters.as_ref().and_then(|hyperparameters| hyperparameters.get("model_dir"));
+    let model_dir = model_dir.map(|uri| uri.trim_matches('"')).filter(|uri| is_object_uri(uri));
+    if let Some(model_dir) = model_dir.map(|uri| relocate_uri(uri, old_name, &new_name)) {
+        set_hyperparameter(&mut spec, "model_dir", &model_dir);
     }
     spec
 }
 
-/// The request of the job `former`, with the name and the changes of the job `new`.
-pub fn repeated(mut requested: Requested, former: &JobSpec, new: &JobSpec) -> Requested {
+/// Updates the request of `original_job` with the name, hyperparameters and channels of `new_job`.
+pub fn update_request_for_rerun(
+    mut requested: SageMakerRequest,
+    original_job: &JobSpec,
+    new_job: &JobSpec,
+) -> SageMakerRequest {
     let mut request = requested.request.take();
-    request["TrainingJobName"] = new.name.as_str().into();
-    for (name, value) in &new.hyperparameters {
-        if former.hyperparameters.get(name) != Some(value) {
+    request["TrainingJobName"] = new_job.name.as_str().into();
+    for (name, value) in &new_job.hyperparameters {
+        if original_job.hyperparameters.get(name) != Some(value) {
             request["HyperParameters"][name] = value.to_string().into();
         }
     }
+
     for channel in request["InputDataConfig"].as_array_mut().into_iter().flatten() {
-        if let Some(now) = channel["ChannelName"].as_str().and_then(|it| new.channels.get(it)) {
-            channel["DataSource"]["S3DataSource"]["S3Uri"] = now.uri.as_str().into();
+        if let Some(new_channel) =
+            channel["ChannelName"].as_str().and_then(|it| new_job.channels.get(it))
+        {
+            channel["DataSource"]["S3DataSource"]["S3Uri"] = new_channel.uri.as_str().into();
         }
     }
     requested.with_request(request)
 }
 
-/// Changes a hyperparameter that the job has, also in the command line of its script.
+/// Changes an existing hyperparameter in the spec, the script's command line and the stored
+/// request.
 pub fn set_hyperparameter(spec: &mut CommandSpec, name: &str, value: &str) {
-    let Some(known) = spec.hyperparameters.as_mut().and_then(|all| all.get_mut(name)) else {
+    let Some(current_value) =
+        spec.hyperparameters.as_mut().and_then(|hyperparameters| hyperparameters.get_mut(name))
+    else {
         return;
     };
-    // The SDK passes texts in quotes.
+
+    // The SDK JSON-encodes string values.
     let is_quoted = |text: &str| serde_json::from_str::<String>(text).is_ok();
-    let value = match is_quoted(known) && !is_quoted(value) {
+    let value = match is_quoted(current_value) && !is_quoted(value) {
         true => json!(value).to_string(),
         false => value.to_owned(),
     };
+
     let dashes = if name.len() == 1 { "-" } else { "--" };
-    let former = [format!("{dashes}{name}"), argument(known)];
-    if let Some(at) = spec.argv.windows(2).rposition(|words| words == former) {
-        spec.argv[at + 1] = argument(&value);
+    let old_args = [format!("{dashes}{name}"), format_argument(current_value)];
+    if let Some(index) = spec.argv.windows(2).rposition(|pair| pair == old_args) {
+        spec.argv[index + 1] = format_argument(&value);
     }
+
     if let Some(request) = &mut spec.request {
         request["HyperParameters"][name] = value.as_str().into();
     }
-    *known = value;
+    *current_value = value;
 }
 
-/// The address with the new name in place of the former one, or else in front of its key. With the name at its end, a
-/// channel that reads the original's results by their prefix would get these, too.
-fn moved(uri: &str, former: &str, new: &str) -> String {
-    // `s3:`, nothing and the bucket come first.
+/// Replaces the old job name in a URI, or else inserts the new name at the start of the key.
+/// Appending it would make a channel that reads the original's output prefix pick up the rerun's
+/// output too.
+fn relocate_uri(uri: &str, old_name: &str, new_name: &str) -> String {
+    // The first three segments are `s3:`, an empty string and the bucket.
     let mut parts: Vec<&str> = uri.split('/').collect();
-    match parts.iter().skip(3).position(|part| *part == former) {
-        Some(at) => parts[at + 3] = new,
-        None => parts.insert(parts.len().min(3), new),
+    match parts.iter().skip(3).position(|part| *part == old_name) {
+        Some(index) => parts[index + 3] = new_name,
+        None => parts.insert(parts.len().min(3), new_name),
     }
     parts.join("/")
 }
@@ -105,20 +128,20 @@ mod tests {
 
     use super::*;
 
-    fn command(line: &str, request: Value) -> CommandSpec {
+    fn renamed_command(line: &str, request: Value) -> CommandSpec {
         let argv = line.split(' ').map(String::from).collect();
         let mut spec = CommandSpec::new("first".parse().expect("a name"), argv);
         spec.hyperparameters = serde_json::from_value(request["HyperParameters"].clone()).ok();
         spec.processing = request.get("ProcessingJobName").map(|_| ProcessingPaths::default());
-        renamed(spec.with_request(request), "second".parse().expect("a name"))
+        rename_command(spec.with_request(request), "second".parse().expect("a name"))
     }
 
-    fn outputs(spec: &CommandSpec) -> Vec<&str> {
+    fn output_uris(spec: &CommandSpec) -> Vec<&str> {
         spec.outputs.iter().map(|output| output.uri.as_str()).collect()
     }
 
     #[test]
-    fn a_training_job_gets_its_own_outputs_and_other_hyperparameters() {
+    fn training_rerun_gets_new_outputs_and_hyperparameters() {
         let request = json!({
             "TrainingJobName": "First",
             "OutputDataConfig": { "S3OutputPath": "s3://b/out" },
@@ -127,13 +150,15 @@ mod tests {
                 "k": "1", "kind": "\"a\"", "model_dir": "\"s3://b/First/m\"", "sagemaker_job_name": "\"First\"",
             },
         });
-        let mut spec = command("python t.py -k 1 --kind a --model_dir s3://b/First/m", request);
+        let mut spec =
+            renamed_command("python t.py -k 1 --kind a --model_dir s3://b/First/m", request);
         set_hyperparameter(&mut spec, "k", "true");
         set_hyperparameter(&mut spec, "kind", "b");
+
         assert_eq!(spec.argv.join(" "), "python t.py -k True --kind b --model_dir s3://b/second/m");
         let archives =
             ["model", "output"].map(|it| format!("s3://b/out/second/output/{it}.tar.gz"));
-        assert_eq!(outputs(&spec), [&archives[0], &archives[1], "s3://b/second/saved"]);
+        assert_eq!(output_uris(&spec), [&archives[0], &archives[1], "s3://b/second/saved"]);
         let expected = json!({
             "k": "true", "kind": "\"b\"", "model_dir": "\"s3://b/second/m\"", "sagemaker_job_name": "\"second\"",
         });
@@ -142,12 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn a_processing_job_gets_its_own_outputs() {
+    fn processing_rerun_gets_new_outputs() {
         let uris = ["s3://first/first/a", "s3://b/clean/", "s3://b"];
-        let all = uris.map(|uri| json!({ "S3Output": { "S3Uri": uri } }));
-        let request =
-            json!({ "ProcessingJobName": "first", "ProcessingOutputConfig": { "Outputs": all } });
+        let output_configs = uris.map(|uri| json!({ "S3Output": { "S3Uri": uri } }));
+        let request = json!({ "ProcessingJobName": "first", "ProcessingOutputConfig": { "Outputs": output_configs } });
         let expected = ["s3://first/second/a", "s3://b/second/clean/", "s3://b/second"];
-        assert_eq!(outputs(&command("true", request)), expected);
+        assert_eq!(output_uris(&renamed_command("true", request)), expected);
     }
 }

@@ -1,8 +1,9 @@
-//! Create, describe, stop, list and the tags, for any kind that SageMaker's API knows by its name.
+//! Generic create, describe, stop, list and tag operations for any record kind that the SageMaker
+//! API addresses by name.
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::{Apply, Command, Expected};
+use api::protocol::command::{ApplyRequest, Command, Precondition};
 use api::records::Phase;
 use client::{ClientError, Optional};
 use coordinator_core::kinds::{self, Kind, RecordOf};
@@ -10,176 +11,231 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::values::{self, ListOperation, get_str, to_epoch_seconds, to_record_name};
 
-pub(crate) const INVALID: &str = "ValidationException";
+pub(crate) const VALIDATION_ERROR: &str = "ValidationException";
 pub(crate) const NOT_FOUND: &str = "ResourceNotFound";
 pub(crate) const IN_USE: &str = "ResourceInUse";
 
-/// The kind, the id and the tags of the record that a resource name means. `None`: it is of another type.
-pub(crate) type Tagged = Result<Option<(&'static str, String, BTreeMap<String, String>)>>;
-/// The kind of an error, and its message with `{name}` and `{arn}`. Clients compare them with those of AWS.
-type Message = (&'static str, &'static str);
+/// The kind, ID and tags of the record that an ARN refers to, or `None` if the ARN has a different
+/// resource type.
+pub(crate) type TagLookup = Result<Option<(&'static str, String, BTreeMap<String, String>)>>;
+/// An error code and a message with `{name}` and `{arn}` placeholders. Both must match AWS, because
+/// clients compare them.
+type ErrorTemplate = (&'static str, &'static str);
 
-/// A kind as SageMaker's API shows it.
-pub(crate) struct Resource<K: Kind> {
-    /// Such as `Model`: then it has the members `ModelName` and `ModelArn`.
-    pub(crate) noun: &'static str,
-    /// What it is called in names of resources.
-    pub(crate) arn: &'static str,
-    /// The name of the list in the answer to `List…`.
-    pub(crate) list: &'static str,
-    /// As in [`Listing`].
+/// Describes how the SageMaker API exposes a record kind.
+pub(crate) struct ApiResource<K: Kind> {
+    /// The prefix of the resource's fields: `Model` gives `ModelName` and `ModelArn`.
+    pub(crate) field_prefix: &'static str,
+    /// The resource type in ARNs.
+    pub(crate) arn_type: &'static str,
+    /// The field that holds the entries in a `List…` response.
+    pub(crate) list_field: &'static str,
+    /// Maps statuses to phases, as in [`ListOperation`].
     pub(crate) statuses: &'static [(&'static str, &'static [Phase])],
-    pub(crate) missing: Message,
-    /// `None`: the leader's message.
-    pub(crate) taken: Option<Message>,
+    pub(crate) not_found_error: ErrorTemplate,
+    /// The error for a duplicate name. `None` passes on the leader's message.
+    pub(crate) name_taken_error: Option<ErrorTemplate>,
     /// Whether this API shows a record.
-    pub(crate) is_shown: fn(&RecordOf<K>) -> bool,
-    /// Whether `Describe…` waits for its end, if the caller would only ask again much later.
-    pub(crate) holds: bool,
+    pub(crate) is_visible: fn(&RecordOf<K>) -> bool,
+    /// Whether `Describe…` waits for the job to finish when the caller's next poll would come much
+    /// later.
+    pub(crate) waits_for_completion: bool,
 }
 
-impl<K: Kind> Resource<K> {
-    pub(crate) const fn new(noun: &'static str, arn: &'static str, list: &'static str) -> Self {
-        let missing = (NOT_FOUND, "Could not find requested job with name {name}");
+impl<K: Kind> ApiResource<K> {
+    pub(crate) const fn new(
+        field_prefix: &'static str,
+        arn_type: &'static str,
+        list_field: &'static str,
+    ) -> Self {
+        let not_found_error = (NOT_FOUND, "Could not find requested job with name {name}");
         Self {
-            noun,
-            arn,
-            list,
+            field_prefix,
+            arn_type,
+            list_field,
             statuses: &[],
-            missing,
-            taken: None,
-            is_shown: |_| true,
-            holds: true,
+            not_found_error,
+            name_taken_error: None,
+            is_visible: |_| true,
+            waits_for_completion: true,
         }
     }
 
-    fn error(&self, (kind, text): Message, caller: &Caller, name: &str) -> ApiError {
+    fn format_error(
+        &self,
+        (kind, template): ErrorTemplate,
+        caller: &ApiCaller,
+        name: &str,
+    ) -> ApiError {
         ApiError::new(
             kind,
-            text.replace("{arn}", &caller.arn(self.arn, name)).replace("{name}", name),
+            template.replace("{arn}", &caller.arn(self.arn_type, name)).replace("{name}", name),
         )
     }
 
-    pub(crate) fn missing(&self, caller: &Caller, name: &str) -> ApiError {
-        self.error(self.missing, caller, name)
+    pub(crate) fn not_found(&self, caller: &ApiCaller, name: &str) -> ApiError {
+        self.format_error(self.not_found_error, caller, name)
     }
 
-    /// The name in a request.
-    pub(crate) fn name<'a>(&self, request: &'a Value) -> &'a str {
-        text(request, &format!("{}Name", self.noun))
+    /// Reads the resource name from a request.
+    pub(crate) fn name_from_request<'a>(&self, request: &'a Value) -> &'a str {
+        get_str(request, &format!("{}Name", self.field_prefix))
     }
 
-    pub(crate) async fn find(&self, api: &Api, caller: &Caller, name: &str) -> Result<RecordOf<K>> {
-        let found = api.client.record::<K>(name_of(name)?.as_str()).await.optional()?;
-        found.filter(self.is_shown).ok_or_else(|| self.missing(caller, name))
+    pub(crate) async fn find(
+        &self,
+        api: &ApiContext,
+        caller: &ApiCaller,
+        name: &str,
+    ) -> Result<RecordOf<K>> {
+        let record = api.client.record::<K>(to_record_name(name)?.as_str()).await.optional()?;
+        record.filter(self.is_visible).ok_or_else(|| self.not_found(caller, name))
     }
 
-    pub(crate) async fn tagged(&self, api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
-        if arn != self.arn {
+    pub(crate) async fn tagged(
+        &self,
+        api: &ApiContext,
+        caller: &ApiCaller,
+        arn_type: &str,
+        name: &str,
+    ) -> TagLookup {
+        if arn_type != self.arn_type {
             return Ok(None);
         }
         self.find(api, caller, name).await.map(|it| Some((K::NAME, it.id, it.tags)))
     }
 
-    /// Answers `Create…`.
-    pub(crate) async fn create(&self, call: Call<'_>, spec: &K::Spec) -> Result<Value> {
-        self.send(call, new::<K>(self.name(call.request), spec, values::tags(call.request))?).await
+    /// Handles `Create…`.
+    pub(crate) async fn create(&self, call: OperationCall<'_>, spec: &K::Spec) -> Result<Value> {
+        self.submit_apply(
+            call,
+            build_create_apply::<K>(
+                self.name_from_request(call.request),
+                spec,
+                values::parse_tags(call.request),
+            )?,
+        )
+        .await
     }
 
-    /// The same with the request for the cluster.
-    pub(crate) async fn send(&self, call: Call<'_>, apply: Apply) -> Result<Value> {
-        let (api, caller, name) = (call.api, call.caller, self.name(call.request));
-        match (api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await, self.taken) {
-            (Ok(_), _) => Ok(json!({ format!("{}Arn", self.noun): caller.arn(self.arn, name) })),
-            (Err(ClientError::Exists(_)), Some(taken)) => Err(self.error(taken, caller, name)),
+    /// Handles `Create…` with a prepared `Apply` command.
+    pub(crate) async fn submit_apply(
+        &self,
+        call: OperationCall<'_>,
+        apply: ApplyRequest,
+    ) -> Result<Value> {
+        let api = call.api;
+        let caller = call.caller;
+        let name = self.name_from_request(call.request);
+        match (
+            api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await,
+            self.name_taken_error,
+        ) {
+            (Ok(_), _) => {
+                Ok(json!({ format!("{}Arn", self.field_prefix): caller.arn(self.arn_type, name) }))
+            }
+            (Err(ClientError::Exists(_)), Some(name_taken_error)) => {
+                Err(self.format_error(name_taken_error, caller, name))
+            }
             (Err(error), _) => Err(error.into()),
         }
     }
 
-    /// Answers `List…`, `Stop…` and `Describe…` for a job.
-    pub(crate) async fn answer(
+    /// Handles `List…`, `Stop…` and `Describe…` for a job.
+    pub(crate) async fn handle_job_operation(
         &self,
-        call: Call<'_>,
-        summary: fn(&Caller, &RecordOf<K>) -> Map<String, Value>,
-        description: fn(&Caller, &RecordOf<K>) -> Value,
+        call: OperationCall<'_>,
+        summarize: fn(&ApiCaller, &RecordOf<K>) -> Map<String, Value>,
+        describe: fn(&ApiCaller, &RecordOf<K>) -> Value,
     ) -> Result<Value> {
-        let Call { api, caller, operation, request } = call;
+        let OperationCall { api, caller, operation, request } = call;
         if operation.starts_with("List") {
-            return values::list(api, request, &self.listing(), |it| summary(caller, &it)).await;
+            return values::list_records(api, request, &self.listing(), |it| {
+                summarize(caller, &it)
+            })
+            .await;
         }
-        let mut job = self.find(api, caller, self.name(request)).await?;
-        let is_going = K::row(&job).ended_ms.is_none();
+
+        let mut job = self.find(api, caller, self.name_from_request(request)).await?;
+        let is_running = K::row(&job).ended_ms.is_none();
         if operation.starts_with("Stop") {
-            return if is_going { stop(api, K::NAME, &job.id).await } else { Ok(json!({})) };
+            return if is_running {
+                stop_record(api, K::NAME, &job.id).await
+            } else {
+                Ok(json!({}))
+            };
         }
-        let hold = caller.hold(job.created_ms);
-        if is_going && self.holds && !hold.is_zero() {
-            let _ = tokio::time::timeout(hold, ended(api, K::NAME, &job.id)).await;
-            job = self.find(api, caller, self.name(request)).await?;
+
+        let max_wait = caller.long_poll_duration(job.created_ms);
+        if is_running && self.waits_for_completion && !max_wait.is_zero() {
+            let _ =
+                tokio::time::timeout(max_wait, wait_until_finished(api, K::NAME, &job.id)).await;
+            job = self.find(api, caller, self.name_from_request(request)).await?;
         }
-        Ok(description(caller, &job))
+        Ok(describe(caller, &job))
     }
 
-    /// All its records.
-    pub(crate) fn listing(&self) -> Listing<'static> {
-        Listing {
+    /// Returns an unfiltered listing of this resource's records.
+    pub(crate) fn listing(&self) -> ListOperation<'static> {
+        ListOperation {
             statuses: self.statuses,
-            ..Listing::plain(self.noun, const { &[K::NAME] }, self.list)
+            ..ListOperation::unfiltered(self.field_prefix, const { &[K::NAME] }, self.list_field)
         }
     }
 
-    /// The status that stands for a phase.
-    pub(crate) fn status(&self, phase: Phase) -> Option<&'static str> {
+    /// Maps a cluster phase to a SageMaker status.
+    pub(crate) fn status_for_phase(&self, phase: Phase) -> Option<&'static str> {
         self.statuses.iter().find(|(_, phases)| phases.contains(&phase)).map(|it| it.0)
     }
 
-    /// Its name, its resource name and its time of creation, and the members of `more` that are not null.
+    /// Builds a summary with the name, ARN, creation time and the non-null entries of
+    /// `extra_fields`.
     pub(crate) fn summary(
         &self,
-        caller: &Caller,
+        caller: &ApiCaller,
         name: &str,
         created_ms: u64,
-        more: Value,
+        extra_fields: Value,
     ) -> Map<String, Value> {
-        let mut members = values::present(more);
-        members.insert(format!("{}Name", self.noun), name.into());
-        members.insert(format!("{}Arn", self.noun), caller.arn(self.arn, name).into());
-        members.insert("CreationTime".to_owned(), seconds(created_ms));
-        members
+        let mut fields = values::non_null_fields(extra_fields);
+        fields.insert(format!("{}Name", self.field_prefix), name.into());
+        fields.insert(format!("{}Arn", self.field_prefix), caller.arn(self.arn_type, name).into());
+        fields.insert("CreationTime".to_owned(), to_epoch_seconds(created_ms));
+        fields
     }
 }
 
 /// Stops a record.
-pub(crate) async fn stop(api: &Api, kind: &str, id: &str) -> Result<Value> {
+pub(crate) async fn stop_record(api: &ApiContext, kind: &str, id: &str) -> Result<Value> {
     let stop = Command::Stop { kind: kind.to_owned(), name: id.to_owned() };
     Ok(api.client.execute::<IgnoredAny>(&stop).await.map(|_| json!({}))?)
 }
 
-/// Waits until a record has ended or is gone.
-async fn ended(api: &Api, kind: &str, id: &str) -> Result<(), ClientError> {
-    let row = |json: &RawValue| kinds::named(kind)?.row(json.get().as_bytes()).ok();
-    let has_ended = |json: &RawValue| row(json).is_none_or(|row| row.ended_ms.is_some());
-    api.client.wait_until::<Box<RawValue>>(kind, id, |json| has_ended(json)).await.map(drop)
+/// Waits until a record finishes or is deleted.
+async fn wait_until_finished(api: &ApiContext, kind: &str, id: &str) -> Result<(), ClientError> {
+    let parse_row = |json: &RawValue| kinds::by_name(kind)?.row(json.get().as_bytes()).ok();
+    let has_finished = |json: &RawValue| parse_row(json).is_none_or(|row| row.ended_ms.is_some());
+    api.client.wait_until::<Box<RawValue>>(kind, id, |json| has_finished(json)).await.map(drop)
 }
 
-/// What creates a record whose name is free.
-pub(crate) fn new<K: Kind>(
+/// Builds an `Apply` command that creates a record, failing if the name is taken.
+pub(crate) fn build_create_apply<K: Kind>(
     name: &str,
     spec: &K::Spec,
     tags: BTreeMap<String, String>,
-) -> Result<Apply> {
-    Ok(Apply {
+) -> Result<ApplyRequest> {
+    Ok(ApplyRequest {
         tags,
-        expected: Expected::Absent,
-        ..Apply::new(K::NAME, name_of(name)?, json!(spec))
+        expected: Precondition::Absent,
+        ..ApplyRequest::new(K::NAME, to_record_name(name)?, json!(spec))
     })
 }
 
-/// A request as its record keeps it. The tags are those of the record.
+/// Strips `Tags` from a request before it is stored, because the record holds the tags itself.
 pub(crate) fn without_tags(request: &Value) -> Value {
     let mut request = request.as_object().cloned().unwrap_or_default();
     request.remove("Tags");

@@ -1,4 +1,5 @@
-//! SageMaker Runtime: requests for endpoints. The gateway chooses the variant and sends them to a replica.
+//! Implements SageMaker Runtime, which invokes endpoints. The gateway picks a variant and forwards
+//! each request to a replica.
 
 mod events;
 
@@ -10,183 +11,213 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
-use gateway::{CONTAINER_HEADER, Fault};
+use gateway::{CONTAINER_HEADER, RejectionKind};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::context::{ACCOUNT, Caller};
+use crate::context::{AWS_ACCOUNT_ID, ApiCaller};
 use crate::error::{ApiError, Result};
-use crate::values::name_of;
+use crate::values::to_record_name;
 
-/// The gateway names the replica in its answers, but not in its own errors.
+/// The gateway sets this header on a replica's responses, but not on its own errors.
 const REPLICA_HEADER: &str = "x-cohort-replica";
-/// The end of the path at which a model describes its columns and its answers.
-const LAYOUT: &str = "/layout";
-/// The end of the path of `InvokeEndpointWithResponseStream`.
-const STREAM: &str = "-response-stream";
-/// `Accept` and `Content-Type` of the model, if the answer is a stream of events.
+/// The path suffix at which a model describes its input columns and outputs.
+const LAYOUT_SUFFIX: &str = "/layout";
+/// The path suffix of `InvokeEndpointWithResponseStream`.
+const STREAM_SUFFIX: &str = "-response-stream";
+/// These two headers carry the model's `Accept` and `Content-Type` when the response is an event
+/// stream.
 const STREAM_ACCEPT: HeaderName = HeaderName::from_static("x-amzn-sagemaker-accept");
-const STREAM_TYPE: HeaderName = HeaderName::from_static("x-amzn-sagemaker-content-type");
-/// Longest text of an error that is passed on.
-const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Largest request, whatever `serve.body_max` is.
-const BODY_BYTES_MAX: usize = 25 << 20;
-/// How long the rest of a larger one is read. Until it is sent, its caller reads no answer.
-const DISCARD_TIME: Duration = Duration::from_secs(30);
-/// So much of an answer in parts is held back, so that its failure is still an error of `InvokeEndpoint`.
-const HELD_BYTES_MAX: usize = 25 << 20;
+const STREAM_CONTENT_TYPE: HeaderName = HeaderName::from_static("x-amzn-sagemaker-content-type");
+/// Error bodies are truncated to this size.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+/// The request size limit, regardless of `serve.body_max`.
+const MAX_BODY_BYTES: usize = 25 << 20;
+/// How long to drain an oversized request. Clients do not read the response until they have
+/// finished sending.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much of a streamed response `InvokeEndpoint` buffers, so that a mid-stream failure can still
+/// be reported as an error.
+const MAX_BUFFERED_BYTES: usize = 25 << 20;
 
-/// The endpoint that a path such as `/endpoints/NAME/invocations` names. Monitors also ask for `/endpoints/NAME/layout`.
-pub(crate) fn endpoint_of(path: &str) -> Option<&str> {
+/// Extracts the endpoint name from a path such as `/endpoints/NAME/invocations`. Monitors also
+/// request `/endpoints/NAME/layout`.
+pub(crate) fn endpoint_from_path(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/endpoints/")?;
-    let invoked = rest.strip_suffix(STREAM).unwrap_or(rest).strip_suffix("/invocations");
-    invoked.or_else(|| rest.strip_suffix(LAYOUT))
+    let invoked_endpoint =
+        rest.strip_suffix(STREAM_SUFFIX).unwrap_or(rest).strip_suffix("/invocations");
+    invoked_endpoint.or_else(|| rest.strip_suffix(LAYOUT_SUFFIX))
 }
 
 /// Reads the body of a request for an endpoint.
-pub(crate) async fn read(body: Body) -> Result<Bytes> {
-    let (mut chunks, mut all) = (body.into_data_stream(), Vec::new());
+pub(crate) async fn read_body(body: Body) -> Result<Bytes> {
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
     while let Some(chunk) = chunks.next().await {
-        let unread = |error| invalid(format!("cannot read the request: {error}"));
-        all.extend_from_slice(&chunk.map_err(unread)?);
-        if all.len() > BODY_BYTES_MAX {
-            drop(all);
-            let rest = async { while let Some(Ok(_)) = chunks.next().await {} };
-            let _ = tokio::time::timeout(DISCARD_TIME, rest).await;
-            return Err(oversized(&format!("it is larger than {BODY_BYTES_MAX} bytes")));
+        let read_error = |error| invalid_request(format!("cannot read the request: {error}"));
+        buffer.extend_from_slice(&chunk.map_err(read_error)?);
+        if buffer.len() > MAX_BODY_BYTES {
+            drop(buffer);
+            let drain = async { while let Some(Ok(_)) = chunks.next().await {} };
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+            return Err(body_too_large(&format!("it is larger than {MAX_BODY_BYTES} bytes")));
         }
     }
-    Ok(all.into())
+    Ok(buffer.into())
 }
 
 /// Sends a request to an endpoint.
 pub(crate) async fn invoke(
-    caller: &Caller,
+    caller: &ApiCaller,
     name: &str,
-    head: Parts,
+    parts: Parts,
     body: Bytes,
 ) -> Result<Response> {
-    let gateway = head.extensions.get::<Router>().cloned();
+    let gateway = parts.extensions.get::<Router>().cloned();
     let gateway = gateway.ok_or_else(|| ApiError::validation("there is no gateway"))?;
-    let root = format!("/endpoints/{}", name_of(name).map_err(|_| missing(name))?);
-    let request = match head.uri.path().ends_with(LAYOUT) {
-        true => Request::get(format!("{root}{LAYOUT}")),
-        false => Request::post(format!("{root}/invocations")).extension(gateway::MayProbe),
+
+    let root =
+        format!("/endpoints/{}", to_record_name(name).map_err(|_| endpoint_not_found(name))?);
+    let request = match parts.uri.path().ends_with(LAYOUT_SUFFIX) {
+        true => Request::get(format!("{root}{LAYOUT_SUFFIX}")),
+        false => Request::post(format!("{root}/invocations")).extension(gateway::ProbePermission),
     };
     let mut request = request.body(Body::from(body)).unwrap_or_default();
-    let (is_stream, mut headers) = (head.uri.path().ends_with(STREAM), head.headers);
+
+    let is_stream = parts.uri.path().ends_with(STREAM_SUFFIX);
+    let mut headers = parts.headers;
     headers.remove(header::AUTHORIZATION);
     if is_stream {
-        rename(&mut headers, &STREAM_ACCEPT, header::ACCEPT);
-        // Events cannot say that their content is compressed.
+        rename_header(&mut headers, &STREAM_ACCEPT, header::ACCEPT);
+        // Events have no way to declare a content encoding.
         headers.remove(header::ACCEPT_ENCODING);
     }
     *request.headers_mut() = headers;
-    let answer = gateway.oneshot(request).await.unwrap_or_else(|never| match never {});
-    Ok(match answer.status().is_success() {
-        false => error_of(caller, name, answer).await,
-        true if is_stream => as_events(answer),
-        true => whole(caller, name, answer).await,
+
+    let response = gateway.oneshot(request).await.unwrap_or_else(|never| match never {});
+    Ok(match response.status().is_success() {
+        false => translate_error(caller, name, response).await,
+        true if is_stream => into_event_stream(response),
+        true => buffer_response(caller, name, response).await,
     })
 }
 
-/// Gives a header another name. If it is missing, so is the other.
-fn rename(headers: &mut HeaderMap, from: &HeaderName, to: HeaderName) {
+/// Renames a header. If `from` is absent, removes `to`.
+fn rename_header(headers: &mut HeaderMap, from: &HeaderName, to: HeaderName) {
     match headers.remove(from) {
         Some(value) => headers.insert(to, value),
         None => headers.remove(to),
     };
 }
 
-/// The answer of `InvokeEndpointWithResponseStream`.
-fn as_events(answer: Response) -> Response {
-    let (mut head, body) = answer.into_parts();
-    let broken = format!("The answer from {} has broken off", container(&head.headers));
-    rename(&mut head.headers, &header::CONTENT_TYPE, STREAM_TYPE);
-    head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(events::CONTENT_TYPE));
-    head.headers.remove(header::CONTENT_LENGTH);
-    head.status = StatusCode::OK;
-    Response::from_parts(head, events::of(body, broken))
+/// Builds the response for `InvokeEndpointWithResponseStream`.
+fn into_event_stream(response: Response) -> Response {
+    let (mut parts, body) = response.into_parts();
+    let error_prefix = format!("The answer from {} has broken off", container_name(&parts.headers));
+    rename_header(&mut parts.headers, &header::CONTENT_TYPE, STREAM_CONTENT_TYPE);
+    parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(events::CONTENT_TYPE));
+    parts.headers.remove(header::CONTENT_LENGTH);
+    parts.status = StatusCode::OK;
+    Response::from_parts(parts, events::encode_stream(body, error_prefix))
 }
 
-/// The answer of `InvokeEndpoint`.
-async fn whole(caller: &Caller, name: &str, answer: Response) -> Response {
-    if answer.body().size_hint().exact().is_some() {
-        return answer;
+/// Builds the response for `InvokeEndpoint`, buffering a streamed body up to the limit.
+async fn buffer_response(caller: &ApiCaller, name: &str, response: Response) -> Response {
+    if response.body().size_hint().exact().is_some() {
+        return response;
     }
-    let (head, body) = answer.into_parts();
-    let (mut chunks, mut held) = (body.into_data_stream(), Vec::new());
-    while held.len() <= HELD_BYTES_MAX {
+
+    let (parts, body) = response.into_parts();
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
+    while buffer.len() <= MAX_BUFFERED_BYTES {
         match chunks.next().await {
-            Some(Ok(chunk)) => held.extend_from_slice(&chunk),
+            Some(Ok(chunk)) => buffer.extend_from_slice(&chunk),
             Some(Err(error)) => {
-                let text = format!("the answer has broken off: {error}");
+                let message = format!("the answer has broken off: {error}");
                 let status = StatusCode::INTERNAL_SERVER_ERROR;
-                return model_error(caller, name, &head.headers, status, &text);
+                return model_error(caller, name, &parts.headers, status, &message);
             }
-            None => return Response::from_parts(head, held.into()),
+            None => return Response::from_parts(parts, buffer.into()),
         }
     }
-    Response::from_parts(head, Body::from_stream(stream::iter([Ok(held.into())]).chain(chunks)))
+
+    Response::from_parts(parts, Body::from_stream(stream::iter([Ok(buffer.into())]).chain(chunks)))
 }
 
-/// SageMaker's error for an answer of the gateway that is no success. `name`: that of the endpoint.
-pub(crate) async fn error_of(caller: &Caller, name: &str, answer: Response) -> Response {
-    let (head, body) = answer.into_parts();
-    let (mut chunks, mut text) = (body.into_data_stream(), Vec::new());
-    while text.len() < ERROR_BYTES_MAX
+/// Converts a failed gateway response into a SageMaker error. `name` is the endpoint name.
+pub(crate) async fn translate_error(
+    caller: &ApiCaller,
+    name: &str,
+    response: Response,
+) -> Response {
+    let (parts, body) = response.into_parts();
+    let mut chunks = body.into_data_stream();
+    let mut text = Vec::new();
+    while text.len() < MAX_ERROR_BYTES
         && let Some(Ok(chunk)) = chunks.next().await
     {
         text.extend_from_slice(&chunk);
     }
-    text.truncate(ERROR_BYTES_MAX);
-    let (text, fault) = (String::from_utf8_lossy(&text), Fault::of(&head.headers));
-    if fault.is_none() && head.headers.contains_key(REPLICA_HEADER) {
-        return model_error(caller, name, &head.headers, head.status, &text);
+    text.truncate(MAX_ERROR_BYTES);
+
+    let text = String::from_utf8_lossy(&text);
+    let error_kind = RejectionKind::from_headers(&parts.headers);
+    if error_kind.is_none() && parts.headers.contains_key(REPLICA_HEADER) {
+        return model_error(caller, name, &parts.headers, parts.status, &text);
     }
-    let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-    let text = refusal["error"].as_str().unwrap_or(&text);
-    let with = |fault: Fault, status| ApiError { status, ..ApiError::new(fault.name(), text) };
-    let error = match (fault, head.status) {
-        (_, StatusCode::PAYLOAD_TOO_LARGE) => oversized(text),
-        (None, StatusCode::NOT_FOUND) => missing(name),
-        // Asking again does not help.
+
+    let error_body: Value = serde_json::from_str(&text).unwrap_or_default();
+    let text = error_body["error"].as_str().unwrap_or(&text);
+    let error_with_status = |error_kind: RejectionKind, status| ApiError {
+        status,
+        ..ApiError::new(error_kind.name(), text)
+    };
+    let error = match (error_kind, parts.status) {
+        (_, StatusCode::PAYLOAD_TOO_LARGE) => body_too_large(text),
+        (None, StatusCode::NOT_FOUND) => endpoint_not_found(name),
+        // Without `Retry-After`, the failure is permanent.
         (None, StatusCode::SERVICE_UNAVAILABLE)
-            if !head.headers.contains_key(header::RETRY_AFTER) =>
+            if !parts.headers.contains_key(header::RETRY_AFTER) =>
         {
-            invalid(format!("Endpoint {name} is not found or not in service: {text}."))
+            invalid_request(format!("Endpoint {name} is not found or not in service: {text}."))
         }
-        (Some(Fault::Invalid), _) | (None, StatusCode::BAD_REQUEST) => invalid(text),
-        (Some(Fault::Unavailable), _) => ApiError::unavailable(&text),
-        (Some(fault), _) => with(fault, StatusCode::TOO_MANY_REQUESTS),
-        (None, status @ StatusCode::TOO_MANY_REQUESTS) => with(Fault::Throttled, status),
-        (None, status) => with(Fault::Unavailable, status),
+        (Some(RejectionKind::Invalid), _) | (None, StatusCode::BAD_REQUEST) => {
+            invalid_request(text)
+        }
+        (Some(RejectionKind::Unavailable), _) => ApiError::unavailable(&text),
+        (Some(error_kind), _) => error_with_status(error_kind, StatusCode::TOO_MANY_REQUESTS),
+        (None, status @ StatusCode::TOO_MANY_REQUESTS) => {
+            error_with_status(RejectionKind::Throttled, status)
+        }
+        (None, status) => error_with_status(RejectionKind::Unavailable, status),
     };
     error.into_response()
 }
 
-pub(crate) fn invalid(text: impl Into<String>) -> ApiError {
-    ApiError::new(Fault::Invalid.name(), text)
+pub(crate) fn invalid_request(message: impl Into<String>) -> ApiError {
+    ApiError::new(RejectionKind::Invalid.name(), message)
 }
 
-pub(crate) fn missing(name: &str) -> ApiError {
-    invalid(format!("Endpoint {name} of account {ACCOUNT} not found."))
+pub(crate) fn endpoint_not_found(name: &str) -> ApiError {
+    invalid_request(format!("Endpoint {name} of account {AWS_ACCOUNT_ID} not found."))
 }
 
-fn oversized(why: &str) -> ApiError {
-    let text =
-        format!("Request has oversized body: {why}. An asynchronous endpoint takes larger ones.");
-    ApiError { status: StatusCode::PAYLOAD_TOO_LARGE, ..invalid(text) }
+fn body_too_large(reason: &str) -> ApiError {
+    let message = format!(
+        "Request has oversized body: {reason}. An asynchronous endpoint takes larger ones."
+    );
+    ApiError { status: StatusCode::PAYLOAD_TOO_LARGE, ..invalid_request(message) }
 }
 
-/// The container that has answered.
-fn container(headers: &HeaderMap) -> &str {
+/// Returns the name of the container that produced a response.
+fn container_name(headers: &HeaderMap) -> &str {
     headers.get(CONTAINER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or("primary")
 }
 
-/// A `ModelError`. `headers`, `status`, `text`: the answer of the model.
+/// Builds a `ModelError` from the headers, status and body of the model's response.
 fn model_error(
-    caller: &Caller,
+    caller: &ApiCaller,
     name: &str,
     headers: &HeaderMap,
     status: StatusCode,
@@ -194,18 +225,20 @@ fn model_error(
 ) -> Response {
     let replica = headers.get(REPLICA_HEADER).and_then(|task| task.to_str().ok());
     let workload = replica.and_then(|task| task.split('/').next()).unwrap_or(name);
-    let logs = format!(
-        "arn:aws:logs:{}:{ACCOUNT}:log-group:/aws/sagemaker/Endpoints/{name}",
+    let log_group_arn = format!(
+        "arn:aws:logs:{}:{AWS_ACCOUNT_ID}:log-group:/aws/sagemaker/Endpoints/{name}",
         caller.region
     );
+
     let code = status.as_u16();
     let message = format!(
         "Received {} error ({code}) from {} with message \"{text}\". `cluster logs {workload}` shows more.",
         if status.is_client_error() { "client" } else { "server" },
-        container(headers),
+        container_name(headers),
     );
+
     let body = json!({
-        "Message": message, "OriginalStatusCode": code, "OriginalMessage": text, "LogStreamArn": logs,
+        "Message": message, "OriginalStatusCode": code, "OriginalMessage": text, "LogStreamArn": log_group_arn,
     });
     let headers = [("x-amzn-errortype", "ModelError"), ("content-type", "application/json")];
     (StatusCode::FAILED_DEPENDENCY, headers, body.to_string()).into_response()

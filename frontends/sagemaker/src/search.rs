@@ -1,7 +1,7 @@
-//! `Search`, and the lists of experiments, trials and trial components, which are searches too.
+//! Implements `Search`. Listing experiments, trials and trial components is also done as a search.
 //!
-//! Each candidate becomes the document that `Describe…` returns, and the expression and the order are about that. So a page
-//! is only short if it is the last one.
+//! Each candidate is converted to its `Describe…` document, then filtered and sorted. Filtering
+//! happens before pagination, so only the last page can be short.
 
 mod candidates;
 mod expression;
@@ -17,296 +17,339 @@ use serde_json::{Map, Value, json};
 use self::candidates::Candidates;
 use self::expression::{Expression, Operand};
 use self::property::Property;
-use crate::context::{Api, Asks, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, OperationCall, PollingStyle};
 use crate::error::{ApiError, Result};
-use crate::experiments::catalog::Catalog;
-use crate::experiments::documents::optional;
+use crate::experiments::catalog::ExperimentCatalog;
+use crate::experiments::documents::none_if_not_found;
 use crate::experiments::{component, documents, trials};
-use crate::values::{Pager, items, sortable, text, time, wrong_token};
+use crate::values::{
+    Pager, array_items, get_str, get_timestamp, invalid_page_token, number_sort_key,
+};
 use crate::{
     cards, endpoints, features, jobs, models, pipelines, registry, tags, training, tuning,
 };
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 1] = ["Search"];
-/// A search that takes longer is refused. Clients wait a minute.
-const TIME_MAX: Duration = Duration::from_secs(50);
-/// So much of a text decides the order. The token of a page contains it.
+/// A search is aborted after this long, because clients time out after a minute.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(50);
+/// Strings are sorted by this many leading characters, because the pagination token contains the
+/// sort key.
 const SORTED_CHARS: usize = 500;
 
-/// What can be searched.
+/// A resource type that can be searched.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Resource {
+pub(crate) enum SearchResource {
     TrainingJob,
     Experiment,
     Trial,
-    Component,
+    TrialComponent,
     Endpoint,
     Model,
-    Group,
+    PackageGroup,
     Package,
-    Card,
+    ModelCard,
     Pipeline,
     Execution,
-    Tuning,
+    TuningJob,
     FeatureGroup,
     Feature,
 }
 
-const RESOURCES: [(&str, Resource); 14] = [
-    ("TrainingJob", Resource::TrainingJob),
-    ("Experiment", Resource::Experiment),
-    ("ExperimentTrial", Resource::Trial),
-    ("ExperimentTrialComponent", Resource::Component),
-    ("Endpoint", Resource::Endpoint),
-    ("Model", Resource::Model),
-    ("ModelPackageGroup", Resource::Group),
-    ("ModelPackage", Resource::Package),
-    ("ModelCard", Resource::Card),
-    ("Pipeline", Resource::Pipeline),
-    ("PipelineExecution", Resource::Execution),
-    (tuning::NOUN, Resource::Tuning),
-    ("FeatureGroup", Resource::FeatureGroup),
-    ("FeatureMetadata", Resource::Feature),
+const RESOURCES: [(&str, SearchResource); 14] = [
+    ("TrainingJob", SearchResource::TrainingJob),
+    ("Experiment", SearchResource::Experiment),
+    ("ExperimentTrial", SearchResource::Trial),
+    ("ExperimentTrialComponent", SearchResource::TrialComponent),
+    ("Endpoint", SearchResource::Endpoint),
+    ("Model", SearchResource::Model),
+    ("ModelPackageGroup", SearchResource::PackageGroup),
+    ("ModelPackage", SearchResource::Package),
+    ("ModelCard", SearchResource::ModelCard),
+    ("Pipeline", SearchResource::Pipeline),
+    ("PipelineExecution", SearchResource::Execution),
+    (tuning::FIELD_PREFIX, SearchResource::TuningJob),
+    ("FeatureGroup", SearchResource::FeatureGroup),
+    ("FeatureMetadata", SearchResource::Feature),
 ];
 
-impl Resource {
-    /// The shape of its documents in the service model.
+impl SearchResource {
+    /// Returns the service model shape of this resource's documents.
     fn shape(self) -> &'static str {
-        if self == Self::Tuning { "HyperParameterTuningJobSearchEntity" } else { self.noun() }
+        if self == Self::TuningJob {
+            "HyperParameterTuningJobSearchEntity"
+        } else {
+            self.type_name()
+        }
     }
 
-    /// What results call it.
-    fn noun(self) -> &'static str {
+    /// Returns the name of this resource type in search results.
+    fn type_name(self) -> &'static str {
         match self {
             Self::TrainingJob => "TrainingJob",
             Self::Experiment => "Experiment",
             Self::Trial => "Trial",
-            Self::Component => "TrialComponent",
+            Self::TrialComponent => "TrialComponent",
             Self::Endpoint => "Endpoint",
             Self::Model => "Model",
-            Self::Group => "ModelPackageGroup",
+            Self::PackageGroup => "ModelPackageGroup",
             Self::Package => "ModelPackage",
-            Self::Card => "ModelCard",
+            Self::ModelCard => "ModelCard",
             Self::Pipeline => "Pipeline",
             Self::Execution => "PipelineExecution",
-            Self::Tuning => tuning::NOUN,
+            Self::TuningJob => tuning::FIELD_PREFIX,
             Self::FeatureGroup => "FeatureGroup",
             Self::Feature => "FeatureMetadata",
         }
     }
 }
 
-pub(crate) async fn answer(Call { api, caller, request, .. }: Call<'_>) -> Result<Value> {
+pub(crate) async fn handle_operation(
+    OperationCall { api, caller, request, .. }: OperationCall<'_>,
+) -> Result<Value> {
     let Some((_, resource)) = RESOURCES.into_iter().find(|(name, _)| request["Resource"] == *name)
     else {
         return Err(ApiError::validation(format!(
             "Search for {} is not available here yet: expected one of {}",
-            text(request, "Resource"),
+            get_str(request, "Resource"),
             RESOURCES.map(|(name, _)| name).join(", ")
         )));
     };
     if request["CrossAccountFilterOption"] == "CrossAccount" {
         return Ok(json!({ "Results": [] }));
     }
-    let visible = request["VisibilityConditions"].as_array().into_iter().flatten().map(|tag| {
-        let key = text(tag, "Key");
-        let operator = if tag["Value"].is_null() { "Exists" } else { "Equals" };
-        let name = format!("Tags.{}", key.strip_prefix("Tags.").unwrap_or(key));
-        json!({ "Name": name, "Operator": operator, "Value": tag["Value"] })
-    });
+
+    let visibility_filters =
+        request["VisibilityConditions"].as_array().into_iter().flatten().map(|tag| {
+            let key = get_str(tag, "Key");
+            let operator = if tag["Value"].is_null() { "Exists" } else { "Equals" };
+            let name = format!("Tags.{}", key.strip_prefix("Tags.").unwrap_or(key));
+            json!({ "Name": name, "Operator": operator, "Value": tag["Value"] })
+        });
     let expression = json!({
-        "Filters": visible.collect::<Value>(),
+        "Filters": visibility_filters.collect::<Value>(),
         "SubExpressions": [request["SearchExpression"]],
     });
-    let usual = if matches!(resource, Resource::Model | Resource::Group) {
+
+    let default_sort = if matches!(resource, SearchResource::Model | SearchResource::PackageGroup) {
         "CreationTime"
     } else {
         "LastModifiedTime"
     };
-    let order = request["SortBy"].as_str().unwrap_or(usual);
-    let catalog = Catalog::read(api).await?;
+    let sort_by = request["SortBy"].as_str().unwrap_or(default_sort);
+
+    let catalog = ExperimentCatalog::read(api).await?;
     let mut search =
-        Search::new(api, caller, &catalog, resource, &expression, order, request, 100)?;
+        Search::new(api, caller, &catalog, resource, &expression, sort_by, request, 100)?;
     search.run().await?;
     let (mut page, token) = search.pager.finish();
-    if !search.is_costly {
-        search.complete(&mut page).await?;
+    if !search.needs_expensive_fields {
+        search.load_expensive_fields(&mut page).await?;
     }
-    let result = |found: Found| match resource {
-        Resource::Model => json!({ "Model": { "Model": found.document } }),
-        _ => json!({ resource.noun(): found.document }),
+
+    let to_result = |candidate: SearchDocument| match resource {
+        SearchResource::Model => json!({ "Model": { "Model": candidate.document } }),
+        _ => json!({ resource.type_name(): candidate.document }),
     };
     let relation = if search.has_skipped { "GreaterThanOrEqualTo" } else { "EqualTo" };
-    let mut reply = json!({
-        "Results": page.into_iter().map(result).collect::<Value>(),
+    let mut response = json!({
+        "Results": page.into_iter().map(to_result).collect::<Value>(),
         "TotalHits": { "Value": search.hits.len(), "Relation": relation },
     });
-    token.into_iter().for_each(|token| reply["NextToken"] = token.into());
-    Ok(reply)
+    token.into_iter().for_each(|token| response["NextToken"] = token.into());
+    Ok(response)
 }
 
-/// Answers `List…` with those that satisfy the request and further filters.
+/// Handles `List…`, returning the resources that match both the request and `filters`.
 pub(crate) async fn list(
-    call: Call<'_>,
-    catalog: &Catalog,
-    resource: Resource,
+    call: OperationCall<'_>,
+    catalog: &ExperimentCatalog,
+    resource: SearchResource,
     mut filters: Vec<Value>,
 ) -> Result<Value> {
-    let Call { api, caller, request, .. } = call;
-    for (member, operator) in [("CreatedAfter", "GreaterThan"), ("CreatedBefore", "LessThan")] {
+    let OperationCall { api, caller, request, .. } = call;
+    for (field, operator) in [("CreatedAfter", "GreaterThan"), ("CreatedBefore", "LessThan")] {
         let filter = |time: f64| json!({ "Name": "CreationTime", "Operator": operator, "Value": time.to_string() });
-        filters.extend(time(request, member)?.map(filter));
+        filters.extend(get_timestamp(request, field)?.map(filter));
     }
-    let noun = resource.noun();
-    let order = if request["SortBy"] == "Name" { &format!("{noun}Name") } else { "CreationTime" };
+
+    let type_name = resource.type_name();
+    let sort_by =
+        if request["SortBy"] == "Name" { &format!("{type_name}Name") } else { "CreationTime" };
     let expression = json!({ "Filters": filters });
-    let mut search = Search::new(api, caller, catalog, resource, &expression, order, request, 10)?;
+    let mut search =
+        Search::new(api, caller, catalog, resource, &expression, sort_by, request, 10)?;
     search.run().await?;
+
     let (page, token) = search.pager.finish();
-    let summaries = page.into_iter().map(|found| summary(noun, &found.document));
-    let mut reply = json!({ format!("{noun}Summaries"): summaries.collect::<Value>() });
-    token.into_iter().for_each(|token| reply["NextToken"] = token.into());
-    Ok(reply)
+    let summaries = page.into_iter().map(|candidate| summarize(type_name, &candidate.document));
+    let mut response = json!({ format!("{type_name}Summaries"): summaries.collect::<Value>() });
+    token.into_iter().for_each(|token| response["NextToken"] = token.into());
+    Ok(response)
 }
 
-/// What lists have of a document.
-fn summary(noun: &str, document: &Value) -> Map<String, Value> {
-    let is_listed = |name: &str| {
-        name.starts_with(noun)
+/// Reduces a document to the fields of a list entry.
+fn summarize(type_name: &str, document: &Value) -> Map<String, Value> {
+    let is_summary_field = |name: &str| {
+        name.starts_with(type_name)
             || name.ends_with("Time")
             || ["DisplayName", "Status", "CreatedBy"].contains(&name)
     };
-    let members = document.as_object().into_iter().flatten().filter_map(|(name, value)| {
-        let name = if name == "Source" { format!("{noun}Source") } else { name.clone() };
-        is_listed(&name).then(|| (name, value.clone()))
+    let fields = document.as_object().into_iter().flatten().filter_map(|(name, value)| {
+        let name = if name == "Source" { format!("{type_name}Source") } else { name.clone() };
+        is_summary_field(&name).then(|| (name, value.clone()))
     });
-    members.collect()
+    fields.collect()
 }
 
-/// A document, with the id of its run or else its name.
-struct Found {
+/// A candidate's document, identified by its run ID or else its name.
+struct SearchDocument {
     id: String,
     document: Value,
 }
 
 struct Search<'a> {
-    api: &'a Api,
-    caller: &'a Caller,
-    catalog: &'a Catalog,
-    resource: Resource,
+    api: &'a ApiContext,
+    caller: &'a ApiCaller,
+    catalog: &'a ExperimentCatalog,
+    resource: SearchResource,
     expression: Expression,
-    order: Property,
-    /// All keys begin with it, so that a token of another order is noticed.
-    prefix: String,
-    /// Whether candidates are completed before they are compared.
-    is_costly: bool,
-    pager: Pager<Found>,
+    sort_by: Property,
+    /// Starts every sort key, so that a token from a differently sorted search is detected.
+    key_prefix: String,
+    /// Whether expensive fields must be loaded before candidates are filtered and sorted.
+    needs_expensive_fields: bool,
+    pager: Pager<SearchDocument>,
     /// The ids of the matches so far.
     hits: BTreeSet<String>,
-    /// Whether some were left out because they cannot be on this page.
+    /// Whether any candidates were skipped because they cannot be on this page.
     has_skipped: bool,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl<'a> Search<'a> {
     #[allow(clippy::too_many_arguments, reason = "it has two callers")]
     fn new(
-        api: &'a Api,
-        caller: &'a Caller,
-        catalog: &'a Catalog,
-        resource: Resource,
+        api: &'a ApiContext,
+        caller: &'a ApiCaller,
+        catalog: &'a ExperimentCatalog,
+        resource: SearchResource,
         expression: &Value,
-        order: &str,
+        sort_by: &str,
         request: &Value,
-        count: u64,
+        default_page_size: u64,
     ) -> Result<Self> {
-        let pager = Pager::new(request, request["SortOrder"] == "Ascending", count)?;
-        let prefix = format!("{} {order} {} ", resource.noun(), pager.is_ascending);
-        if pager.after.as_ref().is_some_and(|key| !key.starts_with(&prefix)) {
-            return Err(wrong_token());
+        let pager = Pager::new(request, request["SortOrder"] == "Ascending", default_page_size)?;
+        let key_prefix = format!("{} {sort_by} {} ", resource.type_name(), pager.is_ascending);
+        if pager.after_key.as_ref().is_some_and(|key| !key.starts_with(&key_prefix)) {
+            return Err(invalid_page_token());
         }
+
         let expression = Expression::new(resource.shape(), expression)?;
-        let order = Property::new(resource.shape(), order)?;
+        let sort_by = Property::new(resource.shape(), sort_by)?;
         Ok(Self {
-            is_costly: expression.is_costly() || order.is_costly(),
+            needs_expensive_fields: expression.is_expensive() || sort_by.is_expensive(),
             hits: BTreeSet::new(),
             has_skipped: false,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             api,
             caller,
             catalog,
             resource,
             expression,
-            order,
-            prefix,
+            sort_by,
+            key_prefix,
             pager,
         })
     }
 
     async fn run(&mut self) -> Result<()> {
-        let (api, caller, catalog) = (self.api, self.caller, self.catalog);
+        let api = self.api;
+        let caller = self.caller;
+        let catalog = self.catalog;
         let candidates = match self.resource {
-            Resource::TrainingJob => candidates::training_jobs(api, &self.expression).await?,
-            Resource::Component => candidates::components(api, catalog, &self.expression).await?,
-            Resource::Experiment => {
-                let all = catalog.all().map(|(name, it)| documents::document(caller, name, it));
-                let all = all.map(|document| self.named(document)).collect();
-                return self.offer(all).await;
+            SearchResource::TrainingJob => {
+                candidates::for_training_jobs(api, &self.expression).await?
             }
-            Resource::Card => {
-                let all = cards::searched(api, caller).await?;
-                let all = all.into_iter().map(|document| self.named(document)).collect();
-                return self.offer(all).await;
+            SearchResource::TrialComponent => {
+                candidates::for_trial_components(api, catalog, &self.expression).await?
             }
-            Resource::Trial => return self.offer_trials().await,
-            Resource::FeatureGroup | Resource::Feature => {
-                let are_groups = self.resource == Resource::FeatureGroup;
-                let all = features::searched(api, caller, are_groups).await?.into_iter();
+            SearchResource::Experiment => {
+                let batch = catalog
+                    .iter()
+                    .map(|(name, it)| documents::describe_experiment(caller, name, it));
+                let batch = batch.map(|document| self.with_name_as_id(document)).collect();
+                return self.collect_matches(batch).await;
+            }
+            SearchResource::ModelCard => {
+                let batch = cards::search_documents(api, caller).await?;
+                let batch =
+                    batch.into_iter().map(|document| self.with_name_as_id(document)).collect();
+                return self.collect_matches(batch).await;
+            }
+            SearchResource::Trial => return self.match_trials().await,
+            SearchResource::FeatureGroup | SearchResource::Feature => {
+                let are_groups = self.resource == SearchResource::FeatureGroup;
+                let batch = features::search_documents(api, caller, are_groups).await?.into_iter();
                 return self
-                    .offer(all.map(|(id, document)| Found { id, document }).collect())
+                    .collect_matches(
+                        batch.map(|(id, document)| SearchDocument { id, document }).collect(),
+                    )
                     .await;
             }
-            Resource::Tuning
-            | Resource::Endpoint
-            | Resource::Group
-            | Resource::Package
-            | Resource::Pipeline
-            | Resource::Execution
-            | Resource::Model => return self.offer_described().await,
+            SearchResource::TuningJob
+            | SearchResource::Endpoint
+            | SearchResource::PackageGroup
+            | SearchResource::Package
+            | SearchResource::Pipeline
+            | SearchResource::Execution
+            | SearchResource::Model => return self.match_via_describe().await,
         };
+
         match candidates {
-            Candidates::Named(runs) => self.offer_runs(runs).await,
-            Candidates::Listed(queries) => {
+            Candidates::Runs(runs) => self.match_runs(runs).await,
+            Candidates::Queries(queries) => {
                 for query in queries {
-                    self.offer_listed(query).await?;
+                    self.scan_query(query).await?;
                 }
                 Ok(())
             }
         }
     }
 
-    /// In the order of creation, only the runs between the token and the end of the page are read.
-    async fn offer_listed(&mut self, mut query: Query) -> Result<()> {
-        let (is_ordered, is_ascending) =
-            (self.order.is(&["CreationTime"]), self.pager.is_ascending);
+    /// Matches the runs that a query returns. When sorting by creation time, reads only from the
+    /// token to the end of the page.
+    async fn scan_query(&mut self, mut query: Query) -> Result<()> {
+        let sorts_by_creation = self.sort_by.has_path(&["CreationTime"]);
+        let is_ascending = self.pager.is_ascending;
         query.descending = !is_ascending;
-        if is_ordered {
-            query.limit = u32::try_from(self.pager.count + 2).ok();
-            if let Some(first) = self.pager.after.as_ref().and_then(|key| self.time_in(key)) {
+        if sorts_by_creation {
+            query.limit = u32::try_from(self.pager.page_size + 2).ok();
+            if let Some(start_ms) =
+                self.pager.after_key.as_ref().and_then(|key| self.time_from_key(key))
+            {
                 let operator =
                     if is_ascending { Operator::GreaterOrEqual } else { Operator::LessOrEqual };
-                query.filter.push(Condition::new("created", operator, first));
+                query.filter.push(Condition::new("created", operator, start_ms));
                 self.has_skipped = true;
             }
         }
+
         loop {
             let (runs, cursor) = self.api.client.runs(&query).await?;
-            let reached = runs.last().map(|run| run.created_ms);
-            self.offer_runs(runs).await?;
+            let last_created_ms = runs.last().map(|run| run.created_ms);
+            self.match_runs(runs).await?;
             let Some(cursor) = cursor else { return Ok(()) };
-            let end = self.pager.end().filter(|_| is_ordered).and_then(|key| self.time_in(key));
-            if reached.zip(end).is_some_and(|(at, end)| at != end && (at > end) == is_ascending) {
+
+            let end = self
+                .pager
+                .cutoff_key()
+                .filter(|_| sorts_by_creation)
+                .and_then(|key| self.time_from_key(key));
+            if last_created_ms
+                .zip(end)
+                .is_some_and(|(last_ms, end)| last_ms != end && (last_ms > end) == is_ascending)
+            {
                 self.has_skipped = true;
                 return Ok(());
             }
@@ -315,61 +358,72 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn offer_runs(&mut self, runs: Vec<Run>) -> Result<()> {
-        let found = runs.into_iter().filter_map(|run| {
+    async fn match_runs(&mut self, runs: Vec<Run>) -> Result<()> {
+        let batch = runs.into_iter().filter_map(|run| {
             let document = match self.resource {
-                Resource::Component => {
-                    component::document(self.api, self.caller, self.catalog, &run)
+                SearchResource::TrialComponent => {
+                    component::describe(self.api, self.caller, self.catalog, &run)
                 }
                 _ => {
-                    let job = component::job(&run).filter(jobs::is_training)?;
-                    let mut job = training::document(self.api, self.caller, &job);
-                    job["Tags"] = tags::listed(&run.tags);
+                    let job = component::job_record(&run).filter(jobs::is_training)?;
+                    let mut job = training::describe_job(self.api, self.caller, &job);
+                    job["Tags"] = tags::to_json(&run.tags);
                     job
                 }
             };
-            Some(Found { id: run.id, document })
+            Some(SearchDocument { id: run.id, document })
         });
-        self.offer(found.collect()).await
+        self.collect_matches(batch.collect()).await
     }
 
-    async fn offer_trials(&mut self) -> Result<()> {
-        let (api, catalog, mut all) = (self.api, self.catalog, Vec::new());
-        if let Some(names) = self.expression.choices(&["TrialName"]) {
+    async fn match_trials(&mut self) -> Result<()> {
+        let api = self.api;
+        let catalog = self.catalog;
+        let mut batch = Vec::new();
+        if let Some(names) = self.expression.allowed_values(&["TrialName"]) {
             for name in names {
-                all.extend(optional(trials::find(api, catalog, name).await)?);
+                batch.extend(none_if_not_found(trials::find(api, catalog, name).await)?);
             }
-        } else if let Some(names) = self.expression.choices(&["ExperimentName"]) {
+        } else if let Some(names) = self.expression.allowed_values(&["ExperimentName"]) {
             for name in names {
-                let Ok((_, experiment)) = catalog.named(name) else { continue };
-                all.extend(trials::all(api, catalog, Some(&experiment.id)).await?);
+                let Ok((_, experiment)) = catalog.find_by_name(name) else { continue };
+                batch.extend(trials::list_all(api, catalog, Some(&experiment.id)).await?);
             }
         } else {
-            all = trials::all(api, catalog, None).await?;
+            batch = trials::list_all(api, catalog, None).await?;
         }
-        let all = all.iter().map(|trial| self.named(trials::document(self.caller, catalog, trial)));
-        self.offer(all.collect()).await
+
+        let batch = batch
+            .iter()
+            .map(|trial| self.with_name_as_id(trials::describe(self.caller, catalog, trial)));
+        self.collect_matches(batch.collect()).await
     }
 
-    /// Endpoints, models, pipelines and tuning jobs are few, so each is asked for as a client would.
-    async fn offer_described(&mut self) -> Result<()> {
-        let (api, resource, noun) = (self.api, self.resource, self.resource.noun());
-        let caller = &Caller { asks: Asks::Once, ..self.caller.clone() };
+    /// Matches resources by calling `List…` and `Describe…` as a client would. There are few enough
+    /// endpoints, models, pipelines and tuning jobs for this.
+    async fn match_via_describe(&mut self) -> Result<()> {
+        let api = self.api;
+        let resource = self.resource;
+        let type_name = self.resource.type_name();
+        let caller = &ApiCaller { polling: PollingStyle::Once, ..self.caller.clone() };
         let requests = match resource {
-            Resource::Package => vec![json!({ "ModelPackageType": "Both" })],
-            Resource::Execution => {
-                let pipelines = listed(api, caller, "Pipeline", json!({})).await?;
+            SearchResource::Package => vec![json!({ "ModelPackageType": "Both" })],
+            SearchResource::Execution => {
+                let pipelines = list_all_pages(api, caller, "Pipeline", json!({})).await?;
                 pipelines.iter().map(|it| json!({ "PipelineName": it["PipelineName"] })).collect()
             }
             _ => vec![json!({})],
         };
+
         for request in requests {
-            for summary in listed(api, caller, noun, request).await? {
-                let id = text(&summary, &format!("{noun}Arn")).to_owned();
-                match described(api, caller, resource, summary).await {
-                    Ok(document) => self.offer(vec![Found { id, document }]).await?,
+            for summary in list_all_pages(api, caller, type_name, request).await? {
+                let id = get_str(&summary, &format!("{type_name}Arn")).to_owned();
+                match describe_resource(api, caller, resource, summary).await {
+                    Ok(document) => {
+                        self.collect_matches(vec![SearchDocument { id, document }]).await?
+                    }
                     Err(error) if error.is_temporary() => return Err(error),
-                    // It was deleted meanwhile.
+                    // The resource was deleted after it was listed.
                     Err(_) => {}
                 }
             }
@@ -377,122 +431,146 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    fn named(&self, document: Value) -> Found {
-        Found { id: text(&document, &format!("{}Name", self.resource.noun())).to_owned(), document }
+    fn with_name_as_id(&self, document: Value) -> SearchDocument {
+        SearchDocument {
+            id: get_str(&document, &format!("{}Name", self.resource.type_name())).to_owned(),
+            document,
+        }
     }
 
-    /// Keeps the candidates that match and can be on the page.
-    async fn offer(&mut self, mut all: Vec<Found>) -> Result<()> {
-        if self.begun.elapsed() > TIME_MAX {
+    /// Adds the matching candidates to the pager.
+    async fn collect_matches(&mut self, mut batch: Vec<SearchDocument>) -> Result<()> {
+        if self.started_at.elapsed() > SEARCH_TIMEOUT {
             return Err(ApiError::validation(format!(
                 "The search takes more than {} seconds: name an experiment, a tag or a CreationTime in it.",
-                TIME_MAX.as_secs()
+                SEARCH_TIMEOUT.as_secs()
             )));
         }
-        all.retain(|found| self.expression.matches(&found.document, false));
-        if self.is_costly {
-            self.complete(&mut all).await?;
-            all.retain(|found| self.expression.matches(&found.document, true));
+
+        batch.retain(|candidate| self.expression.matches(&candidate.document, false));
+        if self.needs_expensive_fields {
+            self.load_expensive_fields(&mut batch).await?;
+            batch.retain(|candidate| self.expression.matches(&candidate.document, true));
         }
-        for found in all {
-            if self.hits.insert(found.id.clone()) {
-                self.pager.add(self.key(&found), found);
+
+        for candidate in batch {
+            if self.hits.insert(candidate.id.clone()) {
+                self.pager.add(self.sort_key(&candidate), candidate);
             }
         }
         Ok(())
     }
 
-    /// Adds what is costly to find out.
-    async fn complete(&self, all: &mut [Found]) -> Result<()> {
-        let (api, catalog) = (self.api, self.catalog);
-        if self.resource == Resource::Component {
-            let documents = all.iter_mut().map(|it| (it.id.as_str(), &mut it.document)).collect();
-            component::complete(api, documents).await?;
-        } else if self.resource == Resource::Trial {
-            for found in all {
-                let Some(trial) = optional(trials::find(api, catalog, &found.id).await)? else {
+    /// Adds the fields that need store reads or extra queries.
+    async fn load_expensive_fields(&self, batch: &mut [SearchDocument]) -> Result<()> {
+        let api = self.api;
+        let catalog = self.catalog;
+        if self.resource == SearchResource::TrialComponent {
+            let documents = batch.iter_mut().map(|it| (it.id.as_str(), &mut it.document)).collect();
+            component::add_stored_data(api, documents).await?;
+        } else if self.resource == SearchResource::Trial {
+            for candidate in batch {
+                let Some(trial) =
+                    none_if_not_found(trials::find(api, catalog, &candidate.id).await)?
+                else {
                     continue;
                 };
-                let runs = trials::members(api, catalog, &trial, usize::MAX).await?;
+                let runs = trials::member_runs(api, catalog, &trial, usize::MAX).await?;
                 let documents =
-                    runs.iter().map(|run| component::document(api, self.caller, catalog, run));
-                found.document["TrialComponentSummaries"] =
-                    documents.map(|document| summary("TrialComponent", &document)).collect();
+                    runs.iter().map(|run| component::describe(api, self.caller, catalog, run));
+                candidate.document["TrialComponentSummaries"] =
+                    documents.map(|document| summarize("TrialComponent", &document)).collect();
             }
         }
         Ok(())
     }
 
-    /// A text that sorts as the document does: numbers before texts, and those without a value always last.
-    fn key(&self, found: &Found) -> String {
-        let value = self.order.values(&found.document).pop();
-        let value = match value.map(|value| Operand::of(value, self.order.kind)) {
-            Some(Operand { number: Some(number), .. }) => format!("1{}", sortable(number)),
+    /// Encodes a document's sort position as a string. Numbers sort before strings, and missing
+    /// values always sort last.
+    fn sort_key(&self, candidate: &SearchDocument) -> String {
+        let value = self.sort_by.scalar_values(&candidate.document).pop();
+        let value = match value.map(|value| Operand::from_value(value, self.sort_by.kind)) {
+            Some(Operand { number: Some(number), .. }) => format!("1{}", number_sort_key(number)),
             Some(Operand { text, .. }) => format!("2{text:.SORTED_CHARS$}"),
             None => if self.pager.is_ascending { "3" } else { "0" }.to_owned(),
         };
-        format!("{}{value}\0{}", self.prefix, found.id)
+        format!("{}{value}\0{}", self.key_prefix, candidate.id)
     }
 
-    /// The milliseconds in the key of a time.
-    fn time_in(&self, key: &str) -> Option<u64> {
-        let digits = key.strip_prefix(&self.prefix)?.strip_prefix('1')?.get(..16)?;
+    /// Decodes the timestamp, in milliseconds, from a sort key.
+    fn time_from_key(&self, key: &str) -> Option<u64> {
+        let digits = key.strip_prefix(&self.key_prefix)?.strip_prefix('1')?.get(..16)?;
         let bits = u64::from_str_radix(digits, 16).ok()? ^ 1 << 63;
         Some((f64::from_bits(bits) * 1e3).round() as u64)
     }
 }
 
-/// The summaries on all pages of `List…`.
-async fn listed(api: &Api, caller: &Caller, noun: &str, mut request: Value) -> Result<Vec<Value>> {
-    let mut all = Vec::new();
+/// Collects the summaries from every page of a `List…` operation.
+async fn list_all_pages(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    type_name: &str,
+    mut request: Value,
+) -> Result<Vec<Value>> {
+    let mut summaries = Vec::new();
     request["MaxResults"] = 100.into();
     loop {
-        let mut page = ask(api, caller, &format!("List{noun}s"), &request).await?;
-        for end in ["s", "Summaries", "SummaryList"] {
-            all.extend_from_slice(items(&page[format!("{noun}{end}")]));
+        let mut page = call_operation(api, caller, &format!("List{type_name}s"), &request).await?;
+        for suffix in ["s", "Summaries", "SummaryList"] {
+            summaries.extend_from_slice(array_items(&page[format!("{type_name}{suffix}")]));
         }
         request["NextToken"] = page["NextToken"].take();
         if request["NextToken"].is_null() {
-            return Ok(all);
+            return Ok(summaries);
         }
     }
 }
 
-/// The document of what a summary names.
-async fn described(
-    api: &Api,
-    caller: &Caller,
-    resource: Resource,
+/// Fetches the full document for a list summary.
+async fn describe_resource(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    resource: SearchResource,
     mut summary: Value,
 ) -> Result<Value> {
-    let noun = resource.noun();
-    let tagged = json!({ "ResourceArn": summary[format!("{noun}Arn")] });
-    if resource == Resource::Package {
-        summary["ModelPackageName"] = tagged["ResourceArn"].clone();
+    let type_name = resource.type_name();
+    let tags_request = json!({ "ResourceArn": summary[format!("{type_name}Arn")] });
+    if resource == SearchResource::Package {
+        summary["ModelPackageName"] = tags_request["ResourceArn"].clone();
     }
-    let mut document = ask(api, caller, &format!("Describe{noun}"), &summary).await?;
-    if resource == Resource::Execution {
+
+    let mut document =
+        call_operation(api, caller, &format!("Describe{type_name}"), &summary).await?;
+    if resource == SearchResource::Execution {
         summary["MaxResults"] = u32::MAX.into();
-        let mut found = ask(api, caller, "ListPipelineParametersForExecution", &summary).await?;
-        document["PipelineParameters"] = found["PipelineParameters"].take();
+        let mut parameters =
+            call_operation(api, caller, "ListPipelineParametersForExecution", &summary).await?;
+        document["PipelineParameters"] = parameters["PipelineParameters"].take();
     } else {
-        let list_tags = Call { api, caller, operation: "ListTags", request: &tagged };
-        document["Tags"] = tags::answer(list_tags).await?["Tags"].take();
+        let list_tags =
+            OperationCall { api, caller, operation: "ListTags", request: &tags_request };
+        document["Tags"] = tags::handle_operation(list_tags).await?["Tags"].take();
     }
-    if let Value::Object(members) = &mut document {
-        // It can be large, and results have no such member.
-        members.remove("PipelineDefinition");
+
+    if let Value::Object(fields) = &mut document {
+        // The definition can be large and is not part of search results.
+        fields.remove("PipelineDefinition");
     }
     Ok(document)
 }
 
-async fn ask(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Result<Value> {
-    let call = Call { api, caller, operation, request };
+async fn call_operation(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    operation: &str,
+    request: &Value,
+) -> Result<Value> {
+    let call = OperationCall { api, caller, operation, request };
     match operation.contains("Model") {
-        _ if operation.contains(tuning::NOUN) => tuning::answer(call).await,
-        _ if operation.contains("Pipeline") => Box::pin(pipelines::answer(call)).await,
-        true if operation.contains("Package") => registry::answer(call).await,
-        true => models::answer(call).await,
-        false => endpoints::answer(call).await,
+        _ if operation.contains(tuning::FIELD_PREFIX) => tuning::handle_operation(call).await,
+        _ if operation.contains("Pipeline") => Box::pin(pipelines::handle_operation(call)).await,
+        true if operation.contains("Package") => registry::handle_operation(call).await,
+        true => models::handle_operation(call).await,
+        false => endpoints::handle_operation(call).await,
     }
 }

@@ -1,4 +1,4 @@
-//! Checks the signatures of requests (AWS Signature Version 4). Those for S3 are checked by its own server.
+//! Verifies request signatures (AWS Signature Version 4). The S3 server verifies its own requests.
 //!
 //! Source: "Create a signed AWS API request" in AWS's IAM user guide.
 
@@ -16,62 +16,70 @@ use store::{Credential, SigningKeys};
 use subtle::ConstantTimeEq;
 
 use crate::error::{ApiError, Result};
-use crate::keys::{own_key, secret_key, user_of};
+use crate::keys::{secret_key, store_credentials, user_from_access_key};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// Largest difference between the clocks.
-const SKEW_MINUTES: i64 = 15;
+const MAX_CLOCK_SKEW_MINUTES: i64 = 15;
 
-/// Who has signed a request, and for which service.
+/// A parsed `Authorization` header: who signed the request, and for which service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Scope<'a> {
+pub(crate) struct RequestSignature<'a> {
     pub(crate) access_key: &'a str,
     date: &'a str,
     pub(crate) region: &'a str,
-    /// Such as `sagemaker` or `s3`.
+    /// The service name, such as `sagemaker` or `s3`.
     pub(crate) service: &'a str,
-    signed: &'a str,
+    signed_headers: &'a str,
     signature: &'a str,
 }
 
-impl<'a> Scope<'a> {
-    /// What the `Authorization` header says. `None` if the request is not signed in this way.
-    pub(crate) fn of(headers: &'a HeaderMap) -> Option<Self> {
+impl<'a> RequestSignature<'a> {
+    /// Parses the `Authorization` header. Returns `None` if it does not hold a Version 4 signature.
+    pub(crate) fn from_headers(headers: &'a HeaderMap) -> Option<Self> {
         let text = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
         let fields = text.strip_prefix(ALGORITHM)?.split(',').map(str::trim);
         let field = |name: &str| {
             fields.clone().find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
         };
+
         let mut credential = field("Credential")?.rsplitn(5, '/').skip(1);
-        let (service, region, date) = (credential.next()?, credential.next()?, credential.next()?);
+        let service = credential.next()?;
+        let region = credential.next()?;
+        let date = credential.next()?;
         let access_key = credential.next()?;
-        let (signed, signature) = (field("SignedHeaders")?, field("Signature")?);
-        Some(Self { access_key, date, region, service, signed, signature })
+        let signed_headers = field("SignedHeaders")?;
+        let signature = field("Signature")?;
+        Some(Self { access_key, date, region, service, signed_headers, signature })
     }
 
-    /// Whether its access key has the form of those that the cluster makes.
-    pub(crate) fn is_of_cluster(&self) -> bool {
-        Credential::of(&Secret::new(""), self.access_key).is_some()
-            || user_of(self.access_key).is_some()
+    /// Returns whether the access key has the format of a key issued by the cluster.
+    pub(crate) fn has_cluster_key(&self) -> bool {
+        Credential::derive(&Secret::new(""), self.access_key).is_some()
+            || user_from_access_key(self.access_key).is_some()
     }
 
-    /// Checks the signature. Returns whose it is.
-    pub(crate) fn check(
+    /// Verifies the signature and returns the caller who signed.
+    pub(crate) fn verify(
         &self,
         keys: &SigningKeys,
         store: &StoreSection,
-        head: &Parts,
+        request_parts: &Parts,
         body: &[u8],
         now: DateTime<Utc>,
     ) -> Result<Caller> {
-        let own = own_key(store).filter(|(key, _)| *key == self.access_key);
-        let secret = |token: &Secret| secret_key(token, self.access_key);
-        let named =
-            |user: String| (Caller::named(&user), Vec::from_iter(keys.tokens().iter().map(secret)));
-        let signer = match (own, keys.credential(self.access_key)) {
-            (Some((_, secret)), _) => Some((Caller::named(""), vec![secret.clone()])),
+        let store_key = store_credentials(store).filter(|(key, _)| *key == self.access_key);
+        let derive_secret = |token: &Secret| secret_key(token, self.access_key);
+        let named_signer = |user: String| {
+            (
+                Caller::from_user_name(&user),
+                Vec::from_iter(keys.accepted_tokens().iter().map(derive_secret)),
+            )
+        };
+        let signer = match (store_key, keys.credential(self.access_key)) {
+            (Some((_, secret)), _) => Some((Caller::from_user_name(""), vec![secret.clone()])),
             (None, Some(credential)) => Some((credential.caller(), vec![credential.secret])),
-            (None, None) => user_of(self.access_key).map(named),
+            (None, None) => user_from_access_key(self.access_key).map(named_signer),
         };
         let (caller, secrets) = signer.ok_or_else(|| {
             ApiError::denied(
@@ -79,63 +87,82 @@ impl<'a> Scope<'a> {
                 "The security token included in the request is invalid. `cluster env` shows valid keys.",
             )
         })?;
-        let wrong = |text: &str| ApiError::denied("InvalidSignatureException", text);
-        // A repeated name would have its header hashed again each time.
-        let mut signed = HashSet::new();
-        if !self.signed.split(';').all(|name| signed.insert(name)) {
-            return Err(wrong("SignedHeaders names a header twice"));
+
+        let invalid_signature =
+            |message: &str| ApiError::denied("InvalidSignatureException", message);
+        // Reject duplicates, because each one would cause its header to be hashed again.
+        let mut signed_headers = HashSet::new();
+        if !self.signed_headers.split(';').all(|name| signed_headers.insert(name)) {
+            return Err(invalid_signature("SignedHeaders names a header twice"));
         }
-        let is_signed = |name: &str| signed.contains(name);
-        let must = |name: &&str| *name == "host" || name.starts_with("x-amz-");
-        if let Some(name) =
-            head.headers.keys().map(|name| name.as_str()).filter(must).find(|name| !is_signed(name))
+
+        let is_signed = |name: &str| signed_headers.contains(name);
+        let must_be_signed = |name: &&str| *name == "host" || name.starts_with("x-amz-");
+        if let Some(name) = request_parts
+            .headers
+            .keys()
+            .map(|name| name.as_str())
+            .filter(must_be_signed)
+            .find(|name| !is_signed(name))
         {
-            return Err(wrong(&format!("the header {name} is not signed")));
+            return Err(invalid_signature(&format!("the header {name} is not signed")));
         }
-        let sent = head.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
-        let sent = sent.ok_or_else(|| wrong("The request has no x-amz-date"))?;
-        let time = NaiveDateTime::parse_from_str(sent, "%Y%m%dT%H%M%SZ")
-            .map_err(|_| wrong("x-amz-date has another format"))?;
-        if (now - time.and_utc()).num_minutes().abs() > SKEW_MINUTES {
-            return Err(wrong(
+
+        let timestamp = request_parts.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
+        let timestamp =
+            timestamp.ok_or_else(|| invalid_signature("The request has no x-amz-date"))?;
+        let time = NaiveDateTime::parse_from_str(timestamp, "%Y%m%dT%H%M%SZ")
+            .map_err(|_| invalid_signature("x-amz-date has another format"))?;
+        if (now - time.and_utc()).num_minutes().abs() > MAX_CLOCK_SKEW_MINUTES {
+            return Err(invalid_signature(
                 "Signature expired: the clocks of client and server differ too much",
             ));
         }
-        // Outside of S3, paths are encoded twice.
-        let path = head.uri.path().replace('%', "%25");
-        let request = self.canonical(head, &path, &hex(Sha256::digest(body)));
-        match secrets.iter().any(|secret| self.is_signed_with(secret, sent, &request)) {
+
+        // Services other than S3 percent-encode the path twice.
+        let path = request_parts.uri.path().replace('%', "%25");
+        let request = self.canonical_request(request_parts, &path, &hex(Sha256::digest(body)));
+        match secrets.iter().any(|secret| self.is_signed_with(secret, timestamp, &request)) {
             true => Ok(caller),
-            false => Err(wrong(
+            false => Err(invalid_signature(
                 "The request signature we calculated does not match the signature you provided. \
                  Check your AWS Secret Access Key and signing method.",
             )),
         }
     }
 
-    /// While several tokens are accepted, the one from which the key of a request for S3 follows, if that only names a user.
-    pub(crate) fn token_for_s3(&self, keys: &SigningKeys, head: &Parts) -> Option<Secret> {
-        let tokens = Some(keys.tokens()).filter(|tokens| tokens.len() > 1)?;
-        let header = |name: &str| head.headers.get(name)?.to_str().ok();
-        let (sent, digest) = (header("x-amz-date")?, header("x-amz-content-sha256")?);
-        // S3's own server checks this list later. Until then, it must not multiply the work.
-        if user_of(self.access_key).is_none()
-            || self.signed.split(';').count() > head.headers.len() + 1
+    /// Finds the cluster token from which an S3 request's per-user key was derived. Returns `None`
+    /// for other keys, or unless several tokens are currently accepted.
+    pub(crate) fn token_for_s3(&self, keys: &SigningKeys, request_parts: &Parts) -> Option<Secret> {
+        let tokens = Some(keys.accepted_tokens()).filter(|tokens| tokens.len() > 1)?;
+        let header = |name: &str| request_parts.headers.get(name)?.to_str().ok();
+        let timestamp = header("x-amz-date")?;
+        let body_digest = header("x-amz-content-sha256")?;
+
+        // The S3 server validates `SignedHeaders` later. Bound its length here to limit the hashing
+        // work.
+        if user_from_access_key(self.access_key).is_none()
+            || self.signed_headers.split(';').count() > request_parts.headers.len() + 1
         {
             return None;
         }
-        let request = self.canonical(head, head.uri.path(), digest);
-        let signs = |token: &Secret| {
-            self.is_signed_with(&secret_key(token, self.access_key), sent, &request)
+
+        let request = self.canonical_request(request_parts, request_parts.uri.path(), body_digest);
+        let matches_signature = |token: &Secret| {
+            self.is_signed_with(&secret_key(token, self.access_key), timestamp, &request)
         };
-        tokens.into_iter().find(signs)
+        tokens.into_iter().find(matches_signature)
     }
 
-    fn is_signed_with(&self, secret: &Secret, sent: &str, canonical: &str) -> bool {
+    fn is_signed_with(&self, secret: &Secret, timestamp: &str, canonical_request: &str) -> bool {
         let scope = format!("{}/{}/{}/aws4_request", self.date, self.region, self.service);
-        let text = format!("{ALGORITHM}\n{sent}\n{scope}\n{}", hex(Sha256::digest(canonical)));
+        let string_to_sign = format!(
+            "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
+            hex(Sha256::digest(canonical_request))
+        );
+
         let mut key = format!("AWS4{}", secret.reveal()).into_bytes();
-        for part in [self.date, self.region, self.service, "aws4_request", &text] {
+        for part in [self.date, self.region, self.service, "aws4_request", &string_to_sign] {
             let Ok(mut mac) = <Hmac<Sha256>>::new_from_slice(&key) else { return false };
             mac.update(part.as_bytes());
             key = mac.finalize().into_bytes().to_vec();
@@ -143,9 +170,9 @@ impl<'a> Scope<'a> {
         hex(&key).as_bytes().ct_eq(self.signature.as_bytes()).into()
     }
 
-    /// The request in the form that is signed. `digest`: that of its body.
-    fn canonical(&self, head: &Parts, path: &str, digest: &str) -> String {
-        let mut query: Vec<String> = head
+    /// Builds the canonical request, which is the form that clients sign.
+    fn canonical_request(&self, request_parts: &Parts, path: &str, body_digest: &str) -> String {
+        let mut query: Vec<String> = request_parts
             .uri
             .query()
             .unwrap_or_default()
@@ -159,14 +186,20 @@ impl<'a> Scope<'a> {
             })
             .collect();
         query.sort();
-        let headers = self.signed.split(';').map(|name| {
-            let values = head.headers.get_all(name).iter().map(|value| {
+
+        let headers = self.signed_headers.split(';').map(|name| {
+            let values = request_parts.headers.get_all(name).iter().map(|value| {
                 let text = String::from_utf8_lossy(value.as_bytes());
                 text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
             });
             format!("{name}:{}\n", values.collect::<Vec<_>>().join(","))
         });
-        let (query, headers) = (query.join("&"), headers.collect::<String>());
-        format!("{}\n{path}\n{query}\n{headers}\n{}\n{digest}", head.method, self.signed)
+
+        let query = query.join("&");
+        let headers = headers.collect::<String>();
+        format!(
+            "{}\n{path}\n{query}\n{headers}\n{}\n{body_digest}",
+            request_parts.method, self.signed_headers
+        )
     }
 }

@@ -1,84 +1,96 @@
-//! Refuses requests that are far larger than any operation allows, before they are parsed.
+//! Rejects requests that are far larger than any operation allows, before parsing them.
 
 use serde_json::Value;
 
 use crate::error::{ApiError, Result};
 
-/// Members of all lists, maps and structures in a request. The largest valid ones have a few thousand.
-const VALUES_MAX: usize = 20_000;
-/// Bytes of a text. Besides the definitions of pipelines, the longest valid ones have 8,192 characters.
-pub(crate) const TEXT_BYTES_MAX: usize = 256 << 10;
-/// AWS's limits for lists of the services that have no model here. Each member causes work.
-const LISTS: [(&str, usize); 5] = [
+/// The limit on the total entries in a request's lists, maps and structures. The largest valid
+/// requests have a few thousand.
+const MAX_VALUES: usize = 20_000;
+/// The string size limit. Apart from pipeline definitions, the longest valid strings have 8,192
+/// characters.
+pub(crate) const MAX_STRING_BYTES: usize = 256 << 10;
+/// AWS's list limits for services that are not validated against a service model. Each element
+/// costs work.
+const LIST_LIMITS: [(&str, usize); 5] = [
     ("MetricDataQueries", 500),
     ("Statistics", 5),
     ("logStreamNames", 100),
     ("ResourceIds", 50),
     ("PolicyNames", 50),
 ];
-/// Characters of a value that a message shows.
-const SHOWN_MAX: usize = 300;
+/// The maximum length of a value quoted in an error message.
+const MAX_DISPLAY_CHARS: usize = 300;
 
 /// Parses a request.
-pub(crate) fn parse(body: &[u8]) -> Result<Value> {
-    // The service model limits this one.
-    parse_with(body, &["PipelineDefinition"])
+pub(crate) fn parse_request(body: &[u8]) -> Result<Value> {
+    // The service model already limits the length of this field.
+    parse_with_long_fields(body, &["PipelineDefinition"])
 }
 
-/// The same if the texts in some of its members can have any length.
-pub(crate) fn parse_with(body: &[u8], long: &[&str]) -> Result<Value> {
-    scan(body, long)?;
+/// Parses a request, allowing strings of any length in the top-level `long_fields`.
+pub(crate) fn parse_with_long_fields(body: &[u8], long_fields: &[&str]) -> Result<Value> {
+    check_limits(body, long_fields)?;
     let request: Value = serde_json::from_slice(body)
         .map_err(|error| ApiError::new("SerializationException", error.to_string()))?;
-    for (name, max) in LISTS {
-        let found = request[name].as_array().map_or(0, Vec::len);
-        if found > max {
+
+    for (name, max) in LIST_LIMITS {
+        let length = request[name].as_array().map_or(0, Vec::len);
+        if length > max {
             return Err(ApiError::validation(format!(
-                "`{name}` has {found} members, expected at most {max}"
+                "`{name}` has {length} members, expected at most {max}"
             )));
         }
     }
     Ok(request)
 }
 
-/// Counts without building anything, and stops at the first excess.
-fn scan(body: &[u8], long: &[&str]) -> Result<()> {
-    let (mut at, mut depth, mut values) = (0, 0_i64, 0);
-    // The last text, and the member of the request that is being read.
-    let (mut text, mut member): (&[u8], &[u8]) = (&[], &[]);
-    while at < body.len() {
-        let is_long = long.iter().any(|it| it.as_bytes() == member);
-        let text_max = if is_long { usize::MAX } else { TEXT_BYTES_MAX };
-        match body[at] {
+/// Scans the raw JSON without building values, and stops at the first exceeded limit.
+fn check_limits(body: &[u8], long_fields: &[&str]) -> Result<()> {
+    let mut position = 0;
+    let mut depth = 0_i64;
+    let mut value_count = 0;
+    // Track the current top-level field, which determines the limit and appears in errors.
+    let mut last_string: &[u8] = &[];
+    let mut current_field: &[u8] = &[];
+
+    while position < body.len() {
+        let is_exempt = long_fields.iter().any(|it| it.as_bytes() == current_field);
+        let max_string_bytes = if is_exempt { usize::MAX } else { MAX_STRING_BYTES };
+        match body[position] {
             b'"' => {
-                let start = at + 1;
-                at = start;
-                while at < body.len() && body[at] != b'"' && at - start <= text_max {
-                    at += if body[at] == b'\\' { 2 } else { 1 };
+                let start = position + 1;
+                position = start;
+                while position < body.len()
+                    && body[position] != b'"'
+                    && position - start <= max_string_bytes
+                {
+                    position += if body[position] == b'\\' { 2 } else { 1 };
                 }
-                text = &body[start..at.min(body.len())];
+                last_string = &body[start..position.min(body.len())];
             }
-            b':' if depth == 1 => member = text,
+            b':' if depth == 1 => current_field = last_string,
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth -= 1,
-            b',' => values += 1,
+            b',' => value_count += 1,
             _ => {}
         }
-        if values > VALUES_MAX || text.len() > text_max {
+
+        if value_count > MAX_VALUES || last_string.len() > max_string_bytes {
             return Err(ApiError::validation(format!(
-                "`{}` is too long: a request has at most {VALUES_MAX} values, and a text at most \
-                 {TEXT_BYTES_MAX} bytes",
-                shown(&String::from_utf8_lossy(member))
+                "`{}` is too long: a request has at most {MAX_VALUES} values, and a text at most \
+                 {MAX_STRING_BYTES} bytes",
+                truncate_for_display(&String::from_utf8_lossy(current_field))
             )));
         }
-        at += 1;
+        position += 1;
     }
     Ok(())
 }
 
-/// As much of a user's text as a message can show.
-pub(crate) fn shown(text: &str) -> String {
-    api::shown::clip(text, SHOWN_MAX)
+/// Shortens user input for inclusion in an error message.
+pub(crate) fn truncate_for_display(text: &str) -> String {
+    api::display::truncate(text, MAX_DISPLAY_CHARS)
 }
 
 #[cfg(test)]
@@ -88,27 +100,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_lists_maps_and_texts_are_refused_by_name() {
+    fn oversized_values_are_rejected_with_their_field_name() {
         let tags = format!(r#"[{}{{}}]"#, r#"{"Key":"k","Value":"v"},"#.repeat(100_000));
         let map = format!(r#"{{"Environment":{{{}"a":"b"}}}}"#, r#""a":"b","#.repeat(100_000));
         let text = format!(r#""{}""#, "x".repeat(1 << 20));
         let queries = json!(vec![0; 501]).to_string();
+
         for (name, value) in
             [("Tags", tags), ("Container", map), ("Name", text), ("MetricDataQueries", queries)]
         {
             let body = format!(r#"{{"First":"a:\",b","{name}":{value}}}"#);
-            let message = parse(body.as_bytes()).expect_err("refused").message;
+            let message = parse_request(body.as_bytes()).expect_err("refused").message;
             assert!(message.starts_with(&format!("`{name}` ")) && message.len() < 200, "{message}");
         }
     }
 
     #[test]
-    fn punctuation_in_texts_does_not_count_and_any_cut_is_an_error() {
-        let request = json!({ "A": "\\\",[".repeat(VALUES_MAX + 1), "B": ["\\", { "ü": 1 }] });
+    fn ignores_punctuation_in_strings_and_rejects_truncated_json() {
+        let request = json!({ "A": "\\\",[".repeat(MAX_VALUES + 1), "B": ["\\", { "ü": 1 }] });
         let body = request.to_string().into_bytes();
-        assert_eq!(parse(&body), Ok(request));
+        assert_eq!(parse_request(&body), Ok(request));
         for end in (1..40).chain(body.len() - 25..body.len()) {
-            assert_eq!(parse(&body[..end]).expect_err("cut").kind, "SerializationException");
+            assert_eq!(
+                parse_request(&body[..end]).expect_err("cut").kind,
+                "SerializationException"
+            );
         }
     }
 }

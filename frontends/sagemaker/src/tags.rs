@@ -1,34 +1,40 @@
-//! Tags of everything that has a resource name (ARN). They are those of its record.
+//! Implements tagging for every resource that has an ARN. Tags are stored on the resource's cluster
+//! record.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::context::Call;
+use crate::context::OperationCall;
 use crate::error::{ApiError, Result};
 use crate::experiments::reserved;
-use crate::values::{self, text};
+use crate::values::{self, get_str};
 
-/// As many as AWS allows.
-const TAGS_MAX: usize = 50;
-/// The operations that [`answer`] knows.
+/// The limit per resource on AWS.
+const MAX_TAGS: usize = 50;
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 3] = ["AddTags", "DeleteTags", "ListTags"];
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
-    let (kind, name) = parse(text(request, "ResourceArn"))?;
-    let missing = || ApiError::validation(format!("Requested resource not found: {kind}/{name}"));
-    let found = crate::tagged(api, caller, kind, name).await;
-    let found = found.map_err(|error| if error.is_temporary() { error } else { missing() })?;
-    let (kind, id, mut tags) = found.ok_or_else(missing)?;
-    tags.retain(|key, _| !reserved::is_member(key));
+pub(crate) async fn handle_operation(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<Value> {
+    let (kind, name) = parse_arn(get_str(request, "ResourceArn"))?;
+    let not_found = || ApiError::validation(format!("Requested resource not found: {kind}/{name}"));
+    let lookup = crate::tagged(api, caller, kind, name).await;
+    let lookup = lookup.map_err(|error| if error.is_temporary() { error } else { not_found() })?;
+    let (kind, id, mut tags) = lookup.ok_or_else(not_found)?;
+    tags.retain(|key, _| !reserved::is_reserved_tag(key));
+
     match operation {
         "AddTags" => {
-            let new = values::tags(request);
-            if tags.len() + new.keys().filter(|key| !tags.contains_key(*key)).count() > TAGS_MAX {
-                let text = format!("A resource has at most {TAGS_MAX} tags.");
-                return Err(ApiError::validation(text));
+            let new_tags = values::parse_tags(request);
+            if tags.len() + new_tags.keys().filter(|key| !tags.contains_key(*key)).count()
+                > MAX_TAGS
+            {
+                let message = format!("A resource has at most {MAX_TAGS} tags.");
+                return Err(ApiError::validation(message));
             }
-            tags = api.client.tag(kind, &id, new, Vec::new()).await?.tags;
+            tags = api.client.tag(kind, &id, new_tags, Vec::new()).await?.tags;
         }
         "DeleteTags" => {
             let keys = serde_json::from_value(request["TagKeys"].clone()).unwrap_or_default();
@@ -37,22 +43,23 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
         }
         _ => {}
     }
-    Ok(json!({ "Tags": listed(&tags) }))
+
+    Ok(json!({ "Tags": to_json(&tags) }))
 }
 
-/// The member `Tags` of an answer.
-pub(crate) fn listed(tags: &BTreeMap<String, String>) -> Value {
-    let tags = tags.iter().filter(|(key, _)| !reserved::is_member(key));
+/// Builds the `Tags` field of a response, omitting reserved tags.
+pub(crate) fn to_json(tags: &BTreeMap<String, String>) -> Value {
+    let tags = tags.iter().filter(|(key, _)| !reserved::is_reserved_tag(key));
     tags.map(|(key, value)| json!({ "Key": key, "Value": value })).collect()
 }
 
-/// The kind and the name in the name of a resource.
-fn parse(arn: &str) -> Result<(&str, &str)> {
-    let is_plain = |text: &str| {
+/// Extracts the resource type and name from an ARN.
+fn parse_arn(arn: &str) -> Result<(&str, &str)> {
+    let is_valid_segment = |text: &str| {
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_/".contains(c))
     };
     let parts = arn.rsplit(':').next().and_then(|rest| rest.split_once('/'));
     parts
-        .filter(|(kind, name)| is_plain(kind) && is_plain(name))
+        .filter(|(kind, name)| is_valid_segment(kind) && is_valid_segment(name))
         .ok_or_else(|| ApiError::validation(format!("Invalid resource ARN: {arn}")))
 }

@@ -1,105 +1,112 @@
-//! The API in front of a coordinator without workers.
+//! Tests the SageMaker API against a coordinator with no workers.
 
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use api::config::{ClusterConfig, Member, StoreSection};
+use api::config::{ClusterConfig, CoordinatorMember, StoreSection};
 use api::{NodeId, Secret};
 use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::buckets::Buckets;
-use crate::context::{Api, ApiOptions, Asks, Call, Caller};
+use crate::buckets::BucketBackend;
+use crate::context::{ApiCaller, ApiContext, ApiOptions, OperationCall, PollingStyle};
 use crate::operations;
 
-struct Cluster {
+struct TestCluster {
     folder: TempDir,
     config: ClusterConfig,
     _coordinator: CoordinatorHandle,
 }
 
-impl Cluster {
-    /// A cluster whose only coordinator has number 1.
+impl TestCluster {
+    /// Starts a cluster with a single coordinator.
     async fn start() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").into();
         let mut config = ClusterConfig::default();
         config.cluster.dir = folder.path().to_owned();
-        config.coordinator.members = vec![Member { node: NodeId(1), address }];
+        config.coordinator.members = vec![CoordinatorMember { node: NodeId(1), address }];
+
         let mut coordinator = Coordinator::start(CoordinatorOptions {
             config: config.clone(),
-            keys: store::SigningKeys::of_token(Secret::new("token")),
-            validate: Arc::new(|_| Ok(())),
+            keys: store::SigningKeys::from_token(Secret::new("token")),
+            validate_job: Arc::new(|_| Ok(())),
             listener: Some(listener),
             is_active: false,
-            fronts: Default::default(),
+            frontends: Default::default(),
             handlers: Default::default(),
         })
         .expect("starts");
-        coordinator.ready().await.expect("ready");
+        coordinator.wait_until_ready().await.expect("ready");
         Self { folder, config, _coordinator: coordinator }
     }
 
-    fn api(&self) -> Api {
+    fn api(&self) -> ApiContext {
         let options = ApiOptions {
             coordinators: self.config.coordinator.addresses(),
             tls: self.config.tls.clone(),
-            keys: store::SigningKeys::of_token(Secret::new("token")),
+            keys: store::SigningKeys::from_token(Secret::new("token")),
             store: StoreSection { uri: self.config.store_uri(), ..StoreSection::default() },
-            buckets: Buckets::Folder(self.folder.path().join("buckets")),
-            staging: self.folder.path().join("published"),
+            buckets: BucketBackend::Folder(self.folder.path().join("buckets")),
+            staging_dir: self.folder.path().join("published"),
             instance_types: self.config.instance_types.clone(),
             catalogue: Default::default(),
             algorithms: [].into(),
-            convert: |_, _| Ok(()),
-            convert_text: |_| Box::pin(async { Ok(()) }),
+            convert_model: |_, _| Ok(()),
+            convert_language_model: |_| Box::pin(async { Ok(()) }),
         };
-        Api::new(options).expect("folders")
+        ApiContext::new(options).expect("folders")
     }
 }
 
-async fn ask(api: &Api, operation: &str, request: Value) -> Value {
+async fn call_operation(api: &ApiContext, operation: &str, request: Value) -> Value {
     let [user, region, url] = ["ann", "us-east-1", ""].map(str::to_owned);
-    let caller = Caller { user, region, url, asks: Asks::Once };
-    operations::answer(Call::new(api, &caller, operation, &request)).await.expect("accepted")
+    let caller = ApiCaller { user, region, url, polling: PollingStyle::Once };
+    operations::handle_operation(OperationCall::new(api, &caller, operation, &request))
+        .await
+        .expect("accepted")
 }
 
-async fn create(api: &Api, name: &str) -> Value {
+async fn create_model(api: &ApiContext, name: &str) -> Value {
     let model = json!({ "ModelName": name, "PrimaryContainer": { "Image": "x" } });
-    ask(api, "CreateModel", model).await["ModelArn"].clone()
+    call_operation(api, "CreateModel", model).await["ModelArn"].clone()
 }
 
 #[tokio::test]
-async fn no_tag_is_lost_if_many_are_added_at_once() {
-    let cluster = Cluster::start().await;
-    let arn = create(&cluster.api(), "mine").await;
-    let mut adding = JoinSet::new();
+async fn concurrent_tag_additions_are_not_lost() {
+    let cluster = TestCluster::start().await;
+    let arn = create_model(&cluster.api(), "mine").await;
+
+    let mut tasks = JoinSet::new();
     for number in 0..20 {
         let tags = json!([{ "Key": number.to_string(), "Value": "" }]);
-        let (api, request) = (cluster.api(), json!({ "ResourceArn": arn, "Tags": tags }));
-        adding.spawn(async move { ask(&api, "AddTags", request).await });
+        let api = cluster.api();
+        let request = json!({ "ResourceArn": arn, "Tags": tags });
+        tasks.spawn(async move { call_operation(&api, "AddTags", request).await });
     }
-    adding.join_all().await;
-    let tags = ask(&cluster.api(), "ListTags", json!({ "ResourceArn": arn })).await;
+    tasks.join_all().await;
+
+    let tags = call_operation(&cluster.api(), "ListTags", json!({ "ResourceArn": arn })).await;
     assert_eq!(tags["Tags"].as_array().map(Vec::len), Some(20));
 }
 
 #[tokio::test]
-async fn the_newest_is_listed_first_and_nothing_is_skipped_if_each_page_is_deleted() {
-    let cluster = Cluster::start().await;
+async fn lists_newest_first_and_skips_nothing_when_pages_are_deleted() {
+    let cluster = TestCluster::start().await;
     let api = cluster.api();
     for name in ["a", "B", "c"] {
-        create(&api, name).await;
+        create_model(&api, name).await;
     }
+
     let mut request = json!({ "MaxResults": 1 });
     for name in ["c", "B", "a"] {
-        let page = ask(&api, "ListModels", request.clone()).await;
+        let page = call_operation(&api, "ListModels", request.clone()).await;
         assert_eq!(page["Models"][0]["ModelName"], name, "{page}");
         request["NextToken"] = page["NextToken"].clone();
-        ask(&api, "DeleteModel", json!({ "ModelName": name })).await;
+        call_operation(&api, "DeleteModel", json!({ "ModelName": name })).await;
     }
     assert!(request["NextToken"].is_null());
 }

@@ -1,21 +1,22 @@
-//! MLflow's tracking servers. The cluster has one server, so each is only a name for it, kept as an artifact without a source.
-//! `sdk.py` leads the plugin `sagemaker-mlflow` from such an ARN to the cluster.
+//! Implements MLflow tracking servers. The cluster has a single server, so each tracking server is
+//! an alias for it, stored as an artifact with no source. `sdk.py` points the `sagemaker-mlflow`
+//! plugin at the cluster for these ARNs.
 
-use api::caller::Proof;
+use api::caller::AuthMethod;
 use api::protocol::query::{Condition, Operator};
 use client::Optional;
 use coordinator_core::kinds::artifact::{Artifact, ArtifactSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
-use store::Ticket;
+use store::TicketKind;
 
-use crate::context::{Api, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::lineage::is_within;
-use crate::resources::{self, INVALID, NOT_FOUND, Resource, Tagged, without_tags};
-use crate::values::{self, id_of, seconds, text};
+use crate::lineage::is_in_time_range;
+use crate::resources::{self, ApiResource, NOT_FOUND, TagLookup, VALIDATION_ERROR, without_tags};
+use crate::values::{self, get_str, to_epoch_seconds, to_record_id};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 5] = [
     "CreateMlflowTrackingServer",
     "CreatePresignedMlflowTrackingServerUrl",
@@ -23,98 +24,136 @@ pub(crate) const OPERATIONS: [&str; 5] = [
     "DescribeMlflowTrackingServer",
     "ListMlflowTrackingServers",
 ];
-const SERVER: Resource<Artifact> = Resource {
-    missing: (NOT_FOUND, "Tracking server {name} does not exist."),
-    taken: Some((INVALID, "Tracking server {name} already exists: choose another name.")),
-    ..Resource::new("TrackingServer", "mlflow-tracking-server", "TrackingServerSummaries")
+const SERVER: ApiResource<Artifact> = ApiResource {
+    not_found_error: (NOT_FOUND, "Tracking server {name} does not exist."),
+    name_taken_error: Some((
+        VALIDATION_ERROR,
+        "Tracking server {name} already exists: choose another name.",
+    )),
+    ..ApiResource::new("TrackingServer", "mlflow-tracking-server", "TrackingServerSummaries")
 };
-/// How the names of their records begin.
-const PREFIX: &str = "mlflow-server-";
-/// How long a presigned URL can be opened, unless the request says it.
-const LINK_SECONDS: u64 = 300;
+const RECORD_NAME_PREFIX: &str = "mlflow-server-";
+/// How long a presigned URL stays valid unless the request specifies otherwise.
+const DEFAULT_URL_TTL_SECONDS: u64 = 300;
 
-type Server = RecordOf<Artifact>;
+type ServerRecord = RecordOf<Artifact>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = SERVER.name(request);
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = SERVER.name_from_request(request);
     match operation {
         "CreateMlflowTrackingServer" => {
-            let (id, spec) = (id(name)?, ArtifactSpec { request: without_tags(request) });
-            SERVER.send(call, resources::new::<Artifact>(&id, &spec, values::tags(request))?).await
+            let id = record_id(name)?;
+            let spec = ArtifactSpec { request: without_tags(request) };
+            SERVER
+                .submit_apply(
+                    call,
+                    resources::build_create_apply::<Artifact>(
+                        &id,
+                        &spec,
+                        values::parse_tags(request),
+                    )?,
+                )
+                .await
         }
         "CreatePresignedMlflowTrackingServerUrl" => {
-            find(api, caller, name).await?;
+            find_server(api, caller, name).await?;
             let user = api.client.caller();
-            if matches!(user.proof, Proof::Job(_)) {
-                let text = "a job cannot sign in to the console: ask for the URL with your own key";
-                return Err(ApiError::denied("AccessDeniedException", text));
+            if matches!(user.auth_method, AuthMethod::Job(_)) {
+                let message =
+                    "a job cannot sign in to the console: ask for the URL with your own key";
+                return Err(ApiError::denied("AccessDeniedException", message));
             }
-            let life = request["ExpiresInSeconds"].as_u64().unwrap_or(LINK_SECONDS);
-            let until_ms = api::now_ms() + life * 1000;
-            let ticket = Ticket::ConsoleLink.issue(&api.options.keys.token(), user, until_ms);
+
+            let ttl_seconds =
+                request["ExpiresInSeconds"].as_u64().unwrap_or(DEFAULT_URL_TTL_SECONDS);
+            let expires_ms = api::now_ms() + ttl_seconds * 1000;
+            let ticket =
+                TicketKind::ConsoleLink.issue(&api.options.keys.current_token(), user, expires_ms);
             Ok(json!({ "AuthorizedUrl": format!("{}/sign-in?ticket={ticket}", caller.url) }))
         }
         "DeleteMlflowTrackingServer" => {
-            api.client.delete(Artifact::NAME, &find(api, caller, name).await?.id).await?;
-            Ok(json!({ "TrackingServerArn": caller.arn(SERVER.arn, name) }))
+            api.client.delete(Artifact::NAME, &find_server(api, caller, name).await?.id).await?;
+            Ok(json!({ "TrackingServerArn": caller.arn(SERVER.arn_type, name) }))
         }
         "DescribeMlflowTrackingServer" => {
-            let found = find(api, caller, name).await?;
-            let mut reply = values::present(found.spec.request.clone());
-            reply.extend(summary(caller, &found));
-            reply.insert("TrackingServerUrl".into(), caller.url.as_str().into());
-            reply.insert("CreatedBy".into(), json!({ "UserProfileName": found.owner }));
-            Ok(reply.into())
+            let server = find_server(api, caller, name).await?;
+            let mut response = values::non_null_fields(server.spec.request.clone());
+            response.extend(summarize_server(caller, &server));
+            response.insert("TrackingServerUrl".into(), caller.url.as_str().into());
+            response.insert("CreatedBy".into(), json!({ "UserProfileName": server.owner }));
+            Ok(response.into())
         }
-        _ => list(api, caller, request).await,
+        _ => list_servers(api, caller, request).await,
     }
 }
 
-pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
-    if arn != SERVER.arn {
+pub(crate) async fn find_tags(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    arn: &str,
+    name: &str,
+) -> TagLookup {
+    if arn != SERVER.arn_type {
         return Ok(None);
     }
-    find(api, caller, name).await.map(|it| Some((Artifact::NAME, it.id, it.tags)))
+    find_server(api, caller, name).await.map(|it| Some((Artifact::NAME, it.id, it.tags)))
 }
 
-/// Whether an artifact stands for a server.
-pub(crate) fn is_server(artifact: &Server) -> bool {
-    !SERVER.name(&artifact.spec.request).is_empty()
+/// Returns whether an artifact record represents a tracking server.
+pub(crate) fn is_server(artifact: &ServerRecord) -> bool {
+    !SERVER.name_from_request(&artifact.spec.request).is_empty()
 }
 
-fn id(name: &str) -> Result<String> {
-    Ok(id_of(&format!("{PREFIX}{name}"))?.to_string())
+fn record_id(name: &str) -> Result<String> {
+    Ok(to_record_id(&format!("{RECORD_NAME_PREFIX}{name}"))?.to_string())
 }
 
-async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Server> {
-    let found = api.client.record::<Artifact>(&id(name)?).await.optional()?;
-    found.filter(is_server).ok_or_else(|| SERVER.missing(caller, name))
+async fn find_server(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<ServerRecord> {
+    let server = api.client.record::<Artifact>(&record_id(name)?).await.optional()?;
+    server.filter(is_server).ok_or_else(|| SERVER.not_found(caller, name))
 }
 
-fn summary(caller: &Caller, server: &Server) -> Map<String, Value> {
-    let more = json!({
+fn summarize_server(caller: &ApiCaller, server: &ServerRecord) -> Map<String, Value> {
+    let extra_fields = json!({
         "TrackingServerStatus": "Created",
         "IsActive": "Active",
         "MlflowVersion": server.spec.request["MlflowVersion"],
-        "LastModifiedTime": seconds(server.created_ms),
+        "LastModifiedTime": to_epoch_seconds(server.created_ms),
     });
-    SERVER.summary(caller, SERVER.name(&server.spec.request), server.created_ms, more)
+    SERVER.summary(
+        caller,
+        SERVER.name_from_request(&server.spec.request),
+        server.created_ms,
+        extra_fields,
+    )
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let filter = vec![Condition::new("name", Operator::Contains, PREFIX)];
-    let mut all = Vec::new();
-    for server in api.client.records::<Server>(Artifact::NAME, filter).await? {
-        let one = Value::from(summary(caller, &server));
-        let fits = |member: &&str| request[member].is_null() || request[member] == one[member];
+async fn list_servers(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let filter = vec![Condition::new("name", Operator::Contains, RECORD_NAME_PREFIX)];
+    let mut entries = Vec::new();
+    for server in api.client.records::<ServerRecord>(Artifact::NAME, filter).await? {
+        let entry = Value::from(summarize_server(caller, &server));
+        let field_matches =
+            |field: &&str| request[field].is_null() || request[field] == entry[field];
         if is_server(&server)
-            && ["TrackingServerStatus", "MlflowVersion"].iter().all(fits)
-            && is_within(request, "Created", server.created_ms as f64 / 1e3)?
+            && ["TrackingServerStatus", "MlflowVersion"].iter().all(field_matches)
+            && is_in_time_range(request, "Created", server.created_ms as f64 / 1e3)?
         {
-            let first = if text(request, "SortBy") == "Name" { SERVER.name(&one) } else { "" };
-            all.push((format!("{first} {:020} {}", server.created_ms, server.id), one));
+            let sort_name = if get_str(request, "SortBy") == "Name" {
+                SERVER.name_from_request(&entry)
+            } else {
+                ""
+            };
+            entries.push((format!("{sort_name} {:020} {}", server.created_ms, server.id), entry));
         }
     }
-    values::cut(request, SERVER.list, all, request["SortOrder"] == "Ascending", 10)
+
+    values::paginate_entries(
+        request,
+        SERVER.list_field,
+        entries,
+        request["SortOrder"] == "Ascending",
+        10,
+    )
 }

@@ -1,134 +1,160 @@
-//! Transform jobs. Each one is a transform of the cluster that keeps the request.
+//! Implements batch transform jobs. Each is a cluster transform record that stores the original
+//! request.
 
 use std::num::NonZeroU32;
 
-use api::job::Ranks;
+use api::job::RankCount;
 use api::json_path::JsonPath;
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use api::records::Phase;
-use api::spec::transform::{Assemble, Batch, Split};
-use api::units::{ByteSize, Span};
+use api::spec::transform::{AssemblyMode, BatchConfig, SplitType};
+use api::units::{ByteSize, TimeSpan};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::transform::{Transform, TransformSpec};
 use serde_json::{Map, Value, json};
 
-use crate::channels::Channels;
-use crate::context::{Api, Call, Caller};
+use crate::channels::InputChannels;
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::resources::{self, IN_USE, INVALID, Resource, without_tags};
-use crate::values::{self, seconds, text};
+use crate::resources::{self, ApiResource, IN_USE, VALIDATION_ERROR, without_tags};
+use crate::values::{self, get_str, to_epoch_seconds};
 use crate::{instances, jobs, models};
 
-/// The operations that [`answer`] knows.
+/// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateTransformJob", "DescribeTransformJob", "ListTransformJobs", "StopTransformJob"];
-pub(crate) const JOB: Resource<Transform> = Resource {
+pub(crate) const JOB: ApiResource<Transform> = ApiResource {
     statuses: jobs::STATUSES,
-    missing: (INVALID, "Could not find requested job with name {name}"),
-    taken: Some((
+    not_found_error: (VALIDATION_ERROR, "Could not find requested job with name {name}"),
+    name_taken_error: Some((
         IN_USE,
         "Job name must be unique within an AWS account and region, and a job with this name already exists ({arn})",
     )),
-    ..Resource::new("TransformJob", "transform-job", "TransformJobSummaries")
+    ..ApiResource::new("TransformJob", "transform-job", "TransformJobSummaries")
 };
 
-type Job = RecordOf<Transform>;
+type TransformRecord = RecordOf<Transform>;
 
-pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
     if operation == "CreateTransformJob" {
-        return JOB.send(call, apply(api, caller, request).await?).await;
+        return JOB.submit_apply(call, build_apply(api, caller, request).await?).await;
     }
-    JOB.answer(call, summary, description).await
+    JOB.handle_job_operation(call, summarize_job, describe_job).await
 }
 
-/// The record that does what a request asks for.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
-    let (input, output) = (&request["TransformInput"], &request["TransformOutput"]);
-    let (source, processing) = (&input["DataSource"]["S3DataSource"], &request["DataProcessing"]);
-    let kind = text(source, "S3DataType");
-    values::refuse(&[(kind, !["S3Prefix", "ManifestFile"].contains(&kind))])?;
-    let filter = |member: &str| {
-        let path = Some(text(processing, member)).filter(|path| !["", "$"].contains(&path.trim()));
-        let wrong = |problem| ApiError::validation(format!("DataProcessing.{member}: {problem}"));
-        path.map(str::parse::<JsonPath>).transpose().map_err(wrong)
+/// Builds the `Apply` command for `CreateTransformJob`.
+pub(crate) async fn build_apply(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    let input = &request["TransformInput"];
+    let output = &request["TransformOutput"];
+    let source = &input["DataSource"]["S3DataSource"];
+    let processing = &request["DataProcessing"];
+    let data_type = get_str(source, "S3DataType");
+    values::reject_if_used(&[(data_type, !["S3Prefix", "ManifestFile"].contains(&data_type))])?;
+
+    let parse_filter = |field: &str| {
+        let path =
+            Some(get_str(processing, field)).filter(|path| !["", "$"].contains(&path.trim()));
+        let invalid_filter =
+            |problem| ApiError::validation(format!("DataProcessing.{field}: {problem}"));
+        path.map(str::parse::<JsonPath>).transpose().map_err(invalid_filter)
     };
-    let number = |value: &Value| value.as_u64().map(|it| u32::try_from(it).unwrap_or(u32::MAX));
-    let named =
-        |part: &Value, member| Some(text(part, member).to_owned()).filter(|it| !it.is_empty());
-    let client = &request["ModelClientConfig"];
-    let mut batch = Batch {
-        data: text(source, "S3Uri").to_owned(),
+    let to_u32 = |value: &Value| value.as_u64().map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+    let non_empty_string = |section: &Value, field| {
+        Some(get_str(section, field).to_owned()).filter(|it| !it.is_empty())
+    };
+
+    let client_config = &request["ModelClientConfig"];
+    let mut batch = BatchConfig {
+        data: get_str(source, "S3Uri").to_owned(),
         rule: None,
-        output: text(output, "S3OutputPath").trim_end_matches('/').to_owned() + "/",
+        output: get_str(output, "S3OutputPath").trim_end_matches('/').to_owned() + "/",
         is_verbatim: true,
-        content_type: named(input, "ContentType"),
-        accept: named(output, "Accept"),
+        content_type: non_empty_string(input, "ContentType"),
+        accept: non_empty_string(output, "Accept"),
         is_gzip: input["CompressionType"] == "Gzip",
-        split: serde_json::from_value::<Split>(text(input, "SplitType").to_lowercase().into()).ok(),
+        split: serde_json::from_value::<SplitType>(
+            get_str(input, "SplitType").to_lowercase().into(),
+        )
+        .ok(),
         header: None,
-        records: named(request, "BatchStrategy")
+        records: non_empty_string(request, "BatchStrategy")
             .map(|it| if it == "SingleRecord" { NonZeroU32::MIN } else { NonZeroU32::MAX }),
-        payload: number(&request["MaxPayloadInMB"]).map(|mib| ByteSize(u64::from(mib) << 20)),
-        concurrency: number(&request["MaxConcurrentTransforms"]).and_then(NonZeroU32::new),
-        timeout: client["InvocationsTimeoutInSeconds"].as_u64().map(Span::seconds),
-        retries: number(&client["InvocationsMaxRetries"]),
-        input_filter: filter("InputFilter")?,
-        joins: processing["JoinSource"] == "Input",
-        output_filter: filter("OutputFilter")?,
-        assemble: (output["AssembleWith"] == "Line").then_some(Assemble::Line),
+        payload: to_u32(&request["MaxPayloadInMB"]).map(|mib| ByteSize(u64::from(mib) << 20)),
+        concurrency: to_u32(&request["MaxConcurrentTransforms"]).and_then(NonZeroU32::new),
+        timeout: client_config["InvocationsTimeoutInSeconds"].as_u64().map(TimeSpan::seconds),
+        retries: to_u32(&client_config["InvocationsMaxRetries"]),
+        input_filter: parse_filter("InputFilter")?,
+        joins_input: processing["JoinSource"] == "Input",
+        output_filter: parse_filter("OutputFilter")?,
+        assemble: (output["AssembleWith"] == "Line").then_some(AssemblyMode::Line),
         adds_ids: request["DataCaptureConfig"]["GenerateInferenceId"] == true,
     };
-    let model = models::version(api, caller, text(request, "ModelName")).await?.to_string();
-    let mut channels = Channels::default();
+
+    let model =
+        models::resolve_version(api, caller, get_str(request, "ModelName")).await?.to_string();
+    let mut channels = InputChannels::default();
     channels.add(api, "data", source).await?;
     batch.rule = channels.selections.into_values().next().map(|selection| selection.rule);
-    if !api.options.buckets.accepts(&batch.output) {
-        let text = format!("TransformOutput: {}: there is no such bucket here", batch.output);
-        return Err(ApiError::validation(text));
+    if !api.options.buckets.can_write_to(&batch.output) {
+        let message = format!("TransformOutput: {}: there is no such bucket here", batch.output);
+        return Err(ApiError::validation(message));
     }
+
     let resources = &request["TransformResources"];
     let spec = TransformSpec {
-        capture: named(&request["DataCaptureConfig"], "DestinationS3Uri"),
+        capture: non_empty_string(&request["DataCaptureConfig"], "DestinationS3Uri"),
         model,
         batch,
-        instances: number(&resources["InstanceCount"]).and_then(NonZeroU32::new).map(Ranks::Fixed),
-        instance: instances::of(api, resources),
+        instances: to_u32(&resources["InstanceCount"])
+            .and_then(NonZeroU32::new)
+            .map(RankCount::Fixed),
+        instance: instances::from_request(api, resources),
         environment: serde_json::from_value(request["Environment"].clone()).unwrap_or_default(),
         request: Some(without_tags(request)),
         ..TransformSpec::default()
     };
-    spec.check().map_err(ApiError::validation)?;
-    resources::new::<Transform>(JOB.name(request), &spec, values::tags(request))
+    spec.validate().map_err(ApiError::validation)?;
+    resources::build_create_apply::<Transform>(
+        JOB.name_from_request(request),
+        &spec,
+        values::parse_tags(request),
+    )
 }
 
-fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
+fn summarize_job(caller: &ApiCaller, job: &TransformRecord) -> Map<String, Value> {
     let status = &job.status;
-    let name = job.spec.request.as_ref().map_or(job.id.as_str(), |request| JOB.name(request));
-    let failure = jobs::failure(&format!("AlgorithmError: {}", status.reason));
-    let more = json!({
-        "TransformJobStatus": JOB.status(status.phase),
-        "TransformEndTime": status.ended_ms.map(seconds),
-        "LastModifiedTime": seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
+    let name =
+        job.spec.request.as_ref().map_or(job.id.as_str(), |request| JOB.name_from_request(request));
+    let failure = jobs::truncate_failure_reason(&format!("AlgorithmError: {}", status.reason));
+    let extra_fields = json!({
+        "TransformJobStatus": JOB.status_for_phase(status.phase),
+        "TransformEndTime": status.ended_ms.map(to_epoch_seconds),
+        "LastModifiedTime": to_epoch_seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
         "FailureReason": (status.phase == Phase::Failed).then_some(failure),
     });
-    JOB.summary(caller, name, job.created_ms, more)
+    JOB.summary(caller, name, job.created_ms, extra_fields)
 }
 
-fn description(caller: &Caller, job: &Job) -> Value {
+fn describe_job(caller: &ApiCaller, job: &TransformRecord) -> Value {
     let TransformSpec { model, batch, instances, request, .. } = &job.spec;
-    // For one that `cluster transform` has started.
-    let mut reply = request.clone().unwrap_or_else(|| {
+    // A job started with `cluster transform` has no stored request, so build an equivalent one.
+    let mut response = request.clone().unwrap_or_else(|| {
         let source = json!({ "S3DataType": "S3Prefix", "S3Uri": batch.data });
-        let count = instances.map_or(1, Ranks::max);
+        let count = instances.map_or(1, RankCount::max);
         json!({
             "ModelName": model.split(':').next(),
             "TransformInput": { "DataSource": { "S3DataSource": source } },
             "TransformOutput": { "S3OutputPath": batch.output },
-            "TransformResources": { "InstanceType": instances::COMMON, "InstanceCount": count },
+            "TransformResources": { "InstanceType": instances::UNIVERSAL_INSTANCE_TYPE, "InstanceCount": count },
         })
     });
-    for (part, member, default) in [
+
+    for (section, field, default) in [
         ("TransformInput", "CompressionType", "None"),
         ("TransformInput", "SplitType", "None"),
         ("TransformOutput", "AssembleWith", "None"),
@@ -136,16 +162,18 @@ fn description(caller: &Caller, job: &Job) -> Value {
         ("DataProcessing", "OutputFilter", "$"),
         ("DataProcessing", "JoinSource", "None"),
     ] {
-        if request.is_some() && reply[part][member].is_null() {
-            reply[part][member] = default.into();
+        if request.is_some() && response[section][field].is_null() {
+            response[section][field] = default.into();
         }
     }
-    if let Value::Object(reply) = &mut reply {
-        reply.extend(summary(caller, job));
-        reply
-            .extend(job.status.started_ms.map(|time| ("TransformStartTime".into(), seconds(time))));
-        // Only lists have it.
-        reply.remove("LastModifiedTime");
+
+    if let Value::Object(response) = &mut response {
+        response.extend(summarize_job(caller, job));
+        response.extend(
+            job.status.started_ms.map(|time| ("TransformStartTime".into(), to_epoch_seconds(time))),
+        );
+        // Only list responses include this field.
+        response.remove("LastModifiedTime");
     }
-    reply
+    response
 }

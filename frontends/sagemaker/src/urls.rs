@@ -1,25 +1,27 @@
-//! Requests can name objects by the `https` addresses of AWS. The rest of this crate knows only `s3://`.
+//! Converts AWS `https` object URLs in requests to `s3://` URIs, the only form that the rest of
+//! this crate handles.
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-/// The members that name an object or a prefix.
-const ADDRESSES: [&str; 3] = ["S3Uri", "S3OutputPath", "ModelDataUrl"];
-/// The members in which the user chooses the names.
-const FREE: [&str; 4] = ["HyperParameters", "StaticHyperParameters", "Environment", "Payload"];
+/// The fields that hold the location of an object or prefix.
+const URI_FIELDS: [&str; 3] = ["S3Uri", "S3OutputPath", "ModelDataUrl"];
+/// The fields whose keys are chosen by the user. Their contents are left alone.
+const USER_DEFINED_FIELDS: [&str; 4] =
+    ["HyperParameters", "StaticHyperParameters", "Environment", "Payload"];
 
-/// Writes all addresses of a request as `s3://BUCKET/KEY`.
-pub(crate) fn shorten(request: &mut Value) {
+/// Rewrites every S3 URL in a request as `s3://BUCKET/KEY`.
+pub(crate) fn normalize_s3_urls(request: &mut Value) {
     match request {
-        Value::Array(all) => all.iter_mut().for_each(shorten),
-        Value::Object(members) => {
-            for (name, value) in members {
-                if ADDRESSES.contains(&name.as_str())
-                    && let Some(uri) = value.as_str().and_then(short)
+        Value::Array(items) => items.iter_mut().for_each(normalize_s3_urls),
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                if URI_FIELDS.contains(&name.as_str())
+                    && let Some(uri) = value.as_str().and_then(to_s3_uri)
                 {
                     *value = uri.into();
-                } else if !FREE.contains(&name.as_str()) {
-                    shorten(value);
+                } else if !USER_DEFINED_FIELDS.contains(&name.as_str()) {
+                    normalize_s3_urls(value);
                 }
             }
         }
@@ -27,17 +29,19 @@ pub(crate) fn shorten(request: &mut Value) {
     }
 }
 
-/// The bucket is before `s3` in the name of the host, or else the first part of the path.
-fn short(url: &str) -> Option<String> {
+/// Converts one URL. The bucket either precedes `s3` in the hostname or is the first path segment.
+fn to_s3_uri(url: &str) -> Option<String> {
     let rest = url.strip_prefix("https://")?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let host = host.strip_suffix(".cn").unwrap_or(host).strip_suffix(".amazonaws.com")?;
     let labels: Vec<&str> = host.split('.').collect();
-    let service = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
+    let service_index =
+        labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
+
     let path = percent_decode_str(path).decode_utf8().ok()?;
-    Some(match service {
+    Some(match service_index {
         0 => format!("s3://{path}"),
-        _ => format!("s3://{}/{path}", labels[..service].join(".")),
+        _ => format!("s3://{}/{path}", labels[..service_index].join(".")),
     })
 }
 
@@ -48,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_styles_of_addresses_are_understood() {
+    fn parses_path_style_and_virtual_hosted_urls() {
         for (url, uri) in [
             ("https://s3-us-east-1.amazonaws.com/mine/a/b", Some("s3://mine/a/b")),
             ("https://s3.amazonaws.com/mine/a/", Some("s3://mine/a/")),
@@ -58,16 +62,17 @@ mod tests {
             ("https://s3.example.com/mine", None),
             ("s3://mine/a%20b", None),
         ] {
-            assert_eq!(short(url).as_deref(), uri, "{url}");
+            assert_eq!(to_s3_uri(url).as_deref(), uri, "{url}");
         }
     }
 
     #[test]
-    fn hyperparameters_stay_as_they_are() {
+    fn hyperparameters_are_not_rewritten() {
         let url = "https://mine.s3.amazonaws.com/a";
-        let with = |uri| json!({ "All": [{ "S3Uri": uri }], "HyperParameters": { "S3Uri": url } });
-        let mut request = with(url);
-        shorten(&mut request);
-        assert_eq!(request, with("s3://mine/a"));
+        let request_with =
+            |uri| json!({ "All": [{ "S3Uri": uri }], "HyperParameters": { "S3Uri": url } });
+        let mut request = request_with(url);
+        normalize_s3_urls(&mut request);
+        assert_eq!(request, request_with("s3://mine/a"));
     }
 }

@@ -1,18 +1,23 @@
-"""The built-in algorithms that a library trains. `python/library.rs` finds them by their folders:
+"""Built-in algorithms backed by Python libraries.
 
-- `schema.toml` describes the hyperparameters, channels and metrics;
-- `requirements.txt` pins the packages for training and serving;
-- `__main__.py` trains, in one process for each instance, with a `Job`;
-- `serve.py` has the class `Served`, which answers requests.
+`python/src/library.rs` discovers them by directory. Each directory contains:
+
+- `schema.toml`, which describes the hyperparameters, channels and metrics;
+- `requirements.txt`, which pins the packages for training and serving;
+- `__main__.py`, the training entry point, run once per instance;
+- `serve.py`, whose class `Served` handles inference requests.
 """
 
 import os
 
-# A file of each model: `{"cohort_module": FOLDER}`. With `cohort_server`, that module of the
-# folder serves it instead of `serve`.
-MARKER = "algorithm.json"
+# Saved with each model as `{"cohort_module": DIRECTORY}`. An optional `cohort_server` key names a module in that
+# directory that serves the model instead of `serve`.
+ALGORITHM_FILE = "algorithm.json"
 
 
-def wait_passively() -> None:
-    """Before PyTorch is imported. On a busy host, threads that spin slow down small steps a lot."""
+def disable_openmp_spinning() -> None:
+    """Makes idle OpenMP threads sleep. Call this before importing PyTorch.
+
+    On a busy host, spinning threads make small steps much slower.
+    """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

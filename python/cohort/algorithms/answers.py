@@ -1,4 +1,4 @@
-"""The requests and answers of LightGBM and CatBoost."""
+"""Request decoding and response encoding for LightGBM and CatBoost models."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from pathlib import Path
 from typing import Any
 
 from ..serving import formats
-from ..serving.defaults import Defaults
-from ..serving.formats import CSV, JSON, JSON_LINES, Answer
+from ..serving.defaults import DefaultHandlers
+from ..serving.formats import CSV, JSON, JSON_LINES, EncodedResponse
 from .preparation import Preparation
 
 
-class Trees(Defaults):
-    """Its `predict` returns an amount for each row, or the probabilities of the classes."""
+class TreeModelHandler(DefaultHandlers):
+    """Base handler whose `predict` returns a regression value or class probabilities per row."""
 
     content_type = CSV
     answers_each_row = True
 
     def __init__(self) -> None:
-        # A replica runs in the folder of its model.
+        # A replica's working directory is its model directory.
         self.preparation = Preparation.load(Path())
         self.is_image = bool(os.environ.get("COHORT_IMAGE"))
 
@@ -28,30 +28,33 @@ class Trees(Defaults):
 
     def layout(self, model: Any) -> dict[str, Any] | None:
         score = "prediction" if self.is_image else "score"
-        answers: dict[str, Any] = {"kind": "regression", "score": score}
+        output_layout: dict[str, Any] = {"kind": "regression", "score": score}
         if labels := self.preparation.labels:
             fields = {"class": "predicted_label", "score": "probabilities"}
-            answers = {"kind": "classification", **fields, "classes": labels}
-        return self.preparation.like | {"answers": answers}
+            output_layout = {"kind": "classification", **fields, "classes": labels}
+        return self.preparation.like | {"answers": output_layout}
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         return self.preparation.request(body, content_type)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
-        scores, labels = formats.plain(prediction), self.preparation.labels
-        guesses = [labels[row.index(max(row))] for row in scores] if labels else []
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+        response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
+        scores = formats.plain(prediction)
+        labels = self.preparation.labels
+        predicted_labels = [labels[row.index(max(row))] for row in scores] if labels else []
         rows = [{"score": score} for score in scores]
         if labels:
-            pairs = zip(guesses, scores, strict=True)
-            rows = [{"predicted_label": guess, "probabilities": row} for guess, row in pairs]
-        if kind == CSV:
+            pairs = zip(predicted_labels, scores, strict=True)
+            rows = [{"predicted_label": label, "probabilities": row} for label, row in pairs]
+
+        if response_type == CSV:
             return formats.write_csv([list(row.values()) for row in rows]), CSV
-        if kind == JSON_LINES:
+        if response_type == JSON_LINES:
             return "".join(formats.write_json(row) + "\n" for row in rows), JSON_LINES
         if not self.is_image:
             return formats.write_json({"predictions": rows}), JSON
-        found = {"probabilities" if labels else "prediction": scores}
+
+        response = {"probabilities" if labels else "prediction": scores}
         if labels and ("verbose" in accept or labels != list(range(len(labels)))):
-            found |= {"labels": labels, "predicted_label": guesses}
-        return formats.write_json(found), JSON
+            response |= {"labels": labels, "predicted_label": predicted_labels}
+        return formats.write_json(response), JSON

@@ -1,4 +1,4 @@
-"""Puts the rows of the one reader into a table of pandas."""
+"""Loads files into a pandas DataFrame through Cohort's shared table reader."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ import numpy
 import pandas
 
 from .. import table
-from ..files import Refusal
+from ..files import InputError
 
-NUMERIC = ("integer", "number", "boolean")
-# The types of pyarrow whose values the reader gives as they are.
-STORED_NUMBERS = re.compile(r"int\d+|uint(8|16|32)|float|double")
-# So many rows of Parquet show how the reader matches and types the columns.
-FIRST_ROWS = 200
+NUMERIC_TYPES = ("integer", "number", "boolean")
+# The Arrow types whose values the table reader leaves unchanged.
+PASSTHROUGH_ARROW_TYPES = re.compile(r"int\d+|uint(8|16|32)|float|double")
+# Number of Parquet rows sampled to learn how the reader matches and types the columns.
+PARQUET_SAMPLE_ROWS = 200
 
 
 @dataclass
 class Frame:
-    # Its columns are 0, 1, …, each with floats or with texts.
+    # A DataFrame whose columns are labeled 0, 1, … and hold floats or strings.
     cells: Any
     layout: dict[str, Any]
     notes: list[str]
-    # The file and the line of a row.
+    # Maps a row index to its file and line, for error messages.
     place: Callable[[int], str]
 
     @property
@@ -40,117 +40,146 @@ class Frame:
 
     @property
     def names(self) -> list[str]:
-        """Empty without a header."""
+        """The column names, or an empty list if the table has no header."""
         return [column["name"] for column in self.columns if self.layout["has_header"]]
 
 
 def read(files: Sequence[Path], **options: Any) -> Frame:
-    """`options`: those of `table.read`."""
+    """Reads the files as one table. `options` are passed to `table.read`."""
     options["ragged"] = "fill"
-    found = files and (of_parquet(files, options) or of_reader(files, options))
-    if not found or not len(found.cells):
-        raise Refusal("there are no rows; with ShardedByS3Key, each instance needs a file")
-    return found
+    frame = files and (read_parquet_directly(files, options) or read_via_csv(files, options))
+    if not frame or not len(frame.cells):
+        raise InputError("there are no rows; with ShardedByS3Key, each instance needs a file")
+    return frame
 
 
-def of_reader(files: Sequence[Path], options: Mapping[str, Any]) -> Frame:
+def read_via_csv(files: Sequence[Path], options: Mapping[str, Any]) -> Frame:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "rows.csv")
-        found = table.read(files, path, **options)
-        if not found.rows:
-            return Frame(pandas.DataFrame(), found.layout, found.notes, found.place)
-        kinds = [column["type"] for column in found.columns]
+        result = table.read(files, path, **options)
+        if not result.rows:
+            return Frame(pandas.DataFrame(), result.layout, result.notes, result.place)
+
+        column_types = [column["type"] for column in result.columns]
         cells = pandas.read_csv(
             path,
-            names=range(len(kinds)),
-            dtype={at: float if it in NUMERIC[:2] else object for at, it in enumerate(kinds)},
+            names=range(len(column_types)),
+            dtype={
+                index: float if it in NUMERIC_TYPES[:2] else object
+                for index, it in enumerate(column_types)
+            },
             skip_blank_lines=False,
             keep_default_na=False,
             na_values=[""],
         )
-    for at in (at for at, kind in enumerate(kinds) if kind == "boolean"):
-        cells[at] = (cells[at] == "true").astype(float).mask(cells[at].isna())
-    return Frame(cells, found.layout, found.notes, found.place)
+
+    for index in (index for index, kind in enumerate(column_types) if kind == "boolean"):
+        cells[index] = (cells[index] == "true").astype(float).mask(cells[index].isna())
+    return Frame(cells, result.layout, result.notes, result.place)
 
 
-def of_parquet(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | None:
-    """Spares stored numbers the way through text. The reader gets the other columns.
+def read_parquet_directly(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | None:
+    """Reads numeric Parquet columns without a round trip through text. Other columns use the table reader.
 
-    None if it has to see all: for other files, and for numbers that need a conversion or a message.
+    Returns None if the table reader must handle everything: for other formats, and for numbers that need a
+    conversion or a diagnostic.
     """
     with files[0].open("rb") as file:
         if file.read(4) != b"PAR1":
             return None
+
     import pyarrow
     from pyarrow import parquet
 
     try:
-        stored = [parquet.read_schema(it) for it in files]
-        first = table.read(files, None, limit=FIRST_ROWS, **options)
-    except (Refusal, OSError, pyarrow.ArrowException):
+        schemas = [parquet.read_schema(it) for it in files]
+        sample = table.read(files, None, limit=PARQUET_SAMPLE_ROWS, **options)
+    except (InputError, OSError, pyarrow.ArrowException):
         return None
-    schema, like = stored[0], options.get("like")
+
+    schema = schemas[0]
+    model_inputs = options.get("like")
     fields = [it for it in schema if not it.name.startswith("__index_level_")]
-    # The reader remarks on numbers that lack the model's unit.
-    amounts = {it["name"] for it in like["layout"]["columns"] if it.get("unit")} if like else ()
-    numbers = [
+    # Leave columns with a unit to the reader, which warns about numbers that lack it.
+    unit_columns = (
+        {it["name"] for it in model_inputs["layout"]["columns"] if it.get("unit")}
+        if model_inputs
+        else ()
+    )
+    numeric_names = [
         field.name
-        for field, column in zip(fields, first.columns)
-        if STORED_NUMBERS.fullmatch(str(field.type))
-        and column["type"] in NUMERIC[:2]
+        for field, column in zip(fields, sample.columns)
+        if PASSTHROUGH_ARROW_TYPES.fullmatch(str(field.type))
+        and column["type"] in NUMERIC_TYPES[:2]
         and not column["is_index"]
     ]
-    numbers = [name for name in numbers if name not in amounts]
-    is_alike = all(it.equals(schema) for it in stored)
-    if not (numbers and is_alike and first.names[: len(fields)] == [it.name for it in fields]):
+    numeric_names = [name for name in numeric_names if name not in unit_columns]
+    schemas_match = all(it.equals(schema) for it in schemas)
+    if not (
+        numeric_names
+        and schemas_match
+        and sample.names[: len(fields)] == [it.name for it in fields]
+    ):
         return None
-    rest = [name for name in first.names if name not in numbers]
-    own = [name for name in rest if name in schema.names]
+
+    other_names = [name for name in sample.names if name not in numeric_names]
+    other_stored_names = [name for name in other_names if name in schema.names]
     try:
         parts = [parquet.ParquetFile(it).read() for it in files]
     except (OSError, pyarrow.ArrowException):
         return None
-    whole = pyarrow.concat_tables(parts)
-    cells = {name: floats(whole[name]) for name in numbers}
-    if (rest and not own) or any(numpy.isinf(it).any() for it in cells.values()):
+
+    arrow_table = pyarrow.concat_tables(parts)
+    cells = {name: to_float_series(arrow_table[name]) for name in numeric_names}
+    if (other_names and not other_stored_names) or any(
+        numpy.isinf(it).any() for it in cells.values()
+    ):
         return None
-    columns = {it["name"]: it for it in first.columns}
-    # Later rows may have the first value.
-    if any(columns[name]["is_blank"] and cells[name].notna().any() for name in numbers):
+
+    columns = {it["name"]: it for it in sample.columns}
+    # A column that is blank in the sample may have values later on.
+    if any(columns[name]["is_blank"] and cells[name].notna().any() for name in numeric_names):
         return None
-    notes = first.notes
-    if rest:
-        if like:
-            names = [it["name"] for it in like["layout"]["columns"]]
-            like = like | {"needed": [at for at in like["needed"] if names[at] not in numbers]}
+
+    notes = sample.notes
+    if other_names:
+        if model_inputs:
+            names = [it["name"] for it in model_inputs["layout"]["columns"]]
+            model_inputs = model_inputs | {
+                "needed": [
+                    index for index in model_inputs["needed"] if names[index] not in numeric_names
+                ]
+            }
         with tempfile.TemporaryDirectory() as folder:
-            # With the same paths, for the folders that are columns and for messages.
+            # Mirror the original paths, which supply partition columns and appear in messages.
             copies = [Path(folder + os.path.abspath(it)) for it in files]
             root = options.get("root") and Path(folder + os.path.abspath(options["root"]))
             for part, copy in zip(parts, copies):
                 copy.parent.mkdir(parents=True, exist_ok=True)
-                parquet.write_table(part.select(own), copy, compression="none")
+                parquet.write_table(part.select(other_stored_names), copy, compression="none")
             try:
-                other = of_reader(copies, {**options, "like": like, "root": root})
-            except Refusal:
+                other_frame = read_via_csv(copies, {**options, "like": model_inputs, "root": root})
+            except InputError:
                 return None
-        if other.names != rest or len(other.cells) != len(whole):
+
+        if other_frame.names != other_names or len(other_frame.cells) != len(arrow_table):
             return None
-        cells |= {name: other.cells[at] for at, name in enumerate(rest)}
-        columns |= dict(zip(rest, other.columns))
-        notes = other.notes
-    starts = list(itertools.accumulate(map(len, parts), initial=0))
+        cells |= {name: other_frame.cells[index] for index, name in enumerate(other_names)}
+        columns |= dict(zip(other_names, other_frame.columns))
+        notes = other_frame.notes
 
-    def place(row: int) -> str:
-        at = bisect.bisect_right(starts, row) - 1
-        return f"{first.places[at]}{row - starts[at] + 1}"
+    file_offsets = list(itertools.accumulate(map(len, parts), initial=0))
 
-    layout = first.layout | {"columns": list(columns.values())}
-    frame = pandas.DataFrame({at: cells[name] for at, name in enumerate(columns)}, copy=False)
-    return Frame(frame, layout, notes, place)
+    def locate_row(row: int) -> str:
+        index = bisect.bisect_right(file_offsets, row) - 1
+        return f"{sample.places[index]}{row - file_offsets[index] + 1}"
+
+    layout = sample.layout | {"columns": list(columns.values())}
+    frame = pandas.DataFrame({index: cells[name] for index, name in enumerate(columns)}, copy=False)
+    return Frame(frame, layout, notes, locate_row)
 
 
-def floats(cells: Any) -> Any:
-    # Through its text, 0.1 of 32 bits stays 0.1.
+def to_float_series(cells: Any) -> Any:
+    # Cast float32 through a string, so that 0.1 stays 0.1 in float64.
     cells = cells.cast("string") if str(cells.type) == "float" else cells
     return pandas.Series(cells.cast("float64", safe=False).to_numpy(), copy=False)

@@ -1,4 +1,4 @@
-"""What a process of a training job finds under SageMaker's contract of containers, and leaves."""
+"""A training process's inputs and outputs under SageMaker's container contract."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from . import MARKER
+from . import ALGORITHM_FILE
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -23,21 +23,21 @@ else:
     import tomli as tomllib
 
 AUTO = "auto"
-# The exit status after a stop. The job is not complete: if its host was taken away, it continues.
-STOPPED = 128 + signal.SIGTERM
+# The exit code after a stop request. The job is incomplete, and resumes if it was preempted.
+STOPPED_EXIT_CODE = 128 + signal.SIGTERM
 
 
 @dataclass(frozen=True)
 class Channel:
     name: str
     folder: Path
-    # Empty if the job names none.
+    # Empty if the job does not specify one.
     content_type: str
-    # Whether each instance has other files.
+    # Whether each instance receives a different subset of the files.
     is_sharded: bool
 
     def files(self) -> list[Path]:
-        """Those with data, sorted."""
+        """Returns the data files in sorted order, skipping empty, hidden and underscore-prefixed ones."""
         return [
             path
             for path in sorted(self.folder.rglob("*"))
@@ -50,8 +50,8 @@ class Channel:
         ]
 
 
-def typed(text: str, rule: Mapping[str, Any]) -> Any:
-    """The value of a hyperparameter. The error says what was expected."""
+def parse_hyperparameter(text: str, rule: Mapping[str, Any]) -> Any:
+    """Parses a hyperparameter by its schema rule. Raises a ValueError that describes the expected value."""
     default = rule.get("default")
     if "range" in rule:
         low, high = rule["range"]
@@ -65,6 +65,7 @@ def typed(text: str, rule: Mapping[str, Any]) -> Any:
             return number
         kind = "a whole number" if isinstance(low, int) else "a number"
         raise ValueError(f"{kind} from {low} to {high}")
+
     if "options" in rule:
         if text not in rule["options"]:
             raise ValueError(f"one of {', '.join(rule['options'])}")
@@ -75,41 +76,46 @@ def typed(text: str, rule: Mapping[str, Any]) -> Any:
     return text
 
 
-def resolve(rules: Mapping[str, Any], given: Mapping[str, str]) -> dict[str, Any]:
-    """All hyperparameters with their types. The error names all mistakes."""
-    found, mistakes = {}, []
-    for name in sorted(given.keys() - rules.keys()):
-        near = "".join(
+def resolve_hyperparameters(
+    rules: Mapping[str, Any], supplied: Mapping[str, str]
+) -> dict[str, Any]:
+    """Parses all hyperparameters and applies defaults. Raises one ValueError that lists every problem."""
+    settings = {}
+    errors = []
+    for name in sorted(supplied.keys() - rules.keys()):
+        suggestion = "".join(
             f" (did you mean `{it}`?)" for it in difflib.get_close_matches(name, rules, 1)
         )
-        mistakes.append(f"unknown hyperparameter `{name}`{near}")
+        errors.append(f"unknown hyperparameter `{name}`{suggestion}")
+
     for name, rule in rules.items():
         if rule.get("ignored"):
             continue
         is_text = not {"range", "options"} & rule.keys() and not isinstance(
             rule.get("default"), bool
         )
-        if name in given and (is_text or given[name].lower() != AUTO):
+        if name in supplied and (is_text or supplied[name].lower() != AUTO):
             try:
-                found[name] = typed(given[name], rule)
+                settings[name] = parse_hyperparameter(supplied[name], rule)
             except ValueError as expected:
-                mistakes.append(f"hyperparameter `{name}` is `{given[name]}`, expected {expected}")
+                errors.append(f"hyperparameter `{name}` is `{supplied[name]}`, expected {expected}")
         elif rule.get("required"):
-            mistakes.append(f"the hyperparameter `{name}` is missing")
+            errors.append(f"the hyperparameter `{name}` is missing")
         else:
             default = rule.get("default", rule.get("options", [""])[0])
-            found[name] = None if default == AUTO and not is_text else default
-    if mistakes:
-        raise ValueError("; ".join(mistakes))
-    return found
+            settings[name] = None if default == AUTO and not is_text else default
+
+    if errors:
+        raise ValueError("; ".join(errors))
+    return settings
 
 
-def optional(rules: Mapping[str, Any]) -> dict[str, Any]:
+def optional_rules(rules: Mapping[str, Any]) -> dict[str, Any]:
     return {name: rule for name, rule in rules.items() if not rule.get("required")}
 
 
-def unquoted(text: str) -> str:
-    """With an `entry_point`, the SDK writes all values as JSON."""
+def strip_json_quotes(text: str) -> str:
+    """Decodes a JSON string. The SageMaker SDK JSON-encodes all values if an `entry_point` is set."""
     try:
         value = json.loads(text)
     except ValueError:
@@ -119,40 +125,54 @@ def unquoted(text: str) -> str:
 
 class Job:
     def __init__(self, package: str | None, is_checked: bool = True) -> None:
-        """`package`: the algorithm's. Without `is_checked`, it checks `written` itself."""
+        """Loads the job for the algorithm in `package`.
+
+        If `is_checked` is false, the algorithm validates the raw hyperparameters itself.
+        """
         assert package, "an algorithm runs as a module"
-        self.files, self.module = resources.files(package), package.rpartition(".")[2]
+        self.files = resources.files(package)
+        self.module = package.rpartition(".")[2]
         self.schema = tomllib.loads(self.files.joinpath("schema.toml").read_text())
+
         self.base = Path(os.environ["SAGEMAKER_BASE_DIR"])
         self.model, self.checkpoints = self.base / "model", self.base / "checkpoints"
         for folder in (self.model, self.checkpoints):
             folder.mkdir(exist_ok=True)
-        variable = os.environ.get
-        self.rank, self.count = int(variable("RANK", 0)), int(variable("WORLD_SIZE", 1))
-        self.seed, self.gpus = int(variable("COHORT_SEED", 0)), int(variable("SM_NUM_GPUS", 0))
-        cores = variable("COHORT_THREADS") or variable("SM_NUM_CPUS")
+
+        getenv = os.environ.get
+        self.rank = int(getenv("RANK", 0))
+        self.count = int(getenv("WORLD_SIZE", 1))
+        self.seed = int(getenv("COHORT_SEED", 0))
+        self.gpus = int(getenv("SM_NUM_GPUS", 0))
+        cores = getenv("COHORT_THREADS") or getenv("SM_NUM_CPUS")
         self.threads = int(cores or len(os.sched_getaffinity(0)))
-        # Whether SageMaker's API has started it.
+        # Whether the job was started through the SageMaker API.
         self.is_requested = "TRAINING_JOB_ARN" in os.environ
+
         self.written: dict[str, str] = self.config("hyperparameters")
-        given = {
-            name: unquoted(text)
+        supplied = {
+            name: strip_json_quotes(text)
             for name, text in self.written.items()
             if not name.startswith("sagemaker_") and name != "_tuning_objective_metric"
         }
+
         rules = self.schema["hyperparameters"]
         try:
-            self.settings = resolve(rules, given if is_checked else {})
+            self.settings = resolve_hyperparameters(rules, supplied if is_checked else {})
         except ValueError as error:
             sys.exit(str(error))
-        # A job file arrives with its defaults.
-        usual = {} if self.is_requested else resolve(optional(rules), {})
-        self.given = {it for it in given if it not in usual or self.settings[it] != usual[it]}
+
+        # A job file arrives with defaults filled in, so only other values count as set by the user.
+        defaults = {} if self.is_requested else resolve_hyperparameters(optional_rules(rules), {})
+        self.given = {
+            it for it in supplied if it not in defaults or self.settings[it] != defaults[it]
+        }
         for name in sorted(self.given & rules.keys()):
             if rules[name].get("ignored"):
                 self.say(
                     f"hyperparameter `{name}` has no effect here. {rules[name]['description']}"
                 )
+
         self.channels = self.find_channels()
         self.has_signal = False
 
@@ -161,37 +181,42 @@ class Job:
         return json.loads(path.read_text()) if path.exists() else {}
 
     def find_channels(self) -> dict[str, Channel]:
-        described, data = self.config("inputdataconfig"), self.base / "input/data"
-        # Those of a job file, and of augmented manifests.
-        types = json.loads(os.environ.get("COHORT_CONTENT_TYPES", "{}"))
-        found = {}
-        for name in described or sorted(os.listdir(data)):
-            own = described.get(name, {})
-            if own.get("TrainingInputMode") == "Pipe":
+        channel_configs = self.config("inputdataconfig")
+        data_dir = self.base / "input/data"
+        # Content types from a job file, and those of augmented manifests.
+        content_types = json.loads(os.environ.get("COHORT_CONTENT_TYPES", "{}"))
+
+        channels = {}
+        for name in channel_configs or sorted(os.listdir(data_dir)):
+            channel_config = channel_configs.get(name, {})
+            if channel_config.get("TrainingInputMode") == "Pipe":
                 sys.exit(f"channel {name}: Pipe mode is not available here; use File or FastFile")
-            is_sharded = own.get("S3DistributionType") == "ShardedByS3Key"
-            kind = types.get(name, own.get("ContentType", ""))
-            found[name] = Channel(name, data / name, kind, is_sharded)
-        return found
+            is_sharded = channel_config.get("S3DistributionType") == "ShardedByS3Key"
+            content_type = content_types.get(name, channel_config.get("ContentType", ""))
+            channels[name] = Channel(name, data_dir / name, content_type, is_sharded)
+        return channels
 
     def check_channels(self) -> None:
-        known = [*self.schema["channels"]]
-        # JumpStart's name for it.
-        if "training" in known and self.channels.keys() & {"train", "training"} == {"training"}:
+        known_channels = [*self.schema["channels"]]
+        # SageMaker JumpStart calls the `train` channel `training`.
+        if "training" in known_channels and self.channels.keys() & {"train", "training"} == {
+            "training"
+        }:
             self.channels["train"] = self.channels.pop("training")
-        if self.channels.keys() - {*known, "code"} or "train" not in self.channels:
-            found, others = ", ".join(self.channels), ", ".join(known[1:])
-            sys.exit(f"found the channels {found}, expected train and any of {others}")
+        if self.channels.keys() - {*known_channels, "code"} or "train" not in self.channels:
+            actual = ", ".join(self.channels)
+            optional_channels = ", ".join(known_channels[1:])
+            sys.exit(f"found the channels {actual}, expected train and any of {optional_channels}")
 
     def say(self, text: str) -> None:
-        """A line of the log, once for all instances."""
+        """Logs a line on rank 0 only."""
         if self.rank == 0:
             print(text, flush=True)
 
     def defer_stop(self) -> None:
-        """From now on, SIGTERM only changes `is_stopping`."""
-        # A handler in this thread would interrupt a library's communication. Older threads have
-        # no mask, so they need the handler.
+        """Makes SIGTERM set `is_stopping` instead of terminating the process."""
+        # Block the signal here, because a handler would interrupt a library's communication. Existing threads do
+        # not inherit the mask, so they still need the handler.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "has_signal", True))
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
@@ -199,36 +224,44 @@ class Job:
         return self.has_signal or signal.SIGTERM in signal.sigpending()
 
     def identity(self, without: Iterable[str] = (), more: Iterable[str] = ()) -> str:
-        """A hash of the data and the settings, to recognise a checkpoint of the same training."""
+        """Hashes the data and the settings, to recognize checkpoints from the same training run.
+
+        `without` names settings to ignore, and `more` adds strings to the hash.
+        """
         settings = self.settings | dict.fromkeys(without)
-        found = hashlib.sha256(json.dumps([settings, self.seed], sort_keys=True).encode())
-        found.update("".join(more).encode())
+        hasher = hashlib.sha256(json.dumps([settings, self.seed], sort_keys=True).encode())
+        hasher.update("".join(more).encode())
+
         for name in sorted(self.channels):
             for path in self.channels[name].files():
-                # A folder can be the label of its images.
-                found.update(os.fsencode(path.relative_to(self.base)))
+                # Hash the path too, because a directory name can be a label.
+                hasher.update(os.fsencode(path.relative_to(self.base)))
                 with path.open("rb") as file:
                     while chunk := file.read(1 << 20):
-                        found.update(chunk)
-        return found.hexdigest()
+                        hasher.update(chunk)
+        return hasher.hexdigest()
 
     def report(self, step: int, metrics: Mapping[str, float], line: str | None = None) -> None:
-        """Records metrics, and writes them or `line` to the log."""
+        """Records metrics, and logs them or `line`. An empty `line` logs nothing."""
         values = {name: float(value) for name, value in metrics.items()}
-        usual = " ".join(f"{name.replace(':', '-')}={value:.6f}" for name, value in values.items())
+        default_line = " ".join(
+            f"{name.replace(':', '-')}={value:.6f}" for name, value in values.items()
+        )
         if line != "":
-            self.say(line or f"[{step}] {usual}")
+            self.say(line or f"[{step}] {default_line}")
+
         if self.rank == 0 and (path := os.environ.get("CLUSTER_METRICS_FILE")):
             with open(path, "a") as file:
                 file.write(json.dumps({"step": step, **values}) + "\n")
 
     def finish(self, pictures: list[dict[str, Any]]) -> None:
-        """Adds to the model what the console and the replicas need."""
+        """Saves the charts for the web console and the serving metadata next to the model."""
         if self.rank != 0:
             return
+
         (self.model / "pictures.json").write_text(json.dumps(pictures))
-        (self.model / MARKER).write_text(json.dumps({"cohort_module": self.module}))
-        # In SageMaker's API, the image says which packages serve a model.
+        (self.model / ALGORITHM_FILE).write_text(json.dumps({"cohort_module": self.module}))
+        # With the SageMaker API, the container image determines the serving packages.
         if not self.is_requested:
-            listed = self.files.joinpath("requirements.txt").read_text()
-            (self.model / "requirements.txt").write_text(listed)
+            requirements = self.files.joinpath("requirements.txt").read_text()
+            (self.model / "requirements.txt").write_text(requirements)

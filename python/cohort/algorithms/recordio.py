@@ -1,4 +1,4 @@
-"""Reads and writes SageMaker's RecordIO-protobuf, as `training/tables/src/formats/recordio.rs`."""
+"""Reads and writes SageMaker's RecordIO-protobuf format. Mirrors `training/tables/src/formats/recordio.rs`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from typing import Any, NamedTuple
 
 from google.protobuf import descriptor_pb2, message, message_factory
 
-from ..files import Refusal
+from ..files import InputError
 
 RECORDIO = "application/x-recordio-protobuf"
 MAGIC = struct.pack("<I", 0xCED7230A)
-FLOATS, INTEGERS = "Floats", "Integers"
-# The numbers, types and names of the fields. A single value is encoded as a list of one.
-MESSAGES = {
+FLOATS = "Floats"
+INTEGERS = "Integers"
+# Each field is "NUMBER TYPE NAME". All are declared as repeated, which encodes a single value the same way.
+PROTO_SCHEMA = {
     "Record": ["1 Entry features", "2 Entry label"],
     "Entry": ["1 string key", "2 Value value"],
     "Value": ["2 Floats Floats", "3 Doubles Doubles", "7 Integers Integers"],
@@ -25,7 +26,7 @@ MESSAGES = {
 
 
 class Tensor(NamedTuple):
-    """It is sparse if it has `keys`, or a `shape` without values."""
+    """A tensor, which is sparse if it has `keys`, or a `shape` but no values."""
 
     values: Any
     keys: Sequence[int] = ()
@@ -38,55 +39,65 @@ class Record(NamedTuple):
     label: Mapping[str, Tensor]
 
 
-def message_class() -> Any:
+def build_message_class() -> Any:
     file: Any = descriptor_pb2.FileDescriptorProto(name="record.proto", syntax="proto3")
-    for name, fields in MESSAGES.items():
-        add = file.message_type.add(name=name).field.add
+    for name, fields in PROTO_SCHEMA.items():
+        add_field = file.message_type.add(name=name).field.add
         for number, kind, field in map(str.split, fields):
-            typed = {"type_name": kind} if kind in MESSAGES else {"type": f"TYPE_{kind.upper()}"}
-            add(name=field, number=int(number), label="LABEL_REPEATED", **typed)
+            type_args = (
+                {"type_name": kind} if kind in PROTO_SCHEMA else {"type": f"TYPE_{kind.upper()}"}
+            )
+            add_field(name=field, number=int(number), label="LABEL_REPEATED", **type_args)
     return message_factory.GetMessages([file])["Record"]
 
 
-Message = message_class()
+RecordMessage = build_message_class()
 
 
-def tensors_of(entries: Any) -> dict[str, Tensor]:
+def parse_tensors(entries: Any) -> dict[str, Tensor]:
     return {
-        entry.key[0]: Tensor(it.values, it.keys, it.shape, field.name)
+        entry.key[0]: Tensor(tensor.values, tensor.keys, tensor.shape, field.name)
         for entry in entries
-        for field, (it,) in entry.value[0].ListFields()
+        for field, (tensor,) in entry.value[0].ListFields()
     }
 
 
 def read(data: bytes, name: str) -> Iterator[Record]:
-    """The records of a file or a request. The error, a `Refusal`, begins with `name`."""
-    at = number = 0
-    while at < len(data):
+    """Yields the records of a file or a request body. Error messages start with `name`."""
+    offset = number = 0
+    while offset < len(data):
         number += 1
-        place, end = f"{name}, record {number}", at + 8
-        end += int.from_bytes(data[at + 4 : end], "little")
-        if not MAGIC.startswith(data[at : at + 4]):
-            raise Refusal(f"{place}: expected RecordIO's magic number; check the content type")
+        location = f"{name}, record {number}"
+        end = offset + 8
+        end += int.from_bytes(data[offset + 4 : end], "little")
+        if not MAGIC.startswith(data[offset : offset + 4]):
+            raise InputError(
+                f"{location}: expected RecordIO's magic number; check the content type"
+            )
         if end > len(data):
-            raise Refusal(f"{place} is cut off: the end of the data is missing; copy them again")
+            raise InputError(
+                f"{location} is cut off: the end of the data is missing; copy them again"
+            )
+
         try:
-            found = Message.FromString(data[at + 8 : end])
-            record = Record(tensors_of(found.features), tensors_of(found.label))
+            proto = RecordMessage.FromString(data[offset + 8 : end])
+            record = Record(parse_tensors(proto.features), parse_tensors(proto.label))
         except (message.DecodeError, ValueError, LookupError):
-            raise Refusal(f"{place} is no protobuf `Record`; write the data again") from None
+            raise InputError(f"{location} is no protobuf `Record`; write the data again") from None
+
         yield record
-        at = end + -end % 4
+        offset = end + -end % 4
 
 
 def write(record: Record) -> bytes:
-    """A record in its frame. Most answers have only a `label`."""
-    found = Message()
-    for entries, tensors in zip((found.features, found.label), record, strict=True):
+    """Serializes a record with its RecordIO framing. Most responses only set `label`."""
+    proto = RecordMessage()
+    for entries, tensors in zip((proto.features, proto.label), record, strict=True):
         for name, (values, keys, shape, kind) in tensors.items():
             value = entries.add(key=[name]).value.add()
-            # The elements of an array of NumPy are slow to take.
+            # Iterating over a NumPy array is slow, so pass its buffer instead.
             numbers = values.data if hasattr(values, "dtype") else values
             getattr(value, kind).add(values=numbers, keys=keys, shape=shape)
-    content: bytes = found.SerializeToString()
+
+    content: bytes = proto.SerializeToString()
     return MAGIC + struct.pack("<I", len(content)) + content + bytes(-len(content) % 4)

@@ -1,4 +1,4 @@
-"""What is said about trained trees: their final metrics, their errors and what they rely on."""
+"""Evaluates trained models: final metrics, charts and feature importances."""
 
 from __future__ import annotations
 
@@ -11,117 +11,141 @@ import numpy
 from . import pictures
 from .job import Job
 
-# The importances in the log.
-LISTED_MAX = 10
-CURVES_MAX = 10
+MAX_LOGGED_IMPORTANCES = 10
+MAX_ROC_CURVES = 10
 
 
 @dataclass
-class Measured:
-    """What a model makes of the rows of a channel."""
+class Evaluation:
+    """A model's predictions for one channel, with the true labels."""
 
     channel: str
-    # Amounts, or indices of classes.
+    # Regression targets or class indices.
     labels: Any
-    # An amount for each row, or the probability of each class.
+    # One value per row for regression, or one probability per row and class.
     predictions: Any
     weights: Any = None
 
-    def curves(self) -> dict[int, tuple[float, Any]]:
-        """The area and the points of the ROC curves, by class. Of two, only the second has one."""
+    def roc_curves(self) -> dict[int, tuple[float, Any]]:
+        """Returns (AUC, ROC points) by class. A binary problem only has a curve for the second class."""
         count = self.predictions.shape[1]
-        found = {
-            at: roc(self.labels == at, self.predictions[:, at], self.weights)
-            for at in range(count == 2, count)
+        curves = {
+            class_id: roc_curve(
+                self.labels == class_id, self.predictions[:, class_id], self.weights
+            )
+            for class_id in range(count == 2, count)
         }
-        return {at: curve for at, curve in found.items() if curve}
+        return {class_id: curve for class_id, curve in curves.items() if curve}
 
-    def mean(self, values: Any) -> float:
+    def mean(self, values: numpy.ndarray) -> float:
         return float(numpy.average(values, weights=self.weights))
 
     def metrics(self) -> dict[str, float]:
         if self.predictions.ndim == 1:
             errors = self.predictions - self.labels
-            squares = self.mean(errors**2)
+            mse = self.mean(errors**2)
             variance = self.mean((self.labels - self.mean(self.labels)) ** 2)
-            found = {"rmse": squares**0.5, "mae": self.mean(abs(errors))}
-            # Equal labels can have a variance by rounding.
-            differ = variance and self.labels.min() < self.labels.max()
-            return found | ({"r2": 1 - squares / variance} if differ else {})
+            found = {"rmse": mse**0.5, "mae": self.mean(abs(errors))}
+            # Rounding can give identical labels a nonzero variance.
+            labels_vary = variance and self.labels.min() < self.labels.max()
+            return found | ({"r2": 1 - mse / variance} if labels_vary else {})
+
         found = {"accuracy": self.mean(self.predictions.argmax(axis=1) == self.labels)}
-        if curves := self.curves():
-            # As in XGBoost, a class counts by its rows.
-            shares = [self.mean(self.labels == at) for at in curves]
-            found["auc"] = float(numpy.average([it[0] for it in curves.values()], weights=shares))
+        if curves := self.roc_curves():
+            # Weight each class by its row count, as XGBoost does.
+            class_weights = [self.mean(self.labels == class_id) for class_id in curves]
+            found["auc"] = float(
+                numpy.average([it[0] for it in curves.values()], weights=class_weights)
+            )
         return found
 
-    def drawn(self, classes: Sequence[str]) -> list[dict[str, Any]]:
+    def build_charts(self, classes: Sequence[str]) -> list[dict[str, Any]]:
         if self.predictions.ndim == 1:
-            return [pictures.residuals(self.channel, self.labels, self.predictions)]
-        guesses = self.predictions.argmax(axis=1)
-        found = [pictures.confusion(self.channel, self.labels, guesses, classes)]
-        curves = self.curves()
-        largest = sorted(curves, key=lambda at: -(self.labels == at).sum())[:CURVES_MAX]
+            return [pictures.residuals_chart(self.channel, self.labels, self.predictions)]
+
+        predicted_classes = self.predictions.argmax(axis=1)
+        charts = [
+            pictures.confusion_matrix_chart(self.channel, self.labels, predicted_classes, classes)
+        ]
+
+        curves = self.roc_curves()
+        largest_classes = sorted(curves, key=lambda class_id: -(self.labels == class_id).sum())[
+            :MAX_ROC_CURVES
+        ]
         if curves:
-            which = f", the {CURVES_MAX} largest classes" * (len(curves) > CURVES_MAX)
-            kept = [(classes[at], *curves[at]) for at in sorted(largest)]
-            found.append(pictures.roc(self.channel + which, kept))
-        return found
+            title_suffix = f", the {MAX_ROC_CURVES} largest classes" * (
+                len(curves) > MAX_ROC_CURVES
+            )
+            named_curves = [
+                (classes[class_id], *curves[class_id]) for class_id in sorted(largest_classes)
+            ]
+            charts.append(pictures.roc_chart(self.channel + title_suffix, named_curves))
+        return charts
 
 
-def roc(is_positive: Any, scores: Any, weights: Any = None) -> tuple[float, Any] | None:
-    """The area and the points. None unless there are positive and negative rows."""
+def roc_curve(
+    is_positive: numpy.ndarray, scores: numpy.ndarray, weights: numpy.ndarray | None = None
+) -> tuple[float, Any] | None:
+    """Returns (AUC, ROC points), or None unless there are both positive and negative rows."""
     order = numpy.argsort(-scores)
     weights = 1.0 if weights is None else weights[order, None]
     counts = (numpy.column_stack([~is_positive, is_positive])[order] * weights).cumsum(axis=0)
     if not counts[-1].all():
         return None
-    # No threshold lies between equal scores.
+
+    # No threshold can separate tied scores, so keep only the last point of each tie.
     is_last = numpy.append(scores[order][1:] != scores[order][:-1], True)
     points = numpy.vstack([[0, 0], counts[is_last] / counts[-1]])
     return float(numpy.diff(points[:, 0]) @ (points[1:, 1] + points[:-1, 1]) / 2), points
 
 
-def line_of(start: str, metrics: Mapping[str, float]) -> str:
-    """In it, SageMaker's patterns such as `auc: ([0-9.]+)` find the values."""
-    return "\t".join([start, *(f"{name}: {value:.6f}" for name, value in metrics.items())])
+def format_metrics_line(prefix: str, metrics: Mapping[str, float]) -> str:
+    """Formats a log line that SageMaker metric patterns such as `auc: ([0-9.]+)` can match."""
+    return "\t".join([prefix, *(f"{name}: {value:.6f}" for name, value in metrics.items())])
 
 
 def report(
     job: Job,
     step: int,
     known: Mapping[str, float],
-    measured: Sequence[Measured],
+    measured: Sequence[Evaluation],
     names: Mapping[str, str],
     is_added: bool = True,
 ) -> None:
-    """`known`: the metrics by the library. `names`: its words for ours, where they differ.
+    """Reports the library's final metrics together with those computed here.
 
-    Without `is_added`, ours are only in the log, except those of the channel test.
+    `names` maps Cohort's metric names to the library's, where they differ. If `is_added` is false, the metrics
+    computed here are only logged, except for the test channel's.
     """
     metrics = dict(known)
-    for one in measured:
-        for name, value in one.metrics().items():
-            metrics.setdefault(f"{one.channel}:{names.get(name, name)}", value)
-        if one.predictions.ndim == 2 and len(numpy.unique(one.labels)) == 1:
-            job.say(f"channel {one.channel} has only one class, so it has no ROC curve")
-    tested = {name: metrics.pop(name) for name in list(metrics) if name.startswith("test:")}
+    for evaluation in measured:
+        for name, value in evaluation.metrics().items():
+            metrics.setdefault(f"{evaluation.channel}:{names.get(name, name)}", value)
+        if evaluation.predictions.ndim == 2 and len(numpy.unique(evaluation.labels)) == 1:
+            job.say(f"channel {evaluation.channel} has only one class, so it has no ROC curve")
+
+    test_metrics = {name: metrics.pop(name) for name in list(metrics) if name.startswith("test:")}
     if metrics:
-        recorded = {name: it for name, it in metrics.items() if is_added or name in known}
-        job.report(step, recorded, line_of("the model:", metrics))
-    if tested:
-        # In another form, so that no pattern takes them for those of the validation.
-        pairs = " ".join(f"{name}={value:.6f}" for name, value in tested.items())
-        job.report(step, tested, f"the model: {pairs}")
+        recorded_metrics = {name: it for name, it in metrics.items() if is_added or name in known}
+        job.report(step, recorded_metrics, format_metrics_line("the model:", metrics))
+    if test_metrics:
+        # Use a different format, so that no metric pattern mistakes these for validation metrics.
+        pairs = " ".join(f"{name}={value:.6f}" for name, value in test_metrics.items())
+        job.report(step, test_metrics, f"the model: {pairs}")
 
 
-def importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dict[str, Any]]:
-    """Logs the shares of the features, and returns their picture. Trees without a split have none."""
+def report_importances(job: Job, gains: Sequence[tuple[str, float]]) -> list[dict[str, Any]]:
+    """Logs the normalized feature importances and returns their chart, or no chart if the trees have no splits."""
     if not (total := sum(gain for _, gain in gains)):
         job.say("warning: the model uses no feature, so all rows get the same answer")
         return []
+
     shares = sorted(((name, float(gain / total)) for name, gain in gains), key=lambda it: -it[1])
-    listed = ", ".join(f"`{name}` {share:.1%}" for name, share in shares[:LISTED_MAX])
-    more = f" and {len(shares) - LISTED_MAX:,} more" * (len(shares) > LISTED_MAX)
-    job.say(f"importances: {listed}{more}")
-    return [pictures.bars("Importance of the features", shares)]
+    top_features = ", ".join(
+        f"`{name}` {share:.1%}" for name, share in shares[:MAX_LOGGED_IMPORTANCES]
+    )
+    suffix = f" and {len(shares) - MAX_LOGGED_IMPORTANCES:,} more" * (
+        len(shares) > MAX_LOGGED_IMPORTANCES
+    )
+    job.say(f"importances: {top_features}{suffix}")
+    return [pictures.bar_chart("Importance of the features", shares)]

@@ -1,4 +1,4 @@
-"""Finds the label, the features and the problem in a table, and turns it into arrays."""
+"""Infers a table's label, features and problem type, and converts the table to arrays."""
 
 from __future__ import annotations
 
@@ -16,380 +16,474 @@ import numpy
 import pandas
 
 from .. import boosting, table
-from ..files import Refusal, counted, listed, shown
+from ..files import InputError, format_count, format_list, format_value
 from . import frames
-from .frames import NUMERIC, Frame
+from .frames import NUMERIC_TYPES, Frame
 from .job import Job
-from .preparation import LARGEST, Preparation, amount, earlier_category, written
+from .preparation import (
+    MAX_FLOAT32,
+    Preparation,
+    format_class_label,
+    legacy_category,
+    parse_lossless_number,
+)
 
-# The hyperparameters about tables.
-OPTIONS = boosting.TABLES
-# What the labels are. With AS_WRITTEN, numbers stay and texts are classes.
-AUTO, NUMBERS, CLASSES, AS_WRITTEN = "auto", "numbers", "classes", "as written"
-# More different whole numbers are amounts, unless the job says otherwise.
-GUESSED_CLASSES_MAX = 20
-CLASSES_MAX, CATEGORIES_MAX = 1000, 100_000
-INDEX_FILE = "categorical_index.json"
-NO_DATA = re.compile(r"(readme|license)(\.md|\.txt)?", re.IGNORECASE)
-# The usual names of the label, as for the other algorithms.
-LABELS = ("label", "labels", "class", "target", "y")
+# The hyperparameters that control how tables are read.
+TABLE_OPTIONS = boosting.TABLE_PARAMETERS
+# How to interpret labels. With AS_WRITTEN, numbers stay unchanged and strings become classes.
+AUTO = "auto"
+NUMBERS = "numbers"
+CLASSES = "classes"
+AS_WRITTEN = "as written"
+# Integer labels with more distinct values are treated as regression, unless the job says otherwise.
+MAX_INFERRED_CLASSES = 20
+MAX_CLASSES = 1000
+MAX_CATEGORIES = 100_000
+CATEGORICAL_INDEX_FILE = "categorical_index.json"
+NON_DATA_FILE_PATTERN = re.compile(r"(readme|license)(\.md|\.txt)?", re.IGNORECASE)
+# The conventional label column names, shared with the other algorithms.
+LABEL_COLUMN_NAMES = ("label", "labels", "class", "target", "y")
 
-# Takes a value from each instance, and returns them all.
+# An all-gather: takes this instance's value, and returns the values of all instances.
 Gather = Callable[[Any], list[Any]]
 
 
 @dataclass
-class Rows:
+class LabeledRows:
     features: Any
     labels: Any
     weights: Any = None
 
-    def __getitem__(self, which: Any) -> Rows:
-        weights = None if self.weights is None else self.weights[which]
-        return Rows(self.features[which], self.labels[which], weights)
+    def __getitem__(self, selection: Any) -> LabeledRows:
+        weights = None if self.weights is None else self.weights[selection]
+        return LabeledRows(self.features[selection], self.labels[selection], weights)
 
 
-def is_data(path: Path) -> bool:
-    return path.name != INDEX_FILE and not NO_DATA.fullmatch(path.name)
+def is_data_file(path: Path) -> bool:
+    return path.name != CATEGORICAL_INDEX_FILE and not NON_DATA_FILE_PATTERN.fullmatch(path.name)
 
 
 @contextmanager
-def about(channel: str) -> Iterator[None]:
-    """Ends the job with one line if the data are refused."""
+def exit_on_channel_error(channel: str) -> Iterator[None]:
+    """Exits with a one-line message if the channel's data is rejected."""
     try:
         yield
-    except Refusal as refusal:
-        raise SystemExit(f"channel {channel}: {refusal}") from None
+    except InputError as error:
+        raise SystemExit(f"channel {channel}: {error}") from None
 
 
-def entries(text: str) -> list[str]:
-    """Those of `a, b` or of a list in JSON."""
+def parse_list_option(text: str) -> list[str]:
+    """Parses `a, b` or a JSON list."""
     try:
-        found = json.loads(text.replace("'", '"')) if text.startswith("[") else text.split(",")
+        items = json.loads(text.replace("'", '"')) if text.startswith("[") else text.split(",")
     except ValueError:
-        found = [text]
-    return [str(it).strip() for it in found if str(it).strip()]
+        items = [text]
+    return [str(it).strip() for it in items if str(it).strip()]
 
 
-def position(frame: Frame, option: str, text: str) -> int:
-    """Of the column with this name, or with this number."""
+def find_column(frame: Frame, option: str, text: str) -> int:
+    """Returns the index of the column that `text` identifies by name or by 1-based number."""
     width = len(frame.columns)
-    if (found := table.find(frame.names, text)) is not None:
-        return found
+    if (index := table.find(frame.names, text)) is not None:
+        return index
     if text.isdecimal() and 1 <= int(text) <= width:
         return int(text) - 1
-    expected = f"one of {listed(frame.names, 20)}" if frame.names else "a header"
-    raise Refusal(
-        f"{option} names {shown(text)}, expected {expected}, or a number from 1 to {width}"
+
+    expected = f"one of {format_list(frame.names, 20)}" if frame.names else "a header"
+    raise InputError(
+        f"{option} names {format_value(text)}, expected {expected}, or a number from 1 to {width}"
     )
 
 
-def texts_of(cells: Any, most: int) -> list[str]:
-    """Some more than `most` of the different cells of a column."""
-    found = cells.dropna().unique()[: most + 2]
-    return [it if isinstance(it, str) else written(float(it)) for it in found]
+def distinct_strings(cells: pandas.Series, limit: int) -> list[str]:
+    """Returns a column's distinct values as strings, stopping just above `limit` so that callers can detect
+    overflow.
+    """
+    values = cells.dropna().unique()[: limit + 2]
+    return [it if isinstance(it, str) else format_class_label(float(it)) for it in values]
 
 
-def classes_of(texts: Iterable[str], target: str) -> list[str] | None:
-    """The classes among these labels, or None if they are amounts."""
-    values = {text: amount(text) for text in texts}
+def infer_classes(texts: Iterable[str], target: str) -> list[str] | None:
+    """Returns the classes among these labels, or None for regression."""
+    values = {text: parse_lossless_number(text) for text in texts}
     if None in values.values():
-        found = sorted(values)
+        classes = sorted(values)
     else:
-        amounts = sorted({it for it in values.values() if it is not None})
-        are_whole = all(it.is_integer() for it in amounts)
-        are_few = are_whole and len(amounts) <= GUESSED_CLASSES_MAX
+        numbers = sorted({it for it in values.values() if it is not None})
+        are_integers = all(it.is_integer() for it in numbers)
+        are_few = are_integers and len(numbers) <= MAX_INFERRED_CLASSES
         if target != CLASSES and not (target == AUTO and are_few):
             return None
-        # SageMaker's classes are their own indices, even if the data lack one.
-        if are_whole and len(amounts) > 2 and amounts[0] == 0 and amounts[-1] < 2 * len(amounts):
-            amounts = list(map(float, range(int(amounts[-1]) + 1)))
-        found = list(map(written, amounts))
-    if not 2 <= len(found) <= CLASSES_MAX:
-        raise Refusal(
-            f"the labels have {counted(len(found), 'different value')} ({listed(found, 3)}), "
-            f"expected 2 to {CLASSES_MAX} classes; `label` names their column"
+        # On SageMaker, a class label is its own index, so fill in any that the data lacks.
+        if are_integers and len(numbers) > 2 and numbers[0] == 0 and numbers[-1] < 2 * len(numbers):
+            numbers = list(map(float, range(int(numbers[-1]) + 1)))
+        classes = list(map(format_class_label, numbers))
+
+    if not 2 <= len(classes) <= MAX_CLASSES:
+        raise InputError(
+            f"the labels have {format_count(len(classes), 'different value')} ({format_list(classes, 3)}), "
+            f"expected 2 to {MAX_CLASSES} classes; `label` names their column"
         )
-    return found
+    return classes
 
 
-def mapped(cells: Any, function: Callable[[str], float | None]) -> tuple[Any, Any]:
-    """A number for each cell, or NaN; and whether the function had none for it."""
-    codes, found = pandas.factorize(cells)
-    values = [function(text) for text in texts_of(pandas.Series(found), len(found))]
+def map_cells(cells: pandas.Series, function: Callable[[str], float | None]) -> tuple[Any, Any]:
+    """Maps each cell to a number or NaN. Also returns a mask of the cells for which `function` returned None."""
+    codes, unique_cells = pandas.factorize(cells)
+    values = [
+        function(text) for text in distinct_strings(pandas.Series(unique_cells), len(unique_cells))
+    ]
     # The code of an empty cell is -1.
     is_unknown = numpy.array([*(it is None for it in values), False])
     return numpy.array([*values, math.nan], dtype=float)[codes], is_unknown[codes]
 
 
-def check(cells: Any, is_wrong: Any, place: Callable[[int], str], what: str, expected: str) -> None:
+def check(
+    cells: pandas.Series, is_wrong: Any, place: Callable[[int], str], what: str, expected: str
+) -> None:
     if is_wrong.any():
         row = int(is_wrong.argmax())
-        found = [shown(it) for it in texts_of(cells[row : row + 1], 1)] or ["empty"]
-        raise Refusal(f"{place(row)}: {what} is {found[0]}, expected {expected}")
+        cell_text = [format_value(it) for it in distinct_strings(cells[row : row + 1], 1)] or [
+            "empty"
+        ]
+        raise InputError(f"{place(row)}: {what} is {cell_text[0]}, expected {expected}")
 
 
-def labels_of(cells: Any, place: Callable[[int], str], preparation: Preparation) -> Any:
-    """Amounts, or the indices of the classes."""
+def encode_labels(
+    cells: pandas.Series, locate_row: Callable[[int], str], preparation: Preparation
+) -> Any:
+    """Returns regression targets or class indices."""
     if (classes := preparation.classes) is None:
         labels = cells.to_numpy(dtype=float)
-        check(cells, ~(abs(labels) <= LARGEST), place, "the label", "a number")
+        check(cells, ~(abs(labels) <= MAX_FLOAT32), locate_row, "the label", "a number")
         return labels
-    indices = {text: at for at, text in enumerate(classes)}
 
-    def index(text: str) -> int | None:
+    indices = {text: index for index, text in enumerate(classes)}
+
+    def class_index(text: str) -> int | None:
         if not preparation.inputs:
-            return indices.get(earlier_category(text))
-        return indices.get(text, None if (it := amount(text)) is None else indices.get(written(it)))
+            return indices.get(legacy_category(text))
+        return indices.get(
+            text,
+            None
+            if (number := parse_lossless_number(text)) is None
+            else indices.get(format_class_label(number)),
+        )
 
-    labels = mapped(cells, index)[0]
-    check(cells, numpy.isnan(labels), place, "the label", f"one of {listed(classes)}")
+    labels = map_cells(cells, class_index)[0]
+    check(cells, numpy.isnan(labels), locate_row, "the label", f"one of {format_list(classes)}")
     return labels
 
 
-def is_missing(cells: Any) -> bool:
-    """Whether no cell would have a value in a column of numbers."""
-    with suppress(Refusal):
-        body = json.dumps([[None, *texts_of(cells, 20)]]).encode()
+def is_all_missing(cells: pandas.Series) -> bool:
+    """Returns whether every cell would count as missing in a numeric column."""
+    with suppress(InputError):
+        body = json.dumps([[None, *distinct_strings(cells, 20)]]).encode()
         return not any(table.parse(body, "application/json", rest="number").cells[0])
     return False
 
 
-def agreed(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """One column, from what each instance has found in its own files."""
-    filled = [it for it in views if not it.get("is_blank")]
-    kinds = {it["type"] for it in filled}
-    common = "number" if kinds <= set(NUMERIC) else "text"
-    kind = kinds.pop() if len(kinds) == 1 else common
-    telling = max(
-        filled or views,
+def merge_column_views(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Merges the descriptions of one column that the instances inferred from their own files."""
+    non_blank_views = [it for it in views if not it.get("is_blank")]
+    kinds = {it["type"] for it in non_blank_views}
+    common_type = "number" if kinds <= set(NUMERIC_TYPES) else "text"
+    kind = kinds.pop() if len(kinds) == 1 else common_type
+
+    most_informative = max(
+        non_blank_views or views,
         key=lambda it: [
             bool(it.get("usual")),
             it.get("decimal") == ",",
             bool(it.get("date_format")),
         ],
     )
-    return telling | {"type": kind}
+    return most_informative | {"type": kind}
 
 
-class Reader:
-    """Reads the channel `train` first, and the others like it."""
+class TableReader:
+    """Infers the layout from the `train` channel, which is read first, and applies it to the other channels."""
 
     def __init__(self, options: Mapping[str, Any], target: str, gather: Gather, job: Job) -> None:
-        self.options = {name: str(options.get(name) or "") for name in OPTIONS}
+        self.options = {name: str(options.get(name) or "") for name in TABLE_OPTIONS}
         self.options = {name: "" if it == AUTO else it for name, it in self.options.items()}
-        self.target, self.gather, self.say = target, gather, job.say
+        self.target = target
+        self.gather = gather
+        self.say = job.say
         self.preparation: Preparation | None = None
-        # More columns with categories.
+        # Additional columns to treat as categorical.
         self.categorical: set[int] = set()
-        # Whether the first column besides the label has weights.
+        # Whether the first non-label column holds sample weights.
         self.has_weights = False
-        # As on SageMaker, only the positions in the files count.
-        self.is_positional = job.is_requested and not any(self.options[it] for it in OPTIONS[:3])
+        # Whether columns are identified only by position, as on SageMaker.
+        self.is_positional = job.is_requested and not any(
+            self.options[it] for it in TABLE_OPTIONS[:3]
+        )
         self.uses_names = True
-        # What a4043d3 would have read otherwise. Its checkpoints fit only if this is empty.
+        # Differences from how release a4043d3 read the data. Its checkpoints only match if there are none.
         self.changes: list[str] = []
 
-    def read(self, channel: str, files: Sequence[Path], root: Path) -> Rows:
-        """`root`: the folder below which the names of folders can be columns."""
-        files = [path for path in files if is_data(path)]
+    def read(self, channel: str, files: Sequence[Path], root: Path) -> LabeledRows:
+        """Reads a channel. Directory names below `root` may supply partition columns."""
+        files = [path for path in files if is_data_file(path)]
         options = {} if self.is_positional else {"root": root}
         if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
             self.say(
                 f"channel {channel}: the names of folders are no columns, unless `label` is set"
             )
-        with about(channel):
-            if found := self.preparation:
-                frame = frames.read(files, like=self.like(found), **options)
+
+        with exit_on_channel_error(channel):
+            if preparation := self.preparation:
+                frame = frames.read(files, like=self.like(preparation), **options)
             else:
-                frame, found = self.read_first(files, options)
-            self.preparation = found
+                frame, preparation = self.read_training_table(files, options)
+            self.preparation = preparation
             for note in dict.fromkeys(it for notes in self.gather(frame.notes) for it in notes):
                 self.say(f"channel {channel}: {note}")
                 self.changes.append(note)
-            return self.encode(channel, frame, found)
+            return self.encode(channel, frame, preparation)
 
-    def wanted(self, preparation: Preparation) -> list[int]:
-        """The label, the features and the weights."""
+    def used_columns(self, preparation: Preparation) -> list[int]:
+        """Returns the column indices of the label, the features and the weights, in that order."""
         weights = [int(preparation.label == 0)] * self.has_weights
         return [preparation.label, *preparation.features, *weights]
 
     def like(self, preparation: Preparation) -> dict[str, Any]:
-        like, wanted = preparation.like, self.wanted(preparation)
+        like = preparation.like
+        used_columns = self.used_columns(preparation)
         columns = list(like["layout"]["columns"])
         if self.has_weights:
-            columns[wanted[-1]] = columns[wanted[-1]] | {"type": "number"}
-        orders = [list(range(preparation.width)), sorted(wanted)][: 2 - self.uses_names]
-        layout = like["layout"] | {"columns": columns}
-        return {"layout": layout, "needed": sorted(wanted), "orders": orders}
+            columns[used_columns[-1]] = columns[used_columns[-1]] | {"type": "number"}
 
-    def read_first(
+        orders = [list(range(preparation.width)), sorted(used_columns)][: 2 - self.uses_names]
+        layout = like["layout"] | {"columns": columns}
+        return {"layout": layout, "needed": sorted(used_columns), "orders": orders}
+
+    def read_training_table(
         self, files: Sequence[Path], options: dict[str, Any]
     ) -> tuple[Frame, Preparation]:
-        declared = entries(self.options["categorical_columns"])
-        named = [self.options["label"] or LABELS[0], *entries(self.options["ignored_columns"])]
-        # Small numbers are positions, and could be cells.
-        names = [it for it in named + declared if not it.isdecimal() or len(it) > 3]
+        categorical_names = parse_list_option(self.options["categorical_columns"])
+        other_names = [
+            self.options["label"] or LABEL_COLUMN_NAMES[0],
+            *parse_list_option(self.options["ignored_columns"]),
+        ]
+        # Short numbers are column positions, not names, and could be confused with data cells.
+        names = [it for it in other_names + categorical_names if not it.isdecimal() or len(it) > 3]
         options |= {"names": names, "merges": True}
-        types = {name: "text" for name in declared if name in names}
+        types = {name: "text" for name in categorical_names if name in names}
+
         frame = frames.read(files, types=types, **options)
         if (
             self.is_positional
             and not frame.names
             and "text" in (it["type"] for it in frame.columns)
         ):
-            # There, `01` is a number.
-            with suppress(Refusal):
-                frame, options = (
-                    frames.read(files, rest="number", **options),
-                    options | {"rest": "number"},
-                )
-        shapes = self.gather([frame.names, frame.columns, len(frame.cells)])
-        if any((it[0], len(it[1])) != (frame.names, len(frame.columns)) for it in shapes):
-            raise Refusal("the files of the instances have different columns or headers")
+            # SageMaker reads `01` as a number.
+            with suppress(InputError):
+                frame = frames.read(files, rest="number", **options)
+                options = options | {"rest": "number"}
+
+        summaries = self.gather([frame.names, frame.columns, len(frame.cells)])
+        if any((it[0], len(it[1])) != (frame.names, len(frame.columns)) for it in summaries):
+            raise InputError("the files of the instances have different columns or headers")
+
         label, features, categorical = self.columns(frame, files)
-        found = Preparation(frame.names, len(frame.columns), label, features, [], None)
-        columns, wanted = frame.columns, self.wanted(found)
-        numbers = wanted[len(features) + 1 :] + [label] * (self.target == NUMBERS)
-        for at in wanted:
-            views = [shape[1][at] for shape in shapes]
+        preparation = Preparation(frame.names, len(frame.columns), label, features, [], None)
+        columns = frame.columns
+        used_columns = self.used_columns(preparation)
+        numeric_columns = used_columns[len(features) + 1 :] + [label] * (self.target == NUMBERS)
+
+        for index in used_columns:
+            views = [summary[1][index] for summary in summaries]
             if len({view["type"] for view in views}) > 1:
-                # Only the other instances may show that `NA` stands for a missing value.
-                views = self.gather(columns[at] | {"is_blank": is_missing(frame.cells[at])})
-            columns[at] = column = agreed(views)
-            if at in numbers or at in categorical:
-                kind = column["type"] if column["type"] in NUMERIC else "number"
-                column |= {"type": kind if at in numbers else "text", "usual": None, "doubt": ""}
+                # Another instance's data may reveal that `NA` here means a missing number.
+                views = self.gather(
+                    columns[index] | {"is_blank": is_all_missing(frame.cells[index])}
+                )
+            columns[index] = column = merge_column_views(views)
+            if index in numeric_columns or index in categorical:
+                kind = column["type"] if column["type"] in NUMERIC_TYPES else "number"
+                column |= {
+                    "type": kind if index in numeric_columns else "text",
+                    "usual": None,
+                    "doubt": "",
+                }
             elif column.get("usual"):
-                raise Refusal(
-                    f"{found.title(at)}: {column['doubt']}; correct it, or name the column in "
+                raise InputError(
+                    f"{preparation.title(index)}: {column['doubt']}; correct it, or name the column in "
                     "categorical_columns or ignored_columns; if that line is a header, set `label`"
                 )
             elif column.get("is_blank"):
-                self.say(f"warning: {found.title(at)} is empty in all rows")
-        # A declared type applies before any conversion.
-        kinds = {at: (frame.columns[at]["type"], columns[at]["type"]) for at in wanted}
-        changed = [
-            at for at, (own, new) in kinds.items() if own != new and {own, new} - set(NUMERIC)
+                self.say(f"warning: {preparation.title(index)} is empty in all rows")
+
+        # Reread columns whose type changed, because a declared type must apply before any conversion.
+        kinds = {
+            index: (frame.columns[index]["type"], columns[index]["type"]) for index in used_columns
+        }
+        retyped_columns = [
+            index
+            for index, (old_type, new_type) in kinds.items()
+            if old_type != new_type and {old_type, new_type} - set(NUMERIC_TYPES)
         ]
-        if changed:
-            types |= {frame.columns[at]["name"]: columns[at]["type"] for at in changed}
+        if retyped_columns:
+            types |= {
+                frame.columns[index]["name"]: columns[index]["type"] for index in retyped_columns
+            }
             frame = frames.read(files, types=types, **options)
-        self.find_categories(frame, found, columns, sum(shape[2] for shape in shapes))
-        found.inputs = table.inputs(frame.layout | {"columns": columns}, features, label)
-        return frame, found
+
+        self.find_categories(frame, preparation, columns, sum(summary[2] for summary in summaries))
+        preparation.inputs = table.inputs(frame.layout | {"columns": columns}, features, label)
+        return frame, preparation
 
     def columns(self, frame: Frame, files: Sequence[Path]) -> tuple[int, list[int], set[int]]:
-        """The label, the features, and the columns that are categories whatever they contain."""
+        """Returns the indices of the label, the features and the columns declared categorical."""
         ignored, categorical = (
-            {position(frame, option, text) for text in entries(self.options[option])}
+            {find_column(frame, option, text) for text in parse_list_option(self.options[option])}
             for option in ("ignored_columns", "categorical_columns")
         )
-        width, names = len(frame.columns), frame.names if self.uses_names else []
-        indexes = [] if self.uses_names else index_of(files[0])
-        for at, column in enumerate(frame.columns):
-            is_index = column.get("is_index") or column["name"] in indexes
-            if is_index and self.options["label"] != str(at + 1):
-                self.say(f"column {at + 1} is the index of a data frame: it is left out")
-                ignored.add(at)
-        usual = [it for name in LABELS if (it := table.find(names, name)) is not None]
+
+        width = len(frame.columns)
+        names = frame.names if self.uses_names else []
+        index_names = [] if self.uses_names else pandas_index_columns(files[0])
+        for index, column in enumerate(frame.columns):
+            is_index = column.get("is_index") or column["name"] in index_names
+            if is_index and self.options["label"] != str(index + 1):
+                self.say(f"column {index + 1} is the index of a data frame: it is left out")
+                ignored.add(index)
+
+        label_candidates = [
+            it for name in LABEL_COLUMN_NAMES if (it := table.find(names, name)) is not None
+        ]
         if self.options["label"]:
-            label = position(frame, "label", self.options["label"])
-        elif names and not usual:
-            raise Refusal(
+            label = find_column(frame, "label", self.options["label"])
+        elif names and not label_candidates:
+            raise InputError(
                 "no column is named `label`: set the hyperparameter label to one of "
-                + listed(names, 20)
+                + format_list(names, 20)
             )
         else:
-            label = usual[0] if usual else 0
-        if wrong := [at for at in self.categorical if not 0 < at < width]:
-            raise Refusal(f"{INDEX_FILE} has {wrong[0]}, expected columns from 1 to {width - 1}")
+            label = label_candidates[0] if label_candidates else 0
+
+        if out_of_range := [index for index in self.categorical if not 0 < index < width]:
+            raise InputError(
+                f"{CATEGORICAL_INDEX_FILE} has {out_of_range[0]}, expected columns from 1 to {width - 1}"
+            )
         if self.has_weights and (weights := int(label == 0)) in ignored:
-            raise Refusal(
+            raise InputError(
                 f"csv_weights takes the weights from column {weights + 1}, which is left out: "
                 "remove that column from the file"
             )
-        others = [at for at in range(width) if at != label][self.has_weights :]
-        features = [at for at in others if at not in ignored]
+
+        non_label_columns = [index for index in range(width) if index != label][self.has_weights :]
+        features = [index for index in non_label_columns if index not in ignored]
         if not features:
-            raise Refusal(f"found {counted(width, 'column')}, expected a label and features")
-        if (given := self.options["feature_dim"]) not in ("", str(len(features))):
-            raise Refusal(f"feature_dim is {given}, but there are {len(features)} features")
+            raise InputError(
+                f"found {format_count(width, 'column')}, expected a label and features"
+            )
+        if (feature_dim := self.options["feature_dim"]) not in ("", str(len(features))):
+            raise InputError(
+                f"feature_dim is {feature_dim}, but there are {len(features)} features"
+            )
         return label, features, categorical | self.categorical
 
     def find_categories(
-        self, frame: Frame, found: Preparation, columns: list[dict[str, Any]], rows: int
+        self, frame: Frame, preparation: Preparation, columns: list[dict[str, Any]], rows: int
     ) -> None:
-        """Sets the classes and the categories, also in `columns`. `rows`: of all instances."""
+        """Records the classes and categories in `preparation` and `columns`. `rows` counts all instances' rows."""
 
-        def texts(at: int, most: int) -> list[str]:
-            return sorted(set().union(*self.gather(texts_of(frame.cells[at], most))))
+        def gather_distinct(index: int, limit: int) -> list[str]:
+            return sorted(set().union(*self.gather(distinct_strings(frame.cells[index], limit))))
 
-        label = columns[found.label]
-        if label["type"] not in NUMERIC or self.target in (AUTO, CLASSES):
-            target = self.target if label["type"] in NUMERIC else CLASSES
-            found.classes = classes_of(texts(found.label, CLASSES_MAX), target)
+        label = columns[preparation.label]
+        if label["type"] not in NUMERIC_TYPES or self.target in (AUTO, CLASSES):
+            label_kind = self.target if label["type"] in NUMERIC_TYPES else CLASSES
+            preparation.classes = infer_classes(
+                gather_distinct(preparation.label, MAX_CLASSES), label_kind
+            )
         if label["type"] == "text":
-            label["categories"] = found.classes
-        kind = f"{len(found.classes)} classes: {listed(found.classes)}" if found.classes else ""
-        self.say(f"the label is {found.title(found.label)}, with {kind or 'numbers'}")
-        for at in found.features:
-            known = None if columns[at]["type"] in NUMERIC else texts(at, CATEGORIES_MAX)
-            found.categories.append(known)
-            if not known:
+            label["categories"] = preparation.classes
+        kind = (
+            f"{len(preparation.classes)} classes: {format_list(preparation.classes)}"
+            if preparation.classes
+            else ""
+        )
+        self.say(f"the label is {preparation.title(preparation.label)}, with {kind or 'numbers'}")
+
+        for index in preparation.features:
+            categories = (
+                None
+                if columns[index]["type"] in NUMERIC_TYPES
+                else gather_distinct(index, MAX_CATEGORIES)
+            )
+            preparation.categories.append(categories)
+            if not categories:
                 continue
-            if len(known) > CATEGORIES_MAX:
-                raise Refusal(
-                    f"{found.title(at)} has more than {CATEGORIES_MAX:,} different texts: "
+            if len(categories) > MAX_CATEGORIES:
+                raise InputError(
+                    f"{preparation.title(index)} has more than {MAX_CATEGORIES:,} different texts: "
                     "name it in ignored_columns"
                 )
-            columns[at]["categories"] = known if columns[at]["type"] == "text" else None
-            self.changes += [it for it in known if earlier_category(it) != it][:1]
-            if columns[at]["type"] in ("date", "timestamp"):
+
+            columns[index]["categories"] = categories if columns[index]["type"] == "text" else None
+            self.changes += [it for it in categories if legacy_category(it) != it][:1]
+            if columns[index]["type"] in ("date", "timestamp"):
                 self.say(
-                    f"warning: {found.title(at)} has dates, which become {len(known):,} categories, "
+                    f"warning: {preparation.title(index)} has dates, which become {len(categories):,} categories, "
                     "so any other date counts as missing: take it apart with a flow's step "
                     "`dates`, or leave it out with ignored_columns"
                 )
                 continue
-            advice = "; if they identify rows, name it in ignored_columns" * (len(known) > rows / 2)
-            self.say(f"{found.title(at)} has {len(known):,} categories{advice}")
+            advice = "; if they identify rows, name it in ignored_columns" * (
+                len(categories) > rows / 2
+            )
+            self.say(f"{preparation.title(index)} has {len(categories):,} categories{advice}")
 
-    def encode(self, channel: str, frame: Frame, preparation: Preparation) -> Rows:
-        places = {column["name"]: at for at, column in enumerate(frame.columns)}
-        named = preparation.like["layout"]["columns"]
-        label, *cells = (frame.cells[places[named[at]["name"]]] for at in self.wanted(preparation))
-        features = numpy.empty((len(frame.cells), len(preparation.features)), order="F")
-        separator, unknown = frame.layout["separator"], {}
-        for at, column in enumerate(preparation.features):
-            if preparation.categories[at] is None:
-                features[:, at] = cells[at]
-                is_huge, title = abs(features[:, at]) > LARGEST, preparation.title(column)
-                check(cells[at], is_huge, frame.place, title, f"a number up to {LARGEST}")
-                continue
-            code = partial(preparation.code, at, separator=separator)
-            features[:, at], is_new = mapped(cells[at], code)
-            if is_new.any():
-                unknown[preparation.name(at)] = int(is_new.sum())
-        count = sum(unknown.values())
-        empty = int(numpy.isnan(features).sum()) - count
-        notes = f", {counted(empty, 'empty cell')}" * bool(empty)
-        notes += f", {counted(count, 'cell')} with new categories in {listed([*unknown])}" * bool(
-            count
+    def encode(self, channel: str, frame: Frame, preparation: Preparation) -> LabeledRows:
+        index_by_name = {column["name"]: index for index, column in enumerate(frame.columns)}
+        model_columns = preparation.like["layout"]["columns"]
+        label, *cells = (
+            frame.cells[index_by_name[model_columns[index]["name"]]]
+            for index in self.used_columns(preparation)
         )
-        size = f"{counted(len(features), 'row')} of {counted(features.shape[1], 'feature')}"
+        features = numpy.empty((len(frame.cells), len(preparation.features)), order="F")
+        separator = frame.layout["separator"]
+        unknown_counts = {}
+
+        for index, column in enumerate(preparation.features):
+            if preparation.categories[index] is None:
+                features[:, index] = cells[index]
+                is_huge = abs(features[:, index]) > MAX_FLOAT32
+                title = preparation.title(column)
+                check(cells[index], is_huge, frame.place, title, f"a number up to {MAX_FLOAT32}")
+                continue
+            encode_category = partial(preparation.code, index, separator=separator)
+            features[:, index], is_new = map_cells(cells[index], encode_category)
+            if is_new.any():
+                unknown_counts[preparation.name(index)] = int(is_new.sum())
+
+        unknown_total = sum(unknown_counts.values())
+        empty_count = int(numpy.isnan(features).sum()) - unknown_total
+        notes = f", {format_count(empty_count, 'empty cell')}" * bool(empty_count)
+        notes += (
+            f", {format_count(unknown_total, 'cell')} with new categories in {format_list([*unknown_counts])}"
+            * bool(unknown_total)
+        )
+        size = (
+            f"{format_count(len(features), 'row')} of {format_count(features.shape[1], 'feature')}"
+        )
         self.say(f"channel {channel}: {size}{notes}")
+
         weights = cells[-1].to_numpy(dtype=float) if self.has_weights else None
         if weights is not None:
             check(cells[-1], numpy.isnan(weights), frame.place, "the weight", "a number")
-        return Rows(features, labels_of(label, frame.place, preparation), weights)
+        return LabeledRows(features, encode_labels(label, frame.place, preparation), weights)
 
 
-def index_of(path: Path) -> list[Any]:
-    """The columns of a Parquet file that pandas has made of its index."""
+def pandas_index_columns(path: Path) -> list[Any]:
+    """Returns the columns in which pandas stored a DataFrame's index in a Parquet file."""
     from pyarrow import parquet
 
     with suppress(ValueError, OSError):
-        found = (parquet.read_schema(path).pandas_metadata or {}).get("index_columns", [])
-        return [it["name"] if isinstance(it, dict) else it for it in found]
+        index_columns = (parquet.read_schema(path).pandas_metadata or {}).get("index_columns", [])
+        return [it["name"] if isinstance(it, dict) else it for it in index_columns]
     return []

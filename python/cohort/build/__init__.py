@@ -1,5 +1,5 @@
-"""Builds a Dockerfile with buildah, and keeps the image in the cluster's registry."""
+"""Builds a Dockerfile with buildah and pushes the image to the cluster's registry."""
 
 
 class BuildError(Exception):
-    """One line for the user."""
+    """A build failure, with a one-line message for the user."""

@@ -1,4 +1,4 @@
-"""The command behind `cluster build`, `docker build` and `sm-docker build`. It takes the options of `docker build`."""
+"""Implements `cluster build`, `docker build` and `sm-docker build`, with the options of `docker build`."""
 
 import argparse
 import hashlib
@@ -14,7 +14,7 @@ from .buildah import Buildah
 from .registry import Registry
 
 
-def parse(words: list[str]) -> argparse.Namespace:
+def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("docker build", argparse.SUPPRESS, allow_abbrev=False)
     parser.add_argument("context", nargs="?", default=".", type=Path)
     parser.add_argument("-f", "--file", type=Path)
@@ -24,70 +24,107 @@ def parse(words: list[str]) -> argparse.Namespace:
         parser.add_argument(*names.split(), action="store_true")
     for name in ("--target", "--platform", "--address"):
         parser.add_argument(name)
-    # Steps always have the network of the worker.
+    # Accepted for compatibility: build steps always use the worker's network.
     parser.add_argument("--network", choices=["host", "default", "sagemaker"])
     return parser.parse_args(words)
 
 
 def fingerprint(context: Path, inputs: object) -> str:
-    """Differs if a build could give another image."""
-    hashed = hashlib.sha256(json.dumps(inputs).encode())
+    """Hashes the build context and the other inputs that can affect the image."""
+    hasher = hashlib.sha256(json.dumps(inputs).encode())
     for path in sorted(context.rglob("*")):
         if path.is_symlink():
-            hashed.update(os.fsencode(os.readlink(path)))
+            hasher.update(os.fsencode(os.readlink(path)))
         elif path.is_dir():
-            # Folders arrive without their modes.
+            # The upload does not preserve directory modes.
             path.chmod(0o755)
         else:
             with path.open("rb") as file:
-                while part := file.read(1 << 20):
-                    hashed.update(part)
-        found = path.lstat()
-        size = 0 if path.is_dir() else found.st_size
-        hashed.update(json.dumps([str(path.relative_to(context)), found.st_mode, size]).encode())
-    return hashed.hexdigest()
+                while chunk := file.read(1 << 20):
+                    hasher.update(chunk)
+
+        stat = path.lstat()
+        size = 0 if path.is_dir() else stat.st_size
+        hasher.update(json.dumps([str(path.relative_to(context)), stat.st_mode, size]).encode())
+    return hasher.hexdigest()
 
 
-def build(args: argparse.Namespace, text: str, scratch: Path, options: list[str]) -> None:
+def build(
+    args: argparse.Namespace, dockerfile_text: str, scratch: Path, options: list[str]
+) -> None:
     registry = Registry(args.address)
-    first, *others = map(registry.tag, args.tag)
+    primary_tag, *extra_tags = map(registry.tag, args.tag)
     arguments = dict(pair.split("=", 1) for pair in args.build_arg if "=" in pair)
-    stages = dockerfile.stages(text, arguments)
+    stages = dockerfile.stages(dockerfile_text, arguments)
     steps = [step.text for stage in stages for step in stage.steps]
-    # The base images are those for this host, and RUN runs here.
-    own = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, "")
-    named = re.findall(r"(?im)^\s*FROM\s+--platform=[\"']?(\w\S*)", text)
-    for platform in filter(None, [args.platform, *named]):
-        if own not in re.findall(r"\w+", platform) and os.uname().machine not in platform:
-            advice = "choose another worker with --host-label"
-            raise BuildError(f"found the platform {platform}, expected linux/{own}: {advice}")
-    bases = dockerfile.bases(stages, args.target)
+
+    # Cross-building is unsupported: base images are pulled for this host, and RUN executes here.
+    host_architecture = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, "")
+    declared_platforms = re.findall(r"(?im)^\s*FROM\s+--platform=[\"']?(\w\S*)", dockerfile_text)
+    for platform in filter(None, [args.platform, *declared_platforms]):
+        if (
+            host_architecture not in re.findall(r"\w+", platform)
+            and os.uname().machine not in platform
+        ):
+            hint = "choose another worker with --host-label"
+            raise BuildError(
+                f"found the platform {platform}, expected linux/{host_architecture}: {hint}"
+            )
+
+    bases = dockerfile.required_base_images(stages, args.target)
     buildah = Buildah(scratch, registry)
-    kept = {name: place for name in bases if (place := registry.pinned(name))}
-    ids = {it: buildah.pull(it, bases[it], None, args.pull) for it in bases if it not in kept}
-    given = [f"--build-arg={name}={value}" for name, value in arguments.items()]
-    given += [f"--label={pair}" for pair in args.label]
-    given += [f"--{key}={value}" for key in ("target", "platform") if (value := vars(args)[key])]
-    inputs = fingerprint(args.context, [text, given, kept, ids, os.uname().machine])
-    # buildah downloads such files again, to see whether they have changed.
-    downloads = any(re.match(r"(?i)\s*ADD\s.*(://|\$)", step) for step in steps)
-    manifest = None if args.no_cache or downloads else registry.built(first, inputs)
+    cluster_images = {
+        name: reference for name in bases if (reference := registry.resolve_digest(name))
+    }
+    image_ids = {
+        base: buildah.pull(base, bases[base], None, args.pull)
+        for base in bases
+        if base not in cluster_images
+    }
+
+    flags = [f"--build-arg={name}={value}" for name, value in arguments.items()]
+    flags += [f"--label={pair}" for pair in args.label]
+    flags += [f"--{key}={value}" for key in ("target", "platform") if (value := vars(args)[key])]
+    input_digest = fingerprint(
+        args.context, [dockerfile_text, flags, cluster_images, image_ids, os.uname().machine]
+    )
+
+    # Remote ADD sources may have changed, so buildah has to download them again.
+    has_downloads = any(re.match(r"(?i)\s*ADD\s.*(://|\$)", step) for step in steps)
+    manifest = None if args.no_cache or has_downloads else registry.built(primary_tag, input_digest)
     if manifest:
         print("nothing has changed since the last build", file=sys.stderr)
     else:
-        ids |= {name: buildah.pull(name, bases[name], kept[name], False) for name in kept}
-        progress = dockerfile.Progress(stages, ids)
-        # buildah looks for a base before it puts in the arguments.
-        ids |= {stage.written: ids[stage.base] for stage in stages if stage.base in ids}
-        given += [f"--build-context={name}=container-image://{it}" for name, it in ids.items()]
-        # buildah's cache does not notice when the files of such a mount change.
-        binds = any(re.search(r"--mount=(?!\S*type=(cache|tmpfs))", step) for step in steps)
-        given += ["--no-cache"] * (args.no_cache or binds) + [f"--label=cohort.build={inputs}"]
-        image = buildah.build(text, [*given, *options, str(args.context.resolve())], progress)
+        image_ids |= {
+            name: buildah.pull(name, bases[name], cluster_images[name], False)
+            for name in cluster_images
+        }
+        progress = dockerfile.BuildProgress(stages, image_ids)
+        # buildah looks up a base image before substituting build arguments.
+        image_ids |= {
+            stage.written: image_ids[stage.base] for stage in stages if stage.base in image_ids
+        }
+        flags += [
+            f"--build-context={name}=container-image://{image_id}"
+            for name, image_id in image_ids.items()
+        ]
+
+        # buildah's cache does not notice changes to bind-mounted files.
+        has_bind_mounts = any(
+            re.search(r"--mount=(?!\S*type=(cache|tmpfs))", step) for step in steps
+        )
+        flags += ["--no-cache"] * (args.no_cache or has_bind_mounts) + [
+            f"--label=cohort.build={input_digest}"
+        ]
+        image = buildah.build(
+            dockerfile_text, [*flags, *options, str(args.context.resolve())], progress
+        )
+
         print(f"pushing {args.tag[0]}", file=sys.stderr)
-        manifest = registry.manifest((first[0], buildah.push(image, first)))
-    for place in others:
-        registry.manifest(place, manifest)
+        manifest = registry.manifest((primary_tag[0], buildah.push(image, primary_tag)))
+
+    for reference in extra_tags:
+        registry.manifest(reference, manifest)
 
 
 def main(scratch: Path) -> None:
@@ -95,13 +132,13 @@ def main(scratch: Path) -> None:
     if source := os.environ.get("CLUSTER_DATA_SOURCE"):
         (scratch / "source").mkdir()
         os.chdir(scratch / "source")
-        args = parse(codebuild.unpack(Path(source), Path()))
-        text = (args.file or args.context / "Dockerfile").read_text(errors="replace")
-        build(args, text, scratch, [])
+        args = parse_arguments(codebuild.unpack(Path(source), Path()))
+        dockerfile_text = (args.file or args.context / "Dockerfile").read_text(errors="replace")
+        build(args, dockerfile_text, scratch, [])
     else:
-        # The client has left out what is ignored, and the Dockerfile need not be in the folder.
-        text = os.environ["COHORT_DOCKERFILE"]
-        build(parse(sys.argv[1:]), text, scratch, ["--ignorefile=/dev/null"])
+        # The client has already removed ignored files, and the Dockerfile may be outside the context.
+        dockerfile_text = os.environ["COHORT_DOCKERFILE"]
+        build(parse_arguments(sys.argv[1:]), dockerfile_text, scratch, ["--ignorefile=/dev/null"])
 
 
 if __name__ == "__main__":
@@ -109,5 +146,5 @@ if __name__ == "__main__":
         os.makedirs(parent := os.environ["COHORT_BUILD_SCRATCH"], exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, ignore_cleanup_errors=True) as folder:
             main(Path(folder))
-    except (BuildError, OSError) as problem:
-        sys.exit(f"error: {problem}")
+    except (BuildError, OSError) as error:
+        sys.exit(f"error: {error}")

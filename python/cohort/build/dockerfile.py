@@ -1,4 +1,4 @@
-"""Reads as much of a Dockerfile as is needed to find its base images, and the line of a step. buildah runs it."""
+"""Parses just enough of a Dockerfile to find its base images and each step's line. buildah does the rest."""
 
 import re
 import shlex
@@ -6,15 +6,15 @@ from dataclasses import dataclass
 
 from . import BuildError
 
-VERBS = re.compile(
+INSTRUCTION_NAMES = re.compile(
     "ADD|ARG|CMD|COPY|ENTRYPOINT|ENV|EXPOSE|FROM|HEALTHCHECK|LABEL|MAINTAINER|ONBUILD|RUN|SHELL|"
     "STOPSIGNAL|USER|VOLUME|WORKDIR"
 )
 VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:?[-+])([^{}]*))?\})")
 HEREDOC = re.compile(r"""(?:^|\s)<<-?["']?([A-Za-z_]\w*)""")
-SOURCE = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
-VALUES_MAX = 1 << 20
-STEP = re.compile(r"(?:\[(\d+)/\d+\] )?STEP \d+(?:/\d+)?: (.*)")
+FROM_OPTION = re.compile(r"^--from=(.+)|^--mount=(?:.*,)?from=([^,]+)")
+MAX_EXPANSION_LENGTH = 1 << 20
+STEP_LINE = re.compile(r"(?:\[(\d+)/\d+\] )?STEP \d+(?:/\d+)?: (.*)")
 
 
 @dataclass
@@ -24,8 +24,8 @@ class Instruction:
 
     @property
     def words(self) -> list[str]:
-        first, *others = self.text.split()
-        return [first.upper(), *others]
+        keyword, *operands = self.text.split()
+        return [keyword.upper(), *operands]
 
     def tell(self, problem: str) -> str:
         return f"line {self.line} of the Dockerfile: {problem}"
@@ -34,116 +34,140 @@ class Instruction:
 @dataclass
 class Stage:
     name: str
-    # Its base image as it is written, and with the values of the arguments.
+    # The base image before and after substituting build arguments.
     written: str
     base: str
     steps: list[Instruction]
-    # The images and stages that it uses, with their lines.
+    # The images and stages that this stage uses, with their line numbers.
     sources: dict[str, int]
 
 
-def instructions(text: str) -> list[Instruction]:
+def parse_instructions(text: str) -> list[Instruction]:
     text = text.removeprefix("\ufeff")
     escape = "`" if re.match(r"(#[^=\n]*=.*\n)*?#\s*escape\s*=\s*`", text, re.IGNORECASE) else "\\"
-    found: list[Instruction] = []
+
+    parsed: list[Instruction] = []
     continues = False
     heredocs: list[str] = []
-    for number, line in enumerate((line.rstrip() for line in text.split("\n")), 1):
+    for line_number, line in enumerate((line.rstrip() for line in text.split("\n")), 1):
         if heredocs:
             heredocs = heredocs[line.strip() == heredocs[0] :]
         elif line and not line.lstrip().startswith("#"):
             if not continues:
-                found.append(Instruction(number, ""))
+                parsed.append(Instruction(line_number, ""))
             continues = line.endswith(escape)
-            found[-1].text += line.removesuffix(escape)
-            heredocs = [] if continues else HEREDOC.findall(found[-1].text)
-            # Otherwise it is no here-document, but such as a shift.
-            heredocs = [end for end in heredocs if re.search(rf"^\s*{end}\s*$", text, re.MULTILINE)]
-    return [one for one in found if one.text.strip()]
+            parsed[-1].text += line.removesuffix(escape)
+            heredocs = [] if continues else HEREDOC.findall(parsed[-1].text)
+            # Without a closing delimiter, `<<` is something else, such as a shift operator.
+            heredocs = [
+                delimiter
+                for delimiter in heredocs
+                if re.search(rf"^\s*{delimiter}\s*$", text, re.MULTILINE)
+            ]
+    return [instruction for instruction in parsed if instruction.text.strip()]
 
 
-def expand(word: str, values: dict[str, str]) -> str:
-    def replace(found: re.Match[str]) -> str:
-        name, rule, other = found[1] or found[2], found[3] or "", found[4] or ""
-        is_set = bool(values.get(name)) if ":" in rule else name in values
-        if "+" in rule:
-            return expand(other, values) if is_set else ""
-        return values[name] if is_set else expand(other, values)
+def expand_variables(word: str, values: dict[str, str]) -> str:
+    def replace(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
+        operator = match[3] or ""
+        alternative = match[4] or ""
+        is_set = bool(values.get(name)) if ":" in operator else name in values
+        if "+" in operator:
+            return expand_variables(alternative, values) if is_set else ""
+        return values[name] if is_set else expand_variables(alternative, values)
 
-    # Each ARG could double the one before.
-    if sum(len(values.get(it, "")) for it in re.findall(r"\$\{?(\w+)", word)) > VALUES_MAX:
-        raise BuildError(f"the arguments in `{word:.40}` have more than {VALUES_MAX} characters")
+    # Limit the size, since each ARG could double the previous one.
+    if (
+        sum(len(values.get(it, "")) for it in re.findall(r"\$\{?(\w+)", word))
+        > MAX_EXPANSION_LENGTH
+    ):
+        raise BuildError(
+            f"the arguments in `{word:.40}` have more than {MAX_EXPANSION_LENGTH} characters"
+        )
     return VARIABLE.sub(replace, word.strip("\"'"))
 
 
 def stages(text: str, arguments: dict[str, str]) -> list[Stage]:
-    """`arguments`: those of --build-arg."""
-    found: list[Stage] = []
+    """Splits a Dockerfile into stages. `arguments` holds the --build-arg values."""
+    parsed_stages: list[Stage] = []
     values: dict[str, str] = {}
-    for step in instructions(text):
-        verb, *words = step.words
-        if not (VERBS.fullmatch(verb) if found else verb in ("ARG", "FROM")):
-            expected = "an instruction, or `\\` at the end of the line before" if found else "FROM"
+    for step in parse_instructions(text):
+        keyword, *words = step.words
+        if not (
+            INSTRUCTION_NAMES.fullmatch(keyword) if parsed_stages else keyword in ("ARG", "FROM")
+        ):
+            expected = (
+                "an instruction, or `\\` at the end of the line before" if parsed_stages else "FROM"
+            )
             raise BuildError(step.tell(f"found `{step.text.split()[0]:.40}`, expected {expected}"))
-        if verb == "FROM":
+
+        if keyword == "FROM":
             image, *rest = [word for word in words if not word.startswith("--")] or [""]
-            base = expand(image, values)
+            base = expand_variables(image, values)
             name = rest[-1].lower() if rest else ""
-            found.append(Stage(name, image, base, [], {base: step.line}))
-        elif not found:
+            parsed_stages.append(Stage(name, image, base, [], {base: step.line}))
+        elif not parsed_stages:
             try:
-                declared = [word.partition("=") for word in shlex.split(" ".join(words))]
+                declarations = [word.partition("=") for word in shlex.split(" ".join(words))]
             except ValueError as error:
                 raise BuildError(step.tell(str(error).lower())) from None
-            for name, has_value, value in declared:
+            for name, has_value, value in declarations:
                 if has_value or name in arguments:
-                    values[name] = arguments.get(name, expand(value, values))
+                    values[name] = arguments.get(name, expand_variables(value, values))
             continue
-        for word in words if verb in ("COPY", "RUN") else []:
+
+        for word in words if keyword in ("COPY", "RUN") else []:
             if not word.startswith("--"):
                 break
-            if source := SOURCE.match(word):
-                name = expand(source[1] or source[2], arguments | values)
-                found[-1].sources.setdefault(name, step.line)
-        found[-1].steps.append(step)
-    if not found:
+            if source := FROM_OPTION.match(word):
+                name = expand_variables(source[1] or source[2], arguments | values)
+                parsed_stages[-1].sources.setdefault(name, step.line)
+        parsed_stages[-1].steps.append(step)
+
+    if not parsed_stages:
         raise BuildError("the Dockerfile has no FROM: begin it with its base, or with FROM scratch")
-    return found
+    return parsed_stages
 
 
-def bases(found: list[Stage], target: str | None) -> dict[str, int]:
-    """The images that the target needs, with their lines."""
-    names = [stage.name for stage in found]
+def required_base_images(all_stages: list[Stage], target: str | None) -> dict[str, int]:
+    """Returns the images that the target stage needs, with their line numbers."""
+    names = [stage.name for stage in all_stages]
     if target and target.lower() not in names:
-        known = ", ".join(filter(None, names)) or "none with a name"
-        raise BuildError(f"--target {target}: the Dockerfile has no such stage; it has {known}")
-    needed = {names.index(target.lower()) if target else len(found) - 1}
+        stage_names = ", ".join(filter(None, names)) or "none with a name"
+        raise BuildError(
+            f"--target {target}: the Dockerfile has no such stage; it has {stage_names}"
+        )
+
+    required_stages = {names.index(target.lower()) if target else len(all_stages) - 1}
     images: dict[str, int] = {}
-    for at in reversed(range(len(found))):
-        for source, line in found[at].sources.items() if at in needed else []:
-            if source and source.lower() in names[:at]:
-                needed.add(names.index(source.lower()))
-            elif source.isdecimal() and len(source) < 10 and int(source) < at:
-                needed.add(int(source))
+    for index in reversed(range(len(all_stages))):
+        for source, line in all_stages[index].sources.items() if index in required_stages else []:
+            if source and source.lower() in names[:index]:
+                required_stages.add(names.index(source.lower()))
+            elif source.isdecimal() and len(source) < 10 and int(source) < index:
+                required_stages.add(int(source))
             elif source != "scratch":
                 images[source] = line
     return images
 
 
-class Progress:
-    """Follows buildah's output, to know the line of the step that fails."""
+class BuildProgress:
+    """Tracks buildah's output so that a failure can be attributed to a Dockerfile line."""
 
     def __init__(self, found: list[Stage], ids: dict[str, str]) -> None:
-        self.names = {known: name for name, known in ids.items()}
-        self.left = [list(stage.steps) for stage in found]
+        self.names = {image_id: name for name, image_id in ids.items()}
+        self.remaining_steps = [list(stage.steps) for stage in found]
         self.step: Instruction | None = None
 
     def see(self, line: str) -> str:
-        """Returns the line with the names of the base images, in place of their ids."""
-        found = STEP.fullmatch(line)
-        if not found or not 1 <= int(found[1] or 1) <= len(self.left):
+        """Updates the current step, and returns the line with base image IDs replaced by names."""
+        match = STEP_LINE.fullmatch(line)
+        if not match or not 1 <= int(match[1] or 1) <= len(self.remaining_steps):
             return line
-        steps, words = self.left[int(found[1] or 1) - 1], found[2].split()
+
+        steps = self.remaining_steps[int(match[1] or 1) - 1]
+        words = match[2].split()
         self.step = next((step for step in steps if step.words[1:] == words[1:]), None)
         if self.step:
             steps.remove(self.step)
@@ -154,6 +178,8 @@ class Progress:
             return "the Dockerfile has a here-document, which needs buildah 1.33 on the worker"
         if not self.step or not error.startswith("building at STEP"):
             return error
-        text, code = " ".join(self.step.words), re.search(r"exit status (\d+)$", error)
-        why = f"exited with code {code[1]}" if code else "failed: " + error.partition('": ')[2]
-        return self.step.tell(f"`{text[:100]}{'…' * (len(text) > 100)}` {why}")
+
+        text = " ".join(self.step.words)
+        code = re.search(r"exit status (\d+)$", error)
+        reason = f"exited with code {code[1]}" if code else "failed: " + error.partition('": ')[2]
+        return self.step.tell(f"`{text[:100]}{'…' * (len(text) > 100)}` {reason}")

@@ -1,4 +1,4 @@
-"""The cluster's registry, through the tunnel of the worker. The key of the task decides the project."""
+"""A client for the cluster's image registry, via the worker's tunnel. The task's key determines the project."""
 
 import base64
 import hashlib
@@ -10,69 +10,72 @@ import urllib.request
 
 from . import BuildError
 
-# As `Reference::is_of_cluster`.
-ECR = re.compile(r"^0{12}\.dkr\.ecr\.[^/]+/")
-NAME = re.compile(r"([a-z0-9][a-z0-9._/-]*)(?::(\w[\w.-]*))?(?:@(sha256:[0-9a-f]{64}))?")
+# Must match the cluster-image test on `Reference` in the Rust code.
+CLUSTER_ECR_PREFIX = re.compile(r"^0{12}\.dkr\.ecr\.[^/]+/")
+IMAGE_NAME = re.compile(r"([a-z0-9][a-z0-9._/-]*)(?::(\w[\w.-]*))?(?:@(sha256:[0-9a-f]{64}))?")
 # A repository, and a tag or a digest.
-Place = tuple[str, str]
+ImageReference = tuple[str, str]
 
 
-def host_of(name: str) -> str | None:
+def registry_host(name: str) -> str | None:
     first, slash, _ = name.partition("/")
     return first if slash and ("." in first or ":" in first or first == "localhost") else None
 
 
 class Registry:
     def __init__(self, address: str | None) -> None:
-        """`address`: the host and port at which the user reaches it."""
-        self.url, self.address = os.environ.pop("COHORT_REGISTRY_URL"), address
+        """Creates a client. `address` is the registry's host and port as seen by the user."""
+        self.url = os.environ.pop("COHORT_REGISTRY_URL")
+        self.address = address
         self.host = self.url.partition("://")[2]
         password = os.environ.pop("COHORT_REGISTRY_PASSWORD")
         self.login = base64.b64encode(f"build:{password}".encode()).decode()
 
-    def place(self, name: str) -> Place | None:
-        """`None`: the name is not one of the cluster."""
-        name = ECR.sub("", name.removeprefix(f"{self.address}/"))
-        found = None if host_of(name) else NAME.fullmatch(name)
-        return (found[1], found[3] or found[2] or "latest") if found else None
+    def place(self, name: str) -> ImageReference | None:
+        """Parses an image name, or returns None if it does not belong to the cluster's registry."""
+        name = CLUSTER_ECR_PREFIX.sub("", name.removeprefix(f"{self.address}/"))
+        match = None if registry_host(name) else IMAGE_NAME.fullmatch(name)
+        return (match[1], match[3] or match[2] or "latest") if match else None
 
-    def tag(self, name: str) -> Place:
-        if place := self.place(name):
-            return place
+    def tag(self, name: str) -> ImageReference:
+        if reference := self.place(name):
+            return reference
         raise BuildError(
             f"found the image name `{name}`, expected NAME[:TAG] with a lowercase NAME"
         )
 
     def request(self, path: str, body: bytes | None = None) -> bytes | None:
-        """GET, or PUT of a manifest. `None`: there is no such thing."""
-        url, headers = f"{self.url}/v2/{path}", {"Authorization": f"Basic {self.login}"}
+        """Sends a GET, or a manifest PUT if there is a body. Returns None if a GET finds nothing."""
+        url = f"{self.url}/v2/{path}"
+        headers = {"Authorization": f"Basic {self.login}"}
         request = urllib.request.Request(url, body, headers, method="PUT" if body else "GET")
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
         try:
-            with opener.open(request, timeout=120) as answer:
-                return bytes(answer.read())
+            with opener.open(request, timeout=120) as response:
+                return bytes(response.read())
         except urllib.error.HTTPError as error:
             if error.code == 404 and not body:
                 return None
             message = re.search(r'"message":"(.*?)"[,}]', error.read().decode(errors="replace"))
-            why = message[1] if message else error
-            raise BuildError(f"the cluster's registry refused `{path}`: {why}") from None
+            reason = message[1] if message else error
+            raise BuildError(f"the cluster's registry refused `{path}`: {reason}") from None
         except OSError as error:
             raise BuildError(f"the cluster's registry does not answer: {error}") from None
 
-    def manifest(self, place: Place, body: bytes | None = None) -> bytes | None:
-        return self.request(f"{place[0]}/manifests/{place[1]}", body)
+    def manifest(self, reference: ImageReference, body: bytes | None = None) -> bytes | None:
+        return self.request(f"{reference[0]}/manifests/{reference[1]}", body)
 
-    def pinned(self, name: str) -> Place | None:
-        """What the cluster keeps under this name now, with its digest."""
-        if (place := self.place(name)) and (manifest := self.manifest(place)):
-            return place[0], f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+    def resolve_digest(self, name: str) -> ImageReference | None:
+        """Returns the repository and current digest of an image, if the cluster has it."""
+        if (reference := self.place(name)) and (manifest := self.manifest(reference)):
+            return reference[0], f"sha256:{hashlib.sha256(manifest).hexdigest()}"
         return None
 
-    def built(self, place: Place, fingerprint: str) -> bytes | None:
-        """Its manifest, if it was built from these inputs."""
-        manifest = self.manifest(place)
+    def built(self, reference: ImageReference, fingerprint: str) -> bytes | None:
+        """Returns an image's manifest if it was built from inputs with this fingerprint."""
+        manifest = self.manifest(reference)
         digest = json.loads(manifest or "{}").get("config", {}).get("digest")
-        config = json.loads(digest and self.request(f"{place[0]}/blobs/{digest}") or "{}")
-        # Not the label itself, which the images that are built on it inherit.
+        config = json.loads(digest and self.request(f"{reference[0]}/blobs/{digest}") or "{}")
+        # Check the last history entry instead of the label, which derived images inherit.
         return manifest if fingerprint in json.dumps((config.get("history") or [{}])[-1]) else None

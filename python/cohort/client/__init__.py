@@ -1,4 +1,4 @@
-"""The functions for a notebook. Each runs a command of `cluster`; its keyword arguments are that command's flags."""
+"""The notebook API. Each function runs a `cluster` command, with keyword arguments as its flags."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from . import files, program, progress
-from .program import Document, Option, Word, shown
+from .program import Argument, Document, Option, sanitize
 from .program import Error as Error
 
 if TYPE_CHECKING:
@@ -22,58 +22,69 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Job:
-    """What `run` or `train` has started. The other functions take it in place of a name."""
+    """A job started by `run` or `train`. Other functions accept it in place of a name."""
 
     id: str
-    #: The model, such as `churn:1`, if `train` has made one.
+    #: The model that `train` produced, such as `churn:1`, if any.
     model: str | None = None
-    #: What the command prints with `--json`: for `train`, the report with the scores.
+    #: The command's `--json` output. For `train`, this is the report with the scores.
     document: Document = field(default_factory=dict, repr=False, compare=False)
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """What `deploy` has started."""
+    """An endpoint started by `deploy`."""
 
     name: str
     url: str | None = None
-    #: What `cluster deploy --json` prints.
+    #: The output of `cluster deploy --json`.
     document: Document = field(default_factory=dict, repr=False, compare=False)
 
 
-def _name(it: Job | Endpoint | str) -> Word:
-    # A later job can have the same name.
-    return f"@{it.id}" if isinstance(it, Job) else it.name if isinstance(it, Endpoint) else it
+def _target_name(target: Job | Endpoint | str) -> Argument:
+    # Use the job's ID, since a later job can reuse its name.
+    return (
+        f"@{target.id}"
+        if isinstance(target, Job)
+        else target.name
+        if isinstance(target, Endpoint)
+        else target
+    )
 
 
-def _model(it: Job | Endpoint | Word) -> Word:
+def _model(it: Job | Endpoint | Argument) -> Argument:
     if isinstance(it, Job):
-        return it.model or _name(it)
+        return it.model or _target_name(it)
     return it.name if isinstance(it, Endpoint) else it
 
 
-def _kind(it: object) -> dict[str, Option]:
-    # An endpoint often has the name of a job.
-    return {"endpoint": True} if isinstance(it, Endpoint) else {}
+def _target_flags(target: object) -> dict[str, Option]:
+    # Disambiguate, since an endpoint often has the same name as a job.
+    return {"endpoint": True} if isinstance(target, Endpoint) else {}
 
 
-def run(*command: Word, **options: Option) -> Job:
+def run(*command: Argument, **options: Option) -> Job:
     """Starts a program on the cluster, and returns at once. See `cluster run --help`.
 
     >>> job = cohort.run("python", "train.py", "--epochs", 3, ranks=2, env={"SEED": 1})
     """
-    first = command[0] if command else None
-    if isinstance(first, str) and len(first.split()) > 1 and not os.path.exists(first):
+    executable = command[0] if command else None
+    if (
+        isinstance(executable, str)
+        and len(executable.split()) > 1
+        and not os.path.exists(executable)
+    ):
         raise ValueError(
-            f"there is no program {first!r}; pass each word separately, as in "
+            f"there is no program {executable!r}; pass each word separately, as in "
             'cohort.run("python", "train.py")'
         )
-    words = program.words("run", command, {**options, "detach": True})
-    started = program.result(words, "the job may have started: `cluster jobs` lists it")
-    return Job(started["id"], None, started)
+
+    argv = program.words("run", command, {**options, "detach": True})
+    response = program.result(argv, "the job may have started: `cluster jobs` lists it")
+    return Job(response["id"], None, response)
 
 
-def train(table: Word | pandas.DataFrame, **options: Option) -> Job:
+def train(table: Argument | pandas.DataFrame, **options: Option) -> Job:
     """Trains the best model for a table, and waits for it. See `cluster train --help`.
 
     A DataFrame needs `name`, and is saved in the folder of that name, without its index.
@@ -81,34 +92,38 @@ def train(table: Word | pandas.DataFrame, **options: Option) -> Job:
     >>> job = cohort.train("churn.csv", target="churned", time="90s")
     """
     if options.get("deploy"):
-        # Without a cluster, the command would start one for the endpoint, and never return.
-        program.result(program.words("status", [], program.of_cluster(options)))
+        # Check that a cluster is running, or the command would start one for the endpoint and never return.
+        program.result(program.words("status", [], program.global_options(options)))
+
     path = files.table(table, options.get("name"))
-    # The command says what an interrupt does to the training.
+    # The command prints its own message when interrupted.
     report = program.result(program.words("train", [path], options))
     return Job(report.get("job") or "", report.get("model"), report)
 
 
 def wait(job: Job | str, **options: Option) -> None:
-    """Shows the progress of a job, a search or a pipeline's run until it ends, and the output of a `Job`.
+    """Shows the progress of a job, search or pipeline run until it finishes.
 
-    Raises `Error` if it fails or is stopped. An interrupt ends only the waiting.
+    For a `Job`, also shows its output. Raises `Error` if it fails or is stopped. An interrupt only stops the
+    waiting.
     """
-    name = _name(job)
+    name = _target_name(job)
     commands = [program.words("follow", [name], options)]
     if isinstance(job, Job):
         commands.append(program.words("logs", [name], {**options, "follow": True}))
-    left = f"{name} continues: cohort.wait({name!r}) waits again, cohort.stop({name!r}) stops it"
-    progress.follow(commands, left)
+    interrupt_message = (
+        f"{name} continues: cohort.wait({name!r}) waits again, cohort.stop({name!r}) stops it"
+    )
+    progress.follow(commands, interrupt_message)
 
 
 def logs(job: Job | Endpoint | str, **options: Option) -> None:
     """Prints the output of a job or an endpoint. See `cluster logs --help`."""
-    progress.follow([program.words("logs", [_name(job)], options)])
+    progress.follow([program.words("logs", [_target_name(job)], options)])
 
 
 def metrics(*jobs: Job | Endpoint | str, **options: Option) -> pandas.DataFrame:
-    """One row for each point of the jobs' metrics. It needs pandas. See `cluster metrics --help`.
+    """Returns the jobs' metrics, one row per point. Requires pandas. See `cluster metrics --help`.
 
     >>> cohort.metrics(job, metric="loss").plot(x="step", y="value")
     """
@@ -117,42 +132,49 @@ def metrics(*jobs: Job | Endpoint | str, **options: Option) -> pandas.DataFrame:
     except ModuleNotFoundError as error:
         if error.name != "pandas":
             raise
-        text = "cohort.metrics needs pandas; install it with `pip install pandas`"
-        raise ModuleNotFoundError(text, name="pandas") from None
+        message = "cohort.metrics needs pandas; install it with `pip install pandas`"
+        raise ModuleNotFoundError(message, name="pandas") from None
 
-    kind = _kind(jobs[0] if jobs else None)
-    words = program.words("metrics", map(_name, jobs), {"points": "all", **kind, **options})
+    target_flags = _target_flags(jobs[0] if jobs else None)
+    argv = program.words(
+        "metrics", map(_target_name, jobs), {"points": "all", **target_flags, **options}
+    )
+
     rows: list[tuple[object, ...]] = []
-    for found in program.documents(words):
-        gaps = dict.fromkeys(f"points are missing: {it['reason']}" for it in found["gaps"])
-        for remark in filter(None, [found["note"], *gaps]):
-            print(shown(f"warning: {found['name']}: {remark}"), file=sys.stderr)
-        for it in found["curves"]:
-            start = (found["id"], it["variant"], it["metric"], it["rank"])
-            steps = it.get("steps") or [math.nan] * len(it["values"])
-            points = zip(it["generations"], steps, it["times_ms"], it["values"], strict=True)
-            # NaN and the infinities come as texts.
-            rows += ((*start, *point, float(value)) for *point, value in points)
+    for response in program.run_for_documents(argv):
+        gaps = dict.fromkeys(f"points are missing: {it['reason']}" for it in response["gaps"])
+        for warning in filter(None, [response["note"], *gaps]):
+            print(sanitize(f"warning: {response['name']}: {warning}"), file=sys.stderr)
+
+        for curve in response["curves"]:
+            curve_key = (response["id"], curve["variant"], curve["metric"], curve["rank"])
+            steps = curve.get("steps") or [math.nan] * len(curve["values"])
+            points = zip(
+                curve["generations"], steps, curve["times_ms"], curve["values"], strict=True
+            )
+            # NaN and infinities arrive as strings.
+            rows += ((*curve_key, *point, float(value)) for *point, value in points)
+
     columns = ["run", "variant", "metric", "rank", "generation", "step", "time", "value"]
     frame = pandas.DataFrame(rows, columns=columns)
     return frame.assign(time=pandas.to_datetime(frame["time"], unit="ms", utc=True))
 
 
-def deploy(model: Job | Word, **options: Option) -> Endpoint:
-    """Serves a model, and waits until it answers. See `cluster deploy --help`.
+def deploy(model: Job | Argument, **options: Option) -> Endpoint:
+    """Deploys a model and waits until it is ready. See `cluster deploy --help`.
 
     >>> endpoint = cohort.deploy(job, replicas="1..4")
     """
-    words = program.words("deploy", [_model(model)], options)
-    found = program.result(words, "the deployment may continue: `cluster endpoints` shows it")
-    return Endpoint(found["endpoint"]["name"], found["url"], found)
+    argv = program.words("deploy", [_model(model)], options)
+    response = program.result(argv, "the deployment may continue: `cluster endpoints` shows it")
+    return Endpoint(response["endpoint"]["name"], response["url"], response)
 
 
-def predict(model: Job | Endpoint | Word, data: object = None, **options: Option) -> Any:
-    """Asks an endpoint, or runs a model on this machine. See `cluster predict --help`.
+def predict(model: Job | Endpoint | Argument, data: object = None, **options: Option) -> Any:
+    """Queries an endpoint, or runs a model on this machine. See `cluster predict --help`.
 
-    `data`: a DataFrame, an array or a list of rows, a dict with one row or a whole request, or the path of a file.
-    Returns the model's answer: parsed if it is JSON, a list for JSON lines, and otherwise its text.
+    `data` is a DataFrame, an array or list of rows, a dict with one row or a whole request, or a file path. Returns
+    the response: parsed if it is JSON, a list for JSON Lines, and otherwise a string.
 
     >>> cohort.predict(endpoint, [{"age": 42, "plan": "basic"}])
     """
@@ -160,6 +182,7 @@ def predict(model: Job | Endpoint | Word, data: object = None, **options: Option
     with tempfile.TemporaryDirectory(prefix="cohort-") as folder:
         request = {} if data is None else {"input": files.request(data, Path(folder))}
         program.call([program.words("predict", [_model(model)], options | request)], lines.append)
+
     text = "\n".join(lines)
     with suppress(ValueError):
         return json.loads(text)
@@ -169,5 +192,5 @@ def predict(model: Job | Endpoint | Word, data: object = None, **options: Option
 
 
 def stop(job: Job | Endpoint | str, **options: Option) -> None:
-    """Stops a job, an endpoint or anything else. See `cluster stop --help`."""
-    program.result(program.words("stop", [_name(job)], _kind(job) | options))
+    """Stops a job, an endpoint or another resource. See `cluster stop --help`."""
+    program.result(program.words("stop", [_target_name(job)], _target_flags(job) | options))

@@ -1,4 +1,4 @@
-"""Writes Python's data to the files that `cluster` reads."""
+"""Writes Python data to files that `cluster` can read."""
 
 from __future__ import annotations
 
@@ -12,26 +12,27 @@ from typing import Any
 from .program import Option, word
 
 
-def is_frame(data: object) -> bool:
+def is_dataframe(data: object) -> bool:
     return hasattr(data, "to_csv") and hasattr(data, "columns")
 
 
 def table(data: Any, name: Option) -> str:
-    """The address of a table. A DataFrame's file stays, because the pipeline refers to it."""
-    if not is_frame(data):
+    """Returns a table's path or URI. A DataFrame is saved permanently, because the pipeline refers to it."""
+    if not is_dataframe(data):
         return word(data)
     if not isinstance(name, str) or not name.replace("-", "").isalnum():
         raise ValueError(f'a DataFrame needs a name such as name="churn", found {name!r}')
-    text = data.to_csv(index=False).encode()
-    # It replaces no file of the user, and none that an earlier run still reads.
-    path = Path(name, f"table-{hashlib.sha256(text).hexdigest()[:12]}.csv")
+
+    csv_bytes = data.to_csv(index=False).encode()
+    # The content hash avoids overwriting a user's file, or one that an earlier run still reads.
+    path = Path(name, f"table-{hashlib.sha256(csv_bytes).hexdigest()[:12]}.csv")
     path.parent.mkdir(exist_ok=True)
-    path.write_bytes(text)
+    path.write_bytes(csv_bytes)
     return str(path)
 
 
 def plain(value: Any) -> object:
-    """What `json` does not know."""
+    """Converts a value that `json` cannot serialize."""
     if type(value).__name__ in ("NAType", "NaTType"):
         return None
     if hasattr(value, "keys"):
@@ -39,7 +40,7 @@ def plain(value: Any) -> object:
     if hasattr(value, "isoformat") or isinstance(value, Decimal):
         return str(value)
     if hasattr(value, "tolist"):
-        # NumPy's times could become numbers.
+        # `tolist` could turn NumPy datetimes into integers.
         is_time = getattr(value.dtype, "kind", "") == "M"
         return (value.astype(str) if is_time else value).tolist()
     raise TypeError(
@@ -48,15 +49,19 @@ def plain(value: Any) -> object:
 
 
 def request(data: Any, folder: Path) -> Path:
-    """The file of a request. If it is a new one, it is in `folder`."""
+    """Returns the path of the request body, writing it to `folder` unless it is already a file."""
     if isinstance(data, (str, os.PathLike)):
         return Path(data)
-    if is_frame(data):
-        # Models know this format best. Numbers as names would be taken for a row.
+
+    if is_dataframe(data):
+        # CSV is the format that models support best. Numeric column names would be mistaken for a data row.
         has_names = any(isinstance(it, str) for it in data.columns)
-        path, text = folder / "rows.csv", data.to_csv(index=False, header=has_names)
+        path = folder / "rows.csv"
+        text = data.to_csv(index=False, header=has_names)
     else:
         body = data if hasattr(data, "keys") else {"instances": data}
-        path, text = folder / "rows.json", json.dumps(body, default=plain)
+        path = folder / "rows.json"
+        text = json.dumps(body, default=plain)
+
     path.write_bytes(text.encode())
     return path

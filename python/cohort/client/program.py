@@ -1,4 +1,4 @@
-"""Finds the program `cluster`, runs it without a shell, and turns its failures into exceptions."""
+"""Locates the `cluster` binary, runs it without a shell, and turns its failures into exceptions."""
 
 from __future__ import annotations
 
@@ -18,49 +18,52 @@ from pathlib import Path
 from typing import Any
 
 Document = dict[str, Any]
-Word = str | int | float | os.PathLike[str]
-#: True is a flag without a value, False and None are none, a list repeats it, and a dict gives it as KEY=VALUE.
-Option = Word | Sequence[Word] | Mapping[str, Word] | None
+Argument = str | int | float | os.PathLike[str]
+#: True gives a bare flag, False and None omit it, a list repeats it, and a dict gives KEY=VALUE pairs.
+Option = Argument | Sequence[Argument] | Mapping[str, Argument] | None
 
-WHEEL = "cohort-cluster"
-# The flags that every command has.
-OF_CLUSTER = ("dir", "config", "project")
-CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+WHEEL_NAME = "cohort-cluster"
+# Flags accepted by every command.
+GLOBAL_FLAGS = ("dir", "config", "project")
+CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class Error(Exception):
-    """A command has failed.
+    """Raised when a command fails.
 
-    `kind` is its class, such as `usage`, `not-found` or `job-failed`, if it has one, and `code` its exit code.
-    `document` is the last that it has printed: for a training whose model was not deployed, the report.
+    `kind` is the error class, if any, such as `usage`, `not-found` or `job-failed`, and `code` is the exit code.
+    `document` is the last JSON document printed; if training did not deploy its model, that is the report.
     """
 
     def __init__(self, message: str, code: int = 1, document: Document | None = None) -> None:
         super().__init__(message)
-        self.code, self.document = code, document or {}
+        self.code = code
+        self.document = document or {}
         self.kind: str | None = self.document.get("class")
 
     def _render_traceback_(self) -> list[str]:
-        """Jupyter shows this instead of our frames."""
-        return shown(f"cohort.Error: {self}").splitlines()
+        """Returns the lines that Jupyter shows instead of a stack trace."""
+        return sanitize(f"cohort.Error: {self}").splitlines()
 
 
-def shown(text: str) -> str:
-    """Text that cannot change a terminal."""
-    return CONTROLS.sub("\ufffd", text)
+def sanitize(text: str) -> str:
+    """Replaces control characters so that the text is safe to print to a terminal."""
+    return CONTROL_CHARACTERS.sub("\ufffd", text)
 
 
 def find() -> str:
-    """The path of `cluster`. A kernel's PATH often lacks the folder in which its wheel has put it."""
-    if named := os.environ.get("COHORT_PROGRAM"):
-        return named
-    for wheel in metadata.distributions(name=WHEEL, path=[str(Path(__file__).parents[2])]):
+    """Returns the path of `cluster`. A Jupyter kernel's PATH often lacks the wheel's script directory."""
+    if configured_path := os.environ.get("COHORT_PROGRAM"):
+        return configured_path
+
+    for wheel in metadata.distributions(name=WHEEL_NAME, path=[str(Path(__file__).parents[2])]):
         for file in wheel.files or ():
-            if file.name == "cluster" and (found := shutil.which(str(file.locate()))):
-                return found
-    if found := shutil.which("cluster"):
-        return found
-    raise Error(f"`cluster` is not on PATH: install the wheel {WHEEL}, or set COHORT_PROGRAM")
+            if file.name == "cluster" and (executable := shutil.which(str(file.locate()))):
+                return executable
+
+    if executable := shutil.which("cluster"):
+        return executable
+    raise Error(f"`cluster` is not on PATH: install the wheel {WHEEL_NAME}, or set COHORT_PROGRAM")
 
 
 def word(value: object) -> str:
@@ -69,46 +72,53 @@ def word(value: object) -> str:
     return os.fspath(value) if isinstance(value, os.PathLike) else str(value)
 
 
-def words(command: str, arguments: Iterable[Word], options: Mapping[str, Option]) -> list[str]:
-    """A command line in which no value can be taken for a flag."""
+def words(command: str, arguments: Iterable[Argument], options: Mapping[str, Option]) -> list[str]:
+    """Builds a command line in which no value can be mistaken for a flag."""
     flags = []
     for name, value in options.items():
         flag = "--" + name.replace("_", "-")
         if value is None or isinstance(value, bool):
             flags += [flag] if value else []
         elif isinstance(value, Mapping):
-            if wrong := [key for key in value if "=" in word(key)]:
-                raise ValueError(f"{name} has the key {wrong[0]!r}, expected one without `=`")
-            flags += [f"{flag}={word(key)}={word(it)}" for key, it in value.items()]
+            if invalid_keys := [key for key in value if "=" in word(key)]:
+                raise ValueError(
+                    f"{name} has the key {invalid_keys[0]!r}, expected one without `=`"
+                )
+            flags += [f"{flag}={word(key)}={word(item)}" for key, item in value.items()]
         else:
-            several = value if isinstance(value, (list, tuple)) else [value]
-            flags += [f"{flag}={word(it)}" for it in several]
+            items = value if isinstance(value, (list, tuple)) else [value]
+            flags += [f"{flag}={word(item)}" for item in items]
+
     return [command, "--json", *flags, "--", *map(word, arguments)]
 
 
-def of_cluster(options: Mapping[str, Option]) -> dict[str, Option]:
-    return {name: value for name, value in options.items() if name in OF_CLUSTER}
+def global_options(options: Mapping[str, Option]) -> dict[str, Option]:
+    return {name: value for name, value in options.items() if name in GLOBAL_FLAGS}
 
 
 class Command:
-    """A process of `cluster`. `take` gets each line of its output; its messages are shown at once."""
+    """A running `cluster` process. Stdout lines go to a callback, and stderr is shown immediately."""
 
     def __init__(self, words: Sequence[str], take: Callable[[str], None]) -> None:
-        self.take, self.last = take, ""
-        # Its last words, which become the exception.
+        self.take = take
+        self.last = ""
+        # Stderr from the `error:` line onward, which becomes the exception message.
         self.error: list[str] = []
-        program, pipe = find(), subprocess.PIPE
+
+        executable = find()
+        pipe = subprocess.PIPE
         try:
-            # Jupyter interrupts a whole process group. A second signal would mean "do not wait".
+            # Use a new session, since Jupyter interrupts the whole process group and the command would treat a
+            # second signal as "do not wait".
             self.process = subprocess.Popen(
-                [program, *words],
+                [executable, *words],
                 stdin=subprocess.DEVNULL,
                 stdout=pipe,
                 stderr=pipe,
                 start_new_session=True,
             )
         except OSError as error:
-            raise Error(f"cannot start `{program}`: {error.strerror}") from None
+            raise Error(f"cannot start `{executable}`: {error.strerror}") from None
 
     def output(self, line: str) -> None:
         self.last = line
@@ -121,7 +131,8 @@ class Command:
             print(line, file=sys.stderr, flush=True)
 
     def check(self) -> None:
-        code, text = self.process.wait(), "\n".join(self.error).strip()
+        code = self.process.wait()
+        text = "\n".join(self.error).strip()
         if code:
             document = {}
             with suppress(ValueError, TypeError):
@@ -132,55 +143,62 @@ class Command:
             print(text, file=sys.stderr)
 
 
-def pump(pipes: selectors.BaseSelector) -> None:
-    """Passes on whole lines until all pipes are closed. It can go on after an interrupt."""
+def forward_lines(pipes: selectors.BaseSelector) -> None:
+    """Forwards complete lines until all pipes close. Can be resumed after an interrupt."""
     while pipes.get_map():
         for key, _ in pipes.select():
-            take, rest = key.data
-            piece = os.read(key.fd, 1 << 16)
-            rest += piece or (b"\n" if rest else b"")
-            if not piece:
+            on_line, pending = key.data
+            chunk = os.read(key.fd, 1 << 16)
+            pending += chunk or (b"\n" if pending else b"")
+            if not chunk:
                 pipes.unregister(key.fileobj)
-            if not piece or b"\n" in piece:
-                *lines, rest[:] = rest.split(b"\n")
+            if not chunk or b"\n" in chunk:
+                *lines, pending[:] = pending.split(b"\n")
                 for line in lines:
-                    take(line.decode(errors="replace"))
+                    on_line(line.decode(errors="replace"))
 
 
 def call(lines: Sequence[Sequence[str]], take: Callable[[str], None], left: str = "") -> None:
-    """Runs commands at the same time. `left`: what to say after an interrupt, which they get as Ctrl-C."""
+    """Runs commands concurrently. On an interrupt, prints `left` and forwards Ctrl-C to them."""
     with ExitStack() as stack:
-        pipes, commands = stack.enter_context(selectors.DefaultSelector()), []
-        for words in lines:
-            commands.append(command := Command(words, take))
+        pipes = stack.enter_context(selectors.DefaultSelector())
+        commands = []
+        for argv in lines:
+            commands.append(command := Command(argv, take))
             process = stack.enter_context(command.process)
-            # After a second interrupt, or an exception of `take`.
+            # Clean up after a second interrupt or an exception in the callback.
             stack.callback(process.terminate)
-            for pipe, to in ((process.stdout, command.output), (process.stderr, command.message)):
+            for pipe, handler in (
+                (process.stdout, command.output),
+                (process.stderr, command.message),
+            ):
                 assert pipe
-                pipes.register(pipe, selectors.EVENT_READ, (to, bytearray()))
+                pipes.register(pipe, selectors.EVENT_READ, (handler, bytearray()))
+
         try:
-            pump(pipes)
+            forward_lines(pipes)
         except KeyboardInterrupt as interrupt:
             if left:
-                print("\n" + shown(left), file=sys.stderr, flush=True)
+                print("\n" + sanitize(left), file=sys.stderr, flush=True)
             for command in commands:
                 command.process.send_signal(signal.SIGINT)
-            pump(pipes)
+            forward_lines(pipes)
+
             for line in (line for command in commands for line in command.error):
                 print(line, file=sys.stderr)
-            # In Jupyter, our frames would bury these lines.
+            # In Jupyter, a stack trace would bury the messages above.
             vars(interrupt)["_render_traceback_"] = lambda: ["KeyboardInterrupt"]
             raise
+
         for command in commands:
             command.check()
 
 
-def documents(words: Sequence[str], left: str = "") -> list[Document]:
+def run_for_documents(argv: Sequence[str], left: str = "") -> list[Document]:
     lines: list[str] = []
-    call([words], lines.append, left)
+    call([argv], lines.append, left)
     return [json.loads(line) for line in lines]
 
 
 def result(words: Sequence[str], left: str = "") -> Document:
-    return documents(words, left)[-1]
+    return run_for_documents(words, left)[-1]

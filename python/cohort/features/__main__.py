@@ -1,11 +1,14 @@
-"""Does the task in a JSON file, and writes `summary.json` and `result/FILE` to the output folder.
+"""Runs the task in a JSON file, and writes `summary.json` and `result/FILE` to the output folder.
 
-Every task has `do`, `groups` (see `Group`) and, unless its result is only printed, `file`.
-- `load`: the channel `table` as records. It has `identifier`, `event_time`, `features`, `is_new`,
-  and may have `is_parquet`.
-- `join`: the channel `table` with features. It has `keys` (one for each group), `time`, `max_age`.
-- `sql`, `athena`: the query in `sql`. For Athena, `tables` has definitions by their channels.
-A table is read with the pairs in `read`, and without the columns in `without`.
+Every task has `do`, `groups` (its feature groups) and, unless the result is only printed, `file`. The values of
+`do` are:
+
+- `load` converts the `table` channel to records, using `identifier`, `event_time`,
+  `features`, `is_new` and optionally `is_parquet`.
+- `join` adds features to the `table` channel, using `keys` (one per group), `time`, `max_age`.
+- `sql` and `athena` run the query in `sql`. For Athena, `tables` maps channels to definitions.
+
+A table is read with the options in `read`, omitting the columns in `without`.
 """
 
 import importlib
@@ -18,7 +21,7 @@ from pathlib import Path
 
 import duckdb
 
-from ..files import Refusal
+from ..files import InputError
 from ..reading import Database
 from .job import Job, Json
 
@@ -26,7 +29,7 @@ MEMORY_MIB = 1024
 
 
 def run(task: Json, channels: dict[str, Path], output: Path) -> Json:
-    """Returns the summary."""
+    """Runs a task and returns its summary."""
     (output / "result").mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory(prefix="features-") as folder,
@@ -34,23 +37,25 @@ def run(task: Json, channels: dict[str, Path], output: Path) -> Json:
     ):
         job = Job(task, db, channels, output / "result")
         try:
-            # Only Athena's dialect needs sqlglot, which takes a moment to import.
+            # Import on demand: only Athena queries need sqlglot, which is slow to load.
             importlib.import_module(f"{__package__}.{task['do']}").run(job)
-        except (Refusal, duckdb.Error) as error:
-            text = " ".join(str(error).partition("\n\nLINE")[0].split())
-            if task["do"] in ("load", "join") and re.search(r"\brow \d", text):
-                text += " (rows are counted without the header and the lines above it)"
-            return {"error": text}
+        except (InputError, duckdb.Error) as error:
+            message = " ".join(str(error).partition("\n\nLINE")[0].split())
+            if task["do"] in ("load", "join") and re.search(r"\brow \d", message):
+                message += " (rows are counted without the header and the lines above it)"
+            return {"error": message}
         return {"rows": job.rows, "notes": job.notes, "details": job.details}
 
 
 def main() -> None:
-    prefix, output = "CLUSTER_DATA_", Path(os.environ["CLUSTER_OUTPUT_DIR"])
+    prefix = "CLUSTER_DATA_"
+    output = Path(os.environ["CLUSTER_OUTPUT_DIR"])
     channels = {
         name.removeprefix(prefix).lower(): Path(path)
         for name, path in os.environ.items()
         if name.startswith(prefix)
     }
+
     summary = run(json.loads(Path(sys.argv[1]).read_bytes()), channels, output)
     (output / "summary.json").write_text(json.dumps(summary))
     if "error" in summary:

@@ -1,4 +1,7 @@
-"""One task with its tables: the user's, and the history of each feature group."""
+"""The context of a feature store task: the user's input table and each feature group's history.
+
+In the generated SQL, the `place` column is a row's zero-based index in the input table.
+"""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -7,25 +10,31 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, listed, shown
-from ..monitor.tables import paths
+from ..files import InputError, format_list, format_value
+from ..monitor.tables import sql_path_list
 from ..reading import Database, Frame, literal, quoted, read
-from ..reading.database import NUMBERS
+from ..reading.database import NUMERIC_TYPES
 
 Json = dict[str, Any]
-# Each type of a feature in SQL, and for the reader of tables.
-TYPES = {"string": "VARCHAR", "integer": "BIGINT", "float": "DOUBLE"}
-READ_AS = {"string": "text", "integer": "integer", "float": "number"}
-OWN_COLUMNS = {"write_time": "TIMESTAMP", "api_invocation_time": "TIMESTAMP", "is_deleted": "BOOL"}
-READ_KEYS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing", "sheet")
-# Larger numbers are no seconds: this is in the year 5138, but as milliseconds in 1973.
-SECONDS_MAX = 1e11
-# Smaller ones are before 1974.
-SECONDS_USUAL = 1e8
-YEAR, MONTH, DAY = r"(19|20|21)\d\d", "(0[1-9]|1[0-2])", r"(0[1-9]|[12]\d|3[01])"
-# Whole numbers that are the digits of a calendar. A first zero is lost.
-CALENDAR = (
-    # With nothing, or with a quarter, a month, a week or a day of the year.
+# Feature types mapped to SQL types, and to the table reader's types.
+SQL_TYPES = {"string": "VARCHAR", "integer": "BIGINT", "float": "DOUBLE"}
+READER_TYPES = {"string": "text", "integer": "integer", "float": "number"}
+METADATA_COLUMNS = {
+    "write_time": "TIMESTAMP",
+    "api_invocation_time": "TIMESTAMP",
+    "is_deleted": "BOOL",
+}
+READ_OPTIONS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing", "sheet")
+# Larger values cannot be seconds: this is the year 5138 in seconds, but 1973 in milliseconds.
+MAX_EPOCH_SECONDS = 1e11
+# Smaller timestamps are before 1974.
+MIN_TYPICAL_EPOCH_SECONDS = 1e8
+YEAR = r"(19|20|21)\d\d"
+MONTH = "(0[1-9]|1[0-2])"
+DAY = r"(0[1-9]|[12]\d|3[01])"
+# Integers that spell a calendar date, such as 20240131. Any leading zero has been lost.
+NUMERIC_DATE_PATTERNS = (
+    # A year, optionally followed by a quarter, month, week or day of the year.
     rf"{YEAR}([1-9]|0[1-9]|[1-4]\d|5[0-3]|[0-2]\d\d|3[0-6]\d)?",
     rf"{YEAR}{MONTH}{DAY}([01]\d|2[0-3])?",
     rf"([1-9]|1[0-2]){DAY}?{YEAR}",
@@ -33,27 +42,27 @@ CALENDAR = (
     rf"(1[5-9]|[23]\d){MONTH}",
     rf"[1-39]\d{MONTH}{DAY}",
 )
-# As a `date_format`, it says that the numbers are seconds, whatever they look like.
-SECONDS = "%s"
+# The `date_format` that forces numbers to be read as epoch seconds.
+EPOCH_SECONDS_FORMAT = "%s"
 
 
 def sql_type(feature: Json) -> str:
-    return TYPES[feature["type"]] + ("[]" if feature.get("collection") else "")
+    return SQL_TYPES[feature["type"]] + ("[]" if feature.get("collection") else "")
 
 
-def microseconds(sql: str, kind: str) -> str:
-    """A time, or a number of seconds, as microseconds since 1970."""
+def epoch_micros_sql(sql: str, kind: str) -> str:
+    """Returns SQL that converts a timestamp or epoch seconds to microseconds since 1970."""
     if kind in ("integer", "number", "float"):
         return f"CAST(CAST({sql} AS DOUBLE) * 1e6 AS BIGINT)"
     return f"epoch_us(CAST({sql} AS {'TIMESTAMPTZ' if kind == 'string' else 'TIMESTAMP'}))"
 
 
 @dataclass(frozen=True)
-class Group:
+class FeatureGroup:
     name: str
-    # Its name in Athena.
+    # The group's table name in Athena.
     table: str
-    # None if it has no files yet.
+    # The input channel with the group's files, or None if it has none yet.
     channel: str | None
     is_offline: bool
     identifier: str
@@ -62,7 +71,7 @@ class Group:
     ttl_seconds: int | None
 
     def names(self) -> list[str]:
-        """Those of its table."""
+        """Returns the names by which queries can refer to the group."""
         return [self.name] if self.name.lower() == self.table.lower() else [self.name, self.table]
 
     def type_of(self, name: str) -> str:
@@ -75,129 +84,157 @@ class Job:
     db: Database
     channels: Mapping[str, Path]
     folder: Path
-    # What the summary says.
+    # The remaining fields are reported in the summary.
     rows: int = 0
     notes: list[str] = field(default_factory=list)
     details: Json = field(default_factory=dict)
 
-    def groups(self) -> list[Group]:
-        return [Group(**it) for it in self.task["groups"]]
+    def groups(self) -> list[FeatureGroup]:
+        return [FeatureGroup(**it) for it in self.task["groups"]]
 
-    def history(self, group: Group) -> str:
-        """A query for all that was written to a group."""
-        columns = {it["name"]: sql_type(it) for it in group.features} | OWN_COLUMNS
-        typed = (f"CAST(NULL AS {kind}) AS {quoted(name)}" for name, kind in columns.items())
-        query = f"SELECT {', '.join(typed)} WHERE false"
+    def history(self, group: FeatureGroup) -> str:
+        """Returns a query for every record written to a group."""
+        columns = {it["name"]: sql_type(it) for it in group.features} | METADATA_COLUMNS
+        null_columns = (f"CAST(NULL AS {kind}) AS {quoted(name)}" for name, kind in columns.items())
+        query = f"SELECT {', '.join(null_columns)} WHERE false"
+
         folder = self.channels[group.channel] if group.channel else None
         if folder and (files := sorted(folder.rglob("*.parquet"))):
             # Older files lack the features that were added later.
-            scan = f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false)"
+            scan = f"read_parquet({sql_path_list(files)}, union_by_name = true, hive_partitioning = false)"
             query += f" UNION ALL BY NAME FROM {scan}"
         return f"SELECT {', '.join(map(quoted, columns))} FROM ({query})"
 
-    def check_offline(self, group: Group) -> None:
+    def check_offline(self, group: FeatureGroup) -> None:
         if not group.is_offline:
-            raise Refusal(f"feature group {shown(group.name)} has no offline store")
+            raise InputError(f"feature group {format_value(group.name)} has no offline store")
 
     def lock(self) -> None:
         self.db.lock([self.folder, *self.channels.values()])
 
     def read(self, types: Mapping[str, str], limit: int | None = None) -> Frame:
-        """The user's table. `types`: of those of these columns that it has."""
+        """Reads the user's table. Entries of `types` for absent columns are ignored."""
         options: Json = {"types": types, "lenient_types": True, "mentions": json.dumps(self.task)}
         for key, value in self.task["read"]:
-            if key not in READ_KEYS:
-                raise Refusal(f"--read has {shown(key)}: expected one of {', '.join(READ_KEYS)}")
+            if key not in READ_OPTIONS:
+                raise InputError(
+                    f"--read has {format_value(key)}: expected one of {', '.join(READ_OPTIONS)}"
+                )
             if key == "skip" and not value.isdecimal():
-                raise Refusal(f"--read skip is {shown(value)}: expected a number of lines")
-            if (key, value) == ("date_format", SECONDS):
+                raise InputError(
+                    f"--read skip is {format_value(value)}: expected a number of lines"
+                )
+            if (key, value) == ("date_format", EPOCH_SECONDS_FORMAT):
                 continue
-            several = [*options.get(key, ()), value] if key == "missing" else value
-            options[key] = int(value) if key == "skip" else several
+            option_value = [*options.get(key, ()), value] if key == "missing" else value
+            options[key] = int(value) if key == "skip" else option_value
+
         return read(self.db, self.channels["table"], options, limit)
 
     def names(self) -> list[str]:
-        """The columns of the user's table."""
+        """Returns the column names of the user's table."""
         return list(self.read({}, limit=100).columns)
 
     def read_with_times(self, types: Mapping[str, str], time: str) -> Frame:
-        """The user's table, in which every row must have a time."""
-        numeric = {name: it for name, it in types.items() if it in NUMBERS}
-        # Numbers usually need no declaration, and then it is certain that they have no leading zeros.
-        frame = self.read({name: it for name, it in types.items() if name not in numeric})
-        if odd := [
-            name for name, it in numeric.items() if frame.columns[name].type not in (it, "integer")
+        """Reads the user's table, requiring a valid time in every row."""
+        numeric_types = {name: kind for name, kind in types.items() if kind in NUMERIC_TYPES}
+        # Let the reader infer numeric columns first. If it does, they cannot have leading zeros.
+        frame = self.read({name: kind for name, kind in types.items() if name not in numeric_types})
+        if mistyped_columns := [
+            name
+            for name, kind in numeric_types.items()
+            if frame.columns[name].type not in (kind, "integer")
         ]:
-            self.refuse_leading_zeros(odd)
+            self.reject_leading_zeros(mistyped_columns)
             frame = self.read(types)
+
         if frame.columns[time].type in ("text", "boolean"):
-            # This names the row that is no time.
+            # Force the type, so that the reader reports the row with the invalid time.
             frame = self.read({**types, time: "timestamp"})
-        given = dict(self.task["read"]).get("date_format")
-        if given != SECONDS and (is_date := self.find_dates(frame, time)):
-            if not given:
-                advice = (
+
+        date_format = dict(self.task["read"]).get("date_format")
+        if date_format != EPOCH_SECONDS_FORMAT and (
+            is_date := self.numeric_date_condition(frame, time)
+        ):
+            if not date_format:
+                hint = (
                     "that looks like a date or a month, not like seconds since 1970: say how it "
-                    f"is written, as in --read date_format=%Y%m, or {SECONDS} for seconds"
+                    f"is written, as in --read date_format=%Y%m, or {EPOCH_SECONDS_FORMAT} for seconds"
                 )
-                self.refuse_first(frame, time, is_date, advice)
+                self.reject_first_match(frame, time, is_date, hint)
             frame = self.read({**types, time: "timestamp"})
+
         column = frame.columns[time]
-        self.refuse_first(frame, time, f"{column.sql} IS NULL", "expected a time")
-        if column.type in NUMBERS:
-            advice = "expected seconds since 1970, or a time such as 2024-01-31T12:00:00Z"
-            self.refuse_first(frame, time, f"abs({column.sql}) >= {SECONDS_MAX}", advice)
-            (last,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
-            if given != SECONDS and last is not None and 0 <= last < SECONDS_USUAL:
-                day = datetime.fromtimestamp(last, timezone.utc).date()
+        self.reject_first_match(frame, time, f"{column.sql} IS NULL", "expected a time")
+        if column.type in NUMERIC_TYPES:
+            hint = "expected seconds since 1970, or a time such as 2024-01-31T12:00:00Z"
+            self.reject_first_match(frame, time, f"abs({column.sql}) >= {MAX_EPOCH_SECONDS}", hint)
+            (latest_time,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
+            if (
+                date_format != EPOCH_SECONDS_FORMAT
+                and latest_time is not None
+                and 0 <= latest_time < MIN_TYPICAL_EPOCH_SECONDS
+            ):
+                day = datetime.fromtimestamp(latest_time, timezone.utc).date()
                 self.notes.append(
-                    f"{shown(time)} was read as seconds since 1970, so its last time is on {day}"
+                    f"{format_value(time)} was read as seconds since 1970, so its last time is on {day}"
                 )
+
         self.notes += frame.notes
         return frame
 
-    def refuse_leading_zeros(self, names: Sequence[str]) -> None:
-        """As a number, the id `001` would be the record 1."""
-        texts = self.read(dict.fromkeys(names, "text"))
-        advice = (
+    def reject_leading_zeros(self, names: Sequence[str]) -> None:
+        """Rejects leading zeros in numeric columns, where the ID `001` would become record 1."""
+        text_frame = self.read(dict.fromkeys(names, "text"))
+        hint = (
             "the group has a number here, which has no leading zeros; "
             "remove them, or use a feature of the type string"
         )
         for name in names:
-            has_zeros = f"regexp_full_match({texts.columns[name].sql}, '[-+]?0[0-9]+')"
-            self.refuse_first(texts, name, has_zeros, advice)
+            has_zeros = f"regexp_full_match({text_frame.columns[name].sql}, '[-+]?0[0-9]+')"
+            self.reject_first_match(text_frame, name, has_zeros, hint)
 
-    def find_dates(self, frame: Frame, name: str) -> str | None:
-        """If most numbers look like 202401 or 20240131, or all like the days that spreadsheets
-        count: SQL for the rows that show it."""
+    def numeric_date_condition(self, frame: Frame, name: str) -> str | None:
+        """Detects a numeric column that holds dates, and returns a SQL condition for those rows.
+
+        A column qualifies if most values look like 202401 or 20240131, or all like spreadsheet serial dates.
+        """
         column = frame.columns[name]
-        if column.type not in NUMBERS:
+        if column.type not in NUMERIC_TYPES:
             return None
+
         digits = f"TRY_CAST(floor({column.sql}) AS BIGINT)::VARCHAR"
-        is_date = f"regexp_full_match({digits}, {literal('|'.join(CALENDAR))})"
+        is_date = f"regexp_full_match({digits}, {literal('|'.join(NUMERIC_DATE_PATTERNS))})"
         is_serial = f"{column.sql} BETWEEN 20000 AND 70000"
-        different = f"SELECT DISTINCT {column.sql} FROM (FROM {frame.sql} LIMIT 100000)"
-        (are_dates,) = self.db.one(f"SELECT avg(({is_date})::INTEGER) > 0.5 FROM ({different})")
+        distinct_values = f"SELECT DISTINCT {column.sql} FROM (FROM {frame.sql} LIMIT 100000)"
+
+        (are_dates,) = self.db.one(
+            f"SELECT avg(({is_date})::INTEGER) > 0.5 FROM ({distinct_values})"
+        )
         (are_serial,) = self.db.one(f"SELECT bool_and({is_serial}) FROM {frame.sql}")
         return is_date if are_dates else is_serial if are_serial else None
 
-    def refuse_first(self, frame: Frame, name: str, is_wrong: str, advice: str) -> None:
+    def reject_first_match(self, frame: Frame, name: str, condition: str, hint: str) -> None:
         value = f"CAST({frame.columns[name].sql} AS VARCHAR)"
-        query = f"SELECT place, {value} FROM {frame.sql} WHERE {is_wrong} ORDER BY place LIMIT 1"
-        for place, text in self.db.all(query):
-            found = "is empty" if text is None else f"is {shown(text)}"
-            raise Refusal(f"row {place + 1}: {shown(name)} {found}: {advice}")
+        query = f"SELECT place, {value} FROM {frame.sql} WHERE {condition} ORDER BY place LIMIT 1"
+        for row_index, text in self.db.all(query):
+            problem = "is empty" if text is None else f"is {format_value(text)}"
+            raise InputError(f"row {row_index + 1}: {format_value(name)} {problem}: {hint}")
 
     def write(self, query: str) -> None:
         """Writes the result as CSV or Parquet."""
         file = self.folder / self.task["file"]
-        form = "parquet" if file.suffix == ".parquet" else "csv, HEADER"
-        (self.rows,) = self.db.one(f"COPY ({query}\n) TO {literal(str(file))} (FORMAT {form})")
+        file_format = "parquet" if file.suffix == ".parquet" else "csv, HEADER"
+        (self.rows,) = self.db.one(
+            f"COPY ({query}\n) TO {literal(str(file))} (FORMAT {file_format})"
+        )
 
 
-def find(names: Sequence[str], name: str) -> str:
-    """The column with this name, in upper or lower case."""
-    for found in (name, *names):
-        if found in names and found.lower() == name.lower():
-            return found
-    raise Refusal(f"the table has no column {shown(name)}: it has {listed(names, 20)}")
+def find_column(names: Sequence[str], name: str) -> str:
+    """Finds a column name, ignoring case but preferring an exact match."""
+    for candidate in (name, *names):
+        if candidate in names and candidate.lower() == name.lower():
+            return candidate
+    raise InputError(
+        f"the table has no column {format_value(name)}: it has {format_list(names, 20)}"
+    )

@@ -1,26 +1,31 @@
-"""Point-in-time joins: each row gets what the online store had for its id at its time."""
+"""Point-in-time joins: each row gets the features that the online store held for its ID at its time."""
 
-from ..files import Refusal, listed, shown
+from ..files import InputError, format_list, format_value
 from ..reading import quoted, zones
-from .job import READ_AS, Group, Job, find, microseconds
+from .job import READER_TYPES, FeatureGroup, Job, epoch_micros_sql, find_column
 
 
-def look_up(job: Job, group: Group, rows: str, features: list[str]) -> str:
-    """The features f0, f1, … by the `place` of those rows (place, id, moment) that have some."""
-    time = microseconds(quoted(group.event_time), group.type_of(group.event_time))
-    columns = [f"{quoted(group.identifier)} AS id", f"{time} AS moment"]
+def look_up_features(job: Job, group: FeatureGroup, rows: str, features: list[str]) -> str:
+    """Creates a table with the features f0, f1, … of each matching row, and returns its name.
+
+    `rows` has the columns `place` (the row index, which keys the result), `id` and `moment` (the time).
+    """
+    event_time = epoch_micros_sql(quoted(group.event_time), group.type_of(group.event_time))
+    columns = [f"{quoted(group.identifier)} AS id", f"{event_time} AS moment"]
     columns += ["is_deleted", "api_invocation_time"]
-    columns += [f"{quoted(name)} AS f{number}" for number, name in enumerate(features)]
+    columns += [f"{quoted(name)} AS f{index}" for index, name in enumerate(features)]
     events = f"(SELECT {', '.join(columns)} FROM ({job.history(group)}))"
-    age = group.ttl_seconds if job.task["max_age"] is None else job.task["max_age"]
-    # The first step sorts all events, so it gets only their ids and times.
+    max_age = group.ttl_seconds if job.task["max_age"] is None else job.task["max_age"]
+
+    # The ASOF join sorts all events, so select only their IDs and times.
     table = f"found{next(job.db.numbers)}"
     job.db.all(
         f"CREATE TABLE {table} AS SELECT r.place, e.id, e.moment FROM {rows} r "
         f"ASOF JOIN {events} e ON r.id = e.id AND r.moment >= e.moment"
-        + ("" if age is None else f" WHERE r.moment - e.moment <= {round(age * 1e6)}")
+        + ("" if max_age is None else f" WHERE r.moment - e.moment <= {round(max_age * 1e6)}")
     )
-    # Of equal events, the last record counts. A deletion needs a later event.
+
+    # For equal event times, the last record written wins. A deletion needs a later event time.
     order = "PARTITION BY place ORDER BY is_deleted, api_invocation_time DESC"
     job.db.all(
         f"CREATE TABLE {table}_values AS FROM {table} JOIN {events} USING (id, moment) "
@@ -30,48 +35,67 @@ def look_up(job: Job, group: Group, rows: str, features: list[str]) -> str:
 
 
 def run(job: Job) -> None:
-    task, groups, names = job.task, job.groups(), job.names()
-    keys, time = [find(names, it) for it in task["keys"]], find(names, task["time"])
+    task = job.task
+    groups = job.groups()
+    names = job.names()
+    keys = [find_column(names, it) for it in task["keys"]]
+    time_column = find_column(names, task["time"])
     types: dict[str, str] = {}
     for key, group in zip(keys, groups, strict=True):
         job.check_offline(group)
-        kind = READ_AS[group.type_of(group.identifier)]
+        kind = READER_TYPES[group.type_of(group.identifier)]
         if types.setdefault(key, kind) != kind:
-            raise Refusal(f"the ids in {shown(key)} are text in one group and numbers in another")
-    frame = job.read_with_times(types, time)
-    moment = microseconds(frame.columns[time].sql, frame.columns[time].type)
-    is_text = not task["file"].endswith(".parquet")
-    columns = {name: zones.written(it) if is_text else it.sql for name, it in frame.columns.items()}
-    if not is_text and (zoned := [name for name, it in frame.columns.items() if it.offset]):
+            raise InputError(
+                f"the ids in {format_value(key)} are text in one group and numbers in another"
+            )
+
+    frame = job.read_with_times(types, time_column)
+    row_time = epoch_micros_sql(frame.columns[time_column].sql, frame.columns[time_column].type)
+    is_csv = not task["file"].endswith(".parquet")
+    columns = {
+        name: zones.text_output_sql(column) if is_csv else column.sql
+        for name, column in frame.columns.items()
+    }
+    if not is_csv and (
+        zoned_columns := [name for name, column in frame.columns.items() if column.offset]
+    ):
         job.notes.append(
-            f"Parquet has the times of {listed(zoned)} in UTC; CSV keeps their offsets"
+            f"Parquet has the times of {format_list(zoned_columns)} in UTC; CSV keeps their offsets"
         )
-    # An endpoint does not get these columns, so their names are free for features.
-    own_names = {it.lower() for it in names}
-    without = [it for it in task["without"] if it.lower() not in own_names]
-    for name in {find(names, it) for it in task["without"] if it not in without}:
+
+    # Endpoints do not receive excluded columns, so features may reuse their names.
+    input_names = {it.lower() for it in names}
+    excluded_features = [it for it in task["without"] if it.lower() not in input_names]
+    for name in {find_column(names, it) for it in task["without"] if it not in excluded_features}:
         del columns[name]
-    taken, tables, matched = {it.lower() for it in columns}, f"{frame.sql} r", {}
+
+    used_names = {it.lower() for it in columns}
+    from_clause = f"{frame.sql} r"
+    match_counts = {}
     for key, group in zip(keys, groups, strict=True):
-        own = (group.identifier, group.event_time)
-        features = [it["name"] for it in group.features if it["name"] not in own]
+        key_features = (group.identifier, group.event_time)
+        features = [it["name"] for it in group.features if it["name"] not in key_features]
         rows = (
-            f"(SELECT place, {frame.columns[key].sql} AS id, {moment} AS moment FROM {frame.sql})"
+            f"(SELECT place, {frame.columns[key].sql} AS id, {row_time} AS moment FROM {frame.sql})"
         )
-        found = look_up(job, group, rows, features)
-        tables += f" LEFT JOIN {found} ON r.place = {found}.place"
-        (matched[group.name],) = job.db.one(f"SELECT count(*) FROM {found}")
-        for at, feature in enumerate(features):
-            # An endpoint names them in the same way.
-            full = f"{group.name}.{feature}"
-            is_left_out = full.lower() in map(str.lower, without)
-            name = full if feature.lower() in taken or is_left_out else feature
-            if name.lower() in taken:
-                raise Refusal(f"two columns would be named {shown(name)}: join in two steps")
-            taken.add(name.lower())
-            columns[name] = f"{found}.f{at}"
-    for name in {find(list(columns), it) for it in without}:
+        matches_table = look_up_features(job, group, rows, features)
+        from_clause += f" LEFT JOIN {matches_table} ON r.place = {matches_table}.place"
+        (match_counts[group.name],) = job.db.one(f"SELECT count(*) FROM {matches_table}")
+
+        for index, feature in enumerate(features):
+            # This naming must match the endpoint's.
+            qualified_name = f"{group.name}.{feature}"
+            is_excluded = qualified_name.lower() in map(str.lower, excluded_features)
+            name = qualified_name if feature.lower() in used_names or is_excluded else feature
+            if name.lower() in used_names:
+                raise InputError(
+                    f"two columns would be named {format_value(name)}: join in two steps"
+                )
+            used_names.add(name.lower())
+            columns[name] = f"{matches_table}.f{index}"
+
+    for name in {find_column(list(columns), it) for it in excluded_features}:
         del columns[name]
-    named = (f"{sql} AS {quoted(name)}" for name, sql in columns.items())
-    job.write(f"SELECT {', '.join(named)} FROM {tables} ORDER BY r.place")
-    job.details["matched"] = matched
+    select_list = (f"{sql} AS {quoted(name)}" for name, sql in columns.items())
+    job.write(f"SELECT {', '.join(select_list)} FROM {from_clause} ORDER BY r.place")
+    job.details["matched"] = match_counts

@@ -1,96 +1,126 @@
-"""Turns a table into records, in the order of their events: few files of the offline store then
-get rows at a time. The result has the number of each row, and its values: as the columns of a
-Parquet file, or for the command line of earlier releases as lines of JSON."""
+"""Converts a table to feature store records.
 
-from ..files import Refusal, listed, shown
+Records are sorted by event time, so that only a few offline store files are written at once. The result holds each
+row's number and values, as Parquet columns or, for older CLI releases, as JSON Lines.
+"""
+
+from ..files import InputError, format_list, format_value
 from ..reading import Frame, literal
-from .job import READ_AS, Job, Json, find, microseconds, sql_type
+from .job import READER_TYPES, Job, Json, epoch_micros_sql, find_column, sql_type
 
-# The type of a new feature, by that of its column.
-STORED_AS = {"integer": "integer", "number": "float", "boolean": "integer"}
+# Maps a column type to the type of a feature created from it.
+FEATURE_TYPES = {"integer": "integer", "number": "float", "boolean": "integer"}
 
 
-def event_time(job: Job, frame: Frame, name: str, kind: str) -> str:
-    """The times of a column as a feature of this type has them."""
+def event_time_sql(job: Job, frame: Frame, name: str, kind: str) -> str:
+    """Returns SQL that converts a time column to the feature type `kind`."""
     column = frame.columns[name]
-    time = microseconds(column.sql, column.type)
+    micros = epoch_micros_sql(column.sql, column.type)
     if kind == "string":
-        text = f"strftime(make_timestamp({time}), '%Y-%m-%dT%H:%M:%S.%fZ')"
+        text = f"strftime(make_timestamp({micros}), '%Y-%m-%dT%H:%M:%S.%fZ')"
         return f"replace({text}, '.000000Z', 'Z')"
     if kind == "integer":
-        job.refuse_first(frame, name, f"{time} % 1000000 != 0", "expected whole seconds")
-        return f"{time} // 1000000"
-    return column.sql if column.type == "number" else f"{time} / 1e6"
+        job.reject_first_match(frame, name, f"{micros} % 1000000 != 0", "expected whole seconds")
+        return f"{micros} // 1000000"
+    return column.sql if column.type == "number" else f"{micros} / 1e6"
 
 
-def value(job: Job, frame: Frame, name: str, feature: Json) -> str:
+def feature_value_sql(job: Job, frame: Frame, name: str, feature: Json) -> str:
     column = frame.columns[name]
     if feature.get("collection"):
-        # As texts, so that the feature store checks each of them, and nothing is rounded.
+        # Keep the elements as strings, so that the feature store validates each and nothing is rounded.
         cast = f"TRY_CAST({column.sql} AS VARCHAR[])"
-        is_wrong = f"{column.sql} IS NOT NULL AND {cast} IS NULL"
-        job.refuse_first(frame, name, is_wrong, "expected a list such as [1, 2]")
+        is_invalid = f"{column.sql} IS NOT NULL AND {cast} IS NULL"
+        job.reject_first_match(frame, name, is_invalid, "expected a list such as [1, 2]")
         return cast
     return f"CAST({column.sql} AS {sql_type(feature)})"
 
 
 def run(job: Job) -> None:
-    task, names = job.task, job.names()
-    left_out = {find(names, it) for it in task["without"]}
-    names = [it for it in names if it not in left_out]
-    key, time = find(names, task["identifier"]), find(names, task["event_time"])
-    known = {it["name"].lower(): it for it in task["features"]}
-    absent = [it["name"] for it in task["features"]]
-    absent = [it for it in absent if it.lower() not in {name.lower() for name in names}]
-    if task["is_new"] and absent:
-        find(names, absent[0])
-    if not task["is_new"] and (extra := [it for it in names if it.lower() not in known]):
-        raise Refusal(
-            f"the group has no feature {listed(extra)}: leave columns out with --without, "
+    task = job.task
+    names = job.names()
+    excluded_columns = {find_column(names, it) for it in task["without"]}
+    names = [it for it in names if it not in excluded_columns]
+    id_column = find_column(names, task["identifier"])
+    time_column = find_column(names, task["event_time"])
+
+    features_by_name = {it["name"].lower(): it for it in task["features"]}
+    missing_features = [it["name"] for it in task["features"]]
+    missing_features = [
+        it for it in missing_features if it.lower() not in {name.lower() for name in names}
+    ]
+    if task["is_new"] and missing_features:
+        # Raises the error for a missing column.
+        find_column(names, missing_features[0])
+    if not task["is_new"] and (
+        unknown_columns := [it for it in names if it.lower() not in features_by_name]
+    ):
+        raise InputError(
+            f"the group has no feature {format_list(unknown_columns)}: leave columns out with --without, "
             "or add features with `cluster features change --add`"
         )
-    if absent:
-        job.notes.append(f"the table has no column {listed(absent)}, so its records have no value")
-    types, first = {}, job.read({}, limit=100).columns
+    if missing_features:
+        job.notes.append(
+            f"the table has no column {format_list(missing_features)}, so its records have no value"
+        )
+
+    types = {}
+    sample_columns = job.read({}, limit=100).columns
     for name in names:
-        feature = known.get(name.lower())
-        # Numbers can be written as true and false.
+        feature = features_by_name.get(name.lower())
+        # A numeric feature may be given as true and false.
         if (
             feature
-            and name != time
-            and (feature["type"] == "string" or first[name].type != "boolean")
+            and name != time_column
+            and (feature["type"] == "string" or sample_columns[name].type != "boolean")
         ):
-            types[name] = "text" if feature.get("collection") else READ_AS[feature["type"]]
-        elif (name == key and first[name].type == "text") or (
-            not feature and name != time and first[name].type in ("date", "timestamp")
+            types[name] = "text" if feature.get("collection") else READER_TYPES[feature["type"]]
+        elif (name == id_column and sample_columns[name].type == "text") or (
+            not feature
+            and name != time_column
+            and sample_columns[name].type in ("date", "timestamp")
         ):
-            # As written, as later loads will have them.
+            # Keep the original text, to match what later loads will store.
             types[name] = "text"
-    frame = job.read_with_times(types, time)
-    job.refuse_first(frame, key, f"{frame.columns[key].sql} IS NULL", "expected an id")
-    features, fields, columns = [], [], ["place + 1"]
+
+    frame = job.read_with_times(types, time_column)
+    job.reject_first_match(
+        frame, id_column, f"{frame.columns[id_column].sql} IS NULL", "expected an id"
+    )
+
+    features = []
+    fields = []
+    columns = ["place + 1"]
     for name in names:
-        own = {key: task["identifier"], time: task["event_time"]}.get(name, name)
-        kind = STORED_AS.get(frame.columns[name].type, "string")
-        feature = known.get(name.lower()) or {"name": own, "type": kind}
-        if name == key and feature["type"] == "float":
-            raise Refusal(f"the ids in {shown(key)} are fractions: add --feature {own}:string")
-        if name == time:
-            sql = event_time(job, frame, name, feature["type"])
+        feature_name = {id_column: task["identifier"], time_column: task["event_time"]}.get(
+            name, name
+        )
+        kind = FEATURE_TYPES.get(frame.columns[name].type, "string")
+        feature = features_by_name.get(name.lower()) or {"name": feature_name, "type": kind}
+        if name == id_column and feature["type"] == "float":
+            raise InputError(
+                f"the ids in {format_value(id_column)} are fractions: add --feature {feature_name}:string"
+            )
+
+        if name == time_column:
+            sql = event_time_sql(job, frame, name, feature["type"])
         else:
-            sql = value(job, frame, name, feature)
+            sql = feature_value_sql(job, frame, name, feature)
         features.append(feature)
         fields.append(f"{literal(feature['name'])}, {sql}")
         columns.append(f"to_json({sql})::VARCHAR" if feature.get("collection") else sql)
-    line = f"json_array(place + 1, json_object({', '.join(fields)}))"
-    file, order = literal(str(job.folder / task["file"])), frame.columns[time].sql
-    form = "csv, HEADER false, QUOTE '', DELIMITER '\x01'"
+
+    select_list = f"json_array(place + 1, json_object({', '.join(fields)}))"
+    file = literal(str(job.folder / task["file"]))
+    order = frame.columns[time_column].sql
+    file_format = "csv, HEADER false, QUOTE '', DELIMITER '\x01'"
     if task.get("is_parquet"):
-        line = ", ".join(f"{sql} AS value{at}" for at, sql in enumerate(columns))
-        # The reader holds a whole group of rows, and a row can be large.
-        form = "parquet, ROW_GROUP_SIZE 2048"
+        select_list = ", ".join(f"{sql} AS value{index}" for index, sql in enumerate(columns))
+        # The consumer holds a whole row group in memory, and rows can be large.
+        file_format = "parquet, ROW_GROUP_SIZE 2048"
         job.details["is_parquet"] = True
+
     (job.rows,) = job.db.one(
-        f"COPY (SELECT {line} FROM {frame.sql} ORDER BY {order}, place) TO {file} (FORMAT {form})"
+        f"COPY (SELECT {select_list} FROM {frame.sql} ORDER BY {order}, place) TO {file} (FORMAT {file_format})"
     )
     job.details["features"] = features

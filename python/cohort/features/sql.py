@@ -1,4 +1,4 @@
-"""Queries in DuckDB's own SQL."""
+"""Runs queries in DuckDB's native SQL dialect."""
 
 import json
 import re
@@ -8,75 +8,92 @@ from contextlib import contextmanager
 
 import duckdb
 
-from ..files import Refusal, listed, shown
+from ..files import InputError, format_list, format_value
 from ..reading import quoted
 from .job import Job
 
-SHOWN_MAX = 1000
+MAX_DISPLAYED_ROWS = 1000
 
 
-def prepare(job: Job, query: str) -> list[tuple[str, str]]:
-    """Makes the view `cohort_result` of a user's query, and returns its columns with their types."""
+def create_result_view(job: Job, query: str) -> list[tuple[str, str]]:
+    """Creates the view `cohort_result` for a user's query, and returns its column names and types."""
     statements = job.db.connection.extract_statements(query)
     if [it.type for it in statements] != [duckdb.StatementType.SELECT]:
-        raise Refusal("expected one SELECT")
+        raise InputError("expected one SELECT")
     job.lock()
-    # A view cannot have the semicolon at the end. The places of tokens are bytes.
-    text = statements[0].query.encode()
-    ends = [at for at, _ in duckdb.tokenize(text.decode()) if text[at : at + 1] == b";"]
-    relation = job.db.connection.sql(text[: min(ends, default=None)].decode() + "\n")
+
+    # A view cannot end with a semicolon. Token positions are byte offsets.
+    query_bytes = statements[0].query.encode()
+    semicolons = [
+        offset
+        for offset, _ in duckdb.tokenize(query_bytes.decode())
+        if query_bytes[offset : offset + 1] == b";"
+    ]
+    relation = job.db.connection.sql(query_bytes[: min(semicolons, default=None)].decode() + "\n")
     relation.create_view("cohort_result")
     return list(zip(relation.columns, map(str, relation.types), strict=True))
 
 
 @contextmanager
-def tables(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
-    """Makes views from names and queries, and says why a table is missing.
+def table_views(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
+    """Creates views from (name, query) pairs, and explains missing-table errors raised in the block.
 
-    SQL ignores the case, so the groups `Users` and `users` have one name. It gets no view.
+    SQL is case-insensitive, so groups such as `Users` and `users` collide, and neither gets that view.
     """
     counts = Counter(name.lower() for name, _ in views)
     for name, view in views:
         if counts[name.lower()] == 1:
             job.db.all(f"CREATE VIEW {quoted(name)} AS {view}")
+
     try:
         yield
     except duckdb.CatalogException as error:
-        if not (found := re.search(r'Table with name "?(.*?)"? does not exist', str(error))):
+        if not (match := re.search(r'Table with name "?(.*?)"? does not exist', str(error))):
             raise
-        name = found[1].lower()
-        named = [it for it in job.groups() if name in map(str.lower, it.names())]
+
+        name = match[1].lower()
+        matching_groups = [it for it in job.groups() if name in map(str.lower, it.names())]
         if counts[name] > 1:
-            own = [it for group in named for it in group.names() if counts[it.lower()] == 1]
-            advice = f": write one of {listed(own)}" if own else ""
-            raise Refusal(f"several tables have the name {shown(found[1])}{advice}") from None
-        for group in named:
+            unambiguous_names = [
+                it for group in matching_groups for it in group.names() if counts[it.lower()] == 1
+            ]
+            hint = f": write one of {format_list(unambiguous_names)}" if unambiguous_names else ""
+            raise InputError(
+                f"several tables have the name {format_value(match[1])}{hint}"
+            ) from None
+
+        for group in matching_groups:
             job.check_offline(group)
-        advice = '`cluster features list` shows the groups; write a name with `-` as "a-b"'
-        raise Refusal(f"there is no table {shown(found[1])}: {advice}") from None
+        hint = '`cluster features list` shows the groups; write a name with `-` as "a-b"'
+        raise InputError(f"there is no table {format_value(match[1])}: {hint}") from None
 
 
 def run(job: Job) -> None:
-    # A column may have the name of a group without an offline store.
+    # Skip online-only groups without failing, since a column may just have the same name as one.
     groups = [it for it in job.groups() if it.is_offline]
-    with tables(job, [(name, job.history(it)) for it in groups for name in it.names()]):
-        prepare(job, job.task["sql"])
+    with table_views(job, [(name, job.history(it)) for it in groups for name in it.names()]):
+        create_result_view(job, job.task["sql"])
+
     if "file" in job.task:
         job.write("FROM cohort_result")
         return
-    names = [name for name, _ in job.db.types_of("FROM cohort_result")]
+
+    names = [name for name, _ in job.db.describe_columns("FROM cohort_result")]
     cells = ", ".join(f"to_json({quoted(it)})" for it in names)
-    rows = job.db.all(f"SELECT {cells} FROM cohort_result LIMIT {SHOWN_MAX + 1}")
-    if len(rows) > SHOWN_MAX:
-        job.notes.append(f"these are only the first {SHOWN_MAX:,} rows; --output writes all")
+    rows = job.db.all(f"SELECT {cells} FROM cohort_result LIMIT {MAX_DISPLAYED_ROWS + 1}")
+    if len(rows) > MAX_DISPLAYED_ROWS:
+        job.notes.append(
+            f"these are only the first {MAX_DISPLAYED_ROWS:,} rows; --output writes all"
+        )
+
     job.details["columns"] = names
-    job.details["rows"] = [[cell(it) for it in row] for row in rows[:SHOWN_MAX]]
+    job.details["rows"] = [[parse_cell(it) for it in row] for row in rows[:MAX_DISPLAYED_ROWS]]
 
 
-def cell(text: str | None) -> object:
-    """NaN, infinity and integers beyond 64 bits are text, because JSON's readers lack them."""
+def parse_cell(text: str | None) -> object:
+    """Parses a JSON cell. NaN, infinity and integers over 64 bits become strings, for portability."""
 
-    def integer(digits: str) -> int | str:
+    def parse_integer(digits: str) -> int | str:
         return int(digits) if abs(int(digits)) < 1 << 63 else digits
 
-    return json.loads(text or "null", parse_constant=str, parse_int=integer)
+    return json.loads(text or "null", parse_constant=str, parse_int=parse_integer)

@@ -1,5 +1,5 @@
-"""Flows: steps that prepare a table. Each step adds to one query of DuckDB.
+"""Flows: sequences of data preparation steps, compiled into a single DuckDB query.
 
-What a step fits becomes constants in that query. So the same query, over the rows of a request,
-is the model of the flow (`algorithms/flow/serve.py`).
+Values that a step fits become constants in the query. The same query, run over a request's rows, is therefore the
+flow's model (`algorithms/flow/serve.py`).
 """

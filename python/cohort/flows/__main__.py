@@ -1,4 +1,4 @@
-"""Runs the flow in COHORT_FLOW on the channels of a command."""
+"""Runs the data preparation flow in COHORT_FLOW on the job's input channels."""
 
 import json
 import os
@@ -8,123 +8,157 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from ..files import Refusal, counted, listed
+from ..files import InputError, format_count, format_list
 from ..reading import Column, Database, Frame, literal, zones
 from . import model
-from .engine import Steps, as_legacy, blamed, in_fitting_reading, read_source, sources, start
-from .profile import profile
-from .settings import Keys
-from .table import PARTS, Table
+from .engine import (
+    StepRunner,
+    attribute_errors,
+    read_source,
+    run_with_legacy_fallback,
+    source_settings,
+    start,
+    with_legacy_reading,
+)
+from .profile import profile_table
+from .settings import Settings
+from .table import SPLIT_NAMES, FlowTable
 
-# For DuckDB. The whole process then stays below 500 MB.
+# DuckDB's memory limit, which keeps the whole process below 500 MB.
 MEMORY_MIB = 256
 
 
-def say(text: str, notes: list[str]) -> None:
+def print_with_notes(text: str, notes: list[str]) -> None:
     print(text, *(f"  note: {it}" for it in notes), sep="\n", flush=True)
 
 
-def size(table: Table | Frame) -> str:
-    return f"{counted(table.rows, 'row')}, {counted(len(table.columns), 'column')}"
+def format_size(table: FlowTable | Frame) -> str:
+    return f"{format_count(table.rows, 'row')}, {format_count(len(table.columns), 'column')}"
 
 
-def as_text(column: Column) -> Column:
-    """JSON's code writes the same digits three times as fast, but other exponents."""
+def format_for_csv(column: Column) -> Column:
+    """Formats a column for CSV. `to_json` prints floats three times as fast, but its exponents differ."""
     sql = column.sql
-    fast = f"WHEN abs({sql}) BETWEEN 1e-3 AND 1e14 THEN to_json({sql})::VARCHAR"
-    text = Column(f"CASE {fast} ELSE {sql}::VARCHAR END", "text")
-    return text if column.type == "number" else Column(zones.written(column), column.type)
+    fast_case = f"WHEN abs({sql}) BETWEEN 1e-3 AND 1e14 THEN to_json({sql})::VARCHAR"
+    text = Column(f"CASE {fast_case} ELSE {sql}::VARCHAR END", "text")
+    return text if column.type == "number" else Column(zones.text_output_sql(column), column.type)
 
 
-def write(table: Table, flow: Keys, folder: Path, notes: list[str]) -> dict[str, int]:
-    ending, found = flow.get("format") or "csv", {}
-    columns, options = table.ordered(), "FORMAT parquet, WRITE_BLOOM_FILTER false"
-    if ending == "csv":
-        columns = {name: as_text(it) for name, it in columns.items()}
+def write(table: FlowTable, flow: Settings, folder: Path, notes: list[str]) -> dict[str, int]:
+    extension = flow.get("format") or "csv"
+    row_counts = {}
+    columns = table.ordered()
+    options = "FORMAT parquet, WRITE_BLOOM_FILTER false"
+    if extension == "csv":
+        columns = {name: format_for_csv(it) for name, it in columns.items()}
         options = f"FORMAT csv, HEADER {flow.get('header') is not False}"
-    elif zoned := [name for name, it in columns.items() if it.offset]:
-        notes.append(f"Parquet has the times of {listed(zoned)} in UTC; CSV keeps their offsets")
+    elif zoned_columns := [name for name, it in columns.items() if it.offset]:
+        notes.append(
+            f"Parquet has the times of {format_list(zoned_columns)} in UTC; CSV keeps their offsets"
+        )
         print(f"note: {notes[-1]}")
+
     for name in table.parts or ["data"]:
-        rows = f"(FROM {table.sql} WHERE part = {PARTS.index(name) if table.parts else 0})"
-        file = literal(str(folder / f"{name}.{ending}"))
-        (found[name],) = table.db.one(
+        rows = f"(FROM {table.sql} WHERE part = {SPLIT_NAMES.index(name) if table.parts else 0})"
+        file = literal(str(folder / f"{name}.{extension}"))
+        (row_counts[name],) = table.db.one(
             f"COPY ({Frame(rows, columns, 0).named()}) TO {file} ({options})"
         )
-        if not found[name]:
-            raise Refusal(f"no row is left for `{name}`")
-        print(f"wrote {name}.{ending}: {counted(found[name], 'row')}")
-    return found
+        if not row_counts[name]:
+            raise InputError(f"no row is left for `{name}`")
+        print(f"wrote {name}.{extension}: {format_count(row_counts[name], 'row')}")
+    return row_counts
 
 
 def run(
-    flow: Keys, paths: Mapping[str, Path], output: Path, fitted: Path, memory: int = MEMORY_MIB
-) -> Keys:
-    """Writes the tables to `output`, and the model to `fitted`. Returns the report."""
-    report = in_fitting_reading(flow, partial(attempt, paths, output, fitted, memory))
+    flow: Settings, paths: Mapping[str, Path], output: Path, fitted: Path, memory: int = MEMORY_MIB
+) -> Settings:
+    """Writes the tables to `output` and the model to `fitted`, and returns the report."""
+    report = run_with_legacy_fallback(flow, partial(run_attempt, paths, output, fitted, memory))
     (output / "report.json").write_text(json.dumps(report))
     return report
 
 
-def attempt(
+def run_attempt(
     paths: Mapping[str, Path],
     output: Path,
-    fitted: Path,
-    memory: int,
-    flow: Keys,
+    model_dir: Path,
+    memory_mib: int,
+    flow: Settings,
     is_strict: bool,
     notes: list[str],
-) -> Keys:
+) -> Settings:
     if notes:
-        say("starting again", notes)
-    # /tmp can be in memory, and what is beside the output is saved in the store.
+        print_with_notes("starting again", notes)
+
+    # Avoid /tmp, which may be in memory, and the output's parent, which is uploaded to the store.
     with (
-        tempfile.TemporaryDirectory(dir=fitted.parent) as scratch,
-        Database(Path(scratch), memory) as db,
+        tempfile.TemporaryDirectory(dir=model_dir.parent) as scratch,
+        Database(Path(scratch), memory_mib) as db,
     ):
         frames = {}
-        for name in sources(flow):
+        for name in source_settings(flow):
             frames[name] = read_source(db, flow, name, paths.get(name))
-            say(f"{name}: {size(frames[name])}", frames[name].notes)
+            print_with_notes(f"{name}: {format_size(frames[name])}", frames[name].notes)
             notes += [f"{name}: {it}" for it in frames[name].notes]
-        db.lock([output, fitted])
-        table, steps = start(db, flow, frames, is_strict), flow.get("steps") or []
-        for number, own in Steps(table, steps):
-            say(f"step {number} ({steps[number - 1]['type']}): {size(table)}", own)
-            notes += [f"step {number}: {it}" for it in own]
-        with blamed(len(steps), "the result"):
+        db.lock([output, model_dir])
+
+        table = start(db, flow, frames, is_strict)
+        steps = flow.get("steps") or []
+        for step_number, step_notes in StepRunner(table, steps):
+            print_with_notes(
+                f"step {step_number} ({steps[step_number - 1]['type']}): {format_size(table)}",
+                step_notes,
+            )
+            notes += [f"step {step_number}: {it}" for it in step_notes]
+
+        with attribute_errors(len(steps), "the result"):
             if table.target:
                 table.column(table.target)
-            report = {"rows": write(table, flow, output, notes), "notes": notes, **profile(table)}
+            report = {
+                "rows": write(table, flow, output, notes),
+                "notes": notes,
+                **profile_table(table),
+            }
             for warning in report["warnings"]:
                 print(f"warning: {warning['message']}")
-            if table.unserved or list(table.columns) == [table.target]:
+            if table.unservable_reason or list(table.columns) == [table.target]:
                 print(
-                    f"this flow cannot be put in front of a model: {table.unserved or 'it has only the target'}"
+                    f"this flow cannot be put in front of a model: {table.unservable_reason or 'it has only the target'}"
                 )
             else:
-                print(f"a request needs the columns {listed(model.save(table, fitted), 30)}")
+                print(
+                    f"a request needs the columns {format_list(model.save(table, model_dir), 30)}"
+                )
     return report
 
 
 def main() -> None:
-    variables = os.environ
-    flow = json.loads(variables["COHORT_FLOW"])
-    # A schedule or a pipeline of a4043d3 has stored this command.
-    flow = flow if "reading" in flow else as_legacy(flow)
-    channels = {name: variables.get(f"CLUSTER_DATA_{name.upper()}") for name in sources(flow)}
+    environment = os.environ
+    flow = json.loads(environment["COHORT_FLOW"])
+    # Schedules and pipelines stored by release a4043d3 have no `reading` key.
+    flow = flow if "reading" in flow else with_legacy_reading(flow)
+
+    channels = {
+        name: environment.get(f"CLUSTER_DATA_{name.upper()}") for name in source_settings(flow)
+    }
     paths = {name: Path(it) for name, it in channels.items() if it}
-    output, fitted = Path(variables["CLUSTER_OUTPUT_DIR"]), Path(variables["CLUSTER_MODEL_DIR"])
-    memory = int(variables.get("COHORT_MEMORY", 0)) >> 21 or MEMORY_MIB
+    output = Path(environment["CLUSTER_OUTPUT_DIR"])
+    model_dir = Path(environment["CLUSTER_MODEL_DIR"])
+    # Give DuckDB half of the job's memory, in MiB.
+    memory_mib = int(environment.get("COHORT_MEMORY", 0)) >> 21 or MEMORY_MIB
+
     try:
-        report = run(flow, paths, output, fitted, memory)
-    except Refusal as refusal:
-        sys.exit(str(refusal))
-    if claim := variables.get("COHORT_FLOW_CLAIM"):
-        # With this, `store/src/publish/claim.rs` removes the tables of an earlier run.
+        report = run(flow, paths, output, model_dir, memory_mib)
+    except InputError as error:
+        sys.exit(str(error))
+
+    if claim := environment.get("COHORT_FLOW_CLAIM"):
+        # `store/src/publish/claim.rs` uses this file to remove the tables of an earlier run.
         files = [f"{it}.{flow.get('format') or 'csv'}" for it in report["rows"]]
         (output / ".published.json").write_text(json.dumps({**json.loads(claim), "files": files}))
-    if path := variables.get("CLUSTER_METRICS_FILE"):
+
+    if path := environment.get("CLUSTER_METRICS_FILE"):
         metrics = {f"{name}_rows": count for name, count in report["rows"].items()}
         metrics["leaks"] = sum(it["kind"] == "leak" for it in report["warnings"])
         with open(path, "a") as file:

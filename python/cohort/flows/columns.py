@@ -1,380 +1,477 @@
-"""The steps that change columns. Requests go through them, too."""
+"""Flow steps that transform columns. These steps also apply to inference requests.
+
+The engine looks up each step's function by name. A column's *origins* are the source columns it derives from.
+"""
 
 import json
 import re
 from collections.abc import Iterator
 from typing import Any
 
-from ..files import MOST_COLUMNS, Refusal, counted, listed, shown
+from ..files import MAX_COLUMNS, InputError, format_count, format_list, format_value
 from ..reading import Frame, literal, zones
-from ..reading.database import NUMBERS
-from .conversion import constant
-from .settings import Keys
-from .statistics import code, frequent, moments, nothing_in, quantiles
-from .table import Made, Table, adopted, real
+from ..reading.database import NUMERIC_TYPES
+from .conversion import constant_sql
+from .settings import Settings
+from .statistics import (
+    category_index_sql,
+    column_stats,
+    empty_column_error,
+    most_frequent,
+    quantiles,
+)
+from .table import FlowTable, NewColumn, double_literal, to_supported_type
 
-ONE_HOT_MAX, CATEGORIES_MAX, BINS_MAX = 1000, 100_000, 100
+MAX_ONE_HOT_COLUMNS = 1000
+MAX_CATEGORIES = 100_000
+MAX_BINS = 100
 DATE_PARTS = {"day_of_year": "dayofyear({})", "weekday": "isodow({}) - 1"}
-OF_OTHER_ROWS = ("STAR", "SUBQUERY", "WINDOW", "POSITIONAL_REFERENCE")
-# Their values differ from one reading to the next.
-UNSTEADY = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed|current_\w+")
-# SQL takes some of these without brackets, like columns.
-CLOCK = re.compile(
+NON_ROW_LOCAL_NODES = ("STAR", "SUBQUERY", "WINDOW", "POSITIONAL_REFERENCE")
+# Functions whose value changes between evaluations.
+VOLATILE_FUNCTIONS = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed|current_\w+")
+# SQL accepts some of these without parentheses, so they can look like columns.
+CLOCK_FUNCTIONS = re.compile(
     r"now|today|ago|(get_)?current_(date|(local)?time(stamp)?)|localtime(stamp)?|transaction_timestamp"
 )
-# They get the local time of a column with a zone.
-CALENDAR = re.compile(
+# These functions receive local time if the column has a time zone.
+CALENDAR_FUNCTIONS = re.compile(
     r"(iso)?(year|dow)|quarter|month(name)?|(year)?week(day|ofyear)?|day(name|of\w+)?|hour|minute"
     r"|date(_?(part|trunc))?|strftime|last_day"
 )
-CONCATENATIONS = ("||", "concat", "concat_ws", "format", "printf")
-ARITHMETIC = ("COLUMN_REF", "CONSTANT", "COMPARISON", "CONJUNCTION", "CASE", "+", "-", "*", "/")
-WORD = r"[\p{L}\p{N}]+"
+CONCAT_FUNCTIONS = ("||", "concat", "concat_ws", "format", "printf")
+ARITHMETIC_NODES = (
+    "COLUMN_REF",
+    "CONSTANT",
+    "COMPARISON",
+    "CONJUNCTION",
+    "CASE",
+    "+",
+    "-",
+    "*",
+    "/",
+)
+WORD_PATTERN = r"[\p{L}\p{N}]+"
 
 
-def drop(table: Table, keys: Keys) -> None:
-    gone = table.chosen(keys)
-    table.show({name: it for name, it in table.columns.items() if name not in gone})
+def drop(table: FlowTable, keys: Settings) -> None:
+    dropped_columns = table.selected_columns(keys)
+    table.show({name: it for name, it in table.columns.items() if name not in dropped_columns})
 
 
-def select(table: Table, keys: Keys) -> None:
-    table.show(table.chosen(keys))
+def select(table: FlowTable, keys: Settings) -> None:
+    table.show(table.selected_columns(keys))
 
 
-def rename(table: Table, keys: Keys) -> None:
-    old, new = keys["column"], keys["to"]
-    table.column(old)
-    if new.lower() != old.lower():
-        table.check_free(new)
-    table.show({new if name == old else name: it for name, it in table.columns.items()})
+def rename(table: FlowTable, keys: Settings) -> None:
+    old_name = keys["column"]
+    new_name = keys["to"]
+    table.column(old_name)
+    if new_name.lower() != old_name.lower():
+        table.check_name_available(new_name)
+    table.show({new_name if name == old_name else name: it for name, it in table.columns.items()})
 
 
-def nodes(tree: Any) -> Iterator[Keys]:
+def walk_nodes(tree: Any) -> Iterator[Settings]:
     if isinstance(tree, dict):
         yield tree
-    for inner in (
+    for child in (
         tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
     ):
-        yield from nodes(inner)
+        yield from walk_nodes(child)
 
 
-def arguments(node: Keys) -> list[Keys]:
-    """The columns that a function or a cast gets."""
-    inner = [node.get("child") or {}, *(it["expression"] for it in node.get("arguments") or ())]
-    # DuckDB 1.5, which Python 3.10 gets, has another tree.
-    inner += node.get("children") or () if "function_name" in node else ()
-    return [it for it in inner if it.get("column_names")]
+def column_arguments(node: Settings) -> list[Settings]:
+    """Returns the column references passed to a function or cast."""
+    children = [node.get("child") or {}, *(it["expression"] for it in node.get("arguments") or ())]
+    # DuckDB 1.5, which is used on Python 3.10, has a different syntax tree.
+    children += node.get("children") or () if "function_name" in node else ()
+    return [it for it in children if it.get("column_names")]
 
 
-def cast_of(node: Keys) -> str:
-    """The name of the type that a cast gives."""
-    former = (node.get("cast_type") or {}).get("id", "")
-    return str((node.get("type_expr") or {}).get("type_name", former)).upper()
+def cast_type_name(node: Settings) -> str:
+    """Returns the name of a cast's target type."""
+    legacy_type = (node.get("cast_type") or {}).get("id", "")
+    return str((node.get("type_expr") or {}).get("type_name", legacy_type)).upper()
 
 
-def check_texts(table: Table, tree: Any) -> None:
-    """SQL makes text of any number, but not the text that the source had."""
+def check_text_conversions(table: FlowTable, tree: Any) -> None:
+    """Checks columns used as strings: SQL can stringify any number, but not restore its source text."""
     names = {it.lower(): it for it in table.columns}
-    for node in nodes(tree):
-        if node.get("function_name") in CONCATENATIONS or cast_of(node) in (
+    for node in walk_nodes(tree):
+        if node.get("function_name") in CONCAT_FUNCTIONS or cast_type_name(node) in (
             "VARCHAR",
             "TEXT",
             "STRING",
         ):
-            for it in arguments(node):
-                if name := names.get(it["column_names"][-1].lower()):
-                    table.uses_as_text(name)
+            for argument in column_arguments(node):
+                if name := names.get(argument["column_names"][-1].lower()):
+                    table.check_text_use(name)
 
 
-def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
-    """A user's expression with our names of the columns, its type, and its origins."""
+def compile_expression(table: FlowTable, text: str) -> tuple[str, str, frozenset[str]]:
+    """Rewrites a user's expression with internal column names. Returns its SQL, type and origins."""
     db = table.db
     tree = json.loads(db.one("SELECT json_serialize_sql(?)", f"SELECT {text}\n")[0])
     if tree["error"]:
-        raise Refusal(f"{shown(text)} is no expression: {tree['error_message'].splitlines()[0]}")
-    named, origins = {name.lower(): it for name, it in table.columns.items()}, set[str]()
-    check_texts(table, tree["statements"])
-    # The uses of columns that get local times, and SQL for those by its placeholder.
-    in_calendar, local = set[int](), dict[str, str]()
-    for node in nodes(tree["statements"]):
+        raise InputError(
+            f"{format_value(text)} is no expression: {tree['error_message'].splitlines()[0]}"
+        )
+
+    columns_by_name = {name.lower(): it for name, it in table.columns.items()}
+    origins = set[str]()
+    check_text_conversions(table, tree["statements"])
+
+    # Column references that need local time, and the SQL that replaces each placeholder.
+    calendar_node_ids = set[int]()
+    local_time_sql = dict[str, str]()
+    for node in walk_nodes(tree["statements"]):
         function = node.get("function_name", "")
-        if CALENDAR.fullmatch(function) or cast_of(node) in ("DATE", "TIME"):
-            in_calendar |= set(map(id, arguments(node)))
-        words = [it.lower() for it in node.get("column_names", ())[:1] if it.lower() not in named]
+        if CALENDAR_FUNCTIONS.fullmatch(function) or cast_type_name(node) in ("DATE", "TIME"):
+            calendar_node_ids |= set(map(id, column_arguments(node)))
+
+        bare_identifiers = [
+            it.lower()
+            for it in node.get("column_names", ())[:1]
+            if it.lower() not in columns_by_name
+        ]
         is_age_today = (
             function == "age" and len(node.get("arguments") or node.get("children") or ()) == 1
         )
-        if is_age_today or any(map(CLOCK.fullmatch, [function, *words])):
-            raise Refusal(
-                f"{shown(text)} changes with the time of the run: write a date, such as DATE '2024-12-31'"
+        if is_age_today or any(map(CLOCK_FUNCTIONS.fullmatch, [function, *bare_identifiers])):
+            raise InputError(
+                f"{format_value(text)} changes with the time of the run: write a date, such as DATE '2024-12-31'"
             )
-        if node.get("class") in OF_OTHER_ROWS or UNSTEADY.fullmatch(function):
-            raise Refusal(f"{shown(text)} must depend only on its own row: use the step `sql`")
+        if node.get("class") in NON_ROW_LOCAL_NODES or VOLATILE_FUNCTIONS.fullmatch(function):
+            raise InputError(
+                f"{format_value(text)} must depend only on its own row: use the step `sql`"
+            )
+
         for name in node.get("column_names", ())[:1]:
-            if column := named.get(name.lower()):
+            if column := columns_by_name.get(name.lower()):
                 node["column_names"][0] = column.sql
                 origins |= column.origins
-                if column.offset and id(node) in in_calendar:
-                    node["column_names"][0] = own = f"cohort_local_{column.sql}_"
-                    local[own] = zones.local(column)
+                if column.offset and id(node) in calendar_node_ids:
+                    node["column_names"][0] = local_placeholder = f"cohort_local_{column.sql}_"
+                    local_time_sql[local_placeholder] = zones.local_time_sql(column)
                 elif (
                     column.offset
-                    and (note := f"{shown(text)} gets {shown(name)} in UTC") not in table.notes
+                    and (note := f"{format_value(text)} gets {format_value(name)} in UTC")
+                    not in table.notes
                 ):
                     table.notes.append(note)
-    # With the user's names, for the messages. WHERE refuses aggregates.
+
+    # Validate with the user's column names, for readable errors. The WHERE clause rejects aggregates.
     rows = Frame(table.sql, table.columns, 0).named()
     probe = f"SELECT ({text}\n) FROM ({rows}) WHERE ({text}\n) IS NULL"
-    if len(tree["statements"]) != 1 or len(types := db.types_of(probe)) != 1:
-        raise Refusal(f"{shown(text)} is no expression")
+    if len(tree["statements"]) != 1 or len(types := db.describe_columns(probe)) != 1:
+        raise InputError(f"{format_value(text)} is no expression")
+
     (query,) = db.one("SELECT json_deserialize_sql(?)", json.dumps(tree))
-    for placeholder, sql in local.items():
+    for placeholder, sql in local_time_sql.items():
         query = query.replace(placeholder, sql)
     return f"({query.removeprefix('SELECT ')})", types[0][1], frozenset(origins)
 
 
-def is_arithmetic(table: Table, text: str) -> bool:
-    """Whether an expression computes alike with integers and with DOUBLE."""
+def is_arithmetic(table: FlowTable, text: str) -> bool:
+    """Returns whether an expression gives the same result for integer and DOUBLE inputs."""
     tree = json.loads(table.db.one("SELECT json_serialize_sql(?)", f"SELECT {text}\n")[0])
-    found = [it for it in nodes(tree["statements"]) if "class" in it]
-    numbers = {name.lower() for name, it in table.columns.items() if it.type in NUMBERS}
-    # With an integer, 0.1 is an exact decimal.
+    expression_nodes = [it for it in walk_nodes(tree["statements"]) if "class" in it]
+    numeric_columns = {
+        name.lower() for name, it in table.columns.items() if it.type in NUMERIC_TYPES
+    }
+    # Combined with an integer, a literal such as 0.1 is an exact decimal.
     return "." not in text and all(
-        it.get("function_name", it["class"]) in ARITHMETIC
-        and {name.lower() for name in it.get("column_names", ())} <= numbers
-        for it in found
+        node.get("function_name", node["class"]) in ARITHMETIC_NODES
+        and {name.lower() for name in node.get("column_names", ())} <= numeric_columns
+        for node in expression_nodes
     )
 
 
-def formula(table: Table, keys: Keys) -> None:
-    name, added = keys["name"], list[str]()
+def formula(table: FlowTable, keys: Settings) -> None:
+    name = keys["name"]
+    new_expressions = list[str]()
     if name not in table.columns:
-        table.check_free(name)
-    sql, own, origins = expression(table, keys["expression"])
+        table.check_name_available(name)
+
+    sql, sql_type, origins = compile_expression(table, keys["expression"])
     takes_fractions = is_arithmetic(table, keys["expression"])
-    takes_fractions &= own in ("INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
-    value, kind = adopted(sql, own)
-    # That has a cast, which would round.
+    takes_fractions &= sql_type in ("INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
+    value, kind = to_supported_type(sql, sql_type)
+    # Avoid the integer cast, which would round fractional inputs.
     value = sql if takes_fractions and kind == "integer" else value
-    made = table.compute([(name, value, kind)], origins, added, takes_fractions)
-    table.extend(added)
-    table.show(table.columns | made)
-    # So that an error names this step.
-    table.db.one(f"SELECT count({made[name].sql}) FROM {table.sql}")
+
+    new_columns = table.compute([(name, value, kind)], origins, new_expressions, takes_fractions)
+    table.extend(new_expressions)
+    table.show(table.columns | new_columns)
+    # Evaluate now, so that any error is attributed to this step.
+    table.db.one(f"SELECT count({new_columns[name].sql}) FROM {table.sql}")
 
 
-def fill(table: Table, keys: Keys) -> None:
-    method, made = keys["method"], dict[str, list[Made]]()
-    columns = table.chosen(keys, NUMBERS if method in ("mean", "median") else ())
+def fill(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    new_columns = dict[str, list[NewColumn]]()
+    columns = table.selected_columns(keys, NUMERIC_TYPES if method in ("mean", "median") else ())
     if method == "remove rows":
-        table.keep_rows(" AND ".join(f"{it.sql} IS NOT NULL" for it in columns.values()) or "true")
+        table.filter_rows(
+            " AND ".join(f"{it.sql} IS NOT NULL" for it in columns.values()) or "true"
+        )
         return
-    means = moments(table, columns) if method == "mean" else {}
+
+    means = column_stats(table, columns) if method == "mean" else {}
     for name, column in columns.items():
         kind = column.type
         if method == "value":
-            value, has_zone = constant(table, name, keys["value"])
+            value, has_zone = constant_sql(table, name, keys["value"])
             if column.offset and not has_zone:
-                table.notes.append(f"the value for {shown(name)} names no zone, so it is in UTC")
-            is_whole = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
-            kind = "number" if kind == "integer" and not is_whole else kind
+                table.notes.append(
+                    f"the value for {format_value(name)} names no zone, so it is in UTC"
+                )
+            is_integer = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
+            kind = "number" if kind == "integer" and not is_integer else kind
         elif method == "most frequent":
-            found = frequent(table.db, table.training(), column.sql, 1)
-            if not found:
-                raise nothing_in(name)
-            value = literal(found[0][0])
+            top_values = most_frequent(table.db, table.training(), column.sql, 1)
+            if not top_values:
+                raise empty_column_error(name)
+            value = literal(top_values[0][0])
         else:
-            value = real(means[name].mean if means else quantiles(table, name, [0.5])[0])
+            value = double_literal(means[name].mean if means else quantiles(table, name, [0.5])[0])
             kind = "number"
-        made[name] = [(name, f"coalesce({column.sql}, {value})", kind)]
+
+        new_columns[name] = [(name, f"coalesce({column.sql}, {value})", kind)]
         if keys["indicator"]:
-            made[name].append((f"{name}_missing", f"({column.sql} IS NULL)::BIGINT", "integer"))
-    table.change(made, takes_fractions=True)
+            new_columns[name].append(
+                (f"{name}_missing", f"({column.sql} IS NULL)::BIGINT", "integer")
+            )
+
+    table.change(new_columns, takes_fractions=True)
 
 
-def watch(table: Table, name: str, values: list[str]) -> None:
-    """Requests count the other values. In a column of the source, the reader does that, and it also
-    knows other spellings."""
+def watch(table: FlowTable, name: str, values: list[str]) -> None:
+    """Makes inference count the values that are not in `values`.
+
+    For a source column this is left to the table reader, which also recognizes alternative spellings.
+    """
     column = table.columns[name]
-    own = [key for key, it in table.source.columns.items() if it.sql == column.sql]
-    if own and column.type == "text":
-        table.categories[own[0]] = values
+    source_names = [key for key, it in table.source.columns.items() if it.sql == column.sql]
+    if source_names and column.type == "text":
+        table.categories[source_names[0]] = values
     else:
-        is_unknown = f"{column.sql} IS NOT NULL AND {code(column.sql, values)} IS NULL"
+        is_unknown = (
+            f"{column.sql} IS NOT NULL AND {category_index_sql(column.sql, values)} IS NULL"
+        )
         table.unknown.append((name, is_unknown))
 
 
-def encode(table: Table, keys: Keys) -> None:
-    method, made = keys["method"], dict[str, list[Made]]()
-    most = ONE_HOT_MAX if method == "one-hot" else CATEGORIES_MAX
-    if not 1 <= keys.get("top", 1) <= most:
-        raise Refusal(f"`top` is {keys['top']}, expected 1 to {most:,}")
-    for name, column in table.chosen(keys, () if "columns" in keys else ("text",)).items():
-        table.uses_as_text(name)
-        # A class must keep its label even if training has none of it.
+def encode(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    new_columns = dict[str, list[NewColumn]]()
+    max_categories = MAX_ONE_HOT_COLUMNS if method == "one-hot" else MAX_CATEGORIES
+    if not 1 <= keys.get("top", 1) <= max_categories:
+        raise InputError(f"`top` is {keys['top']}, expected 1 to {max_categories:,}")
+
+    for name, column in table.selected_columns(
+        keys, () if "columns" in keys else ("text",)
+    ).items():
+        table.check_text_use(name)
+        # Every target class needs a label, even if it is absent from the training split.
         rows = table.sql if name == table.target and method != "frequency" else table.training()
-        counts = dict(frequent(table.db, rows, column.sql, keys.get("top", most + 1)))
+        counts = dict(
+            most_frequent(table.db, rows, column.sql, keys.get("top", max_categories + 1))
+        )
         if not counts:
-            raise nothing_in(name)
-        if len(counts) > most:
-            raise Refusal(
-                f"column {shown(name)} has more than {most:,} categories: set `top`, or drop it"
+            raise empty_column_error(name)
+        if len(counts) > max_categories:
+            raise InputError(
+                f"column {format_value(name)} has more than {max_categories:,} categories: set `top`, or drop it"
             )
+
         values = keys.get("order") or list(counts)
-        if others := sorted(counts.keys() - values):
-            raise Refusal(f"column {shown(name)} has {listed(others)}: add them to `order`")
+        if unlisted_values := sorted(counts.keys() - values):
+            raise InputError(
+                f"column {format_value(name)} has {format_list(unlisted_values)}: add them to `order`"
+            )
         if name != table.target and len(counts) != keys.get("top"):
             watch(table, name, values)
+
         if method == "one-hot":
             text = f"CAST({column.sql} AS VARCHAR)"
-            made[name] = [
-                (f"{name}_{it}", f"{text} IS NOT DISTINCT FROM {literal(it)}", "integer")
-                for it in values
+            new_columns[name] = [
+                (f"{name}_{value}", f"{text} IS NOT DISTINCT FROM {literal(value)}", "integer")
+                for value in values
             ]
         elif method == "ordinal":
-            made[name] = [(name, code(column.sql, values), "integer")]
+            new_columns[name] = [(name, category_index_sql(column.sql, values), "integer")]
         else:
             (total,) = table.db.one(f"SELECT count({column.sql}) FROM {rows}")
-            count = f"coalesce({list(counts.values())}[{code(column.sql, values)} + 1], 0)"
-            made[name] = [
+            count = f"coalesce({list(counts.values())}[{category_index_sql(column.sql, values)} + 1], 0)"
+            new_columns[name] = [
                 (name, f"CASE WHEN {column.sql} IS NOT NULL THEN {count} / {total} END", "number")
             ]
-    table.change(made)
+
+    table.change(new_columns)
 
 
-def scale(table: Table, keys: Keys) -> None:
-    method, columns, made = keys["method"], table.chosen(keys, NUMBERS), dict[str, list[Made]]()
-    known = moments(table, columns) if method != "robust" else {}
+def scale(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    columns = table.selected_columns(keys, NUMERIC_TYPES)
+    new_columns = dict[str, list[NewColumn]]()
+    stats = column_stats(table, columns) if method != "robust" else {}
     for name, column in columns.items():
         if method == "robust":
             low, centre, high = quantiles(table, name, [0.25, 0.5, 0.75])
             width = high - low
         elif method == "standard":
-            centre, width = known[name].mean, known[name].deviation
+            centre = stats[name].mean
+            width = stats[name].deviation
         else:
-            centre, width = known[name].least, known[name].most - known[name].least
-        made[name] = [(name, f"({column.sql} - {real(centre)}) / {real(width or 1.0)}", "number")]
-    table.change(made, takes_fractions=True)
+            centre = stats[name].minimum
+            width = stats[name].maximum - stats[name].minimum
+        new_columns[name] = [
+            (
+                name,
+                f"({column.sql} - {double_literal(centre)}) / {double_literal(width or 1.0)}",
+                "number",
+            )
+        ]
+
+    table.change(new_columns, takes_fractions=True)
 
 
-def bin(table: Table, keys: Keys) -> None:
-    method, columns, made = keys["method"], table.chosen(keys, NUMBERS), dict[str, list[Made]]()
+def bin(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    columns = table.selected_columns(keys, NUMERIC_TYPES)
+    new_columns = dict[str, list[NewColumn]]()
     count = keys["bins"] if "bins" in keys else len(keys["edges"]) + 1
-    if not 2 <= count <= BINS_MAX:
-        raise Refusal(f"found {counted(count, 'interval')}, expected 2 to {BINS_MAX}")
-    known = moments(table, columns) if method == "width" else {}
+    if not 2 <= count <= MAX_BINS:
+        raise InputError(f"found {format_count(count, 'interval')}, expected 2 to {MAX_BINS}")
+
+    stats = column_stats(table, columns) if method == "width" else {}
     for name, column in columns.items():
         if method == "width":
-            step = (known[name].most - known[name].least) / count
-            edges = [known[name].least + index * step for index in range(1, count)]
+            step = (stats[name].maximum - stats[name].minimum) / count
+            edges = [stats[name].minimum + index * step for index in range(1, count)]
         else:
             edges = keys.get("edges") or quantiles(
                 table, name, [it / count for it in range(1, count)]
             )
+
         edges = sorted(set(edges))
         if len(edges) + 1 < count:
             table.notes.append(
-                f"{shown(name)} has many equal values, and so {len(edges) + 1} intervals"
+                f"{format_value(name)} has many equal values, and so {len(edges) + 1} intervals"
             )
-        made[name] = [
-            (name, " + ".join(f"({column.sql} > {real(it)})::INTEGER" for it in edges), "integer")
+        new_columns[name] = [
+            (
+                name,
+                " + ".join(f"({column.sql} > {double_literal(it)})::INTEGER" for it in edges),
+                "integer",
+            )
         ]
-    table.change(made, takes_fractions=True)
+
+    table.change(new_columns, takes_fractions=True)
 
 
-def dates(table: Table, keys: Keys) -> None:
+def dates(table: FlowTable, keys: Settings) -> None:
     parts = {part: DATE_PARTS.get(part, part + "({})") for part in keys["parts"]}
-    made = {
+    new_columns = {
         name: [
-            (f"{name}_{part}", sql.format(zones.local(column)), "integer")
+            (f"{name}_{part}", sql.format(zones.local_time_sql(column)), "integer")
             for part, sql in parts.items()
         ]
-        for name, column in table.chosen(keys, ("date", "timestamp")).items()
+        for name, column in table.selected_columns(keys, ("date", "timestamp")).items()
     }
-    table.change(made, keys["keep"])
+    table.change(new_columns, keys["keep"])
 
 
-def text(table: Table, keys: Keys) -> None:
-    method, made = keys["method"], dict[str, list[Made]]()
+def text(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    new_columns = dict[str, list[NewColumn]]()
     pattern = literal(keys.get("pattern", ""))
     table.db.one(f"SELECT regexp_matches('', {pattern})")
-    for name, column in table.chosen(keys, ("text",)).items():
-        words = f"regexp_extract_all(lower({column.sql}), {literal(WORD)})"
+
+    for name, column in table.selected_columns(keys, ("text",)).items():
+        words = f"regexp_extract_all(lower({column.sql}), {literal(WORD_PATTERN)})"
         if method == "word counts":
-            if not 1 <= keys["top"] <= MOST_COLUMNS:
-                raise Refusal(f"`top` is {keys['top']}, expected 1 to {MOST_COLUMNS:,}")
+            if not 1 <= keys["top"] <= MAX_COLUMNS:
+                raise InputError(f"`top` is {keys['top']}, expected 1 to {MAX_COLUMNS:,}")
             rows = f"(SELECT unnest({words}) AS word FROM {table.training()})"
-            found = [word for word, _ in frequent(table.db, rows, "word", keys["top"])]
-            listing = f"w{next(table.numbers)}"
-            table.extend([f"coalesce({words}, []) AS {listing}"])
-            made[name] = [
+            top_words = [word for word, _ in most_frequent(table.db, rows, "word", keys["top"])]
+            words_column = f"w{next(table.numbers)}"
+            table.extend([f"coalesce({words}, []) AS {words_column}"])
+            new_columns[name] = [
                 (
-                    f"{name}_{it}",
-                    f"len(list_filter({listing}, lambda w: w = {literal(it)}))",
+                    f"{name}_{word}",
+                    f"len(list_filter({words_column}, lambda w: w = {literal(word)}))",
                     "integer",
                 )
-                for it in found
+                for word in top_words
             ]
         elif method in ("length", "words"):
-            counted_ = column.sql if method == "length" else words
-            made[name] = [(f"{name}_{method}", f"len({counted_})", "integer")]
+            measured_sql = column.sql if method == "length" else words
+            new_columns[name] = [(f"{name}_{method}", f"len({measured_sql})", "integer")]
         else:
-            groups = len(re.findall(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", "")))
+            group_count = len(re.findall(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", "")))
             sql = {
                 "replace": f"regexp_replace({column.sql}, {pattern}, {literal(keys.get('with', ''))}, 'g')",
-                "extract": f"regexp_extract({column.sql}, {pattern}, {min(groups, 1)})",
+                "extract": f"regexp_extract({column.sql}, {pattern}, {min(group_count, 1)})",
             }.get(method, f"{method}({column.sql})")
-            made[name] = [(name, f"nullif({sql}, '')", "text")]
+            new_columns[name] = [(name, f"nullif({sql}, '')", "text")]
             if method == "replace":
-                check_replacement(keys.get("with", ""), groups)
-                # So that an error in `with` names this step.
+                check_replacement(keys.get("with", ""), group_count)
+                # Evaluate now, so that an error in `with` is attributed to this step.
                 table.db.one(f"SELECT count({sql}) FROM {table.sql}")
-    table.change(made, method in ("length", "words"))
+
+    table.change(new_columns, method in ("length", "words"))
 
 
-def check_replacement(text: str, groups: int) -> None:
-    """DuckDB 1.5 would drop a wrong escape, or replace nothing."""
-    known = ["\\", *map(str, range(groups + 1))]
-    for found in re.finditer(r"\\(.?)", text, re.DOTALL):
-        if found[1] not in known:
-            raise Refusal(
-                f"`with` has {shown(found[0])}, expected a group of the pattern, or \\\\ for a backslash"
+def check_replacement(text: str, group_count: int) -> None:
+    """Rejects invalid escapes. DuckDB 1.5 would silently drop them or replace nothing."""
+    valid_escapes = ["\\", *map(str, range(group_count + 1))]
+    for match in re.finditer(r"\\(.?)", text, re.DOTALL):
+        if match[1] not in valid_escapes:
+            raise InputError(
+                f"`with` has {format_value(match[0])}, expected a group of the pattern, or \\\\ for a backslash"
             )
 
 
-def outliers(table: Table, keys: Keys) -> None:
-    method, columns = keys["method"], table.chosen(keys, NUMBERS)
+def outliers(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    columns = table.selected_columns(keys, NUMERIC_TYPES)
     if (
         min(keys.get("deviations", 1), keys.get("ranges", 1)) <= 0
         or not 0 < keys.get("share", 0.1) < 0.5
     ):
-        raise Refusal("the limits need a positive distance, or a `share` between 0 and 0.5")
-    known = moments(table, columns) if method == "deviation" else {}
-    made, inside = dict[str, list[Made]](), []
+        raise InputError("the limits need a positive distance, or a `share` between 0 and 0.5")
+
+    stats = column_stats(table, columns) if method == "deviation" else {}
+    new_columns = dict[str, list[NewColumn]]()
+    in_range_conditions = []
     for name, column in columns.items():
         if method == "deviation":
-            low = high = known[name].mean
-            margin = keys["deviations"] * known[name].deviation
+            low = high = stats[name].mean
+            margin = keys["deviations"] * stats[name].deviation
         else:
-            share = keys.get("share", 0.25)
-            low, high = quantiles(table, name, [share, 1 - share])
+            tail_fraction = keys.get("share", 0.25)
+            low, high = quantiles(table, name, [tail_fraction, 1 - tail_fraction])
             margin = keys.get("ranges", 0) * (high - low)
         if low - margin == high + margin:
             table.notes.append(
-                f"both limits of {shown(name)} are {low:g}, so all other values are outliers"
+                f"both limits of {format_value(name)} are {low:g}, so all other values are outliers"
             )
-        sql, least, most = column.sql, real(low - margin), real(high + margin)
-        inside.append(f"coalesce({sql} BETWEEN {least} AND {most}, true)")
-        clipped = (
-            f"CASE WHEN {sql} < {least} THEN {least} WHEN {sql} > {most} THEN {most} ELSE {sql} END"
-        )
+
+        sql = column.sql
+        lower_limit = double_literal(low - margin)
+        upper_limit = double_literal(high + margin)
+        in_range_conditions.append(f"coalesce({sql} BETWEEN {lower_limit} AND {upper_limit}, true)")
+        clipped_sql = f"CASE WHEN {sql} < {lower_limit} THEN {lower_limit} WHEN {sql} > {upper_limit} THEN {upper_limit} ELSE {sql} END"
         is_clipped = keys["action"] == "clip"
-        made[name] = [
-            (name, clipped, "number")
+        new_columns[name] = [
+            (name, clipped_sql, "number")
             if is_clipped
-            else (name, f"CASE WHEN {inside[-1]} THEN {sql} END", column.type)
+            else (name, f"CASE WHEN {in_range_conditions[-1]} THEN {sql} END", column.type)
         ]
+
     if keys["action"] == "remove rows":
-        table.keep_rows(f"part > 0 OR ({' AND '.join(inside)})")
+        table.filter_rows(f"part > 0 OR ({' AND '.join(in_range_conditions)})")
     else:
-        table.change(made, takes_fractions=True)
+        table.change(new_columns, takes_fractions=True)

@@ -1,19 +1,19 @@
-"""Texts as values of another type. The reader of tables decides, for a column as for one value."""
+"""Converts strings to other types. The table reader does the parsing, for columns and constants alike."""
 
 import json
 import re
 from dataclasses import replace
 
 from .. import table as reader
-from ..files import Refusal, counted, shown
+from ..files import InputError, format_count, format_value
 from ..reading import Column, literal, zones
-from ..reading.database import NUMBERS, TYPES
-from ..reading.sources import cast, scan
-from .settings import Keys
-from .table import Table
+from ..reading.database import NUMERIC_TYPES, SQL_TYPES
+from ..reading.sources import cast, read_csv_sql
+from .settings import Settings
+from .table import FlowTable
 
-# SQL can do these without a guess.
-CASTS = {
+# Conversions that SQL can do without guessing a format.
+UNAMBIGUOUS_CASTS = {
     ("timestamp", "date"),
     ("date", "timestamp"),
     ("integer", "number"),
@@ -22,97 +22,129 @@ CASTS = {
 }
 
 
-def constant(table: Table, name: str, text: str) -> tuple[str, bool]:
-    """SQL for a user's value of the type of a column, and whether it names its zone."""
-    own = table.column(name).type
-    if own == "text":
+def constant_sql(table: FlowTable, name: str, text: str) -> tuple[str, bool]:
+    """Returns SQL for a user's value in a column's type, and whether the value has a time zone."""
+    column_type = table.column(name).type
+    if column_type == "text":
         return literal(text), False
-    kinds = {"integer": NUMBERS, "date": ("date", "timestamp")}.get(own, (own,))
+
+    kinds = {"integer": NUMERIC_TYPES, "date": ("date", "timestamp")}.get(
+        column_type, (column_type,)
+    )
     for kind in kinds:
         try:
-            found = reader.parse(json.dumps([{"v": text}]).encode(), "application/json", rest=kind)
-        except Refusal:
+            parsed = reader.parse(json.dumps([{"v": text}]).encode(), "application/json", rest=kind)
+        except InputError:
             continue
-        ((value,),), (column,) = found.cells, found.columns
+        ((value,),), (column,) = parsed.cells, parsed.columns
         if value and (kind != "date" or ":" not in text):
             return cast(literal(value), column)[0], bool(column.get("zone"))
-    dated = "a date such as 2024-12-31"
-    expected = "a number" if own in NUMBERS else "true or false" if own == "boolean" else dated
-    raise Refusal(f"found {shown(text)} for column {shown(name)}, expected {expected}")
+
+    date_example = "a date such as 2024-12-31"
+    expected = (
+        "a number"
+        if column_type in NUMERIC_TYPES
+        else "true or false"
+        if column_type == "boolean"
+        else date_example
+    )
+    raise InputError(
+        f"found {format_value(text)} for column {format_value(name)}, expected {expected}"
+    )
 
 
-def through_reader(table: Table, name: str, keys: Keys) -> Column:
-    """Adds a column with the converted values, to the table and to requests."""
-    db, column, kind = table.db, table.columns[name], keys["to"]
-    text, source, clean = f"{column.sql}::VARCHAR", db.new_file("jsonl"), db.new_file("csv")
+def convert_with_reader(table: FlowTable, name: str, keys: Settings) -> Column:
+    """Adds a column of converted values to both the table's query and the serving query."""
+    db = table.db
+    column = table.columns[name]
+    kind = keys["to"]
+    text = f"{column.sql}::VARCHAR"
+    raw_file = db.new_file("jsonl")
+    converted_file = db.new_file("csv")
     db.all(
         f"COPY (SELECT json_object({literal(name.strip())}, {text}) FROM {table.sql}) "
-        f"TO {literal(str(source))} (FORMAT csv, HEADER false, QUOTE '', DELIMITER '\x01')"
+        f"TO {literal(str(raw_file))} (FORMAT csv, HEADER false, QUOTE '', DELIMITER '\x01')"
     )
-    rules: Keys = {key: keys[key] for key in ("decimal", "date_format") if key in keys}
-    rules |= {} if column.type == "text" else {"decimal": "."}
-    rules |= {"drops_misfits": keys["invalid"] == "missing", "is_earlier": table.is_legacy}
-    rules |= {"types": {name.strip(): kind}}
+
+    read_options: Settings = {key: keys[key] for key in ("decimal", "date_format") if key in keys}
+    read_options |= {} if column.type == "text" else {"decimal": "."}
+    read_options |= {"drops_misfits": keys["invalid"] == "missing", "is_earlier": table.is_legacy}
+    read_options |= {"types": {name.strip(): kind}}
     try:
-        found = reader.read([source], clean, is_request=True, **rules)
-    except Refusal as refusal:
-        raise Refusal(with_row(table, str(refusal), source.name)) from None
-    source.unlink()
+        result = reader.read([raw_file], converted_file, is_request=True, **read_options)
+    except InputError as error:
+        raise InputError(rewrite_location(table, str(error), raw_file.name)) from None
+    raw_file.unlink()
+
     table.whole |= column.origins
-    table.notes += [with_row(table, it, source.name) for it in found.notes]
-    if lost := sum(found.misfits.values()):
-        table.notes.append(f"{counted(lost, 'value')} of {shown(name)} did not fit")
-    (described,), number = found.columns, next(table.numbers)
-    made = Column(f"d{number}", kind, origins=column.origins)
-    if described.get("zone") and not table.is_legacy:
-        made = replace(made, offset=f"z{number}")
+    table.notes += [rewrite_location(table, it, raw_file.name) for it in result.notes]
+    if invalid_count := sum(result.misfits.values()):
+        table.notes.append(
+            f"{format_count(invalid_count, 'value')} of {format_value(name)} did not fit"
+        )
 
-    def selected(cell: str) -> str:
-        pairs = zip(cast(cell, described), made.held(), strict=False)
-        return ", ".join(f"{sql} AS {own}" for sql, own in pairs)
+    (column_info,), column_id = result.columns, next(table.numbers)
+    new_column = Column(f"d{column_id}", kind, origins=column.origins)
+    if column_info.get("zone") and not table.is_legacy:
+        new_column = replace(new_column, offset=f"z{column_id}")
 
-    # `place` decides the split, so it stays.
-    both = f"{table.sql} POSITIONAL JOIN {scan(clean, {'cell': 'VARCHAR'})}"
-    kept, _ = db.keep(f"SELECT {table.held()}, place AS own, {selected('cell')} FROM {both}")
-    table.sql = f"(SELECT * EXCLUDE (own, place), own AS place FROM {kept})"
-    clean.unlink()
+    def select_list(cell: str) -> str:
+        pairs = zip(cast(cell, column_info), new_column.held(), strict=False)
+        return ", ".join(f"{sql} AS {alias}" for sql, alias in pairs)
 
-    # Requests are converted cell by cell, so none may have a style of its own.
-    rules |= {key: described[key] for key in ("decimal", "date_format") if described[key]}
-    table.conversions.append({"like": reader.inputs(found.layout, [0], None), **rules})
+    # Preserve the row index, `place`, because it determines the split.
+    joined_rows = f"{table.sql} POSITIONAL JOIN {read_csv_sql(converted_file, {'cell': 'VARCHAR'})}"
+    stored_table, _ = db.keep(
+        f"SELECT {table.held()}, place AS own, {select_list('cell')} FROM {joined_rows}"
+    )
+    table.sql = f"(SELECT * EXCLUDE (own, place), own AS place FROM {stored_table})"
+    converted_file.unlink()
+
+    # Requests are converted cell by cell, so fix the format instead of inferring it for each cell.
+    read_options |= {
+        key: column_info[key] for key in ("decimal", "date_format") if column_info[key]
+    }
+    table.conversions.append({"like": reader.inputs(result.layout, [0], None), **read_options})
+
     call = f"converted({len(table.conversions) - 1}, {text})"
-    cell = f"cell{number}"
-    refused = f"error('row ' || (place + 1) || ': ' || {cell}[2:])"
-    checked = f"CASE WHEN starts_with({cell}, '!') THEN {refused} ELSE nullif({cell}, '') END"
-    rows = f"(SELECT * REPLACE ({checked} AS {cell}) FROM (SELECT *, {call} AS {cell} FROM {table.served}))"
-    table.served = f"(SELECT *, {selected(cell)} FROM {rows})"
-    return made
+    cell = f"cell{column_id}"
+    error_sql = f"error('row ' || (place + 1) || ': ' || {cell}[2:])"
+    checked_sql = f"CASE WHEN starts_with({cell}, '!') THEN {error_sql} ELSE nullif({cell}, '') END"
+    rows = f"(SELECT * REPLACE ({checked_sql} AS {cell}) FROM (SELECT *, {call} AS {cell} FROM {table.serving_sql}))"
+    table.serving_sql = f"(SELECT *, {select_list(cell)} FROM {rows})"
+    return new_column
 
 
-def with_row(table: Table, message: str, file: str) -> str:
-    """The user does not know the file that the reader names."""
+def rewrite_location(table: FlowTable, message: str, file: str) -> str:
+    """Replaces references to a temporary file in the reader's message with source row numbers."""
 
-    def row(found: re.Match[str]) -> str:
-        query = f"SELECT place FROM {table.sql} LIMIT 1 OFFSET {int(found[1]) - 1}"
+    def source_row(match: re.Match[str]) -> str:
+        query = f"SELECT place FROM {table.sql} LIMIT 1 OFFSET {int(match[1]) - 1}"
         return f"row {table.db.one(query)[0] + 1}"
 
-    named = rf"`?{re.escape(file)}`?"
-    return re.sub(rf"{named}:? ?", "", re.sub(rf"{named}, (?:line|row) (\d+)", row, message))
+    file_pattern = rf"`?{re.escape(file)}`?"
+    return re.sub(
+        rf"{file_pattern}:? ?",
+        "",
+        re.sub(rf"{file_pattern}, (?:line|row) (\d+)", source_row, message),
+    )
 
 
-def convert(table: Table, keys: Keys) -> None:
+def convert(table: FlowTable, keys: Settings) -> None:
     kind = keys["to"]
-    for name, column in table.chosen(keys).items():
+    for name, column in table.selected_columns(keys).items():
         if kind == "text":
-            table.uses_as_text(name)
-        if kind in (column.type, "text") or (column.type, kind) in CASTS:
+            table.check_text_use(name)
+        if kind in (column.type, "text") or (column.type, kind) in UNAMBIGUOUS_CASTS:
             for key in keys.keys() & {"decimal", "date_format"}:
-                why = f"{shown(name)} has the type {column.type} already: set it for the source"
-                table.notes.append(f"`{key}` has no effect, because {why}")
-            sql = {"text": zones.written, "date": zones.local}.get(kind, lambda it: it.sql)(column)
+                reason = f"{format_value(name)} has the type {column.type} already: set it for the source"
+                table.notes.append(f"`{key}` has no effect, because {reason}")
+            sql = {"text": zones.text_output_sql, "date": zones.local_time_sql}.get(
+                kind, lambda it: it.sql
+            )(column)
             table.change({name: [(name, sql, kind)]}, takes_fractions=kind == "number")
         elif table.rows:
-            made = {name: through_reader(table, name, keys)}
-            table.show(table.columns | made)
+            new_columns = {name: convert_with_reader(table, name, keys)}
+            table.show(table.columns | new_columns)
         else:
-            table.change({name: [(name, f"NULL::{TYPES[kind]}", kind)]})
+            table.change({name: [(name, f"NULL::{SQL_TYPES[kind]}", kind)]})

@@ -1,4 +1,4 @@
-"""The app that answers the console's previews of one flow. It keeps the samples of its sources."""
+"""Serves the console's previews of one flow, caching samples of its sources."""
 
 import json
 import os
@@ -11,34 +11,38 @@ from pathlib import Path
 from .. import app
 from .preview import Previewer
 
-# It holds a slot until then.
+# The app occupies a worker slot until it has been idle this long.
 IDLE_SECONDS = 180
-DATA = "CLUSTER_DATA_"
+CHANNEL_PREFIX = "CLUSTER_DATA_"
 
 
 def serve(previewer: Previewer) -> None:
-    idle = app.Idle(IDLE_SECONDS)
-    channels = [name for name in os.environ if name.startswith(DATA)]
-    paths = {name.removeprefix(DATA).lower(): Path(os.environ[name]) for name in channels}
+    idle = app.IdleTimer(IDLE_SECONDS)
+    channels = [name for name in os.environ if name.startswith(CHANNEL_PREFIX)]
+    paths = {name.removeprefix(CHANNEL_PREFIX).lower(): Path(os.environ[name]) for name in channels}
 
-    class Handler(BaseHTTPRequestHandler):
-        # A connection that sends nothing must not keep the others waiting for long.
+    class PreviewHandler(BaseHTTPRequestHandler):
+        # A silent connection must not block other requests for long.
         timeout = 5
 
         def do_POST(self) -> None:
             if app.user_of(self.headers.get) is None:
                 return self.send_error(HTTPStatus.FORBIDDEN)
+
             with idle.busy():
-                asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                answer = json.dumps(previewer.preview(asked["flow"], paths, asked["step"])).encode()
+                request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                response = json.dumps(
+                    previewer.preview(request["flow"], paths, request["step"])
+                ).encode()
+
             self.send_response(HTTPStatus.OK)
             self.send_header("Content-Type", "application/json")
-            self.send_header("Content-Length", str(len(answer)))
+            self.send_header("Content-Length", str(len(response)))
             self.end_headers()
-            self.wfile.write(answer)
+            self.wfile.write(response)
 
-    # One request at a time, as the previewer needs it.
-    server = HTTPServer(("127.0.0.1", 0), Handler)
+    # The server is single-threaded because the previewer is not thread-safe.
+    server = HTTPServer(("127.0.0.1", 0), PreviewHandler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     app.announce(server.server_port)
     idle.wait()

@@ -1,126 +1,174 @@
-"""The step that adds the columns of another table."""
+"""The flow step that joins another table. In the generated SQL, `place` is a row's index."""
 
 from dataclasses import replace
 
-from ..files import Refusal, counted, shown
+from ..files import InputError, format_count, format_value
 from ..reading import Column, Frame
-from ..reading.database import NUMBERS, TYPES, unique
-from .settings import Keys, unknown
-from .table import Table
+from ..reading.database import NUMERIC_TYPES, SQL_TYPES, unique
+from .settings import Settings, unknown_name_error
+from .table import FlowTable
 
-# Such a table becomes constants. A join would have to store and sort all rows.
+# Tables up to this size are inlined as constants, since a join would store and sort all rows.
 SMALL_ROWS = 20_000
-# A model keeps a copy of the table.
-SERVED_ROWS = 2_000_000
+# Limit for serving, because the model stores a copy of the joined table.
+MAX_SERVED_ROWS = 2_000_000
 
 
-def key_columns(table: Table, other: Frame, keys: Keys) -> list[tuple[Column, Column]]:
-    name, theirs, pairs = keys["table"], keys.get("table_on") or keys["on"], []
-    if len(theirs) != len(keys["on"]):
-        raise Refusal("`on` and `table_on` need equally many columns")
-    for own, their in zip(keys["on"], theirs, strict=True):
-        if their not in other.columns:
-            raise unknown(f"column in `{name}` named", their, other.columns)
-        left, right = table.column(own), other.columns[their]
-        if left.type != right.type and not {left.type, right.type} <= set(NUMBERS):
-            raise Refusal(
-                f"{shown(own)} has the type {left.type}, but {shown(their)} of `{name}` "
+def key_columns(table: FlowTable, other: Frame, keys: Settings) -> list[tuple[Column, Column]]:
+    name = keys["table"]
+    right_names = keys.get("table_on") or keys["on"]
+    pairs = []
+    if len(right_names) != len(keys["on"]):
+        raise InputError("`on` and `table_on` need equally many columns")
+
+    for left_name, right_name in zip(keys["on"], right_names, strict=True):
+        if right_name not in other.columns:
+            raise unknown_name_error(f"column in `{name}` named", right_name, other.columns)
+        left = table.column(left_name)
+        right = other.columns[right_name]
+        if left.type != right.type and not {left.type, right.type} <= set(NUMERIC_TYPES):
+            raise InputError(
+                f"{format_value(left_name)} has the type {left.type}, but {format_value(right_name)} of `{name}` "
                 f"{right.type}: give them the same one with `types`"
             )
         pairs.append((left, right))
     return pairs
 
 
-def look_up(table: Table, rows: str, key: str, added: list[str], is_inner: bool) -> None:
-    """Joins rows whose `k0` is unique."""
-    db, known = table.db, f"keys{next(table.numbers)}"
-    db.all(f"CREATE TYPE {known} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
-    index = f"enum_code(TRY_CAST({key}::VARCHAR AS {known}))::INTEGER + 1"
-    order = f"enum_code(k0::VARCHAR::{known})"
-    for column in added:
+def join_via_constants(
+    table: FlowTable, rows: str, key: str, added_columns: list[str], is_inner: bool
+) -> None:
+    """Joins a small table whose key `k0` is unique, by indexing into constant lists."""
+    db = table.db
+    key_enum = f"keys{next(table.numbers)}"
+    db.all(f"CREATE TYPE {key_enum} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
+    index = f"enum_code(TRY_CAST({key}::VARCHAR AS {key_enum}))::INTEGER + 1"
+    order = f"enum_code(k0::VARCHAR::{key_enum})"
+    for column in added_columns:
         db.all(f"SET VARIABLE {column} = (SELECT list({column} ORDER BY {order}) FROM {rows})")
-    values = "".join(f", getvariable('{it}')[{known}] AS {it}" for it in added)
-    table.sql = f"(SELECT *{values} FROM (SELECT *, {index} AS {known} FROM {table.sql}))"
+
+    values = "".join(f", getvariable('{it}')[{key_enum}] AS {it}" for it in added_columns)
+    table.sql = f"(SELECT *{values} FROM (SELECT *, {index} AS {key_enum} FROM {table.sql}))"
     if is_inner:
-        table.keep_rows(f"{known} IS NOT NULL")
+        table.filter_rows(f"{key_enum} IS NOT NULL")
 
 
 def serve(
-    table: Table, rows: str, pairs: list[tuple[Column, Column]], added: list[Column], name: str
+    table: FlowTable,
+    rows: str,
+    pairs: list[tuple[Column, Column]],
+    added_columns: list[Column],
+    name: str,
 ) -> None:
-    """Requests call a function instead: DuckDB would plan a query with a table anew each time."""
+    """Adds the join to the serving query as a function call. DuckDB would replan a table join every time."""
 
-    def key(sides: list[str]) -> str:
-        kinds = (TYPES[left.type] if left.type == right.type else "DOUBLE" for left, right in pairs)
+    def key_sql(sides: list[str]) -> str:
+        kinds = (
+            SQL_TYPES[left.type] if left.type == right.type else "DOUBLE" for left, right in pairs
+        )
         parts = (f"{sql}::{kind}::VARCHAR" for sql, kind in zip(sides, kinds, strict=True))
         return f"to_json(['{len(table.lookups)}', {', '.join(parts)}])::VARCHAR"
 
-    if not added:
+    if not added_columns:
         return
-    own, theirs = key([it.sql for it, _ in pairs]), key([f"k{at}" for at in range(len(pairs))])
-    values, found = ", ".join(f"{it.sql}::VARCHAR" for it in added), f"found{next(table.numbers)}"
-    table.lookups.append(f"SELECT {theirs}, to_json([{values}]) FROM {rows} ORDER BY 1")
+
+    left_key = key_sql([it.sql for it, _ in pairs])
+    right_key = key_sql([f"k{index}" for index in range(len(pairs))])
+    values = ", ".join(f"{it.sql}::VARCHAR" for it in added_columns)
+    lookup_result = f"found{next(table.numbers)}"
+    table.lookups.append(f"SELECT {right_key}, to_json([{values}]) FROM {rows} ORDER BY 1")
     has_key = " AND ".join(f"{it.sql} IS NOT NULL" for it, _ in pairs)
-    table.unknown.append((name, f"{has_key} AND len({found}) = 0"))
-    typed = (f"{found}[{at + 1}]::{TYPES[it.type]} AS {it.sql}" for at, it in enumerate(added))
-    inner = f"SELECT *, from_json(look_up({own}), '[\"VARCHAR\"]') AS {found} FROM {table.served}"
-    table.served = f"(SELECT *, {', '.join(typed)} FROM ({inner}))"
+    table.unknown.append((name, f"{has_key} AND len({lookup_result}) = 0"))
+
+    typed_columns = (
+        f"{lookup_result}[{index + 1}]::{SQL_TYPES[it.type]} AS {it.sql}"
+        for index, it in enumerate(added_columns)
+    )
+    lookup_query = f"SELECT *, from_json(look_up({left_key}), '[\"VARCHAR\"]') AS {lookup_result} FROM {table.serving_sql}"
+    table.serving_sql = f"(SELECT *, {', '.join(typed_columns)} FROM ({lookup_query}))"
 
 
-def join(table: Table, keys: Keys) -> None:
-    db, name = table.db, keys["table"]
+def join(table: FlowTable, keys: Settings) -> None:
+    db = table.db
+    name = keys["table"]
     if name not in table.others:
-        raise Refusal(f"there is no table {shown(name)}: add it to [tables]")
+        raise InputError(f"there is no table {format_value(name)}: add it to [tables]")
+
     other = table.others[name]
     pairs = key_columns(table, other, keys)
     origins = frozenset[str]().union(*(left.origins for left, _ in pairs))
     table.whole |= origins
-    columns, added = dict(table.columns), dict[str, str]()
-    for their, column in other.columns.items():
-        if their not in (keys.get("table_on") or keys["on"]):
-            own = unique(their if unique(their, columns) == their else f"{name}_{their}", columns)
-            number = next(table.numbers)
-            offset = column.offset and f"z{number}"
-            columns[own] = replace(column, sql=f"d{number}", offset=offset, origins=origins)
-            added |= zip(columns[own].held(), column.held(), strict=True)
-    theirs = {f"k{at}": right.sql for at, (_, right) in enumerate(pairs)}
-    selected = ", ".join(f"{old} AS {new}" for new, old in (theirs | added).items())
-    is_there = " AND ".join(f"{it} IS NOT NULL" for it in theirs.values())
-    rows = f"(SELECT {selected}, place AS their_place FROM {other.sql} WHERE {is_there})"
-    on = " AND ".join(f"{left.sql} = k{at}" for at, (left, _) in enumerate(pairs))
-    by = ", ".join(theirs)
 
-    repeated = f"SELECT concat_ws(', ', {by}) FROM {rows} GROUP BY {by} HAVING count(*) > 1"
-    (twice,) = db.one(f"SELECT min(key) FROM ({repeated}) t(key)")
-    if twice is not None:
-        table.unserved = table.unserved or f"`{name}` has several rows for {shown(twice)}"
-        has_fractions = any(right.type == "number" for _, right in pairs)
-        advice = "; codes such as 1.1 and 1.10 need the type text" if has_fractions else ""
-        table.notes.append(
-            f"`{name}` has several rows for {shown(twice)}, so rows are repeated{advice}"
+    columns = dict(table.columns)
+    added_columns = dict[str, str]()
+    for right_name, column in other.columns.items():
+        if right_name not in (keys.get("table_on") or keys["on"]):
+            output_name = unique(
+                right_name if unique(right_name, columns) == right_name else f"{name}_{right_name}",
+                columns,
+            )
+            column_id = next(table.numbers)
+            offset = column.offset and f"z{column_id}"
+            columns[output_name] = replace(
+                column, sql=f"d{column_id}", offset=offset, origins=origins
+            )
+            added_columns |= zip(columns[output_name].held(), column.held(), strict=True)
+
+    right_keys = {f"k{index}": right.sql for index, (_, right) in enumerate(pairs)}
+    select_list = ", ".join(f"{old} AS {new}" for new, old in (right_keys | added_columns).items())
+    keys_not_null = " AND ".join(f"{it} IS NOT NULL" for it in right_keys.values())
+    rows = f"(SELECT {select_list}, place AS their_place FROM {other.sql} WHERE {keys_not_null})"
+    join_condition = " AND ".join(f"{left.sql} = k{index}" for index, (left, _) in enumerate(pairs))
+    key_list = ", ".join(right_keys)
+
+    duplicates_query = (
+        f"SELECT concat_ws(', ', {key_list}) FROM {rows} GROUP BY {key_list} HAVING count(*) > 1"
+    )
+    (duplicate_key,) = db.one(f"SELECT min(key) FROM ({duplicates_query}) t(key)")
+    if duplicate_key is not None:
+        table.unservable_reason = (
+            table.unservable_reason
+            or f"`{name}` has several rows for {format_value(duplicate_key)}"
         )
+        has_fractions = any(right.type == "number" for _, right in pairs)
+        hint = "; codes such as 1.1 and 1.10 need the type text" if has_fractions else ""
+        table.notes.append(
+            f"`{name}` has several rows for {format_value(duplicate_key)}, so rows are repeated{hint}"
+        )
+
     left, right = pairs[0]
-    is_plain = twice is None and len(pairs) == 1 and left.type == right.type != "number"
-    # For a small table, also which of its rows have a match: shorter constants are faster.
-    how, group = (
-        ("LEFT", "their_place") if is_plain and other.rows <= SMALL_ROWS else ("ANTI", "NULL")
+    has_simple_key = (
+        duplicate_key is None and len(pairs) == 1 and left.type == right.type != "number"
+    )
+    # For a small table, also find which of its rows match, since shorter constant lists are faster.
+    join_type, group = (
+        ("LEFT", "their_place") if has_simple_key and other.rows <= SMALL_ROWS else ("ANTI", "NULL")
     )
     matches = dict(
-        db.all(f"SELECT {group}, count(*) FROM {table.sql} {how} JOIN {rows} ON {on} GROUP BY 1")
+        db.all(
+            f"SELECT {group}, count(*) FROM {table.sql} {join_type} JOIN {rows} ON {join_condition} GROUP BY 1"
+        )
     )
-    lonely = matches.pop(None, 0)
-    if lonely:
-        table.notes.append(f"no match in `{name}` for {counted(lonely, 'row')}")
+    unmatched_count = matches.pop(None, 0)
+    if unmatched_count:
+        table.notes.append(f"no match in `{name}` for {format_count(unmatched_count, 'row')}")
 
-    if other.rows > SERVED_ROWS:
-        table.unserved = table.unserved or f"`{name}` has more than {SERVED_ROWS:,} rows"
-    new = [it for it in columns.values() if it.sql in added]
-    new += [Column(it.offset, "integer") for it in new if it.offset]
-    serve(table, rows, pairs, new, " and ".join(keys["on"]))
+    if other.rows > MAX_SERVED_ROWS:
+        table.unservable_reason = (
+            table.unservable_reason or f"`{name}` has more than {MAX_SERVED_ROWS:,} rows"
+        )
+    new_columns = [it for it in columns.values() if it.sql in added_columns]
+    new_columns += [Column(it.offset, "integer") for it in new_columns if it.offset]
+    serve(table, rows, pairs, new_columns, " and ".join(keys["on"]))
+
     table.show(columns)
     if matches:
-        used = f"(FROM {rows} WHERE their_place IN (SELECT unnest('{list(matches)}'::BIGINT[])))"
-        look_up(table, used, left.sql, list(added), keys["how"] == "inner")
+        matched_rows = (
+            f"(FROM {rows} WHERE their_place IN (SELECT unnest('{list(matches)}'::BIGINT[])))"
+        )
+        join_via_constants(
+            table, matched_rows, left.sql, list(added_columns), keys["how"] == "inner"
+        )
     else:
-        order = "place" if twice is None else "place, their_place"
-        table.store(f"{table.sql} {keys['how']} JOIN {rows} ON {on} ORDER BY {order}")
+        order = "place" if duplicate_key is None else "place, their_place"
+        table.store(f"{table.sql} {keys['how']} JOIN {rows} ON {join_condition} ORDER BY {order}")

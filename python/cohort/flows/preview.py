@@ -1,4 +1,4 @@
-"""What a flow makes of the first rows of its source."""
+"""Previews a flow on the first rows of its source."""
 
 import json
 import shutil
@@ -7,107 +7,137 @@ from copy import copy
 from dataclasses import replace
 from pathlib import Path
 
-from ..files import Refusal, files_in
-from ..monitor.tables import paths as listed_paths
+from ..files import InputError, list_data_files
+from ..monitor.tables import sql_path_list as listed_paths
 from ..reading import Column, Database, Frame, literal, zones
-from .engine import SOURCE, Failure, Steps, blamed, in_fitting_reading, read_source, sources, start
-from .profile import ROWS, profile
-from .settings import Keys
-from .table import Table
+from .engine import (
+    SOURCE,
+    StepError,
+    StepRunner,
+    attribute_errors,
+    read_source,
+    run_with_legacy_fallback,
+    source_settings,
+    start,
+)
+from .profile import SAMPLE_ROWS, profile_table
+from .settings import Settings
+from .table import FlowTable
 
-# Of a table that is joined. With fewer, rows would lack their matches.
-OTHER_ROWS = 1_000_000
-SHOWN_ROWS = 50
+# Sample size for joined tables. A smaller sample would leave rows without their matches.
+MAX_JOINED_ROWS = 1_000_000
+DISPLAYED_ROWS = 50
 
 
-def outline(columns: Mapping[str, Column]) -> list[Keys]:
+def describe_columns(columns: Mapping[str, Column]) -> list[Settings]:
     return [{"name": name, "type": it.type} for name, it in columns.items()]
 
 
 def version(path: Path | None) -> list[object]:
     try:
         return (
-            [(str(it), it.stat().st_size, it.stat().st_mtime_ns) for it in files_in(path)]
+            [(str(it), it.stat().st_size, it.stat().st_mtime_ns) for it in list_data_files(path)]
             if path
             else []
         )
-    except (Refusal, OSError):
+    except (InputError, OSError):
         return []
 
 
 class Previewer:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        # By the name of a table: what was read, its first rows in a file, and whether it has more.
+        # For each table: a fingerprint of the input, its file-backed sample, and whether it has more rows.
         self.samples: dict[str, tuple[str, Frame, bool]] = {}
 
-    def sample(self, db: Database, flow: Keys, name: str, path: Path | None) -> tuple[Frame, bool]:
-        keys = sources(flow)[name]
-        # The index of a data frame is only read if the flow names it.
-        indices = [it in json.dumps(flow) for it in ("_c0", "Unnamed: 0")]
-        identity = json.dumps([keys, indices, version(path)], sort_keys=True)
-        # One preview can try both readings.
-        own = f"{name} {keys.get('legacy') is True}"
-        file = self.folder / f"{own.encode().hex()}.parquet"
-        if self.samples.get(own, [None])[0] != identity:
-            self.samples.pop(own, None)
-            most = ROWS if name == SOURCE else OTHER_ROWS
-            frame = read_source(db, flow, name, path, most + 1)
-            db.all(f"COPY (FROM {frame.sql} WHERE place < {most}) TO {literal(str(file))}")
+    def sample(
+        self, db: Database, flow: Settings, name: str, path: Path | None
+    ) -> tuple[Frame, bool]:
+        settings = source_settings(flow)[name]
+        # A DataFrame's index column is read only if the flow mentions it.
+        mentions_index = [it in json.dumps(flow) for it in ("_c0", "Unnamed: 0")]
+        fingerprint = json.dumps([settings, mentions_index, version(path)], sort_keys=True)
+
+        # A preview may try both current and legacy reading, so cache them separately.
+        cache_key = f"{name} {settings.get('legacy') is True}"
+        file = self.folder / f"{cache_key.encode().hex()}.parquet"
+        if self.samples.get(cache_key, [None])[0] != fingerprint:
+            self.samples.pop(cache_key, None)
+            max_rows = SAMPLE_ROWS if name == SOURCE else MAX_JOINED_ROWS
+            frame = read_source(db, flow, name, path, max_rows + 1)
+            db.all(f"COPY (FROM {frame.sql} WHERE place < {max_rows}) TO {literal(str(file))}")
             sql = f"read_parquet({listed_paths([file])}, hive_partitioning = false)"
-            self.samples[own] = (
-                identity,
-                replace(frame, sql=sql, rows=min(frame.rows, most)),
-                frame.rows > most,
+            self.samples[cache_key] = (
+                fingerprint,
+                replace(frame, sql=sql, rows=min(frame.rows, max_rows)),
+                frame.rows > max_rows,
             )
+
         db.files.append(file)
-        return self.samples[own][1:]
+        return self.samples[cache_key][1:]
 
-    def preview(self, flow: Keys, paths: Mapping[str, Path], step: int | None = None) -> Keys:
-        """`step`: 0 shows the source, and None the last step. A mistake is in the result."""
-        result, scratch = Keys(), self.folder / "scratch"
+    def preview(
+        self, flow: Settings, paths: Mapping[str, Path], step: int | None = None
+    ) -> Settings:
+        """Previews the table after `step`: 0 is the source, None the last step. Errors go in the result."""
+        result = Settings()
+        scratch = self.folder / "scratch"
 
-        def attempt(flow: Keys, is_strict: bool, notes: list[str]) -> None:
+        def attempt(flow: Settings, is_strict: bool, notes: list[str]) -> None:
             result.update(stages=[], tables={}, error=None, step=None, is_sample=False)
             result.update(rows=[], parts={}, profile=[], warnings=[])
             scratch.mkdir(parents=True, exist_ok=True)
+
             try:
                 with Database(scratch) as db:
                     frames = {}
-                    for name in sources(flow):
+                    for name in source_settings(flow):
                         frames[name], has_more = self.sample(db, flow, name, paths.get(name))
                         result["is_sample"] |= has_more
-                        own = frames[name].notes
-                        notes += [it if name == SOURCE else f"`{name}`: {it}" for it in own]
+                        source_notes = frames[name].notes
+                        notes += [
+                            it if name == SOURCE else f"`{name}`: {it}" for it in source_notes
+                        ]
                     db.lock()
-                    fill(result, start(db, flow, frames, is_strict), flow, notes, step)
+                    run_steps_into(result, start(db, flow, frames, is_strict), flow, notes, step)
             finally:
                 shutil.rmtree(scratch)
 
         try:
-            in_fitting_reading(flow, attempt)
-        except Failure as failure:
+            run_with_legacy_fallback(flow, attempt)
+        except StepError as failure:
             result["error"] = {"step": failure.step, "message": failure.why}
         return result
 
 
-def fill(result: Keys, table: Table, flow: Keys, notes: list[str], step: int | None) -> None:
-    result["tables"] = {name: outline(it.columns) for name, it in table.others.items()}
-    shown = 0, copy(table)
-    result["stages"].append({"rows": table.rows, "columns": outline(table.columns), "notes": notes})
+def run_steps_into(
+    result: Settings, table: FlowTable, flow: Settings, notes: list[str], step: int | None
+) -> None:
+    result["tables"] = {name: describe_columns(it.columns) for name, it in table.others.items()}
+    snapshot = 0, copy(table)
+    result["stages"].append(
+        {"rows": table.rows, "columns": describe_columns(table.columns), "notes": notes}
+    )
+
     try:
-        for number, own in Steps(table, flow.get("steps") or []):
+        for step_number, step_notes in StepRunner(table, flow.get("steps") or []):
             result["stages"].append(
-                {"rows": table.rows, "columns": outline(table.columns), "notes": own}
+                {
+                    "rows": table.rows,
+                    "columns": describe_columns(table.columns),
+                    "notes": step_notes,
+                }
             )
-            if step is None or number <= step:
-                shown = number, copy(table)
+            if step is None or step_number <= step:
+                snapshot = step_number, copy(table)
     finally:
-        with blamed(shown[0], "the preview"):
-            result |= {"step": shown[0], **look_at(shown[1])}
+        with attribute_errors(snapshot[0], "the preview"):
+            result |= {"step": snapshot[0], **summarize_table(snapshot[1])}
 
 
-def look_at(table: Table) -> Keys:
-    cells = ", ".join(f"left({zones.written(it)}::VARCHAR, 1000)" for it in table.columns.values())
-    rows = table.db.all(f"SELECT [{cells}] FROM {table.sql} LIMIT {SHOWN_ROWS}")
-    return {"rows": [row for (row,) in rows], "parts": table.sizes(), **profile(table)}
+def summarize_table(table: FlowTable) -> Settings:
+    cells = ", ".join(
+        f"left({zones.text_output_sql(it)}::VARCHAR, 1000)" for it in table.columns.values()
+    )
+    rows = table.db.all(f"SELECT [{cells}] FROM {table.sql} LIMIT {DISPLAYED_ROWS}")
+    return {"rows": [row for (row,) in rows], "parts": table.sizes(), **profile_table(table)}

@@ -1,46 +1,49 @@
-"""Describes a sample of each column, and warns of columns that would mislead a model."""
+"""Profiles a sample of each column, and warns about columns that would mislead a model."""
 
 from dataclasses import dataclass
 from typing import Any
 
 import numpy
 
-from ..files import shown
-from ..reading.database import NUMBERS
-from .settings import Keys
-from .table import Table
+from ..files import format_value
+from ..reading.database import NUMERIC_TYPES
+from .settings import Settings
+from .table import FlowTable
 
-ROWS, BARS = 10_000, 10
-# Fewer rows prove nothing.
-ROWS_MIN = 30
-# A column that predicts the target so well by itself is suspect.
-LEAK = 0.85
-# A target with more different numbers is an amount.
-CLASSES_MAX = 20
+SAMPLE_ROWS = 10_000
+HISTOGRAM_BARS = 10
+# Warnings based on fewer rows would be unreliable.
+MIN_ROWS = 30
+# A column that predicts the target this well on its own is probably leaking it.
+LEAK_THRESHOLD = 0.85
+# A numeric target with more distinct values is treated as continuous.
+MAX_CLASSES = 20
 
 
 @dataclass
-class Sample:
-    # The different values, sorted, and how often each occurs.
+class ColumnSample:
+    # The sorted distinct values, and the count of each.
     values: Any
     counts: Any
-    # For each row the index of its value, or -1.
+    # Each row's index into `values`, or -1 if the value is missing.
     codes: Any
 
     @classmethod
-    def of(cls, cells: Any) -> "Sample":
-        is_there, codes = ~numpy.ma.getmaskarray(cells), numpy.full(len(cells), -1)
-        there = numpy.ma.getdata(cells)[is_there]
-        if there.dtype == object:
-            # Sorting all texts would be slow.
-            index = {it: at for at, it in enumerate(sorted(set(there)))}
-            values, codes[is_there] = numpy.array(list(index), object), [index[it] for it in there]
+    def of(cls, cells: Any) -> "ColumnSample":
+        is_present = ~numpy.ma.getmaskarray(cells)
+        codes = numpy.full(len(cells), -1)
+        present_values = numpy.ma.getdata(cells)[is_present]
+        if present_values.dtype == object:
+            # Deduplicate first, since sorting all the strings would be slow.
+            index = {it: position for position, it in enumerate(sorted(set(present_values)))}
+            values = numpy.array(list(index), object)
+            codes[is_present] = [index[it] for it in present_values]
         else:
-            values, codes[is_there] = numpy.unique(there, return_inverse=True)
-        return cls(values, numpy.bincount(codes[is_there], minlength=len(values)), codes)
+            values, codes[is_present] = numpy.unique(present_values, return_inverse=True)
+        return cls(values, numpy.bincount(codes[is_present], minlength=len(values)), codes)
 
 
-def written(value: Any, kind: str) -> str:
+def format_cell(value: Any, kind: str) -> str:
     if kind in ("date", "timestamp"):
         return str(numpy.datetime64(value, "D" if kind == "date" else "s")).replace("T", " ")
     return (
@@ -52,52 +55,69 @@ def written(value: Any, kind: str) -> str:
     )
 
 
-def bars(sample: Sample, kind: str) -> list[Keys]:
-    values, counts = sample.values, sample.counts
-    if kind == "text" or len(values) <= BARS:
+def histogram(sample: ColumnSample, kind: str) -> list[Settings]:
+    values = sample.values
+    counts = sample.counts
+    if kind == "text" or len(values) <= HISTOGRAM_BARS:
         order = (
-            numpy.argsort(-counts, kind="stable")[:BARS] if kind == "text" else range(len(values))
+            numpy.argsort(-counts, kind="stable")[:HISTOGRAM_BARS]
+            if kind == "text"
+            else range(len(values))
         )
-        return [{"label": written(values[it], kind), "count": int(counts[it])} for it in order]
+        return [{"label": format_cell(values[it], kind), "count": int(counts[it])} for it in order]
+
     numbers = (
-        values.astype(float) if kind in NUMBERS else values.astype("datetime64[s]").astype(float)
+        values.astype(float)
+        if kind in NUMERIC_TYPES
+        else values.astype("datetime64[s]").astype(float)
     )
-    edges = numbers[0] * numpy.linspace(1, 0, BARS + 1) + numbers[-1] * numpy.linspace(
-        0, 1, BARS + 1
+    edges = numbers[0] * numpy.linspace(1, 0, HISTOGRAM_BARS + 1) + numbers[-1] * numpy.linspace(
+        0, 1, HISTOGRAM_BARS + 1
     )
-    found = numpy.bincount(numpy.searchsorted(edges[1:-1], numbers, "right"), counts, BARS)
+    bin_counts = numpy.bincount(
+        numpy.searchsorted(edges[1:-1], numbers, "right"), counts, HISTOGRAM_BARS
+    )
+
     labels = [
-        f"{it:.4g}" if kind in NUMBERS else written(numpy.datetime64(int(it), "s"), kind)
-        for it in edges
+        f"{edge:.4g}"
+        if kind in NUMERIC_TYPES
+        else format_cell(numpy.datetime64(int(edge), "s"), kind)
+        for edge in edges
     ]
     return [
-        {"label": f"{labels[at]} to {labels[at + 1]}", "count": int(it)}
-        for at, it in enumerate(found)
+        {"label": f"{labels[position]} to {labels[position + 1]}", "count": int(count)}
+        for position, count in enumerate(bin_counts)
     ]
 
 
-def described(name: str, kind: str, sample: Sample) -> Keys:
-    values, counts = sample.values, sample.counts
-    found: Keys = {
+def describe_column(name: str, kind: str, sample: ColumnSample) -> Settings:
+    values = sample.values
+    counts = sample.counts
+    summary: Settings = {
         "name": name,
         "type": kind,
         "missing": int((sample.codes < 0).sum()),
         "distinct": len(values),
     }
-    found |= dict.fromkeys(("min", "max", "mean", "deviation")) | {"bars": bars(sample, kind)}
+    summary |= dict.fromkeys(("min", "max", "mean", "deviation")) | {
+        "bars": histogram(sample, kind)
+    }
+
     if len(values):
-        found |= {"min": written(values[0], kind), "max": written(values[-1], kind)}
-    if len(values) and kind in NUMBERS and max(-float(values[0]), float(values[-1])) < 1e150:
+        summary |= {"min": format_cell(values[0], kind), "max": format_cell(values[-1], kind)}
+    if len(values) and kind in NUMERIC_TYPES and max(-float(values[0]), float(values[-1])) < 1e150:
         mean = numpy.average(values.astype(float), weights=counts)
         variance = numpy.average((values - mean) ** 2, weights=counts)
-        found |= {"mean": float(mean), "deviation": float(variance**0.5)}
-    return found
+        summary |= {"mean": float(mean), "deviation": float(variance**0.5)}
+    return summary
 
 
-def power(feature: Sample, has_order: bool, target: Sample, has_classes: bool) -> float:
-    """How well a column predicts the target, from about 0 to 1.
+def predictive_power(
+    feature: ColumnSample, has_order: bool, target: ColumnSample, has_classes: bool
+) -> float:
+    """Scores how well a column predicts the target, from about 0 to 1.
 
-    As Chatterjee's coefficient, it compares the targets of rows that are neighbours in the column.
+    Like Chatterjee's coefficient, this compares the targets of rows that are adjacent when sorted by the column.
     """
     rows = numpy.random.default_rng(0).permutation(numpy.flatnonzero(target.codes >= 0))
     rows = rows[
@@ -106,89 +126,101 @@ def power(feature: Sample, has_order: bool, target: Sample, has_classes: bool) -
             kind="stable",
         )
     ]
+
     ranks = numpy.cumsum(target.counts)[target.codes[rows]]
-    steps = numpy.abs(numpy.diff(ranks)).astype(float)
-    shares = target.counts / target.counts.sum()
+    rank_gaps = numpy.abs(numpy.diff(ranks)).astype(float)
+    frequencies = target.counts / target.counts.sum()
     if has_classes:
-        steps, chance = numpy.minimum(steps, 1), 1 - (shares**2).sum()
+        rank_gaps = numpy.minimum(rank_gaps, 1)
+        expected_gap = 1 - (frequencies**2).sum()
     else:
-        below = numpy.cumsum(shares)[:-1]
-        chance = 2 * (below * (1 - below) * target.counts[1:]).sum()
+        cumulative = numpy.cumsum(frequencies)[:-1]
+        expected_gap = 2 * (cumulative * (1 - cumulative) * target.counts[1:]).sum()
+
     if not has_order:
-        # Another text says nothing about this one.
-        steps[numpy.diff(feature.codes[rows]) != 0] = chance
-    return float(1 - steps.mean() / chance)
+        # Adjacent but different strings are unrelated, so score those pairs at chance level.
+        rank_gaps[numpy.diff(feature.codes[rows]) != 0] = expected_gap
+    return float(1 - rank_gaps.mean() / expected_gap)
 
 
-def warnings(table: Table, samples: dict[str, Sample]) -> list[Keys]:
-    found, name_of_target = list[Keys](), table.target or ""
-    target, has_classes = samples.get(name_of_target), False
+def find_warnings(table: FlowTable, samples: dict[str, ColumnSample]) -> list[Settings]:
+    results = list[Settings]()
+    target_name = table.target or ""
+    target = samples.get(target_name)
+    has_classes = False
 
     def warn(name: str, kind: str, text: str) -> None:
-        found.append({"column": name, "kind": kind, "message": f"{shown(name)} {text}"})
+        results.append({"column": name, "kind": kind, "message": f"{format_value(name)} {text}"})
 
-    if target and len(target.values) > 1 and target.counts.sum() >= ROWS_MIN:
-        has_classes = (
-            table.columns[name_of_target].type == "text" or len(target.values) <= CLASSES_MAX
-        )
+    if target and len(target.values) > 1 and target.counts.sum() >= MIN_ROWS:
+        has_classes = table.columns[target_name].type == "text" or len(target.values) <= MAX_CLASSES
         if has_classes and 20 * target.counts.min() < target.counts.max():
-            rarest = written(
-                target.values[target.counts.argmin()], table.columns[name_of_target].type
+            rarest_class = format_cell(
+                target.values[target.counts.argmin()], table.columns[target_name].type
             )
             warn(
-                name_of_target,
+                target_name,
                 "imbalance",
-                f"is {shown(rarest)} in only {target.counts.min() / target.counts.sum():.1%} of the rows",
+                f"is {format_value(rarest_class)} in only {target.counts.min() / target.counts.sum():.1%} of the rows",
             )
     else:
         target = None
+
     for name, sample in samples.items():
-        column, rows, there = table.columns[name], len(sample.codes), int(sample.counts.sum())
-        is_feature = name != name_of_target
-        if rows < ROWS_MIN:
+        column = table.columns[name]
+        rows = len(sample.codes)
+        present_count = int(sample.counts.sum())
+        is_feature = name != target_name
+        if rows < MIN_ROWS:
             break
+
         if (
             target
             and is_feature
-            and (score := power(sample, column.type != "text", target, has_classes)) >= LEAK
+            and (score := predictive_power(sample, column.type != "text", target, has_classes))
+            >= LEAK_THRESHOLD
         ):
             warn(
                 name,
                 "leak",
                 f"alone predicts the target ({score:.2f} of 1): drop it if it is known only afterwards",
             )
-            found[-1]["score"] = score
+            results[-1]["score"] = score
         elif (
             target
             and is_feature
-            and frozenset() < table.columns[name_of_target].origins <= column.origins
+            and frozenset() < table.columns[target_name].origins <= column.origins
         ):
             warn(name, "leak", "is computed from the same columns as the target")
-        elif 2 * there < rows or (there < rows and not is_feature):
-            warn(name, "missing", f"is missing in {rows - there:,} of {rows:,} rows")
+        elif 2 * present_count < rows or (present_count < rows and not is_feature):
+            warn(name, "missing", f"is missing in {rows - present_count:,} of {rows:,} rows")
         elif (
             len(sample.values) == 1
-            and there == rows
+            and present_count == rows
             and not name.startswith(tuple(f"{it}_" for it in column.origins))
         ):
             warn(name, "constant", "has only one value")
         elif (
             is_feature
-            and len(sample.values) == there
-            and (column.type == "text" or (column.type == "integer" and there >= 1000))
+            and len(sample.values) == present_count
+            and (column.type == "text" or (column.type == "integer" and present_count >= 1000))
         ):
             warn(name, "identifier", "has another value in each row, like an id")
-    return sorted(found, key=lambda it: it["kind"] != "leak")
+
+    return sorted(results, key=lambda it: it["kind"] != "leak")
 
 
-def profile(table: Table) -> Keys:
+def profile_table(table: FlowTable) -> Settings:
     rows = table.sql
-    if table.rows > ROWS:
-        rows = f"(FROM {rows} WHERE hash(place) < {ROWS * 2**64 // table.rows})"
+    if table.rows > SAMPLE_ROWS:
+        rows = f"(FROM {rows} WHERE hash(place) < {SAMPLE_ROWS * 2**64 // table.rows})"
+
     columns = ", ".join(it.sql for it in table.columns.values())
     cells = table.db.connection.execute(f"SELECT {columns} FROM {rows}").fetchnumpy()
-    samples = {name: Sample.of(cells[it.sql]) for name, it in table.columns.items()}
+    samples = {name: ColumnSample.of(cells[it.sql]) for name, it in table.columns.items()}
     return {
-        "profile": [described(name, table.columns[name].type, it) for name, it in samples.items()],
-        "warnings": warnings(table, samples),
+        "profile": [
+            describe_column(name, table.columns[name].type, it) for name, it in samples.items()
+        ],
+        "warnings": find_warnings(table, samples),
     }

@@ -1,22 +1,25 @@
-"""The steps that choose, order or combine rows."""
+"""Flow steps that filter, sort, split or combine rows. The engine looks up each step's function by name.
+
+In the generated SQL, `place` is a row's index and `part` is its split (0 is training).
+"""
 
 import hashlib
 import json
 
 import duckdb
 
-from ..files import Refusal, counted, listed, shown
+from ..files import InputError, format_count, format_list, format_value
 from ..reading import Column, Frame, literal, zones
-from ..reading.database import NUMBERS, unique
-from .columns import check_texts, expression
-from .conversion import constant
-from .settings import Keys
-from .statistics import code, cuts, frequent, neighbours
-from .table import PARTS, Table, adopted
+from ..reading.database import NUMERIC_TYPES, unique
+from .columns import check_text_conversions, compile_expression
+from .conversion import constant_sql
+from .settings import Settings
+from .statistics import category_index_sql, hash_thresholds, most_frequent, quantile_brackets
+from .table import SPLIT_NAMES, FlowTable, to_supported_type
 
-CLASSES_MAX = 1000
-# For each function of `aggregate`: its SQL, and whether it needs numbers.
-FUNCTIONS = {
+MAX_CLASSES = 1000
+# Each aggregate's SQL template, and whether it requires a numeric column.
+AGGREGATE_FUNCTIONS = {
     "mean": ("avg({})", True),
     "sum": ("coalesce(sum({}), 0)", True),
     "min": ("min({})", False),
@@ -28,19 +31,24 @@ FUNCTIONS = {
 }
 
 
-def filter(table: Table, keys: Keys) -> None:
-    keep, name = keys["keep"], keys.get("column", "")
-    if keep == "sql":
-        condition, own, _ = expression(table, keys["condition"])
-        if own != "BOOLEAN":
-            raise Refusal(f"{shown(keys['condition'])} is no condition: expected true or false")
-        return table.keep_rows(condition)
-    column = table.column(name, ("text",) if keep == "contains" else ())
-    texts = [it for it in keys.get("values", [keys.get("value")]) if it is not None]
-    constants = [constant(table, name, it) for it in texts]
+def filter(table: FlowTable, keys: Settings) -> None:
+    operator = keys["keep"]
+    name = keys.get("column", "")
+    if operator == "sql":
+        condition, sql_type, _ = compile_expression(table, keys["condition"])
+        if sql_type != "BOOLEAN":
+            raise InputError(
+                f"{format_value(keys['condition'])} is no condition: expected true or false"
+            )
+        return table.filter_rows(condition)
+
+    column = table.column(name, ("text",) if operator == "contains" else ())
+    raw_values = [it for it in keys.get("values", [keys.get("value")]) if it is not None]
+    constants = [constant_sql(table, name, it) for it in raw_values]
     if len(has_zones := {has_zone for _, has_zone in constants}) > 1 and column.offset:
-        raise Refusal("only some of the values name a zone: write all in one form")
-    sql = column.sql if any(has_zones) else zones.local(column)
+        raise InputError("only some of the values name a zone: write all in one form")
+
+    sql = column.sql if any(has_zones) else zones.local_time_sql(column)
     values = ", ".join(it for it, _ in constants)
     conditions = {
         "!=": f"{sql} IS DISTINCT FROM {values}",
@@ -50,147 +58,189 @@ def filter(table: Table, keys: Keys) -> None:
         "missing": f"{sql} IS NULL",
         "present": f"{sql} IS NOT NULL",
     }
-    table.keep_rows(conditions.get(keep, f"{sql} {keep} {values}"))
+    table.filter_rows(conditions.get(operator, f"{sql} {operator} {values}"))
 
 
-def duplicates(table: Table, keys: Keys) -> None:
-    columns = table.chosen(keys) if "columns" in keys else table.columns
-    first = f"SELECT min(place) FROM {table.sql} GROUP BY {', '.join(it.sql for it in columns.values())}"
-    table.store(f"{table.sql} WHERE place IN ({first}) ORDER BY place")
+def duplicates(table: FlowTable, keys: Settings) -> None:
+    columns = table.selected_columns(keys) if "columns" in keys else table.columns
+    first_occurrences = f"SELECT min(place) FROM {table.sql} GROUP BY {', '.join(it.sql for it in columns.values())}"
+    table.store(f"{table.sql} WHERE place IN ({first_occurrences}) ORDER BY place")
 
 
-def sort(table: Table, keys: Keys) -> None:
+def sort(table: FlowTable, keys: Settings) -> None:
     direction = "DESC" if keys["descending"] else "ASC"
-    order = ", ".join(f"{it.sql} {direction} NULLS LAST" for it in table.chosen(keys).values())
+    order = ", ".join(
+        f"{it.sql} {direction} NULLS LAST" for it in table.selected_columns(keys).values()
+    )
     table.store(f"{table.sql} ORDER BY {order}, place")
 
 
-def renew(table: Table, query: str, names: list[str], why: str) -> None:
-    """Continues with the rows of a query, whose last column is `part`."""
-    described, columns, selected = table.db.types_of(query)[:-1], dict[str, Column](), []
-    for index, (name, (_, own)) in enumerate(zip(names, described, strict=True)):
-        sql, kind = adopted(f"c{index}", own)
+def replace_with_query(
+    table: FlowTable, query: str, names: list[str], unservable_reason: str
+) -> None:
+    """Replaces the table with the result of a query whose last column is `part`."""
+    query_types = table.db.describe_columns(query)[:-1]
+    columns = dict[str, Column]()
+    select_list = []
+    for index, (name, (_, sql_type)) in enumerate(zip(names, query_types, strict=True)):
+        sql, kind = to_supported_type(f"c{index}", sql_type)
         columns[unique(name, columns)] = Column(f"c{index}", kind, origins=frozenset([name]))
-        selected.append(f"{sql} AS c{index}")
-    if zoned := [name for name, it in table.columns.items() if it.offset]:
-        table.notes.append(f"this step gets and gives the times of {listed(zoned)} in UTC")
+        select_list.append(f"{sql} AS c{index}")
+
+    if zoned_columns := [name for name, it in table.columns.items() if it.offset]:
+        table.notes.append(
+            f"this step gets and gives the times of {format_list(zoned_columns)} in UTC"
+        )
     table.show(columns)
+
     aliases = ", ".join(it.sql for it in columns.values())
     with table.db.in_order():
         table.db.all(f"SELECT setseed({table.seed / 2**32})")
         table.sql, table.rows = table.db.keep(
-            f"SELECT {', '.join(selected)}, part FROM ({query}) t({aliases}, part)"
+            f"SELECT {', '.join(select_list)}, part FROM ({query}) t({aliases}, part)"
         )
-    table.unserved = table.unserved or why
+    table.unservable_reason = table.unservable_reason or unservable_reason
 
 
-def aggregate(table: Table, keys: Keys) -> None:
-    names, by = [*keys["by"], "rows"], ", ".join(table.column(it).sql for it in keys["by"])
-    found = ["count(*)"]
+def aggregate(table: FlowTable, keys: Settings) -> None:
+    names = [*keys["by"], "rows"]
+    group_by = ", ".join(table.column(it).sql for it in keys["by"])
+    aggregates = ["count(*)"]
     for name in keys.get("columns", ()):
         for function in keys["functions"]:
-            sql, needs_numbers = FUNCTIONS[function]
-            found.append(sql.format(table.column(name, NUMBERS if needs_numbers else ()).sql))
+            sql, needs_numbers = AGGREGATE_FUNCTIONS[function]
+            aggregates.append(
+                sql.format(table.column(name, NUMERIC_TYPES if needs_numbers else ()).sql)
+            )
             names.append(f"{name}_{function}")
-    query = f"SELECT {by}, {', '.join(found)}, part FROM {table.sql} GROUP BY {by}, part ORDER BY {by}, part"
-    renew(table, query, names, "it aggregates rows")
+
+    query = f"SELECT {group_by}, {', '.join(aggregates)}, part FROM {table.sql} GROUP BY {group_by}, part ORDER BY {group_by}, part"
+    replace_with_query(table, query, names, "it aggregates rows")
 
 
-def sql(table: Table, keys: Keys) -> None:
+def sql(table: FlowTable, keys: Settings) -> None:
     db, statements = table.db, table.db.connection.extract_statements(keys["query"])
     if [it.type for it in statements] != [duckdb.StatementType.SELECT]:
-        raise Refusal("expected one SELECT")
-    query, selects = statements[0].query.strip().rstrip(";"), []
-    check_texts(table, json.loads(db.one("SELECT json_serialize_sql(?)", query)[0]))
-    others = "".join(f', "{name}" AS ({it.named()})' for name, it in table.others.items())
-    # Each part by itself, so that none sees the others.
-    for part in map(PARTS.index, table.parts or PARTS[:1]):
+        raise InputError("expected one SELECT")
+
+    query = statements[0].query.strip().rstrip(";")
+    selects = []
+    check_text_conversions(table, json.loads(db.one("SELECT json_serialize_sql(?)", query)[0]))
+    other_tables = "".join(f', "{name}" AS ({it.named()})' for name, it in table.others.items())
+
+    # Query each split separately, so that nothing leaks between them.
+    for part in map(SPLIT_NAMES.index, table.parts or SPLIT_NAMES[:1]):
         data = Frame(f"(FROM {table.sql} WHERE part = {part})", table.columns, 0).named()
-        selects.append(f"(WITH data AS ({data}){others} SELECT *, {part} FROM ({query}\n))")
-    names = [name for name, _ in db.types_of(selects[0])[:-1]]
-    renew(table, " UNION ALL ".join(selects), names, "a query can use other rows; `formula` cannot")
+        selects.append(f"(WITH data AS ({data}){other_tables} SELECT *, {part} FROM ({query}\n))")
+
+    names = [name for name, _ in db.describe_columns(selects[0])[:-1]]
+    replace_with_query(
+        table, " UNION ALL ".join(selects), names, "a query can use other rows; `formula` cannot"
+    )
 
 
-def lot(table: Table, purpose: str, sql: str = "place") -> str:
-    """SQL for a random number of each row, which depends only on the seed and its place."""
+def row_hash_sql(table: FlowTable, purpose: str, sql: str = "place") -> str:
+    """Returns SQL for a per-row random number, determined by the seed, the purpose and the row index."""
     salt = int.from_bytes(hashlib.sha256(f"{table.seed} {purpose}".encode()).digest()[:7], "big")
     return f"hash(xor({sql}, {salt}))"
 
 
-def classes(table: Table, keys: Keys, rows: str) -> tuple[str, int]:
-    """SQL for the number of each row's class, and how many there are. The last is for none."""
+def class_index_sql(table: FlowTable, keys: Settings, rows: str) -> tuple[str, int]:
+    """Returns SQL for each row's class index, and the class count. The last class is for missing values."""
     if not (name := keys.get("column", table.target)):
-        raise Refusal("`column` is missing, and the flow has no `target`")
+        raise InputError("`column` is missing, and the flow has no `target`")
+
     sql = table.column(name).sql
-    values = [it for it, _ in frequent(table.db, rows, sql, CLASSES_MAX + 1)]
-    if not 0 < len(values) <= CLASSES_MAX:
-        raise Refusal(f"expected 1 to {CLASSES_MAX:,} classes in column {shown(name)}")
-    return f"coalesce({code(sql, values)}, {len(values)})", len(values) + 1
+    values = [it for it, _ in most_frequent(table.db, rows, sql, MAX_CLASSES + 1)]
+    if not 0 < len(values) <= MAX_CLASSES:
+        raise InputError(f"expected 1 to {MAX_CLASSES:,} classes in column {format_value(name)}")
+    return f"coalesce({category_index_sql(sql, values)}, {len(values)})", len(values) + 1
 
 
-def by_class(group: str, count: int, values: dict[int, list[int]], index: int) -> str:
-    each = [values[it][index] if it in values else 0 for it in range(count)]
-    return f"CAST({each} AS UBIGINT[])[{group} + 1]" if count > 1 else f"{each[0]}::UBIGINT"
+def per_class_value_sql(group: str, count: int, values: dict[int, list[int]], index: int) -> str:
+    class_values = [values[it][index] if it in values else 0 for it in range(count)]
+    return (
+        f"CAST({class_values} AS UBIGINT[])[{group} + 1]"
+        if count > 1
+        else f"{class_values[0]}::UBIGINT"
+    )
 
 
-def balance(table: Table, keys: Keys) -> None:
-    rows, drawn, times = table.training(), lot(table, "balance"), dict[int, list[int]]()
-    group, count = classes(table, keys, rows)
+def balance(table: FlowTable, keys: Settings) -> None:
+    rows = table.training()
+    row_hash = row_hash_sql(table, "balance")
+    repeat_counts = dict[int, list[int]]()
+    group, count = class_index_sql(table, keys, rows)
 
-    def wanted(sizes: dict[int, int]) -> dict[int, list[int]]:
+    def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
         if sizes.get(count - 1):
-            raise Refusal(
-                f"the class is missing in {counted(sizes[count - 1], 'row')}: fill or remove them first"
+            raise InputError(
+                f"the class is missing in {format_count(sizes[count - 1], 'row')}: fill or remove them first"
             )
-        each = (min if keys["method"] == "undersample" else max)(sizes.values())
-        times.update({own: [each // size] for own, size in sizes.items()})
-        return {own: [each % size] for own, size in sizes.items()}
+        target_size = (min if keys["method"] == "undersample" else max)(sizes.values())
+        repeat_counts.update(
+            {class_index: [target_size // size] for class_index, size in sizes.items()}
+        )
+        return {class_index: [target_size % size] for class_index, size in sizes.items()}
 
-    limit = by_class(group, count, cuts(table.db, rows, drawn, group, wanted), 0)
-    copies = f"CASE WHEN part > 0 THEN 1 ELSE {by_class(group, count, times, 0)}::BIGINT + ({drawn} < {limit})::BIGINT END"
+    limit = per_class_value_sql(
+        group, count, hash_thresholds(table.db, rows, row_hash, group, target_counts), 0
+    )
+    copies = f"CASE WHEN part > 0 THEN 1 ELSE {per_class_value_sql(group, count, repeat_counts, 0)}::BIGINT + ({row_hash} < {limit})::BIGINT END"
     if keys["method"] == "undersample":
-        table.keep_rows(f"{copies} > 0")
+        table.filter_rows(f"{copies} > 0")
     else:
         table.store(f"(SELECT *, unnest(range({copies})) FROM {table.sql}) ORDER BY place")
 
 
-def split(table: Table, keys: Keys) -> None:
-    method, validation, test = keys["method"], keys["validation"], keys["test"]
+def split(table: FlowTable, keys: Settings) -> None:
+    method = keys["method"]
+    validation = keys["validation"]
+    test = keys["test"]
     if min(validation, test) < 0 or not 0 < validation + test < 1:
-        raise Refusal(
+        raise InputError(
             f"`validation` and `test` are {validation:g} and {test:g}: expected shares such as 0.2, with a sum between 0 and 1"
         )
     if method in ("time", "group") and "column" not in keys:
-        raise Refusal("`column` is missing")
+        raise InputError("`column` is missing")
+
     if method == "time":
         name = keys["column"]
-        column = table.column(name, (*NUMBERS, "date", "timestamp"))
-        time = column.sql if column.type in NUMBERS else f"epoch_us({column.sql})"
-        count, pairs = neighbours(table.db, table.sql, time, [1 - test, 1 - test - validation])
+        column = table.column(name, (*NUMERIC_TYPES, "date", "timestamp"))
+        time = column.sql if column.type in NUMERIC_TYPES else f"epoch_us({column.sql})"
+        count, pairs = quantile_brackets(
+            table.db, table.sql, time, [1 - test, 1 - test - validation]
+        )
         if count < table.rows or not count:
-            raise Refusal(
-                f"{shown(name)} is missing in {counted(table.rows - count, 'row')}: fill or remove them first"
+            raise InputError(
+                f"{format_value(name)} is missing in {format_count(table.rows - count, 'row')}: fill or remove them first"
             )
-        is_test, is_held = (f"{time} > {literal(repr(low))}" for low, _ in pairs)
+        is_test, is_held_out = (f"{time} > {literal(repr(low))}" for low, _ in pairs)
     else:
-        rows, drawn, group, count = table.sql, lot(table, "split"), "0", 1
+        rows = table.sql
+        row_hash = row_hash_sql(table, "split")
+        group = "0"
+        count = 1
         if method == "stratified":
-            group, count = classes(table, keys, rows)
+            group, count = class_index_sql(table, keys, rows)
         elif method == "group":
-            own = table.column(keys["column"]).sql
-            rows, drawn = (
-                f"(SELECT DISTINCT {own} FROM {rows})",
-                lot(table, "split", f"hash({own}::VARCHAR)"),
-            )
+            group_column = table.column(keys["column"]).sql
+            rows = f"(SELECT DISTINCT {group_column} FROM {rows})"
+            row_hash = row_hash_sql(table, "split", f"hash({group_column}::VARCHAR)")
 
-        def wanted(sizes: dict[int, int]) -> dict[int, list[int]]:
+        def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
             return {
-                own: [round(size * test), round(size * (test + validation))]
-                for own, size in sizes.items()
+                class_index: [round(size * test), round(size * (test + validation))]
+                for class_index, size in sizes.items()
             }
 
-        found = cuts(table.db, rows, drawn, group, wanted)
-        is_test, is_held = (f"{drawn} < {by_class(group, count, found, it)}" for it in (0, 1))
-    part = f"CASE WHEN NOT {is_held} THEN 0 WHEN {is_test} THEN 2 ELSE 1 END"
+        thresholds = hash_thresholds(table.db, rows, row_hash, group, target_counts)
+        is_test, is_held_out = (
+            f"{row_hash} < {per_class_value_sql(group, count, thresholds, it)}" for it in (0, 1)
+        )
+
+    part = f"CASE WHEN NOT {is_held_out} THEN 0 WHEN {is_test} THEN 2 ELSE 1 END"
     table.sql = f"(SELECT * REPLACE ({part} AS part) FROM {table.sql})"
-    table.parts = [name for name, share in zip(PARTS, (1, validation, test), strict=True) if share]
+    table.parts = [
+        name for name, fraction in zip(SPLIT_NAMES, (1, validation, test), strict=True) if fraction
+    ]

@@ -1,105 +1,144 @@
-"""What steps fit. All of it is exact, the same each time, and needs little memory."""
+"""The statistics that flow steps fit. All are exact and deterministic, and need little memory."""
 
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ..files import Refusal, shown
+from ..files import InputError, format_value
 from ..reading import Column, Database, literal
-from .table import Table
+from .table import FlowTable
 
 
-class Moments(NamedTuple):
+class ColumnStats(NamedTuple):
     mean: float
     deviation: float
-    least: float
-    most: float
+    minimum: float
+    maximum: float
 
 
-def nothing_in(name: str) -> Refusal:
-    return Refusal(f"column {shown(name)} has no values in the rows for training: drop it")
-
-
-def moments(table: Table, columns: Mapping[str, Column]) -> dict[str, Moments]:
-    rows, functions = table.training(), ("avg", "stddev_pop", "min", "max")
-    lists = [", ".join(f"{of}({it.sql})::DOUBLE" for of in functions) for it in columns.values()]
-    with table.db.in_order():
-        found = table.db.one(f"SELECT [{'], ['.join(lists)}] FROM {rows}") if lists else ()
-    for name, values in zip(columns, found, strict=True):
-        if values[0] is None:
-            raise nothing_in(name)
-    return {name: Moments(*values) for name, values in zip(columns, found, strict=True)}
-
-
-def neighbours(db: Database, rows: str, sql: str, shares: Sequence[float]) -> tuple[int, list[Any]]:
-    """The number of values, and for each share the two around its quantile."""
-    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
-    ranked, _ = db.keep(f"SELECT v, n FROM ({counts}) ORDER BY v")
-    (count,) = db.one(f"SELECT coalesce(sum(n), 0) FROM {ranked}")
-    ranks = [of(share * (count - 1)) for share in shares for of in (math.floor, math.ceil)]
-    # Without an order, the window streams.
-    running = f"SELECT v, n, sum(n) OVER (ROWS UNBOUNDED PRECEDING) AS upto FROM {ranked}"
-    wanted = " OR ".join(f"{rank} BETWEEN upto - n AND upto - 1" for rank in set(ranks))
-    found = db.all(f"SELECT v, upto FROM ({running}) WHERE {wanted}")
-    db.drop(ranked)
-    values = [next((v for v, upto in found if upto > rank), None) for rank in ranks]
-    return count, list(zip(values[::2], values[1::2], strict=True))
-
-
-def quantiles(table: Table, name: str, shares: Sequence[float]) -> list[float]:
-    """With linear interpolation, as in NumPy and pandas."""
-    count, pairs = neighbours(table.db, table.training(), table.columns[name].sql, shares)
-    if not count:
-        raise nothing_in(name)
-    weights = (share * (count - 1) % 1 for share in shares)
-    return [low + (high - low) * weight for (low, high), weight in zip(pairs, weights, strict=True)]
-
-
-def frequent(db: Database, rows: str, sql: str, most: int) -> list[tuple[str, int]]:
-    """The most frequent values as texts, with their counts, in the order of the values."""
-    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
-    return db.all(
-        f"SELECT v::VARCHAR, n FROM ({counts} ORDER BY n DESC, v LIMIT {most}) ORDER BY v"
+def empty_column_error(name: str) -> InputError:
+    return InputError(
+        f"column {format_value(name)} has no values in the rows for training: drop it"
     )
 
 
-def code(sql: str, values: Sequence[str]) -> str:
-    """SQL for the index of a value among these; NULL for another one."""
-    known = f"ENUM({', '.join(map(literal, values))})"
-    return f"enum_code(TRY_CAST(CAST({sql} AS VARCHAR) AS {known}))::INTEGER"
+def column_stats(table: FlowTable, columns: Mapping[str, Column]) -> dict[str, ColumnStats]:
+    rows = table.training()
+    functions = ("avg", "stddev_pop", "min", "max")
+    aggregate_lists = [
+        ", ".join(f"{function}({it.sql})::DOUBLE" for function in functions)
+        for it in columns.values()
+    ]
+    with table.db.in_order():
+        results = (
+            table.db.one(f"SELECT [{'], ['.join(aggregate_lists)}] FROM {rows}")
+            if aggregate_lists
+            else ()
+        )
+
+    for name, values in zip(columns, results, strict=True):
+        if values[0] is None:
+            raise empty_column_error(name)
+    return {name: ColumnStats(*values) for name, values in zip(columns, results, strict=True)}
 
 
-def cuts(
+def quantile_brackets(
+    db: Database, rows: str, sql: str, fractions: Sequence[float]
+) -> tuple[int, list[Any]]:
+    """Returns the number of values and, for each fraction, the two values that bracket its quantile."""
+    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
+    sorted_counts, _ = db.keep(f"SELECT v, n FROM ({counts}) ORDER BY v")
+    (count,) = db.one(f"SELECT coalesce(sum(n), 0) FROM {sorted_counts}")
+    ranks = [
+        rounding(fraction * (count - 1))
+        for fraction in fractions
+        for rounding in (math.floor, math.ceil)
+    ]
+
+    # Without ORDER BY, DuckDB streams the window function.
+    cumulative_query = (
+        f"SELECT v, n, sum(n) OVER (ROWS UNBOUNDED PRECEDING) AS upto FROM {sorted_counts}"
+    )
+    rank_filter = " OR ".join(f"{rank} BETWEEN upto - n AND upto - 1" for rank in set(ranks))
+    matches = db.all(f"SELECT v, upto FROM ({cumulative_query}) WHERE {rank_filter}")
+    db.drop(sorted_counts)
+
+    values = [
+        next((v for v, cumulative_count in matches if cumulative_count > rank), None)
+        for rank in ranks
+    ]
+    return count, list(zip(values[::2], values[1::2], strict=True))
+
+
+def quantiles(table: FlowTable, name: str, fractions: Sequence[float]) -> list[float]:
+    """Computes quantiles of the training rows with linear interpolation, as NumPy and pandas do."""
+    count, pairs = quantile_brackets(table.db, table.training(), table.columns[name].sql, fractions)
+    if not count:
+        raise empty_column_error(name)
+    weights = (fraction * (count - 1) % 1 for fraction in fractions)
+    return [low + (high - low) * weight for (low, high), weight in zip(pairs, weights, strict=True)]
+
+
+def most_frequent(db: Database, rows: str, sql: str, limit: int) -> list[tuple[str, int]]:
+    """Returns the most frequent values as strings with their counts, sorted by value."""
+    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
+    return db.all(
+        f"SELECT v::VARCHAR, n FROM ({counts} ORDER BY n DESC, v LIMIT {limit}) ORDER BY v"
+    )
+
+
+def category_index_sql(sql: str, values: Sequence[str]) -> str:
+    """Returns SQL for a value's index in `values`, or NULL if it is not there."""
+    enum_type = f"ENUM({', '.join(map(literal, values))})"
+    return f"enum_code(TRY_CAST(CAST({sql} AS VARCHAR) AS {enum_type}))::INTEGER"
+
+
+def hash_thresholds(
     db: Database,
     rows: str,
-    lot: str,
+    row_hash: str,
     group: str,
-    wanted: Callable[[dict[int, int]], dict[int, list[int]]],
+    target_counts: Callable[[dict[int, int]], dict[int, list[int]]],
 ) -> dict[int, list[int]]:
-    """For each group, the lots below which exactly the wanted numbers of its rows are.
+    """Finds, for each group, the hash thresholds that select exactly the requested numbers of rows.
 
-    `lot` is a hash. `wanted` gets the sizes of the groups.
+    `row_hash` is SQL for a row's hash. `target_counts` maps the group sizes to the requested row counts.
     """
-    drawn = f"(SELECT {group} AS g, {lot} AS lot, lot >> 54 AS bucket FROM {rows})"
-    buckets, sizes = defaultdict[int, list[tuple[int, int]]](list), defaultdict[int, int](int)
-    for own, bucket, count in db.all(
-        f"SELECT g, bucket, count(*) FROM {drawn} GROUP BY ALL ORDER BY ALL"
+    hashed_rows = f"(SELECT {group} AS g, {row_hash} AS lot, lot >> 54 AS bucket FROM {rows})"
+    buckets = defaultdict[int, list[tuple[int, int]]](list)
+    sizes = defaultdict[int, int](int)
+    for group_id, bucket, count in db.all(
+        f"SELECT g, bucket, count(*) FROM {hashed_rows} GROUP BY ALL ORDER BY ALL"
     ):
-        buckets[own].append((bucket, sizes[own]))
-        sizes[own] += count
-    ranks = wanted(sizes)
-    places = {
-        (own, rank): next(it for it in reversed(buckets[own]) if it[1] <= rank)
-        for own in ranks
-        for rank in ranks[own]
+        buckets[group_id].append((bucket, sizes[group_id]))
+        sizes[group_id] += count
+
+    ranks = target_counts(sizes)
+    bucket_for_rank = {
+        (group_id, rank): next(it for it in reversed(buckets[group_id]) if it[1] <= rank)
+        for group_id in ranks
+        for rank in ranks[group_id]
     }
-    keys = ", ".join(str(own * 1024 + bucket) for (own, _), (bucket, _) in places.items()) or "NULL"
-    near = f"SELECT g, bucket, list(lot ORDER BY lot) FROM {drawn} WHERE g * 1024 + bucket::BIGINT IN ({keys}) GROUP BY ALL"
-    lots = {(own, bucket): found for own, bucket, found in db.all(near)}
 
-    def cut(own: int, rank: int) -> int:
-        bucket, before = places[own, rank]
-        return int(lots[own, bucket][rank - before]) if rank < sizes[own] else 2**64 - 1
+    bucket_keys = (
+        ", ".join(
+            str(group_id * 1024 + bucket) for (group_id, _), (bucket, _) in bucket_for_rank.items()
+        )
+        or "NULL"
+    )
+    bucket_query = f"SELECT g, bucket, list(lot ORDER BY lot) FROM {hashed_rows} WHERE g * 1024 + bucket::BIGINT IN ({bucket_keys}) GROUP BY ALL"
+    hashes = {
+        (group_id, bucket): sorted_hashes
+        for group_id, bucket, sorted_hashes in db.all(bucket_query)
+    }
 
-    return {own: [cut(own, rank) for rank in ranks[own]] for own in ranks}
+    def threshold(group_id: int, rank: int) -> int:
+        bucket, rows_before = bucket_for_rank[group_id, rank]
+        return (
+            int(hashes[group_id, bucket][rank - rows_before])
+            if rank < sizes[group_id]
+            else 2**64 - 1
+        )
+
+    return {group_id: [threshold(group_id, rank) for rank in ranks[group_id]] for group_id in ranks}

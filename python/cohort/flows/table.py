@@ -1,162 +1,203 @@
-"""The table of a flow after some of its steps."""
+"""The state of a flow's table as its steps are applied.
+
+Two queries are built in parallel: one over the source data, and a serving query over a request's rows. A column's
+*origins* are the source columns it derives from.
+"""
 
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ..files import MOST_COLUMNS, Refusal, shown
+from ..files import MAX_COLUMNS, InputError, format_value
 from ..reading import Column, Database, Frame
-from ..reading.database import TYPES, is_wide_integer, typed, unique
-from .settings import Keys, unknown
+from ..reading.database import SQL_TYPES, cast_to_supported_type, is_wide_integer, unique
+from .settings import Settings, unknown_name_error
 
-# By the value of the column `part`.
-PARTS = ("train", "validation", "test")
+# Indexed by the value of the `part` column.
+SPLIT_NAMES = ("train", "validation", "test")
 # A new column: its name, its SQL, and its type.
-Made = tuple[str, str, str]
+NewColumn = tuple[str, str, str]
 
 
-def real(number: float) -> str:
+def double_literal(number: float) -> str:
     return f"CAST('{number!r}' AS DOUBLE)"
 
 
-def adopted(sql: str, own: str) -> tuple[str, str]:
-    """A value that a user's SQL has computed, and its type."""
-    return (f"CAST({sql} AS BIGINT)", "integer") if is_wide_integer(own) else typed(sql, own)
+def to_supported_type(sql: str, sql_type: str) -> tuple[str, str]:
+    """Converts the result of a user's SQL to a supported type. Returns the SQL and that type."""
+    return (
+        (f"CAST({sql} AS BIGINT)", "integer")
+        if is_wide_integer(sql_type)
+        else cast_to_supported_type(sql, sql_type)
+    )
 
 
-class Table:
+class FlowTable:
     def __init__(
-        self, db: Database, source: Frame, others: Mapping[str, Frame], flow: Keys
+        self, db: Database, source: Frame, other_tables: Mapping[str, Frame], flow: Settings
     ) -> None:
-        self.db, self.source, self.others = db, source, others
+        self.db = db
+        self.source = source
+        self.others = other_tables
         self.target: str | None = flow.get("target") or None
-        self.seed, self.numbers = int(flow.get("seed") or 0), itertools.count()
+        self.seed = int(flow.get("seed") or 0)
+        self.numbers = itertools.count()
         self.columns = {
             name: replace(it, origins=frozenset([name])) for name, it in source.columns.items()
         }
-        # What follows FROM. Besides the columns, it has `place` and `part`.
+
+        # The table's FROM clause. Also provides `place`, the row index, and `part`, the split.
         self.sql = f"(SELECT *, 0 AS part FROM {source.sql})"
         self.rows = source.rows
-        # The same columns for the rows of a request, and queries for what its `look_up` finds.
-        self.served, self.lookups = "request", list[str]()
-        # The options of the reader for each call of `converted` in it.
-        self.conversions: list[Keys] = []
-        # What training has seen in columns of the source.
+
+        # The serving query's FROM clause, and the queries that fill the table behind its `look_up` calls.
+        self.serving_sql = "request"
+        self.lookups = list[str]()
+        # Reader options for each `converted` call in the serving query.
+        self.conversions: list[Settings] = []
+        # The categories seen during training, for source columns.
         self.categories: dict[str, list[str]] = {}
-        # For other columns: their names, and SQL for whether a request has an unknown value.
+        # For other columns: (name, SQL condition that a request's value is unknown).
         self.unknown: list[tuple[str, str]] = []
-        # The columns of the source for which a request cannot have a fraction in place of an integer.
+        # Source columns for which a request may not supply a fraction instead of an integer.
         self.whole = set((flow.get("source") or {}).get("types") or ())
+
         self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
-        # Whether `uses_as_text` refuses.
+        # Whether it is an error to use a column as text if only legacy reading makes it text.
         self.is_strict = False
-        # Why a request cannot be prepared like this.
-        self.unserved = ""
-        # SQL for values that stay with the rows even if their columns are dropped.
-        self.carried: list[str] = []
-        # Empty before the split.
+        # The reason why the flow cannot be applied to requests, or empty if it can.
+        self.unservable_reason = ""
+
+        # SQL for values that are retained even if their columns are dropped.
+        self.carried_columns: list[str] = []
+        # The names of the splits. Empty until the rows are split.
         self.parts: list[str] = []
-        # Makes the split of a later step now, because something is fitted.
+        # Applies a later split step now, so that fitting sees only the training rows.
         self.split_early: Callable[[], None] = lambda: None
         self.notes: list[str] = []
 
     def column(self, name: str, types: Sequence[str] = ()) -> Column:
         if name not in self.columns:
-            raise unknown("column", name, self.columns)
+            raise unknown_name_error("column", name, self.columns)
+
         found = self.columns[name]
         if types and found.type not in types:
-            why = f" ({found.doubt})" if found.doubt else ""
-            raise Refusal(
-                f"column {shown(name)} has the type {found.type}{why}, expected "
+            reason = f" ({found.doubt})" if found.doubt else ""
+            raise InputError(
+                f"column {format_value(name)} has the type {found.type}{reason}, expected "
                 f"{' or '.join(types)}; the step `convert` changes a type"
             )
         return found
 
-    def chosen(self, keys: Keys, types: Sequence[str] = ()) -> dict[str, Column]:
-        """The `columns` of a step; by default, all of these types except the target."""
-        fitting = (name for name, it in self.columns.items() if not types or it.type in types)
-        names = keys.get("columns") or [it for it in fitting if it != self.target]
+    def selected_columns(self, keys: Settings, types: Sequence[str] = ()) -> dict[str, Column]:
+        """Returns a step's `columns`, which default to all columns of `types` except the target."""
+        matching_names = (
+            name for name, it in self.columns.items() if not types or it.type in types
+        )
+        names = keys.get("columns") or [it for it in matching_names if it != self.target]
         return {name: self.column(name, types) for name in names}
 
-    def uses_as_text(self, name: str) -> None:
-        """For a step that also takes numbers, but has another result with them."""
+    def check_text_use(self, name: str) -> None:
+        """Checks a column for a step that accepts numbers too, but treats them differently from text."""
         if self.is_strict and self.columns[name].was_text:
-            raise Refusal(f"column {shown(name)} is used as text")
+            raise InputError(f"column {format_value(name)} is used as text")
 
     def training(self) -> str:
-        """The rows on which something is fitted."""
+        """Returns SQL for the training rows, splitting first if necessary."""
         self.split_early()
         return f"(FROM {self.sql} WHERE part = 0)"
 
     def compute(
-        self, made: Iterable[Made], origins: frozenset[str], added: list[str], takes_fractions: bool
+        self,
+        made: Iterable[NewColumn],
+        origins: frozenset[str],
+        added: list[str],
+        takes_fractions: bool,
     ) -> dict[str, Column]:
-        """`takes_fractions`: the SQL is also right if its integers are DOUBLE in a request."""
-        found = {}
+        """Defines new columns, appending their SQL to `added`.
+
+        `takes_fractions` means that the SQL stays correct if a request supplies DOUBLE for its integers.
+        """
+        columns = {}
         for name, sql, kind in made:
-            found[name] = Column(f"d{next(self.numbers)}", kind, origins=origins)
-            value = f"CAST({sql} AS {TYPES[kind]})"
+            columns[name] = Column(f"d{next(self.numbers)}", kind, origins=origins)
+            value = f"CAST({sql} AS {SQL_TYPES[kind]})"
             if not takes_fractions:
                 self.whole |= origins
             elif kind == "integer":
                 # A cast would round.
                 value = f"({sql}) + 0::BIGINT"
-            added.append(f"{value} AS {found[name].sql}")
-        return found
+            added.append(f"{value} AS {columns[name].sql}")
+        return columns
 
-    def extend(self, added: Sequence[str]) -> None:
-        if added:
-            self.sql = f"(SELECT *, {', '.join(added)} FROM {self.sql})"
-            self.served = f"(SELECT *, {', '.join(added)} FROM {self.served})"
+    def extend(self, expressions: Sequence[str]) -> None:
+        if expressions:
+            self.sql = f"(SELECT *, {', '.join(expressions)} FROM {self.sql})"
+            self.serving_sql = f"(SELECT *, {', '.join(expressions)} FROM {self.serving_sql})"
 
     def change(
-        self, made: Mapping[str, Sequence[Made]], keeps: bool = False, takes_fractions: bool = False
+        self,
+        new_columns: Mapping[str, Sequence[NewColumn]],
+        keep_original: bool = False,
+        takes_fractions: bool = False,
     ) -> None:
-        """Puts new columns in the place of each of these, or with `keeps` behind it."""
-        found, added = dict[str, Column](), list[str]()
-        if len(self.columns) + sum(len(it) - (not keeps) for it in made.values()) > MOST_COLUMNS:
-            raise Refusal(f"the table would have more than {MOST_COLUMNS:,} columns")
-        taken = set(self.columns)
+        """Replaces each column named in `new_columns` with its new columns, or inserts them after it if `keep_original`."""
+        columns = dict[str, Column]()
+        expressions = list[str]()
+        if (
+            len(self.columns) + sum(len(it) - (not keep_original) for it in new_columns.values())
+            > MAX_COLUMNS
+        ):
+            raise InputError(f"the table would have more than {MAX_COLUMNS:,} columns")
+
+        used_names = set(self.columns)
         for name, column in self.columns.items():
-            if keeps or name not in made:
-                found[name] = column
-            for new, sql, kind in made.get(name, ()):
-                own = new if new == name and new not in found else unique(new, taken)
-                taken.add(own)
-                found |= self.compute([(own, sql, kind)], column.origins, added, takes_fractions)
+            if keep_original or name not in new_columns:
+                columns[name] = column
+            for new_name, sql, kind in new_columns.get(name, ()):
+                unique_name = (
+                    new_name
+                    if new_name == name and new_name not in columns
+                    else unique(new_name, used_names)
+                )
+                used_names.add(unique_name)
+                columns |= self.compute(
+                    [(unique_name, sql, kind)], column.origins, expressions, takes_fractions
+                )
                 if kind == "timestamp":
-                    found[own] = replace(found[own], offset=column.offset)
-        self.extend(added)
-        self.show(found)
+                    columns[unique_name] = replace(columns[unique_name], offset=column.offset)
+
+        self.extend(expressions)
+        self.show(columns)
 
     def show(self, columns: dict[str, Column]) -> None:
         if not columns:
-            raise Refusal("no column is left")
-        if len(columns) > MOST_COLUMNS:
-            raise Refusal(f"the table would have more than {MOST_COLUMNS:,} columns")
+            raise InputError("no column is left")
+        if len(columns) > MAX_COLUMNS:
+            raise InputError(f"the table would have more than {MAX_COLUMNS:,} columns")
         self.columns = columns
 
-    def check_free(self, name: str) -> None:
+    def check_name_available(self, name: str) -> None:
         if unique(name, self.columns) != name:
-            raise Refusal(f"there is a column {shown(name)} already; case does not count")
+            raise InputError(f"there is a column {format_value(name)} already; case does not count")
 
-    def keep_rows(self, condition: str) -> None:
-        """Requests keep all their rows, because each needs an answer."""
+    def filter_rows(self, condition: str) -> None:
+        """Filters the table. The serving query is unaffected, since every request row needs a response."""
         self.sql = f"(FROM {self.sql} WHERE {condition})"
         (self.rows,) = self.db.one(f"SELECT count(*) FROM {self.sql}")
 
     def held(self) -> str:
-        """What must be stored of a row, besides its place."""
+        """Returns the SELECT list of everything to store for a row, apart from its index."""
         columns = (sql for it in self.columns.values() for sql in it.held())
-        return ", ".join([*dict.fromkeys([*columns, *self.carried]), "part"])
+        return ", ".join([*dict.fromkeys([*columns, *self.carried_columns]), "part"])
 
     def store(self, rest: str) -> None:
-        """Stores the rows of a query that can change their order. `rest` follows FROM."""
+        """Materializes `SELECT ... FROM` followed by `rest`, which may reorder the rows."""
         self.sql, self.rows = self.db.keep(f"SELECT {self.held()} FROM {rest}")
 
     def ordered(self) -> dict[str, Column]:
-        """The target comes first, as SageMaker's algorithms expect it."""
+        """Returns the columns with the target first, as SageMaker's algorithms expect."""
         return dict(sorted(self.columns.items(), key=lambda it: it[0] != self.target))
 
     def sizes(self) -> dict[str, int]:
@@ -165,4 +206,4 @@ class Table:
             if self.parts
             else {}
         )
-        return {name: counts.get(PARTS.index(name), 0) for name in self.parts}
+        return {name: counts.get(SPLIT_NAMES.index(name), 0) for name in self.parts}

@@ -1,1 +1,1 @@
-"""The functions of Lambda's API."""
+"""Runs functions created through the Lambda-compatible API."""

@@ -1,6 +1,7 @@
-"""Calls a function of Lambda's API once. frontends/sagemaker/src/functions/invocation.rs starts this, and reads its files.
+"""Invokes a Lambda function once.
 
-The handler runs in a process of its own, so that a time-out, a crash or an exit always leaves an error.
+`frontends/sagemaker/src/functions/invocation.rs` starts this script and reads its output files. The handler runs in
+a child process, so that a timeout, crash or exit is always reported as an error.
 """
 
 import importlib
@@ -18,16 +19,18 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-ANSWER_BYTES_MAX = 6 << 20
-CODE_BYTES_MAX = 250 << 20
+MAX_RESPONSE_BYTES = 6 << 20
+MAX_CODE_BYTES = 250 << 20
 
 
-class Context:
-    """The second argument of a handler."""
+class LambdaContext:
+    """The `context` argument of a Lambda handler."""
 
     def __init__(self, settings: dict[str, Any], arn: str) -> None:
-        self.function_name, self.function_version = settings["FunctionName"], "$LATEST"
-        self.invoked_function_arn, self.memory_limit_in_mb = arn, str(settings["MemorySize"])
+        self.function_name = settings["FunctionName"]
+        self.function_version = "$LATEST"
+        self.invoked_function_arn = arn
+        self.memory_limit_in_mb = str(settings["MemorySize"])
         self.aws_request_id = self.log_stream_name = os.environ["COHORT_JOB"]
         self.log_group_name = f"/aws/lambda/{self.function_name}"
         self.identity = self.client_context = None
@@ -37,19 +40,19 @@ class Context:
         return max(0, int((self.deadline - time.monotonic()) * 1000))
 
 
-def unpack(to: str) -> None:
+def unpack(destination: str) -> None:
     with zipfile.ZipFile("code.zip") as archive:
         size = sum(entry.file_size for entry in archive.infolist())
-        if size > CODE_BYTES_MAX:
-            raise ValueError(f"the code has {size} bytes, expected at most {CODE_BYTES_MAX}")
+        if size > MAX_CODE_BYTES:
+            raise ValueError(f"the code has {size} bytes, expected at most {MAX_CODE_BYTES}")
         for entry in archive.infolist():
-            path = archive.extract(entry, to)
+            path = archive.extract(entry, destination)
             if entry.external_attr >> 16 & 0o100:
                 os.chmod(path, 0o755)
 
 
-def typed(name: str, kind: str, value: Any) -> Any:
-    """An output of a step in its declared type. As on AWS, a number can be read as a string."""
+def convert_output(name: str, kind: str, value: Any) -> Any:
+    """Converts a pipeline step's output to its declared type. As on AWS, a number is a valid String."""
     text = value if isinstance(value, str) else json.dumps(value)
     try:
         if kind == "String":
@@ -66,7 +69,7 @@ def typed(name: str, kind: str, value: Any) -> Any:
     raise TypeError(f"the output `{name}` is {text!r:.80}, expected the type {kind}")
 
 
-def plain(value: object) -> float:
+def encode_decimal(value: object) -> float:
     if isinstance(value, Decimal):
         return float(value)
     raise TypeError(f"the answer has a {type(value).__name__}, expected only what JSON can hold")
@@ -77,69 +80,87 @@ def report(folder: Path, kind: str, message: str, stack: list[str]) -> None:
     (folder / "error.json").write_text(json.dumps(error))
 
 
-def handle(call: dict[str, Any], event: str, code: str, folder: Path) -> None:
-    settings = call["settings"]
+def invoke_handler(invocation: dict[str, Any], event: str, code_dir: str, output_dir: Path) -> None:
+    settings = invocation["settings"]
     try:
         os.environ.update((settings.get("Environment") or {}).get("Variables") or {})
-        os.environ.update(AWS_LAMBDA_FUNCTION_NAME=settings["FunctionName"], LAMBDA_TASK_ROOT=code)
-        os.chdir(code)
-        sys.path.insert(0, code)
+        os.environ.update(
+            AWS_LAMBDA_FUNCTION_NAME=settings["FunctionName"], LAMBDA_TASK_ROOT=code_dir
+        )
+        os.chdir(code_dir)
+        sys.path.insert(0, code_dir)
         # Lambda's root logger has a handler, so functions only set its level.
         logging.basicConfig(format="[%(levelname)s] %(message)s")
-        # The time of the import counts.
-        context = Context(settings, call["arn"])
+
+        # Start the clock now, since import time counts towards the timeout.
+        context = LambdaContext(settings, invocation["arn"])
         module, _, name = settings["Handler"].replace("/", ".").rpartition(".")
         handler = getattr(importlib.import_module(module), name)
         result = handler(json.loads(event), context)
-        answer = json.dumps(result, default=plain, allow_nan=False)
-        if len(answer) > ANSWER_BYTES_MAX:
+
+        response = json.dumps(result, default=encode_decimal, allow_nan=False)
+        if len(response) > MAX_RESPONSE_BYTES:
             raise ValueError(
-                f"the answer has {len(answer)} bytes, expected at most {ANSWER_BYTES_MAX}"
+                f"the answer has {len(response)} bytes, expected at most {MAX_RESPONSE_BYTES}"
             )
-        if call["outputs"] is not None:
-            found = json.loads(answer) if isinstance(result, dict) else {}
-            kinds = {it["OutputName"]: it["OutputType"] for it in call["outputs"]}
-            for key in kinds.keys() - found.keys():
+
+        if invocation["outputs"] is not None:
+            response_fields = json.loads(response) if isinstance(result, dict) else {}
+            output_types = {it["OutputName"]: it["OutputType"] for it in invocation["outputs"]}
+            for key in output_types.keys() - response_fields.keys():
                 print(f"warning: the answer lacks the output `{key}`", file=sys.stderr)
-            outputs = {key: typed(key, kinds[key], found[key]) for key in kinds if key in found}
-            (folder / "outputs.json").write_text(json.dumps(outputs))
-        (folder / "answer.json").write_text(answer)
+            outputs = {
+                key: convert_output(key, output_types[key], response_fields[key])
+                for key in output_types
+                if key in response_fields
+            }
+            (output_dir / "outputs.json").write_text(json.dumps(outputs))
+        (output_dir / "answer.json").write_text(response)
     except Exception as error:  # noqa: BLE001
         stack = traceback.format_tb(error.__traceback__)[1:]
         sys.stderr.writelines(stack)
-        report(folder, type(error).__name__, str(error), stack)
+        report(output_dir, type(error).__name__, str(error), stack)
+
     sys.stdout.flush()
     sys.stderr.flush()
-    # Lambda does not wait for the threads that a handler leaves.
+    # Like Lambda, do not wait for threads that the handler left running.
     os._exit(0)
 
 
 def main() -> None:
-    call, event = json.loads(os.environ.pop("COHORT_CALL")), os.environ.pop("COHORT_EVENT")
-    folder, seconds = Path(os.environ["CLUSTER_OUTPUT_DIR"]), call["settings"]["Timeout"]
-    # A command that starts again finds its files.
-    for former in folder.glob("*.json"):
-        former.unlink()
-    with tempfile.TemporaryDirectory() as code:
+    invocation = json.loads(os.environ.pop("COHORT_CALL"))
+    event = os.environ.pop("COHORT_EVENT")
+    output_dir = Path(os.environ["CLUSTER_OUTPUT_DIR"])
+    timeout_seconds = invocation["settings"]["Timeout"]
+
+    # Remove the results of a previous attempt.
+    for stale_file in output_dir.glob("*.json"):
+        stale_file.unlink()
+
+    with tempfile.TemporaryDirectory() as code_dir:
         try:
-            unpack(code)
+            unpack(code_dir)
         except (zipfile.BadZipFile, ValueError, RuntimeError) as error:
-            report(folder, "InvalidZipFileException", f"cannot unpack the code: {error}", [])
+            report(output_dir, "InvalidZipFileException", f"cannot unpack the code: {error}", [])
         else:
             context = multiprocessing.get_context("fork")
-            process = context.Process(target=handle, args=(call, event, code, folder))
+            process = context.Process(
+                target=invoke_handler, args=(invocation, event, code_dir, output_dir)
+            )
             process.start()
-            process.join(seconds)
+            process.join(timeout_seconds)
+
             if process.is_alive():
                 process.kill()
                 process.join()
-                message = f"Task timed out after {seconds:.2f} seconds: raise its Timeout"
-                report(folder, "Sandbox.Timedout", message, [])
-            elif not any((folder / name).exists() for name in ("answer.json", "error.json")):
+                message = f"Task timed out after {timeout_seconds:.2f} seconds: raise its Timeout"
+                report(output_dir, "Sandbox.Timedout", message, [])
+            elif not any((output_dir / name).exists() for name in ("answer.json", "error.json")):
                 message = f"the function has exited with {process.exitcode} before it answered"
-                report(folder, "Runtime.ExitError", message, [])
-    if (folder / "error.json").exists():
-        failure = json.loads((folder / "error.json").read_text())
+                report(output_dir, "Runtime.ExitError", message, [])
+
+    if (output_dir / "error.json").exists():
+        failure = json.loads((output_dir / "error.json").read_text())
         sys.exit(" ".join(f"{failure['errorType']}: {failure['errorMessage']:.500}".split()))
 
 

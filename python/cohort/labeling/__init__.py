@@ -1,1 +1,1 @@
-"""Labeling jobs. `check` reads the data, and `editor` asks people for labels in Label Studio."""
+"""Labeling jobs. `check` validates the data, and `editor` collects human labels in Label Studio."""

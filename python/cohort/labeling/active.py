@@ -1,10 +1,13 @@
-"""Active learning: people label what a model is least sure of, and the model labels the rest.
+"""Active learning: humans label the items that a model is least sure of, and the model labels the rest.
 
-1. People label a random sample. One part of it trains the first model. The other part, the guide, is held out.
-2. People label the items that the model is least sure of, and it learns them. Items of the guide that are as unsure leave it, so
-   it stays a sample of what is left. This goes on until the model is accurate enough on the guide.
-3. The model's labels are fixed, and people label a new random sample of the same items: the audit. Only the audit decides
-   which labels count. The guide cannot, because it was looked at in every round.
+1. Humans label a random sample. Part of it trains the first model; the rest is held out as a
+   validation set, called the *guide*.
+2. Humans label the most uncertain items, and the model is retrained. Equally uncertain items
+   leave the guide, so that it stays representative of the unlabeled items. This repeats until
+   the model is accurate enough on the guide.
+3. The model's labels are frozen, and humans label a fresh random sample of those items, called
+   the *audit*. Only the audit decides which labels are accepted, because the guide has
+   influenced every round.
 """
 
 from __future__ import annotations
@@ -23,161 +26,200 @@ from sklearn.linear_model import LogisticRegression
 from . import features
 from .task import Item, Label, Task
 
-# The chance that each audit accepts labels that are not accurate enough. Together they are 5 %.
-RISKS = (0.03, 0.01, 0.01)
-# An audit tests these shares of the model's labels in turn, the surest first, until one fails. Tests in a fixed order share one risk.
-SHARES = tuple(it / 20 for it in range(10, 21))
-# An audit has a tenth of the items, but at least and at most as many as would have so many errors at the wanted accuracy.
+# The probability that each successive audit accepts inaccurate labels. The total is 5%.
+AUDIT_RISKS = (0.03, 0.01, 0.01)
+# An audit tests these fractions of the model's labels, most confident first, until one fails. Because the order is
+# fixed, the tests need no multiple-testing correction.
+AUDIT_FRACTIONS = tuple(it / 20 for it in range(10, 21))
+# An audit covers a tenth of the items, clamped so that its expected error count at the target accuracy is in this
+# range.
 AUDIT_ERRORS = (10, 50)
-# A round asks for this share of the items, and for at least so many.
-BATCH_SHARE, BATCH_MIN = 0.02, 50
+# The size of a round: a fraction of the items, with a minimum.
+BATCH_FRACTION = 0.02
+MIN_BATCH_SIZE = 50
 
 Array = Any
 
 
 @dataclass(frozen=True)
-class Round:
-    # The next items for people, the most useful first. None: the job is done.
+class LabelingRound:
+    # The next items for humans to label, most useful first. Empty when the job is done.
     ask: list[int]
-    # All labels of the model.
+    # All labels assigned by the model.
     labels: dict[int, Label]
-    # For the next step.
+    # Passed to the next call of `step`.
     state: dict[str, Any]
-    # For the log.
+    # A log message.
     note: str = ""
-    # Of the model's labels: in the audit, at least with a confidence of 95 %, and the number of items that show it.
+    # The model's accuracy in the audit, its 95% lower confidence bound, and the sample size.
     accuracy: float | None = None
     bound: float | None = None
     sample: int = 0
 
 
 @dataclass
-class State:
+class LearnerState:
     guide: list[int]
-    # Those without a label in the next step were given up.
+    # Items sent to humans. Any that still have no label in the next step were skipped.
     asked: list[int] = field(default_factory=list)
-    # Failed audits.
+    # The number of failed audits.
     failures: int = 0
-    # From an audit on: the model's items with their classes and confidences, the surest first, and when it gave them.
+    # Set when an audit starts: the model's (item, class, confidence), most confident first, and the time.
     proposed: list[tuple[int, int, float]] = field(default_factory=list)
     time: float = 0
     audit: list[int] = field(default_factory=list)
-    # After it: the number of accepted proposals, and of the right and all labels of the audit among them.
+    # Set when an audit passes: (accepted proposals, correct audit items among them, all such items).
     passed: tuple[int, int, int] | None = None
 
 
-def lower_bound(right: Array, count: Array, risk: float) -> Array:
-    """Clopper and Pearson's: the accuracy is below it with a chance of at most `risk`."""
-    return numpy.where(right > 0, beta.ppf(risk, numpy.maximum(right, 1), count - right + 1), 0)
+def lower_bound(correct: Array, count: Array, risk: float) -> Array:
+    """Returns the Clopper-Pearson bound, which exceeds the true accuracy with probability at most `risk`."""
+    return numpy.where(
+        correct > 0, beta.ppf(risk, numpy.maximum(correct, 1), count - correct + 1), 0
+    )
 
 
-class Learner:
-    """`step` depends only on its arguments, so a job can continue on another host."""
+class ActiveLearner:
+    """Plans labeling rounds. `step` depends only on its arguments, so a job can resume on another host."""
 
     def __init__(self, task: Task, items: Sequence[Item]) -> None:
-        self.task, self.items, self.wanted = task, items, task.accuracy or 0.95
-        least, most = (round(errors / max(1 - self.wanted, 1e-9)) for errors in AUDIT_ERRORS)
-        self.audit_size = min(max(len(items) // 10, least), most)
-        self.batch = max(BATCH_MIN, math.ceil(len(items) * BATCH_SHARE))
-        # Images that only people can label.
+        self.task = task
+        self.items = items
+        self.wanted = task.accuracy or 0.95
+        min_size, max_size = (round(errors / max(1 - self.wanted, 1e-9)) for errors in AUDIT_ERRORS)
+        self.audit_size = min(max(len(items) // 10, min_size), max_size)
+        self.batch = max(MIN_BATCH_SIZE, math.ceil(len(items) * BATCH_FRACTION))
+        # Images that the model cannot decode, so humans must label them.
         self.unreadable: set[int] = set()
 
     @cached_property
     def features(self) -> Array:
         if self.task.kind == "text-classes":
-            return features.of_texts(self.items)
-        return features.of_images(self.items, self.unreadable)
+            return features.text_features(self.items)
+        return features.image_features(self.items, self.unreadable)
 
-    def step(self, labels: Mapping[int, Label], state: dict[str, Any] | None) -> Round:
-        """`labels`: those of people and of the input. Call it again when people are done with `ask`."""
-        now = State(**state) if state else State([])
-        known = {at: cast(int, it.value) for at, it in labels.items() if it.is_human}
-        done = {*labels, *now.asked}
-        rest = [at for at in range(len(self.items)) if at not in done]
-        if now.audit and not now.passed:
-            now.passed = self.judge(now, known)
-            if not now.passed:
-                now.failures, now.proposed, now.audit = now.failures + 1, [], []
-        if now.passed:
-            return self.finish(now, now.passed, rest)
-        if now.failures == len(RISKS):
-            return self.ask(now, rest, "the model is not accurate enough, so people label the rest")
-        if len(rest) <= 2 * self.audit_size:
-            few = "too few items are left to measure a model's accuracy, so people label them"
-            return self.ask(now, rest, few)
-        if not now.asked:
-            first = self.draw(rest, self.audit_size // 2 + self.batch, 0)
-            now.guide = first[self.batch :]
-            return self.ask(now, first, "people label a random sample")
-        return self.learn(now, known, rest)
+    def step(self, labels: Mapping[int, Label], state: dict[str, Any] | None) -> LabelingRound:
+        """Plans the next round from the human and input labels. Call again once its items are handled."""
+        current = LearnerState(**state) if state else LearnerState([])
+        human_labels = {index: cast(int, it.value) for index, it in labels.items() if it.is_human}
+        handled_items = {*labels, *current.asked}
+        unlabeled = [index for index in range(len(self.items)) if index not in handled_items]
 
-    def learn(self, now: State, known: Mapping[int, int], rest: list[int]) -> Round:
+        if current.audit and not current.passed:
+            current.passed = self.evaluate_audit(current, human_labels)
+            if not current.passed:
+                current.failures = current.failures + 1
+                current.proposed = []
+                current.audit = []
+        if current.passed:
+            return self.finish(current, current.passed, unlabeled)
+
+        if current.failures == len(AUDIT_RISKS):
+            return self.ask(
+                current, unlabeled, "the model is not accurate enough, so people label the rest"
+            )
+        if len(unlabeled) <= 2 * self.audit_size:
+            note = "too few items are left to measure a model's accuracy, so people label them"
+            return self.ask(current, unlabeled, note)
+
+        if not current.asked:
+            initial_sample = self.draw(unlabeled, self.audit_size // 2 + self.batch, 0)
+            current.guide = initial_sample[self.batch :]
+            return self.ask(current, initial_sample, "people label a random sample")
+        return self.learn(current, human_labels, unlabeled)
+
+    def learn(self, now: LearnerState, known: Mapping[int, int], rest: list[int]) -> LabelingRound:
         guide = set(now.guide)
-        taught = {at: label for at, label in known.items() if at not in guide}
-        if len(set(taught.values())) < 2:
-            more = self.draw(rest, self.batch, len(now.asked))
-            return self.ask(now, more, "all labels so far have one class, so people label more")
-        classes, confidence, margin = self.predict(taught)
+        training_labels = {index: label for index, label in known.items() if index not in guide}
+        if len(set(training_labels.values())) < 2:
+            extra_sample = self.draw(rest, self.batch, len(now.asked))
+            return self.ask(
+                now, extra_sample, "all labels so far have one class, so people label more"
+            )
+
+        classes, confidence, margin = self.predict(training_labels)
         if unreadable := sorted(self.unreadable.intersection(rest)):
             return self.ask(now, unreadable, "people label the images that the model cannot read")
-        rest = sorted(rest, key=lambda at: margin[at])
-        right = sum(int(classes[at]) == known.get(at) for at in now.guide)
-        if not self.would_pass(right, len(now.guide), RISKS[now.failures]):
+
+        rest = sorted(rest, key=lambda index: margin[index])
+        correct = sum(int(classes[index]) == known.get(index) for index in now.guide)
+        if not self.would_pass_audit(correct, len(now.guide), AUDIT_RISKS[now.failures]):
             note = (
-                f"the model has learned {len(taught):,} labels, and has {right:,} of "
+                f"the model has learned {len(training_labels):,} labels, and has {correct:,} of "
                 f"{len(now.guide):,} others right; people label what it is least sure of"
             )
-            ask = rest[: self.batch]
-            now.guide = [at for at in now.guide if margin[at] >= margin[ask[-1]]]
-            return self.ask(now, ask, note)
-        now.proposed = [(at, int(classes[at]), float(confidence[at])) for at in reversed(rest)]
+            next_items = rest[: self.batch]
+            now.guide = [index for index in now.guide if margin[index] >= margin[next_items[-1]]]
+            return self.ask(now, next_items, note)
+
+        now.proposed = [
+            (index, int(classes[index]), float(confidence[index])) for index in reversed(rest)
+        ]
         now.audit, now.time = self.draw(sorted(rest), self.audit_size, len(now.asked)), time.time()
         return self.ask(now, now.audit, "people label a random sample that measures the model")
 
-    def predict(self, taught: Mapping[int, int]) -> tuple[Array, Array, Array]:
-        """For all items: the likeliest class, its probability, and its lead over the next class."""
-        rows = sorted(taught)
+    def predict(self, training_labels: Mapping[int, int]) -> tuple[Array, Array, Array]:
+        """Trains a model, and returns each item's top class, its probability and its margin over the next."""
+        rows = sorted(training_labels)
         model = LogisticRegression(C=30, max_iter=500)
-        model.fit(self.features[rows], [taught[at] for at in rows])
-        chances = model.predict_proba(self.features)
-        second, first = numpy.sort(chances, axis=1)[:, -2:].T
-        return model.classes_[chances.argmax(axis=1)], first, first - second
+        model.fit(self.features[rows], [training_labels[index] for index in rows])
 
-    def would_pass(self, right: int, count: int, risk: float) -> bool:
-        """Whether an audit with this accuracy would. A few labels can be right by luck, so one error is added."""
-        expected = right / (count + 1) * self.audit_size
+        probabilities = model.predict_proba(self.features)
+        runner_up, highest = numpy.sort(probabilities, axis=1)[:, -2:].T
+        return model.classes_[probabilities.argmax(axis=1)], highest, highest - runner_up
+
+    def would_pass_audit(self, correct: int, count: int, risk: float) -> bool:
+        """Predicts whether an audit would pass. Adds one error, since a small sample can be right by luck."""
+        expected = correct / (count + 1) * self.audit_size
         return bool(lower_bound(expected, self.audit_size, risk) >= self.wanted)
 
-    def judge(self, now: State, known: Mapping[int, int]) -> tuple[int, int, int] | None:
-        """An item that people have given up counts as an error: the model would label others like it."""
-        audit, passed = set(now.audit), None
-        for share in SHARES:
-            count = round(share * len(now.proposed))
-            found = [known.get(at) == label for at, label, _ in now.proposed[:count] if at in audit]
-            if lower_bound(sum(found), len(found), RISKS[now.failures]) < self.wanted:
+    def evaluate_audit(
+        self, current: LearnerState, human_labels: Mapping[int, int]
+    ) -> tuple[int, int, int] | None:
+        """Evaluates the audit. Skipped items count as errors, because the model would label similar ones."""
+        audit = set(current.audit)
+        passed = None
+        for fraction in AUDIT_FRACTIONS:
+            count = round(fraction * len(current.proposed))
+            agreements = [
+                human_labels.get(index) == label
+                for index, label, _ in current.proposed[:count]
+                if index in audit
+            ]
+            if (
+                lower_bound(sum(agreements), len(agreements), AUDIT_RISKS[current.failures])
+                < self.wanted
+            ):
                 break
-            passed = count, sum(found), len(found)
+            passed = count, sum(agreements), len(agreements)
         return passed
 
-    def finish(self, now: State, passed: tuple[int, int, int], rest: list[int]) -> Round:
-        (count, right, sample), is_open = passed, set(rest)
+    def finish(
+        self, current: LearnerState, passed: tuple[int, int, int], unlabeled: list[int]
+    ) -> LabelingRound:
+        (count, correct, sample), unlabeled_set = passed, set(unlabeled)
         labels = {
-            at: Label(label, confidence, False, now.time)
-            for at, label, confidence in now.proposed[:count]
-            if at in is_open
+            index: Label(label, confidence, False, current.time)
+            for index, label, confidence in current.proposed[:count]
+            if index in unlabeled_set
         }
-        ask = [at for at, _, _ in reversed(now.proposed[count:]) if at in is_open]
-        bound = float(lower_bound(right, sample, RISKS[now.failures]))
+        next_items = [
+            index for index, _, _ in reversed(current.proposed[count:]) if index in unlabeled_set
+        ]
+
+        bound = float(lower_bound(correct, sample, AUDIT_RISKS[current.failures]))
         note = (
-            f"the model has labelled {len(labels):,} items; it agreed with people on {right:,} of "
+            f"the model has labelled {len(labels):,} items; it agreed with people on {correct:,} of "
             f"{sample:,} random ones, so with 95 % confidence at least {100 * self.wanted:g} % are right"
         )
-        now.asked = now.asked + ask
-        return Round(ask, labels, vars(now), note, right / sample, bound, sample)
+        current.asked = current.asked + next_items
+        return LabelingRound(
+            next_items, labels, vars(current), note, correct / sample, bound, sample
+        )
 
-    def ask(self, now: State, items: list[int], note: str) -> Round:
+    def ask(self, now: LearnerState, items: list[int], note: str) -> LabelingRound:
         now.asked = now.asked + items
-        return Round(items, {}, vars(now), note)
+        return LabelingRound(items, {}, vars(now), note)
 
     def draw(self, items: Sequence[int], count: int, seed: int) -> list[int]:
-        return [int(at) for at in numpy.random.default_rng(seed).permutation(items)[:count]]
+        return [int(index) for index in numpy.random.default_rng(seed).permutation(items)[:count]]

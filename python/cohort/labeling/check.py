@@ -1,11 +1,11 @@
-"""Reads the data of a job before its editor is installed. Ends the job if all is labelled."""
+"""Validates a labeling job's data before the editor is installed, and finishes if nothing needs a label."""
 
 import os
 
-from .job import Job, refusals_as_exit
+from .job import Job, exit_on_input_error
 
 if __name__ == "__main__":
-    with refusals_as_exit():
+    with exit_on_input_error():
         job = Job(os.environ)
         job.report()
         if job.is_complete():

@@ -1,4 +1,4 @@
-"""Makes one label of the answers that several people have given for an item."""
+"""Consolidates several labelers' answers for an item into one label. A *mark* is a text span or a box."""
 
 from __future__ import annotations
 
@@ -9,117 +9,144 @@ from itertools import combinations
 from statistics import fmean, median
 from typing import TypeVar, cast
 
-from .task import Answer, Box, Boxes, Label, Span, Task
+from .task import Answer, Box, ImageBoxes, Label, Span, Task
 
-# Two marks mean the same thing if their intersection is at least this share of their union.
-OVERLAP_MIN = 0.5
+# Two marks refer to the same object if their intersection over union is at least this.
+MIN_IOU = 0.5
 ITERATIONS = 10
-# A person counts as having given so many answers before, and this share of them right.
-PRIOR_ANSWERS, PRIOR_ACCURACY = 5, 0.8
+# The prior for each labeler: this many earlier answers, with this accuracy.
+PRIOR_ANSWERS = 5
+PRIOR_ACCURACY = 0.8
 
 Mark = TypeVar("Mark", Span, Box)
-# People and their classes, in the order of their answers.
+# (labeler, class) pairs, in the order answered.
 Votes = tuple[tuple[str, int], ...]
 
 
 def consolidate(task: Task, answers: Mapping[int, Sequence[Answer]]) -> dict[int, Label]:
-    """As on SageMaker, the answer of a single person has the confidence 0."""
-    ordered = {
-        item: sorted(own, key=lambda it: (it.time, it.person))
-        for item, own in answers.items()
-        if own
+    """Returns each item's label. As on SageMaker, a lone answer has confidence 0."""
+    sorted_answers = {
+        item: sorted(item_answers, key=lambda it: (it.time, it.person))
+        for item, item_answers in answers.items()
+        if item_answers
     }
-    several = {item: own for item, own in ordered.items() if len(own) > 1}
+    multi_answer_items = {
+        item: item_answers for item, item_answers in sorted_answers.items() if len(item_answers) > 1
+    }
+
     if task.kind == "text-spans":
-        labels = {item: of_spans(own) for item, own in several.items()}
+        labels = {
+            item: consolidate_spans(item_answers)
+            for item, item_answers in multi_answer_items.items()
+        }
     elif task.kind == "image-boxes":
-        labels = {item: of_boxes(own) for item, own in several.items()}
+        labels = {
+            item: consolidate_boxes(item_answers)
+            for item, item_answers in multi_answer_items.items()
+        }
     else:
-        labels = of_classes(several, len(task.classes))
-    return {item: labels.get(item) or of_one(own[0]) for item, own in ordered.items()}
+        labels = consolidate_classes(multi_answer_items, len(task.classes))
+    return {
+        item: labels.get(item) or label_from_single_answer(item_answers[0])
+        for item, item_answers in sorted_answers.items()
+    }
 
 
-def of_one(answer: Answer) -> Label:
+def label_from_single_answer(answer: Answer) -> Label:
     value = answer.value
-    marks = () if isinstance(value, int) else value.boxes if isinstance(value, Boxes) else value
+    marks = (
+        () if isinstance(value, int) else value.boxes if isinstance(value, ImageBoxes) else value
+    )
     return Label(value, 0.0, True, answer.time, (0.0,) * len(marks))
 
 
-def of_classes(answers: Mapping[int, Sequence[Answer]], count: int) -> dict[int, Label]:
-    """A vote in which people who often agree with the others weigh more.
+def consolidate_classes(
+    answers: Mapping[int, Sequence[Answer]], class_count: int
+) -> dict[int, Label]:
+    """Takes a weighted vote in which labelers who often agree with the others count more.
 
-    This is the method of Dawid and Skene with one accuracy for each person. The first answer wins a tie.
+    This is the Dawid-Skene method with a single accuracy per labeler. The first answer wins a tie.
     """
     votes = {
-        item: tuple((it.person, cast(int, it.value)) for it in own) for item, own in answers.items()
+        item: tuple((it.person, cast(int, it.value)) for it in item_answers)
+        for item, item_answers in answers.items()
     }
     patterns = Counter(votes.values())
+
     accuracy = {person: PRIOR_ACCURACY for pattern in patterns for person, _ in pattern}
-    chances: dict[Votes, dict[int, float]] = {}
+    posteriors: dict[Votes, dict[int, float]] = {}
     for _ in range(ITERATIONS):
-        chances = {pattern: posterior(pattern, accuracy, count) for pattern in patterns}
-        right = dict.fromkeys(accuracy, PRIOR_ANSWERS * PRIOR_ACCURACY)
-        given = dict.fromkeys(accuracy, PRIOR_ANSWERS)
-        for pattern, times in patterns.items():
+        posteriors = {pattern: posterior(pattern, accuracy, class_count) for pattern in patterns}
+        correct_counts = dict.fromkeys(accuracy, PRIOR_ANSWERS * PRIOR_ACCURACY)
+        answer_counts = dict.fromkeys(accuracy, PRIOR_ANSWERS)
+        for pattern, occurrences in patterns.items():
             for person, label in pattern:
-                right[person] += times * chances[pattern][label]
-                given[person] += times
-        accuracy = {person: right[person] / given[person] for person in accuracy}
+                correct_counts[person] += occurrences * posteriors[pattern][label]
+                answer_counts[person] += occurrences
+        accuracy = {person: correct_counts[person] / answer_counts[person] for person in accuracy}
+
     labels = {}
     for item, pattern in votes.items():
-        label, chance = max(chances[pattern].items(), key=lambda it: round(it[1], 9))
-        labels[item] = Label(label, chance, True, answers[item][-1].time)
+        label, probability = max(posteriors[pattern].items(), key=lambda it: round(it[1], 9))
+        labels[item] = Label(label, probability, True, answers[item][-1].time)
     return labels
 
 
-def posterior(votes: Votes, accuracy: Mapping[str, float], count: int) -> dict[int, float]:
-    """The probability of each class that somebody has chosen."""
+def posterior(votes: Votes, accuracy: Mapping[str, float], class_count: int) -> dict[int, float]:
+    """Returns the probability of each class that received a vote."""
     scores: dict[int, float] = defaultdict(float)
     for person, label in votes:
-        odds = accuracy[person] * (count - 1) / (1 - accuracy[person])
+        odds = accuracy[person] * (class_count - 1) / (1 - accuracy[person])
         # An answer never counts against its class.
         scores[label] += math.log(max(odds, 1))
-    top = max(scores.values())
-    total = sum(math.exp(it - top) for it in scores.values())
-    total += (count - len(scores)) * math.exp(-top)
-    return {label: math.exp(score - top) / total for label, score in scores.items()}
+
+    max_score = max(scores.values())
+    total = sum(math.exp(it - max_score) for it in scores.values())
+    total += (class_count - len(scores)) * math.exp(-max_score)
+    return {label: math.exp(score - max_score) / total for label, score in scores.items()}
 
 
-def agreed(
+def group_matching_marks(
     marks: Sequence[Sequence[Mark]], overlap: Callable[[Mark, Mark], float]
 ) -> list[list[Mark]]:
-    """Groups the marks of people by what they mean. Keeps what at least half of them have marked."""
-    flat = [(person, mark) for person, own in enumerate(marks) for mark in own]
-    pairs = [
-        (one.label != other.label, -share, a, b)
-        for (a, (first, one)), (b, (second, other)) in combinations(enumerate(flat), 2)
-        if first != second and (share := overlap(one, other)) >= OVERLAP_MIN
+    """Groups marks of the same object, keeping the objects that at least half of the labelers marked."""
+    all_marks = [
+        (person, mark) for person, person_marks in enumerate(marks) for mark in person_marks
     ]
-    groups: list[tuple[int, ...]] = [(at,) for at in range(len(flat))]
+    pairs = [
+        (mark_a.label != mark_b.label, -iou, a, b)
+        for (a, (person_a, mark_a)), (b, (person_b, mark_b)) in combinations(
+            enumerate(all_marks), 2
+        )
+        if person_a != person_b and (iou := overlap(mark_a, mark_b)) >= MIN_IOU
+    ]
+
+    groups: list[tuple[int, ...]] = [(index,) for index in range(len(all_marks))]
     for _, _, a, b in sorted(pairs):
-        joined = tuple(sorted(groups[a] + groups[b]))
-        if len({flat[at][0] for at in joined}) == len(joined):
-            for at in joined:
-                groups[at] = joined
-    kept = [group for group in dict.fromkeys(groups) if 2 * len(group) >= len(marks)]
-    return [[flat[at][1] for at in group] for group in kept]
+        merged_group = tuple(sorted(groups[a] + groups[b]))
+        if len({all_marks[index][0] for index in merged_group}) == len(merged_group):
+            for index in merged_group:
+                groups[index] = merged_group
+
+    majority_groups = [group for group in dict.fromkeys(groups) if 2 * len(group) >= len(marks)]
+    return [[all_marks[index][1] for index in group] for group in majority_groups]
 
 
-def commonest(values: Iterable[int]) -> int:
-    """The first one wins a tie."""
+def most_common(values: Iterable[int]) -> int:
+    """Returns the most frequent value. The first wins a tie."""
     return Counter(values).most_common(1)[0][0]
 
 
 def confidence(
     result: Mark, group: Sequence[Mark], people: int, overlap: Callable[[Mark, Mark], float]
 ) -> float:
-    """1 if all people have made exactly this mark."""
+    """Returns the labelers' agreement with `result`: 1 if all made exactly this mark."""
     return sum(overlap(result, it) for it in group if it.label == result.label) / people
 
 
 def span_overlap(a: Span, b: Span) -> float:
-    common = max(0, min(a.end, b.end) - max(a.start, b.start))
-    return common / max(1, a.end - a.start + b.end - b.start - common)
+    intersection = max(0, min(a.end, b.end) - max(a.start, b.start))
+    return intersection / max(1, a.end - a.start + b.end - b.start - intersection)
 
 
 def box_overlap(a: Box, b: Box) -> float:
@@ -130,27 +157,34 @@ def box_overlap(a: Box, b: Box) -> float:
     return width * height / (a.width * a.height + b.width * b.height - width * height)
 
 
-def of_spans(answers: Sequence[Answer]) -> Label:
-    found = {}
-    for group in agreed([cast(tuple[Span, ...], it.value) for it in answers], span_overlap):
-        # A mean of the ends could be in the middle of a word.
-        usual = max(group, key=lambda one: sum(span_overlap(one, it) for it in group))
-        span = Span(usual.start, usual.end, commonest(it.label for it in group))
-        found[span] = confidence(span, group, len(answers), span_overlap)
-    spans = tuple(sorted(found, key=lambda it: (it.start, it.end, it.label)))
-    sure = tuple(found[it] for it in spans)
-    return Label(spans, fmean(sure or [0]), True, answers[-1].time, sure)
+def consolidate_spans(answers: Sequence[Answer]) -> Label:
+    span_confidences = {}
+    for group in group_matching_marks(
+        [cast(tuple[Span, ...], it.value) for it in answers], span_overlap
+    ):
+        # Pick an actual span, since averaged boundaries could fall inside a word.
+        representative = max(
+            group, key=lambda candidate: sum(span_overlap(candidate, it) for it in group)
+        )
+        span = Span(representative.start, representative.end, most_common(it.label for it in group))
+        span_confidences[span] = confidence(span, group, len(answers), span_overlap)
+
+    spans = tuple(sorted(span_confidences, key=lambda it: (it.start, it.end, it.label)))
+    confidences = tuple(span_confidences[it] for it in spans)
+    return Label(spans, fmean(confidences or [0]), True, answers[-1].time, confidences)
 
 
-def of_boxes(answers: Sequence[Answer]) -> Label:
-    drawn = [cast(Boxes, it.value) for it in answers]
-    boxes, sure = [], []
-    for group in agreed([it.boxes for it in drawn], box_overlap):
+def consolidate_boxes(answers: Sequence[Answer]) -> Label:
+    box_sets = [cast(ImageBoxes, it.value) for it in answers]
+    boxes = []
+    confidences = []
+    for group in group_matching_marks([it.boxes for it in box_sets], box_overlap):
         corners = [(it.left, it.top, it.left + it.width, it.top + it.height) for it in group]
         left, top, right, bottom = map(median, zip(*corners, strict=True))
         boxes.append(
-            Box(left, top, right - left, bottom - top, commonest(it.label for it in group))
+            Box(left, top, right - left, bottom - top, most_common(it.label for it in group))
         )
-        sure.append(confidence(boxes[-1], group, len(answers), box_overlap))
-    value = Boxes(drawn[0].width, drawn[0].height, tuple(boxes))
-    return Label(value, fmean(sure or [0]), True, answers[-1].time, tuple(sure))
+        confidences.append(confidence(boxes[-1], group, len(answers), box_overlap))
+
+    value = ImageBoxes(box_sets[0].width, box_sets[0].height, tuple(boxes))
+    return Label(value, fmean(confidences or [0]), True, answers[-1].time, tuple(confidences))

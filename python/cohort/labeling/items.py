@@ -1,4 +1,4 @@
-"""Reads the items of a labeling job from a manifest, a folder or a file of texts."""
+"""Reads a labeling job's items from a manifest, a folder or a text file."""
 
 import dataclasses
 import itertools
@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from .. import table
-from ..files import Refusal, listed, shown
-from ..gathered import Gathered
+from ..files import InputError, format_list, format_value
+from ..gathered import ManifestChannel
 from .task import Item
 
-ITEMS_MAX = 100_000
-TEXT_CHARS_MAX = 100_000
-FILE_BYTES_MAX = 512 << 20
+MAX_ITEMS = 100_000
+MAX_TEXT_CHARS = 100_000
+MAX_FILE_BYTES = 512 << 20
 SUFFIXES = {
     "text": (".txt",),
     "image": (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp"),
@@ -24,110 +24,135 @@ SUFFIXES = {
 
 
 def read(kind: str, path: Path, uri: str) -> list[Item]:
-    """`path`: the channel whose address is `uri`."""
-    medium = kind.partition("-")[0]
-    gathered = Gathered.find(path)
-    if gathered:
-        found = of_manifest(medium, gathered.manifest, gathered)
+    """Reads and numbers all items. `path` is the local copy of the channel at `uri`."""
+    media_type = kind.partition("-")[0]
+    manifest_channel = ManifestChannel.find(path)
+    if manifest_channel:
+        item_stream = items_from_manifest(media_type, manifest_channel.manifest, manifest_channel)
     elif path.is_dir():
-        found = of_folder(medium, path, uri)
-    elif medium == "text" and uri.lower().endswith(".txt"):
-        found = (of_text({"source": text}, text, place) for place, text in lines(path))
+        item_stream = items_from_folder(media_type, path, uri)
+    elif media_type == "text" and uri.lower().endswith(".txt"):
+        item_stream = (
+            text_item({"source": text}, text, location) for location, text in non_blank_lines(path)
+        )
     else:
-        found = of_manifest(medium, path, None)
-    items = list(itertools.islice(found, ITEMS_MAX + 1))
+        item_stream = items_from_manifest(media_type, path, None)
+
+    items = list(itertools.islice(item_stream, MAX_ITEMS + 1))
     if not items:
-        raise Refusal(f"{shown(uri, 300)} is empty: there is nothing to label")
-    if len(items) > ITEMS_MAX:
-        raise Refusal(f"found more than {ITEMS_MAX:,} items: divide them among several jobs")
+        raise InputError(f"{format_value(uri, 300)} is empty: there is nothing to label")
+    if len(items) > MAX_ITEMS:
+        raise InputError(f"found more than {MAX_ITEMS:,} items: divide them among several jobs")
     return [dataclasses.replace(item, index=index) for index, item in enumerate(items)]
 
 
-def text_of(path: Path, bytes_max: int) -> str:
-    with table.in_utf8(path, print) as stream:
-        data = stream.read(bytes_max + 1)
-    if len(data) > bytes_max:
-        raise Refusal(f"{shown(path.name)} has more than {bytes_max:,} bytes: divide it")
+def read_text(path: Path, max_bytes: int) -> str:
+    with table.open_as_utf8(path, print) as stream:
+        data = stream.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise InputError(f"{format_value(path.name)} has more than {max_bytes:,} bytes: divide it")
+
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise Refusal(f"line {line:,} of {shown(path.name)} is not UTF-8") from None
+        raise InputError(f"line {line:,} of {format_value(path.name)} is not UTF-8") from None
+
     if "\0" in text:
-        raise Refusal(f"{shown(path.name)} is binary: expected text in UTF-8")
+        raise InputError(f"{format_value(path.name)} is binary: expected text in UTF-8")
     return text
 
 
-def lines(path: Path) -> Iterator[tuple[str, str]]:
-    """The lines that are not blank, and their places."""
-    # `splitlines` would also divide a text at characters that JSON allows in a string.
-    text = text_of(path, FILE_BYTES_MAX).replace("\r\n", "\n").replace("\r", "\n")
+def non_blank_lines(path: Path) -> Iterator[tuple[str, str]]:
+    """Yields (location, line) for each non-blank line."""
+    # `splitlines` would also split at characters that JSON allows inside a string.
+    text = read_text(path, MAX_FILE_BYTES).replace("\r\n", "\n").replace("\r", "\n")
     for number, line in enumerate(text.split("\n"), 1):
         if line.strip():
-            yield f"line {number:,} of {shown(path.name)}", line
+            yield f"line {number:,} of {format_value(path.name)}", line
 
 
-def of_text(line: dict[str, Any], text: str, place: str) -> Item:
-    if len(text) > TEXT_CHARS_MAX:
-        raise Refusal(f"{place} has {len(text):,} characters, expected at most {TEXT_CHARS_MAX:,}")
-    if any("\ud800" <= letter <= "\udfff" or letter == "\0" for letter in set(text)):
-        raise Refusal(f"{place} contains a null character or half of a surrogate pair")
+def text_item(line: dict[str, Any], text: str, location: str) -> Item:
+    if len(text) > MAX_TEXT_CHARS:
+        raise InputError(
+            f"{location} has {len(text):,} characters, expected at most {MAX_TEXT_CHARS:,}"
+        )
+    if any("\ud800" <= char <= "\udfff" or char == "\0" for char in set(text)):
+        raise InputError(f"{location} contains a null character or half of a surrogate pair")
     return Item(0, line, text=text)
 
 
-def of_file(medium: str, line: dict[str, Any], path: Path, place: str) -> Item:
-    if medium == "text":
-        return of_text(line, text_of(path, 4 * TEXT_CHARS_MAX), place)
-    if path.suffix.lower() not in SUFFIXES[medium]:
-        expected = ", ".join(SUFFIXES[medium])
-        raise Refusal(f"{place}: found {shown(path.name)}, expected one of {expected}")
+def file_item(media_type: str, line: dict[str, Any], path: Path, location: str) -> Item:
+    if media_type == "text":
+        return text_item(line, read_text(path, 4 * MAX_TEXT_CHARS), location)
+    if path.suffix.lower() not in SUFFIXES[media_type]:
+        expected = ", ".join(SUFFIXES[media_type])
+        raise InputError(f"{location}: found {format_value(path.name)}, expected one of {expected}")
     return Item(0, line, path=path)
 
 
-def of_folder(medium: str, folder: Path, uri: str) -> Iterator[Item]:
+def items_from_folder(media_type: str, folder: Path, uri: str) -> Iterator[Item]:
     def is_hidden(name: str) -> bool:
         return name.startswith(".") or name == "__MACOSX"
 
-    def unreadable(error: OSError) -> None:
+    def raise_walk_error(error: OSError) -> None:
         raise error
 
-    paths, seen = [], set()
-    for root, folders, names in os.walk(folder, onerror=unreadable, followlinks=True):
-        # Links can lead in a circle.
-        is_new = os.path.realpath(root) not in seen
-        seen.add(os.path.realpath(root))
+    paths = []
+    visited = set()
+    for root, folders, names in os.walk(folder, onerror=raise_walk_error, followlinks=True):
+        # Guard against symlink cycles.
+        is_new = os.path.realpath(root) not in visited
+        visited.add(os.path.realpath(root))
         folders[:] = sorted(name for name in folders if is_new and not is_hidden(name))
         paths += [Path(root, name) for name in names if is_new and not is_hidden(name)]
-    others = sorted(path.name for path in paths if path.suffix.lower() not in SUFFIXES[medium])
-    endings = ", ".join(SUFFIXES[medium])
-    if others and len(others) == len(paths):
-        raise Refusal(
-            f"{shown(uri, 300)} has no file that ends with {endings}, only {listed(others, 3)}; "
+
+    unsupported_files = sorted(
+        path.name for path in paths if path.suffix.lower() not in SUFFIXES[media_type]
+    )
+    extensions = ", ".join(SUFFIXES[media_type])
+    if unsupported_files and len(unsupported_files) == len(paths):
+        raise InputError(
+            f"{format_value(uri, 300)} has no file that ends with {extensions}, only {format_list(unsupported_files, 3)}; "
             "for a manifest, name the file"
         )
-    if others:
-        print(f"left out, because they do not end with {endings}: {listed(others)}")
-    for path in sorted(path for path in paths if path.suffix.lower() in SUFFIXES[medium]):
+    if unsupported_files:
+        print(
+            f"left out, because they do not end with {extensions}: {format_list(unsupported_files)}"
+        )
+
+    for path in sorted(path for path in paths if path.suffix.lower() in SUFFIXES[media_type]):
         name = path.relative_to(folder).as_posix()
-        if not name.isprintable() and any("\udc80" <= letter <= "\udcff" for letter in name):
-            raise Refusal(f"the name {name!r} is not UTF-8: rename the file")
-        yield of_file(medium, {"source-ref": f"{uri.rstrip('/')}/{name}"}, path, shown(name))
+        if not name.isprintable() and any("\udc80" <= char <= "\udcff" for char in name):
+            raise InputError(f"the name {name!r} is not UTF-8: rename the file")
+        yield file_item(
+            media_type, {"source-ref": f"{uri.rstrip('/')}/{name}"}, path, format_value(name)
+        )
 
 
-def of_manifest(medium: str, path: Path, gathered: Gathered | None) -> Iterator[Item]:
-    example = '{"source": "A text"}' if medium == "text" else '{"source-ref": "s3://bucket/key"}'
-    for place, text in lines(path):
+def items_from_manifest(
+    media_type: str, path: Path, manifest_channel: ManifestChannel | None
+) -> Iterator[Item]:
+    example = (
+        '{"source": "A text"}' if media_type == "text" else '{"source-ref": "s3://bucket/key"}'
+    )
+    for location, text in non_blank_lines(path):
         try:
             line = json.loads(text)
         except (ValueError, RecursionError):
             line = None
+
         fields = line if isinstance(line, dict) else {}
         source, ref = fields.get("source"), fields.get("source-ref")
-        if medium == "text" and isinstance(source, str):
-            yield of_text(line, source, place)
+        if media_type == "text" and isinstance(source, str):
+            yield text_item(line, source, location)
         elif not isinstance(ref, str):
-            raise Refusal(f"{place}: found {shown(text)}, expected a line such as {example}")
-        elif gathered and (file := gathered.path(ref)):
-            yield of_file(medium, line | {"source-ref": gathered.uri(ref)}, file, place)
+            raise InputError(
+                f"{location}: found {format_value(text)}, expected a line such as {example}"
+            )
+        elif manifest_channel and (file := manifest_channel.path(ref)):
+            yield file_item(
+                media_type, line | {"source-ref": manifest_channel.uri(ref)}, file, location
+            )
         else:
-            raise Refusal(f"{place}: there is no file {shown(ref, 300)}")
+            raise InputError(f"{location}: there is no file {format_value(ref, 300)}")

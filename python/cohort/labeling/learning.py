@@ -1,4 +1,4 @@
-"""The editor, with the packages of active learning (`learning.txt`)."""
+"""Entry point for the editor with the active learning dependencies (`learning.txt`)."""
 
 from .editor.driver import main
 

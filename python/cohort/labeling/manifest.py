@@ -1,4 +1,4 @@
-"""Writes and reads the labels in an augmented manifest, in the format of SageMaker Ground Truth."""
+"""Reads and writes labels in SageMaker Ground Truth's augmented manifest format."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from datetime import datetime, timezone
 from typing import Any
 
 from .. import iso
-from ..files import Refusal, listed, shown
-from .task import Box, Boxes, Item, Label, Span, Task, Value
+from ..files import InputError, format_list, format_value
+from .task import Box, ImageBoxes, Item, Label, LabelValue, Span, Task
 
-TYPES = {
+GROUND_TRUTH_TYPES = {
     "text-classes": "groundtruth/text-classification",
     "text-spans": "groundtruth/text-span",
     "image-classes": "groundtruth/image-classification",
@@ -19,112 +19,148 @@ TYPES = {
 }
 
 
-def line(task: Task, item: Item, label: Label) -> dict[str, Any]:
-    """The line of the input, with the label and its metadata."""
-    value, names = label.value, task.classes
-    sure = [{"confidence": round(it, 2)} for it in label.confidences]
-    written: Any
-    about: dict[str, Any]
+def labeled_line(task: Task, item: Item, label: Label) -> dict[str, Any]:
+    """Returns the item's input line with the label and its metadata added."""
+    value = label.value
+    names = task.classes
+    confidences = [{"confidence": round(it, 2)} for it in label.confidences]
+
+    attribute_value: Any
+    metadata: dict[str, Any]
     if isinstance(value, int):
-        written = value
-        about = {"class-name": names[value], "confidence": round(label.confidence, 2)}
-    elif isinstance(value, Boxes):
+        attribute_value = value
+        metadata = {"class-name": names[value], "confidence": round(label.confidence, 2)}
+    elif isinstance(value, ImageBoxes):
         size = {"width": value.width, "height": value.height, "depth": 3}
-        written = {"image_size": [size], "annotations": [in_pixels(it) for it in value.boxes]}
-        used = sorted({it.label for it in value.boxes})
-        about = {"objects": sure, "class-map": {str(it): names[it] for it in used}}
+        attribute_value = {
+            "image_size": [size],
+            "annotations": [box_annotation(it) for it in value.boxes],
+        }
+        used_classes = sorted({it.label for it in value.boxes})
+        metadata = {
+            "objects": confidences,
+            "class-map": {str(it): names[it] for it in used_classes},
+        }
     else:
         entities = [
-            {"label": names[it.label], "startOffset": it.start, "endOffset": it.end} for it in value
+            {"label": names[span.label], "startOffset": span.start, "endOffset": span.end}
+            for span in value
         ]
-        written = {"annotations": {"labels": [{"label": it} for it in names], "entities": entities}}
-        about = {"entities": sure}
+        attribute_value = {
+            "annotations": {"labels": [{"label": it} for it in names], "entities": entities}
+        }
+        metadata = {"entities": confidences}
+
     date = datetime.fromtimestamp(label.time, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%f")
-    about |= of_job(task, label.is_human) | {"creation-date": date}
-    return item.line | {task.attribute: written, f"{task.attribute}-metadata": about}
+    metadata |= job_metadata(task, label.is_human) | {"creation-date": date}
+    return item.line | {task.attribute: attribute_value, f"{task.attribute}-metadata": metadata}
 
 
-def failure(task: Task, item: Item, reason: str) -> dict[str, Any]:
-    """The line of an item that people could not label."""
-    rest = {key: value for key, value in item.line.items() if key != task.attribute}
-    return rest | {f"{task.attribute}-metadata": {"failure-reason": reason} | of_job(task, True)}
+def failure_line(task: Task, item: Item, reason: str) -> dict[str, Any]:
+    """Returns the manifest line for an item that could not be labeled."""
+    other_fields = {key: value for key, value in item.line.items() if key != task.attribute}
+    return other_fields | {
+        f"{task.attribute}-metadata": {"failure-reason": reason} | job_metadata(task, True)
+    }
 
 
-def of_job(task: Task, is_human: bool) -> dict[str, str]:
+def job_metadata(task: Task, is_human: bool) -> dict[str, str]:
     return {
-        "type": TYPES[task.kind],
+        "type": GROUND_TRUTH_TYPES[task.kind],
         "job-name": f"labeling-job/{task.name}",
         "human-annotated": "yes" if is_human else "no",
     }
 
 
-def in_pixels(box: Box) -> dict[str, int]:
-    left, top = round(box.left), round(box.top)
-    width, height = round(box.left + box.width) - left, round(box.top + box.height) - top
+def box_annotation(box: Box) -> dict[str, int]:
+    left = round(box.left)
+    top = round(box.top)
+    width = round(box.left + box.width) - left
+    height = round(box.top + box.height) - top
     sides = {"left": left, "top": top, "width": max(1, width), "height": max(1, height)}
     return {"class_id": box.label} | sides
 
 
-def label_of(task: Task, item: Item) -> Label | None:
-    """The label that a line of the input has already."""
-    written, about = item.line.get(task.attribute), item.line.get(f"{task.attribute}-metadata")
-    about = about if isinstance(about, dict) else {}
-    if written is None or about.get("failure-reason"):
+def existing_label(task: Task, item: Item) -> Label | None:
+    """Returns the label already present in an item's input line, if any."""
+    attribute_value = item.line.get(task.attribute)
+    metadata = item.line.get(f"{task.attribute}-metadata")
+    metadata = metadata if isinstance(metadata, dict) else {}
+    if attribute_value is None or metadata.get("failure-reason"):
         return None
+
     try:
-        value = value_of(task, written, about)
-        marks = about.get("objects") or about.get("entities") or []
-        sure = tuple(float(it["confidence"]) for it in marks)
-        confidence = float(about.get("confidence", 0))
+        value = parse_label_value(task, attribute_value, metadata)
+        marks = metadata.get("objects") or metadata.get("entities") or []
+        confidences = tuple(float(it["confidence"]) for it in marks)
+        confidence = float(metadata.get("confidence", 0))
     except (LookupError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        why = f"{error} is missing" if isinstance(error, KeyError) else error
-        raise Refusal(
-            f"item {item.index + 1} has the attribute {shown(task.attribute)} already, but its value "
-            f"{shown(written)} is not a label of this job: {why}; choose another attribute"
+        reason = f"{error} is missing" if isinstance(error, KeyError) else error
+        raise InputError(
+            f"item {item.index + 1} has the attribute {format_value(task.attribute)} already, but its value "
+            f"{format_value(attribute_value)} is not a label of this job: {reason}; choose another attribute"
         ) from None
-    is_human = about.get("human-annotated") not in ("no", "false", False)
-    return Label(value, confidence, is_human, time_of(about), sure)
+
+    is_human = metadata.get("human-annotated") not in ("no", "false", False)
+    return Label(value, confidence, is_human, creation_time(metadata), confidences)
 
 
-def value_of(task: Task, written: Any, about: dict[str, Any]) -> Value:
+def parse_label_value(task: Task, attribute_value: Any, metadata: dict[str, Any]) -> LabelValue:
     if task.kind == "text-spans":
-        entities = written["annotations"]["entities"]
+        entities = attribute_value["annotations"]["entities"]
         return tuple(
-            Span(int(it["startOffset"]), int(it["endOffset"]), named(task, it["label"]))
-            for it in entities
+            Span(
+                int(entity["startOffset"]),
+                int(entity["endOffset"]),
+                class_index_by_name(task, entity["label"]),
+            )
+            for entity in entities
         )
+
     if task.kind == "image-boxes":
-        size, names, boxes = written["image_size"][0], about.get("class-map", {}), []
-        for it in written["annotations"]:
-            left, top, width, height = (float(it[k]) for k in ("left", "top", "width", "height"))
-            label = numbered(task, it["class_id"], names.get(str(it["class_id"])))
+        size = attribute_value["image_size"][0]
+        names = metadata.get("class-map", {})
+        boxes = []
+        for annotation in attribute_value["annotations"]:
+            left, top, width, height = (
+                float(annotation[k]) for k in ("left", "top", "width", "height")
+            )
+            label = parse_class_index(
+                task, annotation["class_id"], names.get(str(annotation["class_id"]))
+            )
             boxes.append(Box(left, top, width, height, label))
-        return Boxes(int(size["width"]), int(size["height"]), tuple(boxes))
-    # A name would not go with the numbers in the other lines of the output.
-    return numbered(task, written, about.get("class-name"))
+        return ImageBoxes(int(size["width"]), int(size["height"]), tuple(boxes))
+
+    # Require an index: a class name would be inconsistent with the other output lines.
+    return parse_class_index(task, attribute_value, metadata.get("class-name"))
 
 
-def named(task: Task, name: Any) -> int:
+def class_index_by_name(task: Task, name: Any) -> int:
     if name not in task.classes:
-        raise ValueError(f"the classes are {listed(task.classes)}")
+        raise ValueError(f"the classes are {format_list(task.classes)}")
     return task.classes.index(name)
 
 
-def numbered(task: Task, written: Any, name: Any) -> int:
-    is_number = type(written) in (int, float) or (isinstance(written, str) and written.isdecimal())
-    number = float(written) if is_number else math.nan
+def parse_class_index(task: Task, attribute_value: Any, name: Any) -> int:
+    is_number = type(attribute_value) in (int, float) or (
+        isinstance(attribute_value, str) and attribute_value.isdecimal()
+    )
+    number = float(attribute_value) if is_number else math.nan
     if not (number.is_integer() and 0 <= number < len(task.classes)):
         raise ValueError(f"expected the number of a class, from 0 to {len(task.classes) - 1}")
-    own = task.classes[int(number)]
-    if name not in (None, own):
-        raise ValueError(f"the class {int(number)} is {shown(name)} there, and {shown(own)} here")
+
+    expected_name = task.classes[int(number)]
+    if name not in (None, expected_name):
+        raise ValueError(
+            f"the class {int(number)} is {format_value(name)} there, and {format_value(expected_name)} here"
+        )
     return int(number)
 
 
-def time_of(about: dict[str, Any]) -> float:
-    """0 if it is unknown."""
+def creation_time(metadata: dict[str, Any]) -> float:
+    """Returns the label's creation time, or 0 if it is unknown."""
     try:
-        date = iso.moment(about["creation-date"])
+        date = iso.parse_datetime(metadata["creation-date"])
     except (KeyError, TypeError, ValueError):
         return 0
     return date.replace(tzinfo=date.tzinfo or timezone.utc).timestamp()

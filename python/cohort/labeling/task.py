@@ -1,10 +1,10 @@
-"""What a labeling job asks, and what people and models answer. A class is an index of `classes`."""
+"""Data types for labeling tasks, answers and labels. A class is an index into the task's `classes`."""
 
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-KINDS = ("text-classes", "text-spans", "image-classes", "image-boxes", "video-classes")
+TASK_KINDS = ("text-classes", "text-spans", "image-classes", "image-boxes", "video-classes")
 
 
 @dataclass(frozen=True)
@@ -12,18 +12,19 @@ class Task:
     name: str
     kind: str
     classes: tuple[str, ...]
-    # The key of the label in a line of a manifest.
+    # The key that holds the label in a manifest line.
     attribute: str
+    # The number of labelers per item.
     people: int = 1
     instructions: str = ""
-    # The accuracy at which a model may label items. None: no active learning.
+    # The accuracy that a model must reach to label items. None disables active learning.
     accuracy: float | None = None
 
 
 @dataclass(frozen=True)
 class Item:
     index: int
-    # Its line of the manifest, with `source` or `source-ref`.
+    # The item's manifest line, which has `source` or `source-ref`.
     line: dict[str, Any]
     text: str | None = None
     path: Path | None = None
@@ -31,7 +32,7 @@ class Item:
 
 @dataclass(frozen=True)
 class Span:
-    """In code points. `end` is the first one behind it."""
+    """A labeled text range, in code points. `end` is exclusive."""
 
     start: int
     end: int
@@ -40,7 +41,7 @@ class Span:
 
 @dataclass(frozen=True)
 class Box:
-    """In pixels."""
+    """A labeled bounding box, in pixels."""
 
     left: float
     top: float
@@ -50,31 +51,31 @@ class Box:
 
 
 @dataclass(frozen=True)
-class Boxes:
-    """The size of an image, and its boxes."""
+class ImageBoxes:
+    """An image's size and bounding boxes."""
 
     width: int
     height: int
     boxes: tuple[Box, ...]
 
 
-Value = int | tuple[Span, ...] | Boxes
+LabelValue = int | tuple[Span, ...] | ImageBoxes
 
 
 @dataclass(frozen=True)
 class Answer:
     item: int
     person: str
-    value: Value
+    value: LabelValue
     # Seconds since the Unix epoch.
     time: float
 
 
 @dataclass(frozen=True)
 class Label:
-    value: Value
+    value: LabelValue
     confidence: float
     is_human: bool
     time: float
-    # Of each span or box.
+    # The confidence of each span or box.
     confidences: tuple[float, ...] = ()

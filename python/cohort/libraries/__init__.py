@@ -1,4 +1,4 @@
-"""Takes the place of the libraries in AWS's images that cannot be installed from PyPI.
+"""Replacements for the libraries in AWS's images that cannot be installed from PyPI.
 
-Jobs and endpoints import these modules by their own names, without `cohort.libraries`.
+Jobs and endpoints import these modules by their original names, without the `cohort.libraries` prefix.
 """

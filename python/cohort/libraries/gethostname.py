@@ -1,1 +1,1 @@
-"""`sagemaker_training` imports its C extension by this name, but only uses it to start MPI."""
+"""A stub for the C extension that `sagemaker_training` imports but uses only to start MPI."""

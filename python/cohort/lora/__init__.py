@@ -1,1 +1,1 @@
-"""Fine-tunes a language model for JumpStart's programs, with the algorithm `transformer`."""
+"""Implements JumpStart's language model fine-tuning with the `transformer` algorithm."""

@@ -1,1 +1,1 @@
-"""What monitors and Clarify compute. `analyzer`, `clarify` and `bias` are the programs."""
+"""Model monitoring and Clarify analyses. The entry points are `analyzer`, `clarify` and `bias`."""

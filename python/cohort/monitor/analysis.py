@@ -1,4 +1,4 @@
-"""Clarify's `analysis_config.json`, and the data that it describes."""
+"""Reads Clarify's `analysis_config.json` and the dataset that it describes."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -6,284 +6,363 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, counted, files_in, listed, shown
+from ..files import InputError, format_count, format_list, format_value, list_data_files
 from ..table import is_json
 from . import capture, datasets, payloads
-from .answers import Meaning
-from .datasets import Format
-from .features import column, like_baseline, like_earlier
+from .answers import ResponseParser
+from .datasets import DatasetFormat
+from .features import legacy_request_layout, like_baseline, resolve_column
 from .job import Job, Json
-from .model_quality import true_label
+from .model_quality import extract_true_label
 from .payloads import Row
 from .tables import Cell, Table
 
-KINDS = {
+DATASET_KINDS = {
     "text/csv": "csv",
     "application/json": "json",
     "application/jsonlines": "json",
     "application/x-parquet": "parquet",
     "application/sagemakercapturejson": "capture",
 }
-BIAS = ("pre_training_bias", "post_training_bias")
-METHODS = (*BIAS, "shap", "pdp", "report")
-UNSUPPORTED = (
+BIAS_METHODS = ("pre_training_bias", "post_training_bias")
+METHODS = (*BIAS_METHODS, "shap", "pdp", "report")
+UNSUPPORTED_KEYS = (
     "segment_config",
     "time_series_data_config",
     "text_config",
     "image_config",
     "features_to_explain",
 )
-TYPES: dict[str, Any] = {
+CONFIG_TYPES: dict[str, Any] = {
     **dict.fromkeys(["facet", "headers", "excluded_columns"], list),
     "predictor": dict,
     "probability_threshold": int | float,
 }
-# The column that we add. No header has such a name.
-PREDICTED = "\0predicted"
+# The name of the added prediction column, which cannot collide with a real header.
+PREDICTED_COLUMN = "\0predicted"
 
 
 @dataclass
 class Data:
     table: Table
-    # What the model gets, in this order.
+    # The model's input columns, in order.
     features: list[str]
     label: str | None
     predicted: str | None
     # The column that identifies a row.
     key: str | None = None
-    # Whether the model gets the features clean and by name.
+    # Whether features are sent to the model by name, as normalized by the table reader.
     is_clean: bool = False
-    # For monitors: how to read requests.
+    # The input layout with which monitors parse captured requests.
     like: Json | None = None
-    # The classes of the model, in the order of their scores.
+    # The model's classes, in the order of their scores.
     classes: Sequence[str] = ()
 
     def only(self, names: Sequence[str]) -> Table:
         return self.table.only(names)
 
 
-def load(job: Job) -> Json:
+def load_config(job: Job) -> Json:
     default = "/opt/ml/processing/input/config/analysis_config.json"
     job.settings = {**job.settings, "analysis_config": job.get("analysis_config") or default}
     config = job.read("analysis_config", "analysis_config.json") or {}
     if job.get("ground_truth_source"):
-        # The SDK's bias monitors name only the groups and the label.
+        # The SDK's bias monitors specify only the facets and the label.
         config.setdefault("methods", {"post_training_bias": {"methods": "all"}})
+
     methods = config.get("methods")
     if not isinstance(methods, dict) or not methods.keys() - {"report"}:
-        raise Refusal(f"the configuration has no `methods`: expected {listed(METHODS[:-1])}")
-    if unknown := [it for it in methods if it not in METHODS]:
-        raise Refusal(f"the method {shown(unknown[0])} is not available: use {listed(METHODS)}")
+        raise InputError(
+            f"the configuration has no `methods`: expected {format_list(METHODS[:-1])}"
+        )
+    if unknown_methods := [it for it in methods if it not in METHODS]:
+        raise InputError(
+            f"the method {format_value(unknown_methods[0])} is not available: use {format_list(METHODS)}"
+        )
+
     for key, value in [*config.items(), *methods.items()]:
-        kind = dict if key in METHODS else TYPES.get(key, object)
-        is_right = key != "facet" or all(isinstance(it, dict) for it in value or ())
-        if not (isinstance(value, kind) and is_right):
+        kind = dict if key in METHODS else CONFIG_TYPES.get(key, object)
+        has_valid_facets = key != "facet" or all(isinstance(it, dict) for it in value or ())
+        if not (isinstance(value, kind) and has_valid_facets):
             expected = {dict: "an object", list: "a list"}.get(kind, "a number")
-            raise Refusal(f"`{key}` in the configuration is {shown(value)}: expected {expected}")
-    for key in UNSUPPORTED:
+            raise InputError(
+                f"`{key}` in the configuration is {format_value(value)}: expected {expected}"
+            )
+
+    for key in UNSUPPORTED_KEYS:
         if config.get(key) or (methods.get("shap") or {}).get(key):
-            raise Refusal(f"`{key}` is not available: remove it from the configuration")
-    if str(config.get("dataset_type", "text/csv")).lower() not in KINDS:
-        found = shown(config["dataset_type"])
-        raise Refusal(f"dataset_type is {found}: expected one of {listed(list(KINDS))}")
+            raise InputError(f"`{key}` is not available: remove it from the configuration")
+    if str(config.get("dataset_type", "text/csv")).lower() not in DATASET_KINDS:
+        dataset_type = format_value(config["dataset_type"])
+        raise InputError(
+            f"dataset_type is {dataset_type}: expected one of {format_list(list(DATASET_KINDS))}"
+        )
     return config
 
 
-def read(job: Job, config: Json, baseline: Json, model: Json | None, meaning: Meaning) -> Data:
-    """`baseline` is the analysis of the baseline, which names its columns.
+def read(
+    job: Job, config: Json, baseline: Json, model: Json | None, meaning: ResponseParser
+) -> Data:
+    """Reads the dataset to analyze.
 
-    `model` is the model's layout.
+    `baseline` is the baseline's analysis, which lists its columns. `model` is the model's input layout.
     """
     source = job.source()
     if not source.exists() and "dataset_uri" in config:
-        source = datasets.local(job, config["dataset_uri"])
-    files = files_in(source)
-    form = datasets.format_of(job, files)
-    # A monitor's configuration still has the dataset_type of its baseline.
-    if form.kind == "capture":
-        return captured(job, config, baseline, files, meaning)
+        source = datasets.local_path(job, config["dataset_uri"])
+    files = list_data_files(source)
+    data_format = datasets.format_of(job, files)
+
+    # Check for captured data first, since a monitor's configuration keeps its baseline's dataset_type.
+    if data_format.kind == "capture":
+        return read_captured_data(job, config, baseline, files, meaning)
     if "dataset_type" in config and not job.get("dataset_format"):
-        form = Format(KINDS[config["dataset_type"].lower()])
-    headers, label = config.get("headers"), config.get("label", baseline.get("label"))
-    predicted, used = config.get("predicted_label"), list[str]()
+        data_format = DatasetFormat(DATASET_KINDS[config["dataset_type"].lower()])
+
+    headers = config.get("headers")
+    label = config.get("label", baseline.get("label"))
+    predicted = config.get("predicted_label")
+    model_features = list[str]()
     path = job.get("features_attribute") or config.get("features")
-    if path and (form.kind == "json" or (files and is_json(files[0]))):
-        extra = [it for it in (label, predicted) if it is not None]
-        table = selected(job, files, path, extra)
-        places = iter(range(len(table.columns) - len(extra), len(table.columns)))
-        label, predicted = (None if it is None else next(places) for it in (label, predicted))
-        if headers and len(headers) == len(table.columns) - len(extra):
-            headers = [*headers, *map(str, extra)]
+    if path and (data_format.kind == "json" or (files and is_json(files[0]))):
+        extra_paths = [it for it in (label, predicted) if it is not None]
+        table = read_json_features(job, files, path, extra_paths)
+        extra_indices = iter(range(len(table.columns) - len(extra_paths), len(table.columns)))
+        label, predicted = (
+            None if it is None else next(extra_indices) for it in (label, predicted)
+        )
+        if headers and len(headers) == len(table.columns) - len(extra_paths):
+            headers = [*headers, *map(str, extra_paths)]
     else:
-        form = Format(form.kind, False if headers and form.header is None else form.header)
-        known = headers or [*baseline.get("features", ()), label]
-        # A configuration that describes the requests itself is followed.
-        is_described = (
+        data_format = DatasetFormat(
+            data_format.kind,
+            False if headers and data_format.header is None else data_format.header,
+        )
+        known_names = headers or [*baseline.get("features", ()), label]
+        # If the configuration describes the requests, it takes precedence over the model's layout.
+        describes_requests = (
             headers or config.get("predictor") or (baseline and not baseline.get("is_clean"))
         )
-        table, used = datasets.for_model(job, source, form, None if is_described else model, known)
+        table, model_features = datasets.read_for_model(
+            job, source, data_format, None if describes_requests else model, known_names
+        )
         if headers and table.rows and next(job.database.rows(table)) == tuple(headers):
-            table, used = datasets.for_model(job, source, Format(form.kind, True), None, known)
+            table, model_features = datasets.read_for_model(
+                job, source, DatasetFormat(data_format.kind, True), None, known_names
+            )
     job.expect_rows(table.rows)
+
     if not (headers or table.is_named):
-        known = (baseline.get(key, ()) for key in ("columns", "features"))
-        headers = next((it for it in known if len(it) == len(table.columns)), None)
+        known_names = (baseline.get(key, ()) for key in ("columns", "features"))
+        headers = next((it for it in known_names if len(it) == len(table.columns)), None)
     table = with_headers(table, headers)
-    is_needed = "label" in config and any(it in config["methods"] for it in BIAS)
-    if label is not None and (is_needed or table.find(label) or not baseline):
-        label = column(table, label, "the label")
+
+    needs_label = "label" in config and any(it in config["methods"] for it in BIAS_METHODS)
+    if label is not None and (needs_label or table.find(label) or not baseline):
+        label = resolve_column(table, label, "the label")
     else:
         label = None
-    predicted_uri, key = (
-        config.get("predicted_label_dataset_uri"),
-        config.get("joinsource_name_or_index"),
-    )
-    key = None if key is None else column(table, key, "joinsource")
+
+    predicted_uri = config.get("predicted_label_dataset_uri")
+    key = config.get("joinsource_name_or_index")
+    key = None if key is None else resolve_column(table, key, "joinsource")
     if predicted is not None and not predicted_uri:
-        predicted = column(table, predicted, "predicted_label")
-    left_out = [
-        column(table, it, "an excluded column") for it in config.get("excluded_columns", ())
+        predicted = resolve_column(table, predicted, "predicted_label")
+
+    excluded_columns = [
+        resolve_column(table, it, "an excluded column") for it in config.get("excluded_columns", ())
     ]
-    features = used or list(table.without([label, predicted, key, *left_out]).columns)
-    if label in used:
-        raise Refusal(
-            f"the label is {shown(label)}, but the model needs that column: check --label"
+    features = model_features or list(
+        table.without([label, predicted, key, *excluded_columns]).columns
+    )
+    if label in model_features:
+        raise InputError(
+            f"the label is {format_value(label)}, but the model needs that column: check --label"
         )
-    like = like_baseline(table, label, model) if used else None
+    request_layout = like_baseline(table, label, model) if model_features else None
+
     if uri := config.get("facet_dataset_uri"):
-        table, _ = joined(job, table, uri, config.get("facet_headers"), key)
+        table, _ = join_dataset(job, table, uri, config.get("facet_headers"), key)
     if predicted_uri:
-        table, added = joined(job, table, predicted_uri, config.get("predicted_label_headers"), key)
-        predicted = column(added, 0 if predicted is None else predicted, "predicted_label")
+        table, added_columns = join_dataset(
+            job, table, predicted_uri, config.get("predicted_label_headers"), key
+        )
+        predicted = resolve_column(
+            added_columns, 0 if predicted is None else predicted, "predicted_label"
+        )
+
     if not features:
-        raise Refusal("the data have no feature: expected columns besides the label")
-    return Data(table, features, label, predicted, key, bool(used), like)
+        raise InputError("the data have no feature: expected columns besides the label")
+    return Data(table, features, label, predicted, key, bool(model_features), request_layout)
 
 
 def with_headers(table: Table, headers: Sequence[str] | None) -> Table:
     if not headers or set(headers) == table.columns.keys():
         return table
     if len(set(headers)) != len(table.columns) or len(headers) != len(table.columns):
-        found = f"{counted(len(set(headers)), 'different name')}"
-        raise Refusal(f"`headers` has {found}, but the data have {len(table.columns)} columns")
-    return table.renamed(headers)
+        name_count = f"{format_count(len(set(headers)), 'different name')}"
+        raise InputError(
+            f"`headers` has {name_count}, but the data have {len(table.columns)} columns"
+        )
+    return table.rename_columns(headers)
 
 
-def selected(job: Job, files: Sequence[Path], path: str, extra: Sequence[str | int]) -> Table:
-    """Of JSON, the features that a path selects, and then further values."""
+def read_json_features(
+    job: Job, files: Sequence[Path], path: str, extra_paths: Sequence[str | int]
+) -> Table:
+    """Reads JSON records into a table: the features at `path`, followed by the values at `extra_paths`."""
 
-    def split(document: Any) -> list[Any]:
+    def split_records(document: Any) -> list[Any]:
         outer, star, _ = path.partition("[*]")
-        return payloads.records(
-            payloads.expression(outer).search(document) if star and outer else document
+        return payloads.split_records(
+            payloads.compile_path(outer).search(document) if star and outer else document
         )
 
-    def row(record: Any) -> Row:
+    def to_row(record: Any) -> Row:
         return [
             *values(record, path, ()),
-            *(payloads.cell(payloads.pick(record, it)) for it in extra),
+            *(payloads.to_cell(payloads.select_attribute(record, it)) for it in extra_paths),
         ]
 
-    return datasets.of_rows(job, datasets.json_rows(job, files, split, row))
+    return datasets.table_from_rows(job, datasets.json_rows(job, files, split_records, to_row))
 
 
 def values(record: Any, path: str | None, names: Sequence[str]) -> list[Cell]:
-    """The features of a record, in the order of the names. Raises ValueError."""
+    """Returns a record's features in the order of `names`. Raises ValueError if they do not match."""
     if path is not None and isinstance(record, dict):
-        record = payloads.pick(record, path)
+        record = payloads.select_attribute(record, path)
     if record is None:
         raise ValueError("the features are missing")
+
     row = payloads.flatten(record)
     if isinstance(row, dict):
         row = [row.get(it) for it in names] if row.keys() & set(names) else list(row.values())
     if names and len(row) != len(names):
-        raise ValueError(f"the row has {counted(len(row), 'feature')} instead of {len(names)}")
+        raise ValueError(f"the row has {format_count(len(row), 'feature')} instead of {len(names)}")
     return row
 
 
-def joined(
+def join_dataset(
     job: Job, table: Table, uri: str, headers: Sequence[str] | None, key: str | None
 ) -> tuple[Table, Table]:
-    """The table with the columns of another file, and those columns."""
-    source = datasets.local(job, uri)
-    other = datasets.read(job, source, Format("", False if headers else None), rest="text")
-    if headers and other.rows and next(job.database.rows(other)) == tuple(headers):
-        other = datasets.read(job, source, Format("", True), rest="text")
-    other = with_headers(other, headers)
-    added = other.without([key])
-    if twice := sorted(added.columns.keys() & table.columns.keys()):
-        raise Refusal(f"{shown(uri, 200)} and the data both have {listed(twice)}: rename one")
-    result = other
-    if key is not None and key in other.columns:
-        chosen = [f"l.{it}" for it in table.columns.values()]
-        chosen += [f"r.{it}" for it in added.columns.values()]
-        result = job.database.store(
-            f"SELECT {', '.join(chosen)} FROM (FROM {table.source}) l JOIN (FROM {other.source}) r "
-            f"ON as_class(l.{table.columns[key]}) = as_class(r.{other.columns[key]})",
-            [*table.columns, *added.columns],
+    """Joins another file to the table. Returns the result and the added columns."""
+    source = datasets.local_path(job, uri)
+    other_table = datasets.read(
+        job, source, DatasetFormat("", False if headers else None), rest="text"
+    )
+    if headers and other_table.rows and next(job.database.rows(other_table)) == tuple(headers):
+        other_table = datasets.read(job, source, DatasetFormat("", True), rest="text")
+    other_table = with_headers(other_table, headers)
+
+    added_columns = other_table.without([key])
+    if duplicate_names := sorted(added_columns.columns.keys() & table.columns.keys()):
+        raise InputError(
+            f"{format_value(uri, 200)} and the data both have {format_list(duplicate_names)}: rename one"
         )
+
+    result = other_table
+    if key is not None and key in other_table.columns:
+        select_list = [f"l.{it}" for it in table.columns.values()]
+        select_list += [f"r.{it}" for it in added_columns.columns.values()]
+        result = job.database.store(
+            f"SELECT {', '.join(select_list)} FROM (FROM {table.source}) l JOIN (FROM {other_table.source}) r "
+            f"ON as_class(l.{table.columns[key]}) = as_class(r.{other_table.columns[key]})",
+            [*table.columns, *added_columns.columns],
+        )
+
     if result.rows != table.rows:
-        found = f"{counted(result.rows, 'row')} for the {table.rows:,} of the data"
-        raise Refusal(f"{shown(uri, 200)} has {found}: expected one for each")
-    return (job.database.beside(table, added) if result is other else result), added
+        row_counts = f"{format_count(result.rows, 'row')} for the {table.rows:,} of the data"
+        raise InputError(f"{format_value(uri, 200)} has {row_counts}: expected one for each")
+    return (
+        job.database.concat_columns(table, added_columns) if result is other_table else result
+    ), added_columns
 
 
-def captured(job: Job, config: Json, baseline: Json, files: Sequence[Path], where: Meaning) -> Data:
-    headers, label = list(config.get("headers", ())), config.get("label")
+def read_captured_data(
+    job: Job, config: Json, baseline: Json, files: Sequence[Path], response_parser: ResponseParser
+) -> Data:
+    headers = list(config.get("headers", ()))
+    label = config.get("label")
     if isinstance(label, int) and label < len(headers):
         label = headers[label]
     elif headers and label is not None and label not in headers and "features" in config:
         label = headers[-1]
-    left_out = [label, config.get("joinsource_name_or_index"), *config.get("excluded_columns", ())]
-    names = [it for index, it in enumerate(headers) if it not in left_out and index not in left_out]
+
+    excluded_columns = [
+        label,
+        config.get("joinsource_name_or_index"),
+        *config.get("excluded_columns", ()),
+    ]
+    names = [
+        it
+        for index, it in enumerate(headers)
+        if it not in excluded_columns and index not in excluded_columns
+    ]
     names = baseline.get("features") or names
-    path, used = job.get("features_attribute") or config.get("features"), names
-    like = json.loads(baseline.get("like", "null")) or (like_earlier(names, {}) if names else None)
+
+    path = job.get("features_attribute") or config.get("features")
+    model_features = names
+    request_layout = json.loads(baseline.get("like", "null")) or (
+        legacy_request_layout(names, {}) if names else None
+    )
     if is_clean := bool(baseline.get("is_clean")):
         # A facet need not be a column that the model uses.
         names = [it for it in baseline["columns"] if it != baseline.get("label")]
-    is_bias = any(it in config["methods"] for it in BIAS)
+    is_bias = any(it in config["methods"] for it in BIAS_METHODS)
 
     def records() -> Iterator[tuple[Any, Any, Any, str]]:
         if is_bias:
-            yield from capture.labelled(job, files, where, like)
+            yield from capture.labelled_rows(job, files, response_parser, request_layout)
             return
-        for request in capture.requests(job, files):
+        for request in capture.read_requests(job, files):
             try:
                 yield from (
                     (it, None, None, request.where)
-                    for it in request.inputs(job, like, keeps_json=True)
+                    for it in request.inputs(job, request_layout, keeps_json=True)
                 )
             except ValueError as error:
                 job.skip(str(error), request.where)
 
     def rows() -> Iterator[tuple[Row, str]]:
-        for record, answer, truth, place in records():
+        for record, response, ground_truth, location in records():
             try:
                 row = values(record, path, names)
                 if is_bias:
-                    row = [*row, true_label(truth, config.get("label")), where.read(answer).label]
+                    row = [
+                        *row,
+                        extract_true_label(ground_truth, config.get("label")),
+                        response_parser.read(response).label,
+                    ]
             except ValueError as error:
-                job.skip(str(error), place)
+                job.skip(str(error), location)
             else:
-                yield row, place
+                yield row, location
 
-    table = datasets.of_rows(job, rows())
+    table = datasets.table_from_rows(job, rows())
     job.expect_rows(table.rows)
-    names = names or datasets.positions(len(table.columns) - 2 * is_bias)
+    names = names or datasets.positional_names(len(table.columns) - 2 * is_bias)
     if not is_bias:
-        return Data(table.renamed(names), used or names, None, None, None, is_clean, like)
+        return Data(
+            table.rename_columns(names),
+            model_features or names,
+            None,
+            None,
+            None,
+            is_clean,
+            request_layout,
+        )
+
     label = str(baseline.get("label") or label or "label")
-    # An index in the configuration counts the columns of the baseline.
+    # Restore the baseline's column order, which indices in the configuration refer to.
     order = [it for it in baseline.get("columns") or headers if it in (*names, label)]
     data = Data(
-        table.renamed([*names, label, PREDICTED]),
-        used or names,
+        table.rename_columns([*names, label, PREDICTED_COLUMN]),
+        model_features or names,
         label,
-        PREDICTED,
+        PREDICTED_COLUMN,
         None,
         is_clean,
-        like,
+        request_layout,
     )
     data.table = data.only([*order, *data.table.without(order).columns])
     return data

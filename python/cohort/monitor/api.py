@@ -1,4 +1,4 @@
-"""The few calls of SageMaker's API that monitors need. boto3 would triple the time to start."""
+"""A minimal SageMaker API client for monitors. Importing boto3 would triple their startup time."""
 
 import hashlib
 import hmac
@@ -8,29 +8,29 @@ import time
 from collections.abc import Mapping
 from urllib.parse import quote, urlsplit
 
-from ..files import Refusal, shown
+from ..files import InputError, format_value
 from .job import Json
 
 ATTEMPTS = 5
 TIMEOUT_SECONDS = 300
 
 
-class ApiError(Refusal):
-    """The server answered with an error."""
+class ApiError(InputError):
+    """The server returned an error response."""
 
 
-def message_in(content: bytes) -> str:
-    """That of an error in AWS's JSON, or else the whole text."""
+def error_message(content: bytes) -> str:
+    """Returns the message of an AWS JSON error, or else the whole body."""
     try:
-        found = json.loads(content)
-        return str(found.get("Message") or found["message"])
+        document = json.loads(content)
+        return str(document.get("Message") or document["message"])
     except (ValueError, KeyError, AttributeError):
         return content.decode(errors="replace")
 
 
-class Api:
+class SageMakerClient:
     def __init__(self, settings: Mapping[str, str], is_patient: bool = True) -> None:
-        """A run that can do without the answers is not patient."""
+        """Creates a client. Unless `is_patient`, it gives up sooner, which suits optional calls."""
         self.settings = settings
         self.attempts, self.timeout = (ATTEMPTS, TIMEOUT_SECONDS) if is_patient else (2, 90)
         self.connections: dict[str, http.client.HTTPConnection] = {}
@@ -51,72 +51,88 @@ class Api:
 
     def invoke(self, endpoint: str, headers: dict[str, str], body: bytes) -> tuple[bytes, str]:
         path = f"/endpoints/{quote(endpoint, safe='')}/invocations"
-        return self.send(f"the endpoint {shown(endpoint)}", "sagemaker", path, headers, body)
+        return self.send(f"the endpoint {format_value(endpoint)}", "sagemaker", path, headers, body)
 
     def layout(self, endpoint: str) -> Json | None:
-        """How the model reads its table, and what its answers mean. None if it does not say."""
+        """Returns the model's description of its inputs and responses, or None if it has none."""
         path = f"/endpoints/{quote(endpoint, safe='')}/layout"
         try:
-            found = json.loads(
-                self.send(f"the endpoint {shown(endpoint)}", "sagemaker", path, {}, None)[0]
+            document = json.loads(
+                self.send(f"the endpoint {format_value(endpoint)}", "sagemaker", path, {}, None)[0]
             )
         except (ApiError, ValueError):
             return None
-        return found if isinstance(found, dict) and "layout" in found else None
+        return document if isinstance(document, dict) and "layout" in document else None
 
     def download(self, uri: str) -> bytes:
-        what = f"the download of {shown(uri, 200)}"
+        description = f"the download of {format_value(uri, 200)}"
         if not uri.startswith("s3://"):
-            return self.post(what, "GetOutsideObject", {"Uri": uri})
-        return self.send(what, "s3", "/" + quote(uri.removeprefix("s3://")), {}, None)[0]
+            return self.post(description, "GetOutsideObject", {"Uri": uri})
+        return self.send(description, "s3", "/" + quote(uri.removeprefix("s3://")), {}, None)[0]
 
     def send(
         self, what: str, service: str, path: str, headers: dict[str, str], body: bytes | None
     ) -> tuple[bytes, str]:
-        """Returns the body and the content type of the answer."""
-        own = self.settings.get(f"AWS_ENDPOINT_URL_{service.upper()}")
-        if not (url := own or self.settings.get("AWS_ENDPOINT_URL")):
-            raise Refusal('AWS_ENDPOINT_URL is not set: run `eval "$(cluster env)"`')
-        address, method = urlsplit(url), "GET" if body is None else "POST"
+        """Sends a request with retries, and returns the response body and content type."""
+        service_url = self.settings.get(f"AWS_ENDPOINT_URL_{service.upper()}")
+        if not (url := service_url or self.settings.get("AWS_ENDPOINT_URL")):
+            raise InputError('AWS_ENDPOINT_URL is not set: run `eval "$(cluster env)"`')
+
+        parsed_url = urlsplit(url)
+        method = "GET" if body is None else "POST"
         if url not in self.connections:
-            is_plain = address.scheme == "http"
-            kind = http.client.HTTPConnection if is_plain else http.client.HTTPSConnection
-            self.connections[url] = kind(address.netloc, timeout=self.timeout)
-        connection, path = self.connections[url], address.path.rstrip("/") + path
-        signed = self.signed(service, method, path, headers | {"host": address.netloc}, body or b"")
+            is_http = parsed_url.scheme == "http"
+            connection_class = (
+                http.client.HTTPConnection if is_http else http.client.HTTPSConnection
+            )
+            self.connections[url] = connection_class(parsed_url.netloc, timeout=self.timeout)
+
+        connection = self.connections[url]
+        path = parsed_url.path.rstrip("/") + path
+        signed_headers = self.sign(
+            service, method, path, headers | {"host": parsed_url.netloc}, body or b""
+        )
+
         for attempt in range(self.attempts):
             time.sleep(max(attempt - 1, 0) ** 2)
             try:
-                connection.request(method, path, body, signed)
-                answer = connection.getresponse()
-                content = answer.read()
+                connection.request(method, path, body, signed_headers)
+                response = connection.getresponse()
+                content = response.read()
             except (OSError, http.client.HTTPException) as error:
                 connection.close()
                 reason = f"cannot reach {url}: {error}"
                 continue
-            if answer.status == 200:
-                return content, answer.getheader("content-type", "")
-            reason = f"status {answer.status}: {message_in(content)[:500]}"
-            if answer.status not in (429, 502, 503):
-                raise ApiError(f"{what} failed with {reason}")
-        raise Refusal(f"{what} failed: {reason}")
 
-    def signed(
+            if response.status == 200:
+                return content, response.getheader("content-type", "")
+            reason = f"status {response.status}: {error_message(content)[:500]}"
+            if response.status not in (429, 502, 503):
+                raise ApiError(f"{what} failed with {reason}")
+        raise InputError(f"{what} failed: {reason}")
+
+    def sign(
         self, service: str, method: str, path: str, headers: dict[str, str], body: bytes
     ) -> dict[str, str]:
-        """The headers with AWS's Signature Version 4."""
-        now, digest = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256(body)
+        """Returns the headers with an AWS Signature Version 4 added."""
+        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        digest = hashlib.sha256(body)
         headers = headers | {"x-amz-date": now, "x-amz-content-sha256": digest.hexdigest()}
         if token := self.settings.get("AWS_SESSION_TOKEN"):
             headers["x-amz-security-token"] = token
+
         names = sorted(headers)
         lines = [f"{name}:{' '.join(headers[name].split())}" for name in names]
-        request = "\n".join([method, path, "", *lines, "", ";".join(names), digest.hexdigest()])
+        canonical_request = "\n".join(
+            [method, path, "", *lines, "", ";".join(names), digest.hexdigest()]
+        )
         scope = [now[:8], self.settings.get("AWS_REGION", "us-east-1"), service, "aws4_request"]
-        hashed = hashlib.sha256(request.encode()).hexdigest()
+        request_hash = hashlib.sha256(canonical_request.encode()).hexdigest()
+
         key = f"AWS4{self.settings.get('AWS_SECRET_ACCESS_KEY', '')}".encode()
-        for part in [*scope, "\n".join(["AWS4-HMAC-SHA256", now, "/".join(scope), hashed])]:
+        for part in [*scope, "\n".join(["AWS4-HMAC-SHA256", now, "/".join(scope), request_hash])]:
             key = hmac.digest(key, part.encode(), "sha256")
+
         credential = "/".join([self.settings.get("AWS_ACCESS_KEY_ID", ""), *scope])
         fields = f"Credential={credential}, SignedHeaders={';'.join(names)}, Signature={key.hex()}"
         return headers | {"authorization": f"AWS4-HMAC-SHA256 {fields}"}

@@ -1,4 +1,4 @@
-"""Reads the output of batch transforms whose records have inference ids."""
+"""Reads batch transform output whose records have inference IDs."""
 
 import csv
 import io
@@ -8,45 +8,63 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, opened, shown
+from ..files import InputError, format_value, open_decompressed
 from . import datasets
 from .job import Job
 
-ID, TIME, OUTPUT = "SageMakerInferenceId", "SageMakerInferenceTime", "SageMakerOutput"
+ID_FIELD = "SageMakerInferenceId"
+TIME_FIELD = "SageMakerInferenceTime"
+OUTPUT_FIELD = "SageMakerOutput"
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-# The id of a record, its answers, and where it is.
+# (inference ID, responses, location in the file)
 Record = tuple[Any, Any, str]
 
 
-def as_captured(job: Job, files: Sequence[Path]) -> Iterator[tuple[Any, str]]:
-    """Each record as an endpoint would have captured its answer, with where it is."""
+def read_as_captured(job: Job, files: Sequence[Path]) -> Iterator[tuple[Any, str]]:
+    """Yields each record in an endpoint's data capture format, with its location."""
     kind = datasets.format_of(job, files).kind
     if kind not in ("csv", "json"):
-        raise Refusal(f"dataset_format is {shown(kind)}: only CSV and JSON have inference ids")
-    for key, answer, where in of_csv(files) if kind == "csv" else of_json(job, files):
-        if not UUID.fullmatch(str(key)):
-            job.skip("it has no inference id: check GenerateInferenceId and DatasetFormat", where)
+        raise InputError(
+            f"dataset_format is {format_value(kind)}: only CSV and JSON have inference ids"
+        )
+
+    for inference_id, response, location in (
+        csv_records(files) if kind == "csv" else json_records(job, files)
+    ):
+        if not UUID.fullmatch(str(inference_id)):
+            job.skip(
+                "it has no inference id: check GenerateInferenceId and DatasetFormat", location
+            )
             continue
-        parts = {"endpointOutput": {"data": json.dumps(answer), "encoding": "JSON"}}
-        yield {"captureData": parts, "eventMetadata": {"inferenceId": key}}, where
+        capture_data = {"endpointOutput": {"data": json.dumps(response), "encoding": "JSON"}}
+        yield (
+            {"captureData": capture_data, "eventMetadata": {"inferenceId": inference_id}},
+            location,
+        )
 
 
-def of_csv(files: Sequence[Path]) -> Iterator[Record]:
-    # A joined cell can be as long as a request.
+def csv_records(files: Sequence[Path]) -> Iterator[Record]:
+    # A cell joined from the input can be as long as a whole request.
     csv.field_size_limit(1 << 30)
     for file in files:
-        with opened(file) as stream:
+        with open_decompressed(file) as stream:
             rows = csv.reader(io.TextIOWrapper(stream, "utf-8", "replace", ""))
             for row in filter(None, rows):
-                key = row[-2] if row[:-2] else None
-                yield key, [row[:-2]], f"{file.name}, line {rows.line_num}"
+                inference_id = row[-2] if row[:-2] else None
+                yield inference_id, [row[:-2]], f"{file.name}, line {rows.line_num}"
 
 
-def of_json(job: Job, files: Sequence[Path]) -> Iterator[Record]:
-    # A path can begin at the record, or at the answer in it.
+def json_records(job: Job, files: Sequence[Path]) -> Iterator[Record]:
+    # An attribute path may be relative to the record or to the response inside it.
     paths = [job.get(it) or "" for it in ("inference_attribute", "probability_attribute")]
-    is_whole = any(OUTPUT in it and "[*]" not in it for it in paths)
-    for record, where in datasets.documents(job, files):
-        own = record if isinstance(record, dict) else {}
-        key, _ = own.pop(ID, None), own.pop(TIME, None)
-        yield key, [own] if is_whole else own.get(OUTPUT, own), where
+    needs_whole_record = any(OUTPUT_FIELD in it and "[*]" not in it for it in paths)
+
+    for record, location in datasets.json_documents(job, files):
+        fields = record if isinstance(record, dict) else {}
+        inference_id = fields.pop(ID_FIELD, None)
+        _ = fields.pop(TIME_FIELD, None)
+        yield (
+            inference_id,
+            [fields] if needs_whole_record else fields.get(OUTPUT_FIELD, fields),
+            location,
+        )

@@ -1,4 +1,4 @@
-"""Clarify in the small environment, for an analysis without SHAP."""
+"""Entry point for Clarify analyses without SHAP, which need a smaller Python environment."""
 
 from .clarify import analyze
 from .job import main

@@ -1,4 +1,4 @@
-"""Reads captured requests, and merges them with labels that arrived later."""
+"""Reads captured requests and joins them with ground truth labels that arrive later."""
 
 import contextlib
 import itertools
@@ -12,14 +12,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from .. import table as reader
-from ..files import Refusal, files_in, shown
+from ..files import InputError, format_value, list_data_files
 from . import batches, datasets, dates, payloads
-from .answers import SAMPLE, Meaning
+from .answers import SAMPLE_SIZE, ResponseParser
 from .job import Job, Json
 from .payloads import Row
 
-# The inference id of our own requests, which are not the endpoint's traffic.
-OWN_REQUEST = "cohort-clarify"
+# Marks Clarify's own requests, which are not part of the endpoint's real traffic.
+CLARIFY_INFERENCE_ID = "cohort-clarify"
 
 
 @dataclass
@@ -31,94 +31,105 @@ class Request:
         return self.record["captureData"].get(name)
 
     def time(self) -> float | None:
-        return dates.seconds(str(self.record["eventMetadata"].get("inferenceTime")))
+        return dates.parse_timestamp(str(self.record["eventMetadata"].get("inferenceTime")))
 
     def inputs(self, job: Job, like: Json | None, keeps_json: bool = False) -> list[Any]:
-        """One item for each row.
+        """Returns the request's rows.
 
-        `like`: how the baseline was read. `keeps_json`: JSON is not flattened.
+        `like` describes how the baseline was read. With `keeps_json`, JSON records are not flattened.
         """
         try:
-            rows = rows_of(job, *payloads.body_of(self.part("endpointInput")), like, keeps_json)
+            rows = parse_request_rows(
+                job, *payloads.extract_body(self.part("endpointInput")), like, keeps_json
+            )
             if not rows:
                 raise ValueError("it is empty")
-        except (ValueError, Refusal) as error:
-            raise ValueError(f"the request cannot be used: {without_numbers(error)}") from None
+        except (ValueError, InputError) as error:
+            raise ValueError(f"the request cannot be used: {mask_numbers(error)}") from None
         return rows
 
     def outputs(self, rows: int) -> list[Any]:
         try:
-            return payloads.answers(payloads.decode(self.part("endpointOutput")), rows)
+            return payloads.split_responses(payloads.decode(self.part("endpointOutput")), rows)
         except ValueError as error:
             raise ValueError(f"the answer cannot be used: {error}") from None
 
 
-def without_numbers(error: Exception) -> str:
-    """The same mistake in other rows is counted as one reason."""
+def mask_numbers(error: Exception) -> str:
+    """Masks the numbers in an error message, so that the same problem in different rows is grouped."""
     return re.sub(r"(?<![A-Za-z0-9-])[0-9]+", "N", str(error))[:200]
 
 
-def rows_of(
+def parse_request_rows(
     job: Job, body: bytes, content_type: str, like: Json | None, keeps_json: bool
 ) -> list[Any]:
-    if body.startswith(payloads.NPY) or "libsvm" in content_type:
-        return payloads.records(payloads.parse(body, content_type))
+    if body.startswith(payloads.NPY_MAGIC) or "libsvm" in content_type:
+        return payloads.split_records(payloads.parse(body, content_type))
+
     if payloads.is_json(body, content_type) and not (like and like.get("is_of_model")):
-        # A user's model can take any JSON. Each value inside becomes a column.
-        records = payloads.records(payloads.parse(body, content_type))
+        # A custom model can accept arbitrary JSON. Each nested value becomes a column.
+        records = payloads.split_records(payloads.parse(body, content_type))
         if keeps_json or not like:
             return records
-        flat = [payloads.flatten(it, keeps_types=True) for it in records]
-        body, content_type = json.dumps(flat).encode(), "application/json"
-    found = reader.parse(body, content_type, is_lenient=True, like=like)
+        flat_records = [payloads.flatten(it, keeps_types=True) for it in records]
+        body = json.dumps(flat_records).encode()
+        content_type = "application/json"
+
+    parsed = reader.parse(body, content_type, is_lenient=True, like=like)
     if (
         not like
-        and found.layout["has_header"]
-        and all(it["type"] == "text" for it in found.columns)
+        and parsed.layout["has_header"]
+        and all(it["type"] == "text" for it in parsed.columns)
     ):
-        # Nothing tells a header from a row of texts, and few requests have one.
-        found = reader.parse(body, content_type, is_lenient=True, header=False)
-    for note in found.notes if len(job.notes) < payloads.MOST_NOTES else ():
+        # A header is indistinguishable from a row of strings, and few requests have one.
+        parsed = reader.parse(body, content_type, is_lenient=True, header=False)
+
+    for note in parsed.notes if len(job.notes) < payloads.MAX_NOTES else ():
         job.note(f"In a request: {note}")
-    is_unnamed = not found.layout["has_header"] and found.names[:1] == ["_c0"]
-    if is_unnamed and found.names == datasets.positions(len(found.names)):
-        return list(found.cells)
-    return [dict(zip(found.names, row, strict=True)) for row in found.cells]
+
+    is_unnamed = not parsed.layout["has_header"] and parsed.names[:1] == ["_c0"]
+    if is_unnamed and parsed.names == datasets.positional_names(len(parsed.names)):
+        return list(parsed.cells)
+    return [dict(zip(parsed.names, row, strict=True)) for row in parsed.cells]
 
 
-def requests(job: Job, files: Sequence[Path]) -> Iterator[Request]:
-    read = batches.as_captured if job.get("dataset_has_ids") else datasets.documents
-    for record, where in read(job, files):
+def read_requests(job: Job, files: Sequence[Path]) -> Iterator[Request]:
+    read_records = (
+        batches.read_as_captured if job.get("dataset_has_ids") else datasets.json_documents
+    )
+    for record, location in read_records(job, files):
         if not isinstance(record, dict) or not isinstance(record.get("captureData"), dict):
-            job.skip("the line has no `captureData`", where)
+            job.skip("the line has no `captureData`", location)
             continue
         if not isinstance(record.get("eventMetadata"), dict):
             record["eventMetadata"] = {}
-        if record["eventMetadata"].get("inferenceId") != OWN_REQUEST:
-            yield Request(record, where)
+        if record["eventMetadata"].get("inferenceId") != CLARIFY_INFERENCE_ID:
+            yield Request(record, location)
 
 
-def with_meaning(
-    job: Job, files: Sequence[Path], meaning: Meaning, like: Json | None
+def requests_after_sampling(
+    job: Job, files: Sequence[Path], response_parser: ResponseParser, like: Json | None
 ) -> Iterator[Request]:
-    """The requests, after the first ones have shown what the answers mean."""
-    found = requests(job, files)
-    first, answers = list(itertools.islice(found, SAMPLE)), list[Any]()
-    for request in first:
+    """Returns all requests, after using the first ones to infer the response format."""
+    all_requests = read_requests(job, files)
+    sample = list(itertools.islice(all_requests, SAMPLE_SIZE))
+    responses = list[Any]()
+    for request in sample:
         with contextlib.suppress(ValueError):
-            if len(answers) < SAMPLE:
-                answers += request.outputs(len(request.inputs(job, like, keeps_json=True)))
-    meaning.learn(answers)
-    return itertools.chain(first, found)
+            if len(responses) < SAMPLE_SIZE:
+                responses += request.outputs(len(request.inputs(job, like, keeps_json=True)))
+
+    response_parser.learn(responses)
+    return itertools.chain(sample, all_requests)
 
 
 def inference_record(request: Request) -> SimpleNamespace:
-    """What SageMaker passes to `preprocess_handler`."""
+    """Builds the object that SageMaker passes to `preprocess_handler`."""
 
     def part(name: str) -> SimpleNamespace | None:
-        found = request.part(name)
+        payload = request.part(name)
         keys = ("encoding", "data", "observedContentType", "mode")
-        return SimpleNamespace(**{key: found.get(key) for key in keys}) if found else None
+        return SimpleNamespace(**{key: payload.get(key) for key in keys}) if payload else None
 
     metadata = request.record["eventMetadata"]
     return SimpleNamespace(
@@ -137,24 +148,25 @@ def inference_record(request: Request) -> SimpleNamespace:
     )
 
 
-def preprocessed(handler: Callable[..., Any], argument: Any) -> list[Row]:
-    """The rows that the user's handler makes of one record. It may return none."""
+def apply_preprocessor(handler: Callable[..., Any], argument: object) -> list[Row]:
+    """Returns the zero or more rows that the user's handler produces for a record."""
     try:
         result = handler(argument)
     except Exception as error:  # noqa: BLE001 - the user's code
-        text = without_numbers(error)
+        text = mask_numbers(error)
         raise ValueError(f"preprocess_handler raised {type(error).__name__}: {text}") from None
+
     rows = result if isinstance(result, list) else [result]
     if not all(isinstance(row, dict) for row in rows):
         raise ValueError("preprocess_handler must return a dict or a list of dicts")
-    return [dict(payloads.leaves(row, "")) for row in rows]
+    return [dict(payloads.iter_leaves(row, "")) for row in rows]
 
 
 def read_labels(job: Job, source: Path) -> dict[str, Any]:
-    """By id, the document with the labels of a request. The last one in the last file counts."""
+    """Returns each request's labels by ID. If an ID is repeated, the last occurrence wins."""
     labels: dict[str, Any] = {}
     job.counts.update({"repeated labels": 0, "corrected labels": 0})
-    for key, document in label_records(job, files_in(source)):
+    for key, document in label_records(job, list_data_files(source)):
         if key in labels:
             job.counts["repeated labels" if labels[key] == document else "corrected labels"] += 1
         labels[key] = document
@@ -164,57 +176,65 @@ def read_labels(job: Job, source: Path) -> dict[str, Any]:
 def label_records(job: Job, files: Sequence[Path]) -> Iterator[tuple[str, Any]]:
     for file in files:
         if file.name.removesuffix(".gz").endswith(".csv"):
-            table = datasets.read(job, file, datasets.Format("csv", False), rest="text")
+            table = datasets.read(job, file, datasets.DatasetFormat("csv", False), rest="text")
             if len(table.columns) not in (0, 2):
-                raise Refusal(f"{shown(file.name)} must have two columns: the id and the label")
+                raise InputError(
+                    f"{format_value(file.name)} must have two columns: the id and the label"
+                )
             for index, (key, label) in enumerate(job.database.rows(table) if table.rows else ()):
                 if index or not str(key).lower().endswith("id"):
                     yield str(key).strip(), [[label]]
             continue
-        for record, where in datasets.documents(job, [file]):
+
+        for record, location in datasets.json_documents(job, [file]):
             try:
                 key = str(record["eventMetadata"]["eventId"])
                 document = payloads.decode(record["groundTruthData"])
             except (KeyError, TypeError):
-                job.skip("a label needs `groundTruthData` and `eventMetadata.eventId`", where)
+                job.skip("a label needs `groundTruthData` and `eventMetadata.eventId`", location)
             except ValueError as error:
-                job.skip(f"the label cannot be used: {error}", where)
+                job.skip(f"the label cannot be used: {error}", location)
             else:
                 yield key, document
 
 
-def labelled(
-    job: Job, files: Sequence[Path], meaning: Meaning, like: Json | None = None
+def labelled_rows(
+    job: Job, files: Sequence[Path], response_parser: ResponseParser, like: Json | None = None
 ) -> Iterator[tuple[Any, Any, Any, str]]:
-    """The input, answer and label of each row that has a label, and where it is."""
+    """Yields (input, response, label, location) for each row that has a label."""
     source = job.get("ground_truth_source")
     if source is None:
-        raise Refusal("captured requests have no labels: set ground_truth_source")
-    labels, uses = read_labels(job, Path(source)), Counter[str]()
+        raise InputError("captured requests have no labels: set ground_truth_source")
+
+    labels = read_labels(job, Path(source))
+    use_counts = Counter[str]()
     job.counts["requests without a label"] += 0
-    for request in with_meaning(job, files, meaning, like):
+    for request in requests_after_sampling(job, files, response_parser, like):
         ids = [request.record["eventMetadata"].get(name) for name in ("inferenceId", "eventId")]
         key = next((str(it) for it in ids if it is not None and str(it) in labels), None)
         if key is None:
             job.counts["requests without a label"] += 1
             continue
-        uses[key] += 1
+
+        use_counts[key] += 1
         rows = 1
         try:
             try:
                 inputs = request.inputs(job, like, keeps_json=True)
             except ValueError:
-                # Model quality needs no input, which may be an image, or not captured.
-                inputs = [None] * len(payloads.records(labels[key]))
+                # Model quality does not need the input, which may be an image or not captured at all.
+                inputs = [None] * len(payloads.split_records(labels[key]))
             outputs = request.outputs(rows := len(inputs))
             try:
-                truths = payloads.answers(labels[key], rows)
+                true_labels = payloads.split_responses(labels[key], rows)
             except ValueError as error:
                 raise ValueError(f"the label cannot be used: {error}") from None
         except ValueError as error:
             job.skip(str(error), request.where, rows)
             continue
-        for row in zip(inputs, outputs, truths, strict=True):
+
+        for row in zip(inputs, outputs, true_labels, strict=True):
             yield *row, request.where
-    job.counts["labels without a request"] = len(labels) - len(uses)
-    job.counts["requests with a repeated id"] = uses.total() - len(uses)
+
+    job.counts["labels without a request"] = len(labels) - len(use_counts)
+    job.counts["requests with a repeated id"] = use_counts.total() - len(use_counts)

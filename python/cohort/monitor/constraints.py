@@ -1,16 +1,16 @@
-"""Suggests `constraints.json` for data, and checks data against it."""
+"""Suggests a `constraints.json` for a dataset, and checks other data against it."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from ..files import Refusal, listed, shown
+from ..files import InputError, format_list, format_value
 from . import drift
 from .drift import Drift
 from .job import Json, Violation
-from .profile import NUMERIC, Profile
+from .profile import NUMERIC_TYPES, ColumnProfile
 
-MOST_DOMAIN = 100
-METHODS = ("ChiSquared", "LInfinity")
+MAX_DOMAIN_SIZE = 100
+CATEGORICAL_DRIFT_METHODS = ("ChiSquared", "LInfinity")
 DEFAULTS: Json = {
     "evaluate_constraints": "Enabled",
     "emit_metrics": "Enabled",
@@ -23,49 +23,55 @@ DEFAULTS: Json = {
         "comparison_threshold": 0.1,
         "comparison_method": "Robust",
         "categorical_comparison_threshold": 0.1,
-        "categorical_drift_method": METHODS[0],
+        "categorical_drift_method": CATEGORICAL_DRIFT_METHODS[0],
     },
 }
 
 
-def suggest(profiles: Sequence[Profile], method: str | None) -> Json:
+def suggest(profiles: Sequence[ColumnProfile], method: str | None) -> Json:
     features = []
-    for it in profiles:
-        completeness = it.present / (it.present + it.missing)
-        feature: Json = {"name": it.name, "inferred_type": it.type, "completeness": completeness}
-        if it.type in NUMERIC:
-            feature["num_constraints"] = {"is_non_negative": not it.negatives}
-        elif it.is_categorical and it.distinct <= MOST_DOMAIN:
-            # The share of values that were seen only once estimates the share of unseen ones.
-            unseen = list(it.categories.values()).count(1) / it.present
-            if unseen <= drift.TOLERANCE / 2:
-                feature["string_constraints"] = {"domains": list(it.categories)}
+    for column in profiles:
+        completeness = column.present / (column.present + column.missing)
+        feature: Json = {
+            "name": column.name,
+            "inferred_type": column.type,
+            "completeness": completeness,
+        }
+        if column.type in NUMERIC_TYPES:
+            feature["num_constraints"] = {"is_non_negative": not column.negatives}
+        elif column.is_categorical and column.distinct <= MAX_DOMAIN_SIZE:
+            # Good-Turing: the fraction of values seen only once estimates the fraction of unseen values.
+            unseen_fraction = list(column.categories.values()).count(1) / column.present
+            if unseen_fraction <= drift.TOLERANCE / 2:
+                feature["string_constraints"] = {"domains": list(column.categories)}
         features.append(feature)
-    chosen = {"categorical_drift_method": method or METHODS[0]}
-    distribution = {"distribution_constraints": DEFAULTS["distribution_constraints"] | chosen}
+
+    drift_method = {"categorical_drift_method": method or CATEGORICAL_DRIFT_METHODS[0]}
+    distribution = {"distribution_constraints": DEFAULTS["distribution_constraints"] | drift_method}
     return {"version": 0.0, "features": features, "monitoring_config": DEFAULTS | distribution}
 
 
-def options(constraints: Json, feature: Json) -> Json:
-    """The options for one feature, all on one level."""
-    found: Json = {}
+def feature_options(constraints: Json, feature: Json) -> Json:
+    """Merges the default, global and per-feature options into a flat dict, and validates them."""
+    merged: Json = {}
     overrides = [
         feature.get(it) for it in ("monitoringConfigOverrides", "monitoring_config_overrides")
     ]
     for layer in filter(None, [DEFAULTS, constraints.get("monitoring_config"), *overrides]):
-        found |= layer | layer.get("distribution_constraints", {})
+        merged |= layer | layer.get("distribution_constraints", {})
+
     for name, default in (DEFAULTS | DEFAULTS["distribution_constraints"]).items():
-        value = found[name]
+        value = merged[name]
         if isinstance(default, float) and not (isinstance(value, int | float) and 0 <= value <= 1):
-            raise Refusal(f"{name} in the constraints is {shown(value)}: expected 0 to 1")
+            raise InputError(f"{name} in the constraints is {format_value(value)}: expected 0 to 1")
         if default == "Enabled" and value not in ("Enabled", "Disabled"):
-            raise Refusal(f"{name} is {shown(value)}: expected Enabled or Disabled")
-    return found
+            raise InputError(f"{name} is {format_value(value)}: expected Enabled or Disabled")
+    return merged
 
 
 @dataclass
-class Test:
-    """The result of one check of one column."""
+class CheckResult:
+    """The result of one check on one column."""
 
     violation: Violation
     is_exceeded: bool
@@ -78,90 +84,107 @@ def violation(name: str, check: str, description: str, weight: float) -> Violati
     return Violation(name, check, description, {"feature_name": name}, weight)
 
 
-def failed(tests: Sequence[Test]) -> list[Violation]:
-    """Bonferroni's correction keeps many columns from causing more false alarms than one."""
-    count = sum(it.p_value is not None for it in tests)
+def significant_violations(tests: Sequence[CheckResult]) -> list[Violation]:
+    """Returns the violations, with Bonferroni correction so that more columns cause no more false alarms."""
+    test_count = sum(it.p_value is not None for it in tests)
     return [
         it.violation
         for it in tests
-        if it.is_exceeded and (it.p_value is None or it.level >= 1 or it.p_value * count < it.level)
+        if it.is_exceeded
+        and (it.p_value is None or it.level >= 1 or it.p_value * test_count < it.level)
     ]
 
 
-def tests(
-    feature: Json, chosen: Json, baseline: Profile | None, current: Profile, found: Drift | None
-) -> Iterator[Test]:
-    name, level = current.name, chosen["significance_level"]
+def check_feature(
+    feature: Json,
+    settings: Json,
+    baseline: ColumnProfile | None,
+    current: ColumnProfile,
+    found: Drift | None,
+) -> Iterator[CheckResult]:
+    name = current.name
+    level = settings["significance_level"]
 
-    def share(check: str, good: int, rows: int, required: float, text: str) -> Test:
-        description = text.format(found=f"{good / rows:.2%}", required=f"{required:.2%}")
-        p_value = drift.shortfall(good, rows, required, baseline.present if baseline else 0)
-        gap = required - good / rows
-        is_exceeded = gap > chosen["share_tolerance"] + 1e-12
-        return Test(violation(name, check, description, gap), is_exceeded, p_value, level)
+    def check_fraction(
+        check: str, passing_rows: int, rows: int, required: float, text: str
+    ) -> CheckResult:
+        description = text.format(found=f"{passing_rows / rows:.2%}", required=f"{required:.2%}")
+        p_value = drift.shortfall_p_value(
+            passing_rows, rows, required, baseline.present if baseline else 0
+        )
+        gap = required - passing_rows / rows
+        is_exceeded = gap > settings["share_tolerance"] + 1e-12
+        return CheckResult(violation(name, check, description, gap), is_exceeded, p_value, level)
 
     text = "Only {found} of the rows have a value; the baseline requires {required}."
-    rows, required = current.present + current.missing, float(feature.get("completeness", 0))
-    yield share("completeness_check", current.present, rows, min(required, 1), text)
+    rows = current.present + current.missing
+    required = float(feature.get("completeness", 0))
+    yield check_fraction("completeness_check", current.present, rows, min(required, 1), text)
     if not current.present:
         return
-    if (expected := feature.get("inferred_type")) in NUMERIC:
-        matching = current.integers if expected == "Integral" else current.numbers
-        example = "a fraction" if current.text is None else shown(current.text)
+
+    if (expected := feature.get("inferred_type")) in NUMERIC_TYPES:
+        matching_count = current.integers if expected == "Integral" else current.numbers
+        example = "a fraction" if current.text is None else format_value(current.text)
         text = (
             f"Data type match requirement is not met. Expected data type: {expected}. "
-            f"{current.present - matching:,} of {current.present:,} values have another, "
+            f"{current.present - matching_count:,} of {current.present:,} values have another, "
             f"such as {example}."
         )
-        gap = chosen["datatype_check_threshold"] - matching / current.present
-        yield Test(violation(name, "data_type_check", text, gap), gap > 0)
+        gap = settings["datatype_check_threshold"] - matching_count / current.present
+        yield CheckResult(violation(name, "data_type_check", text, gap), gap > 0)
         if feature.get("num_constraints", {}).get("is_non_negative") and current.numbers:
             text = "Only {found} of the values are non-negative; the baseline requires {required}."
-            good = current.numbers - current.negatives
-            yield share("data_type_check", good, current.numbers, 1.0, text)
+            passing_rows = current.numbers - current.negatives
+            yield check_fraction("data_type_check", passing_rows, current.numbers, 1.0, text)
     elif domain := set(map(str, feature.get("string_constraints", {}).get("domains", []))):
         text = "Only {found} of the values are known; the baseline requires {required}."
-        good = sum(current.categories.get(value, 0) for value in domain)
-        required = chosen["domain_content_threshold"]
-        test = share("categorical_values_check", good, current.present, required, text)
-        new = [value for value in current.categories if value not in domain]
-        test.violation.description += f" New: {listed(new, 5)}."
+        passing_rows = sum(current.categories.get(value, 0) for value in domain)
+        required = settings["domain_content_threshold"]
+        test = check_fraction(
+            "categorical_values_check", passing_rows, current.present, required, text
+        )
+        new_values = [value for value in current.categories if value not in domain]
+        test.violation.description += f" New: {format_list(new_values, 5)}."
         yield test
-    if found and chosen["perform_comparison"] == "Enabled":
-        yield drift_test(name, chosen, baseline, current, found)
+
+    if found and settings["perform_comparison"] == "Enabled":
+        yield drift_test(name, settings, baseline, current, found)
 
 
 def drift_test(
     name: str,
-    chosen: Json,
-    baseline: Profile | None,
-    current: Profile,
+    settings: Json,
+    baseline: ColumnProfile | None,
+    current: ColumnProfile,
     found: Drift,
     change: str = "",
-) -> Test:
-    limit = threshold(chosen, current)
+) -> CheckResult:
+    limit = drift_threshold(settings, current)
     text = (
         f"Baseline drift distance: {found.distance:.4g} exceeds threshold: {limit:g} "
-        f"({p_text(found.p_value)})."
+        f"({format_p_value(found.p_value)})."
     )
     if change:
         text += f" {change}"
     elif baseline and "mean" in baseline.moments and "mean" in current.moments:
-        before, after = baseline.moments["mean"], current.moments["mean"]
-        text += f" The mean went from {before:.6g} to {after:.6g}."
-    is_simple = "simple" in str(chosen["comparison_method"]).lower()
-    return Test(
+        baseline_mean = baseline.moments["mean"]
+        current_mean = current.moments["mean"]
+        text += f" The mean went from {baseline_mean:.6g} to {current_mean:.6g}."
+
+    is_simple = "simple" in str(settings["comparison_method"]).lower()
+    return CheckResult(
         violation(name, "baseline_drift_check", text, found.distance),
         found.distance > limit,
         None if is_simple else found.p_value,
-        chosen["significance_level"],
+        settings["significance_level"],
     )
 
 
-def threshold(chosen: Json, column: Profile) -> float:
-    kind = "" if column.type in NUMERIC else "categorical_"
-    return float(chosen[f"{kind}comparison_threshold"])
+def drift_threshold(settings: Json, column: ColumnProfile) -> float:
+    prefix = "" if column.type in NUMERIC_TYPES else "categorical_"
+    return float(settings[f"{prefix}comparison_threshold"])
 
 
-def p_text(p_value: float) -> str:
+def format_p_value(p_value: float) -> str:
     return "p < 1e-10" if p_value < 1e-10 else f"p = {p_value:.2g}"

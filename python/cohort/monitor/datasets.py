@@ -1,4 +1,8 @@
-"""Has the reader of tables read files, and keeps their rows in DuckDB."""
+"""Loads datasets into DuckDB through the table reader.
+
+The reader produces *clean* cells: values normalized to a standard format. Its `like` option is a saved layout that
+makes it parse new data with the same columns and types as earlier data.
+"""
 
 import io
 import itertools
@@ -12,359 +16,415 @@ from pathlib import Path
 from typing import Any
 
 from .. import table as reader
-from ..files import Refusal, check_width, counted, files_in, opened, shown
+from ..files import (
+    InputError,
+    check_column_count,
+    format_count,
+    format_value,
+    list_data_files,
+    open_decompressed,
+)
 from . import payloads
-from .api import Api
+from .api import SageMakerClient
 from .job import Job, Json
 from .payloads import Row
-from .tables import Cell, Table, literal, paths
+from .tables import Cell, Table, literal, sql_path_list
 
-TIMES = ("date", "timestamp")
-# Before its name, the column with the clean cells of a text column. No header has such a name.
-CLEAN = "\0clean "
-# So many rows show whether a text column has dates.
-GLANCE_ROWS = 1000
+TIME_TYPES = ("date", "timestamp")
+# Prefixes the name of the column with a text column's clean cells. Cannot collide with a real header.
+CLEAN_PREFIX = "\0clean "
+# Rows sampled to inspect the contents, such as whether a text column holds dates.
+SNIFF_ROWS = 1000
 
 
 @dataclass(frozen=True)
-class Format:
-    # `capture`, or what the user calls a table.
+class DatasetFormat:
+    # `capture`, or the user-specified table format, if any.
     kind: str
     header: bool | None = None
     outputs_first: bool = True
 
 
-def format_of(job: Job, files: Sequence[Path]) -> Format:
-    """What `dataset_format` says, or else what the first file looks like."""
+def format_of(job: Job, files: Sequence[Path]) -> DatasetFormat:
+    """Returns the format set by `dataset_format`, or else the one detected from the first file."""
     try:
-        ((name, given),) = json.loads(job.get("dataset_format") or '{"": {}}').items()
-        options = {key.lower(): value for key, value in given.items()}
+        ((name, raw_options),) = json.loads(job.get("dataset_format") or '{"": {}}').items()
+        options = {key.lower(): value for key, value in raw_options.items()}
         kind = {"sagemakercapturejson": "capture"}.get(name.lower(), name.lower())
         if kind not in ("", "csv", "json", "parquet", "capture"):
             raise ValueError
     except (ValueError, AttributeError):
-        found, expected = shown(job.get("dataset_format")), '{"csv": {"header": true}}'
-        raise Refusal(f"dataset_format is {found}: expected, for example, {expected}") from None
+        actual = format_value(job.get("dataset_format"))
+        expected = '{"csv": {"header": true}}'
+        raise InputError(f"dataset_format is {actual}: expected, for example, {expected}") from None
+
     outputs_first = options.get("output_columns_position") != "END"
-    return Format(kind or detect(files), options.get("header"), outputs_first)
+    return DatasetFormat(kind or detect_capture(files), options.get("header"), outputs_first)
 
 
-def detect(files: Sequence[Path]) -> str:
-    """Only captures are no business of the reader."""
+def detect_capture(files: Sequence[Path]) -> str:
+    """Detects data capture files. The table reader detects every other format itself."""
     if not files:
         return ""
-    with opened(files[0]) as stream:
+    with open_decompressed(files[0]) as stream:
         return (
             "capture" if re.match(rb'\W*\{.*"captureData"', stream.read(1 << 20), re.DOTALL) else ""
         )
 
 
-def local(job: Job, uri: str, is_patient: bool = True) -> Path:
-    """A file that a setting names."""
+def local_path(job: Job, uri: str, is_patient: bool = True) -> Path:
+    """Returns a local path for a URI, downloading the file if necessary."""
     if not uri.startswith(("s3://", "gs://", "az://")):
         return Path(uri.removeprefix("file://"))
+
     file = job.database.new_file("data")
-    with closing(Api(job.settings, is_patient)) as api:
+    with closing(SageMakerClient(job.settings, is_patient)) as api:
         file.write_bytes(api.download(uri))
     return file
 
 
-def positions(width: int) -> list[str]:
+def positional_names(width: int) -> list[str]:
     return [f"_c{index}" for index in range(width)]
 
 
-def numbered(row: Sequence[Cell]) -> dict[str, Cell]:
-    return dict(zip(positions(len(row)), row, strict=True))
+def with_positional_names(row: Sequence[Cell]) -> dict[str, Cell]:
+    return dict(zip(positional_names(len(row)), row, strict=True))
 
 
-def inputs(columns: Sequence[Json], orders: Sequence[Sequence[int]] = (), **layout: Any) -> Json:
-    """For the reader's `like`. Rows without a header have one of `orders`, or else all columns."""
+def input_layout(
+    columns: Sequence[Json], orders: Sequence[Sequence[int]] = (), **layout: Any
+) -> Json:
+    """Builds the reader's `like` option. `orders` lists the column orders of headerless rows (default: all)."""
     orders = orders or [list(range(len(columns)))]
     return {"layout": {**layout, "columns": list(columns)}, "needed": orders[0], "orders": orders}
 
 
-def needed(model: Json | None, columns: Iterable[str]) -> list[str]:
-    """The columns of a model that knows their names, if all are among `columns`."""
+def model_columns(model: Json | None, columns: Iterable[str]) -> list[str]:
+    """Returns the model's input columns, or an empty list unless they are named and all in `columns`."""
     if not model or not model["layout"].get("has_header", True):
         return []
-    names = [str(model["layout"]["columns"][at]["name"]) for at in model["needed"]]
+    names = [str(model["layout"]["columns"][index]["name"]) for index in model["needed"]]
     return names if set(names) <= set(columns) else []
 
 
-def read(job: Job, source: Path, form: Format, **options: Any) -> Table:
-    """`options` are the reader's.
+def read(job: Job, source: Path, form: DatasetFormat, **options: Any) -> Table:
+    """Reads a dataset, passing `options` to the table reader.
 
-    An unnamed index is left out, unless it is among their `names`.
+    An unnamed index column is dropped, unless the `names` option lists it.
     """
-    db, files = job.database, files_in(source)
+    db = job.database
+    files = list_data_files(source)
     if not files:
         return db.build([])
-    given = {"header": form.header} if form.header is not None else {}
-    options = {"is_lenient": True, "ragged": "skip", **given, **options}
-    clean = db.new_file("csv")
+
+    header_option = {"header": form.header} if form.header is not None else {}
+    options = {"is_lenient": True, "ragged": "skip", **header_option, **options}
+    clean_file = db.new_file("csv")
     if is_plain_parquet(files, source, options.get("like")):
-        # Programs write these, so their spellings are left alone.
+        # Parquet files are machine-written, so do not merge category spellings.
         options |= {"like": None, "merges": False}
+
     try:
-        found = reader.read(files, clean, root=source, direct=True, **options)
-    except Refusal:
+        result = reader.read(files, clean_file, root=source, direct=True, **options)
+    except InputError:
         if not reader.is_json(files[0]):
             raise
-        # Some lines may be readable.
+        # Fall back to parsing line by line, since some lines may be readable.
         return read_nested(job, files, options)
-    check_width(len(found.names))
+
+    check_column_count(len(result.names))
     table = (
-        of_parquet(job, found.direct, found.names)
-        if found.direct
-        else db.load(clean, found.names, found.rows)
+        table_from_parquet(job, result.direct, result.names)
+        if result.direct
+        else db.load(clean_file, result.names, result.rows)
     )
     if reader.is_json(files[0]) and any(
-        payloads.is_nested(it) for row in db.rows(db.first(table, GLANCE_ROWS)) for it in row
+        payloads.is_nested(it) for row in db.rows(db.first(table, SNIFF_ROWS)) for it in row
     ):
         return read_nested(job, files, options)
-    for note in found.notes:
+
+    for note in result.notes:
         job.note(note)
-    if found.skipped:
-        job.skip("the row has another number of cells than the others", source.name, found.skipped)
-    indexes = [it["name"] for it in found.columns if it.get("is_index")]
-    is_named = found.layout["has_header"] or found.names != positions(len(found.names))
-    table = replace(table, is_named=is_named, layout=found.layout)
-    return table.without(it for it in indexes if it not in options.get("names", ()))
+    if result.skipped:
+        job.skip("the row has another number of cells than the others", source.name, result.skipped)
+
+    index_columns = [it["name"] for it in result.columns if it.get("is_index")]
+    is_named = result.layout["has_header"] or result.names != positional_names(len(result.names))
+    table = replace(table, is_named=is_named, layout=result.layout)
+    return table.without(it for it in index_columns if it not in options.get("names", ()))
 
 
 def is_plain_parquet(files: Sequence[Path], source: Path, like: Json | None) -> bool:
-    """Whether the files have the names and types of `like` already, so that DuckDB can read them
-    itself.
-    """
-    with opened(files[0]) as stream:
+    """Returns whether the files are Parquet that already matches `like`, so DuckDB can read them directly."""
+    with open_decompressed(files[0]) as stream:
         if stream.read(4) != b"PAR1" or (like and like["layout"].get("missing")):
             return False
-    found = reader.read(files, None, root=source, direct=True, is_lenient=True, limit=GLANCE_ROWS)
-    columns = like["layout"]["columns"] if like else found.columns
-    kinds = {it["name"]: it.get("type") for it in columns}
-    return bool(found.direct) and all(kinds.get(it["name"]) == it["type"] for it in found.columns)
+
+    result = reader.read(files, None, root=source, direct=True, is_lenient=True, limit=SNIFF_ROWS)
+    columns = like["layout"]["columns"] if like else result.columns
+    types_by_name = {it["name"]: it.get("type") for it in columns}
+    return bool(result.direct) and all(
+        types_by_name.get(it["name"]) == it["type"] for it in result.columns
+    )
 
 
-def of_parquet(
+def table_from_parquet(
     job: Job, files: Sequence[tuple[Path, Mapping[str, Cell]]], names: Sequence[str]
 ) -> Table:
-    """Files whose values need no conversion, each with the values of its folders."""
+    """Builds a table over Parquet files that need no conversion, adding their partition values."""
     parts = []
-    for folders, group in itertools.groupby(files, lambda it: it[1]):
-        listing = paths(it for it, _ in group)
-        scan = f"read_parquet({listing}, union_by_name = true, hive_partitioning = false)"
-        own = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
-        sources = {name: f"p{index}" for index, name in enumerate(own)}
-        sources |= {name: "NULL" if it is None else literal(it) for name, it in folders.items()}
-        chosen = ", ".join(f"{sources.get(name, 'NULL')} AS c{at}" for at, name in enumerate(names))
-        parts.append(
-            f"SELECT {chosen} FROM {scan} t({', '.join(f'p{at}' for at in range(len(own)))})"
+    for partition_values, group in itertools.groupby(files, lambda it: it[1]):
+        path_list = sql_path_list(it for it, _ in group)
+        scan = f"read_parquet({path_list}, union_by_name = true, hive_partitioning = false)"
+        file_columns = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
+        sources = {name: f"p{index}" for index, name in enumerate(file_columns)}
+        sources |= {
+            name: "NULL" if it is None else literal(it) for name, it in partition_values.items()
+        }
+        select_list = ", ".join(
+            f"{sources.get(name, 'NULL')} AS c{index}" for index, name in enumerate(names)
         )
+        parts.append(
+            f"SELECT {select_list} FROM {scan} t({', '.join(f'p{index}' for index in range(len(file_columns)))})"
+        )
+
     source = f"({' UNION ALL '.join(parts)})"
     (rows,) = job.database.one(f"SELECT count(*) FROM {source}")
-    return Table(source, {name: f"c{at}" for at, name in enumerate(names)}, rows)
+    return Table(source, {name: f"c{index}" for index, name in enumerate(names)}, rows)
 
 
 def read_nested(job: Job, files: Sequence[Path], options: Json) -> Table:
-    """JSON, with a column for each value inside an object or a list, such as `address.town`."""
-    table = of_rows(job, json_rows(job, files, payloads.records, payloads.flatten))
-    return table if options.get("rest") else typed(job, table, options.get("like"))
+    """Reads JSON with one column per nested value, such as `address.town`."""
+    table = table_from_rows(job, json_rows(job, files, payloads.split_records, payloads.flatten))
+    return table if options.get("rest") else assign_types(job, table, options.get("like"))
 
 
-def for_model(
-    job: Job, source: Path, form: Format, model: Json | None, names: Iterable[object]
+def read_for_model(
+    job: Job, source: Path, data_format: DatasetFormat, model: Json | None, names: Iterable[object]
 ) -> tuple[Table, list[str]]:
-    """A table whose rows a model will get, and the model's columns if it takes them clean and by
-    name.
-    """
-    known = [str(it) for it in names if it is not None]
+    """Reads rows to send to a model. Also returns its input columns, if it takes clean values by name."""
+    known_names = [str(it) for it in names if it is not None]
     if model and model["layout"].get("has_header", True):
-        table = read(job, source, form, names=known, like=model | {"label": None})
-        if found := needed(model, table.columns):
-            return table, found
-    table = read(job, source, form, names=known)
-    return as_typed(job, source, form, table), []
+        table = read(job, source, data_format, names=known_names, like=model | {"label": None})
+        if feature_names := model_columns(model, table.columns):
+            return table, feature_names
+
+    table = read(job, source, data_format, names=known_names)
+    return with_original_text(job, source, data_format, table), []
 
 
-def as_typed(job: Job, source: Path, form: Format, table: Table) -> Table:
-    """A model without a layout may expect dates and amounts as the file has them."""
+def with_original_text(job: Job, source: Path, data_format: DatasetFormat, table: Table) -> Table:
+    """Rereads dates, amounts and booleans verbatim, as a model without a layout may expect them."""
     columns = table.layout.get("columns", ())
-    kept = [it["name"] for it in columns if it.get("unit") or it["type"] in (*TIMES, "boolean")]
-    if not kept:
+    verbatim_columns = [
+        it["name"] for it in columns if it.get("unit") or it["type"] in (*TIME_TYPES, "boolean")
+    ]
+    if not verbatim_columns:
         return table
-    unreadable, form = job.unreadable.copy(), replace(form, header=table.layout["has_header"])
-    found = read(job, source, form, names=list(table.columns), types=dict.fromkeys(kept, "text"))
+
+    unreadable = job.unreadable.copy()
+    data_format = replace(data_format, header=table.layout["has_header"])
+    result = read(
+        job,
+        source,
+        data_format,
+        names=list(table.columns),
+        types=dict.fromkeys(verbatim_columns, "text"),
+    )
     job.unreadable = unreadable
-    return found
+    return result
 
 
-def again(
+def reparse(
     job: Job, table: Table, like: Iterable[Json] = (), **options: Any
 ) -> tuple[Table, list[str]]:
-    """Has the reader read cells that we have collected, and returns its notes, too.
+    """Runs the table reader over an already loaded table. Returns the result and the reader's notes.
 
-    `like`: one for each column.
+    `like` has one entry per column.
     """
-    db, edge = job.database, {"type": "integer"}
-    source, clean = db.new_file("csv"), db.new_file("csv")
-    # The outer cells keep missing values from being taken for an empty line or a last separator.
-    chosen = ", ".join(["0", *table.columns.values(), "0"])
-    db.all(f"COPY (SELECT {chosen} FROM {table.source}) TO {literal(str(source))} (HEADER false)")
+    db = job.database
+    sentinel = {"type": "integer"}
+    source = db.new_file("csv")
+    clean_file = db.new_file("csv")
+    # Sentinel columns stop missing values from looking like an empty line or a trailing separator.
+    select_list = ", ".join(["0", *table.columns.values(), "0"])
+    db.all(
+        f"COPY (SELECT {select_list} FROM {table.source}) TO {literal(str(source))} (HEADER false)"
+    )
+
     if like := list(like):
-        options["like"] = inputs(
-            [it | {"name": f"_c{at}"} for at, it in enumerate([edge, *like, edge])]
+        options["like"] = input_layout(
+            [it | {"name": f"_c{index}"} for index, it in enumerate([sentinel, *like, sentinel])]
         )
     options |= {"header": False, "separator": ",", "encoding": "utf-8", "skip": 0}
-    found = reader.read([source], clean, is_lenient=True, is_request=True, **options)
+    result = reader.read([source], clean_file, is_lenient=True, is_request=True, **options)
     source.unlink()
     names = ["\0first", *table.columns, "\0last"]
 
-    def own_words(text: str) -> str:
+    def restore_names(text: str) -> str:
         text = text.replace(f"({source.name}, line", "(row")
-        return re.sub(r"`_c(\d+)`", lambda it: shown(names[min(int(it[1]), len(names) - 1)]), text)
+        return re.sub(
+            r"`_c(\d+)`", lambda it: format_value(names[min(int(it[1]), len(names) - 1)]), text
+        )
 
-    pairs = zip(found.columns[1:-1], table.columns, strict=True)
-    columns = [it | {"name": name, "doubt": own_words(it["doubt"])} for it, name in pairs]
+    pairs = zip(result.columns[1:-1], table.columns, strict=True)
+    columns = [it | {"name": name, "doubt": restore_names(it["doubt"])} for it, name in pairs]
     layout = {"has_header": table.is_named, "columns": columns}
-    loaded = replace(
-        db.load(clean, names, found.rows).only(table.columns),
+    parsed_table = replace(
+        db.load(clean_file, names, result.rows).only(table.columns),
         is_named=table.is_named,
         layout=layout,
     )
-    return loaded, [own_words(it) for it in found.notes]
+    return parsed_table, [restore_names(it) for it in result.notes]
 
 
-def typed(job: Job, table: Table, like: Json | None) -> Table:
-    """Gives types to cells that have come from many requests or records: those of `like`, where it
-    has them.
-    """
+def assign_types(job: Job, table: Table, like: Json | None) -> Table:
+    """Assigns types to cells collected from many requests or records, preferring the types in `like`."""
     if not table.rows or not table.columns:
         return table
-    # Numbers with a decimal comma were cleaned, request by request.
-    known = {
+
+    # Decimal commas were already normalized when each request was parsed.
+    known_columns = {
         it["name"]: it | {"decimal": None} for it in (like["layout"]["columns"] if like else ())
     }
-    known |= {it: {"type": "text"} for it in table.columns if it.startswith("\0")}
-    own, others = table.only(it for it in table.columns if it in known), table.without(known)
+    known_columns |= {it: {"type": "text"} for it in table.columns if it.startswith("\0")}
+    known_part = table.only(it for it in table.columns if it in known_columns)
+    unknown_part = table.without(known_columns)
+
     parts = []
-    for part, columns in ((own, [known[it] for it in own.columns]), (others, [])):
+    for part, columns in (
+        (known_part, [known_columns[it] for it in known_part.columns]),
+        (unknown_part, []),
+    ):
         if part.columns:
-            found, notes = again(job, part, columns)
-            parts.append(found)
+            result, notes = reparse(job, part, columns)
+            parts.append(result)
             for note in notes:
                 job.note(note)
-    both = job.database.beside(*parts) if len(parts) > 1 else parts[0]
+
+    combined = job.database.concat_columns(*parts) if len(parts) > 1 else parts[0]
     layout = {
         "has_header": table.is_named,
         "columns": [it for part in parts for it in part.layout["columns"]],
     }
-    return replace(both.only(table.columns), is_named=table.is_named, layout=layout)
+    return replace(combined.only(table.columns), is_named=table.is_named, layout=layout)
 
 
-def column_of(table: Table, name: str) -> Json:
+def column_info(table: Table, name: str) -> Json:
     return next(
         (it for it in table.layout.get("columns", ()) if it["name"] == name),
         {"name": name, "type": "text"},
     )
 
 
-def hidden(job: Job, table: Table, is_earlier: bool) -> dict[str, Json]:
-    """The text columns that hold dates or amounts, each as it is to be read.
+def find_typed_text_columns(job: Job, table: Table, is_earlier: bool) -> dict[str, Json]:
+    """Finds text columns that really hold dates or amounts, and returns how to parse each.
 
-    A model or an earlier release may have declared them text, or a few of their cells may be.
+    They may be text because a model or an earlier release declared them so, or because a few cells are.
     """
-    texts = [
+    text_columns = [
         it
         for it in table.columns
-        if not it.startswith("\0") and column_of(table, it)["type"] == "text"
+        if not it.startswith("\0") and column_info(table, it)["type"] == "text"
     ]
-    if not texts or not table.rows:
+    if not text_columns or not table.rows:
         return {}
-    first, found = job.database.first(table.only(texts), GLANCE_ROWS), {}
-    # Months are dates, too.
+
+    sample = job.database.first(table.only(text_columns), SNIFF_ROWS)
+    typed_columns = {}
+    # Also recognize year-month values as dates.
     for options in ({}, {"date_format": "%Y-%m"}, {"date_format": "%Y/%m"}):
-        for it in again(job, first, (), **options)[0].layout["columns"]:
-            kind = it.get("usual") or it["type"]
-            # Whole numbers are text because they are ids.
+        for column in reparse(job, sample, (), **options)[0].layout["columns"]:
+            kind = column.get("usual") or column["type"]
+            # Plain integers stored as text are usually IDs.
             is_amount = kind == "number" or (
-                kind == "integer" and (is_earlier or it.get("unit") or it.get("usual"))
+                kind == "integer" and (is_earlier or column.get("unit") or column.get("usual"))
             )
-            if it["name"] not in found and (kind in TIMES or is_amount):
-                kind = kind if kind in TIMES else "number"
-                found[it["name"]] = (
-                    options | {k: v for k, v in it.items() if v} | {"type": kind, "usual": None}
+            if column["name"] not in typed_columns and (kind in TIME_TYPES or is_amount):
+                kind = kind if kind in TIME_TYPES else "number"
+                typed_columns[column["name"]] = (
+                    options | {k: v for k, v in column.items() if v} | {"type": kind, "usual": None}
                 )
-    return found
+    return typed_columns
 
 
-def with_clean(job: Job, table: Table, columns: Mapping[str, Json]) -> Table:
-    """Adds the clean cells of these text columns."""
+def with_clean_columns(job: Job, table: Table, columns: Mapping[str, Json]) -> Table:
+    """Adds a column of clean cells for each of these text columns."""
     if not columns:
         return table
-    clean, _ = again(job, table.only(columns), columns.values())
-    both = job.database.beside(table, clean.renamed([CLEAN + it for it in columns]))
-    return replace(both, layout=table.layout)
+    clean_table, _ = reparse(job, table.only(columns), columns.values())
+    combined = job.database.concat_columns(
+        table, clean_table.rename_columns([CLEAN_PREFIX + it for it in columns])
+    )
+    return replace(combined, layout=table.layout)
 
 
-def documents(job: Job, files: Iterable[Path]) -> Iterator[tuple[Any, str]]:
-    """Each line of JSON Lines, or the whole of a JSON file, with where it is."""
+def json_documents(job: Job, files: Iterable[Path]) -> Iterator[tuple[Any, str]]:
+    """Yields each line of a JSON Lines file, or a whole JSON file, with its location."""
     for file in files:
-        with reader.in_utf8(file, job.note) as stream:
+        with reader.open_as_utf8(file, job.note) as stream:
             lines = io.TextIOWrapper(stream, "utf-8-sig", "replace")
-            first = next(filter(None, map(str.strip, lines)), "")
+            first_line = next(filter(None, map(str.strip, lines)), "")
             lines.seek(0)
-            if first.endswith(("{", "[", ",")):
+
+            if first_line.endswith(("{", "[", ",")):
                 try:
                     document = json.load(lines)
                 except (ValueError, RecursionError) as error:
-                    if len(first) == 1:
-                        raise Refusal(f"{shown(file.name)} is not valid JSON: {error}") from None
+                    if len(first_line) == 1:
+                        raise InputError(
+                            f"{format_value(file.name)} is not valid JSON: {error}"
+                        ) from None
                     lines.seek(0)
                 else:
                     yield document, file.name
                     continue
-            for number, line in enumerate(lines, 1):
+
+            for line_number, line in enumerate(lines, 1):
                 if not line.isspace():
-                    where = f"{file.name}, line {number}"
+                    location = f"{file.name}, line {line_number}"
                     try:
                         document = json.loads(line)
                     except (ValueError, RecursionError):
-                        job.skip("the line is not valid JSON", where)
+                        job.skip("the line is not valid JSON", location)
                     else:
-                        yield document, where
+                        yield document, location
 
 
 def json_rows(
-    job: Job, files: Iterable[Path], split: Callable[[Any], list[Any]], row: Callable[[Any], Row]
+    job: Job,
+    files: Iterable[Path],
+    split_records: Callable[[Any], list[Any]],
+    to_row: Callable[[Any], Row],
 ) -> Iterator[tuple[Row, str]]:
-    for document, where in documents(job, files):
+    for document, location in json_documents(job, files):
         try:
-            rows = [row(record) for record in split(document)]
+            rows = [to_row(record) for record in split_records(document)]
         except ValueError as error:
-            job.skip(f"the record cannot be used: {error}", where)
+            job.skip(f"the record cannot be used: {error}", location)
         else:
-            yield from ((it, where) for it in rows)
+            yield from ((it, location) for it in rows)
 
 
-def of_rows(job: Job, rows: Iterable[tuple[Row, str]]) -> Table:
-    """A table of the rows that have the form of most of the first ones."""
+def table_from_rows(job: Job, rows: Iterable[tuple[Row, str]]) -> Table:
+    """Builds a table, skipping rows whose shape differs from the most common one in an initial sample."""
     rows = iter(rows)
-    first = list(itertools.islice(rows, 200))
-    widths = Counter(len(row) if isinstance(row, list) else None for row, _ in first)
-    width = widths.most_common(1)[0][0] if first else None
-    check_width(width or 0)
-    seen = set[str]()
+    sample = list(itertools.islice(rows, 200))
+    widths = Counter(len(row) if isinstance(row, list) else None for row, _ in sample)
+    width = widths.most_common(1)[0][0] if sample else None
+    check_column_count(width or 0)
+    seen_names = set[str]()
 
-    def fitting() -> Iterator[dict[str, Cell]]:
-        for row, where in itertools.chain(first, rows):
+    def matching_rows() -> Iterator[dict[str, Cell]]:
+        for row, location in itertools.chain(sample, rows):
             if isinstance(row, dict) and width is None:
-                seen.update(row)
-                check_width(len(seen))
+                seen_names.update(row)
+                check_column_count(len(seen_names))
                 yield row
             elif isinstance(row, list) and len(row) == width:
-                yield numbered(row)
+                yield with_positional_names(row)
             else:
-                form = "names" if width is None else counted(width, "value")
-                job.skip(f"the other rows have {form}", where)
+                expected = "names" if width is None else format_count(width, "value")
+                job.skip(f"the other rows have {expected}", location)
 
-    return job.database.build(fitting(), width is None)
+    return job.database.build(matching_rows(), width is None)

@@ -1,4 +1,4 @@
-"""Tells a real difference from the noise of sampling."""
+"""Statistical tests that distinguish real drift from sampling noise."""
 
 import math
 import zlib
@@ -8,127 +8,139 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import stats
 
-from .profile import Floats, Profile
+from .profile import ColumnProfile, Floats
 
-# The chance that a window without any change has a violation. It is divided among the tests.
+# The false alarm probability for an unchanged window, shared among all its tests.
 SIGNIFICANCE_LEVEL = 0.01
-# A share or a metric that is worse by less than this is no violation, however sure it is.
+# A fraction or metric that worsens by less than this is never a violation, however significant.
 TOLERANCE = 0.01
 REPLICATES = 500
-# Beyond this, the exact distribution of D is slow to compute, and its limit is close.
-MOST_EXACT_ROWS = 20_000
-# The usual condition of the chi-squared test.
-LEAST_EXPECTED = 5
+# Above this size, the exact distribution of D is slow to compute and close to its asymptotic form.
+MAX_EXACT_ROWS = 20_000
+# The standard validity condition for the chi-squared test.
+MIN_EXPECTED_COUNT = 5
 
 
 @dataclass(frozen=True)
 class Drift:
     distance: float
     p_value: float
-    # Of the test: Kolmogorov-Smirnov's D, or chi-squared.
+    # The test statistic: Kolmogorov-Smirnov's D, or chi-squared.
     statistic: float
 
 
-def between(baseline: Profile, current: Profile, method: str) -> Drift | None:
-    """None if either has no distribution."""
+def measure_drift(baseline: ColumnProfile, current: ColumnProfile, method: str) -> Drift | None:
+    """Compares two profiles, or returns None if either has no distribution."""
     if len(baseline.points) and len(current.points):
-        return of_numbers(baseline, current)
+        return numeric_drift(baseline, current)
     if baseline.categories and current.categories:
-        return of_categories(baseline, current, method)
+        return categorical_drift(baseline, current, method)
     return None
 
 
-def of_numbers(baseline: Profile, current: Profile) -> Drift:
-    """The two-sample Kolmogorov-Smirnov test."""
+def numeric_drift(baseline: ColumnProfile, current: ColumnProfile) -> Drift:
+    """Runs the two-sample Kolmogorov-Smirnov test."""
     points = current.points.copy()
-    # A frequent value such as 0.1 is still that value after a trip through float32.
+    # Treat a frequent value such as 0.1 as unchanged if it was only rounded to float32.
     is_frequent = baseline.weights >= 0.01 * baseline.weights.sum()
     for value in baseline.points[is_frequent & (baseline.points % 1 != 0)]:
         points[points == float(np.float32(value)) if abs(value) < 1e38 else []] = value
-    _, places = np.unique(np.concatenate([baseline.points, points]), return_inverse=True)
-    m, n = baseline.weights.sum(), current.weights.sum()
-    steps = np.bincount(places, np.concatenate([baseline.weights * n, -current.weights * m]))
-    distance = float(np.abs(np.cumsum(steps)).max() / (m * n))
-    return smirnov(distance, m, n)
+
+    _, point_indices = np.unique(np.concatenate([baseline.points, points]), return_inverse=True)
+    m = baseline.weights.sum()
+    n = current.weights.sum()
+    cdf_steps = np.bincount(
+        point_indices, np.concatenate([baseline.weights * n, -current.weights * m])
+    )
+    distance = float(np.abs(np.cumsum(cdf_steps)).max() / (m * n))
+    return ks_result(distance, m, n)
 
 
-def outside(bounds: Sequence[Profile], current: Profile, precision: float = 0.0) -> Drift:
-    """The same test, if every distribution between those of `bounds` is as good as the baseline's.
+def drift_outside_bounds(
+    bounds: Sequence[ColumnProfile], current: ColumnProfile, precision: float = 0.0
+) -> Drift:
+    """Runs a Kolmogorov-Smirnov test that accepts any distribution lying between those of `bounds`.
 
-    Numbers are equal if they differ by less than `precision` times their size.
+    Values count as equal if their relative difference is below `precision`.
     """
 
-    def shares(column: Profile, at: Floats) -> Floats:
+    def cdf(column: ColumnProfile, points: Floats) -> Floats:
         ranks = np.append(0, np.cumsum(column.weights)) / column.weights.sum()
-        return np.asarray(ranks[np.searchsorted(column.points, at, "right")])
+        return np.asarray(ranks[np.searchsorted(column.points, points, "right")])
 
-    at = np.concatenate([it.points for it in (*bounds, current)])
-    blur = np.abs(at) * precision
-    above = shares(current, at) - np.max([shares(it, at + blur) for it in bounds], 0)
-    below = np.min([shares(it, at) for it in bounds], 0) - shares(current, at + blur)
+    points = np.concatenate([it.points for it in (*bounds, current)])
+    tolerance = np.abs(points) * precision
+    above = cdf(current, points) - np.max([cdf(it, points + tolerance) for it in bounds], 0)
+    below = np.min([cdf(it, points) for it in bounds], 0) - cdf(current, points + tolerance)
     distance = max(float(above.max()), float(below.max()), 0.0)
-    return smirnov(distance, bounds[0].weights.sum(), current.weights.sum())
+    return ks_result(distance, bounds[0].weights.sum(), current.weights.sum())
 
 
-def smirnov(distance: float, m: float, n: float) -> Drift:
-    size = max(round(m * n / (m + n)), 1)
-    if size <= MOST_EXACT_ROWS:
-        p_value = stats.kstwo.sf(distance, size)
+def ks_result(distance: float, m: float, n: float) -> Drift:
+    effective_size = max(round(m * n / (m + n)), 1)
+    if effective_size <= MAX_EXACT_ROWS:
+        p_value = stats.kstwo.sf(distance, effective_size)
     else:
-        p_value = stats.kstwobign.sf(distance * math.sqrt(size))
+        p_value = stats.kstwobign.sf(distance * math.sqrt(effective_size))
     return Drift(distance, float(p_value), distance)
 
 
-def of_categories(baseline: Profile, current: Profile, method: str) -> Drift:
-    """The chi-squared test, or Fisher's if the counts are too small for it."""
-    is_whole = len(current.categories) == current.distinct
-    values = list(baseline.categories | current.categories if is_whole else current.categories)
-    # The order decides which values are pooled, so it must not depend on which side has them.
+def categorical_drift(baseline: ColumnProfile, current: ColumnProfile, method: str) -> Drift:
+    """Runs the chi-squared test, or Fisher's exact test if the counts are too small."""
+    has_all_categories = len(current.categories) == current.distinct
+    values = list(
+        baseline.categories | current.categories if has_all_categories else current.categories
+    )
+    # The order determines which values are pooled, so it must not depend on which sample has them.
     values.sort(key=lambda it: zlib.crc32(it.encode(errors="replace")))
-    rows = [[side.categories.get(it, 0) for it in values] for side in (baseline, current)]
+
+    rows = [[profile.categories.get(it, 0) for it in values] for profile in (baseline, current)]
     counts = np.array(rows, float)
     totals = np.array([[sum(baseline.categories.values())], [current.present]], float)
-    largest = float(np.abs(np.subtract(*(counts / totals))).max())
-    table = pooled(np.hstack([counts, totals - counts.sum(1, keepdims=True)]))
+    max_difference = float(np.abs(np.subtract(*(counts / totals))).max())
+    table = pool_rare_categories(np.hstack([counts, totals - counts.sum(1, keepdims=True)]))
     if table.shape[1] < 2:
-        return Drift(largest, 1.0, 0.0)
+        return Drift(max_difference, 1.0, 0.0)
+
     test = stats.chi2_contingency(table, correction=False)
-    is_small = test.expected_freq.min() < LEAST_EXPECTED * (1 - 1e-9)
+    is_small = test.expected_freq.min() < MIN_EXPECTED_COUNT * (1 - 1e-9)
     p_value = stats.fisher_exact(table.astype(np.int64)).pvalue if is_small else test.pvalue
-    variation = float(np.abs(np.subtract(*(table / totals))).sum() / 2)
-    distance = largest if method == "LInfinity" else variation
+    total_variation = float(np.abs(np.subtract(*(table / totals))).sum() / 2)
+    distance = max_difference if method == "LInfinity" else total_variation
     return Drift(distance, float(p_value), float(test.statistic))
 
 
-def pooled(counts: Floats) -> Floats:
-    """Joins rare columns until each expects enough values, but keeps at least two."""
+def pool_rare_categories(counts: Floats) -> Floats:
+    """Merges rare categories until each has a large enough expected count, keeping at least two."""
     counts = counts[:, counts.sum(0) > 0]
     counts = counts[:, np.argsort(-counts.sum(0), kind="stable")]
-    least = LEAST_EXPECTED * counts.sum() / counts.sum(1).min()
+    min_total = MIN_EXPECTED_COUNT * counts.sum() / counts.sum(1).min()
+
     groups = [np.zeros(2)]
     for column in counts.T:
-        if groups[-1].sum() >= least:
+        if groups[-1].sum() >= min_total:
             groups.append(np.zeros(2))
         groups[-1] += column
-    if len(groups) > 2 and groups[-1].sum() < least:
+
+    if len(groups) > 2 and groups[-1].sum() < min_total:
         groups[-2:] = [groups[-2] + groups[-1]]
     if len(groups) == 1 and counts.shape[1] > 1:
         groups = [counts[:, 0], counts[:, 1:].sum(1)]
     return np.array(groups).T
 
 
-def shortfall(good: int, rows: int, required: float, baseline_rows: int) -> float:
-    """The p-value of so few good rows, if the baseline had the required share of them."""
+def shortfall_p_value(passing_rows: int, rows: int, required: float, baseline_rows: int) -> float:
+    """Returns the p-value of seeing this few passing rows, if the baseline had the required fraction."""
     if not baseline_rows:
-        return float(stats.binom.cdf(good, rows, required))
-    all_good = good + round(required * baseline_rows)
-    return float(stats.hypergeom.cdf(good, rows + baseline_rows, all_good, rows))
+        return float(stats.binom.cdf(passing_rows, rows, required))
+    total_passing = passing_rows + round(required * baseline_rows)
+    return float(stats.hypergeom.cdf(passing_rows, rows + baseline_rows, total_passing, rows))
 
 
-def resampled(counts: Floats, prior: Floats | float) -> Floats:
-    """The counts, and below them replicates by the Bayesian bootstrap.
+def bootstrap_counts(counts: Floats, prior: Floats | float) -> Floats:
+    """Stacks the counts, at index 0, with their Bayesian bootstrap replicates.
 
-    The prior gives a cell that happens to be empty its uncertainty.
+    The prior gives nonzero uncertainty to cells that happen to be empty.
     """
     draws = np.random.default_rng(0).gamma(counts + prior, size=(REPLICATES, *counts.shape))
     return np.concatenate([counts[None], draws])
@@ -136,14 +148,14 @@ def resampled(counts: Floats, prior: Floats | float) -> Floats:
 
 @dataclass(frozen=True)
 class Estimate:
-    """A metric, and the values that it could have in other samples of the same size."""
+    """A metric's value and its bootstrap replicates."""
 
     value: float
     replicates: Floats
 
     @staticmethod
     def of(values: Floats) -> "Estimate":
-        """From a metric of the result of `resampled`."""
+        """Builds an estimate from the observed value followed by its replicates."""
         return Estimate(float(values[0]), values[1:][np.isfinite(values[1:])])
 
     @property
@@ -151,15 +163,16 @@ class Estimate:
         return float(self.replicates.std()) if len(self.replicates) else math.nan
 
     def p_value(self, limit: float, sign: int, rows: int) -> float:
-        """The chance that it is beyond the limit only by accident. Sign 1 means above it."""
+        """Returns the p-value for being beyond `limit`: above it if `sign` is 1, below it if -1."""
         gap = sign * (self.value - limit)
         if not gap > 0 or rows < 2 or not len(self.replicates):
             return 1.0
+
         tail = stats.t.sf(gap / self.error, rows - 1) if self.error else 0.0
-        # In small samples the replicates are skewed, and the tail is too hopeful.
+        # In small samples the replicates are skewed, which makes the t distribution too optimistic.
         return float(max(tail, np.mean(sign * (self.replicates - limit) <= 0)))
 
 
-def allowance(error: float, scale: float = 1.0) -> float:
-    """How much worse than in the baseline a metric may be. The baseline is only a sample, too."""
+def allowed_degradation(error: float, scale: float = 1.0) -> float:
+    """Returns how much a metric may worsen, allowing for the baseline's own sampling error."""
     return (2.5 * error if math.isfinite(error) else 0.0) + TOLERANCE * scale

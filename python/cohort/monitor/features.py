@@ -1,4 +1,4 @@
-"""The table that a data quality job analyzes, with the column names of its baseline."""
+"""Builds the table that a data quality job analyzes, using its baseline's column names."""
 
 import io
 from collections import Counter
@@ -8,217 +8,270 @@ from pathlib import Path
 from typing import Any
 
 from .. import table as reader
-from ..files import Refusal, files_in, listed, shown
+from ..files import InputError, format_list, format_value, list_data_files
 from . import capture, datasets, payloads
-from .answers import Meaning
+from .answers import ResponseParser
 from .job import Job, Json
 from .payloads import Row
-from .profile import NUMERIC
+from .profile import NUMERIC_TYPES
 from .tables import Cell, Table
-from .watch import ANSWERS, cells
+from .watch import PREDICTION_COLUMNS, cells
 
 
 @dataclass
-class Layout:
-    """Gives the names of a baseline to values that have only positions."""
+class ColumnMapping:
+    """Maps positional values to the baseline's column names, and records what did not match."""
 
-    # Empty while the baseline is made.
+    # The baseline's columns. Empty while the baseline itself is being created.
     names: Sequence[str] = ()
-    # The column that was left out of the baseline. Then answers are not compared with it.
+    # The label column, if it was excluded from the baseline. Responses are then not compared with it.
     label: str | None = None
     outputs_first: bool = True
     excluded: Sequence[str] = ()
-    # Whether the columns that rows lack are taken as the label, as in SageMaker.
+    # Whether columns missing from the rows are assumed to be the label, as in SageMaker.
     guesses: bool = True
-    # The reader's `like`, and whether an earlier release has made the baseline.
+    # The saved layout for the table reader, and whether an earlier release created the baseline.
     like: Json | None = None
     is_earlier: bool = False
-    # Whether rare spellings of a category become the usual one.
+    # Whether rare spellings of a category are merged into the most common one.
     merges: bool = False
-    # Whether captured rows get the class and the score of their answers.
+    # Whether to add each response's class and score to the captured rows.
     watches_answers: bool = False
-    # By reason, the rows whose answers cannot be read.
+    # Counts of rows with an unreadable response, by reason.
     lacks_answers: Counter[str] = field(default_factory=Counter)
     # The times of the first and the last request.
     period: tuple[float, float] | None = None
-    # By their number of values, the rows that do not fit.
+    # Counts of rows that do not match the baseline, by their number of values.
     misfits: Counter[int] = field(default_factory=Counter)
-    # The columns whose values are the model's answers.
+    # The columns filled from the model's responses.
     answered: set[str] = field(default_factory=set)
     # The label column, if the rows have no value for it.
     unanswered: set[str] = field(default_factory=set)
-    # Whether the excluded indexes meant values that the baseline does not have.
+    # Whether the excluded indices referred to values that are not in the baseline.
     has_dropped: bool = False
 
     def arrange(self, inputs: int, outputs: int) -> list[str | None] | None:
-        """The names of the inputs and then of the outputs. None if they do not fit."""
-        indexes = {int(it) for it in self.excluded if it.isdecimal() and int(it) < inputs}
-        for dropped in (set[int](), indexes):
-            spare = len(self.names) - inputs + len(dropped)
-            if spare == 0 or (self.guesses and self.label is None and spare in (outputs, 1)):
-                cut = spare if self.outputs_first else len(self.names) - spare
-                before, after = self.names[:cut], self.names[cut:]
-                answer, rest = (before, after) if self.outputs_first else (after, before)
-                names, self.has_dropped = iter(rest), self.has_dropped or bool(dropped)
-                found = [None if index in dropped else next(names) for index in range(inputs)]
-                (self.answered if spare == outputs else self.unanswered).update(answer)
-                return [*found, *(answer if spare == outputs else [None] * outputs)]
+        """Returns names for the inputs followed by the outputs, or None if the counts do not match."""
+        excluded_indices = {int(it) for it in self.excluded if it.isdecimal() and int(it) < inputs}
+        for dropped_indices in (set[int](), excluded_indices):
+            surplus = len(self.names) - inputs + len(dropped_indices)
+            if surplus == 0 or (self.guesses and self.label is None and surplus in (outputs, 1)):
+                split_at = surplus if self.outputs_first else len(self.names) - surplus
+                head = self.names[:split_at]
+                tail = self.names[split_at:]
+                output_names, input_names = (head, tail) if self.outputs_first else (tail, head)
+                names = iter(input_names)
+                self.has_dropped = self.has_dropped or bool(dropped_indices)
+                assigned_names = [
+                    None if index in dropped_indices else next(names) for index in range(inputs)
+                ]
+                (self.answered if surplus == outputs else self.unanswered).update(output_names)
+                return [
+                    *assigned_names,
+                    *(output_names if surplus == outputs else [None] * outputs),
+                ]
         return None
 
 
 def like_baseline(table: Table, label: str | None, model: Json | None) -> Json:
-    """How to read requests: as the model does, and the other columns as those of the baseline."""
-    columns = {it: datasets.column_of(table, it) for it in table.columns}
-    # Mostly numbers or dates, and a few texts.
+    """Builds the layout for parsing requests: the model's for its own columns, else the baseline's."""
+    columns = {it: datasets.column_info(table, it) for it in table.columns}
+    # Use the dominant type for columns that are mostly numbers or dates, with a little text.
     columns = {
         k: it | {"type": it.get("usual") or it["type"], "usual": None} for k, it in columns.items()
     }
-    layout, orders, used = table.layout, list[list[int]](), datasets.needed(model, columns)
-    if model and used:
-        layout, every = model["layout"], list(range(len(model["layout"]["columns"])))
-        usual = [model["needed"], [it for it in every if it != model.get("label")], every]
-        orders = [model["needed"], *(model.get("orders") or usual)]
-        others = {name: it for name, it in columns.items() if name not in used}
-        columns = {it["name"]: it for it in layout["columns"]} | others
-    places = {name: at for at, name in enumerate(columns)}
-    orders.append([places[it] for it in table.columns if it != label])
-    plain = [it | {"doubt": ""} for it in columns.values()]
-    rest = {key: layout[key] for key in ("separator", "missing") if key in layout}
-    like = datasets.inputs(plain, orders, has_header=table.is_named, **rest)
-    return like | {"is_of_model": bool(used), "with_label": [places[it] for it in table.columns]}
+
+    layout = table.layout
+    orders = list[list[int]]()
+    model_features = datasets.model_columns(model, columns)
+    if model and model_features:
+        layout, all_indices = model["layout"], list(range(len(model["layout"]["columns"])))
+        default_orders = [
+            model["needed"],
+            [it for it in all_indices if it != model.get("label")],
+            all_indices,
+        ]
+        orders = [model["needed"], *(model.get("orders") or default_orders)]
+        other_columns = {name: it for name, it in columns.items() if name not in model_features}
+        columns = {it["name"]: it for it in layout["columns"]} | other_columns
+
+    index_by_name = {name: index for index, name in enumerate(columns)}
+    orders.append([index_by_name[it] for it in table.columns if it != label])
+    column_specs = [it | {"doubt": ""} for it in columns.values()]
+    csv_options = {key: layout[key] for key in ("separator", "missing") if key in layout}
+    input_layout = datasets.input_layout(
+        column_specs, orders, has_header=table.is_named, **csv_options
+    )
+    return input_layout | {
+        "is_of_model": bool(model_features),
+        "with_label": [index_by_name[it] for it in table.columns],
+    }
 
 
-def like_earlier(names: Sequence[str], types: Mapping[str, str]) -> Json:
-    """The same for a baseline of an earlier release or of SageMaker, which has only these types."""
+def legacy_request_layout(names: Sequence[str], types: Mapping[str, str]) -> Json:
+    """Builds the request layout for a SageMaker or earlier-release baseline, which records only types."""
     columns = [
-        {"name": it, "type": "number" if types.get(it) in NUMERIC else "text"} for it in names
+        {"name": it, "type": "number" if types.get(it) in NUMERIC_TYPES else "text"} for it in names
     ]
-    return datasets.inputs(columns, has_header=list(names) != datasets.positions(len(names)))
+    return datasets.input_layout(
+        columns, has_header=list(names) != datasets.positional_names(len(names))
+    )
 
 
-def read(job: Job, source: Path, layout: Layout, meaning: Meaning) -> Table:
-    files = files_in(source)
-    form = datasets.format_of(job, files)
-    layout.outputs_first = layout.outputs_first and form.outputs_first
+def read(job: Job, source: Path, layout: ColumnMapping, meaning: ResponseParser) -> Table:
+    files = list_data_files(source)
+    data_format = datasets.format_of(job, files)
+    layout.outputs_first = layout.outputs_first and data_format.outputs_first
     handler = job.run_script("record_preprocessor_script", "preprocess_handler")
-    is_collected = True
-    if form.kind == "capture" and handler is None:
-        table = datasets.of_rows(job, captured_rows(job, files, layout, meaning))
-    elif handler and (form.kind == "capture" or job.get("baseline_dataset") != str(source)):
-        table = datasets.of_rows(job, handled_rows(job, files, form, handler))
-        # SageMaker orders such columns by name, and matches them by position.
+
+    needs_types = True
+    if data_format.kind == "capture" and handler is None:
+        table = datasets.table_from_rows(job, captured_rows(job, files, layout, meaning))
+    elif handler and (data_format.kind == "capture" or job.get("baseline_dataset") != str(source)):
+        table = datasets.table_from_rows(job, preprocessed_rows(job, files, data_format, handler))
+        # SageMaker sorts a preprocessor's columns by name, and matches them by position.
         if layout.names and not table.columns.keys() & set(layout.names):
             table = Table(table.source, dict(sorted(table.columns.items())), table.rows, False)
     else:
-        known = [*layout.names, *filter(None, [layout.label])]
+        known_names = [*layout.names, *filter(None, [layout.label])]
         options = {"like": layout.like} if layout.like else {}
         if layout.like and "with_label" in layout.like:
-            # Unlike a request, a file may have it.
+            # Unlike a request, a file may include the label column.
             orders = [*layout.like["orders"], layout.like["with_label"]]
             options["like"] = layout.like | {"orders": orders}
         table = datasets.read(
             job,
             source,
-            form,
-            names=known,
+            data_format,
+            names=known_names,
             is_earlier=layout.is_earlier,
             merges=layout.merges,
             **options,
         )
-        is_collected = False
-    is_numbered = list(layout.names) == datasets.positions(len(layout.names))
-    is_whole = is_numbered and set(layout.names) <= table.columns.keys()
-    width = sum(it not in ANSWERS.values() for it in table.columns)
-    if layout.names and table.rows and (is_numbered or not table.is_named) and not is_whole:
-        if is_numbered and form.kind == "capture" and handler is None:
-            # Each row has got its names already.
+        needs_types = False
+
+    has_positional_names = list(layout.names) == datasets.positional_names(len(layout.names))
+    has_all_columns = has_positional_names and set(layout.names) <= table.columns.keys()
+    width = sum(it not in PREDICTION_COLUMNS.values() for it in table.columns)
+    if (
+        layout.names
+        and table.rows
+        and (has_positional_names or not table.is_named)
+        and not has_all_columns
+    ):
+        if has_positional_names and data_format.kind == "capture" and handler is None:
+            # Captured rows were already named one by one.
             pass
         elif names := layout.arrange(width, 0):
-            table, is_collected = table.renamed(names), True
+            table = table.rename_columns(names)
+            needs_types = True
         else:
             layout.misfits[width] += table.rows
             return Table(table.source, {}, 0)
-    return datasets.typed(job, table, layout.like) if is_collected else table
+
+    return datasets.assign_types(job, table, layout.like) if needs_types else table
 
 
 def captured_rows(
-    job: Job, files: Sequence[Path], layout: Layout, meaning: Meaning
+    job: Job, files: Sequence[Path], layout: ColumnMapping, response_parser: ResponseParser
 ) -> Iterator[tuple[Row, str]]:
-    known = set(layout.names)
-    plans: dict[tuple[int, int], list[str | None] | None] = {}
-    found = (
-        capture.with_meaning(job, files, meaning, layout.like)
+    known_names = set(layout.names)
+    names_by_shape: dict[tuple[int, int], list[str | None] | None] = {}
+    requests = (
+        capture.requests_after_sampling(job, files, response_parser, layout.like)
         if layout.watches_answers
-        else capture.requests(job, files)
+        else capture.read_requests(job, files)
     )
-    for request in found:
+
+    for request in requests:
         try:
             inputs = [payloads.flatten(it) for it in request.inputs(job, layout.like)]
         except ValueError as error:
             job.skip(str(error), request.where)
             continue
+
         if (time := request.time()) is not None:
             first, last = layout.period or (time, time)
             layout.period = min(first, time), max(last, time)
+
         outputs: list[Row] = [[] for _ in inputs]
-        watched: list[dict[str, Cell]] = [{} for _ in inputs]
+        prediction_cells: list[dict[str, Cell]] = [{} for _ in inputs]
         try:
-            answers = request.outputs(len(inputs))
+            responses = request.outputs(len(inputs))
             if layout.label is None:
-                outputs = [payloads.flatten(it) for it in answers]
+                outputs = [payloads.flatten(it) for it in responses]
             if layout.watches_answers:
-                watched = [cells(meaning.read(it)) for it in answers]
+                prediction_cells = [cells(response_parser.read(it)) for it in responses]
         except ValueError as error:
-            # The inputs are worth checking without their answers.
+            # The inputs are still worth checking without their responses.
             layout.lacks_answers[str(error)] += len(inputs)
-        for row, answer, more in zip(inputs, outputs, watched, strict=True):
+
+        for row, response, extra_cells in zip(inputs, outputs, prediction_cells, strict=True):
             if isinstance(row, dict):
-                named = answer.items() if isinstance(answer, dict) else ()
-                given = {name: it for name, it in named if name in known and name not in row}
-                layout.answered.update(given)
-                yield row | given | more, request.where
+                response_fields = response.items() if isinstance(response, dict) else ()
+                response_values = {
+                    name: it
+                    for name, it in response_fields
+                    if name in known_names and name not in row
+                }
+                layout.answered.update(response_values)
+                yield row | response_values | extra_cells, request.where
                 continue
-            values = answer if isinstance(answer, list) else []
-            if not known:
+
+            values = response if isinstance(response, list) else []
+            if not known_names:
                 yield [*values, *row] if layout.outputs_first else [*row, *values], request.where
                 continue
-            if (shape := (len(row), len(values))) not in plans:
-                plans[shape] = layout.arrange(*shape)
-            if (plan := plans[shape]) is None:
+
+            if (shape := (len(row), len(values))) not in names_by_shape:
+                names_by_shape[shape] = layout.arrange(*shape)
+            if (names := names_by_shape[shape]) is None:
                 layout.misfits[len(row)] += 1
             else:
-                pairs = zip(plan, [*row, *values], strict=True)
-                yield {name: it for name, it in pairs if name is not None} | more, request.where
+                pairs = zip(names, [*row, *values], strict=True)
+                yield (
+                    {name: it for name, it in pairs if name is not None} | extra_cells,
+                    request.where,
+                )
 
 
-def handled_rows(
-    job: Job, files: Sequence[Path], form: datasets.Format, handler: Callable[..., Any]
+def preprocessed_rows(
+    job: Job,
+    files: Sequence[Path],
+    data_format: datasets.DatasetFormat,
+    handler: Callable[..., Any],
 ) -> Iterator[tuple[Row, str]]:
     def arguments() -> Iterator[tuple[Any, str]]:
-        if form.kind == "capture":
-            for request in capture.requests(job, files):
+        if data_format.kind == "capture":
+            for request in capture.read_requests(job, files):
                 yield capture.inference_record(request), request.where
             return
         for file in files:
-            with reader.in_utf8(file, job.note) as stream:
-                for number, line in enumerate(io.TextIOWrapper(stream, "utf-8-sig", "replace"), 1):
-                    if number == 1 and line.startswith("PAR1"):
-                        raise Refusal("a preprocessor cannot read Parquet: use CSV or JSON Lines")
+            with reader.open_as_utf8(file, job.note) as stream:
+                for line_number, line in enumerate(
+                    io.TextIOWrapper(stream, "utf-8-sig", "replace"), 1
+                ):
+                    if line_number == 1 and line.startswith("PAR1"):
+                        raise InputError(
+                            "a preprocessor cannot read Parquet: use CSV or JSON Lines"
+                        )
                     if line.strip():
-                        yield line.rstrip("\n"), f"{file.name}, line {number}"
+                        yield line.rstrip("\n"), f"{file.name}, line {line_number}"
 
-    for argument, where in arguments():
+    for argument, location in arguments():
         try:
-            rows = capture.preprocessed(handler, argument)
+            rows = capture.apply_preprocessor(handler, argument)
         except ValueError as error:
-            job.skip(str(error), where)
+            job.skip(str(error), location)
         else:
-            yield from ((row, where) for row in rows)
+            yield from ((row, location) for row in rows)
 
 
-def column(table: Table, name: object, what: str) -> str:
-    """The name of the column that a setting means."""
-    if (found := table.find(name)) is None:
-        columns = listed(list(table.columns))
-        raise Refusal(f"{what} is {shown(name)}, but the data have only the columns {columns}")
-    return found
+def resolve_column(table: Table, name: object, description: str) -> str:
+    """Resolves a setting to a column name, or raises an error that lists the available columns."""
+    if (column_name := table.find(name)) is None:
+        columns = format_list(list(table.columns))
+        raise InputError(
+            f"{description} is {format_value(name)}, but the data have only the columns {columns}"
+        )
+    return column_name

@@ -1,4 +1,4 @@
-"""The records in JSON, and the answers of models. A body that cannot be read raises ValueError."""
+"""Parses request and response bodies into records. An unreadable body raises ValueError."""
 
 import ast
 import base64
@@ -15,74 +15,84 @@ import jmespath
 import numpy as np
 
 from .. import table as reader
-from ..files import Refusal, shown
+from ..files import InputError, format_value
 from .tables import Cell
 
-# Values with names, or in order.
+# A row's values, by name or by position.
 Row = dict[str, Cell] | list[Cell]
-# The keys under which programs send several rows, and one row.
-MANY = ("instances", "predictions", "dataframe_records", "inputs", "outputs", "data")
-ONE = ("features", "values")
-NPY = b"\x93NUMPY"
+# The JSON keys that conventionally hold a batch of rows, and those that hold a single row.
+BATCH_KEYS = ("instances", "predictions", "dataframe_records", "inputs", "outputs", "data")
+SINGLE_ROW_KEYS = ("features", "values")
+NPY_MAGIC = b"\x93NUMPY"
 CELL_TYPES = {str, type(None)}
-SCALARS = {*CELL_TYPES, int, float, bool}
-# One row of words and numbers, which the reader would only cut at its commas.
-PLAIN = re.compile(rb"[\w.+-]+(?:(?:,| +)[\w.+-]+)*\r?\n?")
-# Each body can have other notes.
-MOST_NOTES = 6
+SCALAR_TYPES = {*CELL_TYPES, int, float, bool}
+# Fast path: a single row of words and numbers, which only needs splitting at its commas.
+SIMPLE_CSV_ROW = re.compile(rb"[\w.+-]+(?:(?:,| +)[\w.+-]+)*\r?\n?")
+# Every body can produce different notes, so their number is capped.
+MAX_NOTES = 6
 
-# What the reader has remarked since a job has begun.
+# The table reader's notes since the job started, as an ordered set.
 notes: dict[str, None] = {}
 
 
 def parse(body: bytes, content_type: str) -> Any:
-    """The document that a program has written.
+    """Parses a CSV, JSON, JSON Lines or NPY body.
 
     CSV and JSON Lines become lists of rows.
     """
-    kind, _, parameters = content_type.partition(";")
-    if PLAIN.fullmatch(body) and not re.search("json|libsvm|header", content_type):
+    media_type, _, parameters = content_type.partition(";")
+    if SIMPLE_CSV_ROW.fullmatch(body) and not re.search("json|libsvm|header", content_type):
         return [body.decode().rstrip().split(",")]
+
     try:
-        if body.startswith(NPY):
+        if body.startswith(NPY_MAGIC):
             return np.load(io.BytesIO(body), allow_pickle=False).astype(str).tolist()
     except (ValueError, EOFError, MemoryError):
         raise ValueError("it is not CSV, JSON or NPY") from None
-    if is_json(body, kind):
+
+    if is_json(body, media_type):
         try:
-            return parse_json(body.decode("utf-8-sig"), kind.strip())
+            return parse_json(body.decode("utf-8-sig"), media_type.strip())
         except (ValueError, RecursionError):
-            if "csv" not in kind:
+            if "csv" not in media_type:
                 raise ValueError("it is not valid JSON") from None
-    if "libsvm" in kind:
+
+    if "libsvm" in media_type:
         raise ValueError("it is not CSV, JSON or NPY")
     try:
-        found = table_of(body, f"text/csv;{parameters}")
-    except Refusal as refusal:
-        raise ValueError(f"it is not CSV, JSON or NPY: {refusal}") from None
-    for note in found.notes if len(notes) < MOST_NOTES else ():
+        table = parse_csv(body, f"text/csv;{parameters}")
+    except InputError as error:
+        raise ValueError(f"it is not CSV, JSON or NPY: {error}") from None
+
+    for note in table.notes if len(notes) < MAX_NOTES else ():
         notes[f"In an answer or a label: {note}"] = None
-    rows = [[it or "" for it in row] for row in found.cells if row != [None]]
-    is_named = found.layout["has_header"]
-    return [dict(zip(found.names, row, strict=True)) for row in rows] if is_named else rows
+    rows = [[it or "" for it in row] for row in table.cells if row != [None]]
+    has_header = table.layout["has_header"]
+    return [dict(zip(table.names, row, strict=True)) for row in rows] if has_header else rows
 
 
-def table_of(body: bytes, content_type: str) -> reader.Table:
-    """Classes are the user's texts, and can have any sign. So only numbers show a table's form."""
+def parse_csv(body: bytes, content_type: str) -> reader.Table:
+    """Parses a CSV body.
+
+    Class names can contain any character, so a semicolon or tab counts as the separator only if it yields a numeric
+    column.
+    """
     read = partial(reader.parse, body, content_type, is_lenient=True, ragged="fill", skip=0)
     if b";" in body or b"\t" in body:
-        with suppress(Refusal):
-            found = read()
-            separator, kinds = found.layout["separator"], [it["type"] for it in found.columns]
-            if separator in ";\t" and len(kinds) > 1 and "number" in kinds:
-                found.notes.append(f"{separator!r} is taken as the separator")
-                return found
-    found = read(separator=",", rest="text")
-    # In one column, a class can stand above its score.
-    is_doubtful = len(found.names) == 1 or any("header" in it for it in found.notes)
-    if found.layout["has_header"] and is_doubtful:
+        with suppress(InputError):
+            table = read()
+            separator = table.layout["separator"]
+            column_types = [it["type"] for it in table.columns]
+            if separator in ";\t" and len(column_types) > 1 and "number" in column_types:
+                table.notes.append(f"{separator!r} is taken as the separator")
+                return table
+
+    table = read(separator=",", rest="text")
+    # In a single column, an apparent header may be a class name followed by its score.
+    is_header_uncertain = len(table.names) == 1 or any("header" in it for it in table.notes)
+    if table.layout["has_header"] and is_header_uncertain:
         return read(separator=",", rest="text", header=False)
-    return found
+    return table
 
 
 def is_json(body: bytes, content_type: str) -> bool:
@@ -90,7 +100,7 @@ def is_json(body: bytes, content_type: str) -> bool:
 
 
 def is_nested(cell: Cell) -> bool:
-    """Whether a cell that the reader has given was an object or a list of JSON."""
+    """Returns whether a cell from the table reader holds a JSON object or array."""
     return cell is not None and cell[:1] + cell[-1:] in ("{}", "[]")
 
 
@@ -103,13 +113,15 @@ def parse_json(text: str, content_type: str) -> Any:
     return [json.loads(line) for line in text.split("\n") if line.strip()]
 
 
-def body_of(part: Any) -> tuple[bytes, str]:
-    """The bytes and the content type of a part of a captured record, such as `endpointInput`."""
+def extract_body(part: object) -> tuple[bytes, str]:
+    """Returns the bytes and content type of one part of a captured record, such as `endpointInput`."""
     if not isinstance(part, dict) or part.get("data") is None:
         raise ValueError("it was not captured")
-    data, encoding = part["data"], str(part.get("encoding", "")).lower()
+    data = part["data"]
+    encoding = str(part.get("encoding", "")).lower()
     if not isinstance(data, str):
         return json.dumps(data).encode(), "application/json"
+
     content_type = str(part.get("observedContentType") or encoding).lower()
     if encoding != "base64":
         return data.encode(errors="replace"), content_type
@@ -119,12 +131,12 @@ def body_of(part: Any) -> tuple[bytes, str]:
         raise ValueError("it is not valid Base64") from None
 
 
-def decode(part: Any) -> Any:
-    return parse(*body_of(part))
+def decode(part: object) -> Any:
+    return parse(*extract_body(part))
 
 
-def records(document: Any) -> list[Any]:
-    """One item for each row of a request."""
+def split_records(document: Any) -> list[Any]:
+    """Splits a request into one record per row."""
     if isinstance(document, dict):
         table = document.get("dataframe_split", document)
         if isinstance(table, dict) and isinstance(table.get("columns"), list) and "data" in table:
@@ -132,102 +144,114 @@ def records(document: Any) -> list[Any]:
                 return [dict(zip(table["columns"], it, strict=True)) for it in table["data"]]
             except (TypeError, ValueError):
                 raise ValueError("its `data` do not fit its `columns`") from None
-        for key in MANY:
+
+        for key in BATCH_KEYS:
             if isinstance(items := document.get(key), list):
-                is_texts = key != "data" and all(isinstance(it, str) for it in items)
-                return items if is_texts or key == "predictions" else records(items)
+                all_strings = key != "data" and all(isinstance(it, str) for it in items)
+                return items if all_strings or key == "predictions" else split_records(items)
+
         items = next(iter(document.values())) if len(document) == 1 else None
         if items and isinstance(items, list) and all(isinstance(it, dict) for it in items):
             return items
+
     if isinstance(document, list) and all(isinstance(it, list | dict) for it in document):
         return document
     return [document]
 
 
-def answers(document: Any, rows: int) -> list[Any]:
-    """One item for each of the `rows` rows that a request had."""
-    found = records(document)
-    lists = (
+def split_responses(document: Any, rows: int) -> list[Any]:
+    """Splits a response into one item for each of the request's `rows` rows."""
+    responses = split_records(document)
+    field_lists = (
         {k: v for k, v in document.items() if k != "labels"} if isinstance(document, dict) else {}
     )
     if (
-        found == [document]
+        responses == [document]
         and rows > 1
-        and lists
-        and all(isinstance(it, list) and len(it) == rows for it in lists.values())
+        and field_lists
+        and all(isinstance(it, list) and len(it) == rows for it in field_lists.values())
     ):
-        # A list for each field, as SageMaker's images of LightGBM and CatBoost answer.
-        found = [dict(zip(lists, it, strict=True)) for it in zip(*lists.values(), strict=True)]
-    elif len(found) == 1 and rows > 1:
-        # All in one line, or in one list.
-        found = found[0] if isinstance(found[0], list) else records(found[0])
-    elif rows == 1 and len(found) > 1:
-        found = [found]
-    if len(found) != rows:
+        # SageMaker's LightGBM and CatBoost images respond with one list per field.
+        responses = [
+            dict(zip(field_lists, it, strict=True))
+            for it in zip(*field_lists.values(), strict=True)
+        ]
+    elif len(responses) == 1 and rows > 1:
+        # All predictions are on one line or in one list.
+        responses = responses[0] if isinstance(responses[0], list) else split_records(responses[0])
+    elif rows == 1 and len(responses) > 1:
+        responses = [responses]
+
+    if len(responses) != rows:
         raise ValueError("it does not have one value for each row of the request")
-    return found
+    return responses
 
 
-def cell(value: Any) -> Cell:
+def to_cell(value: object) -> Cell:
     if value is None or isinstance(value, str):
         return value
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def leaves(
-    value: Any, path: str, convert: Callable[[Any], Cell] = cell
+def iter_leaves(
+    value: object, path: str, convert: Callable[[Any], Cell] = to_cell
 ) -> Iterator[tuple[str, Cell]]:
     if isinstance(value, dict):
         for key, item in value.items():
-            yield from leaves(item, f"{path}.{key}" if path else str(key), convert)
+            yield from iter_leaves(item, f"{path}.{key}" if path else str(key), convert)
     elif isinstance(value, list):
         for index, item in enumerate(value):
-            yield from leaves(item, f"{path}[{index}]", convert)
+            yield from iter_leaves(item, f"{path}[{index}]", convert)
     else:
         yield path, convert(value)
 
 
 def flatten(record: Any, keeps_types: bool = False) -> Row:
-    """`keeps_types`: the values of JSON do not become texts."""
+    """Flattens a nested record into a row. Values become strings unless `keeps_types` is set."""
     while isinstance(record, dict) and len(record) == 1:
-        ((key, inner),) = record.items()
-        if key not in (*ONE, "data") or not isinstance(inner, list | dict):
+        ((key, inner_value),) = record.items()
+        if key not in (*SINGLE_ROW_KEYS, "data") or not isinstance(inner_value, list | dict):
             break
-        record = inner
-    kept, convert = (SCALARS, lambda it: it) if keeps_types else (CELL_TYPES, cell)
+        record = inner_value
+
+    allowed_types, convert = (SCALAR_TYPES, lambda it: it) if keeps_types else (CELL_TYPES, to_cell)
     if isinstance(record, dict):
-        is_flat = kept.issuperset(map(type, record.values()))
-        return record if is_flat else dict(leaves(record, "", convert))
-    if isinstance(record, list) and kept.issuperset(map(type, record)):
+        is_flat = allowed_types.issuperset(map(type, record.values()))
+        return record if is_flat else dict(iter_leaves(record, "", convert))
+    if isinstance(record, list) and allowed_types.issuperset(map(type, record)):
         return record
-    return [value for _, value in leaves(record, "", convert)]
+    return [value for _, value in iter_leaves(record, "", convert)]
 
 
 @cache
-def expression(path: str) -> Any:
+def compile_path(path: str) -> Any:
     try:
         return jmespath.compile(path.removeprefix("$").removeprefix("."))
     except ValueError:
-        raise Refusal(f"{shown(path)} is not an index, a name or a JMESPath expression") from None
+        raise InputError(
+            f"{format_value(path)} is not an index, a name or a JMESPath expression"
+        ) from None
 
 
-def pick(record: Any, attribute: str | int) -> Any:
-    """The part of a record that an index, a name or a path selects, or None."""
-    # Up to `[*]`, a path selects the records.
+def select_attribute(record: Any, attribute: str | int) -> Any:
+    """Returns the part of a record that an index, a name or a path selects, or None."""
+    # Drop the path up to `[*]`, which selects the records themselves.
     path = str(attribute).split("[*]", 1)[-1]
     if isinstance(record, dict) and path in record:
         return record[path]
-    if not path or path in MANY:
+    if not path or path in BATCH_KEYS:
         return record
+
     if path.removeprefix("_c").isdecimal():
         items = list(record.values()) if isinstance(record, dict) else record
-        items, index = items if isinstance(items, list) else [items], int(path.removeprefix("_c"))
-        return unquoted(items[index]) if index < len(items) else None
-    return expression(path).search(record)
+        items = items if isinstance(items, list) else [items]
+        index = int(path.removeprefix("_c"))
+        return parse_list_cell(items[index]) if index < len(items) else None
+    return compile_path(path).search(record)
 
 
-def unquoted(value: Any) -> Any:
-    """A cell of CSV can hold a list, such as the probabilities of all classes."""
+def parse_list_cell(value: object) -> Any:
+    """Parses a CSV cell that holds a list, such as class probabilities. Other values are unchanged."""
     try:
         return ast.literal_eval(value) if isinstance(value, str) and value[:1] == "[" else value
     except (ValueError, SyntaxError):

@@ -1,4 +1,4 @@
-"""Asks a model for its answers."""
+"""Requests predictions from a model's endpoint."""
 
 import csv
 import io
@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
 
-from ..files import Refusal, shown
+from ..files import InputError, format_value
 from . import payloads
-from .answers import Meaning, Prediction
-from .api import Api, ApiError
-from .capture import OWN_REQUEST
+from .answers import Prediction, ResponseParser
+from .api import ApiError, SageMakerClient
+from .capture import CLARIFY_INFERENCE_ID
 from .job import Job, Json
 from .tables import Cell
 
@@ -25,29 +25,40 @@ JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?|true|f
 
 
 def layout(job: Job) -> Json | None:
-    """That of the model which was started for this job."""
+    """Returns the input layout of the model that was deployed for this job, if any."""
     if (endpoint := job.get("endpoint_name")) is None:
         return None
-    with closing(Api(job.settings)) as api:
+    with closing(SageMakerClient(job.settings)) as api:
         return api.layout(endpoint)
 
 
 class Predictor:
     def __init__(
-        self, api: Api, endpoint: str, config: Json, names: Sequence[str], is_clean: bool = False
+        self,
+        api: SageMakerClient,
+        endpoint: str,
+        config: Json,
+        names: Sequence[str],
+        is_clean: bool = False,
     ) -> None:
-        """`is_clean`: the model has a layout with these names, and the reader has cleaned the
-        cells.
+        """Set `is_clean` if the model's layout has these column names and the table reader has already normalized
+        the cells.
         """
-        self.api, self.endpoint, self.config, self.names = api, endpoint, config, names
+        self.api = api
+        self.endpoint = endpoint
+        self.config = config
+        self.names = names
         self.content_type = str(config.get("content_type", CONTENT_TYPES[0])).lower()
         if self.content_type not in CONTENT_TYPES:
             expected = ", ".join(CONTENT_TYPES)
-            raise Refusal(f"content_type is {shown(self.content_type)}: expected one of {expected}")
+            raise InputError(
+                f"content_type is {format_value(self.content_type)}: expected one of {expected}"
+            )
+
         self.headers = {
             "content-type": self.content_type,
             "accept": config.get("accept_type", self.content_type),
-            "x-amzn-sagemaker-inference-id": OWN_REQUEST,
+            "x-amzn-sagemaker-inference-id": CLARIFY_INFERENCE_ID,
         }
         self.header = [names] if is_clean and self.content_type == "text/csv" else []
         if self.header:
@@ -55,6 +66,7 @@ class Predictor:
         for key in ("target_model", "custom_attributes"):
             if key in config:
                 self.headers[f"x-amzn-sagemaker-{key.replace('_', '-')}"] = config[key]
+
         self.batch = max(CELLS_PER_REQUEST // len(names), 1)
         if re.search(r"\$record\b", str(config.get("content_template"))):
             self.batch = 1
@@ -64,18 +76,26 @@ class Predictor:
             stream = io.StringIO()
             csv.writer(stream, lineterminator="\n").writerows([*self.header, *rows])
             return stream.getvalue().removesuffix("\n")
-        content = self.config.get("content_template")
-        content = json.dumps(content) if isinstance(content, dict) else content
+
+        content_template = self.config.get("content_template")
+        content_template = (
+            json.dumps(content_template) if isinstance(content_template, dict) else content_template
+        )
         if self.content_type == "application/jsonlines":
-            return "\n".join(self.record(content or '{"features":$features}', it) for it in rows)
+            return "\n".join(
+                self.record(content_template or '{"features":$features}', it) for it in rows
+            )
+
         records = [self.record(self.config.get("record_template", "$features"), it) for it in rows]
         values = {"$records": f"[{','.join(records)}]", "$record": records[0]}
-        return re.sub(r"\$records?", lambda it: values[it[0]], content or '{"instances":$records}')
+        return re.sub(
+            r"\$records?", lambda it: values[it[0]], content_template or '{"instances":$records}'
+        )
 
     def record(self, template: str, row: Sequence[Cell]) -> str:
         values = [it if it and JSON_NUMBER.fullmatch(it) else json.dumps(it) for it in row]
 
-        def filled(found: re.Match[str]) -> str:
+        def expand_placeholder(found: re.Match[str]) -> str:
             if found[1] == "features":
                 return f"[{','.join(values)}]"
             if found[1] == "feature_names":
@@ -84,75 +104,87 @@ class Predictor:
                 pairs = zip(map(json.dumps, self.names), values, strict=True)
                 return f"{{{','.join(map(':'.join, pairs))}}}"
             if found[2] not in self.names:
-                raise Refusal(f"the template has {shown(found[0])}, which is not a feature")
+                raise InputError(
+                    f"the template has {format_value(found[0])}, which is not a feature"
+                )
             return values[self.names.index(found[2])]
 
-        return re.sub(r"\$(features_kvp|feature_names|features|\{([^}]*)\})", filled, template)
+        return re.sub(
+            r"\$(features_kvp|feature_names|features|\{([^}]*)\})", expand_placeholder, template
+        )
 
     def ask(self, rows: Sequence[Sequence[Cell]]) -> list[Any]:
-        """One answer for each row."""
-        found: list[Any] = []
-        while part := rows[len(found) : len(found) + self.batch]:
+        """Returns one response per row."""
+        responses: list[Any] = []
+        while batch := rows[len(responses) : len(responses) + self.batch]:
             try:
-                body, kind = self.api.invoke(self.endpoint, self.headers, self.body(part).encode())
-                found += payloads.answers(payloads.parse(body, kind), len(part))
+                body, content_type = self.api.invoke(
+                    self.endpoint, self.headers, self.body(batch).encode()
+                )
+                responses += payloads.split_responses(
+                    payloads.parse(body, content_type), len(batch)
+                )
             except (ApiError, ValueError) as error:
-                # Some models take only small requests, or only one row.
-                if len(part) > 1:
-                    self.batch = max(len(part) // 8, 1)
+                # Retry with smaller batches: some models accept only small requests or a single row.
+                if len(batch) > 1:
+                    self.batch = max(len(batch) // 8, 1)
                 elif isinstance(error, ApiError):
                     raise
                 else:
-                    answer = shown(body.decode(errors="replace"), 100)
-                    raise Refusal(f"cannot use the model's answer {answer}: {error}") from None
-        return found
+                    response = format_value(body.decode(errors="replace"), 100)
+                    raise InputError(f"cannot use the model's answer {response}: {error}") from None
+        return responses
 
-    def predict(self, rows: Sequence[Sequence[Cell]], meaning: Meaning) -> list[Prediction]:
-        meaning.learn(answers := self.ask(rows))
-        found = []
-        for answer in answers:
+    def predict(
+        self, rows: Sequence[Sequence[Cell]], response_format: ResponseParser
+    ) -> list[Prediction]:
+        response_format.learn(responses := self.ask(rows))
+        predictions = []
+        for response in responses:
             try:
-                found.append(meaning.read(answer))
+                predictions.append(response_format.read(response))
             except ValueError as error:
-                raise Refusal(
-                    f"cannot use the model's answer {shown(answer, 100)}: {error}"
+                raise InputError(
+                    f"cannot use the model's answer {format_value(response, 100)}: {error}"
                 ) from None
-        return found
+        return predictions
 
 
 @contextmanager
 def connect(
     job: Job, config: Json, names: Sequence[str], is_clean: bool = False
 ) -> Iterator[Predictor]:
-    """The endpoint that the settings name, or a temporary one for the model."""
-    # A monitor's configuration still names the model of its baseline.
+    """Connects to the configured endpoint, or deploys the model to a temporary endpoint."""
+    # An endpoint takes priority, because a monitor's configuration still names its baseline's model.
     endpoint = job.get("endpoint_name") or config.get("endpoint_name")
     if not endpoint and "model_name" not in config:
         endpoint = job.get("sagemaker_endpoint_name")
-    with closing(Api(job.settings)) as api:
+
+    with closing(SageMakerClient(job.settings)) as api:
         if endpoint:
             yield Predictor(api, endpoint, config, names, is_clean)
             return
+
         if "model_name" not in config:
-            raise Refusal("the analysis needs a model: give model_name or endpoint_name")
+            raise InputError("the analysis needs a model: give model_name or endpoint_name")
         prefix = config.get("endpoint_name_prefix", "sm-clarify")
         name = job.get("shadow_endpoint_name") or f"{prefix[:50]}-{uuid.uuid4().hex[:12]}"
         predictor = Predictor(api, name, config, names)
         try:
-            deploy(api, name, config)
+            deploy_temporary_endpoint(api, name, config)
             yield predictor
         finally:
             # A signal may have interrupted a request.
             api.close()
-            for kind in ("Endpoint", "EndpointConfig"):
+            for resource_type in ("Endpoint", "EndpointConfig"):
                 try:
-                    api.call(f"Delete{kind}", {f"{kind}Name": name})
-                except Refusal as error:
+                    api.call(f"Delete{resource_type}", {f"{resource_type}Name": name})
+                except InputError as error:
                     if "Could not find" not in str(error):
                         print(f"warning: {name} is left: {error}", file=sys.stderr)
 
 
-def deploy(api: Api, name: str, config: Json) -> None:
+def deploy_temporary_endpoint(api: SageMakerClient, name: str, config: Json) -> None:
     variant = {
         "VariantName": "AllTraffic",
         "ModelName": config["model_name"],
@@ -165,18 +197,22 @@ def deploy(api: Api, name: str, config: Json) -> None:
         "CreateEndpointConfig": {"EndpointConfigName": name, "ProductionVariants": [variant]},
         "CreateEndpoint": {"EndpointName": name, "EndpointConfigName": name},
     }
+
     for operation, request in requests.items():
         try:
             api.call(operation, request)
         except ApiError as error:
-            # An earlier attempt of this job made it.
+            # An earlier attempt of this job may have created the resource.
             if "already exist" not in str(error):
                 raise
+
     while True:
         endpoint = api.call("DescribeEndpoint", {"EndpointName": name})
         if (status := endpoint["EndpointStatus"]) == "InService":
             return
         if status not in ("Creating", "Updating"):
             reason = endpoint.get("FailureReason", status)
-            raise Refusal(f"the model {shown(config['model_name'])} did not start: {reason}")
+            raise InputError(
+                f"the model {format_value(config['model_name'])} did not start: {reason}"
+            )
         time.sleep(0.25)

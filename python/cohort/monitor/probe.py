@@ -1,4 +1,7 @@
-"""Asks a watched endpoint for its layout, its answers, and the features of its flow."""
+"""Queries a monitored endpoint for its input layout, its predictions and its features.
+
+The features are the output of the model's flow, the steps that preprocess its input.
+"""
 
 import time
 from collections.abc import Sequence
@@ -10,87 +13,103 @@ import numpy as np
 from scipy import stats
 
 from .. import iso
-from ..files import Refusal
-from .answers import numbers
-from .api import Api
+from ..files import InputError
+from .answers import parse_numbers
+from .api import SageMakerClient
 from .job import Job, Json
 from .predictor import Predictor
 from .tables import Cell
 
 Rows = Sequence[Sequence[Cell]]
-# A slow model is asked about fewer rows.
-SECONDS = 60
-ROWS_AT_ONCE = 500
-NEIGHBOURS = 10
+# The time limit means that a slow model is probed with fewer rows.
+TIME_LIMIT_SECONDS = 60
+MAX_BATCH_ROWS = 500
+NEIGHBOUR_COUNT = 10
 
 
 def layout(job: Job) -> Json | None:
-    """Empty if the model has none. None if there is no endpoint, or it cannot be reached."""
+    """Returns the model's layout, which is empty if the model has none.
+
+    Returns None if there is no endpoint or it is unreachable.
+    """
     if (endpoint := job.get("watched_endpoint")) is None:
         return None
-    with closing(Api(job.settings, is_patient=False)) as api:
+    with closing(SageMakerClient(job.settings, is_patient=False)) as api:
         try:
-            found = api.layout(endpoint) or {}
-        except Refusal as error:
+            model_layout = api.layout(endpoint) or {}
+        except InputError as error:
             job.note(f"The model's layout is not known: {error}")
             return None
-    if (found.get("answers") or {}).get("kind") == "forecast":
-        raise Refusal(
+
+    if (model_layout.get("answers") or {}).get("kind") == "forecast":
+        raise InputError(
             "a monitor cannot watch a forecast, whose requests are histories that move on in time: "
             "train it again on a schedule, and watch its test score"
         )
-    return found
+    return model_layout
 
 
-def ask(job: Job, names: Sequence[str], rows: Rows, is_clean: bool, what: str) -> list[Any]:
-    """The `answers` or the `features` for the first rows.
+def query_endpoint(
+    job: Job, names: Sequence[str], rows: Rows, is_clean: bool, what: str
+) -> list[Any]:
+    """Returns the endpoint's output for as many leading rows as the time limit allows.
 
-    No endpoint captures or counts these requests.
+    `what` is "answers" (predictions) or "features". Endpoints neither capture nor count these requests.
     """
-    endpoint, end = str(job.get("watched_endpoint")), time.monotonic() + SECONDS
+    endpoint = str(job.get("watched_endpoint"))
+    deadline = time.monotonic() + TIME_LIMIT_SECONDS
     config = {"accept_type": "application/json"} if what == "features" else {}
-    with closing(Api(job.settings, is_patient=False)) as api:
-        model = Predictor(api, endpoint, config, names, is_clean)
-        model.headers["x-cohort-probe"] = what
-        # A model that takes no CSV fails only once.
-        found = model.ask(rows[:1])
-        while len(found) < len(rows) and time.monotonic() < end:
-            found += model.ask(rows[len(found) : len(found) + min(ROWS_AT_ONCE, 20 * model.batch)])
-        return found
+    with closing(SageMakerClient(job.settings, is_patient=False)) as api:
+        predictor = Predictor(api, endpoint, config, names, is_clean)
+        predictor.headers["x-cohort-probe"] = what
+
+        # Send one row first, so a model that does not accept CSV fails only once.
+        responses = predictor.ask(rows[:1])
+        while len(responses) < len(rows) and time.monotonic() < deadline:
+            responses += predictor.ask(
+                rows[len(responses) : len(responses) + min(MAX_BATCH_ROWS, 20 * predictor.batch)]
+            )
+        return responses
 
 
-def mixed(rows: Rows) -> Rows:
-    """Rows like these that no model has seen: each value is that of one of the nearest rows.
+def synthesize_rows(rows: Rows) -> Rows:
+    """Creates similar but unseen rows by taking each value from a random nearest neighbour.
 
-    A model is surer of the rows of its training than of new ones, which is no drift.
+    A model is more confident on its training rows than on new ones, which must not count as drift.
     """
     ranks = []
     for values in zip(*rows, strict=True):
-        parsed = [numbers(it) if it else [-np.inf] for it in values]
-        keys = (
-            [it[0] for it in parsed]
-            if all(len(it) == 1 for it in parsed)
+        parsed_values = [parse_numbers(it) if it else [-np.inf] for it in values]
+        sort_keys = (
+            [it[0] for it in parsed_values]
+            if all(len(it) == 1 for it in parsed_values)
             else [it or "" for it in values]
         )
-        ranks.append(stats.rankdata(np.unique(np.array(keys, object), return_inverse=True)[1]))
+        ranks.append(stats.rankdata(np.unique(np.array(sort_keys, object), return_inverse=True)[1]))
+
     points = np.array(ranks).T
     distances = np.square(points).sum(1) - 2 * points @ points.T
-    nearest = np.argsort(distances, kind="stable")[:, :NEIGHBOURS]
-    drawn = np.random.default_rng(0).integers(nearest.shape[1], size=points.shape)
-    donors = np.take_along_axis(nearest, drawn, 1)
-    return [[rows[donor][at] for at, donor in enumerate(row)] for row in donors]
+    neighbours = np.argsort(distances, kind="stable")[:, :NEIGHBOUR_COUNT]
+
+    neighbour_choices = np.random.default_rng(0).integers(neighbours.shape[1], size=points.shape)
+    source_rows = np.take_along_axis(neighbours, neighbour_choices, 1)
+    return [
+        [rows[source_row][column_index] for column_index, source_row in enumerate(row)]
+        for row in source_rows
+    ]
 
 
-def moved(cell: Cell, seconds: float, column: Json) -> Cell:
-    """A clean date or time, so much later."""
+def shift_date(cell: Cell, seconds: float, column: Json) -> Cell:
+    """Adds `seconds` to a normalized date or timestamp."""
     try:
-        later = iso.moment(cell or "") + timedelta(seconds=seconds)
+        shifted_date = iso.parse_datetime(cell or "") + timedelta(seconds=seconds)
     except (ValueError, OverflowError):
         return cell
-    if form := column.get("written"):
-        return later.strftime(form)
+
+    if date_format := column.get("written"):
+        return shifted_date.strftime(date_format)
     return (
-        later.date().isoformat()
+        shifted_date.date().isoformat()
         if (column.get("usual") or column["type"]) == "date"
-        else later.isoformat(" ")
+        else shifted_date.isoformat(" ")
     )

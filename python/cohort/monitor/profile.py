@@ -1,4 +1,4 @@
-"""The statistics of a column, in the form of SageMaker's `statistics.json`."""
+"""Computes column statistics in the format of SageMaker's `statistics.json`."""
 
 import math
 from dataclasses import dataclass, field
@@ -11,21 +11,21 @@ from .job import Json
 from .tables import Database
 
 Floats: TypeAlias = NDArray[np.float64]
-# A sketch is exact up to so many different numbers. Beyond, its ranks are off by less than 1/2048.
+# A sketch is exact up to this many distinct numbers. Above that, its rank error is below 1/2048.
 SKETCH_POINTS = 4096
-MOST_CATEGORIES = 5000
-BUCKETS = 10
-NUMERIC = ("Integral", "Fractional")
+MAX_CATEGORIES = 5000
+BUCKET_COUNT = 10
+NUMERIC_TYPES = ("Integral", "Fractional")
 
 
 @dataclass
-class Profile:
+class ColumnProfile:
     name: str
     # Integral, Fractional, String or Unknown
     type: str
     present: int
     missing: int
-    # Of the present values. The numbers include the integers.
+    # Counts among the non-missing values. `numbers` includes the integers.
     numbers: int = 0
     integers: int = 0
     negatives: int = 0
@@ -33,42 +33,49 @@ class Profile:
     text: str | None = None
     distinct: int = 0
     is_time: bool = False
-    # The name in violations, if it is a part of the answers or a feature of a flow.
+    # The name used in violations, if the column is a model output or a preprocessed feature.
     subject: str = ""
     moments: dict[str, float] = field(default_factory=dict)
-    # Ascending numbers, and how many values each stands for.
+    # The sketch's points in ascending order, and the number of values that each represents.
     points: Floats = field(default_factory=lambda: np.zeros(0))
     weights: Floats = field(default_factory=lambda: np.zeros(0))
-    # The most frequent first.
+    # Counts by category, most frequent first.
     categories: dict[str, int] = field(default_factory=dict)
 
     @property
     def is_categorical(self) -> bool:
-        """False for times, ids and free text, whose values are new in every window."""
-        is_unique = self.distinct > max(self.present / 2, 20)
-        return 0 < self.distinct == len(self.categories) and not (is_unique or self.is_time)
+        """Returns False for timestamps, ids and free text, whose values are new in every window."""
+        is_mostly_unique = self.distinct > max(self.present / 2, 20)
+        return 0 < self.distinct == len(self.categories) and not (is_mostly_unique or self.is_time)
 
     def to_json(self) -> Json:
-        found: Json = {"name": self.name, "inferred_type": self.type}
+        header: Json = {"name": self.name, "inferred_type": self.type}
         common = {"num_present": self.present, "num_missing": self.missing}
-        if self.type in NUMERIC:
+        if self.type in NUMERIC_TYPES:
             statistics: Json = {"common": common, **self.moments}
             if len(self.points):
-                statistics["distribution"] = {"kll": self.sketch()}
-            return found | {"numerical_statistics": statistics}
+                statistics["distribution"] = {"kll": self.to_kll_sketch()}
+            return header | {"numerical_statistics": statistics}
+
         statistics = {"common": common, "distinct_count": self.distinct}
         if self.is_categorical:
             buckets = [{"value": value, "count": n} for value, n in self.categories.items()]
             statistics["distribution"] = {"categorical": {"buckets": buckets}}
-        return found | {"string_statistics": statistics}
+        return header | {"string_statistics": statistics}
 
-    def sketch(self) -> Json:
-        """An item on level i of a KLL sketch counts 2^i times, so a count is written in binary."""
+    def to_kll_sketch(self) -> Json:
+        """Encodes the distribution as a KLL sketch.
+
+        An item on level i counts 2^i times, so each point goes on the levels of its weight's set bits.
+        """
         weights = self.weights.astype(np.int64)
         levels = range(int(weights.max()).bit_length())
-        edges = np.linspace(self.moments["min"], self.moments["max"], BUCKETS + 1)
-        places = np.minimum(np.searchsorted(edges, self.points, "right") - 1, BUCKETS - 1)
-        counts = np.bincount(places, self.weights, BUCKETS)
+        edges = np.linspace(self.moments["min"], self.moments["max"], BUCKET_COUNT + 1)
+        bucket_indices = np.minimum(
+            np.searchsorted(edges, self.points, "right") - 1, BUCKET_COUNT - 1
+        )
+        counts = np.bincount(bucket_indices, self.weights, BUCKET_COUNT)
+
         return {
             "buckets": [
                 {"lower_bound": low, "upper_bound": high, "count": count}
@@ -81,28 +88,38 @@ class Profile:
         }
 
     @staticmethod
-    def of_json(feature: Json) -> "Profile":
-        """Also reads the files that SageMaker wrote."""
-        numeric = feature.get("numerical_statistics")
-        statistics = numeric or feature.get("string_statistics") or {}
-        common, distribution = statistics.get("common", {}), statistics.get("distribution", {})
-        present, missing = int(common.get("num_present", 0)), int(common.get("num_missing", 0))
-        found = Profile(str(feature["name"]), feature["inferred_type"], present, missing)
-        found.moments = {k: float(v) for k, v in (numeric or {}).items() if not isinstance(v, dict)}
+    def from_json(feature: Json) -> "ColumnProfile":
+        """Parses a feature's statistics, including those written by SageMaker."""
+        numeric_statistics = feature.get("numerical_statistics")
+        statistics = numeric_statistics or feature.get("string_statistics") or {}
+        common = statistics.get("common", {})
+        distribution = statistics.get("distribution", {})
+        present_count = int(common.get("num_present", 0))
+        missing_count = int(common.get("num_missing", 0))
+        column_profile = ColumnProfile(
+            str(feature["name"]), feature["inferred_type"], present_count, missing_count
+        )
+        column_profile.moments = {
+            k: float(v) for k, v in (numeric_statistics or {}).items() if not isinstance(v, dict)
+        }
+
         if levels := distribution.get("kll", {}).get("sketch", {}).get("data"):
             items = np.array([it for level in levels for it in level], float)
             weights = np.repeat(2.0 ** np.arange(len(levels)), [len(level) for level in levels])
-            found.points, places = np.unique(items, return_inverse=True)
-            found.weights = np.bincount(places, weights).astype(float)
+            column_profile.points, point_indices = np.unique(items, return_inverse=True)
+            column_profile.weights = np.bincount(point_indices, weights).astype(float)
+
         for bucket in distribution.get("categorical", {}).get("buckets", []):
-            found.categories[str(bucket["value"])] = int(bucket["count"])
-        found.distinct = int(statistics.get("distinct_count", 0))
-        return found
+            column_profile.categories[str(bucket["value"])] = int(bucket["count"])
+        column_profile.distinct = int(statistics.get("distinct_count", 0))
+        return column_profile
 
 
-def profile(db: Database, source: str, column: str, name: str, like: str = "Unknown") -> Profile:
-    """`like` is the type in the baseline, which decides between numbers and categories."""
-    # The only pass over the rows. All else works on the different values.
+def profile(
+    db: Database, source: str, column: str, name: str, like: str = "Unknown"
+) -> ColumnProfile:
+    """Computes a column's statistics. `like` decides between numeric and categorical treatment."""
+    # This is the only pass over the rows. Later queries use the distinct values.
     db.all(
         "CREATE OR REPLACE TEMP TABLE counts AS SELECT x, n, "
         "CASE WHEN x IS NULL OR $1 THEN as_class(v) END AS t "
@@ -110,43 +127,53 @@ def profile(db: Database, source: str, column: str, name: str, like: str = "Unkn
         f"(SELECT {column} AS v, count(*) AS n FROM {source} GROUP BY 1))",
         like == "String",
     )
-    is_text = "x IS NULL AND NOT list_contains($1, lower(t))"
-    rows, numbers, integers, negatives, texts, text = db.one(
+
+    text_condition = "x IS NULL AND NOT list_contains($1, lower(t))"
+    row_count, number_count, integer_count, negative_count, text_count, top_text = db.one(
         "SELECT sum(n), sum(n) FILTER (x IS NOT NULL), sum(n) FILTER (x = trunc(x)), "
-        f"sum(n) FILTER (x < 0), sum(n) FILTER ({is_text}), "
-        f"arg_max(t, (n, t)) FILTER ({is_text}) FROM counts",
+        f"sum(n) FILTER (x < 0), sum(n) FILTER ({text_condition}), "
+        f"arg_max(t, (n, t)) FILTER ({text_condition}) FROM counts",
         ["nan", "inf", "-inf", "infinity", "-infinity"],
     )
-    rows, numbers, texts = rows or 0, numbers or 0, texts or 0
-    if like not in (*NUMERIC, "String") and texts and numbers:
-        # The numbers are categories, too, and their spelling is needed.
+    row_count = row_count or 0
+    number_count = number_count or 0
+    text_count = text_count or 0
+    if like not in (*NUMERIC_TYPES, "String") and text_count and number_count:
+        # In a mixed column, numbers are categories too, so reread them with their original spelling.
         return profile(db, source, column, name, "String")
-    found = Profile(name, "String", 0, 0, numbers, integers or 0, negatives or 0, text)
-    if like in NUMERIC or (like != "String" and numbers):
-        found.type = "Integral" if found.integers == numbers else "Fractional"
-        found.present = numbers + texts
-        if numbers:
-            describe_numbers(db, found)
-    elif like == "String" or texts:
-        describe_categories(db, found)
+
+    column_profile = ColumnProfile(
+        name, "String", 0, 0, number_count, integer_count or 0, negative_count or 0, top_text
+    )
+    if like in NUMERIC_TYPES or (like != "String" and number_count):
+        column_profile.type = (
+            "Integral" if column_profile.integers == number_count else "Fractional"
+        )
+        column_profile.present = number_count + text_count
+        if number_count:
+            describe_numbers(db, column_profile)
+    elif like == "String" or text_count:
+        describe_categories(db, column_profile)
     else:
-        found.type = "Unknown"
-    found.missing = rows - found.present
-    return found
+        column_profile.type = "Unknown"
+    column_profile.missing = row_count - column_profile.present
+    return column_profile
 
 
-def describe_numbers(db: Database, found: Profile) -> None:
-    total, least, most, found.distinct = db.one(
+def describe_numbers(db: Database, found: ColumnProfile) -> None:
+    total, minimum, maximum, found.distinct = db.one(
         "SELECT fsum(x * n), min(x), max(x), count(x) FROM counts"
     )
     mean = total / found.numbers
-    (squares,) = db.one("SELECT fsum((x - $1) * (x - $1) * n) FROM counts", mean)
-    deviation = math.sqrt(squares / found.numbers)
-    found.moments = {"mean": mean, "sum": total, "std_dev": deviation, "min": least, "max": most}
+    (squared_deviations,) = db.one("SELECT fsum((x - $1) * (x - $1) * n) FROM counts", mean)
+    std_dev = math.sqrt(squared_deviations / found.numbers)
+    found.moments = {"mean": mean, "sum": total, "std_dev": std_dev, "min": minimum, "max": maximum}
+
     step = 1
     while found.distinct > SKETCH_POINTS and found.numbers > step * SKETCH_POINTS:
         step *= 2
-    # The numbers at which the rank passes a multiple of the step.
+
+    # Select the numbers at which the rank crosses a multiple of the step.
     pairs = db.all(
         "SELECT x, CASE WHEN rank = $2 THEN rank ELSE rank // $1 * $1 END AS reached FROM "
         "(SELECT x, n, CAST(sum(n) OVER (ORDER BY x ROWS UNBOUNDED PRECEDING) AS BIGINT) AS rank "
@@ -155,17 +182,19 @@ def describe_numbers(db: Database, found: Profile) -> None:
         step,
         found.numbers,
     )
+
     points, ranks = np.array(pairs, float).T
-    found.points, places = np.unique(points, return_inverse=True)
-    found.weights = np.bincount(places, np.diff(ranks, prepend=0)).astype(float)
+    found.points, point_indices = np.unique(points, return_inverse=True)
+    found.weights = np.bincount(point_indices, np.diff(ranks, prepend=0)).astype(float)
 
 
-def describe_categories(db: Database, found: Profile) -> None:
+def describe_categories(db: Database, found: ColumnProfile) -> None:
     db.all(
         "CREATE OR REPLACE TEMP TABLE categories AS "
         "SELECT t, sum(n) AS n FROM counts WHERE t IS NOT NULL GROUP BY t"
     )
-    found.distinct, present = db.one("SELECT count(*), sum(n) FROM categories")
-    found.present = present or 0
-    top: list[Any] = db.all(f"FROM categories ORDER BY n DESC, t LIMIT {MOST_CATEGORIES}")
-    found.categories = dict(top)
+
+    found.distinct, present_count = db.one("SELECT count(*), sum(n) FROM categories")
+    found.present = present_count or 0
+    top_categories: list[Any] = db.all(f"FROM categories ORDER BY n DESC, t LIMIT {MAX_CATEGORIES}")
+    found.categories = dict(top_categories)

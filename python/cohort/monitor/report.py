@@ -1,10 +1,10 @@
-"""`report.html`: one file without scripts. Text is escaped unless it is `Html`."""
+"""Renders `report.html`, a single file without scripts. Text is escaped unless it is `Html`."""
 
 import html
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from ..files import listed
+from ..files import format_list
 
 STYLE = """
 :root { color-scheme: light dark; --page: light-dark(#f6f7f9, #111418);
@@ -39,41 +39,43 @@ rect.new, circle.new { fill: var(--new); } rect.old, circle.old { fill: var(--ol
 polyline { fill: none; stroke-width: 2; }
 polyline.new { stroke: var(--new); } polyline.old { stroke: var(--old); }
 """
-POLICY = "default-src 'none'; style-src 'unsafe-inline'"
-MOST_ROWS = 2000
+CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
+MAX_ROWS = 2000
 
 
 class Html(str):
     """Markup, which is not escaped again."""
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     if not math.isfinite(value):
         return "–" if math.isnan(value) else "∞" if value > 0 else "-∞"
     return f"{value:,.0f}" if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
 
 
-def escaped(item: object) -> str:
+def escape(item: object) -> str:
     if isinstance(item, Html):
         return item
     if isinstance(item, list):
-        return "".join(map(escaped, item))
+        return "".join(map(escape, item))
     if isinstance(item, int | float):
-        return number(item)
+        return format_number(item)
     return "" if item is None else html.escape(str(item))
 
 
 def tag(name: str, /, *children: object, **attributes: object) -> Html:
-    """`class_` becomes `class`, and `text_anchor` becomes `text-anchor`."""
-    text = ""
+    """Renders an element. In attribute names, `class_` becomes `class` and `text_anchor` becomes `text-anchor`."""
+    attribute_text = ""
     for key, value in attributes.items():
         if value is not None:
-            written = f"{value:.1f}" if isinstance(value, float) else html.escape(str(value))
-            text += f' {key.rstrip("_").replace("_", "-")}="{written}"'
-    return Html(f"<{name}{text}>{escaped(list(children))}</{name}>")
+            formatted_value = (
+                f"{value:.1f}" if isinstance(value, float) else html.escape(str(value))
+            )
+            attribute_text += f' {key.rstrip("_").replace("_", "-")}="{formatted_value}"'
+    return Html(f"<{name}{attribute_text}>{escape(list(children))}</{name}>")
 
 
-def marked(text: object, is_bad: bool) -> object:
+def highlight(text: object, is_bad: bool) -> object:
     return tag("strong", text, class_="bad") if is_bad else text
 
 
@@ -81,30 +83,34 @@ def section(title: str, *children: object) -> Html:
     return tag("section", tag("h2", title), *children)
 
 
-def table(heads: Sequence[object], rows: Iterable[Sequence[object]], texts: int = 1) -> Html:
-    """The first `texts` columns are text, and the others numbers."""
+def table(headers: Sequence[object], rows: Iterable[Sequence[object]], texts: int = 1) -> Html:
+    """Renders a table whose first `texts` columns are text and whose other columns are numeric."""
 
-    def line(name: str, cells: Sequence[object]) -> Html:
-        kinds = ["text" if index < texts else None for index in range(len(cells))]
+    def render_row(name: str, cells: Sequence[object]) -> Html:
+        css_classes = ["text" if index < texts else None for index in range(len(cells))]
         return tag(
-            "tr", [tag(name, it, class_=kind) for it, kind in zip(cells, kinds, strict=True)]
+            "tr",
+            [
+                tag(name, it, class_=css_class)
+                for it, css_class in zip(cells, css_classes, strict=True)
+            ],
         )
 
-    lines = [line("th", heads), *(line("td", row) for row in rows)]
+    lines = [render_row("th", headers), *(render_row("td", row) for row in rows)]
     return tag("div", tag("table", lines), class_="scroll", tabindex=0)
 
 
 def card(title: str, caption: str, chart: Html, is_bad: bool = False) -> Html:
     heading = tag("strong", title, class_="bad" if is_bad else None)
-    top = tag("figcaption", tag("span", caption, class_="muted"), heading)
-    return tag("figure", top, chart, class_="flagged" if is_bad else None)
+    figure_caption = tag("figcaption", tag("span", caption, class_="muted"), heading)
+    return tag("figure", figure_caption, chart, class_="flagged" if is_bad else None)
 
 
 def grid(cards: Sequence[Html]) -> Html:
     return tag("div", list(cards), class_="grid")
 
 
-def page(
+def render_page(
     title: str,
     subject: str,
     verdict: str,
@@ -116,28 +122,34 @@ def page(
     notes: Sequence[str],
     sections: Sequence[Html],
 ) -> str:
-    mood = "bad" if violations else "good" if verdict == "No violations" else "muted"
-    facts = [tag("div", tag("dt", k.capitalize()), tag("dd", n)) for k, n in counts.items()]
+    verdict_class = "bad" if violations else "good" if verdict == "No violations" else "muted"
+    count_items = [tag("div", tag("dt", k.capitalize()), tag("dd", n)) for k, n in counts.items()]
     parts = [tag("h1", title), tag("p", subject, class_="muted") if subject else None]
-    beside = {"changed without an alarm": [it[0] for it in warnings], "not tested": [*untested]}
-    limits = [f" · {k}: {listed(v).replace('`', '')}" for k, v in beside.items() if v]
+
+    caveat_columns = {
+        "changed without an alarm": [it[0] for it in warnings],
+        "not tested": [*untested],
+    }
+    caveats = [f" · {k}: {format_list(v).replace('`', '')}" for k, v in caveat_columns.items() if v]
     if verdict:
-        parts.append(tag("p", tag("span", verdict, class_=f"verdict {mood}"), limits))
-    parts.append(tag("dl", facts))
-    heads = ["Subject", "Check", "Description"]
-    for heading, found in (("Violations", violations), ("Changed without an alarm", warnings)):
-        if found:
-            parts.append(section(heading, table(heads, found[:MOST_ROWS], texts=3)))
+        parts.append(tag("p", tag("span", verdict, class_=f"verdict {verdict_class}"), caveats))
+    parts.append(tag("dl", count_items))
+
+    headers = ["Subject", "Check", "Description"]
+    for heading, findings in (("Violations", violations), ("Changed without an alarm", warnings)):
+        if findings:
+            parts.append(section(heading, table(headers, findings[:MAX_ROWS], texts=3)))
     if untested:
         parts.append(section("Not tested", table(["Column", "Why"], untested.items(), texts=2)))
     if unreadable:
-        rows = [(reason, where, n) for reason, n, where in unreadable[:MOST_ROWS]]
+        rows = [(reason, location, n) for reason, n, location in unreadable[:MAX_ROWS]]
         parts.append(section("Unreadable rows", table(["Reason", "First", "Rows"], rows, texts=2)))
     if notes:
         parts.append(section("Notes", tag("ul", [tag("li", it) for it in notes])))
+
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">'
+        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"{tag('title', title)}<style>{STYLE}</style></head>"
         f"<body>{tag('main', parts, list(sections))}</body></html>\n"

@@ -1,4 +1,4 @@
-"""Tables in DuckDB. SQL knows columns only as c0, c1, …, so a user's name never becomes code."""
+"""Tables in DuckDB. SQL refers to columns only as c0, c1, …, so column names cannot inject code."""
 
 import csv
 import glob
@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 import duckdb
 
-from ..files import Refusal
+from ..files import InputError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
 Cell = str | None
-# Queries spill to disk beyond this. It is raised for a query that cannot.
-MEMORY_MIB = 96
+# Queries spill to disk above this limit, which is raised for a query that cannot spill.
+INITIAL_MEMORY_MIB = 96
 CELLS_PER_ROW_GROUP = 500_000
 MACROS = """
 CREATE MACRO as_text(v) AS nullif(trim(CAST(v AS VARCHAR)), '');
@@ -36,29 +36,30 @@ def literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def paths(files: Iterable[Path]) -> str:
+def sql_path_list(files: Iterable[Path]) -> str:
     return "[" + ", ".join(literal(glob.escape(str(it.absolute()))) for it in files) + "]"
 
 
-def text_columns(width: int) -> str:
+def varchar_columns(width: int) -> str:
     return "{" + ", ".join(f"c{index}: 'VARCHAR'" for index in range(width)) + "}"
 
 
 @dataclass(frozen=True)
 class Table:
-    # What follows FROM.
+    # The SQL expression that follows FROM.
     source: str
-    # By the user's name, the column in SQL.
+    # Maps each user-facing column name to its SQL name.
     columns: dict[str, str]
     rows: int
     # False if the names are `_c0`, `_c1`, … because the data have none.
     is_named: bool = True
-    # How the reader has read it, if it has.
+    # The layout that the table reader detected, if the table came from the reader.
     layout: dict[str, Any] = field(default_factory=dict)
 
     def find(self, name: object) -> str | None:
-        """The name of the column that has this name or index."""
-        names, text = list(self.columns), str(name)
+        """Returns the name of the column with this name or index, or None."""
+        names = list(self.columns)
+        text = str(name)
         if text in self.columns and not isinstance(name, int):
             return text
         return names[int(text)] if text.isdecimal() and int(text) < len(names) else None
@@ -67,18 +68,22 @@ class Table:
         return replace(self, columns={it: self.columns[it] for it in names})
 
     def without(self, names: Iterable[str | None]) -> "Table":
-        gone = set(names)
-        return replace(self, columns={k: v for k, v in self.columns.items() if k not in gone})
+        dropped_names = set(names)
+        return replace(
+            self, columns={k: v for k, v in self.columns.items() if k not in dropped_names}
+        )
 
-    def renamed(self, names: Sequence[str | None]) -> "Table":
-        """Columns whose new name is None are left out."""
+    def rename_columns(self, names: Sequence[str | None]) -> "Table":
+        """Renames the columns in order, and drops those whose new name is None."""
         pairs = zip(names, self.columns.values(), strict=True)
         return replace(self, columns={k: v for k, v in pairs if k is not None}, is_named=True)
 
 
 class Database:
     def __init__(self, folder: Path) -> None:
-        self.folder, self.memory, self.numbers = folder, MEMORY_MIB, itertools.count()
+        self.folder = folder
+        self.memory = INITIAL_MEMORY_MIB
+        self.numbers = itertools.count()
         self.connection = duckdb.connect(
             config={
                 "autoinstall_known_extensions": False,
@@ -117,34 +122,39 @@ class Database:
         return self.folder / f"{next(self.numbers)}.{suffix}"
 
     def store(self, query: str, names: Sequence[str], is_named: bool = True) -> Table:
-        """Keeps the result of a query as Parquet, from which single columns are read quickly."""
-        file, group = self.new_file("parquet"), max(2048, CELLS_PER_ROW_GROUP // len(names))
+        """Stores a query's result as Parquet, which makes reading single columns fast."""
+        file = self.new_file("parquet")
+        row_group_size = max(2048, CELLS_PER_ROW_GROUP // len(names))
         aliases = [f"c{index}" for index in range(len(names))]
-        (rows,) = self.one(
+        (row_count,) = self.one(
             f"COPY (FROM ({query}) t({', '.join(aliases)})) "
-            f"TO {literal(str(file))} (ROW_GROUP_SIZE {group})"
+            f"TO {literal(str(file))} (ROW_GROUP_SIZE {row_group_size})"
         )
-        source = f"read_parquet({paths([file])}, hive_partitioning = false)"
-        return Table(source, dict(zip(names, aliases, strict=True)), rows, is_named)
+        source = f"read_parquet({sql_path_list([file])}, hive_partitioning = false)"
+        return Table(source, dict(zip(names, aliases, strict=True)), row_count, is_named)
 
     def build(self, rows: Iterable[Mapping[str, Cell]], is_named: bool = True) -> Table:
-        """A table of all the names that occur."""
-        file, names, longest = self.new_file("csv"), dict[str, None](), 0
+        """Builds a table with a column for every key that occurs in `rows`."""
+        file = self.new_file("csv")
+        names = dict[str, None]()
+        longest_row = 0
         with file.open("w", encoding="utf-8", errors="replace", newline="") as stream:
             writer = csv.writer(stream)
             for row in rows:
                 if row.keys() != names.keys():
                     names.update(dict.fromkeys(row))
-                # The first cell keeps a row of missing values from being an empty line.
-                longest = max(longest, writer.writerow(["-", *map(row.get, names)]))
+                # A dummy first cell stops a row of missing values from becoming an empty line.
+                longest_row = max(longest_row, writer.writerow(["-", *map(row.get, names)]))
+
         if not names:
             return Table("(SELECT 1 WHERE false)", {}, 0, is_named)
-        line = max(4 * longest, 1 << 18)
+
+        max_line_size = max(4 * longest_row, 1 << 18)
         table = self.store(
-            f"SELECT * EXCLUDE (c0) FROM read_csv({paths([file])}, auto_detect = false, "
-            f"columns = {text_columns(len(names) + 1)}, header = false, new_line = '\\r\\n', "
+            f"SELECT * EXCLUDE (c0) FROM read_csv({sql_path_list([file])}, auto_detect = false, "
+            f"columns = {varchar_columns(len(names) + 1)}, header = false, new_line = '\\r\\n', "
             "quote = '\"', escape = '\"', null_padding = true, parallel = false, "
-            f"max_line_size = {line}, buffer_size = {4 * line}, hive_partitioning = false)",
+            f"max_line_size = {max_line_size}, buffer_size = {4 * max_line_size}, hive_partitioning = false)",
             list(names),
             is_named,
         )
@@ -152,18 +162,20 @@ class Database:
         return table
 
     def load(self, file: Path, names: Sequence[str], rows: int) -> Table:
-        """Takes a file to which the reader has written so many rows."""
+        """Loads a CSV file that the table reader wrote, then deletes the file."""
         if not names or not file.stat().st_size:
             return Table("(SELECT 1 WHERE false)", {}, 0)
+
         table = self.store(
-            f"FROM read_csv({paths([file])}, auto_detect = false, header = false, delim = ',', "
-            f"columns = {text_columns(len(names))}, new_line = '\\n', quote = '\"', escape = '\"', "
+            f"FROM read_csv({sql_path_list([file])}, auto_detect = false, header = false, delim = ',', "
+            f"columns = {varchar_columns(len(names))}, new_line = '\\n', quote = '\"', escape = '\"', "
             f"buffer_size = {1 << 23}, hive_partitioning = false)",
             names,
         )
-        # DuckDB silently leaves out a last row that is much longer than its buffer.
+
+        # DuckDB silently drops a last row that is much longer than its buffer.
         if table.rows < rows and file.stat().st_size > 1 << 23:
-            raise Refusal("a row has more than 8 MiB: shorten or remove it")
+            raise InputError("a row has more than 8 MiB: shorten or remove it")
         file.unlink()
         return table
 
@@ -172,24 +184,26 @@ class Database:
             table, source=f"(FROM {table.source} LIMIT {rows})", rows=min(rows, table.rows)
         )
 
-    def beside(self, left: Table, right: Table) -> Table:
-        """The columns of two tables of the same length."""
+    def concat_columns(self, left: Table, right: Table) -> Table:
+        """Joins two tables of the same length side by side."""
         columns = [f"l.{it}" for it in left.columns.values()]
         columns += [f"r.{it}" for it in right.columns.values()]
-        sides = f"(FROM {left.source}) l POSITIONAL JOIN (FROM {right.source}) r"
-        query = f"SELECT {', '.join(columns)} FROM {sides}"
+        join_sql = f"(FROM {left.source}) l POSITIONAL JOIN (FROM {right.source}) r"
+        query = f"SELECT {', '.join(columns)} FROM {join_sql}"
         return self.store(query, [*left.columns, *right.columns], left.is_named)
 
     def sample(self, table: Table, rows: int) -> Table:
-        """At most so many rows, the same ones each time."""
+        """Returns a deterministic sample of at most `rows` rows."""
         if table.rows <= rows:
             return table
-        numbered = f"SELECT *, row_number() OVER () AS place FROM {table.source}"
-        query = f"SELECT {', '.join(table.columns.values())} FROM ({numbered}) ORDER BY hash(place)"
+        numbered_sql = f"SELECT *, row_number() OVER () AS place FROM {table.source}"
+        query = (
+            f"SELECT {', '.join(table.columns.values())} FROM ({numbered_sql}) ORDER BY hash(place)"
+        )
         return self.store(f"{query} LIMIT {rows}", list(table.columns), table.is_named)
 
     def batches(self, table: Table, size: int = 1000) -> Iterator[list[tuple[Cell, ...]]]:
-        """The rows as text, in their order."""
+        """Yields the rows in order, in batches, with values as strings."""
         columns = ", ".join(f"CAST({it} AS VARCHAR)" for it in table.columns.values())
         with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT {columns} FROM {table.source}")

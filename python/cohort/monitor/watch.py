@@ -1,6 +1,7 @@
-"""Describes what the statistics of columns do not show: dates, answers, and a flow's features.
+"""Profiles what plain column statistics miss: dates, predictions and preprocessed features.
 
-`statistics.json` has their profiles under `watched`.
+The features are the output of the model's flow (its preprocessing steps). `statistics.json` stores these profiles
+under `watched`.
 """
 
 import time
@@ -10,71 +11,85 @@ from typing import Any
 
 import numpy as np
 
-from ..files import Refusal
+from ..files import InputError
 from . import datasets, dates, payloads, probe
-from .answers import Meaning, Prediction
+from .answers import Prediction, ResponseParser
 from .job import Job, Json
-from .profile import Profile, profile
+from .profile import ColumnProfile, profile
 from .tables import Cell, Table
 
-# The columns that we add to captured rows. No header has such names.
-ANSWERS = {"class": "\0class", "score": "\0score"}
+# Columns added to captured rows. The NUL prefix avoids collisions with real column names.
+PREDICTION_COLUMNS = {"class": "\0class", "score": "\0score"}
 SAMPLE_ROWS = 2000
-# It changes every part of a date and of a time.
-ODD_SECONDS = 500 * dates.DAY + 7 * 3600 + 13 * 60 + 17
-Profiles = dict[str, Profile]
+# This offset changes every component of a date and time.
+DATE_SHIFT_SECONDS = 500 * dates.DAY + 7 * 3600 + 13 * 60 + 17
+Profiles = dict[str, ColumnProfile]
 
 
 def cells(answer: Prediction) -> dict[str, Cell]:
     score = answer.scores[-1] if 0 < len(answer.scores) <= 2 else None
     label = answer.label if answer.is_class else None
-    return {ANSWERS["class"]: label, ANSWERS["score"]: payloads.cell(score)}
+    return {
+        PREDICTION_COLUMNS["class"]: label,
+        PREDICTION_COLUMNS["score"]: payloads.to_cell(score),
+    }
 
 
-def loaded(entries: Sequence[Json] | None) -> Profiles:
-    return {str(it["name"]): Profile.of_json(it) for it in entries or ()}
+def profiles_from_json(entries: Sequence[Json] | None) -> Profiles:
+    return {str(it["name"]): ColumnProfile.from_json(it) for it in entries or ()}
 
 
 @dataclass
-class Rows:
-    """The rows of a baseline or a window."""
+class MonitoredRows:
+    """The rows of a baseline or of a monitoring window."""
 
     job: Job
-    # Without the label.
+    # The data, without the label column.
     table: Table
     # The model's layout; empty if it has none.
     model: Json
-    meaning: Meaning
-    # For a model without a layout, which gets its cells as the file has them.
+    meaning: ResponseParser
+    # The cells exactly as they appear in the file, for a model without a layout.
     as_typed: Table | None = None
-    # By name, the columns of dates; and the text columns that hold dates or amounts.
+    # The date columns, by name.
     times: dict[str, Json] = field(default_factory=dict)
+    # The text columns that actually hold dates or amounts, by name.
     hidden: dict[str, Json] = field(default_factory=dict)
 
-    def find_hidden(self, known: Mapping[str, Json] | None, is_earlier: bool = False) -> None:
-        """Finds the dates and the amounts. `known`: the text columns that had them before."""
+    def detect_dates_and_amounts(
+        self, known_columns: Mapping[str, Json] | None, is_earlier: bool = False
+    ) -> None:
+        """Finds the date and amount columns. `known_columns` lists the text columns that held them previously."""
         table = self.table
-        if known is None:
-            known = datasets.hidden(self.job, table, is_earlier)
-        self.hidden = {name: it for name, it in known.items() if name in table.columns}
-        self.table = datasets.with_clean(self.job, table, self.hidden)
-        columns = {it: datasets.column_of(table, it) for it in table.columns} | self.hidden
+        if known_columns is None:
+            known_columns = datasets.find_typed_text_columns(self.job, table, is_earlier)
+        self.hidden = {
+            name: column for name, column in known_columns.items() if name in table.columns
+        }
+        self.table = datasets.with_clean_columns(self.job, table, self.hidden)
+
+        columns = {it: datasets.column_info(table, it) for it in table.columns} | self.hidden
         self.times = {
-            name: it
-            for name, it in columns.items()
-            if (it.get("usual") or it["type"]) in datasets.TIMES
+            name: column
+            for name, column in columns.items()
+            if (column.get("usual") or column["type"]) in datasets.TIME_TYPES
         }
 
     def clean(self, name: str) -> str:
-        """The name of the column with the clean cells of a column."""
-        return datasets.CLEAN + name if datasets.CLEAN + name in self.table.columns else name
+        """Returns the name of the column that holds the normalized values of column `name`."""
+        return (
+            datasets.CLEAN_PREFIX + name
+            if datasets.CLEAN_PREFIX + name in self.table.columns
+            else name
+        )
 
-    def date(self, name: str) -> Profile:
+    def date(self, name: str) -> ColumnProfile:
         seconds = f"epoch(TRY_CAST({self.table.columns[self.clean(name)]} AS TIMESTAMPTZ))"
         return profile(self.job.database, self.table.source, seconds, name, "Fractional")
 
     def amounts(self, names: Sequence[str]) -> Profiles:
-        db, table = self.job.database, self.table
+        db = self.job.database
+        table = self.table
         return {
             name: profile(db, table.source, table.columns[self.clean(name)], name, "Fractional")
             for name in names
@@ -82,74 +97,95 @@ class Rows:
         }
 
     def inputs(self) -> tuple[list[str], bool]:
-        """The columns that the model gets, and whether it gets them clean and by name."""
-        if names := datasets.needed(self.model, self.table.columns):
+        """Returns the model's input columns, and whether they are sent normalized and with names."""
+        if names := datasets.model_columns(self.model, self.table.columns):
             return names, True
         return [it for it in self.table.columns if not it.startswith("\0")], False
 
     def sample(self) -> list[dict[str, Cell]]:
-        db, table = self.job.database, self.as_typed or self.table
+        db = self.job.database
+        table = self.as_typed or self.table
         rows = [
             dict(zip(table.columns, it, strict=True))
             for it in db.rows(db.sample(table, SAMPLE_ROWS))
         ]
-        # A slow model gets only the first ones.
-        return [rows[at] for at in np.random.default_rng(0).permutation(len(rows))]
+        # Shuffle, because a slow model receives only the first rows.
+        return [rows[index] for index in np.random.default_rng(0).permutation(len(rows))]
 
-    def sent(self, rows: Sequence[dict[str, Cell]], shifts: Sequence[float] = ()) -> probe.Rows:
-        """The model's columns of these rows.
+    def build_request_rows(
+        self, rows: Sequence[dict[str, Cell]], shifts: Sequence[float] = ()
+    ) -> probe.Rows:
+        """Extracts the model's input columns from these rows.
 
-        `shifts`: for each, by how many seconds its dates move.
+        `shifts` gives the number of seconds to add to each row's dates.
         """
         names, is_clean = self.inputs()
         columns = self.model["layout"]["columns"] if is_clean else ()
-        typed = {it["name"] for it in columns if it.get("type", "text") != "text"}
+        typed_columns = {it["name"] for it in columns if it.get("type", "text") != "text"}
 
-        def cell(row: dict[str, Cell], name: str, shift: float) -> Cell:
+        def request_cell(row: dict[str, Cell], name: str, shift: float) -> Cell:
             if shift and name in self.times:
                 column = self.times[name]
-                written = None if name in typed else column.get("date_format")
-                return probe.moved(row[self.clean(name)], shift, column | {"written": written})
-            return row[self.clean(name) if name in typed else name]
+                date_format = None if name in typed_columns else column.get("date_format")
+                return probe.shift_date(
+                    row[self.clean(name)], shift, column | {"written": date_format}
+                )
+            return row[self.clean(name) if name in typed_columns else name]
 
         pairs = zip(rows, shifts or [0] * len(rows), strict=True)
-        return [[cell(row, name, shift) for name in names] for row, shift in pairs]
+        return [[request_cell(row, name, shift) for name in names] for row, shift in pairs]
 
     def ask(self, rows: probe.Rows, what: str) -> list[Any]:
         names, is_clean = self.inputs()
-        return probe.ask(self.job, names, rows, is_clean, what)
+        return probe.query_endpoint(self.job, names, rows, is_clean, what)
 
     def answers(self, rows: probe.Rows | None = None, like: Profiles | None = None) -> Profiles:
-        """Those that were captured, or those for these rows."""
+        """Profiles the model's predictions for `rows`, or the captured predictions if `rows` is None."""
         table = self.table
         if rows is not None:
-            self.meaning.learn(found := self.ask(rows, "answers"))
+            self.meaning.learn(responses := self.ask(rows, "answers"))
             try:
-                table = self.job.database.build([cells(self.meaning.read(it)) for it in found])
+                table = self.job.database.build([cells(self.meaning.read(it)) for it in responses])
             except ValueError as error:
-                raise Refusal(str(error)) from None
-        columns = {k: table.columns[it] for k, it in ANSWERS.items() if it in table.columns}
-        found_profiles = self.profiles(Table(table.source, columns, table.rows), like or {})
-        return {name: it for name, it in found_profiles.items() if it.present}
+                raise InputError(str(error)) from None
 
-    def features(self, like: Profiles, finds_dated: bool) -> tuple[Profiles, list[str]]:
-        """What the flow makes of the rows, and which of that changes if only time passes."""
+        columns = {
+            k: table.columns[it] for k, it in PREDICTION_COLUMNS.items() if it in table.columns
+        }
+        profiles = self.profile_columns(Table(table.source, columns, table.rows), like or {})
+        return {name: it for name, it in profiles.items() if it.present}
 
-        def named(rows: probe.Rows) -> list[dict[str, Cell]]:
-            found = map(payloads.flatten, self.ask(rows, "features"))
-            return [it if isinstance(it, dict) else datasets.numbered(it) for it in found]
+    def features(self, like: Profiles, find_time_dependent: bool) -> tuple[Profiles, list[str]]:
+        """Returns the profiles of the flow's features, and the features that change as time passes."""
+
+        def fetch_features(rows: probe.Rows) -> list[dict[str, Cell]]:
+            flat_rows = map(payloads.flatten, self.ask(rows, "features"))
+            return [
+                it if isinstance(it, dict) else datasets.with_positional_names(it)
+                for it in flat_rows
+            ]
 
         sample = self.sample()
-        found, dated = named(self.sent(sample)), set[str]()
-        if finds_dated and self.times.keys() & set(self.inputs()[0]):
-            some = sample[:200]
-            for old, new in zip(
-                found, named(self.sent(some, [ODD_SECONDS] * len(some))), strict=False
+        feature_rows = fetch_features(self.build_request_rows(sample))
+        time_dependent = set[str]()
+        if find_time_dependent and self.times.keys() & set(self.inputs()[0]):
+            subsample = sample[:200]
+            for original_row, shifted_row in zip(
+                feature_rows,
+                fetch_features(
+                    self.build_request_rows(subsample, [DATE_SHIFT_SECONDS] * len(subsample))
+                ),
+                strict=False,
             ):
-                dated |= {name for name, it in old.items() if new.get(name) != it}
-        return self.profiles(self.job.database.build(found), like), sorted(dated)
+                time_dependent |= {
+                    name for name, it in original_row.items() if shifted_row.get(name) != it
+                }
 
-    def profiles(self, table: Table, like: Profiles) -> Profiles:
+        return self.profile_columns(self.job.database.build(feature_rows), like), sorted(
+            time_dependent
+        )
+
+    def profile_columns(self, table: Table, like: Profiles) -> Profiles:
         return {
             name: profile(
                 self.job.database,
@@ -162,34 +198,40 @@ class Rows:
         }
 
 
-def entries(profiles: Profiles) -> list[Json]:
+def profiles_to_json(profiles: Profiles) -> list[Json]:
     return [it.to_json() for it in profiles.values()]
 
 
-def baseline(rows: Rows, blind: Sequence[str]) -> Json:
-    """`blind`: the columns that have no distribution of their own."""
+def build_baseline(rows: MonitoredRows, unprofiled_columns: Sequence[str]) -> Json:
+    """Builds a baseline's `watched` statistics. `unprofiled_columns` lists the columns without a distribution."""
     job = rows.job
-    found: Json = {"made_at": time.time(), "hidden": rows.hidden}
-    found["dates"] = [rows.date(it).to_json() for it in blind if it in rows.times]
-    found["amounts"] = entries(rows.amounts(blind))
+    statistics: Json = {"made_at": time.time(), "hidden": rows.hidden}
+    statistics["dates"] = [rows.date(it).to_json() for it in unprofiled_columns if it in rows.times]
+    statistics["amounts"] = profiles_to_json(rows.amounts(unprofiled_columns))
     if not job.get("watched_endpoint"):
-        return found
+        return statistics
+
     try:
-        sample = rows.sent(rows.sample())
-        found["answers"] = entries(answers := rows.answers(sample))
-        job.counts["answers of the model"] = max((it.present for it in answers.values()), default=0)
-        found["mixed_answers"] = entries(rows.answers(probe.mixed(sample), answers))
-    except Refusal as error:
-        found.pop("answers", None)
+        sample = rows.build_request_rows(rows.sample())
+        statistics["answers"] = profiles_to_json(prediction_profiles := rows.answers(sample))
+        job.counts["answers of the model"] = max(
+            (it.present for it in prediction_profiles.values()), default=0
+        )
+        statistics["mixed_answers"] = profiles_to_json(
+            rows.answers(probe.synthesize_rows(sample), prediction_profiles)
+        )
+    except InputError as error:
+        statistics.pop("answers", None)
         job.note(
             "The model cannot answer the baseline, so its answers are compared with those of "
             f"the first window: {error}"
         )
+
     if rows.model.get("has_features"):
         try:
-            found["features"] = entries(rows.features({}, False)[0])
-        except Refusal as error:
+            statistics["features"] = profiles_to_json(rows.features({}, False)[0])
+        except InputError as error:
             job.note(
                 f"The features of the flow are compared with those of the first window: {error}"
             )
-    return found
+    return statistics

@@ -1,7 +1,7 @@
-"""Compares the dates, the answers and the features of a window with those of the baseline.
+"""Compares a monitoring window's dates, predictions and features with the baseline's.
 
-What a baseline lacks comes from the monitor's first run. If an earlier release made the baseline,
-these checks raise no alarm.
+Features are the output of the model's flow (its preprocessing steps). Profiles that the baseline lacks come from
+the monitor's first run. If an earlier release created the baseline, these checks raise no alarm.
 """
 
 import json
@@ -11,276 +11,327 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from ..files import Refusal, listed
+from ..files import InputError, format_list
 from . import constraints, datasets, dates, drift
-from .constraints import Test
+from .constraints import CheckResult
 from .drift import Drift
 from .job import Job, Json
-from .profile import Profile
-from .watch import ANSWERS, Profiles, Rows, entries, loaded
+from .profile import ColumnProfile
+from .watch import PREDICTION_COLUMNS, MonitoredRows, Profiles, profiles_from_json, profiles_to_json
 
-LEAST_REFERENCE_ROWS = 100
-# The same score is written with more or fewer digits in CSV and in JSON.
-PRECISION = 2e-6
-# A column in the baseline and in the window, and their difference.
-Compared = tuple[Profile | None, Profile, Drift | None]
+MIN_REFERENCE_ROWS = 100
+# CSV and JSON write the same score with different numbers of digits.
+SCORE_TOLERANCE = 2e-6
+# A column's baseline profile, its window profile, and the drift between them.
+ProfileComparison = tuple[ColumnProfile | None, ColumnProfile, Drift | None]
 
 
-def reference(job: Job) -> Json:
-    """`watched` of the run that has supplied what the baseline lacks."""
+def load_reference_statistics(job: Job) -> Json:
+    """Loads the `watched` statistics of the run that fills the gaps in the baseline."""
     if (uri := job.get("reference_uri")) is None:
         return {}
     try:
-        file = datasets.local(job, f"{uri}/statistics.json", is_patient=False)
+        file = datasets.local_path(job, f"{uri}/statistics.json", is_patient=False)
         return dict(json.loads(file.read_text())["watched"])
-    except (Refusal, ValueError, KeyError) as error:
+    except (InputError, ValueError, KeyError) as error:
         job.note(f"The files of the first run cannot be read, so this one takes its place: {error}")
         return {}
 
 
-def difference(bounds: Sequence[Profile], new: Profile, method: str) -> Drift | None:
+def drift_from_bounds(
+    bounds: Sequence[ColumnProfile], new: ColumnProfile, method: str
+) -> Drift | None:
     if len(new.points) and all(len(it.points) for it in bounds):
-        return drift.outside(bounds, new, PRECISION)
-    found = [drift.between(it, new, method) for it in bounds]
-    if found[0] and found[-1] and len(bounds) > 1:
+        return drift.drift_outside_bounds(bounds, new, SCORE_TOLERANCE)
+
+    drifts = [drift.measure_drift(it, new, method) for it in bounds]
+    if drifts[0] and drifts[-1] and len(bounds) > 1:
         first, last = (it.categories for it in bounds)
-        middle = {k: (first.get(k, 0) + last.get(k, 0) + 1) // 2 for k in first | last}
-        found.append(drift.between(replace(bounds[0], categories=middle), new, method))
-    return min(filter(None, found), key=lambda it: it.distance, default=None)
+        mean_counts = {k: (first.get(k, 0) + last.get(k, 0) + 1) // 2 for k in first | last}
+        drifts.append(drift.measure_drift(replace(bounds[0], categories=mean_counts), new, method))
+    return min(filter(None, drifts), key=lambda it: it.distance, default=None)
 
 
 @dataclass
-class Check:
+class WindowCheck:
     """Compares a window with the baseline."""
 
-    rows: Rows
-    # `watched` of the baseline, which is empty if an earlier release made it; and that of the first
-    # window.
+    rows: MonitoredRows
+    # The baseline's `watched` statistics, which are empty if an earlier release created it.
     own: Json
+    # The first window's `watched` statistics.
     first: Json
     rules: Json
     # The times of the first and the last request.
     period: tuple[float, float] | None
-    tests: list[Test] = field(default_factory=list)
-    # Those that raise no alarm.
-    advice: list[Test] = field(default_factory=list)
-    compared: list[Compared] = field(default_factory=list)
-    # `watched` of the window.
+    tests: list[CheckResult] = field(default_factory=list)
+    # Tests that are reported but raise no alarm.
+    advice: list[CheckResult] = field(default_factory=list)
+    compared: list[ProfileComparison] = field(default_factory=list)
+    # This window's `watched` statistics.
     found: Json = field(default_factory=dict)
-    # The columns of dates that have advanced with the clock, with their profiles in the baseline.
+    # The baseline profiles of date columns that have moved forward with the current time.
     advanced: Profiles = field(default_factory=dict)
 
     @property
     def job(self) -> Job:
         return self.rows.job
 
-    def before(self, part: str) -> Profiles:
-        return loaded(self.own.get(part) or self.first.get(part))
+    def baseline_profiles(self, section: str) -> Profiles:
+        return profiles_from_json(self.own.get(section) or self.first.get(section))
 
-    def keep(self, part: str, profiles: Profiles, names: Sequence[str]) -> bool:
-        """Keeps a part for later windows.
+    def keep(self, section: str, profiles: Profiles, names: Sequence[str]) -> bool:
+        """Stores one section's profiles for later windows, and returns whether they can be compared.
 
-        If there is nothing to compare it with, `names` are not tested.
+        If there is nothing to compare them with, `names` are marked as untested.
         """
-        self.found[part] = self.first.get(part) or entries(profiles)
-        if self.before(part) or not profiles:
+        self.found[section] = self.first.get(section) or profiles_to_json(profiles)
+        if self.baseline_profiles(section) or not profiles:
             return bool(profiles)
-        why = "the baseline lacks this; make it again"
-        if self.job.get("end_time") and self.rows.table.rows >= LEAST_REFERENCE_ROWS:
+
+        reason = "the baseline lacks this; make it again"
+        if self.job.get("end_time") and self.rows.table.rows >= MIN_REFERENCE_ROWS:
             self.job.is_reference = True
-            why = "the baseline lacks this; later windows are compared with this one"
+            reason = "the baseline lacks this; later windows are compared with this one"
         else:
-            del self.found[part]
-        self.job.untested |= dict.fromkeys(names, why)
+            del self.found[section]
+        self.job.untested |= dict.fromkeys(names, reason)
         return False
 
     def add(
-        self, part: str, name: str, compared: Compared, feature: Json, text: str = ""
-    ) -> Test | None:
-        (old, new, found), chosen = compared, constraints.options(self.rules, feature)
+        self, part: str, name: str, compared: ProfileComparison, feature: Json, text: str = ""
+    ) -> CheckResult | None:
+        (old, new, measured_drift), options = (
+            compared,
+            constraints.feature_options(self.rules, feature),
+        )
         self.compared.append(compared)
-        if found is None:
+        if measured_drift is None:
             return None
+
         if part in ("dates", "amounts"):
             self.job.untested.pop(name, None)
-        if chosen["emit_metrics"] == "Enabled":
-            # A column keeps its metric if a feature has its name.
-            metrics, key = self.job.metrics, f"feature_baseline_drift_{name}"
+        if options["emit_metrics"] == "Enabled":
+            # A feature must not overwrite the metric of a column with the same name.
+            metrics = self.job.metrics
+            key = f"feature_baseline_drift_{name}"
             if part == "answers" or key not in metrics:
-                metrics[key] = max(found.distance, metrics.get(key, 0))
-        if "Disabled" in (chosen["evaluate_constraints"], chosen["perform_comparison"]):
+                metrics[key] = max(measured_drift.distance, metrics.get(key, 0))
+        if "Disabled" in (options["evaluate_constraints"], options["perform_comparison"]):
             return None
-        test = constraints.drift_test(name, chosen, old, new, found, text)
+
+        test = constraints.drift_test(name, options, old, new, measured_drift, text)
         test.violation.check = {
             "answers": "answer_drift_check",
             "features": "feature_drift_check",
         }.get(part, test.violation.check)
-        # Many features can follow one column, and a record lists only the first violations.
+        # Rank features lower: many can derive from one column, and a record lists only the top violations.
         test.violation.weight -= part == "features"
         if not self.own.get(part) and part not in self.first.get("of_baseline", ()):
             test.violation.description += " It is compared with the first window."
         if not self.own:
             test.violation.description += " For an alarm, make the baseline again."
-        # Files do not say when they were written, so their dates cannot be held against the clock.
-        is_sure = self.own and (part != "dates" or self.period)
-        (self.tests if is_sure else self.advice).append(test)
+
+        # Files have no request times, so their dates cannot be compared with the current time.
+        can_alarm = self.own and (part != "dates" or self.period)
+        (self.tests if can_alarm else self.advice).append(test)
         return test
 
     def method(self, feature: Json) -> str:
-        return str(constraints.options(self.rules, feature)["categorical_drift_method"])
+        return str(constraints.feature_options(self.rules, feature)["categorical_drift_method"])
 
     def run(self, ruled: dict[str, Json], blind: Sequence[str], lacks_answers: str) -> None:
-        """`ruled`: the constraints of the columns.
+        """Runs all checks.
 
-        `lacks_answers`: why answers could not be read.
+        `ruled` maps column names to constraints. `lacks_answers` explains why predictions could not be read.
         """
         self.found = {"made_at": time.time(), **self.first, "hidden": self.rows.hidden}
         self.dates({it: ruled[it] for it in blind})
+
         amounts = self.rows.amounts(blind)
         if self.keep("amounts", amounts, list(amounts)):
-            for name, old, new in pairs(self.before("amounts"), amounts):
-                self.add("amounts", name, (old, new, drift.between(old, new, "")), ruled[name])
-        # A table that is checked against a monitor's baseline has no answers and no flow.
-        is_watched = self.job.get("watched_endpoint")
-        if is_watched or ANSWERS["class"] in self.rows.table.columns:
+            for name, old, new in matching_profiles(self.baseline_profiles("amounts"), amounts):
+                self.add(
+                    "amounts", name, (old, new, drift.measure_drift(old, new, "")), ruled[name]
+                )
+
+        # A plain table checked against a monitor's baseline has no predictions and no flow.
+        watched_endpoint = self.job.get("watched_endpoint")
+        if watched_endpoint or PREDICTION_COLUMNS["class"] in self.rows.table.columns:
             self.answers("(answers)" if "answers" in ruled else "answers", lacks_answers)
-        if is_watched and self.rows.model.get("has_features"):
+        if watched_endpoint and self.rows.model.get("has_features"):
             self.features(ruled)
 
-    def dates(self, ruled: dict[str, Json]) -> None:
-        found = {it: self.rows.date(it) for it in self.rows.times if it in ruled}
-        if not self.keep("dates", found, list(found)):
+    def dates(self, column_constraints: dict[str, Json]) -> None:
+        new_profiles = {
+            it: self.rows.date(it) for it in self.rows.times if it in column_constraints
+        }
+        if not self.keep("dates", new_profiles, list(new_profiles)):
             return
+
         now = time.time()
-        clock = dates.Clock(
+        clock = dates.WindowTimes(
             (self.own or self.first).get("made_at", now), *(self.period or (now, now))
         )
-        for name, old, new in pairs(self.before("dates"), found):
-            chosen, doubt = (
-                constraints.options(self.rules, ruled[name]),
-                self.rows.times[name].get("doubt"),
-            )
+        for name, old, new in matching_profiles(self.baseline_profiles("dates"), new_profiles):
+            options = constraints.feature_options(self.rules, column_constraints[name])
+            parse_problem = self.rows.times[name].get("doubt")
             is_strict = (
-                chosen["evaluate_constraints"] == "Enabled"
-                and chosen["datatype_check_threshold"] == 1
+                options["evaluate_constraints"] == "Enabled"
+                and options["datatype_check_threshold"] == 1
             )
             if (
-                doubt
+                parse_problem
                 and is_strict
                 and name not in self.rows.hidden
                 and self.own
                 and len(old.points)
             ):
-                text = f"Not all values are dates: {doubt}."
+                text = f"Not all values are dates: {parse_problem}."
                 self.tests.append(
-                    Test(constraints.violation(name, "data_type_check", text, 0), True)
+                    CheckResult(constraints.violation(name, "data_type_check", text, 0), True)
                 )
+
             if len(old.points) and len(new.points):
-                distance, has_advanced = dates.between(old, new, clock)
-                text = dates.change(old, new)
+                distance, has_advanced = dates.date_drift(old, new, clock)
+                text = dates.describe_change(old, new)
                 text += " The clock does not explain that." if self.period else ""
                 old.is_time = new.is_time = True
-                self.add("dates", name, (old, new, distance), ruled[name], text)
-                if has_advanced and distance.distance <= constraints.threshold(chosen, new):
+                self.add("dates", name, (old, new, distance), column_constraints[name], text)
+                if has_advanced and distance.distance <= constraints.drift_threshold(options, new):
                     self.advanced[name] = old
+
         if self.advanced:
             self.job.note(
-                f"The dates of {listed(list(self.advanced))} have advanced with the clock."
+                f"The dates of {format_list(list(self.advanced))} have advanced with the clock."
             )
 
-    def answers(self, name: str, lacks: str) -> None:
-        before, feature = self.before("answers"), self.rules.get("answers", {})
-        found = self.rows.answers(like=before)
-        if not found:
-            self.job.untested[name] = lacks or "they were not captured"
-        elif lacks:
-            self.job.note(f"Some answers were left out: {lacks}.")
-        if not self.keep("answers", found, [name]):
+    def answers(self, name: str, prediction_error: str) -> None:
+        old_profiles = self.baseline_profiles("answers")
+        feature = self.rules.get("answers", {})
+        new_profiles = self.rows.answers(like=old_profiles)
+        if not new_profiles:
+            self.job.untested[name] = prediction_error or "they were not captured"
+        elif prediction_error:
+            self.job.note(f"Some answers were left out: {prediction_error}.")
+        if not self.keep("answers", new_profiles, [name]):
             return
-        if len(before) == len(found) == 1:
-            # A score can happen to be a whole number in all rows of one side.
-            found = dict(zip(before, found.values(), strict=True))
-        mixed = loaded((self.own or self.first).get("mixed_answers"))
 
-        def distances(profiles: Profiles) -> Iterator[tuple[str, Compared]]:
-            for part, old, new in pairs(before, profiles):
-                bounds = [old, mixed[part]] if part in mixed else [old]
-                new = replace(new, name=f"{name}: {part}", subject=name)
-                yield part, (old, new, difference(bounds, new, self.method(feature)))
+        if len(old_profiles) == len(new_profiles) == 1:
+            # Match the two profiles regardless of name: a score can happen to be an integer in all rows of one
+            # side.
+            new_profiles = dict(zip(old_profiles, new_profiles.values(), strict=True))
+        synthetic_profiles = profiles_from_json((self.own or self.first).get("mixed_answers"))
 
-        compared = dict(distances(found))
-        if not any(it for *_, it in compared.values()):
-            why = (
-                "they are free text" if compared else "they have another form than for the baseline"
+        def compare_profiles(profiles: Profiles) -> Iterator[tuple[str, ProfileComparison]]:
+            for section, old, new in matching_profiles(old_profiles, profiles):
+                bounds = (
+                    [old, synthetic_profiles[section]] if section in synthetic_profiles else [old]
+                )
+                new = replace(new, name=f"{name}: {section}", subject=name)
+                yield section, (old, new, drift_from_bounds(bounds, new, self.method(feature)))
+
+        comparisons = dict(compare_profiles(new_profiles))
+        if not any(it for *_, it in comparisons.values()):
+            reason = (
+                "they are free text"
+                if comparisons
+                else "they have another form than for the baseline"
             )
-            self.job.untested[name] = why
-        tests = {part: self.add("answers", name, it, feature) for part, it in compared.items()}
-        changed = {
-            part: it for part, it in tests.items() if it and it.is_exceeded and it in self.tests
+            self.job.untested[name] = reason
+
+        tests = {
+            section: self.add("answers", name, it, feature) for section, it in comparisons.items()
         }
-        if changed and (earlier := self.with_earlier_dates(before)):
-            for part, (old, new, distance) in distances(earlier):
-                chosen = constraints.options(self.rules, feature)
-                again = distance and constraints.drift_test(name, chosen, old, new, distance)
-                if part in changed and again and not constraints.failed([again]):
-                    changed[part].violation.description += " That is only because time has passed."
-                    self.tests.remove(changed[part])
-                    self.advice.append(changed[part])
+        exceeded_tests = {
+            section: it
+            for section, it in tests.items()
+            if it and it.is_exceeded and it in self.tests
+        }
 
-    def with_earlier_dates(self, like: Profiles) -> Profiles:
-        """The model's answers if the rows had the dates of the baseline.
+        if exceeded_tests and (
+            backdated_profiles := self.predict_with_baseline_dates(old_profiles)
+        ):
+            for section, (old, new, distance) in compare_profiles(backdated_profiles):
+                options = constraints.feature_options(self.rules, feature)
+                backdated_test = distance and constraints.drift_test(
+                    name, options, old, new, distance
+                )
+                if (
+                    section in exceeded_tests
+                    and backdated_test
+                    and not constraints.significant_violations([backdated_test])
+                ):
+                    exceeded_tests[
+                        section
+                    ].violation.description += " That is only because time has passed."
+                    self.tests.remove(exceeded_tests[section])
+                    self.advice.append(exceeded_tests[section])
 
-        Empty if the dates have not advanced.
+    def predict_with_baseline_dates(self, like: Profiles) -> Profiles:
+        """Profiles the predictions that the model would make if the rows had the baseline's dates.
+
+        Returns an empty dict if the dates have not advanced.
         """
-        used = [it for it in self.rows.inputs()[0] if it in self.advanced]
-        if not used or not self.job.get("watched_endpoint"):
+        date_columns = [it for it in self.rows.inputs()[0] if it in self.advanced]
+        if not date_columns or not self.job.get("watched_endpoint"):
             return {}
-        old, sample = self.advanced[used[0]], self.rows.sample()
-        drawn = np.random.default_rng(0).choice(
+
+        old = self.advanced[date_columns[0]]
+        sample = self.rows.sample()
+        baseline_times = np.random.default_rng(0).choice(
             old.points, len(sample), p=old.weights / old.weights.sum()
         )
-        own = [dates.seconds(it[self.rows.clean(used[0])]) for it in sample]
-        shifts = [
-            0.0 if now is None else float(then - now) for then, now in zip(drawn, own, strict=True)
+        window_times = [
+            dates.parse_timestamp(it[self.rows.clean(date_columns[0])]) for it in sample
         ]
-        advanced = replace(self.rows, times={it: self.rows.times[it] for it in used})
+        shifts = [
+            0.0 if now is None else float(then - now)
+            for then, now in zip(baseline_times, window_times, strict=True)
+        ]
+
+        backdated_rows = replace(self.rows, times={it: self.rows.times[it] for it in date_columns})
         try:
-            return advanced.answers(advanced.sent(sample, shifts), like)
-        except Refusal as error:
+            return backdated_rows.answers(backdated_rows.build_request_rows(sample, shifts), like)
+        except InputError as error:
             self.job.note(f"It is not known whether the dates have changed the answers: {error}")
             return {}
 
-    def features(self, ruled: dict[str, Json]) -> None:
-        before, feature, all_of_them = (
-            self.before("features"),
-            self.rules.get("flow", {}),
-            "the flow's features",
-        )
+    def features(self, column_constraints: dict[str, Json]) -> None:
+        old_profiles = self.baseline_profiles("features")
+        feature = self.rules.get("flow", {})
+        group_label = "the flow's features"
         try:
-            found, dated = self.rows.features(
-                before, bool(self.advanced) or not self.before("dates")
+            new_profiles, time_dependent = self.rows.features(
+                old_profiles, bool(self.advanced) or not self.baseline_profiles("dates")
             )
-        except Refusal as error:
-            self.job.untested[all_of_them] = str(error)
+        except InputError as error:
+            self.job.untested[group_label] = str(error)
             return
-        if not self.keep("features", found, [all_of_them]):
+
+        if not self.keep("features", new_profiles, [group_label]):
             return
-        if gone := sorted(before.keys() - found.keys()):
-            self.job.untested |= dict.fromkeys(gone, "the flow no longer makes this feature")
-        if dated:
+        if missing_features := sorted(old_profiles.keys() - new_profiles.keys()):
+            self.job.untested |= dict.fromkeys(
+                missing_features, "the flow no longer makes this feature"
+            )
+        if time_dependent:
             self.job.note(
-                f"The features {listed(dated)} advance with the dates, which are tested instead."
+                f"The features {format_list(time_dependent)} advance with the dates, which are tested instead."
             )
-        for name, old, new in pairs(before, found):
-            if name not in dated:
-                distance = difference([old], new, self.method(feature))
-                # What is turned off for a column is off for the feature of its name.
-                rules = feature or ruled.get(name, {})
-                shown_as = replace(new, name=f"{name} (feature)", subject=name)
-                self.add("features", name, (old, shown_as, distance), rules)
-                if distance is None and name not in ruled and new.present:
+
+        for name, old, new in matching_profiles(old_profiles, new_profiles):
+            if name not in time_dependent:
+                distance = drift_from_bounds([old], new, self.method(feature))
+                # A check disabled for a column is also disabled for the feature with the same name.
+                rules = feature or column_constraints.get(name, {})
+                labelled_profile = replace(new, name=f"{name} (feature)", subject=name)
+                self.add("features", name, (old, labelled_profile, distance), rules)
+                if distance is None and name not in column_constraints and new.present:
                     self.job.untested[name] = "this feature of the flow is an id or free text"
 
 
-def pairs(old: Profiles, new: Profiles) -> Iterator[tuple[str, Profile, Profile]]:
+def matching_profiles(
+    old: Profiles, new: Profiles
+) -> Iterator[tuple[str, ColumnProfile, ColumnProfile]]:
     return ((name, it, new[name]) for name, it in old.items() if name in new)

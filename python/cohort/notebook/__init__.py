@@ -1,1 +1,1 @@
-"""JupyterLab as the program of a notebook (`coordinator/core/src/kinds/notebook.rs`)."""
+"""Runs JupyterLab as a notebook's process (see `coordinator/core/src/kinds/notebook.rs`)."""

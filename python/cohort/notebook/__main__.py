@@ -1,7 +1,7 @@
-"""Prepares a notebook and becomes its JupyterLab.
+"""Prepares a notebook's environment, then execs JupyterLab.
 
-The user's files are the checkpoint folder, and Jupyter's settings are in the output folder: the worker saves both.
-All else is made anew at each start.
+The user's files live in the checkpoint folder and Jupyter's settings in the output folder, both of which the worker
+saves. Everything else is recreated at each start.
 """
 
 import json
@@ -10,12 +10,12 @@ import sys
 from pathlib import Path
 
 from .. import app
-from ..files import Refusal
+from ..files import InputError
 from . import environment, scripts
 
-# What is only in the browser is lost if its tab is closed. JupyterLab's default is two minutes.
+# Unsaved edits are lost when the browser tab closes. JupyterLab's default is two minutes.
 AUTOSAVE_SECONDS = 5
-SETTINGS = {
+LAB_SETTINGS = {
     "page_config": {
         "buildCheck": False,
         "disabledExtensions": {"@jupyterlab/apputils-extension:announcements": True},
@@ -27,42 +27,53 @@ SETTINGS = {
 
 
 def main() -> None:
-    files, kept = (Path(os.environ[f"CLUSTER_{name}_DIR"]) for name in ("CHECKPOINT", "OUTPUT"))
-    own = Path(os.environ["CLUSTER_MODEL_DIR"]).with_name("python")
-    python = environment.create(own)
-    (own / "etc/jupyter/labconfig").mkdir(parents=True)
-    for name, settings in SETTINGS.items():
-        (own / f"etc/jupyter/labconfig/{name}.json").write_text(json.dumps(settings))
-    of_cluster = app.cluster_variables()
-    differing = (name for name, value in of_cluster.items() if os.environ.get(name, value) != value)
-    # The worker has set the others itself.
-    if replaced := [name for name in differing if name.startswith(("AWS_", "SAGEMAKER_"))]:
-        print(f"cluster: `cluster env` replaces {', '.join(replaced)}", file=sys.stderr)
-    variables = environment.variables(own, os.environ | of_cluster) | {
-        "JUPYTER_CONFIG_DIR": str(kept / "jupyter/config"),
-        "JUPYTER_DATA_DIR": str(kept / "jupyter/data"),
-        "JUPYTER_RUNTIME_DIR": str(own / "runtime"),
-        "IPYTHONDIR": str(own / "ipython"),
+    workspace_dir, persistent_dir = (
+        Path(os.environ[f"CLUSTER_{name}_DIR"]) for name in ("CHECKPOINT", "OUTPUT")
+    )
+    venv_dir = Path(os.environ["CLUSTER_MODEL_DIR"]).with_name("python")
+    python = environment.create(venv_dir)
+    (venv_dir / "etc/jupyter/labconfig").mkdir(parents=True)
+    for name, settings in LAB_SETTINGS.items():
+        (venv_dir / f"etc/jupyter/labconfig/{name}.json").write_text(json.dumps(settings))
+
+    cluster_variables = app.cluster_variables()
+    changed_names = (
+        name for name, value in cluster_variables.items() if os.environ.get(name, value) != value
+    )
+    # Warn only about AWS and SageMaker variables. The others were set by the worker, not the user.
+    if overridden_names := [
+        name for name in changed_names if name.startswith(("AWS_", "SAGEMAKER_"))
+    ]:
+        print(f"cluster: `cluster env` replaces {', '.join(overridden_names)}", file=sys.stderr)
+    variables = environment.build_variables(venv_dir, os.environ | cluster_variables) | {
+        "JUPYTER_CONFIG_DIR": str(persistent_dir / "jupyter/config"),
+        "JUPYTER_DATA_DIR": str(persistent_dir / "jupyter/data"),
+        "JUPYTER_RUNTIME_DIR": str(venv_dir / "runtime"),
+        "IPYTHONDIR": str(venv_dir / "ipython"),
     }
+
     on_create, on_start, start_script = (
         variables.pop(f"COHORT_{name}", "") for name in ("ON_CREATE", "ON_START", "START_SCRIPT")
     )
-    created = kept / "created"
-    if on_create and not created.exists():
-        scripts.run("the script OnCreate", on_create, own / "on-create", files, variables)
-    created.touch()
+    created_marker = persistent_dir / "created"
+    if on_create and not created_marker.exists():
+        scripts.run(
+            "the script OnCreate", on_create, venv_dir / "on-create", workspace_dir, variables
+        )
+    created_marker.touch()
     if on_start:
-        scripts.run("the script OnStart", on_start, own / "on-start", files, variables)
+        scripts.run("the script OnStart", on_start, venv_dir / "on-start", workspace_dir, variables)
     if start_script:
-        scripts.run("the start script", start_script, own / "start", files, variables)
-    os.chdir(files)
-    # Isolated, so that no file of the user takes the place of one of Jupyter's modules.
-    start = f"import sys; sys.path.append({environment.PACKAGE!a}); import {__package__}.lab as it; it.main()"
-    os.execve(python, [str(python), "-I", "-c", start, *sys.argv[1:]], variables)
+        scripts.run("the start script", start_script, venv_dir / "start", workspace_dir, variables)
+
+    os.chdir(workspace_dir)
+    # Isolated mode (-I) stops the user's files from shadowing Jupyter's modules.
+    bootstrap_code = f"import sys; sys.path.append({environment.PACKAGE_ROOT!a}); import {__package__}.lab as it; it.main()"
+    os.execve(python, [str(python), "-I", "-c", bootstrap_code, *sys.argv[1:]], variables)
 
 
 if __name__ == "__main__":
     try:
         main()
-    except Refusal as refusal:
-        sys.exit(str(refusal))
+    except InputError as error:
+        sys.exit(str(error))

@@ -1,59 +1,69 @@
-"""Finds out whether a notebook is in use. A tab that is only open does not count."""
+"""Detects whether a notebook is in use. An open browser tab alone does not count."""
+
+from __future__ import annotations
 
 import asyncio
 import json
 import os
 import time
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 import psutil
 
-# The worker sets it for this notebook alone, and all of its processes inherit it.
-MARK = "CLUSTER_METRICS_FILE"
-# Processes that use this share of one core are at work.
-BUSY_SHARE = 0.05
-LOOK_SECONDS_MAX = 30
-# After so long without activity, the leader is told. `cluster cost` then points the notebook out.
-REPORT_SECONDS = 300
+if TYPE_CHECKING:
+    from jupyter_server.serverapp import ServerApp
+
+# This variable identifies the notebook's processes: its value is unique, and they all inherit it.
+METRICS_FILE_VARIABLE = "CLUSTER_METRICS_FILE"
+# The notebook counts as busy if its processes use more than this fraction of one core.
+BUSY_CPU_FRACTION = 0.05
+MAX_POLL_SECONDS = 30
+# After this long without activity, the leader is notified and `cluster cost` flags the notebook.
+REPORT_IDLE_AFTER_SECONDS = 300
 
 
-class Activity:
+class ActivityMonitor:
     """Watches the kernels, terminals and processes of a Jupyter server."""
 
     def __init__(self) -> None:
         self.last = time.time()
-        self.reported = 0.0
+        self.reported_idle_since = 0.0
 
     def note(self, **_: object) -> None:
         self.last = time.time()
 
-    async def until_idle(self, server: Any, seconds: float) -> None:
-        pause, before = min(seconds / 10, LOOK_SECONDS_MAX), processor_seconds()
+    async def wait_until_idle(self, server: ServerApp, idle_seconds: float) -> None:
+        poll_interval = min(idle_seconds / 10, MAX_POLL_SECONDS)
+        previous_cpu = cpu_seconds_by_pid()
         self.note()
-        while time.time() - self.last < seconds:
-            await asyncio.sleep(pause)
-            now = await asyncio.to_thread(processor_seconds)
-            if sum(total - before.get(pid, 0) for pid, total in now.items()) > BUSY_SHARE * pause:
+        while time.time() - self.last < idle_seconds:
+            await asyncio.sleep(poll_interval)
+            current_cpu = await asyncio.to_thread(cpu_seconds_by_pid)
+            if (
+                sum(total - previous_cpu.get(pid, 0) for pid, total in current_cpu.items())
+                > BUSY_CPU_FRACTION * poll_interval
+            ):
                 self.note()
-            before = now
-            self.look(server)
+            previous_cpu = current_cpu
+            self.poll_server(server)
             self.report()
 
     def report(self) -> None:
-        since = self.last if time.time() - self.last >= REPORT_SECONDS else 0.0
-        if since != self.reported:
-            with suppress(OSError), open(os.environ[MARK], "a") as metrics:
-                print(json.dumps({"idle_since": since}), file=metrics)
-                self.reported = since
+        idle_since = self.last if time.time() - self.last >= REPORT_IDLE_AFTER_SECONDS else 0.0
+        if idle_since != self.reported_idle_since:
+            with suppress(OSError), open(os.environ[METRICS_FILE_VARIABLE], "a") as metrics:
+                print(json.dumps({"idle_since": idle_since}), file=metrics)
+                self.reported_idle_since = idle_since
 
-    def look(self, server: Any) -> None:
+    def poll_server(self, server: ServerApp) -> None:
         manager = server.kernel_manager
         kernels = [manager.get_kernel(name) for name in manager.list_kernel_ids()]
-        shells = server.web_app.settings.get("terminal_manager")
-        terminals = list(shells.terminals.values()) if shells else []
+        terminal_manager = server.web_app.settings.get("terminal_manager")
+        terminals = list(terminal_manager.terminals.values()) if terminal_manager else []
         times = [it.last_activity for it in kernels + terminals if hasattr(it, "last_activity")]
         self.last = max([self.last, *(moment.timestamp() for moment in times)])
+
         is_busy = any(getattr(kernel, "execution_state", "") == "busy" for kernel in kernels)
         if is_busy or any(has_children(terminal.ptyproc.pid) for terminal in terminals):
             self.note()
@@ -66,11 +76,18 @@ def has_children(pid: int) -> bool:
         return False
 
 
-def processor_seconds() -> dict[int, float]:
-    """What each process of this notebook has used, except the server. That includes threads that outlive their cell."""
-    found = {}
+def cpu_seconds_by_pid() -> dict[int, float]:
+    """Returns the CPU time of each notebook process except the server.
+
+    CPU time also catches threads that outlive their cell.
+    """
+    cpu_seconds = {}
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.pid != os.getpid() and process.environ().get(MARK) == os.environ[MARK]:
-                found[process.pid] = sum(process.cpu_times()[:4])
-    return found
+            if (
+                process.pid != os.getpid()
+                and process.environ().get(METRICS_FILE_VARIABLE)
+                == os.environ[METRICS_FILE_VARIABLE]
+            ):
+                cpu_seconds[process.pid] = sum(process.cpu_times()[:4])
+    return cpu_seconds

@@ -1,4 +1,9 @@
-"""JupyterLab behind the cluster's front. It ends with code 0 when it is stopped or idle, so that all files are saved."""
+"""Runs JupyterLab behind the cluster's frontend.
+
+The process exits with code 0 when it is stopped or idle, so that all files are saved.
+"""
+
+from __future__ import annotations
 
 import argparse
 import math
@@ -6,7 +11,7 @@ import os
 import shutil
 import sys
 import warnings
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from jupyter_server.auth.identity import IdentityProvider, User
 from jupyterlab.labapp import LabApp
@@ -14,28 +19,32 @@ from tornado.web import HTTPError
 from traitlets.config import Config
 
 from .. import app
-from .idle import Activity
+from .idle import ActivityMonitor
+
+if TYPE_CHECKING:
+    from tornado.web import RequestHandler
 
 
-class Front(IdentityProvider):  # type: ignore[misc]
-    """The front has checked the user and the origin of each request."""
+class FrontendIdentityProvider(IdentityProvider):  # type: ignore[misc]
+    """Trusts the frontend, which has already checked each request's user and origin."""
 
     login_available = False
     logout_available = False
 
-    def get_user(self, handler: Any) -> Any:
+    def get_user(self, handler: RequestHandler) -> Any:
         name = app.user_of(handler.request.headers.get)
         if name is None:
-            # Here, so that it also holds for the handlers of extensions. The page of the error asks for the user.
+            # Rejecting here also covers the handlers of extensions. The error page reads `current_user`, so set it
+            # first.
             handler.current_user = None
             raise HTTPError(403)
         return User(name)
 
-    def is_token_authenticated(self, handler: Any) -> bool:
+    def is_token_authenticated(self, handler: RequestHandler) -> bool:
         return handler.current_user is not None
 
     def validate_security(self, *_: object, **__: object) -> None:
-        """Jupyter would warn that it has no token."""
+        """Suppresses Jupyter's warning about running without a token."""
 
 
 def settings() -> dict[str, dict[str, object]]:
@@ -47,7 +56,7 @@ def settings() -> dict[str, dict[str, object]]:
             "root_dir": os.getcwd(),
             # A login shell would replace PATH.
             "terminado_settings": {"shell_command": [shutil.which("bash") or "sh"]},
-            "identity_provider_class": Front,
+            "identity_provider_class": FrontendIdentityProvider,
             "allow_unauthenticated_access": False,
             "allow_remote_access": True,
             "allow_root": True,
@@ -59,7 +68,7 @@ def settings() -> dict[str, dict[str, object]]:
         "LabApp": {
             "log_level": "WARN",
             "open_browser": False,
-            # These would ask servers on the internet.
+            # The defaults would contact servers on the internet.
             "news_url": None,
             "check_for_updates_class": "jupyterlab.NeverCheckForUpdate",
             "extension_manager": "readonly",
@@ -74,7 +83,9 @@ def settings() -> dict[str, dict[str, object]]:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--idle-seconds", type=float)
-    options, activity = parser.parse_args(), Activity()
+    options = parser.parse_args()
+    activity = ActivityMonitor()
+
     warnings.filterwarnings("ignore", "Extension endpoints without")
     server = LabApp.initialize_server(argv=[], config=Config(settings()))
     server.contents_manager.register_post_save_hook(activity.note)
@@ -82,7 +93,7 @@ def main() -> None:
     async def serve() -> None:
         app.announce(server.port)
         print("cluster: JupyterLab is ready", file=sys.stderr)
-        await activity.until_idle(server, options.idle_seconds or math.inf)
+        await activity.wait_until_idle(server, options.idle_seconds or math.inf)
         print("cluster: stopping, because nothing is active", file=sys.stderr)
         server.stop()
 

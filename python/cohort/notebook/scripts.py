@@ -6,29 +6,37 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from ..files import Refusal
+from ..files import InputError
 
-# One that hangs would keep its GPUs for ever.
-MINUTES_MAX = 30
+# Without a timeout, a hanging script would hold its GPUs forever.
+TIMEOUT_MINUTES = 30
 
 
 def run(what: str, text: str, file: Path, folder: Path, variables: Mapping[str, str]) -> None:
-    """Writes a script to `file`, and runs it in `folder`. Without a line `#!`, its first error ends it."""
-    # As editors on Windows save it.
+    """Writes a script to `file` and runs it in `folder`. Without a shebang, it runs with `bash -e`."""
+    # Remove the BOM and CRLF line endings that Windows editors add.
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     file.write_text(text, encoding="utf-8")
-    first = text.partition("\n")[0]
-    program = first[2:].split(maxsplit=1) if first.startswith("#!") else ["bash", "-e"]
+
+    first_line = text.partition("\n")[0]
+    interpreter = (
+        first_line[2:].split(maxsplit=1) if first_line.startswith("#!") else ["bash", "-e"]
+    )
     print(f"cluster: running {what}", file=sys.stderr)
     try:
-        code = subprocess.call(
-            [*program, file], cwd=folder, env=variables, timeout=MINUTES_MAX * 60
+        exit_code = subprocess.call(
+            [*interpreter, file], cwd=folder, env=variables, timeout=TIMEOUT_MINUTES * 60
         )
     except subprocess.TimeoutExpired:
         advice = "start long work in the background, with `nohup … &`"
-        raise Refusal(f"{what} has not ended within {MINUTES_MAX} minutes: {advice}") from None
+        raise InputError(
+            f"{what} has not ended within {TIMEOUT_MINUTES} minutes: {advice}"
+        ) from None
     except OSError as error:
-        raise Refusal(f"{what} cannot run with `{shlex.join(program)}`: {error.strerror}") from None
-    if code:
-        how = f"exit code {code}" if code > 0 else f"signal {-code}"
-        raise Refusal(f"{what} has failed with {how}")
+        raise InputError(
+            f"{what} cannot run with `{shlex.join(interpreter)}`: {error.strerror}"
+        ) from None
+
+    if exit_code:
+        exit_reason = f"exit code {exit_code}" if exit_code > 0 else f"signal {-exit_code}"
+        raise InputError(f"{what} has failed with {exit_reason}")

@@ -1,8 +1,8 @@
-"""The program of `cluster optimize`: converts a model to ONNX, verifies it and measures it."""
+"""Implements `cluster optimize`: converts a model to ONNX, then verifies and benchmarks it."""
 
 
-class Failure(Exception):
-    """Why there is no optimised model, in one line for its owner."""
+class OptimizationError(Exception):
+    """A one-line explanation for the user of why the model could not be optimised."""
 
 
 def first_line(error: BaseException) -> str:

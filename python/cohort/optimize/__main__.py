@@ -1,4 +1,4 @@
-"""Runs in the folder of a model. Writes the optimised model to `--to`, or fails with the reason."""
+"""Optimises the model in the current folder and writes it to `--to`, or fails with the reason."""
 
 from __future__ import annotations
 
@@ -17,23 +17,24 @@ from typing import Any
 from ..serving import optimized
 from ..serving.formats import JSON, NPY
 from ..serving.script import Unusable
-from . import Failure, data, first_line
-from .built_in import BuiltIn
-from .compare import compare, parse, quality
+from . import OptimizationError, data, first_line
+from .built_in import BuiltInClassifier
+from .compare import compare, compute_quality, parse_response
 from .measure import measure
-from .subjects import Answer, Bare, Program, Subject
+from .subjects import HandlerModel, OptimizationTarget, RandomInputModel, Response
 
-# Fewer answers verify nothing.
-REQUESTS_MIN = 20
+# Fewer requests than this are not enough to verify a model.
+MIN_REQUESTS = 20
 RANDOM_REQUESTS = 50
-# A quarter of the requests calibrates, up to this number.
-CALIBRATION_MAX = 100
-# Requests that arrive together, and how much slower than the original these may be by chance.
-GROUP, GROUP_SPEEDUP_MIN = 32, 0.9
+# A quarter of the requests, up to this number, are used for int8 calibration.
+MAX_CALIBRATION_REQUESTS = 100
+# The batch size of the throughput test, and its minimum speedup, which allows for noise.
+BATCH_SIZE = 32
+MIN_BATCH_SPEEDUP = 0.9
 
 
-def arguments() -> argparse.Namespace:
-    """The kind `optimization` checks them, and has their defaults."""
+def parse_arguments() -> argparse.Namespace:
+    """Parses the arguments. The coordinator's `optimization` kind validates them and sets defaults."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--to", type=Path, required=True)
     parser.add_argument("--archive", type=Path, help="where the result is moved in the end")
@@ -51,150 +52,198 @@ def arguments() -> argparse.Namespace:
 
 
 def report(metrics: dict[str, float]) -> None:
-    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    finite_metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
     with open(os.environ.get("CLUSTER_METRICS_FILE", os.devnull), "a") as file:
-        print(json.dumps({"step": 0, **finite}), file=file)
+        print(json.dumps({"step": 0, **finite_metrics}), file=file)
 
 
-def shown(answer: Answer) -> str:
-    text = answer[1].decode(errors="replace").strip()
-    if answer[0] != 200:
-        return f"{answer[0]} ({text.splitlines()[-1][:300] if text else 'no text'})"
-    return "other bytes" if answer[2] == NPY else f"`{' '.join(text.split())[:60]}`"
+def describe_response(response: Response) -> str:
+    text = response[1].decode(errors="replace").strip()
+    if response[0] != 200:
+        return f"{response[0]} ({text.splitlines()[-1][:300] if text else 'no text'})"
+    return "other bytes" if response[2] == NPY else f"`{' '.join(text.split())[:60]}`"
 
 
-def originals_of(subject: Subject, requests: list[data.Request]) -> list[Answer]:
-    answers = []
-    with subject.asking(False) as ask:
+def collect_original_responses(
+    target: OptimizationTarget, requests: list[data.Request]
+) -> list[Response]:
+    responses = []
+    with target.asking(False) as invoke:
         for request in requests:
-            answers += ask([request])
-            if answers[-1][0] != 200:
+            responses += invoke([request])
+            if responses[-1][0] != 200:
                 advice = "; check --label, --header and --content-type" * bool(request.content_type)
-                raise Failure(
-                    f"the original answers {request.where} with {shown(answers[-1])}{advice}"
+                raise OptimizationError(
+                    f"the original answers {request.where} with {describe_response(responses[-1])}{advice}"
                 )
-    return answers
+    return responses
 
 
-def verify(
-    subject: Subject, requests: list[data.Request], originals: list[Answer], given: Any
+def verify_responses(
+    target: OptimizationTarget,
+    requests: list[data.Request],
+    original_responses: list[Response],
+    args: argparse.Namespace,
 ) -> str | None:
-    """Why the optimised model is not as right, if so."""
-    with subject.asking(True) as ask:
-        answers = [ask([request])[0] for request in requests]
-    subject.check_use()
-    before, after = ([parse(*it[1:]) for it in side] for side in (originals, answers))
-    heads = [
-        [{"head": [it[0], it[2]], "body": body} for it, body in zip(side, bodies, strict=True)]
-        for side, bodies in ((originals, before), (answers, after))
+    """Returns a message if the optimised model disagrees with the original or is less accurate."""
+    with target.asking(True) as invoke:
+        responses = [invoke([request])[0] for request in requests]
+    target.check_use()
+
+    original_bodies, optimized_bodies = (
+        [parse_response(*it[1:]) for it in model_responses]
+        for model_responses in (original_responses, responses)
+    )
+    parsed_responses = [
+        [
+            {"head": [it[0], it[2]], "body": body}
+            for it, body in zip(model_responses, bodies, strict=True)
+        ]
+        for model_responses, bodies in (
+            (original_responses, original_bodies),
+            (responses, optimized_bodies),
+        )
     ]
-    found, count = compare(heads[0], heads[1], given.tolerance), len(requests)
-    agreement = 1 - len(found.others) / count
-    report({"rows": count, "agreement": agreement, "difference": found.difference})
-    same = f"{count - len(found.others)} of {count} answers are the same"
-    print(f"{same}; numbers differ by up to {found.difference:.2g} of their range")
+    comparison = compare(parsed_responses[0], parsed_responses[1], args.tolerance)
+    count = len(requests)
+    agreement = 1 - len(comparison.others) / count
+    report({"rows": count, "agreement": agreement, "difference": comparison.difference})
+    agreement_text = f"{count - len(comparison.others)} of {count} answers are the same"
+    print(f"{agreement_text}; numbers differ by up to {comparison.difference:.2g} of their range")
+
     problem = None
-    if given.label is not None:
-        name, (old, new) = quality(before, after, [request.label for request in requests])
+    if args.label is not None:
+        name, (old, new) = compute_quality(
+            original_bodies, optimized_bodies, [request.label for request in requests]
+        )
         report({f"original_{name}": old, name: new})
         print(f"{name}: {old:.4g} before, {new:.4g} after")
-        loss = old - new if name == "accuracy" else (new - old) / (old or 1) - given.tolerance
-        if loss > given.accuracy_loss + 1e-9:
+        loss = old - new if name == "accuracy" else (new - old) / (old or 1) - args.tolerance
+        if loss > args.accuracy_loss + 1e-9:
             problem = (
                 f"its {name} is {new:.4g} and that of the original {old:.4g}, expected a loss of at "
-                f"most {given.accuracy_loss:g} (--accuracy-loss)"
+                f"most {args.accuracy_loss:g} (--accuracy-loss)"
             )
-    if agreement < given.agreement - 1e-9:
-        at = found.others[0]
+
+    if agreement < args.agreement - 1e-9:
+        index = comparison.others[0]
         problem = (
-            f"only {same}, expected {given.agreement:.1%} (--agreement) within {given.tolerance:g} "
-            f"(--tolerance); {requests[at].where} gets {shown(answers[at])} instead of "
-            f"{shown(originals[at])}"
+            f"only {agreement_text}, expected {args.agreement:.1%} (--agreement) within {args.tolerance:g} "
+            f"(--tolerance); {requests[index].where} gets {describe_response(responses[index])} instead of "
+            f"{describe_response(original_responses[index])}"
         )
     return problem
 
 
-def time_both(subject: Subject, requests: list[data.Request], given: Any) -> str | None:
-    """Why the optimised model is not faster, if so."""
-    sides: Any = [functools.partial(subject.asking, is_optimized) for is_optimized in (False, True)]
-    times = measure(sides, [[request] for request in requests])
-    old, new = (1e3 * seconds for seconds in times.medians)
-    report({"original_latency_ms": old, "latency_ms": new, "speedup": times.speedup})
-    report({"original_p99_ms": 1e3 * times.slowest[0], "p99_ms": 1e3 * times.slowest[1]})
-    speed = f"{new:.3g} ms instead of {old:.3g} ms: {times.speedup:.2f} times as fast"
-    print(f"a request takes {speed}")
-    if times.speedup < given.speedup:
-        return f"a request takes {speed}, expected at least {given.speedup:g} (--speedup)"
-    if (size := min(GROUP, subject.batch, len(requests))) > 1:
-        groups = [requests[at : at + size] for at in range(0, len(requests) - size + 1, size)]
-        times = measure(sides, groups)
-        old, new = (size / seconds for seconds in times.medians)
+def verify_speedup(
+    target: OptimizationTarget, requests: list[data.Request], args: argparse.Namespace
+) -> str | None:
+    """Benchmarks both models, and returns a message if the optimised model is not fast enough."""
+    invokers: Any = [
+        functools.partial(target.asking, is_optimized) for is_optimized in (False, True)
+    ]
+    timings = measure(invokers, [[request] for request in requests])
+    old, new = (1e3 * seconds for seconds in timings.medians)
+    report({"original_latency_ms": old, "latency_ms": new, "speedup": timings.speedup})
+    report(
+        {
+            "original_p99_ms": 1e3 * timings.p99_latencies[0],
+            "p99_ms": 1e3 * timings.p99_latencies[1],
+        }
+    )
+    speed_text = f"{new:.3g} ms instead of {old:.3g} ms: {timings.speedup:.2f} times as fast"
+    print(f"a request takes {speed_text}")
+    if timings.speedup < args.speedup:
+        return f"a request takes {speed_text}, expected at least {args.speedup:g} (--speedup)"
+
+    if (batch_size := min(BATCH_SIZE, target.batch, len(requests))) > 1:
+        batches = [
+            requests[index : index + batch_size]
+            for index in range(0, len(requests) - batch_size + 1, batch_size)
+        ]
+        timings = measure(invokers, batches)
+        old, new = (batch_size / seconds for seconds in timings.medians)
         report({"original_requests_per_second": old, "requests_per_second": new})
-        speed = (
-            f"with {size} requests at once, it answers {new:.0f} per second instead of {old:.0f}"
-        )
-        print(speed)
-        if times.speedup < min(GROUP_SPEEDUP_MIN, given.speedup):
-            return f"{speed}; `--speedup 0` accepts that"
+        speed_text = f"with {batch_size} requests at once, it answers {new:.0f} per second instead of {old:.0f}"
+        print(speed_text)
+        if timings.speedup < min(MIN_BATCH_SPEEDUP, args.speedup):
+            return f"{speed_text}; `--speedup 0` accepts that"
     return None
 
 
-def optimize(given: Any, stack: contextlib.ExitStack) -> None:
-    root, to = Path.cwd(), given.to.absolute()
-    if (root / optimized.FOLDER).exists():
-        raise Failure("the model is optimised already: name the version from which it was made")
-    if given.data:
-        header = given.header and given.header == "yes"
-        arrays = JSON if given.built_in else NPY
-        reading = data.Reading(given.label, header, given.content_type, arrays)
-        requests = data.sample(given.data, reading, given.rows)
+def optimize(args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
+    root = Path.cwd()
+    output_dir = args.to.absolute()
+    if (root / optimized.OPTIMIZED_FOLDER).exists():
+        raise OptimizationError(
+            "the model is optimised already: name the version from which it was made"
+        )
+
+    if args.data:
+        header = args.header and args.header == "yes"
+        array_type = JSON if args.built_in else NPY
+        read_options = data.ReadOptions(args.label, header, args.content_type, array_type)
+        requests = data.sample_requests(args.data, read_options, args.rows)
     else:
-        requests = Bare.requests(RANDOM_REQUESTS)
-    if len(requests) < REQUESTS_MIN:
-        raise Failure(f"the data have {len(requests)} requests, expected at least {REQUESTS_MIN}")
-    # Before the user's script can change anything. An archive gets its packages from its image.
-    ignore = shutil.ignore_patterns("__pycache__", *[".cluster"] * bool(given.archive))
-    shutil.copytree(root, to, symlinks=True, ignore=ignore, dirs_exist_ok=True)
-    (to / optimized.FOLDER).mkdir()
-    slack = max(0.01, 5 * given.tolerance) * bool(given.archive)
-    subject: Subject
-    if given.built_in:
-        subject = BuiltIn(root, given.accept or "", stack)
-    elif given.data:
-        subject = Program(root, given.accept or "", slack)
+        requests = RandomInputModel.requests(RANDOM_REQUESTS)
+    if len(requests) < MIN_REQUESTS:
+        raise OptimizationError(
+            f"the data have {len(requests)} requests, expected at least {MIN_REQUESTS}"
+        )
+
+    # Copy the model before the user's script can modify it. An archive gets its packages from its image.
+    ignore = shutil.ignore_patterns("__pycache__", *[".cluster"] * bool(args.archive))
+    shutil.copytree(root, output_dir, symlinks=True, ignore=ignore, dirs_exist_ok=True)
+    (output_dir / optimized.OPTIMIZED_FOLDER).mkdir()
+
+    check_tolerance = max(0.01, 5 * args.tolerance) * bool(args.archive)
+    target: OptimizationTarget
+    if args.built_in:
+        target = BuiltInClassifier(root, args.accept or "", stack)
+    elif args.data:
+        target = HandlerModel(root, args.accept or "", check_tolerance)
     else:
-        subject = Bare(root, given.shapes, slack)
-    count = min(CALIBRATION_MAX, len(requests) // 4) * given.int8
+        target = RandomInputModel(root, args.shapes, check_tolerance)
+
+    calibration_count = min(MAX_CALIBRATION_REQUESTS, len(requests) // 4) * args.int8
     print(f"asking the original {len(requests)} times", flush=True)
-    originals = originals_of(subject, requests)[count:]
-    calibration, requests = requests[:count], requests[count:]
-    subject.convert(calibration + requests, calibration, to / optimized.FOLDER)
-    # Both, so that the owner sees what a wider tolerance would bring.
-    problems = [verify(subject, requests, originals, given), time_both(subject, requests, given)]
-    for what, problem in zip(("as right", "faster"), problems, strict=True):
+    original_responses = collect_original_responses(target, requests)[calibration_count:]
+    calibration = requests[:calibration_count]
+    requests = requests[calibration_count:]
+    target.convert(calibration + requests, calibration, output_dir / optimized.OPTIMIZED_FOLDER)
+
+    # Always run both checks, so the user sees what a wider tolerance would gain.
+    problems = [
+        verify_responses(target, requests, original_responses, args),
+        verify_speedup(target, requests, args),
+    ]
+    for criterion, problem in zip(("as right", "faster"), problems, strict=True):
         if problem:
-            raise Failure(f"it is not {what}: {problem}")
-    if given.archive:
-        # What is there is published, also if the command is stopped.
-        shutil.rmtree(given.archive)
-        shutil.move(to, given.archive)
-        to.mkdir()
+            raise OptimizationError(f"it is not {criterion}: {problem}")
+
+    if args.archive:
+        # Fill the archive folder last, because its contents are published even if the command is stopped.
+        shutil.rmtree(args.archive)
+        shutil.move(output_dir, args.archive)
+        output_dir.mkdir()
 
 
 def main() -> None:
-    given, reason = arguments(), None
+    args = parse_arguments()
+    reason = None
     try:
         with contextlib.ExitStack() as stack:
-            optimize(given, stack)
-    except (Failure, Unusable) as failure:
+            optimize(args, stack)
+    except (OptimizationError, Unusable) as failure:
         reason = " ".join(str(failure).split())
     except Exception as error:  # noqa: BLE001
         traceback.print_exc()
         reason = f"{type(error).__name__}: {first_line(error)}"
+
     sys.stdout.flush()
     if reason:
         print(reason, file=sys.stderr, flush=True)
-        # The last line is the reason, so no library may print at its exit.
+        # Skip exit handlers: the reason must be the last line of output.
         os._exit(1)
 
 

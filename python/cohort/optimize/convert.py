@@ -1,4 +1,4 @@
-"""Turns a method whose calls were watched into a graph of ONNX."""
+"""Converts a model's method to an ONNX graph, using calls recorded from the handler."""
 
 from __future__ import annotations
 
@@ -18,253 +18,310 @@ import onnx
 from onnx import helper, numpy_helper
 
 from ..serving import calls
-from ..serving.optimized import Input, Output, Part, Runner
-from . import Failure, first_line, trees
-from .compare import TIE, compare
-from .observe import Method
+from ..serving.optimized import GraphInput, GraphOutput, GraphRunner, GraphSpec
+from . import OptimizationError, first_line, trees
+from .compare import TIE_TOLERANCE, compare
+from .observe import ModelMethod
 
 OPSET = 17
-# If the results of a graph are so close, no more exact one is tried.
-EXACT = 1e-5
-# Calls with which a graph is tried before the whole model is verified.
-TRIED_MAX = 200
-# A column with more different texts has no categories.
-CATEGORIES_MAX = 1000
+# A graph whose results are within this tolerance counts as exact, which ends the search.
+EXACT_TOLERANCE = 1e-5
+# The number of calls on which a graph is tested before the whole model is verified.
+MAX_TRIAL_CALLS = 200
+# A column with more distinct strings than this is not categorical.
+MAX_CATEGORIES = 1000
 
 
 @dataclass
-class Converted:
-    method: Method
-    part: Part
+class ConvertedMethod:
+    method: ModelMethod
+    part: GraphSpec
     graph: Any
     # The inputs of each call.
     samples: list[list[Any]]
 
 
-def convert(method: Method) -> Converted:
-    """The first way to convert it that is exact, or else the closest."""
-    tried, problems = list[tuple[int, int, Converted]](), list[str]()
-    for reader, dtype, export in WAYS[method.library]:
+def convert(method: ModelMethod) -> ConvertedMethod:
+    """Returns the first exact conversion, or else the one with the fewest mismatches."""
+    candidates = list[tuple[int, int, ConvertedMethod]]()
+    problems = list[str]()
+    for reader, dtype, export in CONVERSION_STRATEGIES[method.library]:
         try:
-            converted, results = describe(method, reader, dtype)
+            converted, results = infer_signature(method, reader, dtype)
             converted.graph = export(method, converted.part, converted.samples[0])
-            runner = Runner(converted.part, method.model, converted.graph.SerializeToString())
-            tried.append((distance(runner, converted.samples, results), len(tried), converted))
-            limit_rows(converted, runner)
+            runner = GraphRunner(converted.part, method.model, converted.graph.SerializeToString())
+            candidates.append(
+                (count_mismatches(runner, converted.samples, results), len(candidates), converted)
+            )
+            pin_batch_size_if_needed(converted, runner)
         except Exception as error:  # noqa: BLE001
             problems.append(first_line(error))
-        if tried and tried[-1][0] == 0:
+        if candidates and candidates[-1][0] == 0:
             break
-    if not tried:
-        # Data that are no table say nothing about why the model itself fails.
-        useful = [text for text in problems if not text.endswith("expected a table")]
-        raise Failure(f"cannot convert {method}: {useful[-1]}")
-    return min(tried)[2]
+
+    if not candidates:
+        # Errors about non-tabular input do not explain why the model itself cannot be converted.
+        relevant_problems = [text for text in problems if not text.endswith("expected a table")]
+        raise OptimizationError(f"cannot convert {method}: {relevant_problems[-1]}")
+    return min(candidates)[2]
 
 
-def describe(method: Method, reader: str, dtype: str | None) -> tuple[Converted, list[list[Any]]]:
-    """All but the graph, for the most frequent form of call; and the results of these calls."""
+def infer_signature(
+    method: ModelMethod, reader: str, dtype: str | None
+) -> tuple[ConvertedMethod, list[list[Any]]]:
+    """Describes the method's most frequent call signature.
+
+    Returns a conversion that still lacks its graph, and the results of the matching calls.
+    """
     groups = collections.defaultdict(list)
     for call in method.calls:
-        form, arrays = calls.READERS[reader](method.model, call.arguments, call.options)
+        structure, arrays = calls.READERS[reader](method.model, call.arguments, call.options)
         results: list[Any] = []
         result = calls.take_apart(call.result, results)
-        given, results = list(map(calls.plain, arrays)), list(map(calls.plain, results))
-        kinds = [(array.ndim, array.dtype.kind in "OUS") for array in given]
-        groups[json.dumps([form, result, kinds])].append((given, results))
+        input_arrays = list(map(calls.plain, arrays))
+        results = list(map(calls.plain, results))
+        kinds = [(array.ndim, array.dtype.kind in "OUS") for array in input_arrays]
+        groups[json.dumps([structure, result, kinds])].append((input_arrays, results))
+
     key, group = max(groups.items(), key=lambda item: len(item[1]))
-    form, result, _ = json.loads(key)
-    samples, expected = [given for given, _ in group], [results for _, results in group]
+    structure, result, _ = json.loads(key)
+    samples = [input_arrays for input_arrays, _ in group]
+    expected = [results for _, results in group]
     if not samples[0] or not expected[0]:
-        raise Failure("expected arrays or tensors as its arguments and results")
+        raise OptimizationError("expected arrays or tensors as its arguments and results")
+
     inputs = [
-        input_of(f"input_{at}", arrays, dtype, method.library)
-        for at, arrays in enumerate(zip(*samples, strict=True))
+        infer_input(f"input_{index}", arrays, dtype, method.library)
+        for index, arrays in enumerate(zip(*samples, strict=True))
     ]
     outputs = []
-    for at, found in enumerate(zip(*expected, strict=True)):
-        row = list(found[0].shape[1:]) if reader != "tensors" else None
-        outputs.append(Output(f"output_{at}", numpy.result_type(*found[:32]).str, row))
-    part = Part(method.place, method.name, "", reader, form, result, inputs, outputs)
-    return Converted(method, part, None, samples), expected
+    for index, output_arrays in enumerate(zip(*expected, strict=True)):
+        row_shape = list(output_arrays[0].shape[1:]) if reader != "tensors" else None
+        outputs.append(
+            GraphOutput(f"output_{index}", numpy.result_type(*output_arrays[:32]).str, row_shape)
+        )
+
+    part = GraphSpec(method.place, method.name, "", reader, structure, result, inputs, outputs)
+    return ConvertedMethod(method, part, None, samples), expected
 
 
-def input_of(name: str, arrays: tuple[Any, ...], dtype: str | None, library: str) -> Input:
-    """It takes only what was seen: a size that was always the same may be a part of the graph."""
+def infer_input(name: str, arrays: tuple[Any, ...], dtype: str | None, library: str) -> GraphInput:
+    """Describes an input that accepts only what was observed.
+
+    A dimension that never varied may be baked into the graph.
+    """
     sizes = zip(*(array.shape for array in arrays), strict=True)
-    shape = [all_[0] if at and len(set(all_)) == 1 else None for at, all_ in enumerate(sizes)]
+    shape = [
+        axis_sizes[0] if index and len(set(axis_sizes)) == 1 else None
+        for index, axis_sizes in enumerate(sizes)
+    ]
     if arrays[0].dtype.kind in "OUS":
         texts = [text for array in arrays for text in array.flat if isinstance(text, str)]
-        known = sorted(set(map(str, texts)))
-        are_categories = len(known) <= min(CATEGORIES_MAX, len(texts) / 2)
-        return Input(name, "object", shape, texts=known if are_categories else None)
+        distinct_texts = sorted(set(map(str, texts)))
+        are_categories = len(distinct_texts) <= min(MAX_CATEGORIES, len(texts) / 2)
+        return GraphInput(name, "object", shape, texts=distinct_texts if are_categories else None)
+
     has_nan = any(array.dtype.kind == "f" and numpy.isnan(array).any() for array in arrays)
     dtype = dtype or arrays[0].dtype.name
-    casts = library != "torch" and dtype.startswith("float")
-    return Input(name, dtype, shape, casts, has_nan or library == "xgboost")
+    allows_cast = library != "torch" and dtype.startswith("float")
+    return GraphInput(name, dtype, shape, allows_cast, has_nan or library == "xgboost")
 
 
 def as_lists(arrays: list[Any]) -> dict[str, Any]:
-    return {str(at): [array.tolist()] for at, array in enumerate(arrays)}
+    return {str(index): [array.tolist()] for index, array in enumerate(arrays)}
 
 
-def distance(runner: Runner, samples: list[list[Any]], results: list[list[Any]]) -> int:
-    """The number of calls whose results are not exact."""
-    expected, found = [], []
-    for given, result in zip(samples[:TRIED_MAX], results, strict=False):
+def count_mismatches(
+    runner: GraphRunner, samples: list[list[Any]], results: list[list[Any]]
+) -> int:
+    """Returns the number of calls whose results differ from the original's."""
+    expected = []
+    actual = []
+    for input_arrays, result in zip(samples[:MAX_TRIAL_CALLS], results, strict=False):
         with contextlib.suppress(calls.Unusual):
-            found.append(as_lists(runner.compute(given)))
+            actual.append(as_lists(runner.compute(input_arrays)))
             expected.append(as_lists(result))
-    if not found:
+    if not actual:
         runner.compute(samples[0])
-    return len(compare(expected, found, EXACT).others)
+    return len(compare(expected, actual, EXACT_TOLERANCE).others)
 
 
-def limit_rows(converted: Converted, runner: Runner) -> None:
-    """A graph may be right only for the number of rows with which it was traced."""
-    method, part, first = converted.method, converted.part, converted.samples[0]
+def pin_batch_size_if_needed(converted: ConvertedMethod, runner: GraphRunner) -> None:
+    """Restricts the graph to its traced batch size, unless it is also correct for a larger batch."""
+    method = converted.method
+    part = converted.part
+    first_sample = converted.samples[0]
     try:
-        shapes = [array.shape for array in first]
-        alike = [one for one in converted.samples if [it.shape for it in one] == shapes]
-        rows = [numpy.concatenate(parts) for parts in zip(*(alike * 3)[:3], strict=True)]
+        shapes = [array.shape for array in first_sample]
+        same_shape_samples = [
+            sample for sample in converted.samples if [it.shape for it in sample] == shapes
+        ]
+        rows = [
+            numpy.concatenate(parts) for parts in zip(*(same_shape_samples * 3)[:3], strict=True)
+        ]
         arguments, options = calls.make(part.reader, part.call, method.model, rows)
         expected: list[Any] = []
         calls.take_apart(getattr(method.model, method.name)(*arguments, **options), expected)
-        both = [as_lists(list(map(calls.plain, expected)))], [as_lists(runner.compute(rows))]
-        if not compare(*both, 100 * EXACT).others:
+        expected_and_actual = (
+            [as_lists(list(map(calls.plain, expected)))],
+            [as_lists(runner.compute(rows))],
+        )
+        if not compare(*expected_and_actual, 100 * EXACT_TOLERANCE).others:
             return
     except Exception as error:  # noqa: BLE001
         print(f"{method} fails with several rows: {first_line(error)}")
+
     print(f"only the original {method} will answer other numbers of rows than those in the data")
-    for one, array in zip(part.inputs, first, strict=True):
-        one.shape[:1] = array.shape[:1]
+    for spec, array in zip(part.inputs, first_sample, strict=True):
+        spec.shape[:1] = array.shape[:1]
 
 
-def of_sklearn(method: Method, part: Part, sample: list[Any]) -> Any:
+def export_sklearn(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
     import skl2onnx
     from skl2onnx.common import data_types
 
     if "xgboost" in sys.modules:
-        trees.register()
-    last = model = method.model
-    while hasattr(last, "steps") or hasattr(last, "best_estimator_"):
-        last = last.steps[-1][1] if hasattr(last, "steps") else last.best_estimator_
-    kinds = {"object": "String", "float32": "Float", "float64": "Double"}
+        trees.register_converters()
+
+    final_estimator = model = method.model
+    while hasattr(final_estimator, "steps") or hasattr(final_estimator, "best_estimator_"):
+        final_estimator = (
+            final_estimator.steps[-1][1]
+            if hasattr(final_estimator, "steps")
+            else final_estimator.best_estimator_
+        )
+
+    tensor_types = {"object": "String", "float32": "Float", "float64": "Double"}
     names = part.call if part.reader == "columns" else ["input"]
-    types = [getattr(data_types, f"{kinds[it.dtype]}TensorType")(it.shape) for it in part.inputs]
+    types = [
+        getattr(data_types, f"{tensor_types[it.dtype]}TensorType")(it.shape) for it in part.inputs
+    ]
     options = None
-    if hasattr(last, "classes_") and method.name != "transform":
-        raw = {"raw_scores": True} if method.name == "decision_function" else {}
-        options = {id(last): {"zipmap": False, **raw}}
+    if hasattr(final_estimator, "classes_") and method.name != "transform":
+        raw_score_option = {"raw_scores": True} if method.name == "decision_function" else {}
+        options = {id(final_estimator): {"zipmap": False, **raw_score_option}}
+
     graph = skl2onnx.convert_sklearn(
         model,
         initial_types=list(zip(names, types, strict=True)),
         options=options,
         target_opset={"": OPSET, "ai.onnx.ml": 3},
     )
-    # It changes names such as `a b`.
-    for one, own in zip(part.inputs, graph.graph.input, strict=True):
-        one.name = own.name
+
+    # skl2onnx rewrites input names such as `a b`.
+    for spec, graph_value in zip(part.inputs, graph.graph.input, strict=True):
+        spec.name = graph_value.name
     [output] = part.outputs
     output.name = graph.graph.output[0 if method.name == "predict" else -1].name
-    is_forest = any(kind.__name__ == "ForestClassifier" for kind in type(last).__mro__)
-    if is_forest and method.name == "predict" and last.n_outputs_ == 1:
-        output.name = break_ties(graph, last.classes_)
+
+    is_forest = any(kind.__name__ == "ForestClassifier" for kind in type(final_estimator).__mro__)
+    if is_forest and method.name == "predict" and final_estimator.n_outputs_ == 1:
+        output.name = break_ties(graph, final_estimator.classes_)
     return graph
 
 
-def break_ties(model: Any, classes: Any) -> str:
-    """Adds an output with the first of the classes that have the most votes, as a forest answers.
+def break_ties(model: onnx.ModelProto, classes: numpy.ndarray) -> str:
+    """Adds an output that picks the first class with the most votes, as scikit-learn's forests do.
 
-    Sums in float32 would decide a tie by their rounding.
+    Otherwise, rounding in the float32 sums would decide ties.
     """
     graph, scores = model.graph, model.graph.output[1]
 
     def add(*arguments: Any, **attributes: Any) -> None:
         graph.node.append(helper.make_node(*arguments, **attributes))
 
-    node = trees.Nodes(add, "ties")
-    known = numpy_helper.from_array(
+    node = trees.NodeBuilder(add, "ties")
+    class_tensor = numpy_helper.from_array(
         classes.astype(object) if classes.dtype.kind == "U" else classes
     )
     votes = node("Cast", scores.name, to=onnx.TensorProto.FLOAT)
-    least = node("Sub", node("ReduceMax", votes, axes=[1]), node.constant(TIE))
-    are_best = node("Cast", node("Greater", votes, least), to=onnx.TensorProto.FLOAT)
-    first = node("ArgMax", are_best, axis=1, keepdims=0)
-    name = node("Gather", node("Constant", value=known), first, output="class")
-    graph.output.append(helper.make_tensor_value_info(name, known.data_type, [None]))
+    tie_threshold = node("Sub", node("ReduceMax", votes, axes=[1]), node.constant(TIE_TOLERANCE))
+    is_top_class = node("Cast", node("Greater", votes, tie_threshold), to=onnx.TensorProto.FLOAT)
+    top_index = node("ArgMax", is_top_class, axis=1, keepdims=0)
+    name = node("Gather", node("Constant", value=class_tensor), top_index, output="class")
+    graph.output.append(helper.make_tensor_value_info(name, class_tensor.data_type, [None]))
+
     for opset in model.opset_import:
-        # The converter names the oldest one that its operators need.
+        # skl2onnx declares only the oldest opset that its own operators need.
         opset.version = OPSET if opset.domain == "" else opset.version
     return name
 
 
-def of_booster(method: Method, part: Part, sample: list[Any]) -> Any:
+def export_booster(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
     part.inputs[0].name, part.outputs[0].name = "input", "output"
-    return trees.of_booster(method.model, *part.call)
+    return trees.convert_booster(method.model, *part.call)
 
 
-def flat(call: Callable[..., Any], part: Part) -> Callable[..., tuple[Any, ...]]:
-    """A function from the inputs of the graph to its outputs."""
+def flatten_signature(call: Callable[..., Any], part: GraphSpec) -> Callable[..., tuple[Any, ...]]:
+    """Wraps `call` as a function from the graph's flat inputs to its flat outputs."""
 
     def function(*inputs: Any) -> tuple[Any, ...]:
         arguments, options = calls.put_together(part.call, iter(inputs), lambda _, it: it)
-        return tuple(leaves(call(*arguments, **options), part.result))
+        return tuple(flatten_result(call(*arguments, **options), part.result))
 
     return function
 
 
-def leaves(value: Any, form: calls.Form) -> list[Any]:
-    if len(form) < 3:
-        return [value] if len(form) == 1 else []
-    parts = form[2] if form[0] == "dict" else enumerate(form[2])
-    return [leaf for key, inner in parts for leaf in leaves(value[key], inner)]
+def flatten_result(value: Any, structure: calls.Form) -> list[Any]:
+    if len(structure) < 3:
+        return [value] if len(structure) == 1 else []
+    parts = structure[2] if structure[0] == "dict" else enumerate(structure[2])
+    return [leaf for key, inner in parts for leaf in flatten_result(value[key], inner)]
 
 
-def of_torch(method: Method, part: Part, sample: list[Any]) -> Any:
+def export_torch(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
     import torch
 
     model = method.model
     arguments, options = calls.make(part.reader, part.call, model, sample)
     if isinstance(model, torch.jit.ScriptModule):
         if options:
-            raise Failure("TorchScript needs its arguments without names")
+            raise OptimizationError("TorchScript needs its arguments without names")
     else:
         # Only a module can be exported, and it must own the weights.
         model = torch.nn.Module()
-        model.inner, model.forward = method.model, flat(method.model, part)
+        model.inner, model.forward = method.model, flatten_signature(method.model, part)
         model.training = method.model.training
         tensors: list[Any] = []
         calls.take_apart((arguments, options), tensors)
         arguments = tuple(tensors)
-    free = {
-        one.name: {at: f"{one.name}_{at}" for at, size in enumerate(one.shape) if size is None}
-        for one in part.inputs
+
+    dynamic_axes = {
+        spec.name: {
+            index: f"{spec.name}_{index}" for index, size in enumerate(spec.shape) if size is None
+        }
+        for spec in part.inputs
     }
-    # The newer exporter cannot read TorchScript, and older versions have only this one.
-    tracing = (
+    # Use the tracing exporter: dynamo cannot read TorchScript, and older PyTorch versions lack it.
+    exporter_options = (
         {"dynamo": False} if "dynamo" in inspect.signature(torch.onnx.export).parameters else {}
     )
+
     file = io.BytesIO()
-    with warnings.catch_warnings(record=True) as caught, torch.no_grad():
+    with warnings.catch_warnings(record=True) as caught_warnings, torch.no_grad():
         warnings.simplefilter("always")
         torch.onnx.export(
             model,
             arguments,
             file,
-            input_names=list(free),
-            output_names=[one.name for one in part.outputs],
-            dynamic_axes=free,
+            input_names=list(dynamic_axes),
+            output_names=[spec.name for spec in part.outputs],
+            dynamic_axes=dynamic_axes,
             opset_version=OPSET,
-            **tracing,
+            **exporter_options,
         )
-    traced = [it for it in caught if issubclass(it.category, torch.jit.TracerWarning)]
-    for place in sorted({f"{it.filename}:{it.lineno}" for it in traced}):
-        print(f"warning: {place} decides in Python; the graph always does what it did for one row")
+
+    tracer_warnings = [
+        it for it in caught_warnings if issubclass(it.category, torch.jit.TracerWarning)
+    ]
+    for location in sorted({f"{it.filename}:{it.lineno}" for it in tracer_warnings}):
+        print(
+            f"warning: {location} decides in Python; the graph always does what it did for one row"
+        )
     return onnx.load_from_string(file.getvalue())
 
 
-def of_tensorflow(method: Method, part: Part, sample: list[Any]) -> Any:
+def export_tensorflow(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
     import tensorflow
     import tf2onnx
 
@@ -273,31 +330,33 @@ def of_tensorflow(method: Method, part: Part, sample: list[Any]) -> Any:
         return method.model(*arguments, **options, **mode)
 
     signature = [tensorflow.TensorSpec(it.shape, it.dtype, it.name) for it in part.inputs]
-    function = tensorflow.function(flat(call, part), autograph=False)
+    function = tensorflow.function(flatten_signature(call, part), autograph=False)
     graph, _ = tf2onnx.convert.from_function(function, input_signature=signature, opset=OPSET)
-    for one, own in zip(part.outputs, graph.graph.output, strict=True):
-        one.name = own.name
+    for spec, graph_value in zip(part.outputs, graph.graph.output, strict=True):
+        spec.name = graph_value.name
     return graph
 
 
-def of_onnx(method: Method, part: Part, sample: list[Any]) -> Any:
+def load_onnx(method: ModelMethod, part: GraphSpec, sample: list[Any]) -> Any:
     names = [method.model.inputs, method.model.outputs]
-    for ends, own in zip((part.inputs, part.outputs), names, strict=True):
-        for one, name in zip(ends, own, strict=True):  # type: ignore[call-overload]
-            one.name = name
+    for specs, graph_names in zip((part.inputs, part.outputs), names, strict=True):
+        for spec, name in zip(specs, graph_names, strict=True):  # type: ignore[call-overload]
+            spec.name = name
     return onnx.load(str(method.model.path))
 
 
-# How each library is converted: the reader, the type of the graph's numbers, and the exporter.
-WAYS: dict[str, list[tuple[str, str | None, Callable[[Method, Part, list[Any]], Any]]]] = {
+# The strategies to try for each library: the argument reader, the graph's dtype and the exporter.
+CONVERSION_STRATEGIES: dict[
+    str, list[tuple[str, str | None, Callable[[ModelMethod, GraphSpec, list[Any]], Any]]]
+] = {
     "sklearn": [
-        (reader, dtype, of_sklearn)
+        (reader, dtype, export_sklearn)
         for dtype in ("float32", "float64")
         for reader in ("rows", "columns")
     ],
-    "xgboost": [("matrix", "float32", of_booster)],
-    "torch": [("tensors", None, of_torch)],
-    "keras": [("tensors", None, of_tensorflow)],
-    "tensorflow": [("tensors", None, of_tensorflow)],
-    "onnx": [("tensors", None, of_onnx)],
+    "xgboost": [("matrix", "float32", export_booster)],
+    "torch": [("tensors", None, export_torch)],
+    "keras": [("tensors", None, export_tensorflow)],
+    "tensorflow": [("tensors", None, export_tensorflow)],
+    "onnx": [("tensors", None, load_onnx)],
 }

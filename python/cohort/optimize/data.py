@@ -1,4 +1,4 @@
-"""Cuts the user's files into requests, with their labels."""
+"""Splits the user's files into requests and their labels."""
 
 from __future__ import annotations
 
@@ -18,78 +18,91 @@ from typing import IO, Any
 import numpy
 
 from .. import table
-from ..files import Refusal
+from ..files import InputError
 from ..serving.formats import CSV, JSON, LIBSVM, NPY, media_type, write_npy
-from ..serving.script import files_of
-from . import Failure, first_line
+from ..serving.script import list_files
+from . import OptimizationError, first_line
 
-# As `--label`: the name of the folder of each file.
-FOLDER = "folder"
-# The bodies of the sample may have so many bytes.
-BYTES_MAX = 2 << 30
+# The `--label` value that labels each file with its folder's name.
+FOLDER_LABEL = "folder"
+# The limit on the total size of the sampled request bodies.
+MAX_SAMPLE_BYTES = 2 << 30
 
 
 @dataclass(frozen=True)
 class Request:
-    # For messages, such as `rows.csv, line 17`.
+    # The request's origin for messages, such as `rows.csv, line 17`.
     where: str
     body: bytes
     content_type: str
     label: Any = None
-    # The line with the names of a row's columns, for a model that knows them.
+    # The CSV header line, for a model that accepts column names.
     header: bytes = b""
 
 
 @dataclass(frozen=True)
-class Reading:
-    """What the user says about the files."""
+class ReadOptions:
+    """The user's options for reading the files."""
 
     label: str | None = None
     header: bool | None = None
     content_type: str | None = None
-    # For the rows of arrays, unless there is a `content_type`.
+    # The content type for array rows, unless `content_type` is set.
     array_type: str = NPY
 
 
-# Most rows are not in the sample, so they are never encoded.
-Lazy = Callable[[], Request]
+# Requests are encoded lazily, because most rows are not sampled.
+LazyRequest = Callable[[], Request]
 
 
-def sample(data: Path, reading: Reading, count: int) -> list[Request]:
-    """Up to `count` requests from all over the data, in a random order that is always the same."""
-    files = [data / path for path in files_of(data)] if data.is_dir() else [data]
-    chance, kept, seen = random.Random(0), list[Lazy](), 0
+def sample_requests(data: Path, options: ReadOptions, count: int) -> list[Request]:
+    """Reservoir-samples up to `count` requests, and returns them in a fixed pseudorandom order."""
+    files = [data / path for path in list_files(data)] if data.is_dir() else [data]
+    rng = random.Random(0)
+    reservoir = list[LazyRequest]()
+    seen_count = 0
     for path in files:
         try:
-            for seen, request in enumerate(read(path, reading), seen + 1):  # noqa: B020
-                if seen <= count:
-                    kept.append(request)
-                elif (at := chance.randrange(seen)) < count:
-                    kept[at] = request
-        except (OSError, ValueError, EOFError, Refusal) as error:
-            raise Failure(f"cannot read {path.name}: {first_line(error)}") from None
-    chance.shuffle(kept)
-    requests, size = [], 0
-    for make in kept:
-        requests.append(make())
-        if (size := size + len(requests[-1].body)) > BYTES_MAX:
-            raise Failure(f"{len(requests)} requests have over 2 GiB: give a smaller --rows")
+            for seen_count, request in enumerate(read(path, options), seen_count + 1):  # noqa: B020
+                if seen_count <= count:
+                    reservoir.append(request)
+                elif (index := rng.randrange(seen_count)) < count:
+                    reservoir[index] = request
+        except (OSError, ValueError, EOFError, InputError) as error:
+            raise OptimizationError(f"cannot read {path.name}: {first_line(error)}") from None
+
+    rng.shuffle(reservoir)
+    requests = []
+    total_bytes = 0
+    for build_request in reservoir:
+        requests.append(build_request())
+        if (total_bytes := total_bytes + len(requests[-1].body)) > MAX_SAMPLE_BYTES:
+            raise OptimizationError(
+                f"{len(requests)} requests have over 2 GiB: give a smaller --rows"
+            )
     return requests
 
 
-def read(path: Path, reading: Reading) -> Iterator[Lazy]:
+def read(path: Path, reading: ReadOptions) -> Iterator[LazyRequest]:
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
     if suffix in (".npy", ".npz"):
-        return of_arrays(path, reading)
+        return read_arrays(path, reading)
     if suffix in (".zip", ".tar", ".tgz"):
         raise ValueError("expected a table, JSON Lines, libsvm, NPY, or a file for each request")
-    kinds = {".jsonl": JSON, ".ndjson": JSON, ".libsvm": LIBSVM}
-    kinds |= dict.fromkeys((".csv", ".tsv", ".parquet", ".xlsx"), CSV)
-    named = media_type(reading.content_type or "")
-    kind = kinds.get(suffix) or (named if named in (CSV, LIBSVM) else None)
-    if kind is None:
-        return of_file(path, reading)
-    return of_table(path, reading) if kind == CSV else of_lines(path, kind, reading)
+
+    types_by_suffix = {".jsonl": JSON, ".ndjson": JSON, ".libsvm": LIBSVM}
+    types_by_suffix |= dict.fromkeys((".csv", ".tsv", ".parquet", ".xlsx"), CSV)
+    declared_type = media_type(reading.content_type or "")
+    content_type = types_by_suffix.get(suffix) or (
+        declared_type if declared_type in (CSV, LIBSVM) else None
+    )
+    if content_type is None:
+        return read_whole_file(path, reading)
+    return (
+        read_table(path, reading)
+        if content_type == CSV
+        else read_lines(path, content_type, reading)
+    )
 
 
 def open_text(path: Path) -> IO[str]:
@@ -98,101 +111,118 @@ def open_text(path: Path) -> IO[str]:
     return file
 
 
-def ready(request: Request) -> Lazy:
+def as_lazy(request: Request) -> LazyRequest:
     return lambda: request
 
 
-def of_table(path: Path, reading: Reading) -> Iterator[Lazy]:
-    """Rows of CSV. Their cells stay as they are typed, because the model reads them itself."""
+def read_table(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
+    """Yields one CSV request per row. Cells keep their original text, because the model parses them."""
     csv.field_size_limit(1 << 30)
-    label = reading.label
-    known = [label] if label and not label.lstrip("-").isdigit() else []
+    label = options.label
+    expected_names = [label] if label and not label.lstrip("-").isdigit() else []
     with tempfile.TemporaryDirectory() as folder:
-        clean = Path(folder, "rows.csv")
-        found = table.read([path], clean, header=reading.header, names=known, rest="text")
-        for note in found.notes:
+        normalized_csv = Path(folder, "rows.csv")
+        parsed_table = table.read(
+            [path], normalized_csv, header=options.header, names=expected_names, rest="text"
+        )
+        for note in parsed_table.notes:
             print(note)
-        names = list(found.names) if found.layout["has_header"] else []
-        column = column_of(label, names, len(found.columns))
+        names = list(parsed_table.names) if parsed_table.layout["has_header"] else []
+        label_index = find_label_column(label, names, len(parsed_table.columns))
 
-        def line(cells: list[str]) -> bytes:
+        def encode_row(cells: list[str]) -> bytes:
             text = io.StringIO()
-            writer = csv.writer(text, delimiter=found.layout["separator"])
-            writer.writerow(cells if column is None else cells[:column] + cells[column + 1 :])
+            writer = csv.writer(text, delimiter=parsed_table.layout["separator"])
+            writer.writerow(
+                cells if label_index is None else cells[:label_index] + cells[label_index + 1 :]
+            )
             return text.getvalue().removesuffix("\r\n").encode()
 
-        def request(row: int, cells: list[str]) -> Request:
-            own, header = None if column is None else cells[column], line(names) + b"\n"
-            kind = reading.content_type or CSV
-            return Request(found.place(row), line(cells), kind, own, header * bool(names))
+        def build_request(row: int, cells: list[str]) -> Request:
+            row_label = None if label_index is None else cells[label_index]
+            header = encode_row(names) + b"\n"
+            content_type = options.content_type or CSV
+            return Request(
+                parsed_table.place(row),
+                encode_row(cells),
+                content_type,
+                row_label,
+                header * bool(names),
+            )
 
-        with clean.open(encoding="utf-8", newline="") as file:
+        with normalized_csv.open(encoding="utf-8", newline="") as file:
             for row, cells in enumerate(csv.reader(file)):
-                yield functools.partial(request, row, cells or [""])
+                yield functools.partial(build_request, row, cells or [""])
 
 
-def column_of(label: str | None, names: list[str], width: int) -> int | None:
+def find_label_column(label: str | None, names: list[str], width: int) -> int | None:
     if label is None:
         return None
-    if (found := table.find(names, label)) is not None:
-        return found
+    if (index := table.find(names, label)) is not None:
+        return index
     if label.removeprefix("-").isdigit() and -width <= int(label) < width:
         return int(label) % width
-    known = f"one of {', '.join(names)[:200]}, or " if names else ""
-    raise ValueError(f"--label is `{label}`, expected {known}a number from 0 to {width - 1}")
+    names_hint = f"one of {', '.join(names)[:200]}, or " if names else ""
+    raise ValueError(f"--label is `{label}`, expected {names_hint}a number from 0 to {width - 1}")
 
 
-def of_lines(path: Path, kind: str, reading: Reading) -> Iterator[Lazy]:
+def read_lines(path: Path, kind: str, options: ReadOptions) -> Iterator[LazyRequest]:
     with open_text(path) as file:
         for number, line in enumerate(map(str.strip, file), 1):
             if not line:
                 continue
             label = None
-            if reading.label is not None and kind == LIBSVM:
+            if options.label is not None and kind == LIBSVM:
                 label = line.split()[0]
-            elif reading.label is not None:
+            elif options.label is not None:
                 row = json.loads(line)
-                if not isinstance(row, dict) or reading.label not in row:
-                    raise ValueError(f"line {number} has no key `{reading.label}`")
-                label = row.pop(reading.label)
+                if not isinstance(row, dict) or options.label not in row:
+                    raise ValueError(f"line {number} has no key `{options.label}`")
+                label = row.pop(options.label)
                 line = json.dumps(row)
-            where = f"{path.name}, line {number}"
-            yield ready(Request(where, line.encode(), reading.content_type or kind, label))
+            location = f"{path.name}, line {number}"
+            yield as_lazy(Request(location, line.encode(), options.content_type or kind, label))
 
 
-def of_arrays(path: Path, reading: Reading) -> Iterator[Lazy]:
-    loaded = numpy.load(path, mmap_mode="r", allow_pickle=False)
-    arrays = dict(loaded) if hasattr(loaded, "files") else {"": loaded}
-    labels = arrays.pop(reading.label, None) if reading.label else None
-    if reading.label is not None and labels is None:
-        raise ValueError(f"it has no array `{reading.label}` with the labels: save both as NPZ")
+def read_arrays(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
+    contents = numpy.load(path, mmap_mode="r", allow_pickle=False)
+    arrays = dict(contents) if hasattr(contents, "files") else {"": contents}
+    labels = arrays.pop(options.label, None) if options.label else None
+    if options.label is not None and labels is None:
+        raise ValueError(f"it has no array `{options.label}` with the labels: save both as NPZ")
+
     if len(arrays) != 1:
-        found = ", ".join(arrays) or "none"
-        raise ValueError(f"expected one array besides that of --label, found {found}")
+        array_names = ", ".join(arrays) or "none"
+        raise ValueError(f"expected one array besides that of --label, found {array_names}")
     [rows] = arrays.values()
     if not rows.ndim or (labels is not None and labels.shape[:1] != rows.shape[:1]):
         raise ValueError(f"expected rows, and a label for each; found the shape {rows.shape}")
-    kind = reading.content_type or reading.array_type
+    content_type = options.content_type or options.array_type
 
-    def request(at: int) -> Request:
+    def build_request(at: int) -> Request:
         row = rows[at : at + 1]
-        if media_type(kind) == CSV:
+        if media_type(content_type) == CSV:
             body = ",".join(map(str, row.ravel().tolist())).encode()
         else:
-            body = json.dumps(row.tolist()).encode() if media_type(kind) == JSON else write_npy(row)
+            body = (
+                json.dumps(row.tolist()).encode()
+                if media_type(content_type) == JSON
+                else write_npy(row)
+            )
         label = None if labels is None else labels[at].tolist()
-        return Request(f"row {at + 1} of {path.name}", body, kind, label)
+        return Request(f"row {at + 1} of {path.name}", body, content_type, label)
 
-    for at in range(len(rows)):
-        yield lambda at=at: request(at)  # type: ignore[misc]
+    for index in range(len(rows)):
+        yield lambda at=index: build_request(at)  # type: ignore[misc]
 
 
-def of_file(path: Path, reading: Reading) -> Iterator[Lazy]:
-    kind = reading.content_type or mimetypes.guess_type(path.name)[0]
-    if kind is None:
+def read_whole_file(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
+    content_type = options.content_type or mimetypes.guess_type(path.name)[0]
+    if content_type is None:
         raise ValueError("its name does not tell its type: give --content-type")
-    if reading.label not in (None, FOLDER):
-        raise ValueError(f"it is one request, so only `--label {FOLDER}` can give it a label")
-    label = path.parent.name if reading.label else None
-    request = Request(f"{path.parent.name}/{path.name}", b"", kind, label)
+    if options.label not in (None, FOLDER_LABEL):
+        raise ValueError(f"it is one request, so only `--label {FOLDER_LABEL}` can give it a label")
+
+    label = path.parent.name if options.label else None
+    request = Request(f"{path.parent.name}/{path.name}", b"", content_type, label)
     yield lambda: replace(request, body=path.read_bytes())

@@ -1,4 +1,4 @@
-"""Measures two models in turns, so that other work on the host slows both alike."""
+"""Benchmarks two models in alternating turns, so other load on the host affects both equally."""
 
 from __future__ import annotations
 
@@ -14,43 +14,48 @@ import numpy
 
 ROUNDS = 7
 TURN_SECONDS = 0.1
-TURN_CALLS_MIN = 3
-# Until the threads of the other library have stopped spinning.
+MIN_CALLS_PER_TURN = 3
+# Gives the other library's threads time to stop spinning.
 PAUSE_SECONDS = 0.02
 
-# While it is entered, its function asks one of the models.
-Side = Callable[[], AbstractContextManager[Callable[[Any], Any]]]
+# Creates a context manager that yields a function for invoking one of the models.
+InvokerFactory = Callable[[], AbstractContextManager[Callable[[Any], Any]]]
 
 
 @dataclass
-class Times:
-    """Seconds for a call, of the original and of the optimised model."""
+class Timings:
+    """Call latencies in seconds, as [original, optimised]."""
 
     medians: list[float]
-    slowest: list[float]
-    # The median over the rounds.
+    p99_latencies: list[float]
+    # The median speedup across rounds.
     speedup: float
 
 
-def measure(sides: list[Side], inputs: list[Any]) -> Times:
+def measure(invokers: list[InvokerFactory], inputs: list[Any]) -> Timings:
     turns: list[list[list[float]]] = [[], []]
-    cycles = [itertools.cycle(inputs) for _ in sides]
-    for number in range(ROUNDS):
-        for at in (0, 1) if number % 2 else (1, 0):
+    input_cycles = [itertools.cycle(inputs) for _ in invokers]
+
+    for round_index in range(ROUNDS):
+        for model_index in (0, 1) if round_index % 2 else (1, 0):
             time.sleep(PAUSE_SECONDS)
-            with sides[at]() as ask:
-                ask(inputs[0])
-                seconds: list[float] = []
-                end = time.perf_counter() + TURN_SECONDS
-                while len(seconds) < TURN_CALLS_MIN or time.perf_counter() < end:
-                    one, start = next(cycles[at]), time.perf_counter()
-                    ask(one)
-                    seconds.append(time.perf_counter() - start)
-            turns[at].append(seconds)
+            with invokers[model_index]() as invoke:
+                invoke(inputs[0])
+                latencies: list[float] = []
+                deadline = time.perf_counter() + TURN_SECONDS
+                while len(latencies) < MIN_CALLS_PER_TURN or time.perf_counter() < deadline:
+                    batch = next(input_cycles[model_index])
+                    start = time.perf_counter()
+                    invoke(batch)
+                    latencies.append(time.perf_counter() - start)
+            turns[model_index].append(latencies)
+
     median = statistics.median
-    whole = [numpy.concatenate(side) for side in turns]
-    return Times(
-        [float(numpy.median(side)) for side in whole],
-        [float(numpy.percentile(side, 99)) for side in whole],
-        median(median(before) / median(after) for before, after in zip(*turns, strict=True)),
+    all_latencies = [numpy.concatenate(samples) for samples in turns]
+    return Timings(
+        [float(numpy.median(samples)) for samples in all_latencies],
+        [float(numpy.percentile(samples, 99)) for samples in all_latencies],
+        median(
+            median(original) / median(optimized) for original, optimized in zip(*turns, strict=True)
+        ),
     )

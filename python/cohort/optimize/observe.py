@@ -1,4 +1,4 @@
-"""Finds the models in what model_fn returns, and watches how the handler calls them."""
+"""Finds the models in the value that model_fn returns, and records how the handler calls them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ..serving import boosters, graphs
-from ..serving.optimized import Function, Place, inside, replace
+from ..serving.optimized import Function, ObjectPath, child_values, replace
 
 # The methods that can be converted, by library.
-METHODS = {
+CONVERTIBLE_METHODS = {
     "sklearn": ("predict", "predict_proba", "decision_function", "transform"),
     "xgboost": ("predict",),
     "torch": ("forward",),
@@ -21,7 +21,7 @@ METHODS = {
     "tensorflow": ("__call__",),
     "onnx": ("run",),
 }
-CLASSES = {
+LIBRARY_BY_BASE_CLASS = {
     ("sklearn", "BaseEstimator"): "sklearn",
     ("torch", "Module"): "torch",
     ("keras", "Model"): "keras",
@@ -29,100 +29,118 @@ CLASSES = {
     ("tensorflow", "ConcreteFunction"): "tensorflow",
     ("tensorflow", "Function"): "tensorflow",
 }
-DEPTH_MAX = 5
-# A longer list or dict is data, such as a vocabulary.
-ITEMS_MAX = 200
+MAX_DEPTH = 5
+# A list or dict with more items is treated as data, such as a vocabulary, and is not searched.
+MAX_ITEMS = 200
 
 
 @dataclass
-class Call:
+class RecordedCall:
     arguments: tuple[Any, ...]
     options: dict[str, Any]
     result: Any
 
 
 @dataclass
-class Method:
-    """A method of a model, and its calls."""
+class ModelMethod:
+    """A model's method and its recorded calls."""
 
-    place: Place
+    place: ObjectPath
     model: Any
     library: str
     name: str
-    calls: list[Call] = field(default_factory=list)
+    calls: list[RecordedCall] = field(default_factory=list)
 
     def __str__(self) -> str:
         return f"{type(self.model).__name__}.{self.name}"
 
 
-def library_of(value: Any) -> str | None:
+def detect_library(value: object) -> str | None:
     if boosters.is_booster(value):
         return "xgboost"
     if isinstance(value, graphs.Onnx):
         return "onnx"
-    kinds = [(str(kind.__module__).split(".")[0], kind.__name__) for kind in type(value).__mro__]
-    return next((CLASSES[kind] for kind in kinds if kind in CLASSES), None)
+    base_classes = [
+        (str(base_class.__module__).split(".")[0], base_class.__name__)
+        for base_class in type(value).__mro__
+    ]
+    return next(
+        (
+            LIBRARY_BY_BASE_CLASS[base_class]
+            for base_class in base_classes
+            if base_class in LIBRARY_BY_BASE_CLASS
+        ),
+        None,
+    )
 
 
-def find(root: Any, above: Place) -> list[Method]:
-    """The methods of the outermost models in a value. `above`: where that is."""
-    found, seen, queue = [], set(), [(root, above)]
-    for value, place in queue:
-        if id(value) in seen or inspect.ismodule(value) or inspect.isclass(value):
+def find_methods(root: object, root_path: ObjectPath) -> list[ModelMethod]:
+    """Returns the methods of the outermost models in `root`, which is located at `root_path`."""
+    methods = []
+    visited_ids = set()
+    queue = [(root, root_path)]
+    for value, path in queue:
+        if id(value) in visited_ids or inspect.ismodule(value) or inspect.isclass(value):
             continue
-        seen.add(id(value))
-        if library := library_of(value):
-            names = [name for name in METHODS[library] if hasattr(value, name)]
-            found += [Method(place, value, library, name) for name in names]
-        elif len(place) - len(above) < DEPTH_MAX and len(parts := inside(value)) <= ITEMS_MAX:
-            steps = [step for step in parts if isinstance(step, (str, int))]
-            queue += [(parts[step], [*place, step]) for step in steps]
-    return found
+        visited_ids.add(id(value))
+        if library := detect_library(value):
+            names = [name for name in CONVERTIBLE_METHODS[library] if hasattr(value, name)]
+            methods += [ModelMethod(path, value, library, name) for name in names]
+        elif (
+            len(path) - len(root_path) < MAX_DEPTH
+            and len(children := child_values(value)) <= MAX_ITEMS
+        ):
+            keys = [key for key in children if isinstance(key, (str, int))]
+            queue += [(children[key], [*path, key]) for key in keys]
+    return methods
 
 
-def steps_of(method: Method) -> list[Method]:
-    """What can still be converted if a pipeline or a search cannot, such as its last step."""
+def find_step_methods(method: ModelMethod) -> list[ModelMethod]:
+    """Returns the methods inside a scikit-learn pipeline or search that cannot be converted whole."""
     members = vars(method.model) if method.library == "sklearn" else {}
     names = [name for name in ("steps", "best_estimator_") if name in members]
-    return [inner for name in names for inner in find(members[name], [*method.place, name])]
+    return [inner for name in names for inner in find_methods(members[name], [*method.place, name])]
 
 
 def kept(value: Any) -> Any:
-    """A copy, because the user's functions may change arrays in place."""
+    """Copies a value, because the user's functions may modify arrays in place."""
     if type(value) in (list, tuple):
         return type(value)(map(kept, value))
     if isinstance(value, dict):
-        same = copy.copy(value)
+        clone = copy.copy(value)
         for key in value:
-            same[key] = kept(value[key])
-        return same
+            clone[key] = kept(value[key])
+        return clone
     if hasattr(value, "detach"):
         return value.detach().clone()
     return value.copy() if hasattr(value, "copy") and hasattr(value, "shape") else value
 
 
 @contextlib.contextmanager
-def watching(methods: list[Method]) -> Iterator[None]:
-    """Collects the calls that succeed, except those that one of these methods makes itself."""
+def record_calls(methods: list[ModelMethod]) -> Iterator[None]:
+    """Records successful calls to these methods, except calls nested inside one of them."""
     depth = 0
 
-    def spy(method: Method) -> Callable[[Function], Function]:
-        def around(original: Function) -> Function:
+    def spy(method: ModelMethod) -> Callable[[Function], Function]:
+        def wrap(original: Function) -> Function:
             def call(*arguments: Any, **options: Any) -> Any:
                 nonlocal depth
                 if depth:
                     return original(*arguments, **options)
-                given, depth = kept((arguments, options)), 1
+
+                saved_inputs = kept((arguments, options))
+                depth = 1
                 try:
                     result = original(*arguments, **options)
                 finally:
                     depth = 0
-                method.calls.append(Call(given[0], given[1], kept(result)))
+
+                method.calls.append(RecordedCall(saved_inputs[0], saved_inputs[1], kept(result)))
                 return result
 
             return call
 
-        return around
+        return wrap
 
     with contextlib.ExitStack() as stack:
         for method in methods:

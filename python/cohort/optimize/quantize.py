@@ -1,4 +1,4 @@
-"""Gives a graph weights and arithmetic in int8."""
+"""Quantises an ONNX graph's weights and arithmetic to int8."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any
 import onnx
 from onnxruntime import quantization
 
-from . import Failure, first_line
+from . import OptimizationError, first_line
 
-PRODUCTS = ["MatMul", "Gemm", "LSTM"]
-# What lies between convolutions must be in int8, too, or the conversions take the time that is won.
-AROUND_CONVOLUTIONS = ["Conv", "Add", "Relu", "Clip", "MaxPool", "AveragePool", "Concat"]
+MATMUL_OPS = ["MatMul", "Gemm", "LSTM"]
+# The operators between convolutions must also use int8, or type conversions cancel the speedup.
+CONVOLUTION_BLOCK_OPS = ["Conv", "Add", "Relu", "Clip", "MaxPool", "AveragePool", "Concat"]
 
 
-class Rows(quantization.CalibrationDataReader):  # type: ignore[misc]
+class CalibrationReader(quantization.CalibrationDataReader):  # type: ignore[misc]
     def __init__(self, feeds: list[dict[str, Any]]) -> None:
         self.feeds = iter(feeds)
 
@@ -25,37 +25,45 @@ class Rows(quantization.CalibrationDataReader):  # type: ignore[misc]
         return next(self.feeds, None)
 
 
-def can_quantize(graph: Any) -> bool:
-    return any(node.op_type in ("Conv", *PRODUCTS) for node in graph.graph.node)
+def can_quantize(graph: onnx.ModelProto) -> bool:
+    return any(node.op_type in ("Conv", *MATMUL_OPS) for node in graph.graph.node)
 
 
-def quantize(graph: Any, feeds: list[dict[str, Any]]) -> Any:
-    """Convolutions are fast only if their ranges are fixed; `feeds` show these ranges.
+def quantize(graph: onnx.ModelProto, feeds: list[dict[str, Any]]) -> Any:
+    """Quantises a graph statically if it has convolutions, and dynamically otherwise.
 
-    Matrix products find their ranges for each call, which is more exact.
+    Convolutions are fast only with fixed ranges, which are calibrated on `feeds`. Matrix products compute their
+    ranges on each call, which is more accurate.
     """
-    # It advises on the root logger.
+    # The quantiser logs advice to the root logger.
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as folder:
-        given, prepared, done = (Path(folder, f"{name}.onnx") for name in "abc")
-        onnx.save(graph, str(given))
-        # With all 8 bits in the weights, sums overflow on processors without VNNI. The graph may
-        # be served by another processor than the one that verifies it.
-        weights = {"weight_type": quantization.QuantType.QInt8, "reduce_range": True}
+        input_path, preprocessed_path, output_path = (
+            Path(folder, f"{name}.onnx") for name in "abc"
+        )
+        onnx.save(graph, str(input_path))
+
+        # Full 8-bit weights overflow on CPUs without VNNI, and the graph may be served on a different CPU than the
+        # one that verifies it.
+        weight_options = {"weight_type": quantization.QuantType.QInt8, "reduce_range": True}
         try:
-            quantization.quant_pre_process(given, prepared, skip_symbolic_shape=True)
+            quantization.quant_pre_process(input_path, preprocessed_path, skip_symbolic_shape=True)
             if any(node.op_type == "Conv" for node in graph.graph.node):
                 quantization.quantize_static(
-                    prepared,
-                    done,
-                    Rows(feeds),
-                    op_types_to_quantize=AROUND_CONVOLUTIONS,
+                    preprocessed_path,
+                    output_path,
+                    CalibrationReader(feeds),
+                    op_types_to_quantize=CONVOLUTION_BLOCK_OPS,
                     activation_type=quantization.QuantType.QUInt8,
                     per_channel=True,
-                    **weights,
+                    **weight_options,
                 )
             else:
-                quantization.quantize_dynamic(prepared, done, PRODUCTS, per_channel=True, **weights)
+                quantization.quantize_dynamic(
+                    preprocessed_path, output_path, MATMUL_OPS, per_channel=True, **weight_options
+                )
         except Exception as error:
-            raise Failure(f"cannot quantise it: {first_line(error)}; leave out --int8") from error
-        return onnx.load(str(done))
+            raise OptimizationError(
+                f"cannot quantise it: {first_line(error)}; leave out --int8"
+            ) from error
+        return onnx.load(str(output_path))

@@ -1,4 +1,4 @@
-"""Tables in DuckDB, with a type for each column. `cohort.table` reads the files."""
+"""Typed tables in DuckDB. The files are parsed by `cohort.table`."""
 
 from ..monitor.tables import literal
 from .database import Column, Database, Frame, quoted

@@ -1,4 +1,4 @@
-"""Tables with types. SQL knows columns only as c0, c1, …, so a user's name never becomes code."""
+"""Typed tables. SQL refers to columns only as c0, c1, …, so column names cannot inject code."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -10,7 +10,7 @@ from typing import Any
 from ..monitor import tables
 from ..monitor.tables import literal
 
-TYPES = {
+SQL_TYPES = {
     "integer": "BIGINT",
     "number": "DOUBLE",
     "text": "VARCHAR",
@@ -18,75 +18,77 @@ TYPES = {
     "date": "DATE",
     "timestamp": "TIMESTAMP",
 }
-NUMBERS = ("integer", "number")
+NUMERIC_TYPES = ("integer", "number")
 
 
 def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def explained(error: Exception) -> str:
-    """An error of a database as one line, without the query, which the user has not written."""
+def format_database_error(error: Exception) -> str:
+    """Formats a database error as one line, omitting the query, which the user did not write."""
     text = re.split(r"\n+LINE \d+:|\n\n|\n\s*(?:Candidate functions|CONTEXT:)", str(error))[0]
     return " ".join(re.sub(r"^[A-Za-z ]+ Error: ", "", text).split())[:500]
 
 
-def unique(name: str, taken: Iterable[str]) -> str:
-    """The name, with a number if it is taken. SQL and Parquet's readers ignore case."""
-    known, found, number = {it.lower() for it in taken}, name, 1
-    while found.lower() in known:
+def unique(name: str, existing_names: Iterable[str]) -> str:
+    """Appends a number to `name` if it is in use. Ignores case, as SQL and Parquet readers do."""
+    lowercase_names = {it.lower() for it in existing_names}
+    candidate = name
+    number = 1
+    while candidate.lower() in lowercase_names:
         number += 1
-        found = f"{name}_{number}"
-    return found
+        candidate = f"{name}_{number}"
+    return candidate
 
 
-def typed(sql: str, own: str) -> tuple[str, str]:
-    """A value of any type of DuckDB as one of ours, and that type."""
-    if re.fullmatch("U?(TINYINT|SMALLINT|INTEGER)|BIGINT", own):
+def cast_to_supported_type(sql: str, duckdb_type: str) -> tuple[str, str]:
+    """Returns SQL that casts a value of any DuckDB type to a supported type, and that type's name."""
+    if re.fullmatch("U?(TINYINT|SMALLINT|INTEGER)|BIGINT", duckdb_type):
         return f"CAST({sql} AS BIGINT)", "integer"
-    if re.fullmatch(r"FLOAT|DOUBLE|DECIMAL\(\d+,[1-9]\d*\)", own):
-        # Through its text, 0.1 stays 0.1.
-        number = f"CAST(CAST({sql} AS VARCHAR) AS DOUBLE)" if own != "DOUBLE" else sql
+    if re.fullmatch(r"FLOAT|DOUBLE|DECIMAL\(\d+,[1-9]\d*\)", duckdb_type):
+        # Casting through a string keeps 0.1 from gaining extra digits.
+        number = f"CAST(CAST({sql} AS VARCHAR) AS DOUBLE)" if duckdb_type != "DOUBLE" else sql
         return f"CASE WHEN isfinite({sql}) THEN {number} END", "number"
-    if own in ("BOOLEAN", "DATE"):
-        return sql, own.lower()
-    if re.fullmatch("TIMESTAMP[A-Z_ ]*", own):
+    if duckdb_type in ("BOOLEAN", "DATE"):
+        return sql, duckdb_type.lower()
+    if re.fullmatch("TIMESTAMP[A-Z_ ]*", duckdb_type):
         return f"CAST({sql} AS TIMESTAMP)", "timestamp"
-    is_nested = own.endswith("]") or own.startswith(("STRUCT", "MAP"))
+    is_nested = duckdb_type.endswith("]") or duckdb_type.startswith(("STRUCT", "MAP"))
     return f"nullif(CAST({f'to_json({sql})' if is_nested else sql} AS VARCHAR), '')", "text"
 
 
-def is_wide_integer(own: str) -> bool:
-    return bool(re.fullmatch(r"UBIGINT|U?HUGEINT|DECIMAL\(\d+,0\)", own))
+def is_wide_integer(duckdb_type: str) -> bool:
+    return bool(re.fullmatch(r"UBIGINT|U?HUGEINT|DECIMAL\(\d+,0\)", duckdb_type))
 
 
 @dataclass(frozen=True)
 class Column:
     sql: str
     type: str
-    # Why it is text although it looks like something else.
+    # The reason that the column is text although it resembles another type.
     doubt: str = ""
-    # Whether release a4043d3 has read it as text.
+    # Whether release a4043d3 read this column as text.
     was_text: bool = False
-    # For times with a zone: the hidden column with their minutes ahead of UTC.
+    # For zoned timestamps: the hidden column with their UTC offset in minutes.
     offset: str = ""
-    # In a flow: the columns of the source from which it is computed.
+    # In a data preparation flow: the source columns from which this column is computed.
     origins: frozenset[str] = frozenset()
 
     def held(self) -> list[str]:
-        """Its columns in SQL."""
+        """Returns the SQL columns that store this column."""
         return [self.sql, self.offset] if self.offset else [self.sql]
 
 
 @dataclass(frozen=True)
 class Frame:
-    # What follows FROM. `place` numbers the rows, which are in this order.
+    # The SQL expression that follows FROM. Its rows are numbered and ordered by the column `place`.
     sql: str
-    # By the user's names.
+    # The columns, by user-facing name.
     columns: dict[str, Column]
     rows: int
     notes: list[str] = field(default_factory=list)
-    # How it was read.
+    # The layout with which the source was read.
     layout: dict[str, Any] = field(default_factory=dict)
 
     def named(self) -> str:
@@ -96,15 +98,16 @@ class Frame:
 
 class Database(tables.Database):
     def __init__(self, folder: Path, memory: int = 256) -> None:
-        """`memory`: the MiB beyond which tables and queries spill to `folder`."""
+        """Opens a database that spills tables and queries to `folder` above `memory` MiB."""
         super().__init__(folder)
-        self.memory, self.files = memory, [folder]
+        self.memory = memory
+        self.files = [folder]
         self.all(f"SET memory_limit = '{memory}MiB'; SET TimeZone = 'UTC'")
-        # Else a table's name in a user's query could mean a variable of this program.
+        # Otherwise, a table name in a user's query could resolve to a Python variable.
         self.all("SET python_enable_replacements = false")
 
     def keep(self, query: str) -> tuple[str, int]:
-        """Stores a result in its order, with a new `place`. Returns it, and its rows."""
+        """Stores a query's result in order, with a new `place` column. Returns its SQL and row count."""
         name = f"kept{next(self.numbers)}"
         (rows,) = self.one(f"CREATE TABLE {name} AS {query}")
         return f"(SELECT *, rowid AS place FROM {name})", rows
@@ -112,12 +115,12 @@ class Database(tables.Database):
     def drop(self, kept: str) -> None:
         self.all(f"DROP TABLE {kept.split()[-1].rstrip(')')}")
 
-    def types_of(self, query: str) -> list[tuple[str, str]]:
-        return [(name, own) for name, own, *_ in self.all(f"DESCRIBE {query}")]
+    def describe_columns(self, query: str) -> list[tuple[str, str]]:
+        return [(name, duckdb_type) for name, duckdb_type, *_ in self.all(f"DESCRIBE {query}")]
 
     @contextmanager
     def in_order(self) -> Iterator[None]:
-        """With one thread, sums and groups are the same each time."""
+        """Uses one thread within the context, which makes sums and group order deterministic."""
         (threads,) = self.one("SELECT current_setting('threads')")
         self.all("SET threads = 1")
         try:
@@ -126,9 +129,9 @@ class Database(tables.Database):
             self.all(f"SET threads = {threads}")
 
     def lock(self, more: Iterable[Path] = ()) -> None:
-        """From now on, SQL reaches only the files that were read, the own folder, and these."""
-        known = [it.absolute() for it in (*self.files, *more)]
+        """Restricts SQL to the files already read, the database's folder and `more`."""
+        allowed_paths = [it.absolute() for it in (*self.files, *more)]
         for setting, is_folder in (("allowed_directories", True), ("allowed_paths", False)):
-            chosen = (literal(str(it)) for it in known if it.is_dir() == is_folder)
-            self.all(f"SET {setting} = [{', '.join(chosen)}]")
+            literals = (literal(str(it)) for it in allowed_paths if it.is_dir() == is_folder)
+            self.all(f"SET {setting} = [{', '.join(literals)}]")
         self.all("SET enable_external_access = false")

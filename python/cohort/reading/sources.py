@@ -1,4 +1,4 @@
-"""Brings a source into DuckDB, with the names and the types that the reader of tables has found."""
+"""Loads a data source into DuckDB, with the column names and types that the table reader detects."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,27 +10,27 @@ from typing import Any
 import duckdb
 
 from .. import table
-from ..files import Refusal, check_width, files_in, listed, shown
-from ..monitor.tables import literal, paths
+from ..files import InputError, check_column_count, format_list, format_value, list_data_files
+from ..monitor.tables import literal, sql_path_list
 from . import zones
 from .database import (
-    TYPES,
+    SQL_TYPES,
     Column,
     Database,
     Frame,
-    explained,
+    cast_to_supported_type,
+    format_database_error,
     is_wide_integer,
     quoted,
-    typed,
     unique,
 )
 from .databases import copy_postgres, copy_sqlite, is_sqlite
 
 Json = dict[str, Any]
-NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
-LINE_BYTES_MAX = 2 << 20
-# The keys of a source, and the reader's names for them.
-OPTIONS = {"delimiter": "separator", "legacy": "is_earlier"} | {
+NON_DATA_FILES = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
+MAX_LINE_BYTES = 2 << 20
+# Maps source option keys to the table reader's parameter names.
+READER_OPTION_NAMES = {"delimiter": "separator", "legacy": "is_earlier"} | {
     it: it
     for it in ("encoding", "decimal", "date_format", "sheet", "header", "skip", "missing", "types")
 }
@@ -42,188 +42,267 @@ def read(
     options: Mapping[str, Any] | None = None,
     limit: int | None = None,
 ) -> Frame:
-    """`source`: a file, a folder, or the address of PostgreSQL. `limit`: only the first rows.
+    """Reads up to `limit` rows from a file, a folder or a PostgreSQL URI.
 
-    `options` has the keys of a flow's source, and `mentions`: a text that names the columns in use.
+    `options` has the keys of a flow's `[source]` section, plus `mentions`, a string that contains the names of the
+    columns in use.
     """
     options = options or {}
-    given = {own: options[key] for key, own in OPTIONS.items() if key in options}
-    given |= {"limit": limit, "merges": not options.get("legacy")}
-    copy, clean = db.new_file("txt"), db.new_file("csv")
+    reader_options = {
+        reader_key: options[key]
+        for key, reader_key in READER_OPTION_NAMES.items()
+        if key in options
+    }
+    reader_options |= {"limit": limit, "merges": not options.get("legacy")}
+    export_file = db.new_file("txt")
+    normalized_csv = db.new_file("csv")
+
     try:
-        files, root = [copy], db.folder
+        files = [export_file]
+        root = db.folder
         if isinstance(source, str):
-            types = copy_postgres(source, options, limit, copy) | given.get("types", {})
-            given |= {"types": types, "header": True, "is_exact": True}
+            types = copy_postgres(source, options, limit, export_file) | reader_options.get(
+                "types", {}
+            )
+            reader_options |= {"types": types, "header": True, "is_exact": True}
         elif is_sqlite((files := files_of(source))[0]):
-            copy_sqlite(files, options, limit, copy)
-            files = [copy]
+            copy_sqlite(files, options, limit, export_file)
+            files = [export_file]
         elif options.get("table") or options.get("query"):
-            raise Refusal(f"{shown(source.name)} is no database: remove `table` and `query`")
+            raise InputError(
+                f"{format_value(source.name)} is no database: remove `table` and `query`"
+            )
         else:
             root = source if source.is_dir() else source.parent
-        stored = stored_types(db, files)
-        # Only the reader knows whether such numbers fit.
-        is_usual = bool(stored) and not any(map(is_wide_integer, stored.values()))
-        is_usual = is_usual and (limit is not None or not has_infinity(db, files, stored))
-        found = table.read(files, clean, root=root, direct=is_usual, **given)
-        check_width(len(found.columns))
+
+        parquet_types = read_parquet_types(db, files)
+        # Only the table reader can check whether wide integers fit.
+        can_read_directly = bool(parquet_types) and not any(
+            map(is_wide_integer, parquet_types.values())
+        )
+        can_read_directly = can_read_directly and (
+            limit is not None or not has_infinity(db, files, parquet_types)
+        )
+        parsed_table = table.read(
+            files, normalized_csv, root=root, direct=can_read_directly, **reader_options
+        )
+
+        check_column_count(len(parsed_table.columns))
         for name in () if options.get("lenient_types") else options.get("types", ()):
-            if name not in found.names:
-                raise Refusal(
-                    f"`types` names {shown(name)}, but the columns are {listed(found.names)}"
+            if name not in parsed_table.names:
+                raise InputError(
+                    f"`types` names {format_value(name)}, but the columns are {format_list(parsed_table.names)}"
                 )
-        rows = of_parquet(db, found, stored, limit) if found.direct else of_clean(db, found, clean)
-        frame = framed(db, found, rows, stored, options)
-        return replace(frame, notes=[it.replace(copy.name, "the database") for it in frame.notes])
-    except Refusal as refusal:
-        raise Refusal(str(refusal).replace(copy.name, "the database")) from None
+
+        rows_sql = (
+            load_parquet(db, parsed_table, parquet_types, limit)
+            if parsed_table.direct
+            else load_normalized_csv(db, parsed_table, normalized_csv)
+        )
+        frame = build_frame(db, parsed_table, rows_sql, parquet_types, options)
+        return replace(
+            frame, notes=[it.replace(export_file.name, "the database") for it in frame.notes]
+        )
+    except InputError as refusal:
+        raise InputError(str(refusal).replace(export_file.name, "the database")) from None
     except (duckdb.Error, OSError) as error:
-        raise Refusal(f"cannot read the table: {explained(error)}") from None
+        raise InputError(f"cannot read the table: {format_database_error(error)}") from None
     finally:
-        copy.unlink(missing_ok=True)
-        clean.unlink(missing_ok=True)
+        export_file.unlink(missing_ok=True)
+        normalized_csv.unlink(missing_ok=True)
 
 
 def files_of(source: Path) -> list[Path]:
-    files = [it for it in files_in(source) if it == source or not NO_DATA.fullmatch(it.name)]
+    files = [
+        it
+        for it in list_data_files(source)
+        if it == source or not NON_DATA_FILES.fullmatch(it.name)
+    ]
     if not files:
-        raise Refusal(f"{shown(source.name)} is empty")
+        raise InputError(f"{format_value(source.name)} is empty")
     return files
 
 
 def parquet(files: Sequence[Path]) -> str:
-    return f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false)"
+    return f"read_parquet({sql_path_list(files)}, union_by_name = true, hive_partitioning = false)"
 
 
-def stored_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
-    """Those of DuckDB, if it can read the files as Parquet. Otherwise the reader says what they are."""
+def read_parquet_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
+    """Returns the DuckDB column types, or an empty dict if DuckDB cannot read the files as Parquet."""
     with files[0].open("rb") as stream, suppress(duckdb.Error):
         if stream.read(4) == b"PAR1":
-            return dict(db.types_of(f"FROM {parquet(files)}"))
+            return dict(db.describe_columns(f"FROM {parquet(files)}"))
     return {}
 
 
-def has_infinity(db: Database, files: Sequence[Path], stored: Mapping[str, str]) -> bool:
-    """The reader sees only the first rows of a file that is read directly."""
-    tests = [f"isinf({quoted(it)})" for it, kind in stored.items() if kind in ("FLOAT", "DOUBLE")]
-    test = f"list_contains([{', '.join(tests)}], true)"
-    return bool(tests and db.all(f"SELECT 1 FROM {parquet(files)} WHERE {test} LIMIT 1"))
+def has_infinity(db: Database, files: Sequence[Path], parquet_types: Mapping[str, str]) -> bool:
+    """Scans for infinite values, because the table reader sees only the first rows in a direct read."""
+    conditions = [
+        f"isinf({quoted(it)})" for it, kind in parquet_types.items() if kind in ("FLOAT", "DOUBLE")
+    ]
+    any_infinite = f"list_contains([{', '.join(conditions)}], true)"
+    return bool(
+        conditions and db.all(f"SELECT 1 FROM {parquet(files)} WHERE {any_infinite} LIMIT 1")
+    )
 
 
-def scan(clean: Path, types: Mapping[str, str]) -> str:
-    """Reads what the reader has written."""
+def read_csv_sql(normalized_csv: Path, types: Mapping[str, str]) -> str:
+    """Returns SQL that reads the table reader's normalized CSV output."""
     columns = ", ".join(f"{name}: '{kind}'" for name, kind in types.items())
     return (
-        f"read_csv({paths([clean])}, auto_detect = false, columns = {{{columns}}}, "
+        f"read_csv({sql_path_list([normalized_csv])}, auto_detect = false, columns = {{{columns}}}, "
         "header = false, delim = ',', quote = '\"', escape = '\"', new_line = '\\n', "
-        f"max_line_size = {LINE_BYTES_MAX}, buffer_size = {2 * LINE_BYTES_MAX}, "
+        f"max_line_size = {MAX_LINE_BYTES}, buffer_size = {2 * MAX_LINE_BYTES}, "
         "hive_partitioning = false)"
     )
 
 
 def cast(cell: str, column: Json) -> Sequence[str]:
-    """SQL for the value of a clean cell, and for a time also for its offset."""
+    """Returns SQL for a normalized cell's value and, for a timestamp, its UTC offset."""
     if column["type"] == "timestamp":
         return zones.split(cell, column.get("zone"))
-    return [f"CAST({cell} AS {TYPES[column['type']]})"]
+    return [f"CAST({cell} AS {SQL_TYPES[column['type']]})"]
 
 
-def aliased(at: int, values: Sequence[str]) -> str:
-    return ", ".join(f"{sql} AS {letter}{at}" for sql, letter in zip(values, "co", strict=False))
+def alias_columns(index: int, values: Sequence[str]) -> str:
+    return ", ".join(f"{sql} AS {prefix}{index}" for sql, prefix in zip(values, "co", strict=False))
 
 
-def of_clean(db: Database, found: table.Table, clean: Path) -> str:
-    """What follows FROM: the columns c0, c1, …, the offsets o0, o1, … of those with a zone, and `place`."""
-    types, selected = dict[str, str](), list[str]()
-    for at, column in enumerate(found.columns):
-        cell, has_zone = f"t{at}", column["type"] == "timestamp" and column.get("zone")
-        types[cell] = "VARCHAR" if has_zone else TYPES[column["type"]]
-        selected.append(aliased(at, zones.split(cell, zones.OFFSET) if has_zone else [cell]))
-    too_long = Refusal(f"a row has more than {LINE_BYTES_MAX >> 20} MiB: shorten or remove it")
+def load_normalized_csv(db: Database, parsed_table: table.Table, normalized_csv: Path) -> str:
+    """Loads the table reader's output and returns a FROM expression for it.
+
+    Its columns are c0, c1, …, the UTC offsets o0, o1, … of zoned timestamps, and the row number `place`.
+    """
+    types = dict[str, str]()
+    select_list = list[str]()
+    for index, column in enumerate(parsed_table.columns):
+        cell = f"t{index}"
+        has_zone = column["type"] == "timestamp" and column.get("zone")
+        types[cell] = "VARCHAR" if has_zone else SQL_TYPES[column["type"]]
+        select_list.append(
+            alias_columns(index, zones.split(cell, zones.PER_CELL_OFFSET) if has_zone else [cell])
+        )
+
+    row_too_long_error = InputError(
+        f"a row has more than {MAX_LINE_BYTES >> 20} MiB: shorten or remove it"
+    )
     try:
-        kept, rows = db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")
+        table_sql, row_count = db.keep(
+            f"SELECT {', '.join(select_list)} FROM {read_csv_sql(normalized_csv, types)}"
+        )
     except duckdb.Error as error:
         if re.search("Maximum line size of|The Parallel CSV Reader", str(error)):
-            raise too_long from None
+            raise row_too_long_error from None
         raise
-    # DuckDB silently leaves out a last row that is longer than its buffer.
-    if rows < found.rows and clean.stat().st_size > LINE_BYTES_MAX:
-        raise too_long
-    return kept
+
+    # DuckDB silently drops a last row that is longer than its buffer.
+    if row_count < parsed_table.rows and normalized_csv.stat().st_size > MAX_LINE_BYTES:
+        raise row_too_long_error
+    return table_sql
 
 
-def trimmed(sql: str) -> str:
-    # Twice as fast as trimming all.
+def trim_sql(sql: str) -> str:
+    # Checking for spaces first is twice as fast as trimming every value.
     has_space = f"{sql} = '' OR starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
     return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
-def of_parquet(
-    db: Database, found: table.Table, stored: Mapping[str, str], limit: int | None
+def load_parquet(
+    db: Database, parsed_table: table.Table, parquet_types: Mapping[str, str], limit: int | None
 ) -> str:
-    """As `of_clean`, for files that need no conversion."""
-    files, selected = [path for path, _ in found.direct], list[str]()
+    """Returns a FROM expression for Parquet files that need no conversion, with the same columns as for CSV."""
+    files = [path for path, _ in parsed_table.direct]
+    select_list = list[str]()
     # DuckDB renames a column that differs from another only in case, but keeps their order.
-    cells = [at for at, name in enumerate(stored) if not name.startswith("__index_level_")]
-    places = {name: at for at, name in enumerate(stored)}
-    for at, column in enumerate(found.columns):
-        name, zone = column["name"], column.get("zone")
-        if name in found.direct[0][1]:
-            values = (own.get(name) for _, own in found.direct)
-            each = ", ".join(literal(it) if it else "NULL" for it in values)
-            selected.append(aliased(at, cast(f"([{each}]::VARCHAR[])[file + 1]", column)))
+    data_positions = [
+        index for index, name in enumerate(parquet_types) if not name.startswith("__index_level_")
+    ]
+    positions = {name: index for index, name in enumerate(parquet_types)}
+    for index, column in enumerate(parsed_table.columns):
+        name = column["name"]
+        zone = column.get("zone")
+        if name in parsed_table.direct[0][1]:
+            values = (partition_values.get(name) for _, partition_values in parsed_table.direct)
+            per_file_values = ", ".join(literal(it) if it else "NULL" for it in values)
+            select_list.append(
+                alias_columns(index, cast(f"([{per_file_values}]::VARCHAR[])[file + 1]", column))
+            )
             continue
-        place = places[name] if name in places else cells[at]
-        cell, held = f"t{place}", list(stored.values())[place]
-        sql, kind = (cell, "text") if held == "VARCHAR" else typed(cell, held)
-        sql = trimmed(sql) if kind == "text" else sql
-        sql = f"CAST({sql} AS {TYPES[column['type']]})"
-        selected.append(aliased(at, [sql, zones.offset_in(zone, sql)] if zone else [sql]))
-    renamed = f"{parquet(files)} t({', '.join(f't{at}' for at in range(len(stored)))})"
-    rows = f"(SELECT *, file_index::BIGINT AS file, file_row_number AS place FROM {renamed})"
-    # Reading one file again is faster than keeping it.
+
+        position = positions[name] if name in positions else data_positions[index]
+        cell = f"t{position}"
+        stored_type = list(parquet_types.values())[position]
+        sql, kind = (
+            (cell, "text")
+            if stored_type == "VARCHAR"
+            else cast_to_supported_type(cell, stored_type)
+        )
+        sql = trim_sql(sql) if kind == "text" else sql
+        sql = f"CAST({sql} AS {SQL_TYPES[column['type']]})"
+        select_list.append(
+            alias_columns(index, [sql, zones.utc_offset_sql(zone, sql)] if zone else [sql])
+        )
+
+    aliased_source = (
+        f"{parquet(files)} t({', '.join(f't{index}' for index in range(len(parquet_types)))})"
+    )
+    rows_sql = (
+        f"(SELECT *, file_index::BIGINT AS file, file_row_number AS place FROM {aliased_source})"
+    )
+    # Rereading a single file is faster than storing it in a table.
     if len(files) == 1 and limit is None:
         db.files += files
-        return f"(SELECT {', '.join(selected)}, place FROM {rows})"
-    most = "" if limit is None else f" LIMIT {limit}"
-    return db.keep(f"SELECT {', '.join(selected)} FROM {rows}{most}")[0]
+        return f"(SELECT {', '.join(select_list)}, place FROM {rows_sql})"
+
+    limit_clause = "" if limit is None else f" LIMIT {limit}"
+    return db.keep(f"SELECT {', '.join(select_list)} FROM {rows_sql}{limit_clause}")[0]
 
 
-def framed(
+def build_frame(
     db: Database,
-    found: table.Table,
+    parsed_table: table.Table,
     rows: str,
-    stored: Mapping[str, str],
+    parquet_types: Mapping[str, str],
     options: Mapping[str, Any],
 ) -> Frame:
-    columns, described, notes = dict[str, Column](), list[Json](), list(found.notes)
+    columns = dict[str, Column]()
+    column_layouts = list[Json]()
+    notes = list(parsed_table.notes)
     is_legacy = options.get("legacy")
-    for at, column in enumerate(found.columns):
+    for index, column in enumerate(parsed_table.columns):
         is_index = column["is_index"] and column["type"] == "integer" and not is_legacy
         if is_index and column["name"] not in options.get("mentions", ""):
-            notes.append(f"{shown(column['name'])} is the index of a data frame, so it is left out")
+            notes.append(
+                f"{format_value(column['name'])} is the index of a data frame, so it is left out"
+            )
             continue
-        name, zone = unique(column["name"], columns), column["zone"] or ""
+
+        name = unique(column["name"], columns)
+        zone = column["zone"] or ""
         if name != column["name"]:
-            notes.append(f"column {shown(column['name'])} is named {shown(name)}")
-        is_local = bool(zone) and column["type"] == "timestamp" and not zones.UTC.fullmatch(zone)
-        if is_local and zone == zones.OFFSET:
-            is_local = bool(db.all(f"SELECT 1 FROM {rows} WHERE o{at} <> 0 LIMIT 1"))
-        if is_local and is_legacy:
-            notes.append(f"the times of {shown(name)} are in UTC, because of `legacy`")
-            is_local = False
-        is_converted = stored.get(column["name"]) == "VARCHAR" and column["type"] != "text"
+            notes.append(f"column {format_value(column['name'])} is named {format_value(name)}")
+
+        has_local_time = (
+            bool(zone) and column["type"] == "timestamp" and not zones.UTC.fullmatch(zone)
+        )
+        if has_local_time and zone == zones.PER_CELL_OFFSET:
+            has_local_time = bool(db.all(f"SELECT 1 FROM {rows} WHERE o{index} <> 0 LIMIT 1"))
+        if has_local_time and is_legacy:
+            notes.append(f"the times of {format_value(name)} are in UTC, because of `legacy`")
+            has_local_time = False
+
+        is_converted = parquet_types.get(column["name"]) == "VARCHAR" and column["type"] != "text"
         is_converted &= column["name"] not in options.get("types", ())
         columns[name] = Column(
-            f"c{at}",
+            f"c{index}",
             column["type"],
             column.get("doubt", ""),
             was_text=bool(column["unit"]) or is_converted,
-            offset=f"o{at}" if is_local else "",
+            offset=f"o{index}" if has_local_time else "",
         )
-        described.append({**column, "zone": zone if is_local else None})
+        column_layouts.append({**column, "zone": zone if has_local_time else None})
+
     if not columns:
-        raise Refusal("the table has no columns")
+        raise InputError("the table has no columns")
     (count,) = db.one(f"SELECT count(*) FROM {rows}")
-    return Frame(rows, columns, count, notes, {**found.layout, "columns": described})
+    return Frame(rows, columns, count, notes, {**parsed_table.layout, "columns": column_layouts})

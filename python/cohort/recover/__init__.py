@@ -1,9 +1,11 @@
-"""`cluster run --recover`: Hugging Face's Trainer and Lightning save when they are interrupted, and resume by themselves.
+"""`cluster run --recover`: automatic checkpoint and resume for Hugging Face's Trainer and Lightning.
 
-The job's `sitecustomize` calls `install` in every Python process, so this file imports little. The hooks are set when
-a library is imported. They read the environment only when training begins, because the process may have been forked since.
+Both save when they are interrupted. The job's `sitecustomize` calls `install` in every Python process, so this file
+keeps its imports light. Hooks are installed when a library is imported. They read the environment only when
+training starts, because the process may have forked since.
 
-`training.py` has what both libraries share, and `huggingface.py` and `lightning.py` connect it to their loops.
+`training.py` holds the shared logic. `huggingface.py` and `lightning.py` connect it to each library's training
+loop.
 """
 
 from __future__ import annotations
@@ -17,9 +19,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from .hooks import around, tell
+from .hooks import tell, wrap_function
 
-#: Modules of the libraries, and the functions that adapt them.
+# Maps each library module to the module and function that patch it.
 HOOKS = {
     "transformers.trainer": (".huggingface", "adapt"),
     "transformers.trainer_utils": (".huggingface", "adapt_search"),
@@ -27,32 +29,32 @@ HOOKS = {
     "lightning.pytorch": (".lightning", "adapt"),
     "torch.optim.optimizer": (".", "_watch_optimizers"),
 }
-TRAINERS = ("transformers.trainer", "pytorch_lightning", "lightning.pytorch")
+TRAINER_MODULES = ("transformers.trainer", "pytorch_lightning", "lightning.pytorch")
 
-#: Whether a Trainer has trained, or the user has been told that none does.
-_is_settled = False
+# Whether a Trainer has run, or the user has already been warned that none is used.
+_skip_unused_warning = False
 
 
 def install() -> None:
-    """Adapts the libraries that are imported now or later. A second call does nothing."""
-    if any(isinstance(finder, _Finder) for finder in sys.meta_path):
+    """Patches the supported libraries, now or when they are imported. A second call does nothing."""
+    if any(isinstance(finder, _AdaptingFinder) for finder in sys.meta_path):
         return
-    sys.meta_path.insert(0, _Finder())
+    sys.meta_path.insert(0, _AdaptingFinder())
     for name in HOOKS.keys() & sys.modules.keys():
         _adapt(sys.modules[name])
-    atexit.register(_at_exit)
+    atexit.register(_warn_at_exit_if_unused)
 
 
 def settle() -> None:
-    """Notes that the program uses a Trainer."""
-    global _is_settled
-    _is_settled = True
+    """Disables the warning that the script uses no supported Trainer."""
+    global _skip_unused_warning
+    _skip_unused_warning = True
 
 
 def _adapt(module: ModuleType) -> None:
-    file, function = HOOKS[module.__name__]
+    adapter_module, adapter_name = HOOKS[module.__name__]
     try:
-        getattr(importlib.import_module(file, __name__), function)(module)
+        getattr(importlib.import_module(adapter_module, __name__), adapter_name)(module)
     except (AttributeError, ImportError) as error:
         settle()
         tell(
@@ -60,8 +62,8 @@ def _adapt(module: ModuleType) -> None:
         )
 
 
-class _Finder:
-    """Leaves the search to the other finders, and adapts a module once it has run."""
+class _AdaptingFinder:
+    """An import hook that delegates to the other finders, and patches a module after it executes."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -72,43 +74,43 @@ class _Finder:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
             if spec is not None:
                 if spec.loader is not None:
-                    around(spec.loader, "exec_module", _execute)
+                    wrap_function(spec.loader, "exec_module", _exec_and_adapt)
                 return spec
         return None
 
 
-def _execute(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
-    execute(module)
-    # The loader of an archive serves other modules, too.
+def _exec_and_adapt(exec_module: Callable[[ModuleType], None], module: ModuleType) -> None:
+    exec_module(module)
+    # A zip archive's loader is shared with other modules.
     if module.__name__ in HOOKS and "_cohort_adapted" not in vars(module):
         vars(module)["_cohort_adapted"] = True
         _adapt(module)
 
 
 def _watch_optimizers(module: ModuleType) -> None:
-    """A program with a loop of its own hears at its start, not days later, that it is not protected."""
+    """Warns at startup, rather than days later, that a custom training loop is not protected."""
 
-    def create(create: Callable[..., None], *args: Any, **options: Any) -> None:
-        create(*args, **options)
-        if not any(name in sys.modules for name in TRAINERS):
-            _tell_unused()
+    def init_and_warn(original_init: Callable[..., None], *args: Any, **options: Any) -> None:
+        original_init(*args, **options)
+        if not any(name in sys.modules for name in TRAINER_MODULES):
+            _warn_unused()
 
-    around(module.Optimizer, "__init__", create)
+    wrap_function(module.Optimizer, "__init__", init_and_warn)
 
 
-def _at_exit() -> None:
+def _warn_at_exit_if_unused() -> None:
     from .folder import root
 
-    # A program that has failed may not have reached its Trainer.
-    if _is_settled or hasattr(sys, "last_value") or _is_helper():
+    # A script that failed may not have reached its Trainer.
+    if _skip_unused_warning or hasattr(sys, "last_value") or _is_helper_process():
         return
-    # The children of a launcher have trained if there are checkpoints.
+    # If checkpoints exist, this process is a launcher whose children did the training.
     if not ((folder := root()) and folder.exists()):
-        _tell_unused()
+        _warn_unused()
 
 
-def _is_helper() -> bool:
-    """Whether a Python program has started this process, or it is not the program at all."""
+def _is_helper_process() -> bool:
+    """Returns whether this process is a child of another Python process, or otherwise not the main script."""
     if os.getpgrp() == os.getpid():
         return False
     try:
@@ -117,8 +119,8 @@ def _is_helper() -> bool:
         return True
 
 
-def _tell_unused() -> None:
-    if not _is_settled:
+def _warn_unused() -> None:
+    if not _skip_unused_warning:
         settle()
         tell(
             f"warning: --recover has no effect on `{os.path.basename(sys.argv[0])}`: it does not train with Hugging "

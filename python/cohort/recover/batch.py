@@ -1,23 +1,23 @@
-"""Keeps the global batch when the number of processes changes."""
+"""Keeps the global batch size constant when the number of processes changes."""
 
 from __future__ import annotations
 
 import os
 from typing import TypedDict
 
-from .hooks import refuse, tell
+from .hooks import exit_with_error, tell
 
-NO_BATCH = "its loader has no batch size"
+NO_BATCH_SIZE_REASON = "its loader has no batch size"
 
 
-class Shape(TypedDict):
-    """How the first start has divided a step."""
+class BatchLayout(TypedDict):
+    """The way that the first run split each optimizer step."""
 
     processes: int
-    #: The samples of one process in one forward pass, if the loader tells.
+    # The samples per process and forward pass, if the data loader reports a batch size.
     batch: int | None
     accumulation: int
-    #: None for a stream.
+    # None for a streaming dataset.
     steps_per_epoch: int | None
 
 
@@ -25,66 +25,86 @@ def processes(count: int) -> str:
     return "1 process" if count == 1 else f"{count} processes"
 
 
-def _sizes(total: int, batch: int) -> str:
-    fitting = [str(count) for count in range(1, total + 1) if total % (count * batch) == 0]
-    return " or ".join(filter(None, [", ".join(fitting[:-1]), *fitting[-1:]]))
+def _format_valid_world_sizes(global_batch: int, batch: int) -> str:
+    valid_sizes = [
+        str(count) for count in range(1, global_batch + 1) if global_batch % (count * batch) == 0
+    ]
+    return " or ".join(filter(None, [", ".join(valid_sizes[:-1]), *valid_sizes[-1:]]))
 
 
-def announce(first: Shape, obstacle: str | None) -> None:
-    """Says at the first start which sizes a later one would refuse."""
+def log_supported_world_sizes(initial_layout: BatchLayout, fixed_size_reason: str | None) -> None:
+    """Logs, on the first run, the process counts with which training can resume."""
     # A command that cannot have more than one process lacks this variable.
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return
-    if obstacle or first["batch"] is None:
-        reason = obstacle or NO_BATCH
-        tell(f"--recover can continue only on {processes(first['processes'])}, because {reason}")
+
+    if fixed_size_reason or initial_layout["batch"] is None:
+        reason = fixed_size_reason or NO_BATCH_SIZE_REASON
+        tell(
+            f"--recover can continue only on {processes(initial_layout['processes'])}, because {reason}"
+        )
     else:
-        total = first["processes"] * first["batch"] * first["accumulation"]
+        global_batch = (
+            initial_layout["processes"] * initial_layout["batch"] * initial_layout["accumulation"]
+        )
         tell(
-            f"--recover can keep the global batch of {total} if the number of processes is "
-            f"{_sizes(total, first['batch'])}; any other number ends the command"
+            f"--recover can keep the global batch of {global_batch} if the number of processes is "
+            f"{_format_valid_world_sizes(global_batch, initial_layout['batch'])}; any other number ends the command"
         )
 
 
-def accumulation(first: Shape, size: int, batch: int | None, given: int) -> int:
-    """The accumulation that gives `size` processes the global batch of the first start. Refuses if there is none."""
-    if first["batch"] is None or batch is None:
-        require_same(first, size, batch, NO_BATCH)
-        return given
-    total = first["processes"] * first["batch"] * first["accumulation"]
-    steps, rest = divmod(total, size * batch)
-    if rest:
-        sizes = _sizes(total, batch)
-        advice = f"set --ranks to {sizes}" if sizes else f"use batches of {first['batch']}"
-        refuse(
-            f"the global batch of {total} cannot be kept on {processes(size)} with batches of {batch}; {advice}"
+def compute_accumulation_steps(
+    initial_layout: BatchLayout, world_size: int, batch: int | None, configured_steps: int
+) -> int:
+    """Returns the accumulation steps that give `world_size` processes the initial global batch size.
+
+    Exits with an error if there is no such number.
+    """
+    if initial_layout["batch"] is None or batch is None:
+        require_same_layout(initial_layout, world_size, batch, NO_BATCH_SIZE_REASON)
+        return configured_steps
+
+    global_batch = (
+        initial_layout["processes"] * initial_layout["batch"] * initial_layout["accumulation"]
+    )
+    steps, remainder = divmod(global_batch, world_size * batch)
+    if remainder:
+        sizes = _format_valid_world_sizes(global_batch, batch)
+        advice = f"set --ranks to {sizes}" if sizes else f"use batches of {initial_layout['batch']}"
+        exit_with_error(
+            f"the global batch of {global_batch} cannot be kept on {processes(world_size)} with batches of {batch}; {advice}"
         )
-    if steps != given:
+
+    if steps != configured_steps:
         tell(
-            f"--recover keeps the global batch of {total} on {processes(size)}: "
-            f"the accumulation is {steps} instead of {given}"
+            f"--recover keeps the global batch of {global_batch} on {processes(world_size)}: "
+            f"the accumulation is {steps} instead of {configured_steps}"
         )
     return steps
 
 
-def require_same(first: Shape, size: int, batch: int | None, reason: str) -> None:
-    """Refuses any other division of a step than the first one."""
-    if size != first["processes"]:
-        refuse(
-            f"training began on {processes(first['processes'])} and cannot continue on {size}, because {reason}; "
-            f"set --ranks to {first['processes']}"
+def require_same_layout(
+    initial_layout: BatchLayout, world_size: int, batch: int | None, reason: str
+) -> None:
+    """Exits with an error if the process count or batch size differs from the first run's."""
+    if world_size != initial_layout["processes"]:
+        exit_with_error(
+            f"training began on {processes(initial_layout['processes'])} and cannot continue on {world_size}, because {reason}; "
+            f"set --ranks to {initial_layout['processes']}"
         )
-    if batch != first["batch"]:
-        refuse(
-            f"training began with batches of {first['batch']} and cannot continue with {batch}, because {reason}; "
+    if batch != initial_layout["batch"]:
+        exit_with_error(
+            f"training began with batches of {initial_layout['batch']} and cannot continue with {batch}, because {reason}; "
             "restore the batch size"
         )
 
 
-def require_steps(first: Shape, size: int, steps_per_epoch: int | None) -> None:
-    """Refuses epochs of another length: the place in the data and the schedule would be wrong."""
-    if steps_per_epoch != first["steps_per_epoch"]:
-        refuse(
-            f"an epoch has {steps_per_epoch} steps on {processes(size)}, but had {first['steps_per_epoch']} on "
-            f"{first['processes']}; continue with the same data and the same number of processes"
+def require_same_epoch_length(
+    initial_layout: BatchLayout, world_size: int, steps_per_epoch: int | None
+) -> None:
+    """Exits with an error if the epoch length changed, which would invalidate the data position and the schedule."""
+    if steps_per_epoch != initial_layout["steps_per_epoch"]:
+        exit_with_error(
+            f"an epoch has {steps_per_epoch} steps on {processes(world_size)}, but had {initial_layout['steps_per_epoch']} on "
+            f"{initial_layout['processes']}; continue with the same data and the same number of processes"
         )

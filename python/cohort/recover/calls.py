@@ -1,7 +1,8 @@
-"""Finds the folder of a call of `train` or `fit`.
+"""Chooses the checkpoint folder for a call to `train` or `fit`.
 
-The order of the calls is not enough: after a restart, a program may leave out a stage or try other hyperparameters.
-So each checkpoint has a recipe, and a folder serves only one call in each start, also among the programs of a shell script.
+Call order is not enough: after a restart, a script may skip a stage or try other hyperparameters. So each
+checkpoint has a recipe, a set of checksums that describe the call. Within one attempt of the job, only one call can
+claim a folder, even across the processes of a shell script.
 """
 
 from __future__ import annotations
@@ -19,43 +20,48 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
-from .folder import Checkpoint, Folder, Position, root
-from .hooks import refuse, tell
+from .folder import Checkpoint, CheckpointFolder, TrainingPosition, root
+from .hooks import exit_with_error, tell
 from .order import parts
 
-#: Checksums of what a call trains, by the names that warnings use.
+# Checksums of a call's model, data and settings, keyed by the names that appear in warnings.
 Recipe = dict[str, int]
-MODEL, HYPERPARAMETERS = "model", "hyperparameters"
+MODEL = "model"
+HYPERPARAMETERS = "hyperparameters"
 
-#: The notes of `take`, in case their file cannot be written.
-_notes: list[str] = []
+# This process's folder claims, in case the claims file cannot be written.
+_local_claims: list[str] = []
 
 
-def start_id() -> str:
+def attempt_id() -> str:
     names = ("COHORT_GENERATION", "TORCHELASTIC_RESTART_COUNT")
     return "g" + ".".join(os.environ.get(name, "0") for name in names)
 
 
 def start() -> str:
-    return f"{os.environ.get('COHORT_JOB')} {start_id()}"
+    return f"{os.environ.get('COHORT_JOB')} {attempt_id()}"
 
 
 def recipe(
     model: int, hyperparameters: object, settings: object, data: Iterable[Any], output: object
 ) -> Recipe:
-    words = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
-    found = {
+    argv = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
+    components = {
         HYPERPARAMETERS: hyperparameters,
-        "arguments": _portable([it for it in words if not re.match("--local[_-]rank", it)]),
+        "arguments": _strip_volatile_parts(
+            [it for it in argv if not re.match("--local[_-]rank", it)]
+        ),
         "settings": settings,
-        "data": [_traits(part) for part in parts(data) if _is_data(part)],
-        "output folder": _portable(output),
+        "data": [_dataset_signature(part) for part in parts(data) if _is_dataset(part)],
+        "output folder": _strip_volatile_parts(output),
     }
-    return {MODEL: model} | {name: zlib.crc32(ascii(it).encode()) for name, it in found.items()}
+    return {MODEL: model} | {
+        name: zlib.crc32(ascii(it).encode()) for name, it in components.items()
+    }
 
 
-def _portable(paths: object) -> str:
-    """Without what differs between hosts and starts: the cluster's folders, temporary ones, and times."""
+def _strip_volatile_parts(paths: object) -> str:
+    """Removes the parts that vary between hosts and attempts: cluster folders, temporary folders and timestamps."""
     text = str(paths)
     folders = [it for name, it in os.environ.items() if name.startswith("CLUSTER_") and "/" in it]
     with suppress(OSError):
@@ -67,7 +73,7 @@ def _portable(paths: object) -> str:
     )
 
 
-def _is_data(part: Any) -> bool:
+def _is_dataset(part: Any) -> bool:
     return isinstance(part, (Dataset, list)) or hasattr(part, "indices") or _is_arrow(part)
 
 
@@ -75,94 +81,125 @@ def _is_arrow(part: Any) -> bool:
     return type(part).__module__.startswith("datasets.")
 
 
-def _traits(data: Any) -> object:
-    """What tells the folds of a data set apart. It loads no sample, because that may draw random numbers."""
-    traits: list[object] = []
+def _dataset_signature(data: Any) -> object:
+    """Returns properties that distinguish the folds of a dataset.
+
+    No sample is loaded, because loading may consume random numbers.
+    """
+    signature: list[object] = []
     with suppress(Exception):
-        traits.append(len(data))
+        signature.append(len(data))
     with suppress(Exception):
-        # The fingerprint of Hugging Face's data sets is random if a function cannot be hashed.
+        # Hugging Face's dataset fingerprint is unusable: it is random if a function cannot be hashed.
         indices = data._indices.column(0).to_numpy() if _is_arrow(data) else data.indices
-        traits.append(zlib.crc32(torch.tensor(indices).numpy().tobytes()))
+        signature.append(zlib.crc32(torch.tensor(indices).numpy().tobytes()))
     with suppress(Exception):
         rows = (it[:: max(1, len(it) // 64)] for it in data.tensors)
-        traits.append([it.reshape(len(it), -1)[:, :16].tolist() for it in rows])
-    return traits
+        signature.append([it.reshape(len(it), -1)[:, :16].tolist() for it in rows])
+    return signature
 
 
 @contextmanager
-def _taken(top: Path) -> Iterator[set[int]]:
-    """The folders that calls of this start have used. What is added to the set is noted.
+def _claimed_folders(root_dir: Path) -> Iterator[set[int]]:
+    """Yields the set of folders claimed in this attempt, and records any additions to it.
 
-    The notes are not among the checkpoints, where a change would count as progress.
+    Claims are stored outside the checkpoint folder, where a change would count as progress.
     """
-    key = f"{zlib.crc32(os.fsencode(f'{top} {start()}'))}:"
-    with ExitStack() as files:
-        file, notes = None, list(_notes)
+    key = f"{zlib.crc32(os.fsencode(f'{root_dir} {start()}'))}:"
+    with ExitStack() as stack:
+        file = None
+        claims = list(_local_claims)
         with suppress(KeyError, OSError):
-            file = files.enter_context(open(f"{os.environ['CLUSTER_METRICS_FILE']}.calls", "a+"))
+            file = stack.enter_context(open(f"{os.environ['CLUSTER_METRICS_FILE']}.calls", "a+"))
             fcntl.flock(file, fcntl.LOCK_EX)
             file.seek(0)
-            notes += file.read().split()
-        before = {int(note.removeprefix(key)) for note in notes if note.startswith(key)}
-        taken = set(before)
-        yield taken
-        for call in taken - before:
-            _notes.append(f"{key}{call}")
+            claims += file.read().split()
+
+        already_claimed = {
+            int(claim.removeprefix(key)) for claim in claims if claim.startswith(key)
+        }
+        claimed_calls = set(already_claimed)
+        yield claimed_calls
+
+        for call in claimed_calls - already_claimed:
+            _local_claims.append(f"{key}{call}")
             if file:
                 file.write(f"{key}{call}\n")
 
 
-def _checkpoints(top: Path) -> dict[int, Checkpoint]:
-    calls = sorted(int(it.name) for it in top.glob("*") if it.name.isdecimal())
-    return {call: found for call in calls if (found := Folder(top, call).newest())}
+def _newest_checkpoints(root_dir: Path) -> dict[int, Checkpoint]:
+    calls = sorted(int(it.name) for it in root_dir.glob("*") if it.name.isdecimal())
+    return {
+        call: checkpoint
+        for call in calls
+        if (checkpoint := CheckpointFolder(root_dir, call).newest())
+    }
 
 
 def next_checkpoint() -> Checkpoint | None:
-    """One that a later call of this start may find."""
-    if (top := root()) is None:
+    """Returns an unclaimed checkpoint that a later call in this attempt may resume from."""
+    if (root_dir := root()) is None:
         return None
-    with _taken(top) as taken:
-        return next((it for call, it in _checkpoints(top).items() if call not in taken), None)
+    with _claimed_folders(root_dir) as claimed_calls:
+        return next(
+            (it for call, it in _newest_checkpoints(root_dir).items() if call not in claimed_calls),
+            None,
+        )
 
 
-def take(top: Path, call: int) -> None:
-    with _taken(top) as taken:
-        taken.add(call)
+def claim_folder(root_dir: Path, call: int) -> None:
+    with _claimed_folders(root_dir) as claimed_calls:
+        claimed_calls.add(call)
 
 
 def choose(top: Path, own: Recipe, size: int) -> tuple[int, int]:
-    """Takes a folder. Returns its number, and how many calls have come before in this start."""
-    with _taken(top) as taken:
-        known = {call: it.position for call, it in _checkpoints(top).items()}
-        taken |= {call for call, it in known.items() if it["start"] == start()}
-        free = {call: it for call, it in known.items() if call not in taken}
-        turn = len(taken)
-        call = _match(top, free, own, turn, size) or max([0, *known, *taken]) + 1
-        taken.add(call)
-    return call, turn
+    """Claims a folder. Returns its number, and the number of earlier calls in this attempt."""
+    with _claimed_folders(top) as claimed_calls:
+        positions = {call: it.position for call, it in _newest_checkpoints(top).items()}
+        claimed_calls |= {call for call, it in positions.items() if it["start"] == start()}
+        unclaimed = {call: it for call, it in positions.items() if call not in claimed_calls}
+        call_order = len(claimed_calls)
+        call = (
+            _find_matching_call(top, unclaimed, own, call_order, size)
+            or max([0, *positions, *claimed_calls]) + 1
+        )
+        claimed_calls.add(call)
+    return call, call_order
 
 
-def _match(top: Path, free: dict[int, Position], own: Recipe, turn: int, size: int) -> int | None:
-    for call, position in free.items():
-        if position["recipe"] == own:
+def _find_matching_call(
+    root_dir: Path,
+    unclaimed: dict[int, TrainingPosition],
+    current_recipe: Recipe,
+    call_order: int,
+    world_size: int,
+) -> int | None:
+    for call, position in unclaimed.items():
+        if position["recipe"] == current_recipe:
             return call
-    # The last call that had this place in the program.
-    call = max((call for call, it in free.items() if it["turn"] == turn), default=0)
+
+    # Fall back to the latest call at the same position in the script's call order.
+    call = max((call for call, it in unclaimed.items() if it["turn"] == call_order), default=0)
     if not call:
         return None
-    position = free[call]
-    changed = [name for name in own if position["recipe"].get(name) != own[name]]
-    about = f"the checkpoint of step {position['step']} in {Folder(top, call).path}"
-    differs = f"it differs from this call in its {' and '.join(changed)}"
-    # A program may scale its learning rate by the number of processes.
-    is_other = HYPERPARAMETERS in changed and position["processes"] == size
-    if position["is_finished"] or is_other:
-        tell(f"warning: --recover does not use {about}: {differs}")
+
+    position = unclaimed[call]
+    changed_components = [
+        name for name in current_recipe if position["recipe"].get(name) != current_recipe[name]
+    ]
+    checkpoint_text = (
+        f"the checkpoint of step {position['step']} in {CheckpointFolder(root_dir, call).path}"
+    )
+    difference_text = f"it differs from this call in its {' and '.join(changed_components)}"
+
+    # A script may scale its learning rate by the number of processes.
+    is_different_run = HYPERPARAMETERS in changed_components and position["processes"] == world_size
+    if position["is_finished"] or is_different_run:
+        tell(f"warning: --recover does not use {checkpoint_text}: {difference_text}")
         return None
-    if MODEL in changed:
-        refuse(
-            f"{about} is of a model with other parameters; restore the model, or start a new command"
+    if MODEL in changed_components:
+        exit_with_error(
+            f"{checkpoint_text} is of a model with other parameters; restore the model, or start a new command"
         )
-    tell(f"warning: --recover uses {about}, although {differs}")
+    tell(f"warning: --recover uses {checkpoint_text}, although {difference_text}")
     return call

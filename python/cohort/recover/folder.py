@@ -1,8 +1,9 @@
-"""Our checkpoints: `cohort-recover/CALL/step-STEP.SERIAL-WRITER/` in `CLUSTER_CHECKPOINT_DIR`.
+"""Stores checkpoints as `cohort-recover/CALL/step-STEP.SERIAL-WRITER/` in `CLUSTER_CHECKPOINT_DIR`.
 
-CALL stands for one call of `train` or `fit` (`calls.py`). Each writer has a folder of its own, so the files of several hosts never
-mix. `cohort.json` is written last, and lists the other files with their sizes. A checkpoint counts only if all of them are
-there, because the worker copies them one by one. It relies on that check (`worker/src/tasks/saved_files.rs`).
+CALL identifies one call to `train` or `fit` (see `calls.py`). Each writer has its own folder, so files from
+different hosts never mix. `cohort.json` is written last and lists the other files with their sizes. A checkpoint is
+valid only if all of them are present, because the worker copies them one by one and relies on this check
+(`worker/src/tasks/saved_files.rs`).
 """
 
 from __future__ import annotations
@@ -20,94 +21,102 @@ from typing import Any, NamedTuple
 NAME = "cohort-recover"
 MANIFEST = "cohort.json"
 
-#: What the library's checkpoint lacks: the place in the data, the global batch, the random numbers. It is JSON.
-Position = dict[str, Any]
+# JSON state that the library's checkpoint lacks: the data position, global batch and RNG state.
+TrainingPosition = dict[str, Any]
 
 
 class Checkpoint(NamedTuple):
-    #: What the library loads.
+    # The path that the library loads.
     path: Path
-    position: Position
+    position: TrainingPosition
 
 
 def root() -> Path | None:
-    """None outside a cluster."""
+    """Returns the folder with all recovery checkpoints, or None outside a cluster."""
     parent = os.environ.get("CLUSTER_CHECKPOINT_DIR")
     return Path(parent, NAME) if parent else None
 
 
-def age(position: Position) -> tuple[int, int]:
-    """Orders checkpoints. The serial number tells those before and after an evaluation apart."""
+def age(position: TrainingPosition) -> tuple[int, int]:
+    """Returns a sort key. The serial number separates checkpoints before and after an evaluation."""
     return position["step"], position["serial"]
 
 
-def encode(position: Position) -> str:
-    """Metrics and losses are tensors until here, so that a step need not wait for its GPU."""
+def encode(position: TrainingPosition) -> str:
+    """Serializes to JSON. Metrics and losses stay tensors until now, so steps avoid a GPU sync."""
     return json.dumps(position, default=float)
 
 
-def listing(place: Path) -> dict[str, int]:
-    """The files that this host has in a checkpoint, with their sizes."""
-    files = (path for path in place.rglob("*") if path.is_file())
-    return {str(path.relative_to(place)): path.stat().st_size for path in files}
+def list_file_sizes(directory: Path) -> dict[str, int]:
+    """Returns the size of each checkpoint file that exists on this host."""
+    files = (path for path in directory.rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): path.stat().st_size for path in files}
 
 
-class Folder:
-    """The checkpoints of one call."""
+class CheckpointFolder:
+    """The checkpoints of one call to `train` or `fit`."""
 
     def __init__(self, root: Path, call: int) -> None:
         self.path = root / str(call)
 
-    def _places(self) -> list[tuple[tuple[int, int], Path]]:
-        """Also incomplete ones, the newest first."""
-        found = ((re.match(r"step-(\d+)\.(\d+)-", it.name), it) for it in self.path.glob("step-*"))
-        return sorted((((int(at[1]), int(at[2])), it) for at, it in found if at), reverse=True)
+    def _list_directories(self) -> list[tuple[tuple[int, int], Path]]:
+        """Lists all checkpoint folders, including incomplete ones, newest first."""
+        matches = (
+            (re.match(r"step-(\d+)\.(\d+)-", directory.name), directory)
+            for directory in self.path.glob("step-*")
+        )
+        return sorted(
+            (((int(match[1]), int(match[2])), directory) for match, directory in matches if match),
+            reverse=True,
+        )
 
     def newest(self) -> Checkpoint | None:
-        for _, place in self._places():
+        for _, directory in self._list_directories():
             try:
-                manifest = json.loads((place / MANIFEST).read_bytes())
-                if manifest["files"].items() <= listing(place).items():
-                    return Checkpoint(place / manifest["entry"], manifest["position"])
+                manifest = json.loads((directory / MANIFEST).read_bytes())
+                if manifest["files"].items() <= list_file_sizes(directory).items():
+                    return Checkpoint(directory / manifest["entry"], manifest["position"])
             except (OSError, ValueError, KeyError):
                 continue
         return None
 
-    def place(self, position: Position, writer: str) -> Path:
+    def place(self, position: TrainingPosition, writer: str) -> Path:
         """Creates the folder of a new checkpoint."""
-        place = self.path / "step-{}.{}-{}".format(*age(position), writer)
-        place.mkdir(parents=True, exist_ok=True)
-        return place
+        directory = self.path / "step-{}.{}-{}".format(*age(position), writer)
+        directory.mkdir(parents=True, exist_ok=True)
+        return directory
 
     @contextmanager
-    def writing(self, position: Position, writer: str) -> Iterator[Path]:
-        """The same, but a failure leaves nothing on a disk that may be full."""
-        place = self.place(position, writer)
+    def create_with_cleanup(self, position: TrainingPosition, writer: str) -> Iterator[Path]:
+        """Creates a checkpoint folder, and removes it on failure because the disk may be full."""
+        directory = self.place(position, writer)
         try:
-            yield place
+            yield directory
         except Exception:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
             raise
 
-    def commit(self, place: Path, entry: str, files: dict[str, int], position: Position) -> None:
-        partial = place / f"{MANIFEST}.partial"
-        partial.write_text(encode({"entry": entry, "files": files, "position": position}))
-        partial.replace(place / MANIFEST)
+    def commit(
+        self, place: Path, entry: str, files: dict[str, int], position: TrainingPosition
+    ) -> None:
+        temp_path = place / f"{MANIFEST}.partial"
+        temp_path.write_text(encode({"entry": entry, "files": files, "position": position}))
+        temp_path.replace(place / MANIFEST)
 
-    def prune_before(self, kept: tuple[int, int]) -> None:
-        for found, place in self._places():
-            if found < kept:
-                shutil.rmtree(place, ignore_errors=True)
+    def prune_before(self, oldest_to_keep: tuple[int, int]) -> None:
+        for order, directory in self._list_directories():
+            if order < oldest_to_keep:
+                shutil.rmtree(directory, ignore_errors=True)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Lets one process of this host write at a time."""
         self.path.mkdir(parents=True, exist_ok=True)
-        handle = os.open(self.path, os.O_RDONLY)
+        descriptor = os.open(self.path, os.O_RDONLY)
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
         finally:
-            # A process that was forked meanwhile would keep the lock.
-            fcntl.flock(handle, fcntl.LOCK_UN)
-            os.close(handle)
+            # Unlock explicitly, or a process forked in the meantime would keep the lock.
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+            os.close(descriptor)

@@ -1,4 +1,4 @@
-"""Wraps the libraries' functions, and writes lines to the command's log."""
+"""Helpers for patching library functions and for writing to the command's log."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any, NoReturn
 
-#: The exit code for a size or a checkpoint that does not fit.
-REFUSED = 2
+# The exit code for an incompatible process count or checkpoint.
+INCOMPATIBLE_EXIT_CODE = 2
 
 
-def replace(owner: Any, name: str, value: Any, undo: ExitStack | None = None) -> None:
+def replace(owner: object, name: str, value: object, undo: ExitStack | None = None) -> None:
     """Sets an attribute of a module, class or object, until `undo` is closed."""
     if undo is not None and name in vars(owner):
         undo.callback(setattr, owner, name, vars(owner)[name])
@@ -23,10 +23,10 @@ def replace(owner: Any, name: str, value: Any, undo: ExitStack | None = None) ->
     setattr(owner, name, value)
 
 
-def around(
-    owner: Any, name: str, wrapper: Callable[..., Any], undo: ExitStack | None = None
+def wrap_function(
+    owner: object, name: str, wrapper: Callable[..., Any], undo: ExitStack | None = None
 ) -> None:
-    """Replaces a function by `wrapper`, which gets the original before its arguments."""
+    """Replaces a function with `wrapper`, which receives the original as its first argument."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -36,47 +36,48 @@ def around(
     replace(owner, name, wrapped, undo)
 
 
-def missing(owner: Any, names: str) -> list[str]:
-    """Those of these attributes that a library's object lacks."""
+def missing(owner: object, names: str) -> list[str]:
+    """Returns the attributes in the space-separated `names` that `owner` lacks."""
     return [name for name in names.split() if not hasattr(owner, name)]
 
 
 def rank() -> int:
-    """The number of this process."""
+    """Returns this process's rank."""
     distributed = sys.modules.get("torch.distributed")
     if distributed and distributed.is_available() and distributed.is_initialized():
         return int(distributed.get_rank())
-    # The processes that Lightning starts inherit RANK.
-    given = (os.environ.get(name, "") for name in ("RANK", "LOCAL_RANK"))
-    return max((int(number) for number in given if number.isdecimal()), default=0)
+
+    # Check LOCAL_RANK too, because the processes that Lightning starts inherit their parent's RANK.
+    rank_values = (os.environ.get(name, "") for name in ("RANK", "LOCAL_RANK"))
+    return max((int(number) for number in rank_values if number.isdecimal()), default=0)
 
 
-def say(text: str) -> None:
-    """Writes one line. It takes no lock, because the main thread may be stuck with that of `sys.stderr`."""
+def log_line(text: str) -> None:
+    """Writes one line without locking, because the main thread may be stuck holding the stderr lock."""
     # A progress bar may have left its line open.
     with suppress(OSError):
         os.write(2, f"\r{' '.join(text.split())}\n".encode(errors="replace"))
 
 
 def tell(text: str) -> None:
-    """Writes a line that all processes would write, once."""
+    """Logs a line on rank 0 only, for messages that every process would otherwise repeat."""
     if rank() == 0:
-        say(text)
+        log_line(text)
 
 
-def refuse(text: str) -> NoReturn:
-    """Ends all processes with one line. The program must not catch this and go on without its training."""
+def exit_with_error(text: str) -> NoReturn:
+    """Exits with a one-line error. Uses `os._exit`, so the script cannot catch it and skip training."""
     tell(f"error: --recover: {text}")
     flush()
     if rank() != 0:
-        # The cluster shows the last line of the process that fails first.
+        # Let rank 0 exit first: the cluster shows the last line of the first process to fail.
         time.sleep(10)
-        say(f"error: --recover: {text}")
-    os._exit(REFUSED)
+        log_line(f"error: --recover: {text}")
+    os._exit(INCOMPATIBLE_EXIT_CODE)
 
 
 def flush() -> None:
-    """Writes what the program has printed."""
+    """Flushes stdout and stderr."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()

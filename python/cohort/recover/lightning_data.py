@@ -1,4 +1,4 @@
-"""Lightning's training data: its place in a resumed epoch, and its division among another number of processes."""
+"""Samplers that let Lightning resume mid-epoch and reshard its data for a different world size."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ def batch_size(loader: Any) -> int | None:
     return size if isinstance(size, int) else None
 
 
-def is_indexed(loader: Any) -> bool:
-    """Whether batches can be skipped without loading them."""
-    is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
-    return is_plain and not isinstance(loader.dataset, IterableDataset)
+def can_skip_without_loading(loader: Any) -> bool:
+    """Returns whether batches can be skipped by index, without loading them."""
+    is_standard_loader = (
+        isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+    )
+    return is_standard_loader and not isinstance(loader.dataset, IterableDataset)
 
 
-class Skipping:
-    """A loader's sampler without its first `count` batches, once. Persistent workers keep it for later epochs."""
+class SkippingSampler:
+    """Wraps a loader's sampler to skip its first `count` batches.
+
+    Only the first iteration skips, because persistent workers keep this sampler for later epochs.
+    """
 
     def __init__(self, loader: Any) -> None:
         self.count = 0
@@ -34,7 +39,7 @@ class Skipping:
         self._inner = getattr(loader, self._name)
 
     def __enter__(self) -> None:
-        # A DataLoader refuses `setattr` for its samplers.
+        # DataLoader rejects `setattr` for its samplers.
         vars(self._loader)[self._name] = self
 
     def __exit__(self, *error: object) -> None:
@@ -44,12 +49,13 @@ class Skipping:
         return len(self._inner)
 
     def __iter__(self) -> Iterator[Any]:
-        count, self.count = self.count, 0
+        count = self.count
+        self.count = 0
         yield from itertools.islice(self._inner, count, None)
 
 
 class Strided:
-    """Divides the order of a sampler among the ranks, for a training that began without a DistributedSampler."""
+    """Shards a sampler's indices across ranks, for a run that started without a DistributedSampler."""
 
     def __init__(self, sampler: Any) -> None:
         self.sampler = sampler
@@ -62,7 +68,9 @@ class Strided:
         return math.ceil(len(self.sampler) / peers.size())
 
     def __iter__(self) -> Iterator[Any]:
-        order = peers.from_first(list(self.sampler))
-        # Like DistributedSampler, it fills the last round with the first samples.
-        size = peers.size()
-        yield from itertools.islice(itertools.cycle(order), rank(), len(self) * size, size)
+        order = peers.broadcast(list(self.sampler))
+        # Like DistributedSampler, pad the last round with the first samples.
+        world_size = peers.size()
+        yield from itertools.islice(
+            itertools.cycle(order), rank(), len(self) * world_size, world_size
+        )

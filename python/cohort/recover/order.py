@@ -1,7 +1,8 @@
-"""Gives a resumed epoch the order that it had.
+"""Reproduces the sample order of a resumed epoch.
 
-A sampler without a seed draws from the process's random numbers. So their states are recorded when an epoch begins, and
-set again before its loader is started a second time. Each process has the records of all, because any may be the survivor.
+An unseeded sampler uses the process's global RNGs. Their states are recorded at the start of each epoch and
+restored before the loader is restarted. Every process stores the records of all ranks, because any of them may be
+the only one left to save.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from .hooks import rank, tell
-from .peers import gather
+from .peers import all_gather
 
-#: The states of all sources, by their names. It is JSON.
-States = dict[str, Any]
+# The state of each source of randomness, by name, in JSON-serializable form.
+RngStates = dict[str, Any]
 
-#: Samplers whose order follows from the recorded states, and the epoch.
-KNOWN = {
+# Samplers whose order depends only on the recorded states and the epoch.
+REPRODUCIBLE_SAMPLERS = {
     "BatchSampler",
     "BatchSamplerShard",
     "DistributedSampler",
@@ -36,56 +37,65 @@ KNOWN = {
     "SubsetRandomSampler",
     "WeightedRandomSampler",
 }
-SAMPLERS = ("batch_sampler", "sampler", "_sampler")
+SAMPLER_ATTRIBUTES = ("batch_sampler", "sampler", "_sampler")
 
 
 def parts(loaders: Iterable[Any]) -> list[Any]:
-    """The loaders with their samplers and data sets."""
-    found, waiting = {}, list(loaders)
-    while waiting:
-        part = waiting.pop(0)
-        if part is not None and id(part) not in found:
-            found[id(part)] = part
-            waiting += [_field(part, name) for name in ("base_dataloader", "dataset", *SAMPLERS)]
-    return list(found.values())
+    """Returns the loaders and, recursively, their samplers and datasets."""
+    components = {}
+    queue = list(loaders)
+    while queue:
+        component = queue.pop(0)
+        if component is not None and id(component) not in components:
+            components[id(component)] = component
+            queue += [
+                _instance_attribute(component, name)
+                for name in ("base_dataloader", "dataset", *SAMPLER_ATTRIBUTES)
+            ]
+    return list(components.values())
 
 
-def _field(part: Any, name: str) -> Any:
-    return getattr(part, "__dict__", {}).get(name)
+def _instance_attribute(component: object, name: str) -> Any:
+    return getattr(component, "__dict__", {}).get(name)
 
 
-def unknown_order(loaders: list[Any]) -> str | None:
-    """The class of a stream or sampler whose order may depend on more than what is recorded."""
+def find_unreproducible_source(loaders: list[Any]) -> str | None:
+    """Returns the class name of a stream or sampler whose order may depend on unrecorded state."""
     for loader in loaders:
         if not isinstance(loader, DataLoader) or not getattr(loader, "in_order", True):
             return type(loader).__name__
         if isinstance(loader.dataset, IterableDataset):
             return type(loader.dataset).__name__
-    samplers = (_field(part, name) for part in parts(loaders) for name in SAMPLERS)
+
+    samplers = (
+        _instance_attribute(component, name)
+        for component in parts(loaders)
+        for name in SAMPLER_ATTRIBUTES
+    )
     names = (type(sampler).__name__ for sampler in samplers if sampler is not None)
-    return next((name for name in names if name not in KNOWN), None)
+    return next((name for name in names if name not in REPRODUCIBLE_SAMPLERS), None)
 
 
-def warn_of_unknown_order(loaders: list[Any], batches: int) -> None:
-    if name := unknown_order(loaders):
+def warn_if_order_unverified(loaders: list[Any], batches: int) -> None:
+    if name := find_unreproducible_source(loaders):
         tell(
             f"warning: --recover skips the first {batches} batches of `{name}`, but cannot check their order; samples "
             "are repeated or left out unless it depends only on the epoch and on the seeds of Python, NumPy and PyTorch"
         )
 
 
-class Order:
-    """The sources of randomness of a process, and their states at the start of the epoch."""
+class RngTracker:
+    """Tracks a process's sources of randomness and their states at the start of the epoch."""
 
     def __init__(self) -> None:
-        #: For each rank, the states at each moment of the epoch's start.
-        self.records: list[list[States]] = []
-        self._own: list[States] = []
-        self._sources: dict[str, _Source] = {}
+        # The states recorded at the start of the epoch, indexed by rank and then by recording point.
+        self.records: list[list[RngStates]] = []
+        self._own: list[RngStates] = []
+        self._sources: dict[str, _RngAccessors] = {}
         self.follow([])
 
     def follow(self, loaders: list[Any]) -> None:
-        """Adds the generators and seeds of these loaders to the global ones."""
+        """Tracks the generators and seeds of these loaders, in addition to the global RNGs."""
         numpy: Any = importlib.import_module("numpy")
 
         def set_python(state: Any) -> None:
@@ -102,59 +112,76 @@ class Order:
         self._sources = {
             "python": (random.getstate, set_python, random.seed),
             "numpy": (get_numpy, set_numpy, numpy.random.seed),
-            "torch": _source_of(torch.default_generator),
+            "torch": _generator_accessors(torch.default_generator),
         }
         if torch.cuda.is_initialized():
-            self._sources["cuda"] = _source_of(
+            self._sources["cuda"] = _generator_accessors(
                 torch.cuda.default_generators[torch.cuda.current_device()]
             )
-        found = parts(loaders)
-        generators = {id(it): it for it in (_field(part, "generator") for part in found)}
-        for at, it in enumerate(g for g in generators.values() if isinstance(g, torch.Generator)):
-            self._sources[f"generator {at}"] = _source_of(it)
-        for name in ("seed", "initial_seed", "epoch"):
-            seeded = (it for it in found if type(it).__name__ in KNOWN and name in vars(it))
-            for at, it in enumerate(seeded):
-                pair = partial(getattr, it, name), partial(setattr, it, name)
-                self._sources[f"{name} {at}"] = (*pair, None)
 
-    def states(self) -> States:
-        """Without the samplers' epochs, which the loop sets."""
+        components = parts(loaders)
+        generators = {
+            id(it): it
+            for it in (_instance_attribute(component, "generator") for component in components)
+        }
+        for index, source in enumerate(
+            g for g in generators.values() if isinstance(g, torch.Generator)
+        ):
+            self._sources[f"generator {index}"] = _generator_accessors(source)
+
+        for name in ("seed", "initial_seed", "epoch"):
+            seeded_samplers = (
+                it
+                for it in components
+                if type(it).__name__ in REPRODUCIBLE_SAMPLERS and name in vars(it)
+            )
+            for index, source in enumerate(seeded_samplers):
+                accessors = partial(getattr, source, name), partial(setattr, source, name)
+                self._sources[f"{name} {index}"] = (*accessors, None)
+
+    def states(self) -> RngStates:
+        """Returns the current states, except for the sampler epochs, which the training loop sets."""
         sources = self._sources.items()
-        return {name: get() for name, (get, _, _) in sources if not name.startswith("epoch")}
+        return {
+            name: get_state() for name, (get_state, _, _) in sources if not name.startswith("epoch")
+        }
 
     def record(self, moment: int, is_last: bool) -> None:
-        """Notes the states at one moment of an epoch's start. The last one is a collective."""
-        self._own[moment:] = [{name: get() for name, (get, _, _) in self._sources.items()}]
+        """Records the states at one point in an epoch's startup. The last point runs a collective."""
+        self._own[moment:] = [
+            {name: get_state() for name, (get_state, _, _) in self._sources.items()}
+        ]
         if is_last:
-            self.records = gather(self._own)
+            self.records = all_gather(self._own)
 
     def replay(self, moment: int) -> None:
-        """Sets the states that this rank had then."""
+        """Restores the states that this rank recorded at `moment`."""
         self.put(self.records[rank() % len(self.records)][moment])
 
-    def put(self, states: States) -> None:
+    def put(self, states: RngStates) -> None:
         for name, state in states.items():
             if name in self._sources:
                 self._sources[name][1](state)
 
-    def restore(self, states: States, writer: int) -> None:
-        """Continues with the states of the rank that has saved. Those that differed between ranks must differ again."""
+    def restore(self, states: RngStates, writer: int) -> None:
+        """Restores the states of the rank that saved, reseeding those that differed between ranks."""
         for name, state in states.items():
             if name in self._sources:
-                _, put, seed = self._sources[name]
-                first = [record[-1].get(name) for record in self.records]
-                if rank() == writer or all(it == first[0] for it in first):
-                    put(state)
+                _, set_state, seed = self._sources[name]
+                epoch_start_states = [record[-1].get(name) for record in self.records]
+                if rank() == writer or all(
+                    it == epoch_start_states[0] for it in epoch_start_states
+                ):
+                    set_state(state)
                 elif seed:
                     seed(zlib.crc32(f"{rank()} {state}".encode()))
 
 
-#: Functions that get a state, set it, and seed it anew.
-_Source = tuple[Callable[[], Any], Callable[[Any], Any], Callable[[int], Any] | None]
+# The functions that get, set and reseed one source of randomness.
+_RngAccessors = tuple[Callable[[], Any], Callable[[Any], Any], Callable[[int], Any] | None]
 
 
-def _source_of(generator: Any) -> _Source:
+def _generator_accessors(generator: Any) -> _RngAccessors:
     return (
         lambda: generator.get_state().numpy().tobytes().hex(),
         lambda state: generator.set_state(

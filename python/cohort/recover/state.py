@@ -1,6 +1,6 @@
-"""Remembers the small parts of a finished step, which change before the next one has finished.
+"""Snapshots the small pieces of training state that change while the next step is in progress.
 
-Weights and the optimiser's tensors change only in the optimiser's step, so they are not copied.
+Weights and optimiser tensors change only during the optimiser step, so they are not copied.
 """
 
 from __future__ import annotations
@@ -14,52 +14,55 @@ from typing import Any
 
 import torch
 
-#: Larger buffers are copied only after a change that PyTorch has counted. It does not count those of BatchNorm.
-SMALL_BUFFER = 1 << 16
+# Larger buffers are copied only when their version counter changes. Smaller buffers are always copied, because
+# BatchNorm updates do not increment the counter.
+SMALL_BUFFER_ELEMENTS = 1 << 16
 
 
-def outline(value: Any) -> Any:
-    """A copy of nested dictionaries and lists. Only tensors with one element are copied, such as a learning rate."""
+def copy_structure(value: Any) -> Any:
+    """Copies nested dicts and lists. Tensors are shared, except scalars such as a learning rate."""
     if type(value) is dict:
-        return {key: outline(item) for key, item in value.items()}
+        return {key: copy_structure(item) for key, item in value.items()}
     if type(value) is list:
-        return [outline(item) for item in value]
-    is_number = isinstance(value, torch.Tensor) and value.numel() == 1
-    return value.detach().clone() if is_number else value
+        return [copy_structure(item) for item in value]
+    is_scalar = isinstance(value, torch.Tensor) and value.numel() == 1
+    return value.detach().clone() if is_scalar else value
 
 
-def settings_of(optimizer: Any) -> list[dict[str, Any]]:
-    """The learning rates and the like. A scheduler may change them after an evaluation."""
+def get_optimizer_settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    """Copies each parameter group's settings, which a scheduler may change after an evaluation."""
     groups = optimizer.param_groups
-    return [{key: outline(it[key]) for key in it if not key.startswith("param")} for it in groups]
+    return [
+        {key: copy_structure(it[key]) for key in it if not key.startswith("param")} for it in groups
+    ]
 
 
-def set_settings(groups: list[dict[str, Any]], settings: list[dict[str, Any]]) -> None:
+def set_optimizer_settings(groups: list[dict[str, Any]], settings: list[dict[str, Any]]) -> None:
     for group, values in zip(groups, settings, strict=False):
         group.update(values)
 
 
-def signature(model: Any) -> int:
-    """Differs between models whose parameters have other names or shapes."""
-    lazy = torch.nn.parameter.is_lazy
-    shapes = [(name, lazy(it) or tuple(it.shape)) for name, it in model.named_parameters()]
+def model_signature(model: torch.nn.Module) -> int:
+    """Returns a checksum of the model's parameter names and shapes."""
+    is_lazy = torch.nn.parameter.is_lazy
+    shapes = [(name, is_lazy(it) or tuple(it.shape)) for name, it in model.named_parameters()]
     return zlib.crc32(repr(shapes).encode())
 
 
-def is_divided(model: Any, optimizers: list[Any]) -> bool:
-    """Whether no process has the whole state."""
-    inner = (getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers)
-    return any(hasattr(optimizer, "consolidate_state_dict") for optimizer in inner) or any(
-        type(it).__name__ in ("DTensor", "FlatParameter") for it in model.parameters()
-    )
+def is_sharded(model: torch.nn.Module, optimizers: list[Any]) -> bool:
+    """Returns whether the state is sharded, so that no single process has all of it."""
+    unwrapped_optimizers = (getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers)
+    return any(
+        hasattr(optimizer, "consolidate_state_dict") for optimizer in unwrapped_optimizers
+    ) or any(type(it).__name__ in ("DTensor", "FlatParameter") for it in model.parameters())
 
 
-def write(value: Any, path: Path) -> None:
-    """`torch.save` without checksums, which nobody reads: the store has its own."""
+def write(value: object, path: Path) -> None:
+    """Calls `torch.save` without CRCs, which are never read because the store has its own checksums."""
     with ExitStack() as undo:
         if hasattr(torch.serialization, "set_crc32_options"):
-            former = torch.serialization.get_crc32_options()
-            undo.callback(torch.serialization.set_crc32_options, former)
+            previous_setting = torch.serialization.get_crc32_options()
+            undo.callback(torch.serialization.set_crc32_options, previous_setting)
             torch.serialization.set_crc32_options(False)
         torch.save(value, path)
 
@@ -69,60 +72,70 @@ def read(path: Path) -> Any:
     return torch.load(path, map_location="cpu", mmap=True, weights_only=False)
 
 
-class Weights:
-    """What a model was like after the last finished step."""
+class WeightTracker:
+    """Tracks a model's buffers and a sample of its weights as of the last completed step."""
 
-    def __init__(self, model: Any) -> None:
-        trained = [it for it in model.parameters() if it.requires_grad and it.numel()]
-        self._watched = trained[:: -max(1, len(trained) // 8)]
-        self._places = [
+    def __init__(self, model: torch.nn.Module) -> None:
+        trainable_parameters = [it for it in model.parameters() if it.requires_grad and it.numel()]
+        self._sampled_parameters = trainable_parameters[:: -max(1, len(trainable_parameters) // 8)]
+        self._buffer_locations = [
             (f"{prefix}.{name}".lstrip("."), module, name)
             for prefix, module in model.named_modules(remove_duplicate=False)
             for name in module._buffers.keys() - module._non_persistent_buffers_set
         ]
         self._buffers: dict[str, Any] = {}
         self._versions: dict[str, tuple[int, int]] = {}
-        self._probes = self._probe()
-        self._computed: Any = None
+        self._weight_samples = self._sample_weights()
+        self._step_done_event: Any = None
 
-    def _probe(self) -> list[Any]:
-        starts = (it.detach().as_strided((min(16, it.numel()),), (1,)) for it in self._watched)
-        return [start.clone() for start in starts]
+    def _sample_weights(self) -> list[Any]:
+        prefixes = (
+            it.detach().as_strided((min(16, it.numel()),), (1,)) for it in self._sampled_parameters
+        )
+        return [prefix.clone() for prefix in prefixes]
 
-    def remember(self) -> None:
-        for key, module, name in self._places:
+    def record_step(self) -> None:
+        for key, module, name in self._buffer_locations:
             if (buffer := module._buffers.get(name)) is not None:
-                is_counted = buffer.numel() > SMALL_BUFFER and not buffer.is_inference()
-                version = (id(buffer), buffer._version if is_counted else -1)
-                if not is_counted or self._versions.get(key) != version:
+                can_trust_version = (
+                    buffer.numel() > SMALL_BUFFER_ELEMENTS and not buffer.is_inference()
+                )
+                version = (id(buffer), buffer._version if can_trust_version else -1)
+                if not can_trust_version or self._versions.get(key) != version:
                     self._buffers[key], self._versions[key] = buffer.detach().clone(), version
-        self._probes = self._probe()
+
+        self._weight_samples = self._sample_weights()
         if torch.cuda.is_initialized():
-            self._computed = torch.cuda.current_stream().record_event()
+            self._step_done_event = torch.cuda.current_stream().record_event()
 
     def have_changed(self) -> bool:
-        """Callbacks may replace the weights, for example by their average while they evaluate."""
-        pairs = zip(self._probes, self._probe(), strict=True)
+        """Returns whether the weights changed, as when a callback swaps in averaged weights to evaluate."""
+        pairs = zip(self._weight_samples, self._sample_weights(), strict=True)
         return not all(torch.allclose(old, new, 0, 0, equal_nan=True) for old, new in pairs)
 
     def have_diverged(self) -> bool:
-        return any(bool(probe.isnan().any()) for probe in self._probes)
+        return any(bool(sample.isnan().any()) for sample in self._weight_samples)
 
     def with_buffers(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Gives a model's `state_dict` the buffers that it had before the unfinished step."""
+        """Resets the buffers in a `state_dict` to their values before the unfinished step."""
         state.update({key: buffer for key, buffer in self._buffers.items() if key in state})
         return state
 
     @contextmanager
     def readable(self) -> Iterator[None]:
-        """A GPU's stream may wait for a lost peer forever. Another one can read, if the finished step is computed."""
-        if self._computed is None:
+        """Waits for the GPU to compute the last completed step, then switches to a new CUDA stream.
+
+        The current stream may be waiting forever for a lost peer.
+        """
+        if self._step_done_event is None:
             yield
             return
+
         deadline = time.monotonic() + 10
-        while not self._computed.query():
+        while not self._step_done_event.query():
             if time.monotonic() > deadline:
                 raise TimeoutError("the GPU has not finished it")
             time.sleep(0.005)
-        with torch.cuda.stream(torch.cuda.Stream(self._computed.device)):
+
+        with torch.cuda.stream(torch.cuda.Stream(self._step_done_event.device)):
             yield

@@ -1,5 +1,5 @@
-"""What `serve/src/handler.py` needs to load a model and to answer with it.
+"""The modules that `serve/src/handler.py` uses to load a model and serve requests.
 
-The replica sends these modules to the model's Python, where the package has another name. So they
-import each other relatively, and import a library only when a model needs it.
+The replica sends these modules to the model's interpreter, where the package has a different name. They therefore
+use relative imports, and import a library only when a model needs it.
 """

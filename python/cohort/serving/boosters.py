@@ -1,4 +1,4 @@
-"""Loads the models of XGBoost, and answers as the built-in algorithm of SageMaker does."""
+"""Loads XGBoost models and formats responses like SageMaker's built-in XGBoost algorithm."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from .formats import CSV, JSON, JSON_LINES, Answer, Refused, negotiate, write_csv
+from .formats import CSV, JSON, JSON_LINES, EncodedResponse, RequestError, negotiate, write_csv
 from .script import Unusable
 
-# Old binary files lack `binf`: they have 136 bytes of parameters, the objective and the kind of booster.
-OLD_START = re.compile(rb".{136}.\0{7}[\w:-]+.\0{7}(gbtree|gblinear|dart)", re.DOTALL)
-# How JSON, UBJSON and the binary format begin. `Config` is the first key of a snapshot.
-START = re.compile(
-    rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf|' + OLD_START.pattern,
+if TYPE_CHECKING:
+    import xgboost
+
+# Legacy binary files lack the `binf` magic. They start with 136 bytes of parameters, the objective and the booster
+# type.
+LEGACY_HEADER = re.compile(rb".{136}.\0{7}[\w:-]+.\0{7}(gbtree|gblinear|dart)", re.DOTALL)
+# Matches the start of a JSON, UBJSON or binary model. `Config` is the first key of a memory snapshot.
+FILE_HEADER = re.compile(
+    rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf|' + LEGACY_HEADER.pattern,
     re.DOTALL,
 )
-KEYS = (
+OUTPUT_KEYS = (
     "predicted_label",
     "labels",
     "probability",
@@ -29,32 +33,34 @@ KEYS = (
     "raw_scores",
     "predicted_score",
 )
-# The prediction of these objectives is a class.
-VOTING = ("multi:softmax", "binary:hinge")
-# An attribute of the `predict` of an optimised Booster.
+# These objectives predict a class label instead of a score.
+LABEL_OBJECTIVES = ("multi:softmax", "binary:hinge")
+# The attribute that marks an optimised Booster's `predict` as accepting NumPy arrays.
 TAKES_ARRAYS = "takes_arrays"
 
 
-def is_booster(model: Any) -> bool:
-    own: type = type(model)
-    return is_booster_class(own)
+def is_booster(model: object) -> bool:
+    model_class: type = type(model)
+    return is_booster_class(model_class)
 
 
 @functools.cache
-def is_booster_class(own: type) -> bool:
-    """LightGBM has a class of the same name."""
-    kinds = own.__mro__
-    return any((kind.__module__, kind.__name__) == ("xgboost.core", "Booster") for kind in kinds)
+def is_booster_class(model_class: type) -> bool:
+    """Checks the module as well as the name, because LightGBM also has a `Booster` class."""
+    base_classes = model_class.__mro__
+    return any(
+        (base.__module__, base.__name__) == ("xgboost.core", "Booster") for base in base_classes
+    )
 
 
 def load(path: Path) -> Any:
-    """A Booster in any of the library's formats, whatever the name of the file."""
+    """Loads a Booster in any XGBoost format, regardless of the file name."""
     import xgboost
 
     content = path.read_bytes()
     try:
         if re.match(rb"\s+\{|\{\s", content):
-            # The library recognises JSON by its first two bytes.
+            # Strip leading whitespace, because XGBoost detects JSON by its first two bytes.
             content = b"{" + content.lstrip()[1:].lstrip()
         booster = xgboost.Booster()
         if b"Config" in content[:20]:
@@ -71,19 +77,21 @@ def load(path: Path) -> Any:
 
 @functools.cache
 def accept_old_pickles() -> None:
-    """Lets `pickle` load a model of a version before 1.0, also in a script's model_fn.
+    """Patches XGBoost so that `pickle` can load pre-1.0 models, including in a script's model_fn.
 
-    Its Booster has the binary format, where later versions expect a snapshot, and its estimator lacks their settings.
+    Their Boosters use the binary format where later versions expect a snapshot, and their estimators lack the newer
+    settings.
     """
     import xgboost
 
-    usual = xgboost.Booster.__setstate__
+    original_setstate = xgboost.Booster.__setstate__
 
-    def restore(booster: Any, state: dict[str, Any]) -> None:
+    def restore_booster(booster: xgboost.Booster, state: dict[str, Any]) -> None:
         content = state.get("handle")
-        if not content or not OLD_START.match(content):
-            usual(booster, state)
+        if not content or not LEGACY_HEADER.match(content):
+            original_setstate(booster, state)
             return
+
         xgboost.Booster.__init__(booster)
         try:
             booster.load_model(bytearray(content))
@@ -92,13 +100,14 @@ def accept_old_pickles() -> None:
                 f"XGBoost {xgboost.__version__} cannot load this pickle of a version before 1.0; "
                 f"use an older one, such as 1.7: {str(error).splitlines()[0]}"
             ) from None
+
         names = list(state.get("feature_names") or ())
-        # Those versions made up names for columns that had none.
-        if names != [f"f{place}" for place in range(len(names))]:
+        # Ignore the placeholder names that old versions generated for unnamed columns.
+        if names != [f"f{index}" for index in range(len(names))]:
             booster.feature_names = names
         vars(booster).update({key: state[key] for key in state if key.startswith("best_")})
 
-    def complete(model: Any, state: dict[str, Any]) -> None:
+    def restore_estimator(model: Any, state: dict[str, Any]) -> None:
         if "silent" in state:
             labels = list(state.get("classes_", ()))
             if labels != list(range(len(labels))) and not xgboost.__version__.startswith(
@@ -111,20 +120,23 @@ def accept_old_pickles() -> None:
             type(model).__init__(model)
         vars(model).update(state)
 
-    xgboost.Booster.__setstate__ = restore
-    xgboost.XGBModel.__setstate__ = complete
+    xgboost.Booster.__setstate__ = restore_booster
+    xgboost.XGBModel.__setstate__ = restore_estimator
 
 
 def rows(data: Any, boosters: list[Any]) -> Any:
-    """The rows for their `predict`. A DMatrix takes longer to make than ONNX Runtime to answer."""
-    is_plain = getattr(data, "ndim", 0) == 2 and type(data).__name__ == "ndarray"
-    if is_plain and all(getattr(one.predict, TAKES_ARRAYS, False) for one in boosters):
+    """Converts rows for the Boosters' `predict`.
+
+    Optimised Boosters get the array itself, because building a DMatrix is slower than ONNX inference.
+    """
+    is_2d_array = getattr(data, "ndim", 0) == 2 and type(data).__name__ == "ndarray"
+    if is_2d_array and all(getattr(booster.predict, TAKES_ARRAYS, False) for booster in boosters):
         return data
     return matrix(data, boosters[0])
 
 
-def matrix(data: Any, booster: Any) -> Any:
-    """The rows as a DMatrix. The library would take missing columns for missing values."""
+def matrix(data: Any, booster: xgboost.Booster) -> Any:
+    """Converts rows to a DMatrix. Checks the width, because XGBoost treats absent columns as missing values."""
     import xgboost
 
     if isinstance(data, xgboost.DMatrix):
@@ -133,21 +145,23 @@ def matrix(data: Any, booster: Any) -> Any:
         import numpy
 
         data = numpy.array(data)
+
     width = booster.num_features()
     if data.shape == (width,):
         data = data[None]
     if len(data.shape) != 2 or data.shape[1] != width:
-        raise Refused(400, f"found data of the shape {data.shape}, expected {width} columns")
+        raise RequestError(400, f"found data of the shape {data.shape}, expected {width} columns")
+
     if hasattr(data, "columns") and set(data.columns) == set(booster.feature_names or ()):
         data = data[booster.feature_names]
     try:
         return xgboost.DMatrix(data, enable_categorical=hasattr(data, "columns"))
     except ValueError as error:
-        raise Refused(400, f"expected rows of numbers: {str(error).splitlines()[0]}") from None
+        raise RequestError(400, f"expected rows of numbers: {str(error).splitlines()[0]}") from None
 
 
 class Ensemble:
-    """The Boosters of the built-in algorithm: one, or one for each fold."""
+    """The built-in algorithm's model: a single Booster, or one per cross-validation fold."""
 
     def __init__(self, boosters: list[Any]) -> None:
         learners = [json.loads(booster.save_config())["learner"] for booster in boosters]
@@ -164,51 +178,61 @@ class Ensemble:
     def predict(self, data: Any) -> Any:
         import numpy
 
-        data, found = rows(data, self.boosters), []
+        data = rows(data, self.boosters)
+        predictions = []
         for booster in self.boosters:
-            # After early stopping, a file can have more rounds than the best one.
-            best = -1 if self.is_linear else int(booster.attr("best_iteration") or -1)
-            rounds = (0, min(best + 1, booster.num_boosted_rounds()))
-            found.append(booster.predict(data, iteration_range=rounds, validate_features=False))
-        if len(found) == 1:
-            return found[0]
-        if self.objective not in VOTING:
-            return numpy.mean(found, axis=0)
-        votes = numpy.array(found).astype(int).T
-        return numpy.array([numpy.bincount(row).argmax() for row in votes], dtype=found[0].dtype)
+            # After early stopping, a model can contain rounds beyond the best one.
+            best_iteration = -1 if self.is_linear else int(booster.attr("best_iteration") or -1)
+            rounds = (0, min(best_iteration + 1, booster.num_boosted_rounds()))
+            predictions.append(
+                booster.predict(data, iteration_range=rounds, validate_features=False)
+            )
+
+        if len(predictions) == 1:
+            return predictions[0]
+        if self.objective not in LABEL_OBJECTIVES:
+            return numpy.mean(predictions, axis=0)
+        votes = numpy.array(predictions).astype(int).T
+        return numpy.array(
+            [numpy.bincount(row).argmax() for row in votes], dtype=predictions[0].dtype
+        )
 
 
-def contents(score: Any, objective: str, classes: int) -> dict[str, Any]:
-    """What SAGEMAKER_INFERENCE_OUTPUT can select for one row."""
+def build_output_fields(score: Any, objective: str, class_count: int) -> dict[str, Any]:
+    """Returns the fields that SAGEMAKER_INFERENCE_OUTPUT can select for one row."""
     if not objective.startswith(("binary:", "multi:")):
         return {"predicted_score": score}
     if objective == "multi:softprob":
-        scores, score = score, max(score)
+        scores = score
+        score = max(score)
         label = scores.index(score)
     else:
         scores = [1.0 - score, score]
         threshold = 0 if objective == "binary:logitraw" else 0.5
-        label = score if objective in VOTING else int(score > threshold)
-    labels = list(range(classes or 2))
-    found = {"predicted_label": label, "labels": labels, "raw_score": score, "raw_scores": scores}
+        label = score if objective in LABEL_OBJECTIVES else int(score > threshold)
+
+    labels = list(range(class_count or 2))
+    fields = {"predicted_label": label, "labels": labels, "raw_score": score, "raw_scores": scores}
     if objective in ("binary:logistic", "multi:softprob"):
-        found |= {"probability": score, "probabilities": scores}
-    return found
+        fields |= {"probability": score, "probabilities": scores}
+    return fields
 
 
-def answers(model: Ensemble, field: str | int) -> dict[str, Any]:
-    """What its predictions mean, for `GET /layout`. `field`: where an answer has them."""
+def describe_outputs(model: Ensemble, field: str | int) -> dict[str, Any]:
+    """Describes the predictions for `GET /layout`. `field` is their key or index in a response."""
     if not model.objective.startswith(("binary:", "multi:")):
-        is_amount = model.objective.startswith(("reg:", "count:"))
-        return {"kind": "regression" if is_amount else "other", "score": field}
-    key = "class" if model.objective in VOTING else "score"
+        is_regression = model.objective.startswith(("reg:", "count:"))
+        return {"kind": "regression" if is_regression else "other", "score": field}
+    key = "class" if model.objective in LABEL_OBJECTIVES else "score"
     return {"kind": "classification", key: field, "classes": list(range(model.classes or 2))}
 
 
-def selected_keys(variable: str) -> list[str]:
+def parse_output_keys(variable: str) -> list[str]:
     keys = [key for key in variable.replace(" ", "").lower().split(",") if key]
-    if unknown := [key for key in keys if key not in KEYS]:
-        raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT has {unknown[0]}, expected {', '.join(KEYS)}")
+    if unknown_keys := [key for key in keys if key not in OUTPUT_KEYS]:
+        raise Unusable(
+            f"SAGEMAKER_INFERENCE_OUTPUT has {unknown_keys[0]}, expected {', '.join(OUTPUT_KEYS)}"
+        )
     return keys
 
 
@@ -217,36 +241,39 @@ def write(
     accept: str,
     keys: list[str],
     objective: str,
-    classes: int,
+    class_count: int,
     labels: Sequence[Any] = (),
-) -> Answer:
-    """The answer for some rows. A key that the objective does not have is NaN.
+) -> EncodedResponse:
+    """Formats the predictions. A requested key that the objective does not provide is NaN.
 
-    `labels`: the classes, if the model knows their names.
+    `labels` holds the class names, if the model knows them.
     """
-    kind = negotiate(accept, (CSV, JSON, JSON_LINES))
+    content_type = negotiate(accept, (CSV, JSON, JSON_LINES))
 
-    def named(score: Any) -> dict[str, Any]:
-        found = contents(score, objective, classes)
+    def labelled_fields(score: Any) -> dict[str, Any]:
+        fields = build_output_fields(score, objective, class_count)
         if labels:
-            found |= {"predicted_label": labels[int(found["predicted_label"])], "labels": labels}
-        return found
+            fields |= {"predicted_label": labels[int(fields["predicted_label"])], "labels": labels}
+        return fields
 
     if not keys:
-        if kind == CSV:
+        if content_type == CSV:
             return write_csv(scores), CSV
         rows = [{"score": score} for score in scores]
         for row in rows if labels else ():
-            row["predicted_label"] = named(row["score"])["predicted_label"]
+            row["predicted_label"] = labelled_fields(row["score"])["predicted_label"]
     else:
-        rows = [{key: row.get(key, math.nan) for key in keys} for row in map(named, scores)]
-    if kind == JSON:
+        rows = [
+            {key: row.get(key, math.nan) for key in keys} for row in map(labelled_fields, scores)
+        ]
+
+    if content_type == JSON:
         return json.dumps({"predictions": rows}), JSON
-    if kind == JSON_LINES:
+    if content_type == JSON_LINES:
         return "".join(json.dumps(row) + "\n" for row in rows), JSON_LINES
 
-    def cell(value: Any) -> str:
+    def format_csv_cell(value: object) -> str:
         text = str(value).replace('"', '""')
         return f'"{text}"' if isinstance(value, list) or re.search('[,"\r\n]', text) else text
 
-    return "\n".join(",".join(cell(row[key]) for key in keys) for row in rows), CSV
+    return "\n".join(",".join(format_csv_cell(row[key]) for key in keys) for row in rows), CSV

@@ -1,6 +1,7 @@
-"""Turns a call of a library's model into plain arrays, and such arrays into its result.
+"""Converts a model call's arguments to NumPy arrays, and arrays back to the call's result.
 
-The *form* of a call or a result is all that it has besides the content of its arrays, as JSON.
+The *form* of a call or result is its JSON-serializable structure: everything except the array contents. A *reader*
+returns the form and arrays of one call.
 """
 
 from __future__ import annotations
@@ -18,55 +19,58 @@ Reader = Callable[[Any, Arguments, Options], tuple[Form, list[Any]]]
 
 
 class Unusual(Exception):
-    """A call that only the original model can answer."""
+    """Raised for a call that the ONNX graph cannot handle, which falls back to the original model."""
 
 
 def take_apart(value: Any, arrays: list[Any]) -> Form:
-    """The form of a value. Its arrays and tensors are added to `arrays`."""
-    kind = type(value)
-    if value is None or kind in (bool, int, float, str):
+    """Returns a value's form, and appends its arrays and tensors to `arrays`."""
+    value_type = type(value)
+    if value is None or value_type in (bool, int, float, str):
         return ["value", value]
-    if kind is numpy.ndarray or hasattr(value, "numpy"):
+    if value_type is numpy.ndarray or hasattr(value, "numpy"):
         arrays.append(value)
         is_torch = hasattr(value, "detach")
-        return ["numpy" if kind is numpy.ndarray else "torch" if is_torch else "tensorflow"]
-    name = f"{kind.__module__}:{kind.__name__}"
+        return ["numpy" if value_type is numpy.ndarray else "torch" if is_torch else "tensorflow"]
+
+    name = f"{value_type.__module__}:{value_type.__name__}"
     if isinstance(value, (list, tuple)):
         return ["list", name, [take_apart(part, arrays) for part in value]]
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
         return ["dict", name, [[key, take_apart(part, arrays)] for key, part in value.items()]]
-    raise Unusual(f"found a {kind.__name__}, expected arrays or tensors")
+    raise Unusual(f"found a {value_type.__name__}, expected arrays or tensors")
 
 
 def put_together(form: Form, arrays: Iterator[Any], wrap: Callable[[str, Any], Any]) -> Any:
-    """The reverse. `wrap` makes an array one of the library that is named."""
+    """Rebuilds a value from its form. `wrap` converts an array to the named library's tensor type."""
     if form[0] == "value":
         return form[1]
     if len(form) == 1:
         return wrap(form[0], next(arrays))
+
     module, _, name = form[1].partition(":")
-    kind = getattr(sys.modules[module], name)
+    value_type = getattr(sys.modules[module], name)
     if form[0] == "dict":
-        return kind(**{key: put_together(part, arrays, wrap) for key, part in form[2]})
+        return value_type(**{key: put_together(part, arrays, wrap) for key, part in form[2]})
     parts = [put_together(part, arrays, wrap) for part in form[2]]
-    return kind(*parts) if hasattr(kind, "_fields") else kind(parts)
+    return value_type(*parts) if hasattr(value_type, "_fields") else value_type(parts)
 
 
 def plain(array: Any) -> Any:
+    """Converts a PyTorch or TensorFlow tensor to a NumPy array."""
     if hasattr(array, "detach"):
         return array.detach().cpu().numpy()
     return array if isinstance(array, numpy.ndarray) else numpy.asarray(array.numpy())
 
 
-def only(arguments: Arguments, options: Options) -> Any:
+def single_argument(arguments: Arguments, options: Options) -> Any:
     if len(arguments) != 1 or options:
         raise Unusual("expected the data as the only argument")
     return arguments[0]
 
 
 def rows(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
-    """For scikit-learn: one array."""
-    data = only(arguments, options)
+    """Reads a scikit-learn call as a single array."""
+    data = single_argument(arguments, options)
     if hasattr(data, "toarray"):
         raise Unusual("found a sparse matrix, expected an array or a table")
     names = list(map(str, data.columns)) if hasattr(data, "columns") else None
@@ -74,23 +78,27 @@ def rows(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list
 
 
 def columns(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
-    """For scikit-learn: a table whose columns have their own types."""
-    data = only(arguments, options)
+    """Reads a scikit-learn call as one array per DataFrame column, each with its own type."""
+    data = single_argument(arguments, options)
     if not hasattr(data, "columns"):
         raise Unusual(f"found a {type(data).__name__}, expected a table")
     return list(map(str, data.columns)), [numpy.asarray(it)[:, None] for _, it in data.items()]
 
 
 def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
-    """For a Booster of XGBoost."""
+    """Reads a call to an XGBoost Booster as a dense array."""
     options = {name: value for name, value in options.items() if value or name[0] == "v"}
-    is_checked = options.pop("validate_features", True)
+    validates_features = options.pop("validate_features", True)
     form = [list(options.pop("iteration_range", (0, 0))), options.pop("output_margin", False)]
-    data = only(arguments, options)
+
+    data = single_argument(arguments, options)
     if isinstance(data, numpy.ndarray):
         return form, [data]
-    if data.get_base_margin().size or (is_checked and data.feature_names != model.feature_names):
+    if data.get_base_margin().size or (
+        validates_features and data.feature_names != model.feature_names
+    ):
         raise Unusual("found a DMatrix with margins or with other names")
+
     sparse = data.get_data()
     dense = numpy.full(sparse.shape, numpy.nan, numpy.float32)
     dense[numpy.arange(len(dense)).repeat(numpy.diff(sparse.indptr)), sparse.indices] = sparse.data
@@ -98,25 +106,31 @@ def matrix(model: Any, arguments: Arguments, options: Options) -> tuple[Form, li
 
 
 def tensors(model: Any, arguments: Arguments, options: Options) -> tuple[Form, list[Any]]:
-    """For PyTorch and TensorFlow."""
-    # Keras gives the same result whatever these are.
+    """Reads the tensors of a PyTorch or TensorFlow call."""
+    # These options do not affect a Keras model's result.
     if options and hasattr(model, "predict_on_batch"):
-        idle = ("verbose", "batch_size", *(() if options.get("training") else ("training",)))
-        options = {name: value for name, value in options.items() if name not in idle}
+        ignored_options = (
+            "verbose",
+            "batch_size",
+            *(() if options.get("training") else ("training",)),
+        )
+        options = {name: value for name, value in options.items() if name not in ignored_options}
     arrays: list[Any] = []
     return take_apart((arguments, dict(sorted(options.items()))), arrays), arrays
 
 
+# Optimised models store these function names, so they must not change.
 READERS: dict[str, Reader] = {it.__name__: it for it in (rows, columns, matrix, tensors)}
 
 
 def make(reader: str, form: Form, model: Any, arrays: list[Any]) -> tuple[Arguments, Options]:
-    """The reverse of a reader."""
+    """Builds a call's arguments from its form and arrays, reversing the named reader."""
     if reader == "matrix":
         import xgboost
 
         data = xgboost.DMatrix(arrays[0], feature_names=model.feature_names)
         return (data,), {"iteration_range": tuple(form[0]), "output_margin": form[1]}
+
     if reader != "tensors":
         if form is None:
             return (arrays[0],), {}

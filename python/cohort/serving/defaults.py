@@ -1,4 +1,7 @@
-"""The functions that a script leaves out: those of `cluster deploy` and of SageMaker's images."""
+"""Default inference handlers for `cluster deploy` and for each SageMaker image.
+
+The defaults apply wherever the user's script does not define its own function.
+"""
 
 from __future__ import annotations
 
@@ -12,65 +15,68 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..algorithms import MARKER
+from ..algorithms import ALGORITHM_FILE
 from . import boosters, estimators, forests, formats, graphs, models, pipelines, tables
-from .formats import CSV, JSON, LIBSVM, NPY, Answer, Refused
-from .script import Unusable, files_of, listed
+from .formats import CSV, JSON, LIBSVM, NPY, EncodedResponse, RequestError
+from .script import Unusable, format_paths, list_files
 
 
-class Defaults:
-    """For `cluster deploy`, and for endpoints whose record names no image."""
+class DefaultHandlers:
+    """The handlers for `cluster deploy`, and for endpoints that specify no image."""
 
     is_image = False
-    # Whether functions can take the context of TorchServe, and get binary bodies as it passes them.
+    # Whether functions can take a TorchServe context, and receive binary bodies as in TorchServe.
     is_torchserve = False
-    # The status if a function raises an exception.
+    # The HTTP status when a function raises an exception.
     failure = 500
-    # What a request without a content type has.
+    # The content type assumed for a request that has none.
     content_type = ""
-    # Whether `predict` answers each row by itself, so that requests can be joined.
+    # Whether `predict` treats rows independently, so that requests can be batched.
     answers_each_row = False
-    # Whether `decode` needs the header of a table, although there is no `layout`.
+    # Whether `decode` needs a table's header even though there is no `layout`.
     reads_header = False
-    # Those of the model, unless a script's predict_fn stands before it.
-    columns: estimators.Columns | None = None
-    # With such a script: the names of the model.
+    # The model's input columns, unless the script defines predict_fn.
+    columns: estimators.ModelColumns | None = None
+    # The model's column names, if the script defines predict_fn.
     names: Sequence[str] = ()
 
     def load(self, folder: Path) -> Any:
-        files = files_of(folder)
-        place, found = pipelines.find(files), models.find(folder, files)
-        if place is None:
-            return models.load(folder / models.only(found))
-        # A model above it would be another part of the whole.
-        models.only([place, *(path for path in found if path.parent in place.parents)])
-        return pipelines.load(folder / place)
+        files = list_files(folder)
+        pipeline_dir = pipelines.find(files)
+        model_files = models.find_model_files(folder, files)
+        if pipeline_dir is None:
+            return models.load(folder / models.require_single_file(model_files))
+        # A model file in a parent folder would be a second component, so reject it as ambiguous.
+        models.require_single_file(
+            [pipeline_dir, *(path for path in model_files if path.parent in pipeline_dir.parents)]
+        )
+        return pipelines.load(folder / pipeline_dir)
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
-        """`is_predicting`: whether the script leaves out predict_fn."""
+        """Prepares a loaded model. `is_predicting` is true if the script has no predict_fn."""
         if is_predicting or not self.is_image:
-            models.set_evaluating(model)
+            models.set_eval_mode(model)
         self.find_columns(model, is_predicting)
 
     def find_columns(self, model: Any, is_predicting: bool) -> None:
         if is_predicting:
-            self.columns = estimators.Columns.of(model)
+            self.columns = estimators.ModelColumns.of(model)
         else:
-            # It may add or drop columns, so only a header with all these names decides the order.
-            self.names = estimators.names_of(model)
+            # predict_fn may add or drop columns, so reorder only if a header has exactly these names.
+            self.names = estimators.get_feature_names(model)
             self.reads_header = bool(self.names)
 
     def layout(self, model: Any) -> dict[str, Any] | None:
-        """The columns that `decode` needs, and under `answers` what the answers mean."""
+        """Describes the columns that `decode` needs and, under `answers`, the model's outputs."""
         if not self.columns:
             return None
-        return self.columns.like | {"answers": estimators.answers_of(model)}
+        return self.columns.like | {"answers": estimators.describe_outputs(model)}
 
     def accept(self, model: Any) -> str:
         return CSV if boosters.is_booster(model) and not self.is_image else JSON
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        """Arrays, so that the rows of several requests can be joined."""
+        """Decodes a body to an array, so that rows from several requests can be batched."""
         is_booster = boosters.is_booster(model) or isinstance(model, boosters.Ensemble)
         width = model.num_features() if is_booster else None
         if self.columns:
@@ -78,7 +84,7 @@ class Defaults:
         return formats.read_rows(body, content_type, width, self.names)
 
     def convert(self, data: Any, model: Any) -> Any:
-        """What `decode` has returned, as predict_fn gets it."""
+        """Converts the result of `decode` to the type that predict_fn expects."""
         return self.columns.frame(data) if self.columns else data
 
     def predict(self, data: Any, model: Any) -> Any:
@@ -89,17 +95,17 @@ class Defaults:
         import torch
 
         data = torch.as_tensor(data)
-        found = models.call_torch(model, data.float() if data.is_floating_point() else data)
-        return found.numpy() if torch.is_tensor(found) else found
+        output = models.call_torch(model, data.float() if data.is_floating_point() else data)
+        return output.numpy() if torch.is_tensor(output) else output
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
         if self.is_image:
             return formats.write_values(prediction, accept)
         return formats.write_array(prediction, accept, "," if boosters.is_booster(model) else "\n")
 
 
-class Image(Defaults):
-    """For scikit-learn, and for images that have no class of their own."""
+class Image(DefaultHandlers):
+    """The handlers for the scikit-learn image, and for images without a dedicated class."""
 
     is_image = True
     content_type = JSON
@@ -110,31 +116,35 @@ class Image(Defaults):
         return data.astype("float32") if is_text and data.dtype.kind in "biuf" else data
 
 
-class ManyLearners(Image):
-    """The image of scikit-learn has another server for many models, which also takes a single row."""
+class SklearnMultiModelHandlers(Image):
+    """Matches the scikit-learn image's multi-model server, which also accepts a single flat row."""
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         data = super().decode(body, content_type, model)
-        # A pipeline can take a list of texts.
+        # Reshape only numbers, because a pipeline can take a flat list of strings.
         return data.reshape(1, -1) if data.ndim == 1 and data.dtype.kind in "biuf" else data
 
 
-class PyTorch(Image):
+class PyTorchHandlers(Image):
     is_torchserve = True
 
     def __init__(self) -> None:
         import torch
 
-        self.torch, self.device = torch, "cuda" if torch.cuda.is_available() else "cpu"
+        self.torch = torch
+        self.device = "cuda" if torch.cuda.is_available() else "cpu"
 
     def load(self, folder: Path) -> Any:
-        found = [path for path in files_of(folder) if path.suffix in models.TORCH]
-        found = [path for path in found if not models.is_checkpoint(path)]
-        if not found:
+        model_files = [path for path in list_files(folder) if path.suffix in models.TORCH_SUFFIXES]
+        model_files = [path for path in model_files if not models.is_checkpoint(path)]
+        if not model_files:
             return super().load(folder)
-        found = [path for path in found if len(path.parts) == len(found[0].parts)]
-        usual = [path for path in found if path.name == "model.pt"]
-        return models.load(folder / models.only(usual or found), self.device)
+
+        model_files = [path for path in model_files if len(path.parts) == len(model_files[0].parts)]
+        default_files = [path for path in model_files if path.name == "model.pt"]
+        return models.load(
+            folder / models.require_single_file(default_files or model_files), self.device
+        )
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
         super().prepare(model, is_predicting)
@@ -142,7 +152,7 @@ class PyTorch(Image):
             model.to(self.device)
 
     def convert(self, data: Any, model: Any) -> Any:
-        # Texts and objects have no tensor.
+        # Strings and objects cannot be converted to tensors.
         return self.torch.from_numpy(data).to(self.device) if data.dtype.kind in "biufc" else data
 
     def predict(self, data: Any, model: Any) -> Any:
@@ -154,33 +164,34 @@ class PyTorch(Image):
 
 
 class TensorFlow(Image):
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        """As TensorFlow Serving answers."""
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+        """Formats the response like TensorFlow Serving."""
         if (
             not isinstance(model, graphs.Graph)
             or formats.negotiate(accept, (JSON, CSV, NPY)) != JSON
         ):
             return super().encode(prediction, accept, model)
+
         if isinstance(prediction, dict):
             rows = zip(*prediction.values())
             prediction = [dict(zip(prediction, row)) for row in rows]
         return formats.write_json({"predictions": prediction}), JSON
 
 
-class HuggingFace(Image):
+class HuggingFaceHandlers(Image):
     is_torchserve = True
     failure = 400
 
     def load(self, folder: Path) -> Any:
         if os.environ.get("HF_MODEL_ID"):
-            return pipelines.load_published()
-        files = files_of(folder)
-        if (place := pipelines.find(files)) is None:
+            return pipelines.load_from_hub()
+        files = list_files(folder)
+        if (pipeline_dir := pipelines.find(files)) is None:
             raise Unusable(
-                f"expected config.json and model.safetensors, found {listed(files)}; "
+                f"expected config.json and model.safetensors, found {format_paths(files)}; "
                 "set HF_MODEL_ID, or write an inference.py with model_fn"
             )
-        return pipelines.load(folder / place)
+        return pipelines.load(folder / pipeline_dir)
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         return pipelines.decode(body, content_type)
@@ -188,62 +199,65 @@ class HuggingFace(Image):
     def predict(self, data: Any, model: Any) -> Any:
         return pipelines.predict(data, model)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
         return pipelines.encode(prediction, accept)
 
 
-class BoostingScript(Image):
-    """XGBoost with a script."""
+class XGBoostScriptHandlers(Image):
+    """The handlers for the XGBoost image in script mode."""
 
     def load(self, folder: Path) -> Any:
-        return models.load(folder / models.only(models.find(folder, files_of(folder))))
+        return models.load(
+            folder / models.require_single_file(models.find_model_files(folder, list_files(folder)))
+        )
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         if formats.media_type(content_type) == LIBSVM:
             body = body.strip()
-        # Without the conversion to 32 bits.
-        return Defaults.decode(self, body, content_type, model)
+        # Bypass the parent class's conversion to float32.
+        return DefaultHandlers.decode(self, body, content_type, model)
 
     def convert(self, data: Any, model: Any) -> Any:
         import xgboost
 
         if boosters.is_booster(model):
             return boosters.matrix(data, model)
-        # The classes with the interface of scikit-learn take no DMatrix.
+        # XGBoost's scikit-learn estimators do not accept a DMatrix.
         if hasattr(model, "get_params"):
             return super().convert(data, model)
         return xgboost.DMatrix(data)
 
 
-class Boosting(BoostingScript):
-    """The built-in algorithm XGBoost."""
+class XGBoostHandlers(XGBoostScriptHandlers):
+    """The handlers for SageMaker's built-in XGBoost algorithm."""
 
     content_type = LIBSVM
 
     def __init__(self, tag: str) -> None:
-        self.keys = boosters.selected_keys(os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", ""))
+        self.keys = boosters.parse_output_keys(os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", ""))
         version = [int(number) for number in re.findall(r"\d+", tag)[:3]]
         self.is_one_line = bool(version) and version < [1, 2, 2] and not self.keys
 
     def load(self, folder: Path) -> Any:
-        found = models.find(folder, files_of(folder))
-        found = [path for path in found if path.parent == found[0].parent]
+        model_files = models.find_model_files(folder, list_files(folder))
+        model_files = [path for path in model_files if path.parent == model_files[0].parent]
         if os.environ.get("SAGEMAKER_INFERENCE_ENSEMBLE", "true") != "true":
-            found = found[:1]
-        loaded = [models.load(folder / path) for path in found]
-        if len(loaded) < 2 or not all(map(boosters.is_booster, loaded)):
-            models.only(found)
-            return loaded[0]
-        print(f"cluster: serving the ensemble of {listed(found)}", file=sys.stderr)
-        return boosters.Ensemble(loaded)
+            model_files = model_files[:1]
+
+        loaded_models = [models.load(folder / path) for path in model_files]
+        if len(loaded_models) < 2 or not all(map(boosters.is_booster, loaded_models)):
+            models.require_single_file(model_files)
+            return loaded_models[0]
+        print(f"cluster: serving the ensemble of {format_paths(model_files)}", file=sys.stderr)
+        return boosters.Ensemble(loaded_models)
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
         self.ensemble = model if isinstance(model, boosters.Ensemble) else None
         if boosters.is_booster(model):
             self.ensemble = boosters.Ensemble([model])
         if self.keys and not self.ensemble:
-            found = type(model).__name__
-            raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT needs a Booster, found {found}")
+            type_name = type(model).__name__
+            raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT needs a Booster, found {type_name}")
         self.find_columns(model, is_predicting)
 
     def layout(self, model: Any) -> dict[str, Any] | None:
@@ -252,68 +266,71 @@ class Boosting(BoostingScript):
         return self.columns.like | {"answers": self.answers(self.ensemble)}
 
     def answers(self, ensemble: boosters.Ensemble) -> dict[str, Any]:
-        found = boosters.answers(ensemble, "score")
+        description = boosters.describe_outputs(ensemble, "score")
         if not self.keys:
-            return found
+            return description
+
         fields = {
             "class": ["predicted_label"],
             "score": ["probabilities", "probability", "predicted_score"],
         }
-        found = {key: value for key, value in found.items() if key not in fields}
+        description = {key: value for key, value in description.items() if key not in fields}
         for key, names in fields.items():
-            if selected := [name for name in names if name in self.keys]:
-                found[key] = selected[0]
-        return found
+            if selected_names := [name for name in names if name in self.keys]:
+                description[key] = selected_names[0]
+        return description
 
     def accept(self, model: Any) -> str:
         return CSV
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         if not body:
-            raise Refused(204, "")
+            raise RequestError(204, "")
         try:
             return super().decode(body, content_type, model)
-        except Refused as refused:
-            status, text = refused.args
-            # The image has one status for all bodies that it cannot read, whatever their width.
+        except RequestError as error:
+            status, text = error.args
+            # SageMaker's image returns 415 for any body that is unreadable regardless of its width.
             try:
-                formats.read_rows(body, content_type, formats.CELLS_MAX)
-            except Refused:
+                formats.read_rows(body, content_type, formats.MAX_CELLS)
+            except RequestError:
                 status = 415
-            raise Refused(status, text) from None
+            raise RequestError(status, text) from None
 
     def convert(self, data: Any, model: Any) -> Any:
-        return Defaults.convert(self, data, model)
+        return DefaultHandlers.convert(self, data, model)
 
     def predict(self, data: Any, model: Any) -> Any:
         return (self.ensemble or model).predict(data)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
         scores = formats.plain(prediction)
         if self.is_one_line:
             return ",".join(map(str, scores)), CSV
-        kind = (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
-        return boosters.write(scores, accept, self.keys, *kind)
+        objective_and_classes = (
+            (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
+        )
+        return boosters.write(scores, accept, self.keys, *objective_and_classes)
 
 
-class ManyBoosters(Boosting):
-    """The same with many models. The image then has another server, with other answers."""
+class XGBoostMultiModelHandlers(XGBoostHandlers):
+    """Matches the built-in XGBoost image's multi-model server, which formats responses differently."""
 
     def answers(self, ensemble: boosters.Ensemble) -> dict[str, Any]:
-        return boosters.answers(ensemble, 0)
+        return boosters.describe_outputs(ensemble, 0)
 
     def accept(self, model: Any) -> str:
         return JSON
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
         scores = formats.plain(prediction)
         if formats.negotiate(accept, (JSON, CSV)) == JSON:
             return formats.write_json(scores), JSON
         return ",".join(map(str, scores)), CSV
 
 
-class Logged(Defaults):
-    """A version of MLflow's registry. It takes the requests of `mlflow models serve`."""
+class MlflowHandlers(DefaultHandlers):
+    """The handlers for an MLflow model version, which accept the requests of `mlflow models serve`."""
 
     content_type = JSON
     reads_header = True
@@ -325,37 +342,51 @@ class Logged(Defaults):
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
         # A script's model_fn can return anything.
-        self.columns = estimators.Columns.of_logged(model) if hasattr(model, "metadata") else None
+        self.columns = (
+            estimators.ModelColumns.from_mlflow_model(model) if hasattr(model, "metadata") else None
+        )
         schema = model.metadata.get_input_schema() if self.columns else None
         self.is_optional = bool(schema and schema.optional_input_names())
 
     def layout(self, model: Any) -> dict[str, Any] | None:
-        # It cannot say that a column is used only if it is there.
+        # A layout cannot express optional columns.
         if not self.columns or self.is_optional:
             return None
-        return self.columns.like | {"answers": estimators.answers_of(estimators.raw_of(model))}
+        return self.columns.like | {
+            "answers": estimators.describe_outputs(estimators.unwrap_mlflow_model(model))
+        }
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        """MLflow reads JSON, which can have parameters, and what its model has no names for."""
+        """Converts a table to MLflow's JSON format.
+
+        JSON, which can carry parameters, and the input of a model without column names pass through unchanged.
+        """
         if not (columns := self.columns):
             return body, content_type
+
         if formats.media_type(content_type) == JSON:
-            if columns.codes or any(it.get("categories") for it in tables.needed(columns.like)):
-                # Only to count the unknown categories.
-                with suppress(Refused):
+            if columns.codes or any(
+                it.get("categories") for it in tables.needed_columns(columns.like)
+            ):
+                # Parse the body only to count unknown categories.
+                with suppress(RequestError):
                     columns.values(body, content_type)
                 tables.notes.clear()
             return body, content_type
+
         try:
             rows = columns.values(body, content_type)
-        except Refused:
+        except RequestError:
             if not self.is_optional:
                 raise
-            # MLflow says whether those in the header are enough.
-            columns = columns.among(tables.read(body, content_type, header=True, rest="text").names)
+            # Send the columns in the header, and let MLflow decide whether they are enough.
+            columns = columns.restrict_to(
+                tables.read(body, content_type, header=True, rest="text").names
+            )
             tables.notes.clear()
             rows = columns.values(body, content_type)
-        names = [column["name"] for column in tables.needed(columns.like)]
+
+        names = [column["name"] for column in tables.needed_columns(columns.like)]
         return formats.write_json({"dataframe_split": {"columns": names, "data": rows}}), JSON
 
     def convert(self, data: Any, model: Any) -> Any:
@@ -366,49 +397,53 @@ class Logged(Defaults):
         from mlflow.pyfunc.scoring_server import invocations
 
         try:
-            answer = invocations(*data, model, model.metadata.get_input_schema())
+            result = invocations(*data, model, model.metadata.get_input_schema())
         except MlflowException as error:
-            raise Refused(error.get_http_status_code(), error.message) from None
-        if answer.status != 200:
-            raise Refused(answer.status, answer.response)
-        return answer.response
+            raise RequestError(error.get_http_status_code(), error.message) from None
+        if result.status != 200:
+            raise RequestError(result.status, result.response)
+        return result.response
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
         if formats.negotiate(accept, (JSON, CSV)) == JSON:
             return prediction, JSON
         return formats.write_csv(json.loads(prediction)["predictions"]), CSV
 
 
-def of_model(folder: Path) -> Defaults | None:
-    """Those of the built-in algorithm that has trained a model, if any."""
+def handlers_for_model(folder: Path) -> DefaultHandlers | None:
+    """Returns the handlers of the built-in algorithm that trained the model, if any."""
     try:
-        marker = json.loads((folder / MARKER).read_text())
+        marker = json.loads((folder / ALGORITHM_FILE).read_text())
         module = f"{marker['cohort_module']}.{marker.get('cohort_server', 'serve')}"
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    given: Defaults = importlib.import_module(f"..algorithms.{module}", __package__).Served()
-    return given
+    handlers: DefaultHandlers = importlib.import_module(
+        f"..algorithms.{module}", __package__
+    ).Served()
+    return handlers
 
 
-def of_image(image: str, is_script_mode: bool) -> Defaults:
-    """`image`: the name of an image of AWS, such as `sagemaker-xgboost:1.7-1`, or nothing."""
+def handlers_for_image(image: str, is_script_mode: bool) -> DefaultHandlers:
+    """Returns the handlers for an AWS image such as `sagemaker-xgboost:1.7-1`. `image` may be empty."""
     repository, _, tag = image.partition(":")
-    has_many = os.environ.get("SAGEMAKER_MULTI_MODEL") == "true"
-    if repository == "sagemaker-scikit-learn" and has_many:
-        return ManyLearners()
+    is_multi_model = os.environ.get("SAGEMAKER_MULTI_MODEL") == "true"
+
+    if repository == "sagemaker-scikit-learn" and is_multi_model:
+        return SklearnMultiModelHandlers()
     if repository == "sagemaker-xgboost":
         boosters.accept_old_pickles()
         if not is_script_mode:
-            return ManyBoosters(tag) if has_many else Boosting(tag)
+            return XGBoostMultiModelHandlers(tag) if is_multi_model else XGBoostHandlers(tag)
         if os.environ.get("SAGEMAKER_INFERENCE_OUTPUT"):
             print("cluster: with a script, SAGEMAKER_INFERENCE_OUTPUT is ignored", file=sys.stderr)
-        return BoostingScript()
+        return XGBoostScriptHandlers()
+
     if repository == "mlflow":
-        return Logged()
+        return MlflowHandlers()
     if repository.startswith("huggingface-"):
-        return HuggingFace()
+        return HuggingFaceHandlers()
     if repository.startswith("pytorch-"):
-        return PyTorch()
+        return PyTorchHandlers()
     if repository.startswith("tensorflow-"):
         return TensorFlow()
-    return Image() if image else Defaults()
+    return Image() if image else DefaultHandlers()

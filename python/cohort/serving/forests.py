@@ -1,6 +1,6 @@
-"""Asks the trees of a forest of scikit-learn one after another, as its `predict` does.
+"""A fast path for scikit-learn forests that evaluates the trees sequentially.
 
-For a few rows, `predict` spends most of its time on preparing threads that it does not need.
+For a few rows, the forest's own `predict` spends most of its time setting up threads.
 """
 
 from __future__ import annotations
@@ -9,36 +9,37 @@ from typing import Any
 
 CLASSIFIERS = ("RandomForestClassifier", "ExtraTreesClassifier")
 REGRESSORS = ("RandomForestRegressor", "ExtraTreesRegressor")
-# With more rows, that time does not matter.
-ROWS_MAX = 256
+# With more rows, the thread setup time is negligible.
+MAX_FAST_PATH_ROWS = 256
 
 
-def is_plain(model: Any) -> bool:
-    """Whether it is a trained forest with one output, whose methods nobody has replaced."""
-    kind = type(model)
+def is_standard_forest(model: Any) -> bool:
+    """Returns whether the model is a fitted single-output forest with unpatched methods."""
+    model_class = type(model)
     return (
-        kind.__name__ in CLASSIFIERS + REGRESSORS
-        and kind.__module__ == "sklearn.ensemble._forest"
+        model_class.__name__ in CLASSIFIERS + REGRESSORS
+        and model_class.__module__ == "sklearn.ensemble._forest"
         and getattr(model, "n_outputs_", None) == 1
         and vars(model).keys().isdisjoint(("predict", "predict_proba"))
     )
 
 
 def predict(model: Any, data: Any) -> Any:
-    """The same bits as `model.predict(data)`, which still gets all that is unusual."""
-    if not is_plain(model):
+    """Returns exactly the result of `model.predict(data)`, and calls that for any unusual input."""
+    if not is_standard_forest(model):
         return model.predict(data)
     import numpy
 
-    is_table = type(data) is numpy.ndarray and data.dtype.kind in "biuf" and data.ndim == 2
+    is_numeric_matrix = type(data) is numpy.ndarray and data.dtype.kind in "biuf" and data.ndim == 2
     if not (
-        is_table
-        and 0 < len(data) <= ROWS_MAX
+        is_numeric_matrix
+        and 0 < len(data) <= MAX_FAST_PATH_ROWS
         and data.shape[1] == getattr(model, "n_features_in_", None)
-        # False for NaN, too.
+        # This comparison also excludes NaN.
         and float(numpy.abs(data.astype("float64")).max()) < 3e38
     ):
         return model.predict(data)
+
     rows = numpy.ascontiguousarray(data, dtype="float32")
     is_classifier = type(model).__name__ in CLASSIFIERS
     total: Any = 0.0

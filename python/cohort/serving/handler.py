@@ -1,6 +1,6 @@
-"""Answers requests with the functions of a user's `inference.py`, as SageMaker does.
+"""Serves requests with the functions in a user's `inference.py`, as SageMaker does.
 
-Where model_fn, input_fn, predict_fn or output_fn is missing, `defaults` has one.
+`defaults` supplies model_fn, input_fn, predict_fn or output_fn if the script omits it.
 """
 
 from __future__ import annotations
@@ -14,153 +14,193 @@ from pathlib import Path
 from typing import Any
 
 from . import defaults, graphs, optimized, pipelines, script, tables
-from .formats import CSV, JSON, Answer, Refused, plain, write_json
-from .hub.forms import OPENAI, Forms
+from .formats import CSV, JSON, EncodedResponse, RequestError, plain, write_json
+from .hub.forms import OPENAI_EMBEDDINGS_TYPE, HubHandlers
 
-ATTRIBUTES = "X-Amzn-SageMaker-Custom-Attributes"
-# The requests that are joined, unless the deployment says otherwise.
-BATCH = 256
-# So many of the first batches are compared with the answers to single requests.
-CHECKS = 8
-# What rounding may change, also on a GPU, as a share of the largest number of an answer.
-ROUNDING = 0.005
+CUSTOM_ATTRIBUTES_HEADER = "X-Amzn-SageMaker-Custom-Attributes"
+# The maximum number of requests per batch, unless the deployment overrides it.
+DEFAULT_BATCH_SIZE = 256
+# This many initial batches are compared with unbatched predictions.
+BATCH_CHECK_COUNT = 8
+# The allowed rounding error, including on a GPU, relative to a prediction's largest value.
+ROUNDING_TOLERANCE = 0.005
 
-# The content type, the accepted types and the attributes of a request. `reply` is what a function
-# has said about the answer.
-Head = dict[str, Any]
+# A request's content type, accepted types and custom attributes. `reply` holds the response metadata that a handler
+# function has set.
+RequestMetadata = dict[str, Any]
 
 
 class Handler:
     def __init__(self, root: Path) -> None:
         image = os.environ.get("COHORT_IMAGE", "")
-        # The files of the hub are a stranger's, so none of them is a script.
-        is_published = image == pipelines.IMAGE
-        path = None if is_published else script.find(root, os.environ, is_strict=bool(image))
+        # Files from the Hugging Face hub are untrusted, so none of them is run as a script.
+        is_hub_model = image == pipelines.COHORT_IMAGE_NAME
+        path = None if is_hub_model else script.find(root, os.environ, is_strict=bool(image))
         folder = script.model_folder(root, path)
         os.chdir(folder)
         if path:
             print(f"cluster: using the script {path}", file=sys.stderr)
         module = path and script.run(root / path, folder)
-        is_own = any(hasattr(module, name) for name in script.FUNCTIONS[1:])
-        is_named = bool(os.environ.get("SAGEMAKER_PROGRAM"))
-        given = defaults.HuggingFace() if is_published else defaults.of_model(folder)
-        given = given or defaults.of_image(image, is_script_mode=is_own or is_named)
-        self.is_own, self.context = is_own, script.Context(folder)
-        context = self.context if given.is_torchserve else None
 
-        def own(name: str, count: int) -> Any:
+        has_custom_functions = any(hasattr(module, name) for name in script.HANDLER_FUNCTIONS[1:])
+        has_entry_point = bool(os.environ.get("SAGEMAKER_PROGRAM"))
+        default_handlers = (
+            defaults.HuggingFaceHandlers() if is_hub_model else defaults.handlers_for_model(folder)
+        )
+        default_handlers = default_handlers or defaults.handlers_for_image(
+            image, is_script_mode=has_custom_functions or has_entry_point
+        )
+        self.has_custom_functions = has_custom_functions
+        self.context = script.TorchServeContext(folder)
+        context = self.context if default_handlers.is_torchserve else None
+
+        def script_function(name: str, count: int) -> Any:
             function = getattr(module, name, None)
-            return function and script.adapt(function, count, context)
+            return function and script.bind_context(function, count, context)
 
-        self.decode, self.encode = own("input_fn", 2), own("output_fn", 2)
-        self.transform = own("transform_fn", 4)
-        load, predict = own("model_fn", 1), own("predict_fn", 2)
-        if context and (before := own("pre_model_fn", 1)):
-            before(str(folder))
-        self.model = model = load(str(folder)) if load else given.load(folder)
-        self.is_binary_mutable = given.is_torchserve
-        # A model can have kept the context of model_fn. A Response of Flask also goes through it.
+        self.decode = script_function("input_fn", 2)
+        self.encode = script_function("output_fn", 2)
+        self.transform = script_function("transform_fn", 4)
+        load = script_function("model_fn", 1)
+        predict = script_function("predict_fn", 2)
+        if context and (pre_model_hook := script_function("pre_model_fn", 1)):
+            pre_model_hook(str(folder))
+        self.model = model = load(str(folder)) if load else default_handlers.load(folder)
+
+        self.passes_bytearray = default_handlers.is_torchserve
+        # A model may have stored the context from model_fn. A Flask Response also passes its status through the
+        # context.
         self.has_context = bool(self.encode or self.transform or (context and module))
         if pipelines.is_pipeline(model) and not (load and (predict or self.transform)):
-            given = defaults.HuggingFace() if is_own else Forms(model)
-            if not load and pipelines.is_own_image():
+            default_handlers = (
+                defaults.HuggingFaceHandlers() if has_custom_functions else HubHandlers(model)
+            )
+            if not load and pipelines.is_cohort_image():
                 pipelines.check_trained(model)
-        self.embeds = isinstance(given, Forms) and given.embeds
-        given.prepare(model, is_predicting=not predict and not self.transform)
+        self.embeds = isinstance(default_handlers, HubHandlers) and default_handlers.embeds
+
+        default_handlers.prepare(model, is_predicting=not predict and not self.transform)
         runners = optimized.attach(model, root)
-        if context and (warm_up := own("model_warmup_fn", 2)):
+        if context and (warm_up := script_function("model_warmup_fn", 2)):
             warm_up(str(folder), model)
-        # These libraries answer each row by itself, so rows of several requests can be joined.
-        is_known = type(model).__module__.split(".")[0] in ("sklearn", "xgboost")
-        is_known |= isinstance(given, defaults.Boosting) and bool(given.ensemble)
-        is_known |= graphs.is_batching(model) or given.answers_each_row
-        declared = getattr(module, "max_batch_size", None)
+
+        # These libraries predict each row independently, so requests can be batched.
+        has_independent_rows = type(model).__module__.split(".")[0] in ("sklearn", "xgboost")
+        has_independent_rows |= isinstance(default_handlers, defaults.XGBoostHandlers) and bool(
+            default_handlers.ensemble
+        )
+        has_independent_rows |= graphs.supports_batching(model) or default_handlers.answers_each_row
+        declared_batch_size = getattr(module, "max_batch_size", None)
         self.is_joining = not any(runner.mixes_rows for runner in runners)
-        self.batch = batch_size(declared, is_own, is_known) if self.is_joining else 1
-        self.checks = CHECKS if declared is None else 0
-        self.given, self.layout = given, None
-        # A script's own functions get the columns as the caller has sent them.
-        is_reading = not (self.decode or self.transform)
-        if is_reading:
-            self.layout = given.layout(model)
-        self.reads_header = is_reading and (given.reads_header or bool(self.layout))
+        self.batch = (
+            choose_batch_size(declared_batch_size, has_custom_functions, has_independent_rows)
+            if self.is_joining
+            else 1
+        )
+        self.remaining_checks = BATCH_CHECK_COUNT if declared_batch_size is None else 0
+
+        self.given = default_handlers
+        self.layout = None
+        # A script's own functions receive the columns exactly as the client sent them.
+        uses_default_decoder = not (self.decode or self.transform)
+        if uses_default_decoder:
+            self.layout = default_handlers.layout(model)
+        self.reads_header = uses_default_decoder and (
+            default_handlers.reads_header or bool(self.layout)
+        )
         if self.layout and (predict or self.encode):
             self.layout = self.layout | {"answers": {"kind": "other"}}
-        self.accept = os.environ.get("SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT") or given.accept(model)
-        predict = predict or given.predict
+
+        self.accept = os.environ.get(
+            "SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT"
+        ) or default_handlers.accept(model)
+        predict = predict or default_handlers.predict
         self.predict = predict
         if not self.decode:
-            self.predict = lambda data, model: predict(given.convert(data, model), model)
+            self.predict = lambda data, model: predict(default_handlers.convert(data, model), model)
 
-    def answer(self, requests: list[tuple[Head, bytes]]) -> list[tuple[int, Any]]:
-        """Pairs of a status and a body with its type. A body can be an iterator of bytes."""
-        if any(head.get("is_layout") for head, _ in requests):
-            others = [request for request in requests if not request[0].get("is_layout")]
-            rest = iter(self.answer(others))
-            return [self.describe() if it.get("is_layout") else next(rest) for it, _ in requests]
-        for head, _ in requests:
-            if head["accept"] in ("", "*/*"):
-                head["accept"] = self.accept
-            if not head["content_type"]:
-                head["content_type"] = self.given.content_type
-        guard = self.guard
+    def answer(self, requests: list[tuple[RequestMetadata, bytes]]) -> list[tuple[int, Any]]:
+        """Returns (status, (body, content type)) for each request. A body can be an iterator of bytes."""
+        if any(metadata.get("is_layout") for metadata, _ in requests):
+            invocations = [request for request in requests if not request[0].get("is_layout")]
+            invocation_responses = iter(self.answer(invocations))
+            return [
+                self.describe() if it.get("is_layout") else next(invocation_responses)
+                for it, _ in requests
+            ]
+
+        for metadata, _ in requests:
+            if metadata["accept"] in ("", "*/*"):
+                metadata["accept"] = self.accept
+            if not metadata["content_type"]:
+                metadata["content_type"] = self.given.content_type
+
+        call_guarded = self.guard
         if self.transform:
-            return [guard(self.answer_whole, *request) for request in requests]
-        answers = [guard(self.read, *request) for request in requests]
-        good = [number for number, (status, _) in enumerate(answers) if status == 200]
-        inputs = [answers[number][1] for number in good]
-        together = self.together(inputs) if len(good) > 1 and self.is_joining else None
-        function = self.finish if together is None else self.write
-        for number, data in zip(good, together or inputs):  # noqa: B905
-            answers[number] = guard(function, requests[number][0], data)
-        return answers
+            return [call_guarded(self.run_transform, *request) for request in requests]
+
+        responses = [call_guarded(self.read, *request) for request in requests]
+        valid_indices = [index for index, (status, _) in enumerate(responses) if status == 200]
+        inputs = [responses[index][1] for index in valid_indices]
+        batch_predictions = (
+            self.together(inputs) if len(valid_indices) > 1 and self.is_joining else None
+        )
+        function = self.finish if batch_predictions is None else self.write
+        for index, data in zip(valid_indices, batch_predictions or inputs):  # noqa: B905
+            responses[index] = call_guarded(function, requests[index][0], data)
+        return responses
 
     def describe(self) -> tuple[int, Any]:
-        """The answer to `GET /layout`."""
+        """Returns the response to `GET /layout`."""
         if not self.layout:
             return 404, ("the model does not know the columns of its requests", "text/plain")
         return 200, (write_json(self.layout), JSON)
 
-    def guard(self, function: Callable[[Head, Any], Any], head: Head, data: Any) -> tuple[int, Any]:
-        """Calls a function for a request."""
+    def guard(
+        self, function: Callable[[RequestMetadata, Any], Any], metadata: RequestMetadata, data: Any
+    ) -> tuple[int, Any]:
+        """Calls a function for one request, and converts exceptions to error responses."""
         try:
             if not self.has_context:
-                return 200, function(head, data)
-            headers = {"Content-Type": head["content_type"], "Accept": head["accept"]}
-            headers[ATTRIBUTES] = head.get("attributes")
+                return 200, function(metadata, data)
+
+            headers = {"Content-Type": metadata["content_type"], "Accept": metadata["accept"]}
+            headers[CUSTOM_ATTRIBUTES_HEADER] = metadata.get("attributes")
             self.context.begin({name: value for name, value in headers.items() if value})
-            result = function(head, data)
-            own = self.context.answer_headers
-            said = {
+            result = function(metadata, data)
+
+            response_headers = self.context.response_headers
+            fields = {
                 "status": self.context.status,
-                "content_type": own.get("content-type"),
-                "attributes": own.get(ATTRIBUTES.lower()),
+                "content_type": response_headers.get("content-type"),
+                "attributes": response_headers.get(CUSTOM_ATTRIBUTES_HEADER.lower()),
             }
-            head.setdefault("reply", {}).update(pair for pair in said.items() if pair[1])
+            metadata.setdefault("reply", {}).update(pair for pair in fields.items() if pair[1])
             return 200, result
-        except Refused as refused:
-            status, text = refused.args
+        except RequestError as rejection:
+            status, text = rejection.args
         except Exception as error:  # noqa: BLE001
             status, text = self.given.failure, log(error)
             modules = [kind.__module__ for kind in type(error).__mro__]
             if any(name.startswith(("sagemaker_", "werkzeug.")) for name in modules):
-                # The errors of AWS's toolkits say what to answer.
+                # Errors from AWS's toolkits carry their own HTTP status.
                 code = getattr(error, "status_code", None) or getattr(error, "code", None)
                 status = code or status
                 if type(error).__name__ == "UnsupportedFormatError":
-                    status = 415 if function in (self.read, self.answer_whole) else 406
-        head.pop("reply", None)
-        if head["content_type"] == OPENAI:
-            said = {"message": text, "type": "invalid_request_error", "param": None, "code": None}
-            return int(status), (write_json({"error": said}), JSON)
+                    status = 415 if function in (self.read, self.run_transform) else 406
+
+        metadata.pop("reply", None)
+        if metadata["content_type"] == OPENAI_EMBEDDINGS_TYPE:
+            fields = {"message": text, "type": "invalid_request_error", "param": None, "code": None}
+            return int(status), (write_json({"error": fields}), JSON)
         return int(status), (text, "text/plain")
 
-    def answer_whole(self, head: Head, body: bytes) -> Answer:
-        content = self.content(head, body)
-        result = self.transform(self.model, content, head["content_type"], head["accept"])
-        return self.body_of(result, head)
+    def run_transform(self, metadata: RequestMetadata, body: bytes) -> EncodedResponse:
+        content = self.content(metadata, body)
+        result = self.transform(self.model, content, metadata["content_type"], metadata["accept"])
+        return self.normalize_response(result, metadata)
 
-    def read(self, head: Head, body: bytes) -> Any:
+    def read(self, head: RequestMetadata, body: bytes) -> Any:
         if self.decode:
             return self.decode(self.content(head, body), head["content_type"])
         try:
@@ -169,111 +209,126 @@ class Handler:
             if headers := tables.take_headers():
                 head.setdefault("reply", {}).update(headers)
 
-    def finish(self, head: Head, data: Any) -> Answer:
-        return self.write(head, self.predict(data, self.model))
+    def finish(self, metadata: RequestMetadata, data: Any) -> EncodedResponse:
+        return self.write(metadata, self.predict(data, self.model))
 
-    def write(self, head: Head, prediction: Any) -> Answer:
+    def write(self, metadata: RequestMetadata, prediction: Any) -> EncodedResponse:
         if self.encode:
-            return self.body_of(self.encode(prediction, head["accept"]), head)
-        if self.is_own and isinstance(prediction, Iterator):
-            return self.body_of(prediction, head)
-        return self.given.encode(prediction, head["accept"], self.model)
+            return self.normalize_response(self.encode(prediction, metadata["accept"]), metadata)
+        if self.has_custom_functions and isinstance(prediction, Iterator):
+            return self.normalize_response(prediction, metadata)
+        return self.given.encode(prediction, metadata["accept"], self.model)
 
-    def content(self, head: Head, body: bytes) -> Any:
-        """A request as the user's functions get it."""
-        if head["content_type"] not in (JSON, CSV):
-            return bytearray(body) if self.is_binary_mutable else body
+    def content(self, metadata: RequestMetadata, body: bytes) -> Any:
+        """Converts a request body to the type that the user's functions receive."""
+        if metadata["content_type"] not in (JSON, CSV):
+            return bytearray(body) if self.passes_bytearray else body
         try:
             return Text(body, "utf-8")
         except UnicodeDecodeError as error:
-            raise Refused(400, f"the body is not UTF-8: {error}") from None
+            raise RequestError(400, f"the body is not UTF-8: {error}") from None
 
-    def body_of(self, result: Any, head: Head) -> Answer:
-        """What output_fn or transform_fn has returned, as bytes or their parts, and a type."""
-        body, kind = result if isinstance(result, tuple) else (result, head["accept"])
+    def normalize_response(self, result: Any, metadata: RequestMetadata) -> EncodedResponse:
+        """Converts the result of output_fn or transform_fn to bytes (or chunks) and a content type."""
+        body, content_type = result if isinstance(result, tuple) else (result, metadata["accept"])
         if hasattr(body, "response"):
-            # A Response of Flask.
+            # The function returned a Flask Response.
             self.context.status = getattr(body, "status_code", None)
-            attributes = dict(getattr(body, "headers", ())).get(ATTRIBUTES, "")
-            self.context.set_response_header(0, ATTRIBUTES, attributes)
-            kind = getattr(body, "mimetype", kind)
+            attributes = dict(getattr(body, "headers", ())).get(CUSTOM_ATTRIBUTES_HEADER, "")
+            self.context.set_response_header(0, CUSTOM_ATTRIBUTES_HEADER, attributes)
+            content_type = getattr(body, "mimetype", content_type)
             if getattr(body, "is_streamed", False):
                 body = iter(body.response)
             else:
                 body = body.get_data() if hasattr(body, "get_data") else body.response
-        if isinstance(body, Iterator):
-            parts = self.parts_of(body, self.context.headers)
-            # An error before the first part can still be the answer.
-            return itertools.chain([next(parts, b"")], parts), str(kind or head["accept"])
-        return as_bytes(body), str(kind or head["accept"])
 
-    def parts_of(self, body: Iterator[Any], headers: dict[str, str]) -> Iterator[bytes]:
+        if isinstance(body, Iterator):
+            chunks = self.stream_chunks(body, self.context.headers)
+            # Fetch the first chunk now, so that an early error can still become an error response.
+            return itertools.chain([next(chunks, b"")], chunks), str(
+                content_type or metadata["accept"]
+            )
+        return as_bytes(body), str(content_type or metadata["accept"])
+
+    def stream_chunks(self, body: Iterator[Any], headers: dict[str, str]) -> Iterator[bytes]:
         for part in body:
             yield as_bytes(part, "\n")
-            # Other requests of the batch have had the context meanwhile.
+            # Restore the headers, because other requests in the batch share the context.
             self.context.headers = headers
 
-    def together(self, parts: list[Any]) -> list[Any] | None:
-        """The predictions for several requests at once, or None."""
+    def together(self, inputs: list[Any]) -> list[Any] | None:
+        """Predicts several requests in one call. Returns None if they must be predicted separately."""
         try:
             import numpy
 
-            if isinstance(self.given, Forms):
-                return self.given.together(parts)
-            if len({(part.shape[1:], part.dtype) for part in parts}) != 1 or parts[0].ndim < 2:
+            if isinstance(self.given, HubHandlers):
+                return self.given.together(inputs)
+            if len({(part.shape[1:], part.dtype) for part in inputs}) != 1 or inputs[0].ndim < 2:
                 return None
-            found = self.predict(numpy.concatenate(parts), self.model)
-            ends = list(itertools.accumulate(map(len, parts)))
-            is_array = isinstance(found, numpy.ndarray) or hasattr(found, "detach")
+
+            batch_output = self.predict(numpy.concatenate(inputs), self.model)
+            ends = list(itertools.accumulate(map(len, inputs)))
+            is_array = isinstance(batch_output, numpy.ndarray) or hasattr(batch_output, "detach")
             if not is_array:
                 self.is_joining = False
-            if not is_array or len(found) != ends[-1]:
+            if not is_array or len(batch_output) != ends[-1]:
                 return None
-            answers = [found[end - len(parts[at]) : end] for at, end in enumerate(ends)]
-            if self.checks:
-                self.check(parts, answers)
-            return answers if self.is_joining else None
+
+            predictions = [
+                batch_output[end - len(inputs[index]) : end] for index, end in enumerate(ends)
+            ]
+            if self.remaining_checks:
+                self.check(inputs, predictions)
+            return predictions if self.is_joining else None
         except Exception:  # noqa: BLE001
-            # Each request alone shows which one is the cause.
+            # Retrying each request separately reveals which one caused the error.
             return None
 
     def check(self, parts: list[Any], answers: list[Any]) -> None:
-        """Ends the joining if the first or the last request gets another answer alone."""
-        # Equal requests, as those of a load test, hide most mixing.
-        if self.checks < CHECKS and parts[0].tobytes() == parts[-1].tobytes():
+        """Disables batching if the first or last request gets a different prediction on its own."""
+        # Identical requests, as in a load test, would hide most interference between rows.
+        if self.remaining_checks < BATCH_CHECK_COUNT and parts[0].tobytes() == parts[-1].tobytes():
             return
-        # The model may write its next prediction to the same array.
+
+        # Copy the results, because the model may reuse its output array.
         answers[:] = [it.clone() if hasattr(it, "detach") else it.copy() for it in answers]
-        for at in (0, -1):
-            alone = self.predict(parts[at].copy(), self.model)
-            self.is_joining &= is_close(plain(answers[at]), plain(alone))
-        self.checks -= 1
+        for index in (0, -1):
+            single_prediction = self.predict(parts[index].copy(), self.model)
+            self.is_joining &= is_close(plain(answers[index]), plain(single_prediction))
+
+        self.remaining_checks -= 1
         if not self.is_joining:
             text = "the model answers otherwise in a batch, so requests are no longer joined"
             print(f"cluster: {text}", file=sys.stderr)
 
 
-def is_close(one: Any, other: Any) -> bool:
+def is_close(first: Any, second: Any) -> bool:
     import numpy
 
-    one, other = numpy.array(one), numpy.array(other)
-    if one.shape != other.shape or one.dtype.kind != "f":
-        return bool(numpy.array_equal(one, other))
-    largest = abs(one[numpy.isfinite(one)]).max(initial=0)
-    return bool(numpy.allclose(one, other, rtol=0, atol=ROUNDING * largest, equal_nan=True))
+    first = numpy.array(first)
+    second = numpy.array(second)
+    if first.shape != second.shape or first.dtype.kind != "f":
+        return bool(numpy.array_equal(first, second))
+    largest = abs(first[numpy.isfinite(first)]).max(initial=0)
+    return bool(
+        numpy.allclose(first, second, rtol=0, atol=ROUNDING_TOLERANCE * largest, equal_nan=True)
+    )
 
 
-def batch_size(declared: int | None, is_own: bool, is_known: bool) -> int:
-    """The most requests that are joined. `declared`: what the script allows.
+def choose_batch_size(
+    declared_batch_size: int | None, has_custom_functions: bool, has_independent_rows: bool
+) -> int:
+    """Returns the maximum number of requests per batch.
 
-    `is_own`: it has functions that could mix the rows of several callers.
+    `declared_batch_size` is the script's limit. `has_custom_functions` means that the script has functions that could mix rows from
+    different clients.
     """
-    asked = int(os.environ.get("COHORT_BATCH_MAX", "0"))
-    if declared is not None:
-        return min(int(declared), asked or int(declared))
-    if not is_own:
-        return asked or (BATCH if is_known else 1)
-    if asked > 1:
+    configured_size = int(os.environ.get("COHORT_BATCH_MAX", "0"))
+    if declared_batch_size is not None:
+        return min(int(declared_batch_size), configured_size or int(declared_batch_size))
+    if not has_custom_functions:
+        return configured_size or (DEFAULT_BATCH_SIZE if has_independent_rows else 1)
+    if configured_size > 1:
         text = (
             "the script has functions of its own and no max_batch_size, so requests are not joined"
         )
@@ -282,7 +337,7 @@ def batch_size(declared: int | None, is_own: bool, is_known: bool) -> int:
 
 
 def as_bytes(value: Any, end: str = "") -> bytes:
-    """A body or one of its parts. `end` follows a value that is written as JSON."""
+    """Encodes a body or a chunk. `end` is appended to a value that is encoded as JSON."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     return (value if isinstance(value, str) else write_json(value) + end).encode()
@@ -291,9 +346,9 @@ def as_bytes(value: Any, end: str = "") -> bytes:
 def log(error: Exception) -> str:
     """Writes the traceback to the log, and returns it."""
     trace = error.__traceback__
-    # Nobody wants to read about this package.
-    ours = log.__code__.co_filename
-    while trace and trace.tb_next and trace.tb_frame.f_code.co_filename == ours:
+    # Skip this file's frames, which are of no use to the script's author.
+    this_file = log.__code__.co_filename
+    while trace and trace.tb_next and trace.tb_frame.f_code.co_filename == this_file:
         trace = trace.tb_next
     text = "".join(traceback.format_exception(type(error), error, trace))
     print(text, file=sys.stderr, flush=True)
@@ -301,9 +356,10 @@ def log(error: Exception) -> str:
 
 
 class Text(str):
-    """Most of SageMaker's images pass JSON and CSV as str, but some as bytes.
+    """A string that also has a `decode` method.
 
-    Scripts for those call `decode`.
+    Most SageMaker images pass JSON and CSV as str, but some pass bytes, and scripts written for those call
+    `decode`.
     """
 
     def decode(self, *arguments: Any, **options: Any) -> str:

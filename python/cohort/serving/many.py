@@ -1,13 +1,12 @@
-"""Starts a process for each of many models, as a copy of this one. `serve/src/many/forks.rs` asks for them.
+"""A fork server that starts one process per model of a multi-model endpoint, for `serve/src/multi_model/fork_server.rs`.
 
-Such a process starts in a few milliseconds and shares the libraries with all others. But it has its
-own modules and variables, it crashes alone, and all its memory returns when it ends. This process
-never runs any code of a model.
+A forked process starts in a few milliseconds and shares the imported libraries with the others. It still has its
+own modules and variables, crashes independently, and frees all its memory on exit. The server itself never runs
+model code.
 
-It begins by sending its id. An order is the path of a folder, filled up with zeros, and two
-sockets. The new process answers requests on the first. The second is its leash: this process writes
-a line with the id there, kills the process when the leash is closed, and writes a line with the
-exit code when the process has ended.
+The server first sends its pid. Each request is a zero-padded folder path and two sockets. The child serves
+inference on the first. The second is its control socket: the server writes a line with the child's pid, kills the
+child if the socket is closed, and writes a line with the exit code when the child exits.
 """
 
 from __future__ import annotations
@@ -27,13 +26,23 @@ import sys
 import warnings
 from pathlib import Path
 
-from .script import files_of
+from .script import list_files
 
-ORDER_BYTES = 4096
-# It is known that these still work after a fork, as long as they have only been imported.
-LIBRARIES = {"numpy", "scipy", "pandas", "joblib", "sklearn", "xgboost", "lightgbm", "torch", "PIL"}
-# What the models of an image will need.
-OF_IMAGES = {
+REQUEST_BYTES = 4096
+# These libraries are known to work after a fork, provided that they have only been imported.
+FORK_SAFE_LIBRARIES = {
+    "numpy",
+    "scipy",
+    "pandas",
+    "joblib",
+    "sklearn",
+    "xgboost",
+    "lightgbm",
+    "torch",
+    "PIL",
+}
+# The module to preload for each image name prefix.
+PRELOAD_BY_IMAGE = {
     "sagemaker-scikit-learn": "sklearn.base",
     "sagemaker-xgboost": "xgboost",
     "pytorch-": "torch",
@@ -41,111 +50,122 @@ OF_IMAGES = {
 }
 
 
-class Wishes:
-    """Tells the parent what a model imports, so that later models find it imported."""
+class ImportReporter:
+    """Reports a model's imports to the fork server, which preloads them for later models."""
 
     def __init__(self, pipe: int) -> None:
-        self.pipe, self.owner = pipe, os.getpid()
+        self.pipe = pipe
+        self.owner = os.getpid()
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
-        is_shared = name.partition(".")[0] in LIBRARIES and not name.endswith("__main__")
+        is_shared = name.partition(".")[0] in FORK_SAFE_LIBRARIES and not name.endswith("__main__")
         if is_shared and os.getpid() == self.owner:
-            # If the pipe is full, the next model asks again.
+            # If the pipe is full, the next model reports the import again.
             with contextlib.suppress(OSError):
                 os.write(self.pipe, f"{name}\n".encode())
 
 
 @functools.lru_cache(1)
-def warm_up() -> None:
-    """scikit-learn looks through all packages when it first checks an input. This starts no thread."""
+def warm_up_sklearn() -> None:
+    """Triggers the package scan that scikit-learn runs on its first input check. Starts no threads."""
     from sklearn.preprocessing import Binarizer
 
     Binarizer().fit_transform([[0.0]])
 
 
-def family(process: int) -> list[int]:
-    """A process and all that it has started."""
-    found = [process]
-    for one in found:
+def process_tree(pid: int) -> list[int]:
+    """Returns the pids of a process and all its descendants."""
+    pids = [pid]
+    for member_pid in pids:
         with contextlib.suppress(OSError):
-            for path in Path(f"/proc/{one}/task").glob("*/children"):
-                found += map(int, path.read_text().split())
-    return found
+            for path in Path(f"/proc/{member_pid}/task").glob("*/children"):
+                pids += map(int, path.read_text().split())
+    return pids
 
 
-def writable(folder: Path, code: str) -> Path:
-    """The folder of a model, or one with links to its files: the user of a project may only read the models."""
+def ensure_writable_folder(folder: Path, code_dir_name: str) -> Path:
+    """Returns the model folder if it is writable, or else a folder of symlinks to its files.
+
+    A project's OS user has only read access to models.
+    """
     if os.access(folder, os.W_OK) or "COHORT_DIR" not in os.environ:
         return folder
-    own = Path(os.environ["COHORT_DIR"], "models", *folder.parts[-3:])
-    shutil.rmtree(own, ignore_errors=True)
-    own.mkdir(parents=True)
+
+    mirror = Path(os.environ["COHORT_DIR"], "models", *folder.parts[-3:])
+    shutil.rmtree(mirror, ignore_errors=True)
+    mirror.mkdir(parents=True)
     for path in folder.iterdir():
-        if path.name == code and path.is_dir():
-            shutil.copytree(path, own / path.name, symlinks=True)
+        if path.name == code_dir_name and path.is_dir():
+            shutil.copytree(path, mirror / path.name, symlinks=True)
         else:
-            (own / path.name).symlink_to(path)
-    return own
+            (mirror / path.name).symlink_to(path)
+    return mirror
 
 
-def add_code(shared: Path, folder: Path) -> None:
-    """The code of the endpoint replaces files of the model, as it does for a single one."""
-    own = folder / shared.name
-    if not shared.is_dir():
+def add_endpoint_code(endpoint_code: Path, folder: Path) -> None:
+    """Overlays the endpoint's code on the model's files, as a single-model endpoint does."""
+    model_code = folder / endpoint_code.name
+    if not endpoint_code.is_dir():
         return
-    if own.is_dir() and not own.is_symlink():
-        for path in files_of(shared):
-            if (own / path).is_symlink():
-                (own / path).unlink()
-        shutil.copytree(shared, own, dirs_exist_ok=True)
+
+    if model_code.is_dir() and not model_code.is_symlink():
+        for path in list_files(endpoint_code):
+            if (model_code / path).is_symlink():
+                (model_code / path).unlink()
+        shutil.copytree(endpoint_code, model_code, dirs_exist_ok=True)
     else:
-        own.unlink(missing_ok=True)
-        own.symlink_to(shared)
+        model_code.unlink(missing_ok=True)
+        model_code.symlink_to(endpoint_code)
 
 
-def forget_shadowed(folder: Path, imported: set[str]) -> None:
-    """A module of the model comes before a library of the same name, as in a new Python."""
-    files = files_of(folder) + [Path("code", path) for path in files_of(folder / "code")]
+def unload_shadowed_modules(folder: Path, preloaded_modules: set[str]) -> None:
+    """Unloads preloaded modules that the model's own modules would shadow in a fresh interpreter."""
+    files = list_files(folder) + [Path("code", path) for path in list_files(folder / "code")]
     packages = {path.parent for path in files if path.name == "__init__.py"}
     modules = packages | {path.with_suffix("") for path in files if path.suffix == ".py"}
-    names = imported & {path.name for path in modules if path.parent not in packages}
+    names = preloaded_modules & {path.name for path in modules if path.parent not in packages}
     if names:
         for name in [name for name in sys.modules if name.partition(".")[0] in names]:
             del sys.modules[name]
 
 
-class Parent:
-    def __init__(self, orders: socket.socket) -> None:
-        self.orders, self.code = orders, Path.cwd() / "code"
+class ForkServer:
+    def __init__(self, request_socket: socket.socket) -> None:
+        self.orders = request_socket
+        self.code = Path.cwd() / "code"
         self.own = set(sys.modules)
         self.tried: set[str] = set()
         self.leashes: dict[int, socket.socket] = {}
+
         self.wishes, self.wish = os.pipe()
         self.ends, self.end = os.pipe()
         for pipe in (self.wish, self.end):
             os.set_blocking(pipe, False)
-        # Without a handler, the signal would not be written.
+
+        # Without a handler, the signal would not be written to the wakeup pipe.
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self.end, warn_on_full_buffer=False)
+
         self.selector = selectors.PollSelector()
-        for source in (orders, self.wishes, self.ends):
+        for source in (request_socket, self.wishes, self.ends):
             self.selector.register(source, selectors.EVENT_READ)
 
     def share(self, names: list[str]) -> None:
         for name in names:
-            if name not in self.tried and name.partition(".")[0] in LIBRARIES:
+            if name not in self.tried and name.partition(".")[0] in FORK_SAFE_LIBRARIES:
                 self.tried.add(name)
-                # The model that needs it gets the same error, and reports it.
+                # Ignore errors: the model that needs the module gets the same error and reports it.
                 with contextlib.suppress(Exception), warnings.catch_warnings():
                     warnings.simplefilter("ignore")
                     importlib.import_module(name)
                     if name.partition(".")[0] == "sklearn":
-                        warm_up()
-        # Else the collector of each process would touch, and so copy, all objects.
+                        warm_up_sklearn()
+
+        # Otherwise each child's garbage collector would touch all objects and defeat copy-on-write.
         gc.freeze()
 
     def run(self) -> socket.socket:
-        """Returns in the process of a model."""
+        """Runs the event loop. Returns only in a forked child, with its request socket."""
         while True:
             for key, _ in self.selector.select():
                 if key.fileobj is self.orders:
@@ -160,74 +180,85 @@ class Parent:
                     self.selector.unregister(key.fileobj)
                     self.kill(key.data)
 
-    def kill(self, process: int) -> None:
-        for one in family(process):
+    def kill(self, pid: int) -> None:
+        for member_pid in process_tree(pid):
             with contextlib.suppress(OSError):
-                os.kill(one, signal.SIGKILL)
+                os.kill(member_pid, signal.SIGKILL)
 
     def reap(self) -> None:
         while self.leashes:
-            process, status = os.waitpid(-1, os.WNOHANG)
-            if not process:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
                 return
-            if leash := self.leashes.pop(process, None):
-                code = -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+            if control_socket := self.leashes.pop(pid, None):
+                exit_code = (
+                    -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+                )
                 with contextlib.suppress(KeyError):
-                    self.selector.unregister(leash)
-                with leash, contextlib.suppress(OSError):
-                    leash.sendall(b"%d\n" % code)
+                    self.selector.unregister(control_socket)
+                with control_socket, contextlib.suppress(OSError):
+                    control_socket.sendall(b"%d\n" % exit_code)
 
     def fork(self) -> socket.socket | None:
-        order, attached, _, _ = self.orders.recvmsg(ORDER_BYTES, socket.CMSG_SPACE(8))
-        if not order:
-            for process in self.leashes:
-                self.kill(process)
+        request, ancillary_data, _, _ = self.orders.recvmsg(REQUEST_BYTES, socket.CMSG_SPACE(8))
+        if not request:
+            for pid in self.leashes:
+                self.kill(pid)
             sys.exit()
-        connection, leash = (socket.socket(fileno=it) for it in array.array("i", attached[0][2]))
+
+        connection, control_socket = (
+            socket.socket(fileno=it) for it in array.array("i", ancillary_data[0][2])
+        )
         try:
             with warnings.catch_warnings():
-                # OpenBLAS has threads, and takes care of them.
+                # Silence the warning about forking with threads. They belong to OpenBLAS, which handles forks.
                 warnings.simplefilter("ignore")
-                process = os.fork()
+                pid = os.fork()
         except OSError as error:
             print(f"cluster: cannot start a process: {error}", file=sys.stderr)
             connection.close()
-            leash.close()
+            control_socket.close()
             return None
-        if not process:
-            leash.close()
+
+        if not pid:
+            control_socket.close()
             connection.set_inheritable(False)
-            self.leave(Path(os.fsdecode(order.rstrip(b"\0"))))
+            self.become_model_process(Path(os.fsdecode(request.rstrip(b"\0"))))
             return connection
+
         connection.close()
-        self.leashes[process] = leash
-        self.selector.register(leash, selectors.EVENT_READ, process)
+        self.leashes[pid] = control_socket
+        self.selector.register(control_socket, selectors.EVENT_READ, pid)
         with contextlib.suppress(OSError):
-            leash.sendall(b"%d\n" % process)
+            control_socket.sendall(b"%d\n" % pid)
         return None
 
-    def leave(self, folder: Path) -> None:
-        """Makes this copy the process of the model in a folder."""
+    def become_model_process(self, folder: Path) -> None:
+        """Sets up a newly forked child to serve the model in `folder`."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for one in (self.orders, *self.leashes.values()):
-            os.close(one.detach())
+        for inherited_socket in (self.orders, *self.leashes.values()):
+            os.close(inherited_socket.detach())
         for pipe in (self.wishes, self.ends, self.end):
             os.close(pipe)
-        folder = writable(folder, self.code.name)
+
+        folder = ensure_writable_folder(folder, self.code.name)
         os.chdir(folder)
         os.environ.update(SM_MODEL_DIR=str(folder), CLUSTER_DATA_MODEL=str(folder))
-        add_code(self.code, folder)
-        forget_shadowed(folder, sys.modules.keys() - self.own)
+        add_endpoint_code(self.code, folder)
+
+        unload_shadowed_modules(folder, sys.modules.keys() - self.own)
         if random := sys.modules.get("numpy.random"):
             random.seed()
-        sys.meta_path.insert(0, Wishes(self.wish))
+        sys.meta_path.insert(0, ImportReporter(self.wish))
 
 
-def serve(orders: socket.socket) -> socket.socket:
-    """Returns in the process of each model, in its folder, with the socket for its requests."""
-    parent = Parent(orders)
+def serve(request_socket: socket.socket) -> socket.socket:
+    """Runs the fork server. Returns in each child, inside its model's folder, with its request socket."""
+    server = ForkServer(request_socket)
     image = os.environ.get("COHORT_IMAGE", "")
-    parent.share(["numpy", *(name for start, name in OF_IMAGES.items() if image.startswith(start))])
-    orders.sendall(struct.pack("<I", os.getpid()))
-    return parent.run()
+    server.share(
+        ["numpy", *(name for prefix, name in PRELOAD_BY_IMAGE.items() if image.startswith(prefix))]
+    )
+    request_socket.sendall(struct.pack("<I", os.getpid()))
+    return server.run()

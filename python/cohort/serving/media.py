@@ -1,7 +1,7 @@
-"""Downloads the images, recordings and videos that a request names by URL.
+"""Downloads the images, audio and video that a request references by URL.
 
-The libraries would fetch any address, some of them through FFmpeg. So they only get local copies.
-Every host is resolved once, and the connection goes to the addresses that were checked.
+The ML libraries would fetch any URL, some through FFmpeg, so they receive only local copies. Each host is resolved
+once, and the connection uses the same IP addresses that were checked.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from collections.abc import Iterator, Sequence
 from typing import IO, Any
 from urllib.parse import quote, unquote, urljoin, urlparse, urlsplit
 
-from .formats import Refused
+from .formats import RequestError
 
-# The worker sets it from `worker.media_hosts`.
+# The worker sets this variable from `worker.media_hosts`.
 HOSTS_VARIABLE = "COHORT_MEDIA_HOSTS"
 # Link-local addresses, and the other metadata services of AWS, Google, Alibaba and Azure.
 FORBIDDEN_NETWORKS = (
@@ -36,8 +36,8 @@ FORBIDDEN_NETWORKS = (
     "168.63.129.16",
 )
 # IPv6 addresses that end with an IPv4 address: mapped, translated, compatible, and NAT64.
-EMBEDDING_NETWORKS = ("::ffff:0:0/96", "::ffff:0:0:0/96", "::/96", "64:ff9b::/32")
-# The strings below these keys are never opened.
+IPV4_EMBEDDING_NETWORKS = ("::ffff:0:0/96", "::ffff:0:0:0/96", "::/96", "64:ff9b::/32")
+# Strings under these keys are never opened as URLs.
 TEXT_KEYS = (
     "text",
     "content",
@@ -50,50 +50,59 @@ TEXT_KEYS = (
     "stop_sequence",
     "stop_strings",
 )
-# Also FFmpeg's protocols, which can be nested and need no slashes.
+# Also matches FFmpeg's protocols, which can be nested and need no slashes.
 URL_START = re.compile(
     r"\s*[A-Za-z][^\s/]*://|(file|concatf?|subfile|async|cache|crypto|pipe|fd|unix|tcp|udp|https?)[:,+]\S"
 )
-# sentence-transformers opens a text if it is a URL with such an ending.
+# sentence-transformers fetches any string that is a URL with one of these extensions.
 MEDIA_SUFFIX = re.compile(
     r"\.(jpe?g|png|gif|bmp|tiff|webp|mp[34]|avi|mov|wmv|flv|mkv|wav|ogg|flac|aac)$", re.IGNORECASE
 )
-REDIRECTS = (301, 302, 303, 307, 308)
-REDIRECTS_MAX = 20
+REDIRECT_STATUSES = (301, 302, 303, 307, 308)
+MAX_REDIRECTS = 20
 BYTES_MAX = 2**30
-SILENCE_SECONDS = 60
-DOWNLOAD_SECONDS = 900
+IDLE_TIMEOUT_SECONDS = 60
+DOWNLOAD_TIMEOUT_SECONDS = 900
 
 
-def plain_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def normalize_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parses an address, and unwraps an IPv4 address that is written as IPv6."""
     address = ipaddress.ip_address(text.partition("%")[0])
     if isinstance(address, ipaddress.IPv4Address) or int(address) <= 1:
         return address
-    if any(address in ipaddress.ip_network(network) for network in EMBEDDING_NETWORKS):
+    if any(address in ipaddress.ip_network(network) for network in IPV4_EMBEDDING_NETWORKS):
         return ipaddress.IPv4Address(address.packed[-4:])
     return address.sixtofour or address
 
 
-def matches(rule: str, host: str, address: str | None) -> bool:
-    """Whether an entry of `worker.media_hosts` allows a host at one of its addresses."""
+def rule_matches(rule: str, host: str, address: str | None) -> bool:
+    """Returns whether an entry of `worker.media_hosts` matches a host at one of its addresses."""
     if rule == "public":
-        return address is not None and plain_address(address).is_global
+        return address is not None and normalize_address(address).is_global
     try:
         network = ipaddress.ip_network(rule, strict=False)
     except ValueError:
         name = host.lower().rstrip(".")
         return name.endswith(rule[1:]) if rule.startswith("*.") else name == rule
-    return address is not None and plain_address(address) in network
+    return address is not None and normalize_address(address) in network
 
 
-def refusal(host: str, addresses: Sequence[str], rules: Sequence[str] | None) -> str | None:
-    """Says why a host must not be contacted. It has no addresses if only a proxy can resolve it."""
-    if any(matches(rule, host, address) for rule in FORBIDDEN_NETWORKS for address in addresses):
+def rejection_reason(
+    host: str, addresses: Sequence[str], rules: Sequence[str] | None
+) -> str | None:
+    """Returns the reason that a host must not be contacted, or None.
+
+    `addresses` is empty if only a proxy can resolve the host.
+    """
+    if any(
+        rule_matches(rule, host, address) for rule in FORBIDDEN_NETWORKS for address in addresses
+    ):
         return f"`{host}` is a link-local or metadata address"
 
     candidates: Sequence[str | None] = addresses or [None]
-    if rules is None or all(any(matches(rule, host, it) for rule in rules) for it in candidates):
+    if rules is None or all(
+        any(rule_matches(rule, host, it) for rule in rules) for it in candidates
+    ):
         return None
     return f"`{host}` is not among the hosts that worker.media_hosts allows"
 
@@ -104,16 +113,16 @@ def configured_rules() -> list[str] | None:
 
 
 def resolve(host: str) -> list[str]:
-    """The resolver also reads the decimal, octal and hexadecimal spellings of an address."""
+    """Returns a host's IP addresses. Also resolves decimal, octal and hexadecimal address notations."""
     try:
-        found = socket.getaddrinfo(host.partition("%")[0].rstrip("."), 0, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(host.partition("%")[0].rstrip("."), 0, type=socket.SOCK_STREAM)
     except socket.gaierror:
         return []
-    return [str(entry[4][0]) for entry in found]
+    return [str(entry[4][0]) for entry in entries]
 
 
-class CheckedHandler(urllib.request.AbstractHTTPHandler):
-    """Opens HTTP and HTTPS connections, at which `host` stands for the checked `addresses`."""
+class PinnedAddressHandler(urllib.request.AbstractHTTPHandler):
+    """Opens HTTP and HTTPS connections to the checked `addresses`, without resolving `host` again."""
 
     def __init__(self, host: str, addresses: list[str], is_proxied: bool) -> None:
         super().__init__()
@@ -125,27 +134,27 @@ class CheckedHandler(urllib.request.AbstractHTTPHandler):
         failure = OSError(f"the host `{self.host}` is not known")
         for address in [target[0]] if self.is_proxied else self.addresses:
             try:
-                return socket.create_connection((address, target[1]), SILENCE_SECONDS)
+                return socket.create_connection((address, target[1]), IDLE_TIMEOUT_SECONDS)
             except OSError as error:
                 failure = error
         raise failure
 
     def http_open(self, request: urllib.request.Request) -> http.client.HTTPResponse:
-        def connection(host: str, *_: Any, **__: Any) -> Any:
+        def create_connection(host: str, *_: Any, **__: Any) -> Any:
             if request.type == "https":
-                made: Any = http.client.HTTPSConnection(host, context=tls_context())
+                http_connection: Any = http.client.HTTPSConnection(host, context=tls_context())
             else:
-                made = http.client.HTTPConnection(host)
-            made._create_connection = self.connect
-            return made
+                http_connection = http.client.HTTPConnection(host)
+            http_connection._create_connection = self.connect
+            return http_connection
 
-        return self.do_open(connection, request)
+        return self.do_open(create_connection, request)
 
     https_open = http_open
 
 
 def tls_context() -> ssl.SSLContext:
-    """Trusts the same authorities as the libraries' own clients, besides those of the system."""
+    """Creates a context that trusts the system's CAs and those that the libraries' own clients trust."""
     context = ssl.create_default_context()
     with contextlib.suppress(ImportError):
         import certifi
@@ -155,16 +164,16 @@ def tls_context() -> ssl.SSLContext:
 
 
 def open_checked(url: str) -> Any:
-    """Sends one request, and follows no redirect."""
+    """Checks the URL's host and sends one request, without following redirects."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError("expected an http or https URL")
 
     host = unquote(parts.hostname).encode("idna").decode()
     addresses = resolve(host)
-    if reason := refusal(host, addresses, configured_rules()):
+    if reason := rejection_reason(host, addresses, configured_rules()):
         raise ValueError(reason)
-    # A proxy must not read another host out of the name than the one that was checked.
+    # Restrict the characters, so that a proxy cannot parse a different host than the one checked.
     if not re.fullmatch(r"[\w.-]+|[0-9a-f:.]+", host):
         raise ValueError("the host name is not valid")
 
@@ -180,15 +189,15 @@ def open_checked(url: str) -> Any:
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.ProxyHandler({parts.scheme: proxy} if proxy else {}))
     opener.add_handler(urllib.request.UnknownHandler())
-    opener.add_handler(CheckedHandler(host, addresses, bool(proxy)))
+    opener.add_handler(PinnedAddressHandler(host, addresses, bool(proxy)))
     return opener.open(request)
 
 
-def download(url: str, file: IO[bytes], bytes_max: int) -> None:
-    deadline = time.monotonic() + DOWNLOAD_SECONDS
-    for _ in range(REDIRECTS_MAX + 1):
+def download(url: str, file: IO[bytes], max_bytes: int) -> None:
+    deadline = time.monotonic() + DOWNLOAD_TIMEOUT_SECONDS
+    for _ in range(MAX_REDIRECTS + 1):
         with open_checked(url) as response:
-            if response.status in REDIRECTS and "Location" in response.headers:
+            if response.status in REDIRECT_STATUSES and "Location" in response.headers:
                 url = urljoin(url, response.headers["Location"])
                 continue
             if response.status >= 300:
@@ -196,30 +205,30 @@ def download(url: str, file: IO[bytes], bytes_max: int) -> None:
 
             while chunk := response.read1(2**16):
                 file.write(chunk)
-                if file.tell() > bytes_max:
+                if file.tell() > max_bytes:
                     raise ValueError(f"expected at most {BYTES_MAX} bytes in all files")
                 if time.monotonic() > deadline:
-                    raise ValueError(f"it takes more than {DOWNLOAD_SECONDS} seconds")
+                    raise ValueError(f"it takes more than {DOWNLOAD_TIMEOUT_SECONDS} seconds")
             if response.length:
                 raise ValueError("the response is incomplete")
             return
-    raise ValueError(f"found more than {REDIRECTS_MAX} redirects")
+    raise ValueError(f"found more than {MAX_REDIRECTS} redirects")
 
 
 def media_suffix(url: str) -> str:
     try:
-        found = MEDIA_SUFFIX.search(urlparse(url).path)
+        match = MEDIA_SUFFIX.search(urlparse(url).path)
     except ValueError:
         return ""
-    return found[0] if found else ""
+    return match[0] if match else ""
 
 
 @contextlib.contextmanager
 def local_copies(value: Any, takes_text: bool = False, needs_suffix: bool = False) -> Iterator[Any]:
-    """Yields `value` with the paths of temporary files in the place of its URLs.
+    """Yields `value` with its URLs replaced by the paths of temporary files.
 
-    With `takes_text`, plain inputs are texts.
-    With `needs_suffix`, a URL stays a text unless it ends like a media file.
+    With `takes_text`, plain inputs are treated as text. With `needs_suffix`, a URL is downloaded only if it has a
+    media file extension.
     """
     bytes_left = BYTES_MAX
     text_keys = (*TEXT_KEYS, "inputs") if takes_text else TEXT_KEYS
@@ -231,24 +240,24 @@ def local_copies(value: Any, takes_text: bool = False, needs_suffix: bool = Fals
             try:
                 download(url.strip(), file, bytes_left)
             except (OSError, ValueError, http.client.HTTPException) as error:
-                # Such an error quotes what another kind of server has sent.
+                # Hide the details of protocol errors, which quote what a non-HTTP server sent.
                 reason = "no valid HTTP" if isinstance(error, http.client.HTTPException) else error
                 text = f"cannot fetch {url!r:.80}: {reason}; send the content of the file instead"
-                raise Refused(400, text) from None
+                raise RequestError(400, text) from None
             bytes_left -= file.tell()
         return file.name
 
-    def replace(part: Any, is_text: bool) -> Any:
+    def replace_urls(part: Any, is_text: bool) -> Any:
         if isinstance(part, dict):
-            # A library that expects a list would take the keys for its items.
+            # A library that expects a list would iterate over the keys and fetch them.
             if any(URL_START.match(str(key)) for key in part):
-                raise Refused(400, "found a URL as a key, expected it as a value")
-            return {key: replace(item, key in text_keys) for key, item in part.items()}
+                raise RequestError(400, "found a URL as a key, expected it as a value")
+            return {key: replace_urls(item, key in text_keys) for key, item in part.items()}
         if isinstance(part, list):
-            return [replace(item, is_text) for item in part]
+            return [replace_urls(item, is_text) for item in part]
         if is_text or not isinstance(part, str) or not URL_START.match(part):
             return part
         return part if needs_suffix and not media_suffix(part) else fetch(part)
 
     with contextlib.ExitStack() as cleanup:
-        yield replace(value, takes_text)
+        yield replace_urls(value, takes_text)

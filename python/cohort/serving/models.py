@@ -1,4 +1,4 @@
-"""Finds and loads the file of a model that has no model_fn, and calls models of PyTorch."""
+"""Finds and loads the model file when there is no model_fn, and calls PyTorch models."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from . import boosters, graphs
-from .script import Unusable, listed
+from .script import Unusable, format_paths
 
-PICKLES = (".joblib", ".pkl", ".pickle")
-TORCH = (".pt", ".pth")
-BOOSTERS = re.compile(r".*\.(ubj|bst|model|xgb)|xgboost-model(-\d+)?")
-# Pickles of the protocols 2 to 5.
-PICKLE = re.compile(rb"\x80[\x02-\x05]")
+PICKLE_SUFFIXES = (".joblib", ".pkl", ".pickle")
+TORCH_SUFFIXES = (".pt", ".pth")
+BOOSTER_FILE_NAME = re.compile(r".*\.(ubj|bst|model|xgb)|xgboost-model(-\d+)?")
+# Matches the start of a pickle with protocol 2 to 5.
+PICKLE_MAGIC = re.compile(rb"\x80[\x02-\x05]")
 
 
-def start_of(path: Path) -> bytes:
+def read_header(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(256)
 
@@ -28,31 +28,37 @@ def is_checkpoint(path: Path) -> bool:
     return any(name.startswith("checkpoint") for name in path.parts[:-1])
 
 
-def find(folder: Path, files: list[Path]) -> list[Path]:
-    """The files that may be a model, by their names or their content."""
+def find_model_files(folder: Path, files: list[Path]) -> list[Path]:
+    """Returns the files that look like a model, by name or by content."""
 
     def is_model(path: Path) -> bool:
-        is_named = path.suffix in PICKLES + TORCH or BOOSTERS.fullmatch(path.name)
-        return bool(is_named or boosters.START.match(start_of(folder / path)))
+        has_model_name = (
+            path.suffix in PICKLE_SUFFIXES + TORCH_SUFFIXES
+            or BOOSTER_FILE_NAME.fullmatch(path.name)
+        )
+        return bool(has_model_name or boosters.FILE_HEADER.match(read_header(folder / path)))
 
-    found = list(filter(is_model, files))
-    found = found or [path for path in files if PICKLE.match(start_of(folder / path))]
-    found = found or list(filter(graphs.is_graph, files))
-    return [path for path in found if not is_checkpoint(path)] or found
+    candidates = list(filter(is_model, files))
+    candidates = candidates or [
+        path for path in files if PICKLE_MAGIC.match(read_header(folder / path))
+    ]
+    candidates = candidates or list(filter(graphs.is_graph, files))
+    return [path for path in candidates if not is_checkpoint(path)] or candidates
 
 
-def only(files: list[Path]) -> Path:
+def require_single_file(files: list[Path]) -> Path:
     if len(files) != 1:
         advice = "write an inference.py with model_fn into the model's folder, or leave one file"
-        raise Unusable(f"found these model files: {listed(files)}; {advice}")
+        raise Unusable(f"found these model files: {format_paths(files)}; {advice}")
     return files[0]
 
 
 def load(path: Path, device: str = "cpu") -> Any:
     if graphs.is_graph(path):
         return graphs.load(path)
-    start = start_of(path)
-    if path.suffix in TORCH:
+
+    header = read_header(path)
+    if path.suffix in TORCH_SUFFIXES:
         import torch
 
         try:
@@ -60,10 +66,16 @@ def load(path: Path, device: str = "cpu") -> Any:
         except RuntimeError as error:
             advice = "save it with torch.jit.save, or write an inference.py with model_fn"
             raise Unusable(f"{path.name} is not TorchScript: {advice}") from error
-    is_pickle = path.suffix in PICKLES or PICKLE.match(start) or start.startswith(b"ccopy_reg")
-    if boosters.START.match(start) or not is_pickle:
+
+    is_pickle = (
+        path.suffix in PICKLE_SUFFIXES
+        or PICKLE_MAGIC.match(header)
+        or header.startswith(b"ccopy_reg")
+    )
+    if boosters.FILE_HEADER.match(header) or not is_pickle:
         return boosters.load(path)
-    if re.search(rb"xgboost\.(core|sklearn)", start):
+
+    if re.search(rb"xgboost\.(core|sklearn)", header):
         boosters.accept_old_pickles()
     try:
         import joblib
@@ -72,8 +84,8 @@ def load(path: Path, device: str = "cpu") -> Any:
     return joblib.load(path)
 
 
-def set_evaluating(model: Any) -> None:
-    """Calls PyTorch's `eval`. That of XGBoost, LightGBM and pandas takes data."""
+def set_eval_mode(model: Any) -> None:
+    """Calls PyTorch's `eval()`. Skips XGBoost, LightGBM and pandas, whose `eval` needs arguments."""
     try:
         inspect.signature(model.eval).bind()
     except (AttributeError, TypeError, ValueError):
@@ -86,7 +98,10 @@ def is_torch(model: Any) -> bool:
 
 
 def call_torch(model: Any, data: Any) -> Any:
-    """Text does not say whether 1 is an index or a 1.0, so the other type is tried, too."""
+    """Calls a model, and on failure retries with integers instead of floats or vice versa.
+
+    Text formats do not say whether 1 is an index or the number 1.0.
+    """
     import torch
 
     with torch.no_grad():
@@ -95,8 +110,8 @@ def call_torch(model: Any, data: Any) -> Any:
         except RuntimeError:
             if not torch.is_tensor(data):
                 raise
-            other = data.long() if data.dtype == torch.float32 else data.float()
-            if other.is_floating_point() or data.equal(other.float()):
+            converted = data.long() if data.dtype == torch.float32 else data.float()
+            if converted.is_floating_point() or data.equal(converted.float()):
                 with contextlib.suppress(RuntimeError):
-                    return model(other)
+                    return model(converted)
             raise

@@ -1,7 +1,7 @@
-"""Computes the network of a built-in image classifier with ONNX Runtime, for `serve/src/network.rs`.
+"""Runs a built-in image classifier with ONNX Runtime, for `serve/src/onnx_runtime.rs`.
 
-The server sends the number of images (4 bytes) and their normalised planes, and gets the
-probabilities. All numbers are little endian. One byte says that the graph is loaded.
+This process sends one byte once the graph is loaded. The server then sends an image count (4 bytes) and the
+normalised channel planes, and receives the probabilities. All numbers are little endian.
 """
 
 from __future__ import annotations
@@ -17,33 +17,37 @@ import numpy
 
 from . import graphs, optimized
 
-GRAPH = "model.onnx"
+GRAPH_FILE = "model.onnx"
 
 
-class Network:
-    """A graph of `cluster export`."""
+class OnnxClassifier:
+    """An ONNX graph produced by `cluster export`."""
 
     def __init__(self, path: Path) -> None:
-        self.session = graphs.session(path)
+        self.session = graphs.create_session(path)
         config = json.loads(self.session.get_modelmeta().custom_metadata_map["config.json"])
         self.shape = [config[name] for name in ("channels", "height", "width")]
-        self.mean, self.std = numpy.float32(config["mean"]), numpy.float32(config["std"])
+        self.mean = numpy.float32(config["mean"])
+        self.std = numpy.float32(config["std"])
 
-    def probabilities(self, pixels: Any) -> Any:
+    def probabilities(self, pixels: numpy.ndarray) -> Any:
         return self.session.run(None, {"pixels": pixels})[0]
 
-    def answer(self, server: socket.socket, see: Callable[[Any], Any] | None = None) -> None:
-        """Until the server ends. `see` is shown every input of the graph."""
-        stream, size = server.makefile("rb"), 4 * int(numpy.prod(self.shape))
+    def answer(self, server: socket.socket, on_input: Callable[[Any], Any] | None = None) -> None:
+        """Serves requests until the server disconnects. `on_input` is called with every graph input."""
+        stream = server.makefile("rb")
+        image_bytes = 4 * int(numpy.prod(self.shape))
         server.sendall(b"\0")
-        while head := stream.read(4):
-            planes = numpy.frombuffer(stream.read(size * int.from_bytes(head, "little")), "<f4")
+        while count_bytes := stream.read(4):
+            planes = numpy.frombuffer(
+                stream.read(image_bytes * int.from_bytes(count_bytes, "little")), "<f4"
+            )
             pixels = planes.reshape(-1, *self.shape) * self.std + self.mean
-            if see:
-                see(pixels)
+            if on_input:
+                on_input(pixels)
             server.sendall(self.probabilities(pixels).astype("<f4").tobytes())
 
 
 if __name__ == "__main__":
-    network = Network(Path(optimized.FOLDER, GRAPH))
+    network = OnnxClassifier(Path(optimized.OPTIMIZED_FOLDER, GRAPH_FILE))
     network.answer(socket.socket(fileno=int(os.environ["COHORT_SOCKET"])))

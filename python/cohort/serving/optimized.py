@@ -1,8 +1,8 @@
-"""Lets ONNX Runtime answer the calls of a model that `cluster optimize` has converted.
+"""Runs a model that `cluster optimize` has converted with ONNX Runtime.
 
-The model is loaded as ever. Then the methods that were converted are replaced in place, so the
-user's functions and the defaults see the same objects. A call that is unlike those which were
-verified goes to the original method.
+The model is loaded as usual. Its converted methods are then patched in place, so the user's functions and the
+default handlers see the same objects. A call that differs from the verified calls falls back to the original
+method.
 """
 
 from __future__ import annotations
@@ -14,25 +14,28 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import boosters, graphs
 from .script import Unusable
 
-# In the model. It is hidden, so nobody takes its files for the model itself.
-FOLDER = ".optimized"
-PARTS = "parts.json"
-FORMAT = 1
+if TYPE_CHECKING:
+    import numpy
+
+# A subfolder of the model. It is hidden so that its files are not mistaken for the model itself.
+OPTIMIZED_FOLDER = ".optimized"
+PARTS_FILE = "parts.json"
+FORMAT_VERSION = 1
 
 Function = Callable[..., Any]
-# Keys, indexes and attributes that lead from what model_fn returns to a model in it.
-# Every handler imports this, also in Python 3.9, which cannot evaluate `str | int`.
-Place = list[Any]
+# The keys, indices and attributes that lead from model_fn's result to a model inside it. Items are `Any` because
+# every handler imports this module, and Python 3.9 cannot evaluate `str | int`.
+ObjectPath = list[Any]
 
 
 @dataclass
-class Input:
-    """An input of a graph, and which arrays it takes."""
+class GraphInput:
+    """A graph input and the arrays that it accepts."""
 
     name: str
     dtype: str
@@ -40,107 +43,129 @@ class Input:
     # Whether numbers of another type are converted.
     casts: bool = True
     takes_nan: bool = False
-    # The categories that were verified. Without them, a text must be ASCII.
+    # The verified categories. If there are none, any ASCII string is accepted.
     texts: list[str] | None = None
 
 
 @dataclass
-class Output:
+class GraphOutput:
     name: str
     dtype: str
-    # The shape of a row, if the graph has another one.
+    # The row shape of the original method's result, which the graph's output is reshaped to.
     row: list[int] | None = None
 
 
 @dataclass
-class Part:
-    """A method of a model as a graph."""
+class GraphSpec:
+    """Describes the ONNX graph that replaces one method of a model."""
 
-    place: Place
+    place: ObjectPath
     method: str
     file: str
-    # One of `calls.READERS`.
+    # A key of `calls.READERS`.
     reader: str
     call: Any
     result: Any
-    inputs: list[Input]
-    outputs: list[Output]
-    # If the script may still change: how far the results of the loaded model may be from these.
+    inputs: list[GraphInput]
+    outputs: list[GraphOutput]
+    # The relative tolerance for checking the graph against the loaded model, if the script may still change. Zero
+    # disables the check.
     slack: float = 0
 
 
-def inside(value: Any) -> Mapping[Any, Any]:
-    """What a value contains, by the steps of a place."""
+def child_values(value: object) -> Mapping[Any, Any]:
+    """Returns a value's children by key, index or attribute name."""
     if isinstance(value, Mapping):
         return value
     if isinstance(value, (list, tuple)):
         return dict(enumerate(value))
-    found = getattr(value, "__dict__", {})
-    return found if isinstance(found, dict) else {}
+    attributes = getattr(value, "__dict__", {})
+    return attributes if isinstance(attributes, dict) else {}
 
 
-def replace(model: Any, method: str, make: Callable[[Function], Function]) -> Callable[[], Any]:
-    """Replaces a method of one object by what `make` makes of it. Returns what undoes that."""
+def replace(
+    model: Any, method: str, make_wrapper: Callable[[Function], Function]
+) -> Callable[[], Any]:
+    """Replaces one object's method with the result of calling `make_wrapper` on it. Returns an undo function."""
     if method == "__call__":
-        # Python looks for it only in the class.
-        kind = type(model)
-        call = staticmethod(make(functools.partial(kind.__call__, model)))
-        own = type(kind.__name__, (kind,), {"__call__": call, "__module__": kind.__module__})
-        object.__setattr__(model, "__class__", own)
-        return lambda: object.__setattr__(model, "__class__", kind)
-    original, members = getattr(model, method), vars(model)
-    before = members.get(method)
-    # Libraries read its signature.
-    members[method] = functools.wraps(original, updated=())(make(original))
-    return lambda: members.pop(method) if before is None else members.update({method: before})
+        # Python looks up `__call__` only on the class, so give the object its own subclass.
+        original_class = type(model)
+        call = staticmethod(make_wrapper(functools.partial(original_class.__call__, model)))
+        subclass = type(
+            original_class.__name__,
+            (original_class,),
+            {"__call__": call, "__module__": original_class.__module__},
+        )
+        object.__setattr__(model, "__class__", subclass)
+        return lambda: object.__setattr__(model, "__class__", original_class)
+
+    original = getattr(model, method)
+    members = vars(model)
+    previous_override = members.get(method)
+    # Preserve the method's signature, which libraries inspect.
+    members[method] = functools.wraps(original, updated=())(make_wrapper(original))
+    return lambda: (
+        members.pop(method)
+        if previous_override is None
+        else members.update({method: previous_override})
+    )
 
 
-class Runner:
-    """Answers the calls of one method."""
+class GraphRunner:
+    """Runs the calls to one method through its ONNX graph."""
 
-    def __init__(self, part: Part, model: Any, graph: Path | bytes) -> None:
+    def __init__(self, part: GraphSpec, model: Any, graph: Path | bytes) -> None:
         import numpy
 
         from . import calls
 
-        self.numpy, self.calls, self.read = numpy, calls, calls.READERS[part.reader]
-        self.part, self.model, self.session = part, model, graphs.session(graph)
+        self.numpy = numpy
+        self.calls = calls
+        self.read = calls.READERS[part.reader]
+        self.part = part
+        self.model = model
+        self.session = graphs.create_session(graph)
         self.mixes_rows = graphs.mixes_rows(graph)
-        self.names = [one.name for one in part.outputs]
+        self.names = [spec.name for spec in part.outputs]
         # The converters remove inputs that have no effect.
-        self.used = {one.name for one in self.session.get_inputs()}
-        self.texts = {one.name: set(one.texts) for one in part.inputs if one.texts is not None}
+        self.used = {spec.name for spec in self.session.get_inputs()}
+        self.texts = {spec.name: set(spec.texts) for spec in part.inputs if spec.texts is not None}
         self.answered = self.passed_on = 0
 
     def feed(self, arrays: list[Any]) -> dict[str, Any]:
         pairs = zip(self.part.inputs, map(self.calls.plain, arrays), strict=True)
-        return {one.name: self.fit(one, array) for one, array in pairs if one.name in self.used}
+        return {spec.name: self.fit(spec, array) for spec, array in pairs if spec.name in self.used}
 
-    def fit(self, one: Input, array: Any) -> Any:
-        unusual = self.calls.Unusual
-        if not array.size or not graphs.fits(array.shape, one.shape):
-            raise unusual(f"found the shape {array.shape}")
+    def fit(self, one: GraphInput, array: numpy.ndarray) -> Any:
+        unsupported_call = self.calls.Unusual
+        if not array.size or not graphs.shape_matches(array.shape, one.shape):
+            raise unsupported_call(f"found the shape {array.shape}")
+
         if one.dtype == "object":
-            known = self.texts.get(one.name)
+            categories = self.texts.get(one.name)
             for text in array.flat:
-                if not isinstance(text, str) or not (text in known if known else text.isascii()):
-                    raise unusual("found a text unlike those that were verified")
+                if not isinstance(text, str) or not (
+                    text in categories if categories else text.isascii()
+                ):
+                    raise unsupported_call("found a text unlike those that were verified")
             return array.astype(object)
+
         if array.dtype != one.dtype:
             if not one.casts or array.dtype.kind not in "biuf":
-                raise unusual(f"found the type {array.dtype}")
+                raise unsupported_call(f"found the type {array.dtype}")
             array = array.astype(one.dtype)
+
         is_finite = array.dtype.kind != "f" or self.numpy.isfinite(array).all()
         if not is_finite and (not one.takes_nan or self.numpy.isinf(array).any()):
-            raise unusual("found a number that is not finite")
+            raise unsupported_call("found a number that is not finite")
         return array
 
     def compute(self, arrays: list[Any]) -> list[Any]:
         results = []
-        found = self.session.run(self.names, self.feed(arrays))
-        for one, array in zip(self.part.outputs, found, strict=True):
-            array = array if one.row is None else array.reshape(-1, *one.row)
-            results.append(array.astype(one.dtype, copy=False))
+        outputs = self.session.run(self.names, self.feed(arrays))
+        for spec, array in zip(self.part.outputs, outputs, strict=True):
+            array = array if spec.row is None else array.reshape(-1, *spec.row)
+            results.append(array.astype(spec.dtype, copy=False))
         return results
 
     def run(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -148,28 +173,29 @@ class Runner:
         if form != self.part.call:
             raise self.calls.Unusual("found other arguments")
 
-        def wrap(library: str, array: Any) -> Any:
+        def wrap(library: str, array: numpy.ndarray) -> Any:
             if library == "torch":
                 return sys.modules[library].from_numpy(array).to(arrays[0].device)
             return array if library == "numpy" else sys.modules[library].constant(array)
 
         return self.calls.put_together(self.part.result, iter(self.compute(arrays)), wrap)
 
-    def around(self, original: Function) -> Function:
+    def wrap_method(self, original: Function) -> Function:
         def method(*arguments: Any, **options: Any) -> Any:
             try:
                 result = self.run(arguments, options)
                 self.answered += 1
                 return result
             except Exception as error:  # noqa: BLE001
-                # If the call is wrong, the original says so in its own words.
-                why = str(error).partition("\n")[0]
+                # Fall back to the original method, which raises its own error if the call is invalid.
+                reason = str(error).partition("\n")[0]
+
             if self.part.reader == "matrix" and arguments:
                 arguments = (boosters.matrix(arguments[0], self.model), *arguments[1:])
             result = original(*arguments, **options)
             if not self.passed_on:
                 name = f"{type(self.model).__name__}.{self.part.method}"
-                text = f"cluster: the original {name} answers some calls, without ONNX: {why}"
+                text = f"cluster: the original {name} answers some calls, without ONNX: {reason}"
                 print(text, file=sys.stderr, flush=True)
             self.passed_on += 1
             return result
@@ -178,41 +204,53 @@ class Runner:
         return method
 
     def attach(self) -> Callable[[], Any]:
-        return replace(self.model, self.part.method, self.around)
+        return replace(self.model, self.part.method, self.wrap_method)
 
 
-def runners(model: Any, folder: Path) -> list[Runner]:
-    """Those for the parts in a folder. `model`: what model_fn has returned."""
-    document = json.loads((folder / PARTS).read_text())
-    if document["format"] != FORMAT:
-        raise Unusable(f"{PARTS} has the format {document['format']}, expected {FORMAT}")
-    found = []
+def load_runners(model: Any, folder: Path) -> list[GraphRunner]:
+    """Creates a runner for each graph in `folder`. `model` is the result of model_fn."""
+    document = json.loads((folder / PARTS_FILE).read_text())
+    if document["format"] != FORMAT_VERSION:
+        raise Unusable(
+            f"{PARTS_FILE} has the format {document['format']}, expected {FORMAT_VERSION}"
+        )
+
+    graph_runners = []
     for fields in document["parts"]:
-        inputs = [Input(**one) for one in fields["inputs"]]
-        outputs = [Output(**one) for one in fields["outputs"]]
-        part = Part(**{**fields, "inputs": inputs, "outputs": outputs})
-        owner = functools.reduce(lambda value, step: inside(value).get(step), part.place, model)
+        inputs = [GraphInput(**spec) for spec in fields["inputs"]]
+        outputs = [GraphOutput(**spec) for spec in fields["outputs"]]
+        part = GraphSpec(**{**fields, "inputs": inputs, "outputs": outputs})
+        owner = functools.reduce(
+            lambda value, step: child_values(value).get(step), part.place, model
+        )
         if not hasattr(owner, part.method):
             raise Unusable(
                 f"model_fn returns a {type(model).__name__}, which is not what was compiled: put "
                 "the script into the folder code of the archive, and compile that"
             )
-        found.append(Runner(part, owner, folder / part.file))
-    return found
+        graph_runners.append(GraphRunner(part, owner, folder / part.file))
+    return graph_runners
 
 
-def check(runner: Runner) -> None:
-    """A compiled model gets its script later, and that could load other weights."""
-    calls, part = runner.calls, runner.part
-    random = runner.numpy.random.default_rng(0)
-    shapes = [(one, [size or 4 for size in one.shape]) for one in part.inputs]
-    arrays = [random.random(shape).astype(one.dtype) for one, shape in shapes]
+def check(runner: GraphRunner) -> None:
+    """Compares the graph with the loaded model on random input.
+
+    A compiled model gets its script later, and that script could load different weights.
+    """
+    calls = runner.calls
+    part = runner.part
+    rng = runner.numpy.random.default_rng(0)
+    shapes = [(spec, [size or 4 for size in spec.shape]) for spec in part.inputs]
+    arrays = [rng.random(shape).astype(spec.dtype) for spec, shape in shapes]
+
     arguments, options = calls.make(part.reader, part.call, runner.model, arrays)
     expected: list[Any] = []
     calls.take_apart(getattr(runner.model, part.method)(*arguments, **options), expected)
-    for found, own in zip(runner.compute(arrays), map(calls.plain, expected), strict=False):
-        if own.dtype.kind == "f" and (
-            found.shape != own.shape or abs(found - own).max() > part.slack * abs(own).max()
+
+    for actual, reference in zip(runner.compute(arrays), map(calls.plain, expected), strict=False):
+        if reference.dtype.kind == "f" and (
+            actual.shape != reference.shape
+            or abs(actual - reference).max() > part.slack * abs(reference).max()
         ):
             raise Unusable(
                 "model_fn returns another model than the one that was compiled, or one that is "
@@ -220,30 +258,34 @@ def check(runner: Runner) -> None:
             )
 
 
-def digest(path: Path) -> str | None:
+def file_sha256(path: Path) -> str | None:
     if not path.is_file():
         return None
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     with path.open("rb") as file:
-        while part := file.read(1 << 20):
-            found.update(part)
-    return found.hexdigest()
+        while chunk := file.read(1 << 20):
+            hasher.update(chunk)
+    return hasher.hexdigest()
 
 
-def attach(model: Any, root: Path) -> list[Runner]:
-    """Does nothing unless the model in `root` is optimised."""
-    if not (root / FOLDER / PARTS).is_file():
+def attach(model: Any, root: Path) -> list[GraphRunner]:
+    """Patches the model to use its ONNX graphs. Does nothing unless the model in `root` is optimised."""
+    if not (root / OPTIMIZED_FOLDER / PARTS_FILE).is_file():
         return []
-    # Whoever replaces the weights may not see the hidden folder.
-    for name, known in json.loads((root / FOLDER / PARTS).read_text()).get("files", {}).items():
-        if digest(root / name) != known:
-            text = f"{name} has changed since the model was optimised, so {FOLDER} is not used"
+
+    # Check for stale graphs: a user who replaces the weights may overlook the hidden folder.
+    for name, expected_digest in (
+        json.loads((root / OPTIMIZED_FOLDER / PARTS_FILE).read_text()).get("files", {}).items()
+    ):
+        if file_sha256(root / name) != expected_digest:
+            text = f"{name} has changed since the model was optimised, so {OPTIMIZED_FOLDER} is not used"
             print(f"cluster: {text}", file=sys.stderr)
             return []
-    found = runners(model, root / FOLDER)
-    for runner in found:
+
+    graph_runners = load_runners(model, root / OPTIMIZED_FOLDER)
+    for runner in graph_runners:
         if runner.part.slack:
             check(runner)
         runner.attach()
     print("cluster: computing with ONNX Runtime", file=sys.stderr)
-    return found
+    return graph_runners

@@ -1,4 +1,4 @@
-"""Serves what Hugging Face's `save_pretrained` and `Trainer.save_model` write."""
+"""Serves models saved by Hugging Face's `save_pretrained` or `Trainer.save_model`."""
 
 from __future__ import annotations
 
@@ -10,30 +10,35 @@ import os
 import re
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import formats, media
-from .formats import CSV, JSON, NPY, Answer, Refused
-from .hub.sentences import Sentences, widen
-from .script import Unusable, listed
+from .formats import CSV, JSON, NPY, EncodedResponse, RequestError
+from .hub.sentences import SentenceModel, upcast_on_cpu
+from .script import Unusable, format_paths
 
-# Stands for no image of AWS, so its answers need not be those of one.
-IMAGE = "huggingface-hub"
-CONFIGS = ("config.json", "adapter_config.json")
-WEIGHTS = re.compile(r"(pytorch_|adapter_)?model\.(safetensors|bin)(\.index\.json)?")
-# Files of tokenizers and other processors. Without them, the library may make an empty tokenizer.
-PROCESSOR = re.compile(r"tokenizer|vocab|spiece|sentencepiece|(pre)?processor_config")
-SEQUENCE, ANSWERING = "text2text-generation", "question-answering"
-# The tasks that write a text for a text, and its key in the answer.
-REWRITTEN = {
+if TYPE_CHECKING:
+    import transformers
+    from PIL import Image
+
+# Cohort's own serving image. It emulates no AWS image, so its responses need not match one.
+COHORT_IMAGE_NAME = "huggingface-hub"
+CONFIG_FILES = ("config.json", "adapter_config.json")
+WEIGHTS_FILE_PATTERN = re.compile(r"(pytorch_|adapter_)?model\.(safetensors|bin)(\.index\.json)?")
+# Matches tokenizer and processor files. Without them, `transformers` may build an empty tokenizer.
+PROCESSOR_FILE_PATTERN = re.compile(r"tokenizer|vocab|spiece|sentencepiece|(pre)?processor_config")
+SEQUENCE = "text2text-generation"
+QA_TASK = "question-answering"
+# The sequence-to-sequence tasks, each with the key of its output in the response.
+SEQ2SEQ_OUTPUT_KEYS = {
     SEQUENCE: "generated_text",
     "summarization": "summary_text",
     "translation": "translation_text",
 }
-# By the end of the name of the architecture.
-TASKS = {
+# Maps the suffix of an architecture's name to its task. The first match wins.
+TASKS_BY_SUFFIX = {
     "TapasForQuestionAnswering": "table-question-answering",
-    "ForQuestionAnswering": ANSWERING,
+    "ForQuestionAnswering": QA_TASK,
     "ForSequenceClassification": "text-classification",
     "ForTokenClassification": "token-classification",
     "ForMaskedLM": "fill-mask",
@@ -49,62 +54,82 @@ TASKS = {
     "ForObjectDetection": "object-detection",
     "Model": "feature-extraction",
 }
-IMAGES = ("image/png", "image/jpeg", "image/tiff", "image/bmp", "image/gif", "image/webp")
-# The largest values of a request's settings. The first ones are those of `n` and `max_tokens` in `serve`.
-WIDTHS = dict.fromkeys(("num_beams", "num_beam_groups", "num_return_sequences"), 128)
-LENGTHS = dict.fromkeys(("max_new_tokens", "min_new_tokens", "prompt_lookup_num_tokens"), 8192)
-LENGTHS |= dict.fromkeys(("max_length", "min_length", "max_cache_len"), 131072)
-TOKENS_MAX, PAIRS_MAX, WORKERS_MAX = 2**20, 65536, 64
-# What a model writes if the request names no length.
-NEW_TOKENS = 256
+IMAGE_MEDIA_TYPES = (
+    "image/png",
+    "image/jpeg",
+    "image/tiff",
+    "image/bmp",
+    "image/gif",
+    "image/webp",
+)
+# Upper limits for request parameters. 128 and 8192 match the limits on `n` and `max_tokens` in the `serve` crate.
+WIDTH_LIMITS = dict.fromkeys(("num_beams", "num_beam_groups", "num_return_sequences"), 128)
+LENGTH_LIMITS = dict.fromkeys(
+    ("max_new_tokens", "min_new_tokens", "prompt_lookup_num_tokens"), 8192
+)
+LENGTH_LIMITS |= dict.fromkeys(("max_length", "min_length", "max_cache_len"), 131072)
+MAX_TOTAL_TOKENS = 2**20
+MAX_TEXT_LABEL_PAIRS = 65536
+MAX_WORKERS = 64
+# The number of tokens to generate if the request sets no length.
+DEFAULT_NEW_TOKENS = 256
 
 
 def find(files: list[Path]) -> Path | None:
-    """The folder with a configuration and weights, if there is one. Checkpoints are no model."""
-    configured = {path.parent for path in files if path.name in CONFIGS}
-    weighted = [path.parent for path in files if WEIGHTS.fullmatch(path.name)]
-    found = [folder for folder in dict.fromkeys(weighted) if folder in configured]
-    final = [folder for folder in found if not re.fullmatch(r"checkpoint-\d+", folder.name)]
-    if found and not final:
-        raise Unusable(f"found only the checkpoints {listed(found)}; call trainer.save_model")
-    if len(final) > 1 and final[0] != Path():
-        raise Unusable(f"found several models: {listed(final)}; leave one, or write a model_fn")
-    return final[0] if final else None
+    """Returns the folder that has a config and weights, if any. Trainer checkpoints do not count."""
+    config_folders = {path.parent for path in files if path.name in CONFIG_FILES}
+    weight_folders = [path.parent for path in files if WEIGHTS_FILE_PATTERN.fullmatch(path.name)]
+    candidates = [folder for folder in dict.fromkeys(weight_folders) if folder in config_folders]
+    model_folders = [
+        folder for folder in candidates if not re.fullmatch(r"checkpoint-\d+", folder.name)
+    ]
+
+    if candidates and not model_folders:
+        raise Unusable(
+            f"found only the checkpoints {format_paths(candidates)}; call trainer.save_model"
+        )
+    if len(model_folders) > 1 and model_folders[0] != Path():
+        raise Unusable(
+            f"found several models: {format_paths(model_folders)}; leave one, or write a model_fn"
+        )
+    return model_folders[0] if model_folders else None
 
 
-def task_of(architecture: str) -> str:
-    for ending, task in TASKS.items():
-        if architecture.endswith(ending):
+def task_from_architecture(architecture: str) -> str:
+    for suffix, task in TASKS_BY_SUFFIX.items():
+        if architecture.endswith(suffix):
             return task
     raise Unusable(f"the task of the architecture `{architecture}` is not known; set HF_TASK")
 
 
-def is_pipeline(model: Any) -> bool:
-    kinds = type(model).__mro__
-    modules = ("transformers.pipelines.base", __name__, Sentences.__module__)
-    return any(kind.__module__ in modules for kind in kinds)
+def is_pipeline(model: object) -> bool:
+    classes = type(model).__mro__
+    modules = ("transformers.pipelines.base", __name__, SentenceModel.__module__)
+    return any(base.__module__ in modules for base in classes)
 
 
-def is_own_image() -> bool:
-    """What stands for AWS's image must take all that it takes."""
-    return os.environ.get("COHORT_IMAGE", "").startswith(IMAGE)
+def is_cohort_image() -> bool:
+    """Returns whether this is Cohort's own image. An emulated AWS image must accept every request that the original
+    does.
+    """
+    return os.environ.get("COHORT_IMAGE", "").startswith(COHORT_IMAGE_NAME)
 
 
-def is_trusted() -> bool:
-    """Whether the code that comes with a model may run."""
+def trusts_remote_code() -> bool:
+    """Returns whether code shipped with a model may run."""
     return os.environ.get("HF_TRUST_REMOTE_CODE", "").lower() in ("1", "true", "yes", "on")
 
 
-def options_of(name: str) -> dict[str, Any]:
-    options: dict[str, Any] = {"trust_remote_code": is_trusted()}
+def loading_options(name: str) -> dict[str, Any]:
+    options: dict[str, Any] = {"trust_remote_code": trusts_remote_code()}
     if not os.path.isdir(name):
         options["revision"] = os.environ.get("HF_MODEL_REVISION")
         options["token"] = os.environ.get("HF_API_TOKEN")
     return options
 
 
-def task_in(folder: Path, config: dict[str, Any]) -> str | None:
-    """What a model's files say more exactly than its architecture."""
+def task_from_files(folder: Path, config: dict[str, Any]) -> str | None:
+    """Infers the task from the model's files, where they are more specific than its architecture."""
     architecture = (config.get("architectures") or [""])[0]
     if (folder / "modules.json").exists() and not architecture.endswith("Classification"):
         return "sentence-similarity"
@@ -115,21 +140,26 @@ def task_in(folder: Path, config: dict[str, Any]) -> str | None:
 
 
 def check_trained(pipeline: Any) -> None:
-    """The library gives random weights to the layers of a task that a model has not learnt."""
-    is_ranker = isinstance(pipeline, Sentences) and pipeline.task == "text-ranking"
+    """Rejects a model that has no weights for the task's head, which `transformers` would initialize randomly."""
+    is_ranker = isinstance(pipeline, SentenceModel) and pipeline.task == "text-ranking"
     model = getattr(pipeline.ranker if is_ranker else pipeline, "model", None)
     if model is None or getattr(model, "peft_config", None):
         return
-    kind, name = type(model), model.name_or_path
-    if kind.__name__ in (model.config.architectures or ()):
+
+    model_class = type(model)
+    name = model.name_or_path
+    if model_class.__name__ in (model.config.architectures or ()):
         return
-    _, loaded = kind.from_pretrained(name, output_loading_info=True, **options_of(name))
-    if missing := sorted(it for it in loaded["missing_keys"] if "pooler" not in it):
-        found = f"the model has no weights `{missing[0]}`, so its answers would be random"
-        raise Unusable(f"{found}: fine-tune it, or name another task than {pipeline.task}")
+
+    _, loading_info = model_class.from_pretrained(
+        name, output_loading_info=True, **loading_options(name)
+    )
+    if missing := sorted(key for key in loading_info["missing_keys"] if "pooler" not in key):
+        problem = f"the model has no weights `{missing[0]}`, so its answers would be random"
+        raise Unusable(f"{problem}: fine-tune it, or name another task than {pipeline.task}")
 
 
-def load_published() -> Any:
+def load_from_hub() -> Any:
     try:
         return load(None)
     except OSError as error:
@@ -140,9 +170,9 @@ def load_published() -> Any:
 
 
 def load(folder: Path | None) -> Any:
-    """A pipeline for the folder, or for HF_MODEL_ID."""
-    if is_ours := is_own_image():
-        # Threads that spin would take the processors from those that pass the requests on.
+    """Loads a pipeline from `folder`, or from HF_MODEL_ID if there is no folder."""
+    if uses_cohort_image := is_cohort_image():
+        # Spinning OpenMP threads would take CPU time from the threads that forward requests.
         os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     import torch
     import transformers
@@ -150,101 +180,122 @@ def load(folder: Path | None) -> Any:
     device = "cuda:0" if torch.cuda.is_available() else "cpu"
     task = os.environ.get("HF_TASK")
     name = str(folder or os.environ["HF_MODEL_ID"])
-    options = options_of(name)
-    if folder and (folder / CONFIGS[0]).exists():
-        config = json.loads((folder / CONFIGS[0]).read_bytes())
+    options = loading_options(name)
+
+    if folder and (folder / CONFIG_FILES[0]).exists():
+        config = json.loads((folder / CONFIG_FILES[0]).read_bytes())
         architecture = (config.get("architectures") or [""])[0]
-        if is_ours:
-            task = task or task_in(folder, config)
+        if uses_cohort_image:
+            task = task or task_from_files(folder, config)
         if "pretrained_cfg" in config:
-            # A model of timm has no files for its processor.
+            # timm models have no processor files.
             task = task or "image-classification"
-        elif not any(PROCESSOR.match(path.name) for path in folder.iterdir()):
-            return Bare(getattr(transformers, architecture).from_pretrained(name).to(device))
-        task = task or task_of(architecture)
+        elif not any(PROCESSOR_FILE_PATTERN.match(path.name) for path in folder.iterdir()):
+            return TensorPipeline(
+                getattr(transformers, architecture).from_pretrained(name).to(device)
+            )
+        task = task or task_from_architecture(architecture)
     elif folder and not task:
-        kind = json.loads((folder / CONFIGS[1]).read_bytes()).get("task_type")
-        kinds = {"CAUSAL_LM": "ForCausalLM", "SEQ_CLS": "ForSequenceClassification"}
-        task = task_of(kinds.get(kind, str(kind)))
+        peft_task = json.loads((folder / CONFIG_FILES[1]).read_bytes()).get("task_type")
+        suffixes = {"CAUSAL_LM": "ForCausalLM", "SEQ_CLS": "ForSequenceClassification"}
+        task = task_from_architecture(suffixes.get(peft_task, str(peft_task)))
+
     print(f"cluster: serving the task {task or 'of ' + name}", file=sys.stderr)
     if task in ("sentence-similarity", "text-ranking"):
-        sentences = Sentences(task, name, options)
+        sentences = SentenceModel(task, name, options)
         getattr(sentences, "ranker" if task == "text-ranking" else "embedder")
         return sentences
-    # Version 5 has no pipelines for these.
-    is_gone = SEQUENCE not in transformers.pipelines.get_supported_tasks()
-    if is_gone and (key := REWRITTEN.get(str(task).split("_")[0])):
+
+    # `transformers` 5 has no seq2seq or question answering pipelines, so use our replacements.
+    lacks_seq2seq = SEQUENCE not in transformers.pipelines.get_supported_tasks()
+    if lacks_seq2seq and (key := SEQ2SEQ_OUTPUT_KEYS.get(str(task).split("_")[0])):
         model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, **options).to(device)
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
-        pipeline: Any = Rewriter(model, tokenizer, str(task), key)
-    elif task == ANSWERING and task not in transformers.pipelines.get_supported_tasks():
+        pipeline: Any = Seq2SeqPipeline(model, tokenizer, str(task), key)
+    elif task == QA_TASK and task not in transformers.pipelines.get_supported_tasks():
         model = transformers.AutoModelForQuestionAnswering.from_pretrained(name, **options)
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, **options)
-        pipeline = Answerer(model.to(device), tokenizer)
+        pipeline = QuestionAnsweringPipeline(model.to(device), tokenizer)
     else:
         pipeline = transformers.pipeline(task, model=name, device=device, **options)
-    if is_ours:
-        widen(pipeline.model)
+
+    if uses_cohort_image:
+        upcast_on_cpu(pipeline.model)
     return pipeline
 
 
-class Bare:
-    """A model without a tokenizer. It takes tensors and answers with its logits."""
+class TensorPipeline:
+    """Serves a model without a tokenizer: takes tensors and returns logits."""
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: transformers.PreTrainedModel) -> None:
         print("cluster: the model has no tokenizer, so its inputs are numbers", file=sys.stderr)
         self.model = model
 
     def __call__(self, inputs: Any) -> Any:
         import torch
 
-        named = inputs if isinstance(inputs, dict) else {self.model.main_input_name: inputs}
+        named_inputs = inputs if isinstance(inputs, dict) else {self.model.main_input_name: inputs}
         try:
-            tensors = {name: torch.tensor(rows) for name, rows in named.items()}
+            tensors = {name: torch.tensor(rows) for name, rows in named_inputs.items()}
         except (TypeError, ValueError, RuntimeError):
-            text = "expected rows of numbers; for texts, save the tokenizer with the model"
-            raise Refused(400, text) from None
+            message = "expected rows of numbers; for texts, save the tokenizer with the model"
+            raise RequestError(400, message) from None
+
         tensors = {
-            name: torch.atleast_2d(one).to(self.model.device) for name, one in tensors.items()
+            name: torch.atleast_2d(tensor).to(self.model.device) for name, tensor in tensors.items()
         }
         with torch.no_grad():
-            found = self.model(**tensors)
-        return found.get("logits", found[0])
+            outputs = self.model(**tensors)
+        return outputs.get("logits", outputs[0])
 
 
-class Rewriter:
-    """Writes a text for a text, with an encoder and a decoder."""
+class Seq2SeqPipeline:
+    """Generates text from text with an encoder-decoder model."""
 
-    def __init__(self, model: Any, tokenizer: Any, task: str, key: str) -> None:
-        self.model, self.tokenizer, self.task, self.key = model, tokenizer, task, key
+    def __init__(
+        self,
+        model: transformers.PreTrainedModel,
+        tokenizer: transformers.PreTrainedTokenizerBase,
+        task: str,
+        key: str,
+    ) -> None:
+        self.model = model
+        self.tokenizer = tokenizer
+        self.task = task
+        self.key = key
 
     def __call__(self, inputs: Any, truncation: bool = False, **parameters: Any) -> Any:
         texts = [inputs] if isinstance(inputs, str) else inputs
         tokens = self.tokenizer(texts, padding=True, truncation=truncation, return_tensors="pt")
         if "max_length" not in parameters:
-            parameters.setdefault("max_new_tokens", NEW_TOKENS)
+            parameters.setdefault("max_new_tokens", DEFAULT_NEW_TOKENS)
         tokens.pop("token_type_ids", None)
-        found = self.model.generate(**tokens.to(self.model.device), **parameters)
-        texts = self.tokenizer.batch_decode(found, skip_special_tokens=True)
+
+        output_ids = self.model.generate(**tokens.to(self.model.device), **parameters)
+        texts = self.tokenizer.batch_decode(output_ids, skip_special_tokens=True)
         return [{self.key: text} for text in texts]
 
 
-class Answerer:
+class QuestionAnsweringPipeline:
     """Finds the answer to a question in a context."""
 
-    task = ANSWERING
+    task = QA_TASK
 
-    def __init__(self, model: Any, tokenizer: Any) -> None:
-        self.model, self.tokenizer = model, tokenizer
+    def __init__(
+        self, model: transformers.PreTrainedModel, tokenizer: transformers.PreTrainedTokenizerBase
+    ) -> None:
+        self.model = model
+        self.tokenizer = tokenizer
 
     def __call__(self, inputs: Any, max_answer_len: int = 15) -> Any:
         import torch
 
         if isinstance(inputs, list):
-            return [self(one, max_answer_len) for one in inputs]
+            return [self(item, max_answer_len) for item in inputs]
         if not isinstance(inputs, dict) or not inputs.get("question") or not inputs.get("context"):
-            raise Refused(400, 'expected {"inputs": {"question": TEXT, "context": TEXT}}')
-        # A long context is read in windows that overlap.
+            raise RequestError(400, 'expected {"inputs": {"question": TEXT, "context": TEXT}}')
+
+        # Split a long context into overlapping windows.
         length = min(self.tokenizer.model_max_length, 384)
         windows = self.tokenizer(
             inputs["question"],
@@ -255,32 +306,42 @@ class Answerer:
             return_overflowing_tokens=True,
             return_offsets_mapping=True,
         )
+
         answers = []
-        for number, offsets in enumerate(windows["offset_mapping"]):
+        for window, offsets in enumerate(windows["offset_mapping"]):
             names = [name for name in self.tokenizer.model_input_names if name in windows]
-            tensors = {name: torch.tensor([windows[name][number]]) for name in names}
+            tensors = {name: torch.tensor([windows[name][window]]) for name in names}
             with torch.no_grad():
-                found = self.model(**{k: v.to(self.model.device) for k, v in tensors.items()})
-            places = [at for at, part in enumerate(windows.sequence_ids(number)) if part == 1]
+                outputs = self.model(**{k: v.to(self.model.device) for k, v in tensors.items()})
+
+            context_positions = [
+                position
+                for position, sequence_id in enumerate(windows.sequence_ids(window))
+                if sequence_id == 1
+            ]
             # The first token stands for "no answer in this window".
-            starts, ends = (logits[0, [0, *places]].softmax(0)[1:] for logits in found[:2])
+            starts, ends = (
+                logits[0, [0, *context_positions]].softmax(0)[1:] for logits in outputs[:2]
+            )
             scores = torch.outer(starts, ends).triu().tril(max_answer_len - 1)
-            first, last = divmod(int(scores.argmax()), len(places))
-            start, end = offsets[places[first]][0], offsets[places[last]][1]
+            first, last = divmod(int(scores.argmax()), len(context_positions))
+            start = offsets[context_positions[first]][0]
+            end = offsets[context_positions[last]][1]
             answers.append((float(scores.max()), start, end))
+
         score, start, end = max(answers)
         return {"score": score, "start": start, "end": end, "answer": inputs["context"][start:end]}
 
 
 def decode(body: bytes, content_type: str) -> Any:
-    kind = formats.media_type(content_type)
+    media_type = formats.media_type(content_type)
     try:
-        # `curl -d` sends the second type.
-        if kind in (JSON, "application/x-www-form-urlencoded", ""):
+        # `curl -d` sends the form content type by default.
+        if media_type in (JSON, "application/x-www-form-urlencoded", ""):
             return json.loads(body)
-        if kind == "text/plain":
+        if media_type == "text/plain":
             return {"inputs": body.decode()}
-        if kind == CSV:
+        if media_type == CSV:
             rows = list(csv.DictReader(io.StringIO(body.decode("utf-8-sig"))))
             if not rows or not rows[0].keys() & {"inputs", "question", "context"}:
                 raise ValueError("expected the header `inputs` or `question,context`, and rows")
@@ -289,114 +350,136 @@ def decode(body: bytes, content_type: str) -> Any:
                     "a row does not fit the header: put quotes around texts with commas"
                 )
             return {"inputs": [row.get("inputs", row) for row in rows]}
-        if kind.startswith("image/"):
+        if media_type.startswith("image/"):
             from PIL import Image
 
             return {"inputs": Image.open(io.BytesIO(body)).convert("RGB")}
     except (ValueError, OSError, csv.Error) as error:
-        raise Refused(400, f"the body is no {kind or JSON}: {error}") from None
-    if kind.startswith("audio/"):
+        raise RequestError(400, f"the body is no {media_type or JSON}: {error}") from None
+
+    if media_type.startswith("audio/"):
         return {"inputs": body}
-    if kind == NPY:
+    if media_type == NPY:
         return formats.read_rows(body, NPY)
-    raise Refused(415, f"content type {content_type}: expected {JSON}, {CSV}, an image or audio")
+    raise RequestError(
+        415, f"content type {content_type}: expected {JSON}, {CSV}, an image or audio"
+    )
 
 
-def guard(value: Any, opens_files: bool = False) -> None:
-    """Refuses a request that would make the library run code, or open a file of this host."""
+def reject_unsafe_input(value: object, opens_files: bool = False) -> None:
+    """Rejects a request that would make `transformers` run code or open a file on this host."""
     if isinstance(value, dict):
         for key in value.keys() & {"custom_generate", "trust_remote_code"}:
-            raise Refused(400, f"a request cannot set `{key}`: leave it out")
+            raise RequestError(400, f"a request cannot set `{key}`: leave it out")
         value = list(value.values())
     if isinstance(value, list):
         for part in value:
-            guard(part, opens_files)
+            reject_unsafe_input(part, opens_files)
     elif opens_files and isinstance(value, str) and os.path.exists(value.removeprefix("file://")):
-        raise Refused(400, f"found the path {value!r:.80}, expected the content of a file")
+        raise RequestError(400, f"found the path {value!r:.80}, expected the content of a file")
 
 
-def limit(inputs: Any, parameters: dict[str, Any], model: Any) -> None:
-    """Refuses settings with which a short request would keep the replica busy, or fill its memory."""
-    is_many = isinstance(inputs, list) and not all(
-        isinstance(it, dict) and "role" in it for it in inputs
+def check_request_limits(inputs: Any, parameters: dict[str, Any], model: Any) -> None:
+    """Rejects parameters that would let a small request tie up the replica or exhaust its memory."""
+    is_batch = isinstance(inputs, list) and not all(
+        isinstance(item, dict) and "role" in item for item in inputs
     )
-    count, nested = len(inputs) if is_many else 1, parameters.get("generate_kwargs")
-    given = [*parameters.items(), *(nested.items() if isinstance(nested, dict) else ())]
+    input_count = len(inputs) if is_batch else 1
+    generate_kwargs = parameters.get("generate_kwargs")
+    settings = [
+        *parameters.items(),
+        *(generate_kwargs.items() if isinstance(generate_kwargs, dict) else ()),
+    ]
 
-    def largest(limits: dict[str, int]) -> float:
-        found = [(key, it) for key, it in given if key in limits and it is not None]
-        for key, it in found:
-            if not isinstance(it, (int, float)) or not it <= limits[key]:
-                raise Refused(400, f"`{key}` is {it!r:.80}, expected a number up to {limits[key]}")
-        return max([1, *(it for _, it in found)])
+    def checked_maximum(limits: dict[str, int]) -> float:
+        values = [(key, value) for key, value in settings if key in limits and value is not None]
+        for key, value in values:
+            if not isinstance(value, (int, float)) or not value <= limits[key]:
+                raise RequestError(
+                    400, f"`{key}` is {value!r:.80}, expected a number up to {limits[key]}"
+                )
+        return max([1, *(value for _, value in values)])
 
-    largest({"num_workers": WORKERS_MAX})
+    checked_maximum({"num_workers": MAX_WORKERS})
     labels = parameters.get("candidate_labels") or ()
-    if (pairs := count * len(labels.split(",") if isinstance(labels, str) else labels)) > PAIRS_MAX:
-        found = f"texts times `candidate_labels` are {pairs}"
-        raise Refused(400, f"{found}, expected at most {PAIRS_MAX}: divide the request")
-    # For other models, `max_length` only cuts the texts.
+    if (
+        pairs := input_count * len(labels.split(",") if isinstance(labels, str) else labels)
+    ) > MAX_TEXT_LABEL_PAIRS:
+        problem = f"texts times `candidate_labels` are {pairs}"
+        raise RequestError(
+            400, f"{problem}, expected at most {MAX_TEXT_LABEL_PAIRS}: divide the request"
+        )
+
+    # For non-generative models, `max_length` only truncates the input.
     if getattr(getattr(model, "model", None), "can_generate", bool)():
         # A contrastive search follows `top_k` candidates.
-        contrasts = {"top_k": WIDTHS["num_beams"]} if dict(given).get("penalty_alpha") else {}
-        width, length = largest(WIDTHS | contrasts), largest(LENGTHS)
+        contrastive_limits = (
+            {"top_k": WIDTH_LIMITS["num_beams"]} if dict(settings).get("penalty_alpha") else {}
+        )
+        width = checked_maximum(WIDTH_LIMITS | contrastive_limits)
+        length = checked_maximum(LENGTH_LIMITS)
         if width > 1 and length == 1:
-            length = NEW_TOKENS
-        if count * width * length > TOKENS_MAX:
-            found = f"found {count} inputs with {width} sequences of {length} tokens each"
-            raise Refused(400, f"{found}, expected at most {TOKENS_MAX} tokens: divide the request")
+            length = DEFAULT_NEW_TOKENS
+        if input_count * width * length > MAX_TOTAL_TOKENS:
+            problem = f"found {input_count} inputs with {width} sequences of {length} tokens each"
+            raise RequestError(
+                400, f"{problem}, expected at most {MAX_TOTAL_TOKENS} tokens: divide the request"
+            )
 
 
 def predict(data: Any, model: Any) -> Any:
-    readers = ("image_processor", "video_processor", "feature_extractor", "processor")
-    opens_files = any(getattr(model, name, None) is not None for name in readers)
+    media_processors = ("image_processor", "video_processor", "feature_extractor", "processor")
+    opens_files = any(getattr(model, name, None) is not None for name in media_processors)
     if opens_files and getattr(getattr(data, "dtype", None), "kind", None) in ("U", "O"):
         # The strings in an array can be paths or URLs, too.
         data = data.tolist()
-    guard(data, opens_files)
+
+    reject_unsafe_input(data, opens_files)
     if not opens_files:
-        return call(data, model)
+        return call_pipeline(data, model)
 
-    # These tasks open only the attachments of a conversation.
+    # Text tasks open files only for the attachments in a conversation.
     takes_text = str(getattr(model, "task", "")).startswith("text-")
-    with media.local_copies(data, takes_text=takes_text) as local:
-        return call(local, model)
+    with media.local_copies(data, takes_text=takes_text) as local_data:
+        return call_pipeline(local_data, model)
 
 
-def call(data: Any, model: Any) -> Any:
+def call_pipeline(data: Any, model: Any) -> Any:
     if not isinstance(data, dict):
         return model(data)
+
     data = dict(data)
     parameters = data.pop("parameters", None) or {}
-    if is_own_image():
-        limit(data.get("inputs"), parameters, model)
+    if is_cohort_image():
+        check_request_limits(data.get("inputs"), parameters, model)
     return model(data.get("inputs", data), **parameters)
 
 
-def write_image(image: Any, kind: str) -> bytes:
+def encode_image(image: Image.Image, kind: str) -> bytes:
     buffer = io.BytesIO()
     image.save(buffer, format=kind.split("/")[1].upper())
     return buffer.getvalue()
 
 
-def encode(prediction: Any, accept: str) -> Answer:
-    def plain(value: Any) -> Any:
+def encode(prediction: Any, accept: str) -> EncodedResponse:
+    def to_json_value(value: Any) -> Any:
         if hasattr(value, "getpixel"):
-            return base64.b64encode(write_image(value, IMAGES[0])).decode()
+            return base64.b64encode(encode_image(value, IMAGE_MEDIA_TYPES[0])).decode()
         return formats.plain(value)
 
-    images = IMAGES if hasattr(prediction, "getpixel") else ()
-    kind = formats.negotiate(accept, (JSON, CSV, NPY, *images))
-    if kind == JSON:
+    image_types = IMAGE_MEDIA_TYPES if hasattr(prediction, "getpixel") else ()
+    media_type = formats.negotiate(accept, (JSON, CSV, NPY, *image_types))
+    if media_type == JSON:
         options: dict[str, Any] = {"ensure_ascii": False, "allow_nan": False}
-        return json.dumps(prediction, separators=(",", ":"), default=plain, **options), JSON
-    if kind in images:
-        return write_image(prediction, kind), kind
+        return json.dumps(prediction, separators=(",", ":"), default=to_json_value, **options), JSON
+    if media_type in image_types:
+        return encode_image(prediction, media_type), media_type
+
     rows = [prediction] if isinstance(prediction, dict) else prediction
-    if kind == CSV and isinstance(rows, list) and rows and isinstance(rows[0], dict):
+    if media_type == CSV and isinstance(rows, list) and rows and isinstance(rows[0], dict):
         text = io.StringIO()
         writer = csv.DictWriter(text, list(rows[0]))
         writer.writeheader()
         writer.writerows(rows)
         return text.getvalue(), CSV
-    return formats.write_values(prediction, kind)
+    return formats.write_values(prediction, media_type)

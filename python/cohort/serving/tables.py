@@ -1,4 +1,4 @@
-"""Reads the table in a request with the one reader, and tells the caller what it has noticed."""
+"""Parses tabular requests with the shared table reader, and reports its warnings in response headers."""
 
 from __future__ import annotations
 
@@ -7,79 +7,85 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
-from ..files import Refusal
+from ..files import InputError
 
-# What a model remembers of its table: `Inputs` of the crate `sniff`.
-Inputs = dict[str, Any]
-HEADER_BYTES_MAX = 2000
-# The most columns without names for which a layout is made up.
-UNNAMED_MAX = 2000
-UNKNOWN_NAMES = "the model does not know the names in the header, so positions count"
-# All printable ASCII but `%`.
-PLAIN = " " + string.punctuation.replace("%", "")
+# The layout of a model's training table. Mirrors the model input description in the `sniff` crate.
+InputSchema = dict[str, Any]
+MAX_HEADER_BYTES = 2000
+# The maximum number of unnamed columns for which a layout is synthesized.
+MAX_UNNAMED_COLUMNS = 2000
+UNKNOWN_NAMES_NOTE = "the model does not know the names in the header, so positions count"
+# All printable ASCII except `%` is left unescaped.
+HEADER_SAFE_CHARS = " " + string.punctuation.replace("%", "")
 
-# The notes and the unknown categories of the request that is being read.
+# The reader's notes and unknown category counts for the current request.
 notes: list[str] = []
-unknown: dict[str, int] = {}
+unknown_categories: dict[str, int] = {}
 
 
-class Refused(Exception):
-    """A mistake of the caller: an HTTP status and a text."""
+class RequestError(Exception):
+    """A failed request. The arguments are an HTTP status and a message."""
 
 
 def read(body: bytes, content_type: str, **options: Any) -> Any:
-    """As `table.parse`. Its notes and unknown categories become headers of the answer."""
+    """Parses a request like `table.parse`, collecting notes and unknown categories for the response headers."""
     from .. import table
 
     try:
-        found = table.parse(body, content_type, **options)
-    except Refusal as refusal:
-        raise Refused(400, str(refusal)) from None
-    if not found.rows:
-        raise Refused(400, "the request has no rows")
-    notes.extend(found.notes)
+        parsed_table = table.parse(body, content_type, **options)
+    except InputError as error:
+        raise RequestError(400, str(error)) from None
+    if not parsed_table.rows:
+        raise RequestError(400, "the request has no rows")
+
+    notes.extend(parsed_table.notes)
     is_unnamed = "like" in options and not options["like"]["layout"]["has_header"]
-    if is_unnamed and found.layout["has_header"] and "exact=1" not in content_type:
-        notes.append(UNKNOWN_NAMES)
-    unknown.update(found.unknown)
-    return found
+    if is_unnamed and parsed_table.layout["has_header"] and "exact=1" not in content_type:
+        notes.append(UNKNOWN_NAMES_NOTE)
+    unknown_categories.update(parsed_table.unknown)
+    return parsed_table
 
 
 def take_headers() -> dict[str, str]:
-    """Those for what was noticed since the last call, by their keys in the head of a reply."""
-    if not notes and not unknown:
+    """Returns and clears the collected warnings, keyed by their field in the response head."""
+    if not notes and not unknown_categories:
         return {}
-    said, counts = quote("; ".join(dict.fromkeys(notes)), PLAIN, errors="replace"), list[str]()
-    if len(said) > HEADER_BYTES_MAX:
-        said = said[: HEADER_BYTES_MAX - 3]
-        # Not within an encoded letter.
-        said = said.rstrip("%0123456789ABCDEF") + "..."
-    for name, count in unknown.items():
+
+    encoded_notes = quote("; ".join(dict.fromkeys(notes)), HEADER_SAFE_CHARS, errors="replace")
+    counts = list[str]()
+    if len(encoded_notes) > MAX_HEADER_BYTES:
+        encoded_notes = encoded_notes[: MAX_HEADER_BYTES - 3]
+        # Do not cut in the middle of a percent-encoded character.
+        encoded_notes = encoded_notes.rstrip("%0123456789ABCDEF") + "..."
+
+    for name, count in unknown_categories.items():
         if count:
             counts.append(f"{quote(name, '', errors='replace')}={count}")
+
     notes.clear()
-    unknown.clear()
-    found = {"notes": said, "unknown_categories": ", ".join(counts)}
-    return {key: text for key, text in found.items() if text}
+    unknown_categories.clear()
+
+    headers = {"notes": encoded_notes, "unknown_categories": ", ".join(counts)}
+    return {key: text for key, text in headers.items() if text}
 
 
-def inputs(columns: Sequence[dict[str, Any]], has_header: bool) -> Inputs:
-    """For a model that was stored without them, and needs all these columns."""
+def inputs(columns: Sequence[dict[str, Any]], has_header: bool) -> InputSchema:
+    """Builds a schema that requires all `columns`, for a model that was saved without one."""
     layout = {"separator": ",", "has_header": has_header, "missing": [], "columns": list(columns)}
     return {"layout": layout, "needed": list(range(len(columns))), "label": None}
 
 
-def needed(like: Inputs) -> list[dict[str, Any]]:
-    return [like["layout"]["columns"][at] for at in like["needed"]]
+def needed_columns(like: InputSchema) -> list[dict[str, Any]]:
+    return [like["layout"]["columns"][index] for index in like["needed"]]
 
 
-def rows(found: Any, like: Inputs) -> list[list[Any]]:
-    """The needed cells of each row, of a table that was read `like` a model's."""
-    places = {name: at for at, name in enumerate(found.names)}
-    wanted = [places[column["name"]] for column in needed(like)]
-    return [[row[at] for at in wanted] for row in found.cells]
+def rows(parsed_table: Any, like: InputSchema) -> list[list[Any]]:
+    """Returns the cells that the model needs from each row of a table parsed with its schema."""
+    positions = {name: index for index, name in enumerate(parsed_table.names)}
+    indices = [positions[column["name"]] for column in needed_columns(like)]
+    return [[row[index] for index in indices] for row in parsed_table.cells]
 
 
-def columns(found: Any, like: Inputs) -> list[list[Any]]:
-    """The same by column."""
-    return list(map(list, zip(*rows(found, like))))  # noqa: B905
+def columns(parsed_table: Any, like: InputSchema) -> list[list[Any]]:
+    """Returns the cells that the model needs, grouped by column."""
+    return list(map(list, zip(*rows(parsed_table, like))))  # noqa: B905

@@ -1,4 +1,4 @@
-"""PyTorch programs that recover in place, and checkpoints through the worker. See docs/reference/pytorch.md."""
+"""In-place recovery for PyTorch scripts, and checkpointing through the worker. See docs/reference/pytorch.md."""
 
 import importlib
 import sys
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 __all__ = ["CheckpointError", "Run", "Step", "StorageReader", "StorageWriter", "device"]
 
-# They are imported on first use, because `channel` and `order` must work without PyTorch.
+# The exports are imported lazily, because `channel` and `order` must work without PyTorch.
 _MODULES = {
     "CheckpointError": "staging",
     "Run": "run",

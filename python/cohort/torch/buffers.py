@@ -1,20 +1,20 @@
-"""Buffers that the forward pass changes, such as the statistics of BatchNorm.
+"""Synchronizes buffers that the forward pass updates, such as BatchNorm statistics.
 
-Every microbatch starts with the buffers of the step's beginning, and all ranks keep what the first microbatch has
-written. That is DDP's rule (rank 0 wins) in a form that does not depend on the number of ranks.
+Every microbatch starts from the buffer values at the start of the step, and all ranks keep the values that the
+first microbatch wrote. This is DDP's rule (rank 0 wins), made independent of the number of ranks.
 """
 
 import torch
 
-from .errors import refuse
+from .errors import raise_usage_error
 from .group import Group
 
 
-class Kind:
-    """Buffers of one type, handled as one flat tensor."""
+class BufferGroup:
+    """Buffers with the same dtype and device, handled as one flat tensor."""
 
     def __init__(self) -> None:
-        # Not the tensors, because a module may assign a new one.
+        # Store (module, name) rather than the tensor, because a module may assign a new tensor.
         self.places: list[tuple[torch.nn.Module, str]] = []
         self.start = torch.empty(0)
         self.first: torch.Tensor | None = None
@@ -32,24 +32,26 @@ class Kind:
             tensors, [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
         )
 
-    def take_back(self) -> torch.Tensor | None:
-        """Restores the values of the step's beginning. Returns the present ones if they differ."""
-        now = self.read()
-        if now.shape != self.start.shape:
-            refuse(
+    def restore_initial(self) -> torch.Tensor | None:
+        """Restores the values from the start of the step. Returns the overwritten values if they differed."""
+        current = self.read()
+        if current.shape != self.start.shape:
+            raise_usage_error(
                 "a buffer of the model changed its size in the forward pass; register caches with persistent=False"
             )
-        if torch.equal(now, self.start):
+
+        if torch.equal(current, self.start):
             return None
         self.write(self.start)
-        return now
+        return current
 
 
-class Buffers:
+class BufferSynchronizer:
     def __init__(self, model: torch.nn.Module) -> None:
         self._modules = list(model.modules())
-        self._modes: list[bool] | None = None
-        kinds: dict[object, Kind] = {}
+        self._training_modes: list[bool] | None = None
+
+        buffer_groups: dict[object, BufferGroup] = {}
         for module in self._modules:
             for name, buffer in module._buffers.items():
                 if (
@@ -57,41 +59,52 @@ class Buffers:
                     and name not in module._non_persistent_buffers_set
                     and not buffer.is_sparse
                 ):
-                    # Large constants, such as masks, need not travel with the statistics.
+                    # Group statistics separately, so that large constants such as masks are not broadcast with
+                    # them.
                     key = (buffer.dtype, buffer.device, hasattr(module, "running_mean"))
-                    kinds.setdefault(key, Kind()).places.append((module, name))
-        self._kinds = list(kinds.values())
+                    buffer_groups.setdefault(key, BufferGroup()).places.append((module, name))
+        self._buffer_groups = list(buffer_groups.values())
 
     def begin(self) -> None:
-        self._modes = [module.training for module in self._modules]
-        for kind in self._kinds:
-            kind.start, kind.first = kind.read(), None
+        self._training_modes = [module.training for module in self._modules]
+        for buffer_group in self._buffer_groups:
+            buffer_group.start = buffer_group.read()
+            buffer_group.first = None
 
     def after_microbatch(self, is_first: bool) -> None:
-        for kind in self._kinds:
-            found = kind.take_back()
+        for buffer_group in self._buffer_groups:
+            updated_values = buffer_group.restore_initial()
             if is_first:
-                kind.first = found
+                buffer_group.first = updated_values
 
     def changed(self) -> list[int]:
-        return [index for index, kind in enumerate(self._kinds) if kind.first is not None]
-
-    def finish(self, group: Group, changed: list[int]) -> None:
-        """`changed` is that of rank 0."""
-        kinds = [self._kinds[index] for index in changed]
-        values = [
-            torch.empty_like(kind.start) if kind.first is None else kind.first for kind in kinds
+        return [
+            index
+            for index, buffer_group in enumerate(self._buffer_groups)
+            if buffer_group.first is not None
         ]
+
+    def finish(self, group: Group, changed_indices: list[int]) -> None:
+        """Broadcasts and applies the buffer groups in `changed_indices`, which must be rank 0's list."""
+        buffer_groups = [self._buffer_groups[index] for index in changed_indices]
+        values = [
+            torch.empty_like(buffer_group.start)
+            if buffer_group.first is None
+            else buffer_group.first
+            for buffer_group in buffer_groups
+        ]
+
         for value in values:
             group.start_broadcast(value)
         group.wait()
-        for kind, value in zip(kinds, values, strict=True):
-            kind.write(value)
-        self._modes = None
+
+        for buffer_group, value in zip(buffer_groups, values, strict=True):
+            buffer_group.write(value)
+        self._training_modes = None
 
     def abandon(self) -> None:
-        if self._modes is not None:
+        if self._training_modes is not None:
             self.after_microbatch(is_first=False)
-            for module, is_training in zip(self._modules, self._modes, strict=True):
+            for module, is_training in zip(self._modules, self._training_modes, strict=True):
                 module.training = is_training
-            self._modes = None
+            self._training_modes = None

@@ -1,28 +1,31 @@
-"""The socket between a program and its worker. It imports no PyTorch."""
+"""The Unix socket between a training script and its worker. This module does not import PyTorch."""
 
 import json
 import os
 import socket
 
-VARIABLE = "COHORT_RANK_SOCKET"
+SOCKET_VARIABLE = "COHORT_RANK_SOCKET"
 
 
 def connect(hello: str) -> socket.socket | None:
-    """Opens a connection of the kind `hello` ("rank" or "checkpoints"). None outside a cluster."""
-    path = os.environ.get(VARIABLE)
+    """Connects to the worker, or returns None outside a cluster. `hello` is "rank" or "checkpoints"."""
+    path = os.environ.get(SOCKET_VARIABLE)
     if not path:
         return None
+
     folder, name = os.path.split(path)
     connection = socket.socket(socket.AF_UNIX)
     try:
-        # A socket's address has at most 108 bytes, and the path may be longer.
-        descriptor = os.open(folder or ".", os.O_PATH | os.O_DIRECTORY)
+        # Connect through a folder descriptor, because the path may exceed the 108-byte limit on socket addresses.
+        folder_fd = os.open(folder or ".", os.O_PATH | os.O_DIRECTORY)
         try:
-            connection.connect(f"/proc/self/fd/{descriptor}/{name}")
+            connection.connect(f"/proc/self/fd/{folder_fd}/{name}")
         finally:
-            os.close(descriptor)
+            os.close(folder_fd)
         connection.sendall(json.dumps({"hello": hello}).encode() + b"\n")
     except OSError as error:
         connection.close()
-        raise ConnectionError(f"cannot reach the worker at {path} ({VARIABLE}): {error}") from None
+        raise ConnectionError(
+            f"cannot reach the worker at {path} ({SOCKET_VARIABLE}): {error}"
+        ) from None
     return connection

@@ -1,4 +1,6 @@
-"""What a rank was doing, for the diagnosis of a hang: its last collective calls (`api/job/src/flight.rs`) and its stacks."""
+"""A flight recorder for diagnosing hangs: a rank's recent collectives (see `api/job/src/flight.rs`) and its thread
+stacks.
+"""
 
 import socket
 import sys
@@ -8,83 +10,88 @@ import traceback
 from collections import deque
 from typing import Any
 
-ENTRIES_MAX = 128
-FRAMES_MAX = 96
-THREADS_MAX = 40
+MAX_ENTRIES = 128
+MAX_FRAMES = 96
+MAX_THREADS = 40
 
 
-class Flight:
-    """The calls of one generation. The training thread writes, and the thread that reads orders takes the log."""
+class FlightRecorder:
+    """Records the collectives of one generation of ranks. The training thread writes, and the control thread reads."""
 
     def __init__(self, generation: int, rank: int, world_size: int) -> None:
         self.tag = "waiting for the other ranks"
-        self._place = {"generation": generation, "rank": rank, "world_size": world_size}
+        self._rank_fields = {"generation": generation, "rank": rank, "world_size": world_size}
         self._group = {"generation": generation}
-        self._began_ms, self._began_ns = time.time_ns() // 1_000_000, time.monotonic_ns()
-        self._called = 0
-        self._entries: deque[dict[str, Any]] = deque(maxlen=ENTRIES_MAX)
-        self._open: list[tuple[dict[str, Any], Any]] = []
+        self._started_ms = time.time_ns() // 1_000_000
+        self._started_ns = time.monotonic_ns()
+        self._call_count = 0
+        self._entries: deque[dict[str, Any]] = deque(maxlen=MAX_ENTRIES)
+        self._pending: list[tuple[dict[str, Any], Any]] = []
 
-    def _now(self) -> int:
-        return time.monotonic_ns() - self._began_ns
+    def _elapsed_ns(self) -> int:
+        return time.monotonic_ns() - self._started_ns
 
     def started(self, operation: str, element: str, count: int, size: int, work: Any) -> None:
         call = {"operation": operation, "element": element, "count": count, "bytes": size}
         entry = {
             "group": "data",
-            "sequence": self._called,
+            "sequence": self._call_count,
             "call": call,
-            "queued_ns": self._now(),
+            "queued_ns": self._elapsed_ns(),
             "tag": self.tag,
         }
         entry.update(self._group, state="started")
-        self._open.append((entry, work))
+
+        self._pending.append((entry, work))
         self._entries.append(entry)
-        self._called += 1
+        self._call_count += 1
 
     def ended(self, state: str) -> None:
-        """All open calls have `completed` or `failed`."""
-        calls, self._open = self._open, []
+        """Sets all pending calls to `state`, which is `completed` or `failed`."""
+        calls = self._pending
+        self._pending = []
         for entry, _ in calls:
-            entry.update(state=state, ended_ns=self._now())
+            entry.update(state=state, ended_ns=self._elapsed_ns())
 
-    def log(self, entries: int = ENTRIES_MAX, ending: str | None = None) -> dict[str, Any]:
-        # A rank that hangs in its backward pass has not waited for the calls that it began there.
-        for entry, work in list(self._open):
+    def log(self, entries: int = MAX_ENTRIES, ending: str | None = None) -> dict[str, Any]:
+        # Poll pending calls, because a rank that hangs in its backward pass never waits for those it started there.
+        for entry, work in list(self._pending):
             if entry["state"] == "started" and work.is_completed():
-                entry.update(state="completed", ended_ns=self._now())
-        found = [dict(entry) for entry in list(self._entries)]
-        last: dict[str, Any] = next(
-            (entry for entry in reversed(found) if entry["state"] == "completed"), {}
+                entry.update(state="completed", ended_ns=self._elapsed_ns())
+
+        snapshot = [dict(entry) for entry in list(self._entries)]
+        last_completed: dict[str, Any] = next(
+            (entry for entry in reversed(snapshot) if entry["state"] == "completed"), {}
         )
         group = {
             "name": "data",
-            "called": self._called,
-            "completed": last.get("sequence"),
-            "completed_ns": last.get("ended_ns"),
+            "called": self._call_count,
+            "completed": last_completed.get("sequence"),
+            "completed_ns": last_completed.get("ended_ns"),
         }
+
         return {
-            **self._place,
+            **self._rank_fields,
             "host": socket.gethostname(),
-            "began_ms": self._began_ms,
-            "taken_ns": self._now(),
-            "recorded": self._called,
+            "began_ms": self._started_ms,
+            "taken_ns": self._elapsed_ns(),
+            "recorded": self._call_count,
             "tag": self.tag,
             "groups": [{**group, **self._group}],
-            "entries": found[max(0, len(found) - entries) :],
+            "entries": snapshot[max(0, len(snapshot) - entries) :],
             "ending": ending,
         }
 
 
 def stacks() -> list[tuple[int, list[dict[str, Any]]]]:
-    """The kernel's id and the Python frames of each thread, the innermost first."""
+    """Returns each thread's native ID and Python frames, innermost frame first."""
     frames = sys._current_frames()
-    found = []
-    for thread in threading.enumerate()[:THREADS_MAX]:
+    threads = []
+    for thread in threading.enumerate()[:MAX_THREADS]:
         if thread.ident in frames and thread.native_id is not None:
             stack = [
                 {"function": frame.f_code.co_name, "file": frame.f_code.co_filename, "line": line}
                 for frame, line in traceback.walk_stack(frames[thread.ident])
             ]
-            found.append((thread.native_id, stack[:FRAMES_MAX]))
-    return found
+            threads.append((thread.native_id, stack[:MAX_FRAMES]))
+    return threads

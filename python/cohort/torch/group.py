@@ -1,7 +1,8 @@
-"""The ranks of one generation: Gloo for messages and tensors in main memory, NCCL for gradients on GPUs.
+"""Communication between the ranks of one generation (a fixed set of ranks between two membership changes).
 
-PyTorch's default process group is not used. Every call that can block runs in a thread of the group, so that the
-training thread can leave at once when the group is aborted, even if that call never returns.
+Gloo carries messages and CPU tensors, and NCCL carries GPU gradients. PyTorch's default process group is not used.
+Every blocking call runs on a helper thread, so that the training thread can leave as soon as the group is aborted,
+even if the call never returns.
 """
 
 import hashlib
@@ -20,95 +21,105 @@ import torch.distributed as dist
 
 from . import sockets
 from .errors import Interrupted
-from .flight import Flight
-from .link import Address, Place
+from .flight import FlightRecorder
+from .link import Address, RankAssignment
 from .tree import as_bytes, dtype_name
 
-# All ranks listen when their addresses are known, so connecting is quick. NCCL can take minutes.
-CONNECT_SECONDS = {"cpu": 60, "cuda": 600}
-# In a cluster the leader finds hangs. Elsewhere this is PyTorch's default.
-CLUSTER_TIMEOUT, LAUNCHER_TIMEOUT = timedelta(days=7), timedelta(minutes=30)
+# Gloo connects quickly, because all ranks are listening before their addresses are shared. NCCL can take minutes.
+CONNECT_TIMEOUT_SECONDS = {"cpu": 60, "cuda": 600}
+# In a cluster, the leader detects hangs. Under a launcher, use PyTorch's default timeout.
+CLUSTER_TIMEOUT = timedelta(days=7)
+LAUNCHER_TIMEOUT = timedelta(minutes=30)
 MESSAGE_BYTES = 512
-# Only one thread at a time may look for the listener that it has just opened.
-_opening = threading.Lock()
+# A new listener is found by comparing open sockets before and after, so only one thread may open one at a time.
+_listener_lock = threading.Lock()
 
 
 def release() -> tuple[int, ...]:
-    """PyTorch's, such as (2, 4)."""
+    """Returns PyTorch's major and minor version, such as (2, 4)."""
     return tuple(int(it) for it in re.findall(r"\d+", torch.__version__)[:2])
 
 
-def shortened(error: Exception) -> str:
-    """Gloo's errors start with a place in its source, and end with general advice."""
+def summarize_error(error: Exception) -> str:
+    """Strips the source location and the generic advice from a Gloo error."""
     line = re.sub(r"^\[\S+:\d+\] ", "", str(error).strip().partition("\n")[0])
     return line.partition(". This is typically")[0] or type(error).__name__
 
 
 class Group:
-    """Each method that waits raises `Interrupted` if the group is broken."""
+    """An abortable process group. Every blocking method raises `Interrupted` once the group is broken."""
 
-    def __init__(self, place: Place, device: torch.device) -> None:
-        self.place, self.rank, self.size, self.device = place, place.rank, place.world_size, device
-        self.flight = Flight(place.generation, place.rank, place.world_size)
-        # Why the group cannot be used any more.
+    def __init__(self, place: RankAssignment, device: torch.device) -> None:
+        self.place = place
+        self.rank = place.rank
+        self.size = place.world_size
+        self.device = device
+        self.flight = FlightRecorder(place.generation, place.rank, place.world_size)
+        # The reason why the group is unusable, or None while it is healthy.
         self.broken: str | None = None
         self._store: Any = None
         self._gloo: Any = None
         self._nccl: Any = None
         self._listeners: set[Address] = set()
-        # The calls that have begun, and whether one of them is NCCL's.
-        self._works: list[Any] = []
-        self._is_on_gpu = False
-        self._capacities: dict[str, int] = {}
+        # The collectives in flight, and whether any of them uses NCCL.
+        self._pending_work: list[Any] = []
+        self._has_gpu_work = False
+        self._message_capacities: dict[str, int] = {}
+
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._results: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._serve, name="cohort-group", daemon=True)
         self._thread.start()
 
     def connect(self, listener: socket.socket, addresses: Sequence[Address]) -> None:
-        """In a cluster. Rank 0 serves a new store on its listener."""
+        """Connects the ranks in a cluster. Rank 0 serves a new TCPStore on `listener`."""
 
         def connect() -> None:
             host, port = addresses[0]
-            own: dict[str, Any] = (
+            store_options: dict[str, Any] = (
                 {"is_master": True, "master_listen_fd": os.dup(listener.fileno())}
                 if self.rank == 0
                 else {}
             )
             if release() < (2, 10):
-                # Older servers with libuv refuse a socket that is open already.
-                own["use_libuv"] = False
-            timeout = timedelta(seconds=CONNECT_SECONDS[self.device.type])
-            self._store = dist.TCPStore(host, port, timeout=timeout, wait_for_workers=False, **own)
-            # Otherwise NCCL's watchdog ends the process, and its state, when a peer dies.
+                # Before PyTorch 2.10, the libuv server rejects an already open socket.
+                store_options["use_libuv"] = False
+            timeout = timedelta(seconds=CONNECT_TIMEOUT_SECONDS[self.device.type])
+            self._store = dist.TCPStore(
+                host, port, timeout=timeout, wait_for_workers=False, **store_options
+            )
+
+            # Otherwise NCCL's watchdog kills this process when a peer dies, losing the training state.
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
             prefix = hashlib.sha256(f"store {self.place.secret}".encode()).hexdigest()
-            self._form(
+            self._create_backends(
                 dist.PrefixStore(prefix, self._store), listener.getsockname()[0], CLUSTER_TIMEOUT
             )
 
         if self.size > 1:
             self._listeners.add(addresses[0])
-            self._call(connect, CONNECT_SECONDS[self.device.type])
+            self._call(connect, CONNECT_TIMEOUT_SECONDS[self.device.type])
 
     def connect_by_environment(self, host: str | None, attempt: str) -> None:
-        """Under torchrun or another launcher, whose store outlives a restart."""
+        """Connects the ranks under torchrun or another launcher, whose store outlives restarts."""
 
         def connect() -> None:
             self._store, _, _ = next(
                 dist.rendezvous("env://", self.rank, self.size, timeout=LAUNCHER_TIMEOUT)
             )
-            self._form(dist.PrefixStore(f"cohort/{attempt}", self._store), host, LAUNCHER_TIMEOUT)
+            self._create_backends(
+                dist.PrefixStore(f"cohort/{attempt}", self._store), host, LAUNCHER_TIMEOUT
+            )
 
         if self.size > 1:
             self._call(connect)
 
-    def _form(self, store: Any, host: str | None, timeout: timedelta) -> None:
+    def _create_backends(self, store: Any, host: str | None, timeout: timedelta) -> None:
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
-        with _opening:
-            before = sockets.listening()
+        with _listener_lock:
+            previous_listeners = sockets.listening_addresses()
             if host or interface:
                 device = (
                     gloo.create_device(hostname=host)
@@ -117,13 +128,15 @@ class Group:
                 )
             else:
                 device = gloo.create_default_device()
-            own = sockets.listening() - before
+            new_listeners = sockets.listening_addresses() - previous_listeners
         options._devices, options._timeout = [device], timeout
-        store.set(f"listens/{self.rank}", json.dumps(list(own)))
+
+        store.set(f"listens/{self.rank}", json.dumps(list(new_listeners)))
         for rank in range(self.size):
             self._listeners = self._listeners | {
-                (at, port) for at, port in json.loads(store.get(f"listens/{rank}"))
+                (address, port) for address, port in json.loads(store.get(f"listens/{rank}"))
             }
+
         self._gloo = gloo(dist.PrefixStore("gloo", store), self.rank, self.size, options)
         if self.device.type == "cuda":
             options = dist.ProcessGroupNCCL.Options()
@@ -143,11 +156,12 @@ class Group:
                 call()
                 self._results.put(None)
             except Exception as error:  # noqa: BLE001
-                self._results.put(shortened(error))
+                self._results.put(summarize_error(error))
+
         if self._nccl is not None and self.broken is None:
             self._nccl.shutdown()
-        # Their destructors wait for open calls, so they run here.
-        self._works, self._gloo, self._nccl, self._store = [], None, None, None
+        # Drop the backends on this thread, because their destructors wait for pending calls.
+        self._pending_work, self._gloo, self._nccl, self._store = [], None, None, None
 
     def _call(self, call: Callable[[], object], seconds: float | None = None) -> None:
         self.check()
@@ -156,9 +170,10 @@ class Group:
             error = self._results.get(timeout=seconds)
         except queue.Empty:
             error = f"the ranks did not connect within {seconds} s"
+
         if error is not None:
             self.abort(error)
-        # A call of NCCL that was aborted ends without an error.
+        # An aborted NCCL call returns without an error.
         self.check()
 
     def check(self) -> None:
@@ -166,9 +181,10 @@ class Group:
             raise Interrupted(self.broken)
 
     def abort(self, reason: str) -> None:
-        """Ends all calls, here and on the peers. Any thread may call it."""
+        """Aborts all calls, on this rank and its peers. Safe to call from any thread."""
         if self.broken is not None:
             return
+
         self.broken = reason
         self.flight.ended("failed")
         self._results.put(reason)
@@ -177,42 +193,44 @@ class Group:
             threading.Thread(target=self._nccl.abort, name="cohort-abort", daemon=True).start()
 
     def close(self, seconds: float = 0) -> None:
-        """Frees the group in the background, and waits so long for that."""
+        """Frees the group in the background, waiting up to `seconds` for that."""
         self._calls.put(None)
         self._thread.join(seconds)
 
-    def _start(self, operation: str, tensor: torch.Tensor, begin: Callable[[Any], Any]) -> None:
+    def _start(self, operation: str, tensor: torch.Tensor, launch: Callable[[Any], Any]) -> None:
         self.check()
         try:
-            work = begin(self._nccl if tensor.is_cuda else self._gloo)
+            work = launch(self._nccl if tensor.is_cuda else self._gloo)
         except RuntimeError:
             self.check()
             raise
-        self._works.append(work)
-        self._is_on_gpu |= tensor.is_cuda
+
+        self._pending_work.append(work)
+        self._has_gpu_work |= tensor.is_cuda
         count = 0 if tensor.is_sparse else tensor.numel()
         self.flight.started(
             operation, dtype_name(tensor.dtype), count, count * tensor.element_size(), work
         )
 
-    def start_sum(self, tensor: torch.Tensor) -> None:
-        """Begins to sum over all ranks, in place. A sparse tensor must be in main memory."""
+    def start_all_reduce(self, tensor: torch.Tensor) -> None:
+        """Starts an in-place sum over all ranks. A sparse tensor must be on the CPU."""
         if self.size > 1:
             real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
             self._start("all-reduce", real, lambda backend: backend.allreduce([real]))
 
     def start_broadcast(self, tensor: torch.Tensor) -> None:
-        """Begins to copy rank 0's contiguous tensor to the others."""
+        """Starts broadcasting rank 0's contiguous tensor to the other ranks."""
         if self.size > 1:
-            data, options = as_bytes(tensor), dist.BroadcastOptions()
+            data = as_bytes(tensor)
+            options = dist.BroadcastOptions()
             options.rootRank = 0
             self._start("broadcast", data, lambda backend: backend.broadcast([data], options))
 
     def wait(self) -> None:
-        """Waits for all calls that have begun."""
-        if self._works:
-            self._call(lambda: self._finish(self._works, self._is_on_gpu))
-            self._works, self._is_on_gpu = [], False
+        """Waits for all collectives in flight."""
+        if self._pending_work:
+            self._call(lambda: self._finish(self._pending_work, self._has_gpu_work))
+            self._pending_work, self._has_gpu_work = [], False
             self.flight.ended("completed")
 
     def _finish(self, works: list[Any], on_gpu: bool) -> None:
@@ -222,27 +240,34 @@ class Group:
             # NCCL's `wait` only orders the streams. No weight may change before the sums are complete.
             torch.cuda.current_stream().synchronize()
 
-    def exchange(self, topic: str, message: Any) -> list[Any]:
-        """Every rank's message, which is JSON. It also waits for the calls that have begun."""
+    def exchange(self, topic: str, message: object) -> list[Any]:
+        """All-gathers a JSON message from every rank. Also waits for the collectives in flight."""
         if self.size == 1:
             self.check()
             return [message]
-        text = json.dumps(message, separators=(",", ":")).encode()
+
+        payload = json.dumps(message, separators=(",", ":")).encode()
         while True:
-            capacity = self._capacities.setdefault(topic, MESSAGE_BYTES)
-            rows = self._gather((len(text).to_bytes(8, "little") + text)[:capacity].ljust(capacity))
+            capacity = self._message_capacities.setdefault(topic, MESSAGE_BYTES)
+            rows = self._gather(
+                (len(payload).to_bytes(8, "little") + payload)[:capacity].ljust(capacity)
+            )
             lengths = [int.from_bytes(row[:8], "little") for row in rows]
             if 8 + max(lengths) <= capacity:
                 return [
                     json.loads(row[8 : 8 + length])
                     for row, length in zip(rows, lengths, strict=True)
                 ]
-            self._capacities[topic] = max(lengths) + MESSAGE_BYTES
+            self._message_capacities[topic] = max(lengths) + MESSAGE_BYTES
 
     def _gather(self, data: bytes) -> list[bytearray]:
         rows = [bytearray(len(data)) for _ in range(self.size)]
-        own, *tensors = [torch.frombuffer(it, dtype=torch.uint8) for it in (bytearray(data), *rows)]
-        self._start("all-gather", own, lambda backend: backend.allgather([tensors], [own]))
+        local_tensor, *tensors = [
+            torch.frombuffer(it, dtype=torch.uint8) for it in (bytearray(data), *rows)
+        ]
+        self._start(
+            "all-gather", local_tensor, lambda backend: backend.allgather([tensors], [local_tensor])
+        )
         self.wait()
         return rows
 
@@ -255,7 +280,7 @@ class Group:
                     if tensor.is_cpu and tensor.is_contiguous():
                         works.append(work)
                     else:
-                        # Only one copy exists at a time.
+                        # Wait now, so that only one temporary copy exists at a time.
                         work.wait()
             for work in works:
                 work.wait()
@@ -263,12 +288,12 @@ class Group:
         self._call(send)
 
     def receive(self, tensors: Sequence[torch.Tensor], sender: int) -> None:
-        """Fills contiguous tensors in main memory."""
+        """Receives from `sender` into contiguous CPU tensors."""
 
         def receive() -> None:
-            wanted = [(tag, tensor) for tag, tensor in enumerate(tensors) if tensor.numel()]
+            nonempty = [(tag, tensor) for tag, tensor in enumerate(tensors) if tensor.numel()]
             for work in [
-                self._gloo.recv([as_bytes(tensor)], sender, tag) for tag, tensor in wanted
+                self._gloo.recv([as_bytes(tensor)], sender, tag) for tag, tensor in nonempty
             ]:
                 work.wait()
 

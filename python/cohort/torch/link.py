@@ -1,6 +1,7 @@
-"""A rank's connection to its worker: the orders and reports of `api/src/protocol/session/rank.rs`.
+"""A rank's connection to its worker, using the protocol in `api/src/protocol/session/rank.rs`.
 
-A thread reads the orders, so that they take effect whatever the training loop is doing.
+The worker sends orders and the rank sends reports. A background thread reads the orders, so that they take effect
+whatever the training loop is doing. Each change of the set of ranks starts a new generation.
 """
 
 import contextlib
@@ -17,17 +18,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import channel
-from .flight import Flight, stacks
+from .flight import FlightRecorder, stacks
 
 EXIT_ORPHANED = 10
-# After so many seconds in the script's own code between two steps, the leader is told that this is no hang.
-BUSY_AFTER = 0.25
+# After this long in user code between two steps, report "busy" so that the leader does not suspect a hang.
+BUSY_AFTER_SECONDS = 0.25
 
 Address = tuple[str, int]
 
 
 @dataclass(frozen=True)
-class Place:
+class RankAssignment:
     generation: int
     rank: int
     world_size: int
@@ -37,53 +38,60 @@ class Place:
 
 
 def metric_fields(metrics: Mapping[str, float]) -> dict[str, Any]:
-    """JSON has no numbers for NaN and infinity."""
-    others = {
-        name: str(it).replace("nan", "NaN") for name, it in metrics.items() if not math.isfinite(it)
+    """Splits metrics into finite and non-finite ones, because JSON cannot represent NaN or infinity."""
+    not_finite = {
+        name: str(value).replace("nan", "NaN")
+        for name, value in metrics.items()
+        if not math.isfinite(value)
     }
     return {
-        "metrics": {name: it for name, it in metrics.items() if name not in others},
-        "not_finite": others,
+        "metrics": {name: value for name, value in metrics.items() if name not in not_finite},
+        "not_finite": not_finite,
     }
 
 
-class Link:
-    """Without a worker, it has no orders and drops the reports."""
+class WorkerLink:
+    """The connection to the worker. Outside a cluster, it receives no orders and discards reports."""
 
     def __init__(self) -> None:
-        # The newest place that was ordered; None for a spare.
-        self.place: Place | None = None
+        # The latest rank assignment, or None for a spare process.
+        self.place: RankAssignment | None = None
         # The generation that the reports belong to.
         self.generation = 0
         self.stop = self.with_model = self.pause = self.is_released = False
-        self.flight: Flight | None = None
+        self.flight: FlightRecorder | None = None
         self.on_regroup: Callable[[str], None] = lambda reason: None
-        # Since when the script's own code has been running between two steps.
+        # The time at which user code started running between two steps.
         self.outside_since: float | None = None
         self._peers: tuple[int, list[str]] = (-1, [])
-        self._changed, self._writing = threading.Condition(), threading.Lock()
+        self._changed = threading.Condition()
+        self._writing = threading.Lock()
         self._received = b""
         self._process = os.getpid()
+
         self._socket: socket.socket | None = channel.connect("rank")
         if self._socket is None:
             return
+
         self._socket.settimeout(None)
-        first = self._next(self._socket)
-        if first is None:
+        first_order = self._next(self._socket)
+        if first_order is None:
             raise ConnectionError(
                 "the worker closed the connection before it gave this process a rank"
             )
-        if first["order"] == "refused":
+
+        if first_order["order"] == "refused":
             if os.environ.get("RANK", "0") == "0":
                 print(
-                    f"cohort.torch: a failure restarts all ranks from a checkpoint: {first['reason']}",
+                    f"cohort.torch: a failure restarts all ranks from a checkpoint: {first_order['reason']}",
                     flush=True,
                 )
             self._socket.close()
             self._socket = None
             return
-        self._follow(first)
-        self.generation = first.get("generation", 0)
+
+        self._handle_order(first_order)
+        self.generation = first_order.get("generation", 0)
         threading.Thread(
             target=self._read, args=(self._socket,), name="cohort-orders", daemon=True
         ).start()
@@ -95,23 +103,26 @@ class Link:
     def report(self, report: str, **fields: Any) -> None:
         if self._socket is None or os.getpid() != self._process:
             return
+
         line = json.dumps(
             {"generation": self.generation, "report": {"report": report, **fields}}, allow_nan=False
         )
-        # If the worker is gone, the other thread ends the process.
+        # If the worker is gone, the reader thread exits the process.
         with self._writing, contextlib.suppress(OSError):
             self._socket.sendall(line.encode() + b"\n", socket.MSG_NOSIGNAL)
 
-    def place_after(self, generation: int, seconds: float | None = None) -> Place | None:
-        """Waits for a place in a later generation."""
+    def wait_for_assignment(
+        self, generation: int, seconds: float | None = None
+    ) -> RankAssignment | None:
+        """Waits for a rank assignment in a generation after `generation`. Returns None on timeout."""
         with self._changed:
-            found = self._changed.wait_for(
+            is_assigned = self._changed.wait_for(
                 lambda: self.place and self.place.generation > generation, seconds
             )
-            return self.place if found else None
+            return self.place if is_assigned else None
 
-    def peers(self, place: Place) -> list[Address] | None:
-        """Waits for the addresses of all ranks. None if a later generation begins first."""
+    def peers(self, place: RankAssignment) -> list[Address] | None:
+        """Waits for the addresses of all ranks. Returns None if a later generation starts first."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self.place != place or self._peers[0] == place.generation
@@ -120,19 +131,20 @@ class Link:
                 return None
             return [
                 (host.strip("[]"), int(port))
-                for host, _, port in (it.rpartition(":") for it in self._peers[1])
+                for host, _, port in (address.rpartition(":") for address in self._peers[1])
             ]
 
     def _next(self, connection: socket.socket) -> dict[str, Any] | None:
-        waiting = select.poll()
-        waiting.register(connection, select.POLLIN)
+        poller = select.poll()
+        poller.register(connection, select.POLLIN)
         while b"\n" not in self._received:
-            if not waiting.poll(BUSY_AFTER * 1000):
+            if not poller.poll(BUSY_AFTER_SECONDS * 1000):
                 since = self.outside_since
-                if since is not None and time.monotonic() - since >= BUSY_AFTER:
+                if since is not None and time.monotonic() - since >= BUSY_AFTER_SECONDS:
                     self.outside_since = None
                     self.report("busy", what="the script's code between two steps")
                 continue
+
             try:
                 data = connection.recv(1 << 16)
             except OSError:
@@ -140,19 +152,20 @@ class Link:
             if not data:
                 return None
             self._received += data
+
         line, _, self._received = self._received.partition(b"\n")
         order: dict[str, Any] = json.loads(line)
         return order
 
     def _read(self, connection: socket.socket) -> None:
         while (order := self._next(connection)) is not None:
-            self._follow(order)
+            self._handle_order(order)
         if not self.is_released:
             with contextlib.suppress(OSError):
                 print("error: the connection to the worker was closed", file=sys.stderr, flush=True)
             os._exit(EXIT_ORPHANED)
 
-    def _follow(self, order: dict[str, Any]) -> None:
+    def _handle_order(self, order: dict[str, Any]) -> None:
         kind = order["order"]
         if kind == "flight":
             self.report(
@@ -162,20 +175,21 @@ class Link:
             )
         elif kind == "stacks":
             self.report("stacks", threads=stacks(), absent="")
+
         with self._changed:
             if kind == "regroup" and (
                 self.place is None or order["generation"] > self.place.generation
             ):
-                restore = (order.get("restore") or {}).get("step")
-                self.place = Place(
+                restore_step = (order.get("restore") or {}).get("step")
+                self.place = RankAssignment(
                     order["generation"],
                     order["rank"],
                     order["world_size"],
                     order["secret"],
-                    restore,
+                    restore_step,
                 )
                 self.stop = self.with_model = self.pause = False
-                # Under the lock, so that it cannot hit the next group.
+                # Call this under the lock, so that it cannot abort the next group.
                 self.on_regroup(order.get("reason", ""))
             elif kind == "peers" and order["generation"] >= self._peers[0]:
                 self._peers = (order["generation"], order["addresses"])

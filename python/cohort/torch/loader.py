@@ -1,4 +1,4 @@
-"""Reads a rank's microbatches, in the training process or ahead of it in others."""
+"""Loads a rank's microbatches, either in the training process or prefetched by worker processes."""
 
 import random
 import sys
@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, default_collate
 
-from .order import Microbatch, derive
+from .order import Microbatch, derive_seed
 
 
 def reseed(*parts: int | str, device: torch.device | None = None) -> None:
     """Seeds the global generators of PyTorch, Python and NumPy."""
-    seed = derive(*parts)
-    # `torch.manual_seed` also visits every kind of accelerator, which takes far longer.
+    seed = derive_seed(*parts)
+    # Avoid `torch.manual_seed`, which seeds every accelerator backend and is far slower.
     torch.default_generator.manual_seed(seed)
     if device is not None and device.type == "cuda":
         torch.cuda.manual_seed(seed)
@@ -36,28 +36,30 @@ def moved(batch: Any, device: torch.device) -> Any:
     return batch
 
 
-class Reader:
-    """The data set as one whose items are microbatches."""
+class MicrobatchDataset:
+    """Wraps a dataset so that each item is a collated microbatch."""
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any] | None, seed: int) -> None:
-        self.dataset, self.collate, self.seed = dataset, collate or default_collate, seed
+        self.dataset = dataset
+        self.collate = collate or default_collate
+        self.seed = seed
 
-    def __getitem__(self, wanted: Microbatch) -> tuple[Microbatch, Any]:
-        reseed(self.seed, "data", wanted.step, wanted.number)
+    def __getitem__(self, microbatch: Microbatch) -> tuple[Microbatch, Any]:
+        reseed(self.seed, "data", microbatch.step, microbatch.number)
         if isinstance(self.dataset, int):
-            samples = wanted.samples
+            samples = microbatch.samples
         elif getattr(self.dataset, "__getitems__", None):
-            samples = self.dataset.__getitems__(wanted.samples)
+            samples = self.dataset.__getitems__(microbatch.samples)
         else:
-            samples = [self.dataset[index] for index in wanted.samples]
-        return wanted, self.collate(samples)
+            samples = [self.dataset[index] for index in microbatch.samples]
+        return microbatch, self.collate(samples)
 
 
-def unchanged(item: Any) -> Any:
+def identity(item: Any) -> Any:
     return item
 
 
-class Schedule:
+class ReplaceableSampler:
     """A sampler whose content can be replaced."""
 
     def __init__(self) -> None:
@@ -67,34 +69,37 @@ class Schedule:
         return self.microbatches
 
 
-class Loader:
-    def __init__(self, reader: Reader, workers: int, device: torch.device) -> None:
-        self._reader, self._device, self._schedule = reader, device, Schedule()
+class MicrobatchLoader:
+    def __init__(self, dataset: MicrobatchDataset, workers: int, device: torch.device) -> None:
+        self._reader = dataset
+        self._device = device
+        self._schedule = ReplaceableSampler()
         self._loader: Any = None
         self._ahead: Any = None
         if workers:
             self._loader = DataLoader(
-                reader,  # type: ignore[arg-type, unused-ignore]
+                dataset,  # type: ignore[arg-type, unused-ignore]
                 batch_size=None,
                 sampler=self._schedule,
-                collate_fn=unchanged,
+                collate_fn=identity,
                 num_workers=workers,
                 persistent_workers=True,
                 pin_memory=device.type == "cuda",
             )
-            # Forks them now: they must not inherit the connections to other ranks, and a spare has time.
+            # Fork the workers now, so that they inherit no connections to other ranks. A spare process is idle at
+            # this point anyway.
             self._ahead = iter(self._loader)
 
     def expect(self, microbatches: Iterator[Microbatch]) -> None:
-        """Drops what was read ahead. These will be asked for next."""
+        """Discards prefetched batches and starts prefetching `microbatches`."""
         if self._loader is not None:
             self._schedule.microbatches = microbatches
             self._ahead = iter(self._loader)
 
     def read(self, wanted: Microbatch) -> tuple[Microbatch, Any]:
-        """What was really read, and its batch on the device."""
-        found, batch = self._reader[wanted] if self._loader is None else next(self._ahead)
-        return found, batch if self._device.type == "cpu" else moved(batch, self._device)
+        """Returns the microbatch that was actually read, and its data on the device."""
+        loaded, batch = self._reader[wanted] if self._loader is None else next(self._ahead)
+        return loaded, batch if self._device.type == "cpu" else moved(batch, self._device)
 
     def close(self) -> None:
         self._loader = self._ahead = None

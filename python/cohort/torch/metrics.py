@@ -1,4 +1,4 @@
-"""The numbers that a script logs, and their reports."""
+"""Aggregates the metrics that a script logs, and reports them to the worker."""
 
 import math
 import resource
@@ -7,31 +7,33 @@ from typing import Any
 
 import torch
 
-from .errors import refuse
-from .link import Link, metric_fields
+from .errors import raise_usage_error
+from .link import WorkerLink, metric_fields
 
-# These are fields of a step's report.
-BUILT_IN = ("loss", "accuracy", "learning_rate")
-Sums = dict[str, list[float]]
+# The metrics that have their own field in a step report.
+BUILT_IN_METRICS = ("loss", "accuracy", "learning_rate")
+WeightedSums = dict[str, list[float]]
 
 
 def number(name: object, value: Any) -> Any:
-    """A float, or a tensor of one element: reading that now would wait for the GPU."""
+    """Returns a metric as a float or a one-element tensor. Tensors are not read yet, to avoid a GPU sync."""
     if not isinstance(name, str) or not name:
-        refuse(f"a metric is named {name!r}; expected a string")
+        raise_usage_error(f"a metric is named {name!r}; expected a string")
+
     if isinstance(value, torch.Tensor):
         if value.numel() != 1:
-            refuse(
+            raise_usage_error(
                 f"the metric `{name}` has the shape {list(value.shape)}; expected one number, such as its mean()"
             )
         return value.detach().clone()
+
     try:
         return float(value)
     except (TypeError, ValueError):
-        refuse(f"the metric `{name}` is a {type(value).__name__}; expected a number")
+        raise_usage_error(f"the metric `{name}` is a {type(value).__name__}; expected a number")
 
 
-class Means:
+class MetricAccumulator:
     def __init__(self) -> None:
         self._values: list[tuple[str, Any, int]] = []
 
@@ -40,37 +42,43 @@ class Means:
             (name, number(name, value), weight) for name, value in values.items() if weight
         ]
 
-    def sums(self) -> Sums:
-        """The weighted sum and the weight of each metric."""
-        return summed(
+    def sums(self) -> WeightedSums:
+        """Returns the weighted sum and the total weight of each metric."""
+        return add_sums(
             {name: [float(value) * weight, weight]} for name, value, weight in self._values
         )
 
 
-def summed(parts: Iterable[Sums]) -> Sums:
-    sums: Sums = {}
+def add_sums(parts: Iterable[WeightedSums]) -> WeightedSums:
+    sums: WeightedSums = {}
     for part in parts:
         for name, (total, weight) in part.items():
-            before = sums.get(name, [0.0, 0])
-            sums[name] = [before[0] + total, before[1] + weight]
+            previous = sums.get(name, [0.0, 0])
+            sums[name] = [previous[0] + total, previous[1] + weight]
     return sums
 
 
-def merged(ranks: Iterable[Sums]) -> dict[str, float]:
-    return {name: total / weight for name, (total, weight) in summed(ranks).items()}
+def mean_over_ranks(ranks: Iterable[WeightedSums]) -> dict[str, float]:
+    return {name: total / weight for name, (total, weight) in add_sums(ranks).items()}
 
 
-def of_training(metrics: Mapping[str, float]) -> dict[str, float]:
+def with_train_prefix(metrics: Mapping[str, float]) -> dict[str, float]:
     return {name if ":" in name else f"train:{name}": value for name, value in metrics.items()}
 
 
-def report_points(link: Link, step: int, metrics: Mapping[str, float]) -> None:
+def report_points(link: WorkerLink, step: int, metrics: Mapping[str, float]) -> None:
     if metrics:
-        link.report("points", step=step, **metric_fields(of_training(metrics)))
+        link.report("points", step=step, **metric_fields(with_train_prefix(metrics)))
 
 
-def report_step(link: Link, metrics: Mapping[str, float], step: int, **fields: Any) -> None:
-    built_in = {name: it for name, it in metrics.items() if name in BUILT_IN and math.isfinite(it)}
+def report_step(link: WorkerLink, metrics: Mapping[str, float], step: int, **fields: Any) -> None:
+    built_in = {
+        name: value
+        for name, value in metrics.items()
+        if name in BUILT_IN_METRICS and math.isfinite(value)
+    }
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     link.report("step", step=step, tokens_per_second=0.0, memory_bytes=memory, **built_in, **fields)
-    report_points(link, step, {name: it for name, it in metrics.items() if name not in built_in})
+    report_points(
+        link, step, {name: value for name, value in metrics.items() if name not in built_in}
+    )

@@ -1,39 +1,43 @@
-"""Which samples a step trains on: a pure function of seed and step, the same for any number of ranks.
+"""Chooses the samples of each step as a pure function of seed and step, independent of the number of ranks.
 
-It needs no PyTorch, and no memory that grows with the data.
+This module does not import PyTorch, and its memory use does not grow with the dataset.
 """
 
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-MASK = (1 << 64) - 1
+UINT64_MASK = (1 << 64) - 1
 ROUNDS = 6
-# Narrower halves give too few different permutations.
-HALF_BITS_MIN = 3
+# Narrower Feistel halves give too few distinct permutations.
+MIN_HALF_BITS = 3
 
 
-def derive(*parts: int | str) -> int:
-    """64 bits that depend on all parts."""
+def derive_seed(*parts: int | str) -> int:
+    """Hashes `parts` to a 64-bit seed."""
     return int.from_bytes(hashlib.blake2b(repr(parts).encode(), digest_size=8).digest(), "little")
 
 
-def permuted(positions: Iterable[int], length: int, key: int) -> list[int]:
-    """The values at `positions` of a permutation of range(length).
+def permute(positions: Iterable[int], length: int, key: int) -> list[int]:
+    """Returns the values at `positions` in a pseudorandom permutation of range(length).
 
-    A Feistel network permutes a power of two, and is applied again until the value is in range (Black and Rogaway, 2002).
+    A Feistel network permutes a power-of-two range, and is reapplied until the value is below `length` (cycle
+    walking; Black and Rogaway, 2002).
     """
-    bits = max(HALF_BITS_MIN, ((length - 1).bit_length() + 1) // 2)
-    low, keys = (1 << bits) - 1, [derive(key, number) for number in range(ROUNDS)]
+    half_bits = max(MIN_HALF_BITS, ((length - 1).bit_length() + 1) // 2)
+    half_mask = (1 << half_bits) - 1
+    round_keys = [derive_seed(key, number) for number in range(ROUNDS)]
+
     values = []
     for value in positions:
         while True:
-            left, right = value >> bits, value & low
-            for round_key in keys:
-                mixed = (right + round_key) * 0x9E3779B97F4A7C15 & MASK
-                mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & MASK
-                left, right = right, left ^ mixed >> (64 - bits)
-            value = left << bits | right
+            left = value >> half_bits
+            right = value & half_mask
+            for round_key in round_keys:
+                mixed = (right + round_key) * 0x9E3779B97F4A7C15 & UINT64_MASK
+                mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & UINT64_MASK
+                left, right = right, left ^ mixed >> (64 - half_bits)
+            value = left << half_bits | right
             if value < length:
                 break
         values.append(value)
@@ -41,14 +45,16 @@ def permuted(positions: Iterable[int], length: int, key: int) -> list[int]:
 
 
 def part(length: int, parts: int, index: int) -> range:
-    """One of `parts` pieces of range(length). The first ones are longer by one if they cannot be equal."""
-    size, longer = divmod(length, parts)
-    start = index * size + min(index, longer)
-    return range(start, start + size + (index < longer))
+    """Splits range(length) into `parts` ranges and returns the one at `index`. The first ranges absorb any
+    remainder.
+    """
+    size, remainder = divmod(length, parts)
+    start = index * size + min(index, remainder)
+    return range(start, start + size + (index < remainder))
 
 
-def tally(samples: Sequence[int]) -> list[int]:
-    """The sums of the powers 0 to 3. They change if a sample is missing or comes twice."""
+def sample_checksum(samples: Sequence[int]) -> list[int]:
+    """Returns the sums of the indices' powers 0 to 3, which change if a sample is missing or repeated."""
     return [sum(sample**power for sample in samples) for power in range(4)]
 
 
@@ -59,14 +65,14 @@ def added(tallies: Iterable[Sequence[int]]) -> list[int]:
 @dataclass(frozen=True)
 class Microbatch:
     step: int
-    # Its place among those of all ranks.
+    # The microbatch's index within the step, across all ranks.
     number: int
     samples: list[int]
 
 
 @dataclass(frozen=True)
-class Order:
-    """Steps count from 1, epochs from 0. A batch never has samples of two epochs."""
+class SampleOrder:
+    """Maps steps to samples. Steps count from 1 and epochs from 0. A batch never spans two epochs."""
 
     length: int
     global_batch: int
@@ -76,8 +82,8 @@ class Order:
 
     @property
     def steps_per_epoch(self) -> int:
-        whole, rest = divmod(self.length, self.global_batch)
-        return whole + (rest > 0 and not self.drop_last)
+        full_batches, remainder = divmod(self.length, self.global_batch)
+        return full_batches + (remainder > 0 and not self.drop_last)
 
     def epoch(self, step: int) -> int:
         return (step - 1) // self.steps_per_epoch
@@ -86,32 +92,42 @@ class Order:
         return step % self.steps_per_epoch == 0
 
     def positions(self, step: int) -> range:
-        """The places of the step's samples in its epoch."""
+        """Returns the positions of the step's samples within its epoch."""
         start = (step - 1) % self.steps_per_epoch * self.global_batch
         return range(start, min(start + self.global_batch, self.length))
 
     def share(self, step: int, pieces: int, rank: int, ranks: int) -> list[Microbatch]:
-        """A rank's microbatches. A full batch has `pieces` of them, and a short one fewer. Rank 0 has the first."""
+        """Returns a rank's microbatches. A full batch has `pieces` in total, and a short one fewer. Rank 0 gets the
+        first.
+        """
         positions = self.positions(step)
         count = -(-len(positions) * min(pieces, self.global_batch) // self.global_batch)
-        share = []
+
+        microbatches = []
         for number in part(count, ranks, rank):
-            piece = part(len(positions), count, number)
-            share.append(
+            span = part(len(positions), count, number)
+            microbatches.append(
                 Microbatch(
-                    step, number, self._at(self.epoch(step), positions[piece.start : piece.stop])
+                    step,
+                    number,
+                    self._samples_at(self.epoch(step), positions[span.start : span.stop]),
                 )
             )
-        return share
+        return microbatches
 
-    def is_complete(self, epoch: int, used: Sequence[int]) -> bool:
-        """Whether `used` is the tally of every sample of the epoch, once."""
+    def is_complete(self, epoch: int, checksum: Sequence[int]) -> bool:
+        """Returns whether `checksum` shows that every sample of the epoch was used exactly once."""
         n = self.length
-        dropped = self._at(epoch, range(self.steps_per_epoch * self.global_batch, n))
+        dropped = self._samples_at(epoch, range(self.steps_per_epoch * self.global_batch, n))
         total = n * (n - 1) // 2
-        return added([used, tally(dropped)]) == [n, total, total * (2 * n - 1) // 3, total**2]
+        return added([checksum, sample_checksum(dropped)]) == [
+            n,
+            total,
+            total * (2 * n - 1) // 3,
+            total**2,
+        ]
 
-    def _at(self, epoch: int, positions: range) -> list[int]:
+    def _samples_at(self, epoch: int, positions: range) -> list[int]:
         if not self.shuffle:
             return list(positions)
-        return permuted(positions, self.length, derive(self.seed, "epoch", epoch))
+        return permute(positions, self.length, derive_seed(self.seed, "epoch", epoch))

@@ -1,4 +1,4 @@
-"""`Run`: what a training script creates."""
+"""`Run`, the entry point for fault-tolerant PyTorch training scripts."""
 
 import atexit
 import contextlib
@@ -13,45 +13,47 @@ from typing import Any
 import torch
 
 from . import channel, errors
-from .buffers import Buffers
-from .errors import refuse, whole_number
+from .buffers import BufferSynchronizer
+from .errors import raise_usage_error, require_int
 from .gradients import Gradients
 from .group import release
-from .link import Link, metric_fields
-from .loader import Loader, Reader
-from .loop import Loop, check_no_process_group
-from .member import Member
+from .link import WorkerLink, metric_fields
+from .loader import MicrobatchDataset, MicrobatchLoader
+from .loop import TrainingLoop, check_no_process_group
+from .member import GroupMember
 from .metrics import number
-from .order import Order
-from .saving import Saver
-from .state import State
-from .step import Parts, Step
+from .order import SampleOrder
+from .saving import CheckpointSaver
+from .state import TrainingState
+from .step import Step, StepContext
 
-# A command has one series of checkpoints, and each process one connection as a rank.
-_links: list[Link] = []
-# Before PyTorch 2.7, Python cannot abort and close a group of NCCL.
-OLDEST = {"cpu": (2, 4), "cuda": (2, 7)}
+# Enforces one `Run` per process in a cluster: a command has one series of checkpoints, and a process one rank
+# connection.
+_links: list[WorkerLink] = []
+# Before PyTorch 2.7, an NCCL group cannot be aborted or closed from Python.
+MIN_TORCH_VERSIONS = {"cpu": (2, 4), "cuda": (2, 7)}
 
 
 def device() -> torch.device:
-    """This process's GPU, or the CPU if there is none."""
+    """Returns this process's GPU, or the CPU if there is none."""
     if not torch.cuda.is_available():
         return torch.device("cpu")
-    # The worker hides the variable from `get` in some processes.
-    local = int(os.environ.copy().get("LOCAL_RANK") or 0)
-    return torch.device("cuda", local % torch.cuda.device_count())
+    # Read from a copy, because in some processes the worker hides this variable from `os.environ.get`.
+    local_rank = int(os.environ.copy().get("LOCAL_RANK") or 0)
+    return torch.device("cuda", local_rank % torch.cuda.device_count())
 
 
 class Run:
     """Data-parallel training in which ranks can fail, leave and join. See docs/reference/pytorch.md.
 
-    `optimizer` and `scheduler` are one object or a list; `Step.update` steps them. `state` names further objects that
-    must survive: dicts, lists, tensors, and anything with `state_dict` and `load_state_dict`. A checkpoint is saved every
-    `checkpoint_steps` steps and `checkpoint_seconds` seconds: in a cluster to its store, elsewhere to `folder`.
+    `optimizer` and `scheduler` are each one object or a list; `Step.update` steps them. `state` names extra objects
+    that must survive a failure: dicts, lists, tensors, and anything with `state_dict` and `load_state_dict`. A
+    checkpoint is saved every `checkpoint_steps` steps and every `checkpoint_seconds` seconds, to the cluster's
+    store, or to `folder` outside a cluster.
     """
 
     device: torch.device
-    """Where the batches are put. By default, that of the model."""
+    """The device that batches are moved to. Defaults to the model's device."""
 
     def __init__(
         self,
@@ -68,37 +70,41 @@ class Run:
         folder: str | os.PathLike[str] | None = None,
     ) -> None:
         if _links:
-            refuse(
+            raise_usage_error(
                 "the script has created a second Run, but a command has only one; start a command for each"
             )
-        self._link = link = Link()
-        if os.environ.get(channel.VARIABLE):
+
+        self._link = link = WorkerLink()
+        if os.environ.get(channel.SOCKET_VARIABLE):
             _links.append(link)
-        errors.listeners[:] = [self._failed]
+        errors.fatal_error_listeners[:] = [self._report_failure]
         self._has_failed = False
-        self._state = State(model, optimizer, scheduler, scaler, state or {})
+
+        self._state = TrainingState(model, optimizer, scheduler, scaler, state or {})
         check_no_process_group()
-        self._seed = whole_number("seed", seed, least=0)
-        self.device = checked_device(device, self._state.parameters[0].device)
+        self._seed = require_int("seed", seed, least=0)
+        self.device = resolve_device(device, self._state.parameters[0].device)
+
         if checkpoint_steps is not None:
-            checkpoint_steps = whole_number("checkpoint_steps", checkpoint_steps)
+            checkpoint_steps = require_int("checkpoint_steps", checkpoint_steps)
         if checkpoint_seconds is not None and not checkpoint_seconds > 0:
-            refuse(
+            raise_usage_error(
                 f"checkpoint_seconds is {checkpoint_seconds!r}; expected a positive number or None"
             )
-        self._saver = Saver(self._state, folder, checkpoint_steps, checkpoint_seconds)
-        self._loop: Loop | None = None
+
+        self._saver = CheckpointSaver(self._state, folder, checkpoint_steps, checkpoint_seconds)
+        self._loop: TrainingLoop | None = None
         self._alarms: list[Any] = []
-        self._member = Member(link, self.device, self._set_alarm)
+        self._member = GroupMember(link, self.device, self._install_interrupt_hook)
 
     @property
     def rank(self) -> int:
-        """It can change from one step to the next. A spare has -1 until its first step."""
+        """This process's rank, which can change between steps. A spare has rank -1 until its first step."""
         return self._member.place.rank
 
     @property
     def world_size(self) -> int:
-        """The number of ranks now."""
+        """The current number of ranks."""
         return self._member.place.world_size
 
     @property
@@ -119,31 +125,36 @@ class Run:
         shuffle: bool = True,
         drop_last: bool = False,
     ) -> Iterator[Step]:
-        """The steps that remain of `epochs` or `steps`, whichever ends first.
+        """Yields the remaining steps, until `epochs` or `steps` is reached, whichever comes first.
 
-        `dataset` has `__len__` and `__getitem__`. A number n stands for range(n), so the batches are tensors of indices.
-        A microbatch has at most `microbatch` samples. `workers` processes read ahead.
+        `dataset` needs `__len__` and `__getitem__`. An integer n stands for range(n), so the batches are tensors of
+        indices. A microbatch has at most `microbatch` samples. `workers` is the number of prefetching processes.
         """
         if self._loop is not None:
-            refuse(
+            raise_usage_error(
                 "run.steps() was called twice; use one loop with epochs=, and step.ends_epoch for the end of an epoch"
             )
-        order = Order(
-            length_of(dataset),
-            whole_number("global_batch", global_batch),
+
+        order = SampleOrder(
+            dataset_length(dataset),
+            require_int("global_batch", global_batch),
             self._seed,
             bool(shuffle),
             bool(drop_last),
         )
         if order.steps_per_epoch == 0:
-            refuse(
+            raise_usage_error(
                 f"drop_last leaves none of the {order.length} samples for a global batch of {global_batch}; use a smaller one"
             )
-        ends = [] if steps is None else [whole_number("steps", steps)]
-        ends += [] if epochs is None else [whole_number("epochs", epochs) * order.steps_per_epoch]
-        if not ends:
-            refuse("run.steps() has no end; pass epochs= or steps=")
-        microbatch = None if microbatch is None else whole_number("microbatch", microbatch)
+
+        step_limits = [] if steps is None else [require_int("steps", steps)]
+        step_limits += (
+            [] if epochs is None else [require_int("epochs", epochs) * order.steps_per_epoch]
+        )
+        if not step_limits:
+            raise_usage_error("run.steps() has no end; pass epochs= or steps=")
+
+        microbatch = None if microbatch is None else require_int("microbatch", microbatch)
         self._saver.settings = {
             "the length of the data": order.length,
             "global_batch": order.global_batch,
@@ -151,63 +162,67 @@ class Run:
             "shuffle": order.shuffle,
             "drop_last": order.drop_last,
             "microbatch": microbatch or "not set",
-            "the last step": min(ends),
+            "the last step": min(step_limits),
         }
+
         state = self._state
-        loader = Loader(
-            Reader(dataset, collate_fn, self._seed),
-            whole_number("workers", workers, least=0),
+        loader = MicrobatchLoader(
+            MicrobatchDataset(dataset, collate_fn, self._seed),
+            require_int("workers", workers, least=0),
             self.device,
         )
-        parts = Parts(
+        context = StepContext(
             state,
             order,
-            min(ends),
+            min(step_limits),
             loader,
             Gradients(state.model, state.parameters),
-            Buffers(state.model),
+            BufferSynchronizer(state.model),
             self._link,
         )
-        self._loop = Loop(parts, self._member, self._saver, microbatch)
-        return self._steps(self._loop, parts)
+        self._loop = TrainingLoop(context, self._member, self._saver, microbatch)
+        return self._steps(self._loop, context)
 
     def log(self, values: Mapping[str, Any] | None = None, /, **named: Any) -> None:
-        """Records rank 0's numbers, such as those of a validation, for the last completed step."""
+        """Records rank 0's metrics, such as validation results, for the last completed step."""
         metrics = {
             name: float(number(name, value)) for name, value in {**(values or {}), **named}.items()
         }
         if self.rank != 0 or not metrics:
             return
+
         self._link.report("evaluation", step=self.completed, **metric_fields(metrics))
         if self._loop is not None:
-            step, earlier = self._loop.evaluated
-            self._loop.evaluated = (
+            step, previous_metrics = self._loop.last_validation
+            self._loop.last_validation = (
                 self.completed,
-                {**(earlier if step == self.completed else {}), **metrics},
+                {**(previous_metrics if step == self.completed else {}), **metrics},
             )
-            if self._loop.step is not None and self._loop.step._computing is None:
-                # For the leader, that report has ended the wait.
+            if self._loop.step is not None and self._loop.step._computing_thread is None:
+                # The report clears the leader's "busy" state, so restart the timer that sets it.
                 self._link.outside_since = time.monotonic()
 
     def stop(self) -> None:
         """Ends the loop on all ranks after this step, as if it were the last. One rank's call is enough."""
         if self._loop is None:
-            refuse("run.stop() was called before run.steps(); call it inside the loop")
+            raise_usage_error("run.stop() was called before run.steps(); call it inside the loop")
         self._loop.end_after_step()
 
     @contextlib.contextmanager
     def busy(self, what: str) -> Iterator[None]:
-        """Names long work in the job's status and in `cluster flight`. The step may then take far longer than others."""
+        """Labels long-running work in the job's status and in `cluster flight`. The step may then take far longer
+        without counting as a hang.
+        """
         self._link.outside_since = None
         self._link.report("busy", what=str(what)[:200])
         if self._link.flight is not None:
             self._link.flight.tag = str(what)[:48]
         yield
 
-    def _steps(self, loop: Loop, parts: Parts) -> Generator[Step, None, None]:
-        def check_caller(*_: object) -> None:
+    def _steps(self, loop: TrainingLoop, parts: StepContext) -> Generator[Step, None, None]:
+        def reject_manual_step(*_: object) -> None:
             if not parts.is_updating:
-                refuse(
+                raise_usage_error(
                     "the script has called optimizer.step(), which step.update() does; remove that call"
                 )
 
@@ -217,48 +232,58 @@ class Run:
                 parts.loader.close,
                 parts.gradients.close,
                 self._saver.close,
-                self._clear_alarms,
+                self._remove_interrupt_hooks,
             ):
                 stack.callback(close)
             stack.callback(self._member.leave, is_last=True)
+
             for optimizer in self._state.optimizers:
                 if hasattr(optimizer, "register_step_pre_hook"):
-                    stack.callback(optimizer.register_step_pre_hook(check_caller).remove)
+                    stack.callback(optimizer.register_step_pre_hook(reject_manual_step).remove)
             if not self._link.has_worker and self._saver.is_enabled:
-                stack.enter_context(stopping_at_sigterm(self._link))
+                stack.enter_context(stop_on_sigterm(self._link))
             stack.callback(steps.close)
             atexit.register(self._at_exit, loop, steps, os.getpid())
+
             for step in steps:
-                self._clear_alarms()
+                self._remove_interrupt_hooks()
                 yield step
+
         loop.step = None
         atexit.unregister(self._at_exit)
 
-    def _set_alarm(self) -> None:
-        """Makes the next module of the forward pass raise. A permanent hook would slow down every step."""
+    def _install_interrupt_hook(self) -> None:
+        """Interrupts the forward pass at its next module. The hook is temporary, because it would slow down every
+        step.
+        """
 
-        def alarm(*_: object) -> None:
+        def interrupt(*_: object) -> None:
             step = self._loop.step if self._loop and not torch.compiler.is_compiling() else None
-            if step is not None and step._computing == threading.get_ident():
+            if step is not None and step._computing_thread == threading.get_ident():
                 step._group.check()
 
-        self._alarms.append(torch.nn.modules.module.register_module_forward_pre_hook(alarm))
+        self._alarms.append(torch.nn.modules.module.register_module_forward_pre_hook(interrupt))
 
-    def _clear_alarms(self) -> None:
+    def _remove_interrupt_hooks(self) -> None:
         while self._alarms:
             self._alarms.pop().remove()
 
-    def _failed(self, message: str) -> None:
+    def _report_failure(self, message: str) -> None:
         self._has_failed = True
         self._link.report("failed", message=message[:2000], retryable=False, blames=None)
 
-    def _at_exit(self, loop: Loop, steps: Generator[Step, None, None], process: int) -> None:
-        """A loop that was left early must not pass for a finished training."""
-        if os.getpid() != process:
+    def _at_exit(
+        self, loop: TrainingLoop, steps: Generator[Step, None, None], owner_pid: int
+    ) -> None:
+        """Exits with an error if the script left the loop early, so that the job does not count as successful."""
+        if os.getpid() != owner_pid:
             return
-        # A variable may still hold the loop, and later the group's thread no longer runs.
+
+        # Close the generator now. A variable may still reference it, and the group's thread stops before it would
+        # be collected.
         steps.close()
         self._member.leave(is_last=True)
+
         if loop.is_abandoned and not self._has_failed and not hasattr(sys, "last_value"):
             print(
                 f"error: rank {self.rank} left the loop over run.steps() after step {self.completed}, but not together "
@@ -270,48 +295,54 @@ class Run:
             os._exit(1)
 
 
-def checked_device(given: torch.device | str | None, of_model: torch.device) -> torch.device:
-    found = of_model if given is None else torch.device(given)
-    if found.type not in ("cpu", "cuda"):
-        refuse(f"the device is {found}; Run supports cpu and cuda")
-    if found.type != of_model.type:
-        refuse(
-            f"the device is {found}, but the model is on {of_model}; move it there before you create the optimizer"
+def resolve_device(
+    requested: torch.device | str | None, model_device: torch.device
+) -> torch.device:
+    resolved = model_device if requested is None else torch.device(requested)
+    if resolved.type not in ("cpu", "cuda"):
+        raise_usage_error(f"the device is {resolved}; Run supports cpu and cuda")
+    if resolved.type != model_device.type:
+        raise_usage_error(
+            f"the device is {resolved}, but the model is on {model_device}; move it there before you create the optimizer"
         )
-    if release() < OLDEST[found.type]:
-        oldest = ".".join(map(str, OLDEST[found.type]))
-        refuse(f"PyTorch is {torch.__version__}; on {found.type}, Run needs {oldest} or later")
-    if found.type == "cuda":
-        found = of_model if found.index is None else found
-        torch.cuda.set_device(found)
-    return found
+    if release() < MIN_TORCH_VERSIONS[resolved.type]:
+        min_version = ".".join(map(str, MIN_TORCH_VERSIONS[resolved.type]))
+        raise_usage_error(
+            f"PyTorch is {torch.__version__}; on {resolved.type}, Run needs {min_version} or later"
+        )
+
+    if resolved.type == "cuda":
+        resolved = model_device if resolved.index is None else resolved
+        torch.cuda.set_device(resolved)
+    return resolved
 
 
-def length_of(dataset: Any) -> int:
+def dataset_length(dataset: Any) -> int:
     if isinstance(dataset, int):
-        return whole_number("the length of the data", dataset)
+        return require_int("the length of the data", dataset)
     if isinstance(dataset, torch.utils.data.DataLoader):
-        refuse(
+        raise_usage_error(
             "run.steps() got a DataLoader; pass its data set, and its options as collate_fn= and workers="
         )
     if isinstance(dataset, torch.utils.data.IterableDataset) or not all(
-        hasattr(dataset, it) for it in ("__len__", "__getitem__")
+        hasattr(dataset, method) for method in ("__len__", "__getitem__")
     ):
-        refuse(
+        raise_usage_error(
             f"the data is a {type(dataset).__name__}; expected a data set with __len__ and __getitem__, or its length"
         )
-    return whole_number("the length of the data", len(dataset))
+    return require_int("the length of the data", len(dataset))
 
 
 @contextlib.contextmanager
-def stopping_at_sigterm(link: Link) -> Iterator[None]:
-    """Without a worker's orders, that signal asks for a last checkpoint. A handler of the script stays."""
+def stop_on_sigterm(link: WorkerLink) -> Iterator[None]:
+    """Outside a cluster, makes SIGTERM trigger a final checkpoint and stop, unless the script has its own handler."""
     if (
         threading.current_thread() is not threading.main_thread()
         or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
     ):
         yield
         return
+
     signal.signal(signal.SIGTERM, lambda *_: setattr(link, "stop", True))
     try:
         yield

@@ -1,4 +1,4 @@
-"""Finds Gloo's sockets among those of the process. Gloo cannot abort a call, but the call ends when they are shut down."""
+"""Finds and shuts down Gloo's sockets. Gloo cannot abort a call, but the call fails once its sockets are shut down."""
 
 import contextlib
 import os
@@ -10,43 +10,48 @@ from typing import Any
 from .link import Address
 
 
-def _all() -> Iterator[socket.socket]:
+def _ip_sockets() -> Iterator[socket.socket]:
     for name in os.listdir("/proc/self/fd"):
         try:
             if not stat.S_ISSOCK(os.fstat(int(name)).st_mode):
                 continue
-            # The copy stays the same socket if another thread closes the original and reuses its number.
-            copy = os.dup(int(name))
+            # A duplicate stays valid even if another thread closes the original and reuses its number.
+            duplicate_fd = os.dup(int(name))
         except OSError:
             continue
+
         try:
-            is_blocking = os.get_blocking(copy)
-            found = socket.socket(fileno=copy)
+            is_blocking = os.get_blocking(duplicate_fd)
+            sock = socket.socket(fileno=duplicate_fd)
         except OSError:
-            os.close(copy)
+            os.close(duplicate_fd)
             continue
-        with found:
+
+        with sock:
             if socket.getdefaulttimeout() is not None:
-                os.set_blocking(copy, is_blocking)
-            if found.family in (socket.AF_INET, socket.AF_INET6):
-                yield found
+                os.set_blocking(duplicate_fd, is_blocking)
+            if sock.family in (socket.AF_INET, socket.AF_INET6):
+                yield sock
 
 
-def _plain(address: Any) -> Address:
+def _normalize_address(address: Any) -> Address:
     return address[0].removeprefix("::ffff:"), address[1]
 
 
-def listening() -> set[Address]:
+def listening_addresses() -> set[Address]:
     return {
-        _plain(it.getsockname())
-        for it in _all()
-        if it.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        _normalize_address(sock.getsockname())
+        for sock in _ip_sockets()
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     }
 
 
 def shut_down(listeners: Collection[Address]) -> None:
-    """Ends this process's connections that have one of `listeners` at either end."""
-    for found in _all():
+    """Shuts down this process's connections that have one of `listeners` at either end."""
+    for sock in _ip_sockets():
         with contextlib.suppress(OSError):
-            if _plain(found.getpeername()) in listeners or _plain(found.getsockname()) in listeners:
-                found.shutdown(socket.SHUT_RDWR)
+            if (
+                _normalize_address(sock.getpeername()) in listeners
+                or _normalize_address(sock.getsockname()) in listeners
+            ):
+                sock.shutdown(socket.SHUT_RDWR)

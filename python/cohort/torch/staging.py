@@ -1,4 +1,4 @@
-"""Checkpoints of a state that one rank holds completely."""
+"""Saves and loads unsharded checkpoints, where one rank holds the whole state."""
 
 import os
 import pickle
@@ -9,25 +9,35 @@ from pathlib import Path
 
 import torch
 
-from .transfer import CheckpointError, Piece, Worker, bytes_of, check_step, check_tensor, tensor_of
+from .transfer import (
+    CheckpointClient,
+    CheckpointError,
+    TensorSlice,
+    bytes_to_tensor,
+    check_step,
+    check_tensor,
+    tensor_to_bytes,
+)
 
 __all__ = ["CheckpointError", "Checkpoints"]
 
-EXTRA = "__extra__"
-# So many checkpoints stay in a folder.
-KEPT = 3
+EXTRA_KEY = "__extra__"
+# The number of checkpoints retained in a local folder.
+RETAINED_CHECKPOINTS = 3
 
 
-def saved_in(folder: Path, suffix: str = "") -> list[tuple[int, Path]]:
-    """The checkpoints in a folder with their steps, oldest first."""
+def list_checkpoints(folder: Path, suffix: str = "") -> list[tuple[int, Path]]:
+    """Returns (step, path) for each checkpoint in `folder`, oldest first."""
     pattern = re.compile(r"step-(\d{12,})" + re.escape(suffix))
     paths = folder.iterdir() if folder.is_dir() else ()
-    return sorted((int(it[1]), path) for path in paths if (it := pattern.fullmatch(path.name)))
+    return sorted(
+        (int(match[1]), path) for path in paths if (match := pattern.fullmatch(path.name))
+    )
 
 
-def delete_old(saved: list[tuple[int, Path]], newest: int) -> None:
-    """Deletes the checkpoints that `newest` and those just before it replace."""
-    for path in [path for step, path in saved if step <= newest][:-KEPT]:
+def prune_checkpoints(checkpoints: list[tuple[int, Path]], newest: int) -> None:
+    """Deletes all but the last few checkpoints up to step `newest`."""
+    for path in [path for step, path in checkpoints if step <= newest][:-RETAINED_CHECKPOINTS]:
         if path.is_dir():
             shutil.rmtree(path)
         else:
@@ -35,16 +45,16 @@ def delete_old(saved: list[tuple[int, Path]], newest: int) -> None:
 
 
 class Checkpoints:
-    """Saves through the worker in a cluster, and to `folder` outside (None: not at all)."""
+    """Saves through the worker in a cluster. Outside a cluster, saves to `folder`, or nowhere if that is None."""
 
     def __init__(self, folder: str | os.PathLike[str] | None = None) -> None:
         self._folder = None if folder is None else Path(folder).absolute()
-        self._worker = Worker.connect()
+        self._worker = CheckpointClient.connect()
 
     def reserve(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Prepares the memory for such a state in the background, so the first save is quick."""
+        """Allocates a buffer for `tensors` in the background, so that the first save is fast."""
         if self._worker:
-            self._worker.prepare(sum(piece.size for piece in _pieces(tensors)))
+            self._worker.prepare(sum(piece.size for piece in _describe_tensors(tensors)))
 
     def save(
         self,
@@ -55,36 +65,38 @@ class Checkpoints:
         *,
         wait: bool = False,
     ) -> bool:
-        """Saves the whole state. One rank calls it, and it returns after the copy.
+        """Saves the whole state from one rank, returning as soon as the tensors are copied.
 
-        False if it is skipped, because the earlier ones are still being uploaded. With `wait` it
-        is never skipped, and is in the store when this returns.
+        Returns False if the save was skipped because earlier checkpoints are still uploading. With `wait`, the save
+        is never skipped, and the checkpoint is in the store when this returns.
         """
         check_step(step)
-        state = {**tensors, EXTRA: tensor_of(extra)}
-        pieces = _pieces(state)
+        state = {**tensors, EXTRA_KEY: bytes_to_tensor(extra)}
+        pieces = _describe_tensors(state)
+
         if self._worker:
             values = iter(state.values())
             return self._worker.save(step, pieces, values, metrics, block=wait, last=wait)
         if self._folder:
-            _write(self._folder, step, state)
+            _save_to_folder(self._folder, step, state)
         return True
 
     def load(self) -> tuple[int, dict[str, torch.Tensor], bytes] | None:
-        """The step, the tensors (on the CPU) and `extra` of the last checkpoint, if there is one."""
+        """Returns the step, CPU tensors and `extra` bytes of the latest checkpoint, or None."""
         if self._worker:
-            found = _fetch(self._worker)
+            checkpoint = _load_from_worker(self._worker)
         else:
-            found = _read(self._folder) if self._folder else None
-        if found is None:
+            checkpoint = _load_from_folder(self._folder) if self._folder else None
+        if checkpoint is None:
             return None
-        step, tensors = found
-        if EXTRA not in tensors:
+
+        step, tensors = checkpoint
+        if EXTRA_KEY not in tensors:
             raise CheckpointError(
                 f"the checkpoint of step {step} was not saved by cohort.torch.Run; "
                 "load it with cohort.torch.StorageReader, or start a new run"
             )
-        extra = bytes_of(tensors.pop(EXTRA))
+        extra = tensor_to_bytes(tensors.pop(EXTRA_KEY))
         return step, tensors, extra
 
     def close(self) -> None:
@@ -93,43 +105,45 @@ class Checkpoints:
             self._worker.close()
 
 
-def _pieces(tensors: Mapping[str, torch.Tensor]) -> list[Piece]:
+def _describe_tensors(tensors: Mapping[str, torch.Tensor]) -> list[TensorSlice]:
     for name, tensor in tensors.items():
         check_tensor(name, tensor)
-    return [Piece.whole(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
+    return [TensorSlice.whole(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
 
 
-def _fetch(worker: Worker) -> tuple[int, dict[str, torch.Tensor]] | None:
-    found = worker.open()
-    if found is None:
+def _load_from_worker(worker: CheckpointClient) -> tuple[int, dict[str, torch.Tensor]] | None:
+    checkpoint = worker.open()
+    if checkpoint is None:
         return None
-    step, pieces = found
+
+    step, pieces = checkpoint
     worker.require(sum(piece.size for piece in pieces))
     views = worker.read(pieces)
     return step, {piece.name: next(views).clone() for piece in pieces}
 
 
-def _write(folder: Path, step: int, state: Mapping[str, torch.Tensor]) -> None:
-    unfinished = folder / ".unfinished.pt"
+def _save_to_folder(folder: Path, step: int, state: Mapping[str, torch.Tensor]) -> None:
+    temp_path = folder / ".unfinished.pt"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with unfinished.open("wb") as file:
+        with temp_path.open("wb") as file:
             torch.save({name: tensor.detach() for name, tensor in state.items()}, file)
             file.flush()
             os.fsync(file.fileno())
-        unfinished.replace(folder / f"step-{step:012}.pt")
-        delete_old(saved_in(folder, ".pt"), step)
+        temp_path.replace(folder / f"step-{step:012}.pt")
+        prune_checkpoints(list_checkpoints(folder, ".pt"), step)
     except (OSError, RuntimeError) as error:
-        # PyTorch replaces the error of a full disk with one about a position in the file.
+        # PyTorch masks a disk-full error with one about a file position.
         cause = error.__context__ or error
         raise CheckpointError(f"cannot save a checkpoint in {folder}: {cause}") from None
 
 
-def _read(folder: Path) -> tuple[int, dict[str, torch.Tensor]] | None:
-    saved = saved_in(folder, ".pt")
-    if not saved:
+def _load_from_folder(folder: Path) -> tuple[int, dict[str, torch.Tensor]] | None:
+    checkpoints = list_checkpoints(folder, ".pt")
+    if not checkpoints:
         return None
-    step, path = saved[-1]
+
+    step, path = checkpoints[-1]
     try:
         return step, torch.load(path, map_location="cpu", weights_only=True)
     except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:

@@ -1,4 +1,4 @@
-"""One step: the microbatches of this rank, the mean gradient, and the update."""
+"""A single training step: this rank's microbatches, the mean gradient, and the optimizer update."""
 
 import math
 import statistics
@@ -12,90 +12,102 @@ from typing import Any
 import torch
 
 from . import gradients
-from .buffers import Buffers
-from .errors import Interrupted, refuse
+from .buffers import BufferSynchronizer
+from .errors import Interrupted, raise_usage_error
 from .group import Group
-from .link import Link
-from .loader import Loader, reseed
-from .metrics import Means, merged, report_step
-from .order import Order, added, tally
-from .state import State, Undo
+from .link import WorkerLink
+from .loader import MicrobatchLoader, reseed
+from .metrics import MetricAccumulator, mean_over_ranks, report_step
+from .order import SampleOrder, added, sample_checksum
+from .state import StepRollback, TrainingState
 
 
 @dataclass
-class Parts:
-    """What the steps of a run share."""
+class StepContext:
+    """The objects shared by all steps of a run."""
 
-    state: State
-    order: Order
+    state: TrainingState
+    order: SampleOrder
     last: int
-    loader: Loader
+    loader: MicrobatchLoader
     gradients: gradients.Gradients
-    buffers: Buffers
-    link: Link
-    # When the step before ended, and how long its checkpoint took.
+    buffers: BufferSynchronizer
+    link: WorkerLink
+    # The time at which the previous step finished, and how long its checkpoint took.
     clock: float = 0.0
     checkpoint_seconds: float = 0.0
     is_updating: bool = False
 
 
 class Unknown(dict[str, float]):
-    """The metrics of an interrupted step. A script that prints them must not fail only after a fault."""
+    """The metrics of an interrupted step. Every key gives NaN, so that a script that prints them does not crash."""
 
     def __missing__(self, name: str) -> float:
         return math.nan
 
 
 class Step:
-    """Use it as `with step:`. If a rank is lost, the rest of that block is skipped, and the step comes again."""
+    """A training step, used as `with step:`. If a rank is lost, the rest of the block is skipped and the step is
+    repeated.
+    """
 
     number: int
-    """From 1."""
+    """The step number, starting at 1."""
     last: int
     """The number of the run's last step."""
     epoch: int
-    """From 0."""
+    """The epoch number, starting at 0."""
     ends_epoch: bool
-    """Whether it is the last step of its epoch. False once it was interrupted."""
+    """Whether this is the last step of its epoch. False if the step was interrupted."""
     indices: list[int]
-    """The samples of this rank."""
+    """The dataset indices of this rank's samples."""
     done: bool
     """Whether the update was applied."""
     metrics: Mapping[str, float]
-    """The means over the global batch of what `log` got in the loop over `batches`, after that loop."""
+    """The global-batch means of the values logged in the loop over `batches`. Available after that loop."""
     grad_norm: float
     """The norm of the gradient before clipping; NaN unless `update` has clipped."""
 
-    def __init__(self, parts: Parts, group: Group) -> None:
-        self._parts, self._group = parts, group
-        state, order = parts.state, parts.order
-        self.number, self.last = state.progress.completed + 1, parts.last
+    def __init__(self, parts: StepContext, group: Group) -> None:
+        self._context = parts
+        self._group = group
+        state = parts.state
+        order = parts.order
+        self.number = state.progress.completed + 1
+        self.last = parts.last
         self.epoch, self.ends_epoch = order.epoch(self.number), order.ends_epoch(self.number)
-        self._share = order.share(self.number, state.progress.pieces, group.rank, group.size)
-        self._size = len(order.positions(self.number))
-        self.indices = [index for microbatch in self._share for index in microbatch.samples]
-        self.done, self.metrics, self.grad_norm = False, {}, math.nan
-        self._is_inside = self._has_begun = self._has_gradients = False
-        # Whether the microbatches have left gradients that the script has no reason to clear.
-        self._would_learn = False
-        # The error that has left the `with` block.
-        self._raised: type[BaseException] | None = None
+        self._microbatches = order.share(self.number, state.progress.pieces, group.rank, group.size)
+        self._batch_size = len(order.positions(self.number))
+        self.indices = [index for microbatch in self._microbatches for index in microbatch.samples]
+        self.done = False
+        self.metrics = {}
+        self.grad_norm = math.nan
+
+        self._is_in_with_block = self._has_started_batches = self._has_gradients = False
+        # Whether the microbatches produced finite, nonzero gradients. Used to detect a stray `zero_grad()`.
+        self._had_nonzero_gradients = False
+        # The type of the exception that escaped the `with` block.
+        self._raised_type: type[BaseException] | None = None
         self._interruption: Interrupted | None = None
-        # The thread that computes a microbatch now, and the microbatch's size.
-        self._computing: int | None = None
-        self._samples = 0
-        # What each rank has said after its microbatches.
-        self._ranks: list[dict[str, Any]] = []
-        self._logged, self._late = Means(), Means()
+        # The thread that is computing a microbatch, and that microbatch's size.
+        self._computing_thread: int | None = None
+        self._microbatch_size = 0
+        # The summary that each rank sent after its microbatches.
+        self._rank_summaries: list[dict[str, Any]] = []
+        self._batch_metrics = MetricAccumulator()
+        self._post_batch_metrics = MetricAccumulator()
         self._seconds = {"data": 0.0, "communication": 0.0}
-        self._undo = Undo(state)
-        self._schedules = self._schedule_positions()
+
+        self._rollback = StepRollback(state)
+        self._scheduler_positions = self._schedule_positions()
         reseed(order.seed, "before", self.number, device=group.device)
 
     def __enter__(self) -> "Step":  # noqa: PYI034
-        if self._is_inside or self._has_begun or self._interruption:
-            refuse("`with step:` was used twice for one step; put the whole step in one block")
-        self._is_inside = True
+        if self._is_in_with_block or self._has_started_batches or self._interruption:
+            raise_usage_error(
+                "`with step:` was used twice for one step; put the whole step in one block"
+            )
+        self._is_in_with_block = True
         return self
 
     def __exit__(
@@ -104,148 +116,190 @@ class Step:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        self._is_inside, self._computing = False, None
+        self._is_in_with_block, self._computing_thread = False, None
         if error is not None and not isinstance(error, Interrupted):
-            self._raised = None if isinstance(error, SystemExit) and not error.code else kind
+            self._raised_type = None if isinstance(error, SystemExit) and not error.code else kind
             return False
         if self.done:
             return False
         if error is None and self._group.broken is None:
-            refuse(
+            raise_usage_error(
                 f"step {self.number} ended without step.update(); call it once in every `with step:` block"
             )
+
         self._interruption = error or Interrupted(str(self._group.broken))
         self.ends_epoch, self.metrics = False, Unknown()
-        self._parts.gradients.abandon()
-        self._parts.buffers.abandon()
-        self._undo.interrupted()
+        self._context.gradients.abandon()
+        self._context.buffers.abandon()
+        self._rollback.interrupted()
         return True
 
     @property
     def batches(self) -> Iterator[Any]:
         """This rank's microbatches, on its device. After the loop, each `.grad` is the mean over the global batch."""
-        if not self._is_inside:
-            refuse(
+        if not self._is_in_with_block:
+            raise_usage_error(
                 "step.batches was used outside `with step:`; put the loop and step.update() in that block"
             )
-        if self._has_begun:
-            refuse("step.batches was used twice in one step; loop over it once")
-        self._has_begun = True
+        if self._has_started_batches:
+            raise_usage_error("step.batches was used twice in one step; loop over it once")
+
+        self._has_started_batches = True
         return self._batches()
 
     def _batches(self) -> Iterator[Any]:
-        parts, group, seed = self._parts, self._group, self._parts.order.seed
-        parts.link.outside_since = None
-        parts.gradients.begin(group)
-        parts.buffers.begin()
-        began, used = time.perf_counter(), []
-        for wanted in self._share:
+        context = self._context
+        group = self._group
+        seed = self._context.order.seed
+        context.link.outside_since = None
+        context.gradients.begin(group)
+        context.buffers.begin()
+
+        started_at = time.perf_counter()
+        used_samples = []
+        for microbatch in self._microbatches:
             group.check()
             group.flight.tag = f"step {self.number}, reading data"
-            reading = time.perf_counter()
-            found, batch = parts.loader.read(wanted)
-            self._seconds["data"] += time.perf_counter() - reading
-            used += found.samples
-            reseed(seed, "microbatch", self.number, wanted.number, device=group.device)
-            parts.gradients.weigh(
-                len(found.samples) / self._size, is_last=wanted is self._share[-1]
+            read_started_at = time.perf_counter()
+            loaded, batch = context.loader.read(microbatch)
+            self._seconds["data"] += time.perf_counter() - read_started_at
+            used_samples += loaded.samples
+
+            reseed(seed, "microbatch", self.number, microbatch.number, device=group.device)
+            context.gradients.start_microbatch(
+                len(loaded.samples) / self._batch_size, is_last=microbatch is self._microbatches[-1]
             )
-            group.flight.tag = f"step {self.number}, microbatch {wanted.number}"
-            self._computing, self._samples = threading.get_ident(), len(found.samples)
+            group.flight.tag = f"step {self.number}, microbatch {microbatch.number}"
+            self._computing_thread, self._microbatch_size = (
+                threading.get_ident(),
+                len(loaded.samples),
+            )
             yield batch
-            self._computing = None
-            parts.buffers.after_microbatch(is_first=wanted.number == 0)
-        computed = time.perf_counter()
+
+            self._computing_thread = None
+            context.buffers.after_microbatch(is_first=microbatch.number == 0)
+
+        computed_at = time.perf_counter()
         group.flight.tag = f"step {self.number}, summing gradients"
-        own = {
-            **parts.gradients.send_rest(group),
-            "buffers": parts.buffers.changed(),
-            "used": tally(used),
-            "metrics": self._logged.sums(),
-            "pace": (computed - began) / len(used) if used else None,
+        summary = {
+            **context.gradients.send_remaining(group),
+            "buffers": context.buffers.changed(),
+            "used": sample_checksum(used_samples),
+            "metrics": self._batch_metrics.sums(),
+            "pace": (computed_at - started_at) / len(used_samples) if used_samples else None,
         }
-        ranks = group.exchange("step", own)
-        self._has_gradients = parts.gradients.finish(group, ranks)
-        parts.buffers.finish(group, ranks[0]["buffers"])
-        self._seconds["communication"] = time.perf_counter() - computed
-        self._would_learn = 0 < gradients.probe(parts.state.optimizers) < math.inf
-        self._ranks, self.metrics = ranks, merged([rank["metrics"] for rank in ranks])
+        summaries = group.exchange("step", summary)
+
+        self._has_gradients = context.gradients.finish(group, summaries)
+        context.buffers.finish(group, summaries[0]["buffers"])
+        self._seconds["communication"] = time.perf_counter() - computed_at
+
+        self._had_nonzero_gradients = 0 < gradients.probe(context.state.optimizers) < math.inf
+        self._rank_summaries, self.metrics = (
+            summaries,
+            mean_over_ranks([rank["metrics"] for rank in summaries]),
+        )
         group.flight.tag = f"step {self.number}, update"
         reseed(seed, "after", self.number, device=group.device)
 
     def log(self, values: Mapping[str, Any] | None = None, /, **named: Any) -> None:
-        """Records numbers as `train:NAME`: their mean over the samples, or after the loop over the ranks."""
-        is_early = not self._ranks
-        weight = self._samples if self._computing else len(self.indices) if is_early else 1
-        (self._logged if is_early else self._late).add({**(values or {}), **named}, weight)
+        """Records metrics as `train:NAME`, averaged over samples, or over ranks if called after the loop over
+        `batches`.
+        """
+        is_before_reduce = not self._rank_summaries
+        weight = (
+            self._microbatch_size
+            if self._computing_thread
+            else len(self.indices)
+            if is_before_reduce
+            else 1
+        )
+        (self._batch_metrics if is_before_reduce else self._post_batch_metrics).add(
+            {**(values or {}), **named}, weight
+        )
 
     def update(self, clip: float | None = None) -> None:
         """Clips the gradient's norm to `clip`, steps the optimizers and schedulers, and clears the gradients."""
         if self.done:
-            refuse(
+            raise_usage_error(
                 f"step.update() was called twice in step {self.number}; one call steps all optimizers"
             )
-        if not self._is_inside:
-            refuse("step.update() was called outside `with step:`; put it at the end of that block")
-        if not self._ranks:
+        if not self._is_in_with_block:
+            raise_usage_error(
+                "step.update() was called outside `with step:`; put it at the end of that block"
+            )
+        if not self._rank_summaries:
             self._group.check()
-            refuse(
+            raise_usage_error(
                 "step.update() was called before the loop over step.batches had ended; call it after that loop"
             )
         if clip is not None and not clip > 0:
-            refuse(f"clip is {clip!r}; expected a positive number, or None for no clipping")
-        parts, state = self._parts, self._parts.state
+            raise_usage_error(
+                f"clip is {clip!r}; expected a positive number, or None for no clipping"
+            )
+
+        context = self._context
+        state = self._context.state
         if not self._has_gradients and (
             self.number == 1 or any(p.grad is not None for p in state.parameters)
         ):
-            refuse(
+            raise_usage_error(
                 "no microbatch has produced a gradient; call backward() inside the loop over step.batches"
             )
-        if self._would_learn and not gradients.probe(state.optimizers):
-            refuse(
+        if self._had_nonzero_gradients and not gradients.probe(state.optimizers):
+            raise_usage_error(
                 f"all gradients of step {self.number} were cleared before step.update(), so the model would not learn; "
                 "remove zero_grad(), which step.update() does itself"
             )
         self._check_schedulers()
-        used = self._count_samples()
-        rate = float(state.optimizers[0].param_groups[0].get("lr") or 0.0)
-        parts.is_updating = True
-        self._apply(clip)
-        parts.is_updating = False
-        parts.gradients.clear()
-        state.progress.completed, state.progress.used, self.done = self.number, used, True
-        self._schedules = self._schedule_positions()
-        self._report(rate)
-        self._group.flight.tag = f"the script's code after step {self.number}"
-        parts.link.outside_since = time.monotonic()
 
-    def _count_samples(self) -> list[int]:
-        """The tally that the next step starts with."""
-        used = added([self._parts.state.progress.used, *(rank["used"] for rank in self._ranks)])
+        checksum = self._next_sample_checksum()
+        learning_rate = float(state.optimizers[0].param_groups[0].get("lr") or 0.0)
+        context.is_updating = True
+        self._apply(clip)
+        context.is_updating = False
+
+        context.gradients.clear()
+        state.progress.completed, state.progress.used, self.done = self.number, checksum, True
+        self._scheduler_positions = self._schedule_positions()
+
+        self._report(learning_rate)
+        self._group.flight.tag = f"the script's code after step {self.number}"
+        context.link.outside_since = time.monotonic()
+
+    def _next_sample_checksum(self) -> list[int]:
+        """Returns the sample checksum for the next step, verifying and resetting it at the end of an epoch."""
+        checksum = added(
+            [self._context.state.progress.used, *(rank["used"] for rank in self._rank_summaries)]
+        )
         if not self.ends_epoch:
-            return used
-        if not self._parts.order.is_complete(self.epoch, used):
-            refuse(
-                f"epoch {self.epoch} has not used every sample exactly once ({used[0]} were used); please report this"
+            return checksum
+        if not self._context.order.is_complete(self.epoch, checksum):
+            raise_usage_error(
+                f"epoch {self.epoch} has not used every sample exactly once ({checksum[0]} were used); please report this"
             )
-        return tally([])
+        return sample_checksum([])
 
     def _apply(self, clip: float | None) -> None:
-        state = self._parts.state
+        state = self._context.state
         scaler = state.scaler if state.scaler is not None and state.scaler.is_enabled() else None
         optimizers = state.optimizers
         if scaler:
-            # It creates its scale here, and this rank may have had no microbatch.
+            # Force the scaler's lazy initialization, because this rank may have had no microbatch.
             scaler.scale(torch.ones((), device=self._group.device))
             optimizers = [
-                it
-                for it in optimizers
-                if any(p.grad is not None for group in it.param_groups for p in group["params"])
+                optimizer
+                for optimizer in optimizers
+                if any(
+                    p.grad is not None for group in optimizer.param_groups for p in group["params"]
+                )
             ]
+
         if clip is not None:
             for optimizer in optimizers if scaler else ():
                 state.scaler.unscale_(optimizer)
             self.grad_norm = gradients.clip(state.parameters, clip)
+
         for optimizer in optimizers:
             if scaler:
                 scaler.step(optimizer)
@@ -253,63 +307,67 @@ class Step:
                 optimizer.step()
         if scaler and optimizers:
             scaler.update()
+
         for scheduler in state.schedulers:
             scheduler.step()
 
-    def _report(self, rate: float) -> None:
-        parts, now = self._parts, time.perf_counter()
-        if self._group.rank == 0 and parts.link.has_worker:
-            seconds = {**self._seconds, "checkpoint": parts.checkpoint_seconds}
-            total = now - parts.clock
+    def _report(self, learning_rate: float) -> None:
+        context = self._context
+        now = time.perf_counter()
+        if self._group.rank == 0 and context.link.has_worker:
+            seconds = {**self._seconds, "checkpoint": context.checkpoint_seconds}
+            total = now - context.clock
             report_step(
-                parts.link,
-                {**self.metrics, "learning_rate": rate},
+                context.link,
+                {**self.metrics, "learning_rate": learning_rate},
                 step=self.number,
                 last_step=self.last,
-                epoch=self.number / parts.order.steps_per_epoch,
+                epoch=self.number / context.order.steps_per_epoch,
                 gradient_norm=self.grad_norm if math.isfinite(self.grad_norm) else None,
-                samples_per_second=self._size / total,
+                samples_per_second=self._batch_size / total,
                 time={
                     **seconds,
                     "total": total,
                     "compute": max(0.0, total - sum(seconds.values())),
                 },
-                slowest=slowest([rank["pace"] for rank in self._ranks]),
+                slowest=find_slowest_rank([rank["pace"] for rank in self._rank_summaries]),
             )
-        parts.clock, parts.checkpoint_seconds = now, 0.0
+
+        context.clock, context.checkpoint_seconds = now, 0.0
 
     def _schedule_positions(self) -> list[object]:
         return [
-            getattr(scheduler, "last_epoch", None) for scheduler in self._parts.state.schedulers
+            getattr(scheduler, "last_epoch", None) for scheduler in self._context.state.schedulers
         ]
 
     def _check_schedulers(self) -> None:
-        if self._schedule_positions() != self._schedules:
-            refuse(
+        if self._schedule_positions() != self._scheduler_positions:
+            raise_usage_error(
                 "the script has called scheduler.step(), which step.update() does too; remove that call, or pass the "
                 "scheduler as state={'scheduler': scheduler} to step it yourself"
             )
 
-    def _conclude(self, warn: Callable[[str], None]) -> None:
-        """The script asks for the next step."""
+    def _finalize(self, warn: Callable[[str], None]) -> None:
+        """Runs when the script requests the next step. Rolls back and raises if this step was interrupted."""
         self._check_schedulers()
         if self._interruption is not None:
-            self._undo.apply()
-            if self._undo.has_model_changed():
+            self._rollback.apply()
+            if self._rollback.has_model_changed():
                 warn(
                     f"the script has changed the model after the interrupted step {self.number}, and that is not put back; "
                     "change it only under `if step.done:`"
                 )
             raise self._interruption
+
         if not self.done:
-            refuse(
+            raise_usage_error(
                 f"step {self.number} ended without step.update(); every step needs a `with step:` block that calls it"
             )
 
 
-def slowest(paces: Sequence[float | None]) -> dict[str, float] | None:
-    known = {rank: pace for rank, pace in enumerate(paces) if pace}
-    if len(known) < 2:
+def find_slowest_rank(seconds_per_sample: Sequence[float | None]) -> dict[str, float] | None:
+    measured = {rank: pace for rank, pace in enumerate(seconds_per_sample) if pace}
+    if len(measured) < 2:
         return None
-    rank = max(known, key=known.__getitem__)
-    return {"rank": rank, "ratio": known[rank] / statistics.median_low(known.values())}
+    rank = max(measured, key=measured.__getitem__)
+    return {"rank": rank, "ratio": measured[rank] / statistics.median_low(measured.values())}

@@ -1,7 +1,7 @@
-"""Passes tensors between a program and its worker, in shared memory.
+"""Passes tensors between a training script and its worker through shared memory.
 
-The other end is `worker/src/tasks/staged.rs`. Each request is a line of JSON, perhaps with the
-descriptor of a buffer, and has one answer.
+The other end is `worker/src/tasks/staged.rs`. Each request is one line of JSON, optionally with a buffer's file
+descriptor, and gets one response.
 """
 
 import contextlib
@@ -21,8 +21,8 @@ import torch
 
 from . import channel
 
-# The names of safetensors. Older versions of PyTorch lack some of the types.
-_NAMES = {
+# Maps PyTorch dtype names to safetensors names. Older PyTorch versions lack some of these dtypes.
+_SAFETENSORS_DTYPES = {
     "float64": "F64",
     "float32": "F32",
     "float16": "F16",
@@ -44,28 +44,32 @@ _NAMES = {
     "uint8": "U8",
     "bool": "BOOL",
 }
-NAME_OF = {getattr(torch, own): name for own, name in _NAMES.items() if hasattr(torch, own)}
-DTYPE_OF = {name: dtype for dtype, name in NAME_OF.items()}
+NAME_BY_DTYPE = {
+    getattr(torch, torch_name): name
+    for torch_name, name in _SAFETENSORS_DTYPES.items()
+    if hasattr(torch, torch_name)
+}
+DTYPE_BY_NAME = {name: dtype for dtype, name in NAME_BY_DTYPE.items()}
 
-# One is uploaded while the other is filled.
-BUFFERS = 2
-# Other ranks of the host allocate at the same time, so the free memory is checked after so many bytes.
-ALLOCATED_AT_ONCE = 128 << 20
+# Double buffering: one buffer uploads while the other is filled.
+BUFFER_COUNT = 2
+# Free memory is rechecked after each chunk, because other ranks on the host allocate at the same time.
+ALLOCATION_CHUNK_BYTES = 128 << 20
 # Loading needs this much shared memory, or the size of the largest tensor.
-READ_AT_ONCE = 256 << 20
+READ_CHUNK_BYTES = 256 << 20
 ALIGNMENT = 64
 
 
 class CheckpointError(RuntimeError):
-    """A checkpoint cannot be saved or loaded. `retryable`: whether a restart may help."""
+    """A checkpoint cannot be saved or loaded. `retryable` says whether a restart may help."""
 
     def __init__(self, message: str, retryable: bool = False) -> None:
         super().__init__(message)
         self.retryable = retryable
 
 
-class Piece(NamedTuple):
-    """The box of the size `length` at `offset` in a tensor of the size `shape`."""
+class TensorSlice(NamedTuple):
+    """A slice of size `length` at `offset` within a tensor of size `shape`."""
 
     name: str
     dtype: torch.dtype
@@ -74,12 +78,12 @@ class Piece(NamedTuple):
     length: tuple[int, ...]
 
     @classmethod
-    def whole(cls, name: str, dtype: torch.dtype, shape: Sequence[int]) -> "Piece":
+    def whole(cls, name: str, dtype: torch.dtype, shape: Sequence[int]) -> "TensorSlice":
         return cls(name, dtype, tuple(shape), (0,) * len(shape), tuple(shape))
 
     @property
     def size(self) -> int:
-        """The bytes that it takes in a buffer."""
+        """The number of bytes that the slice occupies in a buffer, including padding."""
         return -(-math.prod(self.length) * int(self.dtype.itemsize) // ALIGNMENT) * ALIGNMENT
 
 
@@ -89,129 +93,143 @@ def check_step(step: int) -> None:
 
 
 def check_tensor(name: str, tensor: torch.Tensor) -> None:
-    """Refuses a tensor that is more than a shape and elements of a known type."""
+    """Rejects anything but a plain dense tensor with a supported dtype."""
     if not isinstance(tensor, torch.Tensor) or hasattr(tensor, "__tensor_flatten__"):
-        found = f"a {type(tensor).__name__}"
+        problem = f"a {type(tensor).__name__}"
     elif tensor.is_meta or tensor.is_nested:
-        found = "a meta tensor" if tensor.is_meta else "a nested tensor"
+        problem = "a meta tensor" if tensor.is_meta else "a nested tensor"
     elif tensor.layout != torch.strided:
-        found = f"a tensor of the layout {tensor.layout}"
-    elif tensor.dtype not in NAME_OF:
-        found = f"a tensor of {tensor.dtype}"
+        problem = f"a tensor of the layout {tensor.layout}"
+    elif tensor.dtype not in NAME_BY_DTYPE:
+        problem = f"a tensor of {tensor.dtype}"
     else:
         return
+
     raise CheckpointError(
-        f"cannot save `{name}`: found {found}, expected a dense tensor of numbers; convert it first"
+        f"cannot save `{name}`: found {problem}, expected a dense tensor of numbers; convert it first"
     )
 
 
-def tensor_of(data: bytes) -> torch.Tensor:
+def bytes_to_tensor(data: bytes) -> torch.Tensor:
     if not data:
         return torch.empty(0, dtype=torch.uint8, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def bytes_of(tensor: torch.Tensor) -> bytes:
+def tensor_to_bytes(tensor: torch.Tensor) -> bytes:
     data = bytearray(tensor.numel())
     if data:
         torch.frombuffer(data, dtype=torch.uint8).copy_(tensor)
     return bytes(data)
 
 
-def _shown(size: int) -> str:
+def _format_bytes(size: int) -> str:
     return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
 
 
-def _too_little(needed: int, found: str, advice: str) -> CheckpointError:
+def _shared_memory_error(needed: int, found: str, advice: str) -> CheckpointError:
     return CheckpointError(
-        f"a checkpoint needs {_shown(needed)} of shared memory, but {found}; {advice}"
+        f"a checkpoint needs {_format_bytes(needed)} of shared memory, but {found}; {advice}"
     )
 
 
-def _memory_file() -> int:
-    """Conda's builds of Python may lack `os.memfd_create`."""
-    close_on_exec, allow_sealing = 1, 2
-    library = ctypes.CDLL(None, use_errno=True)
-    descriptor: int = library.memfd_create(b"cohort-checkpoint", close_on_exec | allow_sealing)
+def _create_memfd() -> int:
+    """Calls `memfd_create` through ctypes, because Conda's Python builds may lack `os.memfd_create`."""
+    close_on_exec = 1
+    allow_sealing = 2
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor: int = libc.memfd_create(b"cohort-checkpoint", close_on_exec | allow_sealing)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
 
 
-class Buffer:
-    """Shared memory whose pages all exist, so that writing to it cannot fail."""
+class SharedBuffer:
+    """Shared memory whose pages are all preallocated, so that writing to it cannot fail."""
 
-    def __init__(self, size: int, worker: "Worker") -> None:
-        # The pickled values of a state grow a little from one checkpoint to the next.
+    def __init__(self, size: int, worker: "CheckpointClient") -> None:
+        # Add headroom, because a state's pickled values grow a little between checkpoints.
         self.size = size = (size + (size >> 7) + (1 << 16)) // mmap.PAGESIZE * mmap.PAGESIZE
         limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
         if limit != resource.RLIM_INFINITY and size > limit:
-            found = f"this process's files are limited to {_shown(limit)}"
-            raise _too_little(size, found, "raise `ulimit -f` for the worker and the program")
-        self.descriptor = _memory_file()
+            problem = f"this process's files are limited to {_format_bytes(limit)}"
+            raise _shared_memory_error(
+                size, problem, "raise `ulimit -f` for the worker and the program"
+            )
+
+        self.descriptor = _create_memfd()
         weakref.finalize(self, os.close, self.descriptor).atexit = False
         try:
-            for start in range(0, size, ALLOCATED_AT_ONCE):
+            for start in range(0, size, ALLOCATION_CHUNK_BYTES):
                 worker.require(size, start)
-                os.posix_fallocate(self.descriptor, start, min(size - start, ALLOCATED_AT_ONCE))
+                os.posix_fallocate(
+                    self.descriptor, start, min(size - start, ALLOCATION_CHUNK_BYTES)
+                )
             memory = mmap.mmap(self.descriptor, size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
-            found = f"the system refuses it ({error.strerror})"
-            raise _too_little(size, found, "raise `ulimit -v`, or free memory") from None
+            problem = f"the system refuses it ({error.strerror})"
+            raise _shared_memory_error(size, problem, "raise `ulimit -v`, or free memory") from None
+
         with torch.inference_mode(False):
             self._bytes = torch.frombuffer(memory, dtype=torch.uint8)
-        self._places: dict[tuple[int, Piece], tuple[torch.Tensor, str]] = {}
+        self._places: dict[tuple[int, TensorSlice], tuple[torch.Tensor, str]] = {}
 
-    def arrange(self, pieces: Sequence[Piece]) -> tuple[list[torch.Tensor], str]:
-        """A view for each piece, and the JSON that tells the worker where they are."""
-        known, at = self._places, 0
+    def arrange(self, pieces: Sequence[TensorSlice]) -> tuple[list[torch.Tensor], str]:
+        """Lays out `pieces` in the buffer. Returns a view of each, and the layout as JSON for the worker."""
+        cached_views = self._places
+        offset = 0
         self._places = {}
         with torch.inference_mode(False):
             for piece in pieces:
-                self._places[at, piece] = known.get((at, piece)) or self._place(at, piece)
-                at += piece.size
-        places = self._places.values()
-        return [view for view, _ in places], f"[{','.join(text for _, text in places)}]"
+                self._places[offset, piece] = cached_views.get(
+                    (offset, piece)
+                ) or self._create_view(offset, piece)
+                offset += piece.size
 
-    def _place(self, at: int, piece: Piece) -> tuple[torch.Tensor, str]:
-        end = at + math.prod(piece.length) * piece.dtype.itemsize
-        described = {
+        entries = self._places.values()
+        return [view for view, _ in entries], f"[{','.join(text for _, text in entries)}]"
+
+    def _create_view(self, offset: int, piece: TensorSlice) -> tuple[torch.Tensor, str]:
+        end = offset + math.prod(piece.length) * piece.dtype.itemsize
+        layout = {
             "name": piece.name,
-            "dtype": NAME_OF[piece.dtype],
+            "dtype": NAME_BY_DTYPE[piece.dtype],
             "shape": piece.shape,
             "slice": {"offset": piece.offset, "length": piece.length},
-            "at": at,
+            "at": offset,
         }
-        return self._bytes[at:end].view(piece.dtype).view(piece.length), json.dumps(described)
+        return self._bytes[offset:end].view(piece.dtype).view(piece.length), json.dumps(layout)
 
 
-class Worker:
-    """A checkpoint connection. One thread at a time may use it."""
+class CheckpointClient:
+    """A connection to the worker for saving and loading checkpoints. Only one thread may use it at a time."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._answers = connection.makefile("rb")
-        # In the order of their last use. The worker uploads them in that order.
-        self._buffers: list[Buffer] = []
+        # Least recently used first, which is also the order in which the worker uploads them.
+        self._buffers: list[SharedBuffer] = []
         self._preparing: threading.Thread | None = None
         self._lock = threading.Lock()
         weakref.finalize(self, connection.close).atexit = False
 
     @classmethod
-    def connect(cls) -> "Worker | None":
-        """None outside a cluster."""
+    def connect(cls) -> "CheckpointClient | None":
+        """Connects to the worker, or returns None outside a cluster."""
         connection = channel.connect("checkpoints")
         return cls(connection) if connection else None
 
     def close(self) -> None:
-        """The worker still uploads what it has."""
-        self._finish_preparing()
+        """Closes the connection. The worker still finishes its pending uploads."""
+        self._wait_for_allocation()
         self._answers.close()
         self._socket.close()
         self._buffers.clear()
 
-    def _ask(self, ask: str, buffer: Buffer | None = None, pieces: str = "[]", **more: Any) -> Any:
-        line = f'{json.dumps({"ask": ask, **more})[:-1]}, "pieces": {pieces}}}\n'.encode()
+    def _request(
+        self, ask: str, buffer: SharedBuffer | None = None, pieces: str = "[]", **fields: Any
+    ) -> Any:
+        line = f'{json.dumps({"ask": ask, **fields})[:-1]}, "pieces": {pieces}}}\n'.encode()
         with self._lock:
             try:
                 sent = 0
@@ -219,74 +237,79 @@ class Worker:
                     sent = socket.send_fds(self._socket, [line[:1]], [buffer.descriptor])
                 self._socket.sendall(line[sent:])
             except OSError:
-                pass  # A worker that closes the connection says why.
+                pass  # The worker sends an error before closing, which is read below.
+
             try:
                 text = self._answers.readline()
             except OSError:
                 text = b""
             except BaseException:
-                # After Ctrl-C, the next request would get the answer to this one.
+                # After Ctrl-C, the next request would otherwise read this one's response.
                 self._socket.shutdown(socket.SHUT_RDWR)
                 raise
+
         if not text.endswith(b"\n"):
             raise CheckpointError("the connection to the worker is closed", retryable=True)
-        answer = json.loads(text)
-        if "error" in answer:
-            raise CheckpointError(answer["error"], answer["retryable"])
-        return answer
+        response = json.loads(text)
+        if "error" in response:
+            raise CheckpointError(response["error"], response["retryable"])
+        return response
 
     def require(self, size: int, held: int = 0) -> None:
-        """Fails unless there is room for `size` bytes, of which `held` are allocated already."""
-        room = self._ask("room")
-        if room["bytes"] + held < size:
-            found = f"only {_shown(room['bytes'] + held)} are free {room['place']}"
-            raise _too_little(size, found, room["advice"])
+        """Raises unless there is memory for `size` bytes, of which `held` are already allocated."""
+        free_memory = self._request("room")
+        if free_memory["bytes"] + held < size:
+            problem = (
+                f"only {_format_bytes(free_memory['bytes'] + held)} are free {free_memory['place']}"
+            )
+            raise _shared_memory_error(size, problem, free_memory["advice"])
 
-    def _has_plenty(self, size: int) -> bool:
-        """Whether a buffer that is not essential leaves room for the program's peaks."""
+    def _has_spare_memory(self, size: int) -> bool:
+        """Returns whether an optional buffer would leave enough memory for the script's peak usage."""
         with open("/proc/self/status") as status:
             sizes = {line[:5]: int(line.split()[1]) << 10 for line in status if line[:2] == "Vm"}
-        peak = sizes.get("VmHWM", 0) - sizes.get("VmRSS", 0)
-        return bool(self._ask("room")["bytes"] >= 2 * size + peak)
+        peak_headroom = sizes.get("VmHWM", 0) - sizes.get("VmRSS", 0)
+        return bool(self._request("room")["bytes"] >= 2 * size + peak_headroom)
 
     def prepare(self, size: int, count: int = 1) -> None:
-        """Allocates one more buffer in the background, unless there are `count`."""
+        """Allocates another buffer in the background, unless `count` buffers already exist."""
 
         def allocate() -> None:
             try:
-                if not self._buffers or self._has_plenty(size):
-                    self._buffers.insert(0, Buffer(size, self))
+                if not self._buffers or self._has_spare_memory(size):
+                    self._buffers.insert(0, SharedBuffer(size, self))
             except CheckpointError:
                 pass  # `save` reports it if the buffer is needed.
 
         if self._preparing is None and len(self._buffers) < count:
             thread = threading.Thread(target=allocate, name="cohort-buffer")
-            # No thread can start while the interpreter ends.
+            # Threads cannot start during interpreter shutdown.
             with contextlib.suppress(RuntimeError):
                 thread.start()
                 self._preparing = thread
 
-    def _finish_preparing(self) -> None:
+    def _wait_for_allocation(self) -> None:
         if self._preparing:
             self._preparing.join()
             self._preparing = None
 
-    def _free_buffer(self, size: int, block: bool) -> Buffer | None:
-        self._finish_preparing()
+    def _acquire_buffer(self, size: int, block: bool) -> SharedBuffer | None:
+        self._wait_for_allocation()
         count = len(self._buffers)
-        pending = self._ask("wait", pending=max(count - 1, 0) if block else count)["pending"]
+        pending = self._request("wait", pending=max(count - 1, 0) if block else count)["pending"]
         if count and pending >= count:
             return None
+
         if count and self._buffers[0].size >= size:
             return self._buffers[0]
         del self._buffers[:1]
-        self._buffers.insert(0, Buffer(size, self))
+        self._buffers.insert(0, SharedBuffer(size, self))
         return self._buffers[0]
 
     def save(
         self,
         step: int,
-        pieces: Sequence[Piece],
+        pieces: Sequence[TensorSlice],
         tensors: Iterator[torch.Tensor],
         metrics: Mapping[str, float],
         *,
@@ -294,52 +317,63 @@ class Worker:
         last: bool,
         **shard: int | str,
     ) -> bool:
-        """Copies the tensors, and hands them over. False if no buffer is free, unless `block`.
+        """Copies the tensors into a buffer and hands it to the worker.
 
-        With `last`, it waits until they are in the store, and prepares no further buffer.
+        If no buffer is free, waits for one with `block`, and otherwise returns False. With `last`, waits until the
+        checkpoint is in the store and allocates no further buffer.
         """
         size = sum(piece.size for piece in pieces)
-        buffer = self._free_buffer(size, block)
+        buffer = self._acquire_buffer(size, block)
         if buffer is None:
             return False
-        views, described = buffer.arrange(pieces)
+
+        views, layout = buffer.arrange(pieces)
         with torch.no_grad():
             for view, tensor in zip(views, tensors, strict=True):
                 view.copy_(tensor)
+
         values = {str(name): float(value) for name, value in metrics.items()}
-        finite = {name: value for name, value in values.items() if math.isfinite(value)}
-        self._ask("save", buffer, described, step=step, metrics=finite, **shard)
+        finite_metrics = {name: value for name, value in values.items() if math.isfinite(value)}
+        self._request("save", buffer, layout, step=step, metrics=finite_metrics, **shard)
         self._buffers.append(self._buffers.pop(0))
+
         if not last:
-            self.prepare(size, BUFFERS)
-        elif failed := self._ask("wait", pending=0)["failed"]:
-            raise CheckpointError(failed, retryable=True)
+            self.prepare(size, BUFFER_COUNT)
+        elif upload_error := self._request("wait", pending=0)["failed"]:
+            raise CheckpointError(upload_error, retryable=True)
         return True
 
-    def open(self) -> tuple[int, list[Piece]] | None:
-        """The step and the tensors of the checkpoint from which the program continues."""
-        found = self._ask("open")
-        if found["step"] is None:
+    def open(self) -> tuple[int, list[TensorSlice]] | None:
+        """Opens the checkpoint to resume from. Returns its step and tensor descriptions, or None."""
+        response = self._request("open")
+        if response["step"] is None:
             return None
-        for name, dtype, _ in found["tensors"]:
-            if dtype not in DTYPE_OF:
+
+        for name, dtype, _ in response["tensors"]:
+            if dtype not in DTYPE_BY_NAME:
                 raise CheckpointError(
                     f"`{name}` of the checkpoint has the type {dtype}, which PyTorch "
                     f"{torch.__version__} lacks; use the version that saved it"
                 )
-        pieces = [Piece.whole(name, DTYPE_OF[it], shape) for name, it, shape in found["tensors"]]
-        return found["step"], pieces
 
-    def read(self, pieces: Sequence[Piece]) -> Iterator[torch.Tensor]:
-        """These pieces of the opened checkpoint. Copy each, or it keeps its whole buffer alive."""
+        pieces = [
+            TensorSlice.whole(name, DTYPE_BY_NAME[dtype_name], shape)
+            for name, dtype_name, shape in response["tensors"]
+        ]
+        return response["step"], pieces
+
+    def read(self, pieces: Sequence[TensorSlice]) -> Iterator[torch.Tensor]:
+        """Yields views of `pieces` from the open checkpoint. Copy each view, or it keeps its whole buffer alive."""
         start = 0
         while start < len(pieces):
-            end, size = start + 1, pieces[start].size
-            while end < len(pieces) and size + pieces[end].size <= READ_AT_ONCE:
+            end = start + 1
+            size = pieces[start].size
+            while end < len(pieces) and size + pieces[end].size <= READ_CHUNK_BYTES:
                 end, size = end + 1, size + pieces[end].size
-            buffer = Buffer(size, self)
-            views, described = buffer.arrange(pieces[start:end])
-            self._ask("read", buffer, described)
+
+            buffer = SharedBuffer(size, self)
+            views, layout = buffer.arrange(pieces[start:end])
+            self._request("read", buffer, layout)
             yield from views
             del buffer, views
             start = end

@@ -1,4 +1,6 @@
-"""A state as JSON and named tensors. Nothing is pickled, so reading a peer's state or a checkpoint runs no code."""
+"""Serializes a training state as JSON trees and named tensors. Nothing is pickled, so loading a peer's state or a
+checkpoint runs no code.
+"""
 
 import collections
 import hashlib
@@ -9,24 +11,26 @@ from typing import Any
 
 import torch
 
-from .errors import refuse
+from .errors import raise_usage_error
 
-Tensors = dict[str, torch.Tensor]
-SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
-MAPPINGS: dict[str, Any] = {
+NamedTensors = dict[str, torch.Tensor]
+SEQUENCE_TYPES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
+MAPPING_TYPES: dict[str, Any] = {
     "dict": dict,
     "OrderedDict": collections.OrderedDict,
     "Counter": collections.Counter,
 }
 
 
-class Packer:
-    """Turns values into trees. A node is a plain value, or a list that starts with its kind. Tensors are not copied."""
+class StatePacker:
+    """Converts values to JSON trees, without copying tensors. A node is a plain value, or a list that starts with a
+    type tag.
+    """
 
     def __init__(self, shares: bool) -> None:
-        # Whether tied weights are kept only once.
+        # Whether tied weights are stored only once.
         self._shares = shares
-        self.tensors: Tensors = {}
+        self.tensors: NamedTensors = {}
         self._names: dict[object, str] = {}
 
     def pack(self, value: Any, path: str) -> Any:
@@ -35,9 +39,10 @@ class Packer:
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value.detach(), path)
-        if type(value) is SEQUENCES.get(kind):
+
+        if type(value) is SEQUENCE_TYPES.get(kind):
             return [kind, [self.pack(item, f"{path}.{index}") for index, item in enumerate(value)]]
-        if type(value) is MAPPINGS.get(kind):
+        if type(value) is MAPPING_TYPES.get(kind):
             return [
                 kind,
                 [
@@ -47,10 +52,12 @@ class Packer:
             ]
         if type(value) is collections.deque:
             return [kind, self.pack(list(value), path), value.maxlen]
+
         if isinstance(value, bytes):
             return ["bytes", value.hex()]
         if isinstance(value, torch.dtype):
             return ["dtype", dtype_name(value)]
+
         numpy = sys.modules.get("numpy")
         if (
             numpy
@@ -62,7 +69,8 @@ class Packer:
                 self._tensor(torch.from_numpy(numpy.array(value)), path),
                 kind == "ndarray",
             ]
-        refuse(
+
+        raise_usage_error(
             f"`{path}` is a {kind}, which cannot be saved; expected tensors, arrays, numbers, strings, lists or dicts: "
             "convert it in state_dict()"
         )
@@ -71,27 +79,30 @@ class Packer:
         if tensor.is_sparse:
             tensor = tensor.coalesce()
             return ["sparse", self.pack([tensor.indices(), tensor.values(), tensor.shape], path)]
-        memory = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
-        if memory not in self._names or not self._shares:
+
+        memory_key = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+        if memory_key not in self._names or not self._shares:
             while path in self.tensors:
                 path += "'"
-            self._names[memory], self.tensors[path] = path, tensor
-        return ["tensor", self._names[memory], tensor.device.type != "cpu"]
+            self._names[memory_key], self.tensors[path] = path, tensor
+        return ["tensor", self._names[memory_key], tensor.device.type != "cpu"]
 
 
 def unpack(node: Any, tensors: Mapping[str, torch.Tensor], device: torch.device | None) -> Any:
-    """The reverse of `Packer.pack`. Tensors that were on an accelerator move to `device`, if there is one."""
+    """Rebuilds a value from its tree. Tensors that were on an accelerator move to `device`, if one is given."""
     if not isinstance(node, list):
         return node
+
     kind, content = node[:2]
     if kind == "tensor":
         return tensors[content].to(device) if node[2] and device else tensors[content]
-    if kind in SEQUENCES:
-        return SEQUENCES[kind]([unpack(item, tensors, device) for item in content])
-    if kind in MAPPINGS:
-        return MAPPINGS[kind](
+    if kind in SEQUENCE_TYPES:
+        return SEQUENCE_TYPES[kind]([unpack(item, tensors, device) for item in content])
+    if kind in MAPPING_TYPES:
+        return MAPPING_TYPES[kind](
             {unpack(key, tensors, device): unpack(item, tensors, device) for key, item in content}
         )
+
     inner = unpack(content, tensors, device)
     if kind == "deque":
         return collections.deque(inner, node[2])
@@ -99,39 +110,40 @@ def unpack(node: Any, tensors: Mapping[str, torch.Tensor], device: torch.device 
         return torch.sparse_coo_tensor(*inner, check_invariants=True).coalesce()
     if kind == "numpy":
         return inner.numpy() if node[2] else inner.numpy()[()]
-    return bytes.fromhex(inner) if kind == "bytes" else dtype_named(inner)
+    return bytes.fromhex(inner) if kind == "bytes" else dtype_from_name(inner)
 
 
 def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def dtype_named(name: str) -> torch.dtype:
+def dtype_from_name(name: str) -> torch.dtype:
     dtype = vars(torch).get(name)
     if not isinstance(dtype, torch.dtype):
-        refuse(
+        raise_usage_error(
             f"the state has a tensor of type `{name}`, which PyTorch {torch.__version__} does not know"
         )
     return dtype
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """Its elements in order; the same memory if it is contiguous."""
+    """Returns the tensor's elements as flat bytes, sharing its memory if it is contiguous."""
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def checksum(tensor: torch.Tensor) -> int:
-    """The sum of its 64-bit words, which is as fast as reading them."""
+    """Sums the tensor's 64-bit words, which is as fast as reading them."""
     data = as_bytes(tensor)
     if data.storage_offset() % 8:
         data = data.clone()
-    whole = len(data) // 8 * 8
-    total = int(data[:whole].view(torch.int64).sum()) if whole else 0
-    return total + int.from_bytes(bytes(data[whole:].tolist()), "little")
+
+    aligned_length = len(data) // 8 * 8
+    total = int(data[:aligned_length].view(torch.int64).sum()) if aligned_length else 0
+    return total + int.from_bytes(bytes(data[aligned_length:].tolist()), "little")
 
 
 def digest(node: Any, tensors: Mapping[str, torch.Tensor]) -> str:
-    """Equal for equal values, in whatever order their dicts are."""
+    """Hashes a tree and its tensors, ignoring the order of dict entries."""
 
     def canonical(node: Any) -> Any:
         if not isinstance(node, list) or not node:
@@ -139,9 +151,9 @@ def digest(node: Any, tensors: Mapping[str, torch.Tensor]) -> str:
         kind = node[0]
         if kind == "tensor":
             return checksum(tensors[node[1]])
-        if kind in MAPPINGS:
+        if kind in MAPPING_TYPES:
             return sorted(json.dumps([canonical(key), canonical(item)]) for key, item in node[1])
-        if kind in SEQUENCES:
+        if kind in SEQUENCE_TYPES:
             items = [canonical(item) for item in node[1]]
             return sorted(items, key=repr) if kind == "set" else items
         return canonical(node[1])

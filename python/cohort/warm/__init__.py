@@ -1,12 +1,15 @@
-"""Warm restarts: a program is forked from a *server* that has imported its libraries.
+"""Warm restarts: a script is forked from a *server* process that has already imported its libraries.
 
 The worker's `sitecustomize` calls `start`, and `worker/src/tasks/warm.rs` is the other end.
 
 - A cold process records which libraries it imports, and under which conditions (`record.py`).
-- The server has the program's command line, but stays in `sitecustomize` and repeats these imports (`stages.py`).
-- A later process asks it for a copy (`stand_in.py`). The copy returns from `sitecustomize`, so Python runs the program as usual.
+- The server runs with the script's command line, but stays in `sitecustomize` and replays those imports
+  (`stages.py`).
+- A later process asks the server to fork (`stand_in.py`). The fork returns from `sitecustomize`, so Python runs the
+  script as usual.
 
-Every program loads this file, `wire.py`, `libraries.py` and `record.py`. They import almost only built-in modules.
+Every script loads this file, `wire.py`, `libraries.py` and `record.py`, so they import little besides built-in
+modules.
 """
 
 import os
@@ -15,32 +18,37 @@ from . import record, wire
 
 
 def start(order: str) -> None:
-    """`order`: the value of COHORT_WARM. It returns in the process that will run the program."""
-    part, _, rest = order.partition(" ")
-    if part == "serve":
+    """Starts warm or cold according to `order`, the value of COHORT_WARM. Returns in the process that will run the
+    script.
+    """
+    mode, _, argument = order.partition(" ")
+    if mode == "serve":
         from . import server
 
-        return server.serve(rest)
-    if part == "cold":
-        return record.Recorder(None, rest).install()
-    if part == "record":
-        address, pid = rest.split()
-        return record.Recorder((address, int(pid)), "").install()
+        return server.serve(argument)
+    if mode == "cold":
+        return record.ImportRecorder(None, argument).install()
+    if mode == "record":
+        address, pid = argument.split()
+        return record.ImportRecorder((address, int(pid)), "").install()
+
     try:
-        worker = wire.connect(rest, os.getppid())
+        worker = wire.connect(argument, os.getppid())
     except OSError:
         return None
+
     reason = ""
     try:
-        wire.say(worker, "start")
-        answer, _, reason = wire.hear(worker).partition(" ")
-        if answer == "fork":
+        wire.send_line(worker, "start")
+        response, _, reason = wire.receive_line(worker).partition(" ")
+        if response == "fork":
             from . import stand_in
 
-            wire.log("cold start, because " + stand_in.hand_over(worker, rest, reason))
+            wire.log("cold start, because " + stand_in.request_warm_start(worker, argument, reason))
             reason = ""
     except OSError:
         reason = ""
     finally:
         worker.close()
-    record.Recorder((rest, os.getppid()), reason).install()
+
+    record.ImportRecorder((argument, os.getppid()), reason).install()

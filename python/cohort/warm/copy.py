@@ -1,7 +1,8 @@
-"""A copy of the server becomes the program.
+"""Turns a fork of the warm server into the user's script.
 
-The libraries seem not to be imported. When the program reaches a stage, the copy checks that the conditions are those of the
-record, and makes the changes that the import would have made. If they are not, it starts again cold.
+The preloaded libraries are hidden, as if they had not been imported. When the script reaches a recorded import (a
+stage), the fork checks that the conditions match the recording and applies the import's side effects. If they do
+not match, it restarts cold.
 """
 
 from __future__ import annotations
@@ -20,91 +21,110 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from . import wire
-from .libraries import replace, top
-from .stages import REPAIRS, Stage
+from .libraries import replace, top_level_package
+from .stages import RANK_FIXUPS, ImportStage
 
-# How long a rank looks for rank 0 before it leaves that to PyTorch.
-RANK_ZERO_SECONDS = 2.0
+# How long a rank polls for rank 0 before leaving the wait to PyTorch.
+RANK_ZERO_WAIT_SECONDS = 2.0
 
 
-def renew() -> None:
-    """Gives the copy its own of what each process has. `random` does that itself."""
-    if numbers := sys.modules.get("numpy.random"):
-        numbers.seed()
+def reset_after_fork() -> None:
+    """Resets per-process state such as random seeds. The `random` module reseeds itself after a fork."""
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
     if torch := sys.modules.get("torch"):
-        # `torch.seed()` would leave an order for CUDA.
+        # `torch.seed()` would also queue a call for CUDA.
         torch.default_generator.seed()
-    if processes := sys.modules.get("multiprocessing.process"):
-        processes.current_process().authkey = os.urandom(32)
-        vars(processes)["ORIGINAL_DIR"] = os.getcwd()
-    # Before Python 3.12, it keeps the parent's.
+    if process_module := sys.modules.get("multiprocessing.process"):
+        process_module.current_process().authkey = os.urandom(32)
+        vars(process_module)["ORIGINAL_DIR"] = os.getcwd()
+
+    # Before Python 3.12, the main thread keeps its parent's native ID.
     vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     logging.root.handlers.clear()
+
     rendezvous = sys.modules.get("torch.distributed.rendezvous")
     if rendezvous and hasattr(rendezvous, "_create_c10d_store"):
-        vars(rendezvous)["_create_c10d_store"] = after_rank_zero(rendezvous._create_c10d_store)
+        vars(rendezvous)["_create_c10d_store"] = with_rank_zero_wait(rendezvous._create_c10d_store)
 
 
-def after_rank_zero(create_store: Callable[..., Any]) -> Callable[..., Any]:
-    """A rank that comes before rank 0 listens sleeps for half a second in PyTorch. That is most of a warm start."""
+def with_rank_zero_wait(create_store: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps `create_store` to poll for rank 0 first.
+
+    PyTorch sleeps for half a second if rank 0 is not listening yet, which would dominate a warm start.
+    """
 
     @functools.wraps(create_store)
-    def create(hostname: str, port: int, rank: int, *more: Any, **options: Any) -> Any:
-        deadline = time.monotonic() + RANK_ZERO_SECONDS
+    def create(hostname: str, port: int, rank: int, *args: Any, **options: Any) -> Any:
+        deadline = time.monotonic() + RANK_ZERO_WAIT_SECONDS
         while rank != 0 and time.monotonic() < deadline:
             try:
-                socket.create_connection((hostname, port), RANK_ZERO_SECONDS).close()
+                socket.create_connection((hostname, port), RANK_ZERO_WAIT_SECONDS).close()
             except ConnectionRefusedError:
                 time.sleep(0.003)
                 continue
             except (OSError, OverflowError, TypeError):
-                # PyTorch will report it.
+                # Let PyTorch report the error.
                 pass
             break
-        return create_store(hostname, port, rank, *more, **options)
+
+        return create_store(hostname, port, rank, *args, **options)
 
     return create
 
 
-class Imports:
-    """`stage_of`: the index of the stage that has loaded a module."""
+class ImportReplayer:
+    """Reveals preloaded modules as the script imports them. `stage_of` maps each module to the stage that loaded
+    it.
+    """
 
-    def __init__(self, stages: list[Stage], stage_of: dict[str, int], worker: tuple[str, int]):
-        self.stages, self.stage_of, self.worker = stages, stage_of, worker
+    def __init__(
+        self, stages: list[ImportStage], stage_of: dict[str, int], worker: tuple[str, int]
+    ):
+        self.stages = stages
+        self.stage_of = stage_of
+        self.worker = worker
         self.reached = 0
         self.lock = threading.RLock()
-        self.pid, self.folder, self.start = os.getpid(), os.getcwd(), os.environ.copy()
+        self.pid = os.getpid()
+        self.folder = os.getcwd()
+        self.start = os.environ.copy()
         self.hidden: dict[str, Any] = {}
 
     def install(self, hidden: list[str]) -> None:
         self.hidden = {name: sys.modules.pop(name) for name in hidden}
-        statement, load = builtins.__import__, sys.modules["_frozen_importlib"]._find_and_load
+        original_import = builtins.__import__
+        original_load = sys.modules["_frozen_importlib"]._find_and_load
 
         def import_statement(
             name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
         ) -> Any:
-            full = name
+            absolute_name = name
             if level:
                 package = ((globals or {}).get("__package__") or "").rsplit(".", level - 1)[0]
-                full = f"{package}.{name}" if name else package
-            for one in (full, *(f"{full}.{part}" for part in fromlist or ())):
-                self.reach(one)
-            return statement(name, globals, locals, fromlist, level)
+                absolute_name = f"{package}.{name}" if name else package
+            for module_name in (
+                absolute_name,
+                *(f"{absolute_name}.{part}" for part in fromlist or ()),
+            ):
+                self.advance_to(module_name)
+            return original_import(name, globals, locals, fromlist, level)
 
-        def find_and_load(name: str, *more: Any, **options: Any) -> Any:
-            self.reach(name)
-            return load(name, *more, **options)
+        def find_and_load(name: str, *args: Any, **options: Any) -> Any:
+            self.advance_to(name)
+            return original_load(name, *args, **options)
 
         self.undo = [
             replace("builtins", "__import__", import_statement),
             replace("_frozen_importlib", "_find_and_load", find_and_load),
         ]
 
-    def reach(self, module: str) -> None:
+    def advance_to(self, module: str) -> None:
         while module and module not in self.stage_of:
             module = module.rpartition(".")[0]
         if self.stage_of.get(module, -1) < self.reached:
             return
+
         with self.lock:
             while self.reached <= self.stage_of[module]:
                 self.enter(self.stages[self.reached])
@@ -113,45 +133,61 @@ class Imports:
                 for undo in self.undo:
                     undo()
 
-    def enter(self, stage: Stage) -> None:
+    def enter(self, stage: ImportStage) -> None:
         if os.getpid() == self.pid:
             self.check(stage)
+
         packages = {name for name in stage.modules if name in self.hidden and "." not in name}
-        for name in [it for it in self.hidden if top(it) in packages] if packages else ():
+        for name in (
+            [module for module in self.hidden if top_level_package(module) in packages]
+            if packages
+            else ()
+        ):
             sys.modules.setdefault(name, self.hidden.pop(name))
+
         for name, value in stage.written.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
         sys.path += stage.path
         filters: Any = warnings.filters
         filters[:] = [*stage.filters[0], *filters, *stage.filters[1]]
-        # This tells `warnings` of the change.
+        # Entering this context notifies `warnings` that its filters changed.
         with warnings.catch_warnings():
             pass
-        for name in REPAIRS.keys() & stage.modules:
-            REPAIRS[name](sys.modules.get(name) or self.hidden[name])
 
-    def check(self, stage: Stage) -> None:
-        # A stage that the program reaches through an attribute is only noticed with a later one.
-        later, now = self.stages[self.reached :], os.environ.copy()
-        for name in stage.differences(now):
-            if all(it.variables.get(name) != now.get(name) for it in later):
-                self.start_cold(stage, f"sets {name} to another value than before")
-        added = {entry for it in self.stages for entry in it.path}
-        path = [str(entry) for entry in sys.path if entry not in added]
-        if all(it.record["path"] != path for it in later):
-            self.start_cold(stage, "has another `sys.path` than before")
+        for name in RANK_FIXUPS.keys() & stage.modules:
+            RANK_FIXUPS[name](sys.modules.get(name) or self.hidden[name])
 
-    def start_cold(self, stage: Stage, what: str) -> NoReturn:
-        """A library cannot be unloaded."""
-        why = f"the program {what} when it imports `{stage.name}`"
-        wire.tell(self.worker, "ban " + wire.pack({"ban": stage.name, "why": why}))
+    def check(self, stage: ImportStage) -> None:
+        # Accept the conditions of any remaining stage: a stage reached through an attribute is only noticed at a
+        # later import.
+        remaining_stages = self.stages[self.reached :]
+        environment = os.environ.copy()
+        for name in stage.differences(environment):
+            if all(
+                candidate.variables.get(name) != environment.get(name)
+                for candidate in remaining_stages
+            ):
+                self.restart_cold(stage, f"sets {name} to another value than before")
+
+        library_paths = {entry for candidate in self.stages for entry in candidate.path}
+        path = [str(entry) for entry in sys.path if entry not in library_paths]
+        if all(candidate.record["path"] != path for candidate in remaining_stages):
+            self.restart_cold(stage, "has another `sys.path` than before")
+
+    def restart_cold(self, stage: ImportStage, change: str) -> NoReturn:
+        """Re-executes Python, because a preloaded library cannot be unloaded."""
+        reason = f"the program {change} when it imports `{stage.name}`"
+        wire.notify_worker(self.worker, "ban " + wire.pack({"ban": stage.name, "why": reason}))
+
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
-        wire.log(f"starting again cold, because {why}; the lines before that run twice")
+        wire.log(f"starting again cold, because {reason}; the lines before that run twice")
+
         os.chdir(self.folder)
         variables = self.start | {"COHORT_WARM": "record {} {}".format(*self.worker)}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], variables)

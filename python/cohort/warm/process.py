@@ -1,4 +1,4 @@
-"""What makes a copy of the server the same kind of process as the one that it replaces."""
+"""Reads and sets process attributes, so that a fork of the warm server matches the process that it replaces."""
 
 from __future__ import annotations
 
@@ -9,27 +9,45 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# These lines of /proc/self/status describe a process's rights.
-RIGHTS = ("Uid", "Gid", "Groups", "Umask", "CapEff", "NoNewPrivs", "Seccomp", "Cpus_allowed:")
-# Python or the loader have read these before `sitecustomize` runs.
-AT_START = ("COHORT_RECOVER", "PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_")
+# The lines of /proc/self/status that describe a process's permissions.
+PERMISSION_FIELDS = (
+    "Uid",
+    "Gid",
+    "Groups",
+    "Umask",
+    "CapEff",
+    "NoNewPrivs",
+    "Seccomp",
+    "Cpus_allowed:",
+)
+# Python or the dynamic loader reads these variables before `sitecustomize` runs.
+STARTUP_VARIABLE_PREFIXES = (
+    "COHORT_RECOVER",
+    "PYTHON",
+    "LD_",
+    "LC_",
+    "LANG",
+    "TZ",
+    "MALLOC_",
+    "GLIBC_",
+)
 PR_SET_PDEATHSIG = 1
 RLIMIT_LOCKS = 10
 CAPABILITY_VERSION = 0x20080522
 
 
-def lines(name: str) -> list[str]:
+def read_proc_lines(name: str) -> list[str]:
     with open(f"/proc/self/{name}", "rb") as file:
         return os.fsdecode(file.read()).splitlines()
 
 
-def launch() -> dict[str, object]:
-    """How this Python was started. Each key completes "… has changed"."""
+def launch_settings() -> dict[str, object]:
+    """Describes how this Python was started. Each key is the subject of a "… has changed" message."""
     site = os.path.dirname(sys.modules["sitecustomize"].__file__ or "")
     variables = {
         f"the variable {name}": value
         for name, value in os.environ.items()
-        if name.startswith(AT_START) and name != "PYTHONPATH"
+        if name.startswith(STARTUP_VARIABLE_PREFIXES) and name != "PYTHONPATH"
     }
     return {
         "the Python environment": [sys.executable, sys.version],
@@ -40,10 +58,10 @@ def launch() -> dict[str, object]:
     }
 
 
-def confinement() -> dict[str, object]:
+def sandbox_settings() -> dict[str, object]:
     return {
         "the confinement of the command": [
-            [line for line in lines("status") if line.startswith(RIGHTS)],
+            [line for line in read_proc_lines("status") if line.startswith(PERMISSION_FIELDS)],
             [os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "pid", "ipc", "user")],
         ],
         "a mount": mounts(),
@@ -51,39 +69,41 @@ def confinement() -> dict[str, object]:
 
 
 def mounts() -> list[tuple[str, ...]]:
-    """Without the numbers, which differ between equal namespaces."""
-    rows = (line.split() for line in lines("mountinfo"))
+    """Lists the mounts without their IDs, which differ between otherwise identical namespaces."""
+    rows = (line.split() for line in read_proc_lines("mountinfo"))
     return sorted((*row[3:6], *row[-3:]) for row in rows)
 
 
-def call(name: str, *arguments: object) -> None:
+def call_libc(name: str, *arguments: object) -> None:
     import ctypes
 
     if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def join(users: int, files: int) -> None:
+def join(user_ns_fd: int, mount_ns_fd: int) -> None:
     """Enters the namespaces of a process that has mounted overlays on its data."""
     import ctypes
 
-    is_other = os.fstat(users).st_ino != os.stat("/proc/self/ns/user").st_ino
-    if is_other:
-        call("setns", users, 0)
-    call("setns", files, 0)
-    if is_other and os.geteuid() != 0:
-        # Entering grants all capabilities there. The other process has lost them with `exec`.
-        call("capset", (ctypes.c_uint32 * 2)(CAPABILITY_VERSION), (ctypes.c_uint32 * 6)())
+    is_other_user_ns = os.fstat(user_ns_fd).st_ino != os.stat("/proc/self/ns/user").st_ino
+    if is_other_user_ns:
+        call_libc("setns", user_ns_fd, 0)
+    call_libc("setns", mount_ns_fd, 0)
+    if is_other_user_ns and os.geteuid() != 0:
+        # Entering a user namespace grants all capabilities. Drop them, as `exec` did for the other process.
+        call_libc("capset", (ctypes.c_uint32 * 2)(CAPABILITY_VERSION), (ctypes.c_uint32 * 6)())
 
 
-def end_with_parent() -> None:
-    call("prctl", PR_SET_PDEATHSIG, 9, 0, 0, 0)
+def exit_with_parent() -> None:
+    call_libc("prctl", PR_SET_PDEATHSIG, 9, 0, 0, 0)
 
 
 def task_tag() -> list[str]:
-    """The soft and hard limit by which the worker recognises the descendants of a task."""
+    """Returns the soft and hard file lock limits, which the worker uses to tag a task's descendants."""
     try:
-        return next(it for it in lines("limits") if it.startswith("Max file locks")).split()[3:5]
+        return next(
+            it for it in read_proc_lines("limits") if it.startswith("Max file locks")
+        ).split()[3:5]
     except (OSError, StopIteration):
         return []
 
@@ -92,22 +112,23 @@ def set_task_tag(tag: list[str]) -> None:
     import contextlib
     import resource
 
-    # A task may have no tag, and a sandbox may refuse it.
+    # A task may have no tag, and a sandbox may reject the call.
     with contextlib.suppress(IndexError, OSError, ValueError):
         resource.setrlimit(RLIMIT_LOCKS, (int(tag[0]), int(tag[1])))
 
 
-def set_variables(variables: Mapping[str, str]) -> None:
+def replace_environment(variables: Mapping[str, str]) -> None:
     os.environ.clear()
     os.environ.update(variables)
 
 
-def show(name: str, words: list[str]) -> None:
-    """Sets what /proc shows as `cmdline` or `environ`. The worker finds a task's processes by the second."""
+def overwrite_proc_entry(name: str, words: list[str]) -> None:
+    """Sets what /proc shows as `cmdline` or `environ`. The worker identifies a task's processes by `environ`."""
     import ctypes
 
-    fields = lines("stat")[-1].rpartition(")")[2].split()
-    first = {"cmdline": 45, "environ": 47}[name]
-    start, end = int(fields[first]), int(fields[first + 1])
+    fields = read_proc_lines("stat")[-1].rpartition(")")[2].split()
+    start_field = {"cmdline": 45, "environ": 47}[name]
+    start = int(fields[start_field])
+    end = int(fields[start_field + 1])
     text = os.fsencode("\0".join(words))[: end - start - 1]
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)

@@ -1,4 +1,4 @@
-"""Tells the worker that the program has saved a checkpoint, wherever that is. Its next restart then does not wait."""
+"""Notifies the worker when the script saves a checkpoint anywhere, so that its next restart has no backoff."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import functools
 import io
 import os
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
-# The last call of a save, in the modules for which `sitecustomize` calls `watch`.
-SAVES = {
+# The function that completes a save, in each module for which `sitecustomize` calls `watch`.
+SAVE_FUNCTIONS = {
     "torch.serialization": (
         "_open_zipfile_writer_file.__exit__",
         "_open_zipfile_writer_buffer.__exit__",
@@ -22,32 +23,32 @@ SAVES = {
 }
 
 
-def watch(module: Any) -> None:
-    for path in SAVES[module.__name__]:
-        kind, _, name = path.rpartition(".")
-        owner = getattr(module, kind, None) if kind else module
+def watch(module: ModuleType) -> None:
+    for path in SAVE_FUNCTIONS[module.__name__]:
+        class_name, _, name = path.rpartition(".")
+        owner = getattr(module, class_name, None) if class_name else module
         if hasattr(owner, name):
-            setattr(owner, name, reporting(getattr(owner, name), kind))
+            setattr(owner, name, with_progress_report(getattr(owner, name), class_name))
 
 
-def reporting(save: Callable[..., Any], kind: str) -> Callable[..., Any]:
+def with_progress_report(save: Callable[..., Any], kind: str) -> Callable[..., Any]:
     @functools.wraps(save)
-    def reported(*arguments: Any, **options: Any) -> Any:
+    def wrapper(*arguments: Any, **options: Any) -> Any:
         result = save(*arguments, **options)
         if kind.startswith("_open_zipfile"):
-            # `torch.save` has failed, or has only written to memory.
+            # Ignore a `torch.save` that failed or only wrote to memory.
             writer, error = arguments[:2]
             if error or isinstance(getattr(writer, "buffer", None), io.BytesIO):
                 return result
         report(os.getpid())
         return result
 
-    return reported
+    return wrapper
 
 
 @functools.cache
 def report(_pid: int) -> None:
-    """Once for each process."""
+    """Notifies the worker, at most once per process."""
     from ..torch import channel
 
     with contextlib.suppress(OSError):

@@ -1,6 +1,7 @@
-"""The server: it imports in advance, and forks a copy for each process that asks.
+"""The warm server, which preloads libraries and forks for each process that requests a warm start.
 
-Between it and each copy is a *keeper*, which reports how the copy has ended. So a program outlives its server.
+A supervisor process sits between the server and each fork and reports the fork's exit status, so a script can
+outlive its server. A stage is one recorded import; see `record.py`.
 """
 
 from __future__ import annotations
@@ -21,147 +22,175 @@ from importlib.machinery import PathFinder
 from typing import Any, NoReturn
 
 from . import copy, process, stages, wire
-from .libraries import BEFORE_PROGRAM, KNOWN, OURS, checksum, is_installed, top
-from .stages import Stage, Unfit
+from .libraries import (
+    COHORT_PACKAGES,
+    PRELOADABLE_PACKAGES,
+    STARTUP_MODULES,
+    checksum,
+    is_installed,
+    top_level_package,
+)
+from .stages import ImportStage, NotPreloadable
 
-# How often ended keepers are collected.
-REAP_SECONDS = 5.0
+# How often exited supervisors are reaped.
+REAP_INTERVAL_SECONDS = 5.0
 
 
 def serve(address: str) -> None:
-    """Returns only in a copy."""
+    """Runs the server. Returns only in a fork that is to run the script."""
     Server(wire.connect(address, os.getppid())).run()
 
 
 def state(path: str) -> tuple[int, int] | None:
     try:
-        found = os.stat(path)
+        stats = os.stat(path)
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_size
+    return stats.st_mtime_ns, stats.st_size
 
 
 class Server:
     def __init__(self, worker: _socket.socket) -> None:
         self.worker = worker
-        self.launch, self.path = process.launch(), list(sys.path)
+        self.launch_settings = process.launch_settings()
+        self.path = list(sys.path)
         self.filters = list(warnings.filters)
-        self.stages: list[Stage] = []
+        self.stages: list[ImportStage] = []
         self.start: dict[str, str] = {}
         self.script: tuple[str, int | None] | None = None
-        # Why the program's further imports are not done.
-        self.rest = ""
+        # The reason why the script's remaining imports are not preloaded.
+        self.stop_reason = ""
         self.files: dict[str, tuple[int, int] | None] = {}
         self.stage_of: dict[str, int] = {}
         self.hidden: list[str] = []
         self.packages: set[str] = set()
-        # The stages and variables whose computed value a second start has repeated.
-        self.repeated: set[tuple[str, str]] = set()
-        # Libraries keep pointers to variables, so these must leave the memory that /proc shows.
-        process.set_variables(os.environ.copy())
-        process.show("environ", [])
+        # The (stage, variable) pairs for which a second start computed the same value.
+        self.stable_variables: set[tuple[str, str]] = set()
+
+        # Move the variables out of the memory that /proc shows before overwriting it, because libraries hold
+        # pointers to them.
+        process.replace_environment(os.environ.copy())
+        process.overwrite_proc_entry("environ", [])
         self.command = os.environ.get("COHORT_JOB", "")
         self.show("importing")
-        with open(os.devnull, "wb") as nothing:
-            os.dup2(nothing.fileno(), 1)
-            os.dup2(nothing.fileno(), 2)
-        address, self.secret = wire.hear(worker).split()
+        with open(os.devnull, "wb") as devnull:
+            os.dup2(devnull.fileno(), 1)
+            os.dup2(devnull.fileno(), 2)
+
+        address, self.secret = wire.receive_line(worker).split()
         self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind("\0" + address)
         self.listener.listen()
 
     def show(self, state: str) -> None:
-        """For `ps`. `pkill -f train.py` must not hit this process either."""
-        process.show("cmdline", ["cohort-warm", state, self.command])
+        """Sets the title that `ps` shows, which also stops `pkill -f train.py` from matching this process."""
+        process.overwrite_proc_entry("cmdline", ["cohort-warm", state, self.command])
 
     def run(self) -> None:
         while True:
-            waiting: list[Any] = [self.listener, self.worker]
-            ready = select.select(waiting, [], [], REAP_SECONDS)[0]
+            sockets: list[Any] = [self.listener, self.worker]
+            ready = select.select(sockets, [], [], REAP_INTERVAL_SECONDS)[0]
             with contextlib.suppress(ChildProcessError):
                 while os.waitpid(-1, os.WNOHANG)[0]:
                     pass
+
             if self.listener in ready:
-                stand_in, _ = self.listener.accept()
-                if wire.peer(stand_in)[1] == os.geteuid() and os.fork() == 0:
-                    return self.keep(stand_in)
-                stand_in.close()
+                client, _ = self.listener.accept()
+                if wire.peer_credentials(client)[1] == os.geteuid() and os.fork() == 0:
+                    return self.keep(client)
+                client.close()
             elif ready:
-                line = wire.hear(self.worker)
-                # Each line replaces those before it.
+                line = wire.receive_line(self.worker)
+                # Each message supersedes the earlier ones, so act only on the last.
                 if not select.select([self.worker], [], [], 0)[0]:
                     self.update([wire.unpack(word) for word in line.split()])
 
-    def leave(self, line: str) -> NoReturn:
-        wire.say(self.worker, line)
+    def exit_with_message(self, line: str) -> NoReturn:
+        wire.send_line(self.worker, line)
         os._exit(0)
 
-    def ban(self, name: str, why: str) -> NoReturn:
-        """An import cannot be undone. The next server stops before it."""
-        self.leave("ban " + wire.pack({"ban": name, "why": why}))
+    def ban(self, name: str, reason: str) -> NoReturn:
+        """Exits, because an import cannot be undone. The next server stops preloading before `name`."""
+        self.exit_with_message("ban " + wire.pack({"ban": name, "why": reason}))
 
-    def update(self, known: list[dict[str, Any]]) -> None:
-        """Does the imports that the records have, and this process has not."""
-        bans = {it["ban"]: it["why"] for it in known if "ban" in it}
-        done = [stage.name for stage in self.stages]
-        records = [it for it in known if "stages" in it]
+    def update(self, messages: list[dict[str, Any]]) -> None:
+        """Preloads the recorded imports that this process has not done yet."""
+        bans = {entry["ban"]: entry["why"] for entry in messages if "ban" in entry}
+        imported_names = [stage.name for stage in self.stages]
+        records = [entry for entry in messages if "stages" in entry]
         self.script = self.script or records[-1]["script"]
-        records = [it for it in records if it["script"] == self.script]
-        further = [it for it in records if [s["name"] for s in it["stages"][: len(done)]] == done]
-        if further:
-            record = max(reversed(further), key=lambda it: len(it["stages"]))
+        records = [entry for entry in records if entry["script"] == self.script]
+
+        continuations = [
+            entry
+            for entry in records
+            if [s["name"] for s in entry["stages"][: len(imported_names)]] == imported_names
+        ]
+        if continuations:
+            record = max(reversed(continuations), key=lambda entry: len(entry["stages"]))
             self.start = self.start or record["start"]
-            self.extend(self.allowed(record["stages"], bans)[len(done) :])
+            self.extend(self.allowed_stages(record["stages"], bans)[len(imported_names) :])
+
         generation = self.start.get("COHORT_GENERATION")
         for record in records:
             if record["start"].get("COHORT_GENERATION") == generation:
                 self.compare(record)
             else:
-                self.confirm(record)
+                self.confirm_variables(record)
+
         if not select.select([self.worker], [], [], 0)[0]:
-            wire.say(self.worker, "ready")
+            wire.send_line(self.worker, "ready")
             self.show("ready")
 
-    def allowed(self, recorded: list[dict[str, Any]], bans: dict[str, str]) -> list[dict[str, Any]]:
-        for index, stage in enumerate(recorded):
-            name, obstacle = stage["name"], stage["obstacle"]
-            self.rest = bans.get(
+    def allowed_stages(
+        self, recorded_stages: list[dict[str, Any]], bans: dict[str, str]
+    ) -> list[dict[str, Any]]:
+        for index, stage in enumerate(recorded_stages):
+            name = stage["name"]
+            obstacle = stage["obstacle"]
+            self.stop_reason = bans.get(
                 name, obstacle and f"the program {obstacle} before it imports `{name}`"
             )
-            if self.rest:
-                if not any(it["is_large"] for it in recorded[:index]):
-                    self.leave(f"impossible {self.rest}")
-                return recorded[:index]
-        return recorded
+            if self.stop_reason:
+                if not any(entry["is_large"] for entry in recorded_stages[:index]):
+                    self.exit_with_message(f"impossible {self.stop_reason}")
+                return recorded_stages[:index]
+        return recorded_stages
 
-    def extend(self, recorded: list[dict[str, Any]]) -> None:
-        if not recorded:
+    def extend(self, recorded_stages: list[dict[str, Any]]) -> None:
+        if not recorded_stages:
             return
-        wire.say(self.worker, "busy")
+
+        wire.send_line(self.worker, "busy")
         self.show("importing")
-        # This lets training go first. Without privileges, `nice` could not be undone for the copies.
+        # Yield the CPU to training. `nice` would not do, because an unprivileged fork could not undo it.
         policy = os.sched_getscheduler(0)
         self.schedule(os.SCHED_BATCH if policy == os.SCHED_OTHER else policy)
-        for record in recorded:
+        for record in recorded_stages:
             try:
                 self.stages.append(stages.run(record, self.start, self.stages))
-            except Unfit as unfit:
-                self.ban(record["name"], f"the import of `{record['name']}` {unfit}")
+            except NotPreloadable as error:
+                self.ban(record["name"], f"the import of `{record['name']}` {error}")
         self.schedule(policy)
+
         self.stage_of = {
             name: index
             for index, stage in enumerate(self.stages)
             for name in stage.modules
-            if top(name) in KNOWN
+            if top_level_package(name) in PRELOADABLE_PACKAGES
         }
-        named = {top(stage.name) for stage in self.stages}.intersection(self.stage_of)
-        self.hidden = [name for name in sys.modules if top(name) in named]
-        self.packages = {top(name) for name in sys.modules} - BEFORE_PROGRAM
-        # An installation changes the folder of packages.
-        folders = [it for it in self.path if it.endswith("-packages")]
-        for path in [*map(stages.file_of, list(sys.modules)), *folders]:
+        imported_packages = {top_level_package(stage.name) for stage in self.stages}.intersection(
+            self.stage_of
+        )
+        self.hidden = [name for name in sys.modules if top_level_package(name) in imported_packages]
+        self.packages = {top_level_package(name) for name in sys.modules} - STARTUP_MODULES
+
+        # Also watch the package folders, whose mtime changes when something is installed.
+        folders = [entry for entry in self.path if entry.endswith("-packages")]
+        for path in [*map(stages.module_file, list(sys.modules)), *folders]:
             if is_installed(path) and path not in self.files:
                 self.files[path] = state(path)
+
         gc.collect()
         gc.freeze()
 
@@ -171,122 +200,142 @@ class Server:
             os.sched_setscheduler(0, policy, os.sched_getparam(0))
 
     def compare(self, record: dict[str, Any]) -> None:
-        """Finds an import that another rank has done under other conditions."""
-        others = {it["name"]: it for it in record["stages"]}
+        """Bans any import that another rank performed under different conditions."""
+        other_stages = {entry["name"]: entry for entry in record["stages"]}
         for index, stage in enumerate(self.stages):
-            if other := others.get(stage.name):
+            if other := other_stages.get(stage.name):
                 variables = stages.variables_at(record["start"], self.stages[:index], other["own"])
-                found = stage.differences(variables)
-                found += ["`sys.path`"] * (other["path"] != stage.record["path"])
-                what = f"{found[0]} differs between the ranks" if found else ""
-                what = what or other["obstacle"] and f"a rank {other['obstacle']}"
-                if what:
-                    self.ban(stage.name, f"{what} before the import of `{stage.name}`")
+                differences = stage.differences(variables)
+                differences += ["`sys.path`"] * (other["path"] != stage.record["path"])
+                problem = f"{differences[0]} differs between the ranks" if differences else ""
+                problem = problem or other["obstacle"] and f"a rank {other['obstacle']}"
+                if problem:
+                    self.ban(stage.name, f"{problem} before the import of `{stage.name}`")
 
-    def computed(self) -> list[tuple[Stage, str]]:
-        """The variables that the next start may set to other values."""
+    def computed(self) -> list[tuple[ImportStage, str]]:
+        """Returns the computed variables that the next start might set to different values."""
         text = ""
         with (
             contextlib.suppress(OSError),
             open(self.script[0] if self.script else "", "rb") as file,
         ):
             text = os.fsdecode(file.read())
-        found = [(stage, name) for stage in self.stages for name in stage.computed(text)]
-        return [(stage, name) for stage, name in found if (stage.name, name) not in self.repeated]
 
-    def confirm(self, record: dict[str, Any]) -> None:
-        """Looks at the values that another start has computed."""
-        others = {it["name"]: it["own"] for it in record["stages"]}
+        candidates = [(stage, name) for stage in self.stages for name in stage.computed(text)]
+        return [
+            (stage, name)
+            for stage, name in candidates
+            if (stage.name, name) not in self.stable_variables
+        ]
+
+    def confirm_variables(self, record: dict[str, Any]) -> None:
+        """Checks whether another start computed the same variable values, and bans the import if not."""
+        other_stages = {entry["name"]: entry["own"] for entry in record["stages"]}
         for stage, name in self.computed():
-            if stage.name not in others:
+            if stage.name not in other_stages:
                 continue
-            if others[stage.name].get(name) != stage.record["own"][name]:
-                why = f"the program sets {name} to a new value before it imports `{stage.name}`"
-                self.ban(stage.name, why)
-            self.repeated.add((stage.name, name))
+            if other_stages[stage.name].get(name) != stage.record["own"][name]:
+                reason = f"the program sets {name} to a new value before it imports `{stage.name}`"
+                self.ban(stage.name, reason)
+            self.stable_variables.add((stage.name, name))
 
-    def obstacle(self, request: dict[str, Any]) -> str:
-        """Why a copy could behave differently from the process that asks."""
-        own, theirs = self.launch | process.confinement(), request["facts"]
-        for what in own | theirs:
-            if own.get(what) != theirs.get(what):
-                return f"{what} has changed"
+    def find_mismatch(self, request: dict[str, Any]) -> str:
+        """Returns why a fork could behave differently from the requesting process, or an empty string."""
+        server_settings = self.launch_settings | process.sandbox_settings()
+        client_settings = request["facts"]
+        for setting in server_settings | client_settings:
+            if server_settings.get(setting) != client_settings.get(setting):
+                return f"{setting} has changed"
+
         for index, stage in enumerate(self.stages):
-            earlier, variables = self.stages[:index], request["variables"]
+            earlier = self.stages[:index]
+            variables = request["variables"]
             for name in stage.differences(
                 stages.variables_at(variables, earlier, stage.record["own"])
             ):
                 return f"the variable {name} has changed, on which `{stage.name}` may depend"
+
         if self.script and checksum(self.script[0]) != self.script[1]:
             return f"{self.script[0]} has changed"
-        for path, former in self.files.items():
-            if state(path) != former:
+        for path, signature in self.files.items():
+            if state(path) != signature:
                 return f"{path} has changed"
-        for search in {tuple(stage.record["path"]) for stage in self.stages}:
-            if rival := self.rival(search):
-                return f"{rival} has the name of an imported library"
+
+        for search_path in {tuple(stage.record["path"]) for stage in self.stages}:
+            if shadowing_file := self.find_shadowing_module(search_path):
+                return f"{shadowing_file} has the name of an imported library"
         return ""
 
-    def rival(self, search: tuple[str, ...]) -> str:
-        """A module of the user that a cold process could import in place of one of these."""
+    def find_shadowing_module(self, search_path: tuple[str, ...]) -> str:
+        """Finds a user module that would shadow a preloaded package in a cold process."""
         names: set[str] = set()
-        for folder in search:
+        for folder in search_path:
             with contextlib.suppress(OSError):
                 entries = [] if is_installed(folder) else os.listdir(folder or ".")
                 names.update(entry.removesuffix(".py") for entry in entries)
+
         for name in names & self.packages:
-            found = PathFinder.find_spec(name, search)
-            origin = found and found.origin
-            if origin and not is_installed(origin) and origin != stages.file_of(name):
+            spec = PathFinder.find_spec(name, search_path)
+            origin = spec and spec.origin
+            if origin and not is_installed(origin) and origin != stages.module_file(name):
                 return origin
         return ""
 
-    def keep(self, stand_in: socket.socket) -> None:
-        """Runs in the keeper. Returns only in the copy."""
-        # The worker kills the server's group.
+    def keep(self, client: socket.socket) -> None:
+        """Validates a request and forks the script's process. Runs in the supervisor, and returns only in the fork."""
+        # Leave the server's process group, which the worker kills.
         os.setpgid(0, 0)
         self.show("keeping")
         self.listener.close()
         self.worker.close()
-        stand_in.settimeout(REAP_SECONDS)
-        files = socket.recv_fds(stand_in, 1, 6)[1]
-        request = wire.unpack(wire.hear(stand_in))
+
+        client.settimeout(REAP_INTERVAL_SECONDS)
+        descriptors = socket.recv_fds(client, 1, 6)[1]
+        request = wire.unpack(wire.receive_line(client))
         if not hmac.compare_digest(request["secret"], self.secret):
             os._exit(1)
-        stand_in.settimeout(None)
-        folder, users, mounts = files[3:]
+        client.settimeout(None)
+
+        folder, user_ns, mount_ns = descriptors[3:]
         if request["facts"]["a mount"] != process.mounts():
-            # If it fails, the difference remains, and is the reason.
+            # If this fails, the check below reports the differing mounts.
             with contextlib.suppress(OSError):
-                process.join(users, mounts)
+                process.join(user_ns, mount_ns)
         os.fchdir(folder)
-        if why := self.obstacle(request):
-            wire.say(stand_in, f"cold {why}")
+
+        if reason := self.find_mismatch(request):
+            wire.send_line(client, f"cold {reason}")
             os._exit(0)
-        # A copy would notice a new value too late: the lines before the import would run twice.
+        # A fork would notice a new value too late, and the lines before the import would run twice.
         for stage, name in self.computed():
-            why = f"the script computes {name}, on which `{stage.name}` may depend"
-            wire.say(stand_in, f"unsure {why}; if the value repeats, the next start is warm")
+            reason = f"the script computes {name}, on which `{stage.name}` may depend"
+            wire.send_line(client, f"unsure {reason}; if the value repeats, the next start is warm")
             os._exit(0)
+
         if pid := os.fork():
-            for file in files:
+            for file in descriptors:
                 os.close(file)
-            watch(stand_in, pid)
-        process.end_with_parent()
+            watch(client, pid)
+
+        process.exit_with_parent()
         os.setpgid(0, 0)
         process.set_task_tag(request["tag"])
-        for number, file in enumerate(files):
+        for number, file in enumerate(descriptors):
             if number < 3:
                 os.dup2(file, number)
             os.close(file)
+
         variables = request["variables"]
-        process.set_variables(variables)
-        process.show("environ", [f"{name}={value}" for name, value in variables.items()])
-        process.show("cmdline", sys.orig_argv)
-        wire.say(stand_in, f"copy {os.getpid()}")
-        # Only now it has the limits of its task.
-        wire.hear(stand_in)
-        stand_in.close()
+        process.replace_environment(variables)
+        process.overwrite_proc_entry(
+            "environ", [f"{name}={value}" for name, value in variables.items()]
+        )
+        process.overwrite_proc_entry("cmdline", sys.orig_argv)
+
+        wire.send_line(client, f"copy {os.getpid()}")
+        # Wait until the worker has applied the task's limits to this process.
+        wire.receive_line(client)
+        client.close()
         self.become_program(request["worker"])
 
     def become_program(self, worker: tuple[str, int]) -> None:
@@ -294,29 +343,39 @@ class Server:
         importlib.invalidate_caches()
         filters: Any = warnings.filters
         filters[:] = self.filters
-        copy.renew()
-        # Otherwise Python would not close the files in the program's globals at its end.
+        copy.reset_after_fork()
+        # Otherwise Python would not close the files in the script's globals at exit.
         gc.unfreeze()
-        names = dict.fromkeys(top(it.name) for it in self.stages if top(it.name) not in OURS)
-        rest = f"; further imports are cold, because {self.rest}" if self.rest else ""
-        wire.log(f"warm start, with {', '.join(names)} imported in advance{rest}")
-        copy.Imports(self.stages, self.stage_of, worker).install(self.hidden)
+
+        names = dict.fromkeys(
+            top_level_package(stage.name)
+            for stage in self.stages
+            if top_level_package(stage.name) not in COHORT_PACKAGES
+        )
+        suffix = (
+            f"; further imports are cold, because {self.stop_reason}" if self.stop_reason else ""
+        )
+        wire.log(f"warm start, with {', '.join(names)} imported in advance{suffix}")
+        copy.ImportReplayer(self.stages, self.stage_of, worker).install(self.hidden)
 
 
-def watch(stand_in: socket.socket, pid: int) -> NoReturn:
-    """Tells the stand-in how the copy ends, and kills the copy if the stand-in ends first."""
+def watch(client: socket.socket, pid: int) -> NoReturn:
+    """Reports the fork's exit status to the requesting process, and kills the fork if that process exits first."""
 
-    def end_with_stand_in() -> None:
-        # It reads nothing, because the copy waits for a line.
-        closing = select.poll()
-        closing.register(stand_in, select.POLLHUP)
-        closing.poll()
+    def kill_on_disconnect() -> None:
+        # Poll without reading, because the fork is waiting for a line on the same socket.
+        poller = select.poll()
+        poller.register(client, select.POLLHUP)
+        poller.poll()
         os.kill(pid, signal.SIGKILL)
 
-    threading.Thread(target=end_with_stand_in, daemon=True).start()
-    ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    code = ended.si_status if ended else 1
+    threading.Thread(target=kill_on_disconnect, daemon=True).start()
+    exit_info = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    code = exit_info.si_status if exit_info else 1
+
     with contextlib.suppress(OSError):
-        wire.say(stand_in, str(code if ended and ended.si_code == os.CLD_EXITED else -code))
+        wire.send_line(
+            client, str(code if exit_info and exit_info.si_code == os.CLD_EXITED else -code)
+        )
     os.waitpid(pid, 0)
     os._exit(0)

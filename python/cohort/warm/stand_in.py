@@ -1,4 +1,6 @@
-"""The process that the worker has started asks the server for a copy, and then ends as that does."""
+"""Runs in the process that the worker started: requests a fork from the warm server, then exits with that fork's
+status.
+"""
 
 from __future__ import annotations
 
@@ -9,34 +11,36 @@ import sys
 
 from . import process, wire
 
-# The server may just have begun to import one more library.
-PATIENCE = 20.0
+# Generous, because the server may have just started importing another library.
+SERVER_TIMEOUT_SECONDS = 20.0
 
 
-def hand_over(worker: _socket.socket, own_address: str, offer: str) -> str:
-    """Returns only if this process must run the program itself, with the reason."""
+def request_warm_start(worker: _socket.socket, worker_address: str, offer: str) -> str:
+    """Hands the script over to a fork. Returns only if this process must run the script itself, with the reason."""
     address, pid, secret = offer.split()
     request = {
         "secret": secret,
         "variables": os.environ.copy(),
-        "facts": process.launch() | process.confinement(),
+        "facts": process.launch_settings() | process.sandbox_settings(),
         "tag": process.task_tag(),
-        "worker": (own_address, os.getppid()),
+        "worker": (worker_address, os.getppid()),
     }
+
     server = None
     try:
         server = wire.connect(address, int(pid))
-        server.settimeout(PATIENCE)
-        send_files(server)
-        wire.say(server, wire.pack(request))
-        answer, _, rest = wire.hear(server).partition(" ")
-        if answer == "copy":
-            wire.say(worker, f"warm {rest}")
-            wire.hear(worker)
-            follow(server, int(rest))
-        if answer != "unsure":
-            wire.say(worker, "stale")
-        return rest
+        server.settimeout(SERVER_TIMEOUT_SECONDS)
+        send_descriptors(server)
+        wire.send_line(server, wire.pack(request))
+
+        response, _, detail = wire.receive_line(server).partition(" ")
+        if response == "copy":
+            wire.send_line(worker, f"warm {detail}")
+            wire.receive_line(worker)
+            mirror_exit(server, int(detail))
+        if response != "unsure":
+            wire.send_line(worker, "stale")
+        return detail
     except OSError:
         return "the process with its imported libraries did not answer"
     finally:
@@ -44,27 +48,29 @@ def hand_over(worker: _socket.socket, own_address: str, offer: str) -> str:
             server.close()
 
 
-def send_files(server: _socket.socket) -> None:
+def send_descriptors(server: _socket.socket) -> None:
     paths = (".", "/proc/self/ns/user", "/proc/self/ns/mnt")
-    opened = [os.open(path, os.O_PATH if path == "." else os.O_RDONLY) for path in paths]
+    descriptors = [os.open(path, os.O_PATH if path == "." else os.O_RDONLY) for path in paths]
     try:
-        numbers = b"".join(it.to_bytes(4, sys.byteorder) for it in (0, 1, 2, *opened))
-        server.sendmsg([b"f"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, numbers)])
+        payload = b"".join(fd.to_bytes(4, sys.byteorder) for fd in (0, 1, 2, *descriptors))
+        server.sendmsg([b"f"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, payload)])
     finally:
-        for file in opened:
-            os.close(file)
+        for descriptor in descriptors:
+            os.close(descriptor)
 
 
-def follow(server: _socket.socket, copy: int) -> None:
-    """Never returns: the worker has taken the copy for the program."""
+def mirror_exit(server: _socket.socket, fork_pid: int) -> None:
+    """Waits for the fork and exits the same way. Never returns, because the worker now treats the fork as the
+    script.
+    """
     code = -_signal.SIGKILL
     try:
-        # Signals for the group are meant for the program.
+        # Signals sent to the process group are meant for the script.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
-        os.setpgid(0, copy)
+        os.setpgid(0, fork_pid)
         server.settimeout(None)
-        wire.say(server, "go")
-        code = int(wire.hear(server))
+        wire.send_line(server, "go")
+        code = int(wire.receive_line(server))
     finally:
         if code < 0:
             import resource

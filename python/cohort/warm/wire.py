@@ -1,4 +1,6 @@
-"""Lines on Unix sockets with abstract addresses. `socket` takes longer to import than all of this package."""
+"""A line protocol over abstract Unix sockets. Uses `_socket`, because `socket` takes longer to import than this
+whole package.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +14,20 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def peer(connection: _socket.socket) -> tuple[int, int]:
-    """The process at the other end, and its user."""
-    found = connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
-    pid, user, _ = memoryview(found).cast("I")
-    return pid, user
+def peer_credentials(connection: _socket.socket) -> tuple[int, int]:
+    """Returns the PID and UID of the process at the other end."""
+    credentials = connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
+    pid, uid, _ = memoryview(credentials).cast("I")
+    return pid, uid
 
 
 def connect(address: str, pid: int) -> _socket.socket:
-    """Anybody can take an abstract address that is free, so the process that listens must be `pid`."""
+    """Connects and verifies that the listener is `pid`, because anyone can bind a free abstract address."""
     connection = _socket.socket(_socket.AF_UNIX)
     try:
         connection.settimeout(None)
         connection.connect("\0" + address)
-        if peer(connection)[0] != pid:
+        if peer_credentials(connection)[0] != pid:
             raise ConnectionRefusedError(address)
     except OSError:
         connection.close()
@@ -33,32 +35,32 @@ def connect(address: str, pid: int) -> _socket.socket:
     return connection
 
 
-def say(connection: _socket.socket, line: str) -> None:
+def send_line(connection: _socket.socket, line: str) -> None:
     text = line.replace("\n", " ").encode(errors="replace") + b"\n"
     connection.sendall(text, _socket.MSG_NOSIGNAL)
 
 
-def hear(connection: _socket.socket) -> str:
-    """Reads nothing after the line."""
+def receive_line(connection: _socket.socket) -> str:
+    """Reads one line, without consuming anything after it."""
     line = b""
     while not line.endswith(b"\n"):
-        waiting = connection.recv(1 << 16, _socket.MSG_PEEK)
-        if not waiting:
+        available = connection.recv(1 << 16, _socket.MSG_PEEK)
+        if not available:
             raise ConnectionResetError
-        line += connection.recv(waiting.find(b"\n") + 1 or len(waiting))
+        line += connection.recv(available.find(b"\n") + 1 or len(available))
     return line[:-1].decode()
 
 
-def tell(worker: tuple[str, int], line: str) -> None:
-    """Sends one line on a new connection, so that the program has no open file of ours."""
+def notify_worker(worker: tuple[str, int], line: str) -> None:
+    """Sends one line on a short-lived connection, so that no extra descriptor stays open in the script."""
     try:
         connection = connect(*worker)
         try:
-            say(connection, line)
+            send_line(connection, line)
         finally:
             connection.close()
     except OSError:
-        # The next start is cold.
+        # Losing the message only makes the next start cold.
         pass
 
 
@@ -66,8 +68,8 @@ def pack(value: Any) -> str:
     return marshal.dumps(value).hex()
 
 
-def unpack(word: str) -> Any:
-    return marshal.loads(bytes.fromhex(word))
+def unpack(encoded: str) -> Any:
+    return marshal.loads(bytes.fromhex(encoded))
 
 
 def log(text: str) -> None:

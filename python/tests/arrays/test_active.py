@@ -1,4 +1,4 @@
-"""Active learning: the model's labels are as accurate as promised, or people label the items."""
+"""Tests active learning: the model's labels meet the target accuracy, or else the items go to human labelers."""
 
 import json
 import random
@@ -6,57 +6,72 @@ import random
 import numpy
 import pytest
 
-from cohort.labeling.active import Learner, lower_bound
+from cohort.labeling.active import ActiveLearner, lower_bound
 from cohort.labeling.task import Item, Label, Task
 
 TASK = Task("a", "text-classes", ("no", "yes"), "a", accuracy=0.9)
 
 
-def run(learner, truth, given_up=()):
-    """Returns the labels of people, and the last round."""
-    labels, state, asked = {}, None, []
-    while (last := learner.step(labels, state)).ask:
-        asked += last.ask
-        labels |= {at: Label(int(truth[at]), 0, True, 0) for at in last.ask if at not in given_up}
-        state = json.loads(json.dumps(last.state))
-    assert sorted([*asked, *last.labels]) == list(range(len(truth)))
-    assert not any(it.is_human for it in last.labels.values())
-    return labels, last
+def run_labeling(learner, truth, given_up=()):
+    """Runs active learning to completion. Returns the simulated human labels and the last round."""
+    labels = {}
+    state = None
+    requested = []
+    while (last_round := learner.step(labels, state)).ask:
+        requested += last_round.ask
+        labels |= {
+            index: Label(int(truth[index]), 0, True, 0)
+            for index in last_round.ask
+            if index not in given_up
+        }
+        state = json.loads(json.dumps(last_round.state))
+
+    assert sorted([*requested, *last_round.labels]) == list(range(len(truth)))
+    assert not any(label.is_human for label in last_round.labels.values())
+    return labels, last_round
 
 
-def texts(count):
-    dice = random.Random(1)
-    truth = [dice.randrange(2) for _ in range(count)]
+def make_reviews(count):
+    rng = random.Random(1)
+    truth = [rng.randrange(2) for _ in range(count)]
     words = [["awful", "dull", "poor", "film", "the"], ["great", "fun", "superb", "film", "the"]]
-    lines = [" ".join(dice.choices(words[it], k=2)) for it in truth]
-    return [Item(at, {}, text) for at, text in enumerate(lines)], truth
+    lines = [" ".join(rng.choices(words[label], k=2)) for label in truth]
+    return [Item(index, {}, text) for index, text in enumerate(lines)], truth
 
 
 def test_the_model_labels_most_texts_and_people_the_ambiguous_ones():
-    items, truth = texts(1500)
-    labels, last = run(Learner(TASK, items), truth, given_up=range(0, 1500, 100))
-    right = numpy.mean([it.value == truth[at] for at, it in last.labels.items()])
-    assert len(labels) < 600 and right >= 0.9 and last.accuracy > last.bound >= 0.9
+    items, truth = make_reviews(1500)
+    labels, last_round = run_labeling(
+        ActiveLearner(TASK, items), truth, given_up=range(0, 1500, 100)
+    )
+    accuracy = numpy.mean(
+        [label.value == truth[index] for index, label in last_round.labels.items()]
+    )
+    assert len(labels) < 600 and accuracy >= 0.9 and last_round.accuracy > last_round.bound >= 0.9
 
 
 @pytest.mark.parametrize("case", ["few", "noise", "one class"])
-def test_people_label_all_if_no_model_can(case):
-    items, truth = texts(150 if case == "few" else 500)
+def test_people_label_everything_if_no_model_is_good_enough(case):
+    items, truth = make_reviews(150 if case == "few" else 500)
     truth = {"few": truth, "noise": sorted(truth), "one class": [0] * 500}[case]
-    labels, last = run(Learner(TASK, items), truth)
-    assert (len(labels), last.accuracy) == (len(items), None)
+    labels, last_round = run_labeling(ActiveLearner(TASK, items), truth)
+    assert (len(labels), last_round.accuracy) == (len(items), None)
 
 
-def test_a_model_just_below_the_wanted_accuracy_rarely_passes():
-    class Overconfident(Learner):
+def test_a_model_just_below_the_target_accuracy_rarely_passes():
+    class OverconfidentLearner(ActiveLearner):
         def predict(self, taught):
             return classes, numpy.ones(len(truth)), margin
 
-    dice, passed = numpy.random.default_rng(1), 0
-    items, truth = [Item(at, {}) for at in range(1000)], numpy.arange(1000) % 2
+    rng = numpy.random.default_rng(1)
+    pass_count = 0
+    items = [Item(index, {}) for index in range(1000)]
+    truth = numpy.arange(1000) % 2
     for _ in range(100):
-        classes, margin = truth ^ (dice.random(1000) > 0.89), dice.random(1000)
-        passed += bool(run(Overconfident(TASK, items), truth)[1].labels)
-    assert passed <= 5
+        classes = truth ^ (rng.random(1000) > 0.89)
+        margin = rng.random(1000)
+        pass_count += bool(run_labeling(OverconfidentLearner(TASK, items), truth)[1].labels)
+    assert pass_count <= 5
+
     # Without errors, the bound is the n-th root of the risk.
     assert lower_bound(59, 59, 0.05) == pytest.approx(0.05 ** (1 / 59))

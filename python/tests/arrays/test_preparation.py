@@ -1,4 +1,6 @@
-"""The hyperparameters of libraries, and the preparation of their tables and requests."""
+"""Tests hyperparameters and the preparation of training tables and requests for library algorithms such as
+LightGBM.
+"""
 
 import copy
 import json
@@ -15,11 +17,13 @@ import pytest
 from cohort import boosting
 from cohort.algorithms import job, pictures, tables
 from cohort.algorithms.preparation import Preparation
-from cohort.serving.formats import Refused, read_rows
+from cohort.serving.formats import RequestError, read_rows
 from cohort.serving.tables import take_headers
 
-# As the release a4043d3 has stored it.
-PEOPLE = Preparation(["id", "age", "buys", "city"], 4, 2, [1, 3], [None, ["7", "a, b"]], ["n", "y"])
+# A preparation in the format that release a4043d3 stored.
+LEGACY_PREPARATION = Preparation(
+    ["id", "age", "buys", "city"], 4, 2, [1, 3], [None, ["7", "a, b"]], ["n", "y"]
+)
 
 
 @pytest.fixture
@@ -27,11 +31,13 @@ def train(tmp_path):
     """Reads a file for training. Returns the stored preparation, the rows and the log."""
 
     def train(content, is_requested=False, target=tables.AUTO, name="train.csv", **options):
-        path, log = tmp_path / name, []
+        path = tmp_path / name
+        log = []
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        own = SimpleNamespace(say=log.append, is_requested=is_requested)
-        reader = tables.Reader(options, target, lambda it: [it], own)
+
+        mock_job = SimpleNamespace(say=log.append, is_requested=is_requested)
+        reader = tables.TableReader(options, target, lambda it: [it], mock_job)
         rows = reader.read("train", [path], tmp_path)
         reader.preparation.save(tmp_path)
         take_headers()
@@ -40,23 +46,27 @@ def train(tmp_path):
     return train
 
 
-def ask(preparation, body, kind="text/csv"):
+def parse_request(preparation, body, kind="text/csv"):
     return json.loads(
         json.dumps(preparation.request(body.encode(), kind).tolist()).replace("NaN", "null")
     )
 
 
-def test_a_table_of_a_spreadsheet_and_its_requests_have_the_same_values(train):
+def test_a_spreadsheet_export_and_its_requests_parse_to_the_same_values(train):
     text = (
         "Flats\n\nArea;Town;Rent\n" + "980;Тверь;7,5\n1.250;Москва;12,5\n" * 10 + "Total;;200,0\n"
     )
     text = text.replace("Total;;200,0", "22.300;Total;200,0")
     model, rows, log = train(text.encode("cp1251"), label="rent")
+
     assert rows.features[:2].tolist() == [[980, 1], [1250, 0]]
     assert rows.labels.tolist() == [7.5, 12.5] * 10
     assert "total" in log.lower()
-    assert ask(model, "TOWN;AREA\nМосква;1.250") == [[1250, 0]]
-    assert ask(model, '{"Area": 1.25, "Town": "Тверь"}', "application/json") == [[1.25, 1]]
+
+    assert parse_request(model, "TOWN;AREA\nМосква;1.250") == [[1250, 0]]
+    assert parse_request(model, '{"Area": 1.25, "Town": "Тверь"}', "application/json") == [
+        [1.25, 1]
+    ]
 
 
 @pytest.mark.parametrize("declared", ["code", "1"])
@@ -65,7 +75,7 @@ def test_codes_stay_text_as_categories_and_as_classes(train, declared):
     model, rows, _ = train(text, categorical_columns=declared)
     assert model.categories == [["38.1", "38.10", "38.100"], ["EU", "NA"]]
     assert (model.labels, rows.labels[:3].tolist()) == (["007", "07", "7"], [0, 1, 2])
-    assert ask(model, "38.10,NA\n38.1,") == [[1, 1], [0, None]]
+    assert parse_request(model, "38.10,NA\n38.1,") == [[1, 1], [0, None]]
 
 
 @pytest.mark.parametrize("time", ["", " 10:30"])
@@ -76,22 +86,23 @@ def test_dates_as_categories_get_a_warning(train, time):
     assert "warning:" not in train(text, categorical_columns="day")[2]
 
 
-def test_unknown_categories_are_counted_and_other_spellings_are_none(train):
+def test_unknown_categories_are_counted_but_case_variants_are_not(train):
     model, _, _ = train("größe,town,label\n" + "S,Bern,1\nM,Köln,0\n" * 5 + "S,BERN,1\n")
     assert model.categories == [["M", "S"], ["Bern", "Köln"]]
-    assert ask(model, "S,BERN\nXL,Rom\n,Oslo") == [[1, 0], [None, None], [None, None]]
+    assert parse_request(model, "S,BERN\nXL,Rom\n,Oslo") == [[1, 0], [None, None], [None, None]]
     assert take_headers()["unknown_categories"] == "gr%C3%B6%C3%9Fe=1, town=2"
     assert take_headers() == {}
 
 
-def test_whole_numbers_and_booleans_take_the_values_that_they_took_before(train):
+def test_integer_and_boolean_columns_still_accept_other_numeric_values(train):
     model, _, _ = train("n,flag,label\n1,true,True\n2,false,False\n")
-    assert (model.labels, ask(model, "1.5,1\n2,False")) == ([0, 1], [[1.5, 1], [2, 0]])
-    assert ask(PEOPLE, "True,7") == [[1, 0]]
+    assert (model.labels, parse_request(model, "1.5,1\n2,False")) == ([0, 1], [[1.5, 1], [2, 0]])
+    assert parse_request(LEGACY_PREPARATION, "True,7") == [[1, 0]]
 
 
-def test_only_sagemaker_takes_zeros_in_front_for_numbers_and_leaves_folders_out(train):
-    text, name = "1.5,01\n2.5,02\n", "year=2024/part.csv"
+def test_only_sagemaker_jobs_read_zero_padded_codes_as_numbers_and_ignore_partitions(train):
+    text = "1.5,01\n2.5,02\n"
+    name = "year=2024/part.csv"
     assert train(text, is_requested=True, name=name)[1].features.tolist() == [[1], [2]]
     model, rows, _ = train("label,month\n" + text, name=name)
     assert (model.categories, rows.features.tolist()) == (
@@ -109,36 +120,38 @@ def test_only_sagemaker_takes_zeros_in_front_for_numbers_and_leaves_folders_out(
         ("1,1e39", tables.AUTO, "line 12: column `size`"),
     ],
 )
-def test_a_cell_that_cannot_be_learnt_is_named(train, line, target, words):
+def test_an_invalid_cell_is_reported_with_its_line(train, line, target, words):
     with pytest.raises(SystemExit, match=words):
         train("label,size\n" + "1,2\n0,3\n" * 5 + line, target=target)
 
 
-def test_instances_with_other_files_agree_on_the_types(tmp_path):
+def test_instances_with_different_files_agree_on_column_types(tmp_path):
     texts = ["label,code,size\n1,007,NA\n0,7,NA\n", "label,code,size\n1,7,2\n0,8,2.5\n"]
-    barrier, shared = threading.Barrier(2, timeout=60), [None, None]
+    barrier = threading.Barrier(2, timeout=60)
+    shared = [None, None]
 
     def read(rank):
         def gather(value):
             shared[rank] = copy.deepcopy(value)
             barrier.wait()
-            found = copy.deepcopy(shared)
+            gathered = copy.deepcopy(shared)
             barrier.wait()
-            return found
+            return gathered
 
         (path := tmp_path / f"{rank}.csv").write_text(texts[rank])
-        own = SimpleNamespace(say=print, is_requested=False)
-        reader = tables.Reader({}, tables.AUTO, gather, own)
+        mock_job = SimpleNamespace(say=print, is_requested=False)
+        reader = tables.TableReader({}, tables.AUTO, gather, mock_job)
         rows = reader.read("train", [path], tmp_path)
         return reader.preparation.categories, json.dumps(rows.features.tolist())
 
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(read, range(2))
+
     assert first == ([["007", "7", "8"], None], "[[0.0, NaN], [1.0, NaN]]")
     assert second == (first[0], "[[1.0, 2.0], [2.0, 2.5]]")
 
 
-def rules(folder):
+def hyperparameter_schema(folder):
     text = resources.files(f"cohort.algorithms.{folder}").joinpath("schema.toml").read_text()
     return tomllib.loads(text)["hyperparameters"]
 
@@ -154,9 +167,9 @@ def rules(folder):
         ("application/jsonlines", '{"city": "a, b", "age": 1.5}\n["", "7"]\n\n[2, 8]'),
     ],
 )
-def test_an_earlier_model_reads_all_forms_of_a_request_as_before(kind, body):
-    found = PEOPLE.request(body.encode(), kind).tolist()
-    assert json.dumps(found) == json.dumps([[1.5, 1.0], [math.nan, 0.0], [2.0, math.nan]])
+def test_a_legacy_model_still_reads_every_request_format(kind, body):
+    rows = LEGACY_PREPARATION.request(body.encode(), kind).tolist()
+    assert json.dumps(rows) == json.dumps([[1.5, 1.0], [math.nan, 0.0], [2.0, math.nan]])
 
 
 @pytest.mark.parametrize(
@@ -172,74 +185,89 @@ def test_an_earlier_model_reads_all_forms_of_a_request_as_before(kind, body):
         ("\n", "no rows"),
     ],
 )
-def test_a_wrong_request_is_told_why(body, words):
-    with pytest.raises(Refused, match=words):
-        PEOPLE.request(body.encode(), "text/csv")
+def test_an_invalid_request_gets_a_specific_error(body, words):
+    with pytest.raises(RequestError, match=words):
+        LEGACY_PREPARATION.request(body.encode(), "text/csv")
 
 
 @pytest.mark.parametrize("read", [Preparation([], 2, 0, [1], [None], None).request, read_rows])
-def test_a_blank_line_in_one_column_shifts_no_answer(read):
+def test_a_blank_line_in_a_single_column_is_a_missing_value(read):
     for body in (b'1\n""\n3', b'1\r\r\n""\r\r\n3\r\r\n\n'):
         assert json.dumps(read(body, "text/csv").tolist()) == "[[1.0], [NaN], [3.0]]"
+
     for body, line in ((b"1\n\n3", 2), (b"\r\n2\r\n", 1), (b"1\r2\r \r4", 3)):
         take_headers()
-        found = read(body, "text/csv")
-        assert len(found) == len(body.splitlines()) and math.isnan(found[line - 1, 0])
+        rows = read(body, "text/csv")
+        assert len(rows) == len(body.splitlines()) and math.isnan(rows[line - 1, 0])
         assert f"missing value: request, line {line}" in take_headers()["notes"]
 
 
-def test_an_earlier_model_has_learnt_no_groups_of_digits():
+def test_a_legacy_model_does_not_parse_thousands_separators():
     model = Preparation([], 3, 0, [1, 2], [None, None], None)
-    assert ask(model, "1.250;2,5") == ask(model, "1,250;2.5") == [[1.25, 2.5]]
-    # The other cells of a column do not change that.
-    assert ask(model, "2,5;1.5\n1.250;1,250\n7.5;NA") == [[2.5, 1.5], [1.25, 1.25], [7.5, None]]
+    assert parse_request(model, "1.250;2,5") == parse_request(model, "1,250;2.5") == [[1.25, 2.5]]
+    # The other cells in a column do not affect how a number is parsed.
+    assert parse_request(model, "2,5;1.5\n1.250;1,250\n7.5;NA") == [
+        [2.5, 1.5],
+        [1.25, 1.25],
+        [7.5, None],
+    ]
 
 
 def test_an_empty_last_cell_is_a_missing_value():
     assert json.dumps(read_rows(b"1,\n2,", "text/csv").tolist()) == "[[1.0, NaN], [2.0, NaN]]"
 
 
-def test_any_body_is_answered_or_refused():
-    draw = random.Random(1)
-    pieces = [*'1,;"[]{}:\n\r\0 ', "age", "city", '"age"', '"features"', "null", "1e999"]
+def test_a_random_body_is_parsed_or_rejected_with_400():
+    rng = random.Random(1)
+    fragments = [*'1,;"[]{}:\n\r\0 ', "age", "city", '"age"', '"features"', "null", "1e999"]
     for _ in range(3000):
-        body = "".join(draw.choices(pieces, k=draw.randint(0, 9))).encode()
+        body = "".join(rng.choices(fragments, k=rng.randint(0, 9))).encode()
         for kind in ("text/csv", "application/json", "application/jsonlines"):
             try:
-                assert PEOPLE.request(body, kind).shape[1] == 2
-            except Refused as refused:
-                assert refused.args[0] == 400
+                assert LEGACY_PREPARATION.request(body, kind).shape[1] == 2
+            except RequestError as error:
+                assert error.args[0] == 400
 
 
 def test_long_numbers_stay_different_categories(train):
     model, _, _ = train(
         "id,label\n9007199254740993,a\n9007199254740992,b", categorical_columns="id"
     )
-    assert ask(model, "[[9007199254740993], [9007199254740992]]", "application/json") == [[1], [0]]
+    assert parse_request(model, "[[9007199254740993], [9007199254740992]]", "application/json") == [
+        [1],
+        [0],
+    ]
 
 
-def test_hyperparameters_get_their_types_and_all_mistakes_are_named():
-    found = job.resolve(rules("lightgbm"), {"num_leaves": "8.0", "is_unbalance": "True"})
-    assert [found[it] for it in ("num_leaves", "is_unbalance", "metric")] == [8, True, None]
+def test_hyperparameters_are_typed_and_all_errors_are_reported():
+    resolved = job.resolve_hyperparameters(
+        hyperparameter_schema("lightgbm"), {"num_leaves": "8.0", "is_unbalance": "True"}
+    )
+    assert [resolved[it] for it in ("num_leaves", "is_unbalance", "metric")] == [8, True, None]
     with pytest.raises(ValueError, match="did you mean `max_depth`.*`2`, expected a number from"):
-        job.resolve(rules("lightgbm"), {"max_dept": "1", "learning_rate": "2"})
+        job.resolve_hyperparameters(
+            hyperparameter_schema("lightgbm"), {"max_dept": "1", "learning_rate": "2"}
+        )
 
 
-def test_the_schema_of_xgboost_has_what_its_image_takes():
-    listed = rules("xgboost")
-    assert boosting.RULES.keys() - listed.keys() == {"_tuning_objective_metric"}
-    for name, rule in listed.items():
+def test_the_xgboost_schema_matches_what_its_image_accepts():
+    schema = hyperparameter_schema("xgboost")
+    assert boosting.PARAMETER_RULES.keys() - schema.keys() == {"_tuning_objective_metric"}
+    for name, rule in schema.items():
         for value in [*rule.get("range", ()), *rule.get("options", ())]:
-            assert boosting.obeys(str(value), boosting.RULES.get(name, "")), (name, value)
+            assert boosting.satisfies_rule(str(value), boosting.PARAMETER_RULES.get(name, "")), (
+                name,
+                value,
+            )
 
 
-def test_a_confusion_matrix_joins_the_rarest_classes():
+def test_a_confusion_matrix_merges_the_rarest_classes():
     truth = [*range(60), *range(11, 60)]
-    found = pictures.confusion("test", truth, truth, list(map(str, range(60))))
-    assert found["labels"] == [*map(str, range(11, 60)), "others"]
-    assert [found["counts"][at][at] for at in (0, -1)] == [2, 11]
+    matrix = pictures.confusion_matrix_chart("test", truth, truth, list(map(str, range(60))))
+    assert matrix["labels"] == [*map(str, range(11, 60)), "others"]
+    assert [matrix["counts"][index][index] for index in (0, -1)] == [2, 11]
 
 
-def test_the_index_of_a_data_frame_is_no_column_of_a_request():
+def test_a_data_frame_index_in_a_request_is_ignored():
     rows = read_rows(b",b,a\n0,1,2\n1,3,4\n", "text/csv", names=["a", "b"])
     assert rows.tolist() == [[2, 1], [4, 3]]

@@ -1,4 +1,4 @@
-"""What `fuzz/run.py` has found in the parser of config.pbtxt, and faults of the same kind."""
+"""Regression tests for config.pbtxt parser bugs that `fuzz/run.py` found, and similar cases."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from cohort.serving.triton import config
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ('name: "a\0"', "wrong escape or character in `name`"),
         (r'name: "C:\Users"', "wrong escape or character in `name`"),
@@ -16,12 +16,12 @@ from cohort.serving.triton import config
         ("input { data_type { } }", "expected a type"),
     ],
 )
-def test_a_damaged_file_is_refused(tmp_path, text, says):
-    (tmp_path / config.FILE).write_text(text)
-    with pytest.raises(Unusable, match=says):
+def test_a_malformed_file_is_rejected(tmp_path, text, message):
+    (tmp_path / config.CONFIG_FILE).write_text(text)
+    with pytest.raises(Unusable, match=message):
         config.read(tmp_path)
 
 
-def test_any_number_of_texts_are_joined(tmp_path):
-    (tmp_path / config.FILE).write_text("name: " + "'a' " * 2000)
+def test_any_number_of_adjacent_strings_are_concatenated(tmp_path):
+    (tmp_path / config.CONFIG_FILE).write_text("name: " + "'a' " * 2000)
     assert config.read(tmp_path)["name"] == "a" * 2000

@@ -1,3 +1,5 @@
+"""Tests the offline feature store: point-in-time joins, loading tables, and SQL queries."""
+
 import csv
 import json
 import random
@@ -6,36 +8,42 @@ import duckdb
 import pytest
 
 from cohort.features.__main__ import run
-from cohort.features.athena import scan
-from cohort.files import Refusal
+from cohort.features.athena import csv_scan_sql
+from cohort.files import InputError
 
-ODD = "a\"; DROP'--"
+HOSTILE_NAME = "a\"; DROP'--"
 
 
-def feature(name, kind, **more):
-    return {"name": name, "type": kind, **more}
+def feature(name, kind, **extra):
+    return {"name": name, "type": kind, **extra}
 
 
 @pytest.fixture
 def do(tmp_path):
-    """Runs a task. `history`: the rows (id, at, value, is_deleted) of the group `g`, as written."""
+    """Runs an offline feature store task.
+
+    `history` holds the (id, at, value, is_deleted) rows of the group `g`, in write order. `twin` adds a second
+    group, given as overrides of the first.
+    """
 
     def do(kind, table=None, history=(), ttl=None, twin=None, **task):
         channels = {"group0": tmp_path / "g", "table": tmp_path / "table.csv"}
         (tmp_path / "g/year=1970").mkdir(parents=True, exist_ok=True)
         channels["table"].write_text(table or "")
+
         with duckdb.connect() as db:
             db.execute(
                 'CREATE TABLE t (id VARCHAR, "at" DOUBLE, "Year" BIGINT, is_deleted BOOL, '
                 "api_invocation_time TIMESTAMP)"
             )
             rows = [
-                f"({it[0]!r}, {it[1]}, {it[2]}, {it[3]}, make_timestamp({n}))"
-                for n, it in enumerate(history)
+                f"({event[0]!r}, {event[1]}, {event[2]}, {event[3]}, make_timestamp({n}))"
+                for n, event in enumerate(history)
             ]
             if rows:
                 db.execute(f"INSERT INTO t VALUES {', '.join(rows)}")
             db.execute(f"COPY (FROM t ORDER BY hash(t)) TO '{tmp_path}/g/year=1970/0.parquet'")
+
         features = [feature("id", "string"), feature("at", "float"), feature("Year", "integer")]
         group = {
             "name": "g",
@@ -44,14 +52,16 @@ def do(tmp_path):
             "is_offline": True,
             "identifier": "id",
             "event_time": "at",
-            # The last one was added after the file was written.
-            "features": [*features, feature(ODD, "string")],
+            # The last feature was added after the Parquet file was written.
+            "features": [*features, feature(HOSTILE_NAME, "string")],
             "ttl_seconds": ttl,
         }
-        usual = {"read": [], "without": [], "max_age": None, "is_new": False, "tables": {}}
+
+        defaults = {"read": [], "without": [], "max_age": None, "is_new": False, "tables": {}}
         groups = [group, *([{**group, "channel": None, **twin}] if twin else [])]
-        task = {**group, **usual, "do": kind, "groups": groups, "file": "out.csv", **task}
-        task = {key: it for key, it in task.items() if key != "file" or it}
+        task = {**group, **defaults, "do": kind, "groups": groups, "file": "out.csv", **task}
+        task = {key: value for key, value in task.items() if key != "file" or value}
+
         summary = run(task, channels, tmp_path / "output")
         if "error" in summary:
             return summary["error"]
@@ -68,9 +78,10 @@ def test_a_join_gives_what_the_online_store_had_at_each_time(do, ttl):
     rng = random.Random(1)
     ids = ["7", "07", "x"]
     history = [(rng.choice(ids), rng.randrange(40), n, rng.random() < 0.2) for n in range(120)]
-    asked = [(key, time) for time in range(45, -2, -1) for key in [*ids, "new", ""]]
+    lookups = [(key, time) for time in range(45, -2, -1) for key in [*ids, "new", ""]]
+
     expected = []
-    for key, time in asked:
+    for key, time in lookups:
         newest = None
         for event in history:
             is_later = (
@@ -78,30 +89,34 @@ def test_a_join_gives_what_the_online_store_had_at_each_time(do, ttl):
             )
             if event[0] == key and event[1] <= time and is_later:
                 newest = event
-        is_there = newest and not newest[3] and (ttl is None or time - newest[1] <= ttl)
-        expected.append([key, str(time), "1", str(newest[2]) if is_there else "", ""])
-    table = "who,when,year\n" + "".join(f"{key},{time},1\n" for key, time in asked)
+        is_visible = newest and not newest[3] and (ttl is None or time - newest[1] <= ttl)
+        expected.append([key, str(time), "1", str(newest[2]) if is_visible else "", ""])
+
+    table = "who,when,year\n" + "".join(f"{key},{time},1\n" for key, time in lookups)
     header, *rows = do("join", table, history, ttl, keys=["who"], time="WHEN")
-    assert header == ["who", "when", "year", "g.Year", ODD]
+    assert header == ["who", "when", "year", "g.Year", HOSTILE_NAME]
     assert rows == expected
 
 
-def test_times_of_a_join_keep_their_zones(do):
+def test_a_join_respects_time_zones(do):
     table = "id,t\na,1970-01-01T01:00:10+01:00\na,1970-01-01T01:00:09.999999+01:00\n"
-    found = do("join", table, [("a", 10, 5, False)], keys=["id"], time="t", without=["t", ODD])
-    assert found == [["id", "Year"], ["a", "5"], ["a", ""]]
+    result = do(
+        "join", table, [("a", 10, 5, False)], keys=["id"], time="t", without=["t", HOSTILE_NAME]
+    )
+    assert result == [["id", "Year"], ["a", "5"], ["a", ""]]
 
 
 def test_a_join_writes_times_with_their_offsets(do):
     table = ",id,t\n0,a,1970-01-01T01:00:10+01:00\n"
-    found = do("join", table, [("a", 10, 5, False)], keys=["id"], time="t", without=[ODD])
-    assert found == [["id", "t", "Year"], ["a", "1970-01-01 01:00:10+01:00", "5"]]
+    result = do("join", table, [("a", 10, 5, False)], keys=["id"], time="t", without=[HOSTILE_NAME])
+    assert result == [["id", "t", "Year"], ["a", "1970-01-01 01:00:10+01:00", "5"]]
 
 
-def test_a_column_that_is_left_out_frees_its_name(do):
-    table, history = "id,t,year\na,20,1\n", [("a", 10, 5, False)]
-    found = do("join", table, history, keys=["id"], time="t", without=["t", "year", ODD])
-    assert found == [["id", "Year"], ["a", "5"]]
+def test_an_excluded_column_frees_its_name(do):
+    table = "id,t,year\na,20,1\n"
+    history = [("a", 10, 5, False)]
+    result = do("join", table, history, keys=["id"], time="t", without=["t", "year", HOSTILE_NAME])
+    assert result == [["id", "Year"], ["a", "5"]]
 
 
 def test_a_table_becomes_records_in_the_order_of_their_events(do):
@@ -122,8 +137,9 @@ def test_a_table_becomes_records_in_the_order_of_their_events(do):
             },
         ],
     ]
+
     table = 'id,at,"a""; DROP\'--"\n1,1970-01-01 00:00:01.5,"x""\n\\\x01"\n'
-    assert do("load", table) == [[1, {"id": "1", "at": 1.5, ODD: 'x"\n\\\x01'}]]
+    assert do("load", table) == [[1, {"id": "1", "at": 1.5, HOSTILE_NAME: 'x"\n\\\x01'}]]
 
 
 @pytest.mark.parametrize(
@@ -142,9 +158,9 @@ def test_a_table_becomes_records_in_the_order_of_their_events(do):
         ("id,year\na,1\n", ["no column `at`"]),
     ],
 )
-def test_a_wrong_table_is_refused(do, table, words):
+def test_an_invalid_table_is_rejected(do, table, words):
     error = do("load", table)
-    assert all(it in error for it in words), error
+    assert all(word in error for word in words), error
 
 
 @pytest.mark.parametrize(
@@ -165,24 +181,25 @@ def test_a_wrong_table_is_refused(do, table, words):
         "240131 991231",
     ],
 )
-def test_digits_of_a_calendar_are_no_seconds(do, times):
-    table, first = "id,at\n" + "".join(f"a,{it}\n" for it in times.split()), times.split()[0]
+def test_date_like_numbers_are_not_read_as_epoch_seconds(do, times):
+    table = "id,at\n" + "".join(f"a,{it}\n" for it in times.split())
+    first = times.split()[0]
     for error in (do("load", table), do("join", table, keys=["id"], time="at")):
         assert "looks like a date" in error and first.removesuffix(".0") in error
-    seconds = [it[1]["at"] for it in do("load", table, read=[["date_format", "%s"]])]
+    seconds = [record[1]["at"] for record in do("load", table, read=[["date_format", "%s"]])]
     assert seconds == sorted(map(float, times.split()))
 
 
-def test_seconds_stay_event_times(do):
+def test_epoch_seconds_are_accepted_as_event_times(do):
     for times in ([1704067200, 1706745600], [2024013112, 2024019999, 2024020000], [1000, 2000]):
         table = "id,at\n" + "".join(f"a,{it}\n" for it in times)
-        assert [it[1]["at"] for it in do("load", table)] == times
+        assert [record[1]["at"] for record in do("load", table)] == times
     months = do("load", "id,at\na,202402\n", read=[["date_format", "%Y%m"]])
     assert months[0][1]["at"] == 1706745600
 
 
-# The values follow from the descriptions of these functions in Trino's manual.
-ATHENA = {
+# The expected values follow the descriptions of these functions in Trino's manual.
+ATHENA_CASES = {
     "-7 / 2": "-3",
     "sum(year) / count(*)": "3",
     "7 / 2e0": "3.5",
@@ -205,38 +222,39 @@ ATHENA = {
 HISTORY = [("a", 1, 3, False), ("b", 2, 4, False)]
 
 
-def test_the_sql_of_athena_keeps_its_meaning(do):
-    query = f'SELECT {", ".join(ATHENA)} FROM "sagemaker_featurestore"."g_1"'
+def test_athena_sql_keeps_its_semantics(do):
+    query = f'SELECT {", ".join(ATHENA_CASES)} FROM "sagemaker_featurestore"."g_1"'
     header, row = do("athena", history=HISTORY, sql=query)
-    assert dict(zip(ATHENA, row, strict=True)) == ATHENA
+    assert dict(zip(ATHENA_CASES, row, strict=True)) == ATHENA_CASES
     assert header[:2] == ["_col0", "_col1"]
+
     query = "SELECT a.ID, b.* FROM g a JOIN g b ON a.id < b.id;"
-    assert [it[:4] for it in do("athena", history=HISTORY, sql=query)] == [
+    assert [row[:4] for row in do("athena", history=HISTORY, sql=query)] == [
         ["ID", "id", "at", "year"],
         ["a", "b", "2.0", "4"],
     ]
 
 
-def test_a_long_last_row_of_a_data_frame_is_not_left_out(tmp_path):
+def test_an_oversized_last_row_is_rejected_rather_than_dropped(tmp_path):
     (tmp_path / "rows.csv").write_text(f"1,a\n2,{'b' * (70 << 20)}\n")
-    with pytest.raises(Refusal, match="a row has more than 2 MiB"):
-        scan(tmp_path, {"n": "BIGINT", "text": "VARCHAR"})
+    with pytest.raises(InputError, match="a row has more than 2 MiB"):
+        csv_scan_sql(tmp_path, {"n": "BIGINT", "text": "VARCHAR"})
 
 
 @pytest.mark.parametrize("kind", ["sql", "athena"])
-def test_a_name_that_two_groups_have_means_neither(do, kind):
-    def count(asked, **twin):
-        return do(kind, history=HISTORY, twin=twin, sql=f"SELECT count(*) AS n FROM {asked}")
+def test_a_name_shared_by_two_groups_is_ambiguous(do, kind):
+    def count_rows(table_name, **twin):
+        return do(kind, history=HISTORY, twin=twin, sql=f"SELECT count(*) AS n FROM {table_name}")
 
-    assert count("g_1", name="G", table="g_2") == [["n"], ["2"]]
-    assert "write one of `g_1`, `g_2`" in count("g", name="G", table="g_2")
-    assert "several tables have the name `g_1`" in count("g_1", name="h")
+    assert count_rows("g_1", name="G", table="g_2") == [["n"], ["2"]]
+    assert "write one of `g_1`, `g_2`" in count_rows("g", name="G", table="g_2")
+    assert "several tables have the name `g_1`" in count_rows("g_1", name="h")
 
 
 def test_a_query_is_printed_with_its_types(do):
     query = "SELECT id, year / 2 AS half, 'nan'::DOUBLE AS id FROM g ORDER BY year DESC; -- all"
-    found = do("sql", history=HISTORY, sql=query, file=None)
-    assert found == {
+    result = do("sql", history=HISTORY, sql=query, file=None)
+    assert result == {
         "columns": ["id", "half", "id_1"],
         "rows": [["b", 2, "NaN"], ["a", 1.5, "NaN"]],
     }
@@ -254,5 +272,5 @@ def test_a_query_is_printed_with_its_types(do):
         ("athena", "DELETE FROM g", "expected one SELECT"),
     ],
 )
-def test_a_wrong_query_is_refused(do, kind, query, words):
+def test_an_invalid_query_is_rejected(do, kind, query, words):
     assert words in do(kind, sql=query)

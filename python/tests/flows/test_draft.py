@@ -1,4 +1,6 @@
-"""The flow that `automl` drafts, the rows that it gives, and the targets that it refuses."""
+"""Tests the data preparation flow that `automl` generates, the rows that it produces, and the targets that it
+rejects.
+"""
 
 import datetime
 import json
@@ -10,17 +12,17 @@ from pathlib import Path
 import numpy
 import pytest
 
-from cohort.algorithms.automl.prepared import attempt, prepare
+from cohort.algorithms.automl.prepared import prepare, prepare_table
 from cohort.algorithms.flow.serve import Served
-from cohort.algorithms.job import resolve
-from cohort.files import Refusal
+from cohort.algorithms.job import resolve_hyperparameters
+from cohort.files import InputError
 from cohort.flows.settings import tomllib
 
 SCHEMA = resources.files("cohort.algorithms.automl").joinpath("schema.toml").read_text()
-DEFAULTS = resolve(tomllib.loads(SCHEMA)["hyperparameters"], {})
+DEFAULTS = resolve_hyperparameters(tomllib.loads(SCHEMA)["hyperparameters"], {})
 
 
-def table(header, rows):
+def to_csv(header, rows):
     return "\n".join([header, *(",".join(map(str, row)) for row in rows)]) + "\n"
 
 
@@ -29,30 +31,32 @@ def day(number):
 
 
 def noise(count):
-    draw = random.Random(count)
-    return [round(draw.gauss(0, 1), 6) for _ in range(count)]
+    rng = random.Random(count)
+    return [round(rng.gauss(0, 1), 6) for _ in range(count)]
 
 
-def with_target(values):
-    return table("x,y", zip(noise(len(values) + 1), values, strict=False))
+def csv_with_target(values):
+    return to_csv("x,y", zip(noise(len(values) + 1), values, strict=False))
 
 
-def warned(found):
-    return {(it["column"], it["kind"]) for it in found.report["warnings"]}
+def warning_kinds(prepared):
+    return {(warning["column"], warning["kind"]) for warning in prepared.report["warnings"]}
 
 
 @pytest.fixture
 def run(tmp_path):
     def run(source, test=None, **settings):
-        folder, paths = Path(tempfile.mkdtemp(dir=tmp_path)), {}
+        folder = Path(tempfile.mkdtemp(dir=tmp_path))
+        paths = {}
         for name, text in {"source": source, "test": test}.items():
             if text:
                 paths[name] = folder / f"{name}.csv"
                 paths[name].write_text(text)
+
         run.model = folder / "model"
         run.model.mkdir()
-        usual = DEFAULTS | {"target": "y", "problem": None, "metric": None}
-        return prepare(attempt, usual | settings, 0, paths, run.model)
+        defaults = DEFAULTS | {"target": "y", "problem": None, "metric": None}
+        return prepare(prepare_table, defaults | settings, 0, paths, run.model)
 
     return run
 
@@ -73,9 +77,9 @@ def run(tmp_path):
         (["a", "b"] * 20, {"test": "x,y\n1,a.\n2,b.\n"}, "no row of the test has a class"),
     ],
 )
-def test_a_target_from_which_nothing_can_be_learnt_is_refused(run, values, settings, expected):
-    with pytest.raises(Refusal, match=expected):
-        run(with_target(values), **settings)
+def test_an_unlearnable_target_is_rejected(run, values, settings, expected):
+    with pytest.raises(InputError, match=expected):
+        run(csv_with_target(values), **settings)
 
 
 @pytest.mark.parametrize(
@@ -87,87 +91,116 @@ def test_a_target_from_which_nothing_can_be_learnt_is_refused(run, values, setti
         (noise(41), "regression", None),
     ],
 )
-def test_the_labels_of_a_test_table_are_those_of_training(run, values, problem, classes):
-    found = run(with_target(values), with_target(values))
-    assert (found.target.problem, found.classes) == (problem, classes)
-    assert found.test.labels.tolist() == found.train.labels.tolist()
-    assert warned(found) == {("", "duplicates")}
+def test_a_test_table_uses_the_training_label_encoding(run, values, problem, classes):
+    prepared = run(csv_with_target(values), csv_with_target(values))
+    assert (prepared.target.problem, prepared.classes) == (problem, classes)
+    assert prepared.test.labels.tolist() == prepared.train.labels.tolist()
+    assert warning_kinds(prepared) == {("", "duplicates")}
 
 
 def test_a_raw_table_is_cleaned_and_requests_are_prepared_like_its_rows(run):
-    draw, rows = random.Random(0), []
-    for at in range(600):
-        y, price = draw.choice(["no", "yes"]), draw.uniform(1, 3000)
-        note = " ".join(draw.choices(["late", "quiet", "room", "dog", "cot"], k=5))
-        codes = draw.choice(["02134", "10115"]), draw.randrange(5), draw.randrange(11)
-        guests, is_member = draw.choice([1, 2, 3, ""]) if at else "two", draw.random() < 0.5
-        dates, refund = (day(draw.randrange(300)) for _ in range(2)), price * (y == "yes")
-        rows.append((at, *dates, f'"${price:,.2f}"', *codes, guests, is_member, note, refund, 1, y))
+    rng = random.Random(0)
+    rows = []
+    for index in range(600):
+        y = rng.choice(["no", "yes"])
+        price = rng.uniform(1, 3000)
+        note = " ".join(rng.choices(["late", "quiet", "room", "dog", "cot"], k=5))
+        codes = rng.choice(["02134", "10115"]), rng.randrange(5), rng.randrange(11)
+        guests = rng.choice([1, 2, 3, ""]) if index else "two"
+        is_member = rng.random() < 0.5
+        dates = (day(rng.randrange(300)) for _ in range(2))
+        refund = price * (y == "yes")
+        rows.append(
+            (index, *dates, f'"${price:,.2f}"', *codes, guests, is_member, note, refund, 1, y)
+        )
+
     header = "id,booked,arrival,price,zip,store_id,uv_index,guests,member,note,refund,hotel,y"
-    found = run(table(header, rows + rows[:9]))
-    assert warned(found) == {
+    prepared = run(to_csv(header, rows + rows[:9]))
+    assert warning_kinds(prepared) == {
         ("refund", "leak"),
         ("id", "identifier"),
         ("hotel", "constant"),
         ("guests", "type"),
         ("", "duplicates"),
     }
-    assert found.report["rows"] == {"source": 609, "train": 480, "test": 120}
-    sizes = {name: found.features.sizes[own[0]] for name, own in found.origins.items()}
-    assert {name: it for name, it in sizes.items() if it} == {"zip": 2, "store_id": 5, "member": 2}
+    assert prepared.report["rows"] == {"source": 609, "train": 480, "test": 120}
+    sizes = {
+        name: prepared.features.sizes[columns[0]] for name, columns in prepared.origins.items()
+    }
+    assert {name: size for name, size in sizes.items() if size} == {
+        "zip": 2,
+        "store_id": 5,
+        "member": 2,
+    }
 
-    # A spreadsheet has taken the zero from the postcodes.
-    flow, body = Served(), table(header, rows).replace(",02134,", ",2134,")
-    asked = found.features.of_rows(flow.decode(body.encode(), "text/csv", flow.load(run.model)))
-    known = numpy.vstack([found.train.features, found.test.features])
-    assert sorted(it.tobytes() for it in asked) == sorted(it.tobytes() for it in known)
+    # Simulate a spreadsheet that dropped the leading zero of a postcode.
+    flow = Served()
+    body = to_csv(header, rows).replace(",02134,", ",2134,")
+    request_features = prepared.features.encode_rows(
+        flow.decode(body.encode(), "text/csv", flow.load(run.model))
+    )
+    table_features = numpy.vstack([prepared.train.features, prepared.test.features])
+    assert sorted(row.tobytes() for row in request_features) == sorted(
+        row.tobytes() for row in table_features
+    )
 
-    again = run(table(header, rows + rows[:9]), flow=json.dumps(tomllib.loads(found.file)))
-    assert again.test.features.tobytes() == found.test.features.tobytes()
-    assert ("refund", "leak") in warned(again)
+    rerun = run(to_csv(header, rows + rows[:9]), flow=json.dumps(tomllib.loads(prepared.file)))
+    assert rerun.test.features.tobytes() == prepared.test.features.tobytes()
+    assert ("refund", "leak") in warning_kinds(rerun)
 
 
-def test_equal_rows_stay_if_they_are_different_cases(run):
-    draw = random.Random(0)
-    rows = [(draw.randrange(20, 80), int(draw.random() < 0.05)) for _ in range(600)]
-    counts = run(table("age,y", rows)).report["rows"]
+def test_coincidentally_equal_rows_are_not_deduplicated(run):
+    rng = random.Random(0)
+    rows = [(rng.randrange(20, 80), int(rng.random() < 0.05)) for _ in range(600)]
+    counts = run(to_csv("age,y", rows)).report["rows"]
     assert counts["train"] + counts["test"] == 600
 
 
 def test_a_rare_flag_is_not_constant(run):
     flags = (f"{int(it == 0)},{int(it == 1)},{int(it == 2)}" for it in range(40_000))
-    found = run(table("a,b,c,y", zip(flags, noise(40_000), strict=True)))
-    assert list(found.origins) == ["a", "b", "c"]
+    prepared = run(to_csv("a,b,c,y", zip(flags, noise(40_000), strict=True)))
+    assert list(prepared.origins) == ["a", "b", "c"]
 
 
-def test_a_leak_in_the_days_between_two_dates_is_named(run):
-    draw = random.Random(0)
-    cases = [(at, draw.choice([-3, 3])) for at in range(200)]
-    text = table("due,closed,y", [(day(at), day(at + late), late > 0) for at, late in cases])
-    assert warned(run(text)) == {("days from due to closed", "leak")}
-    assert not warned(run(text, keep="due,closed"))
+def test_leakage_through_a_date_difference_is_reported(run):
+    rng = random.Random(0)
+    cases = [(index, rng.choice([-3, 3])) for index in range(200)]
+    text = to_csv(
+        "due,closed,y", [(day(index), day(index + delay), delay > 0) for index, delay in cases]
+    )
+    assert warning_kinds(run(text)) == {("days from due to closed", "leak")}
+    assert not warning_kinds(run(text, keep="due,closed"))
 
 
-def test_a_split_by_time_tests_the_latest_rows_even_if_a_cell_is_no_date(run):
+def test_a_time_split_holds_out_the_latest_rows_despite_an_invalid_date(run):
     rows = [(day(it), it + 0.5) for it in random.Random(0).sample(range(200), 200)]
-    found = run(table("d,y", [*rows, ("soon", 0.25)]), split_time="d")
-    assert found.train.labels.max() < found.test.labels.min()
-    assert found.ranks.tolist() == found.train.labels.astype(int).tolist()
+    prepared = run(to_csv("d,y", [*rows, ("soon", 0.25)]), split_time="d")
+    assert prepared.train.labels.max() < prepared.test.labels.min()
+    assert prepared.ranks.tolist() == prepared.train.labels.astype(int).tolist()
 
 
-def test_groups_stay_together_also_if_a_later_step_stores_the_rows(run):
-    text = table("user,x,y", [(f"u{at % 25}", it, at % 25) for at, it in enumerate(noise(100))])
+def test_groups_stay_together_even_if_a_later_step_materializes_the_rows(run):
+    text = to_csv(
+        "user,x,y", [(f"u{index % 25}", it, index % 25) for index, it in enumerate(noise(100))]
+    )
     flow = tomllib.loads(run(text, split_group="user").file)
     flow["steps"].append({"type": "duplicates"})
-    found = run(text, flow=json.dumps(flow))
-    assert list(found.origins) == ["x"] and not {*found.train.labels} & {*found.test.labels}
-    assert len({*zip(found.ranks, found.train.labels, strict=True)}) == len({*found.ranks}) == 20
+    prepared = run(text, flow=json.dumps(flow))
+    assert list(prepared.origins) == ["x"] and not {*prepared.train.labels} & {
+        *prepared.test.labels
+    }
+    assert (
+        len({*zip(prepared.ranks, prepared.train.labels, strict=True)})
+        == len({*prepared.ranks})
+        == 20
+    )
 
 
 def test_a_test_table_is_read_like_a_request(run):
-    text = table("store_id,y", [(it % 3, "ab"[it % 2]) for it in range(40)])
-    found = run(text, "store_id,y\n1.0,b\n7,c\n")
-    assert found.test.labels.tolist() == [1, -1] and ("y", "classes") in warned(found)
-    assert numpy.isnan(found.test.features[:, 0]).tolist() == [False, True]
-    with pytest.raises(Refusal, match=r"the test table: .*expected a whole number"):
+    text = to_csv("store_id,y", [(it % 3, "ab"[it % 2]) for it in range(40)])
+    prepared = run(text, "store_id,y\n1.0,b\n7,c\n")
+    assert prepared.test.labels.tolist() == [1, -1] and ("y", "classes") in warning_kinds(prepared)
+    assert numpy.isnan(prepared.test.features[:, 0]).tolist() == [False, True]
+
+    with pytest.raises(InputError, match=r"the test table: .*expected a whole number"):
         run(text, "store_id,y\n1.5,a\n")

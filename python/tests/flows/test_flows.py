@@ -1,3 +1,5 @@
+"""Tests data preparation flows: each step, splits, previews, and serving a flow as a model."""
+
 import csv
 import json
 import random
@@ -9,13 +11,13 @@ import duckdb
 import pytest
 
 from cohort.algorithms.flow.serve import Served
-from cohort.files import Refusal
+from cohort.files import InputError
 from cohort.flows.__main__ import main, run
 from cohort.flows.preview import Previewer
-from cohort.flows.settings import description
+from cohort.flows.settings import load_step_schema
 from cohort.reading import zones
 from cohort.serving import tables
-from cohort.serving.formats import Refused
+from cohort.serving.formats import RequestError
 
 SMALL = "n,t,d\n1,b a,2024-01-01 10:30\n2,B,2024-03-31\n,b a,\n9,,2024-12-31\n"
 TOWNS = "t,size,n\nB,5,x\nc,6,y\n"
@@ -26,44 +28,51 @@ def table(header, rows):
 
 
 def customers(count=400):
-    draw = random.Random(1)
+    rng = random.Random(1)
     rows = [
-        (at, draw.choice(["", draw.gauss(50, 9)]), f"g{draw.randrange(20)}", int(at % 5 == 0))
-        for at in range(count)
+        (index, rng.choice(["", rng.gauss(50, 9)]), f"g{rng.randrange(20)}", int(index % 5 == 0))
+        for index in range(count)
     ]
     return table("id,x,g,y", rows)
 
 
 class Flows:
     def __init__(self, folder):
-        self.folder, self.runs = folder, 0
+        self.folder = folder
+        self.run_count = 0
 
-    def flow(self, text, steps, **keys):
+    def flow(self, text, steps, **options):
         paths = {"source": self.folder / "source.csv", "towns": self.folder / "towns.csv"}
         paths["source"].write_text(text)
         paths["towns"].write_text(TOWNS)
-        return {"source": {}, "tables": {"towns": {}}, "steps": steps, **keys}, paths
+        return {"source": {}, "tables": {"towns": {}}, "steps": steps, **options}, paths
 
-    def run(self, text, *steps, **keys):
-        """The rows of each part, with the header."""
-        self.runs += 1
-        output, self.model = self.folder / f"output{self.runs}", self.folder / "model"
+    def run(self, text, *steps, **options):
+        """Runs a flow and returns the rows of each output split, including the header."""
+        self.run_count += 1
+        output = self.folder / f"output{self.run_count}"
+        self.model = self.folder / "model"
         output.mkdir()
         self.model.mkdir(exist_ok=True)
-        self.report = run(*self.flow(text, list(steps), **keys), output, self.model)
+
+        self.report = run(*self.flow(text, list(steps), **options), output, self.model)
         return {
-            it.stem: list(csv.reader(it.read_text().splitlines())) for it in output.glob("*.csv")
+            path.stem: list(csv.reader(path.read_text().splitlines()))
+            for path in output.glob("*.csv")
         }
 
     def ask(self, body, kind="text/csv", accept="text/csv", encoding="utf-8"):
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.model)
-            served = Served()
-            model = served.load(self.model)
-        self.layout = served.layout(model)
+            handler = Served()
+            model = handler.load(self.model)
+
+        self.layout = handler.layout(model)
         tables.take_headers()
-        return served.encode(
-            served.predict(served.decode(body.encode(encoding), kind, model), model), accept, model
+        return handler.encode(
+            handler.predict(handler.decode(body.encode(encoding), kind, model), model),
+            accept,
+            model,
         )[0]
 
 
@@ -72,19 +81,19 @@ def flows(tmp_path):
     return Flows(tmp_path)
 
 
-def step(kind, **keys):
-    return {"type": kind, **keys}
+def step(kind, **options):
+    return {"type": kind, **options}
 
 
 def test_numbers_are_written_with_their_shortest_digits(flows):
-    draw = random.Random(1)
-    numbers = [draw.uniform(-1, 1) * 10.0 ** draw.randint(-20, 20) for _ in range(2000)]
+    rng = random.Random(1)
+    numbers = [rng.uniform(-1, 1) * 10.0 ** rng.randint(-20, 20) for _ in range(2000)]
     numbers += [0.0, 1e-3, 3.0, 1e14, 1e20]
     source = table("n", [[f"{it:.17e}"] for it in numbers])
     assert flows.run(source)["data"][1:] == [[repr(it)] for it in numbers]
 
 
-# A step, and the columns that it gives. Each has its values, separated by `|`.
+# Each case is a step and its expected columns, with a column's values separated by `|`.
 CASES = [
     (step("filter", column="n", keep="!=", value=2), {"n": "1||9"}),
     (step("filter", column="n", keep="in", values=["1", 9.0, 2.5]), {"n": "1|9"}),
@@ -133,18 +142,19 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("given", "expected"), CASES, ids=[str(it) for it, _ in CASES])
-def test_a_step_gives_its_values_and_so_does_its_model(flows, given, expected):
-    header, *rows = flows.run(SMALL, given)["data"]
+@pytest.mark.parametrize(("flow_step", "expected"), CASES, ids=[str(it) for it, _ in CASES])
+def test_a_step_gives_its_values_and_so_does_its_model(flows, flow_step, expected):
+    header, *rows = flows.run(SMALL, flow_step)["data"]
     rows = [row or [""] for row in rows]
     assert {
         name: "|".join(row[header.index(name)] for row in rows) for name in expected
     } == expected
-    if given["type"] in ("aggregate", "sql"):
+
+    if flow_step["type"] in ("aggregate", "sql"):
         assert not list(flows.model.iterdir())
     else:
-        answers = list(csv.reader(flows.ask(SMALL).splitlines()))
-        assert len(answers) == 4 and all(row in answers for row in rows)
+        predicted_rows = list(csv.reader(flows.ask(SMALL).splitlines()))
+        assert len(predicted_rows) == 4 and all(row in predicted_rows for row in rows)
 
 
 def test_a_join_is_the_same_for_large_tables_and_can_repeat_rows(flows, monkeypatch):
@@ -152,6 +162,7 @@ def test_a_join_is_the_same_for_large_tables_and_can_repeat_rows(flows, monkeypa
     small = flows.run(SMALL, join)
     monkeypatch.setattr("cohort.flows.joins.SMALL_ROWS", 0)
     assert flows.run(SMALL, join) == small
+
     monkeypatch.setitem(globals(), "TOWNS", TOWNS + "B,4,z\n")
     (flows.model / "flow.json").unlink()
     assert [row[3] for row in flows.run(SMALL, join)["data"]] == ["size", "", "5", "4", "", ""]
@@ -160,27 +171,28 @@ def test_a_join_is_the_same_for_large_tables_and_can_repeat_rows(flows, monkeypa
 
 def test_every_step_has_a_case():
     tested = {it["type"] for it, _ in CASES} | {"split", "balance"}
-    assert tested == {it["name"] for it in description()["steps"]}
+    assert tested == {it["name"] for it in load_step_schema()["steps"]}
 
 
 @pytest.mark.parametrize("is_split_first", [True, False])
 def test_only_the_rows_for_training_are_fitted(flows, is_split_first):
-    split, fitted = (
-        step("split", validation=0.1),
-        [step("fill", columns=["x"], method="mean"), step("scale", columns=["x"])],
-    )
+    split = step("split", validation=0.1)
+    fitted_steps = [step("fill", columns=["x"], method="mean"), step("scale", columns=["x"])]
     raw = flows.run(customers(), split)
-    found = flows.run(customers(), *([split, *fitted] if is_split_first else [*fitted, split]))
-    assert {name: len(it) - 1 for name, it in found.items()} == {
+    result = flows.run(
+        customers(), *([split, *fitted_steps] if is_split_first else [*fitted_steps, split])
+    )
+    assert {name: len(rows) - 1 for name, rows in result.items()} == {
         "train": 280,
         "validation": 40,
         "test": 80,
     }
+
     mean = statistics.mean(float(row[1]) for row in raw["train"][1:] if row[1])
     deviation = statistics.pstdev(float(row[1] or mean) for row in raw["train"][1:])
     for name, rows in raw.items():
         expected = [(float(row[1] or mean) - mean) / deviation for row in rows[1:]]
-        assert [float(row[1]) for row in found[name][1:]] == pytest.approx(expected)
+        assert [float(row[1]) for row in result[name][1:]] == pytest.approx(expected)
 
 
 def test_splits_and_balance_keep_their_promises(flows):
@@ -188,21 +200,28 @@ def test_splits_and_balance_keep_their_promises(flows):
         return [row[rows[0].index(name)] for row in rows[1:]]
 
     stratified = step("split", method="stratified")
-    for method, each in (("undersample", 64), ("oversample", 256)):
-        found = flows.run(customers(), step("balance", method=method), stratified, target="y")
-        assert sorted(column(found["train"], "y")) == ["0"] * each + ["1"] * each
-        assert sorted(column(found["test"], "y")) == ["0"] * 64 + ["1"] * 16
-        assert not set(column(found["train"], "id")) & set(column(found["test"], "id"))
-    found = flows.run(customers(), step("split", method="time", column="id", validation=0.1))
-    assert [column(found[it], "id")[0] for it in ("train", "validation", "test")] == [
+    for method, rows_per_class in (("undersample", 64), ("oversample", 256)):
+        result = flows.run(customers(), step("balance", method=method), stratified, target="y")
+        assert (
+            sorted(column(result["train"], "y")) == ["0"] * rows_per_class + ["1"] * rows_per_class
+        )
+        assert sorted(column(result["test"], "y")) == ["0"] * 64 + ["1"] * 16
+        assert not set(column(result["train"], "id")) & set(column(result["test"], "id"))
+
+    result = flows.run(customers(), step("split", method="time", column="id", validation=0.1))
+    assert [column(result[it], "id")[0] for it in ("train", "validation", "test")] == [
         "0",
         "280",
         "320",
     ]
-    found = flows.run(customers(), step("split", method="group", column="g"))
-    assert [len(set(column(found[it], "g"))) for it in ("train", "test")] == [16, 4]
-    first, again, other = (flows.run(customers(), step("split"), seed=it) for it in (1, 1, 2))
-    assert first == again != other
+
+    result = flows.run(customers(), step("split", method="group", column="g"))
+    assert [len(set(column(result[it], "g"))) for it in ("train", "test")] == [16, 4]
+
+    first, same_seed, other_seed = (
+        flows.run(customers(), step("split"), seed=it) for it in (1, 1, 2)
+    )
+    assert first == same_seed != other_seed
 
 
 @pytest.mark.parametrize(
@@ -219,8 +238,8 @@ def test_splits_and_balance_keep_their_promises(flows):
         ([step("formula", name="a", expression="1) FROM range(3")], "no expression"),
         ([step("formula", name="a", expression="n" + " + 1" * 900)], "too many levels"),
         *(
-            ([step("formula", name="a", expression=it)], "changes with the time")
-            for it in ("today()", "NOW()", "CURRENT_DATE", "current_timestamp", "age(d)")
+            ([step("formula", name="a", expression=expression)], "changes with the time")
+            for expression in ("today()", "NOW()", "CURRENT_DATE", "current_timestamp", "age(d)")
         ),
         (
             [step("text", columns=["t"], method="replace", pattern="b", **{"with": "\\x"})],
@@ -242,18 +261,20 @@ def test_splits_and_balance_keep_their_promises(flows):
     ],
 )
 def test_a_mistake_names_its_step(flows, steps, expected):
-    with pytest.raises(Refusal, match=expected):
+    with pytest.raises(InputError, match=expected):
         flows.run(SMALL, *steps)
 
 
 def test_names_and_values_stay_text(flows):
-    name, values = 'x"); DROP TABLE kept0; -- $1 §', ["it's", "') OR 1=1 --", "It's", "{0} $1 \\"]
+    name = 'x"); DROP TABLE kept0; -- $1 §'
+    values = ["it's", "') OR 1=1 --", "It's", "{0} $1 \\"]
     text = table('"' + name.replace('"', '""') + '",place', [(it, 1) for it in values])
     steps = [
         step("filter", column=name, keep="in", values=values),
         step("formula", name="part", expression="place + 1"),
         step("encode"),
     ]
+
     header, *rows = flows.run(text, *steps)["data"]
     assert header == [f"{name}_{it}" for it in (values[1], "It's", "it's_2", values[3])] + [
         "place",
@@ -273,6 +294,7 @@ def test_a_request_has_the_form_of_the_source_or_the_standard_one(flows):
         step("dates", columns=["day"], parts=["month"]),
         target="y",
     )
+
     for body in (
         "1;1.234;01.02.2024;a",
         "1;1234;01.02.2024",
@@ -280,15 +302,17 @@ def test_a_request_has_the_form_of_the_source_or_the_standard_one(flows):
         "day,price\n2024-02-01,1234",
     ):
         assert flows.ask(body) == "1234.0,2\n"
-    answer = flows.ask('{"price": 1.234, "day": null}', "application/json", "application/json")
-    assert json.loads(answer) == {"instances": [{"price": 1.234, "day_month": None}]}
+
+    response = flows.ask('{"price": 1.234, "day": null}', "application/json", "application/json")
+    assert json.loads(response) == {"instances": [{"price": 1.234, "day_month": None}]}
+
     for body, expected in (
         ("1,\ncheap,", "`price`: it has `cheap`.*line 2"),
         ("1", "expected 2 columns"),
     ):
-        with pytest.raises(Refused, match=expected) as refused:
+        with pytest.raises(RequestError, match=expected) as error:
             flows.ask(body)
-        assert refused.value.args[0] == 400
+        assert error.value.args[0] == 400
 
 
 def test_a_request_has_one_style_of_numbers(flows):
@@ -300,15 +324,17 @@ def test_a_request_has_one_style_of_numbers(flows):
         ("2543.06;1\n12.345;1", "2543.06,1\n12.345,1\n"),
     ):
         assert flows.ask(body) == expected
+
     for body in ("12.345,1", "1.5,2.000"):
-        with pytest.raises(Refused, match="two ways"):
+        with pytest.raises(RequestError, match="two ways"):
             flows.ask(body)
-    with pytest.raises(Refused, match="add a zero to the fraction"):
+    with pytest.raises(RequestError, match="add a zero to the fraction"):
         flows.ask('{"price": "2.543", "count": 1}', "application/json")
     assert flows.ask('{"price": "2,5", "count": 1.234}', "application/json") == "2.5,1.234\n"
-    keys = {"source": {"types": {"x": "text"}}, "target": "y"}
-    flows.run("x;y\n1.234,5;a\n", step("convert", columns=["x"], to="number"), **keys)
-    with pytest.raises(Refused, match="row 1: column `x`.*`2543.06`"):
+
+    options = {"source": {"types": {"x": "text"}}, "target": "y"}
+    flows.run("x;y\n1.234,5;a\n", step("convert", columns=["x"], to="number"), **options)
+    with pytest.raises(RequestError, match="row 1: column `x`.*`2543.06`"):
         flows.ask("2543.06\n12.345")
 
 
@@ -316,7 +342,7 @@ WHOLE = "n;size\n1 %;5\n3 %;6\n;5\n"
 
 
 @pytest.mark.parametrize(
-    ("one", "expected"),
+    ("flow_step", "expected"),
     [
         (step("select", columns=["size", "n"]), "5,2.5\n6,3\n"),
         (step("fill", method="value", value=0, indicator="true"), "2.5,0,5,0\n3,0,6,0\n"),
@@ -327,8 +353,8 @@ WHOLE = "n;size\n1 %;5\n3 %;6\n;5\n"
         (step("encode", columns=["size"]), "2.5,1,0\n3,0,1\n"),
     ],
 )
-def test_a_fraction_is_not_rounded_where_training_had_whole_numbers(flows, one, expected):
-    flows.run(WHOLE, one)
+def test_a_fraction_is_not_rounded_where_training_had_whole_numbers(flows, flow_step, expected):
+    flows.run(WHOLE, flow_step)
     assert flows.ask("n;size\n2,5 %;5\n3 %;6") == expected
     rows = json.loads(flows.ask("2.5,5\n3,6", accept="application/json"))["instances"]
     assert table("", [it.values() for it in rows]) == "\n" + expected
@@ -347,7 +373,7 @@ def test_a_fraction_is_not_rounded_where_training_had_whole_numbers(flows, one, 
 )
 def test_a_fraction_is_refused_where_a_flow_needs_whole_numbers(flows, steps, source):
     flows.run(WHOLE.replace(" %", ""), *steps, source=source)
-    with pytest.raises(Refused, match="`n`.*give it the type `number`"):
+    with pytest.raises(RequestError, match="`n`.*give it the type `number`"):
         flows.ask("n;size\n2,5;5")
 
 
@@ -371,7 +397,7 @@ def test_a_request_can_name_its_encoding(flows):
     assert flows.ask("groß €", 'text/csv; charset="ISO-8859-1"', encoding="cp1252") == "groß €\n"
     assert flows.ask("groß", encoding="cp1252") == "groß\n"
     assert "not UTF-8" in tables.take_headers()["notes"]
-    with pytest.raises(Refused, match="`x`"):
+    with pytest.raises(RequestError, match="`x`"):
         flows.ask("groß", "text/csv;charset=x", encoding="cp1252")
 
 
@@ -383,26 +409,34 @@ def test_a_preview_shows_a_step_and_warns_of_leaks(flows, tmp_path):
     ]
     flow, paths = flows.flow(customers(), steps, target="late")
     previewer = Previewer(tmp_path / "preview")
-    found = json.loads(json.dumps(previewer.preview(flow, paths), allow_nan=False))
-    assert (found["step"], found["error"]["step"], len(found["stages"])) == (2, 3, 3)
-    assert [(it["column"], it["kind"]) for it in found["warnings"]] == [("x", "leak")]
+
+    result = json.loads(json.dumps(previewer.preview(flow, paths), allow_nan=False))
+    assert (result["step"], result["error"]["step"], len(result["stages"])) == (2, 3, 3)
+    assert [(it["column"], it["kind"]) for it in result["warnings"]] == [("x", "leak")]
+
     source = previewer.preview(flow, paths, 0)
-    first = source["profile"][0]
-    assert (first["min"], first["max"], first["mean"], first["distinct"]) == (
+    first_column = source["profile"][0]
+    assert (
+        first_column["min"],
+        first_column["max"],
+        first_column["mean"],
+        first_column["distinct"],
+    ) == (
         "0",
         "399",
         199.5,
         400,
     )
-    assert [it["count"] for it in first["bars"]] == [40] * 10 and len(source["rows"]) == 50
+    assert [it["count"] for it in first_column["bars"]] == [40] * 10 and len(source["rows"]) == 50
+
     paths["source"].write_text("a,a\n1,2\n")
     assert previewer.preview(flow, paths)["error"]["step"] == 0
 
 
 def test_a_missing_number_is_missing_in_any_spelling(flows):
     steps = [step("fill", method="value", columns=["x"], value="7")]
-    found = flows.run("x\n1.5\n-99\n-99.0\n", *steps, source={"missing": ["-99"]})
-    assert found["data"] == [["x"], ["1.5"], ["7.0"], ["7.0"]]
+    result = flows.run("x\n1.5\n-99\n-99.0\n", *steps, source={"missing": ["-99"]})
+    assert result["data"] == [["x"], ["1.5"], ["7.0"], ["7.0"]]
     for value, expected in ((-99.0, "7.0"), (-99, "7.0"), ("-99.00", "7.0"), (-99.5, "-99.5")):
         assert flows.ask(json.dumps({"x": value}), "application/json") == expected + "\n"
 
@@ -411,9 +445,10 @@ def test_a_float_is_refused_for_a_text(flows):
     steps = [step("convert", columns=["x"], to="number", decimal=",")]
     flows.run("x;y\n1,234;a\n", *steps, target="y")
     assert "`decimal` has no effect" in flows.report["notes"][-1]
+
     flows.run("x;y\n1,234;a\n", *steps, target="y", source={"types": {"x": "text"}})
     assert flows.ask('{"x": "1,234"}', "application/json") == "1.234\n"
-    with pytest.raises(Refused, match=r"`x` is text.*send it in quotes"):
+    with pytest.raises(RequestError, match=r"`x` is text.*send it in quotes"):
         flows.ask('{"x": 1.234}', "application/json")
 
 
@@ -423,16 +458,16 @@ def test_a_class_that_training_lacks_keeps_its_label(flows):
         step("split", method="time", column="at"),
         step("encode", columns=["y"], method="ordinal"),
     ]
-    found = flows.run(table("current_step,y", enumerate("acacb")), *steps, target="y")
-    assert [it[0] for it in found["train"] + found["test"]] == list("y0202y1")
+    result = flows.run(table("current_step,y", enumerate("acacb")), *steps, target="y")
+    assert [it[0] for it in result["train"] + result["test"]] == list("y0202y1")
 
 
 AMOUNTS = 'price,rate\n"$1,147.93",12 %\n$5.00,3 %\n'
 
 
 def test_amounts_are_numbers(flows):
-    found = flows.run(AMOUNTS, step("formula", name="tax", expression="price * rate"))
-    assert found["data"][1:] == [["1147.93", "12", str(1147.93 * 12)], ["5.0", "3", "15.0"]]
+    result = flows.run(AMOUNTS, step("formula", name="tax", expression="price * rate"))
+    assert result["data"][1:] == [["1147.93", "12", str(1147.93 * 12)], ["5.0", "3", "15.0"]]
     assert flows.ask("$2.50,4 %\n2.5,4") == "2.5,4,10.0\n" * 2
 
 
@@ -463,7 +498,7 @@ def test_a_file_whose_steps_take_amounts_as_text_keeps_its_result(flows, tmp_pat
 
 
 def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
-    with pytest.raises(Refusal, match=r"step 2 \(drop\): there is no column `x`"):
+    with pytest.raises(InputError, match=r"step 2 \(drop\): there is no column `x`"):
         flows.run(AMOUNTS, step("scale", columns=["price"]), step("drop", columns=["x"]))
 
 
@@ -472,7 +507,7 @@ def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
     [
         ({"reading": 2}, "5.0,3"),
         ({"reading": 2, "source": {"legacy": True}}, "$5.00,3 %"),
-        # The command of a schedule of a4043d3.
+        # A scheduled command from release a4043d3 has no `reading` key.
         ({}, "$5.00,3 %"),
     ],
 )
@@ -482,22 +517,27 @@ def test_a_stored_flow_keeps_its_reading(tmp_path, monkeypatch, keys, expected):
     monkeypatch.setenv("COHORT_FLOW", json.dumps({"source": {}, **keys}))
     for name, path in (("DATA_SOURCE", "table.csv"), ("OUTPUT_DIR", ""), ("MODEL_DIR", "model")):
         monkeypatch.setenv(f"CLUSTER_{name}", str(tmp_path / path))
+
     main()
     assert (tmp_path / "data.csv").read_text().splitlines()[-1] == expected
 
 
 def test_a_model_of_a4043d3_reads_requests_as_before(flows):
-    """That release has written the file. Its source had the rows of the first request, and its steps
-    take `cost` as text, encode `region`, and take the month of `day`."""
+    """Release a4043d3 wrote this flow file from the rows in `source` below.
+
+    Its steps read `cost` as text, encode `region`, and extract the month of `day`.
+    """
     flows.model = flows.folder
-    stored = Path(__file__).with_name("flow-a4043d3.json")
-    (flows.model / "flow.json").write_bytes(stored.read_bytes())
+    legacy_flow = Path(__file__).with_name("flow-a4043d3.json")
+    (flows.model / "flow.json").write_bytes(legacy_flow.read_bytes())
     sqlite3.connect(flows.model / "joined.sqlite").close()
+
     source = "price;cost;region;day;n;y\n1.234,5;$1,147.93;NA;31/12/2024;1;a\n7;$5.00;EU;01/02/2024;unknown;b\n"
     assert flows.ask(source) == "1234.5,1147.93,0,1,12,1\n7.0,5.0,1,0,2,\n"
     assert flows.ask("1.234;$5;;2024-03-01;NA") == "1234.0,5.0,0,0,3,\n"
     row = {"price": 1.234, "cost": "$5", "region": "NA", "day": None, "n": 2}
     assert flows.ask(json.dumps(row), "application/json") == "1.234,5.0,0,1,,2\n"
+
     assert (flows.layout["needed"], flows.layout["label"]) == ([0, 1, 2, 3, 4], 5)
     layout = flows.layout["layout"]
     assert (layout["missing"], layout["columns"][3]["date_format"]) == (["unknown"], "%d/%m/%Y")
@@ -512,6 +552,7 @@ def test_a_model_has_its_layout_and_counts_unknown_categories(flows):
         step("encode", columns=["shop", "low"], method="ordinal"),
     ]
     flows.run("id;t;shop;y\n1;B;North;1,5\n2;c;South;2\n", *steps, target="y")
+
     assert flows.ask("SHOP,T\nNORTH,B\nWest,c\nEast,z\n,c\n") == "0,x,0\n,y,\n,,\n,y,\n"
     assert tables.take_headers()["unknown_categories"] == "shop=2, t=1, low=2"
     layout = flows.layout["layout"]
@@ -520,13 +561,15 @@ def test_a_model_has_its_layout_and_counts_unknown_categories(flows):
 
 
 def test_a_conversion_keeps_the_split_and_names_the_row_of_the_source(flows):
-    text = table("n,x", [(at, f"{at} kg") for at in range(50)])
-    first = [step("filter", column="n", keep=">", value=5)]
-    first += [step("text", columns=["x"], method="extract", pattern=r"\d+")]
+    text = table("n,x", [(index, f"{index} kg") for index in range(50)])
+    initial_steps = [step("filter", column="n", keep=">", value=5)]
+    initial_steps += [step("text", columns=["x"], method="extract", pattern=r"\d+")]
     convert = step("convert", columns=["x"], to="integer")
-    assert flows.run(text, *first, convert, step("split")) == flows.run(text, *first, step("split"))
-    with pytest.raises(Refusal, match=r"column `x`: it has `6 kg` \(row 7\)"):
-        flows.run(text, first[0], convert)
+    assert flows.run(text, *initial_steps, convert, step("split")) == flows.run(
+        text, *initial_steps, step("split")
+    )
+    with pytest.raises(InputError, match=r"column `x`: it has `6 kg` \(row 7\)"):
+        flows.run(text, initial_steps[0], convert)
 
 
 RIDES = (
@@ -546,22 +589,27 @@ def test_times_keep_their_zones(flows):
         ["2024-01-07 18:45:00-05:00", "18", "6", "18.7"],
         ["2024-07-08 00:30:00+02:00", "0", "0", "0.1"],
     ]
+
     assert flows.run(RIDES, *steps)["data"][1:] == expected and not flows.report["notes"]
     assert flows.ask("2024-01-07T18:45:00-05:00") == ",".join(expected[1]) + "\n"
+
     as_text = {"source": {"types": {"at": "text"}}}
     convert = step("convert", columns=["at"], to="timestamp")
     assert flows.run(RIDES, convert, *steps, **as_text)["data"][1:] == expected
     assert flows.ask("2024-01-07T18:45:00-05:00") == ",".join(expected[1]) + "\n"
+
     for value, count in (("2024-01-08", 2), ("2024-01-08T00:00:00Z", 1)):
-        kept = flows.run(RIDES, step("filter", column="at", keep=">=", value=value))
-        assert len(kept["data"]) - 1 == count
-    found = flows.run(RIDES, steps[2], source={"legacy": True})["data"]
-    assert found[1][:3] == ["2024-01-07 23:30:00", "23", "6"]
-    for other in (
+        filtered = flows.run(RIDES, step("filter", column="at", keep=">=", value=value))
+        assert len(filtered["data"]) - 1 == count
+
+    result = flows.run(RIDES, steps[2], source={"legacy": True})["data"]
+    assert result[1][:3] == ["2024-01-07 23:30:00", "23", "6"]
+
+    for utc_step in (
         step("sql", query="FROM data"),
         step("formula", name="e", expression='epoch("at")'),
     ):
-        flows.run(RIDES, other)
+        flows.run(RIDES, utc_step)
         assert "in UTC" in flows.report["notes"][0]
 
 
@@ -578,5 +626,5 @@ def test_a_request_without_an_offset_is_in_the_zone_of_the_source():
         db.execute("SET TimeZone = 'UTC'")
         instant, minutes = zones.split("t", "Europe/Rome")
         query = f"SELECT {instant}::VARCHAR, {minutes} FROM (SELECT unnest(?) AS t)"
-        found = db.execute(query, [cells]).fetchall()
-    assert found == [("2024-07-07 22:30:00", 120)] * 2 + [("2024-03-31 00:30:00", 60)]
+        result = db.execute(query, [cells]).fetchall()
+    assert result == [("2024-07-07 22:30:00", 120)] * 2 + [("2024-03-31 00:30:00", 60)]

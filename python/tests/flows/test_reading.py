@@ -1,3 +1,5 @@
+"""Tests how flows read tables from CSV, JSON Lines, Parquet and SQLite."""
+
 import gzip
 import json
 import sqlite3
@@ -5,42 +7,42 @@ from datetime import date, datetime
 
 import pytest
 
-from cohort.files import Refusal
+from cohort.files import InputError
 from cohort.reading import Database, read
 
-CLEAN = "id,zip,price,day,town\n9007199254740993,01067,1234.5,2024-12-31,Köln\n2,80331,,2024-02-01,Ulm\n"
-ROWS = [
+CLEAN_CSV = "id,zip,price,day,town\n9007199254740993,01067,1234.5,2024-12-31,Köln\n2,80331,,2024-02-01,Ulm\n"
+EXPECTED_ROWS = [
     (9007199254740993, "01067", 1234.5, date(2024, 12, 31), "Köln"),
     (2, "80331", None, date(2024, 2, 1), "Ulm"),
 ]
-GERMAN = "id;zip;price;day;town\r\n9007199254740993;01067;1.234,5;31.12.2024;Köln\r\n2;80331;NA;1.2.2024;Ulm\r\n"
-SAVED = {
-    "clean": CLEAN.encode(),
-    "gzip": gzip.compress(CLEAN.encode()),
-    "german excel": ("Prices;;;;\r\nSaved:;today;;;\r\n;;;;\r\n" + GERMAN + ";;;;\r\n").encode(
+GERMAN_CSV = "id;zip;price;day;town\r\n9007199254740993;01067;1.234,5;31.12.2024;Köln\r\n2;80331;NA;1.2.2024;Ulm\r\n"
+FILE_VARIANTS = {
+    "clean": CLEAN_CSV.encode(),
+    "gzip": gzip.compress(CLEAN_CSV.encode()),
+    "german excel": ("Prices;;;;\r\nSaved:;today;;;\r\n;;;;\r\n" + GERMAN_CSV + ";;;;\r\n").encode(
         "cp1252"
     ),
-    "lines of spaces": (CLEAN.replace("\n", "\n  \n") + " ").encode("utf-16"),
-    "a row of sums": (CLEAN + "Total,,1234.5,,\n").encode(),
-    "ids with a point": CLEAN.replace("993,", "993.0,").encode(),
-    "sep line": ("sep=;\n" + GERMAN).encode("utf-8-sig"),
-    "utf-16 with tabs": CLEAN.replace(",", "\t").encode("utf-16"),
-    "american": CLEAN.replace("1234.5", '"1,234.50"')
+    "lines of spaces": (CLEAN_CSV.replace("\n", "\n  \n") + " ").encode("utf-16"),
+    "a row of sums": (CLEAN_CSV + "Total,,1234.5,,\n").encode(),
+    "ids with a point": CLEAN_CSV.replace("993,", "993.0,").encode(),
+    "sep line": ("sep=;\n" + GERMAN_CSV).encode("utf-8-sig"),
+    "utf-16 with tabs": CLEAN_CSV.replace(",", "\t").encode("utf-16"),
+    "american": CLEAN_CSV.replace("1234.5", '"1,234.50"')
     .replace("2024-12-31", "12/31/2024")
     .replace("2024-02-01", "2/1/2024")
     .encode(),
-    "spaces and a last comma": CLEAN.replace(",", " , ").replace("\n", ",\r").encode(),
+    "spaces and a last comma": CLEAN_CSV.replace(",", " , ").replace("\n", ",\r").encode(),
     "json lines": "".join(
-        json.dumps(dict(zip(["id", "zip", "price", "day", "town"], it, strict=True)), default=str)
+        json.dumps(dict(zip(["id", "zip", "price", "day", "town"], row, strict=True)), default=str)
         + "\n"
-        for it in ROWS
+        for row in EXPECTED_ROWS
     ).encode(),
 }
 
 
 @pytest.fixture
 def load(tmp_path):
-    def loaded(content, limit=None, **options):
+    def load_table(content, limit=None, **options):
         file = tmp_path / "it's [1].csv"
         if content is not None:
             file.write_bytes(content.encode() if isinstance(content, str) else content)
@@ -49,14 +51,14 @@ def load(tmp_path):
 
     (tmp_path / "scratch").mkdir()
     with Database(tmp_path / "scratch") as db:
-        yield loaded
+        yield load_table
 
 
-@pytest.mark.parametrize("name", SAVED)
+@pytest.mark.parametrize("name", FILE_VARIANTS)
 def test_a_table_is_the_same_however_it_was_saved(load, name):
-    frame, rows = load(SAVED[name])
-    assert (list(frame.columns), rows) == (["id", "zip", "price", "day", "town"], ROWS)
-    assert load(SAVED[name], limit=1)[1] == ROWS[:1]
+    frame, rows = load(FILE_VARIANTS[name])
+    assert (list(frame.columns), rows) == (["id", "zip", "price", "day", "town"], EXPECTED_ROWS)
+    assert load(FILE_VARIANTS[name], limit=1)[1] == EXPECTED_ROWS[:1]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +96,7 @@ def test_a_table_is_the_same_however_it_was_saved(load, name):
     ],
 )
 def test_types_come_from_all_rows_and_nothing_is_guessed(load, cells, options, expected, note):
-    frame, rows = load("a,b\n" + "".join(f"{it},x\n" for it in cells), **options)
+    frame, rows = load("a,b\n" + "".join(f"{cell},x\n" for cell in cells), **options)
     assert repr(rows[0][0]) == repr(expected)
     assert note in "".join(frame.notes) and bool(note) == bool(frame.notes)
 
@@ -117,33 +119,32 @@ def test_types_come_from_all_rows_and_nothing_is_guessed(load, cells, options, e
         ("", {}, "is empty"),
     ],
 )
-def test_a_refusal_names_its_cause(load, content, options, expected):
-    with pytest.raises(Refusal, match=expected):
+def test_an_error_names_its_cause(load, content, options, expected):
+    with pytest.raises(InputError, match=expected):
         load(content, **options)
 
 
-def test_sqlite_is_only_read(load, tmp_path):
+def test_sqlite_is_opened_read_only(load, tmp_path):
     with sqlite3.connect(tmp_path / "it's [1].csv") as source:
         source.execute('CREATE TABLE "a""b" (id, zip, price, day, town)')
         source.executemany(
             'INSERT INTO "a""b" VALUES (?, ?, ?, ?, ?)',
-            [(*it[:3], str(it[3]), it[4]) for it in ROWS],
+            [(*row[:3], str(row[3]), row[4]) for row in EXPECTED_ROWS],
         )
-    assert load(None)[1] == load(None, table='a"b')[1] == ROWS
+
+    assert load(None)[1] == load(None, table='a"b')[1] == EXPECTED_ROWS
     assert load(None, query='SELECT max(price) AS most FROM "a""b";')[1] == [(1234.5,)]
-    with pytest.raises(Refusal, match="readonly"):
+    with pytest.raises(InputError, match="readonly"):
         load(None, query='DELETE FROM "a""b"')
 
 
-def test_a_late_infinite_value_in_parquet_is_told_or_refused(tmp_path):
-    file, query = (
-        tmp_path / "a.parquet",
-        "SELECT if(r < 59990, r, '-inf'::DOUBLE) x FROM range(60000) t(r)",
-    )
+def test_a_late_infinite_value_in_parquet_is_reported_or_rejected(tmp_path):
+    file = tmp_path / "a.parquet"
+    query = "SELECT if(r < 59990, r, '-inf'::DOUBLE) x FROM range(60000) t(r)"
     with Database(tmp_path) as db:
         db.all(f"COPY ({query}) TO '{file}'")
         assert "(a.parquet, row 59991) is infinite" in read(db, file).notes[0]
-        with pytest.raises(Refusal, match="is infinite"):
+        with pytest.raises(InputError, match="is infinite"):
             read(db, file, {"types": {"x": "number"}})
 
 
@@ -178,21 +179,23 @@ def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
         ("a,b,c\nx,1,1\ny,2,1\nsum,3,1\n", [("x", 1, 1), ("y", 2, 1)], "line 4 is skipped"),
     ],
 )
-def test_a_doubtful_reading_is_noted(load, content, expected, note):
+def test_an_ambiguous_parse_produces_a_note(load, content, expected, note):
     frame, rows = load(content)
     assert rows == expected
     assert note in "".join(frame.notes) and bool(note) == bool(frame.notes)
 
 
-def test_text_of_sqlite_becomes_a_number_only_with_a_note(load, tmp_path):
+def test_sqlite_text_becomes_a_number_only_with_a_note(load, tmp_path):
     with sqlite3.connect(tmp_path / "it's [1].csv") as source:
         source.execute("CREATE TABLE t AS SELECT '1.10' AS version, 2 AS n")
+
     (note,) = load(None)[0].notes
     assert "`version`: it is text in the source" in note
     frame, rows = load(None, types={"version": "text"})
     assert (rows, frame.notes) == ([("1.10", 2)], [])
-    both = "SELECT * FROM t UNION ALL SELECT '1.1', 3"
-    assert load(None, query=both)[1] == [("1.10", 2), ("1.1", 3)]
+
+    union_query = "SELECT * FROM t UNION ALL SELECT '1.1', 3"
+    assert load(None, query=union_query)[1] == [("1.10", 2), ("1.1", 3)]
 
 
 @pytest.mark.parametrize("options", [{}, {"missing": ["-99"]}], ids=["by DuckDB", "by the reader"])
@@ -203,14 +206,13 @@ def test_parquet_is_cleaned_and_its_folders_are_columns(tmp_path, options):
     (tmp_path / "scratch").mkdir()
     with Database(tmp_path / "scratch") as db:
         db.all(f"COPY ({query}) TO '{tmp_path}/parts' (FORMAT parquet, PARTITION_BY (year, k))")
-        frame, first = (
-            read(db, tmp_path / "parts", options),
-            ("Private", None if options else -99, None),
-        )
-        assert db.all(frame.named()) == [(*first, 2023, "a"), (*first, 2024, "a")]
+        frame = read(db, tmp_path / "parts", options)
+        common_cells = ("Private", None if options else -99, None)
+        assert db.all(frame.named()) == [(*common_cells, 2023, "a"), (*common_cells, 2024, "a")]
         assert read(db, tmp_path / "parts", options, 1).rows == 1
+
         frame = read(db, tmp_path / "parts", {**options, "legacy": True})
-        assert db.all(frame.named()) == [first] * 2
+        assert db.all(frame.named()) == [common_cells] * 2
     assert "there is no column `year`" in frame.notes[0]
 
 
@@ -223,6 +225,6 @@ def test_the_index_of_a_data_frame_is_left_out_unless_it_is_used(load):
 
 @pytest.mark.parametrize("last", ["", "3,c\n"])
 @pytest.mark.parametrize("length", [2 << 20, 5 << 20])
-def test_a_row_above_the_limit_is_refused_wherever_it_is(load, length, last):
-    with pytest.raises(Refusal, match="a row has more than 2 MiB"):
+def test_an_oversized_row_is_rejected_at_any_position(load, length, last):
+    with pytest.raises(InputError, match="a row has more than 2 MiB"):
         load(f"n,text\n1,a\n2,{'b' * length}\n{last}")

@@ -1,3 +1,5 @@
+"""Fixtures for the model monitor tests."""
+
 import csv
 import http.server
 import itertools
@@ -10,29 +12,34 @@ import pytest
 from cohort.monitor import job
 
 
-class Result:
+class JobResult:
     def __init__(self, folder, code, message):
-        self.folder, self.code, self.message = folder, code, message
+        self.folder = folder
+        self.code = code
+        self.message = message
 
     def __getitem__(self, name):
         assert self.code == 0, self.message
         return json.loads((self.folder / f"{name}.json").read_text(), parse_constant=pytest.fail)
 
     def violations(self):
-        return {(it["name"], it["check"]) for it in self["summary"]["violations"]}
+        return {
+            (violation["name"], violation["check"]) for violation in self["summary"]["violations"]
+        }
 
     def features(self):
-        return {it["name"]: it for it in self["statistics"]["features"]}
+        return {feature["name"]: feature for feature in self["statistics"]["features"]}
 
 
-class Work:
-    """Writes input files, and runs jobs."""
+class MonitorWorkspace:
+    """Writes input files and runs monitoring jobs in a temporary folder."""
 
     def __init__(self, folder):
-        self.folder, self.numbers = folder, itertools.count()
+        self.folder = folder
+        self.counter = itertools.count()
 
     def file(self, content, suffix="txt"):
-        path = self.folder / f"{next(self.numbers)}.{suffix}"
+        path = self.folder / f"{next(self.counter)}.{suffix}"
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
         return path
 
@@ -43,23 +50,29 @@ class Work:
         return path
 
     def lines(self, documents):
-        lines = (it if isinstance(it, str) else json.dumps(it) for it in documents)
+        lines = (
+            document if isinstance(document, str) else json.dumps(document)
+            for document in documents
+        )
         return self.file("\n".join(lines), "jsonl")
 
     def run(self, program, source, baseline=None, **settings):
-        folder = self.folder / f"out{next(self.numbers)}"
+        folder = self.folder / f"out{next(self.counter)}"
         settings |= {"dataset_source": source, "output_path": folder}
         if baseline:
             assert baseline.code == 0, baseline.message
             settings |= dict.fromkeys(
                 ["baseline_statistics", "baseline_constraints"], baseline.folder
             )
-        texts = {k: json.dumps(v) if isinstance(v, dict) else str(v) for k, v in settings.items()}
-        return Result(folder, *job.run(program.analyze, texts))
+
+        environment = {
+            k: json.dumps(v) if isinstance(v, dict) else str(v) for k, v in settings.items()
+        }
+        return JobResult(folder, *job.run(program.analyze, environment))
 
     @staticmethod
     def request(body, answer="0", id=None, kind="text/csv", encoding="CSV"):
-        parts = {
+        capture_data = {
             "endpointInput": {"observedContentType": kind, "data": body, "encoding": encoding},
             "endpointOutput": {
                 "observedContentType": "text/csv",
@@ -67,7 +80,10 @@ class Work:
                 "encoding": "CSV",
             },
         }
-        return {"captureData": parts, "eventMetadata": {"eventId": f"e{id}", "inferenceId": id}}
+        return {
+            "captureData": capture_data,
+            "eventMetadata": {"eventId": f"e{id}", "inferenceId": id},
+        }
 
     @staticmethod
     def label(id, data):
@@ -77,48 +93,51 @@ class Work:
 
 @pytest.fixture
 def work(tmp_path):
-    return Work(tmp_path)
+    return MonitorWorkspace(tmp_path)
 
 
 @pytest.fixture
 def server():
-    """SageMaker's API, with an endpoint that answers `server.model(body)`.
+    """A mock SageMaker API with one endpoint, which responds with `server.model(body)`.
 
-    It has `server.layout`, and `server.flow(body)` gives its features. Its buckets are the folders
-    below `/`.
+    `server.layout` is the endpoint's input layout, and `server.flow(body)` returns its preprocessed features. S3
+    buckets map to the top-level folders of the file system.
     """
 
-    class Handler(http.server.BaseHTTPRequestHandler):
+    class MockSageMakerHandler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             if self.path.endswith("/layout"):
-                answer = found.layout and json.dumps(found.layout)
+                response = mock_server.layout and json.dumps(mock_server.layout)
             else:
-                answer = (file := Path(self.path)).exists() and file.read_text()
-            self.send_response(200 if answer else 404)
+                response = (file := Path(self.path)).exists() and file.read_text()
+
+            self.send_response(200 if response else 404)
             self.end_headers()
-            self.wfile.write((answer or "").encode())
+            self.wfile.write((response or "").encode())
 
         def do_POST(self):
             body = self.rfile.read(int(self.headers["content-length"])).decode()
-            status, answer = 200, '{"EndpointStatus": "InService"}'
+            status = 200
+            response = '{"EndpointStatus": "InService"}'
             if operation := self.headers["x-amz-target"]:
-                found.calls.append(operation.removeprefix("SageMaker."))
+                mock_server.calls.append(operation.removeprefix("SageMaker."))
             else:
                 try:
                     wants_features = self.headers["x-cohort-probe"] == "features"
-                    answer = (found.flow if wants_features else found.model)(body)
+                    response = (mock_server.flow if wants_features else mock_server.model)(body)
                 except ValueError as error:
-                    status, answer = 424, str(error)
+                    status, response = 424, str(error)
+
             self.send_response(status)
             self.end_headers()
-            self.wfile.write(answer.encode())
+            self.wfile.write(response.encode())
 
         def log_message(self, *_):
             pass
 
-    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as found:
-        found.calls, found.url = [], f"http://127.0.0.1:{found.server_port}"
-        found.layout = None
-        threading.Thread(target=found.serve_forever, args=[0.01], daemon=True).start()
-        yield found
-        found.shutdown()
+    with http.server.HTTPServer(("127.0.0.1", 0), MockSageMakerHandler) as mock_server:
+        mock_server.calls, mock_server.url = [], f"http://127.0.0.1:{mock_server.server_port}"
+        mock_server.layout = None
+        threading.Thread(target=mock_server.serve_forever, args=[0.01], daemon=True).start()
+        yield mock_server
+        mock_server.shutdown()

@@ -1,3 +1,5 @@
+"""Tests the bias metrics and feature attributions that emulate SageMaker Clarify."""
+
 import json
 
 import numpy as np
@@ -5,7 +7,7 @@ import pytest
 
 from cohort.monitor import clarify, explain
 
-BIAS = {
+BIAS_CONFIG = {
     "label": "y",
     "label_values_or_threshold": [1],
     "facet": [{"name_or_index": "sex", "value_or_threshold": [0]}],
@@ -13,9 +15,10 @@ BIAS = {
 }
 
 
-def people(seed, rows, penalty=0.0):
+def make_people(seed, rows, penalty=0.0):
     rng = np.random.default_rng(seed)
-    sex, skill = rng.integers(0, 2, rows), rng.random(rows)
+    sex = rng.integers(0, 2, rows)
+    skill = rng.random(rows)
     labels = (skill + rng.normal(0, 0.2, rows) > 0.5).astype(int)
     return {
         "y": labels,
@@ -25,7 +28,7 @@ def people(seed, rows, penalty=0.0):
     }
 
 
-def linear(*weights):
+def linear_model(*weights):
     return lambda body: "\n".join(
         str(np.dot(weights, np.array(it.split(","), float))) for it in body.split()
     )
@@ -33,10 +36,15 @@ def linear(*weights):
 
 def test_bias_metrics(work):
     # By facet: true negatives, false positives, false negatives and true positives.
-    cells = {0: [30, 2, 4, 4], 1: [20, 10, 5, 25]}
-    rows = [(cell // 2, sex, cell % 2) for sex in cells for cell in np.repeat(range(4), cells[sex])]
+    confusion_counts = {0: [30, 2, 4, 4], 1: [20, 10, 5, 25]}
+    rows = [
+        (cell // 2, sex, cell % 2)
+        for sex in confusion_counts
+        for cell in np.repeat(range(4), confusion_counts[sex])
+    ]
     data = work.csv(dict(zip(["y", "sex", "answer"], zip(*rows, strict=True), strict=True)))
-    found = work.run(clarify, data, analysis_config=BIAS | {"predicted_label": "answer"})
+    result = work.run(clarify, data, analysis_config=BIAS_CONFIG | {"predicted_label": "answer"})
+
     expected = {
         "CI": 0.2,
         "DPL": 0.3,
@@ -50,100 +58,117 @@ def test_bias_metrics(work):
         "DCR": 32 / 34 - 30 / 25,
         "TE": 2 - 0.5,
     }
-    metrics = found["summary"]["metrics"]
+
+    metrics = result["summary"]["metrics"]
     assert {name: metrics[f"bias_metric_{name}"] for name in expected} == pytest.approx(expected)
-    (group,) = found["analysis"]["pre_training_bias_metrics"]["facets"]["sex"]
+    (group,) = result["analysis"]["pre_training_bias_metrics"]["facets"]["sex"]
     assert group["value_or_threshold"] == "0" and group["metrics"][0]["value"] is None
 
 
 def test_bias_drift_in_captured_requests(work):
-    facets = [*BIAS["facet"], {"name_or_index": 2, "value_or_threshold": [0.3]}]
-    config = BIAS | {"predicted_label": "answer", "facet": facets}
-    baseline = work.run(clarify, work.csv(people(0, 1000)), analysis_config=config)
+    facets = [*BIAS_CONFIG["facet"], {"name_or_index": 2, "value_or_threshold": [0.3]}]
+    config = BIAS_CONFIG | {"predicted_label": "answer", "facet": facets}
+    baseline = work.run(clarify, work.csv(make_people(0, 1000)), analysis_config=config)
 
-    # The SDK's monitors have no methods.
+    # Monitors created by the SageMaker SDK omit `methods`.
     config = {key: value for key, value in config.items() if key != "methods"}
 
-    def window(data):
+    def check_window(data):
         rows = list(enumerate(zip(*data.values(), strict=True)))
-        requests = work.lines(work.request(f"{it[1]},{it[2]}", str(it[3]), id) for id, it in rows)
-        labels = work.lines(work.label(id, it[0]) for id, it in rows)
+        requests = work.lines(
+            work.request(f"{row[1]},{row[2]}", str(row[3]), id) for id, row in rows
+        )
+        labels = work.lines(work.label(id, row[0]) for id, row in rows)
         return work.run(
             clarify, requests, baseline, analysis_config=config, ground_truth_source=labels
         )
 
     for seed, rows in enumerate([3, 40, 2000], 1):
-        assert window(people(seed, rows)).violations() == set()
-    entries = window(people(4, 600, penalty=0.3))["constraint_violations"]["violations"]
-    found = {(it["facet"], it["facet_value"], it["metric_name"]) for it in entries}
-    assert {("sex", "0", "DPPL"), ("sex", "0", "DI")} <= found and ("sex", "0", "DPL") not in found
+        assert check_window(make_people(seed, rows)).violations() == set()
+
+    entries = check_window(make_people(4, 600, penalty=0.3))["constraint_violations"]["violations"]
+    violations = {(entry["facet"], entry["facet_value"], entry["metric_name"]) for entry in entries}
+    assert {("sex", "0", "DPPL"), ("sex", "0", "DI")} <= violations and (
+        "sex",
+        "0",
+        "DPL",
+    ) not in violations
 
 
-def test_bias_that_was_not_compared_has_not_passed(work):
-    config, data = BIAS | {"predicted_label": "answer"}, people(0, 200)
+def test_a_bias_check_with_nothing_to_compare_does_not_pass(work):
+    config = BIAS_CONFIG | {"predicted_label": "answer"}
+    data = make_people(0, 200)
     baseline = work.run(clarify, work.csv(data), analysis_config=config)
     one_group = work.csv(data | {"sex": [1] * 200})
-    found = work.run(clarify, one_group, baseline, analysis_config=config, allow_no_data=True)
-    assert found["summary"]["status"] == "NoData"
+    result = work.run(clarify, one_group, baseline, analysis_config=config, allow_no_data=True)
+    assert result["summary"]["status"] == "NoData"
+
     config["facet"] = [{"name_or_index": "skill", "value_or_threshold": [0.5]}]
-    found = work.run(clarify, work.csv(data), baseline, analysis_config=config)
-    assert found.code == 1 and "no values for these groups" in found.message
+    result = work.run(clarify, work.csv(data), baseline, analysis_config=config)
+    assert result.code == 1 and "no values for these groups" in result.message
 
 
 def test_a_temporary_endpoint_is_deleted_even_if_the_model_fails(work, server):
-    data = people(0, 50)
+    data = make_people(0, 50)
     del data["answer"]
-    config = BIAS | {"predictor": {"model_name": "m"}}
-    calls = ["CreateEndpointConfig", "CreateEndpoint", "DescribeEndpoint"]
-    calls += ["DeleteEndpoint", "DeleteEndpointConfig"]
-    for server.model, code in ((linear(0, 1), 0), (linear(1, 2, 3), 1)):
+    config = BIAS_CONFIG | {"predictor": {"model_name": "m"}}
+    expected_calls = ["CreateEndpointConfig", "CreateEndpoint", "DescribeEndpoint"]
+    expected_calls += ["DeleteEndpoint", "DeleteEndpointConfig"]
+
+    for server.model, code in ((linear_model(0, 1), 0), (linear_model(1, 2, 3), 1)):
         server.calls.clear()
         result = work.run(
             clarify, work.csv(data), analysis_config=config, AWS_ENDPOINT_URL=server.url
         )
-        assert (result.code, server.calls) == (code, calls), result.message
+        assert (result.code, server.calls) == (code, expected_calls), result.message
     assert "status 424" in result.message
 
 
 def test_bias_knows_which_class_a_score_belongs_to(work, server):
-    data = people(0, 300)
+    data = make_people(0, 300)
     scores = data.pop("answer")
-    skills = linear(0, 1)
+    skill_model = linear_model(0, 1)
 
     def run(model, labels, positive, **settings):
         server.model = model
-        config = BIAS | {"label_values_or_threshold": [positive]}
+        config = BIAS_CONFIG | {"label_values_or_threshold": [positive]}
         config["predictor"] = {"endpoint_name": "e"}
         table = work.csv(data | {"y": labels})
         return work.run(
             clarify, table, analysis_config=config, AWS_ENDPOINT_URL=server.url, **settings
         )
 
-    def both(body):
-        return "\n".join(f"{1 - float(it)},{it}" for it in skills(body).split())
+    def two_class_model(body):
+        return "\n".join(f"{1 - float(it)},{it}" for it in skill_model(body).split())
 
-    expected = run(skills, data["y"], 1)["summary"]["metrics"]
-    baseline = run(both, data["y"] + 1, 2)
+    expected = run(skill_model, data["y"], 1)["summary"]["metrics"]
+    baseline = run(two_class_model, data["y"] + 1, 2)
     assert baseline["summary"]["metrics"] == pytest.approx(expected)
-    # A window knows the classes from the baseline.
+
+    # A monitoring window takes its classes from the baseline.
     rows = list(enumerate(zip(data["sex"], scores, strict=True)))
-    requests = work.lines(work.request(f"{a},{b}", both(f"{a},{b}"), id) for id, (a, b) in rows)
+    requests = work.lines(
+        work.request(f"{a},{b}", two_class_model(f"{a},{b}"), id) for id, (a, b) in rows
+    )
     labels = work.lines(work.label(*it) for it in enumerate(data["y"] + 1))
-    config = BIAS | {"label_values_or_threshold": [2]}
+    config = BIAS_CONFIG | {"label_values_or_threshold": [2]}
     window = work.run(
         clarify, requests, baseline, analysis_config=config, ground_truth_source=labels
     )["summary"]
     assert window["metrics"] == pytest.approx(expected) and "in this order" not in str(window)
-    # The score is that of the class 2.
-    assert "far worse than a constant" in str(run(skills, data["y"] + 1, 1)["summary"]["notes"])
-    refused = run(skills, data["y"] + 1, 1, endpoint_name="e")
-    assert refused.code == 1 and "far worse than a constant" in refused.message
+
+    # The model scores class 2, so declaring class 1 positive inverts its predictions.
+    assert "far worse than a constant" in str(
+        run(skill_model, data["y"] + 1, 1)["summary"]["notes"]
+    )
+    rejected = run(skill_model, data["y"] + 1, 1, endpoint_name="e")
+    assert rejected.code == 1 and "far worse than a constant" in rejected.message
 
 
 @pytest.mark.parametrize("described", [{"dataset_type": "application/json"}, {}])
 def test_json_with_templates_and_partial_dependence(work, server, described):
     def model(body):
-        scores = [{"p": it["a"] * 2 + (it["b"] == "x")} for it in json.loads(body)["rows"]]
+        scores = [{"p": row["a"] * 2 + (row["b"] == "x")} for row in json.loads(body)["rows"]]
         return json.dumps({"out": scores})
 
     server.model = model
@@ -161,6 +186,7 @@ def test_json_with_templates_and_partial_dependence(work, server, described):
             "probability": "out[*].p",
         },
     }
+
     data = work.file(json.dumps({"all": records}, indent=1))
     result = work.run(clarify, data, analysis_config=config, AWS_ENDPOINT_URL=server.url)
     a, b = result["analysis"]["explanations"]["pdp"]
@@ -183,16 +209,21 @@ def test_attributions_of_a_linear_model_and_their_drift(work, server):
     rows = np.random.default_rng(0).random((40, 3))
     config = {"methods": {"shap": {}}}
     settings = {"analysis_config": config, "endpoint_name": "e", "AWS_ENDPOINT_URL": server.url}
-    server.model = linear(5, -1, 0.1)
+    server.model = linear_model(5, -1, 0.1)
     baseline = work.run(clarify, work.csv(dict(zip("abc", rows.T, strict=True))), **settings)
-    base = np.array(baseline["analysis"]["shap_baseline"], float)
-    found = np.loadtxt(baseline.folder / "explanations_shap/out.csv", delimiter=",", skiprows=1)
-    assert found == pytest.approx((rows - base) * [5, -1, 0.1], abs=1e-9)
+
+    shap_baseline = np.array(baseline["analysis"]["shap_baseline"], float)
+    attributions = np.loadtxt(
+        baseline.folder / "explanations_shap/out.csv", delimiter=",", skiprows=1
+    )
+    assert attributions == pytest.approx((rows - shap_baseline) * [5, -1, 0.1], abs=1e-9)
+
     window = work.lines(work.request(",".join(map(str, it))) for it in rows[::2])
     assert work.run(clarify, window, baseline, **settings).violations() == set()
-    server.model = linear(0.1, -1, 5)
-    drifted = work.run(clarify, window, baseline, **settings)
-    assert drifted.violations() == {("label0", "feature_attribution_drift_check")}
+
+    server.model = linear_model(0.1, -1, 5)
+    drift_result = work.run(clarify, window, baseline, **settings)
+    assert drift_result.violations() == {("label0", "feature_attribution_drift_check")}
 
 
 @pytest.mark.parametrize(
@@ -208,7 +239,7 @@ def test_attributions_of_a_linear_model_and_their_drift(work, server):
         ({"predicted_label": None}, "needs a model"),
     ],
 )
-def test_a_bad_configuration_gets_one_line(work, change, expected):
-    config = BIAS | {"predicted_label": "answer"} | change
-    result = work.run(clarify, work.csv(people(0, 100)), analysis_config=config)
+def test_a_bad_configuration_gives_a_one_line_error(work, change, expected):
+    config = BIAS_CONFIG | {"predicted_label": "answer"} | change
+    result = work.run(clarify, work.csv(make_people(0, 100)), analysis_config=config)
     assert result.code == 1 and expected in result.message

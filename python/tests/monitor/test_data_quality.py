@@ -1,3 +1,5 @@
+"""Tests data quality monitoring: statistics, drift, constraints, and captured requests."""
+
 import base64
 import gzip
 import io
@@ -10,10 +12,10 @@ import pytest
 from scipy import stats
 
 from cohort.monitor import analyzer, drift, payloads
-from cohort.monitor.profile import Profile
+from cohort.monitor.profile import ColumnProfile
 
 
-def customers(seed, rows=400, shift=0.0):
+def make_customers(seed, rows=400, shift=0.0):
     rng = np.random.default_rng(seed)
     return {
         "churn": rng.integers(0, 2, rows),
@@ -23,40 +25,50 @@ def customers(seed, rows=400, shift=0.0):
     }
 
 
-def test_drift_statistics_equal_those_of_scipy(work):
-    old, new = customers(1), customers(2, 300, shift=6)
+def test_drift_statistics_match_scipy(work):
+    old = make_customers(1)
+    new = make_customers(2, 300, shift=6)
     result = work.run(analyzer, work.csv(new), baseline_dataset=work.csv(old))
-    found = {name: it["baseline_drift"] for name, it in result.features().items()}
+    measured_drift = {
+        name: feature["baseline_drift"] for name, feature in result.features().items()
+    }
+
     for name in ("churn", "age", "spend"):
         expected = stats.ks_2samp(old[name], new[name], method="asymp")
-        assert found[name]["distance"] == pytest.approx(expected.statistic, rel=1e-12)
-        assert found[name]["p_value"] == pytest.approx(expected.pvalue, rel=1e-9)
+        assert measured_drift[name]["distance"] == pytest.approx(expected.statistic, rel=1e-12)
+        assert measured_drift[name]["p_value"] == pytest.approx(expected.pvalue, rel=1e-9)
+
     table = [np.unique(it["plan"], return_counts=True)[1] for it in (old, new)]
     expected = stats.chi2_contingency(table)
-    assert found["plan"]["statistic"] == pytest.approx(expected.statistic)
-    assert found["plan"]["p_value"] == pytest.approx(expected.pvalue)
+    assert measured_drift["plan"]["statistic"] == pytest.approx(expected.statistic)
+    assert measured_drift["plan"]["p_value"] == pytest.approx(expected.pvalue)
+
     assert result.violations() == {("spend", "baseline_drift_check")}
     assert (
         result.message == "CompletedWithViolations: Job completed successfully with 1 violations."
     )
+
     moments = result.features()["spend"]["numerical_statistics"]
     assert [moments["mean"], moments["std_dev"]] == pytest.approx(
         [new["spend"].mean(), new["spend"].std()]
     )
 
 
-def test_a_sure_but_trivial_difference_is_no_violation(work):
+def test_a_significant_but_tiny_difference_is_not_a_violation(work):
     rng = np.random.default_rng(0)
-    old, new = rng.normal(0, 1, 30_000), rng.normal(0.08, 1, 30_000)
+    old = rng.normal(0, 1, 30_000)
+    new = rng.normal(0.08, 1, 30_000)
     window = work.csv({"x": [*new, *[None] * 100], "y": [1] * 30_100})
     result = work.run(analyzer, window, baseline_dataset=work.csv({"x": old, "y": [1] * 30_000}))
-    found = result.features()["x"]["baseline_drift"]
-    assert found["p_value"] < 1e-6 and result.violations() == set()
-    assert abs(found["distance"] - stats.ks_2samp(old, new).statistic) < 1 / 2048
+    measured_drift = result.features()["x"]["baseline_drift"]
+    assert measured_drift["p_value"] < 1e-6 and result.violations() == set()
+    assert abs(measured_drift["distance"] - stats.ks_2samp(old, new).statistic) < 1 / 2048
 
 
-def test_a_large_but_unsure_difference_is_no_violation(work):
-    result = work.run(analyzer, work.csv(customers(3, 8)), baseline_dataset=work.csv(customers(1)))
+def test_a_large_but_insignificant_difference_is_not_a_violation(work):
+    result = work.run(
+        analyzer, work.csv(make_customers(3, 8)), baseline_dataset=work.csv(make_customers(1))
+    )
     assert result.features()["spend"]["baseline_drift"]["distance"] > 0.1
     assert result.violations() == set()
 
@@ -70,20 +82,22 @@ def test_a_large_but_unsure_difference_is_no_violation(work):
     ],
 )
 def test_drift_of_rare_categories_is_found(old, new):
-    sides = [
-        Profile("x", "String", sum(it.values()), 0, distinct=len(it), categories=it)
+    profiles = [
+        ColumnProfile("x", "String", sum(it.values()), 0, distinct=len(it), categories=it)
         for it in (old, new)
     ]
-    found = drift.between(*sides, "ChiSquared")
-    assert found.distance > 0.4 and found.p_value < 1e-10
+    measured_drift = drift.measure_drift(*profiles, "ChiSquared")
+    assert measured_drift.distance > 0.4 and measured_drift.p_value < 1e-10
 
 
-def test_every_check_of_sagemaker(work):
-    baseline, new = work.run(analyzer, work.csv(customers(1))), customers(2)
+def test_every_sagemaker_constraint_check(work):
+    baseline = work.run(analyzer, work.csv(make_customers(1)))
+    new = make_customers(2)
     new["age"] = ["old", *new["age"][1:]]
     new["spend"] = [None] * 40 + list(new["spend"][40:])
     new["plan"] = ["gold"] * 20 + list(new["plan"][20:])
     new["region"] = new.pop("churn")
+
     expected = {
         ("age", "data_type_check"),
         ("spend", "completeness_check"),
@@ -93,59 +107,62 @@ def test_every_check_of_sagemaker(work):
     }
     result = work.run(analyzer, work.csv(new), baseline)
     entries = result["constraint_violations"]["violations"]
-    assert {(it["feature_name"], it["constraint_check_type"]) for it in entries} == expected
+    assert {
+        (entry["feature_name"], entry["constraint_check_type"]) for entry in entries
+    } == expected
 
-    rules = baseline["constraints"]
-    rules["features"][1]["monitoring_config_overrides"] = {"evaluate_constraints": "Disabled"}
-    rules["features"][2]["completeness"] = 0.8
-    (baseline.folder / "constraints.json").write_text(json.dumps(rules))
-    left = {it for it in expected if it[0] not in ("age", "spend")}
-    assert work.run(analyzer, work.csv(new), baseline).violations() == left
+    constraints = baseline["constraints"]
+    constraints["features"][1]["monitoring_config_overrides"] = {"evaluate_constraints": "Disabled"}
+    constraints["features"][2]["completeness"] = 0.8
+    (baseline.folder / "constraints.json").write_text(json.dumps(constraints))
+    remaining = {it for it in expected if it[0] not in ("age", "spend")}
+    assert work.run(analyzer, work.csv(new), baseline).violations() == remaining
 
 
 @pytest.mark.parametrize(
     "form", ["2001-{:02}-{:02}", "200{}-{:02}", "{}/{}/2001 10:00", "{1} Jan 200{0}"]
 )
 def test_times_and_ids_do_not_drift(work, form):
-    def month(number):
+    def month_csv(number):
         days = [
-            form.format(number, it % (12 if form.count("-") == 1 else 28) + 1) for it in range(300)
+            form.format(number, i % (12 if form.count("-") == 1 else 28) + 1) for i in range(300)
         ]
         return work.csv({"day": days, "id": [f"u{number}x{it}" for it in range(300)]})
 
-    result = work.run(analyzer, month(2), baseline_dataset=month(1))
+    result = work.run(analyzer, month_csv(2), baseline_dataset=month_csv(1))
     assert result.violations() == set()
-    # Files do not say when they were written, so later dates are only a warning.
+    # Plain files carry no capture time, so later dates only cause a warning.
     assert [it["name"] for it in result["summary"]["warnings"]] == ["day"]
     assert [it["name"] for it in result["summary"]["untested"]] == ["id"]
 
 
-PLAIN = "n,x,city\n1,0.5,Köln\n2,,Bonn\n3,2.5,Köln\n"
+PLAIN_CSV = "n,x,city\n1,0.5,Köln\n2,,Bonn\n3,2.5,Köln\n"
 
 
 @pytest.mark.parametrize(
     "content",
     [
-        "\ufeff" + PLAIN.replace("\n", "\r\n"),
-        "Sales\n\n" + PLAIN.replace(",", ";").replace(".", ",") + ";;\n",
-        PLAIN.replace(",,", ",NA,").replace(",", "\t").encode("utf-16"),
-        PLAIN.encode("cp1252"),
-        PLAIN.replace(",", "\t").replace(".", ","),
-        PLAIN.replace("0.5", "$0.50").replace("2.5", "$2.50"),
+        "\ufeff" + PLAIN_CSV.replace("\n", "\r\n"),
+        "Sales\n\n" + PLAIN_CSV.replace(",", ";").replace(".", ",") + ";;\n",
+        PLAIN_CSV.replace(",,", ",NA,").replace(",", "\t").encode("utf-16"),
+        PLAIN_CSV.encode("cp1252"),
+        PLAIN_CSV.replace(",", "\t").replace(".", ","),
+        PLAIN_CSV.replace("0.5", "$0.50").replace("2.5", "$2.50"),
         ",n,x,city\n0,1,0.5,Köln\n1,2,,Bonn\n2,3,2.5,Köln\n",
         '{"n":{"0":1,"1":2,"2":3},"x":{"0":0.5,"1":null,"2":2.5},"city":{"0":"Köln","1":"Bonn","2":"Köln"}}',
-        PLAIN.replace("\n", ",\r"),
+        PLAIN_CSV.replace("\n", ",\r"),
         '[\r{"n":1,"x":0.5,"city":"Köln"},{"n":2,"city":"Bonn"},\r{"n":3,"x":2.5,"city":"Köln"}]',
-        gzip.compress(PLAIN.encode()),
+        gzip.compress(PLAIN_CSV.encode()),
         '{"n":1,"x":0.5,"city":"Köln"}\n{"city":"Bonn","n":2}\n{"n":3,"x":2.5,"city":"Köln"}',
         None,
     ],
 )
-def test_the_same_table_in_other_forms(work, content):
-    plain, other = work.file(PLAIN), work.file(content or "", "[a]*'")
+def test_statistics_are_the_same_in_every_file_format(work, content):
+    plain = work.file(PLAIN_CSV)
+    variant = work.file(content or "", "[a]*'")
     if content is None:
-        duckdb.read_csv(str(plain)).write_parquet(str(other))
-    assert work.run(analyzer, other).features() == work.run(analyzer, plain).features()
+        duckdb.read_csv(str(plain)).write_parquet(str(variant))
+    assert work.run(analyzer, variant).features() == work.run(analyzer, plain).features()
 
 
 def test_captured_requests_in_every_encoding(work):
@@ -165,6 +182,7 @@ def test_captured_requests_in_every_encoding(work):
         work.request("100,7", id="cohort-clarify"),
         '{"captureData": {"endpointIn',
     ]
+
     result = work.run(analyzer, work.lines(records), baseline)
     assert result.features()["a"] == baseline.features()["a"] | {
         "baseline_drift": {"distance": 0, "p_value": 1, "statistic": 0}
@@ -173,8 +191,13 @@ def test_captured_requests_in_every_encoding(work):
     assert result.violations() == set() and result.message.endswith("1 row could not be read.")
     assert "line 8" in (result.folder / "report.html").read_text()
 
-    bad = [work.request("1,2,3,4"), work.request("1"), work.request("!", encoding="BASE64"), "[]"]
-    assert work.run(analyzer, work.lines(records + bad), baseline).violations() == {
+    bad_records = [
+        work.request("1,2,3,4"),
+        work.request("1"),
+        work.request("!", encoding="BASE64"),
+        "[]",
+    ]
+    assert work.run(analyzer, work.lines(records + bad_records), baseline).violations() == {
         ("Extra columns", "extra_column_check"),
         ("(rows)", "unreadable_rows_check"),
         ("Missing columns", "missing_column_check"),
@@ -183,31 +206,36 @@ def test_captured_requests_in_every_encoding(work):
 
 def test_requests_are_read_like_the_baseline(work):
     rows = [
-        f"{it % 9 + 1}.{it % 7}50;0{it % 9 + 1}/0{it % 3 + 1}/2024;{['NA', '007'][it % 2]}"
-        for it in range(60)
+        f"{i % 9 + 1}.{i % 7}50;0{i % 9 + 1}/0{i % 3 + 1}/2024;{['NA', '007'][i % 2]}"
+        for i in range(60)
     ]
     lines = ["price;day;code", *rows, "1.250,5;01/13/2024;NA"]
     baseline = work.run(analyzer, work.file("\n".join(lines), "csv"))
-    # Alone, no row tells its decimal mark, its month, or that its code is a text.
+
+    # A single row does not reveal its decimal mark, its date order, or that its code is a string.
     requests = [work.request(it) for it in rows[1:]]
     requests.append(work.request("CODE;Day;Price\n" + ";".join(rows[0].split(";")[::-1])))
     result = work.run(analyzer, work.lines(requests), baseline)
+
     assert (result["summary"]["rows"], result.violations()) == (60, set())
     assert result["summary"]["warnings"] == result["summary"]["untested"] == []
     assert result.features()["price"]["numerical_statistics"]["min"] == 1050
     buckets = result.features()["code"]["string_statistics"]["distribution"]["categorical"][
         "buckets"
     ]
-    assert {it["value"]: it["count"] for it in buckets} == {"NA": 30, "007": 30}
+    assert {bucket["value"]: bucket["count"] for bucket in buckets} == {"NA": 30, "007": 30}
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
-def test_other_spellings_are_new_only_to_a_model_without_a_layout(work, server, is_watched):
+def test_spelling_variants_are_new_categories_only_for_a_model_without_a_layout(
+    work, server, is_watched
+):
     server.model = lambda body: "1\n" * len(body.split())
     settings = {"watched_endpoint": "e", "AWS_ENDPOINT_URL": server.url} if is_watched else {}
     baseline = work.run(
         analyzer, work.csv({"town": ["Köln", "Bern"] * 50, "n": [1] * 100}), **settings
     )
+
     requests = work.lines([work.request(f"{it},1", "1") for it in ("Ko\u0308ln", "BERN")] * 50)
     result = work.run(analyzer, requests, baseline, **settings)
     assert bool(result.violations()) == is_watched
@@ -224,13 +252,15 @@ def test_values_inside_json_are_columns(work):
     assert {name for name, _ in result.violations()} == {"address.town"}
 
 
-def test_numbers_with_a_few_texts_are_tested(work):
-    def sizes(factor):
+def test_a_mostly_numeric_column_is_checked_for_drift(work):
+    def sizes_csv(factor):
         return work.csv({"size": ["unknown", *(factor * it for it in range(300))], "b": [1] * 301})
 
-    baseline = work.run(analyzer, sizes(1))
-    assert work.run(analyzer, sizes(1), baseline).violations() == set()
-    assert work.run(analyzer, sizes(3), baseline).violations() == {("size", "baseline_drift_check")}
+    baseline = work.run(analyzer, sizes_csv(1))
+    assert work.run(analyzer, sizes_csv(1), baseline).violations() == set()
+    assert work.run(analyzer, sizes_csv(3), baseline).violations() == {
+        ("size", "baseline_drift_check")
+    }
 
 
 def test_a_label_in_the_last_column_and_an_excluded_id(work):
@@ -244,31 +274,35 @@ def test_a_label_in_the_last_column_and_an_excluded_id(work):
 def test_the_command_line_does_not_guess_the_label(work):
     baseline = work.run(analyzer, work.csv({"a": [1, 2], "b": [3, 4], "y": [0, 1]}))
     for data in (work.lines([work.request("1,3")]), work.file("1,3\n2,4\n", "csv")):
-        found = work.run(analyzer, data, baseline, never_guess_label=True)
-        assert found.code == 1 and "with --label" in found.message
+        result = work.run(analyzer, data, baseline, never_guess_label=True)
+        assert result.code == 1 and "with --label" in result.message
 
 
-def test_scripts_run_before_and_after(work):
+def test_preprocessor_and_postprocessor_scripts_run(work):
     baseline = work.run(analyzer, work.csv({"a": [2, 4]}))
-    before = "def preprocess_handler(record): return {'a': 2 * int(record.endpoint_input.data)}"
-    after = f"def postprocess_handler(): open({str(work.folder / 'done')!r}, 'w').close()"
+    preprocessor = (
+        "def preprocess_handler(record): return {'a': 2 * int(record.endpoint_input.data)}"
+    )
+    postprocessor = f"def postprocess_handler(): open({str(work.folder / 'done')!r}, 'w').close()"
     result = work.run(
         analyzer,
         work.lines(work.request(it) for it in "12x"),
         baseline,
-        record_preprocessor_script=work.file(before, "py"),
-        post_analytics_processor_script=work.file(after, "py"),
+        record_preprocessor_script=work.file(preprocessor, "py"),
+        post_analytics_processor_script=work.file(postprocessor, "py"),
     )
+
     assert result.features()["a"]["numerical_statistics"]["sum"] == 6
     assert result["summary"]["unreadable"] == 1 and (work.folder / "done").exists()
 
 
-def test_names_and_values_stay_text(work):
+def test_names_and_values_cannot_inject_sql_or_html(work):
     names = ['a"); DROP TABLE counts; --', "<script>alert(1)</script>", "A", "a", "{x}'"]
     old = work.csv({name: [name, "b\nc"] * 20 for name in names})
     new = work.csv({name: ['"><img src=x>'] * 40 for name in names})
     result = work.run(analyzer, new, baseline_dataset=old)
     assert list(result.features()) == names and len(result.violations()) == 10
+
     page = (result.folder / "report.html").read_text()
     assert "<script" not in page and "<img" not in page and "&lt;script&gt;" in page
 
@@ -288,25 +322,35 @@ def test_names_and_values_stay_text(work):
         (b"PAR1\0\0", {}, "error: "),
     ],
 )
-def test_bad_input_gets_one_line(work, content, settings, expected):
+def test_bad_input_gives_a_one_line_error(work, content, settings, expected):
     result = work.run(analyzer, work.file(content), **settings)
     assert result.code == 1 and expected in result.message and "\n" not in result.message
 
 
-def test_any_body_gives_rows_or_a_reason():
-    pieces = ['{"instances":', '{"data":', '"columns":', *'[]{}",:\n\r\0 1a', "null", "[1]", "{}"]
-    rng, readable = random.Random(0), 0
+def test_a_random_body_gives_rows_or_a_value_error():
+    fragments = [
+        '{"instances":',
+        '{"data":',
+        '"columns":',
+        *'[]{}",:\n\r\0 1a',
+        "null",
+        "[1]",
+        "{}",
+    ]
+    rng = random.Random(0)
+    readable_count = 0
     for _ in range(20_000):
-        data = "".join(rng.choices(pieces, k=rng.randrange(7)))
+        data = "".join(rng.choices(fragments, k=rng.randrange(7)))
         part = {"data": data, "encoding": rng.choice(["CSV", "JSON", "BASE64"])}
         try:
-            rows = [payloads.flatten(it) for it in payloads.records(payloads.decode(part))]
+            rows = [payloads.flatten(it) for it in payloads.split_records(payloads.decode(part))]
         except ValueError:
             continue
-        readable += 1
+
+        readable_count += 1
         cells = [it for row in rows for it in (row.values() if isinstance(row, dict) else row)]
         assert all(it is None or isinstance(it, str) for it in cells)
-    assert readable > 1000
+    assert readable_count > 1000
 
 
 @pytest.mark.parametrize(
@@ -323,18 +367,18 @@ def test_any_body_gives_rows_or_a_reason():
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_answers_and_labels_are_read_by_the_reader(body, expected, encoding):
+def test_responses_and_labels_are_parsed_by_the_table_reader(body, expected, encoding):
     assert payloads.parse(body.encode(encoding), "text/csv") == expected
 
 
-def test_a_guess_about_answers_is_in_the_report(work):
+def test_a_guessed_response_format_is_noted_in_the_report(work):
     baseline = work.run(analyzer, work.file("x,y\n" + "1,2\n3,4\n" * 20, "csv"))
     result = work.run(analyzer, work.lines([work.request("1,2", "cat;0,93")] * 30), baseline)
     assert any("';' is taken as the separator" in it for it in result["summary"]["notes"])
 
 
 @pytest.mark.parametrize(
-    ("former", "model", "made", "expected"),
+    ("baseline_model", "model", "created_at", "expected"),
     [
         ("m:1", "m:1", "2026-03-01", ""),
         ("m:2", "m:1", "2026-01-01", "has `m:1`, but the baseline was made with `m:2`"),
@@ -343,11 +387,14 @@ def test_a_guess_about_answers_is_in_the_report(work):
         ("", "m:2", "2026-01-01", ""),
     ],
 )
-def test_another_model_than_that_of_the_baseline_is_a_warning(work, former, model, made, expected):
+def test_a_model_change_since_the_baseline_is_a_warning(
+    work, baseline_model, model, created_at, expected
+):
     file = work.file("x,y\n" + "1,2\n3,4\n" * 20, "csv")
-    baseline = work.run(analyzer, file, watched_model=former)
-    times = {"watched_model_time": made, "baseline_time": "2026-02-01"}
+    baseline = work.run(analyzer, file, watched_model=baseline_model)
+    times = {"watched_model_time": created_at, "baseline_time": "2026-02-01"}
     result = work.run(analyzer, file, baseline, watched_model=model, **times)
+
     warnings = result["summary"]["warnings"]
     assert [it["check"] for it in warnings] == ["model_change_check"] * bool(expected)
     assert all(expected in it["description"] for it in warnings) and not result.violations()
@@ -358,9 +405,12 @@ def test_another_model_than_that_of_the_baseline_is_a_warning(work, former, mode
 def test_a_capture_in_another_encoding_is_converted_with_a_note(work, encoding):
     towns = ["Москва", "Тверь"] * 20
     baseline = work.run(analyzer, work.csv({"town": towns, "size": range(40)}))
-    requests = (work.request(f"{town},{at}") for at, town in enumerate(towns))
+    requests = (work.request(f"{town},{index}") for index, town in enumerate(towns))
     text = "\n".join(json.dumps(it, ensure_ascii=False) for it in requests)
-    form = {"sagemakerCaptureJson": {}}
-    result = work.run(analyzer, work.file(text.encode(encoding)), baseline, dataset_format=form)
+    capture_format = {"sagemakerCaptureJson": {}}
+
+    result = work.run(
+        analyzer, work.file(text.encode(encoding)), baseline, dataset_format=capture_format
+    )
     assert result["summary"]["rows"] == 40 and not result.violations()
     assert any("is not UTF-8" in it for it in result["summary"]["notes"])

@@ -1,13 +1,13 @@
-"""Limits of docs/reference/limits.md that only an analysis's own settings reach."""
+"""Tests the limits in docs/reference/limits.md that can only be reached through an analysis's own settings."""
 
 import pytest
 
-from cohort.files import Refusal
+from cohort.files import InputError
 from cohort.monitor import analyzer, clarify
 from cohort.monitor.tables import Database
 
 
-def test_classes(work):
+def test_class_count_limit(work):
     names = [f"c{number}" for number in range(2001)]
     columns = {"ground_truth_attribute": "y", "inference_attribute": "answer"}
     data = work.csv({"y": names, "answer": names})
@@ -15,10 +15,10 @@ def test_classes(work):
     assert result.code == 1 and "more than 2,000 classes" in result.message
 
 
-def test_subgroups(work):
+def test_subgroup_count_limit(work):
     def run(groups):
         rows = range(2 * groups)
-        data = {"y": [it % 2 for it in rows], "sex": [it % 3 for it in rows]}
+        data = {"y": [row % 2 for row in rows], "sex": [row % 3 for row in rows]}
         config = {
             "label": "y",
             "label_values_or_threshold": [1],
@@ -26,14 +26,14 @@ def test_subgroups(work):
             "group_variable": "town",
             "methods": {"pre_training_bias": {"methods": ["CDDL"]}},
         }
-        towns = [f"t{it // 2}" for it in rows]
+        towns = [f"t{row // 2}" for row in rows]
         return work.run(clarify, work.csv(data | {"town": towns}), analysis_config=config)
 
     assert run(5000).code == 0
     assert "more than 5,000 values" in run(5001).message
 
 
-def test_rows_of_a_baseline(work, server):
+def test_shap_baseline_row_limit(work, server):
     config = {"methods": {"shap": {"baseline": [[1, 2]] * 1001}}}
     settings = {"analysis_config": config, "endpoint_name": "e", "AWS_ENDPOINT_URL": server.url}
     server.model = lambda body: "\n".join("0.5" for _ in body.split())
@@ -41,8 +41,8 @@ def test_rows_of_a_baseline(work, server):
     assert result.code == 1 and "more than 1,000 rows" in result.message
 
 
-def test_a_long_last_row_is_not_left_out(tmp_path):
+def test_an_oversized_last_row_is_rejected_rather_than_dropped(tmp_path):
     file = tmp_path / "clean.csv"
     file.write_text(f"1,a\n2,{'b' * (20 << 20)}\n")
-    with Database(tmp_path) as db, pytest.raises(Refusal, match="more than 8 MiB"):
+    with Database(tmp_path) as db, pytest.raises(InputError, match="more than 8 MiB"):
         db.load(file, ["n", "text"], 2)

@@ -1,71 +1,78 @@
-//! Who may call the gateway: everybody on its host, and callers from other hosts that send the
-//! cluster's token. The [`Directory`] has the last word, because it knows keys and roles.
+//! Authenticates gateway callers. Local callers are allowed, and remote ones must send the
+//! cluster's token. The [`EndpointDirectory`] makes the final decision, because it knows the keys
+//! and roles.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use api::caller::Proof;
+use api::caller::AuthMethod;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use store::SigningKeys;
 
-use crate::directory::Directory;
-use crate::refusal::refuse;
+use crate::directory::EndpointDirectory;
+use crate::rejection::reject;
 
-/// An extension of a request whose caller has shown the cluster's token or a user's key, or has proved to a front who it is.
+/// A request extension: the caller presented the cluster's token or a user's key, or was
+/// authenticated by a frontend.
 #[derive(Clone, Copy, Debug)]
-pub struct Trusted;
+pub struct TrustedCaller;
 
-/// The header of a request that a monitor has made up. It is not captured, counted or sent to a shadow. With the value
-/// `features`, a chain answers with what its last container would get.
+/// Marks a synthetic request from a monitor, which is not captured, counted or sent to a shadow
+/// variant. With the value `features`, a container chain responds with the input of its last
+/// container.
 pub const PROBE_HEADER: HeaderName = HeaderName::from_static("x-cohort-probe");
 
-/// An extension of a request whose caller may send [`PROBE_HEADER`]. The gateway removes the header from all others.
+/// A request extension: the caller may send [`PROBE_HEADER`]. The gateway strips that header from
+/// all other requests.
 #[derive(Clone, Copy, Debug)]
-pub struct MayProbe;
+pub struct ProbePermission;
 
-/// What a caller has shown, unless it is a key: the token, or that it is on this host. The error is a message for it.
-pub type Shown = Result<Proof, &'static str>;
+/// The caller's proof other than a key: the token, or being on this host. The error is a message
+/// for the caller.
+pub type ProofResult = Result<AuthMethod, &'static str>;
 
-/// The token, and who knows the keys. A worker's port has only the former.
-type Checks = (SigningKeys, Option<Arc<dyn Directory>>);
+/// The token verifier, and the directory that checks user keys. A worker's port has no directory.
+type AuthState = (SigningKeys, Option<Arc<dyn EndpointDirectory>>);
 
-/// Passes a request on, or refuses it.
-pub(crate) async fn check(
-    State(state): State<Arc<Checks>>,
+/// Forwards an authorized request, and rejects any other.
+pub(crate) async fn authorize_request(
+    State(state): State<Arc<AuthState>>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
     request: Request,
     next: Next,
 ) -> Response {
-    let ((keys, directory), (mut head, body)) = (&*state, request.into_parts());
-    let shown = may_call(keys, caller.ip(), &head.headers);
-    if shown == Ok(Proof::Token) {
-        head.extensions.insert(Trusted);
+    let (keys, directory) = &*state;
+    let (mut head, body) = request.into_parts();
+    let proof = authenticate(keys, caller.ip(), &head.headers);
+    if proof == Ok(AuthMethod::Token) {
+        head.extensions.insert(TrustedCaller);
     }
-    let refusal = match directory {
-        Some(directory) => directory.refusal(&mut head, shown).await,
-        None => shown.err().map(unauthorized),
+
+    let rejection = match directory {
+        Some(directory) => directory.check_access(&mut head, proof).await,
+        None => proof.err().map(unauthorized),
     };
-    match refusal {
-        Some(refusal) => refusal,
+    match rejection {
+        Some(rejection) => rejection,
         None => next.run(Request::from_parts(head, body)).await,
     }
 }
 
-/// The answer 401.
+/// Builds a 401 response.
 pub fn unauthorized(message: &str) -> Response {
-    let mut response = refuse(StatusCode::UNAUTHORIZED, message);
+    let mut response = reject(StatusCode::UNAUTHORIZED, message);
     let scheme = HeaderValue::from_static("Bearer");
     response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
     response
 }
 
-/// Keeps what users have stored or programmed away from the console, which has the same origin: it gets no session, and a
-/// browser runs none of its scripts.
-pub(crate) async fn isolate(mut request: Request, next: Next) -> Response {
-    drop_sessions(request.headers_mut());
+/// Isolates user content from the console, which has the same origin: handlers get no session
+/// cookie, and browsers run no scripts from the response.
+pub(crate) async fn sandbox_user_content(mut request: Request, next: Next) -> Response {
+    strip_session_cookies(request.headers_mut());
     let mut response = next.run(request).await;
     response
         .headers_mut()
@@ -73,25 +80,33 @@ pub(crate) async fn isolate(mut request: Request, next: Next) -> Response {
     response
 }
 
-/// Removes the cookies of the console and of apps from a request. The others become one header, as HTTP/1.1 wants.
-pub fn drop_sessions(headers: &mut HeaderMap) {
+/// Removes the console's and apps' session cookies from a request. The rest are merged into one
+/// header, as HTTP/1.1 requires.
+pub fn strip_session_cookies(headers: &mut HeaderMap) {
     let session = api::protocol::connect::SESSION_COOKIE.as_bytes();
-    let sent = headers.get_all(header::COOKIE).iter();
-    let sent =
-        sent.flat_map(|it| it.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
-    let kept: Vec<&[u8]> = sent.filter(|cookie| !cookie.starts_with(session)).collect();
-    match HeaderValue::from_bytes(&kept.join(&b"; "[..])).ok().filter(|kept| !kept.is_empty()) {
-        Some(kept) => headers.insert(header::COOKIE, kept),
+    let cookie_headers = headers.get_all(header::COOKIE).iter();
+    let cookies = cookie_headers
+        .flat_map(|it| it.as_bytes().split(|byte| *byte == b';'))
+        .map(<[u8]>::trim_ascii);
+    let retained: Vec<&[u8]> = cookies.filter(|cookie| !cookie.starts_with(session)).collect();
+
+    match HeaderValue::from_bytes(&retained.join(&b"; "[..]))
+        .ok()
+        .filter(|retained| !retained.is_empty())
+    {
+        Some(retained) => headers.insert(header::COOKIE, retained),
         None => headers.remove(header::COOKIE),
     };
 }
 
-fn may_call(keys: &SigningKeys, caller: IpAddr, headers: &HeaderMap) -> Shown {
-    let is_right = |sent: &str| keys.is_token(sent.as_bytes());
-    match bearer(headers).map(is_right) {
-        Some(true) => Ok(Proof::Token),
-        _ if caller.to_canonical().is_loopback() => Ok(Proof::Named),
-        Some(false) if bearer(headers).is_some_and(|it| keys.is_retired_token(it.as_bytes())) => {
+fn authenticate(keys: &SigningKeys, caller: IpAddr, headers: &HeaderMap) -> ProofResult {
+    let is_valid = |token: &str| keys.is_accepted_token(token.as_bytes());
+    match bearer_token(headers).map(is_valid) {
+        Some(true) => Ok(AuthMethod::Token),
+        _ if caller.to_canonical().is_loopback() => Ok(AuthMethod::Named),
+        Some(false)
+            if bearer_token(headers).is_some_and(|it| keys.is_retired_token(it.as_bytes())) =>
+        {
             Err("the token in the request was retired: send the contents of the coordinator's \
              token file (cluster.token_file), or a key")
         }
@@ -104,8 +119,8 @@ fn may_call(keys: &SigningKeys, caller: IpAddr, headers: &HeaderMap) -> Shown {
     }
 }
 
-/// The bearer token of a request.
-pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+/// Returns a request's bearer token.
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let value = str::from_utf8(headers.get(header::AUTHORIZATION)?.as_bytes()).ok()?;
     let (scheme, token) = value.split_at_checked("bearer ".len())?;
     scheme.eq_ignore_ascii_case("bearer ").then(|| token.trim_ascii())
@@ -117,28 +132,29 @@ mod tests {
 
     #[test]
     fn callers_from_other_hosts_need_the_token() {
-        let keys = SigningKeys::of_token(api::Secret::new("correct-horse"));
-        let far = "10.0.0.9";
-        for (caller, sent, passes) in [
+        let keys = SigningKeys::from_token(api::Secret::new("correct-horse"));
+        let remote = "10.0.0.9";
+        for (caller, authorization, is_allowed) in [
             ("127.0.0.1", None, true),
             ("::1", None, true),
             ("::ffff:127.0.0.1", None, true),
-            (far, None, false),
+            (remote, None, false),
             ("::ffff:10.0.0.9", None, false),
-            (far, Some("Bearer correct-horse"), true),
-            (far, Some("bearer  correct-horse"), true),
-            (far, Some("Bearer correct-hors"), false),
-            (far, Some("Bearer "), false),
-            (far, Some("Basic correct-horse"), false),
-            (far, Some("correct-horse"), false),
+            (remote, Some("Bearer correct-horse"), true),
+            (remote, Some("bearer  correct-horse"), true),
+            (remote, Some("Bearer correct-hors"), false),
+            (remote, Some("Bearer "), false),
+            (remote, Some("Basic correct-horse"), false),
+            (remote, Some("correct-horse"), false),
         ] {
             let mut headers = HeaderMap::new();
-            if let Some(sent) = sent {
-                headers.insert(header::AUTHORIZATION, HeaderValue::from_static(sent));
+            if let Some(authorization) = authorization {
+                headers.insert(header::AUTHORIZATION, HeaderValue::from_static(authorization));
             }
-            let checked = may_call(&keys, caller.parse().expect("an address"), &headers);
-            assert_eq!(checked.is_ok(), passes, "{caller} {sent:?}");
-            let message = checked.err().unwrap_or("cluster.token_file");
+
+            let result = authenticate(&keys, caller.parse().expect("an address"), &headers);
+            assert_eq!(result.is_ok(), is_allowed, "{caller} {authorization:?}");
+            let message = result.err().unwrap_or("cluster.token_file");
             assert!(message.contains("cluster.token_file") && !message.contains("horse"));
         }
     }

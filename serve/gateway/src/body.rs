@@ -1,8 +1,8 @@
-//! Reads the bodies of requests. Together they may hold a limited number of bytes, the budget.
+//! Reads request bodies within a shared memory budget.
 //!
-//! A body takes its share of the budget before its first byte is read, and returns it when the
-//! request has been answered. A replica decompresses bodies while they arrive and counts the
-//! decompressed bytes. The gateway passes compressed bodies on unchanged.
+//! A body reserves its share of the budget before its first byte is read, and releases it once the
+//! response is sent. A replica decompresses bodies as they arrive and counts the decompressed
+//! bytes. The gateway forwards compressed bodies unchanged.
 
 use std::io;
 use std::sync::Arc;
@@ -17,30 +17,30 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::io::StreamReader;
 
-use crate::refusal::{Fault, retry_later};
+use crate::rejection::{RejectionKind, with_retry_after};
 
-/// A permit of the budget's semaphore stands for this many bytes, because a caller can take at most
-/// 2^32 permits.
-const UNIT_BYTES: u64 = 1 << 10;
-/// Time that every body gets to arrive.
-const BODY_PATIENCE: Duration = Duration::from_secs(10);
-/// Bytes per second that a caller must send at least, as others need its share of the budget. A
-/// body of 8 MiB, the default limit, gets 74 seconds.
-const BODY_RATE_MIN: u64 = 128 << 10;
+/// Each semaphore permit represents this many bytes, because at most 2^32 permits can be acquired
+/// at once.
+const BYTES_PER_PERMIT: u64 = 1 << 10;
+/// The time allowed for any body, before the size-dependent part is added.
+const BASE_BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum upload rate in bytes per second, because a slow caller holds budget that others
+/// need. A body of 8 MiB, the default limit, gets 74 seconds.
+const MIN_BODY_RATE: u64 = 128 << 10;
 
 /// A whole body and its share of the budget.
 #[derive(Debug)]
-pub struct HeldBody {
+pub struct BufferedBody {
     /// The body.
     pub bytes: Vec<u8>,
-    /// Its share of the budget. Drop it together with the body.
-    pub share: OwnedSemaphorePermit,
+    /// The body's share of the budget. Drop it together with the body.
+    pub permit: OwnedSemaphorePermit,
 }
 
 /// Why a body was not read.
 #[derive(Debug, thiserror::Error)]
-pub enum Unread {
-    /// It is too large.
+pub enum BodyReadError {
+    /// The body exceeds the size limit.
     #[error("the body is larger than {max} bytes: send a smaller one or raise serve.body_max")]
     TooLarge {
         /// The limit.
@@ -48,11 +48,11 @@ pub enum Unread {
     },
     /// Other bodies hold the budget.
     #[error("the bodies of other requests take all of serve.queue_bytes: try again in a moment")]
-    NoRoom,
-    /// It did not arrive in time.
+    BudgetExhausted,
+    /// The body did not arrive in time.
     #[error("the body did not arrive within {} seconds: send it faster", .0.as_secs())]
     TooSlow(Duration),
-    /// An unknown compression.
+    /// The content encoding is unsupported.
     #[error("cannot read `content-encoding: {0}`: use gzip, deflate, zstd or no compression")]
     UnknownEncoding(String),
     /// The connection broke, or the body is not compressed as its header says.
@@ -60,12 +60,12 @@ pub enum Unread {
     Broken(String),
 }
 
-impl Unread {
-    /// The status of the answer.
+impl BodyReadError {
+    /// Returns the HTTP status for this error.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::NoRoom => StatusCode::SERVICE_UNAVAILABLE,
+            Self::BudgetExhausted => StatusCode::SERVICE_UNAVAILABLE,
             Self::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
             Self::UnknownEncoding(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::Broken(_) => StatusCode::BAD_REQUEST,
@@ -73,109 +73,126 @@ impl Unread {
     }
 }
 
-impl IntoResponse for Unread {
+impl IntoResponse for BodyReadError {
     fn into_response(self) -> Response {
-        let (status, message) = (self.status(), self.to_string());
+        let status = self.status();
+        let message = self.to_string();
         match self {
-            Self::NoRoom => retry_later(Fault::Unavailable.refuse(status, &message)),
-            _ => Fault::Invalid.refuse(status, &message),
+            Self::BudgetExhausted => {
+                with_retry_after(RejectionKind::Unavailable.reject(status, &message))
+            }
+            _ => RejectionKind::Invalid.reject(status, &message),
         }
     }
 }
 
 /// Reads bodies within the budget.
 #[derive(Debug)]
-pub struct Intake {
+pub struct BodyReader {
     budget: Arc<Semaphore>,
-    budget_units: u32,
-    body_max: u64,
-    patience: Duration,
+    total_permits: u32,
+    max_body_bytes: u64,
+    base_timeout: Duration,
 }
 
-impl Intake {
-    /// For bodies of at most `body_max` bytes and `queue_bytes` together. A body that is larger
-    /// than the budget takes all of it.
-    pub fn new(body_max: u64, queue_bytes: u64) -> Self {
-        let budget_units = units(queue_bytes);
-        let budget = Arc::new(Semaphore::new(budget_units as usize));
-        Self { budget, budget_units, body_max, patience: BODY_PATIENCE }
+impl BodyReader {
+    /// Creates a reader that allows `max_body_bytes` per body and `queue_bytes` in total. A body
+    /// larger than the budget reserves all of it.
+    pub fn new(max_body_bytes: u64, queue_bytes: u64) -> Self {
+        let total_permits = permits_for(queue_bytes);
+        let budget = Arc::new(Semaphore::new(total_permits as usize));
+        Self { budget, total_permits, max_body_bytes, base_timeout: BASE_BODY_TIMEOUT }
     }
 
-    /// A share of nothing, for a body that another share stands for.
-    pub fn no_share() -> OwnedSemaphorePermit {
-        let share = Arc::new(Semaphore::new(1)).try_acquire_owned();
-        share.unwrap_or_else(|_| unreachable!("a new semaphore has its permit"))
+    /// Returns a permit outside the budget, for a body that another permit already covers.
+    pub fn empty_permit() -> OwnedSemaphorePermit {
+        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
+        permit.unwrap_or_else(|_| unreachable!("a new semaphore has its permit"))
     }
 
-    /// The taken part of the budget in bytes.
-    pub fn held_bytes(&self) -> u64 {
-        (u64::from(self.budget_units) - self.budget.available_permits() as u64) * UNIT_BYTES
+    /// Returns how many bytes of the budget are reserved.
+    pub fn reserved_bytes(&self) -> u64 {
+        (u64::from(self.total_permits) - self.budget.available_permits() as u64) * BYTES_PER_PERMIT
     }
 
-    /// Reads and decompresses a body. While a compressed body or one of unknown length arrives, it
-    /// has the share of the largest possible body.
+    /// Reads and decompresses a body. A compressed body, or one of unknown length, reserves the
+    /// maximum body size while it arrives.
     ///
     /// # Errors
-    /// [`Unread`], after the rest of the body has arrived.
-    pub async fn read(&self, headers: &HeaderMap, body: Body) -> Result<HeldBody, Unread> {
-        self.read_encoded(Encoding::of(headers), headers, body).await
+    /// Returns [`BodyReadError`] after draining the rest of the body.
+    pub async fn read(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<BufferedBody, BodyReadError> {
+        self.read_encoded(Encoding::from_headers(headers), headers, body).await
     }
 
-    /// Reads a body and does not decompress it.
+    /// Reads a body without decompressing it.
     ///
     /// # Errors
     /// See [`read`](Self::read).
-    pub async fn read_packed(&self, headers: &HeaderMap, body: Body) -> Result<HeldBody, Unread> {
+    pub async fn read_raw(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<BufferedBody, BodyReadError> {
         self.read_encoded(Ok(Encoding::None), headers, body).await
     }
 
     async fn read_encoded(
         &self,
-        encoding: Result<Encoding, Unread>,
+        encoding: Result<Encoding, BodyReadError>,
         headers: &HeaderMap,
         body: Body,
-    ) -> Result<HeldBody, Unread> {
+    ) -> Result<BufferedBody, BodyReadError> {
         let length = body.size_hint().exact().filter(|_| matches!(encoding, Ok(Encoding::None)));
-        let expected = length.unwrap_or(self.body_max);
-        let patience = self.patience + Duration::from_secs(expected / BODY_RATE_MIN);
+        let expected_bytes = length.unwrap_or(self.max_body_bytes);
+        let time_limit = self.base_timeout + Duration::from_secs(expected_bytes / MIN_BODY_RATE);
         let mut chunks = body.into_data_stream();
-        let begun = encoding.and_then(|encoding| Ok((encoding, self.share(expected)?)));
-        let (refusal, is_coming) = match begun {
-            Ok((encoding, mut share)) => {
-                let read = read_all(encoding, &mut chunks, self.body_max, length.unwrap_or(0));
-                match tokio::time::timeout(patience, read).await {
+
+        let reservation =
+            encoding.and_then(|encoding| Ok((encoding, self.reserve(expected_bytes)?)));
+        let (error, is_body_pending) = match reservation {
+            Ok((encoding, mut permit)) => {
+                let read =
+                    read_all(encoding, &mut chunks, self.max_body_bytes, length.unwrap_or(0));
+                match tokio::time::timeout(time_limit, read).await {
                     Ok(Ok(bytes)) => {
-                        let needed = units(bytes.len() as u64) as usize;
-                        drop(share.split(share.num_permits().saturating_sub(needed)));
-                        return Ok(HeldBody { bytes, share });
+                        let needed_permits = permits_for(bytes.len() as u64) as usize;
+                        drop(permit.split(permit.num_permits().saturating_sub(needed_permits)));
+                        return Ok(BufferedBody { bytes, permit });
                     }
-                    Ok(Err(refusal)) => (refusal, true),
-                    Err(_) => return Err(Unread::TooSlow(patience)),
+                    Ok(Err(error)) => (error, true),
+                    Err(_) => return Err(BodyReadError::TooSlow(time_limit)),
                 }
             }
-            // A caller that sent `expect` does not send the body after a refusal.
-            Err(refusal) => (refusal, !headers.contains_key(header::EXPECT)),
+            // A caller that sent `Expect` does not send the body after a rejection.
+            Err(error) => (error, !headers.contains_key(header::EXPECT)),
         };
-        // If the rest of the body were not read, the caller would see a closed connection instead
-        // of the answer.
-        if is_coming {
-            let _ = tokio::time::timeout(patience, discard(&mut chunks, self.body_max)).await;
+
+        // Drain the body, or the caller would see a closed connection instead of the response.
+        if is_body_pending {
+            let _ =
+                tokio::time::timeout(time_limit, discard(&mut chunks, self.max_body_bytes)).await;
         }
-        Err(refusal)
+        Err(error)
     }
 
-    fn share(&self, bytes: u64) -> Result<OwnedSemaphorePermit, Unread> {
-        if bytes > self.body_max {
-            return Err(Unread::TooLarge { max: self.body_max });
+    fn reserve(&self, bytes: u64) -> Result<OwnedSemaphorePermit, BodyReadError> {
+        if bytes > self.max_body_bytes {
+            return Err(BodyReadError::TooLarge { max: self.max_body_bytes });
         }
-        let share = units(bytes).min(self.budget_units);
-        Arc::clone(&self.budget).try_acquire_many_owned(share).map_err(|_| Unread::NoRoom)
+        let permit_count = permits_for(bytes).min(self.total_permits);
+        Arc::clone(&self.budget)
+            .try_acquire_many_owned(permit_count)
+            .map_err(|_| BodyReadError::BudgetExhausted)
     }
 }
 
-/// Permits for this number of bytes.
-fn units(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).max(1)
+/// Returns the number of permits that cover `bytes`.
+fn permits_for(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX).max(1)
 }
 
 /// How a body is compressed.
@@ -188,7 +205,7 @@ enum Encoding {
 }
 
 impl Encoding {
-    fn of(headers: &HeaderMap) -> Result<Self, Unread> {
+    fn from_headers(headers: &HeaderMap) -> Result<Self, BodyReadError> {
         let Some(value) = headers.get(header::CONTENT_ENCODING) else { return Ok(Self::None) };
         let name = String::from_utf8_lossy(value.as_bytes()).trim().to_lowercase();
         match name.as_str() {
@@ -196,26 +213,25 @@ impl Encoding {
             "gzip" | "x-gzip" => Ok(Self::Gzip),
             "deflate" => Ok(Self::Deflate),
             "zstd" => Ok(Self::Zstd),
-            _ => Err(Unread::UnknownEncoding(name)),
+            _ => Err(BodyReadError::UnknownEncoding(name)),
         }
     }
 
-    fn unpack<'a>(
+    fn decoder_for<'a>(
         self,
-        packed: impl AsyncBufRead + Send + Unpin + 'a,
+        compressed: impl AsyncBufRead + Send + Unpin + 'a,
     ) -> Box<dyn AsyncRead + Send + Unpin + 'a> {
         match self {
-            Self::None => Box::new(packed),
+            Self::None => Box::new(compressed),
             Self::Gzip => {
-                let mut decoder = GzipDecoder::new(packed);
-                // Without this, everything after the first member would be missing, and there would
-                // be no error.
+                let mut decoder = GzipDecoder::new(compressed);
+                // Otherwise everything after the first gzip member would be dropped silently.
                 decoder.multiple_members(true);
                 Box::new(decoder)
             }
-            Self::Deflate => Box::new(ZlibDecoder::new(packed)),
+            Self::Deflate => Box::new(ZlibDecoder::new(compressed)),
             Self::Zstd => {
-                let mut decoder = ZstdDecoder::new_for_http(packed);
+                let mut decoder = ZstdDecoder::new_for_http(compressed);
                 decoder.multiple_members(true);
                 Box::new(decoder)
             }
@@ -228,20 +244,20 @@ async fn read_all(
     chunks: &mut BodyDataStream,
     max: u64,
     capacity: u64,
-) -> Result<Vec<u8>, Unread> {
+) -> Result<Vec<u8>, BodyReadError> {
     let mut bytes = Vec::with_capacity(capacity as usize);
-    let packed = StreamReader::new(chunks.map_err(io::Error::other));
-    let read = encoding.unpack(packed).take(max + 1).read_to_end(&mut bytes).await;
-    read.map_err(|error| Unread::Broken(error.to_string()))?;
-    if bytes.len() as u64 > max { Err(Unread::TooLarge { max }) } else { Ok(bytes) }
+    let compressed = StreamReader::new(chunks.map_err(io::Error::other));
+    let read = encoding.decoder_for(compressed).take(max + 1).read_to_end(&mut bytes).await;
+    read.map_err(|error| BodyReadError::Broken(error.to_string()))?;
+    if bytes.len() as u64 > max { Err(BodyReadError::TooLarge { max }) } else { Ok(bytes) }
 }
 
 async fn discard(chunks: &mut BodyDataStream, max: u64) {
-    let mut left = max;
+    let mut remaining = max;
     while let Some(Ok(chunk)) = chunks.next().await
-        && left > chunk.len() as u64
+        && remaining > chunk.len() as u64
     {
-        left -= chunk.len() as u64;
+        remaining -= chunk.len() as u64;
     }
 }
 
@@ -259,32 +275,35 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_share_one_budget() {
-        let intake = Intake::new(4096, 10 << 10);
+        let reader = BodyReader::new(4096, 10 << 10);
         let headers = HeaderMap::new();
-        let first = intake.read(&headers, Body::from(vec![0; 4096])).await.expect("room");
-        assert_eq!((first.bytes.len(), intake.held_bytes()), (4096, 4096));
-        let second = intake.read(&headers, chunked(100)).await.expect("room");
-        assert_eq!(intake.held_bytes(), 5120, "the unused part is free again");
-        let third = intake.read(&headers, Body::from(vec![0; 4095])).await.expect("room");
-        let refused = intake.read(&headers, chunked(1)).await.expect_err("it may have 4096 bytes");
-        assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
-        let small = intake.read(&headers, Body::from("x")).await.expect("room for a small one");
+        let first = reader.read(&headers, Body::from(vec![0; 4096])).await.expect("room");
+        assert_eq!((first.bytes.len(), reader.reserved_bytes()), (4096, 4096));
+        let second = reader.read(&headers, chunked(100)).await.expect("room");
+        assert_eq!(reader.reserved_bytes(), 5120, "the unused part is free again");
+
+        let third = reader.read(&headers, Body::from(vec![0; 4095])).await.expect("room");
+        let error = reader.read(&headers, chunked(1)).await.expect_err("it may have 4096 bytes");
+        assert_eq!(error.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let small = reader.read(&headers, Body::from("x")).await.expect("room for a small one");
         drop((first, second, third, small));
-        assert_eq!(intake.held_bytes(), 0);
+        assert_eq!(reader.reserved_bytes(), 0);
+
         for body in [Body::from(vec![0; 4097]), chunked(4097)] {
-            let refused = intake.read(&headers, body).await.expect_err("too large");
-            assert_eq!(refused.status(), StatusCode::PAYLOAD_TOO_LARGE);
+            let error = reader.read(&headers, body).await.expect_err("too large");
+            assert_eq!(error.status(), StatusCode::PAYLOAD_TOO_LARGE);
         }
-        assert_eq!(intake.held_bytes(), 0);
+        assert_eq!(reader.reserved_bytes(), 0);
     }
 
     #[tokio::test]
-    async fn a_sender_that_stops_loses_its_share() {
-        let intake = Intake { patience: Duration::from_millis(20), ..Intake::new(4096, 4096) };
-        let begun = stream::iter([Ok::<_, io::Error>(Bytes::from_static(b"{"))]);
-        let body = Body::from_stream(begun.chain(stream::pending()));
-        let refused = intake.read(&HeaderMap::new(), body).await.expect_err("never complete");
-        assert_eq!(refused.status(), StatusCode::REQUEST_TIMEOUT);
-        assert_eq!(intake.held_bytes(), 0);
+    async fn stalled_sender_loses_its_reservation() {
+        let reader =
+            BodyReader { base_timeout: Duration::from_millis(20), ..BodyReader::new(4096, 4096) };
+        let first_chunk = stream::iter([Ok::<_, io::Error>(Bytes::from_static(b"{"))]);
+        let body = Body::from_stream(first_chunk.chain(stream::pending()));
+        let error = reader.read(&HeaderMap::new(), body).await.expect_err("never complete");
+        assert_eq!(error.status(), StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(reader.reserved_bytes(), 0);
     }
 }

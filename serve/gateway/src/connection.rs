@@ -1,5 +1,5 @@
-//! Accepts connections, for every listener of the coordinators and of the replicas. Limits their number, and
-//! the time that a peer may take to send a request or to read an answer.
+//! Accepts connections for every coordinator and replica listener. Limits their number, and how
+//! long a peer may take to send a request or read a response.
 //!
 //! Replicas accept HTTP/1.1 only, the gateway also HTTP/2. gRPC uses HTTP/2. The time to read a body is
 //! limited in `body`.
@@ -31,117 +31,122 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
-use crate::places::{Place, Places, Running};
+use crate::connection_slots::{ConnectionSlot, ConnectionSlots, RequestGuard};
 use crate::request_id;
 
 /// Time limit for the handshake of a new connection, which with TLS or HTTP/2 must send something at once.
-const OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// Time limit for the head of a request. It includes the pause between two requests on a
-/// connection, and load balancers commonly keep idle connections for this long.
-const HEAD_DEADLINE: Duration = Duration::from_secs(60);
-/// A peer that reads nothing of its answer for this long loses its connection.
-const STALL_MAX: Duration = Duration::from_secs(30);
-/// An HTTP/2 connection of this age accepts no more requests. There is no time limit for the next
-/// head in HTTP/2, so an idle connection would stay open for ever. The client opens a new one and
-/// loses nothing.
-const HTTP2_AGE_MAX: Duration = Duration::from_secs(600);
-/// How often the peer of an HTTP/2 connection is asked for a sign of life, and how long it may take to answer.
-const HTTP2_PROBE_INTERVAL: Duration = Duration::from_secs(20);
-/// Requests at the same time on an HTTP/2 connection. Another coordinator forwards the commands of all its
-/// clients over one.
-const HTTP2_STREAMS_MAX: u32 = 1024;
-/// Read buffer of a connection. A longer head is refused.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for a request's headers. It includes the idle time between requests, and load
+/// balancers commonly keep idle connections for this long.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A peer that reads none of its response for this long is disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// An HTTP/2 connection accepts no more requests after this age. HTTP/2 has no header timeout, so
+/// an idle connection would otherwise stay open forever. The client reconnects without losing
+/// requests.
+const HTTP2_MAX_AGE: Duration = Duration::from_secs(600);
+/// The interval and timeout of HTTP/2 keep-alive pings.
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
+/// Limits concurrent requests per HTTP/2 connection. Another coordinator forwards all its clients'
+/// commands over a single one.
+const HTTP2_MAX_STREAMS: u32 = 1024;
+/// The size of a connection's read buffer. Longer headers are rejected.
 const READ_BUFFER_BYTES: usize = 64 << 10;
-/// Pause after an error because file descriptors or memory are short. Other connections must end
-/// first.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+/// The delay after `accept` runs out of file descriptors or memory, which gives other connections
+/// time to close.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The limits of a server's connections.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// Connections at the same time. If there are more, idle ones are closed.
-    pub connections_max: usize,
-    /// Time that running requests get when the server stops.
+    /// The maximum number of connections. Beyond it, idle ones are closed.
+    pub max_connections: usize,
+    /// How long running requests may continue once the server stops.
     pub drain_timeout: Duration,
-    /// Time limit for the head of a request.
-    pub head_deadline: Duration,
-    /// A caller that reads nothing of its answer for this long loses its connection.
-    pub stall_max: Duration,
+    /// The time limit for a request's headers.
+    pub header_timeout: Duration,
+    /// A caller that reads none of its response for this long is disconnected.
+    pub stall_timeout: Duration,
     /// Certificates. Without them connections are plain text.
     pub tls: Option<Arc<ServerConfig>>,
-    /// Age at which an HTTP/2 connection accepts no more requests. `None`: it never ends.
-    pub http2_age_max: Option<Duration>,
-    /// How often the peer of an HTTP/2 connection is asked for a sign of life, and how long it may take to
-    /// answer.
-    pub http2_probe_interval: Duration,
+    /// The age after which an HTTP/2 connection accepts no more requests. `None` means no limit.
+    pub http2_max_age: Option<Duration>,
+    /// The interval and timeout of HTTP/2 keep-alive pings.
+    pub http2_ping_interval: Duration,
     /// Whether plain-text connections may use HTTP/2. With TLS, the TLS configuration decides.
     pub http2: bool,
 }
 
 impl ConnectionLimits {
-    /// HTTP/1.1 in plain text, with the usual time limits.
-    pub fn new(connections_max: usize, drain_timeout: Duration) -> Self {
+    /// Creates limits for plaintext HTTP/1.1 with the default timeouts.
+    pub fn new(max_connections: usize, drain_timeout: Duration) -> Self {
         Self {
-            connections_max,
+            max_connections,
             drain_timeout,
-            head_deadline: HEAD_DEADLINE,
-            stall_max: STALL_MAX,
+            header_timeout: HEADER_TIMEOUT,
+            stall_timeout: STALL_TIMEOUT,
             tls: None,
-            http2_age_max: Some(HTTP2_AGE_MAX),
-            http2_probe_interval: HTTP2_PROBE_INTERVAL,
+            http2_max_age: Some(HTTP2_MAX_AGE),
+            http2_ping_interval: HTTP2_PING_INTERVAL,
             http2: false,
         }
     }
 }
 
-/// Serves until `finish`. Then running requests get the drain time to finish, and a new connection
-/// gets one more answer. Handlers find the address of the caller as [`ConnectInfo`].
+/// Serves until `shutdown` is cancelled. Running requests then get the drain timeout to finish, and
+/// each new connection gets a single response. Handlers receive the caller's address as
+/// [`ConnectInfo`].
 pub fn serve(
     listener: TcpListener,
     router: Router,
     limits: ConnectionLimits,
-    finish: CancellationToken,
+    shutdown: CancellationToken,
 ) -> future::BoxFuture<'static, ()> {
-    // Boxed, so that the HTTP server is compiled once, and at the level of this crate.
-    Box::pin(listen(listener, router, limits, finish))
+    // Boxing compiles the HTTP server only once, at this crate's optimisation level.
+    Box::pin(accept_loop(listener, router, limits, shutdown))
 }
 
-async fn listen(
+async fn accept_loop(
     listener: TcpListener,
     router: Router,
     limits: ConnectionLimits,
-    finish: CancellationToken,
+    shutdown: CancellationToken,
 ) {
     // Otherwise axum builds the layers of a handler again for each request.
     let router = router.with_state(());
-    let places = Places::new(limits.connections_max);
-    // Kept between the turns of the loop: it may hold a connection that waits for a place.
-    let mut accepting = pin!(accept(Some(listener), &places));
-    // Connections accepted after `finish` are counted separately. The listener closes when the
-    // older ones have ended: if it also waited for the new ones, it would never close under load.
-    let (mut connections, mut late) = (JoinSet::new(), JoinSet::new());
-    let mut drained_by = None;
+    let slots = ConnectionSlots::new(limits.max_connections);
+    // This future persists across iterations, because it may hold a connection that is waiting for
+    // a slot.
+    let mut next_connection = pin!(accept(Some(listener), &slots));
+
+    // Connections accepted after `shutdown` are tracked separately. The listener closes once the
+    // older ones finish; waiting for the new ones too would keep it open forever under load.
+    let mut connections = JoinSet::new();
+    let mut late_connections = JoinSet::new();
+    let mut drain_deadline = None;
+
     loop {
-        if drained_by.is_some() && connections.is_empty() {
+        if drain_deadline.is_some() && connections.is_empty() {
             // Closes the listener.
-            accepting.set(accept(None, &places));
-            if late.is_empty() {
+            next_connection.set(accept(None, &slots));
+            if late_connections.is_empty() {
                 return;
             }
         }
+
         tokio::select! {
-            (listener, stream, peer, place) = &mut accepting => {
-                accepting.set(accept(Some(listener), &places));
-                let connection = Connection { stream, peer, finish: finish.clone(), place };
-                let group = if drained_by.is_some() { &mut late } else { &mut connections };
+            (listener, stream, peer, slot) = &mut next_connection => {
+                next_connection.set(accept(Some(listener), &slots));
+                let connection = Connection { stream, peer, shutdown: shutdown.clone(), slot };
+                let group = if drain_deadline.is_some() { &mut late_connections } else { &mut connections };
                 group.spawn(connection.serve(router.clone(), limits.clone()));
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            Some(_) = late.join_next(), if !late.is_empty() => {}
-            () = finish.cancelled(), if drained_by.is_none() => {
-                drained_by = Some(Instant::now() + limits.drain_timeout);
+            Some(_) = late_connections.join_next(), if !late_connections.is_empty() => {}
+            () = shutdown.cancelled(), if drain_deadline.is_none() => {
+                drain_deadline = Some(Instant::now() + limits.drain_timeout);
             }
-            () = sleep_until(drained_by.unwrap_or_else(Instant::now)), if drained_by.is_some() => {
+            () = sleep_until(drain_deadline.unwrap_or_else(Instant::now)), if drain_deadline.is_some() => {
                 tracing::warn!(
                     connections = connections.len(),
                     "stopped although requests were still running: the drain time is over"
@@ -154,163 +159,172 @@ async fn listen(
 
 async fn accept(
     listener: Option<TcpListener>,
-    places: &Arc<Places>,
-) -> (TcpListener, TcpStream, SocketAddr, Arc<Place>) {
+    slots: &Arc<ConnectionSlots>,
+) -> (TcpListener, TcpStream, SocketAddr, Arc<ConnectionSlot>) {
     let Some(listener) = listener else { return std::future::pending().await };
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let place = places.enter(peer.ip()).await;
-                return (listener, stream, peer, Arc::new(place));
+                let slot = slots.acquire(peer.ip()).await;
+                return (listener, stream, peer, Arc::new(slot));
             }
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// An extension of a request whose sender has shown a certificate of the cluster, and not that of a worker.
+/// A request extension: the sender presented a cluster certificate other than a worker's.
 #[derive(Clone, Copy, Debug)]
-pub struct Certified;
+pub struct ClusterCertified;
 
-/// An extension of a request whose sender has shown the certificate of a worker, here in DER. It proves nothing by itself:
-/// tasks can read it, and it may be revoked.
+/// A request extension with the DER-encoded worker certificate that the sender presented. It proves
+/// nothing by itself, because tasks can read it and it may be revoked.
 #[derive(Clone, Debug)]
 pub struct WorkerCertificate(pub Arc<[u8]>);
 
-/// An extension of a request that has come over TLS.
+/// A request extension: the request arrived over TLS.
 #[derive(Clone, Copy, Debug)]
-pub struct Encrypted;
+pub struct EncryptedTransport;
 
 struct Connection {
     stream: TcpStream,
     peer: SocketAddr,
     /// Cancelled when the server stops.
-    finish: CancellationToken,
-    place: Arc<Place>,
+    shutdown: CancellationToken,
+    slot: Arc<ConnectionSlot>,
 }
 
 impl Connection {
     async fn serve(self, router: Router, limits: ConnectionLimits) {
-        let Self { stream, peer, finish, place } = self;
-        // A connection accepted while the server stops gets one answer.
-        let is_last = finish.is_cancelled();
-        let opened = tokio::select! {
-            opened = timeout(OPEN_DEADLINE.min(limits.head_deadline), open(stream, &limits)) => opened,
-            () = finish.cancelled(), if !is_last => return,
-            () = place.closing.cancelled() => return,
+        let Self { stream, peer, shutdown, slot } = self;
+        // A connection accepted during shutdown gets a single response.
+        let is_draining = shutdown.is_cancelled();
+        let handshake_result = tokio::select! {
+            handshake_result = timeout(HANDSHAKE_TIMEOUT.min(limits.header_timeout), handshake(stream, &limits)) => handshake_result,
+            () = shutdown.cancelled(), if !is_draining => return,
+            () = slot.close_signal.cancelled() => return,
         };
-        let (stream, is_http2) = match opened {
-            Ok(Ok(opened)) => opened,
+        let (stream, is_http2) = match handshake_result {
+            Ok(Ok(negotiated)) => negotiated,
             Ok(Err(error)) => return tracing::debug!(%error, "cannot open a connection"),
             Err(_) => return,
         };
-        let shown = match &stream {
+
+        let peer_certificate = match &stream {
             Either::Right(tls) => tls.get_ref().1.peer_certificates().and_then(<[_]>::first),
             Either::Left(_) => None,
         };
-        let of_worker = shown.filter(|it| api::protocol::tls::is_of_worker(it));
-        let of_worker = of_worker.map(|it| WorkerCertificate(Arc::from(&it[..])));
-        let is_certified = shown.is_some() && of_worker.is_none();
+        let worker_certificate =
+            peer_certificate.filter(|it| api::protocol::tls::is_worker_certificate(it));
+        let worker_certificate = worker_certificate.map(|it| WorkerCertificate(Arc::from(&it[..])));
+        let is_certified = peer_certificate.is_some() && worker_certificate.is_none();
         let is_encrypted = matches!(&stream, Either::Right(_));
-        let own_place = place.clone();
-        let answer = service_fn(move |mut request: Request<Incoming>| {
+
+        let connection_slot = slot.clone();
+        let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(peer));
             if is_encrypted {
-                request.extensions_mut().insert(Encrypted);
+                request.extensions_mut().insert(EncryptedTransport);
             }
             if is_certified {
-                request.extensions_mut().insert(Certified);
+                request.extensions_mut().insert(ClusterCertified);
             }
-            if let Some(certificate) = &of_worker {
+            if let Some(certificate) = &worker_certificate {
                 request.extensions_mut().insert(certificate.clone());
             }
-            let (mut running, router) = (place.request(), router.clone());
+
+            let mut request_guard = slot.start_request();
+            let router = router.clone();
             async move {
-                let answer = request_id::answer(router, request.map(Body::new)).await?;
-                running.answers(true);
-                Ok::<_, Infallible>(answer.map(|body| Answer { body, running }))
+                let response = request_id::handle_request(router, request.map(Body::new)).await?;
+                request_guard.record_progress(true);
+                Ok::<_, Infallible>(response.map(|body| TrackedBody { body, request_guard }))
             }
         });
-        let age_max = limits.http2_age_max.unwrap_or_default();
+
+        let max_age = limits.http2_max_age.unwrap_or_default();
         let stream = TokioIo::new(stream);
-        let exchange = match is_http2 {
+        let http_connection = match is_http2 {
             true => future::Either::Left(
                 http2::Builder::new(TokioExecutor::new())
                     .timer(TokioTimer::new())
-                    .max_concurrent_streams(HTTP2_STREAMS_MAX)
-                    .keep_alive_interval(limits.http2_probe_interval)
-                    .keep_alive_timeout(limits.http2_probe_interval)
-                    .serve_connection(stream, answer),
+                    .max_concurrent_streams(HTTP2_MAX_STREAMS)
+                    .keep_alive_interval(limits.http2_ping_interval)
+                    .keep_alive_timeout(limits.http2_ping_interval)
+                    .serve_connection(stream, service),
             ),
             false => future::Either::Right(
                 http1::Builder::new()
                     .timer(TokioTimer::new())
-                    .header_read_timeout(limits.head_deadline)
+                    .header_read_timeout(limits.header_timeout)
                     .max_buf_size(READ_BUFFER_BYTES)
-                    .keep_alive(!is_last)
-                    .serve_connection(stream, answer)
+                    .keep_alive(!is_draining)
+                    .serve_connection(stream, service)
                     .with_upgrades(),
             ),
         };
-        let mut exchange = pin!(exchange);
-        let ended = tokio::select! {
-            ended = exchange.as_mut() => ended,
-            () = finish.cancelled(), if !is_last => {
-                match exchange.as_mut().as_pin_mut() {
-                    future::Either::Left(exchange) => exchange.graceful_shutdown(),
-                    future::Either::Right(exchange) => exchange.graceful_shutdown(),
+
+        let mut http_connection = pin!(http_connection);
+        let result = tokio::select! {
+            result = http_connection.as_mut() => result,
+            () = shutdown.cancelled(), if !is_draining => {
+                match http_connection.as_mut().as_pin_mut() {
+                    future::Either::Left(http_connection) => http_connection.graceful_shutdown(),
+                    future::Either::Right(http_connection) => http_connection.graceful_shutdown(),
                 }
                 tokio::select! {
-                    ended = exchange => ended,
-                    () = own_place.evicted() => Ok(()),
+                    result = http_connection => result,
+                    () = connection_slot.wait_for_eviction() => Ok(()),
                 }
             }
-            () = own_place.evicted() => Ok(()),
-            () = tokio::time::sleep(age_max), if is_http2 && limits.http2_age_max.is_some() => {
-                if let future::Either::Left(exchange) = exchange.as_mut().as_pin_mut() {
-                    exchange.graceful_shutdown();
+            () = connection_slot.wait_for_eviction() => Ok(()),
+            () = tokio::time::sleep(max_age), if is_http2 && limits.http2_max_age.is_some() => {
+                if let future::Either::Left(http_connection) = http_connection.as_mut().as_pin_mut() {
+                    http_connection.graceful_shutdown();
                 }
                 tokio::select! {
-                    ended = exchange => ended,
-                    () = own_place.evicted() => Ok(()),
-                    // An answer whose caller does not read never ends.
-                    () = tokio::time::sleep(age_max) => Ok(()),
+                    result = http_connection => result,
+                    () = connection_slot.wait_for_eviction() => Ok(()),
+                    // A response that the caller does not read would never finish.
+                    () = tokio::time::sleep(max_age) => Ok(()),
                 }
             }
         };
-        if let Err(error) = ended {
-            // Always because of the peer: it has left, reads nothing or does not speak HTTP.
+
+        if let Err(error) = result {
+            // The peer is always the cause: it disconnected, stopped reading or does not speak
+            // HTTP.
             tracing::debug!(%error, "a connection failed");
         }
     }
 }
 
-/// The body of an answer. It is dropped when it has been sent.
-struct Answer {
+/// A response body that keeps its request marked as running until it has been sent.
+struct TrackedBody {
     body: Body,
-    running: Running,
+    request_guard: RequestGuard,
 }
 
-impl hyper::body::Body for Answer {
+impl hyper::body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    /// Called when the caller can take more.
+    /// Hyper calls this when the peer can accept more data.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
-        self.running.answers(frame.is_ready());
+        self.request_guard.record_progress(frame.is_ready());
         frame
     }
 
@@ -323,24 +337,26 @@ impl hyper::body::Body for Answer {
     }
 }
 
-/// Prepares a connection, with TLS if there are certificates. Also says whether the peer uses
-/// HTTP/2.
-async fn open(
+/// Configures the socket and performs the TLS handshake, if enabled. Also returns whether the peer
+/// uses HTTP/2.
+async fn handshake(
     stream: TcpStream,
     limits: &ConnectionLimits,
 ) -> io::Result<(Either<TcpStream, TlsStream<TcpStream>>, bool)> {
-    // Small parts of a streamed answer are sent at once. It also works without.
+    // Send small chunks of a streamed response immediately. A failure only affects latency.
     let _ = stream.set_nodelay(true);
     // The kernel closes the connection when the peer reads nothing for this long.
-    SockRef::from(&stream).set_tcp_user_timeout(Some(limits.stall_max))?;
+    SockRef::from(&stream).set_tcp_user_timeout(Some(limits.stall_timeout))?;
+
     if let Some(tls) = &limits.tls {
         let stream = TlsAcceptor::from(Arc::clone(tls)).accept(stream).await?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         return Ok((Either::Right(stream), is_http2));
     }
-    // HTTP/2 begins with `PRI`, and no method of HTTP/1.1 does.
-    let mut start = [0; 3];
-    let is_http2 = limits.http2 && stream.peek(&mut start).await? == 3 && start == *b"PRI";
+
+    // The HTTP/2 preface starts with `PRI`, unlike any HTTP/1.1 method.
+    let mut preface = [0; 3];
+    let is_http2 = limits.http2 && stream.peek(&mut preface).await? == 3 && preface == *b"PRI";
     Ok((Either::Left(stream), is_http2))
 }
 
@@ -353,62 +369,64 @@ mod tests {
     use super::*;
 
     /// Time limit, so that a test that hangs fails.
-    const GUARD: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    struct Running {
+    struct TestServer {
         address: SocketAddr,
-        finish: CancellationToken,
-        served: tokio::task::JoinHandle<()>,
+        shutdown: CancellationToken,
+        task: tokio::task::JoinHandle<()>,
     }
 
-    impl Running {
-        async fn finish(self) {
-            self.finish.cancel();
-            timeout(GUARD, self.served).await.expect("in time").expect("no panic");
+    impl TestServer {
+        async fn stop(self) {
+            self.shutdown.cancel();
+            timeout(TEST_TIMEOUT, self.task).await.expect("in time").expect("no panic");
         }
     }
 
-    async fn start(router: Router, limits: ConnectionLimits) -> Running {
+    async fn start(router: Router, limits: ConnectionLimits) -> TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("bound");
-        let finish = CancellationToken::new();
-        let served = tokio::spawn(serve(listener, router, limits, finish.clone()));
-        Running { address, finish, served }
+        let shutdown = CancellationToken::new();
+        let task = tokio::spawn(serve(listener, router, limits, shutdown.clone()));
+        TestServer { address, shutdown, task }
     }
 
-    /// One connection at a time, and short time limits.
-    fn strict() -> ConnectionLimits {
+    /// Returns limits with a single connection and short timeouts.
+    fn strict_limits() -> ConnectionLimits {
         ConnectionLimits {
-            head_deadline: Duration::from_millis(100),
-            stall_max: Duration::from_millis(100),
-            ..ConnectionLimits::new(1, GUARD)
+            header_timeout: Duration::from_millis(100),
+            stall_timeout: Duration::from_millis(100),
+            ..ConnectionLimits::new(1, TEST_TIMEOUT)
         }
     }
 
-    async fn ask(address: SocketAddr) -> String {
-        let asked = async {
+    async fn get_root(address: SocketAddr) -> String {
+        let request = async {
             let mut stream = TcpStream::connect(address).await.expect("connected");
             stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sent");
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.expect("closed after a while");
-            answer
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.expect("closed after a while");
+            response
         };
-        timeout(GUARD, asked).await.expect("in time")
+        timeout(TEST_TIMEOUT, request).await.expect("in time")
     }
 
     #[tokio::test]
-    async fn whoever_sends_no_head_makes_room_for_the_next() {
-        let running = start(Router::new().route("/", get(|| async { "hello" })), strict()).await;
-        let silent = TcpStream::connect(running.address).await.expect("connected");
-        let mut half = TcpStream::connect(running.address).await.expect("connected");
-        half.write_all(b"GET / HTTP/1.1\r\nho").await.expect("sent");
-        assert!(ask(running.address).await.ends_with("hello"));
-        drop((silent, half));
-        running.finish().await;
+    async fn client_that_sends_no_headers_frees_its_slot() {
+        let server =
+            start(Router::new().route("/", get(|| async { "hello" })), strict_limits()).await;
+        let silent_client = TcpStream::connect(server.address).await.expect("connected");
+        let mut partial_client = TcpStream::connect(server.address).await.expect("connected");
+        partial_client.write_all(b"GET / HTTP/1.1\r\nho").await.expect("sent");
+
+        assert!(get_root(server.address).await.ends_with("hello"));
+        drop((silent_client, partial_client));
+        server.stop().await;
     }
 
     #[tokio::test]
-    async fn whoever_stops_reading_loses_the_stream() {
+    async fn client_that_stops_reading_is_disconnected() {
         // Much more than the buffers of the two sockets hold.
         let endless = || async {
             let chunk = Bytes::from(vec![b'x'; 64 << 10]);
@@ -416,42 +434,46 @@ mod tests {
         };
         let router =
             Router::new().route("/", get(|| async { "hello" })).route("/endless", get(endless));
-        let running = start(router, strict()).await;
-        let mut stalled = TcpStream::connect(running.address).await.expect("connected");
-        stalled.write_all(b"GET /endless HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sent");
+        let server = start(router, strict_limits()).await;
+
+        let mut stalled_client = TcpStream::connect(server.address).await.expect("connected");
+        stalled_client.write_all(b"GET /endless HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sent");
         assert!(
-            ask(running.address).await.ends_with("hello"),
+            get_root(server.address).await.ends_with("hello"),
             "there is room for the next connection"
         );
-        drop(stalled);
-        running.finish().await;
+        drop(stalled_client);
+        server.stop().await;
     }
 
     #[tokio::test]
-    async fn a_plain_connection_may_be_http2_and_ends_when_it_is_old() {
+    async fn plaintext_http2_works_and_closes_at_its_max_age() {
         let router = Router::new().route("/", get(|| async { "hello" }));
-        for age_max in [GUARD * 2, Duration::from_millis(10)] {
+        for max_age in [TEST_TIMEOUT * 2, Duration::from_millis(10)] {
             let limits = ConnectionLimits {
                 http2: true,
-                http2_age_max: Some(age_max),
-                ..ConnectionLimits::new(1, GUARD)
+                http2_max_age: Some(max_age),
+                ..ConnectionLimits::new(1, TEST_TIMEOUT)
             };
-            let running = start(router.clone(), limits).await;
-            let address = running.address;
+            let server = start(router.clone(), limits).await;
+            let address = server.address;
             let stream = TokioIo::new(TcpStream::connect(address).await.expect("connected"));
-            let begun = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await;
-            let (mut sender, connection) = begun.expect("connected with HTTP/2");
+            let client = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await;
+            let (mut sender, connection) = client.expect("connected with HTTP/2");
             let connection = tokio::spawn(connection);
-            if age_max > GUARD {
+
+            if max_age > TEST_TIMEOUT {
                 let request = Request::get(format!("http://{address}/")).body(Body::empty());
-                let answer = sender.send_request(request.expect("a request")).await;
-                assert_eq!(answer.expect("an answer").status(), 200);
-                running.finish.cancel();
+                let response = sender.send_request(request.expect("a request")).await;
+                assert_eq!(response.expect("an answer").status(), 200);
+                server.shutdown.cancel();
             }
+
             // The idle connection is closed because of its age or because the server stops.
-            let ended = timeout(GUARD, connection).await.expect("in time").expect("no panic");
-            ended.expect("closed without an error");
-            running.finish().await;
+            let result =
+                timeout(TEST_TIMEOUT, connection).await.expect("in time").expect("no panic");
+            result.expect("closed without an error");
+            server.stop().await;
         }
     }
 }

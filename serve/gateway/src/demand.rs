@@ -1,4 +1,5 @@
-//! Counts the requests for variants that scale, so that the leader can be told of them, and limits their number.
+//! Counts and limits the requests for autoscaled variants, so that their demand can be reported to
+//! the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -6,136 +7,151 @@ use std::time::{Duration, Instant};
 
 use api::Name;
 use api::lock;
-use api::spec::serving::Demand;
+use api::spec::serving::RequestLoad;
 use tokio::sync::Notify;
 
-/// The least that is reported if there was a request, however short it was.
-const RUNNING_MIN: f64 = 0.001;
+/// The minimum load reported for an interval that had any request, however short.
+const MIN_REPORTED_LOAD: f64 = 0.001;
 
-/// The requests of one gateway, by the names of the workloads; cheap to clone.
+/// Tracks one gateway's requests by workload name. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Demands(Arc<Shared>);
+pub struct DemandTracker(Arc<TrackerState>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    counts: Mutex<BTreeMap<Name, Count>>,
-    urgent: Notify,
+struct TrackerState {
+    counters: Mutex<BTreeMap<Name, WorkloadCounter>>,
+    urgent_signal: Notify,
 }
 
 #[derive(Debug)]
-struct Count {
-    /// Requests that wait or run.
-    open: u32,
+struct WorkloadCounter {
+    /// The number of waiting and running requests.
+    in_flight: u32,
     running: u32,
-    /// The time that requests have run from the last report until `counted`.
-    busy: Duration,
-    counted: Instant,
-    reported: Instant,
-    /// A request has come since the last report.
-    is_used: bool,
-    /// The last report has said that requests wait.
-    is_told: bool,
+    /// The total request running time from the last report until `counted_at`.
+    busy_time: Duration,
+    counted_at: Instant,
+    reported_at: Instant,
+    /// Whether a request has arrived since the last report.
+    had_request: bool,
+    /// Whether the last report included waiting requests.
+    reported_waiting: bool,
 }
 
-impl Count {
+impl WorkloadCounter {
     fn new(now: Instant) -> Self {
-        let (open, running, busy, is_used, is_told) = Default::default();
-        Self { open, running, busy, counted: now, reported: now, is_used, is_told }
+        let (in_flight, running, busy_time, had_request, reported_waiting) = Default::default();
+        Self {
+            in_flight,
+            running,
+            busy_time,
+            counted_at: now,
+            reported_at: now,
+            had_request,
+            reported_waiting,
+        }
     }
 
-    fn count_until(&mut self, now: Instant) {
-        self.busy += now.saturating_duration_since(self.counted) * self.running;
-        self.counted = now;
+    fn accumulate_until(&mut self, now: Instant) {
+        self.busy_time += now.saturating_duration_since(self.counted_at) * self.running;
+        self.counted_at = now;
     }
 
-    fn take(&mut self, now: Instant) -> Demand {
-        self.count_until(now);
-        let interval = now.saturating_duration_since(std::mem::replace(&mut self.reported, now));
-        let mean = std::mem::take(&mut self.busy).as_secs_f64() / interval.as_secs_f64().max(1e-3);
-        let is_used = std::mem::take(&mut self.is_used) || self.running > 0;
-        let waiting = self.open.saturating_sub(self.running);
-        self.is_told = waiting > 0;
-        Demand {
+    fn take_report(&mut self, now: Instant) -> RequestLoad {
+        self.accumulate_until(now);
+        let interval = now.saturating_duration_since(std::mem::replace(&mut self.reported_at, now));
+        let mean =
+            std::mem::take(&mut self.busy_time).as_secs_f64() / interval.as_secs_f64().max(1e-3);
+
+        let had_request = std::mem::take(&mut self.had_request) || self.running > 0;
+        let waiting = self.in_flight.saturating_sub(self.running);
+        self.reported_waiting = waiting > 0;
+        RequestLoad {
             waiting: waiting.into(),
-            running: if is_used { mean.max(RUNNING_MIN) } else { mean },
+            running: if had_request { mean.max(MIN_REPORTED_LOAD) } else { mean },
         }
     }
 }
 
-impl Demands {
-    /// What the leader is to be told. A workload is left out after it was reported once without requests.
-    pub fn take(&self) -> BTreeMap<Name, Demand> {
-        let (mut all, mut counts, now) = (BTreeMap::new(), lock(&self.0.counts), Instant::now());
-        counts.retain(|workload, count| {
-            let demand = count.take(now);
-            all.insert(workload.clone(), demand);
-            demand != Demand::default()
+impl DemandTracker {
+    /// Returns the demand since the last report. A workload is dropped after it has been reported
+    /// idle once.
+    pub fn take_report(&self) -> BTreeMap<Name, RequestLoad> {
+        let mut report = BTreeMap::new();
+        let mut counters = lock(&self.0.counters);
+        let now = Instant::now();
+        counters.retain(|workload, counter| {
+            let demand = counter.take_report(now);
+            report.insert(workload.clone(), demand);
+            demand != RequestLoad::default()
         });
-        all
+        report
     }
 
-    /// Returns when the leader must be told at once: a request finds no replica, or is the first one for a while.
-    pub async fn urgent(&self) {
-        self.0.urgent.notified().await;
+    /// Waits until a report is urgent: a request found no replica, or is the first in a while.
+    pub async fn wait_until_urgent(&self) {
+        self.0.urgent_signal.notified().await;
     }
 
-    /// Counts a request. `None`: the workload has `limit` of them already.
-    pub(crate) fn enter(&self, workload: &Name, limit: Option<u32>) -> Option<Arc<Ticket>> {
-        let mut counts = lock(&self.0.counts);
-        let count = counts.entry(workload.clone()).or_insert_with(|| {
-            self.0.urgent.notify_one();
-            Count::new(Instant::now())
+    /// Counts a new request. Returns `None` if the workload already has `limit` requests.
+    pub(crate) fn admit(&self, workload: &Name, limit: Option<u32>) -> Option<Arc<DemandGuard>> {
+        let mut counters = lock(&self.0.counters);
+        let counter = counters.entry(workload.clone()).or_insert_with(|| {
+            self.0.urgent_signal.notify_one();
+            WorkloadCounter::new(Instant::now())
         });
-        if limit.is_some_and(|limit| count.open >= limit) {
+        if limit.is_some_and(|limit| counter.in_flight >= limit) {
             return None;
         }
-        (count.open, count.is_used) = (count.open + 1, true);
-        Some(Arc::new(Ticket { workload: workload.clone(), demands: self.clone() }))
+
+        counter.in_flight += 1;
+        counter.had_request = true;
+        Some(Arc::new(DemandGuard { workload: workload.clone(), tracker: self.clone() }))
     }
 }
 
 /// Counts as one request until it is dropped.
-pub(crate) struct Ticket {
+pub(crate) struct DemandGuard {
     pub(crate) workload: Name,
-    demands: Demands,
+    tracker: DemandTracker,
 }
 
-impl Ticket {
-    /// The request has found no replica.
-    pub(crate) fn waits(&self) {
-        self.change(|count| {
-            if !count.is_told {
-                self.demands.0.urgent.notify_one();
+impl DemandGuard {
+    /// Records that the request found no replica.
+    pub(crate) fn mark_waiting(&self) {
+        self.update(|counter| {
+            if !counter.reported_waiting {
+                self.tracker.0.urgent_signal.notify_one();
             }
         });
     }
 
-    /// The request goes to a replica.
-    pub(crate) fn run(self: &Arc<Self>) -> Running {
-        self.change(|count| count.running += 1);
-        Running(Arc::clone(self))
+    /// Records that the request is being sent to a replica.
+    pub(crate) fn mark_running(self: &Arc<Self>) -> RunningGuard {
+        self.update(|counter| counter.running += 1);
+        RunningGuard(Arc::clone(self))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Count)) {
-        if let Some(count) = lock(&self.demands.0.counts).get_mut(&self.workload) {
-            count.count_until(Instant::now());
-            change(count);
+    fn update(&self, update: impl FnOnce(&mut WorkloadCounter)) {
+        if let Some(counter) = lock(&self.tracker.0.counters).get_mut(&self.workload) {
+            counter.accumulate_until(Instant::now());
+            update(counter);
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for DemandGuard {
     fn drop(&mut self) {
-        self.change(|count| count.open -= 1);
+        self.update(|counter| counter.in_flight -= 1);
     }
 }
 
-/// A request is at a replica until this is dropped.
-pub(crate) struct Running(Arc<Ticket>);
+/// Counts a request as running on a replica until dropped.
+pub(crate) struct RunningGuard(Arc<DemandGuard>);
 
-impl Drop for Running {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.0.change(|count| count.running -= 1);
+        self.0.update(|counter| counter.running -= 1);
     }
 }
 
@@ -147,33 +163,42 @@ mod tests {
 
     #[test]
     fn requests_are_limited_and_reported_until_there_are_none() {
-        let (demands, name) = (Demands::default(), "web".parse::<Name>().expect("a name"));
-        let is_urgent = || demands.urgent().now_or_never().is_some();
-        let [first, second] = [(); 2].map(|()| demands.enter(&name, Some(2)).expect("room"));
-        assert!(demands.enter(&name, Some(2)).is_none());
+        let tracker = DemandTracker::default();
+        let name = "web".parse::<Name>().expect("a name");
+        let is_urgent = || tracker.wait_until_urgent().now_or_never().is_some();
+        let [first, second] = [(); 2].map(|()| tracker.admit(&name, Some(2)).expect("room"));
+        assert!(tracker.admit(&name, Some(2)).is_none());
         assert!(is_urgent(), "the first request");
-        let running = first.run();
+
+        let running = first.mark_running();
         drop(first);
-        assert!(demands.enter(&name, Some(2)).is_none(), "the answer has not ended");
-        assert_eq!(demands.take()[&name].waiting, 1);
-        second.waits();
+        assert!(tracker.admit(&name, Some(2)).is_none(), "the answer has not ended");
+        assert_eq!(tracker.take_report()[&name].waiting, 1);
+
+        second.mark_waiting();
         assert!(!is_urgent(), "the leader knows");
         drop(second);
-        assert!(demands.take()[&name].running > 0.0);
-        demands.enter(&name, Some(2)).expect("room").waits();
+        assert!(tracker.take_report()[&name].running > 0.0);
+
+        tracker.admit(&name, Some(2)).expect("room").mark_waiting();
         assert!(is_urgent(), "the leader knows of none that waits");
+
         drop(running);
-        assert!(demands.take()[&name].running > 0.0);
-        assert_eq!(demands.take()[&name], Demand::default());
-        assert!(demands.take().is_empty());
+        assert!(tracker.take_report()[&name].running > 0.0);
+        assert_eq!(tracker.take_report()[&name], RequestLoad::default());
+        assert!(tracker.take_report().is_empty());
     }
 
     #[test]
     fn running_requests_are_a_mean_over_time() {
-        let begin = Instant::now();
-        let mut count = Count { open: 4, running: 4, ..Count::new(begin) };
-        count.count_until(begin + Duration::from_millis(500));
-        count.running = 1;
-        assert_eq!(count.take(begin + Duration::from_secs(1)), Demand { waiting: 3, running: 2.5 });
+        let start = Instant::now();
+        let mut counter =
+            WorkloadCounter { in_flight: 4, running: 4, ..WorkloadCounter::new(start) };
+        counter.accumulate_until(start + Duration::from_millis(500));
+        counter.running = 1;
+        assert_eq!(
+            counter.take_report(start + Duration::from_secs(1)),
+            RequestLoad { waiting: 3, running: 2.5 }
+        );
     }
 }

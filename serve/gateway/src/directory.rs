@@ -1,4 +1,4 @@
-//! Where the gateway learns about endpoints.
+//! The interface through which the gateway looks up endpoints and their replicas.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,151 +9,154 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use futures::future::BoxFuture;
 
-use crate::access::{Shown, unauthorized};
-use crate::demand::Demands;
+use crate::access::{ProofResult, unauthorized};
+use crate::demand::DemandTracker;
 
-/// Knows the replicas of each endpoint. It is asked for each attempt of each request, and after each
-/// change while a request waits, so it must answer fast.
-pub trait Directory: Send + Sync {
-    /// The endpoint with this name. The name comes from a caller, so it may be any text.
-    fn endpoint(&self, name: &str, choice: Choice<'_>) -> Lookup;
+/// Maps endpoints to their replicas. Must be fast, because it is queried for every attempt of every
+/// request, and after every change while a request waits.
+pub trait EndpointDirectory: Send + Sync {
+    /// Looks up an endpoint. The name comes from a caller, so it may be any string.
+    fn endpoint(&self, name: &str, choice: VariantChoice<'_>) -> ReplicaLookup;
 
-    /// The answer to a request for one of the gateway's own routes, if its caller may not send it.
-    fn refusal<'a>(
+    /// Checks a request to one of the gateway's own routes. Returns the rejection if the caller is
+    /// not allowed.
+    fn check_access<'a>(
         &'a self,
         _head: &'a mut Parts,
-        shown: Shown,
+        proof: ProofResult,
     ) -> BoxFuture<'a, Option<Response>> {
-        Box::pin(std::future::ready(shown.err().map(unauthorized)))
+        Box::pin(std::future::ready(proof.err().map(unauthorized)))
     }
 
-    /// Another address for a request, if the name in it means another record to its caller.
-    fn meant(&self, _uri: &Uri, _headers: &HeaderMap) -> Option<Uri> {
+    /// Returns a rewritten URI if the name in it resolves to a different record for this caller.
+    fn rewrite_uri(&self, _uri: &Uri, _headers: &HeaderMap) -> Option<Uri> {
         None
     }
 
-    /// The id of the workload of this variant, for whose curves the gateway counts its refusals.
-    fn workload_id(&self, _name: &str, _choice: Choice<'_>) -> Option<String> {
+    /// Returns the ID of the variant's workload, in whose metrics the gateway counts its
+    /// rejections.
+    fn workload_id(&self, _name: &str, _choice: VariantChoice<'_>) -> Option<String> {
         None
     }
 
-    /// The variant that gets copies of this endpoint's requests.
-    fn shadow(&self, _name: &str) -> Option<Shadow> {
+    /// Returns the variant that receives copies of this endpoint's requests.
+    fn shadow(&self, _name: &str) -> Option<ShadowVariant> {
         None
     }
 
-    /// What changes the body of a request before this variant gets it.
-    fn completion(&self, _name: &str, _choice: Choice<'_>) -> Option<Completion> {
+    /// Returns the transformation to apply to a request body before this variant receives it.
+    fn body_transform(&self, _name: &str, _choice: VariantChoice<'_>) -> Option<BodyTransform> {
         None
     }
 
-    /// Ends when an answer may differ from one that is given after this call.
+    /// Returns a future that completes once lookups made after this call may be out of date.
     fn changed(&self) -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(Duration::from_millis(50)))
     }
 
-    /// Where the gateway counts the requests for variants that scale.
-    fn demands(&self) -> Demands {
-        Demands::default()
+    /// Returns the tracker in which the gateway counts requests for autoscaled variants.
+    fn demand_tracker(&self) -> DemandTracker {
+        DemandTracker::default()
     }
 }
 
-/// Takes a body that is not compressed, and gives the one for the model, or a refusal.
-pub type Completion =
+/// Converts an uncompressed request body into the model's input, or rejects it.
+pub type BodyTransform =
     Box<dyn FnOnce(Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Response>> + Send>;
 
-/// Which variant of an endpoint gets a request.
+/// Selects which of an endpoint's variants gets a request.
 #[derive(Clone, Copy, Debug)]
-pub enum Choice<'a> {
-    /// The one that the caller has named.
+pub enum VariantChoice<'a> {
+    /// The variant that the caller named.
     Named(&'a str),
-    /// The one whose share of the numbers from 0 to 1 contains this one.
+    /// The variant whose weighted share of the interval from 0 to 1 contains this number.
     Weighted(f64),
 }
 
-impl Choice<'_> {
-    /// The position of this variant among the names and weights of all.
-    pub fn among<'a>(
+impl VariantChoice<'_> {
+    /// Returns the index of the selected variant among the given (name, weight) pairs.
+    pub fn select<'a>(
         self,
         mut variants: impl Iterator<Item = (&'a str, f64)> + Clone,
     ) -> Option<usize> {
         match self {
-            Self::Named(wanted) => variants.position(|(name, _)| name == wanted),
-            Self::Weighted(point) => {
+            Self::Named(target) => variants.position(|(name, _)| name == target),
+            Self::Weighted(draw) => {
                 let weights = variants.map(|(_, weight)| weight);
-                let (point, mut sum) = (point * weights.clone().sum::<f64>(), 0.0);
-                let mut chosen = None;
+                let draw = draw * weights.clone().sum::<f64>();
+                let mut sum = 0.0;
+                let mut selected = None;
                 for (position, weight) in weights.enumerate().filter(|(_, weight)| *weight > 0.0) {
-                    chosen = if sum <= point { Some(position) } else { chosen };
+                    selected = if sum <= draw { Some(position) } else { selected };
                     sum += weight;
                 }
-                chosen
+                selected
             }
         }
     }
 }
 
-/// What a directory knows about a name.
+/// The result of looking up an endpoint's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lookup {
+pub enum ReplicaLookup {
     /// There is no such endpoint.
     Unknown {
-        /// The most similar name of an endpoint.
+        /// The most similar endpoint name.
         nearest: Option<String>,
     },
     /// The endpoint has no such variant.
     NoVariant {
-        /// The names of those that it has.
+        /// The endpoint's variant names.
         variants: Vec<String>,
     },
     /// The endpoint has stopped or failed, so waiting does not help.
-    Ended {
-        /// The reason, as a text for the caller.
+    Stopped {
+        /// The reason to show the caller.
         reason: String,
     },
     /// The variant has no replica that is ready.
     NotReady {
-        /// The reason, as a text for the caller.
+        /// The reason to show the caller.
         reason: String,
     },
     /// These replicas of the variant are ready.
     Ready(Vec<Replica>),
-    /// The same as [`Lookup::NotReady`] or [`Lookup::Ready`], for a variant whose replicas follow its requests.
-    Scaled(Scaled, Box<Lookup>),
+    /// Wraps [`ReplicaLookup::NotReady`] or [`ReplicaLookup::Ready`] for an autoscaled variant.
+    Scaled(ScalingInfo, Box<ReplicaLookup>),
 }
 
-/// A variant whose requests are counted.
+/// Describes an autoscaled variant, whose requests are counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scaled {
-    /// The name of its workload.
+pub struct ScalingInfo {
+    /// The name of the variant's workload.
     pub workload: Name,
-    /// Most requests that the gateway accepts for it at the same time.
+    /// The maximum number of concurrent requests that the gateway accepts for the variant.
     pub limit: Option<u32>,
-    /// It has no replica that is ready, and is well all the same.
+    /// Whether the variant is healthy despite having no ready replica.
     pub is_idle: bool,
 }
 
 /// One replica of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
-    /// Where it listens: with plain HTTP if the address is loopback, otherwise with TLS.
+    /// The replica's address. Loopback addresses use plain HTTP, and all others use TLS.
     pub address: SocketAddr,
-    /// The name for users. Answers have it in the header `x-cohort-replica`.
+    /// The user-facing name, returned in the `x-cohort-replica` header.
     pub id: String,
-    /// The name of its workload, with which it marks its answers.
+    /// The workload name, with which the replica marks its responses.
     pub workload: String,
-    /// The name of its variant.
+    /// The variant name.
     pub variant: String,
 }
 
 /// The shadow variant of an endpoint.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Shadow {
-    /// The id of its workload.
+pub struct ShadowVariant {
+    /// The ID of the variant's workload.
     pub workload: String,
-    /// Its share of the requests, from 0 to 1.
+    /// The fraction of requests to copy, from 0 to 1.
     pub share: f64,
-    /// Those of its replicas that are ready.
+    /// The ready replicas.
     pub replicas: Vec<Replica>,
 }
 
@@ -162,15 +165,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variants_get_their_shares_and_one_without_weight_only_its_own_requests() {
+    fn variants_get_weighted_shares_and_zero_weight_needs_explicit_targeting() {
         let variants = [("none", 0.0), ("a", 3.0), ("b", 1.0), ("last", 0.0)].into_iter();
         let mut counts = [0; 4];
-        for point in 0..=1000 {
-            let chosen = Choice::Weighted(f64::from(point) / 1000.0).among(variants.clone());
-            counts[chosen.expect("a variant")] += 1;
+        for draw in 0..=1000 {
+            let selected =
+                VariantChoice::Weighted(f64::from(draw) / 1000.0).select(variants.clone());
+            counts[selected.expect("a variant")] += 1;
         }
+
         assert_eq!(counts, [0, 750, 251, 0]);
-        assert_eq!(Choice::Named("last").among(variants.clone()), Some(3));
-        assert_eq!(Choice::Named("other").among(variants), None);
+        assert_eq!(VariantChoice::Named("last").select(variants.clone()), Some(3));
+        assert_eq!(VariantChoice::Named("other").select(variants), None);
     }
 }

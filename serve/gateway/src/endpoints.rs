@@ -1,9 +1,9 @@
-//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…`, `…/v2/…`, `/endpoints/NAME/layout` and `/endpoints/NAME/ping`: chooses a variant,
-//! and sends the request to one of its replicas after another until one answers.
+//! Serves `/endpoints/NAME/` followed by `invocations`, `v1/…`, `v2/…`, `layout` or `ping`. Chooses
+//! a variant, then tries its replicas until one responds.
 //!
-//! Inference has no side effects, so a request can be sent again even if a replica has begun to
-//! work on it. This ends when the request has waited too long, when it has made too many replicas
-//! fail (the request may be the cause), or when the caller has received the head of an answer.
+//! Inference has no side effects, so a request can be retried even after a replica has started on
+//! it. Retries stop when the request has waited too long, when too many replicas have failed on it
+//! (it may be the cause), or once the caller has received the response headers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,121 +17,140 @@ use axum::routing::{get, post};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::{MayProbe, PROBE_HEADER};
-use crate::body::{HeldBody, Intake};
-use crate::demand::{Demands, Ticket};
-use crate::directory::{Choice, Directory, Lookup};
-use crate::forward::{Caller, Failure, Question, target};
-use crate::load::Loads;
-use crate::meter::Meter;
-use crate::refusal::{refuse, retry_later};
-use crate::shadow::Shadows;
-use crate::spread::Spread;
+use crate::access::{PROBE_HEADER, ProbePermission};
+use crate::body::{BodyReader, BufferedBody};
+use crate::demand::{DemandGuard, DemandTracker};
+use crate::directory::{EndpointDirectory, ReplicaLookup, VariantChoice};
+use crate::forward::{ReplicaClient, ReplicaError, ReplicaRequest, target_variant};
+use crate::load::LoadBalancer;
+use crate::meter::GatewayMeter;
+use crate::rejection::{reject, with_retry_after};
+use crate::shadow::ShadowTraffic;
+use crate::traffic_sampler::TrafficSampler;
 
-/// How often a request tries again while all replicas are busy or pause.
-const POLL: Duration = Duration::from_millis(50);
-/// Time that a health check may wait.
-const PING_WAIT: Duration = Duration::from_secs(1);
-/// Pause for a replica that refused a request or failed. A full queue has room again soon.
-const REST_SHORT: Duration = Duration::from_millis(50);
-/// Pause for a replica that cannot be reached. Another attempt may take the whole time limit for
-/// connecting.
-const REST_LONG: Duration = Duration::from_secs(1);
+/// How often a request retries while all replicas are busy or backing off.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a health check may wait for a replica.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to avoid a replica that rejected a request or failed. A full queue frees up quickly.
+const SHORT_BACKOFF: Duration = Duration::from_millis(50);
+/// How long to avoid an unreachable replica. Another attempt could take the whole connect timeout.
+const LONG_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of replicas that may fail with the same request.
-const BREAKS_MAX: u32 = 3;
+const MAX_REPLICA_FAILURES: u32 = 3;
 
-/// What the routes of endpoints share.
-pub(crate) struct Endpoints {
-    pub(crate) directory: Arc<dyn Directory>,
-    pub(crate) loads: Loads,
-    pub(crate) demands: Demands,
+/// The state shared by the endpoint routes.
+pub(crate) struct EndpointRouter {
+    pub(crate) directory: Arc<dyn EndpointDirectory>,
+    pub(crate) load_balancer: LoadBalancer,
+    pub(crate) demand_tracker: DemandTracker,
     /// Chooses the variant of the next request.
-    pub(crate) spread: Spread,
-    pub(crate) caller: Caller,
-    pub(crate) shadows: Arc<Shadows>,
-    pub(crate) meter: Meter,
-    pub(crate) intake: Intake,
-    /// Time that a request may wait for a replica.
-    pub(crate) wait: Duration,
-    /// Cancelled when the gateway stops. Then requests that no replica has are refused.
+    pub(crate) variant_sampler: TrafficSampler,
+    pub(crate) replica_client: ReplicaClient,
+    pub(crate) shadows: Arc<ShadowTraffic>,
+    pub(crate) meter: GatewayMeter,
+    pub(crate) body_reader: BodyReader,
+    /// How long a request may wait for a replica.
+    pub(crate) max_wait: Duration,
+    /// Cancelled when the gateway stops. Requests still waiting for a replica are then rejected.
     pub(crate) stopping: CancellationToken,
 }
 
-impl Endpoints {
+impl EndpointRouter {
     pub(crate) fn routes(self) -> Router {
         Router::new()
             .route("/endpoints/{name}/invocations", post(invoke))
             .route("/endpoints/{name}/v1/chat/completions", post(invoke))
             .route("/endpoints/{name}/v1/completions", post(invoke))
             .route("/endpoints/{name}/v1/embeddings", post(invoke))
-            .route("/endpoints/{name}/v1/models", get(models))
-            .route("/endpoints/{name}/v1/models/{*id}", get(models))
-            .route("/endpoints/{name}/layout", get(models))
+            .route("/endpoints/{name}/v1/models", get(forward_metadata_request))
+            .route("/endpoints/{name}/v1/models/{*id}", get(forward_metadata_request))
+            .route("/endpoints/{name}/layout", get(forward_metadata_request))
             .route("/endpoints/{name}/ping", get(ping))
-            .route("/endpoints/{name}/v2", get(models))
+            .route("/endpoints/{name}/v2", get(forward_metadata_request))
             .route("/endpoints/{name}/v2/health/live", get(ping))
             .route("/endpoints/{name}/v2/health/ready", get(ping))
-            .route("/endpoints/{name}/v2/{*rest}", get(models).post(invoke))
+            .route("/endpoints/{name}/v2/{*rest}", get(forward_metadata_request).post(invoke))
             .with_state(Arc::new(self))
     }
 
-    async fn ask(&self, name: &str, question: &Question, point: f64, wait: Duration) -> Response {
-        let begin = Instant::now();
-        let mut breaks = 0;
-        let mut obstacle = "all its replicas are busy".to_owned();
-        let choice = question.target().map_or(Choice::Weighted(point), Choice::Named);
-        let (mut ticket, mut changed) = (None::<Arc<Ticket>>, None);
+    async fn route_request(
+        &self,
+        name: &str,
+        replica_request: &ReplicaRequest,
+        draw: f64,
+        max_wait: Duration,
+    ) -> Response {
+        let started_at = Instant::now();
+        let mut failure_count = 0;
+        let mut last_problem = "all its replicas are busy".to_owned();
+        let choice = replica_request
+            .target_variant()
+            .map_or(VariantChoice::Weighted(draw), VariantChoice::Named);
+        let mut demand_guard = None::<Arc<DemandGuard>>;
+        let mut next_change = None;
+
         loop {
-            let mut found = self.directory.endpoint(name, choice);
-            if let Lookup::Scaled(scaled, inner) = found {
+            let mut lookup = self.directory.endpoint(name, choice);
+            if let ReplicaLookup::Scaled(scaling, inner) = lookup {
                 // A ping neither wakes a variant nor keeps it awake.
-                if question.is_ping() && scaled.is_idle {
+                if replica_request.is_ping() && scaling.is_idle {
                     return axum::Json(json!({ "status": "ok", "replicas": 0 })).into_response();
                 }
-                if !question.is_ping()
-                    && ticket.as_ref().is_none_or(|it| it.workload != scaled.workload)
+                if !replica_request.is_ping()
+                    && demand_guard.as_ref().is_none_or(|it| it.workload != scaling.workload)
                 {
-                    ticket = self.demands.enter(&scaled.workload, scaled.limit);
-                    if ticket.is_none() {
-                        return throttled(name, scaled.limit.unwrap_or_default());
+                    demand_guard = self.demand_tracker.admit(&scaling.workload, scaling.limit);
+                    if demand_guard.is_none() {
+                        return throttled_response(name, scaling.limit.unwrap_or_default());
                     }
                 }
-                found = *inner;
+                lookup = *inner;
             }
-            let is_ready = matches!(found, Lookup::Ready(_));
-            let place = match found {
-                Lookup::Scaled(..) => None,
-                Lookup::NoVariant { variants } => {
-                    let (target, all) =
-                        (question.target().unwrap_or_default(), variants.join(", "));
+
+            let is_ready = matches!(lookup, ReplicaLookup::Ready(_));
+            let slot = match lookup {
+                ReplicaLookup::Scaled(..) => None,
+                ReplicaLookup::NoVariant { variants } => {
+                    let target = replica_request.target_variant().unwrap_or_default();
+                    let variant_names = variants.join(", ");
                     let message = format!(
-                        "endpoint `{name}` has no such variant: found `{target:.80}`, expected one of {all}"
+                        "endpoint `{name}` has no such variant: found `{target:.80}`, expected one of {variant_names}"
                     );
-                    return refuse(StatusCode::BAD_REQUEST, &message);
+                    return reject(StatusCode::BAD_REQUEST, &message);
                 }
-                Lookup::Ended { reason } => {
-                    return refuse(
+                ReplicaLookup::Stopped { reason } => {
+                    return reject(
                         StatusCode::SERVICE_UNAVAILABLE,
                         &format!("endpoint `{name}` does not answer: {reason}"),
                     );
                 }
-                Lookup::Unknown { nearest } => return unknown(name, nearest.as_deref()),
-                Lookup::NotReady { reason } => {
-                    obstacle = reason;
+                ReplicaLookup::Unknown { nearest } => {
+                    return unknown_endpoint_response(name, nearest.as_deref());
+                }
+                ReplicaLookup::NotReady { reason } => {
+                    last_problem = reason;
                     None
                 }
-                Lookup::Ready(replicas) => {
-                    self.loads.choose(&replicas, question.model(), Instant::now())
-                }
+                ReplicaLookup::Ready(replicas) => self.load_balancer.choose(
+                    &replicas,
+                    replica_request.target_model(),
+                    Instant::now(),
+                ),
             };
-            let Some(mut place) = place else {
-                if begin.elapsed() >= wait || self.stopping.is_cancelled() {
-                    return unavailable(name, begin.elapsed(), &obstacle);
+
+            let Some(mut slot) = slot else {
+                if started_at.elapsed() >= max_wait || self.stopping.is_cancelled() {
+                    return unavailable_response(name, started_at.elapsed(), &last_problem);
                 }
-                ticket.iter().for_each(|ticket| ticket.waits());
-                // The next look comes after this call, so no change is missed.
-                let Some(change) = changed.replace(self.directory.changed()) else { continue };
-                let pause = if is_ready { POLL } else { wait.saturating_sub(begin.elapsed()) };
+                demand_guard.iter().for_each(|demand_guard| demand_guard.mark_waiting());
+                // Subscribe before the next lookup, so that no change is missed.
+                let Some(change) = next_change.replace(self.directory.changed()) else { continue };
+                let pause = if is_ready {
+                    BUSY_POLL_INTERVAL
+                } else {
+                    max_wait.saturating_sub(started_at.elapsed())
+                };
                 tokio::select! {
                     () = change => {}
                     () = tokio::time::sleep(pause) => {}
@@ -139,135 +158,168 @@ impl Endpoints {
                 }
                 continue;
             };
-            place.running = ticket.as_ref().map(Ticket::run);
-            let (place, failure) = match self.caller.ask(place, question).await {
-                Ok(answer) => return answer,
-                Err(failed) => failed,
+
+            slot.demand_guard = demand_guard.as_ref().map(DemandGuard::mark_running);
+            let (slot, failure) = match self.replica_client.forward(slot, replica_request).await {
+                Ok(response) => return response,
+                Err(slot_and_failure) => slot_and_failure,
             };
-            let replica = &place.replica;
-            obstacle = format!("replica {} at {} {failure}", replica.id, replica.address);
-            tracing::debug!(endpoint = name, obstacle, "a request is sent to another replica");
-            place.rest(match failure {
-                Failure::Unreachable(_) | Failure::Stranger => REST_LONG,
-                Failure::Broken(_) | Failure::Refused(_) => REST_SHORT,
+
+            let replica = &slot.replica;
+            last_problem = format!("replica {} at {} {failure}", replica.id, replica.address);
+            tracing::debug!(
+                endpoint = name,
+                obstacle = last_problem,
+                "a request is sent to another replica"
+            );
+            slot.back_off(match failure {
+                ReplicaError::Unreachable(_) | ReplicaError::WrongWorkload => LONG_BACKOFF,
+                ReplicaError::Interrupted(_) | ReplicaError::Rejected(_) => SHORT_BACKOFF,
             });
-            breaks += u32::from(matches!(failure, Failure::Broken(_)));
-            if breaks == BREAKS_MAX {
-                return broken(name, &obstacle);
+
+            failure_count += u32::from(matches!(failure, ReplicaError::Interrupted(_)));
+            if failure_count == MAX_REPLICA_FAILURES {
+                return replicas_failed_response(name, &last_problem);
             }
-            if begin.elapsed() >= wait {
-                return unavailable(name, begin.elapsed(), &obstacle);
+            if started_at.elapsed() >= max_wait {
+                return unavailable_response(name, started_at.elapsed(), &last_problem);
             }
         }
     }
 }
 
 async fn invoke(
-    State(endpoints): State<Arc<Endpoints>>,
+    State(endpoints): State<Arc<EndpointRouter>>,
     Path(parts): Path<Vec<String>>,
     request: Request,
 ) -> Response {
     let name = parts.into_iter().next().unwrap_or_default();
-    let (begun, point) = (Instant::now(), endpoints.spread.next(&name));
+    let started_at = Instant::now();
+    let draw = endpoints.variant_sampler.next_sample(&name);
     let (mut head, body) = request.into_parts();
-    if head.extensions.get::<MayProbe>().is_none() {
+    if head.extensions.get::<ProbePermission>().is_none() {
         head.headers.remove(PROBE_HEADER);
     }
     let is_probe = head.headers.contains_key(PROBE_HEADER);
-    let noted = |mut answer: Response, choice: Choice<'_>| {
+
+    let record_metrics = |mut response: Response, choice: VariantChoice<'_>| {
         if !is_probe {
-            let meant = || endpoints.directory.workload_id(&name, choice);
-            endpoints.meter.answered(&mut answer, begun.elapsed(), meant);
+            let target_workload = || endpoints.directory.workload_id(&name, choice);
+            endpoints.meter.record_response(&mut response, started_at.elapsed(), target_workload);
         }
-        answer
+        response
     };
-    let choice = target(&head.headers).map_or(Choice::Weighted(point), Choice::Named);
-    let completion = endpoints.directory.completion(&name, choice);
-    let held = match completion {
-        Some(_) => endpoints.intake.read(&head.headers, body).await,
-        None => endpoints.intake.read_packed(&head.headers, body).await,
+
+    let choice =
+        target_variant(&head.headers).map_or(VariantChoice::Weighted(draw), VariantChoice::Named);
+    let body_transform = endpoints.directory.body_transform(&name, choice);
+    let buffered = match body_transform {
+        Some(_) => endpoints.body_reader.read(&head.headers, body).await,
+        None => endpoints.body_reader.read_raw(&head.headers, body).await,
     };
-    let HeldBody { mut bytes, share } = match held {
-        Ok(held) => held,
-        Err(unread) => return noted(unread.into_response(), choice),
+    let BufferedBody { mut bytes, permit } = match buffered {
+        Ok(buffered) => buffered,
+        Err(error) => return record_metrics(error.into_response(), choice),
     };
-    if let Some(complete) = completion {
-        bytes = match complete(bytes).await {
+
+    if let Some(transform) = body_transform {
+        bytes = match transform(bytes).await {
             Ok(bytes) => bytes,
-            Err(refusal) => return noted(refusal, choice),
+            Err(rejection) => return record_metrics(rejection, choice),
         };
         head.headers.remove(header::CONTENT_ENCODING);
     }
-    let path = at_replica(&head.uri);
+
+    let path = replica_path(&head.uri);
     let size = bytes.len();
-    let question = Question::new(head.method, path, head.headers, bytes.into());
+    let replica_request = ReplicaRequest::new(head.method, path, head.headers, bytes.into());
     let shadow = endpoints.directory.shadow(&name).filter(|_| !is_probe);
-    let copy = shadow.and_then(|shadow| endpoints.shadows.copy(shadow, &question, size));
-    let answer = endpoints.ask(&name, &question, point, endpoints.wait).await;
-    let answer = noted(answer, question.target().map_or(Choice::Weighted(point), Choice::Named));
-    // The body is not needed any more.
-    drop((question, share));
-    match copy {
-        Some(copy) => copy.beside(answer),
-        None => answer,
+    let shadow_request =
+        shadow.and_then(|shadow| endpoints.shadows.mirror_request(shadow, &replica_request, size));
+
+    let response = endpoints.route_request(&name, &replica_request, draw, endpoints.max_wait).await;
+    let response = record_metrics(
+        response,
+        replica_request
+            .target_variant()
+            .map_or(VariantChoice::Weighted(draw), VariantChoice::Named),
+    );
+    // Release the body and its share of the memory budget.
+    drop((replica_request, permit));
+    match shadow_request {
+        Some(shadow_request) => shadow_request.observe_response(response),
+        None => response,
     }
 }
 
-/// The path and the query behind `/endpoints/NAME`.
-fn at_replica(uri: &Uri) -> String {
+/// Returns the path and query that follow `/endpoints/NAME`.
+fn replica_path(uri: &Uri) -> String {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     format!("/{}{query}", uri.path().splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Only a replica knows the adapters and the layout of its model.
-async fn models(
-    State(endpoints): State<Arc<Endpoints>>,
+/// Forwards a metadata request, because only a replica knows its model's adapters and layout.
+async fn forward_metadata_request(
+    State(endpoints): State<Arc<EndpointRouter>>,
     Path(parts): Path<Vec<String>>,
     request: Request,
 ) -> Response {
-    let (head, name) = (request.into_parts().0, parts.first().map_or("", String::as_str));
-    let question = Question::new(Method::GET, at_replica(&head.uri), head.headers, Bytes::new());
-    endpoints.ask(name, &question, endpoints.spread.next(""), endpoints.wait).await
+    let head = request.into_parts().0;
+    let name = parts.first().map_or("", String::as_str);
+    let replica_request =
+        ReplicaRequest::new(Method::GET, replica_path(&head.uri), head.headers, Bytes::new());
+    endpoints
+        .route_request(
+            name,
+            &replica_request,
+            endpoints.variant_sampler.next_sample(""),
+            endpoints.max_wait,
+        )
+        .await
 }
 
 async fn ping(
-    State(endpoints): State<Arc<Endpoints>>,
+    State(endpoints): State<Arc<EndpointRouter>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Response {
     let headers = request.into_parts().0.headers;
-    let question = Question::new(Method::GET, "/ping".into(), headers, Bytes::new());
-    // Pings must not take the turns of invocations.
-    let point = endpoints.spread.next("");
-    endpoints.ask(&name, &question, point, PING_WAIT.min(endpoints.wait)).await
+    let replica_request = ReplicaRequest::new(Method::GET, "/ping".into(), headers, Bytes::new());
+    // Use a separate sequence, so that pings do not skew the variant split of invocations.
+    let draw = endpoints.variant_sampler.next_sample("");
+    endpoints
+        .route_request(&name, &replica_request, draw, PING_TIMEOUT.min(endpoints.max_wait))
+        .await
 }
 
-fn unknown(name: &str, nearest: Option<&str>) -> Response {
+fn unknown_endpoint_response(name: &str, nearest: Option<&str>) -> Response {
     let hint = match nearest {
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => "`cluster endpoints` lists all endpoints".into(),
     };
-    refuse(StatusCode::NOT_FOUND, &format!("there is no endpoint `{name}`: {hint}"))
+    reject(StatusCode::NOT_FOUND, &format!("there is no endpoint `{name}`: {hint}"))
 }
 
-fn unavailable(name: &str, waited: Duration, obstacle: &str) -> Response {
+fn unavailable_response(name: &str, waited: Duration, last_problem: &str) -> Response {
     let waited = waited.as_secs_f32();
-    let message = format!("endpoint `{name}` did not answer within {waited:.1} s: {obstacle}");
-    retry_later(refuse(StatusCode::SERVICE_UNAVAILABLE, &message))
+    let message = format!("endpoint `{name}` did not answer within {waited:.1} s: {last_problem}");
+    with_retry_after(reject(StatusCode::SERVICE_UNAVAILABLE, &message))
 }
 
-fn throttled(name: &str, limit: u32) -> Response {
+fn throttled_response(name: &str, limit: u32) -> Response {
     let message = format!(
         "endpoint `{name}` has reached its limit of {} at a time: try again, or raise the limit",
-        api::count(limit, "request")
+        api::format_count(limit, "request")
     );
-    retry_later(crate::Fault::Throttled.refuse(StatusCode::TOO_MANY_REQUESTS, &message))
+    with_retry_after(
+        crate::RejectionKind::Throttled.reject(StatusCode::TOO_MANY_REQUESTS, &message),
+    )
 }
 
-fn broken(name: &str, obstacle: &str) -> Response {
+fn replicas_failed_response(name: &str, last_problem: &str) -> Response {
     let message = format!(
-        "{BREAKS_MAX} replicas of endpoint `{name}` failed with this request, so it is not sent \
-         again; the last error: {obstacle}"
+        "{MAX_REPLICA_FAILURES} replicas of endpoint `{name}` failed with this request, so it is not sent \
+         again; the last error: {last_problem}"
     );
-    refuse(StatusCode::BAD_GATEWAY, &message)
+    reject(StatusCode::BAD_GATEWAY, &message)
 }

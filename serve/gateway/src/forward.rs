@@ -11,24 +11,24 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode
 use axum::response::Response;
 use hyper::body::{Frame, Incoming, SizeHint};
 
-use crate::breaks;
-use crate::load::Place;
-use crate::pool::Pool;
+use crate::load::ReplicaSlot;
+use crate::pool::ConnectionPool;
+use crate::stream_errors;
 
-/// The header with the name of the workload, in each answer of a replica. Another replica may have
-/// got the address since, and the answer of a different model would look right.
+/// Names the workload in every replica response. Another replica may have reused the address, and a
+/// different model's response would otherwise look valid.
 pub const ENDPOINT_HEADER: HeaderName = HeaderName::from_static("x-cohort-endpoint");
-/// The header with the name of the container that has answered, if the model has several.
+/// Names the container that responded, if the model has several.
 pub const CONTAINER_HEADER: HeaderName = HeaderName::from_static("x-cohort-container");
-/// The header with the name of the replica, in each answer of the gateway.
+/// Names the replica in every gateway response.
 pub(crate) const REPLICA_HEADER: HeaderName = HeaderName::from_static("x-cohort-replica");
-/// The header with the name of the variant that has answered, as in SageMaker.
+/// Names the variant that responded, as in SageMaker.
 const VARIANT_HEADER: HeaderName = HeaderName::from_static("x-amzn-invoked-production-variant");
 /// The header with which a caller chooses a variant, as in SageMaker.
 const TARGET_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-target-variant");
 
-/// Longest refusal of a replica that is read.
-const REFUSAL_BYTES_MAX: usize = 4 << 10;
+/// How much of a replica's rejection body is read.
+const MAX_REJECTION_BYTES: usize = 4 << 10;
 
 /// Headers that belong to the connection and not to the request (RFC 9110, 7.6.1). The header
 /// `connection` can name more.
@@ -45,7 +45,7 @@ const HOP_HEADERS: [HeaderName; 8] = [
 
 /// A request that can be sent again.
 #[derive(Clone)]
-pub(crate) struct Question {
+pub(crate) struct ReplicaRequest {
     method: Method,
     /// Path and query at the replica.
     path: String,
@@ -53,177 +53,180 @@ pub(crate) struct Question {
     body: Bytes,
 }
 
-impl Question {
+impl ReplicaRequest {
     pub(crate) fn new(method: Method, path: String, mut headers: HeaderMap, body: Bytes) -> Self {
         drop_hop_headers(&mut headers);
         // The token is only for the gateway. The others are set again for the new request.
         for name in [header::AUTHORIZATION, header::HOST, header::EXPECT, header::CONTENT_LENGTH] {
             headers.remove(name);
         }
-        // The replica then says why an answer breaks off.
+        // Accept trailers, so that the replica can report why a response was cut off.
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         Self { method, path, headers, body }
     }
 
-    /// The one of many models that the caller has chosen.
-    pub(crate) fn model(&self) -> Option<&[u8]> {
-        self.headers.get(api::spec::serving::TARGET_MODEL).map(HeaderValue::as_bytes)
+    /// Returns the model that the caller selected on a multi-model endpoint.
+    pub(crate) fn target_model(&self) -> Option<&[u8]> {
+        self.headers.get(api::spec::serving::TARGET_MODEL_HEADER).map(HeaderValue::as_bytes)
     }
 
-    /// Whether it only asks for the health of the endpoint.
+    /// Returns whether the request is a health check.
     pub(crate) fn is_ping(&self) -> bool {
         self.path == "/ping"
     }
 
-    /// The variant that the caller has chosen.
-    pub(crate) fn target(&self) -> Option<&str> {
-        target(&self.headers)
+    /// Returns the variant that the caller selected.
+    pub(crate) fn target_variant(&self) -> Option<&str> {
+        target_variant(&self.headers)
     }
 }
 
-/// The variant that a request with these headers has chosen.
-pub(crate) fn target(headers: &HeaderMap) -> Option<&str> {
+/// Returns the variant selected by these headers.
+pub(crate) fn target_variant(headers: &HeaderMap) -> Option<&str> {
     Some(headers.get(TARGET_HEADER)?.to_str().unwrap_or_default())
 }
 
 /// Removes the headers that belong to the connection.
 pub fn drop_hop_headers(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = headers
+    let listed_headers: Vec<HeaderName> = headers
         .get_all(header::CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|name| name.trim().parse().ok())
         .collect();
-    for name in named.iter().chain(&HOP_HEADERS) {
+    for name in listed_headers.iter().chain(&HOP_HEADERS) {
         headers.remove(name);
     }
 }
 
-/// Why a replica gave no answer.
+/// The reason why a replica did not handle a request.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
-    /// The request did not reach it.
+pub enum ReplicaError {
+    /// The request did not reach the replica.
     #[error("cannot be reached ({0})")]
     Unreachable(String),
-    /// The request may have reached it.
+    /// The connection failed, and the request may have reached the replica.
     #[error("failed before it answered ({0})")]
-    Broken(String),
-    /// It is stopping, or its queue is full.
+    Interrupted(String),
+    /// The replica is stopping, or its queue is full.
     #[error("refused the request ({0})")]
-    Refused(String),
-    /// Something else listens there.
+    Rejected(String),
+    /// A different workload is listening at the replica's address.
     #[error("is not of this endpoint any more")]
-    Stranger,
+    WrongWorkload,
 }
 
 /// Sends requests to replicas.
-pub(crate) struct Caller {
-    pool: Pool,
+pub(crate) struct ReplicaClient {
+    pool: ConnectionPool,
 }
 
-impl Caller {
+impl ReplicaClient {
     /// Uses this host's certificate if there is one.
     pub(crate) fn new(tls: &TlsSection) -> Result<Self, TlsError> {
-        Ok(Self { pool: Pool::new(tls)? })
+        Ok(Self { pool: ConnectionPool::new(tls)? })
     }
 
-    /// Sends the request to the replica of `place`. The place is free again when the answer has
-    /// ended.
-    pub(crate) async fn ask(
+    /// Sends the request to `slot`'s replica. The slot is released when the response body finishes.
+    pub(crate) async fn forward(
         &self,
-        place: Place,
-        question: &Question,
-    ) -> Result<Response, (Place, Failure)> {
-        match self.send(&place, question).await {
-            Ok(answer) => Ok(pass_on(answer, place)),
-            Err(failure) => Err((place, failure)),
+        slot: ReplicaSlot,
+        replica_request: &ReplicaRequest,
+    ) -> Result<Response, (ReplicaSlot, ReplicaError)> {
+        match self.send(&slot, replica_request).await {
+            Ok(response) => Ok(into_client_response(response, slot)),
+            Err(failure) => Err((slot, failure)),
         }
     }
 
     async fn send(
         &self,
-        place: &Place,
-        question: &Question,
-    ) -> Result<Response<Incoming>, Failure> {
-        let address = place.replica.address;
-        let path: Uri =
-            question.path.parse().map_err(|error| Failure::Unreachable(format!("{error}")))?;
+        slot: &ReplicaSlot,
+        replica_request: &ReplicaRequest,
+    ) -> Result<Response<Incoming>, ReplicaError> {
+        let address = slot.replica.address;
+        let path: Uri = replica_request
+            .path
+            .parse()
+            .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
         let host = HeaderValue::from_str(&address.to_string())
-            .map_err(|error| Failure::Unreachable(format!("{error}")))?;
+            .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
         let request = || {
-            let mut request = Request::new(Body::from(question.body.clone()));
-            *request.method_mut() = question.method.clone();
+            let mut request = Request::new(Body::from(replica_request.body.clone()));
+            *request.method_mut() = replica_request.method.clone();
             *request.uri_mut() = path.clone();
-            *request.headers_mut() = question.headers.clone();
+            *request.headers_mut() = replica_request.headers.clone();
             request.headers_mut().insert(header::HOST, host.clone());
             request
         };
-        let answer = self.pool.send(address, request).await?;
-        // This refusal comes from the HTTP library, which does not add the header.
-        let is_unread = answer.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-        let is_named = answer
+
+        let response = self.pool.send(address, request).await?;
+        // This rejection comes from the HTTP library, which does not add the workload header.
+        let is_header_overflow = response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+        let is_expected_workload = response
             .headers()
             .get(ENDPOINT_HEADER)
-            .is_some_and(|name| *name == place.replica.workload);
-        if !is_named && !is_unread {
-            return Err(Failure::Stranger);
+            .is_some_and(|name| *name == slot.replica.workload);
+        if !is_expected_workload && !is_header_overflow {
+            return Err(ReplicaError::WrongWorkload);
         }
-        if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
-            return Err(Failure::Refused(refusal(answer).await));
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            return Err(ReplicaError::Rejected(read_rejection_message(response).await));
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Sends one request, which `request` makes, to a replica.
+/// Sends a single request, built by `request`, to a replica.
 ///
 /// # Errors
-/// Why there is no answer.
-pub async fn ask_replica(
+/// Returns the reason if the replica does not respond.
+pub async fn send_to_replica(
     tls: &TlsSection,
     address: SocketAddr,
     request: impl Fn() -> Request<Body>,
 ) -> Result<Response, ReplicaRequestError> {
-    let pool = Pool::new(tls)?;
-    let answer = pool.send(address, request).await?;
-    Ok(answer.map(Body::new))
+    let pool = ConnectionPool::new(tls)?;
+    let response = pool.send(address, request).await?;
+    Ok(response.map(Body::new))
 }
 
-/// The message of a refusal.
-async fn refusal(answer: Response<Incoming>) -> String {
-    let body = Body::new(answer.into_body());
-    let text = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
-    let text: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    text["error"].as_str().or(text["error"]["message"].as_str()).unwrap_or("busy").to_owned()
+async fn read_rejection_message(response: Response<Incoming>) -> String {
+    let body = Body::new(response.into_body());
+    let bytes = axum::body::to_bytes(body, MAX_REJECTION_BYTES).await.unwrap_or_default();
+    let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    json["error"].as_str().or(json["error"]["message"].as_str()).unwrap_or("busy").to_owned()
 }
 
-fn pass_on(answer: Response<Incoming>, place: Place) -> Response {
-    let (head, inner) = answer.into_parts();
+fn into_client_response(replica_response: Response<Incoming>, slot: ReplicaSlot) -> Response {
+    let (head, inner) = replica_response.into_parts();
     let mut headers = head.headers;
     drop_hop_headers(&mut headers);
     for (name, text) in
-        [(REPLICA_HEADER, &place.replica.id), (VARIANT_HEADER, &place.replica.variant)]
+        [(REPLICA_HEADER, &slot.replica.id), (VARIANT_HEADER, &slot.replica.variant)]
     {
         if let Ok(value) = HeaderValue::from_str(text) {
             headers.insert(name, value);
         }
     }
-    let mut response = Response::new(Body::new(AnswerBody { inner, error: None, _place: place }));
+
+    let mut response =
+        Response::new(Body::new(ReplicaResponseBody { inner, error: None, _slot: slot }));
     *response.status_mut() = head.status;
     *response.headers_mut() = headers;
     response
 }
 
-/// The body of a replica's answer. Keeps the request's place until it has ended.
-struct AnswerBody {
+/// A replica's response body, which holds the request's slot until it finishes.
+struct ReplicaResponseBody {
     inner: Incoming,
-    /// Why it has broken off.
+    /// The reason, if the body was cut off.
     error: Option<String>,
-    _place: Place,
+    _slot: ReplicaSlot,
 }
 
-impl HttpBody for AnswerBody {
+impl HttpBody for ReplicaResponseBody {
     type Data = Bytes;
     type Error = String;
 
@@ -234,15 +237,16 @@ impl HttpBody for AnswerBody {
         if let Some(error) = &self.error {
             return Poll::Ready(Some(Err(error.clone())));
         }
+
         self.error = match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
             None => return Poll::Ready(None),
-            Some(Ok(frame)) => match breaks::reason(&frame) {
+            Some(Ok(frame)) => match stream_errors::trailer_reason(&frame) {
                 None => return Poll::Ready(Some(Ok(frame))),
                 reason => reason,
             },
             Some(Err(error)) => Some(format!("the connection to the replica has ended: {error}")),
         };
-        // The parts before the error are sent first.
+        // Yield once, so that the data before the error is flushed first.
         context.waker().wake_by_ref();
         Poll::Pending
     }
@@ -264,7 +268,7 @@ pub enum ReplicaRequestError {
     Tls(#[from] TlsError),
     /// The request failed.
     #[error(transparent)]
-    Send(#[from] Failure),
+    Send(#[from] ReplicaError),
 }
 
 api::error_into_message!(ReplicaRequestError);
@@ -274,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_the_connection_and_the_token_are_not_passed_on() {
+    fn hop_by_hop_headers_and_the_token_are_not_forwarded() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("connection", "close, X-Mine"),
@@ -290,9 +294,11 @@ mod tests {
                 HeaderValue::from_static(value),
             );
         }
-        let question = Question::new(Method::POST, "/".into(), headers, Bytes::new());
-        let mut left: Vec<&str> = question.headers.keys().map(HeaderName::as_str).collect();
-        left.sort_unstable();
-        assert_eq!(left, ["accept", "content-encoding", "te"]);
+
+        let replica_request = ReplicaRequest::new(Method::POST, "/".into(), headers, Bytes::new());
+        let mut remaining: Vec<&str> =
+            replica_request.headers.keys().map(HeaderName::as_str).collect();
+        remaining.sort_unstable();
+        assert_eq!(remaining, ["accept", "content-encoding", "te"]);
     }
 }

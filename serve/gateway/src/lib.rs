@@ -1,55 +1,66 @@
 //! The HTTP gateway of a coordinator: one port for all endpoints of the cluster.
 //!
-//! It sends a request to one of the endpoint's replicas, on any host, and to another one if the
-//! first cannot take it. A [`Directory`] tells it the replicas. The replicas use the same code to
-//! accept connections and to read bodies.
+//! The gateway sends each request to one of the endpoint's replicas, on any host, and retries on
+//! another if the first cannot take it. An [`EndpointDirectory`] supplies the replicas. Replicas
+//! reuse this crate's code for accepting connections and reading bodies.
 
 #![forbid(unsafe_code)]
 
 mod access;
 mod body;
-mod breaks;
 mod connection;
+mod connection_slots;
 mod demand;
 mod directory;
 mod endpoints;
 mod forward;
-mod front;
 mod load;
 mod meter;
-mod places;
 mod pool;
 mod prometheus;
-mod refusal;
+mod rejection;
 mod relay;
 mod request_id;
 mod scrape;
+mod server;
 mod shadow;
-mod spread;
+mod stream_errors;
 mod tls;
+mod traffic_sampler;
 mod tunnel;
 
-pub use access::{MayProbe, PROBE_HEADER, Shown, Trusted, bearer, drop_sessions, unauthorized};
+pub use access::{
+    PROBE_HEADER, ProbePermission, ProofResult, TrustedCaller, bearer_token, strip_session_cookies,
+    unauthorized,
+};
 pub use api::protocol::tls::TlsError;
-pub use body::{HeldBody, Intake, Unread};
-pub use breaks::explain_breaks;
-pub use connection::{Certified, ConnectionLimits, Encrypted, WorkerCertificate, serve};
-pub use demand::Demands;
-pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
+pub use body::{BodyReadError, BodyReader, BufferedBody};
+pub use connection::{
+    ClusterCertified, ConnectionLimits, EncryptedTransport, WorkerCertificate, serve,
+};
+pub use demand::DemandTracker;
+pub use directory::{
+    BodyTransform, EndpointDirectory, Replica, ReplicaLookup, ScalingInfo, ShadowVariant,
+    VariantChoice,
+};
 pub use forward::{
-    CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ReplicaRequestError, ask_replica, drop_hop_headers,
+    CONTAINER_HEADER, ENDPOINT_HEADER, ReplicaError, ReplicaRequestError, drop_hop_headers,
+    send_to_replica,
 };
-pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions, is_for_aws};
-pub use meter::{Report, TOOK_HEADER};
-pub use pool::Pool;
+pub use meter::{LATENCY_HEADER, MetricsReport};
+pub use pool::ConnectionPool;
 pub use prometheus::{
-    Collector, Expose, Exposition, Family, Latencies, Responses, register_worker,
+    LatencyHistogram, MetricFamily, MetricsCollector, MetricsPage, ResponseMetrics, WriteMetricsFn,
+    register_worker,
 };
-pub use refusal::{
-    FAULT_HEADER, Fault, OpenAiErrorCode, openai_error, openai_errors, refuse, retry_later,
+pub use rejection::{
+    OpenAiErrorCode, REJECTION_HEADER, RejectionKind, format_openai_errors, openai_error, reject,
+    with_retry_after,
 };
-pub use relay::Relay;
+pub use relay::ReverseProxy;
 pub use request_id::RequestId;
 pub use scrape::{MetricsServerError, serve_metrics};
-pub use tls::{coordinator_tls, mark_as_own, refuse_workers, replica_tls};
-pub use tunnel::Tunnel;
+pub use server::{AppsPort, Frontends, Gateway, GatewayError, GatewayOptions, is_aws_request};
+pub use stream_errors::report_errors_in_trailer;
+pub use tls::{coordinator_tls, mark_self_request, reject_workers, replica_tls};
+pub use tunnel::CoordinatorTunnel;

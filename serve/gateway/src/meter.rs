@@ -1,5 +1,5 @@
-//! What only a gateway can measure: its own refusals, the time that it adds, and how shadows compare. It reports them by the
-//! id of the workload of replicas, to whose curves they belong.
+//! Collects the metrics that only a gateway can measure: its own rejections, its overhead, and
+//! shadow comparisons. They are reported under the ID of the replicas' workload.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -13,80 +13,92 @@ use tokio::sync::mpsc;
 
 use crate::forward::REPLICA_HEADER;
 
-/// The header in which a replica tells the gateway how many microseconds it took to begin its answer.
-pub const TOOK_HEADER: HeaderName = HeaderName::from_static("x-cohort-took");
+/// The header in which a replica reports how many microseconds it took to start its response.
+pub const LATENCY_HEADER: HeaderName = HeaderName::from_static("x-cohort-took");
 /// Each report is a write to the store.
-const INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The values of one interval, by the ids of workloads and the names of curves.
-pub type Report = Vec<(String, BTreeMap<String, f64>)>;
+/// One interval's values, by workload ID and metric name.
+pub type MetricsReport = Vec<(String, BTreeMap<String, f64>)>;
 
-/// What was measured for one workload since the last report.
+/// One workload's metrics since the last report.
 #[derive(Default)]
-pub(crate) struct Measures {
+pub(crate) struct WorkloadMetrics {
     counts: BTreeMap<&'static str, u64>,
     times: BTreeMap<&'static str, Histogram>,
 }
 
-impl Measures {
-    pub(crate) fn count(&mut self, name: &'static str) {
+impl WorkloadMetrics {
+    pub(crate) fn increment(&mut self, name: &'static str) {
         *self.counts.entry(name).or_default() += 1;
     }
 
-    pub(crate) fn time(&mut self, name: &'static str, took: Duration) {
-        self.times.entry(name).or_default().add(took.as_secs_f64());
+    pub(crate) fn record_time(&mut self, name: &'static str, elapsed: Duration) {
+        self.times.entry(name).or_default().add(elapsed.as_secs_f64());
     }
 
-    fn values(self) -> BTreeMap<String, f64> {
+    fn into_values(self) -> BTreeMap<String, f64> {
         let counts = self.counts.into_iter().map(|(name, count)| (name.to_owned(), count as f64));
-        counts.chain(self.times.iter().flat_map(|(name, all)| all.report(name))).collect()
+        counts
+            .chain(self.times.iter().flat_map(|(name, histogram)| histogram.to_metrics(name)))
+            .collect()
     }
 }
 
-/// Cheap to clone.
+/// Accumulates metrics by workload. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Meter(Arc<Mutex<HashMap<String, Measures>>>);
+pub(crate) struct GatewayMeter(Arc<Mutex<HashMap<String, WorkloadMetrics>>>);
 
-impl Meter {
-    pub(crate) fn note(&self, workload: &str, add: impl FnOnce(&mut Measures)) {
-        let mut all = lock(&self.0);
-        match all.get_mut(workload) {
-            Some(known) => add(known),
-            None => add(all.entry(workload.to_owned()).or_default()),
+impl GatewayMeter {
+    pub(crate) fn update(&self, workload: &str, add: impl FnOnce(&mut WorkloadMetrics)) {
+        let mut by_workload = lock(&self.0);
+        match by_workload.get_mut(workload) {
+            Some(metrics) => add(metrics),
+            None => add(by_workload.entry(workload.to_owned()).or_default()),
         }
     }
 
-    /// Notes the answer to an invocation. `meant`: the workload for which it was, if no replica has answered.
-    pub(crate) fn answered(
+    /// Records the response to an invocation. `target_workload` identifies the workload if no
+    /// replica responded.
+    pub(crate) fn record_response(
         &self,
-        answer: &mut Response,
-        took: Duration,
-        meant: impl FnOnce() -> Option<String>,
+        response: &mut Response,
+        elapsed: Duration,
+        target_workload: impl FnOnce() -> Option<String>,
     ) {
-        let own = answer.headers_mut().remove(TOOK_HEADER);
-        let own =
-            own.and_then(|micros| micros.to_str().ok()?.parse().ok()).map(Duration::from_micros);
-        let replica = answer.headers().get(REPLICA_HEADER).and_then(|task| task.to_str().ok());
+        let replica_latency = response.headers_mut().remove(LATENCY_HEADER);
+        let replica_latency = replica_latency
+            .and_then(|micros| micros.to_str().ok()?.parse().ok())
+            .map(Duration::from_micros);
+
+        let replica = response.headers().get(REPLICA_HEADER).and_then(|task| task.to_str().ok());
         if let Some((workload, _)) = replica.and_then(|task| task.split_once('/')) {
-            let overhead = own.map(|own| took.saturating_sub(own));
-            overhead
-                .into_iter()
-                .for_each(|time| self.note(workload, |it| it.time("overhead", time)));
-        } else if let Some(workload) = meant() {
+            let overhead =
+                replica_latency.map(|replica_latency| elapsed.saturating_sub(replica_latency));
+            overhead.into_iter().for_each(|duration| {
+                self.update(workload, |it| it.record_time("overhead", duration))
+            });
+        } else if let Some(workload) = target_workload() {
             let name =
-                if answer.status().is_server_error() { "gateway:5xx" } else { "gateway:4xx" };
-            self.note(&workload, |it| it.count(name));
+                if response.status().is_server_error() { "gateway:5xx" } else { "gateway:4xx" };
+            self.update(&workload, |it| it.increment(name));
         }
     }
 
-    /// Reports for as long as anybody listens. While the last report is not taken, the next one grows.
-    pub(crate) async fn report(self, to: mpsc::Sender<Report>) {
+    /// Sends reports until the receiver is dropped. While the channel is full, metrics keep
+    /// accumulating.
+    pub(crate) async fn report_loop(self, sender: mpsc::Sender<MetricsReport>) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let Ok(room) = to.reserve().await else { return };
-            let all = std::mem::take(&mut *lock(&self.0));
-            if !all.is_empty() {
-                room.send(all.into_iter().map(|(workload, it)| (workload, it.values())).collect());
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let Ok(permit) = sender.reserve().await else { return };
+            let by_workload = std::mem::take(&mut *lock(&self.0));
+            if !by_workload.is_empty() {
+                permit.send(
+                    by_workload
+                        .into_iter()
+                        .map(|(workload, it)| (workload, it.into_values()))
+                        .collect(),
+                );
             }
         }
     }

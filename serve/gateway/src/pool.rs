@@ -1,8 +1,8 @@
-//! The connections to the replicas. They are kept for the next request.
+//! Pools HTTP connections to replicas.
 //!
-//! The pool of `hyper-util` can't be used: if a replica closes a connection in the moment in which
-//! a request gets it, the request can wait for ever. The cause is that a channel of tokio can keep a
-//! message that arrives while its receiver is dropped. Here no request outlives its connection.
+//! The `hyper-util` pool is unsuitable: if a replica closes a connection just as a request checks
+//! it out, the request can hang forever, because a tokio channel can retain a message that arrives
+//! while its receiver is being dropped. Here no request outlives its connection.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use api::config::TlsSection;
 use api::lock;
-use api::protocol::tls::{TlsError, member_name};
+use api::protocol::tls::{TlsError, cluster_server_name};
 use axum::body::Body;
 use axum::http::{Request, Response, Uri};
 use futures::FutureExt as _;
@@ -25,142 +25,151 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
-use crate::forward::Failure;
-use crate::tls::caller_tls;
+use crate::forward::ReplicaError;
+use crate::tls::replica_client_tls;
 
 /// Time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same with TLS. A host may accept connections while the replica does nothing.
+/// Time limit including the TLS handshake. A host may accept connections while the replica hangs.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An answer may take any time, so TCP checks whether the replica's host still exists after a
-/// silence of this length …
-const KEEPALIVE: Duration = Duration::from_secs(5);
-/// … and so many times before the connection counts as broken.
+/// Responses have no time limit, so TCP probes the replica's host after this much silence.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of failed probes after which the connection counts as broken.
 const KEEPALIVE_RETRIES: u32 = 3;
-/// Time after which idle connections are not used again. The replica closes them after 60 seconds.
-const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Idle connections to each replica.
-const IDLE_CONNECTIONS_MAX: usize = 32;
+/// Connections idle for longer are not reused. The replica closes them after 60 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit applies per replica.
+const MAX_IDLE_CONNECTIONS: usize = 32;
 
-type Idle = HashMap<SocketAddr, Vec<Connection>>;
+type IdleConnections = HashMap<SocketAddr, Vec<Connection>>;
 
 /// Sends requests to replicas.
-pub struct Pool {
+pub struct ConnectionPool {
     connector: HttpsConnector<HttpConnector>,
-    idle: Arc<Mutex<Idle>>,
+    idle_connections: Arc<Mutex<IdleConnections>>,
 }
 
-impl Pool {
+impl ConnectionPool {
     /// Uses this host's certificate if there is one.
     pub fn new(tls: &TlsSection) -> Result<Self, TlsError> {
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        connector.set_keepalive(Some(KEEPALIVE));
-        connector.set_keepalive_interval(Some(KEEPALIVE));
+        connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
+        connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
-        connector.set_tcp_user_timeout(Some(KEEPALIVE * (KEEPALIVE_RETRIES + 1)));
+        connector.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (KEEPALIVE_RETRIES + 1)));
+
         let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(caller_tls(tls)?)
+            .with_tls_config(replica_client_tls(tls)?)
             .https_or_http()
-            .with_server_name_resolver(FixedServerNameResolver::new(member_name()))
+            .with_server_name_resolver(FixedServerNameResolver::new(cluster_server_name()))
             .enable_http1()
             .wrap_connector(connector);
-        Ok(Self { connector, idle: Arc::default() })
+        Ok(Self { connector, idle_connections: Arc::default() })
     }
 
-    /// Sends the request that `request` makes. It is made again if an idle connection was closed
-    /// before the request was sent.
+    /// Sends a request. Calls `build_request` again if an idle connection closed before the request
+    /// was sent.
     pub async fn send(
         &self,
         address: SocketAddr,
-        request: impl Fn() -> Request<Body>,
-    ) -> Result<Response<Incoming>, Failure> {
+        build_request: impl Fn() -> Request<Body>,
+    ) -> Result<Response<Incoming>, ReplicaError> {
         loop {
-            let idle = self.take(address);
-            let is_new = idle.is_none();
-            let mut connection = match idle {
+            let idle_connection = self.take_idle(address);
+            let is_new = idle_connection.is_none();
+            let mut connection = match idle_connection {
                 Some(connection) => connection,
                 None => self.connect(address).await?,
             };
-            match connection.send(request()).await {
-                Some(Ok(answer)) => {
-                    self.keep(address, connection);
-                    return Ok(answer);
+
+            match connection.send(build_request()).await {
+                Some(Ok(response)) => {
+                    self.release(address, connection);
+                    return Ok(response);
                 }
-                Some(Err(error)) => return Err(Failure::Broken(innermost(&error))),
+                Some(Err(error)) => {
+                    return Err(ReplicaError::Interrupted(root_cause_message(&error)));
+                }
                 None if is_new => {
-                    return Err(Failure::Unreachable("it closed the connection".to_owned()));
+                    return Err(ReplicaError::Unreachable("it closed the connection".to_owned()));
                 }
                 None => {}
             }
         }
     }
 
-    /// Sends a request that cannot be made again, on a connection of its own.
+    /// Sends a request that cannot be replayed, on a dedicated connection.
     pub(crate) async fn send_once(
         &self,
         address: SocketAddr,
         request: Request<Body>,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<Incoming>, ReplicaError> {
         let mut connection = self.connect(address).await?;
-        let answer = connection.send(request).await;
-        let answer =
-            answer.ok_or_else(|| Failure::Unreachable("it closed the connection".to_owned()))?;
-        answer.map_err(|error| Failure::Broken(innermost(&error)))
+        let response = connection.send(request).await;
+        let response = response
+            .ok_or_else(|| ReplicaError::Unreachable("it closed the connection".to_owned()))?;
+        response.map_err(|error| ReplicaError::Interrupted(root_cause_message(&error)))
     }
 
-    fn take(&self, address: SocketAddr) -> Option<Connection> {
-        let mut idle = lock(&self.idle);
-        let connections = idle.get_mut(&address)?;
+    fn take_idle(&self, address: SocketAddr) -> Option<Connection> {
+        let mut idle_connections = lock(&self.idle_connections);
+        let connections = idle_connections.get_mut(&address)?;
         std::iter::from_fn(|| connections.pop()).find(Connection::is_usable)
     }
 
-    async fn connect(&self, address: SocketAddr) -> Result<Connection, Failure> {
-        lock(&self.idle).retain(|_, connections| {
+    async fn connect(&self, address: SocketAddr) -> Result<Connection, ReplicaError> {
+        lock(&self.idle_connections).retain(|_, connections| {
             connections.retain(Connection::is_usable);
             !connections.is_empty()
         });
+
         let scheme = if address.ip().is_loopback() { "http" } else { "https" };
         let uri: Uri = format!("{scheme}://{address}")
             .parse()
-            .map_err(|error| Failure::Unreachable(format!("{error}")))?;
+            .map_err(|error| ReplicaError::Unreachable(format!("{error}")))?;
         let stream = timeout(HANDSHAKE_TIMEOUT, self.connector.clone().oneshot(uri)).await;
         let stream = stream
-            .map_err(|_| Failure::Unreachable("it does not answer".to_owned()))?
-            .map_err(|error| Failure::Unreachable(innermost(&*error)))?;
-        let unreachable = |error| Failure::Unreachable(innermost(&error));
-        let (mut sender, connection) = handshake(stream).await.map_err(unreachable)?;
-        let closed = CancellationToken::new();
-        let guard = closed.clone().drop_guard();
+            .map_err(|_| ReplicaError::Unreachable("it does not answer".to_owned()))?
+            .map_err(|error| ReplicaError::Unreachable(root_cause_message(&*error)))?;
+
+        let unreachable_error = |error| ReplicaError::Unreachable(root_cause_message(&error));
+        let (mut sender, connection) = handshake(stream).await.map_err(unreachable_error)?;
+        let closed_signal = CancellationToken::new();
+        let guard = closed_signal.clone().drop_guard();
         tokio::spawn(async move {
             // The request gets the error.
             let _ = connection.with_upgrades().await;
             drop(guard);
         });
-        sender.ready().await.map_err(unreachable)?;
-        Ok(Connection { sender, closed, last_use: Instant::now() })
+
+        sender.ready().await.map_err(unreachable_error)?;
+        Ok(Connection { sender, closed_signal, last_used_at: Instant::now() })
     }
 
-    /// Keeps the connection when the answer has been read.
-    fn keep(&self, address: SocketAddr, mut connection: Connection) {
-        let put_back = move |idle: &Mutex<Idle>, mut connection: Connection| {
-            connection.last_use = Instant::now();
-            let mut idle = lock(idle);
-            let connections = idle.entry(address).or_default();
-            if connections.len() < IDLE_CONNECTIONS_MAX {
+    /// Returns the connection to the pool once the response has been read.
+    fn release(&self, address: SocketAddr, mut connection: Connection) {
+        let put_back = move |idle_connections: &Mutex<IdleConnections>,
+                             mut connection: Connection| {
+            connection.last_used_at = Instant::now();
+            let mut idle_connections = lock(idle_connections);
+            let connections = idle_connections.entry(address).or_default();
+            if connections.len() < MAX_IDLE_CONNECTIONS {
                 connections.push(connection);
             }
         };
-        // A short answer has arrived whole with its head.
+
+        // A short response arrives in full together with its headers.
         if connection.sender.is_ready() {
-            return put_back(&self.idle, connection);
+            return put_back(&self.idle_connections, connection);
         }
-        let idle = Arc::clone(&self.idle);
+
+        let idle_connections = Arc::clone(&self.idle_connections);
         tokio::spawn(async move {
             if connection.sender.ready().await.is_ok() {
-                put_back(&idle, connection);
+                put_back(&idle_connections, connection);
             }
         });
     }
@@ -168,35 +177,36 @@ impl Pool {
 
 struct Connection {
     sender: SendRequest<Body>,
-    /// Cancelled after the last answer or error was delivered.
-    closed: CancellationToken,
-    last_use: Instant,
+    /// Cancelled after the last response or error has been delivered.
+    closed_signal: CancellationToken,
+    last_used_at: Instant,
 }
 
 impl Connection {
     fn is_usable(&self) -> bool {
-        !self.sender.is_closed() && self.last_use.elapsed() < IDLE_MAX
+        !self.sender.is_closed() && self.last_used_at.elapsed() < IDLE_TIMEOUT
     }
 
-    /// `None`: the connection was closed before the request was sent.
+    /// Returns `None` if the connection closed before the request was sent.
     async fn send(
         &mut self,
         request: Request<Body>,
     ) -> Option<Result<Response<Incoming>, hyper::Error>> {
-        let mut answer = pin!(unconstrained(self.sender.send_request(request)));
-        let answer = tokio::select! {
+        let mut response = pin!(unconstrained(self.sender.send_request(request)));
+        let response = tokio::select! {
             biased;
-            answer = &mut answer => answer,
-            () = self.closed.cancelled() => answer.now_or_never()?,
+            response = &mut response => response,
+            () = self.closed_signal.cancelled() => response.now_or_never()?,
         };
-        match answer {
+
+        match response {
             Err(error) if error.is_canceled() => None,
-            answer => Some(answer),
+            response => Some(response),
         }
     }
 }
 
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause_message(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -212,11 +222,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_kept_for_the_next_request() {
+    async fn connection_is_reused() {
         const REQUESTS: usize = 3;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("an address");
-        let serve = async {
+        let server = async {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             for _ in 0..REQUESTS {
                 let mut request = Vec::new();
@@ -227,18 +237,26 @@ mod tests {
             }
             stream
         };
+
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let pool = Pool::new(&TlsSection::default()).expect("no certificates");
-        let ask = async {
+        let pool = ConnectionPool::new(&TlsSection::default()).expect("no certificates");
+        let client = async {
             for _ in 0..REQUESTS {
-                let answer = pool.send(address, || Request::new(Body::empty())).await;
-                assert_eq!(answer.expect("an answer").status(), 204);
-                while pool.idle.lock().expect("no panic").get(&address).is_none_or(Vec::is_empty) {
+                let response = pool.send(address, || Request::new(Body::empty())).await;
+                assert_eq!(response.expect("an answer").status(), 204);
+                while pool
+                    .idle_connections
+                    .lock()
+                    .expect("no panic")
+                    .get(&address)
+                    .is_none_or(Vec::is_empty)
+                {
                     tokio::task::yield_now().await;
                 }
             }
         };
-        let both = async { tokio::join!(serve, ask) };
-        timeout(Duration::from_secs(60), both).await.expect("one connection");
+
+        let exchange = async { tokio::join!(server, client) };
+        timeout(Duration::from_secs(60), exchange).await.expect("one connection");
     }
 }

@@ -10,172 +10,183 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures::future::{BoxFuture, FutureExt};
 
-/// Upper edges of the latency buckets, in seconds.
-const LATENCY_EDGES: [f64; 12] =
+/// Upper bounds of the latency buckets, in seconds.
+const LATENCY_BOUNDS: [f64; 12] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
-/// What a scraper reads. Several sources can add to the same metric, with different labels.
+/// The body of a `/metrics` response. Several sources can add to the same metric, with different
+/// labels.
 #[derive(Debug, Default)]
-pub struct Exposition {
+pub struct MetricsPage {
     /// The lines of each metric, by its name.
     families: BTreeMap<String, String>,
 }
 
 /// The samples of one metric.
 #[derive(Debug)]
-pub struct Family<'a> {
+pub struct MetricFamily<'a> {
     name: &'a str,
     lines: &'a mut String,
 }
 
-impl Exposition {
-    /// A value that can rise and fall.
-    pub fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+impl MetricsPage {
+    /// Declares a metric that can rise and fall.
+    pub fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> MetricFamily<'a> {
         self.family(name, "gauge", help)
     }
 
-    /// A value that only rises. Its name ends with `_total`.
-    pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+    /// Declares a metric that only rises. Its name ends with `_total`.
+    pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> MetricFamily<'a> {
         self.family(name, "counter", help)
     }
 
-    fn family<'a>(&'a mut self, name: &'a str, kind: &str, help: &str) -> Family<'a> {
-        let head = || format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        Family { name, lines: self.families.entry(name.to_owned()).or_insert_with(head) }
+    fn family<'a>(&'a mut self, name: &'a str, kind: &str, help: &str) -> MetricFamily<'a> {
+        let header_lines = || format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        MetricFamily {
+            name,
+            lines: self.families.entry(name.to_owned()).or_insert_with(header_lines),
+        }
     }
 }
 
-impl Family<'_> {
-    /// Adds a sample. The values of labels can be any text.
+impl MetricFamily<'_> {
+    /// Adds a sample. Label values are escaped.
     pub fn add(&mut self, labels: &[(&str, &str)], value: impl fmt::Display) {
-        self.add_part("", labels, value);
+        self.add_with_suffix("", labels, value);
     }
 
-    fn add_part(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl fmt::Display) {
-        let label = |(name, text): &(&str, &str)| {
+    fn add_with_suffix(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl fmt::Display) {
+        let format_label = |(name, text): &(&str, &str)| {
             let text = text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
             format!("{name}=\"{text}\"")
         };
+
         let labels = match labels {
             [] => String::new(),
-            _ => format!("{{{}}}", labels.iter().map(label).collect::<Vec<_>>().join(",")),
+            _ => format!("{{{}}}", labels.iter().map(format_label).collect::<Vec<_>>().join(",")),
         };
         self.lines.push_str(&format!("{}{suffix}{labels} {value}\n", self.name));
     }
 }
 
-impl fmt::Display for Exposition {
+impl fmt::Display for MetricsPage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.families.values().try_for_each(|lines| f.write_str(lines))
     }
 }
 
-impl IntoResponse for Exposition {
+impl IntoResponse for MetricsPage {
     fn into_response(self) -> Response {
         ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], self.to_string()).into_response()
     }
 }
 
-/// Counts durations by their length.
+/// A histogram of durations, with cumulative buckets.
 #[derive(Debug, Default)]
-pub struct Latencies {
-    buckets: [u64; LATENCY_EDGES.len()],
+pub struct LatencyHistogram {
+    buckets: [u64; LATENCY_BOUNDS.len()],
     count: u64,
-    seconds: f64,
+    total_seconds: f64,
 }
 
-impl Latencies {
-    /// Counts one.
-    pub fn add(&mut self, took: Duration) {
+impl LatencyHistogram {
+    /// Records one duration.
+    pub fn record(&mut self, duration: Duration) {
         self.count += 1;
-        self.seconds += took.as_secs_f64();
-        for (bucket, edge) in self.buckets.iter_mut().zip(LATENCY_EDGES) {
-            *bucket += u64::from(took.as_secs_f64() <= edge);
+        self.total_seconds += duration.as_secs_f64();
+        for (bucket, bound) in self.buckets.iter_mut().zip(LATENCY_BOUNDS) {
+            *bucket += u64::from(duration.as_secs_f64() <= bound);
         }
     }
 
-    /// Adds them as a histogram.
-    pub fn expose(&self, name: &str, help: &str, to: &mut Exposition) {
-        let mut latency = to.family(name, "histogram", help);
-        for (edge, count) in LATENCY_EDGES.iter().zip(self.buckets) {
-            latency.add_part("_bucket", &[("le", &edge.to_string())], count);
+    /// Adds the histogram to `page`.
+    pub fn write_to(&self, name: &str, help: &str, page: &mut MetricsPage) {
+        let mut latency = page.family(name, "histogram", help);
+        for (bound, count) in LATENCY_BOUNDS.iter().zip(self.buckets) {
+            latency.add_with_suffix("_bucket", &[("le", &bound.to_string())], count);
         }
-        latency.add_part("_bucket", &[("le", "+Inf")], self.count);
-        latency.add_part("_sum", &[], self.seconds);
-        latency.add_part("_count", &[], self.count);
+        latency.add_with_suffix("_bucket", &[("le", "+Inf")], self.count);
+        latency.add_with_suffix("_sum", &[], self.total_seconds);
+        latency.add_with_suffix("_count", &[], self.count);
     }
 }
 
-/// Counts the answers of a server by their status and their latency.
+/// Counts a server's responses by status and latency.
 #[derive(Debug, Default)]
-pub struct Responses {
+pub struct ResponseMetrics {
     by_status: BTreeMap<u16, u64>,
-    latencies: Latencies,
+    latencies: LatencyHistogram,
 }
 
-impl Responses {
-    /// One request was answered.
-    pub fn add(&mut self, status: u16, took: Duration) {
+impl ResponseMetrics {
+    /// Records one response.
+    pub fn record(&mut self, status: u16, duration: Duration) {
         *self.by_status.entry(status).or_default() += 1;
-        self.latencies.add(took);
+        self.latencies.record(duration);
     }
 
     /// Adds `PREFIX_responses_total` and `PREFIX_latency_seconds`.
-    pub fn expose(&self, prefix: &str, to: &mut Exposition) {
+    pub fn write_to(&self, prefix: &str, page: &mut MetricsPage) {
         let name = format!("{prefix}_responses_total");
-        let mut responses = to.counter(&name, "Answered requests.");
+        let mut responses = page.counter(&name, "Answered requests.");
         for (status, count) in &self.by_status {
             responses.add(&[("status", &status.to_string())], count);
         }
-        self.latencies.expose(&format!("{prefix}_latency_seconds"), "Time until the answer.", to);
+        self.latencies.write_to(
+            &format!("{prefix}_latency_seconds"),
+            "Time until the answer.",
+            page,
+        );
     }
 }
 
-type Collect = Arc<dyn Fn() -> BoxFuture<'static, Exposition> + Send + Sync>;
+type CollectFn = Arc<dyn Fn() -> BoxFuture<'static, MetricsPage> + Send + Sync>;
 
-/// Where a gateway gets the numbers of its coordinator. Clones share the source.
+/// Supplies the coordinator's metrics to its gateway. Clones share the source.
 #[derive(Clone, Default)]
-pub struct Collector(Arc<Mutex<Option<Collect>>>);
+pub struct MetricsCollector(Arc<Mutex<Option<CollectFn>>>);
 
-impl fmt::Debug for Collector {
+impl fmt::Debug for MetricsCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Collector")
     }
 }
 
-impl Collector {
+impl MetricsCollector {
     /// Replaces the source, because the port stays open while a coordinator restarts.
-    pub fn set<F: Future<Output = Exposition> + Send + 'static>(
+    pub fn set_source<F: Future<Output = MetricsPage> + Send + 'static>(
         &self,
         collect: impl Fn() -> F + Send + Sync + 'static,
     ) {
-        let collect: Collect = Arc::new(move || collect().boxed());
+        let collect: CollectFn = Arc::new(move || collect().boxed());
         *lock(&self.0) = Some(collect);
     }
 
-    /// The numbers of the source, and those of the workers in this process.
-    pub(crate) async fn collect(&self) -> Exposition {
+    /// Collects the metrics of the source and of the workers in this process.
+    pub(crate) async fn collect(&self) -> MetricsPage {
         let collect = lock(&self.0).clone();
-        let mut all = match collect {
+        let mut page = match collect {
             Some(collect) => collect().await,
-            None => Exposition::default(),
+            None => MetricsPage::default(),
         };
-        let workers = lock(&WORKERS);
-        workers.iter().filter_map(Weak::upgrade).for_each(|expose| expose(&mut all));
-        all
+
+        let workers = lock(&WORKER_SOURCES);
+        workers.iter().filter_map(Weak::upgrade).for_each(|write_metrics| write_metrics(&mut page));
+        page
     }
 }
 
-/// Adds the numbers of a worker.
-pub type Expose = dyn Fn(&mut Exposition) + Send + Sync;
+/// A callback that adds a worker's metrics to a page.
+pub type WriteMetricsFn = dyn Fn(&mut MetricsPage) + Send + Sync;
 
-static WORKERS: Mutex<Vec<Weak<Expose>>> = Mutex::new(Vec::new());
+static WORKER_SOURCES: Mutex<Vec<Weak<WriteMetricsFn>>> = Mutex::new(Vec::new());
 
-/// Shows the numbers of a worker at the coordinators in the same process, until `expose` is dropped.
-pub fn register_worker(expose: &Arc<Expose>) {
-    let mut workers = lock(&WORKERS);
-    workers.retain(|known| known.strong_count() > 0);
-    workers.push(Arc::downgrade(expose));
+/// Publishes a worker's metrics through the coordinators in this process, until `write_metrics` is
+/// dropped.
+pub fn register_worker(write_metrics: &Arc<WriteMetricsFn>) {
+    let mut workers = lock(&WORKER_SOURCES);
+    workers.retain(|source| source.strong_count() > 0);
+    workers.push(Arc::downgrade(write_metrics));
 }
 
 #[cfg(test)]
@@ -183,11 +194,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_has_one_head_and_labels_stay_text() {
-        let mut page = Exposition::default();
+    fn metric_has_one_header_and_labels_are_escaped() {
+        let mut page = MetricsPage::default();
         page.gauge("a", "First.").add(&[("worker", "w1")], 1);
         page.counter("b_total", "Second.").add(&[], 0.5);
         page.gauge("a", "First.").add(&[("worker", "\"} 7\n\\")], 2);
+
         let expected = r#"# HELP a First.
 # TYPE a gauge
 a{worker="w1"} 1

@@ -1,5 +1,6 @@
-//! The port at which a worker answers `/metrics`, with the same rules for callers as the port of a coordinator. A worker
-//! with its own identity must never be sent the token, so its callers show the certificate of a host instead.
+//! Serves a worker's `/metrics`, with the same authentication as a coordinator's port. A worker
+//! that has its own identity key must never receive the cluster token, so its clients present a
+//! host certificate instead.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -18,54 +19,63 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::access;
-use crate::connection::{self, Certified, ConnectionLimits, Encrypted};
-use crate::prometheus::{Expose, Exposition};
-use crate::tls::{coordinator_tls, front_tls};
+use crate::connection::{self, ClusterCertified, ConnectionLimits, EncryptedTransport};
+use crate::prometheus::{MetricsPage, WriteMetricsFn};
+use crate::tls::{coordinator_tls, frontend_tls};
 
-/// Number of ports that are tried. Workers on the same host have the same settings.
-const PORTS_MAX: u16 = 64;
-const CONNECTIONS_MAX: usize = 32;
+/// Several ports are tried because workers on the same host share their settings.
+const MAX_PORT_ATTEMPTS: u16 = 64;
+const MAX_CONNECTIONS: usize = 32;
 
-/// Answers in the background until `shutdown`, at `listen` or the next free port. Returns the address.
+/// Serves in the background until `shutdown`, on `listen_address` or the next free port. Returns
+/// the bound address.
 ///
 /// # Errors
-/// The reason why it cannot listen.
+/// Fails if TLS cannot be set up or no port can be bound.
 pub async fn serve_metrics(
-    listen: SocketAddr,
+    listen_address: SocketAddr,
     tls: &TlsSection,
     token: Secret,
-    expose: Arc<Expose>,
+    write_metrics: Arc<WriteMetricsFn>,
     shutdown: CancellationToken,
 ) -> Result<SocketAddr, MetricsServerError> {
     let has_identity = store::WorkerKey::parse(token.reveal()).is_some();
-    let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
-    if !listen.ip().is_loopback() {
-        let config = if has_identity { coordinator_tls(tls) } else { front_tls(tls) };
+    let mut limits = ConnectionLimits::new(MAX_CONNECTIONS, Duration::ZERO);
+    if !listen_address.ip().is_loopback() {
+        let config = if has_identity { coordinator_tls(tls) } else { frontend_tls(tls) };
         limits.tls = Some(config?);
     }
-    let listener = bind(listen).await?;
+
+    let listener = bind_free_port(listen_address).await?;
     let address = listener.local_addr()?;
+
     let metrics = move || {
-        let mut page = Exposition::default();
-        expose(&mut page);
+        let mut page = MetricsPage::default();
+        write_metrics(&mut page);
         std::future::ready(page)
     };
     let router = Router::new().route("/metrics", get(metrics));
     let router = match has_identity {
-        true => router.layer(from_fn(ask_for_certificate)),
+        true => router.layer(from_fn(require_certificate)),
         false => router.layer(from_fn_with_state(
-            Arc::new((store::SigningKeys::of_token(token), None::<Arc<dyn crate::Directory>>)),
-            access::check,
+            Arc::new((
+                store::SigningKeys::from_token(token),
+                None::<Arc<dyn crate::EndpointDirectory>>,
+            )),
+            access::authorize_request,
         )),
     };
+
     tokio::spawn(connection::serve(listener, router, limits, shutdown));
     Ok(address)
 }
 
-/// Only on loopback is there no TLS.
-async fn ask_for_certificate(request: Request, next: Next) -> Response {
-    let shown = request.extensions();
-    match shown.get::<Encrypted>().is_none() || shown.get::<Certified>().is_some() {
+/// Requires a certificate on TLS connections. Only loopback listeners have no TLS.
+async fn require_certificate(request: Request, next: Next) -> Response {
+    let extensions = request.extensions();
+    match extensions.get::<EncryptedTransport>().is_none()
+        || extensions.get::<ClusterCertified>().is_some()
+    {
         true => next.run(request).await,
         false => access::unauthorized(
             "this worker has no token: show a certificate of `cluster certs --hosts`",
@@ -73,15 +83,15 @@ async fn ask_for_certificate(request: Request, next: Next) -> Response {
     }
 }
 
-async fn bind(listen: SocketAddr) -> Result<TcpListener, MetricsServerError> {
-    let last = listen.port().saturating_add(PORTS_MAX - 1);
-    for port in listen.port()..=last {
-        match TcpListener::bind((listen.ip(), port)).await {
+async fn bind_free_port(listen_address: SocketAddr) -> Result<TcpListener, MetricsServerError> {
+    let last_port = listen_address.port().saturating_add(MAX_PORT_ATTEMPTS - 1);
+    for port in listen_address.port()..=last_port {
+        match TcpListener::bind((listen_address.ip(), port)).await {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-            bound => return Ok(bound?),
+            result => return Ok(result?),
         }
     }
-    Err(MetricsServerError::PortsInUse { last_port: last })
+    Err(MetricsServerError::PortsInUse { last_port })
 }
 
 /// The Prometheus metrics server cannot start.

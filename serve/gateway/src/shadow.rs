@@ -1,6 +1,8 @@
-//! Sends copies of requests to the shadow variant of an endpoint, and compares its answers with those that the callers get.
+//! Mirrors requests to an endpoint's shadow variant, and compares its responses with those that
+//! clients receive.
 //!
-//! No caller waits for a copy. Copies have limits of their own, and what exceeds them is skipped and counted.
+//! Clients never wait for the shadow. The copies have their own limits; any beyond them are skipped
+//! and counted.
 
 mod compare;
 
@@ -17,123 +19,146 @@ use futures::StreamExt;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{Semaphore, oneshot};
 
-use self::compare::{Answer, Outcome};
-use crate::directory::Shadow;
-use crate::forward::{Caller, Failure, Question};
-use crate::load::Loads;
-use crate::meter::Meter;
-use crate::spread::Spread;
+use self::compare::{ResponseSummary, ShadowOutcome};
+use crate::directory::ShadowVariant;
+use crate::forward::{ReplicaClient, ReplicaError, ReplicaRequest};
+use crate::load::LoadBalancer;
+use crate::meter::GatewayMeter;
+use crate::traffic_sampler::TrafficSampler;
 
-/// Copies that run at the same time. One with a larger body counts once for each MiB.
-const COPIES_MAX: usize = 128;
+/// A copy counts once more for each MiB of its body.
+const MAX_CONCURRENT_COPIES: usize = 128;
 /// A shadow that takes longer has failed.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the copies of all endpoints share.
-pub(crate) struct Shadows {
-    caller: Caller,
-    loads: Loads,
-    room: Arc<Semaphore>,
+/// Mirroring state shared by all endpoints.
+pub(crate) struct ShadowTraffic {
+    client: ReplicaClient,
+    loads: LoadBalancer,
+    permits: Arc<Semaphore>,
     /// Chooses the requests that are copied.
-    spread: Spread,
-    meter: Meter,
+    sampler: TrafficSampler,
+    meter: GatewayMeter,
 }
 
-/// A copy that waits for the answer to its original.
-pub(crate) struct Copy {
-    begun: Instant,
-    original: oneshot::Sender<Answer>,
+/// A mirrored request that is waiting for the original request's response.
+pub(crate) struct PendingComparison {
+    started_at: Instant,
+    original_sender: oneshot::Sender<ResponseSummary>,
 }
 
-impl Shadows {
-    pub(crate) fn new(tls: &TlsSection, meter: Meter) -> Result<Arc<Self>, TlsError> {
-        let (caller, room) = (Caller::new(tls)?, Arc::new(Semaphore::new(COPIES_MAX)));
+impl ShadowTraffic {
+    pub(crate) fn new(tls: &TlsSection, meter: GatewayMeter) -> Result<Arc<Self>, TlsError> {
+        let client = ReplicaClient::new(tls)?;
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_COPIES));
         Ok(Arc::new(Self {
-            caller,
-            loads: Loads::default(),
-            room,
-            spread: Spread::default(),
+            client,
+            loads: LoadBalancer::default(),
+            permits,
+            sampler: TrafficSampler::default(),
             meter,
         }))
     }
 
-    /// Sends a copy of a request with so many bytes, if it is in the share of the shadow.
-    pub(crate) fn copy(
+    /// Sends a copy of the request, if it is sampled for the shadow's traffic share.
+    pub(crate) fn mirror_request(
         self: &Arc<Self>,
-        shadow: Shadow,
-        question: &Question,
-        bytes: usize,
-    ) -> Option<Copy> {
-        if self.spread.next(&shadow.workload) >= shadow.share {
+        shadow: ShadowVariant,
+        request: &ReplicaRequest,
+        body_bytes: usize,
+    ) -> Option<PendingComparison> {
+        if self.sampler.next_sample(&shadow.workload) >= shadow.share {
             return None;
         }
-        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(1 + (bytes >> 20) as u32)
+
+        let Ok(permits) =
+            Arc::clone(&self.permits).try_acquire_many_owned(1 + (body_bytes >> 20) as u32)
         else {
-            self.meter.note(&shadow.workload, |it| it.count(Outcome::Skipped.curve()));
+            self.meter
+                .update(&shadow.workload, |it| it.increment(ShadowOutcome::Skipped.metric_name()));
             return None;
         };
-        let (shadows, question, (original, answered)) =
-            (Arc::clone(self), question.clone(), oneshot::channel::<Answer>());
+
+        let traffic = Arc::clone(self);
+        let request = request.clone();
+        let (original_sender, original_receiver) = oneshot::channel::<ResponseSummary>();
         tokio::spawn(async move {
-            let copy = tokio::time::timeout(ANSWER_WAIT, shadows.ask(&shadow, &question)).await;
-            drop(question);
-            let (outcome, times) = match (answered.await, copy.unwrap_or(Err(Outcome::Failed))) {
-                (Err(_), _) => (Outcome::Skipped, None),
-                (_, Err(outcome)) => (outcome, None),
-                (Ok(original), Ok(copy)) => {
-                    let times = [original.took, copy.took];
-                    let compared =
-                        tokio::task::spawn_blocking(move || original.compare(&copy)).await;
-                    (compared.unwrap_or(Outcome::Different), Some(times))
-                }
-            };
-            shadows.meter.note(&shadow.workload, |measures| {
-                measures.count(outcome.curve());
-                if let Some([original, copy]) = times.filter(|_| outcome != Outcome::Failed) {
-                    measures.time("shadow:original", original);
-                    measures.time("shadow:copy", copy);
+            let copy =
+                tokio::time::timeout(RESPONSE_TIMEOUT, traffic.call_shadow(&shadow, &request))
+                    .await;
+            drop(request);
+
+            let (outcome, latencies) =
+                match (original_receiver.await, copy.unwrap_or(Err(ShadowOutcome::Failed))) {
+                    (Err(_), _) => (ShadowOutcome::Skipped, None),
+                    (_, Err(outcome)) => (outcome, None),
+                    (Ok(original), Ok(copy)) => {
+                        let latencies = [original.latency, copy.latency];
+                        let comparison =
+                            tokio::task::spawn_blocking(move || original.compare(&copy)).await;
+                        (comparison.unwrap_or(ShadowOutcome::Different), Some(latencies))
+                    }
+                };
+
+            traffic.meter.update(&shadow.workload, |metrics| {
+                metrics.increment(outcome.metric_name());
+                if let Some([original, copy]) =
+                    latencies.filter(|_| outcome != ShadowOutcome::Failed)
+                {
+                    metrics.record_time("shadow:original", original);
+                    metrics.record_time("shadow:copy", copy);
                 }
             });
-            drop(room);
+            drop(permits);
         });
-        Some(Copy { begun: Instant::now(), original })
+
+        Some(PendingComparison { started_at: Instant::now(), original_sender })
     }
 
-    async fn ask(&self, shadow: &Shadow, question: &Question) -> Result<Answer, Outcome> {
-        let begun = Instant::now();
-        let place =
-            self.loads.choose(&shadow.replicas, question.model(), begun).ok_or(Outcome::Failed)?;
+    async fn call_shadow(
+        &self,
+        shadow: &ShadowVariant,
+        request: &ReplicaRequest,
+    ) -> Result<ResponseSummary, ShadowOutcome> {
+        let started_at = Instant::now();
+        let replica = self
+            .loads
+            .choose(&shadow.replicas, request.target_model(), started_at)
+            .ok_or(ShadowOutcome::Failed)?;
         let response =
-            self.caller.ask(place, question).await.map_err(|(_, failure)| match failure {
-                Failure::Refused(_) => Outcome::Skipped,
-                _ => Outcome::Failed,
+            self.client.forward(replica, request).await.map_err(|(_, failure)| match failure {
+                ReplicaError::Rejected(_) => ShadowOutcome::Skipped,
+                _ => ShadowOutcome::Failed,
             })?;
-        let mut answer = Answer::new(response.status());
-        let mut parts = response.into_body().into_data_stream();
-        while let Some(part) = parts.next().await {
-            answer.add(&part.map_err(|_| Outcome::Failed)?);
+
+        let mut summary = ResponseSummary::new(response.status());
+        let mut chunks = response.into_body().into_data_stream();
+        while let Some(chunk) = chunks.next().await {
+            summary.append(&chunk.map_err(|_| ShadowOutcome::Failed)?);
         }
-        answer.took = begun.elapsed();
-        Ok(answer)
+        summary.latency = started_at.elapsed();
+        Ok(summary)
     }
 }
 
-impl Copy {
-    /// The same answer. It is compared when the caller has got all of it.
-    pub(crate) fn beside(self, response: Response) -> Response {
-        let answer = Answer::new(response.status());
-        response
-            .map(|inner| Body::new(Watched { inner, seen: Some((answer, self)), has_ended: false }))
+impl PendingComparison {
+    /// Passes the response through, and submits it for comparison once the client has received all
+    /// of it.
+    pub(crate) fn observe_response(self, response: Response) -> Response {
+        let summary = ResponseSummary::new(response.status());
+        response.map(|inner| {
+            Body::new(ObservedBody { inner, recording: Some((summary, self)), is_finished: false })
+        })
     }
 }
 
-struct Watched {
+struct ObservedBody {
     inner: Body,
-    seen: Option<(Answer, Copy)>,
-    has_ended: bool,
+    recording: Option<(ResponseSummary, PendingComparison)>,
+    is_finished: bool,
 }
 
-impl HttpBody for Watched {
+impl HttpBody for ObservedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -142,12 +167,12 @@ impl HttpBody for Watched {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
-        match (&frame, &mut self.seen) {
-            (Some(Ok(frame)), Some((answer, _))) => {
-                frame.data_ref().into_iter().for_each(|it| answer.add(it))
+        match (&frame, &mut self.recording) {
+            (Some(Ok(frame)), Some((summary, _))) => {
+                frame.data_ref().into_iter().for_each(|it| summary.append(it))
             }
-            (Some(_), seen) => *seen = None,
-            (None, _) => self.has_ended = true,
+            (Some(_), recording) => *recording = None,
+            (None, _) => self.is_finished = true,
         }
         Poll::Ready(frame)
     }
@@ -161,14 +186,15 @@ impl HttpBody for Watched {
     }
 }
 
-/// A body of a known length is not read to its end, only to its last byte.
-impl Drop for Watched {
+/// Submits on drop, because a body of known length is polled only to its last byte, never to
+/// end-of-stream.
+impl Drop for ObservedBody {
     fn drop(&mut self) {
-        let is_whole = self.has_ended || self.inner.is_end_stream();
-        if let Some((mut answer, copy)) = self.seen.take().filter(|_| is_whole) {
-            answer.took = copy.begun.elapsed();
-            // Nobody waits if the gateway stops.
-            let _ = copy.original.send(answer);
+        let is_complete = self.is_finished || self.inner.is_end_stream();
+        if let Some((mut summary, comparison)) = self.recording.take().filter(|_| is_complete) {
+            summary.latency = comparison.started_at.elapsed();
+            // The receiver is gone if the gateway is shutting down.
+            let _ = comparison.original_sender.send(summary);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Encryption of HTTP listeners and of the gateway's calls to replicas.
+//! TLS configuration for HTTP listeners and for the gateway's calls to replicas.
 //!
-//! Between the gateway and replicas both sides show their certificates. Callers of the gateway have
-//! no certificate: they show the token.
+//! The gateway and replicas use mutual TLS. The gateway's clients authenticate with the token
+//! instead of a certificate.
 
 use std::sync::{Arc, LazyLock};
 
@@ -16,69 +16,75 @@ use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use crate::connection::WorkerCertificate;
-use crate::refusal::refuse;
+use crate::rejection::reject;
 
-const OWN_HEADER: &str = "x-cohort-own";
-/// Only this process knows it.
-static OWN: LazyLock<Option<HeaderValue>> =
+const SELF_REQUEST_HEADER: &str = "x-cohort-own";
+/// A random value that identifies this process's requests to itself.
+static PROCESS_SECRET: LazyLock<Option<HeaderValue>> =
     LazyLock::new(|| random_hex::<SECRET_BYTES>().ok()?.parse().ok());
 
-/// Lets a request of this process to itself pass [`refuse_workers`].
-pub fn mark_as_own(headers: &mut HeaderMap) {
-    if let Some(own) = &*OWN {
-        headers.insert(OWN_HEADER, own.clone());
+/// Lets a request from this process to itself pass [`reject_workers`].
+pub fn mark_self_request(headers: &mut HeaderMap) {
+    if let Some(secret) = &*PROCESS_SECRET {
+        headers.insert(SELF_REQUEST_HEADER, secret.clone());
     }
 }
 
-/// For a listener with [`replica_tls`]: the certificate of a worker does not let anybody call a model or an app.
-pub async fn refuse_workers(mut request: Request, next: Next) -> Response {
-    let shown = request.headers_mut().remove(OWN_HEADER);
-    // The time of comparing hashes says nothing of the secret.
+/// Rejects worker certificates on a [`replica_tls`] listener, so that they cannot be used to call a
+/// model or an app.
+pub async fn reject_workers(mut request: Request, next: Next) -> Response {
+    let presented_secret = request.headers_mut().remove(SELF_REQUEST_HEADER);
+    // Comparing hashes keeps the timing independent of the secret.
     let hash = |value: &HeaderValue| store::fingerprint(value.as_bytes());
-    let is_own = shown.is_some_and(|shown| OWN.as_ref().map(hash) == Some(hash(&shown)));
-    match is_own || request.extensions().get::<WorkerCertificate>().is_none() {
+    let is_self_request = presented_secret.is_some_and(|presented_secret| {
+        PROCESS_SECRET.as_ref().map(hash) == Some(hash(&presented_secret))
+    });
+
+    match is_self_request || request.extensions().get::<WorkerCertificate>().is_none() {
         true => next.run(request).await,
         false => {
-            refuse(StatusCode::FORBIDDEN, "a worker cannot call this port: call a coordinator")
+            reject(StatusCode::FORBIDDEN, "a worker cannot call this port: call a coordinator")
         }
     }
 }
 
-/// For a replica's listener: callers without a certificate of the cluster's authority are refused.
+/// Configures a replica's listener, which requires a client certificate from the cluster's CA.
 ///
 /// # Errors
 /// [`TlsError`] if the files cannot be used.
 pub fn replica_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
-    Ok(Arc::new(Certificates::load(tls)?.server()?))
+    Ok(Arc::new(Certificates::load(tls)?.server_config()?))
 }
 
-/// For a coordinator's gRPC listener. Users with a key have no certificate, so all others must be asked for
-/// [`Certified`](crate::Certified).
+/// Configures a coordinator's gRPC listener. Client certificates are optional, because users with a
+/// key have none. All other clients must be checked for
+/// [`ClusterCertified`](crate::ClusterCertified).
 ///
 /// # Errors
 /// [`TlsError`] if the files cannot be used.
 pub fn coordinator_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut config = Certificates::load(tls)?.server_for_all()?;
+    let mut config = Certificates::load(tls)?.optional_auth_server_config()?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// For the gateway's listener: callers need no certificate.
-pub(crate) fn front_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut config = Certificates::load(tls)?.public_server()?;
+/// Configures the gateway's listener, which needs no client certificate.
+pub(crate) fn frontend_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
+    let mut config = Certificates::load(tls)?.public_server_config()?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// For calls to replicas on other hosts. Without certificates no such call succeeds.
-pub(crate) fn caller_tls(tls: &TlsSection) -> Result<ClientConfig, TlsError> {
+/// Configures calls to replicas on other hosts. Without certificates all such calls fail.
+pub(crate) fn replica_client_tls(tls: &TlsSection) -> Result<ClientConfig, TlsError> {
     if tls.is_enabled() {
-        return Certificates::load(tls)?.client_of_workers();
+        return Certificates::load(tls)?.client_config_for_workers();
     }
-    let trusts_nobody = ClientConfig::builder_with_provider(ring::default_provider().into())
+
+    let config_without_roots = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| TlsError::Identity(error.to_string()))?
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
-    Ok(trusts_nobody)
+    Ok(config_without_roots)
 }

@@ -6,176 +6,214 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use api::config::StoreSection;
-use api::spec::serving::Capture as Settings;
+use api::spec::serving::DataCaptureConfig as Settings;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, header};
 use chrono::{DateTime, Utc};
 use futures::StreamExt;
-use gateway::Intake;
+use gateway::BodyReader;
 use store::StoreError;
-use store::buckets::split;
-use store::capture_owner::marked_uuid;
-use store::objects::Objects;
+use store::buckets::split_uri;
+use store::capture_owner::tag_uuid;
+use store::objects::ObjectClient;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{BODY_BYTES_MAX, Capture, Content, Exchange, line, lock};
+use super::{CapturedExchange, CapturedPayload, DataCapture, MAX_BODY_BYTES, line, lock};
 
-/// How often it looks whether much is waiting.
-const LOOK: Duration = Duration::from_millis(250);
-/// It writes after so many looks, or as soon as so much is waiting.
-const LOOKS_MAX: u32 = 16;
-const FILE_BYTES: usize = 8 << 20;
-/// Most bytes of files that wait for a store that fails.
-const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
-/// How long a replica that stops waits for the store.
-const LAST_WAIT: Duration = Duration::from_secs(5);
+/// How often the writer checks the size of the queue.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The writer flushes after this many polls, or as soon as `FLUSH_THRESHOLD_BYTES` are queued.
+const POLLS_PER_FLUSH: u32 = 16;
+const FLUSH_THRESHOLD_BYTES: usize = 8 << 20;
+/// Limits the backlog of files while the store is failing.
+const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
+/// How long a stopping replica waits for the store.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const HOUR_MS: u64 = 3_600_000;
 
-/// The task that writes.
-pub(crate) struct Writer {
-    capture: Arc<Capture>,
+/// A handle to the background task that writes capture files.
+pub(crate) struct CaptureWriter {
+    capture: Arc<DataCapture>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-struct File {
+struct CaptureFile {
     name: String,
-    requests: u64,
+    request_count: u64,
     content: Bytes,
 }
 
-impl Writer {
-    pub(crate) fn start(capture: Arc<Capture>, store: StoreSection) -> Self {
-        capture.open();
+impl CaptureWriter {
+    pub(crate) fn start(capture: Arc<DataCapture>, store: StoreSection) -> Self {
+        capture.enable();
         let stop = CancellationToken::new();
-        let (own, stopped) = (Arc::clone(&capture), stop.clone());
-        let task = tokio::spawn(store::off_runtime(move || run(own, store, stopped)));
+        let task_capture = Arc::clone(&capture);
+        let task_stop = stop.clone();
+        let task = tokio::spawn(store::run_off_runtime(move || {
+            flush_loop(task_capture, store, task_stop)
+        }));
         Self { capture, stop, task }
     }
 
-    /// Writes what still waits.
+    /// Flushes the queue and stops the task.
     pub(crate) async fn finish(self) {
         self.stop.cancel();
-        if timeout(LAST_WAIT, self.task).await.is_err() {
-            let to = self.capture.settings.destination();
-            eprintln!("warning: {to} does not answer, so the last captured requests are lost");
+        if timeout(FINAL_FLUSH_TIMEOUT, self.task).await.is_err() {
+            let destination_uri = self.capture.settings.destination();
+            eprintln!(
+                "warning: {destination_uri} does not answer, so the last captured requests are lost"
+            );
         }
     }
 }
 
-async fn run(capture: Arc<Capture>, store: StoreSection, stop: CancellationToken) {
-    let (mut files, objects, mut said) = (VecDeque::new(), Objects::of(&store), None);
-    let mark = store.mark.as_deref().unwrap_or_default();
+async fn flush_loop(capture: Arc<DataCapture>, store: StoreSection, stop: CancellationToken) {
+    let mut files = VecDeque::new();
+    let objects = ObjectClient::from_config(&store);
+    let mut previous_failure = None;
+    let owner_mark = store.mark.as_deref().unwrap_or_default();
+
     loop {
-        for _ in 0..LOOKS_MAX {
-            if timeout(LOOK, stop.cancelled()).await.is_ok()
-                || lock(&capture.waiting).bytes >= FILE_BYTES
+        for _ in 0..POLLS_PER_FLUSH {
+            if timeout(POLL_INTERVAL, stop.cancelled()).await.is_ok()
+                || lock(&capture.queue).bytes >= FLUSH_THRESHOLD_BYTES
             {
                 break;
             }
         }
-        let is_last = stop.is_cancelled();
-        let exchanges = std::mem::take(&mut *lock(&capture.waiting)).exchanges;
-        files.extend(files_of(&capture, exchanges, mark).await);
-        let to = capture.settings.destination();
-        let failure = write(&capture, &store.uri, &objects, &mut files).await.err();
+
+        let is_final_flush = stop.is_cancelled();
+        let exchanges = std::mem::take(&mut *lock(&capture.queue)).exchanges;
+        files.extend(build_hourly_files(&capture, exchanges, owner_mark).await);
+
+        let destination_uri = capture.settings.destination();
+        let failure = upload_files(&capture, &store.uri, &objects, &mut files).await.err();
         let failure = failure.map(|error| error.to_string());
-        match (&failure, &said) {
+        match (&failure, &previous_failure) {
             (Some(error), None) => eprintln!("warning: cannot write captured requests: {error}"),
-            (None, Some(_)) => println!("captured requests are written to {to} again"),
+            (None, Some(_)) => println!("captured requests are written to {destination_uri} again"),
             _ => {}
         }
-        said = failure;
-        let room = if is_last { 0 } else { UNWRITTEN_BYTES_MAX };
-        while files.iter().map(|file| file.content.len()).sum::<usize>() > room {
-            capture.lost.fetch_add(files.pop_front().map_or(0, |file| file.requests), Relaxed);
+        previous_failure = failure;
+
+        let backlog_limit = if is_final_flush { 0 } else { MAX_UNWRITTEN_BYTES };
+        while files.iter().map(|file| file.content.len()).sum::<usize>() > backlog_limit {
+            capture
+                .lost_count
+                .fetch_add(files.pop_front().map_or(0, |file| file.request_count), Relaxed);
         }
-        if is_last {
+
+        if is_final_flush {
             return;
         }
     }
 }
 
-/// A file keeps its name, so writing it again after an error repeats no request.
-async fn write(
-    capture: &Capture,
+/// Uploads the queued files. A file's name is fixed, so a retry never duplicates a request.
+async fn upload_files(
+    capture: &DataCapture,
     store_uri: &str,
-    objects: &Objects,
-    files: &mut VecDeque<File>,
+    objects: &ObjectClient,
+    files: &mut VecDeque<CaptureFile>,
 ) -> Result<(), StoreError> {
-    while let Some(File { name, requests, content }) = files.front() {
-        let uri = format!("{}/{name}", destination(&capture.settings, store_uri)?);
+    while let Some(CaptureFile { name, request_count, content }) = files.front() {
+        let uri = format!("{}/{name}", checked_destination(&capture.settings, store_uri)?);
         objects.put(&uri, None, futures::stream::iter([Ok(content.clone())]).boxed()).await?;
-        capture.written.fetch_add(*requests, Relaxed);
+        capture.written_count.fetch_add(*request_count, Relaxed);
         files.pop_front();
     }
     Ok(())
 }
 
-/// The default place is for a store in a folder. A caller who does not know the store can leave it there.
-fn destination(settings: &Settings, store_uri: &str) -> Result<String, StoreError> {
-    let (Settings { uri, .. }, own) = (settings, split(store_uri).map(|(bucket, _)| bucket));
-    let own = own.filter(|_| store_uri.starts_with("s3://"));
-    if uri == Settings::URI && own.is_some_and(|own| !uri.starts_with(&format!("s3://{own}/"))) {
-        return Err(StoreError::Address(format!(
+/// Returns the destination URI. The default is meant for a local store, but a client that does not
+/// know the store may leave it unchanged. On S3 it could name someone else's bucket.
+fn checked_destination(settings: &Settings, store_uri: &str) -> Result<String, StoreError> {
+    let Settings { uri, .. } = settings;
+    let store_bucket = split_uri(store_uri).map(|(bucket, _)| bucket);
+    let store_bucket = store_bucket.filter(|_| store_uri.starts_with("s3://"));
+    if uri == Settings::DEFAULT_URI
+        && store_bucket
+            .is_some_and(|store_bucket| !uri.starts_with(&format!("s3://{store_bucket}/")))
+    {
+        return Err(StoreError::InvalidAddress(format!(
             "the store is S3, where {uri} may be a stranger's: name another place with --capture-to"
         )));
     }
+
     Ok(settings.destination())
 }
 
-/// One file for each hour in which the requests were answered.
-async fn files_of(capture: &Capture, mut exchanges: Vec<Exchange>, mark: &str) -> Vec<File> {
-    let random = || u128::from(capture.random()) << 64 | u128::from(capture.random());
-    let time = |ms: u64| DateTime::<Utc>::from_timestamp_millis(ms as i64).unwrap_or_default();
+/// Builds one file for each hour in which requests completed.
+async fn build_hourly_files(
+    capture: &DataCapture,
+    mut exchanges: Vec<CapturedExchange>,
+    owner_mark: &str,
+) -> Vec<CaptureFile> {
+    let random_bits =
+        || u128::from(capture.next_random()) << 64 | u128::from(capture.next_random());
+    let to_datetime =
+        |ms: u64| DateTime::<Utc>::from_timestamp_millis(ms as i64).unwrap_or_default();
+
     let mut files = Vec::new();
-    for hour in exchanges.chunk_by_mut(|a, b| a.time_ms / HOUR_MS == b.time_ms / HOUR_MS) {
-        let first = time(hour[0].time_ms).to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
-        let (mut content, mut requests, mut second) = (Vec::new(), 0, (0, String::new()));
-        for exchange in hour {
-            if !(unpack(&mut exchange.input).await && unpack(&mut exchange.output).await) {
-                capture.lost.fetch_add(1, Relaxed);
+    for hour_exchanges in exchanges.chunk_by_mut(|a, b| a.time_ms / HOUR_MS == b.time_ms / HOUR_MS)
+    {
+        let first_timestamp = to_datetime(hour_exchanges[0].time_ms)
+            .to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
+        let mut content = Vec::new();
+        let mut request_count = 0;
+        let mut cached_timestamp = (0, String::new());
+        for exchange in hour_exchanges {
+            if !(decompress(&mut exchange.input).await && decompress(&mut exchange.output).await) {
+                capture.lost_count.fetch_add(1, Relaxed);
                 continue;
             }
-            if second.0 != exchange.time_ms / 1000 {
-                let text =
-                    time(exchange.time_ms).to_rfc3339_opts(chrono::SecondsFormat::Secs, true);
-                second = (exchange.time_ms / 1000, text);
+
+            if cached_timestamp.0 != exchange.time_ms / 1000 {
+                let text = to_datetime(exchange.time_ms)
+                    .to_rfc3339_opts(chrono::SecondsFormat::Secs, true);
+                cached_timestamp = (exchange.time_ms / 1000, text);
             }
-            line::write(
+            line::write_record(
                 &mut content,
                 &capture.settings,
                 &std::mem::take(exchange),
-                random(),
-                &second.1,
+                random_bits(),
+                &cached_timestamp.1,
             );
-            requests += 1;
+            request_count += 1;
         }
-        let id = marked_uuid(&String::from_utf8_lossy(&line::uuid(random())), mark);
-        let name = name(&first, &id);
-        files.extend((requests > 0).then(|| File { name, requests, content: content.into() }));
+
+        let id = tag_uuid(&String::from_utf8_lossy(&line::format_uuid(random_bits())), owner_mark);
+        let name = file_name(&first_timestamp, &id);
+        files.extend((request_count > 0).then(|| CaptureFile {
+            name,
+            request_count,
+            content: content.into(),
+        }));
     }
     files
 }
 
-/// `yyyy/mm/dd/hh/MM-SS-mmm-ID.jsonl` for a time such as `2026-01-31T12:00:00.000Z`.
-fn name(time: &str, id: &str) -> String {
+/// Returns `yyyy/mm/dd/hh/MM-SS-mmm-ID.jsonl` for a time such as `2026-01-31T12:00:00.000Z`.
+fn file_name(time: &str, id: &str) -> String {
     let parts: Vec<&str> = time.trim_end_matches('Z').split(['-', 'T', ':', '.']).collect();
     let (folders, file) = parts.split_at(parts.len().min(4));
     format!("{}/{}-{id}.jsonl", folders.join("/"), file.join("-"))
 }
 
-/// Decompresses a body. Returns whether it can be kept.
-async fn unpack(content: &mut Content) -> bool {
+/// Decompresses a body in place. Returns whether it can be stored.
+async fn decompress(content: &mut CapturedPayload) -> bool {
     let Some(encoding) = content.encoding.take().filter(|_| !content.bytes.is_empty()) else {
         return true;
     };
+
     let headers = HeaderMap::from_iter([(header::CONTENT_ENCODING, encoding)]);
-    let intake = Intake::new(BODY_BYTES_MAX as u64, 4 * BODY_BYTES_MAX as u64);
-    let read = intake.read(&headers, Body::from(std::mem::take(&mut content.bytes))).await;
-    read.map(|held| content.bytes = held.bytes).is_ok()
+    let intake = BodyReader::new(MAX_BODY_BYTES as u64, 4 * MAX_BODY_BYTES as u64);
+    let decoded = intake.read(&headers, Body::from(std::mem::take(&mut content.bytes))).await;
+    decoded.map(|body| content.bytes = body.bytes).is_ok()
 }
 
 #[cfg(test)]
@@ -183,22 +221,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_place_is_not_used_in_the_bucket_of_a_stranger() {
+    fn default_destination_is_rejected_outside_the_store_bucket() {
         let stores = ["file:///store", "s3://cohort/store", "s3://mine/store"];
-        let allowed = |settings: Settings| stores.map(|it| destination(&settings, it).is_ok());
+        let allowed =
+            |settings: Settings| stores.map(|it| checked_destination(&settings, it).is_ok());
         assert_eq!(allowed(Settings::default()), [true, true, false]);
         assert_eq!(allowed(Settings { uri: "s3://logs".into(), ..Settings::default() }), [true; 3]);
     }
 
     #[tokio::test]
-    async fn requests_wait_for_a_store_that_fails_and_land_in_the_folders_of_their_hours() {
+    async fn failed_uploads_are_retried_into_hourly_folders() {
         let folder = tempfile::tempdir().expect("a folder");
         let uri = format!("file://{}", folder.path().display());
         let store = StoreSection { uri, ..StoreSection::default() };
-        let capture = Capture::new(Settings { folder: "e/v".into(), ..Settings::default() });
-        let at = |time_ms| Exchange { time_ms, ..Exchange::default() };
-        let exchanges = [HOUR_MS - 2, HOUR_MS - 1, HOUR_MS].map(at).into();
-        let mut files = VecDeque::from(files_of(&capture, exchanges, "").await);
+        let capture = DataCapture::new(Settings { folder: "e/v".into(), ..Settings::default() });
+        let exchange_at = |time_ms| CapturedExchange { time_ms, ..CapturedExchange::default() };
+        let exchanges = [HOUR_MS - 2, HOUR_MS - 1, HOUR_MS].map(exchange_at).into();
+
+        let mut files = VecDeque::from(build_hourly_files(&capture, exchanges, "").await);
         let names = Vec::from_iter(files.iter().map(|file| file.name.clone()));
         assert!(names[0].starts_with("1970/01/01/00/59-59-998-"), "{names:?}");
         assert!(names[1].starts_with("1970/01/01/01/00-00-000-"), "{names:?}");
@@ -206,13 +246,16 @@ mod tests {
         let obstacle = folder.path().join("buckets/cohort/capture");
         std::fs::create_dir_all(obstacle.with_file_name("")).expect("created");
         std::fs::write(&obstacle, "").expect("written");
-        let objects = Objects::of(&store);
-        write(&capture, &store.uri, &objects, &mut files).await.expect_err("a file is in the way");
+        let objects = ObjectClient::from_config(&store);
+        upload_files(&capture, &store.uri, &objects, &mut files)
+            .await
+            .expect_err("a file is in the way");
+
         std::fs::remove_file(&obstacle).expect("removed");
-        write(&capture, &store.uri, &objects, &mut files).await.expect("written");
+        upload_files(&capture, &store.uri, &objects, &mut files).await.expect("written");
         let read = |name: &String| std::fs::read_to_string(obstacle.join("e/v").join(name));
         let lines = names.iter().map(|name| read(name).expect("there").lines().count());
         assert_eq!(Vec::from_iter(lines), [2, 1]);
-        assert_eq!(capture.take_interval()["capture:written"], 3.0);
+        assert_eq!(capture.take_metrics()["capture:written"], 3.0);
     }
 }

@@ -1,72 +1,100 @@
-//! How a flow hands its columns to the next model of a chain: with their names, if that model knows names.
+//! Chooses how a flow (a data preparation container) passes its columns to the next model in a
+//! chain: by name, if the model has column names.
 
 use serde::Deserialize;
 use serde_json::Value;
-use sniff::spelling::Names;
-use sniff::{Column, Inputs, Type};
+use table_reader::spelling::NameMatcher;
+use table_reader::{Column, ColumnType, ModelInputs};
 
-const ANY: &str = "*/*";
-const NAMED: &str = "text/csv; header=present";
-/// The model then does not look for the decimal commas of its own training data.
-const EXACT: &str = "text/csv; exact=1; header=present";
+const ACCEPT_ANY: &str = "*/*";
+const ACCEPT_CSV_WITH_HEADER: &str = "text/csv; header=present";
+/// `exact=1` stops the model from expecting the decimal commas of its training data.
+const ACCEPT_EXACT_CSV: &str = "text/csv; exact=1; header=present";
 
-/// What a container is asked for, so that the next one can read it.
+/// The output format to request from a container, so that the next one can read it.
 #[derive(Debug, PartialEq)]
-pub(super) struct Handover {
+pub(super) struct HandoverFormat {
     pub(super) accept: &'static str,
-    /// What the caller is told with each answer.
+    /// A note for the client, attached to every response.
     pub(super) note: Option<String>,
 }
 
-impl Default for Handover {
+impl Default for HandoverFormat {
     fn default() -> Self {
-        Self { accept: ANY, note: None }
+        Self { accept: ACCEPT_ANY, note: None }
     }
 }
 
-fn listed<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
+fn format_column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
     let names = columns.into_iter().map(|column| format!("`{}`", column.name));
-    api::shown::clip(&names.collect::<Vec<_>>().join(", "), 300)
+    api::display::truncate(&names.collect::<Vec<_>>().join(", "), 300)
 }
 
-impl Handover {
-    /// From the layouts of a container and of the next one. An error if no request could get an answer.
-    pub(super) fn between(flow: &Value, model: &Value) -> Result<Self, String> {
+impl HandoverFormat {
+    /// Chooses the format from the layouts of two consecutive containers. Fails if no request could
+    /// succeed.
+    pub(super) fn negotiate(flow: &Value, model: &Value) -> Result<Self, String> {
         let (Ok(outputs), Ok(model)) =
-            (Vec::<Column>::deserialize(&flow["outputs"]), Inputs::deserialize(model))
+            (Vec::<Column>::deserialize(&flow["outputs"]), ModelInputs::deserialize(model))
         else {
             return Ok(Self::default());
         };
+
         let columns = &model.layout.columns;
-        if !model.layout.has_header || model.needed.iter().any(|at| *at >= columns.len()) {
+        if !model.layout.has_header
+            || model.required_columns.iter().any(|index| *index >= columns.len())
+        {
             return Ok(Self::default());
         }
+
         let names: Vec<String> = outputs.iter().map(|column| column.name.clone()).collect();
-        let found = Names::new(columns.iter().map(|column| &column.name)).find_all(&names);
-        let missing = model.needed.iter().filter(|at| !found.contains(&Some(**at)));
-        let missing: Vec<&Column> = missing.map(|at| &columns[*at]).collect();
+        let model_indices =
+            NameMatcher::new(columns.iter().map(|column| &column.name)).find_all(&names);
+        let missing =
+            model.required_columns.iter().filter(|index| !model_indices.contains(&Some(**index)));
+        let missing: Vec<&Column> = missing.map(|index| &columns[*index]).collect();
+
         if missing.is_empty() {
-            // Only the model knows how to read a text that it takes for a number or a date.
-            let is_raw = |(output, at): (&Column, &Option<usize>)| {
-                let needed = at.filter(|at| model.needed.contains(at));
-                output.kind == Type::Text && needed.is_some_and(|at| columns[at].kind != Type::Text)
+            // Only the model knows how to parse a string column that it treats as a number or a
+            // date.
+            let needs_model_parsing = |(output, index): (&Column, &Option<usize>)| {
+                let required_index = index.filter(|index| model.required_columns.contains(index));
+                output.kind == ColumnType::Text
+                    && required_index.is_some_and(|index| columns[index].kind != ColumnType::Text)
             };
-            let accept = if outputs.iter().zip(&found).any(is_raw) { NAMED } else { EXACT };
+            let accept = if outputs.iter().zip(&model_indices).any(needs_model_parsing) {
+                ACCEPT_CSV_WITH_HEADER
+            } else {
+                ACCEPT_EXACT_CSV
+            };
             return Ok(Self { accept, note: None });
         }
-        let lack =
-            format!("the model needs {}, but the flow gives {}", listed(missing), listed(&outputs));
-        let is_unrelated = found.iter().all(Option::is_none) && found.len() >= model.needed.len();
-        // Format 4 has used only positions, so its flows may have renamed a column.
-        let is_in_place = |order: Vec<usize>| {
-            found.iter().zip(order).all(|(at, own)| at.is_none_or(|at| at == own))
+
+        let mismatch = format!(
+            "the model needs {}, but the flow gives {}",
+            format_column_names(missing),
+            format_column_names(&outputs)
+        );
+        let is_unrelated = model_indices.iter().all(Option::is_none)
+            && model_indices.len() >= model.required_columns.len();
+        // Format version 4 matched columns by position only, so its flows may have renamed a
+        // column.
+        let matches_by_position = |order: Vec<usize>| {
+            model_indices
+                .iter()
+                .zip(order)
+                .all(|(index, expected_index)| index.is_none_or(|index| index == expected_index))
         };
-        let is_renamed =
-            flow["is_earlier"] == true && model.order(found.len()).is_some_and(is_in_place);
+        let is_renamed = flow["is_earlier"] == true
+            && model.order_for_width(model_indices.len()).is_some_and(matches_by_position);
+
         if is_unrelated || is_renamed {
-            return Ok(Self { accept: ANY, note: Some(format!("{lack}, so positions count")) });
+            return Ok(Self {
+                accept: ACCEPT_ANY,
+                note: Some(format!("{mismatch}, so positions count")),
+            });
         }
-        Err(format!("{lack}; combine the flow with a model that was trained on its tables"))
+        Err(format!("{mismatch}; combine the flow with a model that was trained on its tables"))
     }
 }
 
@@ -76,44 +104,50 @@ mod tests {
 
     use super::*;
 
-    fn flow(names: &str, kind: &str, is_earlier: bool) -> Value {
+    fn flow_layout(names: &str, kind: &str, is_legacy: bool) -> Value {
         let outputs =
             Vec::from_iter(names.split(',').map(|it| json!({ "name": it, "type": kind })));
-        json!({ "outputs": outputs, "is_earlier": is_earlier })
+        json!({ "outputs": outputs, "is_earlier": is_legacy })
     }
 
-    fn model(has_header: bool) -> Value {
+    fn model_layout(has_header: bool) -> Value {
         let columns = ["y", "a", "b"].map(|name| json!({ "name": name, "type": "number" }));
         json!({ "layout": { "has_header": has_header, "columns": columns }, "needed": [1, 2] })
     }
 
     #[test]
-    fn only_a_model_with_names_gets_those_of_a_flow() {
-        let (numbers, texts) = (flow("B,more,a", "number", true), flow("b,a", "text", false));
+    fn header_is_sent_only_to_models_with_column_names() {
+        let numbers = flow_layout("B,more,a", "number", true);
+        let texts = flow_layout("b,a", "text", false);
         for (first, second, accept) in [
-            (&numbers, model(true), EXACT),
-            (&texts, model(true), NAMED),
-            (&numbers, model(false), ANY),
-            (&numbers, Value::Null, ANY),
-            (&model(true), model(true), ANY),
+            (&numbers, model_layout(true), ACCEPT_EXACT_CSV),
+            (&texts, model_layout(true), ACCEPT_CSV_WITH_HEADER),
+            (&numbers, model_layout(false), ACCEPT_ANY),
+            (&numbers, Value::Null, ACCEPT_ANY),
+            (&model_layout(true), model_layout(true), ACCEPT_ANY),
         ] {
-            assert_eq!(Handover::between(first, &second), Ok(Handover { accept, note: None }));
+            assert_eq!(
+                HandoverFormat::negotiate(first, &second),
+                Ok(HandoverFormat { accept, note: None })
+            );
         }
     }
 
     #[test]
-    fn a_column_that_the_flow_lacks_is_named() {
-        let between =
-            |names, is_earlier| Handover::between(&flow(names, "number", is_earlier), &model(true));
-        for (names, is_earlier) in [("c,d", false), ("a,d", true), ("y,a,d", true)] {
-            let found = between(names, is_earlier).expect("by position");
-            assert_eq!(found.accept, ANY);
-            assert!(found.note.is_some_and(|it| it.ends_with("so positions count")));
+    fn reports_columns_missing_from_the_flow() {
+        let negotiate = |names, is_legacy| {
+            HandoverFormat::negotiate(&flow_layout(names, "number", is_legacy), &model_layout(true))
+        };
+        for (names, is_legacy) in [("c,d", false), ("a,d", true), ("y,a,d", true)] {
+            let handover = negotiate(names, is_legacy).expect("by position");
+            assert_eq!(handover.accept, ACCEPT_ANY);
+            assert!(handover.note.is_some_and(|it| it.ends_with("so positions count")));
         }
-        for (names, is_earlier) in
+
+        for (names, is_legacy) in
             [("a,d", false), ("d,a", true), ("a,y,d", true), ("a", true), ("c", false)]
         {
-            let error = between(names, is_earlier).expect_err("no fit");
+            let error = negotiate(names, is_legacy).expect_err("no fit");
             assert!(error.contains("`b`, but the flow gives `"), "{error}");
         }
     }

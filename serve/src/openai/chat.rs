@@ -3,118 +3,152 @@
 use std::collections::BTreeMap;
 
 use algorithms::{
-    CallForm, Called, Conversation, Part, Preview, Prompt, Reader, Scored, Splitting, Written,
-    read_messages,
+    Completion, CompletionDelta, Conversation, GeneratedToolCall, Prompt, PromptPreview,
+    RequestPreprocessor, ResponseParsing, ScoredToken, ToolCallFormat, read_messages,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::envelope::{Envelope, failed, logprob, new_id, token_text};
+use super::envelope::{ResponseEnvelope, error_events, finite_logprob, new_id, token_text};
 use super::format;
-use super::tools::{Offer, Rules};
-use crate::queue::Piece;
-use crate::settings::Settings;
-use crate::writing::{Order, Reply};
+use super::tools::{DecodingConstraints, ToolConfig};
+use crate::generation::{GenerationRequest, ReplyFormatter};
+use crate::queue::StreamEvent;
+use crate::request_fields::RequestFields;
 
-/// Lists the places in `tools` of those whose arguments need not fit their schema.
-const UNCHECKED_HEADER: HeaderName = HeaderName::from_static("x-cohort-unchecked-tools");
+/// Lists the indices of the tools whose arguments are not checked against their schema.
+const UNCHECKED_TOOLS_HEADER: HeaderName = HeaderName::from_static("x-cohort-unchecked-tools");
 /// Lists the parts of `messages` that the chat template does not show to the model.
-const LEFT_OUT_HEADER: HeaderName = HeaderName::from_static("x-cohort-left-out");
-/// Most parts that it lists: proxies refuse long headers.
-const LEFT_OUT_MAX: usize = 32;
+const OMITTED_PARTS_HEADER: HeaderName = HeaderName::from_static("x-cohort-left-out");
+/// Limits that list, because proxies reject long headers.
+const MAX_OMITTED_PARTS: usize = 32;
 
-/// Reads a request.
-pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Order, String> {
-    let messages = read_messages("messages", &settings.prompts("messages")?)?;
-    let (mut envelope, mut input) = Envelope::read(&mut settings, reader, "chatcmpl-", 1, None)?;
-    let (is_scored, top) = (settings.flag("logprobs")?, settings.count("top_logprobs")?);
-    if !is_scored && top.is_some_and(|top| top > 0) {
+pub(crate) fn parse_request(
+    mut fields: RequestFields,
+    reader: Option<&RequestPreprocessor>,
+) -> Result<GenerationRequest, String> {
+    let messages = read_messages("messages", &fields.take_prompts("messages")?)?;
+    let (mut envelope, mut input) =
+        ResponseEnvelope::from_request(&mut fields, reader, "chatcmpl-", 1, None)?;
+
+    let wants_logprobs = fields.take_flag("logprobs")?;
+    let top_logprobs = fields.take_u32("top_logprobs")?;
+    if !wants_logprobs && top_logprobs.is_some_and(|top_logprobs| top_logprobs > 0) {
         return Err("`top_logprobs` needs `\"logprobs\": true`".into());
     }
-    input.logprobs = is_scored.then_some(top.unwrap_or_default());
-    let format = format::read(&mut settings, "response_format")?;
-    envelope.has_format = format.is_some();
-    let form = reader.and_then(Reader::call_form).unwrap_or(CallForm::HERMES);
-    let offer = Offer::read(&mut settings, form, format)?;
-    let mut variables = variables(&mut settings)?;
-    let wish = ["enable_thinking", "thinking"].into_iter().find_map(|key| variables.get(key));
-    let wish = wish.map(|value| value == "true");
-    if offer.is_fixed() {
+    input.logprobs = wants_logprobs.then_some(top_logprobs.unwrap_or_default());
+
+    let format = format::parse_constraint(&mut fields, "response_format")?;
+    envelope.requires_json = format.is_some();
+    let call_format =
+        reader.and_then(RequestPreprocessor::tool_call_format).unwrap_or(ToolCallFormat::HERMES);
+    let tool_config = ToolConfig::from_request(&mut fields, call_format, format)?;
+
+    let mut variables = parse_template_variables(&mut fields)?;
+    let wants_reasoning =
+        ["enable_thinking", "thinking"].into_iter().find_map(|key| variables.get(key));
+    let wants_reasoning = wants_reasoning.map(|value| value == "true");
+    if tool_config.forbids_free_text() {
         variables.entry("enable_thinking".into()).or_insert_with(|| "false".into());
     }
-    let talk = Conversation { messages, tools: offer.tools.clone(), variables };
-    let Preview { left_out, thought } = reader.map(|it| it.preview(&talk)).unwrap_or_default();
-    let may_think = !thought.is_over && wish.unwrap_or(thought.is_usual);
-    let Rules { grammar, calling, unchecked } = offer.rules(thought, may_think)?;
-    // Otherwise a thought stays in `content`, where programs look for it.
-    let separates_thought = settings.flag("separate_reasoning")? || offer.is_fixed();
+
+    let conversation = Conversation { messages, tools: tool_config.tools.clone(), variables };
+    let PromptPreview { omitted_fields: omitted_parts, reasoning } =
+        reader.map(|it| it.preview(&conversation)).unwrap_or_default();
+    let may_reason = !reasoning.is_closed && wants_reasoning.unwrap_or(reasoning.is_always_on);
+    let DecodingConstraints { grammar, tool_calling, unchecked_tools } =
+        tool_config.build_constraints(reasoning, may_reason)?;
+
+    // Otherwise the reasoning stays in `content`, where clients expect it.
+    let separates_reasoning =
+        fields.take_flag("separate_reasoning")? || tool_config.forbids_free_text();
     input.grammar = grammar;
-    input.splitting = Some(Splitting { thought, separates_thought, calling }.into());
-    let inputs = settings.finish(&input, vec![Prompt::Chat(talk.into())], envelope.choices)?;
-    let (framing, choices) = (envelope.framing, vec![Choice::default(); inputs.len()]);
-    let reply = Chat { envelope, choices, is_scored, unchecked, left_out };
-    Ok(Order { inputs, framing, reply: Box::new(reply) })
+    input.response_parsing =
+        Some(ResponseParsing { reasoning, separates_reasoning, tool_calling }.into());
+
+    let inputs = fields.into_inputs(
+        &input,
+        vec![Prompt::Chat(conversation.into())],
+        envelope.choices_per_prompt,
+    )?;
+    let framing = envelope.framing;
+    let choices = vec![ChoiceState::default(); inputs.len()];
+    let reply = ChatReply { envelope, choices, wants_logprobs, unchecked_tools, omitted_parts };
+    Ok(GenerationRequest { inputs, framing, reply: Box::new(reply) })
 }
 
-/// The further variables of the template.
-fn variables(settings: &mut Settings) -> Result<BTreeMap<String, String>, String> {
+/// Reads the extra variables for the chat template.
+fn parse_template_variables(
+    fields: &mut RequestFields,
+) -> Result<BTreeMap<String, String>, String> {
     let key = "chat_template_kwargs";
-    let given: BTreeMap<String, Box<RawValue>> = settings.take(key)?.unwrap_or_default();
-    let ours = ["messages", "tools", "add_generation_prompt"];
-    if let Some(name) = ours.into_iter().find(|name| given.contains_key(*name)) {
+    let kwargs: BTreeMap<String, Box<RawValue>> = fields.take(key)?.unwrap_or_default();
+    let reserved_names = ["messages", "tools", "add_generation_prompt"];
+    if let Some(name) = reserved_names.into_iter().find(|name| kwargs.contains_key(*name)) {
         return Err(format!("`{key}` has `{name}`, which the request itself sets: leave it out"));
     }
-    let effort: Option<String> = settings.take("reasoning_effort")?;
+
+    let effort: Option<String> = fields.take("reasoning_effort")?;
     if effort.as_ref().is_some_and(|effort| effort != "none") {
         return Err("`reasoning_effort` can only be `none`: leave it out".into());
     }
-    let no_thoughts = effort.map(|_| ("enable_thinking", "false"));
-    let given = given.iter().map(|(name, value)| (name.as_str(), value.get()));
-    Ok(no_thoughts.into_iter().chain(given).map(|(name, it)| (name.into(), it.into())).collect())
+
+    let disable_reasoning = effort.map(|_| ("enable_thinking", "false"));
+    let kwargs = kwargs.iter().map(|(name, value)| (name.as_str(), value.get()));
+    Ok(disable_reasoning
+        .into_iter()
+        .chain(kwargs)
+        .map(|(name, it)| (name.into(), it.into()))
+        .collect())
 }
 
-struct Chat {
-    envelope: Envelope,
-    choices: Vec<Choice>,
-    is_scored: bool,
-    unchecked: Vec<usize>,
-    left_out: Vec<String>,
+struct ChatReply {
+    envelope: ResponseEnvelope,
+    choices: Vec<ChoiceState>,
+    wants_logprobs: bool,
+    unchecked_tools: Vec<usize>,
+    omitted_parts: Vec<String>,
 }
 
-/// An answer in a stream.
+/// The streaming state of one choice.
 #[derive(Clone, Default)]
-struct Choice {
-    /// Calls so far.
-    count: usize,
-    has_begun: bool,
+struct ChoiceState {
+    call_count: usize,
+    has_started: bool,
 }
 
-impl Choice {
-    /// What a part says, as a delta for each of its pieces.
-    fn deltas(&mut self, Part { text, thought, calls, .. }: &Part) -> Vec<Value> {
-        let texts = [("reasoning_content", thought), ("content", text)];
-        let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-        let mut deltas: Vec<Value> = texts.map(|(key, text)| json!({ key: text })).collect();
-        for Called { name, arguments } in calls {
+impl ChoiceState {
+    /// Converts a chunk into separate deltas for reasoning, content and tool calls.
+    fn deltas(
+        &mut self,
+        CompletionDelta { text, reasoning, tool_calls: calls, .. }: &CompletionDelta,
+    ) -> Vec<Value> {
+        let text_fields = [("reasoning_content", reasoning), ("content", text)];
+        let text_fields = text_fields.into_iter().filter(|(_, text)| !text.is_empty());
+        let mut deltas: Vec<Value> = text_fields.map(|(key, text)| json!({ key: text })).collect();
+
+        for GeneratedToolCall { name, arguments } in calls {
             if !name.is_empty() {
-                let mut call = call(name, "");
-                call["index"] = self.count.into();
-                self.count += 1;
+                let mut call = tool_call_json(name, "");
+                call["index"] = self.call_count.into();
+                self.call_count += 1;
                 deltas.push(json!({ "tool_calls": [call] }));
             }
             if !arguments.is_empty() {
-                let more =
-                    json!({ "index": self.count - 1, "function": { "arguments": arguments } });
-                deltas.push(json!({ "tool_calls": [more] }));
+                let arguments_delta =
+                    json!({ "index": self.call_count - 1, "function": { "arguments": arguments } });
+                deltas.push(json!({ "tool_calls": [arguments_delta] }));
             }
         }
+
         deltas
     }
 
     fn with_role(&mut self, mut delta: Value) -> Value {
-        // Only once, because clients join the texts of all parts, also those of `role`.
-        if !std::mem::replace(&mut self.has_begun, true) {
+        // Send the role only once, because clients concatenate every field across deltas, including
+        // `role`.
+        if !std::mem::replace(&mut self.has_started, true) {
             delta["role"] = "assistant".into();
             if delta["tool_calls"].is_null() {
                 delta["content"] = delta["content"].as_str().unwrap_or_default().into();
@@ -124,79 +158,83 @@ impl Choice {
     }
 }
 
-fn call(name: &str, arguments: &str) -> Value {
+fn tool_call_json(name: &str, arguments: &str) -> Value {
     let function = json!({ "name": name, "arguments": arguments });
     json!({ "id": new_id("call_"), "type": "function", "function": function })
 }
 
-fn logprobs(tokens: &[Scored]) -> Value {
-    let entry =
-        |it: &Scored| json!({ "token": token_text(it), "logprob": logprob(it), "bytes": it.bytes });
-    let with_top = |token: &Scored| {
-        let mut whole = entry(token);
-        whole["top_logprobs"] = token.top.iter().map(entry).collect();
-        whole
+fn logprobs_json(tokens: &[ScoredToken]) -> Value {
+    let entry = |it: &ScoredToken| json!({ "token": token_text(it), "logprob": finite_logprob(it), "bytes": it.bytes });
+    let with_alternatives = |token: &ScoredToken| {
+        let mut token_entry = entry(token);
+        token_entry["top_logprobs"] = token.top.iter().map(entry).collect();
+        token_entry
     };
-    json!({ "content": Value::from_iter(tokens.iter().map(with_top)), "refusal": null })
+    json!({ "content": Value::from_iter(tokens.iter().map(with_alternatives)), "refusal": null })
 }
 
-impl Reply for Chat {
-    fn whole(&mut self, texts: Vec<Written>) -> Value {
+impl ReplyFormatter for ChatReply {
+    fn format_response(&mut self, completions: Vec<Completion>) -> Value {
         let mut choices = Vec::new();
-        for (at, written) in texts.iter().enumerate() {
-            let (Written { text, thought, calls, .. }, reason) =
-                (written, self.envelope.end(at, written));
+        for (index, completion) in completions.iter().enumerate() {
+            let Completion { text, reasoning, tool_calls: calls, .. } = completion;
+            let finish_reason = self.envelope.finish_choice(index, completion);
             let content = Some(text).filter(|text| !text.is_empty() || calls.is_empty());
             let mut message = json!({ "role": "assistant", "content": content, "refusal": null });
-            if !thought.is_empty() {
-                message["reasoning_content"] = thought.as_str().into();
+            if !reasoning.is_empty() {
+                message["reasoning_content"] = reasoning.as_str().into();
             }
             if !calls.is_empty() {
                 message["tool_calls"] =
-                    calls.iter().map(|it| call(&it.name, &it.arguments)).collect();
+                    calls.iter().map(|it| tool_call_json(&it.name, &it.arguments)).collect();
             }
-            let logprobs = self.is_scored.then(|| logprobs(&written.logprobs));
+
+            let logprobs = self.wants_logprobs.then(|| logprobs_json(&completion.logprobs));
             choices.push(
-                json!({ "index": at, "message": message, "logprobs": logprobs, "finish_reason": reason }),
+                json!({ "index": index, "message": message, "logprobs": logprobs, "finish_reason": finish_reason }),
             );
         }
-        self.envelope.whole("chat.completion", choices)
+
+        self.envelope.with_usage("chat.completion", choices)
     }
 
-    fn parts(&mut self, piece: Piece) -> Vec<Value> {
-        // What is said, the tokens that are scored, and why the answer ends.
-        let (at, said, tokens, reason) = match &piece {
-            Piece::Part { at, part } => {
-                (*at, self.choices[*at].deltas(part), &part.logprobs[..], None)
+    fn format_event(&mut self, piece: StreamEvent) -> Vec<Value> {
+        let (index, deltas, tokens, finish_reason) = match &piece {
+            StreamEvent::Chunk { index, part } => {
+                (*index, self.choices[*index].deltas(part), &part.logprobs[..], None)
             }
-            Piece::End { at, written } => {
-                (*at, Vec::new(), &[][..], Some(self.envelope.end(*at, written)))
+            StreamEvent::Finished { index, completion } => {
+                (*index, Vec::new(), &[][..], Some(self.envelope.finish_choice(*index, completion)))
             }
-            Piece::Failed(refusal) => return failed(refusal),
+            StreamEvent::Failed(rejection) => return error_events(rejection),
         };
-        let choice = &mut self.choices[at];
+
+        let choice = &mut self.choices[index];
         // OpenAI's client counts the log-probabilities of the first chunk twice.
-        let opening = (!tokens.is_empty() && !choice.has_begun).then(|| json!({}));
-        let filler = said.is_empty().then(|| json!({}));
-        let chunk = |delta| json!({ "index": at, "delta": choice.with_role(delta), "logprobs": null, "finish_reason": null });
+        let opening_delta = (!tokens.is_empty() && !choice.has_started).then(|| json!({}));
+        let empty_delta = deltas.is_empty().then(|| json!({}));
+        let to_chunk = |delta| json!({ "index": index, "delta": choice.with_role(delta), "logprobs": null, "finish_reason": null });
         let mut chunks: Vec<Value> =
-            opening.into_iter().chain(said).chain(filler).map(chunk).collect();
+            opening_delta.into_iter().chain(deltas).chain(empty_delta).map(to_chunk).collect();
+
         if let Some(last) = chunks.last_mut() {
-            last["logprobs"] = (!tokens.is_empty()).then(|| logprobs(tokens)).into();
-            last["finish_reason"] = reason.into();
+            last["logprobs"] = (!tokens.is_empty()).then(|| logprobs_json(tokens)).into();
+            last["finish_reason"] = finish_reason.into();
         }
-        self.envelope.chunks("chat.completion.chunk", chunks)
+        self.envelope.stream_chunks("chat.completion.chunk", chunks)
     }
 
     fn headers(&self) -> HeaderMap {
-        let places: Vec<String> = self.unchecked.iter().map(usize::to_string).collect();
-        let mut left_out = Vec::from_iter(self.left_out.iter().take(LEFT_OUT_MAX).cloned());
-        let more = self.left_out.len() - left_out.len();
-        left_out.extend((more > 0).then(|| format!("and {more} more")));
+        let tool_indices: Vec<String> = self.unchecked_tools.iter().map(usize::to_string).collect();
+        let mut omitted_parts =
+            Vec::from_iter(self.omitted_parts.iter().take(MAX_OMITTED_PARTS).cloned());
+        let overflow_count = self.omitted_parts.len() - omitted_parts.len();
+        omitted_parts.extend((overflow_count > 0).then(|| format!("and {overflow_count} more")));
+
         let header = |(name, list): (HeaderName, Vec<String>)| {
             Some((name, HeaderValue::try_from(list.join(",")).ok().filter(|it| !it.is_empty())?))
         };
-        [(UNCHECKED_HEADER, places), (LEFT_OUT_HEADER, left_out)]
+        [(UNCHECKED_TOOLS_HEADER, tool_indices), (OMITTED_PARTS_HEADER, omitted_parts)]
             .into_iter()
             .filter_map(header)
             .collect()

@@ -1,145 +1,183 @@
-//! `POST /v1/completions`: continues texts, and scores them.
+//! `POST /v1/completions`: continues prompts, and scores their tokens.
 
-use algorithms::{GenerateInput, Prompt, Reader, Scored, Written};
+use algorithms::{Completion, GenerateInput, Prompt, RequestPreprocessor, ScoredToken};
 use serde_json::{Map, Value, json};
 
-use super::envelope::{Envelope, failed, logprob, token_text};
+use super::envelope::{ResponseEnvelope, error_events, finite_logprob, token_text};
 use super::format;
-use crate::queue::Piece;
-use crate::settings::{Settings, one_or_more};
-use crate::writing::{Order, Reply};
+use crate::generation::{GenerationRequest, ReplyFormatter};
+use crate::queue::StreamEvent;
+use crate::request_fields::{RequestFields, parse_one_or_many};
 
 /// OpenAI's default.
-const TOKENS_DEFAULT: u32 = 16;
-const OBJECT: &str = "text_completion";
+const DEFAULT_MAX_TOKENS: u32 = 16;
+const OBJECT_TYPE: &str = "text_completion";
 
-/// Reads a request.
-pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Order, String> {
-    let raw = settings.prompts("prompt")?;
-    let texts = one_or_more(&raw).map(|texts| Vec::from_iter(texts.into_iter().map(Prompt::Text)));
-    let prompts = texts
-        .or_else(|| Some(one_or_more(&raw)?.into_iter().map(Prompt::Tokens).collect()))
+pub(crate) fn parse_request(
+    mut fields: RequestFields,
+    reader: Option<&RequestPreprocessor>,
+) -> Result<GenerationRequest, String> {
+    let raw_prompt = fields.take_prompts("prompt")?;
+    let text_prompts = parse_one_or_many(&raw_prompt)
+        .map(|text_prompts| Vec::from_iter(text_prompts.into_iter().map(Prompt::Text)));
+    let prompts = text_prompts
+        .or_else(|| Some(parse_one_or_many(&raw_prompt)?.into_iter().map(Prompt::Tokens).collect()))
         .ok_or("`prompt` must be a text, a list of token ids, or a list of either")?;
-    let (mut envelope, mut input) =
-        Envelope::read(&mut settings, reader, "cmpl-", prompts.len(), Some(TOKENS_DEFAULT))?;
-    input.echo = settings.flag("echo")?;
+
+    let (mut envelope, mut input) = ResponseEnvelope::from_request(
+        &mut fields,
+        reader,
+        "cmpl-",
+        prompts.len(),
+        Some(DEFAULT_MAX_TOKENS),
+    )?;
+    input.echo = fields.take_flag("echo")?;
     if input.echo && input.truncate.is_some() {
         return Err("`echo` cannot be used with `truncate_prompt_tokens`".into());
     }
-    input.logprobs = match settings.take::<Value>("logprobs")? {
+
+    input.logprobs = match fields.take::<Value>("logprobs")? {
         None | Some(Value::Bool(false)) => None,
         Some(top) => Some(serde_json::from_value(top).map_err(
             |_| "`logprobs` must be the number of alternatives for each token, such as 0 or 5",
         )?),
     };
-    let format = format::read(&mut settings, "response_format")?;
-    envelope.has_format = format.is_some();
+
+    let format = format::parse_constraint(&mut fields, "response_format")?;
+    envelope.requires_json = format.is_some();
     input.grammar = format.map(|it| format::compile("response_format", &it)).transpose()?;
-    let inputs = settings.finish(&input, prompts, envelope.choices)?;
-    let is_needed = input.echo || input.logprobs.is_some();
-    let choices_of = |twins: &[GenerateInput]| {
-        let prompt = match (&twins[0].prompt, reader) {
-            _ if !is_needed => String::new(),
+    let inputs = fields.into_inputs(&input, prompts, envelope.choices_per_prompt)?;
+
+    let needs_prompt_text = input.echo || input.logprobs.is_some();
+    let choices_for_prompt = |same_prompt_inputs: &[GenerateInput]| {
+        let prompt = match (&same_prompt_inputs[0].prompt, reader) {
+            _ if !needs_prompt_text => String::new(),
             (Prompt::Text(text), _) => text.clone(),
-            (Prompt::Tokens(ids), Some(reader)) if ids.len() <= reader.window() => {
+            (Prompt::Tokens(ids), Some(reader)) if ids.len() <= reader.context_length() => {
                 reader.decode(ids)
             }
             _ => String::new(),
         };
-        vec![Choice { offset: prompt.chars().count(), prompt }; twins.len()]
+        vec![ChoiceState { offset: prompt.chars().count(), prompt }; same_prompt_inputs.len()]
     };
-    let choices = inputs.chunks(envelope.choices as usize).flat_map(choices_of).collect();
-    let (framing, is_scored) = (envelope.framing, input.logprobs.is_some());
-    Ok(Order { inputs, framing, reply: Box::new(Completions { envelope, choices, is_scored }) })
+    let choices =
+        inputs.chunks(envelope.choices_per_prompt as usize).flat_map(choices_for_prompt).collect();
+
+    let framing = envelope.framing;
+    let wants_logprobs = input.logprobs.is_some();
+    Ok(GenerationRequest {
+        inputs,
+        framing,
+        reply: Box::new(CompletionsReply { envelope, choices, wants_logprobs }),
+    })
 }
 
-struct Completions {
-    envelope: Envelope,
-    choices: Vec<Choice>,
-    is_scored: bool,
+struct CompletionsReply {
+    envelope: ResponseEnvelope,
+    choices: Vec<ChoiceState>,
+    wants_logprobs: bool,
 }
 
 #[derive(Clone)]
-struct Choice {
+struct ChoiceState {
     prompt: String,
     /// Characters before the next token.
     offset: usize,
 }
 
-impl Completions {
-    /// The choice `at`, or a part of it. `echoed` are the tokens of the prompt, if it is repeated.
-    fn choice(
+impl CompletionsReply {
+    /// Formats a choice, or one chunk of it. `echoed_tokens` are the prompt's tokens if `echo` is
+    /// set.
+    fn choice_json(
         &mut self,
-        at: usize,
-        echoed: &[Scored],
+        index: usize,
+        echoed_tokens: &[ScoredToken],
         text: &str,
-        written: &[&Scored],
-        reason: Option<&str>,
+        generated_tokens: &[&ScoredToken],
+        finish_reason: Option<&str>,
     ) -> Value {
-        let Choice { prompt, offset } = &mut self.choices[at];
+        let ChoiceState { prompt, offset } = &mut self.choices[index];
         let mut offsets = Vec::new();
-        let mut inside = 0;
-        for token in echoed {
-            offsets.push(inside.min(*offset));
+        let mut prompt_offset = 0;
+        for token in echoed_tokens {
+            offsets.push(prompt_offset.min(*offset));
             // A start token is not in the text.
-            let is_named = token.special && prompt.contains(&token.text);
-            inside += if is_named { token.text.chars().count() } else { width(token) };
+            let appears_in_prompt = token.special && prompt.contains(&token.text);
+            prompt_offset +=
+                if appears_in_prompt { token.text.chars().count() } else { char_count(token) };
         }
-        for token in written {
+
+        for token in generated_tokens {
             offsets.push(*offset);
-            *offset += width(token);
+            *offset += char_count(token);
         }
-        let tokens = || echoed.iter().chain(written.iter().copied());
-        let logprobs = self.is_scored.then(|| {
+
+        let tokens = || echoed_tokens.iter().chain(generated_tokens.iter().copied());
+        let logprobs = self.wants_logprobs.then(|| {
             json!({
                 "tokens": Value::from_iter(tokens().map(token_text)),
-                "token_logprobs": Value::from_iter(tokens().map(logprob)),
-                "top_logprobs": Value::from_iter(tokens().map(alternatives)),
+                "token_logprobs": Value::from_iter(tokens().map(finite_logprob)),
+                "top_logprobs": Value::from_iter(tokens().map(top_logprobs)),
                 "text_offset": offsets,
             })
         });
-        let text = if echoed.is_empty() { text.to_owned() } else { format!("{prompt}{text}") };
-        json!({ "index": at, "text": text, "logprobs": logprobs, "finish_reason": reason })
+
+        let text =
+            if echoed_tokens.is_empty() { text.to_owned() } else { format!("{prompt}{text}") };
+        json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason })
     }
 }
 
-/// Characters that begin in a token.
-fn width(token: &Scored) -> usize {
-    let starts = token.bytes.iter().filter(|&&byte| byte & 0xc0 != 0x80);
-    if token.special { 0 } else { starts.count() }
+/// Counts the UTF-8 characters that start in a token.
+fn char_count(token: &ScoredToken) -> usize {
+    let leading_bytes = token.bytes.iter().filter(|&&byte| byte & 0xc0 != 0x80);
+    if token.special { 0 } else { leading_bytes.count() }
 }
 
-/// The most likely tokens at a token's place, and the token itself.
-fn alternatives(token: &Scored) -> Option<Map<String, Value>> {
-    // Of tokens with the same text, the most likely one stays.
-    let all = token.top.iter().chain([token]).rev();
-    token.logprob.map(|_| all.map(|it| (token_text(it), logprob(it).into())).collect())
+/// Returns the most likely tokens at a position, plus the chosen token.
+fn top_logprobs(token: &ScoredToken) -> Option<Map<String, Value>> {
+    // Reversed, so that the most likely of several tokens with the same text wins.
+    let candidates = token.top.iter().chain([token]).rev();
+    token
+        .logprob
+        .map(|_| candidates.map(|it| (token_text(it), finite_logprob(it).into())).collect())
 }
 
-impl Reply for Completions {
-    fn whole(&mut self, texts: Vec<Written>) -> Value {
+impl ReplyFormatter for CompletionsReply {
+    fn format_response(&mut self, completions: Vec<Completion>) -> Value {
         let mut choices = Vec::new();
-        for (at, it) in texts.iter().enumerate() {
-            let reason = self.envelope.end(at, it);
-            // With the end token: programs that score a text ask for one more token, and drop the last.
-            let written: Vec<&Scored> = it.logprobs.iter().chain(&it.end).collect();
-            choices.push(self.choice(at, &it.prompt, &it.text, &written, Some(reason)));
+        for (index, completion) in completions.iter().enumerate() {
+            let finish_reason = self.envelope.finish_choice(index, completion);
+            // Include the end token: scoring clients request one extra token and drop the last.
+            let generated_tokens: Vec<&ScoredToken> =
+                completion.logprobs.iter().chain(&completion.end_token).collect();
+            choices.push(self.choice_json(
+                index,
+                &completion.prompt,
+                &completion.text,
+                &generated_tokens,
+                Some(finish_reason),
+            ));
         }
-        self.envelope.whole(OBJECT, choices)
+        self.envelope.with_usage(OBJECT_TYPE, choices)
     }
 
-    fn parts(&mut self, piece: Piece) -> Vec<Value> {
+    fn format_event(&mut self, piece: StreamEvent) -> Vec<Value> {
         let choice = match piece {
-            Piece::Part { at, part } => {
-                self.choice(at, &part.prompt, &part.text, &Vec::from_iter(&part.logprobs), None)
+            StreamEvent::Chunk { index, part } => self.choice_json(
+                index,
+                &part.prompt,
+                &part.text,
+                &Vec::from_iter(&part.logprobs),
+                None,
+            ),
+            StreamEvent::Finished { index, completion } => {
+                let finish_reason = self.envelope.finish_choice(index, &completion);
+                let end_token = Vec::from_iter(&completion.end_token);
+                self.choice_json(index, &[], "", &end_token, Some(finish_reason))
             }
-            Piece::End { at, written } => {
-                let reason = self.envelope.end(at, &written);
-                let end = Vec::from_iter(&written.end);
-                self.choice(at, &[], "", &end, Some(reason))
-            }
-            Piece::Failed(refusal) => return failed(&refusal),
+            StreamEvent::Failed(rejection) => return error_events(&rejection),
         };
-        self.envelope.chunks(OBJECT, vec![choice])
+        self.envelope.stream_chunks(OBJECT_TYPE, vec![choice])
     }
 }

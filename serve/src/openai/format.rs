@@ -1,38 +1,51 @@
-//! `response_format`, and TGI's `grammar`: the JSON that an answer must be.
+//! Parses `response_format` and TGI's `grammar`, which constrain the output to JSON.
 
-use algorithms::json_mistake;
-use grammar::{Grammar, Shape};
+use algorithms::json_error_message;
+use grammar::{Grammar, OutputShape};
 
-use crate::settings::Settings;
+use crate::request_fields::RequestFields;
 
-/// Reads the setting `key`; none: any text.
-pub(crate) fn read(settings: &mut Settings, key: &str) -> Result<Option<Shape>, String> {
-    let Some(raw) = settings.raw(key) else { return Ok(None) };
-    let mut format = Settings::read(&format!("`{key}`"), &raw)?;
+/// Parses the request field `key`. `None` means unconstrained text.
+pub(crate) fn parse_constraint(
+    fields: &mut RequestFields,
+    key: &str,
+) -> Result<Option<OutputShape>, String> {
+    let Some(raw) = fields.take_raw(key) else { return Ok(None) };
+    let mut format = RequestFields::parse(&format!("`{key}`"), &raw)?;
     let kind: String = format.take("type").ok().flatten().unwrap_or_default();
-    let inner = |name| match kind.as_str() {
+
+    let flatten_wrapper = |name| match kind.as_str() {
         "json_schema" => format.flatten(name),
         _ => Ok(()),
     };
     // `value` is TGI's name.
-    ["json_schema", "value"].into_iter().try_for_each(inner)?;
-    let place = ["schema", "value"].into_iter().find(|place| format.has(place));
-    let schema = place.map(|place| format.raw(place).unwrap_or_else(|| "{}".into()));
+    ["json_schema", "value"].into_iter().try_for_each(flatten_wrapper)?;
+
+    let schema_key = ["schema", "value"].into_iter().find(|schema_key| format.contains(schema_key));
+    let schema =
+        schema_key.map(|schema_key| format.take_raw(schema_key).unwrap_or_else(|| "{}".into()));
+
     let is_known = ["text", "json_object", "json", "json_schema"].contains(&kind.as_str());
-    if let Some(other) = format.unread(&["name", "description", "strict"]).filter(|_| is_known) {
+    if let Some(unknown_key) =
+        format.first_unread(&["name", "description", "strict"]).filter(|_| is_known)
+    {
         return Err(format!(
-            "`{key}` has `{other:.80}`, which the type `{kind}` does not take: a schema is written \
+            "`{key}` has `{unknown_key:.80}`, which the type `{kind}` does not take: a schema is written \
              as `{{\"type\": \"json_schema\", \"json_schema\": {{\"schema\": …}}}}`"
         ));
     }
+
     match (kind.as_str(), schema) {
         ("text", None) => Ok(None),
-        ("json_object" | "json", None) => Ok(Some(Shape::Object)),
+        ("json_object" | "json", None) => Ok(Some(OutputShape::Object)),
         ("json_object" | "json" | "json_schema", Some(schema)) if schema.starts_with('"') => {
-            let inside = serde_json::from_str(&schema).map_err(|error| json_mistake(&error))?;
-            Ok(Some(Shape::Schema(inside)))
+            let schema_text =
+                serde_json::from_str(&schema).map_err(|error| json_error_message(&error))?;
+            Ok(Some(OutputShape::Schema(schema_text)))
         }
-        ("json_object" | "json" | "json_schema", Some(schema)) => Ok(Some(Shape::Schema(schema))),
+        ("json_object" | "json" | "json_schema", Some(schema)) => {
+            Ok(Some(OutputShape::Schema(schema)))
+        }
         ("json_schema", None) => Err(format!("`{key}` has no `json_schema.schema`")),
         _ => Err(format!(
             "`{key}` has the type `{kind:.80}`, expected `json_schema`, `json_object`, or `text` \
@@ -41,7 +54,7 @@ pub(crate) fn read(settings: &mut Settings, key: &str) -> Result<Option<Shape>, 
     }
 }
 
-/// The grammar of the setting `key`.
-pub(crate) fn compile(key: &str, shape: &Shape) -> Result<Grammar, String> {
+/// Compiles a constraint. `key` names the request field in errors.
+pub(crate) fn compile(key: &str, shape: &OutputShape) -> Result<Grammar, String> {
     Grammar::new(shape).map_err(|error| format!("`{key}` cannot be used: {error}"))
 }

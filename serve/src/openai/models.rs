@@ -1,50 +1,51 @@
-//! `GET /v1/models`: the names that `model` in a request can have.
+//! `GET /v1/models`: lists the valid values of a request's `model`.
 
-use algorithms::Reader;
+use algorithms::RequestPreprocessor;
 use serde_json::{Value, json};
 
-use super::envelope::now;
+use super::envelope::unix_seconds;
 
-/// The model as it was deployed. Every name that was never an adapter's means the same.
-pub(super) const DEFAULT: &str = "default";
+/// The model as deployed. Any name that has never belonged to an adapter also selects it.
+pub(super) const DEFAULT_MODEL_ID: &str = "default";
 /// The model without an adapter.
-pub(super) const BASE: &str = "base";
+pub(super) const BASE_MODEL_ID: &str = "base";
 
 /// The entries of a model, the default first.
-pub(crate) struct Models(Vec<Value>);
+pub(crate) struct ModelList(Vec<Value>);
 
-impl Models {
-    pub(crate) fn of(reader: Option<&Reader>) -> Self {
-        let adapters = reader.map(Reader::adapters).unwrap_or_default();
-        let base = (!adapters.is_empty()).then_some(BASE);
-        let has_chat = reader.and_then(Reader::call_form).is_some();
-        let entry = |id: &str| entry(id, reader.map(Reader::window), has_chat);
-        let others = adapters.iter().map(String::as_str);
-        Self([DEFAULT].into_iter().chain(base).chain(others).map(entry).collect())
+impl ModelList {
+    pub(crate) fn from_reader(reader: Option<&RequestPreprocessor>) -> Self {
+        let adapters = reader.map(RequestPreprocessor::adapter_names).unwrap_or_default();
+        let base = (!adapters.is_empty()).then_some(BASE_MODEL_ID);
+        let has_chat = reader.and_then(RequestPreprocessor::tool_call_format).is_some();
+        let entry =
+            |id: &str| model_entry(id, reader.map(RequestPreprocessor::context_length), has_chat);
+        let adapter_ids = adapters.iter().map(String::as_str);
+        Self([DEFAULT_MODEL_ID].into_iter().chain(base).chain(adapter_ids).map(entry).collect())
     }
 
-    /// Those of a model without adapters. `window`: its longest text, in tokens.
-    pub(crate) fn one(window: Option<usize>, has_chat: bool) -> Self {
-        Self(vec![entry(DEFAULT, window, has_chat)])
+    /// Lists a model without adapters. `context_length` is in tokens.
+    pub(crate) fn single(context_length: Option<usize>, has_chat: bool) -> Self {
+        Self(vec![model_entry(DEFAULT_MODEL_ID, context_length, has_chat)])
     }
 
-    pub(crate) fn list(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         json!({ "object": "list", "data": self.0 })
     }
 
-    /// The entry that answers to `id`.
+    /// Returns the entry for `id`, or the default entry.
     pub(crate) fn find(&self, id: &str) -> &Value {
         self.0.iter().find(|entry| entry["id"] == id).unwrap_or(&self.0[0])
     }
 }
 
-fn entry(id: &str, window: Option<usize>, has_chat: bool) -> Value {
+fn model_entry(id: &str, context_length: Option<usize>, has_chat: bool) -> Value {
     json!({
         "id": id,
         "object": "model",
-        "created": now(),
+        "created": unix_seconds(),
         "owned_by": "cohort",
-        "max_model_len": window,
+        "max_model_len": context_length,
         "chat": has_chat,
     })
 }

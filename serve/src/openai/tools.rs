@@ -1,43 +1,44 @@
-//! `tools` and `tool_choice`: what the model is offered, and the grammar that its calls must follow.
+//! Parses `tools` and `tool_choice`, and builds the grammar that tool calls must follow.
 //!
-//! A grammar allows one spelling of a call, and so can change what the model says. So under `auto` the model writes freely, and
-//! only a call that is not valid is written again with a grammar.
+//! A grammar allows only one formatting of a call, which can change the model's output. With `auto`
+//! the model therefore generates freely, and only an invalid call is regenerated under a grammar.
 
-use algorithms::{CallForm, Calling, Thought, Tool, read_tools};
-use grammar::{Grammar, Shape};
+use algorithms::{ReasoningFormat, Tool, ToolCallConfig, ToolCallFormat, read_tools};
+use grammar::{Grammar, OutputShape};
 use serde_json::Value;
 
 use super::format::compile;
-use crate::settings::Settings;
+use crate::request_fields::RequestFields;
 
-/// The tools that an answer may call.
-pub(super) struct Offer {
+/// The tools that a response may call, and how.
+pub(super) struct ToolConfig {
     pub(super) tools: Vec<Tool>,
-    form: CallForm,
+    call_format: ToolCallFormat,
     is_required: bool,
     is_parallel: bool,
-    /// What an answer without calls must be; none: any text.
-    format: Option<Shape>,
+    /// The constraint on a response without calls. `None` allows any text.
+    format: Option<OutputShape>,
 }
 
-/// How an answer is kept to an offer.
-pub(super) struct Rules {
+/// The constraints that make generation follow a `ToolConfig`.
+pub(super) struct DecodingConstraints {
     pub(super) grammar: Option<Grammar>,
-    pub(super) calling: Option<Calling>,
-    /// The places of the tools whose arguments may be any object.
-    pub(super) unchecked: Vec<usize>,
+    pub(super) tool_calling: Option<ToolCallConfig>,
+    /// The indices of the tools whose arguments may be any object.
+    pub(super) unchecked_tools: Vec<usize>,
 }
 
-impl Offer {
-    pub(super) fn read(
-        settings: &mut Settings,
-        form: CallForm,
-        format: Option<Shape>,
+impl ToolConfig {
+    pub(super) fn from_request(
+        fields: &mut RequestFields,
+        call_format: ToolCallFormat,
+        format: Option<OutputShape>,
     ) -> Result<Self, String> {
-        let mut tools = read_tools("tools", &settings.raw("tools").unwrap_or_default())?;
+        let mut tools = read_tools("tools", &fields.take_raw("tools").unwrap_or_default())?;
         let mut is_parallel =
-            tools.is_empty() || settings.take("parallel_tool_calls")? != Some(false);
-        let choice: Value = settings.take("tool_choice")?.unwrap_or_else(|| "auto".into());
+            tools.is_empty() || fields.take("parallel_tool_calls")? != Some(false);
+
+        let choice: Value = fields.take("tool_choice")?.unwrap_or_else(|| "auto".into());
         match (choice.as_str(), choice["function"]["name"].as_str()) {
             (Some("none"), _) => tools.clear(),
             (Some("required"), _) if tools.is_empty() => {
@@ -59,131 +60,174 @@ impl Offer {
                     .into());
             }
         }
+
         let is_required = !tools.is_empty() && choice != "auto";
-        Ok(Self { tools, form, is_required, is_parallel, format })
+        Ok(Self { tools, call_format, is_required, is_parallel, format })
     }
 
-    /// Whether the answer is never free text.
-    pub(super) fn is_fixed(&self) -> bool {
+    pub(super) fn forbids_free_text(&self) -> bool {
         self.is_required || self.format.is_some()
     }
 
-    /// The rules for an answer that `may_think` first. One schema that we cannot follow must not stop a
-    /// conversation that may never call its tool.
-    pub(super) fn rules(&self, thought: Thought, may_think: bool) -> Result<Rules, String> {
-        let after_thought = |answer: Shape| {
-            let rest = [Shape::Through(thought.close.into()), Shape::Space];
-            let opened = [Shape::Space, text(thought.open)].into_iter().chain(rest.clone());
-            match (thought.is_open, may_think) {
-                (true, _) => Shape::Sequence(vec![Shape::Sequence(rest.into()), answer]),
-                (false, true) => {
-                    Shape::Sequence(vec![optional(Shape::Sequence(opened.collect())), answer])
-                }
-                (false, false) => answer,
+    /// Builds the constraints for a response that may start with reasoning. An unsupported schema
+    /// must not fail a conversation that might never call its tool.
+    pub(super) fn build_constraints(
+        &self,
+        reasoning: ReasoningFormat,
+        may_reason: bool,
+    ) -> Result<DecodingConstraints, String> {
+        let after_reasoning = |output: OutputShape| {
+            let reasoning_tail =
+                [OutputShape::TextThrough(reasoning.close.into()), OutputShape::Whitespace];
+            let reasoning_block = [OutputShape::Whitespace, literal(reasoning.open)]
+                .into_iter()
+                .chain(reasoning_tail.clone());
+            match (reasoning.is_open, may_reason) {
+                (true, _) => OutputShape::Sequence(vec![
+                    OutputShape::Sequence(reasoning_tail.into()),
+                    output,
+                ]),
+                (false, true) => OutputShape::Sequence(vec![
+                    optional(OutputShape::Sequence(reasoning_block.collect())),
+                    output,
+                ]),
+                (false, false) => output,
             }
         };
-        let format = self.format.clone().map(|it| compile("response_format", &after_thought(it)));
-        let format = format.transpose()?;
+
+        let format_grammar =
+            self.format.clone().map(|it| compile("response_format", &after_reasoning(it)));
+        let format_grammar = format_grammar.transpose()?;
         if self.tools.is_empty() {
-            return Ok(Rules { grammar: format, calling: None, unchecked: Vec::new() });
+            return Ok(DecodingConstraints {
+                grammar: format_grammar,
+                tool_calling: None,
+                unchecked_tools: Vec::new(),
+            });
         }
-        let heads = self.tools.iter().map(|tool| text(&self.form.head(&tool.name)));
-        let any_call =
-            Shape::Sequence(vec![Shape::OneOf(heads.collect()), Shape::Object, text("}")]);
-        let strict = |arguments: &[Shape]| {
-            let call = self.call(arguments);
+
+        let call_prefixes =
+            self.tools.iter().map(|tool| literal(&self.call_format.call_prefix(&tool.name)));
+        let any_call = OutputShape::Sequence(vec![
+            OutputShape::OneOf(call_prefixes.collect()),
+            OutputShape::Object,
+            literal("}"),
+        ]);
+        let strict_shape = |arguments: &[OutputShape]| {
+            let call = self.single_call_shape(arguments);
             match &self.format {
-                _ if self.is_required => after_thought(self.calls(&call)),
-                Some(_) => Shape::Sequence(vec![call, self.after_first(&any_call)]),
-                None => Shape::Sequence(vec![call, Shape::Text]),
+                _ if self.is_required => after_reasoning(self.call_list_shape(&call)),
+                Some(_) => OutputShape::Sequence(vec![call, self.remaining_calls_shape(&any_call)]),
+                None => OutputShape::Sequence(vec![call, OutputShape::Text]),
             }
         };
-        let shape = |tool: &Tool| match tool.parameters.as_str() {
-            "" => text("{}"),
-            schema => Shape::Schema(schema.into()),
+
+        let arguments_shape = |tool: &Tool| match tool.parameters.as_str() {
+            "" => literal("{}"),
+            schema => OutputShape::Schema(schema.into()),
         };
-        let mut arguments: Vec<Shape> = self.tools.iter().map(shape).collect();
-        // The schema's order is less work, but would make the model leave out an argument that it has skipped.
-        let compiled = |arguments: &[Shape]| {
+        let mut arguments: Vec<OutputShape> = self.tools.iter().map(arguments_shape).collect();
+
+        // Prefer any argument order. Schema order is cheaper, but stops the model from returning to
+        // an argument that it skipped.
+        let compile_strict = |arguments: &[OutputShape]| {
             let unordered = arguments.iter().map(|shape| match shape {
-                Shape::Schema(schema) => Shape::Unordered(schema.clone()),
+                OutputShape::Schema(schema) => OutputShape::UnorderedSchema(schema.clone()),
                 other => other.clone(),
             });
-            let grammar = compile("tools", &strict(&Vec::from_iter(unordered)));
-            grammar.or_else(|_| compile("tools", &strict(arguments)))
+            let grammar = compile("tools", &strict_shape(&Vec::from_iter(unordered)));
+            grammar.or_else(|_| compile("tools", &strict_shape(arguments)))
         };
-        let (strict, unchecked) = match compiled(&arguments) {
+
+        let (strict_grammar, unchecked_tools) = match compile_strict(&arguments) {
             Ok(grammar) => (grammar, Vec::new()),
             Err(_) => {
-                let unchecked = self.unchecked(&arguments)?;
-                unchecked.iter().for_each(|at| arguments[*at] = Shape::Object);
-                (compiled(&arguments)?, unchecked)
+                let unchecked_tools = self.find_unchecked_tools(&arguments)?;
+                unchecked_tools.iter().for_each(|index| arguments[*index] = OutputShape::Object);
+                (compile_strict(&arguments)?, unchecked_tools)
             }
         };
+
         let (grammar, repair) = match self.format.clone() {
-            _ if self.is_required => (Some(strict), None),
+            _ if self.is_required => (Some(strict_grammar), None),
             Some(format) => {
-                let either = Shape::OneOf(vec![self.calls(&any_call), format]);
-                (Some(compile("tools", &after_thought(either))?), Some(strict))
+                let calls_or_format =
+                    OutputShape::OneOf(vec![self.call_list_shape(&any_call), format]);
+                (Some(compile("tools", &after_reasoning(calls_or_format))?), Some(strict_grammar))
             }
-            None => (None, Some(strict)),
+            None => (None, Some(strict_grammar)),
         };
+
         let schemas = arguments.into_iter().map(|shape| match shape {
-            Shape::Schema(schema) => schema,
-            Shape::Object => "{}".into(),
+            OutputShape::Schema(schema) => schema,
+            OutputShape::Object => "{}".into(),
             _ => r#"{"additionalProperties": false}"#.into(),
         });
         let tools = self.tools.iter().map(|tool| tool.name.clone()).zip(schemas).collect();
-        let calling = Calling { form: self.form, tools, is_parallel: self.is_parallel, repair };
-        Ok(Rules { grammar, calling: Some(calling), unchecked })
+        let tool_calling = ToolCallConfig {
+            format: self.call_format,
+            tools,
+            is_parallel: self.is_parallel,
+            repair_grammar: repair,
+        };
+        Ok(DecodingConstraints { grammar, tool_calling: Some(tool_calling), unchecked_tools })
     }
 
-    /// The places of the tools whose schemas cannot be used, unless the caller relies on one.
-    fn unchecked(&self, arguments: &[Shape]) -> Result<Vec<usize>, String> {
-        let mut unchecked = Vec::new();
-        let faults = Grammar::faults(arguments);
-        let faults = faults.map_err(|error| format!("`tools` cannot be used: {error}"))?;
-        for (at, (tool, fault)) in self.tools.iter().zip(faults).enumerate() {
-            let Some(error) = fault else { continue };
+    /// Returns the indices of the tools with unsupported schemas. Fails if such a tool is strict or
+    /// a call is required.
+    fn find_unchecked_tools(&self, arguments: &[OutputShape]) -> Result<Vec<usize>, String> {
+        let mut unchecked_tools = Vec::new();
+        let schema_errors = Grammar::validate_each(arguments);
+        let schema_errors =
+            schema_errors.map_err(|error| format!("`tools` cannot be used: {error}"))?;
+
+        for (index, (tool, schema_error)) in self.tools.iter().zip(schema_errors).enumerate() {
+            let Some(error) = schema_error else { continue };
             if tool.is_strict || self.is_required {
                 let name = &tool.name;
                 return Err(format!("`tools` has `{name}`, whose schema cannot be used: {error}"));
             }
-            unchecked.push(at);
+            unchecked_tools.push(index);
         }
-        Ok(unchecked)
+        Ok(unchecked_tools)
     }
 
-    /// The object of one call.
-    fn call(&self, arguments: &[Shape]) -> Shape {
-        let of_tool = |(tool, arguments): (&Tool, &Shape)| {
-            Shape::Sequence(vec![text(&self.form.head(&tool.name)), arguments.clone(), text("}")])
+    /// Returns the shape of one call's JSON object.
+    fn single_call_shape(&self, arguments: &[OutputShape]) -> OutputShape {
+        let shape_for_tool = |(tool, arguments): (&Tool, &OutputShape)| {
+            OutputShape::Sequence(vec![
+                literal(&self.call_format.call_prefix(&tool.name)),
+                arguments.clone(),
+                literal("}"),
+            ])
         };
-        Shape::OneOf(self.tools.iter().zip(arguments).map(of_tool).collect())
+        OutputShape::OneOf(self.tools.iter().zip(arguments).map(shape_for_tool).collect())
     }
 
-    /// An answer of such calls.
-    fn calls(&self, call: &Shape) -> Shape {
-        let tag = self
-            .form
-            .optional_tag()
-            .map(|tag| optional(Shape::Sequence(vec![text(tag), Shape::Space])));
-        let rest = [text(self.form.open), call.clone(), self.after_first(call)];
-        Shape::Sequence(tag.into_iter().chain(rest).collect())
+    /// Returns the shape of a response that consists of such calls.
+    fn call_list_shape(&self, call: &OutputShape) -> OutputShape {
+        let tag = self.call_format.optional_tag().map(|tag| {
+            optional(OutputShape::Sequence(vec![literal(tag), OutputShape::Whitespace]))
+        });
+        let rest = [literal(self.call_format.open), call.clone(), self.remaining_calls_shape(call)];
+        OutputShape::Sequence(tag.into_iter().chain(rest).collect())
     }
 
-    fn after_first(&self, call: &Shape) -> Shape {
-        let more = self.form.between.filter(|_| self.is_parallel);
-        let more = more.map(|between| Shape::Sequence(vec![text(between), call.clone()]));
-        let more = more.map(|one| Shape::Repeat(Box::new(one)));
-        Shape::Sequence(more.into_iter().chain([text(self.form.close)]).collect())
+    fn remaining_calls_shape(&self, call: &OutputShape) -> OutputShape {
+        let further_calls = self.call_format.separator.filter(|_| self.is_parallel);
+        let further_calls = further_calls
+            .map(|separator| OutputShape::Sequence(vec![literal(separator), call.clone()]));
+        let further_calls = further_calls.map(|next_call| OutputShape::Repeat(Box::new(next_call)));
+        OutputShape::Sequence(
+            further_calls.into_iter().chain([literal(self.call_format.close)]).collect(),
+        )
     }
 }
 
-fn text(text: &str) -> Shape {
-    Shape::Literal(text.into())
+fn literal(content: &str) -> OutputShape {
+    OutputShape::Literal(content.into())
 }
 
-fn optional(shape: Shape) -> Shape {
-    Shape::OneOf(vec![text(""), shape])
+fn optional(shape: OutputShape) -> OutputShape {
+    OutputShape::OneOf(vec![literal(""), shape])
 }

@@ -2,35 +2,35 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
-use api::spec::transform::{Batch, Split};
+use api::spec::transform::{BatchConfig, SplitType};
 use flate2::read::MultiGzDecoder;
-use sniff::{Decoded, Source};
+use table_reader::{TableSource, Utf8Reader};
 
-use super::ids::Ids;
-use super::records::Records;
+use super::ids::InferenceIds;
+use super::records::RecordReader;
 use crate::content::media_type;
 
 const BOM: &str = "\u{feff}";
 
-/// The endings of names, with the type of the content and its records.
-const TYPES: [(&[&str], &str, Split); 12] = [
-    (&["csv", "tsv", "xlsx"], "text/csv", Split::Line),
-    (&["jsonl", "ndjson", "jsonlines"], "application/jsonlines", Split::Line),
-    (&["txt"], "text/plain", Split::Line),
-    (&["libsvm", "svm"], "text/libsvm", Split::Line),
-    (&["json"], "application/json", Split::None),
-    (&["rec", "recordio"], "application/x-recordio", Split::RecordIo),
-    (&["tfrecord", "tfrecords"], "application/x-tfexample", Split::TfRecord),
-    (&["npy"], "application/x-npy", Split::None),
-    (&["parquet"], "application/x-parquet", Split::None),
-    (&["png"], "image/png", Split::None),
-    (&["jpg", "jpeg"], "image/jpeg", Split::None),
-    (&["bmp", "gif", "tif", "tiff", "webp"], "application/x-image", Split::None),
+/// File extensions, with their content type and record splitting.
+const FILE_TYPES: [(&[&str], &str, SplitType); 12] = [
+    (&["csv", "tsv", "xlsx"], "text/csv", SplitType::Line),
+    (&["jsonl", "ndjson", "jsonlines"], "application/jsonlines", SplitType::Line),
+    (&["txt"], "text/plain", SplitType::Line),
+    (&["libsvm", "svm"], "text/libsvm", SplitType::Line),
+    (&["json"], "application/json", SplitType::None),
+    (&["rec", "recordio"], "application/x-recordio", SplitType::RecordIo),
+    (&["tfrecord", "tfrecords"], "application/x-tfexample", SplitType::TfRecord),
+    (&["npy"], "application/x-npy", SplitType::None),
+    (&["parquet"], "application/x-parquet", SplitType::None),
+    (&["png"], "image/png", SplitType::None),
+    (&["jpg", "jpeg"], "image/jpeg", SplitType::None),
+    (&["bmp", "gif", "tif", "tiff", "webp"], "application/x-image", SplitType::None),
 ];
 
-/// What can be taken apart.
+/// The structure of a record, which determines whether it can be filtered or joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Syntax {
+pub(super) enum RecordSyntax {
     Csv,
     Json,
     /// Other text.
@@ -38,8 +38,8 @@ pub(super) enum Syntax {
     Binary,
 }
 
-impl Syntax {
-    pub(super) fn of(content_type: &str) -> Self {
+impl RecordSyntax {
+    pub(super) fn from_content_type(content_type: &str) -> Self {
         match media_type(content_type).as_str() {
             "text/csv" | "csv" => Self::Csv,
             "application/json" | "application/jsonlines" => Self::Json,
@@ -49,186 +49,221 @@ impl Syntax {
     }
 }
 
-/// What the records of a file are.
+/// How a file's records are read and sent.
 #[derive(Clone, Debug)]
-pub(super) struct Format {
-    /// The file's path below the address of the data.
+pub(super) struct FileFormat {
+    /// The file's path relative to the input URI.
     pub(super) name: String,
     pub(super) content_type: Option<String>,
-    pub(super) syntax: Syntax,
-    pub(super) split: Split,
-    /// Most records in a request.
-    pub(super) records: usize,
+    pub(super) syntax: RecordSyntax,
+    pub(super) split: SplitType,
+    /// The limit per request.
+    pub(super) max_records: usize,
     /// The header row of CSV.
-    pub(super) names: Option<String>,
-    /// Whether the model gets clean cells, and their header if it knows names.
-    pub(super) clean: Option<Option<String>>,
+    pub(super) header_row: Option<String>,
+    /// `Some` if the model gets normalized cells rather than raw rows. Holds their header if the
+    /// model uses column names.
+    pub(super) normalized_header: Option<Option<String>>,
     /// Present if the records of the output get ids.
-    pub(super) ids: Option<Ids>,
+    pub(super) ids: Option<InferenceIds>,
 }
 
-impl Format {
-    /// `records`: the most that the model takes. `is_partitioned`: it needs a column that is in the name of a folder.
-    pub(super) fn of(
+impl FileFormat {
+    /// Chooses the format for a file. `max_records` is the model's limit per request.
+    /// `is_partitioned` means that it needs a column encoded in a folder name.
+    pub(super) fn detect(
         name: &str,
-        batch: &Batch,
-        (records, is_partitioned): (u32, bool),
+        batch: &BatchConfig,
+        (max_records, is_partitioned): (u32, bool),
     ) -> Result<Self, String> {
-        let lower = name.to_lowercase();
-        let ending = lower.trim_end_matches(".gz").trim_end_matches(".zst").rsplit_once('.');
-        let needs_parts = batch.joins || batch.input_filter.is_some();
+        let lowercase_name = name.to_lowercase();
+        let extension =
+            lowercase_name.trim_end_matches(".gz").trim_end_matches(".zst").rsplit_once('.');
+        let needs_fields = batch.joins_input || batch.input_filter.is_some();
         // Parquet is sent whole, unless its rows are needed.
-        let needs_rows = needs_parts || is_partitioned || batch.split == Some(Split::Line);
-        let ending = match ending.unwrap_or_default().1 {
+        let needs_rows = needs_fields || is_partitioned || batch.split == Some(SplitType::Line);
+        let extension = match extension.unwrap_or_default().1 {
             "parquet" if needs_rows && !batch.is_verbatim => "csv",
-            ending => ending,
+            extension => extension,
         };
-        let by_name = TYPES.iter().find(|(endings, ..)| endings.contains(&ending));
-        let given = batch.content_type.as_deref();
-        let Some(kind) = given.or(by_name.map(|it| it.1)).or(batch.is_verbatim.then_some(""))
+
+        let type_from_name =
+            FILE_TYPES.iter().find(|(extensions, ..)| extensions.contains(&extension));
+        let declared_type = batch.content_type.as_deref();
+        let Some(content_type) =
+            declared_type.or(type_from_name.map(|it| it.1)).or(batch.is_verbatim.then_some(""))
         else {
             let advice = "name it, such as with `--content-type text/csv`, or move the file away";
             return Err(format!("`{name}`: the name does not tell its type: {advice}"));
         };
-        let media = media_type(kind);
+
+        let media = media_type(content_type);
         // Each line of JSON Lines is JSON.
-        let lines =
-            by_name.filter(|it| it.1 == "application/jsonlines" && media == "application/json");
-        let by_type = lines.or(TYPES.iter().find(|it| it.1 == media)).or(by_name).map(|it| it.2);
-        let split = batch.split.or(by_type.filter(|_| !batch.is_verbatim)).unwrap_or(Split::None);
-        // A model would take several lines of these for one record.
-        let is_one = ["text/plain", "application/json"].contains(&media.as_str())
+        let json_lines_type = type_from_name
+            .filter(|it| it.1 == "application/jsonlines" && media == "application/json");
+        let default_split = json_lines_type
+            .or(FILE_TYPES.iter().find(|it| it.1 == media))
+            .or(type_from_name)
+            .map(|it| it.2);
+        let split =
+            batch.split.or(default_split.filter(|_| !batch.is_verbatim)).unwrap_or(SplitType::None);
+
+        // With these types, a model would treat several lines as one record.
+        let sends_records_singly = ["text/plain", "application/json"].contains(&media.as_str())
             && !batch.is_verbatim
             && batch.records.is_none();
-        let syntax = Syntax::of(kind);
-        if needs_parts && syntax == Syntax::Csv && split != Split::Line {
+
+        let syntax = RecordSyntax::from_content_type(content_type);
+        if needs_fields && syntax == RecordSyntax::Csv && split != SplitType::Line {
             return Err(format!("`{name}`: to filter or join CSV, split it into lines"));
-        } else if needs_parts && !matches!(syntax, Syntax::Csv | Syntax::Json) {
-            return Err(format!("`{name}`: filters and joins need CSV or JSON, found `{kind}`"));
+        } else if needs_fields && !matches!(syntax, RecordSyntax::Csv | RecordSyntax::Json) {
+            return Err(format!(
+                "`{name}`: filters and joins need CSV or JSON, found `{content_type}`"
+            ));
         }
+
         Ok(Self {
             name: name.to_owned(),
-            content_type: if batch.is_verbatim { given } else { Some(kind) }.map(str::to_owned),
+            content_type: if batch.is_verbatim { declared_type } else { Some(content_type) }
+                .map(str::to_owned),
             syntax,
             split,
-            records: if is_one || split == Split::None { 1 } else { records as usize },
-            names: None,
-            clean: None,
+            max_records: if sends_records_singly || split == SplitType::None {
+                1
+            } else {
+                max_records as usize
+            },
+            header_row: None,
+            normalized_header: None,
             ids: None,
         })
     }
 
-    /// Whether its records are the rows of a table.
+    /// Returns whether the records are table rows.
     pub(super) fn is_table(&self) -> bool {
-        self.syntax == Syntax::Csv && self.split == Split::Line
+        self.syntax == RecordSyntax::Csv && self.split == SplitType::Line
     }
 
-    /// Whether each line is a text, which can be empty.
-    pub(super) fn has_texts(&self) -> bool {
-        let kind = self.content_type.as_deref().map(media_type);
-        self.split == Split::Line && kind.as_deref() == Some("text/plain")
+    /// Returns whether each line is a plain text record, which may be empty.
+    pub(super) fn is_plain_text_lines(&self) -> bool {
+        let content_type = self.content_type.as_deref().map(media_type);
+        self.split == SplitType::Line && content_type.as_deref() == Some("text/plain")
     }
 
-    /// "`a.csv`, lines 3 to 7".
-    pub(super) fn place(&self, first: u64, last: u64) -> String {
-        let (name, noun) = (&self.name, if self.split == Split::Line { "line" } else { "record" });
+    /// Formats a location such as "`a.csv`, lines 3 to 7".
+    pub(super) fn describe_range(&self, first: u64, last: u64) -> String {
+        let name = &self.name;
+        let noun = if self.split == SplitType::Line { "line" } else { "record" };
         match self.split {
-            Split::None => format!("`{name}`"),
+            SplitType::None => format!("`{name}`"),
             _ if first == last => format!("`{name}`, {noun} {first}"),
             _ => format!("`{name}`, {noun}s {first} to {last}"),
         }
     }
 }
 
-/// An open file.
-pub(super) struct Input {
-    records: Records<Box<dyn BufRead>>,
-    /// Whether records are checked and lose what is not their content.
+/// Reads the records of an input file.
+pub(super) struct InputReader {
+    records: RecordReader<Box<dyn BufRead>>,
+    /// Whether records are validated as text, and stripped of byte order marks and carriage
+    /// returns.
     is_text: bool,
-    /// Whether the text had another encoding than UTF-8.
+    /// Whether the text was transcoded to UTF-8.
     is_converted: bool,
     /// Whether a blank line is a record.
     keeps_blanks: bool,
 }
 
-impl Input {
-    /// `raw` has the bytes of `source` as they are.
+impl InputReader {
+    /// Opens a file. `raw_reader` yields the bytes of `source` without decompression.
     pub(super) fn open(
-        (source, raw): (&Source, impl Read + Send + 'static),
-        format: &Format,
-        batch: &Batch,
-        bytes_max: u64,
+        source: &TableSource,
+        raw_reader: impl Read + Send + 'static,
+        format: &FileFormat,
+        batch: &BatchConfig,
+        max_record_bytes: u64,
     ) -> io::Result<Self> {
-        let (is_verbatim, mut raw) = (batch.is_verbatim, BufReader::new(raw));
-        let is_wanted = format
-            .content_type
-            .as_ref()
-            .is_some_and(|kind| kind.contains("gzip") || kind.contains("zstd"));
+        let is_verbatim = batch.is_verbatim;
+        let mut raw_reader = BufReader::new(raw_reader);
+        let model_wants_compressed = format.content_type.as_ref().is_some_and(|content_type| {
+            content_type.contains("gzip") || content_type.contains("zstd")
+        });
         // The length of a TFRecord can look like gzip.
-        let may_be_packed = format.split != Split::TfRecord || format.name.ends_with(".gz");
-        let bytes: Box<dyn Read + Send> = if batch.is_gzip && !raw.fill_buf()?.is_empty() {
-            Box::new(MultiGzDecoder::new(raw))
-        } else if may_be_packed && !is_verbatim && !is_wanted {
+        let may_be_compressed = format.split != SplitType::TfRecord || format.name.ends_with(".gz");
+        let bytes: Box<dyn Read + Send> = if batch.is_gzip && !raw_reader.fill_buf()?.is_empty() {
+            Box::new(MultiGzDecoder::new(raw_reader))
+        } else if may_be_compressed && !is_verbatim && !model_wants_compressed {
             source.open()?.0
         } else {
-            Box::new(raw)
+            Box::new(raw_reader)
         };
-        let is_text = format.syntax != Syntax::Binary
-            && matches!(format.split, Split::Line | Split::None)
+
+        let is_text = format.syntax != RecordSyntax::Binary
+            && matches!(format.split, SplitType::Line | SplitType::None)
             && (!is_verbatim
                 || batch.has_filters()
-                || batch.adds_ids && format.split == Split::Line);
+                || batch.adds_ids && format.split == SplitType::Line);
         let mut is_converted = false;
         let reader: Box<dyn BufRead> = if is_text && !is_verbatim {
-            let mut text = Decoded::new(bytes);
+            let mut text = Utf8Reader::new(bytes);
             text.fill_buf()?;
             is_converted = text.converted_from().is_some();
             Box::new(text)
         } else {
             Box::new(BufReader::with_capacity(1 << 16, bytes))
         };
-        let records = Records {
+
+        let records = RecordReader {
             reader,
             split: format.split,
             has_quotes: is_text && format.is_table(),
-            has_frames: format.records > 1,
-            bytes_max,
-            place: 0,
-            read: 0,
+            keeps_frames: format.max_records > 1,
+            max_record_bytes,
+            position: 0,
+            read_count: 0,
         };
         Ok(Self {
             records,
             is_text,
             is_converted,
-            keeps_blanks: !is_verbatim && format.has_texts(),
+            keeps_blanks: !is_verbatim && format.is_plain_text_lines(),
         })
     }
 
-    /// Reads the next record, and returns its line or number. An error comes with that, too.
-    pub(super) fn next(&mut self, record: &mut Vec<u8>) -> Result<Option<u64>, (u64, io::Error)> {
+    /// Reads the next record. Both success and errors carry its line or record number.
+    pub(super) fn next_record(
+        &mut self,
+        record: &mut Vec<u8>,
+    ) -> Result<Option<u64>, (u64, io::Error)> {
         loop {
-            let has_more = self.records.next(record).map_err(|e| (self.records.place, e))?;
-            let (place, is_alone) = (self.records.place, !self.records.has_frames);
+            let has_more =
+                self.records.next_record(record).map_err(|e| (self.records.position, e))?;
+            let position = self.records.position;
+            let is_sent_alone = !self.records.keeps_frames;
             let is_record = match self.records.split {
                 _ if !has_more => return Ok(None),
-                _ if self.is_text => self.tidy(record).map_err(|e| (place, io::Error::other(e)))?,
-                Split::Line => !is_alone || !record.trim_ascii().is_empty(),
+                _ if self.is_text => {
+                    self.normalize_line(record).map_err(|e| (position, io::Error::other(e)))?
+                }
+                SplitType::Line => !is_sent_alone || !record.trim_ascii().is_empty(),
                 _ => true,
             };
             if is_record {
-                return Ok(Some(place));
+                return Ok(Some(position));
             }
         }
     }
 
-    /// Returns whether a line is a record.
-    fn tidy(&self, record: &mut Vec<u8>) -> Result<bool, &'static str> {
+    /// Cleans and validates a line, and returns whether it is a record.
+    fn normalize_line(&self, record: &mut Vec<u8>) -> Result<bool, &'static str> {
         record.pop_if(|last| *last == b'\r');
         if record.starts_with(BOM.as_bytes()) {
             record.drain(..BOM.len());
         }
-        let is_sound = |text: &&str| !(self.is_converted && text.contains('\u{fffd}'));
-        let text = str::from_utf8(record).ok().filter(is_sound).filter(|_| !record.contains(&0));
+
+        let decoded_cleanly = |text: &&str| !(self.is_converted && text.contains('\u{fffd}'));
+        let text =
+            str::from_utf8(record).ok().filter(decoded_cleanly).filter(|_| !record.contains(&0));
         let text = text.ok_or("it has bytes that are no text: save the file as UTF-8")?;
         // DOS ends a file with Ctrl-Z.
         let text = text.trim();
@@ -241,17 +276,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_text_is_a_record_and_an_empty_line_of_json_is_none() {
+    fn blank_lines_are_records_in_plain_text_but_not_in_json_lines() {
         let read = |name: &str, bytes: &'static [u8]| {
-            let (batch, source) = (Batch::default(), Source::bytes(name, bytes.into()));
-            let format = Format::of(name, &batch, (9, false)).expect("known");
-            let mut input = Input::open((&source, bytes), &format, &batch, 99).expect("open");
-            let (mut record, mut all) = (Vec::new(), String::new());
-            while let Some(line) = input.next(&mut record).expect("a record") {
-                all += &format!("{line}:{} ", String::from_utf8_lossy(&record));
+            let batch = BatchConfig::default();
+            let source = TableSource::from_bytes(name, bytes.into());
+            let format = FileFormat::detect(name, &batch, (9, false)).expect("known");
+            let mut input = InputReader::open(&source, bytes, &format, &batch, 99).expect("open");
+            let mut record = Vec::new();
+            let mut rendered = String::new();
+            while let Some(line) = input.next_record(&mut record).expect("a record") {
+                rendered += &format!("{line}:{} ", String::from_utf8_lossy(&record));
             }
-            all
+            rendered
         };
+
         assert_eq!(read("a.txt", b"K\xf6ln\r\n\r\nb\r\n\r\n\x1a"), "1:Köln 2: 3:b 4: ");
         assert_eq!(read("a.jsonl", b"\xef\xbb\xbf1\n\n2"), "1:1 3:2 ");
     }

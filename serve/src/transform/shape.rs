@@ -1,112 +1,130 @@
-//! What the model gets of some records, and what is written of its answer: filters, joins, and one answer for each record.
+//! Builds a transform's request bodies and output lines: applies filters and joins, and matches
+//! predictions to records.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use api::count;
-use api::json_path::{JsonPath, members};
-use api::spec::transform::{Assemble, Batch, Header, Split};
+use api::format_count;
+use api::json_path::{JsonPath, object_members};
+use api::spec::transform::{AssemblyMode, BatchConfig, CsvHeaderMode, SplitType};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::input::{Format, Syntax};
-use super::table::{self, Columns};
+use super::input::{FileFormat, RecordSyntax};
+use super::table::{self, ColumnSelector};
 use crate::content::media_type;
 
-/// The name of a column with answers.
-const PREDICTION: &str = "prediction";
+/// The name, or name prefix, of joined output columns.
+const PREDICTION_COLUMN: &str = "prediction";
 
 /// Records that are sent together.
 #[derive(Debug)]
-pub(super) struct Group {
-    pub(super) format: Arc<Format>,
+pub(super) struct RecordGroup {
+    pub(super) format: Arc<FileFormat>,
     /// The records, one after another.
     pub(super) bytes: Vec<u8>,
-    /// The end of each one, and its line or number.
+    /// Each record's end offset in `bytes`, and its line or record number.
     pub(super) records: Vec<(usize, u64)>,
-    /// What a model with a layout gets of each.
-    pub(super) clean: Vec<String>,
-    /// The number of records before them in their file.
-    pub(super) before: u64,
-    /// Whether they are the first of their file.
+    /// The rows as sent to a model with a known column layout.
+    pub(super) normalized_rows: Vec<String>,
+    /// The number of records before this group in its file.
+    pub(super) preceding_records: u64,
+    /// Whether this is the file's first group.
     pub(super) is_first: bool,
-    /// Whether they are the last.
+    /// Whether this is the file's last group.
     pub(super) is_last: bool,
 }
 
-/// What a model has answered.
+/// A successful response from the model.
 #[derive(Default)]
-pub(super) struct Answer {
+pub(super) struct ModelResponse {
     pub(super) content_type: String,
     pub(super) body: Vec<u8>,
 }
 
-/// The answer for each record, and what they are.
-type Answers<'a> = (Syntax, Vec<&'a str>);
+/// The syntax of a response, and one prediction per record.
+type Predictions<'a> = (RecordSyntax, Vec<&'a str>);
 
-impl Answer {
-    /// Its own records, however many the request had: rows of CSV, lines, or one document of JSON.
-    pub(super) fn records(&self) -> Result<Answers<'_>, String> {
+impl ModelResponse {
+    /// Splits the response into CSV rows, lines or one JSON document, regardless of the request's
+    /// record count.
+    pub(super) fn split_all(&self) -> Result<Predictions<'_>, String> {
         let text = str::from_utf8(&self.body).unwrap_or_default().trim_end_matches(['\r', '\n']);
-        let records = match Syntax::of(&self.content_type) {
+        let record_count = match RecordSyntax::from_content_type(&self.content_type) {
             _ if text.is_empty() => 0,
             _ if serde_json::from_str::<&RawValue>(text).is_ok() => 1,
-            Syntax::Csv => table::rows(text).count(),
+            RecordSyntax::Csv => table::rows(text).count(),
             _ => text.lines().count(),
         };
-        self.split(records, true)
+        self.split(record_count, true)
     }
 
-    /// Takes it apart. An error unless there is one answer for each of so many records. `is_alone`: requests never have
-    /// more than one, so a list is one answer.
-    pub(super) fn split(&self, records: usize, is_alone: bool) -> Result<Answers<'_>, String> {
-        let (media, mut syntax) = (media_type(&self.content_type), Syntax::of(&self.content_type));
+    /// Splits the response into exactly `record_count` predictions, or fails. With
+    /// `is_single_record`, requests never hold several records, so a list is one prediction.
+    pub(super) fn split(
+        &self,
+        record_count: usize,
+        is_single_record: bool,
+    ) -> Result<Predictions<'_>, String> {
+        let media = media_type(&self.content_type);
+        let mut syntax = RecordSyntax::from_content_type(&self.content_type);
         let text = str::from_utf8(&self.body).ok().filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| {
             format!("the answer is `{media}`, expected text: accept text/csv or application/json")
         })?;
-        // Many handlers answer with JSON and name the type that was asked for.
+
+        // Many handlers return JSON but label it with the requested type.
         let is_json = media != "application/jsonlines" && text.trim_start().starts_with(['[', '{']);
         let document = is_json.then(|| serde_json::from_str::<&RawValue>(text));
-        let mut all: Vec<&str> = match &document {
-            Some(Ok(whole)) => {
-                syntax = Syntax::Json;
-                elements(whole.get()).filter(|_| !is_alone).unwrap_or_else(|| vec![whole.get()])
+        let mut items: Vec<&str> = match &document {
+            Some(Ok(full_json)) => {
+                syntax = RecordSyntax::Json;
+                prediction_elements(full_json.get())
+                    .filter(|_| !is_single_record)
+                    .unwrap_or_else(|| vec![full_json.get()])
             }
-            _ if text.is_empty() && !is_alone => Vec::new(),
-            _ if syntax == Syntax::Csv => table::rows(text).collect(),
+            _ if text.is_empty() && !is_single_record => Vec::new(),
+            _ if syntax == RecordSyntax::Csv => table::rows(text).collect(),
             _ => text.split('\n').collect(),
         };
-        all.iter_mut().for_each(|line| *line = line.strip_suffix('\r').unwrap_or(line));
-        // What follows the last line end is no answer.
-        if all.len() > 1 {
-            all.pop_if(|last| last.is_empty());
+
+        items.iter_mut().for_each(|line| *line = line.strip_suffix('\r').unwrap_or(line));
+        // A trailing newline does not start another prediction.
+        if items.len() > 1 {
+            items.pop_if(|last| last.is_empty());
         }
-        while all.len() > records && all.pop_if(|last| last.is_empty()).is_some() {}
-        if let ([line], Syntax::Csv, false, 2..) = (&all[..], syntax, is_json, records) {
-            // XGBoost's containers answer with one line.
+        while items.len() > record_count && items.pop_if(|last| last.is_empty()).is_some() {}
+
+        if let ([line], RecordSyntax::Csv, false, 2..) = (&items[..], syntax, is_json, record_count)
+        {
+            // XGBoost's containers put all predictions on one line.
             let cells: Vec<&str> = table::cells(line).collect();
-            all = if cells.len() == records { cells } else { all };
+            items = if cells.len() == record_count { cells } else { items };
         }
+
         match document {
-            _ if all.len() == records => Ok((syntax, all)),
-            Some(Err(error)) if all.len() == 1 => {
+            _ if items.len() == record_count => Ok((syntax, items)),
+            Some(Err(error)) if items.len() == 1 => {
                 Err(format!("the answer is not JSON ({error}): accept text/csv if it contains NaN"))
             }
             _ => {
-                let (found, sent) = (count(all.len(), "answer"), count(records, "record"));
-                Err(format!("the model returned {found} for {sent}, expected one for each"))
+                let returned_count = format_count(items.len(), "answer");
+                let sent_count = format_count(record_count, "record");
+                Err(format!(
+                    "the model returned {returned_count} for {sent_count}, expected one for each"
+                ))
             }
         }
     }
 }
 
-/// Those of `[…]` or `{"predictions": […]}`. PCA and Random Cut Forest have other names for their only member.
-fn elements(json: &str) -> Option<Vec<&str>> {
+/// Returns the elements of `[…]` or `{"predictions": […]}`. PCA and Random Cut Forest use other
+/// names for their only field.
+fn prediction_elements(json: &str) -> Option<Vec<&str>> {
     let list = match json.starts_with('{') {
-        true => match &members(json).ok()?[..] {
+        true => match &object_members(json).ok()?[..] {
             [(name, list)] if name == "projections" || name == "scores" => *list,
-            all => all.iter().find(|(name, _)| name == "predictions")?.1,
+            items => items.iter().find(|(name, _)| name == "predictions")?.1,
         },
         false => json,
     };
@@ -115,268 +133,331 @@ fn elements(json: &str) -> Option<Vec<&str>> {
     )
 }
 
-/// JSON as cells of CSV: a list gives several.
-fn as_cells(json: &str) -> String {
+/// Converts JSON to CSV cells, one per list element.
+fn json_to_cells(json: &str) -> String {
     match json.as_bytes().first() {
-        Some(b'[') if let Some(all) = elements(json) => {
-            // A list in a list gives cells, too; deeper ones stay JSON.
-            let flat = all.into_iter().flat_map(|one| match one.starts_with('[') {
-                true => elements(one).unwrap_or_else(|| vec![one]),
-                false => vec![one],
+        Some(b'[') if let Some(items) = prediction_elements(json) => {
+            // Flatten one level of nesting; deeper lists stay JSON.
+            let flattened = items.into_iter().flat_map(|item| match item.starts_with('[') {
+                true => prediction_elements(item).unwrap_or_else(|| vec![item]),
+                false => vec![item],
             });
-            flat.map(as_cell).collect::<Vec<_>>().join(",")
+            flattened.map(json_to_cell).collect::<Vec<_>>().join(",")
         }
-        _ => as_cell(json),
+        _ => json_to_cell(json),
     }
 }
 
-fn as_cell(json: &str) -> String {
+fn json_to_cell(json: &str) -> String {
     match json.as_bytes().first() {
         Some(b'"') if let Ok(text) = serde_json::from_str::<String>(json) => {
-            table::quoted(&text).into()
+            table::quote_cell(&text).into()
         }
         _ if json == "null" => String::new(),
-        _ => table::quoted(json).into(),
+        _ => table::quote_cell(json).into(),
     }
 }
 
-/// The header of the cells of an answer that is an object. Its names differ from those in the header `taken`.
-fn field_names(answer: &str, taken: &str) -> Option<String> {
+/// Builds the column names for a prediction that is an object, avoiding those in `existing_header`.
+fn field_names(prediction: &str, existing_header: &str) -> Option<String> {
     let mut names = Vec::<String>::new();
-    for (name, value) in members(answer).ok()? {
-        match table::width(&as_cells(value)) {
+    for (name, value) in object_members(prediction).ok()? {
+        match table::cell_count(&json_to_cells(value)) {
             1 => names.push(name),
-            width => names.extend((0..width).map(|at| format!("{name}_{at}"))),
+            width => names.extend((0..width).map(|index| format!("{name}_{index}"))),
         }
     }
-    let taken: Vec<String> = table::cells(taken).map(table::unquoted).collect();
-    while names.iter().any(|name| taken.iter().any(|it| it.eq_ignore_ascii_case(name))) {
-        names = names.iter().map(|name| format!("{PREDICTION}_{name}")).collect();
+
+    let existing_header: Vec<String> = table::cells(existing_header).map(table::unquote).collect();
+    while names.iter().any(|name| existing_header.iter().any(|it| it.eq_ignore_ascii_case(name))) {
+        names = names.iter().map(|name| format!("{PREDICTION_COLUMN}_{name}")).collect();
     }
-    Some(names.iter().map(|name| table::quoted(name)).collect::<Vec<_>>().join(","))
+    Some(names.iter().map(|name| table::quote_cell(name)).collect::<Vec<_>>().join(","))
 }
 
-/// What the numbered columns of a learner with this layout are. Its CSV begins with the class.
-pub(super) fn legend(layout: &Value) -> Option<String> {
-    let (class, score) =
-        (layout["answers"]["class"].as_str()?, layout["answers"]["score"].as_str()?);
+/// Explains the numbered prediction columns of a built-in classifier, whose CSV starts with the
+/// class.
+pub(super) fn column_legend(layout: &Value) -> Option<String> {
+    let class = layout["answers"]["class"].as_str()?;
+    let score = layout["answers"]["score"].as_str()?;
     Some(format!(
-        "the column `{PREDICTION}_0` is the answer's `{class}`, and its `{score}` follows"
+        "the column `{PREDICTION_COLUMN}_0` is the answer's `{class}`, and its `{score}` follows"
     ))
 }
 
-/// An answer as JSON: a number, a text, or a list of them.
-fn as_json(syntax: Syntax, answer: &str) -> String {
+/// Converts a prediction to a JSON number, string or list.
+fn prediction_to_json(syntax: RecordSyntax, prediction: &str) -> String {
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();
     let value =
         |text: &str| if is_json(text) { text.into() } else { Value::from(text).to_string() };
-    if syntax != Syntax::Csv {
-        return value(answer);
+    if syntax != RecordSyntax::Csv {
+        return value(prediction);
     }
-    let all: Vec<String> = table::cells(answer).map(|it| value(&table::unquoted(it))).collect();
-    if all.len() == 1 { all.concat() } else { format!("[{}]", all.join(",")) }
+
+    let items: Vec<String> =
+        table::cells(prediction).map(|it| value(&table::unquote(it))).collect();
+    if items.len() == 1 { items.concat() } else { format!("[{}]", items.join(",")) }
 }
 
-/// A record of JSON with its answer, under SageMaker's names.
-fn joined(record: &str, answer: &str) -> Result<String, String> {
+/// Joins a JSON record with its prediction, using SageMaker's field names.
+fn join_json(record: &str, prediction: &str) -> Result<String, String> {
     let record = serde_json::from_str::<&RawValue>(record);
     let record = record.map_err(|error| format!("it is not JSON: {error}"))?.get();
     Ok(match record.strip_suffix('}').map(str::trim_end) {
-        Some("{") => format!("{{\"SageMakerOutput\":{answer}}}"),
-        Some(open) => format!("{open},\"SageMakerOutput\":{answer}}}"),
-        None => format!("{{\"SageMakerInput\":{record},\"SageMakerOutput\":{answer}}}"),
+        Some("{") => format!("{{\"SageMakerOutput\":{prediction}}}"),
+        Some(unclosed_object) => format!("{unclosed_object},\"SageMakerOutput\":{prediction}}}"),
+        None => format!("{{\"SageMakerInput\":{record},\"SageMakerOutput\":{prediction}}}"),
     })
 }
 
-fn select(filter: Option<&JsonPath>, json: &str) -> Result<String, String> {
+fn apply_filter(filter: Option<&JsonPath>, json: &str) -> Result<String, String> {
     let Some(filter) = filter else { return Ok(json.to_owned()) };
-    filter.select(json).map_err(|why| format!("the filter `{filter}`: {why}"))
+    filter.select(json).map_err(|reason| format!("the filter `{filter}`: {reason}"))
 }
 
-/// Whether an answer is taken apart, and must have a part for each record.
-pub(super) fn is_counted(batch: &Batch, format: &Format) -> bool {
-    let is_lines = batch.assemble != Some(Assemble::None) && format.split != Split::None;
-    let has_ids = batch.adds_ids && format.split != Split::None;
-    batch.joins || batch.output_filter.is_some() || has_ids || is_lines && !batch.is_verbatim
+/// Returns whether responses must be split into one prediction per record.
+pub(super) fn needs_one_prediction_per_record(batch: &BatchConfig, format: &FileFormat) -> bool {
+    let is_lines = batch.assemble != Some(AssemblyMode::None) && format.split != SplitType::None;
+    let has_ids = batch.adds_ids && format.split != SplitType::None;
+    batch.joins_input || batch.output_filter.is_some() || has_ids || is_lines && !batch.is_verbatim
 }
 
-impl Group {
-    /// One without records.
-    pub(super) fn new(format: &Arc<Format>, is_first: bool) -> Self {
-        let (bytes, records, clean, before) = Default::default();
-        Self { format: Arc::clone(format), bytes, records, clean, before, is_first, is_last: false }
+impl RecordGroup {
+    /// Creates an empty group.
+    pub(super) fn new(format: &Arc<FileFormat>, is_first: bool) -> Self {
+        let (bytes, records, normalized_rows, preceding_records) = Default::default();
+        Self {
+            format: Arc::clone(format),
+            bytes,
+            records,
+            normalized_rows,
+            preceding_records,
+            is_first,
+            is_last: false,
+        }
     }
 
-    /// Whether it is one empty text.
+    /// Returns whether the group is a single blank line of plain text.
     pub(super) fn is_blank(&self) -> bool {
-        self.records.len() == 1 && self.format.has_texts() && self.bytes.trim_ascii().is_empty()
+        self.records.len() == 1
+            && self.format.is_plain_text_lines()
+            && self.bytes.trim_ascii().is_empty()
     }
 
-    fn record(&self, at: usize) -> &[u8] {
-        &self.bytes[at.checked_sub(1).map_or(0, |last| self.records[last].0)..self.records[at].0]
+    fn record(&self, index: usize) -> &[u8] {
+        &self.bytes
+            [index.checked_sub(1).map_or(0, |last| self.records[last].0)..self.records[index].0]
     }
 
-    /// Records that are filtered or joined are UTF-8.
-    fn text(&self, at: usize) -> &str {
-        str::from_utf8(self.record(at)).unwrap_or_default()
+    /// Returns a record as a string. Records that are filtered or joined are always UTF-8.
+    fn record_text(&self, index: usize) -> &str {
+        str::from_utf8(self.record(index)).unwrap_or_default()
     }
 
-    /// "`a.csv`, lines 3 to 7", for some of its records.
-    pub(super) fn place(&self, range: &Range<usize>) -> String {
-        let line = |at: usize| self.records.get(at).map_or(1, |record| record.1);
-        self.format.place(line(range.start), line(range.end.saturating_sub(1)))
+    /// Formats the location of some records, such as "`a.csv`, lines 3 to 7".
+    pub(super) fn describe_range(&self, range: &Range<usize>) -> String {
+        let line = |index: usize| self.records.get(index).map_or(1, |record| record.1);
+        self.format.describe_range(line(range.start), line(range.end.saturating_sub(1)))
     }
 
-    fn blame(&self, at: usize) -> impl Fn(String) -> String {
-        move |problem| format!("{}: {problem}", self.place(&(at..at + 1)))
+    fn with_location(&self, index: usize) -> impl Fn(String) -> String {
+        move |problem| format!("{}: {problem}", self.describe_range(&(index..index + 1)))
     }
 
-    /// The body of the request for some of its records.
-    pub(super) fn request(&self, batch: &Batch, range: Range<usize>) -> Result<Vec<u8>, String> {
-        let Format { syntax, split, records, names, clean, .. } = &*self.format;
-        if let Some(names) = clean {
-            let lines = names.iter().chain(&self.clean[range]);
+    /// Builds the request body for a range of the records.
+    pub(super) fn request_body(
+        &self,
+        batch: &BatchConfig,
+        range: Range<usize>,
+    ) -> Result<Vec<u8>, String> {
+        let FileFormat { syntax, split, max_records, header_row: names, normalized_header, .. } =
+            &*self.format;
+        if let Some(names) = normalized_header {
+            let lines = names.iter().chain(&self.normalized_rows[range]);
             return Ok(String::from_iter(lines.flat_map(|line| [line.as_str(), "\n"])).into_bytes());
         }
-        let (filter, mut body) = (batch.input_filter.as_ref(), Vec::new());
-        let (mut columns, mut row) = (Columns::new(filter, names.as_deref()), String::new());
-        if let Some(names) = names.as_ref().filter(|_| batch.header == Some(Header::Repeat)) {
-            columns.write(names, &mut row).map_err(self.blame(range.start))?;
+
+        let filter = batch.input_filter.as_ref();
+        let mut body = Vec::new();
+        let mut columns = ColumnSelector::new(filter, names.as_deref());
+        let mut row = String::new();
+        if let Some(names) = names.as_ref().filter(|_| batch.header == Some(CsvHeaderMode::Repeat))
+        {
+            columns.write_selected(names, &mut row).map_err(self.with_location(range.start))?;
             body.extend(row.bytes().chain([b'\n']));
         }
-        let is_table = *split == Split::Line && !batch.is_verbatim;
-        for at in range {
+
+        let is_table = *split == SplitType::Line && !batch.is_verbatim;
+        for index in range {
             match (filter, syntax) {
-                (_, Syntax::Csv) if filter.is_some() || is_table => {
+                (_, RecordSyntax::Csv) if filter.is_some() || is_table => {
                     row.clear();
-                    columns.write(self.text(at), &mut row).map_err(self.blame(at))?;
+                    columns
+                        .write_selected(self.record_text(index), &mut row)
+                        .map_err(self.with_location(index))?;
                     if is_table && row.contains('"') {
-                        row = table::with_bare_numbers(&row);
+                        row = table::unquote_numbers(&row);
                     }
                     // Models skip a blank line.
                     body.extend_from_slice(if row.is_empty() { b"\"\"" } else { row.as_bytes() });
                 }
-                (None, _) => body.extend_from_slice(self.record(at)),
-                _ => body.extend(select(filter, self.text(at)).map_err(self.blame(at))?.bytes()),
+                (None, _) => body.extend_from_slice(self.record(index)),
+                _ => body.extend(
+                    apply_filter(filter, self.record_text(index))
+                        .map_err(self.with_location(index))?
+                        .bytes(),
+                ),
             }
-            body.extend((*split == Split::Line && *records > 1).then_some(b'\n'));
+            body.extend((*split == SplitType::Line && *max_records > 1).then_some(b'\n'));
         }
         Ok(body)
     }
 
-    /// What is written of an answer that is not taken apart.
-    pub(super) fn whole(&self, batch: &Batch, mut answer: Answer) -> Vec<u8> {
-        // Otherwise the last answer of this request and the first of the next one would be one number.
-        let is_between = self.format.split == Split::Line && !self.is_last && has_lines(&answer);
-        if (is_between || batch.assemble == Some(Assemble::Line)) && !answer.body.ends_with(b"\n") {
-            answer.body.push(b'\n');
+    /// Returns the output for a response that is not split.
+    pub(super) fn raw_output(&self, batch: &BatchConfig, mut response: ModelResponse) -> Vec<u8> {
+        // Otherwise this response's last prediction would run into the next one's first.
+        let needs_separator =
+            self.format.split == SplitType::Line && !self.is_last && is_line_delimited(&response);
+        if (needs_separator || batch.assemble == Some(AssemblyMode::Line))
+            && !response.body.ends_with(b"\n")
+        {
+            response.body.push(b'\n');
         }
-        answer.body
+        response.body
     }
 
-    /// A line for each record. `has_fields`: each member of an answer gets its own cells in a join.
-    pub(super) fn lines(
+    /// Builds one output line per record. With `has_known_fields`, a join gives each prediction
+    /// field its own cells.
+    pub(super) fn output_lines(
         &self,
-        batch: &Batch,
-        answers: &Answers<'_>,
-        has_fields: bool,
+        batch: &BatchConfig,
+        predictions: &Predictions<'_>,
+        has_known_fields: bool,
     ) -> Result<Vec<u8>, String> {
-        let ((syntax, answers), filter) = (answers, batch.output_filter.as_ref());
-        let is_table = self.format.syntax == Syntax::Csv;
-        let cells = |answer: &str| match syntax {
-            Syntax::Csv => answer.to_owned(),
-            Syntax::Json if has_fields && let Ok(fields) = members(answer) => {
-                fields.iter().map(|(_, value)| as_cells(value)).collect::<Vec<_>>().join(",")
+        let (syntax, predictions) = predictions;
+        let filter = batch.output_filter.as_ref();
+        let is_table = self.format.syntax == RecordSyntax::Csv;
+        let to_cells = |prediction: &str| match syntax {
+            RecordSyntax::Csv => prediction.to_owned(),
+            RecordSyntax::Json
+                if has_known_fields && let Ok(fields) = object_members(prediction) =>
+            {
+                fields.iter().map(|(_, value)| json_to_cells(value)).collect::<Vec<_>>().join(",")
             }
-            Syntax::Json => as_cells(answer),
-            Syntax::Text | Syntax::Binary => table::quoted(answer).into(),
+            RecordSyntax::Json => json_to_cells(prediction),
+            RecordSyntax::Text | RecordSyntax::Binary => table::quote_cell(prediction).into(),
         };
-        let fields = answers.first().copied().filter(|_| has_fields && *syntax == Syntax::Json);
-        let names = self.format.names.as_ref().filter(|_| batch.joins).map(|names| {
-            match answers.first().map_or(1, |first| table::width(&cells(first))) {
-                1 => format!("{names},{PREDICTION}"),
+
+        let fields = predictions
+            .first()
+            .copied()
+            .filter(|_| has_known_fields && *syntax == RecordSyntax::Json);
+        let names = self.format.header_row.as_ref().filter(|_| batch.joins_input).map(|names| {
+            match predictions.first().map_or(1, |first| table::cell_count(&to_cells(first))) {
+                1 => format!("{names},{PREDICTION_COLUMN}"),
                 _ if let Some(fields) = fields.and_then(|it| field_names(it, names)) => {
                     format!("{names},{fields}")
                 }
-                width => {
-                    (0..width).fold(names.clone(), |all, at| format!("{all},{PREDICTION}_{at}"))
-                }
+                width => (0..width).fold(names.clone(), |header, index| {
+                    format!("{header},{PREDICTION_COLUMN}_{index}")
+                }),
             }
         });
-        let (mut columns, mut text) = (Columns::new(filter, names.as_deref()), String::new());
+
+        let mut columns = ColumnSelector::new(filter, names.as_deref());
+        let mut text = String::new();
         if let Some(names) = names.as_ref().filter(|_| self.is_first) {
-            columns.write(names, &mut text).map_err(self.blame(0))?;
+            columns.write_selected(names, &mut text).map_err(self.with_location(0))?;
             text.push('\n');
         }
+
         let wants_csv = is_table && !batch.is_verbatim && batch.accept.is_none();
-        for (at, answer) in answers.iter().enumerate() {
-            let begin = text.len();
-            let written = if batch.joins && is_table {
-                columns.write(&format!("{},{}", self.text(at), cells(answer)), &mut text)
-            } else if batch.joins || *syntax == Syntax::Json {
-                let whole = match batch.joins {
-                    true => joined(self.text(at), &as_json(*syntax, answer)),
-                    false => Ok((*answer).to_owned()),
+        for (index, prediction) in predictions.iter().enumerate() {
+            let line_start = text.len();
+            let result = if batch.joins_input && is_table {
+                columns.write_selected(
+                    &format!("{},{}", self.record_text(index), to_cells(prediction)),
+                    &mut text,
+                )
+            } else if batch.joins_input || *syntax == RecordSyntax::Json {
+                let full_json = match batch.joins_input {
+                    true => {
+                        join_json(self.record_text(index), &prediction_to_json(*syntax, prediction))
+                    }
+                    false => Ok((*prediction).to_owned()),
                 };
-                // Strings of JSON contain no line ends.
-                whole.and_then(|whole| select(filter, &whole)).map(|json| {
+                // Replacing newlines is safe: JSON strings cannot contain raw ones.
+                full_json.and_then(|full_json| apply_filter(filter, &full_json)).map(|json| {
                     let json = json.replace(['\n', '\r'], " ");
-                    text +=
-                        &if wants_csv && !json.starts_with('{') { as_cells(&json) } else { json };
+                    text += &if wants_csv && !json.starts_with('{') {
+                        json_to_cells(&json)
+                    } else {
+                        json
+                    };
                 })
             } else {
-                columns.write(answer, &mut text)
+                columns.write_selected(prediction, &mut text)
             };
-            written.map_err(self.blame(at))?;
+            result.map_err(self.with_location(index))?;
+
             if let Some(ids) = &self.format.ids {
-                let record = text.split_off(begin);
+                let record = text.split_off(line_start);
                 let syntax = match syntax {
-                    _ if batch.joins => self.format.syntax,
-                    Syntax::Csv | Syntax::Json => *syntax,
-                    // Many servers do not name the type of their answers.
-                    _ => Syntax::of(batch.accept.as_deref().unwrap_or_default()),
+                    _ if batch.joins_input => self.format.syntax,
+                    RecordSyntax::Csv | RecordSyntax::Json => *syntax,
+                    // Many servers do not set a content type.
+                    _ => {
+                        RecordSyntax::from_content_type(batch.accept.as_deref().unwrap_or_default())
+                    }
                 };
-                let number = self.before + at as u64;
-                text += &ids.add(number, syntax, &record).map_err(self.blame(at))?;
+                let number = self.preceding_records + index as u64;
+                text +=
+                    &ids.annotate(number, syntax, &record).map_err(self.with_location(index))?;
             }
-            // Readers of CSV skip a blank line.
-            text += if is_table && text.len() == begin { "\"\"\n" } else { "\n" };
+
+            // CSV readers skip blank lines.
+            text += if is_table && text.len() == line_start { "\"\"\n" } else { "\n" };
         }
         Ok(text.into_bytes())
     }
 }
 
-/// Whether an answer is expected to have a line for each record.
-pub(super) fn has_lines(answer: &Answer) -> bool {
-    ["text/csv", "application/jsonlines"].contains(&media_type(&answer.content_type).as_str())
+/// Returns whether a response's type implies one line per record.
+pub(super) fn is_line_delimited(response: &ModelResponse) -> bool {
+    ["text/csv", "application/jsonlines"].contains(&media_type(&response.content_type).as_str())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The request and the output for a file with these records, between `|`.
-    fn shape(name: &str, records: &str, batch: Value, answer: (&str, &str)) -> String {
-        let batch: Batch = serde_json::from_value(batch).expect("valid");
-        let mut format = Format::of(name, &batch, (9, false)).expect("known");
+    /// Renders `request>output` for a file with these records. `|` stands for a newline.
+    fn render(name: &str, records: &str, batch: Value, response: (&str, &str)) -> String {
+        let batch: BatchConfig = serde_json::from_value(batch).expect("valid");
+        let mut format = FileFormat::detect(name, &batch, (9, false)).expect("known");
         let mut records: Vec<&str> = records.split('|').collect();
-        format.names = batch.header.map(|_| records.remove(0).to_owned());
+        format.header_row = batch.header.map(|_| records.remove(0).to_owned());
         let ends = (1..=records.len()).map(|end| (records[..end].concat().len(), end as u64));
-        let (bytes, format) = (records.concat().into_bytes(), Arc::new(format));
-        let group = Group { bytes, records: ends.collect(), ..Group::new(&format, true) };
-        let answer = Answer { content_type: answer.0.into(), body: answer.1.into() };
-        let all = || {
-            let request = group.request(&batch, 0..records.len())?;
-            let output = group.lines(&batch, &answer.split(records.len(), false)?, true)?;
+        let bytes = records.concat().into_bytes();
+        let format = Arc::new(format);
+        let group =
+            RecordGroup { bytes, records: ends.collect(), ..RecordGroup::new(&format, true) };
+        let response = ModelResponse { content_type: response.0.into(), body: response.1.into() };
+
+        let try_render = || {
+            let request = group.request_body(&batch, 0..records.len())?;
+            let output =
+                group.output_lines(&batch, &response.split(records.len(), false)?, true)?;
             Ok(String::from_utf8_lossy(&[request, output].join(&b'>')).replace('\n', "|"))
         };
-        all().unwrap_or_else(|error: String| error)
+        try_render().unwrap_or_else(|error: String| error)
     }
 
     #[test]
-    fn every_record_gets_one_answer_in_any_form() {
-        let (csv, json) = ("text/csv", "application/json");
-        for (answer, expected) in [
+    fn every_response_format_yields_one_prediction_per_record() {
+        let csv = "text/csv";
+        let json = "application/json";
+        for (response, expected) in [
             ((csv, "0.10\r\n7\r\n\r\n"), "1|2|>0.10|7|"),
             ((csv, "0.10,7"), "1|2|>0.10|7|"),
             ((csv, "[0.10, 7]"), "1|2|>0.10|7|"),
@@ -390,37 +471,43 @@ mod tests {
             ),
             ((csv, ""), "the model returned 0 answers for 2 records, expected one for each"),
         ] {
-            assert_eq!(shape("a.csv", "1|2", serde_json::json!({}), answer), expected);
+            assert_eq!(render("a.csv", "1|2", serde_json::json!({}), response), expected);
         }
     }
 
     #[test]
     fn records_are_filtered_and_joined() {
         let batch = |input, output| serde_json::json!({ "input_filter": input, "joins": true, "output_filter": output });
-        let mut named = batch("$[1:]", "$['id','prediction_1']");
-        named["header"] = "yes".into();
-        let found = shape("a.csv", "id,x|007,\"1.0\"|\"a,b\",2", named, ("", "[[1,2],[3,4]]"));
-        assert_eq!(found, "1.0|2|>id,prediction_1|007,2|\"a,b\",4|");
-        let answer = ("", r#"{"predictions": [{"label": "a,b", "shares": [0.25, 0.75]}]}"#);
-        let found = shape("a.csv", "7,8", batch("$[1]", "$"), answer);
-        assert_eq!(found, "8|>7,8,\"a,b\",0.25,0.75|");
+        let mut with_header = batch("$[1:]", "$['id','prediction_1']");
+        with_header["header"] = "yes".into();
+        let actual =
+            render("a.csv", "id,x|007,\"1.0\"|\"a,b\",2", with_header, ("", "[[1,2],[3,4]]"));
+        assert_eq!(actual, "1.0|2|>id,prediction_1|007,2|\"a,b\",4|");
+
+        let response = ("", r#"{"predictions": [{"label": "a,b", "shares": [0.25, 0.75]}]}"#);
+        let actual = render("a.csv", "7,8", batch("$[1]", "$"), response);
+        assert_eq!(actual, "8|>7,8,\"a,b\",0.25,0.75|");
+
         for (header, expected) in [
             ("id,x", ">id,x,label,shares_0,shares_1|"),
             ("Label,x", ">Label,x,prediction_label,prediction_shares_0,prediction_shares_1|"),
         ] {
-            let mut named = batch("$[1]", "$");
-            named["header"] = "yes".into();
-            let found = shape("a.csv", &format!("{header}|7,8"), named, answer);
-            assert!(found.contains(expected), "{found}");
+            let mut with_header = batch("$[1]", "$");
+            with_header["header"] = "yes".into();
+            let actual = render("a.csv", &format!("{header}|7,8"), with_header, response);
+            assert!(actual.contains(expected), "{actual}");
         }
-        let (records, answer) = (r#"{"id":1e400,"x":[1]}|{"x":[2]}"#, ("text/csv", "a\n1,2\n"));
-        let found = shape("a.jsonl", records, batch("$.x", "$"), answer);
+
+        let records = r#"{"id":1e400,"x":[1]}|{"x":[2]}"#;
+        let response = ("text/csv", "a\n1,2\n");
+        let actual = render("a.jsonl", records, batch("$.x", "$"), response);
         let expected = r#"[1]|[2]|>{"id":1e400,"x":[1],"SageMakerOutput":"a"}|{"x":[2],"SageMakerOutput":[1,2]}|"#;
-        assert_eq!(found, expected);
-        let found = shape("a.jsonl", records, batch("$.x", "$.id"), answer);
+        assert_eq!(actual, expected);
+
+        let actual = render("a.jsonl", records, batch("$.x", "$.id"), response);
         assert!(
-            found.starts_with("`a.jsonl`, line 2: the filter `$.id`: there is no `id`"),
-            "{found}"
+            actual.starts_with("`a.jsonl`, line 2: the filter `$.id`: there is no `id`"),
+            "{actual}"
         );
     }
 }

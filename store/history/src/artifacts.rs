@@ -1,4 +1,4 @@
-//! The files that programs log for a run or a model. Each is one object in the store.
+//! Artifacts: the files that user code logs for a run or a model. Each is one object in the store.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,20 +6,20 @@ use std::fmt::Write;
 use api::Name;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
-pub use store::Opened as File;
-use store::{SAVED_MODEL, Store, StoreError, Tree, keys, with_retries};
+pub use store::ObjectReader as File;
+use store::{FileTree, SAVED_MODEL, Store, StoreError, keys, with_retries};
 
-/// The folder in which a workload's saved files and its model are shown.
-pub const SAVED: &str = "saved";
-/// Longest name of a file or folder in a key. File systems allow 255 bytes, and a file has a suffix while it is written.
-const NAME_BYTES_MAX: usize = 240;
-/// Longest path in a key. S3 allows 1,024 bytes for the whole key.
-const PATH_BYTES_MAX: usize = 800;
+/// The virtual folder that exposes a workload's saved files and its model.
+pub const SAVED_FOLDER: &str = "saved";
+/// File systems allow 255 bytes per name, and a file has an extra suffix while it is being written.
+const MAX_NAME_BYTES: usize = 240;
+/// S3 allows 1,024 bytes for the whole key.
+const MAX_PATH_BYTES: usize = 800;
 
 /// Why an artifact cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ArtifactError {
-    /// Its path or its content cannot be accepted.
+    /// The path or the content is invalid.
     #[error("{0}")]
     Invalid(String),
     /// There is no such file.
@@ -33,212 +33,239 @@ pub enum ArtifactError {
 /// A file or a folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Artifact {
-    /// Its whole path.
+    /// The full path.
     pub path: String,
-    /// Its size; absent: it is a folder.
+    /// The size, or `None` for a folder.
     pub bytes: Option<u64>,
-    /// Whether the workload has saved it.
+    /// True for files that the workload saved rather than logged.
     pub is_read_only: bool,
 }
 
-/// A page of what is in one folder.
+/// A page of a folder's entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
+pub struct ArtifactPage {
     /// Sorted by path.
     pub entries: Vec<Artifact>,
-    /// The path after which the next page begins; absent: this is the last one.
-    pub next: Option<String>,
+    /// The path after which the next page starts, or `None` on the last page.
+    pub next_cursor: Option<String>,
 }
 
 /// The artifacts of a run or of a logged model.
 #[derive(Clone, Debug)]
-pub struct Artifacts {
+pub struct ArtifactStore {
     store: Store,
     id: Name,
     root: String,
-    shows_saved: bool,
-    model: Option<String>,
+    includes_saved: bool,
+    model_folder: Option<String>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "see `ArtifactError`")]
-impl Artifacts {
-    /// Those of a run.
-    pub fn of_run(store: &Store, id: &Name) -> Self {
+impl ArtifactStore {
+    /// Returns a run's artifacts.
+    pub fn for_run(store: &Store, id: &Name) -> Self {
         let root = keys::artifacts(id);
-        Self { store: store.clone(), id: id.clone(), root, shows_saved: false, model: None }
+        Self {
+            store: store.clone(),
+            id: id.clone(),
+            root,
+            includes_saved: false,
+            model_folder: None,
+        }
     }
 
-    /// Those of a logged model.
-    pub fn of_logged_model(store: &Store, id: &Name) -> Self {
-        Self { root: keys::logged_model(id), ..Self::of_run(store, id) }
+    /// Returns a logged model's artifacts.
+    pub fn for_logged_model(store: &Store, id: &Name) -> Self {
+        Self { root: keys::logged_model(id), ..Self::for_run(store, id) }
     }
 
-    /// Only the files of the model in the folder `model` of the store. They must not be written.
-    pub fn of_model(store: &Store, name: &Name, model: &str) -> Self {
-        let (root, model) = (format!("{model}/artifacts"), Some(model.to_owned()));
-        Self { root, model, ..Self::of_run(store, name) }
+    /// Exposes only the files of the model stored in `model_folder`. Callers must not write to
+    /// them.
+    pub fn for_model(store: &Store, name: &Name, model_folder: &str) -> Self {
+        let root = format!("{model_folder}/artifacts");
+        let model_folder = Some(model_folder.to_owned());
+        Self { root, model_folder, ..Self::for_run(store, name) }
     }
 
-    /// Adds what a workload has saved, and the model in the folder `model` of the store, below [`SAVED`].
+    /// Also exposes the workload's saved files, and the model in `model_folder`, under
+    /// [`SAVED_FOLDER`].
     #[must_use]
-    pub fn with_saved(self, model: Option<&str>) -> Self {
-        Self { shows_saved: true, model: model.map(str::to_owned), ..self }
+    pub fn with_saved_files(self, model_folder: Option<&str>) -> Self {
+        Self { includes_saved: true, model_folder: model_folder.map(str::to_owned), ..self }
     }
 
-    /// What is directly in a folder; `""` is the top. A file, and a folder that does not exist, are empty.
+    /// Lists a folder's direct children; `""` is the root. The list is empty for a file or a
+    /// missing folder.
     pub async fn list(
         &self,
         folder: &str,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<Listing, ArtifactError> {
-        let folder = normal(folder)?;
+    ) -> Result<ArtifactPage, ArtifactError> {
+        let folder = normalize_path(folder)?;
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        let saved = self.saved(&folder).await?.into_iter();
-        let saved = saved.map(|(path, (_, bytes))| (path, bytes, true));
-        let logged = self.below(&folder).await?.into_iter().filter_map(|object| {
+        let saved_files = self.saved_files(&folder).await?.into_iter();
+        let saved_files = saved_files.map(|(path, (_, bytes))| (path, bytes, true));
+        let logged_files = self.list_objects(&folder).await?.into_iter().filter_map(|object| {
             let path = object.key.strip_prefix(&self.root)?.strip_prefix('/')?;
-            Some((decode(path), object.bytes, false))
+            Some((decode_path(path), object.bytes, false))
         });
-        let mut found = BTreeMap::new();
-        for (path, bytes, is_read_only) in saved.chain(logged) {
-            let Some(inside) = path.strip_prefix(&prefix) else { continue };
-            let (name, bytes) = match inside.split_once('/') {
+
+        let mut children = BTreeMap::new();
+        for (path, bytes, is_read_only) in saved_files.chain(logged_files) {
+            let Some(relative_path) = path.strip_prefix(&prefix) else { continue };
+            let (name, bytes) = match relative_path.split_once('/') {
                 Some((name, _)) => (name, None),
-                None => (inside, Some(bytes)),
+                None => (relative_path, Some(bytes)),
             };
-            found.insert(format!("{prefix}{name}"), (bytes, is_read_only));
+            children.insert(format!("{prefix}{name}"), (bytes, is_read_only));
         }
-        let mut rest = found
+
+        let mut remaining = children
             .into_iter()
             .filter(|(path, _)| after.is_none_or(|after| path.as_str() > after))
             .map(|(path, (bytes, is_read_only))| Artifact { path, bytes, is_read_only });
-        let entries: Vec<_> = rest.by_ref().take(limit).collect();
-        let next = rest.next().and(entries.last()).map(|last| last.path.clone());
-        Ok(Listing { entries, next })
+        let entries: Vec<_> = remaining.by_ref().take(limit).collect();
+        let next_cursor = remaining.next().and(entries.last()).map(|last| last.path.clone());
+        Ok(ArtifactPage { entries, next_cursor })
     }
 
-    /// Finds a file for reading.
+    /// Opens a file for reading.
     pub async fn open(&self, path: &str) -> Result<File, ArtifactError> {
-        let path = normal(path)?;
-        if let Some(file) = self.logged(&path).await? {
+        let path = normalize_path(path)?;
+        if let Some(file) = self.open_logged(&path).await? {
             return Ok(file);
         }
-        match self.saved(&path).await?.get(&path) {
+
+        match self.saved_files(&path).await?.get(&path) {
             Some((key, _)) => Ok(self.store.open_object(key).await?),
             None => {
-                let shown: String = path.chars().take(200).collect();
-                Err(ArtifactError::NotFound(format!("`{}` has no artifact {shown:?}", self.id)))
+                let truncated_path: String = path.chars().take(200).collect();
+                Err(ArtifactError::NotFound(format!(
+                    "`{}` has no artifact {truncated_path:?}",
+                    self.id
+                )))
             }
         }
     }
 
-    /// Writes or replaces a file, whose size may be known. Readers see the old file or the whole new one.
+    /// Writes or replaces a file atomically. `bytes` is its size, if known.
     pub async fn write(
         &self,
         path: &str,
         bytes: Option<u64>,
         content: impl Stream<Item = Result<Bytes, String>> + Send,
     ) -> Result<(), ArtifactError> {
-        let path = normal(path)?;
-        let key = self.key(&path).ok_or_else(|| {
+        let path = normalize_path(path)?;
+        let key = self.object_key(&path).ok_or_else(|| {
             ArtifactError::Invalid(format!(
-                "the path of the artifact is too long: expected at most {NAME_BYTES_MAX} bytes in a name and \
-                 {PATH_BYTES_MAX} in all"
+                "the path of the artifact is too long: expected at most {MAX_NAME_BYTES} bytes in a name and \
+                 {MAX_PATH_BYTES} in all"
             ))
         })?;
-        // S3 would accept both, but no client could download them.
-        let taken = match self.file_above(&path).await? {
+
+        // S3 would accept a file and a folder with the same path, but no client could download
+        // both.
+        let conflict = match self.find_ancestor_file(&path).await? {
             Some(file) => Some((file, "file")),
-            None if path.is_empty() || !self.below(&path).await?.is_empty() => {
+            None if path.is_empty() || !self.list_objects(&path).await?.is_empty() => {
                 Some((&*path, "folder"))
             }
             None => None,
         };
-        if let Some((taken, what)) = taken {
+        if let Some((conflicting_path, kind)) = conflict {
             return Err(ArtifactError::Invalid(format!(
-                "cannot write the artifact {path:?}: {taken:?} is a {what}; delete it, or choose another path"
+                "cannot write the artifact {path:?}: {conflicting_path:?} is a {kind}; delete it, or choose another path"
             )));
         }
+
         // An empty folder would be in the way.
         self.store.remove_empty_folders(&key);
-        match self.store.put_stream(&key, bytes, content.map_err(StoreError::Address)).await {
-            Err(StoreError::Address(why)) => {
-                Err(ArtifactError::Invalid(format!("the artifact {path:?} has not arrived: {why}")))
-            }
-            written => Ok(written?),
+        match self.store.put_stream(&key, bytes, content.map_err(StoreError::InvalidAddress)).await
+        {
+            Err(StoreError::InvalidAddress(reason)) => Err(ArtifactError::Invalid(format!(
+                "the artifact {path:?} has not arrived: {reason}"
+            ))),
+            result => Ok(result?),
         }
     }
 
-    /// Deletes a logged file or folder. It is no error if there is none.
+    /// Deletes a logged file or folder. Succeeds if it does not exist.
     pub async fn delete(&self, path: &str) -> Result<(), ArtifactError> {
-        let path = normal(path)?;
-        let Some(key) = self.key(&path) else { return Ok(()) };
-        if self.logged(&path).await?.is_some() {
+        let path = normalize_path(path)?;
+        let Some(key) = self.object_key(&path) else { return Ok(()) };
+        if self.open_logged(&path).await?.is_some() {
             return Ok(with_retries(|| self.store.delete(&key)).await?);
         }
-        let keys: Vec<String> = self.below(&path).await?.into_iter().map(|it| it.key).collect();
+
+        let keys: Vec<String> =
+            self.list_objects(&path).await?.into_iter().map(|it| it.key).collect();
         Ok(with_retries(|| self.store.delete_all(keys.clone())).await?)
     }
 
-    /// `None`: the path is too long.
-    fn key(&self, path: &str) -> Option<String> {
-        let path = encode(path);
-        let fits = path.len() <= PATH_BYTES_MAX
-            && path.split('/').all(|name| name.len() <= NAME_BYTES_MAX);
+    /// Returns the store key for a path, or `None` if the path is too long.
+    fn object_key(&self, path: &str) -> Option<String> {
+        let path = encode_path(path);
+        let fits = path.len() <= MAX_PATH_BYTES
+            && path.split('/').all(|name| name.len() <= MAX_NAME_BYTES);
         fits.then(|| format!("{}/{path}", self.root).trim_end_matches('/').to_owned())
     }
 
-    async fn logged(&self, path: &str) -> Result<Option<File>, StoreError> {
-        let Some(key) = self.key(path) else { return Ok(None) };
+    async fn open_logged(&self, path: &str) -> Result<Option<File>, StoreError> {
+        let Some(key) = self.object_key(path) else { return Ok(None) };
         match self.store.open_object(&key).await {
             Err(error) if error.is_not_found() => Ok(None),
-            // A file system fails in another way if the path leads through a file.
-            Err(_) if self.file_above(path).await?.is_some() => Ok(None),
-            opened => opened.map(Some),
+            // A file system returns a different error if the path passes through a file.
+            Err(_) if self.find_ancestor_file(path).await?.is_some() => Ok(None),
+            result => result.map(Some),
         }
     }
 
-    /// The logged file that is in the place of one of the path's folders.
-    async fn file_above<'a>(&self, path: &'a str) -> Result<Option<&'a str>, StoreError> {
+    /// Returns the ancestor of `path` that is a logged file rather than a folder, if any.
+    async fn find_ancestor_file<'a>(&self, path: &'a str) -> Result<Option<&'a str>, StoreError> {
         for (end, _) in path.match_indices('/') {
-            let Some(key) = self.key(&path[..end]) else { break };
+            let Some(key) = self.object_key(&path[..end]) else { break };
             match self.store.open_object(&key).await {
                 Err(error) if error.is_not_found() => {}
-                opened => return opened.map(|_| Some(&path[..end])),
+                result => return result.map(|_| Some(&path[..end])),
             }
         }
         Ok(None)
     }
 
-    async fn below(&self, folder: &str) -> Result<Vec<store::ObjectInfo>, StoreError> {
-        let Some(key) = self.key(folder) else { return Ok(Vec::new()) };
+    async fn list_objects(&self, folder: &str) -> Result<Vec<store::ObjectInfo>, StoreError> {
+        let Some(key) = self.object_key(folder) else { return Ok(Vec::new()) };
         match with_retries(|| self.store.list(&key)).await {
-            Err(_) if self.file_above(folder).await?.is_some() => Ok(Vec::new()),
-            listed => listed,
+            Err(_) if self.find_ancestor_file(folder).await?.is_some() => Ok(Vec::new()),
+            result => result,
         }
     }
 
-    /// The keys and sizes of the saved files by their paths, if `path` may lead to some.
-    async fn saved(&self, path: &str) -> Result<BTreeMap<String, (String, u64)>, StoreError> {
+    /// Maps the paths of saved files to their keys and sizes. Empty if `path` cannot lead to any.
+    async fn saved_files(&self, path: &str) -> Result<BTreeMap<String, (String, u64)>, StoreError> {
         let mut files = BTreeMap::new();
-        if self.shows_saved && !matches!(path.split('/').next(), Some("" | SAVED)) {
+        if self.includes_saved && !matches!(path.split('/').next(), Some("" | SAVED_FOLDER)) {
             return Ok(files);
         }
-        let mut add = |folder: &str, tree: &Tree| {
+
+        let mut add_tree = |folder: &str, tree: &FileTree| {
             for (path, file) in tree.files() {
                 files.insert(format!("{folder}{path}"), (file.key.clone(), file.bytes));
             }
         };
         let mut folder = String::new();
-        if self.shows_saved {
-            add(&format!("{SAVED}/"), &Tree::of_saved(&self.store, &self.id).await?);
-            folder = format!("{SAVED}/{SAVED_MODEL}/");
+        if self.includes_saved {
+            add_tree(
+                &format!("{SAVED_FOLDER}/"),
+                &FileTree::load_saved(&self.store, &self.id).await?,
+            );
+            folder = format!("{SAVED_FOLDER}/{SAVED_MODEL}/");
         }
-        let Some(model) = &self.model else { return Ok(files) };
-        add(&folder, &Tree::of_model(&self.store, model).await?);
-        // The model of a built-in algorithm has no tree.
-        for object in self.store.list(model).await? {
+
+        let Some(model_folder) = &self.model_folder else { return Ok(files) };
+        add_tree(&folder, &FileTree::load_model(&self.store, model_folder).await?);
+        // A built-in algorithm's model is not stored as a file tree.
+        for object in self.store.list(model_folder).await? {
             let name = object.key.rsplit('/').next().unwrap_or_default();
             if [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR].contains(&name) {
                 files.insert(format!("{folder}{name}"), (object.key.clone(), object.bytes));
@@ -248,7 +275,8 @@ impl Artifacts {
     }
 }
 
-/// The headers of a download. With them, no browser shows the file as a page of the server.
+/// Returns download headers that stop browsers from rendering the file as one of the server's
+/// pages.
 pub fn download_headers(path: &str) -> [(&'static str, String); 4] {
     let name = path.rsplit('/').next().unwrap_or_default();
     let name = escape(name, |c| !c.is_ascii_alphanumeric() && !".-_".contains(c));
@@ -260,20 +288,20 @@ pub fn download_headers(path: &str) -> [(&'static str, String); 4] {
     ]
 }
 
-/// A path without empty names and `.`.
-fn normal(path: &str) -> Result<String, ArtifactError> {
+/// Removes empty and `.` components. Rejects absolute paths and `..`.
+fn normalize_path(path: &str) -> Result<String, ArtifactError> {
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     if path.starts_with('/') || names.contains(&"..") {
-        let shown: String = path.chars().take(200).collect();
+        let truncated_path: String = path.chars().take(200).collect();
         return Err(ArtifactError::Invalid(format!(
-            "Invalid path {shown:?}: expected a relative path without `..`"
+            "Invalid path {truncated_path:?}: expected a relative path without `..`"
         )));
     }
     Ok(names.join("/"))
 }
 
-/// Replaces the characters that stores refuse, or to which they give a meaning: `c:` and `c|` count as drives.
-fn encode(path: &str) -> String {
+/// Escapes characters that stores reject or interpret: `c:` and `c|` count as drive letters.
+fn encode_path(path: &str) -> String {
     escape(path, |c| c.is_ascii_control() || "%#\\:|".contains(c))
 }
 
@@ -285,14 +313,14 @@ fn escape(text: &str, is_special: impl Fn(char) -> bool) -> String {
             continue;
         }
         for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-            // Cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(escaped, "%{byte:02X}");
         }
     }
     escaped
 }
 
-fn decode(key: &str) -> String {
+fn decode_path(key: &str) -> String {
     let mut pieces = key.split('%');
     let mut path = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {

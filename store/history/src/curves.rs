@@ -1,4 +1,5 @@
-//! Curves: the points of a metric and a rank over all generations, as users see them.
+//! Curves: the points of one metric and rank, joined across all generations (restarts) of a
+//! workload.
 
 mod band;
 mod build;
@@ -10,8 +11,8 @@ mod tests;
 mod thin;
 mod types;
 
-pub use band::{Stretch, band, stretches, x_of};
-pub use build::{CurveError, Source, send_run};
-pub use packed::{Part, Unpacker};
-pub use selection::{Detail, Selection, THINNED_MIN, matches, prominence};
-pub use types::{Curve, Gap, Point, Run};
+pub use band::{CurveBin, bin_curve, combine_into_band, x_value};
+pub use build::{CurveError, CurveSource, send_run};
+pub use packed::{CurveMessage, MessageDecoder};
+pub use selection::{CurveDetail, CurveSelection, MIN_THINNED_POINTS, display_order, matches_glob};
+pub use types::{Curve, CurveGap, CurvePoint, RunCurves};

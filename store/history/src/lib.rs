@@ -1,4 +1,5 @@
-//! The formats of what grows with the history of a cluster. It is kept in the store, as segments.
+//! Storage formats for the data that grows with a cluster's history, such as metrics and logs. It
+//! is held in the object store, as segments.
 
 #![forbid(unsafe_code)]
 

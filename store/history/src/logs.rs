@@ -1,8 +1,8 @@
-//! The output of a task in the store: JSON lines that are compressed with zstd.
+//! Stores a task's output as zstd-compressed JSON lines.
 //!
-//! A worker uploads *chunks*, each named by the number of its first line. Later it merges them into files whose names have
-//! their range, and readers ignore what such a file covers. A merged file has several frames of zstd, so that a reader
-//! need not decompress all of it.
+//! A worker uploads *chunks*, each named after its first line number. Later it merges them into
+//! files named after their line range, and readers ignore anything that such a file covers. A
+//! merged file has several zstd frames, so that a reader need not decompress all of it.
 
 mod merge;
 #[cfg(test)]
@@ -15,40 +15,41 @@ use api::protocol::session::LogLine;
 use bytes::Bytes;
 use store::{Store, StoreError};
 
-pub use self::merge::{MERGED_CHUNKS_MIN, merge};
+pub use self::merge::{MIN_CHUNKS_TO_MERGE, merge};
 
-/// Largest file, also after decompression. The files of workers are much smaller.
-pub const FILE_BYTES_MAX: u64 = 64 << 20;
+/// The size limit, before and after decompression. Workers write much smaller files.
+pub const MAX_FILE_BYTES: u64 = 64 << 20;
 const SUFFIX: &str = ".jsonl.zst";
 
 /// A chunk or a merged file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct File {
-    /// The number of its first line.
-    pub first: u64,
-    /// Absent: it is a chunk.
-    pub merged: Option<Merged>,
+pub struct LogFile {
+    /// The number of the file's first line.
+    pub first_line: u64,
+    /// `None` for a chunk.
+    pub merged: Option<MergedRange>,
 }
 
-/// What the name of a merged file says.
+/// The metadata encoded in a merged file's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Merged {
-    /// The number after that of its last line.
-    end: u64,
-    /// Its size after decompression.
-    bytes: u64,
+pub struct MergedRange {
+    /// The exclusive end of the line range.
+    end_line: u64,
+    uncompressed_bytes: u64,
 }
 
-impl File {
-    /// The last part of its key.
+impl LogFile {
+    /// Returns the file name, the last component of the key.
     pub fn name(&self) -> String {
         match self.merged {
-            Some(Merged { end, bytes }) => format!("{:012}-{end:012}-{bytes}{SUFFIX}", self.first),
-            None => format!("{:012}{SUFFIX}", self.first),
+            Some(MergedRange { end_line, uncompressed_bytes }) => {
+                format!("{:012}-{end_line:012}-{uncompressed_bytes}{SUFFIX}", self.first_line)
+            }
+            None => format!("{:012}{SUFFIX}", self.first_line),
         }
     }
 
-    /// Its key in the folder of its task.
+    /// Returns the file's key in its task's folder.
     pub fn key(&self, folder: &str) -> String {
         format!("{folder}/{}", self.name())
     }
@@ -56,44 +57,46 @@ impl File {
     fn parse(name: &str) -> Option<Self> {
         let numbers = name.strip_suffix(SUFFIX)?.split('-').map(|number| number.parse().ok());
         match numbers.collect::<Option<Vec<u64>>>()?[..] {
-            [first] => Some(Self { first, merged: None }),
-            [first, end, bytes] if first < end => {
-                Some(Self { first, merged: Some(Merged { end, bytes }) })
-            }
+            [first_line] => Some(Self { first_line, merged: None }),
+            [first_line, end_line, uncompressed_bytes] if first_line < end_line => Some(Self {
+                first_line,
+                merged: Some(MergedRange { end_line, uncompressed_bytes }),
+            }),
             _ => None,
         }
     }
 
-    /// As far as its name tells.
-    fn end(&self) -> u64 {
-        self.merged.map_or(self.first.saturating_add(1), |merged| merged.end)
+    /// Returns the exclusive end line. A chunk's name gives only a lower bound.
+    fn end_line(&self) -> u64 {
+        self.merged.map_or(self.first_line.saturating_add(1), |merged| merged.end_line)
     }
 }
 
 /// The files of a task.
 #[derive(Debug, Default)]
-pub struct Listing {
-    /// Those that count, in ascending order.
-    pub files: Vec<File>,
-    /// Those whose lines are also in a merged one.
-    replaced: Vec<File>,
+pub struct LogListing {
+    /// The files to read, in ascending order.
+    pub files: Vec<LogFile>,
+    /// Files whose lines are also in a merged file.
+    superseded: Vec<LogFile>,
 }
 
-impl Listing {
-    /// Lists the folder of a task. During a merge, both the merged file and its parts can be missing, but never the newest
-    /// chunk. So list it again before you believe in a gap, and if a file is not found.
+impl LogListing {
+    /// Lists a task's folder. During a merge the listing can miss both the merged file and its
+    /// parts, but never the newest chunk. List again before reporting a gap, or if a file is not
+    /// found.
     pub async fn read(store: &Store, folder: &str) -> Result<Self, StoreError> {
-        let listed = store.list(folder).await?;
-        let names = listed.iter().filter_map(|it| it.key.strip_prefix(folder)?.strip_prefix('/'));
-        Ok(Self::of(names.filter_map(File::parse).collect()))
+        let objects = store.list(folder).await?;
+        let names = objects.iter().filter_map(|it| it.key.strip_prefix(folder)?.strip_prefix('/'));
+        Ok(Self::from_files(names.filter_map(LogFile::parse).collect()))
     }
 
-    fn of(mut all: Vec<File>) -> Self {
-        all.sort_by_key(|file| (file.first, Reverse(file.end())));
+    fn from_files(mut files: Vec<LogFile>) -> Self {
+        files.sort_by_key(|file| (file.first_line, Reverse(file.end_line())));
         let mut listing = Self::default();
-        for file in all {
-            match listing.files.last().is_some_and(|last| last.end() >= file.end()) {
-                true => listing.replaced.push(file),
+        for file in files {
+            match listing.files.last().is_some_and(|last| last.end_line() >= file.end_line()) {
+                true => listing.superseded.push(file),
                 false => listing.files.push(file),
             }
         }
@@ -103,36 +106,38 @@ impl Listing {
 
 /// A part of a file that can be decompressed by itself.
 #[derive(Clone, Debug)]
-pub struct Frame {
-    /// The number of its first line.
-    pub first: u64,
+pub struct LogFrame {
+    /// The number of the frame's first line.
+    pub first_line: u64,
     bytes: Bytes,
 }
 
-impl Frame {
-    /// The frames of a file. It blocks.
-    pub fn split(file: File, mut bytes: Bytes) -> Result<Vec<Self>, FrameError> {
+impl LogFrame {
+    /// Splits a file into frames. Blocks the thread.
+    pub fn split(file: LogFile, mut bytes: Bytes) -> Result<Vec<Self>, FrameError> {
         if file.merged.is_none() || bytes.is_empty() {
-            return Ok(vec![Self { first: file.first, bytes }]);
+            return Ok(vec![Self { first_line: file.first_line, bytes }]);
         }
+
         let mut frames = Vec::new();
         while !bytes.is_empty() {
             let length = zstd::zstd_safe::find_frame_compressed_size(&bytes).ok();
             let length = length.filter(|length| (1..=bytes.len()).contains(length));
             let mut frame =
-                Self { first: 0, bytes: bytes.split_to(length.ok_or(FrameError::Damaged)?) };
-            frame.first = frame.lines(1)?.first().ok_or(FrameError::Empty)?.sequence;
+                Self { first_line: 0, bytes: bytes.split_to(length.ok_or(FrameError::Damaged)?) };
+            frame.first_line = frame.read_lines(1)?.first().ok_or(FrameError::Empty)?.sequence;
             frames.push(frame);
         }
         Ok(frames)
     }
 
-    /// Its first `most` lines. It blocks.
-    pub fn lines(&self, most: usize) -> Result<Vec<LogLine>, FrameError> {
+    /// Decompresses the first `limit` lines. Blocks the thread.
+    pub fn read_lines(&self, limit: usize) -> Result<Vec<LogLine>, FrameError> {
         let decoder = zstd::Decoder::new(&self.bytes[..])?;
-        let mut reader = BufReader::new(decoder.take(FILE_BYTES_MAX + 1));
-        let (mut lines, mut text) = (Vec::<LogLine>::new(), String::new());
-        while lines.len() < most && reader.read_line(&mut text)? > 0 {
+        let mut reader = BufReader::new(decoder.take(MAX_FILE_BYTES + 1));
+        let mut lines = Vec::<LogLine>::new();
+        let mut text = String::new();
+        while lines.len() < limit && reader.read_line(&mut text)? > 0 {
             if reader.get_ref().limit() == 0 {
                 return Err(FrameError::TooLarge);
             }
@@ -142,6 +147,7 @@ impl Frame {
             }
             text.clear();
         }
+
         lines.sort_by_key(|line| line.sequence);
         Ok(lines)
     }
@@ -160,7 +166,7 @@ pub enum FrameError {
     #[error(transparent)]
     Decompress(#[from] std::io::Error),
     /// The decompressed frame exceeds the size limit.
-    #[error("it has more than {FILE_BYTES_MAX} bytes after decompression")]
+    #[error("it has more than {MAX_FILE_BYTES} bytes after decompression")]
     TooLarge,
     /// A line is not the JSON of a log line.
     #[error("not a log line: {0}")]

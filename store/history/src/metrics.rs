@@ -1,8 +1,8 @@
-//! The points of the metrics of workloads.
+//! Stores the metric points of workloads.
 //!
-//! Each task writes one stream. Its points are numbered, and a [`Segment`] covers a range of these numbers, which is also
-//! its name in the store. So a reader knows what is missing, and which segments a merged one replaces. The points that
-//! programs log are in segments, too; see [`logged`].
+//! Each task writes one stream of numbered points. A [`Segment`] covers a range of these numbers,
+//! and is named after that range, so a reader knows what is missing and which segments a merged one
+//! replaces. Points logged by user code are stored in segments too; see [`logged`].
 
 pub mod logged;
 mod merge;
@@ -11,9 +11,9 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-pub use merge::{MERGED_SEGMENTS_MIN, compact};
-pub use read::{Open, Run, SegmentKey, list, read, read_listed, read_since};
+pub use merge::{MIN_SEGMENTS_TO_MERGE, compact};
+pub use read::{OpenStream, RunMetrics, SegmentKey, list, read, read_listed, read_since};
 pub use segment::{
-    Damaged, Gap, Label, MAGIC, NAME_BYTES_MAX, Point, SEGMENT_POINTS_MAX, Segment, Series,
-    Summary, Wanted,
+    CorruptSegment, Gap, MAGIC, MAX_NAME_BYTES, MAX_SEGMENT_POINTS, Point, Segment, Series,
+    SeriesFilter, SeriesLabel, SeriesSummary,
 };

@@ -1,7 +1,8 @@
-//! Segments of records that have ended: JSON lines, compressed with zstd and its checksum.
+//! The archive format for finished records, such as jobs. A segment is an immutable file of JSON
+//! lines, compressed with zstd and protected by its checksum.
 //!
-//! The first line has the format, the segment's own key and the number of records. So an object that was cut, changed or
-//! copied from another key is refused. A segment is never changed.
+//! The first line holds the format version, the segment's own key and the record count, so an
+//! object that was truncated, modified or copied from another key is rejected.
 
 use std::io::{self, Read, Write};
 
@@ -9,35 +10,35 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// The format that this release writes and reads.
-const FORMAT: u32 = 1;
-/// Largest segment, before and after compression. Writers stay far below.
-pub const SEGMENT_BYTES_MAX: u64 = 128 << 20;
+const FORMAT_VERSION: u32 = 1;
+/// Maximum segment size, both before and after compression. Writers stay far below this limit.
+pub const MAX_SEGMENT_BYTES: u64 = 128 << 20;
 
-/// One record.
+/// An archived record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Entry {
-    /// Its kind.
+pub struct RecordEntry {
+    /// The record kind, such as `job`.
     pub kind: String,
-    /// Its id.
+    /// The record's ID.
     pub id: String,
-    /// The version that it had in Raft.
+    /// The record's version in the Raft state.
     #[serde(default)]
     pub version: u64,
-    /// The document; absent: the record was deleted.
+    /// The JSON document, or `None` if the record was deleted.
     pub record: Option<Box<RawValue>>,
 }
 
-impl Entry {
-    /// About the length of its line.
-    pub fn bytes(&self) -> u64 {
-        let record = self.record.as_ref().map_or(0, |record| record.get().len());
-        (self.kind.len() + self.id.len() + record + 64) as u64
+impl RecordEntry {
+    /// Returns the approximate length of the entry's JSON line.
+    pub fn estimated_bytes(&self) -> u64 {
+        let record_bytes = self.record.as_ref().map_or(0, |record_bytes| record_bytes.get().len());
+        (self.kind.len() + self.id.len() + record_bytes + 64) as u64
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct SegmentHeader {
     format: u32,
     #[serde(default)]
     key: String,
@@ -48,75 +49,91 @@ struct Header {
 /// Why a segment cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SegmentError {
-    /// A newer release wrote it.
-    #[error("it has format {0}, expected {FORMAT}: run a newer `cluster`")]
+    /// The segment was written by a newer release.
+    #[error("it has format {0}, expected {FORMAT_VERSION}: run a newer `cluster`")]
     Format(u32),
-    /// It is not what was written.
+    /// The segment is corrupt.
     #[error("it is damaged ({0})")]
     Damaged(String),
 }
 
-/// The folder of one cluster's segments.
-pub fn folder(cluster: &str) -> String {
+/// Returns the folder that holds a cluster's segments.
+pub fn segment_folder(cluster: &str) -> String {
     format!("records/{cluster}")
 }
 
-/// The key of a segment whose newest batch has the number `last`.
-pub fn key(cluster: &str, last: u64, nonce: &str) -> String {
-    format!("{}/{last:012}-{nonce}.jsonl.zst", folder(cluster))
+/// Returns the key of a segment whose newest batch is `last_batch`.
+pub fn segment_key(cluster: &str, last_batch: u64, nonce: &str) -> String {
+    format!("{}/{last_batch:012}-{nonce}.jsonl.zst", segment_folder(cluster))
 }
 
-/// The number in the key of a segment.
-pub fn last_of(key: &str) -> Option<u64> {
+/// Extracts the batch number from a segment key.
+pub fn parse_last_batch(key: &str) -> Option<u64> {
     key.rsplit_once('/')?.1.split_once('-')?.0.parse().ok()
 }
 
-/// The object with which a coordinator shows the others that it has the same store.
-pub fn witness(node: api::NodeId) -> String {
+/// Returns the key of the object that a coordinator writes to prove to the others that they share a
+/// store.
+pub fn witness_key(node: api::NodeId) -> String {
     format!("records/coordinators/{node}")
 }
 
-/// The content of the object `key`.
+/// Encodes `entries` as the segment to be stored at `key`.
 ///
 /// # Errors
-/// Only if memory is lacking.
-pub fn encode(key: &str, entries: &[Entry]) -> io::Result<Vec<u8>> {
-    let mut plain =
-        serde_json::to_vec(&Header { format: FORMAT, key: key.into(), records: entries.len() })?;
+/// Fails only when out of memory.
+pub fn encode(key: &str, entries: &[RecordEntry]) -> io::Result<Vec<u8>> {
+    let mut uncompressed = serde_json::to_vec(&SegmentHeader {
+        format: FORMAT_VERSION,
+        key: key.into(),
+        records: entries.len(),
+    })?;
     for entry in entries {
-        plain.push(b'\n');
-        serde_json::to_writer(&mut plain, entry)?;
+        uncompressed.push(b'\n');
+        serde_json::to_writer(&mut uncompressed, entry)?;
     }
-    plain.push(b'\n');
+    uncompressed.push(b'\n');
+
     let mut encoder = zstd::Encoder::new(Vec::new(), 0)?;
     encoder.include_checksum(true)?;
-    encoder.write_all(&plain)?;
+    encoder.write_all(&uncompressed)?;
     encoder.finish()
 }
 
-/// Reads what [`encode`] wrote.
+/// Decodes a segment written by [`encode`].
 ///
 /// # Errors
-/// If it is anything else.
-pub fn decode(key: &str, bytes: &[u8]) -> Result<Vec<Entry>, SegmentError> {
-    fn damaged(cause: impl ToString) -> SegmentError {
+/// Fails if the segment is corrupt, has another format version or was written for another key.
+pub fn decode(key: &str, bytes: &[u8]) -> Result<Vec<RecordEntry>, SegmentError> {
+    fn corruption_error(cause: impl ToString) -> SegmentError {
         SegmentError::Damaged(cause.to_string())
     }
-    let mut plain = Vec::new();
-    let decoder = zstd::Decoder::new(bytes).map_err(damaged)?;
-    decoder.take(SEGMENT_BYTES_MAX).read_to_end(&mut plain).map_err(damaged)?;
-    let (header, lines) = plain.split_at(plain.iter().take_while(|byte| **byte != b'\n').count());
-    let header: Header = serde_json::from_slice(header).map_err(damaged)?;
-    if header.format != FORMAT {
+
+    let mut uncompressed = Vec::new();
+    let decoder = zstd::Decoder::new(bytes).map_err(corruption_error)?;
+    decoder.take(MAX_SEGMENT_BYTES).read_to_end(&mut uncompressed).map_err(corruption_error)?;
+
+    let (header, lines) =
+        uncompressed.split_at(uncompressed.iter().take_while(|byte| **byte != b'\n').count());
+    let header: SegmentHeader = serde_json::from_slice(header).map_err(corruption_error)?;
+    if header.format != FORMAT_VERSION {
         return Err(SegmentError::Format(header.format));
     }
     if header.key != key {
-        return Err(damaged(format!("it was written as `{:.200}`", header.key.escape_debug())));
+        return Err(corruption_error(format!(
+            "it was written as `{:.200}`",
+            header.key.escape_debug()
+        )));
     }
+
     let entries = serde_json::Deserializer::from_slice(lines).into_iter();
-    let entries: Vec<Entry> = entries.collect::<Result<_, _>>().map_err(damaged)?;
+    let entries: Vec<RecordEntry> = entries.collect::<Result<_, _>>().map_err(corruption_error)?;
     if entries.len() != header.records {
-        return Err(damaged(format!("{} records, expected {}", entries.len(), header.records)));
+        return Err(corruption_error(format!(
+            "{} records, expected {}",
+            entries.len(),
+            header.records
+        )));
     }
     Ok(entries)
 }
@@ -126,31 +143,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_reads_back_and_no_damage_gives_other_records() {
-        let entry = |(version, json): (u64, &str)| Entry {
+    fn segment_round_trips_and_corruption_never_yields_wrong_records() {
+        let entry = |(version, json): (u64, &str)| RecordEntry {
             kind: "job".into(),
             id: format!("a\n\"{version}"),
             version,
             record: RawValue::from_string(json.into()).ok(),
         };
         let entries = [(1, r#"{"loss":1e-7,"text":"\n"}"#), (2, ""), (3, "{\n}")].map(entry);
-        let key = key("c", 7, "ab");
-        assert_eq!(last_of(&key), Some(7));
+        let key = segment_key("c", 7, "ab");
+        assert_eq!(parse_last_batch(&key), Some(7));
+
         let bytes = encode(&key, &entries).expect("encodes");
         let read = |bytes: &[u8]| decode(&key, bytes).map(|entries| format!("{entries:?}"));
         let expected = format!("{entries:?}");
         assert_eq!(read(&bytes).expect("intact"), expected);
+
         for index in 0..bytes.len() {
             assert!(read(&bytes[..index]).is_err(), "accepted {index} bytes");
             for bit in 0..8 {
-                let mut damaged = bytes.clone();
-                damaged[index] ^= 1 << bit;
-                assert!(read(&damaged).ok().is_none_or(|found| found == expected), "{index}");
+                let mut corrupted_bytes = bytes.clone();
+                corrupted_bytes[index] ^= 1 << bit;
+                assert!(
+                    read(&corrupted_bytes).ok().is_none_or(|decoded| decoded == expected),
+                    "{index}"
+                );
             }
         }
-        let moved = decode("records/c/other", &bytes).expect_err("another key");
-        assert!(moved.to_string().contains("it was written as"), "{moved}");
-        let newer = zstd::encode_all(&b"{\"format\":2}\n"[..], 0).expect("compresses");
-        assert!(matches!(read(&newer), Err(SegmentError::Format(2))));
+
+        let wrong_key_error = decode("records/c/other", &bytes).expect_err("another key");
+        assert!(wrong_key_error.to_string().contains("it was written as"), "{wrong_key_error}");
+
+        let newer_segment = zstd::encode_all(&b"{\"format\":2}\n"[..], 0).expect("compresses");
+        assert!(matches!(read(&newer_segment), Err(SegmentError::Format(2))));
     }
 }

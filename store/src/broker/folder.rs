@@ -1,4 +1,5 @@
-//! The folder of the store as an object store whose files the broker opens.
+//! An `ObjectStore` for a folder-backed store that this process can only access through its broker,
+//! a more privileged process that opens files on its behalf.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -15,64 +16,66 @@ use object_store::{
     Result, UploadPart,
 };
 
-use super::{Draft, Request, ask, file_of, value};
-use crate::blocking::blocking;
+use super::{BrokerRequest, StagedObject, request_value, require_file, send_request};
+use crate::blocking::run_blocking;
 
-/// The store.
+/// Forwards store operations to the broker.
 #[derive(Debug)]
-pub(crate) struct Folder;
+pub(crate) struct BrokeredStore;
 
-/// An upload in parts.
+/// A multipart upload.
 #[derive(Debug)]
-struct Upload {
+struct BrokeredUpload {
     location: Path,
-    /// Absent when it has ended.
-    draft: Option<Arc<Draft>>,
-    /// Where the next part begins.
-    end: u64,
+    /// `None` once the upload has completed or been aborted.
+    staged_object: Option<Arc<StagedObject>>,
+    /// The offset of the next part.
+    next_offset: u64,
 }
 
-/// Runs something that blocks for an object, with the errors that the library has for a folder.
-async fn on<T: Send + 'static>(
+/// Runs blocking `work` on an object's key, mapping errors the way `object_store` does for local
+/// folders.
+async fn run_for_object<T: Send + 'static>(
     location: Path,
     work: impl FnOnce(String) -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (path, key) = (location.to_string(), location.to_string());
-    blocking(move || work(key)).await.map_err(|error| match error.kind() {
+    let path = location.to_string();
+    let key = location.to_string();
+    run_blocking(move || work(key)).await.map_err(|error| match error.kind() {
         ErrorKind::NotFound => Error::NotFound { path, source: error.into() },
         ErrorKind::AlreadyExists => Error::AlreadyExists { path, source: error.into() },
-        _ => generic(error),
+        _ => generic_error(error),
     })
 }
 
-fn generic(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+fn generic_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     Error::Generic { store: "broker", source: error.into() }
 }
 
-fn write_at(draft: &Draft, payload: &PutPayload, mut at: u64) -> io::Result<()> {
+fn write_at(staged_object: &StagedObject, payload: &PutPayload, mut offset: u64) -> io::Result<()> {
     for bytes in payload.iter() {
-        draft.file.write_all_at(bytes, at)?;
-        at += bytes.len() as u64;
+        staged_object.file.write_all_at(bytes, offset)?;
+        offset += bytes.len() as u64;
     }
     Ok(())
 }
 
-fn written() -> PutResult {
+fn empty_put_result() -> PutResult {
     PutResult { e_tag: None, version: None, extensions: Default::default() }
 }
 
-fn described(location: Path, size: u64, e_tag: Option<String>) -> ObjectMeta {
+fn object_meta(location: Path, size: u64, e_tag: Option<String>) -> ObjectMeta {
     ObjectMeta { location, last_modified: Default::default(), size, e_tag, version: None }
 }
 
-impl fmt::Display for Folder {
+impl fmt::Display for BrokeredStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("broker")
     }
 }
 
 #[async_trait]
-impl ObjectStore for Folder {
+impl ObjectStore for BrokeredStore {
     async fn put_opts(
         &self,
         location: &Path,
@@ -82,14 +85,15 @@ impl ObjectStore for Folder {
         let may_replace = match options.mode {
             PutMode::Overwrite => true,
             PutMode::Create => false,
-            PutMode::Update(_) => return Err(generic("a folder has no versions")),
+            PutMode::Update(_) => return Err(generic_error("a folder has no versions")),
         };
+
         let put = move |key| {
-            let draft = Draft::create(key)?;
-            write_at(&draft, &payload, 0)?;
-            draft.commit(None, may_replace)
+            let staged_object = StagedObject::create(key)?;
+            write_at(&staged_object, &payload, 0)?;
+            staged_object.commit(None, may_replace)
         };
-        on(location.clone(), put).await.map(|()| written())
+        run_for_object(location.clone(), put).await.map(|()| empty_put_result())
     }
 
     async fn put_multipart_opts(
@@ -97,25 +101,29 @@ impl ObjectStore for Folder {
         location: &Path,
         _: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let draft = Some(Arc::new(on(location.clone(), Draft::create).await?));
-        Ok(Box::new(Upload { location: location.clone(), draft, end: 0 }))
+        let staged_object =
+            Some(Arc::new(run_for_object(location.clone(), StagedObject::create).await?));
+        Ok(Box::new(BrokeredUpload { location: location.clone(), staged_object, next_offset: 0 }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         let open = |key| {
-            let file = file_of(ask(&Request::Open(key), &[])?.file)?;
+            let file = require_file(send_request(&BrokerRequest::Open(key), &[])?.file)?;
             Ok((file.metadata()?, file))
         };
-        let (found, file) = on(location.clone(), open).await?;
-        let e_tag = format!("{}-{}-{}", found.ino(), found.mtime(), found.mtime_nsec());
-        let meta = described(location.clone(), found.len(), Some(e_tag));
+        let (metadata, file) = run_for_object(location.clone(), open).await?;
+
+        let e_tag = format!("{}-{}-{}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+        let meta = object_meta(location.clone(), metadata.len(), Some(e_tag));
         options.check_preconditions(&meta)?;
+
         let range = match &options.range {
-            // `error.rs` knows the library's words for it.
+            // `error.rs` matches on this wording, which is copied from `object_store`.
             Some(range) => (range.as_range(meta.size))
-                .map_err(|error| generic(format!("Requested range was invalid: {error}")))?,
+                .map_err(|error| generic_error(format!("Requested range was invalid: {error}")))?,
             None => 0..meta.size,
         };
+
         let payload = GetResultPayload::File(file, location.to_string().into());
         let (attributes, extensions) = Default::default();
         Ok(GetResult { payload, meta, range, attributes, extensions })
@@ -126,50 +134,61 @@ impl ObjectStore for Folder {
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
         let delete = |location: Path| async move {
-            on(location.clone(), |key| value::<()>(&Request::Delete(key))).await?;
+            run_for_object(location.clone(), |key| {
+                request_value::<()>(&BrokerRequest::Delete(key))
+            })
+            .await?;
             Ok(location)
         };
         locations.and_then(delete).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let list = |key| value::<Vec<(String, u64)>>(&Request::List(key));
-        let object = |(key, size): (String, u64)| -> Result<ObjectMeta> {
-            Ok(described(Path::parse(key)?, size, None))
+        let list = |key| request_value::<Vec<(String, u64)>>(&BrokerRequest::List(key));
+        let to_object_meta = |(key, size): (String, u64)| -> Result<ObjectMeta> {
+            Ok(object_meta(Path::parse(key)?, size, None))
         };
-        let listed = stream::once(on(prefix.cloned().unwrap_or_default(), list));
-        listed.map_ok(move |all| stream::iter(all).map(object)).try_flatten().boxed()
+        let listing = stream::once(run_for_object(prefix.cloned().unwrap_or_default(), list));
+        listing
+            .map_ok(move |entries| stream::iter(entries).map(to_object_meta))
+            .try_flatten()
+            .boxed()
     }
 
     async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {
-        Err(generic("a task lists no single folders"))
+        Err(generic_error("a task lists no single folders"))
     }
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
-        Err(generic("a task copies no objects"))
+        Err(generic_error("a task copies no objects"))
     }
 }
 
 #[async_trait]
-impl MultipartUpload for Upload {
+impl MultipartUpload for BrokeredUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let end = self.end + data.content_length() as u64;
-        let (at, draft) = (mem::replace(&mut self.end, end), self.draft.clone());
+        let next_offset = self.next_offset + data.content_length() as u64;
+        let offset = mem::replace(&mut self.next_offset, next_offset);
+        let staged_object = self.staged_object.clone();
         let write = move |_| {
-            let draft = draft.ok_or_else(|| io::Error::other("the upload has ended"))?;
-            write_at(&draft, &data, at)
+            let staged_object =
+                staged_object.ok_or_else(|| io::Error::other("the upload has ended"))?;
+            write_at(&staged_object, &data, offset)
         };
-        on(self.location.clone(), write).boxed()
+        run_for_object(self.location.clone(), write).boxed()
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let draft = self.draft.take().and_then(Arc::into_inner);
-        let draft = draft.ok_or_else(|| generic("the upload has ended, or a part has not"))?;
-        on(self.location.clone(), move |_| draft.commit(None, true)).await.map(|()| written())
+        let staged_object = self.staged_object.take().and_then(Arc::into_inner);
+        let staged_object = staged_object
+            .ok_or_else(|| generic_error("the upload has ended, or a part has not"))?;
+        run_for_object(self.location.clone(), move |_| staged_object.commit(None, true))
+            .await
+            .map(|()| empty_put_result())
     }
 
     async fn abort(&mut self) -> Result<()> {
-        self.draft = None;
+        self.staged_object = None;
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
-//! Reads buckets with data channels, in which objects may have any key.
+//! A read-only S3 client for data channels (a job's named inputs), whose objects may have any key.
 //!
-//! `object_store` does not support some keys (`a//b`, a leading slash, control characters), confuses
-//! others (`train/` with `train`), and cannot list a bucket that contains one of them. So this module
-//! makes its own requests. It never writes.
+//! `object_store` rejects some keys (`a//b`, a leading slash, control characters), conflates others
+//! (`train/` and `train`), and cannot list a bucket that contains any of them. This module
+//! therefore sends its own requests.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,58 +18,58 @@ use serde::Deserialize;
 
 use crate::cloud;
 use crate::encryption::sealing::is_encrypted;
-use crate::error::{Attempt, Place, StoreError};
-use crate::s3::{Access, RETRY_TIMEOUT};
-use crate::store::{LIST_MAX, retry};
+use crate::error::{ErrorContext, StoreError, StoreLocation};
+use crate::s3::{BucketConnection, RETRY_TIMEOUT};
+use crate::store::{MAX_LISTED_OBJECTS, retry_for};
 
-/// What S3 requires to be encoded in an address: everything but these and the slash.
-const ENCODED: &AsciiSet =
+/// The characters that S3 requires to be percent-encoded in a URL.
+const URL_ENCODE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 /// A bucket to read data from.
-pub struct Bucket {
-    access: Access,
+pub struct BucketReader {
+    connection: BucketConnection,
 }
 
-/// An object as a listing shows it.
+/// An object in a bucket listing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Object {
-    /// Its key.
+pub struct BucketObject {
+    /// The object's key.
     pub key: String,
-    /// Its size.
+    /// The object's size.
     pub bytes: u64,
-    /// Its entity tag, which changes with the content.
+    /// The ETag, which changes with the content.
     pub etag: String,
 }
 
-/// An object or a folder directly in a folder.
+/// A direct child of a folder: an object or a subfolder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// Its name in that folder, without a slash.
+pub struct FolderEntry {
+    /// The name within the folder, without slashes.
     pub name: String,
-    /// Its size; absent: it is a folder.
+    /// The size, or `None` for a folder.
     pub bytes: Option<u64>,
-    /// When it was written, in milliseconds since the Unix epoch.
+    /// The modification time, in milliseconds since the Unix epoch.
     pub modified_ms: Option<u64>,
 }
 
-/// A page of what is in one folder.
+/// A page of a folder's direct children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
+pub struct FolderListing {
     /// Sorted by name.
-    pub entries: Vec<Listed>,
-    /// Asks for the next page; absent: this is the last one.
-    pub next: Option<String>,
+    pub entries: Vec<FolderEntry>,
+    /// The token for the next page, or `None` on the last page.
+    pub next_token: Option<String>,
 }
 
-/// A page of a listing.
+/// The body of a `ListObjectsV2` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Page {
+struct ListObjectsPage {
     #[serde(default)]
-    contents: Vec<Entry>,
+    contents: Vec<ListObjectsEntry>,
     #[serde(default)]
-    common_prefixes: Vec<Folder>,
+    common_prefixes: Vec<CommonPrefix>,
     next_continuation_token: Option<String>,
     /// `url` if the server has encoded the keys.
     encoding_type: Option<String>,
@@ -77,7 +77,7 @@ struct Page {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry {
+struct ListObjectsEntry {
     key: String,
     size: u64,
     #[serde(default, rename = "ETag")]
@@ -88,218 +88,255 @@ struct Entry {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Folder {
+struct CommonPrefix {
     prefix: String,
 }
 
-impl fmt::Debug for Bucket {
+impl fmt::Debug for BucketReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Bucket({})", self.access.place)
+        write!(f, "Bucket({})", self.connection.location)
     }
 }
 
-impl Bucket {
+impl BucketReader {
     /// Opens a bucket. Sends no request.
-    pub fn open(section: &StoreSection, name: &str) -> Result<Self, StoreError> {
-        Ok(Self { access: cloud::access(section, name)? })
+    pub fn open(config: &StoreSection, name: &str) -> Result<Self, StoreError> {
+        Ok(Self { connection: cloud::connect_bucket(config, name)? })
     }
 
-    /// The bucket's name for messages.
-    pub fn place(&self) -> &Place {
-        &self.access.place
+    /// Returns the bucket's location, for error messages.
+    pub fn location(&self) -> &StoreLocation {
+        &self.connection.location
     }
 
-    /// The bucket's address.
+    /// Returns the bucket's URL.
     pub(crate) fn url(&self) -> &str {
-        &self.access.url
+        &self.connection.url
     }
 
-    /// Every object whose key begins with `prefix`, sorted by key.
-    pub async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
-        self.list_some(prefix, usize::MAX).await
+    /// Lists every object whose key starts with `prefix`, sorted by key.
+    pub async fn list(&self, prefix: &str) -> Result<Vec<BucketObject>, StoreError> {
+        self.list_at_least(prefix, usize::MAX).await
     }
 
-    /// The same, but it ends when it has `enough` objects.
-    pub(crate) fn list_some<'a>(
+    /// Lists objects like `list`, but stops paging once it has `min_objects`.
+    pub(crate) fn list_at_least<'a>(
         &'a self,
         prefix: &'a str,
-        enough: usize,
-    ) -> BoxFuture<'a, Result<Vec<Object>, StoreError>> {
+        min_objects: usize,
+    ) -> BoxFuture<'a, Result<Vec<BucketObject>, StoreError>> {
         Box::pin(async move {
             let mut objects = Vec::new();
-            let first = format!("?list-type=2&encoding-type=url&prefix={}", encode(prefix));
-            let mut query = first.clone();
+            let base_query =
+                format!("?list-type=2&encoding-type=url&prefix={}", url_encode(prefix));
+            let mut query = base_query.clone();
             loop {
-                let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
+                let page = retry_for(RETRY_TIMEOUT, || self.fetch_page(prefix, &query)).await?;
                 let is_encoded = page.encoding_type.as_deref() == Some("url");
-                for Entry { key, size: bytes, etag, .. } in page.contents {
-                    let key = if is_encoded { self.decode(&key)? } else { key };
-                    objects.push(Object { key, bytes, etag: plain_etag(&etag) });
+                for ListObjectsEntry { key, size: bytes, etag, .. } in page.contents {
+                    let key = if is_encoded { self.decode_key(&key)? } else { key };
+                    objects.push(BucketObject { key, bytes, etag: normalize_etag(&etag) });
                 }
-                if objects.len() > LIST_MAX {
-                    return Err(
-                        self.no_data(prefix, format!("more than {LIST_MAX} objects lie below it"))
-                    );
+
+                if objects.len() > MAX_LISTED_OBJECTS {
+                    return Err(self.unusable_key_error(
+                        prefix,
+                        format!("more than {MAX_LISTED_OBJECTS} objects lie below it"),
+                    ));
                 }
+
                 match page
                     .next_continuation_token
-                    .filter(|token| !token.is_empty() && objects.len() < enough)
+                    .filter(|token| !token.is_empty() && objects.len() < min_objects)
                 {
-                    Some(token) => query = format!("{first}&continuation-token={}", encode(&token)),
+                    Some(token) => {
+                        query = format!("{base_query}&continuation-token={}", url_encode(&token))
+                    }
                     None => break,
                 }
             }
+
             // Some servers do not sort.
             objects.sort();
             Ok(objects)
         })
     }
 
-    /// A page of what is directly in a folder. `prefix`: empty, or its key with a slash.
-    pub(crate) async fn folder(
+    /// Lists one page of a folder's direct children. `prefix` is empty or ends in a slash.
+    pub(crate) async fn list_folder(
         &self,
         prefix: &str,
         token: Option<&str>,
-        most: usize,
-    ) -> Result<Listing, StoreError> {
+        max_keys: usize,
+    ) -> Result<FolderListing, StoreError> {
         let mut query = format!(
-            "?list-type=2&encoding-type=url&delimiter=%2F&max-keys={most}&prefix={}",
-            encode(prefix)
+            "?list-type=2&encoding-type=url&delimiter=%2F&max-keys={max_keys}&prefix={}",
+            url_encode(prefix)
         );
-        query.extend(token.map(|token| format!("&continuation-token={}", encode(token))));
-        let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
+        query.extend(token.map(|token| format!("&continuation-token={}", url_encode(token))));
+        let page = retry_for(RETRY_TIMEOUT, || self.fetch_page(prefix, &query)).await?;
+
         let is_encoded = page.encoding_type.as_deref() == Some("url");
         let folders = page.common_prefixes.into_iter().map(|it| (it.prefix, None, String::new()));
         let objects = page.contents.into_iter().map(|it| (it.key, Some(it.size), it.last_modified));
+
         let mut entries = Vec::new();
-        for (key, bytes, time) in folders.chain(objects) {
-            let key = if is_encoded { self.decode(&key)? } else { key };
+        for (key, bytes, last_modified) in folders.chain(objects) {
+            let key = if is_encoded { self.decode_key(&key)? } else { key };
             let name = key.strip_prefix(prefix).unwrap_or_default().trim_end_matches('/');
-            let time = chrono::DateTime::parse_from_rfc3339(&time).ok();
-            let modified_ms = time.and_then(|it| u64::try_from(it.timestamp_millis()).ok());
-            // An empty object can stand for the folder itself.
+            let last_modified = chrono::DateTime::parse_from_rfc3339(&last_modified).ok();
+            let modified_ms =
+                last_modified.and_then(|it| u64::try_from(it.timestamp_millis()).ok());
+            // Skip the empty object that marks the folder itself.
             if !name.is_empty() {
-                entries.push(Listed { name: name.to_owned(), bytes, modified_ms });
+                entries.push(FolderEntry { name: name.to_owned(), bytes, modified_ms });
             }
         }
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Listing { entries, next: page.next_continuation_token.filter(|it| !it.is_empty()) })
-    }
 
-    async fn page(&self, prefix: &str, query: &str) -> Result<Page, StoreError> {
-        let attempt = self.attempt("list", prefix);
-        let answer = self.request("GET", "", query, None).await;
-        let answer = answer.map_err(|error| attempt.failed(error))?;
-        let body = answer.into_body().bytes().await;
-        let body = body.map_err(|error| attempt.failed(generic(error)))?;
-        quick_xml::de::from_reader(&*body).map_err(|error| {
-            attempt.unavailable(format!("its listing cannot be read: {error}"), false)
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(FolderListing {
+            entries,
+            next_token: page.next_continuation_token.filter(|it| !it.is_empty()),
         })
     }
 
-    /// The object with exactly this key, if there is one.
-    pub(crate) async fn find(&self, key: &str) -> Result<Option<Object>, StoreError> {
-        let answer =
-            retry(RETRY_TIMEOUT, async || match self.request("HEAD", key, "", None).await {
-                Err(Error::NotFound { .. }) => Ok(None),
-                answer => {
-                    answer.map(Some).map_err(|error| self.attempt("look up", key).failed(error))
-                }
-            });
-        let Some(answer) = answer.await? else { return Ok(None) };
-        let bytes = header(&answer, "content-length").and_then(|length| length.parse().ok());
-        let bytes = bytes.ok_or_else(|| {
-            self.attempt("look up", key)
-                .unavailable("it does not tell the object's size".into(), false)
-        })?;
-        let etag = plain_etag(header(&answer, "etag").unwrap_or_default());
-        Ok(Some(Object { key: key.to_owned(), bytes, etag }))
+    async fn fetch_page(&self, prefix: &str, query: &str) -> Result<ListObjectsPage, StoreError> {
+        let context = self.error_context("list", prefix);
+        let response = self.send_request("GET", "", query, None).await;
+        let response = response.map_err(|error| context.convert_error(error))?;
+        let body = response.into_body().bytes().await;
+        let body = body.map_err(|error| context.convert_error(generic_error(error)))?;
+        quick_xml::de::from_reader(&*body).map_err(|error| {
+            context.unavailable_error(format!("its listing cannot be read: {error}"), false)
+        })
     }
 
-    /// Reads a range of an object. An error if it is no longer the one that was listed.
-    pub async fn read(&self, object: &Object, range: Range<u64>) -> Result<Bytes, StoreError> {
+    /// Looks up the object with exactly this key.
+    pub(crate) async fn head_object(&self, key: &str) -> Result<Option<BucketObject>, StoreError> {
+        let response = retry_for(RETRY_TIMEOUT, async || {
+            match self.send_request("HEAD", key, "", None).await {
+                Err(Error::NotFound { .. }) => Ok(None),
+                response => response
+                    .map(Some)
+                    .map_err(|error| self.error_context("look up", key).convert_error(error)),
+            }
+        });
+        let Some(response) = response.await? else { return Ok(None) };
+
+        let bytes = header(&response, "content-length").and_then(|length| length.parse().ok());
+        let bytes = bytes.ok_or_else(|| {
+            self.error_context("look up", key)
+                .unavailable_error("it does not tell the object's size".into(), false)
+        })?;
+        let etag = normalize_etag(header(&response, "etag").unwrap_or_default());
+        Ok(Some(BucketObject { key: key.to_owned(), bytes, etag }))
+    }
+
+    /// Reads a byte range of an object. Fails if the object has changed since it was listed.
+    pub async fn read(
+        &self,
+        object: &BucketObject,
+        range: Range<u64>,
+    ) -> Result<Bytes, StoreError> {
         let mut content = Vec::new();
         loop {
-            let rest = range.start + content.len() as u64..range.end;
-            let arrived = retry(RETRY_TIMEOUT, || self.read_some(object, rest.clone())).await?;
+            let remaining_range = range.start + content.len() as u64..range.end;
+            let chunk =
+                retry_for(RETRY_TIMEOUT, || self.read_partial(object, remaining_range.clone()))
+                    .await?;
             if content.is_empty() {
-                content = arrived;
+                content = chunk;
             } else {
-                content.extend(arrived);
+                content.extend(chunk);
             }
             if range.start + content.len() as u64 >= range.end {
                 break;
             }
         }
+
         if range.start == 0 && is_encrypted(&content) {
             let problem = "the cluster has encrypted it: export it, and use the exported file";
-            return Err(self.no_data(&object.key, problem));
+            return Err(self.unusable_key_error(&object.key, problem));
         }
         Ok(content.into())
     }
 
     /// Reads a range, or as much of it as arrives before the connection breaks.
-    async fn read_some(&self, object: &Object, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
-        let attempt = self.attempt("read", &object.key);
-        let changed =
-            || StoreError::Changed { key: object.key.clone(), place: self.access.place.clone() };
-        let expected = range.end.saturating_sub(range.start);
-        let part = (expected < object.bytes).then_some(&range);
-        let answer = match self.request("GET", &object.key, "", part).await {
-            Err(Error::NotFound { .. }) => return Err(changed()),
-            answer => answer.map_err(|error| attempt.failed(error))?,
+    async fn read_partial(
+        &self,
+        object: &BucketObject,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, StoreError> {
+        let context = self.error_context("read", &object.key);
+        let changed_error = || StoreError::Changed {
+            key: object.key.clone(),
+            location: self.connection.location.clone(),
         };
-        if header(&answer, "etag").is_some_and(|etag| plain_etag(etag) != object.etag) {
-            return Err(changed());
+
+        let expected_bytes = range.end.saturating_sub(range.start);
+        let partial_range = (expected_bytes < object.bytes).then_some(&range);
+        let response = match self.send_request("GET", &object.key, "", partial_range).await {
+            Err(Error::NotFound { .. }) => return Err(changed_error()),
+            response => response.map_err(|error| context.convert_error(error))?,
+        };
+
+        if header(&response, "etag").is_some_and(|etag| normalize_etag(etag) != object.etag) {
+            return Err(changed_error());
         }
-        if part.is_some() && answer.status().as_u16() != 206 {
-            // The answer is not read, since it may be larger than the memory.
-            return Err(attempt.refused("with the whole object in place of a part".into()));
+        if partial_range.is_some() && response.status().as_u16() != 206 {
+            // Do not read the body, which may not fit in memory.
+            return Err(context.rejected_error("with the whole object in place of a part".into()));
         }
-        let mut body = answer.into_body().bytes_stream();
-        let mut content = Vec::with_capacity(expected as usize);
+
+        let mut body = response.into_body().bytes_stream();
+        let mut content = Vec::with_capacity(expected_bytes as usize);
         while let Some(bytes) = body.next().await {
             match bytes {
-                Ok(bytes) if (content.len() + bytes.len()) as u64 > expected => {
-                    return Err(changed());
+                Ok(bytes) if (content.len() + bytes.len()) as u64 > expected_bytes => {
+                    return Err(changed_error());
                 }
                 Ok(bytes) => content.extend_from_slice(&bytes),
-                Err(error) if content.is_empty() => return Err(attempt.failed(generic(error))),
+                Err(error) if content.is_empty() => {
+                    return Err(context.convert_error(generic_error(error)));
+                }
                 Err(_) => break,
             }
         }
+
         if content.is_empty() {
-            attempt.complete(Bytes::new(), expected)?;
+            context.check_complete(Bytes::new(), expected_bytes)?;
         }
         Ok(content)
     }
 
-    /// Sends a signed request. An answer with an error status is an error with its text.
-    async fn request(
+    /// Sends a signed request. A non-2xx response becomes an error that includes the body.
+    async fn send_request(
         &self,
         method: &str,
         key: &str,
         query: &str,
         range: Option<&Range<u64>>,
     ) -> Result<HttpResponse, Error> {
-        let Access { client, url, .. } = &self.access;
+        let BucketConnection { client, url, .. } = &self.connection;
         let mut request = HttpRequest::new(HttpRequestBody::empty());
-        *request.method_mut() = method.parse().map_err(generic)?;
+        *request.method_mut() = method.parse().map_err(generic_error)?;
         let slash = if key.is_empty() { "" } else { "/" };
-        let address = format!("{url}{slash}{}{query}", encode(key));
-        *request.uri_mut() = address.parse().map_err(generic)?;
+        let request_url = format!("{url}{slash}{}{query}", url_encode(key));
+        *request.uri_mut() = request_url.parse().map_err(generic_error)?;
         if let Some(Range { start, end }) = range {
             let range = format!("bytes={start}-{}", end.saturating_sub(1));
-            request.headers_mut().insert("range", range.parse().map_err(generic)?);
+            request.headers_mut().insert("range", range.parse().map_err(generic_error)?);
         }
-        let answer = client.execute(request).await.map_err(generic)?;
-        let status = answer.status();
+
+        let response = client.execute(request).await.map_err(generic_error)?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let text = answer.into_body().bytes().await.map_err(generic)?;
-        let text = String::from_utf8_lossy(&text);
-        let source = format!("Server returned non-2xx status code: {status}: {text}").into();
+
+        let body = response.into_body().bytes().await.map_err(generic_error)?;
+        let body = String::from_utf8_lossy(&body);
+        let source = format!("Server returned non-2xx status code: {status}: {body}").into();
         let path = key.to_owned();
         Err(match status.as_u16() {
             404 => Error::NotFound { path, source },
@@ -309,38 +346,38 @@ impl Bucket {
         })
     }
 
-    /// Decodes a key of a listing, in which a plus is a space.
-    fn decode(&self, key: &str) -> Result<String, StoreError> {
-        let spaced = key.replace('+', " ");
-        let decoded = percent_decode_str(&spaced).decode_utf8().map(String::from);
+    /// Decodes a URL-encoded key from a listing, where `+` means a space.
+    fn decode_key(&self, key: &str) -> Result<String, StoreError> {
+        let with_spaces = key.replace('+', " ");
+        let decoded = percent_decode_str(&with_spaces).decode_utf8().map(String::from);
         let problem = "its key is not UTF-8: copy the object to another key";
-        decoded.map_err(|_| self.no_data(key, problem))
+        decoded.map_err(|_| self.unusable_key_error(key, problem))
     }
 
-    /// The error for a key that cannot be used.
-    pub(crate) fn no_data(&self, key: &str, problem: impl Into<String>) -> StoreError {
-        let place = self.access.place.clone();
-        StoreError::NoData { key: key.to_owned(), place, problem: problem.into() }
+    /// Builds the error for a key that cannot be used as data.
+    pub(crate) fn unusable_key_error(&self, key: &str, problem: impl Into<String>) -> StoreError {
+        let location = self.connection.location.clone();
+        StoreError::UnusableData { key: key.to_owned(), location, problem: problem.into() }
     }
 
-    fn attempt<'a>(&'a self, operation: &'static str, key: &'a str) -> Attempt<'a> {
-        Attempt { place: &self.access.place, operation, key }
+    fn error_context<'a>(&'a self, operation: &'static str, key: &'a str) -> ErrorContext<'a> {
+        ErrorContext { location: &self.connection.location, operation, key }
     }
 }
 
-fn generic(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn generic_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Generic { store: "S3", source: Box::new(error) }
 }
 
-fn header<'a>(answer: &'a HttpResponse, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
+fn header<'a>(response: &'a HttpResponse, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 /// Removes quotes, and the prefix that proxies add.
-fn plain_etag(etag: &str) -> String {
+fn normalize_etag(etag: &str) -> String {
     etag.trim_start_matches("W/").trim_matches('"').to_owned()
 }
 
-pub(crate) fn encode(text: &str) -> String {
-    utf8_percent_encode(text, ENCODED).to_string()
+pub(crate) fn url_encode(text: &str) -> String {
+    utf8_percent_encode(text, URL_ENCODE_SET).to_string()
 }

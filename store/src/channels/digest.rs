@@ -1,6 +1,8 @@
-//! The digest of a data channel, by which runs are compared. It does not depend on the host, nor on where the data are.
+//! Computes the digest of a data channel (a job's named input), used to check whether runs had the
+//! same data. The digest depends on neither the host nor the data's location.
 //!
-//! Reading terabytes would take longer than many jobs. So only small data are read, and the digest says what it covers.
+//! Reading terabytes would take longer than many jobs, so only small datasets are hashed by
+//! content. Each digest records what it covers: content, modification times or ETags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -13,229 +15,271 @@ use std::time::SystemTime;
 
 use api::config::StoreSection;
 use api::lock;
-use api::provenance::{DataDigest, DigestOf};
-use api::spec::address::Address;
-use api::spec::buckets::{Rule, Selection, bucket_and_key, is_object};
+use api::provenance::{DataDigest, DigestCoverage};
+use api::spec::address::SpecAddress;
+use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_and_key, is_object_uri};
 use blake3::{Hash, Hasher};
 use tokio::task::yield_now;
 
-use crate::blocking::off_runtime;
-use crate::buckets::{local_path, located};
-use crate::channels::bucket::{Bucket, Object};
-use crate::channels::select::{Selected, Source, in_place, select};
+use crate::blocking::run_off_runtime;
+use crate::buckets::{local_path, resolve_selection};
+use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::select::{BucketSource, SelectedObjects, direct_local_path, select_objects};
 use crate::confined::{self, Sandbox};
-use crate::encryption::bucket_files::{self, Reader};
+use crate::encryption::bucket_files::{self, BucketFileReader};
 use crate::error::StoreError;
 
-/// Data up to both limits are read, which takes about a second.
-const READ_BYTES_MAX: u64 = 256 << 20;
-const READ_FILES_MAX: u64 = 10_000;
-/// So much of a file is read before the work can be cancelled.
-const PART_BYTES: u64 = 1 << 20;
-/// Most files whose hashes are remembered.
-const KNOWN_MAX: usize = 200_000;
-/// A file that has changed within so many seconds can change again without a new time.
-const SETTLED_SECONDS: i64 = 3;
+/// Data within both limits is hashed by content, which takes about a second.
+const MAX_HASHED_BYTES: u64 = 256 << 20;
+const MAX_HASHED_FILES: u64 = 10_000;
+/// Bytes hashed between cancellation points.
+const HASH_CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum number of cached file hashes.
+const MAX_CACHED_HASHES: usize = 200_000;
+/// A file that changed this recently could change again without getting a new timestamp.
+const MIN_CACHEABLE_AGE_SECONDS: i64 = 3;
 
-/// Device, inode, size and time of the last change of a file, which no program can set back.
-type Stamp = (u64, u64, u64, i64, i64);
+/// A file's device, inode, size and ctime (seconds, nanoseconds). Unlike mtime, ctime cannot be set
+/// back.
+type FileFingerprint = (u64, u64, u64, i64, i64);
 
-static KNOWN: Mutex<BTreeMap<Stamp, Hash>> = Mutex::new(BTreeMap::new());
+static HASH_CACHE: Mutex<BTreeMap<FileFingerprint, Hash>> = Mutex::new(BTreeMap::new());
 
-/// The digest of the data at the address of a channel. Nothing is downloaded.
+/// Computes the digest of the data at `uri` without downloading it.
 ///
 /// # Errors
-/// If there are no data, or they cannot be listed.
+/// Fails if there is no data or it cannot be listed.
 pub async fn digest_channel(
     uri: String,
-    selection: Option<Selection>,
+    selection: Option<ObjectSelection>,
     store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
-    digest_into(Files::default(), uri, selection, store).await
+    compute_digest(DigestBuilder::default(), uri, selection, store).await
 }
 
-/// The same, but files are read however large they are. This process reads a file again only if it has changed.
+/// Computes a digest like `digest_channel`, but hashes file contents regardless of size. Hashes are
+/// cached, so this process rereads only files that have changed.
 ///
 /// # Errors
-/// The same.
+/// Fails if there is no data or it cannot be listed.
 pub async fn digest_content(
     uri: String,
-    selection: Option<Selection>,
+    selection: Option<ObjectSelection>,
     store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
-    digest_into(Files { reads_all: true, ..Files::default() }, uri, selection, store).await
+    compute_digest(
+        DigestBuilder { always_hash_content: true, ..DigestBuilder::default() },
+        uri,
+        selection,
+        store,
+    )
+    .await
 }
 
-async fn digest_into(
-    mut files: Files,
+async fn compute_digest(
+    mut builder: DigestBuilder,
     uri: String,
-    selection: Option<Selection>,
+    selection: Option<ObjectSelection>,
     store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
-    off_runtime(move || async move {
-        confined::check(&Address::Read(uri.clone()))?;
-        // The digest of an augmented manifest covers its labels and addresses, but not its files.
-        let selection = selection.filter(|it| it.rule != Rule::Augmented);
-        let selection = selection.map(|it| located(&it, &uri, &store));
-        let path = match selection.as_ref().filter(|_| is_object(&uri)) {
-            Some(selection) => in_place(&uri, selection),
+    run_off_runtime(move || async move {
+        confined::check_access(&SpecAddress::Read(uri.clone()))?;
+
+        // An augmented manifest's digest covers its labels and URIs, but not the files they refer
+        // to.
+        let selection = selection.filter(|it| it.rule != SelectionRule::Augmented);
+        let selection = selection.map(|it| resolve_selection(&it, &uri, &store));
+
+        let path = match selection.as_ref().filter(|_| is_object_uri(&uri)) {
+            Some(selection) => direct_local_path(&uri, selection),
             None => local_path(&uri, &store)?,
         };
         if let Some(path) = path {
-            let (sandbox, root) = (Sandbox::reading(&path)?, path.clone());
-            let found = sandbox.run(async move { of_path(files, &root).await }).await;
-            return found.map_err(|error| StoreError::host(&path, &error));
+            let sandbox = Sandbox::for_reading(&path)?;
+            let root = path.clone();
+            let result = sandbox.run(async move { digest_path(builder, &root).await }).await;
+            return result.map_err(|error| StoreError::from_local_io(&path, &error));
         }
+
         let Some(selection) = selection else {
             let (bucket, key) = bucket_and_key(&uri).unwrap_or((uri.as_str(), ""));
-            let (object, below) = Bucket::open(&store, bucket)?.at(key).await?;
-            let name = |it: &Object| it.key.strip_prefix(key).unwrap_or(&it.key).to_owned();
-            let objects = object.iter().chain(&below);
-            return Ok(of_objects(objects.map(|it| (name(it).trim_start_matches('/').into(), it))));
+            let (object, children) =
+                BucketReader::open(&store, bucket)?.object_and_children(key).await?;
+            let relative_key = |object: &BucketObject| {
+                object.key.strip_prefix(key).unwrap_or(&object.key).to_owned()
+            };
+            let objects = object.iter().chain(&children);
+            return Ok(digest_objects(
+                objects.map(|object| (relative_key(object).trim_start_matches('/').into(), object)),
+            ));
         };
-        let Selected { source, objects, .. } = select(&uri, &selection, &store, usize::MAX).await?;
-        let Source::Folder(bucket) = source else {
-            return Ok(of_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
+
+        let SelectedObjects { source, objects, .. } =
+            select_objects(&uri, &selection, &store, usize::MAX).await?;
+        let BucketSource::Folder(bucket) = source else {
+            return Ok(digest_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
         };
+
         for (name, object) in &objects {
             let path = bucket.join(&object.key);
-            let found = path.metadata().map_err(|error| StoreError::host(&path, &error))?;
-            files.add(name, path, &found);
+            let metadata =
+                path.metadata().map_err(|error| StoreError::from_local_io(&path, &error))?;
+            builder.add_file(name, path, &metadata);
             yield_now().await;
         }
-        files.digest().await.map_err(|error| StoreError::host(&bucket, &error))
+        builder.finish().await.map_err(|error| StoreError::from_local_io(&bucket, &error))
     })
     .await
 }
 
-/// Links are followed. What the program cannot reach either is left out, and so are pipes and devices.
-async fn of_path(mut files: Files, root: &Path) -> io::Result<DataDigest> {
-    let found = root.metadata()?;
-    if !found.is_dir() && !found.is_file() {
+/// Digests a local file or folder, following symlinks. Skips pipes, devices and entries that the
+/// job could not access either.
+async fn digest_path(mut builder: DigestBuilder, root: &Path) -> io::Result<DataDigest> {
+    let metadata = root.metadata()?;
+    if !metadata.is_dir() && !metadata.is_file() {
         return Err(io::Error::other("it is neither a file nor a folder"));
     }
-    let (mut seen, mut todo) = (BTreeSet::new(), vec![root.to_owned()]);
-    while let Some(path) = todo.pop() {
-        // Here it ends if nobody waits for it.
+
+    let mut visited_folders = BTreeSet::new();
+    let mut pending_paths = vec![root.to_owned()];
+    while let Some(path) = pending_paths.pop() {
+        // Yield so that the walk can be cancelled.
         yield_now().await;
-        let Ok(found) = path.metadata() else { continue };
-        if found.is_file() {
-            files.add(path.strip_prefix(root).unwrap_or(&path), path.clone(), &found);
-        } else if found.is_dir() && seen.insert((found.dev(), found.ino())) {
+        let Ok(metadata) = path.metadata() else { continue };
+        if metadata.is_file() {
+            builder.add_file(path.strip_prefix(root).unwrap_or(&path), path.clone(), &metadata);
+        } else if metadata.is_dir() && visited_folders.insert((metadata.dev(), metadata.ino())) {
             let entries = match fs::read_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
                 entries => entries?,
             };
-            let inside = entries.map(|entry| Ok(entry?.file_name()));
-            let inside = inside.collect::<io::Result<BTreeSet<_>>>()?;
-            todo.extend(inside.iter().rev().filter(|name| *name != ".git").map(|it| path.join(it)));
-        } else if found.is_dir() {
-            // A second way to a folder, perhaps in a circle.
-            files.add_link(path.strip_prefix(root).unwrap_or(&path), &path);
+            let child_names = entries.map(|entry| Ok(entry?.file_name()));
+            let child_names = child_names.collect::<io::Result<BTreeSet<_>>>()?;
+            pending_paths.extend(
+                child_names.iter().rev().filter(|name| *name != ".git").map(|it| path.join(it)),
+            );
+        } else if metadata.is_dir() {
+            // This folder was already visited through another path, possibly a cycle.
+            builder.add_link(path.strip_prefix(root).unwrap_or(&path), &path);
         }
     }
-    files.digest().await
+
+    builder.finish().await
 }
 
-fn of_objects<'a>(objects: impl Iterator<Item = (PathBuf, &'a Object)>) -> DataDigest {
-    let (mut hash, mut files, mut bytes) = (Hasher::new(), 0, 0);
+fn digest_objects<'a>(objects: impl Iterator<Item = (PathBuf, &'a BucketObject)>) -> DataDigest {
+    let mut hasher = Hasher::new();
+    let mut files = 0;
+    let mut bytes = 0;
     for (name, object) in objects {
-        add(&mut hash, &name, object.bytes, object.etag.as_bytes());
-        (files, bytes) = (files + 1, bytes + object.bytes);
+        hash_entry(&mut hasher, &name, object.bytes, object.etag.as_bytes());
+        files += 1;
+        bytes += object.bytes;
     }
-    DataDigest { digest: text(&hash), of: DigestOf::EntityTags, files, bytes }
+    DataDigest { digest: finalize_hex(&hasher), coverage: DigestCoverage::EntityTags, files, bytes }
 }
 
-/// The files of a channel, in the order of their names.
+/// Accumulates a channel's files, which must be added in name order.
 #[derive(Default)]
-struct Files {
-    reads_all: bool,
-    count: u64,
+struct DigestBuilder {
+    always_hash_content: bool,
+    file_count: u64,
     bytes: u64,
-    /// Of their names, sizes and times.
-    listing: Hasher,
-    /// Of the links to folders, and at the end of the content.
-    content: Hasher,
-    /// Their names, paths and sizes, as long as they are few enough to be read.
-    first: Vec<(PathBuf, PathBuf, u64)>,
+    /// Hashes file names, sizes and modification times.
+    metadata_hasher: Hasher,
+    /// Hashes symlinks to folders and, in `finish`, the file contents.
+    content_hasher: Hasher,
+    /// The name, path and size of each file, collected while the data is small enough to hash.
+    files_to_hash: Vec<(PathBuf, PathBuf, u64)>,
 }
 
-impl Files {
-    fn add(&mut self, name: &Path, path: PathBuf, found: &Metadata) {
-        let bytes = bucket_files::size(&path, found);
-        (self.count, self.bytes) = (self.count + 1, self.bytes.saturating_add(bytes));
-        let time = format!("{}.{}", found.mtime(), found.mtime_nsec());
-        add(&mut self.listing, name, bytes, time.as_bytes());
-        if self.is_small() {
-            self.first.push((name.to_owned(), path, bytes));
+impl DigestBuilder {
+    fn add_file(&mut self, name: &Path, path: PathBuf, metadata: &Metadata) {
+        let bytes = bucket_files::plaintext_size(&path, metadata);
+        (self.file_count, self.bytes) = (self.file_count + 1, self.bytes.saturating_add(bytes));
+        let mtime = format!("{}.{}", metadata.mtime(), metadata.mtime_nsec());
+        hash_entry(&mut self.metadata_hasher, name, bytes, mtime.as_bytes());
+        if self.should_hash_content() {
+            self.files_to_hash.push((name.to_owned(), path, bytes));
         }
     }
 
     fn add_link(&mut self, name: &Path, path: &Path) {
         let target = fs::read_link(path).unwrap_or_default();
-        for hash in [&mut self.listing, &mut self.content] {
-            add(hash, name, u64::MAX, target.as_os_str().as_bytes());
+        for hasher in [&mut self.metadata_hasher, &mut self.content_hasher] {
+            hash_entry(hasher, name, u64::MAX, target.as_os_str().as_bytes());
         }
     }
 
-    fn is_small(&self) -> bool {
-        self.reads_all || (self.count <= READ_FILES_MAX && self.bytes <= READ_BYTES_MAX)
+    fn should_hash_content(&self) -> bool {
+        self.always_hash_content
+            || (self.file_count <= MAX_HASHED_FILES && self.bytes <= MAX_HASHED_BYTES)
     }
 
-    async fn digest(mut self) -> io::Result<DataDigest> {
-        let (files, bytes) = (self.count, self.bytes);
-        if !self.is_small() {
+    async fn finish(mut self) -> io::Result<DataDigest> {
+        let files = self.file_count;
+        let bytes = self.bytes;
+        if !self.should_hash_content() {
             return Ok(DataDigest {
-                digest: text(&self.listing),
-                of: DigestOf::Times,
+                digest: finalize_hex(&self.metadata_hasher),
+                coverage: DigestCoverage::Times,
                 files,
                 bytes,
             });
         }
-        for (name, path, bytes) in &self.first {
-            let content = hash_of(path, *bytes, self.reads_all).await?;
-            add(&mut self.content, name, *bytes, content.as_bytes());
+
+        for (name, path, bytes) in &self.files_to_hash {
+            let content_hash = hash_file(path, *bytes, self.always_hash_content).await?;
+            hash_entry(&mut self.content_hasher, name, *bytes, content_hash.as_bytes());
             yield_now().await;
         }
-        Ok(DataDigest { digest: text(&self.content), of: DigestOf::Content, files, bytes })
+        Ok(DataDigest {
+            digest: finalize_hex(&self.content_hasher),
+            coverage: DigestCoverage::Content,
+            files,
+            bytes,
+        })
     }
 }
 
-/// The hash of the first bytes of a file.
-async fn hash_of(path: &Path, bytes: u64, remembers: bool) -> io::Result<Hash> {
-    let file = Reader::open(path)?;
-    let found = &file.metadata;
-    let stamp = (found.dev(), found.ino(), bytes, found.ctime(), found.ctime_nsec());
-    if let Some(hash) = lock(&KNOWN).get(&stamp).copied() {
-        return Ok(hash);
+/// Hashes the first `bytes` bytes of a file.
+async fn hash_file(path: &Path, bytes: u64, should_cache: bool) -> io::Result<Hash> {
+    let file = BucketFileReader::open(path)?;
+    let metadata = &file.metadata;
+    let fingerprint =
+        (metadata.dev(), metadata.ino(), bytes, metadata.ctime(), metadata.ctime_nsec());
+    if let Some(cached_hash) = lock(&HASH_CACHE).get(&fingerprint).copied() {
+        return Ok(cached_hash);
     }
+
     let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
     let mut hasher = Hasher::new();
-    // It may have become shorter.
+    // The file may have shrunk since it was listed.
     let bytes = bytes.min(file.bytes);
-    for begin in (0..bytes).step_by(PART_BYTES as usize) {
-        hasher.update(&file.read(begin..bytes.min(begin + PART_BYTES))?);
+    for offset in (0..bytes).step_by(HASH_CHUNK_BYTES as usize) {
+        hasher.update(&file.read(offset..bytes.min(offset + HASH_CHUNK_BYTES))?);
         yield_now().await;
     }
-    if remembers && now - found.ctime() > SETTLED_SECONDS {
-        let mut known = lock(&KNOWN);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+
+    if should_cache && now - metadata.ctime() > MIN_CACHEABLE_AGE_SECONDS {
+        let mut cache = lock(&HASH_CACHE);
+        if cache.len() >= MAX_CACHED_HASHES {
+            cache.clear();
         }
-        known.insert(stamp, hasher.finalize());
+        cache.insert(fingerprint, hasher.finalize());
     }
     Ok(hasher.finalize())
 }
 
-/// The lengths keep the parts apart.
-fn add(hash: &mut Hasher, name: &Path, bytes: u64, version: &[u8]) {
+/// Adds one entry to the hash. Length prefixes keep the fields unambiguous.
+fn hash_entry(hasher: &mut Hasher, name: &Path, bytes: u64, version: &[u8]) {
     for part in [name.as_os_str().as_bytes(), &bytes.to_le_bytes(), version] {
-        hash.update(&(part.len() as u64).to_le_bytes()).update(part);
+        hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
     }
 }
 
-fn text(hash: &Hasher) -> String {
-    hash.finalize().to_hex()[..32].to_owned()
+fn finalize_hex(hasher: &Hasher) -> String {
+    hasher.finalize().to_hex()[..32].to_owned()
 }
 
 #[cfg(test)]
@@ -251,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn small_data_are_known_by_their_content() {
+    fn small_datasets_are_digested_by_content() {
         let folder = tempfile::tempdir().expect("a folder");
-        let of = |name: &str, files: &[(&str, &str)]| {
+        let digest_files = |name: &str, files: &[(&str, &str)]| {
             let root = folder.path().join(name);
             for (name, text) in files {
                 fs::create_dir_all(root.join(name).parent().expect("one")).expect("created");
@@ -263,25 +307,38 @@ mod tests {
             symlink("nowhere", root.join("broken")).expect("linked");
             digest(&root).expect("a digest")
         };
-        let first = of("a", &[("cat/1", "ab"), ("dog 2", "c")]);
-        assert_eq!((first.of, first.files, first.bytes), (DigestOf::Content, 2, 3));
-        assert_eq!(of("b", &[("dog 2", "c"), ("cat/1", "ab"), (".git/index", "x")]), first);
-        assert_ne!(of("c", &[("cat/1", "ax"), ("dog 2", "c")]).digest, first.digest);
-        assert_ne!(of("d", &[("cat/1", "a"), ("dog 2", "bc")]).digest, first.digest);
-        assert_ne!(of("e", &[("dog/1", "ab"), ("dog 2", "c")]).digest, first.digest);
+
+        let baseline = digest_files("a", &[("cat/1", "ab"), ("dog 2", "c")]);
+        assert_eq!(
+            (baseline.coverage, baseline.files, baseline.bytes),
+            (DigestCoverage::Content, 2, 3)
+        );
+        assert_eq!(
+            digest_files("b", &[("dog 2", "c"), ("cat/1", "ab"), (".git/index", "x")]),
+            baseline
+        );
+        assert_ne!(digest_files("c", &[("cat/1", "ax"), ("dog 2", "c")]).digest, baseline.digest);
+        assert_ne!(digest_files("d", &[("cat/1", "a"), ("dog 2", "bc")]).digest, baseline.digest);
+        assert_ne!(digest_files("e", &[("dog/1", "ab"), ("dog 2", "c")]).digest, baseline.digest);
+
         assert!(digest(&folder.path().join("absent")).is_err());
         assert!(digest(Path::new("/dev/zero")).is_err());
     }
 
     #[test]
-    fn large_data_are_known_by_their_times() {
+    fn large_datasets_are_digested_by_mtime() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("large");
         let file = fs::File::create(&path).expect("created");
-        file.set_len(READ_BYTES_MAX + 1).expect("grown");
-        let first = digest(&path).expect("a digest");
-        assert_eq!((first.of, &first), (DigestOf::Times, &digest(&path).expect("a digest")));
+        file.set_len(MAX_HASHED_BYTES + 1).expect("grown");
+
+        let baseline = digest(&path).expect("a digest");
+        assert_eq!(
+            (baseline.coverage, &baseline),
+            (DigestCoverage::Times, &digest(&path).expect("a digest"))
+        );
+
         file.set_modified(SystemTime::UNIX_EPOCH).expect("set");
-        assert_ne!(digest(&path).expect("a digest").digest, first.digest);
+        assert_ne!(digest(&path).expect("a digest").digest, baseline.digest);
     }
 }

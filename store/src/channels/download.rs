@@ -1,8 +1,8 @@
-//! Copies the objects of a data channel from an S3 server to this host.
+//! Downloads a data channel (a job's named input) from an S3 server to this host.
 //!
-//! One process of a host downloads and the others wait for it (`copies.rs`). Objects that are there
-//! already are not downloaded again. Files are written from beginning to end, so after an interruption
-//! their length tells where to continue.
+//! One process per host downloads while the others wait (`cache.rs`). Cached objects are not
+//! downloaded again. Files are written sequentially, so an interrupted download resumes at the
+//! file's length.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -11,212 +11,251 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::channels::bucket::{Bucket, Object};
-use crate::channels::copies::{Copies, append, keep_for_life, short_digest};
-use crate::channels::local_names::{LocalNames, is_usable, parent};
-use crate::channels::pace::{Pace, REQUESTS_MAX};
+use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::cache::{SourceCache, append_to_object, pin_version, short_digest};
+use crate::channels::concurrency::{AdaptiveLimiter, MAX_CONCURRENCY};
+use crate::channels::local_names::{LocalNameMapper, is_valid_file_name, parent_key};
 use crate::error::StoreError;
 
 /// Bytes per request. All requests together take at most 256 MiB of memory.
-const PIECE_BYTES: u64 = 4 << 20;
+const CHUNK_BYTES: u64 = 4 << 20;
 
 /// The progress of a download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// Another process of this host is downloading the same data.
+pub enum DownloadProgress {
+    /// Another process on this host is downloading the same data.
     Waiting,
-    /// How much is on this host.
+    /// The download is in progress.
     Fetching {
-        /// Complete objects.
+        /// Objects fully downloaded.
         objects: usize,
-        /// Objects in all.
-        of_objects: usize,
+        /// Total number of objects.
+        total_objects: usize,
         /// Bytes downloaded.
         bytes: u64,
-        /// Bytes in all.
-        of_bytes: u64,
+        /// Total number of bytes.
+        total_bytes: u64,
     },
 }
 
-/// The objects that a key stands for.
-struct Found {
+/// The objects that a key refers to.
+struct ResolvedKey {
     /// Sorted by key.
-    objects: Vec<Object>,
+    objects: Vec<BucketObject>,
     is_folder: bool,
 }
 
 /// An object and its copy on this host.
-pub(super) struct Copy<'a> {
-    pub(super) object: &'a Object,
-    /// Its path in the folder that ranks read.
-    pub(super) place: PathBuf,
-    /// Identifies the content. `None` for an empty object that stands for a folder.
+pub(super) struct LocalCopy<'a> {
+    pub(super) object: &'a BucketObject,
+    /// The path within the folder that the job reads.
+    pub(super) relative_path: PathBuf,
+    /// Identifies the content. `None` for an empty object that marks a folder.
     pub(super) id: Option<String>,
 }
 
-/// The part of an object that was not downloaded yet.
-struct Missing<'a> {
-    object: &'a Object,
+/// The part of an object that remains to be downloaded.
+struct PendingDownload<'a> {
+    object: &'a BucketObject,
     path: PathBuf,
     range: Range<u64>,
 }
 
-impl Bucket {
-    /// Copies the object `key`, or all objects below the folder `key`, to this host and returns the
-    /// path. The files must not be changed, and exist as long as this process runs. An empty key stands
-    /// for the whole bucket, and a key that ends in a slash for a folder.
+impl BucketReader {
+    /// Downloads the object `key`, or all objects under the folder `key`, and returns the local
+    /// path. An empty key means the whole bucket, and a trailing slash means a folder.
+    ///
+    /// The files must not be modified. They exist for as long as this process runs.
     pub async fn download(
         &self,
         key: &str,
         scratch: &Path,
-        tell: &mut dyn FnMut(Progress),
+        on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<PathBuf, StoreError> {
-        let Found { objects, is_folder } = self.look_up(key).await?;
+        let ResolvedKey { objects, is_folder } = self.resolve_key(key).await?;
         let root = Path::new(if is_folder { folder_name(key) } else { "" });
         let folder = format!("{key}/");
         let prefix = match is_folder {
             true if key.is_empty() || key.ends_with('/') => key,
             true => &folder,
-            false => parent(key),
+            false => parent_key(key),
         };
-        let mut names = LocalNames::new(&objects, prefix);
-        let copy = |object| {
+
+        let mut names = LocalNameMapper::new(&objects, prefix);
+        let to_local_copy = |object| {
             let id = (!names.is_folder(object)).then(|| content_id(object));
-            Copy { object, place: root.join(names.path(object)), id }
+            LocalCopy { object, relative_path: root.join(names.assign_path(object)), id }
         };
-        let copies: Vec<Copy<'_>> = objects.iter().map(copy).collect();
-        let version = self.version(key, &copies, scratch, tell).await?;
-        Ok(version.join(if is_folder { root } else { &copies[0].place }))
+        let copies: Vec<LocalCopy<'_>> = objects.iter().map(to_local_copy).collect();
+
+        let version = self.ensure_version(key, &copies, scratch, on_progress).await?;
+        Ok(version.join(if is_folder { root } else { &copies[0].relative_path }))
     }
 
-    /// The folder with these copies. Creates it if there is none.
-    pub(super) async fn version(
+    /// Returns the cache folder that contains exactly `copies`, building it if necessary.
+    pub(super) async fn ensure_version(
         &self,
         key: &str,
-        copies: &[Copy<'_>],
+        copies: &[LocalCopy<'_>],
         scratch: &Path,
-        tell: &mut dyn FnMut(Progress),
+        on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<PathBuf, StoreError> {
-        copies.iter().try_for_each(|copy| self.check(copy.object))?;
+        copies.iter().try_for_each(|copy| self.check_downloadable(copy.object))?;
         let name = &version_name(copies);
-        // With and without a slash at the end, a key stands for the same source.
+
+        // A trailing slash does not make a key a different source.
         let source = format!("{} {}", self.url(), key.trim_end_matches('/'));
-        let held = Copies::open(scratch, &source, || tell(Progress::Waiting))?;
-        let version = match held.version(name) {
+        let cache = SourceCache::open(scratch, &source, || on_progress(DownloadProgress::Waiting))?;
+
+        let version = match cache.find_version(name) {
             Some(version) => version,
             None => {
-                let wanted: HashSet<&str> = copies.iter().filter_map(|c| c.id.as_deref()).collect();
-                held.remove_old(&|id| wanted.contains(id))?;
-                self.fetch(&held, copies, tell).await?;
-                let entries = copies.iter().map(|Copy { place, id, .. }| {
-                    (place.as_path(), id.as_ref().map(|id| held.object(id).0))
+                let needed_ids: HashSet<&str> =
+                    copies.iter().filter_map(|copy| copy.id.as_deref()).collect();
+                cache.evict_unused(&|id| needed_ids.contains(id))?;
+                self.download_missing(&cache, copies, on_progress).await?;
+                let entries = copies.iter().map(|LocalCopy { relative_path, id, .. }| {
+                    (
+                        relative_path.as_path(),
+                        id.as_ref().map(|id| cache.object_path_and_size(id).0),
+                    )
                 });
-                held.build(name, entries)?
+                cache.build_version(name, entries)?
             }
         };
-        keep_for_life(&version)?;
+
+        pin_version(&version)?;
         Ok(version)
     }
 
-    /// Downloads what is missing.
-    async fn fetch(
+    /// Downloads whatever is not yet cached.
+    async fn download_missing(
         &self,
-        held: &Copies,
-        copies: &[Copy<'_>],
-        tell: &mut dyn FnMut(Progress),
+        cache: &SourceCache,
+        copies: &[LocalCopy<'_>],
+        on_progress: &mut dyn FnMut(DownloadProgress),
     ) -> Result<(), StoreError> {
-        let (mut small, mut large) = (Vec::new(), Vec::new());
-        let (mut objects, mut bytes) = (0, 0);
-        for Copy { object, id, .. } in copies {
+        let mut small_downloads = Vec::new();
+        let mut large_downloads = Vec::new();
+        let mut objects = 0;
+        let mut bytes = 0;
+        for LocalCopy { object, id, .. } in copies {
             let Some(id) = id else { continue };
-            let (path, here) = held.object(id);
-            bytes += here;
-            match object.bytes - here.min(object.bytes) {
+            let (path, cached_bytes) = cache.object_path_and_size(id);
+            bytes += cached_bytes;
+            match object.bytes - cached_bytes.min(object.bytes) {
                 0 => {
-                    append(&path, &[])?;
+                    append_to_object(&path, &[])?;
                     objects += 1;
                 }
-                missing => {
-                    let missing_part = Missing { object, path, range: here..object.bytes };
-                    if missing <= PIECE_BYTES { &mut small } else { &mut large }.push(missing_part);
+                missing_bytes => {
+                    let download =
+                        PendingDownload { object, path, range: cached_bytes..object.bytes };
+                    if missing_bytes <= CHUNK_BYTES {
+                        &mut small_downloads
+                    } else {
+                        &mut large_downloads
+                    }
+                    .push(download);
                 }
             }
         }
-        let all = copies.iter().filter(|copy| copy.id.is_some());
-        let (of_objects, of_bytes) = (all.clone().count(), all.map(|copy| copy.object.bytes).sum());
-        let missing = small.iter().chain(&large);
-        held.make_room(missing.map(|missing| missing.range.end - missing.range.start))?;
 
-        let pace = &Pace::new();
-        let small = small.iter().map(|missing| self.piece(pace, missing, missing.range.clone()));
-        let large = large.iter().flat_map(|missing| {
-            let starts = missing.range.clone().step_by(PIECE_BYTES as usize);
+        let files = copies.iter().filter(|copy| copy.id.is_some());
+        let total_objects = files.clone().count();
+        let total_bytes = files.map(|copy| copy.object.bytes).sum();
+        let downloads = small_downloads.iter().chain(&large_downloads);
+        cache.ensure_free_space(
+            downloads.map(|download| download.range.end - download.range.start),
+        )?;
+
+        let limiter = &AdaptiveLimiter::new();
+        let small_downloads = small_downloads
+            .iter()
+            .map(|download| self.download_chunk(limiter, download, download.range.clone()));
+        let large_downloads = large_downloads.iter().flat_map(|download| {
+            let starts = download.range.clone().step_by(CHUNK_BYTES as usize);
             starts.map(move |start| {
-                self.piece(pace, missing, start..missing.range.end.min(start + PIECE_BYTES))
+                self.download_chunk(
+                    limiter,
+                    download,
+                    start..download.range.end.min(start + CHUNK_BYTES),
+                )
             })
         });
-        // The pieces of a large object are appended to its file, so they must arrive in order.
-        let small = stream::iter(small).buffer_unordered(REQUESTS_MAX);
-        let mut pieces = small.chain(stream::iter(large).buffered(REQUESTS_MAX));
-        while let Some((missing, end, content)) = pieces.try_next().await? {
-            append(&missing.path, &content)?;
+
+        // A large object's chunks are appended to its file, so they must be yielded in order.
+        let small_downloads = stream::iter(small_downloads).buffer_unordered(MAX_CONCURRENCY);
+        let mut chunks =
+            small_downloads.chain(stream::iter(large_downloads).buffered(MAX_CONCURRENCY));
+        while let Some((download, end, content)) = chunks.try_next().await? {
+            append_to_object(&download.path, &content)?;
             bytes += content.len() as u64;
-            objects += usize::from(end == missing.object.bytes);
-            tell(Progress::Fetching { objects, of_objects, bytes, of_bytes });
+            objects += usize::from(end == download.object.bytes);
+            on_progress(DownloadProgress::Fetching { objects, total_objects, bytes, total_bytes });
         }
         Ok(())
     }
 
-    async fn piece<'a>(
+    async fn download_chunk<'a>(
         &self,
-        pace: &Pace,
-        missing: &'a Missing<'a>,
+        limiter: &AdaptiveLimiter,
+        download: &'a PendingDownload<'a>,
         range: Range<u64>,
-    ) -> Result<(&'a Missing<'a>, u64, Bytes), StoreError> {
+    ) -> Result<(&'a PendingDownload<'a>, u64, Bytes), StoreError> {
         let end = range.end;
-        Ok((missing, end, pace.run(self.read(missing.object, range)).await?))
+        Ok((download, end, limiter.run(self.read(download.object, range)).await?))
     }
 
-    /// The object with this key, and the objects in the folder of this name. It is enough that the
-    /// caller may read one of the two: policies often allow only `folder/*`, or no listing.
-    pub async fn at(&self, key: &str) -> Result<(Option<Object>, Vec<Object>), StoreError> {
+    /// Returns the object `key` and the objects under `key/`. Permission for either one is enough,
+    /// because policies often allow only `folder/*`, or forbid listing.
+    pub async fn object_and_children(
+        &self,
+        key: &str,
+    ) -> Result<(Option<BucketObject>, Vec<BucketObject>), StoreError> {
         if key.is_empty() || key.ends_with('/') {
             return Ok((None, self.list(key).await?));
         }
-        let object = match self.find(key).await {
+
+        let object = match self.head_object(key).await {
             Err(error) if !matches!(error, StoreError::Denied { .. }) => return Err(error),
             object => object,
         };
         match (object, self.list(&format!("{key}/")).await) {
             (Ok(Some(object)), Err(StoreError::Denied { .. })) => Ok((Some(object), Vec::new())),
-            (Ok(object), below) => Ok((object, below?)),
-            (Err(denied), Ok(below)) if below.is_empty() => Err(denied),
-            (Err(_), below) => Ok((None, below?)),
+            (Ok(object), children) => Ok((object, children?)),
+            (Err(access_error), Ok(children)) if children.is_empty() => Err(access_error),
+            (Err(_), children) => Ok((None, children?)),
         }
     }
 
     /// Finds out whether a key is an object or a folder, and lists the folder.
-    async fn look_up(&self, key: &str) -> Result<Found, StoreError> {
-        let (key, place) = (key.to_owned(), self.place().clone());
-        let (object, below) = self.at(&key).await?;
-        let is_folder = !below.iter().all(only_folder);
+    async fn resolve_key(&self, key: &str) -> Result<ResolvedKey, StoreError> {
+        let key = key.to_owned();
+        let location = self.location().clone();
+        let (object, children) = self.object_and_children(&key).await?;
+        let is_folder = !children.iter().all(is_folder_marker);
+
         match object {
-            Some(object) if !is_folder => Ok(Found { objects: vec![object], is_folder }),
+            Some(object) if !is_folder => Ok(ResolvedKey { objects: vec![object], is_folder }),
             Some(object) if object.bytes > 0 => {
                 let problem = format!(
                     "it is both an object and a folder ({} objects): write `{key}/` for the folder, or \
                      copy the object to another key",
-                    below.len()
+                    children.len()
                 );
-                Err(self.no_data(&key, problem))
+                Err(self.unusable_key_error(&key, problem))
             }
-            _ if is_folder => Ok(Found { objects: below, is_folder }),
-            _ => Err(StoreError::NotFound { key, place }),
+            _ if is_folder => Ok(ResolvedKey { objects: children, is_folder }),
+            _ => Err(StoreError::NotFound { key, location }),
         }
     }
 
-    /// Refuses objects that cannot be downloaded, or for which changes would not be noticed.
-    fn check(&self, Object { key, etag, .. }: &Object) -> Result<(), StoreError> {
+    /// Rejects objects that cannot be downloaded or whose changes could not be detected.
+    fn check_downloadable(
+        &self,
+        BucketObject { key, etag, .. }: &BucketObject,
+    ) -> Result<(), StoreError> {
         let problem = if key.split('/').any(|part| matches!(part, "." | "..")) {
             "keys with `.` or `..` between slashes cannot be requested: copy the object to another"
         } else if etag.is_empty() {
@@ -224,30 +263,34 @@ impl Bucket {
         } else {
             return Ok(());
         };
-        Err(self.no_data(key, problem))
+        Err(self.unusable_key_error(key, problem))
     }
 }
 
-/// The copy of a folder has the folder's name.
+/// Returns the local name for a downloaded folder: its own name if usable, otherwise `data`.
 pub(super) fn folder_name(key: &str) -> &str {
-    key.trim_end_matches('/').rsplit('/').next().filter(|name| is_usable(name)).unwrap_or("data")
+    key.trim_end_matches('/')
+        .rsplit('/')
+        .next()
+        .filter(|name| is_valid_file_name(name))
+        .unwrap_or("data")
 }
 
-/// Equal only for the same content in the same places.
-pub(super) fn version_name(copies: &[Copy<'_>]) -> String {
-    let mut listing = blake3::Hasher::new();
-    for Copy { place, id, .. } in copies {
-        listing.update(format!("{place:?} {id:?}\n").as_bytes());
+/// Derives a version's name from its paths and their content IDs.
+pub(super) fn version_name(copies: &[LocalCopy<'_>]) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for LocalCopy { relative_path, id, .. } in copies {
+        hasher.update(format!("{relative_path:?} {id:?}\n").as_bytes());
     }
-    listing.finalize().to_hex()[..32].to_owned()
+    hasher.finalize().to_hex()[..32].to_owned()
 }
 
-/// Whether an object only stands for a folder, as consoles create them.
-fn only_folder(object: &Object) -> bool {
+/// Returns whether an object is an empty folder marker, such as S3 consoles create.
+fn is_folder_marker(object: &BucketObject) -> bool {
     object.bytes == 0 && object.key.ends_with('/')
 }
 
-/// Equal only for equal content.
-pub(super) fn content_id(Object { key, bytes, etag }: &Object) -> String {
+/// Returns an ID that changes whenever the object's content does.
+pub(super) fn content_id(BucketObject { key, bytes, etag }: &BucketObject) -> String {
     short_digest(&format!("{bytes} {etag} {key}"))
 }

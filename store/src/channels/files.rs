@@ -1,4 +1,5 @@
-//! The files that a transform reads and writes, in folders and buckets. None is copied to this host or held in memory.
+//! Streams the input and output files of a batch transform job, in folders or buckets. No file is
+//! copied to this host or held in memory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,153 +7,188 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{ObjectSelection, SelectionRule};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 
-use super::bucket::Object;
-use super::select::{Source, object_of, select};
+use super::bucket::BucketObject;
+use super::select::{BucketSource, select_objects, stat_local_object};
 use crate::broker;
-use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
+use crate::buckets::{
+    buckets_root_for, find_keys, object_local_path, prepare_object_path, split_uri,
+};
 use crate::confined::{self, Sandbox};
-use crate::encryption::bucket_files::Reader;
-use crate::error::{Place, StoreError};
+use crate::encryption::bucket_files::BucketFileReader;
+use crate::error::{StoreError, StoreLocation};
 use crate::nonce::nonce;
-use crate::publish::{below, move_file};
+use crate::publish::{join_key, move_file};
 use crate::store::Store;
 
-/// The folder among the buckets for files that are not complete.
-const UNFINISHED: &str = ".transforms";
-/// What Spark, macOS and Windows put beside data.
-const LITTER: [&str; 4] = ["_SUCCESS", "__MACOSX", "Thumbs.db", "desktop.ini"];
+/// The folder, next to the buckets, for files that are still being written.
+const STAGING_FOLDER: &str = ".transforms";
+/// Metadata files that Spark, macOS and Windows leave next to data.
+const IGNORED_NAMES: [&str; 4] = ["_SUCCESS", "__MACOSX", "Thumbs.db", "desktop.ini"];
 
-/// The bucket or folder with the files of an address.
+/// The bucket or folder that holds a transform's input files.
 #[derive(Debug)]
-pub struct Inputs {
-    source: Source,
-    /// What precedes a key in its address.
-    root: String,
+pub struct TransformInputs {
+    source: BucketSource,
+    /// The prefix that turns a key into a URI.
+    base_uri: String,
 }
 
-impl Inputs {
-    /// Finds the files, by their paths below the address. Without a rule, the address is exactly one file or folder, and
-    /// hidden files in the folder are left out.
+impl TransformInputs {
+    /// Lists the files with their paths relative to `uri`. Without a `rule`, `uri` names exactly
+    /// one file or folder, and hidden files in the folder are skipped.
     pub async fn list(
         uri: &str,
-        rule: Option<Rule>,
-        section: &StoreSection,
-    ) -> Result<(Self, Vec<(String, Object)>), StoreError> {
-        let buckets = folder_of(uri, section);
+        rule: Option<SelectionRule>,
+        config: &StoreSection,
+    ) -> Result<(Self, Vec<(String, BucketObject)>), StoreError> {
+        let buckets = buckets_root_for(uri, config);
         let path = uri.strip_prefix("file://").map(Path::new);
-        let (source, key, root) = match path {
+        let (source, key, base_uri) = match path {
             Some(path) => {
-                let found = path.metadata().map_err(|error| StoreError::host(path, &error))?;
-                let name = path.file_name().filter(|_| !found.is_dir()).unwrap_or_default();
-                let folder = path.parent().filter(|_| !found.is_dir()).unwrap_or(path);
-                let root = format!("file://{}", folder.display());
-                (Source::Folder(folder.to_owned()), name.to_string_lossy().into_owned(), root)
+                let metadata =
+                    path.metadata().map_err(|error| StoreError::from_local_io(path, &error))?;
+                let name = path.file_name().filter(|_| !metadata.is_dir()).unwrap_or_default();
+                let folder = path.parent().filter(|_| !metadata.is_dir()).unwrap_or(path);
+                let base_uri = format!("file://{}", folder.display());
+                (
+                    BucketSource::Folder(folder.to_owned()),
+                    name.to_string_lossy().into_owned(),
+                    base_uri,
+                )
             }
             None => {
-                let (source, key) = Source::open(uri, buckets.as_deref(), section)?;
+                let (source, key) = BucketSource::open(uri, buckets.as_deref(), config)?;
                 (source, key, uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/"))
             }
         };
+
         let is_folder = key.is_empty() || key.ends_with('/');
-        let only = if rule.is_some() || is_folder { None } else { source.find(&key).await? };
-        let (source, mut files): (_, Vec<(String, Object)>) = match (only, path) {
+        let single_object =
+            if rule.is_some() || is_folder { None } else { source.find_object(&key).await? };
+        let (source, mut files): (_, Vec<(String, BucketObject)>) = match (single_object, path) {
             (Some(object), _) => {
                 (source, vec![(key.rsplit('/').next().unwrap_or(&key).into(), object)])
             }
-            (None, Some(path)) => (source, if is_folder { files_in(path)? } else { Vec::new() }),
+            (None, Some(path)) => {
+                (source, if is_folder { list_folder_files(path)? } else { Vec::new() })
+            }
             (None, None) => {
                 let slash = if rule.is_some() || uri.ends_with('/') { "" } else { "/" };
-                let selection = Selection { rule: rule.unwrap_or(Rule::Prefix), buckets };
-                let found =
-                    select(&format!("{uri}{slash}"), &selection, section, usize::MAX).await?;
-                let named = |(place, object): (PathBuf, _)| (place.display().to_string(), object);
-                (found.source, found.objects.into_iter().map(named).collect())
+                let selection =
+                    ObjectSelection { rule: rule.unwrap_or(SelectionRule::Prefix), buckets };
+                let selected =
+                    select_objects(&format!("{uri}{slash}"), &selection, config, usize::MAX)
+                        .await?;
+                let to_entry = |(relative_path, object): (PathBuf, _)| {
+                    (relative_path.display().to_string(), object)
+                };
+                (selected.source, selected.objects.into_iter().map(to_entry).collect())
             }
         };
+
         files.retain(|(name, object)| rule.is_some() || object.key == key || !is_hidden(name));
-        Ok((Self { source, root }, files))
+        Ok((Self { source, base_uri }, files))
     }
 
-    /// The address of a file, unless a manifest has named it.
-    pub fn uri(&self, object: &Object) -> String {
-        format!("{}/{}", self.root.trim_end_matches('/'), object.key)
+    /// Returns a file's URI. Not valid for files that were selected by a manifest.
+    pub fn uri(&self, object: &BucketObject) -> String {
+        format!("{}/{}", self.base_uri.trim_end_matches('/'), object.key)
     }
 
-    /// Reads a range of a file. An error if it is no longer the one that was listed. It blocks.
-    pub async fn read(&self, object: &Object, range: Range<u64>) -> Result<Bytes, StoreError> {
+    /// Reads a byte range of a file. Fails if the file has changed since it was listed. This call
+    /// blocks.
+    pub async fn read(
+        &self,
+        object: &BucketObject,
+        range: Range<u64>,
+    ) -> Result<Bytes, StoreError> {
         let folder = match &self.source {
-            Source::Folder(folder) => folder,
-            Source::Server(bucket) => return bucket.read(object, range).await,
+            BucketSource::Folder(folder) => folder,
+            BucketSource::Server(bucket) => return bucket.read(object, range).await,
         };
+
         let path = folder.join(&object.key);
-        let read = Reader::open(&path).and_then(|file| file.read(range));
-        if object_of(folder, &object.key).as_ref() != Some(object) {
-            let (key, place) = (object.key.clone(), Place::Folder(folder.clone()));
-            return Err(StoreError::Changed { key, place });
+        let result = BucketFileReader::open(&path).and_then(|file| file.read(range));
+        if stat_local_object(folder, &object.key).as_ref() != Some(object) {
+            let key = object.key.clone();
+            let location = StoreLocation::Folder(folder.clone());
+            return Err(StoreError::Changed { key, location });
         }
-        read.map_err(|error| StoreError::host(&path, &error))
+        result.map_err(|error| StoreError::from_local_io(&path, &error))
     }
 }
 
 fn is_hidden(name: &str) -> bool {
-    name.split('/').any(|part| part.starts_with('.') || LITTER.contains(&part))
+    name.split('/').any(|chunk| chunk.starts_with('.') || IGNORED_NAMES.contains(&chunk))
 }
 
-/// The files below a folder. One that cannot be reached is an error, as it would get no answers.
-fn files_in(folder: &Path) -> Result<Vec<(String, Object)>, StoreError> {
+/// Lists the files under a folder. An inaccessible file is an error, because it would silently get
+/// no predictions.
+fn list_folder_files(folder: &Path) -> Result<Vec<(String, BucketObject)>, StoreError> {
     let mut keys = Vec::new();
-    find_keys(folder, "", "", &mut keys).map_err(|error| StoreError::host(folder, &error))?;
+    find_keys(folder, "", "", &mut keys)
+        .map_err(|error| StoreError::from_local_io(folder, &error))?;
     keys.sort();
-    let found = |key: String| match object_of(folder, &key) {
+
+    let to_entry = |key: String| match stat_local_object(folder, &key) {
         Some(object) => Ok((key, object)),
-        None => Err(StoreError::Address(format!(
-            "{}: found a broken link or a name that cannot be read, expected a file: mend it, or move it away",
+        None => Err(StoreError::InvalidAddress(format!(
+            "{}: found a broken link or a name that cannot be read, expected a file: fix it, or move it away",
             folder.join(key).display()
         ))),
     };
-    keys.into_iter().filter(|key| !is_hidden(key)).map(found).collect()
+    keys.into_iter().filter(|key| !is_hidden(key)).map(to_entry).collect()
 }
 
-/// A folder for results.
+/// The destination for a transform's results.
 #[derive(Debug)]
-pub enum Outputs {
-    /// On this host.
+pub enum TransformOutputs {
+    /// A local folder.
     Folder {
-        /// Its path.
+        /// The output folder.
         root: PathBuf,
-        /// Where files are while they are written.
-        unfinished: PathBuf,
+        /// Holds files while they are being written.
+        staging_folder: PathBuf,
     },
-    /// A bucket of a server, and a key in it.
+    /// A remote bucket and a key prefix in it.
     Server(Store, String),
 }
 
-impl Outputs {
-    /// Opens an address, and creates the folder.
-    pub fn open(uri: &str, section: &StoreSection) -> Result<Self, StoreError> {
-        let wrong =
-            || StoreError::Address(format!("{uri}: expected a folder or `s3://bucket/key`"));
-        let (root, unfinished) = match (uri.strip_prefix("file://"), folder_of(uri, section)) {
-            (Some(path), _) => (PathBuf::from(path), PathBuf::from(path)),
-            (None, Some(all)) => (path_of(&all, uri).ok_or_else(wrong)?, all.join(UNFINISHED)),
-            (None, None) => {
-                let (name, key) = split(uri).ok_or_else(wrong)?;
-                return Ok(Self::Server(Store::bucket(section, name)?, key.into()));
-            }
-        };
-        // A confined task must create it in this way.
-        Sandbox::writing(&root, None)?;
-        for folder in [&root, &unfinished].into_iter().filter(|it| broker::key_of(it).is_none()) {
-            fs::create_dir_all(folder).map_err(|error| StoreError::host(folder, &error))?;
+impl TransformOutputs {
+    /// Opens the destination at `uri`, creating the folder if necessary.
+    pub fn open(uri: &str, config: &StoreSection) -> Result<Self, StoreError> {
+        let invalid_uri_error =
+            || StoreError::InvalidAddress(format!("{uri}: expected a folder or `s3://bucket/key`"));
+        let (root, staging_folder) =
+            match (uri.strip_prefix("file://"), buckets_root_for(uri, config)) {
+                (Some(path), _) => (PathBuf::from(path), PathBuf::from(path)),
+                (None, Some(buckets_root)) => (
+                    object_local_path(&buckets_root, uri).ok_or_else(invalid_uri_error)?,
+                    buckets_root.join(STAGING_FOLDER),
+                ),
+                (None, None) => {
+                    let (name, key) = split_uri(uri).ok_or_else(invalid_uri_error)?;
+                    return Ok(Self::Server(Store::open_bucket(config, name)?, key.into()));
+                }
+            };
+
+        // A confined task has to create the folder through the sandbox.
+        Sandbox::for_writing(&root, None)?;
+        for folder in
+            [&root, &staging_folder].into_iter().filter(|it| broker::brokered_key(it).is_none())
+        {
+            fs::create_dir_all(folder)
+                .map_err(|error| StoreError::from_local_io(folder, &error))?;
         }
-        Ok(Self::Folder { root, unfinished })
+        Ok(Self::Folder { root, staging_folder })
     }
 
-    /// Writes a file of so many bytes. Readers see all of it or nothing. `id`: a word for what it contains. It blocks.
+    /// Atomically writes a file of size `bytes`. `id` is a single word that identifies the content
+    /// and names the staging file. This call blocks.
     pub async fn write(
         &self,
         name: &str,
@@ -160,42 +196,54 @@ impl Outputs {
         bytes: u64,
         content: impl Stream<Item = Result<Bytes, StoreError>> + Send,
     ) -> Result<(), StoreError> {
-        let (root, unfinished) = match self {
-            Self::Folder { root, unfinished } => (root, unfinished),
+        let (root, staging_folder) = match self {
+            Self::Folder { root, staging_folder } => (root, staging_folder),
             Self::Server(bucket, key) => {
-                return bucket.put_stream(&below(key, name), Some(bytes), content).await;
+                return bucket.put_stream(&join_key(key, name), Some(bytes), content).await;
             }
         };
-        let (from, to) = (unfinished.join(format!(".{id}-{}", nonce())), root.join(name));
-        let failed = |error: io::Error| StoreError::host(&to, &error);
-        if let Some(key) = broker::key_of(&to) {
-            return broker::written::write((&to, key), (None, true), content, failed).await;
+
+        let staging_path = staging_folder.join(format!(".{id}-{}", nonce()));
+        let destination = root.join(name);
+        let to_store_error = |error: io::Error| StoreError::from_local_io(&destination, &error);
+        if let Some(key) = broker::brokered_key(&destination) {
+            return broker::file_writer::write_file(
+                (&destination, key),
+                (None, true),
+                content,
+                to_store_error,
+            )
+            .await;
         }
-        let sandbox = Sandbox::writing(root, None)?;
-        confined::check_path(to.parent().unwrap_or(root))?;
-        let written = async {
-            let mut file = sandbox.call(|| File::create(&from)).map_err(failed)?;
+
+        let sandbox = Sandbox::for_writing(root, None)?;
+        confined::check_path(destination.parent().unwrap_or(root))?;
+        let write_file = async {
+            let mut file =
+                sandbox.run_blocking(|| File::create(&staging_path)).map_err(to_store_error)?;
             let mut content = Box::pin(content);
-            while let Some(part) = content.try_next().await? {
-                file.write_all(&part).map_err(failed)?;
+            while let Some(chunk) = content.try_next().await? {
+                file.write_all(&chunk).map_err(to_store_error)?;
             }
+
             let finish = || {
-                make_room(&to).and_then(|()| move_file(&from, &to))?;
-                File::open(to.parent().unwrap_or(root))?.sync_all()
+                prepare_object_path(&destination)
+                    .and_then(|()| move_file(&staging_path, &destination))?;
+                File::open(destination.parent().unwrap_or(root))?.sync_all()
             };
-            sandbox.call(finish).map_err(failed)
+            sandbox.run_blocking(finish).map_err(to_store_error)
         };
-        written.await.inspect_err(|_| drop(fs::remove_file(&from)))
+        write_file.await.inspect_err(|_| drop(fs::remove_file(&staging_path)))
     }
 
-    /// Deletes what killed processes have left of the files with such an `id`.
-    pub fn remove_unfinished(&self, is_meant: impl Fn(&str) -> bool) {
-        let Self::Folder { unfinished, .. } = self else { return };
-        for entry in fs::read_dir(unfinished).into_iter().flatten().flatten() {
+    /// Deletes staging files left by killed processes, if their ID matches.
+    pub fn remove_unfinished(&self, matches_id: impl Fn(&str) -> bool) {
+        let Self::Folder { staging_folder, .. } = self else { return };
+        for entry in fs::read_dir(staging_folder).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let id = name.strip_prefix('.').and_then(|rest| rest.split_once('-'));
-            if id.is_some_and(|(id, _)| is_meant(id)) {
-                // It is only in the way.
+            if id.is_some_and(|(id, _)| matches_id(id)) {
+                // Best effort: a leftover file is only clutter.
                 let _ = fs::remove_file(entry.path());
             }
         }
@@ -209,14 +257,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_file_is_left_out_in_silence() {
+    fn unreadable_files_are_reported_instead_of_skipped() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path();
         fs::write(path.join("a.csv"), "1").expect("written");
         symlink("gone", path.join(".hidden")).expect("linked");
-        assert_eq!(files_in(path).expect("listed").len(), 1);
+        assert_eq!(list_folder_files(path).expect("listed").len(), 1);
+
         symlink("gone", path.join("b.csv")).expect("linked");
-        let error = files_in(path).expect_err("broken").to_string();
+        let error = list_folder_files(path).expect_err("broken").to_string();
         assert!(error.contains("b.csv: found a broken link"), "{error}");
     }
 }

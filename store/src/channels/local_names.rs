@@ -1,111 +1,119 @@
-//! Names of files for the objects of a bucket.
+//! Maps object keys to local file names.
 //!
-//! A file has the name of its key if possible. If not (an empty name, one that is too long, an object
-//! `train` next to a folder `train/`), a number is added before the extension: `train!000001.csv`.
-//! Numbers follow the order of keys, so these files are in the same order. Names are unique and never
-//! point outside the folder.
+//! A file is named after its key where possible. Otherwise (an empty or overlong name, or an object
+//! `train` next to a folder `train/`), a number is inserted before the extension:
+//! `train!000001.csv`. Numbers are assigned in key order, so these files keep their order. Names
+//! are unique and never point outside the folder.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use crate::channels::bucket::Object;
+use crate::channels::bucket::BucketObject;
 
-/// The longest name that is kept. With a number and an extension a name may have 255 bytes.
-const NAME_BYTES_MAX: usize = 200;
+/// The longest name that is left unchanged. With a number and an extension, it must still fit in
+/// 255 bytes.
+const MAX_NAME_BYTES: usize = 200;
 /// The longest extension, such as `.tokenized.jsonl.gz`.
-const EXTENSION_BYTES_MAX: usize = 24;
+const MAX_EXTENSION_BYTES: usize = 24;
 
-/// Names for the objects of one listing.
-pub(crate) struct LocalNames<'a> {
+/// Assigns local paths to the objects of one listing.
+pub(crate) struct LocalNameMapper<'a> {
     /// Sorted by key.
-    objects: &'a [Object],
-    /// Local folders by the key of the folder, which ends in a slash.
+    objects: &'a [BucketObject],
+    /// Local folder paths, by folder key (with a trailing slash).
     folders: HashMap<&'a str, PathBuf>,
-    numbered: usize,
+    last_suffix: usize,
 }
 
-impl<'a> LocalNames<'a> {
-    /// `objects` must be sorted by key. `prefix` is their common folder with its slash, or empty.
-    pub fn new(objects: &'a [Object], prefix: &'a str) -> Self {
-        Self { objects, folders: HashMap::from([(prefix, PathBuf::new())]), numbered: 0 }
+impl<'a> LocalNameMapper<'a> {
+    /// Creates a mapper. `objects` must be sorted by key. `prefix` is their common folder with a
+    /// trailing slash, or empty.
+    pub fn new(objects: &'a [BucketObject], prefix: &'a str) -> Self {
+        Self { objects, folders: HashMap::from([(prefix, PathBuf::new())]), last_suffix: 0 }
     }
 
-    /// Whether an object only stands for a folder. Consoles and other tools create such empty objects,
-    /// for example `train/`, or `train` next to `train/1.csv`.
-    pub fn is_folder(&self, object: &Object) -> bool {
+    /// Returns whether an object is only a folder marker. S3 consoles and other tools create such
+    /// empty objects, for example `train/`, or `train` next to `train/1.csv`.
+    pub fn is_folder(&self, object: &BucketObject) -> bool {
         let key = &object.key;
-        object.bytes == 0 && (key.ends_with('/') || self.has_any(&format!("{key}/")))
+        object.bytes == 0 && (key.ends_with('/') || self.contains_prefix(&format!("{key}/")))
     }
 
-    /// The path for an object, relative to the common folder. Must be called only once per object.
-    pub fn path(&mut self, object: &'a Object) -> PathBuf {
+    /// Returns an object's path relative to the common folder. Must be called only once per object.
+    pub fn assign_path(&mut self, object: &'a BucketObject) -> PathBuf {
         if object.bytes == 0 && object.key.ends_with('/') {
-            return self.folder(&object.key);
+            return self.folder_path(&object.key);
         }
-        let (folder, name) = split(&object.key);
-        let name = self.name(folder, name, self.is_folder(object));
-        self.folder(folder).join(name)
+
+        let (folder, name) = split_key(&object.key);
+        let name = self.unique_name(folder, name, self.is_folder(object));
+        self.folder_path(folder).join(name)
     }
 
-    fn folder(&mut self, key: &'a str) -> PathBuf {
+    fn folder_path(&mut self, key: &'a str) -> PathBuf {
         if let Some(path) = self.folders.get(key) {
             return path.clone();
         }
-        let (parent, name) = split(key.strip_suffix('/').unwrap_or(key));
-        let name = self.name(parent, name, true);
-        let path = self.folder(parent).join(name);
+
+        let (parent, name) = split_key(key.strip_suffix('/').unwrap_or(key));
+        let name = self.unique_name(parent, name, true);
+        let path = self.folder_path(parent).join(name);
         self.folders.insert(key, path.clone());
         path
     }
 
-    fn name(&mut self, folder: &str, name: &str, is_folder: bool) -> String {
-        let key = format!("{folder}{name}");
-        if is_usable(name) && (is_folder || !self.has_any(&format!("{key}/"))) {
-            return name.to_owned();
+    fn unique_name(&mut self, folder: &str, original_name: &str, is_folder: bool) -> String {
+        let key = format!("{folder}{original_name}");
+        if is_valid_file_name(original_name)
+            && (is_folder || !self.contains_prefix(&format!("{key}/")))
+        {
+            return original_name.to_owned();
         }
-        let (stem, extension) = split_extension(name);
+
+        let (stem, extension) = split_extension(original_name);
         loop {
-            self.numbered += 1;
-            let name = format!("{stem}!{:06}{extension}", self.numbered);
+            self.last_suffix += 1;
+            let name = format!("{stem}!{:06}{extension}", self.last_suffix);
             let key = format!("{folder}{name}");
-            if !self.has_any(&format!("{key}/")) && !self.has(&key) {
+            if !self.contains_prefix(&format!("{key}/")) && !self.contains_key(&key) {
                 return name;
             }
         }
     }
 
-    fn has(&self, key: &str) -> bool {
+    fn contains_key(&self, key: &str) -> bool {
         self.objects.binary_search_by(|object| object.key.as_str().cmp(key)).is_ok()
     }
 
-    fn has_any(&self, prefix: &str) -> bool {
+    fn contains_prefix(&self, prefix: &str) -> bool {
         let first = self.objects.partition_point(|object| object.key.as_str() < prefix);
         self.objects.get(first).is_some_and(|object| object.key.starts_with(prefix))
     }
 }
 
-/// The folder with its slash, and the name in it.
-fn split(key: &str) -> (&str, &str) {
+/// Splits a key into its folder (with a trailing slash) and its file name.
+fn split_key(key: &str) -> (&str, &str) {
     key.split_at(key.rfind('/').map_or(0, |slash| slash + 1))
 }
 
-/// The folder of a key, with its slash.
-pub(crate) fn parent(key: &str) -> &str {
-    split(key).0
+/// Returns a key's folder, with a trailing slash.
+pub(crate) fn parent_key(key: &str) -> &str {
+    split_key(key).0
 }
 
-/// Whether a file can have this name.
-pub(crate) fn is_usable(name: &str) -> bool {
+/// Returns whether `name` can be used as a file name.
+pub(crate) fn is_valid_file_name(name: &str) -> bool {
     let is_special = matches!(name, "" | "." | "..") || name.contains(['/', '\0']);
-    !is_special && name.len() <= NAME_BYTES_MAX
+    !is_special && name.len() <= MAX_NAME_BYTES
 }
 
-/// The parts of a name before and after the number.
+/// Splits a name into the parts that go before and after the inserted number.
 fn split_extension(name: &str) -> (String, &str) {
-    let end = name.ceil_char_boundary(name.len().saturating_sub(EXTENSION_BYTES_MAX).max(1));
-    let dot = name.get(end..).and_then(|end_of_name| end_of_name.find('.'));
-    let (stem, extension) = name.split_at(dot.map_or(name.len(), |dot| end + dot));
-    let stem = &stem[..stem.floor_char_boundary(NAME_BYTES_MAX)];
+    let search_start =
+        name.ceil_char_boundary(name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1));
+    let dot = name.get(search_start..).and_then(|end_of_name| end_of_name.find('.'));
+    let (stem, extension) = name.split_at(dot.map_or(name.len(), |dot| search_start + dot));
+    let stem = &stem[..stem.floor_char_boundary(MAX_NAME_BYTES)];
     (stem.replace('\0', ""), extension)
 }
 
@@ -115,24 +123,25 @@ mod tests {
 
     use super::*;
 
-    fn named(prefix: &str, keys: &[&str]) -> Vec<(String, String)> {
-        let object = |key: &&str| Object {
+    fn assign_names(prefix: &str, keys: &[&str]) -> Vec<(String, String)> {
+        let object = |key: &&str| BucketObject {
             key: format!("{prefix}{key}"),
             bytes: u64::from(!key.ends_with('/')),
             etag: "e".into(),
         };
-        let mut objects: Vec<Object> = keys.iter().map(object).collect();
+        let mut objects: Vec<BucketObject> = keys.iter().map(object).collect();
         objects.sort();
-        let mut names = LocalNames::new(&objects, prefix);
-        let name = |object| {
-            let path = names.path(object).display().to_string();
+
+        let mut names = LocalNameMapper::new(&objects, prefix);
+        let to_pair = |object| {
+            let path = names.assign_path(object).display().to_string();
             (object.key[prefix.len()..].to_owned(), path)
         };
-        objects.iter().map(name).collect()
+        objects.iter().map(to_pair).collect()
     }
 
     #[test]
-    fn possible_names_are_kept() {
+    fn valid_file_names_are_unchanged() {
         let keys = [
             "_SUCCESS",
             ".DS_Store",
@@ -152,17 +161,19 @@ mod tests {
             "~",
             " ",
         ];
+
         for prefix in ["", "data/", "/", "a//"] {
-            for (key, path) in named(prefix, &keys) {
+            for (key, path) in assign_names(prefix, &keys) {
                 assert_eq!(path, key.trim_end_matches('/'), "below `{prefix}`");
             }
         }
     }
 
     #[test]
-    fn other_names_get_a_number_and_are_unique() {
-        let long = |end: &str| format!("{}{end}", "ü".repeat(150));
-        let (one, two) = (long("1.csv.gz"), long("2.csv.gz"));
+    fn invalid_or_conflicting_names_get_a_unique_suffix() {
+        let long_name = |suffix: &str| format!("{}{suffix}", "ü".repeat(150));
+        let first_long_name = long_name("1.csv.gz");
+        let second_long_name = long_name("2.csv.gz");
         let keys = [
             "/x",
             "//x",
@@ -173,32 +184,44 @@ mod tests {
             "train!000001",
             "part.csv",
             "part.csv/0.csv",
-            one.as_str(),
-            two.as_str(),
+            first_long_name.as_str(),
+            second_long_name.as_str(),
             "a/../b",
             "./b",
             "nul\0",
             "content/",
         ];
-        let names = named("data/", &keys);
+
+        let names = assign_names("data/", &keys);
         let path = |key: &str| {
-            let found = names.iter().find(|(found, _)| found == key);
-            found.map(|(_, path)| path.as_str()).expect("named")
+            let entry = names.iter().find(|(entry_key, _)| entry_key == key);
+            entry.map(|(_, path)| path.as_str()).expect("named")
         };
+
         assert_eq!(path("a/b"), "a/b");
         assert_eq!(path("train/1"), "train/1");
         assert_eq!(path("train!000001"), "train!000001");
         assert!(path("part.csv").starts_with("part!") && path("part.csv").ends_with(".csv"));
-        assert!(path(&one).ends_with(".csv.gz") && path(&one) < path(&two), "{names:?}");
+        assert!(
+            path(&first_long_name).ends_with(".csv.gz")
+                && path(&first_long_name) < path(&second_long_name),
+            "{names:?}"
+        );
+
         let mut paths: Vec<&str> = names.iter().map(|(_, path)| path.as_str()).collect();
         for path in &paths {
-            assert!(path.split('/').all(|part| is_usable(part) || part.len() <= 255), "{path}");
+            assert!(
+                path.split('/').all(|part| is_valid_file_name(part) || part.len() <= 255),
+                "{path}"
+            );
             let parts = Path::new(path).components();
             assert!(parts.count() == path.split('/').count() && !path.contains(".."), "{path}");
         }
+
         paths.sort_unstable();
         paths.dedup();
         assert_eq!(paths.len(), keys.len(), "names are not unique: {names:?}");
+
         // No file has the name of a folder.
         for path in &paths {
             assert!(!paths.iter().any(|other| other.starts_with(&format!("{path}/"))), "{path}");

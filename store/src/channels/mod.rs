@@ -1,11 +1,12 @@
-//! Data channels in buckets, and their copies on this host.
+//! Data channels (a job's named inputs): selecting their objects in buckets, and caching them on
+//! this host.
 
+pub(crate) mod augmented_manifest;
 pub(crate) mod bucket;
-pub(crate) mod copies;
+pub(crate) mod cache;
+mod concurrency;
 pub(crate) mod digest;
 pub(crate) mod download;
 pub(crate) mod files;
-pub(crate) mod gather;
 pub(crate) mod local_names;
-mod pace;
 pub(crate) mod select;

@@ -1,5 +1,6 @@
-//! Selects the objects of a channel by a prefix or a manifest, and gives them their paths in it. The rules see only keys, so
-//! they are the same for buckets in a folder and on an S3 server.
+//! Selects the objects of a data channel (a job's named input) by prefix or manifest, and assigns
+//! their paths within the channel. The rules depend only on keys, so local and S3 buckets behave
+//! the same.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,89 +8,111 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
-use api::spec::buckets::{Rule, Selection, bucket_uri, is_outside_s3};
+use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_uri, is_outside_s3};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use crate::buckets::{Buckets, find_keys, folder_of, has_files, is_path, located, path_of};
-use crate::channels::bucket::{Bucket, Object};
-use crate::channels::copies::{Copies, keep_for_life};
-use crate::channels::download::{Copy, Progress, content_id, folder_name, version_name};
-use crate::channels::local_names::{LocalNames, parent};
-use crate::encryption::bucket_files::{self, Reader};
+use crate::buckets::{
+    BucketBackend, buckets_root_for, find_keys, has_files, is_valid_path, object_local_path,
+    resolve_selection,
+};
+use crate::channels::bucket::{BucketObject, BucketReader};
+use crate::channels::cache::{SourceCache, pin_version};
+use crate::channels::download::{
+    DownloadProgress, LocalCopy, content_id, folder_name, version_name,
+};
+use crate::channels::local_names::{LocalNameMapper, parent_key};
+use crate::encryption::bucket_files::{self, BucketFileReader};
 use crate::error::StoreError;
 
 /// Largest manifest: about a million keys.
-const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// So many objects are looked up before a command is accepted. Its processes look up all of them.
-const CHECKED_MAX: usize = 1_000;
-pub(super) const LOOK_UPS_AT_ONCE: usize = 32;
+const MAX_MANIFEST_BYTES: u64 = 64 << 20;
+/// Number of objects looked up before a command is accepted. The job's processes later look up all
+/// of them.
+const MAX_VALIDATED_OBJECTS: usize = 1_000;
+pub(super) const LOOKUP_CONCURRENCY: usize = 32;
 
-/// Refuses an address that selects nothing, and a wrong manifest. It blocks.
+/// Rejects a URI that selects nothing, or an invalid manifest. This call blocks.
 pub async fn check_selection(
     uri: &str,
-    selection: &Selection,
+    selection: &ObjectSelection,
     store: &StoreSection,
 ) -> Result<(), StoreError> {
-    if in_place(uri, selection).is_none() {
-        select(uri, selection, store, CHECKED_MAX).await?;
+    if direct_local_path(uri, selection).is_none() {
+        select_objects(uri, selection, store, MAX_VALIDATED_OBJECTS).await?;
     }
     Ok(())
 }
 
-/// The file or folder of this host with the selected objects, and a note if these are not what the user may expect. The
-/// files must not be changed, and exist as long as this process runs. It blocks.
+/// Returns a local file or folder with the selected objects, and a warning if the selection may
+/// surprise the user.
+///
+/// The files must not be modified. They exist for as long as this process runs. This call blocks.
 pub async fn fetch_selection(
     uri: &str,
-    selection: &Selection,
+    selection: &ObjectSelection,
     store: &StoreSection,
     scratch: &Path,
-    tell: &mut dyn FnMut(Progress),
+    on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<(PathBuf, Option<String>), StoreError> {
-    let selection = &located(selection, uri, store);
-    if let Some(path) = in_place(uri, selection) {
+    let selection = &resolve_selection(selection, uri, store);
+    if let Some(path) = direct_local_path(uri, selection) {
         return Ok((path, None));
     }
-    let Selected { source, key, objects, note } = select(uri, selection, store, usize::MAX).await?;
-    let is_file = selection.rule != Rule::Manifest && objects.values().all(|only| only.key == key);
+
+    let SelectedObjects { source, key, objects, warning } =
+        select_objects(uri, selection, store, usize::MAX).await?;
+    let is_file = selection.rule != SelectionRule::Manifest
+        && objects.values().all(|object| object.key == key);
     let root = Path::new(if is_file { "" } else { folder_name(&key) });
-    let copies = objects.iter().map(|(place, object)| Copy {
+    let copies = objects.iter().map(|(relative_path, object)| LocalCopy {
         object,
-        place: root.join(place),
+        relative_path: root.join(relative_path),
         id: Some(content_id(object)),
     });
-    let copies: Vec<Copy<'_>> = copies.collect();
+    let copies: Vec<LocalCopy<'_>> = copies.collect();
+
     let version = match &source {
-        Source::Server(bucket) => bucket.version(&key, &copies, scratch, tell).await?,
-        Source::Folder(bucket) => link(bucket, &key, &copies, scratch, tell)?,
+        BucketSource::Server(bucket) => {
+            bucket.ensure_version(&key, &copies, scratch, on_progress).await?
+        }
+        BucketSource::Folder(bucket) => {
+            link_into_cache(bucket, &key, &copies, scratch, on_progress)?
+        }
     };
-    Ok((version.join(if is_file { &copies[0].place } else { root }), note))
+    Ok((version.join(if is_file { &copies[0].relative_path } else { root }), warning))
 }
 
-/// The file or folder of a bucket that is exactly what a prefix selects. It needs no listing and no copy.
-pub(super) fn in_place(uri: &str, selection: &Selection) -> Option<PathBuf> {
-    let buckets = selection.buckets.as_ref().filter(|_| selection.rule == Rule::Prefix)?;
-    let (path, (_, key)) = (path_of(buckets, uri)?, bucket_and_key(uri).ok()?);
-    let start = &key[parent(key).len()..];
-    if start.is_empty() {
+/// Returns the file or folder in a local bucket that exactly matches a prefix selection, and so
+/// needs no listing or copying.
+pub(super) fn direct_local_path(uri: &str, selection: &ObjectSelection) -> Option<PathBuf> {
+    let buckets = selection.buckets.as_ref().filter(|_| selection.rule == SelectionRule::Prefix)?;
+    let path = object_local_path(buckets, uri)?;
+    let (_, key) = parse_bucket_uri(uri).ok()?;
+    let name_prefix = &key[parent_key(key).len()..];
+    if name_prefix.is_empty() {
         return has_files(&path).then_some(path);
     }
-    let mut beside = fs::read_dir(path.parent()?).ok()?.flatten().map(|entry| entry.file_name());
-    let has_more = beside.any(|name| name != start && name.to_string_lossy().starts_with(start));
-    (!has_more && (path.is_file() || has_files(&path))).then_some(path)
+
+    let mut siblings = fs::read_dir(path.parent()?).ok()?.flatten().map(|entry| entry.file_name());
+    let has_other_matches =
+        siblings.any(|name| name != name_prefix && name.to_string_lossy().starts_with(name_prefix));
+    (!has_other_matches && (path.is_file() || has_files(&path))).then_some(path)
 }
 
-/// A file or folder that programs can read: `path` itself, or a copy if it is in an encrypted bucket. The files must not be
-/// changed, and exist as long as this process runs. It blocks.
-pub fn decrypted(
+/// Returns a path that user code can read: `path` itself, or a decrypted copy if it is in an
+/// encrypted bucket.
+///
+/// The files must not be modified. They exist for as long as this process runs. This call blocks.
+pub fn plaintext_path(
     path: &Path,
     store: &StoreSection,
     scratch: &Path,
-    tell: &mut dyn FnMut(Progress),
+    on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<PathBuf, StoreError> {
-    // This notes whether the folder is encrypted.
-    Buckets::of(store);
+    // Called for its side effect of registering whether the buckets folder is encrypted.
+    BucketBackend::from_config(store);
     let (Some(parent), Some(name)) = (path.parent(), path.file_name().and_then(|it| it.to_str()))
     else {
         return Ok(path.to_owned());
@@ -97,126 +120,168 @@ pub fn decrypted(
     if !bucket_files::is_encrypted(path) {
         return Ok(path.to_owned());
     }
+
     let mut keys = Vec::from_iter(path.is_file().then(|| name.to_owned()));
     if path.is_dir() {
         find_keys(path, &format!("{name}/"), "", &mut keys)
-            .map_err(|it| StoreError::host(path, &it))?;
+            .map_err(|error| StoreError::from_local_io(path, &error))?;
     }
     keys.sort();
-    let mut objects: Vec<Object> = keys.iter().filter_map(|key| object_of(parent, key)).collect();
-    if !objects.iter().any(|it| is_sealed(parent, it)) {
+    let mut objects: Vec<BucketObject> =
+        keys.iter().filter_map(|key| stat_local_object(parent, key)).collect();
+    if !objects.iter().any(|it| is_object_encrypted(parent, it)) {
         return Ok(path.to_owned());
     }
+
     objects.retain(|object| parent.join(&object.key).is_file());
-    let copy =
-        |object| Copy { object, place: PathBuf::from(&object.key), id: Some(content_id(object)) };
-    let copies: Vec<Copy<'_>> = objects.iter().map(copy).collect();
-    Ok(link(parent, name, &copies, scratch, tell)?.join(name))
+    let to_local_copy = |object| LocalCopy {
+        object,
+        relative_path: PathBuf::from(&object.key),
+        id: Some(content_id(object)),
+    };
+    let copies: Vec<LocalCopy<'_>> = objects.iter().map(to_local_copy).collect();
+    Ok(link_into_cache(parent, name, &copies, scratch, on_progress)?.join(name))
 }
 
-fn is_sealed(bucket: &Path, object: &Object) -> bool {
+fn is_object_encrypted(bucket: &Path, object: &BucketObject) -> bool {
     let path = bucket.join(&object.key);
-    path.metadata().is_ok_and(|found| bucket_files::size(&path, &found) != found.len())
+    path.metadata()
+        .is_ok_and(|metadata| bucket_files::plaintext_size(&path, &metadata) != metadata.len())
 }
 
-/// Puts objects of a folder among the copies of this host, as hard links if that is possible, and decrypted.
-pub(super) fn link(
+/// Adds local objects to this host's cache, hard-linking them where possible and decrypting them
+/// where needed.
+pub(super) fn link_into_cache(
     bucket: &Path,
     key: &str,
-    copies: &[Copy<'_>],
+    copies: &[LocalCopy<'_>],
     scratch: &Path,
-    tell: &mut dyn FnMut(Progress),
+    on_progress: &mut dyn FnMut(DownloadProgress),
 ) -> Result<PathBuf, StoreError> {
     let source = format!("{} {key}", bucket.display());
-    let (held, name) =
-        (Copies::open(scratch, &source, || tell(Progress::Waiting))?, version_name(copies));
-    let version = match held.version(&name) {
+    let cache = SourceCache::open(scratch, &source, || on_progress(DownloadProgress::Waiting))?;
+    let name = version_name(copies);
+
+    let version = match cache.find_version(&name) {
         Some(version) => version,
         None => {
-            held.remove_old(&|_| false)?;
-            let disk = |path: &Path| path.metadata().ok().map(|found| found.dev());
-            let own = disk(scratch);
-            let is_copied = |copy: &&Copy<'_>| {
-                disk(&bucket.join(&copy.object.key)) != own || is_sealed(bucket, copy.object)
+            cache.evict_unused(&|_| false)?;
+
+            let device_of = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+            let scratch_device = device_of(scratch);
+            let needs_copy = |copy: &&LocalCopy<'_>| {
+                device_of(&bucket.join(&copy.object.key)) != scratch_device
+                    || is_object_encrypted(bucket, copy.object)
             };
-            // Links need no room, but those of other sources may hold objects that were deleted.
-            held.make_room(copies.iter().filter(is_copied).map(|it| it.object.bytes).chain([1]))?;
+            // Request at least one byte to trigger eviction: hard links take no space, but those of
+            // other sources may keep deleted objects alive.
+            cache.ensure_free_space(
+                copies.iter().filter(needs_copy).map(|it| it.object.bytes).chain([1]),
+            )?;
+
             let mut files = Vec::new();
-            for Copy { object, place, .. } in copies {
+            for LocalCopy { object, relative_path, .. } in copies {
                 let mut file = bucket.join(&object.key);
-                if is_sealed(bucket, object) {
-                    let plain = held.object(&content_id(object)).0;
-                    // Another version may have a link to a former copy.
-                    let _ = fs::remove_file(&plain);
-                    let copied = Reader::open(&file).and_then(|reader| reader.copy_to(&plain));
-                    copied.map_err(|error| StoreError::host(&file, &error))?;
-                    file = plain;
+                if is_object_encrypted(bucket, object) {
+                    let decrypted_path = cache.object_path_and_size(&content_id(object)).0;
+                    // Unlink instead of overwriting, because another version may link to a previous
+                    // copy.
+                    let _ = fs::remove_file(&decrypted_path);
+                    let result = BucketFileReader::open(&file)
+                        .and_then(|reader| reader.copy_to(&decrypted_path));
+                    result.map_err(|error| StoreError::from_local_io(&file, &error))?;
+                    file = decrypted_path;
                 }
-                files.push((place.as_path(), Some(file)));
+                files.push((relative_path.as_path(), Some(file)));
             }
-            held.build(&name, files.into_iter())?
+            cache.build_version(&name, files.into_iter())?
         }
     };
-    keep_for_life(&version)?;
+
+    pin_version(&version)?;
     Ok(version)
 }
 
 /// The objects of a channel.
-pub(super) struct Selected {
-    pub(super) source: Source,
-    /// What their keys begin with.
+pub(super) struct SelectedObjects {
+    pub(super) source: BucketSource,
+    /// The common key prefix.
     key: String,
-    /// By their paths in the channel. There is at least one.
-    pub(super) objects: BTreeMap<PathBuf, Object>,
-    note: Option<String>,
+    /// The objects, by path within the channel. Never empty.
+    pub(super) objects: BTreeMap<PathBuf, BucketObject>,
+    warning: Option<String>,
 }
 
-/// It may end when it has `enough` objects.
-pub(super) fn select<'a>(
+/// Selects the objects at `uri`. May stop early once it has `min_objects`.
+pub(super) fn select_objects<'a>(
     uri: &'a str,
-    selection: &'a Selection,
+    selection: &'a ObjectSelection,
     store: &'a StoreSection,
-    enough: usize,
-) -> BoxFuture<'a, Result<Selected, StoreError>> {
+    min_objects: usize,
+) -> BoxFuture<'a, Result<SelectedObjects, StoreError>> {
     Box::pin(async move {
-        let (source, key) = Source::open(uri, selection.buckets.as_deref(), store)?;
+        let (source, key) = BucketSource::open(uri, selection.buckets.as_deref(), store)?;
         let selected = match selection.rule {
-            Rule::Prefix => by_prefix(uri, source, key, enough).await?,
-            Rule::Object | Rule::Augmented => {
-                let place = PathBuf::from(&key[parent(&key).len()..]);
-                let objects = source.find(&key).await?.map(|object| (place, object));
-                Selected { source, key, objects: objects.into_iter().collect(), note: None }
+            SelectionRule::Prefix => select_by_prefix(uri, source, key, min_objects).await?,
+            SelectionRule::Object | SelectionRule::Augmented => {
+                let relative_path = PathBuf::from(&key[parent_key(&key).len()..]);
+                let objects = source.find_object(&key).await?.map(|object| (relative_path, object));
+                SelectedObjects {
+                    source,
+                    key,
+                    objects: objects.into_iter().collect(),
+                    warning: None,
+                }
             }
-            Rule::Manifest => {
-                let wrong = |problem| StoreError::Address(format!("the manifest {uri}: {problem}"));
-                let (prefix, mut names) = manifest(&source, &key).await?.map_err(wrong)?;
-                names.truncate(enough);
+            SelectionRule::Manifest => {
+                let manifest_error =
+                    |problem| StoreError::InvalidAddress(format!("the manifest {uri}: {problem}"));
+                let (prefix, mut names) =
+                    read_manifest(&source, &key).await?.map_err(manifest_error)?;
+                names.truncate(min_objects);
+
                 // A manifest at Google or Azure can name objects in the cluster's own buckets.
                 let buckets = match is_outside_s3(uri) {
-                    true => folder_of(&prefix, store),
+                    true => buckets_root_for(&prefix, store),
                     false => selection.buckets.clone(),
                 };
-                let (source, key) = Source::open(&prefix, buckets.as_deref(), store)?;
-                let (bucket, _) = bucket_and_key(&prefix)?;
-                let find = async |name: &String| {
-                    let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
+                let (source, key) = BucketSource::open(&prefix, buckets.as_deref(), store)?;
+                let (bucket, _) = parse_bucket_uri(&prefix)?;
+
+                let look_up_entry = async |name: &String| {
+                    let relative_path = name.trim_start_matches('/');
+                    let key = format!("{key}{name}");
                     // The prefix can be a bucket without a slash.
-                    let key = if prefix.matches('/').count() == 2 { place } else { &key };
-                    crate::reach::check_named(&format!("{}/{key}", bucket_uri(bucket)))?;
-                    let found = if is_path(place) { source.find(key).await? } else { None };
-                    let missing = || wrong(format!("there is no object {prefix}{name}"));
-                    Ok::<_, StoreError>((PathBuf::from(place), found.ok_or_else(missing)?))
+                    let key = if prefix.matches('/').count() == 2 { relative_path } else { &key };
+                    crate::access_scope::check_manifest_uri(&format!(
+                        "{}/{key}",
+                        bucket_uri(bucket)
+                    ))?;
+                    let object = if is_valid_path(relative_path) {
+                        source.find_object(key).await?
+                    } else {
+                        None
+                    };
+                    let not_found_error =
+                        || manifest_error(format!("there is no object {prefix}{name}"));
+                    Ok::<_, StoreError>((
+                        PathBuf::from(relative_path),
+                        object.ok_or_else(not_found_error)?,
+                    ))
                 };
-                let found = stream::iter(&names).map(find).buffered(LOOK_UPS_AT_ONCE);
-                let objects = found.try_collect().await?;
-                Selected { source, key, objects, note: None }
+
+                let lookups = stream::iter(&names).map(look_up_entry).buffered(LOOKUP_CONCURRENCY);
+                let objects = lookups.try_collect().await?;
+                SelectedObjects { source, key, objects, warning: None }
             }
         };
-        // What is in a folder directly follows a file of its name.
-        let places = || selected.objects.keys();
-        match places().zip(places().skip(1)).find(|(file, next)| next.starts_with(file)) {
-            Some((place, _)) => Err(twice(uri, place)),
-            None if selected.objects.is_empty() => Err(StoreError::Address(format!(
+
+        // Detect a path that is both a file and a folder. In sorted order, the folder's contents
+        // directly follow the file.
+        let paths = || selected.objects.keys();
+        match paths().zip(paths().skip(1)).find(|(file, next)| next.starts_with(file)) {
+            Some((relative_path, _)) => Err(duplicate_path_error(uri, relative_path)),
+            None if selected.objects.is_empty() => Err(StoreError::InvalidAddress(format!(
                 "No S3 objects found under S3 URL \"{uri}\" given in input data source."
             ))),
             None => Ok(selected),
@@ -224,137 +289,152 @@ pub(super) fn select<'a>(
     })
 }
 
-/// With the prefix `data/train`, the object `data/train/1` is `1`, and `data/train-2` is `train-2`.
-async fn by_prefix(
+/// Selects objects by key prefix. With the prefix `data/train`, `data/train/1` gets the path `1`,
+/// and `data/train-2` gets `train-2`.
+async fn select_by_prefix(
     uri: &str,
-    source: Source,
+    source: BucketSource,
     key: String,
-    enough: usize,
-) -> Result<Selected, StoreError> {
-    let (listed, mut note) = match (source.list(&key, enough).await, &source) {
+    min_objects: usize,
+) -> Result<SelectedObjects, StoreError> {
+    let (listing, mut warning) = match (source.list(&key, min_objects).await, &source) {
         // Policies often allow only `folder/*`, or no listing.
-        (Err(StoreError::Denied { .. }), Source::Server(bucket)) => {
-            let (object, below) = bucket.at(&key).await?;
-            let note = format!(
+        (Err(StoreError::Denied { .. }), BucketSource::Server(bucket)) => {
+            let (object, children) = bucket.object_and_children(&key).await?;
+            let warning = format!(
                 "{uri}: listing is denied, so only the folder or object with this name is read"
             );
-            (object.into_iter().chain(below).collect(), Some(note))
+            (object.into_iter().chain(children).collect(), Some(warning))
         }
-        (listed, _) => (listed?, None),
+        (listing, _) => (listing?, None),
     };
-    let (mut names, mut objects) = (LocalNames::new(&listed, parent(&key)), BTreeMap::new());
-    let start = &key[parent(&key).len()..];
-    for object in &listed {
+
+    let mut names = LocalNameMapper::new(&listing, parent_key(&key));
+    let mut objects = BTreeMap::new();
+    let name_prefix = &key[parent_key(&key).len()..];
+    for object in &listing {
         if names.is_folder(object) {
             continue;
         }
-        let path = names.path(object);
-        let inside = path.strip_prefix(start).ok().filter(|rest| !rest.as_os_str().is_empty());
-        let place = inside.unwrap_or(&path).to_owned();
-        if note.is_none() && !path.starts_with(start) {
-            let place = place.display();
-            note = Some(format!("{uri} selects every key that begins with it, such as `{place}`"));
+
+        let path = names.assign_path(object);
+        let nested_path =
+            path.strip_prefix(name_prefix).ok().filter(|rest| !rest.as_os_str().is_empty());
+        let relative_path = nested_path.unwrap_or(&path).to_owned();
+        if warning.is_none() && !path.starts_with(name_prefix) {
+            let relative_path = relative_path.display();
+            warning = Some(format!(
+                "{uri} selects every key that begins with it, such as `{relative_path}`"
+            ));
         }
-        if objects.insert(place.clone(), object.clone()).is_some() {
-            return Err(twice(uri, &place));
+        if objects.insert(relative_path.clone(), object.clone()).is_some() {
+            return Err(duplicate_path_error(uri, &relative_path));
         }
     }
-    Ok(Selected { source, key, objects, note })
+
+    Ok(SelectedObjects { source, key, objects, warning })
 }
 
-fn twice(uri: &str, place: &Path) -> StoreError {
-    let place = place.display();
-    StoreError::Address(format!(
-        "{uri}: two objects would be `{place}` in the channel; rename one, or end a prefix with `/`"
+fn duplicate_path_error(uri: &str, relative_path: &Path) -> StoreError {
+    let relative_path = relative_path.display();
+    StoreError::InvalidAddress(format!(
+        "{uri}: two objects would be `{relative_path}` in the channel; rename one, or end a prefix with `/`"
     ))
 }
 
-/// The prefix and the names in a manifest, or what is wrong with it.
-async fn manifest(
-    source: &Source,
+/// Reads a manifest's prefix and object names. The inner error describes an invalid manifest.
+async fn read_manifest(
+    source: &BucketSource,
     key: &str,
 ) -> Result<Result<(String, Vec<String>), String>, StoreError> {
-    let content = match source.find(key).await? {
+    let content = match source.find_object(key).await? {
         None => return Ok(Err("there is no such object".into())),
-        Some(object) if object.bytes > MANIFEST_BYTES_MAX => {
-            return Ok(Err(format!("it has more than {MANIFEST_BYTES_MAX} bytes; use S3Prefix")));
+        Some(object) if object.bytes > MAX_MANIFEST_BYTES => {
+            return Ok(Err(format!("it has more than {MAX_MANIFEST_BYTES} bytes; use S3Prefix")));
         }
         Some(object) => source.read(&object).await?,
     };
+
     let parse = || {
         let entries: Vec<Value> = serde_json::from_slice(&content).ok()?;
-        let (first, names) = entries.split_first()?;
+        let (header, names) = entries.split_first()?;
         let names = names.iter().map(|name| name.as_str().map(str::to_owned));
-        Some((first["prefix"].as_str()?.to_owned(), names.collect::<Option<_>>()?))
+        Some((header["prefix"].as_str()?.to_owned(), names.collect::<Option<_>>()?))
     };
     Ok(parse().ok_or_else(|| r#"expected [{"prefix": "s3://bucket/folder/"}, "key", …]"#.into()))
 }
 
-fn bucket_and_key(uri: &str) -> Result<(&str, &str), StoreError> {
-    let wrong = |problem| StoreError::Address(format!("{uri}: {problem}"));
-    let found = api::spec::buckets::bucket_and_key(uri);
-    let found = found.ok_or_else(|| wrong("expected `s3://bucket/key`"))?;
+fn parse_bucket_uri(uri: &str) -> Result<(&str, &str), StoreError> {
+    let invalid_uri_error = |problem| StoreError::InvalidAddress(format!("{uri}: {problem}"));
+    let parts = api::spec::buckets::bucket_and_key(uri);
+    let parts = parts.ok_or_else(|| invalid_uri_error("expected `s3://bucket/key`"))?;
     if uri.split('/').any(|part| matches!(part, "." | "..")) {
-        return Err(wrong("`.` and `..` are not allowed"));
+        return Err(invalid_uri_error("`.` and `..` are not allowed"));
     }
-    Ok(found)
+    Ok(parts)
 }
 
-/// A bucket on any store.
+/// A local or remote bucket.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum BucketSource {
     Folder(PathBuf),
-    Server(Bucket),
+    Server(BucketReader),
 }
 
-impl Source {
-    /// The bucket of an address, and the key in it.
+impl BucketSource {
+    /// Opens the bucket in `uri` and returns it with the key.
     pub(super) fn open(
         uri: &str,
         buckets: Option<&Path>,
         store: &StoreSection,
     ) -> Result<(Self, String), StoreError> {
-        let (name, key) = bucket_and_key(uri)?;
-        let missing = || StoreError::Address(format!("{uri}: there is no such bucket here"));
+        let (name, key) = parse_bucket_uri(uri)?;
+        let not_found_error =
+            || StoreError::InvalidAddress(format!("{uri}: there is no such bucket here"));
         let source = match buckets.filter(|_| !is_outside_s3(uri)) {
-            Some(all) => Self::Folder(path_of(all, &format!("s3://{name}")).ok_or_else(missing)?),
-            None => Self::Server(Bucket::open(store, name)?),
+            Some(buckets_root) => Self::Folder(
+                object_local_path(buckets_root, &format!("s3://{name}"))
+                    .ok_or_else(not_found_error)?,
+            ),
+            None => Self::Server(BucketReader::open(store, name)?),
         };
         Ok((source, key.to_owned()))
     }
 
-    /// Objects whose keys begin with `prefix`, sorted by key.
+    /// Lists the objects whose keys start with `prefix`, sorted by key.
     pub(super) async fn list(
         &self,
         prefix: &str,
-        enough: usize,
-    ) -> Result<Vec<Object>, StoreError> {
+        min_objects: usize,
+    ) -> Result<Vec<BucketObject>, StoreError> {
         let bucket = match self {
             Self::Folder(bucket) => bucket,
-            Self::Server(bucket) => return bucket.list_some(prefix, enough).await,
+            Self::Server(bucket) => return bucket.list_at_least(prefix, min_objects).await,
         };
+
         let mut keys = Vec::new();
         find_keys(bucket, "", prefix, &mut keys)
-            .map_err(|error| StoreError::host(bucket, &error))?;
+            .map_err(|error| StoreError::from_local_io(bucket, &error))?;
         keys.sort();
-        Ok(keys.iter().take(enough).filter_map(|key| object_of(bucket, key)).collect())
+        Ok(keys.iter().take(min_objects).filter_map(|key| stat_local_object(bucket, key)).collect())
     }
 
-    pub(super) async fn find(&self, key: &str) -> Result<Option<Object>, StoreError> {
+    pub(super) async fn find_object(&self, key: &str) -> Result<Option<BucketObject>, StoreError> {
         match self {
             Self::Folder(bucket) => {
-                Ok(object_of(bucket, key).filter(|_| bucket.join(key).is_file()))
+                Ok(stat_local_object(bucket, key).filter(|_| bucket.join(key).is_file()))
             }
-            Self::Server(bucket) => bucket.find(key).await,
+            Self::Server(bucket) => bucket.head_object(key).await,
         }
     }
 
-    async fn read(&self, object: &Object) -> Result<Vec<u8>, StoreError> {
+    async fn read(&self, object: &BucketObject) -> Result<Vec<u8>, StoreError> {
         match self {
             Self::Folder(bucket) => {
                 let path = bucket.join(&object.key);
-                let read = Reader::open(&path).and_then(|file| file.read(0..file.bytes));
-                read.map(Vec::from).map_err(|error| StoreError::host(&path, &error))
+                let result =
+                    BucketFileReader::open(&path).and_then(|file| file.read(0..file.bytes));
+                result.map(Vec::from).map_err(|error| StoreError::from_local_io(&path, &error))
             }
             Self::Server(_) if object.bytes == 0 => Ok(Vec::new()),
             Self::Server(bucket) => Ok(bucket.read(object, 0..object.bytes).await?.into()),
@@ -362,9 +442,13 @@ impl Source {
     }
 }
 
-pub(super) fn object_of(bucket: &Path, key: &str) -> Option<Object> {
+pub(super) fn stat_local_object(bucket: &Path, key: &str) -> Option<BucketObject> {
     let path = bucket.join(key);
-    let found = path.metadata().ok().filter(|_| is_path(key))?;
-    let etag = format!("{} {} {}", found.ino(), found.mtime(), found.mtime_nsec());
-    Some(Object { key: key.to_owned(), bytes: bucket_files::size(&path, &found), etag })
+    let metadata = path.metadata().ok().filter(|_| is_valid_path(key))?;
+    let etag = format!("{} {} {}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+    Some(BucketObject {
+        key: key.to_owned(),
+        bytes: bucket_files::plaintext_size(&path, &metadata),
+        etag,
+    })
 }

@@ -1,4 +1,5 @@
-//! The settings of Azure Blob Storage: from cluster.toml, and otherwise from the variables of Azure's tools.
+//! Configures Azure Blob Storage from cluster.toml, falling back to the environment variables of
+//! Azure's tools.
 
 use std::sync::Arc;
 
@@ -6,15 +7,15 @@ use api::config::AzureSection;
 use api::ids::Secret;
 use object_store::azure::{AzureConfigKey as Key, AzureCredential, MicrosoftAzureBuilder};
 
-use super::lent::Lent;
-use super::{Backend, Variables, check_offline};
-use crate::error::{Place, StoreError};
-use crate::s3::{check_endpoint, given, is_true, retries};
-use crate::transport::{self, Authorities};
+use super::broker_tokens::BrokerTokenProvider;
+use super::{CloudBackend, EnvLookup, check_offline};
+use crate::error::{StoreError, StoreLocation};
+use crate::s3::{check_endpoint, is_true, non_empty, retry_config};
+use crate::transport::{self, CaBundle};
 
-/// Names the service of managed identities.
+/// The variable that sets the managed identity endpoint.
 const IDENTITY_VARIABLE: &str = "IDENTITY_ENDPOINT";
-/// The variables with secrets, which [`settled`] moves into the settings.
+/// The variables that hold secrets, which [`resolve_into_config`] copies into the configuration.
 pub(super) const SECRET_VARIABLES: [&str; 5] = [
     "AZURE_CLIENT_SECRET",
     "AZURE_STORAGE_ACCOUNT_KEY",
@@ -23,7 +24,7 @@ pub(super) const SECRET_VARIABLES: [&str; 5] = [
     "AZURE_STORAGE_SAS_TOKEN",
 ];
 /// Variables that describe a service principal, a workload identity or a managed identity.
-const IDENTITY: [(&str, Key); 6] = [
+const IDENTITY_SETTINGS: [(&str, Key); 6] = [
     ("AZURE_CLIENT_ID", Key::ClientId),
     ("AZURE_TENANT_ID", Key::AuthorityId),
     ("AZURE_CLIENT_SECRET", Key::ClientSecret),
@@ -32,51 +33,62 @@ const IDENTITY: [(&str, Key); 6] = [
     (IDENTITY_VARIABLE, Key::MsiEndpoint),
 ];
 
-/// The settings from all sources. It has no `Debug`, because of the secrets.
-struct Settings {
+/// Settings merged from all sources. Deliberately not `Debug`, because they contain secrets.
+struct ResolvedSettings {
     account: String,
     server: String,
     credentials: Vec<(Key, String)>,
     /// Whether the instance's metadata service must provide the credentials.
-    asks_instance: bool,
+    uses_instance_metadata: bool,
 }
 
-/// A container, and the address of its account.
+/// Opens a container and returns it with its account's endpoint.
 pub(super) fn open(
-    section: &AzureSection,
+    config: &AzureSection,
     name: &str,
-    variable: Variables<'_>,
-) -> Result<(Arc<dyn Backend>, String), StoreError> {
-    let Settings { account, server, credentials, asks_instance } =
-        resolve(section, name, variable)?;
-    if asks_instance {
+    env_var: EnvLookup<'_>,
+) -> Result<(Arc<dyn CloudBackend>, String), StoreError> {
+    let ResolvedSettings { account, server, credentials, uses_instance_metadata } =
+        resolve_settings(config, name, env_var)?;
+    if uses_instance_metadata {
         check_offline("Azure's metadata service", "azure", IDENTITY_VARIABLE)?;
     }
+
     let builder = MicrosoftAzureBuilder::new()
         .with_account(account)
         .with_container_name(name)
         .with_endpoint(server.clone())
-        .with_retry(retries())
-        .with_client_options(transport::options(&server))
-        .with_http_connector(Authorities::default());
+        .with_retry(retry_config())
+        .with_client_options(transport::client_options(&server))
+        .with_http_connector(CaBundle::default());
+
     let has_key = credentials.iter().any(|it| matches!(it.0, Key::AccessKey | Key::SasKey));
     let builder = match crate::broker::is_installed() && !has_key {
-        true => builder.with_credentials(Arc::new(Lent {
+        true => builder.with_credentials(Arc::new(BrokerTokenProvider {
             bucket: format!("az://{name}"),
-            credential: AzureCredential::BearerToken,
+            to_credential: AzureCredential::BearerToken,
         })),
-        false => credentials.into_iter().fold(builder, |all, (key, it)| all.with_config(key, it)),
+        false => credentials
+            .into_iter()
+            .fold(builder, |builder, (key, value)| builder.with_config(key, value)),
     };
-    let store = builder.build().map_err(|error| place(name, &server).wrong_credentials(&error))?;
-    let store: Arc<dyn Backend> = Arc::new(store);
+
+    let store = builder
+        .build()
+        .map_err(|error| container_location(name, &server).invalid_credentials_error(&error))?;
+    let store: Arc<dyn CloudBackend> = Arc::new(store);
     Ok((store, server))
 }
 
-/// The settings with which a process that lacks [`SECRET_VARIABLES`] finds the same account and credentials.
-pub(super) fn settled(section: &AzureSection, variable: Variables<'_>) -> AzureSection {
-    let Ok(Settings { account, server, credentials, .. }) = resolve(section, "", variable) else {
-        return section.clone();
+/// Returns a configuration that resolves to the same account and credentials in a process without
+/// [`SECRET_VARIABLES`].
+pub(super) fn resolve_into_config(config: &AzureSection, env_var: EnvLookup<'_>) -> AzureSection {
+    let Ok(ResolvedSettings { account, server, credentials, .. }) =
+        resolve_settings(config, "", env_var)
+    else {
+        return config.clone();
     };
+
     let secret =
         |key: Key| credentials.iter().find(|it| it.0 == key).map(|it| Secret::new(it.1.clone()));
     AzureSection {
@@ -85,39 +97,43 @@ pub(super) fn settled(section: &AzureSection, variable: Variables<'_>) -> AzureS
         sas_token: secret(Key::SasKey),
         client_secret: secret(Key::ClientSecret),
         endpoint: server,
-        allow_http: section.allow_http,
+        allow_http: config.allow_http,
     }
 }
 
-fn place(name: &str, server: &str) -> Place {
-    Place::Bucket { bucket: format!("az://{name}"), endpoint: server.to_owned() }
+fn container_location(name: &str, server: &str) -> StoreLocation {
+    StoreLocation::Bucket { bucket: format!("az://{name}"), endpoint: server.to_owned() }
 }
 
-/// A field of a connection string: `Name=value;Name=value`.
-fn field(connection: &str, name: &str) -> Option<String> {
+/// Extracts a field from a connection string of the form `Name=value;Name=value`.
+fn connection_string_field(connection: &str, name: &str) -> Option<String> {
     let mut fields = connection.split(';').filter_map(|field| field.split_once('='));
-    fields.find(|(own, _)| own.trim().eq_ignore_ascii_case(name)).and_then(|it| given(it.1.trim()))
+    fields
+        .find(|(field_name, _)| field_name.trim().eq_ignore_ascii_case(name))
+        .and_then(|it| non_empty(it.1.trim()))
 }
 
-fn resolve(
-    section: &AzureSection,
+fn resolve_settings(
+    config: &AzureSection,
     name: &str,
-    variable: Variables<'_>,
-) -> Result<Settings, StoreError> {
-    let first = |names: &[&str]| names.iter().find_map(|name| variable(name));
-    // That of another account must lend it neither its server nor its key.
-    let connection = variable("AZURE_STORAGE_CONNECTION_STRING").filter(|text| {
-        section.account.is_empty()
-            || field(text, "AccountName").is_none_or(|it| it == section.account)
+    env_var: EnvLookup<'_>,
+) -> Result<ResolvedSettings, StoreError> {
+    let first_env_var = |names: &[&str]| names.iter().find_map(|name| env_var(name));
+    // Ignore a connection string for another account, so that neither its endpoint nor its key is
+    // used.
+    let connection = env_var("AZURE_STORAGE_CONNECTION_STRING").filter(|text| {
+        config.account.is_empty()
+            || connection_string_field(text, "AccountName").is_none_or(|it| it == config.account)
     });
-    let field = |name: &str| field(connection.as_deref()?, name);
-    let endpoint = given(&section.endpoint).or_else(|| field("BlobEndpoint"));
-    let in_endpoint =
+    let field = |name: &str| connection_string_field(connection.as_deref()?, name);
+
+    let endpoint = non_empty(&config.endpoint).or_else(|| field("BlobEndpoint"));
+    let account_from_endpoint =
         || Some(endpoint.as_ref()?.split_once("://")?.1.split_once(".blob.")?.0.to_owned());
-    let account = given(&section.account)
+    let account = non_empty(&config.account)
         .or_else(|| field("AccountName"))
-        .or_else(in_endpoint)
-        .or_else(|| first(&["AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"]));
+        .or_else(account_from_endpoint)
+        .or_else(|| first_env_var(&["AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"]));
     let Some(account) = account.filter(|it| it.bytes().all(|byte| byte.is_ascii_alphanumeric()))
     else {
         return Err(StoreError::Settings(format!(
@@ -125,102 +141,130 @@ fn resolve(
              under [store.azure] in cluster.toml, AZURE_STORAGE_ACCOUNT or AZURE_STORAGE_CONNECTION_STRING"
         )));
     };
+
     let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".to_owned());
     let server = endpoint.unwrap_or_else(|| format!("https://{account}.blob.{suffix}"));
     let server = server.trim_end_matches('/').to_owned();
-    check_endpoint(("Azure", "azure"), &server, section.allow_http)?;
+    check_endpoint(("Azure", "azure"), &server, config.allow_http)?;
 
-    let revealed = |secret: &Option<Secret>| given(secret.as_ref()?.reveal());
+    let reveal = |secret: &Option<Secret>| non_empty(secret.as_ref()?.reveal());
     let keys = [
-        (Key::AccessKey, revealed(&section.access_key)),
-        (Key::SasKey, revealed(&section.sas_token)),
+        (Key::AccessKey, reveal(&config.access_key)),
+        (Key::SasKey, reveal(&config.sas_token)),
         (Key::AccessKey, field("AccountKey")),
         (Key::SasKey, field("SharedAccessSignature")),
-        (Key::AccessKey, first(&["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"])),
-        (Key::SasKey, variable("AZURE_STORAGE_SAS_TOKEN")),
-        (Key::UseAzureCli, is_true(variable("AZURE_USE_AZURE_CLI")).then(|| "true".to_owned())),
+        (Key::AccessKey, first_env_var(&["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"])),
+        (Key::SasKey, env_var("AZURE_STORAGE_SAS_TOKEN")),
+        (Key::UseAzureCli, is_true(env_var("AZURE_USE_AZURE_CLI")).then(|| "true".to_owned())),
     ];
-    if let Some(found) = keys.into_iter().find_map(|(key, value)| Some((key, value?))) {
-        return Ok(Settings { account, server, credentials: vec![found], asks_instance: false });
+    if let Some(credential) = keys.into_iter().find_map(|(key, value)| Some((key, value?))) {
+        return Ok(ResolvedSettings {
+            account,
+            server,
+            credentials: vec![credential],
+            uses_instance_metadata: false,
+        });
     }
-    let own = |key: Key| revealed(&section.client_secret).filter(|_| key == Key::ClientSecret);
-    let found = |(name, key): (&str, Key)| Some((key, own(key).or_else(|| variable(name))?));
-    let credentials: Vec<(Key, String)> = IDENTITY.into_iter().filter_map(found).collect();
-    let has = |key: Key| credentials.iter().any(|it| it.0 == key);
-    let is_principal = has(Key::ClientId)
-        && has(Key::AuthorityId)
-        && (has(Key::ClientSecret) || has(Key::FederatedTokenFile));
-    let asks_instance = !is_principal && !has(Key::MsiEndpoint);
-    // Other servers have no metadata service, and asking for it would take long.
-    if asks_instance && !server.contains(".blob.") {
-        return Err(StoreError::Denied { place: place(name, &server), code: "none given".into() });
+
+    let configured_secret =
+        |key: Key| reveal(&config.client_secret).filter(|_| key == Key::ClientSecret);
+    let look_up =
+        |(name, key): (&str, Key)| Some((key, configured_secret(key).or_else(|| env_var(name))?));
+    let credentials: Vec<(Key, String)> =
+        IDENTITY_SETTINGS.into_iter().filter_map(look_up).collect();
+    let has_credential = |key: Key| credentials.iter().any(|it| it.0 == key);
+    let is_service_principal = has_credential(Key::ClientId)
+        && has_credential(Key::AuthorityId)
+        && (has_credential(Key::ClientSecret) || has_credential(Key::FederatedTokenFile));
+    let uses_instance_metadata = !is_service_principal && !has_credential(Key::MsiEndpoint);
+
+    // Non-Azure endpoints have no metadata service, and probing for one would be slow.
+    if uses_instance_metadata && !server.contains(".blob.") {
+        return Err(StoreError::Denied {
+            location: container_location(name, &server),
+            code: "none given".into(),
+        });
     }
-    Ok(Settings { account, server, credentials, asks_instance })
+    Ok(ResolvedSettings { account, server, credentials, uses_instance_metadata })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn resolved(section: &AzureSection, variables: &[(&str, &str)]) -> Result<Settings, String> {
-        let find = |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
-        resolve(section, "box", &find).map_err(|error| error.to_string())
+    fn resolve_with_env(
+        config: &AzureSection,
+        variables: &[(&str, &str)],
+    ) -> Result<ResolvedSettings, String> {
+        let env_var =
+            |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        resolve_settings(config, "box", &env_var).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_connection_string_counts_only_for_its_own_account() {
+    fn connection_string_applies_only_to_its_own_account() {
         let text = "DefaultEndpointsProtocol=https; accountname=one;AccountKey=a2V5==;EndpointSuffix=core.example;";
         let connection = [("AZURE_STORAGE_CONNECTION_STRING", text)];
-        let found = resolved(&AzureSection::default(), &connection).expect("resolves");
-        assert_eq!((&*found.account, &*found.server), ("one", "https://one.blob.core.example"));
-        assert_eq!(found.credentials, [(Key::AccessKey, "a2V5==".to_owned())]);
+        let settings = resolve_with_env(&AzureSection::default(), &connection).expect("resolves");
+        assert_eq!(
+            (&*settings.account, &*settings.server),
+            ("one", "https://one.blob.core.example")
+        );
+        assert_eq!(settings.credentials, [(Key::AccessKey, "a2V5==".to_owned())]);
 
-        let other = AzureSection { account: "two".into(), ..AzureSection::default() };
-        let found = resolved(&other, &connection).expect("resolves");
-        assert_eq!(found.server, "https://two.blob.core.windows.net");
-        assert!(found.credentials.is_empty() && found.asks_instance);
+        let other_account = AzureSection { account: "two".into(), ..AzureSection::default() };
+        let settings = resolve_with_env(&other_account, &connection).expect("resolves");
+        assert_eq!(settings.server, "https://two.blob.core.windows.net");
+        assert!(settings.credentials.is_empty() && settings.uses_instance_metadata);
 
         let text =
             "BlobEndpoint=https://three.blob.core.windows.net/;SharedAccessSignature=sv=1&sig=x";
         let connection = [("AZURE_STORAGE_CONNECTION_STRING", text)];
-        let found = resolved(&AzureSection::default(), &connection).expect("resolves");
-        assert_eq!(found.account, "three");
-        assert_eq!(found.credentials, [(Key::SasKey, "sv=1&sig=x".to_owned())]);
+        let settings = resolve_with_env(&AzureSection::default(), &connection).expect("resolves");
+        assert_eq!(settings.account, "three");
+        assert_eq!(settings.credentials, [(Key::SasKey, "sv=1&sig=x".to_owned())]);
     }
 
     #[test]
-    fn settled_settings_mean_the_same_without_the_secret_variables() {
+    fn resolved_config_works_without_the_secret_variables() {
         let account = ("AZURE_STORAGE_ACCOUNT", "one");
         let principal = [("AZURE_CLIENT_ID", "id"), ("AZURE_TENANT_ID", "tenant"), account];
         let connection = "AccountName=two;AccountKey=hidden;BlobEndpoint=https://lan/two";
         for secret in SECRET_VARIABLES {
             let value = if secret.ends_with("STRING") { connection } else { "hidden" };
-            let all = [&principal[..], &[(secret, value)]].concat();
-            let find = |name: &str| all.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
-            let own = resolved(&AzureSection::default(), &all).expect("resolves");
-            let child =
-                resolved(&settled(&AzureSection::default(), &find), &principal).expect("resolves");
-            assert!(own.credentials.iter().any(|it| it.1 == "hidden"), "{secret}");
+            let all_variables = [&principal[..], &[(secret, value)]].concat();
+            let env_var =
+                |name: &str| all_variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+            let parent =
+                resolve_with_env(&AzureSection::default(), &all_variables).expect("resolves");
+            let child = resolve_with_env(
+                &resolve_into_config(&AzureSection::default(), &env_var),
+                &principal,
+            )
+            .expect("resolves");
+
+            assert!(parent.credentials.iter().any(|it| it.1 == "hidden"), "{secret}");
             assert_eq!(
                 (child.account, child.server, child.credentials),
-                (own.account, own.server, own.credentials)
+                (parent.account, parent.server, parent.credentials)
             );
         }
     }
 
     #[test]
-    fn missing_and_unsafe_settings_are_refused() {
-        for (account, endpoint, words) in [
+    fn missing_and_unsafe_settings_are_rejected() {
+        for (account, endpoint, expected_text) in [
             ("", "", "`account`"),
             ("other.example/", "", "`account`"),
             ("one", "http://lan/one", "allow_http"),
             ("one", "https://lan/one?sig=hidden", "without user, query"),
             ("one", "http://127.0.0.1:10000/one", "none given"),
         ] {
-            let (account, endpoint) = (account.into(), endpoint.into());
-            let section = AzureSection { account, endpoint, ..AzureSection::default() };
-            let text = resolved(&section, &[]).err().expect("refused");
-            assert!(text.contains(words) && !text.contains("hidden"), "{text}");
+            let account = account.into();
+            let endpoint = endpoint.into();
+            let config = AzureSection { account, endpoint, ..AzureSection::default() };
+            let message = resolve_with_env(&config, &[]).err().expect("refused");
+            assert!(message.contains(expected_text) && !message.contains("hidden"), "{message}");
         }
     }
 }

@@ -25,9 +25,9 @@ pub fn is_available() -> bool {
 }
 
 /// The files that a thread may use.
-pub(super) struct Rules(RulesetCreated);
+pub(super) struct LandlockRules(RulesetCreated);
 
-impl Rules {
+impl LandlockRules {
     /// Creates rules that allow no file, or returns `None` if the kernel has no Landlock.
     pub(super) fn new() -> io::Result<Option<Self>> {
         if !is_available() {
@@ -61,7 +61,7 @@ impl Rules {
     }
 
     /// Restricts the current thread permanently. Other threads keep their permissions.
-    pub(super) fn enter(&self) -> io::Result<()> {
+    pub(super) fn restrict_current_thread(&self) -> io::Result<()> {
         let status = self.0.try_clone()?.restrict_self().map_err(io::Error::other)?;
         if status.ruleset == RulesetStatus::NotEnforced {
             return Err(io::Error::other("the kernel did not enforce the Landlock rules"));

@@ -1,10 +1,13 @@
-//! The files of buckets, which are encrypted if the store is a folder with a key.
+//! Reads and writes the files of user buckets, which are encrypted if the store is a folder and has
+//! an encryption key.
 //!
-//! Many parts of the program know such a file only by its path. So the keys are found by the path, too:
-//! [`Buckets::of`](crate::Buckets::of), from which all these paths come, notes which folders are encrypted.
+//! Many callers know such a file only by its path, so keys are also looked up by path. All of these
+//! paths come from [`BucketBackend::from_config`](crate::BucketBackend::from_config), which
+//! registers the encrypted folders.
 //!
-//! A file has the format of other objects, but its own first bytes, and its key does not depend on its name, because it gets
-//! there by a rename. Files without these bytes are read as they are: earlier releases or users have put them there.
+//! The format is the same as for other encrypted objects, with two differences: the magic bytes
+//! differ, and a file's key does not depend on its name, because files are renamed into place.
+//! Files without the magic bytes come from users or earlier releases, and are read as plaintext.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
@@ -18,221 +21,250 @@ use api::lock;
 use bytes::Bytes;
 use futures::{Stream, stream};
 
-use super::keyring::{Keyring, MARK};
-use super::sealed_store::{Sealing, open_all, sealed_range};
-use super::sealing::{self, HEADER_BYTES, ObjectKey, SEGMENT_BYTES, SealError};
+use super::encrypted_store::{StreamEncryptor, ciphertext_range_for, decrypt_segments};
+use super::keyring::{ENCRYPTION_MARKER, Keyring};
+use super::sealing::{self, EncryptionError, HEADER_BYTES, ObjectKey, SEGMENT_BYTES};
 use super::store_key::StoreKey;
 
 const MAGIC: [u8; 8] = *b"COHORT\xe5\x02";
-/// Stands for the name in the key of every file.
-const NAME: &str = "buckets";
-/// So much of a file is read at once.
-const READ_BYTES: u64 = 256 << 10;
+/// Used in place of the object name when deriving each file's key.
+const KEY_DERIVATION_NAME: &str = "buckets";
+/// Bytes read from a file at a time.
+const READ_CHUNK_BYTES: u64 = 256 << 10;
 
 /// An encrypted folder of buckets.
-struct Folder {
+struct EncryptedRoot {
     path: PathBuf,
-    section: EncryptionSection,
-    /// Loaded when they are first needed.
-    keys: Mutex<Option<Arc<Keyring>>>,
+    config: EncryptionSection,
+    /// Loaded on first use.
+    keyring: Mutex<Option<Arc<Keyring>>>,
 }
 
-static FOLDERS: Mutex<Vec<Arc<Folder>>> = Mutex::new(Vec::new());
+static ENCRYPTED_ROOTS: Mutex<Vec<Arc<EncryptedRoot>>> = Mutex::new(Vec::new());
 
-/// Notes the folder with the buckets of a store, if that is encrypted. Without a key, its files then cannot be used.
-pub(crate) fn note(path: &Path, section: &EncryptionSection) {
-    let has_key = *section != EncryptionSection::default();
-    if !has_key && !path.with_file_name(MARK).exists() {
+/// Registers a store's buckets folder if the store is encrypted. Its files then cannot be used
+/// without a key.
+pub(crate) fn register_root(path: &Path, config: &EncryptionSection) {
+    let has_key = *config != EncryptionSection::default();
+    if !has_key && !path.with_file_name(ENCRYPTION_MARKER).exists() {
         return;
     }
-    let mut folders = lock(&FOLDERS);
-    if !folders.iter().any(|it| it.path == path && (it.section == *section || !has_key)) {
-        let (path, section) = (path.to_owned(), section.clone());
-        folders.retain(|it| it.path != path);
-        folders.push(Arc::new(Folder { path, section, keys: Mutex::default() }));
+
+    let mut roots = lock(&ENCRYPTED_ROOTS);
+    if !roots.iter().any(|it| it.path == path && (it.config == *config || !has_key)) {
+        let path = path.to_owned();
+        let config = config.clone();
+        roots.retain(|it| it.path != path);
+        roots.push(Arc::new(EncryptedRoot { path, config, keyring: Mutex::default() }));
     }
 }
 
-fn folder_of(path: &Path) -> Option<Arc<Folder>> {
-    lock(&FOLDERS).iter().find(|it| path.starts_with(&it.path)).cloned()
+fn find_root(path: &Path) -> Option<Arc<EncryptedRoot>> {
+    lock(&ENCRYPTED_ROOTS).iter().find(|it| path.starts_with(&it.path)).cloned()
 }
 
-/// Whether a path is among encrypted buckets.
+/// Returns whether `path` is under an encrypted buckets folder.
 pub(crate) fn is_encrypted(path: &Path) -> bool {
-    folder_of(path).is_some()
+    find_root(path).is_some()
 }
 
-impl Folder {
-    fn keys(&self) -> io::Result<Arc<Keyring>> {
-        let mut keys = lock(&self.keys);
-        if let Some(keys) = &*keys {
-            return Ok(Arc::clone(keys));
+impl EncryptedRoot {
+    fn keyring(&self) -> io::Result<Arc<Keyring>> {
+        let mut keyring = lock(&self.keyring);
+        if let Some(keyring) = &*keyring {
+            return Ok(Arc::clone(keyring));
         }
-        let configured = StoreKey::load(&self.section).map_err(io::Error::other)?;
-        let configured = configured.ok_or_else(|| {
+
+        let store_key = StoreKey::load(&self.config).map_err(io::Error::other)?;
+        let store_key = store_key.ok_or_else(|| {
             io::Error::other("the store is encrypted: set its key under [store.encryption]")
         })?;
-        Ok(Arc::clone(keys.insert(Arc::new(Keyring::new(configured)))))
+        Ok(Arc::clone(keyring.insert(Arc::new(Keyring::new(store_key)))))
     }
 
-    fn refresh(&self, keys: &Keyring) {
-        let mark =
-            crate::broker::open(&self.path.with_file_name(MARK)).and_then(io::read_to_string);
-        keys.refresh(mark.ok().as_ref().map(String::as_bytes));
+    fn refresh(&self, keyring: &Keyring) {
+        let marker = crate::broker::open(&self.path.with_file_name(ENCRYPTION_MARKER))
+            .and_then(io::read_to_string);
+        keyring.refresh(marker.ok().as_ref().map(String::as_bytes));
     }
 
-    fn open(&self, header: &[u8]) -> io::Result<ObjectKey> {
-        let keys = self.keys()?;
-        let opened = keys.open(header, NAME).or_else(|_| {
-            self.refresh(&keys);
-            keys.open(header, NAME)
+    fn object_key(&self, header: &[u8]) -> io::Result<ObjectKey> {
+        let keyring = self.keyring()?;
+        let object_key = keyring.object_key(header, KEY_DERIVATION_NAME).or_else(|_| {
+            self.refresh(&keyring);
+            keyring.object_key(header, KEY_DERIVATION_NAME)
         });
-        opened.map_err(io::Error::other)
+        object_key.map_err(io::Error::other)
     }
 }
 
-/// The header of an encrypted file, as other objects have it.
-fn header_of(file: &File) -> Option<[u8; HEADER_BYTES]> {
+/// Reads an encrypted file's header and converts it to the standard object header.
+fn read_header(file: &File) -> Option<[u8; HEADER_BYTES]> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0).ok().filter(|()| header.starts_with(&MAGIC))?;
     header[..MAGIC.len()].copy_from_slice(&sealing::MAGIC);
     Some(header)
 }
 
-/// The size of the content of a file.
-pub fn size(path: &Path, found: &Metadata) -> u64 {
-    let may_be = found.is_file() && !lock(&FOLDERS).is_empty();
-    let header = may_be.then(|| header_of(&crate::broker::open(path).ok()?)).flatten();
-    header.and(sealing::plain_bytes(found.len())).unwrap_or(found.len())
+/// Returns the size of a file's content after decryption.
+pub fn plaintext_size(path: &Path, metadata: &Metadata) -> u64 {
+    let may_be_encrypted = metadata.is_file() && !lock(&ENCRYPTED_ROOTS).is_empty();
+    let header = may_be_encrypted.then(|| read_header(&crate::broker::open(path).ok()?)).flatten();
+    header.and(sealing::plaintext_size(metadata.len())).unwrap_or(metadata.len())
 }
 
-/// An open file, which stays the same if somebody replaces it. Its methods block.
+/// Reads a file, decrypting it if necessary. Replacing the file does not affect an open reader.
+/// Methods block.
 #[derive(Debug)]
-pub struct Reader {
+pub struct BucketFileReader {
     file: File,
     key: Option<ObjectKey>,
-    /// That of the file.
+    /// The metadata of the file on disk.
     pub metadata: Metadata,
-    /// The size of its content.
+    /// The plaintext size.
     pub bytes: u64,
 }
 
-impl Reader {
-    /// Opens any file. Links can lead out of a bucket and into one, so its content tells whether it is encrypted.
+impl BucketFileReader {
+    /// Opens any file. Encryption is detected from the content, because symlinks can lead into or
+    /// out of a bucket.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = crate::broker::open(path)?;
         let metadata = file.metadata()?;
-        let (mut key, mut bytes) = (None, metadata.len());
-        let folder = folder_of(path).or_else(|| lock(&FOLDERS).last().cloned());
-        if let Some(folder) = folder
-            && let Some(header) = header_of(&file)
+        let mut key = None;
+        let mut bytes = metadata.len();
+
+        let root = find_root(path).or_else(|| lock(&ENCRYPTED_ROOTS).last().cloned());
+        if let Some(root) = root
+            && let Some(header) = read_header(&file)
         {
-            key = Some(folder.open(&header)?);
-            bytes =
-                sealing::plain_bytes(bytes).ok_or_else(|| io::Error::other(SealError::Damaged))?;
+            key = Some(root.object_key(&header)?);
+            bytes = sealing::plaintext_size(bytes)
+                .ok_or_else(|| io::Error::other(EncryptionError::Corrupt))?;
         }
+
         Ok(Self { file, key, metadata, bytes })
     }
 
-    /// A range of its content.
+    /// Reads a range of the plaintext.
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.read_into(Vec::new(), range)
     }
 
-    fn read_into(&self, mut data: Vec<u8>, range: Range<u64>) -> io::Result<Bytes> {
+    fn read_into(&self, mut buffer: Vec<u8>, range: Range<u64>) -> io::Result<Bytes> {
         if range.start > range.end || range.end > self.bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let Some(key) = self.key.as_ref().filter(|_| !range.is_empty()) else {
-            data.resize((range.end - range.start) as usize, 0);
-            return self.file.read_exact_at(&mut data, range.start).map(|()| data.into());
+            buffer.resize((range.end - range.start) as usize, 0);
+            return self.file.read_exact_at(&mut buffer, range.start).map(|()| buffer.into());
         };
-        let (first, sealed) = sealed_range(&range);
-        data.resize((sealed.end.min(self.metadata.len()) - sealed.start) as usize, 0);
-        self.file.read_exact_at(&mut data, sealed.start)?;
-        let plain = open_all(key, first, self.bytes, data, 0).map_err(io::Error::other)?;
-        let begin = first * SEGMENT_BYTES as u64;
-        Ok(plain.slice((range.start - begin) as usize..(range.end - begin) as usize))
+
+        let (first_segment, ciphertext_range) = ciphertext_range_for(&range);
+        buffer.resize(
+            (ciphertext_range.end.min(self.metadata.len()) - ciphertext_range.start) as usize,
+            0,
+        );
+        self.file.read_exact_at(&mut buffer, ciphertext_range.start)?;
+
+        let plaintext = decrypt_segments(key, first_segment, self.bytes, buffer, 0)
+            .map_err(io::Error::other)?;
+        let segment_start = first_segment * SEGMENT_BYTES as u64;
+        Ok(plaintext
+            .slice((range.start - segment_start) as usize..(range.end - segment_start) as usize))
     }
 
-    /// A range of its content, in little memory. This does not block.
+    /// Streams a range of the plaintext in small chunks, without blocking.
     pub fn stream(self, range: Range<u64>) -> impl Stream<Item = io::Result<Bytes>> + Send + Sync {
-        stream::try_unfold((self, range), |(reader, rest)| async move {
-            if rest.is_empty() {
+        stream::try_unfold((self, range), |(reader, remaining_range)| async move {
+            if remaining_range.is_empty() {
                 return Ok(None);
             }
-            let end = rest.end.min(rest.start + READ_BYTES);
-            // Allocated here: each of the many threads that may block would keep megabytes of its own.
-            let data = Vec::with_capacity((end - rest.start) as usize + 128);
+
+            let end = remaining_range.end.min(remaining_range.start + READ_CHUNK_BYTES);
+            // Allocate here. Otherwise, each of the many blocking threads would retain megabytes of
+            // its own.
+            let buffer = Vec::with_capacity((end - remaining_range.start) as usize + 128);
             let read = move || {
-                let part = reader.read_into(data, rest.start..end)?;
-                Ok::<_, io::Error>(Some((part, (reader, end..rest.end))))
+                let chunk = reader.read_into(buffer, remaining_range.start..end)?;
+                Ok::<_, io::Error>(Some((chunk, (reader, end..remaining_range.end))))
             };
             tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
         })
     }
 
-    /// Passes on all of its content.
-    pub(crate) fn each(&self, mut take: impl FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
-        let mut starts = (0..self.bytes).step_by(READ_BYTES as usize);
-        starts.try_for_each(|start| take(self.read(start..self.bytes.min(start + READ_BYTES))?))
+    /// Passes the whole plaintext to `consume`, chunk by chunk.
+    pub(crate) fn for_each_chunk(
+        &self,
+        mut consume: impl FnMut(Bytes) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut starts = (0..self.bytes).step_by(READ_CHUNK_BYTES as usize);
+        starts.try_for_each(|start| {
+            consume(self.read(start..self.bytes.min(start + READ_CHUNK_BYTES))?)
+        })
     }
 
-    /// Writes its content to a new file.
-    pub(crate) fn copy_to(&self, to: &Path) -> io::Result<()> {
-        let mut copy = File::create(to)?;
+    /// Writes the plaintext to a new file.
+    pub(crate) fn copy_to(&self, destination: &Path) -> io::Result<()> {
+        let mut output = File::create(destination)?;
         // Scripts stay executable.
-        copy.set_permissions(self.metadata.permissions())?;
-        self.each(|part| copy.write_all(&part))
+        output.set_permissions(self.metadata.permissions())?;
+        self.for_each_chunk(|chunk| output.write_all(&chunk))
     }
 }
 
-/// Turns content into the bytes of a file.
+/// Converts content into the bytes to store in a bucket file, encrypting it if required.
 #[derive(Debug)]
-pub struct Sealer(Option<Sealing>);
+pub struct FileEncryptor(Option<StreamEncryptor>);
 
-impl Sealer {
-    /// For a file that will have this path. It encrypts only if that is among encrypted buckets.
+impl FileEncryptor {
+    /// Creates an encryptor for a file destined for `path`. Content passes through unchanged unless
+    /// the path is in an encrypted bucket.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let Some(folder) = folder_of(path) else { return Ok(Self(None)) };
-        let keys = folder.keys()?;
-        if keys.is_stale() {
-            folder.refresh(&keys);
+        let Some(root) = find_root(path) else { return Ok(Self(None)) };
+        let keyring = root.keyring()?;
+        if keyring.is_stale() {
+            root.refresh(&keyring);
         }
-        let mut sealing = Sealing::begin(&keys.current(), NAME).map_err(io::Error::other)?;
-        sealing.sealed[..MAGIC.len()].copy_from_slice(&MAGIC);
-        Ok(Self(Some(sealing)))
+
+        let mut encryptor = StreamEncryptor::new(&keyring.current_key(), KEY_DERIVATION_NAME)
+            .map_err(io::Error::other)?;
+        encryptor.ciphertext[..MAGIC.len()].copy_from_slice(&MAGIC);
+        Ok(Self(Some(encryptor)))
     }
 
-    /// The next bytes of the file.
+    /// Consumes `content` and returns the next bytes to write.
     pub fn push(&mut self, content: Bytes) -> io::Result<Bytes> {
-        let Some(sealing) = &mut self.0 else { return Ok(content) };
-        sealing.push(&content.into()).map_err(io::Error::other)?;
-        Ok(sealing.sealed.split().freeze())
+        let Some(encryptor) = &mut self.0 else { return Ok(content) };
+        encryptor.push(&content.into()).map_err(io::Error::other)?;
+        Ok(encryptor.ciphertext.split().freeze())
     }
 
-    /// The last ones.
+    /// Returns the final bytes to write.
     pub fn finish(self) -> io::Result<Bytes> {
-        let Some(mut sealing) = self.0 else { return Ok(Bytes::new()) };
-        sealing.finish().map_err(io::Error::other)?;
-        Ok(sealing.sealed.freeze())
+        let Some(mut encryptor) = self.0 else { return Ok(Bytes::new()) };
+        encryptor.finish().map_err(io::Error::other)?;
+        Ok(encryptor.ciphertext.freeze())
     }
 }
 
-/// Encrypts a file where it is, if it will be moved to an encrypted bucket.
-pub(crate) fn seal_for(file: &Path, to: &Path) -> io::Result<()> {
-    if !is_encrypted(to) {
+/// Encrypts `file` in place if `destination` is in an encrypted bucket.
+pub(crate) fn encrypt_for_destination(file: &Path, destination: &Path) -> io::Result<()> {
+    if !is_encrypted(destination) {
         return Ok(());
     }
-    let plain = File::open(file)?;
-    let metadata = plain.metadata()?;
-    let mut sealed = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file))?;
-    sealed.as_file().set_permissions(metadata.permissions())?;
-    let mut sealer = Sealer::new(to)?;
-    let plain = Reader { file: plain, key: None, bytes: metadata.len(), metadata };
-    plain.each(|part| sealed.write_all(&sealer.push(part)?))?;
-    sealed.write_all(&sealer.finish()?)?;
-    Ok(sealed.persist(file).map(drop)?)
+
+    let plaintext_file = File::open(file)?;
+    let metadata = plaintext_file.metadata()?;
+    let mut encrypted_file = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file))?;
+    encrypted_file.as_file().set_permissions(metadata.permissions())?;
+
+    let mut encryptor = FileEncryptor::new(destination)?;
+    let reader =
+        BucketFileReader { file: plaintext_file, key: None, bytes: metadata.len(), metadata };
+    reader.for_each_chunk(|chunk| encrypted_file.write_all(&encryptor.push(chunk)?))?;
+    encrypted_file.write_all(&encryptor.finish()?)?;
+    Ok(encrypted_file.persist(file).map(drop)?)
 }
 
 #[cfg(test)]
@@ -242,33 +274,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_range_is_read_of_plain_and_encrypted_files_and_damage_is_an_error() {
+    fn range_reads_work_with_and_without_encryption_and_detect_truncation() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (key_file, all) = (folder.path().join("key"), folder.path().join("buckets"));
-        fs::write(&key_file, "5a".repeat(32)).and_then(|()| fs::create_dir(&all)).expect("made");
-        note(&all, &EncryptionSection { key_file, ..EncryptionSection::default() });
-        let (path, segment) = (all.join("file"), SEGMENT_BYTES as u64);
+        let key_file = folder.path().join("key");
+        let buckets_root = folder.path().join("buckets");
+        fs::write(&key_file, "5a".repeat(32))
+            .and_then(|()| fs::create_dir(&buckets_root))
+            .expect("made");
+        register_root(
+            &buckets_root,
+            &EncryptionSection { key_file, ..EncryptionSection::default() },
+        );
+
+        let path = buckets_root.join("file");
+        let segment = SEGMENT_BYTES as u64;
         for length in [0, 1, segment, 5 * segment + 7] {
-            let content: Bytes = (0..length).map(|at| (at % 251) as u8).collect();
+            let content: Bytes = (0..length).map(|offset| (offset % 251) as u8).collect();
             fs::write(&path, &content).expect("written");
-            for is_sealed in [false, true] {
-                let reader = Reader::open(&path).expect("opens");
-                assert_eq!((reader.bytes, size(&path, &reader.metadata)), (length, length));
-                assert_eq!(reader.metadata.len() > length, is_sealed);
-                let edges =
-                    [0, 1, segment - 1, segment, segment + 1, length].map(|at| at.min(length));
+            for expect_encrypted in [false, true] {
+                let reader = BucketFileReader::open(&path).expect("opens");
+                assert_eq!(
+                    (reader.bytes, plaintext_size(&path, &reader.metadata)),
+                    (length, length)
+                );
+                assert_eq!(reader.metadata.len() > length, expect_encrypted);
+                let edges = [0, 1, segment - 1, segment, segment + 1, length]
+                    .map(|offset| offset.min(length));
                 for (start, end) in edges.into_iter().flat_map(|a| edges.map(|b| (a.min(b), b))) {
                     let expected = content.slice(start as usize..end as usize);
                     assert!(reader.read(start..end).expect("read") == expected, "{start}..{end}");
                 }
-                if !is_sealed {
-                    seal_for(&path, &path).expect("sealed");
+                if !expect_encrypted {
+                    encrypt_for_destination(&path, &path).expect("sealed");
                 }
             }
         }
+
         let mut bytes = fs::read(&path).expect("read");
         bytes.truncate(HEADER_BYTES + 2 * sealing::SEALED_SEGMENT_BYTES);
         fs::write(&path, bytes).expect("written");
-        assert!(Reader::open(&path).expect("opens").each(|_| Ok(())).is_err());
+        assert!(BucketFileReader::open(&path).expect("opens").for_each_chunk(|_| Ok(())).is_err());
     }
 }

@@ -1,123 +1,137 @@
-//! The credentials of keys and of jobs. A secret follows from a signing key and an id, so nobody stores it. The records
-//! say whether the key or the job still holds.
+//! Credentials for API keys and jobs. Each secret is derived from a signing key and an ID, so
+//! secrets are never stored. The cluster's records determine whether the API key or job is still
+//! valid.
 
-use api::caller::{Caller, Proof};
+use api::caller::{AuthMethod, Caller};
 use api::{Generation, Name, Rank, Secret, TaskId};
 
 use super::secrets::derive_secret;
 
-/// How the ids of keys begin.
-const KEY: &str = "key-";
+/// The prefix of API key IDs.
+const API_KEY_PREFIX: &str = "key-";
 const SECRET_DIGITS: usize = 64;
-/// So many digits of the id of a key are the time of its creation.
+/// Number of leading hex digits in an API key ID that encode its creation time.
 const TIME_DIGITS: usize = 11;
 
-/// How an id names its signing key. A signed request for S3 can be checked against only one secret.
-pub(super) enum Signer {
-    /// The one that was current at this time.
-    At(u64),
-    Number(usize),
+/// Identifies the signing key behind a credential ID. This is needed because a signed S3 request
+/// can be checked against only one secret.
+pub(super) enum SigningKeyRef {
+    /// The key that was current at this time.
+    CurrentAt(u64),
+    Index(usize),
 }
 
-/// What a key or a process shows.
+/// The ID and secret that an API key's holder or a job process authenticates with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// `key-DIGITS`, perhaps with `_PROJECT`, or `job_WORKLOAD_GENERATION_RANK`, with `_NUMBER` unless its signing key is the
-    /// first, or with `_NUMBER_WORKER`. It is also the access key for AWS's clients.
+    /// The ID, which also serves as the access key ID for AWS clients.
+    ///
+    /// - API keys: `key-DIGITS[_PROJECT]`.
+    /// - Jobs: `job_WORKLOAD_GENERATION_RANK[_NUMBER[_WORKER]]`, where `NUMBER` is the signing
+    ///   key's index and defaults to the first key.
     pub id: String,
-    /// The secret, which is also their secret key.
+    /// The secret, which also serves as the secret access key for AWS clients.
     pub secret: Secret,
 }
 
-/// What an id stands for, and the project that it chooses.
-fn read(id: &str) -> Option<(Proof, &str)> {
-    let key = |id: &str| {
-        let digits = id.strip_prefix(KEY).filter(|digits| (1..=40).contains(&digits.len()))?;
-        digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| Proof::Key(id.to_owned()))
+/// Parses a credential ID into the identity it proves and the project it selects.
+fn parse_id(id: &str) -> Option<(AuthMethod, &str)> {
+    let parse_api_key = |id: &str| {
+        let digits =
+            id.strip_prefix(API_KEY_PREFIX).filter(|digits| (1..=40).contains(&digits.len()))?;
+        digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| AuthMethod::Key(id.to_owned()))
     };
     let is_number = |text: &str| text.parse::<usize>().is_ok();
+
     match Vec::from_iter(id.splitn(5, '_'))[..] {
-        [id] => Some((key(id)?, "")),
-        [id, project] if project.parse::<Name>().is_ok() => Some((key(id)?, project)),
-        ["job", workload, generation, rank, ref number @ ..]
-            if number.iter().filter_map(|it| it.split('_').next()).all(is_number) =>
+        [id] => Some((parse_api_key(id)?, "")),
+        [id, project] if project.parse::<Name>().is_ok() => Some((parse_api_key(id)?, project)),
+        ["job", workload, generation, rank, ref suffix @ ..]
+            if suffix.iter().filter_map(|it| it.split('_').next()).all(is_number) =>
         {
-            let (generation, rank) =
-                (Generation(generation.parse().ok()?), Rank(rank.parse().ok()?));
-            Some((Proof::Job(TaskId { workload: workload.parse().ok()?, generation, rank }), ""))
+            let generation = Generation(generation.parse().ok()?);
+            let rank = Rank(rank.parse().ok()?);
+            Some((
+                AuthMethod::Job(TaskId { workload: workload.parse().ok()?, generation, rank }),
+                "",
+            ))
         }
         _ => None,
     }
 }
 
 impl Credential {
-    /// The one with this id. `None`: it is not the id of a key or a job.
-    pub fn of(token: &Secret, id: &str) -> Option<Self> {
-        // The project is only a choice among those of the key's user.
-        let signed = match read(id)?.0 {
-            Proof::Key(key) => key,
+    /// Derives the credential for `id`. Returns `None` unless `id` is an API key ID or a job ID.
+    pub fn derive(token: &Secret, id: &str) -> Option<Self> {
+        // The project is not signed, because it only selects among the user's own projects.
+        let signed_id = match parse_id(id)?.0 {
+            AuthMethod::Key(key) => key,
             _ => id.to_owned(),
         };
-        Some(Self { id: id.to_owned(), secret: secret(token, &signed) })
+        Some(Self { id: id.to_owned(), secret: derive_credential_secret(token, &signed_id) })
     }
 
-    /// That of a process, from the signing key with this number. Its id names the `worker`, so it ends when that is revoked.
-    pub(super) fn of_task(key: &Secret, number: usize, task: &TaskId, worker: &str) -> Self {
-        let end = match (number, worker) {
+    /// Derives a task's credential from the signing key at `key_index`. The ID includes `worker`,
+    /// so revoking the worker invalidates it.
+    pub(super) fn for_task(key: &Secret, key_index: usize, task: &TaskId, worker: &str) -> Self {
+        let suffix = match (key_index, worker) {
             (0, "") => String::new(),
-            (_, "") => format!("_{number}"),
-            _ => format!("_{number}_{worker}"),
+            (_, "") => format!("_{key_index}"),
+            _ => format!("_{key_index}_{worker}"),
         };
-        let id = format!("job_{}_{}_{}{end}", task.workload, task.generation.0, task.rank.0);
-        Self { secret: secret(key, &id), id }
+        let id = format!("job_{}_{}_{}{suffix}", task.workload, task.generation.0, task.rank.0);
+        Self { secret: derive_credential_secret(key, &id), id }
     }
 
-    pub(super) fn signer(id: &str) -> Option<Signer> {
-        Some(match read(id)?.0 {
-            Proof::Key(key) => {
-                let time = key.get(KEY.len()..KEY.len() + TIME_DIGITS).unwrap_or("0");
-                Signer::At(u64::from_str_radix(time, 16).ok()?)
+    pub(super) fn signing_key_ref(id: &str) -> Option<SigningKeyRef> {
+        Some(match parse_id(id)?.0 {
+            AuthMethod::Key(key) => {
+                let time = key
+                    .get(API_KEY_PREFIX.len()..API_KEY_PREFIX.len() + TIME_DIGITS)
+                    .unwrap_or("0");
+                SigningKeyRef::CurrentAt(u64::from_str_radix(time, 16).ok()?)
             }
-            _ => Signer::Number(id.split('_').nth(4).unwrap_or("0").parse().ok()?),
+            _ => SigningKeyRef::Index(id.split('_').nth(4).unwrap_or("0").parse().ok()?),
         })
     }
 
-    /// Both parts as one word, for a bearer token or a file.
-    pub fn text(&self) -> Secret {
+    /// Joins the ID and the secret into one string, for use as a bearer token or in a file.
+    pub fn to_token(&self) -> Secret {
         Secret::new(format!("{}.{}", self.id, self.secret.reveal()))
     }
 
-    /// Reads such a word, without checking the secret.
+    /// Parses the output of `to_token` without verifying the secret.
     pub fn parse(text: &str) -> Option<Self> {
         let (id, secret) = text.split_once('.')?;
-        let is_whole =
+        let is_valid_secret =
             secret.len() == SECRET_DIGITS && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        read(id)
-            .filter(|_| is_whole)
+        parse_id(id)
+            .filter(|_| is_valid_secret)
             .map(|_| Self { id: id.to_owned(), secret: Secret::new(secret) })
     }
 
-    /// The same key for a project, unless `project` is empty. A job has only one.
+    /// Scopes an API key to `project`, unless that is empty. Job credentials are unchanged, because
+    /// a job has only one project.
     #[must_use]
     pub fn in_project(&self, project: &str) -> Self {
-        match read(&self.id) {
-            Some((Proof::Key(key), _)) if !project.is_empty() => {
+        match parse_id(&self.id) {
+            Some((AuthMethod::Key(key), _)) if !project.is_empty() => {
                 Self { id: format!("{key}_{project}"), secret: self.secret.clone() }
             }
             _ => self.clone(),
         }
     }
 
-    /// Who shows it.
+    /// Returns the caller that this credential identifies.
     pub fn caller(&self) -> Caller {
-        // No key has an empty id.
-        let (proof, project) = read(&self.id).unwrap_or((Proof::Key(String::new()), ""));
+        // Fall back to an empty ID, which matches no API key.
+        let (proof, project) = parse_id(&self.id).unwrap_or((AuthMethod::Key(String::new()), ""));
         let worker = self.id.splitn(6, '_').nth(5).unwrap_or_default().to_owned();
-        Caller { proof, project: project.to_owned(), worker, ..Caller::default() }
+        Caller { auth_method: proof, project: project.to_owned(), worker, ..Caller::default() }
     }
 }
 
-fn secret(token: &Secret, id: &str) -> Secret {
+fn derive_credential_secret(token: &Secret, id: &str) -> Secret {
     derive_secret(token, &format!("credential {id}"))
 }
 
@@ -127,31 +141,42 @@ mod tests {
     use crate::SigningKeys;
 
     #[test]
-    fn only_the_unchanged_text_of_this_cluster_passes() {
+    fn only_unmodified_tokens_from_this_cluster_verify() {
         let token = Secret::new("token");
-        let key = Credential::of(&token, "key-19af3").expect("a key");
+        let key = Credential::derive(&token, "key-19af3").expect("a key");
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let [keys, others] = [token.clone(), Secret::new("other")].map(SigningKeys::of_token);
-        let job = keys.credential_of_task(&task, "");
-        let bound = keys.credential_of_task(&task, "w1_7");
-        assert_eq!([&job.id, &bound.id], ["job_train-7_2_1", "job_train-7_2_1_0_w1_7"]);
-        assert_eq!(job.in_project("other").caller().proof, Proof::Job(task));
-        let chosen = keys.verify(key.in_project("vision").text().reveal());
-        let Caller { proof, project, .. } = chosen.expect("the same key").caller();
-        assert_eq!((proof, project.as_str()), (Proof::Key("key-19af3".into()), "vision"));
-        for own in [key, job, bound] {
-            let text = own.text().reveal().to_owned();
-            assert_eq!(keys.verify(&text), Some(own));
-            assert_eq!(others.verify(&text), None);
-            for at in 0..text.len() {
-                assert_eq!(keys.verify(&text[..at]), None);
-                for other in ["0", "1", "_", ".", "é"] {
-                    let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
-                    assert!(changed == text || keys.verify(&changed).is_none(), "{changed}");
+        let [keys, other_cluster_keys] =
+            [token.clone(), Secret::new("other")].map(SigningKeys::from_token);
+
+        let job = keys.task_credential(&task, "");
+        let job_with_worker = keys.task_credential(&task, "w1_7");
+        assert_eq!([&job.id, &job_with_worker.id], ["job_train-7_2_1", "job_train-7_2_1_0_w1_7"]);
+        assert_eq!(job.in_project("other").caller().auth_method, AuthMethod::Job(task));
+
+        let project_credential = keys.verify(key.in_project("vision").to_token().reveal());
+        let Caller { auth_method: proof, project, .. } =
+            project_credential.expect("the same key").caller();
+        assert_eq!((proof, project.as_str()), (AuthMethod::Key("key-19af3".into()), "vision"));
+
+        for credential in [key, job, job_with_worker] {
+            let text = credential.to_token().reveal().to_owned();
+            assert_eq!(keys.verify(&text), Some(credential));
+            assert_eq!(other_cluster_keys.verify(&text), None);
+
+            for index in 0..text.len() {
+                assert_eq!(keys.verify(&text[..index]), None);
+                for replacement in ["0", "1", "_", ".", "é"] {
+                    let tampered_token =
+                        format!("{}{replacement}{}", &text[..index], &text[index + 1..]);
+                    assert!(
+                        tampered_token == text || keys.verify(&tampered_token).is_none(),
+                        "{tampered_token}"
+                    );
                 }
             }
         }
-        assert_eq!(Credential::of(&token, "alice"), None);
+
+        assert_eq!(Credential::derive(&token, "alice"), None);
     }
 }

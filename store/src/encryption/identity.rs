@@ -1,4 +1,5 @@
-//! The credentials of MLflow's clients. They are signed with the cluster's token, so nobody has to store them.
+//! Credentials for MLflow clients. They are signed with the cluster token, so they need not be
+//! stored.
 
 use api::{Secret, TaskId};
 use serde::{Deserialize, Serialize};
@@ -6,30 +7,31 @@ use serde_json::json;
 
 use super::secrets::{sign, verify};
 
-const PURPOSE: &str = "tracking";
+const SIGNING_PURPOSE: &str = "tracking";
 
-/// Who calls MLflow's API.
+/// The caller of the MLflow API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct TrackingIdentity {
     /// The user.
     pub user: String,
-    /// The process of a command; absent: a program outside the cluster.
+    /// The calling task, or `None` for a client outside the cluster.
     pub task: Option<TaskId>,
     /// See [`api::caller::Caller::worker`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub worker: String,
 }
 
-impl Identity {
-    /// Credentials begin with this, which tells them from those of other servers.
+impl TrackingIdentity {
+    /// The prefix that distinguishes these credentials from those of other MLflow servers.
     pub const PREFIX: &str = "cohort-";
-    /// The variable with the address of the server.
+    /// The environment variable that holds the tracking server's URL.
     pub const URI_VARIABLE: &str = "MLFLOW_TRACKING_URI";
-    /// The variable with the credentials.
+    /// The environment variable that holds the credentials.
     pub const TOKEN_VARIABLE: &str = "MLFLOW_TRACKING_TOKEN";
 
-    /// The variables with which MLflow's clients log to `url`. They contain a secret.
-    pub fn variables(&self, token: &Secret, url: &str) -> [(&'static str, String); 3] {
+    /// Returns the environment variables that make MLflow clients log to `url`. They contain a
+    /// secret.
+    pub fn env_vars(&self, token: &Secret, url: &str) -> [(&'static str, String); 3] {
         [
             (Self::URI_VARIABLE, url.to_owned()),
             (Self::TOKEN_VARIABLE, self.credentials(token).reveal().to_owned()),
@@ -37,13 +39,23 @@ impl Identity {
         ]
     }
 
-    /// Only the credentials.
+    /// Returns this identity's signed credentials.
     pub fn credentials(&self, token: &Secret) -> Secret {
-        Secret::new(format!("{}{}", Self::PREFIX, sign(token, PURPOSE, &json!(self).to_string())))
+        Secret::new(format!(
+            "{}{}",
+            Self::PREFIX,
+            sign(token, SIGNING_PURPOSE, &json!(self).to_string())
+        ))
     }
 
-    /// Whose credentials these are. `None`: they were not made with this token.
-    pub fn of(token: &Secret, credentials: &str) -> Option<Self> {
-        serde_json::from_str(&verify(token, PURPOSE, credentials.strip_prefix(Self::PREFIX)?)?).ok()
+    /// Verifies `credentials` and returns their identity, or `None` if they were not signed with
+    /// `token`.
+    pub fn from_credentials(token: &Secret, credentials: &str) -> Option<Self> {
+        serde_json::from_str(&verify(
+            token,
+            SIGNING_PURPOSE,
+            credentials.strip_prefix(Self::PREFIX)?,
+        )?)
+        .ok()
     }
 }

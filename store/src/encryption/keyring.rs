@@ -1,7 +1,8 @@
-//! The keys of an encrypted store: the current one, under which objects are written, and the former ones.
+//! The keys of an encrypted store: the current key, used for new objects, and the previous ones.
 //!
-//! The object [`MARK`] names the current key, and has the former keys, encrypted under it. So a host needs only the current
-//! key. A process reads the mark again from time to time, and the configured keys if the mark names one that it lacks.
+//! The [`ENCRYPTION_MARKER`] object identifies the current key and holds the previous keys
+//! encrypted under it, so a host needs only the current key. Each process rereads the marker
+//! periodically, and reloads its configured keys if the marker refers to an unknown one.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -9,133 +10,167 @@ use std::time::{Duration, Instant};
 use api::lock;
 use serde::{Deserialize, Serialize};
 
-use super::sealing::{HEADER_BYTES, KEY_BYTES, MasterKey, ObjectKey, SealError, id_text};
+use super::sealing::{
+    EncryptionError, HEADER_BYTES, KEY_BYTES, MasterKey, ObjectKey, format_key_id,
+};
 use super::secrets::from_hex;
 use super::store_key::StoreKey;
 
-/// An object that is not encrypted and contains the id of the store's key.
-pub(crate) const MARK: &str = "encryption.json";
+/// The name of an unencrypted object that holds the ID of the store's current key.
+pub(crate) const ENCRYPTION_MARKER: &str = "encryption.json";
 /// A writer learns of a new key within this time.
-const FRESH: Duration = Duration::from_secs(10);
-/// So many former keys fit into a mark.
-pub(crate) const FORMER_MAX: usize = 1_000;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of previous keys in the marker.
+pub(crate) const MAX_PREVIOUS_KEYS: usize = 1_000;
 
-/// The content of [`MARK`].
+/// The content of [`ENCRYPTION_MARKER`].
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Mark {
-    /// 1, or 2 if it has former keys.
+pub(crate) struct EncryptionMarker {
+    /// The format version: 2 if there are previous keys, otherwise 1.
     pub version: u32,
     pub key_id: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    former: String,
+    #[serde(rename = "former")]
+    previous_keys: String,
 }
 
-impl Mark {
-    /// The newest version of its format.
+impl EncryptionMarker {
+    /// The newest format version.
     pub const VERSION: u32 = 2;
 
-    pub fn new(current: &MasterKey, former: &[MasterKey]) -> Result<Self, SealError> {
-        let mut mark = Self { version: 1, key_id: id_text(&current.id()), former: String::new() };
-        if !former.is_empty() {
-            let mut data: Vec<u8> = former.iter().flat_map(MasterKey::bytes).collect();
-            let (header, key) = current.seal(MARK)?;
+    pub fn new(
+        current_key: &MasterKey,
+        previous_keys: &[MasterKey],
+    ) -> Result<Self, EncryptionError> {
+        let mut marker = Self {
+            version: 1,
+            key_id: format_key_id(&current_key.id()),
+            previous_keys: String::new(),
+        };
+        if !previous_keys.is_empty() {
+            let mut data: Vec<u8> = previous_keys.iter().flat_map(MasterKey::bytes).collect();
+            let (header, key) = current_key.new_object_key(ENCRYPTION_MARKER)?;
             key.seal(0, true, &mut data)?;
-            (mark.version, mark.former) = (Self::VERSION, api::hex([&header[..], &data].concat()));
+            marker.version = Self::VERSION;
+            marker.previous_keys = api::hex([&header[..], &data].concat());
         }
-        Ok(mark)
+        Ok(marker)
     }
 
-    fn former(&self, current: &MasterKey) -> Option<Vec<MasterKey>> {
-        if self.former.is_empty() {
+    fn decrypt_previous_keys(&self, current_key: &MasterKey) -> Option<Vec<MasterKey>> {
+        if self.previous_keys.is_empty() {
             return Some(Vec::new());
         }
-        let mut bytes = from_hex(&self.former)?;
+
+        let mut bytes = from_hex(&self.previous_keys)?;
         let (header, data) = bytes.split_at_mut_checked(HEADER_BYTES)?;
-        let plain = current.open(header, MARK).ok()?.open(0, true, data).ok()?;
-        Some(plain.as_chunks::<KEY_BYTES>().0.iter().copied().map(MasterKey::new).collect())
+        let plaintext = current_key
+            .key_from_header(header, ENCRYPTION_MARKER)
+            .ok()?
+            .open(0, true, data)
+            .ok()?;
+        Some(plaintext.as_chunks::<KEY_BYTES>().0.iter().copied().map(MasterKey::new).collect())
     }
 }
 
 /// The keys that a process knows.
 #[derive(Debug)]
-pub(crate) struct Keyring(Mutex<Keys>);
+pub(crate) struct Keyring(Mutex<KeyringState>);
 
 #[derive(Debug)]
-struct Keys {
-    configured: StoreKey,
-    current: MasterKey,
-    former: Vec<MasterKey>,
-    /// When the mark was last asked for.
-    asked: Option<Instant>,
+struct KeyringState {
+    store_key: StoreKey,
+    current_key: MasterKey,
+    previous_keys: Vec<MasterKey>,
+    /// The time of the last attempt to read the marker.
+    refreshed_at: Option<Instant>,
 }
 
 impl Keyring {
-    pub fn new(configured: StoreKey) -> Self {
-        // Of several keys, only the mark tells the current one.
-        let asked = (configured.keys.len() == 1).then(Instant::now);
-        let current = configured.keys[0].clone();
-        Self(Mutex::new(Keys { configured, current, former: Vec::new(), asked }))
+    pub fn new(store_key: StoreKey) -> Self {
+        // With several configured keys, the marker must be read to find the current one.
+        let refreshed_at = (store_key.keys.len() == 1).then(Instant::now);
+        let current_key = store_key.keys[0].clone();
+        Self(Mutex::new(KeyringState {
+            store_key,
+            current_key,
+            previous_keys: Vec::new(),
+            refreshed_at,
+        }))
     }
 
-    pub fn current(&self) -> MasterKey {
-        lock(&self.0).current.clone()
+    pub fn current_key(&self) -> MasterKey {
+        lock(&self.0).current_key.clone()
     }
 
-    pub fn former(&self) -> Vec<MasterKey> {
-        lock(&self.0).former.clone()
+    pub fn previous_keys(&self) -> Vec<MasterKey> {
+        lock(&self.0).previous_keys.clone()
     }
 
-    /// The last of the configured keys.
-    pub fn last(&self) -> MasterKey {
-        let keys = lock(&self.0);
-        keys.configured.keys.last().unwrap_or(&keys.current).clone()
+    /// Returns the last of the configured keys.
+    pub fn last_configured_key(&self) -> MasterKey {
+        let state = lock(&self.0);
+        state.store_key.keys.last().unwrap_or(&state.current_key).clone()
     }
 
-    /// Whether a writer should read the mark first.
+    /// Returns whether the marker should be reread before writing.
     pub fn is_stale(&self) -> bool {
-        lock(&self.0).asked.is_none_or(|asked| asked.elapsed() > FRESH)
+        lock(&self.0)
+            .refreshed_at
+            .is_none_or(|refreshed_at| refreshed_at.elapsed() > REFRESH_INTERVAL)
     }
 
-    /// Follows the mark for a writer, which goes on with its key if that is not possible.
-    pub fn refresh(&self, mark: Option<&[u8]>) {
-        let mark = mark.and_then(|json| serde_json::from_slice::<Mark>(json).ok());
-        if let Some(Err(problem)) = mark.map(|mark| self.follow(&mark)) {
+    /// Applies the marker before a write. If that fails, the writer continues with its current key.
+    pub fn refresh(&self, marker: Option<&[u8]>) {
+        let marker = marker.and_then(|json| serde_json::from_slice::<EncryptionMarker>(json).ok());
+        if let Some(Err(problem)) = marker.map(|marker| self.apply_marker(&marker)) {
             tracing::warn!("{problem}: add the store's new key to [store.encryption] on this host");
         }
-        lock(&self.0).asked = Some(Instant::now());
+        lock(&self.0).refreshed_at = Some(Instant::now());
     }
 
-    /// Takes the key that the mark names as the current one. It may run the key's command.
-    pub fn follow(&self, mark: &Mark) -> Result<(), String> {
-        let (own, mut configured) = {
-            let keys = lock(&self.0);
-            (keys.current.clone(), keys.configured.clone())
+    /// Switches to the key that the marker identifies. This may run the configured key command.
+    pub fn apply_marker(&self, marker: &EncryptionMarker) -> Result<(), String> {
+        let (active_key, mut store_key) = {
+            let state = lock(&self.0);
+            (state.current_key.clone(), state.store_key.clone())
         };
-        let is_named = |key: &&MasterKey| id_text(&key.id()) == mark.key_id;
-        let found = &mark.key_id;
-        if !configured.keys.iter().chain([&own]).any(|key| is_named(&key)) {
-            let loaded = StoreKey::load(&configured.section).map_err(|error| {
-                format!("the store is now encrypted under key `{found}`, but {error}")
+        let matches_marker = |key: &&MasterKey| format_key_id(&key.id()) == marker.key_id;
+        let marker_id = &marker.key_id;
+
+        if !store_key.keys.iter().chain([&active_key]).any(|key| matches_marker(&key)) {
+            let reloaded_key = StoreKey::load(&store_key.config).map_err(|error| {
+                format!("the store is now encrypted under key `{marker_id}`, but {error}")
             })?;
-            configured = loaded.unwrap_or(configured);
+            store_key = reloaded_key.unwrap_or(store_key);
         }
-        let Some(current) = configured.keys.iter().chain([&own]).find(is_named).cloned() else {
-            let own = configured.id();
+
+        let Some(current_key) =
+            store_key.keys.iter().chain([&active_key]).find(matches_marker).cloned()
+        else {
+            let configured_id = store_key.id();
             return Err(format!(
-                "the store is encrypted under key `{found}`, the configured key is `{own}`"
+                "the store is encrypted under key `{marker_id}`, the configured key is `{configured_id}`"
             ));
         };
-        let former = mark.former(&current).ok_or("its former keys are damaged")?;
-        *lock(&self.0) = Keys { configured, current, former, asked: Some(Instant::now()) };
+
+        let previous_keys =
+            marker.decrypt_previous_keys(&current_key).ok_or("its previous keys are damaged")?;
+        *lock(&self.0) = KeyringState {
+            store_key,
+            current_key,
+            previous_keys,
+            refreshed_at: Some(Instant::now()),
+        };
         Ok(())
     }
 
-    /// The key of an existing object, which begins with these bytes.
-    pub fn open(&self, header: &[u8], name: &str) -> Result<ObjectKey, SealError> {
-        let keys = lock(&self.0);
-        keys.current.open(header, name).or_else(|error| {
-            let mut others = keys.former.iter().chain(&keys.configured.keys);
-            others.find_map(|key| key.open(header, name).ok()).ok_or(error)
+    /// Derives the key of an existing object from its header and name.
+    pub fn object_key(&self, header: &[u8], name: &str) -> Result<ObjectKey, EncryptionError> {
+        let state = lock(&self.0);
+        state.current_key.key_from_header(header, name).or_else(|error| {
+            let mut other_keys = state.previous_keys.iter().chain(&state.store_key.keys);
+            other_keys.find_map(|key| key.key_from_header(header, name).ok()).ok_or(error)
         })
     }
 }

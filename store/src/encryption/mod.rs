@@ -2,10 +2,10 @@
 
 pub mod bucket_files;
 pub(crate) mod credentials;
+pub(crate) mod encrypted_store;
 pub(crate) mod identity;
 pub(crate) mod keyring;
-pub(crate) mod renewal;
-pub(crate) mod sealed_store;
+pub(crate) mod rotation;
 pub(crate) mod sealing;
 pub(crate) mod secrets;
 pub mod signing;

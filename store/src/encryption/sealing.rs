@@ -1,4 +1,5 @@
-//! Encryption of objects: AES-256-GCM over segments, each of which can be read alone.
+//! Object encryption: AES-256-GCM over independently readable segments. As in `ring`, to *seal* is
+//! to encrypt and authenticate, and to *open* is the reverse.
 //!
 //! The construction is that of Tink's streaming AEAD, AES256-GCM-HKDF (Google Tink, "Streaming AEAD",
 //! developers.google.com/tink; analysed by Hoang and Shen, "Security of Streaming Encryption in
@@ -25,41 +26,41 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// Plaintext of every segment except the last. It is also the least that can be read. The tag adds
-/// 0.02 % to it.
+/// Plaintext size of every segment but the last, and the smallest unit that can be read. The tag
+/// adds 0.02%.
 pub(crate) const SEGMENT_BYTES: usize = 64 << 10;
 /// A segment with its tag.
 pub(crate) const SEALED_SEGMENT_BYTES: usize = SEGMENT_BYTES + MAX_TAG_LEN;
 /// Bytes before the first segment.
 pub(crate) const HEADER_BYTES: usize = 56;
-/// The first bytes of every encrypted object. No safetensors file begins with them (its header would
-/// have 10^17 bytes), no zstd frame and no JSON.
+/// The first bytes of every encrypted object. They cannot start a zstd frame, JSON or a safetensors
+/// file (whose header would be 10^17 bytes long).
 pub(crate) const MAGIC: [u8; 8] = *b"COHORT\xe5\x01";
 /// Length of the store's key.
 pub(crate) const KEY_BYTES: usize = 32;
 
-/// Whether these are the first bytes of an encrypted object.
+/// Returns whether `bytes` is the start of an encrypted object.
 pub fn is_encrypted(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
-const SALT: std::ops::Range<usize> = 16..48;
-const PREFIX: std::ops::Range<usize> = 48..55;
+const SALT_RANGE: std::ops::Range<usize> = 16..48;
+const NONCE_PREFIX_RANGE: std::ops::Range<usize> = 48..55;
 
 /// Identifies a key without revealing anything about it.
 pub(crate) type KeyId = [u8; 8];
 
 /// Why an object cannot be encrypted or decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SealError {
+pub(crate) enum EncryptionError {
     #[error("it is not encrypted, and the store is")]
-    Plain,
+    NotEncrypted,
     #[error("it is encrypted under key `{found}`, the configured key is `{expected}`")]
-    OtherKey { found: String, expected: String },
+    WrongKey { found: String, expected: String },
     #[error("its encrypted bytes are not those that were written")]
-    Damaged,
+    Corrupt,
     #[error("it is shorter than expected")]
-    Short,
+    Truncated,
     #[error("it was replaced while it was being read")]
     Replaced,
     #[error("it is too large to be encrypted")]
@@ -74,14 +75,14 @@ pub(crate) struct MasterKey([u8; KEY_BYTES]);
 
 impl std::fmt::Debug for MasterKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MasterKey({})", id_text(&self.id()))
+        write!(f, "MasterKey({})", format_key_id(&self.id()))
     }
 }
 
 /// The length of a key id, in the form that `ring` needs.
-struct IdLength;
+struct KeyIdLength;
 
-impl KeyType for IdLength {
+impl KeyType for KeyIdLength {
     fn len(&self) -> usize {
         size_of::<KeyId>()
     }
@@ -99,91 +100,107 @@ impl MasterKey {
     pub fn id(&self) -> KeyId {
         let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
         let mut id = KeyId::default();
-        let derived = prk.expand(&[b"cohort key id"], IdLength).and_then(|okm| okm.fill(&mut id));
-        derived.expect("eight bytes can be derived");
+        let result = prk.expand(&[b"cohort key id"], KeyIdLength).and_then(|okm| okm.fill(&mut id));
+        result.expect("eight bytes can be derived");
         id
     }
 
-    /// The header of a new object, and the object's key.
-    pub fn seal(&self, name: &str) -> Result<([u8; HEADER_BYTES], ObjectKey), SealError> {
-        let mut random = [0; PREFIX.end - SALT.start];
-        SystemRandom::new().fill(&mut random).map_err(|_| SealError::NoRandomness)?;
-        Ok(self.begin(name, random))
-    }
-
-    /// The same for one content only. Salt and prefix are a keyed hash of it, as in SIV, so it is encrypted alike each time.
-    pub fn seal_alike(&self, name: &str, content: &[u8]) -> ([u8; HEADER_BYTES], ObjectKey) {
-        let key = blake3::derive_key("cohort 2026-12 synthetic salts", &self.0);
-        let (mut hash, mut salt) = (blake3::Hasher::new_keyed(&key), [0; PREFIX.end - SALT.start]);
-        hash.update(blake3::hash(name.as_bytes()).as_bytes()).update(content);
-        hash.finalize_xof().fill(&mut salt);
-        self.begin(name, salt)
-    }
-
-    fn begin(
+    /// Generates the header and key for a new object.
+    pub fn new_object_key(
         &self,
         name: &str,
-        salt: [u8; PREFIX.end - SALT.start],
+    ) -> Result<([u8; HEADER_BYTES], ObjectKey), EncryptionError> {
+        let mut random = [0; NONCE_PREFIX_RANGE.end - SALT_RANGE.start];
+        SystemRandom::new().fill(&mut random).map_err(|_| EncryptionError::NoRandomness)?;
+        Ok(self.build_header_and_key(name, random))
+    }
+
+    /// Derives a header and key that must be used only for `content`. As in SIV, the salt and nonce
+    /// prefix are a keyed hash of the content, so encryption is deterministic.
+    pub fn deterministic_object_key(
+        &self,
+        name: &str,
+        content: &[u8],
+    ) -> ([u8; HEADER_BYTES], ObjectKey) {
+        let key = blake3::derive_key("cohort 2026-12 synthetic salts", &self.0);
+        let mut hasher = blake3::Hasher::new_keyed(&key);
+        let mut salt = [0; NONCE_PREFIX_RANGE.end - SALT_RANGE.start];
+        hasher.update(blake3::hash(name.as_bytes()).as_bytes()).update(content);
+        hasher.finalize_xof().fill(&mut salt);
+        self.build_header_and_key(name, salt)
+    }
+
+    fn build_header_and_key(
+        &self,
+        name: &str,
+        salt: [u8; NONCE_PREFIX_RANGE.end - SALT_RANGE.start],
     ) -> ([u8; HEADER_BYTES], ObjectKey) {
         let mut header = [0; HEADER_BYTES];
         header[..8].copy_from_slice(&MAGIC);
         header[8..16].copy_from_slice(&self.id());
-        header[SALT.start..PREFIX.end].copy_from_slice(&salt);
-        (header, self.derive(&header, name))
+        header[SALT_RANGE.start..NONCE_PREFIX_RANGE.end].copy_from_slice(&salt);
+        (header, self.derive_object_key(&header, name))
     }
 
-    /// The key of an existing object, which begins with these bytes.
-    pub fn open(&self, header: &[u8], name: &str) -> Result<ObjectKey, SealError> {
+    /// Derives the key of an existing object from its header and name.
+    pub fn key_from_header(&self, header: &[u8], name: &str) -> Result<ObjectKey, EncryptionError> {
         let Some((header, _)) = header.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(SealError::Plain);
+            return Err(EncryptionError::NotEncrypted);
         };
         if header[..8] != MAGIC {
-            return Err(SealError::Plain);
+            return Err(EncryptionError::NotEncrypted);
         }
         if header[HEADER_BYTES - 1] != 0 {
-            return Err(SealError::Damaged);
+            return Err(EncryptionError::Corrupt);
         }
-        let own = self.id();
-        if header[8..16] != own {
-            let (found, expected) = (id_text(&header[8..16]), id_text(&own));
-            return Err(SealError::OtherKey { found, expected });
+
+        let key_id = self.id();
+        if header[8..16] != key_id {
+            let found = format_key_id(&header[8..16]);
+            let expected = format_key_id(&key_id);
+            return Err(EncryptionError::WrongKey { found, expected });
         }
-        Ok(self.derive(header, name))
+        Ok(self.derive_object_key(header, name))
     }
 
-    fn derive(&self, header: &[u8; HEADER_BYTES], name: &str) -> ObjectKey {
-        let prk = Salt::new(HKDF_SHA256, &header[SALT]).extract(&self.0);
+    fn derive_object_key(&self, header: &[u8; HEADER_BYTES], name: &str) -> ObjectKey {
+        let prk = Salt::new(HKDF_SHA256, &header[SALT_RANGE]).extract(&self.0);
         let info = [b"cohort object 1\0", name.as_bytes()];
         let okm = prk.expand(&info, &AES_256_GCM).expect("one key's bytes can be derived");
-        let mut prefix = [0; PREFIX.end - PREFIX.start];
-        prefix.copy_from_slice(&header[PREFIX]);
-        ObjectKey { key: LessSafeKey::new(UnboundKey::from(okm)), prefix }
+        let mut nonce_prefix = [0; NONCE_PREFIX_RANGE.end - NONCE_PREFIX_RANGE.start];
+        nonce_prefix.copy_from_slice(&header[NONCE_PREFIX_RANGE]);
+        ObjectKey { key: LessSafeKey::new(UnboundKey::from(okm)), nonce_prefix }
     }
 }
 
-/// The key of an object. It is a new one whenever the object is written.
+/// The key of one object. Every write gets a new key.
 #[derive(Clone, Debug)]
 pub(crate) struct ObjectKey {
     key: LessSafeKey,
-    prefix: [u8; PREFIX.end - PREFIX.start],
+    nonce_prefix: [u8; NONCE_PREFIX_RANGE.end - NONCE_PREFIX_RANGE.start],
 }
 
 impl ObjectKey {
-    fn nonce(&self, segment: u64, is_last: bool) -> Result<Nonce, SealError> {
-        let number = u32::try_from(segment).map_err(|_| SealError::TooLarge)?;
+    fn nonce(&self, segment: u64, is_last: bool) -> Result<Nonce, EncryptionError> {
+        let number = u32::try_from(segment).map_err(|_| EncryptionError::TooLarge)?;
         let mut nonce = [0; 12];
-        nonce[..7].copy_from_slice(&self.prefix);
+        nonce[..7].copy_from_slice(&self.nonce_prefix);
         nonce[7..11].copy_from_slice(&number.to_be_bytes());
         nonce[11] = is_last.into();
         Ok(Nonce::assume_unique_for_key(nonce))
     }
 
     /// Encrypts a segment in place and appends its tag.
-    pub fn seal(&self, segment: u64, is_last: bool, data: &mut Vec<u8>) -> Result<(), SealError> {
+    pub fn seal(
+        &self,
+        segment: u64,
+        is_last: bool,
+        data: &mut Vec<u8>,
+    ) -> Result<(), EncryptionError> {
         debug_assert!(data.len() <= SEGMENT_BYTES && (is_last || data.len() == SEGMENT_BYTES));
         let nonce = self.nonce(segment, is_last)?;
-        let sealed = self.key.seal_in_place_append_tag(nonce, Aad::empty(), data);
-        sealed.map_err(|_| SealError::TooLarge)
+        let result = self.key.seal_in_place_append_tag(nonce, Aad::empty(), data);
+        result.map_err(|_| EncryptionError::TooLarge)
     }
 
     /// Decrypts a segment in place and returns the plaintext.
@@ -192,27 +209,28 @@ impl ObjectKey {
         segment: u64,
         is_last: bool,
         data: &'a mut [u8],
-    ) -> Result<&'a mut [u8], SealError> {
+    ) -> Result<&'a mut [u8], EncryptionError> {
         let nonce = self.nonce(segment, is_last)?;
-        self.key.open_in_place(nonce, Aad::empty(), data).map_err(|_| SealError::Damaged)
+        self.key.open_in_place(nonce, Aad::empty(), data).map_err(|_| EncryptionError::Corrupt)
     }
 }
 
-/// Segments of an object with so many bytes of plaintext. An empty object has one, too.
-pub(crate) fn segments(plain: u64) -> u64 {
-    plain.div_ceil(SEGMENT_BYTES as u64).max(1)
+/// Returns the number of segments for a plaintext size. An empty object has one.
+pub(crate) fn segment_count(plaintext_len: u64) -> u64 {
+    plaintext_len.div_ceil(SEGMENT_BYTES as u64).max(1)
 }
 
-/// Size of the plaintext of an encrypted object. `None` if no encrypted object has this size.
-pub(crate) fn plain_bytes(sealed: u64) -> Option<u64> {
-    let body = sealed.checked_sub(HEADER_BYTES as u64)?;
-    let segments = body.div_ceil(SEALED_SEGMENT_BYTES as u64);
-    let plain = body.checked_sub(segments.max(1) * MAX_TAG_LEN as u64)?;
-    (self::segments(plain) == segments).then_some(plain)
+/// Returns the plaintext size of an encrypted object, or `None` if `ciphertext_len` is not a valid
+/// size.
+pub(crate) fn plaintext_size(ciphertext_len: u64) -> Option<u64> {
+    let body_len = ciphertext_len.checked_sub(HEADER_BYTES as u64)?;
+    let segments = body_len.div_ceil(SEALED_SEGMENT_BYTES as u64);
+    let plaintext_len = body_len.checked_sub(segments.max(1) * MAX_TAG_LEN as u64)?;
+    (segment_count(plaintext_len) == segments).then_some(plaintext_len)
 }
 
-/// A key's id as text.
-pub(crate) fn id_text(id: &[u8]) -> String {
+/// Formats a key ID as hex.
+pub(crate) fn format_key_id(id: &[u8]) -> String {
     api::hex(id)
 }
 
@@ -220,68 +238,82 @@ pub(crate) fn id_text(id: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// Size of an encrypted object.
-    fn sealed_bytes(plain: u64) -> u64 {
-        HEADER_BYTES as u64 + plain + segments(plain) * MAX_TAG_LEN as u64
+    /// Returns the encrypted size for a plaintext size.
+    fn ciphertext_size(plaintext_len: u64) -> u64 {
+        HEADER_BYTES as u64 + plaintext_len + segment_count(plaintext_len) * MAX_TAG_LEN as u64
     }
 
-    fn master(byte: u8) -> MasterKey {
+    fn master_key(byte: u8) -> MasterKey {
         MasterKey::new([byte; KEY_BYTES])
     }
 
     #[test]
-    fn the_size_of_the_plaintext_is_computed() {
+    fn plaintext_size_is_derived_from_ciphertext_size() {
         let segment = SEGMENT_BYTES as u64;
-        for plain in [0, 1, 15, 16, segment - 1, segment, segment + 1, 7 * segment, 1 << 40] {
-            let sealed = sealed_bytes(plain);
-            assert_eq!(plain_bytes(sealed), Some(plain));
+        for plaintext_len in [0, 1, 15, 16, segment - 1, segment, segment + 1, 7 * segment, 1 << 40]
+        {
+            let ciphertext_len = ciphertext_size(plaintext_len);
+            assert_eq!(plaintext_size(ciphertext_len), Some(plaintext_len));
         }
+
         // Smaller than the smallest encrypted object.
-        assert_eq!((0..72).filter_map(plain_bytes).next(), None);
-        let edge = sealed_bytes(segment);
-        let around: Vec<_> = (edge - 1..edge + 20).map(plain_bytes).collect();
-        assert_eq!(&around[..2], &[Some(segment - 1), Some(segment)]);
-        assert!(around[2..18].iter().all(Option::is_none), "{around:?}");
-        assert_eq!(around[18], Some(segment + 1));
+        assert_eq!((0..72).filter_map(plaintext_size).next(), None);
+
+        let boundary = ciphertext_size(segment);
+        let sizes_near_boundary: Vec<_> =
+            (boundary - 1..boundary + 20).map(plaintext_size).collect();
+        assert_eq!(&sizes_near_boundary[..2], &[Some(segment - 1), Some(segment)]);
+        assert!(sizes_near_boundary[2..18].iter().all(Option::is_none), "{sizes_near_boundary:?}");
+        assert_eq!(sizes_near_boundary[18], Some(segment + 1));
     }
 
     #[test]
-    fn a_segment_opens_only_where_it_was_sealed() {
-        let (header, key) = master(7).seal("jobs/a/model/g1/x").expect("seals");
-        let mut sealed = vec![42; SEGMENT_BYTES];
-        key.seal(3, false, &mut sealed).expect("seals");
-        let open = |key: &MasterKey, name: &str, segment, is_last, sealed: &[u8]| {
-            let mut data = sealed.to_vec();
-            let key = key.open(&header, name)?;
-            key.open(segment, is_last, &mut data).map(|plain| plain.to_vec())
+    fn segment_decrypts_only_with_its_own_key_name_and_position() {
+        let (header, key) = master_key(7).new_object_key("jobs/a/model/g1/x").expect("seals");
+        let mut ciphertext = vec![42; SEGMENT_BYTES];
+        key.seal(3, false, &mut ciphertext).expect("seals");
+        let open = |key: &MasterKey, name: &str, segment, is_last, ciphertext: &[u8]| {
+            let mut data = ciphertext.to_vec();
+            let key = key.key_from_header(&header, name)?;
+            key.open(segment, is_last, &mut data).map(|plaintext| plaintext.to_vec())
         };
+
         let name = "jobs/a/model/g1/x";
-        assert_eq!(open(&master(7), name, 3, false, &sealed), Ok(vec![42; SEGMENT_BYTES]));
+        assert_eq!(open(&master_key(7), name, 3, false, &ciphertext), Ok(vec![42; SEGMENT_BYTES]));
         for (name, segment, is_last) in
             [(name, 2, false), (name, 3, true), ("jobs/a/model/g2/x", 3, false)]
         {
-            let found = open(&master(7), name, segment, is_last, &sealed);
-            assert_eq!(found, Err(SealError::Damaged), "{name} {segment} {is_last}");
+            let result = open(&master_key(7), name, segment, is_last, &ciphertext);
+            assert_eq!(result, Err(EncryptionError::Corrupt), "{name} {segment} {is_last}");
         }
-        for at in [0, 100, SEGMENT_BYTES + 15] {
-            let mut damaged = sealed.clone();
-            damaged[at] ^= 1;
-            assert_eq!(open(&master(7), name, 3, false, &damaged), Err(SealError::Damaged));
+
+        for offset in [0, 100, SEGMENT_BYTES + 15] {
+            let mut corrupted_bytes = ciphertext.clone();
+            corrupted_bytes[offset] ^= 1;
+            assert_eq!(
+                open(&master_key(7), name, 3, false, &corrupted_bytes),
+                Err(EncryptionError::Corrupt)
+            );
         }
-        let other = open(&master(8), name, 3, false, &sealed);
-        assert!(matches!(other, Err(SealError::OtherKey { .. })), "{other:?}");
-        // A second write has another header.
-        let (again, _) = master(7).seal(name).expect("seals");
-        assert_ne!(header, again);
+
+        let wrong_key_result = open(&master_key(8), name, 3, false, &ciphertext);
+        assert!(
+            matches!(wrong_key_result, Err(EncryptionError::WrongKey { .. })),
+            "{wrong_key_result:?}"
+        );
+
+        // A second write gets a different header.
+        let (second_header, _) = master_key(7).new_object_key(name).expect("seals");
+        assert_ne!(header, second_header);
     }
 
     #[test]
     fn debug_shows_only_the_id_of_a_key() {
-        let shown = format!("{:?}", master(0xab));
-        assert!(!shown.contains("abab") && !shown.contains("171"), "{shown}");
-        assert_eq!(shown.len(), "MasterKey()".len() + 16);
+        let debug_output = format!("{:?}", master_key(0xab));
+        assert!(!debug_output.contains("abab") && !debug_output.contains("171"), "{debug_output}");
+        assert_eq!(debug_output.len(), "MasterKey()".len() + 16);
         // Ids must not change, so that existing objects stay readable.
-        assert_eq!(master(0).id(), master(0).id());
-        assert_ne!(master(0).id(), master(1).id());
+        assert_eq!(master_key(0).id(), master_key(0).id());
+        assert_ne!(master_key(0).id(), master_key(1).id());
     }
 }

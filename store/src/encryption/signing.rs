@@ -1,207 +1,229 @@
-//! The tokens and the numbered signing keys of a cluster. Only coordinators have them.
+//! The cluster's tokens and signing keys, and their rotation. Only coordinators hold them.
 //!
-//! At first there is one secret, which is both token 0 and signing key 0. A new secret is accepted as soon as a coordinator
-//! knows it, but used only from a time a little later, when all know it. A retired one proves nothing, but is kept, because
-//! stored secrets were encrypted with it.
+//! Initially, one secret is both token 0 and signing key 0. A new secret is accepted as soon as a
+//! coordinator learns of it, but is used only a little later, once all coordinators know it. A
+//! retired secret no longer authenticates anyone, but is retained to decrypt the stored secrets it
+//! encrypted.
 
 use api::{Secret, TaskId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::credentials::{Credential, Signer};
+use super::credentials::{Credential, SigningKeyRef};
 use super::secrets::{derive_secret, open_secret, seal_secret};
 
-const RING: &str = "the signing keys";
+const RING_PURPOSE: &str = "the signing keys";
 
-/// One token or signing key. Its number is its place in the list.
+/// One version of a token or signing key, identified by its index in the list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Version {
+pub struct SecretVersion {
     /// The secret itself.
     pub secret: Secret,
-    /// From when it is used.
+    /// The time at which this version comes into use.
     pub since_ms: u64,
-    /// It is no longer accepted.
+    /// Whether this version is no longer accepted.
     pub is_retired: bool,
-    /// The id of the request that made it, so that a repeated one makes no other.
+    /// The ID of the request that created this version, which makes retries idempotent.
     pub request: String,
 }
 
-/// All secrets that a cluster has had, oldest first. No list is empty.
+/// Every secret that the cluster has had, oldest first. Neither list is ever empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ring {
-    /// What coordinators and administrators show.
-    pub tokens: Vec<Version>,
-    /// What credentials follow from.
-    pub keys: Vec<Version>,
+pub struct SecretRing {
+    /// The tokens that coordinators and administrators authenticate with.
+    pub tokens: Vec<SecretVersion>,
+    /// The signing keys that credentials are derived from.
+    pub keys: Vec<SecretVersion>,
 }
 
-/// The number of the one that was in use at a time.
-fn number_at(versions: &[Version], ms: u64) -> usize {
-    versions.iter().rposition(|it| it.since_ms <= ms).unwrap_or(0)
+/// Returns the index of the version that was in use at `time_ms`.
+fn index_at(versions: &[SecretVersion], time_ms: u64) -> usize {
+    versions.iter().rposition(|it| it.since_ms <= time_ms).unwrap_or(0)
 }
 
-/// The number of the one that is in use. A clock that is behind does not bring a retired one back.
-pub fn number_in_use(versions: &[Version]) -> usize {
-    let oldest = versions.iter().position(|it| !it.is_retired).unwrap_or(0);
-    number_at(versions, api::now_ms()).max(oldest)
+/// Returns the index of the version in use. A lagging clock does not revive a retired version.
+pub fn active_index(versions: &[SecretVersion]) -> usize {
+    let oldest_accepted = versions.iter().position(|it| !it.is_retired).unwrap_or(0);
+    index_at(versions, api::now_ms()).max(oldest_accepted)
 }
 
-fn accepted(versions: &[Version]) -> Vec<Secret> {
+fn unretired_secrets(versions: &[SecretVersion]) -> Vec<Secret> {
     versions.iter().rev().filter(|it| !it.is_retired).map(|it| it.secret.clone()).collect()
 }
 
-/// Tells tokens apart without revealing them. Backups have it, so it must not change.
+/// Returns an ID that identifies a token without revealing it. Backups store this ID, so the
+/// derivation must not change.
 pub fn token_id(token: &Secret) -> String {
     derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
 }
 
-impl Ring {
-    /// The stored form for a restored cluster that has renewed nothing. It only says which token is the right one.
-    pub fn of_first_token(id: &str) -> Vec<u8> {
+impl SecretRing {
+    /// Encodes the ring of a restored cluster that has never rotated a secret. The result only
+    /// identifies the correct token.
+    pub fn encode_initial(id: &str) -> Vec<u8> {
         serde_json::json!({ "token_id": id }).to_string().into_bytes()
     }
 
-    /// Its stored form, which each accepted token opens. `None`: it is too long, or the system provides no random bytes.
+    /// Encrypts the ring so that any accepted token can open it. Returns `None` if it is too large
+    /// or no randomness is available.
     pub fn seal(&self) -> Option<Vec<u8>> {
-        let plain = Secret::new(serde_json::to_string(self).ok()?);
-        // Not with the token itself: the leader opens whatever that has encrypted for a command.
-        let seal = |token: &Secret| seal_secret(&derive_secret(token, RING), RING, &plain);
-        let sealed: Vec<String> = accepted(&self.tokens).iter().map(seal).collect::<Option<_>>()?;
-        // A coordinator that has only one of these cannot open the ring, but must not accept its token.
-        let retired = self.tokens.iter().filter(|it| it.is_retired);
-        let retired = Vec::from_iter(retired.map(|it| token_id(&it.secret)));
-        serde_json::to_vec(&serde_json::json!({ "sealed": sealed, "retired": retired })).ok()
+        let plaintext = Secret::new(serde_json::to_string(self).ok()?);
+        // Use a derived key, because the leader decrypts for a user's command anything that was
+        // encrypted with the token itself.
+        let seal = |token: &Secret| {
+            seal_secret(&derive_secret(token, RING_PURPOSE), RING_PURPOSE, &plaintext)
+        };
+        let ciphertexts: Vec<String> =
+            unretired_secrets(&self.tokens).iter().map(seal).collect::<Option<_>>()?;
+
+        // List the retired token IDs in the clear: a coordinator with only a retired token cannot
+        // open the ring, but must stop accepting that token.
+        let retired_tokens = self.tokens.iter().filter(|it| it.is_retired);
+        let retired_ids = Vec::from_iter(retired_tokens.map(|it| token_id(&it.secret)));
+        serde_json::to_vec(&serde_json::json!({ "sealed": ciphertexts, "retired": retired_ids }))
+            .ok()
     }
 
-    fn open(stored: &[u8], token: &Secret) -> Option<Self> {
-        let stored: serde_json::Value = serde_json::from_slice(stored).ok()?;
-        let key = derive_secret(token, RING);
-        let mut sealed = stored["sealed"].as_array()?.iter();
-        let plain = sealed.find_map(|it| open_secret(&key, RING, it.as_str()?))?;
-        let ring: Self = serde_json::from_str(plain.reveal()).ok()?;
+    fn open(sealed_ring: &[u8], token: &Secret) -> Option<Self> {
+        let document: serde_json::Value = serde_json::from_slice(sealed_ring).ok()?;
+        let key = derive_secret(token, RING_PURPOSE);
+        let mut ciphertexts = document["sealed"].as_array()?.iter();
+        let plaintext = ciphertexts.find_map(|it| open_secret(&key, RING_PURPOSE, it.as_str()?))?;
+        let ring: Self = serde_json::from_str(plaintext.reveal()).ok()?;
         (!ring.tokens.is_empty() && !ring.keys.is_empty()).then_some(ring)
     }
 }
 
-/// The secrets that a coordinator knows now; cheap to clone. All clones follow a renewal.
+/// The secrets that a coordinator currently knows. Cheap to clone, and all clones see rotations.
 #[derive(Clone, Debug)]
-pub struct SigningKeys(watch::Sender<Ring>);
+pub struct SigningKeys(watch::Sender<SecretRing>);
 
 impl SigningKeys {
-    /// Those of a cluster that has renewed nothing.
-    pub fn of_token(token: Secret) -> Self {
-        let first =
-            Version { secret: token, since_ms: 0, is_retired: false, request: String::new() };
-        Self(watch::Sender::new(Ring { tokens: vec![first.clone()], keys: vec![first] }))
+    /// Creates the keys of a cluster that has never rotated a secret.
+    pub fn from_token(token: Secret) -> Self {
+        let initial_version =
+            SecretVersion { secret: token, since_ms: 0, is_retired: false, request: String::new() };
+        Self(watch::Sender::new(SecretRing {
+            tokens: vec![initial_version.clone()],
+            keys: vec![initial_version],
+        }))
     }
 
-    /// Takes over what [`Ring::seal`] has stored. False: no token that is known here opens it.
-    pub fn load(&self, stored: &[u8]) -> bool {
-        if stored == Ring::of_first_token(&token_id(&self.token())) {
+    /// Loads the output of [`SecretRing::seal`]. Returns false if no known token opens it.
+    pub fn load(&self, sealed_ring: &[u8]) -> bool {
+        if sealed_ring == SecretRing::encode_initial(&token_id(&self.current_token())) {
             return true;
         }
-        let ring = self.tokens().iter().find_map(|token| Ring::open(stored, token));
+        let ring =
+            self.accepted_tokens().iter().find_map(|token| SecretRing::open(sealed_ring, token));
         ring.map(|ring| self.0.send_replace(ring)).is_some()
     }
 
-    /// Whether what [`Ring::seal`] has stored retires every token that is accepted here.
-    pub fn are_retired_by(&self, stored: &[u8]) -> bool {
-        let stored: serde_json::Value = serde_json::from_slice(stored).unwrap_or_default();
-        let Some(ids) = stored["retired"].as_array() else { return false };
-        self.tokens().iter().all(|token| ids.contains(&token_id(token).into()))
+    /// Returns whether the output of [`SecretRing::seal`] retires every token that is accepted
+    /// here.
+    pub fn are_retired_by(&self, sealed_ring: &[u8]) -> bool {
+        let document: serde_json::Value = serde_json::from_slice(sealed_ring).unwrap_or_default();
+        let Some(ids) = document["retired"].as_array() else { return false };
+        self.accepted_tokens().iter().all(|token| ids.contains(&token_id(token).into()))
     }
 
-    /// Follows all of them.
-    pub fn watch(&self) -> watch::Receiver<Ring> {
+    /// Subscribes to changes of the ring.
+    pub fn watch(&self) -> watch::Receiver<SecretRing> {
         self.0.subscribe()
     }
 
-    /// A copy of all of them.
-    pub fn ring(&self) -> Ring {
+    /// Returns a snapshot of the ring.
+    pub fn ring(&self) -> SecretRing {
         self.0.borrow().clone()
     }
 
-    /// The token to show.
-    pub fn token(&self) -> Secret {
+    /// Returns the token to authenticate with.
+    pub fn current_token(&self) -> Secret {
         let ring = self.0.borrow();
-        ring.tokens[number_in_use(&ring.tokens)].secret.clone()
+        ring.tokens[active_index(&ring.tokens)].secret.clone()
     }
 
-    /// The tokens that are accepted, newest first.
-    pub fn tokens(&self) -> Vec<Secret> {
-        accepted(&self.0.borrow().tokens)
+    /// Returns the accepted tokens, newest first.
+    pub fn accepted_tokens(&self) -> Vec<Secret> {
+        unretired_secrets(&self.0.borrow().tokens)
     }
 
-    /// Whether this is an accepted token. The time does not depend on where it differs.
-    pub fn is_token(&self, shown: &[u8]) -> bool {
-        self.has_token(shown, false)
+    /// Returns whether `candidate` is an accepted token. Each comparison takes constant time.
+    pub fn is_accepted_token(&self, candidate: &[u8]) -> bool {
+        self.has_token(candidate, false)
     }
 
-    /// Whether this is a token that was retired.
-    pub fn is_retired_token(&self, shown: &[u8]) -> bool {
-        self.has_token(shown, true)
+    /// Returns whether `candidate` is a retired token.
+    pub fn is_retired_token(&self, candidate: &[u8]) -> bool {
+        self.has_token(candidate, true)
     }
 
-    fn has_token(&self, shown: &[u8], is_retired: bool) -> bool {
-        let shown = blake3::hash(shown);
-        let is_it = |it: &Version| blake3::hash(it.secret.reveal().as_bytes()) == shown;
-        self.0.borrow().tokens.iter().any(|it| it.is_retired == is_retired && is_it(it))
+    fn has_token(&self, candidate: &[u8], is_retired: bool) -> bool {
+        let candidate_hash = blake3::hash(candidate);
+        let matches_candidate = |version: &SecretVersion| {
+            blake3::hash(version.secret.reveal().as_bytes()) == candidate_hash
+        };
+        self.0.borrow().tokens.iter().any(|it| it.is_retired == is_retired && matches_candidate(it))
     }
 
-    /// The key that signs and encrypts now.
-    pub fn current(&self) -> Secret {
+    /// Returns the key currently used for signing and encryption.
+    pub fn current_key(&self) -> Secret {
         let ring = self.0.borrow();
-        ring.keys[number_in_use(&ring.keys)].secret.clone()
+        ring.keys[active_index(&ring.keys)].secret.clone()
     }
 
-    /// The key that was current at a time, also if it is retired. It is for secrets that must never change, such as one that
-    /// the processes of a workload share: give the time of its creation.
-    pub fn at(&self, ms: u64) -> Secret {
+    /// Returns the key that was current at `time_ms`, even if it is retired. Use this to derive
+    /// secrets that must never change: for one shared by a workload's processes, pass the
+    /// workload's creation time.
+    pub fn key_at(&self, time_ms: u64) -> Secret {
         let ring = self.0.borrow();
-        ring.keys[number_at(&ring.keys, ms)].secret.clone()
+        ring.keys[index_at(&ring.keys, time_ms)].secret.clone()
     }
 
-    /// What a signature may have been made with: the keys, newest first, and the tokens, with which clients sign.
-    pub fn accepted(&self) -> Vec<Secret> {
+    /// Returns every secret that a valid signature may use: the keys, newest first, then the
+    /// tokens, which clients sign with.
+    pub fn verification_secrets(&self) -> Vec<Secret> {
         let ring = self.0.borrow();
-        let mut all = [accepted(&ring.keys), accepted(&ring.tokens)].concat();
-        all.dedup();
-        all
+        let mut secrets = [unretired_secrets(&ring.keys), unretired_secrets(&ring.tokens)].concat();
+        secrets.dedup();
+        secrets
     }
 
-    /// Decrypts a secret, whichever key or token has encrypted it.
-    pub fn open(&self, name: &str, sealed: &str) -> Option<Secret> {
+    /// Decrypts a secret, trying every key and token.
+    pub fn decrypt_secret(&self, name: &str, sealed: &str) -> Option<Secret> {
         let ring = self.0.borrow();
-        let mut all = ring.keys.iter().rev().chain(&ring.tokens);
-        all.find_map(|it| open_secret(&it.secret, name, sealed))
+        let mut secrets = ring.keys.iter().rev().chain(&ring.tokens);
+        secrets.find_map(|it| open_secret(&it.secret, name, sealed))
     }
 
-    /// The number of the key from which the credential with this id follows.
-    pub fn number_of(&self, id: &str) -> Option<usize> {
-        Some(match Credential::signer(id)? {
-            Signer::At(ms) => number_at(&self.0.borrow().keys, ms),
-            Signer::Number(number) => number,
+    /// Returns the index of the key that the credential `id` is derived from.
+    pub fn key_index_for(&self, id: &str) -> Option<usize> {
+        Some(match Credential::signing_key_ref(id)? {
+            SigningKeyRef::CurrentAt(time_ms) => index_at(&self.0.borrow().keys, time_ms),
+            SigningKeyRef::Index(index) => index,
         })
     }
 
-    /// The credential with this id. `None`: it is no such id, or its key is retired.
+    /// Returns the credential for `id`, or `None` if the ID is invalid or its key is retired.
     pub fn credential(&self, id: &str) -> Option<Credential> {
-        let (number, ring) = (self.number_of(id)?, self.0.borrow());
-        Credential::of(&ring.keys.get(number).filter(|it| !it.is_retired)?.secret, id)
-    }
-
-    /// The credential of a process that starts now. `worker`: see [`api::caller::Caller::worker`].
-    pub(super) fn credential_of_task(&self, task: &TaskId, worker: &str) -> Credential {
+        let index = self.key_index_for(id)?;
         let ring = self.0.borrow();
-        let number = number_in_use(&ring.keys);
-        Credential::of_task(&ring.keys[number].secret, number, task, worker)
+        Credential::derive(&ring.keys.get(index).filter(|it| !it.is_retired)?.secret, id)
     }
 
-    /// The credential in a text, if its secret is right.
+    /// Issues the credential for a task that is starting now. For `worker`, see
+    /// [`api::caller::Caller::worker`].
+    pub(super) fn task_credential(&self, task: &TaskId, worker: &str) -> Credential {
+        let ring = self.0.borrow();
+        let index = active_index(&ring.keys);
+        Credential::for_task(&ring.keys[index].secret, index, task, worker)
+    }
+
+    /// Parses an `ID.SECRET` string and returns the credential if the secret is correct.
     pub fn verify(&self, text: &str) -> Option<Credential> {
         let expected = self.credential(text.split_once('.')?.0)?;
         let hash = |text: &str| blake3::hash(text.as_bytes());
-        (hash(expected.text().reveal()) == hash(text)).then_some(expected)
+        (hash(expected.to_token().reveal()) == hash(text)).then_some(expected)
     }
 }
 
@@ -211,57 +233,86 @@ mod tests {
 
     use super::*;
 
-    const RENEWED_MS: u64 = 0x190_0000_0000;
+    const ROTATED_AT_MS: u64 = 0x190_0000_0000;
 
-    fn version(secret: &str, since_ms: u64) -> Version {
-        Version { secret: Secret::new(secret), since_ms, is_retired: false, request: String::new() }
+    fn version(secret: &str, since_ms: u64) -> SecretVersion {
+        SecretVersion {
+            secret: Secret::new(secret),
+            since_ms,
+            is_retired: false,
+            request: String::new(),
+        }
     }
 
-    fn change(keys: &SigningKeys, change: impl FnOnce(&mut Ring)) -> Vec<u8> {
+    fn update_ring(keys: &SigningKeys, update: impl FnOnce(&mut SecretRing)) -> Vec<u8> {
         let mut ring = keys.ring();
-        change(&mut ring);
-        let stored = ring.seal().expect("sealed");
-        assert!(keys.load(&stored));
-        stored
+        update(&mut ring);
+        let sealed_ring = ring.seal().expect("sealed");
+        assert!(keys.load(&sealed_ring));
+        sealed_ring
     }
 
     #[test]
-    fn a_retired_key_proves_nothing_but_opens_what_it_has_encrypted() {
-        let keys = SigningKeys::of_token(Secret::new("first"));
+    fn retired_key_no_longer_authenticates_but_still_decrypts() {
+        let keys = SigningKeys::from_token(Secret::new("first"));
         let workload = "train-7".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let both = |id| [keys.credential(id).expect("a key"), keys.credential_of_task(&task, "")];
-        let former = both("key-18fffffffff7");
-        assert_eq!(former[1], Credential::of(&keys.token(), "job_train-7_2_1").expect("an id"));
-        let sealed = seal_secret(&keys.current(), "A", &Secret::new("value")).expect("sealed");
-        change(&keys, |ring| ring.keys.push(version("second", RENEWED_MS)));
-        let new = both("key-190000000007");
-        let holds = |it: &Credential| keys.verify(it.text().reveal()).is_some();
-        assert!(former.iter().chain(&new).all(holds));
-        assert_eq!(new[1].caller(), former[1].caller());
-        change(&keys, |ring| ring.keys[0].is_retired = true);
-        assert!(new.iter().all(holds) && !former.iter().any(holds));
-        // The token is still valid, but no longer makes credentials.
-        assert!(!holds(&Credential::of(&keys.token(), &new[0].id).expect("a key")));
-        assert_eq!(keys.open("A", &sealed), Some(Secret::new("value")));
-        assert_eq!((keys.at(1), keys.current()), (Secret::new("first"), Secret::new("second")));
+        let key_and_task_credentials =
+            |id| [keys.credential(id).expect("a key"), keys.task_credential(&task, "")];
+
+        let old_credentials = key_and_task_credentials("key-18fffffffff7");
+        assert_eq!(
+            old_credentials[1],
+            Credential::derive(&keys.current_token(), "job_train-7_2_1").expect("an id")
+        );
+        let sealed = seal_secret(&keys.current_key(), "A", &Secret::new("value")).expect("sealed");
+
+        update_ring(&keys, |ring| ring.keys.push(version("second", ROTATED_AT_MS)));
+        let new_credentials = key_and_task_credentials("key-190000000007");
+        let is_valid =
+            |credential: &Credential| keys.verify(credential.to_token().reveal()).is_some();
+        assert!(old_credentials.iter().chain(&new_credentials).all(is_valid));
+        assert_eq!(new_credentials[1].caller(), old_credentials[1].caller());
+
+        update_ring(&keys, |ring| ring.keys[0].is_retired = true);
+        assert!(new_credentials.iter().all(is_valid) && !old_credentials.iter().any(is_valid));
+        // The token is still valid, but credentials derived from it are not.
+        assert!(!is_valid(
+            &Credential::derive(&keys.current_token(), &new_credentials[0].id).expect("a key")
+        ));
+        assert_eq!(keys.decrypt_secret("A", &sealed), Some(Secret::new("value")));
+        assert_eq!(
+            (keys.key_at(1), keys.current_key()),
+            (Secret::new("first"), Secret::new("second"))
+        );
     }
 
     #[test]
-    fn a_new_token_is_accepted_before_it_is_used_and_a_retired_one_opens_no_ring() {
-        let of = |token: &str| SigningKeys::of_token(Secret::new(token));
-        let keys = of("first");
-        let stored = change(&keys, |ring| ring.tokens.push(version("second", u64::MAX)));
-        assert!(keys.is_token(b"first") && keys.is_token(b"second") && !keys.is_token(b"secon"));
-        assert_eq!(keys.token().reveal(), "first");
-        assert!(of("first").load(&stored) && of("second").load(&stored));
-        let stored = change(&keys, |ring| ring.tokens[0].is_retired = true);
-        assert!(!keys.is_token(b"first") && !of("first").load(&stored));
+    fn new_token_is_accepted_before_use_and_retired_token_cannot_open_the_ring() {
+        let keys_for = |token: &str| SigningKeys::from_token(Secret::new(token));
+        let keys = keys_for("first");
+
+        let sealed_ring = update_ring(&keys, |ring| ring.tokens.push(version("second", u64::MAX)));
+        assert!(
+            keys.is_accepted_token(b"first")
+                && keys.is_accepted_token(b"second")
+                && !keys.is_accepted_token(b"secon")
+        );
+        assert_eq!(keys.current_token().reveal(), "first");
+        assert!(keys_for("first").load(&sealed_ring) && keys_for("second").load(&sealed_ring));
+
+        let sealed_ring = update_ring(&keys, |ring| ring.tokens[0].is_retired = true);
+        assert!(!keys.is_accepted_token(b"first") && !keys_for("first").load(&sealed_ring));
         assert!(keys.is_retired_token(b"first") && !keys.is_retired_token(b"second"));
-        let retired = ["first", "second", "other"].map(|it| of(it).are_retired_by(&stored));
+        let retired =
+            ["first", "second", "other"].map(|it| keys_for(it).are_retired_by(&sealed_ring));
         assert_eq!(retired, [true, false, false]);
-        let restarted = of("second");
-        assert!(restarted.load(&stored));
-        assert_eq!([restarted.token(), restarted.current()], ["second", "first"].map(Secret::new));
+
+        let restarted_keys = keys_for("second");
+        assert!(restarted_keys.load(&sealed_ring));
+        assert_eq!(
+            [restarted_keys.current_token(), restarted_keys.current_key()],
+            ["second", "first"].map(Secret::new)
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Loads the store's encryption key from a file or from the output of a command. The key is never
-//! shown.
+//! Loads the store's encryption key from a file or a command's output. The key never appears in
+//! errors or logs.
 
 use std::io::Read;
 use std::time::Duration;
@@ -7,22 +7,23 @@ use std::time::Duration;
 use api::config::EncryptionSection;
 
 use crate::broker;
-use crate::command::output_of;
-use crate::encryption::sealing::{KEY_BYTES, MasterKey, id_text};
+use crate::command::capture_output;
+use crate::encryption::sealing::{KEY_BYTES, MasterKey, format_key_id};
 use crate::error::StoreError;
 
-/// Time for the command, which has no terminal and so cannot ask for a passphrase.
-const COMMAND_WAIT: Duration = Duration::from_secs(30);
-/// Bytes that are read of a file or output. Enough for a thousand keys.
-const OUTPUT_BYTES_MAX: u64 = 80 << 10;
+/// Time limit for the key command, which has no terminal and so cannot prompt for a passphrase.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum bytes read from the file or command. Enough for a thousand keys.
+const MAX_OUTPUT_BYTES: u64 = 80 << 10;
 
-/// The key that a store is encrypted under, or several while it is renewed. `Debug` shows only their ids.
+/// The store's configured encryption key, or several during a rotation. `Debug` shows only their
+/// IDs.
 #[derive(Clone)]
 pub struct StoreKey {
-    /// At least one.
+    /// Never empty.
     pub(crate) keys: Vec<MasterKey>,
-    /// Where they come from.
-    pub(crate) section: EncryptionSection,
+    /// The configuration that the keys were loaded from.
+    pub(crate) config: EncryptionSection,
 }
 
 impl std::fmt::Debug for StoreKey {
@@ -36,16 +37,16 @@ impl StoreKey {
     ///
     /// # Errors
     /// If the file or command does not provide a key. The error does not contain their content.
-    pub fn load(section: &EncryptionSection) -> Result<Option<Self>, StoreError> {
-        let (source, bytes) = match (&section.key_file, section.key_command.as_slice()) {
-            _ if broker::is_installed() && *section != EncryptionSection::default() => {
-                let keys = broker::value::<String>(&broker::Request::StoreKey);
+    pub fn load(config: &EncryptionSection) -> Result<Option<Self>, StoreError> {
+        let (source, bytes) = match (&config.key_file, config.key_command.as_slice()) {
+            _ if broker::is_installed() && *config != EncryptionSection::default() => {
+                let keys = broker::request_value::<String>(&broker::BrokerRequest::StoreKey);
                 let keys = keys.map_err(|error| StoreError::Settings(error.to_string()))?;
                 ("the broker".to_owned(), keys.into_bytes())
             }
             (file, [program, arguments @ ..]) if file.as_os_str().is_empty() => {
                 let source = format!("store.encryption.key_command `{program}`");
-                let output = output_of(program, arguments, COMMAND_WAIT, OUTPUT_BYTES_MAX)
+                let output = capture_output(program, arguments, COMMAND_TIMEOUT, MAX_OUTPUT_BYTES)
                     .map_err(|problem| {
                         StoreError::Settings(format!(
                             "{source}: {problem}: run it by hand to see why"
@@ -57,7 +58,7 @@ impl StoreKey {
                 let source = format!("store.encryption.key_file `{}`", file.display());
                 let bytes = std::fs::File::open(file).and_then(|file| {
                     let mut bytes = Vec::new();
-                    file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
+                    file.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes)?;
                     Ok(bytes)
                 });
                 let bytes = bytes.map_err(|error| {
@@ -70,8 +71,9 @@ impl StoreKey {
             }
             _ => return Ok(None),
         };
-        let section = section.clone();
-        parse_all(&bytes).map(|keys| Some(Self { keys, section })).ok_or_else(|| {
+
+        let config = config.clone();
+        parse_keys(&bytes).map(|keys| Some(Self { keys, config })).ok_or_else(|| {
             StoreError::Settings(format!(
                 "{source} provides {} bytes that are not a key, expected {} hexadecimal digits in each \
                  line, or {} raw bytes: `openssl rand -hex 32` makes one",
@@ -82,37 +84,41 @@ impl StoreKey {
         })
     }
 
-    /// A key from its bytes.
+    /// Creates a key from raw bytes.
     pub fn from_bytes(bytes: [u8; KEY_BYTES]) -> Self {
-        Self { keys: vec![MasterKey::new(bytes)], section: EncryptionSection::default() }
+        Self { keys: vec![MasterKey::new(bytes)], config: EncryptionSection::default() }
     }
 
     /// Identifies the first key without revealing it.
     pub fn id(&self) -> String {
-        id_text(&self.keys[0].id())
+        format_key_id(&self.keys[0].id())
     }
 }
 
-fn parse_all(bytes: &[u8]) -> Option<Vec<MasterKey>> {
-    if let Some(key) = parse(bytes) {
+fn parse_keys(bytes: &[u8]) -> Option<Vec<MasterKey>> {
+    if let Some(key) = parse_key(bytes) {
         return Some(vec![MasterKey::new(key)]);
     }
+
     let text = str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}');
-    let keys = text.split_whitespace().map(|line| parse(line.as_bytes()).map(MasterKey::new));
+    let keys = text.split_whitespace().map(|line| parse_key(line.as_bytes()).map(MasterKey::new));
     keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
 }
 
-fn parse(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
-    // Text of this length is a passphrase or half a key. Random bytes are text only once in 10^14.
+fn parse_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
+    // 32 bytes of text are a passphrase or half a hex key, not a raw key. Random bytes look like
+    // text only once in 10^14.
     let is_text = bytes.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
     if let Some(raw) = bytes.try_into().ok().filter(|_| !is_text) {
         return Some(raw);
     }
+
     let text = bytes.trim_ascii();
     let mut key = [0; KEY_BYTES];
     if text.len() != 2 * KEY_BYTES {
         return None;
     }
+
     for (byte, pair) in key.iter_mut().zip(text.chunks_exact(2)) {
         let digit = |digit: u8| (digit as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
         *byte = digit(pair[0])? << 4 | digit(pair[1])?;
@@ -131,83 +137,93 @@ mod tests {
 
     const HEX: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191A1B1C1D1E1F";
 
-    fn file(path: &Path) -> EncryptionSection {
+    fn file_config(path: &Path) -> EncryptionSection {
         EncryptionSection { key_file: path.to_owned(), ..EncryptionSection::default() }
     }
 
-    fn command(script: &str) -> EncryptionSection {
+    fn command_config(script: &str) -> EncryptionSection {
         let key_command = ["sh", "-c", script].map(str::to_owned).to_vec();
         EncryptionSection { key_command, ..EncryptionSection::default() }
     }
 
-    fn id(section: &EncryptionSection) -> String {
-        StoreKey::load(section).expect("loads").expect("a key").id()
+    fn loaded_key_id(config: &EncryptionSection) -> String {
+        StoreKey::load(config).expect("loads").expect("a key").id()
     }
 
     #[test]
-    fn a_key_is_loaded_from_a_file_or_a_command_as_digits_or_bytes() {
+    fn loads_hex_or_raw_keys_from_a_file_or_command() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("key");
         let raw: [u8; 32] = std::array::from_fn(|i| i as u8);
         let expected = StoreKey::from_bytes(raw).id();
+
         for content in [HEX.as_bytes(), format!("{HEX}\n").as_bytes(), &raw[..]] {
             std::fs::write(&path, content).expect("written");
-            assert_eq!(id(&file(&path)), expected);
+            assert_eq!(loaded_key_id(&file_config(&path)), expected);
         }
-        assert_eq!(id(&command(&format!("echo {HEX}"))), expected);
+
+        assert_eq!(loaded_key_id(&command_config(&format!("echo {HEX}"))), expected);
         assert!(StoreKey::load(&EncryptionSection::default()).expect("nothing").is_none());
     }
 
     #[test]
-    fn anything_else_is_refused_and_not_shown() {
+    fn invalid_keys_are_rejected_without_leaking_them() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("key");
-        let refused =
-            |section: &EncryptionSection| StoreKey::load(section).expect_err("refused").to_string();
-        assert!(refused(&file(&path)).contains("cannot be read"));
+        let load_error =
+            |config: &EncryptionSection| StoreKey::load(config).expect_err("refused").to_string();
+        assert!(load_error(&file_config(&path)).contains("cannot be read"));
+
         let secret = "almost-a-secret";
-        let phrase = "correct horse battery stapler 1\n";
-        assert_eq!(phrase.len(), KEY_BYTES);
-        for content in [secret, &HEX[..63], &HEX[..32], phrase, &HEX.replace('0', "x"), ""] {
+        let passphrase = "correct horse battery stapler 1\n";
+        assert_eq!(passphrase.len(), KEY_BYTES);
+        for content in [secret, &HEX[..63], &HEX[..32], passphrase, &HEX.replace('0', "x"), ""] {
             std::fs::write(&path, content).expect("written");
-            let text = refused(&file(&path));
-            assert!(text.contains("expected 64 hexadecimal digits"), "{text}");
-            assert!(content.is_empty() || !text.contains(content), "{text}");
+            let message = load_error(&file_config(&path));
+            assert!(message.contains("expected 64 hexadecimal digits"), "{message}");
+            assert!(content.is_empty() || !message.contains(content), "{message}");
         }
-        let text = refused(&command(&format!("echo {secret}; exit 3")));
-        assert!(text.contains("exit status: 3") && !text.contains(secret), "{text}");
-        let text = refused(&command("true"));
-        assert!(text.contains("provides 0 bytes"), "{text}");
-        let absent = EncryptionSection {
+
+        let message = load_error(&command_config(&format!("echo {secret}; exit 3")));
+        assert!(message.contains("exit status: 3") && !message.contains(secret), "{message}");
+        let message = load_error(&command_config("true"));
+        assert!(message.contains("provides 0 bytes"), "{message}");
+
+        let missing_program = EncryptionSection {
             key_command: vec!["/no/such/program".into()],
             ..EncryptionSection::default()
         };
-        assert!(refused(&absent).contains("cannot be started"));
+        assert!(load_error(&missing_program).contains("cannot be started"));
     }
 
     #[test]
-    fn a_command_that_does_not_end_is_killed_with_its_child_processes() {
-        let wait = Duration::from_millis(200);
-        let sh = |script: &str| {
-            output_of("sh", &["-c".to_owned(), script.to_owned()], wait, OUTPUT_BYTES_MAX)
+    fn hanging_command_is_killed_with_its_children() {
+        let timeout = Duration::from_millis(200);
+        let run_script = |script: &str| {
+            capture_output("sh", &["-c".to_owned(), script.to_owned()], timeout, MAX_OUTPUT_BYTES)
         };
-        // It closes its output and keeps running.
-        let text = sh("exec 1>&-; exec sleep 3600").expect_err("it does not end");
-        assert!(text.contains("did not end"), "{text}");
-        // The processes that it started are killed, too.
+
+        // This command closes its stdout and keeps running.
+        let message = run_script("exec 1>&-; exec sleep 3600").expect_err("it does not end");
+        assert!(message.contains("did not end"), "{message}");
+
+        // The command's children are killed too.
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("fifo");
-        let made = Command::new("mkfifo").arg(&path).status().expect("it starts");
-        assert!(made.success());
-        let (sender, gone) = mpsc::channel();
+        let status = Command::new("mkfifo").arg(&path).status().expect("it starts");
+        assert!(status.success());
+        let (sender, exit_receiver) = mpsc::channel();
         let fifo = path.clone();
         thread::spawn(move || {
-            let mut held = std::fs::File::open(fifo).expect("opens once it is written to");
-            let _ = held.read_to_end(&mut Vec::new());
+            let mut fifo_reader = std::fs::File::open(fifo).expect("opens once it is written to");
+            let _ = fifo_reader.read_to_end(&mut Vec::new());
             sender.send(()).expect("awaited");
         });
+
         let script = format!("sleep 3600 > '{}' | sleep 3600", path.display());
-        sh(&script).expect_err("no answer");
-        gone.recv_timeout(Duration::from_secs(60)).expect("the first part of the pipe is gone");
+        run_script(&script).expect_err("no answer");
+        exit_receiver
+            .recv_timeout(Duration::from_secs(60))
+            .expect("the first part of the pipe is gone");
     }
 }

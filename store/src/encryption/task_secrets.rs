@@ -1,21 +1,21 @@
-//! Makes the secrets of a task.
+//! Derives and decrypts the secrets that a task receives when it starts.
 
 use api::protocol::session::{Assignment, TaskSecrets};
 use api::records::DEFAULT_PROJECT;
 use api::{Secret, TaskId};
 
 use super::credentials::Credential;
-use super::identity::Identity;
+use super::identity::TrackingIdentity;
 use super::secrets::derive_secret;
 use super::tickets::app_secret;
 use crate::SigningKeys;
 
-/// SageMaker's API and analyses pass the region as a secret of no project.
-const REGIONS: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
+/// The SageMaker API and analysis jobs pass the region as a secret that belongs to no project.
+const REGION_VARIABLES: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
 
-/// `created_ms`: when the workload was created. `project`: its own, if roles are on. `worker`: see
-/// [`api::caller::Caller::worker`].
-pub fn task_secrets(
+/// Builds a task's secrets. `created_ms` is the workload's creation time, and `project` is its
+/// project if roles are enabled. For `worker`, see [`api::caller::Caller::worker`].
+pub fn build_task_secrets(
     keys: &SigningKeys,
     task: &TaskId,
     assignment: &Assignment,
@@ -23,56 +23,73 @@ pub fn task_secrets(
     project: Option<&str>,
     worker: &str,
 ) -> TaskSecrets {
-    let (key, generation) = (keys.current(), assignment.generation());
-    let Credential { id, secret } = keys.credential_of_task(task, worker);
+    let key = keys.current_key();
+    let generation = assignment.generation();
+    let Credential { id, secret } = keys.task_credential(task, worker);
     let mut secrets = TaskSecrets { credential_id: id, credential: secret, ..Default::default() };
+
     let (owner, programs) = match assignment {
         Assignment::Train(_) => (task.workload.to_string(), Vec::new()),
         Assignment::Serve(serve) => {
-            // The workloads of an endpoint share it. They are named `NAME` or `NAME--2`, and a long name is cut for the number.
+            // All workloads of an endpoint share the replica secret. They are named `NAME` or
+            // `NAME--2`, with long names truncated to fit the suffix.
             let name = serve.endpoint.as_str();
-            let numbered = name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
+            let name_and_suffix =
+                name.rsplit_once("--").filter(|(_, it)| it.parse::<u32>().is_ok());
             (
-                format!("{:.58}", numbered.map_or(name, |(name, _)| name)),
+                format!("{:.58}", name_and_suffix.map_or(name, |(name, _)| name)),
                 serve.model.programs().collect(),
             )
         }
         Assignment::Command(command) => {
-            // Its other processes and the fronts must get the same, also after a renewal.
-            let lasting = keys.at(created_ms);
-            secrets.mpi = derive_secret(&lasting, &format!("mpi {} {generation}", task.workload));
-            secrets.app = app_secret(&lasting, &task.workload, generation);
-            let own = TaskId { generation, rank: command.rank, ..task.clone() };
-            let (user, worker) = (command.user.clone(), worker.to_owned());
-            secrets.tracking = Identity { user, task: Some(own), worker }.credentials(&key);
-            let served = command.spec.transform.iter().flat_map(|work| work.model.programs());
-            (task.workload.to_string(), served.chain([&command.spec]).collect())
+            // The command's other processes and the frontends must derive the same secrets, even
+            // after a key rotation.
+            let stable_key = keys.key_at(created_ms);
+            secrets.mpi =
+                derive_secret(&stable_key, &format!("mpi {} {generation}", task.workload));
+            secrets.app = app_secret(&stable_key, &task.workload, generation);
+
+            let current_task = TaskId { generation, rank: command.rank, ..task.clone() };
+            let user = command.user.clone();
+            let worker = worker.to_owned();
+            secrets.tracking =
+                TrackingIdentity { user, task: Some(current_task), worker }.credentials(&key);
+
+            let model_programs =
+                command.spec.transform.iter().flat_map(|work| work.model.programs());
+            (task.workload.to_string(), model_programs.chain([&command.spec]).collect())
         }
     };
+
     secrets.replicas = derive_secret(&key, &format!("replicas of {owner}"));
     for (name, sealed) in programs.into_iter().flat_map(|program| &program.secrets) {
-        if let Some(value) = open_for(project, keys, name, sealed) {
-            secrets.variables.insert(TaskSecrets::label(name, sealed), value);
+        if let Some(value) = decrypt_for_project(project, keys, name, sealed) {
+            secrets.variables.insert(TaskSecrets::variable_key(name, sealed), value);
         }
     }
     secrets
 }
 
-/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs. Any other
-/// belongs to the default project. `project`: that of the command, if roles are on.
-pub fn open_for(
+/// Decrypts a command's secret if `project` may use it. `project` is `None` when roles are
+/// disabled.
+///
+/// A secret encrypted by the leader starts with its project's name between two NULs. Any other
+/// secret belongs to the default project.
+pub fn decrypt_for_project(
     project: Option<&str>,
     keys: &SigningKeys,
     name: &str,
     sealed: &str,
 ) -> Option<Secret> {
-    // The key of a webhook is for the leader only.
-    let value = keys.open(name, sealed).filter(|_| !name.starts_with("webhook "))?;
-    if let Some((own, value)) = value.reveal().strip_prefix('\0').and_then(|it| it.split_once('\0'))
+    // Webhook keys are for the leader only.
+    let value = keys.decrypt_secret(name, sealed).filter(|_| !name.starts_with("webhook "))?;
+    if let Some((owner_project, value)) =
+        value.reveal().strip_prefix('\0').and_then(|it| it.split_once('\0'))
     {
-        return project.is_none_or(|it| it == own).then(|| Secret::new(value));
+        return project.is_none_or(|it| it == owner_project).then(|| Secret::new(value));
     }
-    (REGIONS.contains(&name) || project.is_none_or(|it| it == DEFAULT_PROJECT)).then_some(value)
+    (REGION_VARIABLES.contains(&name) || project.is_none_or(|it| it == DEFAULT_PROJECT))
+        .then_some(value)
 }
 
 #[cfg(test)]
@@ -80,9 +97,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_that_is_copied_to_another_project_stays_closed() {
+    fn secret_copied_to_another_project_is_not_decrypted() {
         let token = Secret::new("token");
-        let keys = SigningKeys::of_token(token.clone());
+        let keys = SigningKeys::from_token(token.clone());
         for (name, value, project, expected) in [
             ("A", "\0b\0x", Some("b"), Some("x")),
             ("A", "\0b\0x", Some("a"), None),
@@ -94,8 +111,8 @@ mod tests {
             ("webhook http://host", "x", Some("a"), None),
         ] {
             let sealed = crate::seal_secret(&token, name, &Secret::new(value)).expect("sealed");
-            let opened = open_for(project, &keys, name, &sealed);
-            assert_eq!(opened.as_ref().map(Secret::reveal), expected, "{value:?}");
+            let decrypted = decrypt_for_project(project, &keys, name, &sealed);
+            assert_eq!(decrypted.as_ref().map(Secret::reveal), expected, "{value:?}");
         }
     }
 }

@@ -1,101 +1,131 @@
-//! Buckets as people browse them: one folder at a time, in pages.
+//! Bucket browsing: lists one folder at a time, in pages.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{ATTRIBUTES, Found, Objects, blocking, failed, version};
-use crate::buckets::{Buckets, has_files, split};
-use crate::channels::bucket::{Bucket, Listed, Listing};
+use super::{
+    ATTRIBUTES_FOLDER, ObjectClient, ObjectLocation, convert_io_error, run_blocking, version_id,
+};
+use crate::buckets::{BucketBackend, has_files, split_uri};
+use crate::channels::bucket::{BucketReader, FolderEntry, FolderListing};
 use crate::encryption::bucket_files;
 use crate::error::StoreError;
 use crate::store::with_retries;
 
-impl Objects {
-    /// The names of the buckets, if they are folders. Those of a server are not all the cluster's.
-    pub fn buckets(&self) -> Result<Option<Vec<String>>, StoreError> {
-        let Buckets::Folder(all) = &self.buckets else { return Ok(None) };
-        let mut names = crate::local::subfolders(all)?;
+impl ObjectClient {
+    /// Returns the names of the local buckets, or `None` for a remote store, where not every bucket
+    /// belongs to the cluster.
+    pub fn local_bucket_names(&self) -> Result<Option<Vec<String>>, StoreError> {
+        let BucketBackend::Folder(buckets_root) = &self.backend else { return Ok(None) };
+        let mut names = crate::local::subfolders(buckets_root)?;
         names.retain(|name| !name.starts_with('.'));
         Ok(Some(names))
     }
 
-    /// At most `most` of the objects and folders directly in a folder. `page`: the `next` of the page before.
+    /// Lists up to `max_entries` direct children of a folder. `page_token` comes from the previous
+    /// page.
     pub async fn list(
         &self,
         uri: &str,
-        page: Option<&str>,
-        most: usize,
-    ) -> Result<Listing, StoreError> {
-        match self.find(uri)? {
-            Found::File(path, all) => {
-                let after = page.unwrap_or_default().to_owned();
-                let listed = blocking(move || list(&path, &after, most)).await;
-                listed.map_err(|error| failed(&all, "list", uri, &error))
+        page_token: Option<&str>,
+        max_entries: usize,
+    ) -> Result<FolderListing, StoreError> {
+        match self.locate(uri)? {
+            ObjectLocation::File(path, buckets_root) => {
+                let start_after = page_token.unwrap_or_default().to_owned();
+                let result =
+                    run_blocking(move || list_local_folder(&path, &start_after, max_entries)).await;
+                result.map_err(|error| convert_io_error(&buckets_root, "list", uri, &error))
             }
-            Found::Server(_, key) => {
-                let bucket = Bucket::open(&self.section, split(uri).unwrap_or_default().0)?;
+            ObjectLocation::Server(_, key) => {
+                let bucket =
+                    BucketReader::open(&self.config, split_uri(uri).unwrap_or_default().0)?;
                 let prefix = if key.is_empty() { key } else { key + "/" };
-                bucket.folder(&prefix, page, most).await
+                bucket.list_folder(&prefix, page_token, max_entries).await
             }
         }
     }
 
-    /// Deletes an object. It is no error if there is none.
+    /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, uri: &str) -> Result<(), StoreError> {
-        let (path, all) = match self.find(uri)? {
-            Found::File(path, all) => (path, all),
-            Found::Server(bucket, key) => return with_retries(|| bucket.delete(&key)).await,
+        let (path, buckets_root) = match self.locate(uri)? {
+            ObjectLocation::File(path, buckets_root) => (path, buckets_root),
+            ObjectLocation::Server(bucket, key) => {
+                return with_retries(|| bucket.delete(&key)).await;
+            }
         };
-        let root = all.clone();
-        // Its folder stays, because another request may be about to write there.
+
+        let root = buckets_root.clone();
+        // Keep the parent folder, because another request may be about to write there.
         let remove = move || {
-            let attributes = all.join(ATTRIBUTES).join(version(&all, &path, &path.metadata()?));
+            let attributes = buckets_root.join(ATTRIBUTES_FOLDER).join(version_id(
+                &buckets_root,
+                &path,
+                &path.metadata()?,
+            ));
             fs::remove_file(&path)?;
             fs::remove_file(attributes)
         };
-        match blocking(remove).await {
+        match run_blocking(remove).await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(failed(&root, "delete", uri, &error))
+                Err(convert_io_error(&root, "delete", uri, &error))
             }
             _ => Ok(()),
         }
     }
 
-    /// The file of an object, if it is one and is not encrypted.
-    pub fn plain_file(&self, uri: &str) -> Option<PathBuf> {
-        match self.find(uri).ok()? {
-            Found::File(path, _) if !bucket_files::is_encrypted(&path) => Some(path),
+    /// Returns an object's path if it is a local, unencrypted file.
+    pub fn unencrypted_path(&self, uri: &str) -> Option<PathBuf> {
+        match self.locate(uri).ok()? {
+            ObjectLocation::File(path, _) if !bucket_files::is_encrypted(&path) => Some(path),
             _ => None,
         }
     }
 }
 
-fn list(folder: &Path, after: &str, most: usize) -> io::Result<Listing> {
+fn list_local_folder(
+    folder: &Path,
+    start_after: &str,
+    max_entries: usize,
+) -> io::Result<FolderListing> {
     let entries = match fs::read_dir(folder) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            return Ok(Listing::default());
+            return Ok(FolderListing::default());
         }
         entries => entries?,
     };
+
     let mut names = Vec::new();
     for entry in entries {
-        names.extend(entry?.file_name().into_string().ok().filter(|name| name.as_str() > after));
+        names.extend(
+            entry?.file_name().into_string().ok().filter(|name| name.as_str() > start_after),
+        );
     }
     names.sort();
-    let described = |name: String| {
+
+    let to_entry = |name: String| {
         let path = folder.join(&name);
-        let found = path.metadata().ok()?;
-        if found.is_dir() {
+        let metadata = path.metadata().ok()?;
+        if metadata.is_dir() {
             // Deleted objects leave empty folders.
-            return has_files(&path).then_some(Listed { name, bytes: None, modified_ms: None });
+            return has_files(&path).then_some(FolderEntry {
+                name,
+                bytes: None,
+                modified_ms: None,
+            });
         }
-        let modified_ms = u64::try_from(found.mtime().saturating_mul(1_000)).ok();
-        Some(Listed { name, bytes: Some(bucket_files::size(&path, &found)), modified_ms })
+        let modified_ms = u64::try_from(metadata.mtime().saturating_mul(1_000)).ok();
+        Some(FolderEntry {
+            name,
+            bytes: Some(bucket_files::plaintext_size(&path, &metadata)),
+            modified_ms,
+        })
     };
-    let mut found = names.into_iter().filter_map(described);
-    let entries = Vec::from_iter(found.by_ref().take(most));
-    let next = found.next().and(entries.last()).map(|last| last.name.clone());
-    Ok(Listing { entries, next })
+
+    let mut remaining_entries = names.into_iter().filter_map(to_entry);
+    let entries = Vec::from_iter(remaining_entries.by_ref().take(max_entries));
+    let next_token = remaining_entries.next().and(entries.last()).map(|last| last.name.clone());
+    Ok(FolderListing { entries, next_token })
 }

@@ -1,7 +1,9 @@
-//! Removes the files of an earlier run that this one has not written, such as a flow's `validation.csv`.
+//! Removes output files that an earlier run wrote but this run did not, such as a data flow's
+//! `validation.csv`.
 //!
-//! A command asks for that with a [`Claim`] among its files. At the address, the file of that name lists what each run has
-//! published. So a file is deleted only if an earlier run has written exactly these bytes.
+//! A command opts in by including an [`OutputClaim`] in its files. At the destination, the file
+//! with the same name lists what each run has published, so a file is deleted only if an earlier
+//! run wrote exactly its current content.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -10,88 +12,102 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use super::{PART_BYTES, Publisher, Target, below};
+use super::{PublishTarget, Publisher, READ_CHUNK_BYTES, join_key};
 use crate::confined;
 use crate::error::StoreError;
 use crate::store::with_retries;
-use crate::trees::tree::Tree;
+use crate::trees::tree::FileTree;
 
-/// `python/cohort/flows` writes it.
-const FILE: &str = ".published.json";
+/// Written by `python/cohort/flows`.
+const PUBLISHED_INDEX_FILE: &str = ".published.json";
 
-/// Files that belong together. They replace those of a run with the same name, or with one of the same files.
+/// A run's set of output files, which replaces the set of any run that has the same name or shares
+/// a file.
 #[derive(Deserialize)]
-struct Claim {
+struct OutputClaim {
     name: String,
     files: BTreeSet<String>,
-    /// Files at the address that the run has read.
-    kept: BTreeSet<String>,
+    /// Files at the destination that the run read, which must not be deleted.
+    #[serde(rename = "kept")]
+    input_files: BTreeSet<String>,
 }
 
-/// By the names of runs, the hashes of their files.
-type Listing = BTreeMap<String, BTreeMap<String, String>>;
+/// Maps each run name to its files and their hashes.
+type PublishedIndex = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Publisher {
-    /// Deletes what the claim among the `staged` files replaces, and puts the new listing in its place.
+    /// Deletes the files that the staged claim supersedes, and overwrites the claim with the
+    /// updated index.
     pub(super) async fn apply_claim(
         &self,
-        tree: &Tree,
-        staged: &Path,
+        tree: &FileTree,
+        staging_folder: &Path,
         uri: &str,
     ) -> Result<(), StoreError> {
-        let path = staged.join(FILE);
-        let claim = fs::read(&path).ok().and_then(|it| serde_json::from_slice::<Claim>(&it).ok());
+        let path = staging_folder.join(PUBLISHED_INDEX_FILE);
+        let claim =
+            fs::read(&path).ok().and_then(|it| serde_json::from_slice::<OutputClaim>(&it).ok());
         let Some(claim) = claim else { return Ok(()) };
-        let target = self.open(uri)?;
-        let former = target.read(FILE).await?.unwrap_or_default();
-        let former: Listing = serde_json::from_slice(&former).unwrap_or_default();
-        let (replaced, mut listing): (Listing, Listing) =
-            former.into_iter().partition(|(name, files)| {
+
+        let target = self.open_target(uri)?;
+        let index_json = target.read_file(PUBLISHED_INDEX_FILE).await?.unwrap_or_default();
+        let previous_index: PublishedIndex =
+            serde_json::from_slice(&index_json).unwrap_or_default();
+        let (replaced_runs, mut index): (PublishedIndex, PublishedIndex) =
+            previous_index.into_iter().partition(|(name, files)| {
                 *name == claim.name || files.keys().any(|it| claim.files.contains(it))
             });
-        let mut gone = Vec::new();
-        for (name, hash) in replaced.into_values().flatten() {
-            let is_used = claim.files.contains(&name) || claim.kept.contains(&name);
-            if !is_used && !name.contains('/') && target.hash(&name).await? == Some(hash) {
-                gone.push((name, true));
+
+        let mut stale_files = Vec::new();
+        for (name, hash) in replaced_runs.into_values().flatten() {
+            let is_used = claim.files.contains(&name) || claim.input_files.contains(&name);
+            if !is_used && !name.contains('/') && target.hash_file(&name).await? == Some(hash) {
+                stale_files.push((name, true));
             }
         }
-        self.delete_paths(&target, gone).await?;
-        let own = tree.files().filter(|(name, _)| claim.files.contains(*name));
-        let own = own.map(|(name, file)| (name.clone(), file.hash().to_owned())).collect();
-        listing.insert(claim.name, own);
-        let written = fs::write(&path, serde_json::json!(listing).to_string());
-        written.map_err(|error| StoreError::host(&path, &error))
+        self.delete_paths(&target, stale_files).await?;
+
+        let claimed_files = tree.files().filter(|(name, _)| claim.files.contains(*name));
+        let file_hashes =
+            claimed_files.map(|(name, file)| (name.clone(), file.hash().to_owned())).collect();
+        index.insert(claim.name, file_hashes);
+        let result = fs::write(&path, serde_json::json!(index).to_string());
+        result.map_err(|error| StoreError::from_local_io(&path, &error))
     }
 }
 
-impl Target {
-    async fn read(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+impl PublishTarget {
+    async fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         match self {
             Self::Folder(root, sandbox) => {
                 let path = root.join(name);
                 confined::check_path(&path)?;
-                match sandbox.call(|| fs::read(&path)) {
-                    Err(it)
-                        if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+                match sandbox.run_blocking(|| fs::read(&path)) {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::NotFound | ErrorKind::NotADirectory
+                        ) =>
                     {
                         Ok(None)
                     }
-                    read => read.map(Some).map_err(|error| StoreError::host(&path, &error)),
+                    result => {
+                        result.map(Some).map_err(|error| StoreError::from_local_io(&path, &error))
+                    }
                 }
             }
             Self::Server(bucket, key) => {
-                let key = below(key, name);
-                match with_retries(|| bucket.get_bounded(&key, PART_BYTES)).await {
+                let key = join_key(key, name);
+                match with_retries(|| bucket.get_bounded(&key, READ_CHUNK_BYTES)).await {
                     Err(error) if error.is_not_found() => Ok(None),
-                    read => read.map(|bytes| Some(bytes.to_vec())),
+                    result => result.map(|bytes| Some(bytes.to_vec())),
                 }
             }
         }
     }
 
-    /// As in a [`Tree`]; absent: there is no such file.
-    async fn hash(&self, name: &str) -> Result<Option<String>, StoreError> {
+    /// Hashes a file the same way as a [`FileTree`] does. Returns `None` if the file does not exist.
+    async fn hash_file(&self, name: &str) -> Result<Option<String>, StoreError> {
         let mut hasher = blake3::Hasher::new();
         match self {
             Self::Folder(root, sandbox) => {
@@ -99,20 +115,20 @@ impl Target {
                 if confined::check_path(&path).is_err() || !path.is_file() {
                     return Ok(None);
                 }
-                let file = sandbox.call(|| File::open(&path));
-                let read = file.and_then(|file| hasher.update_reader(file).map(drop));
-                read.map_err(|error| StoreError::host(&path, &error))?;
+                let file = sandbox.run_blocking(|| File::open(&path));
+                let result = file.and_then(|file| hasher.update_reader(file).map(drop));
+                result.map_err(|error| StoreError::from_local_io(&path, &error))?;
             }
             Self::Server(bucket, key) => {
-                let key = below(key, name);
+                let key = join_key(key, name);
                 let bytes = match with_retries(|| bucket.size(&key)).await {
                     Err(error) if error.is_not_found() => return Ok(None),
                     size => size?,
                 };
-                for begin in (0..bytes).step_by(PART_BYTES as usize) {
-                    let end = bytes.min(begin + PART_BYTES);
-                    let part = with_retries(|| bucket.get_range(&key, begin..end, bytes)).await?;
-                    hasher.update(&part);
+                for offset in (0..bytes).step_by(READ_CHUNK_BYTES as usize) {
+                    let end = bytes.min(offset + READ_CHUNK_BYTES);
+                    let chunk = with_retries(|| bucket.get_range(&key, offset..end, bytes)).await?;
+                    hasher.update(&chunk);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The files of one backup as a store that can only be read.
+//! Exposes the files of one backup as a read-only store.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,63 +12,69 @@ use object_store::{
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-use super::{Entry, Index, PIECE_BYTES, Piece, Repository};
+use super::{BackupFile, BackupIndex, BackupRepository, CHUNK_BYTES, ChunkRef};
 use crate::error::StoreError;
 use crate::store::Store;
 
 /// The files of one backup; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
-    pub(super) repository: Repository,
-    pub(super) index: Arc<Index>,
+pub struct BackupSnapshot {
+    pub(super) repository: BackupRepository,
+    pub(super) index: Arc<BackupIndex>,
 }
 
-impl Snapshot {
-    /// Those in a folder, or all if it is empty.
-    pub fn store(&self, folder: &str) -> Store {
+impl BackupSnapshot {
+    /// Returns a read-only store over the files in `folder`, or over all files if `folder` is
+    /// empty.
+    pub fn as_store(&self, folder: &str) -> Store {
         Store::with_inner(
-            Arc::new(View { files: self.clone(), start: start(folder) }),
+            Arc::new(SnapshotStore { snapshot: self.clone(), key_prefix: folder_prefix(folder) }),
             "the backup",
         )
     }
 
-    /// The key, the size and the SHA-256 of each one in a folder.
-    pub fn sums(&self, folder: &str) -> Vec<(String, u64, String)> {
-        let start = start(folder);
-        let sum = |(name, it): (&String, &Entry)| {
-            (name[start.len()..].to_owned(), it.bytes, it.sha256.clone())
+    /// Returns the key, size and SHA-256 of each file in `folder`.
+    pub fn checksums(&self, folder: &str) -> Vec<(String, u64, String)> {
+        let key_prefix = folder_prefix(folder);
+        let to_checksum = |(name, entry): (&String, &BackupFile)| {
+            (name[key_prefix.len()..].to_owned(), entry.bytes, entry.sha256.clone())
         };
-        self.below(start.clone()).map(sum).collect()
+        self.entries_with_prefix(key_prefix.clone()).map(to_checksum).collect()
     }
 
-    fn below(&self, start: String) -> impl Iterator<Item = (&String, &Entry)> {
-        self.index.range(start.clone()..).take_while(move |(name, _)| name.starts_with(&start))
+    fn entries_with_prefix(
+        &self,
+        key_prefix: String,
+    ) -> impl Iterator<Item = (&String, &BackupFile)> {
+        self.index
+            .range(key_prefix.clone()..)
+            .take_while(move |(name, _)| name.starts_with(&key_prefix))
     }
 }
 
-/// How the names in a folder begin.
-fn start(folder: &str) -> String {
+/// Returns the prefix of all names in `folder`.
+fn folder_prefix(folder: &str) -> String {
     if folder.is_empty() { String::new() } else { format!("{folder}/") }
 }
 
 #[derive(Debug)]
-struct View {
-    files: Snapshot,
-    start: String,
+struct SnapshotStore {
+    snapshot: BackupSnapshot,
+    key_prefix: String,
 }
 
-impl fmt::Display for View {
+impl fmt::Display for SnapshotStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the backup")
     }
 }
 
-fn meta(location: Path, entry: &Entry) -> ObjectMeta {
+fn object_meta(location: Path, entry: &BackupFile) -> ObjectMeta {
     let last_modified = Default::default();
     ObjectMeta { location, last_modified, size: entry.bytes, e_tag: None, version: None }
 }
 
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn generic_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Generic { store: "backup", source: Box::new(error) }
 }
 
@@ -77,42 +83,53 @@ fn unsupported<T>() -> Result<T> {
 }
 
 #[async_trait]
-impl ObjectStore for View {
+impl ObjectStore for SnapshotStore {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let Some(entry) = self.files.index.get(&format!("{}{location}", self.start)) else {
+        let Some(entry) = self.snapshot.index.get(&format!("{}{location}", self.key_prefix)) else {
             return Err(Error::NotFound { path: location.to_string(), source: "absent".into() });
         };
         let range = match &options.range {
-            Some(range) => range.as_range(entry.bytes).map_err(failed)?,
+            Some(range) => range.as_range(entry.bytes).map_err(generic_error)?,
             None => 0..entry.bytes,
         };
-        let (first, end) = (range.start, if options.head { 0 } else { range.end });
-        let all = (0..).step_by(PIECE_BYTES as usize).zip(&entry.pieces);
-        let wanted = all.filter(|(at, _)| *at < end && first < at + PIECE_BYTES);
-        let wanted: Vec<(u64, Piece)> = wanted.map(|(at, piece)| (at, piece.clone())).collect();
-        let repository = self.files.repository.clone();
-        let read = move |(at, piece): (u64, Piece)| {
+
+        let range_start = range.start;
+        let range_end = if options.head { 0 } else { range.end };
+        let chunks = (0..).step_by(CHUNK_BYTES as usize).zip(&entry.chunks);
+        let overlapping_chunks =
+            chunks.filter(|(offset, _)| *offset < range_end && range_start < offset + CHUNK_BYTES);
+        let overlapping_chunks: Vec<(u64, ChunkRef)> =
+            overlapping_chunks.map(|(offset, chunk)| (offset, chunk.clone())).collect();
+
+        let repository = self.snapshot.repository.clone();
+        let read_chunk = move |(offset, chunk): (u64, ChunkRef)| {
             let repository = repository.clone();
             async move {
-                let content = repository.read(&piece.key()).await?;
-                let part = first.saturating_sub(at) as usize..PIECE_BYTES.min(end - at) as usize;
-                match part.end <= content.len() {
-                    true => Ok(content.slice(part)),
-                    false => Err(StoreError::corrupt(&piece.key(), "it is too short")),
+                let content = repository.read_decrypted(&chunk.key()).await?;
+                let slice_range = range_start.saturating_sub(offset) as usize
+                    ..CHUNK_BYTES.min(range_end - offset) as usize;
+                match slice_range.end <= content.len() {
+                    true => Ok(content.slice(slice_range)),
+                    false => Err(StoreError::corrupt(&chunk.key(), "it is too short")),
                 }
             }
         };
-        let content = stream::iter(wanted).then(read).map_err(failed).boxed();
-        let (payload, meta) = (GetResultPayload::Stream(content), meta(location.clone(), entry));
+
+        let content =
+            stream::iter(overlapping_chunks).then(read_chunk).map_err(generic_error).boxed();
+        let payload = GetResultPayload::Stream(content);
+        let meta = object_meta(location.clone(), entry);
         let (attributes, extensions) = Default::default();
         Ok(GetResult { payload, meta, range, attributes, extensions })
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let folder = start(prefix.map_or("", |it| it.as_ref()));
-        let found = self.files.below(format!("{}{folder}", self.start));
-        let found = found.map(|(name, it)| Ok(meta(Path::parse(&name[self.start.len()..])?, it)));
-        stream::iter(Vec::from_iter(found)).boxed()
+        let folder = folder_prefix(prefix.map_or("", |it| it.as_ref()));
+        let entries = self.snapshot.entries_with_prefix(format!("{}{folder}", self.key_prefix));
+        let objects = entries.map(|(name, entry)| {
+            Ok(object_meta(Path::parse(&name[self.key_prefix.len()..])?, entry))
+        });
+        stream::iter(Vec::from_iter(objects)).boxed()
     }
 
     async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {

@@ -11,198 +11,258 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{
-    AT_ONCE, DATA, Entry, Head, Heads, Index, PIECE_BYTES, Piece, Repository, Snapshot, head_key,
-    stored_bytes,
+    BackupFile, BackupHead, BackupIndex, BackupList, BackupRepository, BackupSnapshot, CHUNK_BYTES,
+    ChunkRef, DATA_FOLDER, IO_CONCURRENCY, encrypted_size, head_key,
 };
 use crate::error::StoreError;
 use crate::store::{Store, with_retries};
 
-/// An object may be replaced while it is read.
-const ATTEMPTS_MAX: u32 = 3;
+/// Copies are retried, because an object may be replaced while it is being read.
+const MAX_COPY_ATTEMPTS: u32 = 3;
 
-/// A backup that is being made. If it is dropped, the next one uses the pieces that it has written.
+/// A backup in progress. If it is dropped, the next backup reuses the chunks it wrote.
 #[derive(Debug)]
-pub struct Writer {
+pub struct BackupWriter {
     number: u64,
-    files: Snapshot,
-    /// The files of its predecessor.
-    former: Arc<Index>,
-    /// By their hashes, the pieces that it may use: the number under which each was written, and its size there.
-    known: Mutex<HashMap<String, (u64, u64)>>,
-    written: AtomicU64,
+    files: BackupSnapshot,
+    /// The files of the previous backup.
+    previous_index: Arc<BackupIndex>,
+    /// Maps each reusable chunk's hash to the number of the backup that wrote it and its stored
+    /// size.
+    reusable_chunks: Mutex<HashMap<String, (u64, u64)>>,
+    bytes_written: AtomicU64,
 }
 
-impl Writer {
-    /// Begins the backup after these. If the newest is damaged, it copies all again.
-    pub async fn begin(repository: &Repository, heads: &Heads) -> Result<Self, StoreError> {
-        let (number, mut former) = (heads.newest().unwrap_or(0) + 1, Arc::<Index>::default());
-        let newest = heads.readable.last().filter(|it| it.number + 1 == number);
-        if let Some(newest) = newest {
-            match repository.snapshot(newest).await {
+impl BackupWriter {
+    /// Starts the backup that follows `heads`. If the newest backup is damaged, everything is
+    /// copied again.
+    pub async fn start(
+        repository: &BackupRepository,
+        heads: &BackupList,
+    ) -> Result<Self, StoreError> {
+        let number = heads.newest_number().unwrap_or(0) + 1;
+        let mut previous_index = Arc::<BackupIndex>::default();
+        let newest_head = heads.readable.last().filter(|it| it.number + 1 == number);
+        if let Some(newest_head) = newest_head {
+            match repository.snapshot(newest_head).await {
                 Err(error @ StoreError::Corrupt { .. }) => {
-                    tracing::warn!(%error, "the last backup is damaged, so all is copied again");
+                    tracing::warn!(%error, "the last backup is damaged, so everything is copied again");
                 }
-                found => former = found?.index,
+                result => previous_index = result?.index,
             }
         }
-        let mut used = HashSet::<&Piece>::from_iter(former.values().flat_map(|it| &it.pieces));
-        used.extend(newest.filter(|_| !former.is_empty()).into_iter().flat_map(|it| &it.pages));
-        // By the listing, so that a piece which was lost or cut off is written again.
-        let mut known = HashMap::new();
-        let listed = repository.store.visit(DATA, |object, _| {
-            let piece = Piece::parse(&object.key).filter(|it| it.0 == number || used.contains(it));
-            known.extend(piece.map(|Piece(number, hash)| (hash, (number, object.bytes))));
+
+        let mut previous_chunks =
+            HashSet::<&ChunkRef>::from_iter(previous_index.values().flat_map(|it| &it.chunks));
+        previous_chunks.extend(
+            newest_head.filter(|_| !previous_index.is_empty()).into_iter().flat_map(|it| &it.pages),
+        );
+
+        // Check against the listing, so that a lost or truncated chunk is written again.
+        let mut reusable_chunks = HashMap::new();
+        let listing = repository.store.for_each_object(DATA_FOLDER, |object, _| {
+            let chunk = ChunkRef::parse(&object.key)
+                .filter(|it| it.0 == number || previous_chunks.contains(it));
+            reusable_chunks
+                .extend(chunk.map(|ChunkRef(number, hash)| (hash, (number, object.bytes))));
             Ok(())
         });
-        listed.await?;
-        let files = Snapshot { repository: repository.clone(), index: Arc::default() };
-        Ok(Self { number, files, former, known: Mutex::new(known), written: AtomicU64::new(0) })
+        listing.await?;
+
+        let files = BackupSnapshot { repository: repository.clone(), index: Arc::default() };
+        Ok(Self {
+            number,
+            files,
+            previous_index,
+            reusable_chunks: Mutex::new(reusable_chunks),
+            bytes_written: AtomicU64::new(0),
+        })
     }
 
-    /// The files that it has so far.
-    pub fn files(&self) -> &Snapshot {
+    /// Returns the files added so far.
+    pub fn files(&self) -> &BackupSnapshot {
         &self.files
     }
 
-    /// Copies objects from [`Store::versions`] to the `folder` of the backup. Returns the size and the SHA-256 of each, or
-    /// `None` if it does not exist.
-    pub async fn copy(
+    /// Copies objects from [`Store::list_versions`] into `folder` in the backup. Returns each
+    /// object's size and SHA-256, or `None` if it does not exist.
+    pub async fn copy_objects(
         &mut self,
-        from: &Store,
+        source: &Store,
         folder: &str,
         objects: Vec<(String, Option<String>)>,
     ) -> Result<BTreeMap<String, Option<(u64, String)>>, StoreError> {
         let this = &*self;
-        let copy = |(key, version): (String, Option<String>)| async move {
-            let entry = match this.unchanged(&format!("{folder}/{key}"), &version) {
+        let copy_one = |(key, version): (String, Option<String>)| async move {
+            let entry = match this.reusable_entry(&format!("{folder}/{key}"), &version) {
                 Some(entry) => Some(entry),
-                None => this.read(from, &key).await?.map(|entry| Entry { version, ..entry }),
+                None => this
+                    .copy_object(source, &key)
+                    .await?
+                    .map(|entry| BackupFile { version, ..entry }),
             };
             Ok::<_, StoreError>((key, entry))
         };
-        let copied: Vec<_> =
-            stream::iter(objects).map(copy).buffer_unordered(AT_ONCE).try_collect().await?;
-        let (index, mut sums) = (Arc::make_mut(&mut self.files.index), BTreeMap::new());
-        for (key, entry) in copied {
-            sums.insert(key.clone(), entry.as_ref().map(|it| (it.bytes, it.sha256.clone())));
+        let entries: Vec<_> = stream::iter(objects)
+            .map(copy_one)
+            .buffer_unordered(IO_CONCURRENCY)
+            .try_collect()
+            .await?;
+
+        let index = Arc::make_mut(&mut self.files.index);
+        let mut checksums = BTreeMap::new();
+        for (key, entry) in entries {
+            checksums.insert(key.clone(), entry.as_ref().map(|it| (it.bytes, it.sha256.clone())));
             index.extend(entry.map(|entry| (format!("{folder}/{key}"), entry)));
         }
-        Ok(sums)
+        Ok(checksums)
     }
 
     /// Adds a file.
     pub async fn put(&mut self, name: &str, content: &[u8]) -> Result<(), StoreError> {
-        let mut pieces = Vec::new();
-        for piece in content.chunks(PIECE_BYTES as usize) {
-            pieces.push(self.write(piece).await?);
+        let mut chunks = Vec::new();
+        for chunk in content.chunks(CHUNK_BYTES as usize) {
+            chunks.push(self.write_chunk(chunk).await?);
         }
-        let (bytes, sha256) = (content.len() as u64, api::hex(Sha256::digest(content)));
-        let entry = Entry { bytes, sha256, version: None, pieces };
+
+        let bytes = content.len() as u64;
+        let sha256 = api::hex(Sha256::digest(content));
+        let entry = BackupFile { bytes, sha256, version: None, chunks };
         Arc::make_mut(&mut self.files.index).insert(name.to_owned(), entry);
         Ok(())
     }
 
-    /// Completes the backup. Returns its head, and the bytes that were written for it.
+    /// Completes the backup. Returns its head and the number of bytes written.
     pub async fn finish(
         self,
         (cluster, token_id): (String, String),
         missing: Vec<String>,
-    ) -> Result<(Head, u64), StoreError> {
-        let (Snapshot { repository, index }, number) = (&self.files, self.number);
-        // One name in 256 ends a page, so a change leaves the other pages as they are.
-        let ends = |name: &String| blake3::hash(name.as_bytes()).as_bytes()[0] == 0;
-        let (entries, mut pages) = (Vec::from_iter(index.iter()), Vec::new());
-        for page in entries.split_inclusive(|(name, _)| ends(name)) {
+    ) -> Result<(BackupHead, u64), StoreError> {
+        let BackupSnapshot { repository, index } = &self.files;
+        let number = self.number;
+
+        // Page boundaries are content-defined (one name in 256), so a change leaves the other pages
+        // intact.
+        let is_page_boundary = |name: &String| blake3::hash(name.as_bytes()).as_bytes()[0] == 0;
+        let entries = Vec::from_iter(index.iter());
+        let mut pages = Vec::new();
+        for page in entries.split_inclusive(|(name, _)| is_page_boundary(name)) {
             let page = BTreeMap::from_iter(page.iter().copied());
-            pages.push(self.write(json!(page).to_string().as_bytes()).await?);
+            pages.push(self.write_chunk(json!(page).to_string().as_bytes()).await?);
         }
+
         let bytes = index.values().map(|entry| entry.bytes).sum();
-        let head =
-            Head { number, created_ms: api::now_ms(), cluster, token_id, missing, bytes, pages };
-        let key = head_key(number);
-        let stored = repository.encrypt(&key, json!(head).to_string().as_bytes())?;
-        let written = self.written.load(Ordering::Relaxed) + stored.len() as u64;
-        let raced = || {
-            let text = "this place has a newer backup, of another cluster or from before a restore: choose a new place with \
-                        `cluster backup-schedule set PLACE`";
-            Err(StoreError::Settings(text.into()))
+        let head = BackupHead {
+            number,
+            created_ms: api::now_ms(),
+            cluster,
+            token_id,
+            missing,
+            bytes,
+            pages,
         };
-        let newest = async || Ok::<_, StoreError>(repository.numbers().await?.pop());
-        if newest().await? >= Some(number) || !repository.store.put_if_absent(&key, stored).await? {
-            return raced();
+        let key = head_key(number);
+        let ciphertext = repository.encrypt(&key, json!(head).to_string().as_bytes())?;
+        let bytes_written = self.bytes_written.load(Ordering::Relaxed) + ciphertext.len() as u64;
+
+        let conflict_error = || {
+            let message = "this place has a newer backup, of another cluster or from before a restore: choose a new place with \
+                        `cluster backup-schedule set PLACE`";
+            Err(StoreError::Settings(message.into()))
+        };
+        let newest_number = async || Ok::<_, StoreError>(repository.backup_numbers().await?.pop());
+        if newest_number().await? >= Some(number)
+            || !repository.store.put_if_absent(&key, ciphertext).await?
+        {
+            return conflict_error();
         }
-        // This process has stood still, and later backups may have pruned its pieces.
-        if newest().await? > Some(number) {
+
+        // If this process stalled, later backups may already have pruned its chunks.
+        if newest_number().await? > Some(number) {
             repository.store.delete(&key).await?;
-            return raced();
+            return conflict_error();
         }
-        Ok((head, written))
+        Ok((head, bytes_written))
     }
 
-    /// The entry of the predecessor, if that still holds.
-    fn unchanged(&self, name: &str, version: &Option<String>) -> Option<Entry> {
-        let entry =
-            self.former.get(name).filter(|it| version.is_some() && it.version == *version)?;
-        let sizes = (0..).map(|at| PIECE_BYTES.min(entry.bytes.saturating_sub(at * PIECE_BYTES)));
-        let pieces = entry.pieces.iter().zip(sizes).map(|(piece, size)| self.find(&piece.1, size));
-        Some(Entry { pieces: pieces.collect::<Option<_>>()?, ..entry.clone() })
+    /// Returns the previous backup's entry if the file is unchanged and all its chunks are intact.
+    fn reusable_entry(&self, name: &str, version: &Option<String>) -> Option<BackupFile> {
+        let entry = self
+            .previous_index
+            .get(name)
+            .filter(|it| version.is_some() && it.version == *version)?;
+        let sizes =
+            (0..).map(|index| CHUNK_BYTES.min(entry.bytes.saturating_sub(index * CHUNK_BYTES)));
+        let chunks =
+            entry.chunks.iter().zip(sizes).map(|(chunk, size)| self.find_chunk(&chunk.1, size));
+        Some(BackupFile { chunks: chunks.collect::<Option<_>>()?, ..entry.clone() })
     }
 
-    fn find(&self, hash: &str, bytes: u64) -> Option<Piece> {
-        let (number, stored) = lock(&self.known).get(hash).copied()?;
-        (stored == stored_bytes(bytes)).then(|| Piece(number, hash.to_owned()))
+    fn find_chunk(&self, hash: &str, bytes: u64) -> Option<ChunkRef> {
+        let (number, stored_size) = lock(&self.reusable_chunks).get(hash).copied()?;
+        (stored_size == encrypted_size(bytes)).then(|| ChunkRef(number, hash.to_owned()))
     }
 
-    /// Copies one object, unless it does not exist.
-    async fn read(&self, from: &Store, key: &str) -> Result<Option<Entry>, StoreError> {
+    /// Copies one object. Returns `None` if it does not exist.
+    async fn copy_object(
+        &self,
+        source: &Store,
+        key: &str,
+    ) -> Result<Option<BackupFile>, StoreError> {
         let mut attempts = 0;
         loop {
-            let (bytes, version) = match with_retries(|| from.head(key)).await {
+            let (bytes, version) = match with_retries(|| source.head(key)).await {
                 Err(StoreError::NotFound { .. }) => return Ok(None),
-                found => found?,
+                result => result?,
             };
             attempts += 1;
-            match self.read_version(from, key, bytes, &version).await {
-                Err(_) if attempts < ATTEMPTS_MAX => {}
-                read => return read.map(Some),
+            match self.copy_version(source, key, bytes, &version).await {
+                Err(_) if attempts < MAX_COPY_ATTEMPTS => {}
+                result => return result.map(Some),
             }
         }
     }
 
-    async fn read_version(
+    async fn copy_version(
         &self,
-        from: &Store,
+        source: &Store,
         key: &str,
         bytes: u64,
         version: &Option<String>,
-    ) -> Result<Entry, StoreError> {
-        let (mut hash, mut pieces) = (Sha256::new(), Vec::new());
-        let read = |begin: u64| {
-            let end = bytes.min(begin + PIECE_BYTES);
-            with_retries(move || from.get_range_of(key, version.clone(), begin..end, bytes))
+    ) -> Result<BackupFile, StoreError> {
+        let mut hasher = Sha256::new();
+        let mut chunks = Vec::new();
+        let read_chunk = |offset: u64| {
+            let end = bytes.min(offset + CHUNK_BYTES);
+            with_retries(move || {
+                source.get_range_at_version(key, version.clone(), offset..end, bytes)
+            })
         };
+
         let mut parts =
-            stream::iter((0..bytes).step_by(PIECE_BYTES as usize)).map(read).buffered(2);
+            stream::iter((0..bytes).step_by(CHUNK_BYTES as usize)).map(read_chunk).buffered(2);
         while let Some(part) = parts.try_next().await? {
-            hash.update(&part);
-            pieces.push(self.write(&part).await?);
+            hasher.update(&part);
+            chunks.push(self.write_chunk(&part).await?);
         }
-        Ok(Entry { bytes, sha256: api::hex(hash.finalize()), version: None, pieces })
+        Ok(BackupFile { bytes, sha256: api::hex(hasher.finalize()), version: None, chunks })
     }
 
-    /// Writes a piece, unless it may use an equal one.
-    async fn write(&self, content: &[u8]) -> Result<Piece, StoreError> {
+    /// Writes a chunk, unless an identical one can be reused.
+    async fn write_chunk(&self, content: &[u8]) -> Result<ChunkRef, StoreError> {
         let repository = &self.files.repository;
-        let hash = repository.hash(content);
-        if let Some(piece) = self.find(&hash, content.len() as u64) {
-            return Ok(piece);
+        let hash = repository.chunk_hash(content);
+        if let Some(chunk) = self.find_chunk(&hash, content.len() as u64) {
+            return Ok(chunk);
         }
-        let piece = Piece(self.number, hash.clone());
-        let key = piece.key();
-        let stored: Bytes = repository.encrypt(&key, content)?;
-        with_retries(|| repository.store.put(&key, stored.clone())).await?;
-        self.written.fetch_add(stored.len() as u64, Ordering::Relaxed);
-        lock(&self.known).insert(hash, (self.number, stored.len() as u64));
-        Ok(piece)
+
+        let chunk = ChunkRef(self.number, hash.clone());
+        let key = chunk.key();
+        let ciphertext: Bytes = repository.encrypt(&key, content)?;
+        with_retries(|| repository.store.put(&key, ciphertext.clone())).await?;
+
+        self.bytes_written.fetch_add(ciphertext.len() as u64, Ordering::Relaxed);
+        lock(&self.reusable_chunks).insert(hash, (self.number, ciphertext.len() as u64));
+        Ok(chunk)
     }
 }

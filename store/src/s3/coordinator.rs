@@ -1,4 +1,5 @@
-//! A coordinator as the S3 server, for those who have a key of the cluster and none of its store.
+//! Uses a coordinator as the S3 server, for clients that have a cluster API key but no store
+//! credentials.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,33 +22,36 @@ use rustls::ClientConfig;
 use tokio::net::lookup_host;
 
 use crate::Credential;
-use crate::error::{Place, StoreError};
-use crate::transport::{CONNECT_TIMEOUT, SILENCE_MAX, Transport, unknown};
+use crate::error::{StoreError, StoreLocation};
+use crate::transport::{CONNECT_TIMEOUT, HttpTransport, IDLE_TIMEOUT, unknown_http_error};
 
-/// The bucket in which coordinators offer parts of the store itself.
+/// The bucket through which coordinators expose parts of the store itself.
 pub const STORE_BUCKET: &str = "cohort-own-store";
 
-/// If a coordinator has not answered after this time, the next one is asked, too.
-const HEDGE: Duration = Duration::from_millis(300);
-/// Time for its answer.
+/// If a coordinator has not responded after this long, the next one is probed as well.
+const HEDGE_DELAY: Duration = Duration::from_millis(300);
+/// Time limit for a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// For so long, further connections go to the same one without a question.
-const TRUST: Duration = Duration::from_secs(1);
+/// For this long after a successful probe, new connections reuse its result.
+const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The store and the buckets as any of the `coordinators` offers them to a key or a job. `url`: that of an HTTP port, or
-/// empty. Coordinators of earlier releases offer them only there.
-pub fn through_coordinator(
+/// Returns a configuration that accesses the store and buckets through any of the `coordinators`,
+/// as an API key or a job. `url` is a coordinator's HTTP port, or empty. Earlier releases serve the
+/// store only on that port.
+pub fn coordinator_store_config(
     coordinators: &[Address],
     url: &str,
     tls: &TlsSection,
     credential: &Credential,
 ) -> StoreSection {
-    // Without an endpoint, the store's clients would ask AWS.
-    let first = coordinators.first().map_or(CERTIFICATE_NAME.to_owned(), Address::to_string);
+    // Without an endpoint, the S3 client would default to AWS.
+    let first_coordinator =
+        coordinators.first().map_or(CERTIFICATE_NAME.to_owned(), Address::to_string);
     let endpoint = match url {
-        "" => format!("{}://{first}", scheme(tls.is_enabled())),
+        "" => format!("{}://{first_coordinator}", scheme(tls.is_enabled())),
         url => url.to_owned(),
     };
+
     let s3 = S3Section {
         endpoint,
         region: "us-east-1".to_owned(),
@@ -63,148 +67,178 @@ fn scheme(has_tls: bool) -> &'static str {
     if has_tls { "https" } else { "http" }
 }
 
-/// A client that trusts only the cluster's authority, and the address that it must use in place of `server`. Each of its
-/// connections goes to a coordinator that answers, so a request that is repeated outlives the loss of one.
-pub(super) fn client(
+/// Returns a client that trusts only the cluster's CA, and the URL to use instead of `server`. Each
+/// connection goes to a live coordinator, so a retried request survives the loss of one.
+pub(super) fn build_client(
     (coordinators, tls): &(Vec<Address>, TlsSection),
     server: &str,
 ) -> Result<(HttpClient, String), StoreError> {
-    let unusable = |problem: String| {
+    let settings_error = |problem: String| {
         StoreError::Settings(format!("cannot reach the cluster's store at `{server}`: {problem}"))
     };
-    let config = tls.is_enabled().then(|| Certificates::load(tls).and_then(|it| it.client()));
-    let config = config.transpose().map_err(|error| unusable(error.to_string()))?;
-    let start = format!("{}://", scheme(config.is_some()));
-    let search = Search {
+    let tls_config =
+        tls.is_enabled().then(|| Certificates::load(tls).and_then(|it| it.client_config()));
+    let tls_config = tls_config.transpose().map_err(|error| settings_error(error.to_string()))?;
+
+    let scheme_prefix = format!("{}://", scheme(tls_config.is_some()));
+    let resolver = CoordinatorResolver {
         coordinators: coordinators.clone(),
-        former: server.strip_prefix(&start).map(str::to_owned),
-        // This name is in every certificate of the cluster. Without a port, that of the resolver counts.
-        url: format!("{start}{CERTIFICATE_NAME}"),
-        config,
-        last: Arc::default(),
+        legacy_address: server.strip_prefix(&scheme_prefix).map(str::to_owned),
+        // Every cluster certificate includes this name. The URL has no port, so the resolver's port
+        // is used.
+        url: format!("{scheme_prefix}{CERTIFICATE_NAME}"),
+        tls_config,
+        last_success: Arc::default(),
     };
+
     let build = |builder: ClientBuilder| {
-        builder.build().map(Transport::through).map_err(|error| unusable(error.to_string()))
+        builder
+            .build()
+            .map(HttpTransport::from_client)
+            .map_err(|error| settings_error(error.to_string()))
     };
-    let (builder, url) = (search.builder(), search.url.clone());
-    let own = build(builder.dns_resolver(Arc::new(search.clone())))?;
-    if search.former.is_some() {
-        return Ok((own, url));
+    let builder = resolver.client_builder();
+    let url = resolver.url.clone();
+    let primary_client = build(builder.dns_resolver(Arc::new(resolver.clone())))?;
+    if resolver.legacy_address.is_some() {
+        return Ok((primary_client, url));
     }
-    let (plain, former) = (build(search.builder())?, server.to_owned());
-    Ok((HttpClient::new(OrPlain { own, plain, former, is_plain: AtomicBool::new(false) }), url))
+
+    let plain_http_client = build(resolver.client_builder())?;
+    let legacy_url = server.to_owned();
+    Ok((
+        HttpClient::new(PlainHttpFallback {
+            primary_client,
+            plain_http_client,
+            legacy_url,
+            use_fallback: AtomicBool::new(false),
+        }),
+        url,
+    ))
 }
 
-/// For a cluster with TLS whose HTTP port is on loopback, where it has none. The coordinators of earlier releases offer the
-/// store only there.
+/// Falls back to plain HTTP for a TLS cluster whose HTTP port is on loopback and therefore
+/// unencrypted. Coordinators from earlier releases serve the store only on that port.
 #[derive(Debug)]
-struct OrPlain {
-    own: HttpClient,
-    plain: HttpClient,
-    /// The URL of that port.
-    former: String,
-    /// Whether it has answered the last request.
-    is_plain: AtomicBool,
+struct PlainHttpFallback {
+    primary_client: HttpClient,
+    plain_http_client: HttpClient,
+    /// The URL of the HTTP port.
+    legacy_url: String,
+    /// Whether the last request succeeded over plain HTTP.
+    use_fallback: AtomicBool,
 }
 
 #[async_trait::async_trait]
-impl HttpService for OrPlain {
+impl HttpService for PlainHttpFallback {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let mut first_error = None;
-        if !self.is_plain.load(Ordering::Relaxed) {
-            match self.own.execute(request.clone()).await {
+        if !self.use_fallback.load(Ordering::Relaxed) {
+            match self.primary_client.execute(request.clone()).await {
                 Err(error) if error.kind() == HttpErrorKind::Connect => first_error = Some(error),
-                answer => return answer,
+                response => return response,
             }
         }
-        // The signature is for this name.
+
+        // The request was signed for this host name.
         request.headers_mut().insert(HOST, HeaderValue::from_static(CERTIFICATE_NAME));
         let path = request.uri().path_and_query().map_or("", |it| it.as_str());
-        let address = format!("{}{path}", self.former);
-        *request.uri_mut() = address.parse().map_err(unknown)?;
-        let answer = self.plain.execute(request).await;
-        self.is_plain.store(answer.is_ok(), Ordering::Relaxed);
-        answer.map_err(|error| first_error.unwrap_or(error))
+        let url = format!("{}{path}", self.legacy_url);
+        *request.uri_mut() = url.parse().map_err(unknown_http_error)?;
+
+        let response = self.plain_http_client.execute(request).await;
+        self.use_fallback.store(response.is_ok(), Ordering::Relaxed);
+        response.map_err(|error| first_error.unwrap_or(error))
     }
 }
 
-/// Finds a coordinator that answers.
+/// A DNS resolver that returns the address of a live coordinator.
 #[derive(Clone)]
-struct Search {
+struct CoordinatorResolver {
     coordinators: Vec<Address>,
-    /// The HTTP port that was known at the login.
-    former: Option<String>,
+    /// The HTTP address saved at login, used as a last resort.
+    legacy_address: Option<String>,
     url: String,
-    config: Option<ClientConfig>,
-    last: Arc<Mutex<Option<Answered>>>,
+    tls_config: Option<ClientConfig>,
+    last_success: Arc<Mutex<Option<ProbeSuccess>>>,
 }
 
-/// The place in the list and the address of a coordinator, and when it has answered.
-type Answered = (usize, SocketAddr, Instant);
+/// A coordinator's index and address, and the time at which it responded.
+type ProbeSuccess = (usize, SocketAddr, Instant);
 
-impl Search {
-    fn builder(&self) -> ClientBuilder {
+impl CoordinatorResolver {
+    fn client_builder(&self) -> ClientBuilder {
         let builder = Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
-        let builder = builder.tcp_user_timeout(SILENCE_MAX);
-        match self.config.clone() {
-            Some(config) => builder.tls_backend_preconfigured(config),
+        let builder = builder.tcp_user_timeout(IDLE_TIMEOUT);
+        match self.tls_config.clone() {
+            Some(tls_config) => builder.tls_backend_preconfigured(tls_config),
             None => builder,
         }
     }
 
-    /// The place and the address of a coordinator, if it offers the store.
-    async fn probe(&self, place: usize, pause: Duration) -> Option<(usize, SocketAddr)> {
-        tokio::time::sleep(pause).await;
-        let found = Vec::from_iter(lookup_host(self.coordinators[place].to_string()).await.ok()?);
-        let builder = self.builder().timeout(PROBE_TIMEOUT);
-        let client = builder.resolve_to_addrs(CERTIFICATE_NAME, &found).build().ok()?;
-        let answer = client.get(format!("{}{HTTP_PROBE_PATH}", self.url)).send().await.ok()?;
-        let address = answer.remote_addr()?;
-        (answer.status() == StatusCode::NO_CONTENT).then_some((place, address))
+    /// Probes a coordinator after `delay`. Returns its index and address if it serves the store.
+    async fn probe(&self, index: usize, delay: Duration) -> Option<(usize, SocketAddr)> {
+        tokio::time::sleep(delay).await;
+        let addresses =
+            Vec::from_iter(lookup_host(self.coordinators[index].to_string()).await.ok()?);
+        let builder = self.client_builder().timeout(PROBE_TIMEOUT);
+        let client = builder.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build().ok()?;
+
+        let response = client.get(format!("{}{HTTP_PROBE_PATH}", self.url)).send().await.ok()?;
+        let address = response.remote_addr()?;
+        (response.status() == StatusCode::NO_CONTENT).then_some((index, address))
     }
 
-    async fn find(&self) -> Result<Vec<SocketAddr>, String> {
-        let last = *lock(&self.last);
-        if let Some((_, address, _)) = last.filter(|(_, _, when)| when.elapsed() < TRUST) {
+    async fn find_live_coordinator(&self) -> Result<Vec<SocketAddr>, String> {
+        let last_success = *lock(&self.last_success);
+        if let Some((_, address, _)) =
+            last_success.filter(|(_, _, probed_at)| probed_at.elapsed() < PROBE_CACHE_TTL)
+        {
             return Ok(vec![address]);
         }
-        let (first, count) = (last.map_or(0, |(place, ..)| place), self.coordinators.len());
+
+        let start_index = last_success.map_or(0, |(index, ..)| index);
+        let count = self.coordinators.len();
         let mut probes = FuturesUnordered::new();
-        for turn in 0..count {
-            probes.push(self.probe((first + turn) % count, HEDGE * turn as u32));
+        for attempt in 0..count {
+            probes.push(self.probe((start_index + attempt) % count, HEDGE_DELAY * attempt as u32));
         }
-        while let Some(answer) = probes.next().await {
-            if let Some((place, address)) = answer {
-                *lock(&self.last) = Some((place, address, Instant::now()));
+
+        while let Some(result) = probes.next().await {
+            if let Some((index, address)) = result {
+                *lock(&self.last_success) = Some((index, address, Instant::now()));
                 return Ok(vec![address]);
             }
         }
-        if let Some(former) = self.former.clone()
-            && let Ok(found) = lookup_host(former).await
+
+        if let Some(legacy_address) = self.legacy_address.clone()
+            && let Ok(addresses) = lookup_host(legacy_address).await
         {
-            return Ok(found.collect());
+            return Ok(addresses.collect());
         }
-        let all = Vec::from_iter(self.coordinators.iter().map(Address::to_string)).join(", ");
-        Err(format!("none of the coordinators {all} offers it: see `cluster status`"))
+
+        let address_list =
+            Vec::from_iter(self.coordinators.iter().map(Address::to_string)).join(", ");
+        Err(format!("none of the coordinators {address_list} offers it: see `cluster status`"))
     }
 }
 
-impl Resolve for Search {
+impl Resolve for CoordinatorResolver {
     fn resolve(&self, _: Name) -> Resolving {
-        let search = self.clone();
+        let resolver = self.clone();
         Box::pin(async move {
-            let found: Addrs = Box::new(search.find().await?.into_iter());
-            Ok(found)
+            let addresses: Addrs = Box::new(resolver.find_live_coordinator().await?.into_iter());
+            Ok(addresses)
         })
     }
 }
 
-/// The error for a coordinator's refusal. Unlike those of other servers, its message is safe to show.
-pub(super) fn denied(answer: &str) -> StoreError {
-    let message =
-        answer.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
-    // The answer to HEAD has none.
+/// Builds the error for a coordinator's 403 response. Unlike with other servers, the message is
+/// safe to show.
+pub(super) fn access_denied_error(body: &str) -> StoreError {
+    let message = body.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
+    // A response to HEAD has no body.
     let code = message.map_or("it is not in one of your projects", |(message, _)| message);
     let code = quick_xml::escape::unescape(code).map_or_else(|_| code.to_owned(), Into::into);
-    StoreError::Denied { place: Place::Cluster, code }
+    StoreError::Denied { location: StoreLocation::Cluster, code }
 }

@@ -1,4 +1,5 @@
-//! Requests that a coordinator sends to the S3 server for its own callers, with the cluster's keys.
+//! Forwards S3 requests from a coordinator's callers to the storage server, signed with the
+//! cluster's credentials.
 
 use api::config::StoreSection;
 use api::spec::buckets::is_outside_s3;
@@ -8,57 +9,65 @@ use object_store::client::HttpRequest;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Method, StatusCode};
 
-use super::Access;
-use crate::cloud::access;
-use crate::error::{Attempt, StoreError, element};
-use crate::objects::Content;
-use crate::own_bucket::OWN;
+use super::BucketConnection;
+use crate::cloud::connect_bucket;
+use crate::default_bucket::DEFAULT_BUCKET;
+use crate::error::{ErrorContext, StoreError, xml_element_text};
+use crate::objects::ContentStream;
 
-/// The way to one bucket.
-pub struct Relay(Access);
+/// Forwards requests to one bucket.
+pub struct S3Relay(BucketConnection);
 
-impl Relay {
-    /// Sends no request.
-    pub fn open(section: &StoreSection, bucket: &str) -> Result<Self, StoreError> {
-        if is_outside_s3(&section.uri) && bucket != OWN {
-            return Err(StoreError::Address(format!(
+impl S3Relay {
+    /// Creates a relay without sending any request.
+    pub fn open(config: &StoreSection, bucket: &str) -> Result<Self, StoreError> {
+        if is_outside_s3(&config.uri) && bucket != DEFAULT_BUCKET {
+            return Err(StoreError::InvalidAddress(format!(
                 "there is no bucket `{bucket}`, and none can be created: the store is not S3, so \
-                 the cluster has only the bucket `{OWN}`; use a folder in it"
+                 the cluster has only the bucket `{DEFAULT_BUCKET}`; use a folder in it"
             )));
         }
-        access(section, bucket).map(Self)
+        connect_bucket(config, bucket).map(Self)
     }
 
-    /// Signs and sends a request. `rest`: what follows the bucket in its address, encoded. Of an error, only the code is
-    /// returned, because its text may contain the cluster's keys.
+    /// Signs and sends a request. `path_and_query` is the encoded part of the URL after the bucket.
+    /// Error responses are reduced to their code, because the body may contain the cluster's
+    /// credentials.
     pub async fn send(
         &self,
         method: Method,
-        rest: &str,
+        path_and_query: &str,
         mut headers: HeaderMap,
         body: Bytes,
-    ) -> Result<(StatusCode, HeaderMap, Content), StoreError> {
-        let attempt = Attempt { place: &self.0.place, operation: "reach", key: rest };
-        let address = format!("{}{rest}", self.0.url).parse();
-        let address = address.map_err(|_| StoreError::Address(format!("cannot use `{rest}`")))?;
+    ) -> Result<(StatusCode, HeaderMap, ContentStream), StoreError> {
+        let context =
+            ErrorContext { location: &self.0.location, operation: "reach", key: path_and_query };
+        let url = format!("{}{path_and_query}", self.0.url).parse();
+        let url =
+            url.map_err(|_| StoreError::InvalidAddress(format!("cannot use `{path_and_query}`")))?;
         if matches!(method, Method::PUT | Method::POST) {
             headers.insert(CONTENT_LENGTH, body.len().into());
         }
+
         let mut request = HttpRequest::new(body.into());
         *request.method_mut() = method;
-        *request.uri_mut() = address;
+        *request.uri_mut() = url;
         *request.headers_mut() = headers;
-        let answer = self.0.client.execute(request).await;
-        let answer = answer.map_err(|error| attempt.unavailable(error.to_string(), true))?;
-        let (head, body) = answer.into_parts();
+
+        let response = self.0.client.execute(request).await;
+        let response =
+            response.map_err(|error| context.unavailable_error(error.to_string(), true))?;
+        let (head, body) = response.into_parts();
         if head.status.as_u16() < 400 {
-            let broken = attempt.unavailable("its answer has broken off".into(), false);
-            let content = body.bytes_stream().map_err(move |_| broken.clone());
+            let interrupted_error =
+                context.unavailable_error("its answer has broken off".into(), false);
+            let content = body.bytes_stream().map_err(move |_| interrupted_error.clone());
             return Ok((head.status, head.headers, content.boxed()));
         }
+
         let text = body.bytes().await.unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        let code = element(&text, "Code").unwrap_or("Unknown");
+        let code = xml_element_text(&text, "Code").unwrap_or("Unknown");
         let xml = format!(
             "<Error><Code>{code}</Code><Message>the S3 server of the cluster has answered {code}</Message></Error>"
         );

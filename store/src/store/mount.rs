@@ -1,7 +1,8 @@
-//! Notices that the folder of a store is not mounted. Otherwise writes would succeed in the empty mount point, and reads
-//! would take every object for absent.
+//! Detects that a store's folder is not mounted. Otherwise, writes would go to the empty mount
+//! point and every object would appear to be missing.
 //!
-//! The folder counts as mounted while it has the cluster's mark. Without it, operations fail as in an outage.
+//! The folder counts as mounted while it contains the cluster's marker object. Without the marker,
+//! operations fail as they would in an outage.
 
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
@@ -17,56 +18,57 @@ use object_store::{
     UploadPart,
 };
 
-/// A folder that is used only while it is mounted. Clones share the mark.
+/// A folder that is used only while it is mounted. Clones share the marker.
 #[derive(Clone, Debug)]
 pub(super) struct MountedFolder {
     folder: Arc<dyn ObjectStore>,
-    /// The key of the mark. `None`: nothing is checked.
-    mark: Arc<Mutex<Option<String>>>,
+    /// The marker's key. `None` disables the check.
+    marker: Arc<Mutex<Option<String>>>,
 }
 
 #[derive(Debug)]
-struct Upload {
-    parts: Box<dyn MultipartUpload>,
+struct MountCheckedUpload {
+    inner: Box<dyn MultipartUpload>,
     mount: MountedFolder,
 }
 
 impl MountedFolder {
-    pub(super) fn new(folder: Arc<dyn ObjectStore>, mark: Option<String>) -> Self {
-        Self { folder, mark: Arc::new(Mutex::new(mark)) }
+    pub(super) fn new(folder: Arc<dyn ObjectStore>, marker: Option<String>) -> Self {
+        Self { folder, marker: Arc::new(Mutex::new(marker)) }
     }
 
-    pub(super) fn set_mark(&self, mark: Option<String>) {
-        *lock(&self.mark) = mark;
+    pub(super) fn set_marker(&self, marker: Option<String>) {
+        *lock(&self.marker) = marker;
     }
 
-    pub(super) async fn check(&self) -> Result<()> {
-        let Some(mark) = lock(&self.mark).clone() else { return Ok(()) };
-        match self.folder.head(&Path::from(mark.as_str())).await {
+    pub(super) async fn check_mounted(&self) -> Result<()> {
+        let Some(marker) = lock(&self.marker).clone() else { return Ok(()) };
+        match self.folder.head(&Path::from(marker.as_str())).await {
             Err(Error::NotFound { .. }) => {
-                let problem = format!("it lacks the cluster's mark `{mark}`: mount it again");
+                let problem = format!("it lacks the cluster's mark `{marker}`: mount it again");
                 Err(Error::Generic { store: "folder", source: io::Error::other(problem).into() })
             }
-            // A confined thread may not open the mark. The operation itself reports any other fault.
+            // A confined thread may be unable to open the marker. The operation itself reports any
+            // other error.
             _ => Ok(()),
         }
     }
 
-    /// The second check catches a mount that vanishes during the operation.
-    async fn checked<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
-        self.check().await?;
+    /// Runs `operation` between two checks. The second catches an unmount during the operation.
+    async fn with_mount_checks<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
+        self.check_mounted().await?;
         let result = operation.await;
-        self.check().await?;
+        self.check_mounted().await?;
         result
     }
 
-    fn checked_stream<T: Send + 'static>(
+    fn stream_with_mount_checks<T: Send + 'static>(
         &self,
         items: BoxStream<'static, Result<T>>,
     ) -> BoxStream<'static, Result<T>> {
         let check = |mount: Self| {
             let no_items =
-                async move { mount.check().await.map(|()| stream::empty::<Result<T>>()) };
+                async move { mount.check_mounted().await.map(|()| stream::empty::<Result<T>>()) };
             stream::once(no_items).try_flatten()
         };
         check(self.clone()).chain(items).chain(check(self.clone())).boxed()
@@ -87,7 +89,7 @@ impl ObjectStore for MountedFolder {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.checked(self.folder.put_opts(location, payload, options)).await
+        self.with_mount_checks(self.folder.put_opts(location, payload, options)).await
     }
 
     async fn put_multipart_opts(
@@ -95,45 +97,46 @@ impl ObjectStore for MountedFolder {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let parts = self.checked(self.folder.put_multipart_opts(location, options)).await?;
-        Ok(Box::new(Upload { parts, mount: self.clone() }))
+        let inner =
+            self.with_mount_checks(self.folder.put_multipart_opts(location, options)).await?;
+        Ok(Box::new(MountCheckedUpload { inner, mount: self.clone() }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.checked(self.folder.get_opts(location, options)).await
+        self.with_mount_checks(self.folder.get_opts(location, options)).await
     }
 
     fn delete_stream(
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.checked_stream(self.folder.delete_stream(locations))
+        self.stream_with_mount_checks(self.folder.delete_stream(locations))
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.checked_stream(self.folder.list(prefix))
+        self.stream_with_mount_checks(self.folder.list(prefix))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.checked(self.folder.list_with_delimiter(prefix)).await
+        self.with_mount_checks(self.folder.list_with_delimiter(prefix)).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.checked(self.folder.copy_opts(from, to, options)).await
+        self.with_mount_checks(self.folder.copy_opts(from, to, options)).await
     }
 }
 
 #[async_trait]
-impl MultipartUpload for Upload {
+impl MultipartUpload for MountCheckedUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        self.parts.put_part(data)
+        self.inner.put_part(data)
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        self.mount.checked(self.parts.complete()).await
+        self.mount.with_mount_checks(self.inner.complete()).await
     }
 
     async fn abort(&mut self) -> Result<()> {
-        self.parts.abort().await
+        self.inner.abort().await
     }
 }

@@ -1,4 +1,4 @@
-//! Repeats operations that have failed for a reason that may pass.
+//! Retries store operations after transient errors.
 
 use std::pin::pin;
 use std::sync::OnceLock;
@@ -8,51 +8,51 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::StoreError;
 
-/// Attempts at an operation without patience. The library retries within each.
-const ATTEMPTS_MAX: u32 = 3;
-/// Half the pause after the first failed attempt; doubled after each further one.
-pub(super) const BACKOFF: Duration = Duration::from_millis(100);
-/// Doublings of BACKOFF, so that the longest pause is 3.2 seconds.
-const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+/// Attempts made even with a zero retry window. `object_store` also retries within each attempt.
+const MIN_ATTEMPTS: u32 = 3;
+/// Half the delay after the first failure. The delay doubles with each further failure.
+pub(super) const BASE_BACKOFF: Duration = Duration::from_millis(100);
+/// Caps the delay at 3.2 seconds.
+const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 /// How often an outage is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells that this process waits for the store.
+/// A callback that reports that this process is waiting for the store.
 pub(super) struct OutageReporter(pub(super) Box<dyn Fn() + Send + Sync>);
 
 /// Set in a process that waits out outages.
 pub(super) static OUTAGE_REPORTER: OnceLock<OutageReporter> = OnceLock::new();
 
-/// Repeats an operation that failed for a reason that may pass, a few times.
+/// Runs `work`, retrying transient errors a few times.
 pub async fn with_retries<T, Work>(work: impl FnMut() -> Work) -> Result<T, StoreError>
 where
     Work: Future<Output = Result<T, StoreError>>,
 {
-    retry(Duration::ZERO, work).await
+    retry_for(Duration::ZERO, work).await
 }
 
-/// Repeats an operation that failed for a reason that may pass, a few times and at least for the
-/// duration `patience`. See also [`Store::wait_out_outages`](crate::Store::wait_out_outages).
-pub async fn retry<T, Work>(
-    patience: Duration,
+/// Runs `work`, retrying transient errors a few times and for at least `retry_window`. See also
+/// [`Store::wait_out_outages`](crate::Store::wait_out_outages).
+pub async fn retry_for<T, Work>(
+    retry_window: Duration,
     mut work: impl FnMut() -> Work,
 ) -> Result<T, StoreError>
 where
     Work: Future<Output = Result<T, StoreError>>,
 {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut attempts: u32 = 0;
     let mut reporter = None;
 
     loop {
         attempts = attempts.saturating_add(1);
-        let error = match reporting(reporter, pin!(work())).await {
+        let error = match with_outage_reports(reporter, pin!(work())).await {
             Err(error) if error.is_retryable() => error,
             outcome => return outcome,
         };
 
-        reporter = OUTAGE_REPORTER.get().filter(|_| error.is_outage() && !patience.is_zero());
-        if reporter.is_none() && attempts >= ATTEMPTS_MAX && begun.elapsed() >= patience {
+        reporter = OUTAGE_REPORTER.get().filter(|_| error.is_outage() && !retry_window.is_zero());
+        if reporter.is_none() && attempts >= MIN_ATTEMPTS && started_at.elapsed() >= retry_window {
             return Err(error);
         }
 
@@ -60,13 +60,13 @@ where
         if attempts.is_power_of_two() {
             tracing::warn!(%error, attempts, "the store failed, trying again");
         }
-        let pause = BACKOFF * (1 << attempts.min(BACKOFF_DOUBLINGS_MAX));
-        reporting(reporter, pin!(sleep(pause))).await;
+        let delay = BASE_BACKOFF * (1 << attempts.min(MAX_BACKOFF_DOUBLINGS));
+        with_outage_reports(reporter, pin!(sleep(delay))).await;
     }
 }
 
 /// Calls the reporter regularly until the future is ready.
-async fn reporting<F: Future + Unpin>(
+async fn with_outage_reports<F: Future + Unpin>(
     reporter: Option<&'static OutageReporter>,
     mut future: F,
 ) -> F::Output {

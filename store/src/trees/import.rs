@@ -1,4 +1,4 @@
-//! Models that were not trained here.
+//! Imports models that were trained outside the cluster.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -6,18 +6,19 @@ use std::io::{self, BufRead};
 use std::path::Path;
 
 use api::Name;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::spec::command::CommandSpec;
-use api::spec::model::Chain;
+use api::spec::model::ContainerChain;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use crate::upload::copy_file_to_store;
-use crate::{Entry, Store, StoreError, Tree, keys};
+use crate::{FileTree, Store, StoreError, TreeEntry, keys};
 
-/// The SHA-256 of the rest of a file, in hex, and its length.
+/// Returns the hex SHA-256 and the length of a file, from its current position.
 pub fn sha256_of(file: &File) -> io::Result<(String, u64)> {
-    let (mut hasher, mut bytes) = (Sha256::new(), 0);
+    let mut hasher = Sha256::new();
+    let mut bytes = 0;
     let mut file = io::BufReader::with_capacity(1 << 20, file);
     while let chunk @ [_, ..] = file.fill_buf()? {
         hasher.update(chunk);
@@ -28,105 +29,125 @@ pub fn sha256_of(file: &File) -> io::Result<(String, u64)> {
     Ok((api::hex(hasher.finalize()), bytes))
 }
 
-/// The host that seems to have written the files.
-const WRITER: &str = "import";
+/// The placeholder host name under which imported files are recorded.
+const IMPORT_HOST_NAME: &str = "import";
 
 /// Copies a folder to the store as the files of the model with this key.
 ///
 /// # Errors
-/// Those of the store, and if a file cannot be read or changes meanwhile.
+/// Fails on a store error, or if a file cannot be read or changes during the copy.
 pub async fn import_model(
     store: &Store,
     folder: &Path,
     key: String,
-) -> Result<ModelFact, StoreError> {
-    let mut tree = Tree::of_folder(folder)?;
-    tree.identify(folder, "").await?;
+) -> Result<ModelArtifact, StoreError> {
+    let mut tree = FileTree::scan_folder(folder)?;
+    tree.compute_keys(folder, "").await?;
     let sha256 = tree.digest();
     for entry in tree.entries.values_mut() {
-        if let Entry::File(file) = entry {
+        if let TreeEntry::File(file) = entry {
             file.key = format!("{key}/content{}", file.key);
         }
     }
+
     if let Some(path) = tree.upload(store, folder, |_| false, &mut |_| ()).await?.first() {
         return Err(StoreError::Host {
             path: folder.join(path).display().to_string(),
             problem: "it has changed while it was copied".to_owned(),
         });
     }
-    tree.write(store, &format!("{key}/files-{WRITER}.json")).await?;
-    Ok(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() })
+
+    tree.write(store, &format!("{key}/files-{IMPORT_HOST_NAME}.json")).await?;
+    Ok(ModelArtifact { key, sha256, bytes: tree.total_bytes(), ..ModelArtifact::default() })
 }
 
-/// Copies a model of an algorithm to the store, as if a job called `name` had trained it: its descriptor,
-/// and its weights from a file. Without a `key`, the same model gets the same one. `sent` is told the bytes of each part.
+/// Imports a built-in algorithm's descriptor and weights, as if a job called `name` had trained
+/// them. Without a `key`, one is derived from the name and content. `on_progress` receives the size
+/// of each uploaded part.
 ///
 /// # Errors
-/// Those of the store, and if the file cannot be read.
+/// Fails on a store error, or if the weights cannot be read.
 pub async fn import_weights(
     store: &Store,
     name: &Name,
     key: Option<String>,
     descriptor: Bytes,
     weights: &Path,
-    sent: &(dyn Fn(u64) + Sync),
-) -> Result<ModelFact, StoreError> {
+    on_progress: &(dyn Fn(u64) + Sync),
+) -> Result<ModelArtifact, StoreError> {
     let path = weights.to_owned();
-    let hashing = tokio::task::spawn_blocking(move || sha256_of(&File::open(path)?));
-    let hashed = hashing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    let (sha256, bytes) = hashed.map_err(|error| StoreError::host(weights, &error))?;
+    let hash_task = tokio::task::spawn_blocking(move || sha256_of(&File::open(path)?));
+    let hash_result = hash_task.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    let (sha256, bytes) =
+        hash_result.map_err(|error| StoreError::from_local_io(weights, &error))?;
+
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
     let hash = blake3::hash(&identity).to_hex();
     let key = key.unwrap_or_else(|| {
         keys::imported_content(&store.project_prefix, &store.cluster_tag, &hash)
     });
+
     let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
-    store.check_key_once().await?;
-    copy_file_to_store(store, &weights_key, weights, sent).await?;
-    // The weights are there before the descriptor.
+    store.check_encryption_key_once().await?;
+    copy_file_to_store(store, &weights_key, weights, on_progress).await?;
+
+    // Write the descriptor last, so that its presence implies the weights.
     let descriptor_key = format!("{key}/{}", keys::MODEL_DESCRIPTOR);
-    crate::store::retry(store.patience, || store.put(&descriptor_key, descriptor.clone())).await?;
-    Ok(ModelFact { key, sha256, bytes, ..ModelFact::default() })
+    crate::store::retry_for(store.retry_window, || store.put(&descriptor_key, descriptor.clone()))
+        .await?;
+    Ok(ModelArtifact { key, sha256, bytes, ..ModelArtifact::default() })
 }
 
-/// Copies a model again if it lacks files: the deletion of an earlier import of the same bytes may have overlapped with this one.
-/// Call it after the registration, which ends such deletions. `folder` has the files, or the descriptor and the weights.
+/// Re-uploads a model if files are missing, which can happen when the deletion of an earlier import
+/// of the same content overlaps with this import.
+///
+/// Call this after registering the model, which stops such deletions. `folder` holds the model's
+/// files, or its descriptor and weights.
 ///
 /// # Errors
-/// Those of the store, and if a file cannot be read.
+/// Fails on a store error, or if a file cannot be read.
 pub async fn complete_import(
     store: &Store,
-    fact: &ModelFact,
+    model: &ModelArtifact,
     folder: &Path,
 ) -> Result<(), StoreError> {
-    let key = &fact.key;
-    let found = BTreeSet::from_iter(store.list(key).await?.into_iter().map(|it| it.key));
-    if fact.program.is_none() {
+    let key = &model.key;
+    let existing_keys = BTreeSet::from_iter(store.list(key).await?.into_iter().map(|it| it.key));
+
+    if model.program.is_none() {
         for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
             let object = format!("{key}/{name}");
-            if !found.contains(&object) {
+            if !existing_keys.contains(&object) {
                 copy_file_to_store(store, &object, &folder.join(name), &|_| ()).await?;
             }
         }
         return Ok(());
     }
-    let list = format!("{key}/files-{WRITER}.json");
-    if !found.contains(&list)
-        || !Tree::read(store, &list).await?.files().all(|(_, file)| found.contains(&file.key))
+
+    let tree_key = format!("{key}/files-{IMPORT_HOST_NAME}.json");
+    if !existing_keys.contains(&tree_key)
+        || !FileTree::read(store, &tree_key)
+            .await?
+            .files()
+            .all(|(_, file)| existing_keys.contains(&file.key))
     {
         import_model(store, folder, key.clone()).await?;
     }
     Ok(())
 }
 
-/// The model that consists of these containers, whose files are below `key` already.
-pub fn join_models(name: &Name, key: String, chain: Chain) -> ModelFact {
-    let facts = || chain.containers.iter().map(|member| &member.fact);
-    let hashes: String = facts().map(|fact| fact.sha256.as_str()).collect();
-    let (sha256, bytes) = (api::hex(Sha256::digest(hashes)), facts().map(|fact| fact.bytes).sum());
+/// Builds a multi-container model from `chain`, whose files are already under `key`.
+pub fn join_models(name: &Name, key: String, chain: ContainerChain) -> ModelArtifact {
+    let models = || chain.containers.iter().map(|member| &member.artifact);
+    let hashes: String = models().map(|model| model.sha256.as_str()).collect();
+    let sha256 = api::hex(Sha256::digest(hashes));
+    let bytes = models().map(|model| model.bytes).sum();
+
     let mut program = CommandSpec { sagemaker: true, ..CommandSpec::new(name.clone(), Vec::new()) };
-    let gpus = facts().filter_map(|fact| Some(fact.program.as_ref()?.resources.gpus));
+    let gpus = models().filter_map(|model| Some(model.program.as_ref()?.resources.gpus));
     program.resources.gpus = gpus.max().unwrap_or(0);
-    let (program, chain) = (Some(Box::new(program)), Some(Box::new(chain)));
-    ModelFact { key, sha256, bytes, program, chain, ..ModelFact::default() }
+
+    let program = Some(Box::new(program));
+    let chain = Some(Box::new(chain));
+    ModelArtifact { key, sha256, bytes, program, chain, ..ModelArtifact::default() }
 }

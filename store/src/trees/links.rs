@@ -1,68 +1,81 @@
-//! Replaces the links in a tree by what they lead to, for places that cannot store links, such as S3.
+//! Replaces the symlinks in a file tree with their targets, for destinations such as S3 that cannot
+//! store links.
 
-use super::tree::{Entry, Tree};
+use super::tree::{FileTree, TreeEntry};
 
-/// Links on the way to one file, as in Linux.
-const LINKS_MAX: usize = 40;
-/// Entries that links may add. A few links to folders can multiply them without end.
-const ADDED_MAX: usize = 1_000_000;
+/// Maximum symlinks followed for one path, as in Linux.
+const MAX_SYMLINK_DEPTH: usize = 40;
+/// Maximum entries added by expanding links. A few links to folders can otherwise multiply entries
+/// without bound.
+const MAX_ADDED_ENTRIES: usize = 1_000_000;
 
-impl Tree {
-    /// The same tree with a copy of its target in place of each link. Also returns the links that are left out: those
-    /// whose target is not in the tree, or contains the link itself.
-    pub fn without_links(&self) -> (Self, Vec<String>) {
-        let (mut plain, mut left_out) = (Self::default(), Vec::new());
-        // The new path, the path in this tree, and the links that have led there.
-        let mut todo: Vec<(String, &str, Vec<&str>)> =
+impl FileTree {
+    /// Returns the tree with each symlink replaced by a copy of its target, and the links that were
+    /// skipped because their target is outside the tree or contains the link itself.
+    pub fn dereference_links(&self) -> (Self, Vec<String>) {
+        let mut flat_tree = Self::default();
+        let mut skipped_links = Vec::new();
+        // Each item is the new path, the path in this tree, and the links followed to get there.
+        let mut pending: Vec<(String, &str, Vec<&str>)> =
             self.entries.keys().map(|path| (path.clone(), path.as_str(), Vec::new())).collect();
-        let mut room = ADDED_MAX;
-        while let Some((path, real, mut through)) = todo.pop() {
-            through.push(real);
-            let found = self.resolve(real).and_then(|target| self.entries.get_key_value(&target));
-            let is_loop = |target: &str| through.iter().any(|link| is_in(link, target));
-            let Some((target, entry)) = found.filter(|(target, _)| !is_loop(target)) else {
-                left_out.push(path);
+        let mut entry_budget = MAX_ADDED_ENTRIES;
+
+        while let Some((path, source_path, mut link_chain)) = pending.pop() {
+            link_chain.push(source_path);
+            let target_entry =
+                self.resolve(source_path).and_then(|target| self.entries.get_key_value(&target));
+            let is_loop = |target: &str| link_chain.iter().any(|link| is_inside(link, target));
+            let Some((target, entry)) = target_entry.filter(|(target, _)| !is_loop(target)) else {
+                skipped_links.push(path);
                 continue;
             };
-            if target != real {
-                let inside = self.entries.range(format!("{target}/")..format!("{target}0"));
-                let Some(left) = room.checked_sub(inside.clone().take(room + 1).count()) else {
-                    left_out.push(path);
+
+            if target != source_path {
+                let children = self.entries.range(format!("{target}/")..format!("{target}0"));
+                let Some(remaining_budget) =
+                    entry_budget.checked_sub(children.clone().take(entry_budget + 1).count())
+                else {
+                    skipped_links.push(path);
                     continue;
                 };
-                room = left;
-                let moved = |inner: &str| format!("{path}{}", &inner[target.len()..]);
-                todo.extend(inside.map(|(inner, _)| (moved(inner), &**inner, through.clone())));
+                entry_budget = remaining_budget;
+                let rebase = |child: &str| format!("{path}{}", &child[target.len()..]);
+                pending.extend(
+                    children.map(|(child, _)| (rebase(child), &**child, link_chain.clone())),
+                );
             }
-            plain.entries.insert(path, entry.clone());
+            flat_tree.entries.insert(path, entry.clone());
         }
-        (plain, left_out)
+
+        (flat_tree, skipped_links)
     }
 
-    /// The path that remains when all links in `path` are followed. `None` if they leave the tree, or never end.
+    /// Resolves all symlinks in `path`. Returns `None` if they leave the tree or form a cycle.
     pub fn resolve(&self, path: &str) -> Option<String> {
-        let (mut done, mut links) = (Vec::new(), 0);
-        let mut todo: Vec<&str> = path.rsplit('/').collect();
-        while let Some(part) = todo.pop() {
+        let mut resolved_parts = Vec::new();
+        let mut links_followed = 0;
+        let mut pending: Vec<&str> = path.rsplit('/').collect();
+        while let Some(part) = pending.pop() {
             match part {
                 "" | "." => continue,
-                ".." => _ = done.pop()?,
-                name => done.push(name),
+                ".." => _ = resolved_parts.pop()?,
+                name => resolved_parts.push(name),
             }
-            if let Some(Entry::Link { target }) = self.entries.get(&done.join("/")) {
-                links += 1;
-                if target.starts_with('/') || links > LINKS_MAX {
+
+            if let Some(TreeEntry::Link { target }) = self.entries.get(&resolved_parts.join("/")) {
+                links_followed += 1;
+                if target.starts_with('/') || links_followed > MAX_SYMLINK_DEPTH {
                     return None;
                 }
-                done.pop();
-                todo.extend(target.rsplit('/'));
+                resolved_parts.pop();
+                pending.extend(target.rsplit('/'));
             }
         }
-        Some(done.join("/"))
+        Some(resolved_parts.join("/"))
     }
 }
 
-fn is_in(path: &str, folder: &str) -> bool {
+fn is_inside(path: &str, folder: &str) -> bool {
     path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
 }
 
@@ -71,31 +84,37 @@ mod tests {
     use super::*;
     use crate::StoredFile;
 
-    /// "a=1 b/ c>a": a file with its content, a folder, and a link.
-    fn tree(text: &str) -> Tree {
+    /// Parses a tree, where "a=1" is a file and its content, "b/" a folder, and "c>a" a symlink.
+    fn parse_tree(text: &str) -> FileTree {
         let entry = |word: &str| match (word.split_once('='), word.split_once('>')) {
             (Some((path, key)), _) => {
                 let file = StoredFile { key: key.into(), bytes: 1, modified_ns: 1, mode: 0 };
-                (path.to_owned(), Entry::File(file))
+                (path.to_owned(), TreeEntry::File(file))
             }
-            (_, Some((path, target))) => (path.to_owned(), Entry::Link { target: target.into() }),
-            _ => (word.trim_end_matches('/').to_owned(), Entry::Folder),
+            (_, Some((path, target))) => {
+                (path.to_owned(), TreeEntry::Link { target: target.into() })
+            }
+            _ => (word.trim_end_matches('/').to_owned(), TreeEntry::Folder),
         };
-        Tree { entries: text.split_whitespace().map(entry).collect() }
+        FileTree { entries: text.split_whitespace().map(entry).collect() }
     }
 
     #[test]
-    fn links_become_what_they_lead_to() {
-        for (given, expected, left_out) in [
+    fn links_are_replaced_by_their_targets() {
+        for (input, expected, skipped_links) in [
             ("a=1 b>a c>./b", "a=1 b=1 c=1", ""),
             ("a=1 d/ d/x=2 d/y>../a e>d/", "a=1 d/ d/x=2 d/y=1 e/ e/x=2 e/y=1", ""),
             ("d/ d/x=2 d.z=3 e>d f>e/x", "d/ d/x=2 d.z=3 e/ e/x=2 f=2", ""),
             ("a=1 gone>b out>../a root>/a self>self top>.", "a=1", "gone out root self top"),
             ("a/ a/b>../b b/ b/a>../a", "a/ a/b/ b/ b/a/", "a/b/a b/a/b"),
         ] {
-            let (plain, mut left) = tree(given).without_links();
-            left.sort();
-            assert_eq!((plain, left.join(" ")), (tree(expected), left_out.to_owned()), "{given}");
+            let (flat_tree, mut actual_skipped) = parse_tree(input).dereference_links();
+            actual_skipped.sort();
+            assert_eq!(
+                (flat_tree, actual_skipped.join(" ")),
+                (parse_tree(expected), skipped_links.to_owned()),
+                "{input}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Folders of users in the store: sources, saved files and imported models.
+//! User folders saved in the store as file trees: source code, job outputs and imported models.
 
 pub(crate) mod import;
 mod links;

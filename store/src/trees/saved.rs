@@ -1,5 +1,8 @@
-//! What the processes of a command have saved, see `worker/src/tasks/saved_files.rs`. Each host writes a tree of its own. The
-//! first host of the next generation merges these trees into the *base* with which all of its hosts begin.
+//! The files saved by a command (a workload that runs user code). See
+//! `worker/src/tasks/saved_files.rs`.
+//!
+//! Each host writes its own file tree. When the command restarts as a new generation, the first
+//! host merges these trees into the *base* that all hosts start from.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +12,19 @@ use api::{Generation, Name};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::store::ObjectInfo;
-use crate::{Entry, Store, StoreError, Tree, keys};
+use crate::{FileTree, Store, StoreError, TreeEntry, keys};
 
-/// The file in which a processing job can say something at its end.
-pub const EXIT_MESSAGE: &str = "message";
+/// The file in which a processing job can leave an exit message.
+pub const EXIT_MESSAGE_FILE: &str = "message";
 
-/// Files that are copied at the same time.
-const COPIES_AT_ONCE: usize = 8;
+/// Number of files copied concurrently.
+const COPY_CONCURRENCY: usize = 8;
 
-impl Tree {
+impl FileTree {
     /// Copies these saved files to another command, as if its `generation` had saved them.
     ///
     /// # Errors
-    /// Those of the store, and if a file is damaged.
+    /// Fails on a store error or a corrupt file.
     pub async fn copy_saved(
         mut self,
         store: &Store,
@@ -32,7 +35,7 @@ impl Tree {
         let folder = format!("{}/{generation}/adopted", keys::files_content(command));
         let mut originals = BTreeMap::new();
         for entry in self.entries.values_mut() {
-            if let Entry::File(file) = entry {
+            if let TreeEntry::File(file) = entry {
                 let key = format!("{folder}/{}", file.hash());
                 originals.insert(key.clone(), file.clone());
                 file.key = key;
@@ -45,117 +48,134 @@ impl Tree {
                 store.copy_verified(&original.key, key, original.hash(), on_progress).boxed(),
             );
         }
-        stream::iter(copies).buffer_unordered(COPIES_AT_ONCE).boxed().try_collect::<()>().await?;
+        stream::iter(copies).buffer_unordered(COPY_CONCURRENCY).boxed().try_collect::<()>().await?;
 
-        self.write(store, &keys::files_base(command, generation)).await
+        self.write(store, &keys::base_files_tree(command, generation)).await
     }
 
-    /// What a command has saved until now.
+    /// Loads everything that a command has saved so far.
     ///
     /// # Errors
-    /// Those of the store.
-    pub async fn of_saved(store: &Store, command: &Name) -> Result<Self, StoreError> {
+    /// Fails if the store cannot be read.
+    pub async fn load_saved(store: &Store, command: &Name) -> Result<Self, StoreError> {
         loop {
             let trees = store.list(&keys::files_trees(command)).await?;
-            if let Some(tree) = newest(store, command, &trees, Generation(u64::MAX)).await? {
+            if let Some(tree) = load_latest(store, command, &trees, Generation(u64::MAX)).await? {
                 return Ok(tree);
             }
         }
     }
 
-    /// The tree with which a generation begins. The first host that asks writes it, so that it is the same for all, and so
-    /// that hosts of earlier generations notice that they are superseded. `checkpoints`: what it finds if nothing was saved
-    /// before.
+    /// Returns the tree that a generation starts from. The first host to call this writes it, so
+    /// that all hosts agree and hosts of earlier generations notice that they are superseded.
+    /// `checkpoints` provides initial checkpoints if nothing has been saved yet.
     ///
     /// # Errors
-    /// Those of the store.
-    pub async fn at_start(
+    /// Fails on a store error.
+    pub async fn load_or_create_base(
         store: &Store,
         command: &Name,
         generation: Generation,
         checkpoints: Option<&SourceId>,
     ) -> Result<Self, StoreError> {
-        let own = keys::files_base(command, generation);
+        let base_key = keys::base_files_tree(command, generation);
         loop {
             let trees = store.list(&keys::files_trees(command)).await?;
-            if trees.iter().any(|tree| tree.key == own) {
-                return Self::read(store, &own).await;
+            if trees.iter().any(|tree| tree.key == base_key) {
+                return Self::read(store, &base_key).await;
             }
             if trees.is_empty() && generation == Generation(1) && checkpoints.is_none() {
                 return Ok(Self::default());
             }
-            let Some(mut merged) = newest(store, command, &trees, generation).await? else {
+
+            let Some(mut merged_tree) = load_latest(store, command, &trees, generation).await?
+            else {
                 continue;
             };
-            if let Some(id) = checkpoints.filter(|_| merged.entries.is_empty()) {
-                let given = Self::of_source(store, id).await?.entries.into_iter();
-                let inside =
-                    given.map(|(path, entry)| (format!("{SAVED_CHECKPOINTS}/{path}"), entry));
-                merged.entries.extend(inside.chain([(SAVED_CHECKPOINTS.into(), Entry::Folder)]));
+            if let Some(id) = checkpoints.filter(|_| merged_tree.entries.is_empty()) {
+                let initial_entries = Self::load_source(store, id).await?.entries.into_iter();
+                let checkpoint_entries = initial_entries
+                    .map(|(path, entry)| (format!("{SAVED_CHECKPOINTS}/{path}"), entry));
+                merged_tree.entries.extend(
+                    checkpoint_entries.chain([(SAVED_CHECKPOINTS.into(), TreeEntry::Folder)]),
+                );
             }
-            return match merged.create(store, &own).await? {
-                true => Ok(merged),
-                false => Self::read(store, &own).await,
+
+            return match merged_tree.write_if_absent(store, &base_key).await? {
+                true => Ok(merged_tree),
+                false => Self::read(store, &base_key).await,
             };
         }
     }
 }
 
-/// What the last generation before `end` has saved. `None`: another host is just deleting these trees, and has written a
-/// newer one.
-async fn newest(
+/// Merges what the latest generation before `before_generation` saved. Returns `None` if another
+/// host has written a newer tree and is deleting these.
+async fn load_latest(
     store: &Store,
     command: &Name,
     trees: &[ObjectInfo],
-    end: Generation,
-) -> Result<Option<Tree>, StoreError> {
-    let of = |key: &str| keys::parse_files(command, key);
-    let former = trees.iter().filter_map(|tree| of(&tree.key)).filter(|known| *known < end).max();
-    let (mut base, mut hosts) = (Tree::default(), Vec::new());
-    for tree in trees.iter().filter(|tree| former.is_some() && of(&tree.key) == former) {
-        let is_base = former.is_some_and(|former| tree.key == keys::files_base(command, former));
-        match Tree::read(store, &tree.key).await {
+    before_generation: Generation,
+) -> Result<Option<FileTree>, StoreError> {
+    let generation_of = |key: &str| keys::parse_files_generation(command, key);
+    let latest = trees
+        .iter()
+        .filter_map(|tree| generation_of(&tree.key))
+        .filter(|generation| *generation < before_generation)
+        .max();
+
+    let mut base = FileTree::default();
+    let mut hosts = Vec::new();
+    for tree in trees.iter().filter(|tree| latest.is_some() && generation_of(&tree.key) == latest) {
+        let is_base =
+            latest.is_some_and(|latest| tree.key == keys::base_files_tree(command, latest));
+        match FileTree::read(store, &tree.key).await {
             Err(error) if error.is_not_found() => return Ok(None),
-            read if is_base => base = read?,
-            read => hosts.push(read?),
+            result if is_base => base = result?,
+            result => hosts.push(result?),
         }
     }
     Ok(Some(merge(&base, &hosts)))
 }
 
-/// What the hosts of a generation saved together. `base`: what all of them began with.
+/// Merges the trees of a generation's hosts, which all started from `base`.
 ///
-/// If several hosts have changed a file, the newest version is kept. One that a host has deleted is gone unless another
-/// has written it.
-fn merge(base: &Tree, hosts: &[Tree]) -> Tree {
-    let all = hosts.iter().chain([base]).flat_map(|tree| tree.entries.keys());
-    let mut merged = BTreeMap::new();
-    for path in all.collect::<BTreeSet<&String>>() {
-        let before = base.entries.get(path);
-        let now = || hosts.iter().map(|host| host.entries.get(path));
-        let changed = || {
-            now().filter(|now| match (now, before) {
-                (Some(now), Some(before)) => !now.is_like(before),
-                _ => *now != before,
+/// If several hosts changed a file, the newest version wins. A file that one host deleted is
+/// dropped, unless another host wrote it.
+fn merge(base: &FileTree, hosts: &[FileTree]) -> FileTree {
+    let all_paths = hosts.iter().chain([base]).flat_map(|tree| tree.entries.keys());
+    let mut merged_entries = BTreeMap::new();
+    for path in all_paths.collect::<BTreeSet<&String>>() {
+        let base_entry = base.entries.get(path);
+        let host_entries = || hosts.iter().map(|host| host.entries.get(path));
+        let changed_entries = || {
+            host_entries().filter(|host_entry| match (host_entry, base_entry) {
+                (Some(host_entry), Some(original)) => !host_entry.is_equivalent(original),
+                _ => *host_entry != base_entry,
             })
         };
-        let written = changed().flatten().max_by_key(|entry| match entry {
-            Entry::File(file) => file.modified_ns,
-            Entry::Link { .. } | Entry::Folder => 0,
+
+        let newest_write = changed_entries().flatten().max_by_key(|entry| match entry {
+            TreeEntry::File(file) => file.modified_ns,
+            TreeEntry::Link { .. } | TreeEntry::Folder => 0,
         });
-        // A host may have stored it anew, because source folders are deleted after some time.
-        let unchanged = now().flatten().find(|now| Some(*now) != before).or(before);
-        let entry = written.or(unchanged.filter(|_| changed().next().is_none()));
-        merged.extend(entry.map(|entry| (path.clone(), entry.clone())));
+        // Prefer a host's re-uploaded copy, because source folders are eventually deleted.
+        let unchanged_entry = host_entries()
+            .flatten()
+            .find(|host_entry| Some(*host_entry) != base_entry)
+            .or(base_entry);
+        let entry = newest_write.or(unchanged_entry.filter(|_| changed_entries().next().is_none()));
+        merged_entries.extend(entry.map(|entry| (path.clone(), entry.clone())));
     }
+
     // One host may have deleted a folder into which another has written.
-    let parents = merged
+    let parents = merged_entries
         .keys()
         .flat_map(|path| path.match_indices('/').map(|(end, _)| path[..end].to_owned()));
     for parent in parents.collect::<BTreeSet<String>>() {
-        merged.insert(parent, Entry::Folder);
+        merged_entries.insert(parent, TreeEntry::Folder);
     }
-    Tree { entries: merged }
+    FileTree { entries: merged_entries }
 }
 
 #[cfg(test)]
@@ -163,21 +183,21 @@ mod tests {
     use super::*;
     use crate::StoredFile;
 
-    /// "a=1 b=2": files with the time of their last change, which is also their content.
-    fn tree(text: &str) -> Tree {
+    /// Parses "a=1 b=2", where each number is both a file's modification time and its content.
+    fn parse_tree(text: &str) -> FileTree {
         let entries = text.split_whitespace().map(|word| {
             let (path, time) = word.split_once('=').expect("a pair");
             let modified_ns = time.parse().expect("a number");
             let key = time.to_owned();
             let file = StoredFile { key, bytes: 1, modified_ns, mode: 0o644 };
-            (path.to_owned(), Entry::File(file))
+            (path.to_owned(), TreeEntry::File(file))
         });
-        Tree { entries: entries.collect() }
+        FileTree { entries: entries.collect() }
     }
 
     #[test]
-    fn hosts_save_a_folder_together() {
-        let table: [(&str, &[&str], &str); 7] = [
+    fn merge_combines_the_changes_of_all_hosts() {
+        let cases: [(&str, &[&str], &str); 7] = [
             ("", &["a=1"], "a=1"),
             // Each rank writes its shard.
             ("old=1", &["old=1 s0=2", "old=1 s1=3"], "old=1 s0=2 s1=3"),
@@ -189,19 +209,21 @@ mod tests {
             ("a=1", &["", ""], ""),
             ("a=1", &[], "a=1"),
         ];
-        for (base, hosts, expected) in table {
-            let hosts: Vec<Tree> = hosts.iter().map(|host| tree(host)).collect();
-            assert_eq!(merge(&tree(base), &hosts), tree(expected), "from `{base}`");
+
+        for (base, hosts, expected) in cases {
+            let hosts: Vec<FileTree> = hosts.iter().map(|host| parse_tree(host)).collect();
+            assert_eq!(merge(&parse_tree(base), &hosts), parse_tree(expected), "from `{base}`");
         }
     }
 
     #[test]
     fn a_folder_stays_while_a_host_has_a_file_in_it() {
-        let mut base = tree("x/a=1");
-        base.entries.insert("x".into(), Entry::Folder);
-        let mut other = tree("x/a=1 x/b=2");
-        other.entries.insert("x".into(), Entry::Folder);
-        let merged = merge(&base, &[Tree::default(), other]);
+        let mut base = parse_tree("x/a=1");
+        base.entries.insert("x".into(), TreeEntry::Folder);
+        let mut other_host = parse_tree("x/a=1 x/b=2");
+        other_host.entries.insert("x".into(), TreeEntry::Folder);
+
+        let merged = merge(&base, &[FileTree::default(), other_host]);
         assert_eq!(merged.entries.keys().collect::<Vec<_>>(), ["x", "x/b"]);
     }
 }

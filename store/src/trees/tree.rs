@@ -1,8 +1,9 @@
-//! Folders of users in the store: the source of a command, and what its processes save.
+//! Content-addressed snapshots of user folders, such as a job's source code and the files that it
+//! saves.
 //!
-//! A [`Tree`] lists the files of a folder. The content of each file is an object whose key ends in the BLAKE3 hash of
-//! the content, and which never changes. So a reader gets the folder as it was when the tree was made, and content
-//! that is in the store already is not sent again.
+//! A [`FileTree`] lists a folder's files. Each file's content is an immutable object whose key ends
+//! in its BLAKE3 hash. A reader therefore sees the folder as it was when the tree was created, and
+//! content that is already stored is not uploaded again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
@@ -19,74 +20,75 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::StoreError;
 use crate::keys;
-use crate::store::{Store, retry, with_retries};
-use crate::upload::{PART_BYTES, part_bytes, read_part, upload};
+use crate::store::{Store, retry_for, with_retries};
+use crate::upload::{PART_BYTES, part_size_for, read_part, upload_parts};
 
-/// Files sent or fetched at once.
-const FILES_AT_ONCE: usize = 16;
-/// Largest tree: some hundred thousand files.
-const TREE_BYTES_MAX: u64 = 256 << 20;
+/// Number of files transferred concurrently.
+const TRANSFER_CONCURRENCY: usize = 16;
+/// Maximum size of a serialized tree, enough for several hundred thousand files.
+const MAX_TREE_BYTES: u64 = 256 << 20;
 
-/// The files, links and folders below a folder, by their relative paths.
+/// The files, symlinks and subfolders under a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Tree {
-    /// The parts of a path are separated by `/`.
-    pub entries: BTreeMap<String, Entry>,
+pub struct FileTree {
+    /// The entries, by `/`-separated relative path.
+    pub entries: BTreeMap<String, TreeEntry>,
 }
 
-/// One of them.
+/// An entry in a file tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
-pub enum Entry {
+pub enum TreeEntry {
     /// A file.
     File(StoredFile),
     /// A symbolic link.
     Link {
-        /// Where it points.
+        /// The path that the link points to.
         target: String,
     },
     /// A folder.
     Folder,
 }
 
-/// A file.
+/// A file's metadata and the key of its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredFile {
-    /// The key of its content in the store; empty: it is not there yet.
+    /// The store key of the content, or empty if it has none yet.
     pub key: String,
-    /// Its size.
+    /// The file's size.
     pub bytes: u64,
-    /// When it was modified, in nanoseconds since the Unix epoch.
+    /// The modification time, in nanoseconds since the Unix epoch.
     pub modified_ns: u64,
-    /// Who may read, write and execute it, as in `chmod`.
+    /// The Unix permission bits.
     pub mode: u32,
 }
 
-/// Where the files of a tree are on this host. Usually that is one folder.
-pub trait Locate: Sync {
-    /// The file with this path in the tree.
+/// Maps tree paths to local paths. Usually this is just a root folder.
+pub trait FileLocator: Sync {
+    /// Returns the local path of the tree entry `name`.
     fn locate(&self, name: &str) -> PathBuf;
 }
 
-impl Locate for Path {
+impl FileLocator for Path {
     fn locate(&self, name: &str) -> PathBuf {
         self.join(name)
     }
 }
 
-impl Locate for PathBuf {
+impl FileLocator for PathBuf {
     fn locate(&self, name: &str) -> PathBuf {
         self.join(name)
     }
 }
 
-impl Entry {
-    /// Whether it is the same, even if its content is stored in another place.
-    pub fn is_like(&self, other: &Self) -> bool {
+impl TreeEntry {
+    /// Compares two entries, ignoring where their content is stored.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::File(one), Self::File(other)) => {
-                one.is_same(other) && (one.hash(), one.mode) == (other.hash(), other.mode)
+            (Self::File(file), Self::File(other)) => {
+                file.has_same_size_and_mtime(other)
+                    && (file.hash(), file.mode) == (other.hash(), other.mode)
             }
             _ => self == other,
         }
@@ -94,247 +96,271 @@ impl Entry {
 }
 
 impl StoredFile {
-    /// The hash of its content.
+    /// Returns the content hash.
     pub fn hash(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Whether the file has not been written since.
-    pub fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether the file appears unmodified compared with `other`.
+    pub fn has_same_size_and_mtime(&self, other: &Self) -> bool {
         (self.bytes, self.modified_ns) == (other.bytes, other.modified_ns)
     }
 
-    /// When it was modified.
+    /// Returns the modification time.
     pub fn modified(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_nanos(self.modified_ns)
     }
 
-    /// A file that is not in the store yet.
-    pub fn of(metadata: &Metadata) -> Self {
+    /// Describes a local file that has no store key yet.
+    pub fn from_metadata(metadata: &Metadata) -> Self {
         let modified = metadata.modified().ok();
         let modified = modified.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         Self {
             key: String::new(),
             bytes: metadata.len(),
-            modified_ns: modified.map_or(0, |since| since.as_nanos() as u64),
+            modified_ns: modified.map_or(0, |since_epoch| since_epoch.as_nanos() as u64),
             mode: metadata.permissions().mode() & 0o777,
         }
     }
 }
 
-impl Tree {
-    /// Everything below a folder. Sockets, pipes, devices and names that are not UTF-8 are left out. An absent folder is
-    /// empty.
+impl FileTree {
+    /// Scans a folder recursively, skipping sockets, pipes, devices and non-UTF-8 names. A missing
+    /// folder gives an empty tree.
     ///
     /// # Errors
-    /// If it cannot be read.
-    pub fn of_folder(root: &Path) -> Result<Self, StoreError> {
+    /// Fails if the folder cannot be read.
+    pub fn scan_folder(root: &Path) -> Result<Self, StoreError> {
         let mut tree = Self::default();
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
-            let failed = |error| StoreError::host(&folder, &error);
+            let to_store_error = |error| StoreError::from_local_io(&folder, &error);
             let entries = match fs::read_dir(&folder) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                entries => entries.map_err(failed)?,
+                entries => entries.map_err(to_store_error)?,
             };
             for entry in entries {
-                let path = entry.map_err(failed)?.path();
+                let path = entry.map_err(to_store_error)?.path();
                 if path.to_str().is_none() {
                     tracing::warn!(path = %path.display(), "left out a file: its name is not UTF-8");
                     continue;
                 }
-                if tree.add(root, &path)? {
+                if tree.add_path(root, &path)? {
                     folders.push(path);
                 }
             }
         }
+
         Ok(tree)
     }
 
-    /// Adds what is at `path` below `root`. Returns whether it is a folder; its content is not added.
+    /// Adds the entry at `path`, which is under `root`, without recursing. Returns whether it is a
+    /// folder.
     ///
     /// # Errors
-    /// If it cannot be read, or its name is not UTF-8.
-    pub fn add(&mut self, root: &Path, path: &Path) -> Result<bool, StoreError> {
-        let failed = |error| StoreError::host(path, &error);
-        let unreadable = || StoreError::Host {
+    /// Fails if the entry cannot be read or its name is not UTF-8.
+    pub fn add_path(&mut self, root: &Path, path: &Path) -> Result<bool, StoreError> {
+        let to_store_error = |error| StoreError::from_local_io(path, &error);
+        let non_utf8_error = || StoreError::Host {
             path: path.display().to_string(),
             problem: "its name is not UTF-8: rename it, or leave it out".into(),
         };
-        let relative = path.strip_prefix(root).unwrap_or(path);
-        let name = relative.to_str().ok_or_else(unreadable)?.to_owned();
+
+        let relative_path = path.strip_prefix(root).unwrap_or(path);
+        let name = relative_path.to_str().ok_or_else(non_utf8_error)?.to_owned();
         let metadata = match fs::symlink_metadata(path) {
-            // It was deleted since the folder was listed.
+            // The entry was deleted after its folder was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            metadata => metadata.map_err(failed)?,
+            metadata => metadata.map_err(to_store_error)?,
         };
+
         let entry = if metadata.is_file() {
-            Entry::File(StoredFile::of(&metadata))
+            TreeEntry::File(StoredFile::from_metadata(&metadata))
         } else if metadata.is_symlink() {
-            let target = fs::read_link(path).map_err(failed)?;
-            // The folder may be elsewhere on another host.
+            let target = fs::read_link(path).map_err(to_store_error)?;
+            // Make internal links relative, because the folder may have a different path on another
+            // host.
             let target = match target.strip_prefix(root) {
-                Ok(inside) => {
-                    relative.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(inside)
-                }
+                Ok(internal_target) => relative_path
+                    .iter()
+                    .skip(1)
+                    .map(|_| "..")
+                    .collect::<PathBuf>()
+                    .join(internal_target),
                 Err(_) => target,
             };
-            Entry::Link { target: target.to_str().ok_or_else(unreadable)?.to_owned() }
+            TreeEntry::Link { target: target.to_str().ok_or_else(non_utf8_error)?.to_owned() }
         } else if metadata.is_dir() {
-            Entry::Folder
+            TreeEntry::Folder
         } else {
             tracing::warn!(path = %path.display(), "left out a socket, a named pipe or a device");
             return Ok(false);
         };
-        let is_folder = entry == Entry::Folder;
+
+        let is_folder = entry == TreeEntry::Folder;
         self.entries.insert(name, entry);
         Ok(is_folder)
     }
 
-    /// What is in one of its folders.
-    pub fn folder(&self, name: &str) -> Self {
-        let inside = |path: &String| Some(path.strip_prefix(name)?.strip_prefix('/')?.to_owned());
+    /// Returns the contents of the subfolder `name`.
+    pub fn subtree(&self, name: &str) -> Self {
+        let strip_folder =
+            |path: &String| Some(path.strip_prefix(name)?.strip_prefix('/')?.to_owned());
         let entries = self.entries.iter();
         Self {
             entries: entries
-                .filter_map(|(path, entry)| Some((inside(path)?, entry.clone())))
+                .filter_map(|(path, entry)| Some((strip_folder(path)?, entry.clone())))
                 .collect(),
         }
     }
 
-    /// What is not in an earlier tree of the same folder, or has changed since.
-    pub fn since(&self, earlier: &Self) -> Self {
-        let is_new = |(path, entry): &(&String, &Entry)| {
-            !earlier.entries.get(*path).is_some_and(|former| former.is_like(entry))
+    /// Returns the entries that are new or changed compared with an earlier tree of the same
+    /// folder.
+    pub fn changes_since(&self, earlier: &Self) -> Self {
+        let is_new = |(path, entry): &(&String, &TreeEntry)| {
+            !earlier.entries.get(*path).is_some_and(|previous| previous.is_equivalent(entry))
         };
-        let new = self.entries.iter().filter(is_new);
-        Self { entries: new.map(|(path, entry)| (path.clone(), entry.clone())).collect() }
+        let new_entries = self.entries.iter().filter(is_new);
+        Self { entries: new_entries.map(|(path, entry)| (path.clone(), entry.clone())).collect() }
     }
 
-    /// Its files.
+    /// Iterates over the regular files.
     pub fn files(&self) -> impl Iterator<Item = (&String, &StoredFile)> {
         self.entries.iter().filter_map(|(path, entry)| match entry {
-            Entry::File(file) => Some((path, file)),
-            Entry::Link { .. } | Entry::Folder => None,
+            TreeEntry::File(file) => Some((path, file)),
+            TreeEntry::Link { .. } | TreeEntry::Folder => None,
         })
     }
 
-    /// The size of all files.
-    pub fn bytes(&self) -> u64 {
+    /// Returns the total size of all files.
+    pub fn total_bytes(&self) -> u64 {
         self.files().map(|(_, file)| file.bytes).sum()
     }
 
-    /// Computes the keys of files that have none yet, from their content. They lie below `prefix`.
+    /// Hashes each file that has no key yet, and assigns it a key under `prefix`.
     ///
     /// # Errors
-    /// If a file cannot be read. One that was deleted meanwhile is removed from the tree.
-    pub async fn identify(
+    /// Fails if a file cannot be read. A file that has been deleted is removed from the tree
+    /// instead.
+    pub async fn compute_keys(
         &mut self,
-        root: &(impl Locate + ?Sized),
+        root: &(impl FileLocator + ?Sized),
         prefix: &str,
     ) -> Result<(), StoreError> {
-        let unknown = self.files().filter(|(_, file)| file.key.is_empty());
-        let unknown: Vec<(String, u64)> =
-            unknown.map(|(path, file)| (path.clone(), file.bytes)).collect();
-        let hash = |(name, bytes): (String, u64)| {
+        let unhashed_files = self.files().filter(|(_, file)| file.key.is_empty());
+        let unhashed_files: Vec<(String, u64)> =
+            unhashed_files.map(|(path, file)| (path.clone(), file.bytes)).collect();
+        let hash_file = |(name, bytes): (String, u64)| {
             let path = root.locate(&name);
-            let hashed = tokio::task::spawn_blocking(move || {
+            let hash_task = tokio::task::spawn_blocking(move || {
                 let mut hasher = blake3::Hasher::new();
-                // What is appended meanwhile belongs to the next tree.
+                // Bytes appended since the scan belong to the next snapshot.
                 hasher.update_reader(File::open(path)?.take(bytes))?;
                 Ok(hasher.finalize().to_hex().to_string())
             });
-            hashed
+            hash_task
                 .map(|hash| (name, hash.unwrap_or_else(|error| Err(std::io::Error::other(error)))))
         };
-        let hashes = stream::iter(unknown).map(hash).buffer_unordered(FILES_AT_ONCE);
+
+        let hashes =
+            stream::iter(unhashed_files).map(hash_file).buffer_unordered(TRANSFER_CONCURRENCY);
         let hashes: Vec<_> = hashes.collect().await;
+
         for (name, hash) in hashes {
             match (hash, self.entries.get_mut(&name)) {
-                (Ok(hash), Some(Entry::File(file))) => file.key = format!("{prefix}/{hash}"),
+                (Ok(hash), Some(TreeEntry::File(file))) => file.key = format!("{prefix}/{hash}"),
                 (Err(error), _) if error.kind() == ErrorKind::NotFound => {
                     self.entries.remove(&name);
                 }
-                (Err(error), _) => return Err(StoreError::host(&root.locate(&name), &error)),
+                (Err(error), _) => {
+                    return Err(StoreError::from_local_io(&root.locate(&name), &error));
+                }
                 (Ok(_), _) => {}
             }
         }
         Ok(())
     }
 
-    /// Sends the content of all files, except keys that the store has already. Returns the files that were written
-    /// since they were listed: their content in the store may be another one, or none. `sent` is told the size of each file.
+    /// Uploads every file whose key is not stored yet. `on_progress` receives the size of each
+    /// file.
+    ///
+    /// Returns the files that changed since the scan, whose stored content may be outdated or
+    /// missing.
     ///
     /// # Errors
-    /// Those of the store, and of files that cannot be read.
+    /// Fails on a store error, or if a file cannot be read.
     pub async fn upload(
         &self,
         store: &Store,
-        root: &(impl Locate + ?Sized),
-        is_there: impl Fn(&str) -> bool,
-        sent: &mut (dyn FnMut(u64) + Send),
+        root: &(impl FileLocator + ?Sized),
+        is_stored: impl Fn(&str) -> bool,
+        on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<Vec<String>, StoreError> {
-        let new = self.files().filter(|(_, file)| !is_there(&file.key));
-        let upload = |(name, file): (&String, &StoredFile)| {
+        let new_entries = self.files().filter(|(_, file)| !is_stored(&file.key));
+        let upload_one = |(name, file): (&String, &StoredFile)| {
             let (name, path, file) = (name.clone(), root.locate(name), file.clone());
             async move {
-                let is_same = send(store, &path, &file).await?
-                    && fs::metadata(&path).is_ok_and(|now| StoredFile::of(&now).is_same(&file));
-                Ok::<_, StoreError>((name, file.bytes, is_same))
+                let is_unchanged = upload_file(store, &path, &file).await?
+                    && fs::metadata(&path).is_ok_and(|metadata| {
+                        StoredFile::from_metadata(&metadata).has_same_size_and_mtime(&file)
+                    });
+                Ok::<_, StoreError>((name, file.bytes, is_unchanged))
             }
             .boxed()
         };
-        let uploads: Vec<_> = new.map(upload).collect();
-        let mut uploads = stream::iter(uploads).buffer_unordered(FILES_AT_ONCE);
-        let mut changed = Vec::new();
-        while let Some((name, bytes, is_same)) = uploads.try_next().await? {
-            sent(bytes);
-            changed.extend((!is_same).then_some(name));
+
+        let uploads: Vec<_> = new_entries.map(upload_one).collect();
+        let mut uploads = stream::iter(uploads).buffer_unordered(TRANSFER_CONCURRENCY);
+
+        let mut changed_paths = Vec::new();
+        while let Some((name, bytes, is_unchanged)) = uploads.try_next().await? {
+            on_progress(bytes);
+            changed_paths.extend((!is_unchanged).then_some(name));
         }
-        Ok(changed)
+        Ok(changed_paths)
     }
 
-    /// The hash of the tree.
+    /// Returns the hash of the serialized tree.
     pub fn digest(&self) -> String {
-        // Cannot fail: all keys are texts.
+        // Cannot fail: all map keys are strings.
         let json = serde_json::to_vec(self).unwrap_or_default();
         blake3::hash(&json).to_hex().to_string()
     }
 
-    /// A hash of the names and the content of its files, without their times and places in the store.
+    /// Returns a hash of the file names and contents, ignoring timestamps and store locations.
     pub fn content_digest(&self) -> String {
-        let mut hash = blake3::Hasher::new();
+        let mut hasher = blake3::Hasher::new();
         for (path, file) in self.files() {
-            hash.update(format!("{path}\0{}\0", file.hash()).as_bytes());
+            hasher.update(format!("{path}\0{}\0", file.hash()).as_bytes());
         }
-        hash.finalize().to_hex()[..32].to_owned()
+        hasher.finalize().to_hex()[..32].to_owned()
     }
 
-    /// Writes the tree as an object. It appears whole or not at all.
+    /// Atomically writes the tree to `key`.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Fails on a store error.
     pub async fn write(&self, store: &Store, key: &str) -> Result<(), StoreError> {
         let json = serde_json::to_vec(self);
         let json = Bytes::from(json.map_err(|error| StoreError::corrupt(key, error.to_string()))?);
-        retry(store.patience, || store.put(key, json.clone())).await
+        retry_for(store.retry_window, || store.put(key, json.clone())).await
     }
 
     /// Writes the tree unless there is an object with this key. Returns whether it did.
     ///
     /// # Errors
-    /// Those of the store.
-    pub async fn create(&self, store: &Store, key: &str) -> Result<bool, StoreError> {
+    /// Fails on a store error.
+    pub async fn write_if_absent(&self, store: &Store, key: &str) -> Result<bool, StoreError> {
         let json = serde_json::to_vec(self);
         let json = json.map_err(|error| StoreError::corrupt(key, error.to_string()))?;
         store.put_if_absent(key, json.into()).await
     }
 
-    /// The files that all hosts of a command have added to a model. `model`: the folder of the model.
+    /// Loads the files that all hosts added to the model in the folder `model`.
     ///
     /// # Errors
-    /// Those of the store.
-    pub async fn of_model(store: &Store, model: &str) -> Result<Self, StoreError> {
+    /// Fails on a store error.
+    pub async fn load_model(store: &Store, model: &str) -> Result<Self, StoreError> {
         let mut tree = Self::default();
         for object in store.list(model).await? {
             if keys::is_model_files(&object.key) {
@@ -347,271 +373,322 @@ impl Tree {
     /// Reads a tree.
     ///
     /// # Errors
-    /// Those of the store, and if it is damaged or would write outside of its folder.
+    /// Fails on a store error, or if the tree is corrupt or has a path that escapes its folder.
     pub async fn read(store: &Store, key: &str) -> Result<Self, StoreError> {
-        let json = with_retries(|| store.get_bounded(key, TREE_BYTES_MAX)).await?;
+        let json = with_retries(|| store.get_bounded(key, MAX_TREE_BYTES)).await?;
         let tree: Self = serde_json::from_slice(&json)
             .map_err(|error| StoreError::corrupt(key, format!("it is no tree: {error}")))?;
-        let is_plain = |path: &String| {
+
+        let is_safe_path = |path: &String| {
             !path.is_empty()
                 && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
         };
-        // Readers of single files trust these keys, and a user may have written them.
-        let is_content =
+
+        // Validate the keys: a user may have written them, and readers of single files trust them.
+        let has_content_key =
             |file: &StoredFile| file.key.is_empty() || blake3::Hash::from_hex(file.hash()).is_ok();
-        if let Some((path, _)) = tree.files().find(|(_, file)| !is_content(file)) {
+        if let Some((path, _)) = tree.files().find(|(_, file)| !has_content_key(file)) {
             return Err(StoreError::corrupt(key, format!("the key of `{path}` is no hash")));
         }
-        match tree.entries.keys().find(|path| !is_plain(path)) {
+
+        match tree.entries.keys().find(|path| !is_safe_path(path)) {
             Some(path) => Err(StoreError::corrupt(key, format!("`{path}` is no relative path"))),
             None => Ok(tree),
         }
     }
 
-    /// Makes the folder equal to the tree. Files that are there already are kept. With `keep` everything else that is
-    /// in the folder stays, too.
+    /// Syncs the folder `root` to this tree, skipping files that are up to date. Entries that are
+    /// not in the tree are deleted, unless `keep_extra_files` is set.
     ///
     /// # Errors
-    /// Those of the store, and if a file cannot be written.
-    pub async fn restore(&self, store: &Store, root: &Path, keep: bool) -> Result<(), StoreError> {
-        let failed = |path: &Path| {
+    /// Fails on a store error, or if a file cannot be written.
+    pub async fn restore(
+        &self,
+        store: &Store,
+        root: &Path,
+        keep_extra_files: bool,
+    ) -> Result<(), StoreError> {
+        let to_store_error = |path: &Path| {
             let path = path.to_owned();
-            move |error| StoreError::host(&path, &error)
+            move |error| StoreError::from_local_io(&path, &error)
         };
-        fs::create_dir_all(root).map_err(failed(root))?;
-        let found = Self::of_folder(root)?;
-        let stays = |path: &String, found: &Entry| match (self.entries.get(path), found) {
-            (Some(Entry::File(wanted)), Entry::File(file)) => wanted.is_same(file),
-            (Some(wanted), found) => wanted == found,
-            (None, _) => keep,
-        };
-        // What is in a folder comes after it, and must go before it.
-        for (path, entry) in found.entries.iter().rev().filter(|(path, found)| !stays(path, found))
+        fs::create_dir_all(root).map_err(to_store_error(root))?;
+
+        let local_tree = Self::scan_folder(root)?;
+        let should_keep =
+            |path: &String, local_entry: &TreeEntry| match (self.entries.get(path), local_entry) {
+                (Some(TreeEntry::File(expected)), TreeEntry::File(file)) => {
+                    expected.has_same_size_and_mtime(file)
+                }
+                (Some(expected), local_entry) => expected == local_entry,
+                (None, _) => keep_extra_files,
+            };
+
+        // Iterate in reverse, so that a folder's contents are deleted before the folder.
+        for (path, entry) in local_tree
+            .entries
+            .iter()
+            .rev()
+            .filter(|(path, local_entry)| !should_keep(path, local_entry))
         {
             let path = root.join(path);
             match entry {
-                Entry::Folder => fs::remove_dir_all(&path),
-                Entry::File(_) | Entry::Link { .. } => fs::remove_file(&path),
+                TreeEntry::Folder => fs::remove_dir_all(&path),
+                TreeEntry::File(_) | TreeEntry::Link { .. } => fs::remove_file(&path),
             }
-            .map_err(failed(&path))?;
+            .map_err(to_store_error(&path))?;
         }
-        let is_new =
-            |path: &&String| found.entries.get(*path).is_none_or(|found| !stays(path, found));
-        let new = self.entries.iter().filter(|(path, _)| is_new(path));
-        let (mut files, mut links) = (Vec::new(), Vec::new());
-        for (path, entry) in new {
+
+        let is_new = |path: &&String| {
+            local_tree.entries.get(*path).is_none_or(|local_entry| !should_keep(path, local_entry))
+        };
+        let new_entries = self.entries.iter().filter(|(path, _)| is_new(path));
+        let mut files = Vec::new();
+        let mut links = Vec::new();
+        for (path, entry) in new_entries {
             let path = root.join(path);
             match entry {
-                Entry::Folder => fs::create_dir_all(&path).map_err(failed(&path))?,
-                Entry::File(file) => files.push((path, file)),
-                Entry::Link { target } => links.push((path, target)),
+                TreeEntry::Folder => fs::create_dir_all(&path).map_err(to_store_error(&path))?,
+                TreeEntry::File(file) => files.push((path, file)),
+                TreeEntry::Link { target } => links.push((path, target)),
             }
         }
-        // Beside the folder, so that no name in it is taken.
+
+        // Stage downloads next to the folder, to avoid name clashes inside it.
         let name = root.file_name().unwrap_or_default().to_string_lossy();
-        let beside = root.parent().unwrap_or(root);
-        let parts = tempfile::Builder::new().prefix(&format!(".{name}.parts")).tempdir_in(beside);
-        let parts = parts.map_err(failed(beside))?;
-        let fetch = |(at, (path, file)): (usize, (PathBuf, &StoredFile))| {
-            fetch(store, parts.path().join(at.to_string()), path, file.clone()).boxed()
+        let parent = root.parent().unwrap_or(root);
+        let staging_folder =
+            tempfile::Builder::new().prefix(&format!(".{name}.parts")).tempdir_in(parent);
+        let staging_folder = staging_folder.map_err(to_store_error(parent))?;
+
+        let download_one = |(index, (path, file)): (usize, (PathBuf, &StoredFile))| {
+            download_file(store, staging_folder.path().join(index.to_string()), path, file.clone())
+                .boxed()
         };
-        let fetches: Vec<_> = files.into_iter().enumerate().map(fetch).collect();
-        stream::iter(fetches).buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
-        // They come last, also after each other's folders: nothing may be written through them.
+        let downloads: Vec<_> = files.into_iter().enumerate().map(download_one).collect();
+        stream::iter(downloads).buffer_unordered(TRANSFER_CONCURRENCY).try_collect::<()>().await?;
+
+        // Create symlinks last, after all their parent folders, so that nothing is written through
+        // them.
         links.iter().try_for_each(|(path, _)| create_parent(path))?;
         for (path, target) in links {
-            symlink(target, &path).map_err(failed(&path))?;
+            symlink(target, &path).map_err(to_store_error(&path))?;
         }
         Ok(())
     }
 }
 
-/// Sends the content of a file to its key. Returns false, and writes nothing there, if the file has changed since.
-async fn send(store: &Store, path: &Path, file: &StoredFile) -> Result<bool, StoreError> {
+/// Uploads a file to its key. If the file has changed since it was hashed, writes nothing and
+/// returns false.
+async fn upload_file(store: &Store, path: &Path, file: &StoredFile) -> Result<bool, StoreError> {
     if !path.exists() {
         return Ok(false);
     }
-    let sent = retry(store.patience, || async {
-        let mut parts = parts_of(store, path, file)?;
+
+    let upload_attempts = retry_for(store.retry_window, || async {
+        let mut parts = read_verified_parts(store, path, file)?;
         if file.bytes > PART_BYTES {
-            return upload(store, &file.key, parts).await;
+            return upload_parts(store, &file.key, parts).await;
         }
+
         let mut content = PutPayload::default();
         while let Some(part) = parts.try_next().await? {
             content = part;
         }
         store.put_payload(&file.key, content).await
     });
-    match sent.await {
+    match upload_attempts.await {
         Err(StoreError::Changed { .. }) => Ok(false),
-        sent => sent.map(|()| true),
+        result => result.map(|()| true),
     }
 }
 
-/// The content of a file in parts. The last one is followed by an error if they are not what the file's key says.
-fn parts_of(
+/// Streams a file in parts. The stream ends with an error if the content does not match the hash in
+/// the file's key.
+fn read_verified_parts(
     store: &Store,
     path: &Path,
     file: &StoredFile,
 ) -> Result<BoxStream<'static, Result<PutPayload, StoreError>>, StoreError> {
-    let opened = File::open(path).map_err(|error| StoreError::host(path, &error))?;
-    let (path, key, part_bytes) = (path.to_owned(), file.key.clone(), part_bytes(file.bytes));
-    let place = store.place().clone();
-    let state = (opened.take(file.bytes), blake3::Hasher::new());
-    let parts = stream::try_unfold(state, move |(opened, mut hasher)| {
-        let (path, key, place) = (path.clone(), key.clone(), place.clone());
+    let reader = File::open(path).map_err(|error| StoreError::from_local_io(path, &error))?;
+    let path = path.to_owned();
+    let key = file.key.clone();
+    let part_bytes = part_size_for(file.bytes);
+    let location = store.location().clone();
+
+    let state = (reader.take(file.bytes), blake3::Hasher::new());
+    let parts = stream::try_unfold(state, move |(reader, mut hasher)| {
+        let path = path.clone();
+        let key = key.clone();
+        let location = location.clone();
         async move {
-            let read = read_part(opened, part_bytes).await;
-            let (part, opened) = read.map_err(|error| StoreError::host(&path, &error))?;
+            let result = read_part(reader, part_bytes).await;
+            let (part, reader) =
+                result.map_err(|error| StoreError::from_local_io(&path, &error))?;
             if part.is_empty() {
                 return match key.ends_with(hasher.finalize().to_hex().as_str()) {
                     true => Ok(None),
-                    false => Err(StoreError::Changed { key, place }),
+                    false => Err(StoreError::Changed { key, location }),
                 };
             }
             hasher.update(&part);
-            Ok(Some((Bytes::from(part).into(), (opened, hasher))))
+            Ok(Some((Bytes::from(part).into(), (reader, hasher))))
         }
     });
     Ok(parts.boxed())
 }
 
-/// Fetches a file. It appears under its name when it is complete.
-async fn fetch(
+/// Downloads a file to `staging_path`, and renames it to `path` once it is complete.
+async fn download_file(
     store: &Store,
-    part: PathBuf,
+    staging_path: PathBuf,
     path: PathBuf,
     file: StoredFile,
 ) -> Result<(), StoreError> {
     create_parent(&path)?;
-    let failed = |error: std::io::Error| StoreError::host(&path, &error);
-    let mut output = File::create(&part).map_err(failed)?;
+    let to_store_error = |error: std::io::Error| StoreError::from_local_io(&path, &error);
+    let mut output = File::create(&staging_path).map_err(to_store_error)?;
     let mut hasher = blake3::Hasher::new();
-    let mut begin = 0;
-    while begin < file.bytes {
-        let end = file.bytes.min(begin + PART_BYTES);
-        let content = with_retries(|| store.get_range(&file.key, begin..end, file.bytes)).await?;
+
+    let mut offset = 0;
+    while offset < file.bytes {
+        let end = file.bytes.min(offset + PART_BYTES);
+        let content = with_retries(|| store.get_range(&file.key, offset..end, file.bytes)).await?;
         hasher.update(&content);
-        output.write_all(&content).map_err(failed)?;
-        begin = end;
+        output.write_all(&content).map_err(to_store_error)?;
+        offset = end;
     }
+
     if !file.key.ends_with(hasher.finalize().to_hex().as_str()) {
         return Err(StoreError::corrupt(&file.key, "its content has another hash than its name"));
     }
+
     output
         .set_permissions(Permissions::from_mode(file.mode & 0o777))
         .and_then(|()| output.set_modified(file.modified()))
-        .and_then(|()| fs::rename(&part, &path))
-        .map_err(failed)
+        .and_then(|()| fs::rename(&staging_path, &path))
+        .map_err(to_store_error)
 }
 
 fn create_parent(path: &Path) -> Result<(), StoreError> {
     let parent = path.parent().unwrap_or(path);
-    fs::create_dir_all(parent).map_err(|error| StoreError::host(parent, &error))
+    fs::create_dir_all(parent).map_err(|error| StoreError::from_local_io(parent, &error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run<T>(work: impl Future<Output = T>) -> T {
+    fn block_on<T>(work: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(work)
     }
 
-    fn store(folder: &Path) -> Store {
+    fn open_store(folder: &Path) -> Store {
         let uri = format!("file://{}", folder.join("store").display());
         Store::open(&Default::default(), &uri).expect("opens")
     }
 
     #[test]
-    fn only_what_has_changed_is_new() {
+    fn changes_since_returns_only_new_and_modified_files() {
         let tree = |files: &[(&str, &str)]| {
             let file =
                 |key: &str| StoredFile { key: key.into(), bytes: 1, modified_ns: 1, mode: 0 };
-            let entry = |(path, key): &(&str, &str)| (path.to_string(), Entry::File(file(key)));
-            Tree { entries: files.iter().map(entry).collect() }
+            let entry = |(path, key): &(&str, &str)| (path.to_string(), TreeEntry::File(file(key)));
+            FileTree { entries: files.iter().map(entry).collect() }
         };
-        let former = tree(&[("gone", "1"), ("same", "2"), ("written", "3")]);
-        let now = tree(&[("new", "1"), ("same", "2"), ("written", "4")]);
-        assert_eq!(now.since(&former), tree(&[("new", "1"), ("written", "4")]));
-        assert_eq!(now.since(&Tree::default()), now);
+
+        let previous = tree(&[("gone", "1"), ("same", "2"), ("written", "3")]);
+        let current = tree(&[("new", "1"), ("same", "2"), ("written", "4")]);
+        assert_eq!(current.changes_since(&previous), tree(&[("new", "1"), ("written", "4")]));
+        assert_eq!(current.changes_since(&FileTree::default()), current);
     }
 
     #[test]
-    fn a_folder_comes_back_as_it_was() {
+    fn folder_round_trips_through_the_store() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (store, from) = (store(folder.path()), folder.path().join("from"));
-        fs::create_dir_all(from.join("empty/deep")).expect("created");
-        fs::create_dir(from.join("data")).expect("created");
-        let large: Vec<u8> = (0..PART_BYTES + 5).map(|at| at as u8).collect();
-        fs::write(from.join("data/large.bin"), &large).expect("written");
-        fs::write(from.join("run.sh"), "#!/bin/sh\n").expect("written");
-        fs::set_permissions(from.join("run.sh"), Permissions::from_mode(0o755)).expect("set");
-        symlink("data/large.bin", from.join("link")).expect("linked");
-        symlink(from.join("run.sh"), from.join("data/up")).expect("linked");
-        let mut tree = Tree::of_folder(&from).expect("readable");
-        run(async {
-            tree.identify(&from, "source/content").await.expect("readable");
-            let mut sent = 0;
-            let changed = tree.upload(&store, &from, |_| false, &mut |bytes| sent += bytes).await;
-            assert_eq!((changed, sent), (Ok(Vec::new()), tree.bytes()));
+        let store = open_store(folder.path());
+        let source = folder.path().join("from");
+        fs::create_dir_all(source.join("empty/deep")).expect("created");
+        fs::create_dir(source.join("data")).expect("created");
+        let large_content: Vec<u8> = (0..PART_BYTES + 5).map(|index| index as u8).collect();
+        fs::write(source.join("data/large.bin"), &large_content).expect("written");
+        fs::write(source.join("run.sh"), "#!/bin/sh\n").expect("written");
+        fs::set_permissions(source.join("run.sh"), Permissions::from_mode(0o755)).expect("set");
+        symlink("data/large.bin", source.join("link")).expect("linked");
+        symlink(source.join("run.sh"), source.join("data/up")).expect("linked");
+
+        let mut tree = FileTree::scan_folder(&source).expect("readable");
+        block_on(async {
+            tree.compute_keys(&source, "source/content").await.expect("readable");
+            let mut uploaded_bytes = 0;
+            let changed_paths =
+                tree.upload(&store, &source, |_| false, &mut |bytes| uploaded_bytes += bytes).await;
+            assert_eq!((changed_paths, uploaded_bytes), (Ok(Vec::new()), tree.total_bytes()));
             tree.write(&store, "source/trees/a").await.expect("written");
 
-            let to = folder.path().join("to");
-            fs::create_dir_all(to.join("data/left")).expect("created");
-            fs::write(to.join("run.sh"), "another one").expect("written");
-            let read = Tree::read(&store, "source/trees/a").await.expect("read");
-            read.restore(&store, &to, false).await.expect("restored");
-            assert_eq!(fs::read(to.join("link")).expect("read"), large);
-            let target = fs::read_link(to.join("data/up")).expect("a link");
+            let destination = folder.path().join("to");
+            fs::create_dir_all(destination.join("data/left")).expect("created");
+            fs::write(destination.join("run.sh"), "another one").expect("written");
+            let loaded_tree = FileTree::read(&store, "source/trees/a").await.expect("read");
+            loaded_tree.restore(&store, &destination, false).await.expect("restored");
+
+            assert_eq!(fs::read(destination.join("link")).expect("read"), large_content);
+            let target = fs::read_link(destination.join("data/up")).expect("a link");
             assert_eq!(target, Path::new("../run.sh"));
-            let mut found = Tree::of_folder(&to).expect("readable");
-            found.identify(&to, "source/content").await.expect("readable");
-            assert_eq!(found, tree);
+            let mut restored_tree = FileTree::scan_folder(&destination).expect("readable");
+            restored_tree.compute_keys(&destination, "source/content").await.expect("readable");
+            assert_eq!(restored_tree, tree);
         });
     }
 
     #[test]
-    fn a_file_that_changes_while_it_is_sent_is_named() {
+    fn files_changed_during_upload_are_reported() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (store, from) = (store(folder.path()), folder.path().join("from"));
-        fs::create_dir(&from).expect("created");
+        let store = open_store(folder.path());
+        let source = folder.path().join("from");
+        fs::create_dir(&source).expect("created");
         for name in ["large", "small"] {
             let bytes = if name == "large" { PART_BYTES + 1 } else { 1 };
-            fs::write(from.join(name), vec![0; bytes as usize]).expect("written");
+            fs::write(source.join(name), vec![0; bytes as usize]).expect("written");
         }
-        let mut tree = Tree::of_folder(&from).expect("readable");
-        run(async {
-            tree.identify(&from, "x").await.expect("readable");
-            fs::write(from.join("large"), vec![1; PART_BYTES as usize + 1]).expect("written");
-            fs::remove_file(from.join("small")).expect("removed");
-            let changed = tree.upload(&store, &from, |_| false, &mut |_| ()).await;
-            let mut changed = changed.expect("the store works");
-            changed.sort();
-            assert_eq!(changed, ["large", "small"]);
+
+        let mut tree = FileTree::scan_folder(&source).expect("readable");
+        block_on(async {
+            tree.compute_keys(&source, "x").await.expect("readable");
+            fs::write(source.join("large"), vec![1; PART_BYTES as usize + 1]).expect("written");
+            fs::remove_file(source.join("small")).expect("removed");
+
+            let changed_paths = tree.upload(&store, &source, |_| false, &mut |_| ()).await;
+            let mut changed_paths = changed_paths.expect("the store works");
+            changed_paths.sort();
+            assert_eq!(changed_paths, ["large", "small"]);
             assert_eq!(store.list("x").await, Ok(Vec::new()));
         });
     }
 
     #[test]
-    fn a_tree_writes_only_in_its_folder_and_names_only_content() {
+    fn trees_with_escaping_paths_or_non_hash_keys_are_rejected() {
         let folder = tempfile::tempdir().expect("a folder");
-        let store = store(folder.path());
+        let store = open_store(folder.path());
         for path in ["../x", "/x", "a/../../x", ""] {
-            let tree = Tree { entries: BTreeMap::from([(path.to_owned(), Entry::Folder)]) };
-            let read = run(async {
+            let tree = FileTree { entries: BTreeMap::from([(path.to_owned(), TreeEntry::Folder)]) };
+            let result = block_on(async {
                 tree.write(&store, "t").await.expect("written");
-                Tree::read(&store, "t").await
+                FileTree::read(&store, "t").await
             });
-            assert!(read.expect_err("refused").to_string().contains("no relative path"), "{path}");
+            assert!(
+                result.expect_err("refused").to_string().contains("no relative path"),
+                "{path}"
+            );
         }
+
         let file = StoredFile { key: "audit/a".into(), bytes: 1, modified_ns: 1, mode: 0 };
-        let tree = Tree { entries: BTreeMap::from([("a".to_owned(), Entry::File(file))]) };
-        let read = run(async {
+        let tree = FileTree { entries: BTreeMap::from([("a".to_owned(), TreeEntry::File(file))]) };
+        let result = block_on(async {
             tree.write(&store, "t").await.expect("written");
-            Tree::read(&store, "t").await
+            FileTree::read(&store, "t").await
         });
-        assert!(read.expect_err("refused").to_string().contains("is no hash"));
+        assert!(result.expect_err("refused").to_string().contains("is no hash"));
     }
 }

@@ -1,4 +1,4 @@
-"""An app that says what it has received, and tries to reach beyond its prefix."""
+"""A test app that echoes each request's details, and sets headers that reach outside its URL prefix."""
 
 import json
 import os
@@ -9,15 +9,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from cohort import app
 
 os.chdir("/")
-asked_to_end = threading.Event()
-idle = app.Idle(0.1)
+exit_requested = threading.Event()
+idle_tracker = app.IdleTimer(0.1)
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        with idle.busy():
+        with idle_tracker.busy():
             user = app.user_of(self.headers.get)
             if user is None:
                 self.send_error(403)
@@ -38,21 +38,22 @@ class Handler(BaseHTTPRequestHandler):
         self.close_connection = True
 
     def describe(self, user: str) -> None:
-        received = len(self.rfile.read(int(self.headers["Content-Length"] or 0)))
-        found = {
+        body_length = len(self.rfile.read(int(self.headers["Content-Length"] or 0)))
+        request_info = {
             "user": user,
             "path": self.path,
             "cookie": self.headers["Cookie"],
             "host": self.headers["Host"],
-            "bytes": received,
+            "bytes": body_length,
         }
         if self.path == app.prefix() + "cluster":
-            found["endpoint"] = app.cluster_variables()["AWS_ENDPOINT_URL"]
-            found["workers"] = subprocess.check_output(["cluster", "workers"], text=True)
-            found["owner"] = os.environ["USER"]
+            request_info["endpoint"] = app.cluster_variables()["AWS_ENDPOINT_URL"]
+            request_info["workers"] = subprocess.check_output(["cluster", "workers"], text=True)
+            request_info["owner"] = os.environ["USER"]
         if self.path == app.prefix() + "end":
-            asked_to_end.set()
-        body = json.dumps(found).encode()
+            exit_requested.set()
+
+        body = json.dumps(request_info).encode()
         self.send_response(200)
         self.send_header("Set-Cookie", "own=1; path = /; Domain=127.0.0.1; HttpOnly")
         self.send_header("Set-Cookie", "cohort-session-0=other; Path=/")
@@ -67,5 +68,5 @@ class Handler(BaseHTTPRequestHandler):
 server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 app.announce(server.server_port)
-asked_to_end.wait()
-idle.wait()
+exit_requested.wait()
+idle_tracker.wait()

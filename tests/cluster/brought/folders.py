@@ -1,4 +1,4 @@
-"""The folders of training and processing jobs, on one worker with two slots."""
+"""Tests the /opt/ml folders of training and processing jobs, on one worker with two slots."""
 
 import io
 import pathlib
@@ -21,27 +21,29 @@ from support import (
 )
 
 
-def objects(prefix):
-    listed = s3.list_objects_v2(Bucket="mine", Prefix=prefix).get("Contents", [])
-    return {one["Key"].removeprefix(prefix): get(one["Key"]).decode().strip() for one in listed}
+def read_objects(prefix):
+    listing = s3.list_objects_v2(Bucket="mine", Prefix=prefix).get("Contents", [])
+    return {
+        entry["Key"].removeprefix(prefix): get(entry["Key"]).decode().strip() for entry in listing
+    }
 
 
-def members(key):
+def read_archive(key):
     with tarfile.open(fileobj=io.BytesIO(get(key))) as archive:
         return {
-            one.name: one.linkname or archive.extractfile(one).read().decode().strip()
-            for one in archive
-            if not one.isdir()
+            entry.name: entry.linkname or archive.extractfile(entry).read().decode().strip()
+            for entry in archive
+            if not entry.isdir()
         }
 
 
 for key in ("data/a", "data/b", "data/more/c", "saved/old", "saved/kept", "saved/step-1/x"):
     put(key, key[-1])
-# Too large for a copy.
+# This object is too large to be copied into the job's folder.
 put("large/1", bytes(65 << 20))
 put("large/other/2", "2")
 
-TRAIN = """
+TRAINING_SCRIPT = """
 set -e
 cd /opt/ml
 host=$SM_CURRENT_HOST
@@ -66,7 +68,7 @@ echo changed > ../input/data/large/new
 ln -s /opt/ml/input/data/large/new data
 echo $TRAINING_JOB_NAME $SM_CURRENT_INSTANCE_TYPE $PWD ${PYTHONPATH%%:*} > variables
 """
-put("script", TRAIN)
+put("script", TRAINING_SCRIPT)
 channels = [
     channel("run", "script"),
     channel("all", "data/"),
@@ -81,7 +83,8 @@ start(
     CheckpointConfig={"S3Uri": "s3://mine/saved"},
 )
 end("Real")
-model = {
+
+expected_model_files = {
     "found-algo-1": "all/a all/b all/more/c large/1 one/1",
     "found-algo-2": "all/a all/b all/more/c large/other/2 one/1",
     "weights/x": "2",
@@ -89,14 +92,14 @@ model = {
     "data": "changed",
     "variables": "Real ml.m5.large /opt/ml/model /opt/ml/code",
 }
-same(members("out/Real/output/model.tar.gz"), model)
-own = {f"own-algo-{number}": f"found-algo-{number}" for number in (1, 2)}
-same(members("out/Real/output/output.tar.gz"), own)
-same(objects("saved/"), {"kept": "t", "step-2/x": "2", "last/x": "2", "best": "2"})
+same(read_archive("out/Real/output/model.tar.gz"), expected_model_files)
+expected_output_files = {f"own-algo-{number}": f"found-algo-{number}" for number in (1, 2)}
+same(read_archive("out/Real/output/output.tar.gz"), expected_output_files)
+same(read_objects("saved/"), {"kept": "t", "step-2/x": "2", "last/x": "2", "best": "2"})
 same((get("data/a"), len(get("large/1"))), (b"a", 65 << 20))
 
-# The output is inside the input.
-PROCESS = """
+# The output folder is inside the input folder.
+PROCESSING_SCRIPT = """
 set -e
 cd /opt/ml/processing/in
 rm -r out
@@ -114,7 +117,7 @@ sagemaker.create_processing_job(
     ProcessingResources={"ClusterConfig": instances(2)},
     AppSpecification={
         "ImageUri": SKLEARN,
-        "ContainerEntrypoint": ["sh", "-c", "; ".join(PROCESS.strip().splitlines())],
+        "ContainerEntrypoint": ["sh", "-c", "; ".join(PROCESSING_SCRIPT.strip().splitlines())],
     },
     ProcessingInputs=[
         {"InputName": "in", "S3Input": source | {"LocalPath": "/opt/ml/processing/in"}}
@@ -122,5 +125,6 @@ sagemaker.create_processing_job(
     ProcessingOutputConfig={"Outputs": [{"OutputName": "out", "S3Output": output}]},
 )
 sagemaker.get_waiter("processing_job_completed_or_stopped").wait(ProcessingJobName="process")
-found = {name: "".join(sorted(text)) for name, text in objects("result/").items()}
-same(found, {"0": "ac", "link-0": "ac", "1": "b", "link-1": "b"})
+
+results = {name: "".join(sorted(text)) for name, text in read_objects("result/").items()}
+same(results, {"0": "ac", "link-0": "ac", "1": "b", "link-1": "b"})

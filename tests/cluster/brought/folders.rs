@@ -1,12 +1,16 @@
-//! The folders of programs behave as in a container, and what they save there arrives.
+//! Tests that a job's folders behave as in a container, and that files saved there reach the store.
 
 use std::fs;
 
-use crate::common::{ask, command, eventually, repository, run, scratch, up_with_slots};
-use crate::sagemaker::{client, python};
+use crate::common::{
+    build_cli_command, cluster_up_with_slots, eventually, invoke_cli, new_scratch_dir, repo_path,
+    run,
+};
+use crate::sagemaker::{find_python, run_client_script};
 
-/// Fails once, just after it has replaced its checkpoint. Then it leaves a model that is partly elsewhere.
-const PROGRAM: &str = r#"
+/// Fails once, just after replacing its checkpoint. The retry saves a model with a symlink to the
+/// checkpoint folder.
+const TRAINING_SCRIPT: &str = r#"
 set -e
 cd "$CLUSTER_CHECKPOINT_DIR"
 if [ ! -e last ]; then
@@ -26,42 +30,57 @@ ln -s "$CLUSTER_CHECKPOINT_DIR" "$CLUSTER_MODEL_DIR/weights"
 "#;
 
 #[test]
-fn links_and_deletions_survive_a_restart_and_delete_frees_the_worker() {
-    let folder = &*scratch();
+fn symlinks_and_deletions_survive_a_restart_and_delete_cleans_up_the_worker() {
+    let folder = &*new_scratch_dir();
     let dir = folder.join("c");
-    let up = up_with_slots(&dir, 1, &[]);
-    let store = format!("STORE={}", dir.join("store").display());
-    let args =
-        ["run", "--name", "mine", "--retries", "1", "--env", &store, "--", "sh", "-c", PROGRAM];
-    run(command(&dir, &args).current_dir(folder)).expect_code(0);
-    let logs = ask(&dir, &["logs", "mine"]).expect_code(0);
+    let cluster = cluster_up_with_slots(&dir, 1, &[]);
+    let store_variable = format!("STORE={}", dir.join("store").display());
+    let args = [
+        "run",
+        "--name",
+        "mine",
+        "--retries",
+        "1",
+        "--env",
+        &store_variable,
+        "--",
+        "sh",
+        "-c",
+        TRAINING_SCRIPT,
+    ];
+    run(build_cli_command(&dir, &args).current_dir(folder)).expect_code(0);
+
+    let logs = invoke_cli(&dir, &["logs", "mine"]).expect_code(0);
     let logs = logs.stdout + &logs.stderr;
     assert!(logs.contains("found last step-2 step-2"), "{logs}");
     assert!(logs.contains("CLUSTER_MODEL_DIR is emptied for this start"), "{logs}");
     assert!(logs.contains("/pipe` is not saved: it is a socket, a named pipe"), "{logs}");
-    let to = folder.join("model");
-    let export = ["export", "mine", "--format", "files", "--output", to.to_str().expect("UTF-8")];
-    ask(&dir, &export).expect_code(0);
-    assert!(!to.join("weights").is_symlink());
-    assert_eq!(fs::read_to_string(to.join("weights/last")).expect("exported"), "2\n");
 
-    let copy = dir.join("worker-w1/runs/mine");
-    assert!(copy.join("saved/checkpoints/step-2").exists());
-    ask(&dir, &["delete", "mine"]).expect_code(0);
-    eventually("the worker's copy is deleted", || (!copy.exists()).then_some(()));
-    // As if the worker had been away when it was deleted.
-    up.stop();
-    fs::create_dir_all(copy.join("saved")).expect("created");
-    let _up = up_with_slots(&dir, 1, &[]);
-    eventually("the copy is deleted again", || (!copy.exists()).then_some(()));
+    let export_dir = folder.join("model");
+    let export_args =
+        ["export", "mine", "--format", "files", "--output", export_dir.to_str().expect("UTF-8")];
+    invoke_cli(&dir, &export_args).expect_code(0);
+    assert!(!export_dir.join("weights").is_symlink());
+    assert_eq!(fs::read_to_string(export_dir.join("weights/last")).expect("exported"), "2\n");
+
+    let worker_copy = dir.join("worker-w1/runs/mine");
+    assert!(worker_copy.join("saved/checkpoints/step-2").exists());
+    invoke_cli(&dir, &["delete", "mine"]).expect_code(0);
+    eventually("the worker's copy is deleted", || (!worker_copy.exists()).then_some(()));
+
+    // Simulate a worker that was offline when the job was deleted.
+    cluster.stop();
+    fs::create_dir_all(worker_copy.join("saved")).expect("created");
+    let _cluster = cluster_up_with_slots(&dir, 1, &[]);
+    eventually("the copy is deleted again", || (!worker_copy.exists()).then_some(()));
 }
 
 #[test]
 fn each_instance_of_a_job_has_real_folders() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = scratch();
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let folder = new_scratch_dir();
     let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = repository("tests/cluster/brought/folders.py");
-    client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let _cluster = cluster_up_with_slots(&dir, 2, &[]);
+    let script = repo_path("tests/cluster/brought/folders.py");
+    run_client_script(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }

@@ -1,22 +1,26 @@
-//! The default handlers of SageMaker's images and of `cluster deploy`, and the built-in XGBoost.
+//! Tests the default inference handlers of SageMaker's images and of `cluster deploy`, and the
+//! built-in XGBoost.
 
 use serde_json::{Value, json};
 
-use crate::common::{ask, ask_json, http, repository, scratch, up_with_slots};
-use crate::sagemaker::{client, python};
+use crate::common::{
+    cluster_up_with_slots, invoke_cli, invoke_cli_json, new_scratch_dir, repo_path,
+    send_http_request,
+};
+use crate::sagemaker::{find_python, run_client_script};
 
 #[test]
-fn xgboost_trains_and_answers_as_its_image() {
-    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
-    let folder = scratch();
+fn xgboost_trains_and_predicts_like_the_sagemaker_image() {
+    let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
+    let folder = new_scratch_dir();
     let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let script = repository("tests/cluster/sagemaker/handlers.py");
-    client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let _cluster = cluster_up_with_slots(&dir, 2, &[]);
+    let script = repo_path("tests/cluster/sagemaker/handlers.py");
+    run_client_script(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }
 
-/// Trains a classifier of two words with Hugging Face's Trainer.
-const TRAINER: &str = r#"
+/// Trains a two-word classifier with Hugging Face's Trainer.
+const TRAINER_SCRIPT: &str = r#"
 import os, transformers as tf
 tokenizer = tf.BertTokenizer(vocab={word: number for number, word in enumerate("[PAD] [UNK] [CLS] [SEP] [MASK] up down".split())})
 sizes = dict(vocab_size=7, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
@@ -29,8 +33,9 @@ trainer.train()
 trainer.save_model()
 "#;
 
-/// Leaves TorchScript beside other files, and a script that needs a tensor and the context.
-const TORCH: &str = r#"
+/// Saves a TorchScript model, some unrelated files, and a handler that needs a tensor and the
+/// context.
+const TORCH_SCRIPT: &str = r#"
 import os, pathlib, torch
 os.chdir(os.environ["CLUSTER_MODEL_DIR"])
 torch.jit.script(torch.nn.ReLU()).save("model.pt")
@@ -42,28 +47,34 @@ def predict_fn(data, model, context=None):
 "#;
 
 #[test]
-fn the_output_of_a_trainer_is_served_and_the_image_of_pytorch_passes_tensors() {
-    let Some(python) = python("COHORT_TEST_PYTHON") else { return };
-    let folder = scratch();
+fn trainer_output_is_served_and_the_pytorch_image_passes_tensors() {
+    let Some(python) = find_python("COHORT_TEST_PYTHON") else { return };
+    let folder = new_scratch_dir();
     let dir = folder.join("c");
-    let _up = up_with_slots(&dir, 2, &[]);
-    let answer = |name: &str, image: &str, script: &str, body: &str| -> Value {
-        let (image, python) = (format!("COHORT_IMAGE={image}"), python.to_str().expect("UTF-8"));
-        // Else every process compiles PyTorch and transformers again, which takes most of its time.
+    let _cluster = cluster_up_with_slots(&dir, 2, &[]);
+
+    let train_and_invoke = |name: &str, image: &str, script: &str, body: &str| -> Value {
+        let image = format!("COHORT_IMAGE={image}");
+        let python = python.to_str().expect("UTF-8");
+        // Without cached bytecode, each process spends most of its time recompiling PyTorch and
+        // transformers.
         let variables = ["--env", &image, "--env", "PYTHONDONTWRITEBYTECODE="];
-        let run = [&["run", "--name", name], &variables[..], &["--", python, "-c", script]];
-        ask(&dir, &run.concat()).expect_code(0);
-        let served = ask_json(&dir, &["deploy", name]).expect_code(0).last_json();
-        let url = served["url"].as_str().expect("an address").trim_start_matches("http://");
+        let run_args = [&["run", "--name", name], &variables[..], &["--", python, "-c", script]];
+        invoke_cli(&dir, &run_args.concat()).expect_code(0);
+
+        let endpoint = invoke_cli_json(&dir, &["deploy", name]).expect_code(0).last_json();
+        let url = endpoint["url"].as_str().expect("an address").trim_start_matches("http://");
         let (address, path) = url.split_once('/').expect("a path");
         let headers =
             "Content-Type: application/json\r\nX-Amzn-SageMaker-Custom-Attributes: ann\r\n";
-        let (status, text) = http(address, &format!("POST /{path}"), headers, body.as_bytes());
+        let (status, text) =
+            send_http_request(address, &format!("POST /{path}"), headers, body.as_bytes());
         assert_eq!(status, 200, "{text}");
         serde_json::from_str(&text).expect("JSON")
     };
-    let found = answer("words", "", TRAINER, r#"{"inputs": ["down", "up"]}"#);
-    assert_eq!([&found[0]["label"], &found[1]["label"]], ["bad", "good"], "{found}");
-    let found = answer("tensors", "pytorch-inference:2.6", TORCH, "[[-1, 2]]");
-    assert_eq!(found, json!([[[0.0, 2.0]], "torch.float32", "ann"]));
+
+    let response = train_and_invoke("words", "", TRAINER_SCRIPT, r#"{"inputs": ["down", "up"]}"#);
+    assert_eq!([&response[0]["label"], &response[1]["label"]], ["bad", "good"], "{response}");
+    let response = train_and_invoke("tensors", "pytorch-inference:2.6", TORCH_SCRIPT, "[[-1, 2]]");
+    assert_eq!(response, json!([[[0.0, 2.0]], "torch.float32", "ann"]));
 }

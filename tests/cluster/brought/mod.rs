@@ -1,9 +1,9 @@
-//! What people bring: their scripts, images, hosts and models.
+//! Tests for user-supplied scripts, images, hosts and models.
 
-mod alone;
 mod folders;
 mod handlers;
 mod images;
+mod isolation;
 mod launch;
 mod machine;
 mod s3;

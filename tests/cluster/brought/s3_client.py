@@ -1,4 +1,4 @@
-"""The S3 client, against a proxy that behaves as AWS does. The server behind it checks the signatures."""
+"""Tests Cohort's S3 client against a proxy that mimics AWS. The server behind the proxy verifies the signatures."""
 
 import http.client
 import json
@@ -13,45 +13,51 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import boto3
 
-cluster, home = sys.argv[1], Path(sys.argv[2])
-key, secret = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
-ALLOWED = ("set/train/", "store/")
-large = os.urandom(200_000)
+cluster = sys.argv[1]
+home = Path(sys.argv[2])
+key = os.environ["AWS_ACCESS_KEY_ID"]
+secret = os.environ["AWS_SECRET_ACCESS_KEY"]
+ALLOWED_PREFIXES = ("set/train/", "store/")
+large_object = os.urandom(200_000)
+
 s3 = boto3.client("s3")
 s3.create_bucket(Bucket="far")
-s3.put_object(Bucket="far", Key="set/train/a+b", Body=large)
+s3.put_object(Bucket="far", Key="set/train/a+b", Body=large_object)
 s3.put_object(Bucket="far", Key="set/other/x", Body=b"x")
-ranges, tokens = [], set()
+requested_ranges = []
+session_tokens = set()
 
 
-class Aws(BaseHTTPRequestHandler):
-    """The bucket is in another region, the policy allows two prefixes, and downloads break off."""
+class MockAwsHandler(BaseHTTPRequestHandler):
+    """Simulates a bucket in another region, a policy that allows two prefixes, and truncated downloads."""
 
     def answer(self):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
-        address, signed = urlsplit(self.path), self.headers["authorization"]
-        name = (
-            unquote(address.path)[len("/far/") :] or parse_qs(address.query).get("prefix", [""])[0]
-        )
-        if "/eu-west-3/s3/" not in signed:
-            return self.send(301, [("x-amz-bucket-region", "eu-west-3")], b"")
-        if "=STALE/" in signed:
-            return self.refuse(400, "ExpiredToken")
-        if not name.startswith(ALLOWED):
-            return self.refuse(403, "AccessDenied")
-        tokens.add(self.headers["x-amz-security-token"])
-        server = http.client.HTTPConnection(urlsplit(os.environ["AWS_ENDPOINT_URL"]).netloc)
-        server.request(self.command, self.path, body, dict(self.headers))
-        found = server.getresponse()
-        content = found.read()
-        if found.status == 404:
-            return self.refuse(403, "AccessDenied")
-        if self.command == "GET" and name == "set/train/a+b":
-            ranges.append(self.headers["range"])
-            content = content[:50_000]
-        return self.send(found.status, found.getheaders(), content)
+        url = urlsplit(self.path)
+        authorization = self.headers["authorization"]
+        name = unquote(url.path)[len("/far/") :] or parse_qs(url.query).get("prefix", [""])[0]
 
-    def refuse(self, status, code):
+        if "/eu-west-3/s3/" not in authorization:
+            return self.send(301, [("x-amz-bucket-region", "eu-west-3")], b"")
+        if "=STALE/" in authorization:
+            return self.reject(400, "ExpiredToken")
+        if not name.startswith(ALLOWED_PREFIXES):
+            return self.reject(403, "AccessDenied")
+
+        session_tokens.add(self.headers["x-amz-security-token"])
+        upstream = http.client.HTTPConnection(urlsplit(os.environ["AWS_ENDPOINT_URL"]).netloc)
+        upstream.request(self.command, self.path, body, dict(self.headers))
+        response = upstream.getresponse()
+        content = response.read()
+
+        if response.status == 404:
+            return self.reject(403, "AccessDenied")
+        if self.command == "GET" and name == "set/train/a+b":
+            requested_ranges.append(self.headers["range"])
+            content = content[:50_000]
+        return self.send(response.status, response.getheaders(), content)
+
+    def reject(self, status, code):
         self.send(status, [], f"<Error><Code>{code}</Code></Error>".encode())
 
     def send(self, status, headers, content):
@@ -65,26 +71,29 @@ class Aws(BaseHTTPRequestHandler):
 
 
 for method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
-    setattr(Aws, f"do_{method}", Aws.answer)
+    setattr(MockAwsHandler, f"do_{method}", MockAwsHandler.answer)
 ThreadingHTTPServer.request_queue_size = 64
-proxy = ThreadingHTTPServer(("127.0.0.1", 0), Aws)
+proxy = ThreadingHTTPServer(("127.0.0.1", 0), MockAwsHandler)
 threading.Thread(target=proxy.serve_forever, daemon=True).start()
 endpoint = f"endpoint_url = http://127.0.0.1:{proxy.server_port}"
 
-# Stands in for a tool that prints keys. The first that each process gets have been revoked.
-tool = home / "bin" / "aws"
-tool.parent.mkdir()
+# A mock credential helper. The first credentials that it gives each process are stale.
+mock_aws_cli = home / "bin" / "aws"
+mock_aws_cli.parent.mkdir()
 keys = {
     "Version": 1,
     "SecretAccessKey": secret,
     "SessionToken": "printed",
     "Expiration": "2999-01-01T00:00:00Z",
 }
-stale, valid = (shlex.quote(json.dumps(keys | {"AccessKeyId": one})) for one in ("STALE", key))
-tool.write_text(
-    f'#!/bin/sh\nif mkdir "$HOME/asked-$PPID" 2>/dev/null; then echo {stale}; else echo {valid}; fi\n'
+stale_credentials, valid_credentials = (
+    shlex.quote(json.dumps(keys | {"AccessKeyId": key_id})) for key_id in ("STALE", key)
 )
-tool.chmod(0o755)
+mock_aws_cli.write_text(
+    f'#!/bin/sh\nif mkdir "$HOME/asked-$PPID" 2>/dev/null; then echo {stale_credentials}; else echo {valid_credentials}; fi\n'
+)
+mock_aws_cli.chmod(0o755)
+
 (home / ".aws").mkdir()
 (home / ".aws/credentials").write_text(
     f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\naws_session_token = written\n"
@@ -95,26 +104,27 @@ tool.chmod(0o755)
 )
 (home / "cluster.toml").write_text('[store]\nuri = "s3://far/store"\n')
 (home / "work").mkdir()
+
 environment = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
 environment |= {
     "HOME": str(home),
-    "PATH": f"{tool.parent}:{os.environ['PATH']}",
+    "PATH": f"{mock_aws_cli.parent}:{os.environ['PATH']}",
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 
 
-def ask(profile, *words, **more):
+def run_cluster(profile, *args, **extra_env):
     variables = (
-        environment | {"AWS_PROFILE": profile, "COHORT_SCRATCH": str(home / "scratch")} | more
+        environment | {"AWS_PROFILE": profile, "COHORT_SCRATCH": str(home / "scratch")} | extra_env
     )
-    ended = subprocess.run(
-        [cluster, *words], env=variables, cwd=home / "work", capture_output=True, check=False
+    result = subprocess.run(
+        [cluster, *args], env=variables, cwd=home / "work", capture_output=True, check=False
     )
-    return ended.returncode, (ended.stdout + ended.stderr).decode()
+    return result.returncode, (result.stdout + result.stderr).decode()
 
 
 script = 'cp "$CLUSTER_DATA_TRAIN/a+b" "$CLUSTER_MODEL_DIR/copy"'
-code, said = ask(
+code, output = run_cluster(
     "tool",
     "run",
     "--local",
@@ -124,18 +134,21 @@ code, said = ask(
     "-c",
     script,
 )
-assert code == 0, said
-assert ranges == [None] + [f"bytes={start}-199999" for start in (50_000, 100_000, 150_000)], ranges
-assert tokens == {"printed"}, tokens
-stored = s3.list_objects_v2(Bucket="far", Prefix="store/")["Contents"]
-assert any(one["Size"] >= len(large) for one in stored), stored
+assert code == 0, output
+assert requested_ranges == [None] + [
+    f"bytes={start}-199999" for start in (50_000, 100_000, 150_000)
+], requested_ranges
+assert session_tokens == {"printed"}, session_tokens
+stored_objects = s3.list_objects_v2(Bucket="far", Prefix="store/")["Contents"]
+assert any(entry["Size"] >= len(large_object) for entry in stored_objects), stored_objects
 
 for profile, token in (("default", "written"), ("sso", "printed")):
-    tokens.clear()
-    code, said = ask(profile, "data", "check", "s3://far/set/train/none")
-    assert "nothing is at" in said, said
-    assert tokens == {token}, tokens
-code, said = ask("default", "data", "check", "s3://far/set/other")
-assert "credentials refused" in said, said
-code, said = ask("sso", "data", "check", "s3://far/set/train", PATH=str(home))
-assert "install version 2 of the AWS CLI" in said, said
+    session_tokens.clear()
+    code, output = run_cluster(profile, "data", "check", "s3://far/set/train/none")
+    assert "nothing is at" in output, output
+    assert session_tokens == {token}, session_tokens
+
+code, output = run_cluster("default", "data", "check", "s3://far/set/other")
+assert "credentials refused" in output, output
+code, output = run_cluster("sso", "data", "check", "s3://far/set/train", PATH=str(home))
+assert "install version 2 of the AWS CLI" in output, output

@@ -1,4 +1,4 @@
-"""`sm-docker build` in the current folder makes an image, which serves."""
+"""Builds an image from the current folder with `sm-docker build`, and serves it from an endpoint."""
 
 import subprocess
 import sys
@@ -7,17 +7,19 @@ from pathlib import Path
 import boto3
 
 boto3.client("s3").create_bucket(Bucket="builds")
-program = [Path(sys.executable).with_name("sm-docker"), "build", ".", "--bucket=builds"]
+build_command = [Path(sys.executable).with_name("sm-docker"), "build", ".", "--bucket=builds"]
 options = ["--role=any", "--repository=served:1", "--build-arg", "WORD=three"]
-subprocess.run(program + options, check=True)
+subprocess.run(build_command + options, check=True)
 
-sagemaker, role = boto3.client("sagemaker"), "arn:aws:iam::000000000000:role/any"
+sagemaker = boto3.client("sagemaker")
+role = "arn:aws:iam::000000000000:role/any"
 image = {"Image": "000000000000.dkr.ecr.us-east-1.amazonaws.com/served:1"}
 sagemaker.create_model(ModelName="m", PrimaryContainer=image, ExecutionRoleArn=role)
-size = {"InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
-variant = {"VariantName": "v", "ModelName": "m", **size}
+instances = {"InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
+variant = {"VariantName": "v", "ModelName": "m", **instances}
 sagemaker.create_endpoint_config(EndpointConfigName="c", ProductionVariants=[variant])
 sagemaker.create_endpoint(EndpointName="e", EndpointConfigName="c")
 sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="e", WaiterConfig={"Delay": 1})
-answer = boto3.client("sagemaker-runtime").invoke_endpoint(EndpointName="e", Body=b"x")
-assert answer["Body"].read() == b"POST"
+
+response = boto3.client("sagemaker-runtime").invoke_endpoint(EndpointName="e", Body=b"x")
+assert response["Body"].read() == b"POST"

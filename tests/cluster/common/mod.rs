@@ -1,7 +1,7 @@
-//! Runs the binary, reads its JSON events and kills its processes.
+//! Test helpers that run the `cluster` binary, read its JSON events and kill its processes.
 //!
-//! Every wait has a long time limit, so that a hang fails the test and does not block it. Tests
-//! wait for a state by reading events or, if there are none, by asking again and again.
+//! Every wait has a long timeout, so a hang fails the test instead of blocking it. Tests wait for a
+//! state by reading events, or by polling if there are none.
 
 #![allow(dead_code, reason = "each test file uses its own part")]
 
@@ -23,35 +23,36 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// Time limit for everything that a test waits for. Machines can be slow.
-pub const GUARD: Duration = Duration::from_secs(300);
+/// The timeout for every wait in a test, long enough for slow machines.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The path of the binary `cluster`, or of the program that `COHORT_TEST_PROGRAM` puts in its place.
-pub fn program_under_test() -> PathBuf {
+/// Returns the path of the `cluster` binary, which `COHORT_TEST_PROGRAM` can override.
+pub fn binary_under_test() -> PathBuf {
     std::env::var_os("COHORT_TEST_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_cluster").into()).into()
 }
 
-/// The binary `cluster`.
-pub fn cluster() -> Command {
-    let mut command = Command::new(program_under_test());
-    command.current_dir(repository(""));
+/// Creates a command that runs the `cluster` binary in offline mode.
+pub fn cluster_binary() -> Command {
+    let mut command = Command::new(binary_under_test());
+    command.current_dir(repo_path(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
-    // Jobs that install packages need an index, and offline it must be named.
-    let index = std::env::var("UV_DEFAULT_INDEX").unwrap_or("https://pypi.org/simple".into());
-    command.env(api::outside::OFFLINE_VARIABLE, "1");
-    command.env("UV_DEFAULT_INDEX", &index).env("PIP_INDEX_URL", &index);
+
+    // Jobs that install packages need a package index, which offline mode requires to be explicit.
+    let index_url = std::env::var("UV_DEFAULT_INDEX").unwrap_or("https://pypi.org/simple".into());
+    command.env(api::offline::OFFLINE_VARIABLE, "1");
+    command.env("UV_DEFAULT_INDEX", &index_url).env("PIP_INDEX_URL", &index_url);
     command
 }
 
-/// A file of the repository.
-pub fn repository(path: &str) -> PathBuf {
+/// Resolves a path relative to the repository root.
+pub fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the root").join(path)
 }
 
-/// A folder that is deleted when this is dropped.
-pub struct Scratch(tempfile::TempDir);
+/// A temporary folder that is deleted on drop.
+pub struct ScratchDir(tempfile::TempDir);
 
-impl std::ops::Deref for Scratch {
+impl std::ops::Deref for ScratchDir {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -59,130 +60,135 @@ impl std::ops::Deref for Scratch {
     }
 }
 
-/// A new folder for a test.
-pub fn scratch() -> Scratch {
-    Scratch(tempfile::tempdir().expect("a folder"))
+/// Creates a temporary folder for a test.
+pub fn new_scratch_dir() -> ScratchDir {
+    ScratchDir(tempfile::tempdir().expect("a folder"))
 }
 
-/// Free ports that stay free: the kernel gives none so low to other sockets, and no other test gets them while this one runs.
+/// Reserves free ports for the rest of this test. The ports are below the kernel's ephemeral range,
+/// and a lock keeps other tests from taking them.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    const LOW: std::ops::Range<u16> = 10_000..29_000;
+    const PORT_RANGE: std::ops::Range<u16> = 10_000..29_000;
     let reserve = |port: &u16| {
         let name = SocketAddr::from_abstract_name(format!("cohort-test-port-{port}"));
-        let held = name.and_then(|name| UnixListener::bind_addr(&name));
-        held.map(std::mem::forget).is_ok() && TcpListener::bind(("127.0.0.1", *port)).is_ok()
+        let port_lock = name.and_then(|name| UnixListener::bind_addr(&name));
+        port_lock.map(std::mem::forget).is_ok() && TcpListener::bind(("127.0.0.1", *port)).is_ok()
     };
-    // Processes of a test that has just ended may still call its ports.
-    let first = std::process::id() as usize * 16 % LOW.len();
-    LOW.skip(first).chain(LOW).filter(reserve).take(count).collect()
+
+    // Vary the starting port, because processes of a test that just finished may still connect to
+    // its ports.
+    let start_offset = std::process::id() as usize * 16 % PORT_RANGE.len();
+    PORT_RANGE.skip(start_offset).chain(PORT_RANGE).filter(reserve).take(count).collect()
 }
 
-/// A finished command.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
-pub struct Finished {
+pub struct CommandOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Finished {
-    /// Its last line as JSON.
+impl CommandOutput {
+    /// Parses the last line of stdout as JSON.
     pub fn last_json(&self) -> Value {
         let line = self.stdout.lines().last().unwrap_or_default();
         serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
 
-    /// Fails unless it ended with `code`.
+    /// Asserts that the command exited with `code`.
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.stdout, self.stderr);
         self
     }
 }
 
-/// Fails unless one of its outputs has this text.
-pub fn says(finished: &Finished, text: &str) {
-    let is_said = finished.stderr.contains(text) || finished.stdout.contains(text);
-    assert!(is_said, "{text}: {finished:?}");
+/// Asserts that stdout or stderr contains `text`.
+pub fn assert_output_contains(output: &CommandOutput, text: &str) {
+    let has_text = output.stderr.contains(text) || output.stdout.contains(text);
+    assert!(has_text, "{text}: {output:?}");
 }
 
-/// The document in each line.
+/// Parses each line as JSON.
 pub fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
-/// Runs a command to its end.
-pub fn run(command: &mut Command) -> Finished {
-    Running::start(command).finish()
+/// Runs a command to completion.
+pub fn run(command: &mut Command) -> CommandOutput {
+    RunningProcess::start(command).finish()
 }
 
-/// A command for the cluster in the folder `at`, or for the one that the cluster.toml `at`
-/// describes.
-pub fn command(at: &Path, args: &[&str]) -> Command {
-    let is_file = at.extension().is_some_and(|extension| extension == "toml");
-    let mut command = cluster();
-    command.arg(if is_file { "--config" } else { "--dir" }).arg(at).args(args);
+/// Builds a CLI command for a cluster. `cluster_path` is either the cluster's folder or its
+/// cluster.toml.
+pub fn build_cli_command(cluster_path: &Path, args: &[&str]) -> Command {
+    let is_config_file = cluster_path.extension().is_some_and(|extension| extension == "toml");
+    let mut command = cluster_binary();
+    command.arg(if is_config_file { "--config" } else { "--dir" }).arg(cluster_path).args(args);
+
     if matches!(args, ["run", ..] | ["--json", "run", ..]) {
-        // The code in the current folder is copied to the store.
-        let empty = std::env::temp_dir().join("cohort-tests-empty");
-        std::fs::create_dir_all(&empty).expect("a folder");
-        command.current_dir(empty);
+        // Use an empty folder, because `cluster run` uploads the code in the current folder to the
+        // store.
+        let empty_dir = std::env::temp_dir().join("cohort-tests-empty");
+        std::fs::create_dir_all(&empty_dir).expect("a folder");
+        command.current_dir(empty_dir);
     }
     command
 }
 
-/// Runs a [`command`] to its end.
-pub fn ask(at: &Path, args: &[&str]) -> Finished {
-    run(&mut command(at, args))
+/// Runs a command from [`build_cli_command`] to completion.
+pub fn invoke_cli(cluster_path: &Path, args: &[&str]) -> CommandOutput {
+    run(&mut build_cli_command(cluster_path, args))
 }
 
-/// [`ask`] with the words of a line.
-pub fn ask_line(at: &Path, line: &str) -> Finished {
-    ask(at, &Vec::from_iter(line.split(' ')))
+/// Calls [`invoke_cli`] with the space-separated arguments in `line`.
+pub fn invoke_cli_line(cluster_path: &Path, line: &str) -> CommandOutput {
+    invoke_cli(cluster_path, &Vec::from_iter(line.split(' ')))
 }
 
-/// The same for one that must succeed.
-pub fn does(at: &Path, line: &str) -> Finished {
-    ask_line(at, line).expect_code(0)
+/// Runs the CLI with the space-separated arguments in `line`, and asserts success.
+pub fn invoke_cli_ok(cluster_path: &Path, line: &str) -> CommandOutput {
+    invoke_cli_line(cluster_path, line).expect_code(0)
 }
 
-/// Runs a [`command`] with --json to its end.
-pub fn ask_json(at: &Path, args: &[&str]) -> Finished {
-    ask(at, &[&["--json"], args].concat())
+/// Runs a command from [`build_cli_command`] to completion, with `--json`.
+pub fn invoke_cli_json(cluster_path: &Path, args: &[&str]) -> CommandOutput {
+    invoke_cli(cluster_path, &[&["--json"], args].concat())
 }
 
-/// Starts a [`command`] with --json.
-pub fn start(at: &Path, args: &[&str]) -> Running {
-    Running::start(&mut command(at, &[&["--json"], args].concat()))
+/// Starts a command from [`build_cli_command`] in the background, with `--json`.
+pub fn spawn_cli(cluster_path: &Path, args: &[&str]) -> RunningProcess {
+    RunningProcess::start(&mut build_cli_command(cluster_path, &[&["--json"], args].concat()))
 }
 
-/// The status of a job.
-pub fn status(at: &Path, job: &str) -> Value {
-    ask_json(at, &["job", job]).expect_code(0).last_json()["status"].clone()
+/// Returns a job's status.
+pub fn fetch_job_status(cluster_path: &Path, job: &str) -> Value {
+    invoke_cli_json(cluster_path, &["job", job]).expect_code(0).last_json()["status"].clone()
 }
 
 /// Waits until the cluster has a leader.
-pub fn wait_for_leader(at: &Path) {
-    eventually("a leader", || (ask(at, &["jobs"]).code == 0).then_some(()));
+pub fn wait_for_leader(cluster_path: &Path) {
+    eventually("a leader", || (invoke_cli(cluster_path, &["jobs"]).code == 0).then_some(()));
 }
 
-/// Waits until the cluster has so many workers.
-pub fn wait_for_workers(at: &Path, count: usize) {
+/// Waits until the cluster has exactly `count` workers.
+pub fn wait_for_workers(cluster_path: &Path, count: usize) {
     eventually("the workers", || {
-        let listed = ask_json(at, &["workers"]);
-        (listed.code == 0 && listed.stdout.lines().count() == count).then_some(())
+        let listing = invoke_cli_json(cluster_path, &["workers"]);
+        (listing.code == 0 && listing.stdout.lines().count() == count).then_some(())
     });
 }
 
 /// A running command whose standard output is read line by line.
-pub struct Running {
+pub struct RunningProcess {
     child: Child,
     lines: Receiver<String>,
-    seen: Vec<String>,
+    lines_read: Vec<String>,
     stderr: Option<std::thread::JoinHandle<String>>,
 }
 
-impl Running {
-    /// Starts it.
+impl RunningProcess {
+    /// Spawns the command and captures its output.
     pub fn start(command: &mut Command) -> Self {
         let mut child = command
             .stdin(Stdio::null())
@@ -191,7 +197,8 @@ impl Running {
             .spawn()
             .expect("the binary starts");
         let stdout = child.stdout.take().expect("piped");
-        let mut errors = child.stderr.take().expect("piped");
+        let mut stderr_pipe = child.stderr.take().expect("piped");
+
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -200,39 +207,49 @@ impl Running {
                 }
             }
         });
+
         let stderr = std::thread::spawn(move || {
             let mut text = Vec::new();
-            let _ = errors.read_to_end(&mut text);
+            let _ = stderr_pipe.read_to_end(&mut text);
             String::from_utf8_lossy(&text).into_owned()
         });
-        Self { child, lines, seen: Vec::new(), stderr: Some(stderr) }
+
+        Self { child, lines, lines_read: Vec::new(), stderr: Some(stderr) }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.child.id() as i32)
     }
 
-    /// Waits for the first JSON line that `wanted` accepts.
-    pub fn wait_for(&mut self, what: &str, mut wanted: impl FnMut(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + GUARD;
+    /// Waits for the first JSON line that matches `predicate`.
+    pub fn wait_for(
+        &mut self,
+        description: &str,
+        mut predicate: impl FnMut(&Value) -> bool,
+    ) -> Value {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let line = match self.lines.recv_timeout(left) {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let line = match self.lines.recv_timeout(time_left) {
                 Ok(line) => line,
                 Err(error) => {
                     self.kill();
                     let stderr = self.stderr.take().and_then(|t| t.join().ok());
-                    let why = match error {
+                    let reason = match error {
                         RecvTimeoutError::Timeout => "no such event in time",
                         RecvTimeoutError::Disconnected => "the command ended first",
                     };
-                    panic!("{what}: {why}\nseen: {:#?}\nstderr: {stderr:?}", self.seen);
+                    panic!(
+                        "{description}: {reason}\nseen: {:#?}\nstderr: {stderr:?}",
+                        self.lines_read
+                    );
                 }
             };
+
             let value = serde_json::from_str::<Value>(&line).unwrap_or(Value::Null);
-            self.seen.push(line);
-            if wanted(&value) {
+            self.lines_read.push(line);
+            if predicate(&value) {
                 return value;
             }
         }
@@ -247,88 +264,92 @@ impl Running {
 
     /// Waits until the checkpoint of `step` or a later one is committed. Returns its step.
     pub fn wait_for_checkpoint(&mut self, step: u64) -> u64 {
-        let recorded = self.wait_for(&format!("a checkpoint of step {step} or later"), |event| {
-            event["event"] == "checkpoint" && event["step"].as_u64() >= Some(step)
-        });
-        recorded["step"].as_u64().expect("a step")
+        let checkpoint_event = self
+            .wait_for(&format!("a checkpoint of step {step} or later"), |event| {
+                event["event"] == "checkpoint" && event["step"].as_u64() >= Some(step)
+            });
+        checkpoint_event["step"].as_u64().expect("a step")
     }
 
-    /// Kills it, but not its ranks.
+    /// Kills the process, but not its ranks.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Kills it and waits until its ranks have ended by themselves.
+    /// Kills the process and waits until its ranks have exited on their own.
     pub fn kill_all(&mut self) {
-        let (parent, ranks) = (self.pid(), self.ranks());
+        let parent = self.pid();
+        let ranks = self.ranks();
         self.kill();
-        eventually("the ranks are gone", || ranks_below(parent).is_empty().then_some(()));
+
+        eventually("the ranks are gone", || child_ranks(parent).is_empty().then_some(()));
         for (_, rank) in ranks {
             eventually("the rank is gone", || {
                 let stat = std::fs::read_to_string(format!("/proc/{rank}/stat"));
                 let stat = stat.unwrap_or_default();
                 // The other threads of a zombie may still run and write.
                 let threads = std::fs::read_dir(format!("/proc/{rank}/task"));
-                let is_last = threads.map_or(0, Iterator::count) <= 1;
-                (stat.is_empty() || stat.contains(") Z ") && is_last).then_some(())
+                let has_no_other_threads = threads.map_or(0, Iterator::count) <= 1;
+                (stat.is_empty() || stat.contains(") Z ") && has_no_other_threads).then_some(())
             });
         }
     }
 
-    /// Whether it has not ended yet.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
         kill(self.pid(), signal).expect("it runs");
     }
 
-    /// Everything printed so far.
-    pub fn seen(&self) -> &[String] {
-        &self.seen
+    /// Returns the stdout lines read so far.
+    pub fn lines_read(&self) -> &[String] {
+        &self.lines_read
     }
 
-    /// Asks it to stop. Fails unless it exits with code 0.
+    /// Sends SIGTERM and asserts that the process exits with code 0.
     pub fn stop(self) {
         self.signal(Signal::SIGTERM);
         self.finish().expect_code(0);
     }
 
-    /// Waits for its end.
-    pub fn finish(mut self) -> Finished {
-        let deadline = Instant::now() + GUARD;
+    /// Waits for the process to exit and returns its output.
+    pub fn finish(mut self) -> CommandOutput {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
-                Ok(line) => self.seen.push(line),
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            match self.lines.recv_timeout(time_left) {
+                Ok(line) => self.lines_read.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     self.kill();
-                    panic!("no end within {GUARD:?}; seen: {:#?}", self.seen);
+                    panic!("no end within {WAIT_TIMEOUT:?}; seen: {:#?}", self.lines_read);
                 }
             }
         }
+
         let status = self.child.wait().expect("waited for");
         let stderr = self.stderr.take().expect("read once").join().expect("no panic");
         let code = status.code().unwrap_or(-1);
-        Finished { code, stdout: self.seen.join("\n"), stderr }
+        CommandOutput { code, stdout: self.lines_read.join("\n"), stderr }
     }
 
-    /// The processes of its ranks.
+    /// Returns the rank and pid of each rank process.
     pub fn ranks(&self) -> Vec<(u32, Pid)> {
-        ranks_below(self.pid())
+        child_ranks(self.pid())
     }
 
-    /// The processes of its ranks, with the generation and the rank that they were started as.
-    pub fn tasks(&self) -> Vec<(Task, Pid)> {
-        tasks_below(self.pid())
+    /// Returns each rank process with the generation and rank that it was started with.
+    pub fn tasks(&self) -> Vec<(GenerationAndRank, Pid)> {
+        child_tasks(self.pid())
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         // A failed test must not leave a cluster behind.
         let _ = self.child.kill();
@@ -336,117 +357,132 @@ impl Drop for Running {
     }
 }
 
-/// A generation and a rank.
-pub type Task = (u64, u32);
+/// Identifies a rank process. The generation increases each time the job restarts.
+pub type GenerationAndRank = (u64, u32);
 
-/// [`Running::ranks`] of the process `parent`.
-pub fn ranks_below(parent: Pid) -> Vec<(u32, Pid)> {
-    let tasks = tasks_below(parent).into_iter();
+/// Returns [`RunningProcess::ranks`] for the process `parent`.
+pub fn child_ranks(parent: Pid) -> Vec<(u32, Pid)> {
+    let tasks = child_tasks(parent).into_iter();
     let mut ranks: Vec<(u32, Pid)> = tasks.map(|((_, rank), pid)| (rank, pid)).collect();
     ranks.sort();
     ranks
 }
 
-/// [`Running::tasks`] of the process `parent`.
-pub fn tasks_below(parent: Pid) -> Vec<(Task, Pid)> {
+/// Returns [`RunningProcess::tasks`] for the process `parent`.
+pub fn child_tasks(parent: Pid) -> Vec<(GenerationAndRank, Pid)> {
     let mut tasks = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
             continue;
         };
         let Ok(stat) = std::fs::read_to_string(entry.path().join("stat")) else { continue };
-        // The name of the program is in brackets and may contain spaces.
+
+        // The process name is in parentheses and may contain spaces.
         let fields: Vec<&str> =
             stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let (state, ppid) = (fields.first().copied(), fields.get(1).and_then(|f| f.parse().ok()));
+        let state = fields.first().copied();
+        let ppid = fields.get(1).and_then(|f| f.parse().ok());
         if ppid != Some(parent.as_raw()) || state == Some("Z") {
             continue;
         }
+
         let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        let number = |name: &str| {
+        let read_variable = |name: &str| {
             let mut pairs = environment.split(|byte| *byte == 0);
             let value = pairs.find_map(|pair| pair.strip_prefix(name.as_bytes()))?;
             String::from_utf8_lossy(value).parse::<u64>().ok()
         };
-        if let (Some(generation), Some(rank)) = (number("COHORT_GENERATION="), number("RANK=")) {
+        if let (Some(generation), Some(rank)) =
+            (read_variable("COHORT_GENERATION="), read_variable("RANK="))
+        {
             tasks.push(((generation, rank as u32), Pid::from_raw(pid)));
         }
     }
+
     tasks.sort();
     tasks
 }
 
-/// Calls `condition` again and again until it returns something.
-pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + GUARD;
+/// Polls `condition` until it returns a value.
+pub fn eventually<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let asked = Instant::now();
-        if let Some(found) = condition() {
-            return found;
+        let poll_started_at = Instant::now();
+        if let Some(value) = condition() {
+            return value;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {GUARD:?}");
-        // A condition that runs the program would otherwise take a whole processor from what it waits for.
-        let pause = asked.elapsed() * 2;
+        assert!(Instant::now() < deadline, "{description}: not within {WAIT_TIMEOUT:?}");
+
+        // Sleep longer after slow polls. A condition that runs the binary would otherwise take a
+        // whole CPU away from the work it is waiting for.
+        let pause = poll_started_at.elapsed() * 2;
         std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(100)));
     }
 }
 
-/// Sends one request over a new connection, and returns the status and the body of the answer.
-/// `headers` are lines that each end with `\r\n`.
-pub fn http(address: &str, request: &str, headers: &str, body: &[u8]) -> (u16, String) {
-    try_http(address, request, headers, body).expect("an answer")
+/// Sends one request over a new connection, and returns the response's status and body. Each line
+/// of `headers` must end with CRLF.
+pub fn send_http_request(
+    address: &str,
+    request: &str,
+    headers: &str,
+    body: &[u8],
+) -> (u16, String) {
+    try_send_http_request(address, request, headers, body).expect("an answer")
 }
 
-/// [`http`], if the server may just end.
-pub fn try_http(
+/// Works like [`send_http_request`], but returns I/O errors, for servers that may exit at any time.
+pub fn try_send_http_request(
     address: &str,
     request: &str,
     headers: &str,
     body: &[u8],
 ) -> std::io::Result<(u16, String)> {
     let mut socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(GUARD))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+
     let head = format!(
         "{request} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{headers}content-length: \
          {}\r\n\r\n",
         body.len()
     );
     socket.write_all(head.as_bytes()).and_then(|()| socket.write_all(body))?;
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let status = answer.split_whitespace().nth(1).and_then(|status| status.parse().ok());
+
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response)?;
+    let response = String::from_utf8_lossy(&response);
+    let status = response.split_whitespace().nth(1).and_then(|status| status.parse().ok());
     let status = status.ok_or(std::io::ErrorKind::UnexpectedEof)?;
-    let body = answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
+    let body = response.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
     Ok((status, body))
 }
 
-/// The files below a folder, sorted. No link is followed.
-pub fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let mut all = Vec::new();
+/// Lists the files under a folder recursively, in sorted order. Symlinks are not followed.
+pub fn list_files_under(folder: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         match entry.file_type() {
-            Ok(kind) if kind.is_dir() => all.extend(files_below(&entry.path())),
-            Ok(kind) if kind.is_file() => all.push(entry.path()),
+            Ok(kind) if kind.is_dir() => files.extend(list_files_under(&entry.path())),
+            Ok(kind) if kind.is_file() => files.push(entry.path()),
             _ => {}
         }
     }
-    all.sort();
-    all
+    files.sort();
+    files
 }
 
-/// The same with their content.
-pub fn contents_below(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+/// Reads all files under a folder recursively.
+pub fn read_files_under(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let read = |path: PathBuf| std::fs::read(&path).ok().map(|content| (path, content));
-    files_below(folder).into_iter().filter_map(read).collect()
+    list_files_under(folder).into_iter().filter_map(read).collect()
 }
 
-/// Fails if a file below a folder has this text.
-pub fn assert_nowhere(folder: &Path, text: &str) {
+/// Asserts that no file under `folder` contains `text`.
+pub fn assert_no_file_contains(folder: &Path, text: &str) {
     let pattern = regex::bytes::Regex::new(&regex::escape(text)).expect("plain");
-    let all = contents_below(folder);
-    assert!(!all.is_empty(), "{} has no files", folder.display());
-    for (path, content) in all {
+    let files = read_files_under(folder);
+    assert!(!files.is_empty(), "{} has no files", folder.display());
+    for (path, content) in files {
         assert!(!pattern.is_match(&content), "`{text}` is in {}", path.display());
     }
 }
@@ -459,8 +495,8 @@ pub fn flip_a_byte(path: &Path) {
     std::fs::write(path, bytes).expect("written");
 }
 
-/// Writes a text that a small language model can learn.
-pub fn write_text(path: &Path) {
+/// Writes a corpus that a small language model can learn.
+pub fn write_training_text(path: &Path) {
     let mut text = String::new();
     for i in 0..400 {
         text.push_str(&format!(
@@ -473,79 +509,85 @@ pub fn write_text(path: &Path) {
 }
 
 /// Writes the job file of a small transformer and its data. Returns its path.
-pub fn small_job(folder: &Path, extra: &str) -> PathBuf {
-    write_text(&folder.join("text.txt"));
+pub fn write_small_job(folder: &Path, extra_toml: &str) -> PathBuf {
+    write_training_text(&folder.join("text.txt"));
     let job = format!(
         "name = \"small\"\nalgorithm = \"transformer\"\nseed = 5\n\
          [channels]\ntrain = {{ uri = \"file://text.txt\" }}\n\
          [hyperparameters]\nlayers = 2\nwidth = 32\nheads = 2\nsequence_length = 32\n\
          learning_rate = 0.003\n\
          [batch]\nglobal = 16\nlanes = 8\n[checkpoint]\nevery_steps = 5\n[stop]\nmax_steps = 40\n\
-         {extra}"
+         {extra_toml}"
     );
+
     let path = folder.join("job.toml");
     std::fs::write(&path, job).expect("written");
     path
 }
 
-/// Adds a `--set` for each change of the job file.
-pub fn with_sets(mut command: Command, sets: &[&str]) -> Command {
-    command.args(sets.iter().flat_map(|set| ["--set", *set]));
+/// Adds a `--set` argument for each job file override.
+pub fn with_overrides(mut command: Command, overrides: &[&str]) -> Command {
+    command.args(overrides.iter().flat_map(|setting| ["--set", *setting]));
     command
 }
 
-/// Submits a job to a cluster, as [`command`] names it, and follows it.
-pub fn submit(job: &Path, at: &Path, sets: &[&str]) -> Running {
+/// Submits a job and follows it. See [`build_cli_command`] for `cluster_path`.
+pub fn submit(job: &Path, cluster_path: &Path, overrides: &[&str]) -> RunningProcess {
     let job = job.to_str().expect("UTF-8");
-    let submit = command(at, &["submit", job, "--json", "--follow"]);
-    Running::start(&mut with_sets(submit, sets))
+    let submit_command = build_cli_command(cluster_path, &["submit", job, "--json", "--follow"]);
+    RunningProcess::start(&mut with_overrides(submit_command, overrides))
 }
 
-/// `submit --local --json` of a job in its own folder.
-pub fn submit_local(job: &Path, dir: &Path, sets: &[&str]) -> Command {
+/// Builds a `submit --local --json` command that stores its state in `dir`.
+pub fn submit_local(job: &Path, dir: &Path, overrides: &[&str]) -> Command {
     let job = job.to_str().expect("UTF-8");
-    with_sets(command(dir, &["submit", job, "--json", "--local"]), sets)
+    with_overrides(build_cli_command(dir, &["submit", job, "--json", "--local"]), overrides)
 }
 
-/// The SHA-256 of the weights of a job without faults.
-pub fn undisturbed_digest(job: &Path, folder: &Path, sets: &[&str]) -> String {
-    let ended = run(&mut submit_local(job, &folder.join("undisturbed"), sets));
-    weights_digest(&ended.expect_code(0))
+/// Trains a job without faults and returns the SHA-256 of its weights.
+pub fn train_reference_digest(job: &Path, folder: &Path, overrides: &[&str]) -> String {
+    let output = run(&mut submit_local(job, &folder.join("undisturbed"), overrides));
+    weights_digest(&output.expect_code(0))
 }
 
-/// Starts a cluster in the folder `dir`, with one worker that has two slots. `extra` are arguments
-/// of `cluster up`.
-pub fn up(dir: &Path, extra: &[&str]) -> Running {
-    up_with_slots(dir, 2, extra)
+/// Starts a cluster in `dir` with one two-slot worker. `extra_args` are passed to `cluster up`.
+pub fn cluster_up(dir: &Path, extra_args: &[&str]) -> RunningProcess {
+    cluster_up_with_slots(dir, 2, extra_args)
 }
 
-/// [`up_with_slots`] in a folder below `folder`, with this cluster.toml.
-pub fn up_with_config(folder: &Path, toml: &str, slots: u32) -> (Running, PathBuf) {
-    let (dir, config) = (folder.join("cluster"), folder.join("cluster.toml"));
+/// Calls [`cluster_up_with_slots`] in a subfolder of `folder`, with `toml` as the cluster.toml.
+/// Returns the process and that subfolder.
+pub fn cluster_up_with_config(folder: &Path, toml: &str, slots: u32) -> (RunningProcess, PathBuf) {
+    let dir = folder.join("cluster");
+    let config = folder.join("cluster.toml");
     std::fs::write(&config, toml).expect("written");
-    let up = up_with_slots(&dir, slots, &["--config", config.to_str().expect("UTF-8")]);
-    (up, dir)
+    let process =
+        cluster_up_with_slots(&dir, slots, &["--config", config.to_str().expect("UTF-8")]);
+    (process, dir)
 }
 
-/// The workers do not kill suspended ranks.
+/// A configuration that stops workers from killing suspended ranks.
 pub const KEEP_STOPPED_RANKS: &str = "[worker]\nstopped_rank_timeout = \"0s\"\n";
 
-/// [`up`] with another number of slots.
-pub fn up_with_slots(dir: &Path, slots: u32, extra: &[&str]) -> Running {
+/// Works like [`cluster_up`], with a custom number of slots.
+pub fn cluster_up_with_slots(dir: &Path, slots: u32, extra_args: &[&str]) -> RunningProcess {
     let slots = slots.to_string();
-    let mut up = start(dir, &[&["up", "--port", "0", "--slots", &slots], extra].concat());
-    up.wait_for("up", |event| event["event"] == "up");
-    up
+    let mut process =
+        spawn_cli(dir, &[&["up", "--port", "0", "--slots", &slots], extra_args].concat());
+    process.wait_for("up", |event| event["event"] == "up");
+    process
 }
 
-/// The SHA-256 of a finished job's weights. Fails if the file has another one.
-pub fn weights_digest(finished: &Finished) -> String {
+/// Returns the SHA-256 of a finished job's weights, and asserts that it matches the reported
+/// digest.
+pub fn weights_digest(output: &CommandOutput) -> String {
     use sha2::Digest;
-    let last = finished.last_json();
-    assert_eq!(last["state"], "succeeded", "{finished:?}");
-    let path = last["model"].as_str().expect("a path");
+    let result = output.last_json();
+    assert_eq!(result["state"], "succeeded", "{output:?}");
+
+    let path = result["model"].as_str().expect("a path");
     let bytes = std::fs::read(path).expect("the weights file");
     let digest: String = sha2::Sha256::digest(&bytes).iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(last["sha256"], digest.as_str(), "the file is what was reported");
+    assert_eq!(result["sha256"], digest.as_str(), "the file is what was reported");
     digest
 }

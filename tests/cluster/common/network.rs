@@ -7,35 +7,38 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use super::run;
 
-/// The thread returns to its former network when this is dropped.
-pub struct OwnNetwork(File);
+/// Moves the thread back to its previous network namespace on drop.
+pub struct NetworkNamespaceGuard(File);
 
-/// Moves this thread, and the threads and processes that it starts from now on, into a new network. Call it first in a test
-/// that runs tasks with `--strict`. `None`: that needs root, and the test is skipped.
-pub fn own_network() -> Option<OwnNetwork> {
-    let former = File::open("/proc/thread-self/ns/net").expect("a network namespace");
+/// Moves this thread, and all threads and processes that it starts later, into a new network
+/// namespace. Call this first in a test that runs tasks with `--strict`. Returns `None` without
+/// root, in which case the test is skipped.
+pub fn enter_network_namespace() -> Option<NetworkNamespaceGuard> {
+    let previous_namespace = File::open("/proc/thread-self/ns/net").expect("a network namespace");
     if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
         eprintln!("SKIPPED: cannot create a network namespace, which needs root: {error}");
         return None;
     }
-    let network = OwnNetwork(former);
-    network.ip("link set lo up");
+
+    let network = NetworkNamespaceGuard(previous_namespace);
+    network.run_ip("link set lo up");
     Some(network)
 }
 
-impl OwnNetwork {
-    /// Gives this network another address, such as that of a mock of a metadata service.
+impl NetworkNamespaceGuard {
+    /// Adds an IP address to this namespace, for example for a mock metadata service.
     pub fn add_address(&self, address: &str) {
-        let usable_at_once = if address.contains(':') { " nodad" } else { "" };
-        self.ip(&format!("address add {address} dev lo{usable_at_once}"));
+        // Skipping duplicate address detection makes an IPv6 address usable immediately.
+        let nodad_flag = if address.contains(':') { " nodad" } else { "" };
+        self.run_ip(&format!("address add {address} dev lo{nodad_flag}"));
     }
 
-    fn ip(&self, line: &str) {
-        run(Command::new("ip").args(line.split(' '))).expect_code(0);
+    fn run_ip(&self, args: &str) {
+        run(Command::new("ip").args(args.split(' '))).expect_code(0);
     }
 }
 
-impl Drop for OwnNetwork {
+impl Drop for NetworkNamespaceGuard {
     fn drop(&mut self) {
         // The next test may get the same thread.
         let _ = setns(&self.0, CloneFlags::CLONE_NEWNET);

@@ -2,23 +2,23 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Running, cluster, run, start};
+use super::{RunningProcess, cluster_binary, run, spawn_cli};
 
 /// Creates certificates and a token in the folder `tls`.
-pub fn make_certificates(folder: &Path) {
-    let mut certs = cluster();
-    run(certs.args(["certs", "--output"]).arg(folder.join("tls"))).expect_code(0);
+pub fn create_certificates(folder: &Path) {
+    let mut command = cluster_binary();
+    run(command.args(["certs", "--output"]).arg(folder.join("tls"))).expect_code(0);
 }
 
-/// Writes the cluster.toml of a coordinator or a worker, with the certificates of
-/// [`make_certificates`]. All coordinators have the same `address` and different `ports`. `more` is
-/// added at the end.
+/// Writes the cluster.toml of a coordinator or worker, using the certificates from
+/// [`create_certificates`]. All coordinators share `address` and have different `ports`.
+/// `extra_toml` is appended to the file.
 pub fn write_config(
     folder: &Path,
     name: &str,
     node: usize,
     (address, ports): (&str, &[u16]),
-    more: &str,
+    extra_toml: &str,
 ) -> PathBuf {
     let members: Vec<String> = ports
         .iter()
@@ -29,34 +29,35 @@ pub fn write_config(
         "[cluster]\nid = \"three\"\ndir = \"{0}/{name}\"\ntoken_file = \"{1}/token\"\n\
          [coordinator]\nnode = {node}\nmembers = [{2}]\n\
          [store]\nuri = \"file://{0}/store\"\n\
-         [tls]\nca = \"{1}/ca.pem\"\ncertificate = \"{1}/host.pem\"\nkey = \"{1}/host.key\"\n{more}",
+         [tls]\nca = \"{1}/ca.pem\"\ncertificate = \"{1}/host.pem\"\nkey = \"{1}/host.key\"\n{extra_toml}",
         folder.display(),
         folder.join("tls").display(),
         members.join(", ")
     );
+
     let path = folder.join(format!("{name}.toml"));
     std::fs::write(&path, text).expect("written");
     path
 }
 
 /// Starts a coordinator.
-pub fn start_coordinator(config: &Path) -> Running {
-    start(config, &["coordinator"])
+pub fn start_coordinator(config: &Path) -> RunningProcess {
+    spawn_cli(config, &["coordinator"])
 }
 
 /// Starts a worker for coordinators on loopback.
-pub fn start_worker(folder: &Path, name: &str, slots: u32, ports: &[u16]) -> Running {
-    start_worker_with(folder, name, slots, ports, "")
+pub fn start_worker(folder: &Path, name: &str, slots: u32, ports: &[u16]) -> RunningProcess {
+    start_worker_with_settings(folder, name, slots, ports, "")
 }
 
-/// The same with more settings.
-pub fn start_worker_with(
+/// Starts a worker for coordinators on loopback, with `extra_toml` appended to its configuration.
+pub fn start_worker_with_settings(
     folder: &Path,
     name: &str,
     slots: u32,
     ports: &[u16],
-    more: &str,
-) -> Running {
-    let config = write_config(folder, name, 1, ("127.0.0.1", ports), more);
-    start(&config, &["worker", "--slots", &slots.to_string(), "--name", name])
+    extra_toml: &str,
+) -> RunningProcess {
+    let config = write_config(folder, name, 1, ("127.0.0.1", ports), extra_toml);
+    spawn_cli(&config, &["worker", "--slots", &slots.to_string(), "--name", name])
 }

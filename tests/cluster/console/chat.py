@@ -1,6 +1,6 @@
 """Drives Chromium through a conversation with the endpoint `tiny`.
 
-Arguments: the program and the cluster's folder.
+Arguments: the `cluster` binary and the cluster folder.
 """
 
 import json
@@ -10,14 +10,14 @@ import sys
 
 from playwright.sync_api import expect, sync_playwright
 
-PROGRAM, FOLDER = sys.argv[1:]
-GUARD_MS = 200_000
+BINARY, CLUSTER_DIR = sys.argv[1:]
+TIMEOUT_MS = 200_000
 
-console = json.loads(subprocess.check_output([PROGRAM, "--dir", FOLDER, "--json", "console"]))
-expect.set_options(timeout=GUARD_MS)
+console = json.loads(subprocess.check_output([BINARY, "--dir", CLUSTER_DIR, "--json", "console"]))
+expect.set_options(timeout=TIMEOUT_MS)
 with sync_playwright() as playwright:
     page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
-    page.set_default_timeout(GUARD_MS)
+    page.set_default_timeout(TIMEOUT_MS)
     page.goto(console["link"])
     page.get_by_role("link", name="Endpoints").first.click()
     page.get_by_role("link", name="tiny", exact=True).first.click()
@@ -25,21 +25,23 @@ with sync_playwright() as playwright:
     page.get_by_label("Temperature").fill("0")
     message = page.get_by_label("Message")
 
-    def send(text: str) -> list[str]:
+    def send_message(text: str) -> list[str]:
         message.fill(text)
-        with page.expect_request("**/chat/tiny") as sent:
+        with page.expect_request("**/chat/tiny") as request_info:
             message.press("Enter")
         expect(page.get_by_role("button", name="Send")).to_be_visible()
-        return [one["content"] for one in sent.value.post_data_json["messages"]]
+        return [turn["content"] for turn in request_info.value.post_data_json["messages"]]
 
-    assert send("<b>fn") == ["<b>fn"]
-    shown = page.locator("#turns .text").all_text_contents()
-    assert shown[0] == "<b>fn" and shown[1], shown
+    assert send_message("<b>fn") == ["<b>fn"]
+    displayed_turns = page.locator("#turns .text").all_text_contents()
+    assert displayed_turns[0] == "<b>fn" and displayed_turns[1], displayed_turns
     expect(page.locator("#turns small")).to_contain_text("tokens")
-    # The first answer has filled the context.
-    assert send("more") == [*shown, "more"]
+
+    # The first response filled the context window.
+    assert send_message("more") == [*displayed_turns, "more"]
     expect(page.get_by_role("alert")).to_contain_text("context")
     expect(message).to_have_value("more")
+
     page.get_by_role("button", name="New conversation").click()
-    assert send("fn") == ["fn"]
+    assert send_message("fn") == ["fn"]
     expect(page.locator("#turns > div")).to_have_count(2)

@@ -1,7 +1,6 @@
-"""Opens the apps of two projects in one Chromium, and lets the page of one reach for the other.
+"""Opens the apps of two projects in one Chromium, and checks that one app's page cannot read the other.
 
-Arguments: how the host names of apps end, the name of the second app, a link that signs in to the
-console, and its address.
+Arguments: the host name suffix of apps, the name of the second app, a console sign-in link, and the console URL.
 """
 
 import shutil
@@ -10,9 +9,9 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Page, expect, sync_playwright
 
-DOMAIN, OTHER, LINK, CONSOLE = sys.argv[1:]
-# What a script can read at an address: with a request, and in a window that it opens.
-READ = """async (url) => {
+DOMAIN, SECOND_APP, SIGN_IN_LINK, CONSOLE_URL = sys.argv[1:]
+# Two ways for a page to read a URL: by fetching it, and through a window that it opened.
+FETCH_JS = """async (url) => {
     const found = [];
     for (const method of ["GET", "POST"]) {
         const asked = fetch(url, { method, credentials: "include" });
@@ -20,11 +19,13 @@ READ = """async (url) => {
     }
     return found.join();
 }"""
-PEEK = "() => { try { return other.document.body.innerText } catch (error) { return error.name } }"
+READ_OTHER_WINDOW_JS = (
+    "() => { try { return other.document.body.innerText } catch (error) { return error.name } }"
+)
 
 
 def open_app(page: Page, name: str, project: str) -> Page:
-    page.goto(f"{CONSOLE.rstrip('/')}/apps/{name}")
+    page.goto(f"{CONSOLE_URL.rstrip('/')}/apps/{name}")
     expect(page.locator("body")).to_have_text(f"files of {project}", timeout=100_000)
     return page
 
@@ -35,28 +36,31 @@ with sync_playwright() as playwright:
     options = [f"--host-resolver-rules={rules}", "--no-proxy-server"]
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=options)
     context = browser.new_context()
-    context.new_page().goto(LINK)
+    context.new_page().goto(SIGN_IN_LINK)
     vision = open_app(context.new_page(), "lab", "vision")
-    speech = open_app(context.new_page(), OTHER, "speech")
+    speech = open_app(context.new_page(), SECOND_APP, "speech")
 
-    assert "files of vision" in vision.evaluate(READ, vision.url)
+    assert "files of vision" in vision.evaluate(FETCH_JS, vision.url)
     path = urlsplit(speech.url).path
     for url in (path, speech.url):
-        read = vision.evaluate(READ, url)
-        assert "files of" not in read, f"{vision.url} reads {read!r} at {url}"
-        with context.expect_page() as opened:
+        fetched_text = vision.evaluate(FETCH_JS, url)
+        assert "files of" not in fetched_text, f"{vision.url} reads {fetched_text!r} at {url}"
+        with context.expect_page() as popup:
             vision.evaluate("(url) => { window.other = open(url) }", url)
-        expect(opened.value.locator("body")).to_have_text("files of speech")
-        assert vision.evaluate(PEEK) == "SecurityError"
+        expect(popup.value.locator("body")).to_have_text("files of speech")
+        assert vision.evaluate(READ_OTHER_WINDOW_JS) == "SecurityError"
+
     speech.evaluate("localStorage.token = 'secret'")
     assert vision.evaluate("localStorage.token") is None
 
     hosts = [urlsplit(page.url).hostname or "" for page in (vision, speech)]
     assert all(host.endswith(DOMAIN) for host in hosts), hosts
-    sessions = [(it["domain"], it["path"]) for it in context.cookies() if it["path"] != "/"]
+    sessions = [
+        (cookie["domain"], cookie["path"]) for cookie in context.cookies() if cookie["path"] != "/"
+    ]
     assert sorted(sessions) == sorted(zip(hosts, ("/apps/lab/", path), strict=True)), sessions
 
-    # An address of an earlier release leads there.
+    # A URL in the format of an earlier release redirects to the app's own host.
     if DOMAIN == ".localhost":
         vision.goto(f"http://127.0.0.1:{urlsplit(speech.url).port}{path}")
         expect(vision.locator("body")).to_have_text("files of speech")

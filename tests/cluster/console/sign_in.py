@@ -1,6 +1,7 @@
-"""Signs in to the console in Chromium: at a real OpenID provider, with a key, and with a login's link.
+"""Tests console sign-in in Chromium: through a real OpenID provider, with a key, and with a link from a logged-in
+CLI.
 
-Arguments: the program, and a folder for files. Screenshots go there, too.
+Arguments: the `cluster` binary, and a folder for files and screenshots.
 """
 
 import json
@@ -14,53 +15,56 @@ from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
 
-PROGRAM, WORK = sys.argv[1:]
-OPENID = os.environ["COHORT_TEST_OPENID"]
-AXE = (Path(sys.prefix) / "axe.min.js").read_text()
-GUARD_MS = 100_000
-SECRET = "a secret: with + and %"
-with socket.create_server(("127.0.0.1", 0)) as free:
-    # For browsers, this is another site than the console at 127.0.0.1.
-    ISSUER = f"http://localhost:{free.getsockname()[1]}"
+BINARY, WORK_DIR = sys.argv[1:]
+OPENID_DIR = os.environ["COHORT_TEST_OPENID"]
+AXE_SCRIPT = (Path(sys.prefix) / "axe.min.js").read_text()
+TIMEOUT_MS = 100_000
+CLIENT_SECRET = "a secret: with + and %"
+with socket.create_server(("127.0.0.1", 0)) as port_probe:
+    # Browsers treat localhost as a different site from the console at 127.0.0.1.
+    ISSUER = f"http://localhost:{port_probe.getsockname()[1]}"
 CONFIG = f"""
 [openid]
 issuer = "{ISSUER}"
 client_id = "cohort"
-client_secret = "{SECRET}"
+client_secret = "{CLIENT_SECRET}"
 [openid.roles]
 admins = ["administrator"]
 eyes = ["vision=member", "speech=member"]
 """
-PEOPLE = {
+PROVIDER_ACCOUNTS = {
     "1": {"preferred_username": "Ann@example.org", "name": "<b>Ann</b>", "groups": ["eyes"]},
     "2": {"preferred_username": "ada", "groups": ["admins"]},
     "3": {"preferred_username": "eve", "groups": ["guests"]},
 }
-SETTINGS = {"issuer": ISSUER, "people": PEOPLE}
+PROVIDER_SETTINGS = {"issuer": ISSUER, "people": PROVIDER_ACCOUNTS}
 
 
 def cluster(line, folder="cluster", key=""):
-    words = [PROGRAM, "--dir", folder, "--json", *line.split()]
-    printed = subprocess.check_output(words, cwd=WORK, env=os.environ | {"COHORT_KEY": key})
-    return [json.loads(line) for line in printed.splitlines()]
+    command = [BINARY, "--dir", folder, "--json", *line.split()]
+    stdout = subprocess.check_output(command, cwd=WORK_DIR, env=os.environ | {"COHORT_KEY": key})
+    return [json.loads(line) for line in stdout.splitlines()]
 
 
-def start(stack, word, *words):
-    process = stack.enter_context(subprocess.Popen(words, cwd=WORK, stdout=subprocess.PIPE))
+def start_process(stack, word, *command):
+    process = stack.enter_context(subprocess.Popen(command, cwd=WORK_DIR, stdout=subprocess.PIPE))
     stack.callback(process.terminate)
-    assert any(word in line for line in process.stdout), words
+    assert any(word in line for line in process.stdout), command
 
 
-def save():
-    Path(WORK, "provider.json").write_text(json.dumps(SETTINGS))
+def write_provider_settings():
+    Path(WORK_DIR, "provider.json").write_text(json.dumps(PROVIDER_SETTINGS))
 
 
 def check(page, name):
-    """Nothing serious for axe-core, and nothing wider than a phone."""
-    page.screenshot(path=Path(WORK, f"{name}.png"), full_page=True)
-    page.evaluate(AXE + ";0")
-    found = page.evaluate("axe.run({ resultTypes: ['violations'] })")["violations"]
-    assert not [it for it in found if it["impact"] in ("serious", "critical")], (name, found)
+    """Asserts that axe-core finds no serious violation, and that the page fits a phone screen."""
+    page.screenshot(path=Path(WORK_DIR, f"{name}.png"), full_page=True)
+    page.evaluate(AXE_SCRIPT + ";0")
+    violations = page.evaluate("axe.run({ resultTypes: ['violations'] })")["violations"]
+    assert not [
+        violation for violation in violations if violation["impact"] in ("serious", "critical")
+    ], (name, violations)
+
     page.set_viewport_size({"width": 390, "height": 800})
     expect(page.locator("html")).to_have_js_property("scrollWidth", 390)
     page.set_viewport_size({"width": 1280, "height": 800})
@@ -73,7 +77,7 @@ def press(page, name, role="button"):
 
 def open_page(browser, url):
     page = browser.new_context().new_page()
-    page.set_default_timeout(GUARD_MS)
+    page.set_default_timeout(TIMEOUT_MS)
     page.goto(url)
     return page
 
@@ -86,37 +90,42 @@ def sign_in(browser, url, person):
     return page
 
 
-def says(page, text, url=None):
+def expect_text(page, text, url=None):
     if url:
         page.goto(url)
     expect(page.locator("body")).to_contain_text(text)
 
 
-def roles():
+def roles_by_user():
     return {user["name"]: user["roles"] for user in cluster("user list")}
 
 
-def journey(browser, url, old_link):
-    old = open_page(browser, old_link)
-    says(sign_in(browser, url, "3"), "openid.roles gives none to the groups guests")
-    says(sign_in(browser, url, "nobody"), "the provider says access_denied")
+def check_sign_in_flows(browser, url, pre_roles_link):
+    pre_roles_page = open_page(browser, pre_roles_link)
+    expect_text(sign_in(browser, url, "3"), "openid.roles gives none to the groups guests")
+    expect_text(sign_in(browser, url, "nobody"), "the provider says access_denied")
 
-    # A name at the provider does not make anybody an existing user.
+    # A matching user name at the provider does not grant access to an existing account.
     ada = sign_in(browser, url, "2")
     expect(ada.locator("#who")).to_have_text("ada-2")
+
     ann = open_page(browser, url)
     check(ann, "sign-in")
     callbacks = []
-    ann.on("request", lambda it: "/callback" in it.url and callbacks.append(it.url))
+    ann.on("request", lambda request: "/callback" in request.url and callbacks.append(request.url))
     press(ann, f"Sign in with {ISSUER.removeprefix('http://')}", "link")
     ann.get_by_label("Person").fill("1")
     press(ann, "Continue")
-    assert roles() == {"ada": {}, "ada-2": {}, "ann": {"speech": "member", "vision": "member"}}
-    says(open_page(browser, callbacks[0]), "it was not begun in this browser")
+    assert roles_by_user() == {
+        "ada": {},
+        "ada-2": {},
+        "ann": {"speech": "member", "vision": "member"},
+    }
+    expect_text(open_page(browser, callbacks[0]), "it was not begun in this browser")
 
-    # Her work goes to the project that she chooses.
+    # Ann's work goes to the project that she selects.
     press(ann, "ann", "link")
-    says(ann, "<b>Ann</b>")
+    expect_text(ann, "<b>Ann</b>")
     ann.get_by_label("Show only").select_option("speech")
     press(ann, "Choose")
     ann.goto(f"{url}notebooks")
@@ -125,61 +134,69 @@ def journey(browser, url, old_link):
     press(ann, "Create")
     assert cluster("get notebook lab")[0]["project"] == "speech"
 
-    # A key from the console logs the command line in, whose link signs another browser in.
+    # A key created in the console logs in the CLI, whose console link then signs in another browser.
     press(ann, "ann · speech", "link")
     ann.get_by_label("Label").fill("laptop")
     press(ann, "Create key")
     key = ann.locator("#key").inner_text()
-    access = json.loads(Path(WORK, "cluster/client.json").read_text())
-    cluster(f"login {access['coordinators'][0]} --ca {access['tls']['ca']}", "ann", key)
-    linked = open_page(browser, cluster("console", "ann")[0]["link"])
-    typed = open_page(browser, url)
-    typed.get_by_label("your key").fill(f" {key} ")
-    press(typed, "Sign in with a key")
-    for page in (linked, typed):
+    client_config = json.loads(Path(WORK_DIR, "cluster/client.json").read_text())
+    cluster(
+        f"login {client_config['coordinators'][0]} --ca {client_config['tls']['ca']}", "ann", key
+    )
+
+    link_session = open_page(browser, cluster("console", "ann")[0]["link"])
+    key_session = open_page(browser, url)
+    key_session.get_by_label("your key").fill(f" {key} ")
+    press(key_session, "Sign in with a key")
+    for page in (link_session, key_session):
         expect(page.locator("#who")).to_have_text("ann")
 
-    # An app is open only while its user is a member of its project.
-    linked.goto(f"{url}apps/lab")
-    says(linked, "is not ready yet")
+    # An app is accessible only while the user is a member of its project.
+    link_session.goto(f"{url}apps/lab")
+    expect_text(link_session, "is not ready yet")
     for name in ("queue", "cost", "audit", "team"):
         ada.goto(url + name)
         check(ada, name)
+
     ada.get_by_label("Name of the user").fill("ann")
     ada.locator("select[name=role]").select_option("viewer")
     ada.get_by_label("In the project").select_option("speech")
     press(ada, "Save user")
-    says(linked, "this needs the role member in project `speech`")
-    says(typed, "Details", f"{url}records/notebook/lab")
+    expect_text(link_session, "this needs the role member in project `speech`")
+    expect_text(key_session, "Details", f"{url}records/notebook/lab")
     for name in ("Delete", "Open JupyterLab"):
-        expect(typed.get_by_role("link", name=name)).to_have_count(0)
+        expect(key_session.get_by_role("link", name=name)).to_have_count(0)
 
-    # Sessions end with their key. Roles follow the groups at the next sign-in.
+    # Revoking a key ends its sessions. Roles are updated from the groups at the next sign-in.
     press(ada, "Revoke laptop", "link")
     press(ada, "Revoke")
-    says(typed, "is revoked", url)
-    says(linked, "is revoked", linked.url)
-    PEOPLE["1"]["groups"] = []
-    save()
-    says(sign_in(browser, url, "1"), "has no role here")
-    assert roles()["ann"] == {}
-    says(ann, "Not allowed", f"{url}records/notebook/lab")
+    expect_text(key_session, "is revoked", url)
+    expect_text(link_session, "is revoked", link_session.url)
+
+    PROVIDER_ACCOUNTS["1"]["groups"] = []
+    write_provider_settings()
+    expect_text(sign_in(browser, url, "1"), "has no role here")
+    assert roles_by_user()["ann"] == {}
+    expect_text(ann, "Not allowed", f"{url}records/notebook/lab")
+
     press(ada, "Remove ann", "link")
     press(ada, "Remove")
     cluster("user add ann --administrator")
-    says(ann, "the user of this session was removed", url)
-    says(old, "Overview", url)
+    expect_text(ann, "the user of this session was removed", url)
+    expect_text(pre_roles_page, "Overview", url)
 
     log = cluster("audit --limit 10000")
-    assert any(it.get("user") == "ann" and it.get("target") == "session" for it in log), log
-    assert any("gives none to the groups" in it.get("detail", "") for it in log), log
-    assert not any(secret in json.dumps(log) for secret in (SECRET, key[-64:], "code="))
+    assert any(entry.get("user") == "ann" and entry.get("target") == "session" for entry in log), (
+        log
+    )
+    assert any("gives none to the groups" in entry.get("detail", "") for entry in log), log
+    assert not any(secret in json.dumps(log) for secret in (CLIENT_SECRET, key[-64:], "code="))
 
 
 with ExitStack() as stack:
-    Path(WORK, "cluster.toml").write_text(CONFIG)
-    up = "--dir cluster --json up --port 0 --config cluster.toml"
-    start(stack, b'"up"', PROGRAM, *up.split())
+    Path(WORK_DIR, "cluster.toml").write_text(CONFIG)
+    up_args = "--dir cluster --json up --port 0 --config cluster.toml"
+    start_process(stack, b'"up"', BINARY, *up_args.split())
     console = cluster("console")[0]
     for line in [
         "project add vision",
@@ -188,13 +205,17 @@ with ExitStack() as stack:
         "roles on",
     ]:
         cluster(line)
-    back = [f"{console['url']}sign-in/openid/callback"]
-    SETTINGS["clients"] = [{"client_id": "cohort", "client_secret": SECRET, "redirect_uris": back}]
-    save()
+
+    redirect_uris = [f"{console['url']}sign-in/openid/callback"]
+    PROVIDER_SETTINGS["clients"] = [
+        {"client_id": "cohort", "client_secret": CLIENT_SECRET, "redirect_uris": redirect_uris}
+    ]
+    write_provider_settings()
     script = Path(__file__).with_name("provider.mjs")
-    start(stack, b"ready", f"{OPENID}/node", script, OPENID, "provider.json")
-    expect.set_options(timeout=GUARD_MS)
+    start_process(stack, b"ready", f"{OPENID_DIR}/node", script, OPENID_DIR, "provider.json")
+
+    expect.set_options(timeout=TIMEOUT_MS)
     chromium = stack.enter_context(sync_playwright()).chromium
-    journey(
+    check_sign_in_flows(
         chromium.launch(executable_path=shutil.which("chromium")), console["url"], console["link"]
     )

@@ -1,62 +1,73 @@
-//! With strict roles, a member's webhook does not reach the leader's loopback, whatever name leads there.
+//! Tests that with strict roles, a member's webhook cannot reach the leader's loopback under any
+//! host name.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 
-use crate::common::network::own_network;
-use crate::common::{ask_json, command, eventually, run, scratch, up};
+use crate::common::network::enter_network_namespace;
+use crate::common::{
+    build_cli_command, cluster_up, eventually, invoke_cli_json, new_scratch_dir, run,
+};
 
 #[test]
 fn a_webhook_goes_only_to_the_addresses_that_an_administrator_allows() {
-    let Some(_network) = own_network() else { return };
-    let folder = scratch();
-    let at = &folder.join("c");
-    let _up = up(at, &[]);
+    let Some(_network) = enter_network_namespace() else { return };
+    let folder = new_scratch_dir();
+    let dir = &folder.join("c");
+    let _cluster = cluster_up(dir, &[]);
+
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.set_nonblocking(true).expect("a listener");
     let port = listener.local_addr().expect("an address").port();
-    let does = |line: &str, code| {
-        let mut command = command(at, &Vec::from_iter(line.split(' ')));
-        run(command.env("KEY", "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYX")).expect_code(code)
+
+    let run_expecting = |line: &str, exit_code| {
+        let mut command = build_cli_command(dir, &Vec::from_iter(line.split(' ')));
+        run(command.env("KEY", "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYX")).expect_code(exit_code)
     };
-    let create = |host: &str, code| {
-        does(
+    let create_webhook = |host: &str, exit_code| {
+        run_expecting(
             &format!(
                 "trigger create tell --on command --secret KEY --webhook http://{host}:{port}/"
             ),
-            code,
+            exit_code,
         )
     };
-    does("user add --administrator ada", 0);
-    let is_refused = || {
-        does("run --detach -- true", 0);
+
+    run_expecting("user add --administrator ada", 0);
+    let assert_delivery_blocked = || {
+        run_expecting("run --detach -- true", 0);
         eventually("a refused attempt", || {
-            let shown = ask_json(at, &["trigger", "show", "tell"]).stdout;
-            if let Ok((call, _)) = listener.accept() {
+            let trigger_status = invoke_cli_json(dir, &["trigger", "show", "tell"]).stdout;
+            if let Ok((connection, _)) = listener.accept() {
                 panic!(
                     "the leader has sent {:?} to its loopback",
-                    BufReader::new(call).lines().next()
+                    BufReader::new(connection).lines().next()
                 );
             }
-            shown.contains("has no address").then_some(())
+            trigger_status.contains("has no address").then_some(())
         });
     };
-    // The rules also hold for a trigger that is older than they are.
-    does("roles on", 0);
-    create("localhost", 0);
-    does("roles on --strict", 0);
-    is_refused();
-    does("trigger delete tell", 0);
 
-    assert!(create("localhost", 2).stderr.contains("cluster roles allow-webhooks"));
-    assert!(does("roles allow-webhooks https://a.example", 2).stderr.contains("expected a host"));
-    does("roles allow-webhooks *", 0);
-    create("127.0.0.1", 2);
-    create("localhost", 0);
-    is_refused();
+    // The restriction also applies to a trigger created before strict roles were enabled.
+    run_expecting("roles on", 0);
+    create_webhook("localhost", 0);
+    run_expecting("roles on --strict", 0);
+    assert_delivery_blocked();
+    run_expecting("trigger delete tell", 0);
 
-    does(&format!("roles allow-webhooks 127.0.0.1:{port}"), 0);
+    assert!(create_webhook("localhost", 2).stderr.contains("cluster roles allow-webhooks"));
+    assert!(
+        run_expecting("roles allow-webhooks https://a.example", 2)
+            .stderr
+            .contains("expected a host")
+    );
+    run_expecting("roles allow-webhooks *", 0);
+    create_webhook("127.0.0.1", 2);
+    create_webhook("localhost", 0);
+    assert_delivery_blocked();
+
+    run_expecting(&format!("roles allow-webhooks 127.0.0.1:{port}"), 0);
     eventually("the delivery", || listener.accept().ok());
-    does("roles forbid-webhooks *", 0);
-    does("roles forbid-webhooks *", 3);
+    run_expecting("roles forbid-webhooks *", 0);
+    run_expecting("roles forbid-webhooks *", 3);
 }

@@ -1,24 +1,28 @@
-//! The step of one rank on a GPU: its optimisers and precisions, its checkpoints, and how it fails.
+//! Tests the training step of a single rank on a GPU: optimizers, precisions, checkpoints and
+//! failures.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::{Call, Model, assert_near, events, losses, traces, with_gpus, with_stand_ins};
-use crate::common::{command, run, scratch, weights_digest};
+use super::{
+    GpuCall, TinyModel, assert_near, events_of_kind, losses, read_traces, with_gpus,
+    with_mock_libraries,
+};
+use crate::common::{build_cli_command, new_scratch_dir, run, weights_digest};
 
-/// How many calls of a kind the rank makes between one launch of `update` and the next.
-fn per_step(traces: &[Vec<Call>], update: &str, kind: &str) -> Vec<usize> {
-    let updates = |call: &Call| call.kind == "launch" && call.name == update;
-    let rank = traces.iter().find(|calls| calls.iter().any(updates)).expect("a rank");
-    let count = |calls: &[Call]| calls.iter().filter(|call| call.kind == kind).count();
-    let all: Vec<_> = rank.split(updates).map(count).collect();
-    all[1..all.len() - 1].to_vec()
+/// Counts the rank's calls of one kind between consecutive launches of `optimizer_kernel`.
+fn calls_per_step(traces: &[Vec<GpuCall>], optimizer_kernel: &str, kind: &str) -> Vec<usize> {
+    let is_update = |call: &GpuCall| call.kind == "launch" && call.name == optimizer_kernel;
+    let rank_calls = traces.iter().find(|calls| calls.iter().any(is_update)).expect("a rank");
+    let count = |calls: &[GpuCall]| calls.iter().filter(|call| call.kind == kind).count();
+    let counts: Vec<_> = rank_calls.split(is_update).map(count).collect();
+    counts[1..counts.len() - 1].to_vec()
 }
 
 #[test]
-fn sgd_with_dropout_and_many_microbatches_trains_as_on_the_processor_and_waits_once() {
-    let folder = &*scratch();
-    let sets = [
+fn sgd_with_dropout_and_microbatches_matches_the_cpu_and_syncs_once_per_step() {
+    let folder = &*new_scratch_dir();
+    let overrides = [
         "hyperparameters.optimizer=sgd",
         "hyperparameters.momentum=0.9",
         "hyperparameters.learning_rate=0.3",
@@ -28,90 +32,104 @@ fn sgd_with_dropout_and_many_microbatches_trains_as_on_the_processor_and_waits_o
         "batch.microbatch=1",
         "evaluate.every_steps=2",
     ];
+
     let expected =
-        run(&mut Model::Gpt.on_processor(&folder.join("processor"), &sets)).expect_code(0);
-    let found = run(&mut Model::Gpt.on_gpu(folder, &sets)).expect_code(0);
-    assert_near(&losses(&found), &losses(&expected), 1e-4, "losses");
+        run(&mut TinyModel::Gpt.on_cpu(&folder.join("processor"), &overrides)).expect_code(0);
+    let actual = run(&mut TinyModel::Gpt.on_gpu(folder, &overrides)).expect_code(0);
+    assert_near(&losses(&actual), &losses(&expected), 1e-4, "losses");
     for field in ["accuracy", "gradient_norm"] {
-        let [found, expected] = [&found, &expected].map(|job| {
-            Vec::from_iter(events(job, "step").iter().filter_map(|step| step[field].as_f64()))
+        let [actual, expected] = [&actual, &expected].map(|job| {
+            Vec::from_iter(
+                events_of_kind(job, "step").iter().filter_map(|step| step[field].as_f64()),
+            )
         });
-        assert_near(&found, &expected, 1e-4, field);
+        assert_near(&actual, &expected, 1e-4, field);
     }
-    // The validation comes before the third step.
-    let traces = traces(folder);
-    assert_eq!(per_step(&traces, "sgd", "wait"), [1, 2]);
-    assert_eq!(per_step(&traces, "sgd", "download"), [1, 2]);
+
+    // The validation before the third step adds one sync.
+    let traces = read_traces(folder);
+    assert_eq!(calls_per_step(&traces, "sgd", "wait"), [1, 2]);
+    assert_eq!(calls_per_step(&traces, "sgd", "download"), [1, 2]);
     assert_eq!(
-        per_step(&traces, "sgd", "copy"),
+        calls_per_step(&traces, "sgd", "copy"),
         [0, 0],
         "the state and the logits change in place"
     );
 }
 
 #[test]
-fn rounded_products_train_near_exact_ones_and_a_checkpoint_keeps_the_bits() {
-    let folder = &*scratch();
+fn tf32_and_bf16_stay_close_to_f32_and_resuming_is_bit_identical() {
+    let folder = &*new_scratch_dir();
     let train = |name: &str, precision: &str, steps: u32| {
-        let sets = [
+        let overrides = [
             &format!("resources.precision={precision}"),
             &format!("stop.max_steps={steps}"),
             "hyperparameters.schedule=constant",
             "batch.lanes=1",
         ];
-        run(&mut Model::Llama.on_gpu(&folder.join(name), &sets)).expect_code(0)
+        run(&mut TinyModel::Llama.on_gpu(&folder.join(name), &overrides)).expect_code(0)
     };
-    let [exact, tf32, bf16] =
+
+    let [full_precision, tf32, bf16] =
         ["f32", "tf32", "bf16"].map(|precision| train(precision, precision, 3));
-    assert_near(&losses(&tf32), &losses(&exact), 3e-3, "tf32");
-    assert_near(&losses(&bf16), &losses(&exact), 3e-2, "bf16");
-    assert_ne!(losses(&tf32), losses(&exact));
-    assert!(losses(&bf16) != losses(&exact) && losses(&bf16) != losses(&tf32));
+    assert_near(&losses(&tf32), &losses(&full_precision), 3e-3, "tf32");
+    assert_near(&losses(&bf16), &losses(&full_precision), 3e-2, "bf16");
+    assert_ne!(losses(&tf32), losses(&full_precision));
+    assert!(losses(&bf16) != losses(&full_precision) && losses(&bf16) != losses(&tf32));
 
     train("resumed", "bf16", 2);
-    let further = ["--json", "resume", "tiny", "--local", "--set", "stop.max_steps=3"];
-    let mut resume = command(&folder.join("resumed/cluster"), &further);
-    expect_no_gpu(command(&folder.join("resumed/cluster"), &further), folder);
-    let mut moved = command(&folder.join("resumed/cluster"), &further);
-    let refused = run(moved.args(["--set", "resources.device=cpu"])).expect_code(4);
-    assert!(refused.stderr.contains("parallel.determinism = \"relaxed\""), "{refused:?}");
-    let resumed = run(with_gpus(&mut resume, folder, 1)).expect_code(0);
-    assert_eq!(weights_digest(&resumed), weights_digest(&bf16));
+    let resume_args = ["--json", "resume", "tiny", "--local", "--set", "stop.max_steps=3"];
+    let mut resume = build_cli_command(&folder.join("resumed/cluster"), &resume_args);
+    assert_fails_without_gpu(
+        build_cli_command(&folder.join("resumed/cluster"), &resume_args),
+        folder,
+    );
+
+    let mut resume_on_cpu = build_cli_command(&folder.join("resumed/cluster"), &resume_args);
+    let rejection = run(resume_on_cpu.args(["--set", "resources.device=cpu"])).expect_code(4);
+    assert!(rejection.stderr.contains("parallel.determinism = \"relaxed\""), "{rejection:?}");
+
+    let resumed_run = run(with_gpus(&mut resume, folder, 1)).expect_code(0);
+    assert_eq!(weights_digest(&resumed_run), weights_digest(&bf16));
 }
 
-/// On a host without GPUs, it must not wait for one.
-fn expect_no_gpu(mut local: Command, folder: &Path) {
-    let said =
-        run(with_stand_ins(&mut local, folder).env("STANDIN_GPUS", "0")).expect_code(2).stderr;
-    assert!(said.contains("finds no GPU") && said.lines().count() == 1, "{said}");
+/// Asserts that on a host without GPUs the command fails instead of waiting for one.
+fn assert_fails_without_gpu(mut local_command: Command, folder: &Path) {
+    let stderr = run(with_mock_libraries(&mut local_command, folder).env("STANDIN_GPUS", "0"))
+        .expect_code(2)
+        .stderr;
+    assert!(stderr.contains("finds no GPU") && stderr.lines().count() == 1, "{stderr}");
 }
 
 #[test]
-fn a_local_pipeline_is_refused_if_a_step_lacks_its_gpu() {
-    let folder = &*scratch();
-    let file = Model::Gpt.job(folder).with_file_name("tiny.toml");
+fn a_local_pipeline_is_rejected_if_a_step_needs_a_missing_gpu() {
+    let folder = &*new_scratch_dir();
+    let file = TinyModel::Gpt.write_job(folder).with_file_name("tiny.toml");
     let step = "[steps.train.job]\nfile = 'job.toml'\nresources.device = 'cuda'\n";
     std::fs::write(&file, step).expect("written");
-    let local = ["pipeline", "run", file.to_str().expect("UTF-8"), "--local"];
-    expect_no_gpu(command(&folder.join("cluster"), &local), folder);
+    let args = ["pipeline", "run", file.to_str().expect("UTF-8"), "--local"];
+    assert_fails_without_gpu(build_cli_command(&folder.join("cluster"), &args), folder);
 }
 
 #[test]
-fn a_job_that_needs_too_much_memory_fails_at_once_and_says_what_to_do() {
-    let folder = &*scratch();
-    // The state fits, but the first activation has 64 MiB.
-    let sets = [
+fn an_out_of_memory_job_fails_without_retrying_and_suggests_a_fix() {
+    let folder = &*new_scratch_dir();
+    // The training state fits, but the first activation takes 64 MiB.
+    let overrides = [
         "hyperparameters.width=256",
         "batch.lanes=1",
         "batch.global=8192",
         "parallel.recompute=full",
     ];
-    let failed = run(Model::Gpt.on_gpu(folder, &sets).env("STANDIN_MEMORY_MIB", "64"));
-    let last = failed.expect_code(7).last_json();
-    let reason = last["reason"].as_str().expect("a reason");
-    assert!(reason.contains("the GPU is out of memory: 64 MiB more were needed"), "{last}");
-    assert!(reason.contains("lower batch.microbatch") && !reason.contains('\n'), "{last}");
-    assert!(reason.contains("bf16") && !reason.contains("recompute"), "{last}");
-    let is_rank = |calls: &&Vec<Call>| calls.iter().any(|call| call.name.contains("optimizer.cu"));
-    assert_eq!(traces(folder).iter().filter(is_rank).count(), 1, "it is not tried again");
+
+    let output = run(TinyModel::Gpt.on_gpu(folder, &overrides).env("STANDIN_MEMORY_MIB", "64"));
+    let last_event = output.expect_code(7).last_json();
+    let reason = last_event["reason"].as_str().expect("a reason");
+    assert!(reason.contains("the GPU is out of memory: 64 MiB more were needed"), "{last_event}");
+    assert!(reason.contains("lower batch.microbatch") && !reason.contains('\n'), "{last_event}");
+    assert!(reason.contains("bf16") && !reason.contains("recompute"), "{last_event}");
+
+    let is_rank =
+        |calls: &&Vec<GpuCall>| calls.iter().any(|call| call.name.contains("optimizer.cu"));
+    assert_eq!(read_traces(folder).iter().filter(is_rank).count(), 1, "it is not tried again");
 }

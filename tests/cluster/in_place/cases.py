@@ -1,4 +1,4 @@
-"""`cohort.torch.Run` without a cluster. The ranks of each case are forked, so PyTorch is imported once.
+"""Tests `cohort.torch.Run` without a cluster. Each case forks its ranks, so PyTorch is imported only once.
 
 Usage: cases.py FOLDER [NAME…]
 """
@@ -21,13 +21,14 @@ from cohort.torch import Run
 
 FOLDER = Path(sys.argv[1])
 CASES = []
-X = torch.randn(23, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+INPUTS = torch.randn(23, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
 
-def fork(function, ranks):
-    """The exit code and the output of each rank."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+def run_ranks(function, ranks):
+    """Runs `function` in forked ranks, and returns each rank's exit code and output."""
+    with socket.create_server(("127.0.0.1", 0)) as port_probe:
+        port = port_probe.getsockname()[1]
+
     children = []
     for rank in range(ranks):
         sys.stdout.flush()
@@ -43,90 +44,98 @@ def fork(function, ranks):
                 GLOO_SOCKET_IFNAME="lo",
             )
             signal.alarm(120)
-            os._exit(as_python_would(function))
+            os._exit(run_with_fast_exit(function))
         children.append(child)
+
     codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
     return [(code, (FOLDER / f"rank-{rank}").read_text()) for rank, code in enumerate(codes)]
 
 
-def as_python_would(function):
-    """Python's own exit takes half a second once PyTorch is imported."""
+def run_with_fast_exit(function):
+    """Runs `function` and the exit handlers, and returns the exit code that Python would use.
+
+    A normal interpreter shutdown takes half a second once PyTorch is imported.
+    """
     code = 0
     try:
         function()
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else print(error.code) or 1
     except BaseException as error:  # noqa: BLE001
-        sys.last_value, code = error, 1
+        sys.last_value = error
+        code = 1
         traceback.print_exc()
+
     sys.modules["atexit"]._run_exitfuncs()
     sys.stdout.flush()
     return code
 
 
-def succeeds(function, ranks=1):
-    results = fork(function, ranks)
+def assert_succeeds(function, ranks=1):
+    results = run_ranks(function, ranks)
     assert all(code == 0 for code, _ in results), "\n".join(
         f"{code}: {text}" for code, text in results
     )
     return results[0][1]
 
 
-def refused(function, text, ranks=1):
-    code, output = fork(function, ranks)[0]
-    last = output.splitlines()[-1] if output else ""
+def assert_rejected(function, text, ranks=1):
+    code, output = run_ranks(function, ranks)[0]
+    last_line = output.splitlines()[-1] if output else ""
     assert (
-        code == 1 and last.startswith("error: ") and text in last and "Traceback" not in output
+        code == 1
+        and last_line.startswith("error: ")
+        and text in last_line
+        and "Traceback" not in output
     ), (text, code, output)
 
 
-def case(function):
+def register_case(function):
     CASES.append(function)
 
 
-def rank():
+def current_rank():
     return int(os.environ["RANK"])
 
 
-def small(width=4, **options):
+def make_small_run(width=4, **options):
     net = nn.Linear(4, width).double()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     return net, optimizer, Run(net, optimizer, **options)
 
 
-def loop(run, net, length=23, inside=None, outside=None, **options):
+def train_loop(run, net, length=23, inside=None, outside=None, **options):
     for step in run.steps(length, **{"global_batch": 8, "epochs": 2, **options}):
         with step:
             for index in step.batches:
-                net(X[index]).square().mean().backward()
+                net(INPUTS[index]).square().mean().backward()
             (inside or type(step).update)(step)
         if outside and outside(step):
             break
 
 
-def plain(width=4, run_options=None, **options):
-    net, _, run = small(width, **(run_options or {}))
-    loop(run, net, **options)
+def train_small_model(width=4, run_options=None, **options):
+    net, _, run = make_small_run(width, **(run_options or {}))
+    train_loop(run, net, **options)
     return run
 
 
-class Mixed(nn.Module):
-    """Several types and memory layouts, tied weights, and parameters that few samples use."""
+class MixedModel(nn.Module):
+    """A model with several dtypes and memory layouts, tied weights, and rarely used parameters."""
 
     def __init__(self):
         super().__init__()
-        self.a, self.b, self.single = (
-            nn.Linear(4, 4).double(),
-            nn.Linear(4, 4).double(),
-            nn.Linear(4, 1),
-        )
+        self.a = nn.Linear(4, 4).double()
+        self.b = nn.Linear(4, 4).double()
+        self.single = nn.Linear(4, 1)
         self.b.weight = self.a.weight
         self.image = nn.Conv2d(2, 3, 2).double().to(memory_format=torch.channels_last)
         self.table = nn.Embedding(23, 4, sparse=True).double()
-        self.rare, self.never = nn.Parameter(torch.ones(1).double()), nn.Parameter(torch.ones(1))
+        self.rare = nn.Parameter(torch.ones(1).double())
+        self.never = nn.Parameter(torch.ones(1))
 
     def forward(self, index):
-        x = self.b(self.a(X[index] + self.table(index)).tanh())
+        x = self.b(self.a(INPUTS[index] + self.table(index)).tanh())
         y = (
             self.image(x.repeat(1, 2).view(-1, 2, 2, 2)).sum((1, 2, 3))
             + self.single(x.float())[:, 0]
@@ -134,185 +143,204 @@ class Mixed(nn.Module):
         return (y + self.rare * (index == 5) if 5 in index else y).square().mean()
 
 
-@case
-def the_gradient_is_that_of_the_whole_batch():
+@register_case
+def gradients_match_a_full_batch_reference():
     def check(passes, microbatch):
         from cohort.torch import gradients
-        from cohort.torch.order import Order
+        from cohort.torch.order import SampleOrder
 
         gradients.BUCKET_BYTES = 64
-        net, scale = Mixed(), nn.Parameter(torch.rand(1).double())
+        net = MixedModel()
+        scale = nn.Parameter(torch.rand(1).double())
         optimizer = torch.optim.SGD([*net.parameters(), scale], lr=0.01)
         run = Run(net, optimizer)
         for step in run.steps(23, global_batch=11, microbatch=microbatch, epochs=2):
-            whole = torch.tensor(Order(23, 11).share(step.number, 1, 0, 1)[0].samples)
-            twin = copy.deepcopy(net)
-            expected = twin(whole) * scale.detach()
+            full_batch = torch.tensor(SampleOrder(23, 11).share(step.number, 1, 0, 1)[0].samples)
+            reference = copy.deepcopy(net)
+            expected = reference(full_batch) * scale.detach()
             (passes * expected).backward()
+
             with step:
                 for index in step.batches:
                     for _ in range(passes):
                         loss = net(index) * scale
                         loss.backward()
                     step.log(loss=loss)
-                for (name, own), other in zip(
-                    net.named_parameters(), twin.parameters(), strict=True
+
+                for (name, parameter), reference_parameter in zip(
+                    net.named_parameters(), reference.parameters(), strict=True
                 ):
-                    assert (own.grad is None) == (other.grad is None), name
-                    if own.grad is not None:
-                        assert own.grad.layout == other.grad.layout, name
+                    assert (parameter.grad is None) == (reference_parameter.grad is None), name
+                    if parameter.grad is not None:
+                        assert parameter.grad.layout == reference_parameter.grad.layout, name
                         torch.testing.assert_close(
-                            own.grad.to_dense(), other.grad.to_dense(), rtol=1e-4, atol=1e-5
+                            parameter.grad.to_dense(),
+                            reference_parameter.grad.to_dense(),
+                            rtol=1e-4,
+                            atol=1e-5,
                         )
                 step.update(clip=0.5)
             assert abs(step.metrics["loss"] - expected.item()) < 1e-5
         assert run.completed == 6
 
     for ranks, passes, microbatch in [(1, 1, None), (3, 1, 3), (2, 2, 4)]:
-        succeeds(lambda: check(passes, microbatch), ranks)  # noqa: B023
+        assert_succeeds(lambda: check(passes, microbatch), ranks)  # noqa: B023
 
 
-@case
-def clipping_scaling_and_scheduling_are_those_of_pytorch():
+@register_case
+def clipping_scaling_and_scheduling_match_pytorch():
     def check():
-        def objects():
+        def make_training_objects():
             torch.manual_seed(0)
             net = nn.Conv2d(2, 2, 2).to(memory_format=torch.channels_last)
             optimizer = torch.optim.AdamW(net.parameters(), lr=0.1, fused=True)
             scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4])
             return net, optimizer, scheduler, torch.amp.GradScaler("cpu", growth_interval=2)
 
-        def loss(net, index, number):
+        def compute_loss(net, index, step_number):
             # The third step overflows.
-            return net(X[index].float().repeat(1, 2).view(-1, 2, 2, 2)).square().mean() * (
-                1e38 if number == 3 else 1
+            return net(INPUTS[index].float().repeat(1, 2).view(-1, 2, 2, 2)).square().mean() * (
+                1e38 if step_number == 3 else 1
             )
 
         # The second run continues from the first one's checkpoint.
         for steps in (2, 6):
-            net, optimizer, scheduler, scaler = objects()
+            net, optimizer, scheduler, scaler = make_training_objects()
             run = Run(net, optimizer, scheduler, scaler=scaler, folder=FOLDER / "scaled")
             for step in run.steps(9, global_batch=8, steps=steps, shuffle=False):
                 with step:
                     for index in step.batches:
-                        scaler.scale(loss(net, index, step.number)).backward()
+                        scaler.scale(compute_loss(net, index, step.number)).backward()
                     step.update(clip=0.3)
-        twin, optimizer, scheduler, own_scaler = objects()
-        for number in range(1, 7):
-            own_scaler.scale(loss(twin, list(range(8)) if number % 2 else [8], number)).backward()
-            own_scaler.unscale_(optimizer)
-            nn.utils.clip_grad_norm_(twin.parameters(), 0.3)
-            own_scaler.step(optimizer)
-            own_scaler.update()
+
+        reference, optimizer, scheduler, reference_scaler = make_training_objects()
+        for step_number in range(1, 7):
+            reference_scaler.scale(
+                compute_loss(reference, list(range(8)) if step_number % 2 else [8], step_number)
+            ).backward()
+            reference_scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(reference.parameters(), 0.3)
+            reference_scaler.step(optimizer)
+            reference_scaler.update()
             scheduler.step()
             optimizer.zero_grad()
-        torch.testing.assert_close(net.state_dict(), twin.state_dict())
-        assert scaler.state_dict() == own_scaler.state_dict()
 
-    assert "continuing from the checkpoint of step 2" in succeeds(check, ranks=2)
+        torch.testing.assert_close(net.state_dict(), reference.state_dict())
+        assert scaler.state_dict() == reference_scaler.state_dict()
+
+    assert "continuing from the checkpoint of step 2" in assert_succeeds(check, ranks=2)
 
 
-@case
+@register_case
 def a_run_continues_on_other_ranks_after_a_signal_and_a_crash():
-    def until(number, how, **options):
+    def train_until(step_number, interrupt, **options):
         def after_step(run, step):
-            if step.number == number and run.rank == run.world_size - 1:
-                how(run)
+            if step.number == step_number and run.rank == run.world_size - 1:
+                interrupt(run)
 
         run, result = train.train(after_step, folder=FOLDER / "resumed", **options)
         if run.rank == 0:
             torch.save(result, FOLDER / "result.pt")
 
-    stopped = fork(lambda: until(4, lambda run: signal.raise_signal(signal.SIGTERM), workers=1), 3)
-    assert [code for code, _ in stopped] == [143] * 3 and "stopped at step 4/" in stopped[0][1], (
-        stopped
+    results = run_ranks(
+        lambda: train_until(4, lambda run: signal.raise_signal(signal.SIGTERM), workers=1), 3
     )
-    refused(
-        lambda: until(8, lambda run: signal.raise_signal(signal.SIGKILL)),
+    assert [code for code, _ in results] == [143] * 3 and "stopped at step 4/" in results[0][1], (
+        results
+    )
+
+    assert_rejected(
+        lambda: train_until(8, lambda run: signal.raise_signal(signal.SIGKILL)),
         "lost the other ranks",
         ranks=2,
     )
-    assert "checkpoint of step 8" in succeeds(lambda: until(12, Run.stop), ranks=4)
-    succeeds(
+
+    assert "checkpoint of step 8" in assert_succeeds(lambda: train_until(12, Run.stop), ranks=4)
+    assert_succeeds(
         lambda: torch.testing.assert_close(
-            torch.load(FOLDER / "result.pt"), train.undisturbed(12), rtol=1e-9, atol=1e-9
+            torch.load(FOLDER / "result.pt"), train.train_baseline(12), rtol=1e-9, atol=1e-9
         )
     )
 
 
-@case
-def only_all_ranks_together_may_break():
-    succeeds(lambda: plain(outside=lambda step: step.number == 2), ranks=2)
-    refused(
-        lambda: plain(outside=lambda step: rank() == 0), "to end early, call run.stop()", ranks=2
+@register_case
+def ranks_must_leave_the_loop_together():
+    assert_succeeds(lambda: train_small_model(outside=lambda step: step.number == 2), ranks=2)
+    assert_rejected(
+        lambda: train_small_model(outside=lambda step: current_rank() == 0),
+        "to end early, call run.stop()",
+        ranks=2,
     )
 
 
-@case
-def an_error_that_one_rank_catches_is_no_success():
-    def caught():
+@register_case
+def an_error_swallowed_by_one_rank_still_fails():
+    def swallow_error():
         with contextlib.suppress(ZeroDivisionError):
-            plain(inside=lambda step: [1 / rank(), step.update()])
+            train_small_model(inside=lambda step: [1 / current_rank(), step.update()])
 
-    refused(caught, "rank 0 left the loop", ranks=2)
+    assert_rejected(swallow_error, "rank 0 left the loop", ranks=2)
 
 
-@case
+@register_case
 def an_interrupted_transfer_leaves_the_initial_weights():
     def check():
         from cohort.torch.group import Group
 
-        receive = Group.receive
+        original_receive = Group.receive
         Group.receive = lambda group, *args: [
-            receive(group, *args),
+            original_receive(group, *args),
             group.abort("lost"),
             group.check(),
         ]
-        torch.manual_seed(rank())
-        net, _, run = small()
-        initial = copy.deepcopy(net.state_dict())
+
+        torch.manual_seed(current_rank())
+        net, _, run = make_small_run()
+        initial_weights = copy.deepcopy(net.state_dict())
+
         with contextlib.suppress(SystemExit):
-            loop(run, net)
+            train_loop(run, net)
         assert run.completed == 0
-        torch.testing.assert_close(net.state_dict(), initial)
+        torch.testing.assert_close(net.state_dict(), initial_weights)
 
-    succeeds(check, ranks=2)
+    assert_succeeds(check, ranks=2)
 
 
-@case
-def a_change_of_the_model_after_an_interrupted_step_is_named():
+@register_case
+def changing_the_model_after_an_interrupted_step_warns():
     def check():
-        net, _, run = small()
+        net, _, run = make_small_run()
 
         def outside(step):
             net.bias.data.mul_(0.9)
 
-        def die(*_):
-            if rank() == 1 and run.completed == 1:
+        def kill_second_rank(*_):
+            if current_rank() == 1 and run.completed == 1:
                 signal.raise_signal(signal.SIGKILL)
 
-        net.register_forward_hook(die)
-        loop(run, net, outside=outside)
+        net.register_forward_hook(kill_second_rank)
+        train_loop(run, net, outside=outside)
 
-    output = fork(check, 2)[0][1]
+    output = run_ranks(check, 2)[0][1]
     assert "warning: the script has changed the model after the interrupted step 2" in output, (
         output
     )
 
 
-@case
-def settings_that_a_checkpoint_overrules_are_named():
-    def until(steps, rate, stop=None):
+@register_case
+def settings_overridden_by_a_checkpoint_are_reported():
+    def train_until(steps, learning_rate, stop=None):
         net = nn.Linear(4, 4).double()
-        optimizer = torch.optim.SGD(net.parameters(), lr=rate)
+        optimizer = torch.optim.SGD(net.parameters(), lr=learning_rate)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
         run = Run(net, optimizer, scheduler, folder=FOLDER / "overruled")
-        loop(run, net, steps=steps, outside=lambda step: step.number == stop and run.stop())
+        train_loop(run, net, steps=steps, outside=lambda step: step.number == stop and run.stop())
 
-    assert "warning" not in succeeds(lambda: until(4, 0.1, stop=2))
-    output = succeeds(lambda: until(4, 0.1))
+    assert "warning" not in assert_succeeds(lambda: train_until(4, 0.1, stop=2))
+    output = assert_succeeds(lambda: train_until(4, 0.1))
     assert output.count("warning") == 1 and "run.stop() has ended this training" in output, output
-    output = succeeds(lambda: until(1, 0.2))
+
+    output = assert_succeeds(lambda: train_until(1, 0.2))
     for text in [
         "`scheduler.T_max` is 1 in the script, but the checkpoint began with 4",
         "`optimizer.group.lr` is 0.2 in the script",
@@ -321,112 +349,129 @@ def settings_that_a_checkpoint_overrules_are_named():
         assert text in output, output
 
 
-@case
-def ranks_that_differ_are_named():
-    refused(
-        lambda: plain(width=4 + rank()),
+@register_case
+def differences_between_ranks_are_reported():
+    assert_rejected(
+        lambda: train_small_model(width=4 + current_rank()),
         "`model.weight` is float64[5, 4] on rank 1 and float64[4, 4] on rank 0",
         2,
     )
-    refused(
-        lambda: plain(length=23 - rank()),
+    assert_rejected(
+        lambda: train_small_model(length=23 - current_rank()),
         "the length of the data is 22 on rank 1 and 23 on rank 0",
         2,
     )
-    refused(lambda: plain(run_options={"seed": rank()}), "seed is 1 on rank 1 and 0 on rank 0", 2)
-    refused(
-        lambda: plain(microbatch=8),
+    assert_rejected(
+        lambda: train_small_model(run_options={"seed": current_rank()}),
+        "seed is 1 on rank 1 and 0 on rank 0",
+        2,
+    )
+    assert_rejected(
+        lambda: train_small_model(microbatch=8),
         "2 ranks cannot divide a global batch of 8 in 1 microbatch; set microbatch=4",
         2,
     )
 
-    def drift():
-        net, _, run = small()
-        loop(
+    def train_with_diverging_weights():
+        net, _, run = make_small_run()
+        train_loop(
             run,
             net,
-            outside=lambda step: step.number == 3 and net.bias.data.add_(1e-9 * rank()) is None,
+            outside=lambda step: (
+                step.number == 3 and net.bias.data.add_(1e-9 * current_rank()) is None
+            ),
         )
 
-    refused(drift, "`model` differs between ranks 0 and 1 after step 6", 2)
+    assert_rejected(
+        train_with_diverging_weights, "`model` differs between ranks 0 and 1 after step 6", 2
+    )
 
-    def own_notes():
+    def train_with_per_rank_state():
         notes = {}
-        plain(
-            run_options={"state": {"notes": notes}}, outside=lambda step: notes.update(rank=rank())
+        train_small_model(
+            run_options={"state": {"notes": notes}},
+            outside=lambda step: notes.update(rank=current_rank()),
         )
 
-    assert succeeds(own_notes, 2).count("warning: `state.notes` differs between ranks 0 and 1") == 1
+    assert (
+        assert_succeeds(train_with_per_rank_state, 2).count(
+            "warning: `state.notes` differs between ranks 0 and 1"
+        )
+        == 1
+    )
 
 
-@case
-def a_checkpoint_of_something_else_is_refused():
-    saved = {"run_options": {"folder": FOLDER / "other"}}
-    succeeds(lambda: plain(**saved))
-    refused(
-        lambda: plain(width=5, **saved),
+@register_case
+def an_incompatible_checkpoint_is_rejected():
+    checkpoint_options = {"run_options": {"folder": FOLDER / "other"}}
+    assert_succeeds(lambda: train_small_model(**checkpoint_options))
+    assert_rejected(
+        lambda: train_small_model(width=5, **checkpoint_options),
         "of another model: `model.weight` is float64[4, 4] there and float64[5, 4] here",
     )
-    refused(lambda: plain(global_batch=4, **saved), "global_batch is 8 there and 4 here")
+    assert_rejected(
+        lambda: train_small_model(global_batch=4, **checkpoint_options),
+        "global_batch is 8 there and 4 here",
+    )
 
 
-@case
-def only_clearing_all_gradients_is_refused():
+@register_case
+def only_clearing_all_gradients_is_rejected():
     def train_with(change, factor=1.0):
-        net, optimizer, run = small()
+        net, optimizer, run = make_small_run()
         for step in run.steps(8, global_batch=8, steps=2):
             with step:
                 for index in step.batches:
                     optimizer.zero_grad()
-                    (factor * net(X[index]).square().mean()).backward()
+                    (factor * net(INPUTS[index]).square().mean()).backward()
                 change(net, optimizer)
                 step.update()
 
-    def harmless():
+    def make_harmless_changes():
         train_with(lambda net, _: setattr(net.bias, "grad", None))
         train_with(lambda net, _: net.bias.grad.zero_())
         train_with(lambda net, _: nn.utils.clip_grad_norm_(net.parameters(), 1e-3))
         train_with(lambda *_: None, factor=0.0)
         train_with(lambda net, _: net.zero_grad(), factor=torch.nan)
 
-    succeeds(harmless)
+    assert_succeeds(make_harmless_changes)
     for change in [
         lambda _, optimizer: optimizer.zero_grad(),
         lambda _, optimizer: optimizer.zero_grad(set_to_none=False),
         lambda net, _: net.zero_grad(),
     ]:
-        refused(lambda: train_with(change), "remove zero_grad()")  # noqa: B023
+        assert_rejected(lambda: train_with(change), "remove zero_grad()")  # noqa: B023
 
 
-@case
-def misuse_gets_one_line():
-    def twice():
-        net, _, run = small()
-        loop(run, net)
-        loop(run, net)
+@register_case
+def misuse_gives_a_one_line_error():
+    def train_twice():
+        net, _, run = make_small_run()
+        train_loop(run, net)
+        train_loop(run, net)
 
-    def own_optimizer():
-        net, optimizer, run = small()
-        loop(run, net, inside=lambda step: optimizer.step())
+    def step_optimizer_manually():
+        net, optimizer, run = make_small_run()
+        train_loop(run, net, inside=lambda step: optimizer.step())
 
-    def own_scheduler(is_known):
-        net, optimizer, _ = small()
+    def step_scheduler_manually(is_registered):
+        net, optimizer, _ = make_small_run()
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-        loop(
-            Run(net, optimizer, scheduler if is_known else None),
+        train_loop(
+            Run(net, optimizer, scheduler if is_registered else None),
             net,
             outside=lambda step: scheduler.step(),
         )
 
-    def in_the_loop(action):
-        net, _, run = small()
+    def run_in_microbatch_loop(action):
+        net, _, run = make_small_run()
         for step in run.steps(8, global_batch=8, steps=1):
             with step:
                 for index in step.batches:
-                    action(net, step, net(X[index]).mean())
+                    action(net, step, net(INPUTS[index]).mean())
                 step.update()
 
-    def with_group(wrap):
+    def create_run_with_process_group(wrap):
         torch.distributed.init_process_group(
             "gloo", store=torch.distributed.HashStore(), rank=0, world_size=1
         )
@@ -434,26 +479,29 @@ def misuse_gets_one_line():
         Run(net, torch.optim.SGD(net.parameters()))
 
     for function, text in [
-        (lambda: plain(inside=lambda step: None), "ended without step.update()"),
+        (lambda: train_small_model(inside=lambda step: None), "ended without step.update()"),
         (
-            lambda: plain(inside=lambda step: [step.update(), step.update()]),
+            lambda: train_small_model(inside=lambda step: [step.update(), step.update()]),
             "called twice in step 1",
         ),
-        (lambda: [setattr(torch, "__version__", "2.3.1"), small()], "Run needs 2.4 or later"),
-        (twice, "run.steps() was called twice"),
-        (own_optimizer, "has called optimizer.step()"),
-        (lambda: own_scheduler(True), "has called scheduler.step()"),
-        (lambda: own_scheduler(False), "a scheduler that Run does not know"),
         (
-            lambda: in_the_loop(lambda net, step, loss: step.update()),
+            lambda: [setattr(torch, "__version__", "2.3.1"), make_small_run()],
+            "Run needs 2.4 or later",
+        ),
+        (train_twice, "run.steps() was called twice"),
+        (step_optimizer_manually, "has called optimizer.step()"),
+        (lambda: step_scheduler_manually(True), "has called scheduler.step()"),
+        (lambda: step_scheduler_manually(False), "a scheduler that Run does not know"),
+        (
+            lambda: run_in_microbatch_loop(lambda net, step, loss: step.update()),
             "before the loop over step.batches had ended",
         ),
         (
-            lambda: in_the_loop(lambda net, step, loss: None),
+            lambda: run_in_microbatch_loop(lambda net, step, loss: None),
             "no microbatch has produced a gradient",
         ),
         (
-            lambda: in_the_loop(
+            lambda: run_in_microbatch_loop(
                 lambda net, step, loss: [
                     loss.backward(),
                     nn.utils.clip_grad_norm_(net.parameters(), 1),
@@ -462,18 +510,18 @@ def misuse_gets_one_line():
             "gradients were changed inside the loop",
         ),
         (
-            lambda: with_group(nn.parallel.DistributedDataParallel),
+            lambda: create_run_with_process_group(nn.parallel.DistributedDataParallel),
             "wrapped in DistributedDataParallel",
         ),
-        (lambda: with_group(lambda net: net), "has called init_process_group"),
+        (lambda: create_run_with_process_group(lambda net: net), "has called init_process_group"),
         (
-            lambda: small(state={"a": {"b": print}}),
+            lambda: make_small_run(state={"a": {"b": print}}),
             "`state.a.b` is a builtin_function_or_method, which cannot be saved",
         ),
-        (lambda: plain(global_batch=0), "global_batch is 0; expected a whole number"),
-        (lambda: plain(length=torch.utils.data.DataLoader(X)), "got a DataLoader"),
+        (lambda: train_small_model(global_batch=0), "global_batch is 0; expected a whole number"),
+        (lambda: train_small_model(length=torch.utils.data.DataLoader(INPUTS)), "got a DataLoader"),
     ]:
-        refused(function, text)
+        assert_rejected(function, text)
 
 
 for function in CASES:

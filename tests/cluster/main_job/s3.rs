@@ -1,4 +1,4 @@
-//! A real S3 server, SeaweedFS, and a proxy that stalls the uploads of checkpoints.
+//! A real S3 server (SeaweedFS), and a proxy that stalls checkpoint uploads.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::thread;
 
 use regex::bytes::Regex;
 
-use crate::common::{Running, eventually, run};
+use crate::common::{RunningProcess, eventually, run};
 
 /// The only bucket.
 pub const BUCKET: &str = "training";
@@ -18,7 +18,8 @@ const CREDENTIALS: [(&str, &str); 2] =
 /// The server gets this much of a stalled request: the headers, and the start of the shard.
 const BYTES_BEFORE_STALL: usize = 2048;
 
-/// The folder with `weed` and `aws`. `None` with a message if they are not installed.
+/// Returns the folder that contains `weed` and `aws`. Prints a skip message and returns `None` if
+/// they are not installed.
 pub fn seaweedfs_folder() -> Option<PathBuf> {
     let folder = std::env::var_os("COHORT_TEST_SEAWEEDFS");
     if folder.is_none() {
@@ -27,42 +28,45 @@ pub fn seaweedfs_folder() -> Option<PathBuf> {
     folder.map(PathBuf::from)
 }
 
-/// The server. It uses fixed ports, so the test needs its own network.
+/// A SeaweedFS server. Its ports are fixed, so the test needs its own network namespace.
 pub struct S3Server {
     pub address: String,
     aws_cli: PathBuf,
-    _process: Running,
+    _process: RunningProcess,
 }
 
 impl S3Server {
-    /// Starts it, and creates [`BUCKET`].
+    /// Starts the server and creates [`BUCKET`].
     pub fn start(folder: &Path, ip: &str) -> Option<Self> {
-        let programs = seaweedfs_folder()?;
+        let bin_dir = seaweedfs_folder()?;
         std::fs::create_dir(folder).expect("a new folder");
 
-        // SeaweedFS has sockets with fixed names in /tmp, so each server gets its own /tmp. That may hide the program.
-        let with_own_tmp = r#"exec 3<"$0" && mount --bind . /tmp && exec /proc/self/fd/3 "$@""#;
+        // SeaweedFS creates sockets with fixed names in /tmp, so each server gets a private /tmp.
+        // The mount may hide the binary, so the script opens it first.
+        let private_tmp_script =
+            r#"exec 3<"$0" && mount --bind . /tmp && exec /proc/self/fd/3 "$@""#;
         let mut weed = Command::new("unshare");
-        weed.args(["--mount", "sh", "-c", with_own_tmp]).arg(programs.join("weed"));
+        weed.args(["--mount", "sh", "-c", private_tmp_script]).arg(bin_dir.join("weed"));
         weed.args(["server", "-s3", "-dir=/tmp", "-ip", ip, "-volume.max=32"]);
         weed.args(["-master.telemetry=false", "-master.peers=none"]);
         weed.envs(CREDENTIALS).env_remove("TMPDIR").current_dir(folder);
 
         let server = Self {
             address: format!("{ip}:8333"),
-            aws_cli: programs.join("aws"),
-            _process: Running::start(&mut weed),
+            aws_cli: bin_dir.join("aws"),
+            _process: RunningProcess::start(&mut weed),
         };
         eventually("the S3 server", || TcpStream::connect(&server.address).ok());
-        run(server.aws_s3().args(["mb", &format!("s3://{BUCKET}")])).expect_code(0);
+        run(server.aws_s3_command().args(["mb", &format!("s3://{BUCKET}")])).expect_code(0);
         Some(server)
     }
 
     pub fn upload(&self, file: &Path, key: &str) {
-        run(self.aws_s3().arg("cp").arg(file).arg(format!("s3://{BUCKET}/{key}"))).expect_code(0);
+        run(self.aws_s3_command().arg("cp").arg(file).arg(format!("s3://{BUCKET}/{key}")))
+            .expect_code(0);
     }
 
-    fn aws_s3(&self) -> Command {
+    fn aws_s3_command(&self) -> Command {
         let mut aws = Command::new(&self.aws_cli);
         aws.env_clear().envs(CREDENTIALS).env("AWS_EC2_METADATA_DISABLED", "true");
         aws.args(["--endpoint-url", &format!("http://{}", self.address), "s3"]);
@@ -70,17 +74,17 @@ impl S3Server {
     }
 }
 
-/// A proxy that stalls the checkpoint uploads after a given step halfway. Training waits for its uploads, so a job cannot
-/// outrun the test, and the last committed step is known.
+/// A proxy that stalls checkpoint uploads midway once they pass a given step. Training waits for
+/// its uploads, so a job cannot outrun the test, and the last committed step is known.
 pub struct StallingProxy {
     pub address: String,
-    barrier: Arc<Barrier>,
+    barrier: Arc<UploadBarrier>,
 }
 
 #[derive(Default)]
-struct Barrier {
+struct UploadBarrier {
     steps: Mutex<BarrierSteps>,
-    moved: Condvar,
+    limit_changed: Condvar,
 }
 
 #[derive(Default)]
@@ -100,16 +104,16 @@ impl StallingProxy {
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 // Clients retry a connection that fails.
-                let _ = connect(client, &server_address, Arc::clone(&barrier));
+                let _ = proxy_connection(client, &server_address, Arc::clone(&barrier));
             }
         });
         proxy
     }
 
-    /// Lets the checkpoints up to this step pass.
+    /// Allows checkpoint uploads up to and including `step`.
     pub fn allow_through_step(&self, step: u64) {
         self.barrier.steps.lock().expect("no panic").last_allowed = step;
-        self.barrier.moved.notify_all();
+        self.barrier.limit_changed.notify_all();
     }
 
     pub fn wait_for_stalled_upload(&self) {
@@ -120,15 +124,23 @@ impl StallingProxy {
     }
 }
 
-impl Barrier {
+impl UploadBarrier {
     fn wait_until_allowed(&self, step: u64) {
         let mut steps = self.steps.lock().expect("no panic");
         steps.last_requested = steps.last_requested.max(step);
-        drop(self.moved.wait_while(steps, |steps| steps.last_allowed < step).expect("no panic"));
+        drop(
+            self.limit_changed
+                .wait_while(steps, |steps| steps.last_allowed < step)
+                .expect("no panic"),
+        );
     }
 }
 
-fn connect(client: TcpStream, server_address: &str, barrier: Arc<Barrier>) -> io::Result<()> {
+fn proxy_connection(
+    client: TcpStream,
+    server_address: &str,
+    barrier: Arc<UploadBarrier>,
+) -> io::Result<()> {
     let server = TcpStream::connect(server_address)?;
     server.set_nodelay(true)?;
     client.set_nodelay(true)?;
@@ -149,7 +161,7 @@ fn connect(client: TcpStream, server_address: &str, barrier: Arc<Barrier>) -> io
 fn forward_requests(
     mut client: &TcpStream,
     mut server: &TcpStream,
-    barrier: &Barrier,
+    barrier: &UploadBarrier,
 ) -> io::Result<()> {
     let mut buffer = [0; BYTES_BEFORE_STALL];
     loop {
@@ -160,13 +172,13 @@ fn forward_requests(
         server.write_all(&buffer[..length])?;
 
         // Clients do not pipeline, so each request starts a new read.
-        if let Some(step) = step_of_shard_upload(&buffer[..length]) {
+        if let Some(step) = parse_shard_upload_step(&buffer[..length]) {
             barrier.wait_until_allowed(step);
         }
     }
 }
 
-fn step_of_shard_upload(request: &[u8]) -> Option<u64> {
+fn parse_shard_upload_step(request: &[u8]) -> Option<u64> {
     static SHARD_UPLOAD: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"^PUT \S+/checkpoints/(\d+)-g\d+/rank-").expect("valid"));
     String::from_utf8_lossy(&SHARD_UPLOAD.captures(request)?[1]).parse().ok()

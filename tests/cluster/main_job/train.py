@@ -1,6 +1,8 @@
-"""A tiny language model with `cohort.torch`. It prints its first step and its final weights as JSON.
+"""Trains a tiny language model with `cohort.torch`, and prints the first step and the final weights as JSON.
 
-Usage: train.py LIMIT_FILE. It pauses after the step that this file names, so that it cannot outrun the test.
+Usage: train.py LIMIT_FILE
+
+Training pauses after the step number in LIMIT_FILE, so that it cannot outrun the test.
 """
 
 import gzip
@@ -14,16 +16,16 @@ from torch import nn
 
 import cohort.torch
 
-CONTEXT = 4
+CONTEXT_LENGTH = 4
 
 
 def main() -> None:
     limit_file = Path(sys.argv[1])
     text = gzip.decompress(Path("text.gz").read_bytes())[:2000]
-    windows = torch.tensor(list(text)).unfold(0, CONTEXT + 1, 1)
+    windows = torch.tensor(list(text)).unfold(0, CONTEXT_LENGTH + 1, 1)
 
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Embedding(128, 2), nn.Flatten(), nn.Linear(2 * CONTEXT, 128))
+    model = nn.Sequential(nn.Embedding(128, 2), nn.Flatten(), nn.Linear(2 * CONTEXT_LENGTH, 128))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     run = cohort.torch.Run(model, optimizer, checkpoint_steps=4)
 

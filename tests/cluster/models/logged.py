@@ -1,4 +1,4 @@
-"""Logs a model of scikit-learn with MLflow, and knows nothing of the cluster."""
+"""Logs a scikit-learn model with MLflow, without any Cohort-specific code."""
 
 import mlflow
 import pandas

@@ -1,4 +1,4 @@
-"""Saves a model of scikit-learn in the folder of its command."""
+"""Saves a scikit-learn model to the job's model folder."""
 
 import os
 from pathlib import Path

@@ -1,6 +1,8 @@
-"""Sends the requests of MLflow's `log_model` for each argument TITLE=ANSWER, and prints the ids.
+"""Mimics the requests of MLflow's `log_model`, and prints the model IDs.
 
-The models need no packages. A title that begins with `old` is logged as by MLflow 2.
+Usage: stand_in.py RUN_NAME MODEL_NAME=PREDICTION...
+
+The models need no packages. A name that starts with `old` is logged in the style of MLflow 2.
 """
 
 import json
@@ -9,14 +11,14 @@ import sys
 import urllib.request
 from typing import Any
 
-SERVE = """
+INFERENCE_SCRIPT = """
 print("loading")
 def model_fn(folder): return {!r}
 def transform_fn(model, body, content_type, accept): return model, "text/plain"
 """
 
 
-def call(method: str, path: str, body: Any) -> Any:
+def call_api(method: str, path: str, body: Any) -> Any:
     request = urllib.request.Request(
         f"{os.environ['MLFLOW_TRACKING_URI']}/api/2.0/{path}",
         (body if isinstance(body, str) else json.dumps(body)).encode(),
@@ -24,30 +26,48 @@ def call(method: str, path: str, body: Any) -> Any:
         method=method,
     )
     request.add_header("Content-Type", "application/json")
-    with urllib.request.urlopen(request) as answer:
-        return json.load(answer)
+    with urllib.request.urlopen(request) as response:
+        return json.load(response)
 
 
-created = call("POST", "mlflow/runs/create", {"experiment_id": "0", "run_name": sys.argv[1]})
-run = created["run"]["info"]["run_id"]
-for title, answer in (argument.split("=") for argument in sys.argv[2:]):
-    if title.startswith("old"):
-        folder = f"0/{run}/artifacts/{title}"
-        facts = {"artifact_path": title, "run_id": run, "flavors": {}, "utc_time_created": ""}
-        call("POST", "mlflow/runs/log-model", {"run_id": run, "model_json": json.dumps(facts)})
+new_run = call_api("POST", "mlflow/runs/create", {"experiment_id": "0", "run_name": sys.argv[1]})
+run_id = new_run["run"]["info"]["run_id"]
+
+for model_name, prediction in (argument.split("=") for argument in sys.argv[2:]):
+    if model_name.startswith("old"):
+        folder = f"0/{run_id}/artifacts/{model_name}"
+        model_metadata = {
+            "artifact_path": model_name,
+            "run_id": run_id,
+            "flavors": {},
+            "utc_time_created": "",
+        }
+        call_api(
+            "POST",
+            "mlflow/runs/log-model",
+            {"run_id": run_id, "model_json": json.dumps(model_metadata)},
+        )
     else:
-        asked = {"experiment_id": "0", "name": title, "source_run_id": run}
-        # As before `start_run`.
-        if is_alone := title == "alone":
-            del asked["source_run_id"]
-        model = call("POST", "mlflow/logged-models", asked)["model"]["info"]["model_id"]
-        folder = f"0/models/{model}/artifacts"
-        made = [{"model_id": model, "step": 0}]
-        if not is_alone:
-            call("POST", "mlflow/runs/outputs", {"run_id": run, "models": made})
-        call("PATCH", f"mlflow/logged-models/{model}", {"status": "LOGGED_MODEL_READY"})
-        print(model)
-    files = {"MLmodel": "{}", "requirements.txt": "\n", "inference.py": SERVE.format(answer)}
+        create_request = {"experiment_id": "0", "name": model_name, "source_run_id": run_id}
+        # The model `alone` is logged without a run, as if before `start_run`.
+        if has_no_run := model_name == "alone":
+            del create_request["source_run_id"]
+        model_id = call_api("POST", "mlflow/logged-models", create_request)["model"]["info"][
+            "model_id"
+        ]
+        folder = f"0/models/{model_id}/artifacts"
+        outputs = [{"model_id": model_id, "step": 0}]
+        if not has_no_run:
+            call_api("POST", "mlflow/runs/outputs", {"run_id": run_id, "models": outputs})
+        call_api("PATCH", f"mlflow/logged-models/{model_id}", {"status": "LOGGED_MODEL_READY"})
+        print(model_id)
+
+    files = {
+        "MLmodel": "{}",
+        "requirements.txt": "\n",
+        "inference.py": INFERENCE_SCRIPT.format(prediction),
+    }
     for name, text in files.items():
-        call("PUT", f"mlflow-artifacts/artifacts/{folder}/{name}", text)
-call("POST", "mlflow/runs/update", {"run_id": run, "status": "FINISHED"})
+        call_api("PUT", f"mlflow-artifacts/artifacts/{folder}/{name}", text)
+
+call_api("POST", "mlflow/runs/update", {"run_id": run_id, "status": "FINISHED"})

@@ -1,4 +1,5 @@
-//! The fields that each command prints with --json, and docs/reference/json.md.
+//! Checks that no command loses a field of its `--json` output, and generates
+//! docs/reference/json.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,12 +10,12 @@ use serde_json::Value;
 
 use super::list;
 use crate::common::{
-    Finished, Running, command, eventually, repository, scratch, small_job, status,
-    wait_for_workers,
+    CommandOutput, RunningProcess, build_cli_command, eventually, fetch_job_status,
+    new_scratch_dir, repo_path, wait_for_workers, write_small_job,
 };
 
-/// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 15] = [
+/// Objects whose keys are data, such as metric names.
+const MAP_FIELDS: [&str; 15] = [
     "users",
     "projects",
     "labels",
@@ -31,8 +32,8 @@ const MAPS: [&str; 15] = [
     "env",
     "shell",
 ];
-/// Fields that are there or not depending on timing.
-const OCCASIONAL: [&str; 8] = [
+/// Fields whose presence depends on timing.
+const TIMING_DEPENDENT_FIELDS: [&str; 8] = [
     "wait_reason",
     "provenance",
     "tracking",
@@ -42,10 +43,11 @@ const OCCASIONAL: [&str; 8] = [
     "moving_ns",
     "started_ns",
 ];
-/// Commands that print no result, and `build` and `train`, which need other programs: their own tests check their fields.
-const SILENT: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
-/// Commands that stand for another one, and so print its fields.
-const SAME: [(&str, &str); 17] = [
+/// Commands that print no result, plus `build` and `train`, which need external tools and have
+/// their fields checked by their own tests.
+const UNCHECKED_COMMANDS: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
+/// Pairs of an alias and the command whose fields it prints.
+const COMMAND_ALIASES: [(&str, &str); 17] = [
     ("backup-schedule delete", "delete"),
     ("backup-schedule list", "get"),
     ("backup-schedule show", "get"),
@@ -66,28 +68,28 @@ const SAME: [(&str, &str); 17] = [
 ];
 
 /// Runs commands in one folder, and collects their fields as `COMMAND[ (EVENT)]: PATH`.
-struct Fields<'a> {
+struct FieldCollector<'a> {
     folder: &'a Path,
-    found: BTreeSet<String>,
+    field_paths: BTreeSet<String>,
 }
 
-impl Fields<'_> {
-    fn start(&self, name: &str, arguments: &str) -> Running {
-        let words: Vec<&str> =
+impl FieldCollector<'_> {
+    fn start(&self, name: &str, arguments: &str) -> RunningProcess {
+        let args: Vec<&str> =
             ["--json", name, arguments].into_iter().flat_map(str::split_whitespace).collect();
-        let mut command = command(Path::new("cluster"), &words);
-        // Without a user, some fields are left out.
-        Running::start(command.env("USER", "ann").current_dir(self.folder))
+        let mut command = build_cli_command(Path::new("cluster"), &args);
+        // Some fields are omitted unless `USER` is set.
+        RunningProcess::start(command.env("USER", "ann").current_dir(self.folder))
     }
 
-    fn run(&mut self, name: &str, arguments: &str) -> Finished {
-        let finished = self.start(name, arguments).finish().expect_code(0);
-        self.add(name, &finished);
-        finished
+    fn run(&mut self, name: &str, arguments: &str) -> CommandOutput {
+        let output = self.start(name, arguments).finish().expect_code(0);
+        self.record_output(name, &output);
+        output
     }
 
-    fn add(&mut self, name: &str, finished: &Finished) {
-        for line in finished.stdout.lines() {
+    fn record_output(&mut self, name: &str, output: &CommandOutput) {
+        for line in output.stdout.lines() {
             let mut document: Value =
                 serde_json::from_str(line).unwrap_or_else(|_| panic!("{name}: {line}"));
             let name = match document["event"].as_str() {
@@ -96,28 +98,32 @@ impl Fields<'_> {
                 Some(event) => format!("{name} (event {event})"),
                 None => name.to_owned(),
             };
+
             // A worker has a reason only in some states, and its state changes a moment later.
             if document["lease_ms"].is_number() {
                 document["reason"] = Value::Null;
             }
-            // The runs of a schedule come and go.
+
+            // A schedule's current and last runs depend on timing.
             if document["status"]["waiting_ms"].is_array() {
                 (document["status"]["running"], document["status"]["last"]) =
                     (Value::Null, Value::Null);
             }
-            // What a schedule runs has the fields of `cluster jobs`.
+
+            // A schedule's workload has the same fields as `cluster jobs`.
             if document["spec"]["run"].is_object() {
                 document["spec"]["run"] = Value::Null;
             }
-            // So have the programs of monitors and analyses.
-            for program in ["/spec/command", "/spec/baseline/command"] {
-                let found = document.pointer_mut(program).filter(|it| it["argv"].is_array());
-                found.map(Value::take);
+            // The commands of monitors and analyses also have those fields.
+            for pointer in ["/spec/command", "/spec/baseline/command"] {
+                let command_spec = document.pointer_mut(pointer).filter(|it| it["argv"].is_array());
+                command_spec.map(Value::take);
             }
             if document["spec"]["target"]["start"].is_object() {
                 document["spec"]["target"]["start"]["run"] = Value::Null;
             }
-            // Which states a command sees depends on timing. `cluster job` has the nested fields.
+
+            // The observed states depend on timing. `cluster job` covers the nested fields.
             if document["event"] == "status" {
                 document
                     .as_object_mut()
@@ -125,30 +131,32 @@ impl Fields<'_> {
                     .values_mut()
                     .for_each(|value| *value = Value::Null);
             }
-            self.walk(&format!("{name}: "), &document, false);
+
+            self.record_paths(&format!("{name}: "), &document, false);
         }
     }
 
-    fn walk(&mut self, path: &str, value: &Value, is_map: bool) {
+    fn record_paths(&mut self, path: &str, value: &Value, is_map: bool) {
         match value {
             Value::Array(items) => {
-                items.iter().for_each(|item| self.walk(&format!("{path}[]"), item, false))
+                items.iter().for_each(|item| self.record_paths(&format!("{path}[]"), item, false))
             }
             Value::Object(fields) => {
-                for (key, value) in
-                    fields.iter().filter(|(key, _)| !OCCASIONAL.contains(&key.as_str()))
+                for (key, value) in fields
+                    .iter()
+                    .filter(|(key, _)| !TIMING_DEPENDENT_FIELDS.contains(&key.as_str()))
                 {
-                    let dot = if path.ends_with(' ') { "" } else { "." };
-                    let path = format!("{path}{dot}{}", if is_map { "*" } else { key });
-                    self.walk(&path, value, MAPS.contains(&key.as_str()));
-                    self.found.insert(path);
+                    let separator = if path.ends_with(' ') { "" } else { "." };
+                    let path = format!("{path}{separator}{}", if is_map { "*" } else { key });
+                    self.record_paths(&path, value, MAP_FIELDS.contains(&key.as_str()));
+                    self.field_paths.insert(path);
                 }
             }
             _ => {}
         }
     }
 
-    fn without_a_cluster(&mut self) {
+    fn run_standalone_commands(&mut self) {
         self.run("algorithms", "");
         self.run("catalogue", "");
         self.run("catalogue", "huggingface-textgeneration-gpt2 --job");
@@ -156,37 +164,48 @@ impl Fields<'_> {
         self.run("example", "digits --output example");
         self.run("completions", "bash");
         self.run("manual", "--output manual");
-        let mut fill = command(Path::new("cluster"), &["--json", "packages", "unused"]);
-        fill.args(["--only", "none", "--dry-run"]).env("PATH", crate::pythons::path_with_uv());
-        self.add("packages", &crate::common::run(&mut fill).expect_code(0));
+
+        let mut packages_command =
+            build_cli_command(Path::new("cluster"), &["--json", "packages", "unused"]);
+        packages_command
+            .args(["--only", "none", "--dry-run"])
+            .env("PATH", crate::pythons::path_with_uv());
+        self.record_output("packages", &crate::common::run(&mut packages_command).expect_code(0));
+
         self.run("certs", "--output certificates");
         self.run("launch slurm", "true");
         self.run("launch ssh", "--store s3://bucket/cohort host");
         self.run("launch k8s", "--store s3://bucket/cohort --image image");
+
         self.run("plan", "job.toml");
         self.run("data check", "job.toml");
         self.run("data check", "digits/job.toml");
         self.run("data pack", "text.txt --output text.pack");
+
         self.run("chaos sample", "--output traces");
         self.run("chaos replay", "traces/sky-16.json");
         let trace = r#"{"metadata": {"gap_seconds": 1}, "data": [1]}"#;
         fs::write(self.folder.join("short.json"), trace).expect("written");
         self.run("chaos replay", "short.json");
+
         self.run("bench collective", "--ranks 2 --sizes 4KiB --iterations 1");
         self.run("bench train", "job.toml --steps 2 --warmup 1");
         self.run("bench recovery", "job.toml --faults 1 --set resources.ranks=2");
         self.run("bench checkpoint", "job.toml --rounds 1 --steps 8 --every 4 --state 1MB");
-        let mut check = command(Path::new("cluster"), &["--json", "check", "gpu"]);
+
+        let mut check = build_cli_command(Path::new("cluster"), &["--json", "check", "gpu"]);
         check.args(["--only", "speed,all-reduce", "--time", "0s"]).current_dir(self.folder);
-        crate::gpu::with_stand_ins(&mut check, self.folder).env("STANDIN_GPUS", "2");
-        self.add("check gpu", &Running::start(&mut check).finish().expect_code(0));
-        let refused = self.start("algorithms", "unknown").finish().expect_code(2);
-        self.add("any command that fails", &refused);
+        crate::gpu::with_mock_libraries(&mut check, self.folder).env("STANDIN_GPUS", "2");
+        self.record_output("check gpu", &RunningProcess::start(&mut check).finish().expect_code(0));
+
+        let error_output = self.start("algorithms", "unknown").finish().expect_code(2);
+        self.record_output("any command that fails", &error_output);
     }
 
-    fn with_other_coordinators(&mut self) {
-        self.with_another_cluster();
+    fn run_coordinator_and_backup_commands(&mut self) {
+        self.run_shared_store_commands();
         self.run("coordinator list", "");
+
         self.run("backup", "backup --without-store");
         fs::write(self.folder.join("backup.key"), "a".repeat(64)).expect("written");
         self.run("backup-schedule set", "nightly --key-file backup.key --without-store");
@@ -194,55 +213,67 @@ impl Fields<'_> {
         self.run("restore", "nightly --key-file backup.key --list");
         self.run("restore", "nightly --key-file backup.key --check");
         self.run("certs", "--output cluster/tls --new-authority");
-        let folder = scratch();
-        let hosts = crate::members::Hosts::new(&folder, 3);
-        let config = hosts.config("c1", &[1]);
+
+        let folder = new_scratch_dir();
+        let hosts = crate::members::CoordinatorHosts::new(&folder, 3);
+        let config = hosts.write_config("c1", &[1]);
         let mut run = |name: &str, arguments: &[&str]| {
-            let words: Vec<_> = name.split(' ').chain(arguments.iter().copied()).collect();
-            self.add(name, &crate::common::ask_json(&config, &words).expect_code(0));
+            let args: Vec<_> = name.split(' ').chain(arguments.iter().copied()).collect();
+            self.record_output(
+                name,
+                &crate::common::invoke_cli_json(&config, &args).expect_code(0),
+            );
         };
-        let _first = crate::common::roles::start_coordinator(&config);
-        let _others = [2, 3].map(|node| hosts.join(node));
+
+        let _first_coordinator = crate::common::roles::start_coordinator(&config);
+        let _joining_coordinators = [2, 3].map(|node| hosts.start_joining_coordinator(node));
         wait_for_workers(&config, 0);
         run("coordinator add", &["2", &hosts.address(2)]);
         run("coordinator replace", &["2", "3", &hosts.address(3)]);
         run("coordinator remove", &["3"]);
-        let mut restore = command(Path::new("restored"), &["--json", "restore", "backup"]);
-        self.add(
+
+        let mut restore =
+            build_cli_command(Path::new("restored"), &["--json", "restore", "backup"]);
+        self.record_output(
             "restore",
-            &Running::start(restore.current_dir(self.folder)).finish().expect_code(0),
+            &RunningProcess::start(restore.current_dir(self.folder)).finish().expect_code(0),
         );
     }
 
-    fn with_another_cluster(&mut self) {
+    fn run_shared_store_commands(&mut self) {
         let config = self.folder.join("same-store.toml");
         let store = self.folder.join("cluster/store");
         fs::write(&config, format!("[store]\nuri = \"file://{}\"\n", store.display()))
             .expect("written");
+
         let dir = self.folder.join("neighbour");
-        crate::common::does(
+        crate::common::invoke_cli_ok(
             &config,
             &format!("run --local --dir {} --name theirs -- true", dir.display()),
         );
 
         self.run("store runs", "");
-        let other = self.run("store clusters", "").last_json();
+        let other_cluster = self.run("store clusters", "").last_json();
         self.run(
             "store delete",
-            &format!("{} --yes --force", other["cluster"].as_str().expect("a name")),
+            &format!("{} --yes --force", other_cluster["cluster"].as_str().expect("a name")),
         );
     }
 
-    fn with_an_encrypted_store(&mut self) {
+    fn run_encryption_commands(&mut self) {
         let folder = self.folder.join("encrypted");
-        let (key, keys) = (self.folder.join("store.key"), ["1", "2"].map(|digit| digit.repeat(64)));
+        let key = self.folder.join("store.key");
+        let keys = ["1", "2"].map(|digit| digit.repeat(64));
         fs::write(&key, keys.join("\n")).and_then(|()| fs::create_dir(&folder)).expect("written");
         let config = format!("[store.encryption]\nkey_file = {key:?}\n");
-        let (_up, dir) = crate::common::up_with_config(&folder, &config, 1);
-        self.add("renew-key", &crate::common::ask_json(&dir, &["renew-key"]).expect_code(0));
+        let (_cluster_process, dir) = crate::common::cluster_up_with_config(&folder, &config, 1);
+        self.record_output(
+            "renew-key",
+            &crate::common::invoke_cli_json(&dir, &["renew-key"]).expect_code(0),
+        );
     }
 
-    fn with_workers(&mut self) {
+    fn run_worker_commands(&mut self) {
         self.run("status", "");
         self.run("doctor", "--bundle");
         self.run("env", "--user user");
@@ -250,21 +281,24 @@ impl Fields<'_> {
         self.run("invite", "");
         self.run("workers", "");
         self.run("workers", "--all");
+
         self.run("drain", "w1");
         eventually("the worker to say why it leaves", || {
             self.start("workers", "").finish().stdout.contains("\"reason\"").then_some(())
         });
         self.run("undrain", "w1");
+
         let mut pool = self.start("capacity", "--min 1 --max 1 true");
         pool.wait_for("a machine", |event| event["event"] == "started");
         pool.signal(Signal::SIGTERM);
-        self.add("capacity", &pool.finish().expect_code(0));
+        self.record_output("capacity", &pool.finish().expect_code(0));
     }
 
-    fn with_a_team(&mut self) {
+    fn run_team_commands(&mut self) {
         self.run("project add", "vision --description images --folder /data --bucket images");
         self.run("project set", "vision --gpus 1");
         self.run("project list", "");
+
         self.run("user add", "ada --administrator");
         self.run("user set", "ada --title Ada");
         self.run("user list", "");
@@ -273,6 +307,7 @@ impl Fields<'_> {
         self.run("team apply", "team.toml --dry-run");
         let key = self.run("key create", "--user ada").last_json();
         self.run("key list", "");
+
         self.run("roles close", "s3://backups/monday");
         self.run("roles open", "s3://backups/monday");
         self.run("roles allow-webhooks", "hooks.example");
@@ -280,24 +315,29 @@ impl Fields<'_> {
         self.run("roles on", "");
         self.run("certs", "--output cluster/tls --workers w9");
         self.run("revoke", "w9");
-        for change in ["roles show", "roles off"] {
-            self.run(change, "");
+        for subcommand in ["roles show", "roles off"] {
+            self.run(subcommand, "");
         }
+
         let login = crate::teams::login(
             &self.folder.join("cluster"),
             &self.folder.join("ada"),
             &key["key"],
         );
-        self.add("login", &login.expect_code(0));
+        self.record_output("login", &login.expect_code(0));
         self.run("whoami", "");
-        self.add("logout", &crate::common::ask_json(&self.folder.join("ada"), &["logout"]));
+        self.record_output(
+            "logout",
+            &crate::common::invoke_cli_json(&self.folder.join("ada"), &["logout"]),
+        );
+
         self.run("key revoke", key["id"].as_str().expect("an id"));
         self.run("user remove", "ada");
         self.run("delete", "images --kind bucket");
         self.run("project remove", "vision");
     }
 
-    fn with_a_running_job(&mut self) {
+    fn run_active_job_commands(&mut self) {
         let dir = self.folder.join("cluster");
         self.run(
             "submit",
@@ -307,31 +347,35 @@ impl Fields<'_> {
         follow.wait_for_checkpoint(1);
         self.run("job", "long");
         self.run("jobs", "");
+
         self.run("run", "--detach --name waits --host-label zone=none true");
         self.run("queue", "");
         self.run("stop", "waits");
         self.run("delete", "waits");
         self.run("chaos run", "--duration 5s --every 1s --dry-run");
         self.run("chaos run", "--duration 1ms --every 1h");
-        let stop = |fields: &mut Self| {
-            fields.run("stop", "long");
+
+        let stop = |collector: &mut Self| {
+            collector.run("stop", "long");
             eventually("the job stops", || {
-                (status(&dir, "long")["phase"] == "stopped").then_some(())
+                (fetch_job_status(&dir, "long")["phase"] == "stopped").then_some(())
             });
         };
-        let flight = self.start("flight", "long").finish().expect_code(0);
-        self.add("flight", &without_timing(flight));
+        let flight_output = self.start("flight", "long").finish().expect_code(0);
+        self.record_output("flight", &strip_timing_dependent_fields(flight_output));
         stop(self);
-        self.add("follow", &follow.finish());
+        self.record_output("follow", &follow.finish());
         self.run("resume", "long");
         stop(self);
-        // A job cannot be deleted until its ranks have ended.
-        let delete = || Some(self.start("delete", "long").finish()).filter(|ended| ended.code == 0);
-        let deleted = eventually("the job is deleted", delete);
-        self.add("delete", &deleted);
+
+        // A job cannot be deleted until its ranks have exited.
+        let try_delete =
+            || Some(self.start("delete", "long").finish()).filter(|output| output.code == 0);
+        let delete_output = eventually("the job is deleted", try_delete);
+        self.record_output("delete", &delete_output);
     }
 
-    fn with_a_finished_job(&mut self) {
+    fn run_finished_job_commands(&mut self) {
         self.run(
             "submit",
             "digits/job.toml --follow --set stop.max_steps=4 --set checkpoint.every_steps=2",
@@ -341,27 +385,31 @@ impl Fields<'_> {
         self.run("logs", "digits");
         self.run("metrics", "digits --points all");
         self.run("metrics", "digits --plot loss.svg");
+
         self.run("checkpoints", "digits");
         self.run("checkpoint verify", "digits");
         self.run("checkpoint diff", "digits");
         self.run("checkpoint export", "digits --output weights.safetensors");
+
         let orphans = self.folder.join("cluster/store/jobs/digits/checkpoints/000000000001-g1");
         fs::create_dir_all(&orphans).expect("a folder");
         fs::write(orphans.join("rank-00000-0.safetensors"), "orphan").expect("written");
         self.run("checkpoint gc", "digits");
     }
 
-    fn with_models(&mut self) {
+    fn run_model_commands(&mut self) {
         self.run(
             "submit",
             "job.toml --follow --set stop.max_steps=1 --set hyperparameters.family=llama",
         );
         self.run("export", "small --format safetensors --output exported");
-        crate::chat::add_template(&self.folder.join("exported"));
+        crate::chat::add_chat_template(&self.folder.join("exported"));
         self.run("import", "exported");
-        let mut chat = command(Path::new("cluster"), &["--json", "chat", "exported:1"]);
-        let answer = crate::chat::chat(chat.current_dir(self.folder), "fn").stdout;
-        self.walk("chat: ", &serde_json::from_slice(&answer).expect("JSON"), false);
+
+        let mut chat = build_cli_command(Path::new("cluster"), &["--json", "chat", "exported:1"]);
+        let response = crate::chat::run_chat(chat.current_dir(self.folder), "fn").stdout;
+        self.record_paths("chat: ", &serde_json::from_slice(&response).expect("JSON"), false);
+
         self.run("adapt", "exported:1 --merge base --name adapted");
         self.run("models", "");
         self.run("predict", "small --text fn --max-tokens 2");
@@ -369,13 +417,14 @@ impl Fields<'_> {
         self.run("endpoints", "");
         self.run("lineage", "digits --kind model --up");
         self.run("predict", "reader --input digits/sample.json");
+
         let mut serve = self.start("serve", "digits:1 --listen 127.0.0.1:0");
         serve.wait_for("the server", |event| event["event"] == "serving");
         serve.signal(Signal::SIGTERM);
-        self.add("serve", &serve.finish());
+        self.record_output("serve", &serve.finish());
     }
 
-    fn with_a_transform(&mut self) {
+    fn run_transform_commands(&mut self) {
         self.run("transform", "digits --data digits/sample.json --output answers --name batch");
         self.run(
             "recommend",
@@ -383,21 +432,22 @@ impl Fields<'_> {
         );
     }
 
-    /// It fails before it installs anything. The tests of SageMaker's API have one that succeeds.
-    fn with_an_optimization(&mut self) {
+    /// Runs an optimization that fails before installing anything. The SageMaker API tests cover a
+    /// successful one.
+    fn run_optimization_commands(&mut self) {
         self.run("optimize", "digits --data missing.csv --name faster --detach");
         self.start("follow", "faster").finish();
         self.start("delete", "faster").finish().expect_code(0);
     }
 
-    /// No worker has room for it, so nothing is installed.
-    fn with_a_notebook(&mut self) {
+    /// Creates a notebook that fits on no worker, so nothing is installed.
+    fn run_notebook_commands(&mut self) {
         self.run("notebook", "lab --gpus 64 --detach");
         self.start("delete", "lab --kind notebook").finish().expect_code(0);
     }
 
-    /// It fails before it installs the editor.
-    fn with_a_labeling_job(&mut self) {
+    /// Runs a labeling job that fails before installing the editor.
+    fn run_labeling_commands(&mut self) {
         let task = "--task text-spans --classes a --output labels";
         self.run("label", &format!("missing.txt {task} --name spans --detach"));
         self.run("label", "--link spans --person ann");
@@ -405,47 +455,51 @@ impl Fields<'_> {
         self.start("delete", "spans").finish().expect_code(0);
     }
 
-    /// Its data are missing, so no Python starts.
-    fn with_a_flow(&mut self) {
+    /// Runs a flow on missing data, so Python never starts.
+    fn run_flow_commands(&mut self) {
         let flow = "[source]\nuri = 's3://cohort/absent.csv'";
         fs::write(self.folder.join("absent.toml"), flow).expect("written");
         self.run("flow run", "absent.toml --detach");
         self.run("flow steps", "");
     }
 
-    fn with_several_containers(&mut self) {
+    fn run_combine_command(&mut self) {
         self.run("combine", "digits second=digits --direct --name both");
     }
 
-    fn with_a_queue(&mut self) {
+    fn run_async_inference_commands(&mut self) {
         self.run("deploy", "digits --name queued --async");
-        let sent = self.run("predict", "queued --async --input digits/sample.json").last_json();
-        let id = sent["id"].as_str().expect("an id");
+        let async_request =
+            self.run("predict", "queued --async --input digits/sample.json").last_json();
+        let id = async_request["id"].as_str().expect("an id");
         self.run("predict", &format!("queued --result {id} --output answer.json"));
         self.run("predict", "queued --backlog");
         self.run("stop", "queued --endpoint");
     }
 
-    /// Their data are missing, so no Python starts.
-    fn with_monitors(&mut self) {
+    /// Runs monitors on missing data, so Python never starts.
+    fn run_monitor_commands(&mut self) {
         let data = "s3://cohort/absent.csv";
         fs::write(self.folder.join("labels.csv"), "id,label\na,1\n").expect("written");
         self.run("deploy", "digits --name watched --capture 100");
-        let create = format!("watched --name seen --watch quality --label y --baseline {data} -d");
-        self.run("monitor create", &create);
+
+        let create_args =
+            format!("watched --name seen --watch quality --label y --baseline {data} -d");
+        self.run("monitor create", &create_args);
         self.run("monitor labels", "seen labels.csv");
         self.run("monitor run", "seen --detach");
         self.run("monitor pause", "seen");
         self.run("monitor resume", "seen");
         self.run("monitor show", "seen");
         self.run("monitor list", "");
+
         self.run("monitor compare", &format!("{data} {data} --name both --detach"));
         self.run("monitor report", "both");
         self.run("clarify", &format!("--data {data} --label y --facet x --detach"));
         self.start("stop", "watched --endpoint").finish().expect_code(0);
     }
 
-    fn with_features(&mut self) {
+    fn run_feature_store_commands(&mut self) {
         fs::write(self.folder.join("people.csv"), "id,at,age\n1,100,30\n").expect("written");
         let features = "--feature id:integer --feature at:float --feature age:integer";
         self.run("features create", &format!("people --id id --time at {features}"));
@@ -453,6 +507,7 @@ impl Fields<'_> {
         self.run("features list", "");
         self.run("features show", "people");
         self.run("features search", "years");
+
         self.run("features load", "people people.csv");
         self.run("features get", "people 1");
         self.run("features sql", "FROM\"people\"");
@@ -461,12 +516,13 @@ impl Fields<'_> {
         self.run("features delete", "people");
     }
 
-    fn with_a_registry(&mut self) {
+    fn run_registry_commands(&mut self) {
         self.run("register", "digits --group best --metric accuracy=1");
         self.run("model-group", "best --description digits");
         self.run("reject", "best");
         self.run("approve", "best:1");
         self.run("alias", "best:1 champion");
+
         self.run("deploy", "best@champion --name reader");
         self.run("rollback", "reader");
         self.run("scale", "reader --replicas 1 --track concurrency --target 4");
@@ -474,7 +530,7 @@ impl Fields<'_> {
         self.run("models", "best:1");
     }
 
-    fn with_a_shadow_and_an_alarm(&mut self) {
+    fn run_shadow_and_alarm_commands(&mut self) {
         self.run("deploy", "best:1 --name reader --shadow");
         self.run("shadow", "reader --end");
         self.run(
@@ -487,12 +543,13 @@ impl Fields<'_> {
         self.run("alarm delete", "quiet");
     }
 
-    fn with_a_command(&mut self) {
+    fn run_script_job_commands(&mut self) {
         fs::write(self.folder.join("save.sh"), "echo saved | tee $CLUSTER_OUTPUT_DIR/file")
             .expect("written");
         self.run("run", "--name script sh save.sh");
         self.run("download", "script");
         self.run("run", "--detach --name detached sh save.sh");
+
         self.run("compare", "script digits");
         self.run("rerun", "script");
         self.run("tag", "script team=a");
@@ -501,7 +558,7 @@ impl Fields<'_> {
         self.run("experiments", "");
     }
 
-    fn with_triggers(&mut self) {
+    fn run_trigger_commands(&mut self) {
         self.run("trigger create", "never --on model --filter name=none -- true");
         self.run("trigger list", "");
         for verb in ["show", "pause", "resume", "stop", "delete"] {
@@ -509,34 +566,36 @@ impl Fields<'_> {
         }
     }
 
-    fn with_a_search(&mut self) {
+    fn run_tuning_commands(&mut self) {
         fs::write(self.folder.join("trial.sh"), "echo loss $1").expect("written");
-        let search = r"--param x=0..1 --minimize loss --metric loss=loss.(\S+) --trials 1";
-        self.run("tune", &format!("--name search {search} -- sh trial.sh {{x}}"));
-        self.run("tune", &format!("--warm-start search {search} -- sh trial.sh {{x}}"));
+        let search_args = r"--param x=0..1 --minimize loss --metric loss=loss.(\S+) --trials 1";
+        self.run("tune", &format!("--name search {search_args} -- sh trial.sh {{x}}"));
+        self.run("tune", &format!("--warm-start search {search_args} -- sh trial.sh {{x}}"));
     }
 
-    fn with_a_pipeline(&mut self) {
-        let file = "[parameters]\nn = 1\n[steps.a]\nrun = 'true'\n[steps.b]\ncallback = 'well?'\nafter = 'a'";
+    fn run_pipeline_commands(&mut self) {
+        let pipeline_toml = "[parameters]\nn = 1\n[steps.a]\nrun = 'true'\n[steps.b]\ncallback = 'well?'\nafter = 'a'";
         fs::create_dir(self.folder.join("flow")).expect("a folder");
-        fs::write(self.folder.join("flow/pipeline.toml"), file).expect("written");
+        fs::write(self.folder.join("flow/pipeline.toml"), pipeline_toml).expect("written");
         self.run("pipeline check", "flow/pipeline.toml");
         self.run("pipeline save", "flow/pipeline.toml");
-        for (name, answer, code) in
+
+        for (name, answer_args, code) in
             [("pipeline run", "flow --reject", 7), ("pipeline retry", "flow", 0)]
         {
-            let mut running = self.start(name, "flow");
-            running.wait_for("the callback", |event| event["state"] == "waiting");
-            self.run("pipeline answer", answer);
-            self.add(name, &running.finish().expect_code(code));
+            let mut pipeline_process = self.start(name, "flow");
+            pipeline_process.wait_for("the callback", |event| event["state"] == "waiting");
+            self.run("pipeline answer", answer_args);
+            self.record_output(name, &pipeline_process.finish().expect_code(code));
         }
+
         let id = self.run("pipeline runs", "").last_json()["run"].clone();
         self.run("pipeline show", id.as_str().expect("an id"));
         self.run("pipeline show", "flow");
         self.run("pipeline list", "");
     }
 
-    fn with_schedules(&mut self) {
+    fn run_schedule_commands(&mut self) {
         self.run("schedule submit", "job.toml --cron @yearly");
         self.run("schedule run", "--name yearly --every 365d sh save.sh");
         self.run("schedule list", "");
@@ -547,22 +606,24 @@ impl Fields<'_> {
     }
 }
 
-/// The findings about a running job, and which fields its calls have, depend on the moment.
-fn without_timing(flight: Finished) -> Finished {
-    let mut report = flight.last_json();
+/// Clears the findings and logged calls of a flight recorder report, which depend on timing while
+/// the job runs.
+fn strip_timing_dependent_fields(flight_output: CommandOutput) -> CommandOutput {
+    let mut report = flight_output.last_json();
     report["findings"] = Value::Null;
     for rank in report["ranks"].as_array_mut().expect("ranks") {
         rank["log"]["entries"] = Value::Null;
     }
-    Finished { stdout: report.to_string(), ..flight }
+    CommandOutput { stdout: report.to_string(), ..flight_output }
 }
 
-fn page(found: &BTreeSet<String>) -> String {
+fn render_reference_page(field_paths: &BTreeSet<String>) -> String {
     let mut commands: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
-    for (command, path) in found.iter().filter_map(|item| item.split_once(": ")) {
+    for (command, path) in field_paths.iter().filter_map(|item| item.split_once(": ")) {
         let (object, field) = path.rsplit_once('.').unwrap_or(("", path));
         commands.entry(command).or_default().entry(object).or_default().push(field);
     }
+
     let mut page = "# Fields of `--json`\n\n\
         Generated from the output of real commands. With `--json`, a command prints one JSON document per line.\n\
         Later releases may add fields, but keep all that are listed here.\n\n\
@@ -573,6 +634,7 @@ fn page(found: &BTreeSet<String>) -> String {
         - `spec.parallel.reduction` (always `deterministic`), `spec.recovery.join_behind_above` (always `null`) and\n  \
           the `labels` of a worker (always empty) are only there for scripts of earlier releases.\n"
         .to_owned();
+
     for (command, objects) in commands {
         page += &format!("\n## {command}\n\n| in | fields |\n|---|---|\n");
         for (object, fields) in objects {
@@ -585,66 +647,78 @@ fn page(found: &BTreeSet<String>) -> String {
 }
 
 #[test]
-fn no_field_disappears_and_their_page_is_current() {
-    let folder = scratch();
-    small_job(&folder, "");
+fn no_json_field_is_removed_and_the_reference_is_current() {
+    let folder = new_scratch_dir();
+    write_small_job(&folder, "");
     fs::create_dir(folder.join("digits")).expect("a folder");
     for file in ["job.toml", "train.csv.gz", "validation.csv.gz", "sample.json"] {
-        fs::copy(repository("examples/digits").join(file), folder.join("digits").join(file))
+        fs::copy(repo_path("examples/digits").join(file), folder.join("digits").join(file))
             .expect("copied");
     }
-    let mut fields = Fields { folder: &folder, found: BTreeSet::new() };
-    let mut up = fields.start("up", "--port 0 --slots 4");
-    up.wait_for("up", |event| event["event"] == "up");
+
+    let mut collector = FieldCollector { folder: &folder, field_paths: BTreeSet::new() };
+    let mut cluster_process = collector.start("up", "--port 0 --slots 4");
+    cluster_process.wait_for("up", |event| event["event"] == "up");
     wait_for_workers(&folder.join("cluster"), 1);
-    fields.with_workers();
-    fields.with_other_coordinators();
-    fields.with_a_running_job();
-    fields.with_a_finished_job();
-    fields.with_models();
-    fields.with_a_registry();
-    fields.with_a_shadow_and_an_alarm();
-    fields.with_a_transform();
-    fields.with_an_optimization();
-    fields.with_a_labeling_job();
-    fields.with_several_containers();
-    fields.with_a_notebook();
-    fields.with_a_queue();
-    fields.with_monitors();
-    fields.with_features();
-    fields.with_a_flow();
-    fields.with_a_command();
-    fields.with_a_search();
-    fields.with_a_pipeline();
-    fields.with_schedules();
-    fields.with_triggers();
-    fields.run("project set", "default --budget 100");
-    fields.run("cost", "");
-    fields.run("cleanup", "--delete-runs-after 1s");
-    fields.run("audit", "--action tag --limit 1");
-    fields.run("audit", "--verify");
-    fields.with_a_team();
+
+    collector.run_worker_commands();
+    collector.run_coordinator_and_backup_commands();
+    collector.run_active_job_commands();
+    collector.run_finished_job_commands();
+    collector.run_model_commands();
+    collector.run_registry_commands();
+    collector.run_shadow_and_alarm_commands();
+    collector.run_transform_commands();
+    collector.run_optimization_commands();
+    collector.run_labeling_commands();
+    collector.run_combine_command();
+    collector.run_notebook_commands();
+    collector.run_async_inference_commands();
+    collector.run_monitor_commands();
+    collector.run_feature_store_commands();
+    collector.run_flow_commands();
+    collector.run_script_job_commands();
+    collector.run_tuning_commands();
+    collector.run_pipeline_commands();
+    collector.run_schedule_commands();
+    collector.run_trigger_commands();
+
+    collector.run("project set", "default --budget 100");
+    collector.run("cost", "");
+    collector.run("cleanup", "--delete-runs-after 1s");
+    collector.run("audit", "--action tag --limit 1");
+    collector.run("audit", "--verify");
+
+    collector.run_team_commands();
     for secret in ["signing-key", "token"] {
         for (step, options) in [("renew", ""), ("list", ""), ("retire", "--force")] {
-            fields.run(&format!("{secret} {step}"), options);
+            collector.run(&format!("{secret} {step}"), options);
         }
     }
-    fields.run("down", "");
-    fields.add("up", &up.finish());
-    fields.with_an_encrypted_store();
-    fields.without_a_cluster();
 
-    list::compare("json", &fields.found);
-    list::compare_page("docs/reference/json.md", &page(&fields.found));
-    let commands = list::listed("command");
+    collector.run("down", "");
+    collector.record_output("up", &cluster_process.finish());
+    collector.run_encryption_commands();
+    collector.run_standalone_commands();
+
+    list::assert_items_match("json", &collector.field_paths);
+    list::assert_page_is_current(
+        "docs/reference/json.md",
+        &render_reference_page(&collector.field_paths),
+    );
+
+    let commands = list::read_items("command");
     let commands =
         commands.iter().filter(|item| !item.contains(['<', '=']) && !item.contains(" -"));
     let commands: Vec<&str> = commands.filter_map(|item| item.strip_prefix("cluster ")).collect();
-    for name in commands.iter().filter(|name| !SILENT.contains(name)) {
-        let name = SAME.iter().find(|it| it.0 == *name).map_or(*name, |it| it.1);
-        let starts = |item: &String| {
+    for name in commands.iter().filter(|name| !UNCHECKED_COMMANDS.contains(name)) {
+        let name = COMMAND_ALIASES.iter().find(|it| it.0 == *name).map_or(*name, |it| it.1);
+        let belongs_to_command = |item: &String| {
             item.strip_prefix(name).is_some_and(|rest| rest.starts_with([':', ' ']))
         };
-        assert!(fields.found.iter().any(starts), "this test must also run `cluster {name}`");
+        assert!(
+            collector.field_paths.iter().any(belongs_to_command),
+            "this test must also run `cluster {name}`"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What a release offered keeps working. frontends/cli/src/args/offered.rs checks the commands and flags.
+//! Backward compatibility tests: every interface offered by a release must keep working.
+//! frontends/cli/src/args/offered.rs checks the commands and flags.
 
 mod json;
 mod list;

@@ -1,4 +1,4 @@
-"""Prints what the package in the folder `sys.argv[1]` offers. It reads the sources, so it needs no PyTorch."""
+"""Prints the public API of the package in `sys.argv[1]`. Parsing the sources avoids a dependency on PyTorch."""
 
 import ast
 import sys
@@ -7,28 +7,39 @@ from pathlib import Path
 ROOT = Path(sys.argv[1])
 
 
-def statements(path):
+def parse_statements(path):
     return ast.parse(path.read_text()).body
 
 
-def items(name, node):
+def public_items(name, node):
     yield name
     if isinstance(node, ast.FunctionDef):
-        for it in node.args.args + node.args.kwonlyargs:
-            if it.arg not in ("self", "cls"):
-                yield f"{name} {it.arg}="
+        for argument in node.args.args + node.args.kwonlyargs:
+            if argument.arg not in ("self", "cls"):
+                yield f"{name} {argument.arg}="
+
     for member in node.body if isinstance(node, ast.ClassDef) else ():
-        own = (
+        member_name = (
             member.target.id if isinstance(member, ast.AnnAssign) else getattr(member, "name", "_")
         )
-        if own == "__init__" or not own.startswith("_"):
-            yield from items(name if own == "__init__" else f"{name}.{own}", member)
+        if member_name == "__init__" or not member_name.startswith("_"):
+            yield from public_items(
+                name if member_name == "__init__" else f"{name}.{member_name}", member
+            )
 
 
 for package, folder, sources in [("cohort", ".", "client"), ("cohort.torch", "torch", "torch")]:
-    nodes = [it for path in sorted((ROOT / sources).glob("*.py")) for it in statements(path)]
-    defined = {it.name: it for it in nodes if isinstance(it, (ast.FunctionDef, ast.ClassDef))}
-    for it in statements(ROOT / folder / "__init__.py"):
-        if isinstance(it, ast.Assign) and ast.unparse(it.targets[0]) == "__all__":
-            for name in ast.literal_eval(it.value):
-                print(*items(f"{package}.{name}", defined.get(name)), sep="\n")
+    nodes = [
+        statement
+        for path in sorted((ROOT / sources).glob("*.py"))
+        for statement in parse_statements(path)
+    ]
+    definitions = {
+        statement.name: statement
+        for statement in nodes
+        if isinstance(statement, (ast.FunctionDef, ast.ClassDef))
+    }
+    for statement in parse_statements(ROOT / folder / "__init__.py"):
+        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__":
+            for name in ast.literal_eval(statement.value):
+                print(*public_items(f"{package}.{name}", definitions.get(name)), sep="\n")

@@ -1,13 +1,17 @@
-//! The names in `__all__` of the Python packages `cohort` and `cohort.torch`, with their parameters and members.
+//! Checks that the Python packages `cohort` and `cohort.torch` keep every name in `__all__`, with
+//! its parameters and members.
 
 use std::process::Command;
 
 use super::list;
-use crate::common::{repository, run};
+use crate::common::{repo_path, run};
 
 #[test]
 fn no_function_or_parameter_of_the_python_package_disappears() {
-    let script = repository("tests/cluster/offered/package.py");
-    let found = run(Command::new("python3").arg(script).arg(repository("python/cohort")));
-    list::compare("python", &found.expect_code(0).stdout.lines().map(str::to_owned).collect());
+    let script = repo_path("tests/cluster/offered/package.py");
+    let output = run(Command::new("python3").arg(script).arg(repo_path("python/cohort")));
+    list::assert_items_match(
+        "python",
+        &output.expect_code(0).stdout.lines().map(str::to_owned).collect(),
+    );
 }

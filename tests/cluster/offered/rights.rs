@@ -1,19 +1,27 @@
-//! Who may do what. `rights.txt` is the table, and `rights.py` sends its rows with botocore's signatures and with grpcio.
+//! Checks the permissions of each role. `rights.txt` is the permission table, and `rights.py` sends
+//! a request for each row, using botocore's signing and grpcio.
 
 use std::process::Command;
 
-use crate::common::{cluster, repository, run, scratch, small_job, up_with_config};
-use crate::sagemaker::python;
+use crate::common::{
+    cluster_binary, cluster_up_with_config, new_scratch_dir, repo_path, run, write_small_job,
+};
+use crate::sagemaker::find_python;
 
 #[test]
 fn every_command_operation_and_route_obeys_the_roles() {
-    let Some(python) = python("COHORT_TEST_RIGHTS") else { return };
-    let folder = scratch();
-    small_job(&folder, "");
-    // Its endpoint gets no replica.
-    let _up = up_with_config(&folder, "[http]\nwait = \"1ms\"\n", 2);
-    let mut test = Command::new(python);
-    test.arg(repository("tests/cluster/offered/rights.py")).arg(cluster().get_program());
-    test.arg(&*folder).args(coordinator_core::kinds::KINDS.iter().map(|kind| kind.name()));
-    run(&mut test).expect_code(0);
+    let Some(python) = find_python("COHORT_TEST_RIGHTS") else { return };
+    let folder = new_scratch_dir();
+    write_small_job(&folder, "");
+    // The test's endpoint never gets a replica, so requests should not wait for one.
+    let _cluster_process = cluster_up_with_config(&folder, "[http]\nwait = \"1ms\"\n", 2);
+
+    let mut script_command = Command::new(python);
+    script_command
+        .arg(repo_path("tests/cluster/offered/rights.py"))
+        .arg(cluster_binary().get_program());
+    script_command
+        .arg(&*folder)
+        .args(coordinator_core::kinds::KINDS.iter().map(|kind| kind.name()));
+    run(&mut script_command).expect_code(0);
 }

@@ -1,6 +1,7 @@
-"""Ordinary programs for Trainer and Lightning, which know nothing of `--recover`, and the check of their results.
+"""Ordinary Trainer and Lightning programs that are unaware of `--recover`, and a check of their results.
 
-Each rank notes the samples of every step that it finishes. A fault strikes once, at a place such as `forward 5`.
+Each rank logs the samples of every step that it finishes. Each fault is injected once, at a point such as
+`forward 5`. With `own=True`, a program also saves its own checkpoints.
 """
 
 import collections
@@ -17,19 +18,22 @@ import torch
 import transformers
 from torch.utils.data import DataLoader, DistributedSampler
 
-SAMPLES, EPOCHS = 24, 3
+SAMPLE_COUNT = 24
+EPOCHS = 3
 warnings.simplefilter("ignore")
 
 
-def rank():
+def current_rank():
     return int(os.environ.get("RANK", "0"))
 
 
-class Log:
-    """`faults`: {"forward 5": [rank, action]}."""
+class TrainingLog:
+    """Records training progress, and injects `faults` such as {"forward 5": [rank, action]}."""
 
     def __init__(self, folder, faults):
-        self.folder, self.faults, self.samples = Path(folder), faults, []
+        self.folder = Path(folder)
+        self.faults = faults
+        self.samples = []
         self.folder.mkdir(parents=True, exist_ok=True)
 
     def note(self, kind, step, value):
@@ -40,41 +44,43 @@ class Log:
         self.note("step", step, self.samples)
         self.samples = []
 
-    def reach(self, place):
-        victim, action = self.faults.get(place, (None, None))
-        struck = self.folder / place
-        if victim != rank() or struck.exists():
+    def inject_fault_at(self, fault_point):
+        victim, action = self.faults.get(fault_point, (None, None))
+        fault_marker = self.folder / fault_point
+        if victim != current_rank() or fault_marker.exists():
             return
+
         if action in ("kill", "stop", "freeze"):
-            # The others have noted the step before.
+            # Give the other ranks time to log the previous step.
             time.sleep(0.3)
-        struck.touch()
+        fault_marker.touch()
+
         if action == "raise":
             raise RuntimeError("cannot read the data: Connection reset by peer")
         if action == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if action == "freeze":
             os.kill(os.getpid(), signal.SIGSTOP)
-        # The test stops the program.
+        # Wait for the test to stop the program.
         time.sleep(1000)
 
 
-def row(index):
+def make_sample(index):
     x = torch.sin(torch.arange(1.0, 5) * (index + 1))
     return {"x": x, "y": x.sum() ** 2, "index": index}
 
 
-class Rows(torch.utils.data.Dataset):
+class SampleDataset(torch.utils.data.Dataset):
     def __len__(self):
-        return SAMPLES
+        return SAMPLE_COUNT
 
     def __getitem__(self, index):
-        return row(index)
+        return make_sample(index)
 
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return map(row, torch.randperm(SAMPLES).tolist())
+        return map(make_sample, torch.randperm(SAMPLE_COUNT).tolist())
 
 
 class Net(torch.nn.Module):
@@ -82,49 +88,58 @@ class Net(torch.nn.Module):
         super().__init__()
         torch.manual_seed(1)
         noise = [torch.nn.BatchNorm1d(width), torch.nn.Dropout(0.2)] if noisy else []
-        first, last = torch.nn.Linear(4, width, bias=False), torch.nn.Linear(width, 1)
+        first = torch.nn.Linear(4, width, bias=False)
+        last = torch.nn.Linear(width, 1)
         self.layers = torch.nn.Sequential(first, *noise, torch.nn.Tanh(), last)
 
     def forward(self, x, y, index=None):
         return {"loss": (self.layers(x)[:, 0] - y).square().mean()}
 
 
-def save(log, net, **results):
-    if rank() == 0:
-        weights = torch.cat([it.flatten().double() for it in net.state_dict().values()])
+def record_weights(log, net, **results):
+    if current_rank() == 0:
+        weights = torch.cat([tensor.flatten().double() for tensor in net.state_dict().values()])
         log.note("weights", 0, [*weights.tolist(), *results.values()])
 
 
-def rows(fold):
-    """All rows, in an order that depends on the fold."""
-    order = [(index + fold) % SAMPLES for index in range(SAMPLES)]
-    return torch.utils.data.Subset(Rows(), order) if fold else Rows()
+def fold_dataset(fold):
+    """Returns all samples, in an order that depends on the fold."""
+    order = [(index + fold) % SAMPLE_COUNT for index in range(SAMPLE_COUNT)]
+    return torch.utils.data.Subset(SampleDataset(), order) if fold else SampleDataset()
 
 
 def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, **settings):
-    fold, rate = settings.pop("fold", 0), settings.pop("rate", 0.05)
+    fold = settings.pop("fold", 0)
+    rate = settings.pop("rate", 0.05)
 
     class Trainer(transformers.Trainer):
         def compute_loss(self, model, inputs, *args, **options):
             loss = super().compute_loss(model, inputs, *args, **options)
             if model.training:
                 log.samples += inputs["index"].tolist()
-            log.reach(f"{'forward' if model.training else 'evaluation'} {self.state.global_step}")
+            log.inject_fault_at(
+                f"{'forward' if model.training else 'evaluation'} {self.state.global_step}"
+            )
             return loss
 
-    class Notes(transformers.TrainerCallback):
+    class LoggingCallback(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             log.finish(state.global_step)
 
         def on_evaluate(self, args, state, control, **_):
-            if rank() == 0:
+            if current_rank() == 0:
                 log.note("evaluated", state.global_step, None)
 
     output = os.environ.get("CLUSTER_CHECKPOINT_DIR", log.folder / "output")
-    # As in Hugging Face's examples.
-    last = transformers.trainer_utils.get_last_checkpoint(output) if os.path.isdir(output) else None
+    # Look for a checkpoint the way Hugging Face's examples do.
+    last_checkpoint = (
+        transformers.trainer_utils.get_last_checkpoint(output) if os.path.isdir(output) else None
+    )
     is_empty = not os.path.isdir(output) or not os.listdir(output)
-    assert settings.pop("overwrite", False) or last or is_empty, "output_dir is not empty"
+    assert settings.pop("overwrite", False) or last_checkpoint or is_empty, (
+        "output_dir is not empty"
+    )
+
     defaults = {"per_device_train_batch_size": 2, "num_train_epochs": EPOCHS, "learning_rate": rate}
     defaults |= {
         "eval_strategy": "epoch",
@@ -133,26 +148,36 @@ def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, *
     }
     defaults |= {"use_cpu": True, "disable_tqdm": True, "report_to": [], "label_names": ["y"]}
     args = transformers.TrainingArguments(output, **defaults | settings)
-    net, data, callbacks = Net(noisy, width), Stream() if stream else rows(fold), [Notes()]
+
+    net = Net(noisy, width)
+    data = Stream() if stream else fold_dataset(fold)
+    callbacks = [LoggingCallback()]
     if patience:
         callbacks.append(transformers.EarlyStoppingCallback(patience, 1000))
-    made = Trainer(net, args, train_dataset=data, eval_dataset=Rows(), callbacks=callbacks)
-    loss = made.train(resume_from_checkpoint=last).training_loss
-    log.reach("end")
-    save(log, net, **{"loss": loss} if args.world_size == 1 and noisy else {})
-    log.reach("after")
+    hf_trainer = Trainer(
+        net, args, train_dataset=data, eval_dataset=SampleDataset(), callbacks=callbacks
+    )
+    loss = hf_trainer.train(resume_from_checkpoint=last_checkpoint).training_loss
+
+    log.inject_fault_at("end")
+    record_weights(log, net, **{"loss": loss} if args.world_size == 1 and noisy else {})
+    log.inject_fault_at("after")
 
 
 def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False, **settings):
-    batch, workers = settings.pop("batch", 2), settings.pop("workers", 0)
-    is_sharded, is_seeded = settings.pop("sharded", False), settings.pop("seeded", True)
-    fold, rate = settings.pop("fold", 0), settings.pop("rate", 0.05)
+    batch = settings.pop("batch", 2)
+    workers = settings.pop("workers", 0)
+    is_sharded = settings.pop("sharded", False)
+    is_seeded = settings.pop("seeded", True)
+    fold = settings.pop("fold", 0)
+    rate = settings.pop("rate", 0.05)
 
     class Module(pl.LightningModule):
         def __init__(self, rate):
             super().__init__()
             self.save_hyperparameters({"rate": rate})
-            self.net, self.step = Net(noisy, width), None
+            self.net = Net(noisy, width)
+            self.step = None
 
         def on_train_epoch_start(self):
             self.losses = []
@@ -160,7 +185,7 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
         def training_step(self, batch):
             loss = self.net(**batch)["loss"]
             log.samples += batch["index"].tolist()
-            log.reach(f"forward {self.global_step}")
+            log.inject_fault_at(f"forward {self.global_step}")
             self.step = self.global_step
             self.losses.append(loss.detach())
             return loss
@@ -173,16 +198,16 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
             self.log("mean", torch.stack(self.losses).mean())
 
         def validation_step(self, batch):
-            log.reach(f"evaluation {self.global_step}")
+            log.inject_fault_at(f"evaluation {self.global_step}")
             self.log("loss", self.net(**batch)["loss"], sync_dist=True)
 
         def on_validation_end(self):
-            if rank() == 0 and not self.trainer.sanity_checking:
+            if current_rank() == 0 and not self.trainer.sanity_checking:
                 log.note("evaluated", self.global_step, None)
 
         def on_train_end(self):
-            log.reach("end")
-            save(log, self.net)
+            log.inject_fault_at("end")
+            record_weights(log, self.net)
 
         def configure_optimizers(self):
             optimizer = torch.optim.Adam(self.parameters(), rate)
@@ -191,18 +216,20 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
 
                 optimizer = ZeroRedundancyOptimizer(self.parameters(), torch.optim.Adam, lr=0.05)
             steps = EPOCHS * 12 if stream else self.trainer.estimated_stepping_batches
-            linear = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, steps)
-            return [optimizer], [{"scheduler": linear, "interval": "step"}]
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, steps)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     module = Module(rate)
     if not is_seeded:
         torch.seed()
+
     callbacks = [pl.callbacks.EarlyStopping("loss", 1000, patience)] if patience else []
     if own:
         folder = os.environ.get("CLUSTER_CHECKPOINT_DIR", log.folder)
         callbacks.append(
             pl.callbacks.ModelCheckpoint(folder, every_n_train_steps=4, save_last=True)
         )
+
     defaults = {
         "accelerator": "cpu",
         "max_epochs": EPOCHS,
@@ -216,6 +243,7 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
     }
     defaults |= {"devices": int(os.environ.get("LOCAL_WORLD_SIZE", "1"))}
     defaults |= {"num_nodes": int(os.environ.get("GROUP_WORLD_SIZE", "1"))}
+
     sampler = settings.pop("sampler", None)
     options = {
         "sampler": sampler,
@@ -224,44 +252,53 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
         "persistent_workers": workers > 0,
     }
     options |= {"multiprocessing_context": "fork" if workers else None}
-    data = DataLoader(Stream() if stream else rows(fold), batch, **options)
-    made = pl.Trainer(**defaults | settings)
-    made.fit(module, data, DataLoader(Rows(), 12), ckpt_path="last" if own else None)
-    log.reach("after")
+    data = DataLoader(Stream() if stream else fold_dataset(fold), batch, **options)
+
+    lightning_trainer = pl.Trainer(**defaults | settings)
+    lightning_trainer.fit(
+        module, data, DataLoader(SampleDataset(), 12), ckpt_path="last" if own else None
+    )
+    log.inject_fault_at("after")
 
 
-def results(folder):
-    found = collections.defaultdict(lambda: collections.defaultdict(list))
+def read_results(folder):
+    entries = collections.defaultdict(lambda: collections.defaultdict(list))
     for kind, step, value in map(json.loads, Path(folder, "log").read_text().splitlines()):
-        found[kind][step] += value if kind == "step" else [value]
-    steps = {step: sorted(samples) for step, samples in found["step"].items()}
-    return steps, dict(found["evaluated"]), torch.tensor(found["weights"][0][-1])
+        entries[kind][step] += value if kind == "step" else [value]
+    steps = {step: sorted(samples) for step, samples in entries["step"].items()}
+    return steps, dict(entries["evaluated"]), torch.tensor(entries["weights"][0][-1])
 
 
-def check(folder, undisturbed, repeated=()):
-    """The same samples in each step, once; the same evaluations; the same weights."""
-    (steps, evaluations, weights), expected = results(folder), results(undisturbed)
-    wanted = {at: sorted(it * (2 if at in repeated else 1)) for at, it in expected[0].items()}
-    assert steps == wanted, f"{steps}\nexpected {wanted}"
+def assert_same_results(folder, undisturbed, repeated=()):
+    """Asserts that both runs have the same samples in each step, the same evaluations and the same weights."""
+    (steps, evaluations, weights), expected = read_results(folder), read_results(undisturbed)
+    expected_steps = {
+        step: sorted(samples * (2 if step in repeated else 1))
+        for step, samples in expected[0].items()
+    }
+    assert steps == expected_steps, f"{steps}\nexpected {expected_steps}"
     assert repeated or evaluations == expected[1], f"{evaluations}, expected {expected[1]}"
     torch.testing.assert_close(weights, expected[2], rtol=1e-4, atol=1e-4)
 
 
 def main(folder, faults=None):
-    """Trains with both libraries in turn, so that a restart also finds a training that has finished.
+    """Trains with both libraries in turn, so that a restart also encounters a finished training.
 
-    Without `faults`, it compares what they have noted with undisturbed runs of one process.
+    Without `faults`, compares the existing logs with uninterrupted single-process runs.
     """
     for program in (trainer, lightning):
-        place = Path(folder, program.__name__)
+        log_dir = Path(folder, program.__name__)
         if faults:
-            program(Log(place, json.loads(faults)[program.__name__]))
+            program(TrainingLog(log_dir, json.loads(faults)[program.__name__]))
         else:
-            whole = {"per_device_train_batch_size": 4}
+            full_batch_settings = {"per_device_train_batch_size": 4}
             if program is lightning:
-                whole = {"batch": 4, "sampler": DistributedSampler(Rows(), 1, 0)}
-            program(Log(place / "plain", {}), **whole)
-            check(place, place / "plain")
+                full_batch_settings = {
+                    "batch": 4,
+                    "sampler": DistributedSampler(SampleDataset(), 1, 0),
+                }
+            program(TrainingLog(log_dir / "plain", {}), **full_batch_settings)
+            assert_same_results(log_dir, log_dir / "plain")
 
 
 if __name__ == "__main__":

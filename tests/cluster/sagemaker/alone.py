@@ -1,4 +1,4 @@
-"""A job finds nothing of the one before, and an empty model becomes no version."""
+"""Tests that a job sees no files left by the previous job, and that an empty model cannot be registered."""
 
 import os
 import pathlib
@@ -9,59 +9,68 @@ import uuid
 
 from support import SKLEARN, cluster, end, get, pack, put, refused, sagemaker, same, start
 
-NAME = f"cohort-test-{uuid.uuid4().hex}"
+UNIQUE_NAME = f"cohort-test-{uuid.uuid4().hex}"
 
 with (
-    tempfile.TemporaryDirectory(dir="/tmp") as given,
-    tempfile.TemporaryDirectory(dir="/dev/shm") as in_memory,
-    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as in_home,
-    tempfile.TemporaryDirectory(dir="/tmp") as private,
+    tempfile.TemporaryDirectory(dir="/tmp") as tmp_dir,
+    tempfile.TemporaryDirectory(dir="/dev/shm") as shm_dir,
+    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as home_dir,
+    tempfile.TemporaryDirectory(dir="/tmp") as private_dir,
     socket.socket(socket.AF_UNIX) as server,
 ):
-    existing = [pathlib.Path(it) for it in (given, in_memory, in_home)]
-    for folder in existing:
+    existing_dirs = [pathlib.Path(path) for path in (tmp_dir, shm_dir, home_dir)]
+    for folder in existing_dirs:
         folder.chmod(0o755)
         (folder / "rows").write_text("host")
-    server.bind(f"{given}/socket")
+    server.bind(f"{tmp_dir}/socket")
     server.listen()
-    usual = map(pathlib.Path, ("/", "/opt", "/usr/local/lib", "/tmp", "/var/tmp", "/dev/shm"))
-    hosts = [it for it in (*usual, pathlib.Path.home(), *existing) if os.access(it, os.W_OK)]
+
+    system_dirs = map(pathlib.Path, ("/", "/opt", "/usr/local/lib", "/tmp", "/var/tmp", "/dev/shm"))
+    writable_dirs = [
+        path
+        for path in (*system_dirs, pathlib.Path.home(), *existing_dirs)
+        if os.access(path, os.W_OK)
+    ]
     script = f"""set -e
-        for it in {" ".join(map(str, hosts))} .; do mkdir $it/{NAME}; done
-        for it in {given} {in_memory} {in_home}; do test $(cat $it/rows) = host; echo job > $it/rows; done
-        python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('{given}/socket')"
-        echo job >> {private}/signals
+        for it in {" ".join(map(str, writable_dirs))} .; do mkdir $it/{UNIQUE_NAME}; done
+        for it in {tmp_dir} {shm_dir} {home_dir}; do test $(cat $it/rows) = host; echo job > $it/rows; done
+        python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('{tmp_dir}/socket')"
+        echo job >> {private_dir}/signals
         echo 1 > /opt/ml/output/data/result"""
-    pathlib.Path(given, "job.sh").write_text(script)
+    pathlib.Path(tmp_dir, "job.sh").write_text(script)
+
     for job in ("first", "second"):
-        start(job, script=f"sh {given}/job.sh")
+        start(job, script=f"sh {tmp_dir}/job.sh")
         end(job)
-    same([folder for folder in hosts if (folder / NAME).exists()], [])
-    same([(folder / "rows").read_text() for folder in existing], ["host"] * 3)
-    same(pathlib.Path(private, "signals").read_text().split(), ["job"] * 2)
+
+    same([folder for folder in writable_dirs if (folder / UNIQUE_NAME).exists()], [])
+    same([(folder / "rows").read_text() for folder in existing_dirs], ["host"] * 3)
+    same(pathlib.Path(private_dir, "signals").read_text().split(), ["job"] * 2)
     assert get("out/second/output/output.tar.gz")
+
     log = str(cluster("logs", "second"))
-    for said in (f"`{in_home}/rows`", f"`{given}/rows`", "ends with it"):
-        assert said in log, log
-    kept = re.findall("for up to a week in `(.*?)`", log)[0]
-    same(pathlib.Path(f"{kept}{in_home}/rows").read_text(), "job\n")
+    for expected in (f"`{home_dir}/rows`", f"`{tmp_dir}/rows`", "ends with it"):
+        assert expected in log, log
+    retained_dir = re.findall("for up to a week in `(.*?)`", log)[0]
+    same(pathlib.Path(f"{retained_dir}{home_dir}/rows").read_text(), "job\n")
 
 # Results persist in a folder that the request names, and in the host's data folders.
 can_write_srv = os.access("/srv", os.W_OK)
 with (
-    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as named,
-    tempfile.TemporaryDirectory(dir="/srv" if can_write_srv else "/tmp") as unnamed,
+    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as requested_dir,
+    tempfile.TemporaryDirectory(dir="/srv" if can_write_srv else "/tmp") as data_dir,
 ):
-    script = f"mkdir $RESULTS; echo 1 > $RESULTS/scores; echo 2 > {unnamed}/scores"
-    variables = {"RESULTS": f"{named}/new", "WORK": f"/tmp/{NAME}"}
+    script = f"mkdir $RESULTS; echo 1 > $RESULTS/scores; echo 2 > {data_dir}/scores"
+    variables = {"RESULTS": f"{requested_dir}/new", "WORK": f"/tmp/{UNIQUE_NAME}"}
     start("results", script=f"{script}; echo 3 > $WORK", Environment=variables)
     end("results")
-    kept = re.findall("for up to a week in `(.*?)`", str(cluster("logs", "results")))[0]
-    same(pathlib.Path(f"{kept}/tmp/{NAME}").read_text(), "3\n")
-    same(pathlib.Path(named, "new/scores").read_text(), "1\n")
-    same(pathlib.Path(unnamed, "scores").read_text(), "2\n")
 
-# Other programs keep the folder of the host.
+    retained_dir = re.findall("for up to a week in `(.*?)`", str(cluster("logs", "results")))[0]
+    same(pathlib.Path(f"{retained_dir}/tmp/{UNIQUE_NAME}").read_text(), "3\n")
+    same(pathlib.Path(requested_dir, "new/scores").read_text(), "1\n")
+    same(pathlib.Path(data_dir, "scores").read_text(), "2\n")
+
+# A plain `cluster run` job still writes to the host's /tmp.
 with tempfile.NamedTemporaryFile(dir="/tmp") as file:
     cluster("run", "--", "sh", "-c", f"echo 1 > {file.name}")
     same(file.read(), b"1\n")

@@ -1,4 +1,6 @@
-"""A built-in algorithm with the SDK's estimator class: training, an endpoint, a transform, a search, and mistakes."""
+"""Tests a built-in algorithm through the SDK's estimator class: training, an endpoint, a transform, tuning and user
+errors.
+"""
 
 import io
 import json
@@ -17,15 +19,17 @@ ROWS = (
 ).astype("float32")
 
 
-def estimator(count):
-    places = {"output_path": "s3://mine/out", "data_location": "s3://mine/data"}
-    return KMeans(role=ROLE, instance_count=count, instance_type="ml.p3.2xlarge", k=3, **places)
+def make_estimator(count):
+    locations = {"output_path": "s3://mine/out", "data_location": "s3://mine/data"}
+    return KMeans(role=ROLE, instance_count=count, instance_type="ml.p3.2xlarge", k=3, **locations)
 
 
-kmeans = estimator(2)
-train, test = kmeans.record_set(ROWS), kmeans.record_set(ROWS[:30], channel="test")
+kmeans = make_estimator(2)
+train = kmeans.record_set(ROWS)
+test = kmeans.record_set(ROWS[:30], channel="test")
 kmeans.fit([train, test], job_name="Three", wait=False)
 sagemaker.get_waiter("training_job_completed_or_stopped").wait(TrainingJobName="Three")
+
 job = sagemaker.describe_training_job(TrainingJobName="Three")
 same((job["TrainingJobStatus"], job["HyperParameters"]["k"]), ("Completed", "3"))
 metrics = {metric["MetricName"]: metric["Value"] for metric in job["FinalMetricDataList"]}
@@ -33,6 +37,7 @@ assert metrics["test:msd"] < 0.05, metrics
 with tarfile.open(fileobj=io.BytesIO(get("out/Three/output/model.tar.gz"))) as archive:
     assert {"model.json", "model.safetensors"} <= set(archive.getnames()), archive.getnames()
 same(kmeans.training_job_analytics.dataframe().query("metric_name == 'test:msd'").empty, False)
+
 log = json.dumps(cluster("logs", "three"))
 assert (
     "the accelerators of ml.p3.2xlarge are not used" in log and "`force_dense` has no effect" in log
@@ -53,46 +58,62 @@ data = test.s3_data.rsplit("/", 1)[0] + "/matrix_0.pbr"
 transformer.transform(
     data, content_type="application/x-recordio-protobuf", split_type="RecordIO", logs=False
 )
-answers = read_records(io.BytesIO(get("answers/matrix_0.pbr.out")))
-same([record.label["closest_cluster"].float32_tensor.values[0] for record in answers], clusters * 5)
+predictions = read_records(io.BytesIO(get("answers/matrix_0.pbr.out")))
+same(
+    [record.label["closest_cluster"].float32_tensor.values[0] for record in predictions],
+    clusters * 5,
+)
 
 search = {"objective_type": "Minimize", "strategy": "Grid", "max_jobs": 2, "max_parallel_jobs": 2}
 ranges = {"k": IntegerParameter(2, 3)}
-tuner = HyperparameterTuner(estimator(1), "test:msd", ranges, **search)
+tuner = HyperparameterTuner(make_estimator(1), "test:msd", ranges, **search)
 tuner.fit([train, test])
 same(tuner.describe()["BestTrainingJob"]["TunedHyperParameters"], {"k": "3"})
 same(len(sagemaker.list_training_jobs(StatusEquals="Completed")["TrainingJobSummaries"]), 3)
 
 refused(
     "did you mean `test:msd`",
-    HyperparameterTuner(estimator(1), "test:mds", ranges, **search).fit,
+    HyperparameterTuner(make_estimator(1), "test:mds", ranges, **search).fit,
     [train, test],
 )
+
 put("rows.csv", b"0,0\n1,1\n")
 rows = [channel("train", "rows.csv", ContentType="text/csv;label_size=0")]
-mistake = {"image": image_uris.retrieve("kmeans", "us-east-1"), "InputDataConfig": rows}
-refused("did you mean `epochs`", start, "no", HyperParameters={"k": "2", "epoch": "1"}, **mistake)
+job_options = {"image": image_uris.retrieve("kmeans", "us-east-1"), "InputDataConfig": rows}
 refused(
-    "`k` is `two`, expected a whole number", start, "no", HyperParameters={"k": "two"}, **mistake
+    "did you mean `epochs`", start, "no", HyperParameters={"k": "2", "epoch": "1"}, **job_options
 )
-refused("must be unique", start, "three", HyperParameters={"k": "2"}, **mistake)
+refused(
+    "`k` is `two`, expected a whole number",
+    start,
+    "no",
+    HyperParameters={"k": "two"},
+    **job_options,
+)
+refused("must be unique", start, "three", HyperParameters={"k": "2"}, **job_options)
 
-# As in SageMaker's example of DeepAR, the file of the channel `test` has the name train.json.
+# As in SageMaker's DeepAR example, the `test` channel's file is named train.json.
 series = {"start": "2020-01-01 00:00:00", "target": [1, 2, 3] * 9}
 put("series/train.json", json.dumps(series))
-deepar = image_uris.retrieve("forecasting-deepar", "us-east-1")
-small = {"context_length": "3", "prediction_length": "2", "epochs": "1", "num_cells": "4"}
-both = [channel(name, "series/") for name in ("train", "test")]
-start("deep", image=deepar, InputDataConfig=both, HyperParameters={"time_freq": "H", **small})
+deepar_image = image_uris.retrieve("forecasting-deepar", "us-east-1")
+small_model = {"context_length": "3", "prediction_length": "2", "epochs": "1", "num_cells": "4"}
+channels = [channel(name, "series/") for name in ("train", "test")]
+start(
+    "deep",
+    image=deepar_image,
+    InputDataConfig=channels,
+    HyperParameters={"time_freq": "H", **small_model},
+)
 end("deep")
+
 variables = {"DEEPAR_INFERENCE_CONFIG": '{"num_samples": 7, "output_types": ["samples"]}'}
 many = {"Mode": "MultiModel", "ModelDataUrl": "s3://mine/out/", "Environment": variables}
-sagemaker.create_model(ModelName="many", PrimaryContainer={"Image": deepar, **many})
+sagemaker.create_model(ModelName="many", PrimaryContainer={"Image": deepar_image, **many})
 cluster("deploy", "many")
-answer = boto3.client("sagemaker-runtime").invoke_endpoint(
+response = boto3.client("sagemaker-runtime").invoke_endpoint(
     EndpointName="many",
     TargetModel="deep/output/model.tar.gz",
     ContentType="application/json",
     Body=json.dumps({"instances": [series]}),
 )
-same(len(json.load(answer["Body"])["predictions"][0]["samples"]), 7)
+same(len(json.load(response["Body"])["predictions"][0]["samples"]), 7)

@@ -1,28 +1,30 @@
-"""What a job reads and publishes. The answers are the same whether the store is a folder or S3."""
+"""Tests which objects a training job reads and writes. The results must be the same for a folder store and for S3."""
 
 from support import *
 
 for key in ("set/train/1", "set/train/a b/2", "set/train-2", "set/test", "saved/old", "saved/kept"):
     put(key, key)
-# Consoles create such objects for folders.
+# S3 consoles create empty objects like this one to represent folders.
 put("set/train/", "")
 put("list", '[{"prefix": "s3://mine/set/"}, "test", "train/1"]')
-listed = channel("listed", "list", kind="ManifestFile")
+
+manifest_channel = channel("listed", "list", kind="ManifestFile")
 keys = {"folder": "set/train/", "more": "set/train", "part": "set/te", "one": "set/test"}
-selected = [listed] + [channel(name, key) for name, key in keys.items()]
+input_channels = [manifest_channel] + [channel(name, key) for name, key in keys.items()]
 script = "cd /opt/ml/input/data; grep -r . * > ../../model/files; echo changed > part/test"
 script += "; cd /opt/ml/checkpoints; mv old new"
-plain = {"S3OutputPath": "s3://mine", "CompressionType": "NONE"}
-mirror = {"S3Uri": "s3://mine/saved"}
+uncompressed_output = {"S3OutputPath": "s3://mine", "CompressionType": "NONE"}
+checkpoint_config = {"S3Uri": "s3://mine/saved"}
 start(
     "selects",
     script=script,
-    InputDataConfig=selected,
-    OutputDataConfig=plain,
-    CheckpointConfig=mirror,
+    InputDataConfig=input_channels,
+    OutputDataConfig=uncompressed_output,
+    CheckpointConfig=checkpoint_config,
 )
 assert "TrainingTimeInSeconds" in end("selects")
-found = dict(line.split(":") for line in get("selects/output/model/files").decode().splitlines())
+
+actual = dict(line.split(":") for line in get("selects/output/model/files").decode().splitlines())
 expected = {
     "folder/1": "set/train/1",
     "folder/a b/2": "set/train/a b/2",
@@ -34,10 +36,10 @@ expected = {
     "one/test": "set/test",
     "part/test": "set/test",
 }
-same(found, expected)
+same(actual, expected)
 same(get("set/test"), b"set/test")
-saved = s3.list_objects_v2(Bucket="mine", Prefix="saved/")["Contents"]
-same([one["Key"] for one in saved], ["saved/kept", "saved/new"])
+checkpoint_objects = s3.list_objects_v2(Bucket="mine", Prefix="saved/")["Contents"]
+same([entry["Key"] for entry in checkpoint_objects], ["saved/kept", "saved/new"])
 
 refused("No S3 objects", start, "no", script="true", InputDataConfig=[channel("none", "set/x")])
 put("set/train/train-2/x", "1")
@@ -48,7 +50,8 @@ refused(
     script="true",
     InputDataConfig=[channel("both", "set/train")],
 )
-for manifest, words in [
+
+for manifest, message in [
     ("", "expected ["),
     ('["test"]', "expected ["),
     ('[{"prefix": "s3://mine/set/"}]', "No S3 objects"),
@@ -56,4 +59,4 @@ for manifest, words in [
     ('[{"prefix": "s3://mine/set/"}, "../list"]', "there is no object"),
 ]:
     put("list", manifest)
-    refused(words, start, "no", script="true", InputDataConfig=[listed])
+    refused(message, start, "no", script="true", InputDataConfig=[manifest_channel])

@@ -1,4 +1,4 @@
-"""CloudWatch's metrics of a training job and of an endpoint."""
+"""Tests the CloudWatch metrics of a training job and an endpoint."""
 
 import datetime
 import time
@@ -7,34 +7,35 @@ import boto3
 from sagemaker.analytics import TrainingJobAnalytics
 from support import ROLE, SKLEARN, end, instances, put, refused, sagemaker, same
 
-cloudwatch, runtime = boto3.client("cloudwatch"), boto3.client("sagemaker-runtime")
+cloudwatch = boto3.client("cloudwatch")
+runtime = boto3.client("sagemaker-runtime")
 now = datetime.datetime.now(datetime.UTC)
-TIMES = {
+TIME_RANGE = {
     "StartTime": now - datetime.timedelta(hours=1),
     "EndTime": now + datetime.timedelta(hours=1),
 }
-# One period for all points.
+# A period long enough to cover all data points.
 PERIOD = 60 * 10**8
 
 
-def metric(namespace, name, **dimensions):
-    each = [{"Name": key, "Value": value} for key, value in dimensions.items()]
-    return {"Namespace": namespace, "MetricName": name, "Dimensions": each}
+def metric_id(namespace, name, **dimensions):
+    dimension_list = [{"Name": key, "Value": value} for key, value in dimensions.items()]
+    return {"Namespace": namespace, "MetricName": name, "Dimensions": dimension_list}
 
 
-def statistics(of):
+def get_statistics(metric_spec):
     names = ["SampleCount", "Sum", "Average", "Minimum", "Maximum"]
-    found = cloudwatch.get_metric_statistics(**of, **TIMES, Period=PERIOD, Statistics=names)[
-        "Datapoints"
-    ]
-    return found[0] if found else {}
+    datapoints = cloudwatch.get_metric_statistics(
+        **metric_spec, **TIME_RANGE, Period=PERIOD, Statistics=names
+    )["Datapoints"]
+    return datapoints[0] if datapoints else {}
 
 
-def listed(**request):
+def list_metrics(**request):
     return [
-        one
+        entry
         for page in cloudwatch.get_paginator("list_metrics").paginate(**request)
-        for one in page["Metrics"]
+        for entry in page["Metrics"]
     ]
 
 
@@ -50,6 +51,7 @@ sagemaker.create_endpoint_config(
     ProductionVariants=[{"VariantName": "Blue", "ModelName": "m", "InitialInstanceCount": 1}],
 )
 sagemaker.create_endpoint(EndpointName="Shop", EndpointConfigName="c")
+
 algorithm = {
     "TrainingImage": SKLEARN,
     "TrainingInputMode": "File",
@@ -68,6 +70,7 @@ sagemaker.create_training_job(
     OutputDataConfig=output,
     ResourceConfig=instances(1),
 )
+
 sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Shop")
 for body in "123":
     runtime.invoke_endpoint(EndpointName="Shop", ContentType="text/csv", Body=body)
@@ -76,45 +79,54 @@ refused(
 )
 end("Fit")
 
-JOBS = "/aws/sagemaker/TrainingJobs"
-loss, processors = (
-    metric(JOBS, "loss", TrainingJobName="Fit"),
-    metric(JOBS, "CPUUtilization", Host="Fit/algo-1"),
-)
+JOBS_NAMESPACE = "/aws/sagemaker/TrainingJobs"
+loss = metric_id(JOBS_NAMESPACE, "loss", TrainingJobName="Fit")
+cpu_utilization = metric_id(JOBS_NAMESPACE, "CPUUtilization", Host="Fit/algo-1")
 same(list(TrainingJobAnalytics("Fit", period=PERIOD).dataframe()["value"]), [2.0])
 query = {"Id": "a", "MetricStat": {"Metric": loss, "Period": PERIOD, "Stat": "p50"}}
-(result,) = cloudwatch.get_metric_data(MetricDataQueries=[query], **TIMES)["MetricDataResults"]
+(result,) = cloudwatch.get_metric_data(MetricDataQueries=[query], **TIME_RANGE)["MetricDataResults"]
 same(
     (result["Values"], result["Messages"][0]["Value"]),
     ([1.0], "left out as NaN or infinite: 1 value"),
 )
-same(statistics(processors)["Unit"], "Percent")
-assert 0 < statistics(metric(JOBS, "MemoryUtilization", Host="Fit/algo-1"))["Maximum"] < 100
-same(statistics(metric(JOBS, "loss", TrainingJobName="missing")), {})
+
+same(get_statistics(cpu_utilization)["Unit"], "Percent")
+assert (
+    0
+    < get_statistics(metric_id(JOBS_NAMESPACE, "MemoryUtilization", Host="Fit/algo-1"))["Maximum"]
+    < 100
+)
+same(get_statistics(metric_id(JOBS_NAMESPACE, "loss", TrainingJobName="missing")), {})
 refused(
     "tm99",
     cloudwatch.get_metric_statistics,
     **loss,
-    **TIMES,
+    **TIME_RANGE,
     Period=60,
     ExtendedStatistics=["tm99"],
 )
 
 
-def served(name):
-    return metric("AWS/SageMaker", name, EndpointName="Shop", VariantName="Blue")
+def endpoint_metric(name):
+    return metric_id("AWS/SageMaker", name, EndpointName="Shop", VariantName="Blue")
 
 
 deadline = time.monotonic() + 60
-while statistics(served("Invocations")).get("Sum") != 4:
-    assert time.monotonic() < deadline, statistics(served("Invocations"))
+while get_statistics(endpoint_metric("Invocations")).get("Sum") != 4:
+    assert time.monotonic() < deadline, get_statistics(endpoint_metric("Invocations"))
     time.sleep(0.2)
-same(statistics(served("InvocationsPerInstance"))["Sum"], 4)
-same([statistics(served(f"Invocation{kind}XXErrors"))["Average"] for kind in "45"], [0, 0.25])
-latency = statistics(served("ModelLatency"))
+same(get_statistics(endpoint_metric("InvocationsPerInstance"))["Sum"], 4)
+same(
+    [get_statistics(endpoint_metric(f"Invocation{kind}XXErrors"))["Average"] for kind in "45"],
+    [0, 0.25],
+)
+latency = get_statistics(endpoint_metric("ModelLatency"))
 assert (latency["Unit"], latency["SampleCount"]) == ("Microseconds", 4) and latency[
     "Minimum"
 ] >= 20_000, latency
-everything = listed()
-assert all(one in everything for one in (loss, processors, served("ModelLatency"))), everything
-same(listed(Namespace=JOBS, Dimensions=[{"Name": "TrainingJobName"}]), [loss])
+
+all_metrics = list_metrics()
+assert all(
+    entry in all_metrics for entry in (loss, cpu_utilization, endpoint_metric("ModelLatency"))
+), all_metrics
+same(list_metrics(Namespace=JOBS_NAMESPACE, Dimensions=[{"Name": "TrainingJobName"}]), [loss])

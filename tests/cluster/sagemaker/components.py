@@ -1,4 +1,7 @@
-"""Inference components with the SDK, while roles are on. Arguments: the program, and the cluster's folder."""
+"""Tests inference components with the SDK, with roles enabled.
+
+Arguments: the `cluster` binary and the cluster folder.
+"""
 
 from multiprocessing.pool import ThreadPool
 
@@ -6,10 +9,13 @@ from sagemaker import Model, Predictor, Session
 from sagemaker.compute_resource_requirements import ResourceRequirements
 from sagemaker.enums import EndpointType
 from support import ROLE, SKLEARN, cluster, pack, refused, same, until
-from team import ann, bob, client, eve, session
+from team import ann, bob, create_client, create_session, eve
 
-own, s3, sdk = client(ann, "sagemaker"), client(ann, "s3"), Session(ann, default_bucket="images")
-runtime, scaling = client(ann, "sagemaker-runtime"), client(ann, "application-autoscaling")
+sagemaker = create_client(ann, "sagemaker")
+s3 = create_client(ann, "s3")
+sdk_session = Session(ann, default_bucket="images")
+runtime = create_client(ann, "sagemaker-runtime")
+scaling = create_client(ann, "application-autoscaling")
 FIRST, SECOND = ({"InferenceComponentName": name} for name in ("First", "second"))
 
 
@@ -21,27 +27,30 @@ def data(value):
     return f"s3://images/{value}"
 
 
-def ask(named, by=runtime, endpoint="Shared"):
+def invoke(named, by=runtime, endpoint="Shared"):
     request = {"EndpointName": endpoint, "ContentType": "application/json", "Body": "2"}
     return by.invoke_endpoint(**request, **named)["Body"].read()
 
 
-def settled(named, copies=1):
-    def find():
-        found = own.describe_inference_component(**named)
-        state = (found["InferenceComponentStatus"], found["RuntimeConfig"]["CurrentCopyCount"])
-        assert state[0] != "Failed", found
-        return state == ("InService", copies) and found
+def wait_until_in_service(named, copies=1):
+    def poll():
+        description = sagemaker.describe_inference_component(**named)
+        state = (
+            description["InferenceComponentStatus"],
+            description["RuntimeConfig"]["CurrentCopyCount"],
+        )
+        assert state[0] != "Failed", description
+        return state == ("InService", copies) and description
 
-    return until(find)
-
-
-def listed(by=own, **more):
-    found = by.list_inference_components(SortBy="Name", SortOrder="Ascending", **more)
-    return [it["InferenceComponentName"] for it in found["InferenceComponents"]]
+    return until(poll)
 
 
-model = Model(SKLEARN, data("3"), ROLE, Predictor, name="thrice", sagemaker_session=sdk)
+def list_components(api_client=sagemaker, **filters):
+    response = api_client.list_inference_components(SortBy="Name", SortOrder="Ascending", **filters)
+    return [entry["InferenceComponentName"] for entry in response["InferenceComponents"]]
+
+
+model = Model(SKLEARN, data("3"), ROLE, Predictor, name="thrice", sagemaker_session=sdk_session)
 predictor = model.deploy(
     1,
     "ml.m5.large",
@@ -51,54 +60,85 @@ predictor = model.deploy(
     resources=ResourceRequirements(requests={"memory": 256, "num_cpus": 1, "copies": 1}),
 )
 same(predictor.predict("2", {"ContentType": "application/json"}), b"6")
-create, place = own.create_inference_component, {**SECOND, "EndpointName": "Shared"}
-large = {"ModelName": "thrice", "ComputeResourceRequirements": {"MinMemoryRequiredInMb": 9000}}
-refused("but ml.m5.large has", create, **place, Specification=large)
-refused("no variant `b`", create, **place, VariantName="b", Specification={"ModelName": "thrice"})
-refused("`cluster adapt`", create, **place, Specification={"BaseInferenceComponentName": "First"})
-refused("AccessDenied", client(eve, "sagemaker").create_inference_component, **place)
-create(**place, Specification={"Container": {"Image": SKLEARN, "ArtifactUrl": data("5")}})
-settled(SECOND)
-same((ask(FIRST), ask(SECOND)), (b"6", b"10"))
-parts = runtime.invoke_endpoint_with_response_stream(
-    **place, ContentType="application/json", Body="2"
-)
-same(b"".join(it["PayloadPart"]["Bytes"] for it in parts["Body"]), b"10")
-refused("must name an inference component: `first`, `second`", ask, {})
-refused("third of endpoint shared not found", ask, {"InferenceComponentName": "third"})
-refused("not found", ask, FIRST, endpoint="second")
-same(ask(SECOND, client(session("ann", "--endpoint", "shared"), "sagemaker-runtime")), b"10")
-for stranger in (bob, eve):
-    refused("AccessDenied", ask, FIRST, client(stranger, "sagemaker-runtime"))
-same(listed(), ["First", "second"])
-same(listed(EndpointNameEquals="a") + listed(client(eve, "sagemaker")), [])
-same([it["EndpointName"] for it in own.list_endpoints()["Endpoints"]], ["Shared"])
-same({it["name"] for it in cluster("endpoints")}, {"first", "second"})
-refused("AccessDenied", client(eve, "sagemaker").describe_inference_component, **FIRST)
-words = ["--project", "vision", "deploy", "thrice", "--name", "shared"]
-cluster(*words, fails_with="is for inference components")
 
-# The first one answers each request while the second is changed and deleted.
-is_over, pool = [], ThreadPool(1)
-asking = pool.apply_async(until, [lambda: same(ask(FIRST), b"6") or is_over])
-# A model that cannot be loaded leaves the former one, also in the description.
+create = sagemaker.create_inference_component
+second_component = {**SECOND, "EndpointName": "Shared"}
+oversized_spec = {
+    "ModelName": "thrice",
+    "ComputeResourceRequirements": {"MinMemoryRequiredInMb": 9000},
+}
+refused("but ml.m5.large has", create, **second_component, Specification=oversized_spec)
+refused(
+    "no variant `b`",
+    create,
+    **second_component,
+    VariantName="b",
+    Specification={"ModelName": "thrice"},
+)
+refused(
+    "`cluster adapt`",
+    create,
+    **second_component,
+    Specification={"BaseInferenceComponentName": "First"},
+)
+refused(
+    "AccessDenied", create_client(eve, "sagemaker").create_inference_component, **second_component
+)
+
+create(
+    **second_component, Specification={"Container": {"Image": SKLEARN, "ArtifactUrl": data("5")}}
+)
+wait_until_in_service(SECOND)
+same((invoke(FIRST), invoke(SECOND)), (b"6", b"10"))
+stream = runtime.invoke_endpoint_with_response_stream(
+    **second_component, ContentType="application/json", Body="2"
+)
+same(b"".join(entry["PayloadPart"]["Bytes"] for entry in stream["Body"]), b"10")
+
+refused("must name an inference component: `first`, `second`", invoke, {})
+refused("third of endpoint shared not found", invoke, {"InferenceComponentName": "third"})
+refused("not found", invoke, FIRST, endpoint="second")
+same(
+    invoke(
+        SECOND, create_client(create_session("ann", "--endpoint", "shared"), "sagemaker-runtime")
+    ),
+    b"10",
+)
+for unauthorized_user in (bob, eve):
+    refused("AccessDenied", invoke, FIRST, create_client(unauthorized_user, "sagemaker-runtime"))
+
+same(list_components(), ["First", "second"])
+same(list_components(EndpointNameEquals="a") + list_components(create_client(eve, "sagemaker")), [])
+same([entry["EndpointName"] for entry in sagemaker.list_endpoints()["Endpoints"]], ["Shared"])
+same({entry["name"] for entry in cluster("endpoints")}, {"first", "second"})
+refused("AccessDenied", create_client(eve, "sagemaker").describe_inference_component, **FIRST)
+deploy_args = ["--project", "vision", "deploy", "thrice", "--name", "shared"]
+cluster(*deploy_args, fails_with="is for inference components")
+
+# The first component serves every request while the second is updated and deleted.
+stop_flag = []
+pool = ThreadPool(1)
+background_requests = pool.apply_async(until, [lambda: same(invoke(FIRST), b"6") or stop_flag])
+# If the new model fails to load, the previous one stays in service and in the description.
 for value in ("7", "unknown"):
     container = {"Image": SKLEARN, "ArtifactUrl": data(value)}
-    own.update_inference_component(**SECOND, Specification={"Container": container})
-    found = settled(SECOND)
-    same(ask(SECOND), b"14")
-    same(found["Specification"]["Container"]["ArtifactUrl"], "s3://images/7")
-assert "unknown" in found["FailureReason"], found
-own.update_inference_component_runtime_config(**SECOND, DesiredRuntimeConfig={"CopyCount": 1})
-same(settled(SECOND)["Specification"], found["Specification"])
-own.delete_inference_component(**SECOND)
-refused("Could not find inference component", own.describe_inference_component, **SECOND)
-same([it["ModelName"] for it in own.list_models()["Models"]], ["thrice"])
-is_over.append(True)
-asking.get()
+    sagemaker.update_inference_component(**SECOND, Specification={"Container": container})
+    description = wait_until_in_service(SECOND)
+    same(invoke(SECOND), b"14")
+    same(description["Specification"]["Container"]["ArtifactUrl"], "s3://images/7")
+assert "unknown" in description["FailureReason"], description
 
-own.update_inference_component_runtime_config(**FIRST, DesiredRuntimeConfig={"CopyCount": 2})
-settled(FIRST, 2)
+sagemaker.update_inference_component_runtime_config(**SECOND, DesiredRuntimeConfig={"CopyCount": 1})
+same(wait_until_in_service(SECOND)["Specification"], description["Specification"])
+sagemaker.delete_inference_component(**SECOND)
+refused("Could not find inference component", sagemaker.describe_inference_component, **SECOND)
+same([entry["ModelName"] for entry in sagemaker.list_models()["Models"]], ["thrice"])
+stop_flag.append(True)
+background_requests.get()
+
+sagemaker.update_inference_component_runtime_config(**FIRST, DesiredRuntimeConfig={"CopyCount": 2})
+wait_until_in_service(FIRST, 2)
+
 target = {"ServiceNamespace": "sagemaker", "ResourceId": "inference-component/First"}
 target["ScalableDimension"] = "sagemaker:inference-component:DesiredCopyCount"
 scaling.register_scalable_target(**target, MinCapacity=1, MaxCapacity=1)
@@ -108,7 +148,10 @@ scaling.put_scaling_policy(
     **target, PolicyName="a", TargetTrackingScalingPolicyConfiguration=tracking
 )
 same(len(scaling.describe_scaling_policies(**target)["ScalingPolicies"]), 1)
-settled(FIRST)
+wait_until_in_service(FIRST)
 
-own.delete_endpoint(EndpointName="Shared")
-same((listed(), {it["status"]["phase"] for it in cluster("endpoints")}), ([], {"stopped"}))
+sagemaker.delete_endpoint(EndpointName="Shared")
+same(
+    (list_components(), {entry["status"]["phase"] for entry in cluster("endpoints")}),
+    ([], {"stopped"}),
+)

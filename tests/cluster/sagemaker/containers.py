@@ -1,6 +1,6 @@
-"""Models with several containers, answers in parts, and the errors of invocations.
+"""Tests multi-container models, streamed responses and invocation errors.
 
-Arguments: the program, and the cluster's folder.
+Arguments: the `cluster` binary and the cluster folder.
 """
 
 import json
@@ -15,8 +15,8 @@ from botocore.exceptions import EventStreamError, WaiterError
 from support import SKLEARN, cluster, get, put, refused, sagemaker, same
 
 runtime = boto3.client("sagemaker-runtime", config=Config(retries={"total_max_attempts": 1}))
-# Each container tells what it has got. It knows its name from a variable, and its data from a file.
-SCRIPT = """
+# Each container echoes its request, with its name from an environment variable and its data from a file.
+INFERENCE_SCRIPT = """
 import json, os, pathlib, time
 NAME = os.environ["NAME"]
 def model_fn(folder):
@@ -51,31 +51,31 @@ def transform_fn(model, body, kind, accept):
 """
 
 
-def container(name, **more):
-    put(f"part-{name}/inference.py", SCRIPT)
+def make_container(name, **options):
+    put(f"part-{name}/inference.py", INFERENCE_SCRIPT)
     put(f"part-{name}/data", name.upper())
     variables = {"NAME": name, "SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT": "own/type"}
     data = f"s3://mine/part-{name}/"
-    return {"Image": SKLEARN, "ModelDataUrl": data, "Environment": variables, **more}
+    return {"Image": SKLEARN, "ModelDataUrl": data, "Environment": variables, **options}
 
 
-def ask(body, **more):
-    request = {"EndpointName": "chain", "ContentType": "text/csv", "Body": body, **more}
+def invoke(body, **options):
+    request = {"EndpointName": "chain", "ContentType": "text/csv", "Body": body, **options}
     return runtime.invoke_endpoint(**request)["Body"].read().decode()
 
 
-def stream(body, **more):
-    request = {"EndpointName": "chain", "ContentType": "text/csv", "Body": body, **more}
+def invoke_stream(body, **options):
+    request = {"EndpointName": "chain", "ContentType": "text/csv", "Body": body, **options}
     return runtime.invoke_endpoint_with_response_stream(**request)
 
 
-def printed(*words, given=""):
-    command = [sys.argv[1], "--dir", sys.argv[-1], *words]
-    ended = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
-    return ended.stdout + ended.stderr
+def cli_output(*args, given=""):
+    command = [sys.argv[1], "--dir", sys.argv[-1], *args]
+    result = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+    return result.stdout + result.stderr
 
 
-def broken(events):
+def expect_stream_error(events):
     try:
         raise AssertionError(list(events))
     except EventStreamError as error:
@@ -83,62 +83,88 @@ def broken(events):
         return str(error)
 
 
-a, b = container("a"), container("b")
-twins = [one | {"ContainerHostname": "twin"} for one in (a, b)]
-refused("ContainerHostname twin", sagemaker.create_model, ModelName="bad", Containers=twins)
-refused("less than or equal to 15", sagemaker.create_model, ModelName="bad", Containers=[a] * 16)
+container_a = make_container("a")
+container_b = make_container("b")
+duplicate_hostnames = [
+    definition | {"ContainerHostname": "twin"} for definition in (container_a, container_b)
+]
 refused(
-    "give only one", sagemaker.create_model, ModelName="bad", PrimaryContainer=a, Containers=[b]
+    "ContainerHostname twin",
+    sagemaker.create_model,
+    ModelName="bad",
+    Containers=duplicate_hostnames,
 )
-sagemaker.create_model(ModelName="twice", PrimaryContainer=a, Containers=[a])
+refused(
+    "less than or equal to 15",
+    sagemaker.create_model,
+    ModelName="bad",
+    Containers=[container_a] * 16,
+)
+refused(
+    "give only one",
+    sagemaker.create_model,
+    ModelName="bad",
+    PrimaryContainer=container_a,
+    Containers=[container_b],
+)
+sagemaker.create_model(ModelName="twice", PrimaryContainer=container_a, Containers=[container_a])
 sagemaker.delete_model(ModelName="twice")
 
-# In series, from a package. Only the last container gets the caller's Accept.
+# A serial pipeline from a model package. Only the last container gets the caller's Accept header.
 sagemaker.create_model_package_group(ModelPackageGroupName="series")
 package = sagemaker.create_model_package(
     ModelPackageGroupName="series",
-    InferenceSpecification={"Containers": [a, b]},
+    InferenceSpecification={"Containers": [container_a, container_b]},
     ModelApprovalStatus="Approved",
 )["ModelPackageArn"]
 sagemaker.create_model(ModelName="packed", Containers=[{"ModelPackageName": package}])
 cluster("deploy", "packed", "--name", "chain", "--threads", "3")
-same(ask("1", Accept="my/type"), "1|a A text/csv own/type 3|b B text/a my/type 3")
-assert ask("large").startswith(f"{9 << 20}|b B text/plain"), "an answer in parts of known length"
+
+same(invoke("1", Accept="my/type"), "1|a A text/csv own/type 3|b B text/a my/type 3")
+assert invoke("large").startswith(f"{9 << 20}|b B text/plain"), "an answer in parts of known length"
 for number, name in enumerate("ab", 1):
-    refused(f"server error (500) from container-{number} with message", ask, f"fail {name}")
-refused("leave out TargetContainerHostname", ask, "1", TargetContainerHostname="container-1")
-refused("(ValidationError)", ask, "1", TargetModel="other.tar.gz")
+    refused(f"server error (500) from container-{number} with message", invoke, f"fail {name}")
+refused("leave out TargetContainerHostname", invoke, "1", TargetContainerHostname="container-1")
+refused("(ValidationError)", invoke, "1", TargetModel="other.tar.gz")
 for megabytes in (9, 26):
-    refused("has oversized body", ask, b"1" * (megabytes << 20))
+    refused("has oversized body", invoke, b"1" * (megabytes << 20))
 
 # The first part arrives before the second one exists.
 gate = Path(tempfile.mkdtemp(dir=sys.argv[-1]), "gate")
-answer = stream(f"parts all {gate}")
-same((answer["ContentType"], answer["InvokedProductionVariant"]), ("text/x-parts", "AllTraffic"))
-events = iter(answer["Body"])
+response = invoke_stream(f"parts all {gate}")
+same(
+    (response["ContentType"], response["InvokedProductionVariant"]), ("text/x-parts", "AllTraffic")
+)
+events = iter(response["Body"])
 same(next(events), {"PayloadPart": {"Bytes": b"one"}})
 gate.touch()
 same(list(events), [{"PayloadPart": {"Bytes": b'{"two": 2}\n'}}])
-same(ask("parts all"), 'one{"two": 2}\n')
-[event] = stream("1", Accept="my/type")["Body"]
+same(invoke("parts all"), 'one{"two": 2}\n')
+[event] = invoke_stream("1", Accept="my/type")["Body"]
 assert event["PayloadPart"]["Bytes"].endswith(b"my/type 3"), event
-refused("(ModelError)", stream, "fail b")
-assert "container-2 has broken off: OSError: no more" in broken(stream("parts break")["Body"])
-refused("broken off: OSError: no more", ask, "parts break")
-shown = printed("predict", "chain", "--input", "-", given="parts break")
-assert shown.startswith("one\nerror: the answer has broken off"), shown
 
-# A caller who leaves frees the process. One that dies takes its replica along, and the next one answers.
-left = stream("parts endless")["Body"]
-next(iter(left))
-left.close()
+refused("(ModelError)", invoke_stream, "fail b")
+assert "container-2 has broken off: OSError: no more" in expect_stream_error(
+    invoke_stream("parts break")["Body"]
+)
+refused("broken off: OSError: no more", invoke, "parts break")
+output = cli_output("predict", "chain", "--input", "-", given="parts break")
+assert output.startswith("one\nerror: the answer has broken off"), output
+
+# A client that disconnects frees the process. A process that dies takes down its replica, and the replacement
+# responds.
+abandoned_stream = invoke_stream("parts endless")["Body"]
+next(iter(abandoned_stream))
+abandoned_stream.close()
+
 gate.unlink()
-events = iter(stream(f"parts die {gate}")["Body"])
+events = iter(invoke_stream(f"parts die {gate}")["Body"])
 next(events)
 gate.touch()
-broken(events)
-assert ask("2").startswith("2|a A")
-log = printed("logs", "chain")
+expect_stream_error(events)
+assert invoke("2").startswith("2|a A")
+
+log = cli_output("logs", "chain")
 for line in (
     "[container-1] loaded a",
     "[container-2] closed endless",
@@ -148,23 +174,30 @@ for line in (
 cluster("stop", "chain")
 sagemaker.get_waiter("endpoint_deleted").wait(EndpointName="chain")
 
-# Called directly. A container that cannot start is named.
-named = [a | {"ContainerHostname": "First"}, b | {"ContainerHostname": "second"}]
-direct = {"InferenceExecutionConfig": {"Mode": "Direct"}}
-sagemaker.create_model(ModelName="direct", Containers=named, **direct)
-sagemaker.create_model(ModelName="unnamed", Containers=[a, b | {"Environment": {}}])
+# Direct invocation. If a container cannot start, the failure reason names it.
+named_containers = [
+    container_a | {"ContainerHostname": "First"},
+    container_b | {"ContainerHostname": "second"},
+]
+direct_mode = {"InferenceExecutionConfig": {"Mode": "Direct"}}
+sagemaker.create_model(ModelName="direct", Containers=named_containers, **direct_mode)
+sagemaker.create_model(
+    ModelName="unnamed", Containers=[container_a, container_b | {"Environment": {}}]
+)
 variant = {"VariantName": "v", "InitialInstanceCount": 1, "InstanceType": "ml.m5.large"}
 for name, endpoint in (("direct", "chain"), ("unnamed", "unnamed")):
     variants = [variant | {"ModelName": name}]
     sagemaker.create_endpoint_config(EndpointConfigName=name, ProductionVariants=variants)
     sagemaker.create_endpoint(EndpointName=endpoint, EndpointConfigName=name)
+
 sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="chain")
-assert ask("1", TargetContainerHostname="First").startswith("1|a A text/csv own/type")
-assert printed("predict", "chain", "-i", "-", "--container", "second", given="1").startswith(
+assert invoke("1", TargetContainerHostname="First").startswith("1|a A text/csv own/type")
+assert cli_output("predict", "chain", "-i", "-", "--container", "second", given="1").startswith(
     "1|b B"
 )
-refused("found none, expected one of First, second", ask, "1")
-refused("found `third`", ask, "1", TargetContainerHostname="third")
+refused("found none, expected one of First, second", invoke, "1")
+refused("found `third`", invoke, "1", TargetContainerHostname="third")
+
 try:
     sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="unnamed")
     raise AssertionError("it is in service")
@@ -173,14 +206,15 @@ except WaiterError as error:
     assert "container `container-2`: cannot load the model: KeyError" in reason, reason
 cluster("stop", "chain")
 
-# `cluster combine` copies its models, and needs their approval.
-for name, one in (("left", a), ("right", b)):
-    sagemaker.create_model(ModelName=name, PrimaryContainer=one)
+# `cluster combine` copies its source models, and honours their approval status.
+for name, definition in (("left", container_a), ("right", container_b)):
+    sagemaker.create_model(ModelName=name, PrimaryContainer=definition)
 cluster("combine", "left", "left", "--name", "both", fails_with="two containers have the name")
 cluster("combine", "left", "direct", "--name", "both", fails_with="has several itself")
-[both] = cluster("combine", "right", "left", "--name", "both")
+[combined_model] = cluster("combine", "right", "left", "--name", "both")
+
 put("chain-rows/1.csv", "7\n")
-transform = [
+transform_args = [
     "transform",
     "both",
     "--data",
@@ -189,9 +223,9 @@ transform = [
     "s3://mine/chained",
 ]
 cluster("reject", "left")
-cluster(*transform, fails_with="`left:1` was rejected")
+cluster(*transform_args, fails_with="`left:1` was rejected")
 for name in ("left", "right"):
     sagemaker.delete_model(ModelName=name)
-cluster(*transform)
-answer = get("chained/1.csv.out").decode()
-assert answer.startswith("7|b B text/csv") and "|a A text/b" in answer, json.dumps(answer)
+cluster(*transform_args)
+response = get("chained/1.csv.out").decode()
+assert response.startswith("7|b B text/csv") and "|a A text/b" in response, json.dumps(response)

@@ -1,4 +1,4 @@
-"""Object detection learns to find red and blue squares, and its endpoint finds them in a new image."""
+"""Trains object detection on red and blue squares, and checks that the endpoint finds them in new images."""
 
 import os
 import random
@@ -20,9 +20,10 @@ for folder, count in (Path("train"), 48), (Path("validation"), 12):
         (folder / f"{number}.png").write_bytes(square(COLOURS[colour], b"\x80" * 3, left, top))
         corners = {"xmin": left, "ymin": top, "xmax": left + SQUARE, "ymax": top + SQUARE}
         box = "".join(f"<{name}>{value}</{name}>" for name, value in corners.items())
-        note = f"<object><name>{colour}</name><bndbox>{box}</bndbox></object>"
-        (folder / f"{number}.xml").write_text(f"<annotation>{note}</annotation>")
-# Random weights, so that the test needs no model hub.
+        annotation = f"<object><name>{colour}</name><bndbox>{box}</bndbox></object>"
+        (folder / f"{number}.xml").write_text(f"<annotation>{annotation}</annotation>")
+
+# Start from random weights, so that the test needs no model hub.
 Path("job.toml").write_text(f"""
 name = "squares"
 algorithm = "object-detection"
@@ -33,14 +34,16 @@ use_pretrained_model = 0
 image_shape = {SIDE}
 epochs = 20
 """)
-ended = cluster("submit", "job.toml", "--follow")[-1]
-same((ended["state"], ended["model"]), ("succeeded", "squares:1"))
-assert ended["metrics"]["validation:mAP"] > 0.7, ended
+result = cluster("submit", "job.toml", "--follow")[-1]
+same((result["state"], result["model"]), ("succeeded", "squares:1"))
+assert result["metrics"]["validation:mAP"] > 0.7, result
 
 cluster("deploy", "squares")
 for number, (colour, left, top) in enumerate([("blue", 8, 30), ("red", 33, 5)]):
     Path("ask.png").write_bytes(square(COLOURS[colour], b"\x80" * 3, left, top))
-    best = cluster("predict", "squares", "--input", "ask.png")[-1]["prediction"][0]
-    same(best[0], number)
-    for found, expected in zip(best[2:], [left, top, left + SQUARE, top + SQUARE], strict=True):
-        assert abs(found * SIDE - expected) < 8, best
+    top_detection = cluster("predict", "squares", "--input", "ask.png")[-1]["prediction"][0]
+    same(top_detection[0], number)
+    for actual, expected in zip(
+        top_detection[2:], [left, top, left + SQUARE, top + SQUARE], strict=True
+    ):
+        assert abs(actual * SIDE - expected) < 8, top_detection

@@ -1,4 +1,7 @@
-"""What SageMaker's API creates, `cluster` shows and changes, and the other way round. Arguments: how to call `cluster`."""
+"""Tests that the CLI can see and change jobs created through the SageMaker API, and vice versa.
+
+Arguments: the command line that invokes `cluster`.
+"""
 
 import json
 import subprocess
@@ -9,19 +12,17 @@ from concurrent.futures import ThreadPoolExecutor
 from support import *
 
 
-def cluster(*words):
-    return subprocess.run(
-        [*sys.argv[1:], *words], capture_output=True, text=True, check=True
-    ).stdout
+def cluster(*args):
+    return subprocess.run([*sys.argv[1:], *args], capture_output=True, text=True, check=True).stdout
 
 
-def until(name, status):
-    while (found := sagemaker.describe_training_job(TrainingJobName=name))[
+def wait_for_status(name, status):
+    while (description := sagemaker.describe_training_job(TrainingJobName=name))[
         "SecondaryStatus"
     ] != status:
-        assert found["TrainingJobStatus"] in ("InProgress", "Stopping"), found
+        assert description["TrainingJobStatus"] in ("InProgress", "Stopping"), description
         time.sleep(0.1)
-    return found
+    return description
 
 
 def create(_):
@@ -43,36 +44,38 @@ same(sorted(ThreadPoolExecutor().map(create, range(4))), ["ResourceInUse"] * 3 +
 job = json.loads(cluster("job", "once", "--json"))
 same((job["owner"], job["tags"]), ("ann", {"team": "a"}))
 
-# Results that cannot be written are a failure in both fronts.
-until("Once", "Training")
+# Both frontends report a failure when the results cannot be written.
+wait_for_status("Once", "Training")
 s3.delete_bucket(Bucket="other")
 cluster("stop", "once")
 reason = "cannot write the results: s3://other/Once/output/model.tar.gz: the bucket is gone"
-same(until("Once", "Failed")["FailureReason"], f"ClientError: {reason}")
+same(wait_for_status("Once", "Failed")["FailureReason"], f"ClientError: {reason}")
 assert reason in cluster("job", "once")
+
 s3.create_bucket(Bucket="other")
 cluster("resume", "once")
 sagemaker.stop_training_job(TrainingJobName="Once")
-until("Once", "Stopped")
+wait_for_status("Once", "Stopped")
 s3.head_object(Bucket="other", Key="Once/output/model.tar.gz")
 
 cluster("run", "--name", "short", "--max-time", "1s", "--detach", "sleep", "600")
 cluster("run", "--name", "long", "--detach", "sleep", "600")
-found = until("short", "MaxRuntimeExceeded")
-same(found["AlgorithmSpecification"]["ContainerEntrypoint"], ["sleep", "600"])
-same(found["StoppingCondition"], {"MaxRuntimeInSeconds": 1})
+description = wait_for_status("short", "MaxRuntimeExceeded")
+same(description["AlgorithmSpecification"]["ContainerEntrypoint"], ["sleep", "600"])
+same(description["StoppingCondition"], {"MaxRuntimeInSeconds": 1})
 
 
-def names(**request):
+def list_job_names(**request):
     return [
-        one["TrainingJobName"]
-        for one in sagemaker.list_training_jobs(**request)["TrainingJobSummaries"]
+        summary["TrainingJobName"]
+        for summary in sagemaker.list_training_jobs(**request)["TrainingJobSummaries"]
     ]
 
 
 same(
-    (names(StatusEquals="Stopped"), names(StatusEquals="InProgress")), (["Once", "short"], ["long"])
+    (list_job_names(StatusEquals="Stopped"), list_job_names(StatusEquals="InProgress")),
+    (["Once", "short"], ["long"]),
 )
 sagemaker.stop_training_job(TrainingJobName="long")
-until("long", "Stopped")
+wait_for_status("long", "Stopped")
 same(json.loads(cluster("job", "long", "--json"))["status"]["phase"], "stopped")

@@ -1,4 +1,4 @@
-"""Metrics of users, alarms, and the updates of an endpoint that they roll back."""
+"""Tests custom CloudWatch metrics, alarms, and the endpoint updates that alarms roll back."""
 
 import datetime
 import time
@@ -6,51 +6,60 @@ import time
 import boto3
 from support import SKLEARN, put, refused, sagemaker, same
 
-cloudwatch, runtime = boto3.client("cloudwatch"), boto3.client("sagemaker-runtime")
-now, hour = datetime.datetime.now(datetime.UTC), datetime.timedelta(hours=1)
-NAMES = ["SampleCount", "Sum", "Minimum", "Maximum"]
+cloudwatch = boto3.client("cloudwatch")
+runtime = boto3.client("sagemaker-runtime")
+now = datetime.datetime.now(datetime.UTC)
+hour = datetime.timedelta(hours=1)
+STATISTIC_NAMES = ["SampleCount", "Sum", "Minimum", "Maximum"]
 
 
 def eventually(read, expected):
     deadline = time.monotonic() + 60
-    while (found := read()) != expected:
-        assert time.monotonic() < deadline, found
+    while (actual := read()) != expected:
+        assert time.monotonic() < deadline, actual
         time.sleep(0.1)
 
 
-def statistics(metric, **more):
+def get_statistics(metric, **options):
     times = {"StartTime": now - hour, "EndTime": now + hour, "Period": 60 * 10**8}
-    found = cloudwatch.get_metric_statistics(**metric, **times, Statistics=NAMES, **more)
-    return [point[name] for point in found["Datapoints"] for name in NAMES]
+    response = cloudwatch.get_metric_statistics(
+        **metric, **times, Statistics=STATISTIC_NAMES, **options
+    )
+    return [point[name] for point in response["Datapoints"] for name in STATISTIC_NAMES]
 
 
-def named(name, **dimensions):
+def metric_id(name, **dimensions):
     return {
         "MetricName": name,
-        "Dimensions": [{"Name": a, "Value": b} for a, b in dimensions.items()],
+        "Dimensions": [{"Name": key, "Value": value} for key, value in dimensions.items()],
     }
 
 
-def send(*data):
+def put_metrics(*data):
     cloudwatch.put_metric_data(Namespace="My Shop", MetricData=data)
 
 
-# Equal values all count. boto3 compresses a request of this size.
-waits = named("Wait*", Till="{3}")
-metric = {"Namespace": "My Shop", **waits}
-send(*[{**waits, "Value": 2, "Timestamp": now}] * 300, {**named("Wait*"), "Value": 1e9})
-figures = {"SampleCount": 10, "Sum": 30, "Minimum": 1, "Maximum": 9}
-send({**waits, "Values": [4, 5], "Counts": [2, 3]}, {**waits, "StatisticValues": figures})
-same(statistics(metric), [315, 653, 1, 9])
-same(statistics(metric, Unit="Seconds"), [])
+# Identical data points all count. boto3 compresses a request of this size.
+wait_metric = metric_id("Wait*", Till="{3}")
+metric = {"Namespace": "My Shop", **wait_metric}
+put_metrics(
+    *[{**wait_metric, "Value": 2, "Timestamp": now}] * 300, {**metric_id("Wait*"), "Value": 1e9}
+)
+statistic_set = {"SampleCount": 10, "Sum": 30, "Minimum": 1, "Maximum": 9}
+put_metrics(
+    {**wait_metric, "Values": [4, 5], "Counts": [2, 3]},
+    {**wait_metric, "StatisticValues": statistic_set},
+)
+same(get_statistics(metric), [315, 653, 1, 9])
+same(get_statistics(metric, Unit="Seconds"), [])
 assert metric in cloudwatch.list_metrics(Namespace="My Shop")["Metrics"]
-refused("exactly one of", send, waits)
-refused("two weeks", send, {**waits, "Value": 1, "Timestamp": now - 400 * hour})
+refused("exactly one of", put_metrics, wait_metric)
+refused("two weeks", put_metrics, {**wait_metric, "Value": 1, "Timestamp": now - 400 * hour})
 
-ALARM = "Long Waits (p99)"
-rule = {
+ALARM_NAME = "Long Waits (p99)"
+alarm_config = {
     **metric,
-    "AlarmName": ALARM,
+    "AlarmName": ALARM_NAME,
     "ExtendedStatistic": "p99.9",
     "Period": 1,
     "EvaluationPeriods": 60,
@@ -59,25 +68,33 @@ rule = {
     "ComparisonOperator": "GreaterThanThreshold",
     "TreatMissingData": "notBreaching",
 }
-refused("cluster trigger", cloudwatch.put_metric_alarm, **rule, AlarmActions=["arn:aws:sns:a:0:b"])
-served = {**rule, "Namespace": "AWS/SageMaker"}
-refused("no metric", cloudwatch.put_metric_alarm, **served | named("Slow", EndpointName="a"))
-part = named("ModelLatency", EndpointName="a", ContainerName="b")
-refused("no dimension", cloudwatch.put_metric_alarm, **served | part)
+refused(
+    "cluster trigger",
+    cloudwatch.put_metric_alarm,
+    **alarm_config,
+    AlarmActions=["arn:aws:sns:a:0:b"],
+)
+endpoint_alarm = {**alarm_config, "Namespace": "AWS/SageMaker"}
+refused(
+    "no metric", cloudwatch.put_metric_alarm, **endpoint_alarm | metric_id("Slow", EndpointName="a")
+)
+container_metric = metric_id("ModelLatency", EndpointName="a", ContainerName="b")
+refused("no dimension", cloudwatch.put_metric_alarm, **endpoint_alarm | container_metric)
 refused(
     "ResourceNotFound",
     cloudwatch.set_alarm_state,
-    AlarmName=ALARM,
+    AlarmName=ALARM_NAME,
     StateValue="OK",
     StateReason="a",
 )
-cloudwatch.put_metric_alarm(**rule)
-(found,) = cloudwatch.describe_alarms(AlarmNamePrefix="Long")["MetricAlarms"]
-same({name: found[name] for name in rule}, rule)
+
+cloudwatch.put_metric_alarm(**alarm_config)
+(description,) = cloudwatch.describe_alarms(AlarmNamePrefix="Long")["MetricAlarms"]
+same({name: description[name] for name in alarm_config}, alarm_config)
 eventually(lambda: len(cloudwatch.describe_alarms(StateValue="OK")["MetricAlarms"]), 1)
 
 
-def variant(name, model):
+def single_variant(name, model):
     return [{"VariantName": name, "ModelName": model, "InitialInstanceCount": 1}]
 
 
@@ -89,79 +106,91 @@ for name in ("old", "new"):
     container = {"Image": SKLEARN, "ModelDataUrl": f"s3://mine/{name}"}
     sagemaker.create_model(ModelName=name, PrimaryContainer=container)
     sagemaker.create_endpoint_config(
-        EndpointConfigName=name.title(), ProductionVariants=variant("All", name)
+        EndpointConfigName=name.title(), ProductionVariants=single_variant("All", name)
     )
 sagemaker.create_endpoint_config(
     EndpointConfigName="Both",
-    ProductionVariants=variant("All", "new"),
-    ShadowProductionVariants=variant("Copy", "old"),
+    ProductionVariants=single_variant("All", "new"),
+    ShadowProductionVariants=single_variant("Copy", "old"),
 )
+
 sagemaker.delete_endpoint(EndpointName="Shop")
 sagemaker.create_endpoint(EndpointName="Till", EndpointConfigName="Old")
 
 
-def described():
+def describe_endpoint():
     return sagemaker.describe_endpoint(EndpointName="Till")
 
 
-def settled():
+def wait_until_in_service():
     sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Till")
-    return described()
+    return describe_endpoint()
 
 
-def answers(count):
+def invoke_many(count):
     request = {"EndpointName": "Till", "ContentType": "text/csv", "Body": "1"}
     return [runtime.invoke_endpoint(**request)["Body"].read().decode() for _ in range(count)]
 
 
-def pending():
-    variants = described()["PendingDeploymentSummary"]["ProductionVariants"]
-    return [(one["CurrentWeight"], one["VariantStatus"][0]["Status"]) for one in variants]
+def pending_variants():
+    variants = describe_endpoint()["PendingDeploymentSummary"]["ProductionVariants"]
+    return [(entry["CurrentWeight"], entry["VariantStatus"][0]["Status"]) for entry in variants]
 
 
-def served(name, **dimensions):
-    return statistics(
-        {"Namespace": "AWS/SageMaker", **named(name, EndpointName="Till", **dimensions)}
+def endpoint_statistics(name, **dimensions):
+    return get_statistics(
+        {"Namespace": "AWS/SageMaker", **metric_id(name, EndpointName="Till", **dimensions)}
     )
 
 
-settled()
+wait_until_in_service()
 routing = {"Type": "CANARY", "WaitIntervalInSeconds": 600}
 routing["CanarySize"] = {"Type": "CAPACITY_PERCENT", "Value": 25}
 config = {
     "BlueGreenUpdatePolicy": {"TrafficRoutingConfiguration": routing},
-    "AutoRollbackConfiguration": {"Alarms": [{"AlarmName": ALARM}]},
+    "AutoRollbackConfiguration": {"Alarms": [{"AlarmName": ALARM_NAME}]},
 }
 update = {"EndpointName": "Till", "EndpointConfigName": "New"}
 sagemaker.update_endpoint(**update, DeploymentConfig=config)
-eventually(pending, [(0.25, "Baking")])
-new = answers(40).count("new")
-assert 9 <= new <= 11, new
+eventually(pending_variants, [(0.25, "Baking")])
+canary_responses = invoke_many(40).count("new")
+assert 9 <= canary_responses <= 11, canary_responses
 refused(
     "no such variant", runtime.invoke_endpoint, EndpointName="Till", TargetVariant="Copy", Body="1"
 )
-send({**waits, "Value": 11})
-found = settled()
-same((found["EndpointConfigName"], found["LastDeploymentConfig"]), ("Old", config))
-assert f"alarm `{ALARM}` was raised" in found["FailureReason"], found
 
-# The request that the gateway has refused counts, too.
-eventually(lambda: served("Invocations")[:2], [41, 41])
-same(served("Invocations", VariantName="All", EndpointConfigName="New")[0], new)
-same([served(name)[1] for name in ("Invocation4XXErrors", "InvocationModelErrors")], [1, 0])
-same(served("OverheadLatency")[0], 40)
+put_metrics({**wait_metric, "Value": 11})
+description = wait_until_in_service()
+same((description["EndpointConfigName"], description["LastDeploymentConfig"]), ("Old", config))
+assert f"alarm `{ALARM_NAME}` was raised" in description["FailureReason"], description
+
+# The request that the gateway rejected also counts.
+eventually(lambda: endpoint_statistics("Invocations")[:2], [41, 41])
+same(
+    endpoint_statistics("Invocations", VariantName="All", EndpointConfigName="New")[0],
+    canary_responses,
+)
+same(
+    [endpoint_statistics(name)[1] for name in ("Invocation4XXErrors", "InvocationModelErrors")],
+    [1, 0],
+)
+same(endpoint_statistics("OverheadLatency")[0], 40)
 
 refused("raised already", sagemaker.update_endpoint, **update, RetainDeploymentConfig=True)
-items = cloudwatch.describe_alarm_history(AlarmName=ALARM)["AlarmHistoryItems"]
-same(items[0]["HistorySummary"], "Alarm updated from OK to ALARM")
-cloudwatch.delete_alarms(AlarmNames=[ALARM])
+history = cloudwatch.describe_alarm_history(AlarmName=ALARM_NAME)["AlarmHistoryItems"]
+same(history[0]["HistorySummary"], "Alarm updated from OK to ALARM")
+cloudwatch.delete_alarms(AlarmNames=[ALARM_NAME])
 same(cloudwatch.describe_alarms()["MetricAlarms"], [])
-rolling = {"MaximumBatchSize": {"Type": "INSTANCE_COUNT", "Value": 1}, "WaitIntervalInSeconds": 0}
-sagemaker.update_endpoint(**update, DeploymentConfig={"RollingUpdatePolicy": rolling})
-same(settled()["EndpointConfigName"], "New")
+
+rolling_policy = {
+    "MaximumBatchSize": {"Type": "INSTANCE_COUNT", "Value": 1},
+    "WaitIntervalInSeconds": 0,
+}
+sagemaker.update_endpoint(**update, DeploymentConfig={"RollingUpdatePolicy": rolling_policy})
+same(wait_until_in_service()["EndpointConfigName"], "New")
 
 sagemaker.update_endpoint(EndpointName="Till", EndpointConfigName="Both")
-same(settled()["ShadowProductionVariants"][0]["CurrentInstanceCount"], 1)
-same(answers(5), ["new"] * 5)
-eventually(lambda: served("Invocations", VariantName="Copy")[:1], [5])
-eventually(lambda: served("Invocations")[:1], [46])
+same(wait_until_in_service()["ShadowProductionVariants"][0]["CurrentInstanceCount"], 1)
+same(invoke_many(5), ["new"] * 5)
+eventually(lambda: endpoint_statistics("Invocations", VariantName="Copy")[:1], [5])
+eventually(lambda: endpoint_statistics("Invocations")[:1], [46])

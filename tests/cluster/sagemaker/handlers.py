@@ -1,4 +1,4 @@
-"""The built-in XGBoost from its hyperparameters to its answers, and scripts in its image."""
+"""Tests the built-in XGBoost from hyperparameters to predictions, and user scripts in its image."""
 
 import io
 import json
@@ -12,9 +12,11 @@ from botocore.exceptions import WaiterError
 from support import ROLE, channel, end, get, instances, pack, put, refused, sagemaker, same, start
 
 IMAGE = "x/sagemaker-xgboost:1.7-1"
-# What `image_uris.retrieve` returns for the version "latest".
-FIRST_IMAGE = "811284229777.dkr.ecr.us-east-1.amazonaws.com/xgboost:1"
-runtime, logs = boto3.client("sagemaker-runtime"), boto3.client("logs")
+# The URI that `image_uris.retrieve` returns for the version "latest".
+LEGACY_IMAGE = "811284229777.dkr.ecr.us-east-1.amazonaws.com/xgboost:1"
+runtime = boto3.client("sagemaker-runtime")
+logs = boto3.client("logs")
+
 random.seed(1)
 for name in ("train", "validation"):
     rows = [(random.random(), random.random()) for _ in range(150)]
@@ -22,9 +24,9 @@ for name in ("train", "validation"):
 CHANNELS = [channel("train", "train", ContentType="csv"), channel("validation", "validation")]
 
 
-def files(name, archive="model"):
-    with tarfile.open(fileobj=io.BytesIO(get(f"out/{name}/output/{archive}.tar.gz"))) as found:
-        return {one.name: found.extractfile(one).read() for one in found if one.isfile()}
+def read_artifacts(name, archive="model"):
+    with tarfile.open(fileobj=io.BytesIO(get(f"out/{name}/output/{archive}.tar.gz"))) as tar:
+        return {member.name: tar.extractfile(member).read() for member in tar if member.isfile()}
 
 
 def deploy(name, content, image=IMAGE, **variables):
@@ -37,18 +39,26 @@ def deploy(name, content, image=IMAGE, **variables):
     sagemaker.create_endpoint(EndpointName=name, EndpointConfigName=name)
     sagemaker.get_waiter("endpoint_in_service").wait(EndpointName=name)
 
-    def ask(body, kind="text/csv", **more):
-        answer = runtime.invoke_endpoint(EndpointName=name, Body=body, ContentType=kind, **more)
-        return answer["Body"].read().decode()
+    def invoke(body, kind="text/csv", **options):
+        response = runtime.invoke_endpoint(
+            EndpointName=name, Body=body, ContentType=kind, **options
+        )
+        return response["Body"].read().decode()
 
-    return ask
+    return invoke
 
 
-given = {"objective": "binary:logistic", "num_round": "50", "early_stopping_rounds": "5"}
-for name, more in {"best": {}, "folds": {"_kfold": "3"}, "typo": {"max_dept": "2"}}.items():
-    start(name, 1, IMAGE, HyperParameters=given | more, InputDataConfig=CHANNELS)
-old = {"objective": "reg:linear", "silent": "0", "num_round": "3", "rate_drop": "0.3"}
-start("old", 1, FIRST_IMAGE, HyperParameters=old, InputDataConfig=CHANNELS)
+hyperparameters = {"objective": "binary:logistic", "num_round": "50", "early_stopping_rounds": "5"}
+for name, options in {"best": {}, "folds": {"_kfold": "3"}, "typo": {"max_dept": "2"}}.items():
+    start(name, 1, IMAGE, HyperParameters=hyperparameters | options, InputDataConfig=CHANNELS)
+legacy_hyperparameters = {
+    "objective": "reg:linear",
+    "silent": "0",
+    "num_round": "3",
+    "rate_drop": "0.3",
+}
+start("old", 1, LEGACY_IMAGE, HyperParameters=legacy_hyperparameters, InputDataConfig=CHANNELS)
+
 try:
     raise SystemExit(f"accepted: {end('typo')}")
 except AssertionError as error:
@@ -60,67 +70,77 @@ events = logs.filter_log_events(
 )
 text = "\n".join(event["message"] for event in events["events"])
 losses = [float(loss) for loss in re.findall(r"validation-logloss:(\S+)", text)]
-booster = files("best")["xgboost-model"]
+booster = read_artifacts("best")["xgboost-model"]
 trees = json.loads(booster)["learner"]["gradient_booster"]["model"]["trees"]
 same((len(trees), len(losses)), (losses.index(min(losses)) + 1, len(trees) + 5))
 
 end("folds")
-same(sorted(files("folds")), [f"xgboost-model-{fold}" for fold in range(3)])
-same(len(files("folds", "output")["predictions.csv"].splitlines()), 300)
+same(sorted(read_artifacts("folds")), [f"xgboost-model-{fold}" for fold in range(3)])
+same(len(read_artifacts("folds", "output")["predictions.csv"].splitlines()), 300)
 
 end("old")
-EVALUATE = """
+EVALUATE_SCRIPT = """
 import os, pickle, tarfile
 tarfile.open("/opt/ml/processing/model/model.tar.gz").extractall(path="%s")
 assert os.getcwd() == "%s", os.getcwd()
 assert pickle.load(open("xgboost-model", "rb")).num_boosted_rounds() == 3
 """
-PLACES = {"parent": ("..", "/"), "here": (".", "/opt/ml/code")}
-for name, places in PLACES.items():
-    put(f"{name}/evaluate.py", EVALUATE % places)
+EXTRACT_AND_WORKING_DIRS = {"parent": ("..", "/"), "here": (".", "/opt/ml/code")}
+for name, dirs in EXTRACT_AND_WORKING_DIRS.items():
+    put(f"{name}/evaluate.py", EVALUATE_SCRIPT % dirs)
     inputs = []
-    for to, key in {"code": f"{name}/evaluate.py", "model": "out/old/output/model.tar.gz"}.items():
-        source = {"S3Uri": f"s3://mine/{key}", "LocalPath": f"/opt/ml/processing/{to}"}
-        inputs.append({"InputName": to, "S3Input": source | {"S3DataType": "S3Prefix"}})
+    for input_name, key in {
+        "code": f"{name}/evaluate.py",
+        "model": "out/old/output/model.tar.gz",
+    }.items():
+        source = {"S3Uri": f"s3://mine/{key}", "LocalPath": f"/opt/ml/processing/{input_name}"}
+        inputs.append({"InputName": input_name, "S3Input": source | {"S3DataType": "S3Prefix"}})
     command = ["python3", "/opt/ml/processing/code/evaluate.py"]
     sagemaker.create_processing_job(
         ProcessingJobName=name,
-        AppSpecification={"ImageUri": FIRST_IMAGE, "ContainerEntrypoint": command},
+        AppSpecification={"ImageUri": LEGACY_IMAGE, "ContainerEntrypoint": command},
         ProcessingInputs=inputs,
         ProcessingResources={"ClusterConfig": instances(1)},
         RoleArn=ROLE,
     )
-for name in PLACES:
+
+for name in EXTRACT_AND_WORKING_DIRS:
     sagemaker.get_waiter("processing_job_completed_or_stopped").wait(ProcessingJobName=name)
 assert not Path("/xgboost-model").exists()
 
-# XGBoost 0.90 wrote this pickle and these predictions. It stores `base_score`, here 0.3, in another way.
-pickled = Path(__file__).with_name("xgboost-0.90.pkl").read_bytes()
-answer = deploy("pickled", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8")
-same([round(float(score), 5) for score in answer.split(",")], [0.24325, 0.58577])
+# This pickle and these predictions come from XGBoost 0.90, which stores `base_score` (here 0.3) differently.
+pickled_model = Path(__file__).with_name("xgboost-0.90.pkl").read_bytes()
+response = deploy("pickled", {"xgboost-model": pickled_model}, LEGACY_IMAGE)("0.1,0.2\n0.9,0.8")
+same([round(float(score), 5) for score in response.split(",")], [0.24325, 0.58577])
 sagemaker.delete_endpoint(EndpointName="pickled")
-pickled = Path(__file__).with_name("xgboost-0.90-classifier.pkl").read_bytes()
-same(deploy("labels", {"xgboost-model": pickled}, FIRST_IMAGE)("0.1,0.2\n0.9,0.8"), "3,7")
+
+pickled_model = Path(__file__).with_name("xgboost-0.90-classifier.pkl").read_bytes()
+same(deploy("labels", {"xgboost-model": pickled_model}, LEGACY_IMAGE)("0.1,0.2\n0.9,0.8"), "3,7")
 sagemaker.delete_endpoint(EndpointName="labels")
 
-# The SDK sets the variable to nothing if there is no script.
-ask = deploy("ensemble", files("folds"), SAGEMAKER_PROGRAM="")
+# The SDK sets the variable to an empty string if there is no script.
+invoke = deploy("ensemble", read_artifacts("folds"), SAGEMAKER_PROGRAM="")
 body = "0.05,0.5\n0.95,\n"
-low, high = scores = [float(line) for line in ask(body).splitlines()]
+low, high = scores = [float(line) for line in invoke(body).splitlines()]
 assert low < 0.5 < high, scores
 rows = [{"score": score} for score in scores]
-same(json.loads(ask(body, Accept="application/json")), {"predictions": rows})
-lines = ask("0:0.05 1:0.5\n1 0:0.95", "text/libsvm", Accept="application/jsonlines")
+same(json.loads(invoke(body, Accept="application/json")), {"predictions": rows})
+lines = invoke("0:0.05 1:0.5\n1 0:0.95", "text/libsvm", Accept="application/jsonlines")
 same([json.loads(line) for line in lines.splitlines()], rows)
-refused("expected 2 columns", ask, "0.5")
+refused("expected 2 columns", invoke, "0.5")
 sagemaker.delete_endpoint(EndpointName="ensemble")
 
 script = b"""
 def predict_fn(data, model):
     return [type(data).__name__, 2**53 + 1, True, model.predict(data) > 0.5]
 """
-wrapped = {"export/booster.bin": booster, "export/code/inference.py": script, "._export": b"\0\5"}
-same(deploy("script", wrapped)(body), '["DMatrix", 9007199254740993, true, [false, true]]')
+nested_files = {
+    "export/booster.bin": booster,
+    "export/code/inference.py": script,
+    "._export": b"\0\5",
+}
+same(deploy("script", nested_files)(body), '["DMatrix", 9007199254740993, true, [false, true]]')
+
 try:
     deploy("missing", {"xgboost-model": booster}, SAGEMAKER_PROGRAM="serve.py")
     raise SystemExit("an endpoint has started without its script")

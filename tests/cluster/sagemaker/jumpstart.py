@@ -1,4 +1,4 @@
-"""JumpStart's classes, as a member of a project, with the entries of `hub.rs`."""
+"""Tests the SDK's JumpStart classes as a project member, using the catalogue entries from `hub.rs`."""
 
 import io
 import json
@@ -14,54 +14,60 @@ from sagemaker.jumpstart.model import JumpStartModel
 from sagemaker.jumpstart.notebook_utils import list_jumpstart_models
 from sagemaker.model import Model
 
-ROLE, TINY, session = "arn:aws:iam::000000000000:role/cohort", "our-llm-tiny", Session()
-COMMON = {"role": ROLE, "sagemaker_session": session}
+ROLE = "arn:aws:iam::000000000000:role/cohort"
+TINY_MODEL_ID = "our-llm-tiny"
+session = Session()
+COMMON_OPTIONS = {"role": ROLE, "sagemaker_session": session}
 REQUEST = {"inputs": "Q:", "parameters": {"max_new_tokens": 4, "return_full_text": False}}
 
-assert list_jumpstart_models("framework == our") == ["our-llm-closed", TINY]
-JumpStartEstimator("lightgbm-regression-model", **COMMON)
+assert list_jumpstart_models("framework == our") == ["our-llm-closed", TINY_MODEL_ID]
+JumpStartEstimator("lightgbm-regression-model", **COMMON_OPTIONS)
 manifest = boto3.client("s3").get_object(
     Bucket="jumpstart-cache-prod-us-east-1", Key="models_manifest.json"
 )
-assert TINY in {it["model_id"] for it in json.load(manifest["Body"])}
-tunable = list_jumpstart_models("training_supported == true")
-assert TINY in tunable and "our-llm-closed" not in tunable, tunable
-named = {"model_id": TINY, "model_version": "1.*"}
-usual = hyperparameters.retrieve_default(**named)
-assert usual["lora_r"] == "8" and "enable_fsdp" not in usual, usual
-hyperparameters.validate(hyperparameters=usual | {"enable_fsdp": "True"}, **named)
+assert TINY_MODEL_ID in {listing["model_id"] for listing in json.load(manifest["Body"])}
+tunable_models = list_jumpstart_models("training_supported == true")
+assert TINY_MODEL_ID in tunable_models and "our-llm-closed" not in tunable_models, tunable_models
 
-for entry, words in [
+model_args = {"model_id": TINY_MODEL_ID, "model_version": "1.*"}
+defaults = hyperparameters.retrieve_default(**model_args)
+assert defaults["lora_r"] == "8" and "enable_fsdp" not in defaults, defaults
+hyperparameters.validate(hyperparameters=defaults | {"enable_fsdp": "True"}, **model_args)
+
+for model_id, message in [
     ("our-llm-closed", "is gated"),
     ("huggingface-tc-bert-base-cased", "fine-tune it"),
 ]:
     try:
-        JumpStartModel(entry, **COMMON).deploy()
+        JumpStartModel(model_id, **COMMON_OPTIONS).deploy()
     except UnexpectedStatusException as error:
-        assert words in str(error), error
+        assert message in str(error), error
     else:
-        raise AssertionError(f"{entry} is deployed")
+        raise AssertionError(f"{model_id} is deployed")
 
-# The older way, in which the SDK packs the script with the model.
+# The older JumpStart API, in which the SDK packs the script with the model.
 model = Model(
-    image_uris.retrieve(None, None, image_scope="inference", instance_type="ml.m5.large", **named),
-    model_uris.retrieve(model_scope="inference", **named),
-    source_dir=script_uris.retrieve(script_scope="inference", **named),
+    image_uris.retrieve(
+        None, None, image_scope="inference", instance_type="ml.m5.large", **model_args
+    ),
+    model_uris.retrieve(model_scope="inference", **model_args),
+    source_dir=script_uris.retrieve(script_scope="inference", **model_args),
     entry_point="inference.py",
-    **COMMON,
+    **COMMON_OPTIONS,
 )
 model.deploy(1, "ml.m5.large", endpoint_name="before")
-before = boto3.client("sagemaker-runtime").invoke_endpoint(
+untuned_response = boto3.client("sagemaker-runtime").invoke_endpoint(
     EndpointName="before", ContentType="application/json", Body=json.dumps(REQUEST)
 )
-assert json.load(before["Body"])[0]["generated_text"] != "zzzz"
+assert json.load(untuned_response["Body"])[0]["generated_text"] != "zzzz"
 
 with tempfile.TemporaryDirectory() as folder:
     Path(folder, "template.json").write_text('{"prompt": "{question}", "completion": "{answer}"}')
     row = '{"question": "Q:", "answer": "zzzzzzzz"}\n'
     Path(folder, "train.jsonl").write_text(row.replace("Q", "Q" * 5000) + row * 100)
     data = session.upload_data(folder)
-estimator = JumpStartEstimator(TINY, enable_network_isolation=True, **COMMON)
+
+estimator = JumpStartEstimator(TINY_MODEL_ID, enable_network_isolation=True, **COMMON_OPTIONS)
 estimator.set_hyperparameters(
     epoch="10", learning_rate="0.01", add_input_output_demarcation_key="False"
 )

@@ -1,4 +1,4 @@
-"""A script with a package of its own trains on three instances, of which one has no data."""
+"""Trains a script packaged with setup.py on three instances, one of which gets no data."""
 
 import io
 import json
@@ -6,7 +6,7 @@ import tarfile
 
 from support import channel, end, get, put, same, start
 
-TRAIN = """
+TRAINING_SCRIPT = """
 import json, os, sys
 import boto3, inflection, six, xgboost
 from sagemaker_containers import entry_point
@@ -41,24 +41,25 @@ def train(is_master):
 entry_point._wait_hostname_resolution()
 distributed.rabit_run(train, {}, rows is not None, env.hosts, env.current_host, update_rabit_args=True)
 """
-FILES = {
-    "mine/train.py": TRAIN,
+SOURCE_FILES = {
+    "mine/train.py": TRAINING_SCRIPT,
     "mine/__init__.py": "",
     "setup.py": "import setuptools\n"
     "setuptools.setup(name='mine', packages=['mine'], install_requires=['inflection'])",
-    # The image has the first two.
+    # The image already provides the first two requirements.
     "requirements.txt": "xgboost\nsagemaker-containers\n-r /opt/ml/code/more.txt",
     "more.txt": "six==1.16.0",
 }
 
-packed = io.BytesIO()
-with tarfile.open(fileobj=packed, mode="w:gz") as archive:
-    for name, text in FILES.items():
+buffer = io.BytesIO()
+with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+    for name, text in SOURCE_FILES.items():
         member = tarfile.TarInfo(name)
         member.size = len(text)
         archive.addfile(member, io.BytesIO(text.encode()))
-put("source.tar.gz", packed.getvalue())
-# The mean of the labels is 8 only on both instances together.
+put("source.tar.gz", buffer.getvalue())
+
+# The label mean is 8 only if the shards of both instances are combined.
 put("rows/a.csv", "4,1,1\n" * 5)
 put("rows/b.csv", "12\t1\t1\n" * 5)
 start(
@@ -73,12 +74,13 @@ start(
     },
     StoppingCondition={"MaxRuntimeInSeconds": 600},
 )
+
 end("libraries")
 with tarfile.open(fileobj=io.BytesIO(get("out/libraries/output/model.tar.gz"))) as archive:
-    found = json.load(archive.extractfile("found"))
-same(found, {"answer": [6, 6], "versions": ["1.7", "1.16.0"], "word": "cats"})
+    results = json.load(archive.extractfile("found"))
+same(results, {"answer": [6, 6], "versions": ["1.7", "1.16.0"], "word": "cats"})
 
-OLD = """
+LEGACY_SKLEARN_SCRIPT = """
 from sklearn.compose import make_column_transformer as make
 from sklearn.externals import joblib
 from sklearn.externals.six import StringIO
@@ -89,7 +91,8 @@ both = make(([0], OneHotEncoder()), ("passthrough", [1]))
 joblib.dump(both.fit([[3, 5], [4, 6]]), "/opt/ml/model/both")
 assert joblib.load("/opt/ml/model/both").transform([["4", 7]]).tolist() == [[0, 1, 7]]
 """
-put("old/train.py", OLD)
-image, script = "x/sagemaker-scikit-learn:0.20.0-cpu-py3", "python /opt/ml/input/data/old/train.py"
+put("old/train.py", LEGACY_SKLEARN_SCRIPT)
+image = "x/sagemaker-scikit-learn:0.20.0-cpu-py3"
+script = "python /opt/ml/input/data/old/train.py"
 start("old", 1, image, script, InputDataConfig=[channel("old", "old/")])
 end("old")

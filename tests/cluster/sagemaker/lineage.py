@@ -1,48 +1,60 @@
-"""Lineage follows addresses and times, and both fronts read it."""
+"""Tests that lineage links records by URI and time, and that both the CLI and the SageMaker API report it."""
 
 from support import *
 
-TABLES = "s3://mine/tables"
+TABLES_URI = "s3://mine/tables"
 
 
-def prepare(name):
-    place = {
+def run_processing_job(name):
+    raw_input = {
         "S3Uri": "s3://mine/raw",
         "LocalPath": "/opt/ml/processing/in",
         "S3DataType": "S3Prefix",
     }
-    output = {"S3Uri": TABLES, "LocalPath": "/opt/ml/processing/out", "S3UploadMode": "EndOfJob"}
+    output = {
+        "S3Uri": TABLES_URI,
+        "LocalPath": "/opt/ml/processing/out",
+        "S3UploadMode": "EndOfJob",
+    }
     script = f"echo {name} > /opt/ml/processing/out/train.csv"
     sagemaker.create_processing_job(
         ProcessingJobName=name,
         RoleArn=ROLE,
         AppSpecification={"ImageUri": SKLEARN, "ContainerEntrypoint": ["sh", "-c", script]},
-        ProcessingInputs=[{"InputName": "raw", "S3Input": place}],
+        ProcessingInputs=[{"InputName": "raw", "S3Input": raw_input}],
         ProcessingOutputConfig={"Outputs": [{"OutputName": "tables", "S3Output": output}]},
         ProcessingResources={"ClusterConfig": instances(1)},
     )
     sagemaker.get_waiter("processing_job_completed_or_stopped").wait(ProcessingJobName=name)
 
 
-def ids(*words):
-    return {vertex["id"] for vertex in cluster("lineage", *words)[0]["vertices"]}
+def ids(*args):
+    return {vertex["id"] for vertex in cluster("lineage", *args)[0]["vertices"]}
 
 
-# Two nights write to the same address.
+# Two nightly runs write to the same URI.
 put("raw/rows", b"1")
 for night in ("monday", "tuesday"):
-    prepare(f"prepare-{night}")
+    run_processing_job(f"prepare-{night}")
     data = [channel("train", "tables/train.csv")]
     start(f"train-{night}", script="echo 1 > /opt/ml/model/weights", InputDataConfig=data)
     archive = end(f"train-{night}")["ModelArtifacts"]["S3ModelArtifacts"]
 
 for night in ("monday", "tuesday"):
-    before = {SKLEARN, "s3://mine/raw", f"{TABLES}/train.csv", f"prepare-{night}", f"train-{night}"}
-    same(ids(f"train-{night}", "--up"), before)
+    upstream = {
+        SKLEARN,
+        "s3://mine/raw",
+        f"{TABLES_URI}/train.csv",
+        f"prepare-{night}",
+        f"train-{night}",
+    }
+    same(ids(f"train-{night}", "--up"), upstream)
     model = f"s3://mine/out/train-{night}/output/model.tar.gz"
-    same(ids(f"prepare-{night}", "--down"), {f"prepare-{night}", TABLES, f"train-{night}", model})
-same(ids(TABLES + "/", "--up", "--depth", "1"), {TABLES, "prepare-tuesday"})
-same(ids(TABLES, "--down", "--depth", "1"), {TABLES, "train-monday", "train-tuesday"})
+    same(
+        ids(f"prepare-{night}", "--down"), {f"prepare-{night}", TABLES_URI, f"train-{night}", model}
+    )
+same(ids(TABLES_URI + "/", "--up", "--depth", "1"), {TABLES_URI, "prepare-tuesday"})
+same(ids(TABLES_URI, "--down", "--depth", "1"), {TABLES_URI, "train-monday", "train-tuesday"})
 same(ids("s3://mine/tab"), {"s3://mine/tab"})
 cluster("lineage", "unknown", fails_with="no endpoint, model, run or file `unknown`")
 
@@ -55,22 +67,29 @@ package = sagemaker.create_model_package(
 
 
 def ascendants(**filters):
-    found = sagemaker.query_lineage(
+    response = sagemaker.query_lineage(
         StartArns=[artifact["ArtifactArn"]], Direction="Ascendants", Filters=filters
     )
-    return [vertex["Arn"] for vertex in found["Vertices"]]
+    return [vertex["Arn"] for vertex in response["Vertices"]]
 
 
 sources = [sagemaker.describe_artifact(ArtifactArn=arn) for arn in ascendants(Types=["DataSet"])]
-same({one["Source"]["SourceUri"] for one in sources}, {"s3://mine/raw", f"{TABLES}/train.csv"})
+same(
+    {entry["Source"]["SourceUri"] for entry in sources},
+    {"s3://mine/raw", f"{TABLES_URI}/train.csv"},
+)
 [job] = ascendants(Types=["TrainingJob"], LineageTypes=["TrialComponent"])
 assert job.endswith("/train-tuesday-aws-training-job"), job
 inputs = sagemaker.list_associations(DestinationArn=job)["AssociationSummaries"]
-same(sorted(one["SourceType"] for one in inputs), ["DataSet", "Image"])
+same(sorted(entry["SourceType"] for entry in inputs), ["DataSet", "Image"])
 [output] = sagemaker.list_associations(SourceArn=job)["AssociationSummaries"]
 same((output["DestinationType"], output["AssociationType"]), ("Model", "Produced"))
+
 pages = sagemaker.get_paginator("list_associations").paginate(PaginationConfig={"PageSize": 20})
-pairs = [(it["SourceArn"], it["DestinationArn"]) for it in pages.search("AssociationSummaries")]
-for one in [*inputs, output]:
-    same(pairs.count((one["SourceArn"], one["DestinationArn"])), 1)
+pairs = [
+    (association["SourceArn"], association["DestinationArn"])
+    for association in pages.search("AssociationSummaries")
+]
+for entry in [*inputs, output]:
+    same(pairs.count((entry["SourceArn"], entry["DestinationArn"])), 1)
 refused("ResourceNotFound", sagemaker.query_lineage, StartArns=[artifact["ArtifactArn"] + "0"])

@@ -1,4 +1,7 @@
-"""Monitors of both fronts watch one endpoint and a transform. Arguments: the program, and its folder."""
+"""Tests monitors, created through the CLI and the SageMaker API, on one endpoint and a batch transform.
+
+Arguments: the `cluster` binary and the cluster folder.
+"""
 
 import json
 import os
@@ -9,9 +12,9 @@ from pathlib import Path
 import boto3
 from support import ROLE, SKLEARN, cluster, get, instances, put, refused, s3, sagemaker, same, until
 
-ANALYZER = "156813124566.dkr.ecr.us-east-1.amazonaws.com/sagemaker-model-monitor-analyzer"
-# A user's container, which finds a violation in each window and counts its requests.
-OWN = """
+ANALYZER_IMAGE = "156813124566.dkr.ecr.us-east-1.amazonaws.com/sagemaker-model-monitor-analyzer"
+# A custom monitoring container, which reports a violation in every window and counts the requests.
+CUSTOM_MONITOR_SCRIPT = """
 echo '{"violations": [{"feature_name": "all", "constraint_check_type": "own"}]}' > $output_path/constraint_violations.json
 echo "{\\"MetricName\\": \\"lines\\", \\"Value\\": $(find -L $dataset_source -type f | xargs cat | wc -l)}" \\
     > /opt/ml/output/metrics/cloudwatch/lines.jsonl
@@ -19,42 +22,47 @@ echo "{\\"MetricName\\": \\"lines\\", \\"Value\\": $(find -L $dataset_source -ty
 os.chdir(Path(sys.argv[-1]).parent)
 
 
-def table(shift):
+def make_csv(shift):
     return "".join(f"{shift + n % 50},{n % 7}\n" for n in range(200))
 
 
-def captured():
-    found = s3.list_objects_v2(Bucket="mine", Prefix="seen/").get("Contents", [])
-    return sum(get(it["Key"]).count(b"\n") for it in found)
+def count_captured_requests():
+    objects = s3.list_objects_v2(Bucket="mine", Prefix="seen/").get("Contents", [])
+    return sum(get(entry["Key"]).count(b"\n") for entry in objects)
 
 
-def executions(name):
-    found = sagemaker.list_monitoring_executions(MonitoringScheduleName=name)
-    return found["MonitoringExecutionSummaries"]
+def list_executions(name):
+    response = sagemaker.list_monitoring_executions(MonitoringScheduleName=name)
+    return response["MonitoringExecutionSummaries"]
 
 
-def ended(name, count):
-    found = [it for it in executions(name) if it["MonitoringExecutionStatus"][0] in "CF"]
-    return len(found) == count and found
+def finished_executions(name, count):
+    finished = [
+        entry for entry in list_executions(name) if entry["MonitoringExecutionStatus"][0] in "CF"
+    ]
+    return len(finished) == count and finished
 
 
-def schedule(name, source, **when):
+def create_schedule(name, source, **schedule_config):
     output = {"S3Uri": "s3://mine/reports", "LocalPath": "/opt/ml/processing/output"}
-    program = {"ImageUri": SKLEARN, "ContainerEntrypoint": ["sh", "-c"]}
-    # An argument has at most 256 characters.
-    program |= {"ContainerArguments": ['eval "$ONE"; eval "$TWO"']}
-    one, two = OWN.strip().split("\n", 1)
+    app_spec = {"ImageUri": SKLEARN, "ContainerEntrypoint": ["sh", "-c"]}
+    # Arguments are limited to 256 characters, so the script is passed in environment variables.
+    app_spec |= {"ContainerArguments": ['eval "$ONE"; eval "$TWO"']}
+    first_command, second_command = CUSTOM_MONITOR_SCRIPT.strip().split("\n", 1)
     sagemaker.create_data_quality_job_definition(
         JobDefinitionName=name,
-        DataQualityAppSpecification=program | {"Environment": {"ONE": one, "TWO": two}},
+        DataQualityAppSpecification=app_spec
+        | {"Environment": {"ONE": first_command, "TWO": second_command}},
         DataQualityJobInput=source,
         DataQualityJobOutputConfig={"MonitoringOutputs": [{"S3Output": output}]},
         JobResources={"ClusterConfig": instances(1)},
         RoleArn=ROLE,
     )
+
     config = {"MonitoringJobDefinitionName": name, "MonitoringType": "DataQuality"}
     sagemaker.create_monitoring_schedule(
-        MonitoringScheduleName=name, MonitoringScheduleConfig=config | {"ScheduleConfig": when}
+        MonitoringScheduleName=name,
+        MonitoringScheduleConfig=config | {"ScheduleConfig": schedule_config},
     )
 
 
@@ -64,41 +72,49 @@ sagemaker.create_model(
     ModelName="m", PrimaryContainer={"Image": SKLEARN, "ModelDataUrl": "s3://mine/m"}
 )
 cluster("deploy", "m", "--name", "web", "--capture", "100", "--capture-to", "s3://mine/seen")
-runtime, rows = boto3.client("sagemaker-runtime"), table(30).split()
-for first in range(10):
-    body = "\n".join(rows[first::10])
+
+runtime = boto3.client("sagemaker-runtime")
+rows = make_csv(30).split()
+for offset in range(10):
+    body = "\n".join(rows[offset::10])
     runtime.invoke_endpoint(EndpointName="web", ContentType="text/csv", Body=body)
-put("train.csv", "age,kind\n" + table(0))
+
+put("train.csv", "age,kind\n" + make_csv(0))
 Path("job").mkdir()
 Path("job/pipeline.toml").write_text('name = "again"\n[steps.train]\nrun = "true"')
 create = "monitor", "create", "web", "--every", "1d", "--baseline"
 cluster(*create, "s3://cohort/absent.csv", fails_with="there is no `s3://cohort/absent.csv`")
-[web] = cluster(*create, "s3://mine/train.csv", "--on-violation", "job/pipeline.toml")
-baseline = web["status"]["baseline"][1]
-place = {"LocalPath": "/opt/ml/processing/input"}
-never = {"ScheduleExpression": "cron(0 0 1 1 ? 2199)"}
-schedule("Own", {"EndpointInput": {"EndpointName": "web", **place}}, **never)
+[web_monitor] = cluster(*create, "s3://mine/train.csv", "--on-violation", "job/pipeline.toml")
+baseline = web_monitor["status"]["baseline"][1]
 
-until(lambda: captured() == 10)
+local_input = {"LocalPath": "/opt/ml/processing/input"}
+far_future_schedule = {"ScheduleExpression": "cron(0 0 1 1 ? 2199)"}
+create_schedule(
+    "Own", {"EndpointInput": {"EndpointName": "web", **local_input}}, **far_future_schedule
+)
+
+until(lambda: count_captured_requests() == 10)
 cluster("monitor", "run", "own", "--detach")
 cluster("monitor", "run", "own", "--detach")
 
 # While the runs wait for late requests, a pipeline checks other data against the baseline.
-put("new/rows.csv", "age,kind\n" + table(30))
-data = {"S3Uri": "s3://mine/new", "S3DataType": "S3Prefix", "S3InputMode": "File", **place}
+put("new/rows.csv", "age,kind\n" + make_csv(30))
+data = {"S3Uri": "s3://mine/new", "S3DataType": "S3Prefix", "S3InputMode": "File", **local_input}
 output = {"S3Uri": "s3://mine/check", "LocalPath": "/opt/ml/processing/output"}
 output |= {"S3UploadMode": "EndOfJob"}
 arguments = {
-    "AppSpecification": {"ImageUri": ANALYZER},
+    "AppSpecification": {"ImageUri": ANALYZER_IMAGE},
     "Environment": {"dataset_source": data["LocalPath"], "output_path": output["LocalPath"]},
     "ProcessingInputs": [{"InputName": "data", "S3Input": data}],
     "ProcessingOutputConfig": {"Outputs": [{"OutputName": "out", "S3Output": output}]},
     "ProcessingResources": {"ClusterConfig": instances(1)},
     "RoleArn": ROLE,
 }
+
 step = {"Name": "Drift", "Type": "QualityCheck", "CheckType": "DATA_QUALITY"}
 step |= {
-    f"SuppliedBaseline{it}": f"{baseline}/{it.lower()}.json" for it in ("Statistics", "Constraints")
+    f"SuppliedBaseline{kind}": f"{baseline}/{kind.lower()}.json"
+    for kind in ("Statistics", "Constraints")
 }
 definition = {"Version": "2020-12-01", "Steps": [step | {"Arguments": arguments}]}
 sagemaker.create_pipeline(
@@ -106,22 +122,27 @@ sagemaker.create_pipeline(
 )
 arn = sagemaker.start_pipeline_execution(PipelineName="checks")["PipelineExecutionArn"]
 
-found = cluster("monitor", "run", "web")[-1]["status"]["findings"]
-same((found["rows"], [it["name"] for it in found["violations"]]), (200, ["age"]))
+findings = cluster("monitor", "run", "web")[-1]["status"]["findings"]
+same((findings["rows"], [entry["name"] for entry in findings["violations"]]), (200, ["age"]))
 cluster("monitor", "report", "web", "--html", "report.html")
 assert "<svg" in Path("report.html").read_text()
 until(lambda: "again" in json.dumps(cluster("get", "pipeline-run")))
 
 put("batch/rows.csv", "1,2\n3,4\n")
-batch = "--data", "s3://mine/batch", "--output", "s3://mine/scores", "--split", "none"
-cluster("transform", "m", *batch, "--capture", "s3://mine/captured")
+batch_args = "--data", "s3://mine/batch", "--output", "s3://mine/scores", "--split", "none"
+cluster("transform", "m", *batch_args, "--capture", "s3://mine/captured")
 source = {"DataCapturedDestinationS3Uri": "s3://mine/captured", "DatasetFormat": {"Csv": {}}}
-once = {"DataAnalysisStartTime": "-PT1H", "DataAnalysisEndTime": "-PT0H"}
-schedule("Batch", {"BatchTransformInput": source | place}, ScheduleExpression="NOW", **once)
-until(lambda: ended("Batch", 1))
+analysis_window = {"DataAnalysisStartTime": "-PT1H", "DataAnalysisEndTime": "-PT0H"}
+create_schedule(
+    "Batch",
+    {"BatchTransformInput": source | local_input},
+    ScheduleExpression="NOW",
+    **analysis_window,
+)
+until(lambda: finished_executions("Batch", 1))
 same(cluster("monitor", "report", "batch")[0]["status"]["findings"]["metrics"], {"lines": 2})
 
-# A transform that fails and continues repeats its ids, by which labels find its records.
+# A resumed transform must generate the same inference IDs, because labels are joined on them.
 put("rows/a", "".join(f"{n},{n % 4 == 0:d}\n" for n in range(40)))
 put("rows/b", "short\n")
 rows = {"DataSource": {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": "s3://mine/rows/"}}}
@@ -138,25 +159,34 @@ sagemaker.create_transform_job(
 state = lambda: sagemaker.describe_transform_job(TransformJobName="ids")["TransformJobStatus"]
 until(lambda: state() != "InProgress")
 same(state(), "Failed")
-before = get("ids/a.out")
+
+original_output = get("ids/a.out")
 s3.delete_object(Bucket="mine", Key="ids/a.out")
 put("rows/b", "40,1\n")
 cluster("resume", "ids", "--follow")
-same(get("ids/a.out"), before)
+same(get("ids/a.out"), original_output)
+
 labels = [
-    {"groundTruthData": {"data": it[1], "encoding": "CSV"}, "eventMetadata": {"eventId": it[-2]}}
-    for it in (line.split(",") for line in reversed(before.decode().split()))
+    {
+        "groundTruthData": {"data": cells[1], "encoding": "CSV"},
+        "eventMetadata": {"eventId": cells[-2]},
+    }
+    for cells in (line.split(",") for line in reversed(original_output.decode().split()))
 ]
 put(time.strftime("truth/%Y/%m/%d/%H/1.jsonl", time.gmtime()), "\n".join(map(json.dumps, labels)))
 limits = {"accuracy": {"threshold": 0.9, "comparison_operator": "LessThanThreshold"}}
 put("limits.json", json.dumps({"version": 0, "binary_classification_constraints": limits}))
 source |= {"DataCapturedDestinationS3Uri": "s3://mine/with-ids", "InferenceAttribute": "2"}
+
 sagemaker.create_model_quality_job_definition(
     JobDefinitionName="Right",
-    ModelQualityAppSpecification={"ImageUri": ANALYZER, "ProblemType": "BinaryClassification"},
+    ModelQualityAppSpecification={
+        "ImageUri": ANALYZER_IMAGE,
+        "ProblemType": "BinaryClassification",
+    },
     ModelQualityBaselineConfig={"ConstraintsResource": {"S3Uri": "s3://mine/limits.json"}},
     ModelQualityJobInput={
-        "BatchTransformInput": source | place,
+        "BatchTransformInput": source | local_input,
         "GroundTruthS3Input": {"S3Uri": "s3://mine/truth"},
     },
     ModelQualityJobOutputConfig={"MonitoringOutputs": [{"S3Output": output}]},
@@ -164,24 +194,28 @@ sagemaker.create_model_quality_job_definition(
     RoleArn=ROLE,
 )
 config = {"MonitoringJobDefinitionName": "Right", "MonitoringType": "ModelQuality"}
-config |= {"ScheduleConfig": {"ScheduleExpression": "NOW", **once}}
+config |= {"ScheduleConfig": {"ScheduleExpression": "NOW", **analysis_window}}
 until(lambda: state() != "InProgress")
 sagemaker.create_monitoring_schedule(
     MonitoringScheduleName="Right", MonitoringScheduleConfig=config
 )
-[run] = until(lambda: ended("Right", 1))
-same(run.get("FailureReason", run["MonitoringExecutionStatus"]), "CompletedWithViolations")
-found = cluster("monitor", "report", "right")[0]["status"]["findings"]
-same((found["rows"], found["metrics"]["accuracy"]), (40, 0.25))
 
-second, first = until(lambda: ended("Own", 2))
-same(first["MonitoringExecutionStatus"], "CompletedWithViolations")
-job = sagemaker.describe_processing_job(ProcessingJobName=first["ProcessingJobArn"].split("/")[1])
+[run] = until(lambda: finished_executions("Right", 1))
+same(run.get("FailureReason", run["MonitoringExecutionStatus"]), "CompletedWithViolations")
+findings = cluster("monitor", "report", "right")[0]["status"]["findings"]
+same((findings["rows"], findings["metrics"]["accuracy"]), (40, 0.25))
+
+second_execution, first_execution = until(lambda: finished_executions("Own", 2))
+same(first_execution["MonitoringExecutionStatus"], "CompletedWithViolations")
+job = sagemaker.describe_processing_job(
+    ProcessingJobName=first_execution["ProcessingJobArn"].split("/")[1]
+)
 results = job["ProcessingOutputConfig"]["Outputs"][0]["S3Output"]["S3Uri"]
 assert results.startswith("s3://mine/reports/web/Own/"), results
 assert b"own" in get(results.removeprefix("s3://mine/") + "/constraint_violations.json")
+
 dimensions = [{"Name": "Endpoint", "Value": "web"}, {"Name": "MonitoringSchedule", "Value": "Own"}]
-lines = boto3.client("cloudwatch").get_metric_statistics(
+line_statistics = boto3.client("cloudwatch").get_metric_statistics(
     Namespace="aws/sagemaker/Endpoints/data-metrics",
     MetricName="lines",
     Dimensions=dimensions,
@@ -190,31 +224,33 @@ lines = boto3.client("cloudwatch").get_metric_statistics(
     Period=3600,
     Statistics=["Sum"],
 )
-same(sum(it["Sum"] for it in lines["Datapoints"]), 10)
+same(sum(entry["Sum"] for entry in line_statistics["Datapoints"]), 10)
 
 # No request is checked twice, and a window without data does not end the alert.
-same(second["FailureReason"], "Job inputs had no data")
+same(second_execution["FailureReason"], "Job inputs had no data")
 [alert] = sagemaker.list_monitoring_alerts(MonitoringScheduleName="Own")["MonitoringAlertSummaries"]
 same(alert["AlertStatus"], "InAlert")
 history = sagemaker.list_monitoring_alert_history(MonitoringScheduleName="Own")
-same([it["AlertStatus"] for it in history["MonitoringAlertHistory"]], ["InAlert"])
+same([entry["AlertStatus"] for entry in history["MonitoringAlertHistory"]], ["InAlert"])
 
 sagemaker.stop_monitoring_schedule(MonitoringScheduleName="Own")
-listed = sagemaker.list_monitoring_schedules(EndpointName="web", SortBy="Name")
+schedules = sagemaker.list_monitoring_schedules(EndpointName="web", SortBy="Name")
 same(
     {
-        it["MonitoringScheduleName"]: it["MonitoringScheduleStatus"]
-        for it in listed["MonitoringScheduleSummaries"]
+        entry["MonitoringScheduleName"]: entry["MonitoringScheduleStatus"]
+        for entry in schedules["MonitoringScheduleSummaries"]
     },
     {"Own": "Stopped", "web": "Scheduled"},
 )
 sagemaker.delete_monitoring_schedule(MonitoringScheduleName="Own")
 refused("ResourceNotFound", sagemaker.describe_monitoring_schedule, MonitoringScheduleName="Own")
 
-# That check fails on drift, and says where its files are.
-steps = lambda: sagemaker.list_pipeline_execution_steps(PipelineExecutionArn=arn)
-[step] = until(lambda: [it for it in steps()["PipelineExecutionSteps"] if "EndTime" in it])
+# The pipeline's quality check fails on drift, and reports where its files are.
+list_steps = lambda: sagemaker.list_pipeline_execution_steps(PipelineExecutionArn=arn)
+[step] = until(
+    lambda: [entry for entry in list_steps()["PipelineExecutionSteps"] if "EndTime" in entry]
+)
 same(step["FailureReason"], "1 violation in 200 rows: age")
-about = step["Metadata"]["QualityCheck"]
-same(about["BaselineUsedForDriftCheckStatistics"], f"{baseline}/statistics.json")
-assert b"age" in get(about["CalculatedBaselineStatistics"].removeprefix("s3://mine/"))
+check_metadata = step["Metadata"]["QualityCheck"]
+same(check_metadata["BaselineUsedForDriftCheckStatistics"], f"{baseline}/statistics.json")
+assert b"age" in get(check_metadata["CalculatedBaselineStatistics"].removeprefix("s3://mine/"))

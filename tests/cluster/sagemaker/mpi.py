@@ -1,4 +1,6 @@
-"""The distribution `mpi` with the SDK and Open MPI. The jobs are isolated, because MPI listens on every address."""
+"""Tests the SDK's `mpi` distribution with Open MPI. The jobs use network isolation, because MPI listens on all
+interfaces.
+"""
 
 import io
 import json
@@ -13,7 +15,7 @@ from sagemaker.inputs import TrainingInput
 from sagemaker.tensorflow import TensorFlow
 from support import ROLE, SKLEARN, get, put, refused, sagemaker, same, start
 
-SCRIPT = """
+TRAINING_SCRIPT = """
 import json, os, sys
 from pathlib import Path
 from mpi4py import MPI
@@ -30,18 +32,18 @@ if world.rank == 0:
     print("total:", total)
     Path("/opt/ml/model/model.json").write_text(json.dumps([total, seen, sys.argv[1:]]))
 """
-# With it, the SDK sends the metrics of an isolated job to MLflow, which is not installed.
+# If this is set, the SDK sends an isolated job's metrics to MLflow, which is not installed.
 os.environ.pop("MLFLOW_TRACKING_URI", None)
 folder = tempfile.TemporaryDirectory()
 script = Path(folder.name, "train.py")
-script.write_text(SCRIPT)
+script.write_text(TRAINING_SCRIPT)
 put("numbers/a", "1")
 put("numbers/b", "10")
-MPI = Path(os.environ["COHORT_TEST_MPI"])
-WITH_MPI = {"PATH": f"{MPI}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{MPI}/lib"}
+MPI_DIR = Path(os.environ["COHORT_TEST_MPI"])
+MPI_ENV = {"PATH": f"{MPI_DIR}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{MPI_DIR}/lib"}
 
 
-def ended(name):
+def wait_for_job(name):
     waiter = sagemaker.get_waiter("training_job_completed_or_stopped")
     try:
         waiter.wait(TrainingJobName=name)
@@ -50,7 +52,7 @@ def ended(name):
     return sagemaker.describe_training_job(TrainingJobName=name)
 
 
-options = "-verbose --NCCL_DEBUG WARN -x MINE=7 -bind-to none"
+mpi_options = "-verbose --NCCL_DEBUG WARN -x MINE=7 -bind-to none"
 TensorFlow(
     entry_point=str(script),
     role=ROLE,
@@ -61,34 +63,62 @@ TensorFlow(
     model_dir=False,
     hyperparameters={"rate": 0.5},
     metric_definitions=[{"Name": "total", "Regex": r"total: (\d+)"}],
-    environment=WITH_MPI,
+    environment=MPI_ENV,
     enable_network_isolation=True,
-    distribution={"mpi": {"enabled": True, "processes_per_host": 2, "custom_mpi_options": options}},
+    distribution={
+        "mpi": {"enabled": True, "processes_per_host": 2, "custom_mpi_options": mpi_options}
+    },
 ).fit(TrainingInput("s3://mine/numbers", distribution="ShardedByS3Key"), job_name="sum", wait=False)
-job = ended("sum")
+
+job = wait_for_job("sum")
 same((job["TrainingJobStatus"], job.get("FailureReason")), ("Completed", None))
 same([metric["Value"] for metric in job["FinalMetricDataList"]], [22])
 with tarfile.open(fileobj=io.BytesIO(get("out/sum/output/model.tar.gz"))) as archive:
     model = json.load(archive.extractfile("model.json"))
-seen = [[f"algo-{host}", local, "7", "WARN"] for host in "12" for local in "01"]
-same(model, [22, seen, ["--rate", "0.5"]])
+expected_rank_info = [[f"algo-{host}", local, "7", "WARN"] for host in "12" for local in "01"]
+same(model, [22, expected_rank_info, ["--rate", "0.5"]])
 
 
-def again(name, mpi=None, **more):
-    """The same script with the defaults of MPI. Without the SDK, whose `fit` takes seconds."""
-    given = {key: value for key, value in job["HyperParameters"].items() if "_mpi_" not in key}
-    given |= {f"sagemaker_mpi_{key}": it for key, it in {"enabled": "true", **(mpi or {})}.items()}
+def rerun_expecting_failure(name, mpi=None, **job_options):
+    """Reruns the script with default MPI settings, and returns the failure reason. Bypasses the SDK, whose `fit`
+    takes seconds.
+    """
+    hyperparameters = {
+        key: value for key, value in job["HyperParameters"].items() if "_mpi_" not in key
+    }
+    hyperparameters |= {
+        f"sagemaker_mpi_{key}": value for key, value in {"enabled": "true", **(mpi or {})}.items()
+    }
     data = job["InputDataConfig"]
-    start(name, 2, HyperParameters=given, InputDataConfig=data, EnableNetworkIsolation=True, **more)
-    return ended(name)["FailureReason"]
+    start(
+        name,
+        2,
+        HyperParameters=hyperparameters,
+        InputDataConfig=data,
+        EnableNetworkIsolation=True,
+        **job_options,
+    )
+    return wait_for_job(name)["FailureReason"]
 
 
-reason = again("fails", Environment=WITH_MPI | {"FAILS": "1"})
+reason = rerun_expecting_failure("fails", Environment=MPI_ENV | {"FAILS": "1"})
 assert reason.endswith(": ValueError: one of 2"), reason
 if not shutil.which("mpirun"):
-    reason = again("without")
+    reason = rerun_expecting_failure("without")
     assert "needs Open MPI, but this host has no `mpirun`" in reason, reason
 
-refused("is `-1`; expected a number", again, "no", {"num_of_processes_per_host": "-1"})
-refused("--NCCL_DEBUG has no value", again, "no", {"custom_mpi_options": "--NCCL_DEBUG"})
-refused("with your own image is not available", again, "no", image="registry.invalid/mine:1")
+refused(
+    "is `-1`; expected a number", rerun_expecting_failure, "no", {"num_of_processes_per_host": "-1"}
+)
+refused(
+    "--NCCL_DEBUG has no value",
+    rerun_expecting_failure,
+    "no",
+    {"custom_mpi_options": "--NCCL_DEBUG"},
+)
+refused(
+    "with your own image is not available",
+    rerun_expecting_failure,
+    "no",
+    image="registry.invalid/mine:1",
+)

@@ -1,4 +1,4 @@
-"""Notebook instances with their scripts, and the files that JupyterLab has after a stop and a failed start."""
+"""Tests notebook instances: lifecycle scripts, and that files survive a stop and a failed start."""
 
 import base64
 import pathlib
@@ -7,43 +7,51 @@ import sys
 import requests
 from support import *
 
-NAME, CONFIG = {"NotebookInstanceName": "Lab"}, {"NotebookInstanceLifecycleConfigName": "Setup"}
+NOTEBOOK = {"NotebookInstanceName": "Lab"}
+LIFECYCLE_CONFIG = {"NotebookInstanceLifecycleConfigName": "Setup"}
 
 
-def hook(script):
+def lifecycle_hook(script):
     return [{"Content": base64.b64encode(script.encode()).decode()}]
 
 
 def wait(state):
-    sagemaker.get_waiter(f"notebook_instance_{state}").wait(**NAME)
+    sagemaker.get_waiter(f"notebook_instance_{state}").wait(**NOTEBOOK)
 
 
 def sign_in():
-    """A function that calls the API for Jupyter's files."""
+    """Signs in to the notebook and returns a function that calls Jupyter's contents API."""
     session = requests.Session()
-    link = sagemaker.create_presigned_notebook_instance_url(**NAME)["AuthorizedUrl"]
-    origin = session.get(link).url.partition("/apps/")[0]
+    presigned_url = sagemaker.create_presigned_notebook_instance_url(**NOTEBOOK)["AuthorizedUrl"]
+    origin = session.get(presigned_url).url.partition("/apps/")[0]
 
-    def files(method, name, **body):
+    def contents_api(method, name, **body):
         url = f"{origin}/apps/lab/api/contents/{name}"
-        answer = session.request(method, url, json=body or None, headers={"Origin": origin})
-        assert answer.ok, answer.text
-        return answer.json()["content"] if method == "GET" else None
+        response = session.request(method, url, json=body or None, headers={"Origin": origin})
+        assert response.ok, response.text
+        return response.json()["content"] if method == "GET" else None
 
-    return files
+    return contents_api
 
 
-# As Windows saves it. The Python and the program are those that a cell gets.
+# The script has a BOM and CRLF, as on Windows. It must find the same Python and `cluster` binary as a notebook
+# cell.
 on_start = "\ufeffecho $USER >> starts\r\ncluster get notebook | grep -q lab\r\npip --version\r\n"
 sagemaker.create_notebook_instance_lifecycle_config(
-    **CONFIG, OnCreate=hook("echo once >> created; touch old gone"), OnStart=hook(on_start)
+    **LIFECYCLE_CONFIG,
+    OnCreate=lifecycle_hook("echo once >> created; touch old gone"),
+    OnStart=lifecycle_hook(on_start),
 )
-same(sagemaker.describe_notebook_instance_lifecycle_config(**CONFIG)["OnStart"], hook(on_start))
+same(
+    sagemaker.describe_notebook_instance_lifecycle_config(**LIFECYCLE_CONFIG)["OnStart"],
+    lifecycle_hook(on_start),
+)
+
 update_config = sagemaker.update_notebook_instance_lifecycle_config
-other = {"NotebookInstanceLifecycleConfigName": "Other"}
-sagemaker.create_notebook_instance_lifecycle_config(**other)
+other_config = {"NotebookInstanceLifecycleConfigName": "Other"}
+sagemaker.create_notebook_instance_lifecycle_config(**other_config)
 sagemaker.create_notebook_instance_lifecycle_config(NotebookInstanceLifecycleConfigName="Third")
-update_config(**other, OnStart=hook("false"))
+update_config(**other_config, OnStart=lifecycle_hook("false"))
 pages = sagemaker.get_paginator("list_notebook_instance_lifecycle_configs").paginate(
     SortBy="LastModifiedTime", PaginationConfig={"PageSize": 1}
 )
@@ -51,36 +59,48 @@ names = list(pages.search("NotebookInstanceLifecycleConfigs[].NotebookInstanceLi
 same(names, ["Other", "Third", "Setup"])
 for name in names[:2]:
     sagemaker.delete_notebook_instance_lifecycle_config(NotebookInstanceLifecycleConfigName=name)
-refused("base64", update_config, **CONFIG, OnStart=[{"Content": "echo plain!"}])
-new = {**NAME, "InstanceType": "ml.t3.medium", "RoleArn": ROLE}
-refused("does not exist", sagemaker.create_notebook_instance, **new, LifecycleConfigName="none")
+refused("base64", update_config, **LIFECYCLE_CONFIG, OnStart=[{"Content": "echo plain!"}])
+
+create_request = {**NOTEBOOK, "InstanceType": "ml.t3.medium", "RoleArn": ROLE}
 refused(
-    "DefaultCodeRepository", sagemaker.create_notebook_instance, **new, DefaultCodeRepository="r"
+    "does not exist",
+    sagemaker.create_notebook_instance,
+    **create_request,
+    LifecycleConfigName="none",
+)
+refused(
+    "DefaultCodeRepository",
+    sagemaker.create_notebook_instance,
+    **create_request,
+    DefaultCodeRepository="r",
 )
 tags = [{"Key": "team", "Value": "a"}]
-created = sagemaker.create_notebook_instance(**new, LifecycleConfigName="Setup", Tags=tags)
+created = sagemaker.create_notebook_instance(
+    **create_request, LifecycleConfigName="Setup", Tags=tags
+)
 same(sagemaker.list_tags(ResourceArn=created["NotebookInstanceArn"])["Tags"], tags)
-refused("duplicate", sagemaker.create_notebook_instance, **new)
+refused("duplicate", sagemaker.create_notebook_instance, **create_request)
+
 wait("in_service")
-refused("Status (InService) not in", sagemaker.delete_notebook_instance, **NAME)
+refused("Status (InService) not in", sagemaker.delete_notebook_instance, **NOTEBOOK)
 cluster("notebook", "lab", "--gpus", "1", fails_with="`cluster stop lab` first")
-listed = sagemaker.list_notebook_instances(
+listing = sagemaker.list_notebook_instances(
     StatusEquals="InService", NotebookInstanceLifecycleConfigNameContains="Set"
 )
-same([it["NotebookInstanceName"] for it in listed["NotebookInstances"]], ["Lab"])
+same([it["NotebookInstanceName"] for it in listing["NotebookInstances"]], ["Lab"])
 same(sagemaker.list_training_jobs()["TrainingJobSummaries"], [])
 
-files = sign_in()
-# Jupyter must not import this one.
-files("PUT", "json.py", type="file", format="text", content="raise SystemExit(9)")
-files("PATCH", "old", path="new")
-files("DELETE", "gone")
-sagemaker.stop_notebook_instance(**NAME)
+contents_api = sign_in()
+# This file must not shadow the standard library when Jupyter restarts.
+contents_api("PUT", "json.py", type="file", format="text", content="raise SystemExit(9)")
+contents_api("PATCH", "old", path="new")
+contents_api("DELETE", "gone")
+sagemaker.stop_notebook_instance(**NOTEBOOK)
 wait("stopped")
 cluster("delete", "lab", fails_with="--kind notebook")
 
-update_config(**CONFIG, OnStart=hook("echo failed >> starts; false; rm starts"))
-sagemaker.start_notebook_instance(**NAME)
+update_config(**LIFECYCLE_CONFIG, OnStart=lifecycle_hook("echo failed >> starts; false; rm starts"))
+sagemaker.start_notebook_instance(**NOTEBOOK)
 try:
     wait("in_service")
 except WaiterError as error:
@@ -89,38 +109,44 @@ else:
     raise AssertionError("it has started")
 
 sagemaker.update_notebook_instance(
-    **NAME, InstanceType="ml.t3.large", DisassociateLifecycleConfig=True
+    **NOTEBOOK, InstanceType="ml.t3.large", DisassociateLifecycleConfig=True
 )
-found = sagemaker.describe_notebook_instance(**NAME)
-same((found["NotebookInstanceStatus"], found["InstanceType"]), ("Failed", "ml.t3.large"))
-sagemaker.delete_notebook_instance_lifecycle_config(**CONFIG)
+description = sagemaker.describe_notebook_instance(**NOTEBOOK)
+same(
+    (description["NotebookInstanceStatus"], description["InstanceType"]), ("Failed", "ml.t3.large")
+)
+sagemaker.delete_notebook_instance_lifecycle_config(**LIFECYCLE_CONFIG)
 same(sagemaker.list_notebook_instance_lifecycle_configs()["NotebookInstanceLifecycleConfigs"], [])
+
 same(cluster("notebook", "lab")[0]["state"], "running")
-files = sign_in()
-names = sorted(it["name"] for it in files("GET", "") if it["type"] == "file")
+contents_api = sign_in()
+names = sorted(it["name"] for it in contents_api("GET", "") if it["type"] == "file")
 same(names, ["created", "json.py", "new", "starts"])
-same((files("GET", "created"), files("GET", "starts")), ("once\n", "ann\nfailed\n"))
+same((contents_api("GET", "created"), contents_api("GET", "starts")), ("once\n", "ann\nfailed\n"))
+
 cluster("stop", "lab")
 wait("stopped")
-sagemaker.delete_notebook_instance(**NAME)
+sagemaker.delete_notebook_instance(**NOTEBOOK)
 wait("deleted")
 
-# A notebook of the command line begins with a copy of a folder, and then keeps its own files.
-project = pathlib.Path(sys.argv[-1]).with_name("project")
-project.mkdir()
+# A notebook created from the CLI starts with a copy of a folder, and its files are independent from then on.
+project_dir = pathlib.Path(sys.argv[-1]).with_name("project")
+project_dir.mkdir()
 for name in ("changed", "gone"):
-    (project / name).write_text("first")
-(script := project.with_name("imports.sh")).write_text(
+    (project_dir / name).write_text("first")
+(script := project_dir.with_name("imports.sh")).write_text(
     "python -c 'import lightgbm, mlflow, pyarrow, xgboost'"
 )
-cluster("notebook", "lab", "--files", str(project), "--start-script", str(script))
-files = sign_in()
-same(files("GET", "changed"), "first")
-files("PUT", "changed", type="file", format="text", content="second")
-files("DELETE", "gone")
+cluster("notebook", "lab", "--files", str(project_dir), "--start-script", str(script))
+
+contents_api = sign_in()
+same(contents_api("GET", "changed"), "first")
+contents_api("PUT", "changed", type="file", format="text", content="second")
+contents_api("DELETE", "gone")
 cluster("stop", "lab")
 wait("stopped")
+
 cluster("notebook", "lab", "--defaults")
-files = sign_in()
-same([it["name"] for it in files("GET", "") if it["type"] == "file"], ["changed"])
-same((files("GET", "changed"), (project / "changed").read_text()), ("second", "first"))
+contents_api = sign_in()
+same([it["name"] for it in contents_api("GET", "") if it["type"] == "file"], ["changed"])
+same((contents_api("GET", "changed"), (project_dir / "changed").read_text()), ("second", "first"))

@@ -1,4 +1,4 @@
-"""Data capture and the Inference Recommender through boto3."""
+"""Tests data capture and the Inference Recommender through boto3."""
 
 import json
 import time
@@ -16,14 +16,16 @@ sagemaker.create_model(
 )
 
 
-def recommended():
-    found = sagemaker.describe_model(ModelName="m")["DeploymentRecommendation"]
-    each = found["RealTimeInferenceRecommendations"]
-    return found["RecommendationStatus"], [(it["InstanceType"], it["Environment"]) for it in each]
+def get_recommendations():
+    recommendation = sagemaker.describe_model(ModelName="m")["DeploymentRecommendation"]
+    entries = recommendation["RealTimeInferenceRecommendations"]
+    return recommendation["RecommendationStatus"], [
+        (it["InstanceType"], it["Environment"]) for it in entries
+    ]
 
 
-until(lambda: recommended()[0] != "IN_PROGRESS")
-same(recommended(), ("COMPLETED", [("ml.m5.large", {})]))
+until(lambda: get_recommendations()[0] != "IN_PROGRESS")
+same(get_recommendations(), ("COMPLETED", [("ml.m5.large", {})]))
 
 payload = {"SamplePayloadUrl": "s3://mine/payload", "SupportedContentTypes": ["text/csv"]}
 container = {"PayloadConfig": payload, "SupportedInstanceTypes": ["ml.c5.large"]}
@@ -46,24 +48,32 @@ sagemaker.get_waiter("endpoint_in_service").wait(EndpointName="Web")
 same(
     sagemaker.describe_endpoint(EndpointName="Web")["DataCaptureConfig"]["CaptureStatus"], "Started"
 )
+
 runtime = boto3.client("sagemaker-runtime")
 runtime.invoke_endpoint(EndpointName="Web", ContentType="text/csv", Body="7", InferenceId="first")
-found = until(lambda: s3.list_objects_v2(Bucket="mine", Prefix="seen/Web/V/").get("Contents"))
-line = json.loads(get(found[0]["Key"]))
+capture_files = until(
+    lambda: s3.list_objects_v2(Bucket="mine", Prefix="seen/Web/V/").get("Contents")
+)
+captured_event = json.loads(get(capture_files[0]["Key"]))
 same(
-    (list(line["captureData"]), line["eventMetadata"]["inferenceId"]), (["endpointInput"], "first")
+    (list(captured_event["captureData"]), captured_event["eventMetadata"]["inferenceId"]),
+    (["endpointInput"], "first"),
 )
 
 while "CompletionTime" not in (
-    ended := sagemaker.describe_inference_recommendations_job(JobName="Size")
+    description := sagemaker.describe_inference_recommendations_job(JobName="Size")
 ):
     time.sleep(0.2)
-[best] = ended["InferenceRecommendations"]
-same((ended["Status"], best["EndpointConfiguration"]["InstanceType"]), ("COMPLETED", "ml.c5.large"))
-assert best["Metrics"]["MaxInvocations"] >= 60
+[best_recommendation] = description["InferenceRecommendations"]
+same(
+    (description["Status"], best_recommendation["EndpointConfiguration"]["InstanceType"]),
+    ("COMPLETED", "ml.c5.large"),
+)
+assert best_recommendation["Metrics"]["MaxInvocations"] >= 60
+
 [step] = sagemaker.list_inference_recommendations_job_steps(JobName="Size")["Steps"]
-same(step["InferenceBenchmark"]["Metrics"], best["Metrics"])
-listed = sagemaker.list_inference_recommendations_jobs(
+same(step["InferenceBenchmark"]["Metrics"], best_recommendation["Metrics"])
+listing = sagemaker.list_inference_recommendations_jobs(
     StatusEquals="COMPLETED", ModelNameEquals="m"
 )
-same([one["JobName"] for one in listed["InferenceRecommendationsJobs"]], ["Size"])
+same([summary["JobName"] for summary in listing["InferenceRecommendationsJobs"]], ["Size"])

@@ -1,13 +1,13 @@
-"""The rules of the Debugger and the profiler, as the SDK sends them."""
+"""Tests Debugger and profiler rules configured through the SageMaker SDK."""
 
 from sagemaker.debugger import ProfilerRule, Rule, rule_configs
 from sagemaker.estimator import Estimator
 from support import ROLE, SKLEARN, same
 
-LOSSES = "for step in $(seq 30); do echo train 1 valid 2; done"
+CONSTANT_LOSS_SCRIPT = "for step in $(seq 30); do echo train 1 valid 2; done"
 
 
-def fit(script, *rules):
+def fit_with_rules(script, *rules):
     metrics = [{"Name": f"{name}:loss", "Regex": name + r" (\S+)"} for name in ("train", "valid")]
     estimator = Estimator(
         SKLEARN,
@@ -19,16 +19,19 @@ def fit(script, *rules):
         metric_definitions=metrics,
         rules=list(rules),
     )
+
     estimator.fit(logs="None")
     job = estimator.latest_training_job
-    return job.describe(), {one["RuleConfigurationName"]: one for one in job.rule_job_summary()}
+    return job.describe(), {
+        summary["RuleConfigurationName"]: summary for summary in job.rule_job_summary()
+    }
 
 
-mail = rule_configs.ActionList(rule_configs.Email("ann@example.com"))
-job, rules = fit(
-    LOSSES,
+email_action = rule_configs.ActionList(rule_configs.Email("ann@example.com"))
+job, rules = fit_with_rules(
+    CONSTANT_LOSS_SCRIPT,
     Rule.sagemaker(rule_configs.loss_not_decreasing(), rule_parameters={"num_steps": "5"}),
-    Rule.sagemaker(rule_configs.overfit(), actions=mail),
+    Rule.sagemaker(rule_configs.overfit(), actions=email_action),
     Rule.sagemaker(rule_configs.overtraining()),
     Rule.sagemaker(rule_configs.exploding_tensor()),
     Rule.sagemaker(rule_configs.stalled_training_rule()),
@@ -37,6 +40,7 @@ job, rules = fit(
     ProfilerRule.sagemaker(rule_configs.LowGPUUtilization()),
 )
 same(job["TrainingJobStatus"], "Completed")
+
 expected = {
     "LossNotDecreasing": ("IssuesFound", "the mean of its last 5 values is 1.0000"),
     "Overfit": ("IssuesFound", "No effect here: the action email."),
@@ -53,9 +57,10 @@ for name, (status, details) in expected.items():
         rules[name]["RuleEvaluationStatus"] == status and details in rules[name]["StatusDetails"]
     ), rules[name]
 
-stop = rule_configs.ActionList(rule_configs.StopTraining())
-job, rules = fit(
-    "echo train nan; exec sleep 1000", Rule.sagemaker(rule_configs.exploding_tensor(), actions=stop)
+stop_action = rule_configs.ActionList(rule_configs.StopTraining())
+job, rules = fit_with_rules(
+    "echo train nan; exec sleep 1000",
+    Rule.sagemaker(rule_configs.exploding_tensor(), actions=stop_action),
 )
 same(
     (job["TrainingJobStatus"], rules["ExplodingTensor"]["RuleEvaluationStatus"]),

@@ -1,4 +1,7 @@
-"""Turns roles on: ada is an administrator, ann a member of the project `vision`, bob its viewer, and eve a member of `speech`."""
+"""Creates test users and enables access control when imported.
+
+ada is an administrator. In project `vision`, ann is a member and bob a viewer. eve is a member of `speech`.
+"""
 
 import boto3
 from botocore.config import Config
@@ -16,14 +19,14 @@ for line in [
     cluster(*line.split())
 
 
-def session(user, *options):
-    key, secret = cluster("key", "create", "--user", user, *options)[-1]["key"].split(".")
-    return boto3.Session(key, secret)
+def create_session(user, *options):
+    key_id, secret = cluster("key", "create", "--user", user, *options)[-1]["key"].split(".")
+    return boto3.Session(key_id, secret)
 
 
-def client(session, service):
+def create_client(session, service):
     return session.client(service, config=Config(retries={"total_max_attempts": 1}))
 
 
-ada, ann, bob, eve = map(session, ("ada", "ann", "bob", "eve"))
-client(ann, "s3").create_bucket(Bucket="images")
+ada, ann, bob, eve = map(create_session, ("ada", "ann", "bob", "eve"))
+create_client(ann, "s3").create_bucket(Bucket="images")

@@ -1,4 +1,7 @@
-"""Speaks the protocol of checkpoints without PyTorch. Its argument says what to do."""
+"""Exercises the worker's checkpoint protocol without PyTorch.
+
+The first argument selects the scenario: `shards`, `lost` or `notice`.
+"""
 
 import json
 import mmap
@@ -11,91 +14,125 @@ import time
 
 from cohort.torch import channel
 
-SIZE = 1 << 21
-RANK, RANKS = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-link = channel.connect("checkpoints")
-answers = link.makefile()
+BUFFER_BYTES = 1 << 21
+RANK = int(os.environ["RANK"])
+WORLD_SIZE = int(os.environ["WORLD_SIZE"])
+
+connection = channel.connect("checkpoints")
+responses = connection.makefile()
 
 
-def ask(what, buffer=None, **more):
-    line = json.dumps({"ask": what, **more}).encode() + b"\n"
-    socket.send_fds(link, [line], [] if buffer is None else [buffer])
-    return json.loads(answers.readline())
+def send_request(what, buffer=None, **fields):
+    line = json.dumps({"ask": what, **fields}).encode() + b"\n"
+    socket.send_fds(connection, [line], [] if buffer is None else [buffer])
+    return json.loads(responses.readline())
 
 
-def filled(value):
+def create_filled_buffer(value):
     buffer = os.memfd_create("test", os.MFD_ALLOW_SEALING)
-    os.write(buffer, bytes([value]) * SIZE)
+    os.write(buffer, bytes([value]) * BUFFER_BYTES)
     return buffer
 
 
-def rows(first, count=1, name="model.w"):
-    part = {"offset": [first, 0], "length": [count, SIZE // 8]}
-    return {"name": name, "dtype": "U8", "shape": [RANKS, SIZE // 8], "slice": part, "at": 0}
+def row_slice(first_row, count=1, name="model.w"):
+    region = {"offset": [first_row, 0], "length": [count, BUFFER_BYTES // 8]}
+    return {
+        "name": name,
+        "dtype": "U8",
+        "shape": [WORLD_SIZE, BUFFER_BYTES // 8],
+        "slice": region,
+        "at": 0,
+    }
 
 
 def save(step):
-    """Each rank has one row."""
-    shard = {"shard": RANK, "shards": RANKS, "writer": "../any text"}
-    buffer = filled(10 * step + RANK)
-    assert ask("save", buffer, step=step, pieces=[rows(RANK)], metrics={"x": step}, **shard) == {}
+    """Saves a checkpoint to which each rank contributes one row."""
+    shard = {"shard": RANK, "shards": WORLD_SIZE, "writer": "../any text"}
+    buffer = create_filled_buffer(10 * step + RANK)
+    assert (
+        send_request(
+            "save", buffer, step=step, pieces=[row_slice(RANK)], metrics={"x": step}, **shard
+        )
+        == {}
+    )
 
 
 def load():
-    step = ask("open")["step"]
+    step = send_request("open")["step"]
     if step is not None:
-        buffer = filled(0)
-        assert ask("read", buffer, pieces=[rows(0, RANKS)]) == {}
-        found = mmap.mmap(buffer, SIZE, prot=mmap.PROT_READ)[: RANKS * SIZE // 8]
-        assert found == b"".join(bytes([10 * step + rank]) * (SIZE // 8) for rank in range(RANKS))
+        buffer = create_filled_buffer(0)
+        assert send_request("read", buffer, pieces=[row_slice(0, WORLD_SIZE)]) == {}
+        content = mmap.mmap(buffer, BUFFER_BYTES, prot=mmap.PROT_READ)[
+            : WORLD_SIZE * BUFFER_BYTES // 8
+        ]
+        assert content == b"".join(
+            bytes([10 * step + rank]) * (BUFFER_BYTES // 8) for rank in range(WORLD_SIZE)
+        )
     print("loaded step", step, flush=True)
     return step
 
 
-def refusals():
-    sparse = os.memfd_create("test", os.MFD_ALLOW_SEALING)
-    os.ftruncate(sparse, SIZE)
+def check_invalid_requests():
+    sparse_buffer = os.memfd_create("test", os.MFD_ALLOW_SEALING)
+    os.ftruncate(sparse_buffer, BUFFER_BYTES)
+
     for buffer, pieces, expected in [
-        (sparse, [rows(0)], "its pages are not allocated"),
-        (None, [rows(0)], "has no buffer"),
-        (filled(1), [rows(0), rows(0, name="twin")], "overlaps another one"),
-        (filled(1), [rows(0) | {"at": SIZE}], "not inside the shared memory"),
-        (filled(1), [rows(RANKS)], "a part that is not inside it"),
-        (filled(1), [rows(0, name="")], "it is empty"),
+        (sparse_buffer, [row_slice(0)], "its pages are not allocated"),
+        (None, [row_slice(0)], "has no buffer"),
+        (
+            create_filled_buffer(1),
+            [row_slice(0), row_slice(0, name="twin")],
+            "overlaps another one",
+        ),
+        (
+            create_filled_buffer(1),
+            [row_slice(0) | {"at": BUFFER_BYTES}],
+            "not inside the shared memory",
+        ),
+        (create_filled_buffer(1), [row_slice(WORLD_SIZE)], "a part that is not inside it"),
+        (create_filled_buffer(1), [row_slice(0, name="")], "it is empty"),
     ]:
-        assert expected in ask("save", buffer, step=1, pieces=pieces)["error"], expected
-    assert "no checkpoint is open" in ask("read", filled(0))["error"]
+        assert expected in send_request("save", buffer, step=1, pieces=pieces)["error"], expected
+    assert "no checkpoint is open" in send_request("read", create_filled_buffer(0))["error"]
 
 
 if sys.argv[1] == "shards":
     if load() is None:
-        refusals()
+        check_invalid_requests()
         if RANK == 1:
-            # A first attempt, with other values, whose other shard never comes.
+            # Simulate an abandoned attempt with different values, whose other shard never arrives.
             shard = {"shard": 1, "shards": 2, "writer": "first"}
-            assert ask("save", filled(99), step=1, pieces=[rows(1)], **shard) == {}
+            assert (
+                send_request(
+                    "save", create_filled_buffer(99), step=1, pieces=[row_slice(1)], **shard
+                )
+                == {}
+            )
+
         for step in (1, 2, 3, 2):
             save(step)
-            assert ask("wait", pending=0) == {"pending": 0, "failed": None}
+            assert send_request("wait", pending=0) == {"pending": 0, "failed": None}
         if RANK == 0:
             save(4)  # The other shard never comes.
         print("all are saved", flush=True)
         time.sleep(600)
 elif sys.argv[1] == "lost":
     save(1)
-    assert ask("open")["step"] == 1
-    links = [channel.connect("checkpoints") for _ in range(256)]
-    select.select(links, [], [])  # The worker closes one.
-    # The store cannot create the next folder.
+    assert send_request("open")["step"] == 1
+
+    connections = [channel.connect("checkpoints") for _ in range(256)]
+    select.select(connections, [], [])  # The worker closes one.
+
+    # Put a file where the store needs to create the next checkpoint's directory.
     open(sys.argv[2], "w").close()
     save(2)
     os._exit(1)
 elif load() is None:
 
-    def leave(*_):
+    def save_and_exit(*_):
         save(7)
         os._exit(143)
 
-    signal.signal(signal.SIGTERM, leave)
+    signal.signal(signal.SIGTERM, save_and_exit)
     print("ready", flush=True)
     time.sleep(600)

@@ -1,4 +1,4 @@
-"""Says how it was started, and waits to be killed. Its argument is what it does besides."""
+"""Reports whether it started warm or cold, then waits to be killed. The argument selects the test case."""
 
 import json
 import os
@@ -8,8 +8,10 @@ import subprocess
 import sys
 import time
 
-case, generation = sys.argv[1], int(os.environ["COHORT_GENERATION"])
+case = sys.argv[1]
+generation = int(os.environ["COHORT_GENERATION"])
 assert "transformers" not in sys.modules and "LIBRARY_WAS_HERE" not in os.environ
+
 modes = {"changing": f"g{generation}", "by-rank": os.environ["RANK"], "steady": case.upper()}
 modes["resuming"] = "fixed" if generation == 1 else "other"
 print(f"generation {generation} begins")
@@ -21,15 +23,17 @@ if case == "patched":
 
 library = __import__("transformers")
 assert os.environ["LIBRARY_WAS_HERE"] == "yes" and library.MODE == os.environ["LIBRARY_MODE"]
-if data := os.environ.get("CLUSTER_DATA_SHARED"):
-    assert os.listdir(data) == ["first"]
-    os.mkdir(f"{data}/second")
+if data_dir := os.environ.get("CLUSTER_DATA_SHARED"):
+    assert os.listdir(data_dir) == ["first"]
+    os.mkdir(f"{data_dir}/second")
+
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("asked to stop")))
-detached = subprocess.Popen(["sleep", "1000"], start_new_session=True)
-facts = {"generation": generation, "is_warm": library.IMPORTER != os.getpid(), "user": os.getuid()}
-print(json.dumps({**facts, "pid": os.getpid(), "detached": detached.pid}))
+detached_child = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+report = {"generation": generation, "is_warm": library.IMPORTER != os.getpid(), "user": os.getuid()}
+print(json.dumps({**report, "pid": os.getpid(), "detached": detached_child.pid}))
+
 if case == "greedy" and generation > 1:
-    more = b"x" * (300 << 20)
+    excess_memory = b"x" * (300 << 20)
 if case == "failing" and generation > 1:
     raise ValueError("a mistake")
 time.sleep(1000)

@@ -1,4 +1,7 @@
-"""Prints what must be the same in a warm and a cold start, and what must differ. The first start waits to be killed."""
+"""Prints values that must match between a warm and a cold start, and random draws that must differ between ranks.
+
+The first start waits to be killed.
+"""
 
 import atexit
 import importlib
@@ -15,12 +18,12 @@ RANK = int(os.environ["RANK"])
 was_imported = "torch" in sys.modules
 os.environ["OMP_NUM_THREADS"] = os.environ["MKL_NUM_THREADS"] = "2"
 os.environ["CUDA_VISIBLE_DEVICES"] = str(RANK)
-early = threading.Thread(target=time.sleep, args=(1000,), daemon=True)
-early.start()
+pre_import_thread = threading.Thread(target=time.sleep, args=(1000,), daemon=True)
+pre_import_thread.start()
 numpy, torch = map(importlib.import_module, ("numpy", "torch"))
 
 
-class Samples(torch.utils.data.Dataset):
+class RandomDataset(torch.utils.data.Dataset):
     def __len__(self):
         return 4
 
@@ -28,11 +31,13 @@ class Samples(torch.utils.data.Dataset):
         return torch.rand(1) + torch.utils.data.get_worker_info().id
 
 
-def load(method):
+def load_batches(method):
     torch.manual_seed(RANK)
-    # Only one rank pays for the imports of a spawned process.
+    # Spawned processes import slowly, so only rank 0 uses the requested method.
     method = method if RANK == 0 else "fork"
-    loader = torch.utils.data.DataLoader(Samples(), num_workers=1, multiprocessing_context=method)
+    loader = torch.utils.data.DataLoader(
+        RandomDataset(), num_workers=1, multiprocessing_context=method
+    )
     return [batch.item() for batch in loader]
 
 
@@ -42,15 +47,17 @@ def main():
     from huggingface_hub import constants
     from transformers import Trainer
 
-    drawn = {
+    random_draws = {
         "random": random.random(),
         "numpy": numpy.random.rand(),
         "torch": torch.rand(3).tolist(),
     }
+
     torch.distributed.init_process_group("gloo")
     total = torch.ones(300, 300) @ torch.ones(300, 300)
     torch.distributed.all_reduce(total)
-    same = {
+
+    invariants = {
         "rank": RANK,
         "start": [
             was_imported,
@@ -62,15 +69,29 @@ def main():
             repr(sys.flags),
         ],
         "stack": [frame.name for frame in traceback.extract_stack()],
-        "threads": [torch.get_num_threads(), early.is_alive(), os.getpgrp() == os.getpid()],
+        "threads": [
+            torch.get_num_threads(),
+            pre_import_thread.is_alive(),
+            os.getpgrp() == os.getpid(),
+        ],
         "variables": [sorted(os.environ), os.environ["CUDA_VISIBLE_DEVICES"], constants.HF_HOME],
         "libraries": [pytorch_lightning.utilities.rank_zero_only.rank, Trainer.__name__],
         "signals": [repr(signal.getsignal(it)) for it in (signal.SIGINT, signal.SIGTERM)],
-        "results": [total.sum().item(), load("fork"), load("forkserver")],
+        "results": [total.sum().item(), load_batches("fork"), load_batches("forkserver")],
     }
+
     generation = int(os.environ["COHORT_GENERATION"])
     torch.distributed.barrier()
-    print(json.dumps({"generation": generation, "pid": os.getpid(), "same": same, "drawn": drawn}))
+    print(
+        json.dumps(
+            {
+                "generation": generation,
+                "pid": os.getpid(),
+                "same": invariants,
+                "drawn": random_draws,
+            }
+        )
+    )
     if generation == 1:
         time.sleep(1000)
     torch.distributed.destroy_process_group()
@@ -79,6 +100,6 @@ def main():
 
 if __name__ == "__main__":
     main()
-    # Python flushes it at its end.
-    unclosed = open(f"unclosed-{RANK}", "w")  # noqa: SIM115
-    unclosed.write("written")
+    # Python must flush this file at exit.
+    unclosed_file = open(f"unclosed-{RANK}", "w")  # noqa: SIM115
+    unclosed_file.write("written")

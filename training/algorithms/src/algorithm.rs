@@ -1,10 +1,11 @@
-//! The interface of an algorithm: how it is trained and how its models are served.
+//! The traits through which built-in algorithms are trained and served. An algorithm is either a
+//! neural network or a learner, which implements its own loss and update rule.
 
 use std::collections::BTreeMap;
 
 use api_job::JobSpec;
 use api_job::data_report::ChannelReport;
-use api_job::schema::{AlgorithmSchema, Value};
+use api_job::schema::{AlgorithmSchema, HyperparameterValue};
 use learners::Learner;
 use ops::Device;
 
@@ -13,33 +14,38 @@ use crate::block::Model;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
-use crate::parameters::Entry;
-use crate::request::{Request, RequestError, Response};
+use crate::parameters::ParamEntry;
+use crate::request::{InferenceRequest, InferenceResponse, RequestError};
 use crate::sizes::TransformerSizes;
-use crate::transformer::writer::Writer;
-use crate::weights::{ADAPTERS, WeightFile};
+use crate::transformer::writer::TextGenerator;
+use crate::weights::{ADAPTER_PREFIX, WeightFile};
 use data::{Dataset, LocalChannels};
 
-/// Something that can be trained and served.
+/// A built-in algorithm that can be trained and served.
 pub trait Algorithm: Send + Sync {
-    /// Its hyperparameters, channels and metrics.
+    /// Returns the algorithm's hyperparameters, input channels and metrics.
     fn schema(&self) -> AlgorithmSchema;
 
-    /// Gives a job the hyperparameters of the model that it starts from, before it is resolved. One that
-    /// contradicts the model is an error.
-    fn adopt(
+    /// Copies the base model's hyperparameters into a job before the job is resolved. Fails if the
+    /// job sets a value that contradicts the model.
+    fn inherit_hyperparameters(
         &self,
         _model: &ModelDescriptor,
-        _given: &mut BTreeMap<String, Value>,
+        _hyperparameters: &mut BTreeMap<String, HyperparameterValue>,
     ) -> Result<(), AlgorithmError> {
         let name = self.schema().name;
         Err(AlgorithmError::Hyperparameters(format!("`{name}` cannot start from a trained model")))
     }
 
     /// Reads the data and builds the model of a resolved job ([`JobSpec::resolve`]).
-    fn open(&self, spec: &JobSpec, channels: &LocalChannels) -> Result<Training, AlgorithmError>;
+    fn open(
+        &self,
+        spec: &JobSpec,
+        channels: &LocalChannels,
+    ) -> Result<TrainingTask, AlgorithmError>;
 
-    /// The sizes of the model of a resolved job, if it is a transformer. This does not read the data.
+    /// Returns the model dimensions for a resolved job if the model is a transformer. Does not read
+    /// the data.
     fn transformer_sizes(
         &self,
         _spec: &JobSpec,
@@ -55,7 +61,7 @@ pub trait Algorithm: Send + Sync {
         device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError>;
 
-    /// A trained model for other software.
+    /// Exports a trained model for use in other frameworks.
     fn export(
         &self,
         descriptor: &ModelDescriptor,
@@ -63,32 +69,32 @@ pub trait Algorithm: Send + Sync {
     ) -> Result<ExportedModel, AlgorithmError>;
 }
 
-/// What the ranks of a job work on.
+/// The model and data that a job's ranks train.
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
-pub enum Training {
+pub enum TrainingTask {
     /// A neural network, which the trainer's optimiser updates.
-    Network(Problem),
-    /// An algorithm that brings its own loss and update.
+    Network(NetworkProblem),
+    /// An algorithm with its own loss and update rule.
     Learner(Box<dyn Learner>),
 }
 
-impl Training {
-    /// The neural network, if it is one.
-    pub fn network(&self) -> Option<&Problem> {
+impl TrainingTask {
+    /// Returns the neural network, or `None` for a learner.
+    pub fn network(&self) -> Option<&NetworkProblem> {
         match self {
             Self::Network(problem) => Some(problem),
             Self::Learner(_) => None,
         }
     }
 
-    /// The model from which training starts.
+    /// Returns the base model that training starts from, if any.
     pub fn base(&self) -> Option<&BaseModel> {
         self.network()?.base.as_ref()
     }
 
-    /// What was found in each channel.
+    /// Returns the data report for each input channel.
     pub fn reports(&self) -> Vec<ChannelReport> {
-        let Problem { train, validation, .. } = match self {
+        let NetworkProblem { train, validation, .. } = match self {
             Self::Network(problem) => problem,
             Self::Learner(learner) => return learner.reports(),
         };
@@ -101,69 +107,79 @@ impl Training {
 }
 
 /// A neural network with its data.
-pub struct Problem {
+pub struct NetworkProblem {
     /// The model.
     pub model: Model,
     /// Training samples.
     pub train: Box<dyn Dataset>,
     /// Validation samples, if the job has any.
     pub validation: Option<Box<dyn Dataset>>,
-    /// What serving needs to know besides the weights.
+    /// The metadata that serving needs in addition to the weights.
     pub descriptor: ModelDescriptor,
-    /// The model from which training starts; none: it starts from random weights.
+    /// The model to start from, or `None` to start from random weights.
     pub base: Option<BaseModel>,
 }
 
-impl Problem {
-    /// A parameter's values when training starts, for the rank at `place` of its tensor group.
+impl NetworkProblem {
+    /// Returns the initial values of the parameter shard held by `tensor_rank` in its
+    /// tensor-parallel group.
     ///
     /// # Errors
-    /// If the weights to start from cannot be read.
-    pub fn initial(
+    /// Fails if the base model's weights cannot be read.
+    pub fn initial_values(
         &self,
-        entry: &Entry,
+        entry: &ParamEntry,
         seed: u64,
-        place: usize,
+        tensor_rank: usize,
     ) -> Result<Vec<f32>, AlgorithmError> {
         let name = &entry.spec.name;
         // A new adapter is not in the file.
         match self
             .base
             .as_ref()
-            .filter(|base| !name.starts_with(ADAPTERS) || base.weights.has(name))
+            .filter(|base| !name.starts_with(ADAPTER_PREFIX) || base.weights.contains(name))
         {
-            Some(base) => Ok(entry.own(&base.weights.values(&entry.spec)?, place)),
-            None => Ok(entry.initial(seed, place)),
+            Some(base) => {
+                Ok(entry.extract_shard(&base.weights.read_values(&entry.spec)?, tensor_rank))
+            }
+            None => Ok(entry.initial_shard(seed, tensor_rank)),
         }
     }
 }
 
-/// A trained model that answers requests.
+/// A trained model that serves inference requests.
 pub trait Predictor: Send {
-    /// Answers requests together; one result per request, in order.
-    fn predict(&mut self, requests: Vec<Request>) -> Vec<Result<Response, RequestError>>;
+    /// Runs a batch of requests and returns one result per request, in order.
+    fn predict(
+        &mut self,
+        requests: Vec<InferenceRequest>,
+    ) -> Vec<Result<InferenceResponse, RequestError>>;
 
-    /// A language model, which can also write texts step by step.
-    fn writer(&mut self) -> Option<&mut Writer> {
+    /// Returns the token-by-token generator if this is a language model.
+    fn text_generator(&mut self) -> Option<&mut TextGenerator> {
         None
     }
 
-    /// Content types it accepts.
+    /// Returns the accepted request content types.
     fn request_types(&self) -> Vec<String>;
 
-    /// Checks a request without computing it, so that a bad one is refused before it waits.
-    fn check(&self, request: &Request) -> Result<(), RequestError>;
+    /// Validates a request without running it, so that a bad request is rejected before it is
+    /// queued.
+    fn check(&self, request: &InferenceRequest) -> Result<(), RequestError>;
 
-    /// The model of a learner, which reads whole bodies and writes its answers.
-    fn learned(&mut self) -> Option<&mut dyn learners::Model> {
+    /// Returns the model if it comes from a learner. Such models parse request bodies and format
+    /// responses themselves.
+    fn learner_model(&mut self) -> Option<&mut dyn learners::Model> {
         None
     }
 
-    /// Leaves the forward pass to other software. Returns whether it can.
-    fn use_network(&mut self, _network: OtherNetwork) -> bool {
+    /// Delegates the forward pass to an external runtime. Returns whether this predictor supports
+    /// that.
+    fn use_external_network(&mut self, _network: ExternalNetwork) -> bool {
         false
     }
 }
 
-/// Gets the normalised planes of some images, and writes the probabilities of their classes.
-pub type OtherNetwork = Box<dyn FnMut(&[&[f32]], &mut [f32]) + Send>;
+/// An external forward pass that takes each image's normalized color planes and writes the class
+/// probabilities.
+pub type ExternalNetwork = Box<dyn FnMut(&[&[f32]], &mut [f32]) + Send>;

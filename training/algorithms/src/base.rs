@@ -6,14 +6,14 @@ use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::weights::WeightFile;
 
-/// The job's channel that holds it: a folder with `model.safetensors` and `model.json`.
+/// The input channel for the base model: a folder with `model.safetensors` and `model.json`.
 pub const BASE_CHANNEL: &str = "model";
 
 /// A model from which training starts.
 pub struct BaseModel {
-    /// Its description.
+    /// The contents of `model.json`.
     pub(crate) descriptor: ModelDescriptor,
-    /// Hash of its weights.
+    /// The BLAKE3 hash of the weights.
     pub digest: String,
     pub(crate) weights: WeightFile,
 }
@@ -21,17 +21,18 @@ pub struct BaseModel {
 impl BaseModel {
     pub(crate) fn open(folder: &Path) -> Result<Self, AlgorithmError> {
         let path = folder.join("model.json");
-        let refuse =
-            |error: &dyn std::fmt::Display| AlgorithmError::foreign(&path, error.to_string());
-        let json = std::fs::read(&path).map_err(|error| refuse(&error))?;
-        let descriptor = serde_json::from_slice(&json).map_err(|error| refuse(&error))?;
+        let invalid_descriptor =
+            |error: &dyn std::fmt::Display| AlgorithmError::model_file(&path, error.to_string());
+        let json = std::fs::read(&path).map_err(|error| invalid_descriptor(&error))?;
+        let descriptor =
+            serde_json::from_slice(&json).map_err(|error| invalid_descriptor(&error))?;
         let weights = WeightFile::open(&folder.join("model.safetensors"))?;
-        Ok(Self { descriptor, digest: digest(&weights), weights })
+        Ok(Self { descriptor, digest: hash_weights(&weights), weights })
     }
 
-    /// An error if its file, which is mapped, has been overwritten since it was opened.
+    /// Fails if the memory-mapped weight file has been overwritten since it was opened.
     pub(crate) fn check_unchanged(&self) -> Result<(), AlgorithmError> {
-        if digest(&self.weights) == self.digest {
+        if hash_weights(&self.weights) == self.digest {
             return Ok(());
         }
         Err(AlgorithmError::Adapter(
@@ -41,9 +42,9 @@ impl BaseModel {
     }
 }
 
-fn digest(weights: &WeightFile) -> String {
+fn hash_weights(weights: &WeightFile) -> String {
     let mut hasher = blake3::Hasher::new();
-    for piece in weights.pieces() {
+    for piece in weights.streaming_chunks() {
         hasher.update(&piece);
     }
     hasher.finalize().to_hex().to_string()

@@ -1,14 +1,14 @@
 //! A model is a list of blocks; each block is its own autograd graph.
 //!
-//! `engine` runs the blocks one after another. So a block must touch nothing but its arguments: no
-//! global random generator, no state, no parameter of another block. Between blocks an activation
-//! is always a matrix `[batch, features]`; a block reshapes it inside (reshaping a contiguous
-//! tensor copies nothing).
+//! `engine` runs the blocks one at a time, so a block must depend only on its arguments: no global
+//! RNG, no state, and no parameters of other blocks. Activations between blocks are always
+//! `[batch, features]` matrices. A block reshapes them internally, which is free for contiguous
+//! tensors.
 
 use burn::tensor::{Int, Tensor};
 
 use data::BlockInput;
-use ops::{Flat, Mode, Sequences, TensorGroup};
+use ops::{FlatBuffer, Mode, Sequences, TensorGroup};
 
 /// The initial values of a parameter, as a pure function of (seed, parameter name).
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,23 +24,24 @@ pub enum Init {
     },
     /// Uniform between `-bound` and `bound`.
     Uniform {
-        /// The largest size.
+        /// The largest absolute value.
         bound: f32,
     },
 }
 
-/// How ranks can divide a parameter.
+/// How a parameter is sharded across a tensor-parallel group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cut {
-    /// Not at all: each has all of it.
-    Whole,
-    /// Each has equally many rows.
+pub enum Sharding {
+    /// Every rank holds the full tensor.
+    Replicated,
+    /// Every rank holds an equal number of rows.
     Rows,
-    /// Each has equally many columns of every segment. Segments, such as queries, keys and values, lie
-    /// side by side in one tensor; these are their widths.
+    /// Every rank holds an equal share of each segment's columns. Segments, such as queries, keys
+    /// and values, are concatenated in one tensor. The vector lists their widths.
     Columns(Vec<usize>),
-    /// The inner cut if the number of ranks divides this number of attention heads, else [`Cut::Whole`].
-    ByHeads(usize, Box<Cut>),
+    /// Uses the inner sharding if the attention head count is divisible by the rank count,
+    /// otherwise [`Sharding::Replicated`].
+    ByHeads(usize, Box<Sharding>),
 }
 
 /// One parameter tensor of a block.
@@ -48,79 +49,85 @@ pub enum Cut {
 pub struct ParamSpec {
     /// Name in model files and checkpoints, unique in the model: `layers.3.attention.qkv.weight`.
     pub name: String,
-    /// Its shape.
+    /// The shape of the full tensor.
     pub shape: Vec<usize>,
-    /// Its initial values.
+    /// The initializer.
     pub init: Init,
     /// Whether weight decay applies (matrices yes; biases, norms and embeddings no).
     pub decay: bool,
-    /// How the ranks of a tensor group divide it.
-    pub cut: Cut,
+    /// How the tensor is sharded across a tensor-parallel group.
+    pub sharding: Sharding,
 }
 
 impl ParamSpec {
-    /// A vector without weight decay: a bias, or the scale of a norm.
+    /// Creates a vector without weight decay, such as a bias or a norm's scale.
     pub fn vector(name: String, length: usize, init: Init) -> Self {
-        Self { name, shape: vec![length], init, decay: false, cut: Cut::Whole }
+        Self { name, shape: vec![length], init, decay: false, sharding: Sharding::Replicated }
     }
 
-    /// Number of elements.
-    pub fn elements(&self) -> usize {
+    /// Returns the number of elements in the full tensor.
+    pub fn element_count(&self) -> usize {
         self.shape.iter().product()
     }
 }
 
-/// What a forward pass depends on besides weights and input.
+/// The inputs to a forward pass other than weights and activations.
 #[derive(Clone, Debug)]
-pub struct Context {
-    /// How it runs.
+pub struct ForwardContext {
+    /// The execution mode.
     pub mode: Mode,
-    /// The ranks that divide the weights among them.
+    /// The tensor-parallel group across which the weights are sharded.
     pub group: TensorGroup,
-    /// Where the examples of a packed microbatch begin and end.
+    /// The example boundaries in a packed microbatch.
     pub sequences: Option<Sequences>,
 }
 
-impl Context {
-    /// A pass of a rank that has all weights.
-    pub fn alone(mode: Mode) -> Self {
-        Self { mode, group: TensorGroup::alone(), sequences: None }
+impl ForwardContext {
+    /// Creates the context for a rank that holds all the weights.
+    pub fn single_rank(mode: Mode) -> Self {
+        Self { mode, group: TensorGroup::single_rank(), sequences: None }
     }
 
-    /// The positions that see each other, in an input of `batch` samples with `length` tokens.
+    /// Returns the spans of positions that attend to each other, for `batch` samples of `length`
+    /// tokens.
     pub(crate) fn sequences(&self, batch: usize, length: usize) -> Sequences {
-        self.sequences.clone().unwrap_or_else(|| Sequences::even(batch, length))
+        self.sequences.clone().unwrap_or_else(|| Sequences::uniform(batch, length))
     }
 }
 
-type Forward = dyn Fn(&[Tensor<1>], BlockInput, &Context) -> Tensor<2> + Send;
+type ForwardFn = dyn Fn(&[Tensor<1>], BlockInput, &ForwardContext) -> Tensor<2> + Send;
 
 /// One segment of a model.
 pub struct Block {
-    /// Its parameters, in the order in which [`Block::forward`] takes them.
+    /// The trainable parameters, in the order that [`Block::forward`] takes them.
     pub params: Vec<ParamSpec>,
     /// Weights that are not trained. [`Block::forward`] takes them before the parameters.
     pub frozen: Vec<ParamSpec>,
-    forward: Box<Forward>,
+    forward: Box<ForwardFn>,
 }
 
 impl Block {
-    /// A block that computes `forward`.
+    /// Creates a block with no frozen weights.
     pub(crate) fn new(
         params: Vec<ParamSpec>,
-        forward: impl Fn(&[Tensor<1>], BlockInput, &Context) -> Tensor<2> + Send + 'static,
+        forward: impl Fn(&[Tensor<1>], BlockInput, &ForwardContext) -> Tensor<2> + Send + 'static,
     ) -> Self {
         Self { params, frozen: Vec::new(), forward: Box::new(forward) }
     }
 
-    /// The same block, in which these other parameters are trained instead of its own.
+    /// Freezes the block's parameters and makes `params` trainable instead.
     pub(crate) fn freeze(self, params: Vec<ParamSpec>) -> Self {
         Self { params, frozen: self.params, ..self }
     }
 
-    /// The output `[batch, features]`. `params[i]` is a flat tensor with the elements of
-    /// `self.params[i]`, or this rank's part of it.
-    pub fn forward(&self, params: &[Tensor<1>], input: BlockInput, context: &Context) -> Tensor<2> {
+    /// Computes the `[batch, features]` output. `params[i]` is a flat tensor that holds
+    /// `self.params[i]`, or this rank's shard of it.
+    pub fn forward(
+        &self,
+        params: &[Tensor<1>],
+        input: BlockInput,
+        context: &ForwardContext,
+    ) -> Tensor<2> {
         (self.forward)(params, input, context)
     }
 }
@@ -130,43 +137,44 @@ impl Block {
 pub struct Loss {
     /// Sum (not mean) of the cross-entropy over all targets, shape `[1]`, differentiable.
     pub sum: Tensor<1>,
-    /// One number: the targets that the model predicted right.
-    pub right: Flat,
+    /// A scalar: the number of targets predicted correctly.
+    pub correct_count: FlatBuffer,
 }
 
-/// A model: blocks in forward order, the last of which predicts classes or tokens. That block, the head, must
-/// also take its input with one row per target, and compute each row by itself.
+/// A sequence of blocks in forward order. The last block, the head, predicts classes or tokens. The
+/// head must also accept input with one row per target, and compute each row independently.
 pub struct Model {
     /// The blocks.
     pub blocks: Vec<Block>,
 }
 
 impl Model {
-    /// Whether one of the first so many blocks has something to train.
-    pub(crate) fn learns_within(&self, blocks: usize) -> bool {
-        self.blocks[..blocks].iter().any(|block| !block.params.is_empty())
+    /// Returns whether any of the first `block_count` blocks has trainable parameters.
+    pub(crate) fn has_trainable_params_in_first(&self, block_count: usize) -> bool {
+        self.blocks[..block_count].iter().any(|block| !block.params.is_empty())
     }
 
-    /// The last block's output. `params` holds the tensors of each block.
+    /// Runs all blocks and returns the last output. `params` holds each block's tensors.
     pub fn forward(
         &self,
         params: &[Vec<Tensor<1>>],
         mut input: BlockInput,
         mode: Mode,
     ) -> Tensor<2> {
-        let context = Context::alone(mode);
+        let context = ForwardContext::single_rank(mode);
         for (block, params) in self.blocks.iter().zip(params) {
             input = BlockInput::Features(block.forward(params, input, &context));
         }
         input.features()
     }
 
-    /// Compares the last block's output with the right classes. The output holds one row of logits
-    /// per target, in any matrix shape. The ranks of a tensor group have equally many classes each.
+    /// Computes the cross-entropy loss. `output` holds one row of logits per target, in any matrix
+    /// shape. Classes are sharded evenly across the tensor-parallel group.
     pub fn loss(output: Tensor<2>, targets: &Tensor<1, Int>, group: &TensorGroup) -> Loss {
-        let ([batch, features], [rows]) = (output.dims(), targets.dims());
+        let [batch, features] = output.dims();
+        let [rows] = targets.dims();
         let logits = output.reshape([rows, batch * features / rows]);
-        let (sum, right) = ops::cross_entropy(logits, targets, group);
-        Loss { sum, right }
+        let (sum, correct_count) = ops::cross_entropy(logits, targets, group);
+        Loss { sum, correct_count }
     }
 }

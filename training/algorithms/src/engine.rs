@@ -1,105 +1,111 @@
 //! Forward and backward pass over the blocks of a model.
 //!
-//! Each block is its own autograd graph: its input is cut off from the block before it, and kept
-//! beside its output. The backward pass goes from the gradient of the output to those of the block's
-//! input and parameters. So the caller gets the gradients block by block, last block first, and can
-//! reduce one block while the one before it is computed. It may compute only some of the blocks, and
-//! bring the weights of a block when they are needed.
+//! Each block is its own autograd graph: its input is detached from the previous block and saved
+//! along with its output. The backward pass maps the output gradient to the block's input and
+//! parameter gradients. The caller therefore receives gradients block by block, last block first,
+//! and can reduce one block's gradients while the next are computed. It can also run a subset of
+//! the blocks, and fetch each block's weights on demand.
 //!
-//! The head of the model is computed together with the loss and its gradient, for some targets at a time. So the
-//! logits of a whole microbatch, which can be larger than all other activations, are never in memory. Positions without a target
-//! skip the head.
+//! The model head is computed together with the loss and its gradient, one chunk of targets at a
+//! time. This avoids materializing a whole microbatch's logits, which can outweigh all other
+//! activations. Positions without a target skip the head.
 
 use std::ops::Range;
 
 use api_job::job::Recompute;
 use burn::tensor::Tensor;
 
-use crate::block::{Block, Context, Model, ParamSpec};
-use crate::parameters::Table;
-use crate::sums::PendingSums;
-use data::{BlockInput, Microbatch, Packing};
-use ops::{Flat, Matrices, PostponedGradient, stand_in, take_rows, with_gradient};
+use crate::block::{Block, ForwardContext, Model, ParamSpec};
+use crate::parameters::ParamTable;
+use crate::sums::PendingLossSums;
+use data::{BlockInput, Microbatch, SequencePacking};
+use ops::{
+    DeferredGradient, FlatBuffer, MatrixGuard, create_placeholder, gather_rows, with_gradient,
+};
 
-/// Targets whose logits are in memory together, on the processor. Fewer would be slow, because each chunk adds a whole
-/// gradient of the head. The bits depend on it.
-pub const TARGETS_AT_ONCE: usize = 512;
+/// The number of targets whose logits are in memory at once on the CPU. Smaller chunks would be
+/// slow, because each chunk accumulates a full head gradient. Changing this value changes the
+/// floating-point results.
+pub const CPU_TARGETS_PER_CHUNK: usize = 512;
 
-/// The same on a GPU, for a rank with so many classes: the logits take up to 2 GiB.
-pub fn targets_at_once_on_gpu(classes: usize) -> usize {
-    // The right answers among them are counted in a float, which is exact up to 2^24.
+/// Returns the chunk size on a GPU for a rank with `classes` classes. The logits take up to 2 GiB.
+pub fn gpu_targets_per_chunk(classes: usize) -> usize {
+    // Correct predictions are counted in an `f32`, which is exact only up to 2^24.
     let targets = (1 << 29) / classes.max(32);
-    (targets - targets % TARGETS_AT_ONCE).max(TARGETS_AT_ONCE)
+    (targets - targets % CPU_TARGETS_PER_CHUNK).max(CPU_TARGETS_PER_CHUNK)
 }
 
-/// Where a pass takes weights from, and where its gradients go.
+/// Supplies the weights for a pass and receives its gradients.
 pub trait BlockHost {
-    /// The tensors of a block's frozen weights and parameters. An error ends the pass at once.
-    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, Abandoned>;
+    /// Returns a block's frozen weights followed by its parameters. An error aborts the pass
+    /// immediately.
+    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, PassAbandoned>;
 
-    /// Adds to the gradient of an entry of the model's [`Table`].
-    fn add(&mut self, entry: usize, gradient: Flat);
+    /// Adds to the gradient of an entry of the model's [`ParamTable`].
+    fn add_gradient(&mut self, entry: usize, gradient: FlatBuffer);
 
-    /// The block's gradients have been added; blocks come last to first. An error ends the pass.
-    fn done(&mut self, block: usize) -> Result<(), Abandoned>;
+    /// Signals that all of a block's gradients have been added. Blocks finish last to first. An
+    /// error aborts the pass.
+    fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned>;
 }
 
-/// What a forward pass keeps for the backward pass.
+/// Controls what the forward pass saves for the backward pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep {
-    /// Which blocks keep only their input, and are computed again.
+pub struct RetentionPolicy {
+    /// The blocks that save only their input and are recomputed.
     pub recompute: Recompute,
-    /// Whether the graphs of the other blocks keep the matrices of weights. If not, the host brings them again.
-    pub matrices: bool,
+    /// Whether the other blocks' graphs retain their weight matrices. If not, the host supplies
+    /// them again.
+    pub retain_matrices: bool,
 }
 
 /// A microbatch after the forward pass through some blocks.
 pub struct Activations {
     blocks: Range<usize>,
-    context: Context,
-    kept: Vec<Kept>,
+    context: ForwardContext,
+    saved_blocks: Vec<SavedBlock>,
     output: Tensor<2>,
 }
 
-/// What a backward pass begins with.
-pub enum Upstream<'a> {
+/// The starting point of a backward pass.
+pub enum BackwardSeed<'a> {
     /// The gradient of the output.
     Gradient(Tensor<2>),
-    /// The right answers, if the blocks end with the head.
+    /// The targets, for a pass whose blocks end with the head.
     Targets(&'a Microbatch),
 }
 
-/// What is kept of one block.
-enum Kept {
-    Graph(Graph, Tensor<2>),
+/// The state saved from one block's forward pass.
+enum SavedBlock {
+    Graph(BlockGraph, Tensor<2>),
     Input(BlockInput),
-    /// Neither it nor a block before it is trained.
-    Nothing,
+    /// Nothing is saved, because neither this block nor any earlier block is trained.
+    Frozen,
 }
 
-/// A computed block, without its output.
-struct Graph {
+/// The autograd leaves of a computed block.
+struct BlockGraph {
     block: usize,
     weights: Vec<Tensor<1>>,
-    /// Its input, if that is no data.
-    leaf: Option<Tensor<2>>,
-    /// Whether it lacks matrices that its backward pass needs.
-    is_partial: bool,
+    /// The block's input, if it needs a gradient.
+    input_leaf: Option<Tensor<2>>,
+    /// Whether the weight matrices must be supplied again for the backward pass.
+    omits_matrices: bool,
 }
 
 /// The host has abandoned a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Abandoned;
+pub struct PassAbandoned;
 
 /// Frees the activations and weights of passes that were dropped before their backward pass. burn does that only at the end
 /// of another backward pass, so a GPU would need memory for the old activations and the new ones.
 pub fn free_abandoned_passes() {
-    Flat::from(vec![0.0]).tensor().autodiff().require_grad().backward();
+    FlatBuffer::from(vec![0.0]).into_tensor().autodiff().require_grad().backward();
 }
 
 impl Activations {
-    /// Computes `blocks` in order, except the head. `input` is what the block before them has put out, or the data.
-    /// Without `keep` there can be no backward pass.
+    /// Runs `blocks` in order, excluding the head. `input` is the previous block's output or the
+    /// input data. A backward pass is possible only if `retention` is set.
     ///
     /// # Errors
     /// If the host abandons the pass.
@@ -107,41 +113,48 @@ impl Activations {
         model: &Model,
         blocks: Range<usize>,
         mut input: BlockInput,
-        (context, keep): (Context, Option<Keep>),
+        (context, retention): (ForwardContext, Option<RetentionPolicy>),
         host: &mut dyn BlockHost,
-    ) -> Result<Self, Abandoned> {
+    ) -> Result<Self, PassAbandoned> {
         let blocks = blocks.start..blocks.end.min(model.blocks.len() - 1);
-        let mut kept = Vec::with_capacity(blocks.len());
+        let mut saved_blocks = Vec::with_capacity(blocks.len());
         for index in blocks.clone() {
             let weights = host.weights(index)?;
-            let output = match keep.filter(|keep| !keep.recompute.includes(index)) {
-                _ if !model.learns_within(index + 1) => {
-                    kept.extend(keep.map(|_| Kept::Nothing));
+            let output = match retention.filter(|retention| !retention.recompute.includes(index)) {
+                _ if !model.has_trainable_params_in_first(index + 1) => {
+                    saved_blocks.extend(retention.map(|_| SavedBlock::Frozen));
                     model.blocks[index].forward(&weights, input, &context)
                 }
-                Some(Keep { matrices, .. }) => {
-                    let place = (index, blocks.start);
-                    let (graph, output) =
-                        Graph::compute(model, place, weights, input, &context, !matrices);
-                    kept.push(Kept::Graph(graph, output.clone()));
+                Some(RetentionPolicy { retain_matrices, .. }) => {
+                    let (graph, output) = BlockGraph::compute(
+                        model,
+                        index,
+                        blocks.start,
+                        weights,
+                        input,
+                        &context,
+                        !retain_matrices,
+                    );
+                    saved_blocks.push(SavedBlock::Graph(graph, output.clone()));
                     output.without_autodiff()
                 }
                 None => {
-                    kept.extend(keep.map(|_| Kept::Input(input.clone())));
+                    saved_blocks.extend(retention.map(|_| SavedBlock::Input(input.clone())));
                     model.blocks[index].forward(&weights, input, &context)
                 }
             };
             input = BlockInput::Features(output);
         }
-        Ok(Self { blocks, context, kept, output: input.features() })
+
+        Ok(Self { blocks, context, saved_blocks, output: input.features() })
     }
 
-    /// The output of the last computed block: `[batch, features]`.
+    /// Returns the last computed block's output, with shape `[batch, features]`.
     pub fn output(&self) -> Tensor<2> {
         self.output.clone()
     }
 
-    /// Computes the head and compares its output with the right answers.
+    /// Runs the head and scores its output against the targets.
     ///
     /// # Errors
     /// If the host abandons the pass.
@@ -150,256 +163,310 @@ impl Activations {
         model: &Model,
         batch: &Microbatch,
         host: &mut dyn BlockHost,
-    ) -> Result<PendingSums, Abandoned> {
-        let (head, weights) = (&model.blocks[self.blocks.end], host.weights(self.blocks.end)?);
-        Ok(self.in_chunks(
-            (model, batch),
+    ) -> Result<PendingLossSums, PassAbandoned> {
+        let head = &model.blocks[self.blocks.end];
+        let weights = host.weights(self.blocks.end)?;
+        Ok(self.compute_loss_in_chunks(
+            model,
+            batch,
             |input| ((), head.forward(&weights, input, &self.context)),
             |(), _| {},
         ))
     }
 
-    /// Adds the gradients of the *sum* of the loss to `host`, block by block, last block first, or
-    /// leaves those of the parameters for `later`. Returns the gradient of the input, unless the input is data, and
-    /// the sums, if it has computed the loss.
+    /// Backpropagates the *summed* loss, last block first. Parameter gradients go to `host`, or
+    /// into `deferred_gradients` if given. Returns the input gradient (unless the input is data)
+    /// and the loss sums (if this pass computed the loss).
     ///
     /// # Errors
     /// If the host abandons the pass.
     pub fn backward(
         self,
         model: &Model,
-        table: &Table,
-        upstream: Upstream<'_>,
+        table: &ParamTable,
+        upstream: BackwardSeed<'_>,
         host: &mut dyn BlockHost,
-        mut later: Option<&mut Later>,
-    ) -> Result<(Option<Tensor<2>>, Option<PendingSums>), Abandoned> {
-        let postpones = later.is_some();
-        let mut hand_over = |block, found, host: &mut dyn BlockHost| {
-            let mut now = Later::default();
-            later.as_deref_mut().unwrap_or(&mut now).0.push((block, found));
-            now.add(table, host)
+        mut deferred_gradients: Option<&mut DeferredGradients>,
+    ) -> Result<(Option<Tensor<2>>, Option<PendingLossSums>), PassAbandoned> {
+        let should_defer = deferred_gradients.is_some();
+        let mut emit_gradients = |block, param_gradients, host: &mut dyn BlockHost| {
+            let mut immediate_gradients = DeferredGradients::default();
+            deferred_gradients
+                .as_deref_mut()
+                .unwrap_or(&mut immediate_gradients)
+                .0
+                .push((block, param_gradients));
+            immediate_gradients.flush(table, host)
         };
+
         let (mut upstream, sums) = match upstream {
-            Upstream::Gradient(gradient) => (Some(gradient), None),
-            Upstream::Targets(batch) => {
+            BackwardSeed::Gradient(gradient) => (Some(gradient), None),
+            BackwardSeed::Targets(batch) => {
                 let head = self.blocks.end;
-                let (gradient, found, sums) = self.through_head(model, batch, host.weights(head)?);
-                hand_over(head, found, host)?;
+                let (gradient, param_gradients, sums) =
+                    self.backward_through_head(model, batch, host.weights(head)?);
+                emit_gradients(head, param_gradients, host)?;
                 (Some(gradient), Some(sums))
             }
         };
-        let Self { blocks, context, kept, output } = self;
+
+        let Self { blocks, context, saved_blocks, output } = self;
         drop(output);
-        for (index, kept) in blocks.clone().zip(kept).rev() {
-            let (graph, output) = match kept {
-                Kept::Graph(graph, output) => (graph, output),
-                Kept::Input(input) => {
-                    let (place, weights) = ((index, blocks.start), host.weights(index)?);
-                    Graph::compute(model, place, weights, input, &context, false)
+        for (index, saved_block) in blocks.clone().zip(saved_blocks).rev() {
+            let (graph, output) = match saved_block {
+                SavedBlock::Graph(graph, output) => (graph, output),
+                SavedBlock::Input(input) => {
+                    let weights = host.weights(index)?;
+                    BlockGraph::compute(model, index, blocks.start, weights, input, &context, false)
                 }
-                Kept::Nothing => {
+                SavedBlock::Frozen => {
                     upstream = None;
-                    hand_over(index, Vec::new(), host)?;
+                    emit_gradients(index, Vec::new(), host)?;
                     continue;
                 }
             };
-            let lent = if graph.is_partial { host.weights(index)? } else { Vec::new() };
-            let mut found = Vec::new();
+
+            let borrowed_weights =
+                if graph.omits_matrices { host.weights(index)? } else { Vec::new() };
+            let mut param_gradients = Vec::new();
             // Blocks that the loss does not depend on have no gradients.
             if let Some(gradient) = upstream {
                 let root = with_gradient(output, gradient);
-                (upstream, found) = graph.backward(model, root, lent, postpones);
+                (upstream, param_gradients) =
+                    graph.backward(model, root, borrowed_weights, should_defer);
             }
-            hand_over(index, found, host)?;
+            emit_gradients(index, param_gradients, host)?;
         }
         Ok((upstream, sums))
     }
 
-    /// The gradients of the head's input and parameters.
-    fn through_head(
+    /// Computes the loss and the gradients of the head's input and parameters.
+    fn backward_through_head(
         &self,
         model: &Model,
         batch: &Microbatch,
         weights: Vec<Tensor<1>>,
-    ) -> (Tensor<2>, Found, PendingSums) {
-        let (mut of_input, mut of_weights) = (Vec::new(), vec![Flat::default(); weights.len()]);
+    ) -> (Tensor<2>, ParamGradients, PendingLossSums) {
+        let mut input_gradients = Vec::new();
+        let mut weight_gradients = vec![FlatBuffer::default(); weights.len()];
         let forward = |input| {
-            let place = (self.blocks.end, self.blocks.end);
-            Graph::compute(model, place, weights.clone(), input, &self.context, false)
+            let head = self.blocks.end;
+            BlockGraph::compute(model, head, head, weights.clone(), input, &self.context, false)
         };
-        let sums = self.in_chunks((model, batch), forward, |graph, loss| {
-            let (input, found) = graph.backward(model, loss, Vec::new(), false);
-            of_input.extend(input.map(Flat::from));
-            for (param, gradient) in found {
-                of_weights[param].accumulate(gradient.tensor().into());
+        let sums = self.compute_loss_in_chunks(model, batch, forward, |graph, loss| {
+            let (input, param_gradients) = graph.backward(model, loss, Vec::new(), false);
+            input_gradients.extend(input.map(FlatBuffer::from));
+            for (param, gradient) in param_gradients {
+                weight_gradients[param].accumulate(gradient.tensor().into());
             }
         });
-        let found = of_weights.into_iter().enumerate().filter(|(_, sum)| !sum.is_empty());
-        let found = found.map(|(param, sum)| (param, Gradient::Known(sum.tensor()))).collect();
-        let mut gradient = Flat::joined(of_input).tensor();
-        if let Some(Packing { sequences, counted }) = &batch.packing {
-            let mut places = vec![None; sequences.rows()];
-            counted.iter().enumerate().for_each(|(place, &row)| places[row] = Some(place));
-            let width = gradient.dims()[0] / counted.len();
-            gradient = Flat::from(take_rows(gradient, width, places)).tensor();
+
+        let param_gradients =
+            weight_gradients.into_iter().enumerate().filter(|(_, sum)| !sum.is_empty());
+        let param_gradients = param_gradients
+            .map(|(param, sum)| (param, Gradient::Computed(sum.into_tensor())))
+            .collect();
+
+        let mut gradient = FlatBuffer::concat(input_gradients).into_tensor();
+        if let Some(SequencePacking { sequences, loss_positions: target_rows }) = &batch.packing {
+            let mut target_indices = vec![None; sequences.total_rows()];
+            target_rows
+                .iter()
+                .enumerate()
+                .for_each(|(target_index, &row)| target_indices[row] = Some(target_index));
+            let width = gradient.dims()[0] / target_rows.len();
+            gradient = FlatBuffer::from(gather_rows(gradient, width, target_indices)).into_tensor();
         }
-        (gradient.reshape(self.output.dims()), found, sums)
+        (gradient.reshape(self.output.dims()), param_gradients, sums)
     }
 
-    /// For some targets at a time, `forward` computes the logits from the head's input, and `then` gets their loss.
-    fn in_chunks<T>(
+    /// For each chunk of targets, calls `forward` to compute logits from the head's input, then
+    /// passes the loss to `on_loss`.
+    fn compute_loss_in_chunks<T>(
         &self,
-        (model, batch): (&Model, &Microbatch),
+        model: &Model,
+        batch: &Microbatch,
         forward: impl Fn(BlockInput) -> (T, Tensor<2>),
-        mut then: impl FnMut(T, Tensor<1>),
-    ) -> PendingSums {
-        let ([count], [samples, features]) = (batch.targets.dims(), self.output.dims());
-        let at_once = self.targets_at_once(model);
+        mut on_loss: impl FnMut(T, Tensor<1>),
+    ) -> PendingLossSums {
+        let [count] = batch.targets.dims();
+        let [samples, features] = self.output.dims();
+        let chunk_size = self.targets_per_chunk(model);
         let inputs = match &batch.packing {
             None => self.output().reshape([count, samples * features / count]),
-            Some(Packing { sequences, counted }) => {
-                let (all, width) = (samples * features, samples * features / sequences.rows());
-                take_rows(self.output().reshape([all]), width, counted.iter().copied().map(Some))
+            Some(SequencePacking { sequences, loss_positions: target_rows }) => {
+                let element_count = samples * features;
+                let width = samples * features / sequences.total_rows();
+                gather_rows(
+                    self.output().reshape([element_count]),
+                    width,
+                    target_rows.iter().copied().map(Some),
+                )
             }
         };
-        let inputs = inputs.split(at_once, 0);
-        let mut sums = PendingSums::new(batch);
-        for (input, targets) in inputs.into_iter().zip(batch.targets.clone().split(at_once, 0)) {
-            let (kept, logits) = forward(BlockInput::Features(input));
+        let inputs = inputs.split(chunk_size, 0);
+
+        let mut sums = PendingLossSums::new(batch);
+        for (input, targets) in inputs.into_iter().zip(batch.targets.clone().split(chunk_size, 0)) {
+            let (forward_state, logits) = forward(BlockInput::Features(input));
             let loss = Model::loss(logits, &targets, &self.context.group);
             sums.add(&loss);
-            then(kept, loss.sum);
+            on_loss(forward_state, loss.sum);
         }
         sums
     }
 
-    fn targets_at_once(&self, model: &Model) -> usize {
-        if !Flat::from(self.output()).is_on_device() {
-            return TARGETS_AT_ONCE;
+    fn targets_per_chunk(&self, model: &Model) -> usize {
+        if !FlatBuffer::from(self.output()).is_on_device() {
+            return CPU_TARGETS_PER_CHUNK;
         }
-        // The classes are one extent of the head's matrix. If the other one is longer, the logits only take less memory.
+
+        // The class count is one dimension of the head's matrix. If the other dimension is larger,
+        // using it only makes the chunks smaller.
         let Block { params, frozen, .. } = &model.blocks[self.blocks.end];
         let extents = params.iter().chain(frozen).flat_map(|param| &param.shape);
-        targets_at_once_on_gpu(
-            extents.max().map_or(0, |classes| classes / self.context.group.ranks()),
+        gpu_targets_per_chunk(
+            extents.max().map_or(0, |classes| classes / self.context.group.rank_count()),
         )
     }
 }
 
-/// The gradients of parameters that are left after a backward pass, by block.
+/// Parameter gradients that a backward pass has not yet given to the host, grouped by block.
 #[derive(Default)]
-pub struct Later(Vec<(usize, Found)>);
+pub struct DeferredGradients(Vec<(usize, ParamGradients)>);
 
-/// Gradients, each with the place of its parameter in the block.
-type Found = Vec<(usize, Gradient)>;
+/// Gradients paired with the index of their parameter in the block.
+type ParamGradients = Vec<(usize, Gradient)>;
 
 /// The gradient of one parameter.
 enum Gradient {
-    Known(Tensor<1>),
-    Postponed(PostponedGradient),
+    Computed(Tensor<1>),
+    Postponed(DeferredGradient),
 }
 
 impl Gradient {
     fn tensor(self) -> Tensor<1> {
         match self {
-            Self::Known(gradient) => gradient,
+            Self::Computed(gradient) => gradient,
             Self::Postponed(compute) => compute(),
         }
     }
 }
 
-impl Later {
-    /// Adds them to `host`.
+impl DeferredGradients {
+    /// Computes any postponed gradients and adds all gradients to `host`.
     ///
     /// # Errors
     /// If the host abandons the pass.
-    pub fn add(self, table: &Table, host: &mut dyn BlockHost) -> Result<(), Abandoned> {
+    pub fn flush(self, table: &ParamTable, host: &mut dyn BlockHost) -> Result<(), PassAbandoned> {
         for (index, gradients) in self.0 {
             for (param, gradient) in gradients {
                 let entry = table.blocks[index][param];
-                host.add(entry, table.entries[entry].flat(gradient.tensor()));
+                host.add_gradient(entry, table.entries[entry].to_flat(gradient.tensor()));
             }
-            host.done(index)?;
+            host.finish_block(index)?;
         }
         Ok(())
     }
 }
 
-impl Graph {
-    /// Of the block `index`, in a pass whose `first` block always finds the gradient of its input.
+impl BlockGraph {
+    /// Runs block `index` with autograd. `first_block` is the first block of the pass, whose input
+    /// gradient is always computed.
     fn compute(
         model: &Model,
-        (index, first): (usize, usize),
+        index: usize,
+        first_block: usize,
         mut weights: Vec<Tensor<1>>,
         mut input: BlockInput,
-        context: &Context,
-        is_partial: bool,
+        context: &ForwardContext,
+        omits_matrices: bool,
     ) -> (Self, Tensor<2>) {
         let Block { params, frozen, .. } = &model.blocks[index];
         let frozen: Vec<_> = weights.drain(..frozen.len()).map(Tensor::autodiff).collect();
         // Adapters are small, so their graphs keep them.
-        let is_partial = is_partial && frozen.is_empty();
-        // A view would keep the memory of the whole block. So the vectors are copied, together.
-        let vectors =
-            weights.iter().zip(params).filter(|(_, param)| is_partial && param.shape.len() == 1);
-        let mut vectors = Flat::joined(vectors.map(|(vector, _)| vector.clone().into())).copied();
+        let omits_matrices = omits_matrices && frozen.is_empty();
+
+        // A view would keep the whole block's memory alive, so copy the vectors out in a single
+        // operation.
+        let vectors = weights
+            .iter()
+            .zip(params)
+            .filter(|(_, param)| omits_matrices && param.shape.len() == 1);
+        let mut vectors =
+            FlatBuffer::concat(vectors.map(|(vector, _)| vector.clone().into())).deep_copy();
         let track = |(weight, param): (&Tensor<1>, &ParamSpec)| {
             let weight = match param.shape.len() {
-                _ if !is_partial => weight.clone(),
+                _ if !omits_matrices => weight.clone(),
                 1 => {
-                    let ([len], all) = (weight.dims(), std::mem::take(&mut vectors));
-                    vectors = all.view(len..all.len());
-                    all.view(0..len).tensor()
+                    let [len] = weight.dims();
+                    let remaining_vectors = std::mem::take(&mut vectors);
+                    vectors = remaining_vectors.view(len..remaining_vectors.len());
+                    remaining_vectors.view(0..len).into_tensor()
                 }
-                _ => stand_in(weight),
+                _ => create_placeholder(weight),
             };
             weight.autodiff().require_grad()
         };
-        let tracked: Vec<Tensor<1>> = weights.iter().zip(params).map(track).collect();
-        let lent = tracked
+
+        let tracked_weights: Vec<Tensor<1>> = weights.iter().zip(params).map(track).collect();
+        let borrowed_weights = tracked_weights
             .iter()
             .zip(weights)
             .zip(params)
-            .filter(|(_, param)| is_partial && param.shape.len() > 1);
-        let _lent = Matrices::lend(lent.map(|(lent, _)| lent));
+            .filter(|(_, param)| omits_matrices && param.shape.len() > 1);
+        let _lending_guard =
+            MatrixGuard::lend(borrowed_weights.map(|(borrowed_weights, _)| borrowed_weights));
+
         // The backward pass of an embedding does not read its table.
-        let is_partial = is_partial && matches!(input, BlockInput::Features(_));
-        let mut leaf = None;
+        let omits_matrices = omits_matrices && matches!(input, BlockInput::Features(_));
+        let mut input_leaf = None;
         // The data need no gradient, and neither does the output of frozen blocks.
         if let BlockInput::Features(x) = &mut input
             && index > 0
         {
             *x = x.clone().autodiff();
-            if index == first || model.learns_within(index) {
+            if index == first_block || model.has_trainable_params_in_first(index) {
                 *x = x.clone().require_grad();
-                leaf = Some(x.clone());
+                input_leaf = Some(x.clone());
             }
         }
-        let output = model.blocks[index].forward(&[&frozen[..], &tracked].concat(), input, context);
-        (Self { block: index, weights: tracked, leaf, is_partial }, output)
+
+        let output =
+            model.blocks[index].forward(&[&frozen[..], &tracked_weights].concat(), input, context);
+        (Self { block: index, weights: tracked_weights, input_leaf, omits_matrices }, output)
     }
 
-    /// The gradients of the input and of the parameters. `lent` are the weights, if the graph lacks them.
+    /// Returns the input and parameter gradients. `borrowed_weights` supplies the weights if the
+    /// graph omits them.
     fn backward<const D: usize>(
         self,
         model: &Model,
         root: Tensor<D>,
-        lent: Vec<Tensor<1>>,
-        postpones: bool,
-    ) -> (Option<Tensor<2>>, Found) {
-        let mut matrices = Matrices::lend(self.weights.iter().zip(lent));
+        borrowed_weights: Vec<Tensor<1>>,
+        should_defer: bool,
+    ) -> (Option<Tensor<2>>, ParamGradients) {
+        let mut matrices = MatrixGuard::lend(self.weights.iter().zip(borrowed_weights));
         let Block { params, frozen, .. } = &model.blocks[self.block];
-        // The gradients of adapters cost too little to be worth it.
-        let (params, postpones) = (self.weights.iter().zip(params), postpones && frozen.is_empty());
-        let postponed = params.filter(|(_, param)| postpones && param.shape.len() > 1);
-        postponed.for_each(|(weight, _)| matrices.postpone(weight));
-        let (mut gradients, mut found) = (root.backward(), Vec::new());
+        // Adapter gradients are too cheap to be worth deferring.
+        let params = self.weights.iter().zip(params);
+        let should_defer = should_defer && frozen.is_empty();
+        let postponed = params.filter(|(_, param)| should_defer && param.shape.len() > 1);
+        postponed.for_each(|(weight, _)| matrices.defer_gradient(weight));
+
+        let mut gradients = root.backward();
+        let mut param_gradients = Vec::new();
         for (param, tensor) in self.weights.iter().enumerate() {
-            let known = tensor.grad_remove(&mut gradients).map(Gradient::Known);
-            let postponed = matrices.postponed(tensor).map(Gradient::Postponed);
-            found.extend(known.into_iter().chain(postponed).map(|gradient| (param, gradient)));
+            let computed_gradient = tensor.grad_remove(&mut gradients).map(Gradient::Computed);
+            let postponed = matrices.take_deferred_gradient(tensor).map(Gradient::Postponed);
+            param_gradients.extend(
+                computed_gradient.into_iter().chain(postponed).map(|gradient| (param, gradient)),
+            );
         }
-        (self.leaf.and_then(|leaf| leaf.grad_remove(&mut gradients)), found)
+        (
+            self.input_leaf.and_then(|input_leaf| input_leaf.grad_remove(&mut gradients)),
+            param_gradients,
+        )
     }
 }
 
@@ -407,12 +474,12 @@ impl Graph {
 mod tests {
     use super::*;
 
-    impl Later {
-        /// Whether a product is still to be computed.
-        pub(crate) fn has_work(&self) -> bool {
+    impl DeferredGradients {
+        /// Returns whether any weight gradient still has to be computed.
+        pub(crate) fn has_postponed_gradients(&self) -> bool {
             self.0
                 .iter()
-                .flat_map(|(_, found)| found)
+                .flat_map(|(_, param_gradients)| param_gradients)
                 .any(|(_, gradient)| matches!(gradient, Gradient::Postponed(_)))
         }
     }

@@ -4,51 +4,51 @@ use std::path::Path;
 
 use data::DataError;
 
-/// An algorithm that cannot be set up.
+/// An error that prevents an algorithm from being set up.
 #[derive(Debug, thiserror::Error)]
 pub enum AlgorithmError {
     /// No such algorithm.
     #[error("{0}")]
     Unknown(String),
-    /// Its data cannot be used.
+    /// The input data is unusable.
     #[error(transparent)]
     Data(#[from] DataError),
     /// A learner cannot use its data, its hyperparameters or its model.
     #[error(transparent)]
     Learner(#[from] learners::LearnError),
-    /// Its hyperparameters do not fit each other.
+    /// The hyperparameters are inconsistent.
     #[error("{0}")]
     Hyperparameters(String),
-    /// The adapters of a model cannot be changed in this way.
+    /// The requested adapter change is not possible.
     #[error("{0}")]
     Adapter(String),
     /// A model file cannot be used.
     #[error("model `{path}`: {message}")]
     Model {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// What was found, what was expected.
+        /// A description of what was found and what was expected.
         message: String,
     },
 }
 
 impl AlgorithmError {
-    /// A file of a model of other software cannot be used.
-    pub(crate) fn foreign(path: impl AsRef<Path>, message: impl Into<String>) -> Self {
+    /// Reports an unusable model file, typically one from another framework.
+    pub(crate) fn model_file(path: impl AsRef<Path>, message: impl Into<String>) -> Self {
         Self::Model { path: path.as_ref().display().to_string(), message: message.into() }
     }
 
-    /// `config.json` of other software describes something that cannot be used.
+    /// Reports an unsupported setting in an imported model's `config.json`.
     pub(crate) fn config(message: impl Into<String>) -> Self {
-        Self::foreign("config.json", message)
+        Self::model_file("config.json", message)
     }
 
-    /// `model.json` cannot be used.
+    /// Reports an unusable `model.json`.
     pub(crate) fn descriptor(message: impl Into<String>) -> Self {
         Self::Model { path: "model.json".into(), message: message.into() }
     }
 
-    /// `model.safetensors` cannot be used.
+    /// Reports an unusable `model.safetensors`.
     pub(crate) fn weights(message: impl Into<String>) -> Self {
         Self::Model { path: "model.safetensors".into(), message: message.into() }
     }

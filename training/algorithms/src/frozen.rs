@@ -1,78 +1,92 @@
-//! The weights that a job does not change. Each rank reads its part from the model that the job starts from.
+//! Loads the weights that a job does not train. Each rank reads its shard from the base model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use burn::tensor::Tensor;
 
-use crate::algorithm::Problem;
+use crate::algorithm::NetworkProblem;
 use crate::base::BaseModel;
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
-use crate::parameters::Table;
+use crate::parameters::ParamTable;
 use crate::weights::write_weights;
-use ops::{Device, Flat};
+use ops::{Device, FlatBuffer};
 
 /// The frozen weights of a rank.
 #[derive(Default)]
-pub struct Frozen {
-    /// By the entry of [`Table::frozen`], and the rank's place in its tensor group.
+pub struct FrozenWeights {
+    /// Keyed by entry index in [`ParamTable::frozen`] and by tensor-parallel rank.
     tensors: BTreeMap<(usize, usize), Tensor<1>>,
-    place: usize,
+    tensor_rank: usize,
 }
 
-impl Frozen {
-    /// Keeps or reads those of some blocks, and frees all others. A GPU keeps matrices in its precision.
+impl FrozenWeights {
+    /// Loads the frozen weights of `blocks`, reusing those already loaded, and frees all others. On
+    /// a GPU, matrices are stored in the device's precision.
     ///
     /// # Errors
     /// If the model's file is damaged.
     pub fn load(
         &mut self,
-        (problem, table): (&Problem, &Table),
+        (problem, table): (&NetworkProblem, &ParamTable),
         blocks: impl IntoIterator<Item = usize>,
-        (place, device): (usize, &Device),
+        (tensor_rank, device): (usize, &Device),
     ) -> Result<(), AlgorithmError> {
         let Some(table) = &table.frozen else { return Ok(()) };
         let entries = blocks.into_iter().flat_map(|block| &table.blocks[block]);
-        let mut wanted: BTreeSet<_> = entries.map(|&entry| (entry, place)).collect();
-        self.place = place;
-        self.tensors.retain(|key, _| wanted.remove(key));
-        for key in wanted {
+        let mut keys_to_load: BTreeSet<_> = entries.map(|&entry| (entry, tensor_rank)).collect();
+        self.tensor_rank = tensor_rank;
+        self.tensors.retain(|key, _| keys_to_load.remove(key));
+
+        for key in keys_to_load {
             let entry = &table.entries[key.0];
-            let mut values = Flat::from(entry.tensor(problem.initial(entry, 0, place)?.into()));
-            if device.rounds() && entry.spec.shape.len() > 1 {
-                values = values.rounded(device);
+            let mut values = FlatBuffer::from(
+                entry.to_tensor(problem.initial_values(entry, 0, tensor_rank)?.into()),
+            );
+            if device.uses_bf16() && entry.spec.shape.len() > 1 {
+                values = values.round_to_bf16(device);
             }
             values.move_to(device);
-            self.tensors.insert(key, values.tensor());
+            self.tensors.insert(key, values.into_tensor());
         }
         Ok(())
     }
 
-    /// All tensors of a block, from those that are trained.
-    pub fn with(&self, table: &Table, block: usize, trained: Vec<Tensor<1>>) -> Vec<Tensor<1>> {
+    /// Returns a block's frozen tensors followed by `trainable_tensors`.
+    pub fn prepend_to(
+        &self,
+        table: &ParamTable,
+        block: usize,
+        trainable_tensors: Vec<Tensor<1>>,
+    ) -> Vec<Tensor<1>> {
         let entries = table.frozen.iter().flat_map(|table| &table.blocks[block]);
-        entries.map(|&entry| self.tensors[&(entry, self.place)].clone()).chain(trained).collect()
+        entries
+            .map(|&entry| self.tensors[&(entry, self.tensor_rank)].clone())
+            .chain(trainable_tensors)
+            .collect()
     }
 }
 
-impl Problem {
-    /// Writes `model.safetensors`: that of the model to start from, with these values of the entries of `table`.
+impl NetworkProblem {
+    /// Writes `model.safetensors`: the base model's weights, with the entries of `table` set to
+    /// `values`.
     ///
     /// # Errors
-    /// If it cannot be written, or the model to start from has changed.
+    /// Fails if the file cannot be written or the base model has changed.
     pub fn write_over_base(
         &self,
-        table: &Table,
+        table: &ParamTable,
         values: Vec<Vec<f32>>,
         output: &mut dyn Write,
     ) -> Result<(), AlgorithmError> {
         let specs: Vec<&ParamSpec> = table.entries.iter().map(|entry| &entry.spec).collect();
         let values: BTreeMap<&str, _> =
             specs.iter().map(|it| it.name.as_str()).zip(values).collect();
-        let is_kept: &dyn Fn(&str) -> bool = &|_| true;
-        let kept = self.base.as_ref().map(|base| (&base.weights, is_kept));
-        write_weights(kept, &specs, output, |spec| Ok(values[spec.name.as_str()].clone()))?;
+
+        let retain_all: &dyn Fn(&str) -> bool = &|_| true;
+        let base_weights = self.base.as_ref().map(|base| (&base.weights, retain_all));
+        write_weights(base_weights, &specs, output, |spec| Ok(values[spec.name.as_str()].clone()))?;
         self.base.as_ref().map_or(Ok(()), BaseModel::check_unchanged)
     }
 }

@@ -1,30 +1,30 @@
-//! What a language model is asked, and what it answers.
+//! The request and response types for text generation.
 
 use std::sync::Arc;
 
 use data::Conversation;
 use serde::{Deserialize, Serialize};
 
-use crate::shaping::Shaping;
-use crate::transformer::chat::{CallForm, Thought};
+use crate::sampling_options::SamplingOptions;
+use crate::transformer::chat::{ReasoningFormat, ToolCallFormat};
 
-/// What a language model continues.
+/// The input that a language model continues.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prompt {
-    /// A text.
+    /// Plain text.
     Text(String),
-    /// A conversation, to be continued by the assistant. Several answers share it.
+    /// A conversation for the assistant to continue. Shared by all the choices of a request.
     Chat(Arc<Conversation>),
-    /// Tokens as they are: no start token is added.
+    /// Raw token IDs. No start token is added.
     Tokens(Vec<u32>),
 }
 
 impl Prompt {
-    /// Its size in memory, roughly.
+    /// Returns the approximate size in memory.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
-            Self::Chat(conversation) => conversation.bytes(),
+            Self::Chat(conversation) => conversation.text_bytes(),
             Self::Tokens(tokens) => size_of_val(&tokens[..]),
         }
     }
@@ -48,154 +48,162 @@ impl From<&str> for Prompt {
     }
 }
 
-/// Which adapter of a model answers. The name `base` means none.
+/// Selects the adapter that handles a request. The name `base` selects no adapter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Adapter {
-    /// The one that the model names as its default, if any.
+pub enum AdapterSelection {
+    /// The model's default adapter, if it has one.
     #[default]
     Default,
-    /// This one; an unknown name is an error.
+    /// The adapter with this name. An unknown name is an error.
     Named(String),
 }
 
-/// A text to continue.
+/// A text generation request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GenerateInput {
-    /// Not empty.
+    /// The prompt, which must not be empty.
     pub prompt: Prompt,
-    /// Keep only so many tokens, from the end of the prompt.
+    /// Truncates the prompt to its last this many tokens.
     pub truncate: Option<u32>,
-    /// Who answers.
-    pub adapter: Adapter,
-    /// Largest number of tokens to generate; 0 only with `echo`.
+    /// The adapter to generate with.
+    pub adapter: AdapterSelection,
+    /// The maximum number of tokens to generate. May be 0 only with `echo`.
     pub max_tokens: u32,
-    /// Instead of `max_tokens`: as many as the context and the cache hold.
+    /// Ignores `max_tokens` and generates as many tokens as the context and KV cache can hold.
     pub is_unlimited: bool,
-    /// No end token and no stop sequence ends the answer before it has so many.
+    /// End tokens and stop sequences have no effect until this many tokens are generated.
     pub min_tokens: u32,
-    /// The model's end tokens do not end the answer.
+    /// Whether to continue past the model's end tokens.
     pub ignore_eos: bool,
-    /// The answer ends before the first of these texts.
+    /// The output ends just before the first of these strings.
     pub stop: Vec<String>,
-    /// Further end tokens.
+    /// Additional end tokens.
     pub stop_tokens: Vec<u32>,
-    /// 0: always the most likely token; absent: the model's own, or 1.
+    /// The sampling temperature, where 0 means greedy decoding. Defaults to the model's setting, or
+    /// 1.
     pub temperature: Option<f32>,
-    /// Choose among this many of the most likely tokens; absent: the model's own number, or all.
+    /// Samples from only the `k` most likely tokens. Defaults to the model's setting, or no limit.
     pub top_k: Option<u32>,
-    /// Penalties and the nucleus; what is absent is the model's own.
-    pub shaping: Shaping,
-    /// Added to the logits of these tokens.
+    /// Penalties and nucleus sampling. Unset values default to the model's settings.
+    pub sampling_options: SamplingOptions,
+    /// Biases added to the logits of the given tokens.
     pub logit_bias: Vec<(u32, f32)>,
-    /// The same seed and request give the same text; absent: a random one.
+    /// The same seed and request produce the same text. Defaults to a random seed.
     pub seed: Option<u64>,
-    /// Report the probability of every token, and so many of the most likely tokens at its place.
+    /// Reports each token's log probability, plus this many of the most likely tokens at its
+    /// position.
     pub logprobs: Option<u32>,
-    /// Report the tokens of the prompt, too.
+    /// Whether to report the prompt's tokens too.
     pub echo: bool,
-    /// What the answer must match.
+    /// The grammar that the output must match.
     pub grammar: Option<grammar::Grammar>,
-    /// How the answer is taken apart; absent: all of it is text.
-    pub splitting: Option<Arc<Splitting>>,
+    /// How to extract reasoning and tool calls from the output. If `None`, all output is plain
+    /// text.
+    pub response_parsing: Option<Arc<ResponseParsing>>,
 }
 
-/// Which parts the answer in a conversation can have.
+/// Describes how a chat response is split into reasoning, text and tool calls.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Splitting {
-    /// The tags around its thought, and whether the prompt has begun one.
-    pub thought: Thought,
-    /// Whether the thought is kept out of the text.
-    pub separates_thought: bool,
-    /// Absent: it has no calls.
-    pub calling: Option<Calling>,
+pub struct ResponseParsing {
+    /// The tags that enclose reasoning, and whether the prompt has already opened them.
+    pub reasoning: ReasoningFormat,
+    /// Whether reasoning is returned separately from the text.
+    pub separates_reasoning: bool,
+    /// The tool calling setup, or `None` if the response cannot call tools.
+    pub tool_calling: Option<ToolCallConfig>,
 }
 
-/// The calls that an answer can have.
+/// The tool calls that a response may contain.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Calling {
-    /// How the model writes them.
-    pub form: CallForm,
+pub struct ToolCallConfig {
+    /// The syntax in which the model writes calls.
+    pub format: ToolCallFormat,
     /// The name of each tool, and the JSON Schema of its arguments.
     pub tools: Vec<(String, String)>,
-    /// Whether the answer goes on after the first.
+    /// Whether generation continues after the first call.
     pub is_parallel: bool,
-    /// The model writes a call as it likes. If that is not valid, it writes it again, with this grammar from the opening
-    /// brace on. Absent: the grammar of the answer allows nothing but valid calls.
-    pub repair: Option<grammar::Grammar>,
+    /// If set, the model first writes a call unconstrained. An invalid call is regenerated with
+    /// this grammar, starting at the opening brace. If `None`, the response's grammar allows only
+    /// valid calls.
+    pub repair_grammar: Option<grammar::Grammar>,
 }
 
-/// A call of a tool, or a piece of one.
+/// A tool call, or a streamed fragment of one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Called {
-    /// Empty if it continues the call before it.
+pub struct GeneratedToolCall {
+    /// The tool's name, or empty if this fragment continues the previous call.
     pub name: String,
-    /// As the model has written them.
+    /// The arguments exactly as the model wrote them.
     pub arguments: String,
 }
 
 impl GenerateInput {
-    /// Requests for `count` independent answers. The first one has this seed.
-    pub fn choices(self, count: u32) -> Vec<Self> {
-        // Not `seed + at`, or requests with neighbouring seeds would share answers.
-        let seed = |at| Some(self.seed? ^ u64::from(at).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        (0..count).map(|at| Self { seed: seed(at), ..self.clone() }).collect()
+    /// Expands this request into `count` independently seeded requests. The first keeps the
+    /// original seed.
+    pub fn into_choices(self, count: u32) -> Vec<Self> {
+        // With `seed + index`, requests with neighboring seeds would share outputs.
+        let seed = |index| Some(self.seed? ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        (0..count).map(|index| Self { seed: seed(index), ..self.clone() }).collect()
     }
 }
 
-/// A generated text.
+/// The result of a text generation request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Written {
-    /// What was generated, without the prompt and the stop sequence.
+pub struct Completion {
+    /// The generated text, without the prompt or stop sequence.
     pub text: String,
-    /// With `splitting`: the thought, if it is kept out of the text.
+    /// The reasoning, if `response_parsing` separates it from the text.
     #[serde(skip)]
-    pub thought: String,
-    /// With `splitting`: the calls.
+    pub reasoning: String,
+    /// The tool calls extracted by `response_parsing`.
     #[serde(skip)]
-    pub calls: Vec<Called>,
-    /// What the chat template has left out of the prompt, such as `messages[0].name`.
+    pub tool_calls: Vec<GeneratedToolCall>,
+    /// The request fields that the chat template left out of the prompt, such as
+    /// `messages[0].name`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<String>,
-    /// Tokens generated, without the end token.
+    #[serde(rename = "left_out")]
+    pub omitted_fields: Vec<String>,
+    /// The number of generated tokens, excluding the end token.
     pub tokens: u32,
-    /// Tokens of the prompt.
+    /// The number of prompt tokens.
     #[serde(skip)]
     pub prompt_tokens: u32,
-    /// Those of them that were computed for another request.
+    /// The number of prompt tokens reused from another request's computation.
     #[serde(skip)]
     pub cached_tokens: u32,
-    /// Tokens at the beginning that the model did not see at the end, because its context was full.
+    /// The number of leading tokens that were dropped because the context was full.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub forgotten: u32,
-    /// `stop` at the end of the text, or `length` after `max_tokens` or at the end of the context. With
-    /// `splitting`, also `tool_calls`.
+    #[serde(rename = "forgotten")]
+    pub evicted_tokens: u32,
+    /// `stop` if the text ended, or `length` if it reached `max_tokens` or the context limit. With
+    /// `response_parsing`, this can also be `tool_calls`.
     pub finish_reason: String,
-    /// The stop sequence that has ended it.
+    /// The stop sequence that ended generation.
     #[serde(skip)]
     pub stop: Option<String>,
-    /// With `logprobs`: the end token that has ended it.
+    /// The end token that ended generation. Set only with `logprobs`.
     #[serde(skip)]
-    pub end: Option<Scored>,
-    /// The seed that gives this text again.
+    pub end_token: Option<ScoredToken>,
+    /// The seed that reproduces this text.
     #[serde(skip)]
     pub seed: u64,
-    /// With `logprobs`: every generated token, also those of a stop sequence.
+    /// Every generated token, including those of a stop sequence. Set only with `logprobs`.
     #[serde(skip)]
-    pub logprobs: Vec<Scored>,
-    /// With `echo`: every token of the prompt.
+    pub logprobs: Vec<ScoredToken>,
+    /// Every prompt token. Set only with `echo`.
     #[serde(skip)]
-    pub prompt: Vec<Scored>,
+    pub prompt: Vec<ScoredToken>,
 }
 
-impl Written {
-    /// Adds the next part.
-    pub(crate) fn add(&mut self, part: &Part) {
-        self.text.push_str(&part.text);
-        self.thought.push_str(&part.thought);
-        for call in &part.calls {
-            match self.calls.last_mut().filter(|_| call.name.is_empty()) {
+impl Completion {
+    /// Appends a streamed delta.
+    pub(crate) fn append(&mut self, delta: &CompletionDelta) {
+        self.text.push_str(&delta.text);
+        self.reasoning.push_str(&delta.reasoning);
+        for call in &delta.tool_calls {
+            match self.tool_calls.last_mut().filter(|_| call.name.is_empty()) {
                 Some(last) => last.arguments.push_str(&call.arguments),
-                None => self.calls.push(call.clone()),
+                None => self.tool_calls.push(call.clone()),
             }
         }
     }
@@ -205,34 +213,36 @@ fn is_zero(count: &u32) -> bool {
     *count == 0
 }
 
-/// A token and how likely it was.
+/// A token with its log probability.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Scored {
-    /// Its number.
+pub struct ScoredToken {
+    /// The token ID.
     pub id: u32,
-    /// Its bytes as a text, with U+FFFD for a part of a character.
+    /// The token's bytes as a string, with U+FFFD for incomplete characters.
     pub text: String,
-    /// What it adds to a text; the name of a special token.
+    /// The bytes that the token adds to the text, or the name of a special token.
     pub bytes: Vec<u8>,
-    /// Whether it controls the model, and is no part of a text.
+    /// Whether this is a control token rather than part of the text.
     pub special: bool,
-    /// Before penalties, bias, grammar and temperature. The first token of a prompt has none.
+    /// The log probability before penalties, bias, grammar and temperature. `None` for the first
+    /// prompt token.
     pub logprob: Option<f32>,
-    /// The most likely tokens at its place, the most likely first.
-    pub top: Vec<Scored>,
+    /// The most likely tokens at this position, in descending order.
+    pub top: Vec<ScoredToken>,
 }
 
-/// The next part of a text that is being generated.
+/// An increment of a streamed completion.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Part {
-    /// Empty while a character is incomplete, or while the text may be the start of a stop sequence.
+pub struct CompletionDelta {
+    /// The new text. Empty while a character is incomplete or the text may be the start of a stop
+    /// sequence.
     pub text: String,
-    /// More of [`Written::thought`].
-    pub thought: String,
-    /// More of [`Written::calls`].
-    pub calls: Vec<Called>,
-    /// With `logprobs`: the new token, if there is one. Those of a call come together.
-    pub logprobs: Vec<Scored>,
-    /// With `echo`, in the first part: the tokens of the prompt.
-    pub prompt: Vec<Scored>,
+    /// Extends [`Completion::reasoning`].
+    pub reasoning: String,
+    /// Extends [`Completion::tool_calls`].
+    pub tool_calls: Vec<GeneratedToolCall>,
+    /// The new token, if any. A tool call's tokens arrive together. Set only with `logprobs`.
+    pub logprobs: Vec<ScoredToken>,
+    /// The prompt's tokens. Set only with `echo`, in the first delta.
+    pub prompt: Vec<ScoredToken>,
 }

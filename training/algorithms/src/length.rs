@@ -1,11 +1,11 @@
-//! How long a job trains.
+//! Computes how many steps a job trains for.
 
 use api_job::JobSpec;
 
-/// The step at which a job ends.
+/// Returns the job's final step, set by its step limit or its epoch limit, whichever comes first.
 pub fn last_step(spec: &JobSpec, samples: u64) -> u64 {
-    let by_epochs = spec.stop.max_epochs.map(|epochs| {
+    let steps_from_epochs = spec.stop.max_epochs.map(|epochs| {
         (epochs.saturating_mul(samples)).div_ceil(u64::from(spec.batch.global.get()))
     });
-    [spec.stop.max_steps, by_epochs].into_iter().flatten().min().unwrap_or(0)
+    [spec.stop.max_steps, steps_from_epochs].into_iter().flatten().min().unwrap_or(0)
 }

@@ -1,15 +1,15 @@
-//! What can be trained and served, one file or folder each.
+//! The built-in algorithms that Cohort trains and serves.
 //!
-//! An algorithm is a schema, a way to read data, a model as a list of blocks, and a predictor. It
-//! knows nothing of ranks, steps or checkpoints: the trainer does.
+//! An algorithm consists of a schema, a data reader, a model made of blocks, and a predictor.
+//! Ranks, steps and checkpoints are the trainer's concern.
 //!
-//! A language model contains its adapters, so versions, rollouts and rights need nothing for them. The state of a LoRA job is only
-//! the adapter. The requests of OpenAI, TGI and DJL all become the one type in `generation.rs`.
+//! A language model contains its adapters, so versioning, rollouts and permissions need no special
+//! handling for them. A LoRA job's training state is just the adapter. OpenAI, TGI and DJL requests
+//! are all converted to the request type in `generation.rs`.
 
 mod algorithm;
 mod base;
 mod block;
-mod cut;
 mod descriptor;
 mod engine;
 mod error;
@@ -19,14 +19,15 @@ mod generation;
 mod image;
 pub mod import;
 mod init;
-mod learned;
-mod learned_files;
+mod learner_algorithm;
+mod learner_files;
 mod length;
 mod parameters;
 mod registry;
 mod request;
+mod sampling_options;
 mod schema;
-mod shaping;
+mod sharding;
 mod sizes;
 mod sums;
 #[cfg(test)]
@@ -34,32 +35,37 @@ mod testing;
 mod transformer;
 mod weights;
 
-pub use algorithm::{Algorithm, OtherNetwork, Predictor, Problem, Training};
+pub use algorithm::{Algorithm, ExternalNetwork, NetworkProblem, Predictor, TrainingTask};
 pub use base::{BASE_CHANNEL, BaseModel};
-pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};
+pub use block::{Block, ForwardContext, Init, Loss, Model, ParamSpec, Sharding};
 pub use data::{
-    Conversation, Message, MessagesError, Tool, ToolCall, ToolsError, is_blank, json_mistake,
+    Conversation, Message, MessagesError, Tool, ToolCall, ToolsError, is_blank, json_error_message,
     read_messages, read_tools,
 };
 pub use descriptor::ModelDescriptor;
 pub use engine::{
-    Abandoned, Activations, BlockHost, Keep, Later, TARGETS_AT_ONCE, Upstream,
-    free_abandoned_passes, targets_at_once_on_gpu,
+    Activations, BackwardSeed, BlockHost, CPU_TARGETS_PER_CHUNK, DeferredGradients, PassAbandoned,
+    RetentionPolicy, free_abandoned_passes, gpu_targets_per_chunk,
 };
 pub use error::AlgorithmError;
 pub use export::{ExportedFile, ExportedModel};
-pub use frozen::Frozen;
+pub use frozen::FrozenWeights;
 pub use generation::{
-    Adapter, Called, Calling, GenerateInput, Part, Prompt, Scored, Splitting, Written,
+    AdapterSelection, Completion, CompletionDelta, GenerateInput, GeneratedToolCall, Prompt,
+    ResponseParsing, ScoredToken, ToolCallConfig,
 };
-pub use learned_files::{import_learned, write_exports, write_model};
+pub use learner_files::{import_learner_model, write_exports, write_model};
 pub use length::last_step;
-pub use parameters::{Entry, Table};
-pub use registry::{algorithm, algorithms, convert};
-pub use request::{ImageInput, Request, RequestError, Response};
-pub use shaping::Shaping;
+pub use parameters::{ParamEntry, ParamTable};
+pub use registry::{algorithm_schemas, convert_model, find_algorithm};
+pub use request::{ImageInput, InferenceRequest, InferenceResponse, RequestError};
+pub use sampling_options::SamplingOptions;
 pub use sizes::{TensorParallelError, TransformerSizes};
-pub use sums::{PendingSums, SUMS, Sums};
-pub use transformer::{Adapting, CallForm, Loose, Preview, Thought, is_peft_folder};
-pub use transformer::{Draft, Event, GenerateInputError, Reader, Writer};
+pub use sums::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
+pub use transformer::{
+    AdapterEditor, DetachedAdapter, PromptPreview, ReasoningFormat, ToolCallFormat, is_peft_folder,
+};
+pub use transformer::{
+    GenerateInputError, GenerationEvent, RequestPreprocessor, SequenceState, TextGenerator,
+};
 pub use weights::WeightFile;

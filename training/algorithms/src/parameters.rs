@@ -1,7 +1,7 @@
-//! A model's parameters in one flat buffer, with a table of where each of them is.
+//! Lays out a model's parameters in one flat buffer.
 //!
-//! Reducing, clipping, updating and checkpointing are passes over memory; only the forward pass
-//! needs tensors.
+//! Gradient reduction, clipping, optimizer updates and checkpointing all work on flat memory. Only
+//! the forward pass needs tensors.
 
 use std::ops::Range;
 
@@ -10,101 +10,106 @@ use burn::tensor::Tensor;
 use crate::block::{Model, ParamSpec};
 use crate::init::initial_values;
 
-/// One parameter's place in the flat buffers.
+/// A parameter's position in the flat buffers.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entry {
-    /// Name, shape, initial values, weight decay.
+pub struct ParamEntry {
+    /// The parameter's name, shape, initializer and weight decay setting.
     pub spec: ParamSpec,
-    /// Its elements in every flat buffer: all, or those of this rank.
+    /// The range that the parameter, or this rank's shard of it, occupies in every flat buffer.
     pub range: Range<usize>,
-    /// The first block that uses it. Its gradient is complete when that block's is.
+    /// The first block that uses the parameter. The gradient is complete once this block's backward
+    /// pass finishes.
     pub block: usize,
-    /// Number of ranks that divide it among them.
+    /// The number of ranks across which the parameter is sharded.
     pub ranks: usize,
 }
 
 /// The parameters of a model in block order, then in the block's own order.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Table {
-    /// In flat order, without gaps.
-    pub entries: Vec<Entry>,
+pub struct ParamTable {
+    /// The parameters in buffer order, with no gaps between them.
+    pub entries: Vec<ParamEntry>,
     /// The entries that each block uses, in the block's own order.
     pub blocks: Vec<Vec<usize>>,
-    /// Elements in all.
+    /// The total number of elements.
     pub len: usize,
-    /// The table of the weights that are not trained, if there are any. They are in no flat buffer.
-    pub frozen: Option<Box<Table>>,
+    /// The table of frozen weights, if any. They are not stored in the flat buffers.
+    pub frozen: Option<Box<ParamTable>>,
 }
 
-impl Table {
-    /// The table of a model.
-    pub fn of(model: &Model) -> Self {
+impl ParamTable {
+    /// Builds the table for a model's trainable and frozen parameters.
+    pub fn from_model(model: &Model) -> Self {
         let frozen = Self::new(model.blocks.iter().map(|block| block.frozen.clone()));
         let frozen = (frozen.len > 0).then(|| frozen.into());
         Self { frozen, ..Self::new(model.blocks.iter().map(|block| block.params.clone())) }
     }
 
-    /// The table of blocks with these parameters. A block shares a parameter with an earlier one by
-    /// naming it too.
+    /// Builds a table from each block's parameters. Parameters with the same name are shared
+    /// between blocks.
     pub fn new(blocks: impl IntoIterator<Item = Vec<ParamSpec>>) -> Self {
         let mut table = Self::default();
         for (block, params) in blocks.into_iter().enumerate() {
-            let mut uses = Vec::with_capacity(params.len());
+            let mut entry_indices = Vec::with_capacity(params.len());
             for spec in params {
-                // Only a parameter of another block can be shared.
-                let known = table.entries.iter().position(|entry| entry.spec.name == spec.name);
-                uses.push(known.unwrap_or(table.entries.len()));
-                if known.is_none() {
-                    let range = table.len..table.len + spec.elements();
+                // A repeated name refers to a parameter of an earlier block.
+                let existing_index =
+                    table.entries.iter().position(|entry| entry.spec.name == spec.name);
+                entry_indices.push(existing_index.unwrap_or(table.entries.len()));
+                if existing_index.is_none() {
+                    let range = table.len..table.len + spec.element_count();
                     table.len = range.end;
-                    table.entries.push(Entry { spec, range, block, ranks: 1 });
+                    table.entries.push(ParamEntry { spec, range, block, ranks: 1 });
                 }
             }
-            table.blocks.push(uses);
+            table.blocks.push(entry_indices);
         }
         table
     }
 
-    /// The elements that a block computes with, also the shared and the frozen ones.
-    pub fn size_of(&self, block: usize) -> usize {
-        let own = self.blocks[block].iter().map(|&entry| self.entries[entry].range.len());
-        own.chain(self.frozen.as_ref().map(|frozen| frozen.size_of(block))).sum()
+    /// Returns the number of elements that a block uses, including shared and frozen ones.
+    pub fn block_size(&self, block: usize) -> usize {
+        let lengths = self.blocks[block].iter().map(|&entry| self.entries[entry].range.len());
+        lengths.chain(self.frozen.as_ref().map(|frozen| frozen.block_size(block))).sum()
     }
 
-    /// The entries that a block is the first to use.
-    pub fn entries_of(&self, block: usize) -> Range<usize> {
-        let before = |block| self.entries.partition_point(|entry| entry.block < block);
-        before(block)..before(block + 1)
+    /// Returns the indices of the entries that `block` is the first to use.
+    pub fn block_entries(&self, block: usize) -> Range<usize> {
+        let first_entry_of = |block| self.entries.partition_point(|entry| entry.block < block);
+        first_entry_of(block)..first_entry_of(block + 1)
     }
 
-    /// The elements of these entries.
-    pub fn range_of(&self, block: usize) -> Range<usize> {
-        let own = &self.entries[self.entries_of(block)];
-        own.first().zip(own.last()).map_or(0..0, |(first, last)| first.range.start..last.range.end)
+    /// Returns the buffer range of the entries that `block` is the first to use.
+    pub fn block_range(&self, block: usize) -> Range<usize> {
+        let owned_entries = &self.entries[self.block_entries(block)];
+        owned_entries
+            .first()
+            .zip(owned_entries.last())
+            .map_or(0..0, |(first, last)| first.range.start..last.range.end)
     }
 
-    /// The flat buffer of a new model: a pure function of (seed, parameter names).
-    pub fn initial(&self, seed: u64) -> Vec<f32> {
-        self.entries.iter().flat_map(|entry| entry.initial(seed, 0)).collect()
+    /// Returns a new model's flat buffer, which depends only on the seed and the parameter names.
+    pub fn initial_buffer(&self, seed: u64) -> Vec<f32> {
+        self.entries.iter().flat_map(|entry| entry.initial_shard(seed, 0)).collect()
     }
 
-    /// The tensors that each block uses, from those of all entries.
-    pub(crate) fn by_block(&self, tensors: &[Tensor<1>]) -> Vec<Vec<Tensor<1>>> {
-        let of_block =
+    /// Groups per-entry tensors into the list that each block uses.
+    pub(crate) fn group_by_block(&self, tensors: &[Tensor<1>]) -> Vec<Vec<Tensor<1>>> {
+        let block_tensors =
             |block: &Vec<usize>| block.iter().map(|&entry| tensors[entry].clone()).collect();
-        self.blocks.iter().map(of_block).collect()
+        self.blocks.iter().map(block_tensors).collect()
     }
 }
 
-impl Entry {
-    /// Its values in a new model, for the rank at `place` of its tensor group.
-    pub fn initial(&self, seed: u64, place: usize) -> Vec<f32> {
-        self.own(&initial_values(seed, &self.spec), place)
+impl ParamEntry {
+    /// Returns the initial values of the shard held by `tensor_rank` in its tensor-parallel group.
+    pub fn initial_shard(&self, seed: u64, tensor_rank: usize) -> Vec<f32> {
+        self.extract_shard(&initial_values(seed, &self.spec), tensor_rank)
     }
 
-    /// What a rank has of a whole parameter.
-    pub(crate) fn own(&self, whole: &[f32], place: usize) -> Vec<f32> {
-        self.runs(place).flat_map(|run| whole[run].iter().copied()).collect()
+    /// Extracts a rank's shard from the full parameter.
+    pub(crate) fn extract_shard(&self, full_tensor: &[f32], tensor_rank: usize) -> Vec<f32> {
+        self.element_ranges(tensor_rank).flat_map(|run| full_tensor[run].iter().copied()).collect()
     }
 }
 
@@ -112,11 +117,12 @@ impl Entry {
 mod tests {
     use super::*;
 
-    impl Table {
+    impl ParamTable {
         /// Copies a flat buffer into the tensors of each block.
         pub(crate) fn tensors(&self, values: &[f32]) -> Vec<Vec<Tensor<1>>> {
-            let tensor = |entry: &Entry| entry.tensor(values[entry.range.clone()].to_vec().into());
-            self.by_block(&self.entries.iter().map(tensor).collect::<Vec<_>>())
+            let tensor =
+                |entry: &ParamEntry| entry.to_tensor(values[entry.range.clone()].to_vec().into());
+            self.group_by_block(&self.entries.iter().map(tensor).collect::<Vec<_>>())
         }
     }
 }

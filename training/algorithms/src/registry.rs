@@ -1,60 +1,63 @@
-//! Every algorithm by name.
+//! Looks up the built-in algorithms by name.
 
 use std::io::Write;
 use std::sync::Arc;
 
-use api_job::document::unknown;
+use api_job::document::unknown_name_message;
 use api_job::schema::AlgorithmSchema;
 
 use crate::algorithm::Algorithm;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::image::ImageClassification;
-use crate::import::ForeignModel;
-use crate::learned::Learned;
+use crate::import::ExternalModel;
+use crate::learner_algorithm::LearnerAlgorithm;
 use crate::transformer::{self, Transformer};
 
-/// The algorithm of that name.
+/// Returns the algorithm with this name.
 ///
 /// # Errors
-/// [`AlgorithmError::Unknown`], which names the nearest one.
-pub fn algorithm(name: &str) -> Result<Arc<dyn Algorithm>, AlgorithmError> {
-    let mut known = Vec::new();
-    for algorithm in all() {
+/// Returns [`AlgorithmError::Unknown`], which suggests the closest name.
+pub fn find_algorithm(name: &str) -> Result<Arc<dyn Algorithm>, AlgorithmError> {
+    let mut known_names = Vec::new();
+    for algorithm in all_algorithms() {
         let schema = algorithm.schema();
         if schema.name == name {
             return Ok(algorithm);
         }
-        known.push(schema.name);
+        known_names.push(schema.name);
     }
-    let known: Vec<&str> = known.iter().map(String::as_str).collect();
-    Err(AlgorithmError::Unknown(unknown("algorithm", name, &known)))
+
+    let known_names: Vec<&str> = known_names.iter().map(String::as_str).collect();
+    Err(AlgorithmError::Unknown(unknown_name_message("algorithm", name, &known_names)))
 }
 
-/// The schemas of all algorithms, sorted by name.
-pub fn algorithms() -> Vec<AlgorithmSchema> {
-    let mut schemas: Vec<_> = all().iter().map(|algorithm| algorithm.schema()).collect();
+/// Returns the schemas of all algorithms, sorted by name.
+pub fn algorithm_schemas() -> Vec<AlgorithmSchema> {
+    let mut schemas: Vec<_> = all_algorithms().iter().map(|algorithm| algorithm.schema()).collect();
     schemas.sort_by(|a, b| a.name.cmp(&b.name));
     schemas
 }
 
-/// Converts a model of other software. Writes the bytes of `model.safetensors` to `weights`, tensor by tensor,
-/// and returns what belongs into `model.json`.
+/// Converts a model from another framework. Streams `model.safetensors` to `weights` tensor by
+/// tensor, and returns the contents of `model.json`.
 ///
 /// # Errors
-/// If the model has something that the algorithms here do not have; the message names it.
-pub fn convert(
-    model: ForeignModel,
+/// Fails if the model uses an unsupported feature, which the message names.
+pub fn convert_model(
+    model: ExternalModel,
     weights: &mut dyn Write,
 ) -> Result<ModelDescriptor, AlgorithmError> {
     transformer::convert(model, weights)
 }
 
-fn all() -> Vec<Arc<dyn Algorithm>> {
-    let mut all: Vec<Arc<dyn Algorithm>> =
+fn all_algorithms() -> Vec<Arc<dyn Algorithm>> {
+    let mut registry: Vec<Arc<dyn Algorithm>> =
         vec![Arc::new(ImageClassification), Arc::new(Transformer)];
-    all.extend(learners::METHODS.iter().map(|method| Arc::new(Learned(*method)) as _));
-    all
+    registry.extend(
+        learners::BUILTIN_ALGORITHMS.iter().map(|method| Arc::new(LearnerAlgorithm(*method)) as _),
+    );
+    registry
 }
 
 #[cfg(test)]
@@ -62,23 +65,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_algorithm_names_the_nearest() {
-        let Err(error) = algorithm("transfomer") else { panic!("found") };
+    fn unknown_algorithm_suggests_the_closest_name() {
+        let Err(error) = find_algorithm("transfomer") else { panic!("found") };
         assert!(error.to_string().contains("did you mean `transformer`?"), "{error}");
-        assert!(algorithm("image-classification").is_ok());
+        assert!(find_algorithm("image-classification").is_ok());
     }
 
     #[test]
     fn schemas_are_sorted_and_their_defaults_resolve() {
-        let schemas = algorithms();
+        let schemas = algorithm_schemas();
         assert!(schemas.is_sorted_by_key(|schema| schema.name.clone()));
         for mut schema in schemas {
             schema.hyperparameters.retain(|it| !it.required && !it.ignored);
             let resolved = schema.resolve(&Default::default()).expect("defaults are legal");
             assert_eq!(resolved.len(), schema.hyperparameters.len(), "{}", schema.name);
+
             let text = serde_json::to_string(&schema).expect("serialisable");
-            let back: AlgorithmSchema = serde_json::from_str(&text).expect("readable");
-            assert_eq!(back, schema);
+            let round_tripped: AlgorithmSchema = serde_json::from_str(&text).expect("readable");
+            assert_eq!(round_tripped, schema);
         }
     }
 }

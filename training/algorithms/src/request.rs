@@ -1,23 +1,23 @@
-//! What a trained model is asked, and what it answers.
+//! The request and response types for inference.
 
-use learners::{Answer, Refusal};
+use learners::{EncodedResponse, InferenceError};
 use serde::{Deserialize, Serialize};
 
-use crate::generation::{GenerateInput, Written};
+use crate::generation::{Completion, GenerateInput};
 
-/// One request to a model.
+/// A request to a model.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "an image is larger than either")]
-pub enum Request {
+pub enum InferenceRequest {
     /// An image to classify.
     Image(ImageInput),
-    /// A text to continue.
+    /// A prompt to continue.
     Generate(GenerateInput),
-    /// A whole body, for a model that reads it by itself; see `Predictor::learned`.
+    /// A raw HTTP body, for a model that parses requests itself. See `Predictor::learner_model`.
     Body {
-        /// The header `content-type`.
+        /// The `content-type` header.
         content_type: String,
-        /// The header `accept`.
+        /// The `accept` header.
         accept: String,
         /// The content.
         bytes: Vec<u8>,
@@ -38,33 +38,33 @@ pub enum ImageInput {
     Encoded(Vec<u8>),
 }
 
-/// A model's answer.
+/// A model's response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Response {
+pub enum InferenceResponse {
     /// The class of an image.
     Class {
         /// The most likely label.
         label: String,
-        /// Its probability.
+        /// The probability of that label.
         probability: f32,
         /// Probability of every label, in the model's order.
         probabilities: Vec<(String, f32)>,
     },
-    /// A generated text.
-    Text(Written),
-    /// What comes back for a whole body.
+    /// Generated text.
+    Text(Completion),
+    /// The response to a raw body request.
     #[serde(skip)]
-    Body(Result<Answer, Refusal>),
+    Body(Result<EncodedResponse, InferenceError>),
 }
 
-/// A request that this model cannot answer: the caller's mistake.
+/// An error caused by the client's request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The prompt has more tokens than the model's context.
     #[error("{0}")]
     ContextLengthExceeded(String),
-    /// Any other mistake.
+    /// Any other problem with the request.
     #[error("{0}")]
     Invalid(String),
 }
@@ -75,12 +75,12 @@ impl From<String> for RequestError {
     }
 }
 
-impl Request {
-    /// What a language model is asked.
+impl InferenceRequest {
+    /// Extracts the text generation request.
     ///
     /// # Errors
-    /// If it is no prompt.
-    pub fn into_text(self) -> Result<GenerateInput, RequestError> {
+    /// Fails for any other type of request.
+    pub fn into_generate_input(self) -> Result<GenerateInput, RequestError> {
         match self {
             Self::Generate(input) => Ok(input),
             Self::Image(_) | Self::Body { .. } => Err(RequestError::Invalid(

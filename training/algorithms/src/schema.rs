@@ -1,20 +1,24 @@
-//! What the schemas of neural networks share: the optimiser's hyperparameters, and typed access to resolved values.
+//! Schema definitions shared by the neural network algorithms, and typed access to resolved
+//! hyperparameters.
 
 use api_job::JobSpec;
-use api_job::schema::{ChannelSchema, Direction, Hyperparameter, MetricSchema, channel, metric};
+use api_job::schema::{
+    ChannelSchema, Hyperparameter, MetricDirection, MetricSchema, channel, metric,
+};
 pub(crate) use api_job::schema::{boolean, choice, float, integer, text};
 use serde::de::DeserializeOwned;
 
 use crate::error::AlgorithmError;
 
-/// The optimiser's settings, the same for every algorithm; the trainer reads them.
+/// Declares the optimizer hyperparameters, which are the same for every algorithm and are read by
+/// the trainer.
 pub(crate) fn optimizer_hyperparameters() -> Vec<Hyperparameter> {
-    let adam = "adamw: decay rate of the running mean of";
+    let adam_prefix = "adamw: decay rate of the running mean of";
     vec![
         choice("optimizer", &["adamw", "sgd"], "The update rule."),
         float("learning_rate", 1e-3, (1e-8, 10.0), true, "Peak learning rate."),
-        float("beta1", 0.9, (0.0, 0.9999), false, &format!("{adam} gradients.")),
-        float("beta2", 0.99, (0.0, 0.999_999), false, &format!("{adam} squared gradients.")),
+        float("beta1", 0.9, (0.0, 0.9999), false, &format!("{adam_prefix} gradients.")),
+        float("beta2", 0.99, (0.0, 0.999_999), false, &format!("{adam_prefix} squared gradients.")),
         float("epsilon", 1e-8, (1e-16, 1.0), true, "adamw: added to the denominator."),
         float(
             "weight_decay",
@@ -47,7 +51,7 @@ pub(crate) fn optimizer_hyperparameters() -> Vec<Hyperparameter> {
     ]
 }
 
-/// The share of the training data held out when the job has no validation channel.
+/// Declares the fraction of training data to hold out when the job has no validation channel.
 pub(crate) fn validation_fraction() -> Hyperparameter {
     float(
         "validation_fraction",
@@ -59,28 +63,36 @@ pub(crate) fn validation_fraction() -> Hyperparameter {
     )
 }
 
-/// The channels `train` and `validation` with the same content types.
-pub(crate) fn channels(content_types: &[&str], train: &str) -> Vec<ChannelSchema> {
+/// Declares the `train_description` and `validation` channels with the same content types.
+pub(crate) fn train_and_validation_channels(
+    content_types: &[&str],
+    train_description: &str,
+) -> Vec<ChannelSchema> {
     vec![
-        channel("train", content_types, train),
+        channel("train", content_types, train_description),
         channel("validation", content_types, "Held-out data of the same form."),
     ]
 }
 
-/// Loss and accuracy, in training and validation; `unit` is what is counted.
+/// Declares training and validation loss and accuracy. `unit` names what is predicted, such as
+/// "image".
 pub(crate) fn classification_metrics(unit: &str) -> Vec<MetricSchema> {
-    let loss = |of: &str| format!("Cross-entropy per {unit} in nats, {of}.");
-    let accuracy = |of: &str| format!("Share of {unit}s predicted right, {of}.");
+    let loss = |scope: &str| format!("Cross-entropy per {unit} in nats, {scope}.");
+    let accuracy = |scope: &str| format!("Share of {unit}s predicted right, {scope}.");
     vec![
-        metric("train:loss", Direction::Minimize, &loss("over the last step")),
-        metric("train:accuracy", Direction::Maximize, &accuracy("over the last step")),
-        metric("validation:loss", Direction::Minimize, &loss("over the validation data")),
-        metric("validation:accuracy", Direction::Maximize, &accuracy("over the validation data")),
+        metric("train:loss", MetricDirection::Minimize, &loss("over the last step")),
+        metric("train:accuracy", MetricDirection::Maximize, &accuracy("over the last step")),
+        metric("validation:loss", MetricDirection::Minimize, &loss("over the validation data")),
+        metric(
+            "validation:accuracy",
+            MetricDirection::Maximize,
+            &accuracy("over the validation data"),
+        ),
     ]
 }
 
-/// A hyperparameter of a resolved job.
-pub(crate) fn setting<T: DeserializeOwned>(
+/// Reads a hyperparameter from a resolved job.
+pub(crate) fn read_hyperparameter<T: DeserializeOwned>(
     spec: &JobSpec,
     name: &str,
 ) -> Result<T, AlgorithmError> {

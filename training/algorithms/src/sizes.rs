@@ -1,45 +1,47 @@
-//! The sizes of a language model, for estimates of its memory and time before it is built.
+//! A language model's dimensions, used to estimate memory and time before the model is built.
 
-/// The sizes of a language model.
+/// The dimensions of a language model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransformerSizes {
     /// Transformer layers.
     pub layers: usize,
-    /// Features per position.
+    /// The hidden size.
     pub width: usize,
     /// Attention heads per layer.
     pub heads: usize,
-    /// Heads of keys and values; fewer than `heads` if several heads share them.
+    /// The number of key/value heads, which is less than `heads` with grouped-query attention.
     pub key_value_heads: usize,
-    /// Features of each head.
+    /// The dimension of each head.
     pub head_size: usize,
     /// Whether the queries and keys of each head go through a norm.
-    pub head_norms: bool,
-    /// Features inside the perceptron.
+    pub has_qk_norm: bool,
+    /// The MLP's hidden size.
     pub mlp_width: usize,
-    /// Whether the perceptron has a third matrix (SwiGLU), and the layers no biases.
-    pub gated: bool,
-    /// Different tokens.
+    /// Whether the MLP has a gate matrix (SwiGLU) and the layers have no biases.
+    pub has_gated_mlp: bool,
+    /// The vocabulary size.
     pub vocabulary: usize,
     /// Whether the token embeddings are also the weights of the output.
-    pub tied: bool,
-    /// Tokens of context.
+    pub has_tied_embeddings: bool,
+    /// The context length in tokens.
     pub sequence_length: usize,
-    /// Parameters of the adapter in each layer, if only that is trained; else 0.
-    pub adapter: usize,
+    /// The number of adapter parameters per layer if only an adapter is trained, otherwise 0.
+    pub adapter_params_per_layer: usize,
 }
 
 impl TransformerSizes {
-    /// An error if so many ranks cannot divide the matrices. If they cannot divide the heads, each has all of them.
-    pub fn check_division(&self, ranks: usize) -> Result<(), TensorParallelError> {
+    /// Checks that the matrices can be sharded across `ranks`. Attention heads that do not divide
+    /// evenly are replicated instead.
+    pub fn check_tensor_parallel(&self, ranks: usize) -> Result<(), TensorParallelError> {
         let mut sizes = vec![("mlp_width", self.mlp_width), ("vocabulary", self.vocabulary)];
         sizes.retain(|(_, size)| !size.is_multiple_of(ranks));
         if sizes.is_empty() {
             return Ok(());
         }
-        let odd: Vec<String> =
+
+        let indivisible_sizes: Vec<String> =
             sizes.into_iter().map(|(name, size)| format!("{name} = {size}")).collect();
-        Err(TensorParallelError::IndivisibleSizes { ranks, sizes: odd })
+        Err(TensorParallelError::IndivisibleSizes { ranks, sizes: indivisible_sizes })
     }
 }
 

@@ -1,26 +1,25 @@
-//! What the passes find out about microbatches: losses and counts.
+//! Accumulates the loss and counts for microbatches.
 
 use data::Microbatch;
-use ops::Flat;
+use ops::FlatBuffer;
 
 use crate::block::Loss;
 
-/// Length of [`Sums`].
-pub const SUMS: usize = 5;
-/// Sums over microbatches: the loss, the number of targets, of samples and of tokens, and how many
-/// targets were predicted right.
-pub type Sums = [f64; SUMS];
+/// The length of [`LossSums`].
+pub const LOSS_SUMS_LEN: usize = 5;
+/// Totals over microbatches, in the order `[loss, targets, samples, tokens, correct predictions]`.
+pub type LossSums = [f64; LOSS_SUMS_LEN];
 
-/// The [`Sums`] of a microbatch, which a GPU may still be computing.
+/// A microbatch's [`LossSums`], which a GPU may still be computing.
 #[derive(Clone, Debug)]
-pub struct PendingSums {
-    /// The loss and the number of right answers, for some targets at a time.
-    chunks: Vec<[Flat; 2]>,
-    /// Targets, samples and tokens.
+pub struct PendingLossSums {
+    /// The loss and the number of correct predictions for each chunk of targets.
+    chunks: Vec<[FlatBuffer; 2]>,
+    /// The numbers of targets, samples and tokens.
     counts: [f64; 3],
 }
 
-impl PendingSums {
+impl PendingLossSums {
     pub(crate) fn new(batch: &Microbatch) -> Self {
         let [targets] = batch.targets.dims();
         Self {
@@ -30,20 +29,24 @@ impl PendingSums {
     }
 
     pub(crate) fn add(&mut self, loss: &Loss) {
-        self.chunks.push([loss.sum.clone().into(), loss.right.clone()]);
+        self.chunks.push([loss.sum.clone().into(), loss.correct_count.clone()]);
     }
 
-    /// The sums of microbatches, and the elements of `also`. What is on a GPU comes in one download.
-    pub fn read(all: &[Self], also: Flat) -> (Vec<Sums>, Vec<f32>) {
-        let numbers = all.iter().flat_map(|sums| sums.chunks.as_flattened()).cloned();
-        let numbers = Flat::joined(numbers.chain([also])).read().into_owned();
+    /// Reads each microbatch's sums together with `extra_values`, using a single GPU-to-host
+    /// transfer.
+    pub fn read(pending_sums: &[Self], extra_values: FlatBuffer) -> (Vec<LossSums>, Vec<f32>) {
+        let numbers = pending_sums.iter().flat_map(|sums| sums.chunks.as_flattened()).cloned();
+        let numbers = FlatBuffer::concat(numbers.chain([extra_values])).read().into_owned();
+
         let mut rest = &numbers[..];
-        let sums = |Self { chunks, counts: [targets, samples, tokens] }: &Self| {
-            let own = rest.split_off(..2 * chunks.len()).expect("two numbers for each chunk");
-            let sum =
-                |first| own.iter().skip(first).step_by(2).fold(0.0, |sum, x| sum + f64::from(*x));
-            [sum(0), *targets, *samples, *tokens, sum(1)]
+        let take_sums = |Self { chunks, counts: [targets, samples, tokens] }: &Self| {
+            let chunk_values =
+                rest.split_off(..2 * chunks.len()).expect("two numbers for each chunk");
+            let sum_from = |offset| {
+                chunk_values.iter().skip(offset).step_by(2).fold(0.0, |sum, x| sum + f64::from(*x))
+            };
+            [sum_from(0), *targets, *samples, *tokens, sum_from(1)]
         };
-        (all.iter().map(sums).collect(), rest.to_vec())
+        (pending_sums.iter().map(take_sums).collect(), rest.to_vec())
     }
 }

@@ -1,4 +1,5 @@
-//! What the tests of both algorithms share: losses, gradients, and a few steps of training.
+//! Test helpers shared by the image and transformer algorithms: losses, gradients and short
+//! training runs.
 
 use std::path::Path;
 
@@ -9,20 +10,23 @@ use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
 use crate::algorithm::Algorithm;
-use crate::block::{Context, Model};
-use crate::engine::{Abandoned, Activations, BlockHost, Keep, Later, TARGETS_AT_ONCE, Upstream};
+use crate::block::{ForwardContext, Model};
+use crate::engine::{
+    Activations, BackwardSeed, BlockHost, CPU_TARGETS_PER_CHUNK, DeferredGradients, PassAbandoned,
+    RetentionPolicy,
+};
 use crate::export::ExportedModel;
-use crate::parameters::{Entry, Table};
-use crate::sums::{PendingSums, Sums};
+use crate::parameters::{ParamEntry, ParamTable};
+use crate::sums::{LossSums, PendingLossSums};
 use data::{BlockInput, ImageGeometry, Microbatch};
-pub(crate) use ops::testing::{check_threads, noise};
-use ops::{Flat, Mode, StepKey, TensorGroup, tensor_from_slice, tensor_into_vec};
+pub(crate) use ops::testing::{assert_thread_count_invariant, seeded_noise};
+use ops::{FlatBuffer, Mode, StepKey, TensorGroup, tensor_from_slice, tensor_into_vec};
 
-/// Training under any key.
-pub(crate) const TRAIN: Mode = Mode::Train(StepKey { seed: 3, step: 1, microbatch: 2 });
+/// Training mode with an arbitrary RNG key.
+pub(crate) const TRAIN_MODE: Mode = Mode::Train(StepKey { seed: 3, step: 1, microbatch: 2 });
 
-/// A resolved job with these settings, whose only channel is `file`.
-pub(crate) fn job(algorithm: &dyn Algorithm, file: &Path, settings: &str) -> JobSpec {
+/// Builds a resolved job with these hyperparameters and `file` as its only channel.
+pub(crate) fn resolved_job(algorithm: &dyn Algorithm, file: &Path, settings: &str) -> JobSpec {
     let schema = algorithm.schema();
     let text = format!(
         "name = \"a\"\nalgorithm = \"{}\"\n[channels]\ntrain = {{ uri = \"file://{}\" }}\n\
@@ -35,72 +39,94 @@ pub(crate) fn job(algorithm: &dyn Algorithm, file: &Path, settings: &str) -> Job
     spec
 }
 
-/// Images of a shape in some classes.
-pub(crate) fn geometry(
+/// Builds an image geometry with the given shape and number of classes.
+pub(crate) fn test_geometry(
     [height, width, channels]: [usize; 3],
     classes: usize,
     (mean, std): (f32, f32),
 ) -> ImageGeometry {
     let labels = (0..classes).map(|class| format!("class {class}")).collect();
-    let (maximum, ground, columns) = (255.0, 255, vec![]);
-    ImageGeometry { height, width, channels, labels, mean, std, maximum, ground, columns }
+    let maximum = 255.0;
+    let background = 255;
+    let columns = vec![];
+    ImageGeometry {
+        height,
+        width,
+        channels,
+        labels,
+        mean,
+        std,
+        white_level: maximum,
+        background,
+        columns,
+    }
 }
 
-/// The model's initial values plus noise, so that none is exactly 0 or 1 and every path has a
-/// gradient.
-pub(crate) fn perturbed(model: &Model, size: f32) -> Vec<f32> {
-    let table = Table::of(model);
-    let mut values = table.initial(1);
+/// Returns the model's initial values plus noise, so that none is exactly 0 or 1 and every path has
+/// a gradient.
+pub(crate) fn perturbed_params(model: &Model, noise_scale: f32) -> Vec<f32> {
+    let table = ParamTable::from_model(model);
+    let mut values = table.initial_buffer(1);
     for entry in &table.entries {
-        let noise = noise(&entry.spec.name, entry.range.len());
-        values[entry.range.clone()].iter_mut().zip(noise).for_each(|(v, noise)| *v += size * noise);
+        let noise = seeded_noise(&entry.spec.name, entry.range.len());
+        values[entry.range.clone()]
+            .iter_mut()
+            .zip(noise)
+            .for_each(|(v, noise)| *v += noise_scale * noise);
     }
     values
 }
 
-/// The last block's output.
-pub(crate) fn output(model: &Model, values: &[f32], input: BlockInput, mode: Mode) -> Tensor<2> {
-    model.forward(&Table::of(model).tensors(values), input, mode)
+/// Returns the last block's output.
+pub(crate) fn forward_output(
+    model: &Model,
+    values: &[f32],
+    input: BlockInput,
+    mode: Mode,
+) -> Tensor<2> {
+    model.forward(&ParamTable::from_model(model).tensors(values), input, mode)
 }
 
-/// The loss alone, without gradients.
-pub(crate) fn loss(model: &Model, values: &[f32], batch: &Microbatch, mode: Mode) -> f64 {
-    let output = output(model, values, batch.input.clone(), mode);
-    f64::from(Model::loss(output, &batch.targets, &TensorGroup::alone()).sum.into_scalar::<f32>())
+/// Computes the loss without gradients.
+pub(crate) fn compute_loss(model: &Model, values: &[f32], batch: &Microbatch, mode: Mode) -> f64 {
+    let output = forward_output(model, values, batch.input.clone(), mode);
+    f64::from(
+        Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.into_scalar::<f32>(),
+    )
 }
 
-/// Has all weights, and takes the gradients of all blocks.
-struct Whole {
+/// A block host that holds all weights and accumulates all gradients.
+struct InMemoryHost {
     weights: Vec<Vec<Tensor<1>>>,
-    gradients: Vec<Flat>,
+    gradients: Vec<FlatBuffer>,
 }
 
-impl BlockHost for Whole {
-    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, Abandoned> {
+impl BlockHost for InMemoryHost {
+    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, PassAbandoned> {
         Ok(self.weights[block].clone())
     }
 
-    fn add(&mut self, entry: usize, gradient: Flat) {
+    fn add_gradient(&mut self, entry: usize, gradient: FlatBuffer) {
         self.gradients[entry].accumulate(gradient);
     }
 
-    fn done(&mut self, _block: usize) -> Result<(), Abandoned> {
+    fn finish_block(&mut self, _block: usize) -> Result<(), PassAbandoned> {
         Ok(())
     }
 }
 
-/// The logits of one rank of a tensor group, if two pipeline stages compute them. `weights` are those of the rank.
-pub(crate) fn logits_in(
+/// Computes one tensor-parallel rank's logits in two pipeline stages. `weights` holds that rank's
+/// shards.
+pub(crate) fn sharded_logits(
     group: &TensorGroup,
     model: &Model,
     weights: &[Vec<Tensor<1>>],
     mut input: BlockInput,
 ) -> Tensor<2> {
-    let mut host = Whole { weights: weights.to_vec(), gradients: Vec::new() };
-    let (context, head) = (
-        Context { group: group.clone(), ..Context::alone(Mode::Evaluate) },
-        model.blocks.len() - 1,
-    );
+    let mut host = InMemoryHost { weights: weights.to_vec(), gradients: Vec::new() };
+    let context =
+        ForwardContext { group: group.clone(), ..ForwardContext::single_rank(Mode::Evaluate) };
+    let head = model.blocks.len() - 1;
     for blocks in [0..head / 2, head / 2..head] {
         let pass = Activations::forward(model, blocks, input, (context.clone(), None), &mut host);
         input = BlockInput::Features(pass.expect("not abandoned").output());
@@ -108,113 +134,150 @@ pub(crate) fn logits_in(
     model.blocks[head].forward(&weights[head], input, &context)
 }
 
-/// Whether a forward pass keeps the memory of its weights until the backward pass. On a GPU, it also asserts that an
-/// abandoned pass gives it back.
-pub(crate) fn keeps_weights(
+/// Returns whether a forward pass keeps its weights' memory alive until the backward pass. On a
+/// GPU, also asserts that an abandoned pass releases it.
+pub(crate) fn retains_weights(
     device: ops::Device,
     model: &Model,
     batch: &Microbatch,
-    matrices: bool,
+    retain_matrices: bool,
 ) -> bool {
-    let table = Table::of(model);
-    let mut all = Flat::from(table.initial(1));
-    all.move_to(&device);
-    let views = table.entries.iter().map(|entry| all.view(entry.range.clone()).tensor());
-    let mut host =
-        Whole { weights: table.by_block(&views.collect::<Vec<_>>()), gradients: Vec::new() };
-    let how = (Context::alone(TRAIN), Some(Keep { recompute: Recompute::None, matrices }));
-    let pass =
-        Activations::forward(model, 0..model.blocks.len(), batch.input.clone(), how, &mut host);
+    let table = ParamTable::from_model(model);
+    let mut flat_weights = FlatBuffer::from(table.initial_buffer(1));
+    flat_weights.move_to(&device);
+    let views =
+        table.entries.iter().map(|entry| flat_weights.view(entry.range.clone()).into_tensor());
+    let mut host = InMemoryHost {
+        weights: table.group_by_block(&views.collect::<Vec<_>>()),
+        gradients: Vec::new(),
+    };
+
+    let pass_options = (
+        ForwardContext::single_rank(TRAIN_MODE),
+        Some(RetentionPolicy { recompute: Recompute::None, retain_matrices }),
+    );
+    let pass = Activations::forward(
+        model,
+        0..model.blocks.len(),
+        batch.input.clone(),
+        pass_options,
+        &mut host,
+    );
     drop(host);
-    if let Some(buffer) = all.buffer() {
-        let keeps = !buffer.is_unique();
+
+    if let Some(buffer) = flat_weights.gpu_buffer() {
+        let is_retained = !buffer.is_unique();
         drop(pass);
-        assert_eq!(buffer.is_unique(), !keeps, "burn keeps the graph of a dropped pass");
+        assert_eq!(buffer.is_unique(), !is_retained, "burn keeps the graph of a dropped pass");
         crate::free_abandoned_passes();
         assert!(buffer.is_unique(), "an abandoned pass keeps nothing");
-        return keeps;
+        return is_retained;
     }
-    // Shared memory is copied before it changes.
-    let address = all.read().as_ptr();
-    all.on_host().as_ptr() != address
+
+    // Shared memory is copied on write, so a new address means that the pass still holds a
+    // reference.
+    let address = flat_weights.read().as_ptr();
+    flat_weights.host_slice_mut().as_ptr() != address
 }
 
-/// Loss and gradients as the trainer computes them.
-pub(crate) fn gradients(model: &Model, values: &[f32], batch: &Microbatch) -> (f64, Vec<f32>) {
-    let (sums, gradients) = gradients_in(&TensorGroup::alone(), model, values, batch);
+/// Computes the loss and gradients as the trainer does.
+pub(crate) fn compute_gradients(
+    model: &Model,
+    values: &[f32],
+    batch: &Microbatch,
+) -> (f64, Vec<f32>) {
+    let (sums, gradients) = sharded_gradients(&TensorGroup::single_rank(), model, values, batch);
     (sums[0], gradients)
 }
 
-/// The same for one rank of a tensor group, with all sums. `values` are those that the rank has.
-pub(crate) fn gradients_in(
+/// Computes the loss sums and gradients for one tensor-parallel rank. `values` holds that rank's
+/// shards.
+pub(crate) fn sharded_gradients(
     group: &TensorGroup,
     model: &Model,
     values: &[f32],
     batch: &Microbatch,
-) -> (Sums, Vec<f32>) {
-    gradients_on(ops::Device::Processor, group, model, values, batch)
+) -> (LossSums, Vec<f32>) {
+    gradients_on_device(ops::Device::Cpu, group, model, values, batch)
 }
 
-/// Asserts that a GPU finds the loss and the gradients of the processor, and leaves no operation to it.
+/// Asserts that the GPU's loss and gradients match the CPU's, and that no operation falls back to
+/// the CPU.
 pub(crate) fn check_on_gpu(model: &Model, values: &[f32], batch: &Microbatch) {
-    let (gpu, fallbacks) = (ops::Device::Gpu(cuda::testing::gpu()), ops::gpu::fallbacks());
-    let (sums, found) = gradients_on(gpu, &TensorGroup::alone(), model, values, batch);
-    assert_eq!(ops::gpu::fallbacks(), fallbacks, "every operation has a kernel");
-    let (loss, expected) = gradients(model, values, batch);
+    let (gpu, fallbacks) =
+        (ops::Device::Gpu(cuda::testing::mock_gpu()), ops::gpu::fallback_count());
+    let (sums, actual) =
+        gradients_on_device(gpu, &TensorGroup::single_rank(), model, values, batch);
+    assert_eq!(ops::gpu::fallback_count(), fallbacks, "every operation has a kernel");
+
+    let (loss, expected) = compute_gradients(model, values, batch);
     assert!((sums[0] - loss).abs() < 1e-5 * loss, "the loss is {}, not {loss}", sums[0]);
-    for Entry { spec, range, .. } in &Table::of(model).entries {
-        let (found, expected) = (&found[range.clone()], &expected[range.clone()]);
-        let size = expected.iter().fold(1e-2f32, |size, x| size.max(x.abs()));
-        let is_near = found.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-4 * size);
-        assert!(is_near, "{}: {found:?}, not {expected:?}", spec.name);
+    for ParamEntry { spec, range, .. } in &ParamTable::from_model(model).entries {
+        let actual = &actual[range.clone()];
+        let expected = &expected[range.clone()];
+        let max_magnitude =
+            expected.iter().fold(1e-2f32, |max_magnitude, x| max_magnitude.max(x.abs()));
+        let is_close =
+            actual.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-4 * max_magnitude);
+        assert!(is_close, "{}: {actual:?}, not {expected:?}", spec.name);
     }
 }
 
-/// [`gradients_in`] on any device.
-pub(crate) fn gradients_on(
+/// Runs [`sharded_gradients`] on any device, asserting that every recomputation strategy gives
+/// identical bits.
+pub(crate) fn gradients_on_device(
     device: ops::Device,
     group: &TensorGroup,
     model: &Model,
     values: &[f32],
     batch: &Microbatch,
-) -> (Sums, Vec<f32>) {
-    let moved = |weight: &mut Tensor<1>| {
-        let mut flat = Flat::from(weight.clone());
+) -> (LossSums, Vec<f32>) {
+    let move_to_device = |weight: &mut Tensor<1>| {
+        let mut flat = FlatBuffer::from(weight.clone());
         flat.move_to(&device);
-        *weight = flat.tensor();
+        *weight = flat.into_tensor();
     };
-    let ways = [
+
+    let strategies = [
         (Recompute::None, true, false),
         (Recompute::None, true, true),
         (Recompute::None, false, false),
         (Recompute::Selective, false, true),
         (Recompute::Full, true, true),
     ];
-    let [first, others @ ..] = ways.map(|(recompute, matrices, postpones)| {
-        let keep = Some(Keep { recompute, matrices });
-        let table = Table::of(model).divided(group.ranks());
+    let [first, others @ ..] = strategies.map(|(recompute, retain_matrices, should_defer)| {
+        let retention = Some(RetentionPolicy { recompute, retain_matrices });
+        let table = ParamTable::from_model(model).sharded(group.rank_count());
         let mut weights = table.tensors(values);
-        weights.iter_mut().flatten().for_each(moved);
-        let mut host = Whole { weights, gradients: vec![Flat::default(); table.entries.len()] };
-        let context = Context { mode: TRAIN, group: group.clone(), sequences: batch.sequences() };
-        let (blocks, input) = (0..model.blocks.len(), batch.input.clone());
-        let pass = Activations::forward(model, blocks, input, (context, keep), &mut host);
+        weights.iter_mut().flatten().for_each(move_to_device);
+        let mut host =
+            InMemoryHost { weights, gradients: vec![FlatBuffer::default(); table.entries.len()] };
+
+        let context =
+            ForwardContext { mode: TRAIN_MODE, group: group.clone(), sequences: batch.sequences() };
+        let blocks = 0..model.blocks.len();
+        let input = batch.input.clone();
+        let pass = Activations::forward(model, blocks, input, (context, retention), &mut host);
         let pass = pass.expect("not abandoned");
         let sums = pass.evaluate(model, batch, &mut host).expect("not abandoned");
-        let mut later = Later::default();
-        let left = postpones.then_some(&mut later);
-        let found = pass.backward(model, &table, Upstream::Targets(batch), &mut host, left);
-        let both = [sums, found.expect("not abandoned").1.expect("it has the head")];
-        let (both, _) = PendingSums::read(&both, Flat::default());
-        let sums = both[0];
-        assert_eq!(both[1], sums);
-        assert!(!postpones || host.gradients.iter().all(Flat::is_empty));
-        assert_eq!(later.has_work(), postpones);
-        later.add(&table, &mut host).expect("not abandoned");
-        (sums, Flat::joined(host.gradients).read().into_owned())
+
+        let mut deferred_gradients = DeferredGradients::default();
+        let defer_into = should_defer.then_some(&mut deferred_gradients);
+        let result =
+            pass.backward(model, &table, BackwardSeed::Targets(batch), &mut host, defer_into);
+        let both_sums = [sums, result.expect("not abandoned").1.expect("it has the head")];
+        let (both_sums, _) = PendingLossSums::read(&both_sums, FlatBuffer::default());
+        let sums = both_sums[0];
+        assert_eq!(both_sums[1], sums);
+
+        assert!(!should_defer || host.gradients.iter().all(FlatBuffer::is_empty));
+        assert_eq!(deferred_gradients.has_postponed_gradients(), should_defer);
+        deferred_gradients.flush(&table, &mut host).expect("not abandoned");
+        (sums, FlatBuffer::concat(host.gradients).read().into_owned())
     });
-    for (other, way) in others.iter().zip(&ways[1..]) {
-        assert_eq!(first, *other, "{way:?} gives the same bits");
+
+    for (other, strategy) in others.iter().zip(&strategies[1..]) {
+        assert_eq!(first, *other, "{strategy:?} gives the same bits");
     }
     first
 }
@@ -228,37 +291,40 @@ pub(crate) fn check_gradients(
     batch: &Microbatch,
     (step, tolerance, floor): (f32, f64, f64),
 ) {
-    let (_, found) = gradients(model, values, batch);
-    let table = Table::of(model);
-    let leaf = |entry: &Entry| {
+    let (_, actual) = compute_gradients(model, values, batch);
+
+    let table = ParamTable::from_model(model);
+    let leaf = |entry: &ParamEntry| {
         tensor_from_slice(&values[entry.range.clone()], &Device::flex()).autodiff().require_grad()
     };
-    let params = table.by_block(&table.entries.iter().map(leaf).collect::<Vec<_>>());
-    let output = model.forward(&params, batch.input.clone(), TRAIN);
-    let mut graph = Model::loss(output, &batch.targets, &TensorGroup::alone()).sum.backward();
+    let params = table.group_by_block(&table.entries.iter().map(leaf).collect::<Vec<_>>());
+    let output = model.forward(&params, batch.input.clone(), TRAIN_MODE);
+    let mut graph = Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.backward();
     // A shared parameter has one gradient, that of its first use.
     let gradient = |p: Tensor<1>| p.grad_remove(&mut graph).map(tensor_into_vec);
     let reference: Vec<f32> = params.into_iter().flatten().filter_map(gradient).flatten().collect();
-    if batch.targets.dims()[0] <= TARGETS_AT_ONCE {
+
+    if batch.targets.dims()[0] <= CPU_TARGETS_PER_CHUNK {
         assert_eq!(
-            found, reference,
+            actual, reference,
             "one graph per block gives the same bits as one for the model"
         );
     }
-    let size = reference.iter().fold(0f32, |size, x| size.max(x.abs()));
-    assert!(found.iter().zip(&reference).all(|(a, b)| (a - b).abs() < 1e-5 * size));
+    let max_magnitude = reference.iter().fold(0f32, |max_magnitude, x| max_magnitude.max(x.abs()));
+    assert!(actual.iter().zip(&reference).all(|(a, b)| (a - b).abs() < 1e-5 * max_magnitude));
+
     for entry in &table.entries {
-        let direction = noise(&format!("direction {}", entry.spec.name), entry.range.len());
-        let along = |sign: f32| {
-            let mut moved = values.to_vec();
-            for (value, d) in moved[entry.range.clone()].iter_mut().zip(&direction) {
+        let direction = seeded_noise(&format!("direction {}", entry.spec.name), entry.range.len());
+        let loss_along = |sign: f32| {
+            let mut shifted_values = values.to_vec();
+            for (value, d) in shifted_values[entry.range.clone()].iter_mut().zip(&direction) {
                 *value += sign * step * d;
             }
-            loss(model, &moved, batch, TRAIN)
+            compute_loss(model, &shifted_values, batch, TRAIN_MODE)
         };
-        let numeric = (along(1.0) - along(-1.0)) / (2.0 * f64::from(step));
-        let found = found[entry.range.clone()].iter().zip(&direction);
-        let analytic: f64 = found.map(|(g, d)| f64::from(g * d)).sum();
+        let numeric = (loss_along(1.0) - loss_along(-1.0)) / (2.0 * f64::from(step));
+        let actual = actual[entry.range.clone()].iter().zip(&direction);
+        let analytic: f64 = actual.map(|(g, d)| f64::from(g * d)).sum();
         let scale = numeric.abs().max(analytic.abs()).max(floor);
         assert!(
             (numeric - analytic).abs() < tolerance * scale,
@@ -268,51 +334,61 @@ pub(crate) fn check_gradients(
     }
 }
 
-/// The loss per target before and after some training, and the parameters then.
-pub(crate) struct Descent {
-    pub(crate) before: f64,
-    pub(crate) after: f64,
+/// The loss per target before and after training, and the final parameters.
+pub(crate) struct DescentResult {
+    pub(crate) loss_before: f64,
+    pub(crate) loss_after: f64,
     pub(crate) values: Vec<f32>,
 }
 
-/// `steps` of gradient descent on one microbatch: plain, or with every element moved by the sign of
-/// its gradient, which quickly learns a small example by heart.
-pub(crate) fn descend(
+/// Runs `steps` of gradient descent on one microbatch. With `by_sign`, each element moves by the
+/// sign of its gradient, which quickly memorizes a small example.
+pub(crate) fn run_gradient_descent(
     model: &Model,
     batch: &Microbatch,
-    rate: f32,
+    learning_rate: f32,
     steps: usize,
     by_sign: bool,
-) -> Descent {
-    let mut values = Table::of(model).initial(5);
+) -> DescentResult {
+    let mut values = ParamTable::from_model(model).initial_buffer(5);
     let count = batch.targets.dims()[0] as f32;
-    let before = loss(model, &values, batch, TRAIN) / f64::from(count);
+    let loss_before = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(count);
+
     for step in 0..steps {
-        let (_, gradients) = gradients(model, &values, batch);
-        let rate = if by_sign { rate * (steps - step) as f32 / steps as f32 } else { rate };
+        let (_, gradients) = compute_gradients(model, &values, batch);
+        let learning_rate = if by_sign {
+            learning_rate * (steps - step) as f32 / steps as f32
+        } else {
+            learning_rate
+        };
         for (value, gradient) in values.iter_mut().zip(gradients) {
             let mean = gradient / count;
-            *value -= rate * if by_sign { mean / (mean.abs() + 1e-6) } else { mean };
+            *value -= learning_rate * if by_sign { mean / (mean.abs() + 1e-6) } else { mean };
         }
     }
-    let after = loss(model, &values, batch, TRAIN) / f64::from(count);
-    Descent { before, after, values }
+
+    let loss_after = compute_loss(model, &values, batch, TRAIN_MODE) / f64::from(count);
+    DescentResult { loss_before, loss_after, values }
 }
 
-/// Asserts that training comes about as far if the factors of matrix products are rounded. The process keeps rounding them afterwards.
-pub(crate) fn check_rounded(model: &Model, batch: &Microbatch) {
-    let [exact, rounded] = [false, true].map(|rounds| {
-        if rounds {
-            ops::round_factors();
+/// Asserts that training reaches a similar loss with reduced-precision matmul inputs. Rounding
+/// stays enabled for the rest of the process.
+pub(crate) fn check_reduced_precision(model: &Model, batch: &Microbatch) {
+    let [exact_loss, rounded_loss] = [false, true].map(|should_round| {
+        if should_round {
+            ops::enable_bf16();
         }
-        descend(model, batch, 0.1, 30, false).after
+        run_gradient_descent(model, batch, 0.1, 30, false).loss_after
     });
-    assert!(exact != rounded && (exact - rounded).abs() < 0.02 * exact, "{rounded}, not {exact}");
+    assert!(
+        exact_loss != rounded_loss && (exact_loss - rounded_loss).abs() < 0.02 * exact_loss,
+        "{rounded_loss}, not {exact_loss}"
+    );
 }
 
-/// The bytes of `model.safetensors` with these values.
-pub(crate) fn safetensors(model: &Model, values: &[f32]) -> crate::WeightFile {
-    let table = Table::of(model);
+/// Builds a `model.safetensors` file with these values.
+pub(crate) fn to_weight_file(model: &Model, values: &[f32]) -> crate::WeightFile {
+    let table = ParamTable::from_model(model);
     let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
     let views = table.entries.iter().map(|entry| {
         let bytes = &bytes[4 * entry.range.start..4 * entry.range.end];
@@ -323,9 +399,9 @@ pub(crate) fn safetensors(model: &Model, values: &[f32]) -> crate::WeightFile {
     crate::WeightFile::new(bytes.into()).expect("valid")
 }
 
-/// Has PyTorch and ONNX Runtime run an exported model, and compares with what it gives here for the
-/// same `input` of that `shape`; see tests/export.py.
-pub(crate) fn compare_elsewhere(
+/// Runs an exported model in PyTorch and ONNX Runtime, and compares the results with `output`. See
+/// tests/export.py.
+pub(crate) fn compare_with_external_runtimes(
     export: impl Fn() -> ExportedModel,
     (shape, input): (&[usize], serde_json::Value),
     output: &[f32],
@@ -336,6 +412,7 @@ pub(crate) fn compare_elsewhere(
         );
         return;
     };
+
     let folder = tempfile::tempdir().expect("a folder");
     let write = |name: &str, bytes: &[u8]| {
         std::fs::write(folder.path().join(name), bytes).expect("written");
@@ -349,12 +426,14 @@ pub(crate) fn compare_elsewhere(
             write(&format!("{name}/{}", file.name), &file.bytes);
         }
     }
+
     let expected = serde_json::json!({ "shape": shape, "input": input, "output": output });
     write("expected.json", expected.to_string().as_bytes());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/export.py");
-    let ended = std::process::Command::new(python).arg(script).arg(folder.path()).output();
-    let ended = ended.expect("Python starts");
-    let [stdout, stderr] = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text));
-    assert!(ended.status.success(), "{stdout}\n{stderr}");
+    let process_output = std::process::Command::new(python).arg(script).arg(folder.path()).output();
+    let process_output = process_output.expect("Python starts");
+    let [stdout, stderr] =
+        [&process_output.stdout, &process_output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(process_output.status.success(), "{stdout}\n{stderr}");
     println!("{stdout}");
 }

@@ -1,7 +1,8 @@
-//! Reads the parameters of a model from `model.safetensors`.
+//! Reads a model's parameters from `model.safetensors`.
 //!
-//! Training writes tensors of f32. An import keeps each matrix in its own type, in the layout with which
-//! the crate `inference` computes, so that replicas can map the file: see [`Packing`].
+//! Training writes f32 tensors. An import stores each matrix in its original number format, in the
+//! layout that the `inference` crate computes with, so that replicas can memory-map the file. See
+//! [`MatrixPacking`].
 
 mod packing;
 #[cfg(test)]
@@ -15,41 +16,41 @@ use std::path::Path;
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
-use inference::{Bytes, Format, Matrix};
-use ops::{Device, Flat};
+use inference::{Matrix, SharedBytes, WeightFormat};
+use ops::{Device, FlatBuffer};
 use safetensors::{Dtype, SafeTensors};
 
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
-use crate::parameters::Table;
-pub(crate) use packing::{Packing, check_finite};
-pub(crate) use write::{Content, write_packed, write_weights};
+use crate::parameters::ParamTable;
+pub(crate) use packing::{MatrixPacking, check_finite};
+pub(crate) use write::{TensorContent, write_packed, write_weights};
 
-/// The names of the tensors of adapters start with this.
-pub(crate) const ADAPTERS: &str = "adapters.";
-/// The key in the file's metadata with the [`Packing`] of each matrix, as JSON.
-const PACKINGS: &str = "matrices";
-/// What a pass over a mapped file holds in memory.
-const PASS_BYTES: usize = 8 << 20;
+/// Name prefix of all adapter tensors.
+pub(crate) const ADAPTER_PREFIX: &str = "adapters.";
+/// The metadata key whose JSON value holds each matrix's [`MatrixPacking`].
+const PACKINGS_KEY: &str = "matrices";
+/// Bytes that stay resident at a time while scanning a mapped file.
+const SCAN_CHUNK_BYTES: usize = 8 << 20;
 
 /// A `model.safetensors` whose header has been checked. Clones share its bytes.
 #[derive(Clone)]
 pub struct WeightFile {
-    bytes: Bytes,
-    tensors: Arc<BTreeMap<String, Stored>>,
+    bytes: SharedBytes,
+    tensors: Arc<BTreeMap<String, StoredTensor>>,
 }
 
-/// What the header says about a tensor.
+/// A tensor's entry in the file header.
 #[derive(Clone)]
-struct Header {
+struct TensorHeader {
     dtype: Dtype,
     shape: Vec<usize>,
-    packing: Option<Packing>,
+    packing: Option<MatrixPacking>,
 }
 
-struct Stored {
-    header: Header,
-    bytes: Bytes,
+struct StoredTensor {
+    header: TensorHeader,
+    bytes: SharedBytes,
 }
 
 impl Deref for WeightFile {
@@ -67,114 +68,132 @@ impl std::fmt::Debug for WeightFile {
 }
 
 impl WeightFile {
-    /// Maps a file, which must not be written while it is used.
+    /// Memory-maps a weight file, which must not be modified while in use.
     ///
     /// # Errors
-    /// If it cannot be read, or its header is damaged.
+    /// Fails if the file cannot be read or its header is corrupt.
     pub fn open(path: &Path) -> Result<Self, AlgorithmError> {
-        let mapped = File::open(path).and_then(|file| Bytes::map(&file));
-        Self::new(mapped.map_err(|error| AlgorithmError::foreign(path, error.to_string()))?)
+        let mapped = File::open(path).and_then(|file| SharedBytes::map_file(&file));
+        Self::new(mapped.map_err(|error| AlgorithmError::model_file(path, error.to_string()))?)
     }
 
-    /// From the bytes of a file.
+    /// Parses the contents of a weight file.
     ///
     /// # Errors
-    /// If its header is damaged.
-    pub fn new(bytes: Bytes) -> Result<Self, AlgorithmError> {
-        let (length, metadata) = SafeTensors::read_metadata(&bytes)
+    /// Fails if the header is corrupt.
+    pub fn new(bytes: SharedBytes) -> Result<Self, AlgorithmError> {
+        let (header_length, metadata) = SafeTensors::read_metadata(&bytes)
             .map_err(|error| AlgorithmError::weights(format!("not a safetensors file: {error}")))?;
-        let packings = metadata.metadata().as_ref().and_then(|keys| keys.get(PACKINGS));
-        let mut packings: BTreeMap<String, Packing> =
+        let packings = metadata.metadata().as_ref().and_then(|keys| keys.get(PACKINGS_KEY));
+        let mut packings: BTreeMap<String, MatrixPacking> =
             serde_json::from_str(packings.map_or("{}", String::as_str)).map_err(|error| {
-                AlgorithmError::weights(format!("its metadata `{PACKINGS}` are damaged: {error}"))
+                AlgorithmError::weights(format!(
+                    "its metadata `{PACKINGS_KEY}` are damaged: {error}"
+                ))
             })?;
+
         let mut tensors = BTreeMap::new();
         for (name, info) in metadata.tensors() {
-            let (start, (from, to)) = (size_of::<u64>() + length, info.data_offsets);
+            let data_start = size_of::<u64>() + header_length;
+            let (from, to) = info.data_offsets;
             let packing = packings.remove(&name);
-            let header = Header { dtype: info.dtype, shape: info.shape.clone(), packing };
-            tensors.insert(name, Stored { header, bytes: bytes.slice(start + from..start + to) });
+            let header = TensorHeader { dtype: info.dtype, shape: info.shape.clone(), packing };
+            tensors.insert(
+                name,
+                StoredTensor { header, bytes: bytes.slice(data_start + from..data_start + to) },
+            );
         }
+
         Ok(Self { bytes, tensors: Arc::new(tensors) })
     }
 
-    /// Whether it has a parameter of this name.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    /// Returns whether the file has a parameter called `name`.
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.tensors.contains_key(name)
     }
 
-    /// The elements of a parameter in the order of its shape, whatever type it is stored in.
-    pub(crate) fn values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
-        let stored = self.find(spec)?;
-        let values = match &stored.header.packing {
-            Some(packing) => packing.values(&stored.bytes).map_err(of_tensor(spec))?,
-            None => Format::F32.decode(&stored.bytes),
+    /// Decodes a parameter to row-major f32, whatever its storage format.
+    pub(crate) fn read_values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
+        let tensor = self.find_tensor(spec)?;
+        let values = match &tensor.header.packing {
+            Some(packing) => packing.decode_values(&tensor.bytes).map_err(tensor_error(spec))?,
+            None => WeightFormat::F32.decode(&tensor.bytes),
         };
-        stored.bytes.release();
+        tensor.bytes.release_pages();
+
         match values.iter().find(|value| !value.is_finite()) {
-            Some(bad) => Err(of_tensor(spec)(format!("holds {bad}"))),
+            Some(non_finite) => Err(tensor_error(spec)(format!("holds {non_finite}"))),
             None => Ok(values),
         }
     }
 
-    /// The weight of a linear layer, `[inputs, outputs]`, in parts whose outputs lie side by side.
-    pub(crate) fn matrices(&self, spec: &ParamSpec) -> Result<Vec<Matrix>, AlgorithmError> {
-        self.parts(spec, false)
+    /// Reads a linear layer's `[inputs, outputs]` weight, as parts split along the output axis.
+    pub(crate) fn read_matrices(&self, spec: &ParamSpec) -> Result<Vec<Matrix>, AlgorithmError> {
+        self.read_parts(spec, false)
     }
 
-    /// A table of embeddings, `[tokens, width]`, as the matrix with an output for each token.
-    pub(crate) fn table(&self, spec: &ParamSpec) -> Result<Matrix, AlgorithmError> {
-        match <[Matrix; 1]>::try_from(self.parts(spec, true)?) {
-            Ok([whole]) => Ok(whole),
-            Err(parts) => Err(of_tensor(spec)(format!("has {} parts, expected 1", parts.len()))),
+    /// Reads a `[tokens, width]` embedding table as a matrix with one output per token.
+    pub(crate) fn read_embedding_table(&self, spec: &ParamSpec) -> Result<Matrix, AlgorithmError> {
+        match <[Matrix; 1]>::try_from(self.read_parts(spec, true)?) {
+            Ok([matrix]) => Ok(matrix),
+            Err(parts) => Err(tensor_error(spec)(format!("has {} parts, expected 1", parts.len()))),
         }
     }
 
-    fn parts(&self, spec: &ParamSpec, is_table: bool) -> Result<Vec<Matrix>, AlgorithmError> {
-        let Stored { header, bytes } = self.find(spec)?;
+    fn read_parts(&self, spec: &ParamSpec, is_table: bool) -> Result<Vec<Matrix>, AlgorithmError> {
+        let StoredTensor { header, bytes } = self.find_tensor(spec)?;
         let parts = match (&header.packing, spec.shape.as_slice()) {
             (Some(packing), _) if packing.is_table == is_table => packing.matrices(bytes),
             (None, &[rows, columns]) => {
-                let whole = match is_table {
-                    true => Matrix::from_rows(Format::F32, [rows, columns], bytes),
+                let matrix = match is_table {
+                    true => Matrix::from_rows(WeightFormat::F32, [rows, columns], bytes),
                     false => Matrix::from_columns([columns, rows], bytes),
                 };
-                bytes.release();
-                whole.map(|whole| vec![whole]).map_err(|error| error.to_string())
+                bytes.release_pages();
+                matrix.map(|matrix| vec![matrix]).map_err(|error| error.to_string())
             }
             _ => Err("is stored as another kind of parameter".into()),
         };
-        let parts = parts.map_err(of_tensor(spec))?;
-        parts.iter().try_for_each(check_finite).map_err(of_tensor(spec))?;
+
+        let parts = parts.map_err(tensor_error(spec))?;
+        parts.iter().try_for_each(check_finite).map_err(tensor_error(spec))?;
+
         if is_table {
-            // Unless it is also the head, only the rows of the tokens that occur are read again.
-            bytes.release();
+            // Unless the table is tied to the head, only the rows of tokens that occur are read
+            // again.
+            bytes.release_pages();
         }
         Ok(parts)
     }
 
-    /// The tensor of a parameter, if it has its shape.
-    fn find(&self, spec: &ParamSpec) -> Result<&Stored, AlgorithmError> {
-        let stored = self.tensors.get(&spec.name);
-        let stored = stored.ok_or_else(|| of_tensor(spec)("is missing".into()))?;
-        let found = match &stored.header {
-            Header { packing: Some(packing), .. } if packing.shape() == *spec.shape => None,
-            Header { packing: Some(packing), .. } => {
+    /// Looks up a parameter's tensor and validates its shape.
+    fn find_tensor(&self, spec: &ParamSpec) -> Result<&StoredTensor, AlgorithmError> {
+        let tensor = self.tensors.get(&spec.name);
+        let tensor = tensor.ok_or_else(|| tensor_error(spec)("is missing".into()))?;
+
+        let mismatch = match &tensor.header {
+            TensorHeader { packing: Some(packing), .. } if packing.shape() == *spec.shape => None,
+            TensorHeader { packing: Some(packing), .. } => {
                 Some(format!("has the shape {:?}, expected", packing.shape()))
             }
-            Header { dtype: Dtype::F32, shape, .. } if *shape == spec.shape => None,
-            Header { dtype, shape, .. } => Some(format!("is {dtype:?} {shape:?}, expected F32")),
+            TensorHeader { dtype: Dtype::F32, shape, .. } if *shape == spec.shape => None,
+            TensorHeader { dtype, shape, .. } => {
+                Some(format!("is {dtype:?} {shape:?}, expected F32"))
+            }
         };
-        found.map_or(Ok(stored), |found| Err(of_tensor(spec)(format!("{found} {:?}", spec.shape))))
+        mismatch.map_or(Ok(tensor), |mismatch| {
+            Err(tensor_error(spec)(format!("{mismatch} {:?}", spec.shape)))
+        })
     }
 
-    /// Refuses a tensor that is neither among `specs` nor part of an adapter.
-    pub(crate) fn only<'a>(
+    /// Fails if a tensor is neither in `specs` nor part of an adapter.
+    pub(crate) fn reject_unknown_tensors<'a>(
         &self,
         specs: impl IntoIterator<Item = &'a ParamSpec>,
     ) -> Result<(), AlgorithmError> {
-        let known: BTreeSet<&str> = specs.into_iter().map(|spec| spec.name.as_str()).collect();
-        match self.base().find(|(name, _)| !known.contains(name.as_str())) {
+        let expected_names: BTreeSet<&str> =
+            specs.into_iter().map(|spec| spec.name.as_str()).collect();
+        match self.base_tensors().find(|(name, _)| !expected_names.contains(name.as_str())) {
             Some((extra, _)) => Err(AlgorithmError::weights(format!(
                 "tensor `{extra}` does not belong to this model"
             ))),
@@ -182,64 +201,69 @@ impl WeightFile {
         }
     }
 
-    fn base(&self) -> impl Iterator<Item = (&String, &Stored)> {
-        self.tensors.iter().filter(|(name, _)| !name.starts_with(ADAPTERS))
+    fn base_tensors(&self) -> impl Iterator<Item = (&String, &StoredTensor)> {
+        self.tensors.iter().filter(|(name, _)| !name.starts_with(ADAPTER_PREFIX))
     }
 
-    /// A hash of the weights that adapters do not change, in hexadecimal digits.
+    /// Returns a hex digest of the base weights, excluding adapters.
     pub fn base_digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
-        for (name, Stored { header, bytes }) in self.base() {
-            let about = serde_json::json!([name, header.shape, header.packing]);
-            hasher.update(about.to_string().as_bytes());
-            for piece in pieces(bytes) {
-                hasher.update(&piece);
+        for (name, StoredTensor { header, bytes }) in self.base_tensors() {
+            let description = serde_json::json!([name, header.shape, header.packing]);
+            hasher.update(description.to_string().as_bytes());
+            for chunk in stream_chunks(bytes) {
+                hasher.update(&chunk);
             }
         }
         hasher.finalize().to_hex().to_string()
     }
 
-    /// The whole file in pieces, of which only one is in memory at a time.
-    pub fn pieces(&self) -> impl Iterator<Item = Bytes> {
-        pieces(&self.bytes)
+    /// Iterates over the whole file, with only one chunk resident at a time.
+    pub fn streaming_chunks(&self) -> impl Iterator<Item = SharedBytes> {
+        stream_chunks(&self.bytes)
     }
 
-    /// The types of its matrices, the one with the most numbers first.
-    pub fn formats(&self) -> Vec<Format> {
-        let packings = || self.tensors.values().filter_map(|stored| stored.header.packing.as_ref());
-        let numbers = |format: &Format| -> u128 { packings().map(|it| it.numbers(*format)).sum() };
-        let mut used: Vec<Format> = Format::ALL.into_iter().filter(|it| numbers(it) > 0).collect();
-        used.sort_by_key(|format| std::cmp::Reverse(numbers(format)));
-        if used.is_empty() { vec![Format::F32] } else { used }
+    /// Returns the matrices' number formats, in descending order of element count.
+    pub fn formats(&self) -> Vec<WeightFormat> {
+        let packings = || self.tensors.values().filter_map(|tensor| tensor.header.packing.as_ref());
+        let element_count = |format: &WeightFormat| -> u128 {
+            packings().map(|it| it.element_count(*format)).sum()
+        };
+        let mut used_formats: Vec<WeightFormat> =
+            WeightFormat::ALL.into_iter().filter(|it| element_count(it) > 0).collect();
+        used_formats.sort_by_key(|format| std::cmp::Reverse(element_count(format)));
+        if used_formats.is_empty() { vec![WeightFormat::F32] } else { used_formats }
     }
 }
 
-/// Gives the pages of each piece back before the next one is read.
-fn pieces(bytes: &Bytes) -> impl Iterator<Item = Bytes> {
-    let starts = (0..bytes.len() + PASS_BYTES).step_by(PASS_BYTES);
+/// Iterates over `bytes`, releasing each chunk's pages before reading the next.
+fn stream_chunks(bytes: &SharedBytes) -> impl Iterator<Item = SharedBytes> {
+    let starts = (0..bytes.len() + SCAN_CHUNK_BYTES).step_by(SCAN_CHUNK_BYTES);
     starts.filter_map(move |start| {
-        bytes.slice(start.saturating_sub(PASS_BYTES)..start.min(bytes.len())).release();
-        (start < bytes.len()).then(|| bytes.slice(start..bytes.len().min(start + PASS_BYTES)))
+        bytes.slice(start.saturating_sub(SCAN_CHUNK_BYTES)..start.min(bytes.len())).release_pages();
+        (start < bytes.len()).then(|| bytes.slice(start..bytes.len().min(start + SCAN_CHUNK_BYTES)))
     })
 }
 
-fn of_tensor(spec: &ParamSpec) -> impl Fn(String) -> AlgorithmError {
+fn tensor_error(spec: &ParamSpec) -> impl Fn(String) -> AlgorithmError {
     move |problem| AlgorithmError::weights(format!("tensor `{}` {problem}", spec.name))
 }
 
-/// The parameters of `table` as f32, flat and in its order, on `device`. The file must have no others.
+/// Loads the parameters in `table` onto `device`, in order, as flat f32 tensors. The file must have
+/// no other base parameters.
 pub(crate) fn load_weights(
-    table: &Table,
+    table: &ParamTable,
     file: &WeightFile,
     device: &Device,
 ) -> Result<Vec<Tensor<1>>, AlgorithmError> {
     let load = |spec: &ParamSpec| {
-        let mut values = Flat::from(file.values(spec)?);
+        let mut values = FlatBuffer::from(file.read_values(spec)?);
         values.move_to(device);
-        Ok(values.tensor())
+        Ok(values.into_tensor())
     };
+
     let specs = || table.entries.iter().map(|entry| &entry.spec);
-    let loaded = specs().map(load).collect::<Result<_, AlgorithmError>>()?;
-    file.only(specs())?;
-    Ok(loaded)
+    let tensors = specs().map(load).collect::<Result<_, AlgorithmError>>()?;
+    file.reject_unknown_tensors(specs())?;
+    Ok(tensors)
 }

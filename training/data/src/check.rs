@@ -1,20 +1,20 @@
-//! Reads channels without a job.
+//! Validates data channels without running a job.
 
 use api_job::data_report::ChannelReport;
 
 use crate::channel::Channel;
 use crate::dataset::Dataset;
 use crate::error::DataError;
-use crate::files::limits::VOCABULARY_MAX;
+use crate::files::limits::MAX_VOCABULARY_SIZE;
 use crate::images::{ImageOptions, holds_images, open_images};
 use crate::text::tokens::open_tokens;
 
-/// Reports what is in each channel, images or text. Images must have the shape and the labels of
-/// the first channel that has images.
+/// Reports the contents of each image or text channel. Images must match the shape and labels of
+/// the first image channel.
 ///
 /// # Errors
-/// The error with which a job would fail.
-pub fn check(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> {
+/// Returns the error that a job would fail with.
+pub fn check_channels(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> {
     let mut geometry = None;
     let mut reports = Vec::with_capacity(channels.len());
     for channel in channels {
@@ -23,8 +23,8 @@ pub fn check(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> 
             geometry.get_or_insert_with(|| images.geometry().clone());
             images.report().clone()
         } else {
-            let text = open_tokens(channel, 1, VOCABULARY_MAX as usize)?;
-            // How many samples there are depends on the job's sequence length.
+            let text = open_tokens(channel, 1, MAX_VOCABULARY_SIZE as usize)?;
+            // The sample count depends on the job's sequence length, which is unknown here.
             ChannelReport { samples: 0, ..text.report().clone() }
         });
     }

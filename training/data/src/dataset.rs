@@ -1,5 +1,5 @@
-//! Where microbatches come from. Which samples one holds is decided by the trainer from (seed,
-//! step, index); a data set only fetches and prepares them.
+//! The `Dataset` trait, which supplies microbatches. The trainer selects a microbatch's samples
+//! from (seed, step, index); a dataset only fetches and prepares them.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use burn::tensor::{Int, Tensor};
 use crate::error::DataError;
 use ops::{Sequences, StepKey};
 
-/// The input of a block.
+/// The input to one block of a model.
 #[derive(Clone, Debug)]
 pub enum BlockInput {
     /// Token ids `[batch, sequence]`, for the first block of a language model.
@@ -19,10 +19,10 @@ pub enum BlockInput {
 }
 
 impl BlockInput {
-    /// The features.
+    /// Unwraps the feature tensor.
     ///
     /// # Panics
-    /// If the input is tokens: then the model's blocks are in the wrong order.
+    /// Panics on token input, which means that the model's blocks are in the wrong order.
     pub fn features(self) -> Tensor<2> {
         match self {
             Self::Features(features) => features,
@@ -36,59 +36,61 @@ impl BlockInput {
 pub struct Microbatch {
     /// The input of the first block.
     pub input: BlockInput,
-    /// The right answers: a class per image, or a token per position that counts.
+    /// The labels: a class per image, or a token per position that contributes to the loss.
     pub targets: Tensor<1, Int>,
-    /// Samples in it.
+    /// Number of samples.
     pub samples: u64,
-    /// Tokens in it; 0 where samples have none.
+    /// Number of tokens, or 0 for non-text data.
     pub tokens: u64,
-    /// Of whole examples, whose tokens are one row of the input. None: every row is a sample, and every position counts.
-    pub packing: Option<Packing>,
+    /// Set when whole examples are packed into one input row. If `None`, each row is a sample and
+    /// every position contributes to the loss.
+    pub packing: Option<SequencePacking>,
 }
 
 impl Microbatch {
-    /// Where its examples begin and end, if it is packed.
+    /// Returns the example boundaries, if the microbatch is packed.
     pub fn sequences(&self) -> Option<Sequences> {
         self.packing.as_ref().map(|packing| packing.sequences.clone())
     }
 }
 
-/// How examples lie in a microbatch.
+/// The layout of the examples in a packed microbatch.
 #[derive(Clone, Debug)]
-pub struct Packing {
-    /// The tokens of each example.
+pub struct SequencePacking {
+    /// The token range of each example.
     pub sequences: Sequences,
-    /// For each target, the place of the token before it. They ascend, and each example has one.
-    pub counted: Arc<[usize]>,
+    /// For each target, the position of the preceding token, in ascending order. Each example has
+    /// at least one.
+    pub loss_positions: Arc<[usize]>,
 }
 
 /// A data set held or mapped in memory.
 pub trait Dataset: Send + Sync {
-    /// Number of samples; never 0.
+    /// Returns the number of samples, which is never 0.
     fn len(&self) -> u64;
 
-    /// Whether it holds nothing; opening such a set is an error, so: no.
+    /// Returns `false` in practice, because opening an empty dataset fails.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The samples at `indices` (each below `len()`). With `augment`, training-time
-    /// augmentation is applied, a pure function of the key and the position within `indices`.
+    /// Builds a microbatch from the samples at `indices` (each below `len()`). If `augment` is set,
+    /// applies augmentation that depends only on that key and the position within `indices`.
     fn microbatch(
         &self,
         indices: &[u64],
         augment: Option<StepKey>,
     ) -> Result<Microbatch, DataError>;
 
-    /// Whether its microbatches have a [`Packing`], which all blocks need.
+    /// Returns whether microbatches have a [`SequencePacking`], which every block then needs.
     fn is_packed(&self) -> bool {
         false
     }
 
-    /// BLAKE3 over what was read (file names excluded, contents and order included), hex. Part of
-    /// the job's identity: a resume on other data is refused.
+    /// Returns a hex BLAKE3 digest of the data's contents and order, excluding file names. The
+    /// digest is part of the job's identity, so resuming on different data is rejected.
     fn digest(&self) -> &str;
 
-    /// What was found in the channel, the part that was split off included.
+    /// Returns a report on the whole channel, including any held-out split.
     fn report(&self) -> &ChannelReport;
 }

@@ -2,51 +2,52 @@
 
 use std::path::PathBuf;
 
-/// Data that cannot be read or does not fit.
+/// Data that cannot be read or does not match the job.
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
     /// A path of a channel does not exist or cannot be read.
     #[error("channel `{channel}`: cannot read `{}`: {source}", path.display())]
     Unreadable {
-        /// Which channel.
+        /// The channel's name.
         channel: String,
-        /// Which path.
+        /// The unreadable path.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file's content is not what it should be.
+    /// A file's content is invalid.
     #[error("channel `{channel}`: `{}`: {message}", path.display())]
     Malformed {
-        /// Which channel.
+        /// The channel's name.
         channel: String,
-        /// Which file.
+        /// The malformed file.
         path: PathBuf,
-        /// What was found, what was expected, where.
+        /// Describes what was found, what was expected, and where.
         message: String,
-        /// Whether it is a table of something else than images: it has no column for the label, or its rows are not square.
-        has_other_rows: bool,
+        /// Whether the file is a table that does not hold images: it has no label column, or its
+        /// rows do not form square images.
+        is_non_image_table: bool,
     },
-    /// The data and the hyperparameters do not fit each other.
+    /// The data is incompatible with the hyperparameters.
     #[error("{0}")]
     Mismatch(String),
 }
 
-/// What is wrong with the content of a file, without its name.
+/// An error in a file's content, before the file name is attached.
 #[derive(Debug)]
-pub struct Flaw {
+pub struct ContentError {
     pub(crate) message: String,
-    pub(crate) has_other_rows: bool,
+    pub(crate) is_non_image_table: bool,
 }
 
-impl<T: Into<String>> From<T> for Flaw {
+impl<T: Into<String>> From<T> for ContentError {
     fn from(message: T) -> Self {
-        Self { message: message.into(), has_other_rows: false }
+        Self { message: message.into(), is_non_image_table: false }
     }
 }
 
-impl Flaw {
-    pub(crate) fn in_line(self, line: u64) -> Self {
+impl ContentError {
+    pub(crate) fn at_line(self, line: u64) -> Self {
         Self { message: format!("line {line}: {}", self.message), ..self }
     }
 }

@@ -1,35 +1,37 @@
-//! What a reader finds in a channel, collected while it reads, and whether too much of it was left
-//! out.
+//! Collects notes, warnings and skipped data while a channel (a job's named data input) is read.
 //!
-//! Nothing is left out without being named here. Files that are not data (a README beside pictures)
-//! are only listed; unusable data are an error if there are too many.
+//! Everything that is skipped is recorded here. Files that are not data, such as a README next to
+//! images, are only listed. Too much unusable data is an error.
 
-use api_job::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples, LeftOut, NAMES_LISTED};
+use api_job::data_report::{
+    ChannelReport, ClassSamples, MAX_LISTED_CLASSES, MAX_LISTED_NAMES, SkippedItems,
+};
 
 use crate::error::DataError;
-use crate::files::source::Source;
+use crate::files::source::DataSource;
 
-/// More than one in this many samples left out is an error unless the job allows it.
-const SKIPPED_ONE_IN: u64 = 100;
+/// Skipping more than one in this many samples is an error, unless the job allows it.
+const MAX_SKIPPED_ONE_IN: u64 = 100;
 
-/// Collects a [`ChannelReport`].
+/// A builder for a [`ChannelReport`].
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
+pub struct ChannelFindings {
     report: ChannelReport,
-    /// Files that were converted, grouped by how.
-    changed: Vec<LeftOut>,
-    /// Samples that look like mistakes, grouped by why.
-    doubted: Vec<LeftOut>,
+    /// Grouped by the kind of conversion.
+    converted_files: Vec<SkippedItems>,
+    /// Samples that look like mistakes, grouped by reason.
+    suspicious_samples: Vec<SkippedItems>,
     /// Unusable samples, such as lines of a table.
     unusable_samples: u64,
-    /// Unusable files and classes, and the first unusable thing with its reason.
+    /// Counts both unusable files and classes without samples.
     unusable_files: u64,
+    /// The first unusable file, class or sample, with the reason.
     first_unusable: Option<String>,
 }
 
-impl Findings {
-    /// The findings of a channel, which are empty.
-    pub fn new(source: &Source<'_>) -> Self {
+impl ChannelFindings {
+    /// Creates empty findings for `source`.
+    pub fn new(source: &DataSource<'_>) -> Self {
         let channel = match source.channel {
             Some(channel) => channel.to_owned(),
             None => source.path.display().to_string(),
@@ -37,91 +39,97 @@ impl Findings {
         Self { report: ChannelReport { channel, ..ChannelReport::default() }, ..Self::default() }
     }
 
-    /// A file whose content is used.
-    pub fn used_file(&mut self) {
+    /// Counts a file whose content is used.
+    pub fn count_used_file(&mut self) {
         self.report.files += 1;
     }
 
-    /// A decision that changes the data for the model.
+    /// Records a decision that changes the data the model sees.
     pub fn note(&mut self, text: impl Into<String>) {
         self.report.notes.push(text.into());
     }
 
-    /// A decision that changes the data of one file.
+    /// Records a conversion applied to one file.
     pub fn note_file(&mut self, text: &str, name: &str) {
-        add(&mut self.changed, text, name.to_owned());
+        add_to_group(&mut self.converted_files, text, name.to_owned());
     }
 
-    /// Something that looks like a mistake.
+    /// Records something that looks like a mistake.
     pub fn warn(&mut self, text: impl Into<String>) {
         self.report.warnings.push(text.into());
     }
 
-    /// The same for one sample, which is used; `place` is a file and a line.
-    pub(crate) fn warn_at(&mut self, text: &str, place: String) {
-        add(&mut self.doubted, text, place);
+    /// Warns about one sample that is still used. `location` is a file and line.
+    pub(crate) fn warn_at(&mut self, text: &str, location: String) {
+        add_to_group(&mut self.suspicious_samples, text, location);
     }
 
-    /// A file that is not data.
-    pub fn not_data(&mut self, reason: &str, name: impl Into<String>) {
-        add(&mut self.report.left_out, reason, name.into());
+    /// Records a file that is skipped because it is not data.
+    pub fn record_skipped_file(&mut self, reason: &str, name: impl Into<String>) {
+        add_to_group(&mut self.report.left_out, reason, name.into());
     }
 
-    /// A file that was meant as data and cannot be used, or a class without samples.
-    pub(crate) fn unusable_file(&mut self, reason: &str, name: impl Into<String>) {
+    /// Records a data file that cannot be used, or a class without samples.
+    pub(crate) fn record_unusable_file(&mut self, reason: &str, name: impl Into<String>) {
         self.unusable_files += 1;
-        self.unusable(format!("`{}`: {reason}", name.into()));
+        self.record_unusable(format!("`{}`: {reason}", name.into()));
     }
 
-    /// One sample that cannot be used; `place` is a file and a line.
-    pub fn unusable_sample(&mut self, reason: &str, place: impl Into<String>) {
+    /// Records a sample that cannot be used. `location` is a file and line.
+    pub fn record_unusable_sample(&mut self, reason: &str, location: impl Into<String>) {
         self.unusable_samples += 1;
-        self.unusable(format!("{}: {reason}", place.into()));
+        self.record_unusable(format!("{}: {reason}", location.into()));
     }
 
-    /// An example with more than `most` tokens.
-    pub(crate) fn long_sample(&mut self, what: String, most: usize, advice: &str) {
+    /// Records an example that is skipped for exceeding `max_tokens`.
+    pub(crate) fn record_overlong_sample(
+        &mut self,
+        description: String,
+        max_tokens: usize,
+        advice: &str,
+    ) {
         self.unusable_samples += 1;
-        let reason = format!("more than {most} tokens: {advice}");
-        self.first_unusable.get_or_insert_with(|| format!("{what}, {reason}"));
-        self.not_data(&reason, what);
+        let reason = format!("more than {max_tokens} tokens: {advice}");
+        self.first_unusable.get_or_insert_with(|| format!("{description}, {reason}"));
+        self.record_skipped_file(&reason, description);
     }
 
-    /// Warns of a character that the tokenizer has left out, if there is one.
-    pub(crate) fn unknown_character(&mut self, letter: Option<char>) {
-        if let Some(letter) = letter {
+    /// Warns about a character that the tokenizer dropped, if there is one.
+    pub(crate) fn warn_unknown_character(&mut self, character: Option<char>) {
+        if let Some(character) = character {
             self.warn(format!(
-                "characters for which the tokenizer has no token are left out, such as {letter:?}"
+                "characters for which the tokenizer has no token are left out, such as {character:?}"
             ));
         }
     }
 
-    /// Whether a sample could not be used.
-    pub(crate) fn lacks_samples(&self) -> bool {
+    pub(crate) fn has_unusable_samples(&self) -> bool {
         self.unusable_samples > 0
     }
 
-    /// Reasons may differ from sample to sample, so they are listed with the names.
-    fn unusable(&mut self, what: String) {
-        self.first_unusable.get_or_insert_with(|| what.clone());
-        self.not_data("cannot be used", what);
+    /// Lists unusable data in one group. Each entry carries its own reason, since reasons differ
+    /// between samples.
+    fn record_unusable(&mut self, description: String) {
+        self.first_unusable.get_or_insert_with(|| description.clone());
+        self.record_skipped_file("cannot be used", description);
     }
 
-    /// What was left out, for an error that says that no data were found.
-    pub fn describe_left_out(&self) -> String {
+    /// Formats the skipped files as a suffix for a "no data found" error.
+    pub fn format_skipped(&self) -> String {
         let groups = self.report.left_out.iter().map(|group| format!("; left out: {group}"));
         groups.collect()
     }
 
     fn finish(mut self) -> ChannelReport {
-        let line = |group: &LeftOut| format!("{}: {}", group.reason, group.listed());
-        self.report.notes.extend(self.changed.iter().map(line));
-        self.report.warnings.extend(self.doubted.iter().map(line));
+        let format_group =
+            |group: &SkippedItems| format!("{}: {}", group.reason, group.format_names());
+        self.report.notes.extend(self.converted_files.iter().map(format_group));
+        self.report.warnings.extend(self.suspicious_samples.iter().map(format_group));
         self.report
     }
 
-    /// The report of a channel of images: `classes` holds the class of every image.
-    pub(crate) fn of_images(
+    /// Builds the report for an image channel. `classes` holds the class of every image.
+    pub(crate) fn into_image_report(
         mut self,
         shape: String,
         classes: &[u32],
@@ -131,9 +139,11 @@ impl Findings {
         for class in classes {
             counts[*class as usize] += 1;
         }
-        let listed = labels.iter().zip(counts).take(CLASSES_LISTED);
+
+        let label_counts = labels.iter().zip(counts).take(MAX_LISTED_CLASSES);
         let class_samples =
-            listed.map(|(label, samples)| ClassSamples { label: label.clone(), samples });
+            label_counts.map(|(label, samples)| ClassSamples { label: label.clone(), samples });
+
         self.report.class_samples = class_samples.collect();
         self.report.shape = Some(shape);
         self.report.samples = classes.len() as u64;
@@ -141,67 +151,71 @@ impl Findings {
         self.finish()
     }
 
-    /// The report of a channel of text.
-    pub(crate) fn of_text(mut self, tokens: u64, samples: u64) -> ChannelReport {
+    /// Builds the report for a text channel.
+    pub(crate) fn into_text_report(mut self, tokens: u64, samples: u64) -> ChannelReport {
         self.report.tokens = Some(tokens);
         self.report.samples = samples;
         self.finish()
     }
 
-    /// The report of a channel of other samples; `what` they are follows their number.
-    pub fn described(mut self, samples: u64, what: impl Into<String>) -> ChannelReport {
-        self.report.described = Some(what.into());
+    /// Builds the report for any other kind of channel. `description` is printed after the sample
+    /// count.
+    pub fn into_report(mut self, samples: u64, description: impl Into<String>) -> ChannelReport {
+        self.report.sample_description = Some(description.into());
         self.report.samples = samples;
         self.finish()
     }
 
-    /// An error if too much was unusable: a file, a class, or more than 1 % of the samples.
-    /// `samples` is the number of usable ones.
-    pub fn check(
+    /// Fails if a file, a class or more than 1% of the samples is unusable, unless `allow_skipped`
+    /// is set. `samples` is the number of usable samples.
+    pub fn check_skipped(
         &self,
-        source: &Source<'_>,
+        source: &DataSource<'_>,
         samples: u64,
         allow_skipped: bool,
     ) -> Result<(), DataError> {
-        let too_many = self.unusable_samples * SKIPPED_ONE_IN > self.unusable_samples + samples;
-        let Some(first) = self.first_unusable.as_ref().filter(|_| !allow_skipped) else {
+        let too_many = self.unusable_samples * MAX_SKIPPED_ONE_IN > self.unusable_samples + samples;
+        let Some(first_problem) = self.first_unusable.as_ref().filter(|_| !allow_skipped) else {
             return Ok(());
         };
         if self.unusable_files == 0 && !too_many {
             return Ok(());
         }
-        let mut what = Vec::new();
+
+        let mut counts = Vec::new();
         match self.unusable_files {
             0 => {}
-            1 => what.push("1 file or class".to_owned()),
-            files => what.push(format!("{files} files or classes")),
+            1 => counts.push("1 file or class".to_owned()),
+            files => counts.push(format!("{files} files or classes")),
         }
         if self.unusable_samples > 0 {
-            let all = self.unusable_samples + samples;
-            what.push(format!("{} of {all} samples", self.unusable_samples));
+            let total = self.unusable_samples + samples;
+            counts.push(format!("{} of {total} samples", self.unusable_samples));
         }
-        let what = what.join(" and ");
-        let allow = match source.channel {
+
+        let summary = counts.join(" and ");
+        let override_hint = match source.channel {
             Some(_) => "set `allow_skipped = true` at the top of the job file, before any [table],",
             None => "use --allow-skipped",
         };
         Err(source.malformed(format!(
-            "{what} cannot be used, the first: {first}; repair or remove them, or {allow} to go on \
+            "{summary} cannot be used, the first: {first_problem}; repair or remove them, or {override_hint} to go on \
              without them"
         )))
     }
 }
 
-/// Adds a name to the group of this reason.
-fn add(groups: &mut Vec<LeftOut>, reason: &str, name: String) {
-    let known = groups.iter().position(|group| group.reason == reason);
-    let at = known.unwrap_or_else(|| {
-        groups.push(LeftOut { reason: reason.to_owned(), ..LeftOut::default() });
+/// Adds `name` to the group for `reason`, creating the group if needed.
+fn add_to_group(groups: &mut Vec<SkippedItems>, reason: &str, name: String) {
+    let existing_index = groups.iter().position(|group| group.reason == reason);
+    let index = existing_index.unwrap_or_else(|| {
+        groups.push(SkippedItems { reason: reason.to_owned(), ..SkippedItems::default() });
         groups.len() - 1
     });
-    let group = &mut groups[at];
+
+    let group = &mut groups[index];
     group.count += 1;
-    if group.names.len() < NAMES_LISTED {
+    if group.names.len() < MAX_LISTED_NAMES {
         group.names.push(name);
     }
 }

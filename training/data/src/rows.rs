@@ -1,5 +1,5 @@
-//! Images that are rows of tables. The readers of CSV, JSON lines and Parquet give their rows to
-//! this code, which makes one data set of several tables.
+//! Combines the rows of several tables into one image dataset. The CSV, JSON Lines and Parquet
+//! readers all feed their rows to this module.
 
 pub(crate) mod columns;
 pub(crate) mod json_lines;
@@ -10,133 +10,140 @@ pub(crate) mod parquet_writing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::error::{DataError, Flaw};
-use crate::files::source::Source;
-use crate::findings::Findings;
-use crate::images::geometry::{ImageGeometry, Shape};
+use crate::error::{ContentError, DataError};
+use crate::files::source::DataSource;
+use crate::findings::ChannelFindings;
+use crate::images::geometry::{ImageGeometry, ImageShape};
 use crate::images::labels::excerpt;
 use crate::images::pixels::PixelBuffer;
 use crate::images::store::{ImageStore, check_shape};
-use crate::rows::columns::{Columns, canonical_label};
+use crate::rows::columns::{ImageColumns, canonical_label};
 
 /// Rows parsed by one thread.
 #[derive(Default)]
-pub(crate) struct Piece {
-    /// The place of each row (its line, or its number in the table), and the index of its label in
-    /// `labels`.
+pub(crate) struct RowBatch {
+    /// Each valid row's line or row number, and the index of its label in `labels`.
     rows: Vec<(u64, usize)>,
     labels: Vec<String>,
-    /// Indices into `labels`, by the label as the file has it.
-    numbers: HashMap<String, usize>,
-    /// The same by the label as `labels` has it.
-    canonical_numbers: HashMap<String, usize>,
-    /// In the order of the file, channel last.
+    /// Indices into `labels`, keyed by the label as written in the file.
+    index_by_raw_label: HashMap<String, usize>,
+    /// Indices into `labels`, keyed by the canonical label.
+    index_by_canonical_label: HashMap<String, usize>,
+    /// Pixels in file order, channels last.
     pixels: PixelBuffer,
-    /// Rows that are not images.
-    faults: Vec<Fault>,
+    invalid_rows: Vec<InvalidRow>,
 }
 
-/// A row that is not an image.
-struct Fault {
-    place: u64,
-    /// Its label, if it has one.
+/// A row that does not hold a usable image.
+struct InvalidRow {
+    row_number: u64,
     label: Option<String>,
     reason: String,
 }
 
-impl Piece {
-    /// Adds an image, or what is wrong with it.
-    pub(crate) fn push(&mut self, place: u64, label: &str, image: Result<&[f32], String>) {
-        let number = self.numbers.get(label).copied().or_else(|| {
+impl RowBatch {
+    /// Adds a row, recording it as invalid if `image` is an error or the label is missing.
+    pub(crate) fn push(&mut self, row_number: u64, label: &str, image: Result<&[f32], String>) {
+        let label_index = self.index_by_raw_label.get(label).copied().or_else(|| {
             let canonical = canonical_label(label)?.into_owned();
-            let number = *self.canonical_numbers.entry(canonical).or_insert_with_key(|canonical| {
-                self.labels.push(canonical.clone());
-                self.labels.len() - 1
-            });
-            self.numbers.insert(label.to_owned(), number);
-            Some(number)
+            let label_index =
+                *self.index_by_canonical_label.entry(canonical).or_insert_with_key(|canonical| {
+                    self.labels.push(canonical.clone());
+                    self.labels.len() - 1
+                });
+            self.index_by_raw_label.insert(label.to_owned(), label_index);
+            Some(label_index)
         });
-        match (image, number) {
-            (Ok(values), Some(number)) => {
-                self.rows.push((place, number));
+
+        match (image, label_index) {
+            (Ok(values), Some(label_index)) => {
+                self.rows.push((row_number, label_index));
                 self.pixels.extend(values);
             }
-            (image, number) => self.faults.push(Fault {
-                place,
-                label: number.map(|number| self.labels[number].clone()),
+            (image, label_index) => self.invalid_rows.push(InvalidRow {
+                row_number,
+                label: label_index.map(|label_index| self.labels[label_index].clone()),
                 reason: image.err().unwrap_or_else(|| "the label is missing".into()),
             }),
         }
     }
 
     /// Adds a row whose label cannot be read.
-    pub(crate) fn fault(&mut self, place: u64, reason: String) {
-        self.faults.push(Fault { place, label: None, reason });
+    pub(crate) fn push_invalid(&mut self, row_number: u64, reason: String) {
+        self.invalid_rows.push(InvalidRow { row_number, label: None, reason });
     }
 }
 
-/// The rows of a channel's tables.
-pub(crate) struct Rows<'a> {
-    expect: Option<&'a ImageGeometry>,
-    columns: Option<Columns>,
+/// Accumulates the rows of all of a channel's tables.
+pub(crate) struct RowCollector<'a> {
+    expected_geometry: Option<&'a ImageGeometry>,
+    columns: Option<ImageColumns>,
     pub(crate) store: Option<ImageStore>,
-    /// Labels of rows that are not images.
-    lost: BTreeSet<String>,
+    /// Used to detect classes that have no valid row.
+    invalid_row_labels: BTreeSet<String>,
     /// The spellings of each label in the files.
     spellings: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl<'a> Rows<'a> {
-    pub(crate) fn new(expect: Option<&'a ImageGeometry>) -> Self {
+impl<'a> RowCollector<'a> {
+    pub(crate) fn new(expected_geometry: Option<&'a ImageGeometry>) -> Self {
         Self {
-            expect,
+            expected_geometry,
             columns: None,
             store: None,
-            lost: BTreeSet::new(),
+            invalid_row_labels: BTreeSet::new(),
             spellings: BTreeMap::new(),
         }
     }
 
-    /// The columns of a further table without a header, if the first table has one.
-    pub(crate) fn continued(&self, count: usize) -> Option<Columns> {
-        self.columns.clone().filter(|first| first.names.is_some() && first.count == count)
+    /// Returns the first table's named columns for a later table without a header, if the column
+    /// counts match.
+    pub(crate) fn inherited_columns(&self, count: usize) -> Option<ImageColumns> {
+        self.columns
+            .clone()
+            .filter(|first_table| first_table.names.is_some() && first_table.count == count)
     }
 
-    /// Begins a table, and returns its columns in the order of the earlier data. `values` is the
-    /// number of values in a row.
-    pub(crate) fn begin(
+    /// Starts a table with `value_count` values per row, and returns its columns reordered to match
+    /// the earlier data.
+    pub(crate) fn start_table(
         &mut self,
-        mut columns: Columns,
-        values: usize,
-        declared: Option<Shape>,
-        findings: &mut Findings,
-    ) -> Result<Columns, Flaw> {
-        let first = self.columns.as_ref().and_then(|first| first.names.clone());
-        let trained = self.expect.map(|geometry| geometry.columns.clone());
-        let names = first.or(trained).filter(|names| !names.is_empty());
+        mut columns: ImageColumns,
+        value_count: usize,
+        declared_shape: Option<ImageShape>,
+        findings: &mut ChannelFindings,
+    ) -> Result<ImageColumns, ContentError> {
+        let first_table = self.columns.as_ref().and_then(|first_table| first_table.names.clone());
+        let training_names = self.expected_geometry.map(|geometry| geometry.columns.clone());
+        let names = first_table.or(training_names).filter(|names| !names.is_empty());
         if let (Some(names), Some(_)) = (names, &columns.names) {
-            columns = columns.arranged(&names)?;
+            columns = columns.reorder_to_match(&names)?;
         }
+
         match &self.store {
             None => {
-                let shape = shape_of(values, declared, self.expect)?;
-                let mut store = ImageStore::new(shape, self.expect);
-                // In lists, a value has no column of its own.
-                store.columns = Some(columns.clone()).filter(|c| c.pixels.len() == values);
+                let shape = infer_shape(value_count, declared_shape, self.expected_geometry)?;
+                let mut store = ImageStore::new(shape, self.expected_geometry);
+                // Pixels stored in lists have no column of their own.
+                store.columns = Some(columns.clone()).filter(|c| c.pixels.len() == value_count);
                 self.store = Some(store);
                 columns.notes().into_iter().for_each(|note| findings.note(note));
                 self.columns = Some(columns.clone());
             }
             Some(store) => {
-                let (expected, shape) = (store.shape.values(), store.shape);
-                if values != expected {
-                    return Err(
-                        format!("{values} pixel values, expected {expected} ({shape})").into()
-                    );
-                }
-                if let Some(found) = declared.filter(|found| *found != shape) {
+                let expected = store.shape.value_count();
+                let shape = store.shape;
+                if value_count != expected {
                     return Err(format!(
-                        "images of {found}, expected {shape} as in the earlier tables"
+                        "{value_count} pixel values, expected {expected} ({shape})"
+                    )
+                    .into());
+                }
+                if let Some(table_shape) =
+                    declared_shape.filter(|table_shape| *table_shape != shape)
+                {
+                    return Err(format!(
+                        "images of {table_shape}, expected {shape} as in the earlier tables"
                     )
                     .into());
                 }
@@ -145,94 +152,103 @@ impl<'a> Rows<'a> {
         Ok(columns)
     }
 
-    /// Adds the rows that one thread has parsed. `unit` says what their places are: "line" or
-    /// "row".
+    /// Appends a parsed batch. `unit` is "line" or "row", and labels the row numbers in messages.
     pub(crate) fn append(
         &mut self,
-        source: &Source<'_>,
+        source: &DataSource<'_>,
         unit: &str,
-        piece: Piece,
-        findings: &mut Findings,
+        batch: RowBatch,
+        findings: &mut ChannelFindings,
     ) -> Result<(), DataError> {
         let store = self.store.as_mut().expect("`begin` made it");
-        let (size, channels) = (store.shape.values(), store.shape.channels);
-        let file = source.path.file_name().unwrap_or_default().to_string_lossy();
-        for Fault { place, label, reason } in piece.faults {
-            findings.unusable_sample(&reason, format!("{file} {unit} {place}"));
-            self.lost.extend(label);
+        let image_size = store.shape.value_count();
+        let channels = store.shape.channels;
+        let file_name = source.path.file_name().unwrap_or_default().to_string_lossy();
+
+        for InvalidRow { row_number, label, reason } in batch.invalid_rows {
+            findings.record_unusable_sample(&reason, format!("{file_name} {unit} {row_number}"));
+            self.invalid_row_labels.extend(label);
         }
-        for (written, number) in &piece.numbers {
-            let spellings = self.spellings.entry(piece.labels[*number].clone()).or_default();
-            spellings.insert(written.trim().to_owned());
+        for (raw_label, label_index) in &batch.index_by_raw_label {
+            let spellings = self.spellings.entry(batch.labels[*label_index].clone()).or_default();
+            spellings.insert(raw_label.trim().to_owned());
         }
-        store.check_room(0).map_err(|m| source.malformed(m))?;
-        let numbers: Vec<Result<u32, String>> =
-            piece.labels.iter().map(|label| store.labels.number(label)).collect();
-        for (at, (place, label)) in piece.rows.iter().enumerate() {
-            match &numbers[*label] {
+
+        store.check_capacity(0).map_err(|m| source.malformed(m))?;
+        let class_ids: Vec<Result<u32, String>> =
+            batch.labels.iter().map(|label| store.labels.get_or_insert(label)).collect();
+        for (index, (row_number, label)) in batch.rows.iter().enumerate() {
+            match &class_ids[*label] {
                 Ok(class) => {
                     store.classes.push(*class);
-                    let image = piece.pixels.slice(at * size..(at + 1) * size);
-                    store.pixels.append(image.planar(channels));
+                    let image = batch.pixels.slice(index * image_size..(index + 1) * image_size);
+                    store.pixels.append(image.into_planar(channels));
                 }
-                Err(reason) => findings.unusable_sample(reason, format!("{file} {unit} {place}")),
+                Err(reason) => findings
+                    .record_unusable_sample(reason, format!("{file_name} {unit} {row_number}")),
             }
         }
         Ok(())
     }
 
-    /// All images. A class without a usable row is listed in the findings.
-    pub(crate) fn finish(self, findings: &mut Findings) -> Option<ImageStore> {
+    /// Returns the collected images. Classes without a usable row are recorded in `findings`.
+    pub(crate) fn finish(self, findings: &mut ChannelFindings) -> Option<ImageStore> {
         let store = self.store?;
-        for label in self.lost {
+        for label in self.invalid_row_labels {
             if !store.labels.has_samples(&label, &store.classes) {
-                findings.unusable_file("a class without a usable row", label);
+                findings.record_unusable_file("a class without a usable row", label);
             }
         }
-        for (label, spellings) in self.spellings.iter().filter(|(_, all)| all.len() > 1) {
-            let shown: Vec<String> = spellings.iter().take(4).map(|one| excerpt(one)).collect();
-            let shown = format!("`{}` as `{}`", shown.join("` and `"), excerpt(label));
-            findings.note_file("labels with the same value are one class", &shown);
+
+        for (label, spellings) in self.spellings.iter().filter(|(_, variants)| variants.len() > 1) {
+            let listed_spellings: Vec<String> =
+                spellings.iter().take(4).map(|spelling| excerpt(spelling)).collect();
+            let listed_spellings =
+                format!("`{}` as `{}`", listed_spellings.join("` and `"), excerpt(label));
+            findings.note_file("labels with the same value are one class", &listed_spellings);
         }
         Some(store)
     }
 }
 
-/// The shape of images of `values` values.
-fn shape_of(
-    values: usize,
-    declared: Option<Shape>,
-    expect: Option<&ImageGeometry>,
-) -> Result<Shape, Flaw> {
-    if let Some(shape) = declared {
-        if shape.values() != values {
+/// Returns the declared shape, or else the training shape, or else a greyscale square of
+/// `value_count` pixels.
+fn infer_shape(
+    value_count: usize,
+    declared_shape: Option<ImageShape>,
+    expected_geometry: Option<&ImageGeometry>,
+) -> Result<ImageShape, ContentError> {
+    if let Some(shape) = declared_shape {
+        if shape.value_count() != value_count {
             return Err(format!(
-                "{values} pixel values, expected {} for the declared shape {shape}",
-                shape.values()
+                "{value_count} pixel values, expected {} for the declared shape {shape}",
+                shape.value_count()
             )
             .into());
         }
-        check_shape(shape, expect)?;
+        check_shape(shape, expected_geometry)?;
         return Ok(shape);
     }
-    match expect.map(Shape::from) {
-        Some(shape) if shape.values() == values => return Ok(shape),
+
+    match expected_geometry.map(ImageShape::from) {
+        Some(shape) if shape.value_count() == value_count => return Ok(shape),
         Some(shape) => {
             return Err(format!(
-                "{values} pixel values, expected {} ({shape}) as in the training channel",
-                shape.values()
+                "{value_count} pixel values, expected {} ({shape}) as in the training channel",
+                shape.value_count()
             )
             .into());
         }
         None => {}
     }
-    let side = values.isqrt();
-    if side * side != values {
+
+    let side = value_count.isqrt();
+    if side * side != value_count {
         let message = format!(
-            "{values} pixel values are not a square image: give the shape in the first line of a CSV \
+            "{value_count} pixel values are not a square image: give the shape in the first line of a CSV \
              file, `# 24x32x1` (height x width x channels), or write nested lists"
         );
-        return Err(Flaw { message, has_other_rows: true });
+        return Err(ContentError { message, is_non_image_table: true });
     }
-    Ok(Shape::new(side, side, 1)?)
+    Ok(ImageShape::new(side, side, 1)?)
 }

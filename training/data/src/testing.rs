@@ -1,4 +1,4 @@
-//! Files for the tests of readers.
+//! File fixtures for the reader tests.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -6,22 +6,22 @@ use std::path::PathBuf;
 use crate::{Channel, ImageDataset, ImageGeometry, ImageOptions, open_images};
 
 /// A folder that is removed at the end of the test.
-pub(crate) struct Folder(tempfile::TempDir);
+pub(crate) struct TestFolder(tempfile::TempDir);
 
-impl Folder {
-    /// With these files.
-    pub(crate) fn of(files: &[(&str, &[u8])]) -> Self {
+impl TestFolder {
+    /// Creates a temporary folder that contains `files`.
+    pub(crate) fn with_files(files: &[(&str, &[u8])]) -> Self {
         let folder = Self(tempfile::tempdir().expect("a folder"));
         files.iter().for_each(|(name, content)| drop(folder.write(name, content)));
         folder
     }
 
-    /// The path of a name below the folder; empty: its own.
+    /// Returns the path of `name` in the folder. An empty name gives the folder itself.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// Writes a file and the folders that it lies in; gives its path.
+    /// Writes a file, creating its parent folders, and returns its path.
     pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
@@ -30,19 +30,20 @@ impl Folder {
     }
 
     /// Opens a file or folder as a channel of images.
-    pub(crate) fn images(
+    pub(crate) fn open_image_dataset(
         &self,
         name: &str,
         channel: &str,
-        expect: Option<&ImageGeometry>,
+        expected_geometry: Option<&ImageGeometry>,
     ) -> Result<ImageDataset, String> {
         let path = self.path(name);
-        let images = open_images(&Channel::new(channel, &path), expect, ImageOptions::default());
+        let images =
+            open_images(&Channel::new(channel, &path), expected_geometry, ImageOptions::default());
         images.map_err(|error| error.to_string())
     }
 }
 
-/// Packs a file.
+/// Compresses `content` with gzip.
 pub(crate) fn gzip(content: impl AsRef<[u8]>) -> Vec<u8> {
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     gzip.write_all(content.as_ref()).expect("in memory");

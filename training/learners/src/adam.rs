@@ -1,60 +1,79 @@
-//! Adam (Kingma and Ba, 2015) over slices of the state. Element by element, so the bits do not depend on the processor.
+//! The Adam optimizer (Kingma and Ba, 2015) over flat slices. It works element by element, so
+//! results are bit-identical on any CPU.
 
-/// The constants of one update.
+/// The constants for one Adam update.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Adam {
+pub(crate) struct AdamStep {
     betas: [f32; 2],
-    /// 1 / the bias correction of the first moment, and 1 / the root of that of the second.
-    corrections: [f32; 2],
-    /// Added to the root of the second moment.
+    /// `1 / (1 - beta1^t)` and `1 / sqrt(1 - beta2^t)`.
+    bias_corrections: [f32; 2],
+    /// Added to the square root of the second moment.
     pub epsilon: f32,
 }
 
-impl Adam {
-    /// The usual decays of the two moments.
+impl AdamStep {
+    /// The standard decay rates of the two moments.
     pub const BETAS: [f32; 2] = [0.9, 0.999];
 
-    /// For the update that follows `updates` earlier ones.
+    /// Computes the constants for the step that follows `updates` earlier ones.
     pub fn new(betas: [f32; 2], updates: u64) -> Self {
-        let [first, second] = betas.map(|beta| 1.0 - libm::pow(beta.into(), updates as f64 + 1.0));
+        let [first_correction, second_correction] =
+            betas.map(|beta| 1.0 - libm::pow(beta.into(), updates as f64 + 1.0));
         Self {
             betas,
-            corrections: [first, second.sqrt()].map(|it| (1.0 / it) as f32),
+            bias_corrections: [first_correction, second_correction.sqrt()]
+                .map(|it| (1.0 / it) as f32),
             epsilon: 1e-8,
         }
     }
 
     /// Updates the moments of one weight. Returns the mean gradient, and the factor that scales it to about 1.
     #[inline(always)]
-    pub fn next(self, first: &mut f32, second: &mut f32, gradient: f32) -> (f32, f32) {
-        *first = flushed(*first * self.betas[0] + gradient * (1.0 - self.betas[0]));
-        *second = flushed(*second * self.betas[1] + gradient * gradient * (1.0 - self.betas[1]));
-        (*first * self.corrections[0], 1.0 / (second.sqrt() * self.corrections[1] + self.epsilon))
+    pub fn update_moments(
+        self,
+        first_moment: &mut f32,
+        second_moment: &mut f32,
+        gradient: f32,
+    ) -> (f32, f32) {
+        *first_moment =
+            flush_to_zero(*first_moment * self.betas[0] + gradient * (1.0 - self.betas[0]));
+        *second_moment = flush_to_zero(
+            *second_moment * self.betas[1] + gradient * gradient * (1.0 - self.betas[1]),
+        );
+        (
+            *first_moment * self.bias_corrections[0],
+            1.0 / (second_moment.sqrt() * self.bias_corrections[1] + self.epsilon),
+        )
     }
 
     /// Updates `weights` with `scale * gradient + decay * weights`. `moments` holds all first moments, then all second ones.
     ///
     /// # Panics
-    /// If the lengths do not fit.
+    /// Panics unless `gradient` is as long as `weights`, and `moments` twice as long.
     pub fn update(
         self,
         (weights, moments): (&mut [f32], &mut [f32]),
         gradient: &[f32],
-        [rate, scale, decay]: [f32; 3],
+        [learning_rate, scale, decay]: [f32; 3],
     ) {
         assert!(gradient.len() == weights.len() && moments.len() == 2 * weights.len(), "sizes fit");
-        let (first, second) = moments.split_at_mut(weights.len());
-        let elements = weights.iter_mut().zip(first).zip(second).zip(gradient);
-        ops::vectorized!(for (((weight, first), second), gradient) in elements {
-            let (mean, factor) = self.next(first, second, scale * gradient + decay * *weight);
-            *weight -= rate * mean * factor;
+        let (first_moments, second_moments) = moments.split_at_mut(weights.len());
+        let elements = weights.iter_mut().zip(first_moments).zip(second_moments).zip(gradient);
+        ops::vectorized!(for (((weight, first_moment), second_moment), gradient) in elements {
+            let (mean, factor) = self.update_moments(
+                first_moment,
+                second_moment,
+                scale * gradient + decay * *weight,
+            );
+            *weight -= learning_rate * mean * factor;
         });
     }
 }
 
-/// A moment without gradients decays to subnormal numbers, with which processors are a hundred times slower.
+/// Rounds tiny values to zero. A moment without gradients would decay to subnormals, which are a
+/// hundred times slower on CPUs.
 #[inline(always)]
-pub(crate) fn flushed(value: f32) -> f32 {
+pub(crate) fn flush_to_zero(value: f32) -> f32 {
     if value.abs() < 1e-30 { 0.0 } else { value }
 }
 
@@ -63,11 +82,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_update_has_the_size_of_the_rate_and_later_ones_find_the_minimum() {
-        let (mut weights, mut moments) = ([0.0_f32; 2], [0.0; 4]);
+    fn first_step_equals_the_learning_rate_and_later_steps_converge() {
+        let mut weights = [0.0_f32; 2];
+        let mut moments = [0.0; 4];
         for updates in 0..1000 {
             let gradient = [100.0 * (weights[0] - 3.0), 0.01 * (weights[1] + 1.0)];
-            let adam = Adam::new(Adam::BETAS, updates);
+            let adam = AdamStep::new(AdamStep::BETAS, updates);
             adam.update((&mut weights, &mut moments), &gradient, [0.1, 1.0, 0.0]);
             assert!(updates > 0 || (weights[0] - 0.1).abs() + (weights[1] + 0.1).abs() < 1e-5);
         }

@@ -1,21 +1,22 @@
-//! Why learning cannot go on, written for the person who submitted the job.
+//! Training errors, worded for the user who submitted the job.
 
-/// An error of a learner.
+/// An error from one of the built-in algorithms in this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum LearnError {
-    /// Its data cannot be used.
+    /// The job's data cannot be used.
     #[error(transparent)]
     Data(#[from] data::DataError),
-    /// The hyperparameters do not fit each other or the data, or the files of a model are wrong.
+    /// The hyperparameters conflict with each other or with the data, or a model's files are
+    /// invalid.
     #[error("{0}")]
-    Mistake(String),
+    InvalidInput(String),
     /// Another rank has failed.
     #[error(transparent)]
-    Group(#[from] collective::CollectiveError),
+    Collective(#[from] collective::CollectiveError),
 }
 
 impl From<String> for LearnError {
     fn from(message: String) -> Self {
-        Self::Mistake(message)
+        Self::InvalidInput(message)
     }
 }

@@ -1,4 +1,4 @@
-//! What a learner gets to know of its job.
+//! A learner's view of its job: seed, channels and hyperparameters.
 
 use api_job::JobSpec;
 use api_job::schema::AUTO;
@@ -9,38 +9,39 @@ use crate::error::LearnError;
 
 /// A resolved job whose channels are on this host.
 #[derive(Clone, Copy, Debug)]
-pub struct Job<'a> {
+pub struct JobContext<'a> {
     spec: &'a JobSpec,
-    local: &'a LocalChannels,
+    local_paths: &'a LocalChannels,
 }
 
-impl<'a> Job<'a> {
-    /// See [`JobSpec::resolve`].
-    pub fn new(spec: &'a JobSpec, local: &'a LocalChannels) -> Self {
-        Self { spec, local }
+impl<'a> JobContext<'a> {
+    /// Wraps a spec that has been through [`JobSpec::resolve`].
+    pub fn new(spec: &'a JobSpec, local_paths: &'a LocalChannels) -> Self {
+        Self { spec, local_paths }
     }
 
-    /// The seed of all random numbers.
+    /// Returns the seed for all randomness in the job.
     pub fn seed(&self) -> u64 {
         self.spec.seed
     }
 
-    /// The number of lanes.
-    pub fn lanes(&self) -> u32 {
+    /// Returns the number of lanes: the fixed shares into which each step's work is split.
+    pub fn lane_count(&self) -> u32 {
         self.spec.batch.lanes.get()
     }
 
-    /// The channel `train`.
-    pub fn train(&self) -> Result<Channel<'a>, LearnError> {
-        Ok(Channel::require(self.spec, self.local, "train")?)
+    /// Returns the required `train` channel.
+    pub fn train_channel(&self) -> Result<Channel<'a>, LearnError> {
+        Ok(Channel::require(self.spec, self.local_paths, "train")?)
     }
 
-    /// Another channel, if the job has it.
+    /// Returns an optional channel, if the job has it.
     pub fn channel(&self, name: &'a str) -> Option<Channel<'a>> {
-        Channel::find(self.spec, self.local, name)
+        Channel::find(self.spec, self.local_paths, name)
     }
 
-    /// The hyperparameters as the fields of a struct. One that is `auto` is absent: its field is an `Option`.
+    /// Deserializes the hyperparameters into a struct. Values set to `auto` are omitted, so their
+    /// fields must be `Option`s.
     pub fn settings<T: DeserializeOwned>(&self) -> Result<T, LearnError> {
         let values = self.spec.hyperparameters.iter();
         let values = values.map(|(name, value)| (name.clone(), serde_json::json!(value)));

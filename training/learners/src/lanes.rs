@@ -1,103 +1,113 @@
-//! The two ways in which a step combines work: sums, and lists.
+//! Deterministic data parallelism for learners.
 //!
-//! The work is cut into a fixed number of lanes. A rank computes some of them, with all its threads. What a lane yields
-//! must depend on nothing but its number, and then the result has the same bits for any number of ranks and threads.
+//! Each step's work is split into a fixed number of *lanes*, whose results are either summed or
+//! gathered. Each rank computes some of the lanes, using all its threads. As long as a lane's
+//! result depends only on its index, the combined result is bit-identical for any number of ranks
+//! and threads.
 
 use std::ops::{AddAssign, Range};
 
 use api_job::Rank;
 use bytemuck::Pod;
-use collective::{Buffer, BufferMut, Communicator, LaneFold, LaneTree, Partial, ReduceOp};
+use collective::{Buffer, BufferMut, Communicator, LaneFold, LaneTree, PartialSum, ReduceOp};
 use rayon::prelude::*;
 
 use crate::error::LearnError;
 
-/// One of the parts of a step.
+/// One fixed share of a step's work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lane {
-    /// Its number, from 0.
+    /// The lane's zero-based index.
     pub index: u32,
     /// The number of lanes.
     pub count: u32,
 }
 
 impl Lane {
-    /// Its part of some items. It can be empty.
+    /// Returns this lane's slice of `items`, which can be empty.
     pub fn share(self, items: Range<u64>) -> Range<u64> {
         let len = items.end - items.start;
-        let edge = |lane: u32| items.start + u64::from(lane) * len / u64::from(self.count);
-        edge(self.index)..edge(self.index + 1)
+        let boundary = |lane: u32| items.start + u64::from(lane) * len / u64::from(self.count);
+        boundary(self.index)..boundary(self.index + 1)
     }
 }
 
-/// The lanes of a job, and the ranks that compute them.
-pub struct Lanes<'a> {
+/// Runs a job's lanes across ranks and combines their results.
+pub struct LaneExecutor<'a> {
     tree: LaneTree,
-    /// Absent if this is the only rank.
+    /// `None` if this is the only rank.
     group: Option<&'a mut dyn Communicator>,
 }
 
-impl<'a> Lanes<'a> {
-    /// Lanes that the ranks of a group share.
+impl<'a> LaneExecutor<'a> {
+    /// Distributes the lanes over the ranks in `group`.
     pub fn new(lanes: u32, group: &'a mut dyn Communicator) -> Self {
         Self { tree: LaneTree::new(lanes), group: Some(group).filter(|it| it.world_size() > 1) }
     }
 
-    /// Lanes that this process computes alone.
-    pub fn alone(lanes: u32) -> Self {
+    /// Runs all lanes in this process.
+    pub fn single_rank(lanes: u32) -> Self {
         Self { tree: LaneTree::new(lanes), group: None }
     }
 
-    /// The number of lanes.
+    /// Returns the total number of lanes.
     pub fn count(&self) -> u32 {
         self.tree.lanes()
     }
 
-    /// Every lane adds to `width` zeros. Returns the total of all lanes.
+    /// Gives each lane a zeroed buffer of `width` elements to accumulate into, and returns the sum
+    /// over all lanes.
     pub fn sum<T: Pod + AddAssign + Send + Sync>(
         &mut self,
         width: usize,
-        add: impl Fn(Lane, &mut [T]) -> Result<(), LearnError> + Sync,
+        accumulate: impl Fn(Lane, &mut [T]) -> Result<(), LearnError> + Sync,
     ) -> Result<Vec<T>, LearnError>
     where
         for<'b> Buffer<'b>: From<&'b [T]>,
         for<'b> BufferMut<'b>: From<&'b mut [T]>,
     {
-        let own = self.compute(|lane| {
+        let local_sums = self.run_local_lanes(|lane| {
             let mut sums = vec![T::zeroed(); width];
-            add(lane, &mut sums).map(|()| sums)
+            accumulate(lane, &mut sums).map(|()| sums)
         })?;
-        let mut fold = LaneFold::new(self.tree, |sums: &mut Vec<T>, more| {
-            ops::vectorized!(sums.iter_mut().zip(&more).for_each(|(sum, value)| *sum += *value));
+
+        let mut fold = LaneFold::new(self.tree, |sums: &mut Vec<T>, other| {
+            ops::vectorized!(sums.iter_mut().zip(&other).for_each(|(sum, value)| *sum += *value));
         });
-        self.own().zip(own).for_each(|(lane, sums)| fold.push(lane, sums));
+        self.local_lanes().zip(local_sums).for_each(|(lane, sums)| fold.push(lane, sums));
         let mut subtrees = fold.finish();
         let Some(group) = self.group.as_mut().filter(|_| width > 0) else {
             return Ok(subtrees.pop().map(|(_, sums)| sums).unwrap_or_default());
         };
+
         let partials = subtrees.iter();
         let partials: Vec<_> = partials
-            .map(|(subtree, sums)| Partial { subtree: *subtree, data: Buffer::from(&sums[..]) })
+            .map(|(subtree, sums)| PartialSum { subtree: *subtree, data: Buffer::from(&sums[..]) })
             .collect();
         let mut total = vec![T::zeroed(); width];
         group.reduce_lanes(&self.tree, &partials, BufferMut::from(&mut total[..]))?;
         Ok(total)
     }
 
-    /// Every lane makes a list of any length, such as the rows of a large matrix that it changes. Returns all lists, in the
-    /// order of the lanes.
+    /// Has each lane compute a list of any length, such as the matrix rows that it updates. Returns
+    /// all lists in lane order.
     pub fn gather<T: Pod + Send>(
         &mut self,
-        make: impl Fn(Lane) -> Result<Vec<T>, LearnError> + Sync,
+        compute_list: impl Fn(Lane) -> Result<Vec<T>, LearnError> + Sync,
     ) -> Result<Vec<Vec<T>>, LearnError> {
-        let (made, own, count) = (self.compute(make)?, self.own(), self.count() as usize);
-        let Some(group) = &mut self.group else { return Ok(made) };
-        let (mut lists, mut lengths) = (vec![Vec::new(); count], vec![0_i64; count]);
-        for (lane, list) in own.zip(made) {
+        let local_lists = self.run_local_lanes(compute_list)?;
+        let local_range = self.local_lanes();
+        let count = self.count() as usize;
+        let Some(group) = &mut self.group else { return Ok(local_lists) };
+
+        let mut lists = vec![Vec::new(); count];
+        let mut lengths = vec![0_i64; count];
+        for (lane, list) in local_range.zip(local_lists) {
             lengths[lane as usize] = list.len() as i64;
             lists[lane as usize] = list;
         }
         group.all_reduce(lengths.as_mut_slice().into(), ReduceOp::Sum)?;
+
         for rank in 0..group.world_size() {
             for lane in self.tree.lanes_of(rank, group.world_size()).map(|lane| lane as usize) {
                 lists[lane].resize(lengths[lane] as usize, T::zeroed());
@@ -110,19 +120,20 @@ impl<'a> Lanes<'a> {
         Ok(lists)
     }
 
-    fn own(&self) -> Range<u32> {
-        let of_rank =
+    fn local_lanes(&self) -> Range<u32> {
+        let lanes_of_rank =
             |group: &&mut dyn Communicator| self.tree.lanes_of(group.rank().0, group.world_size());
-        self.group.as_ref().map_or(0..self.count(), of_rank)
+        self.group.as_ref().map_or(0..self.count(), lanes_of_rank)
     }
 
-    /// The results of this rank's lanes, or the error of the first that has failed.
-    fn compute<R: Send>(
+    /// Runs this rank's lanes in parallel. If any fail, returns the error of the first in lane
+    /// order.
+    fn run_local_lanes<R: Send>(
         &self,
         work: impl Fn(Lane) -> Result<R, LearnError> + Sync,
     ) -> Result<Vec<R>, LearnError> {
         let count = self.count();
-        let lanes = self.own().into_par_iter().with_max_len(1);
+        let lanes = self.local_lanes().into_par_iter().with_max_len(1);
         let results: Vec<_> = lanes.map(|index| work(Lane { index, count })).collect();
         results.into_iter().collect()
     }

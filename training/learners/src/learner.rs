@@ -1,96 +1,108 @@
-//! The interfaces of an algorithm: how it learns, and how its models answer.
+//! The traits that a built-in algorithm implements, for training and for serving.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
 
+use api_job::chart::ModelChart;
 use api_job::data_report::ChannelReport;
-use api_job::picture::Picture;
 use api_job::schema::AlgorithmSchema;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::de::DeserializeOwned;
-use tables::{Answer, Refusal, Request};
+use tables::{EncodedResponse, InferenceError, InferenceRequest};
 
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::lanes::Lanes;
-use crate::state::Layout;
+use crate::job::JobContext;
+use crate::lanes::LaneExecutor;
+use crate::state::StateLayout;
 
-/// Values by the names of the schema's metrics.
+/// Metric values, keyed by their names in the algorithm's schema.
 pub type Metrics = BTreeMap<String, f64>;
 
-/// An algorithm.
-pub trait Method: Sync {
-    /// Its hyperparameters, channels and metrics.
+/// A built-in algorithm, which creates learners and loads trained models.
+pub trait LearningAlgorithm: Sync {
+    /// Returns the algorithm's hyperparameters, channels and metrics.
     fn schema(&self) -> AlgorithmSchema;
 
-    /// Reads the data, and checks the hyperparameters against them. Every rank does this, and must find the same.
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError>;
+    /// Reads the data and validates the hyperparameters against it. Every rank calls this and must
+    /// get the same result.
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError>;
 
     /// Rebuilds a trained model.
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError>;
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError>;
 
-    /// Converts the model that other software has left in a folder, if there is one.
-    fn import(&self, _folder: &Path) -> Result<Option<Trained>, LearnError> {
+    /// Imports a third-party model from a folder, if it contains one.
+    fn import(&self, _folder: &Path) -> Result<Option<TrainedModel>, LearnError> {
         Ok(None)
     }
 }
 
-/// An algorithm with its data.
+/// An algorithm bound to its training data.
 ///
-/// All that changes is in the *state*, a flat buffer that every rank has whole: weights, moments, the best scores so far.
-/// A checkpoint holds the state and the number of steps, so all else must follow from these two and the job.
+/// Everything mutable lives in the *state*: a flat buffer, replicated on every rank, with the
+/// weights, optimizer moments and best scores so far. A checkpoint holds only the state and the
+/// step count, so everything else must be derivable from those and the job.
 pub trait Learner: Send + Sync {
-    /// What was found in each channel, `train` first.
+    /// Returns a data report for each channel, `train` first.
     fn reports(&self) -> Vec<ChannelReport>;
 
-    /// Stands for the contents of all channels that affect the model.
+    /// Returns a digest of all channels that affect the model.
     fn digest(&self) -> String;
 
-    /// The parts of the state.
-    fn layout(&self) -> &Layout;
+    /// Returns the named parts of the state.
+    fn layout(&self) -> &StateLayout;
 
-    /// Writes the state before the first step over zeros.
-    fn begin(&self, _state: &mut [f32]) -> Result<(), LearnError> {
+    /// Initializes the zero-filled state before the first step.
+    fn initialize_state(&self, _state: &mut [f32]) -> Result<(), LearnError> {
         Ok(())
     }
 
-    /// The number of steps, at least 1, unless it [is done](Learner::is_done) earlier.
-    fn steps(&self) -> u64;
+    /// Returns the number of steps, at least 1. Training stops earlier if the learner [is
+    /// done](Learner::is_done).
+    fn total_steps(&self) -> u64;
 
-    /// Computes step `step`, counted from 0. Every rank makes the same calls of `lanes`. The state changes only afterwards,
-    /// so a step during which a rank is lost can be repeated.
-    fn step(&self, state: &[f32], step: u64, lanes: &mut Lanes<'_>)
-    -> Result<Step<'_>, LearnError>;
+    /// Computes the zero-based step `step`. Every rank must make the same calls on `lanes`. The
+    /// state is only updated afterwards, so a step can be retried if a rank is lost.
+    fn step(
+        &self,
+        state: &[f32],
+        step: u64,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError>;
 
-    /// Whether further steps would not help.
+    /// Returns whether training should stop early.
     fn is_done(&self, _state: &[f32]) -> bool {
         false
     }
 
-    /// Makes the model, and measures it. `stop.max_steps` can end training after any step.
-    fn finish(&self, state: &[f32], lanes: &mut Lanes<'_>) -> Result<Trained, LearnError>;
+    /// Builds and evaluates the model. This must work after any step, because `stop.max_steps` can
+    /// end training there.
+    fn finish(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError>;
 }
 
-/// What a step has found.
-pub struct Step<'a> {
+/// The result of one step, including its deferred state update.
+pub struct StepOutcome<'a> {
     /// The number of samples, over all lanes.
     pub samples: u64,
     /// Passes over the data after this step.
     pub epoch: f64,
     /// The mean loss, if the step has one. Training fails if it is not finite.
     pub loss: Option<f64>,
-    /// Metrics that are logged, such as those of a validation. Most steps have none.
+    /// Metrics to log, such as validation results. Most steps have none.
     pub metrics: Metrics,
-    /// Changes the state.
-    pub apply: Apply<'a>,
+    /// Applies the step's update to the state.
+    pub apply: StateUpdate<'a>,
 }
 
-type Apply<'a> = Box<dyn FnOnce(&mut [f32]) + 'a>;
+type StateUpdate<'a> = Box<dyn FnOnce(&mut [f32]) + 'a>;
 
-impl<'a> Step<'a> {
-    /// A step without loss and metrics.
+impl<'a> StepOutcome<'a> {
+    /// Creates an outcome with no loss or metrics.
     pub fn new(samples: u64, epoch: f64, apply: impl FnOnce(&mut [f32]) + 'a) -> Self {
         Self { samples, epoch, loss: None, metrics: Metrics::new(), apply: Box::new(apply) }
     }
@@ -98,20 +110,20 @@ impl<'a> Step<'a> {
 
 /// The result of training.
 #[derive(Debug, Default)]
-pub struct Trained {
-    /// The content of `model.safetensors`. Training fails if a number is not finite.
+pub struct TrainedModel {
+    /// The contents of `model.safetensors`. Training fails if any value is not finite.
     pub tensors: Vec<Tensor>,
-    /// What else the model needs, for `model.json`.
+    /// The model's other settings, stored in `model.json`.
     pub parameters: serde_json::Value,
     /// The final metrics.
     pub metrics: Metrics,
-    /// What the console draws.
-    pub pictures: Vec<Picture>,
+    /// Charts for the web console.
+    pub charts: Vec<ModelChart>,
 }
 
-impl Trained {
-    /// The bytes of `model.safetensors`.
-    pub fn weights(&self) -> Vec<u8> {
+impl TrainedModel {
+    /// Serializes the tensors as `model.safetensors`.
+    pub fn to_safetensors(&self) -> Vec<u8> {
         let views = self.tensors.iter().map(|Tensor { name, shape, values }| {
             let view = TensorView::new(Dtype::F32, shape.clone(), bytemuck::cast_slice(values));
             (name, view.expect("the values fill the shape"))
@@ -120,20 +132,22 @@ impl Trained {
     }
 }
 
-/// Numbers of a model.
+/// A named f32 tensor in a trained model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tensor {
-    /// Its name.
+    /// The tensor's name in `model.safetensors`.
     pub name: String,
-    /// Its extents.
+    /// The size of each dimension.
     pub shape: Vec<usize>,
-    /// Its elements, row by row.
+    /// The elements, in row-major order.
     pub values: Vec<f32>,
 }
 
 impl Tensor {
+    /// Creates a tensor.
+    ///
     /// # Panics
-    /// If the values do not fill the shape.
+    /// Panics if the number of values does not match `shape`.
     pub fn new(name: &str, shape: &[usize], values: impl Into<Vec<f32>>) -> Self {
         let values = values.into();
         assert_eq!(values.len(), shape.iter().product::<usize>(), "`{name}` fills its shape");
@@ -141,58 +155,67 @@ impl Tensor {
     }
 }
 
-/// The files of a trained model. They may come from anywhere.
-pub struct Saved<'a> {
+/// The files of a trained model, which are untrusted input.
+pub struct SavedModel<'a> {
     parameters: &'a serde_json::Value,
     weights: SafeTensors<'a>,
 }
 
-impl<'a> Saved<'a> {
-    /// From [`Trained::parameters`] and the bytes of `model.safetensors`.
+impl<'a> SavedModel<'a> {
+    /// Wraps the stored [`TrainedModel::parameters`] and the bytes of `model.safetensors`.
     pub fn new(parameters: &'a serde_json::Value, weights: &'a [u8]) -> Result<Self, LearnError> {
         let weights = SafeTensors::deserialize(weights)
             .map_err(|error| format!("model.safetensors is not a safetensors file: {error}"))?;
         Ok(Self { parameters, weights })
     }
 
-    /// What [`Trained::parameters`] was made from.
+    /// Deserializes the stored [`TrainedModel::parameters`].
     pub fn parameters<T: DeserializeOwned>(&self) -> Result<T, LearnError> {
         T::deserialize(self.parameters).map_err(|error| format!("model.json: {error}").into())
     }
 
-    /// The elements of a tensor, which must have this shape.
+    /// Reads a tensor, checking that it has `shape` and that all values are finite.
     pub fn tensor(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, LearnError> {
-        let refuse = |problem: String| format!("model.safetensors: tensor `{name}` {problem}");
-        let view = self.weights.tensor(name).map_err(|_| refuse("is missing".into()))?;
+        let tensor_error =
+            |problem: String| format!("model.safetensors: tensor `{name}` {problem}");
+        let view = self.weights.tensor(name).map_err(|_| tensor_error("is missing".into()))?;
         if view.dtype() != Dtype::F32 || view.shape() != shape {
-            let (dtype, found) = (view.dtype(), view.shape());
-            return Err(refuse(format!("is {dtype:?} {found:?}, expected F32 {shape:?}")).into());
+            let dtype = view.dtype();
+            let actual_shape = view.shape();
+            return Err(tensor_error(format!(
+                "is {dtype:?} {actual_shape:?}, expected F32 {shape:?}"
+            ))
+            .into());
         }
-        let (quads, _) = view.data().as_chunks::<4>();
-        let values: Vec<f32> = quads.iter().map(|&quad| f32::from_le_bytes(quad)).collect();
+
+        let (words, _) = view.data().as_chunks::<4>();
+        let values: Vec<f32> = words.iter().map(|&word| f32::from_le_bytes(word)).collect();
         match values.iter().find(|value| !value.is_finite()) {
-            Some(bad) => Err(refuse(format!("holds {bad}")).into()),
+            Some(non_finite) => Err(tensor_error(format!("holds {non_finite}")).into()),
             None => Ok(values),
         }
     }
 }
 
-/// A trained model.
+/// A loaded model that serves inference requests.
 pub trait Model: Send {
-    /// Answers all records of a request, in their order.
-    fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal>;
+    /// Returns predictions for all records in `request`, in order.
+    fn handle_request(
+        &mut self,
+        request: &InferenceRequest<'_>,
+    ) -> Result<EncodedResponse, InferenceError>;
 
-    /// For a model of tables: how it reads them, and what its answers mean.
+    /// Describes a tabular model's input columns and response fields.
     fn layout(&self) -> Option<serde_json::Value> {
         None
     }
 
-    /// The names of the files in which other software reads it.
-    fn exports(&self) -> Vec<&'static str> {
+    /// Returns the names of the files that the model can be exported as, for other software.
+    fn export_file_names(&self) -> Vec<&'static str> {
         Vec::new()
     }
 
-    /// Writes one of [`Model::exports`].
+    /// Writes one of the files in [`Model::export_file_names`].
     fn export(&self, _name: &str, _output: &mut dyn Write) -> std::io::Result<()> {
         Ok(())
     }

@@ -1,10 +1,12 @@
-//! The built-in algorithms that learn from rows, sentences and series, one folder each.
+//! Built-in algorithms for tables, text and time series, with one module each.
 //!
-//! A [`Learner`] computes what the samples of each lane contribute to a step, and applies the total. It knows nothing of
-//! ranks or checkpoints: the trainer gives it [`Lanes`], whose results have the same bits on any number of ranks.
+//! Each step's work is split into a fixed number of *lanes*. A [`Learner`] computes each lane's
+//! contribution and applies the total. It is unaware of ranks and checkpoints: the trainer gives it
+//! a [`LaneExecutor`], whose results are bit-identical on any number of ranks.
 //!
-//! All that a learner changes is one flat buffer, so checkpoints and recovery are those of a network. Lanes combine as a sum in the
-//! fixed tree or, for sparse rows, as a list in their order. A validation is a step, too, so early stopping survives a failure.
+//! All of a learner's mutable state is one flat buffer, so checkpointing and recovery work as they
+//! do for neural networks. Lane results are summed in a fixed tree or, for sparse rows, gathered in
+//! lane order. Validation also runs as a step, so early stopping survives a failure.
 
 #![forbid(unsafe_code)]
 
@@ -21,7 +23,7 @@ mod knn;
 mod lanes;
 mod learner;
 mod linear;
-mod measures;
+mod metrics;
 mod pca;
 mod plane;
 mod random;
@@ -29,17 +31,19 @@ mod state;
 mod supervised;
 
 pub use error::LearnError;
-pub use job::Job;
-pub use lanes::{Lane, Lanes};
-pub use learner::{Learner, Method, Metrics, Model, Saved, Step, Tensor, Trained};
-pub use measures::Confusion;
-pub use random::{Random, Shuffle};
-pub use state::Layout;
-pub use tables::{Answer, Refusal, Remarks, Request};
+pub use job::JobContext;
+pub use lanes::{Lane, LaneExecutor};
+pub use learner::{
+    Learner, LearningAlgorithm, Metrics, Model, SavedModel, StepOutcome, Tensor, TrainedModel,
+};
+pub use metrics::ConfusionMatrix;
+pub use random::{RandomPermutation, SeededRng};
+pub use state::StateLayout;
+pub use tables::{EncodedResponse, InferenceError, InferenceRequest, ParseNotes};
 
-/// Every algorithm of this crate.
+/// All algorithms in this crate.
 #[rustfmt::skip]
-pub const METHODS: &[&dyn Method] = &[
+pub const BUILTIN_ALGORITHMS: &[&dyn LearningAlgorithm] = &[
     &linear::LinearLearner,
     &factorization::FactorizationMachines,
     &kmeans::KMeans,

@@ -1,32 +1,32 @@
-//! The parts of a learner's flat state.
+//! Describes how a learner's flat state buffer is divided into tensors.
 
 use std::ops::Range;
 
-/// Named tensors, one after another. Checkpoints hold them under these names.
+/// A sequence of named tensors. Checkpoints store them under these names.
 #[derive(Clone, Debug, Default)]
-pub struct Layout {
-    parts: Vec<(String, Vec<usize>)>,
-    elements: usize,
+pub struct StateLayout {
+    tensors: Vec<(String, Vec<usize>)>,
+    element_count: usize,
 }
 
-impl Layout {
-    /// Appends a tensor, and returns where it lies. An empty one is left out.
+impl StateLayout {
+    /// Appends a tensor and returns its range in the state. An empty tensor is not recorded.
     pub fn add(&mut self, name: &str, shape: &[usize]) -> Range<usize> {
-        let range = self.elements..self.elements + shape.iter().product::<usize>();
+        let range = self.element_count..self.element_count + shape.iter().product::<usize>();
         if !range.is_empty() {
-            self.parts.push((name.into(), shape.into()));
+            self.tensors.push((name.into(), shape.into()));
         }
-        self.elements = range.end;
+        self.element_count = range.end;
         range
     }
 
-    /// Names and shapes, in order.
-    pub fn parts(&self) -> &[(String, Vec<usize>)] {
-        &self.parts
+    /// Returns the tensors' names and shapes, in order.
+    pub fn tensors(&self) -> &[(String, Vec<usize>)] {
+        &self.tensors
     }
 
-    /// The length of the state.
-    pub fn elements(&self) -> usize {
-        self.elements
+    /// Returns the total length of the state.
+    pub fn element_count(&self) -> usize {
+        self.element_count
     }
 }

@@ -1,4 +1,4 @@
-//! What ranks compute on, from `devices.toml`.
+//! Hardware profiles for the planner, loaded from `devices.toml`.
 
 use std::collections::BTreeMap;
 
@@ -7,33 +7,35 @@ use api::units::ByteSize;
 use api::{JobSpec, document};
 use serde::Deserialize;
 
-/// A GPU, or one thread of a processor. Rates are per second.
+/// The performance of a GPU or of one CPU thread. Rates are per second.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Device {
-    /// Additions and multiplications of f32, at most.
+pub struct DeviceProfile {
+    /// Peak f32 FLOPS.
     pub flops: f64,
-    /// Share of `flops` that matrix products reach.
+    /// The fraction of `flops` that matrix multiplications achieve.
     pub efficiency: f64,
-    /// What multiplies rounded factors, on a GPU.
+    /// A GPU's reduced-precision throughput.
     tensor_cores: Option<TensorCores>,
-    /// Memory of a rank.
+    /// Memory per rank.
     pub memory: ByteSize,
-    /// Bytes that are read or written in its memory.
+    /// Bytes read from or written to device memory.
     pub memory_bandwidth: f64,
     /// Bytes that a rank sends to others on its host.
     pub host_bandwidth: f64,
     /// Bytes that a rank sends to other hosts.
     pub network_bandwidth: f64,
-    /// Whether the switch between the GPUs of a host adds what they send.
+    /// Whether the switch that connects a host's GPUs can perform reductions.
     #[serde(default)]
-    pub switch_adds: bool,
-    /// Whether it is a processor, whose memory also has what a GPU leaves to its host.
+    #[serde(rename = "switch_adds")]
+    pub has_in_switch_reduction: bool,
+    /// Whether this is a CPU. Its memory must also hold the data that a GPU rank stores in host
+    /// memory.
     #[serde(default)]
     pub is_cpu: bool,
 }
 
-/// Additions and multiplications at most, and the share of them that matrix products reach.
+/// Peak tensor core FLOPS, and the fraction that matrix multiplications achieve.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TensorCores {
@@ -42,36 +44,36 @@ struct TensorCores {
     efficiency: f64,
 }
 
-/// A device that `devices.toml` does not have.
+/// The device is not listed in `devices.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DeviceError(String);
 
-impl Device {
-    /// The device of that name.
+impl DeviceProfile {
+    /// Looks up a device by name.
     ///
     /// # Errors
-    /// If there is none. The error names the nearest one.
-    pub fn named(name: &str) -> Result<Self, DeviceError> {
+    /// Fails if the device is unknown, and suggests the closest name.
+    pub fn from_name(name: &str) -> Result<Self, DeviceError> {
         let devices: BTreeMap<String, Self> =
             document::parse(include_str!("devices.toml"), "devices.toml")
                 .expect("a test reads this file");
-        let known: Vec<&str> = devices.keys().map(String::as_str).collect();
-        devices
-            .get(name)
-            .copied()
-            .ok_or_else(|| DeviceError(document::unknown("device", name, &known)))
+        let known_names: Vec<&str> = devices.keys().map(String::as_str).collect();
+        devices.get(name).copied().ok_or_else(|| {
+            DeviceError(document::unknown_name_message("device", name, &known_names))
+        })
     }
 
-    /// The same for a rank of a job, which can have several threads and a limit of memory.
+    /// Looks up a device and, for a CPU, applies the job's threads per rank and memory limit.
     ///
     /// # Errors
-    /// If there is no such device.
-    pub fn of_job(name: &str, spec: &JobSpec) -> Result<Self, DeviceError> {
-        let device = Self::named(name)?;
+    /// Fails if the device is unknown.
+    pub fn for_job(name: &str, spec: &JobSpec) -> Result<Self, DeviceError> {
+        let device = Self::from_name(name)?;
         if !device.is_cpu {
             return Ok(device);
         }
+
         let threads = f64::from(spec.resources.threads_per_rank.get());
         let memory = ByteSize((device.memory.0 as f64 * threads) as u64);
         Ok(Self {
@@ -81,8 +83,8 @@ impl Device {
         })
     }
 
-    /// Additions and multiplications that its matrix products reach.
-    pub(super) fn product_rate(&self, precision: Precision) -> f64 {
+    /// Returns the FLOPS that matrix multiplications achieve at `precision`.
+    pub(super) fn matmul_flops(&self, precision: Precision) -> f64 {
         match (self.tensor_cores, precision) {
             (Some(cores), Precision::Tf32) => cores.tf32 * cores.efficiency,
             (Some(cores), Precision::Bf16) => cores.bf16 * cores.efficiency,
@@ -93,28 +95,28 @@ impl Device {
 
 /// Hosts with the same number of ranks.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Cluster {
+pub struct ClusterTopology {
     /// Number of hosts.
     pub hosts: usize,
     /// Ranks per host.
     pub ranks_per_host: usize,
-    /// What each rank computes on.
-    pub device: Device,
+    /// The device of each rank.
+    pub device: DeviceProfile,
 }
 
-impl Cluster {
-    /// Number of ranks.
+impl ClusterTopology {
+    /// Returns the total number of ranks.
     pub fn ranks(&self) -> usize {
         self.hosts * self.ranks_per_host
     }
 
-    /// Bytes per second that each rank exchanges in a group of `members` ranks, of which every
-    /// `stride`-th belongs to the group. Members on the same host share its network connections.
+    /// Returns the bytes per second that each rank exchanges in a group of `members` ranks spaced
+    /// `stride` apart. Members on the same host share its network connections.
     pub fn bandwidth(&self, members: usize, stride: usize) -> f64 {
         if members * stride <= self.ranks_per_host {
             return self.device.host_bandwidth;
         }
-        let on_host = (self.ranks_per_host / stride).max(1);
-        (self.device.network_bandwidth * on_host as f64).min(self.device.host_bandwidth)
+        let members_per_host = (self.ranks_per_host / stride).max(1);
+        (self.device.network_bandwidth * members_per_host as f64).min(self.device.host_bandwidth)
     }
 }

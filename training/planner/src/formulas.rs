@@ -1,124 +1,130 @@
-//! The sizes that the estimates of memory and time begin with. Bytes and seconds are `f64`, because these are estimates.
+//! Model and workload sizes used by the memory and time estimates. Bytes and seconds are `f64`
+//! because they are approximate.
+//!
+//! A lane is a fixed slice of the global batch. Lanes are distributed over the data-parallel ranks.
 
 use algorithms::TransformerSizes;
-use api::job::{Determinism, Precision, Recompute, Schedule};
+use api::job::{Determinism, PipelineSchedule, Precision, Recompute};
 use serde::Serialize;
 
-/// Bytes of a weight, a gradient and a residual.
-pub(super) const F32: f64 = 4.0;
+/// Bytes per weight, gradient and residual value.
+pub(super) const F32_BYTES: f64 = 4.0;
 
-/// The amount, or nothing.
-pub(super) fn only(is_there: bool, amount: f64) -> f64 {
-    if is_there { amount } else { 0.0 }
+/// Returns `amount` if the condition holds, otherwise 0.
+pub(super) fn amount_if(condition: bool, amount: f64) -> f64 {
+    if condition { amount } else { 0.0 }
 }
 
-/// How the ranks are arranged. Those of one `tensor` group are next to each other, then those of one
-/// `data` group, then the stages.
+/// How a job is parallelized. In rank order, `tensor` is the innermost dimension, then `data`, then
+/// `pipeline`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Mesh {
+pub struct ParallelLayout {
     /// Ranks with the same weights and different samples.
     pub data: usize,
-    /// What the `data` ranks divide, 0 to 3.
+    /// The ZeRO stage, 0 to 3.
     pub zero: u8,
-    /// Ranks that divide each matrix.
+    /// The number of ranks that each matrix is sharded over.
     pub tensor: usize,
-    /// Stages.
+    /// The number of pipeline stages.
     pub pipeline: usize,
-    /// The order of the stages' work.
-    pub schedule: Schedule,
-    /// What is computed again.
+    /// The pipeline schedule.
+    pub schedule: PipelineSchedule,
+    /// The activation recomputation policy.
     pub recompute: Recompute,
 }
 
-impl Mesh {
-    /// How often a rank has a part of the state. If no two ranks have the same part, each also keeps a
-    /// copy of another's.
-    pub(super) fn copies(&self, work: &Workload) -> f64 {
-        let is_alone =
+impl ParallelLayout {
+    /// Returns how many state shards a rank holds. If no two ranks share a shard, each also stores
+    /// a backup of another rank's.
+    pub(super) fn state_copy_count(&self, workload: &Workload) -> f64 {
+        let holds_unique_shard =
             self.data * self.pipeline * self.tensor > 1 && (self.data == 1 || self.zero > 0);
-        if work.copies && is_alone { 2.0 } else { 1.0 }
+        if workload.replicates_state && holds_unique_shard { 2.0 } else { 1.0 }
     }
 
-    /// Whether the optimiser of a GPU also writes the weights in bf16.
-    pub(super) fn keeps_rounded_copy(&self, work: &Workload) -> bool {
-        work.precision == Precision::Bf16 && (self.zero == 0 || self.data == 1)
+    /// Returns whether the GPU optimizer also writes a bf16 copy of the weights.
+    pub(super) fn stores_bf16_weights(&self, workload: &Workload) -> bool {
+        workload.precision == Precision::Bf16 && (self.zero == 0 || self.data == 1)
     }
 
-    /// Ranks that divide the attention.
+    /// Returns the number of ranks that attention is sharded over.
     pub(super) fn attention_ranks(&self, sizes: &TransformerSizes) -> f64 {
         if sizes.key_value_heads.is_multiple_of(self.tensor) { self.tensor as f64 } else { 1.0 }
     }
 
-    /// Share of the layers that are computed again.
-    pub(super) fn recomputed(&self) -> f64 {
+    /// Returns the fraction of layers that are recomputed.
+    pub(super) fn recomputed_fraction(&self) -> f64 {
         (0..2).filter(|block| self.recompute.includes(*block)).count() as f64 / 2.0
     }
 
-    /// A rank's parameters in the matrices of a layer.
-    pub(super) fn matrices(&self, sizes: &TransformerSizes) -> f64 {
+    /// Returns the number of a layer's matrix parameters that each rank holds.
+    pub(super) fn matrix_parameters_per_rank(&self, sizes: &TransformerSizes) -> f64 {
         let attention = 2.0 * sizes.width as f64 * (query_width(sizes) + key_value_width(sizes));
-        attention / self.attention_ranks(sizes) + (matrices(sizes) - attention) / self.tensor as f64
+        attention / self.attention_ranks(sizes)
+            + (layer_matrix_parameters(sizes) - attention) / self.tensor as f64
     }
 
-    /// About so many parameters a rank computes with.
-    pub(super) fn own(&self, sizes: &TransformerSizes) -> f64 {
-        let layers = Parameters::of(sizes).layer * layers_per_stage(sizes, self);
-        (parameters(sizes) / self.pipeline as f64).max(layers) / self.tensor as f64
+    /// Estimates the number of parameters that a rank computes with.
+    pub(super) fn parameters_per_rank(&self, sizes: &TransformerSizes) -> f64 {
+        let layer_parameters =
+            ParameterCounts::from_sizes(sizes).layer * layers_per_stage(sizes, self);
+        (total_parameters(sizes) / self.pipeline as f64).max(layer_parameters) / self.tensor as f64
     }
 
-    /// Those of them that it updates.
-    pub(super) fn updated(&self, sizes: &TransformerSizes) -> f64 {
-        self.own(sizes) / if self.zero > 0 { self.data as f64 } else { 1.0 }
+    /// Estimates the number of parameters that a rank's optimizer updates.
+    pub(super) fn updated_parameters_per_rank(&self, sizes: &TransformerSizes) -> f64 {
+        self.parameters_per_rank(sizes) / if self.zero > 0 { self.data as f64 } else { 1.0 }
     }
 }
 
-/// What a step computes.
+/// The work in one training step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Workload {
-    /// The model.
+    /// The model's dimensions.
     pub sizes: TransformerSizes,
     /// Samples per microbatch.
-    pub microbatch: usize,
+    pub microbatch_size: usize,
     /// Microbatches per lane.
-    pub per_lane: usize,
-    /// Lanes of the step.
+    pub microbatches_per_lane: usize,
+    /// Lanes per step.
     pub lanes: usize,
-    /// Values that the optimiser keeps for each parameter.
+    /// Optimizer state values per parameter.
     pub moments: usize,
     /// Whether ranks keep copies of each other's state.
-    pub copies: bool,
-    /// That of the matrix products. The estimates for a processor are always those of f32.
+    pub replicates_state: bool,
+    /// The precision of matrix multiplications. CPU estimates always assume f32.
     pub precision: Precision,
     /// Whether GPUs must add in a fixed order.
     pub determinism: Determinism,
 }
 
-/// Parameters of a model's parts.
-pub(super) struct Parameters {
+/// The number of parameters in each part of a model.
+pub(super) struct ParameterCounts {
     pub embedding: f64,
     pub layer: f64,
     pub head: f64,
 }
 
-impl Parameters {
-    pub(super) fn of(sizes: &TransformerSizes) -> Self {
+impl ParameterCounts {
+    pub(super) fn from_sizes(sizes: &TransformerSizes) -> Self {
         let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
-        let vectors = if sizes.gated { 2.0 * width } else { 9.0 * width + mlp };
-        let vectors = vectors + only(sizes.head_norms, 2.0 * sizes.head_size as f64);
-        let positions = if sizes.gated { 0 } else { sizes.sequence_length };
+        let vector_parameters = if sizes.has_gated_mlp { 2.0 * width } else { 9.0 * width + mlp };
+        let vector_parameters =
+            vector_parameters + amount_if(sizes.has_qk_norm, 2.0 * sizes.head_size as f64);
+        let positions = if sizes.has_gated_mlp { 0 } else { sizes.sequence_length };
         Self {
             embedding: width * (sizes.vocabulary + positions) as f64,
-            layer: matrices(sizes) + vectors,
+            layer: layer_matrix_parameters(sizes) + vector_parameters,
             head: width * sizes.vocabulary as f64,
         }
     }
 }
 
-/// Parameters in the matrices of a layer.
-pub(super) fn matrices(sizes: &TransformerSizes) -> f64 {
+/// Returns the number of parameters in one layer's matrices.
+pub(super) fn layer_matrix_parameters(sizes: &TransformerSizes) -> f64 {
     let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
-    let up_and_down = if sizes.gated { 3.0 } else { 2.0 };
-    width * (2.0 * query_width(sizes) + 2.0 * key_value_width(sizes) + up_and_down * mlp)
+    let mlp_matrix_count = if sizes.has_gated_mlp { 3.0 } else { 2.0 };
+    width * (2.0 * query_width(sizes) + 2.0 * key_value_width(sizes) + mlp_matrix_count * mlp)
 }
 
 pub(super) fn query_width(sizes: &TransformerSizes) -> f64 {
@@ -129,34 +135,35 @@ pub(super) fn key_value_width(sizes: &TransformerSizes) -> f64 {
     (sizes.head_size * sizes.key_value_heads) as f64
 }
 
-/// Parameters of the whole model.
-pub fn parameters(sizes: &TransformerSizes) -> f64 {
-    let Parameters { embedding, layer, head } = Parameters::of(sizes);
-    embedding + layer * sizes.layers as f64 + if sizes.tied { 0.0 } else { head }
+/// Returns the model's parameter count.
+pub fn total_parameters(sizes: &TransformerSizes) -> f64 {
+    let ParameterCounts { embedding, layer, head } = ParameterCounts::from_sizes(sizes);
+    embedding + layer * sizes.layers as f64 + if sizes.has_tied_embeddings { 0.0 } else { head }
 }
 
-/// Layers of the stage that has most.
-pub(super) fn layers_per_stage(sizes: &TransformerSizes, mesh: &Mesh) -> f64 {
+/// Returns the layer count of the largest stage.
+pub(super) fn layers_per_stage(sizes: &TransformerSizes, mesh: &ParallelLayout) -> f64 {
     sizes.layers.div_ceil(mesh.pipeline) as f64
 }
 
 impl Workload {
-    /// Lanes of the rank that has most.
-    pub(super) fn lanes_per_rank(&self, mesh: &Mesh) -> usize {
+    /// Returns the lane count of the busiest rank.
+    pub(super) fn lanes_per_rank(&self, mesh: &ParallelLayout) -> usize {
         self.lanes.div_ceil(mesh.data)
     }
 
-    /// Microbatches that pass through each pipeline.
-    pub fn microbatches(&self, mesh: &Mesh) -> usize {
-        self.lanes_per_rank(mesh) * self.per_lane
+    /// Returns the number of microbatches that pass through each pipeline per step.
+    pub fn microbatches(&self, mesh: &ParallelLayout) -> usize {
+        self.lanes_per_rank(mesh) * self.microbatches_per_lane
     }
 
-    pub(super) fn tokens(&self) -> f64 {
-        (self.microbatch * self.sizes.sequence_length) as f64
+    pub(super) fn microbatch_tokens(&self) -> f64 {
+        (self.microbatch_size * self.sizes.sequence_length) as f64
     }
 
-    /// Bytes of a value within a branch on a GPU, and in a factor of its products.
-    pub(super) fn factor_bytes(&self) -> f64 {
-        if self.precision == Precision::Bf16 { 2.0 } else { F32 }
+    /// Returns the bytes per GPU matmul operand, which also applies to activations inside a
+    /// residual branch.
+    pub(super) fn operand_bytes(&self) -> f64 {
+        if self.precision == Precision::Bf16 { 2.0 } else { F32_BYTES }
     }
 }

@@ -1,323 +1,405 @@
-//! What the operations of `compute/ops/src/gpu` launch in a transformer's step, and how long that takes. A test compares the counts
-//! with those of the stand-ins for NVIDIA's libraries. No time has been measured.
+//! Models the kernels that `compute/ops/src/gpu` launches in a transformer step, and their
+//! duration. A test compares the counts with those recorded by the mock NVIDIA libraries. The times
+//! have not been measured.
 
 use std::ops::{Add, Mul};
 
-use algorithms::targets_at_once_on_gpu;
+use algorithms::gpu_targets_per_chunk;
 use api::job::Precision;
 use serde::Serialize;
 
-use super::device::Device;
-use super::formulas::{F32, Mesh, Workload, key_value_width, layers_per_stage, only, query_width};
+use super::device::DeviceProfile;
+use super::formulas::{
+    F32_BYTES, ParallelLayout, Workload, amount_if, key_value_width, layers_per_stage, query_width,
+};
 use crate::BUCKET_BYTES;
 
-/// Share of the memory's bandwidth that a kernel reaches.
-const STREAMED: f64 = 0.8;
-/// Share of the f32 units' peak that the plain kernels of attention reach.
-const ATTENTION: f64 = 0.45;
-/// Share of cuBLAS's rate that attention reaches on tensor cores: 200 TFLOP/s on an H100.
-const FAST_ATTENTION: f64 = 0.332;
-/// Seconds of the GPU between two launches.
-const GAP: f64 = 2e-6;
-/// Seconds of the host for a launch, with its allocations and the graph.
-const HOST: f64 = 10e-6;
+/// The fraction of memory bandwidth that a kernel achieves.
+const BANDWIDTH_EFFICIENCY: f64 = 0.8;
+/// The fraction of peak f32 FLOPS that attention achieves without tensor cores.
+const F32_ATTENTION_EFFICIENCY: f64 = 0.45;
+/// The fraction of cuBLAS throughput that attention achieves on tensor cores: 200 TFLOP/s on an
+/// H100.
+const TENSOR_CORE_ATTENTION_EFFICIENCY: f64 = 0.332;
+/// GPU idle time between two launches.
+const LAUNCH_GAP_SECONDS: f64 = 2e-6;
+/// Host time per launch, including allocations and graph bookkeeping.
+const HOST_SECONDS_PER_LAUNCH: f64 = 10e-6;
 
-/// Work of a GPU.
+/// The estimated cost of a sequence of GPU kernels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Kernels {
-    /// Kernels and matrix products.
+pub struct KernelCost {
+    /// The number of kernel launches, including matrix multiplications.
     pub launches: f64,
-    /// Multiplications and additions in cuBLAS's products.
-    pub product_operations: f64,
-    /// Those in attention.
-    pub attention_operations: f64,
-    /// What is read and written.
+    /// Floating-point operations in cuBLAS matrix multiplications.
+    #[serde(rename = "product_operations")]
+    pub matmul_flops: f64,
+    /// Floating-point operations in attention.
+    #[serde(rename = "attention_operations")]
+    pub attention_flops: f64,
+    /// Bytes read and written.
     pub bytes: f64,
     #[serde(skip)]
-    busy: f64,
+    gpu_seconds: f64,
 }
 
-impl Kernels {
-    /// The host launches while the GPU computes, so the slower one counts.
+impl KernelCost {
+    /// Returns the larger of host and GPU time, since the host launches kernels while the GPU
+    /// computes.
     pub(super) fn seconds(&self) -> f64 {
-        self.busy.max(HOST * self.launches)
+        self.gpu_seconds.max(HOST_SECONDS_PER_LAUNCH * self.launches)
     }
 }
 
-impl Add for Kernels {
+impl Add for KernelCost {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
         Self {
             launches: self.launches + other.launches,
-            product_operations: self.product_operations + other.product_operations,
-            attention_operations: self.attention_operations + other.attention_operations,
+            matmul_flops: self.matmul_flops + other.matmul_flops,
+            attention_flops: self.attention_flops + other.attention_flops,
             bytes: self.bytes + other.bytes,
-            busy: self.busy + other.busy,
+            gpu_seconds: self.gpu_seconds + other.gpu_seconds,
         }
     }
 }
 
-impl Mul<f64> for Kernels {
+impl Mul<f64> for KernelCost {
     type Output = Self;
 
     fn mul(self, times: f64) -> Self {
         Self {
             launches: self.launches * times,
-            product_operations: self.product_operations * times,
-            attention_operations: self.attention_operations * times,
+            matmul_flops: self.matmul_flops * times,
+            attention_flops: self.attention_flops * times,
             bytes: self.bytes * times,
-            busy: self.busy * times,
+            gpu_seconds: self.gpu_seconds * times,
         }
     }
 }
 
-/// Both passes of one microbatch through some operations.
+/// The forward and backward cost of some operations, for one microbatch.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Passes {
-    pub forward: Kernels,
-    /// Without the products for the gradients of the weights.
-    pub backward: Kernels,
-    pub gradients_of_weights: Kernels,
+pub(super) struct PassCosts {
+    pub forward: KernelCost,
+    /// Excludes the matmuls that compute weight gradients.
+    pub backward: KernelCost,
+    pub weight_gradients: KernelCost,
 }
 
-impl Passes {
-    fn new(forward: Kernels, backward: Kernels) -> Self {
+impl PassCosts {
+    fn new(forward: KernelCost, backward: KernelCost) -> Self {
         Self { forward, backward, ..Self::default() }
     }
 
-    fn all(self) -> Kernels {
-        self.forward + self.backward + self.gradients_of_weights
+    fn total(self) -> KernelCost {
+        self.forward + self.backward + self.weight_gradients
     }
 }
 
-impl Add for Passes {
+impl Add for PassCosts {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
         Self {
             forward: self.forward + other.forward,
             backward: self.backward + other.backward,
-            gradients_of_weights: self.gradients_of_weights + other.gradients_of_weights,
+            weight_gradients: self.weight_gradients + other.weight_gradients,
         }
     }
 }
 
-/// What follows the product of a dense layer.
+/// The operations that follow a dense layer's matmul.
 #[derive(Clone, Copy)]
-struct Finish {
+struct Epilogue {
     has_bias: bool,
     /// Columns after the activation, if there is one.
-    activated: Option<f64>,
+    activation_width: Option<f64>,
 }
 
-impl Finish {
-    const NOTHING: Self = Self { has_bias: false, activated: None };
+impl Epilogue {
+    const NONE: Self = Self { has_bias: false, activation_width: None };
 }
 
-/// A rank of the last stage, on a GPU.
-pub(super) struct Rank<'a> {
-    pub work: &'a Workload,
-    pub mesh: &'a Mesh,
-    pub device: &'a Device,
+/// Estimates kernel costs for a GPU rank in the last pipeline stage.
+pub(super) struct GpuCostModel<'a> {
+    pub workload: &'a Workload,
+    pub mesh: &'a ParallelLayout,
+    pub device: &'a DeviceProfile,
 }
 
-impl Rank<'_> {
-    /// A whole step, without exchanges.
-    pub(super) fn step(&self) -> Kernels {
-        let (layer, layers) = (self.layer(), layers_per_stage(&self.work.sizes, self.mesh));
-        let layer = layer.all() + layer.forward * self.mesh.recomputed();
-        let microbatches = self.work.microbatches(self.mesh) as f64;
-        (layer * layers + self.ends()) * microbatches + self.sums() + self.update()
+impl GpuCostModel<'_> {
+    /// Returns the cost of a whole step, excluding communication.
+    pub(super) fn step_cost(&self) -> KernelCost {
+        let layer = self.layer_cost();
+        let layers = layers_per_stage(&self.workload.sizes, self.mesh);
+        let layer = layer.total() + layer.forward * self.mesh.recomputed_fraction();
+        let microbatches = self.workload.microbatches(self.mesh) as f64;
+        (layer * layers + self.embedding_and_head_cost()) * microbatches
+            + self.gradient_accumulation_cost()
+            + self.optimizer_cost()
     }
 
-    /// One layer.
-    pub(super) fn layer(&self) -> Passes {
-        let (sizes, rows, tensor) = (&self.work.sizes, self.work.tokens(), self.mesh.tensor as f64);
-        let (width, ranks) = (sizes.width as f64, self.mesh.attention_ranks(sizes));
-        let packed = (query_width(sizes) + 2.0 * key_value_width(sizes)) / ranks;
-        let mlp = sizes.mlp_width as f64 / tensor;
-        let plain = Finish { has_bias: !sizes.gated, activated: None };
-        let up = [width, if sizes.gated { 2.0 * mlp } else { mlp }];
-        let turn = self.kernel(2.0 * self.work.factor_bytes() * rows * packed);
-        let turn = turn * only(sizes.gated, 1.0);
-        // The norm's backward pass also reads the gradient that has gone around the branch.
-        let branch = self.norm(rows, F32) + self.add_branch(rows, plain.has_bias);
-        let attention = self.linear(rows, [width, packed], plain)
-            + Passes::new(turn, turn)
-            + self.attention(packed)
-            + self.linear(rows, [query_width(sizes) / ranks, width], Finish::NOTHING);
-        let perceptron = self.linear(rows, up, Finish { activated: Some(mlp), ..plain })
-            + self.linear(rows, [mlp, width], Finish::NOTHING);
-        branch + attention + branch + perceptron
+    /// Returns the cost of one transformer layer.
+    pub(super) fn layer_cost(&self) -> PassCosts {
+        let sizes = &self.workload.sizes;
+        let rows = self.workload.microbatch_tokens();
+        let tensor = self.mesh.tensor as f64;
+        let width = sizes.width as f64;
+        let ranks = self.mesh.attention_ranks(sizes);
+        let qkv_width = (query_width(sizes) + 2.0 * key_value_width(sizes)) / ranks;
+        let mlp_width = sizes.mlp_width as f64 / tensor;
+        let no_activation = Epilogue { has_bias: !sizes.has_gated_mlp, activation_width: None };
+        let up_projection = [width, if sizes.has_gated_mlp { 2.0 * mlp_width } else { mlp_width }];
+
+        let rotary =
+            self.memory_bound_kernel(2.0 * self.workload.operand_bytes() * rows * qkv_width);
+        let rotary = rotary * amount_if(sizes.has_gated_mlp, 1.0);
+        // The norm's backward pass also reads the gradient of the skip connection.
+        let branch = self.norm(rows, F32_BYTES) + self.residual_add(rows, no_activation.has_bias);
+
+        let attention = self.linear(rows, [width, qkv_width], no_activation)
+            + PassCosts::new(rotary, rotary)
+            + self.attention(qkv_width)
+            + self.linear(rows, [query_width(sizes) / ranks, width], Epilogue::NONE);
+        let mlp_cost = self.linear(
+            rows,
+            up_projection,
+            Epilogue { activation_width: Some(mlp_width), ..no_activation },
+        ) + self.linear(rows, [mlp_width, width], Epilogue::NONE);
+        branch + attention + branch + mlp_cost
     }
 
-    /// Both passes of one microbatch through the head, and through the embedding if this stage has it.
-    pub(super) fn ends(&self) -> Kernels {
-        let (sizes, tokens) = (&self.work.sizes, self.work.tokens());
-        let (width, classes) = (sizes.width as f64, sizes.vocabulary / self.mesh.tensor);
-        let (together, classes) = (targets_at_once_on_gpu(classes) as f64, classes as f64);
-        let chunks = (tokens / together).ceil();
+    /// Returns one microbatch's forward and backward cost in the head, and in the embedding if this
+    /// stage has it.
+    pub(super) fn embedding_and_head_cost(&self) -> KernelCost {
+        let sizes = &self.workload.sizes;
+        let tokens = self.workload.microbatch_tokens();
+        let width = sizes.width as f64;
+        let classes = sizes.vocabulary / self.mesh.tensor;
+        let targets_per_chunk = gpu_targets_per_chunk(classes) as f64;
+        let classes = classes as f64;
+        let chunks = (tokens / targets_per_chunk).ceil();
         let rows = tokens / chunks;
-        let head = self.linear(rows, [width, classes], Finish::NOTHING);
-        let logits = self.work.factor_bytes() * rows * classes;
-        let loss = self.kernel(logits) + self.kernel(0.0) + self.kernel(2.0 * logits);
+
+        let head = self.linear(rows, [width, classes], Epilogue::NONE);
+        let logits = self.workload.operand_bytes() * rows * classes;
+        let loss = self.memory_bound_kernel(logits)
+            + self.memory_bound_kernel(0.0)
+            + self.memory_bound_kernel(2.0 * logits);
         // The padding of a transposed gradient is at its end, and needs no copy.
-        let unpadding = only(!sizes.tied && self.is_padded(classes), 1.0);
-        let unpadding = self.kernel(2.0 * F32 * width * classes) * unpadding;
-        let chunk = (self.norm(rows, 0.0) + head).all() + loss + unpadding;
-        let added = self.sum(width * classes) + self.sum(width) * self.vectors_of_norm();
-        let joined = self.kernel(2.0 * F32 * tokens * width) * only(chunks > 1.0, 1.0);
-        let embedding = self.embedding() * only(self.mesh.pipeline == 1, 1.0);
-        chunk * chunks + added * (chunks - 1.0) + joined + embedding
+        let unpadding = amount_if(!sizes.has_tied_embeddings && self.is_padded(classes), 1.0);
+        let unpadding = self.memory_bound_kernel(2.0 * F32_BYTES * width * classes) * unpadding;
+        let chunk = (self.norm(rows, 0.0) + head).total() + loss + unpadding;
+
+        let accumulation = self.elementwise_add(width * classes)
+            + self.elementwise_add(width) * self.vectors_per_norm();
+        let concatenation = self.memory_bound_kernel(2.0 * F32_BYTES * tokens * width)
+            * amount_if(chunks > 1.0, 1.0);
+        let embedding = self.embedding_cost() * amount_if(self.mesh.pipeline == 1, 1.0);
+        chunk * chunks + accumulation * (chunks - 1.0) + concatenation + embedding
     }
 
-    fn embedding(&self) -> Kernels {
-        let (sizes, has_positions) = (&self.work.sizes, only(!self.work.sizes.gated, 1.0));
+    fn embedding_cost(&self) -> KernelCost {
+        let sizes = &self.workload.sizes;
+        let has_positions = amount_if(!self.workload.sizes.has_gated_mlp, 1.0);
         let [width, sequence] = [sizes.width, sizes.sequence_length].map(|n| n as f64);
-        let values = self.work.tokens() * width;
+        let values = self.workload.microbatch_tokens() * width;
         let table = width * (sizes.vocabulary / self.mesh.tensor) as f64;
-        let look_up = self.kernel(2.0 * F32 * values);
-        let forward = look_up + (look_up + self.sum(values)) * has_positions;
-        let backward = self.kernel(F32 * (values + table))
-            + self.kernel(F32 * (values + sequence * width)) * has_positions
-            + self.sum(table) * only(sizes.tied, 1.0);
-        forward * (1.0 + only(self.mesh.recompute.includes(0), 1.0)) + backward
+
+        let lookup = self.memory_bound_kernel(2.0 * F32_BYTES * values);
+        let forward = lookup + (lookup + self.elementwise_add(values)) * has_positions;
+        let backward = self.memory_bound_kernel(F32_BYTES * (values + table))
+            + self.memory_bound_kernel(F32_BYTES * (values + sequence * width)) * has_positions
+            + self.elementwise_add(table) * amount_if(sizes.has_tied_embeddings, 1.0);
+        forward * (1.0 + amount_if(self.mesh.recompute.includes(0), 1.0)) + backward
     }
 
-    /// The sums of the gradients of a step's microbatches: within a lane tensor by tensor, then bucket by bucket.
-    pub(super) fn sums(&self) -> Kernels {
-        let (sizes, lanes) = (&self.work.sizes, self.work.lanes_per_rank(self.mesh) as f64);
-        let (own, layers) = (self.mesh.own(sizes), layers_per_stage(sizes, self.mesh));
-        let (of_layer, others) = if sizes.gated { (6.0, 2.0) } else { (12.0, 4.0) };
-        let tensors = of_layer * layers + others + only(!sizes.tied, 1.0);
-        let buckets = (F32 * own / BUCKET_BYTES as f64).ceil().min(layers + 2.0);
-        let joins = self.kernel(2.0 * F32 * own / buckets) * only(self.work.lanes > 1, buckets);
-        let lane = self.sum(own / tensors) * (tensors * (self.work.per_lane - 1) as f64) + joins;
-        lane * lanes + self.sum(own / buckets) * (buckets * (lanes - 1.0))
+    /// Returns the cost of summing a step's gradients: per tensor within a lane (a slice of the
+    /// batch), then per bucket across lanes.
+    pub(super) fn gradient_accumulation_cost(&self) -> KernelCost {
+        let sizes = &self.workload.sizes;
+        let lanes = self.workload.lanes_per_rank(self.mesh) as f64;
+        let rank_parameters = self.mesh.parameters_per_rank(sizes);
+        let layers = layers_per_stage(sizes, self.mesh);
+        let (tensors_per_layer, other_tensors) =
+            if sizes.has_gated_mlp { (6.0, 2.0) } else { (12.0, 4.0) };
+        let tensors =
+            tensors_per_layer * layers + other_tensors + amount_if(!sizes.has_tied_embeddings, 1.0);
+        let buckets = (F32_BYTES * rank_parameters / BUCKET_BYTES as f64).ceil().min(layers + 2.0);
+
+        let bucket_copies = self.memory_bound_kernel(2.0 * F32_BYTES * rank_parameters / buckets)
+            * amount_if(self.workload.lanes > 1, buckets);
+        let lane = self.elementwise_add(rank_parameters / tensors)
+            * (tensors * (self.workload.microbatches_per_lane - 1) as f64)
+            + bucket_copies;
+        lane * lanes + self.elementwise_add(rank_parameters / buckets) * (buckets * (lanes - 1.0))
     }
 
-    /// The gradient's norm and the optimiser, which reads the gradient, and reads and writes the state.
-    pub(super) fn update(&self) -> Kernels {
-        let bytes = F32 * self.mesh.updated(&self.work.sizes);
-        let copy = only(self.mesh.keeps_rounded_copy(self.work), 0.5);
-        let optimizer = self.kernel(bytes * (copy + (3 + 2 * self.work.moments) as f64));
-        // One more kernel joins the numbers that the host reads.
-        self.kernel(bytes) + self.kernel(0.0) + optimizer * self.mesh.copies(self.work)
+    /// Returns the cost of the gradient norm and of the optimizer, which reads the gradient and
+    /// rewrites the state.
+    pub(super) fn optimizer_cost(&self) -> KernelCost {
+        let bytes = F32_BYTES * self.mesh.updated_parameters_per_rank(&self.workload.sizes);
+        let bf16_copy = amount_if(self.mesh.stores_bf16_weights(self.workload), 0.5);
+        let optimizer =
+            self.memory_bound_kernel(bytes * (bf16_copy + (3 + 2 * self.workload.moments) as f64));
+        // One extra kernel gathers the scalars that the host reads.
+        self.memory_bound_kernel(bytes)
+            + self.memory_bound_kernel(0.0)
+            + optimizer * self.mesh.state_copy_count(self.workload)
     }
 
-    fn linear(&self, rows: f64, [inputs, outputs]: [f64; 2], finish: Finish) -> Passes {
-        let (Finish { has_bias, activated }, factor) = (finish, self.work.factor_bytes());
-        let (rounds, is_padded) = (factor < F32, self.is_padded(outputs));
-        let (sums, columns) = (rows * outputs, activated.unwrap_or(outputs));
-        let casts = rounds && !self.mesh.keeps_rounded_copy(self.work);
-        let weight = self.kernel((F32 + factor) * inputs * outputs) * only(casts, 1.0)
-            + self.kernel(2.0 * factor * inputs * outputs) * only(is_padded, 1.0);
-        let finishes = only(has_bias || activated.is_some() || is_padded, 1.0);
+    fn linear(&self, rows: f64, [inputs, outputs]: [f64; 2], epilogue: Epilogue) -> PassCosts {
+        let Epilogue { has_bias, activation_width } = epilogue;
+        let operand_bytes = self.workload.operand_bytes();
+        let is_reduced_precision = operand_bytes < F32_BYTES;
+        let is_padded = self.is_padded(outputs);
+        let output_values = rows * outputs;
+        let columns = activation_width.unwrap_or(outputs);
+
+        let casts_weights = is_reduced_precision && !self.mesh.stores_bf16_weights(self.workload);
+        let weight = self.memory_bound_kernel((F32_BYTES + operand_bytes) * inputs * outputs)
+            * amount_if(casts_weights, 1.0)
+            + self.memory_bound_kernel(2.0 * operand_bytes * inputs * outputs)
+                * amount_if(is_padded, 1.0);
+        let epilogue_launches = amount_if(has_bias || activation_width.is_some() || is_padded, 1.0);
         let forward = weight
-            + self.product([rows, inputs, outputs], factor)
-            + self.kernel(factor * (sums + rows * columns)) * finishes;
+            + self.matmul([rows, inputs, outputs], operand_bytes)
+            + self.memory_bound_kernel(operand_bytes * (output_values + rows * columns))
+                * epilogue_launches;
 
-        let copy = only(is_padded || activated.is_some(), sums);
-        let read = rows * columns + only(activated.is_some(), sums);
-        let backward = self.kernel(factor * (read + copy)) * finishes
+        let values_written = amount_if(is_padded || activation_width.is_some(), output_values);
+        let values_read = rows * columns + amount_if(activation_width.is_some(), output_values);
+        let backward = self.memory_bound_kernel(operand_bytes * (values_read + values_written))
+            * epilogue_launches
             + weight
-            + self.product([rows, outputs, inputs], factor)
-            + self.column_sums(rows / 32.0, outputs) * only(has_bias, 1.0);
-        Passes {
+            + self.matmul([rows, outputs, inputs], operand_bytes)
+            + self.column_sums(rows / 32.0, outputs) * amount_if(has_bias, 1.0);
+        PassCosts {
             forward,
             backward,
-            gradients_of_weights: self.product([inputs, rows, outputs], F32),
+            weight_gradients: self.matmul([inputs, rows, outputs], F32_BYTES),
         }
     }
 
-    /// The sum of a residual, a branch and its bias. One kernel rounds the gradient and begins that of the bias.
-    fn add_branch(&self, rows: f64, has_bias: bool) -> Passes {
-        let (width, factor) = (self.work.sizes.width as f64, self.work.factor_bytes());
-        let (values, rounds) = (rows * width, factor < F32);
-        let backward = self.kernel(values * (F32 + only(rounds, factor)))
-            * only(has_bias || rounds, 1.0)
-            + self.column_sums(rows / 32.0, width) * only(has_bias, 1.0);
-        Passes::new(self.kernel(values * (2.0 * F32 + factor)), backward)
+    /// Returns the cost of adding a branch and its bias to the residual. In the backward pass, one
+    /// kernel both rounds the gradient and starts the bias gradient.
+    fn residual_add(&self, rows: f64, has_bias: bool) -> PassCosts {
+        let width = self.workload.sizes.width as f64;
+        let operand_bytes = self.workload.operand_bytes();
+        let values = rows * width;
+        let is_reduced_precision = operand_bytes < F32_BYTES;
+        let backward = self.memory_bound_kernel(
+            values * (F32_BYTES + amount_if(is_reduced_precision, operand_bytes)),
+        ) * amount_if(has_bias || is_reduced_precision, 1.0)
+            + self.column_sums(rows / 32.0, width) * amount_if(has_bias, 1.0);
+        PassCosts::new(
+            self.memory_bound_kernel(values * (2.0 * F32_BYTES + operand_bytes)),
+            backward,
+        )
     }
 
-    /// Whether a dense layer adds columns of zeros, for the tensor cores.
+    /// Returns whether a dense layer is padded with zero columns for the tensor cores.
     pub(super) fn is_padded(&self, outputs: f64) -> bool {
-        self.work.precision != Precision::F32 && outputs % 8.0 != 0.0
+        self.workload.precision != Precision::F32 && outputs % 8.0 != 0.0
     }
 
-    /// Its backward pass reads `more` bytes for each value.
-    fn norm(&self, rows: f64, more: f64) -> Passes {
-        let width = self.work.sizes.width as f64;
-        let vectors = self.column_sums(rows / 16.0, self.vectors_of_norm() * width);
-        let kernel = |bytes| self.kernel(rows * width * (F32 + self.work.factor_bytes() + bytes));
-        Passes::new(kernel(0.0), kernel(F32 + more) + vectors)
-    }
-
-    fn vectors_of_norm(&self) -> f64 {
-        if self.work.sizes.gated { 1.0 } else { 2.0 }
-    }
-
-    /// Over rows of so many `packed` queries, keys and values.
-    fn attention(&self, packed: f64) -> Passes {
-        let (sizes, ranks) = (&self.work.sizes, self.mesh.attention_ranks(&self.work.sizes));
-        let (size, length) = (sizes.head_size, sizes.sequence_length);
-        let columns = if size <= 64 { 64 } else { 128 };
-        let is_fast = self.work.precision == Precision::Bf16 && size % 8 == 0 && size <= 128;
-        // Of one head and sequence: forward, for the queries' gradient, and for that of keys and values.
-        let (operations, rate) = if is_fast {
-            // So many products over half of the scores, and over the tiles on the diagonal.
-            let each = |products: usize, tile: usize| products * columns * length * (length + tile);
-            let rate = FAST_ATTENTION * self.device.product_rate(Precision::Bf16);
-            ([each(2, 4096 / columns), each(3, 32), each(4, 2048 / columns)], rate)
-        } else {
-            let tiles = length.div_ceil(64);
-            // A block writes so many `columns` of some `results`. Each block of a head finds all its scores, with `products`.
-            let each = |products: usize, results: usize, columns: usize| {
-                let of_score = products * size.next_multiple_of(4) + results * columns;
-                tiles * (tiles + 1) * 64 * 64 * size.div_ceil(columns) * of_score
-            };
-            (
-                [each(1, 1, columns), each(2, 1, columns), each(2, 2, 64)],
-                ATTENTION * self.device.flops,
+    /// Returns the cost of a norm whose backward pass reads `extra_bytes` more per value.
+    fn norm(&self, rows: f64, extra_bytes: f64) -> PassCosts {
+        let width = self.workload.sizes.width as f64;
+        let vectors = self.column_sums(rows / 16.0, self.vectors_per_norm() * width);
+        let kernel = |bytes| {
+            self.memory_bound_kernel(
+                rows * width * (F32_BYTES + self.workload.operand_bytes() + bytes),
             )
         };
-        let all_heads = (self.work.microbatch * sizes.heads) as f64 / ranks;
+        PassCosts::new(kernel(0.0), kernel(F32_BYTES + extra_bytes) + vectors)
+    }
+
+    fn vectors_per_norm(&self) -> f64 {
+        if self.workload.sizes.has_gated_mlp { 1.0 } else { 2.0 }
+    }
+
+    /// Returns the cost of attention over packed query/key/value rows of width `qkv_width`.
+    fn attention(&self, qkv_width: f64) -> PassCosts {
+        let sizes = &self.workload.sizes;
+        let ranks = self.mesh.attention_ranks(&self.workload.sizes);
+        let size = sizes.head_size;
+        let length = sizes.sequence_length;
+        let columns = if size <= 64 { 64 } else { 128 };
+        let uses_tensor_cores =
+            self.workload.precision == Precision::Bf16 && size.is_multiple_of(8) && size <= 128;
+
+        // FLOPs per head and sequence for three kernels: forward, query gradient, and key/value
+        // gradient.
+        let (operations, rate) = if uses_tensor_cores {
+            // Each matmul covers half of the score matrix, plus the tiles on the diagonal.
+            let kernel_flops =
+                |matmuls: usize, tile: usize| matmuls * columns * length * (length + tile);
+            let rate = TENSOR_CORE_ATTENTION_EFFICIENCY * self.device.matmul_flops(Precision::Bf16);
+            (
+                [
+                    kernel_flops(2, 4096 / columns),
+                    kernel_flops(3, 32),
+                    kernel_flops(4, 2048 / columns),
+                ],
+                rate,
+            )
+        } else {
+            let tiles = length.div_ceil(64);
+            // Each thread block writes `columns` columns of `results` outputs, and recomputes all
+            // of its scores with `matmuls` multiplications.
+            let kernel_flops = |matmuls: usize, results: usize, columns: usize| {
+                let flops_per_score = matmuls * size.next_multiple_of(4) + results * columns;
+                tiles * (tiles + 1) * 64 * 64 * size.div_ceil(columns) * flops_per_score
+            };
+            (
+                [kernel_flops(1, 1, columns), kernel_flops(2, 1, columns), kernel_flops(2, 2, 64)],
+                F32_ATTENTION_EFFICIENCY * self.device.flops,
+            )
+        };
+
+        let all_heads = (self.workload.microbatch_size * sizes.heads) as f64 / ranks;
         let kernel = |index: usize, values: f64| {
             let operations = all_heads * operations[index] as f64;
-            let bytes = self.work.factor_bytes() * self.work.tokens() * values;
-            Kernels { attention_operations: operations, ..self.launch(bytes, operations / rate) }
+            let bytes = self.workload.operand_bytes() * self.workload.microbatch_tokens() * values;
+            KernelCost { attention_flops: operations, ..self.launch(bytes, operations / rate) }
         };
         let width = query_width(sizes) / ranks;
-        let backward = kernel(1, packed + 3.0 * width) + kernel(2, 2.0 * packed);
-        Passes::new(kernel(0, packed + width), backward)
+        let backward = kernel(1, qkv_width + 3.0 * width) + kernel(2, 2.0 * qkv_width);
+        PassCosts::new(kernel(0, qkv_width + width), backward)
     }
 
-    /// `[rows, inner] · [inner, columns]`, with so many bytes for a result.
-    fn product(&self, [rows, inner, columns]: [f64; 3], result: f64) -> Kernels {
+    /// Returns the cost of `[rows, inner] · [inner, columns]`, with `result_bytes` per output
+    /// value.
+    fn matmul(&self, [rows, inner, columns]: [f64; 3], result_bytes: f64) -> KernelCost {
         let operations = 2.0 * rows * inner * columns;
-        let bytes = self.work.factor_bytes() * inner * (rows + columns) + result * rows * columns;
-        let seconds = operations / self.device.product_rate(self.work.precision);
-        Kernels { product_operations: operations, ..self.launch(bytes, seconds) }
+        let bytes = self.workload.operand_bytes() * inner * (rows + columns)
+            + result_bytes * rows * columns;
+        let seconds = operations / self.device.matmul_flops(self.workload.precision);
+        KernelCost { matmul_flops: operations, ..self.launch(bytes, seconds) }
     }
 
-    /// With the writing of its rows, by the kernel before.
-    fn column_sums(&self, rows: f64, columns: f64) -> Kernels {
-        self.kernel(2.0 * F32 * rows * columns) + self.kernel(0.0) * only(rows > 2048.0, 1.0)
+    /// Returns the cost of summing columns, including the previous kernel's write of the rows.
+    fn column_sums(&self, rows: f64, columns: f64) -> KernelCost {
+        self.memory_bound_kernel(2.0 * F32_BYTES * rows * columns)
+            + self.memory_bound_kernel(0.0) * amount_if(rows > 2048.0, 1.0)
     }
 
-    fn sum(&self, values: f64) -> Kernels {
-        self.kernel(3.0 * F32 * values)
+    fn elementwise_add(&self, values: f64) -> KernelCost {
+        self.memory_bound_kernel(3.0 * F32_BYTES * values)
     }
 
-    /// One that is bound by the memory.
-    fn kernel(&self, bytes: f64) -> Kernels {
+    /// Returns the cost of a kernel limited by memory bandwidth.
+    fn memory_bound_kernel(&self, bytes: f64) -> KernelCost {
         self.launch(bytes, 0.0)
     }
 
-    /// One whose arithmetic takes so many seconds.
-    fn launch(&self, bytes: f64, seconds: f64) -> Kernels {
-        let busy = GAP + seconds.max(bytes / (STREAMED * self.device.memory_bandwidth));
-        Kernels { launches: 1.0, bytes, busy, ..Kernels::default() }
+    /// Returns the cost of a kernel whose arithmetic takes `seconds`.
+    fn launch(&self, bytes: f64, seconds: f64) -> KernelCost {
+        let gpu_seconds = LAUNCH_GAP_SECONDS
+            + seconds.max(bytes / (BANDWIDTH_EFFICIENCY * self.device.memory_bandwidth));
+        KernelCost { launches: 1.0, bytes, gpu_seconds, ..KernelCost::default() }
     }
 }

@@ -1,4 +1,4 @@
-//! Estimates the memory and time of a job before it runs, and chooses how to divide it among ranks.
+//! Estimates a job's memory use and step time before it runs, and chooses how to parallelize it.
 
 mod device;
 mod formulas;
@@ -15,15 +15,16 @@ mod published;
 #[cfg(test)]
 mod tests;
 
-pub use device::{Cluster, Device, DeviceError};
-pub use formulas::{Mesh, Workload, parameters};
-pub use kernels::Kernels;
-pub use memory::Memory;
-pub use optimizer::Rule;
-pub use schedule::{Action, Pass, Pipeline};
-pub use search::{Plan, PlanError, Plans, Problem, settle};
-pub use simulation::{Deadlock, Timeline, Times, simulate};
+pub use device::{ClusterTopology, DeviceError, DeviceProfile};
+pub use formulas::{ParallelLayout, Workload, total_parameters};
+pub use kernels::KernelCost;
+pub use memory::MemoryEstimate;
+pub use optimizer::UpdateRule;
+pub use schedule::{PassKind, PipelineLayout, StageAction};
+pub use search::{ParallelPlan, PlanError, PlanViolation, RankedPlans, resolve_auto_plan};
+pub use simulation::{Deadlock, PassDurations, Timeline, simulate};
 pub use time::StepTime;
 
-/// Smallest bucket in bytes: large enough to use the bandwidth, small enough to begin early.
+/// The minimum gradient bucket size: large enough to saturate the link, small enough to start
+/// communicating early.
 pub const BUCKET_BYTES: usize = 4 << 20;

@@ -1,55 +1,55 @@
-//! How much memory a rank needs.
+//! Estimates a rank's peak memory. A lane is a fixed slice of the global batch; lane gradients are
+//! summed in a binary tree.
 //!
 //! Sources: Korthikanti et al. 2022, "Reducing activation recomputation in large transformer models", counted for our
 //! operations; Rajbhandari et al. 2020, "ZeRO: memory optimizations toward training trillion parameter models".
 
-use algorithms::{TARGETS_AT_ONCE, targets_at_once_on_gpu};
-use api::job::Schedule;
+use algorithms::{CPU_TARGETS_PER_CHUNK, gpu_targets_per_chunk};
+use api::job::PipelineSchedule;
 use serde::Serialize;
 
-use super::device::Device;
+use super::device::DeviceProfile;
 use super::formulas::{
-    F32, Mesh, Parameters, Workload, key_value_width, layers_per_stage, matrices, only, parameters,
-    query_width,
+    F32_BYTES, ParallelLayout, ParameterCounts, Workload, amount_if, key_value_width,
+    layer_matrix_parameters, layers_per_stage, query_width, total_parameters,
 };
-use super::kernels::Rank;
-use crate::{BUCKET_BYTES, Pipeline};
+use super::kernels::GpuCostModel;
+use crate::{BUCKET_BYTES, PipelineLayout};
 
-/// Memory of a rank besides its model, on a processor: code, tokenizer and connections.
-const PROGRAM: f64 = 110.0 * 1024.0 * 1024.0;
-/// Share of the memory in use that a processor's allocator keeps besides, because it was freed and not yet
-/// reused. Measured as the difference between the other terms and the peak memory of our trainer.
-const FREED: f64 = 0.04;
-/// cuBLAS's workspace.
-const WORKSPACE: f64 = 32.0 * 1024.0 * 1024.0;
+/// Memory that a CPU rank uses apart from the model: code, tokenizer and connections.
+const PROCESS_OVERHEAD_BYTES: f64 = 110.0 * 1024.0 * 1024.0;
+/// Freed memory that the CPU allocator has not yet reused, as a fraction of the memory in use.
+/// Measured as the difference between the trainer's peak memory and the other terms.
+const ALLOCATOR_OVERHEAD: f64 = 0.04;
+const CUBLAS_WORKSPACE_BYTES: f64 = 32.0 * 1024.0 * 1024.0;
 
-/// Memory of the rank that needs most, in bytes.
+/// The memory breakdown of the rank with the highest usage, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Memory {
-    /// The weights that the optimiser changes.
+pub struct MemoryEstimate {
+    /// Trainable weights.
     pub weights: f64,
     /// Weights that were gathered, regrouped or rounded for the blocks, or that are frozen.
     pub tensors: f64,
     /// The sum of the gradients.
     pub gradients: f64,
-    /// Sums of lanes that wait for the next lane.
+    /// Partial gradient sums waiting for the next lane.
     pub lanes: f64,
     /// The optimiser's state.
     pub optimizer: f64,
     /// The copy from which checkpoints are written.
     pub checkpoint: f64,
-    /// What forward passes keep for backward passes.
+    /// Activations saved for the backward pass.
     pub activations: f64,
-    /// What one block needs while it is computed.
+    /// Working memory of the block being computed.
     pub block: f64,
-    /// What was freed and not yet reused.
+    /// Memory freed but not yet reused.
     pub freed: f64,
-    /// The program itself.
+    /// Fixed overhead of the process.
     pub program: f64,
 }
 
-impl Memory {
-    /// All together.
+impl MemoryEstimate {
+    /// Returns the sum of all components.
     pub fn total(&self) -> f64 {
         let Self { weights, tensors, gradients, lanes, .. } = self;
         let Self { optimizer, checkpoint, activations, block, freed, program, .. } = self;
@@ -58,122 +58,186 @@ impl Memory {
     }
 }
 
-/// The memory of the rank that needs most: one of the first stage, which keeps the most microbatches, or
-/// one of the last, which computes the logits.
-pub fn memory(work: &Workload, mesh: &Mesh, device: &Device) -> Memory {
-    let first = stage_memory(work, mesh, device, 0);
-    let last = stage_memory(work, mesh, device, mesh.pipeline - 1);
+/// Estimates the memory of the rank with the highest usage. That rank is in the first stage, which
+/// holds the most microbatches, or in the last, which computes the logits.
+pub fn estimate_memory(
+    workload: &Workload,
+    mesh: &ParallelLayout,
+    device: &DeviceProfile,
+) -> MemoryEstimate {
+    let first = stage_memory(workload, mesh, device, 0);
+    let last = stage_memory(workload, mesh, device, mesh.pipeline - 1);
     if first.total() > last.total() { first } else { last }
 }
 
-fn stage_memory(work: &Workload, mesh: &Mesh, device: &Device, stage: usize) -> Memory {
-    let (sizes, tokens) = (&work.sizes, work.tokens());
-    let (is_first, is_last) = (stage == 0, stage + 1 == mesh.pipeline);
+fn stage_memory(
+    workload: &Workload,
+    mesh: &ParallelLayout,
+    device: &DeviceProfile,
+    stage: usize,
+) -> MemoryEstimate {
+    let sizes = &workload.sizes;
+    let tokens = workload.microbatch_tokens();
+    let is_first = stage == 0;
+    let is_last = stage + 1 == mesh.pipeline;
     let [data, tensor] = [mesh.data, mesh.tensor].map(|n| n as f64);
     let layers = layers_per_stage(sizes, mesh);
 
-    let Parameters { embedding, layer, head } = Parameters::of(sizes);
-    let layer = layer - matrices(sizes) + mesh.matrices(sizes);
-    let (embedding, head) = (only(is_first, embedding / tensor), only(is_last, head / tensor));
-    let own = layer * layers + embedding + only(!sizes.tied, head);
-    let borrowed = only(sizes.tied && !is_first, head);
-    let largest = layer.max(embedding).max(head);
-    let (is_adapted, all) = (sizes.adapter > 0, (own, borrowed, largest));
-    // Only an adapter has state, is exchanged and has gradients. About half of it is divided among the tensor group.
-    let (layer, (own, borrowed, largest)) = match sizes.adapter as f64 * (0.5 + 0.5 / tensor) {
-        adapter if is_adapted => (adapter, (adapter * layers, 0.0, adapter)),
-        _ => (layer, all),
+    let ParameterCounts { embedding, layer, head } = ParameterCounts::from_sizes(sizes);
+    let layer = layer - layer_matrix_parameters(sizes) + mesh.matrix_parameters_per_rank(sizes);
+    let embedding = amount_if(is_first, embedding / tensor);
+    let head = amount_if(is_last, head / tensor);
+    let owned_parameters = layer * layers + embedding + amount_if(!sizes.has_tied_embeddings, head);
+    let tied_parameters = amount_if(sizes.has_tied_embeddings && !is_first, head);
+    let largest_block = layer.max(embedding).max(head);
+    let has_adapter = sizes.adapter_params_per_layer > 0;
+    let all = (owned_parameters, tied_parameters, largest_block);
+
+    // With an adapter, only the adapter has optimizer state, gradients and communication. About
+    // half of it is sharded over the tensor group.
+    let (layer, (owned_parameters, tied_parameters, largest_block)) =
+        match sizes.adapter_params_per_layer as f64 * (0.5 + 0.5 / tensor) {
+            adapter if has_adapter => (adapter, (adapter * layers, 0.0, adapter)),
+            _ => (layer, all),
+        };
+    let shard_size = |zero_stage: u8| {
+        if mesh.zero >= zero_stage { owned_parameters / data } else { owned_parameters }
     };
-    let shard = |level: u8| if mesh.zero >= level { own / data } else { own };
-    // The copy is that of another stage, if there is one.
-    let other = match mesh.pipeline {
-        _ if is_adapted => own,
-        1 => own,
-        stages => ((parameters(sizes) / tensor - own) / (stages - 1) as f64).max(layer * layers),
+
+    // With several stages, the backup holds another stage's state.
+    let backup_parameters = match mesh.pipeline {
+        _ if has_adapter => owned_parameters,
+        1 => owned_parameters,
+        stages => ((total_parameters(sizes) / tensor - owned_parameters) / (stages - 1) as f64)
+            .max(layer * layers),
     };
-    let (on_host, copies) = (device.is_cpu, 1.0 + (mesh.copies(work) - 1.0) * other / own);
+    let is_cpu = device.is_cpu;
+    let copies =
+        1.0 + (mesh.state_copy_count(workload) - 1.0) * backup_parameters / owned_parameters;
+
     // A rank's columns of the queries, keys and values, and of both halves of SwiGLU, are copied side by side.
     let columns =
-        only(mesh.attention_ranks(sizes) > 1.0, query_width(sizes) + 2.0 * key_value_width(sizes))
-            + only(sizes.gated && mesh.tensor > 1, 2.0 * sizes.mlp_width as f64);
-    let joined = only(mesh.zero < 3 && !is_adapted, layers * sizes.width as f64 * columns / tensor);
+        amount_if(
+            mesh.attention_ranks(sizes) > 1.0,
+            query_width(sizes) + 2.0 * key_value_width(sizes),
+        ) + amount_if(sizes.has_gated_mlp && mesh.tensor > 1, 2.0 * sizes.mlp_width as f64);
+    let repacked_parameters =
+        amount_if(mesh.zero < 3 && !has_adapter, layers * sizes.width as f64 * columns / tensor);
 
-    let gathered = match mesh.zero {
-        3 => largest + layer,
-        1 | 2 if mesh.data > 1 => own,
+    let gathered_parameters = match mesh.zero {
+        3 => largest_block + layer,
+        1 | 2 if mesh.data > 1 => owned_parameters,
         // The blocks compute with views of the weights.
         _ => 0.0,
     };
-    // Sums of earlier lanes wait for their neighbours in the tree. A lane is not divided until its last microbatch.
-    let waiting =
-        shard(2) * f64::from(work.lanes_per_rank(mesh).ilog2()) + only(work.per_lane > 1, own);
+    // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
+    // sharded until its last microbatch.
+    let pending_sums = shard_size(2) * f64::from(workload.lanes_per_rank(mesh).ilog2())
+        + amount_if(workload.microbatches_per_lane > 1, owned_parameters);
 
-    let factor = if on_host { F32 } else { work.factor_bytes() };
-    let whole = layer_bytes(work, mesh, factor);
-    let kept = layers * (whole + mesh.recomputed() * (F32 * sizes.width as f64 - whole));
-    let activations = tokens * kept * kept_microbatches(mesh, work.microbatches(mesh), stage);
+    let operand_bytes = if is_cpu { F32_BYTES } else { workload.operand_bytes() };
+    let layer_activation_bytes = activation_bytes_per_token(workload, mesh, operand_bytes);
+    let bytes_per_token = layers
+        * (layer_activation_bytes
+            + mesh.recomputed_fraction()
+                * (F32_BYTES * sizes.width as f64 - layer_activation_bytes));
+    let activations = tokens
+        * bytes_per_token
+        * max_microbatches_in_flight(mesh, workload.microbatches(mesh), stage);
+
     let classes = sizes.vocabulary as f64 / tensor;
-    let logits = if on_host {
-        F32 * tokens.min(TARGETS_AT_ONCE as f64) * classes
+    let logits = if is_cpu {
+        F32_BYTES * tokens.min(CPU_TARGETS_PER_CHUNK as f64) * classes
     } else {
-        let copies = 1.0 + only(Rank { work, mesh, device }.is_padded(classes), 1.0);
-        copies * factor * tokens.min(targets_at_once_on_gpu(classes as usize) as f64) * classes
+        let copies =
+            1.0 + amount_if(GpuCostModel { workload, mesh, device }.is_padded(classes), 1.0);
+        copies
+            * operand_bytes
+            * tokens.min(gpu_targets_per_chunk(classes as usize) as f64)
+            * classes
     };
-    // A GPU joins gradients before it adds or sends them, and receives into memory of its own.
-    let in_flight = match mesh.zero {
-        _ if on_host || work.lanes == 1 => 0.0,
-        0 | 1 => 2.0 * own.min(largest + BUCKET_BYTES as f64 / F32),
-        _ => 4.0 * largest,
+
+    // A GPU concatenates gradients before adding or sending them, and receives into a separate
+    // buffer.
+    let transfer_buffers = match mesh.zero {
+        _ if is_cpu || workload.lanes == 1 => 0.0,
+        0 | 1 => 2.0 * owned_parameters.min(largest_block + BUCKET_BYTES as f64 / F32_BYTES),
+        _ => 4.0 * largest_block,
     };
+
     // A GPU pads a frozen matrix in a copy.
-    let cast = only(is_adapted && !on_host, factor * all.2);
-    let rounded = only(!on_host && mesh.keeps_rounded_copy(work), factor * own);
-    let for_copy = only(!on_host && copies > 1.0, shard(1));
+    let padding_bytes = amount_if(has_adapter && !is_cpu, operand_bytes * all.2);
+    let bf16_weight_bytes =
+        amount_if(!is_cpu && mesh.stores_bf16_weights(workload), operand_bytes * owned_parameters);
+    let backup_gradients = amount_if(!is_cpu && copies > 1.0, shard_size(1));
     // The backward pass frees activations, and the gradients reuse their memory.
-    let gradients = F32 * (shard(2) + (copies - 1.0) * shard(1) + for_copy - waiting) - activations;
-    let memory = Memory {
-        weights: F32 * shard(1) * copies,
-        tensors: F32 * (gathered + borrowed + joined)
-            + rounded
-            + only(is_adapted, factor * (all.0 + all.1)),
+    let gradients = F32_BYTES
+        * (shard_size(2) + (copies - 1.0) * shard_size(1) + backup_gradients - pending_sums)
+        - activations;
+
+    let memory = MemoryEstimate {
+        weights: F32_BYTES * shard_size(1) * copies,
+        tensors: F32_BYTES * (gathered_parameters + tied_parameters + repacked_parameters)
+            + bf16_weight_bytes
+            + amount_if(has_adapter, operand_bytes * (all.0 + all.1)),
         gradients: gradients.max(0.0),
-        lanes: F32 * waiting,
-        optimizer: F32 * shard(1) * work.moments as f64 * copies,
-        checkpoint: only(on_host, F32 * own / data * (1 + work.moments) as f64),
+        lanes: F32_BYTES * pending_sums,
+        optimizer: F32_BYTES * shard_size(1) * workload.moments as f64 * copies,
+        checkpoint: amount_if(
+            is_cpu,
+            F32_BYTES * owned_parameters / data * (1 + workload.moments) as f64,
+        ),
         activations,
-        block: F32 * (2.0 * largest + in_flight) + cast + only(is_last, logits) + tokens * whole,
-        ..Memory::default()
+        block: F32_BYTES * (2.0 * largest_block + transfer_buffers)
+            + padding_bytes
+            + amount_if(is_last, logits)
+            + tokens * layer_activation_bytes,
+        ..MemoryEstimate::default()
     };
-    let freed = only(on_host, FREED * memory.total());
-    Memory { freed, program: if on_host { PROGRAM } else { WORKSPACE }, ..memory }
+    let freed = amount_if(is_cpu, ALLOCATOR_OVERHEAD * memory.total());
+    MemoryEstimate {
+        freed,
+        program: if is_cpu { PROCESS_OVERHEAD_BYTES } else { CUBLAS_WORKSPACE_BYTES },
+        ..memory
+    }
 }
 
-/// Bytes per token that a layer keeps for its backward pass, if a value within a branch has `factor` bytes.
-/// Attention's scores are not among them (Dao et al. 2022, "FlashAttention").
-fn layer_bytes(work: &Workload, mesh: &Mesh, factor: f64) -> f64 {
-    let sizes = &work.sizes;
+/// Returns the bytes per token that a layer saves for its backward pass, given `operand_bytes` per
+/// value inside a residual branch. Attention scores are not saved (Dao et al. 2022,
+/// "FlashAttention").
+fn activation_bytes_per_token(
+    workload: &Workload,
+    mesh: &ParallelLayout,
+    operand_bytes: f64,
+) -> f64 {
+    let sizes = &workload.sizes;
     let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
-    // The inputs of both norms and what they return are whole on every rank.
-    let norms = 2.0 * (F32 + factor) * width;
+
+    // The inputs and outputs of both norms are replicated on every rank.
+    let norms = 2.0 * (F32_BYTES + operand_bytes) * width;
     // Attention keeps its input and its output.
-    let (queries, keys) = (query_width(sizes), key_value_width(sizes));
-    let attention =
-        2.0 * factor * (queries + keys) + only(sizes.head_norms, F32 * (queries + 2.0 * keys));
-    // Before and after the activation.
-    let perceptron = factor * mlp * if sizes.gated { 3.0 } else { 2.0 };
-    norms + attention / mesh.attention_ranks(sizes) + perceptron / mesh.tensor as f64
+    let queries = query_width(sizes);
+    let keys = key_value_width(sizes);
+    let attention = 2.0 * operand_bytes * (queries + keys)
+        + amount_if(sizes.has_qk_norm, F32_BYTES * (queries + 2.0 * keys));
+    // The MLP saves its values before and after the activation.
+    let mlp_bytes = operand_bytes * mlp * if sizes.has_gated_mlp { 3.0 } else { 2.0 };
+    norms + attention / mesh.attention_ranks(sizes) + mlp_bytes / mesh.tensor as f64
 }
 
-/// Microbatches that a stage keeps at most at the same time.
-pub fn kept_microbatches(mesh: &Mesh, microbatches: usize, stage: usize) -> f64 {
-    let Pipeline { stages, runs, .. } = Pipeline::new(mesh.schedule, mesh.pipeline, microbatches);
-    let after = stages - stage - 1;
-    let kept = match mesh.schedule {
-        Schedule::Gpipe => microbatches,
-        Schedule::OneForwardOneBackward => after + 1,
-        Schedule::ZeroBubble => stages,
-        Schedule::Interleaved if runs == 1 => 1,
-        Schedule::Interleaved => return (2 * after + (runs - 1) * stages + 1) as f64 / runs as f64,
+/// Returns the peak number of microbatches whose activations a stage holds.
+pub fn max_microbatches_in_flight(mesh: &ParallelLayout, microbatches: usize, stage: usize) -> f64 {
+    let PipelineLayout { stages, runs, .. } =
+        PipelineLayout::new(mesh.schedule, mesh.pipeline, microbatches);
+    let later_stages = stages - stage - 1;
+    let in_flight = match mesh.schedule {
+        PipelineSchedule::Gpipe => microbatches,
+        PipelineSchedule::OneForwardOneBackward => later_stages + 1,
+        PipelineSchedule::ZeroBubble => stages,
+        PipelineSchedule::Interleaved if runs == 1 => 1,
+        PipelineSchedule::Interleaved => {
+            return (2 * later_stages + (runs - 1) * stages + 1) as f64 / runs as f64;
+        }
     };
-    kept.min(microbatches) as f64
+    in_flight.min(microbatches) as f64
 }

@@ -2,52 +2,52 @@
 
 use std::collections::BTreeMap;
 
-use api::schema::Value;
+use api::schema::HyperparameterValue;
 
-/// Which rule.
+/// An optimizer and its hyperparameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Rule {
+pub enum UpdateRule {
     /// Adam with decoupled weight decay (Loshchilov and Hutter, 2019).
     AdamW {
         /// Decay of the first moment.
         beta1: f32,
         /// Decay of the second moment.
         beta2: f32,
-        /// Added to the root of the second moment.
+        /// Added to the square root of the second moment.
         epsilon: f32,
     },
     /// Stochastic gradient descent with heavy-ball momentum (0: none).
     Sgd {
-        /// Share of the last update that is kept.
+        /// The fraction of the previous update that carries over.
         momentum: f32,
     },
 }
 
-impl Rule {
+impl UpdateRule {
     /// Reads the rule from resolved hyperparameters.
-    pub fn from_hyperparameters(values: &BTreeMap<String, Value>) -> Self {
-        let float = |name: &str| match values.get(name) {
-            Some(Value::Float(v)) => *v,
-            Some(Value::Integer(v)) => *v as f64,
+    pub fn from_hyperparameters(values: &BTreeMap<String, HyperparameterValue>) -> Self {
+        let get_float = |name: &str| match values.get(name) {
+            Some(HyperparameterValue::Float(v)) => *v,
+            Some(HyperparameterValue::Integer(v)) => *v as f64,
             _ => 0.0,
         };
-        let text = |name: &str| match values.get(name) {
-            Some(Value::Text(v)) => v.as_str(),
+        let get_string = |name: &str| match values.get(name) {
+            Some(HyperparameterValue::Text(v)) => v.as_str(),
             _ => "",
         };
 
-        if text("optimizer") == "sgd" {
-            Rule::Sgd { momentum: float("momentum") as f32 }
+        if get_string("optimizer") == "sgd" {
+            UpdateRule::Sgd { momentum: get_float("momentum") as f32 }
         } else {
-            Rule::AdamW {
-                beta1: float("beta1") as f32,
-                beta2: float("beta2") as f32,
-                epsilon: float("epsilon") as f32,
+            UpdateRule::AdamW {
+                beta1: get_float("beta1") as f32,
+                beta2: get_float("beta2") as f32,
+                epsilon: get_float("epsilon") as f32,
             }
         }
     }
 
-    /// The number of moments that the optimizer keeps for each parameter.
+    /// Returns the number of moments stored per parameter.
     pub fn moment_count(self) -> usize {
         match self {
             Self::AdamW { .. } => 2,

@@ -1,104 +1,121 @@
-//! What published step times of other programs can check: the efficiency of the tensor cores, the bandwidths, and how passes
-//! and exchanges add up to a step. Those programs have other kernels and exchange bf16, so their parts are estimated here.
+//! Checks the planner against step times published for other training frameworks. This covers
+//! tensor core efficiency, bandwidths, and how compute and communication add up to a step. Those
+//! frameworks use different kernels and communicate in bf16, so their step components are estimated
+//! here.
 
 use algorithms::TransformerSizes;
-use api::job::{Determinism, Precision, Recompute, Schedule};
+use api::job::{Determinism, PipelineSchedule, Precision, Recompute};
 
-use super::device::{Cluster, Device};
-use super::formulas::{F32, Mesh, Workload, only};
-use super::time::{ATTENTION, BETWEEN, Parts, REACHED, TRAFFIC, ring, send};
+use super::device::{ClusterTopology, DeviceProfile};
+use super::formulas::{F32_BYTES, ParallelLayout, Workload, amount_if};
+use super::time::{
+    ATTENTION_EFFICIENCY, LINK_EFFICIENCY, MEMORY_ACCESSES_PER_VALUE, REPLICATED_TRAFFIC_FRACTION,
+    StepComponents, ring_time, stage_transfer_time,
+};
 
-const BF16: f64 = 2.0;
-/// How often a forward pass reads or writes each attention weight if they are in memory: 16 times with the
-/// backward pass, for two products, softmax and dropout.
-const WEIGHT_TRAFFIC: f64 = 16.0 / 3.0;
+const BF16_BYTES: f64 = 2.0;
+/// Memory accesses per attention weight in the forward pass of unfused attention. Forward and
+/// backward together take 16, for two matmuls, softmax and dropout.
+const ATTENTION_WEIGHT_ACCESSES: f64 = 16.0 / 3.0;
 
-/// What programs do in different ways.
+/// The optimizations in which training frameworks differ.
 #[derive(Clone, Copy)]
-struct Program {
+struct FrameworkFeatures {
     /// Attention weights are never in memory.
     fused_attention: bool,
     /// Gradients are summed over the data ranks while the backward pass runs.
-    overlaps_sums: bool,
-    /// Tensor ranks also divide what is between the matrices, and exchange while they multiply.
+    overlaps_gradient_reduction: bool,
+    /// Tensor-parallel ranks also shard the operations between matmuls, and overlap communication
+    /// with the matmuls.
     sequence_parallel: bool,
-    /// Share of a layer that is computed again if the job does not ask for it.
-    repeated: f64,
+    /// The fraction of a layer that is recomputed even if the job does not request recomputation.
+    default_recompute_fraction: f64,
 }
 
 /// One row of `published.csv`.
-struct Published {
+struct PublishedBenchmark {
     table: String,
     gpu: String,
-    program: Program,
-    work: Workload,
-    mesh: Mesh,
+    framework: FrameworkFeatures,
+    workload: Workload,
+    mesh: ParallelLayout,
     gpus: usize,
-    /// Per second and GPU.
-    tokens: f64,
+    tokens_per_gpu_second: f64,
 }
 
-/// What the program of a table does, by its source.
-fn program(table: &str) -> (Program, Schedule) {
-    let usual = Program {
+/// Returns the features of the framework behind a benchmark table, according to the table's source.
+fn framework_features(table: &str) -> (FrameworkFeatures, PipelineSchedule) {
+    let defaults = FrameworkFeatures {
         fused_attention: true,
-        overlaps_sums: true,
+        overlaps_gradient_reduction: true,
         sequence_parallel: false,
-        repeated: 0.0,
+        default_recompute_fraction: 0.0,
     };
+
     match table {
-        // Section 4.2 names what is fused: softmax, but not attention. Section 5.1: the schedule.
+        // Section 4.2 says that softmax is fused but attention is not. Section 5.1 gives the
+        // schedule.
         "megatron-2021" => {
-            let program = Program { fused_attention: false, overlaps_sums: false, ..usual };
-            (program, Schedule::Interleaved)
+            let framework = FrameworkFeatures {
+                fused_attention: false,
+                overlaps_gradient_reduction: false,
+                ..defaults
+            };
+            (framework, PipelineSchedule::Interleaved)
         }
-        // The README says that all exchanges overlap. Those of a pipeline do so only if it is interleaved.
-        "megatron-2024" => (Program { sequence_parallel: true, ..usual }, Schedule::Interleaved),
-        // `selective_ac_option = "op"` computes every second matrix product again.
-        "torchtitan" | "torchtitan-compiled" => {
-            (Program { repeated: 0.5, ..usual }, Schedule::default())
-        }
-        _ => (usual, Schedule::default()),
+        // The README says that all communication overlaps. Pipeline communication does so only when
+        // interleaved.
+        "megatron-2024" => (
+            FrameworkFeatures { sequence_parallel: true, ..defaults },
+            PipelineSchedule::Interleaved,
+        ),
+        // `selective_ac_option = "op"` recomputes every second matmul.
+        "torchtitan" | "torchtitan-compiled" => (
+            FrameworkFeatures { default_recompute_fraction: 0.5, ..defaults },
+            PipelineSchedule::default(),
+        ),
+        _ => (defaults, PipelineSchedule::default()),
     }
 }
 
-fn published() -> Vec<Published> {
+fn load_benchmarks() -> Vec<PublishedBenchmark> {
     let lines = include_str!("published.csv").lines().filter(|line| !line.starts_with('#'));
-    let row = |line: &str| {
+    let parse_row = |line: &str| {
         let cells: Vec<&str> = line.split(',').collect();
         let number = |i: usize| cells[i].parse::<usize>().expect("a number");
         let [gpus, tensor, pipeline, microbatch, microbatches] = [2, 3, 4, 7, 8].map(number);
         let data = gpus / tensor / pipeline;
         let heads = number(11) / 128;
-        let (program, schedule) = program(cells[0]);
-        Published {
+        let (framework, schedule) = framework_features(cells[0]);
+
+        PublishedBenchmark {
             table: cells[0].into(),
             gpu: cells[1].into(),
-            program,
-            work: Workload {
+            framework,
+            workload: Workload {
                 sizes: TransformerSizes {
                     layers: number(10),
                     width: number(11),
                     heads,
                     head_size: number(11) / heads,
-                    head_norms: false,
-                    adapter: 0,
+                    has_qk_norm: false,
+                    adapter_params_per_layer: 0,
                     key_value_heads: heads * number(12) / number(11),
                     mlp_width: number(13),
-                    gated: cells[14] == "true",
+                    has_gated_mlp: cells[14] == "true",
                     vocabulary: number(15),
-                    tied: cells[16] == "true",
+                    has_tied_embeddings: cells[16] == "true",
                     sequence_length: number(9),
                 },
-                microbatch,
-                per_lane: microbatches,
+                microbatch_size: microbatch,
+                microbatches_per_lane: microbatches,
                 lanes: data,
                 moments: 2,
-                copies: false,
+                replicates_state: false,
                 precision: Precision::Bf16,
                 determinism: Determinism::Relaxed,
             },
-            mesh: Mesh {
+            mesh: ParallelLayout {
                 data,
                 zero: number(5) as u8,
                 tensor,
@@ -110,95 +127,130 @@ fn published() -> Vec<Published> {
                 },
             },
             gpus,
-            tokens: cells[17].parse().expect("a number"),
+            tokens_per_gpu_second: cells[17].parse().expect("a number"),
         }
     };
-    lines.skip(1).map(row).collect()
+    lines.skip(1).map(parse_row).collect()
 }
 
-impl Published {
-    /// The estimated step time relative to the published one.
-    fn ratio(&self) -> f64 {
-        let device = Device::named(&self.gpu).expect("known");
-        let cluster = Cluster { hosts: self.gpus.div_ceil(8), ranks_per_host: 8, device };
-        let Workload { sizes, microbatch, per_lane, lanes, .. } = self.work;
+impl PublishedBenchmark {
+    /// Returns the estimated step time divided by the published one.
+    fn estimate_ratio(&self) -> f64 {
+        let device = DeviceProfile::from_name(&self.gpu).expect("known");
+        let cluster = ClusterTopology { hosts: self.gpus.div_ceil(8), ranks_per_host: 8, device };
+        let Workload {
+            sizes,
+            microbatch_size: microbatch,
+            microbatches_per_lane: per_lane,
+            lanes,
+            ..
+        } = self.workload;
         let tokens = (sizes.sequence_length * microbatch * per_lane * lanes) as f64;
-        let published = tokens / self.tokens / self.gpus as f64;
-        self.parts(&cluster).scheduled(&self.work, &self.mesh, &cluster).total() / published
+        let published_seconds = tokens / self.tokens_per_gpu_second / self.gpus as f64;
+        self.step_components(&cluster).to_step_time(&self.workload, &self.mesh, &cluster).total()
+            / published_seconds
     }
 
-    fn parts(&self, cluster: &Cluster) -> Parts {
-        let (Self { work, mesh, .. }, device) = (self, &cluster.device);
-        let Program { fused_attention, overlaps_sums, sequence_parallel, repeated } = self.program;
-        let (sizes, tokens, tensor) = (&work.sizes, work.tokens(), mesh.tensor as f64);
+    fn step_components(&self, cluster: &ClusterTopology) -> StepComponents {
+        let Self { workload, mesh, .. } = self;
+        let device = &cluster.device;
+        let FrameworkFeatures {
+            fused_attention,
+            overlaps_gradient_reduction,
+            sequence_parallel,
+            default_recompute_fraction,
+        } = self.framework;
+        let sizes = &workload.sizes;
+        let tokens = workload.microbatch_tokens();
+        let tensor = mesh.tensor as f64;
         let [width, sequence] = [sizes.width, sizes.sequence_length].map(|n| n as f64);
-        let rate = device.product_rate(Precision::Bf16) * tensor / tokens;
-        let bandwidth = device.memory_bandwidth * tensor / (BF16 * tokens);
+        let rate = device.matmul_flops(Precision::Bf16) * tensor / tokens;
+        let bandwidth = device.memory_bandwidth * tensor / (BF16_BYTES * tokens);
 
-        let products = 2.0 * mesh.matrices(sizes) * tensor / rate;
+        let matmuls = 2.0 * mesh.matrix_parameters_per_rank(sizes) * tensor / rate;
         let attention = if fused_attention {
-            2.0 * width * sequence / (ATTENTION * rate)
+            2.0 * width * sequence / (ATTENTION_EFFICIENCY * rate)
         } else {
             let weights = sizes.heads as f64 * sequence;
-            4.0 * width * sequence / rate + WEIGHT_TRAFFIC * weights / bandwidth
+            4.0 * width * sequence / rate + ATTENTION_WEIGHT_ACCESSES * weights / bandwidth
         };
         let attention = attention * tensor / mesh.attention_ranks(sizes);
-        let whole = only(!sequence_parallel, BETWEEN);
-        let traffic = TRAFFIC * width * (whole * tensor + 1.0 - whole) / bandwidth;
-        // Two all-reduces. Newer switches add the values, so that each rank sends them only once.
-        let exchange = match BF16 * width * tokens {
-            bytes if device.switch_adds && mesh.tensor > 1 => {
-                2.0 * bytes / (REACHED * device.host_bandwidth)
-            }
-            bytes => 4.0 * ring(bytes, mesh.tensor, 1, cluster),
-        };
-        let exchange = (exchange - only(sequence_parallel, products)).max(0.0);
-        let forward = products + attention + traffic + exchange;
-        // Fused attention computes its weights again.
-        let kept = only(fused_attention, 0.5 * attention + repeated * (products + traffic));
-        let again = kept + mesh.recomputed() * (forward - kept);
+        let replicated_fraction = amount_if(!sequence_parallel, REPLICATED_TRAFFIC_FRACTION);
+        let traffic = MEMORY_ACCESSES_PER_VALUE
+            * width
+            * (replicated_fraction * tensor + 1.0 - replicated_fraction)
+            / bandwidth;
 
-        let (classes, microbatches) = (sizes.vocabulary as f64, work.microbatches(mesh) as f64);
-        let all = |bytes: f64| ring(bytes * mesh.own(sizes), mesh.data, mesh.tensor, cluster);
+        // Each layer has two all-reduces. Newer switches reduce the values, so each rank sends them
+        // only once.
+        let communication = match BF16_BYTES * width * tokens {
+            bytes if device.has_in_switch_reduction && mesh.tensor > 1 => {
+                2.0 * bytes / (LINK_EFFICIENCY * device.host_bandwidth)
+            }
+            bytes => 4.0 * ring_time(bytes, mesh.tensor, 1, cluster),
+        };
+        let communication = (communication - amount_if(sequence_parallel, matmuls)).max(0.0);
+
+        let forward = matmuls + attention + traffic + communication;
+        // Fused attention recomputes its weights.
+        let default_recompute = amount_if(
+            fused_attention,
+            0.5 * attention + default_recompute_fraction * (matmuls + traffic),
+        );
+        let recompute_seconds =
+            default_recompute + mesh.recomputed_fraction() * (forward - default_recompute);
+
+        let classes = sizes.vocabulary as f64;
+        let microbatches = workload.microbatches(mesh) as f64;
+        let ring_seconds = |bytes: f64| {
+            ring_time(bytes * mesh.parameters_per_rank(sizes), mesh.data, mesh.tensor, cluster)
+        };
         let zero = usize::from(mesh.zero);
-        Parts {
+        StepComponents {
             forward,
-            backward: 2.0 * (products + attention + traffic) + exchange + again,
-            gradients_of_weights: products,
-            ends: 6.0 * width * classes / rate + 3.0 * F32 / BF16 * classes / bandwidth,
-            send: send(BF16, work, mesh, cluster),
-            sums: 0.0,
-            gradients: all(F32) * [2.0, 1.0, microbatches, microbatches][zero],
-            weights: all(BF16) * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
-            overlap: only(overlaps_sums, 1.0),
-            update: mesh.updated(sizes) * (7.0 * F32 + BF16) / device.memory_bandwidth,
+            backward: 2.0 * (matmuls + attention + traffic) + communication + recompute_seconds,
+            weight_gradients: matmuls,
+            embedding_and_head: 6.0 * width * classes / rate
+                + 3.0 * F32_BYTES / BF16_BYTES * classes / bandwidth,
+            stage_transfer: stage_transfer_time(BF16_BYTES, workload, mesh, cluster),
+            gradient_accumulation: 0.0,
+            gradient_sync: ring_seconds(F32_BYTES) * [2.0, 1.0, microbatches, microbatches][zero],
+            weight_sync: ring_seconds(BF16_BYTES)
+                * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
+            overlap: amount_if(overlaps_gradient_reduction, 1.0),
+            update: mesh.updated_parameters_per_rank(sizes) * (7.0 * F32_BYTES + BF16_BYTES)
+                / device.memory_bandwidth,
         }
     }
 }
 
-/// With one calibrated row per type of GPU. Only MPT-70B on 64 A100 with 40 GB is off by more than 20 %: they
-/// are 26 % slower than 32 of them with 80 GB and the same microbatch, and the table does not say why.
+/// Each GPU type is calibrated on one row. Only MPT-70B on 64 A100s with 40 GB is off by more than
+/// 20 %. That setup is 26 % slower than 32 A100s with 80 GB at the same microbatch size, and the
+/// table does not say why.
 #[test]
-fn step_times_are_near_the_published_ones() {
-    let rows = published();
-    for (gpu, median_max, second_worst_max, worst_max) in
+fn estimates_match_published_step_times() {
+    let rows = load_benchmarks();
+    for (gpu, max_median, max_second_worst, max_worst) in
         [("a100", 0.05, 0.2, 0.3), ("h100", 0.06, 0.18, 0.18)]
     {
         let mut errors = Vec::new();
         for row in rows.iter().filter(|row| row.gpu.starts_with(gpu)) {
-            let error = row.ratio() - 1.0;
+            let error = row.estimate_ratio() - 1.0;
             println!("{:9} {:20} {:5} GPUs {:+.1} %", row.gpu, row.table, row.gpus, 100.0 * error);
-            if (row.table.as_str(), row.gpus, row.work.sizes.width) == ("llm-foundry", 128, 4096) {
+            if (row.table.as_str(), row.gpus, row.workload.sizes.width)
+                == ("llm-foundry", 128, 4096)
+            {
                 assert!(error.abs() < 0.002, "{gpu} is calibrated with this row: {error}");
             } else {
                 errors.push(error.abs());
             }
         }
+
         errors.sort_by(f64::total_cmp);
         let median = errors[errors.len() / 2];
         let [.., second_worst, worst] = errors[..] else { panic!("no rows of {gpu}") };
         println!("{gpu}: median {median:.3}, worst {worst:.3}, of {} rows", errors.len());
-        let is_near = median < median_max && second_worst < second_worst_max && worst < worst_max;
+        let is_near = median < max_median && second_worst < max_second_worst && worst < max_worst;
         assert!(is_near, "{gpu}: {median} {second_worst} {worst}");
     }
 }

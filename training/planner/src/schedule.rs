@@ -1,45 +1,47 @@
 //! Pipeline schedules: in which order each stage computes its microbatches.
 //!
-//! A schedule is a pure function of a few numbers, so every rank knows the lists of all. A rank
-//! follows its list in order and waits for what the next action needs: the output of the blocks
-//! before, or the gradient from the blocks after.
+//! A schedule is a pure function of a few numbers, so every rank can compute every stage's action
+//! list. A rank executes its list in order, waiting for each action's input: the previous blocks'
+//! output or the following blocks' gradient.
 //!
-//! The backward passes of a run of blocks are in ascending order of microbatches in every schedule.
-//! So gradients are added in the same order, and the schedule changes no bit of the result.
+//! A *run* is a range of consecutive model blocks on one stage (a "model chunk" in Megatron).
+//!
+//! Every schedule executes a run's backward passes in ascending microbatch order. Gradients are
+//! therefore summed in the same order, and results are bit-identical across schedules.
 
 use std::ops::Range;
 
-use api::job::Schedule;
+use api::job::PipelineSchedule;
 
-/// What an action computes.
+/// The pass that an action computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Pass {
+pub enum PassKind {
     /// The forward pass.
     Forward,
     /// The whole backward pass.
     Backward,
-    /// The part of the backward pass that the stage before waits for: the gradient of the input.
+    /// The input gradient: the part of the backward pass that the previous stage waits for.
     BackwardInput,
     /// The rest of the backward pass: the gradients of the weights.
     BackwardWeights,
 }
 
-/// One microbatch through one run of blocks.
+/// A pass of one microbatch through one run of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Action {
-    /// What to compute.
-    pub pass: Pass,
-    /// Which microbatch, from 0.
+pub struct StageAction {
+    /// The pass to compute.
+    pub pass: PassKind,
+    /// The microbatch index.
     pub microbatch: usize,
-    /// Which of the rank's runs of blocks, from 0. See [`Pipeline::position`].
+    /// The index of the run on this rank. See [`PipelineSchedule::position`].
     pub run: usize,
 }
 
-/// What a schedule depends on.
+/// The parameters that determine every stage's action list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pipeline {
-    /// The order.
-    pub schedule: Schedule,
+pub struct PipelineLayout {
+    /// The scheduling strategy.
+    pub schedule: PipelineSchedule,
     /// Number of stages, each on a rank of its own.
     pub stages: usize,
     /// Number of microbatches that pass through the pipeline in a step.
@@ -48,72 +50,85 @@ pub struct Pipeline {
     pub runs: usize,
 }
 
-impl Pipeline {
-    /// A pipeline with the usual number of runs: two if it is interleaved.
-    pub fn new(schedule: Schedule, stages: usize, microbatches: usize) -> Self {
-        let runs = if schedule == Schedule::Interleaved && stages > 1 { 2 } else { 1 };
+impl PipelineLayout {
+    /// Creates a schedule with two runs per stage if it is interleaved, otherwise one.
+    pub fn new(schedule: PipelineSchedule, stages: usize, microbatches: usize) -> Self {
+        let runs = if schedule == PipelineSchedule::Interleaved && stages > 1 { 2 } else { 1 };
         Self { schedule, stages, microbatches, runs }
     }
 
-    /// The place of a stage's run among all runs of the model. A microbatch passes through the first
-    /// run of every stage, then through the second of every stage, and so on.
+    /// Returns the index of a stage's run within the whole model. A microbatch passes through the
+    /// first run of every stage, then through the second, and so on.
     pub fn position(&self, stage: usize, run: usize) -> usize {
         run * self.stages + stage
     }
 
-    /// What a stage does in a step, in this order.
-    pub fn actions(&self, stage: usize) -> Vec<Action> {
-        let forward = self.order(|runs| runs.collect());
-        let backward = self.order(|runs| runs.rev().collect());
-        let splits = self.schedule == Schedule::ZeroBubble;
-        // Later stages wait less before their first backward pass, and more after their last one.
-        // They keep gradients of weights for that time.
-        let postponed = if splits { stage } else { 0 };
+    /// Returns a stage's actions for one step, in execution order.
+    pub fn actions(&self, stage: usize) -> Vec<StageAction> {
+        let forward = self.execution_order(|runs| runs.collect());
+        let backward = self.execution_order(|runs| runs.rev().collect());
+        let splits_backward = self.schedule == PipelineSchedule::ZeroBubble;
+        // Later stages idle less before their first backward pass and more after their last one, so
+        // they defer weight gradients to fill that time.
+        let weight_pass_delay = if splits_backward { stage } else { 0 };
 
         let mut actions = Vec::with_capacity(3 * forward.len());
-        let mut add = |pass, (microbatch, run)| actions.push(Action { pass, microbatch, run });
-        let (first, rest) = forward.split_at(self.forward_first(stage).min(forward.len()));
-        first.iter().for_each(|&unit| add(Pass::Forward, unit));
-        let mut rest = rest.iter();
+        let mut add = |pass, (microbatch, run)| actions.push(StageAction { pass, microbatch, run });
+        let (warmup, remaining_forward) =
+            forward.split_at(self.warmup_passes(stage).min(forward.len()));
+        warmup.iter().for_each(|&unit| add(PassKind::Forward, unit));
+
+        let mut remaining_forward = remaining_forward.iter();
         for (index, &unit) in backward.iter().enumerate() {
-            rest.next().into_iter().for_each(|&unit| add(Pass::Forward, unit));
-            add(if splits { Pass::BackwardInput } else { Pass::Backward }, unit);
-            if splits && index >= postponed {
-                add(Pass::BackwardWeights, backward[index - postponed]);
+            remaining_forward.next().into_iter().for_each(|&unit| add(PassKind::Forward, unit));
+            add(if splits_backward { PassKind::BackwardInput } else { PassKind::Backward }, unit);
+            if splits_backward && index >= weight_pass_delay {
+                add(PassKind::BackwardWeights, backward[index - weight_pass_delay]);
             }
         }
-        let left = backward.len().saturating_sub(postponed);
-        backward[left..].iter().filter(|_| splits).for_each(|&u| add(Pass::BackwardWeights, u));
+
+        let first_delayed = backward.len().saturating_sub(weight_pass_delay);
+        backward[first_delayed..]
+            .iter()
+            .filter(|_| splits_backward)
+            .for_each(|&unit| add(PassKind::BackwardWeights, unit));
         actions
     }
 
-    /// Number of forward passes before a stage alternates between forward and backward passes.
-    fn forward_first(&self, stage: usize) -> usize {
+    /// Returns the number of forward passes before a stage starts alternating forward and backward
+    /// passes.
+    fn warmup_passes(&self, stage: usize) -> usize {
         let stages_after = self.stages - stage - 1;
         match self.schedule {
-            Schedule::Gpipe => self.microbatches * self.runs,
-            Schedule::OneForwardOneBackward | Schedule::ZeroBubble => stages_after,
-            Schedule::Interleaved => {
-                let largest = self.groups().map(|group| group.len()).max().unwrap_or(0);
-                2 * stages_after + (self.runs - 1) * largest
+            PipelineSchedule::Gpipe => self.microbatches * self.runs,
+            PipelineSchedule::OneForwardOneBackward | PipelineSchedule::ZeroBubble => stages_after,
+            PipelineSchedule::Interleaved => {
+                let largest_group =
+                    self.microbatch_groups().map(|group| group.len()).max().unwrap_or(0);
+                2 * stages_after + (self.runs - 1) * largest_group
             }
         }
     }
 
-    /// All (microbatch, run), with the runs of each group of microbatches in the given order.
-    fn order(&self, runs: impl Fn(Range<usize>) -> Vec<usize>) -> Vec<(usize, usize)> {
-        let runs = runs(0..self.runs);
-        let of_group = |group: Range<usize>| {
+    /// Returns all (microbatch, run) pairs. `order_runs` orders the runs within each microbatch
+    /// group.
+    fn execution_order(
+        &self,
+        order_runs: impl Fn(Range<usize>) -> Vec<usize>,
+    ) -> Vec<(usize, usize)> {
+        let runs = order_runs(0..self.runs);
+        let group_units = |group: Range<usize>| {
             runs.iter().flat_map(move |&run| group.clone().map(move |microbatch| (microbatch, run)))
         };
-        self.groups().flat_map(of_group).collect()
+        self.microbatch_groups().flat_map(group_units).collect()
     }
 
-    /// The microbatches that pass through one run after another: as many as there are stages, or a
-    /// few more, so that no stage waits for the first of them to return.
-    fn groups(&self) -> impl Iterator<Item = Range<usize>> {
+    /// Splits the microbatches into groups that pass through the runs together. A group has one
+    /// microbatch per stage, or a few more, so that no stage idles until the first one comes back.
+    fn microbatch_groups(&self) -> impl Iterator<Item = Range<usize>> {
         let microbatches = self.microbatches;
-        let groups = (microbatches / self.stages).max(1);
-        (0..groups).map(move |i| i * microbatches / groups..(i + 1) * microbatches / groups)
+        let group_count = (microbatches / self.stages).max(1);
+        (0..group_count)
+            .map(move |i| i * microbatches / group_count..(i + 1) * microbatches / group_count)
     }
 }

@@ -1,31 +1,31 @@
-//! Follows the schedules of all stages with given times: how long a step takes, how long the stages
-//! wait, and how many microbatches they keep.
+//! Simulates a pipeline schedule to find its step time, idle time and peak number of microbatches
+//! in flight. A run is a range of consecutive model blocks on one stage.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use super::schedule::{Action, Pass, Pipeline};
+use super::schedule::{PassKind, PipelineLayout, StageAction};
 
 /// How long one microbatch takes in one run of blocks, in any unit.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Times {
+pub struct PassDurations {
     /// The forward pass.
     pub forward: f64,
     /// The part of the backward pass that computes the gradient of the input.
     pub backward_input: f64,
     /// The part of the backward pass that computes the gradients of the weights.
     pub backward_weights: f64,
-    /// Until what a stage has sent is at the next one. The sender computes meanwhile.
+    /// The transfer time to the next stage. The sender keeps computing meanwhile.
     pub communication: f64,
 }
 
-impl Times {
-    fn of(&self, pass: Pass) -> f64 {
+impl PassDurations {
+    fn for_pass(&self, pass: PassKind) -> f64 {
         match pass {
-            Pass::Forward => self.forward,
-            Pass::Backward => self.backward_input + self.backward_weights,
-            Pass::BackwardInput => self.backward_input,
-            Pass::BackwardWeights => self.backward_weights,
+            PassKind::Forward => self.forward,
+            PassKind::Backward => self.backward_input + self.backward_weights,
+            PassKind::BackwardInput => self.backward_input,
+            PassKind::BackwardWeights => self.backward_weights,
         }
     }
 }
@@ -33,115 +33,137 @@ impl Times {
 /// When each action runs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timeline {
-    /// For each stage its actions, each with its begin and end.
-    pub stages: Vec<Vec<(Action, f64, f64)>>,
+    /// Each stage's actions, with their start and end times.
+    pub stages: Vec<Vec<(StageAction, f64, f64)>>,
     /// When the last action ends.
     pub total: f64,
-    /// Share of the time in which the stages wait, on average.
+    /// The average fraction of time that a stage is idle.
     pub bubble: f64,
-    /// For each stage, how many forward passes it keeps at most at the same time. With several runs of
-    /// blocks, a microbatch counts once for each run.
-    pub kept: Vec<usize>,
+    /// The peak number of forward passes whose activations each stage holds. A microbatch counts
+    /// once per run of blocks.
+    pub peak_in_flight: Vec<usize>,
 }
 
-/// Stages that wait for each other, each with the action that cannot begin.
+/// The deadlocked stages, each with the action that cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("these stages wait for each other: {0:?}")]
-pub struct Deadlock(pub Vec<(usize, Action)>);
+pub struct Deadlock(pub Vec<(usize, StageAction)>);
 
-/// Follows the lists of all stages.
+/// Simulates the action lists of all stages.
 ///
 /// # Errors
-/// If stages wait for each other.
+/// Fails if the stages deadlock.
 pub fn simulate(
-    pipeline: &Pipeline,
-    lists: &[Vec<Action>],
-    times: &Times,
+    pipeline: &PipelineLayout,
+    action_lists: &[Vec<StageAction>],
+    durations: &PassDurations,
 ) -> Result<Timeline, Deadlock> {
-    let mut ended: HashMap<(Pass, usize, usize), f64> = HashMap::new();
-    let mut stages: Vec<Vec<(Action, f64, f64)>> = vec![Vec::new(); lists.len()];
+    let mut finish_times: HashMap<(PassKind, usize, usize), f64> = HashMap::new();
+    let mut stages: Vec<Vec<(StageAction, f64, f64)>> = vec![Vec::new(); action_lists.len()];
     loop {
-        let before = ended.len();
-        for (stage, (list, done)) in lists.iter().zip(&mut stages).enumerate() {
-            for &action in &list[done.len()..] {
+        let finished_before = finish_times.len();
+        for (stage, (actions, completed_actions)) in
+            action_lists.iter().zip(&mut stages).enumerate()
+        {
+            for &action in &actions[completed_actions.len()..] {
                 let position = pipeline.position(stage, action.run);
-                let Some(ready) = ready(pipeline, &ended, action, position, times) else { break };
-                let begin = done.last().map_or(0.0, |&(_, _, end)| end).max(ready);
-                let end = begin + times.of(action.pass);
-                done.push((action, begin, end));
-                ended.insert((kind(action.pass), action.microbatch, position), end);
+                let Some(ready_at) =
+                    inputs_ready_at(pipeline, &finish_times, action, position, durations)
+                else {
+                    break;
+                };
+                let start = completed_actions.last().map_or(0.0, |&(_, _, end)| end).max(ready_at);
+                let end = start + durations.for_pass(action.pass);
+                completed_actions.push((action, start, end));
+                finish_times
+                    .insert((dependency_kind(action.pass), action.microbatch, position), end);
             }
         }
-        if ended.len() == before {
+        if finish_times.len() == finished_before {
             break;
         }
     }
-    let waits = |(stage, (list, done)): (usize, (&Vec<Action>, &Vec<_>))| {
-        list.get(done.len()).map(|&action| (stage, action))
-    };
-    let waiting: Vec<_> = lists.iter().zip(&stages).enumerate().filter_map(waits).collect();
-    if !waiting.is_empty() {
-        return Err(Deadlock(waiting));
+
+    let blocked_action =
+        |(stage, (actions, completed_actions)): (usize, (&Vec<StageAction>, &Vec<_>))| {
+            actions.get(completed_actions.len()).map(|&action| (stage, action))
+        };
+    let blocked_stages: Vec<_> =
+        action_lists.iter().zip(&stages).enumerate().filter_map(blocked_action).collect();
+    if !blocked_stages.is_empty() {
+        return Err(Deadlock(blocked_stages));
     }
-    let all = || stages.iter().flatten();
-    let total = all().fold(0.0, |last: f64, &(_, _, end)| last.max(end));
-    let busy: f64 = all().map(|&(_, begin, end)| end - begin).sum();
-    let bubble = 1.0 - busy / (total * lists.len() as f64);
-    Ok(Timeline { total, bubble, kept: lists.iter().map(|list| most_kept(list)).collect(), stages })
+
+    let all_actions = || stages.iter().flatten();
+    let total = all_actions().fold(0.0, |last: f64, &(_, _, end)| last.max(end));
+    let busy_time: f64 = all_actions().map(|&(_, start, end)| end - start).sum();
+    let bubble = 1.0 - busy_time / (total * action_lists.len() as f64);
+    Ok(Timeline {
+        total,
+        bubble,
+        peak_in_flight: action_lists.iter().map(|actions| count_peak_in_flight(actions)).collect(),
+        stages,
+    })
 }
 
-/// The whole backward pass sends the same as its first part.
-fn kind(pass: Pass) -> Pass {
-    if pass == Pass::Backward { Pass::BackwardInput } else { pass }
+/// Treats a full backward pass as `BackwardInput`, since both send the same gradient.
+fn dependency_kind(pass: PassKind) -> PassKind {
+    if pass == PassKind::Backward { PassKind::BackwardInput } else { pass }
 }
 
-/// When everything that an action needs is there; None if that is not known yet.
-fn ready(
-    pipeline: &Pipeline,
-    ended: &HashMap<(Pass, usize, usize), f64>,
-    Action { pass, microbatch, .. }: Action,
+/// Returns when all of an action's inputs are available, or `None` if that is not yet known.
+fn inputs_ready_at(
+    pipeline: &PipelineLayout,
+    finish_times: &HashMap<(PassKind, usize, usize), f64>,
+    StageAction { pass, microbatch, .. }: StageAction,
     position: usize,
-    times: &Times,
+    durations: &PassDurations,
 ) -> Option<f64> {
-    let end = |pass, position| ended.get(&(pass, microbatch, position)).copied();
-    let arrival = |pass, position| Some(end(pass, position)? + times.communication);
-    match kind(pass) {
-        Pass::Forward if position == 0 => Some(0.0),
-        Pass::Forward => arrival(Pass::Forward, position - 1),
-        Pass::BackwardWeights => end(Pass::BackwardInput, position),
-        _ if position + 1 == pipeline.stages * pipeline.runs => end(Pass::Forward, position),
-        _ => end(Pass::Forward, position).and(arrival(Pass::BackwardInput, position + 1)),
+    let finish_time = |pass, position| finish_times.get(&(pass, microbatch, position)).copied();
+    let arrival = |pass, position| Some(finish_time(pass, position)? + durations.communication);
+    match dependency_kind(pass) {
+        PassKind::Forward if position == 0 => Some(0.0),
+        PassKind::Forward => arrival(PassKind::Forward, position - 1),
+        PassKind::BackwardWeights => finish_time(PassKind::BackwardInput, position),
+        _ if position + 1 == pipeline.stages * pipeline.runs => {
+            finish_time(PassKind::Forward, position)
+        }
+        _ => finish_time(PassKind::Forward, position)
+            .and(arrival(PassKind::BackwardInput, position + 1)),
     }
 }
 
-fn most_kept(list: &[Action]) -> usize {
-    let (mut kept, mut most) = (HashSet::new(), 0);
-    for action in list {
+fn count_peak_in_flight(actions: &[StageAction]) -> usize {
+    let mut in_flight = HashSet::new();
+    let mut peak = 0;
+    for action in actions {
         match action.pass {
-            Pass::Forward => _ = kept.insert((action.microbatch, action.run)),
-            Pass::BackwardInput => (),
-            _ => _ = kept.remove(&(action.microbatch, action.run)),
+            PassKind::Forward => _ = in_flight.insert((action.microbatch, action.run)),
+            PassKind::BackwardInput => (),
+            _ => _ = in_flight.remove(&(action.microbatch, action.run)),
         }
-        most = most.max(kept.len());
+        peak = peak.max(in_flight.len());
     }
-    most
+    peak
 }
 
 /// Draws one row per stage and one column per unit of time: `F` forward, `B` backward, `I` gradient
 /// of the input, `W` gradients of the weights, with the microbatch, and the run if there are several.
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let several = self.stages.iter().flatten().any(|(action, _, _)| action.run > 0);
-        let cell = |&(Action { pass, microbatch, run }, begin, end): &(Action, f64, f64)| {
-            let letter = match pass {
-                Pass::Forward => 'F',
-                Pass::Backward => 'B',
-                Pass::BackwardInput => 'I',
-                Pass::BackwardWeights => 'W',
+        let has_multiple_runs = self.stages.iter().flatten().any(|(action, _, _)| action.run > 0);
+        let cell =
+            |&(StageAction { pass, microbatch, run }, start, end): &(StageAction, f64, f64)| {
+                let letter = match pass {
+                    PassKind::Forward => 'F',
+                    PassKind::Backward => 'B',
+                    PassKind::BackwardInput => 'I',
+                    PassKind::BackwardWeights => 'W',
+                };
+                let run = if has_multiple_runs { format!(".{run}") } else { String::new() };
+                (format!("{letter}{microbatch}{run}"), start.round() as usize..end.round() as usize)
             };
-            let run = if several { format!(".{run}") } else { String::new() };
-            (format!("{letter}{microbatch}{run}"), begin.round() as usize..end.round() as usize)
-        };
+
         let rows: Vec<Vec<_>> =
             self.stages.iter().map(|stage| stage.iter().map(cell).collect()).collect();
         let width = rows.iter().flatten().map(|(text, _)| text.len()).max().unwrap_or(0) + 1;

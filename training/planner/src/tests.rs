@@ -1,59 +1,62 @@
-//! The estimates beside measurements on a processor, and beside the simulator of pipelines.
+//! Compares the planner's estimates with CPU measurements and with the pipeline simulator.
 
 use algorithms::TransformerSizes;
 use api::JobSpec;
-use api::job::{Determinism, Planning, Precision, Recompute, Schedule};
+use api::job::{Determinism, PipelineSchedule, PlanningMode, Precision, Recompute};
 
-use super::device::{Cluster, Device};
-use super::formulas::{Mesh, Workload, parameters};
-use super::memory::{kept_microbatches, memory};
-use super::search::{Plans, settle};
+use super::device::{ClusterTopology, DeviceProfile};
+use super::formulas::{ParallelLayout, Workload, total_parameters};
+use super::memory::{estimate_memory, max_microbatches_in_flight};
+use super::search::{RankedPlans, resolve_auto_plan};
 use super::time::step_time;
-use crate::{Pipeline, Times, simulate};
+use crate::{PassDurations, PipelineLayout, simulate};
 
-/// The model `gpt` of benches/train.py: 1,568 tokens per second with AVX-512.
+/// The `gpt` model in benches/train.py reaches 1,568 tokens per second with AVX-512.
 #[test]
-fn a_processor_is_calibrated_with_our_benchmark() {
+fn cpu_estimate_matches_the_benchmark() {
     let sizes = TransformerSizes {
         layers: 6,
         width: 384,
         heads: 6,
         key_value_heads: 6,
         head_size: 64,
-        head_norms: false,
-        adapter: 0,
+        has_qk_norm: false,
+        adapter_params_per_layer: 0,
         mlp_width: 4 * 384,
-        gated: false,
+        has_gated_mlp: false,
         vocabulary: 256,
-        tied: false,
+        has_tied_embeddings: false,
         sequence_length: 128,
     };
-    let work = Workload { sizes, microbatch: 8, ..WORK };
-    let plans = Plans::of(&work, &cluster(1, 1, "cpu"));
-    let best = plans.recommended().expect("it fits");
-    let speed = 8.0 * 128.0 / best.seconds();
-    assert!((speed / 1568.0 - 1.0).abs() < 0.02, "{speed}");
+    let workload = Workload { sizes, microbatch_size: 8, ..BASE_WORKLOAD };
+
+    let plans = RankedPlans::search(&workload, &cluster(1, 1, "cpu"));
+    let plan = plans.recommended().expect("it fits");
+    let tokens_per_second = 8.0 * 128.0 / plan.seconds();
+    assert!((tokens_per_second / 1568.0 - 1.0).abs() < 0.02, "{tokens_per_second}");
 }
 
-/// The peak memory of a rank that trains SmolLM2-135M, as benches/train.py measures it.
+/// The expected values are the peak memory per rank when training SmolLM2-135M, measured by
+/// benches/train.py.
 #[test]
-fn memory_is_near_what_was_measured() {
+fn memory_estimate_matches_measurements() {
     let sizes = TransformerSizes {
         layers: 30,
         width: 576,
         heads: 9,
         key_value_heads: 3,
         head_size: 64,
-        head_norms: false,
-        adapter: 0,
+        has_qk_norm: false,
+        adapter_params_per_layer: 0,
         mlp_width: 1536,
-        gated: true,
+        has_gated_mlp: true,
         vocabulary: 49_152,
-        tied: true,
+        has_tied_embeddings: true,
         sequence_length: 32,
     };
-    let device = Device::named("cpu").expect("known");
-    for (data, zero, tensor, pipeline, copies, measured) in [
+    let device = DeviceProfile::from_name("cpu").expect("known");
+
+    for (data, zero, tensor, pipeline, copies, measured_mib) in [
         (1, 0, 1, 1, true, 4658.0),
         (2, 0, 1, 1, true, 3444.0),
         (2, 1, 1, 1, true, 4027.0),
@@ -71,119 +74,146 @@ fn memory_is_near_what_was_measured() {
         (2, 0, 1, 2, true, 2295.0),
     ] {
         let (schedule, recompute) = Default::default();
-        let work = Workload { sizes, lanes: 4, copies, ..WORK };
-        let mesh = Mesh { data, zero, tensor, pipeline, schedule, recompute };
-        let estimate = memory(&work, &mesh, &device).total() / f64::from(1 << 20);
-        println!("{estimate:.0} MiB, measured {measured} MiB: {mesh:?}");
-        assert!((estimate / measured - 1.0).abs() < 0.1);
+        let workload = Workload { sizes, lanes: 4, replicates_state: copies, ..BASE_WORKLOAD };
+        let mesh = ParallelLayout { data, zero, tensor, pipeline, schedule, recompute };
+        let estimate = estimate_memory(&workload, &mesh, &device).total() / f64::from(1 << 20);
+        println!("{estimate:.0} MiB, measured {measured_mib} MiB: {mesh:?}");
+        assert!((estimate / measured_mib - 1.0).abs() < 0.1);
     }
 }
 
-const SIZES: TransformerSizes = TransformerSizes {
+const LLAMA_3_8B: TransformerSizes = TransformerSizes {
     layers: 32,
     width: 4096,
     heads: 32,
     key_value_heads: 8,
     head_size: 128,
-    head_norms: false,
-    adapter: 0,
+    has_qk_norm: false,
+    adapter_params_per_layer: 0,
     mlp_width: 14336,
-    gated: true,
+    has_gated_mlp: true,
     vocabulary: 128_256,
-    tied: false,
+    has_tied_embeddings: false,
     sequence_length: 8192,
 };
 
-const WORK: Workload = Workload {
-    sizes: SIZES,
-    microbatch: 1,
-    per_lane: 1,
+const BASE_WORKLOAD: Workload = Workload {
+    sizes: LLAMA_3_8B,
+    microbatch_size: 1,
+    microbatches_per_lane: 1,
     lanes: 1,
     moments: 2,
-    copies: true,
+    replicates_state: true,
     precision: Precision::Bf16,
     determinism: Determinism::Strict,
 };
 
-fn cluster(hosts: usize, ranks_per_host: usize, gpu: &str) -> Cluster {
-    Cluster { hosts, ranks_per_host, device: Device::named(gpu).expect("known") }
+fn cluster(hosts: usize, ranks_per_host: usize, device_name: &str) -> ClusterTopology {
+    ClusterTopology {
+        hosts,
+        ranks_per_host,
+        device: DeviceProfile::from_name(device_name).expect("known"),
+    }
 }
 
 #[test]
-fn a_llama_3_8b_has_its_published_number_of_parameters() {
-    assert_eq!(parameters(&SIZES).round(), 8_030_261_248.0 - 4096.0);
+fn llama_3_8b_parameter_count_matches_published() {
+    assert_eq!(total_parameters(&LLAMA_3_8B).round(), 8_030_261_248.0 - 4096.0);
 }
 
 #[test]
-fn estimates_of_pipelines_agree_with_the_simulator() {
-    // Products take most of the time, so that the three passes are about equally long.
-    let sizes = TransformerSizes { vocabulary: 0, sequence_length: 1024, ..SIZES };
-    let work = Workload { sizes, per_lane: 4, lanes: 8, precision: Precision::F32, ..WORK };
+fn pipeline_estimates_match_the_simulator() {
+    // Matmuls dominate, so the three passes take about the same time.
+    let sizes = TransformerSizes { vocabulary: 0, sequence_length: 1024, ..LLAMA_3_8B };
+    let workload = Workload {
+        sizes,
+        microbatches_per_lane: 4,
+        lanes: 8,
+        precision: Precision::F32,
+        ..BASE_WORKLOAD
+    };
     for schedule in [
-        Schedule::Gpipe,
-        Schedule::OneForwardOneBackward,
-        Schedule::Interleaved,
-        Schedule::ZeroBubble,
+        PipelineSchedule::Gpipe,
+        PipelineSchedule::OneForwardOneBackward,
+        PipelineSchedule::Interleaved,
+        PipelineSchedule::ZeroBubble,
     ] {
         let recompute = Recompute::None;
-        let mesh = Mesh { data: 1, zero: 0, tensor: 1, pipeline: 4, schedule, recompute };
-        let pipeline = Pipeline::new(schedule, 4, work.microbatches(&mesh));
-        let lists: Vec<_> = (0..4).map(|stage| pipeline.actions(stage)).collect();
-        let times =
-            Times { forward: 1.0, backward_input: 1.0, backward_weights: 1.0, communication: 0.0 };
-        let simulated = simulate(&pipeline, &lists, &times).expect("no deadlock");
-        for (stage, kept) in simulated.kept.iter().enumerate() {
-            let kept = *kept as f64 / pipeline.runs as f64;
-            assert_eq!(kept_microbatches(&mesh, 32, stage), kept, "{schedule:?} {stage}");
+        let mesh = ParallelLayout { data: 1, zero: 0, tensor: 1, pipeline: 4, schedule, recompute };
+        let pipeline = PipelineLayout::new(schedule, 4, workload.microbatches(&mesh));
+        let action_lists: Vec<_> = (0..4).map(|stage| pipeline.actions(stage)).collect();
+        let times = PassDurations {
+            forward: 1.0,
+            backward_input: 1.0,
+            backward_weights: 1.0,
+            communication: 0.0,
+        };
+        let timeline = simulate(&pipeline, &action_lists, &times).expect("no deadlock");
+
+        for (stage, in_flight) in timeline.peak_in_flight.iter().enumerate() {
+            let in_flight = *in_flight as f64 / pipeline.runs as f64;
+            assert_eq!(
+                max_microbatches_in_flight(&mesh, 32, stage),
+                in_flight,
+                "{schedule:?} {stage}"
+            );
         }
+
         for device in ["cpu", "h100"] {
-            let time = step_time(&work, &mesh, &cluster(1, 4, device));
+            let time = step_time(&workload, &mesh, &cluster(1, 4, device));
             let bubble = time.bubble / (time.compute + time.bubble);
-            assert!((bubble - simulated.bubble).abs() < 0.03, "{schedule:?}, {device}: {bubble}");
+            assert!((bubble - timeline.bubble).abs() < 0.03, "{schedule:?}, {device}: {bubble}");
         }
     }
 }
 
 #[test]
-fn a_model_that_fits_is_not_divided_more_than_needed() {
-    let work = Workload { per_lane: 2, lanes: 8, ..WORK };
-    let plans = Plans::of(&work, &cluster(1, 8, "h200"));
-    let Mesh { data, pipeline, tensor, .. } = plans.recommended().expect("it fits").mesh;
+fn model_that_fits_uses_only_data_parallelism() {
+    let workload = Workload { microbatches_per_lane: 2, lanes: 8, ..BASE_WORKLOAD };
+    let plans = RankedPlans::search(&workload, &cluster(1, 8, "h200"));
+    let ParallelLayout { data, pipeline, tensor, .. } = plans.recommended().expect("it fits").mesh;
     assert_eq!((data, pipeline, tensor), (8, 1, 1));
 }
 
 #[test]
-fn tf32_speeds_up_the_products_and_bf16_also_attention() {
-    let best = |precision, sequence_length| {
-        let sizes = TransformerSizes { layers: 1, vocabulary: 256, sequence_length, ..SIZES };
-        let plans = Plans::of(&Workload { sizes, precision, ..WORK }, &cluster(1, 1, "h100"));
+fn tf32_speeds_up_matmuls_and_bf16_also_speeds_up_attention() {
+    let step_seconds = |precision, sequence_length| {
+        let sizes = TransformerSizes { layers: 1, vocabulary: 256, sequence_length, ..LLAMA_3_8B };
+        let plans = RankedPlans::search(
+            &Workload { sizes, precision, ..BASE_WORKLOAD },
+            &cluster(1, 1, "h100"),
+        );
         plans.recommended().expect("it fits").seconds()
     };
-    let [f32, tf32, bf16] =
-        [Precision::F32, Precision::Tf32, Precision::Bf16].map(|precision| best(precision, 1024));
+
+    let [f32, tf32, bf16] = [Precision::F32, Precision::Tf32, Precision::Bf16]
+        .map(|precision| step_seconds(precision, 1024));
     assert!(f32 > 2.0 * tf32 && tf32 > bf16, "{f32} {tf32} {bf16}");
-    // With so long a text, nearly all work is attention.
+
+    // At this sequence length, attention dominates.
     let [f32, tf32, bf16] =
-        [Precision::F32, Precision::Tf32, Precision::Bf16].map(|it| best(it, 1 << 16));
+        [Precision::F32, Precision::Tf32, Precision::Bf16].map(|it| step_seconds(it, 1 << 16));
     assert!(f32 < 1.3 * tf32 && tf32 > 4.0 * bf16, "{f32} {tf32} {bf16}");
 }
 
 #[test]
-fn ordered_sums_are_slower_between_hosts() {
+fn deterministic_reduction_is_slower_across_hosts() {
     let (schedule, recompute) = Default::default();
-    let mesh = Mesh { data: 64, zero: 0, tensor: 1, pipeline: 1, schedule, recompute };
-    let sizes = TransformerSizes { sequence_length: 128, ..SIZES };
+    let mesh = ParallelLayout { data: 64, zero: 0, tensor: 1, pipeline: 1, schedule, recompute };
+    let sizes = TransformerSizes { sequence_length: 128, ..LLAMA_3_8B };
     let [ordered, relaxed] = [Determinism::Strict, Determinism::Relaxed].map(|determinism| {
-        let work = Workload { sizes, lanes: 64, determinism, ..WORK };
-        step_time(&work, &mesh, &cluster(8, 8, "h100")).communication
+        let workload = Workload { sizes, lanes: 64, determinism, ..BASE_WORKLOAD };
+        step_time(&workload, &mesh, &cluster(8, 8, "h100")).communication
     });
     assert!(ordered > 3.0 * relaxed && relaxed > 0.0, "{ordered} {relaxed}");
 }
 
 #[test]
-fn the_reason_why_nothing_fits_says_how_much_memory_is_missing() {
-    let work = Workload { microbatch: 8, ..WORK };
-    let error = Plans::of(&work, &cluster(1, 1, "a100")).recommended().expect_err("too large");
+fn infeasible_plan_reports_the_memory_shortfall() {
+    let workload = Workload { microbatch_size: 8, ..BASE_WORKLOAD };
+    let error = RankedPlans::search(&workload, &cluster(1, 1, "a100"))
+        .recommended()
+        .expect_err("too large");
     assert!(error.to_string().contains("GiB too much"), "{error}");
 }
 
@@ -191,19 +221,24 @@ const JOB: &str = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps 
                    train = { uri = \"file://x\" }\n[parallel]\nplan = \"auto\"\n[resources]\nranks = 4\n";
 
 #[test]
-fn a_submitted_job_has_the_values_of_the_recommended_plan() {
-    let parse = |set: &[String]| {
-        let mut spec = JobSpec::parse(JOB, "job.toml", "/".as_ref(), set).expect("valid");
-        let schema = algorithms::algorithm(&spec.algorithm).expect("known").schema();
+fn auto_plan_resolves_to_explicit_settings() {
+    let parse = |overrides: &[String]| {
+        let mut spec = JobSpec::parse(JOB, "job.toml", "/".as_ref(), overrides).expect("valid");
+        let schema = algorithms::find_algorithm(&spec.algorithm).expect("known").schema();
         spec.resolve(&schema).expect("valid");
         spec
     };
+
     let mut spec = parse(&[]);
-    assert_eq!(settle(&mut spec).expect("it fits"), None);
-    let assumed = settle(&mut parse(&["resources.device=cuda".to_owned()])).expect("it fits");
-    assert!(assumed.is_some_and(|text| text.contains("h100 with 80")));
-    assert_eq!(spec.parallel.plan, Planning::Manual);
+    assert_eq!(resolve_auto_plan(&mut spec).expect("it fits"), None);
+    let assumption_note =
+        resolve_auto_plan(&mut parse(&["resources.device=cuda".to_owned()])).expect("it fits");
+    assert!(assumption_note.is_some_and(|text| text.contains("h100 with 80")));
+    assert_eq!(spec.parallel.plan, PlanningMode::Manual);
     assert!(!serde_json::to_string(&spec).expect("plain values").contains("auto"));
-    let mut elastic = parse(&["resources.ranks={min=1,max=4}".to_owned()]);
-    assert!(settle(&mut elastic).expect_err("elastic").to_string().contains("1..4"));
+
+    let mut elastic_spec = parse(&["resources.ranks={min=1,max=4}".to_owned()]);
+    assert!(
+        resolve_auto_plan(&mut elastic_spec).expect_err("elastic").to_string().contains("1..4")
+    );
 }

@@ -1,200 +1,278 @@
-//! How long a step takes.
+//! Estimates the duration of a training step.
 //!
 //! Sources: Narayanan et al. 2021, "Efficient large-scale language model training on GPU clusters using Megatron-LM"; Qi et
 //! al. 2023, "Zero bubble pipeline parallelism".
 
-use api::job::{Determinism, Precision, Schedule};
+use api::job::{Determinism, PipelineSchedule, Precision};
 use serde::Serialize;
 
-use super::device::Cluster;
-use super::formulas::{F32, Mesh, Workload, layers_per_stage, only, query_width};
-use super::kernels::Rank;
+use super::device::ClusterTopology;
+use super::formulas::{
+    F32_BYTES, ParallelLayout, Workload, amount_if, layers_per_stage, query_width,
+};
+use super::kernels::GpuCostModel;
 
-/// Share of a connection's bandwidth that exchanges reach.
-pub(super) const REACHED: f64 = 0.8;
-/// Share of the exchanges of ZeRO 2 and 3 that computation does not hide.
-const EXPOSED: f64 = 0.34;
-/// Seconds of a call of NCCL, besides its bytes.
-const LATENCY: f64 = 15e-6;
-/// Speed of fused attention, relative to other matrix products: its matrices are small. This and the next two are not for
-/// our GPU kernels, which [`super::kernels`] counts.
-pub(super) const ATTENTION: f64 = 0.3;
+/// The fraction of link bandwidth that collectives achieve.
+pub(super) const LINK_EFFICIENCY: f64 = 0.8;
+/// The fraction of ZeRO 2 and 3 communication that does not overlap with computation.
+const ZERO_EXPOSED_FRACTION: f64 = 0.34;
+/// The fixed cost of an NCCL call.
+const NCCL_LATENCY_SECONDS: f64 = 15e-6;
+/// The speed of fused attention relative to other matmuls; its matrices are small. This constant
+/// and the next two do not apply to Cohort's GPU kernels, which [`super::kernels`] models.
+pub(super) const ATTENTION_EFFICIENCY: f64 = 0.3;
 /// Values that a layer reads or writes per feature and token, besides matrix products.
-pub(super) const TRAFFIC: f64 = 60.0;
-/// Share of this for norms, sums and dropout between the matrices (Korthikanti et al. 2022, table 2).
-pub(super) const BETWEEN: f64 = 10.0 / 34.0;
+pub(super) const MEMORY_ACCESSES_PER_VALUE: f64 = 60.0;
+/// The fraction of that traffic caused by norms, additions and dropout between the matmuls
+/// (Korthikanti et al. 2022, table 2).
+pub(super) const REPLICATED_TRAFFIC_FRACTION: f64 = 10.0 / 34.0;
 
-/// Time of a step in seconds.
+/// The breakdown of a step's duration, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct StepTime {
     /// Forward and backward passes of the slowest stage.
     pub compute: f64,
     /// Waiting for other stages.
     pub bubble: f64,
-    /// Exchanges between ranks that computation does not hide.
+    /// Communication that does not overlap with computation.
     pub communication: f64,
-    /// The optimiser.
+    /// The optimizer update.
     pub update: f64,
 }
 
 impl StepTime {
-    /// All together.
+    /// Returns the sum of all components.
     pub fn total(&self) -> f64 {
         self.compute + self.bubble + self.communication + self.update
     }
 }
 
-/// Seconds of the parts of a step, on a rank of the last stage, which is the slowest.
-pub(super) struct Parts {
-    /// Of one microbatch in one layer, with the sums over the tensor group.
+/// The duration in seconds of each part of a step on the last stage, which is the slowest.
+pub(super) struct StepComponents {
+    /// Per microbatch and layer, including tensor-parallel all-reduces.
     pub forward: f64,
     pub backward: f64,
-    /// The share of `backward` that no other stage waits for.
-    pub gradients_of_weights: f64,
-    /// Of one microbatch outside the layers.
-    pub ends: f64,
-    /// One microbatch goes to the next stage.
-    pub send: f64,
-    /// Of the whole step from here on: the sums of the microbatches' gradients.
-    pub sums: f64,
-    /// The exchanges of the data ranks.
-    pub gradients: f64,
-    pub weights: f64,
-    /// The share of a pass during which they can run.
+    /// The part of `backward` that no other stage waits for.
+    pub weight_gradients: f64,
+    /// Per microbatch.
+    pub embedding_and_head: f64,
+    /// The time to send one microbatch to the next stage.
+    pub stage_transfer: f64,
+    /// The time to sum the microbatch gradients. This and the following times are per step.
+    pub gradient_accumulation: f64,
+    /// Communication between data-parallel ranks.
+    pub gradient_sync: f64,
+    pub weight_sync: f64,
+    /// The fraction of a pass that data-parallel communication can overlap with.
     pub overlap: f64,
     pub update: f64,
 }
 
-/// The time of a step.
-pub fn step_time(work: &Workload, mesh: &Mesh, cluster: &Cluster) -> StepTime {
-    let parts = if cluster.device.is_cpu { Parts::on_processor } else { Parts::on_gpu };
-    parts(work, mesh, cluster).scheduled(work, mesh, cluster)
+/// Estimates the duration of a step.
+pub fn step_time(
+    workload: &Workload,
+    mesh: &ParallelLayout,
+    cluster: &ClusterTopology,
+) -> StepTime {
+    let estimate_components =
+        if cluster.device.is_cpu { StepComponents::on_cpu } else { StepComponents::on_gpu };
+    estimate_components(workload, mesh, cluster).to_step_time(workload, mesh, cluster)
 }
 
-/// Seconds in which a ring of ranks scatters or gathers so many bytes.
-pub(super) fn ring(bytes: f64, ranks: usize, stride: usize, cluster: &Cluster) -> f64 {
-    bytes * (1.0 - 1.0 / ranks as f64) / (REACHED * cluster.bandwidth(ranks, stride))
+/// Returns the seconds for a ring reduce-scatter or all-gather of `bytes`.
+pub(super) fn ring_time(bytes: f64, ranks: usize, stride: usize, cluster: &ClusterTopology) -> f64 {
+    bytes * (1.0 - 1.0 / ranks as f64) / (LINK_EFFICIENCY * cluster.bandwidth(ranks, stride))
 }
 
-/// The same if every rank sends each part straight to its owner. Ranks of one host do not add their parts first, so far more
-/// goes through the network.
-fn all_to_all(bytes: f64, ranks: usize, stride: usize, cluster: &Cluster) -> f64 {
-    let on_host = (cluster.ranks_per_host / stride).clamp(1, ranks);
-    let leaving = bytes * (1.0 - on_host as f64 / ranks as f64);
-    ring(bytes, ranks, stride, cluster).max(leaving / (REACHED * cluster.device.network_bandwidth))
+/// Returns the seconds for every rank to send each shard directly to its owner. Ranks on one host
+/// do not reduce first, so far more data crosses the network than in a ring.
+fn all_to_all_time(bytes: f64, ranks: usize, stride: usize, cluster: &ClusterTopology) -> f64 {
+    let ranks_on_host = (cluster.ranks_per_host / stride).clamp(1, ranks);
+    let network_bytes = bytes * (1.0 - ranks_on_host as f64 / ranks as f64);
+    ring_time(bytes, ranks, stride, cluster)
+        .max(network_bytes / (LINK_EFFICIENCY * cluster.device.network_bandwidth))
 }
 
-/// Seconds in which so many bytes for each value of a microbatch go to the next stage.
-pub(super) fn send(bytes: f64, work: &Workload, mesh: &Mesh, cluster: &Cluster) -> f64 {
+/// Returns the seconds to send a microbatch's activations to the next stage.
+pub(super) fn stage_transfer_time(
+    bytes_per_value: f64,
+    workload: &Workload,
+    mesh: &ParallelLayout,
+    cluster: &ClusterTopology,
+) -> f64 {
     let bandwidth = cluster.bandwidth(mesh.pipeline, mesh.tensor * mesh.data);
-    bytes * work.sizes.width as f64 * work.tokens() / (REACHED * bandwidth)
+    bytes_per_value * workload.sizes.width as f64 * workload.microbatch_tokens()
+        / (LINK_EFFICIENCY * bandwidth)
 }
 
-impl Parts {
-    fn on_processor(work: &Workload, mesh: &Mesh, cluster: &Cluster) -> Self {
-        let (sizes, device, tokens) = (&work.sizes, &cluster.device, work.tokens());
+impl StepComponents {
+    fn on_cpu(workload: &Workload, mesh: &ParallelLayout, cluster: &ClusterTopology) -> Self {
+        let sizes = &workload.sizes;
+        let device = &cluster.device;
+        let tokens = workload.microbatch_tokens();
         let [width, sequence] = [sizes.width, sizes.sequence_length].map(|n| n as f64);
-        let (tensor, microbatches) = (mesh.tensor as f64, work.microbatches(mesh) as f64);
-        let rate = device.product_rate(Precision::F32) / tokens;
-        let per_value = F32 / device.memory_bandwidth;
+        let tensor = mesh.tensor as f64;
+        let microbatches = workload.microbatches(mesh) as f64;
+        let rate = device.matmul_flops(Precision::F32) / tokens;
+        let seconds_per_value = F32_BYTES / device.memory_bandwidth;
 
-        let products = 2.0 * mesh.matrices(sizes) / rate;
+        let matmuls = 2.0 * mesh.matrix_parameters_per_rank(sizes) / rate;
         // Every token attends to half of the others on average.
-        let attention =
-            2.0 * query_width(sizes) * sequence / (ATTENTION * rate * mesh.attention_ranks(sizes));
-        let traffic = TRAFFIC * width * tokens * (BETWEEN + (1.0 - BETWEEN) / tensor) * per_value;
-        // Two all-reduces.
-        let exchange = 4.0 * ring(F32 * width * tokens, mesh.tensor, 1, cluster);
-        let forward = products + attention + traffic + exchange;
-        // Attention computes its weights again.
-        let again = 0.5 * attention + mesh.recomputed() * (forward - 0.5 * attention);
+        let attention = 2.0 * query_width(sizes) * sequence
+            / (ATTENTION_EFFICIENCY * rate * mesh.attention_ranks(sizes));
+        let traffic = MEMORY_ACCESSES_PER_VALUE
+            * width
+            * tokens
+            * (REPLICATED_TRAFFIC_FRACTION + (1.0 - REPLICATED_TRAFFIC_FRACTION) / tensor)
+            * seconds_per_value;
+        // Each layer has two all-reduces.
+        let tensor_sync = 4.0 * ring_time(F32_BYTES * width * tokens, mesh.tensor, 1, cluster);
+        let forward = matmuls + attention + traffic + tensor_sync;
+        // Attention recomputes its weights.
+        let recompute_time =
+            0.5 * attention + mesh.recomputed_fraction() * (forward - 0.5 * attention);
 
         let classes = sizes.vocabulary as f64 / tensor;
-        let all = ring(F32 * mesh.own(sizes), mesh.data, mesh.tensor, cluster);
+        let model_ring_time =
+            ring_time(F32_BYTES * mesh.parameters_per_rank(sizes), mesh.data, mesh.tensor, cluster);
         let zero = usize::from(mesh.zero);
         Self {
             forward,
-            backward: 2.0 * (products + attention + traffic) + exchange + again,
-            gradients_of_weights: products,
-            ends: 6.0 * width * classes / rate + 3.0 * classes * tokens * per_value,
-            send: send(F32, work, mesh, cluster),
-            sums: 4.0 * mesh.own(sizes) * per_value * microbatches,
-            gradients: all * [2.0, 1.0, microbatches, microbatches][zero],
-            weights: all * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
+            backward: 2.0 * (matmuls + attention + traffic) + tensor_sync + recompute_time,
+            weight_gradients: matmuls,
+            embedding_and_head: 6.0 * width * classes / rate
+                + 3.0 * classes * tokens * seconds_per_value,
+            stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster),
+            gradient_accumulation: 4.0
+                * mesh.parameters_per_rank(sizes)
+                * seconds_per_value
+                * microbatches,
+            gradient_sync: model_ring_time * [2.0, 1.0, microbatches, microbatches][zero],
+            weight_sync: model_ring_time * [0.0, 1.0, microbatches, 2.0 * microbatches][zero],
             overlap: 1.0,
-            update: 8.0 * mesh.copies(work) * mesh.updated(sizes) * per_value,
+            update: 8.0
+                * mesh.state_copy_count(workload)
+                * mesh.updated_parameters_per_rank(sizes)
+                * seconds_per_value,
         }
     }
 
-    /// Everything that ranks exchange is f32, whatever the precision.
-    fn on_gpu(work: &Workload, mesh: &Mesh, cluster: &Cluster) -> Self {
-        let (sizes, rank) = (&work.sizes, Rank { work, mesh, device: &cluster.device });
-        let (layer, lanes) = (rank.layer(), work.lanes_per_rank(mesh));
-        // A rank sends so many partial sums, if the sum has to keep its order. Otherwise NCCL adds on the way.
+    /// Estimates the components on a GPU. Ranks always communicate in f32, regardless of the job's
+    /// precision.
+    fn on_gpu(workload: &Workload, mesh: &ParallelLayout, cluster: &ClusterTopology) -> Self {
+        let sizes = &workload.sizes;
+        let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
+        let layer = cost_model.layer_cost();
+        let lanes = workload.lanes_per_rank(mesh);
+
+        // With a fixed reduction order, each rank sends `partials` partial sums. Otherwise NCCL
+        // reduces in transit.
         let all_reduce = |bytes: f64, partials: f64, ranks: usize, stride: usize| {
-            let half = ring(bytes, ranks, stride, cluster) + LATENCY;
-            let in_switch = cluster.device.switch_adds && ranks * stride <= cluster.ranks_per_host;
-            match work.determinism {
+            let ring_phase = ring_time(bytes, ranks, stride, cluster) + NCCL_LATENCY_SECONDS;
+            let in_switch =
+                cluster.device.has_in_switch_reduction && ranks * stride <= cluster.ranks_per_host;
+            match workload.determinism {
                 _ if ranks == 1 => 0.0,
                 Determinism::Strict => {
-                    partials * all_to_all(bytes, ranks, stride, cluster) + LATENCY + half
+                    partials * all_to_all_time(bytes, ranks, stride, cluster)
+                        + NCCL_LATENCY_SECONDS
+                        + ring_phase
                 }
-                Determinism::Relaxed if in_switch => {
-                    (bytes / (REACHED * cluster.device.host_bandwidth) + LATENCY).min(2.0 * half)
-                }
-                Determinism::Relaxed => 2.0 * half,
+                Determinism::Relaxed if in_switch => (bytes
+                    / (LINK_EFFICIENCY * cluster.device.host_bandwidth)
+                    + NCCL_LATENCY_SECONDS)
+                    .min(2.0 * ring_phase),
+                Determinism::Relaxed => 2.0 * ring_phase,
             }
         };
-        let sum = all_reduce(F32 * sizes.width as f64 * work.tokens(), 1.0, mesh.tensor, 1);
-        let exchange = sum + only(mesh.attention_ranks(sizes) > 1.0, sum);
-        let forward = layer.forward.seconds() + exchange;
-        let backward = (layer.backward + layer.gradients_of_weights).seconds() + exchange;
 
-        let (own, microbatches) = (F32 * mesh.own(sizes), work.microbatches(mesh) as f64);
+        let tensor_all_reduce = all_reduce(
+            F32_BYTES * sizes.width as f64 * workload.microbatch_tokens(),
+            1.0,
+            mesh.tensor,
+            1,
+        );
+        let tensor_sync =
+            tensor_all_reduce + amount_if(mesh.attention_ranks(sizes) > 1.0, tensor_all_reduce);
+        let forward = layer.forward.seconds() + tensor_sync;
+        let backward = (layer.backward + layer.weight_gradients).seconds() + tensor_sync;
+
+        let parameter_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
+        let microbatches = workload.microbatches(mesh) as f64;
         let gathers = [0.0, 1.0, 1.0, 2.0 * microbatches][usize::from(mesh.zero)];
         Self {
             forward,
-            backward: backward + mesh.recomputed() * forward,
-            gradients_of_weights: layer.gradients_of_weights.seconds(),
-            ends: rank.ends().seconds() + sum + only(mesh.pipeline == 1, sum),
-            send: send(F32, work, mesh, cluster) + LATENCY,
-            sums: rank.sums().seconds(),
-            gradients: match mesh.zero {
-                0 | 1 => all_reduce(own, lanes.count_ones().into(), mesh.data, mesh.tensor),
-                _ => lanes as f64 * all_to_all(own, mesh.data, mesh.tensor, cluster),
+            backward: backward + mesh.recomputed_fraction() * forward,
+            weight_gradients: layer.weight_gradients.seconds(),
+            embedding_and_head: cost_model.embedding_and_head_cost().seconds()
+                + tensor_all_reduce
+                + amount_if(mesh.pipeline == 1, tensor_all_reduce),
+            stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster)
+                + NCCL_LATENCY_SECONDS,
+            gradient_accumulation: cost_model.gradient_accumulation_cost().seconds(),
+            gradient_sync: match mesh.zero {
+                0 | 1 => {
+                    all_reduce(parameter_bytes, lanes.count_ones().into(), mesh.data, mesh.tensor)
+                }
+                _ => {
+                    lanes as f64 * all_to_all_time(parameter_bytes, mesh.data, mesh.tensor, cluster)
+                }
             },
-            weights: gathers * ring(own, mesh.data, mesh.tensor, cluster),
-            // All exchanges share one stream, so the next sum of a tensor group waits for those of the data ranks.
+            weight_sync: gathers * ring_time(parameter_bytes, mesh.data, mesh.tensor, cluster),
+            // All collectives share one stream, so the next tensor-parallel all-reduce waits for
+            // the data-parallel ones.
             overlap: if mesh.tensor > 1 { 0.5 } else { 1.0 },
-            update: rank.update().seconds(),
+            update: cost_model.optimizer_cost().seconds(),
         }
     }
 
-    /// What of the parts waits for others, and what overlaps.
-    pub(super) fn scheduled(&self, work: &Workload, mesh: &Mesh, cluster: &Cluster) -> StepTime {
-        let Self { forward, backward, gradients, weights, overlap, update, .. } = *self;
-        let layers = layers_per_stage(&work.sizes, mesh);
-        let stage = layers * (forward + backward) + self.ends;
-        let compute = stage * work.microbatches(mesh) as f64 + self.sums;
+    /// Combines the components into a step time, accounting for pipeline bubbles and overlap.
+    pub(super) fn to_step_time(
+        &self,
+        workload: &Workload,
+        mesh: &ParallelLayout,
+        cluster: &ClusterTopology,
+    ) -> StepTime {
+        let Self { forward, backward, gradient_sync, weight_sync, overlap, update, .. } = *self;
+        let layers = layers_per_stage(&workload.sizes, mesh);
+        let stage_time = layers * (forward + backward) + self.embedding_and_head;
+        let compute = stage_time * workload.microbatches(mesh) as f64 + self.gradient_accumulation;
 
-        let waiting = match mesh.schedule {
-            Schedule::Gpipe | Schedule::OneForwardOneBackward => forward + backward,
-            Schedule::Interleaved => (forward + backward) / 2.0,
+        let idle_per_layer = match mesh.schedule {
+            PipelineSchedule::Gpipe | PipelineSchedule::OneForwardOneBackward => forward + backward,
+            PipelineSchedule::Interleaved => (forward + backward) / 2.0,
             // Stages that share weights postpone no gradients.
-            Schedule::ZeroBubble if work.sizes.tied => forward + backward,
-            Schedule::ZeroBubble => (forward + backward - 2.0 * self.gradients_of_weights).max(0.0),
+            PipelineSchedule::ZeroBubble if workload.sizes.has_tied_embeddings => {
+                forward + backward
+            }
+            PipelineSchedule::ZeroBubble => {
+                (forward + backward - 2.0 * self.weight_gradients).max(0.0)
+            }
         };
-        let bubble = (mesh.pipeline - 1) as f64 * (layers * waiting + 2.0 * self.send);
+        let bubble =
+            (mesh.pipeline - 1) as f64 * (layers * idle_per_layer + 2.0 * self.stage_transfer);
 
-        let exposed = |exchange: f64, beside: f64| (exchange - overlap * beside).max(0.0);
+        let exposed_time = |transfer_time: f64, concurrent_compute: f64| {
+            (transfer_time - overlap * concurrent_compute).max(0.0)
+        };
         let communication = match mesh.zero {
             // Once per step: the gradients during the last backward pass, the changed weights during the next forward pass.
-            0 | 1 => exposed(gradients, layers * backward) + exposed(weights, layers * forward),
-            _ => exposed(gradients + weights, compute) + EXPOSED * (gradients + weights),
+            0 | 1 => {
+                exposed_time(gradient_sync, layers * backward)
+                    + exposed_time(weight_sync, layers * forward)
+            }
+            _ => {
+                exposed_time(gradient_sync + weight_sync, compute)
+                    + ZERO_EXPOSED_FRACTION * (gradient_sync + weight_sync)
+            }
         };
-        // The copy of another rank's part needs the same gradients.
-        let bandwidth = REACHED * cluster.bandwidth(2, cluster.ranks().div_ceil(2));
-        let copy = (mesh.copies(work) - 1.0) * F32 * mesh.updated(&work.sizes) / bandwidth;
-        StepTime { compute, bubble, communication: communication + copy, update }
+
+        // The backup of another rank's shard needs that shard's gradients too.
+        let bandwidth = LINK_EFFICIENCY * cluster.bandwidth(2, cluster.ranks().div_ceil(2));
+        let backup_transfer = (mesh.state_copy_count(workload) - 1.0)
+            * F32_BYTES
+            * mesh.updated_parameters_per_rank(&workload.sizes)
+            / bandwidth;
+        StepTime { compute, bubble, communication: communication + backup_transfer, update }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads the stacks of all threads of this process. Each thread gets a signal and writes down its
-//! return addresses, and the calling thread then finds their names. A JVM does the same on SIGQUIT.
+//! Dumps the stacks of all threads in this process, like a JVM on SIGQUIT. Each thread records its
+//! return addresses in a signal handler, and the calling thread then resolves them to symbols.
 //!
 //! The names come from the binary's symbol table, and files and lines from its debug information if
 //! there is any. A thread has no frames if it does not handle the signal in time, because a
@@ -11,45 +11,55 @@ mod symbols;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::diagnosis::stacks::{FRAMES_IN_ALL, StackFrame};
+use api::diagnosis::stacks::{MAX_TOTAL_FRAMES, StackFrame};
 
-pub use capture::install;
+pub use capture::install_signal_handler;
 
-/// Time limit for the threads.
-const CAPTURE_WAIT: Duration = Duration::from_millis(500);
+/// How long to wait for the threads to handle the signal.
+const CAPTURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The standard library calls a thread's own code through a function with this name.
-const BEGINNING: &str = "__rust_begin_short_backtrace";
+const THREAD_ENTRY_MARKER: &str = "__rust_begin_short_backtrace";
 
-/// The stacks of all threads except the calling one, with the kernel's thread ids and the innermost
-/// frame first. The text says what is missing, and is empty if nothing is.
+/// Returns the kernel thread id and stack (innermost frame first) of every other thread, and a
+/// warning about missing stacks. The warning is empty if none is missing.
 ///
-/// Takes up to half a second if a thread cannot answer, and the time to read the binary's symbols.
+/// Takes up to half a second if a thread does not respond, plus the time to read the binary's
+/// symbols.
 pub fn dump() -> (Vec<(u32, Vec<StackFrame>)>, String) {
-    let captured = match capture::capture(CAPTURE_WAIT) {
+    let captured = match capture::capture(CAPTURE_TIMEOUT) {
         Ok(captured) => captured,
-        Err(why) => return (Vec::new(), why),
+        Err(error) => return (Vec::new(), error),
     };
-    let mut names = BTreeMap::new();
-    let mut left = FRAMES_IN_ALL;
+
+    let mut symbol_cache = BTreeMap::new();
+    let mut frame_budget = MAX_TOTAL_FRAMES;
     let mut stacks = Vec::new();
     for (thread, addresses) in captured.threads {
         let mut frames: Vec<StackFrame> = Vec::new();
         // The outermost address can be zero.
         for address in addresses.into_iter().filter(|address| *address > 0) {
-            let named = names.entry(address).or_insert_with(|| symbols::of(address)).clone();
-            frames.extend(named.into_iter().take(left - frames.len().min(left)));
+            let resolved_frames = symbol_cache
+                .entry(address)
+                .or_insert_with(|| symbols::resolve_frames(address))
+                .clone();
+            frames.extend(
+                resolved_frames.into_iter().take(frame_budget - frames.len().min(frame_budget)),
+            );
         }
-        // The frames outside of it are the same in all threads.
-        let outermost = frames.iter().position(|frame| frame.function.contains(BEGINNING));
+
+        // Frames beyond the marker are the same in all threads.
+        let outermost =
+            frames.iter().position(|frame| frame.function.contains(THREAD_ENTRY_MARKER));
         frames.truncate(outermost.unwrap_or(frames.len()));
-        left -= frames.len();
+        frame_budget -= frames.len();
         stacks.push((thread, frames));
     }
-    let absent = match captured.silent {
+
+    let warning = match captured.unresponsive_threads {
         0 => String::new(),
         1 => "the stack of one thread is missing: it did not answer".to_owned(),
         count => format!("the stacks of {count} threads are missing: they did not answer"),
     };
-    (stacks, absent)
+    (stacks, warning)
 }

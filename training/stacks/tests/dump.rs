@@ -1,19 +1,19 @@
-//! Threads of this very process are found in the functions that they are in.
+//! Checks that a stack dump shows the function that each thread of this process is in.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// The thread that waits has begun to by then.
-const LOOKS_MAX: u32 = 1_000;
+/// The number of dumps after which the waiting thread must have blocked.
+const MAX_ATTEMPTS: u32 = 1_000;
 
 #[inline(never)]
-fn waits_for_a_word(inbox: &Receiver<()>) {
+fn block_on_channel(inbox: &Receiver<()>) {
     inbox.recv().expect_err("the sender goes");
     std::hint::black_box(inbox);
 }
 
 #[inline(never)]
-fn computes(stop: &Receiver<()>, begun: &Sender<u32>) {
-    begun.send(nix::unistd::gettid().as_raw() as u32).expect("heard");
+fn spin_until_stopped(stop: &Receiver<()>, id_sender: &Sender<u32>) {
+    id_sender.send(nix::unistd::gettid().as_raw() as u32).expect("heard");
     let mut sum = 0u64;
     while stop.try_recv().is_err() {
         sum = std::hint::black_box(sum.wrapping_add(1));
@@ -21,39 +21,45 @@ fn computes(stop: &Receiver<()>, begun: &Sender<u32>) {
 }
 
 #[test]
-fn threads_that_wait_and_threads_that_compute_are_found_where_they_are() {
-    stacks::install().expect("a handler");
+fn dump_captures_blocked_and_running_threads() {
+    stacks::install_signal_handler().expect("a handler");
     let (release, inbox) = channel();
-    let (stop, stopped) = channel();
-    let (begun, ids) = channel();
-    let tell = begun.clone();
-    let waiting = std::thread::spawn(move || {
-        tell.send(nix::unistd::gettid().as_raw() as u32).expect("heard");
-        waits_for_a_word(&inbox);
+    let (stop, stop_receiver) = channel();
+    let (id_sender, id_receiver) = channel();
+    let waiting_id_sender = id_sender.clone();
+
+    let waiting_thread = std::thread::spawn(move || {
+        waiting_id_sender.send(nix::unistd::gettid().as_raw() as u32).expect("heard");
+        block_on_channel(&inbox);
     });
-    let waiting_id = ids.recv().expect("it runs");
-    let computing = std::thread::spawn(move || computes(&stopped, &begun));
-    let computing_id = ids.recv().expect("it runs");
-    // More than once: slots are used again. The thread that waits may just be on its way.
+    let waiting_id = id_receiver.recv().expect("it runs");
+    let computing_thread =
+        std::thread::spawn(move || spin_until_stopped(&stop_receiver, &id_sender));
+    let computing_id = id_receiver.recv().expect("it runs");
+
+    // Repeat to exercise slot reuse. The inner loop retries because the waiting thread may not have
+    // blocked yet.
     for _ in 0..3 {
-        for look in 1.. {
-            let (threads, absent) = stacks::dump();
-            let has = |id: u32, function: &str| {
-                let (_, frames) = threads.iter().find(|(known, _)| *known == id).expect("told");
+        for attempt in 1.. {
+            let (threads, warning) = stacks::dump();
+            let has_frame = |id: u32, function: &str| {
+                let (_, frames) =
+                    threads.iter().find(|(thread_id, _)| *thread_id == id).expect("told");
                 frames.iter().any(|frame| frame.function.contains(function))
             };
-            assert_eq!(absent, "");
-            assert!(has(computing_id, "computes"), "{threads:#?}");
-            let all = threads.iter().flat_map(|(_, frames)| frames);
-            assert!(!all.clone().any(|frame| frame.function.contains("capture::note")));
-            if has(waiting_id, "waits_for_a_word") {
+            assert_eq!(warning, "");
+            assert!(has_frame(computing_id, "spin_until_stopped"), "{threads:#?}");
+            let all_frames = threads.iter().flat_map(|(_, frames)| frames);
+            assert!(!all_frames.clone().any(|frame| frame.function.contains("capture::note")));
+            if has_frame(waiting_id, "block_on_channel") {
                 break;
             }
-            assert!(look < LOOKS_MAX, "{threads:#?}");
+            assert!(attempt < MAX_ATTEMPTS, "{threads:#?}");
         }
     }
+
     stop.send(()).expect("it listens");
     drop(release);
-    waiting.join().expect("no panic");
-    computing.join().expect("no panic");
+    waiting_thread.join().expect("no panic");
+    computing_thread.join().expect("no panic");
 }

@@ -1,4 +1,7 @@
-//! The formats of tables: their content types, how they are recognised, and how their pieces are parsed in parallel.
+//! Table formats: content types, format detection, and parallel parsing in chunks.
+//!
+//! A file holds either *cells* (one scalar per column, as in CSV) or *vectors* (a whole feature
+//! vector per row).
 
 pub(crate) mod cells;
 mod json;
@@ -10,18 +13,18 @@ use std::io::{self, BufRead, Read};
 
 use data::excerpt;
 use rayon::prelude::*;
-use sniff::{Decoded, Source};
+use table_reader::{TableSource, Utf8Reader};
 
-use crate::collected::Collected;
-use crate::piece::Parsed;
-use crate::plan::Plan;
+use crate::chunk::ParsedChunk;
+use crate::collector::RowCollector;
+use crate::plan::ParsePlan;
 
 /// Bytes that one thread parses at a time.
-const PIECE_BYTES: usize = if cfg!(test) { 1 << 9 } else { 1 << 18 };
-/// Longest line, record or JSON document.
-const RECORD_BYTES_MAX: usize = 64 << 20;
+const CHUNK_BYTES: usize = if cfg!(test) { 1 << 9 } else { 1 << 18 };
+/// The size limit for a line, record or JSON document.
+const MAX_RECORD_BYTES: usize = 64 << 20;
 
-/// The content types of a channel with a table: one for each format, and then their aliases.
+/// The content types of tabular channels: one per format, followed by aliases.
 pub const CONTENT_TYPES: &[&str] = &[
     "text/csv",
     "application/x-recordio-protobuf",
@@ -38,7 +41,7 @@ pub const CONTENT_TYPES: &[&str] = &[
     "libsvm",
     "text/x-libsvm",
 ];
-/// The format of each of these.
+/// The format of each entry in `CONTENT_TYPES`.
 const FORMATS: [Format; CONTENT_TYPES.len()] = {
     use Format::{Csv, Json, JsonLines, Libsvm, Parquet, RecordIo};
     [
@@ -47,17 +50,17 @@ const FORMATS: [Format; CONTENT_TYPES.len()] = {
     ]
 };
 
-/// The content types of a request with rows.
-pub fn request_types() -> Vec<String> {
+/// Returns the content types accepted in inference requests.
+pub fn request_content_types() -> Vec<String> {
     CONTENT_TYPES[..=Format::Libsvm as usize].iter().map(|&name| name.to_owned()).collect()
 }
 
-/// A way to write rows.
+/// A serialization format for rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Cells between separators.
+    /// Delimiter-separated values.
     Csv,
-    /// SageMaker's records.
+    /// SageMaker's RecordIO-protobuf.
     RecordIo,
     /// Apache Parquet.
     Parquet,
@@ -70,231 +73,266 @@ pub enum Format {
 }
 
 impl Format {
-    /// Its content type.
+    /// Returns the canonical content type.
     pub fn content_type(self) -> &'static str {
         CONTENT_TYPES[self as usize]
     }
 
-    /// The format of a content type, which may be an alias and have parameters.
-    pub fn of(content_type: &str) -> Option<Self> {
-        let essence = essence(content_type);
-        CONTENT_TYPES.iter().position(|name| *name == essence).map(|at| FORMATS[at])
+    /// Parses a content type, which may be an alias and have parameters.
+    pub fn from_content_type(content_type: &str) -> Option<Self> {
+        let media_type = base_media_type(content_type);
+        CONTENT_TYPES.iter().position(|name| *name == media_type).map(|index| FORMATS[index])
     }
 }
 
-/// A content type without its parameters.
-pub(crate) fn essence(content_type: &str) -> String {
+/// Returns the lowercase content type without its parameters.
+pub(crate) fn base_media_type(content_type: &str) -> String {
     content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// The value of a parameter of a content type.
-pub(crate) fn parameter<'a>(content_type: &'a str, name: &str) -> Option<&'a str> {
+/// Returns the value of a content type parameter.
+pub(crate) fn content_type_parameter<'a>(content_type: &'a str, name: &str) -> Option<&'a str> {
     let mut pairs = content_type.split(';').skip(1).filter_map(|pair| pair.split_once('='));
-    let found = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name));
-    found.map(|(_, value)| value.trim().trim_matches('"'))
+    let matching_pair = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name));
+    matching_pair.map(|(_, value)| value.trim().trim_matches('"'))
 }
 
-pub(crate) fn read_parameters(content_type: &str, plan: &mut Plan<'_>) -> Result<(), String> {
-    if parameter(content_type, "weight_size").is_some_and(|size| size != "0") {
+pub(crate) fn apply_content_type(
+    content_type: &str,
+    plan: &mut ParsePlan<'_>,
+) -> Result<(), String> {
+    if content_type_parameter(content_type, "weight_size").is_some_and(|size| size != "0") {
         return Err("the content type has `weight_size`, but rows have no weights here".into());
     }
-    let size = parameter(content_type, "label_size").map(|size| {
+
+    let size = content_type_parameter(content_type, "label_size").map(|size| {
         size.parse()
             .map_err(|_| format!("`label_size` is `{}`, expected a whole number", excerpt(size)))
     });
     plan.label_size = size.transpose()?;
-    plan.told.read_content_type(content_type);
-    plan.is_named_csv = Format::of(content_type) == Some(Format::Csv);
-    let attributes =
-        parameter(content_type, "attributes").into_iter().flat_map(|all| all.split(','));
+    plan.reader_options.apply_content_type(content_type);
+    plan.is_declared_csv = Format::from_content_type(content_type) == Some(Format::Csv);
+
+    let attributes = content_type_parameter(content_type, "attributes")
+        .into_iter()
+        .flat_map(|names| names.split(','));
     plan.attributes = attributes.map(|name| name.trim().to_owned()).collect();
     Ok(())
 }
 
-/// Adds the rows of some files, or of a request. `told`: the format according to the content type. An error names its file.
-pub(crate) fn read(
-    sources: Vec<Source>,
-    told: Option<Format>,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+/// Reads the rows of files or of a request. `declared_format` comes from the content type. Errors
+/// include the file name.
+pub(crate) fn read_sources(
+    sources: Vec<TableSource>,
+    declared_format: Option<Format>,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
-    let kind = |source: Source| match vectors_in(&source, told, plan) {
-        Ok(format) => Ok((format, source)),
-        Err(message) => Err(format!("{} {message}", source.name)),
-    };
-    let all = sources.into_iter().map(kind).collect::<Result<Vec<_>, _>>()?;
-    // Tables of cells that follow each other are one table.
-    for run in all.chunk_by(|a, b| a.0.is_none() && b.0.is_none()) {
-        let [(Some(format), source)] = run else {
-            cells::read(run.iter().map(|it| it.1.clone()).collect(), plan, found)?;
+    let detect_format =
+        |source: TableSource| match detect_vector_format(&source, declared_format, plan) {
+            Ok(format) => Ok((format, source)),
+            Err(message) => Err(format!("{} {message}", source.name)),
+        };
+    let detected_sources = sources.into_iter().map(detect_format).collect::<Result<Vec<_>, _>>()?;
+
+    // Consecutive files of cells are read as one table.
+    for group in detected_sources.chunk_by(|a, b| a.0.is_none() && b.0.is_none()) {
+        let [(Some(format), source)] = group else {
+            cells::read(group.iter().map(|it| it.1.clone()).collect(), plan, collector)?;
             continue;
         };
-        let before = found.seen;
-        found.begin(&source.name, "line", 1);
-        // Only the errors of rows have the name of the file.
-        read_vectors(source, *format, plan, found).map_err(|message| {
+
+        let rows_before = collector.rows_seen;
+        collector.start_file(&source.name, "line", 1);
+        // Only row-level errors already include the file name.
+        read_vectors(source, *format, plan, collector).map_err(|message| {
             match message.starts_with(&source.name) {
                 true => message,
                 false => format!("{} {message}", source.name),
             }
         })?;
-        found.end(before);
+        collector.finish_file(rows_before);
     }
     Ok(())
 }
 
-/// The format of a file whose rows are vectors. None for a table of cells.
-fn vectors_in(
-    source: &Source,
-    told: Option<Format>,
-    plan: &Plan<'_>,
+/// Returns the file's format if its rows are vectors, or `None` if it holds cells.
+fn detect_vector_format(
+    source: &TableSource,
+    declared_format: Option<Format>,
+    plan: &ParsePlan<'_>,
 ) -> Result<Option<Format>, String> {
-    let (bytes, begin, _) = source.open().map_err(unreadable)?;
-    match (binary(&begin), told) {
+    let (bytes, prefix, _) = source.open().map_err(read_error)?;
+    match (detect_binary_format(&prefix), declared_format) {
         (Some(Format::Parquet), _) => {
             return Ok(parquet::has_vectors(source, plan)?.then_some(Format::Parquet));
         }
         (Some(format), _) => return Ok(Some(format)),
-        (None, Some(told @ (Format::Parquet | Format::RecordIo))) if !begin.is_empty() => {
-            let told = told.content_type();
-            return Err(format!("does not begin as {told} does: correct the content type"));
+        (None, Some(declared_format @ (Format::Parquet | Format::RecordIo)))
+            if !prefix.is_empty() =>
+        {
+            let declared_format = declared_format.content_type();
+            return Err(format!(
+                "does not begin as {declared_format} does: correct the content type"
+            ));
         }
         _ => {}
     }
-    let mut text = Decoded::new(bytes);
-    // `sniff` knows what else it can be.
-    let Ok(begin) = text.fill_buf() else { return Ok(None) };
-    Ok(if matches!(told, Some(Format::Json | Format::JsonLines)) || sniff::is_json(begin) {
-        json::has_vectors(text, plan).then_some(Format::Json)
-    } else {
-        (told == Some(Format::Libsvm) || libsvm::is_libsvm(begin)).then_some(Format::Libsvm)
-    })
+
+    let mut text = Utf8Reader::new(bytes);
+    // Leave undecodable input for `table_reader` to diagnose.
+    let Ok(prefix) = text.fill_buf() else { return Ok(None) };
+    Ok(
+        if matches!(declared_format, Some(Format::Json | Format::JsonLines))
+            || table_reader::is_json(prefix)
+        {
+            json::has_vectors(text, plan).then_some(Format::Json)
+        } else {
+            (declared_format == Some(Format::Libsvm) || libsvm::is_libsvm(prefix))
+                .then_some(Format::Libsvm)
+        },
+    )
 }
 
 fn read_vectors(
-    source: &Source,
+    source: &TableSource,
     format: Format,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
-    let bytes = || source.open().map(|opened| opened.0).map_err(unreadable);
+    let bytes = || source.open().map(|opened| opened.0).map_err(read_error);
     match format {
-        Format::Parquet => parquet::read(source, plan, found),
-        Format::RecordIo => recordio::read(bytes()?, plan, found),
-        Format::Libsvm => libsvm::read(Decoded::new(bytes()?), plan, found),
-        _ => json::read(Decoded::new(bytes()?), plan, found),
+        Format::Parquet => parquet::read(source, plan, collector),
+        Format::RecordIo => recordio::read(bytes()?, plan, collector),
+        Format::Libsvm => libsvm::read(Utf8Reader::new(bytes()?), plan, collector),
+        _ => json::read(Utf8Reader::new(bytes()?), plan, collector),
     }
 }
 
-/// The format of a file that begins so, unless it is text.
-pub(crate) fn binary(begin: &[u8]) -> Option<Format> {
-    let all = [(&b"PAR1\x15"[..], Format::Parquet), (&recordio::MAGIC, Format::RecordIo)];
-    all.into_iter().find(|(magic, _)| begin.starts_with(magic)).map(|(_, format)| format)
+/// Detects a binary format from a file's first bytes.
+pub(crate) fn detect_binary_format(prefix: &[u8]) -> Option<Format> {
+    let signatures = [(&b"PAR1\x15"[..], Format::Parquet), (&recordio::MAGIC, Format::RecordIo)];
+    signatures.into_iter().find(|(magic, _)| prefix.starts_with(magic)).map(|(_, format)| format)
 }
 
-/// Whether a file that begins so is RecordIO or libsvm.
-pub(crate) fn are_records(begin: &[u8]) -> bool {
-    begin.starts_with(&recordio::MAGIC) || libsvm::is_libsvm(begin)
+/// Returns whether a file's first bytes look like RecordIO or libsvm.
+pub(crate) fn is_record_format(prefix: &[u8]) -> bool {
+    prefix.starts_with(&recordio::MAGIC) || libsvm::is_libsvm(prefix)
 }
 
-fn unreadable(error: io::Error) -> String {
+fn read_error(error: io::Error) -> String {
     format!("cannot be read: {error}")
 }
 
-/// Cuts a stream into pieces of whole records.
-struct Pieces<R> {
+/// Splits a stream into chunks of whole records.
+struct ChunkReader<R> {
     reader: R,
-    /// What is read and not returned yet.
-    rest: Vec<u8>,
-    /// Whether the last record gets a line end.
+    /// Bytes read but not yet returned.
+    buffer: Vec<u8>,
+    /// Whether to add a missing newline after the last record.
     is_text: bool,
-    /// What a record that never ends most likely is.
-    endless: &'static str,
+    /// The likely cause to report when a record exceeds the size limit.
+    overflow_hint: &'static str,
 }
 
-impl<R: Read + Send> Pieces<R> {
-    fn of_text(reader: R) -> Self {
-        Self { reader, rest: Vec::new(), is_text: true, endless: "a line is too long" }
+impl<R: Read + Send> ChunkReader<R> {
+    fn for_text(reader: R) -> Self {
+        Self { reader, buffer: Vec::new(), is_text: true, overflow_hint: "a line is too long" }
     }
 
-    /// The next piece; empty at the end. `whole` returns where the whole records of some bytes end.
-    fn next(&mut self, whole: impl Fn(&[u8]) -> usize) -> Result<Vec<u8>, String> {
+    /// Returns the next chunk, or an empty one at the end. `find_boundary` returns the end of the
+    /// last complete record.
+    fn next_chunk(&mut self, find_boundary: impl Fn(&[u8]) -> usize) -> Result<Vec<u8>, String> {
         loop {
-            let wanted = PIECE_BYTES.max(self.rest.len());
-            self.rest.reserve(wanted + 1);
-            let mut more = self.reader.by_ref().take(wanted as u64);
-            if more.read_to_end(&mut self.rest).map_err(unreadable)? < wanted {
-                if self.is_text && self.rest.last().is_some_and(|last| *last != b'\n') {
-                    self.rest.push(b'\n');
+            let read_size = CHUNK_BYTES.max(self.buffer.len());
+            self.buffer.reserve(read_size + 1);
+            let mut limited_reader = self.reader.by_ref().take(read_size as u64);
+            if limited_reader.read_to_end(&mut self.buffer).map_err(read_error)? < read_size {
+                if self.is_text && self.buffer.last().is_some_and(|last| *last != b'\n') {
+                    self.buffer.push(b'\n');
                 }
-                return Ok(std::mem::take(&mut self.rest));
+                return Ok(std::mem::take(&mut self.buffer));
             }
-            let end = whole(&self.rest);
+
+            let end = find_boundary(&self.buffer);
             if end > 0 {
-                let rest = self.rest.split_off(end);
-                return Ok(std::mem::replace(&mut self.rest, rest));
+                let rest = self.buffer.split_off(end);
+                return Ok(std::mem::replace(&mut self.buffer, rest));
             }
-            if self.rest.len() > RECORD_BYTES_MAX {
+            if self.buffer.len() > MAX_RECORD_BYTES {
                 return Err(format!(
                     "{}: no row ends within {} MB",
-                    self.endless,
-                    RECORD_BYTES_MAX >> 20
+                    self.overflow_hint,
+                    MAX_RECORD_BYTES >> 20
                 ));
             }
         }
     }
 
-    /// Parses `first` and all further pieces.
-    fn parse(
+    /// Parses `first_chunk` and all remaining chunks.
+    fn parse_all(
         mut self,
-        first: Vec<u8>,
-        plan: &Plan<'_>,
-        found: &mut Collected,
-        whole: impl Fn(&[u8]) -> usize + Sync,
-        parse: impl Fn(&[u8]) -> Parsed + Sync,
+        first_chunk: Vec<u8>,
+        plan: &ParsePlan<'_>,
+        collector: &mut RowCollector,
+        find_boundary: impl Fn(&[u8]) -> usize + Sync,
+        parse: impl Fn(&[u8]) -> ParsedChunk + Sync,
     ) -> Result<(), String> {
-        let more = std::iter::repeat_with(|| self.next(&whole));
-        let more = more.take_while(|piece| !piece.as_ref().is_ok_and(Vec::is_empty));
-        collect([Ok(first)].into_iter().chain(more), plan, found, |piece| parse(piece))
+        let later_chunks = std::iter::repeat_with(|| self.next_chunk(&find_boundary));
+        let later_chunks =
+            later_chunks.take_while(|chunk| !chunk.as_ref().is_ok_and(Vec::is_empty));
+        parse_in_parallel(
+            [Ok(first_chunk)].into_iter().chain(later_chunks),
+            plan,
+            collector,
+            |chunk| parse(chunk),
+        )
     }
 }
 
-/// Parses pieces in parallel. Meanwhile those before are collected, and the next are read.
-fn collect<T: Send + Sync>(
-    pieces: impl Iterator<Item = Result<T, String>> + Send,
-    plan: &Plan<'_>,
-    found: &mut Collected,
-    parse: impl Fn(&T) -> Parsed + Sync,
+/// Parses each batch of chunks in parallel, while collecting the previous batch and reading the
+/// next.
+fn parse_in_parallel<T: Send + Sync>(
+    chunks: impl Iterator<Item = Result<T, String>> + Send,
+    plan: &ParsePlan<'_>,
+    collector: &mut RowCollector,
+    parse: impl Fn(&T) -> ParsedChunk + Sync,
 ) -> Result<(), String> {
-    let (mut all, count) = (pieces.fuse(), (4 * rayon::current_num_threads()).min(32));
-    // Most requests have one piece, and need no other thread.
-    let Some(first) = all.next() else { return Ok(()) };
-    found.add(plan, parse(&first?))?;
-    let mut batch = || all.by_ref().take(count).collect::<Result<Vec<T>, String>>();
-    let (mut pieces, mut parsed) = (batch()?, Vec::new());
-    while !pieces.is_empty() || !parsed.is_empty() {
-        let collect = || parsed.into_iter().try_for_each(|piece| found.add(plan, piece));
-        let ((collected, next), now) = rayon::join(
-            || rayon::join(collect, &mut batch),
-            || pieces.par_iter().with_max_len(1).map(&parse).collect(),
+    let mut remaining_chunks = chunks.fuse();
+    let batch_size = (4 * rayon::current_num_threads()).min(32);
+    // Most requests fit in one chunk and need no other thread.
+    let Some(first_chunk) = remaining_chunks.next() else { return Ok(()) };
+    collector.add_chunk(plan, parse(&first_chunk?))?;
+
+    let mut read_batch =
+        || remaining_chunks.by_ref().take(batch_size).collect::<Result<Vec<T>, String>>();
+    let mut chunks = read_batch()?;
+    let mut parsed = Vec::new();
+    while !chunks.is_empty() || !parsed.is_empty() {
+        let collect_previous =
+            || parsed.into_iter().try_for_each(|chunk| collector.add_chunk(plan, chunk));
+        let ((collect_result, next_batch), newly_parsed) = rayon::join(
+            || rayon::join(collect_previous, &mut read_batch),
+            || chunks.par_iter().with_max_len(1).map(&parse).collect(),
         );
-        collected?;
-        (pieces, parsed) = (next?, now);
+        collect_result?;
+        chunks = next_batch?;
+        parsed = newly_parsed;
     }
     Ok(())
 }
 
-/// Where the whole lines of a text end.
-fn whole_lines(text: &[u8]) -> usize {
-    text.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1)
+/// Returns the end of the last complete line.
+fn last_line_end(text: &[u8]) -> usize {
+    text.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1)
 }
 
-/// The lines of a piece, without the blanks around them.
-fn lines(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Iterates over a chunk's lines, trimming whitespace.
+fn trimmed_lines(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let all = text;
-        // It finds the line end faster than a loop does.
+        let line_start = text;
+        // `skip_until` finds the newline faster than a plain loop.
         let length = text.skip_until(b'\n').ok().filter(|length| *length > 0)?;
-        Some(all[..length].trim_ascii())
+        Some(line_start[..length].trim_ascii())
     })
 }

@@ -1,15 +1,15 @@
-//! Reads rows for training and from requests, and writes answers.
+//! Reads tabular training data and inference requests, and writes responses.
 //!
-//! `sniff` decides how a table of cells was saved; vectors have their own readers here. Pieces of a file are parsed in parallel,
-//! into packed rows. These are collected in the order of the file,
-//! in memory or in a temporary file. A [`Preparation`] turns them into features when they are read. Nothing
-//! depends on the number of threads, and a digest does not depend on how a table was saved.
+//! `table_reader` detects the dialect of column-based files; vector formats have their own readers here. A
+//! file is parsed in parallel chunks into packed rows, which are stored in file order, in memory or
+//! in a temporary file. A [`Preprocessor`] turns them into features on read. Results do not depend
+//! on the thread count, and the digest does not depend on the file format.
 
 #![forbid(unsafe_code)]
 
-mod answer;
 mod cell;
-mod collected;
+mod chunk;
+mod collector;
 mod columns;
 mod formats;
 mod inputs;
@@ -17,19 +17,19 @@ mod message;
 mod open;
 mod options;
 mod packed;
-mod piece;
 mod plan;
-mod preparation;
+mod preprocessor;
+mod response;
 mod store;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub use answer::Field;
-pub use formats::{CONTENT_TYPES, Format, request_types};
-pub use message::{Answer, Refusal, Remarks, Request};
-pub use open::{check, holds_records};
-pub use options::{Options, Target, hyperparameters};
-pub use preparation::Preparation;
+pub use formats::{CONTENT_TYPES, Format, request_content_types};
+pub use message::{EncodedResponse, InferenceError, InferenceRequest, ParseNotes};
+pub use open::{check_channels, holds_records};
+pub use options::{TableOptions, TargetKind, hyperparameters};
+pub use preprocessor::Preprocessor;
+pub use response::OutputField;
 pub use store::Spool;
-pub use table::{Dense, Pick, Sparse, Table};
+pub use table::{DenseRows, RowSelection, SparseRows, Table};

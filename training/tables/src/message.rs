@@ -1,4 +1,4 @@
-//! A request to a model, and what comes back.
+//! Inference requests, responses and errors.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,58 +7,62 @@ use std::sync::OnceLock;
 
 use data::excerpt;
 use encoding_rs::{Encoding, UTF_8};
-use sniff::Decoded;
+use table_reader::Utf8Reader;
 
-use crate::formats::{Format, essence, parameter, request_types};
+use crate::formats::{Format, base_media_type, content_type_parameter, request_content_types};
 
-/// The body of an invocation.
+/// The headers and body of a model invocation.
 #[derive(Debug)]
-pub struct Request<'a> {
-    /// The header `content-type` with its parameters; empty: the content tells the type.
+pub struct InferenceRequest<'a> {
+    /// The `content-type` header with its parameters. If empty, the type is detected from the body.
     pub content_type: &'a str,
-    /// The header `accept`; empty: any type.
+    /// The `accept` header. If empty, any type is accepted.
     pub accept: &'a str,
-    /// The bytes, unpacked.
+    /// The decompressed body.
     pub body: &'a [u8],
-    /// Set when its rows are read, and passed on with the answer.
-    pub(crate) remarks: OnceLock<Remarks>,
+    /// Set when the rows are parsed, and copied to the response.
+    pub(crate) parse_notes: OnceLock<ParseNotes>,
 }
 
-impl<'a> Request<'a> {
-    /// A request that was not read yet.
+impl<'a> InferenceRequest<'a> {
+    /// Creates a request without parsing it.
     pub fn new(content_type: &'a str, accept: &'a str, body: &'a [u8]) -> Self {
-        Self { content_type, accept, body, remarks: OnceLock::new() }
+        Self { content_type, accept, body, parse_notes: OnceLock::new() }
     }
 
-    /// The format of the body, if its content type tells one.
-    pub fn format(&self) -> Result<Option<Format>, Refusal> {
-        // Clients send these when their user has named no type.
-        let silent = [
+    /// Returns the body's format, if the content type specifies one.
+    pub fn format(&self) -> Result<Option<Format>, InferenceError> {
+        // Clients send these types when the user has not specified one.
+        let generic_types = [
             "",
             "application/octet-stream",
             "application/x-www-form-urlencoded",
             "text/plain",
-            // The first bytes tell a workbook.
+            // Workbooks are detected from their first bytes.
             "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
         ];
-        match Format::of(self.content_type) {
-            None if !silent.contains(&essence(self.content_type).as_str()) => {
-                let (found, known) = (excerpt(self.content_type), request_types().join(", "));
-                Err(Refusal::WrongType(format!(
-                    "the content type is `{found}`, expected one of {known}"
+
+        match Format::from_content_type(self.content_type) {
+            None if !generic_types.contains(&base_media_type(self.content_type).as_str()) => {
+                let actual = excerpt(self.content_type);
+                let supported_types = request_content_types().join(", ");
+                Err(InferenceError::UnsupportedContentType(format!(
+                    "the content type is `{actual}`, expected one of {supported_types}"
                 )))
             }
             format => Ok(format),
         }
     }
 
-    /// The body of text as UTF-8. A few letters do not tell their encoding, so `charset` comes first.
-    pub fn text(&self) -> Result<Cow<'_, [u8]>, Refusal> {
+    /// Returns the body as UTF-8. `charset` takes precedence over detection, which is unreliable on
+    /// short input.
+    pub fn text(&self) -> Result<Cow<'_, [u8]>, InferenceError> {
         if str::from_utf8(self.body).is_ok() && !self.body.contains(&0) {
             return Ok(self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.body).into());
         }
-        let named = parameter(self.content_type, "charset").map(str::as_bytes);
-        if let Some(encoding) = named.and_then(Encoding::for_label).filter(|it| *it != UTF_8) {
+
+        let charset = content_type_parameter(self.content_type, "charset").map(str::as_bytes);
+        if let Some(encoding) = charset.and_then(Encoding::for_label).filter(|it| *it != UTF_8) {
             return match encoding.decode(self.body) {
                 (text, _, false) => Ok(text.into_owned().into_bytes().into()),
                 _ => {
@@ -66,107 +70,126 @@ impl<'a> Request<'a> {
                 }
             };
         }
+
         let mut text = Vec::new();
-        let read = Decoded::new(Box::new(self.body)).read_to_end(&mut text);
-        read.map_err(|error| format!("the request cannot be read: {error}"))?;
+        let result = Utf8Reader::new(Box::new(self.body)).read_to_end(&mut text);
+        result.map_err(|error| format!("the request cannot be read: {error}"))?;
         Ok(text.into())
     }
 
-    /// The offered format that the caller likes best. The first is the default.
-    pub fn accepted(&self, offered: &[Format]) -> Result<Format, Refusal> {
-        let quality = |it: &str| parameter(it, "q").and_then(|q| q.parse().ok()).unwrap_or(1.0_f32);
-        let mut wanted: Vec<&str> = self.accept.split(',').filter(|it| quality(it) > 0.0).collect();
-        wanted.sort_by(|a, b| {
+    /// Returns the offered format that the caller prefers. The first one is the default.
+    pub fn negotiate_format(&self, offered: &[Format]) -> Result<Format, InferenceError> {
+        let quality = |it: &str| {
+            content_type_parameter(it, "q").and_then(|q| q.parse().ok()).unwrap_or(1.0_f32)
+        };
+        let mut media_ranges: Vec<&str> =
+            self.accept.split(',').filter(|it| quality(it) > 0.0).collect();
+        media_ranges.sort_by(|a, b| {
             quality(b).total_cmp(&quality(a)).then(a.contains('*').cmp(&b.contains('*')))
         });
-        let found = wanted.into_iter().map(essence).find_map(|wanted| {
-            let begin = wanted.strip_suffix('*').map(|begin| begin.trim_start_matches("*/"));
-            let fits = |name: &str| {
-                wanted.is_empty() || begin.map_or(name == wanted, |it| name.starts_with(it))
+
+        let best_match = media_ranges.into_iter().map(base_media_type).find_map(|media_range| {
+            let prefix =
+                media_range.strip_suffix('*').map(|prefix| prefix.trim_start_matches("*/"));
+            let matches_range = |name: &str| {
+                media_range.is_empty()
+                    || prefix.map_or(name == media_range, |it| name.starts_with(it))
             };
             let mut offered = offered.iter().copied();
-            offered.find(|it| fits(it.content_type()) || Format::of(&wanted) == Some(*it))
+            offered.find(|it| {
+                matches_range(it.content_type())
+                    || Format::from_content_type(&media_range) == Some(*it)
+            })
         });
-        found.ok_or_else(|| {
+
+        best_match.ok_or_else(|| {
             let offered: Vec<&str> = offered.iter().map(|format| format.content_type()).collect();
-            let (found, offered) = (excerpt(self.accept), offered.join(", "));
-            Refusal::NotAcceptable(format!("`accept` is `{found}`, expected one of {offered}"))
+            let actual = excerpt(self.accept);
+            let offered = offered.join(", ");
+            InferenceError::NotAcceptable(format!(
+                "`accept` is `{actual}`, expected one of {offered}"
+            ))
         })
     }
 
-    /// Whether `accept` has `verbose=true`.
+    /// Returns whether `accept` has `verbose=true`.
     pub fn is_verbose(&self) -> bool {
-        let mut values = self.accept.split(',').filter_map(|it| parameter(it, "verbose"));
+        let mut values =
+            self.accept.split(',').filter_map(|it| content_type_parameter(it, "verbose"));
         values.any(|value| value.eq_ignore_ascii_case("true"))
     }
 }
 
-/// The body of a response.
+/// A model's encoded response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    /// Its type.
+pub struct EncodedResponse {
+    /// The content type of the body.
     pub content_type: &'static str,
-    /// Its bytes.
+    /// The encoded predictions.
     pub body: Vec<u8>,
-    /// What the caller should know about how the request was read.
-    pub remarks: Remarks,
+    /// Notes for the caller about how the request was parsed.
+    pub parse_notes: ParseNotes,
 }
 
-impl Answer {
-    /// An answer without remarks.
+impl EncodedResponse {
+    /// Creates a response without parse notes.
     pub fn new(format: Format, body: Vec<u8>) -> Self {
-        Self { content_type: format.content_type(), body, remarks: Remarks::default() }
+        Self { content_type: format.content_type(), body, parse_notes: ParseNotes::default() }
     }
 }
 
-/// How a request was read.
+/// Notes about how a request was parsed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remarks {
-    /// What was guessed or skipped.
+pub struct ParseNotes {
+    /// Descriptions of anything that was inferred or skipped.
     pub notes: Vec<String>,
-    /// For each column, the cells with a category that training lacked.
-    pub unknown: BTreeMap<String, u64>,
+    /// The number of cells per column whose category was not seen in training.
+    pub unknown_categories: BTreeMap<String, u64>,
 }
 
-impl Remarks {
-    /// Adds those of another request. A note is kept once.
-    pub fn add(&mut self, other: Self) {
+impl ParseNotes {
+    /// Merges another request's notes, dropping duplicates.
+    pub fn merge(&mut self, other: Self) {
         for note in other.notes {
             if !self.notes.contains(&note) {
                 self.notes.push(note);
             }
         }
-        for (name, count) in other.unknown {
-            let sum = self.unknown.entry(name).or_default();
+
+        for (name, count) in other.unknown_categories {
+            let sum = self.unknown_categories.entry(name).or_default();
             *sum = sum.saturating_add(count);
         }
     }
 
-    /// A sentence about the unknown categories, if there are any.
+    /// Returns a warning about unknown categories, if there are any.
     pub fn warning(&self) -> Option<String> {
-        let columns = self.unknown.iter().map(|(name, it)| format!("`{}` ({it})", excerpt(name)));
+        let columns = self
+            .unknown_categories
+            .iter()
+            .map(|(name, count)| format!("`{}` ({count})", excerpt(name)));
         let columns = columns.collect::<Vec<_>>().join(", ");
         (!columns.is_empty())
             .then(|| format!("cells with a category that the model does not know: {columns}"))
     }
 }
 
-/// A caller's mistake: what was found, and what was expected.
+/// An invalid request. The message states the actual and the expected input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The model reads no such content (415).
+pub enum InferenceError {
+    /// The model does not support the content type (415).
     #[error("{0}")]
-    WrongType(String),
-    /// The model cannot answer in any accepted type (406).
+    UnsupportedContentType(String),
+    /// The model cannot respond in any accepted type (406).
     #[error("{0}")]
     NotAcceptable(String),
-    /// The content is wrong (400).
+    /// The body is invalid (400).
     #[error("{0}")]
-    Mistake(String),
+    BadRequest(String),
 }
 
-impl From<String> for Refusal {
+impl From<String> for InferenceError {
     fn from(message: String) -> Self {
-        Self::Mistake(message)
+        Self::BadRequest(message)
     }
 }

@@ -1,28 +1,28 @@
-//! What a job and its algorithm say about a table.
+//! Table settings that come from the job and its algorithm.
 
 use api_job::schema::{Hyperparameter, ignored, integer, text};
 use serde::{Deserialize, Serialize};
 
-/// Most features of a table.
-pub(crate) const FEATURES_MAX: usize = 100_000_000;
+/// The maximum number of features in a table.
+pub(crate) const MAX_FEATURES: usize = 100_000_000;
 
-/// What an algorithm learns to predict.
+/// The kind of value that an algorithm predicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Target {
-    /// Nothing. If a table has a label, it is read as a number, and is NaN if it is none.
+pub enum TargetKind {
+    /// No target. Any label is read as a number, or as NaN if it is not numeric.
     None,
     /// A number.
     Number,
-    /// One of this many classes, or of as many as the table has.
+    /// A class. If the class count is `None`, it is inferred from the table.
     Classes(Option<usize>),
 }
 
 /// The values of [`hyperparameters`].
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Options {
-    /// The name or number of the label's column.
+pub struct TableOptions {
+    /// The name or number of the label column.
     pub label: Option<String>,
     /// The number of features that the job expects.
     pub feature_dim: Option<usize>,
@@ -32,12 +32,12 @@ pub struct Options {
     pub categorical_columns: String,
 }
 
-/// The hyperparameters of every algorithm that reads tables.
+/// Returns the hyperparameters shared by all tabular algorithms.
 pub fn hyperparameters() -> Vec<Hyperparameter> {
     let feature_dim = integer(
         "feature_dim",
         1,
-        (1, FEATURES_MAX as i64),
+        (1, MAX_FEATURES as i64),
         "The number of features. It is found in the data, and checked if you set it.",
     );
     vec![
@@ -59,8 +59,8 @@ pub fn hyperparameters() -> Vec<Hyperparameter> {
     ]
 }
 
-/// The items of `a, b` or of `["a", "b"]`, as JSON or Python writes it.
-pub(crate) fn items(list: &str) -> Vec<String> {
+/// Parses `a, b`, or a JSON or Python list such as `["a", "b"]`.
+pub(crate) fn parse_column_list(list: &str) -> Vec<String> {
     serde_json::from_str(list).unwrap_or_else(|_| {
         let list = list.trim();
         let list = list.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(list);

@@ -1,5 +1,6 @@
-//! The local paths of a job's data channels. Files, and buckets in the cluster's folder, are used in place;
-//! encrypted buckets and other `s3://` channels are copied once per host, and later only what has changed.
+//! Resolves a job's data channels to local paths. Files, and buckets in the cluster's folder, are
+//! used in place. Encrypted buckets and other `s3://` channels are copied once per host, and then
+//! updated incrementally.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,33 +8,38 @@ use std::time::{Duration, Instant};
 
 use api::config::StoreSection;
 use api::protocol::environment::SCRATCH_VARIABLE;
-use api::spec::buckets::{Rule, Selection, bucket_and_key, is_object};
+use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_and_key, is_object_uri};
 use data::LocalChannels;
 use store::buckets::local_path;
-use store::{Bucket, Progress, StoreError, decrypted, fetch_selection, gather};
+use store::{
+    BucketReader, DownloadProgress, StoreError, fetch_selection, gather_manifest_files,
+    plaintext_path,
+};
 use tokio::runtime::Runtime;
 
 use crate::error::TrainError;
 
-/// Shortest time between two lines about a download.
-const LINE_EVERY: Duration = Duration::from_secs(5);
-/// The time between two lines grows to this part of the time since the beginning: about thirty
-/// lines in an hour.
-const LINE_SHARE: u32 = 20;
+/// The minimum time between two progress lines.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between progress lines grows to the elapsed time divided by this: about thirty lines in
+/// an hour.
+const PROGRESS_BACKOFF_DIVISOR: u32 = 20;
 
-/// Every channel's local path, fetched where needed. Some of the addresses may select objects by other rules.
-pub fn localize_selected(
+/// Returns each channel's local path, downloading data where needed. `selections` holds the
+/// channels that select objects by a non-default rule.
+pub fn localize_channels(
     uris: &BTreeMap<String, String>,
-    selections: &BTreeMap<String, Selection>,
-    section: &StoreSection,
+    selections: &BTreeMap<String, ObjectSelection>,
+    store_config: &StoreSection,
 ) -> Result<LocalChannels, TrainError> {
-    let mut local = LocalChannels::new();
+    let mut local_paths = LocalChannels::new();
     for (name, uri) in uris {
-        let is_augmented = selections.get(name).is_some_and(|it| it.rule == Rule::Augmented);
+        let is_augmented =
+            selections.get(name).is_some_and(|it| it.rule == SelectionRule::Augmented);
         let selection = selections.get(name).filter(|_| !is_augmented);
         let mut path = match uri.split_once("://") {
             Some(("file", path)) => PathBuf::from(path),
-            _ if is_object(uri) => fetch(name, uri, selection, section)?,
+            _ if is_object_uri(uri) => fetch_channel(name, uri, selection, store_config)?,
             _ => return Err(TrainError::Job(format!("channels.{name}.uri = `{uri}`"))),
         };
         if !path.exists() {
@@ -42,66 +48,80 @@ pub fn localize_selected(
                 path.display()
             )));
         }
-        let mut tell = progress_printer(name, |line| eprintln!("{line}"));
-        path = decrypted(&path, section, &scratch(), &mut tell)
-            .map_err(|it| failure(name, uri, &it))?;
+
+        let mut on_progress = progress_printer(name, |line| eprintln!("{line}"));
+        path = plaintext_path(&path, store_config, &scratch_dir(), &mut on_progress)
+            .map_err(|it| channel_error(name, uri, &it))?;
         if is_augmented {
-            let gathered = download(name, |runtime, tell| {
-                runtime.block_on(gather(uri, &path, section, &scratch(), tell))
+            let result = run_download(name, |runtime, on_progress| {
+                runtime.block_on(gather_manifest_files(
+                    uri,
+                    &path,
+                    store_config,
+                    &scratch_dir(),
+                    on_progress,
+                ))
             });
-            path = gathered.map_err(|error| failure(name, uri, &error))?;
+            path = result.map_err(|error| channel_error(name, uri, &error))?;
         }
-        local.insert(name.clone(), path);
+        local_paths.insert(name.clone(), path);
     }
-    Ok(local)
+    Ok(local_paths)
 }
 
-fn fetch(
+fn fetch_channel(
     channel: &str,
     uri: &str,
-    selection: Option<&Selection>,
-    section: &StoreSection,
+    selection: Option<&ObjectSelection>,
+    store_config: &StoreSection,
 ) -> Result<PathBuf, TrainError> {
     let (bucket, key) = bucket_and_key(uri).unwrap_or_default();
-    let fail = |error: StoreError| failure(channel, uri, &error);
+    let to_error = |error: StoreError| channel_error(channel, uri, &error);
     if selection.is_none()
-        && let Some(path) = local_path(uri, section).map_err(fail)?
+        && let Some(path) = local_path(uri, store_config).map_err(to_error)?
     {
         return Ok(path);
     }
-    let downloaded = download(channel, |runtime, tell| {
-        let scratch = scratch();
+
+    let result = run_download(channel, |runtime, on_progress| {
+        let scratch = scratch_dir();
         let Some(selection) = selection else {
-            let bucket = Bucket::open(section, bucket)?;
-            return runtime.block_on(bucket.download(key, &scratch, tell));
+            let bucket = BucketReader::open(store_config, bucket)?;
+            return runtime.block_on(bucket.download(key, &scratch, on_progress));
         };
-        let (path, note) =
-            runtime.block_on(fetch_selection(uri, selection, section, &scratch, tell))?;
+        let (path, note) = runtime.block_on(fetch_selection(
+            uri,
+            selection,
+            store_config,
+            &scratch,
+            on_progress,
+        ))?;
         if let Some(note) = note {
             eprintln!("cluster: {note}");
         }
         Ok(path)
     });
-    downloaded.map_err(fail)
+    result.map_err(to_error)
 }
 
-fn failure(channel: &str, uri: &str, error: &StoreError) -> TrainError {
-    let text = match error {
-        StoreError::NotFound { place, .. } => {
+fn channel_error(channel: &str, uri: &str, error: &StoreError) -> TrainError {
+    let message = match error {
+        StoreError::NotFound { location: place, .. } => {
             format!("channels.{channel}: nothing is at `{uri}` ({place})")
         }
         _ => format!("channels.{channel}: {error}"),
     };
+
     match error.is_retryable() || matches!(error, StoreError::Changed { .. }) {
-        true => TrainError::Fetch(text),
-        false => TrainError::Job(text),
+        true => TrainError::Fetch(message),
+        false => TrainError::Job(message),
     }
 }
 
 /// Runs a download, and prints its progress.
-fn download(
+fn run_download(
     channel: &str,
-    work: impl FnOnce(&Runtime, &mut dyn FnMut(Progress)) -> Result<PathBuf, StoreError> + Send,
+    work: impl FnOnce(&Runtime, &mut dyn FnMut(DownloadProgress)) -> Result<PathBuf, StoreError> + Send,
 ) -> Result<PathBuf, StoreError> {
     let run = || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -109,35 +129,47 @@ fn download(
         let runtime = runtime.map_err(|error| StoreError::Settings(error.to_string()))?;
         work(&runtime, &mut progress_printer(channel, |line| eprintln!("{line}")))
     };
-    // In a thread of its own, because `cluster data check` calls this inside a runtime, where no
-    // second one can run.
-    let downloaded = std::thread::scope(|scope| scope.spawn(run).join());
-    downloaded.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+
+    // Use a separate thread, because `cluster data check` calls this inside a runtime, and runtimes
+    // cannot nest.
+    let result = std::thread::scope(|scope| scope.spawn(run).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Prints a line about a download from time to time and at its end.
-fn progress_printer(channel: &str, mut print: impl FnMut(String)) -> impl FnMut(Progress) {
-    let begun = Instant::now();
-    let mut last = begun;
+/// Returns a callback that prints download progress periodically and on completion.
+fn progress_printer(channel: &str, mut print: impl FnMut(String)) -> impl FnMut(DownloadProgress) {
+    let started_at = Instant::now();
+    let mut last_printed_at = started_at;
     move |progress| {
-        let Progress::Fetching { objects, of_objects, bytes, of_bytes } = progress else {
+        let DownloadProgress::Fetching {
+            objects,
+            total_objects: of_objects,
+            bytes,
+            total_bytes: of_bytes,
+        } = progress
+        else {
             print(format!(
                 "channel {channel}: waiting for another process on this host to fetch it"
             ));
             return;
         };
-        if objects < of_objects && last.elapsed() < LINE_EVERY.max(begun.elapsed() / LINE_SHARE) {
+        if objects < of_objects
+            && last_printed_at.elapsed()
+                < MIN_PROGRESS_INTERVAL.max(started_at.elapsed() / PROGRESS_BACKOFF_DIVISOR)
+        {
             return;
         }
-        last = Instant::now();
-        let (objects, of_objects) = (grouped(objects), grouped(of_objects));
-        let bytes = of(bytes, of_bytes);
+
+        last_printed_at = Instant::now();
+        let objects = format_thousands(objects);
+        let of_objects = format_thousands(of_objects);
+        let bytes = format_byte_progress(bytes, of_bytes);
         print(format!("channel {channel}: {objects} of {of_objects} objects, {bytes}"));
     }
 }
 
-/// `12,340`.
-fn grouped(number: usize) -> String {
+/// Formats a number like `12,340`.
+fn format_thousands(number: usize) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (index, digit) in digits.char_indices() {
@@ -149,20 +181,20 @@ fn grouped(number: usize) -> String {
     text
 }
 
-/// `1.2 of 4.0 GiB`.
-fn of(part: u64, whole: u64) -> String {
+/// Formats progress like `1.2 of 4.0 GiB`.
+fn format_byte_progress(done_bytes: u64, total_bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.into_iter().find(|(_, size)| whole >= *size) {
+    match units.into_iter().find(|(_, size)| total_bytes >= *size) {
         Some((unit, size)) => {
             let scaled = |bytes: u64| bytes as f64 / size as f64;
-            format!("{:.1} of {:.1} {unit}", scaled(part), scaled(whole))
+            format!("{:.1} of {:.1} {unit}", scaled(done_bytes), scaled(total_bytes))
         }
-        None => format!("{part} of {whole} bytes"),
+        None => format!("{done_bytes} of {total_bytes} bytes"),
     }
 }
 
-/// The folder for large files of this host.
-pub(crate) fn scratch() -> PathBuf {
+/// Returns this host's folder for large files.
+pub(crate) fn scratch_dir() -> PathBuf {
     match std::env::var_os(SCRATCH_VARIABLE) {
         Some(folder) => PathBuf::from(folder),
         None => std::env::temp_dir().join("cohort-scratch"),
@@ -177,12 +209,19 @@ mod tests {
     fn a_download_prints_few_lines() {
         let mut lines = Vec::new();
         let mut report = progress_printer("train", |line| lines.push(line));
-        report(Progress::Waiting);
+        report(DownloadProgress::Waiting);
         for objects in [1, 12_340, 59_999, 60_000] {
-            let (of_objects, of_bytes) = (60_000, 4 << 30);
-            report(Progress::Fetching { objects, of_objects, bytes: 1_288_490_189, of_bytes });
+            let of_objects = 60_000;
+            let of_bytes = 4 << 30;
+            report(DownloadProgress::Fetching {
+                objects,
+                total_objects: of_objects,
+                bytes: 1_288_490_189,
+                total_bytes: of_bytes,
+            });
         }
         drop(report);
+
         assert_eq!(
             lines,
             [
@@ -190,7 +229,14 @@ mod tests {
                 "channel train: 60,000 of 60,000 objects, 1.2 of 4.0 GiB"
             ]
         );
-        assert_eq!((grouped(999), grouped(1_234_567)), ("999".into(), "1,234,567".into()));
-        assert_eq!((of(3, 12), of(512, 2048)), ("3 of 12 bytes".into(), "0.5 of 2.0 KiB".into()));
+
+        assert_eq!(
+            (format_thousands(999), format_thousands(1_234_567)),
+            ("999".into(), "1,234,567".into())
+        );
+        assert_eq!(
+            (format_byte_progress(3, 12), format_byte_progress(512, 2048)),
+            ("3 of 12 bytes".into(), "0.5 of 2.0 KiB".into())
+        );
     }
 }

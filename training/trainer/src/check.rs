@@ -1,5 +1,6 @@
-//! The parts of `cluster check gpu` that use a GPU. Each runs in a process of its own, so that one that crashes or hangs
-//! ends nothing else. The process reads its [`Part`] and writes [`Finding`]s, as lines of JSON.
+//! The stages of `cluster check gpu` that use a GPU. Each runs in its own process, so that a crash
+//! or hang affects nothing else. The process reads its [`CheckStage`] and writes [`CheckEvent`]s,
+//! as JSON lines.
 
 mod all_reduce;
 pub(crate) mod product;
@@ -10,174 +11,187 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::job::Resources;
+use api::job::JobResources;
 use collective::nccl::Nccl;
 use cuda::{Gpu, Libraries, Precision};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::all_reduce::{AllReduce, Reduced};
-pub use self::product::Speed;
+pub use self::all_reduce::{AllReduceConfig, AllReduceResult};
+pub use self::product::MatmulSpeed;
 use crate::device;
 
-/// With their names in a job.
+/// Each precision with its name in a job spec.
 pub(crate) const PRECISIONS: [(Precision, &str); 3] =
     [(Precision::F32, "f32"), (Precision::Tf32, "tf32"), (Precision::Bf16, "bf16")];
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type CheckResult<T = ()> = Result<T, Box<dyn Error>>;
 
-/// What a process does. The last four use the first GPU that it sees.
+/// The check that one process runs. The last four use the first visible GPU.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Part {
+pub enum CheckStage {
     /// Fails if a job with these resources cannot run on this host.
-    Admit(Resources),
-    /// Finds the [`Host`].
+    Admit(JobResources),
+    /// Collects the [`HostInfo`].
     Describe,
-    /// Compares every operation with the processor.
+    /// Compares every operation with its CPU result.
     Operations,
-    /// Compares a small language model with the processor, and its texts alone with those in a batch.
+    /// Compares a small language model with its CPU result, and its unbatched outputs with its
+    /// batched ones.
     Serving,
-    /// Measures ever larger matrix products for about this long.
+    /// Benchmarks matrix multiplications of increasing size for about this long.
     Products(Duration),
-    /// Is one rank of ever larger sums. After [`Finding::Listening`] it reads the addresses of all ranks.
-    AllReduce(AllReduce),
+    /// Runs one rank of an all-reduce benchmark. After [`CheckEvent::Listening`], reads the
+    /// addresses of all ranks.
+    AllReduce(AllReduceConfig),
 }
 
-/// What a process says.
+/// A result or progress update from a check process.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Finding {
-    /// What it does now, in case that it says no more.
-    Begun(String),
-    /// Of [`Part::Describe`].
-    Host(Host),
+pub enum CheckEvent {
+    /// Names the current step, in case the process crashes or hangs in it.
+    #[serde(rename = "Begun")]
+    Started(String),
+    /// The result of [`CheckStage::Describe`].
+    Host(HostInfo),
     /// The GPU cannot multiply in this precision.
     Skipped {
-        /// Its name.
+        /// The name of the precision.
         precision: String,
-        /// Why.
+        /// Why the precision is unsupported.
         reason: String,
     },
-    /// One operation with its gradients.
+    /// The comparison of one operation and its gradients.
     Compared {
         /// The name of the precision.
         precision: String,
-        /// How far it is from the processor, as a share of what rounding can explain.
+        /// The deviation from the CPU result, as a fraction of the rounding tolerance.
         distance: f32,
-        /// What is wrong, if anything.
-        wrong: Option<String>,
+        /// The mismatch, if any.
+        #[serde(rename = "wrong")]
+        error_message: Option<String>,
     },
-    /// Of [`Part::Serving`].
+    /// A result of [`CheckStage::Serving`].
     Served {
-        /// That of the weights.
+        /// The weight format.
         format: String,
-        /// How far the logits are from the processor's, or what is wrong.
+        /// The deviation of the logits from the CPU's, or an error.
         outcome: Result<f32, String>,
     },
-    /// Of [`Part::Products`].
-    Speed(Speed),
-    /// Where the other ranks reach it.
+    /// A result of [`CheckStage::Products`].
+    Speed(MatmulSpeed),
+    /// The address at which the other ranks reach this one.
     Listening(SocketAddr),
-    /// Of [`Part::AllReduce`], by rank 0.
-    Reduced(Reduced),
-    /// Its last word: why it has failed, if it has.
-    Ended(Option<String>),
+    /// A result of [`CheckStage::AllReduce`], sent by rank 0.
+    Reduced(AllReduceResult),
+    /// The final event, with the error if the check failed.
+    #[serde(rename = "Ended")]
+    Finished(Option<String>),
 }
 
 /// The libraries and GPUs of a host.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Host {
-    /// Those that open.
-    pub libraries: Vec<LibraryFacts>,
-    /// Why NCCL is not among them.
-    pub without_nccl: Option<String>,
-    /// All that the process sees.
-    pub gpus: Vec<GpuFacts>,
+pub struct HostInfo {
+    /// The libraries that loaded successfully.
+    pub libraries: Vec<LibraryInfo>,
+    /// The reason, if NCCL failed to load.
+    #[serde(rename = "without_nccl")]
+    pub nccl_error: Option<String>,
+    /// The GPUs visible to the process.
+    pub gpus: Vec<GpuInfo>,
 }
 
-/// A library of NVIDIA.
+/// An NVIDIA library.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct LibraryFacts {
+pub struct LibraryInfo {
     /// Such as `cuBLAS`.
     pub name: String,
-    /// For the driver, the newest CUDA that it supports.
+    /// The library's version. For the driver, the newest CUDA version that it supports.
     pub version: String,
-    /// Where it was found.
+    /// The library's path.
     pub file: String,
 }
 
 /// A GPU.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GpuFacts {
-    /// Its model.
+pub struct GpuInfo {
+    /// The model name.
     pub name: String,
     /// Such as `sm_90`.
     pub architecture: String,
-    /// Its streaming multiprocessors.
+    /// The number of streaming multiprocessors.
     pub multiprocessors: u32,
-    /// Its memory.
+    /// The total device memory.
     pub memory_bytes: u64,
-    /// Why Cohort cannot compute on it.
-    pub refusal: Option<String>,
+    /// The reason, if Cohort cannot use this GPU.
+    #[serde(rename = "refusal")]
+    pub unsupported_reason: Option<String>,
 }
 
-/// Runs the part that standard input names.
-pub fn run_part() -> ExitCode {
+/// Runs the check stage specified on standard input.
+pub fn run_check_stage() -> ExitCode {
     let run = || {
         api::protocol::control::die_with_parent()?;
-        let part = hear()?;
+        let stage = read_input()?;
         let libraries = Libraries::from_environment()?;
         let gpu = || Gpu::open(libraries, 0);
-        match part {
-            Part::Admit(resources) => admit(libraries, &resources),
-            Part::Describe => describe(libraries),
-            Part::Operations => operations(gpu()?),
-            Part::Serving => serving(gpu()?),
-            Part::Products(time) => product::measure(gpu()?, time),
-            Part::AllReduce(rank) => all_reduce::measure(gpu()?, &rank),
+        match stage {
+            CheckStage::Admit(resources) => check_resources(libraries, &resources),
+            CheckStage::Describe => describe_host(libraries),
+            CheckStage::Operations => check_operations(gpu()?),
+            CheckStage::Serving => check_serving(gpu()?),
+            CheckStage::Products(time) => product::measure(gpu()?, time),
+            CheckStage::AllReduce(rank) => all_reduce::measure(gpu()?, &rank),
         }
     };
+
     let failure = cuda::catch(run).unwrap_or_else(|error| Err(error.into())).err();
-    // The advice of a job's error would lead back here.
+    // Strip the advice to run this very check.
     let failure = failure
         .map(|error| error.to_string().replace("; run `cluster check gpu` on this host", ""));
-    say(&Finding::Ended(failure));
+    emit_event(&CheckEvent::Finished(failure));
     ExitCode::SUCCESS
 }
 
-fn hear<T: DeserializeOwned>() -> Outcome<T> {
+fn read_input<T: DeserializeOwned>() -> CheckResult<T> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)
 }
 
-fn say(finding: &Finding) {
-    // A library may have printed half a line.
-    println!("\n{}", serde_json::to_string(finding).expect("its keys are texts"));
+fn emit_event(event: &CheckEvent) {
+    // Start on a new line, because a library may have printed a partial one.
+    println!("\n{}", serde_json::to_string(event).expect("its keys are texts"));
 }
 
-/// Those of the precisions that the GPU has. The others are reported.
-fn precisions(gpu: Gpu) -> impl Iterator<Item = (Precision, &'static str)> {
+/// Returns the precisions that the GPU supports, and reports the others as skipped.
+fn supported_precisions(gpu: Gpu) -> impl Iterator<Item = (Precision, &'static str)> {
     PRECISIONS.into_iter().filter(move |(precision, name)| {
-        let skip = |error: &cuda::Error| {
-            say(&Finding::Skipped { precision: (*name).into(), reason: error.to_string() });
+        let report_skipped = |error: &cuda::Error| {
+            emit_event(&CheckEvent::Skipped {
+                precision: (*name).into(),
+                reason: error.to_string(),
+            });
         };
-        gpu.properties().supports(*precision).inspect_err(skip).is_ok()
+        gpu.properties().check_precision(*precision).inspect_err(report_skipped).is_ok()
     })
 }
 
-fn admit(libraries: &Libraries, resources: &Resources) -> Outcome {
-    let (ranks, gpus) = (resources.ranks.min(), libraries.gpus()?);
+fn check_resources(libraries: &Libraries, resources: &JobResources) -> CheckResult {
+    let ranks = resources.ranks.min();
+    let gpus = libraries.gpu_count()?;
     if (1..ranks).contains(&gpus) {
-        let found = api::count(gpus, "GPU");
+        let gpu_count = api::format_count(gpus, "GPU");
         return Err(format!(
-            "{ranks} ranks need a GPU each, but this host has {found}: use fewer ranks"
+            "{ranks} ranks need a GPU each, but this host has {gpu_count}: use fewer ranks"
         )
         .into());
     }
-    for number in 0..ranks {
-        let properties = libraries.properties(number)?;
-        libraries.accept(&properties)?;
-        properties.supports(device::precision(resources.precision))?;
+
+    for index in 0..ranks {
+        let properties = libraries.properties(index)?;
+        libraries.check_gpu_supported(&properties)?;
+        properties.check_precision(device::cuda_precision(resources.precision))?;
     }
     if resources.ranks.max() > 1 {
         Nccl::open(libraries)?;
@@ -185,74 +199,94 @@ fn admit(libraries: &Libraries, resources: &Resources) -> Outcome {
     Ok(())
 }
 
-fn describe(libraries: &Libraries) -> Outcome {
-    let facts = |name: &str, version: String, file: PathBuf| LibraryFacts {
+fn describe_host(libraries: &Libraries) -> CheckResult {
+    let library_info = |name: &str, version: String, file: PathBuf| LibraryInfo {
         name: name.into(),
         version,
-        // The name behind the links has the whole version.
+        // Resolve symlinks, because the real file name includes the full version.
         file: file.canonicalize().unwrap_or(file).display().to_string(),
     };
-    let mut host = Host::default();
-    for found in libraries.found().clone() {
-        host.libraries.push(facts(found.name, found.version, found.path));
+
+    let mut host = HostInfo::default();
+    for library in libraries.library_info().clone() {
+        host.libraries.push(library_info(library.name, library.version, library.path));
     }
     match Nccl::open(libraries) {
-        Ok(nccl) => {
-            host.libraries.push(facts("NCCL", nccl.version().to_string(), nccl.path().into()))
-        }
-        Err(error) => host.without_nccl = Some(error.to_string()),
+        Ok(nccl) => host.libraries.push(library_info(
+            "NCCL",
+            nccl.version().to_string(),
+            nccl.path().into(),
+        )),
+        Err(error) => host.nccl_error = Some(error.to_string()),
     }
-    // Without a GPU, asking for the first one gives the error.
-    for number in 0..libraries.gpus()?.max(1) {
-        let properties = libraries.properties(number)?;
-        host.gpus.push(GpuFacts {
-            refusal: libraries.accept(&properties).err().map(|error| error.to_string()),
+
+    // On a host without GPUs, querying the first one produces the error to report.
+    for index in 0..libraries.gpu_count()?.max(1) {
+        let properties = libraries.properties(index)?;
+        host.gpus.push(GpuInfo {
+            unsupported_reason: libraries
+                .check_gpu_supported(&properties)
+                .err()
+                .map(|error| error.to_string()),
             architecture: format!("sm_{}", properties.architecture),
             multiprocessors: properties.multiprocessors,
             memory_bytes: properties.memory as u64,
             name: properties.name,
         });
     }
-    say(&Finding::Host(host));
+
+    emit_event(&CheckEvent::Host(host));
     Ok(())
 }
 
-fn serving(gpu: Gpu) -> Outcome {
-    for format in inference::gpu::CHECKED {
-        say(&Finding::Begun(format!("weights in {format}")));
-        let outcome = inference::gpu::check(gpu, format);
-        say(&Finding::Served { format: format.to_string(), outcome });
+fn check_serving(gpu: Gpu) -> CheckResult {
+    for format in inference::gpu::CHECKED_FORMATS {
+        emit_event(&CheckEvent::Started(format!("weights in {format}")));
+        let outcome = inference::gpu::check_format(gpu, format);
+        emit_event(&CheckEvent::Served { format: format.to_string(), outcome });
     }
-    let refused: Vec<String> = gpu.refused().iter().map(ToString::to_string).collect();
-    say(&Finding::Begun("the fast kernels".into()));
-    if refused.is_empty() { Ok(()) } else { Err(refused.join("; ").into()) }
+
+    let rejected_kernels: Vec<String> =
+        gpu.rejected_kernels().iter().map(ToString::to_string).collect();
+    emit_event(&CheckEvent::Started("the fast kernels".into()));
+    if rejected_kernels.is_empty() { Ok(()) } else { Err(rejected_kernels.join("; ").into()) }
 }
 
-fn operations(gpu: Gpu) -> Outcome {
+fn check_operations(gpu: Gpu) -> CheckResult {
     for source in ops::gpu::SOURCES {
-        say(&Finding::Begun(format!("loading {}", source.name)));
+        emit_event(&CheckEvent::Started(format!("loading {}", source.name)));
         gpu.load(source)?;
     }
-    let cases = ops::gpu::cases();
-    for (precision, name) in precisions(gpu) {
+
+    let cases = ops::gpu::check_cases();
+    for (precision, name) in supported_precisions(gpu) {
         gpu.set_precision(precision);
-        say(&Finding::Begun(format!("comparing the fast kernels with the plain ones in {name}")));
-        ops::gpu::load(gpu)?;
-        for refused in gpu.refused() {
-            let wrong = Some(refused.to_string());
-            say(&Finding::Compared { precision: name.into(), distance: f32::MAX, wrong });
+        emit_event(&CheckEvent::Started(format!(
+            "comparing the fast kernels with the plain ones in {name}"
+        )));
+        ops::gpu::load_kernels(gpu)?;
+        for rejected_kernel in gpu.rejected_kernels() {
+            let error_message = Some(rejected_kernel.to_string());
+            emit_event(&CheckEvent::Compared {
+                precision: name.into(),
+                distance: f32::MAX,
+                error_message,
+            });
         }
-        for case in cases.iter().filter(|case| case.matters_in(precision)) {
-            say(&Finding::Begun(format!("{} in {name}", case.name)));
+
+        for case in cases.iter().filter(|case| case.applies_to(precision)) {
+            emit_event(&CheckEvent::Started(format!("{} in {name}", case.name)));
             let difference = case.compare(gpu);
-            let ops::gpu::Difference { found, allowed, stayed_on_gpu, .. } = difference;
-            let wrong = (!difference.is_small()).then(|| match stayed_on_gpu {
+            let ops::gpu::CheckResult {
+                max_error: found, tolerance: allowed, stayed_on_gpu, ..
+            } = difference;
+            let error_message = (!difference.is_acceptable()).then(|| match stayed_on_gpu {
                 true => format!("{} is off by {found:.1e} (allowed: {allowed:.0e})", case.name),
                 false => format!("{} ran on the processor", case.name),
             });
             // JSON has no infinity.
             let distance = if found == 0.0 { 0.0 } else { (found / allowed).min(f32::MAX) };
-            say(&Finding::Compared { precision: name.into(), distance, wrong });
+            emit_event(&CheckEvent::Compared { precision: name.into(), distance, error_message });
         }
     }
     Ok(())

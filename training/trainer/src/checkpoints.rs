@@ -1,191 +1,198 @@
-//! When state is saved, and how ranks agree that a checkpoint is complete.
+//! Decides when to save the training state, and lets the ranks agree that a checkpoint is complete.
 //!
-//! Each rank writes its share of the tensors behind training. At every step boundary the ranks
-//! count, in the same small all-reduce that carries stop votes, who has finished its shard; when
-//! all have, the shard entries are gathered and rank 0 writes the manifest, last. So no rank waits
-//! for another's upload, and the coordinator is not needed.
+//! Each rank writes its shard of the tensors in the background. At every step boundary, the ranks
+//! count the finished shards in the same small all-reduce that carries stop votes. Once all are
+//! finished, the shard entries are gathered and rank 0 writes the manifest. No rank waits for
+//! another's upload, and the coordinator is not involved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use api::job::WhenBehind;
-use api::protocol::control::Control;
-use api::protocol::events::CheckpointFact;
+use api::protocol::control::ControlSocket;
+use api::protocol::events::CheckpointInfo;
 use api::protocol::session::RankReport;
 use api::samples::SampleTally;
 use api::{JobSpec, Rank, Step};
-use checkpoint::{Manifest, ManifestInfo, Saver, SaverOptions, ShardEntry, share_tensors};
+use checkpoint::{
+    CheckpointSaver, Manifest, ManifestInfo, SaverOptions, ShardEntry, partition_tensors,
+};
 use collective::Communicator;
 use store::Store;
 
 use crate::error::TrainError;
 use crate::parallel::Mesh;
-use crate::recovery::place::Place;
+use crate::recovery::membership::Membership;
 use crate::state::{SavedTensor, TrainState};
 
-/// Shortest wait for the store that is reported. Shorter ones show in the step times.
-const WAIT_WORTH_TELLING: Duration = Duration::from_secs(1);
+/// Shorter waits for the store are not reported. They still show in the step times.
+const MIN_REPORTED_WAIT: Duration = Duration::from_secs(1);
 
-/// What a checkpoint holds besides the state.
-pub struct Details {
-    /// Metrics at its step.
+/// The data that a checkpoint holds in addition to the training state.
+pub struct CheckpointMetadata {
+    /// The metrics at the checkpoint's step.
     pub metrics: BTreeMap<String, f64>,
-    /// Which samples it was trained on.
+    /// The samples trained on so far.
     pub samples: SampleTally,
 }
 
-/// Saves a job's state as its policy says.
-pub struct Checkpoints {
-    /// Present until [`Checkpoints::take_saver`].
-    saver: Option<Saver>,
+/// Saves a job's state according to its checkpoint policy.
+pub struct Checkpointer {
+    /// Present until [`Checkpointer::take_saver`].
+    saver: Option<CheckpointSaver>,
     rank: Rank,
     world_size: u32,
-    /// Which of the ranks that hold the same part of the state this is, and how many they are.
+    /// This rank's index among the ranks that hold the same part of the state, and their count.
     replica: (u32, u32),
     info: ManifestInfo,
     when_behind: WhenBehind,
-    pending: Option<Pending>,
+    pending: Option<PendingCheckpoint>,
     /// The newest step that is saved or being saved.
-    newest: Option<Step>,
-    /// Steps whose manifest rank 0 has begun to write and that are not known to be complete.
-    committing: BTreeSet<Step>,
-    control: Control,
+    latest_step: Option<Step>,
+    /// The steps whose manifest rank 0 has started writing but not yet confirmed.
+    committing_steps: BTreeSet<Step>,
+    control: ControlSocket,
 }
 
 /// A staged checkpoint whose shards are not all written yet. The same on every rank.
-struct Pending {
+struct PendingCheckpoint {
     step: Step,
-    own: Option<ShardEntry>,
+    local_shard: Option<ShardEntry>,
 }
 
-impl Checkpoints {
+impl Checkpointer {
     /// Starts this rank's saver; `base` is the checkpoint that the job was restored from.
     pub fn start(
         spec: &JobSpec,
-        (place, mesh): (&Place, &Mesh),
+        (membership, mesh): (&Membership, &Mesh),
         store: Store,
         info: ManifestInfo,
         base: Option<&Manifest>,
-        control: &Control,
+        control: &ControlSocket,
     ) -> Result<Self, TrainError> {
         let options = SaverOptions {
             job: spec.name.clone(),
-            generation: place.generation,
-            rank: place.rank,
-            world_size: place.world_size,
+            generation: membership.generation,
+            rank: membership.rank,
+            world_size: membership.world_size,
             compression: spec.checkpoint.compression,
             incremental: spec.checkpoint.incremental,
         };
-        let mut saver = Saver::with_store(store, options)?;
-        saver.abandon_when(patience(control.clone()));
+        let mut saver = CheckpointSaver::with_store(store, options)?;
+        saver.abandon_when(abandon_condition(control.clone()));
         if let Some(base) = base {
-            saver.base_on(base);
+            saver.set_base_checkpoint(base);
         }
+
         Ok(Self {
             saver: Some(saver),
-            rank: place.rank,
-            world_size: place.world_size,
-            replica: mesh.replica(place.rank.0),
+            rank: membership.rank,
+            world_size: membership.world_size,
+            replica: mesh.replica(membership.rank.0),
             info,
             when_behind: spec.checkpoint.when_behind,
             pending: None,
-            newest: place.restore.as_ref().map(|fact| fact.step),
-            committing: BTreeSet::new(),
+            latest_step: membership.restore.as_ref().map(|fact| fact.step),
+            committing_steps: BTreeSet::new(),
             control: control.clone(),
         })
     }
 
     /// Allocates the memory for the first copy while the first steps are computed.
-    pub fn reserve(&mut self, table: &Table, state: &TrainState) -> Result<(), TrainError> {
-        let own = self.share(state.tensors(table));
-        let elements: usize = own.iter().map(|tensor| tensor.range.len()).sum();
+    pub fn reserve(&mut self, table: &ParamTable, state: &TrainState) -> Result<(), TrainError> {
+        let local_tensors = self.tensors_to_write(state.tensors(table));
+        let elements: usize = local_tensors.iter().map(|tensor| tensor.range.len()).sum();
         self.saver()?.reserve(elements * size_of::<f32>());
         Ok(())
     }
 
-    /// The tensors that this rank writes, out of all that it holds.
-    fn share(&self, mut tensors: Vec<SavedTensor>) -> Vec<SavedTensor> {
-        tensors.retain(|tensor| tensor.is_first);
+    /// Selects the tensors that this rank writes from all those it holds.
+    fn tensors_to_write(&self, mut tensors: Vec<SavedTensor>) -> Vec<SavedTensor> {
+        tensors.retain(|tensor| tensor.is_first_holder);
         let lengths: Vec<usize> = tensors.iter().map(|tensor| tensor.range.len()).collect();
         let (index, replicas) = self.replica;
-        let own = share_tensors(&lengths, replicas)[index as usize].clone();
-        tensors.drain(own).collect()
+        let local_range = partition_tensors(&lengths, replicas)[index as usize].clone();
+        tensors.drain(local_range).collect()
     }
 
-    /// Whether the job leaves out a checkpoint that is due now, because the one before is still
-    /// being written. The same on every rank, since all count the same shards.
-    pub fn skips(&self) -> bool {
+    /// Returns whether to skip a due checkpoint because the previous one is still being written.
+    /// All ranks agree, since they count the same shards.
+    pub fn should_skip(&self) -> bool {
         self.when_behind == WhenBehind::Skip && self.pending.is_some()
     }
 
-    /// Copies the state into memory; writing goes on behind training. At most one checkpoint is
-    /// pending, so an earlier one is completed first: this rank waits for its shard, and reports a
-    /// long wait. A step that is already saved is not saved again.
+    /// Copies the state into memory, to be written in the background.
+    ///
+    /// At most one checkpoint is pending, so this first waits for the previous shard, and reports a
+    /// long wait. A step that is already saved is skipped.
     pub fn stage(
         &mut self,
         communicator: &mut dyn Communicator,
         step: Step,
-        table: &Table,
+        table: &ParamTable,
         state: &TrainState,
-        details: Details,
+        metadata: CheckpointMetadata,
     ) -> Result<(), TrainError> {
-        if self.newest == Some(step) {
+        if self.latest_step == Some(step) {
             return Ok(());
         }
-        let begun = Instant::now();
-        let former = self.pending.as_ref().map(|pending| pending.step);
+
+        let started_at = Instant::now();
+        let previous_step = self.pending.as_ref().map(|pending| pending.step);
         self.report_earlier_checkpoints()?;
-        self.complete(communicator)?;
-        if let Some(former) = former
-            && begun.elapsed() >= WAIT_WORTH_TELLING
+        self.commit_pending(communicator)?;
+        if let Some(previous_step) = previous_step
+            && started_at.elapsed() >= MIN_REPORTED_WAIT
             && self.rank == Rank(0)
         {
             println!(
                 "step {}: waited {:.1} s until the checkpoint at step {} was written: the store is \
                  too slow for checkpoint.every_steps",
                 step.0,
-                begun.elapsed().as_secs_f64(),
-                former.0
+                started_at.elapsed().as_secs_f64(),
+                previous_step.0
             );
         }
-        self.newest = Some(step);
-        (self.info.metrics, self.info.samples) = (details.metrics, Some(details.samples));
-        let own = self.share(state.tensors(table));
+
+        self.latest_step = Some(step);
+        self.info.metrics = metadata.metrics;
+        self.info.samples = Some(metadata.samples);
+        let local_tensors = self.tensors_to_write(state.tensors(table));
         let saver = self.saver()?;
-        state.with_pieces(&own, |pieces| saver.stage_pieces(step, pieces))?;
-        self.pending = Some(Pending { step, own: None });
+        state.with_pieces(&local_tensors, |pieces| saver.stage_pieces(step, pieces))?;
+        self.pending = Some(PendingCheckpoint { step, local_shard: None });
         Ok(())
     }
 
     /// Adds the metrics of a validation to the checkpoint of the same step, if that is not
     /// committed yet.
-    pub fn evaluated(&mut self, step: Step, metrics: &BTreeMap<String, f64>) {
+    pub fn add_validation_metrics(&mut self, step: Step, metrics: &BTreeMap<String, f64>) {
         if self.pending.as_ref().is_some_and(|pending| pending.step == step) {
             self.info.metrics.clone_from(metrics);
         }
     }
 
-    /// 1 when this rank's shard of the pending checkpoint is written.
-    pub fn shards_done(&mut self) -> Result<i64, TrainError> {
+    /// Returns 1 if this rank's shard of the pending checkpoint is written, otherwise 0.
+    pub fn poll_shard_written(&mut self) -> Result<i64, TrainError> {
         for (step, entry) in self.saver()?.poll_shards()? {
             if let Some(pending) = self.pending.as_mut().filter(|p| p.step == step) {
-                pending.own = Some(entry);
+                pending.local_shard = Some(entry);
             }
         }
-        Ok(i64::from(self.pending.as_ref().is_some_and(|p| p.own.is_some())))
+        Ok(i64::from(self.pending.as_ref().is_some_and(|p| p.local_shard.is_some())))
     }
 
-    /// Given the number of ranks whose shard is written, as all ranks counted it: gathers the
-    /// entries and has rank 0 write the manifest.
-    pub fn agree(
+    /// Commits the pending checkpoint if `written_shards`, summed over all ranks, shows that every
+    /// shard is written.
+    pub fn commit_if_all_written(
         &mut self,
         communicator: &mut dyn Communicator,
-        done: i64,
+        written_shards: i64,
     ) -> Result<(), TrainError> {
-        if self.pending.is_some() && done == i64::from(self.world_size) {
-            self.complete(communicator)?;
+        if self.pending.is_some() && written_shards == i64::from(self.world_size) {
+            self.commit_pending(communicator)?;
         }
         Ok(())
     }
@@ -194,98 +201,102 @@ impl Checkpoints {
     /// cut that upload off, and the leader would never learn of them.
     fn report_earlier_checkpoints(&mut self) -> Result<(), TrainError> {
         while self.pending.is_some()
-            && let Some(step) = self.committing.first().copied()
+            && let Some(step) = self.committing_steps.first().copied()
         {
             let fact = self.saver()?.wait_committed(step)?;
-            self.committing.remove(&step);
+            self.committing_steps.remove(&step);
             self.control.report(&RankReport::Checkpoint(fact))?;
         }
         Ok(())
     }
 
-    /// Waits for this rank's shard of the pending checkpoint, gathers all, and begins the manifest.
-    fn complete(&mut self, communicator: &mut dyn Communicator) -> Result<(), TrainError> {
+    /// Waits for this rank's pending shard, gathers all shard entries, and starts writing the
+    /// manifest on rank 0.
+    fn commit_pending(&mut self, communicator: &mut dyn Communicator) -> Result<(), TrainError> {
         let Some(pending) = self.pending.take() else { return Ok(()) };
-        let own = match pending.own {
+        let local_shard = match pending.local_shard {
             Some(entry) => entry,
             None => self.saver()?.wait_shard(pending.step)?,
         };
-        let bytes = serde_json::to_vec(&own).map_err(unreadable)?;
-        let all = communicator.gather_bytes(&bytes)?;
+
+        let bytes = serde_json::to_vec(&local_shard).map_err(shard_entry_error)?;
+        let gathered_entries = communicator.gather_bytes(&bytes)?;
         if self.rank == Rank(0) {
             let shards: Result<Vec<ShardEntry>, _> =
-                all.iter().map(|bytes| serde_json::from_slice(bytes)).collect();
-            let shards = shards.map_err(unreadable)?;
-            self.committing.insert(pending.step);
+                gathered_entries.iter().map(|bytes| serde_json::from_slice(bytes)).collect();
+            let shards = shards.map_err(shard_entry_error)?;
+            self.committing_steps.insert(pending.step);
             let info = self.info.clone();
             self.saver()?.commit(pending.step, shards, info);
         }
         Ok(())
     }
 
-    /// Checkpoints whose manifest has been written since the last call (rank 0).
-    pub fn committed(&mut self) -> Result<Vec<CheckpointFact>, TrainError> {
+    /// Returns the checkpoints whose manifest was written since the last call. Only rank 0 has any.
+    pub fn poll_committed(&mut self) -> Result<Vec<CheckpointInfo>, TrainError> {
         let facts = self.saver()?.poll_committed()?;
-        self.committing.retain(|step| facts.iter().all(|fact| fact.step != *step));
+        self.committing_steps.retain(|step| facts.iter().all(|fact| fact.step != *step));
         Ok(facts)
     }
 
-    /// The newest checkpoint that is not known to be complete. It is lost if this rank leaves the
-    /// group now.
-    pub fn unfinished(&self) -> Option<Step> {
+    /// Returns the step of the newest checkpoint not known to be complete. It is lost if this rank
+    /// leaves the group now.
+    pub fn unfinished_step(&self) -> Option<Step> {
         let pending = self.pending.as_ref().map(|pending| pending.step);
-        pending.or_else(|| self.committing.last().copied())
+        pending.or_else(|| self.committing_steps.last().copied())
     }
 
-    /// Completes the pending checkpoint and waits until every manifest is written (rank 0), of
-    /// older checkpoints too. Oldest first: once a newer one is recorded, an older one is refused.
+    /// Commits the pending checkpoint and, on rank 0, waits for all outstanding manifests. Returns
+    /// them oldest first, because an older checkpoint is rejected once a newer one is recorded.
     pub fn flush(
         &mut self,
         communicator: &mut dyn Communicator,
-    ) -> Result<Vec<CheckpointFact>, TrainError> {
+    ) -> Result<Vec<CheckpointInfo>, TrainError> {
         self.report_earlier_checkpoints()?;
-        self.complete(communicator)?;
-        let mut facts = self.committed()?;
-        for step in std::mem::take(&mut self.committing) {
+        self.commit_pending(communicator)?;
+
+        let mut facts = self.poll_committed()?;
+        for step in std::mem::take(&mut self.committing_steps) {
             facts.push(self.saver()?.wait_committed(step)?);
         }
         facts.sort_by_key(|fact| fact.step);
         Ok(facts)
     }
 
-    /// The saver, for the model's files at the end. Nothing is staged after that.
-    pub fn take_saver(&mut self) -> Result<Saver, TrainError> {
-        self.saver.take().ok_or_else(gone)
+    /// Takes the saver, to write the final model files. Nothing can be staged afterwards.
+    pub fn take_saver(&mut self) -> Result<CheckpointSaver, TrainError> {
+        self.saver.take().ok_or_else(saver_closed_error)
     }
 
-    /// Says that no step follows, so that saving need not leave the processor to training.
-    pub fn hurry(&mut self) -> Result<(), TrainError> {
-        Ok(self.saver()?.hurry()?)
+    /// Signals that no more steps follow, so that saving need not yield the CPU to training.
+    pub fn raise_priority(&mut self) -> Result<(), TrainError> {
+        Ok(self.saver()?.use_normal_priority()?)
     }
 
-    fn saver(&mut self) -> Result<&mut Saver, TrainError> {
-        self.saver.as_mut().ok_or_else(gone)
+    fn saver(&mut self) -> Result<&mut CheckpointSaver, TrainError> {
+        self.saver.as_mut().ok_or_else(saver_closed_error)
     }
 }
 
-/// Says when to stop waiting for the store: when the group is broken off, so that this rank can
-/// join the next generation. A long wait is reported, because the leader would take it for a hang.
-fn patience(control: Control) -> impl Fn(Duration) -> bool + Send + Sync {
+/// Returns the callback that stops waiting for the store when the group is interrupted, so that
+/// this rank can join the next generation. It also reports long waits, which the leader would
+/// otherwise treat as a hang.
+fn abandon_condition(control: ControlSocket) -> impl Fn(Duration) -> bool + Send + Sync {
     let last_second = AtomicU64::new(0);
     move |waited| {
         let second = waited.as_secs();
-        if last_second.swap(second, Ordering::Relaxed) != second && waited >= WAIT_WORTH_TELLING {
-            // If the worker is gone, this process ends too.
+        if last_second.swap(second, Ordering::Relaxed) != second && waited >= MIN_REPORTED_WAIT {
+            // If the worker is gone, this process exits too.
             let _ = control.report(&RankReport::waiting_for_store());
         }
         control.is_interrupted()
     }
 }
 
-fn gone() -> TrainError {
+fn saver_closed_error() -> TrainError {
     checkpoint::SaveError::Background("the saver of this generation has been closed".into()).into()
 }
 
-fn unreadable(error: serde_json::Error) -> TrainError {
+fn shard_entry_error(error: serde_json::Error) -> TrainError {
     api::protocol::control::ControlError(format!("a shard entry: {error}")).into()
 }

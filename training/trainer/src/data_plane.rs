@@ -1,4 +1,4 @@
-//! The options of a rank's connections, from what its worker tells it.
+//! Derives a rank's connection options from the settings that its worker sends.
 
 use std::sync::Arc;
 
@@ -11,20 +11,20 @@ use collective::{TcpOptions, TlsMaterial, Transport};
 #[error("the certificates of [tls] cannot be used: {0}")]
 pub struct DataPlaneError(#[from] TlsError);
 
-/// The options of a listener. A worker also calls this when it starts, to find wrong files before
-/// it runs a rank.
+/// Returns a listener's options. The worker also calls this at startup, to detect bad certificate
+/// files before running a rank.
 ///
 /// # Errors
-/// [`DataPlaneError`].
-pub fn tcp_options(data: &DataPlane) -> Result<TcpOptions, DataPlaneError> {
-    let tls = match &data.tls {
+/// Returns [`DataPlaneError`] if the certificates cannot be loaded.
+pub fn tcp_options(data_plane: &DataPlane) -> Result<TcpOptions, DataPlaneError> {
+    let tls = match &data_plane.tls {
         Some(tls) => Some(Arc::new(TlsMaterial::new(&Certificates::load(tls)?)?)),
         None => None,
     };
-    Ok(TcpOptions { streams: data.streams as usize, tls })
+    Ok(TcpOptions { streams: data_plane.streams as usize, tls })
 }
 
-/// How the ranks of one host reach each other.
-pub fn transport(data: &DataPlane) -> Transport {
-    if data.shared_memory { Transport::Auto } else { Transport::Tcp }
+/// Returns the transport between ranks on the same host.
+pub fn transport(data_plane: &DataPlane) -> Transport {
+    if data_plane.shared_memory { Transport::Auto } else { Transport::Tcp }
 }

@@ -1,54 +1,55 @@
-//! Opens the device a rank computes on, and names the numeric fingerprint of this process.
+//! Opens a rank's compute device, and builds the fingerprint of everything that affects its
+//! numerical results.
 
-use api::job::{DeviceKind, Precision, Resources};
+use api::job::{DeviceKind, JobResources, Precision};
 use collective::nccl;
 use ops::{Device, instruction_set};
 
 use crate::error::TrainError;
 
-/// What a user can do if a job cannot have its GPUs.
-pub const ON_PROCESSOR: &str = "or set resources.device = \"cpu\"";
-/// Variables with which cuBLAS multiplies in another way.
+/// The advice shown when a job cannot get its GPUs.
+pub const USE_CPU_HINT: &str = "or set resources.device = \"cpu\"";
+/// Environment variables that change cuBLAS's arithmetic.
 const CUBLAS_VARIABLES: [&str; 3] =
     ["NVIDIA_TF32_OVERRIDE", "CUBLAS_EMULATE_SINGLE_PRECISION", "CUBLAS_EMULATION_STRATEGY"];
 
-/// The device of a rank, or one clear message why there is none.
+/// Opens the rank's device, or returns an error that explains why it is unavailable.
 pub(crate) fn open(kind: DeviceKind, local_rank: u32) -> Result<Device, TrainError> {
-    let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
+    let visible_devices = std::env::var("CUDA_VISIBLE_DEVICES").ok();
     match kind {
-        DeviceKind::Cpu => Ok(Device::Processor),
-        DeviceKind::Cuda => cuda(number(visible.as_deref(), local_rank)),
+        DeviceKind::Cpu => Ok(Device::Cpu),
+        DeviceKind::Cuda => open_cuda(device_index(visible_devices.as_deref(), local_rank)),
     }
 }
 
-/// NCCL, if a rank computes on a GPU and the job can have more ranks.
+/// Loads NCCL if the rank uses a GPU and the job can have more than one rank.
 pub(crate) fn open_nccl(
-    resources: &Resources,
+    resources: &JobResources,
     device: &Device,
 ) -> Result<Option<nccl::Nccl>, TrainError> {
     let gpu = device.gpu().filter(|_| resources.ranks.max() > 1);
-    let opened = gpu.map(|gpu| nccl::Nccl::open(gpu.libraries())).transpose();
-    opened.map_err(|error| TrainError::Job(error.to_string()))
+    let result = gpu.map(|gpu| nccl::Nccl::open(gpu.libraries())).transpose();
+    result.map_err(|error| TrainError::Job(error.to_string()))
 }
 
-/// CUDA numbers the devices that a process may see from 0. A rank that sees exactly one uses that
-/// one. Ranks that see several take them in the order of the ranks on the host.
-fn number(visible: Option<&str>, local_rank: u32) -> u32 {
-    let is_one = |list: &str| !list.trim().is_empty() && !list.contains(',');
-    if visible.is_some_and(is_one) { 0 } else { local_rank }
+/// Returns the rank's index among the visible CUDA devices: 0 if only one is visible, otherwise its
+/// local rank.
+fn device_index(visible_devices: Option<&str>, local_rank: u32) -> u32 {
+    let is_single_device = |list: &str| !list.trim().is_empty() && !list.contains(',');
+    if visible_devices.is_some_and(is_single_device) { 0 } else { local_rank }
 }
 
-fn cuda(number: u32) -> Result<Device, TrainError> {
-    let opened = cuda::Libraries::from_environment()
-        .and_then(|libraries| cuda::Gpu::open(libraries, number));
-    opened.map(Device::Gpu).map_err(|error| match error {
-        cuda::Error::Unavailable(why) => TrainError::Job(format!("{why}; {ON_PROCESSOR}")),
+fn open_cuda(index: u32) -> Result<Device, TrainError> {
+    let result =
+        cuda::Libraries::from_environment().and_then(|libraries| cuda::Gpu::open(libraries, index));
+    result.map(Device::Gpu).map_err(|error| match error {
+        cuda::Error::Unavailable(reason) => TrainError::Job(format!("{reason}; {USE_CPU_HINT}")),
         error => error.into(),
     })
 }
 
-/// The precision of a job, for a GPU.
-pub(crate) fn precision(precision: Precision) -> cuda::Precision {
+/// Converts a job's precision to the CUDA equivalent.
+pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
     match precision {
         Precision::F32 => cuda::Precision::F32,
         Precision::Tf32 => cuda::Precision::Tf32,
@@ -56,42 +57,50 @@ pub(crate) fn precision(precision: Precision) -> cuda::Precision {
     }
 }
 
-/// What the bits of the result depend on besides the job: device, instruction set, precision, versions. The number of threads does
-/// not matter.
+/// Describes what, apart from the job, affects bitwise results: device, instruction set, precision
+/// and versions. The thread count does not matter.
 ///
-/// [`api::fingerprint`] decides whether a job can continue with it.
-pub(crate) fn fingerprint(resources: &Resources, device: &Device) -> String {
+/// [`api::fingerprint`] decides whether a job can resume under a given fingerprint.
+pub(crate) fn fingerprint(resources: &JobResources, device: &Device) -> String {
     let rounding = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
         (Precision::Tf32, _) => "+tf32".into(),
         (Precision::Bf16, Device::Gpu(_)) => "+bf16".into(),
-        (Precision::Bf16, Device::Processor) => format!("+{}", ops::bf16_instructions()),
+        (Precision::Bf16, Device::Cpu) => format!("+{}", ops::bf16_instructions()),
     };
     let host = match device {
-        Device::Processor => {
+        Device::Cpu => {
             format!("cpu {} {}{rounding}", std::env::consts::ARCH, instruction_set())
         }
-        Device::Gpu(gpu) => of_gpu(*gpu, &rounding),
+        Device::Gpu(gpu) => gpu_fingerprint(*gpu, &rounding),
     };
+
     format!(
         "{host} arithmetic={} cohort={} burn=0.22.1",
-        device.arithmetic(),
+        device.numerics_version(),
         env!("CARGO_PKG_VERSION")
     )
 }
 
-/// cuBLAS repeats its bits only within one version, and on GPUs with the same number of multiprocessors.
-fn of_gpu(gpu: cuda::Gpu, rounding: &str) -> String {
-    let cuda::Properties { name, architecture, multiprocessors, .. } = gpu.properties();
-    let [_driver, nvrtc, cublas] = gpu.libraries().found().each_ref().map(|found| &found.version);
-    let kernels = cuda::digest(&[ops::gpu::SOURCES, &[&nccl::SOURCE]].concat()).to_hex();
-    let set = |name: &&str| Some(format!(" {name}={}", std::env::var(name).ok()?));
-    let variables: String = CUBLAS_VARIABLES.iter().filter_map(set).collect();
-    let refused: Vec<&str> = gpu.refused().iter().map(|it| it.kernel).collect();
-    let refused =
-        if refused.is_empty() { String::new() } else { format!(" refused={}", refused.join(",")) };
+/// Describes a GPU. cuBLAS is bitwise reproducible only within one version, on GPUs with the same
+/// multiprocessor count.
+fn gpu_fingerprint(gpu: cuda::Gpu, rounding: &str) -> String {
+    let cuda::GpuProperties { name, architecture, multiprocessors, .. } = gpu.properties();
+    let [_driver, nvrtc, cublas] =
+        gpu.libraries().library_info().each_ref().map(|library| &library.version);
+    let kernels = cuda::source_digest(&[ops::gpu::SOURCES, &[&nccl::SOURCE]].concat()).to_hex();
+
+    let format_variable = |name: &&str| Some(format!(" {name}={}", std::env::var(name).ok()?));
+    let variables: String = CUBLAS_VARIABLES.iter().filter_map(format_variable).collect();
+    let rejected_kernels: Vec<&str> = gpu.rejected_kernels().iter().map(|it| it.kernel).collect();
+    let rejected_kernels = if rejected_kernels.is_empty() {
+        String::new()
+    } else {
+        format!(" refused={}", rejected_kernels.join(","))
+    };
+
     format!(
-        "cuda {name} sm_{architecture}x{multiprocessors}{rounding} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{refused}",
+        "cuda {name} sm_{architecture}x{multiprocessors}{rounding} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{rejected_kernels}",
         &kernels[..12]
     )
 }
@@ -102,43 +111,49 @@ mod tests {
 
     #[test]
     fn a_rank_opens_the_device_that_it_was_given() {
-        for (visible, expected) in
+        for (visible_devices, expected) in
             [(Some("5"), 0), (Some("GPU-8f6e"), 0), (Some("4,5,6,7"), 3), (Some(""), 3), (None, 3)]
         {
-            assert_eq!(number(visible, 3), expected, "{visible:?}");
+            assert_eq!(device_index(visible_devices, 3), expected, "{visible_devices:?}");
         }
     }
 
     #[test]
-    fn the_fingerprint_of_the_processor_is_that_of_stored_jobs() {
-        let of = |precision| {
-            fingerprint(&Resources { precision, ..Resources::default() }, &Device::Processor)
+    fn cpu_fingerprint_matches_stored_jobs() {
+        let cpu_fingerprint = |precision| {
+            fingerprint(&JobResources { precision, ..JobResources::default() }, &Device::Cpu)
         };
-        let (host, short) =
-            (format!("{} {}", std::env::consts::ARCH, instruction_set()), ops::bf16_instructions());
-        assert_eq!(of(Precision::F32), format!("cpu {host} arithmetic=1 cohort=0.1.0 burn=0.22.1"));
+        let host = format!("{} {}", std::env::consts::ARCH, instruction_set());
+        let bf16_instructions = ops::bf16_instructions();
+
         assert_eq!(
-            of(Precision::Bf16),
-            format!("cpu {host}+{short} arithmetic=1 cohort=0.1.0 burn=0.22.1")
+            cpu_fingerprint(Precision::F32),
+            format!("cpu {host} arithmetic=1 cohort=0.1.0 burn=0.22.1")
+        );
+        assert_eq!(
+            cpu_fingerprint(Precision::Bf16),
+            format!("cpu {host}+{bf16_instructions} arithmetic=1 cohort=0.1.0 burn=0.22.1")
         );
     }
 
     #[test]
-    fn the_fingerprint_of_a_gpu_names_it_and_not_its_host() {
-        let (gpu, precision) = (cuda::testing::gpu(), Precision::Bf16);
-        let found =
-            fingerprint(&Resources { precision, ..Resources::default() }, &Device::Gpu(gpu));
-        let start = format!(
+    fn gpu_fingerprint_describes_the_gpu_not_the_host() {
+        let gpu = cuda::testing::mock_gpu();
+        let precision = Precision::Bf16;
+        let actual =
+            fingerprint(&JobResources { precision, ..JobResources::default() }, &Device::Gpu(gpu));
+        let expected_prefix = format!(
             "cuda {} sm_90x{}+bf16 cublas=13.",
             gpu.properties().name,
             gpu.properties().multiprocessors
         );
+
         assert!(
-            found.starts_with(&start)
-                && found.contains(" nvrtc=13.")
-                && found.contains(" kernels="),
-            "{found}"
+            actual.starts_with(&expected_prefix)
+                && actual.contains(" nvrtc=13.")
+                && actual.contains(" kernels="),
+            "{actual}"
         );
-        assert!(!found.contains(instruction_set()), "{found}");
+        assert!(!actual.contains(instruction_set()), "{actual}");
     }
 }

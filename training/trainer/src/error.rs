@@ -1,17 +1,17 @@
-//! Errors that end a rank.
+//! Errors that are fatal to a rank.
 
 use api::job::{JobSpec, Precision, Recompute};
 use api::{Rank, Step};
 
 use crate::train::divergence::BadMicrobatches;
 
-/// Why a rank cannot continue, and whether starting again can help.
+/// The reason why a rank cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum TrainError {
-    /// The job as asked cannot run: its data, its settings, its device. Trying again ends the same.
+    /// The job cannot run with its data, settings or device. A retry would fail the same way.
     #[error("{0}")]
     Job(String),
-    /// Data could not be fetched this time.
+    /// Fetching the data failed, possibly transiently.
     #[error("{0}")]
     Fetch(String),
     /// The worker's cluster.toml has unusable settings for the connections among ranks.
@@ -21,18 +21,18 @@ pub enum TrainError {
     #[error(
         "the {what} is {value} at step {step}{}: training diverged{origin}; lower \
          `learning_rate`, set `clip_norm`, or look at the data",
-        after(*skipped)
+        format_skipped_steps(*skipped)
     )]
     Diverged {
-        /// The step, from 1.
+        /// The 1-based step number.
         step: u64,
-        /// What is wrong: "loss" or "gradient's norm".
+        /// The quantity that diverged: "loss" or "gradient's norm".
         what: &'static str,
         /// NaN or infinite.
         value: f64,
-        /// The microbatches that it came from.
+        /// The microbatches that produced the value.
         origin: Box<BadMicrobatches>,
-        /// Steps in a row before it that were skipped for the same reason.
+        /// The number of immediately preceding steps that were skipped for the same reason.
         skipped: u32,
     },
     /// A pass over the data did not see every sample exactly once.
@@ -52,26 +52,27 @@ pub enum TrainError {
     Restore {
         /// The step of the checkpoint.
         step: Step,
-        /// What went wrong.
+        /// The underlying error.
         error: Box<checkpoint::RestoreError>,
     },
     /// The control socket to the worker broke.
     #[error(transparent)]
     Control(#[from] api::protocol::control::ControlError),
-    /// So many ranks cannot divide the job; others could.
+    /// The job cannot be split over this number of ranks, though another number could work.
     #[error("{0}")]
     Ranks(String),
 }
 
-fn after(skipped: u32) -> String {
+fn format_skipped_steps(skipped: u32) -> String {
     if skipped == 0 { String::new() } else { format!(", after {skipped} skipped ones in a row") }
 }
 
 impl TrainError {
-    /// If the GPU is out of memory, adds what this job can still do about it.
-    pub(crate) fn advised(self, spec: &JobSpec) -> Self {
+    /// If the GPU is out of memory, adds the remedies that the job is not using yet.
+    pub(crate) fn with_memory_advice(self, spec: &JobSpec) -> Self {
         let Self::Gpu(error @ cuda::Error::OutOfMemory { .. }) = self else { return self };
-        let ways = [
+
+        let remedies = [
             (spec.batch.microbatch_size() > 1, "lower batch.microbatch, or "),
             (spec.parallel.recompute != Recompute::Full, "set parallel.recompute = \"full\", or "),
             (
@@ -79,24 +80,26 @@ impl TrainError {
                 "set resources.precision = \"bf16\", or ",
             ),
         ];
-        let ways: String = ways.iter().filter(|way| way.0).map(|way| way.1).collect();
+        let remedies: String =
+            remedies.iter().filter(|remedy| remedy.0).map(|remedy| remedy.1).collect();
+
         Self::Job(format!(
-            "{error}; {ways}divide the model among more GPUs with parallel.zero, parallel.pipeline or parallel.tensor"
+            "{error}; {remedies}divide the model among more GPUs with parallel.zero, parallel.pipeline or parallel.tensor"
         ))
     }
 
-    /// The state of `step` could not be restored.
+    /// Wraps an error from restoring the checkpoint at `step`.
     pub fn restore(step: Step, error: checkpoint::RestoreError) -> Self {
         Self::Restore { step, error: Box::new(error) }
     }
 
-    /// Whether starting again can help.
+    /// Returns whether a restart can help.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Job(_) | Self::DataPlane(_) | Self::Diverged { .. } | Self::SampleLedger(_) => {
                 false
             }
-            Self::Save(checkpoint::SaveError::Store(error)) => !error.is_key_mistake(),
+            Self::Save(checkpoint::SaveError::Store(error)) => !error.is_encryption_key_error(),
             Self::Fetch(_) | Self::Collective(_) | Self::Save(_) => true,
             Self::Control(_) | Self::Ranks(_) => true,
             Self::Gpu(error) => matches!(error, cuda::Error::Failed { .. }),
@@ -104,21 +107,21 @@ impl TrainError {
         }
     }
 
-    /// The step of the checkpoint, if the error is that it is damaged.
-    pub fn damaged(&self) -> Option<Step> {
+    /// Returns the checkpoint's step if the error is a damaged checkpoint.
+    pub fn damaged_step(&self) -> Option<Step> {
         match self {
-            Self::Restore { step, error } => error.is_damage().then_some(*step),
+            Self::Restore { step, error } => error.is_corruption().then_some(*step),
             _ => None,
         }
     }
 
-    /// The rank that caused the error, if it is known.
-    pub fn blames(&self) -> Option<Rank> {
+    /// Returns the rank that caused the error, if known.
+    pub fn blamed_rank(&self) -> Option<Rank> {
         match self {
             Self::Collective(error) => error.peer(),
             // Every rank finds the same error; the rank that computed the first bad microbatch
             // caused it.
-            Self::Diverged { origin, .. } => origin.first.map(|(rank, _)| rank),
+            Self::Diverged { origin, .. } => origin.first_bad.map(|(rank, _)| rank),
             _ => None,
         }
     }
@@ -127,7 +130,7 @@ impl TrainError {
 impl From<checkpoint::SaveError> for TrainError {
     fn from(error: checkpoint::SaveError) -> Self {
         match error {
-            // The wait was abandoned because the group is broken off, which is the real error.
+            // The real error is the group abort that caused the wait to be abandoned.
             checkpoint::SaveError::Abandoned => {
                 let reason = "the wait for the store was abandoned: its group is broken off".into();
                 Self::Collective(collective::CollectiveError::Aborted { reason })
@@ -146,7 +149,7 @@ impl From<algorithms::AlgorithmError> for TrainError {
 impl From<learners::LearnError> for TrainError {
     fn from(error: learners::LearnError) -> Self {
         match error {
-            learners::LearnError::Group(error) => Self::Collective(error),
+            learners::LearnError::Collective(error) => Self::Collective(error),
             error => Self::Job(error.to_string()),
         }
     }

@@ -1,12 +1,15 @@
-//! One rank of a job: the step loop, its parallelism, optimisers, data order and checkpoints.
+//! Runs one rank of a training job: the step loop, parallelism, optimisers, data order and
+//! checkpoints.
 //!
-//! It decides nothing about placement or generations; it does what its assignment says and reports.
-//! The numeric promise of the project lives here: the final weights depend on the job, not on the
-//! number of ranks or on how often they died.
+//! This crate does not decide placement or generations (a job's successive sets of ranks); it
+//! follows its assignment and reports back. It provides Cohort's determinism guarantee: the final
+//! weights depend on the job, not on the number of ranks or how often they failed.
 //!
-//! The ranks form a mesh of pipeline stages, data-parallel groups and tensor groups (`parallel/mesh.rs`). Checkpoints and models
-//! always describe whole tensors, so a job can continue on another mesh. If no other rank has the same part of the state, a rank
-//! on another host keeps a copy. That keeper applies the gradient as the owner does, so no step copies the state.
+//! The ranks form a mesh of pipeline stages, data-parallel groups and tensor groups
+//! (`parallel/mesh.rs`). Checkpoints and models always describe whole tensors, so a job can resume
+//! on a different mesh. If only one rank holds some part of the state, a rank on another host keeps
+//! a backup. The backup rank applies the same gradient as the owner, so the state is never copied
+//! during a step.
 
 mod channels;
 pub mod check;
@@ -24,16 +27,16 @@ mod state;
 mod testing;
 mod train;
 
-pub use channels::localize_selected;
+pub use channels::localize_channels;
 pub use data_plane::{DataPlaneError, tcp_options};
-pub use device::ON_PROCESSOR;
+pub use device::USE_CPU_HINT;
 pub use error::TrainError;
 pub use rank::run_rank;
 pub use self_test::run_self_test;
-pub use train::End;
+pub use train::TrainOutcome;
 
-// Every operation allocates and frees tensors. The system's allocator returns large ones to the
-// kernel each time, and the kernel has to zero the memory again. It is chosen here because the
-// crate of the program is not optimised.
+// Every operation allocates and frees tensors. The system allocator returns large ones to the
+// kernel, which must then zero the memory again. The allocator is set here because the binary's
+// crate is built without optimisation.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,15 +1,15 @@
 //! The rank process: `cluster rank`, started by a worker.
 //!
-//! It receives its assignment, reads the data, builds the model, and is a [`Member`] of its gang
-//! for one or more generations. Before it exits with an error, it reports the error, whether trying
-//! again can help, and which rank caused it.
+//! The process receives its assignment, reads the data, builds the model, and then trains as a
+//! [`GangMember`] for one or more generations (successive sets of ranks). Before exiting with an
+//! error, it reports the error, whether a retry can help, and which rank caused it.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use algorithms::{Init, ParamSpec, Table, Training};
+use algorithms::{Init, ParamSpec, ParamTable, TrainingTask};
 use api::job::Precision;
-use api::protocol::control::{Control, ControlError, Orders, die_with_parent};
+use api::protocol::control::{ControlError, ControlSocket, OrderReceiver, die_with_parent};
 use api::protocol::session::{Assignment, RankOrder, RankReport};
 use api::{ExitClass, JobSpec};
 use checkpoint::{ManifestInfo, SaveError};
@@ -19,49 +19,52 @@ use store::Store;
 
 use crate::data_plane::tcp_options;
 use crate::error::TrainError;
-use crate::recovery::held::{Held, Progress};
-use crate::recovery::member::{Member, flight_log};
-use crate::recovery::place::Place;
+use crate::recovery::member::{GangMember, final_flight_log};
+use crate::recovery::membership::Membership;
+use crate::recovery::rank_state::{RankState, TrainProgress};
 use crate::train::optimizer::Optimizer;
 use crate::{channels, device, settings};
 
-/// The assignment is written before the rank is started; a slow host gets this long.
-const ASSIGNMENT_DEADLINE: Duration = Duration::from_secs(60);
+/// The assignment is written before the rank starts, so this timeout matters only on a slow host.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs one rank to its end; the exit code is that of [`ExitClass`].
+/// Runs one rank to completion. The exit code follows [`ExitClass`].
 pub fn run_rank() -> ExitCode {
     if let Err(error) = die_with_parent() {
         eprintln!("rank: {error}");
     }
-    let (control, orders) = match Control::from_stdin() {
+    let (control, orders) = match ControlSocket::from_stdin() {
         Ok(parts) => parts,
         Err(error) => {
             eprintln!("error: {error}");
             return ExitCode::from(ExitClass::Usage.code());
         }
     };
-    match stacks::install() {
+
+    match stacks::install_signal_handler() {
         Ok(()) => control.on_stacks(stacks::dump),
-        // Only stack dumps need it.
+        // Not fatal: only stack dumps need the handler.
         Err(error) => eprintln!("rank: stack dumps are not available: {error}"),
     }
+
     let mut recorder = None;
-    match caught(|| run(&control, orders, &mut recorder)) {
+    match catch_gpu_failure(|| run(&control, orders, &mut recorder)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error}");
             if let Some(recorder) = &recorder {
-                // Before the error, because the worker may end this process once it has the error. If
-                // this fails, the error is still reported.
-                let _ = control.report(&flight_log(recorder, &error));
+                // Send the flight log first, because the worker may kill this process once it has
+                // the error. The error is reported even if this fails.
+                let _ = control.report(&final_flight_log(recorder, &error));
             }
+
             let report = RankReport::Failed {
                 message: error.to_string(),
                 retryable: error.is_retryable(),
-                blames: error.blames(),
-                damaged: error.damaged(),
+                culprit_rank: error.blamed_rank(),
+                damaged_checkpoint: error.damaged_step(),
             };
-            // If the worker is gone, the exit code still has the class of the error.
+            // If the worker is gone, the exit code still conveys the error class.
             let _ = control.report(&report);
             let class = if error.is_retryable() { ExitClass::Internal } else { ExitClass::Usage };
             ExitCode::from(class.code())
@@ -70,78 +73,90 @@ pub fn run_rank() -> ExitCode {
 }
 
 fn run(
-    control: &Control,
-    orders: Orders,
+    control: &ControlSocket,
+    orders: OrderReceiver,
     recorder: &mut Option<FlightRecorder>,
 ) -> Result<(), TrainError> {
-    let RankOrder::Assignment { assignment, store, data, reach, .. } =
-        orders.next(ASSIGNMENT_DEADLINE)?
+    let RankOrder::Assignment { assignment, store, data, access_scope: reach, .. } =
+        orders.next(ASSIGNMENT_TIMEOUT)?
     else {
-        return Err(unexpected("the first order is not an assignment"));
+        return Err(protocol_error("the first order is not an assignment"));
     };
     let Assignment::Train(assignment) = *assignment else {
-        return Err(unexpected("this assignment is not for a rank"));
+        return Err(protocol_error("this assignment is not for a rank"));
     };
     if let Some(reach) = reach {
-        store::reach::limit(*reach);
+        store::access_scope::restrict_process(*reach);
     }
+
     let spec = &assignment.spec;
-    let now = FlightRecorder::new(assignment.generation, assignment.rank, assignment.world_size);
-    *recorder = Some(now.clone());
-    let recorded = now.clone();
-    control.on_flight(move |entries| recorded.last(entries));
-    now.set_tag("reading data");
+    let flight_recorder =
+        FlightRecorder::new(assignment.generation, assignment.rank, assignment.world_size);
+    *recorder = Some(flight_recorder.clone());
+    let callback_recorder = flight_recorder.clone();
+    control.on_flight(move |entries| callback_recorder.snapshot_recent(entries));
+    flight_recorder.set_tag("reading data");
+
     spec.validate().map_err(|e| TrainError::Job(e.to_string()))?;
-    limit_threads(spec)?;
+    init_thread_pool(spec)?;
     let tcp = tcp_options(&data)?;
     let device = device::open(spec.resources.device, assignment.local_rank)?;
-    prepare(device, spec.resources.precision)?;
-    if let Some(refused) = device.gpu().and_then(|gpu| gpu.refused().into_iter().next()) {
-        let text = format!("a GPU uses slower kernels, because {refused}: run `cluster check gpu`");
+    configure_device(device, spec.resources.precision)?;
+    if let Some(rejected_kernel) =
+        device.gpu().and_then(|gpu| gpu.rejected_kernels().into_iter().next())
+    {
+        let text = format!(
+            "a GPU uses slower kernels, because {rejected_kernel}: run `cluster check gpu`"
+        );
         control.report(&RankReport::Warning { text })?;
     }
-    let gpu = device::open_nccl(&spec.resources, &device)?;
-    if gpu.is_some() && tcp.tls.is_some() && !data.address.is_loopback() {
+
+    let nccl = device::open_nccl(&spec.resources, &device)?;
+    if nccl.is_some() && tcp.tls.is_some() && !data.address.is_loopback() {
         return Err(TrainError::Job(
             "GPUs exchange tensors over NCCL, which cannot encrypt them: set worker.plaintext_data = true \
              in cluster.toml if you trust the network, or use one rank".into()));
     }
     let fingerprint = device::fingerprint(&spec.resources, &device);
 
-    let local = channels::localize_selected(&spec.channel_uris(), &spec.selections(), &store)?;
+    let local_channels =
+        channels::localize_channels(&spec.channel_uris(), &spec.selections(), &store)?;
     let store = Store::open(&store, &store.uri).map_err(SaveError::from)?;
     let reporter = control.clone();
-    // If the worker is gone, this process ends too.
+    // If the worker is gone, this process exits too.
     Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
 
-    let algorithm = algorithms::algorithm(&spec.algorithm)?;
-    let training = algorithm.open(spec, &local)?;
-    let found = training.reports();
+    let algorithm = algorithms::find_algorithm(&spec.algorithm)?;
+    let training = algorithm.open(spec, &local_channels)?;
+    let channel_reports = training.reports();
     if assignment.rank.0 == 0 && !assignment.spare {
         algorithm
             .schema()
-            .without_effect(&spec.hyperparameters)
+            .ignored_value_warnings(&spec.hyperparameters)
             .iter()
             .for_each(|line| println!("{line}"));
-        found.iter().for_each(|report| println!("{report}"));
-        control.report(&RankReport::Data { channels: found })?;
+        channel_reports.iter().for_each(|report| println!("{report}"));
+        control.report(&RankReport::Data { channels: channel_reports })?;
     }
-    let total = Held::planned_end(spec, &training);
+
+    let total_steps = RankState::planned_last_step(spec, &training);
     let (table, optimizer, data_digest) = match &training {
-        Training::Network(problem) => (
-            Table::of(&problem.model).divided(spec.parallel.tensor.get() as usize),
-            Optimizer::from_hyperparameters(&spec.hyperparameters, total),
+        TrainingTask::Network(problem) => (
+            ParamTable::from_model(&problem.model).sharded(spec.parallel.tensor.get() as usize),
+            Optimizer::from_hyperparameters(&spec.hyperparameters, total_steps),
             problem.train.digest().to_owned(),
         ),
-        Training::Learner(learner) => {
-            let part = |(name, shape): &(String, Vec<usize>)| ParamSpec {
+        TrainingTask::Learner(learner) => {
+            let to_param_spec = |(name, shape): &(String, Vec<usize>)| ParamSpec {
                 shape: shape.clone(),
                 ..ParamSpec::vector(name.clone(), 0, Init::Zeros)
             };
-            let table = Table::new([learner.layout().parts().iter().map(part).collect()]);
+            let table =
+                ParamTable::new([learner.layout().tensors().iter().map(to_param_spec).collect()]);
             (table, Optimizer::without_moments(), learner.digest())
         }
     };
+
     let info = ManifestInfo {
         fingerprint: fingerprint.clone(),
         data_digest,
@@ -150,6 +165,7 @@ fn run(
         metrics: Default::default(),
         samples: None,
     };
+
     let mut spec = spec.clone();
     if let (Some(problem), Some(_)) = (training.network(), &spec.requested)
         && spec.evaluate.every_steps == 0
@@ -157,67 +173,71 @@ fn run(
         // SageMaker validates after each epoch.
         spec.evaluate.every_steps = problem.train.len().div_ceil(spec.batch.global.get().into());
     }
-    let held = Held {
+
+    let rank_state = RankState {
         spec,
         training,
         table,
-        frozen: Default::default(),
+        frozen_weights: Default::default(),
         optimizer,
         device,
-        gpu,
-        last_step: total,
+        nccl,
+        last_step: total_steps,
         state: None,
-        copy: None,
-        former: Vec::new(),
+        backup: None,
+        previous_states: Vec::new(),
         update: Default::default(),
-        progress: Progress::default(),
+        progress: TrainProgress::default(),
         first_loss: None,
     };
-    let place = (!assignment.spare).then(|| Place::first(&assignment));
-    let mut member = Member {
+
+    let membership = (!assignment.spare).then(|| Membership::from_assignment(&assignment));
+    let mut member = GangMember {
         control: control.clone(),
         orders,
         store,
-        data,
+        data_plane: data,
         tcp,
         info,
         fingerprint,
-        recorder: now,
+        recorder: flight_recorder,
     };
-    // Inside the thread pool, so that matrix products need not wait for another thread.
-    let mut ended = None;
-    rayon::scope(|_| ended = Some(caught(|| member.run(held, place))));
+
+    // Run inside the thread pool, so that matrix multiplications need no handoff to another thread.
+    let mut result = None;
+    rayon::scope(|_| result = Some(catch_gpu_failure(|| member.run(rank_state, membership))));
     *recorder = Some(member.recorder);
-    let ended = ended.ok_or_else(|| unexpected("the step loop did not run"))?;
-    ended.map(|_| ()).map_err(|error| error.advised(&assignment.spec))
+    let result = result.ok_or_else(|| protocol_error("the step loop did not run"))?;
+    result.map(|_| ()).map_err(|error| error.with_memory_advice(&assignment.spec))
 }
 
-/// The failure of a GPU unwinds the stack, also out of the thread pool. This makes it an error.
-fn caught<T>(work: impl FnOnce() -> Result<T, TrainError>) -> Result<T, TrainError> {
+/// Converts a GPU failure, which unwinds the stack (even out of the thread pool), into an error.
+fn catch_gpu_failure<T>(work: impl FnOnce() -> Result<T, TrainError>) -> Result<T, TrainError> {
     cuda::catch(work)?
 }
 
-/// Sets the precision of matrix products. A GPU loads and compares its kernels now: loading waits for the whole GPU, and so could
-/// deadlock with an exchange.
-fn prepare(device: Device, precision: Precision) -> Result<(), cuda::Error> {
+/// Sets the matmul precision. A GPU also loads and verifies its kernels now, because loading
+/// synchronizes the whole device and could later deadlock with an exchange.
+fn configure_device(device: Device, precision: Precision) -> Result<(), cuda::Error> {
     let Device::Gpu(gpu) = device else {
         if precision == Precision::Bf16 {
-            ops::round_factors();
+            ops::enable_bf16();
         }
         return Ok(());
     };
-    let precision = device::precision(precision);
-    gpu.properties().supports(precision)?;
+
+    let precision = device::cuda_precision(precision);
+    gpu.properties().check_precision(precision)?;
     gpu.set_precision(precision);
-    ops::gpu::load(gpu)
+    ops::gpu::load_kernels(gpu)
 }
 
-fn unexpected(what: &str) -> TrainError {
-    ControlError(what.into()).into()
+fn protocol_error(message: &str) -> TrainError {
+    ControlError(message.into()).into()
 }
 
-/// One pool of the job's size.
-fn limit_threads(spec: &JobSpec) -> Result<(), TrainError> {
+/// Creates the global thread pool with the job's thread count.
+fn init_thread_pool(spec: &JobSpec) -> Result<(), TrainError> {
     rayon::ThreadPoolBuilder::new()
         .num_threads(spec.resources.threads_per_rank.get() as usize)
         .build_global()
@@ -235,7 +255,7 @@ mod tests {
             rayon::scope(|scope| scope.spawn(|_| failure.clone().raise()));
             Ok(())
         };
-        let error = caught(work).expect_err("it has failed");
+        let error = catch_gpu_failure(work).expect_err("it has failed");
         assert!(error.is_retryable());
         assert_eq!(error.to_string(), failure.to_string());
     }

@@ -1,16 +1,17 @@
-//! Which state a new generation continues from, and which ranks send it to which.
+//! Decides which state a new generation (set of ranks) resumes from, and which ranks transfer it to
+//! which.
 //!
-//! A pure decision. Every member gathers the offers of all, and so decides the same. When a group
-//! broke, some members may have finished the current step and others not. The newest step that a
-//! member has finished is the job's, if the members together have the whole state of it. What a member
-//! lacks it receives, bit for bit, from those who have it. The checkpoint in the store is used only if
-//! a part of the state is lost, or if the checkpoint is newer.
+//! The decision is a pure function of all members' offers, so every member reaches the same result.
+//! After a group breaks, only some members may have finished the current step. The job resumes from
+//! the newest step that any member finished, provided that together they hold its whole state. Each
+//! member receives an exact copy of whatever it lacks. The stored checkpoint is used only if part
+//! of the state is lost or the checkpoint is newer.
 
 pub(crate) mod agreement;
-pub(crate) mod held;
 pub(crate) mod member;
-pub(crate) mod place;
-pub(crate) mod settle;
+pub(crate) mod membership;
+pub(crate) mod rank_state;
+pub(crate) mod sync_state;
 
 use std::ops::Range;
 
@@ -18,84 +19,102 @@ use api::{Rank, Step};
 use collective::chunk_range;
 use serde::{Deserialize, Serialize};
 
-use crate::parallel::Layout;
+use crate::parallel::StateLayout;
 
-/// What a member has of the job's state.
+/// Describes the training state that a member holds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Offer {
-    /// Steps applied; none if it has no state.
+pub struct StateOffer {
+    /// The number of steps applied, or `None` if the member has no state.
     pub step: Option<Step>,
-    /// It can apply one step more; see [`crate::recovery::held::Update::is_ready`].
-    pub is_ready: bool,
-    /// Its own part, its copy of another one if it has one, and then parts that it had before.
-    pub layouts: Vec<Option<Layout>>,
-    /// Names its host.
+    /// Whether the member can apply one more step; see
+    /// [`crate::recovery::rank_state::PendingUpdate::is_ready`].
+    #[serde(rename = "is_ready")]
+    pub has_pending_update: bool,
+    /// The member's own part, its backup of another rank's (if any), then the parts that it held
+    /// previously.
+    pub layouts: Vec<Option<StateLayout>>,
+    /// The member's host name.
     #[serde(default)]
     pub host: String,
-    /// Whether it tells the others if it could read its part of a checkpoint. Ranks up to release a4043d3 do not.
+    /// Whether the member tells the others if it could read its part of a checkpoint. Ranks up to
+    /// release a4043d3 do not.
     #[serde(default)]
-    pub reads_together: bool,
+    #[serde(rename = "reads_together")]
+    pub reports_read_result: bool,
 }
 
-impl Offer {
-    /// Whether it has, or can compute, the state after `step`.
-    pub fn reaches(&self, step: Step) -> bool {
-        self.step.is_some_and(|own| own == step || (self.is_ready && own.0 + 1 == step.0))
+impl StateOffer {
+    /// Returns whether the member has, or can compute, the state after `step`.
+    pub fn can_reach(&self, step: Step) -> bool {
+        self.step.is_some_and(|own_step| {
+            own_step == step || (self.has_pending_update && own_step.0 + 1 == step.0)
+        })
     }
 }
 
 /// Elements that a member needs for its new part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Move {
-    /// Whose flat buffers; see [`Layout::tensor`].
-    pub tensor: u32,
-    /// Which elements of them.
+pub struct StateTransfer {
+    /// The tensor-parallel rank whose buffers hold the elements; see [`StateLayout::tensor_rank`].
+    pub tensor_rank: u32,
+    /// The range in the flat buffer.
     pub range: Range<usize>,
-    /// Who has them; this may be the member itself.
+    /// The sender, which may be the receiver itself.
     pub from: Rank,
-    /// Who needs them.
+    /// The receiver.
     pub to: Rank,
-    /// For which of its parts: its own (0) or its copy (1).
+    /// The destination: the receiver's own part (0) or its backup (1).
     pub part: usize,
 }
 
 /// Where the state of a generation comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// Members have it.
+pub enum StateSource {
+    /// The members hold the state in memory.
     Members {
-        /// Steps applied to it.
+        /// The number of steps applied.
         step: Step,
-        /// What they send each other, in this order.
-        moves: Vec<Move>,
+        /// The transfers to perform, in order.
+        transfers: Vec<StateTransfer>,
     },
-    /// The checkpoint that the leader named.
+    /// The checkpoint chosen by the leader.
     Checkpoint(Step),
-    /// There is none, and the job begins.
-    Beginning,
+    /// No state exists, so the job starts from scratch.
+    Initial,
 }
 
-/// Decides over the offers, in rank order. `wanted` are the parts that each rank is to have;
-/// `recorded` is the step of the newest checkpoint.
-pub fn origin(offers: &[Offer], wanted: &[Vec<Layout>], recorded: Option<Step>) -> Origin {
-    let newest = offers.iter().filter_map(|offer| offer.step).max();
-    if let Some(step) = newest.filter(|step| recorded.is_none_or(|recorded| recorded <= *step)) {
-        let held = |offer: &Offer| match offer.reaches(step) {
+/// Chooses the state source from all offers, in rank order. `target_layouts` lists the parts that
+/// each rank must hold, and `checkpoint_step` is the newest checkpoint's step.
+pub fn choose_state_source(
+    offers: &[StateOffer],
+    target_layouts: &[Vec<StateLayout>],
+    checkpoint_step: Option<Step>,
+) -> StateSource {
+    let newest_step = offers.iter().filter_map(|offer| offer.step).max();
+    if let Some(step) = newest_step
+        .filter(|step| checkpoint_step.is_none_or(|checkpoint_step| checkpoint_step <= *step))
+    {
+        let usable_layouts = |offer: &StateOffer| match offer.can_reach(step) {
             true => offer.layouts.clone(),
             false => Vec::new(),
         };
-        let held: Vec<Vec<Option<Layout>>> = offers.iter().map(held).collect();
-        if let Some(moves) = moves(&held, wanted) {
-            return Origin::Members { step, moves };
+        let held_layouts: Vec<Vec<Option<StateLayout>>> =
+            offers.iter().map(usable_layouts).collect();
+        if let Some(transfers) = plan_transfers(&held_layouts, target_layouts) {
+            return StateSource::Members { step, transfers };
         }
     }
-    recorded.map_or(Origin::Beginning, Origin::Checkpoint)
+
+    checkpoint_step.map_or(StateSource::Initial, StateSource::Checkpoint)
 }
 
-/// What has to move so that every rank has what it wants; none if nobody has some of it. A rank that
-/// has a part already needs nothing for it.
-fn moves(held: &[Vec<Option<Layout>>], wanted: &[Vec<Layout>]) -> Option<Vec<Move>> {
-    let mut edges: Vec<usize> = held
+/// Plans the transfers that give every rank its target layouts, skipping parts that it already
+/// holds. Returns `None` if some elements have no holder.
+fn plan_transfers(
+    held_layouts: &[Vec<Option<StateLayout>>],
+    target_layouts: &[Vec<StateLayout>],
+) -> Option<Vec<StateTransfer>> {
+    let mut edges: Vec<usize> = held_layouts
         .iter()
         .flatten()
         .flatten()
@@ -103,46 +122,53 @@ fn moves(held: &[Vec<Option<Layout>>], wanted: &[Vec<Layout>]) -> Option<Vec<Mov
         .collect();
     edges.sort_unstable();
     edges.dedup();
-    let has = |rank: &usize, tensor: u32, range: &Range<usize>| {
-        let mut parts = held[*rank].iter().flatten();
-        parts.any(|held| held.tensor == tensor && held.local(range).is_some())
+
+    let holds = |rank: &usize, tensor_rank: u32, range: &Range<usize>| {
+        let mut parts = held_layouts[*rank].iter().flatten();
+        parts.any(|held_layout| {
+            held_layout.tensor_rank == tensor_rank && held_layout.local_range(range).is_some()
+        })
     };
-    let mut moves = Vec::new();
-    for (to, parts) in wanted.iter().enumerate() {
+
+    let mut transfers = Vec::new();
+    for (to, parts) in target_layouts.iter().enumerate() {
         for (part, layout) in parts.iter().enumerate() {
-            if held[to].get(part).is_some_and(|held| held.as_ref() == Some(layout)) {
+            if held_layouts[to]
+                .get(part)
+                .is_some_and(|held_layout| held_layout.as_ref() == Some(layout))
+            {
                 continue;
             }
             for range in layout.ranges() {
-                // Between two edges, the same ranks have all elements.
-                let inside = edges.iter().copied().filter(|e| range.start < *e && *e < range.end);
+                // All elements between two adjacent edges have the same holders.
+                let inner_edges =
+                    edges.iter().copied().filter(|edge| range.start < *edge && *edge < range.end);
                 let mut start = range.start;
-                for end in inside.chain([range.end]) {
+                for end in inner_edges.chain([range.end]) {
                     let piece = std::mem::replace(&mut start, end)..end;
-                    let tensor = layout.tensor;
-                    let holders: Vec<usize> = match has(&to, tensor, &piece) {
+                    let tensor_rank = layout.tensor_rank;
+                    let holders: Vec<usize> = match holds(&to, tensor_rank, &piece) {
                         true => vec![to],
-                        false => (0..held.len()).filter(|rank| has(rank, tensor, &piece)).collect(),
+                        false => (0..held_layouts.len())
+                            .filter(|rank| holds(rank, tensor_rank, &piece))
+                            .collect(),
                     };
                     if holders.is_empty() {
                         return None;
                     }
-                    moves.extend(divided(&piece, &holders).map(|(from, range)| Move {
-                        tensor,
-                        range,
-                        from,
-                        to: Rank(to as u32),
-                        part,
+
+                    transfers.extend(split_among_holders(&piece, &holders).map(|(from, range)| {
+                        StateTransfer { tensor_rank, range, from, to: Rank(to as u32), part }
                     }));
                 }
             }
         }
     }
-    Some(moves)
+    Some(transfers)
 }
 
-/// Cuts a range into one part per holder, so that each sends its own.
-fn divided<'a>(
+/// Splits a range evenly across its holders, so that each sends a share.
+fn split_among_holders<'a>(
     range: &'a Range<usize>,
     holders: &'a [usize],
 ) -> impl Iterator<Item = (Rank, Range<usize>)> + 'a {
@@ -158,39 +184,53 @@ fn divided<'a>(
 mod tests {
     use super::*;
 
-    fn parts_of(layouts: &[Layout]) -> Vec<Option<Layout>> {
+    fn parts_of(layouts: &[StateLayout]) -> Vec<Option<StateLayout>> {
         layouts.iter().cloned().map(Some).collect()
     }
 
-    /// "3 - 4+": ranks that have step 3, nothing, and step 4 with the next one ready.
-    fn offers(text: &str, layouts: &[Vec<Layout>]) -> Vec<Offer> {
-        let offer = |(word, layouts): (&str, &Vec<Layout>)| {
+    /// Parses offers like "3 - 4+": ranks at step 3, without state, and at step 4 with the next
+    /// update ready.
+    fn parse_offers(text: &str, layouts: &[Vec<StateLayout>]) -> Vec<StateOffer> {
+        let offer = |(word, layouts): (&str, &Vec<StateLayout>)| {
             let step = word.trim_end_matches('+').parse().ok().map(Step);
             let layouts = if step.is_some() { parts_of(layouts) } else { Vec::new() };
-            Offer { step, is_ready: word.ends_with('+'), layouts, ..Offer::default() }
+            StateOffer {
+                step,
+                has_pending_update: word.ends_with('+'),
+                layouts,
+                ..StateOffer::default()
+            }
         };
         text.split_whitespace().zip(layouts).map(offer).collect()
     }
 
-    fn decided(text: &str, layouts: &[Vec<Layout>], recorded: Option<u64>) -> String {
-        match origin(&offers(text, layouts), layouts, recorded.map(Step)) {
-            Origin::Members { step, moves } => {
-                let mut pairs: Vec<String> =
-                    moves.iter().map(|m| format!("{}-{}", m.from.0, m.to.0)).collect();
+    fn describe_decision(
+        text: &str,
+        layouts: &[Vec<StateLayout>],
+        checkpoint_step: Option<u64>,
+    ) -> String {
+        match choose_state_source(&parse_offers(text, layouts), layouts, checkpoint_step.map(Step))
+        {
+            StateSource::Members { step, transfers } => {
+                let mut pairs: Vec<String> = transfers
+                    .iter()
+                    .map(|transfer| format!("{}-{}", transfer.from.0, transfer.to.0))
+                    .collect();
                 pairs.dedup();
                 format!("{} {}", step.0, pairs.join(" ")).trim_end().to_owned()
             }
-            Origin::Checkpoint(step) => format!("checkpoint {}", step.0),
-            Origin::Beginning => "beginning".into(),
+            StateSource::Checkpoint(step) => format!("checkpoint {}", step.0),
+            StateSource::Initial => "beginning".into(),
         }
     }
 
     #[test]
-    fn the_newest_state_of_any_member_is_the_jobs() {
-        let table = [
+    fn newest_member_state_wins() {
+        let cases = [
             // A rank died before or during the reduction: no rank has finished the step.
             ("7 7 -", Some(5), "7 0-2 1-2"),
-            // After it: some have finished the step, and the others receive its result.
+            // A rank died after the reduction: some finished the step, and the others receive its
+            // result.
             ("8 7 8 -", Some(5), "8 0-1 2-1 0-3 2-3"),
             // Two died, and a new process is rank 0 now.
             ("- - 7 7", None, "7 2-0 3-0 2-1 3-1"),
@@ -201,65 +241,84 @@ mod tests {
             ("- -", Some(5), "checkpoint 5"),
             ("- -", None, "beginning"),
             ("0 -", None, "0 0-1"),
-            // A checkpoint is normally not newer than the state of a member. If it is, it is the
-            // job's state.
+            // A checkpoint is rarely newer than the members' state, but wins if it is.
             ("4 -", Some(5), "checkpoint 5"),
             ("5 -", Some(5), "5 0-1"),
             ("7", Some(5), "7"),
         ];
-        for (offers, recorded, expected) in table {
-            let whole = vec![vec![Layout::of(0..100_000)]; offers.split_whitespace().count()];
-            assert_eq!(decided(offers, &whole, recorded), expected, "{offers} {recorded:?}");
+        for (offers, checkpoint_step, expected) in cases {
+            let unsharded =
+                vec![vec![StateLayout::from_range(0..100_000)]; offers.split_whitespace().count()];
+            assert_eq!(
+                describe_decision(offers, &unsharded, checkpoint_step),
+                expected,
+                "{offers} {checkpoint_step:?}"
+            );
         }
     }
 
     #[test]
-    fn a_divided_state_survives_as_long_as_every_part_has_a_holder() {
-        // Each rank has a third, and a copy of the third before it.
-        let third = |i: usize| Layout::of(i * 100..i * 100 + 100);
-        let thirds: Vec<Vec<Layout>> = (0..3).map(|i| vec![third(i), third((i + 2) % 3)]).collect();
-        let table = [
+    fn sharded_state_survives_while_every_shard_has_a_holder() {
+        // Each rank has a third, and a backup of the preceding third.
+        let third = |i: usize| StateLayout::from_range(i * 100..i * 100 + 100);
+        let thirds: Vec<Vec<StateLayout>> =
+            (0..3).map(|i| vec![third(i), third((i + 2) % 3)]).collect();
+        let cases = [
             ("7 - 7", Some(5), "7 2-1 0-1"),
             ("7 7 7", Some(5), "7"),
             // Two neighbours died: the part of one of them is lost.
             ("7 - -", Some(5), "checkpoint 5"),
             ("7 - -", None, "beginning"),
-            // One has finished the step, and the others can do so too.
+            // Rank 1 finished the step, and rank 0 can catch up.
             ("7+ 8 -", Some(5), "8 0-2 1-2"),
-            // They cannot, so that state is lost.
+            // Rank 0 cannot catch up, so that state is lost.
             ("7 8 -", Some(5), "checkpoint 5"),
         ];
-        for (offers, recorded, expected) in table {
-            assert_eq!(decided(offers, &thirds, recorded), expected, "{offers} {recorded:?}");
+        for (offers, checkpoint_step, expected) in cases {
+            assert_eq!(
+                describe_decision(offers, &thirds, checkpoint_step),
+                expected,
+                "{offers} {checkpoint_step:?}"
+            );
         }
     }
 
     #[test]
     fn ranks_of_a_tensor_group_have_different_elements_in_the_same_ranges() {
-        let part = |tensor| vec![Layout::new(tensor, std::iter::once(0..100))];
-        let (held, wanted) = ([part(0), part(1)], [part(1), part(0)]);
-        let offered = held.each_ref().map(|parts| parts_of(parts));
-        let moves = moves(&offered, &wanted).expect("all is held");
-        let ranks: Vec<(u32, u32, u32)> =
-            moves.iter().map(|m| (m.tensor, m.from.0, m.to.0)).collect();
+        let part = |tensor_rank| vec![StateLayout::new(tensor_rank, std::iter::once(0..100))];
+        let held_layouts = [part(0), part(1)];
+        let target_layouts = [part(1), part(0)];
+        let offered_layouts = held_layouts.each_ref().map(|parts| parts_of(parts));
+        let transfers = plan_transfers(&offered_layouts, &target_layouts).expect("all is held");
+        let ranks: Vec<(u32, u32, u32)> = transfers
+            .iter()
+            .map(|transfer| (transfer.tensor_rank, transfer.from.0, transfer.to.0))
+            .collect();
         assert_eq!(ranks, [(1, 1, 0), (0, 0, 1)]);
-        assert_eq!(super::moves(&[offered[0].clone(), Vec::new()], &wanted), None);
+        assert_eq!(
+            plan_transfers(&[offered_layouts[0].clone(), Vec::new()], &target_layouts),
+            None
+        );
     }
 
     #[test]
     fn every_wanted_element_moves_once_from_a_rank_that_has_it() {
-        let cut = |edges: &[usize]| -> Vec<Vec<Layout>> {
-            edges.windows(2).map(|edge| vec![Layout::of(edge[0]..edge[1])]).collect()
+        let layouts_between = |edges: &[usize]| -> Vec<Vec<StateLayout>> {
+            edges.windows(2).map(|edge| vec![StateLayout::from_range(edge[0]..edge[1])]).collect()
         };
-        let (held, wanted) = (cut(&[0, 300, 1000]), cut(&[0, 10, 400, 900, 1000]));
-        let mut offered: Vec<_> = held.iter().map(|parts| parts_of(parts)).collect();
-        offered.resize(wanted.len(), Vec::new());
-        let moves = moves(&offered, &wanted).expect("all is held");
-        let moved: usize = moves.iter().map(|m| m.range.len()).sum();
-        assert_eq!(moved, 1000);
-        for Move { range, from, to, part, .. } in moves {
-            assert!(held[from.0 as usize][0].local(&range).is_some());
-            assert!(wanted[to.0 as usize][part].local(&range).is_some());
+        let held_layouts = layouts_between(&[0, 300, 1000]);
+        let target_layouts = layouts_between(&[0, 10, 400, 900, 1000]);
+        let mut offered_layouts: Vec<_> =
+            held_layouts.iter().map(|parts| parts_of(parts)).collect();
+        offered_layouts.resize(target_layouts.len(), Vec::new());
+
+        let transfers = plan_transfers(&offered_layouts, &target_layouts).expect("all is held");
+        let transferred_elements: usize =
+            transfers.iter().map(|transfer| transfer.range.len()).sum();
+        assert_eq!(transferred_elements, 1000);
+        for StateTransfer { range, from, to, part, .. } in transfers {
+            assert!(held_layouts[from.0 as usize][0].local_range(&range).is_some());
+            assert!(target_layouts[to.0 as usize][part].local_range(&range).is_some());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A group of ranks in the threads of one process.
+//! Test helper that runs a group of ranks as threads of one process.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -6,12 +6,14 @@ use std::time::Duration;
 use api::{Generation, Rank, Secret};
 use collective::{GroupOptions, Listener, ProcessGroup};
 
-/// Runs `work` once per rank, over real sockets; the results in rank order.
+/// Runs `work` once per rank over real sockets, and returns the results in rank order.
 pub fn run_ranks<T: Send>(count: u32, work: impl Fn(Rank, ProcessGroup) -> T + Sync) -> Vec<T> {
     let listen = |_| Listener::bind(Ipv4Addr::LOCALHOST.into()).expect("a port");
     let listeners: Vec<Listener> = (0..count).map(listen).collect();
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
-    let (peers, work) = (&peers, &work);
+    let peers = &peers;
+    let work = &work;
+
     std::thread::scope(|scope| {
         let start = |(rank, listener): (Rank, Listener)| {
             let options = GroupOptions {
@@ -27,6 +29,7 @@ pub fn run_ranks<T: Send>(count: u32, work: impl Fn(Rank, ProcessGroup) -> T + S
             };
             scope.spawn(move || work(rank, listener.connect(options, peers).expect("connects")))
         };
+
         let ranks: Vec<_> = (0..).map(Rank).zip(listeners).map(start).collect();
         ranks.into_iter().map(|rank| rank.join().expect("no panic")).collect()
     })

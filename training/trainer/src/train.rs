@@ -1,16 +1,16 @@
 //! The step loop of one rank.
 //!
-//! In a step, this rank computes the gradients of its blocks for the microbatches of its lanes; the lanes
-//! of all ranks are summed in a fixed tree; the sum is divided by the number of targets; and the
-//! optimiser applies it. A step does not need the coordinator. Between two steps the ranks agree, in one
-//! small all-reduce, on stopping and on finished checkpoint shards.
+//! In each step, the rank computes its blocks' gradients for its *lanes* (fixed groups of
+//! microbatches). All lanes are summed in a fixed tree, the sum is divided by the number of
+//! targets, and the optimiser applies it. Steps do not involve the coordinator. Between steps, one
+//! small all-reduce lets the ranks agree on stopping and on finished checkpoint shards.
 
 mod adapted;
 mod archive;
+mod device_time;
 pub(crate) mod divergence;
-mod ending;
+mod finish;
 mod learning;
-mod moment;
 pub(crate) mod norm;
 pub(crate) mod optimizer;
 pub(crate) mod order;
@@ -25,24 +25,26 @@ use std::sync::Once;
 use std::time::Instant;
 
 use api::Rank;
-use api::protocol::control::Control;
-use api::protocol::events::{Evaluation, Slowest, StepMetrics};
+use api::protocol::control::ControlSocket;
+use api::protocol::events::{Evaluation, SlowestRank, StepMetrics};
 use api::protocol::session::{RankReport, StopCause};
 use collective::{FlightRecorder, ReduceOp};
 
-use crate::checkpoints::{Checkpoints, Details};
+use crate::checkpoints::{CheckpointMetadata, Checkpointer};
 use crate::error::TrainError;
-use crate::parallel::{Gradients, Groups, Lanes, Mesh, Weights, gradients};
-use crate::recovery::held::Held;
-use crate::recovery::place::Place;
-use crate::train::divergence::Losses;
+use crate::parallel::{
+    BlockWeights, GradientReducer, LanePlan, Mesh, ProcessGroups, create_gradient_reducer,
+};
+use crate::recovery::membership::Membership;
+use crate::recovery::rank_state::RankState;
+use crate::train::divergence::MicrobatchLosses;
 use crate::train::order::SampleOrder;
 use crate::train::samples::StepSamples;
-use crate::train::slowest::slowest;
+use crate::train::slowest::find_slowest_rank;
 
 /// How a rank's work in a generation ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum TrainOutcome {
     /// The job ran to its last step and the model is written.
     Finished,
     /// The job was asked to stop, and its state is saved.
@@ -51,38 +53,39 @@ pub enum End {
     Paused,
 }
 
-/// One rank in one generation.
+/// Runs one rank's training loop in one generation.
 pub struct Trainer {
-    place: Place,
+    membership: Membership,
     mesh: Mesh,
-    lanes: Lanes,
-    order: SampleOrder,
-    groups: Groups,
-    checkpoints: Checkpoints,
-    weights: Weights,
-    gradients: Box<dyn Gradients>,
-    control: Control,
+    lanes: LanePlan,
+    sample_order: SampleOrder,
+    groups: ProcessGroups,
+    checkpoints: Checkpointer,
+    weights: BlockWeights,
+    gradients: Box<dyn GradientReducer>,
+    control: ControlSocket,
     recorder: FlightRecorder,
-    started: Instant,
-    /// When a GPU was given the last update. The host does not wait for it, so the time of the next step begins then.
-    updating_since: Option<Instant>,
+    started_at: Instant,
+    /// When the last update was enqueued on the GPU. The host does not wait for it, so the next
+    /// step's time counts from then.
+    update_enqueued_at: Option<Instant>,
     /// Time that each lane of this rank took in the last step, in microseconds.
     microbatch_micros: i64,
     /// Time that this rank waited for others in the last step, in microseconds.
-    waited_micros: i64,
-    /// Mean of this waiting time over all ranks in the step before, in seconds.
-    waited_mean: Option<f64>,
-    /// The slowest rank in the step before.
-    slowest: Option<Slowest>,
+    wait_micros: i64,
+    /// The previous step's wait time, averaged over all ranks.
+    mean_wait_seconds: Option<f64>,
+    /// The slowest rank in the previous step.
+    slowest: Option<SlowestRank>,
     /// The losses of this rank's microbatches in the current step.
-    losses: Losses,
-    pace: learning::Pace,
+    losses: MicrobatchLosses,
+    learner_pacing: learning::LearnerPacing,
     /// The last step that was reported.
-    announced: Option<u64>,
+    last_reported_step: Option<u64>,
 }
 
 /// A decision between two steps to stop or to pause.
-enum Boundary {
+enum BoundaryDecision {
     Stop(StopCause),
     /// This step is the last one.
     Finish,
@@ -90,251 +93,314 @@ enum Boundary {
 }
 
 impl Trainer {
-    /// This rank's share of the work in formed groups.
+    /// Creates this rank's trainer once its process groups are formed.
     pub fn new(
-        held: &Held,
-        place: &Place,
+        rank_state: &RankState,
+        membership: &Membership,
         mesh: Mesh,
-        groups: Groups,
-        checkpoints: Checkpoints,
-        control: Control,
+        groups: ProcessGroups,
+        checkpoints: Checkpointer,
+        control: ControlSocket,
         recorder: FlightRecorder,
     ) -> Self {
-        let lanes = Lanes::new(&held.spec.batch, &mesh, mesh.place(place.rank.0).0);
+        let lanes = LanePlan::new(
+            &rank_state.spec.batch,
+            &mesh,
+            mesh.data_rank_and_stage(membership.rank.0).0,
+        );
         Self {
-            place: place.clone(),
-            order: SampleOrder::new(
-                held.spec.seed,
-                held.training.network().map_or(1, |it| it.train.len()),
+            membership: membership.clone(),
+            sample_order: SampleOrder::new(
+                rank_state.spec.seed,
+                rank_state.training.network().map_or(1, |it| it.train.len()),
             ),
-            weights: Weights::new(&mesh, &held.table, place.rank.0),
-            gradients: gradients(&held.table, &lanes, &mesh, place.rank.0),
+            weights: BlockWeights::new(&mesh, &rank_state.table, membership.rank.0),
+            gradients: create_gradient_reducer(&rank_state.table, &lanes, &mesh, membership.rank.0),
             mesh,
             lanes,
             groups,
             checkpoints,
             control,
             recorder,
-            started: Instant::now(),
-            updating_since: None,
+            started_at: Instant::now(),
+            update_enqueued_at: None,
             microbatch_micros: 0,
-            waited_micros: 0,
-            waited_mean: None,
+            wait_micros: 0,
+            mean_wait_seconds: None,
             slowest: None,
-            losses: Losses::default(),
-            pace: learning::Pace::new(),
-            announced: None,
+            losses: MicrobatchLosses::default(),
+            learner_pacing: learning::LearnerPacing::new(),
+            last_reported_step: None,
         }
     }
 
-    /// Steps until the job ends, is asked to stop, or pauses. After an error, `held` has the state
-    /// after the last complete step.
-    pub fn run(&mut self, held: &mut Held) -> Result<End, TrainError> {
-        let ended = self.steps(held);
-        if ended.is_err() {
+    /// Trains until the job finishes, stops or pauses. After an error, `rank_state` holds the last
+    /// complete step.
+    pub fn run(&mut self, rank_state: &mut RankState) -> Result<TrainOutcome, TrainError> {
+        let result = self.run_steps(rank_state);
+        if result.is_err() {
             algorithms::free_abandoned_passes();
             self.report_committed();
         }
-        ended
+        result
     }
 
-    fn steps(&mut self, held: &mut Held) -> Result<End, TrainError> {
-        // A rank that has just joined knows of no earlier end, and all must agree.
-        held.last_step = Held::planned_end(&held.spec, &held.training);
-        // The generation before may have ended before it did what was due after its last step.
-        if held.step().0 > 0 {
-            held.end_if_done();
-            self.checkpoint_if_due(held)?;
-            self.evaluate_if_due(held)?;
-            if let Some(end) = self.boundary(held)? {
-                return Ok(end);
+    fn run_steps(&mut self, rank_state: &mut RankState) -> Result<TrainOutcome, TrainError> {
+        // Reset the last step, because a rank that just joined knows of no early finish and all
+        // ranks must agree.
+        rank_state.last_step = RankState::planned_last_step(&rank_state.spec, &rank_state.training);
+
+        // The previous generation may have been interrupted before the work due after its last
+        // step.
+        if rank_state.step().0 > 0 {
+            rank_state.stop_if_learner_done();
+            self.checkpoint_if_due(rank_state)?;
+            self.evaluate_if_due(rank_state)?;
+            if let Some(outcome) = self.handle_step_boundary(rank_state)? {
+                return Ok(outcome);
             }
         }
-        while held.step().0 < held.last_step {
-            let step = if held.learner().is_some() { Self::learn } else { Self::step };
-            if let Some(metrics) = step(self, held)? {
-                self.announce(held, metrics)?;
+
+        while rank_state.step().0 < rank_state.last_step {
+            let run_step = if rank_state.learner().is_some() {
+                Self::learner_step
+            } else {
+                Self::network_step
+            };
+            if let Some(metrics) = run_step(self, rank_state)? {
+                self.report_step(rank_state, metrics)?;
             }
-            self.evaluate_if_due(held)?;
-            if let Some(end) = self.boundary(held)? {
-                return Ok(end);
+            self.evaluate_if_due(rank_state)?;
+            if let Some(outcome) = self.handle_step_boundary(rank_state)? {
+                return Ok(outcome);
             }
         }
-        if held.progress.evaluated != Some(held.step()) {
-            self.evaluate(held)?;
+
+        if rank_state.progress.last_evaluated_step != Some(rank_state.step()) {
+            self.evaluate(rank_state)?;
         }
-        self.finish(held)
+        self.finish(rank_state)
     }
 
-    /// Between two steps, stops or pauses if that was asked for.
-    fn boundary(&mut self, held: &mut Held) -> Result<Option<End>, TrainError> {
-        match self.agree_on_boundary(held)? {
+    /// Stops or pauses between two steps, if requested.
+    fn handle_step_boundary(
+        &mut self,
+        rank_state: &mut RankState,
+    ) -> Result<Option<TrainOutcome>, TrainError> {
+        match self.agree_on_boundary(rank_state)? {
             None => Ok(None),
-            Some(Boundary::Stop(why)) => self.stop_here(held, why).map(Some),
-            Some(Boundary::Finish) => {
-                held.last_step = held.step().0;
+            Some(BoundaryDecision::Stop(cause)) => self.save_and_stop(rank_state, cause).map(Some),
+            Some(BoundaryDecision::Finish) => {
+                rank_state.last_step = rank_state.step().0;
                 Ok(None)
             }
-            Some(Boundary::Pause) => {
+            Some(BoundaryDecision::Pause) => {
                 self.report_committed();
-                if let Some(left) = self.checkpoints.unfinished().filter(|_| self.is_first()) {
+                if let Some(dropped_step) =
+                    self.checkpoints.unfinished_step().filter(|_| self.is_rank_zero())
+                {
                     println!(
                         "step {}: pausing before the checkpoint at step {} is complete: it is dropped",
-                        held.step().0,
-                        left.0
+                        rank_state.step().0,
+                        dropped_step.0
                     );
                 }
-                Ok(Some(End::Paused))
+                Ok(Some(TrainOutcome::Paused))
             }
         }
     }
 
-    fn evaluate_if_due(&mut self, held: &mut Held) -> Result<(), TrainError> {
-        if held.evaluation_is_due(held.step(), &held.progress) {
-            self.evaluate(held)?;
+    fn evaluate_if_due(&mut self, rank_state: &mut RankState) -> Result<(), TrainError> {
+        if rank_state.evaluation_is_due(rank_state.step(), &rank_state.progress) {
+            self.evaluate(rank_state)?;
         }
         Ok(())
     }
 
     /// Reports complete checkpoints before the group ends, so that they are not lost.
     fn report_committed(&mut self) {
-        for fact in self.checkpoints.committed().unwrap_or_default() {
-            // If the worker is gone, this process ends too.
+        for fact in self.checkpoints.poll_committed().unwrap_or_default() {
+            // If the worker is gone, this process exits too.
             let _ = self.control.report(&RankReport::Checkpoint(fact));
         }
     }
 
-    fn is_first(&self) -> bool {
-        self.place.rank == Rank(0)
+    fn is_rank_zero(&self) -> bool {
+        self.membership.rank == Rank(0)
     }
 
-    fn checkpoint_if_due(&mut self, held: &Held) -> Result<f64, TrainError> {
-        let step = held.step();
-        if !held.checkpoint_is_due(step) || self.saved_recently(held)? {
+    /// Stages a checkpoint if one is due, and returns the seconds spent.
+    fn checkpoint_if_due(&mut self, rank_state: &RankState) -> Result<f64, TrainError> {
+        let step = rank_state.step();
+        if !rank_state.checkpoint_is_due(step) || self.saved_recently(rank_state)? {
             return Ok(0.0);
         }
-        if self.checkpoints.skips() {
-            if self.is_first() {
+        if self.checkpoints.should_skip() {
+            if self.is_rank_zero() {
                 println!("step {}: no checkpoint, the one before is still being written", step.0);
             }
             return Ok(0.0);
         }
-        // The update is no part of the checkpoint's time.
-        held.device.gpu().inspect(|gpu| gpu.wait());
-        let begin = Instant::now();
-        self.stage(held)?;
-        Ok(begin.elapsed().as_secs_f64())
+
+        // Wait for the update first, so that it is not counted as checkpoint time.
+        rank_state.device.gpu().inspect(|gpu| gpu.wait());
+        let started_at = Instant::now();
+        self.stage_checkpoint(rank_state)?;
+        Ok(started_at.elapsed().as_secs_f64())
     }
 
-    fn stage(&mut self, held: &Held) -> Result<(), TrainError> {
-        let Some(state) = &held.state else { return Err(stateless()) };
+    fn stage_checkpoint(&mut self, rank_state: &RankState) -> Result<(), TrainError> {
+        let Some(state) = &rank_state.state else { return Err(missing_state_error()) };
         self.recorder.set_tag(format_args!("checkpoint at step {}", state.step.0));
-        let mut metrics = held.progress.metrics.clone();
-        if held.progress.evaluated != Some(state.step) {
+        let mut metrics = rank_state.progress.metrics.clone();
+        if rank_state.progress.last_evaluated_step != Some(state.step) {
             // The validation of an earlier step says nothing about this one.
             metrics.retain(|name, _| !name.starts_with("validation:"));
         }
-        let mut turn = self.groups.world.turn();
-        let details = Details { metrics, samples: held.progress.samples };
-        self.checkpoints.stage(&mut *turn, state.step, &held.table, state, details)
+
+        let mut communicator = self.groups.world.lock();
+        let metadata = CheckpointMetadata { metrics, samples: rank_state.progress.samples };
+        self.checkpoints.stage(&mut *communicator, state.step, &rank_state.table, state, metadata)
     }
 
     /// Reports the step, and the checkpoints that have been completed meanwhile.
-    fn announce(&mut self, held: &Held, metrics: StepMetrics) -> Result<(), TrainError> {
-        if !self.is_first() {
+    fn report_step(
+        &mut self,
+        rank_state: &RankState,
+        metrics: StepMetrics,
+    ) -> Result<(), TrainError> {
+        if !self.is_rank_zero() {
             return Ok(());
         }
-        let lines = (held.last_step / 20).max(1);
+
+        let steps_per_line = (rank_state.last_step / 20).max(1);
         // A learner does not report every step.
-        let before = self.announced.replace(metrics.step.0).unwrap_or(metrics.step.0 - 1);
-        if metrics.step.0 / lines > before / lines || metrics.step.0 == held.last_step {
+        let previous_step =
+            self.last_reported_step.replace(metrics.step.0).unwrap_or(metrics.step.0 - 1);
+        if metrics.step.0 / steps_per_line > previous_step / steps_per_line
+            || metrics.step.0 == rank_state.last_step
+        {
             let loss = metrics.loss.map_or(String::new(), |loss| format!(" loss {loss:.4}"));
             let rate =
                 metrics.learning_rate.map_or(String::new(), |rate| format!(" rate {rate:.3e}"));
-            let (step, speed) = (metrics.step.0, metrics.samples_per_second);
-            println!("step {step}/{}{loss}{rate} {speed:.1} samples/s", held.last_step);
+            let step = metrics.step.0;
+            let speed = metrics.samples_per_second;
+            println!("step {step}/{}{loss}{rate} {speed:.1} samples/s", rank_state.last_step);
         }
+
         self.control.report(&RankReport::Step(metrics))?;
-        for fact in self.checkpoints.committed()? {
+        for fact in self.checkpoints.poll_committed()? {
             self.control.report(&RankReport::Checkpoint(fact))?;
         }
         Ok(())
     }
 
-    /// One small all-reduce over votes: whether a rank wants to stop, whether all can pause, and
-    /// whether all shards of the pending checkpoint are written.
-    fn agree_on_boundary(&mut self, held: &Held) -> Result<Option<Boundary>, TrainError> {
-        let used = self.started.elapsed() + self.place.elapsed.0;
-        let time_up = held.spec.stop.max_time.is_some_and(|limit| used >= limit.0);
-        let step = held.step().0;
+    /// Sums all ranks' votes in one small all-reduce: whether any rank wants to stop, whether all
+    /// can pause, and whether all shards of the pending checkpoint are written.
+    fn agree_on_boundary(
+        &mut self,
+        rank_state: &RankState,
+    ) -> Result<Option<BoundaryDecision>, TrainError> {
+        let elapsed = self.started_at.elapsed() + self.membership.elapsed.0;
+        let timeout_votes = rank_state.spec.stop.max_time.is_some_and(|limit| elapsed >= limit.0);
+        let step = rank_state.step().0;
         self.recorder.set_tag(format_args!("agreement after step {step}"));
-        let ordered = self.control.stop_requested();
-        let finish = self.control.model_requested().into();
-        let pause = self.control.pause_requested();
-        let shards = self.checkpoints.shards_done()?;
-        let (ordered, time_up, pause) = (ordered.into(), time_up.into(), pause.into());
-        let mut votes = vec![ordered, time_up, shards, pause, self.waited_micros, finish];
-        // One place per rank for the time that its lanes took.
-        let times = votes.len()..votes.len() + self.place.world_size as usize;
-        votes.resize(times.end, 0);
-        votes[times.start + self.place.rank.0 as usize] = self.microbatch_micros;
-        votes.extend(held.device.gpu().map(|_| ops::gpu::fallbacks() as i64));
-        self.groups.world.turn().all_reduce(votes.as_mut_slice().into(), ReduceOp::Sum)?;
-        if votes.get(times.end).is_some_and(|fallbacks| *fallbacks > 0) && self.is_first() {
+
+        let stop_votes = self.control.stop_requested();
+        let finish_votes = self.control.model_requested().into();
+        let pause_votes = self.control.pause_requested();
+        let written_shards = self.checkpoints.poll_shard_written()?;
+        let stop_votes = stop_votes.into();
+        let timeout_votes = timeout_votes.into();
+        let pause_votes = pause_votes.into();
+        let mut votes = vec![
+            stop_votes,
+            timeout_votes,
+            written_shards,
+            pause_votes,
+            self.wait_micros,
+            finish_votes,
+        ];
+        // Each rank gets a slot for its lane time.
+        let time_slots = votes.len()..votes.len() + self.membership.world_size as usize;
+        votes.resize(time_slots.end, 0);
+        votes[time_slots.start + self.membership.rank.0 as usize] = self.microbatch_micros;
+        votes.extend(rank_state.device.gpu().map(|_| ops::gpu::fallback_count() as i64));
+        self.groups.world.lock().all_reduce(votes.as_mut_slice().into(), ReduceOp::Sum)?;
+
+        if votes.get(time_slots.end).is_some_and(|fallbacks| *fallbacks > 0) && self.is_rank_zero()
+        {
             warn_of_fallback(step);
         }
-        self.slowest = slowest(&votes[times]);
-        let [ordered, time_up, shards, pause, waited, finish] = votes[..6] else {
-            return Err(stateless());
+        self.slowest = find_slowest_rank(&votes[time_slots]);
+        let [
+            stop_votes,
+            timeout_votes,
+            written_shards,
+            pause_votes,
+            total_wait_micros,
+            finish_votes,
+        ] = votes[..6]
+        else {
+            return Err(missing_state_error());
         };
-        self.waited_mean = Some(waited as f64 / 1e6 / f64::from(self.place.world_size));
-        self.checkpoints.agree(&mut *self.groups.world.turn(), shards)?;
-        if step >= held.last_step {
+        self.mean_wait_seconds =
+            Some(total_wait_micros as f64 / 1e6 / f64::from(self.membership.world_size));
+        self.checkpoints.commit_if_all_written(&mut *self.groups.world.lock(), written_shards)?;
+        if step >= rank_state.last_step {
             return Ok(None);
         }
-        // If the job's time is used up, it ends even if it was also asked to stop. The order to
-        // pause goes to every rank, and takes effect when all ranks have it.
-        let by_time = (time_up > 0).then_some(Boundary::Stop(StopCause::MaxTime));
-        let by_order = (ordered > 0).then_some(Boundary::Stop(StopCause::Order));
-        let all_pause = pause == i64::from(self.place.world_size);
-        let by_order = (finish > 0).then_some(Boundary::Finish).or(by_order);
-        Ok(by_time.or(by_order).or(all_pause.then_some(Boundary::Pause)))
+
+        // The time limit takes precedence over a stop order. A pause order goes to every rank, and
+        // takes effect once all have received it.
+        let by_time = (timeout_votes > 0).then_some(BoundaryDecision::Stop(StopCause::MaxTime));
+        let by_order = (stop_votes > 0).then_some(BoundaryDecision::Stop(StopCause::Order));
+        let all_pause = pause_votes == i64::from(self.membership.world_size);
+        let by_order = (finish_votes > 0).then_some(BoundaryDecision::Finish).or(by_order);
+        Ok(by_time.or(by_order).or(all_pause.then_some(BoundaryDecision::Pause)))
     }
 
-    /// Validation over the whole set. The lanes share it, so that the result has the same bits for
-    /// any number of ranks.
-    fn evaluate(&mut self, held: &mut Held) -> Result<(), TrainError> {
-        let step = held.step();
-        held.progress.evaluated = Some(step);
-        if held.training.network().is_none_or(|problem| problem.validation.is_none()) {
+    /// Evaluates the whole validation set. It is split by lane, so the result is bitwise identical
+    /// for any number of ranks.
+    fn evaluate(&mut self, rank_state: &mut RankState) -> Result<(), TrainError> {
+        let step = rank_state.step();
+        rank_state.progress.last_evaluated_step = Some(step);
+        if rank_state.training.network().is_none_or(|problem| problem.validation.is_none()) {
             return Ok(());
         }
+
         self.recorder.set_tag(format_args!("validation at step {}", step.0));
-        self.busy("validation")?;
-        self.updating_since = None;
-        let sums = self.validate(held).inspect_err(|_| held.progress.evaluated = None)?;
+        self.report_busy("validation")?;
+        self.update_enqueued_at = None;
+        let sums = self
+            .validate(rank_state)
+            .inspect_err(|_| rank_state.progress.last_evaluated_step = None)?;
+
         let names = ["validation:loss", "validation:accuracy"].map(str::to_owned);
-        held.progress.metrics.extend(names.into_iter().zip(loss_and_accuracy(&sums)));
-        self.checkpoints.evaluated(step, &held.progress.metrics);
-        self.report_evaluation(held, Evaluation { step, metrics: held.progress.metrics.clone() })
+        rank_state.progress.metrics.extend(names.into_iter().zip(loss_and_accuracy(&sums)));
+        self.checkpoints.add_validation_metrics(step, &rank_state.progress.metrics);
+        self.report_evaluation(
+            rank_state,
+            Evaluation { step, metrics: rank_state.progress.metrics.clone() },
+        )
     }
 
-    /// The samples of a microbatch, and how many of the step's come before them.
-    fn draw(&mut self, step: &StepSamples, microbatch: u64) -> (u64, Vec<u64>) {
+    /// Returns a microbatch's offset within the step, and its sample indices.
+    fn draw_samples(&mut self, step: &StepSamples, microbatch: u64) -> (u64, Vec<u64>) {
         let (offset, count) = self.lanes.samples(microbatch);
-        (offset, self.order.samples(step.first + offset, count))
+        (offset, self.sample_order.samples(step.first + offset, count))
     }
 
-    /// Reports that no step ends for a while.
-    fn busy(&self, what: &str) -> Result<(), TrainError> {
-        if self.is_first() {
-            self.control.report(&RankReport::Busy { what: what.to_owned() })?;
+    /// Reports that no step will finish for a while.
+    fn report_busy(&self, activity: &str) -> Result<(), TrainError> {
+        if self.is_rank_zero() {
+            self.control.report(&RankReport::Busy { activity: activity.to_owned() })?;
         }
         Ok(())
     }
 }
 
-/// Says once that a rank has downloaded a tensor to compute with it.
+/// Warns, once, that an operation fell back from the GPU to the CPU.
 fn warn_of_fallback(step: u64) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -344,17 +410,17 @@ fn warn_of_fallback(step: u64) {
     });
 }
 
-/// The error when the group is broken off while this rank computes.
-fn interrupted() -> TrainError {
+/// Returns the error for a group that was aborted while this rank was computing.
+fn interrupted_error() -> TrainError {
     let reason = "the step was abandoned: its group is broken off".to_owned();
     collective::CollectiveError::Aborted { reason }.into()
 }
 
-fn stateless() -> TrainError {
+fn missing_state_error() -> TrainError {
     api::protocol::control::ControlError("a step without a state".into()).into()
 }
 
-/// Both per target, from the sums over all microbatches.
+/// Computes the mean loss and accuracy per target from the sums over all microbatches.
 fn loss_and_accuracy(sums: &[f64]) -> [f64; 2] {
     let targets = sums[1].max(1.0);
     [sums[0] / targets, sums[4] / targets]

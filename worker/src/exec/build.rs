@@ -11,7 +11,7 @@ use super::{namespace, seccomp};
 /// host.
 pub(super) fn enter() -> io::Result<()> {
     namespace::enter(Some((0, 0)))?;
-    seccomp::ignore_changes_of_users()
+    seccomp::ignore_user_changes()
 }
 
 /// Returns the builder's environment variables, including the secret registry password. `cache`
@@ -19,14 +19,14 @@ pub(super) fn enter() -> io::Result<()> {
 pub(crate) fn variables(
     cache: &Path,
     scratch: &Path,
-    url: &str,
+    tunnel_url: &str,
     password: String,
 ) -> BTreeMap<String, String> {
-    let all = [
+    let pairs = [
         ("COHORT_BUILD_CACHE", cache.to_string_lossy().into_owned()),
         ("COHORT_BUILD_SCRATCH", scratch.to_string_lossy().into_owned()),
-        ("COHORT_REGISTRY_URL", url.to_owned()),
+        ("COHORT_REGISTRY_URL", tunnel_url.to_owned()),
         ("COHORT_REGISTRY_PASSWORD", password),
     ];
-    all.map(|(name, value)| (name.to_owned(), value)).into()
+    pairs.map(|(name, value)| (name.to_owned(), value)).into()
 }

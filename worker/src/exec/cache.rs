@@ -7,7 +7,7 @@
 pub(crate) mod cleaner;
 pub(super) mod downloads;
 mod entry;
-mod room;
+mod eviction;
 #[cfg(test)]
 mod tests;
 
@@ -19,16 +19,16 @@ use std::time::{Duration, SystemTime};
 use api::units::ByteSize;
 use serde::{Deserialize, Serialize};
 
-use self::entry::{Entry, EntryState};
-use self::room::{CacheRoot, DiskSpace};
-use super::container::deletion::delete_changes;
+use self::entry::{CacheEntry, EntryState};
+use self::eviction::{CacheRoot, DiskSpace};
+use super::container::deletion::force_remove_dir;
 use super::{ExecError, file_error};
 
 /// How often to check whether another process has released a lock.
-const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this many failed attempts to lock an entry exclusively, we assume that a running program
 /// is using it.
-const LOCK_ATTEMPTS: u32 = 10;
+const MAX_LOCK_ATTEMPTS: u32 = 10;
 
 static SIZE_LIMIT: OnceLock<Option<ByteSize>> = OnceLock::new();
 
@@ -50,58 +50,66 @@ pub(super) enum Integrity {
 }
 
 /// How to check and create an entry. Each function gets the entry's folder.
-pub(super) struct Recipe<'a> {
+pub(super) struct EntryRecipe<'a> {
     /// A quick check before every use.
     pub(super) is_usable: &'a dyn Fn(&Path) -> bool,
     /// A thorough check, for an entry that an earlier release has not flushed to the disk.
     pub(super) inspect: &'a dyn Fn(&Path) -> Integrity,
     /// Whether to measure the entry before its use, and replace it if it has lost data.
     pub(super) verifies_size: bool,
-    pub(super) make: &'a dyn Fn(&Path) -> Result<(), ExecError>,
+    pub(super) build: &'a dyn Fn(&Path) -> Result<(), ExecError>,
 }
 
-impl<'a> Recipe<'a> {
+impl<'a> EntryRecipe<'a> {
     /// Returns a recipe with no checks.
-    pub(super) fn new(make: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
-        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, verifies_size: false, make }
+    pub(super) fn new(build: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
+        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, verifies_size: false, build }
     }
 }
 
 impl HostCache {
     /// Returns the folder of entry `name`, creating it if needed. The entry cannot be evicted while
     /// this process, or the program that replaces it, is running.
-    pub(super) fn hold(&self, name: &str, recipe: &Recipe) -> Result<PathBuf, ExecError> {
-        let was_sealed = Entry::new(&self.0, name).sealed_size().is_some();
+    pub(super) fn ensure_and_pin(
+        &self,
+        name: &str,
+        recipe: &EntryRecipe,
+    ) -> Result<PathBuf, ExecError> {
+        let was_sealed = CacheEntry::new(&self.0, name).sealed_size().is_some();
         let (folder, lock) = self.ensure(name, recipe)?;
-        store::keep_open(&lock).map_err(file_error(&folder))?;
+        store::keep_open_until_exit(&lock).map_err(file_error(&folder))?;
 
         if !was_sealed && let Some(root) = CacheRoot::containing(&self.0) {
             root.enforce_limits(SIZE_LIMIT.get().copied().flatten());
-            self.make_room();
+            self.restore_disk_reserve();
         }
         Ok(folder)
     }
 
     /// Returns the folder of entry `name`, creating it if needed. The entry cannot be evicted while
     /// the returned lock file is open.
-    pub(super) fn ensure(&self, name: &str, recipe: &Recipe) -> Result<(PathBuf, File), ExecError> {
-        let entry = Entry::new(&self.0, name);
+    pub(super) fn ensure(
+        &self,
+        name: &str,
+        recipe: &EntryRecipe,
+    ) -> Result<(PathBuf, File), ExecError> {
+        let entry = CacheEntry::new(&self.0, name);
         let lock_error = file_error(&entry.lock_path);
         let mut attempts = 0;
         let mut is_repaired = false;
         loop {
-            let lock = self.with_room(|| entry.open_lock().map_err(&lock_error))?;
+            let lock = self.write_with_eviction(|| entry.open_lock().map_err(&lock_error))?;
             lock.lock_shared().map_err(&lock_error)?;
 
             // An unverified entry cannot be replaced while a program is using it, so accept it
             // eventually.
-            let accepts_doubt = is_repaired || attempts >= LOCK_ATTEMPTS;
+            let accepts_unverified = is_repaired || attempts >= MAX_LOCK_ATTEMPTS;
             let is_ready = match entry.state(recipe) {
                 EntryState::Sealed => true,
-                EntryState::Unflushed | EntryState::Shrunk => accepts_doubt,
+                EntryState::Unflushed | EntryState::Shrunk => accepts_unverified,
                 EntryState::Missing => false,
             };
-            if is_ready && entry.has_lock_file(&lock) {
+            if is_ready && entry.is_current_lock(&lock) {
                 let _ = lock.set_modified(SystemTime::now());
                 return Ok((entry.folder.clone(), lock));
             }
@@ -109,16 +117,16 @@ impl HostCache {
             lock.unlock().map_err(&lock_error)?;
             // Do not block on the lock: another process may create the entry now, and then hold the
             // shared lock for as long as it runs.
-            if lock.try_lock().is_err() || !entry.has_lock_file(&lock) {
+            if lock.try_lock().is_err() || !entry.is_current_lock(&lock) {
                 attempts += 1;
-                std::thread::sleep(LOCK_INTERVAL);
+                std::thread::sleep(LOCK_POLL_INTERVAL);
                 continue;
             }
 
             entry.restore_backup().map_err(file_error(&entry.folder))?;
             match entry.state(recipe) {
                 EntryState::Sealed => {}
-                EntryState::Unflushed => self.adopt(&entry, recipe)?,
+                EntryState::Unflushed => self.adopt_legacy_entry(&entry, recipe)?,
                 EntryState::Missing | EntryState::Shrunk => self.create(&entry, recipe)?,
             }
             is_repaired = true;
@@ -131,7 +139,7 @@ impl HostCache {
     }
 
     /// Runs `write`, and repeats it after evicting unused entries if the disk was full.
-    pub(super) fn with_room<T, E: ToString>(
+    pub(super) fn write_with_eviction<T, E: ToString>(
         &self,
         write: impl Fn() -> Result<T, E>,
     ) -> Result<T, E> {
@@ -146,17 +154,17 @@ impl HostCache {
     ) -> Result<T, E> {
         // The size is not known in advance. The second attempt gets three times the space, and the
         // last gets all that can be freed.
-        let mut factors = [3, u64::MAX].into_iter();
+        let mut space_factors = [3, u64::MAX].into_iter();
         loop {
             let error = match write() {
-                Ok(written) => return Ok(written),
+                Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let is_full = DiskSpace::of(&self.0).is_critical() || reports_full_disk(&error);
+            let is_full = DiskSpace::measure(&self.0).is_critical() || reports_full_disk(&error);
             undo();
 
-            let Some(factor) = factors.next().filter(|_| is_full) else { return Err(error) };
-            let space = DiskSpace::of(&self.0);
+            let Some(factor) = space_factors.next().filter(|_| is_full) else { return Err(error) };
+            let space = DiskSpace::measure(&self.0);
             if !self.evict_until_free(space.free.max(space.reserve()).saturating_mul(factor)) {
                 return Err(error);
             }
@@ -166,7 +174,7 @@ impl HostCache {
         }
     }
 
-    fn make_room(&self) {
+    fn restore_disk_reserve(&self) {
         if let Some(root) = CacheRoot::containing(&self.0) {
             root.restore_reserve(&self.0);
         }
@@ -178,22 +186,26 @@ impl HostCache {
     }
 
     /// Creates and seals an entry. The caller must hold its exclusive lock.
-    fn create(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
+    fn create(&self, entry: &CacheEntry, recipe: &EntryRecipe) -> Result<(), ExecError> {
         entry.delete_files().map_err(file_error(&entry.folder))?;
-        self.make_room();
+        self.restore_disk_reserve();
 
-        let make = || {
-            (recipe.make)(&entry.folder)?;
+        let build_and_seal = || {
+            (recipe.build)(&entry.folder)?;
             entry.seal().map_err(file_error(&entry.folder))
         };
-        self.retry_if_full(make, || drop(entry.delete_files()))
+        self.retry_if_full(build_and_seal, || drop(entry.delete_files()))
     }
 
     /// Seals or replaces an entry from an earlier release. The caller must hold its exclusive lock.
-    fn adopt(&self, entry: &Entry, recipe: &Recipe) -> Result<(), ExecError> {
-        let failed = file_error(&entry.folder);
+    fn adopt_legacy_entry(
+        &self,
+        entry: &CacheEntry,
+        recipe: &EntryRecipe,
+    ) -> Result<(), ExecError> {
+        let folder_error = file_error(&entry.folder);
         match (recipe.inspect)(&entry.folder) {
-            Integrity::Intact => self.with_room(|| entry.seal()).map_err(failed),
+            Integrity::Intact => self.write_with_eviction(|| entry.seal()).map_err(folder_error),
             Integrity::Damaged => {
                 eprintln!("cluster: replacing the damaged `{}`", entry.folder.display());
                 self.create(entry, recipe)
@@ -201,21 +213,21 @@ impl HostCache {
             Integrity::Unknown => {
                 // The entry's source may no longer be reachable, so keep the old copy until the new
                 // one exists.
-                let backup = entry.backup();
-                delete_changes(&backup).map_err(&failed)?;
-                fs::rename(&entry.folder, &backup).map_err(&failed)?;
+                let backup = entry.backup_path();
+                force_remove_dir(&backup).map_err(&folder_error)?;
+                fs::rename(&entry.folder, &backup).map_err(&folder_error)?;
 
                 match self.create(entry, recipe) {
-                    Ok(()) => delete_changes(&backup).map_err(failed),
+                    Ok(()) => force_remove_dir(&backup).map_err(folder_error),
                     Err(error) if reports_full_disk(&error) => {
-                        delete_changes(&backup).map_err(failed)?;
+                        force_remove_dir(&backup).map_err(folder_error)?;
                         self.create(entry, recipe)
                     }
                     Err(error) => {
                         eprintln!(
                             "cluster: warning: using the unverified copy that an earlier release has cached: {error}"
                         );
-                        fs::rename(&backup, &entry.folder).map_err(failed)
+                        fs::rename(&backup, &entry.folder).map_err(folder_error)
                     }
                 }
             }

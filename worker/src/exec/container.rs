@@ -19,27 +19,29 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pivot_root;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::deletion::delete_changes;
-use super::driver::{DEVICE_VARIABLES, Driver};
+pub(crate) use self::deletion::force_remove_dir;
+use super::driver::{DEVICE_VARIABLES, NvidiaDriver};
 use super::image::Image;
-use super::namespace::{self, bind, errno};
-use super::start::{CODE, Start, copy_over, find_program};
+use super::namespace::{self, bind_mount, to_errno};
+use super::start::{CODE_DIR, StartMode, copy_over, find_program};
 use super::user::ImageUser;
 use super::{ExecError, file_error};
-use crate::host::network::HOST_MEMORY;
+use crate::host::network::NCCL_CUMEM_HOST_ENABLE;
 
 /// The host paths that the program sees in addition to its own folders.
 const HOST_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf"];
 /// Docker's default, for images that set no `PATH`.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// An image and the settings for running a program in it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) image: Image,
-    pub(crate) start: Start,
+    #[serde(rename = "start")]
+    pub(crate) start_mode: StartMode,
     /// The overlay folder for files that the program changes in the image.
-    pub(crate) changes: PathBuf,
+    #[serde(rename = "changes")]
+    pub(crate) overlay_folder: PathBuf,
     /// Whether the program can write only to its own folders and `/tmp`.
     pub(crate) is_read_only: bool,
     /// Host folders that are mounted at the same paths.
@@ -49,7 +51,7 @@ pub(crate) struct Container {
 }
 
 /// How to start the program once this process is inside the image.
-pub(super) struct Entered {
+pub(super) struct ContainerLaunch {
     pub(super) argv: Vec<String>,
     /// The working folder, or `None` to stay in the command's folder.
     pub(super) folder: Option<PathBuf>,
@@ -62,85 +64,92 @@ impl Container {
     pub(super) fn enter<'a>(
         &'a self,
         argv: &[String],
-        data: impl Iterator<Item = &'a PathBuf>,
-    ) -> Result<Entered, ExecError> {
-        let here = std::env::current_dir().map_err(file_error(Path::new(".")))?;
+        data_paths: impl Iterator<Item = &'a PathBuf>,
+    ) -> Result<ContainerLaunch, ExecError> {
+        let current_dir = std::env::current_dir().map_err(file_error(Path::new(".")))?;
         let image = self.image.unpack()?;
-        let wrong = |problem| ExecError::Image { image: self.image.name.clone(), problem };
+        let image_error = |problem| ExecError::Image { image: self.image.name.clone(), problem };
         let user = image.config.user.as_deref().unwrap_or_default();
-        let user = ImageUser::find(&image.files, user).map_err(wrong)?;
+        let user = ImageUser::find(&image.files, user).map_err(image_error)?;
 
-        delete_changes(&self.changes).map_err(file_error(&self.changes))?;
-        let driver = Driver::find();
+        force_remove_dir(&self.overlay_folder).map_err(file_error(&self.overlay_folder))?;
+        let driver = NvidiaDriver::find();
         for folder in &self.folders {
             fs::create_dir_all(folder).map_err(file_error(folder))?;
         }
 
-        let same = |path: &PathBuf| (path.clone(), path.clone());
+        let mount_at_same_path = |path: &PathBuf| (path.clone(), path.clone());
         let host_paths = HOST_PATHS.map(PathBuf::from);
         // In the other modes, the current folder is the worker's, and mounting it would hide the
         // image's files there.
-        let has_folder = matches!(self.start, Start::Command | Start::Implied | Start::Script);
-        let folders: Vec<&PathBuf> = self.folders.iter().chain(data).collect();
-        let folders = folders.into_iter().chain(has_folder.then_some(&here)).chain(&host_paths);
-        let seen = folders.map(same).chain(driver.iter().flat_map(Driver::mounts));
+        let mounts_current_dir =
+            matches!(self.start_mode, StartMode::Command | StartMode::Implied | StartMode::Script);
+        let folders: Vec<&PathBuf> = self.folders.iter().chain(data_paths).collect();
+        let folders = folders
+            .into_iter()
+            .chain(mounts_current_dir.then_some(&current_dir))
+            .chain(&host_paths);
+        let mounts =
+            folders.map(mount_at_same_path).chain(driver.iter().flat_map(NvidiaDriver::mounts));
         // Resolve symlinks now, because they would point elsewhere inside the image.
-        let seen = seen.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));
-        let seen: Vec<_> = seen.filter(|(_, to)| to.parent().is_some()).collect();
+        let mounts = mounts.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));
+        let mounts: Vec<_> = mounts.filter(|(_, to)| to.parent().is_some()).collect();
 
-        self.mount(&image.files, user.ids, &seen).map_err(|(step, error)| {
+        self.mount_root(&image.files, user.ids, &mounts).map_err(|(step, error)| {
             let hint = match error {
                 Errno::EPERM | Errno::EACCES | Errno::ENOSPC => {
                     "; allow user namespaces on this host"
                 }
                 _ => "",
             };
-            wrong(format!("cannot {step}: {error}{hint}"))
+            image_error(format!("cannot {step}: {error}{hint}"))
         })?;
 
-        if has_folder {
-            std::env::set_current_dir(&here).map_err(file_error(&here))?;
+        if mounts_current_dir {
+            std::env::set_current_dir(&current_dir).map_err(file_error(&current_dir))?;
         }
-        if self.start == Start::Script {
-            copy_over(&here, Path::new(CODE)).map_err(file_error(Path::new(CODE)))?;
+        if self.start_mode == StartMode::Script {
+            copy_over(&current_dir, Path::new(CODE_DIR))
+                .map_err(file_error(Path::new(CODE_DIR)))?;
         }
 
-        let of_image = image.config.env.as_deref().unwrap_or_default();
-        let mut environment: BTreeMap<String, OsString> = [("PATH", PATH), ("HOME", &*user.home)]
-            .into_iter()
-            .chain(of_image.iter().filter_map(|pair| pair.split_once('=')))
-            .map(|(name, value)| (name.to_owned(), value.into()))
-            .collect();
+        let image_variables = image.config.env.as_deref().unwrap_or_default();
+        let mut environment: BTreeMap<String, OsString> =
+            [("PATH", DEFAULT_PATH), ("HOME", &*user.home)]
+                .into_iter()
+                .chain(image_variables.iter().filter_map(|pair| pair.split_once('=')))
+                .map(|(name, value)| (name.to_owned(), value.into()))
+                .collect();
         let devices = DEVICE_VARIABLES.map(|name| Some((name.to_owned(), std::env::var_os(name)?)));
         environment.extend(devices.into_iter().flatten());
         // This variable depends on the host's driver, but the image's own value takes precedence.
-        if let Some(value) = std::env::var_os(HOST_MEMORY) {
-            environment.entry(HOST_MEMORY.to_owned()).or_insert(value);
+        if let Some(value) = std::env::var_os(NCCL_CUMEM_HOST_ENABLE) {
+            environment.entry(NCCL_CUMEM_HOST_ENABLE.to_owned()).or_insert(value);
         }
         environment.extend(self.environment.clone().into_iter().map(|(k, v)| (k, v.into())));
         if driver.is_some() {
-            Driver::announce(&mut environment);
+            NvidiaDriver::add_to_search_paths(&mut environment);
         }
 
         let find = |name: &str| find_program(environment.get("PATH")?, name);
-        let (argv, folder) = self.start.line(argv, &image.config, &find);
+        let (argv, folder) = self.start_mode.command_line(argv, &image.config, &find);
         if argv.is_empty() {
-            let how = match self.start {
-                Start::Command => "write one after `--`",
+            let advice = match self.start_mode {
+                StartMode::Command => "write one after `--`",
                 _ => "give it an ENTRYPOINT or CMD, or the job a ContainerEntrypoint",
             };
-            return Err(wrong(format!("it names no program: {how}")));
+            return Err(image_error(format!("it names no program: {advice}")));
         }
 
-        Ok(Entered { argv, folder, environment, image: image.id })
+        Ok(ContainerLaunch { argv, folder, environment, image: image.id })
     }
 
     /// Makes the image read-only, if that was requested.
-    pub(super) fn protect(&self) -> Result<(), ExecError> {
+    pub(super) fn apply_read_only(&self) -> Result<(), ExecError> {
         if !self.is_read_only {
             return Ok(());
         }
-        namespace::protect(Path::new("/")).map_err(|error| ExecError::Image {
+        namespace::make_read_only(Path::new("/")).map_err(|error| ExecError::Image {
             image: self.image.name.clone(),
             problem: format!("cannot make it read-only: {error}"),
         })
@@ -149,53 +158,58 @@ impl Container {
     /// Mounts the image as the new root. `user` is the uid and gid that the program sees, and
     /// `mounts` maps host paths to paths in the image. On failure, returns the failed step and its
     /// error.
-    fn mount(
+    fn mount_root(
         &self,
         files: &Path,
         user: (u32, u32),
-        seen: &[(PathBuf, PathBuf)],
+        mounts: &[(PathBuf, PathBuf)],
     ) -> Result<(), (String, Errno)> {
-        let at = |step: &str| {
+        let in_step = |step: &str| {
             let step = step.to_owned();
             move |error| (step, error)
         };
 
-        namespace::enter(Some(user)).map_err(at("create a mount namespace"))?;
-        let root = self.changes.join("root");
-        fs::create_dir_all(&root).map_err(errno).map_err(at("create its folders"))?;
-        namespace::overlay(files, &self.changes, &root).map_err(at("mount an overlay"))?;
+        namespace::enter(Some(user)).map_err(in_step("create a mount namespace"))?;
+        let root = self.overlay_folder.join("root");
+        fs::create_dir_all(&root).map_err(to_errno).map_err(in_step("create its folders"))?;
+        namespace::overlay(files, &self.overlay_folder, &root)
+            .map_err(in_step("mount an overlay"))?;
 
         // The old root gets a random name during setup, so that an image cannot contain symlinks
         // into it.
         let name = random_hex::<16>().map_err(|_| ("choose a name".to_owned(), Errno::EAGAIN))?;
-        let host = &Path::new("/").join(&name);
-        fs::create_dir(root.join(&name)).map_err(errno).map_err(at("create its folders"))?;
-        pivot_root(&root, &root.join(&name)).map_err(at("change the root folder"))?;
-        std::env::set_current_dir("/").map_err(errno).map_err(at("change the folder"))?;
+        let old_root = &Path::new("/").join(&name);
+        fs::create_dir(root.join(&name))
+            .map_err(to_errno)
+            .map_err(in_step("create its folders"))?;
+        pivot_root(&root, &root.join(&name)).map_err(in_step("change the root folder"))?;
+        std::env::set_current_dir("/").map_err(to_errno).map_err(in_step("change the folder"))?;
 
         if self.is_read_only {
-            let temporary = Path::new("/tmp");
-            let mounted = fs::create_dir_all(temporary).map_err(errno).and_then(|()| {
-                mount(Some("tmpfs"), temporary, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))
+            let tmp_dir = Path::new("/tmp");
+            let result = fs::create_dir_all(tmp_dir).map_err(to_errno).and_then(|()| {
+                mount(Some("tmpfs"), tmp_dir, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))
             });
-            mounted.map_err(at("mount `/tmp`"))?;
+            result.map_err(in_step("mount `/tmp`"))?;
         }
 
-        for (from, to) in seen {
-            let from = host.join(from.strip_prefix("/").unwrap_or(from));
-            let shown = make_place(to, from.is_dir()).map_err(errno).and_then(|()| bind(&from, to));
-            shown.map_err(at(&format!("mount `{}`", to.display())))?;
+        for (from, to) in mounts {
+            let from = old_root.join(from.strip_prefix("/").unwrap_or(from));
+            let result = create_mount_point(to, from.is_dir())
+                .map_err(to_errno)
+                .and_then(|()| bind_mount(&from, to));
+            result.map_err(in_step(&format!("mount `{}`", to.display())))?;
         }
 
-        umount2(host, MntFlags::MNT_DETACH).map_err(at("hide the host's files"))?;
+        umount2(old_root, MntFlags::MNT_DETACH).map_err(in_step("hide the host's files"))?;
         // The old root's mount point is empty now.
-        let _ = fs::remove_dir(host);
+        let _ = fs::remove_dir(old_root);
         Ok(())
     }
 }
 
 /// Creates a file or folder to mount on, replacing anything of the wrong type in the image.
-fn make_place(path: &Path, is_folder: bool) -> io::Result<()> {
+fn create_mount_point(path: &Path, is_folder: bool) -> io::Result<()> {
     if is_folder {
         return fs::create_dir_all(path).or_else(|_| {
             fs::remove_file(path)?;

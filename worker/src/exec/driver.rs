@@ -35,51 +35,52 @@ const LIBRARIES: [&str; 20] = [
     "libvdpau_nvidia.so",
 ];
 /// No program can find a GPU without this library.
-const CUDA: &str = "libcuda.so.1";
-const PROGRAMS: [&str; 4] =
+const CUDA_LIBRARY: &str = "libcuda.so.1";
+const DRIVER_TOOLS: [&str; 4] =
     ["nvidia-smi", "nvidia-debugdump", "nvidia-cuda-mps-control", "nvidia-cuda-mps-server"];
 /// The sockets of the driver's services, and the folder with the rest of the driver under WSL.
-const SAME_PATHS: [&str; 4] = [
+const PASSTHROUGH_PATHS: [&str; 4] = [
     "/var/run/nvidia-persistenced/socket",
     "/var/run/nvidia-fabricmanager/socket",
     "/tmp/nvidia-mps",
     "/usr/lib/wsl/drivers",
 ];
 /// Where the driver's libraries and tools are mounted in the image.
-const FOLDER: &str = "/.cohort-driver";
+const MOUNT_FOLDER: &str = "/.cohort-driver";
 /// The GPU selection variables. The first one lists the GPUs that the program may use.
 pub(super) const DEVICE_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
 /// The files of the driver on this host.
-pub(super) struct Driver(Vec<PathBuf>);
+pub(super) struct NvidiaDriver(Vec<PathBuf>);
 
-impl Driver {
+impl NvidiaDriver {
     /// Finds the driver if this process has a GPU.
     pub(super) fn find() -> Option<Self> {
         std::env::var_os(DEVICE_VARIABLES[0]).filter(|gpus| !gpus.is_empty())?;
         let path = std::env::var("PATH").unwrap_or_default() + ":/sbin:/usr/sbin";
-        let run = |name: &str, words: &[&str]| {
-            let output = Command::new(name).args(words).env("PATH", &path).output();
+        let run = |name: &str, args: &[&str]| {
+            let output = Command::new(name).args(args).env("PATH", &path).output();
             output.map(|output| output.stdout).unwrap_or_default()
         };
 
         let mut files = select_libraries(&String::from_utf8_lossy(&run("ldconfig", &["-p"])));
-        if !files.iter().any(|file| file.ends_with(CUDA)) {
+        if !files.iter().any(|file| file.ends_with(CUDA_LIBRARY)) {
             // Kubernetes and NixOS keep the driver in a folder of its own.
-            let cuda = find_program(&std::env::var_os(LIBRARY_PATH).unwrap_or_default(), CUDA);
+            let cuda =
+                find_program(&std::env::var_os(LIBRARY_PATH).unwrap_or_default(), CUDA_LIBRARY);
             let Some(cuda) = cuda else {
                 eprintln!(
-                    "cluster: the image cannot use the GPUs, because this host has no {CUDA}: install NVIDIA's driver, \
+                    "cluster: the image cannot use the GPUs, because this host has no {CUDA_LIBRARY}: install NVIDIA's driver, \
                      or add its folder to the worker's {LIBRARY_PATH}"
                 );
                 return None;
             };
-            let beside = fs::read_dir(cuda.with_file_name("")).into_iter().flatten().flatten();
-            let beside = beside.filter(|file| is_library(&file.file_name().to_string_lossy()));
-            files = beside.map(|file| file.path()).collect();
+            let siblings = fs::read_dir(cuda.with_file_name("")).into_iter().flatten().flatten();
+            let libraries = siblings.filter(|file| is_library(&file.file_name().to_string_lossy()));
+            files = libraries.map(|file| file.path()).collect();
         }
-        files.extend(PROGRAMS.iter().filter_map(|name| find_program(OsStr::new(&path), name)));
+        files.extend(DRIVER_TOOLS.iter().filter_map(|name| find_program(OsStr::new(&path), name)));
 
         // CUDA would create this device on first use, but with a helper that does not work inside
         // the image.
@@ -91,29 +92,33 @@ impl Driver {
 
     /// Returns `(host path, path in the image)` pairs. Some host paths may not exist.
     pub(super) fn mounts(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-        let inside = |path: &Path| Path::new(FOLDER).join(path.file_name().unwrap_or_default());
-        let files = self.0.iter().map(move |path| (path.clone(), inside(path)));
-        files.chain(SAME_PATHS.map(|path| (path.into(), path.into())))
+        let path_in_image =
+            |path: &Path| Path::new(MOUNT_FOLDER).join(path.file_name().unwrap_or_default());
+        let files = self.0.iter().map(move |path| (path.clone(), path_in_image(path)));
+        files.chain(PASSTHROUGH_PATHS.map(|path| (path.into(), path.into())))
     }
 
     /// Adds the driver to the library and program search paths. Call this after entering the image.
-    pub(super) fn announce(environment: &mut BTreeMap<String, OsString>) {
+    pub(super) fn add_to_search_paths(environment: &mut BTreeMap<String, OsString>) {
         // Put the driver first, because the image may have libraries of another version.
         for name in [LIBRARY_PATH, "PATH"] {
-            let mut all = OsString::from(FOLDER);
-            if let Some(own) = environment.get(name).filter(|own| !own.is_empty()) {
-                all.push(":");
-                all.push(own);
+            let mut search_path = OsString::from(MOUNT_FOLDER);
+            if let Some(existing_path) =
+                environment.get(name).filter(|existing_path| !existing_path.is_empty())
+            {
+                search_path.push(":");
+                search_path.push(existing_path);
             }
-            environment.insert(name.into(), all);
+            environment.insert(name.into(), search_path);
         }
 
         // Compilers such as Triton link against this name. The link may already exist.
-        let _ = symlink(CUDA, Path::new(FOLDER).join("libcuda.so"));
+        let _ = symlink(CUDA_LIBRARY, Path::new(MOUNT_FOLDER).join("libcuda.so"));
 
         // Also update the loader cache, for programs that override the variable or query
         // `ldconfig`. Not every image has one.
-        if fs::write("/etc/ld.so.conf.d/00-cohort-driver.conf", format!("{FOLDER}\n")).is_ok() {
+        if fs::write("/etc/ld.so.conf.d/00-cohort-driver.conf", format!("{MOUNT_FOLDER}\n")).is_ok()
+        {
             let _ = Command::new("/sbin/ldconfig").arg("-X").output();
         }
     }
@@ -125,18 +130,18 @@ fn is_library(name: &str) -> bool {
 
 /// Selects the driver's libraries from `ldconfig -p` lines such as `libcuda.so.1 (libc6,x86-64) =>
 /// /usr/lib/x86_64-linux-gnu/libcuda.so.1`.
-fn select_libraries(known: &str) -> Vec<PathBuf> {
-    let mut selected = BTreeMap::new();
-    for line in known.lines() {
+fn select_libraries(ldconfig_output: &str) -> Vec<PathBuf> {
+    let mut paths_by_name = BTreeMap::new();
+    for line in ldconfig_output.lines() {
         let Some((head, path)) = line.trim().split_once(" => ") else { continue };
         let (name, kind) = head.split_once(' ').unwrap_or_default();
         // Skip 32-bit libraries and the CUDA toolkit's link-time stubs. Like the loader, keep the
         // first library of each name.
         if is_library(name) && kind.contains("64") && !path.contains("/stubs/") {
-            selected.entry(name).or_insert(path);
+            paths_by_name.entry(name).or_insert(path);
         }
     }
-    selected.into_values().map(PathBuf::from).collect()
+    paths_by_name.into_values().map(PathBuf::from).collect()
 }
 
 #[cfg(test)]
@@ -145,7 +150,7 @@ mod tests {
 
     #[test]
     fn the_driver_is_found_among_the_libraries() {
-        let known = "6 libs found in cache `/etc/ld.so.cache'
+        let ldconfig_output = "6 libs found in cache `/etc/ld.so.cache'
 \tlibcuda.so.1 (libc6,x86-64) => /usr/local/cuda/lib64/stubs/libcuda.so.1
 \tlibcuda.so.1 (libc6,x86-64) => /lib64/libcuda.so.1
 \tlibcuda.so.1 (libc6,x86-64) => /older/libcuda.so.1
@@ -153,6 +158,6 @@ mod tests {
 \tlibnvcuvid.so.1 (libc6,AArch64) => /lib64/libnvcuvid.so.1
 \tlibcudart.so.12 (libc6,x86-64) => /lib64/libcudart.so.12\n";
         let expected = ["/lib64/libcuda.so.1", "/lib64/libnvcuvid.so.1"].map(Path::new);
-        assert_eq!(select_libraries(known), expected);
+        assert_eq!(select_libraries(ldconfig_output), expected);
     }
 }

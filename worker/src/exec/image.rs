@@ -1,8 +1,11 @@
-//! The files of container images. Each host unpacks an image once.
+//! Fetches container images and unpacks them into the host cache, once per host.
 //!
-//! A name means an image that the project keeps, or else one that podman or docker have on this host, or else one of a
-//! registry. An image can also be a file: what `podman save` and `docker save` write, or an OCI image layout.
-//! Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image specification v1.2.
+//! An image name is looked up among the project's images in the cluster, then in this host's podman
+//! or docker, and finally in a registry. An image can also be a path to the output of `podman save`
+//! or `docker save`, or to an OCI image layout.
+//!
+//! Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image
+//! specification v1.2.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
@@ -13,57 +16,60 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
-use api::spec::image::{ACCOUNT, BLOB_BYTES_MAX, Descriptor, Manifest, Platform, Reference};
+use api::spec::image::{
+    AWS_ACCOUNT_ID, Descriptor, ImageReference, MAX_BLOB_BYTES, Manifest, Platform,
+};
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::{Archive, EntryType};
 
-use super::cache::{HostCache, Recipe};
-use super::registry::{OwnRegistry, Registry, digest_of};
+use super::cache::{EntryRecipe, HostCache};
+use super::registry::{ClusterRegistryAccess, RegistryClient, digest_of};
 use super::subprocess::run;
 use super::{ExecError, file_error};
 
-/// Programs with the same commands for images.
-const TOOLS: [&str; 2] = ["podman", "docker"];
-const NOT_KEPT: &str = "its project keeps no such image (`cluster get image` lists them)";
-/// Largest description of an image.
-const JSON_BYTES_MAX: u64 = 16 << 20;
-/// Greatest depth of nested indexes.
-const INDEXES_MAX: usize = 4;
-/// Links that a path in an image can have, as in the kernel.
-const LINKS_MAX: usize = 40;
-/// The files of an image, in its folder in the cache.
-const FILES: &str = "files";
-/// Its description there.
-const CONFIG: &str = "config.json";
+/// These tools have the same image commands.
+const CONTAINER_TOOLS: [&str; 2] = ["podman", "docker"];
+const NOT_IN_PROJECT: &str = "its project keeps no such image (`cluster get image` lists them)";
+/// The size limit for an image's manifest or config.
+const MAX_JSON_BYTES: u64 = 16 << 20;
+/// The maximum nesting depth of image indexes.
+const MAX_INDEX_DEPTH: usize = 4;
+/// The most symlinks followed in one path, matching the kernel's limit.
+const MAX_SYMLINKS: usize = 40;
+/// The image's root file system, inside its cache entry.
+const FILES_FOLDER: &str = "files";
+/// The image's config document, inside its cache entry.
+const CONFIG_FILE: &str = "config.json";
 
-/// An image and where it is kept.
+/// An image reference, with the settings needed to fetch it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Image {
-    /// The host's images.
+    /// The host's image cache.
     pub(crate) cache: HostCache,
-    /// Its name, as for podman and docker, or a path that begins with `.` or `/`.
+    /// An image name as podman and docker accept it, or a path that starts with `.` or `/`.
     pub(crate) name: String,
-    /// Asks its registry for a newer one.
-    pub(crate) is_fresh: bool,
-    /// That of its manifest, if its project keeps it.
+    /// Whether to check the registry for a newer version.
+    #[serde(rename = "is_fresh")]
+    pub(crate) should_refresh: bool,
+    /// The manifest digest, if the project stores this image in the cluster.
     pub(crate) digest: Option<String>,
-    /// Absent outside of a cluster.
-    pub(crate) registry: Option<OwnRegistry>,
+    /// The cluster's registry, or `None` outside a cluster.
+    pub(crate) registry: Option<ClusterRegistryAccess>,
 }
 
-/// An image on this host.
-pub(super) struct Unpacked {
-    /// The folder with its files.
+/// An image that is unpacked on this host.
+pub(super) struct UnpackedImage {
+    /// The image's root file system.
     pub(super) files: PathBuf,
     pub(super) config: ImageConfig,
-    /// As podman and docker show it.
+    /// The image id, as podman and docker show it.
     pub(super) id: String,
 }
 
-/// What an image says about its program.
+/// The image's defaults for running its program.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ImageConfig {
@@ -74,178 +80,203 @@ pub(super) struct ImageConfig {
     pub(super) user: Option<String>,
 }
 
-/// The description of an image.
+/// The OCI image configuration document.
 #[derive(Deserialize)]
-struct Description {
+struct ConfigDocument {
     architecture: String,
     #[serde(default)]
     config: Option<ImageConfig>,
-    rootfs: Layers,
+    rootfs: RootFs,
 }
 
 #[derive(Deserialize)]
-struct Layers {
-    /// The hash of each layer without compression.
+struct RootFs {
+    /// The hash of each uncompressed layer.
     diff_ids: Vec<String>,
 }
 
 impl Image {
     /// Unpacks the image if this host does not have it.
-    pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
-        let problem = |problem| ExecError::Image { image: self.name.clone(), problem };
-        // The archive's own errors do not say whether the disk is full.
-        let failed = |error: io::Error| {
+    pub(super) fn unpack(&self) -> Result<UnpackedImage, ExecError> {
+        let image_error = |problem| ExecError::Image { image: self.name.clone(), problem };
+        // Include the source error, because tar errors alone do not reveal a full disk.
+        let io_error = |error: io::Error| {
             let inner = error.get_ref().and_then(|inner| inner.source());
-            problem(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
+            image_error(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
         };
-        let hold = |blobs: Blobs, found: Found| {
-            let unpack = |folder: &Path| blobs.unpack(&found, &self.name, folder).map_err(failed);
-            self.hold(&api::hex(Sha256::digest(&found.config)), unpack)
+
+        let unpack_blobs = |blobs: BlobSource, contents: ImageContents| {
+            let unpack =
+                |folder: &Path| blobs.unpack(&contents, &self.name, folder).map_err(io_error);
+            self.ensure_cached(&api::hex(Sha256::digest(&contents.config)), unpack)
         };
-        let of_tool = |(tool, id): (&str, String)| {
-            self.hold(&id, |folder| {
+        let unpack_from_tool = |(tool, id): (&str, String)| {
+            self.ensure_cached(&id, |folder| {
                 fs::create_dir_all(folder).map_err(file_error(folder))?;
                 let archive = folder.join("image.tar");
                 let mut save = Command::new(tool);
                 save.args(["save", "--output"]).arg(&archive).arg(&id);
-                run(save).map_err(problem)?;
-                let unpacked =
-                    Blobs::open(&archive).and_then(|it| it.unpack(&it.find()?, &self.name, folder));
+                run(save).map_err(image_error)?;
+
+                let result = BlobSource::open(&archive)
+                    .and_then(|it| it.unpack(&it.find_image()?, &self.name, folder));
                 let _ = fs::remove_file(&archive);
-                unpacked.map_err(failed)
+                result.map_err(io_error)
             })
         };
+
         let folder = if self.name.starts_with(['.', '/']) {
-            let blobs = Blobs::open(Path::new(&self.name)).map_err(failed)?;
-            let found = blobs.find().map_err(failed)?;
-            hold(blobs, found)?
+            let blobs = BlobSource::open(Path::new(&self.name)).map_err(io_error)?;
+            let contents = blobs.find_image().map_err(io_error)?;
+            unpack_blobs(blobs, contents)?
         } else if self.digest.is_none()
-            && let Some(here) = TOOLS.into_iter().find_map(|tool| id_in(tool, &self.name))
-            && let Some(here) = if self.is_fresh { self.pull_with_tool() } else { Some(here) }
+            && let Some(local_image) =
+                CONTAINER_TOOLS.into_iter().find_map(|tool| find_local_image(tool, &self.name))
+            && let Some(local_image) =
+                if self.should_refresh { self.pull_with_tool() } else { Some(local_image) }
         {
-            of_tool(here)?
+            unpack_from_tool(local_image)?
         } else {
-            let is_kept =
-                self.digest.is_some() || self.name.starts_with(&format!("{ACCOUNT}.dkr."));
-            match self.cache.with_room(|| self.find_in_registry(is_kept)) {
-                Ok((registry, found)) => hold(Blobs::Registry(registry), found)?,
-                Err(error) if is_kept || error.kind() == InvalidData => return Err(failed(error)),
-                // They may know a mirror, or a program that has the password.
-                Err(error) => of_tool(self.pull_with_tool().ok_or_else(|| failed(error))?)?,
+            let is_cluster_image =
+                self.digest.is_some() || self.name.starts_with(&format!("{AWS_ACCOUNT_ID}.dkr."));
+            match self.cache.write_with_eviction(|| self.find_in_registry(is_cluster_image)) {
+                Ok((registry, contents)) => unpack_blobs(BlobSource::Registry(registry), contents)?,
+                Err(error) if is_cluster_image || error.kind() == InvalidData => {
+                    return Err(io_error(error));
+                }
+                // podman or docker may have a mirror or a credential helper configured.
+                Err(error) => {
+                    unpack_from_tool(self.pull_with_tool().ok_or_else(|| io_error(error))?)?
+                }
             }
         };
-        let path = folder.join(CONFIG);
+
+        let path = folder.join(CONFIG_FILE);
         let text = fs::read(&path).map_err(file_error(&path))?;
-        let description: Description = json(&text).map_err(failed)?;
-        let config = description.config.unwrap_or_default();
-        Ok(Unpacked { files: folder.join(FILES), config, id: digest_of(&text) })
+        let document: ConfigDocument = parse_json(&text).map_err(io_error)?;
+        let config = document.config.unwrap_or_default();
+        Ok(UnpackedImage { files: folder.join(FILES_FOLDER), config, id: digest_of(&text) })
     }
 
-    /// The image's folder in the cache. `unpack` fills it if it is missing or damaged.
-    fn hold(
+    /// Returns the image's cache folder. Calls `unpack` to fill it if it is missing or damaged.
+    fn ensure_cached(
         &self,
         id: &str,
         unpack: impl Fn(&Path) -> Result<(), ExecError>,
     ) -> Result<PathBuf, ExecError> {
-        let has_description = |folder: &Path| {
-            fs::read(folder.join(CONFIG)).is_ok_and(|text| json::<Description>(&text).is_ok())
+        let has_valid_config = |folder: &Path| {
+            fs::read(folder.join(CONFIG_FILE))
+                .is_ok_and(|text| parse_json::<ConfigDocument>(&text).is_ok())
         };
-        let mut recipe = Recipe::new(&unpack);
-        recipe.is_usable = &has_description;
-        recipe.verifies_size = self.is_fresh;
-        self.cache.hold(id, &recipe)
+
+        let mut recipe = EntryRecipe::new(&unpack);
+        recipe.is_usable = &has_valid_config;
+        recipe.verifies_size = self.should_refresh;
+        self.cache.ensure_and_pin(id, &recipe)
     }
 
-    /// `is_kept`: only the cluster can have it.
-    fn find_in_registry(&self, is_kept: bool) -> io::Result<(Registry, Found)> {
-        let name = Reference::parse(&self.name).map_err(io::Error::other)?;
-        let own = self.registry.as_ref().filter(|_| self.digest.is_some());
-        if is_kept && own.is_none() {
-            return Err(io::Error::other(NOT_KEPT));
+    /// Fetches the image's manifest and config. `is_cluster_image` means that only the cluster's
+    /// registry can have the image.
+    fn find_in_registry(
+        &self,
+        is_cluster_image: bool,
+    ) -> io::Result<(RegistryClient, ImageContents)> {
+        let name = ImageReference::parse(&self.name).map_err(io::Error::other)?;
+        let cluster_registry = self.registry.as_ref().filter(|_| self.digest.is_some());
+        if is_cluster_image && cluster_registry.is_none() {
+            return Err(io::Error::other(NOT_IN_PROJECT));
         }
-        let mut registry = Registry::new(&name, own, &self.cache.0)?;
-        registry.forbidden = self.check_outside().err().filter(|_| !is_kept);
-        let first =
-            registry.manifest(self.digest.as_deref().unwrap_or(name.version()), self.is_fresh);
-        let first = first.map_err(|error| match is_kept || name.host.is_some() {
-            true => error,
-            false => io::Error::new(error.kind(), format!("{NOT_KEPT}, and {error}")),
-        });
-        let (config, layers) = choose(&first?, |digest| registry.manifest(digest, false))?;
-        let config = registry.config(&config.digest)?;
-        Ok((registry, Found { config, layers }))
+
+        let mut registry = RegistryClient::new(&name, cluster_registry, &self.cache.0)?;
+        registry.blocked_reason = self.check_external_access().err().filter(|_| !is_cluster_image);
+
+        let root_manifest = registry
+            .fetch_manifest(self.digest.as_deref().unwrap_or(name.version()), self.should_refresh);
+        let root_manifest =
+            root_manifest.map_err(|error| match is_cluster_image || name.host.is_some() {
+                true => error,
+                false => io::Error::new(error.kind(), format!("{NOT_IN_PROJECT}, and {error}")),
+            });
+
+        let (config, layers) = select_platform_image(&root_manifest?, |digest| {
+            registry.fetch_manifest(digest, false)
+        })?;
+        let config = registry.fetch_config(&config.digest)?;
+        Ok((registry, ImageContents { config, layers }))
     }
 
-    fn check_outside(&self) -> Result<(), String> {
+    fn check_external_access(&self) -> Result<(), String> {
         let remedy = "push the image to the cluster, put a registry of yours into the name, or name a file \
                       that `podman save` or `docker save` has written";
-        let checked =
-            implied_registry(&self.name).map(|registry| api::outside::check(registry, remedy));
-        checked.unwrap_or(Ok(())).map_err(|error| error.to_string())
+        let result = implied_registry(&self.name)
+            .map(|registry| api::offline::check_host_allowed(registry, remedy));
+        result.unwrap_or(Ok(())).map_err(|error| error.to_string())
     }
 
-    /// The tool that has got the image from its registry, and the image's id.
+    /// Pulls the image with podman or docker. Returns the tool that succeeded, and the image id.
     fn pull_with_tool(&self) -> Option<(&'static str, String)> {
-        self.check_outside().ok()?;
-        let name = full_name(&self.name);
-        let is_there = |tool: &&str| Command::new(tool).arg("--version").output().is_ok();
-        TOOLS.into_iter().filter(is_there).find_map(|tool| {
+        self.check_external_access().ok()?;
+        let name = qualified_name(&self.name);
+        let is_installed = |tool: &&str| Command::new(tool).arg("--version").output().is_ok();
+
+        CONTAINER_TOOLS.into_iter().filter(is_installed).find_map(|tool| {
             eprintln!("cluster: getting the image {name} with {tool}");
             let mut pull = Command::new(tool);
             pull.args(["pull", &name]);
-            run(pull).ok().and_then(|()| id_in(tool, &name))
+            run(pull).ok().and_then(|()| find_local_image(tool, &name))
         })
     }
 }
 
-/// The tool that has an image on this host, and the image's id.
-fn id_in(tool: &'static str, name: &str) -> Option<(&'static str, String)> {
+/// Returns the tool and the image id, if the tool has this image on this host.
+fn find_local_image(tool: &'static str, name: &str) -> Option<(&'static str, String)> {
     let mut inspect = Command::new(tool);
     inspect.args(["image", "inspect", "--format", "{{.Id}}", name]);
-    let found = inspect.output().ok().filter(|output| output.status.success())?;
-    let id = String::from_utf8_lossy(&found.stdout).trim().to_owned();
+    let output = inspect.output().ok().filter(|output| output.status.success())?;
+    let id = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     Some((tool, id.trim_start_matches("sha256:").to_owned()))
 }
 
-/// The name with its registry. Without one it is Docker Hub, also for podman.
-fn full_name(name: &str) -> String {
+/// Returns the name with its registry. The default registry is Docker Hub, even for podman.
+fn qualified_name(name: &str) -> String {
     match name.split_once('/') {
         None => format!("docker.io/library/{name}"),
-        Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => name.to_owned(),
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
         Some(_) => format!("docker.io/{name}"),
     }
 }
 
-/// The registry of an image, if its user may not have chosen that: SageMaker's SDK makes the names of AWS's images itself.
+/// Returns the image's registry if the user may not have chosen it: Docker Hub is the default, and
+/// the SageMaker SDK generates AWS image names itself.
 fn implied_registry(name: &str) -> Option<&'static str> {
     let is_at_aws = name.split('/').next().is_some_and(|host| host.contains(".amazonaws."));
-    if full_name(name) != name {
+    if qualified_name(name) != name {
         Some("Docker Hub")
     } else {
         is_at_aws.then_some("the registry of AWS")
     }
 }
 
-/// The parts of an image, by their names.
-enum Blobs {
+/// Provides an image's blobs by name.
+enum BlobSource {
     Folder(PathBuf),
-    /// Where each part is in a tar file, and its length.
+    /// A tar file, with each blob's offset and length.
     Archive(PathBuf, BTreeMap<PathBuf, (u64, u64)>),
-    /// The names are digests.
-    Registry(Registry),
+    /// A registry, in which blobs are named by digest.
+    Registry(RegistryClient),
 }
 
-/// The name of a layer, and its size or 0.
+/// A layer's blob name and its size, which is 0 if unknown.
 type Layer = (PathBuf, u64);
 
-/// An image in `Blobs`.
-struct Found {
+/// An image's config and layer list, as read from a `BlobSource`.
+struct ImageContents {
     config: Vec<u8>,
-    /// The lowest first.
+    /// The layers, from bottom to top.
     layers: Vec<Layer>,
 }
 
-/// What `docker save` calls the manifest.
+/// An entry in the `manifest.json` that `docker save` writes.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerManifest {
@@ -253,70 +284,80 @@ struct DockerManifest {
     layers: Vec<PathBuf>,
 }
 
-/// The description and the layers of the image for this host, in a manifest or an index. `read` gets a manifest by its digest.
-fn choose(
-    first: &[u8],
-    read: impl Fn(&str) -> io::Result<Vec<u8>>,
+/// Returns the config descriptor and layers for this host's platform, starting from a manifest or
+/// an index. `read_manifest` fetches a manifest by digest.
+fn select_platform_image(
+    root_manifest: &[u8],
+    read_manifest: impl Fn(&str) -> io::Result<Vec<u8>>,
 ) -> io::Result<(Descriptor, Vec<Layer>)> {
-    let mut manifest: Manifest = json(first)?;
-    for _ in 0..INDEXES_MAX {
+    let mut manifest: Manifest = parse_json(root_manifest)?;
+    for _ in 0..MAX_INDEX_DEPTH {
         if let Some(config) = manifest.config {
             let layers = manifest.layers.into_iter().flatten();
             return Ok((config, layers.map(|it| (it.digest.into(), it.size)).collect()));
         }
-        let is_ours =
-            |it: &Platform| it.architecture == architecture() && ["", "linux"].contains(&&*it.os);
-        let Some(child) = manifest.children().find(|it| it.platform.as_ref().is_none_or(is_ours))
+
+        let is_host_platform = |it: &Platform| {
+            it.architecture == host_architecture() && ["", "linux"].contains(&&*it.os)
+        };
+        let Some(child) =
+            manifest.children().find(|it| it.platform.as_ref().is_none_or(is_host_platform))
         else {
             break;
         };
-        manifest = json(&read(&child.digest)?)?;
+        manifest = parse_json(&read_manifest(&child.digest)?)?;
     }
-    Err(io::Error::other(format!("it contains no image for Linux on {}", architecture())))
+
+    Err(io::Error::other(format!("it contains no image for Linux on {}", host_architecture())))
 }
 
-/// Where an OCI image layout has a blob.
-fn path_of(digest: &str) -> PathBuf {
+/// Returns a blob's path in an OCI image layout.
+fn blob_path(digest: &str) -> PathBuf {
     Path::new("blobs").join(digest.replace(':', "/"))
 }
 
-impl Blobs {
+impl BlobSource {
     fn open(path: &Path) -> io::Result<Self> {
         if path.is_dir() {
             return Ok(Self::Folder(path.to_owned()));
         }
-        let (mut parts, mut links) = (BTreeMap::new(), Vec::new());
+
+        let mut blob_ranges = BTreeMap::new();
+        let mut links = Vec::new();
         let mut archive = Archive::new(File::open(path)?);
         for entry in archive.entries_with_seek()? {
             let entry = entry
                 .map_err(|_| io::Error::other("not a container image: expected a tar file"))?;
-            let name = plain(&entry.path()?);
+            let name = normalize_path(&entry.path()?);
             match entry.link_name()? {
-                // Older versions of Docker save equal layers once.
+                // Older versions of Docker save duplicate layers as links.
                 Some(link) => links.push((name.with_file_name("").join(link), name)),
-                None => drop(parts.insert(name, (entry.raw_file_position(), entry.size()))),
+                None => drop(blob_ranges.insert(name, (entry.raw_file_position(), entry.size()))),
             }
         }
+
         for (target, name) in links {
-            parts.extend(parts.get(&plain(&target)).copied().map(|place| (name, place)));
+            blob_ranges.extend(
+                blob_ranges.get(&normalize_path(&target)).copied().map(|range| (name, range)),
+            );
         }
-        Ok(Self::Archive(path.to_owned(), parts))
+        Ok(Self::Archive(path.to_owned(), blob_ranges))
     }
 
-    fn part(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
-        let missing =
+    fn open_blob(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
+        let missing_error =
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
         match self {
             Self::Registry(registry) => {
-                let bytes_max = if bytes == 0 { BLOB_BYTES_MAX } else { bytes };
-                Ok(Box::new(registry.download("blobs", &name.to_string_lossy(), bytes_max)?))
+                let max_bytes = if bytes == 0 { MAX_BLOB_BYTES } else { bytes };
+                Ok(Box::new(registry.download("blobs", &name.to_string_lossy(), max_bytes)?))
             }
             Self::Folder(folder) => match File::open(folder.join(name)) {
-                Err(error) if error.kind() == NotFound => Err(missing()),
-                opened => Ok(Box::new(opened?)),
+                Err(error) if error.kind() == NotFound => Err(missing_error()),
+                result => Ok(Box::new(result?)),
             },
-            Self::Archive(archive, parts) => {
-                let (start, length) = *parts.get(name).ok_or_else(missing)?;
+            Self::Archive(archive, blob_ranges) => {
+                let (start, length) = *blob_ranges.get(name).ok_or_else(missing_error)?;
                 let mut file = File::open(archive)?;
                 file.seek(SeekFrom::Start(start))?;
                 Ok(Box::new(file.take(length)))
@@ -324,76 +365,86 @@ impl Blobs {
         }
     }
 
-    fn read(&self, name: &Path) -> io::Result<Vec<u8>> {
+    fn read_json_blob(&self, name: &Path) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        self.part(name, 0)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
+        self.open_blob(name, 0)?.take(MAX_JSON_BYTES).read_to_end(&mut text)?;
         Ok(text)
     }
 
-    fn find(&self) -> io::Result<Found> {
-        if let Ok(manifest) = self.read(Path::new("manifest.json")) {
-            let mut images: Vec<DockerManifest> = json(&manifest)?;
+    fn find_image(&self) -> io::Result<ImageContents> {
+        if let Ok(manifest) = self.read_json_blob(Path::new("manifest.json")) {
+            let mut images: Vec<DockerManifest> = parse_json(&manifest)?;
             return match (images.pop(), images.len()) {
                 (Some(image), 0) => {
                     let layers = image.layers.into_iter().map(|name| (name, 0)).collect();
-                    Ok(Found { config: self.read(&image.config)?, layers })
+                    Ok(ImageContents { config: self.read_json_blob(&image.config)?, layers })
                 }
-                (_, others) => Err(io::Error::other(format!(
+                (_, other_count) => Err(io::Error::other(format!(
                     "the file contains {} images; save only one",
-                    others + 1
+                    other_count + 1
                 ))),
             };
         }
-        let read = |digest: &str| self.read(&path_of(digest));
-        let (config, mut layers) = choose(&self.read(Path::new("index.json"))?, read)?;
-        layers.iter_mut().for_each(|(name, _)| *name = path_of(&name.to_string_lossy()));
-        Ok(Found { config: read(&config.digest)?, layers })
+
+        let read = |digest: &str| self.read_json_blob(&blob_path(digest));
+        let (config, mut layers) =
+            select_platform_image(&self.read_json_blob(Path::new("index.json"))?, read)?;
+        layers.iter_mut().for_each(|(name, _)| *name = blob_path(&name.to_string_lossy()));
+        Ok(ImageContents { config: read(&config.digest)?, layers })
     }
 
-    fn unpack(&self, found: &Found, name: &str, folder: &Path) -> io::Result<()> {
-        let description: Description = json(&found.config)?;
-        if description.architecture != architecture() {
+    fn unpack(&self, contents: &ImageContents, name: &str, folder: &Path) -> io::Result<()> {
+        let document: ConfigDocument = parse_json(&contents.config)?;
+        if document.architecture != host_architecture() {
             return Err(io::Error::other(format!(
                 "it is for {}, but this host is {}",
-                description.architecture,
-                architecture()
+                document.architecture,
+                host_architecture()
             )));
         }
-        let (layers, files) = (found.layers.len(), folder.join(FILES));
+
+        let layer_count = contents.layers.len();
+        let files = folder.join(FILES_FOLDER);
         fs::create_dir_all(&files)?;
-        let described = description.rootfs.diff_ids.len();
-        if described != layers {
-            let text =
-                format!("its description lists {described} layers, but its manifest {layers}");
+
+        let expected_layer_count = document.rootfs.diff_ids.len();
+        if expected_layer_count != layer_count {
+            let text = format!(
+                "its description lists {expected_layer_count} layers, but its manifest {layer_count}"
+            );
             return Err(io::Error::other(text));
         }
+
         for (((layer, bytes), digest), number) in
-            found.layers.iter().zip(description.rootfs.diff_ids).zip(1..)
+            contents.layers.iter().zip(document.rootfs.diff_ids).zip(1..)
         {
-            eprintln!("cluster: unpacking layer {number} of {layers} of the image {name}");
-            let stored = self.part(layer, *bytes).map_err(|error| match self {
+            eprintln!("cluster: unpacking layer {number} of {layer_count} of the image {name}");
+            let blob = self.open_blob(layer, *bytes).map_err(|error| match self {
                 Self::Registry(_) => io::Error::other(format!("layer {number}: {error}")),
                 _ => error,
             });
-            let mut layer = Hashed { inner: decompress(stored?)?, hash: Sha256::new() };
-            add_layer(&mut layer, &files)?;
+
+            let mut layer = HashingReader { inner: decompress(blob?)?, hasher: Sha256::new() };
+            apply_layer(&mut layer, &files)?;
+
             // The hash also covers the padding after the last file.
             io::copy(&mut layer, &mut io::sink())?;
-            if format!("sha256:{}", api::hex(layer.hash.finalize())) != digest {
+            if format!("sha256:{}", api::hex(layer.hasher.finalize())) != digest {
                 return Err(io::Error::other(format!("layer {number} is damaged")));
             }
         }
-        fs::write(folder.join(CONFIG), &found.config)
+
+        fs::write(folder.join(CONFIG_FILE), &contents.config)
     }
 }
 
-fn json<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
+fn parse_json<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
     serde_json::from_slice(text)
         .map_err(|error| io::Error::other(format!("its description cannot be read: {error}")))
 }
 
-/// The name of this host's processors in images.
-fn architecture() -> &'static str {
+/// Returns this host's CPU architecture, as images name it.
+fn host_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -401,17 +452,17 @@ fn architecture() -> &'static str {
     }
 }
 
-/// A path without `.` and `..`.
-fn plain(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
+/// Returns a relative path with `.` and `..` resolved lexically.
+fn normalize_path(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for component in path.components() {
         match component {
-            Component::Normal(name) => plain.push(name),
-            Component::ParentDir => drop(plain.pop()),
+            Component::Normal(name) => normalized.push(name),
+            Component::ParentDir => drop(normalized.pop()),
             _ => {}
         }
     }
-    plain
+    normalized
 }
 
 fn decompress(compressed: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
@@ -423,66 +474,76 @@ fn decompress(compressed: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
     })
 }
 
-struct Hashed<R> {
+struct HashingReader<R> {
     inner: R,
-    hash: Sha256,
+    hasher: Sha256,
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.inner.read(buffer)?;
-        self.hash.update(&buffer[..length]);
+        self.hasher.update(&buffer[..length]);
         Ok(length)
     }
 }
 
-/// Puts the files of a layer over those of the lower ones. They all belong to the user that runs this.
-fn add_layer(layer: &mut impl Read, root: &Path) -> io::Result<()> {
-    let mut added = HashSet::new();
-    store::archive::each_entry(layer, |mut entry| {
+/// Extracts a layer on top of the lower ones. All files are owned by the current user.
+fn apply_layer(layer: &mut impl Read, root: &Path) -> io::Result<()> {
+    let mut layer_paths = HashSet::new();
+    store::archive::for_each_entry(layer, |mut entry| {
         entry.set_preserve_permissions(true);
-        let path = plain(&entry.path()?);
+        let path = normalize_path(&entry.path()?);
         let kind = entry.header().entry_type();
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
-        // A device. Those of this host are used.
+
+        // Skip special files. The container uses the host's devices.
         if matches!(kind, EntryType::Char | EntryType::Block | EntryType::Fifo) {
             return Ok(());
         }
-        let folder = inside(root, parent)?;
+
+        let folder = resolve_in_root(root, parent)?;
         match name.to_str().and_then(|name| name.strip_prefix(".wh.")) {
-            // The folder hides what lower layers have there.
-            Some(".wh..opq") => clear(&folder, &added)?,
+            // An opaque whiteout hides everything that lower layers have in this folder.
+            Some(".wh..opq") => clear_lower_entries(&folder, &layer_paths)?,
             Some("" | "." | "..") => return Err(io::Error::other("a layer is damaged")),
-            Some(deleted) => remove(&folder.join(deleted))?,
+            Some(deleted_name) => remove_if_exists(&folder.join(deleted_name))?,
             None => {
                 fs::create_dir_all(&folder)?;
-                let to = folder.join(name);
-                if !(kind.is_dir() && to.symlink_metadata().is_ok_and(|found| found.is_dir())) {
-                    remove(&to)?;
+                let destination = folder.join(name);
+                if !(kind.is_dir()
+                    && destination.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
+                {
+                    remove_if_exists(&destination)?;
                 }
+
                 match entry.link_name()?.filter(|_| kind.is_hard_link()) {
                     Some(link) => {
-                        let link = plain(&link);
-                        let from = inside(root, link.parent().unwrap_or(&link))?;
-                        fs::hard_link(from.join(link.file_name().unwrap_or_default()), &to)?;
+                        let link = normalize_path(&link);
+                        let from = resolve_in_root(root, link.parent().unwrap_or(&link))?;
+                        fs::hard_link(
+                            from.join(link.file_name().unwrap_or_default()),
+                            &destination,
+                        )?;
                     }
-                    None => drop(entry.unpack(&to)?),
+                    None => drop(entry.unpack(&destination)?),
                 }
+
                 if kind.is_dir() {
-                    // Else an ordinary user could not write to it or delete it.
+                    // Otherwise an unprivileged user could not write to the folder or delete it.
                     let mode = entry.header().mode()? | 0o700;
-                    fs::set_permissions(&to, fs::Permissions::from_mode(mode))?;
+                    fs::set_permissions(&destination, fs::Permissions::from_mode(mode))?;
                 }
-                added.insert(to);
+                layer_paths.insert(destination);
             }
         }
         Ok(())
     })
 }
 
-/// The path of a folder of an image on this host. As in the running image, links lead to other places in the image.
-pub(super) fn inside(root: &Path, folder: &Path) -> io::Result<PathBuf> {
-    let parts = |path: &Path| {
+/// Returns the host path of a folder in an image. Symlinks are resolved relative to `root`, as they
+/// would be in the running container.
+pub(super) fn resolve_in_root(root: &Path, folder: &Path) -> io::Result<PathBuf> {
+    let reversed_components = |path: &Path| {
         let mut parts: Vec<OsString> = path
             .components()
             .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir))
@@ -491,50 +552,56 @@ pub(super) fn inside(root: &Path, folder: &Path) -> io::Result<PathBuf> {
         parts.reverse();
         parts
     };
-    let (mut found, mut left, mut links) = (PathBuf::new(), parts(folder), 0);
-    while let Some(name) = left.pop() {
+
+    let mut resolved_path = PathBuf::new();
+    let mut remaining_components = reversed_components(folder);
+    let mut link_count = 0;
+    while let Some(name) = remaining_components.pop() {
         if name == ".." {
-            found.pop();
+            resolved_path.pop();
             continue;
         }
-        let next = found.join(name);
-        // Fails if it is no link, or if there is nothing yet.
+
+        let next = resolved_path.join(name);
+        // Reading fails if the path is not a symlink or does not exist yet.
         let Ok(target) = fs::read_link(root.join(&next)) else {
-            found = next;
+            resolved_path = next;
             continue;
         };
-        links += 1;
-        if links > LINKS_MAX {
+
+        link_count += 1;
+        if link_count > MAX_SYMLINKS {
             return Err(io::Error::other(format!(
                 "its links at `{}` form a circle",
                 next.display()
             )));
         }
+
         if target.is_absolute() {
-            found = PathBuf::new();
+            resolved_path = PathBuf::new();
         }
-        left.extend(parts(&target));
+        remaining_components.extend(reversed_components(&target));
     }
-    Ok(root.join(found))
+    Ok(root.join(resolved_path))
 }
 
-/// Deletes what is in a folder, except what was added.
-fn clear(folder: &Path, added: &HashSet<PathBuf>) -> io::Result<()> {
+/// Deletes a folder's contents, except for the paths that the current layer added.
+fn clear_lower_entries(folder: &Path, layer_paths: &HashSet<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let path = entry.path();
-        if !added.contains(&path) {
-            remove(&path)?;
+        if !layer_paths.contains(&path) {
+            remove_if_exists(&path)?;
         } else if entry.file_type()?.is_dir() {
-            clear(&path, added)?;
+            clear_lower_entries(&path, layer_paths)?;
         }
     }
     Ok(())
 }
 
 /// Deletes a file or folder if it exists.
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == NotFound => Ok(()),
         Err(error) => Err(error),
@@ -548,7 +615,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_registry_in_the_name_counts_as_chosen() {
+    fn docker_hub_and_aws_registries_are_implied() {
         for (name, expected) in [
             ("python:3.12", Some("Docker Hub")),
             ("vllm/vllm-openai", Some("Docker Hub")),
@@ -560,17 +627,20 @@ mod tests {
         }
     }
 
-    /// A layer of folders (`a/`), files (`a`), links (`a -> b`) and hard links (`a = b`).
-    fn layer(entries: &[&str]) -> Vec<u8> {
+    /// Builds a layer from folders (`a/`), files (`a`), symlinks (`a -> b`) and hard links
+    /// (`a = b`).
+    fn build_layer(entries: &[&str]) -> Vec<u8> {
         let mut builder = Builder::new(Vec::new());
         for entry in entries {
             let mut header = Header::new_gnu();
             header.set_mode(0o555);
             header.set_size(0);
-            let parts =
+
+            let symlink =
                 entry.split_once(" -> ").map(|(name, link)| (EntryType::Symlink, name, link));
-            let hard = entry.split_once(" = ").map(|(name, link)| (EntryType::Link, name, link));
-            match parts.or(hard) {
+            let hard_link =
+                entry.split_once(" = ").map(|(name, link)| (EntryType::Link, name, link));
+            match symlink.or(hard_link) {
                 Some((kind, name, link)) => {
                     header.set_entry_type(kind);
                     builder.append_link(&mut header, name, link).expect("added");
@@ -590,13 +660,14 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_put_on_each_other_and_stay_in_the_image() {
+    fn layers_stack_and_cannot_escape_the_image_root() {
         let folder = tempfile::tempdir().expect("a folder");
         let root = folder.path().join("root");
         fs::create_dir(&root).expect("created");
-        let add = |entries: &[&str]| add_layer(&mut &*layer(entries), &root);
+        let add = |entries: &[&str]| apply_layer(&mut &*build_layer(entries), &root);
         let exists = |path: &str| root.join(path).symlink_metadata().is_ok();
-        let lower = [
+
+        let lower_layer = [
             "a/",
             "a/b/",
             "a/b/old",
@@ -607,12 +678,14 @@ mod tests {
             "var/run -> /run",
             "out -> /..",
         ];
-        add(&lower).expect("added");
+        add(&lower_layer).expect("added");
+
         // The order within a layer does not matter.
-        let upper =
+        let upper_layer =
             ["a/", "a/b/", "a/b/new", "a/.wh..wh..opq", ".wh.gone", "var/run/lock", "hard = /kept"];
-        add(&upper).expect("added");
+        add(&upper_layer).expect("added");
         add(&["link -> /nowhere", "same = link", "out/file"]).expect("added");
+
         for path in ["a/b/new", "kept", "run/lock", "hard", "same", "file"] {
             assert!(exists(path), "{path}");
         }
@@ -620,8 +693,9 @@ mod tests {
             assert!(!exists(path), "{path}");
         }
         assert_eq!(fs::read_dir(folder.path()).expect("read").count(), 1, "something is outside");
-        for damaged in [".wh...", "a/.wh.."] {
-            add(&[damaged]).expect_err("refused");
+
+        for invalid_whiteout in [".wh...", "a/.wh.."] {
+            add(&[invalid_whiteout]).expect_err("refused");
         }
         add(&["circle -> circle", "circle/file"]).expect_err("refused");
     }

@@ -1,4 +1,5 @@
-//! Cohort's own Python package on a host: a module of it as the program of a command, and what every program can import.
+//! Installs Cohort's own Python package on a host. A command can run one of its modules as the
+//! program, and every program can import the package.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -6,60 +7,67 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use api::spec::command::OWN_PACKAGE;
+use api::spec::command::COHORT_PYTHON_PACKAGE;
 use python::hub;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::cache::Recipe;
+use super::cache::EntryRecipe;
 use super::{ExecError, HostCache, PythonEnvironment, file_error};
 use crate::host::gpu_use::has_driver;
 
-/// The variable with the folders in which Python looks for modules first.
-pub(super) const PATH: &str = "PYTHONPATH";
+/// The variable that lists the folders Python searches first.
+pub(super) const PYTHONPATH: &str = "PYTHONPATH";
 
-/// The module, and where the host keeps what it needs.
+/// A module of Cohort's Python package, with the host caches that it needs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Module {
-    /// Such as `optimize`.
+pub(crate) struct BuiltinModule {
+    /// The module name, such as `optimize`.
     pub(crate) name: String,
-    /// The copies of the package, one for each version of the program.
-    pub(crate) copies: HostCache,
+    /// Holds one copy of the package for each version of the `cluster` binary.
+    #[serde(rename = "copies")]
+    pub(crate) package_cache: HostCache,
     /// The host's Python environments.
-    pub(crate) environments: HostCache,
+    #[serde(rename = "environments")]
+    pub(crate) environment_cache: HostCache,
 }
 
 /// A module whose files are on this host.
-pub(super) struct Unpacked {
+pub(super) struct UnpackedModule {
     /// The folder in which Python finds the package.
     pub(super) folder: PathBuf,
-    /// The packages that it needs.
+    /// The environment with the module's dependencies.
     pub(super) python: Option<PythonEnvironment>,
 }
 
-/// The list of the packages that a module needs.
+/// Returns the contents of a module's requirements file.
 pub(super) fn requirements(module: &str) -> &'static str {
-    python::requirements(module).and_then(|path| python::file(&path)).unwrap_or_default()
+    python::requirements_path(module).and_then(|path| python::file(&path)).unwrap_or_default()
 }
 
-/// Lets the Python of a program with these variables look in a folder first.
-pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsString>) {
-    let others = variables.get(PATH).cloned().or_else(|| std::env::var_os(PATH));
-    let mut all = OsString::from(folder);
-    all.extend(others.into_iter().filter(|it| !it.is_empty()).flat_map(|it| [":".into(), it]));
-    variables.insert(PATH.into(), all);
+/// Puts a folder at the start of `PYTHONPATH` in `variables`.
+pub(super) fn prepend_python_path(folder: &Path, variables: &mut BTreeMap<String, OsString>) {
+    let existing_path = variables.get(PYTHONPATH).cloned().or_else(|| std::env::var_os(PYTHONPATH));
+    let mut search_path = OsString::from(folder);
+    search_path.extend(
+        existing_path.into_iter().filter(|it| !it.is_empty()).flat_map(|it| [":".into(), it]),
+    );
+    variables.insert(PYTHONPATH.into(), search_path);
 }
 
-/// Puts the module for SageMaker's SDK into a folder as `sitecustomize.py`, and beside it `local_rank.py`, which it loads.
-/// A third file names the folder with the `package`. Most programs need none of them, so a full disk does not stop them.
+/// Writes Python startup files to a folder: the SageMaker SDK support module as `sitecustomize.py`,
+/// the `local_rank.py` helper that it loads, and a file with the path of `package`. On failure,
+/// only warns and returns `false`, because most programs need none of these and a full disk should
+/// not stop them.
 pub(super) fn write_site(folder: &Path, package: Option<&Path>) -> bool {
-    // The processes of a replica share the folder.
-    let new = folder.join(std::process::id().to_string());
+    // Write through a per-process temporary file, because a replica's processes share the folder.
+    let temp_path = folder.join(std::process::id().to_string());
     let write = |name: &str, text: &[u8]| {
-        fs::write(&new, text).and_then(|()| fs::rename(&new, folder.join(name)))
+        fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, folder.join(name)))
     };
-    let fits = std::env::join_paths([folder]).map_err(std::io::Error::other);
-    let written = fits
+
+    let path_check = std::env::join_paths([folder]).map_err(std::io::Error::other);
+    let result = path_check
         .and_then(|_| fs::create_dir_all(folder))
         .and_then(|()| {
             write(
@@ -71,50 +79,60 @@ pub(super) fn write_site(folder: &Path, package: Option<&Path>) -> bool {
             package.map_or(Ok(()), |it| write("cohort_package", it.as_os_str().as_bytes()))
         })
         .and_then(|()| write("sitecustomize.py", python::script("sdk.py").as_bytes()));
-    if let Err(error) = &written {
+
+    if let Err(error) = &result {
         eprintln!(
             "cluster: Lightning may hang, `import cohort` may fail, and SageMaker's SDK may call AWS: cannot put `{}` on PYTHONPATH: {error}",
             folder.display()
         );
     }
-    written.is_ok()
+    result.is_ok()
 }
 
-/// The folder in which Python finds this version of the package. Programs add its bytecode.
-fn unpack(copies: &HostCache) -> Result<PathBuf, ExecError> {
-    let mut hash = Sha256::new();
-    for (path, text) in python::below("") {
-        [path, "\0", text, "\0"].iter().for_each(|part| hash.update(part));
+/// Unpacks this version of the package, and returns the folder to put on Python's path. Programs
+/// write their bytecode there too.
+fn unpack_package(package_cache: &HostCache) -> Result<PathBuf, ExecError> {
+    let mut hasher = Sha256::new();
+    for (path, text) in python::files_under("") {
+        [path, "\0", text, "\0"].iter().for_each(|part| hasher.update(part));
     }
+
     let write = |folder: &Path| {
-        python::below("").try_for_each(|(path, text)| {
-            let path = folder.join(OWN_PACKAGE).join(path);
-            let made = fs::create_dir_all(path.with_file_name(""));
-            made.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))
+        python::files_under("").try_for_each(|(path, text)| {
+            let path = folder.join(COHORT_PYTHON_PACKAGE).join(path);
+            let create_result = fs::create_dir_all(path.with_file_name(""));
+            create_result.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))
         })
     };
-    copies.hold(&api::hex(&hash.finalize()[..16]), &Recipe::new(&write))
+
+    package_cache.ensure_and_pin(&api::hex(&hasher.finalize()[..16]), &EntryRecipe::new(&write))
 }
 
-/// The same for a program that may not need it. If the host's cache is not writable, it gets a copy in its `site`.
-pub(super) fn offer(copies: &HostCache, site: &Path) -> Option<PathBuf> {
-    unpack(copies).or_else(|_| unpack(&HostCache(site.to_owned()))).ok()
+/// Unpacks the package for a program that may not need it. Falls back to a copy in `site` if the
+/// host cache is not writable.
+pub(super) fn try_unpack_package(package_cache: &HostCache, site: &Path) -> Option<PathBuf> {
+    unpack_package(package_cache).or_else(|_| unpack_package(&HostCache(site.to_owned()))).ok()
 }
 
-impl Module {
-    pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
-        let folder = unpack(&self.copies)?;
+impl BuiltinModule {
+    pub(super) fn unpack(&self) -> Result<UnpackedModule, ExecError> {
+        let folder = unpack_package(&self.package_cache)?;
+
         let has_gpu = || {
             has_driver() && std::env::var_os("CUDA_VISIBLE_DEVICES").is_none_or(|it| !it.is_empty())
         };
-        let list =
-            if self.name == hub::ENGINE && has_gpu() { hub::ENGINE_ON_GPU } else { &self.name };
-        let python = python::requirements(list).map(|path| PythonEnvironment {
-            cache: self.environments.clone(),
-            requirements: folder.join(OWN_PACKAGE).join(path),
+        let requirements_name = if self.name == hub::ENGINE_MODULE && has_gpu() {
+            hub::GPU_ENGINE_MODULE
+        } else {
+            &self.name
+        };
+
+        let python = python::requirements_path(requirements_name).map(|path| PythonEnvironment {
+            cache: self.environment_cache.clone(),
+            requirements: folder.join(COHORT_PYTHON_PACKAGE).join(path),
             command: self.name.clone(),
             is_fresh: false,
         });
-        Ok(Unpacked { folder, python })
+        Ok(UnpackedModule { folder, python })
     }
 }

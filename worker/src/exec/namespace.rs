@@ -1,4 +1,5 @@
-//! A mount namespace: what this process mounts is there for itself and its children only.
+//! Helpers for mount namespaces and overlays. Mounts in a private namespace are visible only to
+//! this process and its children.
 
 #![allow(unsafe_code, reason = "only a child process can try something without a way back")]
 
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fs, io};
 
-use api::protocol::environment::APART_WRITTEN;
+use api::protocol::environment::PRIVATE_WRITES_DIR;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -19,16 +20,19 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, getgid, getuid};
 
-/// Moves this process into a mount namespace of its own, once. If the host refuses that, the process stays as it is.
-pub(crate) fn ensure() -> Result<(), Errno> {
+/// Moves this process into its own mount namespace, at most once. If the host does not allow that,
+/// the process is left unchanged.
+pub(crate) fn ensure_entered() -> Result<(), Errno> {
     static ENTERED: OnceLock<Result<(), Errno>> = OnceLock::new();
-    // Some hosts, such as Ubuntu 24.04, grant a user namespace but no rights in it. Its user would be `nobody` for good.
+
+    // Try in a child first. Some hosts, such as Ubuntu 24.04, grant a user namespace but no
+    // permissions in it, which would leave this process as `nobody` permanently.
     *ENTERED.get_or_init(|| {
         // SAFETY: `cluster exec` has no other threads that could hold a lock, and the child ends without returning.
         match unsafe { fork() }? {
             ForkResult::Child => {
                 let code = enter(None).map_or_else(|error| error as i32, |()| 0);
-                // SAFETY: it only ends the process.
+                // SAFETY: `_exit` only terminates the process.
                 unsafe { libc::_exit(code) }
             }
             ForkResult::Parent { child } => match waitpid(child, None)? {
@@ -40,86 +44,109 @@ pub(crate) fn ensure() -> Result<(), Errno> {
     })
 }
 
-/// Moves this process into a mount namespace of its own. An ordinary user needs a user namespace for it, too. `seen`: the
-/// numbers that the program sees as its own user and group.
-pub(super) fn enter(seen: Option<(u32, u32)>) -> Result<(), Errno> {
-    let (user, group) = (getuid().as_raw(), getgid().as_raw());
-    let (seen_user, seen_group) = seen.unwrap_or((user, group));
-    let is_user_namespace = (seen_user, seen_group) != (user, group)
+/// Moves this process into its own mount namespace. An unprivileged user also needs a user
+/// namespace for that. `mapped_ids` is the uid and gid that the program sees as its own.
+pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
+    let user = getuid().as_raw();
+    let group = getgid().as_raw();
+    let (mapped_user, mapped_group) = mapped_ids.unwrap_or((user, group));
+    let needs_user_namespace = (mapped_user, mapped_group) != (user, group)
         || match unshare(CloneFlags::CLONE_NEWNS) {
             Err(Errno::EPERM) => true,
-            created => created.map(|()| false)?,
+            result => result.map(|()| false)?,
         };
-    if is_user_namespace {
+
+    if needs_user_namespace {
         unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
-        let write =
-            |name: &str, text: String| fs::write(format!("/proc/self/{name}"), text).map_err(errno);
+        let write = |name: &str, text: String| {
+            fs::write(format!("/proc/self/{name}"), text).map_err(to_errno)
+        };
         write("setgroups", "deny".into())?;
-        write("uid_map", format!("{seen_user} {user} 1"))?;
-        write("gid_map", format!("{seen_group} {group} 1"))?;
+        write("uid_map", format!("{mapped_user} {user} 1"))?;
+        write("gid_map", format!("{mapped_group} {group} 1"))?;
     }
-    let nothing = None::<&str>;
-    // What the host mounts later, such as a folder of an automounter, still appears.
-    mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_SLAVE, nothing)
+
+    let no_value = None::<&str>;
+    // With `MS_SLAVE`, later host mounts, such as automounted folders, still appear here.
+    mount(no_value, "/", no_value, MsFlags::MS_REC | MsFlags::MS_SLAVE, no_value)
 }
 
-/// Shows a file or folder at another path.
-pub(crate) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
-    let nothing = None::<&str>;
-    mount(Some(from), to, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)
+/// Mounts a file or folder at a second path.
+pub(crate) fn bind_mount(from: &Path, to: &Path) -> Result<(), Errno> {
+    let no_value = None::<&str>;
+    mount(Some(from), to, no_value, MsFlags::MS_BIND | MsFlags::MS_REC, no_value)
 }
 
-/// Shows a folder at `to`, where this process can change it without changing the folder itself. `changes`: for what it
-/// writes; [`crate::exec::container::delete_changes`] deletes it.
-pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
-    // Some file systems have neither option.
-    mount_overlay(&[lower], changes, to, [own_option(), ""])
+/// Mounts a writable view of `lower` at `to`, leaving `lower` unchanged. Writes go to
+/// `scratch_folder`, which [`crate::exec::container::force_remove_dir`] can delete.
+pub(super) fn overlay(lower: &Path, scratch_folder: &Path, to: &Path) -> Result<(), Errno> {
+    // Fall back to no option, because some file systems support neither.
+    mount_overlay(&[lower], scratch_folder, to, [privilege_option(), ""])
 }
 
-/// The same for `changes` that are never mounted again. Its end does not wait for the disk.
-pub(super) fn passing_overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
-    mount_overlay(&[lower], changes, to, [&format!("{},volatile", own_option()), ""])
+/// Mounts an overlay whose `scratch_folder` is never mounted again, so unmounting does not wait for
+/// the disk.
+pub(super) fn volatile_overlay(
+    lower: &Path,
+    scratch_folder: &Path,
+    to: &Path,
+) -> Result<(), Errno> {
+    mount_overlay(&[lower], scratch_folder, to, [&format!("{},volatile", privilege_option()), ""])
 }
 
-/// Only root may use the option with which folders can be renamed. User namespaces need the other one.
-fn own_option() -> &'static str {
+/// Returns the overlay option for this process's privileges. Only root may use `redirect_dir`,
+/// which allows renaming folders. User namespaces need `userxattr`.
+fn privilege_option() -> &'static str {
     if is_real_root() { ",redirect_dir=on" } else { ",userxattr" }
 }
 
-/// An [`overlay`] of several folders, the first in front. Its [`upper`] has only whole files, and what [`is_hidden`] and
-/// [`is_opaque`] find.
-pub(crate) fn plain_overlay(lower: &[&Path], changes: &Path, to: &Path) -> Result<(), Errno> {
-    mount_overlay(lower, changes, to, [",userxattr", ",redirect_dir=off,metacopy=off"])
+/// Mounts an [`overlay`] of several folders, with the first on top. Its [`upper_dir`] holds only
+/// whole files, and the markers that [`is_whiteout`] and [`is_opaque`] detect.
+pub(crate) fn plain_overlay(
+    lower: &[&Path],
+    scratch_folder: &Path,
+    to: &Path,
+) -> Result<(), Errno> {
+    mount_overlay(lower, scratch_folder, to, [",userxattr", ",redirect_dir=off,metacopy=off"])
 }
 
-/// `more`: further options, and others for a kernel that refuses them.
-fn mount_overlay(lower: &[&Path], changes: &Path, to: &Path, more: [&str; 2]) -> Result<(), Errno> {
-    let [upper, work] = [upper(changes), changes.join("work")];
+/// Mounts an overlay with the first of `option_choices`, or with the second if the kernel rejects
+/// the first.
+fn mount_overlay(
+    lower: &[&Path],
+    scratch_folder: &Path,
+    to: &Path,
+    option_choices: [&str; 2],
+) -> Result<(), Errno> {
+    let [upper, work] = [upper_dir(scratch_folder), scratch_folder.join("work")];
     for folder in [&upper, &work] {
-        fs::create_dir_all(folder).map_err(errno)?;
+        fs::create_dir_all(folder).map_err(to_errno)?;
     }
+
     let lower = lower.iter().map(|path| escape(path)).collect::<Vec<_>>().join(":");
-    let (upper, work) = (escape(&upper), escape(&work));
+    let upper = escape(&upper);
+    let work = escape(&work);
     let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
-    let mount_with = |more: &str| {
-        let options = format!("{options}{more}");
+
+    let mount_with = |extra_options: &str| {
+        let options = format!("{options}{extra_options}");
         mount(Some("overlay"), to, Some("overlay"), MsFlags::empty(), Some(options.as_str()))
     };
-    mount_with(more[0]).or_else(|_| mount_with(more[1]))
+    mount_with(option_choices[0]).or_else(|_| mount_with(option_choices[1]))
 }
 
-/// Marks a path in a layer of an overlay as deleted.
-pub(crate) fn hide(path: &Path) -> io::Result<()> {
+/// Marks a path in an overlay layer as deleted.
+pub(crate) fn create_whiteout(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path.parent().unwrap_or(path))?;
     Ok(mknod(path, SFlag::S_IFCHR, Mode::empty(), 0)?)
 }
 
-/// Whether a file in a layer is such a mark.
-pub(crate) fn is_hidden(file: &Metadata) -> bool {
+/// Returns whether a file in an overlay layer marks a deleted path.
+pub(crate) fn is_whiteout(file: &Metadata) -> bool {
     file.file_type().is_char_device() && file.rdev() == 0
 }
 
-/// Whether a folder in a layer hides those of the same name behind it.
+/// Returns whether a folder in an overlay layer hides the same folder in lower layers.
 pub(crate) fn is_opaque(folder: &Path) -> bool {
     ["user.overlay.opaque", "trusted.overlay.opaque"].into_iter().any(|name| {
         let mut value = [0_u8; 1];
@@ -127,18 +154,19 @@ pub(crate) fn is_opaque(folder: &Path) -> bool {
     })
 }
 
-/// Removes what this process has mounted at a path, if there is something.
+/// Unmounts a path, if this process has mounted anything there.
 pub(crate) fn unmount(path: &Path) {
     let _ = umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
 }
 
-/// The mount points below a folder.
+/// Returns the mount points under a folder.
 pub(crate) fn mounts_in(folder: &Path) -> Vec<PathBuf> {
     let lines = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let fields =
         lines.split(|it| *it == b'\n').filter_map(|line| line.split(|it| *it == b' ').nth(4));
+
     let paths = fields.map(|field| {
-        // A blank is `\040`.
+        // Decode octal escapes, such as `\040` for a space.
         let mut parts = field.split(|byte| *byte == b'\\');
         let mut path = parts.next().unwrap_or_default().to_vec();
         for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
@@ -147,47 +175,50 @@ pub(crate) fn mounts_in(folder: &Path) -> Vec<PathBuf> {
         }
         PathBuf::from(OsString::from_vec(path))
     });
+
     paths.filter(|path| path.starts_with(folder) && path != folder).collect()
 }
 
-/// The folder with what an overlay shows in front of its own folder.
-pub(crate) fn upper(changes: &Path) -> PathBuf {
-    changes.join(APART_WRITTEN)
+/// Returns an overlay's upper layer, which receives its writes.
+pub(crate) fn upper_dir(scratch_folder: &Path) -> PathBuf {
+    scratch_folder.join(PRIVATE_WRITES_DIR)
 }
 
-/// Whether this process, which may mount, is outside of every user namespace.
+/// Returns whether this process is outside any user namespace. Assumes that it has permission to
+/// mount.
 pub(crate) fn is_real_root() -> bool {
-    let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    users.split_whitespace().eq(["0", "0", "4294967295"])
+    let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// A path in the options of an overlay.
+/// Escapes a path for use in overlay mount options.
 fn escape(path: &Path) -> String {
-    let escaped = |letter: char| match letter {
-        ':' | ',' | '\\' => format!("\\{letter}"),
-        letter => letter.to_string(),
+    let escape_char = |character: char| match character {
+        ':' | ',' | '\\' => format!("\\{character}"),
+        character => character.to_string(),
     };
-    path.to_string_lossy().chars().map(escaped).collect()
+    path.to_string_lossy().chars().map(escape_char).collect()
 }
 
 /// Makes a file or folder read-only.
-pub(crate) fn protect(path: &Path) -> Result<(), Errno> {
+pub(crate) fn make_read_only(path: &Path) -> Result<(), Errno> {
     remount(path, MsFlags::MS_RDONLY)
 }
 
-/// Undoes that for a folder inside of it.
+/// Makes a folder inside a read-only mount writable again.
 pub(crate) fn allow_writes(path: &Path) -> Result<(), Errno> {
     remount(path, MsFlags::empty())
 }
 
 fn remount(path: &Path, access: MsFlags) -> Result<(), Errno> {
-    // Something is mounted at the root folder already.
+    // Only a mount point can be remounted, and the root folder already is one.
     if path.parent().is_some() {
-        bind(path, path)?;
+        bind_mount(path, path)?;
     }
-    // In a user namespace, the limits of the disk must stay.
-    let limits = statvfs(path)?.flags();
-    let kept = [
+
+    // In a user namespace, a remount must preserve the file system's restrictions.
+    let current_flags = statvfs(path)?.flags();
+    let flag_pairs = [
         (FsFlags::ST_NOSUID, MsFlags::MS_NOSUID),
         (FsFlags::ST_NODEV, MsFlags::MS_NODEV),
         (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
@@ -195,13 +226,18 @@ fn remount(path: &Path, access: MsFlags) -> Result<(), Errno> {
         (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
     ];
-    let kept = kept.iter().filter(|(limit, _)| limits.contains(*limit)).map(|(_, flag)| *flag);
-    let flags = kept.fold(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | access, MsFlags::union);
-    let nothing = None::<&str>;
-    mount(nothing, path, nothing, flags, nothing)
+    let preserved_flags = flag_pairs
+        .iter()
+        .filter(|(fs_flag, _)| current_flags.contains(*fs_flag))
+        .map(|(_, flag)| *flag);
+    let flags =
+        preserved_flags.fold(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | access, MsFlags::union);
+
+    let no_value = None::<&str>;
+    mount(no_value, path, no_value, flags, no_value)
 }
 
-/// The kernel's reason for an error.
-pub(crate) fn errno(error: io::Error) -> Errno {
+/// Returns an I/O error's OS error code, or `EIO` if it has none.
+pub(crate) fn to_errno(error: io::Error) -> Errno {
     Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))
 }

@@ -1,15 +1,16 @@
-//! The environment of a SageMaker job or endpoint: the folder `/opt/ml`, the variables `SM_*` and the host names `algo-1`,
-//! `algo-2` and so on. Every process of a command is such a host.
+//! Sets up the environment of a SageMaker job or endpoint: the `/opt/ml` folder, the `SM_*`
+//! variables and the host names `algo-1`, `algo-2` and so on. Each process of a command (a user's
+//! program that the cluster runs) acts as one SageMaker host.
 //!
 //! Source: "How Amazon SageMaker AI Provides Training Information" and "How Amazon SageMaker AI Processing Configures Input
 //! and Output For Your Processing Container" in SageMaker's developer guide.
 
 mod config;
 mod data;
-mod dropped;
 mod mounts;
 mod persistent;
 mod root;
+mod salvage;
 mod scratch;
 mod variables;
 
@@ -23,98 +24,110 @@ use api::spec::command::ProcessingPaths;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::data::{Channel, Share};
-use self::mounts::Layer;
-use super::namespace::{self, bind};
-use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error, variable};
+use self::data::{DataChannel, FileShard};
+use self::mounts::OverlayMount;
+use super::namespace::{self, bind_mount};
+use super::{ExecError, MODEL_CHANNEL, VIRTUAL_ENV_VARIABLE, file_error, variable_suffix};
 
 pub(crate) const OPT_ML: &str = "/opt/ml";
-const CODE: &str = "code";
-const SCRATCH: &str = "scratch";
-const HOSTS: &str = "/etc/hosts";
+const CODE_DIR: &str = "code";
+const SCRATCH_DIR: &str = "scratch";
+const HOSTS_FILE: &str = "/etc/hosts";
 const PYTHON_PATH: &str = "PYTHONPATH";
 
-/// What the environment is made of.
+/// Describes the SageMaker environment of one process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct OptMl {
+pub(crate) struct OptMlSpec {
     /// The name of the command.
-    pub(crate) job: String,
-    /// The request of SageMaker's API that has created it, or null.
+    #[serde(rename = "job")]
+    pub(crate) job_name: String,
+    /// The SageMaker API request that created the command, or null.
     pub(crate) request: Value,
-    /// What `hyperparameters.json` contains; absent: what the command line says.
+    /// The contents of `hyperparameters.json`. If `None`, they are parsed from the command line.
     pub(crate) hyperparameters: Option<BTreeMap<String, String>>,
-    /// Its further folders if it is a processing job.
+    /// The input and output folders of a processing job.
     pub(crate) processing: Option<ProcessingPaths>,
-    /// Whether it serves the channel with the model.
+    /// Whether the process is an endpoint replica, which serves the model channel.
     pub(crate) is_replica: bool,
-    /// The folder that becomes `/opt/ml`, for this process only. It contains what was saved before, and nothing else.
+    /// The folder that becomes `/opt/ml` for this process. Initially holds only previously saved
+    /// files.
     pub(crate) folder: PathBuf,
     /// The channels that are named pipes.
-    pub(crate) pipes: BTreeSet<String>,
-    /// The channels of which this process gets a share of the files.
-    pub(crate) sharded: BTreeSet<String>,
-    /// The folder in which it runs.
-    pub(crate) code: Option<PathBuf>,
-    /// Whether that is a copy of the user's folder, which all processes on this host share.
+    #[serde(rename = "pipes")]
+    pub(crate) pipe_channels: BTreeSet<String>,
+    /// The channels whose files are sharded across the processes.
+    #[serde(rename = "sharded")]
+    pub(crate) sharded_channels: BTreeSet<String>,
+    /// The folder that the process runs in.
+    #[serde(rename = "code")]
+    pub(crate) code_dir: Option<PathBuf>,
+    /// Whether `code_dir` is a copy of the user's folder, shared by all processes on this host.
     pub(crate) is_code_copied: bool,
-    /// For what this process changes in folders that others use, too.
-    pub(crate) changes: PathBuf,
-    /// The folders of the cluster, which a job sees as they are.
+    /// Holds this process's private changes to shared folders.
+    #[serde(rename = "changes")]
+    pub(crate) changes_dir: PathBuf,
+    /// The cluster's folders, which the job accesses without an overlay.
     #[serde(default)]
-    pub(crate) passed: Vec<PathBuf>,
-    /// The number of this process, from 0.
+    #[serde(rename = "passed")]
+    pub(crate) passthrough_dirs: Vec<PathBuf>,
+    /// The zero-based index of this process.
     pub(crate) rank: u32,
     /// The address of each process.
     pub(crate) addresses: Vec<IpAddr>,
-    /// The network interface with its address, if that does not exist yet.
+    /// The name of this process's network interface, set if the interface does not exist yet.
     #[serde(default)]
     pub(crate) interface: Option<String>,
-    /// Such as `ml.m5.large`.
+    /// The instance type, such as `ml.m5.large`.
     pub(crate) instance_type: String,
     /// Number of GPUs of this process.
     pub(crate) gpus: u32,
-    /// Number of processor cores of this process.
+    /// Number of CPU cores of this process.
     pub(crate) cpus: u32,
 }
 
-/// The folder when it only lacks its mounts.
-pub(super) struct WrittenOptMl<'a> {
-    of: &'a OptMl,
-    /// What `hyperparameters.json` contains.
+/// An `/opt/ml` folder whose files are written but whose mounts are not yet in place.
+pub(super) struct PreparedOptMl<'a> {
+    spec: &'a OptMlSpec,
+    /// The contents of `hyperparameters.json`.
     hyperparameters: BTreeMap<String, String>,
     channels: &'a BTreeMap<String, PathBuf>,
     /// The channels that were not copied.
-    layers: Vec<Layer>,
+    layers: Vec<OverlayMount>,
 }
 
-impl OptMl {
-    /// Its `changes`, in the folder with all that its process changes.
-    pub(crate) const CHANGES: &str = "mounts";
+impl OptMlSpec {
+    /// The name of `changes_dir` inside the folder that holds all of a process's changes.
+    pub(crate) const CHANGES_DIR: &str = "mounts";
 
-    /// Saves what a job has written to its private view of the host's folders, and returns a line for its log. It blocks.
-    /// `changes`: all of its process. `runs`: the folder with those of the worker's runs.
-    pub(crate) fn keep_dropped(changes: &Path, runs: &Path) -> Option<String> {
-        let process = changes.strip_prefix(runs).ok()?.to_string_lossy().replace("/changes/", "-");
-        let kept = runs.with_file_name("kept-files").join(process);
-        dropped::keep(&changes.join(Self::CHANGES).join(SCRATCH), &kept)
+    /// Saves the files that a job wrote to its private view of the host's folders, and returns a
+    /// line for the job's log. Does blocking I/O.
+    ///
+    /// `changes_dir` holds all of the process's changes. `runs_dir` is the parent of the worker's
+    /// run folders.
+    pub(crate) fn salvage_files(changes_dir: &Path, runs_dir: &Path) -> Option<String> {
+        let process_name =
+            changes_dir.strip_prefix(runs_dir).ok()?.to_string_lossy().replace("/changes/", "-");
+        let salvage_dir = runs_dir.with_file_name("kept-files").join(process_name);
+        salvage::salvage_files(&changes_dir.join(Self::CHANGES_DIR).join(SCRATCH_DIR), &salvage_dir)
     }
 
-    /// Fills the folder.
-    pub(super) fn write<'a>(
+    /// Writes the config files and prepares the data channels.
+    pub(super) fn prepare<'a>(
         &'a self,
         argv: &[String],
         channels: &'a BTreeMap<String, PathBuf>,
-    ) -> Result<WrittenOptMl<'a>, ExecError> {
+    ) -> Result<PreparedOptMl<'a>, ExecError> {
         let hyperparameters = self
             .hyperparameters
             .clone()
             .unwrap_or_else(|| api::spec::command::hyperparameters(argv));
         self.write_files(&hyperparameters, channels).map_err(file_error(&self.folder))?;
+
         let mut layers = Vec::new();
-        for (name, from) in channels {
-            layers.extend(self.provide(name, from).map_err(file_error(from))?);
+        for (name, source) in channels {
+            layers.extend(self.provide_channel(name, source).map_err(file_error(source))?);
         }
-        Ok(WrittenOptMl { of: self, hyperparameters, channels, layers })
+        Ok(PreparedOptMl { spec: self, hyperparameters, channels, layers })
     }
 
     fn write_files(
@@ -122,238 +135,307 @@ impl OptMl {
         hyperparameters: &BTreeMap<String, String>,
         channels: &BTreeMap<String, PathBuf>,
     ) -> io::Result<()> {
-        let own = ["input/data", "output", MODEL].map(|name| self.folder.join(name));
-        own.iter().chain([&self.changes]).try_for_each(fs::create_dir_all)?;
+        let standard_dirs =
+            ["input/data", "output", MODEL_CHANNEL].map(|name| self.folder.join(name));
+        standard_dirs.iter().chain([&self.changes_dir]).try_for_each(fs::create_dir_all)?;
+
         for (path, content) in self.config_files(hyperparameters, channels) {
             let path = self.folder.join(path);
             fs::create_dir_all(path.parent().unwrap_or(&path))?;
             fs::write(path, content.to_string())?;
         }
-        let names = self.addresses.iter().zip(1..);
-        let names: String = names.map(|(address, at)| format!("{address} algo-{at}\n")).collect();
-        let hosts = fs::read_to_string(HOSTS).unwrap_or_default() + "\n" + &names;
-        fs::write(self.changes.join("hosts"), hosts)
+
+        let numbered_addresses = self.addresses.iter().zip(1..);
+        let host_entries: String = numbered_addresses
+            .map(|(address, host_number)| format!("{address} algo-{host_number}\n"))
+            .collect();
+        let hosts = fs::read_to_string(HOSTS_FILE).unwrap_or_default() + "\n" + &host_entries;
+        fs::write(self.changes_dir.join("hosts"), hosts)
     }
 
-    /// Where a channel is, below `/opt/ml`.
-    fn place(&self, channel: &str) -> PathBuf {
+    /// Returns a channel's path relative to `/opt/ml`.
+    fn channel_path(&self, channel: &str) -> PathBuf {
         match self.processing.as_ref().and_then(|paths| paths.inputs.get(channel)) {
             Some(path) => path.clone(),
-            None if self.is_replica && channel == MODEL => MODEL.into(),
+            None if self.is_replica && channel == MODEL_CHANNEL => MODEL_CHANNEL.into(),
             None => Path::new("input/data").join(channel),
         }
     }
 
-    /// Puts a channel in its place, or returns what must be mounted there.
-    fn provide(&self, name: &str, from: &Path) -> io::Result<Option<Layer>> {
-        let place = self.place(name);
-        let share = self
-            .sharded
+    /// Copies or pipes a channel to its path, or returns the overlay to mount there.
+    fn provide_channel(&self, name: &str, source: &Path) -> io::Result<Option<OverlayMount>> {
+        let relative_path = self.channel_path(name);
+        let shard = self
+            .sharded_channels
             .contains(name)
-            .then(|| Share { own: self.rank as usize, all: self.addresses.len().max(1) });
-        let changes = self.changes.join("data").join(name);
-        let channel = Channel { from, to: self.folder.join(&place), changes, share };
-        if self.pipes.contains(name) {
-            return channel.feed(&self.folder.join("output/failure")).map(|()| None);
+            .then(|| FileShard { index: self.rank as usize, count: self.addresses.len().max(1) });
+        let changes_dir = self.changes_dir.join("data").join(name);
+        let channel = DataChannel {
+            source,
+            destination: self.folder.join(&relative_path),
+            changes_dir,
+            shard,
+        };
+
+        if self.pipe_channels.contains(name) {
+            return channel.start_pipe_writer(&self.folder.join("output/failure")).map(|()| None);
         }
-        if self.is_replica && name == MODEL {
-            // The links in a model stay links: they could lead to any file of this host.
-            return Ok(Some(Layer::new(from, channel.to, channel.changes)));
+        if self.is_replica && name == MODEL_CHANNEL {
+            // Copying would follow the model's symlinks, which could point to any file on this
+            // host.
+            return Ok(Some(OverlayMount::new(source, channel.destination, channel.changes_dir)));
         }
-        // A mount would hide the other folder, or hide the data from the worker.
+
+        // Nested processing paths must be copied: a mount would hide the other folder, or hide the
+        // data from the worker.
         let overlaps = self.processing.iter().any(|paths| {
             let inputs = paths.inputs.iter().filter(|(other, _)| *other != name);
-            let mut others = inputs.chain(&paths.outputs).map(|(_, path)| path);
-            others.any(|other| other.starts_with(&place) || place.starts_with(other))
+            let mut other_paths = inputs.chain(&paths.outputs).map(|(_, path)| path);
+            other_paths
+                .any(|other| other.starts_with(&relative_path) || relative_path.starts_with(other))
         });
-        channel.provide(overlaps)
+        channel.copy_or_plan_mount(overlaps)
     }
 }
 
-impl WrittenOptMl<'_> {
-    /// Shows the folder to this process as `/opt/ml`, and adds the variables to those of the program.
-    /// `is_module`: the program is ours, and changes nothing in its packages but their bytecode, which is kept.
+impl PreparedOptMl<'_> {
+    /// Mounts the folder at `/opt/ml` for this process and adds the SageMaker variables to
+    /// `environment`.
+    ///
+    /// A built-in module changes nothing in its packages except bytecode, which should persist, so
+    /// its Python environment gets no overlay.
     pub(super) fn enter(
         self,
         argv: &[String],
         environment: &mut BTreeMap<String, OsString>,
         is_in_container: bool,
-        is_module: bool,
+        is_builtin_module: bool,
     ) -> Result<(), ExecError> {
-        let of = self.of;
-        let here = std::env::current_dir().map_err(file_error(Path::new(".")))?;
-        let is_here = |folder: &&PathBuf| is_current(folder);
-        let runs_in = match self.channels.get(MODEL).filter(|_| of.is_replica) {
-            Some(model) => Some(model).filter(is_here).map(|_| MODEL),
-            None => of.code.as_ref().filter(|_| of.is_code_copied).filter(is_here).map(|_| CODE),
+        let spec = self.spec;
+        let working_dir = std::env::current_dir().map_err(file_error(Path::new(".")))?;
+        let is_working_dir = |folder: &&PathBuf| is_current_dir(folder);
+        let working_subdir = match self.channels.get(MODEL_CHANNEL).filter(|_| spec.is_replica) {
+            Some(model) => Some(model).filter(is_working_dir).map(|_| MODEL_CHANNEL),
+            None => spec
+                .code_dir
+                .as_ref()
+                .filter(|_| spec.is_code_copied)
+                .filter(is_working_dir)
+                .map(|_| CODE_DIR),
         };
-        let private = if is_in_container { Ok(()) } else { namespace::ensure() };
-        let python = environment.get(ENVIRONMENT_VARIABLE).map(Path::new).filter(|_| !is_module);
-        let of_host = namespace::mounts_in(Path::new("/"));
-        self.mount(python, private.is_ok(), is_in_container)?;
-        // An image has all its files for itself.
-        let is_job = !of.request.is_null() && !of.is_replica && !is_in_container;
-        let mut is_in_root = false;
+
+        let namespace_result = if is_in_container { Ok(()) } else { namespace::ensure_entered() };
+        let python_env =
+            environment.get(VIRTUAL_ENV_VARIABLE).map(Path::new).filter(|_| !is_builtin_module);
+        let host_mounts = namespace::mounts_in(Path::new("/"));
+        self.mount_contents(python_env, namespace_result.is_ok(), is_in_container)?;
+
+        // A container already has a private filesystem.
+        let is_job = !spec.request.is_null() && !spec.is_replica && !is_in_container;
+        let mut starts_in_root = false;
         if is_job {
-            // What it has just mounted is its own already.
-            let mut kept = namespace::mounts_in(Path::new("/"));
-            kept.retain(|path| !of_host.contains(path));
-            kept.extend(of.passed.iter().cloned());
-            let changes = of.changes.join(SCRATCH);
-            let needs_root = of.processing.is_some() && root::is_needed(argv, &of.folder);
-            let can_mount = private.is_ok();
-            is_in_root =
-                scratch::provide(&changes, can_mount, needs_root, &kept, &of.request, environment)
-                    .map_err(file_error(&changes))?;
+            // The mounts just created are already private to this process.
+            let mut passthrough_paths = namespace::mounts_in(Path::new("/"));
+            passthrough_paths.retain(|path| !host_mounts.contains(path));
+            passthrough_paths.extend(spec.passthrough_dirs.iter().cloned());
+
+            let changes_dir = spec.changes_dir.join(SCRATCH_DIR);
+            let needs_root =
+                spec.processing.is_some() && root::must_start_in_root(argv, &spec.folder);
+            let can_mount = namespace_result.is_ok();
+            starts_in_root = scratch::isolate_host_folders(
+                &changes_dir,
+                can_mount,
+                needs_root,
+                &passthrough_paths,
+                &spec.request,
+                environment,
+            )
+            .map_err(file_error(&changes_dir))?;
         }
-        let shown = private.and_then(|()| mounts::show(&of.folder, is_in_container));
-        let shown = shown.and_then(|()| bind(&of.changes.join("hosts"), Path::new(HOSTS)));
-        let base = match shown {
+
+        let mount_result =
+            namespace_result.and_then(|()| mounts::mount_opt_ml(&spec.folder, is_in_container));
+        let mount_result = mount_result
+            .and_then(|()| bind_mount(&spec.changes_dir.join("hosts"), Path::new(HOSTS_FILE)));
+        let base_dir = match mount_result {
             Ok(()) => Path::new(OPT_ML),
-            // Its output would be lost.
-            Err(error) if of.processing.is_some() || is_in_container => {
+            // Without `/opt/ml`, the job's output would be lost.
+            Err(error) if spec.processing.is_some() || is_in_container => {
                 return Err(file_error(Path::new(OPT_ML))(error.into()));
             }
             Err(error) => {
-                let shown = of.folder.display();
-                eprintln!("cluster: this host allows no private {OPT_ML} ({error}); using {shown}");
-                &of.folder
+                let fallback_dir = spec.folder.display();
+                eprintln!(
+                    "cluster: this host allows no private {OPT_ML} ({error}); using {fallback_dir}"
+                );
+                &spec.folder
             }
         };
-        // A mount may have covered it. In an image, `code` may be the image's own.
-        let runs_in = runs_in.filter(|folder| !is_in_container || *folder == MODEL);
+
+        // Re-enter the working directory, since a mount may have hidden it. In a container, `code`
+        // may belong to the image.
+        let working_subdir =
+            working_subdir.filter(|folder| !is_in_container || *folder == MODEL_CHANNEL);
         // A job without a script would run in the worker's folder.
-        let runs_in = runs_in.or((is_job && of.code.is_none()).then_some(CODE));
-        let mut here = runs_in.map_or(here, |folder| base.join(folder));
-        if is_in_root {
+        let working_subdir =
+            working_subdir.or((is_job && spec.code_dir.is_none()).then_some(CODE_DIR));
+        let mut working_dir = working_subdir.map_or(working_dir, |folder| base_dir.join(folder));
+        if starts_in_root {
             eprintln!("cluster: the script unpacks to `..`, so it starts in /, as on SageMaker");
-            here = "/".into();
+            working_dir = "/".into();
         }
-        std::env::set_current_dir(&here).map_err(file_error(&here))?;
-        self.add_variables(base, argv, environment, is_in_container);
+        std::env::set_current_dir(&working_dir).map_err(file_error(&working_dir))?;
+
+        self.add_variables(base_dir, argv, environment, is_in_container);
         Ok(())
     }
 
-    /// Completes the folder. What this process changes in its data, code and packages does not change for others, as on an
-    /// instance of its own.
-    fn mount(
+    /// Mounts the data, code and packages so that other processes do not see this one's changes, as
+    /// if it had its own instance.
+    fn mount_contents(
         &self,
-        python: Option<&Path>,
+        python_env: Option<&Path>,
         can_mount: bool,
         is_in_container: bool,
     ) -> Result<(), ExecError> {
-        let of = self.of;
+        let spec = self.spec;
         let is_in_image =
             |name: &str| is_in_container && has_entries(&Path::new(OPT_ML).join(name));
-        let copy = of.code.as_deref().filter(|_| of.is_code_copied);
-        for (name, path) in [("source", copy), ("python", python)] {
+
+        let code_copy = spec.code_dir.as_deref().filter(|_| spec.is_code_copied);
+        for (name, path) in [("source", code_copy), ("python", python_env)] {
             let Some(path) = path else { continue };
-            let is_own =
-                can_mount && namespace::overlay(path, &of.changes.join(name), path).is_ok();
-            if !is_own && name == "python" && !of.is_replica {
+            let has_overlay =
+                can_mount && namespace::overlay(path, &spec.changes_dir.join(name), path).is_ok();
+            if !has_overlay && name == "python" && !spec.is_replica {
                 eprintln!(
                     "cluster: no overlay here, so later jobs find the packages that this one installs"
                 );
             }
         }
-        let code = of.folder.join(CODE);
-        if !of.is_replica && !is_in_image(CODE) {
-            fs::create_dir_all(&code).map_err(file_error(&code))?;
-            let shown = match &of.code {
-                Some(copy) if of.is_code_copied && can_mount => {
-                    bind(copy, &code).map_err(io::Error::from)
+
+        let code_dir = spec.folder.join(CODE_DIR);
+        if !spec.is_replica && !is_in_image(CODE_DIR) {
+            fs::create_dir_all(&code_dir).map_err(file_error(&code_dir))?;
+            let mount_result = match &spec.code_dir {
+                Some(code_copy) if spec.is_code_copied && can_mount => {
+                    bind_mount(code_copy, &code_dir).map_err(io::Error::from)
                 }
                 // An image that starts in its own folder does not see the user's.
-                Some(own) if !is_in_container || is_current(own) => {
-                    Layer::new(own, code.clone(), of.changes.join(CODE)).show(of, can_mount)
+                Some(user_dir) if !is_in_container || is_current_dir(user_dir) => {
+                    OverlayMount::new(user_dir, code_dir.clone(), spec.changes_dir.join(CODE_DIR))
+                        .mount_or_fall_back(spec, can_mount)
                 }
                 _ => Ok(()),
             };
-            shown.map_err(file_error(&code))?;
+            mount_result.map_err(file_error(&code_dir))?;
         }
+
         for layer in &self.layers {
-            // A model without data leaves that of the image visible.
-            if of.is_replica && !has_entries(&layer.from) && is_in_image(MODEL) {
-                fs::remove_dir(&layer.to).map_err(file_error(&layer.to))?;
+            // If the model has no data, the image's model stays visible.
+            if spec.is_replica && !has_entries(&layer.source) && is_in_image(MODEL_CHANNEL) {
+                fs::remove_dir(&layer.destination).map_err(file_error(&layer.destination))?;
                 continue;
             }
-            layer.show(of, can_mount).map_err(file_error(&layer.from))?;
+            layer.mount_or_fall_back(spec, can_mount).map_err(file_error(&layer.source))?;
         }
-        // The data are still at their own paths, too.
-        let folder = of.folder.canonicalize().map_err(file_error(&of.folder))?;
-        for (name, from) in self.channels.iter().filter(|_| can_mount) {
-            let changes = of.changes.join("original").join(name);
-            if from.canonicalize().is_ok_and(|from| !folder.starts_with(from))
-                && (!from.is_dir() || namespace::overlay(from, &changes, from).is_err())
+
+        // The data is still reachable at its original paths, so protect those too.
+        let folder = spec.folder.canonicalize().map_err(file_error(&spec.folder))?;
+        for (name, source) in self.channels.iter().filter(|_| can_mount) {
+            let changes_dir = spec.changes_dir.join("original").join(name);
+            if source.canonicalize().is_ok_and(|source| !folder.starts_with(source))
+                && (!source.is_dir() || namespace::overlay(source, &changes_dir, source).is_err())
             {
-                namespace::protect(from).map_err(|error| file_error(from)(error.into()))?;
+                namespace::make_read_only(source)
+                    .map_err(|error| file_error(source)(error.into()))?;
             }
         }
+
         if !is_in_container {
             return Ok(());
         }
-        let own = ["output", "checkpoints", MODEL, CODE].map(PathBuf::from).into_iter();
-        let outputs = of.processing.iter().flat_map(|paths| paths.outputs.values().cloned());
-        let own = own.chain(outputs).chain(self.channels.keys().map(|name| of.place(name)));
-        let own: Vec<PathBuf> = own.map(|path| of.folder.join(path)).collect();
-        let image = Path::new(OPT_ML);
-        let added = fs::create_dir_all(image).and_then(|()| mounts::add(image, &of.folder, &own));
-        added.map_err(file_error(image))
+
+        let job_dirs =
+            ["output", "checkpoints", MODEL_CHANNEL, CODE_DIR].map(PathBuf::from).into_iter();
+        let outputs = spec.processing.iter().flat_map(|paths| paths.outputs.values().cloned());
+        let job_dirs =
+            job_dirs.chain(outputs).chain(self.channels.keys().map(|name| spec.channel_path(name)));
+        let job_dirs: Vec<PathBuf> = job_dirs.map(|path| spec.folder.join(path)).collect();
+
+        let image_opt_ml = Path::new(OPT_ML);
+        let merge_result = fs::create_dir_all(image_opt_ml)
+            .and_then(|()| mounts::merge_missing_entries(image_opt_ml, &spec.folder, &job_dirs));
+        merge_result.map_err(file_error(image_opt_ml))
     }
 
-    /// `base`: where the process finds the folder.
+    /// Adds the SageMaker and channel variables. `base_dir` is the path at which the process sees
+    /// its `/opt/ml` folder.
     fn add_variables(
         &self,
-        base: &Path,
+        base_dir: &Path,
         argv: &[String],
         environment: &mut BTreeMap<String, OsString>,
         is_in_container: bool,
     ) {
-        let of = self.of;
-        let given = |name: &str| {
+        let spec = self.spec;
+        let get_variable = |name: &str| {
             let inherited = || std::env::var_os(name).filter(|_| !is_in_container);
             environment.get(name).cloned().or_else(inherited).filter(|value| !value.is_empty())
         };
-        let text = |name: &str| given(name).and_then(|value| value.into_string().ok());
-        let own = variables::of(&self.facts(base, argv, &text));
-        if of.code.is_some() && of.processing.is_none() && !of.is_replica {
-            let mut paths = base.join(CODE).into_os_string();
-            paths.extend(given(PYTHON_PATH).into_iter().flat_map(|more| [":".into(), more]));
+        let get_string_variable =
+            |name: &str| get_variable(name).and_then(|value| value.into_string().ok());
+
+        let toolkit_variables =
+            variables::build_variables(&self.variable_inputs(base_dir, argv, &get_string_variable));
+        if spec.code_dir.is_some() && spec.processing.is_none() && !spec.is_replica {
+            let mut paths = base_dir.join(CODE_DIR).into_os_string();
+            paths.extend(
+                get_variable(PYTHON_PATH)
+                    .into_iter()
+                    .flat_map(|existing_paths| [":".into(), existing_paths]),
+            );
             environment.insert(PYTHON_PATH.into(), paths);
         }
-        environment.extend(own.into_iter().map(|(name, value)| (name, value.into())));
-        for (name, from) in self.channels.iter().filter(|(name, _)| !of.pipes.contains(*name)) {
-            let mut path = base.join(of.place(name));
-            path.extend(from.file_name().filter(|_| from.is_file()));
-            environment.insert(format!("CLUSTER_DATA_{}", variable(name)), path.into());
+        environment.extend(toolkit_variables.into_iter().map(|(name, value)| (name, value.into())));
+
+        for (name, source) in
+            self.channels.iter().filter(|(name, _)| !spec.pipe_channels.contains(*name))
+        {
+            let mut path = base_dir.join(spec.channel_path(name));
+            path.extend(source.file_name().filter(|_| source.is_file()));
+            environment.insert(format!("CLUSTER_DATA_{}", variable_suffix(name)), path.into());
         }
     }
 
-    fn facts<'a>(
+    fn variable_inputs<'a>(
         &'a self,
-        base: &'a Path,
+        base_dir: &'a Path,
         argv: &'a [String],
-        given: &dyn Fn(&str) -> Option<String>,
-    ) -> variables::Facts<'a> {
-        let of = self.of;
-        variables::Facts {
-            base,
+        get_variable: &dyn Fn(&str) -> Option<String>,
+    ) -> variables::VariableInputs<'a> {
+        let spec = self.spec;
+        variables::VariableInputs {
+            base_dir,
             argv,
-            job: of.request["TrainingJobName"].as_str().unwrap_or(&of.job),
+            job_name: spec.request["TrainingJobName"].as_str().unwrap_or(&spec.job_name),
             hyperparameters: &self.hyperparameters,
-            resources: of.resources(),
-            input_data: of.input_data(self.channels),
-            channels: self.channels.keys().map(|name| (&**name, of.place(name))).collect(),
-            framework_module: given("SAGEMAKER_TRAINING_MODULE"),
-            region: given("SAGEMAKER_REGION").or_else(|| given("AWS_REGION")),
-            gpus: of.gpus,
-            cpus: of.cpus,
+            resource_config: spec.resource_config(),
+            input_data_config: spec.input_data_config(self.channels),
+            channels: self.channels.keys().map(|name| (&**name, spec.channel_path(name))).collect(),
+            framework_module: get_variable("SAGEMAKER_TRAINING_MODULE"),
+            region: get_variable("SAGEMAKER_REGION").or_else(|| get_variable("AWS_REGION")),
+            gpus: spec.gpus,
+            cpus: spec.cpus,
         }
     }
 }
 
-fn is_current(folder: &Path) -> bool {
-    folder.canonicalize().is_ok_and(|found| std::env::current_dir().is_ok_and(|here| here == found))
+fn is_current_dir(folder: &Path) -> bool {
+    folder.canonicalize().is_ok_and(|canonical| {
+        std::env::current_dir().is_ok_and(|working_dir| working_dir == canonical)
+    })
 }
 
 fn has_entries(folder: &Path) -> bool {

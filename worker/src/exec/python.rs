@@ -1,14 +1,18 @@
-//! Python environments of commands, made by uv. Commands with the same requirements share one.
+//! Creates the Python environments of commands with uv. Commands with the same requirements share
+//! an environment.
+//!
+//! A *list* is a file in requirements.txt format. A *project* is described by pyproject.toml,
+//! uv.lock or setuptools files.
 
-mod added;
 mod aws;
+mod bundle;
 mod bytecode;
-mod fill;
+mod download;
+mod extra_packages;
 mod indexes;
 mod installed;
 mod integrity;
 mod interpreter;
-mod keep;
 mod list;
 mod pickles;
 mod support;
@@ -22,417 +26,531 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use api::outside::is_offline;
-use api::provenance::Packages;
+use api::offline::is_offline;
+use api::provenance::PackageVersions;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::cache::downloads::{DownloadCache, PIP_DOWNLOADS};
-use super::cache::{HostCache, Recipe};
+use super::cache::{EntryRecipe, HostCache};
 use super::subprocess::run;
-use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error};
-pub(crate) use added::Added;
-use aws::{AwsImage, OWN_FOLDER};
+use super::{ExecError, MODEL_CHANNEL, VIRTUAL_ENV_VARIABLE, file_error};
+use aws::{AwsImage, IMAGE_SPEC_DIR};
+pub(crate) use bundle::bundle_requirements;
 use bytecode::compile_bytecode;
-pub use fill::{Filled, fill_folder};
+pub use download::{DownloadReport, download_packages};
+pub(crate) use extra_packages::ExtraPackages;
 pub(super) use indexes::installer_variables;
-pub(crate) use indexes::{FOLDER_VARIABLE, package_folder, use_package_folder};
-pub(super) use installed::of_program;
+pub(crate) use indexes::{PACKAGE_FOLDER_VARIABLE, package_folder, set_package_folder};
+pub(super) use installed::packages_for_program;
 pub(crate) use interpreter::COMPILE_VARIABLE;
-use interpreter::{Choice, Compiling, Needs};
-pub(crate) use keep::keep_requirements;
-use list::{Line, List, Places};
-pub use support::{PythonSupport, python_support};
-use uv::{Package, Uv, git_settings};
-use versions::Pythons;
+use interpreter::{CompilePolicy, InterpreterChoice, InterpreterConstraints};
+use list::{PathContext, RequirementLine, RequirementsList};
+pub use support::{PythonSupport, check_python_support};
+use uv::{ResolvedPackage, Uv, git_credential_env};
+use versions::PythonVersionSet;
 
-/// The key with which a list, in a comment, or a project names the Pythons that it fits.
-const REQUIRES: &str = "requires-python";
-/// Where a program finds the model that it serves.
+/// The key that declares the supported Python versions, in a project or in a list's comment.
+const REQUIRES_PYTHON_KEY: &str = "requires-python";
+/// The path at which a replica finds its model.
 const MODEL_FOLDER: &str = "/opt/ml/model";
-/// The files beside the requirements that uv reads, too.
-const SETTINGS: [&str; 3] = [".python-version", "pyproject.toml", "uv.toml"];
+/// Config files that uv also reads from the requirements file's folder.
+const UV_CONFIG_FILES: [&str; 3] = [".python-version", "pyproject.toml", "uv.toml"];
 
-/// The file of an environment with what the log of each job says about its Python.
-const NOTE: &str = "cohort-note.txt";
+/// A file in the environment with a note about its Python, printed in each job's log.
+const NOTE_FILE: &str = "cohort-note.txt";
 
-/// What the log of a rerun says before it installs earlier versions, and if that fails.
-const RESTORING: &str = "cluster: installing the versions that the original run had";
-const NOT_RESTORED: &str = "cluster: the packages differ from those of the original run";
+/// Log messages for a rerun that restores the original package versions.
+const RESTORING_MESSAGE: &str = "cluster: installing the versions that the original run had";
+const RESTORE_FAILED_MESSAGE: &str = "cluster: the packages differ from those of the original run";
 
-/// A Python environment and where it is kept.
+/// A command's Python requirements, and the cache that holds the environment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PythonEnvironment {
     /// The host's environments, and uv itself if the host has none.
     pub(crate) cache: HostCache,
     /// A requirements.txt, pyproject.toml or uv.lock.
     pub(crate) requirements: PathBuf,
-    /// The command that uses it. With `is_fresh`, no other command does.
+    /// The command that uses the environment. With `is_fresh`, no other command shares it.
     pub(crate) command: String,
-    /// Makes it anew.
+    /// Whether to build a new environment instead of reusing a shared one.
     pub(crate) is_fresh: bool,
 }
 
 impl PythonEnvironment {
-    /// The same for a process that leaves its folder. `channels`: where its data are.
-    pub(super) fn locate(
+    /// Makes all paths absolute, so that the process can change its working directory. `channels`
+    /// maps channel names to their data.
+    pub(super) fn resolve_paths(
         &self,
         channels: &BTreeMap<String, PathBuf>,
-    ) -> Result<Located, ExecError> {
+    ) -> Result<ResolvedEnvironment, ExecError> {
         let folder = std::env::current_dir().map_err(file_error(Path::new(".")))?;
         let requirements = folder.join(&self.requirements);
-        let exported = Some(requirements.with_file_name(keep::EXPORTED));
-        let requirements = exported.filter(|path| path.exists()).unwrap_or(requirements);
-        let data = Path::new("/opt/ml/input/data");
-        let mounts = channels.iter().map(|(name, path)| (data.join(name), path.clone()));
-        let model = channels.get(MODEL).map(|path| (MODEL_FOLDER.into(), path.clone()));
-        let places = Places { folder, mounts: mounts.chain(model).collect() };
-        Ok(Located { of: Self { requirements, ..self.clone() }, places })
+        let exported_file = Some(requirements.with_file_name(bundle::EXPORTED_FILE));
+        let requirements = exported_file.filter(|path| path.exists()).unwrap_or(requirements);
+
+        let data_dir = Path::new("/opt/ml/input/data");
+        let mounts = channels.iter().map(|(name, path)| (data_dir.join(name), path.clone()));
+        let model = channels.get(MODEL_CHANNEL).map(|path| (MODEL_FOLDER.into(), path.clone()));
+        let path_context =
+            PathContext { working_dir: folder, mounts: mounts.chain(model).collect() };
+        Ok(ResolvedEnvironment { spec: Self { requirements, ..self.clone() }, path_context })
     }
 
-    /// The environment `name` in the host's cache. `install` creates it if it is missing or damaged.
-    fn hold(
+    /// Returns the environment `name` from the host's cache, calling `install` if it is missing or
+    /// damaged.
+    fn get_or_create(
         &self,
         name: &str,
         install: impl Fn(&Path) -> Result<(), ExecError>,
     ) -> Result<PathBuf, ExecError> {
-        let recipe = Recipe {
-            // An upgrade of the system may have taken the interpreter away.
+        let recipe = EntryRecipe {
+            // A system upgrade may have removed the interpreter.
             is_usable: &|folder| folder.join("bin/python").exists(),
             inspect: &integrity::inspect_and_recompile,
             verifies_size: self.is_fresh,
-            make: &|folder| integrity::install_intact(&self.cache, folder, &install),
+            build: &|folder| integrity::install_and_verify(&self.cache, folder, &install),
         };
-        self.cache.hold(name, &recipe)
+        self.cache.ensure_and_pin(name, &recipe)
     }
 
-    /// Where pip keeps what it has downloaded for images.
+    /// Returns pip's download cache for installs into container images.
     pub(crate) fn pip_cache(&self) -> PathBuf {
         self.cache.0.join(PIP_DOWNLOADS)
     }
 }
 
 /// An environment whose paths are absolute.
-pub(super) struct Located {
-    of: PythonEnvironment,
-    places: Places,
+pub(super) struct ResolvedEnvironment {
+    spec: PythonEnvironment,
+    path_context: PathContext,
 }
 
-impl Located {
-    /// Makes the environment if there is none, and returns the variables with which the program uses it. `git`:
-    /// credentials for private packages. `former`: the packages of the run that it repeats.
+impl ResolvedEnvironment {
+    /// Creates the environment if necessary, and returns the variables that activate it.
+    ///
+    /// `git_credentials` give access to private packages. `original_packages` are the versions to
+    /// restore for a rerun.
     pub(super) fn prepare(
         &self,
-        git: &[(String, String)],
-        former: Option<&Packages>,
+        git_credentials: &[(String, String)],
+        original_packages: Option<&PackageVersions>,
     ) -> Result<BTreeMap<String, OsString>, ExecError> {
-        let PythonEnvironment { cache, requirements, .. } = &self.of;
-        let failed = |error: io::Error| self.failed(error.to_string());
-        let wanted = Wanted::read(requirements, &self.places).map_err(failed)?;
-        let install =
-            |folder: &Path| wanted.install(&Uv::find(cache, git)?, folder).map_err(failed);
-        let mut name = self.hash(&wanted);
-        let mut folder = self.of.hold(&name, install)?;
+        let PythonEnvironment { cache, requirements, .. } = &self.spec;
+        let to_error = |error: io::Error| self.install_error(error.to_string());
+        let package_spec =
+            EnvironmentRequirements::read(requirements, &self.path_context).map_err(to_error)?;
+        let install = |folder: &Path| {
+            package_spec.install(&Uv::find(cache, git_credentials)?, folder).map_err(to_error)
+        };
+
+        let mut name = self.cache_key(&package_spec);
+        let mut folder = self.spec.get_or_create(&name, install)?;
         if torch::is_for_other_host(&folder) {
-            name = format!("{name}-{}", torch::kind_of_host());
-            folder = self.of.hold(&name, install)?;
+            name = format!("{name}-{}", torch::host_kind());
+            folder = self.spec.get_or_create(&name, install)?;
         }
-        let found = former.map(|former| (former, installed::of_environment(&folder)));
-        if let Some((former, _)) = found.filter(|(a, b)| !installed::missing(a, b).is_empty()) {
+
+        let package_sets = original_packages
+            .map(|original_packages| (original_packages, installed::environment_packages(&folder)));
+        if let Some((original_packages, _)) = package_sets
+            .filter(|(original, current)| !installed::missing_pins(original, current).is_empty())
+        {
             let restore = |folder: &Path| {
                 install(folder)?;
-                wanted.restore(&Uv::find(cache, git)?, folder, former).map_err(failed)
+                package_spec
+                    .restore_packages(&Uv::find(cache, git_credentials)?, folder, original_packages)
+                    .map_err(to_error)
             };
-            let versions = api::hex(&Sha256::digest(format!("{former:?}"))[..8]);
-            match self.of.hold(&format!("{name}-{versions}"), restore) {
-                Ok(restored) => folder = restored,
-                Err(error) => eprintln!("{NOT_RESTORED}: {error}"),
+            let versions_hash = api::hex(&Sha256::digest(format!("{original_packages:?}"))[..8]);
+            match self.spec.get_or_create(&format!("{name}-{versions_hash}"), restore) {
+                Ok(restored_folder) => folder = restored_folder,
+                Err(error) => eprintln!("{RESTORE_FAILED_MESSAGE}: {error}"),
             }
         }
-        match self.for_pickles(&wanted, &name, &folder, git) {
-            Some(fitting) => folder = fitting,
-            None => wanted.print_note(&folder),
+
+        match self.environment_for_pickles(&package_spec, &name, &folder, git_credentials) {
+            Some(pickle_environment) => folder = pickle_environment,
+            None => package_spec.print_version_note(&folder),
         }
-        if let Ok(note) = fs::read_to_string(folder.join(NOTE)) {
+        if let Ok(note) = fs::read_to_string(folder.join(NOTE_FILE)) {
             eprintln!("cluster: {note}");
         }
-        let before = |path: PathBuf, name: &str| {
-            let mut all = OsString::from(path);
-            if let Some(own) = std::env::var_os(name).filter(|own| !own.is_empty()) {
-                all.push(":");
-                all.push(own);
+
+        let prepend_to_variable = |path: PathBuf, name: &str| {
+            let mut search_path = OsString::from(path);
+            if let Some(existing) = std::env::var_os(name).filter(|existing| !existing.is_empty()) {
+                search_path.push(":");
+                search_path.push(existing);
             }
-            (name.to_owned(), all)
+            (name.to_owned(), search_path)
         };
-        let mut programs = OsString::new();
-        let own = requirements.with_file_name("bin");
-        if wanted.image.is_some() && own.is_dir() {
-            // First, because AWS's toolkit has a program `train`, too.
-            programs.push(own);
-            programs.push(":");
+
+        let mut bin_dirs = OsString::new();
+        let image_bin_dir = requirements.with_file_name("bin");
+        if package_spec.image.is_some() && image_bin_dir.is_dir() {
+            // This folder comes first because AWS's toolkit also installs a `train` executable.
+            bin_dirs.push(image_bin_dir);
+            bin_dirs.push(":");
         }
-        programs.push(folder.join("bin"));
+        bin_dirs.push(folder.join("bin"));
+
         let mut variables = BTreeMap::from([
-            before(programs.into(), "PATH"),
-            (ENVIRONMENT_VARIABLE.into(), folder.into()),
+            prepend_to_variable(bin_dirs.into(), "PATH"),
+            (VIRTUAL_ENV_VARIABLE.into(), folder.into()),
         ]);
-        // The packages of the project itself are not installed: they are in the folder of the command.
-        let source = requirements.with_file_name("src");
-        if !is_list(requirements) && source.is_dir() {
-            variables.extend([before(source, "PYTHONPATH")]);
+
+        // The project's own packages are not installed, but imported from the command's folder.
+        let source_dir = requirements.with_file_name("src");
+        if !is_requirements_txt(requirements) && source_dir.is_dir() {
+            variables.extend([prepend_to_variable(source_dir, "PYTHONPATH")]);
         }
         Ok(variables)
     }
 
-    /// The environment with the scikit-learn that has pickled the model, if `usual` has another one. `name`: its hash.
-    fn for_pickles(
+    /// Returns an environment with the scikit-learn version that pickled the model, if
+    /// `default_environment` has a different one. `name` is the default environment's cache key.
+    fn environment_for_pickles(
         &self,
-        wanted: &Wanted,
+        package_spec: &EnvironmentRequirements,
         name: &str,
-        usual: &Path,
-        git: &[(String, String)],
+        default_environment: &Path,
+        git_credentials: &[(String, String)],
     ) -> Option<PathBuf> {
-        let (_, model) = self.places.mounts.iter().find(|(at, _)| at == Path::new(MODEL_FOLDER))?;
-        let has = installed::of_environment(usual).remove(pickles::LIBRARY)?;
-        let all = pickles::versions(model);
-        let fact = format!("the model was pickled with {} {}", pickles::LIBRARY, all.join(" and "));
-        let made = match &all[..] {
-            [made] if pickles::series(made) != pickles::series(&has) => made,
+        let (_, model) = self
+            .path_context
+            .mounts
+            .iter()
+            .find(|(mount_point, _)| mount_point == Path::new(MODEL_FOLDER))?;
+        let installed_version = installed::environment_packages(default_environment)
+            .remove(pickles::SKLEARN_PACKAGE)?;
+        let pickled_versions = pickles::find_sklearn_versions(model);
+        let pickle_note = format!(
+            "the model was pickled with {} {}",
+            pickles::SKLEARN_PACKAGE,
+            pickled_versions.join(" and ")
+        );
+
+        let pickled_version = match &pickled_versions[..] {
+            [pickled_version]
+                if pickles::major_minor(pickled_version)
+                    != pickles::major_minor(&installed_version) =>
+            {
+                pickled_version
+            }
             [] | [_] => return None,
             _ => {
-                // One of the files may be a leftover.
+                // No version is chosen, since some of the files may be leftovers.
                 eprintln!(
-                    "cluster: warning: {fact}, and runs with {has}, so its answers may be wrong"
+                    "cluster: warning: {pickle_note}, and runs with {installed_version}, so its answers may be wrong"
                 );
                 return None;
             }
         };
-        let cache = &self.of.cache;
-        let fitting = pickles::requirements(made).and_then(|lines| wanted.with(lines)).map(|all| {
-            self.of.hold(&format!("{name}-{made}"), |folder| {
-                all.install(&Uv::find(cache, git)?, folder)
-                    .map_err(|it| self.failed(it.to_string()))
-            })
-        });
-        let why = match fitting {
+
+        let cache = &self.spec.cache;
+        let pickle_environment = pickles::pins_for_version(pickled_version)
+            .and_then(|lines| package_spec.with_pickle_pins(lines))
+            .map(|pinned_spec| {
+                self.spec.get_or_create(&format!("{name}-{pickled_version}"), |folder| {
+                    pinned_spec
+                        .install(&Uv::find(cache, git_credentials)?, folder)
+                        .map_err(|error| self.install_error(error.to_string()))
+                })
+            });
+
+        let advice = match pickle_environment {
             Some(Ok(folder)) => {
-                eprintln!("cluster: {fact}, so it gets that version instead of {has}");
+                eprintln!(
+                    "cluster: {pickle_note}, so it gets that version instead of {installed_version}"
+                );
                 return Some(folder);
             }
             Some(Err(error)) => error.to_string(),
             None => "train it again, or name that version in its requirements".to_owned(),
         };
         eprintln!(
-            "cluster: warning: {fact}, but runs with {has}, so its answers may be wrong: {why}"
+            "cluster: warning: {pickle_note}, but runs with {installed_version}, so its answers may be wrong: {advice}"
         );
         None
     }
 
-    /// Adds the packages to those of the image in which this process is.
+    /// Installs the packages into the container image that this process runs in.
     pub(super) fn install_in_image(
         &self,
         argv: &[String],
         environment: &BTreeMap<String, OsString>,
-        git: &[(String, String)],
-        former: Option<&Packages>,
+        git_credentials: &[(String, String)],
+        original_packages: Option<&PackageVersions>,
     ) -> Result<(), ExecError> {
-        let failed = |problem| self.failed(problem);
-        if !is_list(&self.of.requirements) {
-            return Err(failed("images need a requirements.txt".into()));
+        let to_error = |problem| self.install_error(problem);
+        if !is_requirements_txt(&self.spec.requirements) {
+            return Err(to_error("images need a requirements.txt".into()));
         }
-        // The interpreter of the program.
+
+        // Use the same interpreter as the user's command.
         let is_python = |program: &&String| {
             let name = Path::new(program).file_name().and_then(OsStr::to_str);
             let version = name.and_then(|name| name.strip_prefix("python"));
             version.is_some_and(|text| text.chars().all(|c| c.is_ascii_digit() || c == '.'))
         };
         let python = argv.first().filter(is_python).map_or("python3", String::as_str);
+
         // Without a writable cache, pip downloads everything.
-        let _lease = DownloadCache(self.of.pip_cache()).lease();
+        let _lease = DownloadCache(self.spec.pip_cache()).lease();
         let pip = |arguments: Vec<OsString>| {
             let mut pip = Command::new(python);
             pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
-            pip.args(arguments).env_clear().envs(environment).envs(git_settings(git, 0));
-            pip.env("PIP_CACHE_DIR", self.of.pip_cache()).env("PIP_ROOT_USER_ACTION", "ignore");
-            // The image is for this program alone.
+            pip.args(arguments)
+                .env_clear()
+                .envs(environment)
+                .envs(git_credential_env(git_credentials, 0));
+            pip.env("PIP_CACHE_DIR", self.spec.pip_cache()).env("PIP_ROOT_USER_ACTION", "ignore");
+            // Safe, because no other command uses this container.
             pip.env("PIP_BREAK_SYSTEM_PACKAGES", "1");
             run(pip)
         };
+
         eprintln!(
             "cluster: installing the packages of {} in the image",
-            self.of.requirements.display()
+            self.spec.requirements.display()
         );
-        pip(vec!["--requirement".into(), self.of.requirements.clone().into()])
-            .map_err(|problem| failed(indexes::explained(problem)))?;
-        let found = || of_program(python, |name| environment.get(name).cloned());
-        let missing = former.map(|former| installed::missing(former, &found())).unwrap_or_default();
+        pip(vec!["--requirement".into(), self.spec.requirements.clone().into()])
+            .map_err(|problem| to_error(indexes::add_source_hint(problem)))?;
+
+        let installed_packages =
+            || packages_for_program(python, |name| environment.get(name).cloned());
+        let missing = original_packages
+            .map(|original_packages| {
+                installed::missing_pins(original_packages, &installed_packages())
+            })
+            .unwrap_or_default();
         if !missing.is_empty() {
-            eprintln!("{RESTORING}");
+            eprintln!("{RESTORING_MESSAGE}");
             let arguments = ["--no-deps".into()].into_iter().chain(missing);
             if let Err(problem) = pip(arguments.map(OsString::from).collect()) {
-                eprintln!("{NOT_RESTORED}: {problem}");
+                eprintln!("{RESTORE_FAILED_MESSAGE}: {problem}");
             }
         }
         Ok(())
     }
 
-    fn failed(&self, problem: String) -> ExecError {
-        let file = self.of.requirements.file_name().unwrap_or_default().into();
+    fn install_error(&self, problem: String) -> ExecError {
+        let file = self.spec.requirements.file_name().unwrap_or_default().into();
         ExecError::Install { file, problem }
     }
 
-    /// The name of the environment: a hash of the files with the requirements. Packages on this host can change without
-    /// them, so other commands and models do not share an environment with such packages.
-    fn hash(&self, wanted: &Wanted) -> String {
-        let mut hash = Sha256::new();
-        for (path, text) in wanted.files() {
+    /// Returns the environment's name: a hash of the requirement files. Local packages can change
+    /// while those files stay the same, so an environment with local packages is not shared between
+    /// commands or models.
+    fn cache_key(&self, package_spec: &EnvironmentRequirements) -> String {
+        let mut hasher = Sha256::new();
+        for (path, text) in package_spec.files() {
             let name = path.file_name().unwrap_or_default().display();
-            match wanted.image.is_some() && path.ends_with(aws::IMPORTS) {
-                // So the environments of stored models keep their names.
-                true => hash.update(text),
-                false => hash.update(format!("{name}\n{}\0", list::expand(text))),
+            match package_spec.image.is_some() && path.ends_with(aws::LEGACY_IMPORTS_FILE) {
+                // Hash only the contents, so that the environments of stored models keep their
+                // names.
+                true => hasher.update(text),
+                false => hasher.update(format!("{name}\n{}\0", list::expand_variables(text))),
             }
         }
-        if self.of.is_fresh || wanted.has_local_packages() {
-            hash.update(format!("{}\0{}", self.of.command, self.places.folder.display()));
+
+        if self.spec.is_fresh || package_spec.has_local_packages() {
+            hasher.update(format!(
+                "{}\0{}",
+                self.spec.command,
+                self.path_context.working_dir.display()
+            ));
         }
-        api::hex(&hash.finalize()[..16])
+        api::hex(&hasher.finalize()[..16])
     }
 }
 
-/// What an environment is made of.
+/// The parsed files that define an environment.
 #[derive(Clone)]
-struct Wanted {
+struct EnvironmentRequirements {
     file: PathBuf,
-    /// Of a project, it has only the file.
-    list: List,
-    /// The [`SETTINGS`] that exist, with their texts.
-    beside: Vec<(PathBuf, String)>,
+    /// The parsed list. For a project, this holds only the file's contents.
+    list: RequirementsList,
+    /// The paths and contents of the [`UV_CONFIG_FILES`] that exist.
+    config_files: Vec<(PathBuf, String)>,
     image: Option<AwsImage>,
-    /// Those that the file names.
-    pythons: Pythons,
-    /// Whether Cohort has chosen the versions, and not the user.
-    is_of_cohort: bool,
+    /// The Python versions that the file allows.
+    python_range: PythonVersionSet,
+    /// Whether Cohort chose the package versions, rather than the user.
+    is_pinned_by_cohort: bool,
 }
 
-impl Wanted {
-    fn read(file: &Path, places: &Places) -> io::Result<Self> {
-        let with_text = |path: PathBuf| list::read(&path).map(|text| (path, text));
-        let mut list = List::default();
-        match is_list(file) {
-            true => list = List::read(file, places)?,
-            false => list.files.push(with_text(file.to_owned())?),
+impl EnvironmentRequirements {
+    fn read(file: &Path, path_context: &PathContext) -> io::Result<Self> {
+        let read_with_path = |path: PathBuf| list::read_text(&path).map(|text| (path, text));
+        let mut list = RequirementsList::default();
+        match is_requirements_txt(file) {
+            true => list = RequirementsList::read(file, path_context)?,
+            false => list.files.push(read_with_path(file.to_owned())?),
         }
-        let beside = SETTINGS.iter().map(|name| file.with_file_name(name));
-        let beside = beside.filter(|path| path.exists() && path != file).map(with_text);
-        let own = file.parent().filter(|folder| folder.ends_with(OWN_FOLDER));
-        let image = own.map(|folder| AwsImage::read(folder, list.clone(), places)).transpose()?;
+
+        let config_files = UV_CONFIG_FILES.iter().map(|name| file.with_file_name(name));
+        let config_files =
+            config_files.filter(|path| path.exists() && path != file).map(read_with_path);
+        let image_dir = file.parent().filter(|folder| folder.ends_with(IMAGE_SPEC_DIR));
+        let image = image_dir
+            .map(|folder| AwsImage::read(folder, list.clone(), path_context))
+            .transpose()?;
+
         let text = list.files.first().map_or("", |(_, text)| text.as_str());
-        let counts = |line: &&str| is_list(file) || !line.trim_start().starts_with('#');
-        let pythons = text.lines().filter(counts).find_map(|line| Pythons::named(line, REQUIRES));
-        // The images that earlier releases have stored name no Pythons. They may have been compiled.
-        let is_of_cohort = pythons.is_some()
+        let may_declare_python =
+            |line: &&str| is_requirements_txt(file) || !line.trim_start().starts_with('#');
+        let python_range = text
+            .lines()
+            .filter(may_declare_python)
+            .find_map(|line| PythonVersionSet::from_setting(line, REQUIRES_PYTHON_KEY));
+        // Images stored by earlier releases declare no Python versions, and may have needed
+        // compiling.
+        let is_pinned_by_cohort = python_range.is_some()
             && match &image {
-                Some(image) => image.user.lines().next().is_none(),
-                None => own_list(text).is_some(),
+                Some(image) => image.user_packages.lines().next().is_none(),
+                None => builtin_list_name(text).is_some(),
             };
-        let (beside, pythons) =
-            (beside.collect::<io::Result<_>>()?, pythons.unwrap_or(Pythons::ANY));
-        Ok(Self { file: file.to_owned(), list, beside, image, pythons, is_of_cohort })
+
+        let config_files = config_files.collect::<io::Result<_>>()?;
+        let python_range = python_range.unwrap_or(PythonVersionSet::ANY);
+        Ok(Self {
+            file: file.to_owned(),
+            list,
+            config_files,
+            image,
+            python_range,
+            is_pinned_by_cohort,
+        })
     }
 
-    fn lists(&self) -> impl Iterator<Item = &List> {
-        [&self.list].into_iter().chain(self.image.iter().map(|image| &image.user))
+    fn lists(&self) -> impl Iterator<Item = &RequirementsList> {
+        [&self.list].into_iter().chain(self.image.iter().map(|image| &image.user_packages))
     }
 
     fn files(&self) -> impl Iterator<Item = &(PathBuf, String)> {
-        let of_image = self.image.iter().flat_map(|image| &image.files);
-        self.lists().flat_map(|list| &list.files).chain(&self.beside).chain(of_image)
+        let image_files = self.image.iter().flat_map(|image| &image.files);
+        self.lists().flat_map(|list| &list.files).chain(&self.config_files).chain(image_files)
     }
 
-    /// Whether it depends on more of this host than its [`files`](Self::files).
+    /// Returns whether the environment depends on local files other than its
+    /// [`files`](Self::files).
     fn has_local_packages(&self) -> bool {
-        if is_list(&self.file) {
-            return self.lists().flat_map(List::lines).any(|line| line.path().is_some());
+        if is_requirements_txt(&self.file) {
+            return self
+                .lists()
+                .flat_map(RequirementsList::lines)
+                .any(|line| line.path().is_some());
         }
-        let is_program = ["setup.py", "setup.cfg"].iter().any(|name| self.file.ends_with(name));
-        is_program || self.files().flat_map(|(_, text)| text.lines()).any(is_local)
+        let is_setuptools_project =
+            ["setup.py", "setup.cfg"].iter().any(|name| self.file.ends_with(name));
+        is_setuptools_project
+            || self.files().flat_map(|(_, text)| text.lines()).any(names_local_package)
     }
 
-    /// The same with other versions of the library that has pickled a model. A project cannot get any, and the version
-    /// that a user has pinned stays.
-    fn with(&self, lines: Vec<String>) -> Option<Self> {
-        let pythons = self.pythons.and(Pythons::OF_SERVER);
-        let mut all = Self { pythons, is_of_cohort: true, ..self.clone() };
-        let list = all.image.as_mut().map_or(&mut all.list, |image| &mut image.user);
+    /// Returns a copy with extra requirement lines for the library that pickled a model. Returns
+    /// `None` for a project, or if the user has pinned that library.
+    fn with_pickle_pins(&self, lines: Vec<String>) -> Option<Self> {
+        let python_range = self.python_range.intersection(PythonVersionSet::SUPPORTED_BY_SERVER);
+        let mut pinned_spec = Self { python_range, is_pinned_by_cohort: true, ..self.clone() };
+        let list = pinned_spec
+            .image
+            .as_mut()
+            .map_or(&mut pinned_spec.list, |image| &mut image.user_packages);
         let is_pinned = list.lines().any(|line| {
             let is_exact = line.text().split(';').next().is_some_and(|it| it.contains("=="));
-            is_exact && line.name().as_deref() == Some(pickles::LIBRARY)
+            is_exact && line.package_name().as_deref() == Some(pickles::SKLEARN_PACKAGE)
         });
-        list.requirements.extend(lines.into_iter().map(Line::Text));
-        (is_list(&self.file) && !is_pinned).then_some(all)
+        list.requirements.extend(lines.into_iter().map(RequirementLine::Text));
+        (is_requirements_txt(&self.file) && !is_pinned).then_some(pinned_spec)
     }
 
-    /// The options of the lists, without their packages.
-    fn options(&self) -> List {
-        let is_option = |line: &&Line| {
+    /// Returns the option lines of the lists, without the packages.
+    fn options(&self) -> RequirementsList {
+        let is_option = |line: &&RequirementLine| {
             let text = line.text();
-            let of_packages = ["--editable", "--require-hashes", "--requirement"];
-            text.starts_with("--") && !of_packages.iter().any(|it| text.starts_with(it))
+            let package_options = ["--editable", "--require-hashes", "--requirement"];
+            text.starts_with("--") && !package_options.iter().any(|it| text.starts_with(it))
         };
-        let mut list = List::default();
-        list.requirements.extend(self.lists().flat_map(List::lines).filter(is_option).cloned());
+        let mut list = RequirementsList::default();
+        list.requirements
+            .extend(self.lists().flat_map(RequirementsList::lines).filter(is_option).cloned());
         list
     }
 
-    /// Whether an option of a list, or the file of a project, has one of these words.
-    fn mentions(&self, words: &[&str]) -> bool {
-        let has = |text: &str| words.iter().any(|word| text.contains(word));
-        match is_list(&self.file) {
-            true => self.lists().flat_map(List::lines).any(|line| has(&line.text())),
-            false => self.files().any(|(_, text)| has(text)),
+    /// Returns whether a list line or project file contains any of `words`.
+    fn mentions_any(&self, words: &[&str]) -> bool {
+        let contains_any = |text: &str| words.iter().any(|word| text.contains(word));
+        match is_requirements_txt(&self.file) {
+            true => self
+                .lists()
+                .flat_map(RequirementsList::lines)
+                .any(|line| contains_any(&line.text())),
+            false => self.files().any(|(_, text)| contains_any(text)),
         }
     }
 
-    /// uv as it is for these packages.
-    fn installer<'a>(&self, uv: &Uv<'a>) -> Uv<'a> {
+    /// Returns a copy of `uv` configured for these requirements.
+    fn configure_uv<'a>(&self, uv: &Uv<'a>) -> Uv<'a> {
         let mut uv = uv.clone();
-        // The variable takes the place of that index. Without it, the packages of an image would come from PyPI.
-        if let Some((index, own)) = uv.variables.get_mut(indexes::UV_INDEX).zip(self.own_index()) {
-            *index = own.into();
+        // The variable would override the list's index. It cannot be removed, or an image's
+        // packages would come from PyPI.
+        if let Some((index, custom_url)) =
+            uv.variables.get_mut(indexes::UV_INDEX_VARIABLE).zip(self.custom_index())
+        {
+            *index = custom_url.into();
         }
         uv
     }
 
-    /// The index that a list puts in the place of PyPI.
-    fn own_index(&self) -> Option<String> {
-        let mut texts = self.lists().flat_map(List::lines).map(Line::text);
-        texts.find_map(|text| text.strip_prefix("--index-url ").map(str::to_owned))
+    /// Returns the index that a list uses instead of PyPI.
+    fn custom_index(&self) -> Option<String> {
+        let mut line_texts =
+            self.lists().flat_map(RequirementsList::lines).map(RequirementLine::text);
+        line_texts.find_map(|text| text.strip_prefix("--index-url ").map(str::to_owned))
     }
 
-    /// `scratch`: a folder for the lists that uv reads.
-    fn needs(&self, uv: &Uv, scratch: &Path) -> io::Result<Needs> {
+    /// Returns the constraints for choosing an interpreter. Writes the lists for uv to
+    /// `scratch_dir`.
+    fn interpreter_constraints(
+        &self,
+        uv: &Uv,
+        scratch_dir: &Path,
+    ) -> io::Result<InterpreterConstraints> {
         let alternatives = match &self.image {
-            Some(image) => image.alternatives(scratch)?,
-            None if is_list(&self.file) => vec![uv::arguments(&self.list, scratch)?],
+            Some(image) => image.alternatives(scratch_dir)?,
+            None if is_requirements_txt(&self.file) => {
+                vec![uv::write_install_args(&self.list, scratch_dir)?]
+            }
             None if self.is_locked() => {
-                fs::create_dir_all(scratch)?;
-                let list = keep::export(uv, &self.file, &scratch.join("locked.txt"))?;
-                vec![[uv::arguments(&list, scratch)?, vec!["--no-deps".into()]].concat()]
+                fs::create_dir_all(scratch_dir)?;
+                let list = bundle::export_project(uv, &self.file, &scratch_dir.join("locked.txt"))?;
+                vec![
+                    [uv::write_install_args(&list, scratch_dir)?, vec!["--no-deps".into()]]
+                        .concat(),
+                ]
             }
             None => vec![vec!["--requirement".into(), self.file.clone().into()]],
         };
-        let pinned = self.beside.iter().find(|(path, _)| path.ends_with(".python-version"));
+
+        let pinned_version =
+            self.config_files.iter().find(|(path, _)| path.ends_with(".python-version"));
         let is_version = |line: &&str| !line.is_empty() && !line.starts_with('#');
-        let pinned = pinned.and_then(|(_, text)| text.lines().map(str::trim).find(is_version));
-        Ok(Needs {
-            pythons: self.pythons,
-            is_binding: !self.file.ends_with("pyproject.toml"),
-            preferred: self.image.as_ref().map_or(Pythons::ANY, AwsImage::preferred),
-            pinned: pinned.map(str::to_owned),
+        let pinned_version =
+            pinned_version.and_then(|(_, text)| text.lines().map(str::trim).find(is_version));
+
+        Ok(InterpreterConstraints {
+            allowed_pythons: self.python_range,
+            is_range_enforced: !self.file.ends_with("pyproject.toml"),
+            preferred_pythons: self
+                .image
+                .as_ref()
+                .map_or(PythonVersionSet::ANY, AwsImage::preferred_pythons),
+            pinned_version: pinned_version.map(str::to_owned),
             alternatives,
             options: self.options(),
-            compiling: Compiling::of(self.is_of_cohort),
+            compile_policy: CompilePolicy::from_env(self.is_pinned_by_cohort),
         })
     }
 
@@ -442,58 +560,72 @@ impl Wanted {
 
     fn install(&self, uv: &Uv, environment: &Path) -> io::Result<()> {
         eprintln!("cluster: installing the packages of {}", self.file.display());
-        // It is deleted, because the variables in the lists may be secrets.
-        let scratch = tempfile::tempdir_in(environment.with_file_name(""))?;
-        let (uv, scratch) = (self.installer(uv), scratch.path());
-        let mut needs = self.needs(&uv, scratch)?;
-        let mut choice = interpreter::create(&uv, environment, &needs, scratch)?;
-        let mut result = self.install_choice(&uv, environment, &needs, &choice, scratch);
+        // Use a temporary folder, because variables expanded in the lists may be secrets.
+        let scratch_dir = tempfile::tempdir_in(environment.with_file_name(""))?;
+        let uv = self.configure_uv(uv);
+        let scratch_dir = scratch_dir.path();
+
+        let mut constraints = self.interpreter_constraints(&uv, scratch_dir)?;
+        let mut choice =
+            interpreter::create_compatible_venv(&uv, environment, &constraints, scratch_dir)?;
+        let mut result = self.install_choice(&uv, environment, &constraints, &choice, scratch_dir);
         if result.is_err() && choice.is_last_resort {
-            // An old Python may have wheels. Otherwise this says which one to install.
-            needs.compiling = Compiling::Failed;
-            choice = interpreter::create(&uv, environment, &needs, scratch)?;
-            result = self.install_choice(&uv, environment, &needs, &choice, scratch);
+            // An older Python may have wheels. If there is none, the error says which version to
+            // install.
+            constraints.compile_policy = CompilePolicy::AlreadyFailed;
+            choice =
+                interpreter::create_compatible_venv(&uv, environment, &constraints, scratch_dir)?;
+            result = self.install_choice(&uv, environment, &constraints, &choice, scratch_dir);
         }
+
         result.map_err(|error| {
-            let name = self.list.files.first().and_then(|(_, text)| own_list(text));
+            let name = self.list.files.first().and_then(|(_, text)| builtin_list_name(text));
             let name = name.map(|name| format!("Cohort's list `{name}`: ")).unwrap_or_default();
-            io::Error::other(name + &indexes::explained(error))
+            io::Error::other(name + &indexes::add_source_hint(error))
         })?;
+
         compile_bytecode(environment);
-        choice.note.map_or(Ok(()), |note| fs::write(environment.join(NOTE), note))
+        choice.note.map_or(Ok(()), |note| fs::write(environment.join(NOTE_FILE), note))
     }
 
     fn install_choice(
         &self,
         uv: &Uv,
         environment: &Path,
-        needs: &Needs,
-        choice: &Choice,
-        scratch: &Path,
+        constraints: &InterpreterConstraints,
+        choice: &InterpreterChoice,
+        scratch_dir: &Path,
     ) -> io::Result<()> {
         let mut uv = uv.clone();
         if choice.packages.iter().any(|package| package.name == "torch") {
-            uv = self.for_torch(uv, environment, needs, &choice.packages)?;
+            uv = self.configure_torch_backend(uv, environment, constraints, &choice.packages)?;
         }
-        let built = choice.packages.iter().filter(|package| package.is_built());
-        let built = Vec::from_iter(built.map(Package::pin)).join(", ");
-        let is_forbidden = needs.compiling == Compiling::Never;
-        if is_forbidden {
-            // Packages of pure Python can still be built.
+
+        let source_builds = choice.packages.iter().filter(|package| package.needs_build());
+        let source_builds = Vec::from_iter(source_builds.map(ResolvedPackage::pin)).join(", ");
+        let forbids_compiling = constraints.compile_policy == CompilePolicy::Never;
+        if forbids_compiling {
+            // Pure Python packages can still be built.
             uv.variables.extend(["CC", "CXX"].map(|name| (name, OsString::from("false"))));
         }
-        // Some packages do without their C code. For the others, one line says more than the output of their builds.
+
+        // Some packages build without their C extensions. For the rest, a one-line error is clearer
+        // than the build output.
         uv.is_quiet = choice.is_last_resort && !interpreter::has_compiler();
-        let line = format!("cluster: there is no wheel of {built} here: building from source code");
-        match is_forbidden {
-            _ if built.is_empty() || uv.is_quiet => {}
-            true => eprintln!("{line}, without a compiler"),
-            false => eprintln!("{line}; {COMPILE_VARIABLE}=0 forbids compiling"),
+        let build_message = format!(
+            "cluster: there is no wheel of {source_builds} here: building from source code"
+        );
+        match forbids_compiling {
+            _ if source_builds.is_empty() || uv.is_quiet => {}
+            true => eprintln!("{build_message}, without a compiler"),
+            false => eprintln!("{build_message}; {COMPILE_VARIABLE}=0 forbids compiling"),
         }
-        match self.install_packages(&uv, environment, needs, scratch) {
-            Ok(()) if uv.is_quiet => eprintln!("{line} has worked without a compiler"),
-            Err(error) if is_forbidden && !built.is_empty() => {
-                let advice = format!("if {built} needs a compiler, set {COMPILE_VARIABLE}=1");
+
+        match self.install_packages(&uv, environment, constraints, scratch_dir) {
+            Ok(()) if uv.is_quiet => eprintln!("{build_message} has worked without a compiler"),
+            Err(error) if forbids_compiling && !source_builds.is_empty() => {
+                let advice =
+                    format!("if {source_builds} needs a compiler, set {COMPILE_VARIABLE}=1");
                 return Err(io::Error::other(format!("{error} ({advice})")));
             }
             result => return result,
@@ -505,53 +637,62 @@ impl Wanted {
         &self,
         uv: &Uv,
         environment: &Path,
-        needs: &Needs,
-        scratch: &Path,
+        constraints: &InterpreterConstraints,
+        scratch_dir: &Path,
     ) -> io::Result<()> {
         if let Some(image) = &self.image {
-            return image.install(uv, environment, scratch);
+            return image.install(uv, environment, scratch_dir);
         }
-        // A lock has the addresses of its files.
-        let is_closed =
-            package_folder().is_some() || is_offline() && self.mentions(&["pythonhosted.org"]);
+
+        // A lock file has fixed URLs, so `uv sync` only works if they are reachable.
+        let lock_urls_unreachable =
+            package_folder().is_some() || is_offline() && self.mentions_any(&["pythonhosted.org"]);
         let mut command;
-        if self.is_locked() && !is_closed {
+        if self.is_locked() && !lock_urls_unreachable {
             command = uv.command(&["sync", "--frozen", "--no-install-project", "--project"]);
             command.arg(self.file.with_file_name(".")).arg("--python").arg(environment);
             command.env("UV_PROJECT_ENVIRONMENT", environment);
         } else {
-            command = uv.install(environment, &needs.alternatives.concat());
+            command = uv.install_command(environment, &constraints.alternatives.concat());
         }
-        let has_flag = command.get_args().any(|word| word == "--refresh");
-        command.args((self.has_local_packages() && !has_flag).then_some("--refresh"));
+
+        let has_refresh_flag = command.get_args().any(|word| word == "--refresh");
+        command.args((self.has_local_packages() && !has_refresh_flag).then_some("--refresh"));
         uv.run(command)
     }
 
-    /// Whether nothing in the files says where PyTorch comes from.
-    fn leaves_torch_open(&self) -> bool {
+    /// Returns whether the requirements leave PyTorch's source unspecified.
+    fn can_choose_torch_build(&self) -> bool {
         let words = ["index-url", "--no-index", "--find-links", "--hash", "tool.uv"];
-        !self.is_locked() && !self.mentions(&words) && torch::may_choose()
+        !self.is_locked() && !self.mentions_any(&words) && torch::can_choose_backend()
     }
 
-    /// uv with the build of PyTorch that fits this host, if that can be had. `usual`: the packages without it.
-    fn for_torch<'a>(
+    /// Configures uv for the PyTorch build that matches this host, if available. `default_packages`
+    /// is the resolution without that build.
+    fn configure_torch_backend<'a>(
         &self,
         uv: Uv<'a>,
         environment: &Path,
-        needs: &Needs,
-        usual: &[Package],
+        constraints: &InterpreterConstraints,
+        default_packages: &[ResolvedPackage],
     ) -> io::Result<Uv<'a>> {
-        if self.leaves_torch_open() {
-            let (backend, mut fitting) = (torch::backend(), uv.clone());
+        if self.can_choose_torch_build() {
+            let backend = torch::detect_backend();
+            let mut uv_with_backend = uv.clone();
             eprintln!("cluster: asking download.pytorch.org for the build `{backend}` of PyTorch");
-            fitting.variables.insert(torch::BACKEND, backend.into());
-            let mut all = needs.alternatives.iter().take(2);
-            if all.any(|what| fitting.resolve(environment, None, what).is_ok()) {
-                return torch::mark(environment).map(|()| fitting);
+            uv_with_backend.variables.insert(torch::BACKEND_VARIABLE, backend.into());
+            let mut alternatives = constraints.alternatives.iter().take(2);
+            if alternatives
+                .any(|arguments| uv_with_backend.resolve(environment, None, arguments).is_ok())
+            {
+                return torch::record_host_kind(environment).map(|()| uv_with_backend);
             }
             eprintln!("cluster: that has failed, so PyTorch comes from PyPI");
         }
-        if torch::cuda() == Some(12) && usual.iter().any(|it| it.name.ends_with("-cu13")) {
+
+        if torch::cuda_major_version() == Some(12)
+            && default_packages.iter().any(|it| it.name.ends_with("-cu13"))
+        {
             eprintln!(
                 "cluster: warning: this PyTorch needs CUDA 13, but the driver has 12, so it cannot use the GPUs: \
                  install driver 580, or provide its build `cu126`"
@@ -560,72 +701,94 @@ impl Wanted {
         Ok(uv)
     }
 
-    /// Says so if the environment of an image has other versions than the image.
-    fn print_note(&self, environment: &Path) {
+    /// Prints a note if the package versions differ from those of the AWS image.
+    fn print_version_note(&self, environment: &Path) {
         let note = self.image.as_ref().and_then(|image| {
-            image.note(installed::python_of(environment)?, &installed::of_environment(environment))
+            image.version_note(
+                installed::python_version(environment)?,
+                &installed::environment_packages(environment),
+            )
         });
         if let Some(note) = note {
             eprintln!("cluster: {note}");
         }
     }
 
-    /// Changes the packages of an environment to those of an earlier run. They come from the same indexes.
-    fn restore(&self, uv: &Uv, environment: &Path, former: &Packages) -> io::Result<()> {
-        eprintln!("{RESTORING}");
-        let found = installed::of_environment(environment);
-        let (mut uv, mut list) = (self.installer(uv), self.options());
-        // A build such as `2.15.0+cpu` is only in the index of PyTorch.
-        let build = former.get("torch").and_then(|version| version.split_once('+'));
-        if let Some((_, build)) = build.filter(|_| self.leaves_torch_open()) {
-            uv.variables.insert(torch::BACKEND, build.into());
+    /// Changes an environment's packages to match the original run, using the same indexes.
+    fn restore_packages(
+        &self,
+        uv: &Uv,
+        environment: &Path,
+        original_packages: &PackageVersions,
+    ) -> io::Result<()> {
+        eprintln!("{RESTORING_MESSAGE}");
+        let current_packages = installed::environment_packages(environment);
+        let mut uv = self.configure_uv(uv);
+        let mut list = self.options();
+
+        // A build such as `2.15.0+cpu` exists only in PyTorch's index.
+        let build = original_packages.get("torch").and_then(|version| version.split_once('+'));
+        if let Some((_, build)) = build.filter(|_| self.can_choose_torch_build()) {
+            uv.variables.insert(torch::BACKEND_VARIABLE, build.into());
         }
-        list.requirements.extend(installed::missing(former, &found).into_iter().map(Line::Text));
-        let scratch = environment.join("lists");
-        let mut install = uv.install(environment, &uv::arguments(&list, &scratch)?);
+
+        list.requirements.extend(
+            installed::missing_pins(original_packages, &current_packages)
+                .into_iter()
+                .map(RequirementLine::Text),
+        );
+        let scratch_dir = environment.join("lists");
+        let mut install =
+            uv.install_command(environment, &uv::write_install_args(&list, &scratch_dir)?);
         install.arg("--no-deps");
         run(install).map_err(io::Error::other)?;
-        fs::remove_dir_all(scratch)?;
+        fs::remove_dir_all(scratch_dir)?;
         compile_bytecode(environment);
-        let added: Vec<&String> = found.keys().filter(|name| !former.contains_key(*name)).collect();
-        if added.is_empty() {
+
+        let extra_packages: Vec<&String> =
+            current_packages.keys().filter(|name| !original_packages.contains_key(*name)).collect();
+        if extra_packages.is_empty() {
             return Ok(());
         }
+
         let mut uninstall = uv.command(&["pip", "uninstall", "--python"]);
-        uninstall.arg(environment).args(added);
+        uninstall.arg(environment).args(extra_packages);
         run(uninstall).map_err(io::Error::other)
     }
 }
 
-/// The name of Cohort's own list with this text.
-fn own_list(text: &str) -> Option<&'static str> {
-    python::lists().find(|(_, path)| python::file(path) == Some(text)).map(|(name, _)| name)
+/// Returns the name of the built-in requirements list whose contents equal `text`.
+fn builtin_list_name(text: &str) -> Option<&'static str> {
+    python::requirement_files()
+        .find(|(_, path)| python::file(path) == Some(text))
+        .map(|(name, _)| name)
 }
 
-/// Whether a file is a requirements.txt, which describes no project.
-fn is_list(file: &Path) -> bool {
-    let kind = file.extension().and_then(OsStr::to_str);
-    !matches!(kind, Some("toml" | "lock" | "py" | "cfg"))
+/// Returns whether a file is in requirements.txt format, as opposed to a project file.
+fn is_requirements_txt(file: &Path) -> bool {
+    let extension = file.extension().and_then(OsStr::to_str);
+    !matches!(extension, Some("toml" | "lock" | "py" | "cfg"))
 }
 
-/// A file with requirements, those that it includes and those that describe the project beside it, with their texts.
+/// Returns the paths and contents of a requirements file, the files it includes and the project
+/// files next to it.
 ///
 /// # Errors
-/// If one of them cannot be read.
-pub fn requirements(file: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    Ok(Wanted::read(file, &Places::default())?.files().cloned().collect())
+/// Fails if a file cannot be read.
+pub fn read_requirement_files(file: &Path) -> io::Result<Vec<(PathBuf, String)>> {
+    Ok(EnvironmentRequirements::read(file, &PathContext::default())?.files().cloned().collect())
 }
 
-/// Whether a line of a pyproject.toml or uv.lock names a package on this host, or a file with the dependencies.
-fn is_local(line: &str) -> bool {
+/// Returns whether a pyproject.toml or uv.lock line refers to a local package or dependency file.
+fn names_local_package(line: &str) -> bool {
     let line = line.split('#').next().unwrap_or(line).replace(' ', "").replace('\'', "\"");
-    let contains = ["@file:", "@.", "@/", "workspace=true", "dependencies={file="];
+    let local_markers = ["@file:", "@.", "@/", "workspace=true", "dependencies={file="];
     let is_path = |key: &str| {
         // `.` is the project itself, which is not installed.
         let value = line.split_once(key).map(|(_, value)| value);
         value.is_some_and(|value| !value.starts_with(".\""))
     };
-    contains.iter().any(|part| line.contains(part))
+    local_markers.iter().any(|marker| line.contains(marker))
         || ["path=\"", "editable=\"", "directory=\""].into_iter().any(is_path)
 }
 
@@ -634,7 +797,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_option_of_a_list_names_its_index() {
+    fn only_index_url_option_sets_custom_index() {
         let folder = tempfile::tempdir().expect("a folder");
         for (name, text, expected) in [
             ("a.txt", "six\n-i http://a/simple\n", Some("http://a/simple")),
@@ -643,8 +806,9 @@ mod tests {
         ] {
             let file = folder.path().join(name);
             fs::write(&file, text).expect("written");
-            let wanted = Wanted::read(&file, &Places::default()).expect("readable");
-            assert_eq!(wanted.own_index().as_deref(), expected, "{text}");
+            let package_spec =
+                EnvironmentRequirements::read(&file, &PathContext::default()).expect("readable");
+            assert_eq!(package_spec.custom_index().as_deref(), expected, "{text}");
         }
     }
 
@@ -653,30 +817,36 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let write =
             |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("written");
-        let hash_of = |file: &str, command: &str, place: &str, is_fresh| {
-            let (requirements, command) = (folder.path().join(file), command.to_owned());
-            let places = Places { folder: place.into(), mounts: Vec::new() };
-            let wanted = Wanted::read(&requirements, &places).expect("readable");
+        let hash_of = |file: &str, command: &str, working_dir: &str, is_fresh| {
+            let requirements = folder.path().join(file);
+            let command = command.to_owned();
+            let path_context = PathContext { working_dir: working_dir.into(), mounts: Vec::new() };
+            let package_spec =
+                EnvironmentRequirements::read(&requirements, &path_context).expect("readable");
             let cache = HostCache(PathBuf::new());
-            let of = PythonEnvironment { cache, requirements, command, is_fresh };
-            Located { of, places }.hash(&wanted)
+            let spec = PythonEnvironment { cache, requirements, command, is_fresh };
+            ResolvedEnvironment { spec, path_context }.cache_key(&package_spec)
         };
         let hash = |command: &str, is_fresh| hash_of("requirements.txt", command, "/", is_fresh);
+
         write("requirements.txt", "numpy\n-r more.txt\n");
         write("more.txt", "six");
-        let first = hash("a", false);
-        assert_eq!(first, hash("b", false));
-        assert_ne!(first, hash("b", true));
+        let initial_hash = hash("a", false);
+        assert_eq!(initial_hash, hash("b", false));
+        assert_ne!(initial_hash, hash("b", true));
+
         write("more.txt", "six==1.16");
-        assert_ne!(first, hash("a", false));
+        assert_ne!(initial_hash, hash("a", false));
         write("more.txt", "six # comment\n-c https://host/constraints.txt\n");
         assert_eq!(hash("a", false), hash("b", false));
-        // A package on this host may change, also when an endpoint gets another model.
+
+        // A local package may change, for example when an endpoint gets a new model.
         for local in ["-e ./library", "mine @ ./mine", "mine-1.whl", "lib/mine", "-f wheels"] {
             write("more.txt", local);
             assert_ne!(hash("a", false), hash("b", false), "{local}");
             assert_ne!(hash("a", false), hash_of("requirements.txt", "a", "/new", false));
         }
+
         for (text, is_shared) in [
             ("source = { editable = \".\" }", true),
             ("mine = { path = '../mine' }", false),

@@ -1,9 +1,10 @@
-//! The program of a replica. If it is a server, it gets TCP ports of its own.
+//! Launches the process behind a serving replica, and gives it private TCP ports if it is a server.
 //!
-//! SageMaker's servers listen on port 8080 of all addresses, and many on further fixed ports. In a network namespace they
-//! would lose their outgoing connections, unless root or a helper program routed them. So a server stays in the host's
-//! network, and this process stays its parent: it binds the server's sockets to free ports of the loopback address, and
-//! sends the server's own connections there.
+//! SageMaker servers listen on port 8080 of all addresses, and often on other fixed ports. In a
+//! network namespace they would lose outgoing connections unless root or a helper routed them. So
+//! the server stays in the host's network, with this process as its parent. The parent intercepts
+//! `bind` to move the server's sockets to free loopback ports, and `connect` to send the server's
+//! connections to itself there.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,7 +17,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::{fs, io, thread};
 
-use api::exec::Replica;
+use api::exec::ReplicaSettings;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, raise};
@@ -26,215 +27,253 @@ use nix::sys::socket::{
     getsockopt, setsockopt, socket,
 };
 
-use super::seccomp::{Call, Calls, end_with_parent};
+use super::seccomp::{PendingSyscall, SyscallListener, kill_on_parent_exit};
 
 /// The port of SageMaker's containers.
-const USUAL_PORT: u16 = 8080;
+const SAGEMAKER_PORT: u16 = 8080;
 /// Variables that name the port.
 const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
 
 /// Starts a program for a replica.
 pub(super) trait ReplicaLauncher {
-    /// For a server that will be isolated: the port of the host at which its replica reaches it.
-    fn door(&self) -> Option<io::Result<TcpListener>>;
+    /// Binds the host port through which the replica reaches a network-isolated server. Returns
+    /// `None` if this is not a server.
+    fn bind_host_listener(&self) -> Option<io::Result<TcpListener>>;
 
-    /// Runs the program, and ends as it does. Returns why it cannot be started.
-    fn run(&self, command: Command, door: Option<TcpListener>) -> io::Error;
+    /// Runs `command` and exits with its status. Returns only if it cannot be started.
+    fn run(&self, command: Command, host_listener: Option<TcpListener>) -> io::Error;
 
-    /// Tells the replica that the program starts, and on which port it listens.
-    fn report(&self, port: u16);
+    /// Notifies the replica that the process is starting, and of the port it will listen on.
+    fn report_started(&self, port: u16);
 }
 
-impl ReplicaLauncher for Replica {
-    fn door(&self) -> Option<io::Result<TcpListener>> {
+impl ReplicaLauncher for ReplicaSettings {
+    fn bind_host_listener(&self) -> Option<io::Result<TcpListener>> {
         self.is_server.then(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
     }
 
-    fn run(&self, mut command: Command, door: Option<TcpListener>) -> io::Error {
+    fn run(&self, mut command: Command, host_listener: Option<TcpListener>) -> io::Error {
         if !self.is_server {
-            self.report(0);
+            self.report_started(0);
             return command.exec();
         }
+
         let serve = || {
-            let (seen, port, _claimed) = match redirect() {
-                Ok(port) => (USUAL_PORT, port, None),
+            let (visible_port, port, _port_lock) = match start_port_redirection() {
+                Ok(port) => (SAGEMAKER_PORT, port, None),
                 Err(error) => {
-                    let (port, claimed) = claim(USUAL_PORT).or_else(|_| claim(0))?;
+                    let (port, port_lock) =
+                        claim_port(SAGEMAKER_PORT).or_else(|_| claim_port(0))?;
                     eprintln!(
                         "cluster: this host cannot give the server ports of its own ({error}); it must listen on \
                          $SAGEMAKER_BIND_TO_PORT, which is {port}, and other hosts may reach it there"
                     );
-                    (port, port, Some(claimed))
+                    (port, port, Some(port_lock))
                 }
             };
-            end_with_parent(command.envs(PORT_VARIABLES.map(|name| (name, seen.to_string()))));
-            self.report(door.map_or(Ok(port), |door| pass_on(door, port))?);
+
+            kill_on_parent_exit(
+                command.envs(PORT_VARIABLES.map(|name| (name, visible_port.to_string()))),
+            );
+            self.report_started(
+                host_listener
+                    .map_or(Ok(port), |host_listener| forward_connections(host_listener, port))?,
+            );
             command.status()
         };
+
         let status = match serve() {
             Ok(status) => status,
             Err(error) => return error,
         };
+
         let signal = status.signal().unwrap_or(0);
-        // This process may ignore the signal.
+        // Die from the same signal as the child. If this process ignores it, fall through to
+        // `exit`.
         let _ = Signal::try_from(signal).and_then(raise);
         std::process::exit(status.code().unwrap_or(128 + signal))
     }
 
-    fn report(&self, port: u16) {
-        // The replica may have ended, or listened to another of its processes.
+    fn report_started(&self, port: u16) {
+        // Errors are ignored: the replica may have exited, or taken the report from another of its
+        // processes.
         let _ = fs::write(format!("/proc/self/fd/{}", self.pipe), port.to_be_bytes());
         let _ = nix::unistd::close(self.pipe);
     }
 }
 
-/// Joins each connection to `door` with one to a port in the network of this process. Returns the number of `door`.
-fn pass_on(door: TcpListener, port: u16) -> io::Result<u16> {
-    let number = door.local_addr()?.port();
-    let copy = |from: &TcpStream, to: &TcpStream| {
-        let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+/// Forwards connections from `host_listener` to `port` in this process's network. Returns the
+/// listener's port.
+fn forward_connections(host_listener: TcpListener, port: u16) -> io::Result<u16> {
+    let host_port = host_listener.local_addr()?.port();
+    let spawn_copy = |from: &TcpStream, to: &TcpStream| {
+        let mut from = from.try_clone()?;
+        let mut to = to.try_clone()?;
         to.set_nodelay(true)?;
         thread::Builder::new().spawn(move || {
             let _ = io::copy(&mut from, &mut to);
             let _ = to.shutdown(Shutdown::Write);
         })
     };
+
     thread::Builder::new().name("door".into()).spawn(move || {
-        for outer in door.incoming().flatten() {
+        for client in host_listener.incoming().flatten() {
             // If the server does not listen yet, the replica sees that its connection is closed.
-            let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
-                .and_then(|inner| copy(&outer, &inner).and_then(|_| copy(&inner, &outer)));
+            let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).and_then(|server| {
+                spawn_copy(&client, &server).and_then(|_| spawn_copy(&server, &client))
+            });
         }
     })?;
-    Ok(number)
+    Ok(host_port)
 }
 
-/// Chooses a port of the host for a program. Other replicas do not choose it while the socket is open.
-fn claim(port: u16) -> io::Result<(u16, UnixListener)> {
+/// Claims a host port. Other replicas avoid the port while the returned socket is open.
+fn claim_port(port: u16) -> io::Result<(u16, UnixListener)> {
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr()?.port();
     let name = net::SocketAddr::from_abstract_name(format!("cohort port {port}"))?;
     Ok((port, UnixListener::bind_addr(&name)?))
 }
 
-/// Gives what this thread starts ports of its own. Returns the port of the host that it sees as 8080.
-fn redirect() -> io::Result<u16> {
-    let usual = Port::reserve()?;
-    let number = usual.number;
+/// Gives this thread's children private ports. Returns the host port that they see as 8080.
+fn start_port_redirection() -> io::Result<u16> {
+    let main_port = ReservedPort::reserve()?;
+    let host_port = main_port.number;
+
     let interfaces = getifaddrs()?.filter_map(|interface| interface.address);
-    let own = interfaces.filter_map(|address| {
+    let local_addresses = interfaces.filter_map(|address| {
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
     });
-    let ports = Ports { known: BTreeMap::from([(USUAL_PORT, usual)]), own: own.collect() };
-    let (sender, intercepted) = mpsc::channel();
-    // It starts first, so that its own calls are not intercepted.
+    let redirector = PortRedirector {
+        mapped_ports: BTreeMap::from([(SAGEMAKER_PORT, main_port)]),
+        local_addresses: local_addresses.collect(),
+    };
+
+    let (sender, receiver) = mpsc::channel();
+    // Start the handler thread before installing the filter, so that its own calls are not
+    // intercepted.
     thread::Builder::new().name("ports".into()).spawn(move || {
-        if let Ok(calls) = intercepted.recv() {
-            ports.answer_all(&calls);
+        if let Ok(listener) = receiver.recv() {
+            redirector.handle_calls(&listener);
         }
     })?;
-    sender.send(Calls::intercept()?).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(number)
+
+    sender
+        .send(SyscallListener::intercept_sockets()?)
+        .map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(host_port)
 }
 
-/// The ports of a server.
-struct Ports {
-    /// By the numbers that the server uses.
-    known: BTreeMap<u16, Port>,
+/// Maps the ports that a server requests to reserved loopback ports.
+struct PortRedirector {
+    /// Keyed by the port number that the server uses.
+    mapped_ports: BTreeMap<u16, ReservedPort>,
     /// The addresses of this host.
-    own: Vec<IpAddr>,
+    local_addresses: Vec<IpAddr>,
 }
 
 /// A port of the host's loopback address.
-struct Port {
+struct ReservedPort {
     number: u16,
     /// Whether the server listens on `::1`, too.
     has_v6: bool,
-    /// It does not listen, so the server can share the port. The kernel gives it to nobody else.
-    _reserved: OwnedFd,
+    /// Keeps the kernel from assigning the port elsewhere. This socket does not listen, so the
+    /// server can share the port.
+    _reservation: OwnedFd,
 }
 
-impl Port {
+impl ReservedPort {
     fn reserve() -> Result<Self, Errno> {
-        let reserved = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-        bind(reserved.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0))?;
-        setsockopt(&reserved, ReuseAddr, &true)?;
-        let number = getsockname::<SockaddrIn>(reserved.as_raw_fd())?.port();
-        Ok(Self { number, has_v6: false, _reserved: reserved })
+        let reservation =
+            socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+        bind(reservation.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0))?;
+        setsockopt(&reservation, ReuseAddr, &true)?;
+        let number = getsockname::<SockaddrIn>(reservation.as_raw_fd())?.port();
+        Ok(Self { number, has_v6: false, _reservation: reservation })
     }
 }
 
-impl Ports {
-    fn answer_all(mut self, calls: &Calls) {
+impl PortRedirector {
+    fn handle_calls(mut self, listener: &SyscallListener) {
         thread::scope(|scope| {
             loop {
-                let call = calls.next().unwrap_or_else(|error| {
+                let call = listener.receive().unwrap_or_else(|error| {
                     eprintln!("cluster: cannot redirect the ports of the server: {error}");
                     std::process::exit(1)
                 });
-                match self.redirected(calls, &call) {
-                    Ok(None) => calls.answer(&call, None),
-                    Err(error) => calls.answer(&call, Some(Err(error))),
-                    Ok(Some((socket, to))) if call.is_bind() => {
-                        calls.answer(&call, Some(bind_shared(socket, to)));
+                match self.redirect_target(listener, &call) {
+                    Ok(None) => listener.respond(&call, None),
+                    Err(error) => listener.respond(&call, Some(Err(error))),
+                    Ok(Some((socket, target))) if call.is_bind() => {
+                        listener.respond(&call, Some(bind_shared(socket, target)));
                     }
-                    // It blocks while the server accepts no connections.
-                    Ok(Some((socket, to))) => drop(scope.spawn(move || {
-                        let connected = connect(socket.as_raw_fd(), &SockaddrStorage::from(to));
+                    // Use a thread, because `connect` blocks while the server is not accepting
+                    // connections.
+                    Ok(Some((socket, target))) => drop(scope.spawn(move || {
+                        let result = connect(socket.as_raw_fd(), &SockaddrStorage::from(target));
                         drop(socket);
-                        calls.answer(&call, Some(connected));
+                        listener.respond(&call, Some(result));
                     })),
                 }
             }
         })
     }
 
-    /// The socket of a call and the address that it gets, unless the call stays as it is.
-    fn redirected(
+    /// Returns the call's socket and its new address, or `None` if the call should proceed
+    /// unchanged.
+    fn redirect_target(
         &mut self,
-        calls: &Calls,
-        call: &Call,
+        listener: &SyscallListener,
+        call: &PendingSyscall,
     ) -> Result<Option<(OwnedFd, SocketAddr)>, Errno> {
-        let Some(asked) = parse_address(&call.address()).filter(|asked| asked.port() != 0) else {
+        let Some(requested) =
+            parse_address(&call.address()).filter(|requested| requested.port() != 0)
+        else {
             return Ok(None);
         };
-        let ip = asked.ip().to_canonical();
-        let is_here = ip.is_loopback() || ip.is_unspecified() || self.own.contains(&ip);
-        if !(is_here && (call.is_bind() || self.known.contains_key(&asked.port()))) {
+
+        let ip = requested.ip().to_canonical();
+        let is_local =
+            ip.is_loopback() || ip.is_unspecified() || self.local_addresses.contains(&ip);
+        if !(is_local && (call.is_bind() || self.mapped_ports.contains_key(&requested.port()))) {
             return Ok(None);
         }
-        let socket = calls.socket(call).map_err(|_| Errno::EBADF)?;
+
+        let socket = listener.socket(call).map_err(|_| Errno::EBADF)?;
         if getsockopt(&socket, sockopt::SockType) != Ok(SockType::Stream) {
             return Ok(None);
         }
-        let port = match self.known.entry(asked.port()) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Port::reserve()?),
+
+        let port = match self.mapped_ports.entry(requested.port()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(ReservedPort::reserve()?),
         };
         let is_v6 = ip.is_ipv6()
             && (getsockopt(&socket, Ipv6V6Only)?
                 || if call.is_bind() { !ip.is_unspecified() } else { port.has_v6 });
         port.has_v6 |= is_v6 && call.is_bind();
-        let to: IpAddr = match asked {
+
+        let target_ip: IpAddr = match requested {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
             SocketAddr::V6(_) if is_v6 => Ipv6Addr::LOCALHOST.into(),
             SocketAddr::V6(_) => Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(),
         };
-        Ok(Some((socket, SocketAddr::new(to, port.number))))
+        Ok(Some((socket, SocketAddr::new(target_ip, port.number))))
     }
 }
 
 /// Binds a socket to a reserved port.
-fn bind_shared(socket: OwnedFd, to: SocketAddr) -> Result<(), Errno> {
-    let to = SockaddrStorage::from(to);
-    // A signal has made the caller repeat its call.
-    if getsockname(socket.as_raw_fd()) == Ok(to) {
+fn bind_shared(socket: OwnedFd, target: SocketAddr) -> Result<(), Errno> {
+    let target = SockaddrStorage::from(target);
+    // Already bound: a signal made the caller restart its call.
+    if getsockname(socket.as_raw_fd()) == Ok(target) {
         return Ok(());
     }
+
     setsockopt(&socket, ReuseAddr, &true)?;
     // Hosts without IPv6 have no `::1`.
     setsockopt(&socket, IpFreebind, &true)?;
-    bind(socket.as_raw_fd(), &to)
+    bind(socket.as_raw_fd(), &target)
 }
 
 /// Reads a `sockaddr_in` or `sockaddr_in6`.
@@ -254,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_internet_addresses_are_read() {
+    fn only_complete_ip_addresses_are_parsed() {
         let family = |family: i32| (family as u16).to_ne_bytes();
         let v4 = [&family(libc::AF_INET)[..], &[0x1f, 0x90, 10, 0, 0, 1]].concat();
         let loopback = Ipv6Addr::LOCALHOST.octets();
@@ -263,6 +302,7 @@ mod tests {
             assert_eq!(parse_address(&bytes), expected.parse().ok());
             assert!((0..bytes.len()).all(|length| parse_address(&bytes[..length]).is_none()));
         }
+
         let path = [&family(libc::AF_UNIX)[..], b"/tmp/gunicorn.sock"].concat();
         assert_eq!(parse_address(&path), None);
     }

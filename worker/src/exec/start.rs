@@ -1,4 +1,4 @@
-//! Which program of an image runs, and in which folder.
+//! Determines the command line and working directory of a container.
 //!
 //! Source: "How Amazon SageMaker AI Runs Your Training Image" and "… Your Processing Container Image" in SageMaker's
 //! developer guide.
@@ -15,30 +15,34 @@ use serde::{Deserialize, Serialize};
 use super::image::ImageConfig;
 
 /// Where SageMaker's toolkits look for the user's script.
-pub(super) const CODE: &str = "/opt/ml/code";
-/// The program of these toolkits.
-const TRAIN: &str = "train";
-/// It names one of these packages near its beginning.
-const TOOLKITS: [&str; 2] = ["sagemaker_training", "sagemaker_containers"];
-const BEGINNING_BYTES: u64 = 4096;
+pub(super) const CODE_DIR: &str = "/opt/ml/code";
+/// The toolkits' entry point.
+const TRAIN_EXECUTABLE: &str = "train";
+/// A toolkit's `train` script mentions one of these packages near its start.
+const TOOLKIT_PACKAGES: [&str; 2] = ["sagemaker_training", "sagemaker_containers"];
+const HEADER_BYTES: u64 = 4096;
 
-/// What the words of a command mean in an image.
+/// How a command's arguments combine with an image's entrypoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Start {
-    /// They follow the entrypoint, in the folder of the command. Without any, the image's own command runs in its own folder.
+pub(crate) enum StartMode {
+    /// Appends the arguments to the entrypoint, in the command's folder. Without arguments, runs
+    /// the image's `CMD` in the image's folder.
     Command,
-    /// There are none, so `train` or `serve` follows the entrypoint, in the image's folder.
+    /// The user gave no arguments, so `train` or `serve` follows the entrypoint, in the image's
+    /// folder.
     Implied,
-    /// They follow the entrypoint, in the image's folder: `docker run IMAGE WORDS`.
+    /// Appends the arguments to the entrypoint, in the image's folder, like
+    /// `docker run IMAGE ARGS`.
     Arguments,
-    /// They replace the entrypoint and its arguments, in the image's folder: `docker run --entrypoint`.
+    /// Replaces the entrypoint and its arguments, in the image's folder, like
+    /// `docker run --entrypoint`.
     Entrypoint,
-    /// They call a script in the folder of the command, which is copied to [`CODE`].
+    /// Runs a script from the command's folder, which is copied to [`CODE_DIR`].
     Script,
 }
 
-impl Start {
-    pub(crate) fn of(spec: &CommandSpec) -> Self {
+impl StartMode {
+    pub(crate) fn from_spec(spec: &CommandSpec) -> Self {
         let Some(request) = &spec.request else {
             return if spec.sagemaker && spec.argv.is_empty() {
                 Self::Implied
@@ -46,43 +50,51 @@ impl Start {
                 Self::Command
             };
         };
-        let has = |member: &str| {
-            let parts = ["AlgorithmSpecification", "AppSpecification"];
-            parts.iter().any(|part| request[part][member][0].is_string())
+
+        let has_field = |field: &str| {
+            let sections = ["AlgorithmSpecification", "AppSpecification"];
+            sections.iter().any(|section| request[section][field][0].is_string())
         };
-        if has("ContainerEntrypoint") {
+        if has_field("ContainerEntrypoint") {
             Self::Entrypoint
-        } else if has("ContainerArguments") || spec.source.is_none() {
+        } else if has_field("ContainerArguments") || spec.source.is_none() {
             Self::Arguments
         } else {
             Self::Script
         }
     }
 
-    /// The whole command line, and its folder unless that is the folder of the command. `find`: the path of a program.
-    pub(super) fn line(
+    /// Returns the full command line and its working directory, where `None` means the command's
+    /// folder.
+    pub(super) fn command_line(
         self,
         argv: &[String],
         image: &ImageConfig,
-        find: &dyn Fn(&str) -> Option<PathBuf>,
+        find_executable: &dyn Fn(&str) -> Option<PathBuf>,
     ) -> (Vec<String>, Option<PathBuf>) {
-        let own = image.working_dir.as_deref().filter(|folder| !folder.as_os_str().is_empty());
-        let in_root = Path::new("/").join(own.unwrap_or(Path::new("")));
-        // `ENTRYPOINT [""]` removes that of the base image.
-        let entrypoint = image.entrypoint.as_deref().filter(|words| *words != [""]);
-        let after_entrypoint = |words: &[String]| {
-            let words =
-                if words.is_empty() { image.cmd.as_deref().unwrap_or_default() } else { words };
-            [entrypoint.unwrap_or_default(), words].concat()
+        let working_dir =
+            image.working_dir.as_deref().filter(|folder| !folder.as_os_str().is_empty());
+        let image_dir = Path::new("/").join(working_dir.unwrap_or(Path::new("")));
+
+        // `ENTRYPOINT [""]` clears the base image's entrypoint.
+        let entrypoint = image.entrypoint.as_deref().filter(|args| *args != [""]);
+        let after_entrypoint = |args: &[String]| {
+            let args =
+                if args.is_empty() { image.cmd.as_deref().unwrap_or_default() } else { args };
+            [entrypoint.unwrap_or_default(), args].concat()
         };
+
         match self {
-            Self::Command => {
-                (after_entrypoint(argv), (argv.is_empty() && own.is_some()).then_some(in_root))
-            }
-            Self::Implied | Self::Arguments => (after_entrypoint(argv), Some(in_root)),
-            Self::Entrypoint => (argv.to_vec(), Some(in_root)),
-            Self::Script if find(TRAIN).is_some_and(|train| is_toolkit(&train)) => {
-                (after_entrypoint(&[TRAIN.to_owned()]), Some(in_root))
+            Self::Command => (
+                after_entrypoint(argv),
+                (argv.is_empty() && working_dir.is_some()).then_some(image_dir),
+            ),
+            Self::Implied | Self::Arguments => (after_entrypoint(argv), Some(image_dir)),
+            Self::Entrypoint => (argv.to_vec(), Some(image_dir)),
+            Self::Script
+                if find_executable(TRAIN_EXECUTABLE).is_some_and(|train| is_toolkit(&train)) =>
+            {
+                (after_entrypoint(&[TRAIN_EXECUTABLE.to_owned()]), Some(image_dir))
             }
             Self::Script => {
                 if entrypoint.is_some() {
@@ -90,16 +102,20 @@ impl Start {
                         "cluster: the image has no sagemaker-training, so the script runs instead of its ENTRYPOINT"
                     );
                 }
+
                 let mut argv = argv.to_vec();
-                if let Some(runner) = argv.first_mut().filter(|runner| find(runner).is_none()) {
-                    let others = [("python", "python3"), ("python3", "python"), ("bash", "sh")];
-                    let other =
-                        others.iter().find(|(name, other)| name == runner && find(other).is_some());
-                    if let Some((_, other)) = other {
-                        *runner = (*other).to_owned();
+                if let Some(interpreter) =
+                    argv.first_mut().filter(|interpreter| find_executable(interpreter).is_none())
+                {
+                    let fallbacks = [("python", "python3"), ("python3", "python"), ("bash", "sh")];
+                    let fallback = fallbacks.iter().find(|(name, fallback)| {
+                        name == interpreter && find_executable(fallback).is_some()
+                    });
+                    if let Some((_, fallback)) = fallback {
+                        *interpreter = (*fallback).to_owned();
                     }
                 }
-                (argv, Some(CODE.into()))
+                (argv, Some(CODE_DIR.into()))
             }
         }
     }
@@ -111,27 +127,30 @@ pub(super) fn find_program(folders: &OsStr, name: &str) -> Option<PathBuf> {
 }
 
 fn is_toolkit(program: &Path) -> bool {
-    let mut beginning = Vec::new();
-    // What cannot be read is no toolkit.
-    let _ =
-        File::open(program).and_then(|file| file.take(BEGINNING_BYTES).read_to_end(&mut beginning));
-    TOOLKITS.iter().any(|name| String::from_utf8_lossy(&beginning).contains(name))
+    let mut header = Vec::new();
+    // An unreadable file is treated as not being a toolkit.
+    let _ = File::open(program).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
+    TOOLKIT_PACKAGES.iter().any(|name| String::from_utf8_lossy(&header).contains(name))
 }
 
-/// Copies a folder over what the image has there. The image's other files stay, because its entrypoint may be among them.
+/// Copies a folder over the image's files. Other files in `to` are left in place, since one may be
+/// the entrypoint.
 pub(crate) fn copy_over(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
+        let file_type = entry.file_type()?;
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         match to.symlink_metadata() {
-            Ok(found) if !found.is_dir() => fs::remove_file(&to)?,
-            Ok(_) if !kind.is_dir() => fs::remove_dir_all(&to)?,
+            Ok(existing) if !existing.is_dir() => fs::remove_file(&to)?,
+            Ok(_) if !file_type.is_dir() => fs::remove_dir_all(&to)?,
             _ => {}
         }
-        if kind.is_dir() {
+
+        if file_type.is_dir() {
             copy_over(&from, &to)?;
-        } else if kind.is_symlink() {
+        } else if file_type.is_symlink() {
             symlink(fs::read_link(from)?, to)?;
         } else {
             fs::copy(from, to)?;
@@ -147,34 +166,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_mean_what_they_mean_to_docker() {
+    fn arguments_follow_docker_semantics() {
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(folder.path().join("python3"), "").expect("written");
-        let find = |name: &str| find_program(folder.path().as_os_str(), name);
-        let line = |start: Start, words: &str, image: &Value| {
-            let words: Vec<String> = words.split_whitespace().map(String::from).collect();
+        let find_executable = |name: &str| find_program(folder.path().as_os_str(), name);
+        let describe_command = |start: StartMode, args: &str, image: &Value| {
+            let args: Vec<String> = args.split_whitespace().map(String::from).collect();
             let image = ImageConfig::deserialize(image).expect("a description");
-            let (argv, folder) = start.line(&words, &image, &find);
+            let (argv, folder) = start.command_line(&args, &image, &find_executable);
             format!("{} in {}", argv.join(" "), folder.unwrap_or("here".into()).display())
         };
-        let full = json!({ "Entrypoint": ["e", "-v"], "Cmd": ["c"], "WorkingDir": "/app" });
-        let bare = json!({ "Entrypoint": [""], "Cmd": ["c"], "WorkingDir": "" });
-        for (start, words, image, expected) in [
-            (Start::Command, "", &full, "e -v c in /app"),
-            (Start::Command, "a", &full, "e -v a in here"),
-            (Start::Command, "", &bare, "c in here"),
-            (Start::Arguments, "", &full, "e -v c in /app"),
-            (Start::Arguments, "train", &full, "e -v train in /app"),
-            (Start::Implied, "serve", &bare, "serve in /"),
-            (Start::Entrypoint, "x", &full, "x in /app"),
-            (Start::Script, "python t.py -n 1", &full, "python3 t.py -n 1 in /opt/ml/code"),
+
+        let full_config = json!({ "Entrypoint": ["e", "-v"], "Cmd": ["c"], "WorkingDir": "/app" });
+        let bare_config = json!({ "Entrypoint": [""], "Cmd": ["c"], "WorkingDir": "" });
+        for (start, args, image, expected) in [
+            (StartMode::Command, "", &full_config, "e -v c in /app"),
+            (StartMode::Command, "a", &full_config, "e -v a in here"),
+            (StartMode::Command, "", &bare_config, "c in here"),
+            (StartMode::Arguments, "", &full_config, "e -v c in /app"),
+            (StartMode::Arguments, "train", &full_config, "e -v train in /app"),
+            (StartMode::Implied, "serve", &bare_config, "serve in /"),
+            (StartMode::Entrypoint, "x", &full_config, "x in /app"),
+            (
+                StartMode::Script,
+                "python t.py -n 1",
+                &full_config,
+                "python3 t.py -n 1 in /opt/ml/code",
+            ),
         ] {
-            assert_eq!(line(start, words, image), expected, "{start:?}");
+            assert_eq!(describe_command(start, args, image), expected, "{start:?}");
         }
-        let train = folder.path().join(TRAIN);
+
+        let train = folder.path().join(TRAIN_EXECUTABLE);
         fs::write(&train, "#!/bin/sh\nits own program").expect("written");
-        assert_eq!(line(Start::Script, "python3 t.py", &full), "python3 t.py in /opt/ml/code");
+        assert_eq!(
+            describe_command(StartMode::Script, "python3 t.py", &full_config),
+            "python3 t.py in /opt/ml/code"
+        );
         fs::write(&train, "from sagemaker_training.cli.train import main").expect("written");
-        assert_eq!(line(Start::Script, "python3 t.py", &full), "e -v train in /app");
+        assert_eq!(
+            describe_command(StartMode::Script, "python3 t.py", &full_config),
+            "e -v train in /app"
+        );
     }
 }

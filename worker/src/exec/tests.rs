@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::ExecPlan;
 
-/// A plan with every section that a replica reads, and without the fields that have defaults.
+/// Returns a plan with every section that a replica reads, omitting fields that have defaults.
 fn worker_plan() -> ExecPlan {
     let plan = json!({
         "argv": ["serve"],
@@ -31,7 +31,7 @@ fn worker_plan() -> ExecPlan {
 }
 
 #[test]
-fn a_replica_passes_plans_on_unchanged() {
+fn replica_forwards_plans_unchanged() {
     let single = json!(worker_plan());
     let chain = json!([null, worker_plan()]);
 

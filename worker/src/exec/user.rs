@@ -1,54 +1,61 @@
-//! The user that an image names for its program.
+//! Resolves an image's `USER` setting.
 
 use std::fs;
 use std::path::Path;
 
-use super::image::inside;
+use super::image::resolve_in_root;
 
-/// What the program sees of itself.
+/// The identity that the process has inside the container.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ImageUser {
-    /// The numbers of the user and its group.
+    /// The UID and GID.
     pub(super) ids: (u32, u32),
     pub(super) home: String,
 }
 
 impl ImageUser {
-    /// `user`: `NAME`, `UID`, `NAME:GROUP` or `UID:GID`; empty: root. `files`: the folder with the image's files.
-    pub(super) fn find(files: &Path, user: &str) -> Result<Self, String> {
-        let read = |name: &str| {
-            let path = inside(files, &Path::new("etc").join(name)).unwrap_or_default();
+    /// Looks up `user`, which is `NAME`, `UID`, `NAME:GROUP`, `UID:GID`, or empty for root.
+    pub(super) fn find(image_root: &Path, user: &str) -> Result<Self, String> {
+        let read_etc_file = |name: &str| {
+            let path =
+                resolve_in_root(image_root, &Path::new("etc").join(name)).unwrap_or_default();
             fs::read_to_string(path).unwrap_or_default()
         };
+
         let (user, group) = match user.split_once(':') {
             Some((user, group)) => (user, Some(group)),
             None => (user, None),
         };
         let user = if user.is_empty() { "0" } else { user };
-        let passwd = read("passwd");
-        let known = find(&passwd, user);
-        let number = |text: Option<&&str>| text.and_then(|text| text.parse().ok());
-        let missing = |kind: &str, name: &str, file: &str| {
+
+        let passwd = read_etc_file("passwd");
+        let passwd_fields = find_entry(&passwd, user);
+        let parse_id = |text: Option<&&str>| text.and_then(|text| text.parse().ok());
+        let not_found = |kind: &str, name: &str, file: &str| {
             format!("its {kind} `{name}` is not in /etc/{file}")
         };
-        let uid = number(known.get(2)).or_else(|| user.parse().ok());
+
+        let uid = parse_id(passwd_fields.get(2)).or_else(|| user.parse().ok());
         let gid = match group {
-            Some(name) => number(find(&read("group"), name).get(2)).or_else(|| name.parse().ok()),
-            None => Some(number(known.get(3)).unwrap_or(0)),
+            Some(name) => parse_id(find_entry(&read_etc_file("group"), name).get(2))
+                .or_else(|| name.parse().ok()),
+            None => Some(parse_id(passwd_fields.get(3)).unwrap_or(0)),
         };
-        let uid = uid.ok_or_else(|| missing("user", user, "passwd"))?;
-        let gid = gid.ok_or_else(|| missing("group", group.unwrap_or_default(), "group"))?;
-        let home = known.get(5).copied().unwrap_or(if uid == 0 { "/root" } else { "/" });
+        let uid = uid.ok_or_else(|| not_found("user", user, "passwd"))?;
+        let gid = gid.ok_or_else(|| not_found("group", group.unwrap_or_default(), "group"))?;
+
+        let home = passwd_fields.get(5).copied().unwrap_or(if uid == 0 { "/root" } else { "/" });
         Ok(Self { ids: (uid, gid), home: home.to_owned() })
     }
 }
 
-/// The fields of the line with this name or number.
-fn find<'a>(text: &'a str, wanted: &str) -> Vec<&'a str> {
+/// Returns the fields of the matching passwd or group line.
+fn find_entry<'a>(text: &'a str, name_or_id: &str) -> Vec<&'a str> {
     let mut lines = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let is_wanted =
-        |fields: &Vec<&str>| fields.first() == Some(&wanted) || fields.get(2) == Some(&wanted);
-    lines.find(is_wanted).unwrap_or_default()
+    let is_match = |fields: &Vec<&str>| {
+        fields.first() == Some(&name_or_id) || fields.get(2) == Some(&name_or_id)
+    };
+    lines.find(is_match).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -56,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_names_its_user_in_many_ways() {
+    fn resolves_all_user_formats() {
         let folder = tempfile::tempdir().expect("a folder");
         let etc = folder.path().join("etc");
         fs::create_dir(&etc).expect("created");
@@ -66,6 +73,7 @@ mod tests {
         )
         .expect("written");
         fs::write(etc.join("group"), "staff:x:50:\n").expect("written");
+
         let find = |user: &str| ImageUser::find(folder.path(), user);
         let user = |uid, gid, home: &str| Ok(ImageUser { ids: (uid, gid), home: home.into() });
         assert_eq!(find(""), user(0, 0, "/root"));

@@ -1,16 +1,16 @@
-//! Control groups: the limits of this process, and a group for each task that has limits.
+//! Reads this process's cgroup limits, and creates a cgroup for each task that has limits.
 //!
-//! A worker creates groups only below a group that it may manage: one that systemd has delegated to
-//! its service (`Delegate=yes`), or the root group, which a container often has. It may have the
-//! right to write to other groups, but another program manages them. Memory and CPU are checked
-//! separately, because with version 1 of control groups they can be in different groups.
+//! A worker creates groups only under one that it may manage: a group that systemd delegated to its
+//! service (`Delegate=yes`), or the root group, which a container often has. Other groups may be
+//! writable, but another process manages them. Memory and CPU are checked separately, because
+//! cgroup v1 can put them in different groups.
 //!
-//! The limits are set before the task is started. The thread that starts the process then moves it
-//! into the group, together with the processes that it has started by then.
+//! Limits are set before the task starts. The spawning thread then moves the process, and any
+//! children it already has, into the group.
 
-mod fence;
+mod current;
 mod filter;
-mod own;
+mod project;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,90 +28,108 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tracing::warn;
 
-pub(crate) use self::fence::{Fence, processes_max};
-use self::own::{Controller, Group, OWN_LEAF, Own};
-pub(crate) use self::own::{memory_left, memory_limit};
-use crate::tasks::strays::members;
+use self::current::{Cgroup, Controller, CurrentCgroup, WORKER_LEAF_GROUP};
+pub(crate) use self::current::{available_memory, memory_limit};
+pub(crate) use self::project::{ProjectGroup, max_processes};
+use crate::tasks::strays::process_group_members;
 
 /// Period in which the kernel counts CPU time, in microseconds. This is its default.
 const PERIOD_US: f64 = 100_000.0;
 /// The kernel's smallest quota of CPU time per period.
-const QUOTA_US_MIN: f64 = 1_000.0;
+const MIN_QUOTA_US: f64 = 1_000.0;
 /// Time for killed processes to leave their group. It takes longer only if they hang in the kernel.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
-const REMOVE_POLL: Duration = Duration::from_millis(5);
-/// How often a new task is searched for processes that are not in its group yet.
-const LOOKS_MAX: u32 = 1_000;
+const REMOVE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The maximum number of scans for processes that still have to be moved into a group.
+const MAX_MOVE_ROUNDS: u32 = 1_000;
 
 /// The control groups of one worker's tasks.
 pub(crate) struct ControlGroups {
     /// First part of the names of this worker's groups.
     prefix: String,
     /// Set when the first task with limits is started.
-    found: OnceLock<Found>,
+    parents: OnceLock<ParentGroups>,
 }
 
-struct Found {
-    memory: Option<Group>,
-    cpu: Option<Group>,
+struct ParentGroups {
+    memory: Option<Cgroup>,
+    cpu: Option<Cgroup>,
 }
 
 impl ControlGroups {
-    /// Removes the groups of a former worker with the same `mark`. Workers on one host have
-    /// different marks.
-    pub(crate) fn open(mark: &str) -> Self {
-        let prefix = format!("cohort-{mark}-");
-        let given = |controller| Some(Own::find(Path::new("/"), controller)?.given()?.folder);
-        for folder in [given(Controller::Memory), given(Controller::Cpu), fence::parent()]
-            .into_iter()
-            .flatten()
+    /// Removes any groups left by a previous worker with the same `worker_tag`. Each worker on a
+    /// host has its own tag.
+    pub(crate) fn open(worker_tag: &str) -> Self {
+        let prefix = format!("cohort-{worker_tag}-");
+        let delegated_group = |controller| {
+            Some(CurrentCgroup::find(Path::new("/"), controller)?.into_delegated()?.folder)
+        };
+        for folder in [
+            delegated_group(Controller::Memory),
+            delegated_group(Controller::Cpu),
+            project::parent_dir(),
+        ]
+        .into_iter()
+        .flatten()
         {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 if entry.file_name().to_string_lossy().starts_with(&prefix) {
-                    remove(&entry.path());
+                    remove_group(&entry.path());
                 }
             }
         }
-        Self { prefix, found: OnceLock::new() }
+
+        Self { prefix, parents: OnceLock::new() }
     }
 
-    /// For tests: no groups can be created.
+    /// Returns an instance that cannot create groups.
     #[cfg(test)]
     pub(crate) fn none() -> Self {
-        Self { prefix: String::new(), found: Found { memory: None, cpu: None }.into() }
+        Self { prefix: String::new(), parents: ParentGroups { memory: None, cpu: None }.into() }
     }
 
-    /// Call this before a process enters a fence. On a host with only version 2, the first task with limits moves all processes
-    /// of the worker's group, and would take one out of the fence that it has just entered.
-    fn settle(&self) {
-        let given = |controller| Own::find(Path::new("/"), controller).and_then(Own::given);
-        let mut groups = [Controller::Memory, Controller::Cpu].into_iter().filter_map(given);
-        if self.found.get().is_none() && groups.any(|group| group.is_unified) {
-            self.found();
+    /// Must be called before a process enters a project group. On a pure cgroup v2 host,
+    /// initialization moves all processes out of the worker's group, and could pull one out of the
+    /// project group that it has just entered.
+    fn ensure_initialized(&self) {
+        let delegated_group = |controller| {
+            CurrentCgroup::find(Path::new("/"), controller).and_then(CurrentCgroup::into_delegated)
+        };
+        let mut groups =
+            [Controller::Memory, Controller::Cpu].into_iter().filter_map(delegated_group);
+        if self.parents.get().is_none() && groups.any(|group| group.is_unified) {
+            self.parents();
         }
     }
 
-    fn found(&self) -> &Found {
-        self.found.get_or_init(|| {
+    fn parents(&self) -> &ParentGroups {
+        self.parents.get_or_init(|| {
             let find = |controller| {
-                let group = Own::find(Path::new("/"), controller).and_then(Own::given)?;
-                let enabled =
-                    if group.is_unified { enable(&group.folder, controller) } else { Ok(()) };
-                let explain = |error| {
-                    let (group, controller) = (group.folder.display(), controller.name());
+                let group = CurrentCgroup::find(Path::new("/"), controller)
+                    .and_then(CurrentCgroup::into_delegated)?;
+                let enable_result = if group.is_unified {
+                    enable_controller(&group.folder, controller)
+                } else {
+                    Ok(())
+                };
+                let log_error = |error| {
+                    let group = group.folder.display();
+                    let controller = controller.name();
                     warn!(%group, controller, %error, "cannot create control groups");
                 };
-                enabled.map_err(explain).ok().map(|()| group)
+                enable_result.map_err(log_error).ok().map(|()| group)
             };
-            let found = Found { memory: find(Controller::Memory), cpu: find(Controller::Cpu) };
+            let parents =
+                ParentGroups { memory: find(Controller::Memory), cpu: find(Controller::Cpu) };
+
             let hint = "set Delegate=yes in the systemd service of the worker";
-            if found.memory.is_none() {
+            if parents.memory.is_none() {
                 warn!(hint, "no control group limits the memory of tasks: the worker checks it");
             }
-            if found.cpu.is_none() {
+            if parents.cpu.is_none() {
                 warn!(hint, "the CPU time of tasks is not limited: there is no control group");
             }
-            found
+            parents
         })
     }
 
@@ -119,63 +137,66 @@ impl ControlGroups {
     pub(crate) fn create(
         &self,
         task: &TaskId,
-        granted: &GrantedResources,
+        resources: &GrantedResources,
     ) -> io::Result<TaskGroup> {
         let mut group = TaskGroup::default();
-        if granted.memory.is_some() || granted.cpus.is_some() {
+        if resources.memory.is_some() || resources.cpus.is_some() {
             let name =
                 format!("{}{}.{}.{}", self.prefix, task.workload, task.generation, task.rank);
-            group.limit(self.found(), &name, granted).inspect_err(|_| group.remove())?;
+            group.apply_limits(self.parents(), &name, resources).inspect_err(|_| group.remove())?;
         }
         Ok(group)
     }
 }
 
 /// Allows the groups below `folder` to have limits.
-fn enable(folder: &Path, controller: Controller) -> io::Result<()> {
-    // Only the host's root group lacks this file, and only that may keep its processes. Any other refuses `+memory` then. It
-    // accepts `+cpu`, but becomes "threaded", and no process can enter the groups below it any more.
+fn enable_controller(folder: &Path, controller: Controller) -> io::Result<()> {
+    // Only the host's root group lacks this file, and only the root may both hold processes and
+    // enable controllers. Any other non-empty group rejects `+memory`. It accepts `+cpu` but
+    // becomes "threaded", so no process can enter its children.
     if folder.join("cgroup.type").exists() {
-        let leaf = folder.join(OWN_LEAF);
-        // They may start others meanwhile.
-        for _ in 0..LOOKS_MAX {
-            let inside = processes(folder);
-            if inside.is_empty() {
+        let leaf = folder.join(WORKER_LEAF_GROUP);
+        // Repeat, because processes may fork during the move.
+        for _ in 0..MAX_MOVE_ROUNDS {
+            let member_pids = list_pids(folder);
+            if member_pids.is_empty() {
                 break;
             }
             fs::create_dir_all(&leaf)?;
-            inside.into_iter().try_for_each(|pid| enter(&leaf, pid))?;
+            member_pids.into_iter().try_for_each(|pid| move_process(&leaf, pid))?;
         }
     }
+
     fs::write(folder.join("cgroup.subtree_control"), format!("+{}", controller.name()))
 }
 
-fn limit_memory(group: &Group, limit: ByteSize) -> io::Result<()> {
+fn limit_memory(group: &Cgroup, limit: ByteSize) -> io::Result<()> {
     let bytes = limit.0.to_string();
-    // A task that swaps would only become slow, so it gets no swap. If the kernel kills one
-    // process, it kills all.
+    // Disable swap, which would only make the task slow. An OOM kill takes down the whole group.
     let files: &[(&str, &str)] = match group.is_unified {
         true => &[("memory.max", &bytes), ("memory.swap.max", "0"), ("memory.oom.group", "1")],
         false => &[("memory.limit_in_bytes", &bytes), ("memory.memsw.limit_in_bytes", &bytes)],
     };
+
     // Some kernels have only the first file.
-    let is_there = |(file, _): &&(&str, &str)| group.folder.join(file).exists();
-    let (first, others) = (&files[..1], &files[1..]);
-    first
+    let file_exists = |(file, _): &&(&str, &str)| group.folder.join(file).exists();
+    let required = &files[..1];
+    let optional = &files[1..];
+    required
         .iter()
-        .chain(others.iter().filter(is_there))
-        .try_for_each(|(file, text)| write(&group.folder, file, text))
+        .chain(optional.iter().filter(file_exists))
+        .try_for_each(|(file, text)| write_control_file(&group.folder, file, text))
 }
 
-fn limit_cpus(group: &Group, cpus: f64) -> io::Result<()> {
-    let quota = (cpus * PERIOD_US).round().max(QUOTA_US_MIN);
+fn limit_cpus(group: &Cgroup, cpus: f64) -> io::Result<()> {
+    let quota = (cpus * PERIOD_US).round().max(MIN_QUOTA_US);
     match group.is_unified {
-        true => write(&group.folder, "cpu.max", &format!("{quota} {PERIOD_US}")),
-        false => write(&group.folder, "cpu.cfs_quota_us", &quota.to_string()),
+        true => write_control_file(&group.folder, "cpu.max", &format!("{quota} {PERIOD_US}")),
+        false => write_control_file(&group.folder, "cpu.cfs_quota_us", &quota.to_string()),
     }
 }
 
-fn write(folder: &Path, file: &str, text: &str) -> io::Result<()> {
+fn write_control_file(folder: &Path, file: &str, text: &str) -> io::Result<()> {
     let path = folder.join(file);
     fs::write(&path, text).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot write {text} to {}: {error}", path.display()))
@@ -186,48 +207,58 @@ fn write(folder: &Path, file: &str, text: &str) -> io::Result<()> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskGroup {
     folders: Vec<PathBuf>,
-    memory: Option<(Group, ByteSize)>,
+    memory: Option<(Cgroup, ByteSize)>,
     /// The memory limit that the worker must check, because there is no control group for it.
-    pub(crate) watched: Option<ByteSize>,
-    /// That of its project.
-    fence: Option<Arc<Fence>>,
+    pub(crate) polled_memory_limit: Option<ByteSize>,
+    /// The cgroup of the task's project.
+    project_group: Option<Arc<ProjectGroup>>,
 }
 
 impl TaskGroup {
-    /// Lets its processes start in a fence. That must still hold after they have moved to its own group.
-    pub(crate) fn fence_in(&mut self, fence: Arc<Fence>) -> io::Result<()> {
-        let mut unified = self.folders.iter().filter(|it| it.join("cgroup.controllers").exists());
-        unified.try_for_each(|folder| fence.extend_to(folder))?;
-        self.fence = Some(fence);
+    /// Makes the task start in its project's group, and applies that group's network filter to the
+    /// task's own groups too.
+    pub(crate) fn set_project_group(&mut self, project_group: Arc<ProjectGroup>) -> io::Result<()> {
+        let mut v2_folders =
+            self.folders.iter().filter(|it| it.join("cgroup.controllers").exists());
+        v2_folders.try_for_each(|folder| project_group.attach_filter(folder))?;
+        self.project_group = Some(project_group);
         Ok(())
     }
 
-    /// Only the fence, for a process that outlives the task.
+    /// Returns a copy with only the project group, for a process that outlives the task.
     pub(crate) fn without_limits(&self) -> Self {
-        Self { fence: self.fence.clone(), ..Self::default() }
+        Self { project_group: self.project_group.clone(), ..Self::default() }
     }
 
-    /// Call this before the command is started.
-    pub(crate) fn enclose(&self, command: &mut Command) -> io::Result<()> {
-        self.fence.as_ref().map_or(Ok(()), |fence| fence.enclose(command))
+    /// Makes `command` start in the project group, if any. Must be called before spawning.
+    pub(crate) fn confine_command(&self, command: &mut Command) -> io::Result<()> {
+        self.project_group
+            .as_ref()
+            .map_or(Ok(()), |project_group| project_group.confine_command(command))
     }
 
-    fn limit(&mut self, found: &Found, name: &str, granted: &GrantedResources) -> io::Result<()> {
-        match (granted.memory, &found.memory) {
+    fn apply_limits(
+        &mut self,
+        parents: &ParentGroups,
+        name: &str,
+        resources: &GrantedResources,
+    ) -> io::Result<()> {
+        match (resources.memory, &parents.memory) {
             (Some(limit), Some(parent)) => {
-                let own = self.add(parent, name)?;
-                limit_memory(&own, limit)?;
-                self.memory = Some((own, limit));
+                let memory_group = self.create_child(parent, name)?;
+                limit_memory(&memory_group, limit)?;
+                self.memory = Some((memory_group, limit));
             }
-            (limit, _) => self.watched = limit,
+            (limit, _) => self.polled_memory_limit = limit,
         }
-        if let Some((cpus, parent)) = granted.cpus.zip(found.cpu.as_ref()) {
-            limit_cpus(&self.add(parent, name)?, cpus)?;
+
+        if let Some((cpus, parent)) = resources.cpus.zip(parents.cpu.as_ref()) {
+            limit_cpus(&self.create_child(parent, name)?, cpus)?;
         }
         Ok(())
     }
 
-    fn add(&mut self, parent: &Group, name: &str) -> io::Result<Group> {
+    fn create_child(&mut self, parent: &Cgroup, name: &str) -> io::Result<Cgroup> {
         let folder = parent.folder.join(name);
         if !self.folders.contains(&folder) {
             fs::create_dir(&folder).map_err(|error| {
@@ -236,82 +267,86 @@ impl TaskGroup {
             })?;
             self.folders.push(folder.clone());
         }
-        Ok(Group { folder, is_unified: parent.is_unified })
+        Ok(Cgroup { folder, is_unified: parent.is_unified })
     }
 
-    /// Moves a process that has just been started into the group, with the processes that it has
-    /// started.
-    pub(crate) fn admit(&self, pid: u32) -> io::Result<()> {
+    /// Moves a newly started process and its descendants into the group.
+    pub(crate) fn add_process_tree(&self, pid: u32) -> io::Result<()> {
         for folder in &self.folders {
-            // Processes in the group start others only in the group, so soon none is left outside.
-            for _ in 0..LOOKS_MAX {
-                let inside = processes(folder);
-                let outside: Vec<i32> =
-                    members(pid).into_iter().filter(|pid| !inside.contains(pid)).collect();
-                if outside.is_empty() {
+            // Children inherit their parent's group, so this converges quickly.
+            for _ in 0..MAX_MOVE_ROUNDS {
+                let member_pids = list_pids(folder);
+                let outside_pids: Vec<i32> = process_group_members(pid)
+                    .into_iter()
+                    .filter(|pid| !member_pids.contains(pid))
+                    .collect();
+                if outside_pids.is_empty() {
                     break;
                 }
-                outside.into_iter().try_for_each(|pid| enter(folder, pid))?;
+                outside_pids.into_iter().try_for_each(|pid| move_process(folder, pid))?;
             }
         }
         Ok(())
     }
 
-    /// The limit of memory and the bytes in use, if a control group limits it.
+    /// Returns the memory limit and the bytes in use, if a cgroup enforces the limit.
     pub(crate) fn memory_used(&self) -> Option<(ByteSize, u64)> {
-        self.memory.as_ref().map(|(group, limit)| (*limit, own::used(&group.folder)))
+        self.memory.as_ref().map(|(group, limit)| (*limit, current::memory_usage(&group.folder)))
     }
 
-    /// The limit, if the kernel has killed a process of this group because of it.
-    pub(crate) fn out_of_memory(&self) -> Option<ByteSize> {
+    /// Returns the memory limit if the kernel killed a process for exceeding it.
+    pub(crate) fn oom_kill_limit(&self) -> Option<ByteSize> {
         let (group, limit) = self.memory.as_ref()?;
         let read = |file| fs::read_to_string(group.folder.join(file)).unwrap_or_default();
         let count = |text: &str, key: &str| {
             let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
             value.and_then(|value| value.trim().parse::<u64>().ok()).unwrap_or(0)
         };
-        // The kernel also kills processes when the host has no memory left, so the limit must have
-        // been reached.
-        let (killed, reached) = match group.is_unified {
+
+        // The kernel also kills processes when the host runs out of memory, so check that the limit
+        // was hit.
+        let (oom_kills, limit_hits) = match group.is_unified {
             true => {
                 let events = read("memory.events");
                 (count(&events, "oom_kill"), count(&events, "oom"))
             }
             false => {
                 // If the kernel also counts swap, that limit is reached first.
-                let reached = ["memory.failcnt", "memory.memsw.failcnt"]
+                let limit_hits = ["memory.failcnt", "memory.memsw.failcnt"]
                     .map(|file| read(file).trim().parse::<u64>().unwrap_or(0));
-                (count(&read("memory.oom_control"), "oom_kill"), reached.into_iter().sum())
+                (count(&read("memory.oom_control"), "oom_kill"), limit_hits.into_iter().sum())
             }
         };
-        (killed > 0 && reached > 0).then_some(*limit)
+
+        (oom_kills > 0 && limit_hits > 0).then_some(*limit)
     }
 
     /// Kills all processes in the group and deletes it. Blocks.
     pub(crate) fn remove(&self) {
-        self.folders.iter().for_each(|folder| remove(folder));
+        self.folders.iter().for_each(|folder| remove_group(folder));
     }
 }
 
-fn processes(group: &Path) -> BTreeSet<i32> {
+fn list_pids(group: &Path) -> BTreeSet<i32> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    // 0 is a process of another namespace. Written to a group, it would mean the worker itself.
+    // Processes in other PID namespaces are listed as 0, which would mean the worker itself if
+    // written back.
     text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).collect()
 }
 
-fn enter(group: &Path, pid: i32) -> io::Result<()> {
-    match write(group, "cgroup.procs", &pid.to_string()) {
-        // The process has ended.
+fn move_process(group: &Path, pid: i32) -> io::Result<()> {
+    match write_control_file(group, "cgroup.procs", &pid.to_string()) {
+        // The process has exited.
         Err(_) if kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH) => Ok(()),
         other => other,
     }
 }
 
-fn remove(group: &Path) {
+fn remove_group(group: &Path) {
     let deadline = Instant::now() + REMOVE_TIMEOUT;
     loop {
-        for pid in processes(group).into_iter().filter(|pid| *pid > 1) {
-            // It may have ended by itself.
+        for pid in list_pids(group).into_iter().filter(|pid| *pid > 1) {
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         match fs::remove_dir(group) {
@@ -320,7 +355,7 @@ fn remove(group: &Path) {
                 // The worker tries again at its next start.
                 return warn!(group = %group.display(), %error, "cannot delete a control group");
             }
-            Err(_) => std::thread::sleep(REMOVE_POLL),
+            Err(_) => std::thread::sleep(REMOVE_POLL_INTERVAL),
             Ok(()) => return,
         }
     }
@@ -333,35 +368,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_of_version_2_is_emptied_before_it_gets_a_controller() {
+    fn v2_group_is_emptied_before_enabling_controller() {
         let name = format!("cohort-test-{}", std::process::id());
-        let folder = fence::parent().map(|parent| parent.join(name));
+        let folder = project::parent_dir().map(|parent| parent.join(name));
         let Some(folder) = folder.filter(|folder| fs::create_dir(folder).is_ok()) else {
             return eprintln!("SKIPPED: no control groups of version 2 can be created here");
         };
+
         let mut child = Command::new("sleep").arg("600").spawn().expect("starts");
         let pid = child.id().cast_signed();
-        enter(&folder, pid).expect("enters");
-        // The host may not offer it.
-        let _ = enable(&folder, Controller::Cpu);
-        let (moved, kind) =
-            (processes(&folder.join(OWN_LEAF)), fs::read_to_string(folder.join("cgroup.type")));
-        remove(&folder.join(OWN_LEAF));
-        remove(&folder);
+        move_process(&folder, pid).expect("enters");
+
+        // The host may not offer the CPU controller.
+        let _ = enable_controller(&folder, Controller::Cpu);
+        let moved_pids = list_pids(&folder.join(WORKER_LEAF_GROUP));
+        let kind = fs::read_to_string(folder.join("cgroup.type"));
+        remove_group(&folder.join(WORKER_LEAF_GROUP));
+        remove_group(&folder);
+
         assert!(!child.wait().expect("a child").success());
-        assert_eq!((moved, kind.expect("a type").trim()), ([pid].into(), "domain"));
+        assert_eq!((moved_pids, kind.expect("a type").trim()), ([pid].into(), "domain"));
     }
 
     #[test]
-    fn a_limited_task_is_in_its_group_with_what_it_starts_until_both_are_removed() {
+    fn task_and_children_stay_in_group_until_removed() {
         let groups = ControlGroups::open("cpu-test");
-        let Some(parent) = groups.found().cpu.clone() else {
+        let Some(parent) = groups.parents().cpu.clone() else {
             return eprintln!("SKIPPED: no control groups can be created here");
         };
+
         let workload = "limited".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
-        let granted = GrantedResources { cpus: Some(0.5), ..GrantedResources::default() };
-        let group = groups.create(&task, &granted).expect("creates");
+        let resources = GrantedResources { cpus: Some(0.5), ..GrantedResources::default() };
+        let group = groups.create(&task, &resources).expect("creates");
         let folder = parent.folder.join("cohort-cpu-test-limited.g2.r1");
         let file = if parent.is_unified { "cpu.max" } else { "cpu.cfs_quota_us" };
         let quota = fs::read_to_string(folder.join(file)).expect("is there");
@@ -371,12 +410,14 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 600 & sleep 600"]).process_group(0);
         let mut child = command.spawn().expect("starts");
-        while members(child.id()).len() < 3 {
+        while process_group_members(child.id()).len() < 3 {
             std::thread::yield_now();
         }
-        group.admit(child.id()).expect("enters");
-        assert_eq!(processes(&folder), members(child.id()).into_iter().collect());
-        // Like the restart of a worker that was killed.
+
+        group.add_process_tree(child.id()).expect("enters");
+        assert_eq!(list_pids(&folder), process_group_members(child.id()).into_iter().collect());
+
+        // Simulate the restart of a killed worker.
         drop(ControlGroups::open("cpu-test"));
         assert!(!child.wait().expect("a child").success() && !folder.exists());
     }

@@ -12,24 +12,25 @@ use nix::fcntl::{Flock, FlockArg};
 use crate::error::WorkerError;
 
 /// The worker's folder, locked.
-pub(crate) struct Folder {
+pub(crate) struct WorkerFolder {
     root: PathBuf,
-    /// The kernel releases it when this process ends. Ranks do not inherit it.
+    /// The kernel releases the lock when this process exits. Ranks do not inherit it.
     _lock: Flock<File>,
 }
 
-impl Folder {
+impl WorkerFolder {
     /// Creates the folder and takes its lock.
     pub(crate) fn open(root: &Path) -> Result<Self, WorkerError> {
         let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
-        let created = |folder: &Path, created: std::io::Result<()>| {
-            created.map_err(|source| WorkerError::io("create folder", folder, source))
+        let check_created = |folder: &Path, result: std::io::Result<()>| {
+            result.map_err(|source| WorkerError::io("create folder", folder, source))
         };
         for folder in ["ranks", "logs", "scratch"].map(|name| root.join(name)) {
-            created(&folder, fs::create_dir_all(&folder))?;
+            check_created(&folder, fs::create_dir_all(&folder))?;
         }
         // Output and data may be secret.
-        created(&root, fs::set_permissions(&root, Permissions::from_mode(0o700)))?;
+        check_created(&root, fs::set_permissions(&root, Permissions::from_mode(0o700)))?;
+
         let path = root.join("lock");
         let file = OpenOptions::new()
             .create(true)
@@ -44,42 +45,47 @@ impl Folder {
                     other => WorkerError::io("lock", &path, other.into()),
                 },
             )?;
+
         Ok(Self { root, _lock: lock })
     }
 
-    /// A text that is different for each worker on this host, and the same after a restart.
-    pub(crate) fn mark(&self) -> Result<String, WorkerError> {
-        let told = fs::metadata(&self.root);
-        let told = told.map_err(|source| WorkerError::io("read", &self.root, source))?;
-        Ok(format!("{:x}.{:x}", told.dev(), told.ino()))
+    /// Returns a string that is unique per worker on this host and stable across restarts.
+    pub(crate) fn unique_tag(&self) -> Result<String, WorkerError> {
+        let metadata = fs::metadata(&self.root);
+        let metadata = metadata.map_err(|source| WorkerError::io("read", &self.root, source))?;
+        Ok(format!("{:x}.{:x}", metadata.dev(), metadata.ino()))
     }
 
-    /// The file about a running rank.
-    pub(crate) fn rank_record(&self, task: &TaskId) -> PathBuf {
-        self.ranks().join(format!("{}.{}.{}.json", task.workload, task.generation, task.rank))
+    /// Returns the path of the file that records a running rank.
+    pub(crate) fn rank_record_path(&self, task: &TaskId) -> PathBuf {
+        self.ranks_dir().join(format!("{}.{}.{}.json", task.workload, task.generation, task.rank))
     }
 
-    pub(crate) fn ranks(&self) -> PathBuf {
+    pub(crate) fn ranks_dir(&self) -> PathBuf {
         self.root.join("ranks")
     }
 
-    pub(crate) fn logs(&self) -> PathBuf {
+    pub(crate) fn logs_dir(&self) -> PathBuf {
         self.root.join("logs")
     }
 }
 
-/// The folder for the output of a task.
-pub(crate) fn log_folder(logs: &Path, task: &TaskId) -> PathBuf {
-    logs.join(task.workload.as_str()).join(task.generation.to_string()).join(task.rank.to_string())
+/// Returns the folder for a task's output.
+pub(crate) fn log_folder(logs_dir: &Path, task: &TaskId) -> PathBuf {
+    logs_dir
+        .join(task.workload.as_str())
+        .join(task.generation.to_string())
+        .join(task.rank.to_string())
 }
 
-/// Writes a file. After a crash it is complete or does not exist.
+/// Writes a file atomically, so that a crash never leaves it partly written.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
+    let temp_path = path.with_extension("tmp");
+    let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&temporary, path)?;
+
+    fs::rename(&temp_path, path)?;
     match path.parent() {
         Some(folder) => File::open(folder)?.sync_all(),
         None => Ok(()),

@@ -1,9 +1,9 @@
-//! Checks, when the leader asks, whether a rank could run on this host.
+//! Checks, at the leader's request, whether this host can run a rank (a training process).
 //!
-//! These are checked at the same time: the data folder, the store, the address on which ranks listen,
-//! and, in processes of their own, memory, arithmetic and GPUs, so that a broken device cannot
-//! crash the worker. A check that hangs counts as failed, and is not started again before it has
-//! ended.
+//! The checks run concurrently and cover the data folder, the store, the address that ranks listen
+//! on, memory, arithmetic and the GPUs. The last three run in child processes, so that a broken
+//! device cannot crash the worker. A check that hangs counts as failed, and is not restarted until
+//! it finishes.
 
 mod folder;
 mod gpus;
@@ -24,78 +24,97 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-pub(crate) use self::gpus::{FirstUse, GpuTest};
+pub(crate) use self::gpus::{GpuTest, LazyGpuTest};
 pub use self::gpus::{GpuTestError, test_first_gpu};
 pub use self::self_test::SelfTestError;
 use crate::host::store_check::StoreCheck;
 use crate::tasks::ledger::Ledger;
 
-/// One thing that a rank needs of its host.
-struct Need {
-    /// Stands before what is wrong, such as "the data folder".
+/// A check that may block indefinitely.
+struct BlockingCheck {
+    /// The prefix of its error messages, such as "the data folder".
     name: &'static str,
-    /// Checks it and returns what is wrong. Blocks for as long as that takes.
+    /// Runs the check and returns the problem, if any.
     check: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
     is_busy: Arc<AtomicBool>,
 }
 
 /// The checks of one host.
 pub(crate) struct HostCheck {
-    needs: Vec<Need>,
-    program: PathBuf,
+    blocking_checks: Vec<BlockingCheck>,
+    binary: PathBuf,
     gpus: GpuTest,
     store: StoreCheck,
-    limit: Duration,
+    time_limit: Duration,
 }
 
 impl HostCheck {
-    /// Checks of the host with this data folder, address for ranks and `cluster` binary.
+    /// Creates the checks for a data folder, the ranks' listen address and the `cluster` binary.
     pub(crate) fn new(
         folder: PathBuf,
         address: IpAddr,
-        program: PathBuf,
+        binary: PathBuf,
         gpus: GpuTest,
         store: StoreCheck,
     ) -> Self {
-        let needs = vec![
-            Need::new("the data folder", move || folder::check(&folder)),
-            Need::new("the address of its ranks", move || loopback::check(address)),
+        let blocking_checks = vec![
+            BlockingCheck::new("the data folder", move || folder::check(&folder)),
+            BlockingCheck::new("the address of its ranks", move || loopback::check(address)),
         ];
-        Self { needs, program, gpus, store, limit: CHECK_TIMEOUT }
+        Self { blocking_checks, binary, gpus, store, time_limit: CHECK_TIMEOUT }
     }
 
-    /// Everything that is wrong with the host, within [`CHECK_TIMEOUT`].
+    /// Runs all checks and returns the problems found within [`CHECK_TIMEOUT`].
     pub(crate) async fn run(&self) -> Vec<String> {
-        let checks = futures::future::join_all(self.needs.iter().map(|need| need.run(self.limit)));
-        let test = self_test::run(&self.program, self.limit);
-        let (checks, test, gpus, store) =
-            tokio::join!(checks, test, self.gpus.run(self.limit), self.store.run(self.limit));
-        let store = store.map_err(|wrong| format!("the store: {wrong}"));
-        let test = test.map_err(|wrong| format!("the self-test: {wrong}"));
-        checks.into_iter().chain([store, test]).filter_map(Result::err).chain(gpus).collect()
+        let checks = futures::future::join_all(
+            self.blocking_checks.iter().map(|blocking_check| blocking_check.run(self.time_limit)),
+        );
+        let self_test_run = self_test::run(&self.binary, self.time_limit);
+        let (checks, self_test_result, gpus, store) = tokio::join!(
+            checks,
+            self_test_run,
+            self.gpus.run(self.time_limit),
+            self.store.run(self.time_limit)
+        );
+
+        let store = store.map_err(|problem| format!("the store: {problem}"));
+        let self_test_result =
+            self_test_result.map_err(|problem| format!("the self-test: {problem}"));
+        checks
+            .into_iter()
+            .chain([store, self_test_result])
+            .filter_map(Result::err)
+            .chain(gpus)
+            .collect()
     }
 }
 
 /// Runs the checks that the leader asks for.
-pub(crate) struct Checks {
+pub(crate) struct HealthCheckRunner {
     check: Arc<HostCheck>,
     ledger: Arc<Ledger>,
-    /// The request that the running check will answer: the last one.
-    asked: Arc<Mutex<Option<u64>>>,
-    running: Option<AbortOnDropHandle<()>>,
+    /// The latest request, which the running check will respond to.
+    pending_request: Arc<Mutex<Option<u64>>>,
+    running_check: Option<AbortOnDropHandle<()>>,
 }
 
-impl Checks {
+impl HealthCheckRunner {
     pub(crate) fn new(check: HostCheck, ledger: Arc<Ledger>) -> Self {
-        Self { check: Arc::new(check), ledger, asked: Arc::default(), running: None }
+        Self {
+            check: Arc::new(check),
+            ledger,
+            pending_request: Arc::default(),
+            running_check: None,
+        }
     }
 
-    /// Tests the GPUs before the worker takes work. Unless they pass, the leader will ask for checks until they do.
-    pub(crate) async fn before_work(&self) {
-        let failed = self.check.gpus.run(self.check.limit).await.join("; ");
-        if !failed.is_empty() {
+    /// Tests the GPUs before the worker accepts tasks. If they fail, the leader keeps requesting
+    /// checks until they pass.
+    pub(crate) async fn check_gpus_at_startup(&self) {
+        let failures = self.check.gpus.run(self.check.time_limit).await.join("; ");
+        if !failures.is_empty() {
             warn!(
-                failed,
+                failed = failures,
                 "the host gets no work until its GPUs pass: run `cluster check gpu`, or start the worker with {}=1",
                 gpus::SKIP_VARIABLE
             );
@@ -103,32 +122,40 @@ impl Checks {
         }
     }
 
-    /// Starts a check, unless one is running: then that one answers this request instead of the
-    /// former.
-    pub(crate) fn begin(&mut self, request: u64, reason: &str) {
-        if lock(&self.asked).replace(request).is_some() {
+    /// Starts a check. If one is already running, it responds to this request instead of the
+    /// previous one.
+    pub(crate) fn start_check(&mut self, request: u64, reason: &str) {
+        if lock(&self.pending_request).replace(request).is_some() {
             return;
         }
+
         info!(reason, "the host is checked");
         self.ledger.set_unhealthy(Some(format!("its check was not done: {reason}")));
-        let (check, ledger) = (Arc::clone(&self.check), Arc::clone(&self.ledger));
-        let asked = Arc::clone(&self.asked);
-        self.running = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-            let failed = check.run().await;
-            let words = (!failed.is_empty()).then(|| failed.join("; "));
-            match &words {
-                Some(failed) => warn!(failed, "the host failed its check and gets no ranks"),
+
+        let check = Arc::clone(&self.check);
+        let ledger = Arc::clone(&self.ledger);
+        let pending_request = Arc::clone(&self.pending_request);
+        self.running_check = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            let failures = check.run().await;
+            let summary = (!failures.is_empty()).then(|| failures.join("; "));
+            match &summary {
+                Some(failures) => {
+                    warn!(failed = failures, "the host failed its check and gets no ranks")
+                }
                 None => info!("the host passed its check"),
             }
-            ledger.set_unhealthy(words.map(|failed| format!("it failed its last check: {failed}")));
-            if let Some(request) = lock(&asked).take() {
-                ledger.answer(&WorkerMessage::Checked { request, failed });
+
+            ledger.set_unhealthy(
+                summary.map(|failures| format!("it failed its last check: {failures}")),
+            );
+            if let Some(request) = lock(&pending_request).take() {
+                ledger.queue_response(&WorkerMessage::Checked { request, failures });
             }
         })));
     }
 }
 
-impl Need {
+impl BlockingCheck {
     fn new(
         name: &'static str,
         check: impl Fn() -> Result<(), String> + Send + Sync + 'static,
@@ -136,29 +163,32 @@ impl Need {
         Self { name, check: Arc::new(check), is_busy: Arc::default() }
     }
 
-    /// Checks it in a thread of its own, because a disk that hangs must not block the runtime or
-    /// its end.
-    async fn run(&self, limit: Duration) -> Result<(), String> {
+    /// Runs the check on a dedicated thread, so that a hung disk blocks neither the runtime nor its
+    /// shutdown.
+    async fn run(&self, time_limit: Duration) -> Result<(), String> {
         let name = self.name;
         if self.is_busy.swap(true, Ordering::AcqRel) {
             return Err(format!("{name}: the last check still hangs"));
         }
-        let (sender, answer) = oneshot::channel();
-        let (check, is_busy) = (Arc::clone(&self.check), Arc::clone(&self.is_busy));
+
+        let (sender, receiver) = oneshot::channel();
+        let check = Arc::clone(&self.check);
+        let is_busy = Arc::clone(&self.is_busy);
         let run = move || {
-            let found = check();
+            let result = check();
             is_busy.store(false, Ordering::Release);
-            // Nobody waits any more if it took too long.
-            let _ = sender.send(found);
+            // The receiver is gone if the check timed out.
+            let _ = sender.send(result);
         };
         if let Err(error) = std::thread::Builder::new().name("health".into()).spawn(run) {
             self.is_busy.store(false, Ordering::Release);
             return Err(format!("{name}: cannot start a thread: {error}"));
         }
-        match timeout(limit, answer).await {
-            Ok(Ok(found)) => found.map_err(|found| format!("{name}: {found}")),
+
+        match timeout(time_limit, receiver).await {
+            Ok(Ok(result)) => result.map_err(|problem| format!("{name}: {problem}")),
             Ok(Err(_)) => Err(format!("{name}: the check crashed")),
-            Err(_) => Err(format!("{name}: no answer within {} s", limit.as_secs())),
+            Err(_) => Err(format!("{name}: no answer within {} s", time_limit.as_secs())),
         }
     }
 }
@@ -171,18 +201,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_check_that_hangs_fails_and_is_not_started_twice() {
-        let (go_on, wait) = channel();
-        let wait = Mutex::new(wait);
-        let hang = move || wait.lock().expect("whole").recv().map_err(|error| error.to_string());
-        let need = Need::new("the disk", hang);
-        let limit = Duration::from_millis(20);
-        assert_eq!(need.run(limit).await, Err("the disk: no answer within 0 s".into()));
-        assert_eq!(need.run(limit).await, Err("the disk: the last check still hangs".into()));
-        go_on.send(()).expect("it waits");
-        while need.is_busy.load(Ordering::Acquire) {
+        let (unblock, blocker) = channel();
+        let blocker = Mutex::new(blocker);
+        let hang = move || blocker.lock().expect("whole").recv().map_err(|error| error.to_string());
+        let blocking_check = BlockingCheck::new("the disk", hang);
+        let time_limit = Duration::from_millis(20);
+
+        assert_eq!(
+            blocking_check.run(time_limit).await,
+            Err("the disk: no answer within 0 s".into())
+        );
+        assert_eq!(
+            blocking_check.run(time_limit).await,
+            Err("the disk: the last check still hangs".into())
+        );
+
+        unblock.send(()).expect("it waits");
+        while blocking_check.is_busy.load(Ordering::Acquire) {
             tokio::task::yield_now().await;
         }
-        go_on.send(()).expect("it will wait");
-        assert_eq!(need.run(Duration::from_secs(60)).await, Ok(()));
+        unblock.send(()).expect("it will wait");
+        assert_eq!(blocking_check.run(Duration::from_secs(60)).await, Ok(()));
     }
 }

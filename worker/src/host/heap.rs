@@ -1,4 +1,5 @@
-//! Sets the allocator up for a coordinator or worker. Its defaults suit tensors, and let a server's memory creep up for hours.
+//! Tunes the allocator for a coordinator or worker. The defaults suit tensors, but let a server's
+//! memory creep up for hours.
 
 #![allow(unsafe_code, reason = "madvise and the allocator's options have no safe form")]
 
@@ -14,46 +15,54 @@ unsafe extern "C" {
 /// `mi_option_purge_delay` of `mimalloc.h`, in milliseconds.
 const PURGE_DELAY: c_int = 15;
 
-/// Ranks and users' programs do not inherit these settings. It needs a runtime.
+/// Makes the allocators return freed memory promptly. Child processes do not inherit this. Requires
+/// a Tokio runtime.
 pub fn keep_heap_small() {
-    // By default it waits for a second. By then small blocks have settled in a large freed one, and keep all of it resident.
+    // With the default delay of one second, small allocations land in a large freed block and keep
+    // all of it resident.
     // SAFETY: this only stores a number, which other threads may read as the old or the new one.
     unsafe { mi_option_set(PURGE_DELAY, 10) };
     avoid_huge_pages();
     #[cfg(target_env = "gnu")]
-    trim_the_heap_of_c();
+    trim_glibc_heap();
 }
 
-/// SQLite and zstd use glibc's allocator. It has a heap for each of many threads, and each keeps its largest size.
+/// Limits and periodically trims glibc's heap, which SQLite and zstd use. By default it has many
+/// per-thread arenas, and each stays at its peak size.
 #[cfg(target_env = "gnu")]
-fn trim_the_heap_of_c() {
-    // SAFETY: glibc takes its lock for this. A fixed threshold also keeps it from raising both with each large block.
+fn trim_glibc_heap() {
+    // SAFETY: glibc takes its lock for these calls. Fixed thresholds also stop it from raising them
+    // after each large block.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 10);
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
+
     tokio::spawn(async {
         loop {
             tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-            // SAFETY: it only returns free pages, under the locks of the heaps.
+            // SAFETY: `malloc_trim` only releases free pages, under the arena locks.
             let _ = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
         }
     });
 }
 
-/// A server's heap is sparse, and the kernel fills each 2 MiB of it that has one page in use. That triples its memory.
+/// Disables transparent huge pages for the heap. A server's heap is sparse, and one used page makes
+/// 2 MiB resident, which triples memory use.
 fn avoid_huge_pages() {
     let probe = std::hint::black_box(Box::new(0_u8));
     let address = ptr::from_ref(&*probe).addr();
-    let range = |line: &str| {
+    let parse_range = |line: &str| {
         let (start, end) = line.split(' ').next()?.split_once('-')?;
         Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
     };
+
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    if let Some(heap) = maps.lines().filter_map(range).find(|it| it.contains(&address)) {
+    if let Some(heap) = maps.lines().filter_map(parse_range).find(|it| it.contains(&address)) {
         let start = ptr::without_provenance_mut(heap.start);
-        // SAFETY: this advice changes no content. It fails on a kernel without such pages, which is as good.
+        // SAFETY: this advice does not change memory contents. It fails harmlessly on a kernel
+        // without huge pages.
         unsafe { libc::madvise(start, heap.len(), libc::MADV_NOHUGEPAGE) };
     }
 }

@@ -1,4 +1,5 @@
-//! The limit of locked memory. NCCL locks the buffers that it gives to InfiniBand or RoCE, and NVIDIA advises no limit.
+//! Raises the locked memory limit. NCCL locks the buffers that it passes to InfiniBand or RoCE, and
+//! NVIDIA recommends no limit.
 
 use std::{fmt, fs};
 
@@ -7,33 +8,36 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 /// The bit of `CAP_IPC_LOCK`.
-const MAY_LOCK: u64 = 1 << 14;
+const CAP_IPC_LOCK_BIT: u64 = 1 << 14;
 
-/// What a process may lock, and which devices need that.
+/// A process's locked memory limit, and the devices that need locked memory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LockedMemory {
-    /// Absent: there is none, or it does not apply to this process.
+    /// `None` if there is no limit or this process is exempt.
     pub limit_bytes: Option<u64>,
     /// The host's adapters for InfiniBand or RoCE.
     pub infiniband: Vec<String>,
 }
 
 impl LockedMemory {
-    /// Raises the limit of this process and its children as far as allowed. Slurm, for one, lowers the soft limit to that of
-    /// the login node. The hard limit changes only on a host with InfiniBand.
-    pub fn raise() -> Self {
+    /// Raises the limit for this process and its children as far as allowed. Slurm, for example,
+    /// lowers the soft limit to the login node's. The hard limit is raised only on a host with
+    /// InfiniBand.
+    pub fn raise_limit() -> Self {
         let devices = fs::read_dir("/sys/class/infiniband").into_iter().flatten().flatten();
         let mut infiniband: Vec<String> =
             devices.map(|device| device.file_name().to_string_lossy().into()).collect();
         infiniband.sort();
+
         let (soft, hard) = getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default();
-        let wanted = [if infiniband.is_empty() { hard } else { RLIM_INFINITY }, hard];
-        let is_granted = |limit: &u64| setrlimit(Resource::RLIMIT_MEMLOCK, *limit, *limit).is_ok();
-        let limit = wanted.into_iter().find(is_granted).unwrap_or(soft);
+        let candidate_limits = [if infiniband.is_empty() { hard } else { RLIM_INFINITY }, hard];
+        let try_set_limit =
+            |limit: &u64| setrlimit(Resource::RLIMIT_MEMLOCK, *limit, *limit).is_ok();
+        let limit = candidate_limits.into_iter().find(try_set_limit).unwrap_or(soft);
         Self { limit_bytes: (limit != RLIM_INFINITY && !is_exempt()).then_some(limit), infiniband }
     }
 
-    /// What to do, if InfiniBand may need more.
+    /// Returns advice if the limit may be too low for InfiniBand.
     pub fn warning(&self) -> Option<String> {
         let limit = ByteSize(self.limit_bytes.filter(|_| !self.infiniband.is_empty())?);
         Some(format!(
@@ -54,11 +58,14 @@ impl fmt::Display for LockedMemory {
     }
 }
 
-/// The capability counts only in the host's own user namespace, which maps all ids.
+/// Returns whether this process has `CAP_IPC_LOCK` in the initial user namespace (which maps all
+/// IDs), the only place where it lifts the limit.
 fn is_exempt() -> bool {
     let read = |file| fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
     let status = read("status");
-    let rights = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let rights = rights.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    rights & MAY_LOCK != 0 && read("uid_map").split_whitespace().eq(["0", "0", "4294967295"])
+    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities =
+        capabilities.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    capabilities & CAP_IPC_LOCK_BIT != 0
+        && read("uid_map").split_whitespace().eq(["0", "0", "4294967295"])
 }

@@ -1,7 +1,7 @@
 //! This host: its resources, its health, and notices that it will go away.
 
 pub(crate) mod cgroup;
-pub(crate) mod examine;
+pub(crate) mod diagnostics;
 pub(crate) mod folder;
 pub(crate) mod gpu_use;
 pub(crate) mod health;

@@ -6,65 +6,82 @@ use std::path::PathBuf;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
-use crate::host::gpu_use::driver_cuda;
+use crate::host::gpu_use::driver_cuda_version;
 
-const INTERFACE: &str = "NCCL_SOCKET_IFNAME";
-const FAMILY: &str = "NCCL_SOCKET_FAMILY";
-const NETWORK: &str = "NCCL_NET";
+const NCCL_SOCKET_IFNAME: &str = "NCCL_SOCKET_IFNAME";
+const NCCL_SOCKET_FAMILY: &str = "NCCL_SOCKET_FAMILY";
+const NCCL_NET: &str = "NCCL_NET";
 /// With `0`, NCCL shares host memory through `/dev/shm` instead of the driver.
-pub(crate) const HOST_MEMORY: &str = "NCCL_CUMEM_HOST_ENABLE";
+pub(crate) const NCCL_CUMEM_HOST_ENABLE: &str = "NCCL_CUMEM_HOST_ENABLE";
 
-/// The name of the interface with this address.
+/// Returns the name of the interface with this address.
 pub(crate) fn interface_of(address: IpAddr) -> Option<String> {
-    let of = |storage: &SockaddrStorage| {
+    let ip_of = |storage: &SockaddrStorage| {
         let v4 = storage.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
         v4.or_else(|| storage.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
     };
-    let found = getifaddrs().ok()?.find(|one| one.address.as_ref().and_then(of) == Some(address));
-    found.map(|interface| interface.interface_name)
+    let matching_interface = getifaddrs()
+        .ok()?
+        .find(|interface| interface.address.as_ref().and_then(ip_of) == Some(address));
+    matching_interface.map(|interface| interface.interface_name)
 }
 
-/// The variables with which NCCL listens only on the interface of `address`, and works with this host's driver. Without them
-/// it prefers any other interface to loopback. What the user has set is left out.
+/// Returns the variables that make NCCL listen only on the interface of `address` and work with
+/// this host's driver. By default NCCL prefers any other interface to loopback. Variables that the
+/// user has set are omitted.
 pub fn nccl_environment(address: IpAddr) -> Vec<(&'static str, String)> {
-    unless_set(address, set_by_user()).into_iter().chain(nccl_for_driver()).collect()
+    nccl_network_defaults(address, set_by_user())
+        .into_iter()
+        .chain(nccl_driver_workaround())
+        .collect()
 }
 
-/// Before CUDA 13.0, NCCL's default for host memory can fail between GPUs without P2P ("cuMem host allocations" in its
-/// guide). From then on the default stays, because it makes aborts more reliable.
-pub(crate) fn nccl_for_driver() -> Option<(&'static str, String)> {
-    let is_needed = driver_cuda() == Some(12) && !set_by_user()(HOST_MEMORY);
-    is_needed.then(|| (HOST_MEMORY, "0".to_owned()))
+/// Disables cuMem host allocations before CUDA 13.0, where they can fail between GPUs without P2P
+/// (see "cuMem host allocations" in NCCL's guide). Later versions keep the default, which makes
+/// aborts more reliable.
+pub(crate) fn nccl_driver_workaround() -> Option<(&'static str, String)> {
+    let is_needed = driver_cuda_version() == Some(12) && !set_by_user()(NCCL_CUMEM_HOST_ENABLE);
+    is_needed.then(|| (NCCL_CUMEM_HOST_ENABLE, "0".to_owned()))
 }
 
-/// Whether a variable is in the environment or in one of NCCL's files.
+/// Returns a predicate for whether a variable is set in the environment or in an NCCL config file.
 fn set_by_user() -> impl Fn(&str) -> bool {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let in_home = || Some(PathBuf::from(variable("HOME")?).join(".nccl.conf"));
-    let own = variable("NCCL_CONF_FILE").map(PathBuf::from).or_else(in_home);
-    let files = own.into_iter().chain(["/etc/nccl.conf".into()]);
+    let home_config = || Some(PathBuf::from(variable("HOME")?).join(".nccl.conf"));
+    let user_config = variable("NCCL_CONF_FILE").map(PathBuf::from).or_else(home_config);
+    let files = user_config.into_iter().chain(["/etc/nccl.conf".into()]);
     let files: Vec<String> = files.filter_map(|path| std::fs::read_to_string(path).ok()).collect();
+
     move |name: &str| {
         let mut lines = files.iter().flat_map(|text| text.lines());
         variable(name).is_some() || lines.any(|line| line.split('=').next() == Some(name))
     }
 }
 
-fn unless_set(address: IpAddr, is_set: impl Fn(&str) -> bool) -> Vec<(&'static str, String)> {
-    // That service answers everybody on the host, on a fixed port, and has sockets of its own between the ranks.
-    let mut all = vec![("NCCL_RAS_ENABLE", "0".to_owned())];
+fn nccl_network_defaults(
+    address: IpAddr,
+    is_set: impl Fn(&str) -> bool,
+) -> Vec<(&'static str, String)> {
+    // NCCL's RAS service is open to everyone on the host at a fixed port, and opens its own sockets
+    // between ranks.
+    let mut variables = vec![("NCCL_RAS_ENABLE", "0".to_owned())];
+
     let (address, is_local) = (address.to_canonical(), address.to_canonical().is_loopback());
     let interface = if is_local { Some("lo".to_owned()) } else { interface_of(address) };
-    // The user's interface may have another family, and is perhaps not meant to be local.
-    if let Some(interface) = interface.filter(|_| !is_set(INTERFACE)) {
+    // If the user chose the interface, it may have another address family and need not be local.
+    if let Some(interface) = interface.filter(|_| !is_set(NCCL_SOCKET_IFNAME)) {
         // NCCL ignores `::1`.
         let family = if is_local || address.is_ipv4() { "AF_INET" } else { "AF_INET6" };
-        all.extend([(INTERFACE, format!("={interface}")), (FAMILY, family.to_owned())]);
-        // InfiniBand and the plugins of clouds have their own addresses. One host needs neither.
-        all.extend(is_local.then(|| (NETWORK, "Socket".to_owned())));
+        variables.extend([
+            (NCCL_SOCKET_IFNAME, format!("={interface}")),
+            (NCCL_SOCKET_FAMILY, family.to_owned()),
+        ]);
+        // InfiniBand and cloud plugins use their own addresses. A single host needs neither.
+        variables.extend(is_local.then(|| (NCCL_NET, "Socket".to_owned())));
     }
-    all.retain(|(name, _)| !is_set(name));
-    all
+
+    variables.retain(|(name, _)| !is_set(name));
+    variables
 }
 
 #[cfg(test)]
@@ -73,16 +90,22 @@ mod tests {
 
     #[test]
     fn nccl_stays_on_loopback_unless_the_user_has_chosen() {
-        let shown = |address: &str, set: &str| {
-            let all = unless_set(address.parse().unwrap(), |name| name == set);
-            all.iter().map(|(name, value)| format!("{name}={value} ")).collect::<String>()
+        let format_defaults = |address: &str, user_variable: &str| {
+            let variables =
+                nccl_network_defaults(address.parse().unwrap(), |name| name == user_variable);
+            variables.iter().map(|(name, value)| format!("{name}={value} ")).collect::<String>()
         };
-        let local = "NCCL_RAS_ENABLE=0 NCCL_SOCKET_IFNAME==lo NCCL_SOCKET_FAMILY=AF_INET ";
+        let loopback_defaults =
+            "NCCL_RAS_ENABLE=0 NCCL_SOCKET_IFNAME==lo NCCL_SOCKET_FAMILY=AF_INET ";
+
         for address in ["127.0.0.1", "127.0.0.9", "::1"] {
-            assert_eq!(shown(address, ""), format!("{local}NCCL_NET=Socket "));
+            assert_eq!(
+                format_defaults(address, ""),
+                format!("{loopback_defaults}NCCL_NET=Socket ")
+            );
         }
-        assert_eq!(shown("127.0.0.1", NETWORK), local);
-        assert_eq!(shown("127.0.0.1", INTERFACE), "NCCL_RAS_ENABLE=0 ");
+        assert_eq!(format_defaults("127.0.0.1", NCCL_NET), loopback_defaults);
+        assert_eq!(format_defaults("127.0.0.1", NCCL_SOCKET_IFNAME), "NCCL_RAS_ENABLE=0 ");
         assert_eq!(interface_of([127, 0, 0, 1].into()).as_deref(), Some("lo"));
     }
 }

@@ -1,6 +1,5 @@
-//! Notices that this host will be reclaimed, one file for each source. Every source is asked
-//! regularly as long as the worker runs. If that fails, a warning is logged once and the source is
-//! asked again.
+//! Watches for notices that this host will be reclaimed. Each source has its own submodule and is
+//! polled for as long as the worker runs. A failing source logs one warning and keeps being polled.
 
 mod aws;
 mod azure;
@@ -21,148 +20,161 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use self::aws::Aws;
-use self::azure::Azure;
+use self::aws::AwsPoller;
+use self::azure::AzurePoller;
 use self::file::NoticeFile;
-use self::gcp::{Gcp, Item};
-use self::metadata::Trouble;
+use self::gcp::{GcpPoller, MetadataItem};
+use self::metadata::MetadataError;
 
-/// Time for an answer. Metadata servers run on this host and answer fast.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Time for an answer that comes when something changes.
-const WAIT: Duration = Duration::from_secs(60);
+/// Metadata servers run on this host and respond quickly.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a request that waits for a change.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of changes that can wait for the worker.
-const CHANGE_QUEUE: usize = 16;
+const CHANGE_QUEUE_CAPACITY: usize = 16;
 
-/// Something that will happen to this host.
+/// An announcement that this host will or may be reclaimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Notice {
-    /// Stands behind "`w2` is leaving: ".
+pub(crate) struct ReclaimNotice {
+    /// Displayed after "`w2` is leaving: ".
     pub(crate) cause: String,
     /// When it happens, if that is known.
     pub(crate) deadline: Option<SystemTime>,
     pub(crate) urgency: Urgency,
     /// The Azure event to acknowledge once this worker has left.
-    pub(crate) acknowledge: Option<String>,
+    pub(crate) azure_event_id: Option<String>,
 }
 
-/// What to do about a notice.
+/// How the worker should react to a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// The host will end: leave it.
+    /// The host will shut down, so leave it.
     Leave,
-    /// The host may end: start no more tasks on it.
+    /// The host may shut down, so start no more tasks on it.
     Avoid,
 }
 
-impl Notice {
-    /// Time until it happens, or zero.
-    pub(crate) fn left(&self) -> Option<Duration> {
-        let left = |at: SystemTime| at.duration_since(SystemTime::now()).unwrap_or_default();
-        self.deadline.map(left)
+impl ReclaimNotice {
+    /// Returns the time until the deadline, or zero if it has passed.
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        let time_until =
+            |time: SystemTime| time.duration_since(SystemTime::now()).unwrap_or_default();
+        self.deadline.map(time_until)
     }
 }
 
-/// The notice to act on: one to leave before one to avoid, and then the earliest.
-fn most_urgent(notices: impl IntoIterator<Item = Notice>) -> Option<Notice> {
-    let rank = |notice: &Notice| (notice.urgency, notice.deadline.is_none(), notice.deadline);
-    notices.into_iter().min_by_key(rank)
+/// Returns the notice to act on: `Leave` before `Avoid`, then the earliest deadline.
+fn most_urgent(notices: impl IntoIterator<Item = ReclaimNotice>) -> Option<ReclaimNotice> {
+    let sort_key =
+        |notice: &ReclaimNotice| (notice.urgency, notice.deadline.is_none(), notice.deadline);
+    notices.into_iter().min_by_key(sort_key)
 }
 
-/// "12:00:31Z".
-fn clock(at: SystemTime) -> String {
-    DateTime::<Utc>::from(at).format("%H:%M:%SZ").to_string()
+/// Formats a time like "12:00:31Z".
+fn format_time(time: SystemTime) -> String {
+    DateTime::<Utc>::from(time).format("%H:%M:%SZ").to_string()
 }
 
-/// How often to ask, and how long to wait.
+/// The polling interval and timeouts.
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct PollTiming {
     /// Time between two requests.
     interval: Duration,
-    /// Time for an answer that comes at once.
-    answer: Duration,
-    /// Time for an answer that comes with a change.
-    wait: Duration,
+    /// The timeout for an ordinary request.
+    response_timeout: Duration,
+    /// The timeout for a request that waits for a change.
+    long_poll_timeout: Duration,
 }
 
-/// Where notices come from.
-trait Source {
+/// A source of notices.
+trait NoticePoller {
     fn name(&self) -> &'static str;
 
-    /// The current notice, if there is one. May wait for a change.
-    fn look(&mut self) -> impl Future<Output = Result<Option<Notice>, Trouble>> + Send;
+    /// Returns the current notice, if any. May wait for a change.
+    fn poll(&mut self)
+    -> impl Future<Output = Result<Option<ReclaimNotice>, MetadataError>> + Send;
 }
 
-/// The number of a source, and its new notice.
-type Change = (usize, Option<Notice>);
+/// A source's index and its new notice.
+type NoticeChange = (usize, Option<ReclaimNotice>);
 
-/// All sources of a worker.
-pub(crate) struct Notices {
-    changes: mpsc::Receiver<Change>,
-    found: Vec<Option<Notice>>,
+/// Combines the notices from all of a worker's sources.
+pub(crate) struct NoticeWatcher {
+    changes: mpsc::Receiver<NoticeChange>,
+    latest_notices: Vec<Option<ReclaimNotice>>,
     endpoint: String,
-    pace: Pace,
+    timing: PollTiming,
     _tasks: JoinSet<()>,
 }
 
-impl Notices {
+impl NoticeWatcher {
     pub(crate) fn start(section: &NoticesSection) -> Self {
-        let pace = Pace { interval: section.interval.0, answer: ANSWER, wait: WAIT };
-        Self::at_pace(section, pace)
+        let timing = PollTiming {
+            interval: section.interval.0,
+            response_timeout: RESPONSE_TIMEOUT,
+            long_poll_timeout: LONG_POLL_TIMEOUT,
+        };
+        Self::start_with_timing(section, timing)
     }
 
-    fn at_pace(section: &NoticesSection, pace: Pace) -> Self {
-        let (sink, changes) = mpsc::channel(CHANGE_QUEUE);
+    fn start_with_timing(section: &NoticesSection, timing: PollTiming) -> Self {
+        let (sender, changes) = mpsc::channel(CHANGE_QUEUE_CAPACITY);
         let mut tasks = JoinSet::new();
-        let mut found = Vec::new();
+        let mut latest_notices = Vec::new();
         let endpoint = section.endpoint.clone();
+
         for source in &section.sources {
-            let mut next = || {
-                found.push(None);
-                (found.len() - 1, sink.clone())
+            let mut register_source = || {
+                latest_notices.push(None);
+                (latest_notices.len() - 1, sender.clone())
             };
             match source {
                 NoticeSource::Aws => {
-                    let aws = Aws::new(&endpoint, pace, section.act_on_rebalance);
-                    tasks.spawn(watch(aws, pace.interval, next()));
+                    let aws = AwsPoller::new(&endpoint, timing, section.act_on_rebalance);
+                    tasks.spawn(watch_source(aws, timing.interval, register_source()));
                 }
                 NoticeSource::Gcp => {
-                    for item in [Item::Preempted, Item::MaintenanceEvent] {
-                        let gcp = Gcp::new(&endpoint, pace, item);
-                        tasks.spawn(watch(gcp, pace.interval, next()));
+                    for item in [MetadataItem::Preempted, MetadataItem::MaintenanceEvent] {
+                        let gcp = GcpPoller::new(&endpoint, timing, item);
+                        tasks.spawn(watch_source(gcp, timing.interval, register_source()));
                     }
                 }
                 NoticeSource::Azure => {
-                    let azure = Azure::new(&endpoint, pace);
-                    tasks.spawn(watch(azure, pace.interval, next()));
+                    let azure = AzurePoller::new(&endpoint, timing);
+                    tasks.spawn(watch_source(azure, timing.interval, register_source()));
                 }
                 NoticeSource::File => {
                     for path in std::iter::once(&section.file).chain(&section.file_next_to_config) {
-                        tasks.spawn(watch(NoticeFile::new(path.clone()), pace.interval, next()));
+                        tasks.spawn(watch_source(
+                            NoticeFile::new(path.clone()),
+                            timing.interval,
+                            register_source(),
+                        ));
                     }
                 }
             }
         }
-        Self { changes, found, endpoint, pace, _tasks: tasks }
+
+        Self { changes, latest_notices, endpoint, timing, _tasks: tasks }
     }
 
     /// Waits for a change, and returns the notice to act on. Without a source this never returns.
-    pub(crate) async fn changed(&mut self) -> Option<Notice> {
+    pub(crate) async fn changed(&mut self) -> Option<ReclaimNotice> {
         let Some((source, notice)) = self.changes.recv().await else {
             return std::future::pending().await;
         };
-        self.found[source] = notice;
+        self.latest_notices[source] = notice;
         self.current()
     }
 
-    fn current(&self) -> Option<Notice> {
-        most_urgent(self.found.iter().flatten().cloned())
+    fn current(&self) -> Option<ReclaimNotice> {
+        most_urgent(self.latest_notices.iter().flatten().cloned())
     }
 
     /// Acknowledges the notice, if its source wants to know that this worker has left.
-    pub(crate) async fn has_left(&self) {
-        let Some(event) = self.current().and_then(|notice| notice.acknowledge) else { return };
-        match azure::acknowledge(&self.endpoint, self.pace, &event).await {
+    pub(crate) async fn acknowledge_departure(&self) {
+        let Some(event) = self.current().and_then(|notice| notice.azure_event_id) else { return };
+        match azure::acknowledge(&self.endpoint, self.timing, &event).await {
             Ok(()) => info!(event, "acknowledged the event of Azure"),
             Err(error) => {
                 warn!(event, %error, "cannot acknowledge the event of Azure: it begins as planned");
@@ -171,30 +183,31 @@ impl Notices {
     }
 }
 
-/// Asks a source as long as the worker runs.
-async fn watch<S: Source>(
+/// Polls a source for as long as the worker runs, and sends each change.
+async fn watch_source<S: NoticePoller>(
     mut source: S,
     interval: Duration,
-    (number, sink): (usize, mpsc::Sender<Change>),
+    (source_index, sender): (usize, mpsc::Sender<NoticeChange>),
 ) {
     let name = source.name();
-    let mut told = None;
-    let mut has_trouble = false;
+    let mut last_sent = None;
+    let mut is_failing = false;
+
     loop {
-        match source.look().await {
+        match source.poll().await {
             Ok(notice) => {
-                if std::mem::take(&mut has_trouble) {
+                if std::mem::take(&mut is_failing) {
                     info!(source = name, "this source of notices works again");
                 }
-                if notice != told {
-                    told.clone_from(&notice);
-                    if sink.send((number, notice)).await.is_err() {
+                if notice != last_sent {
+                    last_sent.clone_from(&notice);
+                    if sender.send((source_index, notice)).await.is_err() {
                         return;
                     }
                 }
             }
             Err(error) => {
-                if !std::mem::replace(&mut has_trouble, true) {
+                if !std::mem::replace(&mut is_failing, true) {
                     warn!(source = name, %error, "cannot read notices; trying again");
                 }
             }

@@ -20,29 +20,29 @@ use crate::host::gpu_use::has_driver;
 const SMI_TIMEOUT: Duration = Duration::from_secs(30);
 /// The variable with the GPUs that programs with CUDA may use.
 const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
-/// The variable with the number of processors that Slurm has given to this process.
+/// The variable with the number of CPUs that Slurm allocated to this process.
 pub(crate) const SLURM_CPUS: &str = "SLURM_CPUS_ON_NODE";
 
-/// Where to look.
-pub(crate) struct Sources {
+/// The files, tools and settings from which resources are detected.
+pub(crate) struct ResourceSources {
     /// `/`, or a folder with the same files.
     pub(crate) root: PathBuf,
     pub(crate) nvidia_smi: PathBuf,
     /// The GPUs that this process may use. `None` for all.
-    pub(crate) visible: Option<String>,
-    pub(crate) allocation: Allocation,
+    pub(crate) visible_devices: Option<String>,
+    pub(crate) allocation: SlurmAllocation,
 }
 
-/// What Slurm has given to this process on its host. Many sites do not enforce it.
+/// The resources that Slurm allocated to this process. Many sites do not enforce them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Allocation {
+pub(crate) struct SlurmAllocation {
     cpus: Option<u32>,
     memory: Option<ByteSize>,
 }
 
-impl Allocation {
-    fn of(variable: impl Fn(&str) -> Option<String>) -> Self {
-        // A memory of 0 means all.
+impl SlurmAllocation {
+    fn from_env(variable: impl Fn(&str) -> Option<String>) -> Self {
+        // A memory value of 0 means all of the host's memory.
         let number = |name| variable(name)?.parse::<u32>().ok().filter(|number| *number > 0);
         let cpus = number(SLURM_CPUS);
         let mib = number("SLURM_MEM_PER_NODE")
@@ -51,24 +51,26 @@ impl Allocation {
     }
 }
 
-impl Sources {
-    pub(crate) fn of_host() -> Self {
-        let visible = std::env::var(VISIBLE_DEVICES).ok();
-        let allocation = Allocation::of(|name| std::env::var(name).ok());
-        Self { root: "/".into(), nvidia_smi: "nvidia-smi".into(), visible, allocation }
+impl ResourceSources {
+    pub(crate) fn from_host() -> Self {
+        let visible_devices = std::env::var(VISIBLE_DEVICES).ok();
+        let allocation = SlurmAllocation::from_env(|name| std::env::var(name).ok());
+        Self { root: "/".into(), nvidia_smi: "nvidia-smi".into(), visible_devices, allocation }
     }
 }
 
 /// Finds the resources. `gpus` are the configured GPUs, if there are any.
-pub(crate) async fn detect(sources: &Sources, gpus: Option<&GpuList>) -> HostResources {
+pub(crate) async fn detect(sources: &ResourceSources, gpus: Option<&GpuList>) -> HostResources {
     // This respects the affinity of the process and the quota of its control group.
     let cpus = std::thread::available_parallelism().map_or(0, |cores| cores.get() as u32);
     let gpus = match gpus {
         Some(configured) => configured.gpus(),
-        None => visible(find_gpus(sources).await, sources.visible.as_deref()),
+        None => filter_visible(find_gpus(sources).await, sources.visible_devices.as_deref()),
     };
-    let (allocation, found) = (&sources.allocation, memory(&sources.root));
-    let memory = allocation.memory.map_or(found, |memory| memory.min(found));
+
+    let allocation = &sources.allocation;
+    let host_memory = total_memory(&sources.root);
+    let memory = allocation.memory.map_or(host_memory, |memory| memory.min(host_memory));
     HostResources {
         cpus: allocation.cpus.unwrap_or(cpus),
         memory,
@@ -77,39 +79,39 @@ pub(crate) async fn detect(sources: &Sources, gpus: Option<&GpuList>) -> HostRes
     }
 }
 
-/// The memory of the host, or the limit of this process's control group.
-pub(crate) fn memory(root: &Path) -> ByteSize {
+/// Returns the host's memory, capped by this process's cgroup limit.
+pub(crate) fn total_memory(root: &Path) -> ByteSize {
     let text = fs::read_to_string(root.join("proc/meminfo")).unwrap_or_default();
-    let total = kilobytes(&text, "MemTotal:").unwrap_or(ByteSize(0));
+    let total = parse_kilobytes(&text, "MemTotal:").unwrap_or(ByteSize(0));
     cgroup::memory_limit(root).map_or(total, |limit| limit.min(total))
 }
 
-/// The value in a line such as `MemTotal:  24683456 kB`.
-pub(crate) fn kilobytes(text: &str, key: &str) -> Option<ByteSize> {
+/// Parses the value from a line such as `MemTotal:  24683456 kB`.
+pub(crate) fn parse_kilobytes(text: &str, key: &str) -> Option<ByteSize> {
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;
     let number: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(ByteSize(number << 10))
 }
 
-/// A GPU and the driver's name for it, such as `GPU-8f6e…`.
-struct Found {
+/// A GPU and its UUID, such as `GPU-8f6e…`.
+struct DetectedGpu {
     gpu: Gpu,
     uuid: String,
 }
 
-async fn find_gpus(sources: &Sources) -> Vec<Found> {
-    let told = ask_nvidia_smi(&sources.nvidia_smi).await;
+async fn find_gpus(sources: &ResourceSources) -> Vec<DetectedGpu> {
+    let smi_gpus = gpus_from_nvidia_smi(&sources.nvidia_smi).await;
     // The driver's files also name the GPUs, but not their memory.
-    told.unwrap_or_else(|| gpus_of_driver(&sources.root.join("proc/driver/nvidia/gpus")))
+    smi_gpus.unwrap_or_else(|| gpus_from_driver(&sources.root.join("proc/driver/nvidia/gpus")))
 }
 
-async fn ask_nvidia_smi(program: &Path) -> Option<Vec<Found>> {
-    query_gpus(program, "name,memory.total,uuid").await?.lines().map(parse_smi_line).collect()
+async fn gpus_from_nvidia_smi(nvidia_smi: &Path) -> Option<Vec<DetectedGpu>> {
+    query_gpus(nvidia_smi, "name,memory.total,uuid").await?.lines().map(parse_smi_line).collect()
 }
 
 /// Asks `nvidia-smi` for a line about each GPU, with its index and these fields.
-pub(crate) async fn query_gpus(program: &Path, fields: &str) -> Option<String> {
-    let output = Command::new(program)
+pub(crate) async fn query_gpus(nvidia_smi: &Path, fields: &str) -> Option<String> {
+    let output = Command::new(nvidia_smi)
         .args([&format!("--query-gpu=index,{fields}"), "--format=csv,noheader,nounits"])
         .stdin(Stdio::null())
         .kill_on_drop(true)
@@ -118,89 +120,97 @@ pub(crate) async fn query_gpus(program: &Path, fields: &str) -> Option<String> {
         warn!("nvidia-smi did not answer within {} s", SMI_TIMEOUT.as_secs());
         return None;
     };
+
     let output = output.ok().filter(|output| output.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Parses `0, NVIDIA H200, 143771, GPU-8f6e…`. The memory is in MiB, or `[N/A]`.
-fn parse_smi_line(line: &str) -> Option<Found> {
+fn parse_smi_line(line: &str) -> Option<DetectedGpu> {
     let mut fields = line.split(',').map(str::trim);
-    let (id, kind) = (fields.next()?.parse().ok()?, fields.next()?.to_owned());
+    let id = fields.next()?.parse().ok()?;
+    let kind = fields.next()?.to_owned();
     let memory = ByteSize(fields.next()?.parse::<u64>().unwrap_or(0) << 20);
-    Some(Found { gpu: Gpu { id, kind, memory }, uuid: fields.next()?.to_owned() })
+    Some(DetectedGpu { gpu: Gpu { id, kind, memory }, uuid: fields.next()?.to_owned() })
 }
 
-/// There is a folder for each GPU. Its name is the address on the bus, which also gives the order.
-fn gpus_of_driver(folder: &Path) -> Vec<Found> {
+/// Reads the driver's per-GPU folders. They are named by PCI address, which determines the order.
+fn gpus_from_driver(folder: &Path) -> Vec<DetectedGpu> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut devices: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     devices.sort();
+
     let gpu = |(id, device): (u32, PathBuf)| {
         let text = fs::read_to_string(device.join("information")).unwrap_or_default();
         let value = |key| text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
         let kind = value("Model:").trim().to_owned();
         let uuid = value("GPU UUID:").trim().to_owned();
-        Found { gpu: Gpu { id, kind, memory: ByteSize(0) }, uuid }
+        DetectedGpu { gpu: Gpu { id, kind, memory: ByteSize(0) }, uuid }
     };
     (0..).zip(devices).map(gpu).collect()
 }
 
-/// The GPUs that the worker may use.
-fn visible(found: Vec<Found>, list: Option<&str>) -> Vec<Gpu> {
-    let instances = instances(list.unwrap_or_default());
-    if !instances.is_empty() && !found.is_empty() {
+/// Returns the GPUs that `device_list` allows the worker to use.
+fn filter_visible(detected: Vec<DetectedGpu>, device_list: Option<&str>) -> Vec<Gpu> {
+    let instances = mig_instances(device_list.unwrap_or_default());
+    if !instances.is_empty() && !detected.is_empty() {
         let gpu = |id| Gpu { id, kind: "MIG instance".into(), memory: ByteSize(0) };
         return (0..instances.len() as u32).map(gpu).collect();
     }
-    let is_visible = |found: &Found| {
-        list.is_none_or(|list| {
-            list.split(',').map(str::trim).any(|name| {
-                let is_uuid = name.starts_with("GPU-") && found.uuid.starts_with(name);
-                is_uuid || name.parse() == Ok(found.gpu.id)
+
+    let is_visible = |detected: &DetectedGpu| {
+        device_list.is_none_or(|device_list| {
+            device_list.split(',').map(str::trim).any(|name| {
+                let is_uuid = name.starts_with("GPU-") && detected.uuid.starts_with(name);
+                is_uuid || name.parse() == Ok(detected.gpu.id)
             })
         })
     };
-    found.into_iter().filter(is_visible).map(|found| found.gpu).collect()
+    detected.into_iter().filter(is_visible).map(|detected| detected.gpu).collect()
 }
 
-/// The names in a list of GPUs, if one is a MIG instance. Those have no numbers, so their ids are the places in the list.
-fn instances(list: &str) -> Vec<String> {
-    let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
+/// Returns the names in `device_list` if any is a MIG instance. MIG instances have no index, so
+/// their IDs are their positions in the list.
+fn mig_instances(device_list: &str) -> Vec<String> {
+    let names = device_list.split(',').map(str::trim).filter(|name| !name.is_empty());
     let has_instance = names.clone().any(|name| name.starts_with("MIG-"));
     names.filter(|_| has_instance).map(String::from).collect()
 }
 
-fn own_instances() -> Vec<String> {
-    instances(&std::env::var(VISIBLE_DEVICES).unwrap_or_default())
+fn visible_mig_instances() -> Vec<String> {
+    mig_instances(&std::env::var(VISIBLE_DEVICES).unwrap_or_default())
 }
 
-/// Those of these GPUs that `nvidia-smi` knows by their ids.
-pub(crate) fn measurable(ids: &[u32]) -> Vec<u32> {
-    if own_instances().is_empty() { ids.to_vec() } else { Vec::new() }
+/// Returns the IDs that `nvidia-smi` can measure, which is none when MIG instances are used.
+pub(crate) fn measurable_gpus(ids: &[u32]) -> Vec<u32> {
+    if visible_mig_instances().is_empty() { ids.to_vec() } else { Vec::new() }
 }
 
-/// The number of GPUs that the environment of this process names. Outside of Slurm, only if there is a driver for them.
-pub(crate) fn inherited_gpus() -> u32 {
-    let are_real = has_driver() || std::env::var_os("SLURM_JOB_ID").is_some();
-    let list = std::env::var(VISIBLE_DEVICES).ok().filter(|_| are_real).unwrap_or_default();
+/// Returns the number of GPUs in this process's `CUDA_VISIBLE_DEVICES`. Outside Slurm, they count
+/// only if a driver is installed.
+pub(crate) fn inherited_gpu_count() -> u32 {
+    let has_real_gpus = has_driver() || std::env::var_os("SLURM_JOB_ID").is_some();
+    let device_list =
+        std::env::var(VISIBLE_DEVICES).ok().filter(|_| has_real_gpus).unwrap_or_default();
     let is_gpu = |name: &&str| {
         name.parse::<u32>().is_ok() || name.starts_with("GPU-") || name.starts_with("MIG-")
     };
-    list.split(',').map(str::trim).take_while(is_gpu).count() as u32
+    device_list.split(',').map(str::trim).take_while(is_gpu).count() as u32
 }
 
-/// The variables that restrict a task to its GPUs.
+/// Returns the variables that restrict a task to its GPUs.
 pub(crate) fn device_environment(
     host: &HostResources,
-    visible: &[u32],
+    gpu_ids: &[u32],
 ) -> Vec<(&'static str, String)> {
-    if host.gpus.is_empty() && visible.is_empty() {
+    if host.gpus.is_empty() && gpu_ids.is_empty() {
         return Vec::new();
     }
-    let instances = own_instances();
+
+    let instances = visible_mig_instances();
     let name = |id: &u32| instances.get(*id as usize).cloned().unwrap_or(id.to_string());
-    let ids: Vec<String> = visible.iter().map(name).collect();
-    // By default CUDA begins with the fastest GPU, but nvidia-smi uses the order on the bus.
+    let ids: Vec<String> = gpu_ids.iter().map(name).collect();
+    // CUDA orders GPUs fastest first by default, but nvidia-smi uses PCI bus order.
     vec![(VISIBLE_DEVICES, ids.join(",")), ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".into())]
 }
 
@@ -227,18 +237,18 @@ mod tests {
             write(root, &format!("{gpus}/{bus}/information"), &text);
         }
         let smi = root.join("nvidia-smi");
-        let mut sources = Sources {
+        let mut sources = ResourceSources {
             root: root.to_owned(),
             nvidia_smi: smi.clone(),
-            visible: None,
-            allocation: Allocation::default(),
+            visible_devices: None,
+            allocation: SlurmAllocation::default(),
         };
         let gpu =
             |id, kind: &str, mib: u64| Gpu { id, kind: kind.into(), memory: ByteSize(mib << 20) };
 
-        let found = detect(&sources, None).await;
-        assert_eq!(found.memory, ByteSize(8 << 30));
-        assert_eq!(found.gpus, [gpu(0, "NVIDIA H200", 0), gpu(1, "NVIDIA L4", 0)]);
+        let detected = detect(&sources, None).await;
+        assert_eq!(detected.memory, ByteSize(8 << 30));
+        assert_eq!(detected.gpus, [gpu(0, "NVIDIA H200", 0), gpu(1, "NVIDIA L4", 0)]);
 
         // Now with a limit of the control group, and with nvidia-smi.
         write(root, "proc/self/cgroup", "0::/jobs/worker\n");
@@ -250,17 +260,21 @@ mod tests {
         let lines = "0, NVIDIA H200, 143771, GPU-aa\n1, NVIDIA L4, [N/A], GPU-bb\n";
         write(root, "nvidia-smi", &format!("#!/bin/sh\nprintf '{lines}'\n"));
         fs::set_permissions(&smi, fs::Permissions::from_mode(0o755)).expect("executable");
-        let found = detect(&sources, None).await;
-        assert_eq!(found.memory, ByteSize(1 << 30));
-        assert_eq!(found.gpus, [gpu(0, "NVIDIA H200", 143_771), gpu(1, "NVIDIA L4", 0)]);
+        let detected = detect(&sources, None).await;
+        assert_eq!(detected.memory, ByteSize(1 << 30));
+        assert_eq!(detected.gpus, [gpu(0, "NVIDIA H200", 143_771), gpu(1, "NVIDIA L4", 0)]);
 
         // GPUs that are hidden from the worker are left out, and configured ones replace all
         // others.
-        for list in ["1", "GPU-bb"] {
-            sources.visible = Some(list.into());
-            assert_eq!(detect(&sources, None).await.gpus, [gpu(1, "NVIDIA L4", 0)], "{list}");
+        for device_list in ["1", "GPU-bb"] {
+            sources.visible_devices = Some(device_list.into());
+            assert_eq!(
+                detect(&sources, None).await.gpus,
+                [gpu(1, "NVIDIA L4", 0)],
+                "{device_list}"
+            );
         }
-        sources.visible = Some("MIG-c6d4, MIG-GPU-aa/7/0".into());
+        sources.visible_devices = Some("MIG-c6d4, MIG-GPU-aa/7/0".into());
         let instances = [0, 1].map(|id| gpu(id, "MIG instance", 0));
         assert_eq!(detect(&sources, None).await.gpus, instances);
         let configured = detect(&sources, Some(&GpuList::Count(1))).await;
@@ -271,9 +285,10 @@ mod tests {
             ("SLURM_MEM_PER_NODE", "0"),
             ("SLURM_MEM_PER_CPU", "100"),
         ];
-        let variable = |name: &str| slurm.iter().find(|one| one.0 == name).map(|one| one.1.into());
-        sources.allocation = Allocation::of(variable);
-        let found = detect(&sources, None).await;
-        assert_eq!((found.cpus, found.memory), (3, ByteSize(300 << 20)));
+        let variable =
+            |name: &str| slurm.iter().find(|pair| pair.0 == name).map(|pair| pair.1.into());
+        sources.allocation = SlurmAllocation::from_env(variable);
+        let detected = detect(&sources, None).await;
+        assert_eq!((detected.cpus, detected.memory), (3, ByteSize(300 << 20)));
     }
 }

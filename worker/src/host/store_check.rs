@@ -1,6 +1,8 @@
-//! Verifies that this host sees the cluster's store: the one with the mark that the leader names.
+//! Verifies that this host sees the cluster's store, by looking for a marker object that the leader
+//! names.
 //!
-//! A bucket is verified once, because its address cannot change while the worker runs. A folder can be unmounted at any time.
+//! A bucket is verified once, because its URI cannot change while the worker runs. A folder can be
+//! unmounted at any time.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,81 +12,87 @@ use store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::stores::Stores;
+use crate::stores::TaskStores;
 
-/// How long the first check may delay the hello. The leader of a new cluster may just be writing the mark.
-const FIRST_CHECK_LIMIT: Duration = Duration::from_secs(3);
-/// The first pause within that time. It doubles.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-/// How often to look whether a folder is still mounted.
-const MOUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the first check may delay the worker's hello message. A new cluster's leader may still
+/// be writing the marker.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before the first retry, doubled for each later one.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+/// How often to check that a folder store is still mounted.
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Clones share their state.
+/// Tracks whether the store has been verified. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct StoreCheck {
-    stores: Stores,
-    /// The mark that was last found.
-    verified: Arc<Mutex<Option<String>>>,
+    stores: TaskStores,
+    /// The marker that was last found.
+    verified_marker: Arc<Mutex<Option<String>>>,
 }
 
 impl StoreCheck {
-    pub(crate) fn new(stores: Stores) -> Self {
-        Self { stores, verified: Arc::default() }
+    pub(crate) fn new(stores: TaskStores) -> Self {
+        Self { stores, verified_marker: Arc::default() }
     }
 
-    /// Takes the mark of a leader, and checks the store if the mark is new. The error says what is wrong.
-    pub(crate) async fn expect_mark(&self, mark: Option<String>) -> Result<(), String> {
-        if !self.stores.set_mark(mark) {
+    /// Records the leader's marker, and checks the store if the marker has changed.
+    pub(crate) async fn expect_marker(&self, marker: Option<String>) -> Result<(), String> {
+        if !self.stores.set_marker(marker) {
             return Ok(());
         }
 
-        let deadline = Instant::now() + FIRST_CHECK_LIMIT;
-        let mut pause = FIRST_PAUSE;
+        let deadline = Instant::now() + FIRST_CHECK_TIMEOUT;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let checked = self.run(FIRST_CHECK_LIMIT).await;
-            if checked.is_ok() || Instant::now() + pause >= deadline {
-                return checked;
+            let result = self.run(FIRST_CHECK_TIMEOUT).await;
+            if result.is_ok() || Instant::now() + backoff >= deadline {
+                return result;
             }
-            sleep(pause).await;
-            pause *= 2;
+            sleep(backoff).await;
+            backoff *= 2;
         }
     }
 
-    /// Whether the present mark was found, or the leader names none.
+    /// Returns whether the current marker was found, or the leader names none.
     pub(crate) fn has_passed(&self) -> bool {
-        let mark = self.stores.mark();
-        mark.is_none() || mark == *lock(&self.verified)
+        let marker = self.stores.marker();
+        marker.is_none() || marker == *lock(&self.verified_marker)
     }
 
-    /// Checks the store within `limit`. The error says what is wrong, and what to do.
-    pub(crate) async fn run(&self, limit: Duration) -> Result<(), String> {
-        let Some(mark) = self.stores.mark() else { return Ok(()) };
-        let store = self.stores.own();
+    /// Checks the store within `time_limit`. The error includes advice.
+    pub(crate) async fn run(&self, time_limit: Duration) -> Result<(), String> {
+        let Some(marker) = self.stores.marker() else { return Ok(()) };
+        let store = self.stores.worker_store();
         if store.folder().is_none() && self.has_passed() {
             return Ok(());
         }
 
-        let Ok(found) = timeout(limit, self.find_mark(&mark)).await else {
-            return Err(format!("{} has not answered within {} s", store.place(), limit.as_secs()));
+        let Ok(result) = timeout(time_limit, self.find_marker(&marker)).await else {
+            return Err(format!(
+                "{} has not answered within {} s",
+                store.location(),
+                time_limit.as_secs()
+            ));
         };
-        *lock(&self.verified) = found.is_ok().then_some(mark);
-        found
+        *lock(&self.verified_marker) = result.is_ok().then_some(marker);
+        result
     }
 
-    async fn find_mark(&self, mark: &str) -> Result<(), String> {
-        let store = self.stores.own();
-        if store.check_mounted(mark).await.is_err() {
-            return Err(self.missing_mark());
+    async fn find_marker(&self, marker: &str) -> Result<(), String> {
+        let store = self.stores.worker_store();
+        if store.check_mounted(marker).await.is_err() {
+            return Err(self.missing_marker_message());
         }
-        match store.size(mark).await {
-            Ok(_) => store.check_key().await.map_err(|error| error.to_string()),
-            Err(StoreError::NotFound { .. }) => Err(self.missing_mark()),
-            // The credentials work, but their policy was written for a release that did not read the mark.
+        match store.size(marker).await {
+            Ok(_) => store.check_encryption_key().await.map_err(|error| error.to_string()),
+            Err(StoreError::NotFound { .. }) => Err(self.missing_marker_message()),
+            // The credentials work, but their policy was written for a release that did not read
+            // the marker.
             Err(StoreError::Denied { .. })
-                if store.folder().is_none() && store.check_key().await.is_ok() =>
+                if store.folder().is_none() && store.check_encryption_key().await.is_ok() =>
             {
                 warn!(
-                    "cannot verify that this is the cluster's store: allow this worker to read `{mark}`"
+                    "cannot verify that this is the cluster's store: allow this worker to read `{marker}`"
                 );
                 Ok(())
             }
@@ -92,21 +100,21 @@ impl StoreCheck {
         }
     }
 
-    fn missing_mark(&self) -> String {
+    fn missing_marker_message(&self) -> String {
         format!(
             "{} lacks this cluster's mark: mount it, or correct store.uri; if it was emptied on purpose, restart the \
              coordinators",
-            self.stores.own().place()
+            self.stores.worker_store().location()
         )
     }
 
-    /// Returns when a folder that has passed is no longer mounted, with what is wrong.
-    pub(crate) async fn unmounted(&self) -> String {
+    /// Waits until a verified folder store is no longer mounted, and returns the error message.
+    pub(crate) async fn wait_until_unmounted(&self) -> String {
         loop {
-            sleep(MOUNT_INTERVAL).await;
-            if self.has_passed() && self.stores.own().check_mounted("").await.is_err() {
-                *lock(&self.verified) = None;
-                return self.missing_mark();
+            sleep(MOUNT_POLL_INTERVAL).await;
+            if self.has_passed() && self.stores.worker_store().check_mounted("").await.is_err() {
+                *lock(&self.verified_marker) = None;
+                return self.missing_marker_message();
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Writes flight logs and stacks of ranks to the object store, so that they can be read after the
-//! rank has ended. If the store fails, they are lost.
+//! Writes ranks' flight logs (records of their recent activity) and stack dumps to the object
+//! store, so that they can be read after the rank exits. They are lost if the store fails.
 
 use std::time::Duration;
 
@@ -12,31 +12,30 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
-use crate::stores::Stores;
+use crate::stores::TaskStores;
 
 /// Time limit for a write.
 const PUT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes in the background.
+/// Writes diagnostics in the background.
 #[derive(Clone)]
-pub(crate) struct FlightKeeper {
-    stores: Stores,
-    puts: TaskTracker,
+pub(crate) struct DiagnosticsWriter {
+    stores: TaskStores,
+    pending_writes: TaskTracker,
 }
 
-impl FlightKeeper {
-    pub(crate) fn new(stores: impl Into<Stores>) -> Self {
-        Self { stores: stores.into(), puts: TaskTracker::new() }
+impl DiagnosticsWriter {
+    pub(crate) fn new(stores: impl Into<TaskStores>) -> Self {
+        Self { stores: stores.into(), pending_writes: TaskTracker::new() }
     }
 
-    /// Starts to write a flight log. A later one of the same rank and generation replaces it.
-    pub(crate) fn keep(&self, task: &TaskId, log: &FlightLog) {
-        self.put(task, keys::flight(&task.workload, log.generation, log.rank), log);
+    /// Starts writing a flight log, replacing any earlier one for the same rank and generation.
+    pub(crate) fn save_flight_log(&self, task: &TaskId, log: &FlightLog) {
+        self.put(task, keys::flight_log(&task.workload, log.generation, log.rank), log);
     }
 
-    /// Starts to write the stacks of a rank. Later ones of the same rank and generation replace
-    /// them.
-    pub(crate) fn keep_stacks(&self, job: &Name, dump: &StackDump) {
+    /// Starts writing a stack dump, replacing any earlier one for the same rank and generation.
+    pub(crate) fn save_stacks(&self, job: &Name, dump: &StackDump) {
         let task = TaskId { workload: job.clone(), generation: dump.generation, rank: dump.rank };
         self.put(&task, keys::stacks(job, dump.generation, dump.rank), dump);
     }
@@ -48,8 +47,9 @@ impl FlightKeeper {
                 return warn!(key, %error, "cannot write a diagnosis file: it has no JSON form");
             }
         };
-        let store = self.stores.of(task);
-        self.puts.spawn(async move {
+
+        let store = self.stores.for_task(task);
+        self.pending_writes.spawn(async move {
             match timeout(PUT_TIMEOUT, store.put(&key, json.into())).await {
                 Ok(Ok(())) => debug!(key, "wrote a diagnosis file"),
                 Ok(Err(error)) => warn!(key, %error, "cannot write a diagnosis file"),
@@ -58,9 +58,9 @@ impl FlightKeeper {
         });
     }
 
-    /// Returns when all writes have ended.
+    /// Waits for all pending writes.
     pub(crate) async fn finish(&self) {
-        self.puts.close();
-        self.puts.wait().await;
+        self.pending_writes.close();
+        self.pending_writes.wait().await;
     }
 }

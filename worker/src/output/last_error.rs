@@ -1,4 +1,4 @@
-//! The last line of a task's standard error, and whether it explains the task's end.
+//! Tracks the last line of a task's stderr, and whether it explains why the task exited.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use api::protocol::session::LogStream;
 use nix::sys::signal::Signal;
 
-use crate::plain;
+use crate::strip_escapes;
 
-/// A process that works on for longer after a line has not failed because of it.
-const AGE_MAX: Duration = Duration::from_secs(3);
+/// If a process keeps running this long after a line, the line is not why it failed.
+const MAX_LINE_AGE: Duration = Duration::from_secs(3);
 /// Shells and launchers exit with this plus the number of the signal that ended their child.
-const SIGNAL_CODES: i32 = 128;
+const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Follows the output of one task.
 #[derive(Default)]
@@ -20,58 +20,65 @@ pub(crate) struct LastError {
     line: Option<(String, Instant)>,
     /// Whether standard output has continued long after the line.
     is_outdated: bool,
-    /// Whether it is the exception of a process of `mpirun`, which then writes much about the abort.
-    is_of_mpi: bool,
+    /// Whether the line is an exception under `mpirun`, which is followed by many lines about the
+    /// abort.
+    is_mpi_exception: bool,
 }
 
 impl LastError {
-    pub(crate) fn saw(&mut self, stream: LogStream, text: &str, now: Instant) {
+    pub(crate) fn observe_line(&mut self, stream: LogStream, text: &str, now: Instant) {
         if stream != LogStream::Stderr {
             self.is_outdated |= self.is_old(now);
             return;
         }
-        let text = plain(text);
+
+        let text = strip_escapes(text);
         let untagged = without_mpi_tag(&text);
-        let is_of_mpi = untagged.is_some_and(is_exception);
-        // The other processes fail because of the first.
-        if self.is_of_mpi && !self.is_old(now) {
+        let is_mpi_exception = untagged.is_some_and(is_exception);
+        // Keep the first MPI exception, since the other processes fail because of it.
+        if self.is_mpi_exception && !self.is_old(now) {
             return;
         }
+
         let text = untagged.unwrap_or(&*text);
-        if !text.trim().is_empty() && !is_appendix(text) && !tells_start(text) {
-            *self = Self { line: Some((text.to_owned(), now)), is_outdated: false, is_of_mpi };
+        if !text.trim().is_empty() && !is_error_trailer(text) && !is_startup_message(text) {
+            *self =
+                Self { line: Some((text.to_owned(), now)), is_outdated: false, is_mpi_exception };
         }
     }
 
     fn is_old(&self, now: Instant) -> bool {
-        self.line.as_ref().is_some_and(|(_, time)| now.saturating_duration_since(*time) > AGE_MAX)
+        self.line
+            .as_ref()
+            .is_some_and(|(_, time)| now.saturating_duration_since(*time) > MAX_LINE_AGE)
     }
 
-    /// The line, if it can be the reason why the process `ended` with this status.
-    pub(crate) fn reason(self, status: ExitStatus, ended: Instant) -> Option<String> {
+    /// Returns the line if it could be why the process exited with `status`.
+    pub(crate) fn exit_reason(self, status: ExitStatus, exited_at: Instant) -> Option<String> {
         use Signal::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGTERM, SIGTRAP};
-        let signal = |number: i32| Signal::try_from(number).ok();
-        let of_child = status.code().and_then(|code| signal(code - SIGNAL_CODES));
+        let to_signal = |number: i32| Signal::try_from(number).ok();
+        let child_signal = status.code().and_then(|code| to_signal(code - SIGNAL_EXIT_BASE));
         let is_warning =
             self.line.as_ref().is_some_and(|(line, _)| line.to_lowercase().contains("warn"));
-        let explains = match (status.signal().map(signal), of_child) {
+
+        let explains_exit = match (status.signal().map(to_signal), child_signal) {
             (Some(Some(SIGABRT | SIGBUS | SIGFPE | SIGILL | SIGSEGV | SIGTRAP)), _)
-            | (None, Some(SIGKILL | SIGTERM)) => !self.is_old(ended) && !is_warning,
-            // The signal came from outside, and the process could not say anything about it.
+            | (None, Some(SIGKILL | SIGTERM)) => !self.is_old(exited_at) && !is_warning,
+            // The signal came from outside, so the process could not have reported it.
             (Some(_), _) => false,
             // A program may take long to clean up after its error.
             (None, _) => !self.is_outdated,
         };
-        self.line.filter(|_| explains).map(|(line, _)| line)
+        self.line.filter(|_| explains_exit).map(|(line, _)| line)
     }
 }
 
-/// What follows the tag of `mpirun --tag-output`, such as `[1,0]<stderr>:`.
+/// Strips the tag that `mpirun --tag-output` adds, such as `[1,0]<stderr>:`.
 fn without_mpi_tag(line: &str) -> Option<&str> {
     Some(line.strip_prefix('[')?.split_once("]<stderr>:")?.1.trim_start())
 }
 
-/// Whether a line looks like the last one of Python's traceback.
+/// Returns whether a line looks like the last line of a Python traceback.
 fn is_exception(line: &str) -> bool {
     let name = line.split(':').next().unwrap_or_default();
     // Open MPI's own messages have a line `Error: …`.
@@ -80,15 +87,16 @@ fn is_exception(line: &str) -> bool {
         && (name.ends_with("Error") || name.ends_with("Exception"))
 }
 
-/// Whether a line only says how a Python program was started.
-fn tells_start(line: &str) -> bool {
-    let beginnings = ["cluster: warm start", "cluster: cold start", "cluster: starting again cold"];
-    beginnings.iter().any(|beginning| line.starts_with(beginning))
+/// Returns whether a line only reports how a Python process was started.
+fn is_startup_message(line: &str) -> bool {
+    let prefixes = ["cluster: warm start", "cluster: cold start", "cluster: starting again cold"];
+    prefixes.iter().any(|prefix| line.starts_with(prefix))
 }
 
-/// Whether a line only follows the message of an error: a hint of Rust, or a native stack trace.
-fn is_appendix(line: &str) -> bool {
-    const BEGINNINGS: [&str; 7] = [
+/// Returns whether a line merely follows an error message, like a Rust hint or a native stack
+/// trace.
+fn is_error_trailer(line: &str) -> bool {
+    const PREFIXES: [&str; 7] = [
         "note: ",
         // XGBoost and MXNet
         "Stack trace:",
@@ -99,7 +107,7 @@ fn is_appendix(line: &str) -> bool {
         "frame #",
         "<omitting python frames>",
     ];
-    BEGINNINGS.iter().any(|beginning| line.trim_start().starts_with(beginning))
+    PREFIXES.iter().any(|prefix| line.trim_start().starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -119,34 +127,42 @@ mod tests {
                  frame #0: c10::Error::Error() + 0x96\n<omitting python frames>",
             ),
         ] {
-            let (mut last, now) = (LastError::default(), Instant::now());
+            let mut last_error = LastError::default();
+            let now = Instant::now();
             for line in
                 ["Traceback (most recent call last):", error].into_iter().chain(trace.lines())
             {
-                last.saw(LogStream::Stderr, line, now);
+                last_error.observe_line(LogStream::Stderr, line, now);
             }
-            assert_eq!(last.reason(ExitStatus::from_raw(1 << 8), now).as_deref(), Some(error));
+            assert_eq!(
+                last_error.exit_reason(ExitStatus::from_raw(1 << 8), now).as_deref(),
+                Some(error)
+            );
         }
     }
 
     #[test]
     fn the_first_exception_under_mpirun_is_the_reason() {
-        let (mut last, now) = (LastError::default(), Instant::now());
+        let mut last_error = LastError::default();
+        let now = Instant::now();
         let reset = "  Error: Connection reset by peer (104)";
         for line in [reset, "ValueError: mine", reset, "mpi4py.MPI.Exception: MPI_ERR_OTHER"] {
-            last.saw(LogStream::Stderr, &format!("[1,0]<stderr>:{line}"), now);
+            last_error.observe_line(LogStream::Stderr, &format!("[1,0]<stderr>:{line}"), now);
         }
-        let reason = last.reason(ExitStatus::from_raw(1 << 8), now);
+        let reason = last_error.exit_reason(ExitStatus::from_raw(1 << 8), now);
         assert_eq!(reason.as_deref(), Some("ValueError: mine"));
     }
 
     #[test]
     fn a_line_is_quoted_only_if_it_can_be_the_reason() {
-        let (code, signal) = (|code: i32| ExitStatus::from_raw(code << 8), ExitStatus::from_raw);
+        let code = |code: i32| ExitStatus::from_raw(code << 8);
+        let signal = ExitStatus::from_raw;
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        // The line, the second of the last standard output and that of the end, and the status.
-        for (line, output, end, status, is_quoted) in [
+
+        // Each case is (stderr line, time of the last stdout line, exit time, status, expected),
+        // with times in seconds.
+        for (line, stdout_at, exit_at, status, is_quoted) in [
             ("ValueError", 0, 0, code(1), true),
             ("ValueError", 1, 60, code(1), true),
             ("downloading", 59, 60, code(1), false),
@@ -158,12 +174,12 @@ mod tests {
             ("Killed", 0, 0, code(137), true),
             ("downloading", 0, 60, code(137), false),
         ] {
-            let mut last = LastError::default();
-            last.saw(LogStream::Stderr, &format!("\x1b[31m{line}"), start);
-            last.saw(LogStream::Stderr, "\x1b[0m", start);
-            last.saw(LogStream::Stdout, "step", at(output));
-            let reason = last.reason(status, at(end));
-            assert_eq!(reason.as_deref(), is_quoted.then_some(line), "{line} {end} {status}");
+            let mut last_error = LastError::default();
+            last_error.observe_line(LogStream::Stderr, &format!("\x1b[31m{line}"), start);
+            last_error.observe_line(LogStream::Stderr, "\x1b[0m", start);
+            last_error.observe_line(LogStream::Stdout, "step", at(stdout_at));
+            let reason = last_error.exit_reason(status, at(exit_at));
+            assert_eq!(reason.as_deref(), is_quoted.then_some(line), "{line} {exit_at} {status}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Collects the metrics of a task: what its processes use, and what a user's program prints or writes to files.
+//! Collects a task's metrics: its resource usage, and the values that a user's program prints or
+//! writes to files.
 
 mod events;
 mod file;
@@ -20,110 +21,126 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::file::MetricsFile;
 pub(crate) use self::file::open_regular;
-pub(crate) use self::patterns::Patterns;
-pub(crate) use self::recorder::Recorder;
+pub(crate) use self::patterns::MetricPatterns;
+pub(crate) use self::recorder::MetricsRecorder;
 pub(crate) use self::tensorboard::EventFolders;
-use self::tensorboard::TensorBoard;
+use self::tensorboard::TensorBoardReader;
 use crate::host::procfs::descendants;
-use crate::host::usage::{GpuMeter, USAGE_INTERVAL, Usage};
-use crate::tasks::run_folder::View;
-use crate::tenant::acting::Acting;
+use crate::host::usage::{GpuMeter, USAGE_INTERVAL, UsageMeter};
+use crate::tasks::run_folder::ProcessView;
+use crate::tenant::acting::FileIdentity;
 
 /// How often files are read, and points are written to the disk.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// How long each source is read after the end of a program.
-const LAST_READ: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time allowed for reading each source after the process exits.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Where the metrics of a user's program are found.
-pub(crate) struct Sources {
-    pub(crate) patterns: Patterns,
+/// The sources of a user program's metrics.
+pub(crate) struct MetricSources {
+    pub(crate) patterns: MetricPatterns,
     pub(crate) file: PathBuf,
     pub(crate) events: EventFolders,
 }
 
 /// Reads the sources of one task that have to be polled.
-pub(crate) struct Meter {
+pub(crate) struct MetricsCollector {
     pid: i32,
-    recorder: Recorder,
-    usage: Usage,
-    files: Option<(MetricsFile, TensorBoard)>,
+    recorder: MetricsRecorder,
+    usage: UsageMeter,
+    files: Option<(MetricsFile, TensorBoardReader)>,
 }
 
-impl Meter {
-    pub(crate) fn new(pid: u32, recorder: Recorder, usage: Usage) -> Self {
+impl MetricsCollector {
+    pub(crate) fn new(pid: u32, recorder: MetricsRecorder, usage: UsageMeter) -> Self {
         Self { pid: pid.cast_signed(), recorder, usage, files: None }
     }
 
-    /// Also reads the files of a user's program, which was started after `started_ms`. Returns what is left to do.
-    pub(crate) fn watch(&mut self, sources: Sources, started_ms: u64) -> Patterns {
-        let Sources { patterns, file, events } = sources;
-        let reserved = patterns.names().map(str::to_owned).collect();
-        let events = TensorBoard::new(events, reserved, self.pid, started_ms);
+    /// Adds the metric files of a user's program that started after `started_ms`. Returns the
+    /// patterns, which the caller applies to the output.
+    pub(crate) fn watch_files(
+        &mut self,
+        sources: MetricSources,
+        started_ms: u64,
+    ) -> MetricPatterns {
+        let MetricSources { patterns, file, events } = sources;
+        let reserved_names = patterns.names().map(str::to_owned).collect();
+        let events = TensorBoardReader::new(events, reserved_names, self.pid, started_ms);
         self.files = Some((MetricsFile::new(file), events));
         patterns
     }
 
-    /// Runs until `ended`, and then reads the rest of the files. `place`: the present generation and rank of the task.
+    /// Polls until `task_exited` fires, then reads the rest of the files.
     pub(crate) async fn run(
         mut self,
         gpus: (GpuMeter, Vec<u32>),
-        place: impl Fn() -> (Generation, Rank) + Clone + Send + 'static,
-        view: impl Fn() -> Option<Arc<View>>,
-        acting: Acting,
-        ended: CancellationToken,
+        generation_and_rank: impl Fn() -> (Generation, Rank) + Clone + Send + 'static,
+        view: impl Fn() -> Option<Arc<ProcessView>>,
+        run_as: FileIdentity,
+        task_exited: CancellationToken,
     ) {
-        // By itself, because `nvidia-smi` can hang.
-        let watching = watch_gpus(gpus, self.recorder.clone(), place.clone());
-        let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
-        let mut ticks = interval_at((Instant::now() + INTERVAL).into(), INTERVAL);
+        // Poll the GPUs in a separate task, because `nvidia-smi` can hang.
+        let gpu_poller = watch_gpus(gpus, self.recorder.clone(), generation_and_rank.clone());
+        let _gpu_task = AbortOnDropHandle::new(tokio::spawn(gpu_poller));
+
+        let mut ticks = interval_at((Instant::now() + POLL_INTERVAL).into(), POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_last = ended.run_until_cancelled(ticks.tick()).await.is_none();
-            if is_last && self.files.is_none() {
+            let is_final = task_exited.run_until_cancelled(ticks.tick()).await.is_none();
+            if is_final && self.files.is_none() {
                 return;
             }
-            let (place, view) = (place(), view());
-            let look = move || {
-                self.look(place, view.as_deref(), is_last);
+
+            let generation_and_rank = generation_and_rank();
+            let view = view();
+            let poll_once = move || {
+                self.poll(generation_and_rank, view.as_deref(), is_final);
                 self
             };
-            match acting.run(async move { tokio::task::spawn_blocking(look).await }).await {
-                Ok(meter) if !is_last => self = meter,
+            match run_as.run(async move { tokio::task::spawn_blocking(poll_once).await }).await {
+                Ok(collector) if !is_final => self = collector,
                 _ => return,
             }
         }
     }
 
-    fn look(&mut self, place: (Generation, Rank), view: Option<&View>, is_last: bool) {
-        let is_due = !is_last && self.usage.is_due();
-        let needs_processes = is_due || !is_last && self.files.is_some();
+    fn poll(
+        &mut self,
+        generation_and_rank: (Generation, Rank),
+        view: Option<&ProcessView>,
+        is_final: bool,
+    ) {
+        let is_due = !is_final && self.usage.is_due();
+        let needs_processes = is_due || !is_final && self.files.is_some();
         let processes = if needs_processes { descendants(self.pid) } else { Vec::new() };
         if is_due {
-            self.recorder.record_own(place, None, self.usage.measure(&processes));
+            self.recorder.record_builtin(generation_and_rank, None, self.usage.measure(&processes));
         }
+
         if let Some((file, events)) = &mut self.files {
-            let until = || Instant::now() + if is_last { LAST_READ } else { INTERVAL / 2 };
-            let is_read = file.read(&self.recorder, until(), is_last)
-                & events.read(&self.recorder, &processes, view, until(), is_last);
-            if is_last && !is_read {
-                self.recorder.warn("unread", || {
+            let deadline =
+                || Instant::now() + if is_final { FINAL_READ_TIMEOUT } else { POLL_INTERVAL / 2 };
+            let is_complete = file.read(&self.recorder, deadline(), is_final)
+                & events.read(&self.recorder, &processes, view, deadline(), is_final);
+            if is_final && !is_complete {
+                self.recorder.warn_once("unread", || {
                     format!(
                         "the last metrics are not kept: reading them took more than {} s; write fewer",
-                        LAST_READ.as_secs()
+                        FINAL_READ_TIMEOUT.as_secs()
                     )
                 });
             }
             self.recorder.report_last_values(Instant::now());
         }
-        self.recorder.tick(place, view.is_some());
+
+        self.recorder.tick(generation_and_rank, view.is_some());
         self.recorder.flush();
     }
 }
 
 async fn watch_gpus(
     (meter, gpus): (GpuMeter, Vec<u32>),
-    recorder: Recorder,
-    place: impl Fn() -> (Generation, Rank),
+    recorder: MetricsRecorder,
+    generation_and_rank: impl Fn() -> (Generation, Rank),
 ) {
     if gpus.is_empty() {
         return;
@@ -131,6 +148,6 @@ async fn watch_gpus(
     loop {
         tokio::time::sleep(USAGE_INTERVAL).await;
         let values = meter.measure(&gpus).await;
-        recorder.record_own(place(), None, values);
+        recorder.record_builtin(generation_and_rank(), None, values);
     }
 }

@@ -1,4 +1,4 @@
-//! What tasks print and report, on its way to the leader and to the store.
+//! Forwards task output and reports to the leader and the store.
 
 pub(crate) mod archive;
 pub(crate) mod capture;

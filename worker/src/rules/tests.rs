@@ -2,62 +2,74 @@ use api::rules::{Rule, RuleState};
 
 use super::*;
 
-/// A process 0 with one rule.
-struct Run {
-    watcher: Watcher,
+/// A simulated rank 0 with one rule.
+struct SimulatedRun {
+    watcher: RuleWatcher,
     now_ms: u64,
 }
 
-impl Run {
+impl SimulatedRun {
     fn new(rule: &str, is_rank: bool) -> Self {
         let rules = [Rule::parse(rule).expect("a rule")].into();
-        Self { watcher: Watcher::new(Watch { rules, marks: None }, is_rank, true), now_ms: 0 }
+        Self {
+            watcher: RuleWatcher::new(MetricWatch { rules, marks: None }, is_rank, true),
+            now_ms: 0,
+        }
     }
 
-    fn values(mut self, name: &str, values: impl IntoIterator<Item = f64>) -> Self {
-        (1..).zip(values).for_each(|(step, value)| self.watcher.point(name, Some(step), value));
+    fn with_values(mut self, name: &str, series: impl IntoIterator<Item = f64>) -> Self {
+        (1..)
+            .zip(series)
+            .for_each(|(step, value)| self.watcher.observe_point(name, Some(step), value));
         self
     }
 
-    /// Pairs of training and validation loss.
+    /// Reports `count` pairs of training and validation loss.
     fn losses(mut self, count: u64, mut losses: impl FnMut(f64) -> (f64, f64)) -> Self {
         for step in 1..=count {
             let (training, validation) = losses(step as f64);
-            self.watcher.point("train/loss", Some(step), training);
-            self.watcher.point("val_loss", Some(step), validation);
+            self.watcher.observe_point("train/loss", Some(step), training);
+            self.watcher.observe_point("val_loss", Some(step), validation);
         }
         self
     }
 
-    /// `each` is called after the tick of each second.
-    fn seconds(mut self, seconds: u64, is_running: bool, each: impl Fn(&mut Watcher, u64)) -> Self {
+    /// Advances the clock, calling `on_tick` after each second.
+    fn seconds(
+        mut self,
+        seconds: u64,
+        is_running: bool,
+        on_tick: impl Fn(&mut RuleWatcher, u64),
+    ) -> Self {
         for second in 0..seconds {
             self.now_ms += 1_000;
             self.watcher.tick(self.now_ms, is_running, true);
-            each(&mut self.watcher, second);
+            on_tick(&mut self.watcher, second);
         }
         self
     }
 
-    fn end(mut self) -> (RuleState, String) {
-        let Some(RankReport::Judged { mut verdicts, .. }) = self.watcher.report(0, true) else {
+    fn final_verdict(mut self) -> (RuleState, String) {
+        let Some(RankReport::RulesEvaluated { mut verdicts, .. }) =
+            self.watcher.take_report(0, true)
+        else {
             panic!("no report");
         };
         let verdict = verdicts.pop().expect("a verdict");
         (verdict.state, verdict.text)
     }
 
-    fn said(self) -> String {
-        let (state, text) = self.end();
+    fn verdict_text(self) -> String {
+        let (state, text) = self.final_verdict();
         format!("{state}: {text}")
     }
 
-    fn has_found(self) -> bool {
-        self.end().0 == RuleState::Found
+    fn has_finding(self) -> bool {
+        self.final_verdict().0 == RuleState::Found
     }
 }
 
-/// Numbers with the mean 0 and the deviation 1.
+/// Returns a generator of noise with mean 0 and standard deviation 1.
 fn noise(seed: u64) -> impl FnMut() -> f64 {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     move || {
@@ -69,32 +81,37 @@ fn noise(seed: u64) -> impl FnMut() -> f64 {
     }
 }
 
-/// As the losses of language models do.
+/// Returns a loss that decays like a language model's.
 fn power_law(step: u64) -> f64 {
     1.5 + 6.0 / (step as f64).powf(0.25)
 }
 
-fn quiet(_: &mut Watcher, _: u64) {}
+fn no_activity(_: &mut RuleWatcher, _: u64) {}
 
 #[test]
-fn each_check_names_its_evidence() {
-    let command = |rule| Run::new(rule, false);
-    let rises = |at: f64| (1.0 / at, 0.5 + (at - 6.0).powi(2) / 100.0);
-    let idle = |name| move |watcher: &mut Watcher, _| watcher.point(name, None, 1.0);
-    let said = [
-        command("loss-not-decreasing").values("loss", [2.0; 30]),
-        command("loss-not-decreasing:window=2").values("loss", [1.0, f64::NAN, f64::NAN]),
-        command("overfitting").losses(20, rises),
-        command("overtraining:patience=3").losses(20, rises),
-        command("validation-gap:after=4").losses(20, rises),
-        command("not-finite").values("best_loss", [f64::INFINITY]).values("loss", [1.0, f64::NAN]),
-        command("vanishing-gradient").values("grad_norm", (0..30).map(|at| 0.1_f64.powi(at))),
-        command("exploding-gradient").values("grad_norm", (0..30).map(|at| 2_f64.powi(at))),
-        command("stall:time=1m").seconds(100, true, quiet),
-        command("stall:time=1m,metric=loss").seconds(100, true, |it, _| it.progress(None)),
+fn each_check_reports_its_evidence() {
+    let command = |rule| SimulatedRun::new(rule, false);
+    let overfitting_curve = |step: f64| (1.0 / step, 0.5 + (step - 6.0).powi(2) / 100.0);
+    let idle = |name| move |watcher: &mut RuleWatcher, _| watcher.observe_point(name, None, 1.0);
+    let runs = [
+        command("loss-not-decreasing").with_values("loss", [2.0; 30]),
+        command("loss-not-decreasing:window=2").with_values("loss", [1.0, f64::NAN, f64::NAN]),
+        command("overfitting").losses(20, overfitting_curve),
+        command("overtraining:patience=3").losses(20, overfitting_curve),
+        command("validation-gap:after=4").losses(20, overfitting_curve),
+        command("not-finite")
+            .with_values("best_loss", [f64::INFINITY])
+            .with_values("loss", [1.0, f64::NAN]),
+        command("vanishing-gradient")
+            .with_values("grad_norm", (0..30).map(|step| 0.1_f64.powi(step))),
+        command("exploding-gradient")
+            .with_values("grad_norm", (0..30).map(|step| 2_f64.powi(step))),
+        command("stall:time=1m").seconds(100, true, no_activity),
+        command("stall:time=1m,metric=loss").seconds(100, true, |it, _| it.observe_progress(None)),
         command("idle-cpu:time=9s").seconds(20, true, idle("system:cpu_percent")),
         command("idle-gpu:time=9s").seconds(20, true, idle("system:gpu1_percent")),
     ];
+
     let expected = "\
 `loss` at step 20 has not fallen by more than 1 %: the mean of its last 10 values is 2.0000, that of those before 2.0000
 `loss` at step 3 is NaN (2 times in a row)
@@ -108,8 +125,9 @@ there has been no output and no metric for 1 min 1 s
 `loss` has not appeared in the first 1 min 1 s
 `system:cpu_percent` was below 5 in 10 of 10 measurements of the last 9s
 `system:gpu1_percent` was below 5 in 10 of 10 measurements of the last 9s";
-    for (run, expected) in said.into_iter().zip(expected.lines()) {
-        assert_eq!(run.said(), format!("found: {expected}"));
+
+    for (run, expected) in runs.into_iter().zip(expected.lines()) {
+        assert_eq!(run.verdict_text(), format!("found: {expected}"));
     }
 }
 
@@ -126,38 +144,49 @@ fn a_rule_that_lacks_values_says_which() {
         ("idle-gpu", "no use of a GPU was measured".into()),
     ] {
         let names = ["loss_scale", "accuracy", "val_error", "loss"];
-        let run = names.iter().fold(Run::new(rule, false), |run, name| run.values(name, [1.0; 3]));
-        assert_eq!(run.end(), (RuleState::Waiting, expected), "{rule}");
+        let run = names
+            .iter()
+            .fold(SimulatedRun::new(rule, false), |run, name| run.with_values(name, [1.0; 3]));
+        assert_eq!(run.final_verdict(), (RuleState::Waiting, expected), "{rule}");
     }
 }
 
 #[test]
-fn the_plainest_names_are_chosen() {
-    for (all, training, validation) in [
+fn simplest_metric_names_are_selected() {
+    for (metric_names, training, validation) in [
         ("aux_loss loss eval_loss eval_runtime", "loss", "eval_loss"),
         ("Loss/train Loss/test value_loss", "Loss/train", "Loss/test"),
         ("train/epoch_loss validation/epoch_loss", "train/epoch_loss", "validation/epoch_loss"),
         ("train:error train:logloss validation:logloss", "train:logloss", "validation:logloss"),
         ("train:rmse validation:auc validation:rmse", "train:rmse", "validation:rmse"),
     ] {
-        let mut names = Names::default();
-        all.split(' ').for_each(|name| assert!(names.add(name)));
-        let chosen = (names.best(names::Role::Training), names.best_paired());
-        assert_eq!(chosen, (Some(training), Some(validation)), "{all}");
+        let mut names = MetricNames::default();
+        metric_names.split(' ').for_each(|name| assert!(names.add(name)));
+        let selected = (names.best(names::MetricRole::Training), names.best_paired());
+        assert_eq!(selected, (Some(training), Some(validation)), "{metric_names}");
     }
 }
 
 #[test]
-fn noise_is_no_finding_while_the_loss_falls() {
+fn noisy_falling_loss_triggers_no_rule() {
     for seed in 0..60 {
-        let (mut noise, size) = (noise(seed), [0.01, 0.1, 0.5][seed as usize % 3]);
-        let mut noisy = |value: f64| value * (1.0 + size * noise());
+        let mut noise = noise(seed);
+        let noise_scale = [0.01, 0.1, 0.5][seed as usize % 3];
+        let mut noisy = |value: f64| value * (1.0 + noise_scale * noise());
         let losses = (1..=2_000).map(|step| noisy(power_law(step)));
-        let run = Run::new("loss-not-decreasing", seed % 2 == 0).values("loss", losses);
-        assert_eq!(run.end().0, RuleState::Watching, "seed {seed}");
-        let mut falls = |at: f64| (noisy(power_law(at as u64)), noisy(power_law(at as u64)));
-        if size < 0.5 {
-            assert!(!Run::new("overfitting", false).losses(50, &mut falls).has_found(), "{seed}");
+        let run =
+            SimulatedRun::new("loss-not-decreasing", seed % 2 == 0).with_values("loss", losses);
+        assert_eq!(run.final_verdict().0, RuleState::Watching, "seed {seed}");
+
+        let mut falling_curve =
+            |position: f64| (noisy(power_law(position as u64)), noisy(power_law(position as u64)));
+        if noise_scale < 0.5 {
+            assert!(
+                !SimulatedRun::new("overfitting", false)
+                    .losses(50, &mut falling_curve)
+                    .has_finding(),
+                "{seed}"
+            );
         }
     }
 }
@@ -167,80 +196,100 @@ fn a_plateau_is_found_through_noise() {
     for seed in 0..20 {
         let mut noise = noise(seed);
         let losses = (1..=2_000).map(|step| power_law(step.min(500)) * (1.0 + 0.02 * noise()));
-        assert!(Run::new("loss-not-decreasing", true).values("loss", losses).has_found(), "{seed}");
+        assert!(
+            SimulatedRun::new("loss-not-decreasing", true)
+                .with_values("loss", losses)
+                .has_finding(),
+            "{seed}"
+        );
     }
 }
 
 #[test]
-fn a_restart_is_no_plateau() {
-    let steps = |mut run: Run, steps: std::ops::Range<u64>| {
-        steps.for_each(|step| run.watcher.point("train:loss", Some(step), power_law(step)));
+fn restart_is_not_a_plateau() {
+    let steps = |mut run: SimulatedRun, steps: std::ops::Range<u64>| {
+        steps.for_each(|step| run.watcher.observe_point("train:loss", Some(step), power_law(step)));
         run
     };
-    let new = || Run::new("loss-not-decreasing", true);
-    let repeated = (0..20).fold(steps(new(), 1..400), |run, _| steps(run, 100..400));
-    assert_eq!(repeated.end(), steps(new(), 1..400).end());
-    // Late in a training, some hundred steps gain almost nothing.
-    assert_eq!(steps(new(), 5_000..20_000).end().0, RuleState::Watching);
+    let new_run = || SimulatedRun::new("loss-not-decreasing", true);
+    let restarted = (0..20).fold(steps(new_run(), 1..400), |run, _| steps(run, 100..400));
+    assert_eq!(restarted.final_verdict(), steps(new_run(), 1..400).final_verdict());
+
+    // Late in training, a few hundred steps gain almost nothing.
+    assert_eq!(steps(new_run(), 5_000..20_000).final_verdict().0, RuleState::Watching);
 }
 
 #[test]
 fn time_counts_only_while_the_program_runs() {
-    let idle = |watcher: &mut Watcher, _| watcher.point("system:cpu_percent", None, 0.0);
+    let idle =
+        |watcher: &mut RuleWatcher, _| watcher.observe_point("system:cpu_percent", None, 0.0);
     for rule in ["stall:time=1m", "idle-cpu:time=1m"] {
-        let prepared = Run::new(rule, false).seconds(600, false, idle).seconds(50, true, idle);
-        let mut regrouped = prepared.seconds(600, false, idle).seconds(50, true, idle);
+        let after_setup =
+            SimulatedRun::new(rule, false).seconds(600, false, idle).seconds(50, true, idle);
+        let mut after_regroup = after_setup.seconds(600, false, idle).seconds(50, true, idle);
+
         // The host was suspended.
-        regrouped.now_ms += 3_600_000;
-        let mut woken = regrouped.seconds(2, true, idle);
-        let found = |report| matches!(report, Some(RankReport::Judged { verdicts, .. }) if verdicts[0].state == RuleState::Found);
-        assert!(!found(woken.watcher.report(0, false)), "{rule}");
-        assert!(woken.seconds(10, true, idle).has_found(), "{rule}");
+        after_regroup.now_ms += 3_600_000;
+        let mut after_suspend = after_regroup.seconds(2, true, idle);
+        let is_finding = |report| matches!(report, Some(RankReport::RulesEvaluated { verdicts, .. }) if verdicts[0].state == RuleState::Found);
+        assert!(!is_finding(after_suspend.watcher.take_report(0, false)), "{rule}");
+        assert!(after_suspend.seconds(10, true, idle).has_finding(), "{rule}");
     }
-    let prints = |watcher: &mut Watcher, second: u64| {
-        second.is_multiple_of(59).then(|| watcher.progress(None));
+
+    let prints = |watcher: &mut RuleWatcher, second: u64| {
+        second.is_multiple_of(59).then(|| watcher.observe_progress(None));
     };
-    assert!(!Run::new("stall:time=1m", false).seconds(600, true, prints).has_found());
-    let bursts = |watcher: &mut Watcher, second: u64| {
-        watcher.point("system:gpu0_percent", None, if second % 10 == 5 { 90.0 } else { 0.0 });
-        watcher.point("system:gpu0_memory_percent", None, 0.0);
+    assert!(!SimulatedRun::new("stall:time=1m", false).seconds(600, true, prints).has_finding());
+
+    let bursts = |watcher: &mut RuleWatcher, second: u64| {
+        watcher.observe_point(
+            "system:gpu0_percent",
+            None,
+            if second % 10 == 5 { 90.0 } else { 0.0 },
+        );
+        watcher.observe_point("system:gpu0_memory_percent", None, 0.0);
     };
-    assert!(!Run::new("idle-gpu:time=1m", false).seconds(600, true, bursts).has_found());
+    assert!(!SimulatedRun::new("idle-gpu:time=1m", false).seconds(600, true, bursts).has_finding());
 }
 
 #[test]
-fn a_rank_that_becomes_the_first_has_not_stalled() {
+fn promotion_to_rank_zero_is_not_a_stall() {
     for rule in ["stall:time=1m", "stall:time=1m,metric=validation:loss"] {
-        let mut run = Run::new(rule, true);
+        let mut run = SimulatedRun::new(rule, true);
         (0..600).for_each(|second| run.watcher.tick(second * 1_000, true, false));
         run.now_ms = 600_000;
-        // The group has formed again between two ticks.
-        let mut first = run.seconds(50, true, |_, _| {});
-        let found = |report| matches!(report, Some(RankReport::Judged { verdicts, .. }) if verdicts[0].state == RuleState::Found);
-        assert!(!found(first.watcher.report(0, false)), "{rule}");
-        assert!(first.seconds(20, true, |_, _| {}).has_found(), "{rule}");
+
+        // The group was re-formed between two ticks.
+        let mut promoted = run.seconds(50, true, |_, _| {});
+        let is_finding = |report| matches!(report, Some(RankReport::RulesEvaluated { verdicts, .. }) if verdicts[0].state == RuleState::Found);
+        assert!(!is_finding(promoted.watcher.take_report(0, false)), "{rule}");
+        assert!(promoted.seconds(20, true, |_, _| {}).has_finding(), "{rule}");
     }
 }
 
 #[test]
 fn marks_are_reported_together_if_they_come_fast() {
-    let marks = Some(Marks { metric: "a".into(), at: vec![1, 3, 4] });
-    let mut watcher = Watcher::new(Watch { marks, ..Watch::default() }, false, true);
+    let marks = Some(MilestoneSchedule { metric: "a".into(), positions: vec![1, 3, 4] });
+    let mut watcher =
+        RuleWatcher::new(MetricWatch { marks, ..MetricWatch::default() }, false, true);
     let mut reported = Vec::new();
     for (now_ms, value) in [(0, 4.0), (1, 2.0), (2, f64::NAN), (60, 6.0), (200, 1.0)] {
-        watcher.point("b", None, 0.0);
-        watcher.point("a", None, value);
-        if let Some(RankReport::Judged { marks, .. }) = watcher.report(now_ms, false) {
+        watcher.observe_point("b", None, 0.0);
+        watcher.observe_point("a", None, value);
+        if let Some(RankReport::RulesEvaluated { milestones: marks, .. }) =
+            watcher.take_report(now_ms, false)
+        {
             reported.push(marks);
         }
     }
-    let mark = |count, value, [mean, least, most]: [f64; 3]| Mark {
+
+    let mark = |count, value, [mean, min, max]: [f64; 3]| Milestone {
         count,
         value,
         mean: Some(mean),
-        least: Some(least),
-        most: Some(most),
+        min: Some(min),
+        max: Some(max),
     };
-    let later = vec![mark(3, None, [3.0, 2.0, 4.0]), mark(4, Some(6.0), [4.0, 2.0, 6.0])];
-    assert_eq!(reported, [vec![mark(1, Some(4.0), [4.0; 3])], later]);
+    let second_batch = vec![mark(3, None, [3.0, 2.0, 4.0]), mark(4, Some(6.0), [4.0, 2.0, 6.0])];
+    assert_eq!(reported, [vec![mark(1, Some(4.0), [4.0; 3])], second_batch]);
 }

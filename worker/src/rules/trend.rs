@@ -1,28 +1,29 @@
-//! Whether a noisy series still falls.
+//! Tests whether a noisy series is still decreasing.
 //!
-//! It compares the mean of the last quarter of the values with that of the quarter before. The windows grow with the
-//! training, because a loss falls ever more slowly.
+//! Compares the mean of the last quarter of the values with the mean of the quarter before. The
+//! windows grow during training, because a loss decreases more and more slowly.
 
-/// With more blocks, two and two are joined.
-const BLOCKS_MAX: usize = 512;
-/// A fall must stay below its limit by so many standard errors. The test is repeated often, so 2 would be too few.
-const ERRORS: f64 = 3.5;
-/// Few values say little about their noise: this, divided by their number, is added.
-const ERRORS_OF_FEW: f64 = 30.0;
+/// At this many blocks, adjacent pairs are merged.
+const MAX_BLOCKS: usize = 512;
+/// The decrease must be below its limit by this many standard errors. The test is repeated often,
+/// so 2 would be too few.
+const MARGIN_STANDARD_ERRORS: f64 = 3.5;
+/// Divided by the sample size and added to the margin, because small samples estimate noise poorly.
+const SMALL_SAMPLE_PENALTY: f64 = 30.0;
 
 #[derive(Clone, Copy, Default)]
-struct Sums {
+struct BlockStats {
     count: f64,
     sum: f64,
-    squares: f64,
+    sum_of_squares: f64,
 }
 
-impl Sums {
-    fn of(blocks: &[Self]) -> Self {
-        let add = |all: Self, one: &Self| Self {
-            count: all.count + one.count,
-            sum: all.sum + one.sum,
-            squares: all.squares + one.squares,
+impl BlockStats {
+    fn combine(blocks: &[Self]) -> Self {
+        let add = |total: Self, block: &Self| Self {
+            count: total.count + block.count,
+            sum: total.sum + block.sum,
+            sum_of_squares: total.sum_of_squares + block.sum_of_squares,
         };
         blocks.iter().fold(Self::default(), add)
     }
@@ -31,64 +32,76 @@ impl Sums {
         self.sum / self.count
     }
 
-    /// The square of the standard error of the mean.
-    fn doubt(self) -> f64 {
-        let spread = (self.squares - self.sum * self.mean()).max(0.0);
-        spread / (self.count - 1.0).max(1.0) / self.count
+    /// Returns the squared standard error of the mean.
+    fn variance_of_mean(self) -> f64 {
+        let squared_deviations = (self.sum_of_squares - self.sum * self.mean()).max(0.0);
+        squared_deviations / (self.count - 1.0).max(1.0) / self.count
     }
 }
 
-/// The means of two windows in a row.
+/// The means of two consecutive windows.
 #[derive(Clone, Copy)]
-pub(super) struct Comparison {
-    pub(super) before: f64,
-    pub(super) now: f64,
+pub(super) struct WindowComparison {
+    pub(super) previous_mean: f64,
+    pub(super) recent_mean: f64,
     pub(super) window: u64,
-    /// By how much noise may hide a fall.
+    /// The largest decrease that noise could hide.
     pub(super) margin: f64,
 }
 
-impl Comparison {
-    /// Whether the mean has, beyond doubt, fallen by at most so many percent.
+impl WindowComparison {
+    /// Returns whether the mean fell by at most `percent`, even allowing for noise.
     pub(super) fn is_flat(self, percent: f64) -> bool {
-        self.before - self.now + self.margin <= self.before.abs() * percent / 100.0
+        self.previous_mean - self.recent_mean + self.margin
+            <= self.previous_mean.abs() * percent / 100.0
     }
 }
 
 #[derive(Default)]
 pub(super) struct Trend {
-    /// Each has 2 to the power of `joins` values.
-    blocks: Vec<Sums>,
-    joins: u32,
-    open: Sums,
+    /// Each block summarizes 2^`merge_level` values.
+    blocks: Vec<BlockStats>,
+    merge_level: u32,
+    open_block: BlockStats,
     first_step: Option<u64>,
 }
 
 impl Trend {
-    /// Adds a finite value. Compares if there are two windows of at least `window` values.
-    pub(super) fn add(&mut self, step: u64, value: f64, window: u64) -> Option<Comparison> {
-        let first = *self.first_step.get_or_insert(step);
-        self.open = Sums::of(&[self.open, Sums { count: 1.0, sum: value, squares: value * value }]);
-        if self.open.count < 2_f64.powi(self.joins.cast_signed()) {
+    /// Adds a finite value. Returns a comparison once there are two windows of at least `window`
+    /// values.
+    pub(super) fn add(&mut self, step: u64, value: f64, window: u64) -> Option<WindowComparison> {
+        let start_step = *self.first_step.get_or_insert(step);
+        self.open_block = BlockStats::combine(&[
+            self.open_block,
+            BlockStats { count: 1.0, sum: value, sum_of_squares: value * value },
+        ]);
+        if self.open_block.count < 2_f64.powi(self.merge_level.cast_signed()) {
             return None;
         }
-        self.blocks.push(std::mem::take(&mut self.open));
-        if self.blocks.len() == BLOCKS_MAX {
-            self.blocks = self.blocks.chunks(2).map(Sums::of).collect();
-            self.joins += 1;
+
+        self.blocks.push(std::mem::take(&mut self.open_block));
+        if self.blocks.len() == MAX_BLOCKS {
+            self.blocks = self.blocks.chunks(2).map(BlockStats::combine).collect();
+            self.merge_level += 1;
         }
-        // A process that has continued from a checkpoint has not seen the earlier steps, but they count.
-        let whole = if step > first { step as f64 / (step - first) as f64 } else { 1.0 };
-        let quarter = (self.blocks.len() as f64 * whole / 4.0) as usize;
-        let length = quarter.max(window.div_ceil(1 << self.joins) as usize);
-        let start = self.blocks.len().checked_sub(length.checked_mul(2)?)?;
-        let (before, now) = self.blocks[start..].split_at(length);
-        let (before, now) = (Sums::of(before), Sums::of(now));
-        let margin = (ERRORS + ERRORS_OF_FEW / now.count) * (before.doubt() + now.doubt()).sqrt();
-        Some(Comparison {
-            before: before.mean(),
-            now: now.mean(),
-            window: now.count as u64,
+
+        // A process resumed from a checkpoint has not seen the earlier steps, but they count toward
+        // the window size.
+        let history_scale =
+            if step > start_step { step as f64 / (step - start_step) as f64 } else { 1.0 };
+        let quarter = (self.blocks.len() as f64 * history_scale / 4.0) as usize;
+        let window_blocks = quarter.max(window.div_ceil(1 << self.merge_level) as usize);
+        let start = self.blocks.len().checked_sub(window_blocks.checked_mul(2)?)?;
+
+        let (previous, recent) = self.blocks[start..].split_at(window_blocks);
+        let previous = BlockStats::combine(previous);
+        let recent = BlockStats::combine(recent);
+        let margin = (MARGIN_STANDARD_ERRORS + SMALL_SAMPLE_PENALTY / recent.count)
+            * (previous.variance_of_mean() + recent.variance_of_mean()).sqrt();
+        Some(WindowComparison {
+            previous_mean: previous.mean(),
+            recent_mean: recent.mean(),
+            window: recent.count as u64,
             margin,
         })
     }

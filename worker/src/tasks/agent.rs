@@ -1,4 +1,7 @@
-//! Starts and ends the tasks of this worker as the leader orders.
+//! Starts and stops this worker's tasks on the leader's commands.
+//!
+//! A *generation* numbers each (re)start of a workload. A *gang* is a set of ranks that must run in
+//! the same generation, and a *spare* is a standby process that can join one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +17,18 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::host::folder::Folder;
-use crate::setup::{Setup, reason_to_decline};
-use crate::tasks::program::Program;
-use crate::tasks::surroundings::Surroundings;
+use crate::host::folder::WorkerFolder;
+use crate::setup::{TaskSetup, reason_to_decline};
+use crate::tasks::context::WorkerContext;
+use crate::tasks::program::TaskProgram;
 use crate::tasks::task::{Task, TaskHandle};
 
-/// Why a task has no flight log and no stacks.
-const NOT_HERE: &str = "it is not on its worker: it waits to be started, or has just ended";
+/// Explains why a task's flight log and stacks are unavailable.
+const NOT_RUNNING_REASON: &str =
+    "it is not on its worker: it waits to be started, or has just ended";
 
-/// An order to start a task.
-struct Start {
+/// The leader's request to start a task.
+struct StartRequest {
     task: TaskId,
     assignment: Box<Assignment>,
     resources: GrantedResources,
@@ -33,67 +37,68 @@ struct Start {
     may_decline: bool,
 }
 
-impl Start {
-    /// Whether another task has to end before this one starts.
+impl StartRequest {
+    /// Returns whether `other` must exit before this task starts.
     fn supersedes(&self, other: &TaskId, handle: &TaskHandle) -> bool {
         let generation = self.assignment.generation();
         let is_older = match &*self.assignment {
-            Assignment::Command(own) if own.is_joining => {
-                handle.is_older(generation) && !handle.has_left()
+            Assignment::Command(command) if command.is_joining => {
+                handle.is_older_than(generation) && !handle.is_exit_reported()
             }
-            // Its folders are filled anew, so not even a spare can stay.
+            // The command's folders are recreated, so even a spare cannot stay.
             Assignment::Command(_) => {
-                handle.is_older(generation) || other.generation < self.task.generation
+                handle.is_older_than(generation) || other.generation < self.task.generation
             }
-            assignment => assignment.is_in_gang() && handle.is_older(generation),
+            assignment => assignment.is_in_gang() && handle.is_older_than(generation),
         };
         is_older && other.workload == self.task.workload
     }
 }
 
 /// The tasks of a worker.
-pub(crate) struct Agent {
-    folder: Folder,
+pub(crate) struct TaskManager {
+    folder: WorkerFolder,
     slots: usize,
-    shared: Arc<Surroundings>,
-    running: BTreeMap<TaskId, TaskHandle>,
-    /// Starts that wait until killed tasks have ended, in the order of their arrival.
-    waiting: Vec<Start>,
-    ends: JoinSet<TaskId>,
-    /// Those of the ledger. A task can give up its slot before it ends.
-    changes: watch::Receiver<u64>,
+    context: Arc<WorkerContext>,
+    running_tasks: BTreeMap<TaskId, TaskHandle>,
+    /// Starts that are waiting for killed tasks to exit, in arrival order.
+    pending_starts: Vec<StartRequest>,
+    supervisors: JoinSet<TaskId>,
+    /// Watched because a task can release its slot before it exits.
+    ledger_changes: watch::Receiver<u64>,
     /// Why no more tasks are started.
-    closed: Option<String>,
+    closed_reason: Option<String>,
 }
 
-impl Agent {
-    pub(crate) fn new(folder: Folder, slots: u32, shared: Arc<Surroundings>) -> Self {
+impl TaskManager {
+    pub(crate) fn new(folder: WorkerFolder, slots: u32, context: Arc<WorkerContext>) -> Self {
         Self {
             folder,
             slots: slots as usize,
-            changes: shared.ledger.subscribe(),
-            shared,
-            running: BTreeMap::new(),
-            waiting: Vec::new(),
-            ends: JoinSet::new(),
-            closed: None,
+            ledger_changes: context.ledger.subscribe(),
+            context,
+            running_tasks: BTreeMap::new(),
+            pending_starts: Vec::new(),
+            supervisors: JoinSet::new(),
+            closed_reason: None,
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.waiting.is_empty()
+        self.running_tasks.is_empty() && self.pending_starts.is_empty()
     }
 
-    /// Waits for the end of a task, and starts tasks that waited for it. Never returns if there is
-    /// no task.
-    pub(crate) async fn task_ended(&mut self) {
-        let ended = tokio::select! {
-            ended = self.ends.join_next() => ended,
-            Ok(()) = self.changes.changed(), if !self.waiting.is_empty() => return self.start_waiting(),
+    /// Waits for a task to exit, then starts any tasks that were waiting for it. Never returns if
+    /// there are no tasks.
+    pub(crate) async fn wait_for_task_exit(&mut self) {
+        let joined = tokio::select! {
+            joined = self.supervisors.join_next() => joined,
+            Ok(()) = self.ledger_changes.changed(), if !self.pending_starts.is_empty() => return self.start_pending(),
         };
-        match ended {
+
+        match joined {
             Some(Ok(task)) => {
-                self.running.remove(&task);
+                self.running_tasks.remove(&task);
             }
             Some(Err(error)) => {
                 // The code that supervises a task has panicked. Its guard has killed the process.
@@ -102,23 +107,24 @@ impl Agent {
             }
             None => std::future::pending().await,
         }
-        self.start_waiting();
+
+        self.start_pending();
     }
 
     /// Reports the exit of tasks whose supervision has failed before it could do so.
     fn report_unsupervised(&mut self) {
-        let gone = self.running.extract_if(.., |_, handle| handle.is_gone());
-        for (task, handle) in gone {
-            if handle.has_left() {
-                self.shared.ledger.saved(&task, None);
+        let unsupervised = self.running_tasks.extract_if(.., |_, handle| handle.has_finished());
+        for (task, handle) in unsupervised {
+            if handle.is_exit_reported() {
+                self.context.ledger.record_saved(&task, None);
                 continue;
             }
             let reason = "its supervision in the worker failed".to_owned();
-            self.shared.ledger.exited(&task, ExitCause::Killed { reason });
+            self.context.ledger.record_exit(&task, ExitCause::Killed { reason });
         }
     }
 
-    pub(crate) fn order(&mut self, message: CoordinatorMessage) {
+    pub(crate) fn handle_message(&mut self, message: CoordinatorMessage) {
         match message {
             CoordinatorMessage::Welcome { .. } => {}
             CoordinatorMessage::Start {
@@ -129,20 +135,27 @@ impl Agent {
                 secrets,
                 may_decline,
             } => {
-                // The session adds them if the leader has not.
+                // The session fills in the secrets if the leader sent none.
                 let secrets = secrets.unwrap_or_default();
-                self.start(Start { task, assignment, resources, tenant, secrets, may_decline });
+                self.start(StartRequest {
+                    task,
+                    assignment,
+                    resources,
+                    tenant,
+                    secrets,
+                    may_decline,
+                });
             }
             CoordinatorMessage::Deliver { task, order } => self.deliver(task, order),
             CoordinatorMessage::Kill { task, reason } => self.kill(task, &reason),
-            CoordinatorMessage::Stacks { request, task, keep } => {
-                self.tell_stacks(request, task, keep);
+            CoordinatorMessage::Stacks { request, task, save_to_store: should_store } => {
+                self.report_stacks(request, task, should_store);
             }
             CoordinatorMessage::Upload { request, workload } => {
-                let shared = Arc::clone(&self.shared);
+                let context = Arc::clone(&self.context);
                 tokio::spawn(async move {
-                    shared.archive.release(workload).await;
-                    shared.ledger.answer(&WorkerMessage::Uploaded { request });
+                    context.archive.flush_idle_metrics(workload).await;
+                    context.ledger.queue_response(&WorkerMessage::Uploaded { request });
                 });
             }
             // These are for the worker and not for its tasks.
@@ -153,109 +166,134 @@ impl Agent {
         }
     }
 
-    fn start(&mut self, start: Start) {
-        let Start { task, assignment, resources, .. } = &start;
-        // It is known if it runs or waits, or if the leader has not acknowledged its exit yet.
-        if !self.shared.ledger.accept(task, resources) {
+    fn start(&mut self, start: StartRequest) {
+        let StartRequest { task, assignment, resources, .. } = &start;
+        // Ignore duplicates: the task is running or pending, or its exit is not yet acknowledged.
+        if !self.context.ledger.accept(task, resources) {
             return;
         }
-        // This can be a later generation than that in its id: a spare may join one before it is
-        // started.
+
+        // This can be later than the generation in the task's ID, because a spare may join one
+        // before it starts.
         let generation = assignment.generation();
         if generation != task.generation {
-            self.shared.ledger.joins(task, generation);
+            self.context.ledger.set_generation(task, generation);
         }
+
         // Replicas of different generations of an endpoint run at the same time.
-        let replaces = assignment.is_in_gang();
-        let newest = self.generations(task).max().filter(|_| replaces);
+        let replaces_older = assignment.is_in_gang();
+        let newest = self.workload_generations(task).max().filter(|_| replaces_older);
         if let Some(newer) = newest.filter(|newest| *newest > generation) {
-            return self.refuse(task, format!("superseded: {newer} is on this worker already"));
+            return self.reject(task, format!("superseded: {newer} is on this worker already"));
         }
-        if let Some(reason) = self.closed.clone() {
-            return self.refuse(task, reason);
+        if let Some(reason) = self.closed_reason.clone() {
+            return self.reject(task, reason);
         }
-        if self.running.contains_key(task) {
-            return self.refuse(task, "it has already run on this worker".into());
+        if self.running_tasks.contains_key(task) {
+            return self.reject(task, "it has already run on this worker".into());
         }
+
         let reason = format!("superseded by {generation}");
-        for (other, handle) in &self.running {
+        for (other, handle) in &self.running_tasks {
             if start.supersedes(other, handle) {
                 handle.kill(&reason);
             }
         }
-        let is_older = |other: &mut Start| {
-            let is_rank =
-                replaces && other.task.workload == task.workload && !other.assignment.is_spare();
+
+        let is_older = |other: &mut StartRequest| {
+            let is_rank = replaces_older
+                && other.task.workload == task.workload
+                && !other.assignment.is_spare();
             is_rank && other.assignment.generation() < generation
         };
-        let older = self.waiting.extract_if(.., is_older).collect::<Vec<_>>();
-        for other in older {
-            self.shared.ledger.exited(&other.task, ExitCause::Killed { reason: reason.clone() });
+        let superseded = self.pending_starts.extract_if(.., is_older).collect::<Vec<_>>();
+        for other in superseded {
+            self.context
+                .ledger
+                .record_exit(&other.task, ExitCause::Killed { reason: reason.clone() });
         }
-        let lasting = self.running.values().filter(|it| !it.is_dying() && !it.has_left()).count();
-        let taken = lasting + self.waiting.len();
-        if taken >= self.slots && !start.assignment.shares_slot() {
-            return self.refuse(task, format!("no free slot: {taken} of {} are taken", self.slots));
+
+        let active_count = self
+            .running_tasks
+            .values()
+            .filter(|it| !it.is_kill_requested() && !it.is_exit_reported())
+            .count();
+        let used_slots = active_count + self.pending_starts.len();
+        if used_slots >= self.slots && !start.assignment.shares_slot() {
+            return self
+                .reject(task, format!("no free slot: {used_slots} of {} are taken", self.slots));
         }
-        self.waiting.push(start);
-        self.start_waiting();
+
+        self.pending_starts.push(start);
+        self.start_pending();
     }
 
-    fn generations(&self, task: &TaskId) -> impl Iterator<Item = Generation> {
-        let waiting = self.waiting.iter().map(|other| (&other.task, other.assignment.generation()));
-        let running = self.running.iter().map(|(other, handle)| (other, handle.generation()));
-        let mine = running.chain(waiting);
-        mine.filter(|(other, _)| other.workload == task.workload).map(|(_, generation)| generation)
+    fn workload_generations(&self, task: &TaskId) -> impl Iterator<Item = Generation> {
+        let pending_starts =
+            self.pending_starts.iter().map(|other| (&other.task, other.assignment.generation()));
+        let running = self.running_tasks.iter().map(|(other, handle)| (other, handle.generation()));
+        let all_tasks = running.chain(pending_starts);
+        all_tasks
+            .filter(|(other, _)| other.workload == task.workload)
+            .map(|(_, generation)| generation)
     }
 
-    fn refuse(&self, task: &TaskId, reason: String) {
+    fn reject(&self, task: &TaskId, reason: String) {
         info!(%task, reason, "task not started");
-        self.shared.ledger.exited(task, ExitCause::NotStarted { reason });
+        self.context.ledger.record_exit(task, ExitCause::NotStarted { reason });
     }
 
     /// Starts waiting tasks that have a free slot, once all older generations of their workload
     /// have ended.
-    fn start_waiting(&mut self) {
-        let mut still = Vec::new();
-        for start in std::mem::take(&mut self.waiting) {
-            let has_older = self.running.iter().any(|(other, it)| start.supersedes(other, it));
-            let taken = self.running.values().filter(|handle| !handle.has_left()).count();
-            let is_full = taken >= self.slots && !start.assignment.shares_slot();
+    fn start_pending(&mut self) {
+        let mut still_pending = Vec::new();
+        for start in std::mem::take(&mut self.pending_starts) {
+            let has_older =
+                self.running_tasks.iter().any(|(other, it)| start.supersedes(other, it));
+            let used_slots =
+                self.running_tasks.values().filter(|handle| !handle.is_exit_reported()).count();
+            let is_full = used_slots >= self.slots && !start.assignment.shares_slot();
             if has_older || is_full {
-                still.push(start);
+                still_pending.push(start);
                 continue;
             }
             if !self.begin_setup(&start) {
                 continue;
             }
-            let Start { task, assignment, resources, tenant, secrets, .. } = start;
-            let record = self.folder.rank_record(&task);
-            let program =
-                Program::of(&task, assignment, tenant.map(|it| *it), &secrets, &self.shared);
-            let (run, handle) =
-                Task::new(task.clone(), program, resources, record, self.shared.clone());
-            self.ends.spawn(run.run());
-            self.running.insert(task, handle);
+
+            let StartRequest { task, assignment, resources, tenant, secrets, .. } = start;
+            let record_path = self.folder.rank_record_path(&task);
+            let program = TaskProgram::from_assignment(
+                &task,
+                assignment,
+                tenant.map(|it| *it),
+                &secrets,
+                &self.context,
+            );
+            let (supervisor, handle) =
+                Task::new(task.clone(), program, resources, record_path, self.context.clone());
+            self.supervisors.spawn(supervisor.run());
+            self.running_tasks.insert(task, handle);
         }
-        self.waiting = still;
+        self.pending_starts = still_pending;
     }
 
     /// Returns false if this worker declines the task.
-    fn begin_setup(&self, start: &Start) -> bool {
-        let reason = reason_to_decline(&start.assignment, &self.shared.folders.root());
-        let mut setup = Setup::new(&start.assignment);
+    fn begin_setup(&self, start: &StartRequest) -> bool {
+        let reason = reason_to_decline(&start.assignment, &self.context.folders.root());
+        let mut setup = TaskSetup::new(&start.assignment);
         // Another host would start without the results that this one has yet to upload.
-        let holds_results = self.shared.folders.has_pending_upload(&start.task.workload);
+        let holds_results = self.context.folders.has_pending_upload(&start.task.workload);
         match reason {
             Some(reason) if start.may_decline && !holds_results => {
                 setup.failure = Some(SetupFailure::Declined);
-                self.shared.ledger.begin_setup(&start.task, setup);
-                self.refuse(&start.task, reason);
+                self.context.ledger.begin_setup(&start.task, setup);
+                self.reject(&start.task, reason);
                 false
             }
             reason => {
                 setup.is_degraded = reason.is_some();
-                self.shared.ledger.begin_setup(&start.task, setup);
+                self.context.ledger.begin_setup(&start.task, setup);
                 true
             }
         }
@@ -263,60 +301,69 @@ impl Agent {
 
     fn deliver(&mut self, task: TaskId, order: RankOrder) {
         if let RankOrder::Flight { request, .. } = order
-            && let Some(why) = self.cannot_tell(&task)
+            && let Some(why) = self.flight_log_obstacle(&task)
         {
-            let answer = WorkerMessage::Flight { request, task, log: None, why };
-            return self.shared.ledger.answer(&answer);
+            let response = WorkerMessage::Flight { request, task, log: None, missing_reason: why };
+            return self.context.ledger.queue_response(&response);
         }
-        if let Some(handle) = self.running.get(&task) {
+
+        if let Some(handle) = self.running_tasks.get(&task) {
             match &order {
-                RankOrder::Peers { .. } => self.shared.ledger.peers_given(&task),
+                RankOrder::Peers { .. } => self.context.ledger.mark_peers_sent(&task),
                 RankOrder::Regroup(regroup) => {
-                    handle.joins(regroup);
-                    self.shared.ledger.joins(&task, regroup.generation);
+                    handle.join_generation(regroup);
+                    self.context.ledger.set_generation(&task, regroup.generation);
                 }
                 _ => {}
             }
             return handle.deliver(order);
         }
-        let waiting = self.waiting.iter_mut().find(|other| other.task == task);
+
+        let pending_start = self.pending_starts.iter_mut().find(|other| other.task == task);
         if let RankOrder::Regroup(regroup) = &order
-            && let Some(start) = waiting
+            && let Some(start) = pending_start
             && start.assignment.is_in_gang()
         {
-            // It will be started as a rank of the newer generation.
-            start.assignment.joins(regroup);
-            return self.shared.ledger.joins(&task, regroup.generation);
+            // The task will start as a rank of the newer generation.
+            start.assignment.apply_regroup(regroup);
+            return self.context.ledger.set_generation(&task, regroup.generation);
         }
+
         match order {
-            RankOrder::Stop { reason, .. } => self.absent(&task, &reason),
-            _ => self.absent(&task, "it does not run on this worker"),
+            RankOrder::Stop { reason, .. } => self.handle_missing_task(&task, &reason),
+            _ => self.handle_missing_task(&task, "it does not run on this worker"),
         }
     }
 
-    fn tell_stacks(&self, request: u64, task: TaskId, keep: bool) {
-        let shared = Arc::clone(&self.shared);
-        let Some(handle) = self.running.get(&task).filter(|it| !it.has_left()) else {
-            let why = NOT_HERE.into();
-            let answer = WorkerMessage::Stacks { request, task, dump: None, why };
-            return shared.ledger.answer(&answer);
+    fn report_stacks(&self, request: u64, task: TaskId, should_store: bool) {
+        let context = Arc::clone(&self.context);
+        let Some(handle) = self.running_tasks.get(&task).filter(|it| !it.is_exit_reported()) else {
+            let why = NOT_RUNNING_REASON.into();
+            let response = WorkerMessage::Stacks { request, task, dump: None, missing_reason: why };
+            return context.ledger.queue_response(&response);
         };
-        let keep = keep.then(|| (shared.flights.clone(), task.workload.clone()));
-        handle.tell_stacks(keep, move |told| {
-            let (dump, why) = match told {
+
+        let storage = should_store.then(|| (context.flight_logs.clone(), task.workload.clone()));
+        handle.request_stacks(storage, move |result| {
+            let (dump, why) = match result {
                 Ok(dump) => (Some(Box::new(dump)), String::new()),
                 Err(why) => (None, why),
             };
-            shared.ledger.answer(&WorkerMessage::Stacks { request, task, dump, why });
+            context.ledger.queue_response(&WorkerMessage::Stacks {
+                request,
+                task,
+                dump,
+                missing_reason: why,
+            });
         });
     }
 
-    /// Why a task cannot send its flight log. `None` if it probably can.
-    fn cannot_tell(&self, task: &TaskId) -> Option<String> {
-        let Some(handle) = self.running.get(task).filter(|it| !it.has_left()) else {
-            return Some(NOT_HERE.into());
+    /// Returns why a task cannot send its flight log, or `None` if it probably can.
+    fn flight_log_obstacle(&self, task: &TaskId) -> Option<String> {
+        let Some(handle) = self.running_tasks.get(task).filter(|it| !it.is_exit_reported()) else {
+            return Some(NOT_RUNNING_REASON.into());
         };
-        handle.stopped().map(|pid| {
+        handle.suspended_pid().map(|pid| {
             format!(
                 "its process {pid} is stopped by a signal or a debugger; `kill -CONT {pid}` on its \
                  host continues it"
@@ -325,40 +372,40 @@ impl Agent {
     }
 
     fn kill(&mut self, task: TaskId, reason: &str) {
-        match self.running.get(&task) {
+        match self.running_tasks.get(&task) {
             Some(handle) => handle.kill(reason),
-            None => self.absent(&task, reason),
+            None => self.handle_missing_task(&task, reason),
         }
     }
 
-    /// Handles an order for a task that does not run here. Reports its exit, so that the leader
-    /// knows, unless this has been done already. A task that waits to start is not started any
-    /// more.
-    fn absent(&mut self, task: &TaskId, reason: &str) {
-        let before = self.waiting.len();
-        self.waiting.retain(|other| other.task != *task);
-        if before != self.waiting.len() || !self.shared.ledger.knows(task) {
-            self.shared.ledger.exited(task, ExitCause::Killed { reason: reason.to_owned() });
+    /// Handles a command for a task that is not running here. Cancels its pending start, if any,
+    /// and reports its exit unless that was already done.
+    fn handle_missing_task(&mut self, task: &TaskId, reason: &str) {
+        let count_before = self.pending_starts.len();
+        self.pending_starts.retain(|other| other.task != *task);
+        if count_before != self.pending_starts.len() || !self.context.ledger.contains(task) {
+            self.context.ledger.record_exit(task, ExitCause::Killed { reason: reason.to_owned() });
         }
     }
 
-    /// Asks all tasks to save a checkpoint and end within `limit`. No more tasks are started.
-    pub(crate) fn stop(&mut self, reason: &str, limit: Duration) {
-        self.closed = Some(reason.to_owned());
-        for start in std::mem::take(&mut self.waiting) {
-            self.refuse(&start.task, reason.to_owned());
+    /// Asks all tasks to save a checkpoint and exit within `grace_period`. No more tasks are
+    /// started.
+    pub(crate) fn stop(&mut self, reason: &str, grace_period: Duration) {
+        self.closed_reason = Some(reason.to_owned());
+        for start in std::mem::take(&mut self.pending_starts) {
+            self.reject(&start.task, reason.to_owned());
         }
-        for handle in self.running.values() {
-            handle.stop(reason, limit);
+        for handle in self.running_tasks.values() {
+            handle.stop(reason, grace_period);
         }
     }
 
-    /// Accepts new tasks again. Tasks that were asked to end still do.
+    /// Accepts new tasks again. Tasks that were already asked to stop still do.
     pub(crate) fn reopen(&mut self) {
-        self.closed = None;
+        self.closed_reason = None;
     }
 
     pub(crate) fn kill_all(&self, reason: &str) {
-        self.running.values().for_each(|handle| handle.kill(reason));
+        self.running_tasks.values().for_each(|handle| handle.kill(reason));
     }
 }

@@ -1,5 +1,6 @@
-//! What a worker does for a command that is an app. The program listens on loopback and knows nothing of TLS. The worker
-//! accepts the coordinators' connections as a replica does, and passes their requests on.
+//! Proxies requests to an *app*, a command that serves HTTP. The app listens on loopback without
+//! TLS. The worker accepts the coordinators' connections, as a replica does, and forwards their
+//! requests.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -10,17 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, Issuer, S3Section, TlsSection};
-use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
-use api::protocol::connect::Link;
+use api::config::{ClusterConfig, CredentialIssuer, S3Section, TlsSection};
+use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, path_prefix};
+use api::protocol::connect::LazyConnection;
 use api::protocol::members::AddressBook;
-use api::protocol::session::{RankLine, RankReport};
+use api::protocol::session::{RankMessage, RankReport};
 use api::{Address, Name, Secret, TaskId};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use gateway::{ConnectionLimits, Relay, Tunnel};
+use gateway::{ConnectionLimits, CoordinatorTunnel, ReverseProxy};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -29,92 +30,102 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::WorkerOptions;
 use crate::output::metrics::open_regular;
-use crate::tasks::surroundings::Surroundings;
-use crate::tenant::acting::Acting;
+use crate::tasks::context::WorkerContext;
+use crate::tenant::acting::FileIdentity;
 
-/// Requests of coordinators at the same time.
-const CONNECTIONS_MAX: usize = 256;
-/// How often to look whether the program is ready.
-const READY_POLL: Duration = Duration::from_millis(50);
+/// The limit on concurrent connections from coordinators.
+const MAX_CONNECTIONS: usize = 256;
+/// How often to check whether the app is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PORT_FILE: &str = "port";
 
 /// How programs on this host reach the cluster. The paths are absolute.
 #[derive(Default)]
-pub(crate) struct Access {
+pub(crate) struct ClusterAccess {
     coordinators: Vec<Address>,
     /// The cluster's folder on this host.
     dir: PathBuf,
     pub(crate) tls: TlsSection,
     token_file: PathBuf,
     /// The files and folders that the programs of a project must not see.
-    pub(crate) secrets: Vec<PathBuf>,
-    /// Their way to the coordinators.
-    pub(crate) tunnel: Option<Tunnel>,
+    pub(crate) secret_paths: Vec<PathBuf>,
+    /// The tunnel through which those processes reach the coordinators.
+    pub(crate) tunnel: Option<CoordinatorTunnel>,
 }
 
-impl Access {
+impl ClusterAccess {
     pub(crate) fn new(options: &WorkerOptions) -> Self {
         let WorkerOptions { config, config_file, coordinators, dir, .. } = options;
         // An empty path stays empty.
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_default();
         let TlsSection { ca, certificate, key } = &config.tls;
-        let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
-        let (token_file, own) = (&config.cluster.token_file, &config.cluster.dir);
-        let secrets = [dir].into_iter().chain(config_file).map(|path| absolute(path));
-        let secrets = secrets.chain(config.secret_paths());
+        let ca = absolute(ca);
+        let certificate = absolute(certificate);
+        let key = absolute(key);
+        let token_file = &config.cluster.token_file;
+        let cluster_dir = &config.cluster.dir;
+        let secret_paths = [dir].into_iter().chain(config_file).map(|path| absolute(path));
+        let secret_paths = secret_paths.chain(config.secret_paths());
+
         Self {
-            secrets: secrets.filter(|path| path.parent().is_some()).collect(),
+            secret_paths: secret_paths.filter(|path| path.parent().is_some()).collect(),
             coordinators: coordinators.clone(),
-            dir: absolute(own),
+            dir: absolute(cluster_dir),
             token_file: absolute(token_file),
             tls: TlsSection { ca, certificate, key },
             tunnel: None,
         }
     }
 
-    /// Opens the tunnel. It prefers the leader, because a coordinator that is cut off does not know new jobs.
+    /// Opens the tunnel. The leader is tried first, because a partitioned coordinator does not know
+    /// about new jobs.
     pub(crate) async fn with_tunnel(
         mut self,
-        leader: watch::Receiver<Option<Link>>,
+        leader: watch::Receiver<Option<LazyConnection>>,
     ) -> io::Result<Self> {
-        let book = AddressBook::new(&self.dir, &self.coordinators);
+        let address_book = AddressBook::new(&self.dir, &self.coordinators);
         let coordinators = move || {
-            let first = leader.borrow().as_ref().and_then(Link::address);
-            let mut others = book.addresses();
-            others.retain(|other| Some(other) != first.as_ref());
-            Vec::from_iter(first.into_iter().chain(others))
+            let leader_address = leader.borrow().as_ref().and_then(LazyConnection::address);
+            let mut others = address_book.addresses();
+            others.retain(|other| Some(other) != leader_address.as_ref());
+            Vec::from_iter(leader_address.into_iter().chain(others))
         };
-        self.tunnel = Some(Tunnel::open(&self.tls, coordinators).await?);
+
+        self.tunnel = Some(CoordinatorTunnel::open(&self.tls, coordinators).await?);
         Ok(self)
     }
 
-    /// See [`has_issued_keys`].
-    pub(crate) fn use_issuer(&self, own: &Secret, s3: &mut S3Section) {
-        if let Some(tunnel) = self.tunnel.as_ref().filter(|_| has_issued_keys(own, s3)) {
-            let (url, key_file) = (tunnel.url.clone(), self.token_file.clone());
-            s3.issuer = Some(Issuer { url, key: None, key_file, grant: String::new() });
+    /// Configures `s3` to fetch short-lived keys through the tunnel, if [`has_issued_keys`]
+    /// applies.
+    pub(crate) fn use_issuer(&self, worker_secret: &Secret, s3: &mut S3Section) {
+        if let Some(tunnel) = self.tunnel.as_ref().filter(|_| has_issued_keys(worker_secret, s3)) {
+            let url = tunnel.url.clone();
+            let key_file = self.token_file.clone();
+            s3.issuer = Some(CredentialIssuer { url, key: None, key_file, grant: String::new() });
         }
     }
 
-    /// Those that the worker knows now.
+    /// Returns the currently known coordinators.
     pub(crate) fn coordinators(&self) -> Vec<Address> {
         AddressBook::new(&self.dir, &self.coordinators).addresses()
     }
 }
 
-/// A worker with an identity and without keys for S3 gets short-lived ones, if the store has a role.
-pub fn has_issued_keys(own: &Secret, s3: &S3Section) -> bool {
+/// Returns whether the worker uses short-lived S3 keys: it has an identity but no static keys, and
+/// the store has a role.
+pub fn has_issued_keys(worker_secret: &Secret, s3: &S3Section) -> bool {
     !s3.role.is_empty()
         && s3.access_key_id.is_empty()
-        && store::WorkerKey::parse(own.reveal()).is_some()
+        && store::WorkerKey::parse(worker_secret.reveal()).is_some()
 }
 
-/// The private folder of an app. For `cluster`, it is that of a cluster on other hosts.
-pub(crate) struct App(pub(crate) PathBuf);
+/// An app's private folder, laid out so that the `cluster` CLI treats it as the folder of a remote
+/// cluster.
+pub(crate) struct AppFolder(pub(crate) PathBuf);
 
-impl App {
-    /// Adds the variables of the program, except for its secret.
-    pub(crate) fn describe(
+impl AppFolder {
+    /// Adds the app's environment variables, except for its secret.
+    pub(crate) fn add_variables(
         &self,
         name: &Name,
         user: &str,
@@ -123,81 +134,94 @@ impl App {
         let folder = self.0.display();
         let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());
         let path = path.unwrap_or_else(|| "/usr/bin:/bin".to_owned());
-        let own = [
-            (PREFIX_VARIABLE, prefix(name.as_str())),
+
+        let app_variables = [
+            (PREFIX_VARIABLE, path_prefix(name.as_str())),
             (PORT_FILE_VARIABLE, format!("{folder}/{PORT_FILE}")),
             ("COHORT_DIR", folder.to_string()),
             ("PATH", format!("{folder}/bin:{path}")),
             ("USER", user.to_owned()),
         ];
-        let own = own.into_iter().filter(|(_, value)| !value.is_empty());
-        variables.extend(own.map(|(name, value)| (name.to_owned(), value)));
+        let app_variables = app_variables.into_iter().filter(|(_, value)| !value.is_empty());
+        variables.extend(app_variables.map(|(name, value)| (name.to_owned(), value)));
     }
 
-    /// Writes the folder and opens the port. The leader hears of the port when the program is ready. It closes when the
-    /// result is dropped. `tenant`: who reads its files if it works for a project; then `cluster exec` writes the folder.
-    pub(crate) async fn open(
+    /// Writes the folder and opens the proxy port, which is reported to the leader once the app is
+    /// ready. Dropping the result closes the port.
+    ///
+    /// If the app belongs to a project, its files are read as `tenant`, and `cluster exec` writes
+    /// the folder instead.
+    pub(crate) async fn start_proxy(
         self,
         task: TaskId,
-        shared: Arc<Surroundings>,
-        tenant: Option<Acting>,
+        context: Arc<WorkerContext>,
+        tenant: Option<FileIdentity>,
     ) -> io::Result<AbortOnDropHandle<()>> {
         if tenant.is_none() {
-            self.write(&shared)?;
+            self.write_client_config(&context)?;
         }
-        let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
-        let ip = shared.data.address;
+
+        let mut limits = ConnectionLimits::new(MAX_CONNECTIONS, Duration::ZERO);
+        let ip = context.data_plane.address;
         if !ip.is_loopback() {
-            let tls = gateway::replica_tls(&shared.access.tls).map_err(|error| {
+            let tls = gateway::replica_tls(&context.app_access.tls).map_err(|error| {
                 io::Error::other(format!("an app on {ip} needs [tls] in cluster.toml: {error}"))
             })?;
             limits.tls = Some(tls);
         }
-        let relay = Arc::new(Relay::new(&TlsSection::default()).map_err(io::Error::other)?);
+
+        let relay = Arc::new(ReverseProxy::new(&TlsSection::default()).map_err(io::Error::other)?);
         let listener = TcpListener::bind((ip, 0)).await?;
         let address = listener.local_addr()?;
+
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-            let port = tenant.unwrap_or_default().run(self.port()).await;
-            let program = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            let pass = move |request: Request| async move {
-                relay.pass(program, request).await.unwrap_or_else(|failure| {
+            let port = tenant.unwrap_or_default().run(self.wait_for_port()).await;
+            let app_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            let forward = move |request: Request| async move {
+                relay.forward(app_address, request).await.unwrap_or_else(|failure| {
                     (StatusCode::BAD_GATEWAY, format!("the program {failure}")).into_response()
                 })
             };
+
             let report = RankReport::Listening { address, fingerprint: String::new() };
-            shared.ledger.report(&task, RankLine { generation: task.generation, report });
-            let guard = axum::middleware::from_fn(gateway::refuse_workers);
-            let router = Router::new().fallback(pass).layer(guard);
+            context.ledger.report(&task, RankMessage { generation: task.generation, report });
+
+            let guard = axum::middleware::from_fn(gateway::reject_workers);
+            let router = Router::new().fallback(forward).layer(guard);
             gateway::serve(listener, router, limits, CancellationToken::new()).await;
         })))
     }
 
-    /// `client.json` is read by `frontends/cli/src/context.rs`. The settings of the store can contain keys.
-    fn write(&self, shared: &Surroundings) -> io::Result<()> {
-        let (bin, settings) = (self.0.join("bin"), self.0.join("store.toml"));
+    /// Writes the CLI's config, which is private because the store settings can contain keys.
+    /// `frontends/cli/src/context.rs` reads `client.json`.
+    fn write_client_config(&self, context: &WorkerContext) -> io::Result<()> {
+        let bin = self.0.join("bin");
+        let store_config = self.0.join("store.toml");
         let _ = fs::remove_dir_all(&self.0);
         DirBuilder::new().recursive(true).mode(0o700).create(&bin)?;
-        symlink(&shared.program, bin.join("cluster"))?;
-        let config = ClusterConfig { store: shared.store.clone(), ..ClusterConfig::default() };
-        fs::write(&settings, config.to_toml().map_err(io::Error::other)?)?;
-        let Access { tls, token_file, .. } = &shared.access;
-        let coordinators = shared.access.coordinators();
+        symlink(&context.binary_path, bin.join("cluster"))?;
+
+        let config = ClusterConfig { store: context.store.clone(), ..ClusterConfig::default() };
+        fs::write(&store_config, config.to_toml().map_err(io::Error::other)?)?;
+
+        let ClusterAccess { tls, token_file, .. } = &context.app_access;
+        let coordinators = context.app_access.coordinators();
         let client = json!({
             "coordinators": coordinators, "tls": tls, "token_file": token_file.to_string_lossy(),
-            "store_uri": shared.store.uri, "config": settings.to_string_lossy(), "pid": 0,
+            "store_uri": context.store.uri, "config": store_config.to_string_lossy(), "pid": 0,
         });
         fs::write(self.0.join("client.json"), client.to_string())
     }
 
-    /// Waits until the program has written a whole line.
-    async fn port(self) -> u16 {
+    /// Waits until the app has written a complete line to the port file.
+    async fn wait_for_port(self) -> u16 {
         loop {
             let file = open_regular(&self.0.join(PORT_FILE)).map(|file| io::Read::take(file, 16));
             let text = file.and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
             if let Some(port) = text.strip_suffix('\n').and_then(|port| port.parse().ok()) {
                 return port;
             }
-            tokio::time::sleep(READY_POLL).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 }

@@ -20,42 +20,43 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::host::procfs::{Stat, processes, ticks_before_now, variable};
-use crate::tasks::run_folder::view::METRICS_FILE;
+use crate::host::procfs::{ProcessStat, processes, read_env_var, ticks_before_now};
+use crate::tasks::run_folder::view::METRICS_FILE_VARIABLE;
 
 /// Tags are far above any limit that an administrator sets, and fit into a signed number.
-const TAG_MIN: u64 = 1 << 48;
-const TAG_MAX: u64 = 1 << 62;
-/// How often to look for processes that are left, and the longest pause after a look.
+const MIN_TAG: u64 = 1 << 48;
+const MAX_TAG: u64 = 1 << 62;
+/// The maximum number of scans for remaining processes, and the longest delay between them.
 const KILL_ROUNDS: u64 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Recognises the processes of one task. The default recognises none.
+/// Identifies the processes of one task. The default value matches none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Descendants {
-    /// `None`: the worker's own limit leaves no room for a tag.
+pub(crate) struct DescendantTracker {
+    /// `None` if the worker's own limit leaves no room for a tag.
     tag: Option<u64>,
-    /// The task's metrics file. Its variable gives away a process whose limits were reset.
+    /// The task's metrics file. Its environment variable identifies a process whose limits were
+    /// reset.
     metrics_file: Option<String>,
-    /// Older processes need no closer look.
+    /// Processes that started earlier cannot be descendants.
     start_ticks: u64,
 }
 
-impl Descendants {
+impl DescendantTracker {
     /// Tags the process that `command` will start with these variables.
     pub(crate) fn track(
         command: &mut Command,
         environment: &BTreeMap<String, String>,
     ) -> io::Result<Self> {
-        let (_, own_limit) = getrlimit(Resource::RLIMIT_LOCKS)?;
-        let lowest = own_limit.min(TAG_MAX) / 2;
+        let (_, worker_limit) = getrlimit(Resource::RLIMIT_LOCKS)?;
+        let lowest_tag = worker_limit.min(MAX_TAG) / 2;
         let random = random_u64().map_err(io::Error::other)?;
-        let tag = (lowest >= TAG_MIN).then(|| lowest + random % lowest);
+        let tag = (lowest_tag >= MIN_TAG).then(|| lowest_tag + random % lowest_tag);
 
         if let Some(tag) = tag {
-            let hard_limit = if own_limit == RLIM_INFINITY { tag } else { own_limit };
+            let hard_limit = if worker_limit == RLIM_INFINITY { tag } else { worker_limit };
             let set_tag = move || {
-                // A sandbox may refuse this, and the task must run anyway.
+                // A sandbox may reject this, and the task must run anyway.
                 let _ = setrlimit(Resource::RLIMIT_LOCKS, tag, hard_limit);
                 Ok(())
             };
@@ -63,36 +64,40 @@ impl Descendants {
             unsafe { command.pre_exec(set_tag) };
         }
 
-        let metrics_file = environment.get(METRICS_FILE).cloned();
+        let metrics_file = environment.get(METRICS_FILE_VARIABLE).cloned();
         Ok(Self { tag, metrics_file, start_ticks: ticks_before_now() })
     }
 
-    pub(crate) fn contains(&self, pid: i32, stat: &Stat) -> bool {
+    pub(crate) fn contains(&self, pid: i32, stat: &ProcessStat) -> bool {
         // A task may have started this worker, for example from a notebook's terminal.
         if stat.start_ticks < self.start_ticks || pid.cast_unsigned() == std::process::id() {
             return false;
         }
         self.tag.is_some_and(|tag| has_tag(pid, tag))
-            || self.metrics_file.is_some() && variable(pid, METRICS_FILE) == self.metrics_file
+            || self.metrics_file.is_some()
+                && read_env_var(pid, METRICS_FILE_VARIABLE) == self.metrics_file
     }
 
-    /// Kills them, and blocks for up to a second until they have ended.
+    /// Kills all descendants, and blocks for up to a second until they have exited.
     pub(crate) fn kill(&self) {
-        // A process that ends loses its environment before its files, and with them the GPUs.
-        let mut killed = BTreeMap::new();
+        // Remember the killed processes: an exiting process loses its environment before it
+        // releases its files and GPUs.
+        let mut killed_processes = BTreeMap::new();
 
-        // They may start further ones meanwhile.
+        // Repeat, because processes may fork in the meantime.
         for round in 1..=KILL_ROUNDS {
-            let mut has_found = false;
+            let mut found_any = false;
             for (pid, stat) in processes() {
-                if killed.get(&pid) == Some(&stat.start_ticks) || self.contains(pid, &stat) {
-                    // Fails if it has just ended.
+                if killed_processes.get(&pid) == Some(&stat.start_ticks)
+                    || self.contains(pid, &stat)
+                {
+                    // Fails if the process has just exited.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-                    killed.insert(pid, stat.start_ticks);
-                    has_found = true;
+                    killed_processes.insert(pid, stat.start_ticks);
+                    found_any = true;
                 }
             }
-            if !has_found {
+            if !found_any {
                 return;
             }
             std::thread::sleep(KILL_INTERVAL.min(Duration::from_millis(round)));

@@ -1,7 +1,8 @@
-//! Starts, watches and ends the processes of tasks.
+//! Starts, supervises and stops task processes.
 
 pub(crate) mod agent;
 pub(crate) mod app;
+pub(crate) mod context;
 pub(crate) mod descendants;
 pub(crate) mod ledger;
 pub(crate) mod memory;
@@ -13,7 +14,6 @@ pub(crate) mod stacks;
 pub(crate) mod staged;
 pub(crate) mod stopped;
 pub(crate) mod strays;
-pub(crate) mod surroundings;
 pub(crate) mod task;
 pub(crate) mod threads;
 pub(crate) mod warm;

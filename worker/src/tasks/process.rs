@@ -1,8 +1,8 @@
-//! Starts the process of a task and waits for its end.
+//! Spawns a task's process and waits for it to exit.
 //!
-//! Each task has its own process group. A task that uses the control protocol has one end of a
-//! socket pair as its standard input. One thread, which lives as long as the worker, starts all
-//! processes: ranks ask the kernel to kill them when the thread that started them ends
+//! Each task has its own process group. A task that uses the control protocol gets one end of a
+//! socket pair as its standard input. All processes are spawned from a single thread that lives as
+//! long as the worker, because ranks ask the kernel to kill them when their spawning thread exits
 //! (`PR_SET_PDEATHSIG`).
 
 use std::collections::BTreeMap;
@@ -27,36 +27,36 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
-use crate::host::procfs::Stat;
-use crate::tasks::descendants::Descendants;
+use crate::host::procfs::ProcessStat;
+use crate::tasks::descendants::DescendantTracker;
 use crate::tasks::strays::RankRecord;
 
-/// Starts that can wait for that thread. Each takes about a millisecond.
-const START_QUEUE: usize = 64;
+/// Requests that can wait for the spawner thread. Each takes about a millisecond.
+const SPAWN_QUEUE_CAPACITY: usize = 64;
 
-/// What to start.
+/// Describes a process to spawn.
 #[derive(Clone)]
-pub(crate) struct Launch {
+pub(crate) struct LaunchSpec {
     pub(crate) task: TaskId,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,
-    /// The working directory. `None` for that of the worker.
+    /// The working directory. If `None`, the worker's is inherited.
     pub(crate) folder: Option<PathBuf>,
     pub(crate) environment: BTreeMap<String, String>,
     /// Variables of the worker that the process does not inherit.
-    pub(crate) without: Vec<&'static str>,
+    pub(crate) removed_variables: Vec<&'static str>,
     /// Whether its standard input is a control socket.
-    pub(crate) is_controlled: bool,
-    /// Otherwise, the content of its standard input.
+    pub(crate) has_control_socket: bool,
+    /// The contents of standard input, if there is no control socket.
     pub(crate) input: Vec<u8>,
-    /// Its control groups.
-    pub(crate) limits: TaskGroup,
-    /// Whether all its descendants end with it, also those outside its process group.
+    /// The cgroups that limit the process.
+    pub(crate) cgroup: TaskGroup,
+    /// Whether to kill all descendants on exit, even those outside the process group.
     pub(crate) owns_descendants: bool,
 }
 
 /// A process that has just been started.
-pub(crate) struct Started {
+pub(crate) struct SpawnedProcess {
     pub(crate) pid: u32,
     pub(crate) record: RankRecord,
     pub(crate) guard: KillOnDrop,
@@ -64,49 +64,49 @@ pub(crate) struct Started {
     pub(crate) control: Option<UnixStream>,
     pub(crate) stdout: ChildStdout,
     pub(crate) stderr: ChildStderr,
-    /// Its exit status, sent when the other processes of its group have been killed, too.
-    pub(crate) ended: oneshot::Receiver<ExitStatus>,
-    /// Sent after that, when its other descendants have ended.
+    /// Receives the exit status once the rest of the process group has been killed.
+    pub(crate) exit_status: oneshot::Receiver<ExitStatus>,
+    /// Fires afterwards, once the remaining descendants have exited.
     pub(crate) descendants_killed: oneshot::Receiver<()>,
 }
 
-type Request = (Launch, oneshot::Sender<io::Result<Started>>);
+type SpawnRequest = (LaunchSpec, oneshot::Sender<io::Result<SpawnedProcess>>);
 
-/// Gives requests to the thread that starts processes. The thread ends when the last clone of this
-/// is dropped.
+/// A handle to the spawner thread, which exits when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Spawner {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<SpawnRequest>,
 }
 
 impl Spawner {
     pub(crate) fn start() -> io::Result<Self> {
-        let (requests, mut inbox) = mpsc::channel::<Request>(START_QUEUE);
+        let (requests, mut inbox) = mpsc::channel::<SpawnRequest>(SPAWN_QUEUE_CAPACITY);
         std::thread::Builder::new().name("worker-spawn".into()).spawn(move || {
             while let Some((launch, reply)) = inbox.blocking_recv() {
                 // If nobody waits for the process any more, it is dropped here, which kills it.
-                drop(reply.send(start(&launch)));
+                drop(reply.send(spawn_process(&launch)));
             }
         })?;
         Ok(Self { requests })
     }
 
-    pub(crate) async fn spawn(&self, launch: Launch) -> io::Result<Started> {
-        let (reply, started) = oneshot::channel();
-        let gone = || io::Error::other("the thread that starts processes has ended");
-        self.requests.send((launch, reply)).await.map_err(|_| gone())?;
-        started.await.map_err(|_| gone())?
+    pub(crate) async fn spawn(&self, launch: LaunchSpec) -> io::Result<SpawnedProcess> {
+        let (reply, response) = oneshot::channel();
+        let spawner_gone = || io::Error::other("the thread that starts processes has ended");
+        self.requests.send((launch, reply)).await.map_err(|_| spawner_gone())?;
+        response.await.map_err(|_| spawner_gone())?
     }
 }
 
-fn start(launch: &Launch) -> io::Result<Started> {
-    let (control, input) = if launch.is_controlled {
-        let (control, theirs) = UnixStream::pair()?;
+fn spawn_process(launch: &LaunchSpec) -> io::Result<SpawnedProcess> {
+    let (control, input) = if launch.has_control_socket {
+        let (control, child_socket) = UnixStream::pair()?;
         control.set_nonblocking(true)?;
-        (Some(control), Stdio::from(OwnedFd::from(theirs)))
+        (Some(control), Stdio::from(OwnedFd::from(child_socket)))
     } else {
-        (None, input_of(&launch.input)?)
+        (None, stdin_from_bytes(&launch.input)?)
     };
+
     let mut command = Command::new(&launch.program);
     command
         .args(&launch.arguments)
@@ -117,145 +117,158 @@ fn start(launch: &Launch) -> io::Result<Started> {
     if let Some(folder) = &launch.folder {
         command.current_dir(folder);
     }
-    for name in &launch.without {
+
+    for name in &launch.removed_variables {
         command.env_remove(name);
     }
-    let has =
+    let is_set =
         |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
-    command.envs(&launch.environment).envs(api::outside::variables(has));
-    launch.limits.enclose(&mut command)?;
+    command.envs(&launch.environment).envs(api::offline::child_env(is_set));
+
+    launch.cgroup.confine_command(&mut command)?;
     let descendants = match launch.owns_descendants {
-        true => Descendants::track(&mut command, &launch.environment)?,
-        false => Descendants::default(),
+        true => DescendantTracker::track(&mut command, &launch.environment)?,
+        false => DescendantTracker::default(),
     };
+
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))
     })?;
-    // This closes the worker's copy of the other end of the socket. The worker would not notice the
-    // end of the stream while it is open.
+    // Close the worker's copy of the child's socket, which would otherwise prevent end of stream.
     drop(command);
     let pipes = child.stdout.take().zip(child.stderr.take());
     let (stdout, stderr) = pipes.ok_or_else(|| io::Error::other("the child has no pipes"))?;
+
     let pid = child.id();
-    let group = Group { descendants: descendants.clone(), ..Group::new(pid) };
-    // These must happen before the thread below waits for the process, because its id may be used
-    // again afterwards.
-    let record = RankRecord::of(&launch.task, pid, descendants);
-    let admitted = launch.limits.admit(pid);
-    let (sender, ended) = oneshot::channel();
+    let group = ProcessGroup { descendants: descendants.clone(), ..ProcessGroup::new(pid) };
+    // Do this before the thread below reaps the process, after which its PID may be reused.
+    let record = RankRecord::for_child(&launch.task, pid, descendants);
+    let cgroup_result = launch.cgroup.add_process_tree(pid);
+
+    let (sender, exit_status) = oneshot::channel();
     let (report_killed, descendants_killed) = oneshot::channel();
-    let waited = group.clone();
+    let waiter_group = group.clone();
     std::thread::Builder::new()
         .name(format!("wait-{pid}"))
         .spawn(move || {
-            // It does not matter if nobody waits for the status.
-            let _ = sender.send(waited.wait(child));
-            waited.descendants.kill();
+            // The receiver may have been dropped.
+            let _ = sender.send(waiter_group.wait(child));
+            waiter_group.descendants.kill();
             let _ = report_killed.send(());
-            // As the first process of a container, the worker inherits what the task has left, such as its broker.
-            let left = || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
-            while std::process::id() == 1 && left().is_ok() {}
+
+            // As PID 1 in a container, the worker inherits the task's orphans, such as its broker,
+            // and must reap them.
+            let reap_orphan =
+                || waitid(Id::PGid(Pid::from_raw(pid.cast_signed())), WaitPidFlag::WEXITED);
+            while std::process::id() == 1 && reap_orphan().is_ok() {}
         })
         .inspect_err(|_| group.kill())?;
-    let record = admitted.and(record).inspect_err(|_| group.kill())?;
-    Ok(Started {
+
+    let record = cgroup_result.and(record).inspect_err(|_| group.kill())?;
+    Ok(SpawnedProcess {
         pid,
         record,
         guard: KillOnDrop(group),
         control,
         stdout,
         stderr,
-        ended,
+        exit_status,
         descendants_killed,
     })
 }
 
-/// A standard input from which a process can read some bytes.
-pub(crate) fn input_of(text: &[u8]) -> io::Result<Stdio> {
-    if text.is_empty() {
+/// Returns a standard input that yields `bytes`.
+pub(crate) fn stdin_from_bytes(bytes: &[u8]) -> io::Result<Stdio> {
+    if bytes.is_empty() {
         return Ok(Stdio::null());
     }
-    // In memory, because it may contain secrets, and without a limit, as a pipe has.
+
+    // Use a memfd: the data may contain secrets, and a pipe would limit its size.
     let mut file = File::from(memfd_create("input", MFdFlags::MFD_CLOEXEC)?);
     file.set_permissions(Permissions::from_mode(0o600))?;
-    file.write_all(text)?;
+    file.write_all(bytes)?;
     file.rewind()?;
     Ok(file.into())
 }
 
 /// A task's process group.
 #[derive(Clone)]
-pub(crate) struct Group {
-    /// `None` when the process has ended and its id may be used again.
+pub(crate) struct ProcessGroup {
+    /// `None` once the process has been reaped and its PID may be reused.
     pid: Arc<Mutex<Option<Pid>>>,
-    /// The leader of the group that it stands in for, and its `start_ticks`.
-    followed: Arc<OnceLock<(Pid, u64)>>,
+    /// The group that the main process moved to, as its leader's PID and `start_ticks`.
+    followed_group: Arc<OnceLock<(Pid, u64)>>,
     /// All processes of the task, also those that have left the group.
-    pub(crate) descendants: Descendants,
+    pub(crate) descendants: DescendantTracker,
 }
 
-impl Group {
+impl ProcessGroup {
     fn new(pid: u32) -> Self {
         let pid = i32::try_from(pid).ok().map(Pid::from_raw);
         Self {
             pid: Arc::new(Mutex::new(pid)),
-            followed: Arc::default(),
-            descendants: Descendants::default(),
+            followed_group: Arc::default(),
+            descendants: DescendantTracker::default(),
         }
     }
 
-    /// Sends SIGKILL to all processes, unless the first one has ended.
+    /// Sends SIGKILL to the group, unless the main process has exited.
     pub(crate) fn kill(&self) {
         self.signal(&lock(&self.pid), Signal::SIGKILL);
     }
 
-    /// Sends SIGTERM to all processes, unless the first one has ended.
+    /// Sends SIGTERM to the group, unless the main process has exited.
     pub(crate) fn terminate(&self) {
         self.signal(&lock(&self.pid), Signal::SIGTERM);
     }
 
-    /// Sends SIGSTOP to all processes, unless the first one has ended.
+    /// Sends SIGSTOP to the group, unless the main process has exited.
     pub(crate) fn suspend(&self) {
         self.signal(&lock(&self.pid), Signal::SIGSTOP);
     }
 
-    /// The first process moves to another group, which gets the signals from now on.
+    /// Directs future signals to `group`, which the main process is moving to.
     pub(crate) fn follow(&self, group: u32, start_ticks: u64) {
-        self.followed.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
+        self.followed_group.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
     }
 
-    /// `first`: the locked id.
-    fn signal(&self, first: &Option<Pid>, signal: Signal) {
-        let Some(first) = *first else { return };
-        let Some(&(group, start_ticks)) = self.followed.get() else {
-            return signal_group(first, signal);
+    /// Signals the group. The caller must hold the lock on `main_pid`.
+    fn signal(&self, main_pid: &Option<Pid>, signal: Signal) {
+        let Some(main_pid) = *main_pid else { return };
+        let Some(&(group, start_ticks)) = self.followed_group.get() else {
+            return signal_group(main_pid, signal);
         };
-        // Its leader is no child of the worker, so another process may have its id by now.
-        let is_same = match Stat::of(group.as_raw()) {
+
+        // The followed group's leader is not the worker's child, so its PID may have been reused.
+        let is_same = match ProcessStat::read(group.as_raw()) {
             Some(leader) => leader.start_ticks == start_ticks,
-            None => Stat::of(first.as_raw()).is_some_and(|own| own.group == group.as_raw()),
+            None => ProcessStat::read(main_pid.as_raw())
+                .is_some_and(|stat| stat.group == group.as_raw()),
         };
         if is_same {
             signal_group(group, signal);
         }
+
         if signal == Signal::SIGKILL {
-            // It may not have moved yet.
-            signal_group(first, signal);
+            // The main process may not have moved yet.
+            signal_group(main_pid, signal);
         }
     }
 
-    /// Waits for the end of the first process, and then kills the others. Only afterwards the
-    /// kernel may use the id of the group again.
+    /// Waits for the main process to exit, and kills the rest of the group before reaping it, so
+    /// that the group ID cannot be reused in between.
     fn wait(&self, mut child: Child) -> ExitStatus {
         let pid = Pid::from_raw(child.id().cast_signed());
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
         while waitid(Id::Pid(pid), flags) == Err(Errno::EINTR) {}
-        let mut held = lock(&self.pid);
-        self.signal(&held, Signal::SIGKILL);
+
+        let mut pid_guard = lock(&self.pid);
+        self.signal(&pid_guard, Signal::SIGKILL);
         let status = child.wait();
-        *held = None;
+        *pid_guard = None;
+
         status.unwrap_or_else(|error| {
-            // Something else in this process has waited for it.
+            // Something else in this process has reaped the child.
             warn!(?pid, %error, "the exit status of a task is unknown");
             ExitStatus::from_raw(Signal::SIGKILL as i32)
         })
@@ -270,7 +283,7 @@ fn signal_group(pid: Pid, signal: Signal) {
 }
 
 /// Kills the group when dropped.
-pub(crate) struct KillOnDrop(pub(crate) Group);
+pub(crate) struct KillOnDrop(pub(crate) ProcessGroup);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
@@ -283,16 +296,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_followed_group_gets_no_signal_if_its_id_is_used_again() {
+    fn followed_group_is_not_signalled_after_pid_reuse() {
         let sleeper = || Command::new("sleep").arg("600").process_group(0).spawn().expect("starts");
-        for (earlier, expected) in [(0, Signal::SIGKILL), (1, Signal::SIGTERM)] {
-            let (first, mut other) = (sleeper(), sleeper());
-            let start_ticks = Stat::of(other.id().cast_signed()).expect("runs").start_ticks;
-            let group = Group::new(first.id());
-            group.follow(other.id(), start_ticks - earlier);
+        for (ticks_offset, expected) in [(0, Signal::SIGKILL), (1, Signal::SIGTERM)] {
+            let main_child = sleeper();
+            let mut other = sleeper();
+            let start_ticks =
+                ProcessStat::read(other.id().cast_signed()).expect("runs").start_ticks;
+            let group = ProcessGroup::new(main_child.id());
+            group.follow(other.id(), start_ticks - ticks_offset);
+
             group.kill();
-            assert_eq!(group.wait(first).signal(), Some(Signal::SIGKILL as i32));
-            Group::new(other.id()).terminate();
+            assert_eq!(group.wait(main_child).signal(), Some(Signal::SIGKILL as i32));
+            ProcessGroup::new(other.id()).terminate();
             assert_eq!(other.wait().expect("ends").signal(), Some(expected as i32));
         }
     }

@@ -1,7 +1,8 @@
-//! What is started for an assignment. All that differs between kinds of workload stands here; how a
-//! process is started, watched, captured and ended is the same for each.
+//! Converts an assignment from the leader into the program to run. Everything that differs between
+//! workload kinds is here, while spawning, supervision, output capture and stopping are shared.
 //!
-//! A new kind is a variant of [`Assignment`], a file that makes a [`Program`] of it, and an arm below.
+//! To add a kind, add an [`Assignment`] variant, a submodule that builds its [`TaskProgram`], and a
+//! match arm below.
 
 mod command;
 mod machine;
@@ -16,121 +17,121 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::protocol::environment::{TaskPlace, task_environment};
-use api::protocol::events::CheckpointFact;
+use api::protocol::environment::{TaskPlacement, task_environment};
+use api::protocol::events::CheckpointInfo;
 use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment, TaskSecrets};
 use api::protocol::tenant::Tenant;
-use api::rules::Watch;
+use api::rules::MetricWatch;
 use api::spec::command::{CommandSpec, SourceId};
-use api::spec::transform::{BatchWork, Share};
+use api::spec::transform::{BatchWork, TransformShard};
 use api::{Generation, Rank, TaskId};
 
 use crate::host::network::nccl_environment;
-use crate::output::metrics::Sources;
-use crate::provenance::Inquiry;
-use crate::tasks::app::App;
-use crate::tasks::run_folder::Layout;
-use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Tenancy;
-use crate::tenant::built_in::Plan;
-use crate::working::Working;
+use crate::output::metrics::MetricSources;
+use crate::provenance::ProvenanceCollector;
+use crate::tasks::app::AppFolder;
+use crate::tasks::context::WorkerContext;
+use crate::tasks::run_folder::FolderLayout;
+use crate::tenant::TaskTenancy;
+use crate::tenant::built_in::ConfinementPlan;
+use crate::working::WorkingFolder;
 
-/// A program and its part in the cluster.
+/// The program that a task runs, and its role in the cluster.
 #[derive(Default)]
-pub(crate) struct Program {
+pub(crate) struct TaskProgram {
     pub(crate) path: PathBuf,
     pub(crate) arguments: Vec<String>,
-    /// What it can read on its standard input. If that is its control socket, the orders follow.
+    /// The initial contents of standard input. On a control socket, orders follow.
     pub(crate) input: Vec<u8>,
-    /// Where it runs; absent: where the worker does.
+    /// The working directory. If `None`, the worker's is inherited.
     pub(crate) folder: Option<PathBuf>,
-    /// Set if what it writes there is its own until it ends.
-    pub(crate) working: Option<Working>,
-    /// What is copied there before.
+    /// Set if writes to the working directory stay private until the process exits.
+    pub(crate) private_workdir: Option<WorkingFolder>,
+    /// The source files to copy into the working directory first.
     pub(crate) source: Option<SourceId>,
-    /// The checkpoints that it finds if nothing was saved before.
+    /// The initial checkpoints, used if none were saved before.
     pub(crate) checkpoints: Option<SourceId>,
-    /// Its folders, unless it shares those of its command on this host.
-    pub(crate) layout: Option<Layout>,
-    /// Something to say in front of its output.
+    /// The process's own folders. If `None`, it shares the command's folders on this host.
+    pub(crate) layout: Option<FolderLayout>,
+    /// A message to log before the process's output.
     pub(crate) note: Option<String>,
-    /// The file in which it may say why it has failed.
-    pub(crate) failure: Option<PathBuf>,
-    /// How the model that it leaves is served.
-    pub(crate) serving: Option<Serving>,
-    /// Its private folder, if it is an app.
-    pub(crate) app: Option<App>,
-    /// Its project, if roles are on.
-    pub(crate) tenancy: Option<Arc<Tenancy>>,
-    /// Where its metrics are found; absent: it reports them.
-    pub(crate) metrics: Option<Sources>,
-    /// What to look for in its points.
-    pub(crate) watch: Watch,
-    /// Where to look for what it runs with, if it is the first process of a job or command.
-    pub(crate) inquiry: Option<Inquiry>,
-    /// Over the worker's own environment.
+    /// The file in which the process may explain its failure.
+    pub(crate) failure_file: Option<PathBuf>,
+    /// How to serve the model that the process produces.
+    pub(crate) serving: Option<ServingSetup>,
+    /// The private folder, if this is an app.
+    pub(crate) app: Option<AppFolder>,
+    /// The task's project, if roles are enabled.
+    pub(crate) tenancy: Option<Arc<TaskTenancy>>,
+    /// Where to collect metrics. If `None`, the process reports them itself.
+    pub(crate) metrics: Option<MetricSources>,
+    /// The rules and marks to evaluate on the metrics.
+    pub(crate) watch: MetricWatch,
+    /// Set for the first process of a job or command.
+    pub(crate) provenance: Option<ProvenanceCollector>,
+    /// Variables that override the worker's environment.
     pub(crate) environment: BTreeMap<String, String>,
-    /// The GPUs that it sees; absent: those that it was granted.
+    /// The visible GPUs. If `None`, the granted ones.
     pub(crate) gpus: Option<Vec<u32>>,
-    /// Whether its log should say so if it does not use its GPU.
+    /// Whether to log a warning if the GPU goes unused.
     pub(crate) needs_gpu: bool,
-    pub(crate) control: Control,
-    /// The generation that it begins in.
+    pub(crate) control: ControlChannel,
+    /// The initial generation.
     pub(crate) generation: Generation,
-    /// The rank that it begins as.
+    /// The initial rank.
     pub(crate) rank: Rank,
-    /// It waits beside its gang for a place in it.
+    /// Whether this is a standby process, waiting to take a rank.
     pub(crate) is_spare: bool,
-    /// Given for the program of a command.
-    pub(crate) offer: Option<Offer>,
+    /// Set for a user's command.
+    pub(crate) rank_offer: Option<RankOffer>,
 }
 
-/// Why a process that a launcher has started cannot be a rank.
-pub(crate) const LAUNCHED: &str =
+/// The reason why a process started by a launcher cannot become a rank.
+pub(crate) const STARTED_BY_LAUNCHER: &str =
     "a launcher such as torchrun has started it; use `cluster run --ranks N -- python SCRIPT`";
 
-/// What a user's program can get through its socket.
-pub(crate) struct Offer {
-    /// That of the socket.
-    pub(crate) path: PathBuf,
-    /// Where it must listen as a rank.
+/// The settings with which a user's program can become a rank, provided through its socket.
+pub(crate) struct RankOffer {
+    /// The socket that the program connects to.
+    pub(crate) socket_path: PathBuf,
+    /// The address that the rank must listen on.
     pub(crate) host: IpAddr,
-    /// Its first place as a rank; absent: it is a spare.
-    pub(crate) place: Option<Regroup>,
-    /// The checkpoint that it loads until it gets another place.
-    pub(crate) restore: Option<CheckpointFact>,
-    /// Whether it starts beside processes that run already.
+    /// The initial rank and generation. `None` for a spare.
+    pub(crate) initial_placement: Option<Regroup>,
+    /// The checkpoint to load, until the process is assigned a new placement.
+    pub(crate) restore: Option<CheckpointInfo>,
+    /// Whether the process joins others that are already running.
     pub(crate) is_joining: bool,
-    /// Whether the leader knows of all this. One of an earlier release does not.
-    pub(crate) is_understood: bool,
-    /// Why it cannot be a rank.
-    pub(crate) refusal: Option<&'static str>,
+    /// False if the leader is too old to let user programs become ranks.
+    pub(crate) is_supported_by_leader: bool,
+    /// Why the program cannot become a rank, if it cannot.
+    pub(crate) rejection_reason: Option<&'static str>,
 }
 
 /// How a model is served.
-pub(crate) struct Serving {
+pub(crate) struct ServingSetup {
     pub(crate) program: CommandSpec,
-    /// The file with the packages that it needs. It becomes a part of the model.
+    /// The requirements file, which is stored with the model.
     pub(crate) requirements: Option<PathBuf>,
     /// Whether `cluster exec` copies these packages, because the worker must not build them.
-    pub(crate) is_kept: bool,
+    pub(crate) is_bundled_by_exec: bool,
 }
 
-/// How a task hears its orders.
+/// How a task receives its orders.
 #[derive(Default)]
-pub(crate) enum Control {
-    /// On a socket, which is its standard input, and it reports there.
+pub(crate) enum ControlChannel {
+    /// Over a socket on standard input, which also carries its reports.
     Socket {
-        first: Box<RankOrder>,
-        /// It answers questions too, and its work can be handed over to others.
+        first_order: Box<RankOrder>,
+        /// A rank also responds to requests, and its work can be handed over to others.
         is_rank: bool,
     },
-    /// It is a user's program: to stop is a SIGTERM, unless it has become a rank.
+    /// A user's program, which is stopped with SIGTERM unless it has become a rank.
     #[default]
     Signals,
 }
 
-impl Control {
+impl ControlChannel {
     pub(crate) fn is_socket(&self) -> bool {
         matches!(self, Self::Socket { .. })
     }
@@ -140,118 +141,142 @@ impl Control {
     }
 }
 
-/// A process of a transform is a replica that only it can reach.
-fn as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assignment> {
+/// Converts a batch transform's process into a replica that listens only on loopback.
+fn transform_as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assignment> {
     let Assignment::Command(command) = assignment else { return None };
     let BatchWork { model, batch } = command.spec.transform.as_deref()?.clone();
-    let (rank, instances) = (command.rank, command.peers.len().max(1) as u32);
+    let rank = command.rank;
+    let instances = command.peers.len().max(1) as u32;
     let host = command.peers.get(rank.0 as usize).map(SocketAddr::ip);
+
     Some(Assignment::Serve(ServeAssignment {
         endpoint: command.spec.name.clone(),
         generation: command.generation,
         model,
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
-        former: Vec::new(),
+        previous_replicas: Vec::new(),
         gpus: command.gpus,
-        per_host: command.peers.iter().filter(|peer| Some(peer.ip()) == host).count() as u32,
-        share: Some(Box::new(Share { batch, command: task.workload.clone(), rank, instances })),
+        replicas_per_host: command.peers.iter().filter(|peer| Some(peer.ip()) == host).count()
+            as u32,
+        transform_shard: Some(Box::new(TransformShard {
+            batch,
+            command: task.workload.clone(),
+            rank,
+            instances,
+        })),
         serving: Default::default(),
-        queue: None,
+        queue_key: None,
     }))
 }
 
-impl Program {
-    pub(crate) fn of(
+impl TaskProgram {
+    pub(crate) fn from_assignment(
         task: &TaskId,
         assignment: Box<Assignment>,
         tenant: Option<Tenant>,
         secrets: &TaskSecrets,
-        shared: &Surroundings,
+        context: &WorkerContext,
     ) -> Self {
-        let mut assignment = as_replica(task, &assignment).map_or(assignment, Box::new);
-        shared.folders.stores.grant(task, tenant.as_ref().map_or("", |it| &it.grant));
+        let mut assignment = transform_as_replica(task, &assignment).map_or(assignment, Box::new);
+        context.folders.stores.save_grant(task, tenant.as_ref().map_or("", |it| &it.grant));
         let tenancy =
-            tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, secrets, shared)));
+            tenant.map(|it| Arc::new(TaskTenancy::new(it, task, &assignment, secrets, context)));
+
         if let Assignment::Serve(serve) = &mut *assignment {
-            serve.serving.model_memory = replica::model_memory(serve, shared);
+            serve.serving.model_memory = replica::model_memory(serve, context);
         }
         let mut note = None;
         if let Assignment::Train(train) = &mut *assignment {
-            note = machine::fit(train, &shared.resources);
+            note = machine::limit_threads(train, &context.resources);
         }
-        let alone =
-            TaskPlace { task, world_size: 1, local_rank: 0, local_world_size: 1, threads: 1 };
-        // One that waited for room may begin as another rank of a later generation than its name says.
-        let (role, rank, place) = match &*assignment {
+
+        let single_process =
+            TaskPlacement { task, world_size: 1, local_rank: 0, local_world_size: 1, threads: 1 };
+        // A task that waited for a slot may start with a different rank and generation than its ID
+        // says.
+        let (role, rank, placement) = match &*assignment {
             Assignment::Train(train) => {
-                let place = TaskPlace {
+                let placement = TaskPlacement {
                     task,
                     world_size: train.world_size,
                     local_rank: train.local_rank,
                     local_world_size: train.local_world_size,
                     threads: train.spec.resources.threads_per_rank.get(),
                 };
-                ("rank", train.rank, place)
+                ("rank", train.rank, placement)
             }
             Assignment::Serve(serve) => {
-                // The processes of a transform all compute without a pause.
-                let busy = if serve.share.is_some() { serve.per_host.max(1) } else { 1 };
+                // A transform's processes are all busy at once, so they split the CPUs.
+                let busy_processes = if serve.transform_shard.is_some() {
+                    serve.replicas_per_host.max(1)
+                } else {
+                    1
+                };
                 let cores = std::thread::available_parallelism().map_or(1, |it| it.get() as u32);
-                let threads = match serve.serving.threads.unwrap_or(shared.serve.threads) {
-                    0 => (cores / busy).max(1),
+                let threads = match serve.serving.threads.unwrap_or(context.serve.threads) {
+                    0 => (cores / busy_processes).max(1),
                     threads => threads,
                 };
-                ("replica", task.rank, TaskPlace { threads, ..alone })
+                ("replica", task.rank, TaskPlacement { threads, ..single_process })
             }
             Assignment::Command(command) => {
-                return command::program(
+                return command::build_program(
                     task,
                     command.clone(),
                     None,
                     tenancy.as_ref(),
                     secrets,
-                    shared,
+                    context,
                 );
             }
         };
-        let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
-        let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
+
+        let task_variables =
+            task_environment(&placement).into_iter().map(|(key, value)| (key.into(), value));
+        let mut environment = task_variables.collect::<BTreeMap<String, String>>();
+        let mut exec = None;
         if let Assignment::Serve(serve) = &*assignment
             && let Some(programs) =
-                replica::programs(task, serve, tenancy.as_ref(), secrets, shared)
+                replica::build_programs(task, serve, tenancy.as_ref(), secrets, context)
         {
-            (environment, note, exec) = (programs.environment, programs.note, Some(programs.exec));
+            environment = programs.environment;
+            note = programs.note;
+            exec = Some(programs.exec);
         }
+
         if role == "rank" {
-            // Every step needs the memory of the one before. To return it and to ask for it again takes time.
+            // Each step reuses the previous step's memory, so releasing it to the OS would only
+            // cost time.
             environment.insert("MIMALLOC_PURGE_DELAY".into(), "-1".into());
-            let nccl = nccl_environment(shared.data.address);
+            let nccl = nccl_environment(context.data_plane.address);
             environment.extend(nccl.into_iter().map(|(name, value)| (name.into(), value)));
         }
+
         let secret = secrets.replicas.clone();
-        let inquiry = match &*assignment {
+        let provenance = match &*assignment {
             Assignment::Train(train) if rank == Rank(0) && !train.spare => {
-                Some(Inquiry::of_job(&train.spec))
+                Some(ProvenanceCollector::for_job(&train.spec))
             }
             _ => None,
         };
         let watch = match &*assignment {
             Assignment::Train(train) => train.watch.clone(),
-            _ => Watch::default(),
+            _ => MetricWatch::default(),
         };
-        let mut store = Tenancy::store_for(tenancy.as_deref(), shared);
-        store.mark = shared.folders.stores.mark();
+
+        let mut store = TaskTenancy::store_config_for(tenancy.as_deref(), context);
+        store.mark = context.folders.stores.marker();
 
         // `worker.plaintext_data` exempts only the traffic between ranks. A replica always encrypts.
-        let mut data = shared.data.clone();
-        if role == "replica" && shared.access.tls.is_enabled() {
-            data.tls.get_or_insert_with(|| shared.access.tls.clone());
+        let mut data = context.data_plane.clone();
+        if role == "replica" && context.app_access.tls.is_enabled() {
+            data.tls.get_or_insert_with(|| context.app_access.tls.clone());
         }
 
         let mut program = Self {
-            inquiry,
+            provenance,
             watch,
-            path: shared.program.clone(),
+            path: context.binary_path.clone(),
             // Nothing else is ever in argv.
             arguments: vec![role.into()],
             note,
@@ -259,25 +284,33 @@ impl Program {
             generation: assignment.generation(),
             rank,
             is_spare: assignment.is_spare(),
-            control: Control::Socket {
+            control: ControlChannel::Socket {
                 is_rank: matches!(*assignment, Assignment::Train(_)),
-                first: Box::new(RankOrder::Assignment {
+                first_order: Box::new(RankOrder::Assignment {
                     assignment,
                     store,
                     data,
-                    serve: shared.serve.clone(),
+                    serve: context.serve.clone(),
                     exec,
                     secret,
-                    reach: tenancy.as_ref().map(|it| Box::new(it.reach.clone())),
+                    access_scope: tenancy.as_ref().map(|it| Box::new(it.access_scope.clone())),
                 }),
             },
             tenancy,
             ..Self::default()
         };
-        let jail = program.tenancy.as_ref().and_then(|it| it.built_in.as_ref());
-        if let (Some(jail), Control::Socket { first, .. }) = (jail, &mut program.control) {
+
+        let jail = program.tenancy.as_ref().and_then(|it| it.built_in_jail.as_ref());
+        if let (Some(jail), ControlChannel::Socket { first_order, .. }) =
+            (jail, &mut program.control)
+        {
             let is_set = |name: &str| program.environment.contains_key(name);
-            program.input = Plan::input(jail, (task, &shared.program), first, is_set);
+            program.input = ConfinementPlan::encode_for_order(
+                jail,
+                (task, &context.binary_path),
+                first_order,
+                is_set,
+            );
         }
         program
     }

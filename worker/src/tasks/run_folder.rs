@@ -1,4 +1,6 @@
-//! The folders that a command has on this host:
+//! Manages the folders of the commands on this host. A *generation* numbers each (re)start of a
+//! command, a *spare* is a standby process, and a *view* gives access to files as a process sees
+//! them through its mounts.
 //!
 //! ```text
 //! runs/ID/saved          copied to the store, and restored on every host (`saved_files.rs`)
@@ -6,18 +8,18 @@
 //!    output              CLUSTER_OUTPUT_DIR
 //! runs/ID/model          CLUSTER_MODEL_DIR: becomes a version of the model when all processes have succeeded
 //! runs/ID/algo-1         with `--sagemaker`, the /opt/ml of process 0, which contains its own three folders (`layout.rs`)
-//! runs/ID/source         where it runs, if its folder was sent along
+//! runs/ID/source         the working directory, if the source was uploaded
 //! runs/ID/metrics-g1-r0.jsonl   CLUSTER_METRICS_FILE of process 0
-//! runs/ID/events/g1/r0/tensorboard   its CLUSTER_TENSORBOARD_DIR
-//! runs/ID/changes/g1-r0  what process 0 has changed in its image and its data, until it has ended
+//! runs/ID/events/g1/r0/tensorboard   CLUSTER_TENSORBOARD_DIR of process 0
+//! runs/ID/changes/g1-r0  process 0's changes to its image and data, until it exits
 //! ```
 
+mod acquire;
 mod backlog;
 mod deleted;
-mod entering;
 pub(crate) mod finished;
-mod folder_use;
 mod layout;
+mod lease;
 mod listing;
 pub(crate) mod notes;
 pub(crate) mod pending;
@@ -42,127 +44,131 @@ use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use self::backlog::Backlog;
-pub(crate) use self::deleted::free_deleted;
-pub(crate) use self::entering::Role;
-pub(crate) use self::layout::{Layout, Owner};
-pub(crate) use self::listing::{Listing, Places};
-pub(crate) use self::notes::Notes;
+pub(crate) use self::acquire::FolderRole;
+use self::backlog::SaveBacklog;
+pub(crate) use self::deleted::clean_up_deleted;
+pub(crate) use self::layout::{FolderLayout, LayoutOwner};
+pub(crate) use self::listing::{FileLocations, FolderListing};
+pub(crate) use self::notes::LogNotes;
 use self::pending::PendingUploads;
 pub(crate) use self::uploader::{queue_inherited, upload_queued};
-pub(crate) use self::view::{METRICS_FILE, View};
+pub(crate) use self::view::{METRICS_FILE_VARIABLE, ProcessView};
 use crate::exec::HostCache;
-use crate::exec::container::delete_changes;
+use crate::exec::container::force_remove_dir;
 use crate::host::procfs::OpenFiles;
-use crate::stores::Stores;
-use crate::tasks::descendants::Descendants;
-use crate::tasks::saved_files::{Ends, SavedFiles};
-use crate::tenant::acting::Acting;
+use crate::stores::TaskStores;
+use crate::tasks::descendants::DescendantTracker;
+use crate::tasks::saved_files::{ProcessExits, SavedFiles};
+use crate::tenant::acting::FileIdentity;
 
-/// Folders of ended commands that stay on this host, so that a restart need not fetch everything.
-const FOLDERS_MAX: usize = 8;
+/// How many folders of finished commands are retained, so that a restart need not fetch everything.
+const MAX_IDLE_FOLDERS: usize = 8;
 
-/// The folder in a model with the requirements of the program that has made it.
-pub(crate) const ENVIRONMENT: &str = ".environment";
-/// The folder among the changes of a process with those to data that others read, too.
-pub(crate) const STORED: &str = "stored";
+/// The folder inside a model that holds the requirements of the program that trained it.
+pub(crate) const ENVIRONMENT_DIR: &str = ".environment";
+/// The subfolder of a process's changes that holds its changes to shared data.
+pub(crate) const STORED_DATA_DIR: &str = "stored";
 
 /// The folders of all commands on this host.
 pub(crate) struct RunFolders {
     root: PathBuf,
-    pub(crate) stores: Stores,
+    pub(crate) stores: TaskStores,
     worker: Name,
-    runs: Mutex<BTreeMap<Key, Counted>>,
+    runs: Mutex<BTreeMap<RunKey, RunEntry>>,
     pending: PendingUploads,
 }
 
-/// The rank is given for a process that has its own folders.
-type Key = (Name, Generation, Option<Rank>);
+/// Identifies a run. The rank is set only for a process with its own folders.
+type RunKey = (Name, Generation, Option<Rank>);
 
-/// One generation of a command on this host with the processes that join it later, or one of its instances.
-struct Counted {
+/// One generation of a command on this host, including processes that join later, or one SageMaker
+/// instance.
+struct RunEntry {
     run: Arc<HostRun>,
-    /// Its processes that have not ended, and whether each is a spare.
+    /// The live processes, and whether each is a spare.
     processes: BTreeMap<TaskId, Arc<AtomicBool>>,
-    /// When the last one ended. Another one may start yet.
-    ended: Instant,
+    /// When the last process exited. Another may still start.
+    last_exit_at: Instant,
 }
 
 struct HostRun {
-    layout: Layout,
+    layout: FolderLayout,
     /// The generation under which its files are stored.
     generation: Generation,
-    backlog: Backlog,
-    /// Set when the source folder is there. The instances of a generation share it.
-    source: Arc<OnceCell<()>>,
+    backlog: SaveBacklog,
+    /// Set once the source folder exists. Shared by the instances of a generation.
+    source_ready: Arc<OnceCell<()>>,
     /// Set when the folders are ready.
     is_ready: OnceCell<()>,
     /// Locked during a save.
     files: AsyncMutex<Option<SavedFiles>>,
     /// Changes when a new checkpoint is saved.
     progress: watch::Sender<()>,
-    /// The worst end of a process in the newest generation. Earlier ones were replaced.
-    outcome: Mutex<Option<(Generation, Outcome)>>,
-    /// The last generation in which others have killed a process.
-    lost_in: Mutex<Option<Generation>>,
-    /// Stops the task that saves them while processes run.
-    saving: Mutex<Option<DropGuard>>,
-    ends: Mutex<Ends>,
-    /// Of the processes that have used the folders since they were last saved whole. Links are followed in the first.
-    views: Mutex<BTreeMap<TaskId, Option<Arc<View>>>>,
-    notes: Notes,
+    /// The worst exit in the newest generation. Processes of earlier generations have been
+    /// replaced.
+    worst_outcome: Mutex<Option<(Generation, ExitOutcome)>>,
+    /// The latest generation in which a process was killed externally.
+    lost_generation: Mutex<Option<Generation>>,
+    /// Dropping this stops the task that periodically saves the files.
+    periodic_save: Mutex<Option<DropGuard>>,
+    exits: Mutex<ProcessExits>,
+    /// The views of the processes that used the folders since the last full save. Symlinks are
+    /// resolved in the first.
+    views: Mutex<BTreeMap<TaskId, Option<Arc<ProcessView>>>>,
+    notes: LogNotes,
 }
 
 impl HostRun {
-    fn view(&self) -> Option<Arc<View>> {
+    fn view(&self) -> Option<Arc<ProcessView>> {
         lock(&self.views).values().flatten().next().cloned()
     }
 }
 
-/// What the end of a process means for its command, from best to worst.
+/// How a process exited, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Outcome {
+pub(crate) enum ExitOutcome {
     Succeeded,
-    /// It was a rank, and has ended in good order before its training did.
+    /// A rank exited cleanly before training was complete.
     Stopped,
-    /// SIGTERM has ended it.
+    /// The process exited because of SIGTERM.
     Terminated,
     Failed,
 }
 
-/// How a process that was no spare has ended.
+/// The exit of a process that was not a spare.
 #[derive(Clone, Copy)]
-pub(crate) struct Ending {
-    /// The one that it was in.
+pub(crate) struct ProcessExit {
+    /// The generation that the process was in.
     pub(crate) generation: Generation,
-    pub(crate) outcome: Outcome,
-    /// Whether the others may go on for long without it.
+    pub(crate) outcome: ExitOutcome,
+    /// Whether the other processes can keep running without it.
     pub(crate) is_replaceable: bool,
 }
 
-/// One process that uses the folders.
+/// One process's use of its command's folders.
 #[derive(Clone)]
-pub(crate) struct FolderUse {
+pub(crate) struct RunFolderLease {
     folders: Arc<RunFolders>,
-    /// Who reads and writes its files, and the store for that.
-    acting: Acting,
+    /// The identity under which the files are read and written.
+    run_as: FileIdentity,
     store: Store,
     task: TaskId,
-    key: Key,
+    key: RunKey,
     run: Arc<HostRun>,
     is_joining: bool,
-    /// Whether it is an app, whose last save also waits for as long as the store is full. Nobody can compute a notebook's files again.
+    /// An app's final save also waits out a full store, because a notebook's files cannot be
+    /// recomputed.
     pub(crate) is_app: bool,
-    /// Whether `cluster exec` has copied the packages with which its model is served.
-    pub(crate) is_kept: bool,
-    /// Set when its task is stopped or killed.
+    /// Whether `cluster exec` has already bundled the model's serving requirements.
+    pub(crate) is_bundled_by_exec: bool,
+    /// Set when the task is stopped or killed.
     pub(crate) stop_requested: Arc<AtomicBool>,
     /// Waits for the view of the process.
-    _viewing: Option<Arc<AbortOnDropHandle<()>>>,
+    _view_task: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
 impl RunFolders {
-    pub(crate) fn new(root: PathBuf, stores: impl Into<Stores>, worker: Name) -> Self {
+    pub(crate) fn new(root: PathBuf, stores: impl Into<TaskStores>, worker: Name) -> Self {
         let pending = PendingUploads::new(root.with_file_name("pending"));
         Self { root, stores: stores.into(), worker, runs: Mutex::default(), pending }
     }
@@ -171,40 +177,48 @@ impl RunFolders {
         &self.worker
     }
 
-    /// The folder that contains those of all commands.
+    /// Returns the parent of all command folders.
     pub(crate) fn root(&self) -> PathBuf {
         self.root.clone()
     }
 
-    /// The variables that tell a program where its results go. `own`: its folders, unless it shares them.
-    pub(crate) fn environment(&self, task: &TaskId, own: Option<&Layout>) -> [(String, String); 5] {
-        let shared = self.of_host(task);
-        let layout = own.unwrap_or(&shared);
+    /// Returns the variables that tell a program where to write its results. `instance_layout` is
+    /// set if it has its own folders.
+    pub(crate) fn environment(
+        &self,
+        task: &TaskId,
+        instance_layout: Option<&FolderLayout>,
+    ) -> [(String, String); 5] {
+        let host_layout = self.host_layout_for(task);
+        let layout = instance_layout.unwrap_or(&host_layout);
         let folders = [
             ("CLUSTER_CHECKPOINT_DIR", layout.checkpoints()),
             ("CLUSTER_OUTPUT_DIR", layout.output()),
             ("CLUSTER_MODEL_DIR", layout.model()),
-            ("CLUSTER_TENSORBOARD_DIR", self.tensorboard(task)),
-            (METRICS_FILE, self.metrics(task)),
+            ("CLUSTER_TENSORBOARD_DIR", self.tensorboard_dir(task)),
+            (METRICS_FILE_VARIABLE, self.metrics_file(task)),
         ];
         folders.map(|(name, path)| (name.to_owned(), path.to_string_lossy().into_owned()))
     }
 
-    pub(crate) fn of_host(&self, task: &TaskId) -> Layout {
-        Layout::of_host(self.folder(&task.workload))
+    pub(crate) fn host_layout_for(&self, task: &TaskId) -> FolderLayout {
+        FolderLayout::for_host(self.folder(&task.workload))
     }
 
-    /// The folders of a process that is an instance of SageMaker.
-    pub(crate) fn of_instance(
+    /// Returns the folders of a process that acts as a SageMaker instance.
+    pub(crate) fn instance_layout_for(
         &self,
         task: &TaskId,
         spec: &CommandSpec,
         is_joining: bool,
-    ) -> Layout {
-        Layout::of_instance(self.path(&task.workload, &instance(task, is_joining)), spec)
+    ) -> FolderLayout {
+        FolderLayout::for_instance(
+            self.path(&task.workload, &instance_name(task, is_joining)),
+            spec,
+        )
     }
 
-    /// The cache for `kind`, which all clusters of a user share.
+    /// Returns the cache for `kind`, which all of a user's clusters share.
     pub(crate) fn cache(&self, kind: &str) -> HostCache {
         let variable =
             |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -215,124 +229,139 @@ impl RunFolders {
         })
     }
 
-    /// The folder that contains all others of a command.
+    /// Returns a command's top-level folder.
     pub(crate) fn folder(&self, command: &Name) -> PathBuf {
         self.root.join(command.as_str())
     }
 
-    /// For what a process needs only until it has ended, such as its changes to the files of its image.
-    pub(crate) fn changes(&self, task: &TaskId) -> PathBuf {
+    /// Returns the folder for files that last only until the process exits, such as its changes to
+    /// its image.
+    pub(crate) fn changes_dir(&self, task: &TaskId) -> PathBuf {
         self.path(&task.workload, &format!("changes/{}-{}", task.generation, task.rank))
     }
 
-    /// Where the command runs if its folder was sent along.
-    pub(crate) fn source(&self, command: &Name) -> PathBuf {
+    /// Returns the working directory of a command whose source was uploaded.
+    pub(crate) fn source_dir(&self, command: &Name) -> PathBuf {
         self.path(command, "source")
     }
 
-    /// Where a process may write its metrics.
-    pub(crate) fn metrics(&self, task: &TaskId) -> PathBuf {
+    /// Returns the file to which a process may write metrics.
+    pub(crate) fn metrics_file(&self, task: &TaskId) -> PathBuf {
         self.path(&task.workload, &format!("metrics-{}-{}.jsonl", task.generation, task.rank))
     }
 
-    /// For what the processes of a generation need to write and read TensorBoard's event files.
-    pub(crate) fn events(&self, task: &TaskId) -> PathBuf {
+    /// Returns a generation's folder for TensorBoard event files and their bookkeeping.
+    pub(crate) fn events_dir(&self, task: &TaskId) -> PathBuf {
         self.path(&task.workload, &format!("events/{}", task.generation))
     }
 
-    /// Where a process may write such files.
-    pub(crate) fn tensorboard(&self, task: &TaskId) -> PathBuf {
-        self.events(task).join(format!("{}/tensorboard", task.rank))
+    /// Returns the folder to which a process may write event files.
+    pub(crate) fn tensorboard_dir(&self, task: &TaskId) -> PathBuf {
+        self.events_dir(task).join(format!("{}/tensorboard", task.rank))
     }
 
-    /// The files as a process sees them, once it has mounted everything.
-    pub(crate) fn view(&self, task: &TaskId) -> Option<Arc<View>> {
-        lock(&self.run(task)?.views).get(task)?.clone()
+    /// Returns a process's view of the files, once its mounts are set up.
+    pub(crate) fn view(&self, task: &TaskId) -> Option<Arc<ProcessView>> {
+        lock(&self.find_run(task)?.views).get(task)?.clone()
     }
 
     fn path(&self, command: &Name, name: &str) -> PathBuf {
         self.folder(command).join(name)
     }
 
-    fn run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
+    fn find_run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
         let runs = lock(&self.runs);
-        let found = runs.values().find(|counted| counted.processes.contains_key(task));
-        found.map(|counted| Arc::clone(&counted.run))
+        let matching_entry = runs.values().find(|entry| entry.processes.contains_key(task));
+        matching_entry.map(|entry| Arc::clone(&entry.run))
     }
 
-    /// What the log of a process should say about its files.
-    pub(crate) fn notes(&self, task: &TaskId) -> Option<Notes> {
-        self.run(task).map(|run| run.notes.clone())
+    /// Returns the pending log messages about a process's files.
+    pub(crate) fn notes(&self, task: &TaskId) -> Option<LogNotes> {
+        self.find_run(task).map(|run| run.notes.clone())
     }
 
-    /// Call this before a process is told to end or killed: it may end at once, and only now it can be seen which of its
-    /// files are incomplete.
-    pub(crate) fn before_signal(&self, task: &TaskId, descendants: &Descendants, is_kill: bool) {
-        let Some(run) = self.run(task) else { return };
-        let open = OpenFiles::of(|pid, stat| descendants.contains(pid, stat));
-        lock(&run.ends).signalled(task.rank, open, is_kill);
+    /// Records which files a process has open. Must be called before signalling it, because it may
+    /// exit immediately, after which incomplete files cannot be identified.
+    pub(crate) fn before_signal(
+        &self,
+        task: &TaskId,
+        descendants: &DescendantTracker,
+        is_kill: bool,
+    ) {
+        let Some(run) = self.find_run(task) else { return };
+        let open_files = OpenFiles::collect(|pid, stat| descendants.contains(pid, stat));
+        lock(&run.exits).record_signal(task.rank, open_files, is_kill);
     }
 
-    /// A process has failed just now. `signal`: whether it was SIGKILL, if a signal has ended it. `lost_in`: its
-    /// generation, if others have killed it.
+    /// Records a process failure. `was_sigkill` is `None` unless a signal ended the process.
+    /// `lost_generation` is its generation if it was killed externally.
     pub(crate) fn after_failure(
         &self,
         task: &TaskId,
-        signal: Option<bool>,
-        lost_in: Option<Generation>,
+        was_sigkill: Option<bool>,
+        lost_generation: Option<Generation>,
     ) {
-        if let Some(run) = self.run(task) {
-            lock(&run.ends).died(task.rank, signal);
-            let mut last = lock(&run.lost_in);
-            *last = lost_in.max(*last);
+        if let Some(run) = self.find_run(task) {
+            lock(&run.exits).record_failure(task.rank, was_sigkill);
+            let mut latest = lock(&run.lost_generation);
+            *latest = lost_generation.max(*latest);
         }
     }
 
-    /// Whether others have killed a process of this generation here. Then another generation follows.
-    pub(crate) fn has_lost(&self, command: &Name, generation: Generation) -> bool {
+    /// Returns whether a process of this generation was killed externally here, in which case
+    /// another generation follows.
+    pub(crate) fn has_lost_process(&self, command: &Name, generation: Generation) -> bool {
         let runs = lock(&self.runs);
-        runs.iter().any(|(key, it)| key.0 == *command && *lock(&it.run.lost_in) == Some(generation))
+        runs.iter().any(|(key, it)| {
+            key.0 == *command && *lock(&it.run.lost_generation) == Some(generation)
+        })
     }
 
-    /// Whether results of a command wait on this host for the store.
+    /// Returns whether a command has results on this host that are waiting for the store.
     pub(crate) fn has_pending_upload(&self, command: &Name) -> bool {
         self.pending.has_record(command)
     }
 
-    /// Whether the folder of a command has files that the store lacks.
+    /// Returns whether a command's folder has files that the store lacks.
     fn has_unsaved(&self, command: &Name) -> bool {
-        self.pending.has_record(command) || unsaved::marker(&self.folder(command)).exists()
+        self.pending.has_record(command) || unsaved::marker_path(&self.folder(command)).exists()
     }
 
-    /// The commands that have a folder here and no process, with the time since the folder was changed.
-    fn unused(&self) -> Vec<(Name, Duration)> {
+    /// Returns the commands that have a folder here but no process, with the time since each folder
+    /// changed.
+    fn unused_folders(&self) -> Vec<(Name, Duration)> {
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        let found = entries.filter_map(|entry| {
-            let changed = entry.metadata().and_then(|found| found.modified()).ok()?;
+        let idle_folders = entries.filter_map(|entry| {
+            let modified_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
             let name: Name = entry.file_name().to_str()?.parse().ok()?;
-            Some((name, changed.elapsed().unwrap_or_default()))
+            Some((name, modified_at.elapsed().unwrap_or_default()))
         });
-        let mut found: Vec<_> = found.collect();
+        let mut idle_folders: Vec<_> = idle_folders.collect();
+
         let runs = lock(&self.runs);
-        found.retain(|(name, _)| !runs.iter().any(|(key, run)| key.0 == *name && run.is_used()));
-        found
+        idle_folders
+            .retain(|(name, _)| !runs.iter().any(|(key, run)| key.0 == *name && run.is_used()));
+        idle_folders
     }
 
     /// Deletes the folder of a command, unless it is used.
     fn remove(&self, command: &Name) {
-        // No command has such a name.
-        let renamed = self.folder(command).with_extension("old");
-        let cleared = delete_changes(&renamed);
-        // While this is locked, no process begins to use the folder.
+        // This cannot collide with a command's name.
+        let trash_dir = self.folder(command).with_extension("old");
+        let clear_result = force_remove_dir(&trash_dir);
+
+        // Holding the lock keeps any process from starting to use the folder.
         let mut runs = lock(&self.runs);
         if runs.iter().any(|(key, run)| key.0 == *command && run.is_used()) {
             return;
         }
         runs.retain(|key, _| key.0 != *command);
-        let moved = cleared.and_then(|()| fs::rename(self.folder(command), &renamed));
+        let move_result = clear_result.and_then(|()| fs::rename(self.folder(command), &trash_dir));
         drop(runs);
-        // It may have run on other hosts, or its folder was removed before.
-        if let Err(error) = moved.and_then(|()| delete_changes(&renamed))
+
+        // A missing folder is fine: the command may have run elsewhere, or the folder was already
+        // removed.
+        if let Err(error) = move_result.and_then(|()| force_remove_dir(&trash_dir))
             && error.kind() != io::ErrorKind::NotFound
         {
             warn!(%command, %error, "cannot remove the folder of an ended command");
@@ -340,53 +369,56 @@ impl RunFolders {
     }
 
     /// Deletes the folder of a command, unless it is used or has files that the store lacks. Returns whether it is gone.
-    pub(crate) fn remove_saved(&self, command: &Name) -> bool {
+    pub(crate) fn remove_if_saved(&self, command: &Name) -> bool {
         if !self.has_unsaved(command) {
             self.remove(command);
         }
         !self.folder(command).exists()
     }
 
-    /// Deletes what this host has of a command that was deleted.
-    fn forget(&self, command: &Name) {
+    /// Removes the folder and logs of a deleted command.
+    fn purge_deleted(&self, command: &Name) {
         // The uploader decides first: the command may belong to a cluster that was lost.
         if self.pending.is_queued(command) {
             return;
         }
+
         self.remove(command);
-        // Its output may have been removed already.
+        // The logs may have been removed already.
         let _ = fs::remove_dir_all(self.root.with_file_name("logs").join(command.as_str()));
     }
 
-    /// Removes folders of commands that no longer run here, except those that were used last.
+    /// Removes the folders of commands that no longer run here, except the most recently used.
     fn remove_old(&self) {
-        let mut unused = self.unused();
-        unused.retain(|(name, _)| !lock(&self.runs).keys().any(|key| key.0 == *name));
-        unused.retain(|(name, _)| !self.has_unsaved(name));
-        unused.sort_by_key(|(_, age)| *age);
-        unused.iter().skip(FOLDERS_MAX).for_each(|(name, _)| self.remove(name));
+        let mut idle_folders = self.unused_folders();
+        idle_folders.retain(|(name, _)| !lock(&self.runs).keys().any(|key| key.0 == *name));
+        idle_folders.retain(|(name, _)| !self.has_unsaved(name));
+        idle_folders.sort_by_key(|(_, age)| *age);
+        idle_folders.iter().skip(MAX_IDLE_FOLDERS).for_each(|(name, _)| self.remove(name));
     }
 }
 
-impl Counted {
-    /// Whether a process runs, or its files are being saved.
+impl RunEntry {
+    /// Returns whether a process is running or the files are being saved.
     fn is_used(&self) -> bool {
         !self.processes.is_empty() || Arc::strong_count(&self.run) > 1
     }
 
-    /// Whether a process runs that is no spare.
-    fn is_working(&self) -> bool {
+    /// Returns whether any process other than a spare is running.
+    fn has_active_process(&self) -> bool {
         self.processes.values().any(|is_spare| !is_spare.load(Ordering::Relaxed))
     }
 }
 
-/// The name that a process has on SageMaker. If it joins others, one of them may have begun with the same rank.
-fn instance(task: &TaskId, is_joining: bool) -> String {
-    let later = if is_joining { format!("-{}", task.generation) } else { String::new() };
-    format!("algo-{}{later}", task.rank.0 + 1)
+/// Returns a process's SageMaker host name. A joining process gets a suffix, since another may have
+/// started with the same rank.
+fn instance_name(task: &TaskId, is_joining: bool) -> String {
+    let generation_suffix =
+        if is_joining { format!("-{}", task.generation) } else { String::new() };
+    format!("algo-{}{generation_suffix}", task.rank.0 + 1)
 }
 
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

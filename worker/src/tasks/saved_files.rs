@@ -1,13 +1,16 @@
-//! What the processes of a command save, such as checkpoints: it is copied to the store while they run, and each host gets
-//! all of it before the next generation starts (`store/src/trees/saved.rs`).
+//! Copies the files that a command saves, such as checkpoints, to the store while it runs. Every
+//! host restores all of them before the next generation (restart) begins. See
+//! `store/src/trees/saved.rs`.
 //!
-//! Each host, or each instance of SageMaker, writes a tree of its own, and only after the content of its files.
+//! Each host or SageMaker instance writes its own *tree*, a manifest of its files, and only after
+//! uploading their contents.
 //!
-//! While ranks are replaced in place, the folders live on. So all their files stay in the generation in which the processes
-//! last started together.
+//! The folders persist while ranks are replaced in place, so their files stay under the generation
+//! in which the processes last started together.
 //!
-//! A file that may be incomplete stays as it was in the tree before, and files that were deleted along with it come back.
-//! So a program finds its former checkpoint if it was killed while it replaced that by a new one.
+//! A possibly incomplete file keeps its version from the previous tree, and files deleted along
+//! with it are retained. A program that is killed while replacing a checkpoint therefore finds the
+//! previous one.
 
 mod copies;
 mod snapshot;
@@ -21,344 +24,408 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::spec::command::SourceId;
 use api::{Generation, Name, Rank, TaskId};
-use store::{Entry, Locate, SAVED_CHECKPOINTS, Store, StoreError, StoredFile, Tree, keys};
+use store::{
+    FileLocator, FileTree, SAVED_CHECKPOINTS, Store, StoreError, StoredFile, TreeEntry, keys,
+};
 
-pub(crate) use self::snapshot::Uploaded;
+pub(crate) use self::snapshot::UploadOutcome;
 use crate::host::procfs::OpenFiles;
-use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View, finished};
+use crate::tasks::run_folder::{
+    FileLocations, FolderLayout, FolderListing, LayoutOwner, LogNotes, ProcessView, finished,
+};
 
-/// What a process wrote within this time before it was killed by others may be incomplete.
-const LAST_WRITES: Duration = Duration::from_secs(2);
-/// A process that is killed writes until the kernel has ended it.
-const DYING: Duration = Duration::from_millis(200);
-/// A file that was written more recently is left for the next time: another write could give it the same time.
-const SETTLED: Duration = Duration::from_millis(10);
-/// How long content stays that only an earlier tree needs. The next generation may just read that tree.
-const DROPPED_STAYS: Duration = Duration::from_secs(10);
+/// Files written this shortly before an external kill may be incomplete.
+const SUSPECT_WRITE_WINDOW: Duration = Duration::from_secs(2);
+/// How long a signalled process may keep writing before the kernel stops it.
+const KILL_LATENCY: Duration = Duration::from_millis(200);
+/// A more recently written file waits for the next save, because another write could get the same
+/// timestamp.
+const SETTLE_TIME: Duration = Duration::from_millis(10);
+/// How long to retain objects that only an earlier tree references. The next generation may be
+/// reading that tree.
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The folder of `--recover`. Survivors write there just when a process is killed, and its reader knows what is complete
+/// The folder of `--recover`, exempt from the checks for incomplete files after an exit. Surviving
+/// ranks write there right when a process is killed, and its reader verifies completeness itself
 /// (`python/cohort/recover/folder.py`).
-const RECOVERED: &str = "cohort-recover";
+const RECOVER_DIR: &str = "cohort-recover";
 
-/// The store refuses to read a larger tree, so none must replace one that it can read.
-const TREE_BYTES_MAX: usize = 256 << 20;
+/// The store rejects larger trees on read, so such a tree must never replace a readable one.
+const MAX_TREE_BYTES: usize = 256 << 20;
 
 /// The files of one host in one generation.
 pub(crate) struct SavedFiles {
     store: Store,
     command: Name,
     generation: Generation,
-    /// The worker, or the instance.
+    /// The name of the worker or instance.
     writer: Name,
-    layout: Layout,
-    notes: Notes,
-    /// What the folder contained at the start.
-    base: Tree,
-    /// What the store has.
-    last: Tree,
-    /// Where the files were when the folder was last looked at.
-    places: Places,
-    /// Files that were open when the folder was last looked at.
-    open: OpenFiles,
-    /// What `last` contains and the folder did not when it was last looked at.
-    gone: BTreeSet<String>,
+    layout: FolderLayout,
+    notes: LogNotes,
+    /// The files at the start of the generation.
+    base: FileTree,
+    /// The tree currently in the store.
+    stored: FileTree,
+    /// The file locations at the last scan.
+    locations: FileLocations,
+    /// The files that were open at the last scan.
+    open_files: OpenFiles,
+    /// Paths in `stored` that were missing at the last scan.
+    deleted_paths: BTreeSet<String>,
     /// Files that have changed during their upload, and how many saves in a row could not copy them.
-    rewritten: BTreeMap<String, u32>,
-    /// Content that `last` no longer needs.
-    dropped: Vec<(Instant, String)>,
-    /// A newer generation has begun. It reads nothing more of this one.
+    unstable_files: BTreeMap<String, u32>,
+    /// Objects that `stored` no longer references, and since when.
+    orphaned_keys: Vec<(Instant, String)>,
+    /// A newer generation has started and will read nothing more from this one.
     pub(crate) is_superseded: bool,
     /// Whether objects of earlier generations are left.
-    has_former: bool,
-    /// A checkpoint has got new content since this was last reset.
+    has_previous_objects: bool,
+    /// Whether a checkpoint has changed since this flag was last reset.
     pub(crate) has_progressed: bool,
 }
 
-/// Which files may be incomplete because of how the processes of this host have ended.
+/// Records how this host's processes exited, to determine which files may be incomplete.
 #[derive(Default)]
-pub(crate) struct Ends {
+pub(crate) struct ProcessExits {
     /// Signals that a process got from this worker, with the files that it had open just before.
-    signalled: BTreeMap<Rank, Signalled>,
-    /// The same for processes that have died of it.
-    died: Vec<Signalled>,
-    /// When processes were killed by others.
-    killed: Vec<SystemTime>,
-    /// Whether a process has not succeeded.
+    sent_signals: BTreeMap<Rank, SentSignal>,
+    /// The signals that caused their process to exit.
+    fatal_signals: Vec<SentSignal>,
+    /// The times at which processes were killed externally.
+    external_kills: Vec<SystemTime>,
+    /// Whether any process failed.
     pub(crate) has_failed: bool,
 }
 
-struct Signalled {
-    when: SystemTime,
-    open: OpenFiles,
-    /// Whether the signal leaves the process no choice.
+struct SentSignal {
+    sent_at: SystemTime,
+    open_files: OpenFiles,
+    /// Whether the signal was SIGKILL.
     is_kill: bool,
 }
 
-impl Ends {
-    /// Call this just before a signal is sent. `open`: files that the process has open.
-    pub(crate) fn signalled(&mut self, rank: Rank, open: OpenFiles, is_kill: bool) {
-        self.signalled.insert(rank, Signalled { when: SystemTime::now(), open, is_kill });
+impl ProcessExits {
+    /// Records a signal just before it is sent, with the files that the process has open.
+    pub(crate) fn record_signal(&mut self, rank: Rank, open_files: OpenFiles, is_kill: bool) {
+        self.sent_signals
+            .insert(rank, SentSignal { sent_at: SystemTime::now(), open_files, is_kill });
     }
 
-    /// The process has just ended because of a signal (`Some(is_kill)`) or with an exit code other than 0.
-    pub(crate) fn died(&mut self, rank: Rank, signal: Option<bool>) {
-        let is_cause = |known: &Signalled| known.is_kill == signal.unwrap_or(false);
-        match self.signalled.remove(&rank).filter(is_cause) {
-            Some(known) => self.died.push(known),
-            None => self.killed.extend(signal.map(|_| SystemTime::now())),
+    /// Records an unsuccessful exit. `was_sigkill` is `None` for a nonzero exit code, and `Some`
+    /// for a signal.
+    pub(crate) fn record_failure(&mut self, rank: Rank, was_sigkill: Option<bool>) {
+        let is_cause =
+            |sent_signal: &SentSignal| sent_signal.is_kill == was_sigkill.unwrap_or(false);
+        match self.sent_signals.remove(&rank).filter(is_cause) {
+            Some(sent_signal) => self.fatal_signals.push(sent_signal),
+            None => self.external_kills.extend(was_sigkill.map(|_| SystemTime::now())),
         }
     }
 
-    /// Whether a process that has succeeded got a signal from this worker before.
+    /// Returns whether this worker had signalled a process that then succeeded.
     pub(crate) fn was_signalled(&self, rank: Rank) -> bool {
-        self.signalled.contains_key(&rank)
+        self.sent_signals.contains_key(&rank)
     }
 
-    /// `id`: the device and inode of a file. `was_open`: when the folder was last looked at.
+    /// Returns whether a file may be only partly written. `was_open` refers to the last scan.
     pub(crate) fn may_be_incomplete(
         &self,
-        id: (u64, u64),
-        written: SystemTime,
+        inode: (u64, u64),
+        modified_at: SystemTime,
         was_open: bool,
     ) -> bool {
-        let is_cut_off =
-            |died: &Signalled| died.open.rewritten.contains(&id) && written < died.when + DYING;
-        let is_last = |killed: &SystemTime| written <= *killed && written + LAST_WRITES > *killed;
-        self.has_failed && was_open && self.died.is_empty()
-            || self.died.iter().any(is_cut_off)
-            || self.killed.iter().any(is_last)
+        let was_interrupted = |fatal: &SentSignal| {
+            fatal.open_files.rewritten.contains(&inode)
+                && modified_at < fatal.sent_at + KILL_LATENCY
+        };
+        let was_just_before = |killed_at: &SystemTime| {
+            modified_at <= *killed_at && modified_at + SUSPECT_WRITE_WINDOW > *killed_at
+        };
+        self.has_failed && was_open && self.fatal_signals.is_empty()
+            || self.fatal_signals.iter().any(was_interrupted)
+            || self.external_kills.iter().any(was_just_before)
     }
 }
 
 impl SavedFiles {
-    /// Makes the folders contain what the former generations have saved, or else `checkpoints`. `is_joining`: this host
-    /// may have saved files in this generation already.
+    /// Restores the files saved by previous generations, or else `checkpoints`. With `is_joining`,
+    /// this host may already have saved files in this generation.
     pub(crate) async fn restore(
         store: &Store,
         task: &TaskId,
         writer: &Name,
-        layout: &Layout,
+        layout: &FolderLayout,
         checkpoints: Option<&SourceId>,
-        notes: &Notes,
+        notes: &LogNotes,
         is_joining: bool,
     ) -> Result<Self, StoreError> {
-        let (command, generation) = (&task.workload, task.generation);
-        let base = Tree::at_start(store, command, generation, checkpoints).await?;
-        let mut last = base.clone();
+        let command = &task.workload;
+        let generation = task.generation;
+        let base = FileTree::load_or_create_base(store, command, generation, checkpoints).await?;
+        let mut stored = base.clone();
         if is_joining {
-            match Tree::read(store, &keys::files_of_host(command, generation, writer)).await {
+            match FileTree::read(store, &keys::host_files_tree(command, generation, writer)).await {
                 Err(error) if error.is_not_found() => {}
-                own => last = own?,
+                host_tree => stored = host_tree?,
             }
         }
-        let mut visible = last.clone();
+
+        let mut visible = stored.clone();
         finished::remove_entries(&mut visible);
         for part in layout.parts.iter().filter(|part| part.is_folder()) {
             let tree =
-                if part.name.is_empty() { visible.clone() } else { visible.folder(&part.name) };
+                if part.name.is_empty() { visible.clone() } else { visible.subtree(&part.name) };
             tree.restore(store, &layout.root.join(&part.path), false).await?;
         }
+
         Ok(Self {
             notes: notes.clone(),
-            last,
-            has_former: generation > Generation(1) || !base.entries.is_empty(),
+            stored,
+            has_previous_objects: generation > Generation(1) || !base.entries.is_empty(),
             base,
             ..Self::empty(store, task, writer, layout)
         })
     }
 
-    fn empty(store: &Store, task: &TaskId, writer: &Name, layout: &Layout) -> Self {
+    fn empty(store: &Store, task: &TaskId, writer: &Name, layout: &FolderLayout) -> Self {
         Self {
             store: store.clone(),
             command: task.workload.clone(),
             generation: task.generation,
             writer: writer.clone(),
             layout: layout.clone(),
-            notes: Notes::default(),
-            last: Tree::default(),
+            notes: LogNotes::default(),
+            stored: FileTree::default(),
             has_progressed: false,
-            has_former: false,
-            base: Tree::default(),
-            places: Places::default(),
-            open: OpenFiles::default(),
-            gone: BTreeSet::new(),
-            dropped: Vec::new(),
-            rewritten: BTreeMap::new(),
+            has_previous_objects: false,
+            base: FileTree::default(),
+            locations: FileLocations::default(),
+            open_files: OpenFiles::default(),
+            deleted_paths: BTreeSet::new(),
+            orphaned_keys: Vec::new(),
+            unstable_files: BTreeMap::new(),
             is_superseded: false,
         }
     }
 
-    /// The model, if an earlier generation has run the program to its end.
-    pub(crate) fn finished_model(&self) -> Option<Tree> {
-        finished::model(&self.base)
+    /// Returns the model if an earlier generation ran the program to completion.
+    pub(crate) fn finished_model(&self) -> Option<FileTree> {
+        finished::finished_model(&self.base)
     }
 
-    /// Why the program runs again although processes of an earlier generation had finished.
+    /// Returns why the program runs again although processes of an earlier generation had finished.
     pub(crate) fn reason_to_run_again(&self) -> Option<&'static str> {
         finished::reason_to_run_again(&self.base)
     }
 
     /// Changes what the next saves include.
-    pub(crate) fn set_layout(&mut self, layout: Layout) {
+    pub(crate) fn set_layout(&mut self, layout: FolderLayout) {
         self.layout = layout;
     }
 
-    /// Copies what is new to the store. `ends` is given when all processes of this host have ended.
+    /// Uploads new and changed files. `exits` is set for the final save, after all of this host's
+    /// processes have exited.
     pub(crate) async fn save(
         &mut self,
-        view: Option<Arc<View>>,
-        ends: Option<&Ends>,
+        view: Option<Arc<ProcessView>>,
+        exits: Option<&ProcessExits>,
     ) -> Result<(), StoreError> {
         if self.is_superseded {
             return Ok(());
         }
-        let begun = SystemTime::now();
-        let Listing { tree: mut now, mut places, unread } =
-            Listing::of(&self.layout, view, &self.notes).await?;
-        let copies = match ends {
-            None => self.copy_rewritten(&mut now, &mut places).await,
+
+        let started_at = SystemTime::now();
+        let FolderListing { tree: mut current, mut locations, unreadable } =
+            FolderListing::scan(&self.layout, view, &self.notes).await?;
+        let copies = match exits {
+            None => self.copy_rewritten(&mut current, &mut locations).await,
             Some(_) => None,
         };
         let is_copy = |path: &str| {
-            copies.as_ref().is_some_and(|it| places.locate(path).starts_with(it.path()))
+            copies.as_ref().is_some_and(|it| locations.locate(path).starts_with(it.path()))
         };
-        let last = &self.last.entries;
-        // What cannot be read was not deleted.
-        let is_unread = |path: &String| unread.iter().any(|top| Path::new(path).starts_with(top));
-        let (unread, gone): (BTreeSet<String>, BTreeSet<String>) = last
+
+        let stored_entries = &self.stored.entries;
+        // Unreadable files must not be treated as deleted.
+        let is_unreadable =
+            |path: &String| unreadable.iter().any(|root| Path::new(path).starts_with(root));
+        let (unreadable, deleted_paths): (BTreeSet<String>, BTreeSet<String>) = stored_entries
             .keys()
-            .filter(|path| !now.entries.contains_key(*path))
+            .filter(|path| !current.entries.contains_key(*path))
             .cloned()
-            .partition(is_unread);
+            .partition(is_unreadable);
+
         let mut changed = Vec::new();
-        for (path, entry) in &mut now.entries {
-            let Entry::File(file) = entry else { continue };
+        for (path, entry) in &mut current.entries {
+            let TreeEntry::File(file) = entry else { continue };
             // A link may lead to another file of the same size and age.
-            let is_moved = self.places.get(path).is_some_and(|at| Some(at) != places.get(path));
-            match last.get(path) {
-                Some(Entry::File(known)) if known.is_same(file) && !is_moved => {
-                    // The first checkpoints are sent again, because source folders are deleted after some time.
-                    if keys::parse_source(&known.key).is_none() {
-                        file.key.clone_from(&known.key);
+            let is_moved = self
+                .locations
+                .get(path)
+                .is_some_and(|location| Some(location) != locations.get(path));
+            match stored_entries.get(path) {
+                Some(TreeEntry::File(stored_file))
+                    if stored_file.has_same_size_and_mtime(file) && !is_moved =>
+                {
+                    // Initial checkpoints are uploaded again, because source uploads expire.
+                    if keys::parse_source_week(&stored_file.key).is_none() {
+                        file.key.clone_from(&stored_file.key);
                     }
                 }
                 _ => changed.push((path.clone(), file.modified())),
             }
         }
-        let open = match (ends, changed.is_empty()) {
-            (None, false) => OpenFiles::of(|_, _| true),
+
+        // Hold back the changed files that may be incomplete.
+        let open_files = match (exits, changed.is_empty()) {
+            (None, false) => OpenFiles::collect(|_, _| true),
             _ => OpenFiles::default(),
         };
-        changed.retain(|(path, written)| {
-            let Ok(found) = fs::metadata(places.locate(path)) else { return true };
-            let id = (found.dev(), found.ino());
-            match ends {
+        changed.retain(|(path, modified_at)| {
+            let Ok(metadata) = fs::metadata(locations.locate(path)) else { return true };
+            let inode = (metadata.dev(), metadata.ino());
+            match exits {
                 None if is_copy(path) => false,
                 None => {
-                    open.rewritten.contains(&id)
-                        || (begun - SETTLED..SystemTime::now() + SETTLED).contains(written)
+                    open_files.rewritten.contains(&inode)
+                        || (started_at - SETTLE_TIME..SystemTime::now() + SETTLE_TIME)
+                            .contains(modified_at)
                 }
-                Some(_) if Path::new(path).iter().any(|name| name == RECOVERED) => false,
-                Some(ends) => {
-                    ends.may_be_incomplete(id, *written, self.open.rewritten.contains(&id))
-                }
+                Some(_) if Path::new(path).iter().any(|name| name == RECOVER_DIR) => false,
+                Some(exits) => exits.may_be_incomplete(
+                    inode,
+                    *modified_at,
+                    self.open_files.rewritten.contains(&inode),
+                ),
             }
         });
+
         let mut incomplete: Vec<String> = changed.into_iter().map(|(path, _)| path).collect();
-        if let Some(only) = self.only_checkpoint(&now, &incomplete).filter(|_| ends.is_some()) {
-            incomplete.retain(|path| path != only || !is_whole_torch_file(&places.locate(path)));
+        if let Some(sole_checkpoint) =
+            self.only_checkpoint(&current, &incomplete).filter(|_| exits.is_some())
+        {
+            incomplete.retain(|path| {
+                path != sole_checkpoint || !is_complete_torch_file(&locations.locate(path))
+            });
         }
-        self.take_back(&mut now, incomplete.iter().chain(&unread));
-        let content = keys::files_content_of_host(&self.command, self.generation, &self.writer);
-        let unknown = now.files().filter(|(_, file)| file.key.is_empty());
-        let hashed: BTreeSet<String> = unknown.map(|(path, _)| path.clone()).collect();
-        now.identify(&places, &content).await?;
-        let known: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
-        let is_there = |key: &str| known.contains(key);
-        let mut sent = now.upload(&self.store, &places, is_there, &mut |_| ()).await?;
-        // A file that was emptied while it was hashed has the key of any empty file. It is not sent, and its size is wrong.
-        let unsent =
-            now.files().filter(|(path, file)| hashed.contains(*path) && is_there(&file.key));
-        let rewritten = unsent.filter(|(path, file)| {
-            !fs::metadata(places.locate(path)).is_ok_and(|it| StoredFile::of(&it).is_same(file))
+        self.revert_paths(&mut current, incomplete.iter().chain(&unreadable));
+
+        let content_prefix = keys::host_files_content(&self.command, self.generation, &self.writer);
+        let unhashed = current.files().filter(|(_, file)| file.key.is_empty());
+        let newly_hashed: BTreeSet<String> = unhashed.map(|(path, _)| path.clone()).collect();
+        current.compute_keys(&locations, &content_prefix).await?;
+        let stored_keys: BTreeSet<&str> =
+            self.stored.files().map(|(_, file)| file.key.as_str()).collect();
+        let is_stored = |key: &str| stored_keys.contains(key);
+        let mut changed_during_upload =
+            current.upload(&self.store, &locations, is_stored, &mut |_| ()).await?;
+
+        // A file truncated during hashing gets the key of an empty file, so it is not uploaded and
+        // its recorded size is wrong.
+        let deduplicated = current
+            .files()
+            .filter(|(path, file)| newly_hashed.contains(*path) && is_stored(&file.key));
+        let rewritten = deduplicated.filter(|(path, file)| {
+            !fs::metadata(locations.locate(path))
+                .is_ok_and(|it| StoredFile::from_metadata(&it).has_same_size_and_mtime(file))
         });
-        sent.extend(rewritten.map(|(path, _)| path.clone()));
-        sent.retain(|path| {
-            let Some(Entry::File(file)) = now.entries.get(path) else { return true };
-            !fs::metadata(places.locate(path)).is_ok_and(|found| {
-                open.appended.contains(&(found.dev(), found.ino())) && found.len() >= file.bytes
+        changed_during_upload.extend(rewritten.map(|(path, _)| path.clone()));
+
+        // A file that was only appended to is still valid.
+        changed_during_upload.retain(|path| {
+            let Some(TreeEntry::File(file)) = current.entries.get(path) else { return true };
+            !fs::metadata(locations.locate(path)).is_ok_and(|metadata| {
+                open_files.appended.contains(&(metadata.dev(), metadata.ino()))
+                    && metadata.len() >= file.bytes
             })
         });
-        let unused =
-            sent.iter().filter_map(|path| now.entries.get(path)).filter_map(|entry| match entry {
-                Entry::File(file) => Some((Instant::now(), file.key.clone())),
-                Entry::Link { .. } | Entry::Folder => None,
+
+        let stale_keys = changed_during_upload
+            .iter()
+            .filter_map(|path| current.entries.get(path))
+            .filter_map(|entry| match entry {
+                TreeEntry::File(file) => Some((Instant::now(), file.key.clone())),
+                TreeEntry::Link { .. } | TreeEntry::Folder => None,
             });
-        self.dropped.extend(unused.filter(|(_, key)| !known.contains(key.as_str())));
-        self.take_back(&mut now, &sent);
-        for path in &sent {
-            self.rewritten.entry(path.clone()).or_default();
+        self.orphaned_keys
+            .extend(stale_keys.filter(|(_, key)| !stored_keys.contains(key.as_str())));
+        self.revert_paths(&mut current, &changed_during_upload);
+        for path in &changed_during_upload {
+            self.unstable_files.entry(path.clone()).or_default();
         }
-        incomplete.extend(sent);
-        let links = self.links_to(&now, &incomplete);
-        self.take_back(&mut now, &links);
-        // What has only just been deleted stays: it may have been replaced by what is incomplete. While the program runs,
-        // that may be on another host.
-        let top = |path: &str| path.split_once('/').map(|(top, _)| top.to_owned());
-        let replaced: BTreeSet<_> = incomplete.iter().map(|path| top(path)).collect();
-        let deleted = gone.difference(&self.gone);
-        self.take_back(
-            &mut now,
-            deleted.filter(|path| ends.is_none() || replaced.contains(&top(path))),
+
+        incomplete.extend(changed_during_upload);
+        let links = self.links_to(&current, &incomplete);
+        self.revert_paths(&mut current, &links);
+
+        // Retain files that were only just deleted, since their replacement may be incomplete.
+        // While the program runs, the replacement may be on another host.
+        let top_dir = |path: &str| path.split_once('/').map(|(dir, _)| dir.to_owned());
+        let incomplete_dirs: BTreeSet<_> = incomplete.iter().map(|path| top_dir(path)).collect();
+        let newly_deleted = deleted_paths.difference(&self.deleted_paths);
+        self.revert_paths(
+            &mut current,
+            newly_deleted
+                .filter(|path| exits.is_none() || incomplete_dirs.contains(&top_dir(path))),
         );
-        let is_over = ends.is_some_and(|ends| !ends.has_failed);
-        if now != self.last || is_over && !self.dropped.is_empty() {
-            self.write(now, &content, is_over).await?;
+
+        let is_last_generation = exits.is_some_and(|exits| !exits.has_failed);
+        if current != self.stored || is_last_generation && !self.orphaned_keys.is_empty() {
+            self.write_tree(current, &content_prefix, is_last_generation).await?;
         }
-        if ends.is_some() && !self.is_superseded {
-            self.name_losses(&incomplete);
-            let Self { store, command, generation, writer, base, last, .. } = &*self;
-            let of = |writer: &Name| keys::files_of_host(command, *generation, writer);
+
+        if exits.is_some() && !self.is_superseded {
+            self.report_losses(&incomplete);
+            let Self { store, command, generation, writer, base, stored, .. } = &*self;
+            let tree_key = |writer: &Name| keys::host_files_tree(command, *generation, writer);
             let trees = keys::files_trees(command);
-            self.notes.add_conflicts(store, &trees, &of, writer, base, last).await;
+            self.notes.add_conflicts(store, &trees, &tree_key, writer, base, stored).await;
         }
+
         // The view must not outlive the processes.
-        self.places = if ends.is_some() { Places::default() } else { places };
-        (self.open, self.gone) = (open, gone);
+        self.locations = if exits.is_some() { FileLocations::default() } else { locations };
+        self.open_files = open_files;
+        self.deleted_paths = deleted_paths;
         Ok(())
     }
 
-    /// The file that is the program's whole checkpoint, if it has one: no other file can be of another step.
-    fn only_checkpoint(&self, now: &Tree, incomplete: &[String]) -> Option<&String> {
+    /// Returns the checkpoint file if the checkpoint is a single file, so that no other file can
+    /// belong to a different step.
+    fn only_checkpoint(&self, current: &FileTree, incomplete: &[String]) -> Option<&String> {
         let is_checkpoint = |path: &&String| Path::new(path).starts_with(SAVED_CHECKPOINTS);
-        let mut former = self.last.files().map(|(path, _)| path).filter(is_checkpoint);
-        let only = former.next().filter(|_| former.next().is_none())?;
-        let mut present = now.files().map(|(path, _)| path).filter(is_checkpoint);
-        present.all(|path| path == only || incomplete.contains(path)).then_some(only)
+        let mut previous = self.stored.files().map(|(path, _)| path).filter(is_checkpoint);
+        let sole_checkpoint = previous.next().filter(|_| previous.next().is_none())?;
+        let mut current_files = current.files().map(|(path, _)| path).filter(is_checkpoint);
+        current_files
+            .all(|path| path == sole_checkpoint || incomplete.contains(path))
+            .then_some(sole_checkpoint)
     }
 
-    /// The links that the program has pointed at what is incomplete, such as `last.ckpt`. They must wait for it.
-    fn links_to(&self, now: &Tree, incomplete: &[String]) -> Vec<String> {
-        let links = now.entries.iter().filter(|(_, entry)| matches!(entry, Entry::Link { .. }));
-        let waits = |link: &&String| {
-            let is_moved = self.last.entries.contains_key(*link);
-            now.resolve(link).is_some_and(|target| {
+    /// Returns the symlinks, such as `last.ckpt`, that now point to incomplete files and must be
+    /// held back with them.
+    fn links_to(&self, current: &FileTree, incomplete: &[String]) -> Vec<String> {
+        let links =
+            current.entries.iter().filter(|(_, entry)| matches!(entry, TreeEntry::Link { .. }));
+        let must_wait = |link: &&String| {
+            let is_moved = self.stored.entries.contains_key(*link);
+            current.resolve(link).is_some_and(|target| {
                 let is_in = |path: &String| is_moved && Path::new(path).starts_with(&target);
                 incomplete.iter().any(|path| *path == target || is_in(path))
             })
         };
-        links.map(|(link, _)| link).filter(waits).cloned().collect()
+        links.map(|(link, _)| link).filter(must_wait).cloned().collect()
     }
 
-    /// Says what is missing when the processes have ended.
-    fn name_losses(&self, incomplete: &[String]) {
+    /// Logs what the final save could not store.
+    fn report_losses(&self, incomplete: &[String]) {
         for path in incomplete {
             self.notes.add(format!(
                 "the last change of `{path}` is not saved: the program may have ended while it wrote it"
             ));
         }
-        if self.layout.owner == Owner::JobInstance {
-            for link in self.last.without_links().1 {
+
+        if self.layout.owner == LayoutOwner::JobInstance {
+            for link in self.stored.dereference_links().1 {
                 self.notes.add(format!(
                     "the link `{link}` has no content to store: an archive keeps it, but it gets no object in S3"
                 ));
@@ -366,67 +433,95 @@ impl SavedFiles {
         }
     }
 
-    /// These paths stay as they were.
-    fn take_back<'a>(&self, now: &mut Tree, paths: impl IntoIterator<Item = &'a String>) {
+    /// Resets these paths to their stored versions.
+    fn revert_paths<'a>(
+        &self,
+        current: &mut FileTree,
+        paths: impl IntoIterator<Item = &'a String>,
+    ) {
         for path in paths {
-            match self.last.entries.get(path) {
-                Some(before) => now.entries.insert(path.clone(), before.clone()),
-                None => now.entries.remove(path),
+            match self.stored.entries.get(path) {
+                Some(stored_entry) => current.entries.insert(path.clone(), stored_entry.clone()),
+                None => current.entries.remove(path),
             };
         }
     }
 
-    /// Replaces the tree of this host, and deletes what is no longer needed. `is_over`: no generation follows.
-    async fn write(&mut self, now: Tree, content: &str, is_over: bool) -> Result<(), StoreError> {
-        if serde_json::to_vec(&now).is_ok_and(|json| json.len() > TREE_BYTES_MAX) {
+    /// Replaces this host's tree and deletes the objects that are no longer needed.
+    async fn write_tree(
+        &mut self,
+        current: FileTree,
+        content_prefix: &str,
+        is_last_generation: bool,
+    ) -> Result<(), StoreError> {
+        if serde_json::to_vec(&current).is_ok_and(|json| json.len() > MAX_TREE_BYTES) {
             let path = self.layout.root.display().to_string();
-            let problem = format!("{} files are too many: delete some", now.entries.len());
+            let problem = format!("{} files are too many: delete some", current.entries.len());
             return Err(StoreError::Host { path, problem });
         }
-        // This host may have been cut off for so long that others continue its work.
+
+        // This host may have been partitioned for so long that others have taken over.
         let trees = self.store.list(&keys::files_trees(&self.command)).await?;
-        let of = |key: &str| keys::parse_files(&self.command, key);
-        self.is_superseded = trees.iter().any(|tree| of(&tree.key) > Some(self.generation));
+        let generation_of = |key: &str| keys::parse_files_generation(&self.command, key);
+        self.is_superseded =
+            trees.iter().any(|tree| generation_of(&tree.key) > Some(self.generation));
         if self.is_superseded {
             return Ok(());
         }
-        let key = keys::files_of_host(&self.command, self.generation, &self.writer);
-        now.write(&self.store, &key).await?;
-        let former = std::mem::replace(&mut self.last, now);
-        let known: BTreeSet<&str> = former.files().map(|(_, file)| file.hash()).collect();
-        self.has_progressed |= self.last.files().any(|(path, file)| {
-            Path::new(path).starts_with(SAVED_CHECKPOINTS) && !known.contains(file.hash())
+
+        let key = keys::host_files_tree(&self.command, self.generation, &self.writer);
+        current.write(&self.store, &key).await?;
+        let previous = std::mem::replace(&mut self.stored, current);
+        let previous_hashes: BTreeSet<&str> =
+            previous.files().map(|(_, file)| file.hash()).collect();
+        self.has_progressed |= self.stored.files().any(|(path, file)| {
+            Path::new(path).starts_with(SAVED_CHECKPOINTS) && !previous_hashes.contains(file.hash())
         });
-        let needed: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
-        let dropped =
-            former.files().map(|(_, file)| &file.key).filter(|key| key.starts_with(content));
-        self.dropped.extend(dropped.map(|key| (Instant::now(), key.clone())));
-        self.dropped.retain(|(_, key)| !needed.contains(key.as_str()));
-        let is_due =
-            |(since, _): &mut (Instant, String)| is_over || since.elapsed() >= DROPPED_STAYS;
-        let due: Vec<String> = self.dropped.extract_if(.., is_due).map(|(_, key)| key).collect();
-        self.store.delete_all(due).await?;
-        if std::mem::take(&mut self.has_former) {
-            let is_former = |key: &str| of(key).is_some_and(|of| of < self.generation);
+
+        let needed_keys: BTreeSet<&str> =
+            self.stored.files().map(|(_, file)| file.key.as_str()).collect();
+        let previous_keys = previous
+            .files()
+            .map(|(_, file)| &file.key)
+            .filter(|key| key.starts_with(content_prefix));
+        self.orphaned_keys.extend(previous_keys.map(|key| (Instant::now(), key.clone())));
+        self.orphaned_keys.retain(|(_, key)| !needed_keys.contains(key.as_str()));
+
+        let is_due = |(since, _): &mut (Instant, String)| {
+            is_last_generation || since.elapsed() >= ORPHAN_GRACE_PERIOD
+        };
+        let expired_keys: Vec<String> =
+            self.orphaned_keys.extract_if(.., is_due).map(|(_, key)| key).collect();
+        self.store.delete_all(expired_keys).await?;
+
+        if std::mem::take(&mut self.has_previous_objects) {
+            let is_previous = |key: &str| {
+                generation_of(key).is_some_and(|key_generation| key_generation < self.generation)
+            };
             let base: BTreeSet<&str> =
                 self.base.files().map(|(_, file)| file.key.as_str()).collect();
             let contents = self.store.list(&keys::files_content(&self.command)).await?;
             let unneeded = contents.iter().filter(|object| !base.contains(object.key.as_str()));
-            let [former_trees, former_contents] = [Vec::from_iter(&trees), unneeded.collect()]
-                .map(|all| all.into_iter().map(|it| it.key.clone()).filter(|key| is_former(key)))
+            let [previous_trees, previous_contents] = [Vec::from_iter(&trees), unneeded.collect()]
+                .map(|objects| {
+                    objects.into_iter().map(|it| it.key.clone()).filter(|key| is_previous(key))
+                })
                 .map(Vec::from_iter);
             // No tree may outlive its content.
-            self.store.delete_all(former_trees).await?;
-            self.store.delete_all(former_contents).await?;
+            self.store.delete_all(previous_trees).await?;
+            self.store.delete_all(previous_contents).await?;
         }
         Ok(())
     }
 }
 
-/// Whether `torch.save` has written this file to its end. It is a zip archive, which ends with a record of 22 bytes.
-fn is_whole_torch_file(path: &Path) -> bool {
+/// Returns whether `torch.save` finished writing this file, a zip archive that ends with a 22-byte
+/// record.
+fn is_complete_torch_file(path: &Path) -> bool {
     let read = || {
-        let (file, mut head, mut tail) = (fs::File::open(path).ok()?, [0; 320], [0; 22]);
+        let file = fs::File::open(path).ok()?;
+        let mut head = [0; 320];
+        let mut tail = [0; 22];
         file.read_exact_at(&mut head, 0).ok()?;
         file.read_exact_at(&mut tail, file.metadata().ok()?.len().checked_sub(22)?).ok()?;
         let has_pickle = head.windows(9).any(|name| name == b"/data.pkl");

@@ -1,4 +1,4 @@
-//! Asks a rank for the stacks of its threads, and adds what the kernel knows about them.
+//! Requests a rank's thread stacks, and adds the kernel's information about each thread.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,51 +11,55 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::tasks::strays::is_stopped;
-use crate::tasks::threads::threads;
+use crate::tasks::threads::read_threads;
 
-/// Time limit for the answer. It normally takes less than half a second.
-pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// A response normally takes less than half a second.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The stack of each thread, and a text about what is missing.
-pub(crate) type Told = (Vec<(u32, Vec<StackFrame>)>, String);
+/// Each thread's stack, and an explanation of anything missing.
+pub(crate) type StacksResponse = (Vec<(u32, Vec<StackFrame>)>, String);
 
-/// Passes the answer of a rank to the caller that asked last.
+/// Passes a rank's response to the most recent requester.
 #[derive(Clone, Default)]
-pub(crate) struct Answer(Arc<Mutex<Option<oneshot::Sender<Told>>>>);
+pub(crate) struct StacksResponseSlot(Arc<Mutex<Option<oneshot::Sender<StacksResponse>>>>);
 
-impl Answer {
-    /// The next answer. An earlier caller gets none.
-    pub(crate) fn expect(&self) -> oneshot::Receiver<Told> {
+impl StacksResponseSlot {
+    /// Returns a receiver for the next response, replacing any earlier one.
+    pub(crate) fn subscribe(&self) -> oneshot::Receiver<StacksResponse> {
         let (sender, receiver) = oneshot::channel();
         *lock(&self.0) = Some(sender);
         receiver
     }
 
-    /// Passes an answer on if somebody waits for it.
-    pub(crate) fn give(&self, told: Told) {
-        let waiting = lock(&self.0).take();
-        if let Some(waiting) = waiting {
-            let _ = waiting.send(told);
+    /// Passes a response to the waiting requester, if any.
+    pub(crate) fn deliver(&self, response: StacksResponse) {
+        let waiter = lock(&self.0).take();
+        if let Some(waiter) = waiter {
+            let _ = waiter.send(response);
         }
     }
 }
 
-/// A process, and the rank that it has now.
+/// A process and its current rank.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Subject {
+pub(crate) struct RankProcess {
     pub(crate) pid: u32,
     pub(crate) generation: Generation,
     pub(crate) rank: Rank,
 }
 
-/// What the kernel knows about the threads of a process. `absent` says why their stacks are
-/// missing.
+/// Returns a dump with only the kernel's thread information. `missing_reason` explains why the
+/// stacks are absent.
 ///
 /// # Errors
-/// If the process has ended.
-pub(crate) fn from_kernel(subject: Subject, absent: &str) -> Result<StackDump, String> {
-    let Subject { pid, generation, rank } = subject;
-    let threads = threads(pid).map_err(|error| format!("its process {pid} has ended: {error}"))?;
+/// Fails if the process has exited.
+pub(crate) fn dump_from_kernel(
+    process: RankProcess,
+    missing_reason: &str,
+) -> Result<StackDump, String> {
+    let RankProcess { pid, generation, rank } = process;
+    let threads =
+        read_threads(pid).map_err(|error| format!("its process {pid} has ended: {error}"))?;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     Ok(StackDump {
         generation,
@@ -63,40 +67,43 @@ pub(crate) fn from_kernel(subject: Subject, absent: &str) -> Result<StackDump, S
         host: host.trim().to_owned(),
         pid,
         taken_ms: now_ms(),
-        absent: absent.to_owned(),
+        missing_reason: missing_reason.to_owned(),
         threads,
     })
 }
 
-/// The stacks of a process. `ask` sends it the question and returns whether this was possible.
+/// Collects a process's stacks. `send_request` sends the request and returns whether that
+/// succeeded.
 ///
 /// # Errors
-/// See [`from_kernel`].
-pub(crate) async fn dump(
-    subject: Subject,
-    answer: &Answer,
-    ask: impl FnOnce() -> bool,
+/// See [`dump_from_kernel`].
+pub(crate) async fn collect_stacks(
+    process: RankProcess,
+    response_slot: &StacksResponseSlot,
+    send_request: impl FnOnce() -> bool,
 ) -> Result<StackDump, String> {
-    let pid = subject.pid;
+    let pid = process.pid;
     if is_stopped(pid) {
-        let why = format!("its process {pid} is stopped by a signal or a debugger");
-        return from_kernel(subject, &why);
+        let reason = format!("its process {pid} is stopped by a signal or a debugger");
+        return dump_from_kernel(process, &reason);
     }
-    let told = answer.expect();
-    if !ask() {
-        return from_kernel(subject, "it does not read its messages");
+
+    let response = response_slot.subscribe();
+    if !send_request() {
+        return dump_from_kernel(process, "it does not read its messages");
     }
-    match timeout(ANSWER_WAIT, told).await {
-        Ok(Ok((stacks, absent))) => {
-            let mut dump = from_kernel(subject, &absent)?;
+
+    match timeout(RESPONSE_TIMEOUT, response).await {
+        Ok(Ok((stacks, missing_reason))) => {
+            let mut dump = dump_from_kernel(process, &missing_reason)?;
             dump.add_frames(stacks);
             Ok(dump)
         }
-        // Somebody else has asked, or the socket is closed.
-        Ok(Err(_)) => from_kernel(subject, "it did not answer"),
+        // A later request replaced this one, or the socket closed.
+        Ok(Err(_)) => dump_from_kernel(process, "it did not answer"),
         Err(_) => {
-            let why = format!("it did not answer within {} s", ANSWER_WAIT.as_secs());
-            from_kernel(subject, &why)
+            let reason = format!("it did not answer within {} s", RESPONSE_TIMEOUT.as_secs());
+            dump_from_kernel(process, &reason)
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Uploads the checkpoints that a program has copied to shared memory, and reads them back for it.
 //!
-//! A program hands a buffer over only when it is complete, and leaves it alone until its upload is over. The memory
-//! outlives the program, so the upload continues after a crash. The other end is `python/cohort/torch/transfer.py`.
+//! A program hands over a buffer only once it is complete, and does not modify it until the upload
+//! finishes. The memory outlives the program, so the upload continues after a crash. The client is
+//! `python/cohort/torch/transfer.py`.
+//!
+//! A generation is one run of a job with a fixed set of ranks.
 
 mod connection;
 mod mapping;
@@ -10,168 +13,182 @@ mod request;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::protocol::events::CheckpointFact;
-use api::protocol::session::{RankLine, RankReport};
+use api::protocol::events::CheckpointInfo;
+use api::protocol::session::{RankMessage, RankReport};
 use api::{Generation, Step, TaskId, lock};
-use checkpoint::{Manifest, PlacedShard, RestoreError, SaveError};
-use store::{Store, off_runtime};
+use checkpoint::{Manifest, RestoreError, SaveError, SharedMemoryShard};
+use store::{Store, run_off_runtime};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch};
 use tokio::time::timeout;
 use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
+use crate::tasks::context::WorkerContext;
 use crate::tasks::ledger::Ledger;
-use crate::tasks::run_folder::Notes;
-use crate::tasks::surroundings::Surroundings;
+use crate::tasks::run_folder::LogNotes;
 
-/// Connections of a task at once. A process needs two.
-const CONNECTIONS_MAX: usize = 256;
-/// The requests and answers of a task that the worker holds at once, in bytes. That is enough for 400,000 tensors.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
-/// Reads of a task at once. Each takes about 32 MiB.
-const READS_MAX: usize = 8;
+/// Maximum number of open connections per task. Each process needs two.
+const MAX_CONNECTIONS: usize = 256;
+/// Maximum bytes of requests and responses that the worker holds per task. Enough for 400,000
+/// tensors.
+const MAX_REQUEST_BYTES: usize = 64 << 20;
+/// Maximum number of concurrent reads per task. Each uses about 32 MiB.
+const MAX_CONCURRENT_READS: usize = 8;
 /// The time between two attempts to upload a checkpoint.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The checkpoints of one task. It has several connections if a launcher starts its ranks.
+/// Uploads and restores one task's checkpoints. A task has several connections if a launcher starts
+/// its ranks.
 #[derive(Clone)]
-pub(crate) struct Staged(Arc<Shared>);
+pub(crate) struct StagedCheckpoints(Arc<StagingContext>);
 
-struct Shared {
+struct StagingContext {
     id: TaskId,
     pid: u32,
-    limits: TaskGroup,
+    cgroup: TaskGroup,
     store: Store,
     ledger: Arc<Ledger>,
-    notes: Notes,
-    state: Mutex<State>,
-    /// The number of uploads that are not over.
-    pending: watch::Sender<usize>,
-    connections: Arc<Semaphore>,
-    /// One permit for each byte of requests and answers.
-    budget: Arc<Semaphore>,
-    reads: Semaphore,
-    /// The manifest that was read last, which all connections share.
-    opened: AsyncMutex<Option<Arc<Manifest>>>,
+    notes: LogNotes,
+    state: Mutex<StagingState>,
+    /// The number of unfinished uploads.
+    pending_uploads: watch::Sender<usize>,
+    connection_permits: Arc<Semaphore>,
+    /// Holds a permit for each byte of requests and responses.
+    byte_budget: Arc<Semaphore>,
+    read_permits: Semaphore,
+    /// The most recently read manifest, shared by all connections.
+    cached_manifest: AsyncMutex<Option<Arc<Manifest>>>,
 }
 
 #[derive(Default)]
-struct State {
+struct StagingState {
     generation: Generation,
-    restore: Option<CheckpointFact>,
-    has_ended: bool,
-    /// The newest checkpoint that was completed after the end of the process.
-    unreported: Option<CheckpointFact>,
-    damaged: Option<Step>,
+    restore: Option<CheckpointInfo>,
+    has_exited: bool,
+    /// The newest checkpoint that completed after the process exited.
+    unreported_checkpoint: Option<CheckpointInfo>,
+    damaged_step: Option<Step>,
     has_warned: bool,
 }
 
-impl Staged {
+impl StagedCheckpoints {
     pub(crate) fn new(
         id: TaskId,
         generation: Generation,
-        restore: Option<CheckpointFact>,
+        restore: Option<CheckpointInfo>,
         pid: u32,
-        limits: &TaskGroup,
-        shared: &Surroundings,
+        cgroup: &TaskGroup,
+        context: &WorkerContext,
     ) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(StagingContext {
             pid,
-            limits: limits.clone(),
-            store: shared.folders.stores.of(&id),
-            ledger: shared.ledger.clone(),
-            notes: shared.folders.notes(&id).unwrap_or_default(),
-            state: Mutex::new(State { generation, restore, ..State::default() }),
-            pending: watch::Sender::new(0),
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            budget: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
-            reads: Semaphore::new(READS_MAX),
-            opened: AsyncMutex::default(),
+            cgroup: cgroup.clone(),
+            store: context.folders.stores.for_task(&id),
+            ledger: context.ledger.clone(),
+            notes: context.folders.notes(&id).unwrap_or_default(),
+            state: Mutex::new(StagingState { generation, restore, ..StagingState::default() }),
+            pending_uploads: watch::Sender::new(0),
+            connection_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            byte_budget: Arc::new(Semaphore::new(MAX_REQUEST_BYTES)),
+            read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+            cached_manifest: AsyncMutex::default(),
             id,
         }))
     }
 
-    /// Answers a connection in the background.
+    /// Serves a connection in the background.
     pub(crate) fn serve(&self, stream: UnixStream) {
         let task = self.0.clone();
-        let Ok(permit) = task.connections.clone().try_acquire_owned() else {
+        let Ok(permit) = task.connection_permits.clone().try_acquire_owned() else {
             return task.notes.add(format!(
-                "a connection for checkpoints is closed, because {CONNECTIONS_MAX} are open: keep fewer readers"
+                "a connection for checkpoints is closed, because {MAX_CONNECTIONS} are open: keep fewer readers"
             ));
         };
+
         tokio::spawn(async move {
             connection::serve(task, stream).await;
             drop(permit);
         });
     }
 
-    /// The process now belongs to another generation.
-    pub(crate) fn joins(&self, generation: Generation, restore: Option<CheckpointFact>) {
+    /// Records that the process has joined another generation.
+    pub(crate) fn join_generation(&self, generation: Generation, restore: Option<CheckpointInfo>) {
         let mut state = lock(&self.0.state);
-        (state.generation, state.restore) = (generation, restore);
+        state.generation = generation;
+        state.restore = restore;
     }
 
-    /// The process has ended. Returns whether an upload continues.
-    pub(crate) fn end(&self) -> bool {
+    /// Records that the process has exited. Returns whether an upload is still pending or
+    /// unreported.
+    pub(crate) fn mark_exited(&self) -> bool {
         let mut state = lock(&self.0.state);
-        state.has_ended = true;
-        *self.0.pending.borrow() > 0 || state.unreported.is_some()
+        state.has_exited = true;
+        *self.0.pending_uploads.borrow() > 0 || state.unreported_checkpoint.is_some()
     }
 
-    /// Waits for the uploads. Returns the newest checkpoint that they have completed since [`Self::end`].
-    pub(crate) async fn saved(&self) -> Option<CheckpointFact> {
-        self.0.uploaded().await;
-        lock(&self.0.state).unreported.take()
+    /// Waits for the uploads, and returns the newest checkpoint completed since
+    /// [`Self::mark_exited`].
+    pub(crate) async fn wait_for_final_checkpoint(&self) -> Option<CheckpointInfo> {
+        self.0.wait_for_uploads().await;
+        lock(&self.0.state).unreported_checkpoint.take()
     }
 
-    /// The checkpoint that the program could not load because it is damaged.
-    pub(crate) fn damaged(&self) -> Option<Step> {
-        lock(&self.0.state).damaged
+    /// Returns the step of the damaged checkpoint that the program could not load, if any.
+    pub(crate) fn damaged_step(&self) -> Option<Step> {
+        lock(&self.0.state).damaged_step
     }
 }
 
-impl Shared {
+impl StagingContext {
     fn report(&self, report: RankReport) {
         let generation = lock(&self.state).generation;
-        self.ledger.report(&self.id, RankLine { generation, report });
+        self.ledger.report(&self.id, RankMessage { generation, report });
     }
 
-    async fn uploaded(&self) {
-        // Cannot fail: the sender is here.
-        let _ = self.pending.subscribe().wait_for(|pending| *pending == 0).await.is_ok();
+    async fn wait_for_uploads(&self) {
+        // Cannot fail, because `self` holds the sender.
+        let _ = self
+            .pending_uploads
+            .subscribe()
+            .wait_for(|pending_uploads| *pending_uploads == 0)
+            .await
+            .is_ok();
     }
 
-    /// Writes a line to the logs of the task and of the worker.
-    fn say(&self, text: String) {
-        warn!(task = %self.id, "{text}");
-        self.notes.add(text);
+    /// Writes a line to both the task log and the worker log.
+    fn log_warning(&self, message: String) {
+        warn!(task = %self.id, "{message}");
+        self.notes.add(message);
     }
 
-    fn kept(&self, step: u64) {
-        self.say(format!("step {step} is not saved again: its first checkpoint is kept"));
+    fn warn_duplicate_step(&self, step: u64) {
+        self.log_warning(format!("step {step} is not saved again: its first checkpoint is kept"));
     }
 
-    /// Says that a checkpoint is not saved. The first such line also becomes the command's warning.
-    fn lost(&self, text: String) {
-        self.say(text.clone());
+    /// Logs that a checkpoint was not saved. The first such message also becomes the command's
+    /// warning.
+    fn warn_not_saved(&self, message: String) {
+        self.log_warning(message.clone());
         let has_warned = std::mem::replace(&mut lock(&self.state).has_warned, true);
         if !has_warned {
-            self.report(RankReport::Warning { text });
+            self.report(RankReport::Warning { text: message });
         }
     }
 
-    /// Uploads a shard, and waits out an outage. After other errors it tries for as long as the store's patience lasts.
-    /// The error is one line.
-    async fn upload(&self, step: Step, mut shard: PlacedShard) -> Result<(), String> {
-        // The first failures must be in the log at once.
-        let mut impatient = self.store.clone();
-        impatient.patience = Duration::ZERO;
-        let (step, mut failing) = (step.0, None);
+    /// Uploads a shard, waiting out store outages. Other store errors are retried until the store's
+    /// retry timeout expires. The returned error is a single line.
+    async fn upload(&self, step: Step, mut shard: SharedMemoryShard) -> Result<(), String> {
+        // Disable the store's own retries, so that the first failure is logged immediately.
+        let mut store_without_retries = self.store.clone();
+        store_without_retries.retry_window = Duration::ZERO;
+        let step = step.0;
+        let mut first_failure_at = None;
         let mut is_outage = false;
+
         let outcome = loop {
-            let store = impatient.clone();
-            let mut attempt = std::pin::pin!(off_runtime(move || async move {
+            let store = store_without_retries.clone();
+            let mut attempt = std::pin::pin!(run_off_runtime(move || async move {
                 let outcome = shard.write(&store).await;
                 (shard, outcome)
             }));
@@ -180,105 +197,137 @@ impl Shared {
                 if is_outage {
                     self.report(RankReport::waiting_for_store());
                 }
-                if let Ok(attempted) = timeout(RETRY_PAUSE, &mut attempt).await {
-                    break attempted;
+                if let Ok(result) = timeout(RETRY_DELAY, &mut attempt).await {
+                    break result;
                 }
             };
+
             let Err(SaveError::Store(error)) = &outcome else { break outcome };
-            let since: Instant = *failing.get_or_insert_with(|| {
-                self.say(format!("cannot store the checkpoint of step {step}, retrying: {error}"));
+            let failing_since: Instant = *first_failure_at.get_or_insert_with(|| {
+                self.log_warning(format!(
+                    "cannot store the checkpoint of step {step}, retrying: {error}"
+                ));
                 Instant::now()
             });
-            is_outage = error.is_outage() && !self.store.patience.is_zero();
-            if !is_outage && since.elapsed() >= self.store.patience {
+            is_outage = error.is_outage() && !self.store.retry_window.is_zero();
+            if !is_outage && failing_since.elapsed() >= self.store.retry_window {
                 break outcome;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         };
-        // Takes a while if the program is gone, because all pages are freed.
+
+        // Dropping the shard is slow if the program has exited, because it frees all pages.
         drop(tokio::task::spawn_blocking(move || drop(shard)).await);
         match outcome {
             Ok(fact) => {
-                if failing.is_some() {
-                    self.say(format!("the store has taken the checkpoint of step {step} now"));
+                if first_failure_at.is_some() {
+                    self.log_warning(format!(
+                        "the store has taken the checkpoint of step {step} now"
+                    ));
                 }
-                fact.into_iter().for_each(|fact| self.completed(fact));
+                fact.into_iter().for_each(|fact| self.record_checkpoint(fact));
                 Ok(())
             }
-            // The program has saved a step twice, or a launcher has started it again.
+            // The program saved a step twice, or a launcher restarted the program.
             Err(SaveError::Superseded(_)) => {
-                self.kept(step);
+                self.warn_duplicate_step(step);
                 Ok(())
             }
             Err(error) => {
-                let text = format!("the checkpoint of step {step} is not saved: {error}");
-                self.lost(text.clone());
-                Err(text)
+                let message = format!("the checkpoint of step {step} is not saved: {error}");
+                self.warn_not_saved(message.clone());
+                Err(message)
             }
         }
     }
 
-    fn completed(&self, fact: CheckpointFact) {
+    fn record_checkpoint(&self, fact: CheckpointInfo) {
         let mut state = lock(&self.state);
-        if !state.has_ended {
-            // With the lock, so that it comes before the exit.
-            let (generation, report) = (state.generation, RankReport::Checkpoint(fact));
-            self.ledger.report(&self.id, RankLine { generation, report });
-        } else if state.unreported.as_ref().is_none_or(|known| known.step < fact.step) {
-            state.unreported = Some(fact);
+        if !state.has_exited {
+            // Report while holding the lock, so that the checkpoint precedes the exit event.
+            let generation = state.generation;
+            let report = RankReport::Checkpoint(fact);
+            self.ledger.report(&self.id, RankMessage { generation, report });
+        } else if state
+            .unreported_checkpoint
+            .as_ref()
+            .is_none_or(|previous| previous.step < fact.step)
+        {
+            state.unreported_checkpoint = Some(fact);
         }
     }
 
-    /// The manifest of the checkpoint from which the program continues: the one that the leader has named, or a newer
-    /// one of this generation. A launcher can start the program again without a new generation.
-    async fn open(&self) -> Result<Option<Arc<Manifest>>, Refusal> {
-        // Otherwise its processes could find different steps, and repeat work that is saved.
-        let _ = timeout(self.store.patience, self.uploaded()).await;
-        let mut opened = self.opened.lock().await;
+    /// Returns the manifest of the checkpoint to resume from: the one chosen by the leader, or a
+    /// newer one from this generation. The latter can exist because a launcher may restart the
+    /// program within a generation.
+    async fn open_latest_manifest(&self) -> Result<Option<Arc<Manifest>>, RequestError> {
+        // Wait for pending uploads, or the task's processes could find different steps and repeat
+        // saved work.
+        let _ = timeout(self.store.retry_window, self.wait_for_uploads()).await;
+        let mut cached_manifest = self.cached_manifest.lock().await;
         let (generation, restore) = {
             let state = lock(&self.state);
             (state.generation, state.restore.clone())
         };
-        let (store, job) = (self.store.clone(), self.id.workload.clone());
-        let own = off_runtime(move || async move {
+
+        let store = self.store.clone();
+        let job = self.id.workload.clone();
+        let generation_checkpoint = run_off_runtime(move || async move {
             let find = || checkpoint::find_complete(&store, &job, Some(generation));
             store::with_retries(find).await
         });
-        let own = own.await.map_err(|error| self.unread(None, &error.into()))?;
-        let Some(fact) = own.into_iter().chain(restore).max_by_key(|fact| fact.step) else {
+        let generation_checkpoint = generation_checkpoint
+            .await
+            .map_err(|error| self.handle_restore_error(None, &error.into()))?;
+        let Some(fact) =
+            generation_checkpoint.into_iter().chain(restore).max_by_key(|fact| fact.step)
+        else {
             return Ok(None);
         };
-        if opened.as_ref().is_none_or(|known| known.key() != fact.manifest_key) {
-            let (store, step) = (self.store.clone(), fact.step);
-            let read =
-                off_runtime(move || async move { checkpoint::read_recorded(&store, &fact).await });
-            *opened = Some(Arc::new(read.await.map_err(|error| self.unread(Some(step), &error))?));
+
+        if cached_manifest.as_ref().is_none_or(|previous| previous.key() != fact.manifest_key) {
+            let store = self.store.clone();
+            let step = fact.step;
+            let read = run_off_runtime(move || async move {
+                checkpoint::read_committed_manifest(&store, &fact).await
+            });
+            *cached_manifest = Some(Arc::new(
+                read.await.map_err(|error| self.handle_restore_error(Some(step), &error))?,
+            ));
         }
-        Ok(opened.clone())
+        Ok(cached_manifest.clone())
     }
 
-    /// Tells the leader of a damaged checkpoint, so that it goes back to the one before.
-    fn unread(&self, step: Option<Step>, error: &RestoreError) -> Refusal {
-        let Some(step) = step.filter(|_| error.is_damage()) else {
+    /// Converts a restore error. A damaged checkpoint is reported to the leader, which falls back
+    /// to the previous one.
+    fn handle_restore_error(&self, step: Option<Step>, error: &RestoreError) -> RequestError {
+        let Some(step) = step.filter(|_| error.is_corruption()) else {
             let message = format!("cannot load the checkpoint: {error}");
-            return Refusal { message, is_retryable: error.is_retryable() };
+            return RequestError { message, is_retryable: error.is_retryable() };
         };
+
         let message = format!("the checkpoint of step {} is damaged: {error}", step.0);
-        if lock(&self.state).damaged.replace(step).is_none() {
-            let (message, damaged) = (message.clone(), Some(step));
-            self.report(RankReport::Failed { message, retryable: false, blames: None, damaged });
+        if lock(&self.state).damaged_step.replace(step).is_none() {
+            let message = message.clone();
+            let damaged_step = Some(step);
+            self.report(RankReport::Failed {
+                message,
+                retryable: false,
+                culprit_rank: None,
+                damaged_checkpoint: damaged_step,
+            });
         }
-        Refusal { message, is_retryable: true }
+        RequestError { message, is_retryable: true }
     }
 }
 
-/// Why a request is refused.
-struct Refusal {
+/// The reason why a request was rejected.
+struct RequestError {
     message: String,
     is_retryable: bool,
 }
 
-impl From<String> for Refusal {
+impl From<String> for RequestError {
     fn from(message: String) -> Self {
         Self { message, is_retryable: false }
     }

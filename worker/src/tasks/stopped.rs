@@ -1,66 +1,75 @@
-//! Notices when the process of a task is stopped by a signal. It then neither ends nor answers, and
-//! the other ranks would wait for ever.
+//! Detects when a task's process is suspended by a signal. Such a process neither exits nor
+//! responds, so the other ranks would wait forever.
 //!
-//! If the worker was stopped itself, perhaps with its host, that time does not count. A process
-//! that has used CPU time between two checks was not stopped all the time, so the count begins
-//! again.
+//! Time during which the worker itself (or its host) was suspended does not count. A process that
+//! used CPU time between two polls was not suspended throughout, so the timer restarts.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::tasks::strays::stopped_by_signal;
+use crate::tasks::strays::cpu_ticks_if_suspended;
 
-/// Checks per time-out …
-const LOOKS: u32 = 4;
-/// … but not more often than this.
-const LOOK_MIN: Duration = Duration::from_millis(10);
+/// How many times the process is polled within one timeout.
+const POLLS_PER_TIMEOUT: u32 = 4;
+/// The lower bound on the time between polls.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Checks one process.
-pub(crate) struct StopWatch {
+/// Tracks how long one process has been suspended.
+pub(crate) struct SuspensionWatcher {
     pid: u32,
     timeout: Duration,
-    looks: tokio::time::Interval,
-    looked: Instant,
-    /// CPU time in ticks at the last check, if it was stopped then.
-    ticks: Option<u64>,
-    /// How long it has been stopped.
-    stopped: Duration,
+    poll_interval: tokio::time::Interval,
+    last_polled_at: Instant,
+    /// The process's CPU time at the last poll, if it was suspended then.
+    cpu_ticks: Option<u64>,
+    suspended_for: Duration,
 }
 
-impl StopWatch {
+impl SuspensionWatcher {
     pub(crate) fn new(pid: u32, timeout: Duration) -> Self {
-        let mut looks = interval((timeout / LOOKS).max(LOOK_MIN));
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { pid, timeout, looks, looked: Instant::now(), ticks: None, stopped: Duration::ZERO }
+        let mut poll_interval = interval((timeout / POLLS_PER_TIMEOUT).max(MIN_POLL_INTERVAL));
+        poll_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            pid,
+            timeout,
+            poll_interval,
+            last_polled_at: Instant::now(),
+            cpu_ticks: None,
+            suspended_for: Duration::ZERO,
+        }
     }
 
-    /// Returns a message when the process has been stopped for the time-out, and never if that is
-    /// zero. It can be cancelled and called again.
-    pub(crate) async fn stopped(&mut self) -> String {
+    /// Returns a message once the process has been suspended for the whole timeout. Never returns
+    /// if the timeout is zero. Cancel-safe.
+    pub(crate) async fn wait_for_timeout(&mut self) -> String {
         if self.timeout.is_zero() {
             std::future::pending::<()>().await;
         }
-        while self.stopped < self.timeout {
-            self.looks.tick().await;
-            self.look(stopped_by_signal(self.pid), Instant::now());
+
+        while self.suspended_for < self.timeout {
+            self.poll_interval.tick().await;
+            self.record_poll(cpu_ticks_if_suspended(self.pid), Instant::now());
         }
-        let time = match self.timeout.subsec_millis() {
+
+        let timeout_text = match self.timeout.subsec_millis() {
             0 => format!("{} s", self.timeout.as_secs()),
             _ => format!("{} ms", self.timeout.as_millis()),
         };
-        format!("its process {} was stopped by a signal for {time}", self.pid)
+        format!("its process {} was stopped by a signal for {timeout_text}", self.pid)
     }
 
-    /// `ticks` is the CPU time that the process has used, if it is stopped.
-    fn look(&mut self, ticks: Option<u64>, now: Instant) {
-        let passed = now.saturating_duration_since(std::mem::replace(&mut self.looked, now));
-        let former = std::mem::replace(&mut self.ticks, ticks);
-        self.stopped = match (ticks, former) {
-            // It has stopped at some time after the last check.
-            (Some(_), None) => passed.min(self.looks.period()),
-            (Some(ticks), Some(former)) if ticks == former => {
-                self.stopped + passed.min(2 * self.looks.period())
+    /// Updates the suspended time. `cpu_ticks` is the process's CPU time, or `None` if it is not
+    /// suspended.
+    fn record_poll(&mut self, cpu_ticks: Option<u64>, now: Instant) {
+        let elapsed =
+            now.saturating_duration_since(std::mem::replace(&mut self.last_polled_at, now));
+        let previous_ticks = std::mem::replace(&mut self.cpu_ticks, cpu_ticks);
+        self.suspended_for = match (cpu_ticks, previous_ticks) {
+            // The process was suspended at some point since the last poll.
+            (Some(_), None) => elapsed.min(self.poll_interval.period()),
+            (Some(cpu_ticks), Some(previous_ticks)) if cpu_ticks == previous_ticks => {
+                self.suspended_for + elapsed.min(2 * self.poll_interval.period())
             }
             (Some(_), Some(_)) | (None, _) => Duration::ZERO,
         };
@@ -73,22 +82,23 @@ mod tests {
 
     #[tokio::test]
     async fn only_observed_time_counts() {
-        let mut watch = StopWatch::new(1, Duration::from_secs(2));
-        let begin = watch.looked;
-        let mut look = |ticks, at| {
-            watch.look(ticks, begin + Duration::from_millis(at));
-            watch.stopped.as_millis()
+        let mut watcher = SuspensionWatcher::new(1, Duration::from_secs(2));
+        let start = watcher.last_polled_at;
+        let mut record_poll = |cpu_ticks, at_ms| {
+            watcher.record_poll(cpu_ticks, start + Duration::from_millis(at_ms));
+            watcher.suspended_for.as_millis()
         };
-        assert_eq!(look(Some(7), 500), 500);
-        assert_eq!(look(Some(7), 1_000), 1_000);
-        // It continued for a moment, and a check noticed it …
-        assert_eq!(look(None, 1_500), 0);
-        assert_eq!(look(Some(7), 2_000), 500);
-        // … and once more between two checks.
-        assert_eq!(look(Some(8), 2_500), 0);
-        assert_eq!(look(Some(8), 3_000), 500);
+
+        assert_eq!(record_poll(Some(7), 500), 500);
+        assert_eq!(record_poll(Some(7), 1_000), 1_000);
+        // The process resumed briefly, and a poll saw it running.
+        assert_eq!(record_poll(None, 1_500), 0);
+        assert_eq!(record_poll(Some(7), 2_000), 500);
+        // The process resumed again, this time between two polls.
+        assert_eq!(record_poll(Some(8), 2_500), 0);
+        assert_eq!(record_poll(Some(8), 3_000), 500);
         // The worker itself was stopped.
-        assert_eq!(look(Some(8), 60_000), 1_500);
-        assert_eq!(look(Some(8), 60_500), 2_000);
+        assert_eq!(record_poll(Some(8), 60_000), 1_500);
+        assert_eq!(record_poll(Some(8), 60_500), 2_000);
     }
 }

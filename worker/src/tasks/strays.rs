@@ -1,4 +1,4 @@
-//! Kills processes that a former run of this worker has left behind.
+//! Kills stray processes: those left behind by a previous run of this worker.
 //!
 //! Every running rank has a record on disk: its task, its process id, the start time of the
 //! process, and the boot in which it was started. A rank gets its assignment only after its record
@@ -19,16 +19,15 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use crate::error::WorkerError;
-use crate::host::folder::Folder;
-use crate::host::procfs::{Stat, processes, variable};
-use crate::tasks::descendants::Descendants;
+use crate::host::folder::WorkerFolder;
+use crate::host::procfs::{ProcessStat, processes, read_env_var};
+use crate::tasks::descendants::DescendantTracker;
 
-/// How long to wait for the end of a killed process, which may be in a system call that hangs.
-const GONE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to look: the kernel reports only the end of a process's own children.
-const GONE_POLL: Duration = Duration::from_millis(10);
-/// Largest record.
-const RECORD_BYTES_MAX: u64 = 16 << 10;
+/// How long to wait for a killed process to exit. It may be stuck in a system call.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exits must be polled, because the kernel reports them only to the parent process.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_RECORD_BYTES: u64 = 16 << 10;
 
 /// The record of a running rank.
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,22 +37,22 @@ pub(crate) struct RankRecord {
     pid: i32,
     start_ticks: u64,
     boot_id: String,
-    /// Earlier releases did not record them.
+    /// Missing in records written by older releases.
     #[serde(default)]
-    descendants: Descendants,
+    descendants: DescendantTracker,
 }
 
-/// Whether a process is stopped by a signal or a debugger, so that it cannot do anything.
+/// Returns whether a process is suspended by a signal or a debugger.
 pub(crate) fn is_stopped(pid: u32) -> bool {
-    let stat = i32::try_from(pid).ok().and_then(Stat::of);
+    let stat = i32::try_from(pid).ok().and_then(ProcessStat::read);
     stat.is_some_and(|stat| matches!(stat.state, 'T' | 't'))
 }
 
-/// The processor time that a process has used, in clock ticks, if it is stopped by a signal. `None` if a
-/// debugger has stopped it: somebody is working with it.
-pub(crate) fn stopped_by_signal(pid: u32) -> Option<u64> {
-    let stat = i32::try_from(pid).ok().and_then(Stat::of)?;
-    (stat.state == 'T').then_some(stat.ticks)
+/// Returns a process's CPU time in clock ticks, if a signal has suspended it. Returns `None` for a
+/// process stopped by a debugger, because someone is working with it.
+pub(crate) fn cpu_ticks_if_suspended(pid: u32) -> Option<u64> {
+    let stat = i32::try_from(pid).ok().and_then(ProcessStat::read)?;
+    (stat.state == 'T').then_some(stat.cpu_ticks)
 }
 
 fn boot_id() -> String {
@@ -62,38 +61,43 @@ fn boot_id() -> String {
 }
 
 impl RankRecord {
-    /// The record of a child process that has not been waited for.
-    pub(crate) fn of(task: &TaskId, pid: u32, descendants: Descendants) -> std::io::Result<Self> {
-        let missing = || std::io::Error::other(format!("/proc/{pid}/stat cannot be read"));
-        let pid = i32::try_from(pid).map_err(|_| missing())?;
-        let start_ticks = Stat::of(pid).ok_or_else(missing)?.start_ticks;
+    /// Creates the record for a child process that has not been reaped yet.
+    pub(crate) fn for_child(
+        task: &TaskId,
+        pid: u32,
+        descendants: DescendantTracker,
+    ) -> std::io::Result<Self> {
+        let stat_error = || std::io::Error::other(format!("/proc/{pid}/stat cannot be read"));
+        let pid = i32::try_from(pid).map_err(|_| stat_error())?;
+        let start_ticks = ProcessStat::read(pid).ok_or_else(stat_error)?.start_ticks;
         Ok(Self { task: task.clone(), pid, start_ticks, boot_id: boot_id(), descendants })
     }
 
-    /// Writes it whole or not at all. It need not reach the disk, because no process outlives a crash of its host.
+    /// Writes the record atomically. No fsync is needed, because no process survives a host crash.
     pub(crate) fn write(&self, path: &Path) -> std::io::Result<()> {
-        let draft = path.with_extension("tmp");
-        fs::write(&draft, serde_json::to_vec(self)?)?;
-        fs::rename(draft, path)
+        let temp_path = path.with_extension("tmp");
+        fs::write(&temp_path, serde_json::to_vec(self)?)?;
+        fs::rename(temp_path, path)
     }
 
-    /// The processes of this rank that have not ended.
-    fn processes(&self) -> Vec<i32> {
+    /// Returns the IDs of this rank's running processes.
+    fn live_pids(&self) -> Vec<i32> {
         if self.boot_id != boot_id() {
             return Vec::new();
         }
-        let leader = Stat::of(self.pid);
-        let leader_is_ours = leader.as_ref().is_some_and(|p| p.start_ticks == self.start_ticks);
-        let reused = leader.is_some() && !leader_is_ours;
-        let is_ours = |(pid, stat): &(i32, Stat)| {
+
+        let leader = ProcessStat::read(self.pid);
+        let leader_matches = leader.as_ref().is_some_and(|p| p.start_ticks == self.start_ticks);
+        let is_pid_reused = leader.is_some() && !leader_matches;
+        let belongs_to_rank = |(pid, stat): &(i32, ProcessStat)| {
             let is_in_group = stat.group == self.pid
-                && (leader_is_ours || (!reused && self.has_environment(*pid)));
+                && (leader_matches || (!is_pid_reused && self.has_environment(*pid)));
             is_in_group || self.descendants.contains(*pid, stat)
         };
-        processes().filter(is_ours).map(|(pid, _)| pid).collect()
+        processes().filter(belongs_to_rank).map(|(pid, _)| pid).collect()
     }
 
-    /// Whether a process has inherited the rank's environment.
+    /// Returns whether a process inherited the rank's environment.
     fn has_environment(&self, pid: i32) -> bool {
         let task = &self.task;
         [
@@ -102,86 +106,90 @@ impl RankRecord {
             ("RANK", task.rank.0.to_string()),
         ]
         .into_iter()
-        .all(|(name, value)| variable(pid, name) == Some(value))
+        .all(|(name, value)| read_env_var(pid, name) == Some(value))
     }
 
     fn kill(&self) {
-        let processes = self.processes();
+        let processes = self.live_pids();
         if processes.contains(&self.pid) {
-            // The rank itself still runs, so the group is certainly its own.
-            ignore_gone(killpg(Pid::from_raw(self.pid), Signal::SIGKILL), self.pid);
+            // The rank is still running, so its process group ID cannot have been reused.
+            log_kill_error(killpg(Pid::from_raw(self.pid), Signal::SIGKILL), self.pid);
         }
         for pid in processes {
-            ignore_gone(kill(Pid::from_raw(pid), Signal::SIGKILL), pid);
+            log_kill_error(kill(Pid::from_raw(pid), Signal::SIGKILL), pid);
         }
     }
 }
 
-fn ignore_gone(result: nix::Result<()>, pid: i32) {
+fn log_kill_error(result: nix::Result<()>, pid: i32) {
     match result {
         Ok(()) | Err(Errno::ESRCH) => {}
         Err(errno) => warn!(pid, %errno, "cannot kill a process of a former worker"),
     }
 }
 
-/// The processes of a process group that have not ended.
-pub(crate) fn members(group: u32) -> Vec<i32> {
-    let is_member = |stat: &Stat| u32::try_from(stat.group) == Ok(group);
+/// Returns the IDs of the running processes in a process group.
+pub(crate) fn process_group_members(group: u32) -> Vec<i32> {
+    let is_member = |stat: &ProcessStat| u32::try_from(stat.group) == Ok(group);
     processes().filter(|(_, stat)| is_member(stat)).map(|(pid, _)| pid).collect()
 }
 
 fn read_record(path: &Path) -> Option<RankRecord> {
     let length = fs::metadata(path).ok()?.len();
-    let bytes = (length <= RECORD_BYTES_MAX).then(|| fs::read(path).ok()).flatten()?;
+    let bytes = (length <= MAX_RECORD_BYTES).then(|| fs::read(path).ok()).flatten()?;
     serde_json::from_slice::<RankRecord>(&bytes).ok().filter(|record| record.pid > 1)
 }
 
-/// Kills what a former run has left behind, waits for its end and deletes its records. Blocks. Must
-/// be called with the folder locked, before anything is started.
-pub(crate) fn clear(folder: &Folder) -> Result<(), WorkerError> {
-    let ranks = folder.ranks();
-    let failed = |source| WorkerError::io("read folder", &ranks, source);
+/// Kills the processes left by a previous run, blocks until they exit, and deletes their records.
+/// Must be called with the folder locked, before any task starts.
+pub(crate) fn kill_stray_processes(folder: &WorkerFolder) -> Result<(), WorkerError> {
+    let records_dir = folder.ranks_dir();
+    let read_error = |source| WorkerError::io("read folder", &records_dir, source);
     let mut records = Vec::new();
-    for entry in fs::read_dir(&ranks).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    for entry in fs::read_dir(&records_dir).map_err(read_error)? {
+        let path = entry.map_err(read_error)?.path();
         match read_record(&path) {
             Some(record) => records.push((path, record)),
             None => {
-                // An incomplete record, of a rank that never got its assignment.
+                // The record is incomplete, so its rank never received an assignment.
                 warn!(file = %path.display(), "deleted a file that is not the record of a rank");
-                remove(&path)?;
+                remove_record(&path)?;
             }
         }
     }
+
     for (_, record) in &records {
-        let processes = record.processes();
+        let processes = record.live_pids();
         if !processes.is_empty() {
             info!(task = %record.task, ?processes, "killing processes of a former worker");
         }
     }
-    let deadline = Instant::now() + GONE_TIMEOUT;
+
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
         records.iter().for_each(|(_, record)| record.kill());
-        let left: Vec<String> = records
+        let survivors: Vec<String> = records
             .iter()
             .flat_map(|(_, record)| {
-                record.processes().into_iter().map(|pid| format!("{} (pid {pid})", record.task))
+                record.live_pids().into_iter().map(|pid| format!("{} (pid {pid})", record.task))
             })
             .collect();
-        if left.is_empty() {
+        if survivors.is_empty() {
             break;
         }
+
         if Instant::now() >= deadline {
-            return Err(WorkerError::Strays {
-                seconds: GONE_TIMEOUT.as_secs(),
-                processes: left.join(", "),
+            return Err(WorkerError::StrayProcesses {
+                seconds: EXIT_TIMEOUT.as_secs(),
+                processes: survivors.join(", "),
             });
         }
-        std::thread::sleep(GONE_POLL);
+        std::thread::sleep(EXIT_POLL_INTERVAL);
     }
-    records.iter().try_for_each(|(path, _)| remove(path))
+
+    records.iter().try_for_each(|(path, _)| remove_record(path))
 }
 
-fn remove(path: &Path) -> Result<(), WorkerError> {
+fn remove_record(path: &Path) -> Result<(), WorkerError> {
     fs::remove_file(path).map_err(|source| WorkerError::io("remove", path, source))
 }

@@ -1,5 +1,9 @@
-//! Runs one task from start to end: its process, its control socket and its output. There is always
-//! an exit event.
+//! Runs one task: its process, its control socket and its output. Every task produces an exit
+//! event.
+//!
+//! A task is either built in (Cohort's own rank or replica process) or a user's program. It
+//! receives *orders* and sends *reports*; the *ledger* queues its events for the leader. A *flight
+//! log* lists a rank's most recent operations, for diagnosis.
 
 mod command;
 mod connect;
@@ -7,8 +11,8 @@ mod exit;
 mod handle;
 mod link;
 mod orders;
+mod report_validator;
 mod reports;
-mod screen;
 mod socket;
 mod store_wait;
 
@@ -20,11 +24,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::config::StoreSection;
-use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
+use api::diagnosis::flight::MAX_FLIGHT_ENTRIES;
 use api::lock;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::session::{
-    ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport,
+    ExitCause, FINAL_FLIGHT_LOG_REQUEST, MAX_MESSAGE_BYTES, RankMessage, RankOrder, RankReport,
 };
 use api::resources::GrantedResources;
 use api::units::ByteSize;
@@ -37,99 +41,102 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use self::exit::{clip, exit_cause, not_started};
-use self::handle::{Now, ORDER_QUEUE};
-pub(crate) use self::handle::{OVERSTAYED, TaskHandle};
-use self::link::Link;
-use self::orders::before_signal;
-use self::reports::Reader;
-use crate::host::cgroup::{Fence, TaskGroup};
-use crate::host::gpu_use::GpuWatch;
-use crate::host::resources::{device_environment, measurable};
-use crate::host::usage::Usage;
-use crate::output::capture::Capture;
-use crate::output::metrics::{Meter, Recorder, open_regular};
-use crate::rules::Watcher;
+use self::exit::{exit_cause, start_failure_cause, truncate_message};
+use self::handle::{LiveTaskState, ORDER_QUEUE_CAPACITY};
+pub(crate) use self::handle::{STOP_TIMEOUT_REASON, TaskHandle};
+use self::link::ProgramLink;
+use self::orders::record_open_files;
+use self::reports::ReportReader;
+use crate::host::cgroup::{ProjectGroup, TaskGroup};
+use crate::host::gpu_use::IdleGpuWatcher;
+use crate::host::resources::{device_environment, measurable_gpus};
+use crate::host::usage::UsageMeter;
+use crate::output::capture::OutputCapture;
+use crate::output::metrics::{MetricsCollector, MetricsRecorder, open_regular};
+use crate::rules::RuleWatcher;
+use crate::tasks::context::WorkerContext;
 use crate::tasks::memory;
-use crate::tasks::process::{Group, Launch, Started};
-use crate::tasks::program::Program;
-use crate::tasks::run_folder::{METRICS_FILE, Role};
+use crate::tasks::process::{LaunchSpec, ProcessGroup, SpawnedProcess};
+use crate::tasks::program::TaskProgram;
+use crate::tasks::run_folder::{FolderRole, METRICS_FILE_VARIABLE};
 use crate::tasks::stacks::{self};
-use crate::tasks::staged::Staged;
-use crate::tasks::stopped::StopWatch;
+use crate::tasks::staged::StagedCheckpoints;
+use crate::tasks::stopped::SuspensionWatcher;
 use crate::tasks::strays::RankRecord;
-use crate::tasks::surroundings::Surroundings;
 use crate::tasks::warm;
-use crate::tenant::Tenancy;
-use crate::tenant::acting::Acting;
+use crate::tenant::TaskTenancy;
+use crate::tenant::acting::FileIdentity;
 use crate::tenant::built_in;
-use crate::tenant::fences::{Fenced, Fences};
+use crate::tenant::fences::{FenceLease, ProjectFences};
 
-/// Longest report. It must fit into one frame of the session.
-const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
-/// After the end of a rank, how long to wait for the end of its pipes and its socket. A process
-/// that has left the rank's group may keep them open.
+/// A report must fit in one session frame.
+const MAX_REPORT_BYTES: usize = MAX_MESSAGE_BYTES - (64 << 10);
+/// How long to wait for a rank's pipes and socket to close after it exits. A process that has left
+/// the rank's process group may hold them open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the exit event of a task waits for the upload of its last lines and points.
+/// How long a task's exit event waits for its last log lines and metric points to upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before a rank is killed, how long to wait for its flight log.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often to look whether a full disk has room again.
-const ROOM_POLL: Duration = Duration::from_secs(1);
-/// Longest message of an exit cause, which is recorded in the transaction log.
-const MESSAGE_CHARS_MAX: usize = 1_024;
+/// How long to wait for a rank's flight log before killing the rank.
+const FINAL_FLIGHT_LOG_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often to retry a write while the disk is full.
+const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits the message of an exit cause, which is recorded in the transaction log.
+const MAX_MESSAGE_CHARS: usize = 1_024;
 /// Credentials that are removed from the environment, because ranks get them through the socket.
 const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-/// In an app, `cluster` must not find the worker's own settings either.
-const NOT_FOR_APPS: &str = "COHORT_CONFIG";
-/// With roles on, these are the only variables of a program that a process with the worker's rights gets. The user chooses
-/// the others, and one such as `LD_PRELOAD` would run its code there.
-const HARMLESS: [&str; 5] =
-    [METRICS_FILE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
+/// Removed for apps, so that the `cluster` CLI inside an app does not find the worker's settings.
+const WORKER_CONFIG_VARIABLE: &str = "COHORT_CONFIG";
+/// With roles enabled, only these variables are passed to a process that has the worker's
+/// permissions. The user controls the others, and one such as `LD_PRELOAD` would run user code in
+/// that process.
+const SAFE_VARIABLES: [&str; 5] =
+    [METRICS_FILE_VARIABLE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
 
-/// Reads the reports of a process. It fails with the way in which that has violated the protocol.
-type Reports = JoinHandle<Result<(), String>>;
+/// The Tokio task that reads a process's reports. Its error describes a protocol violation.
+type ReportReaderHandle = JoinHandle<Result<(), String>>;
 
-/// How a process has ended.
-struct Supervised {
+/// Describes how a process exited.
+struct ProcessOutcome {
     status: ExitStatus,
-    /// Why this worker has killed it without an order.
-    killed: Option<String>,
-    /// The limit of memory that it has exceeded.
-    exceeded: Option<ByteSize>,
-    /// Whether its reports are still being read.
-    listening: bool,
+    /// The reason, if the worker killed the process on its own initiative.
+    kill_reason: Option<String>,
+    /// The memory limit that the process exceeded, if any.
+    exceeded_memory_limit: Option<ByteSize>,
+    /// Whether the process's reports are still being read.
+    is_reading_reports: bool,
 }
 
 /// A task to be run.
 pub(crate) struct Task {
     id: TaskId,
-    program: Program,
-    granted: GrantedResources,
-    record: PathBuf,
-    shared: Arc<Surroundings>,
+    program: TaskProgram,
+    granted_resources: GrantedResources,
+    record_path: PathBuf,
+    context: Arc<WorkerContext>,
     orders: mpsc::Receiver<RankOrder>,
-    /// For orders of this worker itself.
-    own_orders: mpsc::Sender<RankOrder>,
-    kill: watch::Receiver<Option<String>>,
-    now: Arc<Now>,
-    /// Who reads and writes its files.
-    acting: Acting,
-    /// Given for a user's program that has a socket.
-    link: Option<Arc<Link>>,
-    /// With `--strict`, that of its project, and why the task must end for the sake of the disk.
-    fence: Option<Arc<Fence>>,
-    disk: watch::Receiver<Option<String>>,
-    /// Its processes, for the thread that watches the disk.
-    processes: Arc<OnceLock<Group>>,
+    /// Sends the orders that originate in the worker itself.
+    order_sender: mpsc::Sender<RankOrder>,
+    kill_request: watch::Receiver<Option<String>>,
+    live_state: Arc<LiveTaskState>,
+    /// The identity used to read and write the task's files.
+    file_identity: FileIdentity,
+    /// Set for a user program that has a socket.
+    link: Option<Arc<ProgramLink>>,
+    /// The project's resource limits, set with `--strict`.
+    fence: Option<Arc<ProjectGroup>>,
+    /// With `--strict`, receives the reason when the task must be killed because of disk usage.
+    disk_violation: watch::Receiver<Option<String>>,
+    /// The task's process group, shared with the thread that monitors the disk.
+    process_group: Arc<OnceLock<ProcessGroup>>,
 }
 
-/// The settings of the store for ranks. Credentials that the configuration lacks come from the
-/// worker's environment.
-pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
+/// Returns the store settings for ranks. Credentials missing from the configuration are taken from
+/// the worker's environment.
+pub(crate) fn store_config_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
     store.uri = uri;
     store::add_cloud_secrets(&mut store);
-    // A rank may have another current folder.
+
+    // A rank may have a different working directory.
     let files =
         [&mut store.encryption.key_file, &mut store.s3.ca_bundle, &mut store.gcs.credentials_file];
     for file in files {
@@ -137,6 +144,7 @@ pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSect
             *file = absolute;
         }
     }
+
     let from_environment = |name: &str| std::env::var(name).ok().map(Secret::new);
     let s3 = &mut store.s3;
     if s3.access_key_id.is_empty() {
@@ -154,412 +162,520 @@ pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSect
 impl Task {
     pub(crate) fn new(
         id: TaskId,
-        mut program: Program,
-        granted: GrantedResources,
-        record: PathBuf,
-        shared: Arc<Surroundings>,
+        mut program: TaskProgram,
+        granted_resources: GrantedResources,
+        record_path: PathBuf,
+        context: Arc<WorkerContext>,
     ) -> (Self, TaskHandle) {
-        let (own_orders, orders) = mpsc::channel(ORDER_QUEUE);
-        let (kill_sender, kill) = watch::channel(None);
-        let (handle, now) =
-            TaskHandle::new(&program, own_orders.clone(), kill_sender, shared.stop_timeout);
-        let acting = Acting::default();
-        let link =
-            |offer| Arc::new(Link::new(id.clone(), offer, now.clone(), shared.ledger.clone()));
-        let link = program.offer.take().map(link);
+        let (order_sender, orders) = mpsc::channel(ORDER_QUEUE_CAPACITY);
+        let (kill_sender, kill_request) = watch::channel(None);
+        let (handle, live_state) =
+            TaskHandle::new(&program, order_sender.clone(), kill_sender, context.stop_timeout);
+        let file_identity = FileIdentity::default();
+        let create_link = |offer| {
+            Arc::new(ProgramLink::new(
+                id.clone(),
+                offer,
+                live_state.clone(),
+                context.ledger.clone(),
+            ))
+        };
+        let link = program.rank_offer.take().map(create_link);
+
         let task = Self {
             id,
             program,
-            granted,
-            record,
-            shared,
+            granted_resources,
+            record_path,
+            context,
             orders,
-            own_orders,
-            kill,
-            now,
-            acting,
+            order_sender,
+            kill_request,
+            live_state,
+            file_identity,
             link,
             fence: None,
-            disk: watch::channel(None).1,
-            processes: Arc::default(),
+            disk_violation: watch::channel(None).1,
+            process_group: Arc::default(),
         };
         (task, handle)
     }
 
-    /// Runs it to its end. Its exit event is in the ledger when this returns.
+    /// Runs the task to completion. Its exit event is in the ledger when this returns.
     pub(crate) async fn run(self) -> TaskId {
-        let (id, shared) = (self.id.clone(), self.shared.clone());
-        // The log stays open until the files and the checkpoint of the process are saved.
-        let mut log: Option<Capture> = None;
-        let is_ours = self.program.control.is_socket();
+        let id = self.id.clone();
+        let context = self.context.clone();
+        // The log stays open until the process's files and checkpoint are saved.
+        let mut log: Option<OutputCapture> = None;
+        let is_built_in = self.program.control.is_socket();
         let tenancy = self.program.tenancy.as_ref();
-        let many =
-            tenancy.and_then(|it| Some(it.jail.as_ref().or(it.built_in.as_ref())?.many(&id)));
-        let (now, link) = (self.now.clone(), self.link.clone());
-        let mut fenced = None;
-        let cause = self.live(&mut log, &mut fenced).await.unwrap_or_else(not_started);
-        if let Some(many) = many {
-            // Most tasks have none.
-            let _ = tokio::fs::remove_dir_all(many).await;
+        let task_temp_dir = tenancy.and_then(|it| {
+            Some(it.jail.as_ref().or(it.built_in_jail.as_ref())?.task_temp_dir(&id))
+        });
+        let live_state = self.live_state.clone();
+        let link = self.link.clone();
+
+        let mut admission = None;
+        let cause =
+            self.admit_and_run(&mut log, &mut admission).await.unwrap_or_else(start_failure_cause);
+        if let Some(task_temp_dir) = task_temp_dir {
+            // Most tasks have no such directory.
+            let _ = tokio::fs::remove_dir_all(task_temp_dir).await;
         }
-        let fact = match &link {
-            Some(link) => link.saved(log.as_mut()).await,
+
+        let final_checkpoint = match &link {
+            Some(link) => link.wait_for_final_checkpoint(log.as_mut()).await,
             None => None,
         };
         if let Some(mut log) = log {
             log.write_notes();
-            shared.spooler.settle(&id, true).await;
-            shared.archive.ended(&id).await;
-            // What takes its place must not wait for the store. The upload begins now in any case.
-            let is_replaced = match is_ours {
+            context.spooler.flush(&id, true).await;
+            context.archive.mark_finished(&id).await;
+            // A replacement task must not wait for the store. The upload starts now either way.
+            let is_replaced = match is_built_in {
                 true => cause != ExitCause::Completed && cause.is_retryable(),
-                false => shared.folders.has_lost(&id.workload, now.generation()),
+                false => context.folders.has_lost_process(&id.workload, live_state.generation()),
             };
             if !is_replaced {
-                let _ = timeout(UPLOAD_TIMEOUT, shared.archive.flush(false)).await;
+                let _ = timeout(UPLOAD_TIMEOUT, context.archive.flush(false)).await;
             }
         }
-        if let Some(Fenced { fence, disk }) = fenced {
+
+        if let Some(FenceLease { fence, disk }) = admission {
             // The last task of a project frees its shared memory.
             let _ = tokio::task::spawn_blocking(move || drop(fence)).await;
-            disk.leave().await;
+            disk.release().await;
         }
+
         info!(task = %id, %cause, "task ended");
-        if now.has_left() {
-            shared.ledger.saved(&id, fact);
+        if live_state.is_exit_reported() {
+            context.ledger.record_saved(&id, final_checkpoint);
             return id;
         }
-        if let Some((link, fact)) = link.zip(fact) {
-            link.report(RankReport::Checkpoint(fact));
+        if let Some((link, final_checkpoint)) = link.zip(final_checkpoint) {
+            link.report(RankReport::Checkpoint(final_checkpoint));
         }
-        shared.ledger.exited(&id, cause);
+        context.ledger.record_exit(&id, cause);
         id
     }
 
-    async fn live(
+    async fn admit_and_run(
         mut self,
-        log: &mut Option<Capture>,
-        fenced: &mut Option<Fenced>,
+        log: &mut Option<OutputCapture>,
+        admission: &mut Option<FenceLease>,
     ) -> io::Result<ExitCause> {
         if let Some(tenancy) = self.program.tenancy.clone() {
-            let mut kill = self.kill.clone();
-            let (shared, workload) = (self.shared.clone(), self.id.workload.clone());
+            let mut kill_request = self.kill_request.clone();
+            let context = self.context.clone();
+            let workload = self.id.workload.clone();
             let enter = async {
-                let jail = tenancy.jail.clone().or_else(|| tenancy.built_in.clone());
-                let (tenant, only_cleans) = (tenancy.tenant.clone(), tenancy.only_cleans);
-                *fenced = Fences::admit(shared, tenant, jail, workload, only_cleans).await?;
+                let jail = tenancy.jail.clone().or_else(|| tenancy.built_in_jail.clone());
+                let tenant = tenancy.tenant.clone();
+                let only_cleans = tenancy.is_cleanup_only;
+                *admission =
+                    ProjectFences::admit(context, tenant, jail, workload, only_cleans).await?;
                 tenancy.enter().await
             };
-            self.acting = tokio::select! {
-                entered = enter => match entered {
-                    Ok(acting) => acting,
+            self.file_identity = tokio::select! {
+                result = enter => match result {
+                    Ok(file_identity) => file_identity,
                     Err(error) => {
-                        let message = clip(&error.to_string());
-                        return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
+                        let message = truncate_message(&error.to_string());
+                        return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged_checkpoint: None });
                     }
                 },
-                Ok(()) = kill.changed() => {
-                    return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
+                Ok(()) = kill_request.changed() => {
+                    return Ok(ExitCause::Killed { reason: truncate_message(kill_request.borrow().as_deref().unwrap_or_default()) });
                 }
             };
         }
-        if let Some(Fenced { fence, disk }) = &*fenced {
-            (self.fence, self.disk) = (Some(Arc::clone(fence)), disk.verdict());
-            self.processes = disk.processes();
+
+        if let Some(FenceLease { fence, disk }) = &*admission {
+            self.fence = Some(Arc::clone(fence));
+            self.disk_violation = disk.kill_reason();
+            self.process_group = disk.process_group();
         }
+
         if self.program.control.is_socket() {
-            // A replica that starts a program of the user has folders, too. They must stay while it runs.
-            let has_folders = self.program.environment.contains_key(METRICS_FILE);
+            // A replica that runs a user program also has run folders, which must exist while it
+            // runs.
+            let has_folders = self.program.environment.contains_key(METRICS_FILE_VARIABLE);
             let folders = has_folders.then(|| {
-                self.shared.folders.enter(
+                self.context.folders.enter(
                     &self.id,
-                    Role::Replica,
+                    FolderRole::Replica,
                     self.program.layout.as_ref(),
-                    self.acting.clone(),
+                    self.file_identity.clone(),
                 )
             });
-            let ended = self.run_process(log).await;
+            let exit_result = self.run_process(log).await;
             if let Some(folders) = folders {
-                // It saves nothing.
+                // A replica has nothing to save.
                 let _ = folders.leave(None, None).await;
             }
-            return ended;
+            return exit_result;
         }
-        self.live_as_command(log).await
+
+        self.run_as_command(log).await
     }
 
-    async fn run_process(self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
-        let mut kill = self.kill.clone();
+    async fn run_process(self, log: &mut Option<OutputCapture>) -> io::Result<ExitCause> {
+        let mut kill_request = self.kill_request.clone();
         tokio::select! {
             biased;
-            refusal = self.shared.first_use.refusal(&self.granted.gpus) => if let Some(why) = refusal {
-                return Ok(ExitCause::Code { code: 1, message: clip(&why), retryable: false, damaged: None });
+            gpu_rejection = self.context.first_use_check.find_problem(&self.granted_resources.gpus) => if let Some(reason) = gpu_rejection {
+                return Ok(ExitCause::Code { code: 1, message: truncate_message(&reason), retryable: false, damaged_checkpoint: None });
             },
-            Ok(()) = kill.changed() => {
-                return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
+            Ok(()) = kill_request.changed() => {
+                return Ok(ExitCause::Killed { reason: truncate_message(kill_request.borrow().as_deref().unwrap_or_default()) });
             }
         }
-        let mut limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+
+        let mut cgroup = self.context.control_groups.create(&self.id, &self.granted_resources)?;
         if let Some(fence) = self.fence.clone() {
-            limits.fence_in(fence).inspect_err(|_| limits.remove())?;
+            cgroup.set_project_group(fence).inspect_err(|_| cgroup.remove())?;
         }
-        let ended = self.live_within(&limits, log).await;
-        // Takes a while if processes are left in them.
-        let _ = tokio::task::spawn_blocking(move || limits.remove()).await;
-        ended
+
+        let exit_result = self.run_in_cgroup(&cgroup, log).await;
+        // Removing the cgroups is slow if they still contain processes.
+        let _ = tokio::task::spawn_blocking(move || cgroup.remove()).await;
+        exit_result
     }
 
-    async fn live_within(
+    async fn run_in_cgroup(
         mut self,
-        limits: &TaskGroup,
-        log: &mut Option<Capture>,
+        cgroup: &TaskGroup,
+        log: &mut Option<OutputCapture>,
     ) -> io::Result<ExitCause> {
-        let (id, shared) = (self.id.clone(), self.shared.clone());
+        let id = self.id.clone();
+        let context = self.context.clone();
         let started_ms = api::now_ms();
-        let launch = self.launch(limits.clone());
+        let launch = self.build_launch(cgroup.clone());
         let _port = match self.program.app.take() {
             Some(app) => {
-                let tenant = self.program.tenancy.as_ref().map(|_| self.acting.clone());
-                Some(app.open(id.clone(), shared.clone(), tenant).await?)
+                let tenant = self.program.tenancy.as_ref().map(|_| self.file_identity.clone());
+                Some(app.start_proxy(id.clone(), context.clone(), tenant).await?)
             }
             None => None,
         };
         let listener = match &self.link {
-            Some(link) => socket::open(link, &self.acting).await,
+            Some(link) => socket::open_listener(link, &self.file_identity).await,
             None => None,
         };
-        let (folder, kill) = (shared.folders.folder(&id.workload), self.kill.clone());
-        let (started, _warm) =
-            warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
-        let Started { pid, record, guard, control, stdout, stderr, ended, descendants_killed } =
-            started;
-        self.processes.get_or_init(|| guard.0.clone());
 
-        self.record(record).await?;
+        let folder = context.folders.folder(&id.workload);
+        let kill_request = self.kill_request.clone();
+        let (process, _fork_server_guard) =
+            warm::spawn(&context.spawner, &context.fork_servers, launch, &folder, kill_request)
+                .await?;
+        let SpawnedProcess {
+            pid,
+            record,
+            guard,
+            control,
+            stdout,
+            stderr,
+            exit_status: exit_receiver,
+            descendants_killed,
+        } = process;
+        self.process_group.get_or_init(|| guard.0.clone());
+
+        self.write_record(record).await?;
         info!(task = %id, pid, "task started");
-        self.now.set_pid(pid);
+        self.live_state.set_pid(pid);
         if let Some(link) = &self.link {
-            let (generation, restore) = (self.program.generation, link.offer.restore.clone());
-            link.staged
-                .get_or_init(|| Staged::new(id.clone(), generation, restore, pid, limits, &shared));
+            let generation = self.program.generation;
+            let restore = link.offer.restore.clone();
+            link.staged_checkpoints.get_or_init(|| {
+                StagedCheckpoints::new(id.clone(), generation, restore, pid, cgroup, &context)
+            });
         }
-        shared.ledger.started(&id, pid);
-        let inquiring = self.program.inquiry.take().map(|inquiry| {
-            let data = Tenancy::store_for(self.program.tenancy.as_deref(), &shared);
-            let stores = (shared.folders.stores.of(&id), data);
-            let (id, ledger, now) = (id.clone(), shared.ledger.clone(), self.now.clone());
-            let report =
-                move |report| ledger.report(&id, RankLine { generation: now.generation(), report });
-            inquiry.start(shared.clone(), stores, self.acting.clone(), report)
+        context.ledger.record_start(&id, pid);
+
+        let running_inquiry = self.program.provenance.take().map(|inquiry| {
+            let data_store =
+                TaskTenancy::store_config_for(self.program.tenancy.as_deref(), &context);
+            let stores = (context.folders.stores.for_task(&id), data_store);
+            let id = id.clone();
+            let ledger = context.ledger.clone();
+            let live_state = self.live_state.clone();
+            let report = move |report| {
+                ledger.report(&id, RankMessage { generation: live_state.generation(), report })
+            };
+            inquiry.start(context.clone(), stores, self.file_identity.clone(), report)
         });
 
-        let give_up = CancellationToken::new();
-        let is_ours = self.program.control.is_socket();
-        let archive = (!is_ours).then(|| shared.archive.clone());
-        let (ledger, spooler) = (shared.ledger.clone(), shared.spooler.clone());
-        let recorder = Recorder::new(id.clone(), spooler.clone(), ledger.clone());
-        recorder.joins(self.program.generation, self.program.rank);
+        let cancel_capture = CancellationToken::new();
+        let is_built_in = self.program.control.is_socket();
+        let archive = (!is_built_in).then(|| context.archive.clone());
+        let ledger = context.ledger.clone();
+        let spooler = context.spooler.clone();
+        let recorder = MetricsRecorder::new(id.clone(), spooler.clone(), ledger.clone());
+        recorder.set_rank(self.program.generation, self.program.rank);
         let watch = std::mem::take(&mut self.program.watch);
-        let _watching = (!watch.is_empty()).then(|| {
-            recorder.watch(Watcher::new(watch, is_ours, self.program.rank == Rank(0)));
-            shared.watched.add(id.clone(), recorder.clone())
+        let _watch_guard = (!watch.is_empty()).then(|| {
+            recorder.set_rule_watcher(RuleWatcher::new(
+                watch,
+                is_built_in,
+                self.program.rank == Rank(0),
+            ));
+            context.watched_tasks.add(id.clone(), recorder.clone())
         });
-        let mut capture = Capture::new(id.clone(), ledger, spooler, archive, recorder.clone());
-        let has_ended = CancellationToken::new();
-        let meter = self.measure(pid, started_ms, &mut capture, has_ended.clone());
-        capture.gpu_watch = GpuWatch::of(pid).filter(|_| self.program.needs_gpu);
-        if let Some(note) = self.program.note.take() {
-            capture.note(note);
-        }
-        capture.notes = shared.folders.notes(&id).filter(|_| !is_ours);
-        let stop = give_up.clone();
-        let mut capture =
-            tokio::spawn(async move { (capture.run(stdout, stderr, stop).await, capture) });
-        let failed = Arc::new(Mutex::new(None));
-        let said_last = Arc::new(Notify::new());
-        let reader = Reader {
-            id: id.clone(),
-            ledger: shared.ledger.clone(),
-            recorder: recorder.clone(),
-            flights: shared.flights.clone(),
-            kill: self.kill.clone(),
-            failed: failed.clone(),
-            said_last: said_last.clone(),
-            now: self.now.clone(),
-        };
-        let (mut reports, writer, accepting) = self.connect(reader, control, listener, &guard.0)?;
-        shared.archive.follow(&id, recorder).await;
 
-        let Supervised { status, killed, exceeded, listening } =
-            self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;
-        let end = Instant::now().into_std();
-        drop(accepting);
-        let is_ordered = self.kill.borrow().is_some();
-        let too_large = self.disk.borrow().clone().filter(|_| !is_ordered && !status.success());
-        let ordered = self.kill.borrow().clone().or(killed).or_else(|| too_large.clone());
-        let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
-        let exceeded = exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success());
-        let is_lost = signal == Some(true) && ordered.is_none() && exceeded.is_none();
-        if !is_ours && !status.success() {
-            shared.folders.after_failure(&id, signal, is_lost.then(|| self.now.generation()));
+        let mut capture =
+            OutputCapture::new(id.clone(), ledger, spooler, archive, recorder.clone());
+        let exit_token = CancellationToken::new();
+        let meter = self.start_metrics(pid, started_ms, &mut capture, exit_token.clone());
+        capture.gpu_watch = IdleGpuWatcher::for_process(pid).filter(|_| self.program.needs_gpu);
+        if let Some(note) = self.program.note.take() {
+            capture.add_note(note);
         }
-        if listening && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
+        capture.notes = context.folders.notes(&id).filter(|_| !is_built_in);
+        let capture_token = cancel_capture.clone();
+        let mut capture =
+            tokio::spawn(
+                async move { (capture.run(stdout, stderr, capture_token).await, capture) },
+            );
+
+        let reported_failure = Arc::new(Mutex::new(None));
+        let final_flight_log = Arc::new(Notify::new());
+        let reader = ReportReader {
+            id: id.clone(),
+            ledger: context.ledger.clone(),
+            recorder: recorder.clone(),
+            flight_logs: context.flight_logs.clone(),
+            kill_request: self.kill_request.clone(),
+            reported_failure: reported_failure.clone(),
+            final_flight_log: final_flight_log.clone(),
+            live_state: self.live_state.clone(),
+        };
+        let (mut reports, writer, accept_task) =
+            self.connect(reader, control, listener, &guard.0)?;
+        context.archive.follow(&id, recorder).await;
+
+        let ProcessOutcome { status, kill_reason, exceeded_memory_limit, is_reading_reports } =
+            self.supervise(pid, &guard.0, exit_receiver, &mut reports, &final_flight_log, cgroup)
+                .await;
+        let exited_at = Instant::now().into_std();
+        drop(accept_task);
+
+        let is_kill_requested = self.kill_request.borrow().is_some();
+        let disk_error = self
+            .disk_violation
+            .borrow()
+            .clone()
+            .filter(|_| !is_kill_requested && !status.success());
+        let effective_kill_reason =
+            self.kill_request.borrow().clone().or(kill_reason).or_else(|| disk_error.clone());
+        let was_sigkill = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
+        let exceeded_memory_limit =
+            exceeded_memory_limit.or_else(|| cgroup.oom_kill_limit()).filter(|_| !status.success());
+        let is_lost = was_sigkill == Some(true)
+            && effective_kill_reason.is_none()
+            && exceeded_memory_limit.is_none();
+        if !is_built_in && !status.success() {
+            context.folders.after_failure(
+                &id,
+                was_sigkill,
+                is_lost.then(|| self.live_state.generation()),
+            );
+        }
+
+        if is_reading_reports && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
             reports.abort();
         }
         writer.abort();
         let last_error = match timeout(DRAIN_TIMEOUT, &mut capture).await {
-            Ok(finished) => finished,
+            Ok(result) => result,
             Err(_) => {
-                give_up.cancel();
+                cancel_capture.cancel();
                 capture.await
             }
         };
         let (last_error, capture) = last_error.map_err(io::Error::other)?;
-        let failure = self.program.failure.take();
-        let told = self.acting.run(async move { read_failure(&failure?) }).await;
-        let last_error = last_error.ok().and_then(|last| last.reason(status, end));
-        let last_error = told.filter(|told| !told.is_empty()).or(last_error).unwrap_or_default();
-        let failed = lock(&failed).take();
-        let mut cause = match (exceeded, too_large) {
+
+        let failure_path = self.program.failure_file.take();
+        let failure_message =
+            self.file_identity.run(async move { read_failure_message(&failure_path?) }).await;
+        let last_error = last_error.ok().and_then(|last| last.exit_reason(status, exited_at));
+        let last_error = failure_message
+            .filter(|failure_message| !failure_message.is_empty())
+            .or(last_error)
+            .unwrap_or_default();
+        let reported_failure = lock(&reported_failure).take();
+        let mut cause = match (exceeded_memory_limit, disk_error) {
             (Some(limit), _) => ExitCause::OutOfMemory { limit },
             (_, Some(message)) => {
-                ExitCause::Code { code: 1, message, retryable: false, damaged: None }
+                ExitCause::Code { code: 1, message, retryable: false, damaged_checkpoint: None }
             }
-            _ => exit_cause(status, ordered, failed, &last_error),
+            _ => exit_cause(status, effective_kill_reason, reported_failure, &last_error),
         };
-        if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) =
+        if let (ExitCause::Code { damaged_checkpoint: damaged @ None, .. }, Some(link)) =
             (&mut cause, &self.link)
         {
-            *damaged = link.staged.get().and_then(Staged::damaged);
+            *damaged = link.staged_checkpoints.get().and_then(StagedCheckpoints::damaged_step);
         }
-        self.leave_early(&cause, &capture.recorder);
-        // It can only fail if the thread that kills the descendants has panicked.
+
+        self.report_exit_early(&cause, &capture.recorder);
+        // This fails only if the thread that kills the descendants panicked.
         let _ = descendants_killed.await;
-        has_ended.cancel();
-        // It can only fail if this worker ends.
+        exit_token.cancel();
+        // This fails only if the worker is shutting down.
         let _ = meter.await;
-        // Now, because saving the files can take so long that the points would seem late.
+        // Flush the metrics now, because saving files can take so long that the points would appear
+        // late.
         capture.recorder.finish().await;
         *log = Some(capture);
-        if let Some(inquiring) = inquiring {
-            let is_killed = self.kill.borrow().is_some() || is_lost && !is_ours;
-            inquiring.finish(is_killed, !status.success()).await;
+
+        if let Some(running_inquiry) = running_inquiry {
+            let is_killed = self.kill_request.borrow().is_some() || is_lost && !is_built_in;
+            running_inquiry.finish(is_killed, !status.success()).await;
         }
-        let record = self.record.clone();
-        if let Err(error) = tokio::fs::remove_file(&record).await {
+
+        let record_path = self.record_path.clone();
+        if let Err(error) = tokio::fs::remove_file(&record_path).await {
             // This is harmless: the next run of this worker will not find the process.
-            warn!(file = %record.display(), %error, "cannot delete the record of a rank");
+            warn!(file = %record_path.display(), %error, "cannot delete the record of a rank");
         }
         Ok(cause)
     }
 
-    /// Waits for the end of the process, and kills it if there is a reason to.
+    /// Waits for the process to exit, and kills it when necessary.
     async fn supervise(
         &mut self,
-        (pid, group): (u32, &Group),
-        mut ended: oneshot::Receiver<ExitStatus>,
-        reports: &mut Reports,
-        said_last: &Notify,
-        limits: &TaskGroup,
-    ) -> Supervised {
-        let (id, shared) = (self.id.clone(), self.shared.clone());
-        let is_ours = self.program.control.is_socket();
-        let mut broken = None;
-        let mut listening = true;
-        // Until when a rank that will be killed can send its flight log.
-        let mut dying: Option<Instant> = None;
-        let mut stop_watch = StopWatch::new(pid, shared.stopped_timeout);
-        let mut is_watched = true;
-        let mut halted = None;
-        let memory = tokio::spawn(memory::exceeded(pid, limits.watched));
-        let mut memory = AbortOnDropHandle::new(memory);
-        let mut exceeded = None;
-        let kill = || async {
-            if !is_ours {
-                before_signal(&shared.folders, &id, group, true).await;
+        pid: u32,
+        group: &ProcessGroup,
+        mut exit_receiver: oneshot::Receiver<ExitStatus>,
+        reports: &mut ReportReaderHandle,
+        final_flight_log: &Notify,
+        cgroup: &TaskGroup,
+    ) -> ProcessOutcome {
+        let id = self.id.clone();
+        let context = self.context.clone();
+        let is_built_in = self.program.control.is_socket();
+        let mut protocol_violation = None;
+        let mut is_reading_reports = true;
+        // A rank that is about to be killed has until this deadline to send its flight log.
+        let mut kill_deadline: Option<Instant> = None;
+        let mut suspension_watcher = SuspensionWatcher::new(pid, context.suspension_timeout);
+        let mut is_watching_suspension = true;
+        let mut suspension_reason = None;
+        let memory_watcher =
+            tokio::spawn(memory::wait_until_exceeded(pid, cgroup.polled_memory_limit));
+        let mut memory_watcher = AbortOnDropHandle::new(memory_watcher);
+        let mut exceeded_memory_limit = None;
+        let kill_group = || async {
+            if !is_built_in {
+                record_open_files(&context.folders, &id, group, true).await;
             }
             group.kill();
         };
+
         let status = loop {
             tokio::select! {
-                status = &mut ended => break status.unwrap_or_else(|_| {
-                    // Cannot happen: the waiting thread always answers.
+                status = &mut exit_receiver => break status.unwrap_or_else(|_| {
+                    // Unreachable: the waiting thread always sends a status.
                     ExitStatus::from_raw(Signal::SIGKILL as i32)
                 }),
-                Ok(()) = self.kill.changed() => match self.ask_for_last_words() {
-                    true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
-                    false => kill().await,
+                Ok(()) = self.kill_request.changed() => match self.request_final_flight_log() {
+                    true => kill_deadline = Some(Instant::now() + FINAL_FLIGHT_LOG_TIMEOUT),
+                    false => kill_group().await,
                 },
-                Ok(()) = self.disk.changed() => kill().await,
-                reason = stop_watch.stopped(), if is_watched => {
-                    is_watched = false;
+                Ok(()) = self.disk_violation.changed() => kill_group().await,
+                reason = suspension_watcher.wait_for_timeout(), if is_watching_suspension => {
+                    is_watching_suspension = false;
                     warn!(task = %id, reason, "killing a suspended task");
-                    // It cannot report its stacks, but the kernel has some information about them.
-                    if let Ok(dump) = stacks::from_kernel(self.now.subject(), &reason) {
-                        shared.flights.keep_stacks(&id.workload, &dump);
+                    // A suspended process cannot report its stacks, but the kernel has some
+                    // information about them.
+                    if let Ok(dump) = stacks::dump_from_kernel(self.live_state.process_identity(), &reason) {
+                        context.flight_logs.save_stacks(&id.workload, &dump);
                     }
-                    halted = Some(reason);
+                    suspension_reason = Some(reason);
                     group.kill();
                 }
-                limit = &mut memory, if exceeded.is_none() => {
-                    exceeded = limit.ok();
+                limit = &mut memory_watcher, if exceeded_memory_limit.is_none() => {
+                    exceeded_memory_limit = limit.ok();
                     group.kill();
                 }
-                () = said_last.notified(), if dying.is_some() => {
-                    dying = None;
-                    kill().await;
+                () = final_flight_log.notified(), if kill_deadline.is_some() => {
+                    kill_deadline = None;
+                    kill_group().await;
                 }
-                () = sleep_until(dying.unwrap_or_else(Instant::now)), if dying.is_some() => {
-                    dying = None;
-                    kill().await;
+                () = sleep_until(kill_deadline.unwrap_or_else(Instant::now)), if kill_deadline.is_some() => {
+                    kill_deadline = None;
+                    kill_group().await;
                 }
-                finished = &mut *reports, if listening => {
-                    listening = false;
-                    if let Ok(Err(reason)) = finished {
+                result = &mut *reports, if is_reading_reports => {
+                    is_reading_reports = false;
+                    if let Ok(Err(reason)) = result {
                         warn!(task = %id, reason, "killing a rank that violates the protocol");
-                        broken = Some(reason);
+                        protocol_violation = Some(reason);
                         group.kill();
                     }
                 }
             }
         };
-        Supervised { status, killed: halted.or(broken), exceeded, listening }
+        ProcessOutcome {
+            status,
+            kill_reason: suspension_reason.or(protocol_violation),
+            exceeded_memory_limit,
+            is_reading_reports,
+        }
     }
 
-    /// Starts to collect the metrics of the process.
-    fn measure(
+    /// Starts collecting the process's metrics.
+    fn start_metrics(
         &mut self,
         pid: u32,
         started_ms: u64,
-        capture: &mut Capture,
-        has_ended: CancellationToken,
+        capture: &mut OutputCapture,
+        exit_token: CancellationToken,
     ) -> AbortOnDropHandle<()> {
-        let usage = Usage::new(self.granted.memory.unwrap_or(self.shared.resources.memory));
-        let mut meter = Meter::new(pid, capture.recorder.clone(), usage);
+        let usage =
+            UsageMeter::new(self.granted_resources.memory.unwrap_or(self.context.resources.memory));
+        let mut meter = MetricsCollector::new(pid, capture.recorder.clone(), usage);
         capture.patterns =
-            self.program.metrics.take().map(|sources| meter.watch(sources, started_ms));
-        let (id, now, folders) = (self.id.clone(), self.now.clone(), self.shared.folders.clone());
-        let gpus = (self.shared.gpu_meter.clone(), measurable(&self.granted.gpus));
-        let place = move || (now.generation(), now.subject().rank);
+            self.program.metrics.take().map(|sources| meter.watch_files(sources, started_ms));
+
+        let id = self.id.clone();
+        let live_state = self.live_state.clone();
+        let folders = self.context.folders.clone();
+        let gpus = (self.context.gpu_meter.clone(), measurable_gpus(&self.granted_resources.gpus));
+        let generation_and_rank =
+            move || (live_state.generation(), live_state.process_identity().rank);
         // A replica is the worker's own process.
-        let acting =
-            if self.program.control.is_socket() { Acting::default() } else { self.acting.clone() };
-        let measuring = meter.run(gpus, place, move || folders.view(&id), acting, has_ended);
-        AbortOnDropHandle::new(tokio::spawn(measuring))
+        let file_identity = if self.program.control.is_socket() {
+            FileIdentity::default()
+        } else {
+            self.file_identity.clone()
+        };
+        let meter_future = meter.run(
+            gpus,
+            generation_and_rank,
+            move || folders.view(&id),
+            file_identity,
+            exit_token,
+        );
+        AbortOnDropHandle::new(tokio::spawn(meter_future))
     }
 
-    /// Writes the record of the process, before a rank gets its assignment, so that no rank computes without one.
-    /// While the disk is full, it waits. If it fails, the process must be killed.
-    async fn record(&mut self, record: RankRecord) -> io::Result<()> {
-        let record = Arc::new(record);
+    /// Writes the process record before the rank gets its assignment, so that no rank computes
+    /// without a record. Waits while the disk is full. On failure, the process must be killed.
+    async fn write_record(&mut self, rank_record: RankRecord) -> io::Result<()> {
+        let record = Arc::new(rank_record);
         loop {
-            let (path, writing) = (self.record.clone(), Arc::clone(&record));
-            let written = tokio::task::spawn_blocking(move || writing.write(&path));
-            let written = written.await.map_err(io::Error::other).and_then(|written| written);
-            let Err(error) = written else { return Ok(()) };
+            let path = self.record_path.clone();
+            let record_to_write = Arc::clone(&record);
+            let write_result = tokio::task::spawn_blocking(move || record_to_write.write(&path));
+            let write_result =
+                write_result.await.map_err(io::Error::other).and_then(|write_result| write_result);
+            let Err(error) = write_result else { return Ok(()) };
+
             let is_full = error.kind() == io::ErrorKind::StorageFull;
-            let file = self.record.display();
-            if !is_full || timeout(ROOM_POLL, self.kill.changed()).await.is_ok() {
+            let file = self.record_path.display();
+            if !is_full
+                || timeout(DISK_SPACE_POLL_INTERVAL, self.kill_request.changed()).await.is_ok()
+            {
                 let text = format!("cannot write {file}: {error}");
                 return Err(io::Error::new(error.kind(), text));
             }
@@ -567,54 +683,66 @@ impl Task {
         }
     }
 
-    /// Asks a rank for its last flight log; false if it cannot answer.
-    fn ask_for_last_words(&self) -> bool {
-        let order = RankOrder::Flight { request: FLIGHT_LAST, entries: FLIGHT_ENTRIES_MAX as u32 };
-        let can_answer = self.now.is_rank() && self.now.stopped().is_none();
-        can_answer && self.own_orders.try_send(order).is_ok()
+    /// Requests a rank's final flight log. Returns false if the rank cannot respond.
+    fn request_final_flight_log(&self) -> bool {
+        let order = RankOrder::Flight {
+            request: FINAL_FLIGHT_LOG_REQUEST,
+            entries: MAX_FLIGHT_ENTRIES as u32,
+        };
+        let can_respond = self.live_state.is_rank() && self.live_state.suspended_pid().is_none();
+        can_respond && self.order_sender.try_send(order).is_ok()
     }
 
-    fn launch(&self, limits: TaskGroup) -> Launch {
-        let Program { path, arguments, folder, environment, gpus, control, input, .. } =
+    fn build_launch(&self, cgroup: TaskGroup) -> LaunchSpec {
+        let TaskProgram { path, arguments, folder, environment, gpus, control, input, .. } =
             &self.program;
         let mut environment = environment.clone();
-        // `cluster exec` sets the rest, and changes to the folder.
-        let is_confined = self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE);
-        environment.retain(|name, _| !is_confined || HARMLESS.contains(&name.as_str()));
+        // `cluster exec` sets the remaining variables and the working directory.
+        let is_confined =
+            self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE_VARIABLE);
+        environment.retain(|name, _| !is_confined || SAFE_VARIABLES.contains(&name.as_str()));
         if control.is_socket() && !input.is_empty() {
-            environment.insert(built_in::VARIABLE.into(), "1".into());
+            environment.insert(built_in::CONFINED_VARIABLE.into(), "1".into());
         }
-        let scratch = self.shared.scratch.to_string_lossy().into_owned();
+
+        let scratch = self.context.scratch_dir.to_string_lossy().into_owned();
         environment.insert(SCRATCH_VARIABLE.into(), scratch);
-        let devices =
-            device_environment(&self.shared.resources, gpus.as_ref().unwrap_or(&self.granted.gpus));
+        let devices = device_environment(
+            &self.context.resources,
+            gpus.as_ref().unwrap_or(&self.granted_resources.gpus),
+        );
         environment.extend(devices.into_iter().map(|(key, value)| (key.into(), value)));
-        let mut without = store::cloud_secret_variables(&self.shared.store);
-        without.extend(SECRET_VARIABLES);
-        without.extend(self.program.app.is_some().then_some(NOT_FOR_APPS));
-        Launch {
+
+        let mut removed_variables = store::cloud_secret_variables(&self.context.store);
+        removed_variables.extend(SECRET_VARIABLES);
+        removed_variables.extend(self.program.app.is_some().then_some(WORKER_CONFIG_VARIABLE));
+
+        LaunchSpec {
             task: self.id.clone(),
             program: path.clone(),
             arguments: arguments.clone(),
             folder: folder.clone().filter(|_| !is_confined),
             environment,
-            without,
-            is_controlled: control.is_socket(),
+            removed_variables,
+            has_control_socket: control.is_socket(),
             input: input.clone(),
-            limits,
+            cgroup,
             owns_descendants: true,
         }
     }
 }
 
-/// What a program has said about its failure.
-fn read_failure(path: &Path) -> Option<String> {
-    // A link that was made in an image would lead to a file of the host.
+/// Reads the failure message that a program wrote to `path`.
+fn read_failure_message(path: &Path) -> Option<String> {
+    // A symlink created inside a container image would resolve to a host file.
     let file = Some(path).filter(|path| !path.is_symlink()).and_then(open_regular)?;
-    let mut told = Vec::new();
-    // What cannot be read is no reason.
-    let _ = io::Read::read_to_end(&mut io::Read::take(file, MESSAGE_CHARS_MAX as u64), &mut told);
-    Some(String::from_utf8_lossy(&told).into_owned())
+    let mut failure_message = Vec::new();
+    // Ignore read errors: the message is optional.
+    let _ = io::Read::read_to_end(
+        &mut io::Read::take(file, MAX_MESSAGE_CHARS as u64),
+        &mut failure_message,
+    );
+    Some(String::from_utf8_lossy(&failure_message).into_owned())
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
-//! Warm restarts: a Python program is forked from a *server* that has imported its libraries (`python/cohort/warm`).
+//! Warm restarts: forks a Python program from a *fork server* that has already imported its libraries
+//! (`python/cohort/warm`).
 //!
-//! Every process starts as usual, and its `sitecustomize` connects to the worker. The lines between them:
+//! Every process starts normally, and its `sitecustomize` connects to the worker and sends these lines:
 //!
 //! ```text
-//! start       the answer is `cold [REASON]`, or `fork ADDRESS PID SECRET` of the server
-//! warm PID    after `fork`: this copy of the server is the program from now on; the answer is `go`
-//! stale       after `fork`: the server does not fit, and the process goes on cold
-//! record HEX  what a cold process has imported so far
-//! ban HEX     an import that must not be done in advance
+//! start       the response is `cold [REASON]`, or `fork ADDRESS PID SECRET` for the server
+//! warm PID    after `fork`: this fork is now the program; the response is `go`
+//! stale       after `fork`: the server does not match, so the process starts cold
+//! record HEX  the imports of a cold process so far
+//! ban HEX     an import that must not be preloaded
 //! ```
 //!
-//! After `warm`, the worker's child only stands in for the program: it joins its process group, and ends as that does.
+//! After `warm`, the worker's child is only a proxy: it joins the fork's process group and mirrors its exit.
 
 mod server;
 
@@ -28,98 +29,111 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::server::Servers;
-use self::server::{Ready, Recipe, ServerUse};
+pub(crate) use self::server::ForkServers;
+use self::server::{ServerEndpoint, ServerLaunchSpec, ServerLease};
 use crate::exec::ExecPlan;
 use crate::host::cgroup::TaskGroup;
-use crate::host::procfs::Stat;
-use crate::tasks::process::{Launch, Spawner, Started};
+use crate::host::procfs::ProcessStat;
+use crate::tasks::process::{LaunchSpec, SpawnedProcess, Spawner};
 use crate::tasks::strays::RankRecord;
 
-/// Tells `sitecustomize` its part: `ask ADDRESS`, `serve ADDRESS` or `cold REASON`.
-const VARIABLE: &str = "COHORT_WARM";
-/// Longest line. A record contains the environment.
-const LINE_BYTES_MAX: u64 = 1 << 20;
-/// How long a process may take to fetch its data and be forked. Nobody reads its output meanwhile.
+/// Selects the mode of `sitecustomize`: `ask ADDRESS`, `serve ADDRESS` or `cold REASON`.
+const WARM_VARIABLE: &str = "COHORT_WARM";
+/// Lines can be long, because a record includes the environment.
+const MAX_LINE_BYTES: u64 = 1 << 20;
+/// How long a process may take to fetch its data and be forked. Its output is not read during this
+/// time.
 const FORK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often to look whether it has ended instead.
-const END_POLL: Duration = Duration::from_millis(20);
+/// How often to check whether the process exited before forking.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Listens to a process until it is dropped.
-pub(crate) type Listening = Option<AbortOnDropHandle<()>>;
+/// Keeps the task that serves a process's warm-start messages alive.
+pub(crate) type ListenerGuard = Option<AbortOnDropHandle<()>>;
 
-/// Starts the process of a task, warm if possible. `folder`: that of its command. `kill`: the order to kill it.
+/// Starts a task's process, warm if possible. `folder` is the command's run folder.
 pub(crate) async fn spawn(
     spawner: &Spawner,
-    servers: &Servers,
-    mut launch: Launch,
+    servers: &ForkServers,
+    mut launch: LaunchSpec,
     folder: &Path,
-    mut kill: watch::Receiver<Option<String>>,
-) -> io::Result<(Started, Listening)> {
-    let Some((listener, plan)) = offer(&mut launch) else {
+    mut kill_request: watch::Receiver<Option<String>>,
+) -> io::Result<(SpawnedProcess, ListenerGuard)> {
+    let Some((listener, plan)) = offer_warm_start(&mut launch) else {
         return Ok((spawner.spawn(launch).await?, None));
     };
-    let (task, limits) = (launch.task.clone(), launch.limits.clone());
-    // The copies of a server belong to their tasks, and outlive it.
-    let server_launch = Launch { owns_descendants: false, ..launch.clone() };
-    let server = servers
-        .enter(&task, Recipe::new(spawner.clone(), &server_launch, plan, &folder.join("warm")));
-    let mut started = spawner.spawn(launch).await?;
-    if let Some(ready) = server.ready() {
-        let pid = started.pid.cast_signed();
-        let ended = async {
-            while Stat::of(pid).is_some_and(|stat| stat.is_alive()) {
-                sleep(END_POLL).await;
+
+    let task = launch.task.clone();
+    let cgroup = launch.cgroup.clone();
+    // Forks belong to their tasks and outlive the server.
+    let server_launch = LaunchSpec { owns_descendants: false, ..launch.clone() };
+    let server = servers.acquire(
+        &task,
+        ServerLaunchSpec::new(spawner.clone(), &server_launch, plan, &folder.join("warm")),
+    );
+
+    let mut process = spawner.spawn(launch).await?;
+    if let Some(endpoint) = server.ready_endpoint() {
+        let pid = process.pid.cast_signed();
+        let process_exit = async {
+            while ProcessStat::read(pid).is_some_and(|stat| stat.is_alive()) {
+                sleep(EXIT_POLL_INTERVAL).await;
             }
         };
-        let forked = tokio::select! {
-            forked = timeout(FORK_TIMEOUT, fork(&listener, started.pid, &ready, &server)) => {
-                forked.ok().and_then(Result::ok).flatten()
+        let fork_result = tokio::select! {
+            fork_result = timeout(FORK_TIMEOUT, request_fork(&listener, process.pid, &endpoint, &server)) => {
+                fork_result.ok().and_then(Result::ok).flatten()
             }
-            () = ended => None,
-            _ = async { kill.wait_for(Option::is_some).await.is_ok() } => None,
+            () = process_exit => None,
+            _ = async { kill_request.wait_for(Option::is_some).await.is_ok() } => None,
         };
-        // Without an answer, the process goes on cold.
-        if let Some((mut peer, pid, start_ticks)) = forked
-            && let Ok(record) = RankRecord::of(&task, pid, started.guard.0.descendants.clone())
+
+        // If the worker does not respond, the process starts cold.
+        if let Some((mut peer, pid, start_ticks)) = fork_result
+            && let Ok(record) =
+                RankRecord::for_child(&task, pid, process.guard.0.descendants.clone())
         {
-            follow(&mut started, (pid, start_ticks), record, &limits)?;
-            // If it has ended, its task ends as usual.
-            let _ = peer.say("go").await;
+            adopt_fork(&mut process, pid, start_ticks, record, &cgroup)?;
+            // A failed write means that the process has exited, and its task finishes normally.
+            let _ = peer.send_line("go").await;
         }
     }
-    let listening = tokio::spawn(listen(listener, started.pid, server));
-    Ok((started, Some(AbortOnDropHandle::new(listening))))
+
+    let listener_task = tokio::spawn(serve_process(listener, process.pid, server));
+    Ok((process, Some(AbortOnDropHandle::new(listener_task))))
 }
 
-/// Tells a user's program where to ask for a warm start, or why there is none.
-fn offer(launch: &mut Launch) -> Option<(UnixListener, ExecPlan)> {
+/// Gives a user program the address for requesting a warm start, or the reason why it must start
+/// cold.
+fn offer_warm_start(launch: &mut LaunchSpec) -> Option<(UnixListener, ExecPlan)> {
     let mut plan: ExecPlan = serde_json::from_slice(&launch.input).ok()?;
-    let given = [&launch.environment, &plan.environment];
-    let is_off = given.iter().filter_map(|it| it.get(COLD_VARIABLE)).any(|it| it != "0");
-    if is_off || plan.module.is_some() || plan.model.is_some() {
+    let environments = [&launch.environment, &plan.environment];
+    let is_disabled =
+        environments.iter().filter_map(|it| it.get(COLD_VARIABLE)).any(|it| it != "0");
+    if is_disabled || plan.module.is_some() || plan.model.is_some() {
         return None;
     }
-    if let Some(reason) = obstacle(&plan) {
+
+    if let Some(reason) = cold_start_reason(&plan) {
         if launch.task.generation.0 > 1 {
-            tell(launch, &mut plan, format!("cold {reason}"));
+            set_warm_variable(launch, &mut plan, format!("cold {reason}"));
         }
         return None;
     }
-    let (listener, address) = bind().ok()?;
-    tell(launch, &mut plan, format!("ask {address}"));
+
+    let (listener, address) = bind_abstract_socket().ok()?;
+    set_warm_variable(launch, &mut plan, format!("ask {address}"));
     Some((listener, plan))
 }
 
-/// Why a copy of another process cannot take the place of this one.
-fn obstacle(plan: &ExecPlan) -> Option<&'static str> {
+/// Returns the reason why a fork cannot replace this process, if any.
+fn cold_start_reason(plan: &ExecPlan) -> Option<&'static str> {
     if plan.container.is_some() {
         Some("each start has its own copy of the image")
     } else if plan.opt_ml.is_some() {
         Some("each start has its own /opt/ml")
     } else if plan.network.is_some() {
         Some("each start has its own network")
-    } else if plan.working.is_some() {
+    } else if plan.working_overlay.is_some() {
         Some("each start has its own working folder; --shared-folder allows a warm start")
     } else if !runs_python(&plan.argv) {
         Some("the command is not `python SCRIPT` or `python -m MODULE`, or it is a launcher")
@@ -128,23 +142,29 @@ fn obstacle(plan: &ExecPlan) -> Option<&'static str> {
     }
 }
 
-/// Whether this is a Python that loads `sitecustomize` and runs the program itself.
+/// Returns whether `argv` starts a Python interpreter that loads `sitecustomize` and runs the
+/// program without a launcher.
 fn runs_python(argv: &[String]) -> bool {
-    let mut words = argv.iter().map(String::as_str);
-    let name = words.next().and_then(|path| path.rsplit('/').next()?.strip_prefix("python"));
-    if !name.is_some_and(|version| version.chars().all(|it| it.is_ascii_digit() || it == '.')) {
+    let mut args = argv.iter().map(String::as_str);
+    let version_suffix =
+        args.next().and_then(|path| path.rsplit('/').next()?.strip_prefix("python"));
+    if !version_suffix
+        .is_some_and(|version| version.chars().all(|it| it.is_ascii_digit() || it == '.'))
+    {
         return false;
     }
-    while let Some(word) = words.next() {
-        let Some(options) = word.strip_prefix('-') else { return true };
+
+    while let Some(arg) = args.next() {
+        let Some(options) = arg.strip_prefix('-') else { return true };
         match options.trim_start_matches(|it| "bBOPqsu".contains(it)).split_at_checked(1) {
             None if !options.is_empty() => {}
-            Some(("W" | "X", "")) => _ = words.next(),
+            Some(("W" | "X", "")) => _ = args.next(),
             Some(("W" | "X", _)) => {}
             Some(("m", module)) => {
-                let module = if module.is_empty() { words.next() } else { Some(module) };
+                let module = if module.is_empty() { args.next() } else { Some(module) };
                 let launchers = ["torch.distributed.", "accelerate.", "deepspeed."];
-                return module.is_some_and(|it| !launchers.iter().any(|of| it.starts_with(of)));
+                return module
+                    .is_some_and(|it| !launchers.iter().any(|prefix| it.starts_with(prefix)));
             }
             _ => return false,
         }
@@ -152,71 +172,80 @@ fn runs_python(argv: &[String]) -> bool {
     false
 }
 
-/// Sets [`VARIABLE`] for the program.
-fn tell(launch: &mut Launch, plan: &mut ExecPlan, value: String) {
+/// Sets [`WARM_VARIABLE`] in the program's environment.
+fn set_warm_variable(launch: &mut LaunchSpec, plan: &mut ExecPlan, value: String) {
     if let Some(container) = &mut plan.container {
-        container.environment.insert(VARIABLE.into(), value.clone());
+        container.environment.insert(WARM_VARIABLE.into(), value.clone());
     }
     match plan.confinement {
-        Some(_) => plan.environment.insert(VARIABLE.into(), value),
-        None => launch.environment.insert(VARIABLE.into(), value),
+        Some(_) => plan.environment.insert(WARM_VARIABLE.into(), value),
+        None => launch.environment.insert(WARM_VARIABLE.into(), value),
     };
-    // Cannot fail: all keys are texts.
+
+    // Cannot fail, because all keys are strings.
     launch.input = serde_json::to_vec(plan).unwrap_or_default();
 }
 
-/// Lets a process ask the server for a copy, and returns the id and the `start_ticks` of that.
-async fn fork(
+/// Directs a process to the fork server. Returns the connection, and the fork's PID and
+/// `start_ticks`.
+async fn request_fork(
     listener: &UnixListener,
     pid: u32,
-    ready: &Ready,
-    server: &ServerUse,
-) -> io::Result<Option<(Peer, u32, u64)>> {
-    let mut peer = Peer::accept(listener, pid).await?;
-    peer.hear().await?;
-    peer.say(&format!("fork {} {} {}", ready.address, ready.pid, ready.secret)).await?;
-    let (word, rest) = peer.hear().await?;
-    if word == "stale" {
-        server.replace(ready);
+    endpoint: &ServerEndpoint,
+    server: &ServerLease,
+) -> io::Result<Option<(PeerConnection, u32, u64)>> {
+    let mut peer = PeerConnection::accept(listener, pid).await?;
+    peer.read_message().await?;
+    peer.send_line(&format!("fork {} {} {}", endpoint.address, endpoint.pid, endpoint.secret))
+        .await?;
+    let (command, payload) = peer.read_message().await?;
+    if command == "stale" {
+        server.invalidate(endpoint);
     }
-    // The worker will signal this group, so it must be a copy. A keeper is between it and the server.
-    let copy = |pid: u32| {
-        let own = Stat::of(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
-        let keeper = Stat::of(own.parent).filter(|stat| stat.parent == ready.pid.cast_signed())?;
-        let is_server = Stat::of(keeper.parent)?.start_ticks == ready.start_ticks;
-        is_server.then_some((peer, pid, own.start_ticks))
+
+    // The worker will signal this process group, so verify that it is a fork: a grandchild of the
+    // server.
+    let verify_fork = |pid: u32| {
+        let fork_stat =
+            ProcessStat::read(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
+        let parent_stat = ProcessStat::read(fork_stat.parent)
+            .filter(|stat| stat.parent == endpoint.pid.cast_signed())?;
+        let is_server = ProcessStat::read(parent_stat.parent)?.start_ticks == endpoint.start_ticks;
+        is_server.then_some((peer, pid, fork_stat.start_ticks))
     };
-    Ok(rest.parse().ok().and_then(copy))
+    Ok(payload.parse().ok().and_then(verify_fork))
 }
 
-/// Makes a copy the process that is limited, watched and signalled.
-fn follow(
-    started: &mut Started,
-    (pid, start_ticks): (u32, u64),
+/// Makes the fork the process that the worker limits, monitors and signals.
+fn adopt_fork(
+    process: &mut SpawnedProcess,
+    pid: u32,
+    start_ticks: u64,
     record: RankRecord,
-    limits: &TaskGroup,
+    cgroup: &TaskGroup,
 ) -> io::Result<()> {
-    limits.admit(pid)?;
-    started.guard.0.follow(pid, start_ticks);
-    (started.pid, started.record) = (pid, record);
+    cgroup.add_process_tree(pid)?;
+    process.guard.0.follow(pid, start_ticks);
+    process.pid = pid;
+    process.record = record;
     Ok(())
 }
 
-/// Answers a running process. It connects again for each line.
-async fn listen(listener: UnixListener, pid: u32, server: ServerUse) {
-    while let Ok(mut peer) = Peer::accept(&listener, pid).await {
-        let Ok((word, rest)) = peer.hear().await else { continue };
-        match word.as_str() {
-            "start" => drop(peer.say(&format!("cold {}", server.why_cold())).await),
-            "record" => server.record(rest),
-            "ban" => server.ban(rest),
+/// Handles messages from a running process, which reconnects for each line.
+async fn serve_process(listener: UnixListener, pid: u32, server: ServerLease) {
+    while let Ok(mut peer) = PeerConnection::accept(&listener, pid).await {
+        let Ok((command, payload)) = peer.read_message().await else { continue };
+        match command.as_str() {
+            "start" => drop(peer.send_line(&format!("cold {}", server.cold_start_reason())).await),
+            "record" => server.record(payload),
+            "ban" => server.ban(payload),
             _ => {}
         }
     }
 }
 
-/// A socket with a new abstract address, and that address.
-fn bind() -> io::Result<(UnixListener, String)> {
+/// Binds a socket to a new abstract address, and returns both.
+fn bind_abstract_socket() -> io::Result<(UnixListener, String)> {
     let address = format!("cohort-warm-{}", random_hex::<16>().map_err(io::Error::other)?);
     let listener =
         std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&address)?)?;
@@ -224,15 +253,16 @@ fn bind() -> io::Result<(UnixListener, String)> {
     Ok((UnixListener::from_std(listener)?, address))
 }
 
-/// The connection of a process.
-struct Peer {
+/// A line-based connection to a Python process.
+struct PeerConnection {
     stream: BufReader<UnixStream>,
-    /// The part of a line that has arrived.
+    /// The partial line received so far.
     line: Vec<u8>,
 }
 
-impl Peer {
-    /// Anybody can connect to an abstract address, so all but `pid` are turned away.
+impl PeerConnection {
+    /// Accepts a connection from `pid`. Others are dropped, because any process can connect to an
+    /// abstract address.
     async fn accept(listener: &UnixListener, pid: u32) -> io::Result<Self> {
         loop {
             let (stream, _) = listener.accept().await?;
@@ -242,17 +272,17 @@ impl Peer {
         }
     }
 
-    /// The first word of the next line, and the rest. Nothing is lost if this is cancelled.
-    async fn hear(&mut self) -> io::Result<(String, String)> {
-        let room = LINE_BYTES_MAX.saturating_sub(self.line.len() as u64);
-        (&mut self.stream).take(room).read_until(b'\n', &mut self.line).await?;
+    /// Reads a line and splits it into its first word and the rest. Cancel-safe.
+    async fn read_message(&mut self) -> io::Result<(String, String)> {
+        let remaining_bytes = MAX_LINE_BYTES.saturating_sub(self.line.len() as u64);
+        (&mut self.stream).take(remaining_bytes).read_until(b'\n', &mut self.line).await?;
         let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
         let line = line.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?;
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        Ok((word.to_owned(), rest.to_owned()))
+        let (command, payload) = line.split_once(' ').unwrap_or((line, ""));
+        Ok((command.to_owned(), payload.to_owned()))
     }
 
-    async fn say(&mut self, line: &str) -> io::Result<()> {
+    async fn send_line(&mut self, line: &str) -> io::Result<()> {
         self.stream.get_mut().write_all(format!("{line}\n").as_bytes()).await
     }
 }

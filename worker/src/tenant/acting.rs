@@ -1,8 +1,10 @@
-//! Threads of the worker that have the rights of a project's user, and its view of the files.
+//! Worker threads that act as a project's user, with that user's permissions and view of the file
+//! system.
 //!
-//! The worker restores, saves, reads and deletes files in folders where a program can put links at any moment. As root, it
-//! could be led to any file of the host. So all this work runs on a runtime whose threads are the user's. They must start
-//! no program, because their real user is still root.
+//! The worker restores, saves, reads and deletes files in folders where a program can create
+//! symlinks at any time. As root, the worker could be tricked into touching any host file, so this
+//! work runs on a runtime whose threads belong to the user. These threads must not spawn processes,
+//! because their real user ID is still root.
 
 #![allow(
     unsafe_code,
@@ -20,81 +22,94 @@ use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::jail::{Jail, User};
+use super::jail::{Jail, ProjectUser};
 
-/// Who works with the files of a task: by default the worker itself.
+/// The identity used to access a task's files. Defaults to the worker's own.
 #[derive(Clone, Default)]
-pub(crate) struct Acting(Option<Arc<Threads>>);
+pub(crate) struct FileIdentity(Option<Arc<UserRuntime>>);
 
-struct Threads {
+struct UserRuntime {
     jail: Jail,
     runtime: Handle,
-    /// That of the worker.
-    main: Handle,
-    _stop: DropGuard,
+    /// The worker's own runtime.
+    main_runtime: Handle,
+    _shutdown_guard: DropGuard,
 }
 
-impl Acting {
+impl FileIdentity {
     pub(crate) async fn start(jail: Jail) -> io::Result<Self> {
-        let entered = jail.clone();
-        let stop = CancellationToken::new();
-        let ((tell, told), stopped) = (oneshot::channel(), stop.clone());
-        // The runtime's further threads are started by this one, and inherit all that it has changed.
+        let stored_jail = jail.clone();
+        let shutdown = CancellationToken::new();
+        let (handle_sender, handle_receiver) = oneshot::channel();
+        let shutdown_signal = shutdown.clone();
+
+        // This thread spawns the runtime's other threads, which inherit its identity and mounts.
         std::thread::Builder::new().name("worker-user".into()).spawn(move || {
-            let changed = jail.enter(&[]).and_then(|()| {
-                act_as(&jail.user).map_err(|error| jail.refusal(&error.to_string()))
+            let switch_result = jail.enter(&[]).and_then(|()| {
+                set_thread_user(&jail.user).map_err(|error| jail.user_error(&error.to_string()))
             });
-            match changed.and_then(|()| Builder::new_current_thread().enable_all().build()) {
+            match switch_result.and_then(|()| Builder::new_current_thread().enable_all().build()) {
                 Ok(runtime) => {
-                    drop(tell.send(Ok(runtime.handle().clone())));
-                    runtime.block_on(stopped.cancelled());
+                    drop(handle_sender.send(Ok(runtime.handle().clone())));
+                    runtime.block_on(shutdown_signal.cancelled());
                     runtime.shutdown_background();
                 }
-                Err(error) => drop(tell.send(Err(error))),
+                Err(error) => drop(handle_sender.send(Err(error))),
             }
         })?;
-        let _stop = stop.drop_guard();
-        let runtime = told.await.map_err(io::Error::other)??;
-        Ok(Self(Some(Arc::new(Threads { jail: entered, runtime, main: Handle::current(), _stop }))))
+
+        let _shutdown_guard = shutdown.drop_guard();
+        let runtime = handle_receiver.await.map_err(io::Error::other)??;
+        Ok(Self(Some(Arc::new(UserRuntime {
+            jail: stored_jail,
+            runtime,
+            main_runtime: Handle::current(),
+            _shutdown_guard,
+        }))))
     }
 
-    /// The number of the user, unless that is the worker's own.
-    pub(crate) fn user(&self) -> Option<u32> {
-        self.0.as_ref().map(|threads| threads.jail.user.id)
+    /// Returns the user ID, or `None` for the worker's own identity.
+    pub(crate) fn uid(&self) -> Option<u32> {
+        self.0.as_ref().map(|user_runtime| user_runtime.jail.user.id)
     }
 
-    /// What [`Self::start`] needs to act as the same user again.
+    /// Returns the jail that [`Self::start`] needs to act as the same user again.
     pub(crate) fn jail(&self) -> Option<Jail> {
-        self.0.as_ref().map(|threads| threads.jail.clone())
+        self.0.as_ref().map(|user_runtime| user_runtime.jail.clone())
     }
 
-    /// The store, for work that runs here.
+    /// Returns a store handle for futures that run under this identity.
     pub(crate) fn store(&self, store: &Store) -> Store {
-        self.0.as_ref().map_or_else(|| store.clone(), |it| store.on_runtime(it.main.clone()))
+        self.0
+            .as_ref()
+            .map_or_else(|| store.clone(), |it| store.on_runtime(it.main_runtime.clone()))
     }
 
-    /// Runs a future, and the tasks and threads that it starts.
+    /// Runs a future under this identity, including any tasks and threads that it spawns.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> T {
-        let Some(threads) = &self.0 else { return work.await };
-        match AbortOnDropHandle::new(threads.runtime.spawn(work)).await {
-            Ok(done) => done,
+        let Some(user_runtime) = &self.0 else { return work.await };
+        match AbortOnDropHandle::new(user_runtime.runtime.spawn(work)).await {
+            Ok(output) => output,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // Cannot happen: the runtime lives as long as `self`.
+            // Unreachable: the runtime lives as long as `self`.
             Err(_) => std::future::pending().await,
         }
     }
 }
 
-/// Changes the effective user of this thread only. With another real user, the user's programs could kill the worker.
-fn act_as(user: &User) -> Result<(), Errno> {
-    let (same, id, group): (c_long, _, _) = (-1, c_long::from(user.id), c_long::from(user.group));
-    // SAFETY: the first call reads as many numbers as `groups` has. The others take only numbers.
+/// Changes the effective user of this thread only. Changing the real user would let the user's
+/// programs kill the worker.
+fn set_thread_user(user: &ProjectUser) -> Result<(), Errno> {
+    let unchanged: c_long = -1;
+    let uid = c_long::from(user.id);
+    let gid = c_long::from(user.group);
+    // SAFETY: the first call reads exactly `groups.len()` IDs. The other calls take only integers.
     unsafe {
         Errno::result(libc::syscall(libc::SYS_setgroups, user.groups.len(), user.groups.as_ptr()))?;
-        Errno::result(libc::syscall(libc::SYS_setresgid, same, group, same))?;
-        Errno::result(libc::syscall(libc::SYS_setresuid, same, id, same)).map(drop)
+        Errno::result(libc::syscall(libc::SYS_setresgid, unchanged, gid, unchanged))?;
+        Errno::result(libc::syscall(libc::SYS_setresuid, unchanged, uid, unchanged)).map(drop)
     }
 }

@@ -1,5 +1,6 @@
-//! What `--strict` adds to the jail of a task: its project's own loopback, no metadata service, and limits of processes,
-//! shared memory and disk. A worker that cannot do all this serves at most one project.
+//! A *fence* is the isolation that `--strict` adds to a task's jail: a private loopback for the
+//! project, no access to the cloud metadata service, and limits on processes, shared memory and
+//! disk. A worker that cannot enforce all of these serves at most one project.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,190 +8,220 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, Weak};
 
 use api::config::WorkerSection;
-use api::protocol::tenant::{Isolation, Tenant};
+use api::protocol::tenant::{IsolationSupport, Tenant};
 use api::{Name, lock};
 use axum::http::Uri;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 
-use super::disk::{DiskUse, Disks};
+use super::disk::{DiskLease, DiskQuotas};
 use super::is_inherited;
 use super::jail::Jail;
-use super::memory::{MemoryUse, remove_unused};
+use super::memory::{SharedMemoryLease, remove_unused};
 use crate::exec::namespace::is_real_root;
-use crate::host::cgroup::{Fence, processes_max};
+use crate::host::cgroup::{ProjectGroup, max_processes};
+use crate::tasks::context::WorkerContext;
 use crate::tasks::run_folder::RunFolders;
-use crate::tasks::surroundings::Surroundings;
 
-/// The shared memory of a project if the host's memory is unknown. To the kernel, 0 means no limit.
-const MEMORY_MIN: u64 = 64 << 20;
+/// A project's shared memory limit if the host's memory is unknown. The kernel would treat 0 as
+/// unlimited.
+const MIN_SHM_BYTES: u64 = 64 << 20;
 
 /// The fences of a worker's projects.
 #[derive(Default)]
-pub(crate) struct Fences {
-    pub(crate) isolation: Isolation,
+pub(crate) struct ProjectFences {
+    pub(crate) isolation: IsolationSupport,
     pub(crate) settings: WorkerSection,
-    /// By the user. One lasts while its project has processes here.
-    made: Mutex<BTreeMap<u32, Weak<Fence>>>,
-    /// The addresses of hosts and ports, so that only the first task waits for a name server.
-    resolved: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
-    disks: Option<Arc<Disks>>,
-    /// That of the one project of a worker that is root but has no fences. It stays until the worker ends.
-    memory: Mutex<BTreeMap<String, MemoryUse>>,
+    /// Each fence lives as long as its project has processes on this host.
+    fences_by_uid: Mutex<BTreeMap<u32, Weak<ProjectGroup>>>,
+    /// Resolved `HOST:PORT` strings, so that only the first task waits for DNS.
+    dns_cache: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
+    disk_quotas: Option<Arc<DiskQuotas>>,
+    /// The shared memory of the single project on a root worker that cannot create fences. Held
+    /// until the worker exits.
+    unfenced_shm: Mutex<BTreeMap<String, SharedMemoryLease>>,
 }
 
-/// What a task holds while it runs.
-pub(crate) struct Fenced {
-    pub(crate) fence: Arc<Fence>,
-    pub(crate) disk: DiskUse,
+/// The fence and disk quota that a task holds while it runs.
+pub(crate) struct FenceLease {
+    pub(crate) fence: Arc<ProjectGroup>,
+    pub(crate) disk: DiskLease,
 }
 
-impl Fences {
+impl ProjectFences {
     pub(crate) fn new(settings: &WorkerSection, folders: Arc<RunFolders>) -> Self {
-        // A worker that was killed may have left some. Most hosts have none.
+        // A killed worker may have left shared memory mounts behind. Most hosts have none.
         let _ = remove_unused();
-        let obstacle = probe(settings.project.is_some()).err();
-        let isolation = Isolation {
+
+        let obstacle = check_can_confine(settings.project.is_some()).err();
+        let isolation = IsolationSupport {
             can_confine: obstacle.is_none(),
-            obstacle: obstacle.unwrap_or_default(),
+            unsupported_reason: obstacle.unwrap_or_default(),
             project: settings.project.as_ref().map(Name::to_string),
         };
-        let disks = Some(Arc::new(Disks::new(folders, settings.project_disk)));
-        Self { isolation, settings: settings.clone(), disks, ..Self::default() }
+        let disk_quotas = Some(Arc::new(DiskQuotas::new(folders, settings.project_disk)));
+        Self { isolation, settings: settings.clone(), disk_quotas, ..Self::default() }
     }
 
-    /// `None`: the task needs no fence. It waits while its project's files are being deleted.
+    /// Admits a task, waiting while its project's files are being deleted. Returns `None` if the
+    /// task needs no fence.
     pub(crate) async fn admit(
-        shared: Arc<Surroundings>,
+        context: Arc<WorkerContext>,
         tenant: Tenant,
         jail: Option<Jail>,
         workload: Name,
-        only_cleans: bool,
-    ) -> io::Result<Option<Fenced>> {
-        let Self { isolation, disks, .. } = &shared.fences;
+        is_cleanup_only: bool,
+    ) -> io::Result<Option<FenceLease>> {
+        let Self { isolation, disk_quotas, .. } = &context.fences;
         if !tenant.is_strict {
             return Ok(None);
         }
-        // The leader may have placed it before `--strict`.
-        if !isolation.serves(&tenant.project) {
-            return Err(io::Error::other(format!("its worker {}", isolation.limit())));
+
+        // The leader may have scheduled the task before `--strict` was enabled.
+        if !isolation.serves_project(&tenant.project) {
+            return Err(io::Error::other(format!(
+                "its worker {}",
+                isolation.describe_restriction()
+            )));
         }
         if !isolation.can_confine {
             if let Some(jail) = jail {
-                let memory = shared.fences.memory_of(&jail, &shared)?;
-                lock(&shared.fences.memory).insert(jail.memory_name(), memory);
+                let shm_lease = context.fences.acquire_shm(&jail, &context)?;
+                lock(&context.fences.unfenced_shm).insert(jail.shm_name(), shm_lease);
             }
             return Ok(None);
         }
-        let (Some(jail), Some(disks)) = (jail, disks.clone()) else {
+
+        let (Some(jail), Some(disk_quotas)) = (jail, disk_quotas.clone()) else {
             return Err(io::Error::other(
                 "cannot confine it: its project has no user on this host",
             ));
         };
-        let disk = disks.admit(&jail.home(), workload, only_cleans).await?;
+
+        let disk = disk_quotas.admit(&jail.home(), workload, is_cleanup_only).await?;
         let fence = tokio::task::spawn_blocking(move || {
-            shared.fences.of(&jail, &tenant, disks.limit()?, &shared)
+            context.fences.get_or_create_fence(&jail, &tenant, disk_quotas.limit()?, &context)
         });
-        Ok(Some(Fenced { fence: fence.await.map_err(io::Error::other)??, disk }))
+        Ok(Some(FenceLease { fence: fence.await.map_err(io::Error::other)??, disk }))
     }
 
-    fn memory_of(&self, jail: &Jail, shared: &Surroundings) -> io::Result<MemoryUse> {
-        let usual = shared.resources.memory.0 / 4;
-        let bytes = self.settings.project_shm.map_or(usual.max(MEMORY_MIN), |it| it.0);
-        MemoryUse::new(&jail.memory_name(), bytes).map_err(|error| {
+    fn acquire_shm(&self, jail: &Jail, context: &WorkerContext) -> io::Result<SharedMemoryLease> {
+        let default_bytes = context.resources.memory.0 / 4;
+        let bytes = self.settings.project_shm.map_or(default_bytes.max(MIN_SHM_BYTES), |it| it.0);
+        SharedMemoryLease::new(&jail.shm_name(), bytes).map_err(|error| {
             io::Error::other(format!(
                 "cannot give the project its own /dev/shm: {error}; a worker that is root needs the capability SYS_ADMIN"
             ))
         })
     }
 
-    fn of(
+    fn get_or_create_fence(
         &self,
         jail: &Jail,
         tenant: &Tenant,
-        file_bytes: u64,
-        shared: &Surroundings,
-    ) -> io::Result<Arc<Fence>> {
-        let (user, open) = (jail.user.id, self.open(tenant, shared));
-        let mut made = lock(&self.made);
-        if let Some(fence) = made.get(&user).and_then(Weak::upgrade) {
+        max_file_bytes: u64,
+        context: &WorkerContext,
+    ) -> io::Result<Arc<ProjectGroup>> {
+        let user = jail.user.id;
+        let allowed_addresses = self.allowed_addresses(tenant, context);
+        let mut fences_by_uid = lock(&self.fences_by_uid);
+        if let Some(fence) = fences_by_uid.get(&user).and_then(Weak::upgrade) {
             return Ok(fence);
         }
-        let processes = self
+
+        let process_limit = self
             .settings
             .project_processes
-            .map_or_else(|| processes_max() / 2, |it| it.get().into());
-        let made_now = Fence::new(&shared.control_groups, user, &open, (processes, file_bytes));
-        let mut fence = made_now.map_err(|error| {
+            .map_or_else(|| max_processes() / 2, |it| it.get().into());
+        let new_fence = ProjectGroup::new(
+            &context.control_groups,
+            user,
+            &allowed_addresses,
+            (process_limit, max_file_bytes),
+        );
+        let mut fence = new_fence.map_err(|error| {
             io::Error::other(format!(
                 "cannot give the project its own loopback: {error}; allow the worker to load BPF programs and to create \
                  control groups, or start it with --project"
             ))
         })?;
-        // The server for warm restarts has it mounted, and outlives the tasks.
-        fence.keep(self.memory_of(jail, shared)?);
+
+        // The fence holds the shared memory, because the fork server for warm restarts has it
+        // mounted and outlives the tasks.
+        fence.hold_guard(self.acquire_shm(jail, context)?);
         let fence = Arc::new(fence);
-        made.insert(user, Arc::downgrade(&fence));
+        fences_by_uid.insert(user, Arc::downgrade(&fence));
         Ok(fence)
     }
 
-    /// What the worker itself tells tasks to use, and what the administrator has opened.
-    fn open(&self, tenant: &Tenant, shared: &Surroundings) -> Vec<SocketAddr> {
+    /// Returns the addresses that tasks may reach: those the worker gives them, and those the
+    /// administrator allowed.
+    fn allowed_addresses(&self, tenant: &Tenant, context: &WorkerContext) -> Vec<SocketAddr> {
         // `NO_PROXY` often names the metadata service.
-        let is_passed_on = |name: &str| {
+        let is_forwarded = |name: &str| {
             !name.eq_ignore_ascii_case("NO_PROXY")
                 && (is_inherited(name) || name.starts_with("AWS_ENDPOINT_URL"))
         };
         let variables =
-            std::env::vars_os().filter(|(name, _)| is_passed_on(&name.to_string_lossy()));
+            std::env::vars_os().filter(|(name, _)| is_forwarded(&name.to_string_lossy()));
         let variables = Vec::from_iter(variables.filter_map(|(_, value)| value.into_string().ok()));
-        let mut store = shared.store.clone();
-        store::settle_s3(&mut store);
-        let own = [&shared.tracking_url, &tenant.url, &store.s3.endpoint, &store.gcs.endpoint];
-        let tunnel = shared.access.tunnel.as_ref().map(|tunnel| &tunnel.url);
-        let urls = own.into_iter().chain([&store.azure.endpoint]).chain(tunnel).chain(&variables);
+
+        let mut store = context.store.clone();
+        store::resolve_s3_config(&mut store);
+        let service_urls =
+            [&context.tracking_url, &tenant.url, &store.s3.endpoint, &store.gcs.endpoint];
+        let tunnel = context.app_access.tunnel.as_ref().map(|tunnel| &tunnel.url);
+        let urls =
+            service_urls.into_iter().chain([&store.azure.endpoint]).chain(tunnel).chain(&variables);
         let names = urls.flat_map(|text| text.split_whitespace()).filter_map(host_and_port);
-        let coordinators = shared.access.coordinators().into_iter().map(|it| it.to_string());
+        let coordinators = context.app_access.coordinators().into_iter().map(|it| it.to_string());
+
         let resolve = |name: String| {
-            let mut resolved = lock(&self.resolved);
-            let found = resolved.entry(name).or_insert_with_key(|name| {
+            let mut dns_cache = lock(&self.dns_cache);
+            let addresses = dns_cache.entry(name).or_insert_with_key(|name| {
                 name.to_socket_addrs().into_iter().flatten().filter(|it| it.port() > 0).collect()
             });
-            found.clone()
+            addresses.clone()
         };
-        let found = names.chain(coordinators).flat_map(resolve);
-        found.chain(self.settings.reachable.iter().copied()).collect()
+        let addresses = names.chain(coordinators).flat_map(resolve);
+        addresses.chain(self.settings.reachable.iter().copied()).collect()
     }
 }
 
-/// Why this worker cannot confine tasks. `is_dedicated`: whether it has a project, whose tasks it also runs if it cannot.
-fn probe(is_dedicated: bool) -> Result<(), String> {
+/// Checks that this worker can confine tasks, and returns the reason if not. `is_dedicated` means
+/// that the worker belongs to one project, whose tasks it runs even without confinement.
+fn check_can_confine(is_dedicated: bool) -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("it is not root".into());
     }
-    let trial = std::thread::Builder::new()
+
+    let probe_thread = std::thread::Builder::new()
         .spawn(|| unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).is_ok());
-    if !trial.is_ok_and(|thread| thread.join().unwrap_or(false)) {
+    if !probe_thread.is_ok_and(|thread| thread.join().unwrap_or(false)) {
         return Err("it lacks the capability SYS_ADMIN".into());
     }
-    Fence::probe()?;
+
+    ProjectGroup::check_host_support()?;
     if !is_real_root() {
         return Err("it is root only in a user namespace".into());
     }
-    // Hosts audit the system call `bpf`, and some kill a service for it. Most clusters never need it.
-    if is_dedicated { Fence::try_filter() } else { Ok(()) }
+
+    // Some hosts audit the `bpf` system call or kill services that use it, and most clusters never
+    // need it.
+    if is_dedicated { ProjectGroup::check_bpf_support() } else { Ok(()) }
 }
 
-/// `HOST:PORT` of a URL. One of uv's indexes can begin with `NAME=`, and a proxy needs no scheme.
+/// Extracts `HOST:PORT` from a URL. A uv index may start with `NAME=`, and a proxy may omit the
+/// scheme.
 fn host_and_port(text: &str) -> Option<String> {
-    let named = text.split_once('=').filter(|(name, _)| !name.contains('/'));
-    let uri: Uri = named.map_or(text, |(_, url)| url).parse().ok()?;
-    let usual = match uri.scheme_str() {
+    let name_and_url = text.split_once('=').filter(|(name, _)| !name.contains('/'));
+    let uri: Uri = name_and_url.map_or(text, |(_, url)| url).parse().ok()?;
+    let default_port = match uri.scheme_str() {
         Some("http") => Some(80),
         Some("https") => Some(443),
         _ => None,
     };
-    Some(format!("{}:{}", uri.host()?, uri.port_u16().or(usual)?))
+    Some(format!("{}:{}", uri.host()?, uri.port_u16().or(default_port)?))
 }
 
 #[cfg(test)]

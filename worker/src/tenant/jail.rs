@@ -1,16 +1,16 @@
-//! The user of a project on a worker that is root, and the files that it sees.
+//! A *jail* is the Unix user that runs a project's tasks on a root worker, together with its view of the file system.
 //!
 //! ```text
-//! runs/ID               the user's: the folder of one command
-//! projects/NAME/home    the user's: its caches of packages and images
-//! projects/NAME/built-in   the user's, but only our own ranks and replicas see it: their copies of data
-//! projects/NAME/…       the worker's: models, and the lists of users and groups
+//! runs/ID                  owned by the user: one command's folder
+//! projects/NAME/home       owned by the user: package and image caches
+//! projects/NAME/built-in   owned by the user, visible only to built-in ranks and replicas: their data copies
+//! projects/NAME/…          owned by the worker: models, and the `passwd` and `group` files
 //! ```
 //!
-//! A project that has the name of a removed one is `NAME.TIME` here, so it gets another home and another number.
+//! A project that reuses a removed project's name is `NAME.TIME` here, so it gets a new home and a new UID.
 //!
-//! The worker's folder is closed to all users. So a mount namespace covers it with an empty folder, and shows there only
-//! what the task needs. It also covers the cluster's secrets and the folders of other projects.
+//! No user may enter the worker's folder. A mount namespace masks it with an empty folder and bind-mounts only what the
+//! task needs. The cluster's secrets and other projects' folders are masked too.
 
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -31,91 +31,102 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use store::reach::without_links;
+use store::access_scope::resolve_symlinks;
 
-use super::private::{Temporary, replaced};
+use super::private::{TempDirs, replaced_folder_error};
 use super::{memory, secret_folders};
-use crate::exec::container::delete_changes;
-use crate::exec::namespace::{bind, mounts_in, protect};
+use crate::exec::container::force_remove_dir;
+use crate::exec::namespace::{bind_mount, make_read_only, mounts_in};
 use crate::exec::subprocess;
 use crate::host::folder::write_durably;
-use crate::paths::descriptor;
+use crate::paths::fd_path;
 
-/// Users without an account get one of 2^28 numbers from here. Those of containers end below, and those that systemd
-/// reserves begin above.
-const FIRST_ID: u32 = 0x7000_0000;
-const IDS: u32 = 0x0fff_0000;
-/// The group of our own ranks, which no project has.
-pub(super) const RANKS_GROUP: u32 = FIRST_ID + IDS;
-/// With these sockets, processes share a GPU.
-const GPU_SERVICE: &str = "/tmp/nvidia-mps";
-/// The lists in `/etc` that get a line for such a user. Many programs look up their own name.
-const LISTS: [&str; 2] = ["passwd", "group"];
+/// Users without a host account get one of about 2^28 UIDs starting here: above the container range
+/// and below systemd's reserved range.
+const FIRST_UID: u32 = 0x7000_0000;
+const UID_COUNT: u32 = 0x0fff_0000;
+/// The GID of built-in ranks. No project uses it.
+pub(super) const RANKS_GROUP: u32 = FIRST_UID + UID_COUNT;
+/// Holds the sockets through which processes share a GPU (NVIDIA MPS).
+const MPS_SOCKET_DIR: &str = "/tmp/nvidia-mps";
+/// The files in `/etc` that get an entry for a user without an account, because many programs look
+/// up their own user name.
+const ACCOUNT_FILES: [&str; 2] = ["passwd", "group"];
 
-/// Tasks of one project start at the same time.
-static PREPARING: Mutex<()> = Mutex::new(());
+/// Serializes preparation, because a project's tasks can start concurrently.
+static PREPARE_LOCK: Mutex<()> = Mutex::new(());
 
-/// Who runs the programs of a project.
+/// The Unix user that runs a project's programs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct User {
+pub(crate) struct ProjectUser {
     pub(crate) name: String,
     pub(crate) id: u32,
     pub(crate) group: u32,
     pub(crate) groups: Vec<u32>,
-    /// Whether the host knows it.
+    /// Whether the user has an account on the host.
     has_account: bool,
 }
 
-/// A user, and what it sees while it works for one command.
+/// A project's user, and the files visible to it while it runs one command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Jail {
-    pub(crate) user: User,
-    /// The folder of the project.
-    own: PathBuf,
-    /// That of the command.
-    run: PathBuf,
-    /// That of the store.
-    pub(crate) store: Option<PathBuf>,
-    /// The folders of the host that the project may read.
-    folders: Vec<PathBuf>,
+    pub(crate) user: ProjectUser,
+    #[serde(rename = "own")]
+    project_dir: PathBuf,
+    /// The command's folder.
+    #[serde(rename = "run")]
+    run_dir: PathBuf,
+    /// The store's folder, if the store is local.
+    #[serde(rename = "store")]
+    pub(crate) store_dir: Option<PathBuf>,
+    /// The host folders that the project may read.
+    #[serde(rename = "folders")]
+    readable_folders: Vec<PathBuf>,
     /// The cluster's own files and folders on this host.
     #[serde(default)]
-    pub(super) secrets: Vec<PathBuf>,
-    /// Backups and former stores, and the folders of other projects.
-    pub(super) hidden: Vec<PathBuf>,
-    /// The folders of the user that it sees.
-    pub(super) writable: Vec<PathBuf>,
-    /// Given if roles are strict.
-    temporary: Option<Temporary>,
+    #[serde(rename = "secrets")]
+    pub(super) secret_paths: Vec<PathBuf>,
+    /// Backups, previous stores, and other projects' folders.
+    #[serde(rename = "hidden")]
+    pub(super) hidden_paths: Vec<PathBuf>,
+    /// The user-owned folders that are visible in the jail.
+    #[serde(rename = "writable")]
+    pub(super) writable_folders: Vec<PathBuf>,
+    /// Set if roles are strict.
+    #[serde(rename = "temporary")]
+    temp_dirs: Option<TempDirs>,
 }
 
-/// A file or folder that was opened before anything was covered.
-struct Shown {
-    opened: File,
-    /// Without links.
-    real: PathBuf,
-    given: PathBuf,
+/// A file or folder to expose in the jail, opened before anything is masked.
+struct BindSource {
+    file: File,
+    /// The path with symlinks resolved.
+    real_path: PathBuf,
+    requested_path: PathBuf,
     is_writable: bool,
 }
 
-impl User {
-    /// The account `cohort-PROJECT` if the host has one, and else a number that follows from the name of its `folder`.
-    fn of(project: &str, folder: &str) -> Self {
+impl ProjectUser {
+    /// Returns the host account `cohort-PROJECT` if it exists, or else a user whose UID is derived
+    /// from `folder`.
+    fn for_project(project: &str, folder: &str) -> Self {
         let name = format!("cohort-{project}");
         let account = nix::unistd::User::from_name(&name).ok().flatten();
         if let Some(account) = account.filter(|account| !account.uid.is_root()) {
             let groups =
                 CString::new(&*name).ok().and_then(|name| getgrouplist(&name, account.gid).ok());
             let groups = groups.into_iter().flatten().map(Gid::as_raw).collect();
-            let (id, group) = (account.uid.as_raw(), account.gid.as_raw());
+            let id = account.uid.as_raw();
+            let group = account.gid.as_raw();
             return Self { name, id, group, groups, has_account: true };
         }
+
         let hash = Sha256::digest(folder);
-        let id = FIRST_ID + u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]) % IDS;
+        let id = FIRST_UID + u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]) % UID_COUNT;
         Self { name, id, group: id, groups: vec![id], has_account: false }
     }
 
-    /// Whether it may use what is in a folder.
+    /// Returns whether the user has search permission on a folder.
     fn may_enter(&self, folder: &Metadata) -> bool {
         let bit = match folder.uid() == self.id {
             true => 0o100,
@@ -125,8 +136,8 @@ impl User {
         folder.mode() & bit != 0
     }
 
-    /// Makes this process the user's, for good.
-    pub(crate) fn assume(&self) -> io::Result<()> {
+    /// Permanently switches this process to the user.
+    pub(crate) fn switch_process_to(&self) -> io::Result<()> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups)?;
         setgid(Gid::from_raw(self.group))?;
@@ -135,122 +146,137 @@ impl User {
 }
 
 impl Jail {
-    /// `run`: the folder of the command. `secrets`: the files and folders of the cluster on this host.
+    /// Creates the jail for the command in `run_dir`. `secret_paths` lists the cluster's own files
+    /// and folders on this host.
     pub(super) fn new(
         tenant: &Tenant,
-        run: PathBuf,
-        store: Option<&Path>,
-        secrets: Vec<PathBuf>,
+        run_dir: PathBuf,
+        store_dir: Option<&Path>,
+        secret_paths: Vec<PathBuf>,
     ) -> Self {
-        let worker = run.ancestors().nth(2).unwrap_or(&run);
-        let is_foreign =
-            |other: &&PathBuf| !tenant.folders.iter().any(|own| other.starts_with(own));
-        let others = tenant.other_folders.iter().filter(is_foreign).cloned();
-        let closed = tenant.closed.iter().filter_map(|it| it.strip_prefix("file://"));
+        let worker_dir = run_dir.ancestors().nth(2).unwrap_or(&run_dir);
+        let is_foreign = |other: &&PathBuf| {
+            !tenant.folders.iter().any(|project_folder| other.starts_with(project_folder))
+        };
+        let foreign_folders = tenant.other_folders.iter().filter(is_foreign).cloned();
+        let denied_paths = tenant.denied_uris.iter().filter_map(|it| it.strip_prefix("file://"));
+
         let folder = match tenant.removed_ms {
             0 => tenant.project.clone(),
             ms => format!("{}.{ms}", tenant.project),
         };
-        let (user, own) =
-            (User::of(&tenant.project, &folder), worker.join("projects").join(&folder));
-        let memory = memory::folder(&memory_name(&own, &user)).join("programs");
+        let user = ProjectUser::for_project(&tenant.project, &folder);
+        let project_dir = worker_dir.join("projects").join(&folder);
+        let shm_dir = memory::mount_point(&shm_name(&project_dir, &user)).join("programs");
+
         Self {
-            writable: vec![own.join("home"), run.clone()],
-            temporary: tenant.is_strict.then(|| Temporary { folder: run.clone(), memory }),
+            writable_folders: vec![project_dir.join("home"), run_dir.clone()],
+            temp_dirs: tenant.is_strict.then(|| TempDirs { disk_dir: run_dir.clone(), shm_dir }),
             user,
-            own,
-            store: store.map(Path::to_owned),
-            folders: tenant.folders.clone(),
-            secrets,
-            hidden: others.chain(closed.map(PathBuf::from)).collect(),
-            run,
+            project_dir,
+            store_dir: store_dir.map(Path::to_owned),
+            readable_folders: tenant.folders.clone(),
+            secret_paths,
+            hidden_paths: foreign_folders.chain(denied_paths.map(PathBuf::from)).collect(),
+            run_dir,
         }
     }
 
-    /// The same user for one of our own ranks or replicas. It shares no folder with the project's programs.
+    /// Returns a jail with the same user for a built-in rank or replica. It shares no folder with
+    /// the project's programs.
     pub(super) fn for_built_in(&self, task: &TaskId) -> Self {
-        let own = |it: &Temporary| Temporary {
-            folder: self.many(task),
-            memory: it.memory.with_file_name("built-in"),
+        let built_in_temp_dirs = |it: &TempDirs| TempDirs {
+            disk_dir: self.task_temp_dir(task),
+            shm_dir: it.shm_dir.with_file_name("built-in"),
         };
-        let temporary = self.temporary.as_ref().map(own);
-        Self { writable: vec![self.built_in()], temporary, ..self.clone() }
+        let temp_dirs = self.temp_dirs.as_ref().map(built_in_temp_dirs);
+        Self { writable_folders: vec![self.built_in_home()], temp_dirs, ..self.clone() }
     }
 
-    /// The same user for reading the files of a task that is gone, along with the project's shared memory.
-    pub(crate) fn without_temporary(self) -> Self {
-        Self { temporary: None, ..self }
+    /// Drops the temporary folders, for reading a finished task's files after the project's shared
+    /// memory is gone.
+    pub(crate) fn without_temp_dirs(self) -> Self {
+        Self { temp_dirs: None, ..self }
     }
 
-    /// The home of these processes.
-    pub(super) fn built_in(&self) -> PathBuf {
-        self.own.join("built-in")
+    /// Returns the home folder of built-in ranks and replicas.
+    pub(super) fn built_in_home(&self) -> PathBuf {
+        self.project_dir.join("built-in")
     }
 
-    /// Whether it has its own temporary folders, and must see only its own processes.
+    /// Returns whether the jail has its own temporary folders and must see only its own processes.
     pub(crate) fn is_private(&self) -> bool {
-        self.temporary.is_some()
+        self.temp_dirs.is_some()
     }
 
-    /// What the project's shared memory is called on this host.
-    pub(super) fn memory_name(&self) -> String {
-        memory_name(&self.own, &self.user)
+    /// Returns the name of the project's shared memory on this host.
+    pub(super) fn shm_name(&self) -> String {
+        shm_name(&self.project_dir, &self.user)
     }
 
     pub(crate) fn home(&self) -> PathBuf {
-        self.own.join("home")
+        self.project_dir.join("home")
     }
 
-    /// Where the worker keeps the project's models. The user must not be able to put links there.
-    pub(crate) fn models(&self) -> PathBuf {
-        self.own.join("models")
+    /// Returns the folder for the project's models. The user must not be able to create symlinks
+    /// there.
+    pub(crate) fn models_dir(&self) -> PathBuf {
+        self.project_dir.join("models")
     }
 
-    /// The same for what one of our own processes has until it ends, such as the many models of a replica.
-    pub(crate) fn many(&self, task: &TaskId) -> PathBuf {
-        self.own.join(format!("many/{}.{}.{}", task.workload, task.generation, task.rank))
+    /// Returns the folder for files that last only as long as a built-in task, such as a
+    /// multi-model replica's models. The user must not be able to create symlinks there.
+    pub(crate) fn task_temp_dir(&self, task: &TaskId) -> PathBuf {
+        self.project_dir.join(format!("many/{}.{}.{}", task.workload, task.generation, task.rank))
     }
 
-    /// Makes the folders of the user, and closes that of the store.
+    /// Creates the user's folders and denies it access to the store folder.
     pub(super) fn prepare(&self) -> io::Result<()> {
-        let _alone = lock(&PREPARING);
-        self.store.as_deref().map(|store| self.close(store)).transpose()?;
+        let _prepare_guard = lock(&PREPARE_LOCK);
+        self.store_dir.as_deref().map(|store_dir| self.restrict_store(store_dir)).transpose()?;
+
         let mut projects =
-            fs::read_dir(self.own.with_file_name("")).into_iter().flatten().flatten();
-        let is_ours = |path: PathBuf| path.metadata().is_ok_and(|it| it.uid() == self.user.id);
+            fs::read_dir(self.project_dir.with_file_name("")).into_iter().flatten().flatten();
+        let is_owned_by_user =
+            |path: PathBuf| path.metadata().is_ok_and(|it| it.uid() == self.user.id);
         // An earlier project of this name may have had the same account.
-        let is_other = |path: PathBuf| path.file_stem() != self.own.file_stem();
-        if let Some(other) =
-            projects.find(|it| is_other(it.path()) && is_ours(it.path().join("home")))
+        let is_other_project = |path: PathBuf| path.file_stem() != self.project_dir.file_stem();
+        if let Some(other) = projects
+            .find(|it| is_other_project(it.path()) && is_owned_by_user(it.path().join("home")))
         {
             let other = other.file_name().display().to_string();
-            return Err(
-                self.refusal(&format!("project `{other}` has the same number, {}", self.user.id))
-            );
+            return Err(self
+                .user_error(&format!("project `{other}` has the same number, {}", self.user.id)));
         }
-        // The owner of the home tells which project has this number.
-        for folder in self.writable.iter().cloned().chain([self.home()]) {
+
+        // The home's owner records which project uses this UID.
+        for folder in self.writable_folders.iter().cloned().chain([self.home()]) {
             DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-            // It may be from before roles were on.
-            if !is_ours(folder.clone()) {
-                // It can have hard links to data, which must keep their owner.
-                delete_changes(&folder.join("changes"))?;
-                give(&folder, &self.user).map_err(|error| self.refusal(&error.to_string()))?;
+            // The folder may predate enabling roles.
+            if !is_owned_by_user(folder.clone()) {
+                // `changes` can contain hard links to data, whose owner must not change.
+                force_remove_dir(&folder.join("changes"))?;
+                chown_recursive(&folder, &self.user)
+                    .map_err(|error| self.user_error(&error.to_string()))?;
             }
         }
-        if self.writable.contains(&self.run) {
-            // The folders that were used last are not removed.
-            File::open(&self.run)?.set_modified(SystemTime::now())?;
+
+        if self.writable_folders.contains(&self.run_dir) {
+            // Touch the folder, because cleanup spares the most recently used ones.
+            File::open(&self.run_dir)?.set_modified(SystemTime::now())?;
         }
-        self.temporary.as_ref().map(Temporary::prepare).transpose()?;
-        let User { name, id, has_account, .. } = &self.user;
+        self.temp_dirs.as_ref().map(TempDirs::prepare).transpose()?;
+
+        let ProjectUser { name, id, has_account, .. } = &self.user;
         let lines = [
             format!("{name}:x:{id}:{id}::{}:/bin/sh", self.home().display()),
             format!("{name}:x:{id}:"),
         ];
-        for (list, line) in LISTS.iter().zip(lines).filter(|_| !has_account) {
-            let others = fs::read_to_string(Path::new("/etc").join(list)).unwrap_or_default();
-            let (path, text) = (self.own.join(list), format!("{}\n{line}\n", others.trim_end()));
+        for (file_name, line) in ACCOUNT_FILES.iter().zip(lines).filter(|_| !has_account) {
+            let host_entries =
+                fs::read_to_string(Path::new("/etc").join(file_name)).unwrap_or_default();
+            let path = self.project_dir.join(file_name);
+            let text = format!("{}\n{line}\n", host_entries.trim_end());
             if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
                 write_durably(&path, text.as_bytes())?;
                 fs::set_permissions(&path, Permissions::from_mode(0o644))?;
@@ -259,42 +285,46 @@ impl Jail {
         Ok(())
     }
 
-    /// Covering the store is not enough: through `/proc`, the threads of the worker reach what is covered.
-    fn close(&self, store: &Path) -> io::Result<()> {
-        let is_open =
-            |folder: &Path| folder.metadata().is_ok_and(|found| self.user.may_enter(&found));
-        if !without_links(store).ancestors().all(is_open) {
+    /// Denies the user access to the store. Masking is not enough, because the worker's threads
+    /// reach masked paths through `/proc`.
+    fn restrict_store(&self, store_dir: &Path) -> io::Result<()> {
+        let is_accessible =
+            |folder: &Path| folder.metadata().is_ok_and(|metadata| self.user.may_enter(&metadata));
+        if !resolve_symlinks(store_dir).ancestors().all(is_accessible) {
             return Ok(());
         }
-        let mode = store.metadata()?.mode() & 0o7777;
-        // If others may write, one of them may be a coordinator.
+
+        let mode = store_dir.metadata()?.mode() & 0o7777;
+        // Leave a world-writable store alone: a coordinator may rely on that permission.
         if mode & 0o002 == 0 {
-            let _ = fs::set_permissions(store, Permissions::from_mode(mode & !0o007));
+            let _ = fs::set_permissions(store_dir, Permissions::from_mode(mode & !0o007));
         }
-        match is_open(store) {
+
+        match is_accessible(store_dir) {
             true => Err(io::Error::other(format!(
                 "the user `{}` can enter the store `{}`: let only the users of coordinators and workers do that",
                 self.user.name,
-                store.display()
+                store_dir.display()
             ))),
             false => Ok(()),
         }
     }
 
-    /// The error for a host that cannot have this user.
-    pub(super) fn refusal(&self, why: &str) -> io::Error {
+    /// Returns the error for a host that cannot run as this user.
+    pub(super) fn user_error(&self, reason: &str) -> io::Error {
         let name = &self.user.name;
         io::Error::other(format!(
-            "cannot run as the user `{name}`: {why}; create an account of that name on this host"
+            "cannot run as the user `{name}`: {reason}; create an account of that name on this host"
         ))
     }
 
-    /// Gives this thread, and what it starts, the user's view of the files. `data`: what else it may read.
-    pub(crate) fn enter(&self, data: &[PathBuf]) -> io::Result<()> {
-        let nothing = None::<&str>;
+    /// Gives this thread and its children the jail's view of the file system, plus
+    /// `read_only_paths`.
+    pub(crate) fn enter(&self, read_only_paths: &[PathBuf]) -> io::Result<()> {
+        let none = None::<&str>;
         unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)
-            // What the host mounts later still appears.
-            .and_then(|()| mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_SLAVE, nothing))
+            // Later mounts on the host still propagate into the namespace.
+            .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none))
             .map_err(|error| {
                 io::Error::other(format!(
                     "cannot create a mount namespace for the project: {error}; with roles on, a worker that is root \
@@ -302,70 +332,94 @@ impl Jail {
                 ))
             })?;
         umask(Mode::from_bits_truncate(0o022));
-        let worker = self.run.ancestors().nth(2);
-        let private: Vec<PathBuf> =
-            self.store.as_deref().into_iter().chain(worker).map(without_links).collect();
-        // Not every host has all of them. A link may have taken the place of one.
-        let folders = self.folders.iter().filter_map(|folder| Shown::open(folder, false).ok());
-        let mut shown: Vec<Shown> = folders
-            .filter(|it| !private.iter().any(|private| it.real.starts_with(private)))
+
+        let worker_dir = self.run_dir.ancestors().nth(2);
+        let private_dirs: Vec<PathBuf> =
+            self.store_dir.as_deref().into_iter().chain(worker_dir).map(resolve_symlinks).collect();
+        // A folder may be missing on this host, or may have been replaced by a symlink.
+        let folders =
+            self.readable_folders.iter().filter_map(|folder| BindSource::open(folder, false).ok());
+        let mut sources: Vec<BindSource> = folders
+            .filter(|it| {
+                !private_dirs.iter().any(|private_dir| it.real_path.starts_with(private_dir))
+            })
             .collect();
-        let mut temporary = self.temporary.as_ref().map_or(Ok(Vec::new()), Temporary::open)?;
-        // An administrator can give a project such a folder of the host.
-        temporary.retain(|(_, seen)| {
-            !shown.iter().any(|it| it.real.parent().is_some() && seen.starts_with(&it.real))
+
+        let mut temp_dirs = self.temp_dirs.as_ref().map_or(Ok(Vec::new()), TempDirs::open)?;
+        // An administrator can grant a project one of the host's own temporary folders.
+        temp_dirs.retain(|(_, mount_point)| {
+            !sources
+                .iter()
+                .any(|it| it.real_path.parent().is_some() && mount_point.starts_with(&it.real_path))
         });
-        // Any user could have put a link there.
-        let service = Shown::open(Path::new(GPU_SERVICE), true).ok();
-        shown.extend(service.filter(|it| self.is_private() && it.real == it.given));
-        let own = self.writable.iter().map(|path| (path.clone(), true));
-        for (path, is_writable) in data.iter().map(|path| (path.clone(), false)).chain(own) {
-            shown.push(Shown::open(&path, is_writable).map_err(named("open", &path))?);
-        }
-        for list in LISTS.iter().filter(|_| !self.user.has_account) {
-            // Without it, the user has no name.
-            let _ = bind(&self.own.join(list), &Path::new("/etc").join(list));
+
+        // Any user could have created a symlink at this path.
+        let mps_dir = BindSource::open(Path::new(MPS_SOCKET_DIR), true).ok();
+        sources.extend(mps_dir.filter(|it| self.is_private() && it.real_path == it.requested_path));
+        let writable_paths = self.writable_folders.iter().map(|path| (path.clone(), true));
+        for (path, is_writable) in
+            read_only_paths.iter().map(|path| (path.clone(), false)).chain(writable_paths)
+        {
+            sources.push(BindSource::open(&path, is_writable).map_err(path_error("open", &path))?);
         }
 
-        let shown_folders = shown.iter().map(|it| it.real.as_path()).filter(|path| path.is_dir());
-        let shown_folders = Vec::from_iter(shown_folders.filter(|path| path.parent().is_some()));
-        secret_folders::hide(&self.secrets, &shown_folders, |folder| Ok(self.cover(folder)?))
-            .map_err(|error| {
-                io::Error::other(format!("cannot hide the cluster's secrets: {error}"))
-            })?;
+        for file_name in ACCOUNT_FILES.iter().filter(|_| !self.user.has_account) {
+            // If this fails, the user merely has no name.
+            let _ =
+                bind_mount(&self.project_dir.join(file_name), &Path::new("/etc").join(file_name));
+        }
 
-        let mut hidden: Vec<PathBuf> = self
-            .secrets
+        let visible_folders =
+            sources.iter().map(|it| it.real_path.as_path()).filter(|path| path.is_dir());
+        let visible_folders =
+            Vec::from_iter(visible_folders.filter(|path| path.parent().is_some()));
+        secret_folders::hide(&self.secret_paths, &visible_folders, |folder| {
+            Ok(self.mask_folder(folder)?)
+        })
+        .map_err(|error| io::Error::other(format!("cannot hide the cluster's secrets: {error}")))?;
+
+        let mut hidden_paths: Vec<PathBuf> = self
+            .secret_paths
             .iter()
-            .chain(&self.hidden)
+            .chain(&self.hidden_paths)
             .filter_map(|path| path.canonicalize().ok())
             .collect();
-        hidden.sort();
-        hidden.dedup();
-        // What is inside of a folder comes first, so that it stays covered if a part of that folder is shown.
-        for path in hidden.iter().rev().filter(|path| path.parent().is_some()) {
-            let covered =
-                if path.is_dir() { self.cover(path) } else { bind(Path::new("/dev/null"), path) };
-            covered.map_err(io::Error::from).map_err(named("hide", path))?;
+        hidden_paths.sort();
+        hidden_paths.dedup();
+        // Mask inner paths first, so that they stay masked if part of an outer folder is exposed.
+        for path in hidden_paths.iter().rev().filter(|path| path.parent().is_some()) {
+            let result = if path.is_dir() {
+                self.mask_folder(path)
+            } else {
+                bind_mount(Path::new("/dev/null"), path)
+            };
+            result.map_err(io::Error::from).map_err(path_error("hide", path))?;
         }
-        for (own, seen) in &temporary {
-            bind(&descriptor(own), seen).map_err(io::Error::from).map_err(named("mount", seen))?;
+
+        for (temp_dir, mount_point) in &temp_dirs {
+            bind_mount(&fd_path(temp_dir), mount_point)
+                .map_err(io::Error::from)
+                .map_err(path_error("mount", mount_point))?;
         }
-        let temporary = Vec::from_iter(temporary.into_iter().map(|(_, seen)| seen));
-        shown.sort_by(|one, other| one.real.cmp(&other.real));
-        for one in shown.iter().filter(|one| one.real.parent().is_some()) {
-            self.show(one, &one.real, &temporary).map_err(named("mount", &one.real))?;
-            if one.given != one.real {
-                self.show(one, &one.given, &temporary).map_err(named("mount", &one.given))?;
+        let temp_dirs = Vec::from_iter(temp_dirs.into_iter().map(|(_, mount_point)| mount_point));
+
+        sources.sort_by(|left, right| left.real_path.cmp(&right.real_path));
+        for source in sources.iter().filter(|source| source.real_path.parent().is_some()) {
+            self.bind_source(source, &source.real_path, &temp_dirs)
+                .map_err(path_error("mount", &source.real_path))?;
+            if source.requested_path != source.real_path {
+                self.bind_source(source, &source.requested_path, &temp_dirs)
+                    .map_err(path_error("mount", &source.requested_path))?;
             }
         }
-        // Also what it writes to `/tmp` is closed to other projects.
+
+        // Deny other projects access to new files, including those in `/tmp`.
         umask(Mode::from_bits_truncate(0o027));
         Ok(())
     }
 
-    /// Mounts an empty folder, which only this user can enter.
-    fn cover(&self, folder: &Path) -> Result<(), Errno> {
+    /// Hides a folder under an empty tmpfs that only this user can enter.
+    fn mask_folder(&self, folder: &Path) -> Result<(), Errno> {
         let options = format!("mode=750,gid={},size=1m", self.user.group);
         mount(
             Some("tmpfs"),
@@ -376,62 +430,72 @@ impl Jail {
         )
     }
 
-    /// Mounts something at `to`, and covers the folders above that the user cannot enter. `temporary`: the folders in which
-    /// other processes of the job create the same places, and its programs could put links.
-    fn show(&self, shown: &Shown, to: &Path, temporary: &[PathBuf]) -> io::Result<()> {
+    /// Bind-mounts `source` at `target`, masking any ancestors that the user cannot enter. In
+    /// `temp_dirs`, the job's other processes create the same mount points, and its programs could
+    /// plant symlinks.
+    fn bind_source(
+        &self,
+        source: &BindSource,
+        target: &Path,
+        temp_dirs: &[PathBuf],
+    ) -> io::Result<()> {
         let create = |path: &Path, is_folder: bool| {
             let created = match is_folder {
                 _ if path.exists() => Ok(()),
                 true => fs::create_dir(path),
                 false => File::create_new(path).map(drop),
             };
-            if !temporary.iter().any(|folder| path.parent() == Some(folder.as_path())) {
+            if !temp_dirs.iter().any(|folder| path.parent() == Some(folder.as_path())) {
                 return created.or_else(|error| if path.exists() { Ok(()) } else { Err(error) });
             }
-            // What is mounted there already may have any owner, but cannot be replaced.
-            let found = path.symlink_metadata()?;
+
+            // An existing mount may have any owner, because it cannot be replaced.
+            let metadata = path.symlink_metadata()?;
             let is_mounted =
                 || mounts_in(path.parent().unwrap_or(path)).iter().any(|it| it == path);
-            match found.uid() == 0 && found.mode() & 0o002 == 0 || is_mounted() {
+            match metadata.uid() == 0 && metadata.mode() & 0o002 == 0 || is_mounted() {
                 true => Ok(()),
-                false => Err(replaced(path)),
+                false => Err(replaced_folder_error(path)),
             }
         };
-        let above: Vec<&Path> = to.ancestors().skip(1).filter(|it| it.parent().is_some()).collect();
-        for folder in above.into_iter().rev() {
+
+        let ancestors: Vec<&Path> =
+            target.ancestors().skip(1).filter(|it| it.parent().is_some()).collect();
+        for folder in ancestors.into_iter().rev() {
             create(folder, true)?;
             if !self.user.may_enter(&folder.metadata()?) {
-                self.cover(folder)?;
+                self.mask_folder(folder)?;
             }
         }
-        create(to, shown.opened.metadata()?.is_dir())?;
-        bind(&descriptor(&shown.opened), to)?;
-        if !shown.is_writable {
-            protect(to)?;
+
+        create(target, source.file.metadata()?.is_dir())?;
+        bind_mount(&fd_path(&source.file), target)?;
+        if !source.is_writable {
+            make_read_only(target)?;
         }
         Ok(())
     }
 }
 
-impl Shown {
+impl BindSource {
     fn open(path: &Path, is_writable: bool) -> io::Result<Self> {
-        let opened = File::open(path)?;
-        let real = fs::read_link(descriptor(&opened))?;
-        Ok(Self { opened, real, given: path.to_owned(), is_writable })
+        let file = File::open(path)?;
+        let real_path = fs::read_link(fd_path(&file))?;
+        Ok(Self { file, real_path, requested_path: path.to_owned(), is_writable })
     }
 }
 
-fn memory_name(project: &Path, user: &User) -> String {
+fn shm_name(project: &Path, user: &ProjectUser) -> String {
     format!("{}.{}", project.file_name().unwrap_or_default().display(), user.id)
 }
 
-fn named(step: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
-    let start = format!("cannot {step} `{}` for the project", path.display());
-    move |error| io::Error::other(format!("{start}: {error}"))
+fn path_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    let prefix = format!("cannot {action} `{}` for the project", path.display());
+    move |error| io::Error::other(format!("{prefix}: {error}"))
 }
 
-/// Makes a user the owner of a folder and its content. No link is followed.
-pub(crate) fn give(folder: &Path, user: &User) -> io::Result<()> {
+/// Makes `user` the owner of a folder and its contents. Does not follow symlinks.
+pub(crate) fn chown_recursive(folder: &Path, user: &ProjectUser) -> io::Result<()> {
     let mut chown = Command::new("chown");
     chown.args(["-hR", &format!("{}:{}", user.id, user.group)]).arg(folder);
     subprocess::run(chown).map_err(io::Error::other)

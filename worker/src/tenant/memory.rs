@@ -1,9 +1,9 @@
-//! The `/dev/shm` of a project: a file system in memory with a size of its own, which all workers of a host share.
+//! A project's private `/dev/shm`: a size-limited tmpfs shared by all workers on a host.
 //!
 //! ```text
-//! /run/cohort-shm              locked while anything below it is made or removed
-//! /run/cohort-shm/NAME         each worker that uses it has a shared lock, which also ends if that is killed
-//! /run/cohort-shm/NAME/files   where it is mounted
+//! /run/cohort-shm              locked while anything under it is created or removed
+//! /run/cohort-shm/NAME         each worker using it holds a shared lock, released even if the worker is killed
+//! /run/cohort-shm/NAME/files   the mount point
 //! ```
 
 use std::fs::{self, File};
@@ -13,65 +13,73 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
 
-use super::private::{MEMORY, make, open_of_root};
+use super::private::{DEV_SHM, create_root_owned_folder, open_root_owned_folder};
 use crate::exec::namespace::unmount;
 
-const ALL: &str = "/run/cohort-shm";
-const FILES: &str = "files";
-/// Even an empty file takes memory, so a project may have one for every so many bytes.
+const SHM_ROOT: &str = "/run/cohort-shm";
+const MOUNT_NAME: &str = "files";
+/// Even an empty file uses memory, so a project gets one inode per this many bytes.
 const BYTES_PER_FILE: u64 = 4 << 10;
 
-/// Keeps the files of a project. They are deleted when the last one on the host is dropped, which blocks.
+/// Keeps a project's shared memory mounted. Dropping the last lease on the host deletes the files,
+/// which blocks.
 #[derive(Debug)]
-pub(super) struct MemoryUse(Option<File>);
+pub(super) struct SharedMemoryLease(Option<File>);
 
-/// Where the files are while they are in use.
-pub(super) fn folder(name: &str) -> PathBuf {
-    Path::new(ALL).join(name).join(FILES)
+/// Returns where a project's shared memory is mounted.
+pub(super) fn mount_point(name: &str) -> PathBuf {
+    Path::new(SHM_ROOT).join(name).join(MOUNT_NAME)
 }
 
-impl MemoryUse {
-    /// `bytes`: its size, unless another worker has mounted it.
-    pub(super) fn new(name: &str, bytes: u64) -> io::Result<Self> {
-        if !Path::new(MEMORY).is_dir() {
+impl SharedMemoryLease {
+    /// Mounts the shared memory with `size_bytes`, unless another worker has already mounted it.
+    pub(super) fn new(name: &str, size_bytes: u64) -> io::Result<Self> {
+        if !Path::new(DEV_SHM).is_dir() {
             return Ok(Self(None));
         }
-        make(Path::new(ALL), 0o700)?;
-        let _alone = remove_unused()?;
-        let (own, files) = (Path::new(ALL).join(name), folder(name));
-        fs::create_dir_all(&files)?;
-        let lock = File::open(&own)?;
+
+        create_root_owned_folder(Path::new(SHM_ROOT), 0o700)?;
+        let _root_lock = remove_unused()?;
+        let project_dir = Path::new(SHM_ROOT).join(name);
+        let mount_dir = mount_point(name);
+        fs::create_dir_all(&mount_dir)?;
+        let lock = File::open(&project_dir)?;
         lock.lock_shared()?;
-        if files.metadata()?.dev() == lock.metadata()?.dev() {
-            let options = format!("mode=700,size={bytes},nr_inodes={}", bytes / BYTES_PER_FILE);
+
+        if mount_dir.metadata()?.dev() == lock.metadata()?.dev() {
+            let options =
+                format!("mode=700,size={size_bytes},nr_inodes={}", size_bytes / BYTES_PER_FILE);
             let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-            mount(Some("tmpfs"), &files, Some("tmpfs"), flags, Some(&*options))?;
+            mount(Some("tmpfs"), &mount_dir, Some("tmpfs"), flags, Some(&*options))?;
         }
         Ok(Self(Some(lock)))
     }
 }
 
-impl Drop for MemoryUse {
+impl Drop for SharedMemoryLease {
     fn drop(&mut self) {
-        // A process that is just being started has a copy of the file, so closing that is not enough.
+        // Unlock explicitly, because a process that is being spawned holds a copy of the
+        // descriptor.
         if self.0.as_ref().is_some_and(|lock| lock.unlock().is_ok()) {
-            // Otherwise the next task or worker of this host does it.
+            // If this fails, the next task or worker on this host cleans up.
             let _ = remove_unused();
         }
     }
 }
 
-/// Removes the files that no worker uses. Nothing changes until the result is dropped.
+/// Removes the mounts that no worker uses. Returns a lock that prevents other changes until it is
+/// dropped.
 pub(super) fn remove_unused() -> io::Result<File> {
-    let all = open_of_root(Path::new(ALL))?;
-    all.lock()?;
-    for own in fs::read_dir(ALL)?.flatten().map(|entry| entry.path()) {
-        if File::open(&own).is_ok_and(|it| it.try_lock().is_ok() && it.unlock().is_ok()) {
-            unmount(&own.join(FILES));
+    let root_dir = open_root_owned_folder(Path::new(SHM_ROOT))?;
+    root_dir.lock()?;
+
+    for project_dir in fs::read_dir(SHM_ROOT)?.flatten().map(|entry| entry.path()) {
+        if File::open(&project_dir).is_ok_and(|it| it.try_lock().is_ok() && it.unlock().is_ok()) {
+            unmount(&project_dir.join(MOUNT_NAME));
             // This also removes the copies of the mount in other namespaces.
-            let _ = fs::remove_dir(own.join(FILES));
-            let _ = fs::remove_dir(&own);
+            let _ = fs::remove_dir(project_dir.join(MOUNT_NAME));
+            let _ = fs::remove_dir(&project_dir);
         }
     }
-    Ok(all)
+    Ok(root_dir)
 }

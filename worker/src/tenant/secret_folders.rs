@@ -1,8 +1,8 @@
-//! Keeps secret files hidden from a task when they are replaced.
+//! Keeps secret files hidden from a task even after the host replaces them.
 //!
-//! A mount over a file vanishes when the host renames another file over it, and Kubernetes moves all files of a Secret to a
-//! new folder at each change. So the task gets an empty folder in the place of the secret's, with the harmless entries that
-//! were there at its start.
+//! A mount over a file disappears when the host renames another file over it, and Kubernetes moves
+//! a Secret's files to a new folder on every change. The secret's whole folder is therefore masked
+//! with an empty one, and the harmless entries that exist at task start are restored.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,61 +10,64 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use store::reach::{kubernetes_volume, without_links};
+use store::access_scope::{kubernetes_volume, resolve_symlinks};
 
-use crate::exec::namespace::bind;
-use crate::paths::descriptor;
+use crate::exec::namespace::bind_mount;
+use crate::paths::fd_path;
 
-/// A folder with more entries is no mere folder of settings.
-const ENTRIES_MAX: usize = 64;
-/// Tasks must see how these change.
+/// A folder with more entries is not treated as a settings folder.
+const MAX_ENTRIES: usize = 64;
+/// These folders are never masked, because tasks must see changes to them.
 const SYSTEM_FOLDERS: [&str; 9] =
     ["/", "/dev", "/etc", "/home", "/mnt", "/opt", "/run", "/usr", "/var"];
 
-/// Covers the folders of `secrets` with `cover`. `shown`: the paths that the task must see as the host does.
+/// Masks the folders that contain `secrets`. The task must still see `visible_paths` as the host
+/// does.
 pub(super) fn hide(
     secrets: &[PathBuf],
-    shown: &[&Path],
-    cover: impl Fn(&Path) -> io::Result<()>,
+    visible_paths: &[&Path],
+    mask_folder: impl Fn(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    // For a link, both its own place and its target.
-    let mut paths = BTreeSet::new();
+    // For a symlink, hide both the link and its target.
+    let mut secret_paths = BTreeSet::new();
     for secret in secrets {
-        let folder = without_links(&secret.with_file_name(""));
-        paths.extend(secret.file_name().map(|name| folder.join(name)));
-        paths.insert(without_links(secret));
+        let folder = resolve_symlinks(&secret.with_file_name(""));
+        secret_paths.extend(secret.file_name().map(|name| folder.join(name)));
+        secret_paths.insert(resolve_symlinks(secret));
     }
 
-    let volumes = BTreeSet::from_iter(paths.iter().filter_map(|path| kubernetes_volume(path)));
-    let folders: BTreeSet<&Path> = paths
+    let volumes =
+        BTreeSet::from_iter(secret_paths.iter().filter_map(|path| kubernetes_volume(path)));
+    let folders: BTreeSet<&Path> = secret_paths
         .iter()
         .filter(|path| !path.is_dir() && kubernetes_volume(path).is_none())
         .filter_map(|path| path.parent())
-        .filter(|folder| is_settings_folder(folder, shown))
+        .filter(|folder| is_settings_folder(folder, visible_paths))
         .collect();
 
     for volume in &volumes {
-        let opened = File::open(volume)?;
-        cover(volume)?;
+        let original_dir = File::open(volume)?;
+        mask_folder(volume)?;
         // Variables such as SSL_CERT_FILE can name a certificate there.
-        for entry in fs::read_dir(descriptor(&opened))?.flatten() {
-            let place = volume.join(entry.file_name());
+        for entry in fs::read_dir(fd_path(&original_dir))?.flatten() {
+            let target = volume.join(entry.file_name());
             if let Some(text) =
-                public_certificate(&entry.path()).filter(|_| !paths.contains(&place))
+                read_public_certificate(&entry.path()).filter(|_| !secret_paths.contains(&target))
             {
-                fs::write(place, text)?;
+                fs::write(target, text)?;
             }
         }
     }
 
-    // Inner folders come first, so that their covers are carried over.
+    // Mask inner folders first, so that their masks are preserved when the outer folder's entries
+    // are restored.
     for folder in folders.into_iter().rev() {
-        let opened = File::open(folder)?;
-        cover(folder)?;
-        for entry in fs::read_dir(descriptor(&opened))?.flatten() {
-            let place = folder.join(entry.file_name());
-            if !paths.contains(&place) {
-                match carry_over(&entry.path(), &place) {
+        let original_dir = File::open(folder)?;
+        mask_folder(folder)?;
+        for entry in fs::read_dir(fd_path(&original_dir))?.flatten() {
+            let target = folder.join(entry.file_name());
+            if !secret_paths.contains(&target) {
+                match restore_entry(&entry.path(), &target) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     result => result?,
                 }
@@ -74,36 +77,38 @@ pub(super) fn hide(
     Ok(())
 }
 
-/// Whether tasks can list a folder, but need not see its later changes. That excludes `/etc`, `/tmp` and their project's folders.
-fn is_settings_folder(folder: &Path, shown: &[&Path]) -> bool {
+/// Returns whether tasks can list a folder but need not see later changes to it. Excludes `/etc`,
+/// `/tmp` and the project's folders.
+fn is_settings_folder(folder: &Path, visible_paths: &[&Path]) -> bool {
     let mode = |path: &Path| path.metadata().map_or(0, |metadata| metadata.mode());
     let is_system = SYSTEM_FOLDERS.iter().any(|system| folder == Path::new(system));
     let is_public = mode(folder) & 0o007 == 0o005;
-    let is_shown = shown.iter().any(|path| path.starts_with(folder) || folder.starts_with(path));
+    let is_shown =
+        visible_paths.iter().any(|path| path.starts_with(folder) || folder.starts_with(path));
 
     !is_system
         && !folder.starts_with("/proc")
         && is_public
         && !is_shown
-        && fs::read_dir(folder).is_ok_and(|mut entries| entries.nth(ENTRIES_MAX).is_none())
+        && fs::read_dir(folder).is_ok_and(|mut entries| entries.nth(MAX_ENTRIES).is_none())
 }
 
-fn public_certificate(path: &Path) -> Option<String> {
+fn read_public_certificate(path: &Path) -> Option<String> {
     let has_suffix = path.extension().is_some_and(|suffix| suffix == "pem" || suffix == "crt");
     let text = fs::read_to_string(path).ok().filter(|_| has_suffix)?;
     (text.contains("BEGIN CERTIFICATE") && !text.contains("PRIVATE KEY")).then_some(text)
 }
 
-fn carry_over(original: &Path, place: &Path) -> io::Result<()> {
+fn restore_entry(original: &Path, target: &Path) -> io::Result<()> {
     let metadata = original.symlink_metadata()?;
     if metadata.is_symlink() {
-        return symlink(fs::read_link(original)?, place);
+        return symlink(fs::read_link(original)?, target);
     }
 
     if metadata.is_dir() {
-        fs::create_dir(place)?;
+        fs::create_dir(target)?;
     } else {
-        File::create_new(place)?;
+        File::create_new(target)?;
     }
-    Ok(bind(original, place)?)
+    Ok(bind_mount(original, target)?)
 }

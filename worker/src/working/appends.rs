@@ -1,8 +1,11 @@
-//! Which files a run opens for appending. Two runs that create `results.csv` leave the same traces, whether each means to
-//! add its line or to write the whole file. So the kernel tells the worker about these calls, and about those of `moves.rs`.
+//! Records which files a run opens for appending.
 //!
-//! `cluster exec` and the worker talk over a socket. The process intercepts its calls only when the worker has shown that it
-//! can take them over, because they would fail without anybody to answer.
+//! A run that creates `results.csv` leaves the same result whether it means to add a line or to
+//! write the whole file. The kernel therefore reports these `open` calls to the worker (through
+//! seccomp), along with the calls handled in `moves.rs`.
+//!
+//! `cluster exec` and the worker shake hands over a socket. The process enables interception only
+//! after the worker has shown that it can handle the calls, because they would otherwise fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -20,139 +23,153 @@ use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 
-use super::reads::FirstUses;
-use super::view::{View, open_overlay_control};
-use super::watcher::Event;
-use super::{Start, Working};
-use crate::exec::namespace::upper;
-use crate::exec::seccomp::{Calls, FileCall, copy_descriptor};
-use crate::paths::normal;
-use crate::tasks::run_folder::notes::Notes;
+use super::reads::FirstAccessWatcher;
+use super::view::{RunView, open_overlay_control};
+use super::watcher::WatcherEvent;
+use super::{StartSnapshot, WorkingFolder};
+use crate::exec::namespace::upper_dir;
+use crate::exec::seccomp::{FileSyscall, SyscallListener, copy_descriptor};
+use crate::paths::normalize;
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// For each file `LENGTH/PATH` and a NUL. The length is that of the run's own version before it has appended, or empty.
-const FILE: &str = "appended";
+/// Holds a NUL-terminated `LENGTH/PATH` per file. `LENGTH` is the size of the run's own version
+/// before it appended, or empty.
+const APPEND_LOG_FILE: &str = "appended";
 
-/// The worker's side, for one process.
-pub(super) struct Watching(SocketAddr);
+/// Held by the worker while it watches one process.
+pub(super) struct AppendWatchGuard(SocketAddr);
 
-impl Drop for Watching {
+impl Drop for AppendWatchGuard {
     fn drop(&mut self) {
-        // This ends the thread if the process has never connected.
+        // Unblocks the listener thread if the process never connected.
         let _ = UnixStream::connect_addr(&self.0);
     }
 }
 
-impl Working {
-    fn address(&self) -> io::Result<SocketAddr> {
-        let hash = Sha256::digest(self.own.join(&self.process).as_os_str().as_bytes());
+impl WorkingFolder {
+    fn socket_address(&self) -> io::Result<SocketAddr> {
+        let hash = Sha256::digest(self.run_dir.join(&self.process_label).as_os_str().as_bytes());
         SocketAddr::from_abstract_name(format!("cohort-appends-{}", api::hex(hash)))
     }
 
     /// Lets the worker watch this process and its children, if the host allows that.
-    pub(crate) fn offer_appends(&self) -> io::Result<()> {
-        let connected = self.address().and_then(|address| UnixStream::connect_addr(&address));
-        let accepted =
-            connected.and_then(|mut worker| worker.read_exact(&mut [0]).map(|()| worker));
-        let Ok(mut worker) = accepted else { return Ok(()) };
+    pub(crate) fn enable_syscall_interception(&self) -> io::Result<()> {
+        let connection =
+            self.socket_address().and_then(|address| UnixStream::connect_addr(&address));
+        let handshake =
+            connection.and_then(|mut worker| worker.read_exact(&mut [0]).map(|()| worker));
+        let Ok(mut worker) = handshake else { return Ok(()) };
 
-        let is_overlay = Start::read(&self.own).is_some_and(|start| start.is_overlay);
-        let control = is_overlay.then(|| open_overlay_control(&self.folder).ok()).flatten();
+        let is_overlay = StartSnapshot::read(&self.run_dir).is_some_and(|start| start.is_overlay);
+        let control = is_overlay.then(|| open_overlay_control(&self.user_folder).ok()).flatten();
         worker.write_all(&control.as_ref().map_or(-1, AsRawFd::as_raw_fd).to_ne_bytes())?;
         if worker.read_exact(&mut [0]).is_err() {
             return Ok(());
         }
 
-        let Ok(calls) = Calls::of_files() else { return Ok(()) };
+        let Ok(calls) = SyscallListener::intercept_files() else { return Ok(()) };
         worker.write_all(&calls.descriptor().to_ne_bytes())?;
         worker.read_exact(&mut [0])
     }
 
     pub(super) fn watch_appends(
         &self,
-        events: Sender<Event>,
-        notes: Notes,
-    ) -> io::Result<Watching> {
-        let (address, own) = (self.address()?, self.clone());
+        events: Sender<WatcherEvent>,
+        notes: LogNotes,
+    ) -> io::Result<AppendWatchGuard> {
+        let address = self.socket_address()?;
+        let working_folder = self.clone();
         let listener = UnixListener::bind_addr(&address)?;
-        // Without it, the merge goes by the names and the content of the files.
+        // If the thread fails, the merge falls back to file names and contents.
         thread::Builder::new()
             .name("appends".into())
-            .spawn(move || drop(own.answer(listener, &events, &notes)))?;
-        Ok(Watching(address))
+            .spawn(move || drop(working_folder.handle_syscalls(listener, &events, &notes)))?;
+        Ok(AppendWatchGuard(address))
     }
 
-    /// Returns when all processes that it watches have ended.
-    fn answer(
+    /// Handles intercepted system calls until all watched processes have exited.
+    fn handle_syscalls(
         &self,
         listener: UnixListener,
-        events: &Sender<Event>,
-        notes: &Notes,
+        events: &Sender<WatcherEvent>,
+        notes: &LogNotes,
     ) -> io::Result<()> {
-        let (mut process, _) = listener.accept()?;
+        let (mut stream, _) = listener.accept()?;
         drop(listener);
-        let peer = getsockopt(&process, PeerCredentials)?;
+        let peer = getsockopt(&stream, PeerCredentials)?;
         if peer.uid() != geteuid().as_raw() {
             return Ok(());
         }
-        let (pid, mut number) = (peer.pid().cast_unsigned(), [0; 4]);
-        process.write_all(&[1])?;
-        process.read_exact(&mut number)?;
-        let control = copy_descriptor(pid, i32::from_ne_bytes(number)).ok();
-        if let Some(start) = Start::read(&self.own) {
-            let view = View::open(self, &start, pid, control).ok();
-            let first_uses = view.as_ref().and_then(|view| FirstUses::watch(self, view).ok());
-            let _ = events.send(Event::Started { start, view, first_uses });
+
+        let pid = peer.pid().cast_unsigned();
+        let mut fd_bytes = [0; 4];
+        stream.write_all(&[1])?;
+        stream.read_exact(&mut fd_bytes)?;
+        let control = copy_descriptor(pid, i32::from_ne_bytes(fd_bytes)).ok();
+        if let Some(start) = StartSnapshot::read(&self.run_dir) {
+            let view = RunView::open(self, &start, pid, control).ok();
+            let first_uses =
+                view.as_ref().and_then(|view| FirstAccessWatcher::watch(self, view).ok());
+            let _ = events.send(WatcherEvent::Started { start, view, first_accesses: first_uses });
         }
 
         copy_descriptor(pid, libc::STDERR_FILENO)?;
-        process.write_all(&[1])?;
-        process.read_exact(&mut number)?;
-        let calls = Calls::of_process(pid, i32::from_ne_bytes(number))?;
-        let mut list = File::options().create(true).append(true).open(self.own.join(FILE))?;
-        process.write_all(&[1])?;
-        let (roots, mut known) = ([self.copy(), self.folder.clone()], BTreeSet::new());
-        while let Some(call) = calls.next_of_living() {
-            let path = match call.of_files() {
-                Some(FileCall::Link { target, at }) => {
-                    calls.answer(&call, self.link(call.thread(), &target, &at));
+        stream.write_all(&[1])?;
+        stream.read_exact(&mut fd_bytes)?;
+        let calls = SyscallListener::from_process(pid, i32::from_ne_bytes(fd_bytes))?;
+        let mut append_log =
+            File::options().create(true).append(true).open(self.run_dir.join(APPEND_LOG_FILE))?;
+        stream.write_all(&[1])?;
+
+        let roots = [self.copy_dir(), self.user_folder.clone()];
+        let mut logged_paths = BTreeSet::new();
+        while let Some(call) = calls.receive_until_exit() {
+            let path = match call.decode_file_syscall() {
+                Some(FileSyscall::Link { target, link_path: at }) => {
+                    calls.respond(&call, self.handle_symlink(call.thread_id(), &target, &at));
                     continue;
                 }
-                Some(FileCall::Rename { from, to, may_replace }) => {
-                    calls.answer(
+                Some(FileSyscall::Rename { from, to, may_replace }) => {
+                    calls.respond(
                         &call,
-                        self.rename(call.thread(), (&from, &to), may_replace, notes),
+                        self.handle_rename(call.thread_id(), &from, &to, may_replace, notes),
                     );
                     continue;
                 }
-                Some(FileCall::Append(path)) => normal(&path).unwrap_or_default(),
+                Some(FileSyscall::Append(path)) => normalize(&path).unwrap_or_default(),
                 None => PathBuf::new(),
             };
-            if let Some(inside) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
-                && known.insert(inside.to_owned())
+
+            if let Some(relative_path) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
+                && logged_paths.insert(relative_path.to_owned())
             {
-                let places = [upper(&self.own), self.copy()];
-                let own = places.iter().find_map(|it| it.join(inside).symlink_metadata().ok());
-                let length = own.filter(fs::Metadata::is_file).map(|it| it.len().to_string());
+                let run_roots = [upper_dir(&self.run_dir), self.copy_dir()];
+                let run_metadata =
+                    run_roots.iter().find_map(|it| it.join(relative_path).symlink_metadata().ok());
+                let length =
+                    run_metadata.filter(fs::Metadata::is_file).map(|it| it.len().to_string());
                 let length = format!("{}/", length.unwrap_or_default());
-                let entry = [length.as_bytes(), inside.as_os_str().as_bytes(), b"\0"].concat();
-                // The program goes on, also if the disk is full.
-                let _ = list.write_all(&entry);
+                let entry =
+                    [length.as_bytes(), relative_path.as_os_str().as_bytes(), b"\0"].concat();
+                // Let the program continue even if the disk is full.
+                let _ = append_log.write_all(&entry);
             }
-            calls.answer(&call, None);
+            calls.respond(&call, None);
         }
         Ok(())
     }
 }
 
-/// The files that a run has opened for appending, with these lengths. `None`: it was not watched. `own`: its folder in the ledger.
-pub(super) fn appended(own: &Path) -> Option<BTreeMap<PathBuf, Option<u64>>> {
-    let list = fs::read(own.join(FILE)).ok()?;
-    let mut all = BTreeMap::new();
-    for entry in list.split(|byte| *byte == 0) {
-        let Some(at) = entry.iter().position(|byte| *byte == b'/') else { continue };
-        let length = String::from_utf8_lossy(&entry[..at]).parse::<u64>().ok();
-        // Further processes of the run find what the first one has appended.
-        all.entry(PathBuf::from(OsStr::from_bytes(&entry[at + 1..]))).or_insert(length);
+/// Returns the files that a run opened for appending, with their lengths at that time. Returns
+/// `None` if the run was not watched.
+pub(super) fn read_append_log(run_dir: &Path) -> Option<BTreeMap<PathBuf, Option<u64>>> {
+    let append_log = fs::read(run_dir.join(APPEND_LOG_FILE)).ok()?;
+    let mut lengths = BTreeMap::new();
+    for entry in append_log.split(|byte| *byte == 0) {
+        let Some(separator) = entry.iter().position(|byte| *byte == b'/') else { continue };
+        let length = String::from_utf8_lossy(&entry[..separator]).parse::<u64>().ok();
+        // The first entry wins, because the run's later processes see what the first one appended.
+        lengths.entry(PathBuf::from(OsStr::from_bytes(&entry[separator + 1..]))).or_insert(length);
     }
-    Some(all)
+    Some(lengths)
 }

@@ -1,7 +1,8 @@
-//! When several trials write one file, the user's folder gets the best trial's version. The others are kept in the ledger.
+//! When several trials write the same file, the user's folder gets the best trial's version. The
+//! others are backed up in the ledger, the workers' bookkeeping directory for that folder.
 //!
-//! A merge sets the former version aside, and records who has written the new one. Then a ranking of the trials decides
-//! whether two versions change places.
+//! A merge backs up the previous version and records which trial wrote the new one. The trial
+//! ranking then decides whether to swap the two.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -9,18 +10,21 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use api::protocol::environment::{MAXIMIZE_VARIABLE, MINIMIZE_VARIABLE};
-use api::spec::command::Apart;
+use api::spec::command::FolderIsolation;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 
-use super::journal::{Journal, KeptVersion, Score, Versions, Written};
-use super::tree::{copy_file, has_room_for, move_file};
-use super::{Found, Run, Working, is_database, key, ledger, lock_ledger};
-use crate::paths::first_names;
-use crate::tasks::run_folder::notes::Notes;
+use super::journal::{BackupVersion, FileVersions, Journal, Score, WriteRecord};
+use super::tree::{copy_file, has_space_for_backup, move_file};
+use super::{
+    FileSnapshot, RunIdentity, WorkingFolder, is_sqlite_database, ledger_path, lock_ledger,
+    path_key,
+};
+use crate::paths::summarize_paths;
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// A disk is nearly full if it has no room for so many more versions of a file.
-const SPARE_VERSIONS: u64 = 10;
+/// The disk counts as nearly full if it cannot hold this many more versions of a file.
+const MIN_FREE_VERSIONS: u64 = 10;
 
 /// The metric by which a search ranks its trials.
 #[derive(Serialize, Deserialize)]
@@ -30,8 +34,8 @@ pub(super) struct Objective {
 }
 
 impl Objective {
-    /// Reads the variables of the trial's process.
-    pub(super) fn of_process() -> Option<Self> {
+    /// Reads the objective from the trial process's environment.
+    pub(super) fn from_environment() -> Option<Self> {
         let read = |name: &str, is_maximized| {
             Some(Self { metric: std::env::var(name).ok()?, is_maximized })
         };
@@ -49,63 +53,67 @@ impl Objective {
     }
 }
 
-/// A file that several trials have written. It displays as a warning for the user.
+/// A file written by several trials. `Display` formats it as a warning for the user.
 #[derive(Debug)]
 pub struct ContestedFile {
     /// Relative to the user's folder.
     pub path: String,
-    /// The trial whose version is in the folder, if it is that of a single one.
+    /// The trial whose version is in the folder, if that version comes from a single trial.
     owner: Option<String>,
     /// Whether a trial has read another one's version and rewritten it.
     is_updated: bool,
-    /// Where the other versions are.
-    kept: Vec<PathBuf>,
+    /// The paths of the backed-up versions.
+    other_versions: Vec<PathBuf>,
 }
 
 impl fmt::Display for ContestedFile {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "several trials have replaced `{}`", self.path)?;
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "several trials have replaced `{}`", self.path)?;
         match &self.owner {
-            Some(owner) => write!(out, ": it now has the version of `{owner}`")?,
-            None => write!(out, " or begun it anew, so it need not be that of the best one")?,
+            Some(owner) => write!(formatter, ": it now has the version of `{owner}`")?,
+            None => write!(formatter, " or begun it anew, so it need not be that of the best one")?,
         }
+
         if self.is_updated && self.owner.is_some() {
             write!(
-                out,
+                formatter,
                 ", which need not be the best trial, because trials have read the file before rewriting it"
             )?;
         }
-        if let Some(names) = first_names(&self.kept) {
-            write!(out, "; the others are kept for a week as {names}")?;
+        if let Some(names) = summarize_paths(&self.other_versions) {
+            write!(formatter, "; the others are kept for a week as {names}")?;
         }
+
         write!(
-            out,
+            formatter,
             "; write each trial's results to $CLUSTER_OUTPUT_DIR, or use --shared-folder if they build one file together"
         )
     }
 }
 
-/// Puts the best trial's version of each file into `folder`, and lists the files that several trials of `search` have
-/// written. `ranking`: the ids of the trials, the best first. `cluster`: the folder of a cluster on this machine.
+/// Puts the best trial's version of each file into `folder`, and returns the files written by
+/// several trials of `search`. `ranking` lists trial IDs, best first. `cluster_dir` is the folder
+/// of a cluster on this machine.
 pub fn keep_best_files(
-    cluster: &Path,
+    cluster_dir: &Path,
     folder: &Path,
     search: &str,
     ranking: &[String],
 ) -> io::Result<Vec<ContestedFile>> {
-    let ledger = &ledger(cluster, folder);
-    if Journal::read(ledger).replaced_by_several(search).is_empty() {
+    let ledger = &ledger_path(cluster_dir, folder);
+    if Journal::read(ledger).contested_files(search).is_empty() {
         return Ok(Vec::new());
     }
 
-    let _alone = lock_ledger(ledger)?;
+    let _ledger_lock = lock_ledger(ledger)?;
     let files = SearchFiles { ledger, folder, search };
     let mut journal = Journal::read(ledger);
-    let promoted = files.promote(&mut journal, ranking);
-    let contested = journal.replaced_by_several(search);
-    let contested = contested.into_iter().map(|path| files.describe(&journal, path)).collect();
-    promoted.and(journal.write(ledger))?;
-    Ok(contested)
+    let promoted_files = files.promote(&mut journal, ranking);
+    let contested_files = journal.contested_files(search);
+    let contested_files =
+        contested_files.into_iter().map(|path| files.describe(&journal, path)).collect();
+    promoted_files.and(journal.write(ledger))?;
+    Ok(contested_files)
 }
 
 /// The files that one search has written to one folder.
@@ -116,21 +124,21 @@ struct SearchFiles<'a> {
 }
 
 impl SearchFiles<'_> {
-    /// Whether the user's folder still has the version that a trial of this search has left.
-    fn is_current(&self, path: &Path, versions: &Versions) -> bool {
+    /// Returns whether the user's folder still holds the version written by a trial of this search.
+    fn is_current(&self, path: &Path, versions: &FileVersions) -> bool {
         versions.search == self.search
             && self
                 .folder
                 .join(path)
                 .symlink_metadata()
-                .is_ok_and(|it| versions.current.is_same(&it))
+                .is_ok_and(|it| versions.current.is_unchanged(&it))
     }
 
-    /// Saves the folder's version in the ledger. Returns where it is.
-    fn set_aside(
+    /// Backs up the folder's current version in the ledger, and returns the backup's path.
+    fn back_up_current(
         &self,
         path: &Path,
-        versions: &mut Versions,
+        versions: &mut FileVersions,
         is_superseded: bool,
     ) -> io::Result<PathBuf> {
         let owner = versions.owners.first().map_or(self.search, String::as_str);
@@ -141,82 +149,95 @@ impl SearchFiles<'_> {
             file = Path::new("kept").join(format!("{owner}~{number}")).join(path);
         }
 
-        let place = self.ledger.join(&file);
-        fs::create_dir_all(place.parent().unwrap_or(&place))?;
-        // Readers find the file in the folder until its successor is renamed over it.
+        let backup_path = self.ledger.join(&file);
+        fs::create_dir_all(backup_path.parent().unwrap_or(&backup_path))?;
+        // Link or copy instead of moving, so that readers find the file until its successor is
+        // renamed over it.
         let current = self.folder.join(path);
         match fs::read_link(&current) {
-            Ok(target) => symlink(target, &place)?,
-            Err(_) => fs::hard_link(&current, &place).or_else(|_| copy_file(&current, &place))?,
+            Ok(target) => symlink(target, &backup_path)?,
+            Err(_) => fs::hard_link(&current, &backup_path)
+                .or_else(|_| copy_file(&current, &backup_path))?,
         }
+
         let owners = std::mem::take(&mut versions.owners);
-        versions.kept.push(KeptVersion { owners, file, is_superseded });
-        Ok(place)
+        versions.backups.push(BackupVersion { owners, file, is_superseded });
+        Ok(backup_path)
     }
 
     /// Gives each file the version of the first trial in `ranking` that has one. Returns the files that have changed.
     fn promote(&self, journal: &mut Journal, ranking: &[String]) -> io::Result<Vec<String>> {
-        let places = BTreeMap::from_iter(ranking.iter().zip(0_usize..));
-        let place_of = |owner: &String| places.get(owner).copied().unwrap_or(usize::MAX);
-        let best_place =
-            |owners: &[String]| owners.iter().map(place_of).min().unwrap_or(usize::MAX);
+        let ranks = BTreeMap::from_iter(ranking.iter().zip(0_usize..));
+        let rank_of = |owner: &String| ranks.get(owner).copied().unwrap_or(usize::MAX);
+        let best_rank = |owners: &[String]| owners.iter().map(rank_of).min().unwrap_or(usize::MAX);
 
-        let mut promoted = Vec::new();
-        for name in journal.replaced_by_several(self.search) {
+        let mut promoted_files = Vec::new();
+        for name in journal.contested_files(self.search) {
             let path = Path::new(&name);
             let Some(versions) = journal.versions.get_mut(&name) else { continue };
-            let candidates = versions.kept.iter().enumerate().filter(|(_, kept)| {
-                !kept.is_superseded
-                    && best_place(&kept.owners) < best_place(&versions.owners)
-                    && self.ledger.join(&kept.file).symlink_metadata().is_ok()
+            let candidates = versions.backups.iter().enumerate().filter(|(_, backup)| {
+                !backup.is_superseded
+                    && best_rank(&backup.owners) < best_rank(&versions.owners)
+                    && self.ledger.join(&backup.file).symlink_metadata().is_ok()
             });
-            let best = candidates.min_by_key(|(_, kept)| best_place(&kept.owners));
-            let Some((at, _)) = best.filter(|_| self.is_current(path, versions)) else { continue };
+            let best = candidates.min_by_key(|(_, backup)| best_rank(&backup.owners));
+            let Some((index, _)) = best.filter(|_| self.is_current(path, versions)) else {
+                continue;
+            };
 
-            self.set_aside(path, versions, false)?;
-            move_file(&self.ledger.join(&versions.kept[at].file), &self.folder.join(path))?;
-            versions.owners = versions.kept.remove(at).owners;
-            versions.owners.sort_by_key(place_of);
-            versions.current = Found::of(&self.folder.join(path).symlink_metadata()?);
+            self.back_up_current(path, versions, false)?;
+            move_file(&self.ledger.join(&versions.backups[index].file), &self.folder.join(path))?;
+            versions.owners = versions.backups.remove(index).owners;
+            versions.owners.sort_by_key(rank_of);
+            versions.current =
+                FileSnapshot::from_metadata(&self.folder.join(path).symlink_metadata()?);
 
             let run = versions.owners.first().cloned().unwrap_or_default();
-            if let Some(former) = journal.writer(path).cloned() {
-                journal.wrote(path, Written { run, ..former });
+            if let Some(previous) = journal.last_write(path).cloned() {
+                journal.record_write(path, WriteRecord { run, ..previous });
             }
-            promoted.push(name);
+            promoted_files.push(name);
         }
-        Ok(promoted)
+        Ok(promoted_files)
     }
 
     fn describe(&self, journal: &Journal, path: String) -> ContestedFile {
         let versions = journal.versions.get(&path).filter(|it| it.search == self.search);
         let current = versions.filter(|it| self.is_current(Path::new(&path), it));
-        let kept = versions.iter().flat_map(|it| &it.kept).map(|it| self.ledger.join(&it.file));
+        let backup_paths =
+            versions.iter().flat_map(|it| &it.backups).map(|it| self.ledger.join(&it.file));
         ContestedFile {
             owner: current.and_then(|it| it.owners.first().cloned()),
-            is_updated: versions.is_some_and(|it| it.kept.iter().any(|kept| kept.is_superseded)),
-            kept: kept.filter(|file| file.symlink_metadata().is_ok()).collect(),
+            is_updated: versions
+                .is_some_and(|it| it.backups.iter().any(|backup| backup.is_superseded)),
+            other_versions: backup_paths.filter(|file| file.symlink_metadata().is_ok()).collect(),
             path,
         }
     }
 
     /// Deletes large versions while the disk is nearly full. A search that overwrites one checkpoint must not fill it.
-    fn make_room(&self, journal: &Journal, running: &[String], notes: &Notes) {
-        let own = journal.versions.values().filter(|it| it.search == self.search);
-        // While a running trial's version is in the folder, the best one may be among the kept ones.
-        let own = own.filter(|it| !it.owners.iter().any(|owner| running.contains(owner)));
-        // A trial without a final score may be the best one, or start again.
-        let has_lost =
+    fn free_disk_space(&self, journal: &Journal, running_trials: &[String], notes: &LogNotes) {
+        let search_versions = journal.versions.values().filter(|it| it.search == self.search);
+        // While a running trial's version is in the folder, the best version may be among the
+        // backups.
+        let search_versions = search_versions
+            .filter(|it| !it.owners.iter().any(|owner| running_trials.contains(owner)));
+        // A trial without a final score may still turn out best, or restart.
+        let has_final_score =
             |owner: &String| journal.scores.get(owner).is_some_and(|it| !it.is_incomplete);
-        let losers = own.flat_map(|it| &it.kept).filter(|kept| kept.owners.iter().all(has_lost));
-        let lacks_room = |bytes: u64| {
+        let losing_versions = search_versions
+            .flat_map(|it| &it.backups)
+            .filter(|backup| backup.owners.iter().all(has_final_score));
+
+        let lacks_space = |bytes: u64| {
             let free =
                 statvfs(self.ledger).map(|disk| disk.blocks_available() * disk.fragment_size());
-            !has_room_for(self.ledger, bytes)
-                && free.is_ok_and(|free| free / SPARE_VERSIONS < bytes)
+            !has_space_for_backup(self.ledger, bytes)
+                && free.is_ok_and(|free| free / MIN_FREE_VERSIONS < bytes)
         };
-        for file in losers.map(|kept| self.ledger.join(&kept.file)) {
-            if file.symlink_metadata().is_ok_and(|it| lacks_room(it.len()))
+
+        for file in losing_versions.map(|backup| self.ledger.join(&backup.file)) {
+            if file.symlink_metadata().is_ok_and(|it| lacks_space(it.len()))
                 && fs::remove_file(&file).is_ok()
             {
                 notes.add(format!(
@@ -228,103 +249,119 @@ impl SearchFiles<'_> {
     }
 }
 
-/// The ledger must be locked for all of these.
-impl Working {
-    fn files_of<'a>(&'a self, run: &'a Run) -> SearchFiles<'a> {
-        SearchFiles { ledger: &self.ledger, folder: &self.folder, search: &run.parent }
+/// These methods require the ledger lock.
+impl WorkingFolder {
+    fn search_files<'a>(&'a self, run: &'a RunIdentity) -> SearchFiles<'a> {
+        SearchFiles { ledger: &self.ledger_dir, folder: &self.user_folder, search: &run.parent }
     }
 
-    /// The other trials of `run`'s search that have written what the folder has at a path.
-    pub(super) fn version_owners(&self, journal: &Journal, run: &Run, path: &Path) -> Vec<String> {
-        let versions = journal.versions.get(&key(path));
-        let current = versions.filter(|it| self.files_of(run).is_current(path, it));
+    /// Returns the other trials in `run`'s search that wrote the folder's current version of
+    /// `path`.
+    pub(super) fn version_owners(
+        &self,
+        journal: &Journal,
+        run: &RunIdentity,
+        path: &Path,
+    ) -> Vec<String> {
+        let versions = journal.versions.get(&path_key(path));
+        let current = versions.filter(|it| self.search_files(run).is_current(path, it));
         current.iter().flat_map(|it| &it.owners).filter(|it| **it != run.id).cloned().collect()
     }
 
-    /// Saves another trial's version in the ledger, before `run` replaces it. Returns where it is.
-    pub(super) fn set_version_aside(
+    /// Backs up another trial's version before `run` replaces it, and returns the backup's path.
+    pub(super) fn back_up_version(
         &self,
         journal: &mut Journal,
-        run: &Run,
+        run: &RunIdentity,
         path: &Path,
         is_superseded: bool,
     ) -> io::Result<Option<PathBuf>> {
         let owners = self.version_owners(journal, run, path);
-        let Some(versions) = journal.versions.get_mut(&key(path)).filter(|_| !owners.is_empty())
+        let Some(versions) =
+            journal.versions.get_mut(&path_key(path)).filter(|_| !owners.is_empty())
         else {
             return Ok(None);
         };
+
         versions.owners = owners;
-        // The version that the trial has read had won against these.
-        versions.kept.iter_mut().for_each(|kept| kept.is_superseded |= is_superseded);
-        self.files_of(run).set_aside(path, versions, is_superseded).map(Some)
+        // The version that the trial read had already beaten these backups.
+        versions.backups.iter_mut().for_each(|backup| backup.is_superseded |= is_superseded);
+        self.search_files(run).back_up_current(path, versions, is_superseded).map(Some)
     }
 
-    /// Records that the folder has a trial's version. `owners`: the others that have written the same content.
+    /// Records that the folder holds `run`'s version. `owners` lists the other trials that wrote
+    /// identical content.
     pub(super) fn record_version(
         &self,
         journal: &mut Journal,
-        run: &Run,
+        run: &RunIdentity,
         path: &Path,
         mut owners: Vec<String>,
     ) -> io::Result<()> {
-        let former = journal.versions.remove(&key(path)).filter(|it| it.search == run.parent);
-        if run.apart != Apart::Trial {
+        let previous =
+            journal.versions.remove(&path_key(path)).filter(|it| it.search == run.parent);
+        if run.isolation != FolderIsolation::Trial {
             return Ok(());
         }
-        let file = self.folder.join(path).symlink_metadata()?;
-        if is_database(&self.folder.join(path), &file) {
+        let metadata = self.user_folder.join(path).symlink_metadata()?;
+        if is_sqlite_database(&self.user_folder.join(path), &metadata) {
             return Ok(());
         }
 
-        let mut kept = former.map(|it| it.kept).unwrap_or_default();
+        let mut backups = previous.map(|it| it.backups).unwrap_or_default();
         // Only a trial's last version counts.
-        kept.iter_mut().for_each(|it| it.owners.retain(|owner| *owner != run.id));
+        backups.iter_mut().for_each(|it| it.owners.retain(|owner| *owner != run.id));
         owners.push(run.id.clone());
-        let versions =
-            Versions { search: run.parent.clone(), owners, current: Found::of(&file), kept };
-        journal.versions.insert(key(path), versions);
+        let versions = FileVersions {
+            search: run.parent.clone(),
+            owners,
+            current: FileSnapshot::from_metadata(&metadata),
+            backups,
+        };
+        journal.versions.insert(path_key(path), versions);
         Ok(())
     }
 
-    /// Gives a trial that starts again its own files, such as its checkpoint.
+    /// Restores a restarted trial's own files, such as its checkpoint.
     pub(super) fn restore_own_versions(&self) -> io::Result<()> {
-        if self.run.apart != Apart::Trial || self.running_ids().contains(&self.run.id) {
+        if self.run.isolation != FolderIsolation::Trial || self.running_ids().contains(&self.run.id)
+        {
             return Ok(());
         }
-        let mut journal = Journal::read(&self.ledger);
+
+        let mut journal = Journal::read(&self.ledger_dir);
         let mut ranking = self.running_ids();
         ranking.push(self.run.id.clone());
         let had_score = journal.scores.remove(&self.run.id).is_some();
-        match self.files_of(&self.run).promote(&mut journal, &ranking) {
-            Ok(promoted) if promoted.is_empty() && !had_score => Ok(()),
-            promoted => promoted.and(journal.write(&self.ledger)),
+        match self.search_files(&self.run).promote(&mut journal, &ranking) {
+            Ok(promoted_files) if promoted_files.is_empty() && !had_score => Ok(()),
+            promoted_files => promoted_files.and(journal.write(&self.ledger_dir)),
         }
     }
 
-    /// Records the score of a trial that has ended, and gives the folder the best versions so far.
-    pub(super) fn promote_best(&self, score: Option<Score>, notes: &Notes) -> io::Result<()> {
-        if self.run.apart != Apart::Trial {
+    /// Records a finished trial's score, and moves the best versions so far into the user's folder.
+    pub(super) fn promote_best(&self, score: Option<Score>, notes: &LogNotes) -> io::Result<()> {
+        if self.run.isolation != FolderIsolation::Trial {
             return Ok(());
         }
-        let mut journal = Journal::read(&self.ledger);
+        let mut journal = Journal::read(&self.ledger_dir);
         journal.scores.extend(score.map(|score| (self.run.id.clone(), score)));
 
-        // A trial that goes on may still read its version from the folder.
+        // Running trials rank first, because they may still read their versions from the folder.
         let mut ranking = self.running_ids();
-        let mut ended =
+        let mut finished_trials =
             Vec::from_iter(journal.scores.iter().filter(|(id, _)| !ranking.contains(id)));
-        ended.sort_by(|a, b| a.1.partial_cmp(b.1).unwrap_or(std::cmp::Ordering::Equal));
-        ranking.extend(ended.into_iter().map(|(id, _)| id.clone()));
+        finished_trials.sort_by(|a, b| a.1.partial_cmp(b.1).unwrap_or(std::cmp::Ordering::Equal));
+        ranking.extend(finished_trials.into_iter().map(|(id, _)| id.clone()));
 
-        let files = self.files_of(&self.run);
-        let promoted = files.promote(&mut journal, &ranking);
-        if promoted.is_ok() {
-            files.make_room(&journal, &self.running_ids(), notes);
+        let files = self.search_files(&self.run);
+        let promoted_files = files.promote(&mut journal, &ranking);
+        if promoted_files.is_ok() {
+            files.free_disk_space(&journal, &self.running_ids(), notes);
         }
-        for path in promoted.iter().flatten() {
+        for path in promoted_files.iter().flatten() {
             notes.add(format!("warning: {}", files.describe(&journal, path.clone())));
         }
-        promoted.and(journal.write(&self.ledger))
+        promoted_files.and(journal.write(&self.ledger_dir))
     }
 }

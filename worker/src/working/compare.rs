@@ -5,59 +5,73 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How far two files are the same.
-pub(super) struct Common {
+/// The length of the prefix that two files share.
+pub(super) struct CommonPrefix {
     pub(super) bytes: u64,
-    /// The bytes up to the end of the last whole line among them.
-    pub(super) lines: u64,
+    /// The length of the prefix up to the end of its last complete line.
+    pub(super) whole_line_bytes: u64,
 }
 
-impl Common {
-    pub(super) fn of(one: &Path, other: &Path, limit: u64) -> io::Result<Self> {
+impl CommonPrefix {
+    pub(super) fn of_files(first: &Path, second: &Path, limit: u64) -> io::Result<Self> {
         let open = |path| {
             File::open(path).map(|it| BufReader::with_capacity(1 << 16, io::Read::take(it, limit)))
         };
-        let (mut one, mut other, mut common) =
-            (open(one)?, open(other)?, Self { bytes: 0, lines: 0 });
+        let mut first = open(first)?;
+        let mut second = open(second)?;
+        let mut common = Self { bytes: 0, whole_line_bytes: 0 };
+
         loop {
-            let (left, right) = (one.fill_buf()?, other.fill_buf()?);
-            let most = left.len().min(right.len());
-            let same = match left[..most] == right[..most] {
-                true => most,
+            let left = first.fill_buf()?;
+            let right = second.fill_buf()?;
+            let chunk_len = left.len().min(right.len());
+            let matching_len = match left[..chunk_len] == right[..chunk_len] {
+                true => chunk_len,
                 false => left.iter().zip(right).take_while(|(left, right)| left == right).count(),
             };
-            if let Some(end) = left[..same].iter().rposition(|byte| *byte == b'\n') {
-                common.lines = common.bytes + end as u64 + 1;
+
+            if let Some(end) = left[..matching_len].iter().rposition(|byte| *byte == b'\n') {
+                common.whole_line_bytes = common.bytes + end as u64 + 1;
             }
-            common.bytes += same as u64;
-            if same == 0 || same < most {
+            common.bytes += matching_len as u64;
+            if matching_len == 0 || matching_len < chunk_len {
                 return Ok(common);
             }
-            one.consume(same);
-            other.consume(same);
+
+            first.consume(matching_len);
+            second.consume(matching_len);
         }
     }
 }
 
-/// The length of the first line of a run's table, if that has names and is in the other table already.
-pub(super) fn repeated_header(path: &Path, file: &Metadata, common: &Common) -> io::Result<u64> {
+/// Returns the length of a CSV or TSV file's header line if the other file already has it, or else
+/// 0.
+pub(super) fn repeated_header_len(
+    path: &Path,
+    metadata: &Metadata,
+    common: &CommonPrefix,
+) -> io::Result<u64> {
     let mut line = Vec::new();
-    BufReader::new(io::Read::take(File::open(path)?, common.lines)).read_until(b'\n', &mut line)?;
+    BufReader::new(io::Read::take(File::open(path)?, common.whole_line_bytes))
+        .read_until(b'\n', &mut line)?;
+
     let is_table = path.extension().is_some_and(|suffix| suffix == "csv" || suffix == "tsv");
     let is_number = |cell: &str| cell.trim().parse::<f64>().is_ok();
-    let has_names = !String::from_utf8_lossy(&line).split([',', ';', '\t']).any(is_number);
+    let is_header = !String::from_utf8_lossy(&line).split([',', ';', '\t']).any(is_number);
     let length = line.len() as u64;
-    Ok(if is_table && has_names && length < file.len() { length } else { 0 })
+    Ok(if is_table && is_header && length < metadata.len() { length } else { 0 })
 }
 
-/// Whether the first `length` bytes of a file are more than one line.
-pub(super) fn has_rows(path: &Path, length: u64) -> io::Result<bool> {
-    let mut begun = BufReader::new(io::Read::take(File::open(path)?, length));
-    begun.skip_until(b'\n')?;
-    Ok(!begun.fill_buf()?.is_empty())
+/// Returns whether the first `length` bytes of a file span more than one line.
+pub(super) fn has_multiple_lines(path: &Path, length: u64) -> io::Result<bool> {
+    let mut reader = BufReader::new(io::Read::take(File::open(path)?, length));
+    reader.skip_until(b'\n')?;
+    Ok(!reader.fill_buf()?.is_empty())
 }
 
-pub(super) fn ends_line(path: &Path, file: &Metadata) -> bool {
-    let (mut last, at) = ([0], file.len().saturating_sub(1));
-    File::open(path).and_then(|file| file.read_exact_at(&mut last, at)).is_ok() && last == *b"\n"
+pub(super) fn ends_with_newline(path: &Path, metadata: &Metadata) -> bool {
+    let mut last_byte = [0];
+    let offset = metadata.len().saturating_sub(1);
+    File::open(path).and_then(|file| file.read_exact_at(&mut last_byte, offset)).is_ok()
+        && last_byte == *b"\n"
 }

@@ -1,156 +1,172 @@
-//! Which run has written which file of the user's folder.
+//! Records which run wrote each file in the user's folder. The journal is stored in the ledger, the
+//! workers' bookkeeping directory for that folder. A run's *parent* is the search, schedule or
+//! trigger that started it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use api::spec::command::Apart;
+use api::spec::command::FolderIsolation;
 use serde::{Deserialize, Serialize};
 
-use super::{Found, Run, Time, key};
+use super::{FileSnapshot, RunIdentity, UnixNanos, path_key};
 
-const FILE: &str = "journal.json";
-/// The files that were written longest ago are forgotten.
-const FILES_MAX: usize = 100_000;
-/// The same for the additions to one file.
-const APPENDS_MAX: usize = 1_000;
-/// Above this number, the scores of trials without files are forgotten.
-const SCORES_MAX: usize = 10_000;
+const JOURNAL_FILE: &str = "journal.json";
+/// Above this many files, the least recently written ones are dropped.
+const MAX_FILES: usize = 100_000;
+/// Above this many appends to one file, the oldest ones are dropped.
+const MAX_APPENDS: usize = 1_000;
+/// Above this many scores, those of trials without files are dropped.
+const MAX_SCORES: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Journal {
-    written: BTreeMap<String, Written>,
-    /// When runs have added to a file, and its length before that.
-    appended: BTreeMap<String, Vec<(Time, u64)>>,
-    /// The versions of each file that the trials of its last search have written.
+    #[serde(rename = "written")]
+    writes: BTreeMap<String, WriteRecord>,
+    /// For each file, the time of each append and the file's length before it.
+    #[serde(rename = "appended")]
+    appends: BTreeMap<String, Vec<(UnixNanos, u64)>>,
+    /// For each file, the versions written by the trials of the latest search.
     #[serde(default)]
-    pub(super) versions: BTreeMap<String, Versions>,
-    /// The results of the trials.
+    pub(super) versions: BTreeMap<String, FileVersions>,
+    /// Keyed by trial ID.
     #[serde(default)]
     pub(super) scores: BTreeMap<String, Score>,
 }
 
-/// What the trials of one search have written at one path.
+/// The versions that one search's trials wrote at one path.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Versions {
+pub(super) struct FileVersions {
     pub(super) search: String,
     /// The trials whose version is in the user's folder. Several can have written the same content.
     pub(super) owners: Vec<String>,
-    /// That version. If the folder has anything else, somebody has changed it since.
-    pub(super) current: Found,
-    pub(super) kept: Vec<KeptVersion>,
+    /// The version in the user's folder. A mismatch means that someone has modified the file since.
+    pub(super) current: FileSnapshot,
+    #[serde(rename = "kept")]
+    pub(super) backups: Vec<BackupVersion>,
 }
 
-/// A version in the ledger.
+/// A replaced version, backed up in the ledger.
 #[derive(Serialize, Deserialize)]
-pub(super) struct KeptVersion {
+pub(super) struct BackupVersion {
     pub(super) owners: Vec<String>,
     /// Relative to the ledger.
     pub(super) file: PathBuf,
-    /// A later trial has read it and written an update, so it never returns to the folder.
+    /// Whether a later trial read this version and wrote an update. If so, it is never restored.
     pub(super) is_superseded: bool,
 }
 
-/// The result of a trial. The better one is less.
+/// A trial's result. Lower is better.
 #[derive(Clone, Copy, PartialEq, PartialOrd, Serialize, Deserialize)]
 pub(super) struct Score {
     pub(super) is_incomplete: bool,
     pub(super) loss: f64,
 }
 
-/// The last time that a run has created or replaced a file.
+/// The most recent creation or replacement of a file by a run.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Written {
+pub(super) struct WriteRecord {
     pub(super) run: String,
     pub(super) parent: String,
-    pub(super) time: Time,
-    /// The highest folder that the runs of this parent have created for it, or the file itself. Absent: it was there
-    /// before them, or they share it.
-    pub(super) top: Option<String>,
-    /// Whether another run had written other content.
+    pub(super) time: UnixNanos,
+    /// The topmost folder that this parent's runs created for the file, or the file itself. `None`
+    /// if the file existed before them, or if they share it.
+    #[serde(rename = "top")]
+    pub(super) created_root: Option<String>,
+    /// Whether another run had written different content.
     pub(super) is_contested: bool,
 }
 
 impl Journal {
     pub(super) fn read(ledger: &Path) -> Self {
-        // The first run finds none.
-        serde_json::from_slice(&fs::read(ledger.join(FILE)).unwrap_or_default()).unwrap_or_default()
+        // The journal does not exist before the first run.
+        serde_json::from_slice(&fs::read(ledger.join(JOURNAL_FILE)).unwrap_or_default())
+            .unwrap_or_default()
     }
 
     pub(super) fn write(mut self, ledger: &Path) -> io::Result<()> {
-        let appends = self.appended.values().filter_map(|all| Some(all.last()?.0));
-        let mut times: Vec<Time> = self.written.values().map(|it| it.time).chain(appends).collect();
+        let append_times = self.appends.values().filter_map(|entries| Some(entries.last()?.0));
+        let mut times: Vec<UnixNanos> =
+            self.writes.values().map(|it| it.time).chain(append_times).collect();
         times.sort_unstable();
-        if let Some(&oldest) = times.iter().rev().nth(FILES_MAX) {
-            self.written.retain(|_, written| written.time > oldest);
-            self.appended.retain(|_, all| all.last().is_some_and(|(time, _)| *time > oldest));
+        if let Some(&cutoff) = times.iter().rev().nth(MAX_FILES) {
+            self.writes.retain(|_, record| record.time > cutoff);
+            self.appends
+                .retain(|_, entries| entries.last().is_some_and(|(time, _)| *time > cutoff));
         }
-        self.versions.retain(|path, _| self.written.contains_key(path));
-        if self.scores.len() > SCORES_MAX {
+
+        self.versions.retain(|path, _| self.writes.contains_key(path));
+        if self.scores.len() > MAX_SCORES {
             let owners = BTreeSet::from_iter(self.versions.values().flat_map(|versions| {
-                versions.kept.iter().flat_map(|kept| &kept.owners).chain(&versions.owners)
+                versions.backups.iter().flat_map(|backup| &backup.owners).chain(&versions.owners)
             }));
             self.scores.retain(|trial, _| owners.contains(trial));
         }
 
-        let draft = ledger.join("journal.new");
-        fs::write(&draft, serde_json::to_vec(&self)?)?;
-        fs::rename(draft, ledger.join(FILE))
+        let temp_path = ledger.join("journal.new");
+        fs::write(&temp_path, serde_json::to_vec(&self)?)?;
+        fs::rename(temp_path, ledger.join(JOURNAL_FILE))
     }
 
-    pub(super) fn writer(&self, path: &Path) -> Option<&Written> {
-        self.written.get(&key(path))
+    pub(super) fn last_write(&self, path: &Path) -> Option<&WriteRecord> {
+        self.writes.get(&path_key(path))
     }
 
-    pub(super) fn all_written(&self) -> impl Iterator<Item = (&Path, &Written)> {
-        self.written.iter().map(|(path, written)| (Path::new(path), written))
+    pub(super) fn all_writes(&self) -> impl Iterator<Item = (&Path, &WriteRecord)> {
+        self.writes.iter().map(|(path, record)| (Path::new(path), record))
     }
 
-    pub(super) fn wrote(&mut self, path: &Path, written: Written) {
-        self.appended.remove(&key(path));
-        self.written.insert(key(path), written);
+    pub(super) fn record_write(&mut self, path: &Path, record: WriteRecord) {
+        self.appends.remove(&path_key(path));
+        self.writes.insert(path_key(path), record);
     }
 
-    /// The same for a file that keeps what it had.
-    pub(super) fn mixed(&mut self, path: &Path, written: Written) {
-        self.written.insert(key(path), written);
+    /// Records a write that preserved the file's previous content, and thus its append history.
+    pub(super) fn record_mixed_write(&mut self, path: &Path, record: WriteRecord) {
+        self.writes.insert(path_key(path), record);
     }
 
-    pub(super) fn deleted(&mut self, path: &Path) {
-        self.appended.remove(&key(path));
-        self.written.remove(&key(path));
+    pub(super) fn record_deletion(&mut self, path: &Path) {
+        self.appends.remove(&path_key(path));
+        self.writes.remove(&path_key(path));
     }
 
-    pub(super) fn appended(&mut self, path: &Path, time: Time, length: u64) {
-        let all = self.appended.entry(key(path)).or_default();
-        all.push((time, length));
-        all.drain(..all.len().saturating_sub(APPENDS_MAX));
+    pub(super) fn record_append(&mut self, path: &Path, time: UnixNanos, length: u64) {
+        let entries = self.appends.entry(path_key(path)).or_default();
+        entries.push((time, length));
+        entries.drain(..entries.len().saturating_sub(MAX_APPENDS));
     }
 
-    /// The length of a file before the first addition that a run has made since `time`.
-    pub(super) fn length_at(&self, path: &Path, time: Time) -> Option<u64> {
-        let all = self.appended.get(&key(path))?;
-        all.iter().find(|(when, _)| *when >= time).map(|(_, length)| *length)
+    /// Returns a file's length before the first append at or after `time`.
+    pub(super) fn length_at(&self, path: &Path, time: UnixNanos) -> Option<u64> {
+        let entries = self.appends.get(&path_key(path))?;
+        entries.iter().find(|(appended_at, _)| *appended_at >= time).map(|(_, length)| *length)
     }
 
-    /// What the other trials of a search have created. A trial that starts again finds its own files.
-    pub(super) fn hidden_from(&self, run: &Run) -> BTreeSet<PathBuf> {
-        let is_trial = run.apart == Apart::Trial;
-        let all = self.written.iter().filter(|(_, it)| is_trial && it.parent == run.parent);
-        let (own, others): (Vec<_>, Vec<_>) = all.partition(|(_, it)| it.run == run.id);
-        let needed: BTreeSet<&Path> =
-            own.iter().flat_map(|(path, _)| Path::new(*path).ancestors()).collect();
-        let highest = others.into_iter().filter_map(|(path, written)| {
-            let top = written.top.as_ref()?;
-            let above = Path::new(path).ancestors();
-            above.take_while(|above| above.starts_with(top) && !needed.contains(above)).last()
+    /// Returns the paths created by the other trials in `run`'s search. A restarted trial still
+    /// sees its own files.
+    pub(super) fn paths_hidden_from(&self, run: &RunIdentity) -> BTreeSet<PathBuf> {
+        let is_trial = run.isolation == FolderIsolation::Trial;
+        let entries = self.writes.iter().filter(|(_, it)| is_trial && it.parent == run.parent);
+        let (own_writes, other_writes): (Vec<_>, Vec<_>) =
+            entries.partition(|(_, it)| it.run == run.id);
+        let needed_paths: BTreeSet<&Path> =
+            own_writes.iter().flat_map(|(path, _)| Path::new(*path).ancestors()).collect();
+
+        let hidden_roots = other_writes.into_iter().filter_map(|(path, record)| {
+            let created_root = record.created_root.as_ref()?;
+            let ancestors = Path::new(path).ancestors();
+            ancestors
+                .take_while(|ancestor| {
+                    ancestor.starts_with(created_root) && !needed_paths.contains(ancestor)
+                })
+                .last()
         });
-        highest.map(Path::to_owned).collect()
+        hidden_roots.map(Path::to_owned).collect()
     }
 
-    pub(super) fn replaced_by_several(&self, parent: &str) -> Vec<String> {
-        let contested =
-            self.written.iter().filter(|(_, it)| it.is_contested && it.parent == parent);
+    pub(super) fn contested_files(&self, parent: &str) -> Vec<String> {
+        let contested = self.writes.iter().filter(|(_, it)| it.is_contested && it.parent == parent);
         contested.map(|(path, _)| path.clone()).collect()
     }
 }

@@ -1,7 +1,9 @@
-//! Brings the changes of a run that has ended to the user's folder.
+//! Merges a finished run's changes into the user's folder.
 //!
-//! What it has added to the end of a file is added to that file as it is now, so a log keeps the lines of all runs. Other
-//! files are replaced. If the run has not seen the version that it replaces, that one is kept in the ledger.
+//! Data that the run appended is appended to the file's current version, so a log retains the lines
+//! of all runs. Other files are replaced. If the run never saw the version that it replaces, that
+//! version is backed up in the ledger, the workers' bookkeeping directory. A run's *mask* is the
+//! overlay layer that hides other runs' files from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -10,538 +12,727 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use api::spec::command::Apart;
+use api::spec::command::FolderIsolation;
 
-use super::appends::appended;
-use super::compare::{Common, ends_line, has_rows, repeated_header};
-use super::journal::{Journal, Written};
-use super::synced::Synced;
-use super::tree::{changed, copy_file, has_room_for, make_like, move_file, real_in};
-use super::{Found, MOVED, Start, Time, Working, is_database, key, time_of, upper_in};
-use crate::exec::namespace::{hide, is_hidden, is_opaque};
+use super::appends::read_append_log;
+use super::compare::{CommonPrefix, ends_with_newline, has_multiple_lines, repeated_header_len};
+use super::journal::{Journal, WriteRecord};
+use super::synced::SyncState;
+use super::tree::{
+    change_time, copy_file, create_dir_like, has_space_for_backup, move_file, user_folder_alias_in,
+};
+use super::{
+    FileSnapshot, MOVED_MARKER, StartSnapshot, UnixNanos, WorkingFolder, changes_path,
+    is_sqlite_database, path_key, to_unix_nanos,
+};
+use crate::exec::namespace::{create_whiteout, is_opaque, is_whiteout};
 use crate::exec::start::copy_over;
-use crate::tasks::run_folder::notes::Notes;
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// What SQLite adds to the name of a database for its further files.
-const JOURNALS: [&str; 3] = ["-wal", "-shm", "-journal"];
+/// The suffixes of the auxiliary files that SQLite creates next to a database.
+const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
-struct Merge<'a> {
-    of: &'a Working,
-    folder: &'a Path,
-    own: &'a Path,
-    upper: PathBuf,
-    kept: PathBuf,
-    /// The masks of the runs that go on.
-    masks: Vec<PathBuf>,
-    /// Whether no run goes on, with or without a mask.
-    is_last: bool,
-    /// The run goes on, so its files are copied instead of moved.
-    is_early: bool,
-    start: &'a Start,
+struct Merger<'a> {
+    working_folder: &'a WorkingFolder,
+    user_folder: &'a Path,
+    run_dir: &'a Path,
+    changes_dir: PathBuf,
+    backup_dir: PathBuf,
+    /// The masks of the runs that are still in progress.
+    other_masks: Vec<PathBuf>,
+    /// Whether no other run is in progress, with or without a mask.
+    is_last_run: bool,
+    /// Whether this run is still in progress, in which case its files are copied instead of moved.
+    is_still_running: bool,
+    start: &'a StartSnapshot,
     journal: Journal,
-    synced: Synced,
-    notes: &'a Notes,
-    /// The files that the run has opened for appending, if that is known, and the length of its own version before that.
-    appended: Option<BTreeMap<PathBuf, Option<u64>>>,
-    /// The folders that are new in the user's folder.
-    created: BTreeSet<PathBuf>,
-    /// The files of this run that have not replaced those of others.
-    refused: BTreeSet<String>,
+    synced: SyncState,
+    notes: &'a LogNotes,
+    /// The files that the run opened for appending (if known), with the length of its own version
+    /// at that time.
+    appended_files: Option<BTreeMap<PathBuf, Option<u64>>>,
+    /// The folders that this merge created in the user's folder.
+    created_folders: BTreeSet<PathBuf>,
+    /// This run's files that were not allowed to replace another writer's version.
+    withheld_files: BTreeSet<String>,
 }
 
-/// `own`: the run's folder in the ledger, which must be locked. A file that fails does not keep back the others.
-pub(super) fn merge(of: &Working, own: &Path, start: &Start, notes: &Notes) -> io::Result<()> {
-    Merge::new(of, own, start, notes).run().map(drop)
+/// Merges the run in `run_dir`. The ledger must be locked. A failure in one file does not block the
+/// others.
+pub(super) fn merge(
+    working_folder: &WorkingFolder,
+    run_dir: &Path,
+    start: &StartSnapshot,
+    notes: &LogNotes,
+) -> io::Result<()> {
+    Merger::new(working_folder, run_dir, start, notes).run().map(drop)
 }
 
-/// Copies the changes of a run that goes on. Returns the files that must wait for its end, because others use theirs.
-pub(super) fn publish(of: &Working, start: &Start, notes: &Notes) -> io::Result<Vec<String>> {
-    Merge { is_early: true, ..Merge::new(of, &of.own, start, notes) }.run()
+/// Copies the changes of a run in progress. Returns the files that must wait until it finishes,
+/// because others are using their own versions.
+pub(super) fn publish(
+    working_folder: &WorkingFolder,
+    start: &StartSnapshot,
+    notes: &LogNotes,
+) -> io::Result<Vec<String>> {
+    Merger {
+        is_still_running: true,
+        ..Merger::new(working_folder, &working_folder.run_dir, start, notes)
+    }
+    .run()
 }
 
-impl<'a> Merge<'a> {
-    fn new(of: &'a Working, own: &'a Path, start: &'a Start, notes: &'a Notes) -> Self {
-        let masks = of.runs().into_iter().filter(|run| run != own).map(|run| run.join("mask"));
+impl<'a> Merger<'a> {
+    fn new(
+        working_folder: &'a WorkingFolder,
+        run_dir: &'a Path,
+        start: &'a StartSnapshot,
+        notes: &'a LogNotes,
+    ) -> Self {
+        let other_masks = working_folder
+            .unmerged_run_dirs()
+            .into_iter()
+            .filter(|run| run != run_dir)
+            .map(|run| run.join("mask"));
         Self {
-            of,
-            folder: &of.folder,
-            own,
-            upper: upper_in(own, &of.folder, start),
-            kept: of.ledger.join("kept").join(&start.run.id),
-            masks: masks.filter(|mask| mask.exists()).collect(),
-            is_last: of.runs().len() == 1,
-            is_early: false,
+            working_folder,
+            user_folder: &working_folder.user_folder,
+            run_dir,
+            changes_dir: changes_path(run_dir, &working_folder.user_folder, start),
+            backup_dir: working_folder.ledger_dir.join("kept").join(&start.run.id),
+            other_masks: other_masks.filter(|mask| mask.exists()).collect(),
+            is_last_run: working_folder.unmerged_run_dirs().len() == 1,
+            is_still_running: false,
             start,
-            journal: Journal::read(&of.ledger),
-            synced: Synced::read(own),
+            journal: Journal::read(&working_folder.ledger_dir),
+            synced: SyncState::read(run_dir),
             notes,
-            appended: appended(own),
-            created: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            appended_files: read_append_log(run_dir),
+            created_folders: BTreeSet::new(),
+            withheld_files: BTreeSet::new(),
         }
     }
 
     fn run(mut self) -> io::Result<Vec<String>> {
         let mut entries = Vec::new();
-        self.list(Path::new(""), &mut entries)?;
-        self.delete_all(&entries);
+        self.list_entries(Path::new(""), &mut entries)?;
+        self.apply_deletions(&entries);
 
         let mut result = Ok(());
-        for (path, file) in &entries {
-            let named = |error| io::Error::other(format!("`{}`: {error}", path.display()));
-            result = result.and(self.bring(path, file).map_err(named));
+        for (path, run_metadata) in &entries {
+            let add_path = |error| io::Error::other(format!("`{}`: {error}", path.display()));
+            result = result.and(self.merge_entry(path, run_metadata).map_err(add_path));
         }
 
-        if self.is_early {
-            result = result.and(self.synced.write(self.own));
+        if self.is_still_running {
+            result = result.and(self.synced.write(self.run_dir));
         }
-        result.and(self.journal.write(&self.of.ledger))?;
-        Ok(Vec::from_iter(self.refused))
+        result.and(self.journal.write(&self.working_folder.ledger_dir))?;
+        Ok(Vec::from_iter(self.withheld_files))
     }
 
-    /// What the run has, in order. A link to a shared file that it has copied or renamed becomes a copy of that file.
-    fn list(&self, folder: &Path, entries: &mut Vec<(PathBuf, Metadata)>) -> io::Result<()> {
-        let inside = fs::read_dir(self.upper.join(folder))?;
-        let inside = inside.map(|entry| Ok(folder.join(entry?.file_name())));
-        for path in inside.collect::<io::Result<BTreeSet<_>>>()? {
-            let own = self.upper.join(&path);
-            if let Ok(target) = fs::read_link(&own)
-                && let Ok(former) = target.strip_prefix(real_in(self.own))
+    /// Lists the run's entries in path order. If the run copied or renamed a link to a shared file,
+    /// the link becomes a copy of that file.
+    fn list_entries(
+        &self,
+        folder: &Path,
+        entries: &mut Vec<(PathBuf, Metadata)>,
+    ) -> io::Result<()> {
+        let children = fs::read_dir(self.changes_dir.join(folder))?;
+        let children = children.map(|entry| Ok(folder.join(entry?.file_name())));
+        for path in children.collect::<io::Result<BTreeSet<_>>>()? {
+            let run_path = self.changes_dir.join(&path);
+            if let Ok(target) = fs::read_link(&run_path)
+                && let Ok(original) = target.strip_prefix(user_folder_alias_in(self.run_dir))
             {
-                if former == path || self.is_early {
+                if original == path || self.is_still_running {
                     continue;
                 }
                 self.notes.add(format!(
                     "warning: this run has copied or moved only a link from `{0}` to `{1}`, so what it has written to \
                      `{1}` has changed `{0}`; copy with `cp -L`, or use --shared-folder",
-                    former.display(),
+                    original.display(),
                     path.display()
                 ));
-                let former = self.folder.join(former);
-                fs::remove_file(&own)?;
-                if former.is_dir() { copy_over(&former, &own) } else { copy_file(&former, &own) }?;
+                let original = self.user_folder.join(original);
+                fs::remove_file(&run_path)?;
+                if original.is_dir() {
+                    copy_over(&original, &run_path)
+                } else {
+                    copy_file(&original, &run_path)
+                }?;
             }
-            let file = match own.symlink_metadata() {
-                Err(error) if self.is_early && error.kind() == ErrorKind::NotFound => continue,
-                found => found?,
+
+            let run_metadata = match run_path.symlink_metadata() {
+                Err(error) if self.is_still_running && error.kind() == ErrorKind::NotFound => {
+                    continue;
+                }
+                result => result?,
             };
-            entries.push((path.clone(), file.clone()));
-            if file.is_dir() {
-                // Nothing could be moved out of a read-only folder.
-                fs::set_permissions(&own, fs::Permissions::from_mode(file.mode() | 0o700))?;
-                self.list(&path, entries)?;
+            entries.push((path.clone(), run_metadata.clone()));
+            if run_metadata.is_dir() {
+                // Files cannot be moved out of a read-only folder.
+                fs::set_permissions(
+                    &run_path,
+                    fs::Permissions::from_mode(run_metadata.mode() | 0o700),
+                )?;
+                self.list_entries(&path, entries)?;
             }
         }
         Ok(())
     }
 
-    fn found(&self, path: &Path) -> Option<&Found> {
-        self.start.found.get(&key(path))
+    fn snapshot_at_start(&self, path: &Path) -> Option<&FileSnapshot> {
+        self.start.files.get(&path_key(path))
     }
 
-    /// Whether the run could not see what the user's folder has at a path.
-    fn is_unseen(&self, path: &Path) -> bool {
-        if self.synced.mirrored(path).is_some() {
+    /// Returns whether the user's entry at `path` was invisible to the run.
+    fn is_hidden_from_run(&self, path: &Path) -> bool {
+        if self.synced.mirrored_snapshot(path).is_some() {
             return false;
         }
-        let mask = self.own.join("mask");
-        // A restart of the host deletes the mask.
+
+        let mask = self.run_dir.join("mask");
+        // A host reboot deletes the mask.
         if !self.start.is_overlay || !mask.exists() {
-            return self.found(path).is_none();
+            return self.snapshot_at_start(path).is_none();
         }
-        path.ancestors().any(|it| mask.join(it).symlink_metadata().is_ok_and(|it| is_hidden(&it)))
+        path.ancestors().any(|it| mask.join(it).symlink_metadata().is_ok_and(|it| is_whiteout(&it)))
     }
 
-    /// Whether a file of the user's folder is still the one that was there at the start.
-    fn is_as_found(&self, path: &Path, real: &Metadata) -> bool {
-        match self.synced.mirrored(path).or(self.found(path)) {
-            Some(found) => found.is_same(real),
-            None => changed(real) < self.start.time,
+    /// Returns whether a file in the user's folder is unchanged since the run started or last
+    /// synced it.
+    fn is_unchanged_since_start(&self, path: &Path, user_metadata: &Metadata) -> bool {
+        match self.synced.mirrored_snapshot(path).or(self.snapshot_at_start(path)) {
+            Some(snapshot) => snapshot.is_unchanged(user_metadata),
+            None => change_time(user_metadata) < self.start.time,
         }
     }
 
-    fn delete_all(&mut self, entries: &[(PathBuf, Metadata)]) {
+    fn apply_deletions(&mut self, entries: &[(PathBuf, Metadata)]) {
         let start = self.start;
-        // The overlay need not have a mark for a file that the run has published, and then deleted.
-        for path in self.synced.published() {
-            if self.upper.join(&path).symlink_metadata().ok().is_none_or(|own| is_hidden(&own)) {
+        // The overlay may have no whiteout for a file that the run published and then deleted.
+        for path in self.synced.published_paths() {
+            if self
+                .changes_dir
+                .join(&path)
+                .symlink_metadata()
+                .ok()
+                .is_none_or(|run_entry| is_whiteout(&run_entry))
+            {
                 self.delete(&path, start.time);
                 self.synced.forget(&path);
             }
         }
 
-        let moved = self.own.join(MOVED).metadata().and_then(|it| it.modified()).map(time_of).ok();
-        for (path, file) in entries.iter().filter(|_| start.is_overlay) {
-            if is_hidden(file) {
-                // All marks are one inode, which each deletion changes. It was created at the first one.
-                let first = file.created().map_or(start.time, time_of);
-                self.delete(path, moved.map_or(first, |moved| moved.min(first)));
-            } else if file.is_dir() && is_opaque(&self.upper.join(path)) {
-                // The kernel marks every new folder so, not only one that replaces another.
+        let first_move_at = self
+            .run_dir
+            .join(MOVED_MARKER)
+            .metadata()
+            .and_then(|it| it.modified())
+            .map(to_unix_nanos)
+            .ok();
+        for (path, run_metadata) in entries.iter().filter(|_| start.is_overlay) {
+            if is_whiteout(run_metadata) {
+                // All whiteouts share one inode, which each deletion modifies. Its creation time is
+                // that of the first deletion.
+                let first_deletion_at = run_metadata.created().map_or(start.time, to_unix_nanos);
+                self.delete(
+                    path,
+                    first_move_at.map_or(first_deletion_at, |first_move_at| {
+                        first_move_at.min(first_deletion_at)
+                    }),
+                );
+            } else if run_metadata.is_dir() && is_opaque(&self.changes_dir.join(path)) {
+                // The kernel marks every new folder as opaque, not only one that replaces another.
                 self.delete(path, start.time);
             }
         }
-        for path in start.found.keys().map(Path::new).filter(|_| !start.is_overlay) {
+
+        for path in start.files.keys().map(Path::new).filter(|_| !start.is_overlay) {
             // A name that is not UTF-8 is not found in either folder.
-            if self.upper.join(path).symlink_metadata().is_err() {
+            if self.changes_dir.join(path).symlink_metadata().is_err() {
                 self.delete(path, start.time);
             }
         }
     }
 
-    /// Deletes what the run has seen at a path, unless that has changed after `when`.
-    fn delete(&mut self, path: &Path, when: Time) {
-        let at = self.folder.join(path);
-        let Ok(real) = at.symlink_metadata() else { return };
+    /// Deletes the entry that the run saw at `path`, unless it changed after `cutoff`.
+    fn delete(&mut self, path: &Path, cutoff: UnixNanos) {
+        let user_path = self.user_folder.join(path);
+        let Ok(user_metadata) = user_path.symlink_metadata() else { return };
         let is_still_there = self
-            .upper
+            .changes_dir
             .join(path)
             .symlink_metadata()
-            .is_ok_and(|own| own.is_file() || own.is_symlink());
+            .is_ok_and(|run_entry| run_entry.is_file() || run_entry.is_symlink());
         if is_still_there && self.synced.contains(path) {
             return;
         }
-        // A database that stays needs its journal.
-        let name = key(path);
-        let database = JOURNALS.iter().find_map(|suffix| name.strip_suffix(suffix));
-        if self.is_unseen(path) || database.is_some_and(|it| self.is_only_linked(Path::new(it))) {
+
+        // A database that is not deleted needs its auxiliary files.
+        let name = path_key(path);
+        let database = SQLITE_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix));
+        if self.is_hidden_from_run(path)
+            || database.is_some_and(|it| self.is_only_linked(Path::new(it)))
+        {
             return;
         }
-        let is_shared = self.found(path).is_some_and(|found| found.is_shared);
+
+        let is_shared = self.snapshot_at_start(path).is_some_and(|snapshot| snapshot.is_shared);
         let is_linked = self.is_only_linked(path);
-        // If the run has moved it, `moves.rs` has made a copy.
-        let may_go = self.start.is_overlay && self.appended.is_some() && real.is_file();
-        let deleted = if is_linked && may_go && !self.is_last {
+        // If the run moved the file, `moves.rs` has created a copy.
+        let may_delete =
+            self.start.is_overlay && self.appended_files.is_some() && user_metadata.is_file();
+        let result = if is_linked && may_delete && !self.is_last_run {
             Err(io::Error::other(
                 "other runs may be using it; delete it yourself, or use --shared-folder",
             ))
-        } else if is_linked && !may_go || real.is_dir() && is_shared {
+        } else if is_linked && !may_delete || user_metadata.is_dir() && is_shared {
             Err(io::Error::other(
                 "this run had only a link to it, which leads nowhere if it was moved out of the folder; \
                  delete it yourself, or use --shared-folder",
             ))
-        } else if real.is_dir() {
-            for entry in fs::read_dir(&at).into_iter().flatten().flatten() {
-                self.delete(&path.join(entry.file_name()), when);
+        } else if user_metadata.is_dir() {
+            for entry in fs::read_dir(&user_path).into_iter().flatten().flatten() {
+                self.delete(&path.join(entry.file_name()), cutoff);
             }
-            // It stays if others have written to it, or the run has made it again.
-            if !self.upper.join(path).is_dir() {
-                let _ = fs::remove_dir(&at);
+            // The folder stays if others wrote to it, or if the run recreated it.
+            if !self.changes_dir.join(path).is_dir() {
+                let _ = fs::remove_dir(&user_path);
             }
             return;
-        } else if changed(&real) >= when && !self.is_as_found(path, &real) {
+        } else if change_time(&user_metadata) >= cutoff
+            && !self.is_unchanged_since_start(path, &user_metadata)
+        {
             Err(io::Error::other("it has changed meanwhile, and this run may not have seen that"))
         } else if is_linked {
-            self.keep_database(path)
+            self.back_up_database(path)
         } else if is_shared {
-            // The run has put something else in the place of the link.
-            self.keep(&at, path).map(drop)
+            // The run replaced the link with something else.
+            self.move_to_backup(&user_path, path).map(drop)
         } else {
-            fs::remove_file(&at)
+            fs::remove_file(&user_path)
         };
-        match deleted {
-            Ok(()) => self.journal.deleted(path),
-            Err(error) => self.notes.add(format!("`{}` is not deleted: {error}", at.display())),
-        }
-    }
 
-    /// Whether the run has had a link at a path, and has written nothing in its place.
-    fn is_only_linked(&self, path: &Path) -> bool {
-        let own = self.upper.join(path).symlink_metadata();
-        self.found(path).is_some_and(|found| found.is_shared)
-            && !own.is_ok_and(|own| own.is_file() || own.is_dir())
-    }
-
-    /// Deletes a database, of which an archive of the run would have only a link.
-    fn keep_database(&self, path: &Path) -> io::Result<()> {
-        let kept = self.keep(&self.folder.join(path), path)?;
-        for journal in JOURNALS.map(|suffix| PathBuf::from(key(path) + suffix)) {
-            let at = self.folder.join(&journal);
-            if at.exists() {
-                self.keep(&at, &journal)?;
+        match result {
+            Ok(()) => self.journal.record_deletion(path),
+            Err(error) => {
+                self.notes.add(format!("`{}` is not deleted: {error}", user_path.display()))
             }
         }
+    }
+
+    /// Returns whether the run had a link at `path` and wrote nothing in its place.
+    fn is_only_linked(&self, path: &Path) -> bool {
+        let run_entry = self.changes_dir.join(path).symlink_metadata();
+        self.snapshot_at_start(path).is_some_and(|snapshot| snapshot.is_shared)
+            && !run_entry.is_ok_and(|run_entry| run_entry.is_file() || run_entry.is_dir())
+    }
+
+    /// Moves a deleted database to the backups, because an archive created by the run would contain
+    /// only a link to it.
+    fn back_up_database(&self, path: &Path) -> io::Result<()> {
+        let backup = self.move_to_backup(&self.user_folder.join(path), path)?;
+        for journal in SQLITE_SUFFIXES.map(|suffix| PathBuf::from(path_key(path) + suffix)) {
+            let user_path = self.user_folder.join(&journal);
+            if user_path.exists() {
+                self.move_to_backup(&user_path, &journal)?;
+            }
+        }
+
         self.notes.add(format!(
             "this run has deleted or moved the database `{}`; it is kept for a week as `{}`",
             path.display(),
-            kept.display()
+            backup.display()
         ));
         Ok(())
     }
 
-    /// Moves a file to the ledger. Returns where it is.
-    fn keep(&self, file: &Path, path: &Path) -> io::Result<PathBuf> {
-        let to = self.kept.join(path);
+    /// Moves a file to the ledger's backups, and returns its new path.
+    fn move_to_backup(&self, source: &Path, path: &Path) -> io::Result<PathBuf> {
+        let to = self.backup_dir.join(path);
         fs::create_dir_all(to.parent().unwrap_or(&to))?;
-        move_file(file, &to).map(|()| to)
+        move_file(source, &to).map(|()| to)
     }
 
-    fn bring(&mut self, path: &Path, file: &Metadata) -> io::Result<()> {
-        let (from, to) = (self.upper.join(path), self.folder.join(path));
-        let is_untouched = self.synced.is_untouched(self.start, path, file);
-        // Nobody listens at a socket or a pipe any more.
-        if is_untouched || !(file.is_dir() || file.is_file() || file.is_symlink()) {
+    fn merge_entry(&mut self, path: &Path, run_metadata: &Metadata) -> io::Result<()> {
+        let from = self.changes_dir.join(path);
+        let to = self.user_folder.join(path);
+        let is_untouched = self.synced.is_untouched(self.start, path, run_metadata);
+        // Skip sockets and pipes, which no longer have a listener.
+        if is_untouched
+            || !(run_metadata.is_dir() || run_metadata.is_file() || run_metadata.is_symlink())
+        {
             return Ok(());
         }
-        let name = key(path);
-        let database = JOURNALS.iter().find_map(|suffix| name.strip_suffix(suffix));
-        if database.is_some_and(|database| self.refused.contains(database)) {
-            return if self.is_early { Ok(()) } else { self.keep(&from, path).map(drop) };
+
+        let name = path_key(path);
+        let database = SQLITE_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix));
+        if database.is_some_and(|database| self.withheld_files.contains(database)) {
+            return if self.is_still_running {
+                Ok(())
+            } else {
+                self.move_to_backup(&from, path).map(drop)
+            };
         }
-        let mut real = to.symlink_metadata().ok();
-        if real.as_ref().is_some_and(|real| real.is_dir() != file.is_dir()) {
+
+        let mut user_metadata = to.symlink_metadata().ok();
+        if user_metadata
+            .as_ref()
+            .is_some_and(|user_metadata| user_metadata.is_dir() != run_metadata.is_dir())
+        {
             self.delete(path, self.start.time);
-            // Something else may be there still. Then the run's own cannot take its place.
-            real = match fs::remove_dir(&to) {
+            // If something is still at this path, the run's entry cannot replace it.
+            user_metadata = match fs::remove_dir(&to) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
                 _ => None,
             };
         }
+
         // Python writes the same files for all runs.
         let is_cache = path.iter().any(|part| part == "__pycache__");
-        if real.is_none() && !is_cache {
-            // Fails if a folder above it is hidden already.
-            self.masks.iter().for_each(|mask| drop(hide(&mask.join(path))));
+        if user_metadata.is_none() && !is_cache {
+            // This fails if a parent folder is already hidden.
+            self.other_masks.iter().for_each(|mask| drop(create_whiteout(&mask.join(path))));
         }
-        let brought = match real {
-            Some(_) if file.is_dir() => Ok(()),
-            None if file.is_dir() => {
-                self.created.insert(path.to_owned());
-                make_like(&to, file)
+
+        let result = match user_metadata {
+            Some(_) if run_metadata.is_dir() => Ok(()),
+            None if run_metadata.is_dir() => {
+                self.created_folders.insert(path.to_owned());
+                create_dir_like(&to, run_metadata)
             }
-            _ if is_cache => self.put(&from, &to, file),
+            _ if is_cache => self.install_file(&from, &to, run_metadata),
             None => {
-                self.record(path, file, false);
-                self.put(&from, &to, file)?;
-                self.of.record_version(&mut self.journal, &self.start.run, path, Vec::new())
+                self.record_write(path, run_metadata, false);
+                self.install_file(&from, &to, run_metadata)?;
+                self.working_folder.record_version(
+                    &mut self.journal,
+                    &self.start.run,
+                    path,
+                    Vec::new(),
+                )
             }
-            Some(real) => self.replace(path, file, &real),
+            Some(user_metadata) => self.merge_existing_file(path, run_metadata, &user_metadata),
         };
-        if brought.is_ok() && self.is_early && !file.is_dir() && !self.refused.contains(&name) {
-            self.synced.record(path, &from, file, Some(&to.symlink_metadata()?))?;
+
+        if result.is_ok()
+            && self.is_still_running
+            && !run_metadata.is_dir()
+            && !self.withheld_files.contains(&name)
+        {
+            self.synced.record(path, &from, run_metadata, Some(&to.symlink_metadata()?))?;
         }
-        brought
+        result
     }
 
-    /// Copies a file of a run that goes on. What the run has appended since it was listed as `file` is left for later.
-    fn snapshot(&self, from: &Path, file: &Metadata) -> io::Result<PathBuf> {
-        let draft = self.own.join("snapshot");
-        let _ = fs::remove_file(&draft);
+    /// Copies a file of a run in progress, up to the length in `run_metadata`. Later appends are
+    /// left for the next merge.
+    fn copy_live_file(&self, from: &Path, run_metadata: &Metadata) -> io::Result<PathBuf> {
+        let temp_path = self.run_dir.join("snapshot");
+        let _ = fs::remove_file(&temp_path);
         if let Ok(target) = fs::read_link(from) {
-            return symlink(target, &draft).map(|()| draft);
+            return symlink(target, &temp_path).map(|()| temp_path);
         }
-        let mut copy = File::create_new(&draft)?;
-        io::copy(&mut File::open(from)?.take(file.len()), &mut copy)?;
-        copy.set_permissions(file.permissions())?;
-        copy.set_modified(file.modified()?)?;
-        Ok(draft)
+
+        let mut copy = File::create_new(&temp_path)?;
+        io::copy(&mut File::open(from)?.take(run_metadata.len()), &mut copy)?;
+        copy.set_permissions(run_metadata.permissions())?;
+        copy.set_modified(run_metadata.modified()?)?;
+        Ok(temp_path)
     }
 
-    fn put(&self, from: &Path, to: &Path, file: &Metadata) -> io::Result<()> {
-        let snapshot = self.is_early.then(|| self.snapshot(from, file)).transpose()?;
+    fn install_file(&self, from: &Path, to: &Path, run_metadata: &Metadata) -> io::Result<()> {
+        let snapshot =
+            self.is_still_running.then(|| self.copy_live_file(from, run_metadata)).transpose()?;
         let from = snapshot.as_deref().unwrap_or(from);
-        // The copy of the folder ends with the run.
+        // Retarget links into the run's copy of the folder, which is deleted when the run finishes.
         if let Ok(target) = fs::read_link(from)
-            && let Ok(inside) = target.strip_prefix(&self.upper)
+            && let Ok(relative_target) = target.strip_prefix(&self.changes_dir)
         {
             fs::remove_file(from)?;
-            symlink(self.folder.join(inside), from)?;
+            symlink(self.user_folder.join(relative_target), from)?;
         }
-        // Another run may have deleted it.
+
+        // Another run may have deleted the parent folder.
         fs::create_dir_all(to.parent().unwrap_or(to))?;
         move_file(from, to)
     }
 
-    /// Call this before the file is moved.
-    fn record(&mut self, path: &Path, file: &Metadata, is_contested: bool) {
-        let written = self.written(path, file, is_contested);
-        self.journal.wrote(path, written);
+    /// Records the write in the journal. Must be called before the file is moved.
+    fn record_write(&mut self, path: &Path, run_metadata: &Metadata, is_contested: bool) {
+        let write_record = self.build_write_record(path, run_metadata, is_contested);
+        self.journal.record_write(path, write_record);
     }
 
-    fn written(&self, path: &Path, file: &Metadata, is_contested: bool) -> Written {
+    fn build_write_record(
+        &self,
+        path: &Path,
+        run_metadata: &Metadata,
+        is_contested: bool,
+    ) -> WriteRecord {
         let run = &self.start.run;
-        let former = self.journal.writer(path).filter(|former| former.parent == run.parent);
-        let is_new = |above: &&Path| {
-            self.created.contains(*above)
-                || self.is_unseen(above)
-                || self.folder.join(above).symlink_metadata().is_err()
+        let previous =
+            self.journal.last_write(path).filter(|previous| previous.parent == run.parent);
+        let is_new = |ancestor: &&Path| {
+            self.created_folders.contains(*ancestor)
+                || self.is_hidden_from_run(ancestor)
+                || self.user_folder.join(ancestor).symlink_metadata().is_err()
         };
-        let top = path.ancestors().filter(|it| it.file_name().is_some()).filter(is_new).last();
-        let top = top.map(key).or_else(|| former.and_then(|former| former.top.clone()));
-        Written {
+        let created_root =
+            path.ancestors().filter(|it| it.file_name().is_some()).filter(is_new).last();
+        let created_root = created_root
+            .map(path_key)
+            .or_else(|| previous.and_then(|previous| previous.created_root.clone()));
+
+        WriteRecord {
             run: run.id.clone(),
             parent: run.parent.clone(),
-            time: time_of(SystemTime::now()),
-            // Later trials add to a database, such as that of MLflow.
-            top: top.filter(|_| !is_database(&self.upper.join(path), file)),
-            is_contested: is_contested || former.is_some_and(|former| former.is_contested),
+            time: to_unix_nanos(SystemTime::now()),
+            // Never hide a database, such as MLflow's, because later trials add to it.
+            created_root: created_root
+                .filter(|_| !is_sqlite_database(&self.changes_dir.join(path), run_metadata)),
+            is_contested: is_contested || previous.is_some_and(|previous| previous.is_contested),
         }
     }
 
-    /// The run has a file or link, and the user's folder has one, too.
-    fn replace(&mut self, path: &Path, file: &Metadata, real: &Metadata) -> io::Result<()> {
-        let (from, to) = (self.upper.join(path), self.folder.join(path));
-        let (is_unseen, is_as_found) = (self.is_unseen(path), self.is_as_found(path, real));
-        let shown = to.display();
-        if file.is_file() && real.is_file() {
-            // It was opened for writing, and not changed.
-            if !is_as_found && self.found(path).is_some_and(|found| found.is_like(file)) {
+    /// Merges a file or link that exists both in the run and in the user's folder.
+    fn merge_existing_file(
+        &mut self,
+        path: &Path,
+        run_metadata: &Metadata,
+        user_metadata: &Metadata,
+    ) -> io::Result<()> {
+        let from = self.changes_dir.join(path);
+        let to = self.user_folder.join(path);
+        let is_hidden_from_run = self.is_hidden_from_run(path);
+        let is_unchanged_since_start = self.is_unchanged_since_start(path, user_metadata);
+        let display_path = to.display();
+        if run_metadata.is_file() && user_metadata.is_file() {
+            // The run opened the file for writing but did not change it.
+            if !is_unchanged_since_start
+                && self
+                    .snapshot_at_start(path)
+                    .is_some_and(|snapshot| snapshot.has_same_size_and_mtime(run_metadata))
+            {
                 return Ok(());
             }
-            let is_appended = self.appended.as_ref().map(|all| all.contains_key(path));
-            let begun = self.appended.as_ref().and_then(|all| *all.get(path)?);
+
+            let is_appended = self.appended_files.as_ref().map(|files| files.contains_key(path));
+            let length_before_append =
+                self.appended_files.as_ref().and_then(|files| *files.get(path)?);
             let is_log = is_appended.unwrap_or(path.extension().is_some_and(|it| it == "log"));
-            if is_log && let Some(base) = self.synced.unchanged_prefix(path, &from)? {
-                return self.append(path, base, file);
+            if is_log && let Some(append_offset) = self.synced.unchanged_prefix_len(path, &from)? {
+                return self.append(path, append_offset, run_metadata);
             }
-            let common = Common::of(&from, &to, u64::MAX)?;
-            let base = match is_unseen {
-                // Those who share a log write at most its header first.
-                true if has_rows(&from, begun.unwrap_or(0))? => None,
-                true if is_log => Some(repeated_header(&from, file, &common)?),
+
+            let common = CommonPrefix::of_files(&from, &to, u64::MAX)?;
+            let append_offset = match is_hidden_from_run {
+                // Runs that share a log write at most its header before appending.
+                true if has_multiple_lines(&from, length_before_append.unwrap_or(0))? => None,
+                true if is_log => Some(repeated_header_len(&from, run_metadata, &common)?),
                 true => None,
-                // Any file begins with an empty one.
+                // An empty file is a prefix of every file, so that is no evidence of an append.
                 false
                     if is_appended == Some(false)
-                        && self.found(path).is_some_and(|it| it.bytes == 0) =>
+                        && self.snapshot_at_start(path).is_some_and(|it| it.bytes == 0) =>
                 {
                     None
                 }
-                false => self.base(path, file, real, &common, is_log)?,
+                false => {
+                    self.find_append_offset(path, run_metadata, user_metadata, &common, is_log)?
+                }
             };
-            if let Some(base) = base.filter(|base| *base < file.len()) {
-                if begun.is_some_and(|length| is_unseen || base < length.min(real.len())) {
-                    // Only the program knows whether it would have left the lines of others.
-                    let written = self.written(path, file, true);
-                    self.journal.mixed(path, written);
+
+            if let Some(append_offset) =
+                append_offset.filter(|append_offset| *append_offset < run_metadata.len())
+            {
+                if length_before_append.is_some_and(|length| {
+                    is_hidden_from_run || append_offset < length.min(user_metadata.len())
+                }) {
+                    // Only the program knows whether it meant to preserve the other runs' lines.
+                    let write_record = self.build_write_record(path, run_metadata, true);
+                    self.journal.record_mixed_write(path, write_record);
                     self.notes.add(format!(
-                        "warning: this run has begun `{shown}` anew and then appended to it; others have written to it, too, \
+                        "warning: this run has begun `{display_path}` anew and then appended to it; others have written to it, too, \
                          so it has the lines of all; write each run's results to $CLUSTER_OUTPUT_DIR, or create a shared \
                          log before the runs start"
                     ));
-                } else if base < real.len() && (is_unseen || is_appended != Some(true)) {
+                } else if append_offset < user_metadata.len()
+                    && (is_hidden_from_run || is_appended != Some(true))
+                {
                     self.notes.add(format!(
-                        "others have written to `{shown}`, too: the lines of this run are added to its end"
+                        "others have written to `{display_path}`, too: the lines of this run are added to its end"
                     ));
                 }
-                return self.append(path, base, file);
+                return self.append(path, append_offset, run_metadata);
             }
-            if common.bytes == file.len() && common.bytes == real.len() {
+
+            if common.bytes == run_metadata.len() && common.bytes == user_metadata.len() {
                 let run = &self.start.run;
-                let owners = self.of.version_owners(&self.journal, run, path);
-                if is_unseen || run.apart == Apart::Trial && owners.is_empty() {
-                    self.record(path, file, false);
+                let owners = self.working_folder.version_owners(&self.journal, run, path);
+                if is_hidden_from_run
+                    || run.isolation == FolderIsolation::Trial && owners.is_empty()
+                {
+                    self.record_write(path, run_metadata, false);
                 }
-                // It may have another time or mode. Only the owner can set them.
-                let _ = File::open(&to).and_then(|it| it.set_modified(file.modified()?));
-                let _ = fs::set_permissions(&to, file.permissions());
-                return self.of.record_version(&mut self.journal, run, path, owners);
+                // The timestamp or mode may differ. Only the file's owner can set them.
+                let _ = File::open(&to).and_then(|it| it.set_modified(run_metadata.modified()?));
+                let _ = fs::set_permissions(&to, run_metadata.permissions());
+                return self.working_folder.record_version(&mut self.journal, run, path, owners);
             }
-            if base.is_some() {
+            if append_offset.is_some() {
                 return Ok(());
             }
-        } else if fs::read_link(&from).is_ok_and(|own| fs::read_link(&to).is_ok_and(|it| it == own))
+        } else if fs::read_link(&from)
+            .is_ok_and(|run_target| fs::read_link(&to).is_ok_and(|it| it == run_target))
         {
             return Ok(());
         }
+
         let run = &self.start.run;
-        let is_news = is_unseen || !is_as_found;
-        let other = self.journal.writer(path).filter(|it| {
+        let has_unseen_changes = is_hidden_from_run || !is_unchanged_since_start;
+        let other_writer = self.journal.last_write(path).filter(|it| {
             it.run != run.id && (it.parent == run.parent || it.time >= self.start.time)
         });
-        let is_in_use = other.is_some_and(|other| self.of.running_ids().contains(&other.run));
-        if self.is_early && (is_in_use || is_news && is_database(&to, real)) {
-            self.refused.insert(key(path));
+        let is_in_use = other_writer.is_some_and(|other_writer| {
+            self.working_folder.running_ids().contains(&other_writer.run)
+        });
+        if self.is_still_running
+            && (is_in_use || has_unseen_changes && is_sqlite_database(&to, user_metadata))
+        {
+            self.withheld_files.insert(path_key(path));
             return Ok(());
         }
-        let other = other.map(|other| format!("`{}`", other.run));
-        let is_contested = is_news || other.is_some();
-        let who = other.unwrap_or_else(|| "another program".into());
-        if is_news && is_database(&to, real) {
-            // Others may have it open.
-            let kept = self.keep(&from, path)?;
-            self.refused.insert(key(path));
-            if let Some(former) = self.journal.writer(path).cloned() {
-                self.journal.wrote(path, Written { is_contested, ..former });
+
+        let other_writer = other_writer.map(|other_writer| format!("`{}`", other_writer.run));
+        let is_contested = has_unseen_changes || other_writer.is_some();
+        let writer_name = other_writer.unwrap_or_else(|| "another program".into());
+        if has_unseen_changes && is_sqlite_database(&to, user_metadata) {
+            // Other processes may have the database open.
+            let backup = self.move_to_backup(&from, path)?;
+            self.withheld_files.insert(path_key(path));
+            if let Some(previous) = self.journal.last_write(path).cloned() {
+                self.journal.record_write(path, WriteRecord { is_contested, ..previous });
             }
             self.notes.add(format!(
-                "warning: {who} has written the database `{shown}`, too, so that of this run is kept for a week as `{}`; \
+                "warning: {writer_name} has written the database `{display_path}`, too, so that of this run is kept for a week as `{}`; \
                  runs share a database if it exists before they start",
-                kept.display()
+                backup.display()
             ));
             return Ok(());
         }
-        self.record(path, file, is_contested);
 
-        let is_superseded = !is_news && !self.synced.overwritten.contains(&key(path));
-        let mut kept = self.of.set_version_aside(&mut self.journal, run, path, is_superseded)?;
-        if kept.is_none() && is_news && has_room_for(self.own, real.len()) {
-            kept = Some(self.keep(&to, path)?);
+        self.record_write(path, run_metadata, is_contested);
+
+        let is_superseded =
+            !has_unseen_changes && !self.synced.overwritten.contains(&path_key(path));
+        let mut backup =
+            self.working_folder.back_up_version(&mut self.journal, run, path, is_superseded)?;
+        if backup.is_none()
+            && has_unseen_changes
+            && has_space_for_backup(self.run_dir, user_metadata.len())
+        {
+            backup = Some(self.move_to_backup(&to, path)?);
         }
         if is_contested {
-            let kept =
-                kept.map(|it| format!(", whose version is kept for a week as `{}`", it.display()));
+            let backup_note = backup
+                .map(|it| format!(", whose version is kept for a week as `{}`", it.display()));
             self.notes.add(format!(
-                "warning: this run has replaced `{shown}` of {who}{}; write each run's results to $CLUSTER_OUTPUT_DIR",
-                kept.unwrap_or_default()
+                "warning: this run has replaced `{display_path}` of {writer_name}{}; write each run's results to $CLUSTER_OUTPUT_DIR",
+                backup_note.unwrap_or_default()
             ));
         }
-        self.put(&from, &to, file)?;
-        self.of.record_version(&mut self.journal, run, path, Vec::new())
+
+        self.install_file(&from, &to, run_metadata)?;
+        self.working_folder.record_version(&mut self.journal, run, path, Vec::new())
     }
 
-    /// The length that a file had when the run began to append to it. `None`: the run has rewritten it.
-    fn base(
+    /// Returns the file's length when the run started appending to it, or `None` if the run rewrote
+    /// it.
+    fn find_append_offset(
         &self,
         path: &Path,
-        file: &Metadata,
-        real: &Metadata,
-        common: &Common,
+        run_metadata: &Metadata,
+        user_metadata: &Metadata,
+        common: &CommonPrefix,
         is_log: bool,
     ) -> io::Result<Option<u64>> {
-        let (from, to) = (self.upper.join(path), self.folder.join(path));
-        // The run has rewritten a file that it had published, and others have changed that since.
-        if self.synced.contains(path) && !self.is_as_found(path, real) {
+        let from = self.changes_dir.join(path);
+        let to = self.user_folder.join(path);
+        // The run rewrote a file that it had published, and others have changed the published
+        // version since.
+        if self.synced.contains(path) && !self.is_unchanged_since_start(path, user_metadata) {
             return Ok(None);
         }
-        // The overlay has copied it at the first write.
-        let copied = file.created().map_or(self.start.time, time_of);
-        if changed(real) < copied || self.is_as_found(path, real) {
-            let is_longer = common.bytes == real.len() && file.len() > real.len();
-            let is_added = is_longer && (is_log || real.len() > 0 || ends_line(&from, file));
-            return Ok((is_added && !is_database(&to, real)).then_some(real.len()));
+
+        // The overlay copied the file up at the first write.
+        let copied_at = run_metadata.created().map_or(self.start.time, to_unix_nanos);
+        if change_time(user_metadata) < copied_at
+            || self.is_unchanged_since_start(path, user_metadata)
+        {
+            let is_longer =
+                common.bytes == user_metadata.len() && run_metadata.len() > user_metadata.len();
+            let is_append = is_longer
+                && (is_log || user_metadata.len() > 0 || ends_with_newline(&from, run_metadata));
+            return Ok((is_append && !is_sqlite_database(&to, user_metadata))
+                .then_some(user_metadata.len()));
         }
-        let at_start = self.found(path).filter(|it| it.inode == real.ino()).map(|it| it.bytes);
-        let at_copy = self.journal.length_at(path, copied);
-        // Another program may have created it since the start.
-        let known = at_start.or(at_copy).or((is_log && self.found(path).is_none()).then_some(0));
-        let Some(least) = known.filter(|least| *least <= common.bytes) else {
+
+        let length_at_start = self
+            .snapshot_at_start(path)
+            .filter(|it| it.inode == user_metadata.ino())
+            .map(|it| it.bytes);
+        let length_at_copy = self.journal.length_at(path, copied_at);
+        // Another program may have created the file since the run started.
+        let known_length = length_at_start
+            .or(length_at_copy)
+            .or((is_log && self.snapshot_at_start(path).is_none()).then_some(0));
+        let Some(min_offset) = known_length.filter(|min_offset| *min_offset <= common.bytes) else {
             return Ok(None);
         };
+
         // Two runs may have added the same line.
-        let base = Common::of(&from, &to, at_copy.unwrap_or(u64::MAX))?.lines.max(least);
-        // Additions need not be whole lines.
-        let base = at_copy.filter(|length| *length <= common.bytes).unwrap_or(base);
-        // Otherwise both may have written files that only begin alike.
-        let is_text =
-            ends_line(&from, file) || base > 0 && Common::of(&from, &to, base)?.lines == base;
-        Ok(((is_log || is_text) && !is_database(&to, real)).then_some(base))
+        let append_offset = CommonPrefix::of_files(&from, &to, length_at_copy.unwrap_or(u64::MAX))?
+            .whole_line_bytes
+            .max(min_offset);
+        // Appends need not be whole lines.
+        let append_offset =
+            length_at_copy.filter(|length| *length <= common.bytes).unwrap_or(append_offset);
+        // Require a log or text file, because other files may merely share a prefix.
+        let is_text = ends_with_newline(&from, run_metadata)
+            || append_offset > 0
+                && CommonPrefix::of_files(&from, &to, append_offset)?.whole_line_bytes
+                    == append_offset;
+        Ok(((is_log || is_text) && !is_sqlite_database(&to, user_metadata))
+            .then_some(append_offset))
     }
 
-    /// Adds what the run's file has after `base`.
-    fn append(&mut self, path: &Path, base: u64, file: &Metadata) -> io::Result<()> {
-        let from = self.upper.join(path);
-        let (mut own, mut real) =
-            (File::open(&from)?, File::options().append(true).open(self.folder.join(path))?);
-        let length = real.metadata()?.len();
-        own.seek(SeekFrom::Start(base))?;
-        io::copy(&mut own.take(file.len().saturating_sub(base)), &mut real)?;
-        self.journal.appended(path, changed(&real.metadata()?), length);
-        if self.is_early {
+    /// Appends the run's data from `append_offset` onward to the user's file.
+    fn append(
+        &mut self,
+        path: &Path,
+        append_offset: u64,
+        run_metadata: &Metadata,
+    ) -> io::Result<()> {
+        let from = self.changes_dir.join(path);
+        let mut source = File::open(&from)?;
+        let mut destination = File::options().append(true).open(self.user_folder.join(path))?;
+        let length = destination.metadata()?.len();
+        source.seek(SeekFrom::Start(append_offset))?;
+        io::copy(
+            &mut source.take(run_metadata.len().saturating_sub(append_offset)),
+            &mut destination,
+        )?;
+        self.journal.record_append(path, change_time(&destination.metadata()?), length);
+
+        if self.is_still_running {
             return Ok(());
         }
-        // If this worker ends now, the next merge must neither add it again nor take it for deleted.
+        // Leave a link, so that if the worker exits now, the next merge neither appends again nor
+        // treats the file as deleted.
         fs::remove_file(&from)?;
-        symlink(real_in(self.own).join(path), from)
+        symlink(user_folder_alias_in(self.run_dir).join(path), from)
     }
 }

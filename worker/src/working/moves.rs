@@ -1,7 +1,9 @@
-//! The calls of a run that would work in the user's folder, and go wrong in its view of it. The worker makes them instead.
+//! Emulates the system calls that would work in the user's folder but misbehave in a run's overlay
+//! of it.
 //!
-//! An overlay cannot rename a folder that it has not made, nor anything into or out of itself. And a copy of a link to a
-//! shared file would still be that file.
+//! An overlay cannot rename a folder that it did not create, or move anything across its boundary.
+//! In addition, copying a link to a shared file would yield another link to the same file instead
+//! of a copy.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -15,163 +17,193 @@ use nix::errno::Errno;
 use nix::unistd::geteuid;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
-use super::tree::{copy_file, link_to};
-use super::{MOVED, Working};
-use crate::exec::container::delete_changes;
-use crate::exec::namespace::errno;
-use crate::paths::descriptor;
-use crate::tasks::run_folder::notes::Notes;
+use super::tree::{copy_file, shared_link_target};
+use super::{MOVED_MARKER, WorkingFolder};
+use crate::exec::container::force_remove_dir;
+use crate::exec::namespace::to_errno;
+use crate::paths::fd_path;
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// The result of a call. `None`: the kernel makes it.
-pub(super) type Answer = Option<Result<(), Errno>>;
+/// The result of an emulated call, or `None` to let the kernel execute it.
+pub(super) type SyscallOutcome = Option<Result<(), Errno>>;
 
-/// A path among the mounts of a process.
-struct Place {
+/// A path resolved in another process's mount namespace.
+struct ProcessPath {
     folder: File,
     name: OsString,
 }
 
-impl Place {
-    fn of(process: u32, path: &Path) -> Option<Self> {
-        let process = PathBuf::from(format!("/proc/{process}"));
-        // The worker must not lend its rights to a program that has changed its user.
-        process.metadata().ok().filter(|it| it.uid() == geteuid().as_raw())?;
-        let (root, flags) =
-            (File::open(process.join("root")).ok()?, OFlags::PATH | OFlags::CLOEXEC);
+impl ProcessPath {
+    fn resolve(pid: u32, path: &Path) -> Option<Self> {
+        let proc_dir = PathBuf::from(format!("/proc/{pid}"));
+        // The worker must not lend its permissions to a program that has switched users.
+        proc_dir.metadata().ok().filter(|it| it.uid() == geteuid().as_raw())?;
+
+        let root = File::open(proc_dir.join("root")).ok()?;
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
         let folder = openat2(root, path.parent()?, flags, Mode::empty(), ResolveFlags::IN_ROOT);
         Some(Self { folder: folder.ok()?.into(), name: path.file_name()?.to_owned() })
     }
 
-    /// Where the worker finds it.
-    fn path(&self) -> PathBuf {
-        descriptor(&self.folder).join(&self.name)
+    /// Returns the path through which the worker reaches the entry.
+    fn worker_path(&self) -> PathBuf {
+        fd_path(&self.folder).join(&self.name)
     }
 
-    /// Where the process finds it, without links.
-    fn seen(&self) -> PathBuf {
-        fs::read_link(descriptor(&self.folder)).unwrap_or_default().join(&self.name)
+    /// Returns the path as the process sees it, with symlinks resolved.
+    fn process_path(&self) -> PathBuf {
+        fs::read_link(fd_path(&self.folder)).unwrap_or_default().join(&self.name)
     }
 
-    fn disk(&self) -> Option<u64> {
+    fn device(&self) -> Option<u64> {
         self.folder.metadata().ok().map(|it| it.dev())
     }
 
-    /// Puts there what `make` creates at another path, so that nobody sees a part of it.
-    fn put(&self, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    /// Runs `create` on a temporary path and renames the result into place, so that no partial
+    /// state is visible.
+    fn create_atomically(&self, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         let name = format!(".cohort-{}", random_hex::<8>().map_err(io::Error::other)?);
-        let draft = descriptor(&self.folder).join(name);
-        let made = make(&draft).and_then(|()| fs::rename(&draft, self.path()));
-        made.inspect_err(|_| drop(remove(&draft)))
+        let temp_path = fd_path(&self.folder).join(name);
+        let result = create(&temp_path).and_then(|()| fs::rename(&temp_path, self.worker_path()));
+        result.inspect_err(|_| drop(remove(&temp_path)))
     }
 }
 
-impl Working {
-    /// A process creates a link. If it copies one to a shared file, as `cp -r` does, it gets a copy of that file.
-    pub(super) fn link(&self, process: u32, target: &Path, at: &Path) -> Answer {
-        let shared = self.shared_file(target)?;
-        let at = Place::of(process, at).filter(|at| at.path().symlink_metadata().is_err())?;
-        Some(at.put(|draft| copy_file(&shared, draft)).map_err(errno))
+impl WorkingFolder {
+    /// Handles `symlink`. A process that copies a link to a shared file, as `cp -r` does, gets a
+    /// copy of the file instead.
+    pub(super) fn handle_symlink(
+        &self,
+        pid: u32,
+        target: &Path,
+        link_path: &Path,
+    ) -> SyscallOutcome {
+        let shared_path = self.shared_file(target)?;
+        let link_path = ProcessPath::resolve(pid, link_path)
+            .filter(|link_path| link_path.worker_path().symlink_metadata().is_err())?;
+        Some(
+            link_path
+                .create_atomically(|temp_path| copy_file(&shared_path, temp_path))
+                .map_err(to_errno),
+        )
     }
 
-    /// A process renames something. `may_replace`: also if there is something at `to`.
-    pub(super) fn rename(
+    /// Handles `rename`. `may_replace` allows overwriting an existing entry at `to`.
+    pub(super) fn handle_rename(
         &self,
-        process: u32,
-        (from, to): (&Path, &Path),
+        pid: u32,
+        from: &Path,
+        to: &Path,
         may_replace: bool,
-        notes: &Notes,
-    ) -> Answer {
-        let (from, to) = (Place::of(process, from)?, Place::of(process, to)?);
-        let (path, seen) = (from.path(), [from.seen(), to.seen()]);
-        let is_ours =
-            seen.iter().any(|it| it.starts_with(&self.folder) || it.starts_with(self.copy()));
+        notes: &LogNotes,
+    ) -> SyscallOutcome {
+        let from = ProcessPath::resolve(pid, from)?;
+        let to = ProcessPath::resolve(pid, to)?;
+        let path = from.worker_path();
+        let process_paths = [from.process_path(), to.process_path()];
+        let is_in_working_folder = process_paths
+            .iter()
+            .any(|it| it.starts_with(&self.user_folder) || it.starts_with(self.copy_dir()));
         let is_link = fs::read_link(&path).is_ok_and(|it| self.shared_file(&it).is_some());
-        let crosses = from.disk() != to.disk();
-        if !is_ours
-            || seen[1].starts_with(&seen[0])
-            || !(is_link || crosses || path.symlink_metadata().ok()?.is_dir())
-            || !may_replace && to.path().symlink_metadata().is_ok()
+        let crosses_devices = from.device() != to.device();
+        if !is_in_working_folder
+            || process_paths[1].starts_with(&process_paths[0])
+            || !(is_link || crosses_devices || path.symlink_metadata().ok()?.is_dir())
+            || !may_replace && to.worker_path().symlink_metadata().is_ok()
         {
             return None;
         }
-        match (!is_link).then(|| fs::rename(&path, to.path())) {
+
+        match (!is_link).then(|| fs::rename(&path, to.worker_path())) {
             Some(Ok(())) => return Some(Ok(())),
             Some(Err(error)) if error.kind() != ErrorKind::CrossesDevices => return None,
             _ => {}
         }
-        let _ = File::create_new(self.own.join(MOVED));
-        let moved = match hindrance(process, &seen[0], crosses) {
-            Some(why) => Err(io::Error::new(ErrorKind::CrossesDevices, why)),
-            None => to.put(|draft| self.duplicate(&path, draft, from.disk())),
+
+        let _ = File::create_new(self.run_dir.join(MOVED_MARKER));
+        let move_result = match find_move_obstacle(pid, &process_paths[0], crosses_devices) {
+            Some(reason) => Err(io::Error::new(ErrorKind::CrossesDevices, reason)),
+            None => {
+                to.create_atomically(|temp_path| self.duplicate(&path, temp_path, from.device()))
+            }
         };
-        Some(moved.and_then(|()| remove(&path)).map_err(|error| {
+        Some(move_result.and_then(|()| remove(&path)).map_err(|error| {
             if error.kind() != ErrorKind::CrossesDevices {
-                return errno(error);
+                return to_errno(error);
             }
             notes.add(format!(
                 "this run has a working folder of its own, so it cannot rename `{}` to `{}`: {error}; use --shared-folder",
-                seen[0].display(),
-                seen[1].display()
+                process_paths[0].display(),
+                process_paths[1].display()
             ));
             Errno::EXDEV
         }))
     }
 
-    /// The file in the user's folder, if this is the target of a link that the run has got for one.
+    /// Returns the file in the user's folder, if `target` is the target of one of the run's links
+    /// to shared files.
     fn shared_file(&self, target: &Path) -> Option<PathBuf> {
-        let start = link_to(&self.own, Path::new(""));
-        let is_ours = target.as_os_str().as_bytes().starts_with(start.as_os_str().as_bytes());
-        let file = self.folder.join(target.strip_prefix(start).ok().filter(|_| is_ours)?);
-        // A program in an image must not get other files of the host.
-        file.canonicalize().ok().filter(|real| *real == file && real.is_file())
+        let link_prefix = shared_link_target(&self.run_dir, Path::new(""));
+        let has_prefix =
+            target.as_os_str().as_bytes().starts_with(link_prefix.as_os_str().as_bytes());
+        let file =
+            self.user_folder.join(target.strip_prefix(link_prefix).ok().filter(|_| has_prefix)?);
+        // A containerized program must not reach other host files.
+        file.canonicalize().ok().filter(|real_path| *real_path == file && real_path.is_file())
     }
 
-    /// Makes what is at `from` appear at `to`, too. `disk`: that of the folder above.
-    fn duplicate(&self, from: &Path, to: &Path, disk: Option<u64>) -> io::Result<()> {
-        let found = from.symlink_metadata()?;
-        let refusal = |why: &str| Err(io::Error::new(ErrorKind::CrossesDevices, why));
+    /// Recreates the tree at `from` under `to`. `device` is the device of `from`'s parent folder.
+    fn duplicate(&self, from: &Path, to: &Path, device: Option<u64>) -> io::Result<()> {
+        let metadata = from.symlink_metadata()?;
+        let reject = |reason: &str| Err(io::Error::new(ErrorKind::CrossesDevices, reason));
         if let Ok(target) = fs::read_link(from) {
             return match self.shared_file(&target) {
-                Some(shared) => copy_file(&shared, to),
+                Some(shared_path) => copy_file(&shared_path, to),
                 None => symlink(target, to),
             };
-        } else if found.is_file() {
-            // Those who have it open go on writing to the same file.
+        } else if metadata.is_file() {
+            // Prefer a hard link, so that processes with the file open keep writing to it.
             return fs::hard_link(from, to).or_else(|_| copy_file(from, to));
-        } else if !found.is_dir() {
-            return refusal("it has a socket or a pipe");
-        } else if Some(found.dev()) != disk {
-            return refusal("it has a mounted disk or a folder of the cluster");
+        } else if !metadata.is_dir() {
+            return reject("it has a socket or a pipe");
+        } else if Some(metadata.dev()) != device {
+            return reject("it has a mounted disk or a folder of the cluster");
         }
+
         fs::create_dir(to)?;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
-            self.duplicate(&from.join(&name), &to.join(&name), disk)?;
+            self.duplicate(&from.join(&name), &to.join(&name), device)?;
         }
-        File::open(to)?.set_modified(found.modified()?)?;
-        fs::set_permissions(to, found.permissions())
+        File::open(to)?.set_modified(metadata.modified()?)?;
+        fs::set_permissions(to, metadata.permissions())
     }
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    if path.symlink_metadata()?.is_dir() { delete_changes(path) } else { fs::remove_file(path) }
+    if path.symlink_metadata()?.is_dir() { force_remove_dir(path) } else { fs::remove_file(path) }
 }
 
-/// Why a process with the same mounts as this one would notice that a path is copied and deleted.
-fn hindrance(process: u32, path: &Path, crosses: bool) -> Option<&'static str> {
-    let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-    let mounts = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
-    let own = mounts(Path::new(&format!("/proc/{process}")));
-    let leads_there = |link: PathBuf| fs::read_link(link).is_ok_and(|it| it.starts_with(path));
-    // The mode of such a link says how the file was opened.
-    let is_written = |file: fs::DirEntry| {
-        file.metadata().is_ok_and(|link| link.mode() & 0o200 != 0) && leads_there(file.path())
+/// Returns why a process in `pid`'s mount namespace would notice a copy and delete of `path`
+/// instead of a rename.
+fn find_move_obstacle(pid: u32, path: &Path, crosses_devices: bool) -> Option<&'static str> {
+    let list_folder = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let mount_namespace = |proc_dir: &Path| fs::read_link(proc_dir.join("ns/mnt")).ok();
+    let own_namespace = mount_namespace(Path::new(&format!("/proc/{pid}")));
+    let points_into_path = |link: PathBuf| fs::read_link(link).is_ok_and(|it| it.starts_with(path));
+    // The mode of a link in `/proc/PID/fd` shows how the file was opened.
+    let is_open_for_writing = |file: fs::DirEntry| {
+        file.metadata().is_ok_and(|link| link.mode() & 0o200 != 0) && points_into_path(file.path())
     };
-    let mut processes = inside("/proc".into()).map(|it| it.path()).filter(|it| mounts(it) == own);
-    processes.find_map(|it| {
-        if leads_there(it.join("cwd")) {
+
+    let mut processes = list_folder("/proc".into())
+        .map(|it| it.path())
+        .filter(|it| mount_namespace(it) == own_namespace);
+    processes.find_map(|proc_dir| {
+        if points_into_path(proc_dir.join("cwd")) {
             return Some("it is the current folder of a process");
         }
-        (crosses && inside(it.join("fd")).any(is_written)).then_some("it is open for writing")
+        (crosses_devices && list_folder(proc_dir.join("fd")).any(is_open_for_writing))
+            .then_some("it is open for writing")
     })
 }

@@ -1,7 +1,8 @@
-//! Whether a trial reads another trial's file before it writes its own.
+//! Detects whether a trial reads another trial's version of a file before writing its own.
 //!
-//! A trial sees the updates to files that were there before its search. If it reads one and rewrites it, as with a counter
-//! or a summary, the new version builds on the old one and must stay. If it only overwrites it, the better trial's must.
+//! A trial sees updates to files that existed before its search. If it reads and rewrites one, such
+//! as a counter or a summary, the new version builds on the old one and must stay. If it only
+//! overwrites the file, the better trial's version wins.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,50 +12,52 @@ use std::path::Path;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-use super::Working;
+use super::WorkingFolder;
 use super::journal::Journal;
-use super::view::View;
+use super::view::RunView;
 
-/// The kernel reports the first use of each watched file. A file that cannot be watched counts as read.
-pub(super) struct FirstUses {
+/// Watches the first access to each file with inotify. A file that cannot be watched counts as
+/// read.
+pub(super) struct FirstAccessWatcher {
     events: OwnedFd,
     /// The files that have not been read, by their watch descriptors.
-    unread: BTreeMap<i32, String>,
+    unread_by_watch: BTreeMap<i32, String>,
 }
 
-impl FirstUses {
-    /// Call this before the program starts.
-    pub(super) fn watch(of: &Working, view: &View) -> io::Result<Self> {
+impl FirstAccessWatcher {
+    /// Starts watching. Must be called before the program starts.
+    pub(super) fn watch(working_folder: &WorkingFolder, view: &RunView) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let uses = WatchFlags::ACCESS | WatchFlags::CLOSE_NOWRITE | WatchFlags::MODIFY;
-        let flags = uses | WatchFlags::ONESHOT | WatchFlags::DONT_FOLLOW;
+        let access_flags = WatchFlags::ACCESS | WatchFlags::CLOSE_NOWRITE | WatchFlags::MODIFY;
+        let flags = access_flags | WatchFlags::ONESHOT | WatchFlags::DONT_FOLLOW;
 
-        let journal = Journal::read(&of.ledger);
-        let mut unread = BTreeMap::new();
+        let journal = Journal::read(&working_folder.ledger_dir);
+        let mut unread_by_watch = BTreeMap::new();
         for (name, versions) in &journal.versions {
             let path = Path::new(name);
-            let is_visible = journal.writer(path).is_some_and(|written| written.top.is_none());
-            if versions.search == of.run.parent
+            let is_visible =
+                journal.last_write(path).is_some_and(|record| record.created_root.is_none());
+            if versions.search == working_folder.run.parent
                 && is_visible
                 && let Ok(watch) = inotify::add_watch(&events, view.path(path), flags)
             {
-                unread.insert(watch, name.clone());
+                unread_by_watch.insert(watch, name.clone());
             }
         }
-        Ok(Self { events, unread })
+        Ok(Self { events, unread_by_watch })
     }
 
-    /// The files that the run has not read so far, or only after writing them.
-    pub(super) fn unread(&mut self) -> Vec<String> {
+    /// Returns the files that the run has not read yet, or read only after writing them.
+    pub(super) fn unread_files(&mut self) -> Vec<String> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(&self.events, &mut buffer);
         while let Ok(event) = reader.next() {
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                self.unread.clear();
+                self.unread_by_watch.clear();
             } else if event.events().intersects(ReadFlags::ACCESS | ReadFlags::CLOSE_NOWRITE) {
-                self.unread.remove(&event.wd());
+                self.unread_by_watch.remove(&event.wd());
             }
         }
-        self.unread.values().cloned().collect()
+        self.unread_by_watch.values().cloned().collect()
     }
 }

@@ -1,9 +1,11 @@
-//! Runs that signal to each other through files.
+//! Lets isolated runs signal to each other through files.
 //!
-//! A run that keeps looking for another run's file waits for it (`view.rs`). It gets a copy, together with what the writer had
-//! finished before, because a marker such as `ready` announces other files. A run that looks only once, as a script does
-//! before it resumes, gets at most a marker that announces nothing.
-//! Files that are named like checkpoints never pass between trials.
+//! A run that repeatedly looks up another run's file is waiting for it (`view.rs`). It receives a
+//! copy, along with the files that the writer had finished earlier, because a *marker* (an empty
+//! file such as `ready`) announces those files. A run that checks only once, as a script does
+//! before resuming, receives at most a marker that announces nothing.
+//!
+//! Files named like checkpoints are never passed between trials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -11,24 +13,26 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use api::spec::command::Apart;
+use api::spec::command::FolderIsolation;
 
 use super::journal::Journal;
-use super::synced::Synced;
-use super::tree::changed;
-use super::view::View;
-use super::{Found, Start, Working, is_database, key, upper_in};
-use crate::paths::{first_files, first_names};
-use crate::tasks::run_folder::notes::Notes;
+use super::synced::SyncState;
+use super::tree::change_time;
+use super::view::RunView;
+use super::{
+    FileSnapshot, StartSnapshot, WorkingFolder, changes_path, is_sqlite_database, path_key,
+};
+use crate::paths::{shallowest_files, summarize_paths};
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// A run polls for a file if so many scans find that it has looked again.
-const POLLS_MIN: u32 = 3;
+/// A run counts as polling for a file once this many scans have seen it look the file up.
+const MIN_POLL_COUNT: u32 = 3;
 /// A file with content may be the other run's result, so it must be polled for at least this long.
-const CONTENT_WAIT: Duration = Duration::from_secs(10);
-/// A run that has created more empty files uses them as data.
-const UNASKED_MARKERS_MAX: usize = 100;
-/// The log names the new files up to this size that the run lacks.
-const HINTED_BYTES_MAX: u64 = 256;
+const MIN_CONTENT_POLL_TIME: Duration = Duration::from_secs(10);
+/// A run that created more empty files than this is using them as data.
+const MAX_UNREQUESTED_MARKERS: usize = 100;
+/// The log mentions new files up to this size that the run cannot see.
+const MAX_HINTED_BYTES: u64 = 256;
 
 const CHECKPOINT_WORDS: &str = "best checkpoint checkpoints chkpt ckpt ckpts epoch last latest model models optimizer \
     snapshot state step weights";
@@ -37,256 +41,306 @@ const TENSOR_EXTENSIONS: &str =
 const DATA_WORDS: &str =
     "cache data dataset datasets features prepared test tokens train val valid validation vocab";
 
-/// A file that somebody else has written, and that the run may lack.
-struct Offer {
+/// A file written by someone else, which this run may not see.
+struct ForeignFile {
     path: PathBuf,
-    /// Where the worker can read it.
+    /// The path from which the worker can read the file.
     source: PathBuf,
-    file: Metadata,
-    /// The id of the run that has written it. `None`: the user, or another program.
+    metadata: Metadata,
+    /// The ID of the run that wrote the file, or `None` for the user or another program.
     writer: Option<String>,
-    /// Whether its writer has been at work since this run began.
+    /// Whether the writer has been active since this run started.
     is_concurrent: bool,
 }
 
-impl Offer {
+impl ForeignFile {
     fn is_marker(&self) -> bool {
-        self.file.len() == 0
+        self.metadata.len() == 0
     }
 
-    /// Whether its writer had finished `other` when it wrote this file.
+    /// Returns whether the same writer had finished `other` by the time it wrote this file.
     fn announces(&self, other: &Self) -> bool {
         self.writer.is_some()
             && self.writer == other.writer
             && self.path != other.path
-            && Found::of(&other.file).modified <= Found::of(&self.file).modified
+            && FileSnapshot::from_metadata(&other.metadata).modified
+                <= FileSnapshot::from_metadata(&self.metadata).modified
     }
 }
 
-/// The receiving side of one run.
-pub(super) struct Signals<'a> {
-    of: &'a Working,
-    start: Start,
-    notes: &'a Notes,
-    began: Instant,
-    /// How each of the other runs has started, by its folder in the ledger.
-    peers: BTreeMap<PathBuf, Start>,
+/// Delivers other writers' files to one run.
+pub(super) struct SignalReceiver<'a> {
+    working_folder: &'a WorkingFolder,
+    start: StartSnapshot,
+    notes: &'a LogNotes,
+    started_at: Instant,
+    /// The start snapshots of the other runs, keyed by run directory.
+    peers: BTreeMap<PathBuf, StartSnapshot>,
     /// For each missing file, when the run first looked for it, and in how many scans.
     polls: BTreeMap<PathBuf, (Instant, u32)>,
-    /// The markers that the run has got.
-    markers: BTreeSet<PathBuf>,
+    /// The markers delivered to the run so far.
+    received_markers: BTreeSet<PathBuf>,
     has_hinted: bool,
 }
 
-impl<'a> Signals<'a> {
-    pub(super) fn new(of: &'a Working, start: Start, notes: &'a Notes) -> Self {
+impl<'a> SignalReceiver<'a> {
+    pub(super) fn new(
+        working_folder: &'a WorkingFolder,
+        start: StartSnapshot,
+        notes: &'a LogNotes,
+    ) -> Self {
         Self {
-            of,
+            working_folder,
             start,
             notes,
-            began: Instant::now(),
+            started_at: Instant::now(),
             peers: BTreeMap::new(),
             polls: BTreeMap::new(),
-            markers: BTreeSet::new(),
+            received_markers: BTreeSet::new(),
             has_hinted: false,
         }
     }
 
-    /// Gives the run the files for which it waits. Without a `view`, it only names them in the log.
-    pub(super) fn scan(&mut self, view: Option<&View>) -> io::Result<()> {
+    /// Delivers the files that the run is waiting for. Without a `view`, only mentions them in the
+    /// log.
+    pub(super) fn scan(&mut self, view: Option<&RunView>) -> io::Result<()> {
         // A merge would move files while they are listed.
-        let _alone = self.of.lock()?;
-        let offers = self.offers();
+        let _ledger_lock = self.working_folder.lock()?;
+        let candidates = self.list_foreign_files();
         if let Some(view) = view {
-            self.withdraw_markers(view, &offers)?;
-            let missing =
-                Vec::from_iter(offers.iter().filter(|it| self.own_file(&it.path).is_none()));
-            self.count_polls(view, &missing);
-            let due =
-                Vec::from_iter(missing.into_iter().filter(|it| self.is_due(it, &offers, view)));
-            if !due.is_empty() {
-                let busy = self.of.open_for_writing();
-                let mut synced = Synced::read(&self.of.own);
-                let delivered = due
-                    .iter()
-                    .try_for_each(|it| self.deliver(it, &offers, &busy, view, &mut synced));
-                delivered.and(synced.write(&self.of.own))?;
+            self.withdraw_markers(view, &candidates)?;
+            let missing_files = Vec::from_iter(
+                candidates.iter().filter(|it| self.run_file_metadata(&it.path).is_none()),
+            );
+            self.count_polls(view, &missing_files);
+
+            let due_files = Vec::from_iter(
+                missing_files.into_iter().filter(|it| self.should_deliver(it, &candidates, view)),
+            );
+            if !due_files.is_empty() {
+                let open_files = self.working_folder.files_open_for_writing();
+                let mut synced = SyncState::read(&self.working_folder.run_dir);
+                let result = due_files.iter().try_for_each(|it| {
+                    self.deliver(it, &candidates, &open_files, view, &mut synced)
+                });
+                result.and(synced.write(&self.working_folder.run_dir))?;
             }
         }
-        self.hint(&offers, view.is_some_and(View::shows_lookups));
+
+        self.log_hidden_files(&candidates, view.is_some_and(RunView::tracks_lookups));
         Ok(())
     }
 
-    /// What the run itself has at a path. That can be the mark of a deleted file.
-    fn own_file(&self, path: &Path) -> Option<Metadata> {
-        upper_in(&self.of.own, &self.of.folder, &self.start).join(path).symlink_metadata().ok()
+    /// Returns the metadata of the run's own entry at `path`, which may be the whiteout of a
+    /// deleted file.
+    fn run_file_metadata(&self, path: &Path) -> Option<Metadata> {
+        changes_path(&self.working_folder.run_dir, &self.working_folder.user_folder, &self.start)
+            .join(path)
+            .symlink_metadata()
+            .ok()
     }
 
-    fn offers(&mut self) -> Vec<Offer> {
-        let journal = Journal::read(&self.of.ledger);
-        let mut offers = self.offers_of_running();
-        offers.extend(self.offers_of_ended(&journal));
+    fn list_foreign_files(&mut self) -> Vec<ForeignFile> {
+        let journal = Journal::read(&self.working_folder.ledger_dir);
+        let mut candidates = self.files_from_active_runs();
+        candidates.extend(self.files_from_journal(&journal));
 
-        let folder = &self.of.folder;
-        for (path, file) in first_files(folder) {
+        let folder = &self.working_folder.user_folder;
+        for (path, metadata) in shallowest_files(folder) {
             let source = folder.join(&path);
-            let is_cluster_file =
-                self.of.passed.iter().any(|it| !folder.starts_with(it) && source.starts_with(it));
-            let is_new =
-                changed(&file) > self.start.time && !self.start.found.contains_key(&key(&path));
-            if is_new && !is_cluster_file && !offers.iter().any(|it| it.source == source) {
-                offers.push(Offer { path, source, file, writer: None, is_concurrent: true });
+            let is_cluster_file = self
+                .working_folder
+                .passthrough_dirs
+                .iter()
+                .any(|it| !folder.starts_with(it) && source.starts_with(it));
+            let is_new = change_time(&metadata) > self.start.time
+                && !self.start.files.contains_key(&path_key(&path));
+            if is_new && !is_cluster_file && !candidates.iter().any(|it| it.source == source) {
+                candidates.push(ForeignFile {
+                    path,
+                    source,
+                    metadata,
+                    writer: None,
+                    is_concurrent: true,
+                });
             }
         }
-        offers
+        candidates
     }
 
-    fn offers_of_running(&mut self) -> Vec<Offer> {
-        let runs = self.of.runs();
-        self.peers.retain(|own, _| runs.contains(own));
-        for own in runs.into_iter().filter(|own| *own != self.of.own) {
-            if !self.peers.contains_key(&own) {
-                self.peers.extend(Start::read(&own).map(|start| (own, start)));
+    fn files_from_active_runs(&mut self) -> Vec<ForeignFile> {
+        let runs = self.working_folder.unmerged_run_dirs();
+        self.peers.retain(|run_dir, _| runs.contains(run_dir));
+        for run_dir in runs.into_iter().filter(|run_dir| *run_dir != self.working_folder.run_dir) {
+            if !self.peers.contains_key(&run_dir) {
+                self.peers.extend(StartSnapshot::read(&run_dir).map(|start| (run_dir, start)));
             }
         }
 
-        let mut offers = Vec::new();
-        for (own, start) in &self.peers {
-            let upper = upper_in(own, &self.of.folder, start);
-            let synced = Synced::read(own);
-            for (path, file) in self.of.files_below(&upper) {
-                if !synced.is_untouched(start, &path, &file) {
+        let mut candidates = Vec::new();
+        for (run_dir, start) in &self.peers {
+            let changes_dir = changes_path(run_dir, &self.working_folder.user_folder, start);
+            let synced = SyncState::read(run_dir);
+            for (path, metadata) in self.working_folder.list_files(&changes_dir) {
+                if !synced.is_untouched(start, &path, &metadata) {
                     let writer = Some(start.run.id.clone());
-                    offers.push(Offer {
-                        source: upper.join(&path),
+                    candidates.push(ForeignFile {
+                        source: changes_dir.join(&path),
                         path,
-                        file,
+                        metadata,
                         writer,
                         is_concurrent: true,
                     });
                 }
             }
         }
-        offers
+        candidates
     }
 
-    /// What other runs have merged or published, and this one does not see.
-    fn offers_of_ended(&self, journal: &Journal) -> Vec<Offer> {
-        let run = &self.of.run;
-        let mut offers = Vec::new();
-        for (path, written) in journal.all_written().filter(|(_, it)| it.run != run.id) {
-            let is_concurrent = written.time >= self.start.time;
-            let is_hidden =
-                run.apart == Apart::Trial && written.parent == run.parent && written.top.is_some();
-            let source = self.of.folder.join(path);
+    /// Returns the files that other runs have merged or published and that this run cannot see.
+    fn files_from_journal(&self, journal: &Journal) -> Vec<ForeignFile> {
+        let run = &self.working_folder.run;
+        let mut candidates = Vec::new();
+        for (path, record) in journal.all_writes().filter(|(_, it)| it.run != run.id) {
+            let is_concurrent = record.time >= self.start.time;
+            let is_hidden = run.isolation == FolderIsolation::Trial
+                && record.parent == run.parent
+                && record.created_root.is_some();
+            let source = self.working_folder.user_folder.join(path);
             if (is_concurrent || is_hidden)
-                && let Some(file) = source.symlink_metadata().ok().filter(Metadata::is_file)
+                && let Some(metadata) = source.symlink_metadata().ok().filter(Metadata::is_file)
             {
-                let writer = Some(written.run.clone());
-                offers.push(Offer { path: path.to_owned(), source, file, writer, is_concurrent });
+                let writer = Some(record.run.clone());
+                candidates.push(ForeignFile {
+                    path: path.to_owned(),
+                    source,
+                    metadata,
+                    writer,
+                    is_concurrent,
+                });
             }
         }
-        offers
+        candidates
     }
 
-    fn count_polls(&mut self, view: &View, missing: &[&Offer]) {
-        let paths = missing.iter().map(|offer| &offer.path);
-        let wanted = BTreeSet::from_iter(paths.filter(|path| view.has_looked_for(path)));
-        if wanted.is_empty() || !view.clear_lookups() {
+    fn count_polls(&mut self, view: &RunView, missing_files: &[&ForeignFile]) {
+        let paths = missing_files.iter().map(|candidate| &candidate.path);
+        let polled_paths = BTreeSet::from_iter(paths.filter(|path| view.has_looked_for(path)));
+        if polled_paths.is_empty() || !view.clear_lookups() {
             return;
         }
-        for path in wanted {
+
+        for path in polled_paths {
             self.polls.entry(path.clone()).or_insert((Instant::now(), 0)).1 += 1;
         }
     }
 
-    fn is_due(&self, offer: &Offer, offers: &[Offer], view: &View) -> bool {
-        // The overlay shows the files of other programs by itself.
-        if offer.writer.is_none() && view.shows_lookups() {
+    fn should_deliver(
+        &self,
+        candidate: &ForeignFile,
+        candidates: &[ForeignFile],
+        view: &RunView,
+    ) -> bool {
+        // The overlay already shows files written by other programs.
+        if candidate.writer.is_none() && view.tracks_lookups() {
             return false;
         }
-        if let Some((since, polls)) = self.polls.get(&offer.path)
-            && *polls >= POLLS_MIN
+
+        if let Some((first_polled_at, poll_count)) = self.polls.get(&candidate.path)
+            && *poll_count >= MIN_POLL_COUNT
         {
-            return offer.is_marker() || since.elapsed() >= CONTENT_WAIT;
+            return candidate.is_marker() || first_polled_at.elapsed() >= MIN_CONTENT_POLL_TIME;
         }
-        if !offer.is_marker() || !offer.is_concurrent || self.markers.contains(&offer.path) {
+
+        if !candidate.is_marker()
+            || !candidate.is_concurrent
+            || self.received_markers.contains(&candidate.path)
+        {
             return false;
         }
-        // Another run has only emptied a file of the user.
-        if self.start.found.contains_key(&key(&offer.path)) {
+        // This is not a marker: another run merely truncated one of the user's files.
+        if self.start.files.contains_key(&path_key(&candidate.path)) {
             return false;
         }
-        if !view.shows_lookups() {
+        if !view.tracks_lookups() {
             return true;
         }
 
-        // A trial that lists a folder leaves no trace. A marker that announces nothing is harmless to pass unasked.
-        let folder = offer.path.parent().filter(|it| it.file_name().is_some());
-        self.of.run.apart == Apart::Trial
+        // Listing a folder leaves no trace in the lookup cache. A marker that announces nothing is
+        // safe to deliver unrequested.
+        let folder = candidate.path.parent().filter(|it| it.file_name().is_some());
+        self.working_folder.run.isolation == FolderIsolation::Trial
             && folder.is_none_or(|it| {
-                self.start.found.contains_key(&key(it)) || self.own_file(it).is_some()
+                self.start.files.contains_key(&path_key(it)) || self.run_file_metadata(it).is_some()
             })
-            && offers
+            && candidates
                 .iter()
-                .filter(|other| offer.announces(other))
+                .filter(|other| candidate.announces(other))
                 .enumerate()
-                .all(|(count, other)| other.is_marker() && count < UNASKED_MARKERS_MAX)
+                .all(|(count, other)| other.is_marker() && count < MAX_UNREQUESTED_MARKERS)
     }
 
-    /// Copies a signal to the run, after the files that it announces. `busy`: the files that are still being written.
+    /// Copies `signal` to the run, after the files that it announces. Skips `open_files`, which are
+    /// still being written.
     fn deliver(
         &mut self,
-        signal: &Offer,
-        offers: &[Offer],
-        busy: &BTreeSet<PathBuf>,
-        view: &View,
-        synced: &mut Synced,
+        signal: &ForeignFile,
+        candidates: &[ForeignFile],
+        open_files: &BTreeSet<PathBuf>,
+        view: &RunView,
+        synced: &mut SyncState,
     ) -> io::Result<()> {
-        if busy.contains(&signal.path) || self.own_file(&signal.path).is_some() {
+        if open_files.contains(&signal.path) || self.run_file_metadata(&signal.path).is_some() {
             return Ok(());
         }
-        let is_private = |offer: &Offer| {
-            self.of.run.apart == Apart::Trial && !offer.is_marker() && is_checkpoint(&offer.path)
-                || is_database(&offer.source, &offer.file)
+
+        let is_private = |candidate: &ForeignFile| {
+            self.working_folder.run.isolation == FolderIsolation::Trial
+                && !candidate.is_marker()
+                && is_checkpoint(&candidate.path)
+                || is_sqlite_database(&candidate.source, &candidate.metadata)
         };
-        let announced = offers
+        let announced = candidates
             .iter()
             .filter(|it| signal.announces(it) && !it.is_marker() && !is_private(signal));
 
         let mut copied = Vec::new();
         let mut withheld = Vec::new();
-        for offer in announced.chain([signal]) {
-            let keeps_own = self.own_file(&offer.path).is_some_and(|own| {
-                !synced.is_untouched(&self.start, &offer.path, &own)
-                    || synced.real(&offer.path).is_some()
-                    || Found::of(&offer.file).is_like(&own)
-            });
-            if keeps_own {
+        for candidate in announced.chain([signal]) {
+            let keeps_run_version =
+                self.run_file_metadata(&candidate.path).is_some_and(|run_metadata| {
+                    !synced.is_untouched(&self.start, &candidate.path, &run_metadata)
+                        || synced.user_snapshot(&candidate.path).is_some()
+                        || FileSnapshot::from_metadata(&candidate.metadata)
+                            .has_same_size_and_mtime(&run_metadata)
+                });
+            if keeps_run_version {
                 continue;
             }
-            if is_private(offer) || busy.contains(&offer.path) {
-                withheld.push(offer.path.clone());
+            if is_private(candidate) || open_files.contains(&candidate.path) {
+                withheld.push(candidate.path.clone());
                 continue;
             }
-            match view.put(&offer.source, &offer.path) {
-                Ok(Some(copy)) => synced.record(&offer.path, &offer.source, &copy, None)?,
+
+            match view.copy_file_in(&candidate.source, &candidate.path) {
+                Ok(Some(copy)) => synced.record(&candidate.path, &candidate.source, &copy, None)?,
                 Ok(None) => continue,
-                // Its writer has deleted or renamed it. The next scan has the new state.
+                // The writer deleted or renamed the file. The next scan will see the new state.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(error) => return Err(error),
             }
-            copied.push(offer.path.clone());
+            copied.push(candidate.path.clone());
         }
+
         self.polls.remove(&signal.path);
-        self.markers.extend(signal.is_marker().then(|| signal.path.clone()));
+        self.received_markers.extend(signal.is_marker().then(|| signal.path.clone()));
 
         let writer =
             signal.writer.as_ref().map_or("another program".into(), |id| format!("`{id}`"));
-        if let Some(names) = first_names(&copied) {
+        if let Some(names) = summarize_paths(&copied) {
             self.notes.add(format!("warning: this run has received {names} from {writer}"));
         }
-        if let Some(names) = first_names(&withheld) {
+        if let Some(names) = summarize_paths(&withheld) {
             self.notes.add(format!(
                 "warning: this run does not get {names} from {writer}: checkpoints, new databases and open files stay \
                  private; if it needs them, use --shared-folder"
@@ -296,35 +350,45 @@ impl<'a> Signals<'a> {
     }
 
     /// Removes the markers that their writers have removed, such as locks.
-    fn withdraw_markers(&mut self, view: &View, offers: &[Offer]) -> io::Result<()> {
+    fn withdraw_markers(&mut self, view: &RunView, candidates: &[ForeignFile]) -> io::Result<()> {
         let is_gone = |path: &&PathBuf| {
-            !offers.iter().any(|offer| offer.path == **path) && !self.of.folder.join(path).exists()
+            !candidates.iter().any(|candidate| candidate.path == **path)
+                && !self.working_folder.user_folder.join(path).exists()
         };
-        for path in Vec::from_iter(self.markers.iter().filter(is_gone).cloned()) {
-            self.markers.remove(&path);
-            let mut synced = Synced::read(&self.of.own);
-            if self.own_file(&path).is_some_and(|own| synced.is_received(&path, &own)) {
+        for path in Vec::from_iter(self.received_markers.iter().filter(is_gone).cloned()) {
+            self.received_markers.remove(&path);
+            let mut synced = SyncState::read(&self.working_folder.run_dir);
+            if self
+                .run_file_metadata(&path)
+                .is_some_and(|run_metadata| synced.is_received(&path, &run_metadata))
+            {
                 view.remove(&path)?;
                 synced.forget(&path);
-                synced.write(&self.of.own)?;
+                synced.write(&self.working_folder.run_dir)?;
             }
         }
         Ok(())
     }
 
-    /// A run may wait in a way that does not show. So its log names, once, the small files that it lacks.
-    fn hint(&mut self, offers: &[Offer], shows_lookups: bool) {
-        if self.has_hinted || self.began.elapsed() < 2 * CONTENT_WAIT && shows_lookups {
+    /// Logs, once, the small files that the run cannot see, because it may be waiting for them in
+    /// an undetectable way.
+    fn log_hidden_files(&mut self, candidates: &[ForeignFile], tracks_lookups: bool) {
+        if self.has_hinted
+            || self.started_at.elapsed() < 2 * MIN_CONTENT_POLL_TIME && tracks_lookups
+        {
             return;
         }
-        let lacking = offers.iter().filter(|offer| {
-            (offer.is_concurrent || offer.is_marker())
-                && (offer.writer.is_some() || !shows_lookups)
-                && offer.file.len() <= HINTED_BYTES_MAX
-                && !self.start.found.contains_key(&key(&offer.path))
-                && self.own_file(&offer.path).is_none()
+
+        let hidden_files = candidates.iter().filter(|candidate| {
+            (candidate.is_concurrent || candidate.is_marker())
+                && (candidate.writer.is_some() || !tracks_lookups)
+                && candidate.metadata.len() <= MAX_HINTED_BYTES
+                && !self.start.files.contains_key(&path_key(&candidate.path))
+                && self.run_file_metadata(&candidate.path).is_none()
         });
-        if let Some(names) = first_names(BTreeSet::from_iter(lacking.map(|offer| &offer.path))) {
+        if let Some(names) =
+            summarize_paths(BTreeSet::from_iter(hidden_files.map(|candidate| &candidate.path)))
+        {
             self.has_hinted = true;
             self.notes.add(format!(
                 "others have created {names}, which this run does not see; if it waits for such a file in vain, it \
@@ -334,13 +398,14 @@ impl<'a> Signals<'a> {
     }
 }
 
-/// Whether a path is named like the state of a training.
+/// Returns whether a path is named like a training checkpoint.
 fn is_checkpoint(path: &Path) -> bool {
-    let name = key(path).to_lowercase();
-    let is_among = |word: &str, list: &str| list.split(' ').any(|it| it == word);
+    let name = path_key(path).to_lowercase();
+    let list_contains = |word: &str, list: &str| list.split(' ').any(|it| it == word);
     let has_word =
-        |list| name.split(|it: char| !it.is_alphabetic()).any(|word| is_among(word, list));
-    let has_tensors = name.rsplit_once('.').is_some_and(|(_, it)| is_among(it, TENSOR_EXTENSIONS));
+        |list| name.split(|it: char| !it.is_alphabetic()).any(|word| list_contains(word, list));
+    let has_tensors =
+        name.rsplit_once('.').is_some_and(|(_, it)| list_contains(it, TENSOR_EXTENSIONS));
     has_word(CHECKPOINT_WORDS) || has_tensors && !has_word(DATA_WORDS)
 }
 
@@ -349,7 +414,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_are_told_from_prepared_data() {
+    fn checkpoints_are_distinguished_from_prepared_data() {
         for name in ["best", "net.pth", "out/checkpoint-500/config.json", "data/Model_3.pkl"] {
             assert!(is_checkpoint(Path::new(name)), "{name}");
         }

@@ -1,4 +1,5 @@
-//! The files that a run has published or received while it runs. Its merge must not take them for new changes.
+//! Tracks the files that a run has published or received while running, so that its merge does not
+//! treat them as new changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -9,13 +10,14 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Found, Start, key};
+use super::{FileSnapshot, StartSnapshot, path_key};
 
-const FILE: &str = "synced.json";
+const SYNCED_FILE: &str = "synced.json";
 
-/// The ledger must be locked from reading it to writing it.
+/// A run's synced files. The ledger lock must be held from reading this state until writing it
+/// back.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Synced {
+pub(super) struct SyncState {
     files: BTreeMap<String, SyncedFile>,
     /// The files of other trials that the run has overwritten without reading them (`reads.rs`).
     pub(super) overwritten: BTreeSet<String>,
@@ -23,90 +25,126 @@ pub(super) struct Synced {
 
 #[derive(Serialize, Deserialize)]
 struct SyncedFile {
-    /// The run's file at that time.
-    own: Found,
-    /// The digest of its content. Empty for a link.
+    /// The run's file at the time of the sync.
+    #[serde(rename = "own")]
+    run_snapshot: FileSnapshot,
+    /// The digest of the file's content. Empty for a symlink.
     digest: String,
-    /// The file in the user's folder at that time. `None`: it came from another run.
-    real: Option<Found>,
+    /// The file in the user's folder at the time of the sync. `None` if it came from another run.
+    #[serde(rename = "real")]
+    user_snapshot: Option<FileSnapshot>,
 }
 
-impl Synced {
-    /// `own`: the run's folder in the ledger.
-    pub(super) fn read(own: &Path) -> Self {
-        serde_json::from_slice(&fs::read(own.join(FILE)).unwrap_or_default()).unwrap_or_default()
+impl SyncState {
+    /// Reads the state from a run's directory in the ledger.
+    pub(super) fn read(run_dir: &Path) -> Self {
+        serde_json::from_slice(&fs::read(run_dir.join(SYNCED_FILE)).unwrap_or_default())
+            .unwrap_or_default()
     }
 
-    pub(super) fn write(&self, own: &Path) -> io::Result<()> {
-        let draft = own.join("synced.new");
-        fs::write(&draft, serde_json::to_vec(self)?)?;
-        fs::rename(draft, own.join(FILE))
+    pub(super) fn write(&self, run_dir: &Path) -> io::Result<()> {
+        let temp_path = run_dir.join("synced.new");
+        fs::write(&temp_path, serde_json::to_vec(self)?)?;
+        fs::rename(temp_path, run_dir.join(SYNCED_FILE))
     }
 
-    /// `content`: a file that has what the run has at `path`.
+    /// Records that `path` was synced. `content_path` is any file with the same content as the
+    /// run's version.
     pub(super) fn record(
         &mut self,
         path: &Path,
-        content: &Path,
-        own: &Metadata,
-        real: Option<&Metadata>,
+        content_path: &Path,
+        run_metadata: &Metadata,
+        user_metadata: Option<&Metadata>,
     ) -> io::Result<()> {
-        let digest = if own.is_file() { digest_of(content, own.len())? } else { String::new() };
+        let digest = if run_metadata.is_file() {
+            hash_prefix(content_path, run_metadata.len())?
+        } else {
+            String::new()
+        };
         self.files.insert(
-            key(path),
-            SyncedFile { own: Found::of(own), digest, real: real.map(Found::of) },
+            path_key(path),
+            SyncedFile {
+                run_snapshot: FileSnapshot::from_metadata(run_metadata),
+                digest,
+                user_snapshot: user_metadata.map(FileSnapshot::from_metadata),
+            },
         );
         Ok(())
     }
 
     pub(super) fn forget(&mut self, path: &Path) {
-        self.files.remove(&key(path));
+        self.files.remove(&path_key(path));
     }
 
     pub(super) fn contains(&self, path: &Path) -> bool {
-        self.files.contains_key(&key(path))
+        self.files.contains_key(&path_key(path))
     }
 
-    /// The files that the user's folder has, too.
-    pub(super) fn published(&self) -> Vec<PathBuf> {
-        self.files.iter().filter(|(_, it)| it.real.is_some()).map(|(path, _)| path.into()).collect()
+    /// Returns the synced files that are also in the user's folder.
+    pub(super) fn published_paths(&self) -> Vec<PathBuf> {
+        self.files
+            .iter()
+            .filter(|(_, it)| it.user_snapshot.is_some())
+            .map(|(path, _)| path.into())
+            .collect()
     }
 
-    /// The file in the user's folder when it was synced.
-    pub(super) fn real(&self, path: &Path) -> Option<&Found> {
-        self.files.get(&key(path))?.real.as_ref()
+    /// Returns the state of the user's file at the time of the sync.
+    pub(super) fn user_snapshot(&self, path: &Path) -> Option<&FileSnapshot> {
+        self.files.get(&path_key(path))?.user_snapshot.as_ref()
     }
 
-    /// The same, unless it also had the lines of other runs.
-    pub(super) fn mirrored(&self, path: &Path) -> Option<&Found> {
-        let synced = self.files.get(&key(path))?;
-        synced.real.as_ref().filter(|real| real.bytes == synced.own.bytes)
+    /// Returns the state of the user's file at the time of the sync, unless it also held other
+    /// runs' lines.
+    pub(super) fn mirrored_snapshot(&self, path: &Path) -> Option<&FileSnapshot> {
+        let synced = self.files.get(&path_key(path))?;
+        synced
+            .user_snapshot
+            .as_ref()
+            .filter(|user_snapshot| user_snapshot.bytes == synced.run_snapshot.bytes)
     }
 
-    /// Whether the run has this file from another run, and has not changed it.
-    pub(super) fn is_received(&self, path: &Path, own: &Metadata) -> bool {
-        self.files.get(&key(path)).is_some_and(|it| it.real.is_none() && it.own.is_like(own))
-    }
-
-    /// Whether the run's file is as it was synced, or as it was copied at the start.
-    pub(super) fn is_untouched(&self, start: &Start, path: &Path, own: &Metadata) -> bool {
-        if let Some(synced) = self.files.get(&key(path)) {
-            return synced.own.is_like(own);
-        }
-        let Some(found) = start.found.get(&key(path)) else { return false };
-        found.copy.is_some_and(|(inode, modified)| {
-            inode == own.ino() && (own.is_dir() || Found { modified, ..*found }.is_like(own))
+    /// Returns whether the run received this file from another run and has not changed it.
+    pub(super) fn is_received(&self, path: &Path, run_metadata: &Metadata) -> bool {
+        self.files.get(&path_key(path)).is_some_and(|it| {
+            it.user_snapshot.is_none() && it.run_snapshot.has_same_size_and_mtime(run_metadata)
         })
     }
 
-    /// The length that was synced, if the run's file still begins with those bytes.
-    pub(super) fn unchanged_prefix(&self, path: &Path, own: &Path) -> io::Result<Option<u64>> {
-        let Some(synced) = self.files.get(&key(path)) else { return Ok(None) };
-        Ok((digest_of(own, synced.own.bytes)? == synced.digest).then_some(synced.own.bytes))
+    /// Returns whether the run's file is unchanged since it was synced, or since it was copied at
+    /// the start.
+    pub(super) fn is_untouched(
+        &self,
+        start: &StartSnapshot,
+        path: &Path,
+        run_metadata: &Metadata,
+    ) -> bool {
+        if let Some(synced) = self.files.get(&path_key(path)) {
+            return synced.run_snapshot.has_same_size_and_mtime(run_metadata);
+        }
+
+        let Some(snapshot) = start.files.get(&path_key(path)) else { return false };
+        snapshot.copy.is_some_and(|(inode, modified)| {
+            inode == run_metadata.ino()
+                && (run_metadata.is_dir()
+                    || FileSnapshot { modified, ..*snapshot }.has_same_size_and_mtime(run_metadata))
+        })
+    }
+
+    /// Returns the synced length, if the run's file still starts with the synced bytes.
+    pub(super) fn unchanged_prefix_len(
+        &self,
+        path: &Path,
+        run_file: &Path,
+    ) -> io::Result<Option<u64>> {
+        let Some(synced) = self.files.get(&path_key(path)) else { return Ok(None) };
+        Ok((hash_prefix(run_file, synced.run_snapshot.bytes)? == synced.digest)
+            .then_some(synced.run_snapshot.bytes))
     }
 }
 
-fn digest_of(file: &Path, bytes: u64) -> io::Result<String> {
+fn hash_prefix(file: &Path, bytes: u64) -> io::Result<String> {
     let mut reader = BufReader::with_capacity(1 << 16, File::open(file)?.take(bytes));
     let mut digest = Sha256::new();
     loop {

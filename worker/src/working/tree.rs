@@ -1,10 +1,11 @@
-//! What a run sees as its working folder.
+//! Builds a run's private view of the user's folder.
 //!
-//! With an overlay, it is at the path of the user's folder, and nothing is copied before the run writes to it. Without one, it
-//! is a folder with copies of the small files and links to the large ones.
+//! With an overlay, the view is mounted over the user's folder and files are copied only on write.
+//! An extra layer, the *mask*, hides other runs' files. Without an overlay, the view is a separate
+//! folder with copies of small files and links to large ones.
 //!
-//! Runs that use a database of SQLite must also have the same journal beside it. So databases are links, which SQLite
-//! follows before it names its journal.
+//! Runs that share a SQLite database must also share its journal. Databases are therefore symlinks,
+//! which SQLite resolves before naming the journal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -19,274 +20,334 @@ use nix::unistd::{AccessFlags, access, getgid, getuid};
 
 use super::best::Objective;
 use super::journal::Journal;
-use super::{Found, START, Start, Time, Working, is_database, key, time_of};
-use crate::exec::namespace::{self, bind, hide};
-use crate::paths::{descriptor, first_names};
+use super::{
+    FileSnapshot, START_FILE, StartSnapshot, UnixNanos, WorkingFolder, is_sqlite_database,
+    path_key, to_unix_nanos,
+};
+use crate::exec::namespace::{self, bind_mount, create_whiteout};
+use crate::paths::{fd_path, summarize_paths};
 
-/// So many entries of the user's folder are looked at, the nearest first.
-const ENTRIES_MAX: usize = 50_000;
-/// A folder with more entries holds data, and is not looked into.
-const FOLDER_ENTRIES_MAX: usize = 5_000;
-/// Nor are these folders.
-pub(super) const SKIPPED: [&str; 3] = [".git", "site-packages", "node_modules"];
-/// Without an overlay, files are copied up to these sizes: each, and all together.
-const COPIED_BYTES_MAX: (u64, u64) = (64 << 20, 256 << 20);
-/// A larger version is kept only while a fifth of the disk is free.
-const ALWAYS_KEPT_BYTES_MAX: u64 = 16 << 20;
+/// Limits the breadth-first scan of the user's folder.
+const MAX_ENTRIES: usize = 50_000;
+/// A folder with more entries is assumed to hold data, and is not scanned.
+const MAX_FOLDER_ENTRIES: usize = 5_000;
+/// Folders that are never scanned.
+pub(super) const SKIPPED_FOLDERS: [&str; 3] = [".git", "site-packages", "node_modules"];
+/// Without an overlay, larger files are linked instead of copied.
+const MAX_COPIED_FILE_BYTES: u64 = 64 << 20;
+/// Without an overlay, the total size of the files that are copied.
+const MAX_COPIED_TOTAL_BYTES: u64 = 256 << 20;
+/// A larger replaced version is backed up only while 20% of the disk is free.
+const ALWAYS_BACKED_UP_BYTES: u64 = 16 << 20;
 
 /// An entry of the user's folder.
-struct Entry {
-    /// Relative to that folder.
+struct FolderEntry {
+    /// Relative to the user's folder.
     path: PathBuf,
-    file: Metadata,
-    /// Whether it is a folder whose entries follow.
-    is_open: bool,
+    metadata: Metadata,
+    /// Whether this is a folder whose children were scanned.
+    is_expanded: bool,
     is_shared: bool,
 }
 
-impl Working {
-    /// Makes this process run in the folder of its run.
+impl WorkingFolder {
+    /// Moves this process into its run's working folder.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        let _alone = self.lock()?;
-        let is_overlay = !self.own.join(START).exists() && self.prepare()?;
-        std::env::set_current_dir(if is_overlay { self.folder.clone() } else { self.copy() })
+        let _ledger_lock = self.lock()?;
+        let is_overlay = !self.run_dir.join(START_FILE).exists() && self.prepare()?;
+        std::env::set_current_dir(if is_overlay {
+            self.user_folder.clone()
+        } else {
+            self.copy_dir()
+        })
     }
 
-    /// Returns whether there is an overlay. The ledger must be locked.
+    /// Mounts the overlay or creates the copy, and returns true for an overlay. The ledger must be
+    /// locked.
     pub(super) fn prepare(&self) -> io::Result<bool> {
-        let time = time_of(SystemTime::now());
-        let hidden = Journal::read(&self.ledger).hidden_from(&self.run);
-        let passed = self.passed.iter().filter_map(|path| {
-            Some(path.canonicalize().ok()?.strip_prefix(&self.folder).ok()?.to_owned())
+        let time = to_unix_nanos(SystemTime::now());
+        let hidden_paths = Journal::read(&self.ledger_dir).paths_hidden_from(&self.run);
+        let passthrough_dirs = self.passthrough_dirs.iter().filter_map(|path| {
+            Some(path.canonicalize().ok()?.strip_prefix(&self.user_folder).ok()?.to_owned())
         });
-        let passed: BTreeSet<PathBuf> = passed.filter(|it| it.file_name().is_some()).collect();
-        let mut entries = self.entries(&hidden, &passed);
-        let mounted = match self.obstacle(&entries) {
-            Some(why) => Err(why),
-            None => self.mount(&entries, &hidden, &passed).map_err(|error| {
-                format!("this host allows no overlay of the working folder ({error})")
-            }),
-        };
+        let passthrough_dirs: BTreeSet<PathBuf> =
+            passthrough_dirs.filter(|it| it.file_name().is_some()).collect();
+        let mut entries = self.scan_entries(&hidden_paths, &passthrough_dirs);
+
+        let mount_result =
+            match self.overlay_obstacle(&entries) {
+                Some(reason) => Err(reason),
+                None => self.mount_overlay(&entries, &hidden_paths, &passthrough_dirs).map_err(
+                    |error| format!("this host allows no overlay of the working folder ({error})"),
+                ),
+            };
+
         let mut copies = BTreeMap::new();
-        if let Err(why) = &mounted {
+        if let Err(reason) = &mount_result {
             copies = self.fill_copy(&mut entries)?;
             eprintln!(
-                "cluster: {why}, so it runs in the copy `{}`; it shares with other runs what it reaches by absolute paths, \
+                "cluster: {reason}, so it runs in the copy `{}`; it shares with other runs what it reaches by absolute paths, \
                  and the large files and folders, which are links there",
-                self.copy().display()
+                self.copy_dir().display()
             );
         }
-        let is_link =
-            |it: &&Entry| it.is_shared && !passed.iter().any(|own| it.path.starts_with(own));
-        if let Some(names) = first_names(entries.iter().filter(is_link).map(|it| &it.path)) {
+
+        let is_link = |it: &&FolderEntry| {
+            it.is_shared
+                && !passthrough_dirs.iter().any(|passthrough| it.path.starts_with(passthrough))
+        };
+        if let Some(names) = summarize_paths(entries.iter().filter(is_link).map(|it| &it.path)) {
             eprintln!(
                 "cluster: this run sees links to what all runs share: {names}; an archive gets only the link, so use \
                  `tar -h` or --shared-folder"
             );
         }
-        let found = entries.iter().map(|Entry { path, file, is_shared, .. }| {
+
+        let snapshots = entries.iter().map(|FolderEntry { path, metadata, is_shared, .. }| {
             let copy = copies.get(path).copied();
-            (key(path), Found { is_shared: *is_shared, copy, ..Found::of(file) })
+            (
+                path_key(path),
+                FileSnapshot {
+                    is_shared: *is_shared,
+                    copy,
+                    ..FileSnapshot::from_metadata(metadata)
+                },
+            )
         });
-        let (run, is_overlay) = (self.run.clone(), mounted.is_ok());
-        let start = Start {
+        let run = self.run.clone();
+        let is_overlay = mount_result.is_ok();
+        let start = StartSnapshot {
             run,
             time,
             is_overlay,
-            found: found.collect(),
-            objective: Objective::of_process(),
+            files: snapshots.collect(),
+            objective: Objective::from_environment(),
         };
-        fs::write(self.own.join(START), serde_json::to_vec(&start)?).map(|()| is_overlay)
+        fs::write(self.run_dir.join(START_FILE), serde_json::to_vec(&start)?).map(|()| is_overlay)
     }
 
-    /// A folder comes before its entries.
-    fn entries(&self, hidden: &BTreeSet<PathBuf>, passed: &BTreeSet<PathBuf>) -> Vec<Entry> {
-        let mut entries: Vec<Entry> = Vec::new();
+    /// Lists the user's folder breadth-first, so that each folder precedes its children.
+    fn scan_entries(
+        &self,
+        hidden_paths: &BTreeSet<PathBuf>,
+        passthrough_dirs: &BTreeSet<PathBuf>,
+    ) -> Vec<FolderEntry> {
+        let mut entries: Vec<FolderEntry> = Vec::new();
         let mut folders = VecDeque::from([(None, PathBuf::new())]);
-        while let Some((at, folder)) = folders.pop_front() {
-            let Ok(inside) = fs::read_dir(self.folder.join(&folder)) else { continue };
-            let most = at.map_or(usize::MAX, |_: usize| FOLDER_ENTRIES_MAX);
-            let inside: Vec<_> = inside.flatten().take(most).collect();
-            if let Some(at) = at {
-                if inside.len() == most {
+        while let Some((folder_index, folder)) = folders.pop_front() {
+            let Ok(children) = fs::read_dir(self.user_folder.join(&folder)) else { continue };
+            let max_children = folder_index.map_or(usize::MAX, |_: usize| MAX_FOLDER_ENTRIES);
+            let children: Vec<_> = children.flatten().take(max_children).collect();
+            if let Some(folder_index) = folder_index {
+                if children.len() == max_children {
                     continue;
                 }
-                entries[at].is_open = true;
+                entries[folder_index].is_expanded = true;
             }
-            for entry in inside {
-                let (name, Ok(file)) = (entry.file_name(), entry.metadata()) else { continue };
+
+            for entry in children {
+                let (name, Ok(metadata)) = (entry.file_name(), entry.metadata()) else { continue };
                 let path = folder.join(&name);
-                if hidden.contains(&path) {
+                if hidden_paths.contains(&path) {
                     continue;
                 }
-                if file.is_dir() && !passed.contains(&path) && !SKIPPED.iter().any(|it| name == *it)
+                if metadata.is_dir()
+                    && !passthrough_dirs.contains(&path)
+                    && !SKIPPED_FOLDERS.iter().any(|it| name == *it)
                 {
                     folders.push_back((Some(entries.len()), path.clone()));
                 }
-                // A socket or a pipe in an overlay would be another one.
-                let is_special = !(file.is_dir() || file.is_file() || file.is_symlink());
-                let is_shared = is_special || is_database(&entry.path(), &file);
-                entries.push(Entry { path, file, is_open: false, is_shared });
+
+                // Through an overlay, a socket or pipe would not connect to the original.
+                let is_special =
+                    !(metadata.is_dir() || metadata.is_file() || metadata.is_symlink());
+                let is_shared = is_special || is_sqlite_database(&entry.path(), &metadata);
+                entries.push(FolderEntry { path, metadata, is_expanded: false, is_shared });
             }
-            if entries.len() > ENTRIES_MAX {
+            if entries.len() > MAX_ENTRIES {
                 break;
             }
         }
         entries
     }
 
-    /// Why an overlay would not do, even if the host has them.
-    fn obstacle(&self, entries: &[Entry]) -> Option<String> {
-        if !self.is_one_process {
+    /// Returns why this run cannot use an overlay, even if the host supports them.
+    fn overlay_obstacle(&self, entries: &[FolderEntry]) -> Option<String> {
+        if !self.is_single_process {
             return Some("the processes of this run share a working folder".into());
         }
-        // An ordinary user's overlay knows only one user and one group, and cannot change the files of others.
-        let own = (getuid().as_raw(), getgid().as_raw());
-        let foreign = entries.iter().filter(|_| own.0 != 0).find(|Entry { path, file, .. }| {
-            (file.uid(), file.gid()) != own
-                && file.is_file()
-                && access(&self.folder.join(path), AccessFlags::W_OK).is_ok()
-        });
-        foreign.map(|it| format!("`{}` belongs to another user or group", it.path.display()))
+
+        // An unprivileged overlay maps only one user and one group, so it cannot modify other
+        // users' files.
+        let current_ids = (getuid().as_raw(), getgid().as_raw());
+        let foreign_file = entries.iter().filter(|_| current_ids.0 != 0).find(
+            |FolderEntry { path, metadata, .. }| {
+                (metadata.uid(), metadata.gid()) != current_ids
+                    && metadata.is_file()
+                    && access(&self.user_folder.join(path), AccessFlags::W_OK).is_ok()
+            },
+        );
+        foreign_file.map(|it| format!("`{}` belongs to another user or group", it.path.display()))
     }
 
-    fn mount(
+    fn mount_overlay(
         &self,
-        entries: &[Entry],
-        hidden: &BTreeSet<PathBuf>,
-        passed: &BTreeSet<PathBuf>,
+        entries: &[FolderEntry],
+        hidden_paths: &BTreeSet<PathBuf>,
+        passthrough_dirs: &BTreeSet<PathBuf>,
     ) -> io::Result<()> {
-        // An overlay hides what is mounted in its folder.
-        let mut passed: BTreeSet<PathBuf> = passed.iter().map(|it| self.folder.join(it)).collect();
-        passed.extend(namespace::mounts_in(&self.folder));
-        namespace::ensure()?;
-        let (mask, real) = (self.make_mask()?, self.real());
-        fs::create_dir_all(&real)?;
-        // Otherwise a program that walks its folder could find all files again, below the folder of the cluster.
-        fs::set_permissions(self.own.join("shared"), Permissions::from_mode(0o311))?;
-        for Entry { path, file, is_shared, .. } in entries {
+        // An overlay hides the mounts under its folder, so they are bound again afterwards.
+        let mut passthrough_dirs: BTreeSet<PathBuf> =
+            passthrough_dirs.iter().map(|it| self.user_folder.join(it)).collect();
+        passthrough_dirs.extend(namespace::mounts_in(&self.user_folder));
+
+        namespace::ensure_entered()?;
+        let mask = self.create_mask()?;
+        let user_folder_alias = self.user_folder_alias();
+        fs::create_dir_all(&user_folder_alias)?;
+        // Forbid listing, or a program that walks its folder would find every file again under the
+        // cluster's folder.
+        fs::set_permissions(self.run_dir.join("shared"), Permissions::from_mode(0o311))?;
+
+        for FolderEntry { path, metadata, is_shared, .. } in entries {
             if *is_shared {
-                symlink(link_to(&self.own, path), mask.join(path))?;
-            } else if file.is_dir() {
-                // Now, because the kernel remembers which layers have a folder, and other runs hide their files here.
-                make_like(&mask.join(path), file)?;
+                symlink(shared_link_target(&self.run_dir, path), mask.join(path))?;
+            } else if metadata.is_dir() {
+                // Create the folder before mounting, because the kernel caches which layers contain
+                // it, and other runs hide their files here.
+                create_dir_like(&mask.join(path), metadata)?;
             }
         }
-        hidden.iter().for_each(|path| drop(hide(&mask.join(path))));
+        hidden_paths.iter().for_each(|path| drop(create_whiteout(&mask.join(path))));
         if entries.iter().any(|entry| entry.is_shared) {
-            bind(&self.folder, &real)?;
+            bind_mount(&self.user_folder, &user_folder_alias)?;
         }
-        let opened = passed.iter().filter_map(|path| Some((File::open(path).ok()?, path)));
-        let opened: Vec<_> = opened.collect();
-        make_like(&namespace::upper(&self.own), &self.folder.metadata()?)?;
-        namespace::plain_overlay(&[&mask, &self.folder], &self.own, &self.folder)?;
-        let shown = opened.iter().try_for_each(|(file, path)| bind(&descriptor(file), path));
-        Ok(shown.inspect_err(|_| namespace::unmount(&self.folder))?)
+
+        let open_dirs =
+            passthrough_dirs.iter().filter_map(|path| Some((File::open(path).ok()?, path)));
+        let open_dirs: Vec<_> = open_dirs.collect();
+        create_dir_like(&namespace::upper_dir(&self.run_dir), &self.user_folder.metadata()?)?;
+        namespace::plain_overlay(&[&mask, &self.user_folder], &self.run_dir, &self.user_folder)?;
+        let bind_result =
+            open_dirs.iter().try_for_each(|(file, path)| bind_mount(&fd_path(file), path));
+        Ok(bind_result.inspect_err(|_| namespace::unmount(&self.user_folder))?)
     }
 
-    /// The kernel refuses a layer inside of another one, and the ledger is often in the user's folder.
-    fn make_mask(&self) -> io::Result<PathBuf> {
-        let places = [self.own.clone(), std::env::temp_dir(), "/dev/shm".into()];
-        let mut places = places.into_iter().filter_map(|place| place.canonicalize().ok());
-        let place = places.find(|place| !place.starts_with(&self.folder));
+    /// Creates the mask outside the user's folder. The kernel rejects nested layers, and the ledger
+    /// is often inside that folder.
+    fn create_mask(&self) -> io::Result<PathBuf> {
+        let candidates = [self.run_dir.clone(), std::env::temp_dir(), "/dev/shm".into()];
+        let mut candidates = candidates.into_iter().filter_map(|parent| parent.canonicalize().ok());
+        let parent = candidates.find(|parent| !parent.starts_with(&self.user_folder));
+
         let name = format!("cohort-mask-{}", random_hex::<8>().map_err(io::Error::other)?);
-        let mask = place.ok_or(io::ErrorKind::Unsupported)?.join(name);
+        let mask = parent.ok_or(io::ErrorKind::Unsupported)?.join(name);
         DirBuilder::new().mode(0o700).create(&mask)?;
-        symlink(&mask, self.own.join("mask")).map(|()| mask)
+        symlink(&mask, self.run_dir.join("mask")).map(|()| mask)
     }
 
-    /// Where links find the user's folder itself.
-    fn real(&self) -> PathBuf {
-        real_in(&self.own)
+    /// Returns the path through which links reach the underlying user's folder.
+    fn user_folder_alias(&self) -> PathBuf {
+        user_folder_alias_in(&self.run_dir)
     }
 
-    /// Returns the inodes and times of the copies and links.
-    fn fill_copy(&self, entries: &mut [Entry]) -> io::Result<BTreeMap<PathBuf, (u64, Time)>> {
-        let (copy, real) = (self.copy(), self.real());
-        // An attempt to mount may have left these.
-        namespace::unmount(&real);
-        let _ = fs::remove_dir(&real);
-        fs::create_dir_all(self.own.join("shared"))?;
-        symlink(&self.folder, &real)?;
+    /// Populates the run's copy. Returns the inode and modification time of each copy and link.
+    fn fill_copy(
+        &self,
+        entries: &mut [FolderEntry],
+    ) -> io::Result<BTreeMap<PathBuf, (u64, UnixNanos)>> {
+        let copy = self.copy_dir();
+        let user_folder_alias = self.user_folder_alias();
+        // Clean up after a failed mount attempt.
+        namespace::unmount(&user_folder_alias);
+        let _ = fs::remove_dir(&user_folder_alias);
+        fs::create_dir_all(self.run_dir.join("shared"))?;
+        symlink(&self.user_folder, &user_folder_alias)?;
+
         fs::create_dir_all(&copy)?;
-        for (above, own) in self.folder.ancestors().zip(copy.ancestors()).skip(1) {
+        for (ancestor, copy_ancestor) in self.user_folder.ancestors().zip(copy.ancestors()).skip(1)
+        {
             for entry in
-                fs::read_dir(above).into_iter().flatten().flatten().take(FOLDER_ENTRIES_MAX)
+                fs::read_dir(ancestor).into_iter().flatten().flatten().take(MAX_FOLDER_ENTRIES)
             {
-                // Fails for the folder on the way to the copy.
-                let _ = symlink(entry.path(), own.join(entry.file_name()));
+                // This fails for the folder that leads to the copy, which already exists.
+                let _ = symlink(entry.path(), copy_ancestor.join(entry.file_name()));
             }
         }
-        let (mut inodes, mut room) = (BTreeMap::new(), COPIED_BYTES_MAX.1);
-        for Entry { path, file, is_open, is_shared } in entries {
-            let (from, to) = (self.folder.join(&*path), copy.join(&*path));
-            let fits = file.is_file() && file.len() <= room.min(COPIED_BYTES_MAX.0);
-            if *is_open {
-                make_like(&to, file)?;
+        let mut inodes = BTreeMap::new();
+        let mut remaining_bytes = MAX_COPIED_TOTAL_BYTES;
+        for FolderEntry { path, metadata, is_expanded, is_shared } in entries {
+            let from = self.user_folder.join(&*path);
+            let to = copy.join(&*path);
+            let fits =
+                metadata.is_file() && metadata.len() <= remaining_bytes.min(MAX_COPIED_FILE_BYTES);
+            if *is_expanded {
+                create_dir_like(&to, metadata)?;
             } else if let Ok(target) = fs::read_link(&from) {
                 symlink(target, &to)?;
             } else if fits && !*is_shared && copy_file(&from, &to).is_ok() {
-                room -= file.len();
+                remaining_bytes -= metadata.len();
             } else {
                 let _ = fs::remove_file(&to);
-                symlink(link_to(&self.own, path), &to)?;
+                symlink(shared_link_target(&self.run_dir, path), &to)?;
                 *is_shared = true;
             }
-            let made = Found::of(&to.symlink_metadata()?);
-            inodes.insert(path.clone(), (made.inode, made.modified));
+
+            let snapshot = FileSnapshot::from_metadata(&to.symlink_metadata()?);
+            inodes.insert(path.clone(), (snapshot.inode, snapshot.modified));
         }
         Ok(inodes)
     }
 }
 
-/// The target of a run's link to a path in the user's folder. The dot tells a copy of such a link from one that the program
-/// makes for a path that it has resolved.
-pub(super) fn link_to(own: &Path, path: &Path) -> PathBuf {
-    real_in(own).join(".").join(path)
+/// Returns the target of a run's link to `path` in the user's folder. The `.` component
+/// distinguishes a copy of such a link from a link that the program created from a resolved path.
+pub(super) fn shared_link_target(run_dir: &Path, path: &Path) -> PathBuf {
+    user_folder_alias_in(run_dir).join(".").join(path)
 }
 
-/// Where the links of a run find the user's folder itself. `own`: its folder in the ledger.
-pub(super) fn real_in(own: &Path) -> PathBuf {
-    own.join("shared/real")
+/// Returns the path through which a run's links reach the underlying user's folder.
+pub(super) fn user_folder_alias_in(run_dir: &Path) -> PathBuf {
+    run_dir.join("shared/real")
 }
 
-/// Makes a folder with the mode of another one. Its owner can always write to it.
-pub(super) fn make_like(folder: &Path, other: &Metadata) -> io::Result<()> {
+/// Creates a folder with `template`'s mode, plus full permissions for its owner.
+pub(super) fn create_dir_like(folder: &Path, template: &Metadata) -> io::Result<()> {
     fs::create_dir(folder)?;
-    fs::set_permissions(folder, Permissions::from_mode(other.mode() | 0o700))
+    fs::set_permissions(folder, Permissions::from_mode(template.mode() | 0o700))
 }
 
-/// Copies a file with its time.
+/// Copies a file, preserving its modification time.
 pub(super) fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let modified = from.metadata()?.modified()?;
     fs::copy(from, to)?;
     File::open(to)?.set_modified(modified)
 }
 
-/// When a file, its name or its mode was last changed.
-pub(super) fn changed(file: &Metadata) -> Time {
-    super::time(file.ctime(), file.ctime_nsec())
+/// Returns the ctime: when the file's content, name or mode last changed.
+pub(super) fn change_time(metadata: &Metadata) -> UnixNanos {
+    super::unix_nanos(metadata.ctime(), metadata.ctime_nsec())
 }
 
-/// Readers never see a part of the file.
+/// Moves a file, even across devices, without readers ever seeing a partial file.
 pub(super) fn move_file(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            let draft = to.with_file_name(format!(".cohort-{}", std::process::id()));
+            let temp_path = to.with_file_name(format!(".cohort-{}", std::process::id()));
             let copied = match fs::read_link(from) {
-                Ok(target) => symlink(target, &draft),
-                Err(_) => copy_file(from, &draft),
+                Ok(target) => symlink(target, &temp_path),
+                Err(_) => copy_file(from, &temp_path),
             };
-            let moved = copied.and_then(|()| fs::rename(&draft, to));
-            moved.inspect_err(|_| drop(fs::remove_file(&draft)))?;
+            let moved = copied.and_then(|()| fs::rename(&temp_path, to));
+            moved.inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
             fs::remove_file(from)
         }
-        renamed => renamed,
+        result => result,
     }
 }
 
-/// Whether a replaced version of this size is kept in the ledger.
-pub(super) fn has_room_for(ledger: &Path, bytes: u64) -> bool {
-    bytes <= ALWAYS_KEPT_BYTES_MAX
+/// Returns whether a replaced version of this size should be backed up in the ledger.
+pub(super) fn has_space_for_backup(ledger: &Path, bytes: u64) -> bool {
+    bytes <= ALWAYS_BACKED_UP_BYTES
         || statvfs(ledger).is_ok_and(|disk| disk.blocks_available() > disk.blocks() / 5)
 }

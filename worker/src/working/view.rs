@@ -1,7 +1,8 @@
-//! The worker's access to a working folder as its run sees it.
+//! Gives the worker access to a working folder as its run sees it.
 //!
-//! Each overlay has its own cache of path lookups, which also holds the failed ones. So the worker can tell that a run has
-//! looked for a missing file, at no cost to the run. If the entry returns after the cache is cleared, the run is polling.
+//! Each overlay has its own path lookup cache, which also records failed lookups. The worker can
+//! thus detect that a run looked for a missing file, at no cost to the run. If the entry reappears
+//! after the cache is cleared, the run is polling.
 
 #![allow(unsafe_code, reason = "fspick and fsconfig have no safe form in our libraries")]
 
@@ -20,19 +21,20 @@ use rustix::fs::{
     Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with,
 };
 
-use super::tree::SKIPPED;
-use super::{Start, Working, copy_in};
-use crate::paths::descriptor;
+use super::tree::SKIPPED_FOLDERS;
+use super::{StartSnapshot, WorkingFolder, copy_path};
+use crate::paths::fd_path;
 
 /// `FSPICK_CLOEXEC | FSPICK_EMPTY_PATH` of `linux/mount.h`.
 const FSPICK_FLAGS: c_long = 0x1 | 0x8;
 const FSCONFIG_CMD_RECONFIGURE: c_long = 7;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-pub(super) struct View {
+pub(super) struct RunView {
     root: File,
-    /// Clears the overlay's lookup cache. `None`: there is no overlay, or the host forbids it.
-    control: Option<OwnedFd>,
+    /// Used to clear the overlay's lookup cache. `None` if there is no overlay, or if the host
+    /// forbids clearing it.
+    overlay_control: Option<OwnedFd>,
 }
 
 /// Opens the configuration of the overlay at `folder`. Only a process in its mount namespace can do that.
@@ -41,50 +43,63 @@ pub(super) fn open_overlay_control(folder: &Path) -> io::Result<OwnedFd> {
     if fstatfs(&root)?.filesystem_type() != OVERLAYFS_SUPER_MAGIC {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    let number = c_long::from(root.as_raw_fd());
+
+    let fd = c_long::from(root.as_raw_fd());
     // SAFETY: the call reads only the empty C string.
-    let opened = Errno::result(unsafe {
-        libc::syscall(libc::SYS_fspick, number, c"".as_ptr(), FSPICK_FLAGS)
-    })?;
+    let control_fd =
+        Errno::result(unsafe { libc::syscall(libc::SYS_fspick, fd, c"".as_ptr(), FSPICK_FLAGS) })?;
     // SAFETY: the call has returned a new descriptor, which nobody else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(opened as RawFd) })
+    Ok(unsafe { OwnedFd::from_raw_fd(control_fd as RawFd) })
 }
 
-impl View {
-    /// `process`: one of the run, which has entered its folder. `control`: its [`open_overlay_control`].
+impl RunView {
+    /// Opens the view of `pid`, a process that has entered the run's folder. `overlay_control`
+    /// comes from that process's [`open_overlay_control`].
     pub(super) fn open(
-        of: &Working,
-        start: &Start,
-        process: u32,
-        control: Option<OwnedFd>,
+        working_folder: &WorkingFolder,
+        start: &StartSnapshot,
+        pid: u32,
+        overlay_control: Option<OwnedFd>,
     ) -> io::Result<Self> {
         if !start.is_overlay {
-            return Ok(Self { root: File::open(of.copy())?, control: None });
+            return Ok(Self {
+                root: File::open(working_folder.copy_dir())?,
+                overlay_control: None,
+            });
         }
-        let mounts = File::open(format!("/proc/{process}/root"))?;
-        let root = openat2(mounts, &of.folder, PATH_ONLY, Mode::empty(), ResolveFlags::IN_ROOT)?;
-        let mut view = Self { root: root.into(), control };
-        // Linux has cached lookups since 5.12.
+
+        let process_root = File::open(format!("/proc/{pid}/root"))?;
+        let root = openat2(
+            process_root,
+            &working_folder.user_folder,
+            PATH_ONLY,
+            Mode::empty(),
+            ResolveFlags::IN_ROOT,
+        )?;
+        let mut view = Self { root: root.into(), overlay_control };
+
+        // `RESOLVE_CACHED` requires Linux 5.12.
         if !view.clear_lookups()
             || view.cached_lookup(Path::new(".")) == Some(rustix::io::Errno::INVAL)
         {
-            view.control = None;
+            view.overlay_control = None;
         }
         Ok(view)
     }
 
-    /// Where the worker finds a path of the run.
+    /// Returns the path through which the worker reaches one of the run's files.
     pub(super) fn path(&self, path: &Path) -> PathBuf {
-        descriptor(&self.root).join(path)
+        fd_path(&self.root).join(path)
     }
 
-    pub(super) fn shows_lookups(&self) -> bool {
-        self.control.is_some()
+    pub(super) fn tracks_lookups(&self) -> bool {
+        self.overlay_control.is_some()
     }
 
-    /// Whether the run has looked in vain for a path, or a folder above it, since the last [`Self::clear_lookups`].
+    /// Returns whether the run failed to find `path` or one of its parents since the last
+    /// [`Self::clear_lookups`].
     pub(super) fn has_looked_for(&self, path: &Path) -> bool {
-        self.shows_lookups() && self.cached_lookup(path) == Some(rustix::io::Errno::NOENT)
+        self.tracks_lookups() && self.cached_lookup(path) == Some(rustix::io::Errno::NOENT)
     }
 
     fn cached_lookup(&self, path: &Path) -> Option<rustix::io::Errno> {
@@ -92,31 +107,26 @@ impl View {
         openat2(&self.root, path, PATH_ONLY, Mode::empty(), resolve).err()
     }
 
-    /// Clears the lookup cache, by reconfiguring the overlay without a change. The run then also finds the files that
-    /// other programs have added to the user's folder. Returns whether it has worked.
+    /// Clears the lookup cache with a no-op reconfiguration of the overlay. The run then also finds
+    /// files that other programs have added to the user's folder. Returns whether it succeeded.
     pub(super) fn clear_lookups(&self) -> bool {
-        self.control.as_ref().is_some_and(|control| {
-            let number = c_long::from(control.as_raw_fd());
+        self.overlay_control.as_ref().is_some_and(|overlay_control| {
+            let fd = c_long::from(overlay_control.as_raw_fd());
             let none = c_long::from(0);
             // SAFETY: this command takes no key and no value, so the call touches no memory.
             unsafe {
-                libc::syscall(
-                    libc::SYS_fsconfig,
-                    number,
-                    FSCONFIG_CMD_RECONFIGURE,
-                    none,
-                    none,
-                    none,
-                ) == 0
+                libc::syscall(libc::SYS_fsconfig, fd, FSCONFIG_CMD_RECONFIGURE, none, none, none)
+                    == 0
             }
         })
     }
 
-    /// Opens the folder of a path, and creates it if necessary. Follows no link, which could lead out of the view.
-    fn parent_of(&self, path: &Path) -> io::Result<File> {
+    /// Opens a path's parent folder, creating it if needed. Does not follow symlinks, which could
+    /// escape the view.
+    fn open_parent(&self, path: &Path) -> io::Result<File> {
         let mut folder = self.root.try_clone()?;
         for name in path.parent().into_iter().flatten() {
-            // Any error but "it exists" shows in the next line.
+            // Any error other than `EEXIST` resurfaces in `openat` below.
             let _ = mkdirat(&folder, name, Mode::from_raw_mode(0o777));
             let flags = PATH_ONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW;
             folder = openat(&folder, name, flags, Mode::empty())?.into();
@@ -124,58 +134,68 @@ impl View {
         Ok(folder)
     }
 
-    /// Gives the run a copy of `source`, all at once. Returns the copy, or `None` if the run has meanwhile written its own.
-    pub(super) fn put(&self, source: &Path, path: &Path) -> io::Result<Option<Metadata>> {
-        let folder = self.parent_of(path)?;
+    /// Atomically copies `source` into the run. Returns the copy's metadata, or `None` if the run
+    /// wrote its own version meanwhile.
+    pub(super) fn copy_file_in(&self, source: &Path, path: &Path) -> io::Result<Option<Metadata>> {
+        let folder = self.open_parent(path)?;
         let name = path.file_name().unwrap_or_default();
-        let stamp = || {
-            let file = descriptor(&folder).join(name).symlink_metadata().ok()?;
-            Some((file.ino(), file.len(), file.modified().ok()))
+        let fingerprint = || {
+            let metadata = fd_path(&folder).join(name).symlink_metadata().ok()?;
+            Some((metadata.ino(), metadata.len(), metadata.modified().ok()))
         };
-        let former = stamp();
+        let initial_fingerprint = fingerprint();
 
-        let draft = format!(".cohort-{}", random_hex::<8>().map_err(io::Error::other)?);
+        let temp_name = format!(".cohort-{}", random_hex::<8>().map_err(io::Error::other)?);
         let copy_and_rename = || -> io::Result<Option<Metadata>> {
             let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let mut original = File::from(rustix::fs::open(source, flags, Mode::empty())?);
-            let found = original.metadata()?;
-            let mut copy = File::create_new(descriptor(&folder).join(&draft))?;
+            let source_metadata = original.metadata()?;
+            let mut copy = File::create_new(fd_path(&folder).join(&temp_name))?;
             io::copy(&mut original, &mut copy)?;
-            copy.set_permissions(found.permissions())?;
-            copy.set_modified(found.modified()?)?;
-            let copied = copy.metadata()?;
+            copy.set_permissions(source_metadata.permissions())?;
+            copy.set_modified(source_metadata.modified()?)?;
+            let copy_metadata = copy.metadata()?;
             drop(copy);
 
-            if stamp() != former {
+            if fingerprint() != initial_fingerprint {
                 return Ok(None);
             }
-            let flags =
-                if former.is_some() { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-            renameat_with(&folder, &draft, &folder, name, flags)?;
-            Ok(Some(copied))
+            let flags = if initial_fingerprint.is_some() {
+                RenameFlags::empty()
+            } else {
+                RenameFlags::NOREPLACE
+            };
+            renameat_with(&folder, &temp_name, &folder, name, flags)?;
+            Ok(Some(copy_metadata))
         };
-        let copied = copy_and_rename();
-        let _ = fs::remove_file(descriptor(&folder).join(&draft));
-        copied
+
+        let result = copy_and_rename();
+        let _ = fs::remove_file(fd_path(&folder).join(&temp_name));
+        result
     }
 
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
-        let folder = self.parent_of(path)?;
-        fs::remove_file(descriptor(&folder).join(path.file_name().unwrap_or_default()))
+        let folder = self.open_parent(path)?;
+        fs::remove_file(fd_path(&folder).join(path.file_name().unwrap_or_default()))
     }
 }
 
-impl Working {
-    /// The files that a process has open for writing in the user's folder or in any run's view of it, by relative paths.
-    pub(super) fn open_for_writing(&self) -> BTreeSet<PathBuf> {
-        let mut roots = Vec::from_iter(self.runs().iter().map(|run| copy_in(run, &self.folder)));
-        roots.push(self.folder.clone());
+impl WorkingFolder {
+    /// Returns the relative paths of the files open for writing in the user's folder or in any
+    /// run's view of it.
+    pub(super) fn files_open_for_writing(&self) -> BTreeSet<PathBuf> {
+        let mut roots = Vec::from_iter(
+            self.unmerged_run_dirs().iter().map(|run| copy_path(run, &self.user_folder)),
+        );
+        roots.push(self.user_folder.clone());
 
-        let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-        let open = inside("/proc".into()).flat_map(|process| inside(process.path().join("fd")));
-        // The mode of such a link says how the file was opened.
-        let written = open.filter(|link| link.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
-        let files = written.filter_map(|link| fs::read_link(link.path()).ok());
+        let list_folder = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+        let fd_links =
+            list_folder("/proc".into()).flat_map(|process| list_folder(process.path().join("fd")));
+        // The mode of a link in `/proc/PID/fd` shows how the file was opened.
+        let writable_links =
+            fd_links.filter(|link| link.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
+        let files = writable_links.filter_map(|link| fs::read_link(link.path()).ok());
         files
             .filter_map(|file| {
                 roots.iter().find_map(|root| Some(file.strip_prefix(root).ok()?.to_owned()))
@@ -183,18 +203,23 @@ impl Working {
             .collect()
     }
 
-    /// The regular files below `root`, by relative paths, without packages and the cluster's own folders.
-    pub(super) fn files_below(&self, root: &Path) -> Vec<(PathBuf, Metadata)> {
+    /// Lists the regular files under `root` by relative path, skipping packages and the cluster's
+    /// own folders.
+    pub(super) fn list_files(&self, root: &Path) -> Vec<(PathBuf, Metadata)> {
         let mut files = Vec::new();
         let mut folders = VecDeque::from([PathBuf::new()]);
         while let Some(folder) = folders.pop_front() {
             for entry in fs::read_dir(root.join(&folder)).into_iter().flatten().flatten() {
-                let Ok(file) = entry.metadata() else { continue };
+                let Ok(metadata) = entry.metadata() else { continue };
                 let name = entry.file_name();
-                let is_skipped = name == "__pycache__" || SKIPPED.iter().any(|it| name == *it);
-                if file.is_file() {
-                    files.push((folder.join(name), file));
-                } else if file.is_dir() && !is_skipped && !self.passed.contains(&entry.path()) {
+                let is_skipped =
+                    name == "__pycache__" || SKIPPED_FOLDERS.iter().any(|it| name == *it);
+                if metadata.is_file() {
+                    files.push((folder.join(name), metadata));
+                } else if metadata.is_dir()
+                    && !is_skipped
+                    && !self.passthrough_dirs.contains(&entry.path())
+                {
                     folders.push_back(folder.join(name));
                 }
             }

@@ -1,64 +1,65 @@
-//! The thread that passes files to and from a run while it goes on.
+//! A thread that passes files into and out of a run's private working folder while the run is in
+//! progress.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use api::protocol::environment::APART_REQUESTS;
+use api::protocol::environment::PRIVATE_REQUESTS_DIR;
 
-use super::reads::FirstUses;
-use super::signals::Signals;
-use super::synced::Synced;
-use super::view::View;
-use super::{Start, Working};
-use crate::tasks::run_folder::notes::Notes;
+use super::reads::FirstAccessWatcher;
+use super::signals::SignalReceiver;
+use super::synced::SyncState;
+use super::view::RunView;
+use super::{StartSnapshot, WorkingFolder};
+use crate::tasks::run_folder::notes::LogNotes;
 
-/// How often it looks for the requests of the run's clients.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause between two scans for signals is so many times as long as a scan.
+/// How often to check for requests from the run's clients.
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between scans for signal files, as a multiple of the scan's duration.
 const SCAN_PAUSE_FACTOR: u32 = 20;
-const SCAN_PAUSE_MIN: Duration = Duration::from_millis(400);
-const SCAN_PAUSE_MAX: Duration = Duration::from_secs(30);
+const MIN_SCAN_PAUSE: Duration = Duration::from_millis(400);
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
 
-pub(super) enum Event {
+pub(super) enum WatcherEvent {
     /// The program is about to start.
     Started {
-        start: Start,
-        view: Option<View>,
-        first_uses: Option<FirstUses>,
+        start: StartSnapshot,
+        view: Option<RunView>,
+        first_accesses: Option<FirstAccessWatcher>,
     },
-    Ended,
+    Exited,
 }
 
-pub(super) struct Watcher {
-    events: Sender<Event>,
+pub(super) struct FolderWatcher {
+    events: Sender<WatcherEvent>,
     thread: JoinHandle<()>,
 }
 
-impl Watcher {
-    /// The thread also ends when all senders of `events` are gone.
+impl FolderWatcher {
+    /// Starts the thread. It also exits when all senders of `events` are dropped.
     pub(super) fn start(
-        of: Working,
-        events: Sender<Event>,
-        received: Receiver<Event>,
-        notes: Notes,
+        working_folder: WorkingFolder,
+        events: Sender<WatcherEvent>,
+        event_receiver: Receiver<WatcherEvent>,
+        notes: LogNotes,
     ) -> io::Result<Self> {
-        fs::create_dir_all(of.own.join(APART_REQUESTS))?;
+        fs::create_dir_all(working_folder.run_dir.join(PRIVATE_REQUESTS_DIR))?;
         let builder = thread::Builder::new().name("working-folder".into());
-        let thread = builder.spawn(move || watch(&of, &received, &notes))?;
+        let thread = builder.spawn(move || watch(&working_folder, &event_receiver, &notes))?;
         Ok(Self { events, thread })
     }
 
     /// Waits until the thread no longer touches the run's files.
     pub(super) fn stop(self) {
-        let _ = self.events.send(Event::Ended);
+        let _ = self.events.send(WatcherEvent::Exited);
         let _ = self.thread.join();
     }
 }
 
-fn watch(of: &Working, events: &Receiver<Event>, notes: &Notes) {
-    let report = |result: io::Result<()>| {
+fn watch(working_folder: &WorkingFolder, events: &Receiver<WatcherEvent>, notes: &LogNotes) {
+    let log_error = |result: io::Result<()>| {
         if let Err(error) = result {
             notes.add(format!(
                 "cannot exchange files with other runs: {error}; use --shared-folder"
@@ -66,45 +67,50 @@ fn watch(of: &Working, events: &Receiver<Event>, notes: &Notes) {
         }
     };
     let mut signals = None;
-    let mut own_view = None;
-    let mut uses = None;
-    let mut next_scan = Instant::now() + SCAN_PAUSE_MIN;
+    let mut run_view = None;
+    let mut access_watcher = None;
+    let mut next_scan = Instant::now() + MIN_SCAN_PAUSE;
 
     loop {
-        match events.recv_timeout(REQUEST_INTERVAL) {
-            Ok(Event::Started { start, view, first_uses }) => {
-                signals = Some(Signals::new(of, start, notes));
-                own_view = view;
-                uses = first_uses;
+        match events.recv_timeout(REQUEST_POLL_INTERVAL) {
+            Ok(WatcherEvent::Started { start, view, first_accesses }) => {
+                signals = Some(SignalReceiver::new(working_folder, start, notes));
+                run_view = view;
+                access_watcher = first_accesses;
             }
             Err(RecvTimeoutError::Timeout) => {}
-            Ok(Event::Ended) | Err(RecvTimeoutError::Disconnected) => break,
+            Ok(WatcherEvent::Exited) | Err(RecvTimeoutError::Disconnected) => break,
         }
 
-        if !of.requests().is_empty() {
-            report(record_unread(of, uses.as_mut()));
-            // Another process of the run may answer them while this one waits for the lock.
-            report(of.lock().and_then(|_alone| {
-                of.requests()
+        if !working_folder.pending_requests().is_empty() {
+            log_error(record_unread(working_folder, access_watcher.as_mut()));
+            // List the requests again, because another watcher of the run may have handled them
+            // while this one waited for the lock.
+            log_error(working_folder.lock().and_then(|_ledger_lock| {
+                working_folder
+                    .pending_requests()
                     .iter()
-                    .try_for_each(|it| of.answer_request(it, own_view.as_ref(), notes))
+                    .try_for_each(|it| working_folder.handle_request(it, run_view.as_ref(), notes))
             }));
         }
 
         let now = Instant::now();
         if let Some(signals) = signals.as_mut().filter(|_| now >= next_scan) {
-            report(signals.scan(own_view.as_ref()));
-            let pause = (now.elapsed() * SCAN_PAUSE_FACTOR).clamp(SCAN_PAUSE_MIN, SCAN_PAUSE_MAX);
+            log_error(signals.scan(run_view.as_ref()));
+            let pause = (now.elapsed() * SCAN_PAUSE_FACTOR).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
             next_scan = Instant::now() + pause;
         }
     }
-    report(record_unread(of, uses.as_mut()));
+    log_error(record_unread(working_folder, access_watcher.as_mut()));
 }
 
-fn record_unread(of: &Working, uses: Option<&mut FirstUses>) -> io::Result<()> {
-    let Some(uses) = uses else { return Ok(()) };
-    let _alone = of.lock()?;
-    let mut synced = Synced::read(&of.own);
-    synced.overwritten = uses.unread().into_iter().collect();
-    synced.write(&of.own)
+fn record_unread(
+    working_folder: &WorkingFolder,
+    access_watcher: Option<&mut FirstAccessWatcher>,
+) -> io::Result<()> {
+    let Some(access_watcher) = access_watcher else { return Ok(()) };
+    let _ledger_lock = working_folder.lock()?;
+    let mut synced = SyncState::read(&working_folder.run_dir);
+    synced.overwritten = access_watcher.unread_files().into_iter().collect();
+    synced.write(&working_folder.run_dir)
 }

@@ -1,4 +1,4 @@
-//! A coordinator that the test controls, a worker, and ranks that are shell scripts.
+//! The test harness: a mock coordinator, a real worker, and shell scripts as ranks.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use api::protocol::session::{
     TrainAssignment, WorkerHello, WorkerMessage,
 };
 use api::resources::GrantedResources;
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{Generation, NodeId, Rank, Secret, TaskId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -31,30 +31,30 @@ pub const TOKEN: &str = "a-cluster-token";
 pub const GANG_SECRET: &str = "a-gang-secret";
 
 /// Time limit for everything that a test waits for.
-const GUARD: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn guarded<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(GUARD, wait).await {
+pub async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(TEST_TIMEOUT, future).await {
         Ok(value) => value,
-        Err(_) => panic!("nothing within {} s: {what}", GUARD.as_secs()),
+        Err(_) => panic!("nothing within {} s: {description}", TEST_TIMEOUT.as_secs()),
     }
 }
 
 /// A coordinator on a free port.
-pub struct Coordinator {
+pub struct MockCoordinator {
     pub address: SocketAddr,
-    attachments: mpsc::Receiver<Attachment>,
+    sessions: mpsc::Receiver<MockSession>,
     server: JoinHandle<()>,
 }
 
-struct Service {
-    attachments: mpsc::Sender<Attachment>,
-    /// The address of the leader, if this is another one.
+struct MockSessionService {
+    sessions: mpsc::Sender<MockSession>,
+    /// The leader's address, if this coordinator is a follower.
     leader: Option<SocketAddr>,
 }
 
 #[tonic::async_trait]
-impl WorkerSession for Service {
+impl WorkerSession for MockSessionService {
     type AttachStream = ReceiverStream<Result<CoordinatorFrame, Status>>;
 
     async fn attach(
@@ -72,26 +72,31 @@ impl WorkerSession for Service {
             status.metadata_mut().insert(LEADER_KEY, value);
             return Err(status);
         }
+
         let (orders, outbound) = mpsc::channel(64);
-        let attachments = self.attachments.clone();
+        let sessions = self.sessions.clone();
         // The worker sends its hello only after the headers of the response.
         tokio::spawn(async move {
             let Ok(Some(first)) = frames.message().await else { return };
             assert_eq!(first.sequence, 1, "sequences begin at 1 in each session");
-            let WorkerMessage::Hello(hello) = parse(&first) else { panic!("expected a hello") };
+            let WorkerMessage::Hello(hello) = parse_frame(&first) else {
+                panic!("expected a hello")
+            };
             assert_eq!(hello.token.reveal(), TOKEN);
             // Fails if the test is over.
-            let _ = attachments.send(Attachment { hello: *hello, frames, orders, last: 1 }).await;
+            let _ = sessions
+                .send(MockSession { hello: *hello, frames, orders, last_sequence: 1 })
+                .await;
         });
         Ok(Response::new(ReceiverStream::new(outbound)))
     }
 }
 
-fn parse(frame: &WorkerFrame) -> WorkerMessage {
+fn parse_frame(frame: &WorkerFrame) -> WorkerMessage {
     serde_json::from_slice(&frame.json).expect("a worker's message parses")
 }
 
-impl Coordinator {
+impl MockCoordinator {
     pub async fn leader() -> Self {
         Self::start(None).await
     }
@@ -103,73 +108,74 @@ impl Coordinator {
     async fn start(leader: Option<SocketAddr>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let (sender, attachments) = mpsc::channel(16);
-        let service = WorkerSessionServer::new(Service { attachments: sender, leader });
+        let (sender, sessions) = mpsc::channel(16);
+        let service = WorkerSessionServer::new(MockSessionService { sessions: sender, leader });
+
         let server = tokio::spawn(async move {
             let incoming = TcpListenerStream::new(listener);
-            let served = tonic::transport::Server::builder()
+            let serving = tonic::transport::Server::builder()
                 .add_service(service)
                 .serve_with_incoming(incoming);
-            served.await.expect("serves");
+            serving.await.expect("serves");
         });
-        Self { address, attachments, server }
+        Self { address, sessions, server }
     }
 
-    /// Waits for the next worker to connect. It gets no answer yet.
-    pub async fn attached(&mut self) -> Attachment {
-        let attachment = guarded("no worker attaches", self.attachments.recv()).await;
-        attachment.expect("the server runs")
+    /// Waits for the next worker to connect, without responding to its hello.
+    pub async fn accept_session(&mut self) -> MockSession {
+        let session = with_timeout("no worker attaches", self.sessions.recv()).await;
+        session.expect("the server runs")
     }
 
     /// Waits for the next worker and accepts it. There are no heartbeats during a test.
-    pub async fn welcomed(&mut self) -> Attachment {
-        let mut attachment = self.attached().await;
-        attachment.welcome(Span::seconds(3600)).await;
-        attachment
+    pub async fn accept_and_welcome(&mut self) -> MockSession {
+        let mut session = self.accept_session().await;
+        session.welcome(TimeSpan::seconds(3600)).await;
+        session
     }
 }
 
-impl Drop for Coordinator {
+impl Drop for MockCoordinator {
     fn drop(&mut self) {
         self.server.abort();
     }
 }
 
-/// The connection of a worker. Closed when dropped.
-pub struct Attachment {
+/// The coordinator's side of a worker session. Closed when dropped.
+pub struct MockSession {
     pub hello: WorkerHello,
     frames: Streaming<WorkerFrame>,
     orders: mpsc::Sender<Result<CoordinatorFrame, Status>>,
-    /// Number of the last received message.
-    pub last: u64,
+    /// The sequence number of the last message received.
+    pub last_sequence: u64,
 }
 
-impl Attachment {
-    pub async fn welcome(&mut self, heartbeat: Span) {
-        self.order(CoordinatorMessage::Welcome { node: NodeId(1), heartbeat }).await;
+impl MockSession {
+    pub async fn welcome(&mut self, heartbeat: TimeSpan) {
+        self.send_order(CoordinatorMessage::Welcome { node: NodeId(1), heartbeat }).await;
     }
 
-    pub async fn order(&self, message: CoordinatorMessage) {
+    pub async fn send_order(&self, message: CoordinatorMessage) {
         let json = serde_json::to_vec(&message).expect("serialises");
         let frame = CoordinatorFrame { acknowledged: 0, json, ..CoordinatorFrame::default() };
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
     /// Starts a task and returns its process id.
-    pub async fn run(&mut self, task: &TaskId) -> i32 {
+    pub async fn run_task(&mut self, task: &TaskId) -> i32 {
         self.start(task).await;
-        self.started(task).await
+        self.expect_started(task).await
     }
 
-    /// The same for a task that reports an address, which this waits for.
-    pub async fn run_listening(&mut self, task: &TaskId) -> i32 {
-        let pid = self.run(task).await;
-        self.listening(task).await;
+    /// Starts a task, waits for it to report its address, and returns its process id.
+    pub async fn run_until_listening(&mut self, task: &TaskId) -> i32 {
+        let pid = self.run_task(task).await;
+        self.expect_listening(task).await;
         pid
     }
 
     pub async fn start(&self, task: &TaskId) {
-        self.start_with(task, train(task), GrantedResources::default()).await;
+        self.start_with(task, train_assignment(task), GrantedResources::default()).await;
     }
 
     pub async fn start_with(
@@ -179,7 +185,7 @@ impl Attachment {
         resources: GrantedResources,
     ) {
         let task = task.clone();
-        self.order(CoordinatorMessage::Start {
+        self.send_order(CoordinatorMessage::Start {
             task,
             assignment,
             resources,
@@ -191,16 +197,17 @@ impl Attachment {
     }
 
     pub async fn kill(&self, task: &TaskId, reason: &str) {
-        let (task, reason) = (task.clone(), reason.to_owned());
-        self.order(CoordinatorMessage::Kill { task, reason }).await;
+        let task = task.clone();
+        let reason = reason.to_owned();
+        self.send_order(CoordinatorMessage::Kill { task, reason }).await;
     }
 
     pub async fn deliver(&self, task: &TaskId, order: RankOrder) {
-        self.order(CoordinatorMessage::Deliver { task: task.clone(), order }).await;
+        self.send_order(CoordinatorMessage::Deliver { task: task.clone(), order }).await;
     }
 
-    /// Lets a rank continue that waits for an order.
-    pub async fn nudge(&self, task: &TaskId) {
+    /// Sends a harmless order to a rank that is waiting for one.
+    pub async fn unblock_rank(&self, task: &TaskId) {
         self.deliver(task, RankOrder::Peers { generation: task.generation, addresses: Vec::new() })
             .await;
     }
@@ -210,12 +217,13 @@ impl Attachment {
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
-    /// The next message of any kind. Skips what the worker has found about a task, which can come at any time.
-    pub async fn message(&mut self) -> WorkerMessage {
+    /// Returns the next message, skipping the worker's findings about a task, which can arrive at
+    /// any time.
+    pub async fn next_message(&mut self) -> WorkerMessage {
         loop {
-            match self.any_message().await {
+            match self.next_raw_message().await {
                 WorkerMessage::Task {
-                    event: TaskEvent::Report { report: RankReport::Found { .. }, .. },
+                    event: TaskEvent::Report { report: RankReport::ProvenanceDetected { .. }, .. },
                     ..
                 } => {}
                 message => return message,
@@ -223,54 +231,54 @@ impl Attachment {
         }
     }
 
-    async fn any_message(&mut self) -> WorkerMessage {
-        let frame = guarded("no message from the worker", self.frames.message()).await;
+    async fn next_raw_message(&mut self) -> WorkerMessage {
+        let frame = with_timeout("no message from the worker", self.frames.message()).await;
         let frame = frame.expect("the session is open").expect("the session is open");
-        assert_eq!(frame.sequence, self.last + 1, "sequences have no gaps");
-        self.last = frame.sequence;
-        parse(&frame)
+        assert_eq!(frame.sequence, self.last_sequence + 1, "sequences have no gaps");
+        self.last_sequence = frame.sequence;
+        parse_frame(&frame)
     }
 
-    /// The next message that is not a heartbeat.
-    pub async fn news(&mut self) -> WorkerMessage {
+    /// Returns the next message that is not a heartbeat.
+    pub async fn next_non_heartbeat(&mut self) -> WorkerMessage {
         loop {
-            match self.message().await {
+            match self.next_message().await {
                 WorkerMessage::Heartbeat => {}
                 message => return message,
             }
         }
     }
 
-    /// The next event of a task. Skips output.
-    pub async fn fact(&mut self) -> (TaskId, TaskEvent) {
+    /// Returns the next task event, skipping log output.
+    pub async fn next_task_event(&mut self) -> (TaskId, TaskEvent) {
         loop {
-            if let WorkerMessage::Task { task, event } = self.message().await {
+            if let WorkerMessage::Task { task, event } = self.next_message().await {
                 return (task, event);
             }
         }
     }
 
     /// Expects the start of this task. Returns its process id.
-    pub async fn started(&mut self, task: &TaskId) -> i32 {
-        match self.fact().await {
-            (who, TaskEvent::Started { pid, .. }) if who == *task => pid as i32,
+    pub async fn expect_started(&mut self, task: &TaskId) -> i32 {
+        match self.next_task_event().await {
+            (sender, TaskEvent::Started { pid, .. }) if sender == *task => pid as i32,
             other => panic!("expected {task} to start, found {other:?}"),
         }
     }
 
     /// Expects the exit of this task. Returns the cause.
-    pub async fn exited(&mut self, task: &TaskId) -> ExitCause {
-        match self.fact().await {
-            (who, TaskEvent::Exited { cause, .. }) if who == *task => cause,
+    pub async fn expect_exited(&mut self, task: &TaskId) -> ExitCause {
+        match self.next_task_event().await {
+            (sender, TaskEvent::Exited { cause, .. }) if sender == *task => cause,
             other => panic!("expected {task} to exit, found {other:?}"),
         }
     }
 
-    /// Expects the address of this task.
-    pub async fn listening(&mut self, task: &TaskId) -> SocketAddr {
-        match self.fact().await {
-            (who, TaskEvent::Report { report: RankReport::Listening { address, .. }, .. })
-                if who == *task =>
+    /// Expects this task to report its address, and returns it.
+    pub async fn expect_listening(&mut self, task: &TaskId) -> SocketAddr {
+        match self.next_task_event().await {
+            (sender, TaskEvent::Report { report: RankReport::Listening { address, .. }, .. })
+                if sender == *task =>
             {
                 address
             }
@@ -278,14 +286,14 @@ impl Attachment {
         }
     }
 
-    /// The output up to the first line for which `last` returns true.
-    pub async fn lines_until(&mut self, last: impl Fn(&LogLine) -> bool) -> Vec<LogLine> {
-        let mut all = Vec::new();
+    /// Collects log lines until one satisfies `is_last`.
+    pub async fn lines_until(&mut self, is_last: impl Fn(&LogLine) -> bool) -> Vec<LogLine> {
+        let mut collected = Vec::new();
         loop {
-            if let WorkerMessage::Logs { lines, .. } = self.message().await {
-                all.extend(lines);
-                if all.iter().any(&last) {
-                    return all;
+            if let WorkerMessage::Logs { lines, .. } = self.next_message().await {
+                collected.extend(lines);
+                if collected.iter().any(&is_last) {
+                    return collected;
                 }
             }
         }
@@ -300,7 +308,7 @@ pub fn task(generation: u64, rank: u32) -> TaskId {
     }
 }
 
-pub fn train(task: &TaskId) -> Box<Assignment> {
+pub fn train_assignment(task: &TaskId) -> Box<Assignment> {
     let text = "name = \"digits\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1\n";
     let spec = JobSpec::parse(text, "job.toml", Path::new("/"), &[]).expect("a job");
     Box::new(Assignment::Train(TrainAssignment {
@@ -312,18 +320,18 @@ pub fn train(task: &TaskId) -> Box<Assignment> {
         local_world_size: 2,
         restore: None,
         secret: Secret::new(GANG_SECRET),
-        elapsed: Span::seconds(0),
+        elapsed: TimeSpan::seconds(0),
         spare: false,
         watch: Default::default(),
     }))
 }
 
-/// A folder with the program of the ranks, the worker's folder and an object store.
-pub struct Host {
+/// A temporary folder with the rank script, the worker's folder and an object store.
+pub struct TestHost {
     pub folder: TempDir,
 }
 
-/// The beginning of each script: waits for the assignment and defines functions.
+/// Prepended to each script: waits for the assignment and defines helper functions.
 const PRELUDE: &str = r#"#!/bin/sh
 read -r assignment || exit 90
 case "$assignment" in '{"order":"assignment"'*) ;; *) exit 91 ;; esac
@@ -331,8 +339,8 @@ say() { echo "{\"generation\":$COHORT_GENERATION,\"report\":$1}" >&0; }
 listen() { say '{"report":"listening","address":"127.0.0.1:'"$1"'","fingerprint":"f"}'; }
 "#;
 
-impl Host {
-    /// `script` is what ranks do after they have read their assignment.
+impl TestHost {
+    /// Creates a host whose ranks run `script` after reading their assignment.
     pub fn new(script: &str) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let program = folder.path().join("program");
@@ -354,25 +362,25 @@ impl Host {
     }
 
     /// Starts a worker in this process.
-    pub fn worker(&self, coordinators: &[SocketAddr]) -> Running {
-        Running::start(self.options(coordinators))
+    pub fn start_worker(&self, coordinators: &[SocketAddr]) -> TestWorker {
+        TestWorker::start(self.options(coordinators))
     }
 
     /// Starts a coordinator and a worker that is connected to it.
-    pub async fn attached(&self) -> (Coordinator, Running, Attachment) {
-        self.attached_with(|_| {}).await
+    pub async fn start_connected(&self) -> (MockCoordinator, TestWorker, MockSession) {
+        self.start_connected_with(|_| {}).await
     }
 
-    /// The same with changed options.
-    pub async fn attached_with(
+    /// Starts a coordinator and a connected worker, with options adjusted by `configure`.
+    pub async fn start_connected_with(
         &self,
-        change: impl FnOnce(&mut WorkerOptions),
-    ) -> (Coordinator, Running, Attachment) {
-        let mut coordinator = Coordinator::leader().await;
+        configure: impl FnOnce(&mut WorkerOptions),
+    ) -> (MockCoordinator, TestWorker, MockSession) {
+        let mut coordinator = MockCoordinator::leader().await;
         let mut options = self.options(&[coordinator.address]);
-        change(&mut options);
-        let worker = Running::start(options);
-        let session = coordinator.welcomed().await;
+        configure(&mut options);
+        let worker = TestWorker::start(options);
+        let session = coordinator.accept_and_welcome().await;
         (coordinator, worker, session)
     }
 }
@@ -382,9 +390,10 @@ pub fn options(folder: &Path, coordinators: &[SocketAddr]) -> WorkerOptions {
     let store = folder.join("store");
     fs::create_dir_all(&store).expect("creates");
     config.store.uri = format!("file://{}", store.display());
-    config.worker.stop_timeout = Span::millis(300);
+    config.worker.stop_timeout = TimeSpan::millis(300);
     // Some tests suspend a rank, and the worker must not kill it.
-    config.worker.stopped_rank_timeout = Span::millis(0);
+    config.worker.stopped_rank_timeout = TimeSpan::millis(0);
+
     WorkerOptions {
         version: String::new(),
         config,
@@ -393,7 +402,7 @@ pub fn options(folder: &Path, coordinators: &[SocketAddr]) -> WorkerOptions {
         endpoint_slots: 0,
         coordinators: coordinators.iter().copied().map(Into::into).collect(),
         token: Secret::new(TOKEN),
-        program: folder.join("program"),
+        binary_path: folder.join("program"),
         config_file: None,
         dir: folder.join("worker"),
         is_temporary: false,
@@ -401,12 +410,12 @@ pub fn options(folder: &Path, coordinators: &[SocketAddr]) -> WorkerOptions {
 }
 
 /// A worker in this process.
-pub struct Running {
+pub struct TestWorker {
     shutdown: CancellationToken,
     worker: JoinHandle<Result<(), WorkerError>>,
 }
 
-impl Running {
+impl TestWorker {
     pub fn start(options: WorkerOptions) -> Self {
         let shutdown = CancellationToken::new();
         let worker = tokio::spawn(Worker::run(options, shutdown.clone()));
@@ -417,33 +426,35 @@ impl Running {
         self.shutdown.cancel();
     }
 
-    /// Stops it and waits for its end.
-    pub async fn stops_well(self, session: &Attachment) {
+    /// Shuts down the worker and expects a clean exit.
+    pub async fn stop_cleanly(self, session: &MockSession) {
         self.shut_down();
-        self.ends_well(session).await;
+        self.expect_clean_exit(session).await;
     }
 
-    /// Acknowledges everything and waits for its end.
-    pub async fn ends_well(self, session: &Attachment) {
-        session.acknowledge(session.last).await;
-        self.result().await.expect("a clean end");
+    /// Acknowledges all messages and expects the worker to exit cleanly.
+    pub async fn expect_clean_exit(self, session: &MockSession) {
+        session.acknowledge(session.last_sequence).await;
+        self.join().await.expect("a clean end");
     }
 
-    pub async fn result(self) -> Result<(), WorkerError> {
-        guarded("the worker does not end", self.worker).await.expect("the worker does not panic")
+    pub async fn join(self) -> Result<(), WorkerError> {
+        with_timeout("the worker does not end", self.worker)
+            .await
+            .expect("the worker does not panic")
     }
 }
 
-/// Whether a process runs. A zombie does not.
+/// Returns whether a process is running. Zombies do not count.
 pub fn is_alive(pid: i32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
     state.is_some_and(|state| state != 'Z' && state != 'X')
 }
 
-/// Waits for the end of a process that is not a child of this one.
-pub async fn gone(pid: i32) {
-    guarded("a process does not end", async {
+/// Waits for a process that is not a child of this one to exit.
+pub async fn wait_for_exit(pid: i32) {
+    with_timeout("a process does not end", async {
         while is_alive(pid) {
             tokio::task::yield_now().await;
         }
@@ -451,7 +462,7 @@ pub async fn gone(pid: i32) {
     .await;
 }
 
-pub fn kill_9(pid: i32) {
+pub fn send_sigkill(pid: i32) {
     use nix::sys::signal::{Signal, kill};
     kill(nix::unistd::Pid::from_raw(pid), Signal::SIGKILL).expect("the process is there");
 }

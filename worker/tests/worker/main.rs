@@ -1,5 +1,4 @@
-//! Tests of the worker with a coordinator that the test controls and with ranks that are shell
-//! scripts.
+//! Integration tests for the worker, with a mock coordinator and shell scripts as ranks.
 //!
 //! The tests wait for events and never for a fixed time.
 

@@ -1,4 +1,4 @@
-//! A worker is killed, and another one uses its folder.
+//! Tests a worker that restarts in the folder of a killed one.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,31 +11,35 @@ use nix::unistd::Pid;
 use tokio_util::sync::CancellationToken;
 use worker::{Worker, WorkerError};
 
-use crate::harness::{Coordinator, Host, Running, gone, is_alive, kill_9, options, task};
+use crate::harness::{
+    MockCoordinator, TestHost, TestWorker, is_alive, options, send_sigkill, task, wait_for_exit,
+};
 
-const FOLDER: &str = "COHORT_TEST_FOLDER";
-const COORDINATOR: &str = "COHORT_TEST_COORDINATOR";
+const FOLDER_VARIABLE: &str = "COHORT_TEST_FOLDER";
+const COORDINATOR_VARIABLE: &str = "COHORT_TEST_COORDINATOR";
 
-/// Not a test. The tests below start it as a process, and it runs a worker.
+/// Not a test: the tests below spawn it to run a worker in a separate process.
 #[tokio::test]
 #[ignore = "started by other tests as a process"]
 async fn worker_process() {
-    let folder = PathBuf::from(std::env::var_os(FOLDER).expect("started by a test"));
-    let address: SocketAddr =
-        std::env::var(COORDINATOR).expect("started by a test").parse().expect("an address");
+    let folder = PathBuf::from(std::env::var_os(FOLDER_VARIABLE).expect("started by a test"));
+    let address: SocketAddr = std::env::var(COORDINATOR_VARIABLE)
+        .expect("started by a test")
+        .parse()
+        .expect("an address");
     let result = Worker::run(options(&folder, &[address]), CancellationToken::new()).await;
     panic!("the worker ended by itself: {result:?}");
 }
 
 /// A process that is killed when this is dropped.
-struct Process(Child);
+struct ChildGuard(Child);
 
-impl Process {
-    fn worker(host: &Host, coordinator: SocketAddr) -> Self {
+impl ChildGuard {
+    fn spawn_worker(host: &TestHost, coordinator: SocketAddr) -> Self {
         let child = Command::new(std::env::current_exe().expect("this test"))
             .args(["--ignored", "--exact", "restarts::worker_process"])
-            .env(FOLDER, host.folder.path())
-            .env(COORDINATOR, coordinator.to_string())
+            .env(FOLDER_VARIABLE, host.folder.path())
+            .env(COORDINATOR_VARIABLE, coordinator.to_string())
             .spawn();
         Self(child.expect("starts"))
     }
@@ -46,7 +50,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -54,9 +58,9 @@ impl Drop for Process {
 }
 
 #[tokio::test]
-async fn a_killed_worker_leaves_nothing_that_the_next_one_does_not_clear() {
-    // Rank 0 continues when its socket is closed. Rank 1 ends, but its child process continues.
-    let host = Host::new(
+async fn next_worker_cleans_up_after_a_killed_one() {
+    // Rank 0 keeps running when its socket is closed. Rank 1 exits, but its child keeps running.
+    let host = TestHost::new(
         r#"
 sleep 100000 &
 echo $!
@@ -64,14 +68,16 @@ if [ $RANK = 0 ]; then exec sleep 100000; fi
 while read -r order; do :; done
 "#,
     );
-    // This process becomes the parent of orphans, so that it decides when their ids are free again.
+
+    // Adopt orphans, so that this test controls when their PIDs become reusable.
     prctl::set_child_subreaper(true).expect("sets");
-    let mut coordinator = Coordinator::leader().await;
-    let mut former = Process::worker(&host, coordinator.address);
-    let mut session = coordinator.welcomed().await;
+    let mut coordinator = MockCoordinator::leader().await;
+    let mut previous_worker = ChildGuard::spawn_worker(&host, coordinator.address);
+    let mut session = coordinator.accept_and_welcome().await;
+
     let mut processes = Vec::new();
     for rank in [task(1, 0), task(1, 1)] {
-        let pid = session.run(&rank).await;
+        let pid = session.run_task(&rank).await;
         let lines = session.lines_until(|line| line.text.parse::<i32>().is_ok()).await;
         processes.push((pid, lines[0].text.parse::<i32>().expect("a process id")));
     }
@@ -80,30 +86,32 @@ while read -r order; do :; done
     assert_eq!(fs::read_dir(&records).expect("a folder").count(), 2);
 
     // Only one worker can use a folder.
-    let second = Running::start(host.options(&[coordinator.address])).result().await;
-    assert!(matches!(second, Err(WorkerError::Locked { .. })), "{second:?}");
+    let second_result = TestWorker::start(host.options(&[coordinator.address])).join().await;
+    assert!(matches!(second_result, Err(WorkerError::Locked { .. })), "{second_result:?}");
 
-    former.kill();
-    gone(processes[1].0).await;
+    previous_worker.kill();
+    wait_for_exit(processes[1].0).await;
     waitpid(Pid::from_raw(processes[1].0), None).expect("an orphan of ours");
     assert!(is_alive(processes[0].0), "rank 0 is to be a stray for this test");
     assert!(is_alive(processes[1].1), "rank 1's child is to be a stray for this test");
 
-    // One record has a process id that now belongs to another process, and one is incomplete.
+    // Add a record whose PID now belongs to another process, and an incomplete record.
     let bystander = Command::new("sleep").arg("100000").process_group(0).spawn();
-    let mut bystander = Process(bystander.expect("starts"));
+    let mut bystander = ChildGuard(bystander.expect("starts"));
     let record = fs::read_to_string(records.join("digits.g1.r0.json")).expect("a record");
-    let (ours, theirs) = (processes[0].0, bystander.0.id());
-    let reused = record.replace(&format!("\"pid\":{ours}"), &format!("\"pid\":{theirs}"));
-    assert_ne!(reused, record);
-    fs::write(records.join("digits.g0.r0.json"), reused).expect("writes");
+    let rank_pid = processes[0].0;
+    let bystander_pid = bystander.0.id();
+    let reused_record =
+        record.replace(&format!("\"pid\":{rank_pid}"), &format!("\"pid\":{bystander_pid}"));
+    assert_ne!(reused_record, record);
+    fs::write(records.join("digits.g0.r0.json"), reused_record).expect("writes");
     fs::write(records.join("digits.g0.r1.tmp"), "{\"task\":").expect("writes");
 
-    let _next = host.worker(&[coordinator.address]);
-    let session = coordinator.welcomed().await;
+    let _next_worker = host.start_worker(&[coordinator.address]);
+    let session = coordinator.accept_and_welcome().await;
     assert_ne!(session.hello.incarnation, incarnation);
     assert!(session.hello.tasks.is_empty());
-    // The worker connects only after they have ended.
+    // The worker connects only after the stray processes have exited.
     for pid in [processes[0].0, processes[0].1, processes[1].1] {
         assert!(!is_alive(pid), "process {pid} outlived the restart");
     }
@@ -113,26 +121,28 @@ while read -r order; do :; done
 
 #[tokio::test]
 async fn output_that_a_killed_worker_did_not_upload_is_uploaded_by_the_next() {
-    let host = Host::new("echo before\nread -r order\n");
-    let mut coordinator = Coordinator::leader().await;
-    let mut former = Process::worker(&host, coordinator.address);
-    let mut session = coordinator.welcomed().await;
+    let host = TestHost::new("echo before\nread -r order\n");
+    let mut coordinator = MockCoordinator::leader().await;
+    let mut previous_worker = ChildGuard::spawn_worker(&host, coordinator.address);
+    let mut session = coordinator.accept_and_welcome().await;
     let rank = task(1, 0);
-    let pid = session.run(&rank).await;
+    let pid = session.run_task(&rank).await;
     session.lines_until(|line| line.text == "before").await;
+
     // The leader may get the line before it is on disk. The exit comes after both.
-    kill_9(pid);
-    session.exited(&rank).await;
-    former.kill();
+    send_sigkill(pid);
+    session.expect_exited(&rank).await;
+    previous_worker.kill();
+
     let key = host.store().join("jobs/digits/logs/g1/r0/000000000000.jsonl.zst");
-    // The former worker may have uploaded it or not.
+    // Undo the upload, in case the previous worker completed it.
     fs::remove_dir_all(host.store()).expect("removes");
     let _ = fs::remove_file(host.dir().join("logs/digits/g1/r0/cursor.json"));
 
-    let next = host.worker(&[coordinator.address]);
-    let _session = coordinator.welcomed().await;
-    next.shut_down();
-    next.result().await.expect("a clean end");
-    let stored = zstd::decode_all(fs::File::open(key).expect("an object")).expect("zstd");
-    assert!(String::from_utf8_lossy(&stored).contains("before"));
+    let next_worker = host.start_worker(&[coordinator.address]);
+    let _session = coordinator.accept_and_welcome().await;
+    next_worker.shut_down();
+    next_worker.join().await.expect("a clean end");
+    let stored_log = zstd::decode_all(fs::File::open(key).expect("an object")).expect("zstd");
+    assert!(String::from_utf8_lossy(&stored_log).contains("before"));
 }

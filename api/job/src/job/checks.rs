@@ -1,23 +1,24 @@
 //! Validates a job's settings against each other and against its algorithm's schema.
 
 use super::{
-    Batch, CheckpointPolicy, DeviceKind, Divergence, Elastic, Evaluate, JobError, JobSpec,
-    KeepBest, LANES_MAX, Parallel, Planning, Precision, Ranks,
+    BatchConfig, CheckpointPolicy, DeviceKind, DivergencePolicy, ElasticRange, EvaluationConfig,
+    JobError, JobSpec, KeepBest, MAX_LANES, ParallelConfig, PlanningMode, Precision, RankCount,
 };
 use crate::schema::{AlgorithmSchema, Engine};
-use crate::units::Span;
+use crate::units::TimeSpan;
 use crate::{channel, document};
 
 /// The lower bound of `stop.max_wait`. Starting a job takes some time even when slots are free.
-const MAX_WAIT_MIN: Span = Span::seconds(1);
+const SHORTEST_MAX_WAIT: TimeSpan = TimeSpan::seconds(1);
 
 impl JobSpec {
     /// Checks all rules that do not depend on the algorithm.
     pub fn validate(&self) -> Result<(), JobError> {
-        let fail = |message: String| Err(JobError::Disagreement(message));
-        let (ranks, lanes) = (self.resources.ranks.max(), self.batch.lanes.get());
+        let fail = |message: String| Err(JobError::InvalidValue(message));
+        let ranks = self.resources.ranks.max();
+        let lanes = self.batch.lanes.get();
 
-        if let Ranks::Elastic(Elastic { min, max }) = self.resources.ranks
+        if let RankCount::Elastic(ElasticRange { min, max }) = self.resources.ranks
             && min > max
         {
             return fail(format!(
@@ -29,46 +30,47 @@ impl JobSpec {
             return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the processor has \"f32\" and \"bf16\"".into());
         }
 
-        let global = self.batch.global.get();
-        if lanes > LANES_MAX {
-            return fail(format!("batch.lanes = {lanes}, expected at most {LANES_MAX}"));
+        let global_batch = self.batch.global.get();
+        if lanes > MAX_LANES {
+            return fail(format!("batch.lanes = {lanes}, expected at most {MAX_LANES}"));
         }
 
-        self.queue.check().map_err(|error| JobError::Disagreement(format!("[queue]: {error}")))?;
-        self.parallel.check(self.resources.ranks).map_err(JobError::Disagreement)?;
+        self.queue.check().map_err(|error| JobError::InvalidValue(format!("[queue]: {error}")))?;
+        self.parallel.check(self.resources.ranks).map_err(JobError::InvalidValue)?;
 
-        let per_data_rank = self.parallel.ranks_with_same_samples();
-        if ranks / per_data_rank > lanes && self.parallel.plan == Planning::Manual {
-            let most = lanes * per_data_rank;
+        let model_parallel_size = self.parallel.model_parallel_size();
+        if ranks / model_parallel_size > lanes && self.parallel.plan == PlanningMode::Manual {
+            let max_ranks = lanes * model_parallel_size;
             return fail(format!(
                 "resources.ranks = {ranks} is too much for batch.lanes = {lanes}: ranks that compute \
-                 different samples need at least one lane each. Use at most {most} ranks, or more lanes"
+                 different samples need at least one lane each. Use at most {max_ranks} ranks, or more lanes"
             ));
         }
 
-        if !global.is_multiple_of(lanes) {
+        if !global_batch.is_multiple_of(lanes) {
             return fail(format!(
-                "batch.global = {global} is not a multiple of batch.lanes = {lanes}"
+                "batch.global = {global_batch} is not a multiple of batch.lanes = {lanes}"
             ));
         }
 
-        let (per_lane, microbatch) = (global / lanes, self.batch.microbatch_size());
+        let per_lane = global_batch / lanes;
+        let microbatch = self.batch.microbatch_size();
         if !per_lane.is_multiple_of(microbatch) {
             return fail(format!(
                 "batch.microbatch = {microbatch} does not divide {per_lane}, the number of samples per \
-                 lane (batch.global = {global} / batch.lanes = {lanes})"
+                 lane (batch.global = {global_batch} / batch.lanes = {lanes})"
             ));
         }
 
         let CheckpointPolicy { every_steps, keep_every_steps, .. } = self.checkpoint;
         if let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best {
-            let evaluations = self.evaluate.every_steps;
-            let is_validated = metric.starts_with("validation:");
-            if every_steps == 0 || (is_validated && evaluations == 0) {
+            let evaluation_interval = self.evaluate.every_steps;
+            let is_validation_metric = metric.starts_with("validation:");
+            if every_steps == 0 || (is_validation_metric && evaluation_interval == 0) {
                 return fail(format!(
                     "checkpoint.keep_best needs several checkpoints with the metric `{metric}`, but \
                      checkpoint.every_steps = {every_steps} and evaluate.every_steps = \
-                     {evaluations}; 0 means that there is only one, at the end"
+                     {evaluation_interval}; 0 means that there is only one, at the end"
                 ));
             }
             if !["validation:", "train:"].iter().any(|group| metric.starts_with(group)) {
@@ -91,25 +93,25 @@ impl JobSpec {
         if self.stop.max_steps == Some(0) || self.stop.max_epochs == Some(0) {
             return fail("stop.max_steps and stop.max_epochs must be at least 1".into());
         }
-        if let Some(wait) = self.stop.max_wait.filter(|wait| *wait < MAX_WAIT_MIN) {
+        if let Some(wait) = self.stop.max_wait.filter(|wait| *wait < SHORTEST_MAX_WAIT) {
             return fail(format!(
-                "stop.max_wait = {wait}: expected at least {MAX_WAIT_MIN}, such as \"2h\", because it \
+                "stop.max_wait = {wait}: expected at least {SHORTEST_MAX_WAIT}, such as \"2h\", because it \
                  takes some time to start a job. Remove the line for a job that waits without a limit"
             ));
         }
 
         for (name, channel) in &self.channels {
-            channel::check(&channel.uri)
-                .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
+            channel::validate_uri(&channel.uri)
+                .map_err(|problem| invalid_uri_error(name, &channel.uri, &problem))?;
         }
-        self.watch().validate().map_err(|error| JobError::Disagreement(error.to_string()))
+        self.metric_watch().validate().map_err(|error| JobError::InvalidValue(error.to_string()))
     }
 
     /// Adds the default hyperparameters, and checks the job against the algorithm's schema.
     pub fn resolve(&mut self, schema: &AlgorithmSchema) -> Result<(), JobError> {
         self.hyperparameters = schema.resolve(&self.hyperparameters)?;
         schema.check_channels(&self.channels)?;
-        self.check_engine(schema).map_err(JobError::Disagreement)?;
+        self.check_engine(schema).map_err(JobError::InvalidValue)?;
         self.check_best_metric(schema)
     }
 
@@ -131,18 +133,20 @@ impl JobSpec {
 
         let is_learner = *engine == Engine::Learner;
         let settings = [
-            ("batch.global", batch.global != Batch::default().global),
+            ("batch.global", batch.global != BatchConfig::default().global),
             ("batch.microbatch", batch.microbatch.is_some()),
             ("stop.max_epochs", stop.max_epochs.is_some()),
-            ("stop.divergence", stop.divergence != Divergence::Stop),
-            ("evaluate.every_steps", self.evaluate != Evaluate::default()),
+            ("stop.divergence", stop.divergence != DivergencePolicy::Stop),
+            ("evaluate.every_steps", self.evaluate != EvaluationConfig::default()),
             ("checkpoint.keep_best", self.checkpoint.keep_best.is_some()),
             ("resources.precision", resources.precision != Precision::F32),
             ("resources.device", is_learner && resources.device != DeviceKind::Cpu),
             (
                 "[parallel]",
-                Parallel { determinism: self.parallel.determinism, ..Parallel::default() }
-                    != self.parallel,
+                ParallelConfig {
+                    determinism: self.parallel.determinism,
+                    ..ParallelConfig::default()
+                } != self.parallel,
             ),
         ];
 
@@ -159,27 +163,35 @@ impl JobSpec {
     fn check_best_metric(&self, schema: &AlgorithmSchema) -> Result<(), JobError> {
         let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best else { return Ok(()) };
 
-        let is_validated = self.is_validated();
-        let reported = schema.metrics.iter().map(|reported| reported.name.as_str());
-        let (validation, others): (Vec<&str>, Vec<&str>) =
-            reported.partition(|name| name.starts_with("validation:"));
-        let available = if is_validated { [&others[..], &validation].concat() } else { others };
-        if available.contains(&metric.as_str()) {
+        let has_validation_data = self.has_validation_data();
+        let metric_names = schema.metrics.iter().map(|it| it.name.as_str());
+        let (validation_metrics, other_metrics): (Vec<&str>, Vec<&str>) =
+            metric_names.partition(|name| name.starts_with("validation:"));
+        let available_metrics = if has_validation_data {
+            [&other_metrics[..], &validation_metrics].concat()
+        } else {
+            other_metrics
+        };
+        if available_metrics.contains(&metric.as_str()) {
             return Ok(());
         }
 
-        let problem = match validation.contains(&metric.as_str()) {
+        let problem = match validation_metrics.contains(&metric.as_str()) {
             true => format!(
                 "checkpoint.keep_best.metric = `{metric}`, but the job has no validation data: set \
                  channels.validation or hyperparameters.validation_fraction, or choose one of {}",
-                available.join(", ")
+                available_metrics.join(", ")
             ),
-            false => document::unknown("checkpoint.keep_best.metric", metric, &available),
+            false => document::unknown_name_message(
+                "checkpoint.keep_best.metric",
+                metric,
+                &available_metrics,
+            ),
         };
-        Err(JobError::Disagreement(problem))
+        Err(JobError::InvalidValue(problem))
     }
 }
 
-pub(super) fn unusable_uri(channel: &str, uri: &str, problem: &str) -> JobError {
-    JobError::Disagreement(format!("channels.{channel}.uri = `{uri}`: {problem}"))
+pub(super) fn invalid_uri_error(channel: &str, uri: &str, problem: &str) -> JobError {
+    JobError::InvalidValue(format!("channels.{channel}.uri = `{uri}`: {problem}"))
 }

@@ -5,11 +5,11 @@ use crate::document;
 
 /// Maximum number of components in a dotted key, as in a TOML file. Much deeper tables overflow the
 /// stack.
-const DEPTH_MAX: usize = 80;
+const MAX_KEY_DEPTH: usize = 80;
 
 /// The sections that may change when a job is resumed. Any other change would invalidate its
 /// checkpoints.
-const RESUMABLE: [&str; 9] = [
+const SECTIONS_CHANGEABLE_ON_RESUME: [&str; 9] = [
     "checkpoint",
     "evaluate",
     "experiment",
@@ -26,32 +26,32 @@ impl JobSpec {
     ///
     /// # Errors
     /// If a value is not valid, or cannot change.
-    pub fn changed(&self, overrides: &[String]) -> Result<Self, JobError> {
+    pub fn with_overrides(&self, overrides: &[String]) -> Result<Self, JobError> {
         for text in overrides {
             let section = text.split(['.', '=']).next().unwrap_or_default();
-            if !RESUMABLE.contains(&section) {
-                return Err(JobError::Disagreement(format!(
+            if !SECTIONS_CHANGEABLE_ON_RESUME.contains(&section) {
+                return Err(JobError::InvalidValue(format!(
                     "--set {text}: only {} can change when a job is resumed; submit a new job instead",
-                    RESUMABLE.join(", ")
+                    SECTIONS_CHANGEABLE_ON_RESUME.join(", ")
                 )));
             }
         }
 
-        // TOML cannot express every request.
+        // Leave out the SageMaker request, which TOML cannot always represent.
         let mut job = Self { requested: None, ..self.clone() };
 
         // Setting one limit clears the other, or the job would still end at its previous limit.
-        let sets = |key: &str| overrides.iter().any(|text| text.trim().starts_with(key));
-        if sets("stop.max_epochs") && !sets("stop.max_steps") {
+        let overrides_key = |key: &str| overrides.iter().any(|text| text.trim().starts_with(key));
+        if overrides_key("stop.max_epochs") && !overrides_key("stop.max_steps") {
             job.stop.max_steps = None;
         }
-        if sets("stop.max_steps") && !sets("stop.max_epochs") {
+        if overrides_key("stop.max_steps") && !overrides_key("stop.max_epochs") {
             job.stop.max_epochs = None;
         }
 
         let mut table = toml::Table::try_from(job)
-            .map_err(|error| JobError::Disagreement(format!("cannot change the job: {error}")))?;
-        apply(&mut table, overrides)?;
+            .map_err(|error| JobError::InvalidValue(format!("cannot change the job: {error}")))?;
+        apply_overrides(&mut table, overrides)?;
         let spec: Self = document::from_table(table, "the job with --set")?;
         spec.validate()?;
         Ok(Self { requested: self.requested.clone(), ..spec })
@@ -62,14 +62,14 @@ impl JobSpec {
 ///
 /// # Errors
 /// Fails if an override is not of the form KEY=VALUE.
-pub fn apply(table: &mut toml::Table, overrides: &[String]) -> Result<(), JobError> {
-    overrides.iter().try_for_each(|text| apply_one(table, text))
+pub fn apply_overrides(table: &mut toml::Table, overrides: &[String]) -> Result<(), JobError> {
+    overrides.iter().try_for_each(|text| apply_override(table, text))
 }
 
 /// Applies `a.b=value`. A value that is not valid TOML is treated as a string.
-fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
-    let malformed = || JobError::Override { text: text.to_owned() };
-    let (path, value) = text.split_once('=').ok_or_else(malformed)?;
+fn apply_override(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
+    let syntax_error = || JobError::Override { text: text.to_owned() };
+    let (path, value) = text.split_once('=').ok_or_else(syntax_error)?;
     let value = format!("v = {value}")
         .parse::<toml::Table>()
         .ok()
@@ -77,8 +77,10 @@ fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
         .unwrap_or_else(|| toml::Value::String(value.to_owned()));
 
     let mut keys: Vec<&str> = path.trim().split('.').collect();
-    let last =
-        keys.pop().filter(|k| !k.is_empty() && keys.len() < DEPTH_MAX).ok_or_else(malformed)?;
+    let leaf_key = keys
+        .pop()
+        .filter(|k| !k.is_empty() && keys.len() < MAX_KEY_DEPTH)
+        .ok_or_else(syntax_error)?;
 
     let mut target = table;
     for key in keys {
@@ -86,9 +88,9 @@ fn apply_one(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
             .entry(key)
             .or_insert_with(|| toml::Value::Table(toml::Table::new()))
             .as_table_mut()
-            .ok_or_else(malformed)?;
+            .ok_or_else(syntax_error)?;
     }
-    target.insert(last.to_owned(), value);
+    target.insert(leaf_key.to_owned(), value);
     Ok(())
 }
 
@@ -97,8 +99,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_with_very_many_parts_is_refused() {
+    fn very_deep_key_is_rejected() {
         let text = format!("tags{}=1", ".a".repeat(50_000));
-        assert!(matches!(apply(&mut toml::Table::new(), &[text]), Err(JobError::Override { .. })));
+        assert!(matches!(
+            apply_overrides(&mut toml::Table::new(), &[text]),
+            Err(JobError::Override { .. })
+        ));
     }
 }

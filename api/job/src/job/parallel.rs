@@ -4,8 +4,8 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-use super::ranks::Ranks;
-use crate::retired::Retired;
+use super::ranks::RankCount;
+use crate::retired::RetiredValue;
 
 /// Whether a job may continue on hosts that could compute slightly different numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub enum Determinism {
 /// The order in which pipeline stages compute microbatches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Schedule {
+pub enum PipelineSchedule {
     /// All forward passes, then all backward passes (Huang et al. 2019).
     Gpipe,
     /// One forward pass, one backward pass, so that few microbatches are in memory (Narayanan et al.
@@ -59,7 +59,7 @@ impl Recompute {
 /// Who chooses how a job is sharded across its ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Planning {
+pub enum PlanningMode {
     /// The job file.
     #[default]
     Manual,
@@ -71,10 +71,10 @@ pub enum Planning {
 /// `pipeline` × `tensor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Parallel {
+pub struct ParallelConfig {
     /// Who chooses the settings from `data` to `recompute`. A submitted job has the chosen values.
     #[serde(skip_serializing_if = "crate::is_default")]
-    pub plan: Planning,
+    pub plan: PlanningMode,
     /// Number of ranks that compute different samples with the same weights. Defaults to the rank
     /// count divided by `pipeline` × `tensor`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +85,7 @@ pub struct Parallel {
     /// Number of stages, each with some of the model's blocks.
     pub pipeline: NonZeroU32,
     /// The order in which the stages compute.
-    pub schedule: Schedule,
+    pub schedule: PipelineSchedule,
     /// Number of ranks across which each weight matrix is sharded (Shoeybi et al. 2019).
     pub tensor: NonZeroU32,
     /// Which activations are recomputed in the backward pass.
@@ -97,41 +97,41 @@ pub struct Parallel {
     pub determinism: Determinism,
     /// No effect; see [`crate::retired`].
     #[serde(skip_serializing)]
-    pub reduction: Retired,
+    pub reduction: RetiredValue,
 }
 
-impl Default for Parallel {
+impl Default for ParallelConfig {
     fn default() -> Self {
         Self {
-            plan: Planning::default(),
+            plan: PlanningMode::default(),
             data: None,
             zero: 0,
             pipeline: NonZeroU32::MIN,
-            schedule: Schedule::default(),
+            schedule: PipelineSchedule::default(),
             tensor: NonZeroU32::MIN,
             recompute: Recompute::default(),
             copies: true,
             determinism: Determinism::default(),
-            reduction: Retired,
+            reduction: RetiredValue,
         }
     }
 }
 
-impl Parallel {
+impl ParallelConfig {
     /// Returns the number of ranks that compute the same samples, each with a part of the model.
-    pub fn ranks_with_same_samples(&self) -> u32 {
+    pub fn model_parallel_size(&self) -> u32 {
         self.pipeline.get().saturating_mul(self.tensor.get())
     }
 
     /// Returns a rank's index in its data-parallel group, and its pipeline stage.
-    pub fn place(rank: u32, data: u32, tensor: u32) -> (u32, u32) {
+    pub fn mesh_position(rank: u32, data: u32, tensor: u32) -> (u32, u32) {
         let group = rank / tensor;
         (group % data, group / data)
     }
 
     /// Checks that this number of ranks can form the mesh.
-    pub(super) fn check(&self, ranks: Ranks) -> Result<(), String> {
-        if self.plan == Planning::Auto {
+    pub(super) fn check(&self, ranks: RankCount) -> Result<(), String> {
+        if self.plan == PlanningMode::Auto {
             return Ok(());
         }
 
@@ -140,19 +140,19 @@ impl Parallel {
             return Err(format!("parallel.zero = {zero}, expected 0 to 3"));
         }
 
-        let same_samples = self.ranks_with_same_samples();
-        if same_samples > ranks.min() {
+        let model_parallel_ranks = self.model_parallel_size();
+        if model_parallel_ranks > ranks.min() {
             return Err(format!(
                 "resources.ranks = {ranks} is less than parallel.pipeline = {pipeline} × \
                  parallel.tensor = {tensor}"
             ));
         }
 
-        let Ranks::Fixed(fixed) = ranks else {
+        let RankCount::Fixed(rank_count) = ranks else {
             if tensor.get() > 1 {
                 return Err(format!(
                     "parallel.tensor = {tensor} needs a fixed number of ranks, but resources.ranks = \
-                     {ranks}: use a multiple of parallel.pipeline × parallel.tensor = {same_samples}"
+                     {ranks}: use a multiple of parallel.pipeline × parallel.tensor = {model_parallel_ranks}"
                 ));
             }
             return match data {
@@ -163,17 +163,17 @@ impl Parallel {
             };
         };
 
-        let fits = match data {
-            Some(data) => data.get().checked_mul(same_samples) == Some(fixed.get()),
-            None => fixed.get().is_multiple_of(same_samples),
+        let matches_mesh = match data {
+            Some(data) => data.get().checked_mul(model_parallel_ranks) == Some(rank_count.get()),
+            None => rank_count.get().is_multiple_of(model_parallel_ranks),
         };
-        if fits {
+        if matches_mesh {
             return Ok(());
         }
 
         let data = data.map_or("any number".to_owned(), |data| format!("parallel.data = {data}"));
         Err(format!(
-            "resources.ranks = {fixed} is not {data} × parallel.pipeline = {pipeline} × \
+            "resources.ranks = {rank_count} is not {data} × parallel.pipeline = {pipeline} × \
              parallel.tensor = {tensor}"
         ))
     }

@@ -1,12 +1,12 @@
 //! The errors of queue settings.
 
-use super::{LABELS_MAX, PRIORITY_MAX, TEXT_CHARS_MAX};
+use super::{MAX_LABEL_CHARS, MAX_LABELS, MAX_PRIORITY};
 
 /// A priority, host constraint or quota is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum QueueError {
     /// The priority is outside the allowed range.
-    #[error("found priority {priority}, expected -{PRIORITY_MAX} to {PRIORITY_MAX}")]
+    #[error("found priority {priority}, expected -{MAX_PRIORITY} to {MAX_PRIORITY}")]
     PriorityOutOfRange {
         /// The requested priority.
         priority: i32,
@@ -18,14 +18,14 @@ pub enum QueueError {
         kind: String,
     },
     /// There are more labels than allowed.
-    #[error("found {count} labels, expected at most {LABELS_MAX}")]
+    #[error("found {count} labels, expected at most {MAX_LABELS}")]
     TooManyLabels {
         /// The number of labels.
         count: usize,
     },
     /// A label has an illegal key or value.
     #[error(
-        "`{key}={value}` is not a label: expected KEY=VALUE, each with 1 to {TEXT_CHARS_MAX} \
+        "`{key}={value}` is not a label: expected KEY=VALUE, each with 1 to {MAX_LABEL_CHARS} \
          letters, digits or `-_./`"
     )]
     InvalidLabel {

@@ -1,8 +1,8 @@
 //! The errors of the rules that watch a run.
 
-use super::{Check, MARKS_MAX, NAME_BYTES_MAX, RULES_MAX, TIME_MAX, TIME_MIN};
-use crate::document::{DocumentError, unknown};
-use crate::units::Span;
+use super::{MAX_MILESTONES, MAX_NAME_BYTES, MAX_RULES, MAX_TIME, MIN_TIME, RuleCheck};
+use crate::document::{DocumentError, unknown_name_message};
+use crate::units::TimeSpan;
 
 /// A rule that watches a run is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -27,12 +27,12 @@ pub enum RuleError {
         problem: Box<RuleError>,
     },
     /// A rule or metric name is empty, too long or unprintable.
-    #[error("expected names of 1 to {NAME_BYTES_MAX} bytes without control characters")]
+    #[error("expected names of 1 to {MAX_NAME_BYTES} bytes without control characters")]
     InvalidName,
     /// The rule is not built in and names no check.
     #[error(
         "{}; a rule with a name of your own needs `check`",
-        unknown("rule", name, &Check::ALL.map(|(_, check_name, _)| check_name))
+        unknown_name_message("rule", name, &RuleCheck::ALL.map(|(_, check_name, _)| check_name))
     )]
     UnknownRule {
         /// The rule's name.
@@ -50,29 +50,29 @@ pub enum RuleError {
     #[error("window and patience must be at least 1")]
     ZeroWindowOrPatience,
     /// The time is outside the allowed range.
-    #[error("time = {time}: expected {TIME_MIN} to {TIME_MAX}")]
+    #[error("time = {time}: expected {MIN_TIME} to {MAX_TIME}")]
     TimeOutOfRange {
         /// The rejected time.
-        time: Span,
+        time: TimeSpan,
     },
     /// A setting does not apply to the check.
     #[error("{check} has no `{key}` (it has: {})", allowed_keys.join(", "))]
     UnsupportedSetting {
         /// The rule's check.
-        check: Check,
+        check: RuleCheck,
         /// The rejected setting.
         key: String,
         /// The settings that the check accepts.
         allowed_keys: Vec<&'static str>,
     },
     /// There are more rules than allowed.
-    #[error("{count} rules, expected at most {RULES_MAX}")]
+    #[error("{count} rules, expected at most {MAX_RULES}")]
     TooManyRules {
         /// The number of rules.
         count: usize,
     },
     /// The marks are too many or not ascending.
-    #[error("expected at most {MARKS_MAX} ascending marks")]
+    #[error("expected at most {MAX_MILESTONES} ascending marks")]
     InvalidMarks,
 }
 

@@ -21,12 +21,12 @@ pub enum RuleState {
     Found,
 }
 
-crate::displayed_as_written!(RuleState);
+crate::impl_display_via_serde!(RuleState);
 
 /// A rule's result for a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Verdict {
+pub struct RuleVerdict {
     /// The name of the rule.
     pub rule: String,
     /// The evaluation state.
@@ -37,7 +37,7 @@ pub struct Verdict {
     pub time_ms: u64,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for RuleVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match self.state {
             RuleState::Waiting => "waits",

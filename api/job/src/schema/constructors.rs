@@ -1,11 +1,19 @@
 //! Shorthand constructors for the parts of an algorithm schema.
 
-use super::{AUTO, ChannelSchema, Direction, Hyperparameter, Kind, MetricSchema, Value};
+use super::{
+    AUTO, ChannelSchema, Hyperparameter, HyperparameterKind, HyperparameterValue, MetricDirection,
+    MetricSchema,
+};
 
-fn hyperparameter(name: &str, kind: Kind, default: Value, description: &str) -> Hyperparameter {
+fn hyperparameter(
+    name: &str,
+    kind: HyperparameterKind,
+    default: HyperparameterValue,
+    description: &str,
+) -> Hyperparameter {
     Hyperparameter {
         name: name.into(),
-        tunable: !matches!(kind, Kind::Text),
+        tunable: !matches!(kind, HyperparameterKind::Text),
         kind,
         default,
         description: description.into(),
@@ -21,7 +29,12 @@ pub fn integer(
     (min, max): (i64, i64),
     description: &str,
 ) -> Hyperparameter {
-    hyperparameter(name, Kind::Integer { min, max }, Value::Integer(default), description)
+    hyperparameter(
+        name,
+        HyperparameterKind::Integer { min, max },
+        HyperparameterValue::Integer(default),
+        description,
+    )
 }
 
 /// Declares a float hyperparameter with an inclusive range. With `log`, tuning searches it on a
@@ -33,24 +46,34 @@ pub fn float(
     log: bool,
     description: &str,
 ) -> Hyperparameter {
-    hyperparameter(name, Kind::Float { min, max, log }, Value::Float(default), description)
+    hyperparameter(
+        name,
+        HyperparameterKind::Float { min, max, log },
+        HyperparameterValue::Float(default),
+        description,
+    )
 }
 
 /// Declares a boolean hyperparameter.
 pub fn boolean(name: &str, default: bool, description: &str) -> Hyperparameter {
-    hyperparameter(name, Kind::Bool, Value::Bool(default), description)
+    hyperparameter(name, HyperparameterKind::Bool, HyperparameterValue::Bool(default), description)
 }
 
 /// Declares a hyperparameter that accepts any string.
 pub fn text(name: &str, default: &str, description: &str) -> Hyperparameter {
-    hyperparameter(name, Kind::Text, Value::Text(default.into()), description)
+    hyperparameter(
+        name,
+        HyperparameterKind::Text,
+        HyperparameterValue::Text(default.into()),
+        description,
+    )
 }
 
 /// Declares a categorical hyperparameter. The first option is the default.
 pub fn choice(name: &str, options: &[&str], description: &str) -> Hyperparameter {
     let options: Vec<String> = options.iter().map(|&o| o.to_owned()).collect();
-    let default = Value::Text(options[0].clone());
-    hyperparameter(name, Kind::Choice { options }, default, description)
+    let default = HyperparameterValue::Text(options[0].clone());
+    hyperparameter(name, HyperparameterKind::Choice { options }, default, description)
 }
 
 /// Declares a SageMaker hyperparameter that has no effect in Cohort, for the given reason.
@@ -62,13 +85,13 @@ impl Hyperparameter {
     /// Sets the default to `auto`.
     #[must_use]
     pub fn auto(self) -> Self {
-        Self { default: Value::Text(AUTO.into()), ..self }
+        Self { default: HyperparameterValue::Text(AUTO.into()), ..self }
     }
 
     /// Makes the hyperparameter required, and clears its default.
     #[must_use]
     pub fn required(self) -> Self {
-        Self { required: true, default: Value::Text(String::new()), ..self }
+        Self { required: true, default: HyperparameterValue::Text(String::new()), ..self }
     }
 }
 
@@ -83,6 +106,6 @@ pub fn channel(name: &str, content_types: &[&str], description: &str) -> Channel
 }
 
 /// Declares a metric.
-pub fn metric(name: &str, direction: Direction, description: &str) -> MetricSchema {
+pub fn metric(name: &str, direction: MetricDirection, description: &str) -> MetricSchema {
     MetricSchema { name: name.into(), direction, description: description.into() }
 }

@@ -1,6 +1,6 @@
 //! The errors of hyperparameter search spaces.
 
-use super::{CATEGORIES_MAX, PARAMETERS_MAX};
+use super::{MAX_CATEGORIES, MAX_PARAMETERS};
 
 /// A search space or one of its ranges is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum SpaceError {
         high: String,
     },
     /// There are no categories, or too many.
-    #[error("found {count} values; expected 1 to {CATEGORIES_MAX}")]
+    #[error("found {count} values; expected 1 to {MAX_CATEGORIES}")]
     CategoryCount {
         /// The number of categories.
         count: usize,
@@ -82,7 +82,7 @@ pub enum SpaceError {
     #[error("it has two ranges; remove one")]
     DuplicateParameter,
     /// There are more parameters than allowed.
-    #[error("a search can have at most {PARAMETERS_MAX} parameters")]
+    #[error("a search can have at most {MAX_PARAMETERS} parameters")]
     TooManyParameters,
     /// A parameter cannot be added to the space.
     #[error("parameter `{name}`: {problem}")]

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Point, Space};
+use super::{ParameterValues, SearchSpace};
 
 /// How the next point is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Method {
+pub enum SamplingMethod {
     /// By a model of the results so far.
     Bayesian,
     /// Independently of the results.
@@ -19,7 +19,7 @@ pub enum Method {
 /// The result of a trial so far.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum TrialOutcome {
     /// The trial is unfinished. New proposals avoid its neighborhood.
     Pending,
     /// The trial ended without a finite objective, which counts as a bad result.
@@ -30,13 +30,13 @@ pub enum Outcome {
 
 /// A point that was proposed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Trial {
+pub struct SampledTrial {
     /// The index of the trial's search space.
     pub space: usize,
     /// After a warm start, values may be missing or outside the ranges.
-    pub values: Point,
+    pub values: ParameterValues,
     /// The trial's result.
-    pub outcome: Outcome,
+    pub outcome: TrialOutcome,
     /// Whether the trial ran with different data or code. It still guides the search, but its point
     /// may be tried again.
     pub is_transferred: bool,
@@ -44,15 +44,15 @@ pub struct Trial {
 
 /// The state of a search.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Search {
+pub struct SearchState {
     /// How points are chosen.
-    pub method: Method,
+    pub method: SamplingMethod,
     /// The random seed. Equal seeds and trials give equal proposals.
     pub seed: u64,
     /// One search space per job definition.
-    pub spaces: Vec<Space>,
+    pub spaces: Vec<SearchSpace>,
     /// All trials so far, with those of a warm start first.
-    pub trials: Vec<Trial>,
+    pub trials: Vec<SampledTrial>,
 }
 
 /// A point to try.
@@ -61,5 +61,5 @@ pub struct Proposal {
     /// The index of the point's search space.
     pub space: usize,
     /// A value for each parameter of that space.
-    pub values: Point,
+    pub values: ParameterValues,
 }

@@ -18,17 +18,17 @@ const RANGES: [&str; 12] = [
 ];
 
 #[test]
-fn a_value_is_in_its_range_and_returns_from_its_position() {
+fn values_stay_in_range_and_round_trip_through_positions() {
     for text in RANGES {
-        let range: Range = text.parse().unwrap();
+        let range: ParameterRange = text.parse().unwrap();
         assert_eq!(range.to_string().parse(), Ok(range.clone()));
 
         for step in 0..=997 {
-            let value = range.value(f64::from(step) / 997.0);
+            let value = range.value_at(f64::from(step) / 997.0);
             let position = range.position(&value).unwrap();
             assert!((0.0..=1.0).contains(&position), "{text}: {value}");
-            match range.count() {
-                Some(_) => assert_eq!(range.value(position), value, "{text}"),
+            match range.value_count() {
+                Some(_) => assert_eq!(range.value_at(position), value, "{text}"),
                 None => assert!((position - f64::from(step) / 997.0).abs() < 1e-6, "{text}"),
             }
         }
@@ -37,7 +37,7 @@ fn a_value_is_in_its_range_and_returns_from_its_position() {
 
 #[test]
 fn scales_spread_the_values() {
-    let middle = |text: &str| text.parse::<Range>().unwrap().value(0.5);
+    let middle = |text: &str| text.parse::<ParameterRange>().unwrap().value_at(0.5);
     assert_eq!(middle("1e-4..1"), "0.01");
     assert_eq!(middle("1..99"), "50.0");
     assert_eq!(middle("reverse-log:0.9..0.999"), "0.99");
@@ -47,14 +47,15 @@ fn scales_spread_the_values() {
 #[test]
 fn a_table_keeps_categories_with_commas() {
     let table = json!({"layers": ["8,8", "16"], "on": [true, 2], "lr": "log:1e-5..1"});
-    let space: Space = serde_json::from_value(table).unwrap();
-    let written = json!({"layers": ["8,8", "16"], "on": ["true", "2"], "lr": "log:1e-5..1.0"});
-    assert_eq!((json!(space), space.count()), (written, Err("lr")));
-    assert_eq!(Space::parse(&["a=x,y", "b=int:1..3"]).unwrap().count(), Ok(6));
+    let space: SearchSpace = serde_json::from_value(table).unwrap();
+    let expected_json =
+        json!({"layers": ["8,8", "16"], "on": ["true", "2"], "lr": "log:1e-5..1.0"});
+    assert_eq!((json!(space), space.point_count()), (expected_json, Err("lr")));
+    assert_eq!(SearchSpace::parse(&["a=x,y", "b=int:1..3"]).unwrap().point_count(), Ok(6));
 }
 
 #[test]
-fn a_wrong_range_is_refused_with_its_name() {
+fn invalid_range_error_names_the_parameter() {
     for (range, reason) in [
         ("2..1", "the range is empty"),
         ("log:0..1", "must start above 0"),
@@ -71,9 +72,11 @@ fn a_wrong_range_is_refused_with_its_name() {
         ("1-10", "is not a range"),
         ("", "is not a range"),
     ] {
-        let error = Space::parse(&[format!("lr={range}")]).unwrap_err().to_string();
+        let error = SearchSpace::parse(&[format!("lr={range}")]).unwrap_err().to_string();
         assert!(error.starts_with("parameter `lr`: ") && error.contains(reason), "{error}");
     }
 
-    assert!(Space::parse(&["a=0..1", "a=0..2"]).unwrap_err().to_string().contains("two ranges"));
+    assert!(
+        SearchSpace::parse(&["a=0..1", "a=0..2"]).unwrap_err().to_string().contains("two ranges")
+    );
 }

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank, Secret};
 use crate::job::JobSpec;
-use crate::protocol::events::{CheckpointFact, ModelFact};
-use crate::rules::Watch;
+use crate::protocol::events::{CheckpointInfo, ModelArtifact};
+use crate::rules::MetricWatch;
 use crate::spec::command::CommandAssignment;
-use crate::spec::serving::Serving;
-use crate::spec::transform::Share;
-use crate::units::Span;
+use crate::spec::serving::ServingOptions;
+use crate::spec::transform::TransformShard;
+use crate::units::TimeSpan;
 
 /// The work that a task does.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl Assignment {
     /// Returns whether the task needs no slot of its own, because it replaces a replica that ends
     /// soon.
     pub fn shares_slot(&self) -> bool {
-        matches!(self, Self::Serve(serve) if !serve.former.is_empty())
+        matches!(self, Self::Serve(serve) if !serve.previous_replicas.is_empty())
     }
 
     /// Returns whether the task starts as a spare.
@@ -55,10 +55,10 @@ impl Assignment {
     }
 
     /// Moves a rank or spare whose process has not started yet to a newer generation.
-    pub fn joins(&mut self, regroup: &Regroup) {
+    pub fn apply_regroup(&mut self, regroup: &Regroup) {
         match self {
-            Self::Train(train) => train.joins(regroup),
-            Self::Command(command) => command.joins(regroup),
+            Self::Train(train) => train.apply_regroup(regroup),
+            Self::Command(command) => command.apply_regroup(regroup),
             Self::Serve(_) => {}
         }
     }
@@ -66,7 +66,7 @@ impl Assignment {
 
 impl CommandAssignment {
     /// Moves the assignment to a newer generation. `peers` is left unchanged.
-    pub fn joins(&mut self, regroup: &Regroup) {
+    pub fn apply_regroup(&mut self, regroup: &Regroup) {
         self.generation = regroup.generation;
         self.rank = regroup.rank;
         self.world_size = regroup.world_size;
@@ -77,14 +77,14 @@ impl CommandAssignment {
 
     /// Returns the process's position as a rank. Returns `None` for a spare, or if the leader does
     /// not support commands as ranks.
-    pub fn place(&self) -> Option<Regroup> {
+    pub fn rank_placement(&self) -> Option<Regroup> {
         Some(Regroup {
             generation: self.generation,
             rank: self.rank,
             world_size: self.world_size,
             restore: self.restore.clone(),
             secret: self.secret.clone().filter(|_| !self.spare)?,
-            elapsed: Span::millis(0),
+            elapsed: TimeSpan::millis(0),
             reason: "the process has started".into(),
         })
     }
@@ -92,7 +92,7 @@ impl CommandAssignment {
 
 impl TrainAssignment {
     /// Moves a process that has not started yet to a newer generation.
-    pub fn joins(&mut self, regroup: &Regroup) {
+    pub fn apply_regroup(&mut self, regroup: &Regroup) {
         self.generation = regroup.generation;
         self.rank = regroup.rank;
         self.world_size = regroup.world_size;
@@ -119,19 +119,19 @@ pub struct TrainAssignment {
     /// Number of the job's processes on the same worker.
     pub local_world_size: u32,
     /// The checkpoint to restore. With `None`, training starts at step 0.
-    pub restore: Option<CheckpointFact>,
+    pub restore: Option<CheckpointInfo>,
     /// The secret with which the ranks of this generation authenticate each other.
     pub secret: Secret,
     /// Running time since the job was submitted or resumed; it counts for `stop.max_time`.
-    pub elapsed: Span,
+    pub elapsed: TimeSpan,
     /// Whether the process is a spare, which reads the data, builds the model, reports that it is
     /// ready, and waits for a [`Regroup`]. `rank` and `world_size` have no meaning for a spare.
     #[serde(default)]
     pub spare: bool,
-    /// The conditions that the worker watches for in the metric points. Kept out of `spec`, where
-    /// earlier releases would refuse them.
-    #[serde(default, skip_serializing_if = "Watch::is_empty")]
-    pub watch: Watch,
+    /// The conditions that the worker watches for in the metric points. Not part of `spec`, where
+    /// earlier releases would reject them.
+    #[serde(default, skip_serializing_if = "MetricWatch::is_empty")]
+    pub watch: MetricWatch,
 }
 
 /// A running process's position in the next generation.
@@ -144,11 +144,11 @@ pub struct Regroup {
     /// Number of ranks.
     pub world_size: u32,
     /// The checkpoint to restore if no rank has a newer state in memory.
-    pub restore: Option<CheckpointFact>,
+    pub restore: Option<CheckpointInfo>,
     /// The secret with which the ranks of that generation authenticate each other.
     pub secret: Secret,
     /// As in [`TrainAssignment`].
-    pub elapsed: Span,
+    pub elapsed: TimeSpan,
     /// The reason for regrouping, for logs.
     pub reason: String,
 }
@@ -161,28 +161,32 @@ pub struct ServeAssignment {
     /// The generation of the replicas.
     pub generation: Generation,
     /// The model to serve.
-    pub model: ModelFact,
+    pub model: ModelArtifact,
     /// The address to listen on. Port 0 picks any free port.
     pub listen: SocketAddr,
     /// The replicas of the previous model. The new replica must be able to serve a request that
     /// they have served.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<SocketAddr>,
+    #[serde(rename = "former")]
+    pub previous_replicas: Vec<SocketAddr>,
     /// Number of GPUs granted to the replica.
     #[serde(default)]
     pub gpus: u32,
     /// Number of replicas that are expected to share its host, including this one.
     #[serde(default)]
-    pub per_host: u32,
+    #[serde(rename = "per_host")]
+    pub replicas_per_host: u32,
     /// Set for a batch transform process, which queries the model itself and ends when it has all
     /// responses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<Box<Share>>,
+    #[serde(rename = "share")]
+    pub transform_shard: Option<Box<TransformShard>>,
     /// The serving options.
-    #[serde(default, skip_serializing_if = "Serving::is_plain")]
-    pub serving: Serving,
+    #[serde(default, skip_serializing_if = "ServingOptions::is_default")]
+    pub serving: ServingOptions,
     /// The key of the folder with the endpoint's requests, if the endpoint is asynchronous and
     /// roles are enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queue: Option<String>,
+    #[serde(rename = "queue")]
+    pub queue_key: Option<String>,
 }

@@ -18,18 +18,18 @@ use crate::diagnosis::stacks::StackFrame;
 use crate::exec::ModelPlans;
 use crate::ids::{Generation, Rank, Secret, Step};
 use crate::protocol::data_plane::DataPlane;
-use crate::protocol::events::{CheckpointFact, Evaluation, ModelFact, StepMetrics};
-use crate::protocol::tenant::Reach;
+use crate::protocol::events::{CheckpointInfo, Evaluation, ModelArtifact, StepMetrics};
+use crate::protocol::tenant::AccessScope;
 use crate::provenance::Provenance;
-use crate::rules::{Mark, Verdict};
-use crate::spec::transform::Progress;
+use crate::rules::{Milestone, RuleVerdict};
+use crate::spec::transform::TransformProgress;
 use crate::tracking::Dataset;
 
 /// The request number of the flight log that a rank sends by itself when it fails. The worker saves
 /// it in the object store.
-pub const FLIGHT_LAST: u64 = 0;
+pub const FINAL_FLIGHT_LOG_REQUEST: u64 = 0;
 
-/// From a worker to its rank or replica.
+/// An instruction from a worker to its rank or replica.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "kebab-case")]
 pub enum RankOrder {
@@ -46,11 +46,12 @@ pub enum RankOrder {
         /// How the program that serves the model is started: the standard input of `cluster exec`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         exec: Option<ModelPlans>,
-        /// Only replicas of the same endpoint know it.
+        /// A secret shared only by the replicas of one endpoint.
         secret: Secret,
         /// The URIs that the task's manifests may reference. `None` allows any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        reach: Option<Box<Reach>>,
+        #[serde(rename = "reach")]
+        access_scope: Option<Box<AccessScope>>,
     },
     /// Every rank listens: connect to the others and form the group.
     Peers {
@@ -94,17 +95,17 @@ impl RankOrder {
     }
 }
 
-/// One line from a rank or replica to its worker. It names the generation, so that a report about an
-/// earlier group is never taken for one about the current group.
+/// A message from a rank or replica to its worker. The generation prevents a report about an
+/// earlier group from being attributed to the current group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RankLine {
+pub struct RankMessage {
     /// The generation that the process was in.
     pub generation: Generation,
     /// The report.
     pub report: RankReport,
 }
 
-/// From a rank or replica to its worker, which passes it on to the leader.
+/// A report from a rank or replica to its worker, which forwards it to the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
 pub enum RankReport {
@@ -121,7 +122,8 @@ pub enum RankReport {
         channels: Vec<ChannelReport>,
     },
     /// Part of the provenance of a job's or command's first process, as detected by its worker.
-    Found {
+    #[serde(rename = "found")]
+    ProvenanceDetected {
         /// The source code and packages.
         provenance: Box<Provenance>,
         /// The data channels.
@@ -140,7 +142,8 @@ pub enum RankReport {
         /// The error.
         message: String,
         /// The rank that caused the error.
-        blames: Option<Rank>,
+        #[serde(rename = "blames")]
+        culprit_rank: Option<Rank>,
     },
     /// The rank has left its group between two steps, and waits for a [`RankOrder::Regroup`].
     Paused {
@@ -158,15 +161,16 @@ pub enum RankReport {
     /// only).
     Busy {
         /// The work, such as validation or the last checkpoint.
-        what: String,
+        #[serde(rename = "what")]
+        activity: String,
     },
     /// A validation finished (rank 0 only).
     Evaluation(Evaluation),
     /// Values that are only stored, such as those of a skipped step. The worker does not pass them on.
     Points(Evaluation),
-    /// Something that the status of the workload should say, such as a limit that was exceeded.
+    /// A warning for the workload's status, such as an exceeded limit.
     Warning {
-        /// One sentence.
+        /// The warning, as a single sentence.
         text: String,
     },
     /// The last metrics of a command (rank 0 only), or those of a replica since its last such report.
@@ -176,16 +180,19 @@ pub enum RankReport {
         metrics: BTreeMap<String, f64>,
     },
     /// The progress of a batch transform process.
-    Answered(Progress),
+    #[serde(rename = "answered")]
+    TransformProgress(TransformProgress),
     /// The worker's findings in the process's metric points.
-    Judged {
+    #[serde(rename = "judged")]
+    RulesEvaluated {
         /// The rule verdicts that have changed.
-        verdicts: Vec<Verdict>,
+        verdicts: Vec<RuleVerdict>,
         /// The metric milestones reached since the last report.
-        marks: Vec<Mark>,
+        #[serde(rename = "marks")]
+        milestones: Vec<Milestone>,
     },
     /// A checkpoint is complete in the store (rank 0 of a job, or any process of a command).
-    Checkpoint(CheckpointFact),
+    Checkpoint(CheckpointInfo),
     /// A command's program has saved a checkpoint file in this generation, as detected by its
     /// worker.
     Progressed,
@@ -196,14 +203,15 @@ pub enum RankReport {
         step: Step,
     },
     /// The model is written (rank 0 only).
-    Finished(ModelFact),
+    Finished(ModelArtifact),
     /// The rank is ending before the last step, and has reported its last checkpoint.
     Stopped {
         /// Completed steps.
         step: Step,
         /// Why training stopped.
         #[serde(default)]
-        why: StopCause,
+        #[serde(rename = "why")]
+        cause: StopCause,
     },
     /// The rank failed, and is about to exit with a nonzero code.
     Failed {
@@ -212,10 +220,12 @@ pub enum RankReport {
         /// Whether retrying can help. False for a user error.
         retryable: bool,
         /// The rank that caused the error, if it was not this one.
-        blames: Option<Rank>,
+        #[serde(rename = "blames")]
+        culprit_rank: Option<Rank>,
         /// The checkpoint that could not be restored because it is damaged or incomplete.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        damaged: Option<Step>,
+        #[serde(rename = "damaged")]
+        damaged_checkpoint: Option<Step>,
     },
     /// The rank's last collective operations. The worker forwards or saves them, and they never
     /// become part of a record.
@@ -230,7 +240,8 @@ pub enum RankReport {
         /// The id and the stack of each thread, the innermost frame first.
         threads: Vec<(u32, Vec<StackFrame>)>,
         /// Explains any missing stacks. Empty if none are missing.
-        absent: String,
+        #[serde(rename = "absent")]
+        missing_reason: String,
     },
 }
 
@@ -242,7 +253,7 @@ impl RankReport {
     /// Creates the report that a task repeats every second while it waits for the store. No
     /// deadline ends the task meanwhile.
     pub fn waiting_for_store() -> Self {
-        Self::Busy { what: Self::BUSY_WITH_STORE.to_owned() }
+        Self::Busy { activity: Self::BUSY_WITH_STORE.to_owned() }
     }
 }
 

@@ -32,15 +32,15 @@ pub struct TaskSecrets {
 
 impl Default for TaskSecrets {
     fn default() -> Self {
-        let none = || Secret::new("");
+        let empty_secret = || Secret::new("");
         Self {
             variables: BTreeMap::new(),
             credential_id: String::new(),
-            credential: none(),
-            replicas: none(),
-            mpi: none(),
-            app: none(),
-            tracking: none(),
+            credential: empty_secret(),
+            replicas: empty_secret(),
+            mpi: empty_secret(),
+            app: empty_secret(),
+            tracking: empty_secret(),
         }
     }
 }
@@ -48,13 +48,13 @@ impl Default for TaskSecrets {
 impl TaskSecrets {
     /// Returns a variable's key in `variables`. It includes the encrypted value's tag, because a
     /// model's containers can have different values for one name.
-    pub fn label(name: &str, sealed: &str) -> String {
-        let tag = sealed.get(sealed.len().saturating_sub(TAG_DIGITS)..).unwrap_or_default();
+    pub fn variable_key(name: &str, ciphertext: &str) -> String {
+        let tag = ciphertext.get(ciphertext.len().saturating_sub(TAG_DIGITS)..).unwrap_or_default();
         format!("{name} {tag}")
     }
 
     /// Returns the plain text of an encrypted variable.
-    pub fn variable(&self, name: &str, sealed: &str) -> Option<&Secret> {
-        self.variables.get(&Self::label(name, sealed))
+    pub fn variable(&self, name: &str, ciphertext: &str) -> Option<&Secret> {
+        self.variables.get(&Self::variable_key(name, ciphertext))
     }
 }

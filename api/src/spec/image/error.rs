@@ -1,6 +1,6 @@
 //! The errors of container image references.
 
-use super::{REPOSITORY_BYTES_MAX, TAG_BYTES_MAX};
+use super::{MAX_REPOSITORY_BYTES, MAX_TAG_BYTES};
 
 /// A part of a container image reference is malformed.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -13,7 +13,7 @@ pub enum ImageReferenceError {
     },
     /// The repository name is malformed or too long.
     #[error(
-        "found the image name `{name:.80}`, expected at most {REPOSITORY_BYTES_MAX} characters: \
+        "found the image name `{name:.80}`, expected at most {MAX_REPOSITORY_BYTES} characters: \
          words of a-z and 0-9, joined by `.`, `_`, `-` or `/`"
     )]
     Repository {
@@ -22,7 +22,7 @@ pub enum ImageReferenceError {
     },
     /// The tag is malformed or too long.
     #[error(
-        "found the tag `{tag:.80}`, expected 1 to {TAG_BYTES_MAX} letters, digits, `_`, `.` and \
+        "found the tag `{tag:.80}`, expected 1 to {MAX_TAG_BYTES} letters, digits, `_`, `.` and \
          `-`"
     )]
     Tag {

@@ -1,5 +1,5 @@
-//! A store for tests: it fails at a given call in the ways that stores fail, or ends the process there.
-//! It also counts what is read, and can make writes wait.
+//! A store wrapper that injects a realistic failure or a process crash at a chosen call. It also
+//! counts the bytes read, and can hold back writes.
 
 use std::fmt;
 use std::io::{Error as IoError, ErrorKind};
@@ -20,31 +20,31 @@ use tokio::sync::Semaphore;
 
 /// How a call fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Failure {
-    /// It never does.
+pub enum InjectedFailure {
+    /// The call succeeds.
     None,
-    /// It takes effect, but there is no answer.
+    /// The call takes effect, but its response is lost.
     TimeOut,
     /// 503: try again later.
     SlowDown,
-    /// Half of what is read arrives. Does not affect writes.
+    /// A read returns only half of its bytes. Writes are unaffected.
     Truncated,
     /// The credentials have expired.
     Expired,
-    /// The disk is full. Half of what was to be written is in a staging file.
+    /// The disk fills up, leaving half of the data in a staging file.
     DiskFull,
-    /// The process ends before the call, when half of it is done, or before its answer.
-    Crash(Moment),
+    /// The process aborts before the call, halfway through it, or just before its response.
+    Crash(CrashPoint),
     /// Creating an object replaces an existing one.
     CreateReplaces,
     /// Creating an object first checks whether it exists, and writes later.
     CreateIsNotAtomic,
-    /// Objects cannot be created only if absent.
-    CreateIsRefused,
+    /// The store does not support put-if-absent.
+    CreateUnsupported,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Moment {
+pub enum CrashPoint {
     Before,
     Halfway,
     After,
@@ -52,108 +52,110 @@ pub enum Moment {
 
 /// Which calls fail, and how.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    pub failure: Failure,
-    /// The first call that fails.
-    pub at: usize,
-    /// Whether all later ones fail too.
-    pub stays: bool,
-    /// If given, each write takes a permit, and waits for it.
+pub struct FailurePlan {
+    pub failure: InjectedFailure,
+    /// The zero-based index of the first call that fails.
+    pub failing_call: usize,
+    /// Whether all later calls fail too.
+    pub is_persistent: bool,
+    /// If set, each write waits for a permit and consumes it.
     pub permits: Option<Arc<Semaphore>>,
     calls: Arc<AtomicUsize>,
-    read: Arc<AtomicU64>,
+    bytes_read: Arc<AtomicU64>,
 }
 
-impl Plan {
-    pub fn new(failure: Failure, at: usize, stays: bool) -> Self {
-        let (calls, read) = (Arc::default(), Arc::default());
-        Self { failure, at, stays, permits: None, calls, read }
+impl FailurePlan {
+    pub fn new(failure: InjectedFailure, failing_call: usize, is_persistent: bool) -> Self {
+        let calls = Arc::default();
+        let bytes_read = Arc::default();
+        Self { failure, failing_call, is_persistent, permits: None, calls, bytes_read }
     }
 
-    /// A store that fails as planned.
-    pub fn store(&self, inner: Arc<dyn ObjectStore>) -> Store {
-        let failing = FailingStore { inner, plan: self.clone() };
-        Store::with_inner(Arc::new(failing), "a store for tests")
+    /// Wraps `inner` in a store that follows this plan.
+    pub fn wrap_store(&self, inner: Arc<dyn ObjectStore>) -> Store {
+        let failing_store = FailingStore { inner, plan: self.clone() };
+        Store::with_inner(Arc::new(failing_store), "a store for tests")
     }
 
-    /// Calls made so far.
+    /// Returns the number of calls made so far.
     pub fn calls(&self) -> usize {
         self.calls.load(Ordering::SeqCst)
     }
 
-    /// Bytes read since the last call of this.
-    pub fn take_read(&self) -> u64 {
-        self.read.swap(0, Ordering::SeqCst)
+    /// Returns the number of bytes read, and resets the count.
+    pub fn take_bytes_read(&self) -> u64 {
+        self.bytes_read.swap(0, Ordering::SeqCst)
     }
 
-    /// How the next call fails, if it does.
-    fn next(&self) -> Option<Failure> {
+    /// Counts a call, and returns the failure to inject into it, if any.
+    fn next_failure(&self) -> Option<InjectedFailure> {
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
-        (call == self.at || self.stays && call > self.at).then_some(self.failure)
+        (call == self.failing_call || self.is_persistent && call > self.failing_call)
+            .then_some(self.failure)
     }
 
-    /// Runs a call that writes `half` when it fails halfway.
-    async fn call<T>(
+    /// Runs `inner_call`, or fails as planned. `partial_write` runs if the failure happens halfway.
+    async fn intercept<T>(
         &self,
-        run: impl Future<Output = Result<T>>,
-        half: impl Future<Output = ()>,
+        operation: impl Future<Output = Result<T>>,
+        partial_write: impl Future<Output = ()>,
     ) -> Result<T> {
-        fail(self.next(), run, half).await
+        run_with_failure(self.next_failure(), operation, partial_write).await
     }
 }
 
-async fn fail<T>(
-    failure: Option<Failure>,
-    run: impl Future<Output = Result<T>>,
-    half: impl Future<Output = ()>,
+async fn run_with_failure<T>(
+    failure: Option<InjectedFailure>,
+    operation: impl Future<Output = Result<T>>,
+    partial_write: impl Future<Output = ()>,
 ) -> Result<T> {
     match failure {
-        Some(Failure::TimeOut) => {
-            let _ = run.await;
-            Err(io(ErrorKind::TimedOut))
+        Some(InjectedFailure::TimeOut) => {
+            let _ = operation.await;
+            Err(io_error(ErrorKind::TimedOut))
         }
-        Some(Failure::SlowDown) => Err(answer("503 Service Unavailable", "SlowDown")),
-        Some(Failure::Expired) => Err(answer("400 Bad Request", "ExpiredToken")),
-        Some(Failure::DiskFull) => {
-            half.await;
-            Err(io(ErrorKind::StorageFull))
+        Some(InjectedFailure::SlowDown) => Err(s3_error("503 Service Unavailable", "SlowDown")),
+        Some(InjectedFailure::Expired) => Err(s3_error("400 Bad Request", "ExpiredToken")),
+        Some(InjectedFailure::DiskFull) => {
+            partial_write.await;
+            Err(io_error(ErrorKind::StorageFull))
         }
-        Some(Failure::Crash(moment)) => {
+        Some(InjectedFailure::Crash(moment)) => {
             match moment {
-                Moment::Before => {}
-                Moment::Halfway => half.await,
-                Moment::After => drop(run.await),
+                CrashPoint::Before => {}
+                CrashPoint::Halfway => partial_write.await,
+                CrashPoint::After => drop(operation.await),
             }
             std::process::abort()
         }
-        _ => run.await,
+        _ => operation.await,
     }
 }
 
-fn io(kind: ErrorKind) -> Error {
+fn io_error(kind: ErrorKind) -> Error {
     Error::Generic { store: "failing", source: Box::new(IoError::from(kind)) }
 }
 
-/// The library's error for an S3 server's answer.
-fn answer(status: &str, code: &str) -> Error {
-    let text = format!(
+/// Builds the error that `object_store` returns for an S3 error response.
+fn s3_error(status: &str, code: &str) -> Error {
+    let message = format!(
         "Server returned non-2xx status code: {status}: <Error><Code>{code}</Code></Error>"
     );
-    Error::Generic { store: "failing", source: text.into() }
+    Error::Generic { store: "failing", source: message.into() }
 }
 
 #[derive(Debug)]
 struct FailingStore {
     inner: Arc<dyn ObjectStore>,
-    plan: Plan,
+    plan: FailurePlan,
 }
 
 impl FailingStore {
     /// Writes half of an object under another name, as an interrupted write does.
-    async fn half(&self, location: &Path, payload: &PutPayload) {
+    async fn write_partial(&self, location: &Path, payload: &PutPayload) {
         let bytes: Vec<u8> = payload.iter().flatten().copied().collect();
-        let half = bytes[..bytes.len() / 2].to_vec();
-        let _ = self.inner.put(&Path::from(format!("{location}.half")), half.into()).await;
+        let first_half = bytes[..bytes.len() / 2].to_vec();
+        let _ = self.inner.put(&Path::from(format!("{location}.half")), first_half.into()).await;
     }
 }
 
@@ -174,16 +176,18 @@ impl ObjectStore for FailingStore {
         if let Some(permits) = &self.plan.permits {
             permits.acquire().await.expect("never closed").forget();
         }
+
         let replaces = match self.plan.failure {
             _ if options.mode != PutMode::Create => false,
-            Failure::CreateReplaces => true,
-            Failure::CreateIsNotAtomic => {
+            InjectedFailure::CreateReplaces => true,
+            InjectedFailure::CreateIsNotAtomic => {
                 let exists = self.inner.head(location).await.is_ok();
                 tokio::task::yield_now().await;
                 !exists
             }
-            Failure::CreateIsRefused => {
-                let (operation, implementer) = ("create".into(), "the test".into());
+            InjectedFailure::CreateUnsupported => {
+                let operation = "create".into();
+                let implementer = "the test".into();
                 return Err(Error::NotImplemented { operation, implementer });
             }
             _ => false,
@@ -191,8 +195,9 @@ impl ObjectStore for FailingStore {
         if replaces {
             options.mode = PutMode::Overwrite;
         }
-        let run = self.inner.put_opts(location, payload.clone(), options);
-        self.plan.call(run, self.half(location, &payload)).await
+
+        let put_future = self.inner.put_opts(location, payload.clone(), options);
+        self.plan.intercept(put_future, self.write_partial(location, &payload)).await
     }
 
     async fn put_multipart_opts(
@@ -200,31 +205,32 @@ impl ObjectStore for FailingStore {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let run = self.inner.put_multipart_opts(location, options);
-        let inner = self.plan.call(run, async {}).await?;
+        let operation = self.inner.put_multipart_opts(location, options);
+        let inner = self.plan.intercept(operation, async {}).await?;
         Ok(Box::new(FailingUpload { inner, plan: self.plan.clone() }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let failure = self.plan.next();
+        let failure = self.plan.next_failure();
         let is_head = options.head;
-        let found = fail(failure, self.inner.get_opts(location, options), async {}).await?;
+        let response =
+            run_with_failure(failure, self.inner.get_opts(location, options), async {}).await?;
         if is_head {
-            return Ok(found);
+            return Ok(response);
         }
-        self.plan.read.fetch_add(found.range.end - found.range.start, Ordering::SeqCst);
-        if failure != Some(Failure::Truncated) {
-            return Ok(found);
+
+        self.plan.bytes_read.fetch_add(response.range.end - response.range.start, Ordering::SeqCst);
+        if failure != Some(InjectedFailure::Truncated) {
+            return Ok(response);
         }
-        let (meta, range, attributes, extensions) = (
-            found.meta.clone(),
-            found.range.clone(),
-            found.attributes.clone(),
-            found.extensions.clone(),
-        );
-        let bytes = found.bytes().await?;
-        let half = bytes.slice(..bytes.len() / 2);
-        let payload = GetResultPayload::Stream(futures::stream::iter([Ok(half)]).boxed());
+
+        let meta = response.meta.clone();
+        let range = response.range.clone();
+        let attributes = response.attributes.clone();
+        let extensions = response.extensions.clone();
+        let bytes = response.bytes().await?;
+        let first_half = bytes.slice(..bytes.len() / 2);
+        let payload = GetResultPayload::Stream(futures::stream::iter([Ok(first_half)]).boxed());
         Ok(GetResult { payload, meta, range, attributes, extensions })
     }
 
@@ -232,50 +238,55 @@ impl ObjectStore for FailingStore {
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        let (inner, plan) = (self.inner.clone(), self.plan.clone());
+        let inner = self.inner.clone();
+        let plan = self.plan.clone();
         let delete = move |location: Path| {
-            let (inner, plan) = (inner.clone(), plan.clone());
-            async move { plan.call(inner.delete(&location), async {}).await.map(|()| location) }
+            let inner = inner.clone();
+            let plan = plan.clone();
+            async move { plan.intercept(inner.delete(&location), async {}).await.map(|()| location) }
         };
         locations.and_then(delete).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (inner, plan, prefix) = (self.inner.clone(), self.plan.clone(), prefix.cloned());
-        // The listings of these tests take one call.
-        let listed = async move {
-            let found = inner.list(prefix.as_ref()).try_collect::<Vec<_>>();
-            let found = plan.call(found, async {}).await?;
-            Ok::<_, Error>(futures::stream::iter(found.into_iter().map(Ok)))
+        let inner = self.inner.clone();
+        let plan = self.plan.clone();
+        let prefix = prefix.cloned();
+        // In these tests, a whole listing counts as one call.
+        let list_future = async move {
+            let listing = inner.list(prefix.as_ref()).try_collect::<Vec<_>>();
+            let objects = plan.intercept(listing, async {}).await?;
+            Ok::<_, Error>(futures::stream::iter(objects.into_iter().map(Ok)))
         };
-        futures::stream::once(listed).try_flatten().boxed()
+        futures::stream::once(list_future).try_flatten().boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.plan.call(self.inner.list_with_delimiter(prefix), async {}).await
+        self.plan.intercept(self.inner.list_with_delimiter(prefix), async {}).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.plan.call(self.inner.copy_opts(from, to, options), async {}).await
+        self.plan.intercept(self.inner.copy_opts(from, to, options), async {}).await
     }
 }
 
 #[derive(Debug)]
 struct FailingUpload {
     inner: Box<dyn MultipartUpload>,
-    plan: Plan,
+    plan: FailurePlan,
 }
 
 #[async_trait]
 impl MultipartUpload for FailingUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (plan, part) = (self.plan.clone(), self.inner.put_part(data));
-        Box::pin(async move { plan.call(part, async {}).await })
+        let plan = self.plan.clone();
+        let part = self.inner.put_part(data);
+        Box::pin(async move { plan.intercept(part, async {}).await })
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
         let plan = self.plan.clone();
-        plan.call(self.inner.complete(), async {}).await
+        plan.intercept(self.inner.complete(), async {}).await
     }
 
     async fn abort(&mut self) -> Result<()> {

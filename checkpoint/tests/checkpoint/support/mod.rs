@@ -7,22 +7,22 @@ use std::collections::BTreeMap;
 
 use api::config::StoreSection;
 use api::job::Compression;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::{Generation, Name, Rank, Step};
 use checkpoint::{
-    ManifestInfo, PieceTarget, Restore, RestoreError, SaveError, Saver, SaverOptions, TensorSlice,
-    share_tensors,
+    CheckpointReader, CheckpointSaver, ManifestInfo, PieceTarget, RestoreError, SaveError,
+    SaverOptions, TensorRef, partition_tensors,
 };
 use store::Store;
 
 /// A training state: names, shapes, values.
 #[derive(Clone, Debug, PartialEq)]
-pub struct State(pub Vec<(String, Vec<usize>, Vec<f32>)>);
+pub struct TrainingState(pub Vec<(String, Vec<usize>, Vec<f32>)>);
 
-impl State {
-    /// Values that depend on `seed`, in about `elements` elements over several tensors.
+impl TrainingState {
+    /// Generates several tensors from `seed`, with about `elements` elements in total.
     pub fn new(seed: u64, elements: usize) -> Self {
-        let mut random = Random(seed);
+        let mut rng = XorShiftRng(seed);
         let mut tensors = Vec::new();
         for (group, parts) in [("model", 2), ("optimizer.m", 4), ("optimizer.v", 4)] {
             for (layer, shape) in [
@@ -32,15 +32,16 @@ impl State {
                 ("scale", vec![]),
             ] {
                 let count = shape.iter().product();
-                let values = (0..count).map(|_| (random.next() % 4096) as f32 / 64.0 - 32.0);
+                let values = (0..count).map(|_| (rng.next() % 4096) as f32 / 64.0 - 32.0);
                 tensors.push((format!("{group}.{layer}"), shape, values.collect()));
             }
         }
+
         Self(tensors)
     }
 
-    pub fn slices(&self) -> Vec<TensorSlice<'_>> {
-        self.0.iter().map(|(name, shape, data)| TensorSlice { name, shape, data }).collect()
+    pub fn slices(&self) -> Vec<TensorRef<'_>> {
+        self.0.iter().map(|(name, shape, data)| TensorRef { name, shape, data }).collect()
     }
 
     pub fn zeroed(&self) -> Self {
@@ -55,10 +56,10 @@ impl State {
     }
 }
 
-/// xorshift64*: any seed but 0.
-pub struct Random(pub u64);
+/// An xorshift64* generator. The seed must not be 0.
+pub struct XorShiftRng(pub u64);
 
-impl Random {
+impl XorShiftRng {
     pub fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -67,13 +68,13 @@ impl Random {
     }
 }
 
-pub fn job() -> Name {
+pub fn job_name() -> Name {
     "digits".parse().expect("a name")
 }
 
-pub fn options(rank: u32, world_size: u32, compression: Compression) -> SaverOptions {
+pub fn saver_options(rank: u32, world_size: u32, compression: Compression) -> SaverOptions {
     SaverOptions {
-        job: job(),
+        job: job_name(),
         generation: Generation(3),
         rank: Rank(rank),
         world_size,
@@ -82,7 +83,7 @@ pub fn options(rank: u32, world_size: u32, compression: Compression) -> SaverOpt
     }
 }
 
-pub fn info() -> ManifestInfo {
+pub fn manifest_info() -> ManifestInfo {
     ManifestInfo {
         fingerprint: "test".into(),
         data_digest: "data".into(),
@@ -99,43 +100,50 @@ pub fn info() -> ManifestInfo {
 /// Saves a state with `world_size` ranks, each with its own saver.
 pub fn save(
     store: &Store,
-    state: &State,
+    state: &TrainingState,
     step: u64,
     world_size: u32,
     compression: Compression,
-) -> Result<CheckpointFact, SaveError> {
+) -> Result<CheckpointInfo, SaveError> {
     let slices = state.slices();
     let lengths: Vec<usize> = slices.iter().map(|slice| slice.data.len()).collect();
-    let shares = share_tensors(&lengths, world_size);
+    let shares = partition_tensors(&lengths, world_size);
+
     let mut savers = Vec::new();
     for (rank, share) in shares.into_iter().enumerate() {
-        let options = options(rank as u32, world_size, compression);
-        let mut saver = Saver::with_store(store.clone(), options)?;
+        let options = saver_options(rank as u32, world_size, compression);
+        let mut saver = CheckpointSaver::with_store(store.clone(), options)?;
         saver.stage(Step(step), &slices[share])?;
         savers.push(saver);
     }
+
     let shards: Result<Vec<_>, _> =
         savers.iter_mut().map(|saver| saver.wait_shard(Step(step))).collect();
-    savers[0].commit(Step(step), shards?, info());
-    let fact = savers[0].wait_committed(Step(step))?;
+    savers[0].commit(Step(step), shards?, manifest_info());
+    let record = savers[0].wait_committed(Step(step))?;
+
     for saver in savers {
         saver.finish()?;
     }
-    Ok(fact)
+    Ok(record)
 }
 
-/// Restores into a zeroed copy of `like`.
-pub fn restore(store: &Store, fact: &CheckpointFact, like: &State) -> Result<State, RestoreError> {
-    let mut state = like.zeroed();
-    let mut restore = Restore::with_store(store.clone(), fact)?;
-    restore.read_all(&mut state.targets())?;
+/// Restores into a zeroed copy of `template`.
+pub fn restore(
+    store: &Store,
+    record: &CheckpointInfo,
+    template: &TrainingState,
+) -> Result<TrainingState, RestoreError> {
+    let mut state = template.zeroed();
+    let mut reader = CheckpointReader::with_store(store.clone(), record)?;
+    reader.read_all(&mut state.targets())?;
     Ok(state)
 }
 
 /// Changes one bit of a file.
-pub fn flip(path: &std::path::Path, at: u64) {
+pub fn flip_bit(path: &std::path::Path, offset: u64) {
     let mut bytes = std::fs::read(path).expect("a file");
-    bytes[at as usize] ^= 0x10;
+    bytes[offset as usize] ^= 0x10;
     std::fs::write(path, bytes).expect("writes");
 }
 

@@ -1,4 +1,4 @@
-//! S3 servers for tests: moto if it runs, and a small server that can refuse, throttle and interrupt
+//! S3 servers for tests: moto if it is running, and a mock that can reject, throttle and interrupt
 //! requests.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
-pub fn section(endpoint: &str) -> StoreSection {
+pub fn s3_config(endpoint: &str) -> StoreSection {
     StoreSection {
         uri: String::new(),
         s3: S3Section {
@@ -26,121 +26,125 @@ pub fn section(endpoint: &str) -> StoreSection {
     }
 }
 
-/// A new bucket on moto. `None` if no server is given, which skips the test.
-pub fn moto(runtime: &Runtime, bucket: &str) -> Option<StoreSection> {
+/// Creates a bucket on moto. Returns `None` if no server is configured, which skips the test.
+pub fn create_moto_bucket(runtime: &Runtime, bucket: &str) -> Option<StoreSection> {
     let Ok(address) = std::env::var("COHORT_MOTO_ADDRESS") else {
         eprintln!("SKIPPED: COHORT_MOTO_ADDRESS is not set, nothing was tested against S3");
         return None;
     };
+
     let endpoint = format!("http://{address}");
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let created = runtime.block_on(async {
+    let status = runtime.block_on(async {
         let client = reqwest::Client::new();
-        client.put(format!("{endpoint}/{bucket}")).send().await.map(|answer| answer.status())
+        client.put(format!("{endpoint}/{bucket}")).send().await.map(|response| response.status())
     });
-    assert!(created.expect("moto answers").is_success(), "the bucket was not created");
-    Some(section(&endpoint))
+    assert!(status.expect("moto answers").is_success(), "the bucket was not created");
+    Some(s3_config(&endpoint))
 }
 
-/// The settings of a real server, and the address of an empty folder there. `COHORT_TEST_STORE` has those of any service as
-/// JSON; without it, the server is moto.
-pub fn real(runtime: &Runtime, name: &str) -> Option<(StoreSection, String)> {
-    let name = unique(name);
-    let Ok(text) = std::env::var("COHORT_TEST_STORE") else {
-        return Some((moto(runtime, &name)?, format!("s3://{name}")));
+/// Returns a real server's settings and the URI of an empty prefix on it. `COHORT_TEST_STORE` can
+/// hold any service's settings as JSON. The default is moto.
+pub fn real_store_config(runtime: &Runtime, name: &str) -> Option<(StoreSection, String)> {
+    let name = unique_name(name);
+    let Ok(json) = std::env::var("COHORT_TEST_STORE") else {
+        return Some((create_moto_bucket(runtime, &name)?, format!("s3://{name}")));
     };
-    let section: StoreSection = serde_json::from_str(&text).expect("the table [store]");
-    let uri = format!("{}/{name}", section.uri);
-    Some((section, uri))
+    let config: StoreSection = serde_json::from_str(&json).expect("the table [store]");
+    let uri = format!("{}/{name}", config.uri);
+    Some((config, uri))
 }
 
-/// A name for a bucket that no other test run has used.
-pub fn unique(name: &str) -> String {
-    let since = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
-    format!("{name}-{}-{}", std::process::id(), since.as_millis())
+/// Returns a bucket name that no other test run has used.
+pub fn unique_name(name: &str) -> String {
+    let since_epoch = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
+    format!("{name}-{}-{}", std::process::id(), since_epoch.as_millis())
 }
 
-/// What the small server does with a request.
+/// How the mock server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Behaviour {
     /// Stores and serves objects.
-    Work,
-    /// Answers with an error document.
-    Answer(u16, &'static str),
-    /// Executes the request, and then closes the connection without an answer.
-    BreakOff,
-    /// Serves objects, but refuses ranges that begin here or later.
-    RefuseFrom(usize),
+    Serve,
+    /// Responds with this HTTP status and S3 error code.
+    ReturnError(u16, &'static str),
+    /// Executes the request, then closes the connection without responding.
+    DropConnection,
+    /// Serves objects, but rejects ranges that start at or after this offset.
+    DenyRangesFrom(usize),
 }
 
-/// A small S3 server: one bucket; PUT (also only if absent), GET with ranges, HEAD, DELETE, listings.
-pub struct Server {
+/// A mock S3 server with one bucket. Supports PUT (including put-if-absent), ranged GET, HEAD,
+/// DELETE and listings.
+pub struct MockS3Server {
     pub endpoint: String,
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
 }
 
-struct Shared {
+struct ServerState {
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// What it does with the next requests.
+    /// The behaviours for the next requests, in order.
     script: Mutex<VecDeque<Behaviour>>,
-    /// What it does with all others.
-    then: Mutex<Behaviour>,
+    /// The behaviour once `script` is empty.
+    default_behaviour: Mutex<Behaviour>,
     requests: Mutex<Vec<String>>,
 }
 
-impl Server {
-    pub fn start(runtime: &Runtime, script: &[Behaviour], then: Behaviour) -> Self {
-        let shared = Arc::new(Shared {
+impl MockS3Server {
+    pub fn start(runtime: &Runtime, script: &[Behaviour], default_behaviour: Behaviour) -> Self {
+        let shared = Arc::new(ServerState {
             objects: Mutex::default(),
             script: Mutex::new(script.iter().copied().collect()),
-            then: Mutex::new(then),
+            default_behaviour: Mutex::new(default_behaviour),
             requests: Mutex::default(),
         });
+
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("binds");
         let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
-        let serving = shared.clone();
+
+        let task_state = shared.clone();
         runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, serving.clone()));
+                tokio::spawn(serve(stream, task_state.clone()));
             }
         });
         Self { endpoint, shared }
     }
 
     pub fn store(&self) -> Store {
-        Store::open(&section(&self.endpoint), "s3://bucket/prefix").expect("opens")
+        Store::open(&s3_config(&self.endpoint), "s3://bucket/prefix").expect("opens")
     }
 
-    pub fn requests(&self) -> usize {
+    pub fn request_count(&self) -> usize {
         self.shared.requests.lock().expect("not poisoned").len()
     }
 
-    /// The requests since it was last asked, sorted: method, path and range.
+    /// Drains the request log and returns it sorted. Each entry has a method, path and range.
     pub fn take_requests(&self) -> Vec<String> {
         let mut requests = std::mem::take(&mut *self.shared.requests.lock().expect("not poisoned"));
         requests.sort();
         requests
     }
 
-    /// Sets what it does with the next requests.
-    pub fn expect(&self, script: &[Behaviour]) {
+    /// Queues one behaviour for each upcoming request.
+    pub fn enqueue(&self, script: &[Behaviour]) {
         self.shared.script.lock().expect("not poisoned").extend(script);
     }
 
-    /// Sets what it does with all others.
-    pub fn behave(&self, then: Behaviour) {
-        *self.shared.then.lock().expect("not poisoned") = then;
+    /// Sets the behaviour for when no others are queued.
+    pub fn set_default_behaviour(&self, default_behaviour: Behaviour) {
+        *self.shared.default_behaviour.lock().expect("not poisoned") = default_behaviour;
     }
 
-    /// Adds an object. The key must be encoded as in addresses.
+    /// Adds an object. The key must be URL-encoded.
     pub fn put(&self, key: &str, content: &[u8]) {
         let mut objects = self.shared.objects.lock().expect("not poisoned");
         objects.insert(format!("/bucket/{key}"), content.to_vec());
     }
 }
 
-/// One request per connection.
-async fn serve(mut stream: TcpStream, shared: Arc<Shared>) -> Option<()> {
+/// Serves one request and closes the connection.
+async fn serve(mut stream: TcpStream, shared: Arc<ServerState>) -> Option<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.ok()?);
@@ -150,23 +154,30 @@ async fn serve(mut stream: TcpStream, shared: Arc<Shared>) -> Option<()> {
         let line = head.lines().find(|line| line.to_ascii_lowercase().starts_with(name))?;
         Some(line.split_once(':')?.1.trim().to_owned())
     };
+
     let length = header("content-length:").and_then(|length| length.parse().ok()).unwrap_or(0);
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.ok()?;
+
     let mut words = head.split_whitespace();
-    let (method, path) = (words.next()?.to_owned(), words.next()?.to_owned());
+    let method = words.next()?.to_owned();
+    let path = words.next()?.to_owned();
     let range = header("range:").unwrap_or_default();
     let request = format!("{method} {path} {range}").trim_end().to_owned();
     shared.requests.lock().expect("not poisoned").push(request);
-    let next = shared.script.lock().expect("not poisoned").pop_front();
-    let behaviour = next.unwrap_or(*shared.then.lock().expect("not poisoned"));
+
+    let scripted = shared.script.lock().expect("not poisoned").pop_front();
+    let behaviour = scripted.unwrap_or(*shared.default_behaviour.lock().expect("not poisoned"));
     let start = range.trim_start_matches("bytes=").split('-').next()?.parse().unwrap_or(0);
     let behaviour = match behaviour {
-        Behaviour::RefuseFrom(first) if start >= first => Behaviour::Answer(403, "AccessDenied"),
+        Behaviour::DenyRangesFrom(first) if start >= first => {
+            Behaviour::ReturnError(403, "AccessDenied")
+        }
         behaviour => behaviour,
     };
-    let (status, extra, content) = match behaviour {
-        Behaviour::Answer(status, code) => {
+
+    let (status, extra_headers, content) = match behaviour {
+        Behaviour::ReturnError(status, code) => {
             let document = format!(
                 "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>m</Message>\
                  <AWSAccessKeyId>key-of-the-test</AWSAccessKeyId></Error>"
@@ -175,50 +186,51 @@ async fn serve(mut stream: TcpStream, shared: Arc<Shared>) -> Option<()> {
         }
         _ => {
             let objects = &mut *shared.objects.lock().expect("not poisoned");
-            let create = header("if-none-match:").is_some();
-            act(objects, &method, path, body, create, header("range:"))
+            let if_absent = header("if-none-match:").is_some();
+            execute_request(objects, &method, path, body, if_absent, header("range:"))
         }
     };
-    if behaviour == Behaviour::BreakOff {
+    if behaviour == Behaviour::DropConnection {
         return None;
     }
-    let mut answer = format!(
+
+    let mut response = format!(
         "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\
-         Last-Modified: Wed, 01 Jan 2025 00:00:00 GMT\r\n{extra}\r\n",
+         Last-Modified: Wed, 01 Jan 2025 00:00:00 GMT\r\n{extra_headers}\r\n",
         content.len()
     )
     .into_bytes();
     if method != "HEAD" {
-        answer.extend(content);
+        response.extend(content);
     }
-    stream.write_all(&answer).await.ok()?;
+    stream.write_all(&response).await.ok()?;
     stream.shutdown().await.ok()
 }
 
-fn act(
+fn execute_request(
     objects: &mut BTreeMap<String, Vec<u8>>,
     method: &str,
     path: String,
     body: Vec<u8>,
-    create: bool,
+    if_absent: bool,
     range: Option<String>,
 ) -> (u16, String, Vec<u8>) {
-    let nothing = |status| (status, String::new(), Vec::new());
+    let empty_response = |status| (status, String::new(), Vec::new());
     match method {
-        "PUT" if create && objects.contains_key(&path) => nothing(412),
+        "PUT" if if_absent && objects.contains_key(&path) => empty_response(412),
         "PUT" => {
-            let tag = format!("ETag: \"{}\"\r\n", etag(&body));
+            let etag_header = format!("ETag: \"{}\"\r\n", etag(&body));
             objects.insert(path, body);
-            (200, tag, Vec::new())
+            (200, etag_header, Vec::new())
         }
         "DELETE" => {
             objects.remove(&path);
-            nothing(204)
+            empty_response(204)
         }
-        _ if path.starts_with("/bucket?") => (200, String::new(), list(objects, &path).into()),
+        _ if path.starts_with("/bucket?") => (200, String::new(), list_page(objects, &path).into()),
         _ => {
-            let Some(object) = objects.get(&path) else { return nothing(404) };
-            let tag = format!("ETag: \"{}\"\r\n", etag(object));
+            let Some(object) = objects.get(&path) else { return empty_response(404) };
+            let etag_header = format!("ETag: \"{}\"\r\n", etag(object));
             let range = range.and_then(|range| {
                 let (start, end) = range.strip_prefix("bytes=")?.split_once('-')?;
                 Some((start.parse::<usize>().ok()?, end.parse::<usize>().ok()?))
@@ -226,10 +238,11 @@ fn act(
             match range {
                 Some((start, end)) => {
                     let end = end.min(object.len() - 1);
-                    let extra = format!("Content-Range: bytes {start}-{end}/{}\r\n", object.len());
-                    (206, tag + &extra, object[start..=end].to_vec())
+                    let extra_headers =
+                        format!("Content-Range: bytes {start}-{end}/{}\r\n", object.len());
+                    (206, etag_header + &extra_headers, object[start..=end].to_vec())
                 }
-                None => (200, tag, object.clone()),
+                None => (200, etag_header, object.clone()),
             }
         }
     }
@@ -239,29 +252,36 @@ fn etag(object: &[u8]) -> u32 {
     crc32c::crc32c(object)
 }
 
-/// A page of at most a thousand objects.
-fn list(objects: &BTreeMap<String, Vec<u8>>, query: &str) -> String {
+/// Returns a listing page with up to 1,000 objects.
+fn list_page(objects: &BTreeMap<String, Vec<u8>>, query: &str) -> String {
     let parameter = |name: &str| {
-        let found =
+        let value =
             query.split(['?', '&']).find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
-        found.unwrap_or_default()
+        value.unwrap_or_default()
     };
+
     let prefix = format!("/bucket/{}", parameter("prefix"));
-    let after = parameter("continuation-token");
-    let first = if after.is_empty() { prefix.clone() } else { format!("/bucket/{after}\0") };
-    let mut found = objects.range(first..).take_while(|(path, _)| path.starts_with(&prefix));
+    let continuation_token = parameter("continuation-token");
+    let first = if continuation_token.is_empty() {
+        prefix.clone()
+    } else {
+        format!("/bucket/{continuation_token}\0")
+    };
+    let mut matching = objects.range(first..).take_while(|(path, _)| path.starts_with(&prefix));
+
     let mut page = String::from("<ListBucketResult><EncodingType>url</EncodingType>");
-    let mut last = "";
-    for (path, object) in found.by_ref().take(1000) {
-        last = &path["/bucket/".len()..];
+    let mut last_key = "";
+    for (path, object) in matching.by_ref().take(1000) {
+        last_key = &path["/bucket/".len()..];
         page += &format!(
-            "<Contents><Key>{last}</Key><ETag>&quot;{}&quot;</ETag><Size>{}</Size></Contents>",
+            "<Contents><Key>{last_key}</Key><ETag>&quot;{}&quot;</ETag><Size>{}</Size></Contents>",
             etag(object),
             object.len()
         );
     }
-    if found.next().is_some() {
-        page += &format!("<NextContinuationToken>{last}</NextContinuationToken>");
+
+    if matching.next().is_some() {
+        page += &format!("<NextContinuationToken>{last_key}</NextContinuationToken>");
     }
     page + "</ListBucketResult>"
 }

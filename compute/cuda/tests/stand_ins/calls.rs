@@ -1,4 +1,4 @@
-//! Mistakes with contexts, handles and pointers.
+//! Checks that the mock driver detects misuse of contexts, handles and pointers.
 
 use std::ffi::c_void;
 use std::os::unix::process::ExitStatusExt;
@@ -6,114 +6,144 @@ use std::ptr::null_mut;
 
 use cuda::Grid;
 
-use crate::{FOLDER, KERNELS, alone, gpu, passes, raw, refused};
+use crate::{FOLDER, KERNELS, assert_passes, assert_rejected, open_gpu, raw, run_in_subprocess};
 
 const INVALID_VALUE: i32 = 1;
 const INVALID_HANDLE: i32 = 400;
 
 #[test]
-fn a_call_needs_the_context_of_its_handles() {
-    passes(&[], "cuInit was not called", || {
+fn calls_require_the_context_that_owns_their_handles() {
+    assert_passes(&[], "cuInit was not called", || {
         assert_eq!(raw!(cuStreamSynchronize(0usize)), 3);
     });
-    passes(&[], "this thread has no context", || {
-        let stream = gpu(0).compute();
-        let other = std::thread::spawn(move || raw!(cuStreamSynchronize(stream.raw())));
-        assert_eq!(other.join().expect("it ends"), 201);
+
+    assert_passes(&[], "this thread has no context", || {
+        let stream = open_gpu(0).compute_stream();
+        let other_thread = std::thread::spawn(move || raw!(cuStreamSynchronize(stream.as_raw())));
+        assert_eq!(other_thread.join().expect("it ends"), 201);
     });
-    passes(&[], "the stream is of GPU 0, but the context is of GPU 1", || {
-        let [first, _] = [0, 1].map(gpu);
-        assert_eq!(raw!(cuStreamSynchronize(first.compute().raw())), INVALID_HANDLE);
+
+    assert_passes(&[], "the stream is of GPU 0, but the context is of GPU 1", || {
+        let [first_gpu, _] = [0, 1].map(open_gpu);
+        assert_eq!(raw!(cuStreamSynchronize(first_gpu.compute_stream().as_raw())), INVALID_HANDLE);
     });
-    passes(&[], "there is no default stream", || {
-        gpu(0);
+
+    assert_passes(&[], "there is no default stream", || {
+        open_gpu(0);
         assert_eq!(raw!(cuStreamSynchronize(0usize)), INVALID_HANDLE);
     });
-    refused("CUDA_ERROR_INVALID_VALUE", "the memory is of GPU 1", |first| {
-        let (out, from) = (first.zeros::<f32>(1), gpu(1).zeros::<f32>(1));
-        first.launch(&KERNELS, "copy", Grid::each(1), &[&out, &from, &1]);
+
+    assert_rejected("CUDA_ERROR_INVALID_VALUE", "the memory is of GPU 1", |first_gpu| {
+        let out = first_gpu.zeros::<f32>(1);
+        let from = open_gpu(1).zeros::<f32>(1);
+        first_gpu.launch(&KERNELS, "copy", Grid::elementwise(1), &[&out, &from, &1]);
     });
 }
 
 #[test]
-fn copies_must_stay_in_their_memory() {
-    passes(&[], "13 bytes from byte 4 on leave an allocation of 16 bytes", || {
-        let gpu = gpu(0);
-        let (buffer, stream) = (gpu.zeros::<u8>(16), gpu.compute().raw());
+fn rejects_out_of_bounds_and_overlapping_writes() {
+    assert_passes(&[], "13 bytes from byte 4 on leave an allocation of 16 bytes", || {
+        let gpu = open_gpu(0);
+        let buffer = gpu.zeros::<u8>(16);
+        let stream = gpu.compute_stream().as_raw();
         assert_eq!(raw!(cuMemsetD8Async(buffer.address() + 4, 0u8, 12usize, stream)), 0);
         assert_eq!(
             raw!(cuMemsetD8Async(buffer.address() + 4, 0u8, 13usize, stream)),
             INVALID_VALUE
         );
     });
-    refused("CUDA_ERROR_INVALID_VALUE", "overlap", |gpu| {
+
+    assert_rejected("CUDA_ERROR_INVALID_VALUE", "overlap", |gpu| {
         let buffer = gpu.zeros::<f32>(3);
-        gpu.compute().copy(&buffer.view(0..2), &buffer.view(1..3));
+        gpu.compute_stream().copy(&buffer.view(0..2), &buffer.view(1..3));
     });
 }
 
 #[test]
-fn pointers_of_the_host_and_of_a_gpu_differ() {
-    passes(&[], "is not memory of a GPU", || {
-        let (stream, mut host) = (gpu(0).compute().raw(), 0u8);
-        assert_eq!(raw!(cuMemsetD8Async(&raw mut host, 0u8, 1usize, stream)), INVALID_VALUE);
+fn host_and_device_pointers_are_not_interchangeable() {
+    assert_passes(&[], "is not memory of a GPU", || {
+        let stream = open_gpu(0).compute_stream().as_raw();
+        let mut host_byte = 0u8;
+        assert_eq!(raw!(cuMemsetD8Async(&raw mut host_byte, 0u8, 1usize, stream)), INVALID_VALUE);
     });
-    passes(&[], "is not memory of the host", || {
-        let buffer = gpu(0).zeros::<u8>(1);
+
+    assert_passes(&[], "is not memory of the host", || {
+        let buffer = open_gpu(0).zeros::<u8>(1);
         assert_eq!(
             raw!(cuMemcpyDtoH_v2(buffer.address(), buffer.address(), 1usize)),
             INVALID_VALUE
         );
     });
-    passes(&[], "not inside of pinned memory", || {
-        let gpu = gpu(0);
-        let (to, host, stream) = (gpu.zeros::<u8>(1), 0u8, gpu.compute().raw());
-        let code = raw!(cuMemcpyHtoDAsync_v2(to.address(), &raw const host, 1usize, stream));
+
+    assert_passes(&[], "not inside of pinned memory", || {
+        let gpu = open_gpu(0);
+        let to = gpu.zeros::<u8>(1);
+        let host_byte = 0u8;
+        let stream = gpu.compute_stream().as_raw();
+        let code = raw!(cuMemcpyHtoDAsync_v2(to.address(), &raw const host_byte, 1usize, stream));
         assert_eq!(code, INVALID_VALUE);
     });
-    let read = alone(&[], || {
-        let gpu = gpu(0);
+
+    let child_output = run_in_subprocess(&[], || {
+        let gpu = open_gpu(0);
         gpu.load(&KERNELS).expect("they compile");
         let buffer = gpu.upload(&[7u8]);
         assert_eq!(buffer.read(), [7]);
-        // SAFETY: not at all, but it ends only this child.
+        // SAFETY: this read is deliberately invalid, but can only crash this child process.
         assert_eq!(unsafe { (buffer.address() as *const u8).read_volatile() }, 7);
     });
-    // Only a processor with protection keys can tell.
-    let has_keys = std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|it| it.contains(" ospke"));
-    if let Some(read) = read.filter(|_| has_keys) {
-        let said = String::from_utf8_lossy(&read.stderr);
-        assert!(said.contains("the host reads or writes memory of a GPU"), "{said}");
-        assert_eq!(read.status.signal(), Some(11));
+
+    // The mock can only detect the read on a CPU with memory protection keys.
+    let has_protection_keys =
+        std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|it| it.contains(" ospke"));
+    if let Some(child_output) = child_output.filter(|_| has_protection_keys) {
+        let stderr = String::from_utf8_lossy(&child_output.stderr);
+        assert!(stderr.contains("the host reads or writes memory of a GPU"), "{stderr}");
+        assert_eq!(child_output.status.signal(), Some(11));
     }
 }
 
 #[test]
-fn freed_memory_cannot_be_used_or_freed() {
-    refused("CUDA_ERROR_ILLEGAL_ADDRESS", "kernel copy: 0x", |gpu| {
-        let freed = gpu.zeros::<f32>(1);
-        assert_eq!(raw!(cuMemFreeAsync(freed.address(), gpu.compute().raw())), 0);
-        gpu.launch(&KERNELS, "copy", Grid::each(1), &[&gpu.zeros::<f32>(1), &freed, &1]);
+fn detects_use_after_free_and_double_free() {
+    assert_rejected("CUDA_ERROR_ILLEGAL_ADDRESS", "kernel copy: 0x", |gpu| {
+        let freed_buffer = gpu.zeros::<f32>(1);
+        assert_eq!(raw!(cuMemFreeAsync(freed_buffer.address(), gpu.compute_stream().as_raw())), 0);
+        gpu.launch(
+            &KERNELS,
+            "copy",
+            Grid::elementwise(1),
+            &[&gpu.zeros::<f32>(1), &freed_buffer, &1],
+        );
     });
-    refused("CUDA_ERROR_ILLEGAL_ADDRESS", "the memory is freed already", |gpu| {
-        let freed = gpu.zeros::<f32>(1);
-        assert_eq!(raw!(cuMemFreeAsync(freed.address(), gpu.compute().raw())), 0);
+
+    assert_rejected("CUDA_ERROR_ILLEGAL_ADDRESS", "the memory is freed already", |gpu| {
+        let freed_buffer = gpu.zeros::<f32>(1);
+        assert_eq!(raw!(cuMemFreeAsync(freed_buffer.address(), gpu.compute_stream().as_raw())), 0);
     });
 }
 
 #[test]
-fn an_image_must_be_whole_and_fit_the_gpu() {
+fn rejects_corrupt_images_and_wrong_architectures() {
     let folder = FOLDER.to_str().expect("it is text");
-    passes(&[(cuda::library::FOLDERS_VARIABLE, folder)], "the image is for sm_80", || {
-        let compiler = cuda::Compiler::from_environment().expect("it opens");
-        let code = |target| compiler.compile(&KERNELS, target, &[]).expect("they compile").code;
-        let load = |code: &[u8]| {
-            let mut module: *mut c_void = null_mut();
-            raw!(cuModuleLoadData(&raw mut module, code.as_ptr()))
-        };
-        gpu(0);
-        let mut damaged = code(90);
-        damaged[100] ^= 1;
-        assert_eq!([code(90), code(80), damaged].map(|code| load(&code)), [0, 209, 200]);
-    });
+    assert_passes(
+        &[(cuda::library::LIBRARY_DIRS_ENV_VAR, folder)],
+        "the image is for sm_80",
+        || {
+            let compiler = cuda::Compiler::from_environment().expect("it opens");
+            let compile_for =
+                |target| compiler.compile(&KERNELS, target, &[]).expect("they compile").code;
+            let load = |code: &[u8]| {
+                let mut module: *mut c_void = null_mut();
+                raw!(cuModuleLoadData(&raw mut module, code.as_ptr()))
+            };
+
+            open_gpu(0);
+            let mut corrupt_image = compile_for(90);
+            corrupt_image[100] ^= 1;
+            assert_eq!(
+                [compile_for(90), compile_for(80), corrupt_image].map(|code| load(&code)),
+                [0, 209, 200]
+            );
+        },
+    );
 }

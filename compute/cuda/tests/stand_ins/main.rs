@@ -1,10 +1,11 @@
-//! The stand-ins (`tests/gpu`) refuse what they say they refuse. Other tests prove nothing if they do not.
+//! Checks that the mock NVIDIA libraries in `tests/gpu` detect the errors that they claim to
+//! detect. All other GPU tests rely on this.
 
 #![allow(unsafe_code, reason = "the mistakes need raw calls")]
 
 mod calls;
 mod kernels;
-mod products;
+mod matmul;
 mod settings;
 mod streams;
 mod tensor_cores;
@@ -17,66 +18,73 @@ use std::sync::LazyLock;
 use cuda::{Gpu, Libraries, Source};
 
 const KERNELS: Source = cuda::source!("mistakes.cu");
-/// Tells a child process which case of its test to run.
-const CASE: &str = "COHORT_TEST_MISTAKE";
+/// Selects the case that a child process runs.
+const CASE_ENV_VAR: &str = "COHORT_TEST_MISTAKE";
 
-static FOLDER: LazyLock<PathBuf> = LazyLock::new(cuda::testing::stand_ins);
+/// The directory that holds the mock libraries.
+static FOLDER: LazyLock<PathBuf> = LazyLock::new(cuda::testing::mock_library_dir);
 
-fn libraries() -> &'static Libraries {
+fn mock_libraries() -> &'static Libraries {
     Libraries::open(vec![FOLDER.clone()]).expect("the stand-ins open")
 }
 
-fn gpu(number: u32) -> Gpu {
-    Gpu::open(libraries(), number).expect("there is such a GPU")
+fn open_gpu(ordinal: u32) -> Gpu {
+    Gpu::open(mock_libraries(), ordinal).expect("there is such a GPU")
 }
 
-/// Runs a case in a process of its own, because a failure stays with a GPU, and settings are read once. The child runs
-/// the same test, and there this gives `None`.
+/// Runs a case in its own process, because GPU errors are sticky and the mock reads its settings
+/// once. The child reruns the same test, and there this returns `None` for all other cases.
 #[track_caller]
-fn alone(variables: &[(&str, &str)], case: impl FnOnce()) -> Option<Output> {
-    let place = Location::caller().to_string();
-    if let Ok(wanted) = std::env::var(CASE) {
-        if wanted == place {
+fn run_in_subprocess(env_vars: &[(&str, &str)], case: impl FnOnce()) -> Option<Output> {
+    let call_location = Location::caller().to_string();
+    if let Ok(selected_location) = std::env::var(CASE_ENV_VAR) {
+        if selected_location == call_location {
             case();
             eprintln!("the case has ended");
             std::process::exit(0);
         }
         return None;
     }
+
     let mut child = Command::new(std::env::current_exe().expect("the test has a file"));
-    let test = std::thread::current().name().expect("a test's thread has its name").to_owned();
-    child.args(["--exact", &test, "--nocapture"]).env(CASE, place).envs(variables.iter().copied());
+    let test_name = std::thread::current().name().expect("a test's thread has its name").to_owned();
+    child
+        .args(["--exact", &test_name, "--nocapture"])
+        .env(CASE_ENV_VAR, call_location)
+        .envs(env_vars.iter().copied());
     Some(child.output().expect("the test starts"))
 }
 
-/// The case passes, and the stand-ins print `complaint`, or nothing if it is empty.
+/// Asserts that the case passes and that the mock prints `diagnostic`, or nothing if that is empty.
 #[track_caller]
-fn passes(variables: &[(&str, &str)], complaint: &str, case: impl FnOnce()) {
-    let Some(output) = alone(variables, case) else { return };
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.ends_with("the case has ended\n") && said.contains(complaint), "{said}");
-    assert_eq!(said.contains("stand-in: "), !complaint.is_empty(), "{said}");
+fn assert_passes(env_vars: &[(&str, &str)], diagnostic: &str, case: impl FnOnce()) {
+    let Some(output) = run_in_subprocess(env_vars, case) else { return };
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.ends_with("the case has ended\n") && stderr.contains(diagnostic), "{stderr}");
+    assert_eq!(stderr.contains("stand-in: "), !diagnostic.is_empty(), "{stderr}");
 }
 
-/// The mistake, or the wait after it, fails with `error`, and the stand-ins name the cause.
+/// Asserts that `misuse`, or the synchronization after it, fails with `error`, and that the mock
+/// prints `cause`.
 #[track_caller]
-fn refused(error: &str, cause: &str, mistake: impl FnOnce(Gpu)) {
-    passes(&[], cause, || {
-        let gpu = gpu(0);
-        let failure = cuda::catch(|| {
-            mistake(gpu);
+fn assert_rejected(error: &str, cause: &str, misuse: impl FnOnce(Gpu)) {
+    assert_passes(&[], cause, || {
+        let gpu = open_gpu(0);
+        let result = cuda::catch(|| {
+            misuse(gpu);
             gpu.wait();
         });
-        let failure = failure.expect_err("it is refused").to_string();
-        assert!(failure.contains(error), "{failure}");
+        let message = result.expect_err("it is refused").to_string();
+        assert!(message.contains(error), "{message}");
     });
 }
 
-/// Calls a function of the stand-ins without the crate's checks, and gives its result. The arguments need exact types.
+/// Calls a mock function directly, bypassing the crate's checks, and returns its status. The
+/// arguments must have the exact C types.
 macro_rules! raw {
     ($name:ident($($argument:expr),*)) => {{
         let library = cuda::library::Library::find("it", &["libcuda.so.1"], std::slice::from_ref(&$crate::FOLDER), "");
-        // SAFETY: the stand-ins check their arguments, as these tests show.
+        // SAFETY: the mocks validate their arguments, as these tests show.
         unsafe {
             let function: unsafe extern "C" fn($($crate::inferred!($argument)),*) -> i32 =
                 library.expect("it opens").function(stringify!($name)).expect("it is there");

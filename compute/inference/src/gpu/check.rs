@@ -1,85 +1,121 @@
-//! Tests on a GPU what serving promises, with a small model.
+//! GPU self-test: checks with a small model that logits match the CPU's and do not depend on
+//! batching.
 
 use cuda::Gpu;
 
-use crate::sample::{Sample, VOCABULARY};
-use crate::{Backend, Format, Heads, PAGE_TOKENS, Piece};
+use crate::random_model::{RandomModelSpec, VOCAB_SIZE};
+use crate::{Backend, HeadLayout, PAGE_TOKENS, SequenceChunk, WeightFormat};
 
-/// One format of each kind.
-pub const CHECKED: [Format; 5] =
-    [Format::F32, Format::Bf16, Format::Q8_0, Format::Q4_0, Format::Q4_K];
+/// A representative of each family of weight formats.
+pub const CHECKED_FORMATS: [WeightFormat; 5] = [
+    WeightFormat::F32,
+    WeightFormat::Bf16,
+    WeightFormat::Q8_0,
+    WeightFormat::Q4_0,
+    WeightFormat::Q4_K,
+];
 
-/// Computes three texts with weights in this format: alone, in chunks in one batch, and on the
-/// processor. Returns how far the logits are from the processor's, relative to their usual size.
+/// Runs three sequences with weights in `format`: separately on the GPU, chunked in a shared batch,
+/// and on the CPU. Returns the largest difference from the CPU's logits, relative to their RMS.
 ///
 /// # Errors
-/// If the batch changes a bit, or the processor's logits are too far away.
-pub fn check(gpu: Gpu, format: Format) -> Result<f32, String> {
-    let heads = Heads { queries: 4, keys: 2, size: 16 };
-    let sample = Sample { width: format.block().0.max(64), ..Sample::new(format, heads) };
-    compare(gpu, sample, if format.is_quantised() { 40 } else { 140 })
+/// If batched logits are not bit-identical, or the difference from the CPU exceeds the tolerance.
+pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, String> {
+    let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 16 };
+    let sample = RandomModelSpec {
+        width: format.block_layout().0.max(64),
+        ..RandomModelSpec::new(format, heads)
+    };
+    compare_with_cpu(gpu, sample, if format.is_quantised() { 40 } else { 140 })
 }
 
-/// The longest text has `length` tokens, at least 35.
-fn compare(gpu: Gpu, sample: Sample, length: usize) -> Result<f32, String> {
-    let (each, sample) = (length.div_ceil(PAGE_TOKENS), Sample { window: length, ..sample });
-    let text = |seed: usize, length: usize| -> Vec<u32> {
-        let own = |at: usize| if at < PAGE_TOKENS { 0 } else { seed };
-        (0..length).map(|at| ((at * at / 3 + at + own(at)) % VOCABULARY) as u32).collect()
+/// Runs the check. `length` is the token count of the longest sequence, and must be at least 35.
+fn compare_with_cpu(gpu: Gpu, sample: RandomModelSpec, length: usize) -> Result<f32, String> {
+    let pages_per_sequence = length.div_ceil(PAGE_TOKENS);
+    let sample = RandomModelSpec { context_length: length, ..sample };
+    let generate_tokens = |seed: usize, length: usize| -> Vec<u32> {
+        let offset_at = |position: usize| if position < PAGE_TOKENS { 0 } else { seed };
+        (0..length)
+            .map(|position| {
+                ((position * position / 3 + position + offset_at(position)) % VOCAB_SIZE) as u32
+            })
+            .collect()
     };
-    let (texts, adapters) = ([text(0, length), text(1, 19), text(2, 35)], [Some(1), None, Some(1)]);
-    // Scattered, and in falling order. The last text reads the first page of the first one.
-    let mut tables: [Vec<u32>; 3] =
-        [0, 1, 2].map(|text| (0..each as u32).rev().map(|page| 3 * page + text).collect());
-    tables[2][0] = tables[0][0];
-    let piece = |text: usize, position: usize, count: usize| Piece {
-        tokens: &texts[text][position..position + count],
+    let sequences = [generate_tokens(0, length), generate_tokens(1, 19), generate_tokens(2, 35)];
+    let adapters = [Some(1), None, Some(1)];
+
+    // Pages are interleaved and in descending order. The last sequence shares its first page with
+    // the first sequence.
+    let mut page_tables: [Vec<u32>; 3] = [0, 1, 2].map(|sequence| {
+        (0..pages_per_sequence as u32).rev().map(|page| 3 * page + sequence).collect()
+    });
+    page_tables[2][0] = page_tables[0][0];
+
+    let make_chunk = |sequence: usize, position: usize, count: usize| SequenceChunk {
+        tokens: &sequences[sequence][position..position + count],
         position,
-        pages: &tables[text],
-        adapter: adapters[text],
-        logits: count,
+        pages: &page_tables[sequence],
+        adapter: adapters[sequence],
+        logit_rows: count,
     };
-    let alone = |backend: &mut dyn Backend| {
-        backend.reserve(3 * each * backend.page_bytes(), 1);
-        [0, 1, 2].map(|text| backend.step(&[piece(text, 0, texts[text].len())]).to_vec())
+    let run_unbatched = |backend: &mut dyn Backend| {
+        backend.reserve_cache(3 * pages_per_sequence * backend.page_bytes(), 1);
+        [0, 1, 2].map(|sequence| {
+            backend.step(&[make_chunk(sequence, 0, sequences[sequence].len())]).to_vec()
+        })
     };
 
-    let mut backend = sample.model().on_gpu(gpu);
-    let found = alone(&mut *backend);
-    // The processor would round the activations of quantised weights to 8 bits.
-    let expected = alone(&mut *Sample { is_widened: true, ..sample }.model().backend());
-    let apart = distance(&found.concat(), &expected.concat());
-    let limit = if sample.format == Format::F32 { 1e-4 } else { 0.1 };
-    if apart > limit {
+    let mut backend = sample.build().into_gpu_backend(gpu);
+    let gpu_logits = run_unbatched(&mut *backend);
+    // Widen the weights to f32, because with quantised weights the CPU rounds activations to 8
+    // bits.
+    let cpu_logits = run_unbatched(
+        &mut *RandomModelSpec { convert_to_f32: true, ..sample }.build().into_cpu_backend(),
+    );
+    let error = max_relative_error(&gpu_logits.concat(), &cpu_logits.concat());
+    let tolerance = if sample.format == WeightFormat::F32 { 1e-4 } else { 0.1 };
+    if error > tolerance {
         return Err(format!(
-            "the logits differ from the processor's by {apart:.1e}, expected at most {limit:.0e}"
+            "the logits differ from the processor's by {error:.1e}, expected at most {tolerance:.0e}"
         ));
     }
 
-    backend.reserve(3 * each * backend.page_bytes(), 1);
-    let (mut read, mut step) = ([0, 0, PAGE_TOKENS], 0);
-    while read.iter().zip(&texts).any(|(read, text)| *read < text.len()) {
-        let (mut pieces, mut wanted) = (Vec::new(), Vec::<f32>::new());
-        for (text, read) in read.iter_mut().enumerate() {
-            let count = [21, 1, 5, 2, length / 2][(step + text) % 5].min(texts[text].len() - *read);
-            let logits = count.min(3);
-            pieces.extend((count > 0).then(|| Piece { logits, ..piece(text, *read, count) }));
-            *read += count;
-            wanted.extend(&found[text][(*read - logits) * VOCABULARY..*read * VOCABULARY]);
+    backend.reserve_cache(3 * pages_per_sequence * backend.page_bytes(), 1);
+    let mut positions = [0, 0, PAGE_TOKENS];
+    let mut step = 0;
+    while positions.iter().zip(&sequences).any(|(position, sequence)| *position < sequence.len()) {
+        let mut chunks = Vec::new();
+        let mut expected_logits = Vec::<f32>::new();
+        for (sequence, position) in positions.iter_mut().enumerate() {
+            let count = [21, 1, 5, 2, length / 2][(step + sequence) % 5]
+                .min(sequences[sequence].len() - *position);
+            let logit_rows = count.min(3);
+            chunks.extend(
+                (count > 0).then(|| SequenceChunk {
+                    logit_rows,
+                    ..make_chunk(sequence, *position, count)
+                }),
+            );
+            *position += count;
+            expected_logits.extend(
+                &gpu_logits[sequence]
+                    [(*position - logit_rows) * VOCAB_SIZE..*position * VOCAB_SIZE],
+            );
         }
-        if *backend.step(&pieces) != *wanted {
+
+        if *backend.step(&chunks) != *expected_logits {
             return Err("a text has other logits in a batch than alone".into());
         }
         step += 1;
     }
-    Ok(apart)
+    Ok(error)
 }
 
-/// The largest difference, relative to the root of the mean square of `expected`. NaN is infinitely far.
-pub(super) fn distance(found: &[f32], expected: &[f32]) -> f32 {
-    let usual = (expected.iter().map(|x| x * x).sum::<f32>() / expected.len() as f32).sqrt();
-    let apart = found.iter().zip(expected).map(|(a, b)| (a - b).abs() / usual);
-    apart.map(|apart| if apart.is_nan() { f32::INFINITY } else { apart }).fold(0.0, f32::max)
+/// Returns the largest difference relative to the RMS of `expected`. NaN counts as infinity.
+pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
+    let rms = (expected.iter().map(|x| x * x).sum::<f32>() / expected.len() as f32).sqrt();
+    let errors = actual.iter().zip(expected).map(|(a, b)| (a - b).abs() / rms);
+    errors.map(|error| if error.is_nan() { f32::INFINITY } else { error }).fold(0.0, f32::max)
 }
 
 #[cfg(test)]
@@ -87,33 +123,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_format_has_the_logits_of_the_processor_and_the_same_bits_in_a_batch() {
-        let gpu = cuda::testing::gpu();
-        for format in Format::ALL {
-            assert_eq!(check(gpu, format).err(), None, "{format}");
+    fn every_format_matches_the_cpu_and_is_batch_invariant() {
+        let gpu = cuda::testing::mock_gpu();
+        for format in WeightFormat::ALL {
+            assert_eq!(check_format(gpu, format).err(), None, "{format}");
         }
-        assert_eq!(gpu.refused(), []);
+        assert_eq!(gpu.rejected_kernels(), []);
     }
 
     #[test]
-    fn so_has_every_family_and_shape() {
-        let gpu = cuda::testing::gpu();
-        for (format, [queries, keys, size], width, is_gpt) in [
-            (Format::F32, [2, 2, 6], 13, true),
-            (Format::F32, [7, 1, 40], 30, false),
-            (Format::F32, [1, 1, 136], 16, false),
-            (Format::Bf16, [3, 1, 10], 42, false),
-            (Format::Bf16, [2, 2, 16], 32, true),
+    fn every_architecture_and_shape_matches_the_cpu() {
+        let gpu = cuda::testing::mock_gpu();
+        for (format, [query_heads, kv_heads, head_dim], width, is_gpt) in [
+            (WeightFormat::F32, [2, 2, 6], 13, true),
+            (WeightFormat::F32, [7, 1, 40], 30, false),
+            (WeightFormat::F32, [1, 1, 136], 16, false),
+            (WeightFormat::Bf16, [3, 1, 10], 42, false),
+            (WeightFormat::Bf16, [2, 2, 16], 32, true),
         ] {
-            let heads = Heads { queries, keys, size };
-            let sample = Sample { width, is_gpt, ..Sample::new(format, heads) };
-            assert_eq!(compare(gpu, sample, 37).err(), None, "{sample:?}");
+            let heads = HeadLayout { query_heads, kv_heads, head_dim };
+            let sample = RandomModelSpec { width, is_gpt, ..RandomModelSpec::new(format, heads) };
+            assert_eq!(compare_with_cpu(gpu, sample, 37).err(), None, "{sample:?}");
         }
     }
 
     #[test]
-    fn so_has_a_text_with_more_spans_than_shares() {
-        let sample = Sample::new(Format::F32, Heads { queries: 1, keys: 1, size: 8 });
-        compare(cuda::testing::gpu(), Sample { width: 16, ..sample }, 2200).unwrap();
+    fn sequence_with_more_key_spans_than_splits_matches_the_cpu() {
+        let sample = RandomModelSpec::new(
+            WeightFormat::F32,
+            HeadLayout { query_heads: 1, kv_heads: 1, head_dim: 8 },
+        );
+        compare_with_cpu(cuda::testing::mock_gpu(), RandomModelSpec { width: 16, ..sample }, 2200)
+            .unwrap();
     }
 }

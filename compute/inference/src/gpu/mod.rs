@@ -1,15 +1,16 @@
-//! Runs a model on a GPU. The weights keep their format, and the embeddings stay on the host.
+//! Runs a model on a GPU. Weights stay in their stored format, and embeddings stay on the host.
 //!
-//! The products are our own, because cuBLAS chooses the order of its sums by the number of rows.
+//! Matrix multiplication uses custom kernels, because cuBLAS's summation order depends on the
+//! number of rows.
 
 mod check;
 mod network;
 mod plan;
 mod product;
 
-pub use check::{CHECKED, check};
+pub use check::{CHECKED_FORMATS, check_format};
 
-/// All files of kernels.
+/// Returns all kernel source files.
 pub fn sources() -> impl Iterator<Item = &'static cuda::Source> {
     network::SOURCES.iter().chain(&product::SOURCES)
 }

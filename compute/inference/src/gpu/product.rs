@@ -1,13 +1,13 @@
-//! Matrices on a GPU, in the format in which they are stored, and their products.
+//! GPU matrix multiplication with weights in their stored format.
 
 use std::ops::Range;
 
 use cuda::{Buffer, Gpu, Grid, Source};
 use half::bf16;
 
-use super::check::distance;
-use crate::sample::Random;
-use crate::{Format, Matrix};
+use super::check::max_relative_error;
+use crate::random_model::DeterministicRng;
+use crate::{Matrix, WeightFormat};
 
 macro_rules! sources {
     ($($format:ident),*) => {
@@ -21,142 +21,176 @@ macro_rules! sources {
     };
 }
 
-/// In the order of [`Format`]. A model compiles only those that it needs.
+/// Kernel sources, indexed by [`WeightFormat`]. A model compiles only the formats it uses.
 pub(super) static SOURCES: [Source; 11] =
     sources!(F32, F16, Bf16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K);
 
-/// A kernel, and the outputs and rows of one of its blocks.
-type Kernel = (&'static str, usize, usize);
-const PLAIN: Kernel = ("serve_product", 16, 8);
-/// These two use tensor cores, and give the same bits.
-const FEW: Kernel = ("serve_product_few", 16, 16);
-const MANY: Kernel = ("serve_product_many", 32, 48);
+/// A kernel's name, outputs per thread block, and rows per thread block.
+type MatmulKernel = (&'static str, usize, usize);
+const GENERIC_KERNEL: MatmulKernel = ("serve_product", 16, 8);
+/// This kernel and the next use tensor cores, and their results are bit-identical.
+const SMALL_BATCH_KERNEL: MatmulKernel = ("serve_product_few", 16, 16);
+const LARGE_BATCH_KERNEL: MatmulKernel = ("serve_product_many", 32, 48);
 
 /// Rows of activations.
-pub(super) struct Rows {
-    pub(super) exact: Buffer,
-    /// The same for tensor cores.
-    pub(super) rounded: Option<Buffer<bf16>>,
+pub(super) struct ActivationRows {
+    pub(super) f32_values: Buffer,
+    /// A rounded copy for the tensor core kernels.
+    pub(super) bf16_values: Option<Buffer<bf16>>,
     pub(super) count: usize,
 }
 
-impl Rows {
-    /// Some of them, if each has `width` numbers.
-    pub(super) fn part(&self, rows: &Range<usize>, width: usize) -> Self {
-        let numbers = || rows.start * width..rows.end * width;
-        let rounded = self.rounded.as_ref().map(|all| all.view(numbers()));
-        Self { exact: self.exact.view(numbers()), rounded, count: rows.len() }
+impl ActivationRows {
+    /// Returns a view of `rows`, given `width` elements per row.
+    pub(super) fn slice_rows(&self, rows: &Range<usize>, width: usize) -> Self {
+        let element_range = || rows.start * width..rows.end * width;
+        let bf16_values = self.bf16_values.as_ref().map(|buffer| buffer.view(element_range()));
+        Self { f32_values: self.f32_values.view(element_range()), bf16_values, count: rows.len() }
     }
 }
 
-/// Where a product goes: `factor · product + bias` is written or added to the first columns of `out`.
-pub(super) struct Target<'a> {
+/// The destination of a matmul: `factor · product + bias` is written or added to the first columns
+/// of `out`.
+pub(super) struct MatmulOutput<'a> {
     pub(super) out: &'a Buffer,
     /// The length of a row of `out`.
     pub(super) stride: usize,
     pub(super) bias: Option<&'a Buffer>,
     pub(super) factor: f32,
-    pub(super) adds: bool,
+    pub(super) accumulate: bool,
 }
 
-impl<'a> Target<'a> {
-    /// Only the product.
-    pub(super) fn plain(out: &'a Buffer, stride: usize) -> Self {
-        Self { out, stride, bias: None, factor: 1.0, adds: false }
+impl<'a> MatmulOutput<'a> {
+    /// Overwrites `out` with the product, without bias or scaling.
+    pub(super) fn overwrite(out: &'a Buffer, stride: usize) -> Self {
+        Self { out, stride, bias: None, factor: 1.0, accumulate: false }
     }
 }
 
-/// Matrices whose outputs lie side by side.
-pub(super) struct Weights {
+/// Weight matrices concatenated along the output dimension.
+pub(super) struct GpuWeights {
     pub(super) inputs: usize,
     pub(super) outputs: usize,
-    parts: Vec<Part>,
+    segments: Vec<WeightSegment>,
 }
 
-/// What one launch multiplies with.
-struct Part {
-    format: Format,
+/// The weights for a single kernel launch.
+struct WeightSegment {
+    format: WeightFormat,
     columns: Range<usize>,
     panels: Buffer<u8>,
     uses_tensor_cores: bool,
 }
 
-impl Weights {
+impl GpuWeights {
     pub(super) fn upload(gpu: Gpu, matrices: &[Matrix]) -> Self {
-        let mut weights = Self::plain(gpu, matrices);
-        for Part { format, uses_tensor_cores, .. } in &mut weights.parts {
+        let mut weights = Self::upload_without_tensor_cores(gpu, matrices);
+        for WeightSegment { format, uses_tensor_cores, .. } in &mut weights.segments {
             *uses_tensor_cores = gpu.properties().architecture >= 80
-                && *format != Format::F32
+                && *format != WeightFormat::F32
                 && weights.inputs.is_multiple_of(32)
-                && gpu.trusts(SOURCES[*format as usize].name, || compare(gpu, *format));
+                && gpu.validate_kernel(SOURCES[*format as usize].name, || {
+                    verify_tensor_core_kernels(gpu, *format)
+                });
         }
         weights
     }
 
-    fn plain(gpu: Gpu, matrices: &[Matrix]) -> Self {
-        let joins = |a: &Matrix, b: &Matrix| {
-            a.format() == b.format() && a.outputs().is_multiple_of(Matrix::PANEL)
+    fn upload_without_tensor_cores(gpu: Gpu, matrices: &[Matrix]) -> Self {
+        let can_concatenate = |a: &Matrix, b: &Matrix| {
+            a.format() == b.format() && a.outputs().is_multiple_of(Matrix::PANEL_WIDTH)
         };
-        let (mut parts, mut outputs) = (Vec::new(), 0);
-        for run in matrices.chunk_by(joins) {
-            let (format, first, mut at) = (run[0].format(), outputs, 0);
+
+        let mut segments = Vec::new();
+        let mut outputs = 0;
+        for group in matrices.chunk_by(can_concatenate) {
+            let format = group[0].format();
+            let first_column = outputs;
+            let mut offset = 0;
             gpu.load(&SOURCES[format as usize]).unwrap_or_else(|error| error.raise());
-            let panels = gpu.unwritten::<u8>(run.iter().map(|it| it.panels().len()).sum());
-            for matrix in run {
+            let panels = gpu.alloc_uninit::<u8>(group.iter().map(|it| it.panels().len()).sum());
+            for matrix in group {
                 let bytes = matrix.panels();
-                panels.view(at..at + bytes.len()).write(bytes);
-                bytes.release();
-                (at, outputs) = (at + bytes.len(), outputs + matrix.outputs());
+                panels.view(offset..offset + bytes.len()).write(bytes);
+                bytes.release_pages();
+                offset += bytes.len();
+                outputs += matrix.outputs();
             }
-            parts.push(Part { format, columns: first..outputs, panels, uses_tensor_cores: false });
+            segments.push(WeightSegment {
+                format,
+                columns: first_column..outputs,
+                panels,
+                uses_tensor_cores: false,
+            });
         }
-        Self { inputs: matrices[0].inputs(), outputs, parts }
+
+        Self { inputs: matrices[0].inputs(), outputs, segments }
     }
 
-    pub(super) fn multiply(&self, rows: &Rows, target: &Target<'_>) {
-        for part in &self.parts {
+    pub(super) fn multiply(&self, rows: &ActivationRows, target: &MatmulOutput<'_>) {
+        for segment in &self.segments {
             let kernel = match rows.count {
-                _ if !part.uses_tensor_cores || rows.rounded.is_none() => PLAIN,
-                count if count <= FEW.2 => FEW,
-                _ => MANY,
+                _ if !segment.uses_tensor_cores || rows.bf16_values.is_none() => GENERIC_KERNEL,
+                count if count <= SMALL_BATCH_KERNEL.2 => SMALL_BATCH_KERNEL,
+                _ => LARGE_BATCH_KERNEL,
             };
-            self.launch(kernel, part, rows, target);
+            self.launch(kernel, segment, rows, target);
         }
     }
 
     #[rustfmt::skip]
-    fn launch(&self, kernel: Kernel, part: &Part, rows: &Rows, target: &Target<'_>) {
-        let ((name, width, height), Part { format, columns, panels, .. }) = (kernel, part);
-        let Target { out, stride, bias, factor, adds } = target;
+    fn launch(&self, kernel: MatmulKernel, segment: &WeightSegment, rows: &ActivationRows, target: &MatmulOutput<'_>) {
+        let (name, width, height) = kernel;
+        let WeightSegment { format, columns, panels, .. } = segment;
+        let MatmulOutput { out, stride, bias, factor, accumulate } = target;
         let grid = Grid::new(columns.len().div_ceil(width) * rows.count.div_ceil(height), 256);
-        let (out, bias) = (out.view(columns.start..out.len()), bias.map(|all| all.view(columns.clone())));
+        let out = out.view(columns.start..out.len());
+        let bias = bias.map(|buffer| buffer.view(columns.clone()));
         out.gpu().launch(&SOURCES[*format as usize], name, grid, &[
-            &out, if kernel == PLAIN { &rows.exact } else { &rows.rounded }, panels, &bias,
-            &rows.count, &self.inputs, &columns.len(), stride, factor, adds,
+            &out, if kernel == GENERIC_KERNEL { &rows.f32_values } else { &rows.bf16_values }, panels, &bias,
+            &rows.count, &self.inputs, &columns.len(), stride, factor, accumulate,
         ]);
     }
 }
 
-/// Whether the kernels for tensor cores agree with the plain one, and with each other.
-fn compare(gpu: Gpu, format: Format) -> Result<(), String> {
-    // More inputs than a block's ring holds. No size fills its blocks.
-    let (outputs, inputs, count) = (40, 2304 + format.block().0.max(32), 70);
-    let mut random = Random::default();
-    let weights = Weights::plain(gpu, &[random.matrix(format, outputs, inputs)]);
-    let rounded: Vec<bf16> =
-        random.values(count * inputs).into_iter().map(bf16::from_f32).collect();
-    let exact: Vec<f32> = rounded.iter().map(|x| x.to_f32()).collect();
-    let rows = Rows { exact: gpu.upload(&exact), rounded: Some(gpu.upload(&rounded)), count };
-    let [plain, many, few] = [(PLAIN, count), (MANY, count), (FEW, 11)].map(|(kernel, count)| {
-        let (out, rows) = (gpu.zeros(count * outputs), rows.part(&(0..count), inputs));
-        weights.launch(kernel, &weights.parts[0], &rows, &Target::plain(&out, outputs));
-        out.read()
-    });
+/// Checks that the tensor core kernels agree with the generic kernel and with each other.
+fn verify_tensor_core_kernels(gpu: Gpu, format: WeightFormat) -> Result<(), String> {
+    // Use more inputs than fit in a thread block's ring buffer, and sizes that all leave a partial
+    // block.
+    let (outputs, inputs, count) = (40, 2304 + format.block_layout().0.max(32), 70);
+    let mut rng = DeterministicRng::default();
+    let weights =
+        GpuWeights::upload_without_tensor_cores(gpu, &[rng.next_matrix(format, outputs, inputs)]);
+    let bf16_values: Vec<bf16> =
+        rng.next_floats(count * inputs).into_iter().map(bf16::from_f32).collect();
+    let f32_values: Vec<f32> = bf16_values.iter().map(|x| x.to_f32()).collect();
+    let rows = ActivationRows {
+        f32_values: gpu.upload(&f32_values),
+        bf16_values: Some(gpu.upload(&bf16_values)),
+        count,
+    };
+
+    let [reference, large_batch, small_batch] =
+        [(GENERIC_KERNEL, count), (LARGE_BATCH_KERNEL, count), (SMALL_BATCH_KERNEL, 11)].map(
+            |(kernel, count)| {
+                let out = gpu.zeros(count * outputs);
+                let rows = rows.slice_rows(&(0..count), inputs);
+                weights.launch(
+                    kernel,
+                    &weights.segments[0],
+                    &rows,
+                    &MatmulOutput::overwrite(&out, outputs),
+                );
+                out.read()
+            },
+        );
+
     // Only quantised weights are rounded.
-    let (apart, limit) = (distance(&many, &plain), if format.is_quantised() { 2e-2 } else { 1e-3 });
-    if apart > limit {
-        Err(format!("by {apart:.1e}, expected at most {limit:.0e}"))
-    } else if !many.starts_with(&few) {
+    let error = max_relative_error(&large_batch, &reference);
+    let tolerance = if format.is_quantised() { 2e-2 } else { 1e-3 };
+    if error > tolerance {
+        Err(format!("by {error:.1e}, expected at most {tolerance:.0e}"))
+    } else if !large_batch.starts_with(&small_batch) {
         Err("its results depend on the number of rows".into())
     } else {
         Ok(())

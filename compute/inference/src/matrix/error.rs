@@ -1,6 +1,6 @@
 //! The errors of weight matrices.
 
-use crate::format::{EncodeError, Format};
+use crate::format::{EncodeError, WeightFormat};
 
 /// A weight matrix cannot be built or converted.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -9,7 +9,7 @@ pub enum MatrixError {
     #[error("{format} needs rows of a multiple of {block_size} numbers, found {inputs}")]
     PartialBlock {
         /// The matrix's format.
-        format: Format,
+        format: WeightFormat,
         /// The number of weights in a block.
         block_size: usize,
         /// The length of a row.
@@ -25,7 +25,7 @@ pub enum MatrixError {
     #[error("a matrix of shape {shape:?} in {format} has {expected} bytes, found {found}")]
     LengthMismatch {
         /// The matrix's format.
-        format: Format,
+        format: WeightFormat,
         /// The numbers of outputs and inputs.
         shape: [usize; 2],
         /// The required number of bytes.

@@ -1,66 +1,81 @@
-//! The kernel for weights in f32, f16 and bf16: `sum = weight · value + sum`, rounded once, input by input.
+//! The matmul kernel for f32, f16 and bf16 weights: one fused multiply-add per input, in order.
+//! Weights come in *panels* of 16 outputs, one per SIMD lane.
 
 #![expect(clippy::needless_range_loop, reason = "loops of constant length become registers")]
 
-use super::lanes::{Lanes, Sums};
-use crate::Format;
+use super::lanes::{PanelSums, SimdLanes};
+use crate::WeightFormat;
 
-/// The inputs of a [`Run`]. Their weights stay in the L1 cache while all rows use them.
-pub(super) const RUN: usize = 128;
+/// Inputs per [`RowSegment`], chosen so that their weights stay in the L1 cache while all rows use
+/// them.
+pub(super) const SEGMENT_LEN: usize = 128;
 
-/// The most panels and rows of [`side_by_side`].
-const STREAMS: usize = 4;
-const FEW: usize = 2;
+/// Limits on the panels and rows that [`multiply_streamed`] handles at once.
+const MAX_STREAMS: usize = 4;
+const MAX_STREAMED_ROWS: usize = 2;
 
 /// Consecutive activations of one row.
-pub(super) type Run = [f32; RUN];
+pub(super) type RowSegment = [f32; SEGMENT_LEN];
 
-/// Adds the product of a part of a panel to the sums of some rows. `runs` has the first run of each
-/// row, then the second of each, and so on.
-pub(super) fn add<L: Lanes>(
+/// Multiplies a slice of a panel with some rows and adds the result to `sums`. `segments` holds the
+/// first segment of every row, then the second of every row, and so on.
+pub(super) fn accumulate<L: SimdLanes>(
     lanes: L,
-    format: Format,
+    format: WeightFormat,
     weights: &[u8],
-    runs: &[Run],
-    sums: &mut [Sums],
+    segments: &[RowSegment],
+    sums: &mut [PanelSums],
 ) {
     match format {
-        Format::F32 => add_as::<L, 64, false>(lanes, weights, runs, sums),
-        Format::F16 => add_as::<L, 32, false>(lanes, weights, runs, sums),
-        _ => add_as::<L, 32, true>(lanes, weights, runs, sums),
+        WeightFormat::F32 => accumulate_format::<L, 64, false>(lanes, weights, segments, sums),
+        WeightFormat::F16 => accumulate_format::<L, 32, false>(lanes, weights, segments, sums),
+        _ => accumulate_format::<L, 32, true>(lanes, weights, segments, sums),
     }
 }
 
-/// The weights of an input have `SIZE` bytes.
-fn add_as<L: Lanes, const SIZE: usize, const BF16: bool>(
+/// Implements `accumulate` for one weight format.
+fn accumulate_format<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>(
     lanes: L,
     weights: &[u8],
-    runs: &[Run],
-    sums: &mut [Sums],
+    segments: &[RowSegment],
+    sums: &mut [PanelSums],
 ) {
     let rows = sums.len();
-    // All tiles share the prefetching of the next weights, so that memory is busy all the time.
-    let pace = SIZE.div_ceil(rows.div_ceil(L::ROWS));
-    lanes.enable(
+    // Spread the prefetching of the next weights over all tiles, to keep the memory bus busy.
+    let prefetch_stride = BYTES_PER_INPUT.div_ceil(rows.div_ceil(L::ROWS));
+
+    lanes.with_target_features(
         #[inline(always)]
         || {
-            for (weights, runs) in weights.as_chunks::<SIZE>().0.chunks(RUN).zip(runs.chunks(rows))
+            for (weights, segments) in weights
+                .as_chunks::<BYTES_PER_INPUT>()
+                .0
+                .chunks(SEGMENT_LEN)
+                .zip(segments.chunks(rows))
             {
-                let ahead = weights.as_ptr().cast::<u8>().wrapping_add(RUN * SIZE);
-                let mut tiles = Tiles::<L, SIZE, BF16> { lanes, weights, ahead, pace };
+                let prefetch_address =
+                    weights.as_ptr().cast::<u8>().wrapping_add(SEGMENT_LEN * BYTES_PER_INPUT);
+                let mut kernel = TileKernel::<L, BYTES_PER_INPUT, BF16> {
+                    lanes,
+                    weights,
+                    prefetch_address,
+                    prefetch_stride,
+                };
                 let mut row = 0;
                 while row < rows {
-                    let (runs, sums) = (&runs[row..], &mut sums[row..]);
+                    let segments = &segments[row..];
+                    let sums = &mut sums[row..];
                     row += match rows - row {
-                        12.. if L::ROWS == 12 => tiles.add::<12>(runs, sums),
-                        8.. if L::ROWS == 12 => tiles.add::<8>(runs, sums),
-                        1 => tiles.add::<1>(runs, sums),
-                        2 => tiles.add::<2>(runs, sums),
-                        3 => tiles.add::<3>(runs, sums),
-                        // Fewer than four rows wait for the latency of their sums.
-                        4 | 7 | 8 => tiles.add::<4>(runs, sums),
-                        5 | 9 => tiles.add::<5>(runs, sums),
-                        _ => tiles.add::<6>(runs, sums),
+                        12.. if L::ROWS == 12 => kernel.accumulate::<12>(segments, sums),
+                        8.. if L::ROWS == 12 => kernel.accumulate::<8>(segments, sums),
+                        1 => kernel.accumulate::<1>(segments, sums),
+                        2 => kernel.accumulate::<2>(segments, sums),
+                        3 => kernel.accumulate::<3>(segments, sums),
+                        // Avoid leaving a tile of fewer than four rows, which would be
+                        // latency-bound.
+                        4 | 7 | 8 => kernel.accumulate::<4>(segments, sums),
+                        5 | 9 => kernel.accumulate::<5>(segments, sums),
+                        _ => kernel.accumulate::<6>(segments, sums),
                     };
                 }
             }
@@ -68,37 +83,47 @@ fn add_as<L: Lanes, const SIZE: usize, const BF16: bool>(
     );
 }
 
-/// The weights of one run.
-struct Tiles<'a, L, const SIZE: usize, const BF16: bool> {
+/// Multiplies one segment's weights with tiles of rows.
+struct TileKernel<'a, L, const BYTES_PER_INPUT: usize, const BF16: bool> {
     lanes: L,
-    weights: &'a [[u8; SIZE]],
-    /// The address to prefetch, and the bytes that it advances with each input.
-    ahead: *const u8,
-    pace: usize,
+    weights: &'a [[u8; BYTES_PER_INPUT]],
+    /// The next address to prefetch. Advances by `prefetch_stride` bytes per input.
+    prefetch_address: *const u8,
+    prefetch_stride: usize,
 }
 
-impl<L: Lanes, const SIZE: usize, const BF16: bool> Tiles<'_, L, SIZE, BF16> {
+impl<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>
+    TileKernel<'_, L, BYTES_PER_INPUT, BF16>
+{
     /// Computes the first `ROWS` rows in registers, and returns that number.
     #[inline(always)]
-    fn add<const ROWS: usize>(&mut self, runs: &[Run], sums: &mut [Sums]) -> usize {
-        let (lanes, runs, sums) = (self.lanes, &runs[..ROWS], &mut sums[..ROWS]);
+    fn accumulate<const ROWS: usize>(
+        &mut self,
+        segments: &[RowSegment],
+        sums: &mut [PanelSums],
+    ) -> usize {
+        let lanes = self.lanes;
+        let segments = &segments[..ROWS];
+        let sums = &mut sums[..ROWS];
         let mut tile = [[lanes.splat(0.0); 2]; ROWS];
         for row in 0..ROWS {
             for part in 0..L::PARTS {
                 tile[row][part] = lanes.load(&sums[row].0, part);
             }
         }
-        for (input, bytes) in (0..RUN).zip(self.weights) {
-            lanes.prefetch(self.ahead);
-            self.ahead = self.ahead.wrapping_add(self.pace);
-            let weights = load::<L, SIZE, BF16>(lanes, bytes);
+
+        for (input, bytes) in (0..SEGMENT_LEN).zip(self.weights) {
+            lanes.prefetch(self.prefetch_address);
+            self.prefetch_address = self.prefetch_address.wrapping_add(self.prefetch_stride);
+            let weights = load_weights::<L, BYTES_PER_INPUT, BF16>(lanes, bytes);
             for row in 0..ROWS {
-                let value = lanes.splat(runs[row][input]);
+                let value = lanes.splat(segments[row][input]);
                 for part in 0..L::PARTS {
                     tile[row][part] = lanes.mul_add(weights[part], value, tile[row][part]);
                 }
             }
         }
+
         for row in 0..ROWS {
             for part in 0..L::PARTS {
                 lanes.store(tile[row][part], &mut sums[row].0, part);
@@ -109,71 +134,87 @@ impl<L: Lanes, const SIZE: usize, const BF16: bool> Tiles<'_, L, SIZE, BF16> {
 }
 
 #[inline(always)]
-fn load<L: Lanes, const SIZE: usize, const BF16: bool>(
+fn load_weights<L: SimdLanes, const BYTES_PER_INPUT: usize, const BF16: bool>(
     lanes: L,
-    bytes: &[u8; SIZE],
+    bytes: &[u8; BYTES_PER_INPUT],
 ) -> [L::Floats; 2] {
     let mut weights = [lanes.splat(0.0); 2];
     for part in 0..L::PARTS {
-        weights[part] = match (SIZE, BF16) {
-            (64, _) => lanes.f32s(bytes, part),
-            (_, false) => lanes.f16s(bytes, part),
-            (_, true) => lanes.bf16s(bytes, part),
+        weights[part] = match (BYTES_PER_INPUT, BF16) {
+            (64, _) => lanes.load_f32(bytes, part),
+            (_, false) => lanes.load_f16(bytes, part),
+            (_, true) => lanes.load_bf16(bytes, part),
         };
     }
     weights
 }
 
-/// The panels that are read side by side for so many rows: as many as the registers allow. With few
-/// rows, memory is the limit, and a core reads four streams half again as fast as one.
-pub(super) const fn streams(rows: usize) -> usize {
-    if rows <= FEW { STREAMS + 1 - rows } else { 1 }
+/// Returns how many panels to read concurrently for `rows` rows: as many as the registers allow.
+/// Small batches are memory-bound, and a core reads four streams 1.5 times as fast as one.
+pub(super) const fn stream_count(rows: usize) -> usize {
+    if rows <= MAX_STREAMED_ROWS { MAX_STREAMS + 1 - rows } else { 1 }
 }
 
-/// The products of whole panels with a few rows. Only the first [`streams`] panels count.
-pub(super) fn side_by_side<L: Lanes>(
+/// Multiplies several whole panels with a few rows. Uses only the first [`stream_count`] panels.
+pub(super) fn multiply_streamed<L: SimdLanes>(
     lanes: L,
-    format: Format,
-    panels: [&[u8]; STREAMS],
-    runs: &[Run],
+    format: WeightFormat,
+    panels: [&[u8]; MAX_STREAMS],
+    segments: &[RowSegment],
     rows: usize,
-) -> [[Sums; FEW]; STREAMS] {
-    macro_rules! of_rows {
-        ($size:literal, $bf16:literal) => {
-            match rows {
-                1 => side_by_side_as::<L, $size, $bf16, 1>(lanes, panels, runs),
-                _ => side_by_side_as::<L, $size, $bf16, FEW>(lanes, panels, runs),
-            }
-        };
-    }
-    match format {
-        Format::F32 => of_rows!(64, false),
-        Format::F16 => of_rows!(32, false),
-        _ => of_rows!(32, true),
+) -> [[PanelSums; MAX_STREAMED_ROWS]; MAX_STREAMS] {
+    match (format, rows) {
+        (WeightFormat::F32, 1) => {
+            multiply_streamed_format::<L, 64, false, 1>(lanes, panels, segments)
+        }
+        (WeightFormat::F32, _) => {
+            multiply_streamed_format::<L, 64, false, MAX_STREAMED_ROWS>(lanes, panels, segments)
+        }
+        (WeightFormat::F16, 1) => {
+            multiply_streamed_format::<L, 32, false, 1>(lanes, panels, segments)
+        }
+        (WeightFormat::F16, _) => {
+            multiply_streamed_format::<L, 32, false, MAX_STREAMED_ROWS>(lanes, panels, segments)
+        }
+        (_, 1) => multiply_streamed_format::<L, 32, true, 1>(lanes, panels, segments),
+        _ => multiply_streamed_format::<L, 32, true, MAX_STREAMED_ROWS>(lanes, panels, segments),
     }
 }
 
-fn side_by_side_as<L: Lanes, const SIZE: usize, const BF16: bool, const ROWS: usize>(
+fn multiply_streamed_format<
+    L: SimdLanes,
+    const BYTES_PER_INPUT: usize,
+    const BF16: bool,
+    const ROWS: usize,
+>(
     lanes: L,
-    panels: [&[u8]; STREAMS],
-    runs: &[Run],
-) -> [[Sums; FEW]; STREAMS] {
-    let inputs = panels[0].len() / SIZE;
-    lanes.enable(
+    panels: [&[u8]; MAX_STREAMS],
+    segments: &[RowSegment],
+) -> [[PanelSums; MAX_STREAMED_ROWS]; MAX_STREAMS] {
+    let inputs = panels[0].len() / BYTES_PER_INPUT;
+    lanes.with_target_features(
         #[inline(always)]
         || {
-            let mut tile = [[[lanes.splat(0.0); 2]; ROWS]; STREAMS];
-            for (first, runs) in (0..inputs).step_by(RUN).zip(runs.as_chunks::<ROWS>().0) {
-                let (length, mut parts) = (RUN.min(inputs - first), [&[][..]; STREAMS]);
-                for stream in 0..streams(ROWS) {
-                    parts[stream] = &panels[stream].as_chunks::<SIZE>().0[first..][..length];
+            let mut tile = [[[lanes.splat(0.0); 2]; ROWS]; MAX_STREAMS];
+            for (first_input, segments) in
+                (0..inputs).step_by(SEGMENT_LEN).zip(segments.as_chunks::<ROWS>().0)
+            {
+                let length = SEGMENT_LEN.min(inputs - first_input);
+                let mut stream_weights = [&[][..]; MAX_STREAMS];
+                for stream in 0..stream_count(ROWS) {
+                    stream_weights[stream] =
+                        &panels[stream].as_chunks::<BYTES_PER_INPUT>().0[first_input..][..length];
                 }
+
                 for input in 0..length {
-                    for stream in 0..streams(ROWS) {
-                        let weights = load::<L, SIZE, BF16>(lanes, &parts[stream][input]);
+                    for stream in 0..stream_count(ROWS) {
+                        let weights = load_weights::<L, BYTES_PER_INPUT, BF16>(
+                            lanes,
+                            &stream_weights[stream][input],
+                        );
                         for row in 0..ROWS {
-                            let (value, sums) =
-                                (lanes.splat(runs[row][input]), &mut tile[stream][row]);
+                            let value = lanes.splat(segments[row][input]);
+                            let sums = &mut tile[stream][row];
                             for part in 0..L::PARTS {
                                 sums[part] = lanes.mul_add(weights[part], value, sums[part]);
                             }
@@ -181,8 +222,9 @@ fn side_by_side_as<L: Lanes, const SIZE: usize, const BF16: bool, const ROWS: us
                     }
                 }
             }
-            let mut sums = [[Sums::default(); FEW]; STREAMS];
-            for stream in 0..streams(ROWS) {
+
+            let mut sums = [[PanelSums::default(); MAX_STREAMED_ROWS]; MAX_STREAMS];
+            for stream in 0..stream_count(ROWS) {
                 for row in 0..ROWS {
                     for part in 0..L::PARTS {
                         lanes.store(tile[stream][row][part], &mut sums[stream][row].0, part);

@@ -1,44 +1,46 @@
-//! The vector operations that the kernels are written in, and the choice of an instruction set.
+//! The SIMD operations that the CPU kernels use, and runtime selection of an instruction set.
 //!
-//! Every operation is exact or correctly rounded, so all instruction sets give the same bits.
+//! Every operation is exact or correctly rounded, so all instruction sets give bit-identical
+//! results. A *panel* is a group of 16 matrix outputs, one per lane.
 
 use std::array::from_fn;
 use std::sync::OnceLock;
 
 use half::f16;
 
-use super::PANEL;
+use super::PANEL_WIDTH;
 #[cfg(target_arch = "x86_64")]
 use super::x86::{Avx2, Avx512, Vnni};
 
-/// One number for each output of a panel.
+/// An accumulator for each output of a panel.
 #[derive(Clone, Copy, Default)]
 #[repr(align(64))]
-pub(super) struct Sums(pub(super) [f32; PANEL]);
+pub(super) struct PanelSums(pub(super) [f32; PANEL_WIDTH]);
 
-/// An instruction set. A value proves that the processor has it.
+/// The SIMD operations of an instruction set. Holding a value proves that the CPU supports it.
 ///
-/// Code that uses it must be inlined into [`Self::enable`], so it has no closures but that one.
-pub(crate) trait Lanes: Copy {
-    /// The vectors that the outputs of a panel take. Operations that load one are told which `part`.
+/// Code that uses these operations must be inlined into [`Self::with_target_features`], so it must
+/// not contain further closures.
+pub(crate) trait SimdLanes: Copy {
+    /// Number of vectors needed for a panel's outputs. Loads and stores select one with `part`.
     const PARTS: usize;
-    /// The rows whose sums fit into the registers: 6 or 12.
+    /// Number of rows whose accumulators fit in registers: 6 or 12.
     const ROWS: usize;
     type Floats: Copy;
-    /// 32 bits in each lane.
+    /// A vector of 32-bit integers.
     type Words: Copy;
 
-    /// Calls a function that is compiled for this instruction set.
-    fn enable<R>(self, inlined: impl FnOnce() -> R) -> R;
+    /// Calls `kernel`, compiled for this instruction set.
+    fn with_target_features<R>(self, kernel: impl FnOnce() -> R) -> R;
 
     fn splat(self, value: f32) -> Self::Floats;
-    fn load(self, sums: &[f32; PANEL], part: usize) -> Self::Floats;
-    fn store(self, values: Self::Floats, sums: &mut [f32; PANEL], part: usize);
-    /// Each of these reads from the 16 values at the start of `bytes`.
-    fn f32s(self, bytes: &[u8], part: usize) -> Self::Floats;
-    fn f16s(self, bytes: &[u8], part: usize) -> Self::Floats;
-    fn bf16s(self, bytes: &[u8], part: usize) -> Self::Floats;
-    fn words(self, bytes: &[u8], part: usize) -> Self::Words;
+    fn load(self, sums: &[f32; PANEL_WIDTH], part: usize) -> Self::Floats;
+    fn store(self, values: Self::Floats, sums: &mut [f32; PANEL_WIDTH], part: usize);
+    /// Loads from the 16 values at the start of `bytes`, as do the next three methods.
+    fn load_f32(self, bytes: &[u8], part: usize) -> Self::Floats;
+    fn load_f16(self, bytes: &[u8], part: usize) -> Self::Floats;
+    fn load_bf16(self, bytes: &[u8], part: usize) -> Self::Floats;
+    fn load_words(self, bytes: &[u8], part: usize) -> Self::Words;
 
     fn mul(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
     fn mul_add(self, a: Self::Floats, b: Self::Floats, sum: Self::Floats) -> Self::Floats;
@@ -46,12 +48,12 @@ pub(crate) trait Lanes: Copy {
     fn and(self, words: Self::Words, mask: u32) -> Self::Words;
     fn xor(self, words: Self::Words, mask: u32) -> Self::Words;
     fn or(self, a: Self::Words, b: Self::Words) -> Self::Words;
-    fn left(self, words: Self::Words, bits: usize) -> Self::Words;
-    /// Shifts the sign in.
-    fn right(self, words: Self::Words, bits: usize) -> Self::Words;
+    fn shift_left(self, words: Self::Words, bits: usize) -> Self::Words;
+    /// Shifts right arithmetically, preserving the sign.
+    fn shift_right(self, words: Self::Words, bits: usize) -> Self::Words;
 
-    /// In each lane, the sum of the products of `4·N` unsigned weights of `bits` bits, and `values`.
-    /// `N` is 4 or 8.
+    /// Computes each lane's dot product of `values` with `4·N` unsigned weights that are `bits`
+    /// wide. `N` is 4 or 8.
     fn dot<const N: usize>(
         self,
         weights: &[Self::Words; N],
@@ -59,58 +61,58 @@ pub(crate) trait Lanes: Copy {
         values: &[[i8; 4]],
     ) -> Self::Words;
 
-    /// Asks for the cache line at an address, which need not be valid.
+    /// Prefetches the cache line at an address, which need not be valid.
     fn prefetch(self, _address: *const u8) {}
 }
 
-/// Plain Rust, which the compiler vectorises as far as it can.
+/// A plain Rust fallback that relies on auto-vectorisation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Portable<const ROWS: usize>;
 
-impl<const ROWS: usize> Lanes for Portable<ROWS> {
+impl<const ROWS: usize> SimdLanes for Portable<ROWS> {
     const PARTS: usize = 1;
     const ROWS: usize = ROWS;
-    type Floats = [f32; PANEL];
-    type Words = [i32; PANEL];
+    type Floats = [f32; PANEL_WIDTH];
+    type Words = [i32; PANEL_WIDTH];
 
     #[inline(never)]
-    fn enable<R>(self, inlined: impl FnOnce() -> R) -> R {
-        inlined()
+    fn with_target_features<R>(self, kernel: impl FnOnce() -> R) -> R {
+        kernel()
     }
 
     #[inline]
     fn splat(self, value: f32) -> Self::Floats {
-        [value; PANEL]
+        [value; PANEL_WIDTH]
     }
 
     #[inline]
-    fn load(self, sums: &[f32; PANEL], _: usize) -> Self::Floats {
+    fn load(self, sums: &[f32; PANEL_WIDTH], _: usize) -> Self::Floats {
         *sums
     }
 
     #[inline]
-    fn store(self, values: Self::Floats, sums: &mut [f32; PANEL], _: usize) {
+    fn store(self, values: Self::Floats, sums: &mut [f32; PANEL_WIDTH], _: usize) {
         *sums = values;
     }
 
     #[inline]
-    fn f32s(self, bytes: &[u8], _: usize) -> Self::Floats {
-        read(bytes, f32::from_le_bytes)
+    fn load_f32(self, bytes: &[u8], _: usize) -> Self::Floats {
+        read_lanes(bytes, f32::from_le_bytes)
     }
 
     #[inline]
-    fn f16s(self, bytes: &[u8], _: usize) -> Self::Floats {
-        read(bytes, |bytes| f16::from_le_bytes(bytes).to_f32())
+    fn load_f16(self, bytes: &[u8], _: usize) -> Self::Floats {
+        read_lanes(bytes, |bytes| f16::from_le_bytes(bytes).to_f32())
     }
 
     #[inline]
-    fn bf16s(self, bytes: &[u8], _: usize) -> Self::Floats {
-        read(bytes, |bytes| f32::from_bits(u32::from(u16::from_le_bytes(bytes)) << 16))
+    fn load_bf16(self, bytes: &[u8], _: usize) -> Self::Floats {
+        read_lanes(bytes, |bytes| f32::from_bits(u32::from(u16::from_le_bytes(bytes)) << 16))
     }
 
     #[inline]
-    fn words(self, bytes: &[u8], _: usize) -> Self::Words {
-        read(bytes, i32::from_le_bytes)
+    fn load_words(self, bytes: &[u8], _: usize) -> Self::Words {
+        read_lanes(bytes, i32::from_le_bytes)
     }
 
     #[inline]
@@ -144,12 +146,12 @@ impl<const ROWS: usize> Lanes for Portable<ROWS> {
     }
 
     #[inline]
-    fn left(self, words: Self::Words, bits: usize) -> Self::Words {
+    fn shift_left(self, words: Self::Words, bits: usize) -> Self::Words {
         from_fn(|lane| words[lane] << bits)
     }
 
     #[inline]
-    fn right(self, words: Self::Words, bits: usize) -> Self::Words {
+    fn shift_right(self, words: Self::Words, bits: usize) -> Self::Words {
         from_fn(|lane| words[lane] >> bits)
     }
 
@@ -160,7 +162,7 @@ impl<const ROWS: usize> Lanes for Portable<ROWS> {
         _: usize,
         values: &[[i8; 4]],
     ) -> Self::Words {
-        let mut sums = [0; PANEL];
+        let mut sums = [0; PANEL_WIDTH];
         for (words, values) in weights.iter().zip(values) {
             for (byte, &value) in values.iter().enumerate() {
                 for (sum, word) in sums.iter_mut().zip(words) {
@@ -173,18 +175,21 @@ impl<const ROWS: usize> Lanes for Portable<ROWS> {
 }
 
 #[inline]
-fn read<T, const SIZE: usize>(bytes: &[u8], value: impl Fn([u8; SIZE]) -> T) -> [T; PANEL] {
-    let values = &bytes.as_chunks().0[..PANEL];
-    from_fn(|lane| value(values[lane]))
+fn read_lanes<T, const SIZE: usize>(
+    bytes: &[u8],
+    decode: impl Fn([u8; SIZE]) -> T,
+) -> [T; PANEL_WIDTH] {
+    let values = &bytes.as_chunks().0[..PANEL_WIDTH];
+    from_fn(|lane| decode(values[lane]))
 }
 
 /// The instruction sets that have kernels.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Instructions {
+pub(crate) enum InstructionSet {
     Portable(Portable<6>),
-    /// Lets any processor test the tiles of AVX-512.
+    /// Lets tests exercise the AVX-512 tile sizes on any CPU.
     #[cfg(test)]
-    Tall(Portable<12>),
+    Portable12Rows(Portable<12>),
     #[cfg(target_arch = "x86_64")]
     Avx2(Avx2),
     #[cfg(target_arch = "x86_64")]
@@ -193,13 +198,13 @@ pub(crate) enum Instructions {
     Vnni(Vnni),
 }
 
-impl Instructions {
-    /// Those that this processor has, the slowest first.
+impl InstructionSet {
+    /// Returns the instruction sets that this CPU supports, slowest first.
     pub(crate) fn available() -> impl Iterator<Item = Self> {
-        let all = [
+        let candidates = [
             Some(Self::Portable(Portable)),
             #[cfg(test)]
-            Some(Self::Tall(Portable)),
+            Some(Self::Portable12Rows(Portable)),
             #[cfg(target_arch = "x86_64")]
             Avx2::new().map(Self::Avx2),
             #[cfg(target_arch = "x86_64")]
@@ -207,36 +212,36 @@ impl Instructions {
             #[cfg(target_arch = "x86_64")]
             Vnni::new().map(Self::Vnni),
         ];
-        all.into_iter().flatten()
+        candidates.into_iter().flatten()
     }
 
     pub(crate) fn best() -> Self {
-        static BEST: OnceLock<Instructions> = OnceLock::new();
+        static BEST: OnceLock<InstructionSet> = OnceLock::new();
         *BEST.get_or_init(|| Self::available().last().unwrap_or(Self::Portable(Portable)))
     }
 }
 
-/// Evaluates `$body` with the [`Lanes`] of an instruction set. Without `vnni`, AVX-512 stands in for
-/// VNNI, which saves compiling the same code twice.
+/// Evaluates `$body` with the [`SimdLanes`] of an instruction set. Without the `vnni` argument,
+/// VNNI CPUs use plain AVX-512, to avoid compiling the same code twice.
 macro_rules! with_lanes {
     ($set:expr, |$lanes:ident| $body:expr) => {
-        $crate::matrix::with_lanes!($set, $crate::matrix::Vnni::base, |$lanes| $body)
+        $crate::matrix::with_lanes!($set, $crate::matrix::Vnni::as_avx512, |$lanes| $body)
     };
     ($set:expr, vnni, |$lanes:ident| $body:expr) => {
         $crate::matrix::with_lanes!($set, std::convert::identity, |$lanes| $body)
     };
-    ($set:expr, $instead:path, |$lanes:ident| $body:expr) => {
+    ($set:expr, $map_vnni:path, |$lanes:ident| $body:expr) => {
         match $set {
-            $crate::matrix::Instructions::Portable($lanes) => $body,
+            $crate::matrix::InstructionSet::Portable($lanes) => $body,
             #[cfg(test)]
-            $crate::matrix::Instructions::Tall($lanes) => $body,
+            $crate::matrix::InstructionSet::Portable12Rows($lanes) => $body,
             #[cfg(target_arch = "x86_64")]
-            $crate::matrix::Instructions::Avx2($lanes) => $body,
+            $crate::matrix::InstructionSet::Avx2($lanes) => $body,
             #[cfg(target_arch = "x86_64")]
-            $crate::matrix::Instructions::Avx512($lanes) => $body,
+            $crate::matrix::InstructionSet::Avx512($lanes) => $body,
             #[cfg(target_arch = "x86_64")]
-            $crate::matrix::Instructions::Vnni(vnni) => {
-                let $lanes = $instead(vnni);
+            $crate::matrix::InstructionSet::Vnni(vnni) => {
+                let $lanes = $map_vnni(vnni);
                 $body
             }
         }
@@ -244,8 +249,8 @@ macro_rules! with_lanes {
 }
 pub(crate) use with_lanes;
 
-/// Calls an `#[inline(always)]` closure, compiled for the best instructions of this processor.
+/// Calls an `#[inline(always)]` closure, compiled for this CPU's best instruction set.
 #[inline(always)]
-pub(crate) fn vectorised<R>(inlined: impl FnOnce() -> R) -> R {
-    with_lanes!(Instructions::best(), |lanes| lanes.enable(inlined))
+pub(crate) fn with_best_simd<R>(kernel: impl FnOnce() -> R) -> R {
+    with_lanes!(InstructionSet::best(), |lanes| lanes.with_target_features(kernel))
 }

@@ -1,8 +1,8 @@
-//! Divides a product among the threads and the caches.
+//! Multithreaded, cache-blocked matrix multiplication.
 //!
-//! The rows of activations are cut into *bands*, and copied into the order in which the kernels read
-//! them. A task is one band times some panels. A band that exceeds the L2 cache is multiplied in
-//! several passes, each of which continues the sums of the one before.
+//! Activation rows are split into *bands* and packed in the order that the kernels read them. A
+//! task multiplies one band with some weight *panels* of 16 outputs each. A band that exceeds the
+//! L2 cache takes several passes, each continuing the previous pass's sums.
 
 #![allow(unsafe_code, reason = "tasks write different columns of the same rows")]
 
@@ -10,113 +10,144 @@ use std::array::from_fn;
 use std::cell::Cell;
 use std::ops::Range;
 
-use super::floats::{self, RUN, Run};
-use super::integers::{self, BLOCK, Block};
-use super::lanes::Sums;
-use super::{Instructions, Matrix, PANEL, vectorised, with_lanes};
-use crate::Pool;
-use crate::pool::Disjoint;
+use super::floats::{self, RowSegment, SEGMENT_LEN};
+use super::integers::{self, ActivationBlock, BLOCK_LEN};
+use super::lanes::PanelSums;
+use super::{InstructionSet, Matrix, PANEL_WIDTH, with_best_simd, with_lanes};
+use crate::ThreadPool;
+use crate::pool::DisjointSlice;
 
-/// The most rows of a band.
-const BAND: usize = 96;
-/// The bytes of activations in one pass.
-const CACHE: usize = 300 << 10;
-/// A pass has a multiple of these inputs, and so whole blocks of every format.
-const STEP: usize = 256;
-/// Smaller tasks are not worth claiming. In weights times rows.
-const LEAST_WORK: usize = 16 << 10;
+const MAX_BAND_ROWS: usize = 96;
+const ACTIVATION_BYTES_PER_PASS: usize = 300 << 10;
+/// The inputs per pass are a multiple of this, so that a pass covers whole blocks in every format.
+const PASS_ALIGNMENT: usize = 256;
+/// Minimum task size, in weights times rows. Smaller tasks are not worth scheduling.
+const MIN_TASK_WORK: usize = 16 << 10;
 
-/// Memory that is used again by the next product.
+/// Buffers reused across multiplications.
 #[derive(Default)]
-struct Scratch {
-    runs: Vec<Run>,
-    blocks: Vec<Block>,
-    tasks: Vec<Task>,
+struct MatmulScratch {
+    segments: Vec<RowSegment>,
+    blocks: Vec<ActivationBlock>,
+    tasks: Vec<MatmulTask>,
 }
 
-thread_local!(static SCRATCH: Cell<Scratch> = Cell::default());
+thread_local!(static SCRATCH: Cell<MatmulScratch> = Cell::default());
 
-struct Task {
+struct MatmulTask {
     rows: Range<usize>,
-    matrix: usize,
+    matrix_index: usize,
     panels: Range<usize>,
-    /// Where the matrix's outputs begin in a row of the result.
-    column: usize,
+    /// The result column at which this matrix's outputs start.
+    first_column: usize,
 }
 
-/// Multiplies `rows` of activations with each matrix. A row of `out` gets the outputs of all matrices,
-/// side by side.
+/// Multiplies `rows` of activations with each matrix. Each row of `out` receives the concatenated
+/// outputs of all matrices.
 ///
 /// # Panics
-/// If the lengths do not fit the matrices.
-pub fn multiply(pool: &Pool, rows: &[f32], matrices: &[Matrix], out: &mut [f32]) {
-    multiply_with(Instructions::best(), pool, rows, matrices, out);
+/// If the slice lengths do not match the matrix shapes.
+pub fn multiply(pool: &ThreadPool, rows: &[f32], matrices: &[Matrix], out: &mut [f32]) {
+    multiply_with(InstructionSet::best(), pool, rows, matrices, out);
 }
 
 pub(super) fn multiply_with(
-    set: Instructions,
-    pool: &Pool,
+    instruction_set: InstructionSet,
+    pool: &ThreadPool,
     rows: &[f32],
     matrices: &[Matrix],
     out: &mut [f32],
 ) {
     let inputs = matrices[0].inputs;
-    let (count, width) = (rows.len() / inputs, matrices.iter().map(Matrix::outputs).sum());
+    let row_count = rows.len() / inputs;
+    let width = matrices.iter().map(Matrix::outputs).sum();
     assert!(matrices.iter().all(|matrix| matrix.inputs == inputs), "the inputs differ");
-    assert_eq!([rows.len(), out.len()], [count * inputs, count * width], "{inputs} to {width}");
-    if count == 0 {
+    assert_eq!(
+        [rows.len(), out.len()],
+        [row_count * inputs, row_count * width],
+        "{inputs} to {width}"
+    );
+    if row_count == 0 {
         return;
     }
-    let band = count.div_ceil(count.div_ceil(BAND)).next_multiple_of(12).min(count);
+
+    let band_rows =
+        row_count.div_ceil(row_count.div_ceil(MAX_BAND_ROWS)).next_multiple_of(12).min(row_count);
     let mut scratch = SCRATCH.take();
-    let Scratch { runs, blocks, tasks } = &mut scratch;
+    let MatmulScratch { segments, blocks, tasks } = &mut scratch;
     if matrices.iter().any(|matrix| !matrix.format.is_quantised()) {
-        let copy = |numbers: &[f32], run: &mut Run| run[..numbers.len()].copy_from_slice(numbers);
-        arrange(pool, rows, [band, inputs, RUN], runs, [0.0; RUN], copy);
-    }
-    if matrices.iter().any(|matrix| matrix.format.is_quantised()) {
-        arrange(
+        let copy_segment = |values: &[f32], segment: &mut RowSegment| {
+            segment[..values.len()].copy_from_slice(values)
+        };
+        pack_activations(
             pool,
             rows,
-            [band, inputs, BLOCK],
-            blocks,
-            Block::default(),
-            #[inline(always)]
-            |numbers, block| *block = Block::new(&numbers.as_chunks().0[0]),
+            [band_rows, inputs, SEGMENT_LEN],
+            segments,
+            [0.0; SEGMENT_LEN],
+            copy_segment,
         );
     }
-    divide(matrices, [count, band], pool.threads(), tasks);
-    let product = Product { set, runs, blocks, out: Disjoint::new(out), width };
-    pool.run(tasks.len(), |index| product.compute(&tasks[index], &matrices[tasks[index].matrix]));
+    if matrices.iter().any(|matrix| matrix.format.is_quantised()) {
+        pack_activations(
+            pool,
+            rows,
+            [band_rows, inputs, BLOCK_LEN],
+            blocks,
+            ActivationBlock::default(),
+            #[inline(always)]
+            |values, block| *block = ActivationBlock::new(&values.as_chunks().0[0]),
+        );
+    }
+
+    plan_tasks(matrices, row_count, band_rows, pool.thread_count(), tasks);
+    let context =
+        MatmulContext { instruction_set, segments, blocks, out: DisjointSlice::new(out), width };
+    pool.run(tasks.len(), |index| {
+        context.compute(&tasks[index], &matrices[tasks[index].matrix_index])
+    });
     SCRATCH.set(scratch);
 }
 
-/// Converts the rows in pieces of `length`. Each band gets the first piece of all its rows, then the
-/// second, and so on.
-fn arrange<T: Copy + Send>(
-    pool: &Pool,
+/// Converts the rows in segments of `segment_len`. Each band stores the first segment of all its
+/// rows, then the second, and so on.
+fn pack_activations<T: Copy + Send>(
+    pool: &ThreadPool,
     rows: &[f32],
-    [band, inputs, length]: [usize; 3],
-    pieces: &mut Vec<T>,
+    [band_rows, inputs, segment_len]: [usize; 3],
+    segments: &mut Vec<T>,
     empty: T,
     convert: impl Fn(&[f32], &mut T) + Sync,
 ) {
-    let (count, each) = (rows.len() / inputs, inputs.div_ceil(length));
-    pieces.resize(pieces.len().max(count * each), empty);
-    let pieces = Disjoint::new(pieces);
-    let shares = (rows.len() / 4096).clamp(1, 2 * pool.threads());
-    pool.run(shares, |share| {
-        vectorised(
+    let row_count = rows.len() / inputs;
+    let segments_per_row = inputs.div_ceil(segment_len);
+    segments.resize(segments.len().max(row_count * segments_per_row), empty);
+    let segments = DisjointSlice::new(segments);
+
+    let task_count = (rows.len() / 4096).clamp(1, 2 * pool.thread_count());
+    pool.run(task_count, |task_index| {
+        with_best_simd(
             #[inline(always)]
             || {
-                for first in (0..count).step_by(band) {
-                    let height = band.min(count - first);
-                    for piece in each * share / shares..each * (share + 1) / shares {
-                        // SAFETY: this piece of this band belongs to this share alone.
-                        let to = unsafe { pieces.part(first * each + piece * height, height) };
-                        let columns = piece * length..inputs.min((piece + 1) * length);
-                        for (row, to) in to.iter_mut().enumerate() {
-                            convert(&rows[(first + row) * inputs..][columns.clone()], to);
+                for first_row in (0..row_count).step_by(band_rows) {
+                    let height = band_rows.min(row_count - first_row);
+                    for segment_index in segments_per_row * task_index / task_count
+                        ..segments_per_row * (task_index + 1) / task_count
+                    {
+                        // SAFETY: no other task accesses this segment of this band.
+                        let destination = unsafe {
+                            segments.slice_mut(
+                                first_row * segments_per_row + segment_index * height,
+                                height,
+                            )
+                        };
+                        let columns = segment_index * segment_len
+                            ..inputs.min((segment_index + 1) * segment_len);
+                        for (row, destination) in destination.iter_mut().enumerate() {
+                            convert(
+                                &rows[(first_row + row) * inputs..][columns.clone()],
+                                destination,
+                            );
                         }
                     }
                 }
@@ -125,124 +156,165 @@ fn arrange<T: Copy + Send>(
     });
 }
 
-/// Lists tasks that cover the result once. Large ones come first, because a thread reads long runs of
-/// memory fastest, and small ones last, so that all threads end together.
-fn divide(matrices: &[Matrix], [count, band]: [usize; 2], threads: usize, tasks: &mut Vec<Task>) {
-    let panels = |matrix: &Matrix| matrix.outputs.div_ceil(PANEL);
-    let mut left = count.div_ceil(band) * matrices.iter().map(panels).sum::<usize>();
-    let least = LEAST_WORK.div_ceil(PANEL * matrices[0].inputs * band);
+/// Partitions the result into tasks. Large tasks come first, because long sequential reads are
+/// fastest, and small ones last, so that all threads finish together.
+fn plan_tasks(
+    matrices: &[Matrix],
+    row_count: usize,
+    band_rows: usize,
+    threads: usize,
+    tasks: &mut Vec<MatmulTask>,
+) {
+    let panel_count = |matrix: &Matrix| matrix.outputs.div_ceil(PANEL_WIDTH);
+    let mut remaining_panels =
+        row_count.div_ceil(band_rows) * matrices.iter().map(panel_count).sum::<usize>();
+    let min_panels = MIN_TASK_WORK.div_ceil(PANEL_WIDTH * matrices[0].inputs * band_rows);
+
     tasks.clear();
-    for first in (0..count).step_by(band) {
-        let mut column = 0;
+    for first_row in (0..row_count).step_by(band_rows) {
+        let mut first_column = 0;
         for (index, matrix) in matrices.iter().enumerate() {
             let mut start = 0;
-            while start < panels(matrix) {
-                let size = if threads == 1 { left } else { least.max(left / (2 * threads)) };
-                let size = size.next_multiple_of(streams(matrix, band));
-                let (rows, end) =
-                    (first..count.min(first + band), panels(matrix).min(start + size));
-                tasks.push(Task { rows, matrix: index, panels: start..end, column });
-                (left, start) = (left - (end - start), end);
+            while start < panel_count(matrix) {
+                let task_panels = if threads == 1 {
+                    remaining_panels
+                } else {
+                    min_panels.max(remaining_panels / (2 * threads))
+                };
+                let task_panels =
+                    task_panels.next_multiple_of(concurrent_panels(matrix, band_rows));
+                let rows = first_row..row_count.min(first_row + band_rows);
+                let end = panel_count(matrix).min(start + task_panels);
+                tasks.push(MatmulTask {
+                    rows,
+                    matrix_index: index,
+                    panels: start..end,
+                    first_column,
+                });
+                remaining_panels -= end - start;
+                start = end;
             }
-            column += matrix.outputs;
+            first_column += matrix.outputs;
         }
     }
 }
 
-/// The panels that a task reads side by side.
-fn streams(matrix: &Matrix, rows: usize) -> usize {
-    if matrix.format.is_quantised() { 1 } else { floats::streams(rows) }
+/// Returns how many panels a task reads concurrently.
+fn concurrent_panels(matrix: &Matrix, rows: usize) -> usize {
+    if matrix.format.is_quantised() { 1 } else { floats::stream_count(rows) }
 }
 
-struct Product<'a> {
-    set: Instructions,
-    runs: &'a [Run],
-    blocks: &'a [Block],
-    out: Disjoint<'a, f32>,
+struct MatmulContext<'a> {
+    instruction_set: InstructionSet,
+    segments: &'a [RowSegment],
+    blocks: &'a [ActivationBlock],
+    out: DisjointSlice<'a, f32>,
     width: usize,
 }
 
-impl Product<'_> {
-    fn compute(&self, task: &Task, matrix: &Matrix) {
-        let (format, inputs, height) = (matrix.format, matrix.inputs, task.rows.len());
-        if streams(matrix, height) > 1 {
-            return self.stream(task, matrix);
+impl MatmulContext<'_> {
+    fn compute(&self, task: &MatmulTask, matrix: &Matrix) {
+        let format = matrix.format;
+        let inputs = matrix.inputs;
+        let height = task.rows.len();
+        if concurrent_panels(matrix, height) > 1 {
+            return self.compute_streamed(task, matrix);
         }
-        let (length, size) = if format.is_quantised() {
-            (BLOCK, size_of::<Block>())
+
+        let (segment_len, segment_bytes) = if format.is_quantised() {
+            (BLOCK_LEN, size_of::<ActivationBlock>())
         } else {
-            (RUN, size_of::<Run>())
+            (SEGMENT_LEN, size_of::<RowSegment>())
         };
-        let pass = (CACHE / (height * size) * length / STEP).max(1) * STEP;
-        let (panels, stride) = (&*matrix.panels, matrix.offset(inputs));
-        let mut sums = [Sums::default(); BAND];
+        let inputs_per_pass = (ACTIVATION_BYTES_PER_PASS / (height * segment_bytes) * segment_len
+            / PASS_ALIGNMENT)
+            .max(1)
+            * PASS_ALIGNMENT;
+        let panels = &*matrix.panels;
+        let stride = matrix.input_offset(inputs);
+        let mut sums = [PanelSums::default(); MAX_BAND_ROWS];
         let sums = &mut sums[..height];
-        for start in (0..inputs).step_by(pass) {
-            let bytes = matrix.offset(start)..matrix.offset(inputs.min(start + pass));
-            let piece = task.rows.start * inputs.div_ceil(length) + start / length * height;
+
+        for start in (0..inputs).step_by(inputs_per_pass) {
+            let byte_range = matrix.input_offset(start)
+                ..matrix.input_offset(inputs.min(start + inputs_per_pass));
+            let first_segment =
+                task.rows.start * inputs.div_ceil(segment_len) + start / segment_len * height;
             for panel in task.panels.clone() {
-                sums.fill(Sums::default());
+                sums.fill(PanelSums::default());
                 if start > 0 {
-                    self.each_row(task, matrix, panel, sums, |sums, out| copy(out, sums));
+                    self.for_each_row(task, matrix, panel, sums, |sums, out| copy_panel(out, sums));
                 }
-                let weights = &panels[panel * stride..][bytes.clone()];
+
+                let weights = &panels[panel * stride..][byte_range.clone()];
                 if format.is_quantised() {
-                    let blocks = &self.blocks[piece..];
-                    with_lanes!(self.set, vnni, |lanes| integers::add(
+                    let blocks = &self.blocks[first_segment..];
+                    with_lanes!(self.instruction_set, vnni, |lanes| integers::accumulate(
                         lanes, format, weights, blocks, sums
                     ));
                 } else {
-                    let runs = &self.runs[piece..];
-                    with_lanes!(self.set, |lanes| floats::add(lanes, format, weights, runs, sums));
+                    let segments = &self.segments[first_segment..];
+                    with_lanes!(self.instruction_set, |lanes| floats::accumulate(
+                        lanes, format, weights, segments, sums
+                    ));
                 }
-                self.each_row(task, matrix, panel, sums, |sums, out| copy(sums, out));
+                self.for_each_row(task, matrix, panel, sums, |sums, out| copy_panel(sums, out));
             }
         }
     }
 
-    /// Cuts the panels into a few streams, and reads those side by side.
-    fn stream(&self, task: &Task, matrix: &Matrix) {
-        let (format, inputs, height) = (matrix.format, matrix.inputs, task.rows.len());
-        let (count, stride) = (floats::streams(height), matrix.offset(inputs));
-        let runs = &self.runs[task.rows.start * inputs.div_ceil(RUN)..];
-        let apart = task.panels.len().div_ceil(count);
-        for first in task.panels.clone().take(apart) {
-            // A stream that has ended repeats the last panel.
-            let panels = from_fn(|stream| (first + stream * apart).min(task.panels.end - 1));
+    /// Splits the panels into a few memory streams and reads them concurrently.
+    fn compute_streamed(&self, task: &MatmulTask, matrix: &Matrix) {
+        let format = matrix.format;
+        let inputs = matrix.inputs;
+        let height = task.rows.len();
+        let stream_count = floats::stream_count(height);
+        let stride = matrix.input_offset(inputs);
+        let segments = &self.segments[task.rows.start * inputs.div_ceil(SEGMENT_LEN)..];
+        let panels_per_stream = task.panels.len().div_ceil(stream_count);
+
+        for first_panel in task.panels.clone().take(panels_per_stream) {
+            // An exhausted stream repeats the last panel.
+            let panels = from_fn(|stream| {
+                (first_panel + stream * panels_per_stream).min(task.panels.end - 1)
+            });
             let weights = panels.map(|panel| &matrix.panels[panel * stride..][..stride]);
-            let sums = with_lanes!(self.set, |lanes| floats::side_by_side(
-                lanes, format, weights, runs, height
+            let sums = with_lanes!(self.instruction_set, |lanes| floats::multiply_streamed(
+                lanes, format, weights, segments, height
             ));
-            for (panel, mut sums) in panels.into_iter().zip(sums).take(count) {
-                self.each_row(task, matrix, panel, &mut sums, |sums, out| copy(sums, out));
+            for (panel, mut sums) in panels.into_iter().zip(sums).take(stream_count) {
+                self.for_each_row(task, matrix, panel, &mut sums, |sums, out| {
+                    copy_panel(sums, out)
+                });
             }
         }
     }
 
-    /// Calls `work` with each row's sums for a panel of the task, and their place in the result.
+    /// Calls `visit` with each row's sums for `panel` and the corresponding slice of the result.
     #[inline(always)]
-    fn each_row(
+    fn for_each_row(
         &self,
-        task: &Task,
+        task: &MatmulTask,
         matrix: &Matrix,
         panel: usize,
-        sums: &mut [Sums],
-        work: impl Fn(&mut [f32], &mut [f32]),
+        sums: &mut [PanelSums],
+        visit: impl Fn(&mut [f32], &mut [f32]),
     ) {
-        let outputs = PANEL.min(matrix.outputs - panel * PANEL);
+        let outputs = PANEL_WIDTH.min(matrix.outputs - panel * PANEL_WIDTH);
         for (row, sums) in task.rows.clone().zip(sums) {
-            let at = row * self.width + task.column + panel * PANEL;
-            // SAFETY: no other task has these rows and this panel, and each part is used at once.
-            work(&mut sums.0[..outputs], unsafe { self.out.part(at, outputs) });
+            let offset = row * self.width + task.first_column + panel * PANEL_WIDTH;
+            // SAFETY: no other task covers these rows and this panel, and the slice does not
+            // outlive the call.
+            visit(&mut sums.0[..outputs], unsafe { self.out.slice_mut(offset, outputs) });
         }
     }
 }
 
-/// Copies the outputs of a whole panel without a call.
+/// Copies a panel's outputs, avoiding a `memcpy` call if the panel is full.
 #[inline(always)]
-fn copy(from: &[f32], to: &mut [f32]) {
-    match (from.first_chunk::<PANEL>(), to.first_chunk_mut()) {
-        (Some(from), Some(to)) => *to = *from,
-        _ => to.copy_from_slice(from),
+fn copy_panel(source: &[f32], destination: &mut [f32]) {
+    match (source.first_chunk::<PANEL_WIDTH>(), destination.first_chunk_mut()) {
+        (Some(source), Some(destination)) => *destination = *source,
+        _ => destination.copy_from_slice(source),
     }
 }

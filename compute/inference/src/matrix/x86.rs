@@ -1,7 +1,8 @@
-//! [`Lanes`] with AVX2 and AVX-512. One macro writes both, so that either tests the logic of the other.
+//! Implements [`SimdLanes`] for AVX2 and AVX-512. A single macro generates both, so testing either
+//! covers the logic of the other.
 //!
-//! Each `unsafe` block calls instructions whose presence `self` proves. Loads and stores go through
-//! slices and references.
+//! Each `unsafe` block uses only instructions that `self` proves to be available. Loads and stores
+//! go through slices and references.
 
 #![allow(unsafe_code, reason = "the instructions are chosen at run time")]
 
@@ -9,9 +10,9 @@ use std::arch::x86_64::*;
 
 use bytemuck::{bytes_of, bytes_of_mut, cast, pod_read_unaligned};
 
-use super::{Lanes, PANEL};
+use super::{PANEL_WIDTH, SimdLanes};
 
-/// Vector number `part` of `bytes`.
+/// Reads the vector at index `part` from `bytes`.
 #[inline(always)]
 fn read<T: bytemuck::Pod>(bytes: &[u8], part: usize) -> T {
     pod_read_unaligned(&bytes[part * size_of::<T>()..][..size_of::<T>()])
@@ -22,7 +23,7 @@ macro_rules! methods {
     ($(fn $name:ident$(<const $n:ident>)?($this:ident $(, $argument:ident: $type:ty)*) -> $result:ty $body:block)*) => {$(
         #[inline(always)]
         fn $name$(<const $n: usize>)?($this $(, $argument: $type)*) -> $result {
-            // SAFETY: `self` exists only if the processor has these instructions.
+            // SAFETY: `self` exists only if the CPU supports these instructions.
             unsafe { $body }
         }
     )*};
@@ -44,55 +45,55 @@ macro_rules! instruction_set {
             }
         }
 
-        impl Lanes for $name {
+        impl SimdLanes for $name {
             const PARTS: usize = $parts;
             const ROWS: usize = 12 / $parts;
             type Floats = $floats;
             type Words = $words;
 
             #[inline(always)]
-            fn enable<R>(self, inlined: impl FnOnce() -> R) -> R {
+            fn with_target_features<R>(self, kernel: impl FnOnce() -> R) -> R {
                 $(#[target_feature(enable = $feature)])*
-                fn call<R>(inlined: impl FnOnce() -> R) -> R {
-                    inlined()
+                fn call<R>(kernel: impl FnOnce() -> R) -> R {
+                    kernel()
                 }
-                // SAFETY: `new` has found these features.
-                unsafe { call(inlined) }
+                // SAFETY: `new` detected these features.
+                unsafe { call(kernel) }
             }
 
             #[inline(always)]
-            fn load(self, sums: &[f32; PANEL], part: usize) -> $floats {
+            fn load(self, sums: &[f32; PANEL_WIDTH], part: usize) -> $floats {
                 read(bytes_of(sums), part)
             }
 
             #[inline(always)]
-            fn store(self, values: $floats, sums: &mut [f32; PANEL], part: usize) {
+            fn store(self, values: $floats, sums: &mut [f32; PANEL_WIDTH], part: usize) {
                 let size = size_of::<$floats>();
                 bytes_of_mut(sums)[part * size..][..size].copy_from_slice(bytes_of(&values));
             }
 
             #[inline(always)]
-            fn f32s(self, bytes: &[u8], part: usize) -> $floats {
+            fn load_f32(self, bytes: &[u8], part: usize) -> $floats {
                 read(bytes, part)
             }
 
             #[inline(always)]
-            fn words(self, bytes: &[u8], part: usize) -> $words {
+            fn load_words(self, bytes: &[u8], part: usize) -> $words {
                 read(bytes, part)
             }
 
             methods! {
                 fn splat(self, value: f32) -> $floats { $splat(value) }
-                fn f16s(self, bytes: &[u8], part: usize) -> $floats { $f16s(read(bytes, part)) }
-                fn bf16s(self, bytes: &[u8], part: usize) -> $floats { cast(self.left($bf16s(read(bytes, part)), 16)) }
+                fn load_f16(self, bytes: &[u8], part: usize) -> $floats { $f16s(read(bytes, part)) }
+                fn load_bf16(self, bytes: &[u8], part: usize) -> $floats { cast(self.shift_left($bf16s(read(bytes, part)), 16)) }
                 fn mul(self, a: $floats, b: $floats) -> $floats { $mul(a, b) }
                 fn mul_add(self, a: $floats, b: $floats, sum: $floats) -> $floats { $mul_add(a, b, sum) }
                 fn to_floats(self, words: $words) -> $floats { $to_floats(words) }
                 fn and(self, words: $words, mask: u32) -> $words { $and(words, $word(cast(mask))) }
                 fn xor(self, words: $words, mask: u32) -> $words { $xor(words, $word(cast(mask))) }
                 fn or(self, a: $words, b: $words) -> $words { $or(a, b) }
-                fn left(self, words: $words, bits: usize) -> $words { $left(words, $word(bits as i32)) }
-                fn right(self, words: $words, bits: usize) -> $words { $right(words, $word(bits as i32)) }
+                fn shift_left(self, words: $words, bits: usize) -> $words { $left(words, $word(bits as i32)) }
+                fn shift_right(self, words: $words, bits: usize) -> $words { $right(words, $word(bits as i32)) }
                 fn prefetch(self, address: *const u8) -> () { _mm_prefetch::<_MM_HINT_T0>(address.cast()) }
             }
 
@@ -102,7 +103,7 @@ macro_rules! instruction_set {
 }
 
 macro_rules! dot {
-    // VNNI adds four products to 32 bits in one instruction.
+    // VNNI accumulates four products into 32 bits in one instruction.
     ($words:ty, $word:ident, $add:ident, $add_four:ident) => {
         methods! {
             fn dot<const N>(self, weights: &[$words; N], _bits: usize, values: &[[i8; 4]]) -> $words {
@@ -114,22 +115,23 @@ macro_rules! dot {
             }
         }
     };
-    // Without it, pairs of products are added in 16 bits as long as they cannot overflow: 8 pairs with
-    // weights of 4 bits, 4 with 5 and 2 with 6. Weights of 8 bits are taken as two of 4.
+    // Without VNNI, pairs of products are accumulated in 16 bits for as long as they cannot
+    // overflow: 8 pairs for 4-bit weights, 4 for 5-bit and 2 for 6-bit. 8-bit weights are split
+    // into two nibbles.
     ($words:ty, $word:ident, $add:ident, $pairs:ident, $add_short:ident, $widen:ident) => {
         methods! {
             fn dot<const N>(self, weights: &[$words; N], bits: usize, values: &[[i8; 4]]) -> $words {
-                let run = if bits == 8 { N } else { N.min(128 >> bits) };
+                let widen_interval = if bits == 8 { N } else { N.min(128 >> bits) };
                 let [mut sum, mut low, mut high] = [$word(0); 3];
                 for step in 0..N {
                     let (mut weights, values) = (weights[step], $word(cast(values[step])));
                     if bits == 8 {
-                        let upper = self.and(self.right(weights, 4), 0x0f0f_0f0f);
+                        let upper = self.and(self.shift_right(weights, 4), 0x0f0f_0f0f);
                         high = $add_short(high, $pairs(upper, values));
                         weights = self.and(weights, 0x0f0f_0f0f);
                     }
                     low = $add_short(low, $pairs(weights, values));
-                    if (step + 1) % run == 0 {
+                    if (step + 1) % widen_interval == 0 {
                         sum = $add(sum, $widen(low, $word(0x0001_0001)));
                         low = $word(0);
                     }
@@ -189,7 +191,7 @@ avx512!(
 avx512!(Vnni, ["avx512f", "avx512bw", "avx512vl", "avx512vnni"], _mm512_dpbusd_epi32);
 
 impl Vnni {
-    pub(crate) fn base(self) -> Avx512 {
+    pub(crate) fn as_avx512(self) -> Avx512 {
         Avx512(())
     }
 }

@@ -1,111 +1,158 @@
-//! A row's bits depend on nothing but its sequence. The values are tested against training's
-//! forward pass, in `algorithms`.
+//! Checks that a token's logits depend only on its own sequence. The `algorithms` crate checks
+//! their values against the training forward pass.
 
 use super::*;
-use crate::sample::{Random, Sample, VOCABULARY};
-use crate::{Format, Heads, PAGE_TOKENS};
+use crate::random_model::{DeterministicRng, RandomModelSpec, VOCAB_SIZE};
+use crate::{HeadLayout, PAGE_TOKENS, WeightFormat};
 
-const WINDOW: usize = 128;
+const CONTEXT_LENGTH: usize = 128;
 
-fn model(format: Format, heads: Heads) -> Model {
-    Sample { window: WINDOW, ..Sample::new(format, heads) }.model()
+fn random_model(format: WeightFormat, heads: HeadLayout) -> Model {
+    RandomModelSpec { context_length: CONTEXT_LENGTH, ..RandomModelSpec::new(format, heads) }
+        .build()
 }
 
-fn reserved<T: Number>(
+fn backend_with_cache<T: CacheElement>(
     model: Model,
-    set: Instructions,
+    instruction_set: InstructionSet,
     pages: usize,
     threads: usize,
-) -> Network<T> {
-    let mut network = Network::new(model, set);
-    network.reserve(pages * network.cache.page_bytes(), threads);
-    network
+) -> CpuBackend<T> {
+    let mut backend = CpuBackend::new(model, instruction_set);
+    backend.reserve_cache(pages * backend.cache.page_bytes(), threads);
+    backend
 }
 
-/// A small model with two adapters, ready for a step.
-pub(crate) fn tiny(pages: usize, threads: usize) -> Network {
-    let heads = Heads { queries: 4, keys: 2, size: 8 };
-    reserved(model(Format::F32, heads), Instructions::best(), pages, threads)
+/// Creates a backend for a small model with two adapters.
+pub(crate) fn tiny_backend(pages: usize, threads: usize) -> CpuBackend {
+    let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 8 };
+    backend_with_cache(
+        random_model(WeightFormat::F32, heads),
+        InstructionSet::best(),
+        pages,
+        threads,
+    )
 }
 
-fn bits(logits: &[f32]) -> Vec<u32> {
+fn finite_bits(logits: &[f32]) -> Vec<u32> {
     assert!(logits.iter().all(|logit| logit.is_finite()));
     logits.iter().map(|logit| logit.to_bits()).collect()
 }
 
-fn whole<'a>(tokens: &'a [u32], pages: &'a [u32], adapter: Option<usize>) -> Piece<'a> {
-    Piece { tokens, position: 0, pages, adapter, logits: tokens.len() }
+fn full_chunk<'a>(
+    tokens: &'a [u32],
+    pages: &'a [u32],
+    adapter: Option<usize>,
+) -> SequenceChunk<'a> {
+    SequenceChunk { tokens, position: 0, pages, adapter, logit_rows: tokens.len() }
 }
 
-fn check_batches<T: Number>(format: Format, heads: Heads) {
-    const PAGES: usize = WINDOW / PAGE_TOKENS;
-    let (model, mut random) = (model(format, heads), Random::default());
+fn assert_batch_invariant<T: CacheElement>(format: WeightFormat, heads: HeadLayout) {
+    const PAGES: usize = CONTEXT_LENGTH / PAGE_TOKENS;
+    let model = random_model(format, heads);
+    let mut rng = DeterministicRng::default();
     let adapters = [None, Some(0), Some(0), Some(1), None];
-    let texts = [WINDOW, 1, 37, 64, 17]
-        .map(|length| (0..length).map(|_| random.below(VOCABULARY) as u32).collect::<Vec<_>>());
-    // Scattered, and in falling order.
-    let tables: [Vec<u32>; 5] =
-        [0, 1, 2, 3, 4].map(|text| (0..PAGES as u32).rev().map(|page| 5 * page + text).collect());
-    let mut alone = reserved::<T>(model.clone(), Instructions::best(), 5 * PAGES, 1);
-    let expected = [0, 1, 2, 3, 4]
-        .map(|text| bits(alone.step(&[whole(&texts[text], &tables[0], adapters[text])])));
+    let sequences = [CONTEXT_LENGTH, 1, 37, 64, 17]
+        .map(|length| (0..length).map(|_| rng.next_below(VOCAB_SIZE) as u32).collect::<Vec<_>>());
+    // Pages are interleaved and in descending order.
+    let page_tables: [Vec<u32>; 5] = [0, 1, 2, 3, 4]
+        .map(|sequence| (0..PAGES as u32).rev().map(|page| 5 * page + sequence).collect());
 
-    for (set, threads) in Instructions::available().zip([2, 16, 1, 3].into_iter().cycle()) {
-        let mut network = reserved::<T>(model.clone(), set, 5 * PAGES, threads);
-        // Earlier sequences have overflowed in all pages.
-        let bias = network.model.layers[0].qkv.bias.replace(vec![f32::NAN; heads.packed()]);
-        let earlier = tables.each_ref().map(|pages| whole(&texts[0], pages, None));
-        assert!(network.step(&earlier).iter().all(|logit| logit.is_nan()));
-        network.model.layers[0].qkv.bias = bias;
+    let mut reference_backend =
+        backend_with_cache::<T>(model.clone(), InstructionSet::best(), 5 * PAGES, 1);
+    let expected = [0, 1, 2, 3, 4].map(|sequence| {
+        finite_bits(reference_backend.step(&[full_chunk(
+            &sequences[sequence],
+            &page_tables[0],
+            adapters[sequence],
+        )]))
+    });
 
-        let mut read = [0; 5];
-        while read.iter().sum::<usize>() < texts.iter().map(Vec::len).sum() {
-            let (mut pieces, mut wanted) = (Vec::new(), Vec::new());
-            for (text, read) in read.iter_mut().enumerate() {
-                let count = [0, 1, 1, 2, 5, 21][random.below(6)].min(texts[text].len() - *read);
+    for (instruction_set, threads) in
+        InstructionSet::available().zip([2, 16, 1, 3].into_iter().cycle())
+    {
+        let mut backend =
+            backend_with_cache::<T>(model.clone(), instruction_set, 5 * PAGES, threads);
+        // Fill every page with NaN, as if earlier sequences had overflowed.
+        let bias = backend.model.layers[0].qkv.bias.replace(vec![f32::NAN; heads.qkv_width()]);
+        let nan_chunks = page_tables.each_ref().map(|pages| full_chunk(&sequences[0], pages, None));
+        assert!(backend.step(&nan_chunks).iter().all(|logit| logit.is_nan()));
+        backend.model.layers[0].qkv.bias = bias;
+
+        let mut cursors = [0; 5];
+        while cursors.iter().sum::<usize>() < sequences.iter().map(Vec::len).sum() {
+            let mut chunks = Vec::new();
+            let mut expected_bits = Vec::new();
+            for (sequence, cursor) in cursors.iter_mut().enumerate() {
+                let count =
+                    [0, 1, 1, 2, 5, 21][rng.next_below(6)].min(sequences[sequence].len() - *cursor);
                 if count > 0 {
-                    let (position, logits) = (*read, [0, 1, count][random.below(3)]);
-                    *read += count;
-                    let piece = whole(&texts[text][position..*read], &tables[text], adapters[text]);
-                    pieces.push(Piece { position, logits, ..piece });
-                    wanted
-                        .extend(&expected[text][(*read - logits) * VOCABULARY..*read * VOCABULARY]);
+                    let position = *cursor;
+                    let logit_rows = [0, 1, count][rng.next_below(3)];
+                    *cursor += count;
+                    let chunk = full_chunk(
+                        &sequences[sequence][position..*cursor],
+                        &page_tables[sequence],
+                        adapters[sequence],
+                    );
+                    chunks.push(SequenceChunk { position, logit_rows, ..chunk });
+                    expected_bits.extend(
+                        &expected[sequence]
+                            [(*cursor - logit_rows) * VOCAB_SIZE..*cursor * VOCAB_SIZE],
+                    );
                 }
             }
-            let wanted: Vec<u32> = wanted;
-            assert!(bits(network.step(&pieces)) == wanted, "{set:?}, {heads:?}: {pieces:?}");
+
+            let expected_bits: Vec<u32> = expected_bits;
+            assert!(
+                finite_bits(backend.step(&chunks)) == expected_bits,
+                "{instruction_set:?}, {heads:?}: {chunks:?}"
+            );
         }
     }
 }
 
 #[test]
-fn a_row_has_the_same_bits_in_any_batch_with_any_threads_and_instructions() {
-    for [queries, keys, size] in [[2, 2, 6], [6, 2, 16], [7, 1, 40], [2, 1, 80]] {
-        check_batches::<f32>(Format::F32, Heads { queries, keys, size });
+fn logits_are_bit_identical_across_batches_threads_and_instruction_sets() {
+    for [query_heads, kv_heads, head_dim] in [[2, 2, 6], [6, 2, 16], [7, 1, 40], [2, 1, 80]] {
+        assert_batch_invariant::<f32>(
+            WeightFormat::F32,
+            HeadLayout { query_heads, kv_heads, head_dim },
+        );
     }
-    check_batches::<f16>(Format::Q4_0, Heads { queries: 6, keys: 2, size: 24 });
+    assert_batch_invariant::<f16>(
+        WeightFormat::Q4_0,
+        HeadLayout { query_heads: 6, kv_heads: 2, head_dim: 24 },
+    );
 }
 
 #[test]
-fn a_piece_can_read_the_page_that_another_fills_in_the_same_step() {
-    let (mut network, tokens): (_, Vec<u32>) = (tiny(4, 2), (0..20).collect());
-    let alone = bits(network.step(&[Piece { logits: 1, ..whole(&tokens, &[0, 1], None) }]));
-    let rest = Piece { position: 16, logits: 1, ..whole(&tokens[16..], &[2, 3], None) };
-    let prefix = Piece { logits: 0, ..whole(&tokens[..16], &[2], None) };
-    assert_eq!(bits(network.step(&[rest, prefix])), alone);
+fn chunk_can_read_a_page_filled_in_the_same_step() {
+    let mut backend = tiny_backend(4, 2);
+    let tokens: Vec<u32> = (0..20).collect();
+    let expected_bits = finite_bits(
+        backend.step(&[SequenceChunk { logit_rows: 1, ..full_chunk(&tokens, &[0, 1], None) }]),
+    );
+    let suffix =
+        SequenceChunk { position: 16, logit_rows: 1, ..full_chunk(&tokens[16..], &[2, 3], None) };
+    let prefix = SequenceChunk { logit_rows: 0, ..full_chunk(&tokens[..16], &[2], None) };
+    assert_eq!(finite_bits(backend.step(&[suffix, prefix])), expected_bits);
 }
 
 #[test]
-fn a_cache_in_f16_has_twice_the_pages_and_nearly_the_same_logits() {
-    let model = model(Format::Q8_0, Heads { queries: 4, keys: 2, size: 20 });
-    let mut exact = reserved::<f32>(model.clone(), Instructions::best(), 2, 1);
-    let mut halved = model.backend();
-    halved.reserve(2 * exact.cache.page_bytes(), 1);
-    assert_eq!(halved.pages(), 4);
+fn f16_cache_doubles_the_pages_and_barely_changes_the_logits() {
+    let model =
+        random_model(WeightFormat::Q8_0, HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 20 });
+    let mut f32_backend = backend_with_cache::<f32>(model.clone(), InstructionSet::best(), 2, 1);
+    let mut f16_backend = model.into_cpu_backend();
+    f16_backend.reserve_cache(2 * f32_backend.cache.page_bytes(), 1);
+    assert_eq!(f16_backend.page_count(), 4);
+
     let tokens: Vec<u32> = (0..30).collect();
-    let step = [whole(&tokens, &[0, 1], None)];
-    let (exact, halved) = (exact.step(&step), halved.step(&step));
-    let apart: f32 = exact.iter().zip(halved).map(|(a, b)| (a - *b).powi(2)).sum();
-    let error = (apart / exact.iter().map(|x| x * x).sum::<f32>()).sqrt();
+    let chunks = [full_chunk(&tokens, &[0, 1], None)];
+    let f32_logits = f32_backend.step(&chunks);
+    let f16_logits = f16_backend.step(&chunks);
+    let squared_error: f32 = f32_logits.iter().zip(f16_logits).map(|(a, b)| (a - *b).powi(2)).sum();
+    let error = (squared_error / f32_logits.iter().map(|x| x * x).sum::<f32>()).sqrt();
     assert!(error > 0.0 && error < 0.02, "{error}");
 }

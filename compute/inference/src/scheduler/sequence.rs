@@ -1,198 +1,231 @@
-//! The tokens of one text, and its pages.
+//! A scheduled sequence's tokens and KV cache pages. A full page is *published* when it enters the
+//! prefix cache, where other sequences can find it.
 
 use std::slice::ChunksExactMut;
 
-use super::{Id, Row, Start};
-use crate::backend::{PAGE_TOKENS, Piece};
-use crate::pages::{Before, Content, Pages};
+use super::{LogitRow, SequenceId, SequenceRequest};
+use crate::backend::{PAGE_TOKENS, SequenceChunk};
+use crate::pages::{PageAllocator, PageParent, PrefixKey};
 
 pub(super) struct Sequence {
-    pub(super) id: Id,
+    pub(super) id: SequenceId,
     adapter: Option<usize>,
     tokens: Vec<u32>,
-    /// Tokens whose keys and values are in the cache.
-    read: usize,
-    /// The first position whose logits are still wanted.
-    wanted: usize,
+    /// Number of tokens whose keys and values are in the cache.
+    computed_tokens: usize,
+    /// The first position that still needs logits.
+    next_logit_position: usize,
     pages: Vec<u32>,
-    /// So many of its first pages can be found by others.
-    published: usize,
-    cached: usize,
-    /// Whether it has lost its pages once. What it finds after that is mostly its own work.
+    /// Number of leading pages that are in the prefix cache.
+    published_pages: usize,
+    cached_tokens: usize,
+    /// Whether the sequence has ever released its pages. Later cache hits are mostly its own work,
+    /// so they do not count towards `cached_tokens`.
     was_unloaded: bool,
-    forgotten: usize,
+    truncated_tokens: usize,
 }
 
 impl Sequence {
-    pub(super) fn new(id: Id, Start { tokens, adapter, is_scored }: Start) -> Self {
+    pub(super) fn new(
+        id: SequenceId,
+        SequenceRequest { tokens, adapter, needs_prompt_logits }: SequenceRequest,
+    ) -> Self {
         assert!(!tokens.is_empty(), "a sequence needs a token");
         Self {
             id,
             adapter,
-            wanted: if is_scored { 0 } else { tokens.len() - 1 },
+            next_logit_position: if needs_prompt_logits { 0 } else { tokens.len() - 1 },
             tokens,
-            read: 0,
+            computed_tokens: 0,
             pages: Vec::new(),
-            published: 0,
-            cached: 0,
+            published_pages: 0,
+            cached_tokens: 0,
             was_unloaded: false,
-            forgotten: 0,
+            truncated_tokens: 0,
         }
     }
 
-    pub(super) fn length(&self) -> usize {
+    pub(super) fn token_count(&self) -> usize {
         self.tokens.len()
     }
 
-    pub(super) fn read(&self) -> usize {
-        self.read
+    pub(super) fn computed_tokens(&self) -> usize {
+        self.computed_tokens
     }
 
-    /// At least 1.
-    pub(super) fn unread(&self) -> usize {
-        self.tokens.len() - self.read
+    /// Returns the number of tokens not yet computed, which is at least 1.
+    pub(super) fn pending_tokens(&self) -> usize {
+        self.tokens.len() - self.computed_tokens
     }
 
-    /// Further pages that it needs for its first `tokens`.
-    pub(super) fn lacks(&self, tokens: usize) -> usize {
+    /// Returns how many more pages are needed to hold the first `tokens` tokens.
+    pub(super) fn missing_pages(&self, tokens: usize) -> usize {
         tokens.div_ceil(PAGE_TOKENS).saturating_sub(self.pages.len())
     }
 
-    /// How many more pages are in use once it has joined and is read.
-    pub(super) fn needs(&self, pages: &Pages) -> usize {
-        let mut before = None;
-        let in_use = (0..self.wanted / PAGE_TOKENS).take_while(|&index| {
-            before = pages.find(&self.content(index, before)).filter(|page| pages.is_used(*page));
-            before.is_some()
+    /// Returns how many more pages will be in use once this sequence is admitted and prefilled.
+    pub(super) fn pages_to_admit(&self, allocator: &PageAllocator) -> usize {
+        let mut parent = None;
+        let shared_pages = (0..self.next_logit_position / PAGE_TOKENS).take_while(|&index| {
+            parent = allocator
+                .find(&self.prefix_key(index, parent))
+                .filter(|page| allocator.is_used(*page));
+            parent.is_some()
         });
-        self.lacks(self.tokens.len() + 1) - in_use.count()
+        self.missing_pages(self.tokens.len() + 1) - shared_pages.count()
     }
 
-    /// How many tokens it reads, given `rows` and `scored` rows with logits besides its last one.
-    pub(super) fn chunk(&self, rows: usize, scored: usize) -> usize {
-        let end = (self.read + rows).min(self.wanted + scored + 1);
+    /// Returns how many tokens to compute next: at most `prefill_budget`, with at most
+    /// `scoring_budget` rows of logits besides the last.
+    pub(super) fn prefill_len(&self, prefill_budget: usize, scoring_budget: usize) -> usize {
+        let end = (self.computed_tokens + prefill_budget)
+            .min(self.next_logit_position + scoring_budget + 1);
         if end >= self.tokens.len() {
-            return self.unread();
+            return self.pending_tokens();
         }
-        // Whole pages, so that another with the same prompt can go on from there.
-        (end - end % PAGE_TOKENS).saturating_sub(self.read)
+
+        // Stop at a page boundary, so that another sequence with the same prompt can continue from
+        // there.
+        (end - end % PAGE_TOKENS).saturating_sub(self.computed_tokens)
     }
 
-    /// How many of the next `count` tokens need logits.
-    pub(super) fn wanted_among(&self, count: usize) -> usize {
-        (self.read + count).saturating_sub(self.wanted)
+    /// Returns how many of the next `count` tokens need logits.
+    pub(super) fn logit_count(&self, count: usize) -> usize {
+        (self.computed_tokens + count).saturating_sub(self.next_logit_position)
     }
 
-    pub(super) fn piece(&self, count: usize) -> Piece<'_> {
-        Piece {
-            tokens: &self.tokens[self.read..][..count],
-            position: self.read,
+    pub(super) fn next_chunk(&self, count: usize) -> SequenceChunk<'_> {
+        SequenceChunk {
+            tokens: &self.tokens[self.computed_tokens..][..count],
+            position: self.computed_tokens,
             pages: &self.pages,
             adapter: self.adapter,
-            logits: self.wanted_among(count),
+            logit_rows: self.logit_count(count),
         }
     }
 
-    fn content(&self, index: usize, before: Option<u32>) -> Content {
+    fn prefix_key(&self, index: usize, parent: Option<u32>) -> PrefixKey {
         let tokens = self.tokens.as_chunks().0[index];
-        (before.map_or(Before::Start(self.adapter), Before::Page), tokens)
+        (parent.map_or(PageParent::Start(self.adapter), PageParent::Page), tokens)
     }
 
-    /// That of the first page that is not published.
-    fn next_content(&self) -> Content {
-        self.content(self.published, self.pages[..self.published].last().copied())
+    /// Returns the key of the first unpublished page.
+    fn next_prefix_key(&self) -> PrefixKey {
+        self.prefix_key(self.published_pages, self.pages[..self.published_pages].last().copied())
     }
 
-    /// Uses the page of another in place of its first one that is not published.
-    fn adopt(&mut self, page: u32, pages: &mut Pages) {
-        pages.share(page);
-        match self.pages.get_mut(self.published) {
-            Some(own) => pages.release(std::mem::replace(own, page)),
+    /// Replaces the first unpublished page with `page` from the prefix cache.
+    fn use_shared_page(&mut self, page: u32, allocator: &mut PageAllocator) {
+        allocator.add_reference(page);
+        match self.pages.get_mut(self.published_pages) {
+            Some(private_page) => allocator.release(std::mem::replace(private_page, page)),
             None => self.pages.push(page),
         }
-        self.published += 1;
+        self.published_pages += 1;
     }
 
-    /// Skips the pages that others have computed, or compute in this step.
-    pub(super) fn catch_up(&mut self, pages: &mut Pages) {
-        while self.published < self.wanted / PAGE_TOKENS
-            && let Some(page) = pages.find(&self.next_content())
+    /// Skips the pages that other sequences have computed or will compute in this step.
+    pub(super) fn skip_cached_prefix(&mut self, allocator: &mut PageAllocator) {
+        while self.published_pages < self.next_logit_position / PAGE_TOKENS
+            && let Some(page) = allocator.find(&self.next_prefix_key())
         {
-            self.adopt(page, pages);
-            let read = self.published * PAGE_TOKENS;
-            self.cached += if self.was_unloaded { 0 } else { read - self.read };
-            self.read = read;
+            self.use_shared_page(page, allocator);
+            let computed_tokens = self.published_pages * PAGE_TOKENS;
+            self.cached_tokens +=
+                if self.was_unloaded { 0 } else { computed_tokens - self.computed_tokens };
+            self.computed_tokens = computed_tokens;
         }
     }
 
-    /// Takes the pages for the next `count` tokens.
-    pub(super) fn grow(&mut self, count: usize, pages: &mut Pages, budget: usize) {
-        for _ in 0..self.lacks(self.read + count) {
-            self.pages.push(pages.take(budget));
+    /// Allocates pages for the next `count` tokens.
+    pub(super) fn allocate_pages(
+        &mut self,
+        count: usize,
+        allocator: &mut PageAllocator,
+        budget: usize,
+    ) {
+        for _ in 0..self.missing_pages(self.computed_tokens + count) {
+            self.pages.push(allocator.allocate(budget));
         }
     }
 
-    /// Publishes the pages that are full after the next `count` tokens, up to one that exists
-    /// already, which is returned.
-    pub(super) fn publish(&mut self, count: usize, pages: &mut Pages) -> Option<u32> {
-        while self.published < (self.read + count) / PAGE_TOKENS {
-            let content = self.next_content();
-            if let Some(twin) = pages.find(&content) {
-                return Some(twin);
+    /// Publishes the pages that will be full after the next `count` tokens. Stops at the first that
+    /// is already in the prefix cache, and returns the existing copy.
+    pub(super) fn publish_full_pages(
+        &mut self,
+        count: usize,
+        allocator: &mut PageAllocator,
+    ) -> Option<u32> {
+        while self.published_pages < (self.computed_tokens + count) / PAGE_TOKENS {
+            let prefix_key = self.next_prefix_key();
+            if let Some(existing_page) = allocator.find(&prefix_key) {
+                return Some(existing_page);
             }
-            pages.publish(self.pages[self.published], content);
-            self.published += 1;
+            allocator.publish(self.pages[self.published_pages], prefix_key);
+            self.published_pages += 1;
         }
         None
     }
 
-    /// After a step: publishes all full pages, and exchanges those that exist already.
-    pub(super) fn settle(&mut self, pages: &mut Pages) {
-        while let Some(twin) = self.publish(0, pages) {
-            self.adopt(twin, pages);
+    /// Publishes all full pages after a step, replacing duplicates with their existing copies.
+    pub(super) fn deduplicate_pages(&mut self, allocator: &mut PageAllocator) {
+        while let Some(existing_page) = self.publish_full_pages(0, allocator) {
+            self.use_shared_page(existing_page, allocator);
         }
     }
 
-    /// The backend has read `count` tokens, and its logits are the next of `rows`. Returns whether
-    /// the sequence goes on.
-    pub(super) fn absorb(
+    /// Advances by the `count` tokens that the backend computed, taking their logits from `rows`.
+    /// Returns whether the sequence continues.
+    pub(super) fn consume_logits(
         &mut self,
         count: usize,
         rows: &mut ChunksExactMut<'_, f32>,
-        choose: &mut dyn FnMut(Row<'_>) -> Option<u32>,
+        choose_token: &mut dyn FnMut(LogitRow<'_>) -> Option<u32>,
     ) -> bool {
-        let mut goes_on = true;
-        for logits in rows.take(self.wanted_among(count)) {
-            let position = self.wanted;
-            self.wanted += 1;
-            if goes_on {
-                let given = self.tokens.get(self.wanted).copied();
-                let Self { id, cached, forgotten, .. } = *self;
-                let chosen = choose(Row { id, logits, position, given, cached, forgotten });
-                self.tokens.extend(chosen.filter(|_| given.is_none()));
-                goes_on = chosen.is_some();
+        let mut continues = true;
+        for logits in rows.take(self.logit_count(count)) {
+            let position = self.next_logit_position;
+            self.next_logit_position += 1;
+            if continues {
+                let next_prompt_token = self.tokens.get(self.next_logit_position).copied();
+                let Self { id, cached_tokens, truncated_tokens, .. } = *self;
+                let chosen_token = choose_token(LogitRow {
+                    id,
+                    logits,
+                    position,
+                    next_prompt_token,
+                    cached_tokens,
+                    truncated_tokens,
+                });
+                self.tokens.extend(chosen_token.filter(|_| next_prompt_token.is_none()));
+                continues = chosen_token.is_some();
             }
         }
-        self.read += count;
-        goes_on
+
+        self.computed_tokens += count;
+        continues
     }
 
-    /// Drops half of the window if it is too long; then it must be read again. Positions are
-    /// absolute, so dropping one token would mean reading the whole window for every token.
-    pub(super) fn slide(&mut self, window: usize) -> bool {
-        if self.tokens.len() <= window {
+    /// Truncates an overlong sequence to half the context, and returns whether it did and so needs
+    /// recomputing. Positions are absolute, so dropping one token at a time would recompute the
+    /// whole context for every token.
+    pub(super) fn truncate_to_context(&mut self, context_length: usize) -> bool {
+        if self.tokens.len() <= context_length {
             return false;
         }
-        let dropped = self.tokens.len() - (window / 2).max(1);
-        self.tokens.drain(..dropped);
-        self.forgotten += dropped;
-        self.wanted -= dropped;
+
+        let drop_count = self.tokens.len() - (context_length / 2).max(1);
+        self.tokens.drain(..drop_count);
+        self.truncated_tokens += drop_count;
+        self.next_logit_position -= drop_count;
         true
     }
 
-    /// Gives up its keys and values.
-    pub(super) fn unload(&mut self, pages: &mut Pages) {
-        self.pages.drain(..).rev().for_each(|page| pages.release(page));
-        (self.read, self.published, self.was_unloaded) = (0, 0, true);
+    /// Releases the sequence's KV cache pages.
+    pub(super) fn release_pages(&mut self, allocator: &mut PageAllocator) {
+        self.pages.drain(..).rev().for_each(|page| allocator.release(page));
+        self.computed_tokens = 0;
+        self.published_pages = 0;
+        self.was_unloaded = true;
     }
 }

@@ -1,4 +1,4 @@
-//! The scheduler with a model whose logits are a hash of all that it finds in its cache.
+//! Tests the scheduler with a mock backend whose logits hash the sequence's cached contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -11,302 +11,349 @@ fn mix(state: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 29)
 }
 
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
-    fn below(&mut self, bound: usize) -> usize {
+impl TestRng {
+    fn next_below(&mut self, bound: usize) -> usize {
         self.0 = mix(self.0, 7);
         (self.0 >> 20) as usize % bound
     }
 }
 
 #[derive(Default)]
-struct Hasher {
-    window: usize,
-    /// For each position, the hash of the text up to it, by page.
+struct HashBackend {
+    context_length: usize,
+    /// For each slot of each page, the hash of the sequence up to that position.
     cache: BTreeMap<u32, [u64; PAGE_TOKENS]>,
-    /// It runs out of memory with more sequences than this.
-    sequences_max: Option<usize>,
-    rows: usize,
+    /// Larger batches simulate running out of memory.
+    max_sequences: Option<usize>,
+    computed_rows: usize,
     logits: Vec<f32>,
 }
 
-impl Hasher {
-    fn new(window: usize) -> Self {
-        Self { window, ..Self::default() }
+impl HashBackend {
+    fn new(context_length: usize) -> Self {
+        Self { context_length, ..Self::default() }
     }
 
-    fn slot(&mut self, piece: &Piece<'_>, position: usize) -> &mut u64 {
-        &mut self.cache.entry(piece.pages[position / PAGE_TOKENS]).or_default()
+    fn slot(&mut self, chunk: &SequenceChunk<'_>, position: usize) -> &mut u64 {
+        &mut self.cache.entry(chunk.pages[position / PAGE_TOKENS]).or_default()
             [position % PAGE_TOKENS]
     }
 }
 
-fn hashes(adapter: Option<usize>, tokens: &[u32]) -> impl Iterator<Item = u64> {
+fn prefix_hashes(adapter: Option<usize>, tokens: &[u32]) -> impl Iterator<Item = u64> {
     tokens.iter().scan(adapter.map_or(0, |index| index as u64 + 100), |hash, token| {
         *hash = mix(*hash, u64::from(*token));
         Some(*hash)
     })
 }
 
-fn logit(hashes: impl Iterator<Item = u64>) -> f32 {
+fn logit_from_hashes(hashes: impl Iterator<Item = u64>) -> f32 {
     (hashes.fold(0, mix) >> 40) as f32
 }
 
-impl Backend for Hasher {
-    fn vocabulary(&self) -> usize {
+impl Backend for HashBackend {
+    fn vocab_size(&self) -> usize {
         1
     }
 
-    fn window(&self) -> usize {
-        self.window
+    fn context_length(&self) -> usize {
+        self.context_length
     }
 
     fn page_bytes(&self) -> usize {
         1
     }
 
-    fn reserve(&mut self, _: usize, _: usize) {}
+    fn reserve_cache(&mut self, _: usize, _: usize) {}
 
-    fn pages(&self) -> usize {
+    fn page_count(&self) -> usize {
         usize::MAX
     }
 
-    fn step(&mut self, pieces: &[Piece<'_>]) -> &mut [f32] {
-        if self.sequences_max.is_some_and(|most| pieces.len() > most) {
+    fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32] {
+        if self.max_sequences.is_some_and(|max_sequences| chunks.len() > max_sequences) {
             resume_unwind(Box::new(()));
         }
+
         let mut writers = BTreeMap::new();
-        for (index, piece) in pieces.iter().enumerate() {
-            assert!(piece.position + piece.tokens.len() <= self.window);
-            for (position, token) in (piece.position..).zip(piece.tokens) {
-                let writer = writers.insert(piece.pages[position / PAGE_TOKENS], index);
+        for (index, chunk) in chunks.iter().enumerate() {
+            assert!(chunk.position + chunk.tokens.len() <= self.context_length);
+            for (position, token) in (chunk.position..).zip(chunk.tokens) {
+                let writer = writers.insert(chunk.pages[position / PAGE_TOKENS], index);
                 assert!(writer.is_none_or(|writer| writer == index));
-                *self.slot(piece, position) = match position {
-                    0 => hashes(piece.adapter, &[*token]).sum(),
-                    _ => mix(*self.slot(piece, position - 1), u64::from(*token)),
+                *self.slot(chunk, position) = match position {
+                    0 => prefix_hashes(chunk.adapter, &[*token]).sum(),
+                    _ => mix(*self.slot(chunk, position - 1), u64::from(*token)),
                 };
-                self.rows += 1;
+                self.computed_rows += 1;
             }
         }
+
         self.logits.clear();
-        for piece in pieces {
-            let end = piece.position + piece.tokens.len();
-            for last in end - piece.logits..end {
-                let logit = logit((0..=last).map(|position| *self.slot(piece, position)));
+        for chunk in chunks {
+            let end = chunk.position + chunk.tokens.len();
+            for last in end - chunk.logit_rows..end {
+                let logit =
+                    logit_from_hashes((0..=last).map(|position| *self.slot(chunk, position)));
                 self.logits.push(logit);
             }
         }
-        assert!(self.logits.len() <= pieces.len() + SCORED_ROWS);
+        assert!(self.logits.len() <= chunks.len() + MAX_SCORED_ROWS);
         &mut self.logits
     }
 }
 
-/// Few different tokens, so that answers, too, fill equal pages.
-fn token(logit: f32) -> u32 {
+/// Picks from only two tokens, so that completions also produce identical pages.
+fn token_from_logit(logit: f32) -> u32 {
     logit as u32 % 2
 }
 
-/// The logits of a sequence that runs alone and has no cache.
-fn alone(start: &Start, answer: usize, window: usize) -> Vec<f32> {
-    let mut tokens = start.tokens.clone();
-    let after = |tokens: &[u32]| logit(hashes(start.adapter, tokens));
-    let scored = (1..tokens.len()).filter(|_| start.is_scored);
-    let mut logits: Vec<f32> = scored.map(|length| after(&tokens[..length])).collect();
-    for _ in 0..answer {
-        logits.push(after(&tokens));
-        tokens.push(token(after(&tokens)));
-        if tokens.len() > window {
-            tokens.drain(..tokens.len() - window / 2);
+/// Computes a sequence's logits without batching or caching.
+fn reference_logits(
+    request: &SequenceRequest,
+    completion_len: usize,
+    context_length: usize,
+) -> Vec<f32> {
+    let mut tokens = request.tokens.clone();
+    let logit_after = |tokens: &[u32]| logit_from_hashes(prefix_hashes(request.adapter, tokens));
+    let scored_lengths = (1..tokens.len()).filter(|_| request.needs_prompt_logits);
+    let mut logits: Vec<f32> =
+        scored_lengths.map(|length| logit_after(&tokens[..length])).collect();
+
+    for _ in 0..completion_len {
+        logits.push(logit_after(&tokens));
+        tokens.push(token_from_logit(logit_after(&tokens)));
+        if tokens.len() > context_length {
+            tokens.drain(..tokens.len() - context_length / 2);
         }
     }
     logits
 }
 
-/// A scheduler, and what its sequences have got.
-struct Bench {
+/// Drives a scheduler and checks the logits that each sequence receives.
+struct TestHarness {
     scheduler: Scheduler,
-    backend: Hasher,
+    backend: HashBackend,
     epoch: Instant,
-    /// Of the sequences that have not ended: the logits that are still to come.
-    expected: BTreeMap<Id, VecDeque<f32>>,
-    cached: BTreeMap<Id, usize>,
-    ended: Vec<Id>,
+    /// The logits that each unfinished sequence has yet to receive.
+    expected_logits: BTreeMap<SequenceId, VecDeque<f32>>,
+    cached_tokens: BTreeMap<SequenceId, usize>,
+    finished_ids: Vec<SequenceId>,
 }
 
-impl Bench {
-    fn new(sequences: usize, pages: usize, backend: Hasher) -> Self {
-        let (scheduler, epoch) = (Scheduler::new(Limits { sequences, pages }), Instant::now());
-        let (expected, cached, ended) = Default::default();
-        Self { scheduler, backend, epoch, expected, cached, ended }
+impl TestHarness {
+    fn new(sequences: usize, pages: usize, backend: HashBackend) -> Self {
+        let scheduler =
+            Scheduler::new(SchedulerLimits { max_sequences: sequences, max_pages: pages });
+        let epoch = Instant::now();
+        let (expected_logits, cached_tokens, finished_ids) = Default::default();
+        Self { scheduler, backend, epoch, expected_logits, cached_tokens, finished_ids }
     }
 
-    /// Job `n` comes at second `n`.
-    fn add(&mut self, job: u64, starts: Vec<Start>, answer: usize) {
-        for (at, start) in starts.iter().enumerate() {
-            self.expected.insert(Id { job, at }, alone(start, answer, self.backend.window).into());
+    /// Queues a job. Job `n` arrives at second `n`.
+    fn add_job(&mut self, job: u64, requests: Vec<SequenceRequest>, completion_len: usize) {
+        for (index, request) in requests.iter().enumerate() {
+            self.expected_logits.insert(
+                SequenceId { job, index },
+                reference_logits(request, completion_len, self.backend.context_length).into(),
+            );
         }
-        self.scheduler.add(job, starts, self.epoch + Duration::from_secs(job));
+        self.scheduler.enqueue(job, requests, self.epoch + Duration::from_secs(job));
     }
 
     fn cancel(&mut self, job: u64) {
         self.scheduler.cancel(job);
-        self.expected.retain(|id, _| id.job != job);
+        self.expected_logits.retain(|id, _| id.job != job);
     }
 
-    /// Returns the jobs that got a row.
+    /// Runs a step and returns the jobs that received logits.
     fn step(&mut self) -> BTreeSet<u64> {
         let mut jobs = BTreeSet::new();
-        let size = self.scheduler.step(&mut self.backend, &mut |row| {
-            let expected = self.expected.get_mut(&row.id).expect("it has not ended");
+        let batch_size = self.scheduler.step(&mut self.backend, &mut |row| {
+            let expected = self.expected_logits.get_mut(&row.id).expect("it has not ended");
             assert_eq!(expected.pop_front(), Some(row.logits[0]), "{:?}", row.id);
-            self.cached.insert(row.id, row.cached);
+            self.cached_tokens.insert(row.id, row.cached_tokens);
             jobs.insert(row.id.job);
+
             if expected.is_empty() {
-                self.expected.remove(&row.id);
-                self.ended.push(row.id);
+                self.expected_logits.remove(&row.id);
+                self.finished_ids.push(row.id);
                 return None;
             }
-            Some(row.given.unwrap_or(token(row.logits[0])))
+            Some(row.next_prompt_token.unwrap_or(token_from_logit(row.logits[0])))
         });
-        assert!(size > 0 || self.scheduler.is_idle(), "it is stuck");
-        assert!(size <= self.scheduler.limits.sequences);
+
+        assert!(batch_size > 0 || self.scheduler.is_idle(), "it is stuck");
+        assert!(batch_size <= self.scheduler.limits.max_sequences);
         jobs
     }
 
-    fn finish(&mut self) {
+    fn run_until_idle(&mut self) {
         while !self.scheduler.is_idle() {
             self.step();
         }
-        assert!(self.expected.is_empty(), "a sequence was lost");
+        assert!(self.expected_logits.is_empty(), "a sequence was lost");
         assert_eq!(self.scheduler.load().pages_used, 0, "a page has leaked");
     }
 }
 
-fn text(tokens: impl IntoIterator<Item = u32>) -> Start {
-    Start { tokens: tokens.into_iter().collect(), adapter: None, is_scored: false }
+fn request_for(tokens: impl IntoIterator<Item = u32>) -> SequenceRequest {
+    SequenceRequest {
+        tokens: tokens.into_iter().collect(),
+        adapter: None,
+        needs_prompt_logits: false,
+    }
 }
 
 #[test]
-fn random_requests_get_what_they_get_alone_and_leak_no_page() {
-    // Window, sequences, pages. With 5 pages, some must run alone.
+fn random_requests_match_unbatched_results_and_leak_no_pages() {
+    // (context length, sequences, pages). With 5 pages, some sequences must run alone.
     let cases = [(96, 8, 14), (96, 32, 200), (96, 4, 5), (40, 6, 9)];
-    let more = [(1300, 8, 170), (7, 3, 2)];
-    for (seed, (window, sequences, pages)) in cases.into_iter().chain(more).enumerate() {
-        let mut dice = Dice(seed as u64);
-        let mut bench = Bench::new(sequences, pages, Hasher::new(window));
-        for job in 0..if window < 100 { 1000 } else { 60 } {
-            // Texts of one kind are equal up to a random place.
-            let (kind, fork) = (dice.below(3), dice.below(2 * window));
-            let tokens = (0..=dice.below(window)).map(|at| (at * kind + at / (fork + 1)) as u32);
-            let (adapter, is_scored) = (dice.below(3).checked_sub(1), dice.below(8) == 0);
-            let start = Start { adapter, is_scored, ..text(tokens) };
-            bench.add(job, vec![start; 1 + dice.below(3)], 1 + dice.below(40));
-            for _ in 0..dice.below(30) {
-                bench.step();
-                let load = bench.scheduler.load();
+    let extreme_cases = [(1300, 8, 170), (7, 3, 2)];
+    for (seed, (context_length, sequences, pages)) in
+        cases.into_iter().chain(extreme_cases).enumerate()
+    {
+        let mut rng = TestRng(seed as u64);
+        let mut harness = TestHarness::new(sequences, pages, HashBackend::new(context_length));
+        for job in 0..if context_length < 100 { 1000 } else { 60 } {
+            // Prompts of the same kind share a prefix of random length.
+            let kind = rng.next_below(3);
+            let divergence_point = rng.next_below(2 * context_length);
+            let tokens = (0..=rng.next_below(context_length))
+                .map(|index| (index * kind + index / (divergence_point + 1)) as u32);
+            let adapter = rng.next_below(3).checked_sub(1);
+            let needs_prompt_logits = rng.next_below(8) == 0;
+            let request = SequenceRequest { adapter, needs_prompt_logits, ..request_for(tokens) };
+            harness.add_job(job, vec![request; 1 + rng.next_below(3)], 1 + rng.next_below(40));
+
+            for _ in 0..rng.next_below(30) {
+                harness.step();
+                let load = harness.scheduler.load();
                 assert!(load.pages_used <= pages || load.running == 1, "{load:?}");
-                assert_eq!(load.running + load.waiting, bench.expected.len());
+                assert_eq!(load.running + load.waiting, harness.expected_logits.len());
             }
-            if dice.below(3) == 0 {
-                bench.cancel(job.saturating_sub(dice.below(4) as u64));
+
+            if rng.next_below(3) == 0 {
+                harness.cancel(job.saturating_sub(rng.next_below(4) as u64));
             }
         }
-        bench.finish();
-        let touched = bench.backend.cache.len();
-        assert!(touched <= pages.max(window.div_ceil(PAGE_TOKENS)));
-        let load = bench.scheduler.load();
-        assert!(load.preemptions > 0 || pages > 14 || window < PAGE_TOKENS, "{seed}: {load:?}");
+
+        harness.run_until_idle();
+        let pages_written = harness.backend.cache.len();
+        assert!(pages_written <= pages.max(context_length.div_ceil(PAGE_TOKENS)));
+        let load = harness.scheduler.load();
+        assert!(
+            load.preemptions > 0 || pages > 14 || context_length < PAGE_TOKENS,
+            "{seed}: {load:?}"
+        );
     }
 }
 
 #[test]
 fn a_prefix_is_computed_once_for_each_adapter() {
     for length in [100, 2004] {
-        let mut bench = Bench::new(8, 1000, Hasher::new(4096));
-        let prompt = text(0..length as u32);
-        bench.add(0, vec![prompt.clone(); 3], 1);
-        bench.add(1, vec![prompt.clone()], 1);
-        bench.finish();
-        bench.add(2, vec![prompt.clone(), Start { adapter: Some(0), ..prompt }], 1);
-        bench.finish();
-        assert_eq!(bench.backend.rows, 2 * length + 4 * 4, "all compute their last page");
-        assert_eq!(bench.cached.values().sum::<usize>(), 4 * (length - 4));
-        assert_eq!(bench.scheduler.load().pages_kept, 2 * (length / PAGE_TOKENS));
+        let mut harness = TestHarness::new(8, 1000, HashBackend::new(4096));
+        let prompt = request_for(0..length as u32);
+        harness.add_job(0, vec![prompt.clone(); 3], 1);
+        harness.add_job(1, vec![prompt.clone()], 1);
+        harness.run_until_idle();
+        harness.add_job(2, vec![prompt.clone(), SequenceRequest { adapter: Some(0), ..prompt }], 1);
+        harness.run_until_idle();
+
+        assert_eq!(
+            harness.backend.computed_rows,
+            2 * length + 4 * 4,
+            "all compute their last page"
+        );
+        assert_eq!(harness.cached_tokens.values().sum::<usize>(), 4 * (length - 4));
+        assert_eq!(harness.scheduler.load().pages_cached, 2 * (length / PAGE_TOKENS));
     }
 }
 
 #[test]
-fn the_prefix_that_was_unused_longest_loses_its_end_first() {
-    let mut bench = Bench::new(1, 7, Hasher::new(64));
-    for (job, first) in [0, 100, 0, 200, 0, 100].into_iter().enumerate() {
-        bench.add(job as u64, vec![text(first..first + 33)], 1);
-        bench.finish();
+fn eviction_starts_at_the_end_of_the_least_recently_used_prefix() {
+    let mut harness = TestHarness::new(1, 7, HashBackend::new(64));
+    for (job, first_token) in [0, 100, 0, 200, 0, 100].into_iter().enumerate() {
+        harness.add_job(job as u64, vec![request_for(first_token..first_token + 33)], 1);
+        harness.run_until_idle();
     }
-    assert_eq!(Vec::from_iter(bench.cached.into_values()), [0, 0, 32, 0, 32, 32]);
-    let mut bench = Bench::new(1, 4, Hasher::new(64));
-    for (job, first) in [0, 100, 0].into_iter().enumerate() {
-        bench.add(job as u64, vec![text(first..first + 33)], 1);
-        bench.finish();
+    assert_eq!(Vec::from_iter(harness.cached_tokens.into_values()), [0, 0, 32, 0, 32, 32]);
+
+    let mut harness = TestHarness::new(1, 4, HashBackend::new(64));
+    for (job, first_token) in [0, 100, 0].into_iter().enumerate() {
+        harness.add_job(job as u64, vec![request_for(first_token..first_token + 33)], 1);
+        harness.run_until_idle();
     }
-    assert_eq!(Vec::from_iter(bench.cached.into_values()), [0, 0, 16]);
+    assert_eq!(Vec::from_iter(harness.cached_tokens.into_values()), [0, 0, 16]);
 }
 
 #[test]
-fn a_long_prompt_blocks_neither_answers_nor_short_prompts() {
-    let mut bench = Bench::new(8, 1000, Hasher::new(4096));
-    bench.add(0, vec![text(0..3)], 100);
-    bench.step();
-    bench.add(1, vec![text(9..4000)], 1);
-    bench.add(2, vec![text(5..50)], 1);
-    assert_eq!(bench.step(), [0, 2].into());
-    while bench.ended.len() < 2 {
-        let before = bench.backend.rows;
-        assert!(bench.step().contains(&0));
-        assert!(bench.backend.rows - before <= 1 + PROMPT_ROWS / 2);
+fn long_prompt_blocks_neither_decoding_nor_short_prompts() {
+    let mut harness = TestHarness::new(8, 1000, HashBackend::new(4096));
+    harness.add_job(0, vec![request_for(0..3)], 100);
+    harness.step();
+
+    harness.add_job(1, vec![request_for(9..4000)], 1);
+    harness.add_job(2, vec![request_for(5..50)], 1);
+    assert_eq!(harness.step(), [0, 2].into());
+
+    while harness.finished_ids.len() < 2 {
+        let rows_before = harness.backend.computed_rows;
+        assert!(harness.step().contains(&0));
+        assert!(harness.backend.computed_rows - rows_before <= 1 + MAX_PREFILL_ROWS / 2);
     }
-    bench.finish();
+    harness.run_until_idle();
 }
 
 #[test]
-fn jobs_take_turns_and_only_one_that_has_not_begun_expires() {
-    let mut bench = Bench::new(1, 10, Hasher::new(64));
-    bench.add(0, vec![text(0..3); 3], 1);
-    bench.step();
-    (1..4).for_each(|job| bench.add(job, vec![text(0..3)], 1));
-    assert_eq!(bench.scheduler.load().waiting_jobs, 3);
-    assert_eq!(bench.scheduler.expire(bench.epoch + Duration::from_secs(1)), [1]);
-    bench.cancel(1);
-    bench.finish();
-    assert_eq!(Vec::from_iter(bench.ended.iter().map(|id| id.job)), [0, 0, 2, 3, 0]);
+fn jobs_run_round_robin_and_only_unstarted_jobs_expire() {
+    let mut harness = TestHarness::new(1, 10, HashBackend::new(64));
+    harness.add_job(0, vec![request_for(0..3); 3], 1);
+    harness.step();
+
+    (1..4).for_each(|job| harness.add_job(job, vec![request_for(0..3)], 1));
+    assert_eq!(harness.scheduler.load().waiting_jobs, 3);
+    assert_eq!(harness.scheduler.expire(harness.epoch + Duration::from_secs(1)), [1]);
+
+    harness.cancel(1);
+    harness.run_until_idle();
+    assert_eq!(Vec::from_iter(harness.finished_ids.iter().map(|id| id.job)), [0, 0, 2, 3, 0]);
 }
 
 #[test]
 fn a_large_request_is_not_overtaken_by_small_ones() {
-    let mut bench = Bench::new(8, 8, Hasher::new(128));
+    let mut harness = TestHarness::new(8, 8, HashBackend::new(128));
     for job in 0..40 {
-        bench.add(job, vec![text(job as u32..if job == 5 { 120 } else { 45 })], 6);
-        bench.step();
+        harness.add_job(job, vec![request_for(job as u32..if job == 5 { 120 } else { 45 })], 6);
+        harness.step();
     }
-    bench.finish();
-    assert_eq!(bench.ended[5].job, 5);
+    harness.run_until_idle();
+    assert_eq!(harness.finished_ids[5].job, 5);
 }
 
 #[test]
-fn a_lack_of_memory_fails_only_a_sequence_that_runs_alone() {
-    for (most, expected) in [(2, vec![]), (0, vec![0, 1, 2, 3, 4])] {
-        let mut bench = Bench::new(8, 99, Hasher { sequences_max: Some(most), ..Hasher::new(64) });
-        (0..5).for_each(|job| bench.add(job, vec![text(0..40)], 9));
-        let mut failed = Vec::new();
-        while !bench.scheduler.is_idle() {
-            if catch_unwind(AssertUnwindSafe(|| bench.step())).is_err()
-                && let Some(job) = bench.scheduler.retreat()
+fn out_of_memory_fails_only_a_sequence_running_alone() {
+    for (max_sequences, expected) in [(2, vec![]), (0, vec![0, 1, 2, 3, 4])] {
+        let mut harness = TestHarness::new(
+            8,
+            99,
+            HashBackend { max_sequences: Some(max_sequences), ..HashBackend::new(64) },
+        );
+        (0..5).for_each(|job| harness.add_job(job, vec![request_for(0..40)], 9));
+
+        let mut failed_jobs = Vec::new();
+        while !harness.scheduler.is_idle() {
+            if catch_unwind(AssertUnwindSafe(|| harness.step())).is_err()
+                && let Some(job) = harness.scheduler.recover_from_oom()
             {
-                bench.cancel(job);
-                failed.push(job);
+                harness.cancel(job);
+                failed_jobs.push(job);
             }
         }
-        bench.finish();
-        assert_eq!(failed, expected);
+
+        harness.run_until_idle();
+        assert_eq!(failed_jobs, expected);
     }
 }

@@ -1,132 +1,176 @@
-//! Causal attention in tiles. Only the output and one number per row and head are kept for the backward pass, which
-//! computes the scores again. These are the plain kernels, for any type and size; [`fast_attention`] has those for tensor cores.
+//! Tiled causal attention on a GPU. The backward pass recomputes the scores, so only the output and
+//! one log-sum-exp per row and head are saved with the input. These generic kernels support any
+//! type and head size; [`fast_attention`] has the tensor core versions.
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use cuda::{Argument, Buffer, Gpu, Grid, Source};
 
-use super::{Case, Typed, Values, fast_attention, real, rounds, tensor, typed};
-use crate::attention::{Heads, causal_attention};
+use super::{
+    CheckCase, GpuValues, TypedSources, computes_in_bf16, fast_attention, to_compute_values, typed,
+    wrap_tensor,
+};
+use crate::attention::{HeadLayout, causal_attention};
 use crate::fused::FusedOp;
 use crate::sequences::Sequences;
 
-pub(super) const SOURCE: Typed = typed!("attention.cu");
+pub(super) const SOURCE: TypedSources = typed!("attention.cu");
 
-/// The rows of a block, and the columns of one part of its result.
-const TILE: usize = 64;
+/// Rows per thread block, and columns per output tile.
+const TILE_SIZE: usize = 64;
 const THREADS: usize = 128;
 
-/// A kernel, and the rows and the columns of a head that each of its blocks writes.
+/// A kernel's name, and the rows and head columns that each thread block writes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Kernel(pub &'static str, pub usize, pub usize);
+pub(super) struct TileKernel(pub &'static str, pub usize, pub usize);
 
-/// The kernels of both passes. The plain and the fast ones have the same parameters.
+/// The forward and backward kernels. The generic and tensor core versions take the same parameters.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Kernels {
+pub(super) struct AttentionKernels {
     pub source: &'static Source,
-    pub forward: Kernel,
-    pub d_queries: Kernel,
-    pub d_keys: Kernel,
-    /// Matrices must begin at multiples of so many bytes.
+    pub forward: TileKernel,
+    pub d_queries: TileKernel,
+    pub d_keys: TileKernel,
+    /// Required matrix alignment, in bytes.
     pub alignment: u64,
 }
 
-impl Kernels {
-    /// The plain ones for heads of this size, in the precision of the GPU.
-    pub(super) fn plain(gpu: Gpu, size: usize) -> Self {
-        let (forward, d_queries, columns) = if size <= TILE {
-            ("attention", "attention_d_queries", TILE)
+impl AttentionKernels {
+    /// Returns the generic kernels for this head size, in the GPU's precision.
+    pub(super) fn generic(gpu: Gpu, head_dim: usize) -> Self {
+        let (forward, d_queries, columns) = if head_dim <= TILE_SIZE {
+            ("attention", "attention_d_queries", TILE_SIZE)
         } else {
-            ("attention_wide", "attention_d_queries_wide", 2 * TILE)
+            ("attention_wide", "attention_d_queries_wide", 2 * TILE_SIZE)
         };
+
         Self {
-            source: &SOURCE[usize::from(rounds(gpu))],
-            forward: Kernel(forward, TILE, columns),
-            d_queries: Kernel(d_queries, TILE, columns),
-            d_keys: Kernel("attention_d_keys", TILE, TILE),
+            source: &SOURCE[usize::from(computes_in_bf16(gpu))],
+            forward: TileKernel(forward, TILE_SIZE, columns),
+            d_queries: TileKernel(d_queries, TILE_SIZE, columns),
+            d_keys: TileKernel("attention_d_keys", TILE_SIZE, TILE_SIZE),
             alignment: 1,
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Attention {
+pub(crate) struct GpuAttention {
     gpu: Gpu,
     sequences: Sequences,
-    heads: Heads,
-    kernels: Kernels,
+    heads: HeadLayout,
+    kernels: AttentionKernels,
 }
 
-/// What the forward pass leaves for the backward pass.
+/// State saved for the backward pass.
 #[derive(Clone, Debug)]
-pub(crate) struct Attended {
-    packed: Values,
-    pub(super) out: Values,
+pub(crate) struct AttentionState {
+    qkv: GpuValues,
+    pub(super) out: GpuValues,
     /// The logarithms of the softmax's denominators.
-    logs: Buffer,
+    log_sum_exp: Buffer,
 }
 
-impl Attention {
-    /// With the fastest kernels that the GPU may use.
-    pub(crate) fn new(gpu: Gpu, sequences: Sequences, heads: Heads) -> Self {
-        let fast = fast_attention::trusted(gpu, heads.size);
-        Self::with(fast.unwrap_or_else(|| Kernels::plain(gpu, heads.size)), gpu, sequences, heads)
+impl GpuAttention {
+    /// Creates the operation with the fastest kernels verified on this GPU.
+    pub(crate) fn new(gpu: Gpu, sequences: Sequences, heads: HeadLayout) -> Self {
+        let fast_kernels = fast_attention::verified_kernels(gpu, heads.head_dim);
+        Self::with_kernels(
+            fast_kernels.unwrap_or_else(|| AttentionKernels::generic(gpu, heads.head_dim)),
+            gpu,
+            sequences,
+            heads,
+        )
     }
 
-    pub(super) fn with(kernels: Kernels, gpu: Gpu, sequences: Sequences, heads: Heads) -> Self {
+    pub(super) fn with_kernels(
+        kernels: AttentionKernels,
+        gpu: Gpu,
+        sequences: Sequences,
+        heads: HeadLayout,
+    ) -> Self {
         Self { gpu, sequences, heads, kernels }
     }
 
-    /// Launches a block for each tile of so many heads. The kernel gets the sizes after `buffers`.
-    fn launch(&self, Kernel(name, rows, columns): Kernel, count: usize, buffers: &[&dyn Argument]) {
+    /// Launches one thread block per tile for `head_count` heads. The dimensions are passed after
+    /// `buffers`.
+    fn launch(
+        &self,
+        TileKernel(name, rows, columns): TileKernel,
+        head_count: usize,
+        buffers: &[&dyn Argument],
+    ) {
         let Self { gpu, sequences, heads, kernels } = self;
-        let (starts, longest) = (sequences.on(*gpu).map(|it| it.starts), sequences.longest());
-        let tiles = sequences.count() * count * longest.div_ceil(rows);
-        let grid = Grid { blocks: [tiles, heads.size.div_ceil(columns), 1], threads: THREADS };
-        let sizes: [&dyn Argument; 6] =
-            [&starts, &longest, &heads.queries, &heads.keys, &heads.size, &heads.scale()];
+        let starts = sequences.to_gpu(*gpu).map(|it| it.starts);
+        let max_length = sequences.max_length();
+        let tiles = sequences.count() * head_count * max_length.div_ceil(rows);
+        let grid = Grid { blocks: [tiles, heads.head_dim.div_ceil(columns), 1], threads: THREADS };
+
+        let sizes: [&dyn Argument; 6] = [
+            &starts,
+            &max_length,
+            &heads.query_heads,
+            &heads.kv_heads,
+            &heads.head_dim,
+            &heads.scale(),
+        ];
         gpu.launch(kernels.source, name, grid, &[buffers, &sizes].concat());
     }
 
-    /// A view that is not aligned is copied. With other kernels for it, the bits would depend on its place.
-    fn aligned(&self, values: Values) -> Values {
+    /// Copies a misaligned view. Falling back to other kernels would make the results depend on the
+    /// address.
+    fn ensure_aligned(&self, values: GpuValues) -> GpuValues {
         match &values {
-            Values::Rounded(own) if own.address() % self.kernels.alignment != 0 => values.copied(),
+            GpuValues::Bf16(buffer) if buffer.address() % self.kernels.alignment != 0 => {
+                values.deep_copy()
+            }
             _ => values,
         }
     }
 
-    pub(super) fn attend(&self, packed: Values) -> Attended {
-        let (packed, rows, heads) = (self.aligned(packed), self.sequences.rows(), self.heads);
-        assert_eq!(packed.len(), rows * heads.packed(), "the sequences have all rows");
-        let out = packed.another(rows * heads.width());
-        let logs: Buffer = self.gpu.unwritten(rows * heads.queries);
-        self.launch(self.kernels.forward, heads.queries, &[&out, &logs, &packed]);
-        Attended { packed, out, logs }
+    pub(super) fn attend(&self, qkv: GpuValues) -> AttentionState {
+        let qkv = self.ensure_aligned(qkv);
+        let rows = self.sequences.total_rows();
+        let heads = self.heads;
+        assert_eq!(qkv.len(), rows * heads.qkv_width(), "the sequences have all rows");
+        let out = qkv.uninit_like(rows * heads.query_width());
+        let log_sum_exp: Buffer = self.gpu.alloc_uninit(rows * heads.query_heads);
+        self.launch(self.kernels.forward, heads.query_heads, &[&out, &log_sum_exp, &qkv]);
+        AttentionState { qkv, out, log_sum_exp }
     }
 
-    /// The gradient of the input.
-    pub(super) fn gradient(&self, attended: &Attended, d_out: Values) -> Values {
-        let (Attended { packed, out, logs }, d_out) = (attended, self.aligned(d_out));
-        let (Self { kernels, heads, .. }, d_packed) = (self, packed.another(packed.len()));
-        let means: Buffer = self.gpu.unwritten(logs.len());
+    /// Computes the gradient of the QKV input.
+    pub(super) fn input_gradient(&self, state: &AttentionState, d_out: GpuValues) -> GpuValues {
+        let AttentionState { qkv, out, log_sum_exp } = state;
+        let d_out = self.ensure_aligned(d_out);
+        let Self { kernels, heads, .. } = self;
+        let d_qkv = qkv.uninit_like(qkv.len());
+        let means: Buffer = self.gpu.alloc_uninit(log_sum_exp.len());
+
         self.launch(
             kernels.d_queries,
-            heads.queries,
-            &[&d_packed, &means, packed, out, &d_out, logs],
+            heads.query_heads,
+            &[&d_qkv, &means, qkv, out, &d_out, log_sum_exp],
         );
-        self.launch(kernels.d_keys, heads.keys, &[&d_packed, &means, packed, &d_out, logs]);
-        d_packed
+        self.launch(kernels.d_keys, heads.kv_heads, &[&d_qkv, &means, qkv, &d_out, log_sum_exp]);
+        d_qkv
     }
 }
 
-impl FusedOp<1> for Attention {
-    type Saved = Option<Attended>;
+impl FusedOp<1> for GpuAttention {
+    type Saved = Option<AttentionState>;
 
-    fn forward(&self, [packed]: &[FlexTensor; 1], keep: bool) -> (FlexTensor, Self::Saved) {
-        let attended = self.attend(real(self.gpu, packed));
-        let out = tensor(&[self.sequences.rows(), self.heads.width()], attended.out.clone());
-        (out, keep.then_some(attended))
+    fn forward(
+        &self,
+        [qkv]: &[FlexTensor; 1],
+        save_for_backward: bool,
+    ) -> (FlexTensor, Self::Saved) {
+        let state = self.attend(to_compute_values(self.gpu, qkv));
+        let out = wrap_tensor(
+            &[self.sequences.total_rows(), self.heads.query_width()],
+            state.out.clone(),
+        );
+        (out, save_for_backward.then_some(state))
     }
 
     fn backward(
@@ -135,40 +179,51 @@ impl FusedOp<1> for Attention {
         gradient: FlexTensor,
         _: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        let d_packed =
-            self.gradient(&saved.expect("kept for this pass"), real(self.gpu, &gradient));
-        [Some(tensor(&[self.sequences.rows(), self.heads.packed()], d_packed))]
+        let d_qkv = self.input_gradient(
+            &saved.expect("kept for this pass"),
+            to_compute_values(self.gpu, &gradient),
+        );
+        [Some(wrap_tensor(&[self.sequences.total_rows(), self.heads.qkv_width()], d_qkv))]
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
-    // An input is a view that is not aligned. A sum has memory of its own, and sharper weights.
-    let matrix = |input: &Tensor<1>, heads: Heads, is_aligned: bool| {
-        let packed = input.clone().reshape([input.dims()[0] / heads.packed(), heads.packed()]);
-        if is_aligned { crate::add(packed.clone(), packed) } else { packed }
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    // Inputs are misaligned views. Adding one to itself gives an aligned allocation, and sharper
+    // attention weights.
+    let matrix = |input: &Tensor<1>, heads: HeadLayout, is_aligned: bool| {
+        let qkv = input.clone().reshape([input.dims()[0] / heads.qkv_width(), heads.qkv_width()]);
+        if is_aligned { crate::add(qkv.clone(), qkv) } else { qkv }
     };
-    let whole =
-        |(batch, sequence, [queries, keys, size], is_aligned): (usize, usize, [usize; 3], bool)| {
-            let heads = Heads { queries, keys, size };
-            let name = format!(
-                "attention, {batch} x {sequence} positions, {queries}:{keys} heads of {size}"
-            );
-            Case::new(name, &[batch * sequence * heads.packed()], move |inputs| {
-                let sequences = Sequences::even(batch, sequence);
-                causal_attention(matrix(&inputs[0], heads, is_aligned), &sequences, heads)
-            })
-            .rounding()
-        };
-    let packed = |[queries, keys, size]: [usize; 3]| {
-        let (heads, sequences) =
-            (Heads { queries, keys, size }, Sequences::of_lengths([5, 70, 1, 64]));
-        let name = format!("attention in packed examples, {queries}:{keys} heads of {size}");
-        Case::new(name, &[sequences.rows() * heads.packed()], move |inputs| {
+
+    let uniform_case = |(batch, sequence, [query_heads, kv_heads, head_dim], is_aligned): (
+        usize,
+        usize,
+        [usize; 3],
+        bool,
+    )| {
+        let heads = HeadLayout { query_heads, kv_heads, head_dim };
+        let name = format!(
+            "attention, {batch} x {sequence} positions, {query_heads}:{kv_heads} heads of {head_dim}"
+        );
+        CheckCase::new(name, &[batch * sequence * heads.qkv_width()], move |inputs| {
+            let sequences = Sequences::uniform(batch, sequence);
+            causal_attention(matrix(&inputs[0], heads, is_aligned), &sequences, heads)
+        })
+        .with_bf16()
+    };
+
+    let packed_case = |[query_heads, kv_heads, head_dim]: [usize; 3]| {
+        let heads = HeadLayout { query_heads, kv_heads, head_dim };
+        let sequences = Sequences::from_lengths([5, 70, 1, 64]);
+        let name =
+            format!("attention in packed examples, {query_heads}:{kv_heads} heads of {head_dim}");
+        CheckCase::new(name, &[sequences.total_rows() * heads.qkv_width()], move |inputs| {
             causal_attention(matrix(&inputs[0], heads, true), &sequences, heads)
         })
-        .rounding()
+        .with_bf16()
     };
-    // In bf16, heads of at most 128 features use tensor cores if that is a multiple of 8.
+
+    // In bf16, tensor cores are used for head sizes that are multiples of 8, up to 128.
     let sizes = [
         (3, 1, [2, 2, 8], true),
         (2, 19, [6, 2, 7], true),
@@ -178,6 +233,6 @@ pub(super) fn cases() -> Vec<Case> {
         (1, 67, [1, 1, 150], false),
         (1, 97, [1, 1, 96], false),
     ];
-    let packed = [[4, 2, 7], [4, 2, 24], [1, 1, 80]].map(packed);
-    sizes.map(whole).into_iter().chain(packed).collect()
+    let packed_cases = [[4, 2, 7], [4, 2, 24], [1, 1, 80]].map(packed_case);
+    sizes.map(uniform_case).into_iter().chain(packed_cases).collect()
 }

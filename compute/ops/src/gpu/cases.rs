@@ -1,173 +1,189 @@
-//! Every operation on a GPU against the processor: the output and all gradients. `cluster check gpu` and the tests run
-//! the same cases.
+//! Checks each GPU operation's output and gradients against the CPU. `cluster check gpu` and the
+//! tests run the same cases.
 
 use burn::tensor::Tensor;
 use cuda::{Gpu, Precision};
 
 use crate::device::Device;
-use crate::flat::Flat;
+use crate::flat::FlatBuffer;
 use crate::hook::with_gradient;
-use crate::testing::noise;
+use crate::testing::seeded_noise;
 
-/// One operation with given sizes.
-pub struct Case {
+/// An operation with fixed sizes, to be compared between GPU and CPU.
+pub struct CheckCase {
     /// The operation, and what is special about this case.
     pub name: String,
-    multiplies: bool,
-    rounds: bool,
+    uses_matmul: bool,
+    uses_bf16: bool,
     is_exact: bool,
-    lengths: Vec<usize>,
+    input_lengths: Vec<usize>,
     run: Box<dyn Fn(Vec<Tensor<1>>) -> Tensor<2>>,
 }
 
-/// How far a GPU is from the processor.
+/// The result of comparing a GPU with the CPU.
 #[derive(Clone, Debug)]
-pub struct Difference {
-    /// The largest difference in an output or a gradient, divided by the largest value there.
-    pub found: f32,
-    /// What rounding can explain.
-    pub allowed: f32,
-    /// Whether the GPU has computed all of it.
+pub struct CheckResult {
+    /// The largest difference in any output or gradient, relative to that tensor's largest value.
+    pub max_error: f32,
+    /// The largest error that rounding can explain.
+    pub tolerance: f32,
+    /// Whether everything ran on the GPU, with no CPU fallback.
     pub stayed_on_gpu: bool,
 }
 
-impl Difference {
-    /// Whether the GPU is right.
-    pub fn is_small(&self) -> bool {
-        self.found <= self.allowed && self.stayed_on_gpu
+impl CheckResult {
+    /// Returns whether the GPU passed the check.
+    pub fn is_acceptable(&self) -> bool {
+        self.max_error <= self.tolerance && self.stayed_on_gpu
     }
 }
 
-/// The cases of all operations.
-pub fn cases() -> Vec<Case> {
-    let all = [
-        super::cross_entropy::cases(),
-        super::optimizer::cases(),
-        super::linear::cases(),
-        super::low_rank::cases(),
-        super::sums::cases(),
-        super::norm::cases(),
-        super::attention::cases(),
-        super::rotary::cases(),
-        super::embedding::cases(),
-        super::dropout::cases(),
-        super::convolution::cases(),
-        super::group_norm::cases(),
-        super::pooling::cases(),
+/// Returns the cases for all operations.
+pub fn check_cases() -> Vec<CheckCase> {
+    let cases_by_op = [
+        super::cross_entropy::check_cases(),
+        super::optimizer::check_cases(),
+        super::linear::check_cases(),
+        super::low_rank::check_cases(),
+        super::sums::check_cases(),
+        super::norm::check_cases(),
+        super::attention::check_cases(),
+        super::rotary::check_cases(),
+        super::embedding::check_cases(),
+        super::dropout::check_cases(),
+        super::convolution::check_cases(),
+        super::group_norm::check_cases(),
+        super::pooling::check_cases(),
     ];
-    all.into_iter().flatten().collect()
+    cases_by_op.into_iter().flatten().collect()
 }
 
-impl Case {
-    /// `run` gets tensors of these lengths, with numbers in ±1.
+impl CheckCase {
+    /// Creates a case. `run` receives tensors of `input_lengths`, with values between -1 and 1.
     pub(super) fn new(
         name: impl Into<String>,
-        lengths: &[usize],
+        input_lengths: &[usize],
         run: impl Fn(Vec<Tensor<1>>) -> Tensor<2> + 'static,
     ) -> Self {
         Self {
             name: name.into(),
-            multiplies: false,
-            rounds: false,
+            uses_matmul: false,
+            uses_bf16: false,
             is_exact: false,
-            lengths: lengths.to_vec(),
+            input_lengths: input_lengths.to_vec(),
             run: Box::new(run),
         }
     }
 
-    /// A case of something that has no gradient.
+    /// Creates a case for a non-differentiable operation.
     pub(super) fn without_gradient(
         name: impl Into<String>,
-        lengths: &[usize],
-        run: impl Fn(Vec<Flat>) -> Vec<Flat> + 'static,
+        input_lengths: &[usize],
+        run: impl Fn(Vec<FlatBuffer>) -> Vec<FlatBuffer> + 'static,
     ) -> Self {
-        Self::new(name, lengths, move |inputs| {
-            let outputs = Flat::joined(run(inputs.into_iter().map(Flat::from).collect()));
+        Self::new(name, input_lengths, move |inputs| {
+            let outputs =
+                FlatBuffer::concat(run(inputs.into_iter().map(FlatBuffer::from).collect()));
             let shape = [1, outputs.len()];
-            outputs.tensor().reshape(shape)
+            outputs.into_tensor().reshape(shape)
         })
     }
 
-    /// The same case, in which the GPU must find the very numbers of the processor.
-    pub(super) fn exact(self) -> Self {
+    /// Requires the GPU to match the CPU exactly.
+    pub(super) fn require_exact(self) -> Self {
         Self { is_exact: true, ..self }
     }
 
-    /// The same case, marked as one with matrix products.
-    pub(super) fn multiplying(self) -> Self {
-        Self { multiplies: true, ..self }
+    /// Marks the case as using matrix multiplication.
+    pub(super) fn with_matmul(self) -> Self {
+        Self { uses_matmul: true, ..self }
     }
 
-    /// The same case, marked as one that reads or writes bf16. Its first input then comes in that type.
-    pub(super) fn rounding(self) -> Self {
-        Self { rounds: true, ..self }
+    /// Marks the case as reading or writing bf16. In that precision, its first input is supplied as
+    /// bf16.
+    pub(super) fn with_bf16(self) -> Self {
+        Self { uses_bf16: true, ..self }
     }
 
-    /// Whether it is worth running in this precision.
-    pub fn matters_in(&self, precision: Precision) -> bool {
+    /// Returns whether the case is worth running in `precision`.
+    pub fn applies_to(&self, precision: Precision) -> bool {
         match precision {
             Precision::F32 => true,
-            Precision::Tf32 => self.multiplies,
-            Precision::Bf16 => self.multiplies || self.rounds,
+            Precision::Tf32 => self.uses_matmul,
+            Precision::Bf16 => self.uses_matmul || self.uses_bf16,
         }
     }
 
-    /// Runs it on the processor and on the GPU, in the GPU's precision.
-    pub fn compare(&self, gpu: Gpu) -> Difference {
-        let rounds = self.rounds && super::rounds(gpu);
-        let (expected, before) = (self.outcome(Device::Processor, rounds), super::fallbacks());
-        let outcome = self.outcome(Device::Gpu(gpu), rounds);
+    /// Runs the case on the CPU and on the GPU, in the GPU's precision, and compares the results.
+    pub fn compare(&self, gpu: Gpu) -> CheckResult {
+        let round_input = self.uses_bf16 && super::computes_in_bf16(gpu);
+        let expected = self.run_on(Device::Cpu, round_input);
+        let fallbacks_before = super::fallback_count();
+        let gpu_results = self.run_on(Device::Gpu(gpu), round_input);
+
         // An input may have no gradient.
-        let is_there = |values: &Flat| values.is_on_device() || values.is_empty();
-        let stayed_on_gpu = super::fallbacks() == before && outcome.iter().all(is_there);
-        let differences = outcome
+        let is_on_gpu = |values: &FlatBuffer| values.is_on_device() || values.is_empty();
+        let stayed_on_gpu =
+            super::fallback_count() == fallbacks_before && gpu_results.iter().all(is_on_gpu);
+
+        let differences = gpu_results
             .iter()
             .zip(&expected)
-            .map(|(found, expected)| difference(&found.read(), &expected.read()));
-        let allowed = match gpu.precision() {
+            .map(|(actual, expected)| max_relative_error(&actual.read(), &expected.read()));
+        let tolerance = match gpu.precision() {
             _ if self.is_exact => 0.0,
-            Precision::Tf32 if self.multiplies => 4e-3,
-            Precision::Bf16 if self.multiplies => 3e-2,
-            Precision::Bf16 if self.rounds => 1e-2,
+            Precision::Tf32 if self.uses_matmul => 4e-3,
+            Precision::Bf16 if self.uses_matmul => 3e-2,
+            Precision::Bf16 if self.uses_bf16 => 1e-2,
             _ => 3e-5,
         };
-        Difference { found: differences.fold(0.0, f32::max), allowed, stayed_on_gpu }
+        CheckResult { max_error: differences.fold(0.0, f32::max), tolerance, stayed_on_gpu }
     }
 
-    /// The output and the gradient of each input.
-    fn outcome(&self, device: Device, rounds: bool) -> Vec<Flat> {
-        let values = |name: &str, len: usize| {
-            // A view, because parameters lie one after another and begin at any element.
-            let mut all = Flat::from(noise(name, len + 1));
-            if rounds && name == "input 0" {
-                all = all.rounded(&device);
+    /// Returns the output, followed by each input's gradient.
+    fn run_on(&self, device: Device, round_input: bool) -> Vec<FlatBuffer> {
+        let random_tensor = |name: &str, len: usize| {
+            // Use an offset view, because real parameters are packed together and can start at any
+            // element.
+            let mut buffer = FlatBuffer::from(seeded_noise(name, len + 1));
+            if round_input && name == "input 0" {
+                buffer = buffer.round_to_bf16(&device);
             }
-            all.move_to(&device);
-            all.view(1..len + 1).tensor()
+            buffer.move_to(&device);
+            buffer.view(1..len + 1).into_tensor()
         };
-        let leaf = |(index, len): (usize, &usize)| {
-            values(&format!("input {index}"), *len).autodiff().require_grad()
+
+        let make_leaf = |(index, len): (usize, &usize)| {
+            random_tensor(&format!("input {index}"), *len).autodiff().require_grad()
         };
-        let leaves: Vec<Tensor<1>> = self.lengths.iter().enumerate().map(leaf).collect();
+        let leaves: Vec<Tensor<1>> = self.input_lengths.iter().enumerate().map(make_leaf).collect();
+
         let output = (self.run)(leaves.clone());
-        let (found, shape) = (Flat::from(output.clone()), output.dims());
+        let output_values = FlatBuffer::from(output.clone());
+        let shape = output.dims();
         if !output.is_autodiff() {
-            return vec![found];
+            return vec![output_values];
         }
+
         let mut gradients =
-            with_gradient(output, values("gradient", found.len()).reshape(shape)).backward();
-        let gradient =
-            |leaf: &Tensor<1>| leaf.grad_remove(&mut gradients).map(Flat::from).unwrap_or_default();
-        [found].into_iter().chain(leaves.iter().map(gradient)).collect()
+            with_gradient(output, random_tensor("gradient", output_values.len()).reshape(shape))
+                .backward();
+        let gradient = |leaf: &Tensor<1>| {
+            leaf.grad_remove(&mut gradients).map(FlatBuffer::from).unwrap_or_default()
+        };
+        [output_values].into_iter().chain(leaves.iter().map(gradient)).collect()
     }
 }
 
-/// Infinite if the lengths differ or a value is not finite.
-pub(super) fn difference(found: &[f32], expected: &[f32]) -> f32 {
-    if found.len() != expected.len() || found.iter().chain(expected).any(|value| !value.is_finite())
+/// Returns the largest difference relative to the largest expected value, or infinity if the
+/// lengths differ or a value is not finite.
+pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
+    if actual.len() != expected.len()
+        || actual.iter().chain(expected).any(|value| !value.is_finite())
     {
         return f32::INFINITY;
     }
-    let size = expected.iter().fold(1e-3f32, |size, value| size.max(value.abs()));
-    found.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / size
+
+    let magnitude = expected.iter().fold(1e-3f32, |magnitude, value| magnitude.max(value.abs()));
+    actual.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / magnitude
 }

@@ -1,150 +1,179 @@
-//! 2-D convolution as a matrix product, whose left factor is a copy of the patches (im2col).
+//! 2-D convolution on a GPU, as a matrix product with a copy of the patches (im2col).
 //!
-//! The patches are several times larger than the input. So they are made for some images at a time, and again in the
-//! backward pass.
+//! The patches are several times larger than the input, so they are built for a few images at a
+//! time and rebuilt in the backward pass.
 
 use std::ops::Range;
 
 use burn::backend::flex::FlexTensor;
 use cuda::{Argument, Buffer, Gpu, Grid, Source};
 
-use super::product::{Factor, multiply, product};
-use super::{Case, Values, buffer, stored, tensor};
-use crate::convolution::{Convolution as Sizes, Order, convolve};
+use super::product::{MatmulOperand, matmul_f32, matmul_into};
+use super::{CheckCase, GpuValues, to_f32_buffer, to_gpu_values, wrap_tensor};
+use crate::convolution::{ConvolutionShape as Sizes, ImageLayout, convolve};
 use crate::fused::FusedOp;
 
 pub(super) const SOURCE: Source = cuda::source!("convolution.cu");
 
-/// Values in the patches that are in memory together, unless those of one image are more.
-pub(crate) const PATCH_VALUES: usize = 1 << 26;
+/// Limit on the patch elements in memory at once. A single image may exceed it.
+pub(crate) const MAX_PATCH_VALUES: usize = 1 << 26;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Convolution {
+pub(crate) struct GpuConvolution {
     pub gpu: Gpu,
     pub sizes: Sizes,
-    pub order: Order,
-    pub patch_values: usize,
+    pub layout: ImageLayout,
+    pub max_patch_values: usize,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Saved {
+pub(crate) struct ConvolutionState {
     x: Buffer,
     shape: Vec<usize>,
     weight: FlexTensor,
 }
 
-impl Convolution {
-    /// The shape of the patches of so many images.
-    fn shape(&self, images: usize) -> [usize; 2] {
-        let (Sizes { kernel, channels, .. }, (rows, columns)) =
-            (self.sizes, self.sizes.output_size());
-        [images * rows * columns, kernel * kernel * channels]
+impl GpuConvolution {
+    /// Returns the shape of the patch matrix for `images` images.
+    fn patches_shape(&self, images: usize) -> [usize; 2] {
+        let Sizes { kernel_size, channels, .. } = self.sizes;
+        let (rows, columns) = self.sizes.output_size();
+        [images * rows * columns, kernel_size * kernel_size * channels]
     }
 
-    /// The images that are computed together.
-    fn parts(&self) -> impl Iterator<Item = Range<usize>> {
-        let ([rows, columns], batch) = (self.shape(1), self.sizes.batch);
-        let images = (self.patch_values / (rows * columns)).max(1);
+    /// Splits the batch into ranges of images that are processed together.
+    fn image_chunks(&self) -> impl Iterator<Item = Range<usize>> {
+        let [rows, columns] = self.patches_shape(1);
+        let batch = self.sizes.batch;
+        let images = (self.max_patch_values / (rows * columns)).max(1);
         (0..batch).step_by(images).map(move |first| first..batch.min(first + images))
     }
 
-    /// The values of some images in an input or an output.
-    fn part(&self, all: &Buffer, images: &Range<usize>) -> Buffer {
-        let image = all.len() / self.sizes.batch;
-        all.view(images.start * image..images.end * image)
+    /// Returns the part of an input or output buffer that belongs to `images`.
+    fn view_images(&self, values: &Buffer, images: &Range<usize>) -> Buffer {
+        let image_len = values.len() / self.sizes.batch;
+        values.view(images.start * image_len..images.end * image_len)
     }
 
-    /// Launches a kernel for `len` elements. The sizes follow its own arguments.
-    fn launch(&self, name: &str, own: &[&dyn Argument], len: usize) {
-        let Sizes { height, width, channels, kernel, stride, padding, .. } = self.sizes;
+    /// Launches a kernel over `len` elements. The dimensions are passed after `arguments`.
+    fn launch(&self, name: &str, arguments: &[&dyn Argument], len: usize) {
+        let Sizes { height, width, channels, kernel_size, stride, padding, .. } = self.sizes;
         let (rows, columns) = self.sizes.output_size();
-        let [pixel_step, channel_step] = match self.order {
-            Order::ChannelsLast => [channels, 1],
-            Order::ChannelsFirst => [1, height * width],
+        let [pixel_step, channel_step] = match self.layout {
+            ImageLayout::ChannelsLast => [channels, 1],
+            ImageLayout::ChannelsFirst => [1, height * width],
         };
+
         #[rustfmt::skip]
-        let sizes = [len, height, width, channels, pixel_step, channel_step, rows, columns, kernel, stride, padding];
+        let sizes = [len, height, width, channels, pixel_step, channel_step, rows, columns, kernel_size, stride, padding];
         let sizes = sizes.each_ref().map(|size| size as &dyn Argument);
-        self.gpu.launch(&SOURCE, name, Grid::each(len), &[own, &sizes].concat());
+        self.gpu.launch(&SOURCE, name, Grid::elementwise(len), &[arguments, &sizes].concat());
     }
 
-    fn patches(&self, x: &Buffer, images: &Range<usize>) -> Factor {
-        let [rows, columns] = self.shape(images.len());
-        let (patches, x) = (Values::unwritten(self.gpu, rows * columns), self.part(x, images));
-        self.launch("copy_patches", &[&patches, &patches.is_rounded(), &x], rows * columns);
-        Factor::new(patches, columns)
+    fn copy_patches(&self, x: &Buffer, images: &Range<usize>) -> MatmulOperand {
+        let [rows, columns] = self.patches_shape(images.len());
+        let patches = GpuValues::uninit(self.gpu, rows * columns);
+        let x = self.view_images(x, images);
+        self.launch("copy_patches", &[&patches, &patches.is_bf16(), &x], rows * columns);
+        MatmulOperand::new(patches, columns)
     }
 
-    fn weight(&self, weight: &FlexTensor) -> Factor {
-        Factor::new(stored(self.gpu, weight), self.sizes.outputs)
+    fn weight_operand(&self, weight: &FlexTensor) -> MatmulOperand {
+        MatmulOperand::new(to_gpu_values(self.gpu, weight), self.sizes.out_channels)
     }
 }
 
-impl FusedOp<2> for Convolution {
-    type Saved = Saved;
+impl FusedOp<2> for GpuConvolution {
+    type Saved = ConvolutionState;
 
-    fn forward(&self, [x, weight]: &[FlexTensor; 2], _keep: bool) -> (FlexTensor, Saved) {
+    fn forward(
+        &self,
+        [x, weight]: &[FlexTensor; 2],
+        _save_for_backward: bool,
+    ) -> (FlexTensor, ConvolutionState) {
         let shape = x.layout().shape().to_vec();
-        let saved = Saved { x: buffer(self.gpu, x), shape, weight: weight.clone() };
-        let ([rows, _], outputs) = (self.shape(self.sizes.batch), self.sizes.outputs);
-        let (weight, out) = (self.weight(weight), self.gpu.unwritten::<f32>(rows * outputs));
-        for images in self.parts() {
-            multiply(&self.patches(&saved.x, &images), &weight, &self.part(&out, &images), false);
+        let saved =
+            ConvolutionState { x: to_f32_buffer(self.gpu, x), shape, weight: weight.clone() };
+        let [rows, _] = self.patches_shape(self.sizes.batch);
+        let out_channels = self.sizes.out_channels;
+        let weight = self.weight_operand(weight);
+        let out = self.gpu.alloc_uninit::<f32>(rows * out_channels);
+
+        for images in self.image_chunks() {
+            matmul_into(
+                &self.copy_patches(&saved.x, &images),
+                &weight,
+                &self.view_images(&out, &images),
+                false,
+            );
         }
-        (tensor(&[rows, outputs], out), saved)
+        (wrap_tensor(&[rows, out_channels], out), saved)
     }
 
     fn backward(
         &self,
-        Saved { x, shape, weight }: Saved,
+        ConvolutionState { x, shape, weight }: ConvolutionState,
         gradient: FlexTensor,
-        wanted: [bool; 2],
+        needs_gradient: [bool; 2],
     ) -> [Option<FlexTensor>; 2] {
-        let (gpu, outputs) = (self.gpu, self.sizes.outputs);
-        let gradient = buffer(gpu, &gradient);
-        let of_x =
-            wanted[0].then(|| (gpu.unwritten::<f32>(x.len()), self.weight(&weight).transposed()));
-        let d_weight = wanted[1].then(|| gpu.unwritten::<f32>(self.shape(1)[1] * outputs));
-        for images in self.parts() {
-            let gradient = Factor::new(self.part(&gradient, &images), outputs);
-            if let Some((d_x, weight)) = &of_x {
-                let d_x = self.part(d_x, &images);
-                self.launch("gather_patches", &[&d_x, &product(&gradient, weight)], d_x.len());
+        let gpu = self.gpu;
+        let out_channels = self.sizes.out_channels;
+        let gradient = to_f32_buffer(gpu, &gradient);
+        let d_x_and_weight = needs_gradient[0]
+            .then(|| (gpu.alloc_uninit::<f32>(x.len()), self.weight_operand(&weight).transposed()));
+        let d_weight = needs_gradient[1]
+            .then(|| gpu.alloc_uninit::<f32>(self.patches_shape(1)[1] * out_channels));
+
+        for images in self.image_chunks() {
+            let gradient = MatmulOperand::new(self.view_images(&gradient, &images), out_channels);
+            if let Some((d_x, weight)) = &d_x_and_weight {
+                let d_x = self.view_images(d_x, &images);
+                self.launch("gather_patches", &[&d_x, &matmul_f32(&gradient, weight)], d_x.len());
             }
             if let Some(d_weight) = &d_weight {
-                let patches = self.patches(&x, &images).transposed();
-                multiply(&patches, &gradient, d_weight, images.start > 0);
+                let patches = self.copy_patches(&x, &images).transposed();
+                matmul_into(&patches, &gradient, d_weight, images.start > 0);
             }
         }
+
         [
-            of_x.map(|(d_x, _)| tensor(&shape, d_x)),
-            d_weight.map(|d_weight| tensor(&[d_weight.len()], d_weight)),
+            d_x_and_weight.map(|(d_x, _)| wrap_tensor(&shape, d_x)),
+            d_weight.map(|d_weight| wrap_tensor(&[d_weight.len()], d_weight)),
         ]
     }
 
-    fn matrix(saved: &mut Saved) -> Option<&mut FlexTensor> {
+    fn saved_weight(saved: &mut ConvolutionState) -> Option<&mut FlexTensor> {
         Some(&mut saved.weight)
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
-    let all = [
-        (3, 1, Order::ChannelsLast, PATCH_VALUES),
-        (1, 2, Order::ChannelsLast, PATCH_VALUES),
-        // Two images and then one; one at a time.
-        (3, 2, Order::ChannelsLast, 2 * 4 * 5 * 45),
-        (3, 3, Order::ChannelsFirst, 1),
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    let configs = [
+        (3, 1, ImageLayout::ChannelsLast, MAX_PATCH_VALUES),
+        (1, 2, ImageLayout::ChannelsLast, MAX_PATCH_VALUES),
+        // These patch limits force chunks of two images and of one image, respectively.
+        (3, 2, ImageLayout::ChannelsLast, 2 * 4 * 5 * 45),
+        (3, 3, ImageLayout::ChannelsFirst, 1),
     ];
-    let case = |(kernel, stride, order, patch_values): (usize, _, _, _)| {
-        let [batch, height, width, channels, outputs, padding] = [3, 8, 9, 5, 7, kernel / 2];
-        let sizes = Sizes { batch, height, width, channels, outputs, kernel, stride, padding };
-        let image = height * width * channels;
-        let name = format!("convolution of {kernel} x {kernel} with stride {stride}");
-        let lengths = [batch * image, kernel * kernel * channels * outputs];
-        let case = Case::new(name, &lengths, move |x| {
-            convolve(x[0].clone().reshape([batch, image]), x[1].clone(), sizes, order, patch_values)
+
+    let case = |(kernel_size, stride, layout, max_patch_values): (usize, _, _, _)| {
+        let [batch, height, width, channels, out_channels, padding] =
+            [3, 8, 9, 5, 7, kernel_size / 2];
+        let sizes =
+            Sizes { batch, height, width, channels, out_channels, kernel_size, stride, padding };
+        let image_len = height * width * channels;
+        let name = format!("convolution of {kernel_size} x {kernel_size} with stride {stride}");
+        let lengths = [batch * image_len, kernel_size * kernel_size * channels * out_channels];
+        let case = CheckCase::new(name, &lengths, move |inputs| {
+            convolve(
+                inputs[0].clone().reshape([batch, image_len]),
+                inputs[1].clone(),
+                sizes,
+                layout,
+                max_patch_values,
+            )
         });
-        case.multiplying()
+        case.with_matmul()
     };
-    all.map(case).into()
+    configs.map(case).into()
 }

@@ -1,111 +1,135 @@
-//! Attention on tensor cores, in bf16. A GPU uses these kernels only after they have given the results of the plain ones.
+//! bf16 attention on tensor cores. A GPU uses these kernels only after verifying them against the
+//! generic ones.
 
 use std::ops::Range;
 
 use cuda::{Gpu, Source};
 use half::bf16;
 
-use super::attention::{Attention, Kernel, Kernels};
-use super::cases::difference;
-use super::{Values, rounds};
-use crate::attention::Heads;
+use super::attention::{AttentionKernels, GpuAttention, TileKernel};
+use super::cases::max_relative_error;
+use super::{GpuValues, computes_in_bf16};
+use crate::attention::HeadLayout;
 use crate::sequences::Sequences;
-use crate::testing::noise;
+use crate::testing::seeded_noise;
 
 pub(super) const SOURCE: Source = cuda::source!("fast_attention.cu");
 
-/// The largest difference from the plain kernels, as a share of the largest value. Rounding gives about 0.006, and two
-/// swapped elements in one lane's fragment gave at least 0.039.
-const ALLOWED: f32 = 0.02;
+/// Maximum difference from the generic kernels, relative to the largest value. Rounding causes
+/// about 0.006, whereas swapping two elements in one lane's fragment causes at least 0.039.
+const TOLERANCE: f32 = 0.02;
 
-/// The kernels for heads of at most `size` features. They fill smaller ones with zeros.
-struct Instance {
-    size: usize,
-    kernels: Kernels,
-    /// The sequences of the comparison. The longest needs two blocks and three steps, so it uses a stage again.
-    lengths: [usize; 3],
+/// Kernels for heads of up to `max_head_dim` features. Smaller heads are zero-padded.
+struct KernelVariant {
+    max_head_dim: usize,
+    kernels: AttentionKernels,
+    /// Sequence lengths for verification. The longest needs two thread blocks and three steps, so
+    /// that a pipeline stage is reused.
+    check_lengths: [usize; 3],
 }
 
-const INSTANCES: [Instance; 2] = [
-    Instance {
-        size: 64,
-        kernels: Kernels {
+const VARIANTS: [KernelVariant; 2] = [
+    KernelVariant {
+        max_head_dim: 64,
+        kernels: AttentionKernels {
             source: &SOURCE,
-            forward: Kernel("fast_attention_64", 128, 64),
-            d_queries: Kernel("fast_attention_d_queries_64", 128, 64),
-            d_keys: Kernel("fast_attention_d_keys_64", 64, 64),
+            forward: TileKernel("fast_attention_64", 128, 64),
+            d_queries: TileKernel("fast_attention_d_queries_64", 128, 64),
+            d_keys: TileKernel("fast_attention_d_keys_64", 64, 64),
             alignment: 16,
         },
-        lengths: [3, 133, 1],
+        check_lengths: [3, 133, 1],
     },
-    Instance {
-        size: 128,
-        kernels: Kernels {
+    KernelVariant {
+        max_head_dim: 128,
+        kernels: AttentionKernels {
             source: &SOURCE,
-            forward: Kernel("fast_attention_128", 64, 128),
-            d_queries: Kernel("fast_attention_d_queries_128", 64, 128),
-            d_keys: Kernel("fast_attention_d_keys_128", 64, 128),
+            forward: TileKernel("fast_attention_128", 64, 128),
+            d_queries: TileKernel("fast_attention_d_queries_128", 64, 128),
+            d_keys: TileKernel("fast_attention_d_keys_128", 64, 128),
             alignment: 16,
         },
-        lengths: [3, 69, 1],
+        check_lengths: [3, 69, 1],
     },
 ];
 
-/// The fast kernels for heads of this size, if there are some and the GPU may use them. Only GPUs from sm_80 on have the
-/// precision bf16.
-pub(super) fn trusted(gpu: Gpu, size: usize) -> Option<Kernels> {
-    let fits = |it: &&Instance| rounds(gpu) && size.is_multiple_of(8) && size <= it.size;
-    let instance = INSTANCES.iter().find(fits)?;
-    gpu.trusts(instance.kernels.forward.0, || instance.compare(gpu)).then_some(instance.kernels)
-}
-
-/// Runs the comparisons that the GPU's precision needs now, so that no step has to wait for them.
-pub(super) fn compare_all(gpu: Gpu) {
-    for instance in &INSTANCES {
-        trusted(gpu, instance.size);
-    }
-}
-
-impl Instance {
-    fn compare(&self, gpu: Gpu) -> Result<(), String> {
-        let whole = Heads { queries: 2, keys: 1, size: self.size };
-        compare(gpu, self.kernels, whole, Sequences::of_lengths(self.lengths))?;
-        let filled = Heads { queries: 4, keys: 2, size: self.size - 8 };
-        compare(gpu, self.kernels, filled, Sequences::even(1, 11))
-    }
-}
-
-/// Runs both passes with the `fast` kernels and with the plain ones, and names the first result that differs.
-fn compare(gpu: Gpu, fast: Kernels, heads: Heads, sequences: Sequences) -> Result<(), String> {
-    // The scores have a deviation of 3. So a few keys decide each row, and a wrong one is not averaged away.
-    let matrix = |name: &str, columns: usize| {
-        let numbers = noise(name, sequences.rows() * columns);
-        let numbers: Vec<bf16> = numbers.iter().map(|x| bf16::from_f32(3.0 * x)).collect();
-        Values::from(gpu.upload(&numbers))
+/// Returns the tensor core kernels for this head size, if they exist and pass verification. bf16
+/// precision implies sm_80 or newer.
+pub(super) fn verified_kernels(gpu: Gpu, head_dim: usize) -> Option<AttentionKernels> {
+    let is_supported = |variant: &&KernelVariant| {
+        computes_in_bf16(gpu) && head_dim.is_multiple_of(8) && head_dim <= variant.max_head_dim
     };
-    let (packed, d_out) = (matrix("packed", heads.packed()), matrix("gradient", heads.width()));
-    let results = |kernels: Kernels| {
-        let attention = Attention::with(kernels, gpu, sequences.clone(), heads);
-        let attended = attention.attend(packed.clone());
-        let d_packed = attention.gradient(&attended, d_out.clone()).read();
+    let variant = VARIANTS.iter().find(is_supported)?;
+    gpu.validate_kernel(variant.kernels.forward.0, || variant.verify(gpu))
+        .then_some(variant.kernels)
+}
+
+/// Verifies the kernels for the GPU's precision up front, so that no training step has to wait for
+/// that.
+pub(super) fn verify_all(gpu: Gpu) {
+    for variant in &VARIANTS {
+        verified_kernels(gpu, variant.max_head_dim);
+    }
+}
+
+impl KernelVariant {
+    fn verify(&self, gpu: Gpu) -> Result<(), String> {
+        let full_heads = HeadLayout { query_heads: 2, kv_heads: 1, head_dim: self.max_head_dim };
+        compare_with_generic(
+            gpu,
+            self.kernels,
+            full_heads,
+            Sequences::from_lengths(self.check_lengths),
+        )?;
+        let padded_heads =
+            HeadLayout { query_heads: 4, kv_heads: 2, head_dim: self.max_head_dim - 8 };
+        compare_with_generic(gpu, self.kernels, padded_heads, Sequences::uniform(1, 11))
+    }
+}
+
+/// Runs both passes with the fast and the generic kernels, and reports the first result that
+/// differs.
+fn compare_with_generic(
+    gpu: Gpu,
+    fast_kernels: AttentionKernels,
+    heads: HeadLayout,
+    sequences: Sequences,
+) -> Result<(), String> {
+    // Give the scores a standard deviation of 3, so that a few keys dominate each row and an error
+    // is not averaged away.
+    let matrix = |name: &str, columns: usize| {
+        let numbers = seeded_noise(name, sequences.total_rows() * columns);
+        let numbers: Vec<bf16> = numbers.iter().map(|x| bf16::from_f32(3.0 * x)).collect();
+        GpuValues::from(gpu.upload(&numbers))
+    };
+    let qkv = matrix("packed", heads.qkv_width());
+    let d_out = matrix("gradient", heads.query_width());
+
+    let run_both_passes = |kernels: AttentionKernels| {
+        let attention = GpuAttention::with_kernels(kernels, gpu, sequences.clone(), heads);
+        let state = attention.attend(qkv.clone());
+        let d_qkv = attention.input_gradient(&state, d_out.clone()).read();
         let columns = |range: Range<usize>| -> Vec<f32> {
-            d_packed.chunks(heads.packed()).flat_map(|row| &row[range.clone()]).copied().collect()
+            d_qkv.chunks(heads.qkv_width()).flat_map(|row| &row[range.clone()]).copied().collect()
         };
-        let (keys, values) = (heads.width(), heads.width() + heads.keys * heads.size);
+        let keys_start = heads.query_width();
+        let values_start = heads.query_width() + heads.kv_heads * heads.head_dim;
         [
-            attended.out.read(),
-            columns(0..keys),
-            columns(keys..values),
-            columns(values..heads.packed()),
+            state.out.read(),
+            columns(0..keys_start),
+            columns(keys_start..values_start),
+            columns(values_start..heads.qkv_width()),
         ]
     };
-    let (expected, found) = (results(Kernels::plain(gpu, heads.size)), results(fast));
+
+    let expected = run_both_passes(AttentionKernels::generic(gpu, heads.head_dim));
+    let actual = run_both_passes(fast_kernels);
     let names =
         ["output", "gradient of the queries", "gradient of the keys", "gradient of the values"];
-    for (name, (found, expected)) in names.iter().zip(found.iter().zip(&expected)) {
-        let off = difference(found, expected);
-        if off > ALLOWED {
-            return Err(format!("its {name} is off by {off:.1e}, allowed: {ALLOWED:.0e}"));
+    for (name, (actual, expected)) in names.iter().zip(actual.iter().zip(&expected)) {
+        let error = max_relative_error(actual, expected);
+        if error > TOLERANCE {
+            return Err(format!("its {name} is off by {error:.1e}, allowed: {TOLERANCE:.0e}"));
         }
     }
     Ok(())
@@ -117,51 +141,64 @@ mod tests {
 
     use super::*;
 
-    /// The bits of the output and of the gradient, for sequences of these lengths that lie `offset` elements into their
-    /// memory. A sequence's numbers depend only on its length, and one of 2 rows is NaN.
-    fn rows_of(gpu: Gpu, heads: Heads, lengths: &[usize], offset: usize) -> [Vec<u32>; 2] {
+    /// Returns the output and gradient bits for sequences of `lengths`, stored `offset` elements
+    /// into their buffer. A sequence's values depend only on its length, and sequences of length 2
+    /// are all NaN.
+    fn output_and_gradient_bits(
+        gpu: Gpu,
+        heads: HeadLayout,
+        lengths: &[usize],
+        offset: usize,
+    ) -> [Vec<u32>; 2] {
         let matrix = |columns: usize| {
             let numbers = |length: &usize| match length {
                 2 => vec![f32::NAN; 2 * columns],
-                _ => noise(&format!("{length} x {columns}"), length * columns),
+                _ => seeded_noise(&format!("{length} x {columns}"), length * columns),
             };
-            let all = std::iter::repeat_n(f32::NAN, offset).chain(lengths.iter().flat_map(numbers));
-            let all: Vec<bf16> = all.map(bf16::from_f32).collect();
-            Values::from(gpu.upload(&all).view(offset..all.len()))
+            let elements =
+                std::iter::repeat_n(f32::NAN, offset).chain(lengths.iter().flat_map(numbers));
+            let elements: Vec<bf16> = elements.map(bf16::from_f32).collect();
+            GpuValues::from(gpu.upload(&elements).view(offset..elements.len()))
         };
-        let attention = Attention::new(gpu, Sequences::of_lengths(lengths.iter().copied()), heads);
-        let attended = attention.attend(matrix(heads.packed()));
-        let d_packed = attention.gradient(&attended, matrix(heads.width()));
-        [attended.out, d_packed].map(|values| values.read().iter().map(|x| x.to_bits()).collect())
+
+        let attention =
+            GpuAttention::new(gpu, Sequences::from_lengths(lengths.iter().copied()), heads);
+        let state = attention.attend(matrix(heads.qkv_width()));
+        let d_qkv = attention.input_gradient(&state, matrix(heads.query_width()));
+        [state.out, d_qkv].map(|values| values.read().iter().map(|x| x.to_bits()).collect())
     }
 
     #[test]
-    fn a_sequence_has_the_same_bits_beside_any_others_and_at_any_address() {
-        let gpu = cuda::testing::gpu();
+    fn results_are_bit_identical_in_any_batch_and_at_any_address() {
+        let gpu = cuda::testing::mock_gpu();
         gpu.set_precision(Precision::Bf16);
-        for size in [40, 72] {
-            assert!(trusted(gpu, size).is_some(), "{:?}", gpu.refused());
-            let heads = Heads { queries: 2, keys: 1, size };
-            let (alone, among) =
-                (rows_of(gpu, heads, &[37], 0), rows_of(gpu, heads, &[2, 37, 2, 70], 3));
-            for (alone, among) in alone.iter().zip(&among) {
-                assert!(alone.iter().all(|bits| f32::from_bits(*bits).is_finite()));
-                assert!(among[alone.len() / 37 * 2..].starts_with(alone), "heads of {size}");
+
+        for head_dim in [40, 72] {
+            assert!(verified_kernels(gpu, head_dim).is_some(), "{:?}", gpu.rejected_kernels());
+            let heads = HeadLayout { query_heads: 2, kv_heads: 1, head_dim };
+            let unbatched_bits = output_and_gradient_bits(gpu, heads, &[37], 0);
+            let batched_bits = output_and_gradient_bits(gpu, heads, &[2, 37, 2, 70], 3);
+            for (unbatched_bits, batched_bits) in unbatched_bits.iter().zip(&batched_bits) {
+                assert!(unbatched_bits.iter().all(|bits| f32::from_bits(*bits).is_finite()));
+                assert!(
+                    batched_bits[unbatched_bits.len() / 37 * 2..].starts_with(unbatched_bits),
+                    "heads of {head_dim}"
+                );
             }
         }
     }
 
     #[test]
-    fn only_bf16_with_heads_of_whole_chunks_uses_tensor_cores() {
-        let gpu = cuda::testing::gpu();
-        for (precision, size) in [
+    fn tensor_cores_require_bf16_and_a_supported_head_size() {
+        let gpu = cuda::testing::mock_gpu();
+        for (precision, head_dim) in [
             (Precision::F32, 64),
             (Precision::Tf32, 64),
             (Precision::Bf16, 12),
             (Precision::Bf16, 136),
         ] {
             gpu.set_precision(precision);
-            assert!(trusted(gpu, size).is_none(), "{precision:?}, {size}");
+            assert!(verified_kernels(gpu, head_dim).is_none(), "{precision:?}, {head_dim}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Sums and joins of whole buffers.
+//! Addition, concatenation and regrouping of whole GPU buffers.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,98 +10,113 @@ use burn::backend::flex::FlexTensor;
 use burn::backend::ops::FloatTensorOps;
 use cuda::{Buffer, Grid};
 
-use super::{Typed, Values, find, stored, tensor, typed};
+use super::{GpuValues, TypedSources, find_values, to_gpu_values, typed, wrap_tensor};
 
-pub(super) const SOURCE: Typed = typed!("flat.cu");
+pub(super) const SOURCE: TypedSources = typed!("flat.cu");
 
-/// Blocks that copy one part, at most. Most parts are much shorter than the longest.
-const BLOCKS_PER_PART: usize = 1024;
+/// Limit on the thread blocks that copy one part, since most parts are much shorter than the
+/// longest.
+const MAX_BLOCKS_PER_PART: usize = 1024;
 
-/// The sum of two buffers, in the memory of one that nothing else shares. It is rounded if both are.
-pub(crate) fn added(a: Values, b: Values) -> Values {
-    let (len, rounds) = (a.len(), a.is_rounded() && b.is_rounded());
+/// Adds two buffers, reusing an unshared input's memory if possible. The result is bf16 only if
+/// both inputs are.
+pub(crate) fn add_values(a: GpuValues, b: GpuValues) -> GpuValues {
+    let len = a.len();
+    let both_bf16 = a.is_bf16() && b.is_bf16();
     assert_eq!(len, b.len(), "summands have the same length");
-    let [a, b] = [a, b].map(|summand| if rounds { summand } else { summand.exact().into() });
-    let unique = [&a, &b].into_iter().find(|summand| summand.is_unique());
-    let out = unique.cloned().unwrap_or_else(|| a.another(len));
-    out.launch(&SOURCE, "add", Grid::each(len), &[&out, &a, &b, &len]);
+    let [a, b] = [a, b].map(|summand| if both_bf16 { summand } else { summand.into_f32().into() });
+
+    let reusable_input = [&a, &b].into_iter().find(|summand| summand.is_unique());
+    let out = reusable_input.cloned().unwrap_or_else(|| a.uninit_like(len));
+    out.launch(&SOURCE, "add", Grid::elementwise(len), &[&out, &a, &b, &len]);
     out
 }
 
-/// The sum of two tensors of one shape, on a GPU if one of them is.
-pub(crate) fn sum(a: FlexTensor, b: FlexTensor) -> FlexTensor {
-    let Some(gpu) = find(&a).or_else(|| find(&b)).map(|found| found.gpu()) else {
+/// Adds two tensors of the same shape, on a GPU if either is there.
+pub(crate) fn add_tensors(a: FlexTensor, b: FlexTensor) -> FlexTensor {
+    let Some(gpu) = find_values(&a).or_else(|| find_values(&b)).map(|values| values.gpu()) else {
         return Flex::float_add(a, b);
     };
+
     let shape = a.layout().shape().to_vec();
-    let [a, b] = [a, b].map(|summand| stored(gpu, &summand));
-    tensor(&shape, added(a, b))
+    let [a, b] = [a, b].map(|summand| to_gpu_values(gpu, &summand));
+    wrap_tensor(&shape, add_values(a, b))
 }
 
-/// At least one buffer, one after another. Neighbours in one memory are not copied.
-pub(crate) fn joined(parts: Vec<Buffer>) -> Buffer {
-    let whole = parts[1..].iter().try_fold(parts[0].clone(), |whole, part| whole.followed_by(part));
-    whole.unwrap_or_else(|| {
-        let (gpu, mut place) = (parts[0].gpu(), 0);
-        let out = gpu.unwritten(parts.iter().map(Buffer::len).sum());
+/// Concatenates one or more buffers, without copying if they are adjacent in the same allocation.
+pub(crate) fn concat_buffers(parts: Vec<Buffer>) -> Buffer {
+    let merged_view = parts[1..]
+        .iter()
+        .try_fold(parts[0].clone(), |merged_view, part| merged_view.merge_adjacent(part));
+    merged_view.unwrap_or_else(|| {
+        let gpu = parts[0].gpu();
+        let mut offset = 0;
+        let out = gpu.alloc_uninit(parts.iter().map(Buffer::len).sum());
         for parts in parts.chunks(u16::MAX.into()) {
             let mut table = Vec::new();
             for part in parts {
-                table.extend([part.address(), place, part.len() as u64]);
-                place += part.len() as u64;
+                table.extend([part.address(), offset, part.len() as u64]);
+                offset += part.len() as u64;
             }
-            let each = Grid::each(parts.iter().map(Buffer::len).max().unwrap_or(0));
-            let grid =
-                Grid { blocks: [each.blocks[0].min(BLOCKS_PER_PART), parts.len(), 1], ..each };
+
+            let base_grid = Grid::elementwise(parts.iter().map(Buffer::len).max().unwrap_or(0));
+            let grid = Grid {
+                blocks: [base_grid.blocks[0].min(MAX_BLOCKS_PER_PART), parts.len(), 1],
+                ..base_grid
+            };
             gpu.launch(&SOURCE[0], "join", grid, &[&out, &gpu.upload(&table)]);
         }
         out
     })
 }
 
-/// A matrix as its segments of columns, one after another, or the other way round.
-pub(crate) fn regrouped(from: &Buffer, widths: &[usize], to_segments: bool) -> Buffer {
-    let (gpu, len, columns) = (from.gpu(), from.len(), widths.iter().sum::<usize>());
+/// Rearranges a matrix into contiguous column segments if `to_segments`, and back otherwise.
+pub(crate) fn regroup_columns(source: &Buffer, widths: &[usize], to_segments: bool) -> Buffer {
+    let gpu = source.gpu();
+    let len = source.len();
+    let columns = widths.iter().sum::<usize>();
     let widths = gpu.upload(&widths.iter().map(|width| *width as i64).collect::<Vec<_>>());
-    let (out, to_segments) = (gpu.unwritten(len), usize::from(to_segments));
-    let grid = Grid::each(len);
-    gpu.launch(&SOURCE[0], "regroup", grid, &[&out, from, &widths, &columns, &len, &to_segments]);
+    let out = gpu.alloc_uninit(len);
+    let to_segments = usize::from(to_segments);
+    let grid = Grid::elementwise(len);
+    gpu.launch(&SOURCE[0], "regroup", grid, &[&out, source, &widths, &columns, &len, &to_segments]);
     out
 }
 
-/// Whether a tensor has a gradient yet, known to all operations that read it. burn cannot be asked.
+/// Tracks whether a tensor has received a gradient yet, which burn does not expose. Shared by all
+/// operations that read the tensor.
 #[derive(Debug)]
-pub(crate) struct SharedGradient(Arc<Begun>);
+pub(crate) struct GradientFlag(Arc<FlagState>);
 
 #[derive(Debug)]
-struct Begun(NodeId, AtomicBool);
+struct FlagState(NodeId, AtomicBool);
 
-static BEGUN: LazyLock<Mutex<HashMap<NodeId, Weak<Begun>>>> = LazyLock::new(Mutex::default);
+static FLAGS: LazyLock<Mutex<HashMap<NodeId, Weak<FlagState>>>> = LazyLock::new(Mutex::default);
 
-impl SharedGradient {
-    pub(crate) fn of(node: NodeId) -> Self {
-        let mut all = BEGUN.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = all
+impl GradientFlag {
+    pub(crate) fn for_node(node: NodeId) -> Self {
+        let mut flags = FLAGS.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = flags
             .get(&node)
             .and_then(Weak::upgrade)
-            .unwrap_or_else(|| Arc::new(Begun(node, false.into())));
-        all.insert(node, Arc::downgrade(&begun));
-        Self(begun)
+            .unwrap_or_else(|| Arc::new(FlagState(node, false.into())));
+        flags.insert(node, Arc::downgrade(&state));
+        Self(state)
     }
 
-    /// Whether it has one.
-    pub(crate) fn has_begun(&self) -> bool {
+    /// Returns whether the tensor has a gradient.
+    pub(crate) fn is_set(&self) -> bool {
         self.0.1.load(Ordering::Relaxed)
     }
 
-    /// Notes that it has one from now on, and returns whether it had one before.
-    pub(crate) fn begin(&self) -> bool {
+    /// Records that the tensor has a gradient, and returns whether it already had one.
+    pub(crate) fn test_and_set(&self) -> bool {
         self.0.1.swap(true, Ordering::Relaxed)
     }
 }
 
-impl Drop for Begun {
+impl Drop for FlagState {
     fn drop(&mut self) {
-        BEGUN.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        FLAGS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
     }
 }

@@ -1,4 +1,5 @@
-//! Updates of low rank: each is two dense layers, whose outputs are added before the activation.
+//! LoRA on a GPU. Each update runs as two dense layers, and its output is added before the
+//! activation.
 
 use std::ops::Range;
 
@@ -6,33 +7,36 @@ use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use cuda::{Gpu, Grid};
 
-use super::dropout::Dropout;
-use super::linear::{Activated, SOURCE, activate, product_gradient};
-use super::{Case, Values, real, stored, tensor};
-use crate::fused::{FusedOp, apply, input};
+use super::dropout::GpuDropout;
+use super::linear::{ActivationInput, SOURCE, activation_backward, apply_activation};
+use super::{CheckCase, GpuValues, to_compute_values, to_gpu_values, wrap_tensor};
+use crate::fused::{FusedOp, apply_op, op_input};
 use crate::linear::{Activation, linear};
-use crate::low_rank::{LowRank, Update};
+use crate::low_rank::{LoraPair, LoraUpdate};
 use crate::mode::{Mode, StepKey};
 
-/// Adds the updates of `x` to the `sums` of its dense layer, and activates them.
-pub(crate) fn adapted(
+/// Adds the LoRA updates for `x` to the dense layer's `sums`, then applies the activation.
+pub(crate) fn apply_lora_updates(
     gpu: Gpu,
-    (x, mut sums): (Tensor<2>, Tensor<2>),
+    x: Tensor<2>,
+    mut sums: Tensor<2>,
     activation: Activation,
-    pairs: Vec<LowRank>,
+    pairs: Vec<LoraPair>,
 ) -> Tensor<2> {
     let shape = sums.dims();
-    for LowRank { factors: [a, b], update: Update { columns, scale, mask } } in pairs {
+    for LoraPair { factors: [a, b], update: LoraUpdate { columns, scale, mask } } in pairs {
         let x = match mask {
-            Some(mask) => apply(Dropout { gpu, mask }, [input(x.clone())]),
+            Some(mask) => apply_op(GpuDropout { gpu, mask }, [op_input(x.clone())]),
             None => x.clone(),
         };
-        let part = linear(linear(x, a, None, Activation::None), b, None, Activation::None);
-        sums = apply(AddColumns { gpu, shape, columns, scale }, [input(sums), input(part)]);
+        let delta = linear(linear(x, a, None, Activation::None), b, None, Activation::None);
+        sums =
+            apply_op(AddColumns { gpu, shape, columns, scale }, [op_input(sums), op_input(delta)]);
     }
+
     match activation {
         Activation::None => sums,
-        _ => apply(Activate { gpu, shape, activation }, [input(sums)]),
+        _ => apply_op(ActivationOp { gpu, shape, activation }, [op_input(sums)]),
     }
 }
 
@@ -48,84 +52,114 @@ struct AddColumns {
 impl FusedOp<2> for AddColumns {
     type Saved = ();
 
-    fn forward(&self, inputs: &[FlexTensor; 2], _keep: bool) -> (FlexTensor, ()) {
+    fn forward(&self, inputs: &[FlexTensor; 2], _save_for_backward: bool) -> (FlexTensor, ()) {
         let Self { gpu, shape: [rows, stride], scale, .. } = *self;
-        let [sums, part] = inputs.each_ref().map(|input| real(gpu, input));
-        let (first, width, len) = (self.columns.start, self.columns.len(), rows * stride);
-        let out = Values::unwritten(gpu, len);
+        let [sums, delta] = inputs.each_ref().map(|input| to_compute_values(gpu, input));
+        let first_column = self.columns.start;
+        let width = self.columns.len();
+        let len = rows * stride;
+
+        let out = GpuValues::uninit(gpu, len);
         out.launch(
             &SOURCE,
             "add_columns",
-            Grid::each(len),
-            &[&out, &sums, &part, &len, &stride, &first, &width, &scale],
+            Grid::elementwise(len),
+            &[&out, &sums, &delta, &len, &stride, &first_column, &width, &scale],
         );
-        (tensor(&self.shape, out), ())
+        (wrap_tensor(&self.shape, out), ())
     }
 
     fn backward(&self, (): (), gradient: FlexTensor, _: [bool; 2]) -> [Option<FlexTensor>; 2] {
         let Self { gpu, shape: [rows, stride], scale, .. } = *self;
-        let (first, width) = (self.columns.start, self.columns.len());
-        let (all, len) = (real(gpu, &gradient), rows * width);
-        let out = Values::unwritten(gpu, len);
+        let first_column = self.columns.start;
+        let width = self.columns.len();
+        let upstream = to_compute_values(gpu, &gradient);
+        let len = rows * width;
+
+        let out = GpuValues::uninit(gpu, len);
         out.launch(
             &SOURCE,
             "take_columns",
-            Grid::each(len),
-            &[&out, &all, &len, &stride, &first, &width, &scale],
+            Grid::elementwise(len),
+            &[&out, &upstream, &len, &stride, &first_column, &width, &scale],
         );
-        [Some(tensor(&self.shape, all)), Some(tensor(&[rows, width], out))]
+        [Some(wrap_tensor(&self.shape, upstream)), Some(wrap_tensor(&[rows, width], out))]
     }
 }
 
 #[derive(Clone, Debug)]
-struct Activate {
+struct ActivationOp {
     gpu: Gpu,
     shape: [usize; 2],
     activation: Activation,
 }
 
-impl FusedOp<1> for Activate {
-    type Saved = Values;
+impl FusedOp<1> for ActivationOp {
+    type Saved = GpuValues;
 
-    fn forward(&self, [sums]: &[FlexTensor; 1], _keep: bool) -> (FlexTensor, Values) {
-        let (sums, rows) = (real(self.gpu, sums), self.shape[0]);
-        let out = activate(&sums, self.shape, &None, self.activation);
-        (tensor(&[rows, out.len() / rows], out), sums)
+    fn forward(
+        &self,
+        [sums]: &[FlexTensor; 1],
+        _save_for_backward: bool,
+    ) -> (FlexTensor, GpuValues) {
+        let sums = to_compute_values(self.gpu, sums);
+        let rows = self.shape[0];
+        let out = apply_activation(&sums, self.shape, &None, self.activation);
+        (wrap_tensor(&[rows, out.len() / rows], out), sums)
     }
 
     fn backward(
         &self,
-        sums: Values,
+        sums: GpuValues,
         gradient: FlexTensor,
         _: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
         let Self { gpu, shape: [rows, outputs], activation } = *self;
-        let activated = Some(Activated { sums, bias: None, activation });
-        let (out, _) =
-            product_gradient(stored(gpu, &gradient), [rows, outputs, outputs], activated, false);
-        [Some(tensor(&self.shape, out))]
+        let activation_input = Some(ActivationInput { sums, bias: None, activation });
+        let (out, _) = activation_backward(
+            to_gpu_values(gpu, &gradient),
+            [rows, outputs, outputs],
+            activation_input,
+            false,
+        );
+        [Some(wrap_tensor(&self.shape, out))]
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
+pub(super) fn check_cases() -> Vec<CheckCase> {
     let [rows, inputs, outputs, rank] = [53, 13, 22, 3];
     let mode = Mode::Train(StepKey { seed: 1, step: 2, microbatch: 3 });
-    let case = |(activation, rate, edges): (Activation, f32, &'static [[usize; 2]])| {
-        let pairs = edges.iter().flat_map(|[from, to]| [inputs * rank, rank * (to - from)]);
-        let mut lengths = vec![rows * inputs, inputs * outputs, outputs, inputs];
-        lengths.extend(pairs);
-        let name = format!("low rank, columns {edges:?}, activation {activation:?}");
-        Case::new(name, &lengths, move |all| {
-            let pair = |(&[from, to], factors): (&[usize; 2], &[Tensor<1>; 2])| {
-                LowRank::new(factors.clone(), from..to, 0.7).dropping(rate, &from.to_string(), mode)
-            };
-            let pairs = edges.iter().zip(all[4..].as_chunks().0).map(pair).collect();
-            // As in a model, the input is no leaf.
-            let x = crate::add_bias(all[0].clone().reshape([rows, inputs]), all[3].clone());
-            crate::adapted_linear(x, (all[1].clone(), Some(all[2].clone())), activation, pairs)
-        })
-        .multiplying()
-    };
+    let case =
+        |(activation, dropout_rate, column_ranges): (Activation, f32, &'static [[usize; 2]])| {
+            let factor_lengths =
+                column_ranges.iter().flat_map(|[start, end]| [inputs * rank, rank * (end - start)]);
+            let mut lengths = vec![rows * inputs, inputs * outputs, outputs, inputs];
+            lengths.extend(factor_lengths);
+            let name = format!("low rank, columns {column_ranges:?}, activation {activation:?}");
+
+            CheckCase::new(name, &lengths, move |tensors| {
+                let pair = |(&[start, end], factors): (&[usize; 2], &[Tensor<1>; 2])| {
+                    LoraPair::new(factors.clone(), start..end, 0.7).with_dropout(
+                        dropout_rate,
+                        &start.to_string(),
+                        mode,
+                    )
+                };
+                let pairs =
+                    column_ranges.iter().zip(tensors[4..].as_chunks().0).map(pair).collect();
+                // Make the input a non-leaf tensor, as it is in a model.
+                let x =
+                    crate::add_bias(tensors[0].clone().reshape([rows, inputs]), tensors[3].clone());
+                crate::lora_linear(
+                    x,
+                    (tensors[1].clone(), Some(tensors[2].clone())),
+                    activation,
+                    pairs,
+                )
+            })
+            .with_matmul()
+        };
+
     let cases: [(_, _, &[_]); 3] = [
         (Activation::None, 0.3, &[[0, 12], [12, 17], [17, 22]]),
         (Activation::SwiGlu, 0.0, &[[11, 22]]),

@@ -1,8 +1,8 @@
 //! Tensors whose elements are on a GPU.
 //!
-//! They are burn's tensors of the processor, over bytes that download themselves when the processor reads them. So burn's
-//! views and autodiff work without a copy, and an operation without a kernel is slow but right. To burn they all have 32
-//! bits, whatever the GPU stores.
+//! Each is a burn CPU tensor whose bytes are downloaded lazily when the CPU reads them. burn's
+//! views and autodiff therefore need no copy, and an operation without a kernel is slow but
+//! correct. burn always sees f32, whatever type the GPU stores.
 
 #![allow(unsafe_code, reason = "burn's interface for foreign memory")]
 
@@ -16,79 +16,86 @@ use burn::tensor::DType;
 use burn_std::{AccessError, AccessPolicy, AllocationController, AllocationProperty, Bytes};
 use cuda::{Buffer, Gpu};
 
-use super::Values;
-use crate::fused::{contiguous, values};
+use super::GpuValues;
+use crate::fused::{as_slice, contiguous};
 
-/// The buffer behind the bytes at an address. The weak reference keeps the address from being used again, and makes burn
-/// move the bytes away before it changes them on the host. So an entry is never out of date.
-type Buffers = HashMap<usize, (Weak<Bytes>, Values)>;
+/// Maps the address of a tensor's bytes to its GPU buffer. Entries never go stale: the weak
+/// reference prevents the address from being reused, and forces burn to move the bytes before
+/// mutating them on the host.
+type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues)>;
 
-static BUFFERS: LazyLock<Mutex<Buffers>> = LazyLock::new(Mutex::default);
-static FALLBACKS: AtomicU64 = AtomicU64::new(0);
+static REGISTRY: LazyLock<Mutex<BufferRegistry>> = LazyLock::new(Mutex::default);
+static FALLBACK_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// How often this process has downloaded a tensor because an operation had no kernel.
-pub fn fallbacks() -> u64 {
-    FALLBACKS.load(Ordering::Relaxed)
+/// Returns how often this process has downloaded a tensor because an operation had no kernel.
+pub fn fallback_count() -> u64 {
+    FALLBACK_COUNT.load(Ordering::Relaxed)
 }
 
-/// A tensor over a buffer.
-pub(crate) fn tensor(shape: &[usize], buffer: impl Into<Values>) -> FlexTensor {
-    let buffer: Values = buffer.into();
+/// Wraps a GPU buffer in a tensor.
+pub(crate) fn wrap_tensor(shape: &[usize], buffer: impl Into<GpuValues>) -> FlexTensor {
+    let buffer: GpuValues = buffer.into();
     assert_eq!(buffer.len(), shape.iter().product::<usize>(), "the elements of {shape:?}");
+
     let bytes = Arc::new_cyclic(|bytes: &Weak<Bytes>| {
-        let (key, len) = (bytes.as_ptr().addr(), buffer.len() * size_of::<f32>());
-        buffers().insert(key, (bytes.clone(), buffer.clone()));
-        // SAFETY: the controller gives so many initialised bytes.
+        let key = bytes.as_ptr().addr();
+        let len = buffer.len() * size_of::<f32>();
+        lock_registry().insert(key, (bytes.clone(), buffer.clone()));
+        // SAFETY: the controller provides `len` initialised bytes.
         unsafe {
-            Bytes::from_controller(Box::new(OnGpu { key, buffer, copy: OnceLock::new() }), len)
+            Bytes::from_controller(
+                Box::new(GpuAllocation { key, buffer, host_copy: OnceLock::new() }),
+                len,
+            )
         }
     });
     FlexTensor::from_arc(bytes, Layout::contiguous(shape.to_vec().into()), DType::F32)
 }
 
-/// The elements of a tensor, if they are on a GPU and in order.
-pub(crate) fn find(tensor: &FlexTensor) -> Option<Values> {
+/// Returns a tensor's elements, if they are on a GPU and contiguous.
+pub(crate) fn find_values(tensor: &FlexTensor) -> Option<GpuValues> {
     let bytes = Some(tensor.data_arc())
         .filter(|bytes| matches!(bytes.property(), AllocationProperty::Device))?;
     let (start, end) = tensor.layout().contiguous_offsets()?;
-    Some(buffers().get(&Arc::as_ptr(&bytes).addr())?.1.view(start..end))
+    Some(lock_registry().get(&Arc::as_ptr(&bytes).addr())?.1.view(start..end))
 }
 
-/// The elements of a tensor on a GPU: uploaded, unless they are there. To change them in place, drop the tensor first.
-pub(crate) fn stored(gpu: Gpu, tensor: &FlexTensor) -> Values {
-    find(tensor).unwrap_or_else(|| gpu.upload(values(&contiguous(tensor.clone()))).into())
+/// Returns a tensor's elements on the GPU, uploading them if needed. To modify them in place, drop
+/// the tensor first.
+pub(crate) fn to_gpu_values(gpu: Gpu, tensor: &FlexTensor) -> GpuValues {
+    find_values(tensor).unwrap_or_else(|| gpu.upload(as_slice(&contiguous(tensor.clone()))).into())
 }
 
-/// The same in 32 bits.
-pub(crate) fn buffer(gpu: Gpu, tensor: &FlexTensor) -> Buffer {
-    stored(gpu, tensor).exact()
+/// Like `to_gpu_values`, converting to f32.
+pub(crate) fn to_f32_buffer(gpu: Gpu, tensor: &FlexTensor) -> Buffer {
+    to_gpu_values(gpu, tensor).into_f32()
 }
 
-/// The same in the precision of the GPU.
-pub(crate) fn real(gpu: Gpu, tensor: &FlexTensor) -> Values {
-    stored(gpu, tensor).real()
+/// Like `to_gpu_values`, converting to the GPU's compute precision.
+pub(crate) fn to_compute_values(gpu: Gpu, tensor: &FlexTensor) -> GpuValues {
+    to_gpu_values(gpu, tensor).into_compute_precision()
 }
 
-fn buffers() -> MutexGuard<'static, Buffers> {
-    BUFFERS.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_registry() -> MutexGuard<'static, BufferRegistry> {
+    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct OnGpu {
+struct GpuAllocation {
     key: usize,
-    buffer: Values,
-    copy: OnceLock<Vec<f32>>,
+    buffer: GpuValues,
+    host_copy: OnceLock<Vec<f32>>,
 }
 
-impl OnGpu {
-    fn copy(&self) -> &[f32] {
-        self.copy.get_or_init(|| {
-            FALLBACKS.fetch_add(1, Ordering::Relaxed);
+impl GpuAllocation {
+    fn host_copy(&self) -> &[f32] {
+        self.host_copy.get_or_init(|| {
+            FALLBACK_COUNT.fetch_add(1, Ordering::Relaxed);
             self.buffer.read()
         })
     }
 }
 
-impl AllocationController for OnGpu {
+impl AllocationController for GpuAllocation {
     fn alloc_align(&self) -> usize {
         align_of::<f32>()
     }
@@ -102,42 +109,47 @@ impl AllocationController for OnGpu {
     }
 
     fn memory(&self, _: AccessPolicy) -> Result<&[MaybeUninit<u8>], AccessError> {
-        // SAFETY: the bytes of the copy.
-        Ok(unsafe { std::slice::from_raw_parts(self.copy().as_ptr().cast(), self.capacity()) })
+        // SAFETY: the slice covers exactly the host copy.
+        Ok(unsafe { std::slice::from_raw_parts(self.host_copy().as_ptr().cast(), self.capacity()) })
     }
 
     unsafe fn memory_mut(
         &mut self,
         _: AccessPolicy,
     ) -> Result<&mut [MaybeUninit<u8>], AccessError> {
-        let len = size_of_val(self.copy());
-        let copy = self.copy.get_mut().expect("just downloaded");
-        // SAFETY: the bytes of the copy, of which any are floats.
-        Ok(unsafe { std::slice::from_raw_parts_mut(copy.as_mut_ptr().cast(), len) })
+        let len = size_of_val(self.host_copy());
+        let host_copy = self.host_copy.get_mut().expect("just downloaded");
+        // SAFETY: the slice covers exactly the host copy, and any bit pattern is a valid `f32`.
+        Ok(unsafe { std::slice::from_raw_parts_mut(host_copy.as_mut_ptr().cast(), len) })
     }
 }
 
-impl Drop for OnGpu {
+impl Drop for GpuAllocation {
     fn drop(&mut self) {
-        buffers().remove(&self.key);
+        lock_registry().remove(&self.key);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{Flat, tensor_into_vec};
+    use crate::{FlatBuffer, tensor_into_vec};
 
     #[test]
-    fn an_operation_without_a_kernel_runs_on_the_processor_and_is_counted() {
-        let on_gpu = || Flat::from(cuda::testing::gpu().upload(&[1.0, 2.0, 3.0, 4.0])).tensor();
-        let (shared, before) = (on_gpu(), super::fallbacks());
-        assert_eq!(*Flat::from(shared.clone().narrow(0, 1, 2)).read(), [2.0, 3.0]);
-        // burn changes a tensor in place if nothing else has it.
-        for doubled in [shared.clone() * 2.0, on_gpu() * 2.0] {
-            assert!(!Flat::from(doubled.clone()).is_on_device());
+    fn operation_without_a_kernel_falls_back_to_the_cpu_and_is_counted() {
+        let gpu_tensor = || {
+            FlatBuffer::from(cuda::testing::mock_gpu().upload(&[1.0, 2.0, 3.0, 4.0])).into_tensor()
+        };
+        let shared_tensor = gpu_tensor();
+        let fallbacks_before = super::fallback_count();
+        assert_eq!(*FlatBuffer::from(shared_tensor.clone().narrow(0, 1, 2)).read(), [2.0, 3.0]);
+
+        // Test a shared and an unshared tensor, because burn modifies the latter in place.
+        for doubled in [shared_tensor.clone() * 2.0, gpu_tensor() * 2.0] {
+            assert!(!FlatBuffer::from(doubled.clone()).is_on_device());
             assert_eq!(tensor_into_vec(doubled), [2.0, 4.0, 6.0, 8.0]);
         }
-        assert_eq!(tensor_into_vec(shared), [1.0, 2.0, 3.0, 4.0]);
-        assert!(super::fallbacks() >= before + 2);
+
+        assert_eq!(tensor_into_vec(shared_tensor), [1.0, 2.0, 3.0, 4.0]);
+        assert!(super::fallback_count() >= fallbacks_before + 2);
     }
 }

@@ -1,7 +1,7 @@
-//! The operations on a GPU: each has a file of kernels, and a file that launches them.
+//! GPU operations. Each has a CUDA source file and a Rust module that launches its kernels.
 //!
-//! Kernels use no atomics, and how they divide a sum depends only on the sizes. So a GPU repeats its bits. The host never
-//! waits in an operation.
+//! Kernels use no atomics, and their summation order depends only on the tensor sizes, so results
+//! on a given GPU are bit-reproducible. Operations never block the host.
 
 pub(crate) mod attention;
 mod cases;
@@ -24,12 +24,14 @@ mod sources;
 pub(crate) mod sums;
 mod values;
 
-pub use cases::{Case, Difference, cases};
+pub use cases::{CheckCase, CheckResult, check_cases};
 pub(crate) use cross_entropy::cross_entropy;
-pub(crate) use flat::{SharedGradient, added, joined, regrouped, sum};
-pub use memory::fallbacks;
-pub(crate) use memory::{buffer, find, real, stored, tensor};
+pub(crate) use flat::{GradientFlag, add_tensors, add_values, concat_buffers, regroup_columns};
+pub use memory::fallback_count;
+pub(crate) use memory::{
+    find_values, to_compute_values, to_f32_buffer, to_gpu_values, wrap_tensor,
+};
+pub(crate) use optimizer::apply_update;
 pub use optimizer::block_norms;
-pub(crate) use optimizer::update;
-pub use sources::{SOURCES, load};
-pub(crate) use values::{Typed, Values, or_null, rounds, typed};
+pub use sources::{SOURCES, load_kernels};
+pub(crate) use values::{GpuValues, TypedSources, computes_in_bf16, or_null, typed};

@@ -1,144 +1,191 @@
-//! The end of a step: the gradient's norm and the update, each in one launch for all parameters.
+//! The optimiser step on a GPU. The gradient norm and the update each take a single launch for all
+//! parameters.
 
 use cuda::{Buffer, Gpu, Grid, Source};
 
-use super::{Case, Values};
+use super::{CheckCase, GpuValues};
 use crate::device::Device;
-use crate::flat::Flat;
-use crate::optimizer::Formula;
+use crate::flat::FlatBuffer;
+use crate::optimizer::UpdateFormula;
 
 pub(super) const SOURCE: Source = cuda::source!("optimizer.cu");
 
-/// Elements that one block updates.
-const UPDATED: usize = 4096;
-/// Threads of a block. The bits of a norm depend on it.
+/// Elements that each thread block updates.
+const ELEMENTS_PER_BLOCK: usize = 4096;
+/// Threads per block. Changing this changes how norms are rounded.
 const THREADS: usize = 128;
 
-/// Gradients as the kernels take them.
-struct Table {
+/// A table of gradients in the layout that the kernels expect.
+struct GradientTable {
     entries: Buffer<u64>,
-    /// Their memory must not be given back before the launch.
+    /// Keeps the gradients' memory alive until the launch.
     gradients: Vec<Buffer>,
     grid: Grid,
 }
 
-impl Table {
-    /// A block takes `each` elements. Every gradient comes with the share of a weight that decay keeps.
-    fn new(gpu: Gpu, parts: impl Iterator<Item = (Flat, f32)>, each: usize) -> Self {
-        let (mut entries, mut gradients, mut blocks, mut start) = (Vec::new(), Vec::new(), 0, 0);
-        for (gradient, keep) in parts.filter(|(gradient, _)| !gradient.is_empty()) {
-            let (len, gradient) = (gradient.len() as u64, gradient.into_buffer(gpu));
-            entries.extend([blocks, gradient.address(), start, len, keep.to_bits().into()]);
-            (blocks, start) = (blocks + len.div_ceil(each as u64), start + len);
+impl GradientTable {
+    /// Builds the table, with `block_len` elements per thread block. Each gradient is paired with
+    /// the factor that weight decay multiplies its weights by.
+    fn new(gpu: Gpu, parts: impl Iterator<Item = (FlatBuffer, f32)>, block_len: usize) -> Self {
+        let mut entries = Vec::new();
+        let mut gradients = Vec::new();
+        let mut blocks = 0;
+        let mut start = 0;
+        for (gradient, decay_factor) in parts.filter(|(gradient, _)| !gradient.is_empty()) {
+            let len = gradient.len() as u64;
+            let gradient = gradient.into_gpu_buffer(gpu);
+            entries.extend([blocks, gradient.address(), start, len, decay_factor.to_bits().into()]);
+            blocks += len.div_ceil(block_len as u64);
+            start += len;
             gradients.push(gradient);
         }
         Self { entries: gpu.upload(&entries), gradients, grid: Grid::new(blocks as usize, THREADS) }
     }
 }
 
-/// The L2 norm of every `each` elements of each gradient. Its bits depend on these elements alone.
-pub fn block_norms(gpu: Gpu, gradients: &[Flat], each: usize) -> Flat {
+/// Returns the L2 norm of every `block_len` elements of each gradient. Each norm depends only on
+/// its own elements, bit for bit.
+pub fn block_norms(gpu: Gpu, gradients: &[FlatBuffer], block_len: usize) -> FlatBuffer {
     let parts = gradients.iter().map(|gradient| (gradient.clone(), 1.0));
-    let Table { entries, gradients, grid } = Table::new(gpu, parts, each);
-    let norms = gpu.unwritten::<f32>(grid.blocks[0]);
-    gpu.launch(&SOURCE, "block_norms", grid, &[&norms, &entries, &gradients.len(), &each]);
+    let GradientTable { entries, gradients, grid } = GradientTable::new(gpu, parts, block_len);
+    let norms = gpu.alloc_uninit::<f32>(grid.blocks[0]);
+    gpu.launch(&SOURCE, "block_norms", grid, &[&norms, &entries, &gradients.len(), &block_len]);
     norms.into()
 }
 
-/// [`Formula::apply`] on a GPU.
-pub(crate) fn update(
+/// Implements [`UpdateFormula::apply`] on a GPU.
+pub(crate) fn apply_update(
     gpu: Gpu,
-    formula: Formula,
-    [weights, m, v]: [&mut Flat; 3],
-    parts: &[(Flat, f32)],
-    scale: f32,
+    formula: UpdateFormula,
+    [weights, m, v]: [&mut FlatBuffer; 3],
+    parts: &[(FlatBuffer, f32)],
+    gradient_scale: f32,
 ) {
-    let copy = match weights.values() {
-        Some(Values::Both(_, copy)) => Some(copy.clone()),
+    let bf16_copy = match weights.gpu_values() {
+        Some(GpuValues::F32WithBf16Copy(_, bf16_copy)) => Some(bf16_copy.clone()),
         _ => None,
     };
-    let [w, m, v] = [&mut *weights, m, v].map(|flat| {
-        let own = (!flat.is_empty()).then(|| std::mem::take(flat).into_buffer(gpu).into_unique());
-        *flat = own.clone().map(Flat::from).unwrap_or_default();
-        own
+    let [weight_buffer, m, v] = [&mut *weights, m, v].map(|flat| {
+        let buffer =
+            (!flat.is_empty()).then(|| std::mem::take(flat).into_gpu_buffer(gpu).into_unique());
+        *flat = buffer.clone().map(FlatBuffer::from).unwrap_or_default();
+        buffer
     });
-    let copy = copy.map(|old| if old.is_unique() { old } else { gpu.unwritten(old.len()) });
-    if let Some((own, copy)) = w.clone().zip(copy.clone()) {
-        *weights = Flat::of(Values::Both(own, copy));
+
+    let bf16_copy = bf16_copy.map(|old_copy| {
+        if old_copy.is_unique() { old_copy } else { gpu.alloc_uninit(old_copy.len()) }
+    });
+    if let Some((buffer, bf16_copy)) = weight_buffer.clone().zip(bf16_copy.clone()) {
+        *weights = FlatBuffer::from_gpu_values(GpuValues::F32WithBf16Copy(buffer, bf16_copy));
     }
-    let Table { entries, gradients, grid } = Table::new(gpu, parts.iter().cloned(), UPDATED);
-    let count = gradients.len();
+
+    let GradientTable { entries, gradients, grid } =
+        GradientTable::new(gpu, parts.iter().cloned(), ELEMENTS_PER_BLOCK);
+    let gradient_count = gradients.len();
     match formula {
-        Formula::AdamW { rate, beta1, beta2, inverse_root, epsilon } => gpu.launch(
-            &SOURCE,
-            "adamw",
-            grid,
-            &[
-                &w,
-                &copy,
-                &m,
-                &v,
-                &entries,
-                &count,
-                &UPDATED,
-                &scale,
-                &rate,
-                &beta1,
-                &beta2,
-                &inverse_root,
-                &epsilon,
-            ],
-        ),
-        Formula::Sgd { rate, momentum } => {
+        UpdateFormula::AdamW { step_size, beta1, beta2, inverse_sqrt_correction, epsilon } => gpu
+            .launch(
+                &SOURCE,
+                "adamw",
+                grid,
+                &[
+                    &weight_buffer,
+                    &bf16_copy,
+                    &m,
+                    &v,
+                    &entries,
+                    &gradient_count,
+                    &ELEMENTS_PER_BLOCK,
+                    &gradient_scale,
+                    &step_size,
+                    &beta1,
+                    &beta2,
+                    &inverse_sqrt_correction,
+                    &epsilon,
+                ],
+            ),
+        UpdateFormula::Sgd { learning_rate, momentum } => {
             gpu.launch(
                 &SOURCE,
                 "sgd",
                 grid,
-                &[&w, &copy, &m, &entries, &count, &UPDATED, &scale, &rate, &momentum],
+                &[
+                    &weight_buffer,
+                    &bf16_copy,
+                    &m,
+                    &entries,
+                    &gradient_count,
+                    &ELEMENTS_PER_BLOCK,
+                    &gradient_scale,
+                    &learning_rate,
+                    &momentum,
+                ],
             );
         }
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
-    const PARTS: [usize; 5] = [1, 2 * UPDATED + 3, UPDATED, 130, 7];
-    let len: usize = PARTS.iter().sum();
-    // Each has so many moments.
-    let update = |name: &str, formula: Formula, moments: usize| {
-        // The first input is not used, because it can be rounded.
-        let run = move |inputs: Vec<Flat>| {
-            let (weights, gradients) = (&inputs[1], &inputs[2..]);
-            let device = weights.gpu().map_or(Device::Processor, Device::Gpu);
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    const PART_LENGTHS: [usize; 5] = [1, 2 * ELEMENTS_PER_BLOCK + 3, ELEMENTS_PER_BLOCK, 130, 7];
+    let len: usize = PART_LENGTHS.iter().sum();
+    let update_case = |name: &str, formula: UpdateFormula, moment_count: usize| {
+        // Skip the first input, which the harness may round to bf16.
+        let run = move |inputs: Vec<FlatBuffer>| {
+            let weights = &inputs[1];
+            let gradients = &inputs[2..];
+            let device = weights.gpu().map_or(Device::Cpu, Device::Gpu);
             let [mut m, mut v] =
-                [1, 2].map(|n| Flat::zeros(if n <= moments { len } else { 0 }, &device));
+                [1, 2].map(|n| FlatBuffer::zeros(if n <= moment_count { len } else { 0 }, &device));
             let parts: Vec<_> = gradients.iter().cloned().zip([1.0, 0.99, 0.9, 1.0, 0.5]).collect();
-            let mut w = weights.clone();
-            w.keep_rounded_copy();
-            let first = w.clone();
-            for scale in [0.3, -1.7] {
-                formula.apply([&mut w, &mut m, &mut v], &parts, scale);
+
+            let mut weight_buffer = weights.clone();
+            weight_buffer.attach_bf16_copy();
+            let initial_weights = weight_buffer.clone();
+            for gradient_scale in [0.3, -1.7] {
+                formula.apply([&mut weight_buffer, &mut m, &mut v], &parts, gradient_scale);
             }
-            // The first weights are shared, so they must not have changed.
-            vec![w.clone().rounded(&device), w, m, v, first.clone().rounded(&device), first]
+
+            // The initial weights were shared, so they must be unchanged.
+            vec![
+                weight_buffer.clone().round_to_bf16(&device),
+                weight_buffer,
+                m,
+                v,
+                initial_weights.clone().round_to_bf16(&device),
+                initial_weights,
+            ]
         };
-        Case::without_gradient(name, &[&[1, len][..], &PARTS].concat(), run).exact().rounding()
+        CheckCase::without_gradient(name, &[&[1, len][..], &PART_LENGTHS].concat(), run)
+            .require_exact()
+            .with_bf16()
     };
-    let norms = Case::without_gradient("gradient's norm", &PARTS, |gradients| {
+
+    let norms = CheckCase::without_gradient("gradient's norm", &PART_LENGTHS, |gradients| {
         let norm =
             |block: &[f32]| block.iter().map(|g| f64::from(*g).powi(2)).sum::<f64>().sqrt() as f32;
-        let on_host =
-            |gradient: &Flat| Vec::from_iter(gradient.read().chunks(4096).map(norm)).into();
-        match gradients[0].buffer() {
-            Some(first) => vec![block_norms(first.gpu(), &gradients, 4096)],
-            None => gradients.iter().map(on_host).collect(),
+        let cpu_norms =
+            |gradient: &FlatBuffer| Vec::from_iter(gradient.read().chunks(4096).map(norm)).into();
+        match gradients[0].gpu_buffer() {
+            Some(buffer) => vec![block_norms(buffer.gpu(), &gradients, 4096)],
+            None => gradients.iter().map(cpu_norms).collect(),
         }
     });
-    let adamw =
-        Formula::AdamW { rate: 0.01, beta1: 0.9, beta2: 0.99, inverse_root: 7.1, epsilon: 1e-8 };
+
+    let adamw = UpdateFormula::AdamW {
+        step_size: 0.01,
+        beta1: 0.9,
+        beta2: 0.99,
+        inverse_sqrt_correction: 7.1,
+        epsilon: 1e-8,
+    };
     vec![
-        update("AdamW", adamw, 2),
-        update("SGD", Formula::Sgd { rate: 0.1, momentum: 0.0 }, 0),
-        update("SGD with momentum", Formula::Sgd { rate: 0.1, momentum: 0.9 }, 1),
+        update_case("AdamW", adamw, 2),
+        update_case("SGD", UpdateFormula::Sgd { learning_rate: 0.1, momentum: 0.0 }, 0),
+        update_case(
+            "SGD with momentum",
+            UpdateFormula::Sgd { learning_rate: 0.1, momentum: 0.9 },
+            1,
+        ),
         norms,
     ]
 }
@@ -148,21 +195,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_nothing_else_sees_changes_in_place() {
-        let gpu = cuda::testing::gpu();
-        let (mut weights, gradient) =
-            (Flat::from(gpu.upload(&[1f32, 2.0])), vec![1.0, -1.0].into());
-        let address = weights.buffer().map(Buffer::address);
-        let state = [&mut weights, &mut Flat::default(), &mut Flat::default()];
-        Formula::Sgd { rate: 0.5, momentum: 0.0 }.apply(state, &[(gradient, 1.0)], 1.0);
-        assert_eq!(weights.buffer().map(Buffer::address), address);
+    fn unshared_state_is_updated_in_place() {
+        let gpu = cuda::testing::mock_gpu();
+        let mut weights = FlatBuffer::from(gpu.upload(&[1f32, 2.0]));
+        let gradient = vec![1.0, -1.0].into();
+        let address = weights.gpu_buffer().map(Buffer::address);
+
+        let state = [&mut weights, &mut FlatBuffer::default(), &mut FlatBuffer::default()];
+        UpdateFormula::Sgd { learning_rate: 0.5, momentum: 0.0 }.apply(
+            state,
+            &[(gradient, 1.0)],
+            1.0,
+        );
+        assert_eq!(weights.gpu_buffer().map(Buffer::address), address);
         assert_eq!(*weights.read(), [0.5, 2.5]);
     }
 
     #[test]
-    fn a_norm_is_finite_although_a_square_is_too_large_for_a_float() {
+    fn norm_is_finite_even_if_squares_overflow_f32() {
         let gradients = [vec![3e30, 4e30].into(), vec![f32::NAN, 1.0].into()];
-        let norms = block_norms(cuda::testing::gpu(), &gradients, 4096).into_host();
+        let norms = block_norms(cuda::testing::mock_gpu(), &gradients, 4096).into_host();
         assert!(
             (norms.read()[0] / 5e30 - 1.0).abs() < 1e-6 && norms.read()[1].is_nan(),
             "{norms:?}"

@@ -1,14 +1,14 @@
-//! The mean over the pixels of each image.
+//! Global average pooling on a GPU.
 
 use burn::backend::flex::FlexTensor;
 use cuda::{Gpu, Grid, Source};
 
-use super::{Case, buffer, tensor};
+use super::{CheckCase, to_f32_buffer, wrap_tensor};
 use crate::fused::FusedOp;
 
 pub(super) const SOURCE: Source = cuda::source!("pooling.cu");
 
-/// From `[batch, pixels · channels]` to `[batch, channels]`.
+/// Reduces `[batch, pixels · channels]` to `[batch, channels]`.
 #[derive(Clone, Debug)]
 pub(crate) struct MeanOverPixels {
     pub gpu: Gpu,
@@ -19,34 +19,40 @@ pub(crate) struct MeanOverPixels {
 impl FusedOp<1> for MeanOverPixels {
     type Saved = ();
 
-    fn forward(&self, [x]: &[FlexTensor; 1], _keep: bool) -> (FlexTensor, ()) {
+    fn forward(&self, [x]: &[FlexTensor; 1], _save_for_backward: bool) -> (FlexTensor, ()) {
         let Self { gpu, pixels, channels } = *self;
-        let x = buffer(gpu, x);
+        let x = to_f32_buffer(gpu, x);
         let len = x.len() / pixels;
-        // A thread for each mean, because there are few.
-        let (out, grid) = (gpu.unwritten::<f32>(len), Grid::new(len.div_ceil(64), 64));
+
+        // There are few means, so each gets its own thread.
+        let out = gpu.alloc_uninit::<f32>(len);
+        let grid = Grid::new(len.div_ceil(64), 64);
         gpu.launch(&SOURCE, "mean_over_pixels", grid, &[&out, &x, &len, &pixels, &channels]);
-        (tensor(&[len / channels, channels], out), ())
+        (wrap_tensor(&[len / channels, channels], out), ())
     }
 
     fn backward(&self, (): (), gradient: FlexTensor, _: [bool; 1]) -> [Option<FlexTensor>; 1] {
         let Self { gpu, pixels, channels } = *self;
-        let gradient = buffer(gpu, &gradient);
+        let gradient = to_f32_buffer(gpu, &gradient);
         let len = gradient.len() * pixels;
-        let (out, grid) = (gpu.unwritten::<f32>(len), Grid::each(len));
+
+        let out = gpu.alloc_uninit::<f32>(len);
+        let grid = Grid::elementwise(len);
         gpu.launch(
             &SOURCE,
             "spread_over_pixels",
             grid,
             &[&out, &gradient, &len, &pixels, &channels],
         );
-        [Some(tensor(&[gradient.len() / channels, pixels * channels], out))]
+        [Some(wrap_tensor(&[gradient.len() / channels, pixels * channels], out))]
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
-    let (batch, pixels, channels) = (3, 15, 29);
-    vec![Case::new("mean over pixels", &[batch * pixels * channels], move |x| {
-        crate::mean_over_pixels(x[0].clone().reshape([batch, pixels * channels]), channels)
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    let batch = 3;
+    let pixels = 15;
+    let channels = 29;
+    vec![CheckCase::new("mean over pixels", &[batch * pixels * channels], move |inputs| {
+        crate::mean_over_pixels(inputs[0].clone().reshape([batch, pixels * channels]), channels)
     })]
 }

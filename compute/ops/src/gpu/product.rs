@@ -1,69 +1,76 @@
-//! Matrix products in the precision of the GPU.
+//! Matrix multiplication in the GPU's compute precision.
 
 use cuda::{Buffer, Element, Matrix};
 
-use super::Values;
+use super::GpuValues;
 
 /// A matrix in row-major order, or its transpose.
 #[derive(Clone, Debug)]
-pub(super) struct Factor {
-    values: Values,
-    /// As it lies in memory.
+pub(super) struct MatmulOperand {
+    values: GpuValues,
+    /// The row length in memory, before any transposition.
     columns: usize,
     is_transposed: bool,
 }
 
-impl Factor {
-    /// From rows of so many columns. They are copied only if they must be rounded.
-    pub(super) fn new(values: impl Into<Values>, columns: usize) -> Self {
-        Self { values: values.into().real(), columns, is_transposed: false }
+impl MatmulOperand {
+    /// Wraps row-major values, copying them only if they need converting to the compute precision.
+    pub(super) fn new(values: impl Into<GpuValues>, columns: usize) -> Self {
+        Self { values: values.into().into_compute_precision(), columns, is_transposed: false }
     }
 
-    /// Its transpose, in the same memory.
+    /// Returns the transpose without copying.
     pub(super) fn transposed(self) -> Self {
         Self { is_transposed: !self.is_transposed, ..self }
     }
 
-    fn matrix<T: Element>(&self, values: &Buffer<T>) -> Matrix<T> {
+    fn to_matrix<T: Element>(&self, values: &Buffer<T>) -> Matrix<T> {
         let matrix = Matrix::new(values.clone(), self.columns);
         if self.is_transposed { matrix.transposed() } else { matrix }
     }
 
-    /// The elements of its product with `right`.
-    fn len_with(&self, right: &Self) -> usize {
-        let extent = |factor: &Self, is_columns| match is_columns {
-            true => factor.columns,
-            false => factor.values.len() / factor.columns,
+    /// Returns the number of elements in `self · right`.
+    fn product_len(&self, right: &Self) -> usize {
+        let extent = |operand: &Self, is_columns| match is_columns {
+            true => operand.columns,
+            false => operand.values.len() / operand.columns,
         };
         extent(self, self.is_transposed) * extent(right, !right.is_transposed)
     }
 }
 
-/// `left · right` in 32 bits.
-pub(super) fn product(left: &Factor, right: &Factor) -> Buffer {
-    let out = left.values.gpu().unwritten(left.len_with(right));
-    multiply(left, right, &out, false);
+/// Returns `left · right` in f32.
+pub(super) fn matmul_f32(left: &MatmulOperand, right: &MatmulOperand) -> Buffer {
+    let out = left.values.gpu().alloc_uninit(left.product_len(right));
+    matmul_into(left, right, &out, false);
     out
 }
 
-/// `left · right` in the type of the factors.
-pub(super) fn real_product(left: &Factor, right: &Factor) -> Values {
-    let out = left.values.another(left.len_with(right));
+/// Returns `left · right` in the operands' type.
+pub(super) fn matmul(left: &MatmulOperand, right: &MatmulOperand) -> GpuValues {
+    let out = left.values.uninit_like(left.product_len(right));
     match &out {
-        Values::Rounded(out) => multiply(left, right, out, false),
-        Values::Exact(out) | Values::Both(out, _) => multiply(left, right, out, false),
+        GpuValues::Bf16(out) => matmul_into(left, right, out, false),
+        GpuValues::F32(out) | GpuValues::F32WithBf16Copy(out, _) => {
+            matmul_into(left, right, out, false)
+        }
     }
     out
 }
 
-/// `out = left · right`, or `out += left · right` if it `adds`.
-pub(super) fn multiply<T: Element>(left: &Factor, right: &Factor, out: &Buffer<T>, adds: bool) {
+/// Computes `out = left · right`, or `out += left · right` if `accumulate` is set.
+pub(super) fn matmul_into<T: Element>(
+    left: &MatmulOperand,
+    right: &MatmulOperand,
+    out: &Buffer<T>,
+    accumulate: bool,
+) {
     match (&left.values, &right.values) {
-        (Values::Exact(a), Values::Exact(b)) => {
-            out.gpu().multiply([&left.matrix(a), &right.matrix(b)], out, adds);
+        (GpuValues::F32(a), GpuValues::F32(b)) => {
+            out.gpu().matmul([&left.to_matrix(a), &right.to_matrix(b)], out, accumulate);
         }
-        (Values::Rounded(a), Values::Rounded(b)) => {
-            out.gpu().multiply([&left.matrix(a), &right.matrix(b)], out, adds);
+        (GpuValues::Bf16(a), GpuValues::Bf16(b)) => {
+            out.gpu().matmul([&left.to_matrix(a), &right.to_matrix(b)], out, accumulate);
         }
         _ => panic!("the precision stays the same during a pass"),
     }

@@ -3,66 +3,78 @@
 use burn::backend::flex::FlexTensor;
 use cuda::{Gpu, Grid};
 
-use super::{Case, Typed, real, tensor, typed};
-use crate::attention::Heads;
+use super::{CheckCase, TypedSources, to_compute_values, typed, wrap_tensor};
+use crate::attention::HeadLayout;
 use crate::fused::FusedOp;
 use crate::rotary::{RotaryAngles, rotary};
 use crate::sequences::Sequences;
 
-pub(super) const SOURCE: Typed = typed!("rotary.cu");
+pub(super) const SOURCE: TypedSources = typed!("rotary.cu");
 
 #[derive(Clone, Debug)]
-pub(crate) struct Rotary {
+pub(crate) struct GpuRotary {
     pub gpu: Gpu,
-    pub heads: Heads,
+    pub heads: HeadLayout,
     pub angles: RotaryAngles,
 }
 
-impl Rotary {
-    /// `direction` is 1, or -1 to turn back.
+impl GpuRotary {
+    /// Rotates the queries and keys. `direction` is 1, or -1 for the inverse rotation.
     #[rustfmt::skip]
-    fn turn(&self, packed: &FlexTensor, direction: f32) -> FlexTensor {
+    fn rotate(&self, qkv: &FlexTensor, direction: f32) -> FlexTensor {
         let Self { gpu, heads, angles } = self;
-        let (packed, width, half) = (real(*gpu, packed), heads.packed(), heads.size / 2);
-        let (out, rows, pairs) = (packed.another(packed.len()), packed.len() / width, width / 2);
-        let turned = (heads.queries + heads.keys) * half;
+        let qkv = to_compute_values(*gpu, qkv);
+        let width = heads.qkv_width();
+        let half_head = heads.head_dim / 2;
+        let out = qkv.uninit_like(qkv.len());
+        let rows = qkv.len() / width;
+        let pairs = width / 2;
+        let rotated_pairs = (heads.query_heads + heads.kv_heads) * half_head;
+
         let sequences = angles.sequences();
-        let positions = sequences.map_or(angles.len() / half, Sequences::longest);
-        let of_rows = sequences.and_then(|sequences| sequences.on(*gpu)).map(|all| all.positions);
+        let positions = sequences.map_or(angles.len() / half_head, Sequences::max_length);
+        let row_positions = sequences.and_then(|sequences| sequences.to_gpu(*gpu)).map(|uploaded| uploaded.positions);
+
         out.launch(&SOURCE, "rotary", Grid::new(rows, pairs.next_multiple_of(32).min(256)), &[
-            &out, &packed, &angles.on(*gpu), &of_rows, &positions, &pairs, &turned, &half, &direction,
+            &out, &qkv, &angles.to_gpu(*gpu), &row_positions, &positions, &pairs, &rotated_pairs, &half_head, &direction,
         ]);
-        tensor(&[rows, width], out)
+        wrap_tensor(&[rows, width], out)
     }
 }
 
-impl FusedOp<1> for Rotary {
+impl FusedOp<1> for GpuRotary {
     type Saved = ();
 
-    fn forward(&self, [packed]: &[FlexTensor; 1], _keep: bool) -> (FlexTensor, ()) {
-        (self.turn(packed, 1.0), ())
+    fn forward(&self, [qkv]: &[FlexTensor; 1], _save_for_backward: bool) -> (FlexTensor, ()) {
+        (self.rotate(qkv, 1.0), ())
     }
 
     fn backward(&self, (): (), gradient: FlexTensor, _: [bool; 1]) -> [Option<FlexTensor>; 1] {
-        [Some(self.turn(&gradient, -1.0))]
+        [Some(self.rotate(&gradient, -1.0))]
     }
 }
 
-pub(super) fn cases() -> Vec<Case> {
-    let case = |([queries, keys, size], lengths): ([usize; 3], &[usize])| {
-        let (heads, half, positions) = (Heads { queries, keys, size }, size / 2, 5);
-        let angles = (0..(3 + positions) * half).map(|index| 0.37 * index as f32);
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    let case = |([query_heads, kv_heads, head_dim], lengths): ([usize; 3], &[usize])| {
+        let heads = HeadLayout { query_heads, kv_heads, head_dim };
+        let half_head = head_dim / 2;
+        let positions = 5;
+        let angles = (0..(3 + positions) * half_head).map(|index| 0.37 * index as f32);
         let angles: RotaryAngles = angles.map(|angle| [angle.cos(), angle.sin()]).collect();
-        let (angles, shape) = (angles.first(positions * half), [2 * positions, heads.packed()]);
-        let angles = angles.restarting(&Sequences::of_lengths(lengths.iter().copied()));
-        let name =
-            format!("rotary angles, {queries}:{keys} heads of {size}, {lengths:?} positions");
-        Case::new(name, &[shape[0] * shape[1]], move |inputs| {
+        let angles = angles.prefix(positions * half_head);
+        let shape = [2 * positions, heads.qkv_width()];
+        let angles = angles.with_sequences(&Sequences::from_lengths(lengths.iter().copied()));
+
+        let name = format!(
+            "rotary angles, {query_heads}:{kv_heads} heads of {head_dim}, {lengths:?} positions"
+        );
+        CheckCase::new(name, &[shape[0] * shape[1]], move |inputs| {
             rotary(inputs[0].clone().reshape(shape), heads, angles.clone())
         })
     };
+
     [([3, 1, 6], &[5, 5][..]), ([4, 2, 80], &[5, 5]), ([3, 1, 6], &[3, 5, 2])]
         .map(case)
-        .map(Case::rounding)
+        .map(CheckCase::with_bf16)
         .into()
 }

@@ -1,11 +1,11 @@
-//! The list of the files of kernels.
+//! Lists and loads the CUDA source files.
 
 use super::{
     attention, convolution, cross_entropy, dropout, embedding, fast_attention, flat, group_norm,
     linear, norm, optimizer, pooling, rotary, sums,
 };
 
-/// All files of kernels.
+/// All CUDA source files.
 pub const SOURCES: &[&cuda::Source] = &[
     &flat::SOURCE[0],
     &flat::SOURCE[1],
@@ -31,14 +31,18 @@ pub const SOURCES: &[&cuda::Source] = &[
     &dropout::SOURCE[1],
 ];
 
-/// Loads those that the GPU can need in its precision, and compares the fast kernels with the plain ones.
+/// Loads the kernels needed for the GPU's precision, and verifies the tensor core kernels against
+/// the generic ones.
 ///
 /// # Errors
-/// If NVRTC or the driver refuses one.
-pub fn load(gpu: cuda::Gpu) -> Result<(), cuda::Error> {
-    // Its comparison loads it. If it does not compile, the plain kernels are used.
-    let plain = SOURCES.iter().filter(|file| file.name != fast_attention::SOURCE.name);
-    let mut needed = plain.filter(|file| super::rounds(gpu) || file.real() != Some("bf16"));
-    needed.try_for_each(|file| gpu.load(file))?;
-    cuda::catch(|| fast_attention::compare_all(gpu))
+/// If NVRTC or the driver rejects a source file.
+pub fn load_kernels(gpu: cuda::Gpu) -> Result<(), cuda::Error> {
+    // Fast attention is loaded by its verification, so that a compile failure falls back to the
+    // generic kernels.
+    let generic_sources =
+        SOURCES.iter().filter(|source| source.name != fast_attention::SOURCE.name);
+    let mut required_sources = generic_sources
+        .filter(|source| super::computes_in_bf16(gpu) || source.real_type() != Some("bf16"));
+    required_sources.try_for_each(|source| gpu.load(source))?;
+    cuda::catch(|| fast_attention::verify_all(gpu))
 }

@@ -1,7 +1,8 @@
-//! The numbers of a tensor on a GPU, in 32 bits or in bf16.
+//! A tensor's values on a GPU, in f32 or bf16.
 //!
-//! In the precision bf16, the operations within a block's branches give bf16. What the branches are added to keeps 32 bits,
-//! as with PyTorch's autocast. An operation asks for the type that it needs, and that costs a launch only if it is not there.
+//! In bf16 precision, operations inside a residual branch produce bf16 while the residual stream
+//! stays in f32, as with PyTorch's autocast. Each operation requests the type it needs, which costs
+//! a launch only if a conversion is required.
 
 use std::ops::Range;
 
@@ -10,10 +11,10 @@ use half::bf16;
 
 use super::flat::SOURCE;
 
-/// A file of kernels with `float` and with `bf16` as its `real`.
-pub(crate) type Typed = [Source; 2];
+/// A CUDA source file compiled twice: with its element type `real` as `float`, and as `bf16`.
+pub(crate) type TypedSources = [Source; 2];
 
-/// The [`Typed`] of a file beside the calling one.
+/// Builds the [`TypedSources`] for a file in the caller's directory.
 macro_rules! typed {
     ($name:literal) => {
         [cuda::source!($name, float), cuda::source!($name, bf16)]
@@ -21,147 +22,159 @@ macro_rules! typed {
 }
 pub(crate) use typed;
 
-/// A kernel takes them as `real*`.
+/// A GPU buffer of either element type, passed to kernels as `real*`.
 #[derive(Clone, Debug)]
-pub(crate) enum Values {
-    Exact(Buffer),
-    Rounded(Buffer<bf16>),
-    /// Weights, and the copy for the products.
-    Both(Buffer, Buffer<bf16>),
+pub(crate) enum GpuValues {
+    F32(Buffer),
+    Bf16(Buffer<bf16>),
+    /// Master weights, and a rounded copy for matmuls.
+    F32WithBf16Copy(Buffer, Buffer<bf16>),
 }
 
-/// Whether `real` is bf16 in the precision of the GPU.
-pub(crate) fn rounds(gpu: Gpu) -> bool {
+/// Returns whether the GPU's compute precision is bf16.
+pub(crate) fn computes_in_bf16(gpu: Gpu) -> bool {
     gpu.precision() == Precision::Bf16
 }
 
-impl From<Buffer> for Values {
+impl From<Buffer> for GpuValues {
     fn from(buffer: Buffer) -> Self {
-        Self::Exact(buffer)
+        Self::F32(buffer)
     }
 }
 
-impl From<Buffer<bf16>> for Values {
+impl From<Buffer<bf16>> for GpuValues {
     fn from(buffer: Buffer<bf16>) -> Self {
-        Self::Rounded(buffer)
+        Self::Bf16(buffer)
     }
 }
 
-impl Values {
-    /// For a kernel to fill, in the precision of the GPU.
-    pub(crate) fn unwritten(gpu: Gpu, len: usize) -> Self {
-        if rounds(gpu) {
-            Self::Rounded(gpu.unwritten(len))
+impl GpuValues {
+    /// Allocates an uninitialised buffer in the GPU's compute precision.
+    pub(crate) fn uninit(gpu: Gpu, len: usize) -> Self {
+        if computes_in_bf16(gpu) {
+            Self::Bf16(gpu.alloc_uninit(len))
         } else {
-            Self::Exact(gpu.unwritten(len))
+            Self::F32(gpu.alloc_uninit(len))
         }
     }
 
-    /// For a kernel to fill, of the same type.
-    pub(crate) fn another(&self, len: usize) -> Self {
+    /// Allocates an uninitialised buffer with the same element type as `self`.
+    pub(crate) fn uninit_like(&self, len: usize) -> Self {
         match self {
-            Self::Rounded(own) => Self::Rounded(own.gpu().unwritten(len)),
-            Self::Exact(own) | Self::Both(own, _) => Self::Exact(own.gpu().unwritten(len)),
+            Self::Bf16(buffer) => Self::Bf16(buffer.gpu().alloc_uninit(len)),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => {
+                Self::F32(buffer.gpu().alloc_uninit(len))
+            }
         }
     }
 
     pub(crate) fn gpu(&self) -> Gpu {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => own.gpu(),
-            Self::Rounded(own) => own.gpu(),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.gpu(),
+            Self::Bf16(buffer) => buffer.gpu(),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => own.len(),
-            Self::Rounded(own) => own.len(),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.len(),
+            Self::Bf16(buffer) => buffer.len(),
         }
     }
 
-    /// Whether they are only there in bf16.
-    pub(crate) fn is_rounded(&self) -> bool {
-        matches!(self, Self::Rounded(_))
+    /// Returns whether the values exist only in bf16.
+    pub(crate) fn is_bf16(&self) -> bool {
+        matches!(self, Self::Bf16(_))
     }
 
     pub(crate) fn view(&self, range: Range<usize>) -> Self {
         match self {
-            Self::Exact(own) => Self::Exact(own.view(range)),
-            Self::Rounded(own) => Self::Rounded(own.view(range)),
-            Self::Both(own, copy) => Self::Both(own.view(range.clone()), copy.view(range)),
+            Self::F32(buffer) => Self::F32(buffer.view(range)),
+            Self::Bf16(buffer) => Self::Bf16(buffer.view(range)),
+            Self::F32WithBf16Copy(buffer, bf16_copy) => {
+                Self::F32WithBf16Copy(buffer.view(range.clone()), bf16_copy.view(range))
+            }
         }
     }
 
-    /// Whether nothing else shares the memory, so that a kernel may change it.
+    /// Returns whether the memory is unshared, so that a kernel may modify it.
     pub(crate) fn is_unique(&self) -> bool {
         match self {
-            Self::Exact(own) => own.is_unique(),
-            Self::Rounded(own) => own.is_unique(),
-            Self::Both(..) => false,
+            Self::F32(buffer) => buffer.is_unique(),
+            Self::Bf16(buffer) => buffer.is_unique(),
+            Self::F32WithBf16Copy(..) => false,
         }
     }
 
-    /// The same numbers in memory of their own, in one type.
-    pub(crate) fn copied(&self) -> Self {
+    /// Copies the values to a new allocation, leaving out any secondary bf16 copy.
+    pub(crate) fn deep_copy(&self) -> Self {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => Self::Exact(own.copied()),
-            Self::Rounded(own) => Self::Rounded(own.copied()),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => Self::F32(buffer.deep_copy()),
+            Self::Bf16(buffer) => Self::Bf16(buffer.deep_copy()),
         }
     }
 
-    /// Waits for the GPU, and downloads them.
+    /// Waits for the GPU and downloads the values.
     pub(crate) fn read(&self) -> Vec<f32> {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => own.read(),
-            Self::Rounded(own) => own.read().into_iter().map(bf16::to_f32).collect(),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.read(),
+            Self::Bf16(buffer) => buffer.read().into_iter().map(bf16::to_f32).collect(),
         }
     }
 
-    pub(crate) fn exact(self) -> Buffer {
+    pub(crate) fn into_f32(self) -> Buffer {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => own,
-            Self::Rounded(own) => {
-                let (gpu, len) = (own.gpu(), own.len());
-                let out: Buffer = gpu.unwritten(len);
-                gpu.launch(&SOURCE[1], "widen", Grid::each(len), &[&out, &own, &len]);
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer,
+            Self::Bf16(buffer) => {
+                let gpu = buffer.gpu();
+                let len = buffer.len();
+                let out: Buffer = gpu.alloc_uninit(len);
+                gpu.launch(&SOURCE[1], "widen", Grid::elementwise(len), &[&out, &buffer, &len]);
                 out
             }
         }
     }
 
-    pub(crate) fn rounded(self) -> Buffer<bf16> {
+    pub(crate) fn into_bf16(self) -> Buffer<bf16> {
         match self {
-            Self::Rounded(own) | Self::Both(_, own) => own,
-            Self::Exact(own) => {
-                let (gpu, len) = (own.gpu(), own.len());
-                let out: Buffer<bf16> = gpu.unwritten(len);
-                gpu.launch(&SOURCE[1], "narrow", Grid::each(len), &[&out, &own, &len]);
+            Self::Bf16(buffer) | Self::F32WithBf16Copy(_, buffer) => buffer,
+            Self::F32(buffer) => {
+                let gpu = buffer.gpu();
+                let len = buffer.len();
+                let out: Buffer<bf16> = gpu.alloc_uninit(len);
+                gpu.launch(&SOURCE[1], "narrow", Grid::elementwise(len), &[&out, &buffer, &len]);
                 out
             }
         }
     }
 
-    /// In the precision of the GPU.
-    pub(crate) fn real(self) -> Self {
-        if rounds(self.gpu()) { self.rounded().into() } else { self.exact().into() }
+    /// Converts to the GPU's compute precision.
+    pub(crate) fn into_compute_precision(self) -> Self {
+        if computes_in_bf16(self.gpu()) { self.into_bf16().into() } else { self.into_f32().into() }
     }
 
-    /// Launches the kernel whose `real` is their type.
-    pub(crate) fn launch(&self, file: &Typed, name: &str, grid: Grid, arguments: &[&dyn Argument]) {
-        self.gpu().launch(&file[usize::from(self.is_rounded())], name, grid, arguments);
+    /// Launches the version of a kernel that matches this buffer's element type.
+    pub(crate) fn launch(
+        &self,
+        sources: &TypedSources,
+        name: &str,
+        grid: Grid,
+        arguments: &[&dyn Argument],
+    ) {
+        self.gpu().launch(&sources[usize::from(self.is_bf16())], name, grid, arguments);
     }
 }
 
-impl Argument for Values {
+impl Argument for GpuValues {
     fn bits(&self, parameter: &str) -> Option<u64> {
         match self {
-            Self::Exact(own) | Self::Both(own, _) => own.bits(parameter),
-            Self::Rounded(own) => own.bits(parameter),
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.bits(parameter),
+            Self::Bf16(buffer) => buffer.bits(parameter),
         }
     }
 }
 
-/// Some values, or null.
-pub(crate) fn or_null(values: &Option<Values>) -> &dyn Argument {
+/// Converts optional values to a kernel argument, with a null pointer for `None`.
+pub(crate) fn or_null(values: &Option<GpuValues>) -> &dyn Argument {
     values.as_ref().map_or(&None::<Buffer>, |values| values)
 }

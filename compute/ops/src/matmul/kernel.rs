@@ -1,8 +1,10 @@
-//! The loops over the tiles of a matrix product, on one thread.
+//! The single-threaded loops over the output tiles of a matrix product.
 //!
-//! A few rows of the left factor are multiplied with all panels of a strip, which stays in the L2 cache.
+//! A strip is a packed block of the right operand that stays in the L2 cache, and consists of
+//! panels that are each one tile wide. A few rows of the left operand at a time are multiplied by
+//! all panels of the strip.
 
-#![allow(unsafe_code, reason = "`multiply_pairs` needs AVX512-BF16")]
+#![allow(unsafe_code, reason = "the bf16 kernel needs AVX512-BF16")]
 
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::{__m512bh, _mm512_dpbf16_ps};
@@ -15,14 +17,14 @@ use pulp::{Simd, WithSimd};
 use pulp::{cast, f32x16, x86::V4};
 
 use super::Matrix;
-use super::panels::{is_run, pack, pack_pairs_of_columns};
-use super::tile::{InPlace, MultiplyAdd, ROWS, Tiles};
-use crate::processor::arch;
+use super::panels::{is_contiguous, pack_column_pairs, pack_panels};
+use super::tile::{InPlaceRows, MultiplyAdd, TILE_ROWS, TileRow};
+use crate::cpu::arch;
 
-/// Finds the columns of the widest tile on this processor.
-struct Widest;
+/// Finds the number of columns in the widest tile that this CPU supports.
+struct MaxTileWidth;
 
-impl WithSimd for Widest {
+impl WithSimd for MaxTileWidth {
     type Output = usize;
 
     #[inline(always)]
@@ -31,45 +33,46 @@ impl WithSimd for Widest {
     }
 }
 
-/// The panel width (16, 32 or 64) for a right factor with this many columns.
+/// Returns the panel width (16, 32 or 64) for a right operand with this many columns.
 pub(super) fn panel_width(columns: usize) -> usize {
     #[cfg(target_arch = "x86_64")]
-    if super::rounds_factors() && super::amx::Amx::new().is_some() {
-        return super::amx::SIDE;
+    if super::is_bf16_enabled() && super::amx::Amx::new().is_some() {
+        return super::amx::BLOCK_SIZE;
     }
-    columns.next_power_of_two().clamp(16, arch().dispatch(Widest))
+    columns.next_power_of_two().clamp(16, arch().dispatch(MaxTileWidth))
 }
 
-/// The product of some rows of the left factor and one strip of the right factor.
-pub(super) struct Multiply<'a, 'b> {
+/// The product of some rows of the left operand and one strip of the right operand.
+pub(super) struct StripProduct<'a, 'b> {
     pub(super) a: Matrix<'a>,
-    /// The copy of `a`, if it needs one. It is made for the first strip, and used again for the others.
-    pub(super) packed: &'a mut Vec<f32>,
+    /// The packed copy of `a`, if one is needed. Created for the first strip and reused for the
+    /// others.
+    pub(super) packed_left: &'a mut Vec<f32>,
     pub(super) strip: &'a [f32],
     /// The columns of `out` that belong to the strip.
     pub(super) columns: Range<usize>,
     /// Rows and columns of a panel. The product may use only its top left corner.
-    pub(super) panel: [usize; 2],
+    pub(super) panel_shape: [usize; 2],
     /// Whether the strip holds pairs of bf16 instead of f32.
-    pub(super) pairs: bool,
+    pub(super) use_bf16: bool,
     pub(super) out: &'a mut [&'b mut [f32]],
     /// Whether the product is added to `out`.
-    pub(super) adds: bool,
+    pub(super) accumulate: bool,
 }
 
-impl WithSimd for Multiply<'_, '_> {
+impl WithSimd for StripProduct<'_, '_> {
     type Output = ();
 
     #[inline(always)]
     fn with_simd<S: Simd>(self, simd: S) {
-        if self.pairs {
-            self.with(
+        if self.use_bf16 {
+            self.compute_with(
                 simd,
                 #[inline(always)]
-                |a, b, sum| add_pair(simd, a, b, sum),
+                |a, b, sum| multiply_add_pairs(simd, a, b, sum),
             );
         } else {
-            self.with(
+            self.compute_with(
                 simd,
                 #[inline(always)]
                 |a, b, sum| simd.mul_add_e_f32s(a, b, sum),
@@ -78,83 +81,109 @@ impl WithSimd for Multiply<'_, '_> {
     }
 }
 
-/// Adds the products of two elements that each lane of `a` and `b` holds.
+/// Multiplies the two bf16 elements in each lane of `a` by those of `b`, and adds both products to
+/// `sum`.
 #[inline(always)]
-fn add_pair<S: Simd>(simd: S, a: S::f32s, b: S::f32s, sum: S::f32s) -> S::f32s {
-    let [a, b] = [a, b].map(|pairs| simd.transmute_u32s_f32s(pairs));
-    let high = |pairs| simd.transmute_f32s_u32s(simd.and_u32s(pairs, simd.splat_u32s(0xffff_0000)));
-    let low =
-        |pairs| simd.transmute_f32s_u32s(simd.wrapping_dyn_shl_u32s(pairs, simd.splat_u32s(16)));
+fn multiply_add_pairs<S: Simd>(simd: S, a: S::f32s, b: S::f32s, sum: S::f32s) -> S::f32s {
+    let [a, b] = [a, b].map(|pair_bits| simd.transmute_u32s_f32s(pair_bits));
+    let high = |pair_bits| {
+        simd.transmute_f32s_u32s(simd.and_u32s(pair_bits, simd.splat_u32s(0xffff_0000)))
+    };
+    let low = |pair_bits| {
+        simd.transmute_f32s_u32s(simd.wrapping_dyn_shl_u32s(pair_bits, simd.splat_u32s(16)))
+    };
     simd.mul_add_e_f32s(low(a), low(b), simd.mul_add_e_f32s(high(a), high(b), sum))
 }
 
-/// Like [`add_pair`], in one instruction.
+/// Computes the product with the instruction that does [`multiply_add_pairs`] in one step.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f,avx512bw,avx512cd,avx512dq,avx512vl,avx512bf16")]
-fn multiply_pairs(simd: V4, multiply: Multiply<'_, '_>) {
-    multiply.with(
+fn multiply_avx512_bf16(simd: V4, product: StripProduct<'_, '_>) {
+    product.compute_with(
         simd,
         #[inline(always)]
         |a, b, sum| {
             // SAFETY: both types have 512 bits, and any bits are valid.
-            let [a, b] = [a, b].map(|pairs| unsafe { transmute::<f32x16, __m512bh>(pairs) });
+            let [a, b] =
+                [a, b].map(|pair_bits| unsafe { transmute::<f32x16, __m512bh>(pair_bits) });
             cast(_mm512_dpbf16_ps(cast(sum), a, b))
         },
     );
 }
 
-impl Multiply<'_, '_> {
-    /// Computes the product with the best instructions of this processor.
+impl StripProduct<'_, '_> {
+    /// Computes the product with the fastest instructions that this CPU supports.
     pub(super) fn compute(self) {
         #[cfg(target_arch = "x86_64")]
-        if self.pairs
+        if self.use_bf16
             && let Some(amx) = super::amx::Amx::new()
         {
             return amx.multiply(self);
-        } else if self.pairs
+        } else if self.use_bf16
             && is_x86_feature_detected!("avx512bf16")
             && let pulp::Arch::V4(simd) = arch()
         {
-            // SAFETY: the processor has these instructions.
-            return unsafe { multiply_pairs(simd, self) };
+            // SAFETY: the CPU supports these instructions.
+            return unsafe { multiply_avx512_bf16(simd, self) };
         }
+
         arch().dispatch(self);
     }
 
     #[inline(always)]
-    fn with<S: Simd>(self, simd: S, add: impl MultiplyAdd<S>) {
+    fn compute_with<S: Simd>(self, simd: S, multiply_add: impl MultiplyAdd<S>) {
         match S::F32_LANES {
-            16 | 4 => self.run::<S, 4>(simd, add),
-            8 => self.run::<S, 2>(simd, add),
-            _ => self.run::<S, 16>(simd, add),
+            16 | 4 => self.compute_tiles::<S, 4>(simd, multiply_add),
+            8 => self.compute_tiles::<S, 2>(simd, multiply_add),
+            _ => self.compute_tiles::<S, 16>(simd, multiply_add),
         }
     }
 
-    /// In tiles of at most `N` registers per row.
+    /// Computes the product in tiles of at most `N` registers per row.
     #[inline(always)]
-    fn run<S: Simd, const N: usize>(self, simd: S, add: impl MultiplyAdd<S>) {
-        let Self { a, packed, strip, columns, panel, pairs, out, adds } = self;
-        let (is_adjacent, length) = (is_run(&a.columns), a.columns.len());
-        let terms = if pairs { length.div_ceil(2) } else { length };
-        // A strided left factor is copied only if the result is wide enough to repay it. Tiles of 64 columns hide cache
-        // misses better, so their limit is higher.
-        let widest_in_place = if panel[1] < 64 { 64 } else { 1536 };
-        let copies = !is_adjacent && (pairs || out[0].len() > widest_in_place);
-        if columns.start == 0 && copies {
-            pack::<ROWS>(packed, (a.values, &a.rows, &a.columns), pairs);
-        } else if columns.start == 0 && pairs {
-            *packed = pack_pairs_of_columns(&a);
+    fn compute_tiles<S: Simd, const N: usize>(self, simd: S, multiply_add: impl MultiplyAdd<S>) {
+        let Self { a, packed_left, strip, columns, panel_shape, use_bf16, out, accumulate } = self;
+        let has_contiguous_columns = is_contiguous(&a.column_offsets);
+        let inner_size = a.column_offsets.len();
+        let term_count = if use_bf16 { inner_size.div_ceil(2) } else { inner_size };
+
+        // A strided left operand is packed only if the output is wide enough to amortize the copy.
+        // Tiles of 64 columns hide cache misses better, so their threshold is higher.
+        let max_in_place_width = if panel_shape[1] < 64 { 64 } else { 1536 };
+        let needs_packing =
+            !has_contiguous_columns && (use_bf16 || out[0].len() > max_in_place_width);
+        if columns.start == 0 && needs_packing {
+            pack_panels::<TILE_ROWS>(
+                packed_left,
+                (a.values, &a.row_offsets, &a.column_offsets),
+                use_bf16,
+            );
+        } else if columns.start == 0 && use_bf16 {
+            *packed_left = pack_column_pairs(&a);
         }
-        let a = if pairs && is_adjacent { Matrix::dense(packed, terms) } else { a };
-        for (index, out) in out.chunks_mut(ROWS).enumerate() {
-            let tiles = Tiles { strip, panel, out, columns: columns.clone(), adds };
-            if copies {
-                let copy = &packed.as_chunks().0[index * length..][..terms];
-                tiles.compute::<S, N>(simd, add, copy);
-            } else if is_adjacent {
-                tiles.compute::<S, N>(simd, add, InPlace::<true>::new(&a, index * ROWS));
+
+        let a = if use_bf16 && has_contiguous_columns {
+            Matrix::dense(packed_left, term_count)
+        } else {
+            a
+        };
+        for (index, out) in out.chunks_mut(TILE_ROWS).enumerate() {
+            let tiles = TileRow { strip, panel_shape, out, columns: columns.clone(), accumulate };
+            if needs_packing {
+                let packed_rows = &packed_left.as_chunks().0[index * inner_size..][..term_count];
+                tiles.compute::<S, N>(simd, multiply_add, packed_rows);
+            } else if has_contiguous_columns {
+                tiles.compute::<S, N>(
+                    simd,
+                    multiply_add,
+                    InPlaceRows::<true>::new(&a, index * TILE_ROWS),
+                );
             } else {
-                tiles.compute::<S, N>(simd, add, InPlace::<false>::new(&a, index * ROWS));
+                tiles.compute::<S, N>(
+                    simd,
+                    multiply_add,
+                    InPlaceRows::<false>::new(&a, index * TILE_ROWS),
+                );
             }
         }
     }
@@ -166,47 +195,71 @@ mod tests {
 
     use super::*;
 
-    /// Checks a kernel with panels of `P` columns. Small integers have exact products, also in bf16.
-    fn check<const P: usize>(pairs: bool, kernel: impl Fn(Multiply<'_, '_>)) {
-        let numbers = |count: usize| (0..count).map(|i| (i % 23) as f32 - 9.0).collect::<Vec<_>>();
-        let (rows, depth, packed, strip) = (29, 19, &mut Vec::new(), &mut Vec::new());
+    /// Checks a kernel with panels of `P` columns. Small integers have exact products, even in
+    /// bf16.
+    fn check_kernel<const P: usize>(use_bf16: bool, kernel: impl Fn(StripProduct<'_, '_>)) {
+        let test_values =
+            |count: usize| (0..count).map(|i| (i % 23) as f32 - 9.0).collect::<Vec<_>>();
+        let rows = 29;
+        let depth = 19;
+        let packed_left = &mut Vec::new();
+        let strip = &mut Vec::new();
         let cases = [1, 18, 35, 139, 1541].map(|width| [(width, [depth, 1]), (width, [1, rows])]);
+
         for (width, strides) in cases.concat() {
-            let (a, b) = (numbers(rows * depth), numbers(depth * width));
-            let (right, mut found) = (Matrix::dense(&b, width), vec![f32::NAN; rows * width]);
-            for first in (0..width).step_by(2 * P) {
-                let (columns, panel) = (first..width.min(first + 2 * P), [depth, P]);
-                pack::<P>(strip, (&b, &right.columns[columns.clone()], &right.rows), pairs);
-                let out = &mut found.chunks_mut(width).collect::<Vec<_>>();
+            let a = test_values(rows * depth);
+            let b = test_values(depth * width);
+            let right = Matrix::dense(&b, width);
+            let mut actual = vec![f32::NAN; rows * width];
+            for first_column in (0..width).step_by(2 * P) {
+                let columns = first_column..width.min(first_column + 2 * P);
+                let panel_shape = [depth, P];
+                pack_panels::<P>(
+                    strip,
+                    (&b, &right.column_offsets[columns.clone()], &right.row_offsets),
+                    use_bf16,
+                );
+                let out = &mut actual.chunks_mut(width).collect::<Vec<_>>();
                 let a = Matrix::strided(&a, [rows, depth], strides);
-                kernel(Multiply { a, packed, strip, columns, panel, pairs, out, adds: false });
+                kernel(StripProduct {
+                    a,
+                    packed_left,
+                    strip,
+                    columns,
+                    panel_shape,
+                    use_bf16,
+                    out,
+                    accumulate: false,
+                });
             }
-            for (at, found) in found.into_iter().enumerate() {
-                let (row, column) = (at / width, at % width);
+
+            for (index, actual) in actual.into_iter().enumerate() {
+                let row = index / width;
+                let column = index % width;
                 let term = |k| a[row * strides[0] + k * strides[1]] * b[k * width + column];
-                assert_eq!(found, (0..depth).map(term).sum::<f32>(), "{row}, {column} of {width}");
+                assert_eq!(actual, (0..depth).map(term).sum::<f32>(), "{row}, {column} of {width}");
             }
         }
     }
 
-    /// Emulates the registers, so that any processor can test the tiles of AVX-512.
+    /// Emulates the registers so that the AVX-512 tiles can be tested on any CPU.
     #[test]
-    fn wide_tiles_give_the_product_for_every_panel_width() {
-        let kernel = |multiply: Multiply<'_, '_>| pulp::Scalar512b.vectorize(multiply);
-        check::<16>(false, kernel);
-        check::<32>(false, kernel);
-        check::<64>(false, kernel);
+    fn wide_tiles_are_correct_for_every_panel_width() {
+        let kernel = |product: StripProduct<'_, '_>| pulp::Scalar512b.vectorize(product);
+        check_kernel::<16>(false, kernel);
+        check_kernel::<32>(false, kernel);
+        check_kernel::<64>(false, kernel);
     }
 
-    /// Other tests use only the best instructions of the processor.
+    /// The other tests use only the CPU's newest instruction set.
     #[test]
-    fn older_instruction_sets_give_the_product_in_both_precisions() {
-        for pairs in [false, true] {
-            check::<16>(pairs, |multiply| Arch::Scalar.dispatch(multiply));
-            check::<16>(pairs, |multiply| Arch::new().dispatch(multiply));
+    fn older_instruction_sets_are_correct_in_f32_and_bf16() {
+        for use_bf16 in [false, true] {
+            check_kernel::<16>(use_bf16, |product| Arch::Scalar.dispatch(product));
+            check_kernel::<16>(use_bf16, |product| Arch::new().dispatch(product));
             #[cfg(target_arch = "x86_64")]
             if let Some(avx2) = pulp::x86::V3::try_new() {
-                check::<16>(pairs, |multiply| Arch::V3(avx2).dispatch(multiply));
+                check_kernel::<16>(use_bf16, |product| Arch::V3(avx2).dispatch(product));
             }
         }
     }

@@ -1,129 +1,160 @@
-//! Copies parts of a matrix into the order in which [`super::kernel`] reads them.
+//! Packs blocks of a matrix into panels: fixed-width groups of columns, in the order in which
+//! [`super::kernel_size`] reads them.
 
 use super::Matrix;
-use crate::parallel::unwritten;
+use crate::parallel::uninitialized_vec;
 use crate::vector::prefetch;
 use crate::vectorized;
 
-/// The distance of prefetching, in rows.
-const AHEAD: usize = 4;
+/// How many rows ahead to prefetch.
+const PREFETCH_ROWS: usize = 4;
 
-/// Whether places in memory are neighbours.
+/// Returns whether the offsets are consecutive.
 #[inline(always)]
-pub(super) fn is_run(places: &[usize]) -> bool {
-    places.windows(2).all(|pair| pair[0] + 1 == pair[1])
+pub(super) fn is_contiguous(offsets: &[usize]) -> bool {
+    offsets.windows(2).all(|pair| pair[0] + 1 == pair[1])
 }
 
-/// Copies the elements at `rows[k] + columns[j]` of `values` into panels of `W` columns. A panel has one row after
-/// another, and the last panel is filled up with zeros. With `pairs`, two rows are rounded to bf16 and take the place of one.
-/// `out` is replaced if it is too short.
-pub(super) fn pack<const W: usize>(
+/// Copies the elements `values[row_offsets[k] + column_offsets[j]]` into row-major panels of `W`
+/// columns, zero-padding the last panel. With `use_bf16`, each pair of rows is rounded to bf16 and
+/// stored as one row. `out` is reallocated if it is too short.
+pub(super) fn pack_panels<const W: usize>(
     out: &mut Vec<f32>,
-    (values, columns, rows): (&[f32], &[usize], &[usize]),
-    pairs: bool,
+    (values, column_offsets, row_offsets): (&[f32], &[usize], &[usize]),
+    use_bf16: bool,
 ) {
-    let length = columns.len().next_multiple_of(W) * rows.len();
+    let length = column_offsets.len().next_multiple_of(W) * row_offsets.len();
     if out.len() < length {
-        *out = unwritten(length);
+        *out = uninitialized_vec(length);
     }
     let (out, _) = out[..length].as_chunks_mut::<W>();
-    out[columns.len() / W * rows.len()..].fill([0.0; W]);
+    out[column_offsets.len() / W * row_offsets.len()..].fill([0.0; W]);
+
     vectorized!({
-        // Memory is read in its own order.
-        let whole = if is_run(columns) { columns.len() / W } else { 0 };
-        for (k, row) in rows.iter().enumerate().filter(|_| whole > 0) {
-            if let Some(later) = rows.get(k + AHEAD) {
-                prefetch(&values[later + columns[0]..][..columns.len()]);
+        // Read the source sequentially where its columns are contiguous.
+        let contiguous_panels =
+            if is_contiguous(column_offsets) { column_offsets.len() / W } else { 0 };
+        for (k, row) in row_offsets.iter().enumerate().filter(|_| contiguous_panels > 0) {
+            if let Some(upcoming_row) = row_offsets.get(k + PREFETCH_ROWS) {
+                prefetch(&values[upcoming_row + column_offsets[0]..][..column_offsets.len()]);
             }
-            let (parts, _) = values[row + columns[0]..][..whole * W].as_chunks();
-            for (panel, part) in parts.iter().enumerate() {
-                out[panel * rows.len() + k] = *part;
+            let (panel_rows, _) =
+                values[row + column_offsets[0]..][..contiguous_panels * W].as_chunks();
+            for (panel, panel_row) in panel_rows.iter().enumerate() {
+                out[panel * row_offsets.len() + k] = *panel_row;
             }
         }
-        for (out, columns) in out.chunks_mut(rows.len()).zip(columns.chunks(W)).skip(whole) {
-            gather(out, values, columns, rows);
+        for (out, column_offsets) in
+            out.chunks_mut(row_offsets.len()).zip(column_offsets.chunks(W)).skip(contiguous_panels)
+        {
+            gather_panel(out, values, column_offsets, row_offsets);
         }
-        for out in out.chunks_mut(rows.len()).filter(|_| pairs) {
+        for out in out.chunks_mut(row_offsets.len()).filter(|_| use_bf16) {
             for row in 0..out.len().div_ceil(2) {
                 let (low, high) = (out[2 * row], out.get(2 * row + 1).copied().unwrap_or([0.0; W]));
                 for (out, (low, high)) in out[row].iter_mut().zip(low.into_iter().zip(high)) {
-                    *out = pair(low, high);
+                    *out = pack_bf16_pair(low, high);
                 }
             }
         }
     });
 }
 
-/// Copies a matrix whose columns are adjacent, row by row. Rounds to bf16, and stores two neighbours in each f32.
-pub(super) fn pack_pairs_of_columns(Matrix { values, rows, columns }: &Matrix<'_>) -> Vec<f32> {
-    let width = columns.len().div_ceil(2);
-    let mut out = unwritten(rows.len() * width);
-    vectorized!(for (out, row) in out.chunks_exact_mut(width).zip(rows.iter()) {
-        let (pairs, rest) = values[row + columns[0]..][..columns.len()].as_chunks();
+/// Copies a matrix with contiguous columns row by row, storing two adjacent elements in each f32 as
+/// a bf16 pair.
+pub(super) fn pack_column_pairs(
+    Matrix { values, row_offsets, column_offsets }: &Matrix<'_>,
+) -> Vec<f32> {
+    let width = column_offsets.len().div_ceil(2);
+    let mut out = uninitialized_vec(row_offsets.len() * width);
+    vectorized!(for (out, row) in out.chunks_exact_mut(width).zip(row_offsets.iter()) {
+        let (pairs, rest) = values[row + column_offsets[0]..][..column_offsets.len()].as_chunks();
         for (out, &[low, high]) in out.iter_mut().zip(pairs) {
-            *out = pair(low, high);
+            *out = pack_bf16_pair(low, high);
         }
         if let &[low] = rest {
-            out[width - 1] = pair(low, 0.0);
+            out[width - 1] = pack_bf16_pair(low, 0.0);
         }
     });
     out
 }
 
-/// Rounds two numbers to bf16 (ties to even) and packs them into one f32. It has no branches, so loops
-/// over it use vector instructions.
+/// Rounds two numbers to bf16 (ties to even) and packs them into one f32. The code is branch-free,
+/// so calling loops vectorize.
 #[inline(always)]
-fn pair(low: f32, high: f32) -> f32 {
-    let rounded = |value: f32| {
+fn pack_bf16_pair(low: f32, high: f32) -> f32 {
+    let round = |value: f32| {
         let bits = value.to_bits();
         let nearest = bits.wrapping_add(0x7fff + (bits >> 16 & 1));
         if value.is_nan() { bits | 0x0040_0000 } else { nearest }
     };
-    f32::from_bits(rounded(low) >> 16 | rounded(high) & 0xffff_0000)
+    f32::from_bits(round(low) >> 16 | round(high) & 0xffff_0000)
 }
 
-/// One panel. If its rows are neighbours in memory, four rows and columns are copied at a time.
+/// Copies one panel. If the row offsets are consecutive, a 4 × 4 block is copied at a time.
 #[inline(always)]
-fn gather<const W: usize>(out: &mut [[f32; W]], values: &[f32], columns: &[usize], rows: &[usize]) {
-    let (mut done, count) = (0, columns.len());
-    if count >= 4 && is_run(rows) {
-        let (squares, _) = out.as_chunks_mut::<4>();
-        done = 4 * squares.len();
-        // The last four columns may overlap those before.
-        for first in (0..count).step_by(4).map(|first| first.min(count - 4)) {
-            let run =
-                |j: usize| values[rows[0] + columns[first + j]..][..done].as_chunks::<4>().0.iter();
-            for (out, (((a, b), c), d)) in
-                squares.iter_mut().zip(run(0).zip(run(1)).zip(run(2)).zip(run(3)))
-            {
-                for (out, row) in out.iter_mut().zip(transposed([*a, *b, *c, *d])) {
-                    out[first..first + 4].copy_from_slice(&row);
+fn gather_panel<const W: usize>(
+    out: &mut [[f32; W]],
+    values: &[f32],
+    column_offsets: &[usize],
+    row_offsets: &[usize],
+) {
+    let mut copied_rows = 0;
+    let column_count = column_offsets.len();
+    if column_count >= 4 && is_contiguous(row_offsets) {
+        let (row_groups, _) = out.as_chunks_mut::<4>();
+        copied_rows = 4 * row_groups.len();
+        // The last four columns may overlap the previous four.
+        for first_column in
+            (0..column_count).step_by(4).map(|first_column| first_column.min(column_count - 4))
+        {
+            let column_chunks = |j: usize| {
+                values[row_offsets[0] + column_offsets[first_column + j]..][..copied_rows]
+                    .as_chunks::<4>()
+                    .0
+                    .iter()
+            };
+            for (out, (((a, b), c), d)) in row_groups.iter_mut().zip(
+                column_chunks(0).zip(column_chunks(1)).zip(column_chunks(2)).zip(column_chunks(3)),
+            ) {
+                for (out, row) in out.iter_mut().zip(transpose_4x4([*a, *b, *c, *d])) {
+                    out[first_column..first_column + 4].copy_from_slice(&row);
                 }
             }
         }
     }
-    let is_adjacent = is_run(columns);
-    for (out, row) in out.iter_mut().zip(rows).skip(done) {
-        if is_adjacent && count == W {
-            out.copy_from_slice(&values[row + columns[0]..][..W]);
-        } else if is_adjacent {
-            out[..count].copy_from_slice(&values[row + columns[0]..][..count]);
+
+    let has_contiguous_columns = is_contiguous(column_offsets);
+    for (out, row) in out.iter_mut().zip(row_offsets).skip(copied_rows) {
+        if has_contiguous_columns && column_count == W {
+            out.copy_from_slice(&values[row + column_offsets[0]..][..W]);
+        } else if has_contiguous_columns {
+            out[..column_count].copy_from_slice(&values[row + column_offsets[0]..][..column_count]);
         } else {
-            out.iter_mut().zip(columns).for_each(|(out, column)| *out = values[row + column]);
+            out.iter_mut()
+                .zip(column_offsets)
+                .for_each(|(out, column)| *out = values[row + column]);
         }
     }
 }
 
 #[inline(always)]
-fn transposed(square: [[f32; 4]; 4]) -> [[f32; 4]; 4] {
+fn transpose_4x4(block: [[f32; 4]; 4]) -> [[f32; 4]; 4] {
     #[cfg(target_arch = "x86_64")]
     if let Some(sse) = pulp::core_arch::x86::Sse::try_new() {
-        let [a, b, c, d] = pulp::cast(square);
-        let (low, high) = (|a, b| sse._mm_unpacklo_ps(a, b), |a, b| sse._mm_unpackhi_ps(a, b));
-        let (a, b, c, d) = (low(a, c), low(b, d), high(a, c), high(b, d));
-        return pulp::cast([low(a, b), high(a, b), low(c, d), high(c, d)]);
+        let [a, b, c, d] = pulp::cast(block);
+        let unpack_low = |a, b| sse._mm_unpacklo_ps(a, b);
+        let unpack_high = |a, b| sse._mm_unpackhi_ps(a, b);
+        let (a, b, c, d) =
+            (unpack_low(a, c), unpack_low(b, d), unpack_high(a, c), unpack_high(b, d));
+        return pulp::cast([
+            unpack_low(a, b),
+            unpack_high(a, b),
+            unpack_low(c, d),
+            unpack_high(c, d),
+        ]);
     }
-    [0, 1, 2, 3].map(|k| square.map(|row| row[k]))
+    [0, 1, 2, 3].map(|k| block.map(|row| row[k]))
 }
 
 #[cfg(test)]
@@ -133,13 +164,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_are_rounded_as_the_library_rounds() {
-        for upper in 0..=0xffff {
-            for lower in [0, 1, 0x7fff, 0x8000, 0x8001, 0xffff] {
-                let value = f32::from_bits(upper << 16 | lower);
+    fn bf16_rounding_matches_the_half_crate() {
+        for high_bits in 0..=0xffff {
+            for low_bits in [0, 1, 0x7fff, 0x8000, 0x8001, 0xffff] {
+                let value = f32::from_bits(high_bits << 16 | low_bits);
                 let expected = u32::from(bf16::from_f32(value).to_bits());
-                assert_eq!(pair(value, 0.0).to_bits(), expected, "{value}");
-                assert_eq!(pair(0.0, value).to_bits(), expected << 16, "{value}");
+                assert_eq!(pack_bf16_pair(value, 0.0).to_bits(), expected, "{value}");
+                assert_eq!(pack_bf16_pair(0.0, value).to_bits(), expected << 16, "{value}");
             }
         }
     }

@@ -1,10 +1,11 @@
-//! The operations composed of burn's, as references.
+//! Reference implementations of the fused operations, composed of burn's primitives.
 
 use burn::tensor::module::conv2d;
 use burn::tensor::ops::ConvOptions;
 use burn::tensor::{Bool, Int, Tensor, TensorData, activation};
 use ops::{
-    Activation, Convolution, GROUP_NORM_EPSILON, GroupNorm, Heads, LAYER_NORM_EPSILON, RotaryAngles,
+    Activation, ConvolutionShape, GROUP_NORM_EPSILON, GroupNormShape, HeadLayout,
+    LAYER_NORM_EPSILON, RotaryAngles,
 };
 
 pub(super) fn linear(
@@ -14,23 +15,24 @@ pub(super) fn linear(
     activation: Activation,
 ) -> Tensor<2> {
     let product = x.matmul(weight);
-    let shifted = match bias {
+    let pre_activation = match bias {
         Some(bias) => product + bias.unsqueeze(),
         None => product,
     };
+
     match activation {
-        Activation::None => shifted,
-        Activation::Gelu => activation::gelu_approximate(shifted),
+        Activation::None => pre_activation,
+        Activation::Gelu => activation::gelu_approximate(pre_activation),
         Activation::SwiGlu => {
-            let halves = shifted.chunk(2, 1);
+            let halves = pre_activation.chunk(2, 1);
             activation::silu(halves[0].clone()) * halves[1].clone()
         }
     }
 }
 
 pub(super) fn layer_norm(x: Tensor<2>, weight: Tensor<1>, bias: Tensor<1>) -> Tensor<2> {
-    let centred = x.clone() - x.mean_dim(1);
-    rms_norm(centred, weight, LAYER_NORM_EPSILON) + bias.unsqueeze()
+    let centred_x = x.clone() - x.mean_dim(1);
+    rms_norm(centred_x, weight, LAYER_NORM_EPSILON) + bias.unsqueeze()
 }
 
 pub(super) fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32) -> Tensor<2> {
@@ -38,55 +40,82 @@ pub(super) fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32) -> Tensor<
     x / (mean_square + epsilon).sqrt() * weight.unsqueeze()
 }
 
-pub(super) fn rotary(packed: Tensor<2>, heads: Heads, angles: &RotaryAngles) -> Tensor<2> {
-    let ([rows, width], half) = (packed.dims(), heads.size / 2);
-    let positions = angles.len() / half;
-    let part = |i: usize| {
-        let values: Vec<f32> = angles.iter().map(|turn| turn[i]).collect();
-        let data = TensorData::new(values, [1, positions, 1, half]);
-        Tensor::<4>::from_data(data, &packed.device())
+pub(super) fn rotary(qkv: Tensor<2>, heads: HeadLayout, angles: &RotaryAngles) -> Tensor<2> {
+    let [rows, width] = qkv.dims();
+    let half_head = heads.head_dim / 2;
+    let positions = angles.len() / half_head;
+    let angle_component = |i: usize| {
+        let values: Vec<f32> = angles.iter().map(|cos_sin| cos_sin[i]).collect();
+        let data = TensorData::new(values, [1, positions, 1, half_head]);
+        Tensor::<4>::from_data(data, &qkv.device())
     };
-    let (cosines, sines) = (part(0), part(1));
-    let turned = heads.queries + heads.keys;
-    let halves = packed.clone().narrow(1, 0, turned * heads.size);
-    let halves = halves.reshape([rows / positions, positions, turned, heads.size]).chunk(2, 3);
+    let cosines = angle_component(0);
+    let sines = angle_component(1);
+
+    let rotated_heads = heads.query_heads + heads.kv_heads;
+    let halves = qkv.clone().narrow(1, 0, rotated_heads * heads.head_dim);
+    let halves =
+        halves.reshape([rows / positions, positions, rotated_heads, heads.head_dim]).chunk(2, 3);
     let [a, b] = [halves[0].clone(), halves[1].clone()];
-    let first = a.clone() * cosines.clone() - b.clone() * sines.clone();
-    let both = Tensor::cat(vec![first, b * cosines + a * sines], 3);
-    let rest = packed.narrow(1, turned * heads.size, width - turned * heads.size);
-    Tensor::cat(vec![both.reshape([rows, turned * heads.size]), rest], 1)
+    let first_half = a.clone() * cosines.clone() - b.clone() * sines.clone();
+    let rotated_qk = Tensor::cat(vec![first_half, b * cosines + a * sines], 3);
+
+    let value_heads =
+        qkv.narrow(1, rotated_heads * heads.head_dim, width - rotated_heads * heads.head_dim);
+    Tensor::cat(vec![rotated_qk.reshape([rows, rotated_heads * heads.head_dim]), value_heads], 1)
 }
 
-pub(super) fn attention(packed: Tensor<2>, sequence: usize, heads: Heads) -> Tensor<2> {
-    let Heads { queries, keys, size } = heads;
-    let ([rows, _], device) = (packed.dims(), packed.device());
-    let batch = rows / sequence;
-    let part = |first: usize, count: usize| {
-        let part = packed.clone().narrow(1, first * size, count * size);
-        part.reshape([batch, sequence, count, size]).swap_dims(1, 2)
+pub(super) fn attention(qkv: Tensor<2>, sequence_length: usize, heads: HeadLayout) -> Tensor<2> {
+    let HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } = heads;
+    let [rows, _] = qkv.dims();
+    let device = qkv.device();
+    let batch = rows / sequence_length;
+
+    let select_heads = |first_head: usize, count: usize| {
+        let head_columns = qkv.clone().narrow(1, first_head * size, count * size);
+        head_columns.reshape([batch, sequence_length, count, size]).swap_dims(1, 2)
     };
-    let shared = |first: usize| -> Tensor<4> {
-        let part: Tensor<5> = part(first, keys).unsqueeze_dim(2);
-        part.repeat_dim(2, heads.group()).reshape([batch, queries, sequence, size])
+    let repeat_kv_heads = |first_head: usize| -> Tensor<4> {
+        let kv_heads: Tensor<5> = select_heads(first_head, keys).unsqueeze_dim(2);
+        kv_heads.repeat_dim(2, heads.group_size()).reshape([batch, queries, sequence_length, size])
     };
-    let scores = part(0, queries).matmul(shared(queries).swap_dims(2, 3)) * heads.scale();
-    let future: Tensor<2, Bool> = Tensor::<2>::ones([sequence, sequence], &device).triu(1).bool();
-    let future = future.unsqueeze::<4>().expand([batch, queries, sequence, sequence]);
-    // The library's softmax gives other bits if no gradient is recorded, as in a block that is computed again later.
-    let scores = scores.mask_fill(future, f32::NEG_INFINITY);
-    let powers = (scores.clone() - scores.detach().max_dim(3)).exp();
-    let weights = powers.clone() / powers.sum_dim(3);
-    weights.matmul(shared(queries + keys)).swap_dims(1, 2).reshape([rows, heads.width()])
+
+    let scores =
+        select_heads(0, queries).matmul(repeat_kv_heads(queries).swap_dims(2, 3)) * heads.scale();
+    let causal_mask: Tensor<2, Bool> =
+        Tensor::<2>::ones([sequence_length, sequence_length], &device).triu(1).bool();
+    let causal_mask =
+        causal_mask.unsqueeze::<4>().expand([batch, queries, sequence_length, sequence_length]);
+
+    // burn's softmax rounds differently when no gradient is recorded, as in a block that is
+    // recomputed later.
+    let scores = scores.mask_fill(causal_mask, f32::NEG_INFINITY);
+    let exponentials = (scores.clone() - scores.detach().max_dim(3)).exp();
+    let weights = exponentials.clone() / exponentials.sum_dim(3);
+    weights
+        .matmul(repeat_kv_heads(queries + keys))
+        .swap_dims(1, 2)
+        .reshape([rows, heads.query_width()])
 }
 
-/// The sum of the losses.
+/// Returns the sum of the losses.
 pub(super) fn cross_entropy(logits: Tensor<2>, targets: &Tensor<1, Int>) -> Tensor<1> {
-    let chosen = activation::log_softmax(logits, 1).gather(1, targets.clone().unsqueeze_dim(1));
-    -chosen.sum()
+    let target_log_probs =
+        activation::log_softmax(logits, 1).gather(1, targets.clone().unsqueeze_dim(1));
+    -target_log_probs.sum()
 }
 
-pub(super) fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: Convolution) -> Tensor<2> {
-    let Convolution { batch, height, width, channels, outputs, kernel, stride, padding } = sizes;
+pub(super) fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: ConvolutionShape) -> Tensor<2> {
+    let ConvolutionShape {
+        batch,
+        height,
+        width,
+        channels,
+        out_channels: outputs,
+        kernel_size: kernel,
+        stride,
+        padding,
+    } = sizes;
     let image = x.reshape([batch, height, width, channels]).permute([0, 3, 1, 2]);
     let weight = weight.reshape([kernel, kernel, channels, outputs]).permute([3, 2, 0, 1]);
     let options = ConvOptions::new([stride, stride], [padding, padding], [1, 1], 1);
@@ -100,18 +129,22 @@ pub(super) fn group_norm(
     weight: Tensor<1>,
     bias: Tensor<1>,
     shortcut: Option<Tensor<2>>,
-    sizes: GroupNorm,
+    sizes: GroupNormShape,
 ) -> Tensor<2> {
     let [rows, channels] = x.dims();
-    let GroupNorm { pixels, groups, .. } = sizes;
-    let (batch, members) = (rows / pixels, channels / groups);
-    let x = x.reshape([batch, pixels, groups, members]);
-    let centred = x.clone() - x.mean_dims(&[1, 3]);
-    let variance = (centred.clone() * centred.clone()).mean_dims(&[1, 3]);
-    let normed = (centred / (variance + GROUP_NORM_EPSILON).sqrt()).reshape([rows, channels]);
-    let scaled = normed * weight.unsqueeze() + bias.unsqueeze();
+    let GroupNormShape { pixels, groups, .. } = sizes;
+    let batch = rows / pixels;
+    let channels_per_group = channels / groups;
+    let x = x.reshape([batch, pixels, groups, channels_per_group]);
+
+    let centred_x = x.clone() - x.mean_dims(&[1, 3]);
+    let variance = (centred_x.clone() * centred_x.clone()).mean_dims(&[1, 3]);
+    let normalized_x =
+        (centred_x / (variance + GROUP_NORM_EPSILON).sqrt()).reshape([rows, channels]);
+
+    let affine_output = normalized_x * weight.unsqueeze() + bias.unsqueeze();
     activation::relu(match shortcut {
-        Some(shortcut) => scaled + shortcut,
-        None => scaled,
+        Some(shortcut) => affine_output + shortcut,
+        None => affine_output,
     })
 }

@@ -1,23 +1,27 @@
-//! The kernels, on the stand-ins of `tests/gpu`.
+//! Tests the GPU kernels on the mocks in `tests/gpu`.
 
 use cuda::Precision;
-use ops::gpu::cases;
+use ops::gpu::check_cases;
 
-/// `COHORT_TEST_CASE` selects cases by a part of their name.
+/// Set `COHORT_TEST_CASE` to run only the cases whose name contains that string.
 #[test]
-fn every_kernel_agrees_with_the_processor() {
-    let (gpu, part) = (cuda::testing::gpu(), std::env::var("COHORT_TEST_CASE").unwrap_or_default());
-    let mut wrong = Vec::new();
+fn every_gpu_kernel_matches_the_cpu() {
+    let gpu = cuda::testing::mock_gpu();
+    let name_filter = std::env::var("COHORT_TEST_CASE").unwrap_or_default();
+    let mut failures = Vec::new();
+
     for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
         gpu.set_precision(precision);
-        for case in
-            cases().iter().filter(|case| case.name.contains(&part) && case.matters_in(precision))
+        for case in check_cases()
+            .iter()
+            .filter(|case| case.name.contains(&name_filter) && case.applies_to(precision))
         {
             let difference = case.compare(gpu);
-            if !difference.is_small() {
-                wrong.push(format!("{} in {precision:?}: {difference:?}", case.name));
+            if !difference.is_acceptable() {
+                failures.push(format!("{} in {precision:?}: {difference:?}", case.name));
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+
+    assert!(failures.is_empty(), "{failures:#?}");
 }

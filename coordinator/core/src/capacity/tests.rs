@@ -4,15 +4,15 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::*;
 
-const MINUTE: u64 = 60_000;
+const MINUTE_MS: u64 = 60_000;
 
-fn host(gpus: u32) -> HostResources {
+fn host_with_gpus(gpus: u32) -> HostResources {
     HostResources { gpus: GpuList::Count(gpus).gpus(), ..HostResources::default() }
 }
 
-fn work(tasks: u32, gpus: u32) -> Waiting {
+fn waiting_workload(tasks: u32, gpus: u32) -> QueueEntry {
     let name: Name = "work".parse().expect("a name");
-    Waiting {
+    QueueEntry {
         position: 1,
         id: name.clone(),
         name,
@@ -22,53 +22,64 @@ fn work(tasks: u32, gpus: u32) -> Waiting {
         priority: 0,
         waited_ms: 0,
         tasks,
-        each: TaskResources { gpus, ..TaskResources::default() },
+        task_resources: TaskResources { gpus, ..TaskResources::default() },
         hosts: Default::default(),
-        cause: Cause::Capacity,
+        cause: WaitCause::Capacity,
         reason: String::new(),
     }
 }
 
 /// A pool of machines with 4 slots and 2 GPUs each, whose mock hook and leader carry out every
 /// action.
-struct World {
-    scaler: Scaler,
-    listed: BTreeSet<Name>,
+struct MockPool {
+    scaler: Autoscaler,
+    listed_machines: BTreeSet<Name>,
     workers: Vec<WorkerView>,
     now: Millis,
 }
 
-impl World {
+impl MockPool {
     fn new(min: usize, max: usize) -> Self {
-        let (name, idle_ms, start_ms) = ("gpu".parse().expect("a name"), 10 * MINUTE, 30 * MINUTE);
-        let scaler =
-            Scaler::new(Pool { name, min, max, slots: 4, host: host(2), idle_ms, start_ms });
+        let name = "gpu".parse().expect("a name");
+        let idle_ms = 10 * MINUTE_MS;
+        let start_ms = 30 * MINUTE_MS;
+        let scaler = Autoscaler::new(MachinePool {
+            name,
+            min,
+            max,
+            slots: 4,
+            host: host_with_gpus(2),
+            idle_timeout_ms: idle_ms,
+            start_timeout_ms: start_ms,
+        });
         Self {
             scaler,
-            listed: BTreeSet::new(),
+            listed_machines: BTreeSet::new(),
             workers: Vec::new(),
             now: Millis(1_767_225_600_000),
         }
     }
 
     /// Advances the clock, and returns how many machines were started, drained and stopped.
-    fn after(&mut self, minutes: u64, waiting: &[Waiting]) -> [usize; 3] {
-        self.now = self.now.plus(minutes * MINUTE);
+    fn advance(&mut self, minutes: u64, queue: &[QueueEntry]) -> [usize; 3] {
+        self.now = self.now.plus(minutes * MINUTE_MS);
 
         let mut counts = [0; 3];
-        for step in self.scaler.decide(&self.listed, &self.workers, waiting, self.now) {
-            match step {
-                Step::Start(name) => counts[0] += usize::from(self.listed.insert(name)),
-                Step::Drain(name) => {
+        for action in self.scaler.decide(&self.listed_machines, &self.workers, queue, self.now) {
+            match action {
+                ScalingAction::Start(name) => {
+                    counts[0] += usize::from(self.listed_machines.insert(name))
+                }
+                ScalingAction::Drain(name) => {
                     let worker =
                         self.workers.iter_mut().find(|it| it.name == name).expect("a worker");
-                    assert_eq!(worker.used, 0);
+                    assert_eq!(worker.used_slots, 0);
                     (worker.state, counts[1]) = (WorkerState::Drained, counts[1] + 1);
                 }
-                Step::Stop(name, _) => {
-                    assert!(self.workers.iter().all(|it| it.name != name || it.used == 0));
+                ScalingAction::Stop(name, _) => {
+                    assert!(self.workers.iter().all(|it| it.name != name || it.used_slots == 0));
                     self.workers.retain(|it| it.name != name);
-                    counts[2] += usize::from(self.listed.remove(&name));
+                    counts[2] += usize::from(self.listed_machines.remove(&name));
                 }
             }
         }
@@ -78,114 +89,125 @@ impl World {
 
     fn attach(&mut self, name: Name, gpus: u32) {
         let worker = serde_json::json!({
-            "name": name, "host": name, "slots": 4, "used": 0, "resources": host(gpus), "attached": true,
+            "name": name, "host": name, "slots": 4, "used": 0, "resources": host_with_gpus(gpus), "attached": true,
             "lease_ms": 1, "tasks": [],
         });
-        if self.workers.iter().all(|known| known.name != name) {
+        if self.workers.iter().all(|existing| existing.name != name) {
             self.workers.push(serde_json::from_value(worker).expect("a worker"));
         }
     }
 
-    fn join(&mut self, gpus: u32) {
-        self.listed.clone().into_iter().for_each(|name| self.attach(name, gpus));
+    fn attach_all(&mut self, gpus: u32) {
+        self.listed_machines.clone().into_iter().for_each(|name| self.attach(name, gpus));
     }
 }
 
 #[test]
-fn machines_come_for_what_waits_and_go_when_they_are_idle() {
-    let (mut world, waiting) = (World::new(1, 8), [work(3, 1), work(1, 1), work(5, 0)]);
-    assert_eq!(world.after(0, &waiting), [3, 0, 0], "4 GPUs and 9 slots");
-    assert_eq!(world.after(20, &waiting), [0, 0, 0], "they are on their way");
+fn machines_start_for_queued_work_and_stop_when_idle() {
+    let mut pool = MockPool::new(1, 8);
+    let queue = [waiting_workload(3, 1), waiting_workload(1, 1), waiting_workload(5, 0)];
+    assert_eq!(pool.advance(0, &queue), [3, 0, 0], "4 GPUs and 9 slots");
+    assert_eq!(pool.advance(20, &queue), [0, 0, 0], "they are on their way");
 
-    world.join(2);
-    world.workers[0].used = 1;
-    assert_eq!(world.after(1, &[]), [0, 0, 0]);
-    assert_eq!(world.after(10, &[]), [0, 2, 0]);
-    assert_eq!(world.after(0, &[]), [0, 0, 2]);
+    pool.attach_all(2);
+    pool.workers[0].used_slots = 1;
+    assert_eq!(pool.advance(1, &[]), [0, 0, 0]);
+    assert_eq!(pool.advance(10, &[]), [0, 2, 0]);
+    assert_eq!(pool.advance(0, &[]), [0, 0, 2]);
 
-    world.workers[0].used = 0;
-    assert_eq!([1, 60].map(|minutes| world.after(minutes, &[])), [[0; 3]; 2], "the minimum stays");
+    pool.workers[0].used_slots = 0;
+    assert_eq!([1, 60].map(|minutes| pool.advance(minutes, &[])), [[0; 3]; 2], "the minimum stays");
 }
 
 #[test]
-fn nothing_is_started_that_would_not_help() {
-    let mut world = World::new(0, 2);
-    let mut elsewhere = work(1, 0);
-    elsewhere.hosts.labels.insert("zone".into(), "b".into());
-    let held = Waiting { cause: Cause::Budget, ..work(1, 0) };
-    assert_eq!(world.after(0, &[work(5, 1), work(1, 4), elsewhere, held]), [0, 0, 0]);
+fn no_machine_starts_for_work_it_cannot_run() {
+    let mut pool = MockPool::new(0, 2);
+    let mut other_zone = waiting_workload(1, 0);
+    other_zone.hosts.labels.insert("zone".into(), "b".into());
+    let over_budget = QueueEntry { cause: WaitCause::Budget, ..waiting_workload(1, 0) };
+    assert_eq!(
+        pool.advance(0, &[waiting_workload(5, 1), waiting_workload(1, 4), other_zone, over_budget]),
+        [0, 0, 0]
+    );
 
-    let replicas = Waiting { kind: KIND_REPLICAS.into(), ..work(5, 1) };
-    assert_eq!(World::new(0, 2).after(0, &[replicas]), [2, 0, 0], "four of five replicas help");
+    let replicas = QueueEntry { kind: KIND_REPLICAS.into(), ..waiting_workload(5, 1) };
+    assert_eq!(
+        MockPool::new(0, 2).advance(0, &[replicas]),
+        [2, 0, 0],
+        "four of five replicas help"
+    );
 
     // Another worker has the fifth GPU. Despite its name, it does not belong to the pool.
-    world.attach("gpu-big".parse().expect("a name"), 1);
-    assert_eq!(world.after(0, &[work(5, 1)]), [2, 0, 0]);
+    pool.attach("gpu-big".parse().expect("a name"), 1);
+    assert_eq!(pool.advance(0, &[waiting_workload(5, 1)]), [2, 0, 0]);
 
     // The new machines turn out to have no GPUs.
-    world.join(0);
+    pool.attach_all(0);
     assert_eq!(
-        [1, 10, 1, 60].map(|it| world.after(it, &[work(5, 1)])),
+        [1, 10, 1, 60].map(|minutes| pool.advance(minutes, &[waiting_workload(5, 1)])),
         [[0; 3], [0, 2, 0], [0, 0, 2], [0; 3]]
     );
 }
 
 #[test]
-fn machines_that_never_join_are_stopped_and_the_pause_grows() {
-    let (mut world, waiting) = (World::new(0, 4), [work(1, 0)]);
+fn machines_that_never_join_are_stopped_and_backoff_grows() {
+    let mut pool = MockPool::new(0, 4);
+    let queue = [waiting_workload(1, 0)];
     assert_eq!(
-        [0, 30, 0, 1].map(|it| world.after(it, &waiting)),
+        [0, 30, 0, 1].map(|minutes| pool.advance(minutes, &queue)),
         [[1, 0, 0], [0, 0, 1], [0; 3], [1, 0, 0]]
     );
 
     let mut starts = 0;
     for _ in 0..180 {
-        world.listed.clear();
-        starts += world.after(1, &waiting)[0];
+        pool.listed_machines.clear();
+        starts += pool.advance(1, &queue)[0];
     }
     assert!((5..=12).contains(&starts), "{starts} in three hours");
 }
 
 #[test]
 fn time_without_a_leader_does_not_count_against_a_worker() {
-    let mut world = World::new(1, 1);
-    world.after(0, &[]);
-    world.join(2);
-    world.after(1, &[]);
+    let mut pool = MockPool::new(1, 1);
+    pool.advance(0, &[]);
+    pool.attach_all(2);
+    pool.advance(1, &[]);
 
-    world.workers.clear();
-    assert_eq!(world.after(1, &[]), [0; 3], "it has not found the new leader yet");
+    pool.workers.clear();
+    assert_eq!(pool.advance(1, &[]), [0; 3], "it has not found the new leader yet");
 
-    world.scaler.leader_failed();
-    assert_eq!([60, 30].map(|it| world.after(it, &[])), [[0; 3], [0, 0, 1]]);
+    pool.scaler.record_leader_failure();
+    assert_eq!([60, 30].map(|minutes| pool.advance(minutes, &[])), [[0; 3], [0, 0, 1]]);
 }
 
 #[test]
 fn in_random_histories_a_pool_keeps_its_limits_and_ends_at_its_minimum() {
     for seed in 0..20 {
-        let (mut random, mut world) = (ChaCha8Rng::seed_from_u64(seed), World::new(1, 5));
-        let mut below = |limit: u32| random.next_u32() % limit;
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut pool = MockPool::new(1, 5);
+        let mut random_below = |limit: u32| rng.next_u32() % limit;
 
         for _ in 0..200 {
-            let waiting: Vec<Waiting> =
-                (0..below(3)).map(|_| work(1 + below(9), below(3))).collect();
-            world.after(below(8).into(), &waiting);
-            assert!(world.listed.len() <= 5, "seed {seed}");
+            let queue: Vec<QueueEntry> = (0..random_below(3))
+                .map(|_| waiting_workload(1 + random_below(9), random_below(3)))
+                .collect();
+            pool.advance(random_below(8).into(), &queue);
+            assert!(pool.listed_machines.len() <= 5, "seed {seed}");
 
-            match below(12) {
-                0..=3 => world.join(2),
-                4 => world.scaler = Scaler::new(world.scaler.pool.clone()),
+            match random_below(12) {
+                0..=3 => pool.attach_all(2),
+                4 => pool.scaler = Autoscaler::new(pool.scaler.pool.clone()),
                 _ => {}
             }
-            let usable = world.workers.iter_mut().filter(|worker| is_usable(worker));
-            usable.for_each(|worker| worker.used = below(8).saturating_sub(4));
+            let usable_workers = pool.workers.iter_mut().filter(|worker| is_usable(worker));
+            usable_workers.for_each(|worker| worker.used_slots = random_below(8).saturating_sub(4));
         }
 
-        world.workers.iter_mut().for_each(|worker| worker.used = 0);
+        pool.workers.iter_mut().for_each(|worker| worker.used_slots = 0);
         for _ in 0..60 {
-            world.join(2);
-            world.after(1, &[]);
+            pool.attach_all(2);
+            pool.advance(1, &[]);
         }
-        assert_eq!((world.listed.len(), world.workers.len()), (1, 1), "seed {seed}");
+        assert_eq!((pool.listed_machines.len(), pool.workers.len()), (1, 1), "seed {seed}");
     }
 }

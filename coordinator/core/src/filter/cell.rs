@@ -4,15 +4,15 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use crate::kinds::{Envelope, Row};
-use crate::rights::{NO_PROJECT, is_shared};
+use crate::kinds::{Envelope, ListRow};
+use crate::permissions::{NO_PROJECT, is_shared_across_projects};
 
 /// Strings are sorted by this many leading bytes, which keeps cursors short.
-const KEY_BYTES_MAX: usize = 256;
+const MAX_KEY_BYTES: usize = 256;
 
 /// A value in sortable form. Numbers sort first, then strings, then NaN.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Key {
+pub enum CellKey {
     /// A whole number.
     Integer(i64),
     /// A number that `Integer` cannot hold.
@@ -23,9 +23,9 @@ pub enum Key {
     NaN,
 }
 
-impl Key {
+impl CellKey {
     /// Returns the key for a number.
-    pub fn number(value: f64) -> Self {
+    pub fn from_number(value: f64) -> Self {
         match value {
             _ if value.is_nan() => Self::NaN,
             _ if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => {
@@ -37,16 +37,17 @@ impl Key {
 
     /// Returns the key for a string. A numeric string counts as a number.
     pub fn parse(text: &str) -> Self {
-        let number = text.parse().map(Self::Integer).or_else(|_| text.parse().map(Self::number));
-        number.unwrap_or_else(|_| Self::text(text))
+        let number =
+            text.parse().map(Self::Integer).or_else(|_| text.parse().map(Self::from_number));
+        number.unwrap_or_else(|_| Self::from_text(text))
     }
 
-    fn text(string: &str) -> Self {
-        Self::Text(string[..string.floor_char_boundary(KEY_BYTES_MAX)].to_owned())
+    fn from_text(string: &str) -> Self {
+        Self::Text(string[..string.floor_char_boundary(MAX_KEY_BYTES)].to_owned())
     }
 
     /// Formats the key. Numbers round-trip through [`CellKey::parse`].
-    pub fn written(&self) -> String {
+    pub fn to_text(&self) -> String {
         match self {
             Self::Integer(value) => value.to_string(),
             Self::Real(value) => format!("{value:?}"),
@@ -75,7 +76,7 @@ impl Key {
 #[derive(Clone, Debug)]
 pub struct Cell {
     /// The sort key.
-    pub key: Key,
+    pub key: CellKey,
     /// The original string, if the key does not preserve it. This keeps the tags `1.1` and `1.10`
     /// distinct.
     pub text: Option<String>,
@@ -83,106 +84,117 @@ pub struct Cell {
 
 impl Cell {
     /// Converts a JSON value to a cell. Returns `None` for `null`.
-    pub fn of(field: &str, value: &Value) -> Option<Self> {
+    pub fn from_json(field: &str, value: &Value) -> Option<Self> {
         let key = match value {
             Value::Null => return None,
             Value::Number(number) if field == "name" || field.starts_with("hyperparameters.") => {
-                return Some(Self::text(field, &number.to_string()));
+                return Some(Self::from_text(field, &number.to_string()));
             }
             Value::Number(number) => match number.as_i64() {
-                Some(value) => Key::Integer(value),
-                None => Key::number(number.as_f64()?),
+                Some(value) => CellKey::Integer(value),
+                None => CellKey::from_number(number.as_f64()?),
             },
-            Value::String(text) => return Some(Self::text(field, text)),
-            other => return Some(Self::text(field, &other.to_string())),
+            Value::String(text) => return Some(Self::from_text(field, text)),
+            other => return Some(Self::from_text(field, &other.to_string())),
         };
         Some(Self { key, text: None })
     }
 
-    fn text(field: &str, original: &str) -> Self {
-        let key = if field == "name" { Key::text(&natural(original)) } else { Key::parse(original) };
-        let is_repeated = match &key {
+    fn from_text(field: &str, original: &str) -> Self {
+        let key = if field == "name" {
+            CellKey::from_text(&natural_sort_key(original))
+        } else {
+            CellKey::parse(original)
+        };
+        let key_preserves_text = match &key {
             // A key of nearly the maximum length could also come from a longer string.
-            Key::Text(key) => key == original && original.len() + 4 <= KEY_BYTES_MAX,
+            CellKey::Text(key) => key == original && original.len() + 4 <= MAX_KEY_BYTES,
             _ => field.starts_with("metrics."),
         };
-        Self { key, text: (!is_repeated).then(|| original.to_owned()) }
+        Self { key, text: (!key_preserves_text).then(|| original.to_owned()) }
     }
 
     /// Prepares the cell for an equality test: `text` is set if the string must also match. For
     /// hyperparameters, `1e-3` equals `0.001`.
-    pub fn compared(self, field: &str) -> Self {
+    pub fn for_equality(self, field: &str) -> Self {
         // Many long integers, such as seeds, round to the same float.
         let is_integer =
             |text: &str| text.trim_start_matches('-').bytes().all(|it| it.is_ascii_digit());
         let is_rounded =
-            matches!(self.key, Key::Real(_)) && self.text.as_deref().is_some_and(is_integer);
-        let is_number = !matches!(self.key, Key::Text(_))
+            matches!(self.key, CellKey::Real(_)) && self.text.as_deref().is_some_and(is_integer);
+        let is_number = !matches!(self.key, CellKey::Text(_))
             && !is_rounded
             && (field.starts_with("hyperparameters.") || field.starts_with("metrics."));
 
-        let text = (!is_number).then(|| self.text.unwrap_or_else(|| self.key.written()));
+        let text = (!is_number).then(|| self.text.unwrap_or_else(|| self.key.to_text()));
         Self { key: self.key, text }
     }
 
     /// Returns the value as it was in the row. Hyperparameters are strings.
     pub fn into_value(self) -> Value {
         match (self.text, self.key) {
-            (Some(text), _) | (None, Key::Text(text)) => text.into(),
-            (None, Key::Integer(value)) => value.into(),
-            (None, Key::Real(value)) if value.is_finite() => value.into(),
-            (None, key) => key.written().into(),
+            (Some(text), _) | (None, CellKey::Text(text)) => text.into(),
+            (None, CellKey::Integer(value)) => value.into(),
+            (None, CellKey::Real(value)) if value.is_finite() => value.into(),
+            (None, key) => key.to_text().into(),
         }
     }
 }
 
 /// Returns a key that sorts `a-2` before `a-10`, by prefixing each number with its length.
-fn natural(name: &str) -> String {
-    let (mut key, mut rest) = (String::new(), name);
-    while let Some(at) = rest.find(|letter: char| letter.is_ascii_digit()) {
-        let after = rest[at..].trim_start_matches(|letter: char| letter.is_ascii_digit());
-        let digits = rest[at..rest.len() - after.len()].trim_start_matches('0');
-        key.push_str(&rest[..at]);
+fn natural_sort_key(name: &str) -> String {
+    let mut key = String::new();
+    let mut rest = name;
+    while let Some(digits_start) = rest.find(|letter: char| letter.is_ascii_digit()) {
+        let after_digits =
+            rest[digits_start..].trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let digits = rest[digits_start..rest.len() - after_digits.len()].trim_start_matches('0');
+        key.push_str(&rest[..digits_start]);
         key.extend(['0', char::from(b'0' + digits.len().min(70) as u8)]);
         key.push_str(digits);
-        rest = after;
+        rest = after_digits;
     }
     key + rest
 }
 
 /// Returns a record's cells with their field names. `created` has no cell, because it is stored
 /// alongside every cell.
-pub fn cells(kind: &str, id: &str, record: &Envelope, row: Row) -> Vec<(String, Cell)> {
-    let runs =
+pub fn build_cells(kind: &str, id: &str, record: &Envelope, row: ListRow) -> Vec<(String, Cell)> {
+    let run_descriptions =
         ["title", "algorithm", "program"].iter().filter_map(|it| row.columns.get(*it)?.as_str());
-    let searched: Vec<&str> = [id, &row.reason].into_iter().chain(runs).collect();
-    let searched = searched.join("\n").to_lowercase();
+    let search_parts: Vec<&str> = [id, &row.reason].into_iter().chain(run_descriptions).collect();
+    let search_text = search_parts.join("\n").to_lowercase();
 
-    let (state, parent) = (row.phase.to_string(), record.parent.as_ref().map(ToString::to_string));
-    let texts = [
+    let state = row.phase.to_string();
+    let parent = record.parent.as_ref().map(ToString::to_string);
+    let string_fields = [
         ("kind", Some(kind)),
         ("id", Some(id)),
         ("name", Some(record.name.as_str())),
         ("user", Some(record.owner.as_str())),
-        ("project", Some(if is_shared(kind, id) { NO_PROJECT } else { record.project() })),
+        (
+            "project",
+            Some(if is_shared_across_projects(kind, id) { NO_PROJECT } else { record.project() }),
+        ),
         ("parent", parent.as_deref()),
         ("state", Some(state.as_str())),
         ("reason", Some(row.reason.as_str())),
-        ("text", Some(searched.as_str())),
+        ("text", Some(search_text.as_str())),
     ];
 
-    let mut cells = Vec::with_capacity(texts.len() + 1 + record.tags.len() + row.columns.len());
-    for (field, text) in texts {
-        cells.extend(text.map(|text| (field.to_owned(), Cell::text(field, text))));
+    let mut cells =
+        Vec::with_capacity(string_fields.len() + 1 + record.tags.len() + row.columns.len());
+    for (field, text) in string_fields {
+        cells.extend(text.map(|text| (field.to_owned(), Cell::from_text(field, text))));
     }
 
-    let time = |ms: u64| Cell { key: Key::Integer(ms.cast_signed()), text: None };
-    cells.extend(row.ended_ms.map(|ms| ("ended".to_owned(), time(ms))));
+    let timestamp_cell = |ms: u64| Cell { key: CellKey::Integer(ms.cast_signed()), text: None };
+    cells.extend(row.ended_ms.map(|ms| ("ended".to_owned(), timestamp_cell(ms))));
     for (name, text) in &record.tags {
-        cells.push((format!("tags.{name}"), Cell::text("tags.", text)));
+        cells.push((format!("tags.{name}"), Cell::from_text("tags.", text)));
     }
     for (field, value) in row.columns {
-        cells.extend(Cell::of(&field, &value).map(|cell| (field, cell)));
+        cells.extend(Cell::from_json(&field, &value).map(|cell| (field, cell)));
     }
 
     cells

@@ -1,14 +1,14 @@
 //! The errors of checking filters.
 
-use api::document::unknown;
+use api::document::unknown_name_message;
 
-use super::{APPROVALS, CONDITIONS_MAX, STATES, VALUES_MAX, unknown_field};
+use super::{APPROVALS, MAX_CONDITIONS, MAX_VALUES, STATES, unknown_field_error};
 
 /// A filter does not fit the records that it is applied to.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum FilterError {
     /// No kind of record has this name.
-    #[error("{}", unknown("kind", name, known))]
+    #[error("{}", unknown_name_message("kind", name, known))]
     UnknownKind {
         /// The name, shortened.
         name: String,
@@ -24,7 +24,7 @@ pub enum FilterError {
     /// The filter has too many conditions or values.
     #[error(
         "the filter has {conditions} conditions with {values} values: expected at most \
-         {CONDITIONS_MAX} with {VALUES_MAX}"
+         {MAX_CONDITIONS} with {MAX_VALUES}"
     )]
     TooLarge {
         /// The number of conditions.
@@ -33,7 +33,7 @@ pub enum FilterError {
         values: usize,
     },
     /// The records have no such field.
-    #[error("{}", unknown_field(field, &Vec::from_iter(known.iter().map(String::as_str))))]
+    #[error("{}", unknown_field_error(field, &Vec::from_iter(known.iter().map(String::as_str))))]
     UnknownField {
         /// The requested field.
         field: String,
@@ -51,13 +51,13 @@ pub enum FilterError {
         expected: &'static str,
     },
     /// The value is not a known state.
-    #[error("{}", unknown("state", value, &STATES))]
+    #[error("{}", unknown_name_message("state", value, &STATES))]
     UnknownState {
         /// The value, shortened.
         value: String,
     },
     /// The value is not a known approval.
-    #[error("{}", unknown("approval", value, &APPROVALS))]
+    #[error("{}", unknown_name_message("approval", value, &APPROVALS))]
     UnknownApproval {
         /// The value, shortened.
         value: String,

@@ -13,25 +13,26 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::findings::{
-    Findings, Outcome, READ_FINDINGS, Read, Untested, VIOLATIONS_MAX, Violation,
+    AnalysisOutcome, Findings, MAX_VIOLATIONS, READ_FINDINGS, ReadFindingsInput, UntestedColumn,
+    Violation,
 };
 pub use self::window::{
-    Cursor, DATA, GATHER, Gather, Gathered, HOUR_MS, LABELS, SETTLE_MS, Selects, Source, Window,
-    hour_folder,
+    CAPTURE_FLUSH_MS, CaptureSource, CaptureWindow, DATA_CHANNEL, FileSelection, GATHER_INPUTS,
+    GatherRequest, GatheredInputs, HOUR_MS, LABELS_CHANNEL, WindowCursor, hour_folder,
 };
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::links::{Link, Links, Node};
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::links::{LineageLink, LineageLinks, LineageNode};
 use super::model::{self, Model};
-use super::schedule::in_utc;
-use super::view::View;
-use crate::decision::Refusal;
+use super::schedule::format_utc;
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// The `python/cohort` module that analyses data and model quality.
-pub const ANALYZER: &str = "monitor.analyzer";
+pub const ANALYZER_MODULE: &str = "monitor.analyzer";
 /// The module that computes bias and explanations.
-pub const CLARIFY: &str = "monitor.clarify";
+pub const CLARIFY_MODULE: &str = "monitor.clarify";
 /// The module that computes only bias, without the packages that explanations need.
-pub const BIAS: &str = "monitor.bias";
+pub const BIAS_MODULE: &str = "monitor.bias";
 
 /// The `analysis` record kind.
 #[derive(Debug)]
@@ -54,10 +55,11 @@ pub struct AnalysisSpec {
     /// Whether the program gets its owner's keys, to query a monitor's endpoint. This needs the
     /// cluster to have an HTTP port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub wants_keys: bool,
+    #[serde(rename = "wants_keys")]
+    pub needs_access_keys: bool,
     /// The captured requests to check, if this is a monitor execution.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub window: Option<Window>,
+    pub window: Option<CaptureWindow>,
     /// Whether a violation makes the analysis fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub must_pass: bool,
@@ -68,12 +70,12 @@ pub struct AnalysisSpec {
 
 impl AnalysisSpec {
     /// Creates an analysis that only runs a command.
-    pub fn of(command: CommandSpec) -> Self {
+    pub fn from_command(command: CommandSpec) -> Self {
         Self {
             command,
             output: None,
             model: None,
-            wants_keys: false,
+            needs_access_keys: false,
             window: None,
             must_pass: false,
             request: None,
@@ -98,7 +100,7 @@ pub struct AnalysisStatus {
     /// The number of files in its window.
     pub files: Option<u64>,
     /// Where the next window begins, if this one counts.
-    pub cursor: Option<Cursor>,
+    pub cursor: Option<WindowCursor>,
     /// The findings. A failed analysis has them only if they caused the failure.
     pub findings: Option<Findings>,
     /// When the analysis ended.
@@ -107,9 +109,9 @@ pub struct AnalysisStatus {
 
 impl AnalysisStatus {
     /// Returns the outcome, or `None` if the analysis has not ended.
-    pub fn outcome(&self) -> Option<Outcome> {
+    pub fn outcome(&self) -> Option<AnalysisOutcome> {
         self.ended_ms?;
-        Some(self.findings.as_ref().map_or(Outcome::Failed, |findings| findings.outcome))
+        Some(self.findings.as_ref().map_or(AnalysisOutcome::Failed, |findings| findings.outcome))
     }
 }
 
@@ -117,7 +119,7 @@ impl Kind for Analysis {
     const NAME: &'static str = "analysis";
     const COLUMNS: &'static [&'static str] =
         &["monitor", "window", "outcome", "rows", "violations", "drifting", "command", "metrics."];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "An analysis compares two tables, measures bias or explains a model. Each run of a monitor is one, too.",
         "cluster monitor compare train.csv today.csv\ncluster clarify MODEL --data test.csv --label LABEL",
     ];
@@ -127,63 +129,70 @@ impl Kind for Analysis {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        if former.is_some() {
-            let text = format!("analysis `{}` already exists: choose another name", record.name);
-            return Err(Refusal::Exists(text));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        if previous.is_some() {
+            let message = format!("analysis `{}` already exists: choose another name", record.name);
+            return Err(Rejection::Exists(message));
         }
 
         // A window with a cursor names a store folder in which the leader writes and deletes.
-        let has_cursor = record.spec.window.as_ref().is_some_and(|it| it.selects != Selects::Hours);
+        let has_cursor =
+            record.spec.window.as_ref().is_some_and(|it| it.selection != FileSelection::Hours);
         if has_cursor && record.parent.as_ref().is_none_or(|it| it.kind != "monitor") {
-            let text = "only a monitor can select the files that are new: select `hours`";
-            return Err(Refusal::Invalid(text.into()));
+            let message = "only a monitor can select the files that are new: select `hours`";
+            return Err(Rejection::Invalid(message.into()));
         }
 
         if let Some(name) = &mut record.spec.model {
-            let found = model::find(view.records(), name)?;
-            model::check_approved(view.records(), &found)?;
-            *name = found.id;
+            let model_record = model::find(view.records(), name)?;
+            model::check_approved(view.records(), &model_record)?;
+            *name = model_record.id;
         }
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let (window, status) = (record.spec.window.as_ref(), &record.status);
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let window = record.spec.window.as_ref();
+        let status = &record.status;
         let findings = status.findings.as_ref();
-        let checked = findings.filter(|it| it.outcome.is_verdict());
+        let checked_findings = findings.filter(|it| it.outcome.is_verdict());
 
         let columns = [
             ("monitor", json!(window.map(|it| &it.monitor))),
-            ("window", json!(window.and_then(|it| in_utc(it.time_ms)))),
+            ("window", json!(window.and_then(|it| format_utc(it.time_ms)))),
             ("outcome", json!(status.outcome())),
             ("rows", json!(findings.and_then(|it| it.rows))),
-            ("violations", json!(checked.map(|it| it.count))),
-            ("drifting", json!(findings.map(Findings::names).filter(|it| !it.is_empty()))),
+            ("violations", json!(checked_findings.map(|it| it.violation_count))),
+            (
+                "drifting",
+                json!(findings.map(Findings::violation_names).filter(|it| !it.is_empty())),
+            ),
             ("command", json!(status.command)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
 
         let metrics = findings.iter().flat_map(|it| &it.metrics);
         let metrics = metrics.map(|(name, value)| (format!("metrics.{name}"), json!(value)));
-        let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
-        row.with(columns).with(metrics)
+        let row = ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
+        row.with_columns(columns).with_columns(metrics)
     }
 
     /// Links only the model, because the command's record links the data.
-    fn links(record: &RecordOf<Self>) -> Links {
+    fn links(record: &RecordOf<Self>) -> LineageLinks {
         let model = record.spec.model.iter();
-        let inputs = model.map(|id| Link::new(Node::record(Model::NAME, id), "model")).collect();
-        Links { inputs, ..Links::default() }
+        let inputs = model
+            .map(|id| LineageLink::new(LineageNode::record(Model::NAME, id), "model"))
+            .collect();
+        LineageLinks { inputs, ..LineageLinks::default() }
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         Vec::from_iter(record.spec.command.source.clone())
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         reconcile::reconcile(record, view)
     }
 }

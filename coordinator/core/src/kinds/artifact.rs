@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::kind::{Kind, RecordOf, Row};
+use super::kind::{Kind, ListRow, RecordOf};
 
 /// The `artifact` record kind.
 #[derive(Debug)]
@@ -20,12 +20,12 @@ pub struct ArtifactSpec {
 impl Kind for Artifact {
     const NAME: &'static str = "artifact";
     const COLUMNS: &'static [&'static str] = &["title"];
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     type Spec = ArtifactSpec;
     type Status = ();
 
-    fn row(artifact: &RecordOf<Self>) -> Row {
+    fn row(artifact: &RecordOf<Self>) -> ListRow {
         let title = ("title".to_owned(), artifact.spec.request["Source"]["SourceUri"].clone());
-        Row { columns: [title].into(), ..Row::of_description(artifact.created_ms) }
+        ListRow { columns: [title].into(), ..ListRow::passive(artifact.created_ms) }
     }
 }

@@ -4,28 +4,29 @@
 
 use std::collections::BTreeSet;
 
-use api::records::{Desired, Phase};
-use api::units::Span;
+use api::records::{DesiredState, Phase};
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::schedule::{Times, Timing, TimingError, in_utc};
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::schedule::{ScheduleTimes, ScheduleTiming, TimingError, format_utc};
 use super::task::TaskType;
-use super::view::View;
-use crate::decision::{Millis, Refusal};
+use super::view::ReconcileView;
+use crate::decision::{Millis, Rejection};
 use crate::records::Records;
 use crate::text::quoted;
-use crate::transaction::{RecordKey, Write};
+use crate::transaction::{RecordKey, RecordWrite};
 
-/// Makes a backup for the schedule with this id, and deletes those that its rule does not keep.
-pub static BACK_UP: TaskType<String, Made> = TaskType::light("make a backup");
+/// Creates a backup for the schedule with this id, and deletes the backups that fall outside its
+/// retention policy.
+pub static BACK_UP: TaskType<String, BackupResult> = TaskType::light("make a backup");
 /// The name under which the backup key is encrypted.
 pub const KEY_NAME: &str = "BACKUP_KEY";
 /// The delay before a failed backup is retried, unless the next scheduled time comes first.
 const RETRY_MS: u64 = 15 * 60_000;
 /// Maximum number of backups that one retention rule can keep, because the status lists them all.
-const KEPT_MAX: u32 = 1_000;
+const MAX_RETAINED: u32 = 1_000;
 
 /// The `backup-schedule` record kind. Its records belong to no project, and only administrators see
 /// them.
@@ -37,17 +38,18 @@ pub struct BackupSchedule;
 #[serde(deny_unknown_fields)]
 pub struct BackupSpec {
     /// An absolute folder or a bucket URI.
-    pub place: String,
+    #[serde(rename = "place")]
+    pub destination: String,
     /// The backup key, itself encrypted.
     pub key: String,
     /// A cron expression.
     pub cron: Option<String>,
     /// The interval between backups, as an alternative to `cron`.
-    pub every: Option<Span>,
+    pub every: Option<TimeSpan>,
     /// The time zone of the schedule, and of the days that `keep` counts.
     pub time_zone: String,
     /// The retention policy.
-    pub keep: Keep,
+    pub keep: BackupRetention,
     /// Whether backups contain only the records, without the object store.
     pub without_store: bool,
 }
@@ -57,7 +59,7 @@ pub struct BackupSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "each is a number of backups")]
-pub struct Keep {
+pub struct BackupRetention {
     pub last: u32,
     pub daily: u32,
     pub weekly: u32,
@@ -66,7 +68,7 @@ pub struct Keep {
 
 /// One backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct BackupInfo {
     /// The backup's sequence number at the destination.
     pub number: u64,
     /// When the backup was made.
@@ -74,7 +76,8 @@ pub struct Kept {
     /// Number of bytes that a restore writes.
     pub bytes: u64,
     /// Whether the backup has everything that its records need.
-    pub is_whole: bool,
+    #[serde(rename = "is_whole")]
+    pub is_complete: bool,
     /// Why the backup cannot be read. If set, the other details are unknown and no rule deletes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
@@ -82,11 +85,13 @@ pub struct Kept {
 
 /// The output of [`BACK_UP`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Made {
+pub struct BackupResult {
     /// All backups at the destination, oldest first. The new one is last.
-    pub kept: Vec<Kept>,
+    #[serde(rename = "kept")]
+    pub backups: Vec<BackupInfo>,
     /// Number of bytes written for the new backup.
-    pub written: u64,
+    #[serde(rename = "written")]
+    pub bytes_written: u64,
     /// A problem that occurred even though the backup was made.
     pub problem: Option<String>,
 }
@@ -100,52 +105,72 @@ pub struct BackupStatus {
     /// The backup in progress: its start time, and the record's revision at that time.
     pub running: Option<(u64, u64)>,
     /// The record revision of the last finished attempt.
-    pub answered: u64,
+    #[serde(rename = "answered")]
+    pub completed_revision: u64,
     /// Why the last attempt failed.
     pub failure: Option<String>,
     /// The bytes that were written for the newest backup.
-    pub written: u64,
+    #[serde(rename = "written")]
+    pub bytes_written: u64,
     /// The backups at the destination, oldest first.
-    pub kept: Vec<Kept>,
+    #[serde(rename = "kept")]
+    pub backups: Vec<BackupInfo>,
     /// Whether a backup was made since the spec last changed. The first one deletes no others, so
     /// that a mistake can be corrected.
-    pub is_settled: bool,
+    #[serde(rename = "is_settled")]
+    pub has_run_since_change: bool,
 }
 
 impl BackupSpec {
     /// Returns the backups that would be deleted if new ones were made at the `upcoming` times.
-    pub fn doomed<'a>(&self, all: &'a [Kept], coming: &[u64]) -> Vec<&'a Kept> {
-        let Ok(times) = self.times() else { return Vec::new() };
-        let mut then = all.to_vec();
-        for (number, &created_ms) in (all.last().map_or(1, |it| it.number + 1)..).zip(coming) {
-            then.push(Kept { number, created_ms, is_whole: true, ..Kept::default() });
+    pub fn backups_to_delete<'a>(
+        &self,
+        backups: &'a [BackupInfo],
+        upcoming: &[u64],
+    ) -> Vec<&'a BackupInfo> {
+        let Ok(times) = self.parse_schedule() else { return Vec::new() };
+        let mut future_backups = backups.to_vec();
+        for (number, &created_ms) in (backups.last().map_or(1, |it| it.number + 1)..).zip(upcoming)
+        {
+            future_backups.push(BackupInfo {
+                number,
+                created_ms,
+                is_complete: true,
+                ..BackupInfo::default()
+            });
         }
 
-        let stay = self.keep.select(&then, &times);
-        all.iter().filter(|it| it.damage.is_none() && !stay.contains(&it.number)).collect()
+        let retained = self.keep.select_retained(&future_backups, &times);
+        backups.iter().filter(|it| it.damage.is_none() && !retained.contains(&it.number)).collect()
     }
 
     /// Parses the schedule. The error is a message for the user.
-    pub fn times(&self) -> Result<Times, TimingError> {
-        let (cron, zone) = (self.cron.as_deref(), self.time_zone.as_str());
-        Times::parse(Timing { cron, every: self.every, zone, ..Timing::default() })
+    pub fn parse_schedule(&self) -> Result<ScheduleTimes, TimingError> {
+        let cron = self.cron.as_deref();
+        let zone = self.time_zone.as_str();
+        ScheduleTimes::parse(ScheduleTiming {
+            cron,
+            every: self.every,
+            zone,
+            ..ScheduleTiming::default()
+        })
     }
 }
 
 impl BackupStatus {
     /// Returns the newest complete backup.
-    pub fn newest(&self) -> Option<&Kept> {
-        self.kept.iter().rfind(|it| it.is_whole)
+    pub fn newest_complete(&self) -> Option<&BackupInfo> {
+        self.backups.iter().rfind(|it| it.is_complete)
     }
 
     /// Returns a message about the first unreadable backup, and advice on fixing it.
-    pub fn damage(&self) -> Option<(String, String)> {
-        let (number, why) =
-            self.kept.iter().find_map(|it| Some((it.number, it.damage.as_ref()?)))?;
+    pub fn damage_report(&self) -> Option<(String, String)> {
+        let (number, error) =
+            self.backups.iter().find_map(|it| Some((it.number, it.damage.as_ref()?)))?;
         let advice = format!(
             "repair it, or delete `backups/{number:010}` in its place, and run `cluster backup-schedule run`; until then, no piece that it may need is deleted"
         );
-        Some((format!("backup {number} cannot be read: {why}"), advice))
+        Some((format!("backup {number} cannot be read: {error}"), advice))
     }
 
     /// Returns whether a backup is still running although the next one is due.
@@ -154,23 +179,24 @@ impl BackupStatus {
     }
 }
 
-impl Keep {
+impl BackupRetention {
     /// Returns the numbers of the backups to keep. `backups` must be sorted oldest first. An
     /// incomplete backup counts towards no rule, and is kept until there is a newer complete one.
-    pub fn select(&self, all: &[Kept], times: &Times) -> BTreeSet<u64> {
-        let unfinished = all.iter().rev().take_while(|it| !it.is_whole);
-        let mut kept: BTreeSet<u64> = unfinished.map(|it| it.number).collect();
+    pub fn select_retained(&self, backups: &[BackupInfo], times: &ScheduleTimes) -> BTreeSet<u64> {
+        let incomplete = backups.iter().rev().take_while(|it| !it.is_complete);
+        let mut retained: BTreeSet<u64> = incomplete.map(|it| it.number).collect();
 
-        let whole = || all.iter().rev().filter(|it| it.is_whole);
-        kept.extend(whole().take(self.last.max(1) as usize).map(|it| it.number));
+        let complete_backups = || backups.iter().rev().filter(|it| it.is_complete);
+        retained.extend(complete_backups().take(self.last.max(1) as usize).map(|it| it.number));
 
         for (count, period) in [(self.daily, "%F"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")]
         {
-            let mut seen = BTreeSet::new();
-            let newest = whole().filter(|it| seen.insert(times.format(it.created_ms, period)));
-            kept.extend(newest.take(count as usize).map(|it| it.number));
+            let mut seen_periods = BTreeSet::new();
+            let newest = complete_backups()
+                .filter(|it| seen_periods.insert(times.format(it.created_ms, period)));
+            retained.extend(newest.take(count as usize).map(|it| it.number));
         }
-        kept
+        retained
     }
 }
 
@@ -178,7 +204,7 @@ impl Kind for BackupSchedule {
     const NAME: &'static str = "backup-schedule";
     const COLUMNS: &'static [&'static str] = &["place", "newest", "kept", "next"];
     const IS_FOR_ADMINISTRATORS: bool = true;
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A backup schedule makes an encrypted, incremental backup of the cluster every night.",
         "openssl rand -hex 32 > backup.key\ncluster backup-schedule set /backups/nightly --key-file backup.key",
     ];
@@ -187,116 +213,144 @@ impl Kind for BackupSchedule {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let BackupSpec { place, keep, .. } = &record.spec;
-        let refuse = |text: String| Err(Refusal::Invalid(text));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let BackupSpec { destination, keep, .. } = &record.spec;
+        let reject = |text: String| Err(Rejection::Invalid(text));
         if record
             .spec
-            .times()
-            .map_err(|error| Refusal::Invalid(error.to_string()))?
-            .after(view.now.0)
+            .parse_schedule()
+            .map_err(|error| Rejection::Invalid(error.to_string()))?
+            .next_after(view.now.0)
             .is_none()
         {
-            return refuse("the cron expression matches no time in the future".into());
+            return reject("the cron expression matches no time in the future".into());
         }
-        if !(place.starts_with('/') || api::spec::buckets::is_object(place)) {
+        if !(destination.starts_with('/') || api::spec::buckets::is_object_uri(destination)) {
             let expected =
                 "expected an absolute folder, or an address such as s3://backups/nightly";
-            return refuse(format!("found the place {}, {expected}", quoted(place)));
+            return reject(format!("found the place {}, {expected}", quoted(destination)));
         }
-        if keep.last == 0 || keep.last.max(keep.daily).max(keep.weekly).max(keep.monthly) > KEPT_MAX
+        if keep.last == 0
+            || keep.last.max(keep.daily).max(keep.weekly).max(keep.monthly) > MAX_RETAINED
         {
-            return refuse(format!(
-                "each rule can keep up to {KEPT_MAX} backups, and --keep-last at least 1"
+            return reject(format!(
+                "each rule can keep up to {MAX_RETAINED} backups, and --keep-last at least 1"
             ));
         }
 
-        let all = all(view.records());
-        if let Some(other) = all.iter().find(|it| it.id != record.id && it.spec.place == *place) {
-            let (id, place) = (&other.id, quoted(place));
-            return refuse(format!("backup schedule `{id}` uses {place}: choose another place"));
+        let schedules = list_schedules(view.records());
+        if let Some(other) =
+            schedules.iter().find(|it| it.id != record.id && it.spec.destination == *destination)
+        {
+            let id = &other.id;
+            let destination = quoted(destination);
+            return reject(format!(
+                "backup schedule `{id}` uses {destination}: choose another place"
+            ));
         }
 
-        if let Some(former) = former.filter(|former| former.spec != record.spec) {
+        if let Some(previous) = previous.filter(|previous| previous.spec != record.spec) {
             // The known backups may belong to a different destination.
-            let is_same = former.spec.place == *place && former.spec.key == record.spec.key;
-            let kept = if is_same { former.status.kept.clone() } else { Vec::new() };
-            record.status = BackupStatus { kept, ..BackupStatus::default() };
+            let is_same_destination =
+                previous.spec.destination == *destination && previous.spec.key == record.spec.key;
+            let backups =
+                if is_same_destination { previous.status.backups.clone() } else { Vec::new() };
+            record.status = BackupStatus { backups, ..BackupStatus::default() };
         }
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let status = &record.status;
-        let (phase, reason) = match (record.desired, &status.failure, status.running) {
-            (Desired::Running, Some(why), _) => (Phase::Running, format!("failed: {why}")),
-            (Desired::Running, None, Some(_)) => (Phase::Running, "making a backup".into()),
-            (Desired::Running, None, None) => (Phase::Running, "waiting for its time".into()),
+        let (phase, reason) = match (record.desired_state, &status.failure, status.running) {
+            (DesiredState::Running, Some(error), _) => (Phase::Running, format!("failed: {error}")),
+            (DesiredState::Running, None, Some(_)) => (Phase::Running, "making a backup".into()),
+            (DesiredState::Running, None, None) => (Phase::Running, "waiting for its time".into()),
             _ => (Phase::Stopped, "`cluster backup-schedule run` continues it".into()),
         };
 
-        let times = [("newest", status.newest().map(|it| it.created_ms)), ("next", status.next_ms)];
-        let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(in_utc(ms?)?))));
-        Row::new(phase, &reason, record.created_ms, None)
-            .with([("place", json!(record.spec.place)), ("kept", json!(status.kept.len()))])
-            .with(times)
+        let times = [
+            ("newest", status.newest_complete().map(|it| it.created_ms)),
+            ("next", status.next_ms),
+        ];
+        let times =
+            times.into_iter().filter_map(|(name, ms)| Some((name, json!(format_utc(ms?)?))));
+        ListRow::new(phase, &reason, record.created_ms, None)
+            .with_columns([
+                ("place", json!(record.spec.destination)),
+                ("kept", json!(status.backups.len())),
+            ])
+            .with_columns(times)
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let (status, now) = (&mut record.status, view.now.0);
-        let (Desired::Running, Ok(times)) = (record.desired, record.spec.times()) else {
-            (status.running, status.next_ms) = (None, None);
-            return Plan::default();
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let status = &mut record.status;
+        let now = view.now.0;
+        let (DesiredState::Running, Ok(times)) =
+            (record.desired_state, record.spec.parse_schedule())
+        else {
+            status.running = None;
+            status.next_ms = None;
+            return ReconcilePlan::default();
         };
 
-        let name = |(began, revision): (u64, u64)| format!("{revision}-{began}");
+        let task_name = |(started_ms, revision): (u64, u64)| format!("{revision}-{started_ms}");
         if let Some(running) = status.running
-            && let Some(result) = BACK_UP.result(view, &name(running))
+            && let Some(result) = BACK_UP.result(view, &task_name(running))
         {
             let (_, revision) = running;
             status.running = None;
-            status.answered = revision;
+            status.completed_revision = revision;
             match result {
-                Ok(Made { kept, written, problem }) => {
-                    (status.kept, status.written, status.failure) = (kept, written, problem);
-                    status.is_settled = true;
+                Ok(BackupResult { backups, bytes_written, problem }) => {
+                    status.backups = backups;
+                    status.bytes_written = bytes_written;
+                    status.failure = problem;
+                    status.has_run_since_change = true;
                 }
-                Err(why) => {
-                    let retry = now + RETRY_MS;
-                    status.next_ms = Some(status.next_ms.map_or(retry, |next| next.min(retry)));
-                    status.failure = Some(why);
+                Err(error) => {
+                    let retry_ms = now + RETRY_MS;
+                    status.next_ms =
+                        Some(status.next_ms.map_or(retry_ms, |next| next.min(retry_ms)));
+                    status.failure = Some(error);
                 }
             }
         }
 
         let is_due = status.next_ms.is_some_and(|next| next <= now);
-        if status.running.is_none() && (is_due || status.answered < record.revision) {
-            (status.running, status.next_ms) = (Some((now, record.revision)), times.after(now));
+        if status.running.is_none() && (is_due || status.completed_revision < record.revision) {
+            status.running = Some((now, record.revision));
+            status.next_ms = times.next_after(now);
         }
 
-        let tasks = Vec::from_iter(status.running.map(|it| BACK_UP.task(name(it), &record.id)));
+        let tasks =
+            Vec::from_iter(status.running.map(|it| BACK_UP.task(task_name(it), &record.id)));
         let wake = status.next_ms.filter(|_| tasks.is_empty()).map(Millis);
-        Plan { tasks, wake, ..Plan::default() }
+        ReconcilePlan { tasks, wake_at: wake, ..ReconcilePlan::default() }
     }
 }
 
 /// Returns all backup schedules, which are never archived.
-pub fn all(records: &Records) -> Vec<RecordOf<BackupSchedule>> {
-    let all = records.live(BackupSchedule::NAME, "");
-    all.filter_map(|(_, found)| serde_json::from_slice(&found.json).ok()).collect()
+pub fn list_schedules(records: &Records) -> Vec<RecordOf<BackupSchedule>> {
+    let entries = records.list_live(BackupSchedule::NAME, "");
+    entries.filter_map(|(_, entry)| serde_json::from_slice(&entry.json).ok()).collect()
 }
 
 /// Returns the writes that stop all running schedules after a restore. Otherwise a cluster restored
 /// as a test would overwrite the real backups.
-pub fn stop_all(records: &Records) -> Vec<Write> {
+pub fn stop_all(records: &Records) -> Vec<RecordWrite> {
     let stop = |mut record: RecordOf<BackupSchedule>| {
-        record.desired = Desired::Stopped;
+        record.desired_state = DesiredState::Stopped;
         let json = json!(record).to_string().into_bytes();
-        Write::Put { key: RecordKey::new(BackupSchedule::NAME, record.id), json }
+        RecordWrite::Put { key: RecordKey::new(BackupSchedule::NAME, record.id), json }
     };
-    all(records).into_iter().filter(|it| it.desired == Desired::Running).map(stop).collect()
+    list_schedules(records)
+        .into_iter()
+        .filter(|it| it.desired_state == DesiredState::Running)
+        .map(stop)
+        .collect()
 }
 
 #[cfg(test)]
@@ -304,28 +358,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_of_each_period_stays() {
+    fn newest_backup_of_each_period_is_retained() {
         const HOUR: u64 = 3_600_000;
         // Twice a day from Thursday 2026-01-01 to Tuesday 2026-03-10, at 11:30 and 23:30 UTC.
-        let backup = |number: u64| Kept {
+        let backup = |number: u64| BackupInfo {
             number,
             created_ms: 1_767_225_600_000 + number * 12 * HOUR - HOUR / 2,
-            is_whole: true,
-            ..Kept::default()
+            is_complete: true,
+            ..BackupInfo::default()
         };
-        let mut all = Vec::from_iter((1..=138).map(backup));
-        let select = |all: &[Kept], zone, [last, daily, weekly, monthly]: [u32; 4]| {
-            let timing = Timing { cron: Some("@daily"), zone, ..Timing::default() };
-            let times = Times::parse(timing).expect("valid");
-            Vec::from_iter(Keep { last, daily, weekly, monthly }.select(all, &times))
+        let mut backups = Vec::from_iter((1..=138).map(backup));
+        let select = |backups: &[BackupInfo], zone, [last, daily, weekly, monthly]: [u32; 4]| {
+            let timing = ScheduleTiming { cron: Some("@daily"), zone, ..ScheduleTiming::default() };
+            let times = ScheduleTimes::parse(timing).expect("valid");
+            Vec::from_iter(
+                BackupRetention { last, daily, weekly, monthly }.select_retained(backups, &times),
+            )
         };
 
-        assert_eq!(select(&all, "UTC", [3, 0, 0, 0]), [136, 137, 138]);
-        assert_eq!(select(&all, "UTC", [1, 3, 0, 0]), [134, 136, 138]);
-        assert_eq!(select(&all, "Europe/Berlin", [1, 3, 0, 0]), [135, 137, 138]);
-        assert_eq!(select(&all, "UTC", [1, 0, 3, 9]), [62, 118, 120, 134, 138]);
+        assert_eq!(select(&backups, "UTC", [3, 0, 0, 0]), [136, 137, 138]);
+        assert_eq!(select(&backups, "UTC", [1, 3, 0, 0]), [134, 136, 138]);
+        assert_eq!(select(&backups, "Europe/Berlin", [1, 3, 0, 0]), [135, 137, 138]);
+        assert_eq!(select(&backups, "UTC", [1, 0, 3, 9]), [62, 118, 120, 134, 138]);
 
-        (all[135].is_whole, all[137].is_whole) = (false, false);
-        assert_eq!(select(&all, "UTC", [2, 0, 0, 0]), [135, 137, 138]);
+        (backups[135].is_complete, backups[137].is_complete) = (false, false);
+        assert_eq!(select(&backups, "UTC", [2, 0, 0, 0]), [135, 137, 138]);
     }
 }

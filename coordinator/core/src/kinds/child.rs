@@ -4,29 +4,30 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::protocol::command::Apply;
-use api::spec::Spec;
+use api::protocol::command::ApplyRequest;
+use api::spec::WorkloadSpec;
 use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::kind::Action;
+use super::kind::ChildAction;
 use crate::kinds::task::TaskType;
 
 /// Translates a SageMaker API request into a child.
-pub static PREPARE: TaskType<Request, Child> = TaskType::light("prepare a request");
+pub static PREPARE_REQUEST: TaskType<SageMakerRequest, ChildSpec> =
+    TaskType::light("prepare a request");
 
 /// A record that is ready to be created.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a workload, or a record with its kind")]
-pub enum Child {
+pub enum ChildSpec {
     /// A job or a command.
-    Workload(Spec),
+    Workload(WorkloadSpec),
     /// A record of another kind.
-    Record(#[serde(serialize_with = "api::spec::address::record")] Apply),
+    Record(#[serde(serialize_with = "api::spec::address::record")] ApplyRequest),
 }
 
-impl Child {
+impl ChildSpec {
     /// Returns the child's record kind.
     pub fn kind(&self) -> &str {
         match self {
@@ -45,11 +46,11 @@ impl Child {
 
     /// Replaces the child's name.
     #[must_use]
-    pub fn named(mut self, name: Name) -> Self {
+    pub fn with_name(mut self, name: Name) -> Self {
         match &mut self {
-            Self::Workload(Spec::Job(spec)) => spec.name = name,
-            Self::Workload(Spec::Command(spec)) => spec.name = name,
-            Self::Workload(Spec::Replicas(spec)) => spec.name = name,
+            Self::Workload(WorkloadSpec::Job(spec)) => spec.name = name,
+            Self::Workload(WorkloadSpec::Command(spec)) => spec.name = name,
+            Self::Workload(WorkloadSpec::Replicas(spec)) => spec.name = name,
             Self::Record(apply) => apply.name = name,
         }
         self
@@ -57,11 +58,11 @@ impl Child {
 
     /// Adds tags to the child.
     #[must_use]
-    pub fn tagged(mut self, tags: BTreeMap<String, String>) -> Self {
+    pub fn with_tags(mut self, tags: BTreeMap<String, String>) -> Self {
         match &mut self {
-            Self::Workload(Spec::Job(spec)) => spec.tags.extend(tags),
-            Self::Workload(Spec::Command(spec)) => spec.tags.extend(tags),
-            Self::Workload(Spec::Replicas(_)) => {}
+            Self::Workload(WorkloadSpec::Job(spec)) => spec.tags.extend(tags),
+            Self::Workload(WorkloadSpec::Command(spec)) => spec.tags.extend(tags),
+            Self::Workload(WorkloadSpec::Replicas(_)) => {}
             Self::Record(apply) => apply.tags.extend(tags),
         }
         self
@@ -70,21 +71,21 @@ impl Child {
     /// Returns the stored folder copies that the child needs.
     pub fn sources(&self) -> Vec<SourceId> {
         match self {
-            Self::Workload(Spec::Command(spec)) => {
+            Self::Workload(WorkloadSpec::Command(spec)) => {
                 spec.source.iter().chain(&spec.checkpoints).cloned().collect()
             }
             Self::Workload(_) => Vec::new(),
-            Self::Record(apply) => super::named(&apply.kind)
+            Self::Record(apply) => super::by_name(&apply.kind)
                 .map_or_else(Vec::new, |kind| kind.sources_of_spec(&apply.name, &apply.spec)),
         }
     }
 }
 
-impl From<Child> for Action {
-    fn from(child: Child) -> Self {
+impl From<ChildSpec> for ChildAction {
+    fn from(child: ChildSpec) -> Self {
         match child {
-            Child::Workload(spec) => Self::Submit(spec),
-            Child::Record(apply) => Self::Apply(apply),
+            ChildSpec::Workload(spec) => Self::Submit(spec),
+            ChildSpec::Record(apply) => Self::Apply(apply),
         }
     }
 }
@@ -93,19 +94,19 @@ impl From<Child> for Action {
 /// prepares it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Request {
+pub struct SageMakerRequest {
     /// The operation, such as `CreateTrainingJob`.
     pub operation: String,
     /// The request body.
     pub arguments: Value,
     /// On whose behalf the request is made.
-    pub sender: Sender,
+    pub sender: RequestSender,
 }
 
 /// The caller of the SageMaker API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sender {
+pub struct RequestSender {
     /// The user whose key has signed the request.
     pub user: String,
     /// The region used in resource names.
@@ -118,9 +119,9 @@ pub struct Sender {
     pub project: String,
 }
 
-impl Sender {
+impl RequestSender {
     /// Returns the caller whose permissions a task for this request uses.
     pub fn caller(&self) -> api::caller::Caller {
-        api::caller::Caller::leader(&self.user, &self.project)
+        api::caller::Caller::for_leader(&self.user, &self.project)
     }
 }

@@ -1,20 +1,21 @@
-//! Commands as a kind of records. The engine runs their processes.
+//! The `command` record kind. The workload engine runs the processes of commands.
 
 use api::records::JobStatus;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use serde_json::Value;
 
-use super::hooks::Hooks;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::links::Links;
-use super::publish::{self, Results};
-use super::view::View;
+use super::hooks::KindHooks;
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::links::LineageLinks;
+use super::publish::{self, WorkloadResults};
+use super::view::ReconcileView;
 use super::workload;
 
-/// The column of the commands that a list of jobs has by default: those of algorithms, and all that have not ended.
-pub const LISTED: &str = "listed";
+/// The column that marks the commands included in job lists by default: built-in algorithms, and
+/// any command that has not ended.
+pub const LISTED_COLUMN: &str = "listed";
 
-/// Any program.
+/// The `command` record kind: a workload that runs an arbitrary program.
 #[derive(Debug)]
 pub struct Command;
 
@@ -28,7 +29,7 @@ impl Kind for Command {
         "cost",
         "algorithm",
         "program",
-        LISTED,
+        LISTED_COLUMN,
         "ranks",
         "model",
         "model_version",
@@ -39,34 +40,41 @@ impl Kind for Command {
         "metrics.",
         "details.",
     ];
-    // Most commands publish nothing. The engine names those that do.
-    const IS_ACTIVE: bool = false;
-    const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
+    // Most commands publish no outputs and need no reconciling. The engine requests it for those
+    // that do.
+    const IS_RECONCILED: bool = false;
+    const HOOKS: &'static KindHooks = &KindHooks { keeps_sources: true, ..KindHooks::NONE };
     type Spec = CommandSpec;
     type Status = JobStatus;
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let mut row = workload::row(record, workload::command_columns(&record.spec));
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let mut row = workload::workload_row(record, workload::command_columns(&record.spec));
         row.columns.extend(request_column(&record.spec));
-        let mut row = publish::amend(row, &record.spec.outputs, &record.status);
-        // Such as `xgboost`, which a library trains.
+        let mut row = publish::adjust_row(row, &record.spec.outputs, &record.status);
+
+        // Algorithms that a library trains, such as `xgboost`, run as Python modules.
         let algorithm = record.spec.module().and_then(|it| it.strip_prefix("algorithms."));
         row.columns.extend(algorithm.map(|it| ("algorithm".into(), it.replace('_', "-").into())));
+
         let is_listed = algorithm.is_some() || row.ended_ms.is_none();
-        row.columns.extend(is_listed.then(|| (LISTED.into(), true.into())));
-        workload::as_run(row, record)
+        row.columns.extend(is_listed.then(|| (LISTED_COLUMN.into(), true.into())));
+        workload::with_run_columns(row, record)
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         let spec = &record.spec;
-        // A rerun begins with the checkpoints of its original, but with an empty mirror.
+        // A rerun starts from the original run's checkpoints, but with an empty checkpoint mirror.
         let checkpoints = spec.checkpoints.clone().filter(|_| spec.origin.repeats.is_none());
-        let results = Results { outputs: spec.outputs.clone(), checkpoints, ..Results::default() };
+        let results = WorkloadResults {
+            outputs: spec.outputs.clone(),
+            checkpoints,
+            ..WorkloadResults::default()
+        };
         publish::reconcile(record, results, view)
     }
 
-    fn links(record: &RecordOf<Self>) -> Links {
-        Links::of_command(&record.spec, &record.status)
+    fn links(record: &RecordOf<Self>) -> LineageLinks {
+        LineageLinks::for_command(&record.spec, &record.status)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
@@ -76,15 +84,18 @@ impl Kind for Command {
     }
 }
 
-/// Which of SageMaker's operations has created it, or could have.
+/// Returns the `request` column: the type of SageMaker operation that created the command, or that
+/// corresponds to it.
 fn request_column(spec: &CommandSpec) -> Option<(String, Value)> {
     if spec.transform.is_some() {
         return Some(("request".into(), "transform".into()));
     }
+
     // A script that stops all training jobs must not stop notebooks.
     if spec.app {
         return Some(("request".into(), "app".into()));
     }
+
     let kind = if spec.processing.is_some() { "processing" } else { "training" };
     spec.request.as_ref().map(|_| ("request".into(), kind.into()))
 }

@@ -1,53 +1,57 @@
-//! What the leader remembers of the requests for a workload of replicas. It is only in memory: gateways and queues repeat it.
+//! Tracks the request load on a workload's replicas. The leader holds it only in memory, because
+//! gateways and queues repeat their reports.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use api::spec::serving::Demand;
+use api::spec::serving::RequestLoad;
 
 use crate::decision::Millis;
 
-/// What a source has reported counts for this long.
-const VALID_MS: u64 = 5_000;
-/// How far [`Demands::peak`] can look back.
+/// How long a source's report stays valid.
+const REPORT_TTL_MS: u64 = 5_000;
+/// How far [`DemandTracker::peak`] can look back.
 const HISTORY_MS: u64 = 60_000;
 
-/// The requests for one workload, of all sources.
+/// The request load on one workload, across all reporting sources.
 #[derive(Clone, Debug, Default)]
-pub struct Demands {
-    sources: BTreeMap<String, (Millis, Demand)>,
-    /// The running requests of all sources after each report, without those that a later report has exceeded.
+pub struct DemandTracker {
+    sources: BTreeMap<String, (Millis, RequestLoad)>,
+    /// The total in-flight requests after each report, except for totals that a later report has
+    /// reached.
     peaks: VecDeque<(Millis, f64)>,
-    /// When it last had a request, as far as this leader knows.
-    pub used: Millis,
+    /// When the workload last had a request, as far as this leader knows.
+    pub last_used: Millis,
 }
 
-impl Demands {
-    pub(crate) const NONE: Self =
-        Self { sources: BTreeMap::new(), peaks: VecDeque::new(), used: Millis(0) };
+impl DemandTracker {
+    pub(crate) const EMPTY: Self =
+        Self { sources: BTreeMap::new(), peaks: VecDeque::new(), last_used: Millis(0) };
 
-    pub(crate) fn report(&mut self, source: &str, demand: Demand, now: Millis) {
-        self.sources.retain(|_, (time, _)| now.since(*time) < VALID_MS);
+    pub(crate) fn record_report(&mut self, source: &str, demand: RequestLoad, now: Millis) {
+        self.sources.retain(|_, (time, _)| now.since(*time) < REPORT_TTL_MS);
         self.sources.insert(source.to_owned(), (now, demand));
-        if demand != Demand::default() {
-            self.used = now;
+        if demand != RequestLoad::default() {
+            self.last_used = now;
         }
-        let running = self.at(now).running;
+
+        let running = self.current(now).running;
         self.peaks.retain(|(time, peak)| *peak > running && now.since(*time) < HISTORY_MS);
         self.peaks.push_back((now, running));
     }
 
-    /// The requests at this time.
-    pub fn at(&self, now: Millis) -> Demand {
-        let valid = self.sources.values().filter(|(time, _)| now.since(*time) < VALID_MS);
-        valid.fold(Demand::default(), |sum, (_, one)| Demand {
-            waiting: sum.waiting.saturating_add(one.waiting),
-            running: sum.running + one.running.max(0.0),
+    /// Returns the sum of the reports that are still valid.
+    pub fn current(&self, now: Millis) -> RequestLoad {
+        let fresh_reports =
+            self.sources.values().filter(|(time, _)| now.since(*time) < REPORT_TTL_MS);
+        fresh_reports.fold(RequestLoad::default(), |sum, (_, demand)| RequestLoad {
+            waiting: sum.waiting.saturating_add(demand.waiting),
+            running: sum.running + demand.running.max(0.0),
         })
     }
 
-    /// The most requests that have run at the same time lately.
-    pub fn peak(&self, now: Millis, within_ms: u64) -> f64 {
+    /// Returns the highest number of concurrent requests in the last `window_ms`.
+    pub fn peak(&self, now: Millis, window_ms: u64) -> f64 {
         let mut peaks = self.peaks.iter();
-        peaks.find(|(time, _)| now.since(*time) < within_ms).map_or(0.0, |(_, peak)| *peak)
+        peaks.find(|(time, _)| now.since(*time) < window_ms).map_or(0.0, |(_, peak)| *peak)
     }
 }

@@ -1,4 +1,4 @@
-//! Endpoints: a name under which variants share the requests. Each variant is a workload of replicas.
+//! Endpoints, which split their requests between variants. Each variant is a workload of replicas.
 //!
 //! The record is removed when the endpoint has stopped. Its workloads stay, with their logs.
 
@@ -12,7 +12,7 @@ mod reconcile;
 pub(super) mod record;
 mod rollout;
 mod scaling;
-mod served;
+mod serving_periods;
 mod settings;
 mod shadow;
 mod strategy;
@@ -20,24 +20,25 @@ mod usage;
 
 use api::records::KIND_ENDPOINT;
 
-pub use self::errors::Tally;
+pub use self::errors::RequestCounts;
 pub use self::record::{
-    Caution, Change, Component, Deployment, Earlier, Edit, EndpointRecord, EndpointSpec,
-    EndpointStatus, Pool, Role, Rollout, Variant, VariantSpec, VariantState,
+    ComponentPool, ComponentSpec, Deployment, DeploymentChange, EndpointEdit, EndpointRecord,
+    EndpointSpec, EndpointStatus, PastDeployment, Rollout, TrialMode, Variant, VariantSpec,
+    VariantState, WorkloadRole,
 };
-pub use self::rollout::{GIVEN_UP, percent};
+pub use self::rollout::{ROLLOUT_ABANDONED, format_percent};
 pub use self::scaling::{
-    Activity, Adjustment, Count, CustomMetric, Metric, Policy, Scaling, Scheduled, Step,
-    StepPolicy, Trend,
+    AdjustmentType, CustomMetric, ReplicaCount, ScalingActivity, ScalingConfig, ScalingState,
+    ScheduledAction, StepAdjustment, StepPolicy, TargetPolicy, TrackedMetric,
 };
-pub use self::strategy::{Shift, Size, Strategy};
-pub use self::usage::Usage;
-use super::hooks::{self, Hooks};
-use super::kind::{Kind, Plan, Row};
-use super::view::View;
-use crate::decision::Refusal;
+pub use self::strategy::{RolloutStrategy, StepSize, TrafficShift};
+pub use self::usage::VariantUsage;
+use super::hooks::{self, KindHooks};
+use super::kind::{Kind, ListRow, ReconcilePlan};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
-/// Models that are served under one name.
+/// The `endpoint` record kind: models that are served under one name.
 #[derive(Debug)]
 pub struct Endpoint;
 
@@ -45,49 +46,53 @@ impl Kind for Endpoint {
     const NAME: &'static str = KIND_ENDPOINT;
     const COLUMNS: &'static [&'static str] =
         &["model", "variants", "replicas", "config", "changing", "failure", "component_of"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "An endpoint serves a model over HTTP. Deploy one from its page, or with:",
         "cluster deploy MODEL",
     ];
-    const HOOKS: &'static Hooks = &Hooks {
+    const HOOKS: &'static KindHooks = &KindHooks {
         needs_budget: true,
-        reconciled: served::note,
-        removed: |draft, records, endpoint, _| super::team::bind_keys(draft, records, endpoint),
-        // It checks this itself, because what it serves already may go on.
+        on_reconciled: serving_periods::record_serving_periods,
+        on_removed: |draft, records, endpoint, _| super::team::bind_keys(draft, records, endpoint),
+        // Endpoints check approval themselves, because a model that is already being served may
+        // continue.
         skips_approval: true,
         rolls_out: true,
-        activity: Some(hooks::Activity::Requests),
-        ..Hooks::NONE
+        activity: Some(hooks::ActivitySignal::Requests),
+        ..KindHooks::NONE
     };
     type Spec = EndpointSpec;
     type Status = EndpointStatus;
 
     fn admit(
         record: &mut EndpointRecord,
-        former: Option<&EndpointRecord>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        admit::admit(record, former, view)
+        previous: Option<&EndpointRecord>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        admit::admit(record, previous, view)
     }
 
-    fn row(record: &EndpointRecord) -> Row {
-        let (status, variants) = (&record.status, record.status.routes());
-        let replicas: u64 = variants.iter().map(|one| u64::from(one.spec.replicas)).sum();
+    fn row(record: &EndpointRecord) -> ListRow {
+        let status = &record.status;
+        let variants = record.status.routed_variants();
+        let replicas: u64 = variants.iter().map(|variant| u64::from(variant.spec.replicas)).sum();
+
         let columns = [
             ("model", variants.first().map(|first| first.spec.model.to_string().into())),
             ("variants", Some(variants.len().into())),
             ("replicas", Some(replicas.into())),
             ("config", status.config.clone().map(Into::into)),
             ("changing", status.change.as_ref().map(|_| true.into())),
-            ("component_of", record.spec.host().map(Into::into)),
+            ("component_of", record.spec.host_id().map(Into::into)),
             ("failure", status.failure.clone().map(Into::into)),
         ];
-        let columns = columns.into_iter().filter_map(|(name, it)| Some((name, it?)));
-        // One that has failed waits for its user to change or stop it, so it has no end.
-        Row::new(status.phase, &status.reason, record.created_ms, None).with(columns)
+        let columns = columns.into_iter().filter_map(|(name, value)| Some((name, value?)));
+
+        // A failed endpoint waits for its user to change or stop it, so the row has no end time.
+        ListRow::new(status.phase, &status.reason, record.created_ms, None).with_columns(columns)
     }
 
-    fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {
+    fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
         match record.spec.is_host() {
             true => components::reconcile(record, view),
             false => reconcile::reconcile(record, view),

@@ -20,7 +20,7 @@ pub struct EndpointConfigSpec {
 
 impl Kind for EndpointConfig {
     const NAME: &'static str = "endpoint-config";
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     type Spec = EndpointConfigSpec;
     type Status = ();
 }

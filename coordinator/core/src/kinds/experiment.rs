@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::KINDS;
-use super::hooks::Hooks;
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
+use super::hooks::KindHooks;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::{RecordKey, Transaction};
@@ -24,11 +24,11 @@ use crate::{full_name, names};
 /// The initial title of [`DEFAULT_EXPERIMENT`].
 const DEFAULT_TITLE: &str = "Default";
 /// Longest title, as in MLflow.
-const TITLE_CHARS_MAX: usize = 500;
+const MAX_TITLE_CHARS: usize = 500;
 
 /// The record kind for experiments.
 #[derive(Debug)]
-pub struct Experiments;
+pub struct ExperimentKind;
 
 /// The user-provided properties of an experiment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -66,8 +66,8 @@ pub struct Experiment {
     pub details: BTreeMap<String, Value>,
 }
 
-impl From<RecordOf<Experiments>> for Experiment {
-    fn from(Record { id, owner, tags, created_ms, spec, .. }: RecordOf<Experiments>) -> Self {
+impl From<RecordOf<ExperimentKind>> for Experiment {
+    fn from(Record { id, owner, tags, created_ms, spec, .. }: RecordOf<ExperimentKind>) -> Self {
         let ExperimentSpec { title, updated_ms, is_discarded, artifact_location, details } = spec;
         let user = owner;
         Self {
@@ -84,29 +84,32 @@ impl From<RecordOf<Experiments>> for Experiment {
     }
 }
 
-impl Kind for Experiments {
+impl Kind for ExperimentKind {
     const NAME: &'static str = KIND_EXPERIMENT;
     const COLUMNS: &'static [&'static str] = &["title", "updated", "discarded", "details."];
-    const IS_ACTIVE: bool = false;
-    const FIRST: [&'static str; 2] =
+    const IS_RECONCILED: bool = false;
+    const EMPTY_LIST_HELP: [&'static str; 2] =
         ["An experiment groups runs.", "cluster submit job.toml --experiment NAME"];
-    const HOOKS: &'static Hooks =
-        &Hooks { deleting: |draft, records, key| release(draft, records, &key.id), ..Hooks::NONE };
+    const HOOKS: &'static KindHooks = &KindHooks {
+        on_delete: |draft, records, key| release_title(draft, records, &key.id),
+        ..KindHooks::NONE
+    };
     type Spec = ExperimentSpec;
     type Status = ();
 
     fn admit(
         _: &mut RecordOf<Self>,
         _: Option<&RecordOf<Self>>,
-        _: &View<'_>,
-    ) -> Result<(), Refusal> {
-        Err(Refusal::Invalid(
+        _: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        Err(Rejection::Invalid(
             "an experiment is changed by the command `experiment`, not applied".into(),
         ))
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let (spec, created_ms) = (&record.spec, record.created_ms);
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let spec = &record.spec;
+        let created_ms = record.created_ms;
         let mut columns: BTreeMap<_, _> = detail_columns(&spec.details).collect();
         columns.insert("title".into(), spec.title.as_str().into());
         columns.insert("updated".into(), spec.updated_ms.into());
@@ -116,23 +119,27 @@ impl Kind for Experiments {
         // reading the archive.
         let ended_ms = (record.id != DEFAULT_EXPERIMENT).then_some(created_ms);
         let reason = if spec.is_discarded { "discarded" } else { "created" }.to_owned();
-        Row { phase: Phase::Succeeded, reason, created_ms, ended_ms, columns }
+        ListRow { phase: Phase::Succeeded, reason, created_ms, ended_ms, columns }
     }
 }
 
 /// Builds an experiment record with no owner.
-pub(crate) fn new(number: u64, title: &str, now: Millis) -> RecordOf<Experiments> {
-    let (id, title) = (number.to_string(), title.to_owned());
+pub(crate) fn new_record(number: u64, title: &str, now: Millis) -> RecordOf<ExperimentKind> {
+    let id = number.to_string();
+    let title = title.to_owned();
     let name = id.parse().expect("a number is a name");
     let spec = ExperimentSpec { title, updated_ms: now.0, ..ExperimentSpec::default() };
-    Record { created_ms: now.0, ..Record::of(id, name, spec, ()) }
+    Record { created_ms: now.0, ..Record::from_parts(id, name, spec, ()) }
 }
 
 /// Creates the default experiment, if the cluster lacks it. A leader commits this before it decides anything.
 pub fn create_default(records: &Records, now: Millis) -> Option<Transaction> {
-    let mut draft = Draft::default();
+    let mut draft = DecisionBuilder::default();
     if records.get_live(KIND_EXPERIMENT, DEFAULT_EXPERIMENT).is_none() {
-        draft.put(RecordKey::new(KIND_EXPERIMENT, DEFAULT_EXPERIMENT), &new(0, DEFAULT_TITLE, now));
+        draft.put(
+            RecordKey::new(KIND_EXPERIMENT, DEFAULT_EXPERIMENT),
+            &new_record(0, DEFAULT_TITLE, now),
+        );
     }
     draft.finish().transaction
 }
@@ -141,43 +148,43 @@ pub fn create_default(records: &Records, now: Millis) -> Option<Transaction> {
 ///
 /// # Errors
 /// `NotFound`, or `Unavailable` if it may be in the archive.
-pub fn read(records: &Records, id: &str) -> Result<RecordOf<Experiments>, Refusal> {
-    let found = records.read(KIND_EXPERIMENT, id);
-    records.sound()?;
-    let found = found.map_err(|error| Refusal::Conflict(error.to_string()))?;
-    let missing = || Refusal::NotFound(format!("no experiment has the id {}", quoted(id)));
-    found.map(|(_, record)| record).ok_or_else(missing)
+pub fn read(records: &Records, id: &str) -> Result<RecordOf<ExperimentKind>, Rejection> {
+    let read_result = records.read(KIND_EXPERIMENT, id);
+    records.check_archive_reads()?;
+    let entry = read_result.map_err(|error| Rejection::Conflict(error.to_string()))?;
+    let not_found = || Rejection::NotFound(format!("no experiment has the id {}", quoted(id)));
+    entry.map(|(_, record)| record).ok_or_else(not_found)
 }
 
 /// Returns the id of the experiment with this title.
-pub(crate) fn titled(records: &Records, title: &str) -> Option<String> {
-    let has_it = |id: &String| read(records, id).is_ok_and(|it| it.spec.title == title);
-    let default = Some(DEFAULT_EXPERIMENT.to_owned()).filter(has_it);
-    default.or_else(|| names::holder(records, KIND_EXPERIMENT, title))
+pub(crate) fn find_id_by_title(records: &Records, title: &str) -> Option<String> {
+    let has_title = |id: &String| read(records, id).is_ok_and(|it| it.spec.title == title);
+    let default = Some(DEFAULT_EXPERIMENT.to_owned()).filter(has_title);
+    default.or_else(|| names::id_for_name(records, KIND_EXPERIMENT, title))
 }
 
 /// Resolves an experiment id or title to the id. Ids take precedence.
 ///
 /// # Errors
 /// `Unavailable` if it may be in the archive.
-pub fn id_of(records: &Records, text: &str) -> Result<Option<String>, Refusal> {
-    let found = names::locate(records, KIND_EXPERIMENT, text);
-    records.sound()?;
-    Ok(found.map(|key| key.id))
+pub fn resolve_id(records: &Records, text: &str) -> Result<Option<String>, Rejection> {
+    let record_key = names::locate_record(records, KIND_EXPERIMENT, text);
+    records.check_archive_reads()?;
+    Ok(record_key.map(|key| key.id))
 }
 
 /// Checks that the experiment accepts new runs and changes.
 ///
 /// # Errors
 /// `NotFound`, or `Conflict` if it is discarded.
-pub fn check_active(records: &Records, id: &str) -> Result<(), Refusal> {
+pub fn check_active(records: &Records, id: &str) -> Result<(), Rejection> {
     if id == DEFAULT_EXPERIMENT {
         return Ok(());
     }
 
     match read(records, id)?.spec {
         ExperimentSpec { is_discarded: false, .. } => Ok(()),
-        ExperimentSpec { title, .. } => Err(Refusal::Conflict(format!(
+        ExperimentSpec { title, .. } => Err(Rejection::Conflict(format!(
             "experiment {} was deleted with MLflow: `mlflow experiments restore -x {id}` restores it",
             quoted(&title)
         ))),
@@ -185,56 +192,63 @@ pub fn check_active(records: &Records, id: &str) -> Result<(), Refusal> {
 }
 
 /// Checks the length of an experiment title.
-pub(crate) fn check_title(title: &str) -> Result<(), Refusal> {
+pub(crate) fn check_title(title: &str) -> Result<(), Rejection> {
     match title.chars().count() {
-        1..=TITLE_CHARS_MAX => Ok(()),
-        found => Err(Refusal::Invalid(format!(
-            "the name of the experiment has {found} characters, expected 1 to {TITLE_CHARS_MAX}"
+        1..=MAX_TITLE_CHARS => Ok(()),
+        length => Err(Rejection::Invalid(format!(
+            "the name of the experiment has {length} characters, expected 1 to {MAX_TITLE_CHARS}"
         ))),
     }
 }
 
 /// Frees the title of an experiment that is about to be deleted. Fails while any record belongs to
 /// the experiment.
-fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal> {
+fn release_title(
+    draft: &mut DecisionBuilder,
+    records: &Records,
+    id: &str,
+) -> Result<(), Rejection> {
     if id == DEFAULT_EXPERIMENT {
-        return Err(default_stays());
+        return Err(cannot_delete_default_error());
     }
 
     let record = read(records, id)?;
     let title = &record.spec.title;
-    let (mut members, written) = (records.archived_members(id), format!("\"{id}\""));
+    let mut members = records.archived_experiment_members(id);
+    let quoted_id = format!("\"{id}\"");
     for kind in KINDS.iter().filter(|kind| kind.columns().contains(&"experiment")) {
         // The substring search avoids parsing nearly all records.
-        let belongs = |json: &[u8]| {
-            str::from_utf8(json).is_ok_and(|text| text.contains(&written))
+        let is_member = |json: &[u8]| {
+            str::from_utf8(json).is_ok_and(|text| text.contains(&quoted_id))
                 && kind
                     .row(json)
                     .is_ok_and(|row| row.columns.get("experiment").is_some_and(|it| it == id))
         };
-        let member = records.live(kind.name(), "").find(|(_, found)| belongs(&found.json));
+        let member = records.list_live(kind.name(), "").find(|(_, entry)| is_member(&entry.json));
         members.extend(member.map(|(key, _)| key.clone()));
     }
 
-    records.sound()?;
+    records.check_archive_reads()?;
     if let Some(RecordKey { kind, id }) = members.first() {
-        return Err(Refusal::Conflict(format!(
+        return Err(Rejection::Conflict(format!(
             "experiment {} is not empty, it has the {kind} `{id}`: delete what belongs to it first",
             quoted(title)
         )));
     }
 
     // Another project may have this title, too.
-    for text in [title.clone(), format!("{title}{}{}", full_name::MARK, record.project())] {
-        if names::holder(records, KIND_EXPERIMENT, &text).is_some_and(|holder| holder == id) {
-            draft.delete(names::key(KIND_EXPERIMENT, &text));
+    for text in
+        [title.clone(), format!("{title}{}{}", full_name::PROJECT_SEPARATOR, record.project())]
+    {
+        if names::id_for_name(records, KIND_EXPERIMENT, &text).is_some_and(|holder| holder == id) {
+            draft.delete(names::name_record_key(KIND_EXPERIMENT, &text));
         }
     }
     Ok(())
 }
 
-pub(crate) fn default_stays() -> Refusal {
-    Refusal::Conflict(
+pub(crate) fn cannot_delete_default_error() -> Rejection {
+    Rejection::Conflict(
         "the default experiment cannot be deleted: it takes the runs that name none".into(),
     )
 }
@@ -243,6 +257,6 @@ pub(crate) fn default_stays() -> Refusal {
 pub(super) fn detail_columns(
     details: &BTreeMap<String, Value>,
 ) -> impl Iterator<Item = (String, Value)> {
-    let plain = details.iter().filter(|(_, value)| !value.is_array() && !value.is_object());
-    plain.map(|(name, value)| (format!("details.{name}"), value.clone()))
+    let scalars = details.iter().filter(|(_, value)| !value.is_array() && !value.is_object());
+    scalars.map(|(name, value)| (format!("details.{name}"), value.clone()))
 }

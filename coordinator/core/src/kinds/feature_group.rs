@@ -4,40 +4,40 @@ mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::records::{Desired, Phase};
+use api::records::{DesiredState, Phase};
 use api::spec::buckets::object_path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::requests::{
-    Backlog, Deletion, Flushed, Found, Ids, READ_IDS_MAX, Request, Target, Values,
-    WRITES_BYTES_MAX, Writes, Written,
+    FeatureStoreRequest, FeatureValues, FlushProgress, IdPage, MAX_READ_IDS, MAX_WRITE_BYTES,
+    OfflineBacklog, OnlineRecord, RecordDeletion, TargetStore, WriteBatch, WriteSummary,
 };
-pub use super::alarm::name_of;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::links::{Link, Links, Node};
-use super::view::View;
-use crate::decision::Refusal;
+pub use super::alarm::name_from_title;
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::links::{LineageLink, LineageLinks, LineageNode};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 use crate::kinds::task::TaskType;
-use crate::text::{clip, count, quoted};
+use crate::text::{format_count, quoted, truncate_for_record};
 
 /// The task that erases a feature group's data. The input is the group name.
-pub static ERASE: TaskType<String, ()> = TaskType::light("erase a feature group");
+pub static ERASE_GROUP: TaskType<String, ()> = TaskType::light("erase a feature group");
 /// The columns that the offline store adds, in their order.
 pub const OFFLINE_COLUMNS: [&str; 3] = ["write_time", "api_invocation_time", "is_deleted"];
 /// SageMaker's largest time to live is 2^31 weeks, but no event is that old.
-pub const TTL_SECONDS_MAX: u64 = 10_000 * 366 * 86_400;
+pub const MAX_TTL_SECONDS: u64 = 10_000 * 366 * 86_400;
 /// The number of groups is limited because the leader keeps a file open for each.
-const GROUPS_MAX: usize = 200;
+const MAX_GROUPS: usize = 200;
 /// This limit and the following ones are SageMaker's.
-const FEATURES_MAX: usize = 2_500;
-const TITLE_BYTES_MAX: usize = 64;
-const DIMENSIONS_MAX: u32 = 8_192;
-const PARAMETERS_MAX: usize = 25;
-const NAME_CHARS_MAX: usize = 255;
-const TEXT_CHARS_MAX: usize = 1_024;
+const MAX_FEATURES: usize = 2_500;
+const MAX_TITLE_BYTES: usize = 64;
+const MAX_DIMENSIONS: u32 = 8_192;
+const MAX_PARAMETERS: usize = 25;
+const MAX_NAME_CHARS: usize = 255;
+const MAX_TEXT_CHARS: usize = 1_024;
 /// The delay before a failed erase is retried.
-const ERASE_PAUSE_MS: u64 = 60_000;
+const ERASE_RETRY_DELAY_MS: u64 = 60_000;
 
 /// A feature group. Its id is its name.
 pub type FeatureGroupRecord = RecordOf<FeatureGroup>;
@@ -46,7 +46,8 @@ pub type FeatureGroupRecord = RecordOf<FeatureGroup>;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FeatureGroupSpec {
-    /// The group's SageMaker name, which may contain capitals and underscores; see [`name_of`].
+    /// The group's SageMaker name, which may contain capitals and underscores; see
+    /// [`name_from_title`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
     /// A free-form description.
@@ -101,7 +102,7 @@ pub struct Feature {
     pub kind: FeatureType,
     /// `None` if the feature holds a single value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub collection: Option<Collection>,
+    pub collection: Option<CollectionType>,
     /// A free-form description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -143,12 +144,12 @@ pub enum FeatureType {
     Float,
 }
 
-api::displayed_as_written!(FeatureType);
+api::impl_display_via_serde!(FeatureType);
 
 /// How a feature holds multiple values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Collection {
+pub enum CollectionType {
     /// Any number of values.
     List,
     /// Any number of values, with duplicates removed.
@@ -167,12 +168,17 @@ pub struct FeatureGroupStatus {
     pub updated_ms: u64,
     /// Why the group cannot be deleted yet.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
+    #[serde(rename = "problem")]
+    pub deletion_error: Option<String>,
 }
 
 /// Returns the group's name as the user wrote it.
-pub fn title(group: &FeatureGroupRecord) -> &str {
-    group.spec.title.as_deref().unwrap_or(crate::full_name::short(&group.id, group.project()))
+pub fn display_title(group: &FeatureGroupRecord) -> &str {
+    group
+        .spec
+        .title
+        .as_deref()
+        .unwrap_or(crate::full_name::strip_project(&group.id, group.project()))
 }
 
 /// The record kind for feature groups.
@@ -183,7 +189,7 @@ impl Kind for FeatureGroup {
     const NAME: &'static str = "feature-group";
     const COLUMNS: &'static [&'static str] =
         &["title", "description", "features", "online", "offline"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A feature group keeps the newest values of each record for endpoints, and their history for training.",
         "cluster features create customers --id customer --time updated --from customers.csv",
     ];
@@ -192,55 +198,67 @@ impl Kind for FeatureGroup {
 
     fn admit(
         group: &mut FeatureGroupRecord,
-        former: Option<&FeatureGroupRecord>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        if former.is_none() && view.records().live(Self::NAME, "").count() >= GROUPS_MAX {
-            let text = format!("there are {GROUPS_MAX} feature groups already: delete some");
-            return Err(Refusal::Invalid(text));
+        previous: Option<&FeatureGroupRecord>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        if previous.is_none() && view.records().list_live(Self::NAME, "").count() >= MAX_GROUPS {
+            let text = format!("there are {MAX_GROUPS} feature groups already: delete some");
+            return Err(Rejection::Invalid(text));
         }
 
-        let (now, former) = (view.now.0, former.map(|it| &it.spec));
-        check(group)
-            .and_then(|()| former.map_or(Ok(()), |former| check_change(former, &group.spec)))
-            .map_err(|why| Refusal::Invalid(format!("feature group `{}`: {why}", group.name)))?;
+        let now = view.now.0;
+        let previous = previous.map(|it| &it.spec);
+        validate_group(group)
+            .and_then(|()| previous.map_or(Ok(()), |previous| check_change(previous, &group.spec)))
+            .map_err(|error| {
+                Rejection::Invalid(format!("feature group `{}`: {error}", group.name))
+            })?;
 
-        for (place, feature) in group.spec.features.iter_mut().enumerate() {
-            let known = former.and_then(|it| it.features.get(place));
+        for (index, feature) in group.spec.features.iter_mut().enumerate() {
+            let previous_feature = previous.and_then(|it| it.features.get(index));
             (feature.created_ms, feature.updated_ms) =
-                known.map_or((now, now), |it| (it.created_ms, it.updated_ms));
-            if known != Some(&*feature) {
+                previous_feature.map_or((now, now), |it| (it.created_ms, it.updated_ms));
+            if previous_feature != Some(&*feature) {
                 feature.updated_ms = now;
             }
         }
 
-        if former.is_none() {
+        if previous.is_none() {
             // The path includes the creation time, so a new group with the same name does not
             // inherit the old history.
             let folder = |uri: &str| {
-                format!("{}/{}-{}/data", uri.trim_end_matches('/'), title(group), group.created_ms)
+                format!(
+                    "{}/{}-{}/data",
+                    uri.trim_end_matches('/'),
+                    display_title(group),
+                    group.created_ms
+                )
             };
             let offline_uri = group.spec.offline.as_deref().map(folder);
             group.status.offline_uri = offline_uri;
         }
 
-        if former != Some(&group.spec) {
+        if previous != Some(&group.spec) {
             group.status.updated_ms = now;
         }
         Ok(())
     }
 
-    fn row(group: &FeatureGroupRecord) -> Row {
+    fn row(group: &FeatureGroupRecord) -> ListRow {
         let spec = &group.spec;
-        let (phase, reason) = match (group.desired, &group.status.problem) {
-            (Desired::Running, _) => (Phase::Running, count(spec.features.len(), "feature")),
-            (Desired::Stopped, _) => (Phase::Stopped, "it takes no writes".to_owned()),
-            (Desired::Deleted, None) => (Phase::Running, "it is being deleted".to_owned()),
-            (Desired::Deleted, Some(why)) => (Phase::Running, format!("cannot delete it: {why}")),
+        let (phase, reason) = match (group.desired_state, &group.status.deletion_error) {
+            (DesiredState::Running, _) => {
+                (Phase::Running, format_count(spec.features.len(), "feature"))
+            }
+            (DesiredState::Stopped, _) => (Phase::Stopped, "it takes no writes".to_owned()),
+            (DesiredState::Deleted, None) => (Phase::Running, "it is being deleted".to_owned()),
+            (DesiredState::Deleted, Some(error)) => {
+                (Phase::Running, format!("cannot delete it: {error}"))
+            }
         };
 
         let columns = [
-            ("title", json!(title(group))),
+            ("title", json!(display_title(group))),
             ("description", json!(spec.description)),
             ("features", json!(spec.features.len())),
             ("online", json!(spec.online)),
@@ -249,61 +267,66 @@ impl Kind for FeatureGroup {
 
         // A group has no end time. With one, it would be archived and then deleted after
         // `coordinator.retention`.
-        Row::new(phase, &reason, group.created_ms, None).with(columns)
+        ListRow::new(phase, &reason, group.created_ms, None).with_columns(columns)
     }
 
-    fn links(group: &FeatureGroupRecord) -> Links {
+    fn links(group: &FeatureGroupRecord) -> LineageLinks {
         let files = group.status.offline_uri.iter();
-        let outputs = files.map(|uri| Link::new(Node::data(uri), "offline")).collect();
-        Links { outputs, ..Links::default() }
+        let outputs =
+            files.map(|uri| LineageLink::new(LineageNode::data(uri), "offline")).collect();
+        LineageLinks { outputs, ..LineageLinks::default() }
     }
 
-    fn reconcile(group: &mut FeatureGroupRecord, view: &View<'_>) -> Plan {
-        let held = Plan { holds: true, ..Plan::default() };
-        match ERASE.result(view, ERASE.work) {
-            _ if group.desired != Desired::Deleted => Plan::default(),
-            Some(Ok(())) => Plan::default(),
-            Some(Err(why)) => {
-                group.status.problem = Some(clip(&why));
-                Plan { wake: Some(view.now.plus(ERASE_PAUSE_MS)), ..held }
+    fn reconcile(group: &mut FeatureGroupRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let hold_plan = ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
+        match ERASE_GROUP.result(view, ERASE_GROUP.description) {
+            _ if group.desired_state != DesiredState::Deleted => ReconcilePlan::default(),
+            Some(Ok(())) => ReconcilePlan::default(),
+            Some(Err(error)) => {
+                group.status.deletion_error = Some(truncate_for_record(&error));
+                ReconcilePlan { wake_at: Some(view.now.plus(ERASE_RETRY_DELAY_MS)), ..hold_plan }
             }
-            None => Plan { tasks: vec![ERASE.task(ERASE.work, &group.id)], ..held },
+            None => ReconcilePlan {
+                tasks: vec![ERASE_GROUP.task(ERASE_GROUP.description, &group.id)],
+                ..hold_plan
+            },
         }
     }
 }
 
-fn check(group: &FeatureGroupRecord) -> Result<(), String> {
-    let (spec, title) = (&group.spec, title(group));
-    let is_plain = |letter: u8| letter.is_ascii_alphanumeric() || b"-_".contains(&letter);
-    if !(1..=TITLE_BYTES_MAX).contains(&title.len()) || !title.bytes().all(is_plain) {
+fn validate_group(group: &FeatureGroupRecord) -> Result<(), String> {
+    let spec = &group.spec;
+    let title = display_title(group);
+    let is_name_char = |letter: u8| letter.is_ascii_alphanumeric() || b"-_".contains(&letter);
+    if !(1..=MAX_TITLE_BYTES).contains(&title.len()) || !title.bytes().all(is_name_char) {
         return Err(format!(
-            "{} is no name: expected 1 to {TITLE_BYTES_MAX} letters, digits, `-` and `_`",
+            "{} is no name: expected 1 to {MAX_TITLE_BYTES} letters, digits, `-` and `_`",
             quoted(title)
         ));
     }
-    if !crate::full_name::same(name_of(title), &group.name) {
-        return Err(format!("the title `{title}` belongs to `{}`", name_of(title)));
+    if !crate::full_name::is_same_name(name_from_title(title), &group.name) {
+        return Err(format!("the title `{title}` belongs to `{}`", name_from_title(title)));
     }
 
-    if spec.features.len() > FEATURES_MAX {
-        let found = spec.features.len();
-        return Err(format!("it has {found} features: expected at most {FEATURES_MAX}"));
+    if spec.features.len() > MAX_FEATURES {
+        let feature_count = spec.features.len();
+        return Err(format!("it has {feature_count} features: expected at most {MAX_FEATURES}"));
     }
 
-    let mut names = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     for feature in &spec.features {
-        let checked = check_feature(feature, &mut names);
-        checked.map_err(|why| format!("feature {}: {why}", quoted(&feature.name)))?;
+        let result = check_feature(feature, &mut seen_names);
+        result.map_err(|error| format!("feature {}: {error}", quoted(&feature.name)))?;
     }
 
     for (role, name) in [("identifier", &spec.identifier), ("event time", &spec.event_time)] {
-        let found = spec.features.iter().find(|feature| feature.name == *name);
-        let found = found
+        let role_feature = spec.features.iter().find(|feature| feature.name == *name);
+        let role_feature = role_feature
             .ok_or_else(|| format!("the {role} {} is not among its features", quoted(name)))?;
-        if found.collection.is_some() {
+        if role_feature.collection.is_some() {
             return Err(format!("the {role} {} is a collection: expected one value", quoted(name)));
         }
-        if role == "identifier" && found.kind == FeatureType::Float {
+        if role == "identifier" && role_feature.kind == FeatureType::Float {
             let name = quoted(name);
             return Err(format!("the identifier {name} is a float: expected string or integer"));
         }
@@ -327,13 +350,13 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
         is_path && !path.starts_with('.') && !path.contains(char::is_control)
     };
     if let Some(uri) = spec.offline.as_ref().filter(|uri| !is_folder(uri)) {
-        let found = quoted(uri);
-        return Err(format!("the offline store is {found}: expected s3://BUCKET/PREFIX"));
+        let quoted_uri = quoted(uri);
+        return Err(format!("the offline store is {quoted_uri}: expected s3://BUCKET/PREFIX"));
     }
 
     match spec.ttl_seconds {
         Some(_) if !spec.online => Err("a time to live needs an online store".into()),
-        Some(seconds) if !(1..=TTL_SECONDS_MAX).contains(&seconds) => {
+        Some(seconds) if !(1..=MAX_TTL_SECONDS).contains(&seconds) => {
             Err(format!("the time to live is {seconds} s: expected 1 s to 10,000 years"))
         }
         _ => Ok(()),
@@ -342,57 +365,59 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
 
 /// Validates one feature. `seen_names` holds the earlier features' names in lower case, because SQL
 /// ignores case.
-fn check_feature(feature: &Feature, names: &mut BTreeSet<String>) -> Result<(), String> {
+fn check_feature(feature: &Feature, seen_names: &mut BTreeSet<String>) -> Result<(), String> {
     let name = feature.name.to_lowercase();
     let length = feature.name.chars().count();
-    if !(1..=NAME_CHARS_MAX).contains(&length) || name.contains(char::is_control) {
-        return Err(format!("expected a name of 1 to {NAME_CHARS_MAX} printable characters"));
+    if !(1..=MAX_NAME_CHARS).contains(&length) || name.contains(char::is_control) {
+        return Err(format!("expected a name of 1 to {MAX_NAME_CHARS} printable characters"));
     }
     if OFFLINE_COLUMNS.contains(&name.as_str()) {
         return Err("the offline store has a column of this name: choose another one".into());
     }
-    if !names.insert(name) {
+    if !seen_names.insert(name) {
         return Err("another feature has this name, perhaps with other capitals".into());
     }
 
-    if let Some(Collection::Vector(size)) = feature.collection
-        && (feature.kind != FeatureType::Float || !(1..=DIMENSIONS_MAX).contains(&size))
+    if let Some(CollectionType::Vector(size)) = feature.collection
+        && (feature.kind != FeatureType::Float || !(1..=MAX_DIMENSIONS).contains(&size))
     {
-        return Err(format!("expected a vector of 1 to {DIMENSIONS_MAX} floats"));
+        return Err(format!("expected a vector of 1 to {MAX_DIMENSIONS} floats"));
     }
 
-    if feature.parameters.len() > PARAMETERS_MAX {
-        return Err(format!("expected at most {PARAMETERS_MAX} parameters"));
+    if feature.parameters.len() > MAX_PARAMETERS {
+        return Err(format!("expected at most {MAX_PARAMETERS} parameters"));
     }
     let parameters = feature.parameters.iter().flat_map(|(key, value)| [key, value]);
     parameters.chain([&feature.description]).try_for_each(|text| check_text(text))
 }
 
 fn check_text(text: &str) -> Result<(), String> {
-    if text.chars().count() > TEXT_CHARS_MAX {
-        let found = quoted(text);
-        return Err(format!("{found} is too long: expected at most {TEXT_CHARS_MAX} characters"));
+    if text.chars().count() > MAX_TEXT_CHARS {
+        let quoted_text = quoted(text);
+        return Err(format!(
+            "{quoted_text} is too long: expected at most {MAX_TEXT_CHARS} characters"
+        ));
     }
     Ok(())
 }
 
 /// Rejects changes that would alter the meaning of stored data.
-fn check_change(former: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<(), String> {
-    let fixed = [
-        ("identifier", former.identifier == spec.identifier),
-        ("event time", former.event_time == spec.event_time),
-        ("online store", former.online == spec.online),
-        ("offline store", former.offline == spec.offline),
+fn check_change(previous: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<(), String> {
+    let immutable_fields = [
+        ("identifier", previous.identifier == spec.identifier),
+        ("event time", previous.event_time == spec.event_time),
+        ("online store", previous.online == spec.online),
+        ("offline store", previous.offline == spec.offline),
     ];
-    if let Some((what, _)) = fixed.iter().find(|(_, is_same)| !is_same) {
-        return Err(format!("its {what} cannot be changed: create another group"));
+    if let Some((field, _)) = immutable_fields.iter().find(|(_, is_same)| !is_same) {
+        return Err(format!("its {field} cannot be changed: create another group"));
     }
 
-    for (place, old) in former.features.iter().enumerate() {
+    for (index, old) in previous.features.iter().enumerate() {
         let is_same = |new: &Feature| {
             (&new.name, new.kind, new.collection) == (&old.name, old.kind, old.collection)
         };
-        if !spec.features.get(place).is_some_and(is_same) {
+        if !spec.features.get(index).is_some_and(is_same) {
             return Err(format!(
                 "feature {} must keep its place and its type: features can only be added at the end",
                 quoted(&old.name)

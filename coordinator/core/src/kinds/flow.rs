@@ -7,9 +7,9 @@ use api::records::Phase;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// The record kind for flows: sequences of steps that prepare a table.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct Flow;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FlowSpec {
-    /// The flow file, whose keys are defined in `python/flow.rs`.
+    /// The flow file, whose keys are defined in `python/src/flow.rs`.
     pub file: Map<String, Value>,
     /// Where the flow's runs publish their tables.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,8 +34,8 @@ impl Kind for Flow {
     const NAME: &'static str = "flow";
     const FORMAT: u32 = 2;
     const COLUMNS: &'static [&'static str] = &["source", "steps", "updated"];
-    const IS_ACTIVE: bool = false;
-    const FIRST: [&'static str; 2] = [
+    const IS_RECONCILED: bool = false;
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A flow prepares a table for training. Build one here without code, or run a file with:",
         "cluster flow run flow.toml",
     ];
@@ -45,9 +45,9 @@ impl Kind for Flow {
 
     fn admit(
         flow: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        _previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         flow.status = view.now.0;
         Ok(())
     }
@@ -62,20 +62,21 @@ impl Kind for Flow {
                 ("tables", Value::Object(tables)) => tables.values_mut().collect(),
                 _ => Vec::new(),
             };
-            for keys in sources.into_iter().filter_map(Value::as_object_mut) {
-                keys.insert("legacy".into(), true.into());
+            for source_fields in sources.into_iter().filter_map(Value::as_object_mut) {
+                source_fields.insert("legacy".into(), true.into());
             }
         }
         Ok(record)
     }
 
-    fn row(flow: &RecordOf<Self>) -> Row {
+    fn row(flow: &RecordOf<Self>) -> ListRow {
         let file = &flow.spec.file;
         let source = file.get("source").and_then(|source| source["uri"].as_str());
         let steps = file.get("steps").and_then(Value::as_array).map_or(0, Vec::len);
         let values = [json!(source.unwrap_or_default()), json!(steps), json!(flow.status)];
         let columns = Self::COLUMNS.iter().zip(values);
-        Row::new(Phase::Succeeded, "saved", flow.created_ms, Some(flow.status)).with(columns)
+        ListRow::new(Phase::Succeeded, "saved", flow.created_ms, Some(flow.status))
+            .with_columns(columns)
     }
 }
 
@@ -85,20 +86,25 @@ mod tests {
     use crate::kinds::kind::AnyKind;
 
     #[test]
-    fn only_a_flow_of_the_first_format_keeps_the_former_reading() {
+    fn only_format_1_flows_are_marked_legacy() {
         let file = json!({ "source": { "uri": "a" }, "tables": { "b": {} }, "steps": [{}] });
         let spec: FlowSpec = serde_json::from_value(json!({ "file": file })).expect("valid");
-        let mut record = RecordOf::<Flow>::of("f".to_owned(), "f".parse().expect("valid"), spec, 0);
+        let mut record =
+            RecordOf::<Flow>::from_parts("f".to_owned(), "f".parse().expect("valid"), spec, 0);
 
-        let mut upgraded = |format| {
+        let mut upgrade_from = |format| {
             record.format = format;
-            let stored = serde_json::to_vec(&record).expect("JSON");
-            let found = AnyKind::upgrade(&Flow, &stored).expect("readable")?;
-            Some(serde_json::from_slice::<Value>(&found).expect("JSON")["spec"]["file"].take())
+            let stored_json = serde_json::to_vec(&record).expect("JSON");
+            let upgraded_json = AnyKind::upgrade(&Flow, &stored_json).expect("readable")?;
+            Some(
+                serde_json::from_slice::<Value>(&upgraded_json).expect("JSON")["spec"]["file"]
+                    .take(),
+            )
         };
 
-        let (source, other) = (json!({ "uri": "a", "legacy": true }), json!({ "legacy": true }));
-        let expected = json!({ "source": source, "tables": { "b": other }, "steps": [{}] });
-        assert_eq!([upgraded(1), upgraded(2)], [Some(expected), None]);
+        let source = json!({ "uri": "a", "legacy": true });
+        let table = json!({ "legacy": true });
+        let expected = json!({ "source": source, "tables": { "b": table }, "steps": [{}] });
+        assert_eq!([upgrade_from(1), upgrade_from(2)], [Some(expected), None]);
     }
 }

@@ -7,13 +7,13 @@ use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::hooks::Hooks;
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::hooks::KindHooks;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// The operation name of a step that calls a function.
-pub const INVOKE: &str = "Invoke";
+pub const INVOKE_OPERATION: &str = "Invoke";
 
 /// The record kind for Lambda functions.
 #[derive(Debug)]
@@ -31,12 +31,11 @@ pub struct FunctionSpec {
 
 /// Returns the record name for a function. Lambda names can differ in only capitals or `_`, so such
 /// names get a hash suffix.
-pub fn name_of(function: &str) -> Name {
+pub fn record_name(function: &str) -> Name {
     function.parse().unwrap_or_else(|_| {
         let words = function.split(|it: char| !it.is_ascii_alphanumeric());
-        let start = Vec::from_iter(words).join("-").to_ascii_lowercase();
-        let name =
-            format!("{start:.36}-{:.8}", blake3::hash(function.as_bytes()).to_hex().as_str());
+        let slug = Vec::from_iter(words).join("-").to_ascii_lowercase();
+        let name = format!("{slug:.36}-{:.8}", blake3::hash(function.as_bytes()).to_hex().as_str());
         name.trim_start_matches('-').parse().expect("short words with a digest are a name")
     })
 }
@@ -44,26 +43,29 @@ pub fn name_of(function: &str) -> Name {
 impl Kind for Function {
     const NAME: &'static str = "function";
     const COLUMNS: &'static [&'static str] = &["title", "handler", "updated"];
-    const IS_ACTIVE: bool = false;
-    const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
+    const IS_RECONCILED: bool = false;
+    const HOOKS: &'static KindHooks = &KindHooks { keeps_sources: true, ..KindHooks::NONE };
     type Spec = FunctionSpec;
     /// When the function was last changed.
     type Status = u64;
 
     fn admit(
         function: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        _previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         function.status = view.now.0;
         Ok(())
     }
 
-    fn row(function: &RecordOf<Self>) -> Row {
-        let (request, updated) = (&function.spec.request, function.status);
-        let values = [request["FunctionName"].clone(), request["Handler"].clone(), json!(updated)];
+    fn row(function: &RecordOf<Self>) -> ListRow {
+        let request = &function.spec.request;
+        let updated_ms = function.status;
+        let values =
+            [request["FunctionName"].clone(), request["Handler"].clone(), json!(updated_ms)];
         let columns = Self::COLUMNS.iter().zip(values).filter(|(_, value)| !value.is_null());
-        Row::new(Phase::Succeeded, "saved", function.created_ms, Some(updated)).with(columns)
+        ListRow::new(Phase::Succeeded, "saved", function.created_ms, Some(updated_ms))
+            .with_columns(columns)
     }
 
     fn sources(function: &RecordOf<Self>) -> Vec<SourceId> {

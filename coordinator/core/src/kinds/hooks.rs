@@ -7,45 +7,45 @@ use api::ids::{ModelId, Name};
 use api::records::AnyRecord;
 use serde_json::Value;
 
-use super::view::View;
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
+use super::view::ReconcileView;
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-type Checked = Result<(), Refusal>;
+type HookResult = Result<(), Rejection>;
 
 /// The special cases of a record kind. A hook's writes go in the same transaction as the record.
 #[derive(Debug)]
-pub struct Hooks {
+pub struct KindHooks {
     /// Whether the kind defines permissions. Such a record cannot be stopped and refers to no
     /// record in a project.
-    pub(crate) is_of_rights: bool,
+    pub(crate) defines_permissions: bool,
     /// Whether the kind shares a namespace with jobs, so that a record and a job with the same name
     /// belong to the same project.
     pub(crate) shares_names_with_jobs: bool,
-    /// Whether new records are refused while the project's budget blocks work. Jobs and commands
+    /// Whether new records are rejected while the project's budget blocks work. Jobs and commands
     /// wait instead.
     pub(crate) needs_budget: bool,
-    /// Whether [`View::spent`] holds the spending of the project that has the record's name.
+    /// Whether [`ReconcileView::spending`] holds the spending of the project that has the record's name.
     pub(crate) sees_spending: bool,
     /// Returns the specification of an admitted record, or a reduced one with only the URIs that
     /// must be checked.
     pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
     /// Called after a request is admitted.
-    pub(crate) applied: fn(&mut Draft, &Records, Applied<'_>) -> Checked,
+    pub(crate) on_applied: fn(&mut DecisionBuilder, &Records, AdmittedRequest<'_>) -> HookResult,
     /// Called when the named record's status changes. Writes to other records do not trigger
     /// reconciliation of their readers.
-    pub(crate) reconciled: fn(&mut Draft, &Records, &Name, [&Value; 2], Millis),
+    pub(crate) on_reconciled: fn(&mut DecisionBuilder, &Records, &Name, [&Value; 2], Millis),
     /// Called when a user wants to delete the named record immediately, instead of once it is no
     /// longer used.
-    pub(crate) check_unused: fn(&View<'_>, &str) -> Checked,
+    pub(crate) check_unused: fn(&ReconcileView<'_>, &str) -> HookResult,
     /// Called when a user deletes a record.
-    pub(crate) deleting: fn(&mut Draft, &Records, &RecordKey) -> Checked,
+    pub(crate) on_delete: fn(&mut DecisionBuilder, &Records, &RecordKey) -> HookResult,
     /// Called when a record is removed for any reason, which frees its name.
-    pub(crate) removed: fn(&mut Draft, &Records, &AnyRecord, Millis),
+    pub(crate) on_removed: fn(&mut DecisionBuilder, &Records, &AnyRecord, Millis),
     /// Returns the name of a record that needs the given model until that record ends.
-    pub(crate) uses: fn(&View<'_>, &ModelId) -> Option<Name>,
+    pub(crate) find_model_user: fn(&ReconcileView<'_>, &ModelId) -> Option<Name>,
     /// Whether an ended record can run again, so its source folders must be kept even after it is
     /// archived.
     pub keeps_sources: bool,
@@ -60,38 +60,38 @@ pub struct Hooks {
     /// Whether new replicas take over from the record's earlier replicas of the same variant.
     pub(crate) rolls_out: bool,
     /// The reason given to a child's tasks when the child is stopped.
-    pub(crate) stopped_by: &'static str,
+    pub(crate) stop_reason: &'static str,
     /// How to tell that the record's children are in use. `None` if they are never reported as
     /// idle.
-    pub(crate) activity: Option<Activity>,
+    pub(crate) activity: Option<ActivitySignal>,
 }
 
-impl Hooks {
+impl KindHooks {
     /// No special cases.
     pub const NONE: Self = Self {
-        is_of_rights: false,
+        defines_permissions: false,
         shares_names_with_jobs: false,
         needs_budget: false,
         sees_spending: false,
         references: |record| Cow::Borrowed(&record.spec),
-        applied: |_, _, _| Ok(()),
-        reconciled: |_, _, _, _, _| (),
+        on_applied: |_, _, _| Ok(()),
+        on_reconciled: |_, _, _, _, _| (),
         check_unused: |_, _| Ok(()),
-        deleting: |_, _, _| Ok(()),
-        removed: |_, _, _, _| (),
-        uses: |_, _| None,
+        on_delete: |_, _, _| Ok(()),
+        on_removed: |_, _, _, _| (),
+        find_model_user: |_, _| None,
         keeps_sources: false,
         keeps_command: false,
         starts_after_claims: false,
         skips_approval: false,
         rolls_out: false,
-        stopped_by: "stopped by a user",
+        stop_reason: "stopped by a user",
         activity: None,
     };
 }
 
 /// A request that was admitted.
-pub(crate) struct Applied<'a> {
+pub(crate) struct AdmittedRequest<'a> {
     pub(crate) record: &'a AnyRecord,
     /// The request's `edit` field, which is not stored in the record.
     pub(crate) edit: Option<Value>,
@@ -101,7 +101,7 @@ pub(crate) struct Applied<'a> {
 
 /// How to tell that a workload is in use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Activity {
+pub(crate) enum ActivitySignal {
     /// The workload's replicas receive requests.
     Requests,
     /// The workload reports the start of its idle period in this metric, in Unix seconds.

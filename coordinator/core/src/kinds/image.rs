@@ -6,23 +6,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
 use api::ids::NameError;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::records::{DEFAULT_PROJECT, Phase};
 use api::spec::command::CommandSpec;
-use api::spec::image::{ImageReferenceError, Reference, check_digest, check_repository, check_tag};
+use api::spec::image::{
+    ImageReference, ImageReferenceError, check_digest, check_repository, check_tag,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 use crate::full_name;
 use crate::records::Records;
 
 /// Maximum JSON size of the status, enough for about 2,000 images. Every push rewrites the whole
 /// status.
-const STATUS_BYTES_MAX: usize = 512 << 10;
-const HOSTS_MAX: usize = 64;
+const MAX_STATUS_BYTES: usize = 512 << 10;
+const MAX_HOSTS: usize = 64;
 
 /// The record kind for image repositories. These records stay in Raft.
 #[derive(Debug)]
@@ -36,20 +38,20 @@ pub struct RepositorySpec {
     pub repository: String,
     /// The change that a request makes. Not stored in the record.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub edit: Option<Edit>,
+    pub edit: Option<RepositoryEdit>,
 }
 
 /// A change to a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Edit {
+pub enum RepositoryEdit {
     /// Adds an image whose content is already in the store, and removes its tags from any other
     /// image.
     Put {
         /// The manifest digest.
         digest: String,
         /// The image's metadata. The leader sets the push time.
-        image: Stored,
+        image: StoredImage,
         /// See [`Repository::hosts`].
         hosts: Vec<String>,
     },
@@ -62,7 +64,7 @@ pub enum Edit {
 #[serde(default)]
 pub struct Repository {
     /// The images, keyed by manifest digest.
-    pub images: BTreeMap<String, Stored>,
+    pub images: BTreeMap<String, StoredImage>,
     /// The `HOST:PORT` names of the cluster's HTTP ports at the time of each push, newest first.
     pub hosts: Vec<String>,
 }
@@ -70,7 +72,7 @@ pub struct Repository {
 /// An image, or an index of images.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Stored {
+pub struct StoredImage {
     /// The manifest's media type.
     pub media_type: String,
     /// The stored size of the image's layers and description.
@@ -81,20 +83,23 @@ pub struct Stored {
     pub tags: BTreeSet<String>,
     /// For an index, the digests of the manifests that it lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub parts: Vec<String>,
+    #[serde(rename = "parts")]
+    pub child_manifests: Vec<String>,
 }
 
 impl Repository {
     /// Looks up an image by tag or digest, and returns it with its digest.
-    pub fn find(&self, version: &str) -> Option<(&String, &Stored)> {
+    pub fn find(&self, version: &str) -> Option<(&String, &StoredImage)> {
         self.images
             .iter()
             .find(|(digest, image)| *digest == version || image.tags.contains(version))
     }
 
     /// Returns whether any index lists the manifest with this digest.
-    pub fn has_part(&self, digest: &str) -> bool {
-        self.images.values().any(|image| image.parts.iter().any(|part| part == digest))
+    pub fn is_listed_in_index(&self, digest: &str) -> bool {
+        self.images
+            .values()
+            .any(|image| image.child_manifests.iter().any(|child_digest| child_digest == digest))
     }
 
     /// Returns all tags, sorted.
@@ -102,16 +107,18 @@ impl Repository {
         self.images.values().flat_map(|image| &image.tags).map(String::as_str).collect()
     }
 
-    fn put(&mut self, digest: String, mut image: Stored, hosts: Vec<String>) {
+    fn put(&mut self, digest: String, mut image: StoredImage, hosts: Vec<String>) {
         for other in self.images.values_mut() {
             other.tags.retain(|tag| !image.tags.contains(tag));
         }
-        image.tags.extend(self.images.remove(&digest).into_iter().flat_map(|former| former.tags));
+        image
+            .tags
+            .extend(self.images.remove(&digest).into_iter().flat_map(|previous| previous.tags));
         self.images.insert(digest, image);
 
         self.hosts.retain(|host| !hosts.contains(host));
         self.hosts.splice(..0, hosts);
-        self.hosts.truncate(HOSTS_MAX);
+        self.hosts.truncate(MAX_HOSTS);
     }
 
     /// Removes a tag or an image. Returns `None` if there is no such image.
@@ -122,10 +129,11 @@ impl Repository {
             return Some(());
         }
 
-        for part in self.images.remove(&digest)?.parts {
-            if !self.has_part(&part) && self.images.get(&part).is_some_and(|it| it.tags.is_empty())
+        for child_digest in self.images.remove(&digest)?.child_manifests {
+            if !self.is_listed_in_index(&child_digest)
+                && self.images.get(&child_digest).is_some_and(|it| it.tags.is_empty())
             {
-                self.images.remove(&part);
+                self.images.remove(&child_digest);
             }
         }
         Some(())
@@ -135,60 +143,62 @@ impl Repository {
 /// Returns the record name for a repository, which is unique across repositories and projects.
 pub fn record_name(project: &str, repository: &str) -> Result<Name, RecordNameError> {
     check_repository(repository)?;
-    let plain = match project {
+    let plain_name = match project {
         DEFAULT_PROJECT => repository.to_owned(),
-        _ => full_name::of(Image::NAME, repository, project),
+        _ => full_name::qualify(Image::NAME, repository, project),
     };
-    if let Some(name) = plain.parse().ok().filter(|_| !repository.contains("--")) {
+    if let Some(name) = plain_name.parse().ok().filter(|_| !repository.contains("--")) {
         return Ok(name);
     }
 
     let words =
         repository.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
-    let start = format!("{:.44}", Vec::from_iter(words).join("-"));
+    let slug = format!("{:.44}", Vec::from_iter(words).join("-"));
     let hash = blake3::hash(format!("{project} {repository}").as_bytes()).to_hex();
-    let name = format!("{}--{}", start.trim_end_matches('-'), &hash[..16]);
+    let name = format!("{}--{}", slug.trim_end_matches('-'), &hash[..16]);
     Ok(name.parse::<Name>()?)
 }
 
 /// Resolves an image name to a digest within one project's records. Returns `None` if the project
 /// has no such image.
 pub fn resolve(records: &Records, name: &str) -> Option<String> {
-    resolve_as(records, name, None)
+    resolve_preferring(records, name, None)
 }
 
 /// Like [`resolve`], but keeps the `previous` digest if the repository still has it.
-fn resolve_as(records: &Records, name: &str, former: Option<&str>) -> Option<String> {
-    let (project, name) =
-        (records.only_project().unwrap_or(DEFAULT_PROJECT), Reference::parse(name).ok()?);
-    let id = record_name(project, full_name::short(&name.repository, project)).ok()?;
-    let found = &records.get_live(Image::NAME, id.as_str())?.json;
-    let kept = serde_json::from_slice::<RecordOf<Image>>(found).ok()?.status;
+fn resolve_preferring(records: &Records, name: &str, previous: Option<&str>) -> Option<String> {
+    let project = records.scoped_project().unwrap_or(DEFAULT_PROJECT);
+    let name = ImageReference::parse(name).ok()?;
+    let id = record_name(project, full_name::strip_project(&name.repository, project)).ok()?;
+    let record_json = &records.get_live(Image::NAME, id.as_str())?.json;
+    let repository = serde_json::from_slice::<RecordOf<Image>>(record_json).ok()?.status;
 
-    let is_ours =
-        name.is_of_cluster() || name.host.as_ref().is_some_and(|it| kept.hosts.contains(it));
-    let found = former.and_then(|digest| kept.find(digest)).or_else(|| kept.find(name.version()));
-    found.filter(|_| is_ours).map(|(digest, _)| digest.clone())
+    let is_cluster_hosted = name.is_in_cluster_registry()
+        || name.host.as_ref().is_some_and(|it| repository.hosts.contains(it));
+    let entry = previous
+        .and_then(|digest| repository.find(digest))
+        .or_else(|| repository.find(name.version()));
+    entry.filter(|_| is_cluster_hosted).map(|(digest, _)| digest.clone())
 }
 
 /// Pins a command's cluster-hosted images to their digests. A rerun keeps the original's digests.
 pub(crate) fn pin_command(records: &Records, spec: &mut CommandSpec) {
     if let Some(image) = &mut spec.image {
-        image.digest = resolve_as(records, &image.name, image.digest.as_deref());
+        image.digest = resolve_preferring(records, &image.name, image.digest.as_deref());
     }
     spec.transform.iter_mut().for_each(|work| pin_model(records, &mut work.model));
 }
 
 /// Pins the images of a model's programs to their digests.
-pub(crate) fn pin_model(records: &Records, model: &mut ModelFact) {
+pub(crate) fn pin_model(records: &Records, model: &mut ModelArtifact) {
     model.programs_mut().for_each(|program| pin_command(records, program));
 }
 
 /// Copies the image digests of a model's running replicas to its new replicas.
-pub(crate) fn keep_pins(former: &ModelFact, model: &mut ModelFact) {
-    for (former, program) in former.programs().zip(model.programs_mut()) {
-        if let (Some(former), Some(image)) = (&former.image, &mut program.image) {
-            image.digest.clone_from(&former.digest);
+pub(crate) fn copy_pins(previous: &ModelArtifact, model: &mut ModelArtifact) {
+    for (previous, program) in previous.programs().zip(model.programs_mut()) {
+        if let (Some(previous), Some(image)) = (&previous.image, &mut program.image) {
+            image.digest.clone_from(&previous.digest);
         }
     }
 }
@@ -196,8 +206,8 @@ pub(crate) fn keep_pins(former: &ModelFact, model: &mut ModelFact) {
 impl Kind for Image {
     const NAME: &'static str = "image";
     const COLUMNS: &'static [&'static str] = &["repository", "tagged", "images", "bytes"];
-    const IS_ACTIVE: bool = false;
-    const FIRST: [&'static str; 2] = [
+    const IS_RECONCILED: bool = false;
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "The cluster keeps container images, and runs them on every worker. Push one, or build it with:",
         "cluster build . -t trainer",
     ];
@@ -206,40 +216,42 @@ impl Kind for Image {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        _previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         let name = record.spec.repository.clone();
-        let expected = record_name(record.project(), &name)
-            .map_err(|error| Refusal::Invalid(error.to_string()))?;
-        if expected != record.name {
-            let text = format!("the record of the image `{name}` must have the name `{expected}`");
-            return Err(Refusal::Invalid(text));
+        let expected_name = record_name(record.project(), &name)
+            .map_err(|error| Rejection::Invalid(error.to_string()))?;
+        if expected_name != record.name {
+            let text =
+                format!("the record of the image `{name}` must have the name `{expected_name}`");
+            return Err(Rejection::Invalid(text));
         }
 
         match record.spec.edit.take() {
             None => {}
-            Some(Edit::Remove(version)) => {
-                let missing = || {
-                    Refusal::NotFound(format!(
+            Some(RepositoryEdit::Remove(version)) => {
+                let not_found = || {
+                    Rejection::NotFound(format!(
                         "image `{name}` has no tag or digest `{version:.80}`"
                     ))
                 };
-                record.status.remove(&version).ok_or_else(missing)?;
+                record.status.remove(&version).ok_or_else(not_found)?;
             }
-            Some(Edit::Put { digest, image, hosts }) => {
-                for named in image.parts.iter().chain([&digest]) {
-                    check_digest(named).map_err(|error| Refusal::Invalid(error.to_string()))?;
+            Some(RepositoryEdit::Put { digest, image, hosts }) => {
+                for manifest_digest in image.child_manifests.iter().chain([&digest]) {
+                    check_digest(manifest_digest)
+                        .map_err(|error| Rejection::Invalid(error.to_string()))?;
                 }
                 image
                     .tags
                     .iter()
                     .try_for_each(|it| check_tag(it))
-                    .map_err(|error| Refusal::Invalid(error.to_string()))?;
+                    .map_err(|error| Rejection::Invalid(error.to_string()))?;
 
-                record.status.put(digest, Stored { pushed_ms: view.now.0, ..image }, hosts);
-                if json!(record.status).to_string().len() > STATUS_BYTES_MAX {
-                    return Err(Refusal::Invalid(format!(
+                record.status.put(digest, StoredImage { pushed_ms: view.now.0, ..image }, hosts);
+                if json!(record.status).to_string().len() > MAX_STATUS_BYTES {
+                    return Err(Rejection::Invalid(format!(
                         "the repository `{name}` is full, with {} images: delete some, or use another name",
                         record.status.images.len() - 1
                     )));
@@ -249,14 +261,14 @@ impl Kind for Image {
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let images = &record.status.images;
         let bytes = images.values().fold(0_u64, |sum, image| sum.saturating_add(image.bytes));
         let tags = Vec::from_iter(record.status.tags()).join(" ");
         let values =
             [json!(record.spec.repository), json!(tags), json!(images.len()), json!(bytes)];
-        Row::new(Phase::Succeeded, "created", record.created_ms, None)
-            .with(Self::COLUMNS.iter().zip(values))
+        ListRow::new(Phase::Succeeded, "created", record.created_ms, None)
+            .with_columns(Self::COLUMNS.iter().zip(values))
     }
 }
 

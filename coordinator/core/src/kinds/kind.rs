@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::json::convert;
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use api::records::{AnyRecord, Phase, Record};
-use api::spec::Spec;
-use api::spec::address::{self, Address};
+use api::spec::WorkloadSpec;
+use api::spec::address::{self, SpecAddress};
 use api::spec::command::SourceId;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::hooks::Hooks;
-use super::links::Links;
-use super::view::View;
-use crate::decision::{Millis, Refusal, Task};
+use super::hooks::KindHooks;
+use super::links::LineageLinks;
+use super::view::ReconcileView;
+use crate::decision::{BackgroundTask, Millis, Rejection};
 use crate::transaction::RecordKey;
 
 /// A record of the kind `K`.
@@ -36,7 +36,7 @@ pub trait Kind: Sized + Sync {
     /// prefix.
     const COLUMNS: &'static [&'static str] = &[];
     /// Whether the kind implements [`Kind::reconcile`].
-    const IS_ACTIVE: bool = true;
+    const IS_RECONCILED: bool = true;
     /// Whether a record that has not changed for a while leaves Raft, although it has not ended.
     const IS_ARCHIVED_WHEN_IDLE: bool = false;
     /// Whether users can change a record of this kind that another record created.
@@ -47,12 +47,12 @@ pub trait Kind: Sized + Sync {
     const PLURAL: Option<&'static str> = None;
     /// Help for a user who has no such records yet: a description, and the commands that create the
     /// first one.
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "They appear here when a command, SageMaker's API or MLflow's creates them.",
         "cluster --help",
     ];
     /// The kind's special cases in the leader.
-    const HOOKS: &'static Hooks = &Hooks::NONE;
+    const HOOKS: &'static KindHooks = &KindHooks::NONE;
     /// The desired state, as requested by the user.
     type Spec: Serialize + DeserializeOwned;
     /// The observed state.
@@ -60,7 +60,7 @@ pub trait Kind: Sized + Sync {
 
     /// Returns the id of the record that a request creates or changes. A versioned kind returns
     /// `NAME:VERSION`.
-    fn id(name: &Name, _spec: &Self::Spec, _view: &View<'_>) -> Result<String, Refusal> {
+    fn id(name: &Name, _spec: &Self::Spec, _view: &ReconcileView<'_>) -> Result<String, Rejection> {
         Ok(name.to_string())
     }
 
@@ -68,9 +68,9 @@ pub trait Kind: Sized + Sync {
     /// is the record before the change.
     fn admit(
         _record: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        _view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        _previous: Option<&RecordOf<Self>>,
+        _view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         Ok(())
     }
 
@@ -81,13 +81,13 @@ pub trait Kind: Sized + Sync {
 
     /// Returns the fields that lists filter and sort by, besides the envelope. The default suits a
     /// passive record.
-    fn row(record: &RecordOf<Self>) -> Row {
-        Row::of_description(record.created_ms)
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        ListRow::passive(record.created_ms)
     }
 
     /// Returns the record's lineage: its inputs and outputs.
-    fn links(_record: &RecordOf<Self>) -> Links {
-        Links::default()
+    fn links(_record: &RecordOf<Self>) -> LineageLinks {
+        LineageLinks::default()
     }
 
     /// Returns the source folders in the store that the record needs, including for a rerun after
@@ -101,14 +101,14 @@ pub trait Kind: Sized + Sync {
     ///
     /// The leader calls this when the record, a child or a record that it read changes, when a task
     /// ends, and at the requested wake time. The status and the actions are committed together.
-    fn reconcile(_record: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {
-        Plan::default()
+    fn reconcile(_record: &mut RecordOf<Self>, _view: &ReconcileView<'_>) -> ReconcilePlan {
+        ReconcilePlan::default()
     }
 }
 
 /// The fields of a record that lists use, besides its envelope.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Row {
+pub struct ListRow {
     /// The record's phase. A passive record counts as succeeded.
     pub phase: Phase,
     /// Why the record is in this phase.
@@ -123,19 +123,19 @@ pub struct Row {
     pub columns: BTreeMap<String, Value>,
 }
 
-impl Row {
+impl ListRow {
     /// Creates a row without columns.
     pub(super) fn new(phase: Phase, reason: &str, created_ms: u64, ended_ms: Option<u64>) -> Self {
         Self { phase, reason: reason.to_owned(), created_ms, ended_ms, columns: BTreeMap::new() }
     }
 
     /// Creates the row for a passive record, which only stores data and runs nothing.
-    pub(super) fn of_description(created_ms: u64) -> Self {
+    pub(super) fn passive(created_ms: u64) -> Self {
         Self::new(Phase::Succeeded, "created", created_ms, Some(created_ms))
     }
 
     /// Adds columns to the row.
-    pub(super) fn with(
+    pub(super) fn with_columns(
         mut self,
         columns: impl IntoIterator<Item = (impl ToString, Value)>,
     ) -> Self {
@@ -146,21 +146,21 @@ impl Row {
 
 /// The work that [`Kind::reconcile`] requests for a record.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
-    /// Changes to the record's children. If the leader refuses one, it applies none and reconciles
-    /// again with [`View::refusal`] set.
-    pub actions: Vec<Action>,
+pub struct ReconcilePlan {
+    /// Changes to the record's children. If the leader rejects one, it applies none and reconciles
+    /// again with [`ReconcileView::rejection`] set.
+    pub actions: Vec<ChildAction>,
     /// The background tasks that the record needs. The leader starts new ones and forgets those no
     /// longer listed.
-    pub tasks: Vec<Task>,
+    pub tasks: Vec<BackgroundTask>,
     /// When to reconcile again, even if nothing has changed.
-    pub wake: Option<Millis>,
+    pub wake_at: Option<Millis>,
     /// During deletion: whether the record must stay for now.
-    pub holds: bool,
+    pub blocks_deletion: bool,
     /// Whether to remove the record. Its children, which must have ended, are kept.
-    pub is_over: bool,
+    pub remove_record: bool,
     /// During deletion: the store folder to delete with the record.
-    pub folder: Option<String>,
+    pub folder_to_delete: Option<String>,
     /// During deletion: whether the record has store folders like a workload's, which are deleted
     /// with it.
     pub owns_folders: bool,
@@ -168,16 +168,16 @@ pub struct Plan {
 
 /// A change to a child record. New children inherit their parent's user, project and tags.
 #[derive(Clone, Debug)]
-pub enum Action {
+pub enum ChildAction {
     /// Starts a workload, or changes the replicas that have this name.
-    Submit(Spec),
+    Submit(WorkloadSpec),
     /// Creates or changes a record of another kind.
-    Apply(Apply),
+    Apply(ApplyRequest),
     /// Like `Apply`, but for a record that is not a child, such as an endpoint: it outlives this
     /// record, and users can change it.
-    ApplyUnowned(Apply),
+    ApplyUnowned(ApplyRequest),
     /// Restarts an ended command with this specification. The command keeps its saved files.
-    Resume(RecordKey, Spec),
+    Resume(RecordKey, WorkloadSpec),
     /// Stops a child.
     Stop(RecordKey),
     /// Stops a child, or deletes it if it has ended.
@@ -190,35 +190,39 @@ pub trait AnyKind: Sync {
     fn name(&self) -> &'static str;
     fn format(&self) -> u32;
     fn columns(&self) -> &'static [&'static str];
-    fn is_active(&self) -> bool;
+    fn is_reconciled(&self) -> bool;
     fn is_archived_when_idle(&self) -> bool;
     fn is_open_to_users(&self) -> bool;
     fn is_for_administrators(&self) -> bool;
     fn plural(&self) -> Option<&'static str>;
-    fn first(&self) -> [&'static str; 2];
-    fn hooks(&self) -> &'static Hooks;
-    fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal>;
+    fn empty_list_help(&self) -> [&'static str; 2];
+    fn hooks(&self) -> &'static KindHooks;
+    fn id(&self, name: &Name, spec: &Value, view: &ReconcileView<'_>) -> Result<String, Rejection>;
     /// The status of a new record is `null`.
     fn admit(
         &self,
         record: &AnyRecord,
-        former: Option<&AnyRecord>,
-        view: &View<'_>,
-    ) -> Result<AnyRecord, Refusal>;
+        previous: Option<&AnyRecord>,
+        view: &ReconcileView<'_>,
+    ) -> Result<AnyRecord, Rejection>;
     /// Converts a stored record to the current format. Returns `None` if it is already current.
     fn upgrade(&self, json: &[u8]) -> serde_json::Result<Option<Vec<u8>>>;
-    fn row(&self, json: &[u8]) -> serde_json::Result<Row>;
+    fn row(&self, json: &[u8]) -> serde_json::Result<ListRow>;
     /// Returns a record's envelope and list row. If only the envelope is readable, the row's reason
     /// holds the parse error.
-    fn listed(&self, json: &[u8]) -> serde_json::Result<(Envelope, Row)>;
-    fn links(&self, json: &[u8]) -> serde_json::Result<Links>;
+    fn envelope_and_row(&self, json: &[u8]) -> serde_json::Result<(Envelope, ListRow)>;
+    fn links(&self, json: &[u8]) -> serde_json::Result<LineageLinks>;
     fn sources(&self, json: &[u8]) -> serde_json::Result<Vec<SourceId>>;
     /// Returns the source folders for a record that does not exist yet.
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId>;
     /// Returns the URIs in a specification.
-    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<Address>>;
+    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<SpecAddress>>;
     /// Returns the new status along with the plan.
-    fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)>;
+    fn reconcile(
+        &self,
+        record: &AnyRecord,
+        view: &ReconcileView<'_>,
+    ) -> serde_json::Result<(Value, ReconcilePlan)>;
 }
 
 impl<K: Kind> AnyKind for K {
@@ -234,8 +238,8 @@ impl<K: Kind> AnyKind for K {
         K::COLUMNS
     }
 
-    fn is_active(&self) -> bool {
-        K::IS_ACTIVE
+    fn is_reconciled(&self) -> bool {
+        K::IS_RECONCILED
     }
 
     fn is_archived_when_idle(&self) -> bool {
@@ -254,82 +258,107 @@ impl<K: Kind> AnyKind for K {
         K::PLURAL
     }
 
-    fn first(&self) -> [&'static str; 2] {
-        K::FIRST
+    fn empty_list_help(&self) -> [&'static str; 2] {
+        K::EMPTY_LIST_HELP
     }
 
-    fn hooks(&self) -> &'static Hooks {
+    fn hooks(&self) -> &'static KindHooks {
         K::HOOKS
     }
 
-    fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal> {
-        let invalid = |error| Refusal::Invalid(format!("{} `{name}`: {error}", K::NAME));
+    fn id(&self, name: &Name, spec: &Value, view: &ReconcileView<'_>) -> Result<String, Rejection> {
+        let invalid = |error| Rejection::Invalid(format!("{} `{name}`: {error}", K::NAME));
         K::id(name, &convert(spec).map_err(invalid)?, view)
     }
 
     fn admit(
         &self,
         record: &AnyRecord,
-        former: Option<&AnyRecord>,
-        view: &View<'_>,
-    ) -> Result<AnyRecord, Refusal> {
-        let invalid = |error| Refusal::Invalid(format!("{} `{}`: {error}", K::NAME, record.name));
-        let mut filled = record.clone();
-        if former.is_none() {
-            filled.status = serde_json::to_value(K::Status::default()).map_err(invalid)?;
+        previous: Option<&AnyRecord>,
+        view: &ReconcileView<'_>,
+    ) -> Result<AnyRecord, Rejection> {
+        let invalid = |error| Rejection::Invalid(format!("{} `{}`: {error}", K::NAME, record.name));
+        let mut with_status = record.clone();
+        if previous.is_none() {
+            with_status.status = serde_json::to_value(K::Status::default()).map_err(invalid)?;
         }
 
-        let mut typed: RecordOf<K> = convert(&filled).map_err(invalid)?;
-        let former: Option<RecordOf<K>> = former.map(convert).transpose().map_err(invalid)?;
-        K::admit(&mut typed, former.as_ref(), view)?;
-        serde_json::to_value(&typed).and_then(serde_json::from_value).map_err(invalid)
+        let mut typed_record: RecordOf<K> = convert(&with_status).map_err(invalid)?;
+        let previous: Option<RecordOf<K>> = previous.map(convert).transpose().map_err(invalid)?;
+        K::admit(&mut typed_record, previous.as_ref(), view)?;
+        serde_json::to_value(&typed_record).and_then(serde_json::from_value).map_err(invalid)
     }
 
     fn upgrade(&self, json: &[u8]) -> serde_json::Result<Option<Vec<u8>>> {
         #[derive(Deserialize)]
-        struct Numbered {
+        struct FormatHeader {
             format: Option<u32>,
         }
 
-        let found = serde_json::from_slice::<Numbered>(json)?.format.unwrap_or(1);
-        if found > K::FORMAT {
-            let text = format!("it has format {found}, expected at most {}", K::FORMAT);
+        let stored_format = serde_json::from_slice::<FormatHeader>(json)?.format.unwrap_or(1);
+        if stored_format > K::FORMAT {
+            let text = format!("it has format {stored_format}, expected at most {}", K::FORMAT);
             return Err(serde::de::Error::custom(text));
         }
-        if found == K::FORMAT {
+        if stored_format == K::FORMAT {
             return Ok(None);
         }
 
         let upgrade = |record, format| K::upgrade(format, record);
-        let record = (found..K::FORMAT).try_fold(serde_json::from_slice(json)?, upgrade)?;
+        let record = (stored_format..K::FORMAT).try_fold(serde_json::from_slice(json)?, upgrade)?;
         let record = RecordOf::<K> { format: K::FORMAT, ..convert::<RecordOf<K>>(&record)? };
         serde_json::to_vec(&record).map(Some)
     }
 
-    fn row(&self, json: &[u8]) -> serde_json::Result<Row> {
+    fn row(&self, json: &[u8]) -> serde_json::Result<ListRow> {
         Ok(K::row(&serde_json::from_slice(json)?))
     }
 
-    fn listed(&self, json: &[u8]) -> serde_json::Result<(Envelope, Row)> {
-        let typed: RecordOf<K> = match serde_json::from_slice(json) {
-            Ok(typed) => typed,
+    fn envelope_and_row(&self, json: &[u8]) -> serde_json::Result<(Envelope, ListRow)> {
+        let typed_record: RecordOf<K> = match serde_json::from_slice(json) {
+            Ok(typed_record) => typed_record,
             Err(error) => {
                 let reason = format!("its record cannot be read: {error}");
-                return Ok((serde_json::from_slice(json)?, Row { reason, ..Row::default() }));
+                return Ok((
+                    serde_json::from_slice(json)?,
+                    ListRow { reason, ..ListRow::default() },
+                ));
             }
         };
 
-        let mut row = K::row(&typed);
-        row.columns.extend(K::links(&typed).columns());
+        let mut row = K::row(&typed_record);
+        row.columns.extend(K::links(&typed_record).columns());
 
-        let project = typed.project.clone();
-        let Record { format, id, name, owner, tags, parent, created_ms, revision, desired, .. } =
-            typed;
-        let rest = Record { project, ..Record::of(id, name, IgnoredAny, IgnoredAny) };
-        Ok((Record { format, owner, tags, parent, created_ms, revision, desired, ..rest }, row))
+        let project = typed_record.project.clone();
+        let Record {
+            format,
+            id,
+            name,
+            owner,
+            tags,
+            parent,
+            created_ms,
+            revision,
+            desired_state: desired,
+            ..
+        } = typed_record;
+        let base = Record { project, ..Record::from_parts(id, name, IgnoredAny, IgnoredAny) };
+        Ok((
+            Record {
+                format,
+                owner,
+                tags,
+                parent,
+                created_ms,
+                revision,
+                desired_state: desired,
+                ..base
+            },
+            row,
+        ))
     }
 
-    fn links(&self, json: &[u8]) -> serde_json::Result<Links> {
+    fn links(&self, json: &[u8]) -> serde_json::Result<LineageLinks> {
         Ok(K::links(&serde_json::from_slice(json)?))
     }
 
@@ -338,17 +367,22 @@ impl<K: Kind> AnyKind for K {
     }
 
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId> {
-        let record = |spec| Record::of(name.to_string(), name.clone(), spec, K::Status::default());
+        let record =
+            |spec| Record::from_parts(name.to_string(), name.clone(), spec, K::Status::default());
         convert(spec).map_or_else(|_| Vec::new(), |spec| K::sources(&record(spec)))
     }
 
-    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<Address>> {
-        address::of(&convert::<K::Spec>(spec)?)
+    fn addresses(&self, spec: &Value) -> serde_json::Result<Vec<SpecAddress>> {
+        address::collect_addresses(&convert::<K::Spec>(spec)?)
     }
 
-    fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)> {
-        let mut typed: RecordOf<K> = convert(record)?;
-        let plan = K::reconcile(&mut typed, view);
-        Ok((serde_json::to_value(typed.status)?, plan))
+    fn reconcile(
+        &self,
+        record: &AnyRecord,
+        view: &ReconcileView<'_>,
+    ) -> serde_json::Result<(Value, ReconcilePlan)> {
+        let mut typed_record: RecordOf<K> = convert(record)?;
+        let plan = K::reconcile(&mut typed_record, view);
+        Ok((serde_json::to_value(typed_record.status)?, plan))
     }
 }

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use api::records::{Desired, Phase};
-use api::tracking::{KIND_LOGGED_MODEL, KIND_RUN, Measured};
+use api::records::{DesiredState, Phase};
+use api::tracking::{KIND_LOGGED_MODEL, KIND_RUN, Measurement};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::experiment;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::links::{Link, Links, Node};
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::links::{LineageLink, LineageLinks, LineageNode};
 use super::run::metric_column;
-use super::view::View;
-use crate::decision::Refusal;
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// The record kind for logged models. A record's name is its MLflow model id.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct LoggedModelSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_type: Option<String>,
     /// Whether the model's files are complete.
-    pub upload: Upload,
+    pub upload: UploadState,
     /// The model's parameters. A value never changes once set.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
@@ -48,7 +48,7 @@ pub struct LoggedModelSpec {
 /// Whether the files of a model are complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Upload {
+pub enum UploadState {
     /// The files are not complete yet.
     #[default]
     Pending,
@@ -65,7 +65,8 @@ pub struct ModelMetric {
     /// The name of the metric.
     pub name: String,
     /// The step, time and value.
-    pub measured: Measured,
+    #[serde(rename = "measured")]
+    pub measurement: Measurement,
     /// The id of the run.
     pub run: String,
     /// The name of the dataset.
@@ -90,18 +91,18 @@ pub fn artifact_uri(model: &RecordOf<LoggedModel>) -> String {
 }
 
 /// Groups metric values by `key`, and returns the latest one in each group.
-pub fn latest<'a, K: Ord>(
+pub fn latest_by_key<'a, K: Ord>(
     metrics: impl IntoIterator<Item = &'a ModelMetric>,
     key: impl Fn(&'a ModelMetric) -> K,
 ) -> BTreeMap<K, &'a ModelMetric> {
-    let mut found = BTreeMap::new();
+    let mut latest_metrics = BTreeMap::new();
     for metric in metrics {
-        let last = found.entry(key(metric)).or_insert(metric);
-        if metric.measured.is_after(&last.measured) {
-            *last = metric;
+        let current = latest_metrics.entry(key(metric)).or_insert(metric);
+        if metric.measurement.is_after(&current.measurement) {
+            *current = metric;
         }
     }
-    found
+    latest_metrics
 }
 
 impl Kind for LoggedModel {
@@ -113,65 +114,81 @@ impl Kind for LoggedModel {
 
     fn admit(
         model: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         let spec = &mut model.spec;
-        if former.is_none_or(|former| former.spec.experiment != spec.experiment) {
+        if previous.is_none_or(|previous| previous.spec.experiment != spec.experiment) {
             experiment::check_active(view.records(), &spec.experiment)?;
         }
 
-        let mut known = former.iter().flat_map(|former| &former.spec.parameters);
-        if let Some((name, _)) = known.find(|(name, it)| spec.parameters.get(*name) != Some(it)) {
-            return Err(Refusal::Invalid(format!(
+        let mut previous_parameters =
+            previous.iter().flat_map(|previous| &previous.spec.parameters);
+        if let Some((name, _)) =
+            previous_parameters.find(|(name, value)| spec.parameters.get(*name) != Some(value))
+        {
+            return Err(Rejection::Invalid(format!(
                 "logged model `{}` already has another value for the parameter {name:?}",
                 model.id
             )));
         }
 
-        let last = latest(&spec.metrics, |it| (&it.name, &it.run, &it.dataset, &it.digest));
-        spec.metrics = last.into_values().cloned().collect();
-        if former.is_none_or(|former| former.spec != *spec) {
+        let latest_metrics =
+            latest_by_key(&spec.metrics, |it| (&it.name, &it.run, &it.dataset, &it.digest));
+        spec.metrics = latest_metrics.into_values().cloned().collect();
+        if previous.is_none_or(|previous| previous.spec != *spec) {
             model.status.updated_ms = view.now.0;
         }
         Ok(())
     }
 
-    fn links(model: &RecordOf<Self>) -> Links {
-        let run = model.spec.run.iter().map(|run| Link::new(Node::record(KIND_RUN, run), "logged"));
-        Links { inputs: run.collect(), ..Links::default() }
+    fn links(model: &RecordOf<Self>) -> LineageLinks {
+        let run = model
+            .spec
+            .run
+            .iter()
+            .map(|run| LineageLink::new(LineageNode::record(KIND_RUN, run), "logged"));
+        LineageLinks { inputs: run.collect(), ..LineageLinks::default() }
     }
 
-    fn row(model: &RecordOf<Self>) -> Row {
+    fn row(model: &RecordOf<Self>) -> ListRow {
         let spec = &model.spec;
         let (phase, reason) = match spec.upload {
-            Upload::Pending => (Phase::Running, "its files are not complete"),
-            Upload::Ready => (Phase::Succeeded, "ready"),
-            Upload::Failed => (Phase::Failed, "its program could not save it"),
+            UploadState::Pending => (Phase::Running, "its files are not complete"),
+            UploadState::Ready => (Phase::Succeeded, "ready"),
+            UploadState::Failed => (Phase::Failed, "its program could not save it"),
         };
 
-        let own = [
+        let base_columns = [
             ("title", Some(json!(spec.title))),
             ("experiment", Some(json!(spec.experiment))),
             ("run", spec.run.as_ref().map(|run| json!(run))),
             ("discarded", spec.is_discarded.then_some(json!(true))),
         ];
-        let own = own.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let base_columns =
+            base_columns.into_iter().filter_map(|(name, value)| Some((name, value?)));
 
         let parameters = spec.parameters.iter();
         let parameters =
-            parameters.map(|(name, it)| (format!("hyperparameters.{name}"), json!(it)));
-        let metrics = latest(&spec.metrics, |it| &it.name).into_iter();
-        let metrics = metrics.map(|(name, it)| metric_column(name, it.measured.value.0));
+            parameters.map(|(name, value)| (format!("hyperparameters.{name}"), json!(value)));
+        let metrics = latest_by_key(&spec.metrics, |it| &it.name).into_iter();
+        let metrics = metrics.map(|(name, metric)| metric_column(name, metric.measurement.value.0));
 
         // Even a pending model counts as ended: it needs nothing from the leader, and its program
         // may be gone.
-        let ended_ms = (model.desired != Desired::Deleted).then_some(model.status.updated_ms);
-        Row::new(phase, reason, model.created_ms, ended_ms).with(own).with(parameters).with(metrics)
+        let ended_ms =
+            (model.desired_state != DesiredState::Deleted).then_some(model.status.updated_ms);
+        ListRow::new(phase, reason, model.created_ms, ended_ms)
+            .with_columns(base_columns)
+            .with_columns(parameters)
+            .with_columns(metrics)
     }
 
-    fn reconcile(model: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {
+    fn reconcile(model: &mut RecordOf<Self>, _view: &ReconcileView<'_>) -> ReconcilePlan {
         // Must match `store::keys::logged_model`.
-        Plan { folder: Some(format!("logged-models/{}/artifacts", model.id)), ..Plan::default() }
+        ReconcilePlan {
+            folder_to_delete: Some(format!("logged-models/{}/artifacts", model.id)),
+            ..ReconcilePlan::default()
+        }
     }
 }

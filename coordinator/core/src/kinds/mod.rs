@@ -27,12 +27,12 @@ pub mod starter;
 pub mod task;
 pub(crate) mod view;
 
-use api::records::Reference;
+use api::records::RecordRef;
 
-pub use hooks::Hooks;
-pub(crate) use hooks::{Activity, Applied};
-pub use kind::{Action, AnyKind, Envelope, Kind, Plan, RecordOf, Row};
-pub use view::{Observation, View};
+pub use hooks::KindHooks;
+pub(crate) use hooks::{ActivitySignal, AdmittedRequest};
+pub use kind::{AnyKind, ChildAction, Envelope, Kind, ListRow, ReconcilePlan, RecordOf};
+pub use view::{Observation, ReconcileView};
 
 /// Declares the modules, and lists their kinds.
 macro_rules! kinds {
@@ -50,11 +50,11 @@ kinds! {
     mod command: Command;
     mod schedule: Schedule;
     // All others.
-    mod trigger: Trigger, Event;
-    mod tuning: Tuning, Page;
-    mod pipeline: Pipeline, PipelineRun, PipelineCopy, PipelineAnswer;
-    mod run: Outside;
-    mod experiment: Experiments;
+    mod trigger: Trigger, TriggerEvent;
+    mod tuning: Tuning, TrialPage;
+    mod pipeline: Pipeline, PipelineRun, PipelineCopy, CallbackResponseKind;
+    mod run: ExternalRun;
+    mod experiment: ExperimentKind;
     mod logged_model: LoggedModel;
     mod trial: Trial;
     mod artifact: Artifact;
@@ -74,22 +74,22 @@ kinds! {
     mod flow: Flow;
     mod image: Image;
     mod function: Function;
-    mod notebook: Notebook, Lifecycle;
+    mod notebook: Notebook, LifecycleConfig;
     mod backup: BackupSchedule;
-    mod team: User, Project, Key, Bucket, Roles, Places, WorkerIdentity, Invitation;
+    mod team: User, Project, ApiKey, Bucket, Roles, ClosedLocations, WorkerIdentity, Invitation;
 }
 
 /// Returns the kind with this name.
-pub fn named(name: &str) -> Option<&'static dyn AnyKind> {
+pub fn by_name(name: &str) -> Option<&'static dyn AnyKind> {
     KINDS.iter().copied().find(|kind| kind.name() == name)
 }
 
 /// Returns a kind's hooks, or no-op hooks for an unknown kind.
-pub(crate) fn hooks(kind: &str) -> &'static Hooks {
-    named(kind).map_or(&Hooks::NONE, |kind| kind.hooks())
+pub(crate) fn hooks_for(kind: &str) -> &'static KindHooks {
+    by_name(kind).map_or(&KindHooks::NONE, |kind| kind.hooks())
 }
 
 /// Returns the hooks of a workload's parent.
-pub(crate) fn parent_hooks(parent: Option<&Reference>) -> &'static Hooks {
-    parent.map_or(&Hooks::NONE, |parent| hooks(&parent.kind))
+pub(crate) fn parent_hooks(parent: Option<&RecordRef>) -> &'static KindHooks {
+    parent.map_or(&KindHooks::NONE, |parent| hooks_for(&parent.kind))
 }

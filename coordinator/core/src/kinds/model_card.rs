@@ -1,18 +1,18 @@
 //! SageMaker model cards: documents that describe models. Each change of content creates a version.
 //!
 //! Invariant: an earlier version never changes. A change that would make the record too large is
-//! refused.
+//! rejected.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// Maximum JSON size of the earlier versions, so that the whole record, with specification and
 /// tags, fits in a transaction.
-const EARLIER_BYTES_MAX: usize = 1 << 20;
+const MAX_HISTORY_BYTES: usize = 1 << 20;
 
 /// The record kind for model cards.
 #[derive(Debug)]
@@ -31,13 +31,13 @@ pub struct ModelCardSpec {
     /// The approval status, such as `Draft`.
     pub approval: String,
     /// The files exported from the card.
-    pub exports: Vec<Export>,
+    pub exports: Vec<CardExport>,
 }
 
 /// A version that was written to a bucket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Export {
+pub struct CardExport {
     /// The export's name, unique within the card.
     pub name: String,
     /// The exported version number.
@@ -53,15 +53,16 @@ pub struct Export {
 #[serde(default)]
 pub struct ModelCardStatus {
     /// The latest version.
-    pub latest: Version,
+    pub latest: CardVersion,
     /// The earlier versions, oldest first.
-    pub earlier: Vec<Version>,
+    #[serde(rename = "earlier")]
+    pub history: Vec<CardVersion>,
 }
 
 /// One version of a model card.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Version {
+pub struct CardVersion {
     /// The document. Empty for the latest version, whose content is in the specification.
     #[serde(rename = "description")]
     content: String,
@@ -78,57 +79,60 @@ pub struct Version {
 }
 
 /// Returns all versions with their content, oldest first.
-pub fn versions(card: &RecordOf<ModelCard>) -> impl Iterator<Item = (&Version, &str)> {
-    let earlier = card.status.earlier.iter().map(|it| (it, it.content.as_str()));
-    earlier.chain([(&card.status.latest, card.spec.content.as_str())])
+pub fn versions(card: &RecordOf<ModelCard>) -> impl Iterator<Item = (&CardVersion, &str)> {
+    let history = card.status.history.iter().map(|it| (it, it.content.as_str()));
+    history.chain([(&card.status.latest, card.spec.content.as_str())])
 }
 
 impl Kind for ModelCard {
     const NAME: &'static str = "model-card";
     const COLUMNS: &'static [&'static str] = &["title", "review", "versions"];
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     type Spec = ModelCardSpec;
     type Status = ModelCardStatus;
 
     fn admit(
         card: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (spec, ModelCardStatus { latest, earlier }) = (&mut card.spec, &mut card.status);
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let spec = &mut card.spec;
+        let ModelCardStatus { latest, history } = &mut card.status;
         if spec.title.is_empty() {
             spec.title = card.name.to_string();
         }
 
-        let is_new = former.is_none_or(|former| former.spec.content != spec.content);
-        if let Some(former) = former.filter(|_| is_new) {
-            earlier.push(Version { content: former.spec.content.clone(), ..latest.clone() });
-            let bytes = json!(earlier).to_string().len();
-            if bytes > EARLIER_BYTES_MAX {
-                return Err(Refusal::Invalid(format!(
+        let has_new_content = previous.is_none_or(|previous| previous.spec.content != spec.content);
+        if let Some(previous) = previous.filter(|_| has_new_content) {
+            history.push(CardVersion { content: previous.spec.content.clone(), ..latest.clone() });
+            let bytes = json!(history).to_string().len();
+            if bytes > MAX_HISTORY_BYTES {
+                return Err(Rejection::Invalid(format!(
                     "the {} earlier versions of model card `{}` would have {bytes} bytes, expected at most \
-                     {EARLIER_BYTES_MAX}: create a card with another name for the new content",
-                    earlier.len(),
+                     {MAX_HISTORY_BYTES}: create a card with another name for the new content",
+                    history.len(),
                     spec.title
                 )));
             }
         }
 
-        if is_new {
-            (latest.created_ms, latest.created_by) = (view.now.0, view.user.clone());
+        if has_new_content {
+            latest.created_ms = view.now.0;
+            latest.created_by = view.user.clone();
         }
-        if is_new || latest.approval != spec.approval {
+        if has_new_content || latest.approval != spec.approval {
             latest.approval.clone_from(&spec.approval);
-            (latest.changed_ms, latest.changed_by) = (view.now.0, view.user.clone());
+            latest.changed_ms = view.now.0;
+            latest.changed_by = view.user.clone();
         }
         Ok(())
     }
 
-    fn row(card: &RecordOf<Self>) -> Row {
-        Row::of_description(card.created_ms).with([
+    fn row(card: &RecordOf<Self>) -> ListRow {
+        ListRow::passive(card.created_ms).with_columns([
             ("title", json!(card.spec.title)),
             ("review", json!(card.spec.approval)),
-            ("versions", json!(card.status.earlier.len() + 1)),
+            ("versions", json!(card.status.history.len() + 1)),
         ])
     }
 }

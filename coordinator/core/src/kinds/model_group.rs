@@ -6,23 +6,23 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::records::{AnyRecord, Desired, KIND_MODEL, Phase};
+use api::records::{AnyRecord, DesiredState, KIND_MODEL, Phase};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::hooks::Hooks;
-use super::kind::{Envelope, Kind, Plan, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::hooks::KindHooks;
+use super::kind::{Envelope, Kind, ListRow, ReconcilePlan, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 use crate::records::Records;
 use crate::text::quoted;
 
 /// Maximum number of aliases per group.
-pub(crate) const ALIASES_MAX: usize = 200;
+pub(crate) const MAX_ALIASES: usize = 200;
 /// Longest title and alias, as in MLflow.
-const TEXT_CHARS_MAX: usize = 256;
+const MAX_TEXT_CHARS: usize = 256;
 /// Maximum JSON size of a specification.
-const SPEC_BYTES_MAX: usize = 64 << 10;
+const MAX_SPEC_BYTES: usize = 64 << 10;
 
 /// The record kind for model groups.
 #[derive(Debug)]
@@ -67,64 +67,73 @@ impl ModelGroupStatus {
 impl Kind for ModelGroup {
     const NAME: &'static str = "model-group";
     const COLUMNS: &'static [&'static str] = &["title", "updated", "requires-approval", "aliases."];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A group has the versions of a model, with their approvals and aliases.",
         "cluster register MODEL --group NAME",
     ];
-    const HOOKS: &'static Hooks = &Hooks {
+    const HOOKS: &'static KindHooks = &KindHooks {
         shares_names_with_jobs: true,
-        deleting: |_, records, key| check_empty(records, &key.id),
-        ..Hooks::NONE
+        on_delete: |_, records, key| check_empty(records, &key.id),
+        ..KindHooks::NONE
     };
     type Spec = ModelGroupSpec;
     type Status = ModelGroupStatus;
 
     fn admit(
         group: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let known = former.map(|former| former.spec.title.as_str());
-        group.spec = checked(view.records(), &group.name, group.spec.clone(), known)?;
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let previous_title = previous.map(|previous| previous.spec.title.as_str());
+        group.spec =
+            validate_spec(view.records(), &group.name, group.spec.clone(), previous_title)?;
         group.status.updated_ms = view.now.0;
         Ok(())
     }
 
-    fn row(group: &RecordOf<Self>) -> Row {
-        let (spec, status) = (&group.spec, &group.status);
-        let own = [
+    fn row(group: &RecordOf<Self>) -> ListRow {
+        let spec = &group.spec;
+        let status = &group.status;
+        let base_columns = [
             ("title", json!(spec.title)),
             ("updated", json!(status.updated_ms)),
             ("requires-approval", json!(spec.requires_approval)),
         ];
 
-        let aliases = status.aliases.iter().map(|(it, of)| (format!("aliases.{it}"), json!(of)));
+        let aliases = status
+            .aliases
+            .iter()
+            .map(|(alias, version)| (format!("aliases.{alias}"), json!(version)));
         let reason = if spec.requires_approval { "requires approval" } else { "created" };
-        Row::new(Phase::Succeeded, reason, group.created_ms, None).with(own).with(aliases)
+        ListRow::new(Phase::Succeeded, reason, group.created_ms, None)
+            .with_columns(base_columns)
+            .with_columns(aliases)
     }
 
-    fn reconcile(group: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+    fn reconcile(group: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         let name = &group.name;
         group.status.aliases.retain(|_, version| {
-            let found = view.get::<Envelope>(KIND_MODEL, &format!("{name}:{version}"));
-            found.is_some_and(|found| found.desired != Desired::Deleted)
+            let record = view.get::<Envelope>(KIND_MODEL, &format!("{name}:{version}"));
+            record.is_some_and(|record| record.desired_state != DesiredState::Deleted)
         });
-        Plan::default()
+        ReconcilePlan::default()
     }
 }
 
 /// Refuses to delete a group that still has registered versions, because that would lift its policy
 /// from them.
-fn check_empty(records: &Records, group: &str) -> Result<(), Refusal> {
-    let all = records.list(KIND_MODEL, &format!("{group}:"));
-    let mut all = all.filter_map(|(_, it)| serde_json::from_slice::<AnyRecord>(&it.json).ok());
-    let found = all.find(|it| it.spec["is_registered"] == true && it.desired != Desired::Deleted);
-    records.sound()?;
+fn check_empty(records: &Records, group: &str) -> Result<(), Rejection> {
+    let versions = records.list(KIND_MODEL, &format!("{group}:"));
+    let mut versions =
+        versions.filter_map(|(_, it)| serde_json::from_slice::<AnyRecord>(&it.json).ok());
+    let record = versions
+        .find(|it| it.spec["is_registered"] == true && it.desired_state != DesiredState::Deleted);
+    records.check_archive_reads()?;
 
-    found.map_or(Ok(()), |found| {
-        Err(Refusal::Conflict(format!(
+    record.map_or(Ok(()), |record| {
+        Err(Rejection::Conflict(format!(
             "model-group `{group}` still has versions: delete them first, as with `cluster delete {}`",
-            found.id
+            record.id
         )))
     })
 }
@@ -133,40 +142,46 @@ fn check_empty(records: &Records, group: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// Fails if the record is unreadable. Callers must not treat that as a group without a policy.
-pub fn read(records: &Records, name: &str) -> Result<Option<RecordOf<ModelGroup>>, Refusal> {
-    let found = records.get_live(ModelGroup::NAME, name);
-    let found = found.map(|found| serde_json::from_slice(&found.json)).transpose();
-    found.map_err(|e| Refusal::Conflict(format!("model-group `{name}` cannot be read: {e}")))
+pub fn read(records: &Records, name: &str) -> Result<Option<RecordOf<ModelGroup>>, Rejection> {
+    let record = records.get_live(ModelGroup::NAME, name);
+    let record = record.map(|record| serde_json::from_slice(&record.json)).transpose();
+    record.map_err(|e| Rejection::Conflict(format!("model-group `{name}` cannot be read: {e}")))
 }
 
 /// Fills in the default title, then checks the size limits and that a new title is unique.
-pub(crate) fn checked(
+pub(crate) fn validate_spec(
     records: &Records,
     name: &Name,
     mut spec: ModelGroupSpec,
-    known: Option<&str>,
-) -> Result<ModelGroupSpec, Refusal> {
+    previous_title: Option<&str>,
+) -> Result<ModelGroupSpec, Rejection> {
     if spec.title.is_empty() {
-        let short = records.only_project().map(|it| crate::full_name::short(name.as_str(), it));
-        spec.title = known.or(short).unwrap_or(name.as_str()).to_owned();
+        let short_name =
+            records.scoped_project().map(|it| crate::full_name::strip_project(name.as_str(), it));
+        spec.title = previous_title.or(short_name).unwrap_or(name.as_str()).to_owned();
     }
 
-    let (chars, bytes) = (spec.title.chars().count(), json!(spec).to_string().len());
-    if chars > TEXT_CHARS_MAX || bytes > SPEC_BYTES_MAX {
-        return Err(Refusal::Invalid(format!(
+    let chars = spec.title.chars().count();
+    let bytes = json!(spec).to_string().len();
+    if chars > MAX_TEXT_CHARS || bytes > MAX_SPEC_BYTES {
+        return Err(Rejection::Invalid(format!(
             "model-group `{name}` has {bytes} bytes and a title of {chars} characters, expected at most \
-             {SPEC_BYTES_MAX} and {TEXT_CHARS_MAX}"
+             {MAX_SPEC_BYTES} and {MAX_TEXT_CHARS}"
         )));
     }
 
-    if known != Some(&spec.title) {
+    if previous_title != Some(&spec.title) {
         // A substring search is much faster than parsing each of 50,000 groups.
-        let text = json!(spec.title).to_string();
-        let may_have = |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&text));
-        for (key, _) in records.live(ModelGroup::NAME, "").filter(|(_, it)| may_have(&it.json)) {
+        let title_json = json!(spec.title).to_string();
+        let may_have_title =
+            |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&title_json));
+        for (key, _) in
+            records.list_live(ModelGroup::NAME, "").filter(|(_, it)| may_have_title(&it.json))
+        {
             if read(records, &key.id)?.is_some_and(|other| other.spec.title == spec.title) {
-                let (title, other) = (quoted(&spec.title), &key.id);
-                return Err(Refusal::Exists(format!(
+                let title = quoted(&spec.title);
+                let other = &key.id;
+                return Err(Rejection::Exists(format!(
                     "a group with the title {title} already exists: it is model-group `{other}`"
                 )));
             }
@@ -177,24 +192,25 @@ pub(crate) fn checked(
 
 /// Validates an alias by MLflow's rules.
 pub fn check_alias(alias: &str) -> Result<(), AliasError> {
-    let is_plain = alias.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let has_valid_chars =
+        alias.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     let number = alias.strip_prefix(['v', 'V']).unwrap_or_default();
     let is_version = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
     let is_reserved = is_version || alias.eq_ignore_ascii_case("latest");
 
-    match is_plain && !is_reserved && (1..TEXT_CHARS_MAX).contains(&alias.len()) {
+    match has_valid_chars && !is_reserved && (1..MAX_TEXT_CHARS).contains(&alias.len()) {
         true => Ok(()),
         false => Err(AliasError::Invalid { alias: quoted(alias) }),
     }
 }
 
 /// Derives a record name for a new group from its title.
-pub fn name_for(title: &str) -> Name {
+pub fn name_from_title(title: &str) -> Name {
     let lower = title.to_lowercase();
     lower.parse().unwrap_or_else(|_| {
         let words = lower.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
-        let joined: String = words.collect::<Vec<_>>().join("-").chars().take(56).collect();
-        let name = joined.trim_end_matches('-').parse();
+        let slug: String = words.collect::<Vec<_>>().join("-").chars().take(56).collect();
+        let name = slug.trim_end_matches('-').parse();
         name.unwrap_or_else(|_| "model".parse().expect("a name"))
     })
 }

@@ -7,24 +7,24 @@ use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::protocol::session::ExitCause;
-use api::records::{Desired, JobStatus, Phase, Workload};
-use api::resources::{Instance, TaskResources};
+use api::records::{DesiredState, JobStatus, Phase, Workload};
+use api::resources::{InstanceType, TaskResources};
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
-use api::units::Span;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::hooks::{Activity, Hooks};
-use super::kind::{Action, Kind, Plan, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
-use crate::text::clip;
+use super::hooks::{ActivitySignal, KindHooks};
+use super::kind::{ChildAction, Kind, ListRow, ReconcilePlan, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
+use crate::text::truncate_for_record;
 use crate::transaction::RecordKey;
 
 /// The default time without activity after which a notebook stops.
-const IDLE: Span = Span::seconds(3600);
+const DEFAULT_IDLE_TIMEOUT: TimeSpan = TimeSpan::seconds(3600);
 /// Each script is passed in an environment variable, which Linux limits to 128 KiB.
-const SCRIPT_BYTES_MAX: usize = 64 << 10;
+const MAX_SCRIPT_BYTES: usize = 64 << 10;
 
 /// The record kind for notebooks: JupyterLab with a persistent folder.
 #[derive(Debug)]
@@ -36,15 +36,16 @@ pub struct Notebook;
 pub struct NotebookSpec {
     /// A counter: changing it starts the notebook if it is not running. Changing only other fields
     /// does not.
-    pub starts: u64,
+    #[serde(rename = "starts")]
+    pub start_counter: u64,
     /// The required resources.
     pub resources: TaskResources,
     /// The preferred instance type.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub instance: Option<Instance>,
+    pub instance: Option<InstanceType>,
     /// The idle timeout. `None` means one hour, and 0 means never.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub idle: Option<Span>,
+    pub idle: Option<TimeSpan>,
     /// The [`LifecycleConfig`] whose scripts run before JupyterLab.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle: Option<Name>,
@@ -76,8 +77,9 @@ pub struct NotebookStatus {
     pub phase: Phase,
     /// Why the notebook is in this phase.
     pub reason: String,
-    /// The last [`NotebookSpec::starts`] that was dealt with.
-    pub starts: Option<u64>,
+    /// The last [`NotebookSpec::start_counter`] that was handled.
+    #[serde(rename = "starts")]
+    pub handled_start_counter: Option<u64>,
     /// The id of the notebook's command.
     pub command: Option<Name>,
     /// The worker that runs the command.
@@ -88,27 +90,28 @@ pub struct NotebookStatus {
 
 impl NotebookSpec {
     /// Returns the idle timeout, or `None` if it is disabled.
-    pub fn idle(&self) -> Option<Span> {
-        Some(self.idle.unwrap_or(IDLE)).filter(|time| !time.0.is_zero())
+    pub fn idle_timeout(&self) -> Option<TimeSpan> {
+        Some(self.idle.unwrap_or(DEFAULT_IDLE_TIMEOUT)).filter(|time| !time.0.is_zero())
     }
 
-    fn scripts(&self, view: &View<'_>) -> Result<LifecycleSpec, String> {
+    fn lifecycle_scripts(&self, view: &ReconcileView<'_>) -> Result<LifecycleSpec, String> {
         let Some(name) = &self.lifecycle else { return Ok(LifecycleSpec::default()) };
-        let found = view.get::<RecordOf<Lifecycle>>(Lifecycle::NAME, name.as_str());
-        found
-            .map(|found| found.spec)
+        let config = view.get::<RecordOf<LifecycleConfig>>(LifecycleConfig::NAME, name.as_str());
+        config
+            .map(|config| config.spec)
             .ok_or_else(|| format!("its lifecycle configuration `{name}` does not exist"))
     }
 
-    fn command(&self, name: &Name, view: &View<'_>) -> Result<CommandSpec, String> {
-        let LifecycleSpec { on_create, on_start, .. } = self.scripts(view)?;
+    fn build_command(&self, name: &Name, view: &ReconcileView<'_>) -> Result<CommandSpec, String> {
+        let LifecycleSpec { on_create, on_start, .. } = self.lifecycle_scripts(view)?;
         let scripts = [
             ("COHORT_ON_CREATE", on_create),
             ("COHORT_ON_START", on_start),
             ("COHORT_START_SCRIPT", self.start_script.clone()),
         ];
         let scripts = scripts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
-        let idle = self.idle().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
+        let idle_argument =
+            self.idle_timeout().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
 
         Ok(CommandSpec {
             app: true,
@@ -118,15 +121,15 @@ impl NotebookSpec {
             environment: self.environment.clone().into_iter().chain(scripts).collect(),
             secrets: self.secrets.clone(),
             note: self.note.clone(),
-            ..CommandSpec::of_module(name.clone(), "notebook", idle)
+            ..CommandSpec::from_module(name.clone(), "notebook", idle_argument)
         })
     }
 }
 
 fn check_script(script: &str) -> Result<(), String> {
-    if script.len() > SCRIPT_BYTES_MAX {
+    if script.len() > MAX_SCRIPT_BYTES {
         let bytes = script.len();
-        return Err(format!("a script has {bytes} bytes, expected at most {SCRIPT_BYTES_MAX}"));
+        return Err(format!("a script has {bytes} bytes, expected at most {MAX_SCRIPT_BYTES}"));
     }
     if script.contains('\0') {
         return Err("a script contains zero bytes: save it as UTF-8".into());
@@ -138,39 +141,41 @@ impl Kind for Notebook {
     const NAME: &'static str = "notebook";
     const COLUMNS: &'static [&'static str] =
         &["worker", "cpus", "memory", "gpus", "instance", "lifecycle"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A notebook is JupyterLab on a worker. Its files are kept when it stops.",
         "cluster notebook\ncluster notebook NAME --gpus 1",
     ];
-    const HOOKS: &'static Hooks = &Hooks {
+    const HOOKS: &'static KindHooks = &KindHooks {
         keeps_command: true,
         // See `python/cohort/notebook/idle.py`.
-        activity: Some(Activity::IdleSince("idle_since")),
-        ..Hooks::NONE
+        activity: Some(ActivitySignal::IdleSince("idle_since")),
+        ..KindHooks::NONE
     };
     type Spec = NotebookSpec;
     type Status = NotebookStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (name, spec) = (&record.name, &record.spec);
-        let invalid = |problem: String| Refusal::Invalid(format!("notebook `{name}`: {problem}"));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let name = &record.name;
+        let spec = &record.spec;
+        let invalid = |problem: String| Rejection::Invalid(format!("notebook `{name}`: {problem}"));
         spec.resources.validate().map_err(|error| invalid(error.to_string()))?;
         spec.start_script.as_deref().map_or(Ok(()), check_script).map_err(invalid)?;
-        if former.is_none_or(|former| former.spec.lifecycle != spec.lifecycle) {
-            spec.scripts(view).map_err(invalid)?;
+        if previous.is_none_or(|previous| previous.spec.lifecycle != spec.lifecycle) {
+            spec.lifecycle_scripts(view).map_err(invalid)?;
         }
 
-        if let Some(former) = former
-            && matches!(former.status.phase, Phase::Queued | Phase::Starting | Phase::Running)
-            && former.spec != (NotebookSpec { starts: former.spec.starts, ..spec.clone() })
+        if let Some(previous) = previous
+            && matches!(previous.status.phase, Phase::Queued | Phase::Starting | Phase::Running)
+            && previous.spec
+                != (NotebookSpec { start_counter: previous.spec.start_counter, ..spec.clone() })
         {
-            return Err(Refusal::Conflict(format!(
+            return Err(Rejection::Conflict(format!(
                 "notebook `{name}` is {} with other settings: `cluster stop {name}` first, which keeps its files",
-                former.status.phase
+                previous.status.phase
             )));
         }
 
@@ -178,8 +183,9 @@ impl Kind for Notebook {
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let (spec, status) = (&record.spec, &record.status);
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let spec = &record.spec;
+        let status = &record.status;
         let columns = [
             ("worker", json!(status.worker)),
             ("cpus", json!(spec.resources.cpus)),
@@ -191,91 +197,113 @@ impl Kind for Notebook {
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
 
         let ended_ms = status.phase.is_terminal().then_some(status.changed_ms);
-        Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
+        ListRow::new(status.phase, &status.reason, record.created_ms, ended_ms)
+            .with_columns(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         record.spec.files.iter().cloned().collect()
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let (spec, status, mut plan) = (&record.spec, &mut record.status, Plan::default());
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let spec = &record.spec;
+        let status = &mut record.status;
+        let mut plan = ReconcilePlan::default();
         let command = view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop();
-        let of = command.as_ref().map(|command| &command.status);
-        let is_wanted = record.desired == Desired::Running;
-        let is_asked = is_wanted && status.starts != Some(spec.starts);
-        let is_over = of.is_none_or(|of| of.phase.is_terminal());
-        let must_wait = is_asked && of.is_some_and(|of| of.phase == Phase::Stopping);
+        let command_status = command.as_ref().map(|command| &command.status);
+        let should_run = record.desired_state == DesiredState::Running;
+        let start_requested =
+            should_run && status.handled_start_counter != Some(spec.start_counter);
+        let has_exited =
+            command_status.is_none_or(|command_status| command_status.phase.is_terminal());
+        let must_wait = start_requested
+            && command_status.is_some_and(|command_status| command_status.phase == Phase::Stopping);
 
-        let (phase, reason) = match of {
+        let (phase, reason) = match command_status {
             _ if must_wait => (Phase::Queued, "waiting until it has stopped".to_owned()),
-            _ if is_asked && is_over => {
-                match view.refusal.clone().map_or_else(|| spec.command(&record.name, view), Err) {
-                    Ok(new) => {
+            _ if start_requested && has_exited => {
+                match view
+                    .rejection
+                    .clone()
+                    .map_or_else(|| spec.build_command(&record.name, view), Err)
+                {
+                    Ok(command_spec) => {
                         plan.actions.push(match &command {
                             Some(command) => {
                                 let key = RecordKey::new(KIND_COMMAND, command.id.as_str());
-                                Action::Resume(key, new.into())
+                                ChildAction::Resume(key, command_spec.into())
                             }
-                            None => Action::Submit(new.into()),
+                            None => ChildAction::Submit(command_spec.into()),
                         });
                         (Phase::Queued, "submitted".to_owned())
                     }
-                    Err(why) => (Phase::Failed, why),
+                    Err(error) => (Phase::Failed, error),
                 }
             }
-            // After a refused start, the command still shows its previous exit, which must not
-            // replace the refusal.
-            Some(of) if !(is_over && status.phase.is_terminal()) => state(spec, of, is_wanted),
+            // After a rejected start, the command still shows its previous exit, which must not
+            // replace the rejection.
+            Some(command_status) if !(has_exited && status.phase.is_terminal()) => {
+                phase_and_reason(spec, command_status, should_run)
+            }
             _ => (status.phase, status.reason.clone()),
         };
 
         if !must_wait {
-            status.starts = Some(spec.starts);
+            status.handled_start_counter = Some(spec.start_counter);
         }
         if phase != status.phase {
             status.changed_ms = view.now.0;
         }
-        (status.phase, status.reason) = (phase, clip(&reason));
+        status.phase = phase;
+        status.reason = truncate_for_record(&reason);
 
-        let place = of.filter(|of| of.phase.is_active()).and_then(|of| of.gang.first());
-        status.worker = place.map(|place| place.worker.clone());
+        let placement = command_status
+            .filter(|command_status| command_status.phase.is_active())
+            .and_then(|command_status| command_status.gang.first());
+        status.worker = placement.map(|placement| placement.worker.clone());
         status.command = command.map(|command| command.id);
         plan
     }
 }
 
 /// Derives a notebook's phase and reason from its command's status.
-fn state(spec: &NotebookSpec, of: &JobStatus, is_wanted: bool) -> (Phase, String) {
+fn phase_and_reason(
+    spec: &NotebookSpec,
+    command_status: &JobStatus,
+    should_run: bool,
+) -> (Phase, String) {
     // For example, a start script failed or files could not be saved.
-    let error = of.first_cause.as_ref().and_then(|failure| match &failure.cause {
+    let error = command_status.first_cause.as_ref().and_then(|failure| match &failure.cause {
         ExitCause::Code { message, .. }
-            if failure.generation == of.generation && of.reason.contains(message.as_str()) =>
+            if failure.generation == command_status.generation
+                && command_status.reason.contains(message.as_str()) =>
         {
             Some(message.clone()).filter(|message| !message.is_empty())
         }
         _ => None,
     });
 
-    match (of.phase, error) {
+    match (command_status.phase, error) {
         (Phase::Stopped | Phase::Failed, Some(error)) => (Phase::Failed, error),
-        (Phase::Stopped | Phase::Failed, None) => (of.phase, of.reason.clone()),
-        (Phase::Succeeded, _) => match spec.idle() {
+        (Phase::Stopped | Phase::Failed, None) => {
+            (command_status.phase, command_status.reason.clone())
+        }
+        (Phase::Succeeded, _) => match spec.idle_timeout() {
             Some(time) => (Phase::Stopped, format!("stopped after {time} without activity")),
             None => (Phase::Stopped, "stopped from within JupyterLab".to_owned()),
         },
-        (phase, _) if phase == Phase::Stopping || !is_wanted => {
+        (phase, _) if phase == Phase::Stopping || !should_run => {
             (Phase::Stopping, "saving its files".to_owned())
         }
-        (Phase::Queued, _) => (Phase::Queued, of.reason.clone()),
-        _ if of.app.is_some() => (Phase::Running, "JupyterLab is ready".to_owned()),
+        (Phase::Queued, _) => (Phase::Queued, command_status.reason.clone()),
+        _ if command_status.app.is_some() => (Phase::Running, "JupyterLab is ready".to_owned()),
         _ => (Phase::Starting, "preparing its files and packages".to_owned()),
     }
 }
 
 /// A lifecycle configuration: scripts that notebooks share. A notebook reads them at each start.
 #[derive(Debug)]
-pub struct Lifecycle;
+pub struct LifecycleConfig;
 
 /// The scripts of a lifecycle configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -300,19 +328,19 @@ pub struct LifecycleStatus {
     pub changed_ms: u64,
 }
 
-impl Kind for Lifecycle {
+impl Kind for LifecycleConfig {
     const NAME: &'static str = "lifecycle-config";
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     type Spec = LifecycleSpec;
     type Status = LifecycleStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
         _: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         record.status.changed_ms = view.now.0;
         let mut scripts = record.spec.on_create.iter().chain(&record.spec.on_start);
-        scripts.try_for_each(|script| check_script(script)).map_err(Refusal::Invalid)
+        scripts.try_for_each(|script| check_script(script)).map_err(Rejection::Invalid)
     }
 }

@@ -7,27 +7,29 @@ use std::collections::BTreeMap;
 
 use api::ids::{ModelId, Name};
 use api::protocol::session::ExitCause;
-use api::records::{Desired, KIND_MODEL, Phase, Workload};
-use api::spec::buckets::is_object;
+use api::records::{DesiredState, KIND_MODEL, Phase, Workload};
+use api::spec::buckets::is_object_uri;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-pub use self::spec::{Compilation, Demands, OptimizationSpec, OptimizationSpecError};
-use super::hooks::Hooks;
-use super::kind::{Action, Kind, Plan, RecordOf, Row};
-use super::links::{Link, Links, Node};
-use super::model::{self, Approval, Edit, Files, Import, Model, ModelSpec, State};
-use super::view::View;
+pub use self::spec::{AcceptanceCriteria, Compilation, OptimizationSpec, OptimizationSpecError};
+use super::hooks::KindHooks;
+use super::kind::{ChildAction, Kind, ListRow, ReconcilePlan, RecordOf};
+use super::links::{LineageLink, LineageLinks, LineageNode};
+use super::model::{
+    self, Approval, ImportInput, Model, ModelEdit, ModelFiles, ModelSpec, ModelState,
+};
+use super::view::ReconcileView;
 use super::{model_group, publish};
-use crate::decision::Refusal;
-use crate::text::clip;
+use crate::decision::Rejection;
+use crate::text::truncate_for_record;
 
 /// The kind name of optimisation records. A record's id is its name.
 pub const KIND_OPTIMIZATION: &str = "optimization";
 /// The metadata key that names the version that an optimised model was made from.
-pub const ORIGINAL: &str = "optimized_from";
-const IMPORT_TASK: &str = "import";
+pub const ORIGINAL_MODEL_KEY: &str = "optimized_from";
+const IMPORT_TASK_NAME: &str = "import";
 
 /// The record kind for model optimisations.
 #[derive(Debug)]
@@ -59,93 +61,102 @@ pub struct OptimizationStatus {
 
 impl OptimizationStatus {
     /// Returns `(label, original value, optimised value)` for each metric measured on both models.
-    pub fn compared(&self) -> impl Iterator<Item = (&'static str, f64, f64)> {
-        let all = [
+    pub fn metric_comparisons(&self) -> impl Iterator<Item = (&'static str, f64, f64)> {
+        let metric_labels = [
             ("Milliseconds for a request", "latency_ms"),
             ("Their 99th percentile", "p99_ms"),
             ("Requests per second, in batches", "requests_per_second"),
             ("Accuracy", "accuracy"),
             ("Root of the mean squared error", "rmse"),
         ];
-        all.into_iter().filter_map(|(what, name)| {
-            Some((what, *self.metrics.get(&format!("original_{name}"))?, *self.metrics.get(name)?))
+        metric_labels.into_iter().filter_map(|(label, name)| {
+            Some((label, *self.metrics.get(&format!("original_{name}"))?, *self.metrics.get(name)?))
         })
     }
 
     /// Describes how many responses of the two models match.
-    pub fn agreement(&self) -> Option<String> {
-        let (rows, share) = (self.metrics.get("rows")?, self.metrics.get("agreement")?);
+    pub fn describe_agreement(&self) -> Option<String> {
+        let rows = self.metrics.get("rows")?;
+        let share = self.metrics.get("agreement")?;
         Some(format!("{:.0} of {rows} answers are the same", rows * share))
     }
 }
 
 /// An optimisation's terminal phase and the reason for it.
-type End = (Phase, String);
+type FinalState = (Phase, String);
 
 /// Returns the name of an unfinished optimisation that needs this model version.
-fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
-    let (all, model) = (view.live::<RecordOf<Optimization>>(KIND_OPTIMIZATION), model.to_string());
-    let mut running = all.into_iter().filter(|one| one.status.ended_ms.is_none());
-    running.find(|one| one.spec.model == model).map(|one| one.name)
+fn optimization_using(view: &ReconcileView<'_>, model: &ModelId) -> Option<Name> {
+    let optimizations = view.list_live::<RecordOf<Optimization>>(KIND_OPTIMIZATION);
+    let model = model.to_string();
+    let mut running = optimizations.into_iter().filter(|record| record.status.ended_ms.is_none());
+    running.find(|record| record.spec.model == model).map(|record| record.name)
 }
 
 impl Kind for Optimization {
     const NAME: &'static str = KIND_OPTIMIZATION;
     const COLUMNS: &'static [&'static str] =
         &["model", "precision", "result", "speedup", "command", "request", "metrics."];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "An optimisation makes a faster version of a model, if its answers stay the same.",
         "cluster optimize MODEL --data rows.csv",
     ];
-    const HOOKS: &'static Hooks = &Hooks { uses: user, ..Hooks::NONE };
+    const HOOKS: &'static KindHooks =
+        &KindHooks { find_model_user: optimization_using, ..KindHooks::NONE };
     type Spec = OptimizationSpec;
     type Status = OptimizationStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (name, spec) = (&record.name, &mut record.spec);
-        if let Some(former) = former {
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let name = &record.name;
+        let spec = &mut record.spec;
+        if let Some(previous) = previous {
             let text = format!("optimization `{name}` already exists: choose another name");
-            return (former.spec == *spec).then_some(()).ok_or(Refusal::Exists(text));
+            return (previous.spec == *spec).then_some(()).ok_or(Rejection::Exists(text));
         }
 
-        let invalid = |problem| Refusal::Invalid(format!("optimization `{name}`: {problem}"));
-        spec.check().map_err(|error| invalid(error.to_string()))?;
-        spec.demands = spec.demands.filled(spec.int8);
-        if !(spec.data.starts_with("file:///") || is_object(&spec.data) || spec.data.is_empty()) {
-            let uri = clip(&spec.data);
+        let invalid = |problem| Rejection::Invalid(format!("optimization `{name}`: {problem}"));
+        spec.validate().map_err(|error| invalid(error.to_string()))?;
+        spec.criteria = spec.criteria.with_defaults(spec.int8);
+        if !(spec.data.starts_with("file:///") || is_object_uri(&spec.data) || spec.data.is_empty())
+        {
+            let uri = truncate_for_record(&spec.data);
             return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));
         }
 
         if spec.compilation.is_some() {
-            let is_alone = spec.model.is_empty() && spec.group.is_none();
-            return is_alone.then_some(()).ok_or(invalid("a compilation has no model".into()));
+            let has_no_model = spec.model.is_empty() && spec.group.is_none();
+            return has_no_model.then_some(()).ok_or(invalid("a compilation has no model".into()));
         }
 
-        let found = model::find(view.records(), &spec.model)?;
-        let obstacle = match (model::state(&found), found.spec.about.metadata.get(ORIGINAL)) {
+        let model_record = model::find(view.records(), &spec.model)?;
+        let problem = match (
+            model::state(&model_record),
+            model_record.spec.annotations.metadata.get(ORIGINAL_MODEL_KEY),
+        ) {
             (_, Some(original)) => Some(format!("it is optimised already: name `{original}`")),
-            (State::Failed(reason), _) => Some(format!("it has no files: {reason}")),
-            (State::Ready(files), _) => spec::obstacle(files),
-            (State::Importing, _) => None,
+            (ModelState::Failed(reason), _) => Some(format!("it has no files: {reason}")),
+            (ModelState::Ready(files), _) => spec::unsupported_reason(files),
+            (ModelState::Importing, _) => None,
         };
-        if let Some(obstacle) = obstacle {
-            let text = format!("model `{}` cannot be optimised: {obstacle}", found.id);
-            return Err(Refusal::Invalid(text));
+        if let Some(problem) = problem {
+            let text = format!("model `{}` cannot be optimised: {problem}", model_record.id);
+            return Err(Rejection::Invalid(text));
         }
 
-        let group = spec.group.get_or_insert_with(|| found.name.clone());
-        *group = crate::names::claim_own(view.records(), KIND_MODEL, group);
-        check_approval(&found, group, view)?;
-        spec.model = found.id;
+        let group = spec.group.get_or_insert_with(|| model_record.name.clone());
+        *group = crate::names::stored_name_in_scope(view.records(), KIND_MODEL, group);
+        check_approval(&model_record, group, view)?;
+        spec.model = model_record.id;
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let (spec, status) = (&record.spec, &record.status);
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let spec = &record.spec;
+        let status = &record.status;
         let columns = [
             ("model", json!(spec.model)),
             ("precision", json!(if spec.int8 { "int8" } else { "float" })),
@@ -161,37 +172,42 @@ impl Kind for Optimization {
         let metrics =
             status.metrics.iter().map(|(name, it)| (format!("metrics.{name}"), json!(it)));
 
-        let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
-        row.with(columns).with(metrics)
+        let row = ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
+        row.with_columns(columns).with_columns(metrics)
     }
 
     // Only compilations need links. Otherwise the command links to the model and data, and the new
     // version links to the command.
-    fn links(record: &RecordOf<Self>) -> Links {
+    fn links(record: &RecordOf<Self>) -> LineageLinks {
         let Some(Compilation { source, .. }) = &record.spec.compilation else {
-            return Links::default();
+            return LineageLinks::default();
         };
         let archive = source.request["PrimaryContainer"]["ModelDataUrl"].as_str();
-        let inputs = archive.map(|uri| Link::new(Node::data(uri), "model")).into_iter().collect();
-        Links { inputs, ..Links::default() }
+        let inputs = archive
+            .map(|uri| LineageLink::new(LineageNode::data(uri), "model"))
+            .into_iter()
+            .collect();
+        LineageLinks { inputs, ..LineageLinks::default() }
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let mut plan = Plan::default();
-        if record.desired == Desired::Deleted && record.spec.compilation.is_some() {
-            plan.folder = Some(import_key(record));
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::default();
+        if record.desired_state == DesiredState::Deleted && record.spec.compilation.is_some() {
+            plan.folder_to_delete = Some(import_key(record));
         }
         if record.status.ended_ms.is_some() {
             return plan;
         }
 
-        let end = match view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop() {
-            Some(command) => follow(record, command, view, &mut plan),
-            None => start(record, view, &mut plan),
+        let final_state = match view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop() {
+            Some(command) => track_command(record, command, view, &mut plan),
+            None => submit_command(record, view, &mut plan),
         };
-        if let Some((phase, reason)) = end {
+        if let Some((phase, reason)) = final_state {
             let status = &mut record.status;
-            (status.phase, status.reason, status.ended_ms) = (phase, reason, Some(view.now.0));
+            status.phase = phase;
+            status.reason = reason;
+            status.ended_ms = Some(view.now.0);
         }
         plan
     }
@@ -202,11 +218,11 @@ impl Kind for Optimization {
 fn check_approval(
     original: &RecordOf<Model>,
     group: &Name,
-    view: &View<'_>,
-) -> Result<(), Refusal> {
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
     let group = model_group::read(view.records(), group.as_str())?;
-    let is_guarded = group.is_some_and(|group| group.spec.requires_approval);
-    match is_guarded && model::approval(original) != Approval::Rejected {
+    let requires_approval = group.is_some_and(|group| group.spec.requires_approval);
+    match requires_approval && model::approval(original) != Approval::Rejected {
         true => Ok(()),
         false => model::check_approved(view.records(), original),
     }
@@ -217,60 +233,65 @@ fn import_key(record: &RecordOf<Optimization>) -> String {
     format!("imported/{}-compiled-{}", record.id, record.created_ms)
 }
 
-fn failed(reason: impl AsRef<str>) -> Option<End> {
-    Some((Phase::Failed, clip(reason.as_ref())))
+fn fail(reason: impl AsRef<str>) -> Option<FinalState> {
+    Some((Phase::Failed, truncate_for_record(reason.as_ref())))
 }
 
 /// Submits the command once the model's files are available.
-fn start(record: &mut RecordOf<Optimization>, view: &View<'_>, plan: &mut Plan) -> Option<End> {
-    if record.desired != Desired::Running {
+fn submit_command(
+    record: &mut RecordOf<Optimization>,
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) -> Option<FinalState> {
+    if record.desired_state != DesiredState::Running {
         return Some((Phase::Stopped, "stopped by a user".into()));
-    } else if let Some(refusal) = &view.refusal {
-        return failed(refusal);
+    } else if let Some(refusal) = &view.rejection {
+        return fail(refusal);
     } else if record.status.is_submitted {
-        return failed("its command was deleted");
+        return fail("its command was deleted");
     }
 
-    let files = match files(record, view, plan) {
+    let files = match model_files(record, view, plan) {
         Ok(Some(files)) => files,
         Ok(None) => {
             record.status.reason = "waiting for the import of the model".into();
             return None;
         }
-        Err(problem) => return failed(problem),
+        Err(problem) => return fail(problem),
     };
-    if let Some(obstacle) = spec::obstacle(&files) {
-        return failed(format!("the model cannot be optimised: {obstacle}"));
+    if let Some(problem) = spec::unsupported_reason(&files) {
+        return fail(format!("the model cannot be optimised: {problem}"));
     }
 
-    (record.status.is_submitted, record.status.reason) = (true, "submitted".into());
-    plan.actions.push(Action::Submit(record.spec.command(&record.name, &files).into()));
+    record.status.is_submitted = true;
+    record.status.reason = "submitted".into();
+    plan.actions.push(ChildAction::Submit(record.spec.build_command(&record.name, &files).into()));
     None
 }
 
 /// Returns the model's files, or `None` while they are being imported.
-fn files(
+fn model_files(
     record: &RecordOf<Optimization>,
-    view: &View<'_>,
-    plan: &mut Plan,
-) -> Result<Option<Files>, String> {
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) -> Result<Option<ModelFiles>, String> {
     let Some(Compilation { source, .. }) = &record.spec.compilation else {
         let id = &record.spec.model;
         return match view.get::<RecordOf<Model>>(KIND_MODEL, id).as_ref().map(model::state) {
             None => Err(format!("model `{id}` was deleted")),
-            Some(State::Failed(reason)) => Err(format!("model `{id}` has no files: {reason}")),
-            Some(State::Importing) => Ok(None),
-            Some(State::Ready(files)) => Ok(Some(files.clone())),
+            Some(ModelState::Failed(reason)) => Err(format!("model `{id}` has no files: {reason}")),
+            Some(ModelState::Importing) => Ok(None),
+            Some(ModelState::Ready(files)) => Ok(Some(files.clone())),
         };
     };
 
-    let Some(result) = model::IMPORT.result(view, IMPORT_TASK) else {
-        let input = Import {
+    let Some(result) = model::IMPORT_TASK.result(view, IMPORT_TASK_NAME) else {
+        let input = ImportInput {
             hub_tokens: Default::default(),
             source: source.clone(),
             key: import_key(record),
         };
-        plan.tasks.push(model::IMPORT.task(IMPORT_TASK, &input));
+        plan.tasks.push(model::IMPORT_TASK.task(IMPORT_TASK_NAME, &input));
         return Ok(None);
     };
     Ok(Some(result?.files))
@@ -278,89 +299,105 @@ fn files(
 
 /// Copies the command's state into the status. Returns the final state once the optimisation has
 /// ended.
-fn follow(
+fn track_command(
     record: &mut RecordOf<Optimization>,
     command: Workload<CommandSpec>,
-    view: &View<'_>,
-    plan: &mut Plan,
-) -> Option<End> {
-    let (status, of) = (&mut record.status, &command.status);
-    (status.command, status.started_ms) = (Some(command.id.clone()), of.started_ms);
-    status.metrics.clone_from(&of.metrics);
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) -> Option<FinalState> {
+    let status = &mut record.status;
+    let command_status = &command.status;
+    status.command = Some(command.id.clone());
+    status.started_ms = command_status.started_ms;
+    status.metrics.clone_from(&command_status.metrics);
 
-    let last = of.first_cause.as_ref().filter(|it| it.generation == of.generation);
-    match (publish::phase(&command.spec.outputs, of), last.map(|failure| &failure.cause)) {
+    let last_failure =
+        command_status.first_cause.as_ref().filter(|it| it.generation == command_status.generation);
+    match (
+        publish::effective_phase(&command.spec.outputs, command_status),
+        last_failure.map(|failure| &failure.cause),
+    ) {
         (Phase::Succeeded, _) if record.spec.compilation.is_some() => {
-            Some((Phase::Succeeded, speed(status)))
+            Some((Phase::Succeeded, format_speedup(status)))
         }
-        (Phase::Succeeded, _) => register(record, command, view, plan),
+        (Phase::Succeeded, _) => register_result(record, command, view, plan),
         (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
-            failed(message)
+            fail(message)
         }
-        (phase, _) if phase.is_terminal() => Some((phase, of.reason.clone())),
+        (phase, _) if phase.is_terminal() => Some((phase, command_status.reason.clone())),
         (phase, cause) => {
             let is_working = phase == Phase::Running && cause.is_none();
-            let reason =
-                if is_working { "converting, verifying and measuring" } else { &of.reason };
-            (status.phase, status.reason) = (phase, reason.to_owned());
+            let reason = if is_working {
+                "converting, verifying and measuring"
+            } else {
+                &command_status.reason
+            };
+            status.phase = phase;
+            status.reason = reason.to_owned();
             None
         }
     }
 }
 
-fn speed(status: &OptimizationStatus) -> String {
+fn format_speedup(status: &OptimizationStatus) -> String {
     format!("{:.1} times as fast", status.metrics.get("speedup").unwrap_or(&f64::NAN))
 }
 
 /// Registers the command's saved model as a version, and looks up its number on the next reconcile.
-fn register(
+fn register_result(
     record: &mut RecordOf<Optimization>,
     command: Workload<CommandSpec>,
-    view: &View<'_>,
-    plan: &mut Plan,
-) -> Option<End> {
-    let (spec, status) = (&record.spec, &mut record.status);
-    let (Some(group), Some(saved)) = (&spec.group, command.status.model) else {
-        return failed("its command has saved no model");
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) -> Option<FinalState> {
+    let spec = &record.spec;
+    let status = &mut record.status;
+    let (Some(group), Some(saved_model)) = (&spec.group, command.status.model) else {
+        return fail("its command has saved no model");
     };
 
-    let unregistered = |why: &str| failed(format!("its result cannot be registered: {why}"));
-    if let Some(refusal) = &view.refusal {
-        return unregistered(refusal);
-    } else if record.desired == Desired::Deleted && !status.is_registered {
+    let registration_failure =
+        |reason: &str| fail(format!("its result cannot be registered: {reason}"));
+    if let Some(refusal) = &view.rejection {
+        return registration_failure(refusal);
+    } else if record.desired_state == DesiredState::Deleted && !status.is_registered {
         return Some((Phase::Stopped, "stopped by a user".into()));
     } else if status.is_registered {
         let mut versions =
             view.list::<RecordOf<Model>>(KIND_MODEL, &format!("{group}:")).into_iter();
-        let is_own = |it: &RecordOf<Model>| {
+        let is_result = |it: &RecordOf<Model>| {
             it.spec.job.as_ref() == Some(&command.id) && it.spec.from.is_none()
         };
-        status.version = versions.find(is_own).map(|it| it.id);
-        let Some(version) = &status.version else { return failed("its result was deleted") };
+        status.version = versions.find(is_result).map(|it| it.id);
+        let Some(version) = &status.version else { return fail("its result was deleted") };
         return Some((
             Phase::Succeeded,
-            format!("registered `{version}`, which is {}", speed(status)),
+            format!("registered `{version}`, which is {}", format_speedup(status)),
         ));
     }
 
     // The original may have been rejected in the meantime.
     let original = view.get::<RecordOf<Model>>(KIND_MODEL, &spec.model);
     if let Some(Err(refusal)) = original.map(|it| check_approval(&it, group, view)) {
-        return unregistered(&refusal.to_string());
+        return registration_failure(&refusal.to_string());
     }
 
     let precision = if spec.int8 { " in int8" } else { "" };
-    let metadata = [(ORIGINAL, spec.model.clone()), (KIND_OPTIMIZATION, record.id.clone())];
-    let edit = Edit {
+    let metadata =
+        [(ORIGINAL_MODEL_KEY, spec.model.clone()), (KIND_OPTIMIZATION, record.id.clone())];
+    let edit = ModelEdit {
         description: Some(format!("{} with ONNX Runtime{precision}", spec.model)),
         metadata: metadata.map(|(key, value)| (key.to_owned(), Some(value))).into(),
-        ..Edit::default()
+        ..ModelEdit::default()
     };
-    let (job, files) = (Some(command.id), Some(spec::result(&command.spec, saved)));
-    let version = edit.register(group.clone(), ModelSpec { job, files, ..ModelSpec::default() });
+    let job = Some(command.id);
+    let files = Some(spec::result_files(&command.spec, saved_model));
+    let register_request =
+        edit.into_register_request(group.clone(), ModelSpec { job, files, ..ModelSpec::default() });
 
-    plan.actions.push(Action::ApplyUnowned(version));
-    (status.is_registered, status.reason) = (true, "registering the result".into());
-    plan.wake = Some(view.now);
+    plan.actions.push(ChildAction::ApplyUnowned(register_request));
+    status.is_registered = true;
+    status.reason = "registering the result".into();
+    plan.wake_at = Some(view.now);
     None
 }

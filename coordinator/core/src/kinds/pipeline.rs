@@ -2,8 +2,8 @@
 //! engine runs `pipeline.toml` files and SageMaker pipelines.
 
 mod admit;
-mod answer;
 mod cache;
+mod callback_response;
 mod check;
 mod definition;
 mod engine;
@@ -17,36 +17,38 @@ pub(crate) mod record;
 mod step;
 
 use api::ids::Name;
-use api::records::Desired;
+use api::records::DesiredState;
 use api::spec::command::SourceId;
 use serde_json::json;
 
-pub use self::answer::{Answer, PipelineAnswer};
 pub use self::cache::{
-    CacheEntry, Candidate, Found, KEEP, Keep, LOOK_UP, Lookup, READ, cache_folder, digest,
-    runs_folder,
+    CACHE_LOOKUP_TASK, CACHE_STORE_TASK, CacheCandidate, CacheEntry, CacheLookup,
+    CacheStoreRequest, LookupResult, READ_PROPERTY_FILE_TASK, cache_folder, digest, runs_folder,
 };
-pub use self::check::{PipelineError, STEPS_MAX, check, parameters};
+pub use self::callback_response::{CallbackResponse, CallbackResponseKind};
+pub use self::check::{MAX_STEPS, PipelineError, check, resolve_parameters};
 pub use self::definition::{
-    Branch, Cache, Condition, Definition, Operator, Parameter, Retry, Step, StepAction, Type,
+    Branch, CachePolicy, Condition, Operator, ParameterType, PipelineDefinition, PipelineParameter,
+    PipelineStep, RetryPolicy, StepAction,
 };
 pub use self::expression::{
-    Context, Get, InFile, OWN_OUTPUT, Root, Scope, Unresolved, address, get, is_expression, join,
-    json_get, references, text,
+    FileValueRef, GetExpression, PathRoot, ResolveError, RunContext, STEP_OUTPUT_VARIABLE,
+    StepScope, get_expr, is_expression, join_expr, json_get_expr, references, to_plain_string,
+    uri_expr,
 };
-pub use self::graph::{Node, element, graph};
-pub use self::inputs::{Parts, UncacheableError};
+pub use self::graph::{StepNode, build_graph, element_name};
+pub use self::inputs::{CacheKeyParts, UncacheableError};
 pub use self::mentions::is_marker;
-pub use self::properties::{ANSWERED, FILES, OUTCOME};
+pub use self::properties::{CALLBACK_OUTPUTS_PROPERTY, FILES_PROPERTY, OUTCOME_PROPERTY};
 pub use self::record::{
-    CHECK_JOB, DESCRIBE, Data, Describe, Inputs, KIND_PIPELINE, KIND_PIPELINE_COPY,
-    KIND_PIPELINE_RUN, PipelineSpec, PipelineStatus, RunSpec, RunStatus, StepState, StepStatus,
-    TAGS,
+    CHECK_JOB_TASK, DESCRIBE_TASK, DataLocation, DescribeRequest, KIND_PIPELINE,
+    KIND_PIPELINE_COPY, KIND_PIPELINE_RUN, PipelineRunSpec, PipelineRunStatus, PipelineSpec,
+    PipelineStatus, STEP_TAGS, StepInputs, StepState, StepStatus,
 };
-use super::hooks::Hooks;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::hooks::KindHooks;
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 use crate::ownership::numbered_id;
 
 /// A saved pipeline.
@@ -56,39 +58,41 @@ pub struct Pipeline;
 impl Kind for Pipeline {
     const NAME: &'static str = KIND_PIPELINE;
     const COLUMNS: &'static [&'static str] = &["steps", "revision"];
-    const IS_ACTIVE: bool = false;
-    const FIRST: [&'static str; 2] = [
+    const IS_RECONCILED: bool = false;
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A pipeline goes from data to a deployed model, step by step.",
         "cluster example churn\ncluster pipeline run churn/pipeline.toml",
     ];
-    const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
+    const HOOKS: &'static KindHooks = &KindHooks { keeps_sources: true, ..KindHooks::NONE };
     type Spec = PipelineSpec;
     type Status = PipelineStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
         _: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         record.status.changed_ms = view.now.0;
         check(&mut record.spec)
-            .map_err(|problem| Refusal::Invalid(format!("pipeline `{}`: {problem}", record.name)))
+            .map_err(|problem| Rejection::Invalid(format!("pipeline `{}`: {problem}", record.name)))
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let steps = json!(record.spec.definition.steps.len());
         let columns = [("steps".into(), steps), ("revision".into(), json!(record.revision))].into();
-        let (reason, ended_ms) = ("saved".to_owned(), Some(record.status.changed_ms));
-        Row { columns, reason, ended_ms, ..Row::of_description(record.created_ms) }
+        let reason = "saved".to_owned();
+        let ended_ms = Some(record.status.changed_ms);
+        ListRow { columns, reason, ended_ms, ..ListRow::passive(record.created_ms) }
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         record.spec.definition.sources.clone()
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, _: &View<'_>) -> Plan {
-        let folder = (record.desired == Desired::Deleted).then(|| cache_folder(&record.name));
-        Plan { folder, ..Plan::default() }
+    fn reconcile(record: &mut RecordOf<Self>, _: &ReconcileView<'_>) -> ReconcilePlan {
+        let folder =
+            (record.desired_state == DesiredState::Deleted).then(|| cache_folder(&record.name));
+        ReconcilePlan { folder_to_delete: folder, ..ReconcilePlan::default() }
     }
 }
 
@@ -98,19 +102,19 @@ pub struct PipelineCopy;
 
 impl Kind for PipelineCopy {
     const NAME: &'static str = KIND_PIPELINE_COPY;
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     const PLURAL: Option<&'static str> = Some("pipeline copies");
-    const HOOKS: &'static Hooks = Pipeline::HOOKS;
+    const HOOKS: &'static KindHooks = Pipeline::HOOKS;
     type Spec = PipelineSpec;
     type Status = ();
 
     fn admit(
         record: &mut RecordOf<Self>,
         _: Option<&RecordOf<Self>>,
-        _: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let refusal = || Refusal::Invalid("only a run copies its pipeline".into());
-        record.parent.as_ref().map(drop).ok_or_else(refusal)
+        _: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let rejection = || Rejection::Invalid("only a run copies its pipeline".into());
+        record.parent.as_ref().map(drop).ok_or_else(rejection)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
@@ -126,39 +130,44 @@ impl Kind for PipelineRun {
     const NAME: &'static str = KIND_PIPELINE_RUN;
     const COLUMNS: &'static [&'static str] = &["pipeline", "done", "total"];
     const IS_OPEN_TO_USERS: bool = true;
-    const FIRST: [&'static str; 2] = Pipeline::FIRST;
-    const HOOKS: &'static Hooks = &Hooks { starts_after_claims: true, ..Hooks::NONE };
-    type Spec = RunSpec;
-    type Status = RunStatus;
+    const EMPTY_LIST_HELP: [&'static str; 2] = Pipeline::EMPTY_LIST_HELP;
+    const HOOKS: &'static KindHooks = &KindHooks { starts_after_claims: true, ..KindHooks::NONE };
+    type Spec = PipelineRunSpec;
+    type Status = PipelineRunStatus;
 
-    fn id(name: &Name, spec: &RunSpec, view: &View<'_>) -> Result<String, Refusal> {
-        if !crate::full_name::same(name, &spec.pipeline) {
+    fn id(
+        name: &Name,
+        spec: &PipelineRunSpec,
+        view: &ReconcileView<'_>,
+    ) -> Result<String, Rejection> {
+        if !crate::full_name::is_same_name(name, &spec.pipeline) {
             return Ok(name.to_string());
         }
 
         // The Raft log index only grows, so not even a deleted run can have had this id.
         let records = view.records();
-        let mut ids =
-            (records.applied() + 1..).map(|number| numbered_id(records, name, number).to_string());
+        let mut ids = (records.applied_index() + 1..)
+            .map(|number| numbered_id(records, name, number).to_string());
         Ok(ids.find(|id| records.get(Self::NAME, id).is_none()).unwrap_or_default())
     }
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        admit::admit(record, former, view)
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        admit::admit(record, previous, view)
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let status = &record.status;
         let values = [json!(record.spec.pipeline), json!(status.done), json!(status.total)];
         let columns = Self::COLUMNS.iter().zip(values);
-        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
+        ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms)
+            .with_columns(columns)
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
         engine::reconcile(record, view)
     }
 }

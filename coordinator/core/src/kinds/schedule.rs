@@ -6,20 +6,22 @@
 mod cron;
 pub(crate) mod times;
 
-use api::records::{Desired, Phase, Reference};
+use api::records::{DesiredState, Phase, RecordRef};
 use api::spec::command::SourceId;
-use api::units::Span;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(super) use self::times::in_utc;
-pub use self::times::{Times, Timing, TimingError};
-use super::child::Child;
-use super::kind::{Action, Kind, Plan, RecordOf, Row};
-use super::starter::{self, Facts, Overlap, Pass, RUNS_MAX, Runs};
-use super::view::View;
-use crate::decision::{Millis, Refusal};
-use crate::text::count;
+pub(super) use self::times::format_utc;
+pub use self::times::{ScheduleTimes, ScheduleTiming, TimingError};
+use super::child::ChildSpec;
+use super::kind::{ChildAction, Kind, ListRow, ReconcilePlan, RecordOf};
+use super::starter::{
+    self, EventFields, MAX_CONCURRENT_RUNS, OverlapPolicy, ParameterBindings, RunTracker,
+};
+use super::view::ReconcileView;
+use crate::decision::{Millis, Rejection};
+use crate::text::format_count;
 
 /// The tag on a run that names its schedule.
 pub const SCHEDULE_TAG: &str = "schedule";
@@ -29,9 +31,9 @@ pub const TIME_TAG: &str = "scheduled-for";
 const TIME_VARIABLE: &str = "CLUSTER_SCHEDULED_TIME";
 /// A time that is overdue by more than this was missed in an outage. A leader change takes much
 /// less.
-const LATE_MS: u64 = 60_000;
+const MISSED_AFTER_MS: u64 = 60_000;
 /// Maximum number of missed times that are examined and counted after one outage.
-const COUNTED_MAX: usize = 1_000;
+const MAX_MISSED_COUNTED: usize = 1_000;
 
 /// The specification of a schedule: what to run, and when.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,14 +41,15 @@ const COUNTED_MAX: usize = 1_000;
 pub struct ScheduleSpec {
     /// The template for each run. Jobs and commands all share its name, so their models are
     /// versions of one model.
-    pub run: Child,
+    pub run: ChildSpec,
     /// The run parameters that receive the scheduled time, as `time` (local) or `utc`.
-    #[serde(default, skip_serializing_if = "Pass::is_empty")]
-    pub pass: Pass,
+    #[serde(default, skip_serializing_if = "ParameterBindings::is_empty")]
+    #[serde(rename = "pass")]
+    pub bindings: ParameterBindings,
     /// A cron expression.
     pub cron: Option<String>,
     /// The interval between runs, as an alternative to `cron`.
-    pub every: Option<Span>,
+    pub every: Option<TimeSpan>,
     /// A single run time, as an alternative to `cron`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
@@ -60,10 +63,10 @@ pub struct ScheduleSpec {
     pub time_zone: String,
     /// How to handle times missed while the cluster was down.
     #[serde(default)]
-    pub missed: Missed,
+    pub missed: MissedRunPolicy,
     /// How to handle a due time while the previous run is still active.
     #[serde(default)]
-    pub overlap: Overlap,
+    pub overlap: OverlapPolicy,
     /// Whether scheduled times are skipped.
     #[serde(default)]
     pub paused: bool,
@@ -78,22 +81,22 @@ pub struct ScheduleSpec {
 
 impl ScheduleSpec {
     /// Returns the settings that determine when the schedule is due.
-    pub fn timing(&self) -> Timing<'_> {
+    pub fn timing(&self) -> ScheduleTiming<'_> {
         let [cron, at, start, end] =
             [&self.cron, &self.at, &self.start, &self.end].map(Option::as_deref);
-        Timing { cron, every: self.every, at, start, end, zone: &self.time_zone }
+        ScheduleTiming { cron, every: self.every, at, start, end, zone: &self.time_zone }
     }
 
     /// Parses the timing settings. The error is a message for the user.
-    pub fn times(&self) -> Result<Times, TimingError> {
-        Times::parse(self.timing())
+    pub fn parse_schedule(&self) -> Result<ScheduleTimes, TimingError> {
+        ScheduleTimes::parse(self.timing())
     }
 }
 
 /// How to handle times missed while the cluster was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Missed {
+pub enum MissedRunPolicy {
     /// Skip the missed times.
     Skip,
     /// Start one run for all missed times.
@@ -117,9 +120,10 @@ pub struct ScheduleStatus {
     pub waiting_ms: Vec<u64>,
     /// The active runs and run counters.
     #[serde(flatten)]
-    pub runs: Runs,
+    pub runs: RunTracker,
     /// The number of times that got no run because the cluster was down.
-    pub missed: u64,
+    #[serde(rename = "missed")]
+    pub missed_count: u64,
     /// The last value of the specification's `triggers` that was handled.
     pub triggers: u64,
     /// When the schedule ended.
@@ -133,7 +137,7 @@ pub struct Schedule;
 impl Kind for Schedule {
     const NAME: &'static str = "schedule";
     const COLUMNS: &'static [&'static str] = &["next", "runs", "last"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A schedule starts a job, a command or a pipeline at regular times.",
         "cluster schedule submit job.toml --cron @daily",
     ];
@@ -142,40 +146,43 @@ impl Kind for Schedule {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         let spec = &record.spec;
-        let times = spec.times().map_err(|error| Refusal::Invalid(error.to_string()))?;
-        let refuse = |text: &str| Err(Refusal::Invalid(text.into()));
+        let times = spec.parse_schedule().map_err(|error| Rejection::Invalid(error.to_string()))?;
+        let reject = |text: &str| Err(Rejection::Invalid(text.into()));
 
         // Validate only on change, so that a schedule whose pipeline was deleted can still be
         // paused.
-        if former.is_none_or(|it| (&it.spec.run, &it.spec.pass) != (&spec.run, &spec.pass)) {
-            let has_fact = |fact: &str| match fact {
+        if previous
+            .is_none_or(|it| (&it.spec.run, &it.spec.bindings) != (&spec.run, &spec.bindings))
+        {
+            let check_field = |field: &str| match field {
                 "time" | "utc" => Ok(()),
                 _ => Err("expected time or utc".to_owned()),
             };
-            starter::check(&spec.run, &spec.pass, has_fact, view)?;
+            starter::check_template(&spec.run, &spec.bindings, check_field, view)?;
         }
-        if (spec.missed, spec.overlap) == (Missed::All, Overlap::Replace) {
-            return refuse(
+        if (spec.missed, spec.overlap) == (MissedRunPolicy::All, OverlapPolicy::Replace) {
+            return reject(
                 "the runs for missed times would replace each other: change one of the two rules",
             );
         }
 
-        let (timing, now) = (spec.timing(), view.now.0);
-        if former.is_some_and(|former| former.spec.timing() == timing) {
-            record.status.next_ms = record.status.next_ms.or_else(|| times.after(now));
+        let timing = spec.timing();
+        let now = view.now.0;
+        if previous.is_some_and(|previous| previous.spec.timing() == timing) {
+            record.status.next_ms = record.status.next_ms.or_else(|| times.next_after(now));
             return Ok(());
         }
 
         // Accept a start time that has just passed: a client that means "now" read its clock a
         // moment ago.
-        let first = times.first().filter(|first| first + LATE_MS >= now);
-        record.status.next_ms = first.or_else(|| times.after(now));
+        let first = times.interval_start().filter(|first| first + MISSED_AFTER_MS >= now);
+        record.status.next_ms = first.or_else(|| times.next_after(now));
         if record.status.next_ms.is_none() {
-            return refuse(&match (timing.cron, timing.start.or(timing.end)) {
+            return reject(&match (timing.cron, timing.start.or(timing.end)) {
                 (Some(cron), None) => {
                     format!("the cron expression `{cron:.80}` matches no time in the future")
                 }
@@ -185,60 +192,70 @@ impl Kind for Schedule {
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let status = &record.status;
         let mut columns = status.runs.columns();
-        columns.extend(status.next_ms.and_then(in_utc).map(|next| ("next".into(), next.into())));
-        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
+        columns
+            .extend(status.next_ms.and_then(format_utc).map(|next| ("next".into(), next.into())));
+        ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms)
+            .with_columns(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         record.spec.run.sources()
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let (spec, status, now) = (&record.spec, &mut record.status, view.now.0);
-        status.runs.follow(view);
-        let times = match (record.desired, spec.times()) {
-            (Desired::Running, Ok(times)) => times,
-            (Desired::Running, Err(reason)) => {
-                return end(status, Phase::Failed, reason.to_string(), now);
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let spec = &record.spec;
+        let status = &mut record.status;
+        let now = view.now.0;
+        status.runs.refresh(view);
+        let times = match (record.desired_state, spec.parse_schedule()) {
+            (DesiredState::Running, Ok(times)) => times,
+            (DesiredState::Running, Err(reason)) => {
+                return finish(status, Phase::Failed, reason.to_string(), now);
             }
             _ => {
                 status.runs.running.retain(|_| spec.request.is_none());
-                let (phase, reason) = status.runs.stopping();
-                return end(status, phase, reason, now);
+                let (phase, reason) = status.runs.stop_state();
+                return finish(status, phase, reason, now);
             }
         };
 
         if spec.paused {
             status.next_ms = None;
         }
-        take_due(spec, status, &times, now);
+        queue_due_runs(spec, status, &times, now);
         if std::mem::replace(&mut status.triggers, spec.triggers) < spec.triggers {
-            status.waiting_ms.extend((status.waiting_ms.len() < RUNS_MAX).then_some(now));
+            status
+                .waiting_ms
+                .extend((status.waiting_ms.len() < MAX_CONCURRENT_RUNS).then_some(now));
         }
 
-        let mut plan = Plan { wake: status.next_ms.map(Millis), ..Plan::default() };
-        if !status.waiting_ms.is_empty() && status.runs.make_room(spec.overlap, &mut plan) {
+        let mut plan =
+            ReconcilePlan { wake_at: status.next_ms.map(Millis), ..ReconcilePlan::default() };
+        if !status.waiting_ms.is_empty() && status.runs.prepare_start(spec.overlap, &mut plan) {
             let time = status.waiting_ms.remove(0);
-            let run =
-                view.refusal.clone().map_or_else(|| run(spec, &record.id, &times, time, view), Err);
-            status.runs.started += u64::from(run.is_ok());
+            let run = view
+                .rejection
+                .clone()
+                .map_or_else(|| build_run(spec, &record.id, &times, time, view), Err);
+            status.runs.started_count += u64::from(run.is_ok());
             match run {
-                Ok(Child::Record(apply)) if spec.request.is_some() => {
-                    let id = super::named(&apply.kind)
+                Ok(ChildSpec::Record(apply)) if spec.request.is_some() => {
+                    let id = super::by_name(&apply.kind)
                         .and_then(|it| it.id(&apply.name, &apply.spec, view).ok());
                     status
                         .runs
                         .running
-                        .extend(id.map(|id| Reference { kind: apply.kind.clone(), id }));
-                    plan.actions.push(Action::ApplyUnowned(apply));
+                        .extend(id.map(|id| RecordRef { kind: apply.kind.clone(), id }));
+                    plan.actions.push(ChildAction::ApplyUnowned(apply));
                 }
                 Ok(run) => plan.actions.push(run.into()),
-                Err(why) => {
-                    let reason = format!("the run for {} was refused: {why}", times.show(time));
-                    status.runs.refuse(&reason, now);
+                Err(error) => {
+                    let reason =
+                        format!("the run for {} was refused: {error}", times.format_local(time));
+                    status.runs.record_rejection(&reason, now);
                 }
             }
         }
@@ -247,74 +264,97 @@ impl Kind for Schedule {
             && plan.actions.is_empty()
             && status.waiting_ms.is_empty();
         let next = match status.next_ms {
-            Some(next) => format!("the next run is at {}", times.show(next)),
+            Some(next) => format!("the next run is at {}", times.format_local(next)),
             None if spec.paused => "paused".into(),
             None if is_idle => {
-                let then = spec.request.as_ref().map(|request| &request["ActionAfterCompletion"]);
-                let plan = end(status, Phase::Succeeded, "it has no more times".into(), now);
-                return Plan { is_over: then.is_some_and(|it| it == "DELETE"), ..plan };
+                let completion_action =
+                    spec.request.as_ref().map(|request| &request["ActionAfterCompletion"]);
+                let plan = finish(status, Phase::Succeeded, "it has no more times".into(), now);
+                return ReconcilePlan {
+                    remove_record: completion_action.is_some_and(|it| it == "DELETE"),
+                    ..plan
+                };
             }
             None => "it has no more times".into(),
         };
 
-        (status.phase, status.ended_ms) = (Phase::Running, None);
+        status.phase = Phase::Running;
+        status.ended_ms = None;
         status.reason = match status.waiting_ms.len() {
             0 => next,
-            runs => format!("{} waiting; {next}", count(runs, "run")),
+            runs => format!("{} waiting; {next}", format_count(runs, "run")),
         };
         plan
     }
 }
 
 /// Queues a run for each due time, or counts that time as missed or overlapped.
-fn take_due(spec: &ScheduleSpec, status: &mut ScheduleStatus, times: &Times, now: u64) {
+fn queue_due_runs(
+    spec: &ScheduleSpec,
+    status: &mut ScheduleStatus,
+    times: &ScheduleTimes,
+    now: u64,
+) {
     let Some(first) = status.next_ms.filter(|next| *next <= now) else { return };
-    let due: Vec<u64> = times.back(first, now).take(COUNTED_MAX).collect();
-    let is_late = now - first > LATE_MS || (spec.missed == Missed::All && due.len() > 1);
+    let due_times: Vec<u64> = times.iter_backwards(first, now).take(MAX_MISSED_COUNTED).collect();
+    let is_late = now - first > MISSED_AFTER_MS
+        || (spec.missed == MissedRunPolicy::All && due_times.len() > 1);
 
-    for (newer, time) in due.iter().copied().enumerate().rev() {
-        let is_wanted = match spec.missed {
-            Missed::Skip => !is_late,
-            Missed::Latest => !is_late || newer == 0,
-            Missed::All => newer < RUNS_MAX,
+    for (newer_count, time) in due_times.iter().copied().enumerate().rev() {
+        let should_run = match spec.missed {
+            MissedRunPolicy::Skip => !is_late,
+            MissedRunPolicy::Latest => !is_late || newer_count == 0,
+            MissedRunPolicy::All => newer_count < MAX_CONCURRENT_RUNS,
         };
         let waiting = status.waiting_ms.len();
-        let has_room = match spec.overlap {
-            _ if is_late && spec.missed == Missed::All => waiting < RUNS_MAX,
-            Overlap::Skip => status.runs.running.len() + waiting == 0,
-            Overlap::Wait | Overlap::Replace => waiting == 0,
-            Overlap::Allow => waiting < RUNS_MAX,
+        let can_queue = match spec.overlap {
+            _ if is_late && spec.missed == MissedRunPolicy::All => waiting < MAX_CONCURRENT_RUNS,
+            OverlapPolicy::Skip => status.runs.running.len() + waiting == 0,
+            OverlapPolicy::Wait | OverlapPolicy::Replace => waiting == 0,
+            OverlapPolicy::Allow => waiting < MAX_CONCURRENT_RUNS,
         };
 
-        match (is_wanted, has_room) {
-            (false, _) => status.missed += 1,
-            (true, false) => status.runs.overlapped += 1,
+        match (should_run, can_queue) {
+            (false, _) => status.missed_count += 1,
+            (true, false) => status.runs.overlap_skips += 1,
             (true, true) => status.waiting_ms.push(time),
         }
     }
 
-    status.next_ms = times.after(due.first().copied().unwrap_or(now));
+    status.next_ms = times.next_after(due_times.first().copied().unwrap_or(now));
 }
 
 /// Builds the run for a scheduled time.
-fn run(
+fn build_run(
     spec: &ScheduleSpec,
     id: &str,
-    times: &Times,
+    times: &ScheduleTimes,
     time: u64,
-    view: &View<'_>,
-) -> Result<Child, String> {
-    let (shown, utc) = (times.show(time), in_utc(time).unwrap_or_default());
-    let facts = Facts::from([("time".into(), shown.clone().into()), ("utc".into(), utc.into())]);
-    let tags = [(SCHEDULE_TAG.to_owned(), id.to_owned()), (TIME_TAG.to_owned(), shown.clone())];
-    let run = starter::run(&spec.run, &spec.pass, &facts, TIME_VARIABLE, shown, view)?;
-    Ok(run.tagged(tags.into()))
+    view: &ReconcileView<'_>,
+) -> Result<ChildSpec, String> {
+    let local_time = times.format_local(time);
+    let utc = format_utc(time).unwrap_or_default();
+    let event_fields =
+        EventFields::from([("time".into(), local_time.clone().into()), ("utc".into(), utc.into())]);
+    let tags =
+        [(SCHEDULE_TAG.to_owned(), id.to_owned()), (TIME_TAG.to_owned(), local_time.clone())];
+    let run = starter::build_run(
+        &spec.run,
+        &spec.bindings,
+        &event_fields,
+        TIME_VARIABLE,
+        local_time,
+        view,
+    )?;
+    Ok(run.with_tags(tags.into()))
 }
 
 /// Stops the schedule from starting further runs.
-fn end(status: &mut ScheduleStatus, phase: Phase, reason: String, now: u64) -> Plan {
-    (status.phase, status.reason, status.next_ms) = (phase, reason, None);
+fn finish(status: &mut ScheduleStatus, phase: Phase, reason: String, now: u64) -> ReconcilePlan {
+    status.phase = phase;
+    status.reason = reason;
+    status.next_ms = None;
     status.waiting_ms.clear();
     status.ended_ms = status.ended_ms.or(Some(now)).filter(|_| phase.is_terminal());
-    Plan::default()
+    ReconcilePlan::default()
 }

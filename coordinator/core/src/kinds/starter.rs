@@ -3,35 +3,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::protocol::command::{Apply, Expected};
-use api::records::{AnyRecord, Phase, Reference};
-use api::spec::Spec;
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::records::{AnyRecord, Phase, RecordRef};
+use api::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::child::Child;
+use super::child::ChildSpec;
 use super::experiment;
-use super::kind::{Action, Plan};
-use super::pipeline::{self, KIND_PIPELINE, KIND_PIPELINE_RUN, PipelineSpec, RunSpec};
-use super::view::View;
-use crate::decision::Refusal;
-use crate::text::{clip, list, quoted};
+use super::kind::{ChildAction, ReconcilePlan};
+use super::pipeline::{self, KIND_PIPELINE, KIND_PIPELINE_RUN, PipelineRunSpec, PipelineSpec};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
+use crate::text::{format_name_list, quoted, truncate_for_record};
 use crate::transaction::RecordKey;
 
 /// The kinds of records that a schedule or trigger can start.
-pub const STARTED: [&str; 5] = ["job", "command", KIND_PIPELINE_RUN, "tuning", "transform"];
+pub const STARTABLE_KINDS: [&str; 5] = ["job", "command", KIND_PIPELINE_RUN, "tuning", "transform"];
 /// Maximum number of overlapping runs.
-pub(super) const RUNS_MAX: usize = 100;
+pub(super) const MAX_CONCURRENT_RUNS: usize = 100;
 
 /// Named details of the time or event that starts a run, such as `time` or `uri`.
-pub type Facts = BTreeMap<String, Value>;
+pub type EventFields = BTreeMap<String, Value>;
 /// Maps a run's parameter names to the [`EventFields`] that they receive.
-pub type Pass = BTreeMap<String, String>;
+pub type ParameterBindings = BTreeMap<String, String>;
 
 /// How to handle a run that is due while the previous one is still active.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Overlap {
+pub enum OverlapPolicy {
     /// Skip the new run.
     #[default]
     Skip,
@@ -46,16 +46,18 @@ pub enum Overlap {
 /// The active runs and run counters of a schedule or trigger.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Runs {
+pub struct RunTracker {
     /// The runs that have not ended.
-    pub running: Vec<Reference>,
+    pub running: Vec<RecordRef>,
     /// The number of runs started.
     #[serde(rename = "runs")]
-    pub started: u64,
+    pub started_count: u64,
     /// The number of runs skipped because another was still active.
-    pub overlapped: u64,
+    #[serde(rename = "overlapped")]
+    pub overlap_skips: u64,
     /// The number of runs that could not be started.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+    pub rejected_count: u64,
     /// How the last run ended, or why it could not be started.
     pub last: Option<LastRun>,
 }
@@ -73,16 +75,23 @@ pub struct LastRun {
     pub ended_ms: u64,
 }
 
-impl Runs {
+impl RunTracker {
     /// Updates which runs are active and which ended last.
-    pub(super) fn follow(&mut self, view: &View<'_>) {
-        let known = std::mem::take(&mut self.running);
-        let changed = view.changed().filter(|key| STARTED.contains(&key.kind.as_str())).cloned();
-        for key in known.iter().map(RecordKey::from).chain(changed).collect::<BTreeSet<_>>() {
-            let Some((_, row)) = view.row(&key) else { continue };
-            let (RecordKey { kind, id }, phase, reason) = (key, row.phase, row.reason);
+    pub(super) fn refresh(&mut self, view: &ReconcileView<'_>) {
+        let tracked_runs = std::mem::take(&mut self.running);
+        let changed_runs = view
+            .changed_children()
+            .filter(|key| STARTABLE_KINDS.contains(&key.kind.as_str()))
+            .cloned();
+        for key in
+            tracked_runs.iter().map(RecordKey::from).chain(changed_runs).collect::<BTreeSet<_>>()
+        {
+            let Some((_, row)) = view.envelope_and_row(&key) else { continue };
+            let RecordKey { kind, id } = key;
+            let phase = row.phase;
+            let reason = row.reason;
             match row.ended_ms {
-                None => self.running.push(Reference { kind, id }),
+                None => self.running.push(RecordRef { kind, id }),
                 Some(ended_ms) if self.last.as_ref().is_none_or(|it| it.ended_ms <= ended_ms) => {
                     self.last = Some(LastRun { id: Some(id), phase, reason, ended_ms });
                 }
@@ -92,28 +101,32 @@ impl Runs {
     }
 
     /// Returns whether another run can start now.
-    pub(super) fn has_room(&self, overlap: Overlap) -> bool {
-        self.running.len() < if overlap == Overlap::Allow { RUNS_MAX } else { 1 }
+    pub(super) fn can_start(&self, overlap: OverlapPolicy) -> bool {
+        self.running.len() < if overlap == OverlapPolicy::Allow { MAX_CONCURRENT_RUNS } else { 1 }
     }
 
     /// Returns whether a due run can start now. With the `Replace` policy, also stops the active
     /// runs.
-    pub(super) fn make_room(&self, overlap: Overlap, plan: &mut Plan) -> bool {
-        if overlap == Overlap::Replace {
-            plan.actions.extend(self.running.iter().map(|run| Action::Stop(run.into())));
+    pub(super) fn prepare_start(&self, overlap: OverlapPolicy, plan: &mut ReconcilePlan) -> bool {
+        if overlap == OverlapPolicy::Replace {
+            plan.actions.extend(self.running.iter().map(|run| ChildAction::Stop(run.into())));
         }
-        self.has_room(overlap)
+        self.can_start(overlap)
     }
 
     /// Records a run that could not be started.
-    pub(super) fn refuse(&mut self, reason: &str, ended_ms: u64) {
-        self.last =
-            Some(LastRun { id: None, phase: Phase::Failed, reason: clip(reason), ended_ms });
-        self.refused += 1;
+    pub(super) fn record_rejection(&mut self, reason: &str, ended_ms: u64) {
+        self.last = Some(LastRun {
+            id: None,
+            phase: Phase::Failed,
+            reason: truncate_for_record(reason),
+            ended_ms,
+        });
+        self.rejected_count += 1;
     }
 
     /// Returns the phase and reason for a schedule or trigger that a user stopped.
-    pub(super) fn stopping(&self) -> (Phase, String) {
+    pub(super) fn stop_state(&self) -> (Phase, String) {
         match self.running.is_empty() {
             true => (Phase::Stopped, "stopped".into()),
             false => (Phase::Stopping, "stopping its runs".into()),
@@ -123,105 +136,124 @@ impl Runs {
     /// Returns the `runs` and `last` list columns.
     pub(super) fn columns(&self) -> BTreeMap<String, Value> {
         let last = self.last.as_ref().map(|last| ("last".into(), last.phase.to_string().into()));
-        [("runs".into(), self.started.into())].into_iter().chain(last).collect()
+        [("runs".into(), self.started_count.into())].into_iter().chain(last).collect()
     }
 }
 
 /// Rejects a template from which no run could start. `check_field` accepts the name of an available
 /// event field, or says which ones exist.
-pub(super) fn check(
-    template: &Child,
-    pass: &Pass,
-    has_fact: impl Fn(&str) -> Result<(), String>,
-    view: &View<'_>,
-) -> Result<(), Refusal> {
-    let invalid = Refusal::Invalid;
-    if !STARTED.contains(&template.kind()) {
-        let (found, expected) = (quoted(template.kind()), STARTED.join(", "));
+pub(super) fn check_template(
+    template: &ChildSpec,
+    bindings: &ParameterBindings,
+    check_field: impl Fn(&str) -> Result<(), String>,
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
+    let invalid = Rejection::Invalid;
+    if !STARTABLE_KINDS.contains(&template.kind()) {
+        let actual = quoted(template.kind());
+        let expected = STARTABLE_KINDS.join(", ");
         return Err(invalid(format!(
-            "a run cannot be of the kind {found}: expected one of {expected}; a pipeline can have it as a step"
+            "a run cannot be of the kind {actual}: expected one of {expected}; a pipeline can have it as a step"
         )));
     }
 
-    let mut tried = template.clone();
-    for (name, fact) in pass {
-        let passed = has_fact(fact).and_then(|()| set(&mut tried, name, &"/".into(), None));
-        passed.map_err(|why| invalid(format!("cannot pass {}: {why}", quoted(fact))))?;
+    let mut trial_run = template.clone();
+    for (name, field) in bindings {
+        let result = check_field(field)
+            .and_then(|()| bind_parameter(&mut trial_run, name, &"/".into(), None));
+        result.map_err(|reason| invalid(format!("cannot pass {}: {reason}", quoted(field))))?;
     }
 
     match template {
-        Child::Workload(spec) => {
-            if let Spec::Job(job) = spec {
+        ChildSpec::Workload(spec) => {
+            if let WorkloadSpec::Job(job) = spec {
                 job.validate().map_err(|error| invalid(error.to_string()))?;
             }
             spec.clone().take_experiment().iter().try_for_each(|it| experiment::check_title(it))
         }
-        Child::Record(apply) if apply.kind == KIND_PIPELINE_RUN => {
-            check_parameters(apply, pass, view)
+        ChildSpec::Record(apply) if apply.kind == KIND_PIPELINE_RUN => {
+            check_parameters(apply, bindings, view)
         }
-        Child::Record(Apply { kind, name, spec, .. }) => {
-            let record = AnyRecord::of(name.to_string(), name.clone(), spec.clone(), Value::Null);
+        ChildSpec::Record(ApplyRequest { kind, name, spec, .. }) => {
+            let record =
+                AnyRecord::from_parts(name.to_string(), name.clone(), spec.clone(), Value::Null);
             // With bindings, the final specification is not known yet, so it cannot be validated.
-            let kind = super::named(kind).filter(|_| pass.is_empty());
+            let kind = super::by_name(kind).filter(|_| bindings.is_empty());
             kind.map_or(Ok(()), |kind| kind.admit(&record, None, view).map(drop))
         }
     }
 }
 
 /// Checks that a run's pipeline exists, and that the run's parameters match the declared ones.
-fn check_parameters(apply: &Apply, pass: &Pass, view: &View<'_>) -> Result<(), Refusal> {
-    let run: RunSpec =
-        api::json::convert(&apply.spec).map_err(|e| Refusal::Invalid(e.to_string()))?;
-    let key = crate::names::find(view.records(), KIND_PIPELINE, run.pipeline.as_str())?;
-    let found = view.get::<api::records::Record<PipelineSpec, Value>>(&key.kind, &key.id);
-    let mut declared = found.map(|it| it.spec.definition.parameters).unwrap_or_default();
+fn check_parameters(
+    apply: &ApplyRequest,
+    bindings: &ParameterBindings,
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
+    let run: PipelineRunSpec =
+        api::json::convert(&apply.spec).map_err(|e| Rejection::Invalid(e.to_string()))?;
+    let key = crate::names::find_record(view.records(), KIND_PIPELINE, run.pipeline.as_str())?;
+    let saved_pipeline = view.get::<api::records::Record<PipelineSpec, Value>>(&key.kind, &key.id);
+    let mut declared = saved_pipeline.map(|it| it.spec.definition.parameters).unwrap_or_default();
 
     let names: Vec<&str> = declared.iter().map(|it| it.name.as_str()).collect();
-    let wrong = |why: String| Refusal::Invalid(format!("pipeline `{}`: {why}", run.pipeline));
-    if let Some(name) = pass.keys().find(|name| !names.contains(&name.as_str())) {
-        return Err(wrong(format!("it has no parameter {}{}", quoted(name), others(&names))));
+    let invalid =
+        |reason: String| Rejection::Invalid(format!("pipeline `{}`: {reason}", run.pipeline));
+    if let Some(name) = bindings.keys().find(|name| !names.contains(&name.as_str())) {
+        return Err(invalid(format!(
+            "it has no parameter {}{}",
+            quoted(name),
+            available_names_hint(&names)
+        )));
     }
 
-    declared.retain(|it| !pass.contains_key(&it.name));
-    let mut given = run.parameters.clone();
-    given.retain(|name, _| !pass.contains_key(name));
-    pipeline::parameters(&declared, &given).map(drop).map_err(|error| wrong(error.to_string()))
+    declared.retain(|it| !bindings.contains_key(&it.name));
+    let mut provided = run.parameters.clone();
+    provided.retain(|name, _| !bindings.contains_key(name));
+    pipeline::resolve_parameters(&declared, &provided)
+        .map(drop)
+        .map_err(|error| invalid(error.to_string()))
 }
 
-fn others(names: &[&str]) -> String {
-    if names.is_empty() { String::new() } else { format!("; it has {}", list(names)) }
+fn available_names_hint(names: &[&str]) -> String {
+    if names.is_empty() { String::new() } else { format!("; it has {}", format_name_list(names)) }
 }
 
 /// Builds the next run from `template`. A command also gets the given environment variable. The
 /// error is a message for the user.
-pub(super) fn run(
-    template: &Child,
-    pass: &Pass,
-    facts: &Facts,
+pub(super) fn build_run(
+    template: &ChildSpec,
+    bindings: &ParameterBindings,
+    event_fields: &EventFields,
     variable_name: &str,
     variable_value: String,
-    view: &View<'_>,
-) -> Result<Child, String> {
+    view: &ReconcileView<'_>,
+) -> Result<ChildSpec, String> {
     let mut run = template.clone();
-    if let Child::Workload(spec) = template {
-        run = run.named(crate::names::claim_own(view.records(), spec.kind(), spec.name()));
+    if let ChildSpec::Workload(spec) = template {
+        run = run.with_name(crate::names::stored_name_in_scope(
+            view.records(),
+            spec.kind(),
+            spec.name(),
+        ));
     }
 
-    for (name, fact) in pass {
-        let value = facts.get(fact).ok_or_else(|| format!("it has no {}", quoted(fact)))?;
-        set(&mut run, name, value, facts.get("path").filter(|_| fact == "uri"))?;
+    for (name, field) in bindings {
+        let value =
+            event_fields.get(field).ok_or_else(|| format!("it has no {}", quoted(field)))?;
+        bind_parameter(&mut run, name, value, event_fields.get("path").filter(|_| field == "uri"))?;
     }
 
     match &mut run {
-        Child::Workload(Spec::Command(command)) => {
+        ChildSpec::Workload(WorkloadSpec::Command(command)) => {
             command.environment.insert(variable_name.to_owned(), variable_value);
         }
-        Child::Workload(_) => {}
-        Child::Record(apply) => {
-            apply.expected = Expected::Absent;
+        ChildSpec::Workload(_) => {}
+        ChildSpec::Record(apply) => {
+            apply.expected = Precondition::Absent;
             // Workloads and the runs of pipelines get their numbers from the leader.
             if apply.kind != KIND_PIPELINE_RUN {
-                apply.name = apply.name.numbered(view.records().applied() + 1);
+                apply.name = apply.name.with_number_suffix(view.records().applied_index() + 1);
             }
         }
     }
@@ -231,39 +263,47 @@ pub(super) fn run(
 /// Sets a workload's channel, a command's variable, a pipeline's parameter, or a string field of
 /// another specification. `path` is the local file behind `value`, if that is an object stored in a
 /// folder.
-fn set(run: &mut Child, name: &str, value: &Value, path: Option<&Value>) -> Result<(), String> {
+fn bind_parameter(
+    run: &mut ChildSpec,
+    name: &str,
+    value: &Value,
+    path: Option<&Value>,
+) -> Result<(), String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let address = match text(path.unwrap_or(value)) {
+    let data_uri = match text(path.unwrap_or(value)) {
         path if path.starts_with('/') => format!("file://{path}"),
         uri => uri,
     };
 
     match run {
-        Child::Workload(Spec::Job(job)) => {
+        ChildSpec::Workload(WorkloadSpec::Job(job)) => {
             let names: Vec<&str> = job.channels.keys().map(String::as_str).collect();
-            let absent = format!("the job has no channel {}{}", quoted(name), others(&names));
-            job.channels.get_mut(name).ok_or(absent)?.uri = address;
+            let missing_channel =
+                format!("the job has no channel {}{}", quoted(name), available_names_hint(&names));
+            job.channels.get_mut(name).ok_or(missing_channel)?.uri = data_uri;
         }
-        Child::Workload(Spec::Command(command)) if command.channels.contains_key(name) => {
-            command.channels.insert(name.to_owned(), address);
+        ChildSpec::Workload(WorkloadSpec::Command(command))
+            if command.channels.contains_key(name) =>
+        {
+            command.channels.insert(name.to_owned(), data_uri);
         }
-        Child::Workload(Spec::Command(command)) => {
-            let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
-            if !is_plain || name.is_empty() {
+        ChildSpec::Workload(WorkloadSpec::Command(command)) => {
+            let is_valid_variable = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+            if !is_valid_variable || name.is_empty() {
                 return Err(format!("{} is no channel, and no name of a variable", quoted(name)));
             }
             // An environment variable cannot contain NUL.
             command.environment.insert(name.to_owned(), text(value).replace('\0', " "));
         }
-        Child::Workload(Spec::Replicas(_)) => {}
-        Child::Record(Apply { kind, spec, .. }) if kind == KIND_PIPELINE_RUN => {
-            let mut typed: RunSpec =
+        ChildSpec::Workload(WorkloadSpec::Replicas(_)) => {}
+        ChildSpec::Record(ApplyRequest { kind, spec, .. }) if kind == KIND_PIPELINE_RUN => {
+            let mut run_spec: PipelineRunSpec =
                 api::json::convert(&*spec).map_err(|error| error.to_string())?;
             // The pipeline parses the string as the parameter's type.
-            typed.parameters.insert(name.to_owned(), text(value).into());
-            *spec = serde_json::json!(typed);
+            run_spec.parameters.insert(name.to_owned(), text(value).into());
+            *spec = serde_json::json!(run_spec);
         }
-        Child::Record(Apply { kind, spec, .. }) => {
+        ChildSpec::Record(ApplyRequest { kind, spec, .. }) => {
             let field = spec.pointer_mut(&format!("/{}", name.replace('.', "/")));
             let Some(Value::String(field)) = field else {
                 return Err(format!(
@@ -271,7 +311,7 @@ fn set(run: &mut Child, name: &str, value: &Value, path: Option<&Value>) -> Resu
                     quoted(name)
                 ));
             };
-            *field = if field.contains("://") { address } else { text(value) };
+            *field = if field.contains("://") { data_uri } else { text(value) };
         }
     }
     Ok(())

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::experiment;
-use super::kind::{Kind, RecordOf, Row};
-use super::view::View;
-use crate::decision::Refusal;
+use super::kind::{Kind, ListRow, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
 
 /// The record kind for SageMaker trials.
 #[derive(Debug)]
@@ -25,25 +25,25 @@ pub struct TrialSpec {
 impl Kind for Trial {
     const NAME: &'static str = "trial";
     const COLUMNS: &'static [&'static str] = &["title", "experiment"];
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     type Spec = TrialSpec;
     /// When the trial was last changed.
     type Status = u64;
 
     fn admit(
         trial: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
+        _previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
         trial.status = view.now.0;
         experiment::check_active(view.records(), &trial.spec.experiment).map(drop)
     }
 
-    fn row(trial: &RecordOf<Self>) -> Row {
+    fn row(trial: &RecordOf<Self>) -> ListRow {
         let columns = [
             ("title".to_owned(), trial.spec.request["TrialName"].clone()),
             ("experiment".to_owned(), trial.spec.experiment.as_str().into()),
         ];
-        Row { columns: columns.into(), ..Row::of_description(trial.created_ms) }
+        ListRow { columns: columns.into(), ..ListRow::passive(trial.created_ms) }
     }
 }

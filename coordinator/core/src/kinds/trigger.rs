@@ -13,22 +13,22 @@ mod watch;
 
 use std::collections::BTreeMap;
 
-use api::records::{Desired, Phase};
+use api::records::{DesiredState, Phase};
 use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 
-pub use self::event::{Event, EventSpec, WAITING_MAX};
-pub use self::objects::{LOOK, Look, Looked, OBJECTS_MAX, Objects};
-pub use self::queue::{DELIVER, Delivery};
-pub use self::watch::Watch;
-pub(crate) use self::watch::Watching;
-use super::child::Child;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::starter::{self, Overlap, Pass, Runs};
+pub use self::event::{EventSpec, MAX_QUEUED_EVENTS, TriggerEvent};
+pub use self::objects::{MAX_OBJECTS_PER_EVENT, ObjectWatch, SCAN_TASK, ScanRequest, ScanResult};
+pub use self::queue::{DELIVER_TASK, WebhookDelivery};
+pub(crate) use self::watch::CompiledWatch;
+pub use self::watch::RecordWatch;
+use super::child::ChildSpec;
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::starter::{self, OverlapPolicy, ParameterBindings, RunTracker};
 use super::team::webhooks;
-use super::view::View;
-use crate::decision::Refusal;
-use crate::text::{count, quoted};
+use super::view::ReconcileView;
+use crate::decision::Rejection;
+use crate::text::{format_count, quoted};
 
 /// The tag on a run that names its trigger.
 pub const TRIGGER_TAG: &str = "trigger";
@@ -38,17 +38,17 @@ pub const EVENT_TAG: &str = "trigger-event";
 /// inherit it.
 pub const CHAIN_TAG: &str = "triggered-by";
 /// The number of triggers is limited because the leader evaluates all of them for each transaction.
-const TRIGGERS_MAX: usize = 1_000;
-const URL_BYTES_MAX: usize = 2_000;
+const MAX_TRIGGERS: usize = 1_000;
+const MAX_URL_BYTES: usize = 2_000;
 
 /// The specification of a trigger: which events to wait for, and how to react.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TriggerSpec {
     /// Where the events come from.
-    pub source: Source,
+    pub source: TriggerSource,
     /// The action taken for each event.
-    pub target: Target,
+    pub target: TriggerTarget,
     /// Whether events are queued instead of handled.
     #[serde(default)]
     pub paused: bool,
@@ -57,11 +57,11 @@ pub struct TriggerSpec {
 /// Where events come from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Source {
+pub enum TriggerSource {
     /// Objects that are new or have changed.
-    Objects(Objects),
+    Objects(ObjectWatch),
     /// Records that change.
-    Records(Watch),
+    Records(RecordWatch),
     /// Notifications from asynchronous endpoints with this topic. They queue in the store, not as
     /// event records.
     Topic(#[serde(serialize_with = "api::spec::address::topic")] String),
@@ -70,16 +70,17 @@ pub enum Source {
 /// The action that a trigger takes for an event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Target {
+pub enum TriggerTarget {
     /// Starts a run.
     Start {
         /// The run's template.
-        run: Child,
+        run: ChildSpec,
         /// The event fields passed to the run's parameters.
         #[serde(default)]
-        pass: Pass,
+        #[serde(rename = "pass")]
+        bindings: ParameterBindings,
         /// How to handle an event while the previous run is still active.
-        overlap: Overlap,
+        overlap: OverlapPolicy,
     },
     /// Sends the event to a webhook.
     Webhook {
@@ -100,32 +101,39 @@ pub struct TriggerStatus {
     pub reason: String,
     /// The active runs and run counters. For a webhook, each delivery counts as a run.
     #[serde(flatten)]
-    pub runs: Runs,
+    pub runs: RunTracker,
     /// The number of queued events.
-    pub waiting: usize,
+    #[serde(rename = "waiting")]
+    pub queued_events: usize,
     /// The number of events dropped because the queue was full.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub dropped_events: u64,
     /// The events whose last attempt failed, keyed by id.
-    pub retries: BTreeMap<String, Failure>,
+    pub retries: BTreeMap<String, EventFailure>,
     /// The most recent events that were abandoned.
-    pub failures: Vec<Failure>,
+    pub failures: Vec<EventFailure>,
     /// The start of the current one-hour window, and the number of runs in it.
-    pub hour: (u64, u32),
+    #[serde(rename = "hour")]
+    pub hourly_runs: (u64, u32),
     /// The store key of the listing of objects already seen.
-    pub seen: Option<String>,
+    #[serde(rename = "seen")]
+    pub seen_list_key: Option<String>,
     /// The number of listings written so far.
-    pub lists: u64,
+    #[serde(rename = "lists")]
+    pub listings_written: u64,
     /// The earliest time for the next object scan.
-    pub look_ms: u64,
+    #[serde(rename = "look_ms")]
+    pub next_scan_ms: u64,
     /// Why the last object scan failed.
-    pub problem: Option<String>,
+    #[serde(rename = "problem")]
+    pub scan_error: Option<String>,
     /// When the trigger was stopped.
     pub ended_ms: Option<u64>,
 }
 
 /// An event whose run could not start, or that could not be delivered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct EventFailure {
     /// A description of the event.
     pub event: String,
     /// The number of attempts.
@@ -136,38 +144,39 @@ pub struct Failure {
     pub time_ms: u64,
 }
 
-impl Source {
+impl TriggerSource {
     /// Describes the source, such as "new objects below `s3://data/in/`".
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
-            Self::Objects(Objects { uri, suffix, .. }) if suffix.is_empty() => {
+            Self::Objects(ObjectWatch { uri, suffix, .. }) if suffix.is_empty() => {
                 format!("new objects below {}", quoted(uri))
             }
-            Self::Objects(Objects { uri, suffix, .. }) => {
+            Self::Objects(ObjectWatch { uri, suffix, .. }) => {
                 format!("new objects below {} that end with {}", quoted(uri), quoted(suffix))
             }
-            Self::Records(Watch { kinds, filter, changes }) => {
+            Self::Records(RecordWatch { kinds, filter, changes }) => {
                 let filter = filter.as_deref().map(|it| format!(" with {}", quoted(it)));
-                let (changes, kinds) = (changes.join(" or "), kinds.join(" or "));
+                let changes = changes.join(" or ");
+                let kinds = kinds.join(" or ");
                 format!("a change of {changes} in any {kinds}{}", filter.unwrap_or_default())
             }
             Self::Topic(topic) => format!("notifications of the topic {}", quoted(topic)),
         }
     }
 
-    fn has_fact(&self, fact: &str) -> Result<(), String> {
+    fn check_field(&self, field: &str) -> Result<(), String> {
         match self {
-            _ if event::FACTS.contains(&fact) => Ok(()),
-            Self::Objects(objects) => objects.has_fact(fact),
-            Self::Records(watch) => watch.has_fact(fact),
-            Self::Topic(_) => Err(format!("a notification has no fact {}", quoted(fact))),
+            _ if event::COMMON_FIELDS.contains(&field) => Ok(()),
+            Self::Objects(objects) => objects.check_event_field(field),
+            Self::Records(watch) => watch.check_event_field(field),
+            Self::Topic(_) => Err(format!("a notification has no fact {}", quoted(field))),
         }
     }
 }
 
-impl Target {
+impl TriggerTarget {
     /// Describes the target, such as "starts the job `digits`".
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Start { run, .. } => format!("starts the {} `{}`", run.kind(), run.name()),
             // Show only the origin, because some services have a secret in the path.
@@ -186,7 +195,7 @@ pub struct Trigger;
 impl Kind for Trigger {
     const NAME: &'static str = "trigger";
     const COLUMNS: &'static [&'static str] = &["runs", "waiting", "failed", "last"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A trigger starts a run or calls a webhook when objects arrive, or when something changes.",
         "cluster trigger create --help",
     ];
@@ -195,96 +204,105 @@ impl Kind for Trigger {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (spec, status, former) =
-            (&mut record.spec, &mut record.status, former.map(|it| &it.spec));
-        if former.is_none() && view.records().count(Self::NAME) >= TRIGGERS_MAX {
-            let text = format!("there are {TRIGGERS_MAX} triggers already: delete some of them");
-            return Err(Refusal::Invalid(text));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let spec = &mut record.spec;
+        let status = &mut record.status;
+        let previous = previous.map(|it| &it.spec);
+        if previous.is_none() && view.records().count(Self::NAME) >= MAX_TRIGGERS {
+            let text = format!("there are {MAX_TRIGGERS} triggers already: delete some of them");
+            return Err(Rejection::Invalid(text));
         }
 
         match &mut spec.source {
-            Source::Objects(objects) => objects.check(),
-            Source::Records(watch) => watch.check(),
-            Source::Topic(_) if matches!(spec.target, Target::Start { .. }) => {
+            TriggerSource::Objects(objects) => objects.validate(),
+            TriggerSource::Records(watch) => watch.validate(),
+            TriggerSource::Topic(_) if matches!(spec.target, TriggerTarget::Start { .. }) => {
                 Err("a topic can only call a webhook: to start runs, wait for new objects among the outputs".into())
             }
-            Source::Topic(topic) => check_topic(topic).map_err(String::from),
+            TriggerSource::Topic(topic) => check_topic(topic).map_err(String::from),
         }
-        .map_err(Refusal::Invalid)?;
+        .map_err(Rejection::Invalid)?;
 
-        match (&spec.source, former.map(|it| &it.source)) {
-            (Source::Objects(new), Some(Source::Objects(old))) if new.is_same_place(old) => {}
-            _ => (status.seen, status.problem) = (None, None),
+        match (&spec.source, previous.map(|it| &it.source)) {
+            (TriggerSource::Objects(new), Some(TriggerSource::Objects(old)))
+                if new.watches_same_objects(old) => {}
+            _ => (status.seen_list_key, status.scan_error) = (None, None),
         }
 
         // The change may have fixed an earlier failure, so retry immediately.
-        status.look_ms = 0;
+        status.next_scan_ms = 0;
         status.retries.values_mut().for_each(|retry| retry.time_ms = view.now.0);
 
         // Validate the target only on change, so that a trigger whose pipeline was deleted can
         // still be paused.
-        if former.is_some_and(|it| it.source == spec.source && it.target == spec.target) {
+        if previous.is_some_and(|it| it.source == spec.source && it.target == spec.target) {
             return Ok(());
         }
         match &spec.target {
-            Target::Start { run, pass, .. } => {
-                starter::check(run, pass, |fact| spec.source.has_fact(fact), view)
+            TriggerTarget::Start { run, bindings, .. } => {
+                starter::check_template(run, bindings, |field| spec.source.check_field(field), view)
             }
-            Target::Webhook { url, .. } => check_url(url, view).map_err(Refusal::Invalid),
+            TriggerTarget::Webhook { url, .. } => check_url(url, view).map_err(Rejection::Invalid),
         }
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let status = &record.status;
         let mut columns = status.runs.columns();
-        columns.insert("waiting".into(), status.waiting.into());
-        columns.insert("failed".into(), (status.runs.refused + status.lost).into());
-        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
+        columns.insert("waiting".into(), status.queued_events.into());
+        columns
+            .insert("failed".into(), (status.runs.rejected_count + status.dropped_events).into());
+        ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms)
+            .with_columns(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         match &record.spec.target {
-            Target::Start { run, .. } => run.sources(),
-            Target::Webhook { .. } => Vec::new(),
+            TriggerTarget::Start { run, .. } => run.sources(),
+            TriggerTarget::Webhook { .. } => Vec::new(),
         }
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let mut plan = Plan::default();
-        record.status.runs.follow(view);
-        if record.desired != Desired::Running {
-            plan.folder = (record.status.lists > 0).then(|| objects::folder(record));
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::default();
+        record.status.runs.refresh(view);
+        if record.desired_state != DesiredState::Running {
+            plan.folder_to_delete =
+                (record.status.listings_written > 0).then(|| objects::listing_folder(record));
             let status = &mut record.status;
-            (status.phase, status.reason) = status.runs.stopping();
-            status.waiting = 0;
+            (status.phase, status.reason) = status.runs.stop_state();
+            status.queued_events = 0;
             status.retries.clear();
             status.ended_ms = status.ended_ms.or(Some(view.now.0));
             status.ended_ms.take_if(|_| !status.phase.is_terminal());
             return plan;
         }
 
-        let brake = queue::advance(record, view, &mut plan);
-        objects::look(record, view, &mut plan);
+        let throttle_reason = queue::process_next_event(record, view, &mut plan);
+        objects::scan_for_new_objects(record, view, &mut plan);
 
-        let (spec, status) = (&record.spec, &mut record.status);
-        let failed = status.retries.values().next().map(|retry| {
-            format!("{} failed: {}", count(retry.attempts as usize, "attempt"), retry.reason)
+        let spec = &record.spec;
+        let status = &mut record.status;
+        let last_failure = status.retries.values().next().map(|retry| {
+            format!("{} failed: {}", format_count(retry.attempts as usize, "attempt"), retry.reason)
         });
-        let doing = spec.paused.then(|| "paused".to_owned()).or(brake).or(failed);
-        let doing = doing.or_else(|| status.problem.clone());
+        let detail = spec.paused.then(|| "paused".to_owned()).or(throttle_reason).or(last_failure);
+        let detail = detail.or_else(|| status.scan_error.clone());
 
-        (status.phase, status.ended_ms) = (Phase::Running, None);
-        status.reason = match (status.waiting, doing) {
-            (0, None) => format!("waiting for {}", spec.source.shown()),
-            (0, Some(doing)) => doing,
-            (events, None) => format!("{} waiting", count(events, "event")),
-            (events, Some(doing)) => format!("{} waiting; {doing}", count(events, "event")),
+        status.phase = Phase::Running;
+        status.ended_ms = None;
+        status.reason = match (status.queued_events, detail) {
+            (0, None) => format!("waiting for {}", spec.source.describe()),
+            (0, Some(detail)) => detail,
+            (events, None) => format!("{} waiting", format_count(events, "event")),
+            (events, Some(detail)) => {
+                format!("{} waiting; {detail}", format_count(events, "event"))
+            }
         };
-        if status.lost > 0 {
-            status.reason += &format!("; {} lost, because too many waited", status.lost);
+        if status.dropped_events > 0 {
+            status.reason += &format!("; {} lost, because too many waited", status.dropped_events);
         }
         plan
     }
@@ -295,14 +313,15 @@ impl Kind for Trigger {
 /// # Errors
 /// A message for the user.
 pub fn check_topic(topic: &str) -> Result<(), TopicError> {
-    let is_plain = topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    match is_plain && (1..=256).contains(&topic.len()) {
+    let has_valid_chars =
+        topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    match has_valid_chars && (1..=256).contains(&topic.len()) {
         true => Ok(()),
         false => Err(TopicError::InvalidName { topic: quoted(topic) }),
     }
 }
 
-fn check_url(url: &str, view: &View<'_>) -> Result<(), String> {
+fn check_url(url: &str, view: &ReconcileView<'_>) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let host = rest.and_then(|rest| rest.split(['/', '?', '#']).next()).unwrap_or_default();
     if host.contains('@') {
@@ -311,11 +330,11 @@ fn check_url(url: &str, view: &View<'_>) -> Result<(), String> {
             .into());
     }
 
-    let is_plain = url.bytes().all(|byte| byte.is_ascii_graphic());
-    match is_plain && !host.is_empty() && url.len() <= URL_BYTES_MAX {
+    let has_valid_chars = url.bytes().all(|byte| byte.is_ascii_graphic());
+    match has_valid_chars && !host.is_empty() && url.len() <= MAX_URL_BYTES {
         true => webhooks::check_host(view.records(), host),
         false => Err(format!(
-            "the webhook is {}: expected an address such as https://host/path, of at most {URL_BYTES_MAX} ASCII \
+            "the webhook is {}: expected an address such as https://host/path, of at most {MAX_URL_BYTES} ASCII \
              characters",
             quoted(url)
         )),

@@ -13,25 +13,29 @@ mod status;
 mod stopping;
 mod template;
 
-use api::records::Desired;
+use api::records::DesiredState;
 use api::spec::command::SourceId;
 use serde_json::Value;
 
-pub use self::admit::{TuningSpecError, check};
-pub use self::observe::{FinalValue, READ_OBJECTIVE, Reading};
-pub use self::page::{Page, PageSpec, assemble, page_ids, rank, trials};
-pub use self::propose::{PROPOSE, Question};
-pub use self::spec::{
-    Completion, DEFINITIONS_MAX, Definition, PARALLEL_MAX, PARENTS_MAX, Resource, Strategy,
-    TRIALS_MAX, Template, TuningSpec, WarmStart,
+pub use self::admit::{TuningSpecError, validate_spec};
+pub use self::observe::{FinalObjective, ObjectiveRequest, READ_OBJECTIVE_TASK};
+pub use self::page::{
+    TrialPage, TrialPageSpec, merge_trial_pages, page_ids, read_all_trials, sort_best_first,
 };
-pub use self::status::{Counts, End, Trial, TuningStatus};
-pub use self::template::{TRIAL_TAG, TUNING_TAG, TrialJobError, examples, is_job_key, job_with};
-use super::child::Child;
-use super::hooks::Hooks;
-use super::kind::{Kind, Plan, RecordOf, Row};
-use super::view::View;
-use crate::decision::{Millis, Refusal};
+pub use self::propose::{PROPOSE_TASK, ProposalRequest};
+pub use self::spec::{
+    CompletionCriteria, HyperbandResource, MAX_DEFINITIONS, MAX_PARALLEL_TRIALS, MAX_TRIALS,
+    MAX_WARM_START_PARENTS, SearchStrategy, TrialDefinition, TrialTemplate, TuningSpec, WarmStart,
+};
+pub use self::status::{SearchEndReason, Trial, TrialCounts, TuningStatus};
+pub use self::template::{
+    TRIAL_TAG, TUNING_TAG, TrialJobError, is_job_key, job_with_parameters, sample_values,
+};
+use super::child::ChildSpec;
+use super::hooks::KindHooks;
+use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use super::view::ReconcileView;
+use crate::decision::{Millis, Rejection};
 
 /// The record kind for hyperparameter searches.
 #[derive(Debug)]
@@ -41,34 +45,37 @@ impl Kind for Tuning {
     const NAME: &'static str = "tuning";
     const COLUMNS: &'static [&'static str] =
         &["strategy", "done", "total", "objective", "best", "best_trial", "model", "request"];
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A search finds the best hyperparameters of a job or of any program.",
         "cluster example digits\ncluster tune digits/job.toml --param learning_rate=log:1e-4..0.1",
     ];
-    const HOOKS: &'static Hooks = &Hooks {
-        // A trial's record does not say which of the two stopped it.
-        stopped_by: "stopped by its search or a user",
-        ..Hooks::NONE
+    const HOOKS: &'static KindHooks = &KindHooks {
+        // A trial's record does not say whether the search or a user stopped it.
+        stop_reason: "stopped by its search or a user",
+        ..KindHooks::NONE
     };
     type Spec = TuningSpec;
     type Status = TuningStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        admit::admit(record, former, view)
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        admit::admit(record, previous, view)
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let (spec, status, best) = (&record.spec, &record.status, record.status.best.as_ref());
-        let total = if status.end.is_some() { status.counts.created } else { spec.total() };
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let spec = &record.spec;
+        let status = &record.status;
+        let best = record.status.best.as_ref();
+        let total =
+            if status.end_reason.is_some() { status.counts.created } else { spec.planned_trials() };
         let columns: [(&str, Option<Value>); 8] = [
             ("strategy", Some(spec.strategy.to_string().into())),
-            ("done", Some(status.counts.ended().into())),
+            ("done", Some(status.counts.finished_count().into())),
             ("total", Some(total.into())),
-            ("objective", Some(spec.objective().into())),
+            ("objective", Some(spec.objective_name().into())),
             ("best", best.and_then(Trial::value).map(Into::into)),
             ("best_trial", best.map(|best| best.name.as_str().into())),
             ("model", best.and_then(|best| best.model.as_ref()).map(|it| it.to_string().into())),
@@ -76,43 +83,46 @@ impl Kind for Tuning {
         ];
 
         let columns = columns.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
+        ListRow::new(status.phase, &status.reason, record.created_ms, status.ended_ms)
+            .with_columns(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
-        let sources = |definition: &Definition| match &definition.template {
-            Template::Workload(spec) => Child::Workload((**spec).clone()).sources(),
-            Template::Request(_) => Vec::new(),
+        let definition_sources = |definition: &TrialDefinition| match &definition.template {
+            TrialTemplate::Workload(spec) => ChildSpec::Workload((**spec).clone()).sources(),
+            TrialTemplate::Request(_) => Vec::new(),
         };
-        record.spec.definitions.iter().flat_map(sources).collect()
+        record.spec.definitions.iter().flat_map(definition_sources).collect()
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let mut plan = Plan::default();
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let mut plan = ReconcilePlan::default();
         if record.status.ended_ms.is_some() {
             return plan;
         }
 
-        observe::follow(record, view, &mut plan);
-        completion::decide(record, view.now, &mut plan);
-        if record.status.end.is_none() {
-            propose::next(record, view, &mut plan);
+        observe::update_trials(record, view, &mut plan);
+        completion::apply_completion_criteria(record, view.now, &mut plan);
+        if record.status.end_reason.is_none() {
+            propose::propose_next_trial(record, view, &mut plan);
         }
 
-        // Create one child at a time, so that a refusal can only be about that child.
-        if record.desired == Desired::Running && !template::submit(record, view, &mut plan) {
-            page::fill(record, view, &mut plan);
+        // Create one child at a time, so that a rejection can only be about that child.
+        if record.desired_state == DesiredState::Running
+            && !template::submit_next_trial(record, view, &mut plan)
+        {
+            page::write_page_if_full(record, view, &mut plan);
         }
 
-        completion::describe(record, view.now);
+        completion::update_phase_and_reason(record, view.now);
         let deadline = completion::deadline(record).filter(|time| view.now.0 < *time);
-        plan.wake = deadline.filter(|_| record.status.ended_ms.is_none()).map(Millis);
+        plan.wake_at = deadline.filter(|_| record.status.ended_ms.is_none()).map(Millis);
         plan
     }
 }
 
 /// Returns whether the leader has already started a task, so that its input need not be built
 /// again.
-fn is_started(view: &View<'_>, task: &str) -> bool {
-    view.result(task).is_some() || view.running().any(|name| name == task)
+fn is_task_started(view: &ReconcileView<'_>, task_name: &str) -> bool {
+    view.task_result(task_name).is_some() || view.running_tasks().any(|name| name == task_name)
 }

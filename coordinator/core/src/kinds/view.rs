@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::ids::Name;
 use api::records::KIND_MODEL;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::demand::Demands;
-use super::kind::{Envelope, Row};
+use super::demand::DemandTracker;
+use super::kind::{Envelope, ListRow};
+use crate::daily_usage::ProjectSpending;
 use crate::decision::Millis;
 use crate::full_name;
 use crate::records::{RecordError, Records};
-use crate::spent::Spent;
 use crate::transaction::RecordKey;
 
 /// Measurements reported by a child. They live only in the leader's memory, for a few minutes.
@@ -32,7 +32,7 @@ pub struct Observation {
 
 /// A background task that the leader has started.
 #[derive(Clone, Debug)]
-pub(crate) struct Started {
+pub(crate) struct StartedTask {
     pub(crate) ticket: u64,
     pub(crate) result: Option<Result<Value, String>>,
 }
@@ -40,117 +40,124 @@ pub(crate) struct Started {
 /// The leader's in-memory state for one record. A new leader rediscovers the children, and starts
 /// with everything else empty.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct ReconcileMemory {
     pub(crate) children: BTreeSet<RecordKey>,
     /// The children that were written since the record's last plan.
-    pub(crate) changed: BTreeSet<RecordKey>,
+    pub(crate) changed_children: BTreeSet<RecordKey>,
     /// The started tasks, keyed by name.
-    pub(crate) tasks: BTreeMap<String, Started>,
+    pub(crate) tasks: BTreeMap<String, StartedTask>,
     pub(crate) observations: VecDeque<Observation>,
     /// The request load, keyed by replica workload name.
-    pub(crate) demands: BTreeMap<Name, Demands>,
+    pub(crate) demands: BTreeMap<Name, DemandTracker>,
 }
 
 /// Read access to the project's other records, the time, and the leader's in-memory state. The view
 /// tracks what is read, so that the leader can reconcile the record again when any of it changes.
 #[derive(Debug)]
-pub struct View<'a> {
+pub struct ReconcileView<'a> {
     /// The time of the decision.
     pub now: Millis,
     /// When this leader took over. It has no observations from before then.
-    pub since: Millis,
-    /// Why the leader has just refused the actions of a plan for this record.
-    pub refusal: Option<String>,
+    pub leader_since: Millis,
+    /// Why the leader has just rejected the actions of a plan for this record.
+    pub rejection: Option<String>,
     /// The sender of the request being admitted. Empty if unknown.
     pub user: String,
     /// The store's URI.
-    pub(crate) store: &'a str,
+    pub(crate) store_uri: &'a str,
     /// The project's spending. Only set for project records.
-    pub(crate) spent: Spent,
+    pub(crate) spending: ProjectSpending,
     records: &'a Records,
-    memory: &'a Memory,
+    memory: &'a ReconcileMemory,
     /// The keys read so far. An empty id stands for all records of the kind.
-    pub(crate) read: RefCell<BTreeSet<RecordKey>>,
+    pub(crate) read_keys: RefCell<BTreeSet<RecordKey>>,
     /// Set if a record could not be read, in which case the decision must be discarded.
-    pub(crate) fault: RefCell<Option<RecordError>>,
+    pub(crate) read_error: RefCell<Option<RecordError>>,
 }
 
-impl<'a> View<'a> {
+impl<'a> ReconcileView<'a> {
     pub(crate) fn new(
         records: &'a Records,
-        memory: &'a Memory,
-        since: Millis,
+        memory: &'a ReconcileMemory,
+        leader_since: Millis,
         now: Millis,
     ) -> Self {
         Self {
             now,
-            since,
-            refusal: None,
+            leader_since,
+            rejection: None,
             user: String::new(),
-            store: "",
-            spent: Spent::default(),
+            store_uri: "",
+            spending: ProjectSpending::default(),
             records,
             memory,
-            read: RefCell::default(),
-            fault: RefCell::default(),
+            read_keys: RefCell::default(),
+            read_error: RefCell::default(),
         }
     }
 
     /// Looks up a record by id, or by its name within the project.
     pub fn get<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Option<T> {
-        let read = |id: &str| {
-            self.read.borrow_mut().insert(RecordKey::new(kind, id));
-            self.parse(kind, id)
+        let tracked_read = |id: &str| {
+            self.read_keys.borrow_mut().insert(RecordKey::new(kind, id));
+            self.read_untracked(kind, id)
         };
 
         // The ids of models and workloads are not names.
-        let is_named = kind != KIND_MODEL && !Spec::KINDS.contains(&kind);
-        read(id).or_else(|| {
-            read(&full_name::other(kind, id, self.records.only_project().filter(|_| is_named)?)?)
+        let id_is_name = kind != KIND_MODEL && !WorkloadSpec::KINDS.contains(&kind);
+        tracked_read(id).or_else(|| {
+            tracked_read(&full_name::alternate_form(
+                kind,
+                id,
+                self.records.scoped_project().filter(|_| id_is_name)?,
+            )?)
         })
     }
 
     /// Returns the envelope and list row of a record of any kind.
-    pub fn row(&self, key: &RecordKey) -> Option<(Envelope, Row)> {
+    pub fn envelope_and_row(&self, key: &RecordKey) -> Option<(Envelope, ListRow)> {
         let record: Box<RawValue> = self.get(&key.kind, &key.id)?;
-        super::named(&key.kind)?.listed(record.get().as_bytes()).ok()
+        super::by_name(&key.kind)?.envelope_and_row(record.get().as_bytes()).ok()
     }
 
     /// Returns all records of a kind whose ids begin with `id_prefix`.
     pub fn list<T: DeserializeOwned>(&self, kind: &str, id_prefix: &str) -> Vec<T> {
-        self.read.borrow_mut().insert(RecordKey::new(kind, ""));
+        self.read_keys.borrow_mut().insert(RecordKey::new(kind, ""));
         self.records
             .list(kind, id_prefix)
-            .filter_map(|(key, _)| self.parse(kind, &key.id))
+            .filter_map(|(key, _)| self.read_untracked(kind, &key.id))
             .collect()
     }
 
     /// Returns all records of a kind that are in Raft, which includes all that have not ended.
-    pub fn live<T: DeserializeOwned>(&self, kind: &str) -> Vec<T> {
-        self.read.borrow_mut().insert(RecordKey::new(kind, ""));
-        self.records.live(kind, "").filter_map(|(key, _)| self.parse(kind, &key.id)).collect()
+    pub fn list_live<T: DeserializeOwned>(&self, kind: &str) -> Vec<T> {
+        self.read_keys.borrow_mut().insert(RecordKey::new(kind, ""));
+        self.records
+            .list_live(kind, "")
+            .filter_map(|(key, _)| self.read_untracked(kind, &key.id))
+            .collect()
     }
 
     /// Returns the record's children of a kind. A child that has ended is returned at least once.
     pub fn children<T: DeserializeOwned>(&self, kind: &str) -> Vec<T> {
         let children = self.memory.children.iter().filter(|child| child.kind == kind);
-        children.filter_map(|child| self.parse(kind, &child.id)).collect()
+        children.filter_map(|child| self.read_untracked(kind, &child.id)).collect()
     }
 
     /// Returns the children written since the last plan, or all children under a new leader. Meant
     /// for kinds with too many children to read each time.
-    pub fn changed(&self) -> impl Iterator<Item = &RecordKey> {
-        self.memory.changed.iter()
+    pub fn changed_children(&self) -> impl Iterator<Item = &RecordKey> {
+        self.memory.changed_children.iter()
     }
 
     /// Returns the raw result of a finished task from the last plan. Kinds read it through the
     /// task's type.
-    pub(super) fn result(&self, task: &str) -> Option<&Result<Value, String>> {
+    pub(super) fn task_result(&self, task: &str) -> Option<&Result<Value, String>> {
         self.memory.tasks.get(task)?.result.as_ref()
     }
 
     /// Returns the names of the last plan's tasks, both running and finished.
-    pub fn tasks(&self) -> impl Iterator<Item = &str> {
+    pub fn task_names(&self) -> impl Iterator<Item = &str> {
         self.memory.tasks.keys().map(String::as_str)
     }
 
@@ -160,7 +167,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the names of the tasks that are still running.
-    pub fn running(&self) -> impl Iterator<Item = &str> {
+    pub fn running_tasks(&self) -> impl Iterator<Item = &str> {
         let tasks = self.memory.tasks.iter();
         tasks.filter(|(_, task)| task.result.is_none()).map(|(name, _)| name.as_str())
     }
@@ -171,9 +178,9 @@ impl<'a> View<'a> {
     }
 
     /// Returns the request load of the replica workload with this name.
-    pub fn demand(&self, workload: &Name) -> &'a Demands {
-        static NONE: Demands = Demands::NONE;
-        self.memory.demands.get(workload).unwrap_or(&NONE)
+    pub fn demand(&self, workload: &Name) -> &'a DemandTracker {
+        static NO_DEMAND: DemandTracker = DemandTracker::EMPTY;
+        self.memory.demands.get(workload).unwrap_or(&NO_DEMAND)
     }
 
     /// Returns the records for untracked reads, whose later changes trigger no reconcile.
@@ -181,8 +188,8 @@ impl<'a> View<'a> {
         self.records
     }
 
-    fn parse<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Option<T> {
-        let read = self.records.read(kind, id);
-        read.map_err(|error| self.fault.replace(Some(error))).ok()?.map(|(_, record)| record)
+    fn read_untracked<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Option<T> {
+        let result = self.records.read(kind, id);
+        result.map_err(|error| self.read_error.replace(Some(error))).ok()?.map(|(_, record)| record)
     }
 }

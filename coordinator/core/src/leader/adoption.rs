@@ -1,15 +1,16 @@
-//! Queues a run of another cluster, whose checkpoints and files the shell has copied to a new id.
+//! Queues a run adopted from another cluster. The coordinator's I/O layer has already copied the
+//! run's checkpoints and files to a new ID.
 
 use api::protocol::stored::StoredRun;
 use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, Phase, Workload};
-use api::tracking::Tracking;
+use api::tracking::RunTracking;
 
 use super::Leader;
-use super::archive::{fetch, needs};
-use super::client::Origin;
-use crate::decision::Refusal;
-use crate::draft::Draft;
-use crate::ownership::tag_of_mark;
+use super::archive::{required_record_keys, restore_from_archive};
+use super::client::RecordOrigin;
+use crate::decision::Rejection;
+use crate::draft::DecisionBuilder;
+use crate::ownership::tag_from_marker;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 use crate::{names, stored_run};
@@ -18,27 +19,27 @@ impl Leader {
     /// Records the run as if it had been stopped and resumed here.
     pub(super) fn queue_adopted(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
+        origin: &RecordOrigin,
         run: StoredRun,
-    ) -> Result<RecordKey, Refusal> {
+    ) -> Result<RecordKey, Rejection> {
         let mut spec = run.spec;
-        let name = names::claim(records, origin.project(), spec.kind(), &run.name);
-        stored_run::rename(&mut spec, &name);
+        let name = names::stored_name(records, origin.project(), spec.kind(), &run.name);
+        stored_run::set_spec_name(&mut spec, &name);
         self.check_submit(records, origin, &mut spec)?;
 
-        let mut tracking = Tracking { datasets: run.datasets, ..Tracking::default() };
+        let mut tracking = RunTracking { datasets: run.datasets, ..RunTracking::default() };
         if let Some(title) = spec.take_experiment() {
             self.join_experiment(draft, records, origin, &title, &mut tracking)?;
         }
-        fetch(draft, records, needs(&spec));
+        restore_from_archive(draft, records, required_record_keys(&spec));
         names::set_newest(draft, records, &spec, &run.id);
 
         let now_ms = self.now.0;
         let status = JobStatus {
             phase: Phase::Queued,
-            reason: format!("adopted from cluster {}", tag_of_mark(&run.cluster)),
+            reason: format!("adopted from cluster {}", tag_from_marker(&run.cluster)),
             generation: run.generation,
             adopted_generation: run.generation,
             checkpoint: run.checkpoints.last().cloned(),
@@ -52,15 +53,18 @@ impl Leader {
         for fact in run.checkpoints {
             let key = RecordKey::new(KIND_CHECKPOINT, CheckpointRecord::id(&run.id, fact.step));
             let job = run.id.clone();
-            draft.put(key, &CheckpointRecord { job, fact, committed_ms: now_ms, damaged: None });
+            draft.put(
+                key,
+                &CheckpointRecord { job, fact, committed_ms: now_ms, damage_reason: None },
+            );
         }
 
         let record = Workload {
             owner: origin.owner.clone(),
             project: origin.project.clone(),
             tags: run.tags,
-            ..Workload::of(run.id, name, spec, status)
+            ..Workload::from_parts(run.id, name, spec, status)
         };
-        Ok(self.put(draft, record).key())
+        Ok(self.write_workload(draft, record).key())
     }
 }

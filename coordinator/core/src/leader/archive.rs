@@ -1,104 +1,129 @@
-//! Lets archived records leave Raft, brings them back, and deletes those that are too old.
+//! Moves records between Raft and the archive in the object store, and deletes expired records.
 //!
-//! Invariant: the checkpoints, the name records and the served model of a workload that has not ended are in Raft. So it
-//! continues while the archive cannot be read.
+//! Invariant: an active workload's checkpoint records, name records and served model stay in Raft,
+//! so the workload keeps running while the archive is unreadable.
 
 use std::collections::BTreeSet;
 
 use api::records::{KIND_CHECKPOINT, KIND_JOB, KIND_MODEL};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 
 use super::Leader;
-use crate::archive::job_of;
-use crate::draft::Draft;
+use crate::archive::checkpoint_job_id;
+use crate::draft::DecisionBuilder;
 use crate::names;
-use crate::records::{Archiving, HEAD, Head, KIND_ARCHIVE, Records};
-use crate::transaction::{RecordKey, Write};
+use crate::records::{ARCHIVE_HEAD_ID, ArchiveHead, ArchiveUpdate, KIND_ARCHIVE, Records};
+use crate::transaction::{RecordKey, RecordWrite};
 
 impl Leader {
-    pub(super) fn archive(&mut self, draft: &mut Draft, records: &Records, step: Archiving) {
+    pub(super) fn apply_archive_step(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        records: &Records,
+        step: ArchiveUpdate,
+    ) {
         let head = match step {
-            Archiving::Record { head, batch } => {
-                // These were deleted while the segment was written.
-                let gone = batch.into_iter().filter(|it| records.entry(&it.kind, &it.id).is_none());
-                gone.for_each(|key| draft.write(Write::Put { key, json: Vec::new() }));
+            ArchiveUpdate::CommitSegments { head, batch } => {
+                // Write tombstones for records that were deleted while the archive segment was
+                // being written.
+                let deleted_keys =
+                    batch.into_iter().filter(|it| records.entry(&it.kind, &it.id).is_none());
+                deleted_keys
+                    .for_each(|key| draft.write(RecordWrite::Put { key, json: Vec::new() }));
                 head
             }
-            Archiving::Evict(archived) => {
-                self.owners.forget_readers(records);
-                let evicted = self.evict(draft, records, archived);
-                if evicted == 0 && records.head().needed == records.head().last() {
+            ArchiveUpdate::Evict(candidates) => {
+                self.owners.prune_readers(records);
+                let evicted_count = self.evict_archived_records(draft, records, candidates);
+                if evicted_count == 0
+                    && records.archive_head().evicted_through == records.archive_head().last_batch()
+                {
                     return;
                 }
-                draft.decided(format!("moved {evicted} records to the archive"));
-                Head { needed: records.head().last(), ..Head::clone(records.head()) }
+
+                draft.explain_decision(format!("moved {evicted_count} records to the archive"));
+                ArchiveHead {
+                    evicted_through: records.archive_head().last_batch(),
+                    ..ArchiveHead::clone(records.archive_head())
+                }
             }
         };
-        draft.put(RecordKey::new(KIND_ARCHIVE, HEAD), &head);
+
+        draft.put(RecordKey::new(KIND_ARCHIVE, ARCHIVE_HEAD_ID), &head);
     }
 
-    fn evict(
+    /// Removes from Raft the archived records that are unchanged and no longer required. Each
+    /// candidate is a key and its archived version. Returns how many were removed.
+    fn evict_archived_records(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        mut archived: Vec<(RecordKey, u64)>,
+        mut candidates: Vec<(RecordKey, u64)>,
     ) -> usize {
-        let live = || self.index.live();
-        let needed: BTreeSet<RecordKey> = live().flat_map(|it| needs(&it.spec)).collect();
-        let jobs: BTreeSet<&str> = live().map(|it| it.id.as_str()).collect();
-        archived.retain(|(key, version)| {
-            let is_needed =
-                needed.contains(key) || key.kind == KIND_CHECKPOINT && jobs.contains(job_of(key));
-            let found = records.entry(&key.kind, &key.id);
-            found.is_some_and(|it| it.version == *version && (it.is_tombstone() || !is_needed))
+        let live_workloads = || self.index.live();
+        let required_keys: BTreeSet<RecordKey> =
+            live_workloads().flat_map(|it| required_record_keys(&it.spec)).collect();
+        let live_ids: BTreeSet<&str> = live_workloads().map(|it| it.id.as_str()).collect();
+
+        candidates.retain(|(key, version)| {
+            let is_needed = required_keys.contains(key)
+                || key.kind == KIND_CHECKPOINT && live_ids.contains(checkpoint_job_id(key));
+            let entry = records.entry(&key.kind, &key.id);
+            entry.is_some_and(|it| it.version == *version && (it.is_tombstone() || !is_needed))
         });
-        let (all, mut workloads) = (archived.len(), BTreeSet::new());
-        // A parent can follow its children.
+
+        let initial_count = candidates.len();
+        let mut evicted_workloads = BTreeSet::new();
+        // Repeat until nothing changes, because evicting children can make their parent evictable.
         loop {
-            let before = archived.len();
-            for (key, _) in archived.extract_if(.., |(key, _)| self.owners.release(key)) {
-                workloads.extend(Spec::KINDS.contains(&key.kind.as_str()).then(|| key.id.clone()));
-                draft.write(Write::Evict { key });
+            let remaining_count = candidates.len();
+            for (key, _) in candidates.extract_if(.., |(key, _)| self.owners.try_release(key)) {
+                evicted_workloads.extend(
+                    WorkloadSpec::KINDS.contains(&key.kind.as_str()).then(|| key.id.clone()),
+                );
+                draft.write(RecordWrite::Evict { key });
             }
-            if archived.len() == before {
-                self.retention.workloads_archived(&workloads);
-                return all - before;
+            if candidates.len() == remaining_count {
+                self.retention.on_workloads_archived(&evicted_workloads);
+                return initial_count - remaining_count;
             }
         }
     }
 
-    /// Deletes one workload whose record has been kept for long enough.
-    pub(super) fn expire_records(&mut self, draft: &mut Draft, records: &Records) {
+    /// Deletes at most one workload whose retention period has passed.
+    pub(super) fn expire_records(&mut self, draft: &mut DecisionBuilder, records: &Records) {
         if let Some(workload) = self.retention.pop_expired(records, self.now) {
             self.delete_workload(draft, records, &workload);
         }
     }
 }
 
-/// The model that a workload serves.
-pub(super) fn served(spec: &Spec) -> Option<RecordKey> {
-    let Spec::Replicas(spec) = spec else { return None };
+/// Returns the key of the model that a workload serves, if any.
+pub(super) fn served_model_key(spec: &WorkloadSpec) -> Option<RecordKey> {
+    let WorkloadSpec::Replicas(spec) = spec else { return None };
     Some(RecordKey::new(KIND_MODEL, spec.model.to_string()))
 }
 
-/// What a workload needs while it has not ended, besides its checkpoints. Models of all kinds count under a job's name.
-pub(super) fn needs(spec: &Spec) -> impl Iterator<Item = RecordKey> + use<> {
-    let names = [spec.kind(), KIND_JOB].map(|kind| names::key(kind, spec.name().as_str()));
-    names.into_iter().chain(served(spec))
+/// Returns the records that an active workload needs, apart from its checkpoints. The job name
+/// record is always included, because it counts model versions for every kind of workload.
+pub(super) fn required_record_keys(spec: &WorkloadSpec) -> impl Iterator<Item = RecordKey> + use<> {
+    let name_keys =
+        [spec.kind(), KIND_JOB].map(|kind| names::name_record_key(kind, spec.name().as_str()));
+    name_keys.into_iter().chain(served_model_key(spec))
 }
 
-/// Writes those of the records that are only in the archive to Raft again.
-pub(super) fn fetch(
-    draft: &mut Draft,
+/// Writes back to Raft any of the given records that exist only in the archive.
+pub(super) fn restore_from_archive(
+    draft: &mut DecisionBuilder,
     records: &Records,
     keys: impl IntoIterator<Item = RecordKey>,
 ) {
     for key in keys {
         if records.entry(&key.kind, &key.id).is_none()
-            && let Some(found) = records.get(&key.kind, &key.id)
+            && let Some(entry) = records.get(&key.kind, &key.id)
             && !draft.has_written(&key)
         {
-            draft.write(Write::Put { key, json: found.json.to_vec() });
+            draft.write(RecordWrite::Put { key, json: entry.json.to_vec() });
         }
     }
 }

@@ -1,96 +1,136 @@
-//! What a workload may use while one before it in the queue waits for room. Without quotas, only other hosts than
-//! those that the first has named. With quotas:
+//! Backfill scheduling: which resources a workload may use while the head of the queue is blocked.
 //!
-//! - What the first cannot use, in whatever order the others end: other hosts, or the processors beside its GPUs.
-//! - What it does not need before the time at which it has room, if the others run until their time limits.
+//! Without quotas, it may use only hosts that the head has not requested. With quotas, it may use:
 //!
-//! The others may end earlier. So a workload that overtakes by time must be preemptible, and is preempted as soon as the
-//! first could start without it.
+//! - Resources that the head can never use, whichever workloads finish first: other hosts, or the
+//!   CPUs left over on its GPU hosts.
+//! - Resources that the head does not need before its reserved start time, which assumes that
+//!   running workloads reach their time limits.
+//!
+//! Running workloads may finish early. A workload that backfills based on time must therefore be
+//! preemptible, and is preempted as soon as that would let the head start.
 
 use std::cell::OnceCell;
 
 use api::ids::Name;
 
 use super::Leader;
-use super::asks::Asks;
+use super::free_resources::{self, FreeResources, FreeResourcesByWorker, place_gang};
 use super::index::Workload;
-use super::room::{self, Room, Rooms, place};
+use super::resource_request::ResourceRequest;
 use crate::decision::Millis;
 
-/// Time limits do not count the start of a workload, nor its last checkpoint.
-const MARGIN_MS: u64 = 120_000;
+/// Allows for a workload's startup and final checkpoint, which its time limit does not include.
+const TIME_LIMIT_MARGIN_MS: u64 = 120_000;
 
-/// A workload that is first in the queue for its hosts, and has no room.
-pub(super) struct Head<'a> {
+/// A workload that is first in the queue for its hosts but does not fit yet.
+pub(super) struct QueueHead<'a> {
     pub(super) workload: &'a Workload,
-    asks: &'a Asks,
-    /// When it has room at the latest, and what is free beside it then. `None`: too few others have a time limit.
-    reservation: OnceCell<Option<(Millis, Rooms)>>,
+    request: &'a ResourceRequest,
+    /// The latest time at which the workload can start, and the resources left over once it does.
+    /// `None` if too few running workloads have a time limit.
+    reservation: OnceCell<Option<(Millis, FreeResourcesByWorker)>>,
 }
 
-/// How a workload may overtake.
+/// How long a backfilled workload would hold its resources.
 #[derive(Clone, Copy)]
-pub(super) enum Stay {
-    /// It keeps what it gets.
-    ForGood,
-    /// It can be preempted, and ends by this time if there is one.
-    Until(Option<Millis>),
+pub(super) enum Occupancy {
+    /// The workload holds its resources for as long as it runs.
+    Indefinite,
+    /// The workload can be preempted, and finishes by the given time if it has a time limit.
+    PreemptibleUntil(Option<Millis>),
 }
 
 impl Workload {
-    /// How it would stay if it started now.
-    pub(super) fn stay(&self, now: Millis) -> Stay {
+    /// Returns how long this workload would hold its resources if it started now.
+    pub(super) fn occupancy(&self, now: Millis) -> Occupancy {
         match self.is_preemptible() {
-            true => Stay::Until(self.ends_by(now).map(|end| end.plus(MARGIN_MS))),
-            false => Stay::ForGood,
+            true => Occupancy::PreemptibleUntil(
+                self.latest_finish_time(now).map(|deadline| deadline.plus(TIME_LIMIT_MARGIN_MS)),
+            ),
+            false => Occupancy::Indefinite,
         }
     }
 }
 
-impl<'a> Head<'a> {
+impl<'a> QueueHead<'a> {
     pub(super) fn new(workload: &'a Workload) -> Self {
-        Self { workload, asks: workload.asks(), reservation: OnceCell::new() }
+        Self { workload, request: workload.resource_request(), reservation: OnceCell::new() }
     }
 
-    /// Whether some host could run both, in the same kind of slots.
-    pub(super) fn competes(&self, rooms: &Rooms, asks: &Asks) -> bool {
-        let shared = rooms.values().filter(|it| it.is_shared_by(self.asks, asks));
-        shared.map(Room::emptied).any(|it| it.fits(self.asks) > 0 && it.fits(asks) > 0)
+    /// Returns whether some host could run either this head or `request` in the same kind of slot.
+    pub(super) fn competes_with(
+        &self,
+        free_by_worker: &FreeResourcesByWorker,
+        request: &ResourceRequest,
+    ) -> bool {
+        let shared_workers =
+            free_by_worker.values().filter(|it| it.use_same_slot_kind(self.request, request));
+        shared_workers
+            .map(FreeResources::without_tasks)
+            .any(|it| it.task_capacity(self.request) > 0 && it.task_capacity(request) > 0)
     }
 
-    /// How many tasks another workload may start on a worker.
-    pub(super) fn leaves(
+    /// Returns how many tasks of another workload may start on a worker without delaying this head.
+    pub(super) fn backfill_limit(
         &self,
         leader: &Leader,
-        (worker, room): (&Name, &Room),
-        asks: &Asks,
-        stay: Stay,
+        (worker, resources): (&Name, &FreeResources),
+        request: &ResourceRequest,
+        occupancy: Occupancy,
     ) -> u32 {
-        let here = room.emptied().fits(self.asks).min(self.workload.tasks().1);
-        let unneeded = room.beside(self.asks, here).fits(asks);
-        let Stay::Until(end) = stay else { return unneeded };
-        match self.reservation.get_or_init(|| self.reserve(leader)) {
-            Some((start, _)) if end.is_some_and(|end| end <= *start) => u32::MAX,
-            Some((_, then)) => unneeded.max(then.get(worker).map_or(0, |room| room.fits(asks))),
-            None => unneeded,
+        let head_tasks = resources
+            .without_tasks()
+            .task_capacity(self.request)
+            .min(self.workload.task_count_range().1);
+        let spare_tasks =
+            resources.after_reserving(self.request, head_tasks).task_capacity(request);
+
+        let Occupancy::PreemptibleUntil(deadline) = occupancy else { return spare_tasks };
+        match self.reservation.get_or_init(|| self.compute_reservation(leader)) {
+            Some((start_time, _)) if deadline.is_some_and(|deadline| deadline <= *start_time) => {
+                u32::MAX
+            }
+            Some((_, free_at_start)) => spare_tasks.max(
+                free_at_start.get(worker).map_or(0, |resources| resources.task_capacity(request)),
+            ),
+            None => spare_tasks,
         }
     }
 
-    fn reserve(&self, leader: &Leader) -> Option<(Millis, Rooms)> {
-        let running = leader.index.placed().filter(|other| !other.is_ending());
-        let mut ends: Vec<(Millis, &Workload)> =
-            running.filter_map(|other| Some((other.ends_by(leader.now)?, other))).collect();
-        ends.sort_by_key(|(end, _)| *end);
-        let (mut rooms, needs) = (leader.rooms_soon(), self.workload.tasks().0);
-        let fits = |_: &Name, room: &Room| room.fits(self.asks);
-        let mut free = room::total(&rooms, &fits);
-        let (mut start, mut ends) = (leader.now, ends.into_iter());
-        while free < needs {
-            let (end, other) = ends.next()?;
-            (start, free) = (end, room::shift(&mut rooms, other, Room::give, &fits, free));
+    /// Simulates running workloads finishing at their time limits until this head fits.
+    fn compute_reservation(&self, leader: &Leader) -> Option<(Millis, FreeResourcesByWorker)> {
+        let running_workloads = leader.index.placed().filter(|other| !other.is_finishing());
+        let mut deadlines: Vec<(Millis, &Workload)> = running_workloads
+            .filter_map(|other| Some((other.latest_finish_time(leader.now)?, other)))
+            .collect();
+        deadlines.sort_by_key(|(deadline, _)| *deadline);
+
+        let mut free_by_worker = leader.projected_free_resources();
+        let min_tasks = self.workload.task_count_range().0;
+        let count_fitting =
+            |_: &Name, resources: &FreeResources| resources.task_capacity(self.request);
+        let mut available_tasks =
+            free_resources::total_task_capacity(&free_by_worker, &count_fitting);
+        let mut start_time = leader.now;
+        let mut deadlines = deadlines.into_iter();
+        while available_tasks < min_tasks {
+            let (deadline, other) = deadlines.next()?;
+            start_time = deadline;
+            available_tasks = free_resources::adjust_for_workload(
+                &mut free_by_worker,
+                other,
+                FreeResources::release,
+                &count_fitting,
+                available_tasks,
+            );
         }
-        let mut gang = place(&room::fits(&rooms, self.asks), needs)?;
-        room::assign(&mut rooms, &mut gang, self.asks);
-        Some((start, rooms))
+
+        let mut gang = place_gang(
+            &free_resources::task_capacity_by_worker(&free_by_worker, self.request),
+            min_tasks,
+        )?;
+        free_resources::assign_gpus(&mut free_by_worker, &mut gang, self.request);
+        Some((start_time, free_by_worker))
     }
 }

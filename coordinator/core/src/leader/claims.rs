@@ -1,70 +1,75 @@
-//! Which names may be used as ids, because the cluster has claimed them in the store (see `ownership.rs`).
+//! Tracks which names this cluster has claimed in the object store and may therefore use as
+//! workload IDs (see `ownership.rs`).
 //!
-//! The shell claims the name in a client's request before the decision. A record that wants a child waits for the claim.
-//! A workload whose name is not claimed gets a numbered id, so a lost or late answer does no harm.
+//! For a client request, the coordinator's I/O layer claims the name before the leader decides. A
+//! record that creates a child workload waits for the claim instead. A workload whose name is
+//! unclaimed gets a numbered ID, so a lost or late result is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
-use api::protocol::command::{Apply, Command};
+use api::protocol::command::{ApplyRequest, Command};
 
 use super::Leader;
-use crate::kinds::Action;
+use crate::kinds::ChildAction;
 use crate::names;
-use crate::ownership::Ownership;
+use crate::ownership::StoreOwnership;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// Most answers that are kept. Only those of refused requests stay for long.
-const ANSWERS_MAX: usize = 10_000;
+/// Limit on cached claim results. Only results for rejected requests stay cached for long.
+const MAX_CLAIM_RESULTS: usize = 10_000;
 
-/// The claims of one leader.
+/// The leader's pending and completed name claims.
 #[derive(Debug, Default)]
-pub(super) struct Claims {
+pub(super) struct NameClaims {
     /// Whether the store has granted each name.
-    answers: BTreeMap<Name, bool>,
-    /// The records that wait for each open claim.
-    waiting: BTreeMap<Name, BTreeSet<RecordKey>>,
-    /// The open claims that the shell has not taken yet.
+    results: BTreeMap<Name, bool>,
+    /// The records waiting for each pending claim.
+    waiters: BTreeMap<Name, BTreeSet<RecordKey>>,
+    /// Pending claims that the I/O layer has not picked up yet.
     requests: Vec<Name>,
 }
 
-impl Claims {
-    /// Whether a new workload may use its name as its id.
+impl NameClaims {
+    /// Consumes the claim result for `name`. Returns whether a new workload may use the name as its
+    /// ID.
     pub(super) fn take_grant(&mut self, records: &Records, name: &Name) -> bool {
-        self.answers.remove(name).unwrap_or_else(|| Ownership::of(records).is_none())
+        self.results.remove(name).unwrap_or_else(|| StoreOwnership::from_records(records).is_none())
     }
 
-    /// Requests the claims that the actions of a record need. Returns whether the record must wait for any.
+    /// Requests the claims needed by `owner`'s actions. Returns whether `owner` must wait for any.
     pub(super) fn request_missing(
         &mut self,
         records: &Records,
         owner: &RecordKey,
-        actions: &[Action],
+        actions: &[ChildAction],
     ) -> bool {
         let mut must_wait = false;
         for action in actions {
             let name = match action {
-                Action::Submit(spec) => Some(spec.name()),
-                Action::Apply(apply) | Action::ApplyUnowned(apply) => workload_name(apply),
-                Action::Resume(..) | Action::Stop(_) | Action::Delete(_) => None,
+                ChildAction::Submit(spec) => Some(spec.name()),
+                ChildAction::Apply(apply) | ChildAction::ApplyUnowned(apply) => {
+                    workload_name(apply)
+                }
+                ChildAction::Resume(..) | ChildAction::Stop(_) | ChildAction::Delete(_) => None,
             };
             let Some(name) = name else { continue };
-            if self.answers.contains_key(name) || !needs_claim(records, name) {
+            if self.results.contains_key(name) || !needs_claim(records, name) {
                 continue;
             }
 
-            if !self.waiting.contains_key(name) {
+            if !self.waiters.contains_key(name) {
                 self.requests.push(name.clone());
             }
-            self.waiting.entry(name.clone()).or_default().insert(owner.clone());
+            self.waiters.entry(name.clone()).or_default().insert(owner.clone());
             must_wait = true;
         }
         must_wait
     }
 }
 
-/// The name that must be claimed before the leader decides about a command.
+/// Returns the name that must be claimed before the leader handles `command`, if any.
 pub fn name_to_claim(records: &Records, command: &Command) -> Option<Name> {
     let name = match command {
         Command::Submit { spec, .. } => spec.name(),
@@ -74,30 +79,32 @@ pub fn name_to_claim(records: &Records, command: &Command) -> Option<Name> {
     needs_claim(&records.live_only(), name).then(|| name.clone())
 }
 
-fn workload_name(apply: &Apply) -> Option<&Name> {
+fn workload_name(apply: &ApplyRequest) -> Option<&Name> {
     names::gives_name_to_workload(&apply.kind).then_some(&apply.name)
 }
 
 fn needs_claim(records: &Records, name: &Name) -> bool {
-    Ownership::of(records).is_some() && names::can_be_id(records, name)
+    StoreOwnership::from_records(records).is_some() && names::can_be_id(records, name)
 }
 
 impl Leader {
-    /// The names that the shell must claim in the store. It answers each with [`Leader::answer_claim`].
+    /// Takes the names to claim in the store. The caller reports each result with
+    /// [`Leader::record_claim_result`].
     pub fn take_claim_requests(&mut self) -> Vec<Name> {
         std::mem::take(&mut self.owners.claims.requests)
     }
 
-    /// Notes the store's answer. The records that have waited for it continue with the next decision.
-    pub fn answer_claim(&mut self, name: Name, is_granted: bool) {
-        for owner in self.owners.claims.waiting.remove(&name).unwrap_or_default() {
-            self.owners.look_at(owner);
+    /// Records the result of a claim. Records that were waiting for it continue in the next
+    /// decision.
+    pub fn record_claim_result(&mut self, name: Name, is_granted: bool) {
+        for owner in self.owners.claims.waiters.remove(&name).unwrap_or_default() {
+            self.owners.mark_due(owner);
         }
 
-        let answers = &mut self.owners.claims.answers;
-        if answers.len() >= ANSWERS_MAX {
-            answers.clear();
+        let results = &mut self.owners.claims.results;
+        if results.len() >= MAX_CLAIM_RESULTS {
+            results.clear();
         }
-        answers.insert(name, is_granted);
+        results.insert(name, is_granted);
     }
 }

@@ -1,21 +1,24 @@
-//! When a host is cordoned because setups keep failing there, and when it is probed again.
+//! Cordons a host (stops scheduling on it) when task setup keeps failing there, and decides when to
+//! try it again.
 //!
-//! A failure counts against a host only once the same setup has succeeded on another worker, so a mistake in a job blames
-//! nobody. A generic check cannot find a missing mount or package index. So the probe is real work: after its cordon, the
-//! host takes tasks on probation. A failure there costs the workload no retry.
+//! A failure counts against a host only after the same setup has succeeded on another worker, so a
+//! broken job is never blamed on a host. A generic health check cannot detect a missing mount or
+//! package index, so the probe uses real work: when the cordon expires, the host accepts tasks on
+//! probation. A failure there does not use up a workload's retries.
 
 use api::ids::Name;
 
 use crate::decision::Millis;
 
-/// So many workloads in a row must fail on the host and be possible elsewhere. On probation, one is enough.
-const FAILURES_MAX: usize = 3;
-/// The newest failures that are kept for each host.
-const FAILURES_KEPT: usize = 64;
-/// The length of the first cordon. It doubles with each failed probe …
-const CORDON_MS: u64 = 60_000;
-/// … up to 8 minutes.
-const DOUBLINGS_MAX: u32 = 3;
+/// How many consecutive workloads must fail on a host, yet work elsewhere, to cordon it. On
+/// probation, one is enough.
+const FAILURES_BEFORE_CORDON: usize = 3;
+/// How many recent failures are retained per host.
+const MAX_TRACKED_FAILURES: usize = 64;
+/// Duration of the first cordon, which doubles after each failed probation.
+const INITIAL_CORDON_MS: u64 = 60_000;
+/// Caps the cordon duration at 8 minutes.
+const MAX_CORDON_DOUBLINGS: u32 = 3;
 
 /// A digest of what a workload needs from its host: data, code, packages and image.
 pub(super) type SetupKey = blake3::Hash;
@@ -30,9 +33,9 @@ pub(super) struct HostFailure {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum CordonState {
     #[default]
-    Open,
+    Schedulable,
     Cordoned {
         until: Millis,
     },
@@ -46,100 +49,109 @@ enum State {
 /// The setup failures of one host since its last successful setup.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cordon {
-    state: State,
+    state: CordonState,
     failures: Vec<HostFailure>,
-    /// Cordons that have run out since the last success.
-    probes: u32,
+    /// How many cordons have expired since the last successful setup.
+    probe_count: u32,
     reason: String,
-    /// When the last cordon ran out. Workloads that failed here earlier may try again.
+    /// When the last cordon expired. Workloads that failed here before then may try again.
     pub(super) probed_at: Option<Millis>,
 }
 
 impl Cordon {
-    /// Why the host gets no tasks, if it is cordoned.
+    /// Returns why the host is cordoned, or `None` if it is not.
     pub(super) fn reason(&self) -> Option<&str> {
-        matches!(self.state, State::Cordoned { .. }).then_some(&self.reason)
+        matches!(self.state, CordonState::Cordoned { .. }).then_some(&self.reason)
     }
 
-    /// The text for `cluster workers` while the host takes tasks again, but has not succeeded yet.
-    pub(super) fn probation(&self) -> Option<String> {
-        matches!(self.state, State::Suspended { .. } | State::Probation)
+    /// Returns the status for `cluster workers` while the host accepts tasks again but has had no
+    /// successful setup yet.
+    pub(super) fn probation_message(&self) -> Option<String> {
+        matches!(self.state, CordonState::Suspended { .. } | CordonState::Probation)
             .then(|| format!("on probation after it was {}", self.reason))
     }
 
-    pub(super) fn failed(&mut self, failure: HostFailure) {
-        if let State::Suspended { until } = self.state {
-            self.state = State::Cordoned { until };
+    pub(super) fn record_failure(&mut self, failure: HostFailure) {
+        if let CordonState::Suspended { until } = self.state {
+            self.state = CordonState::Cordoned { until };
         }
-        self.failures.retain(|known| known.workload != failure.workload);
-        if self.failures.len() >= FAILURES_KEPT {
+
+        self.failures.retain(|previous| previous.workload != failure.workload);
+        if self.failures.len() >= MAX_TRACKED_FAILURES {
             self.failures.remove(0);
         }
         self.failures.push(failure);
     }
 
-    /// A setup has succeeded on this host. One that began before a cordon does not lift it.
-    pub(super) fn succeeded(&mut self) {
+    /// Records a successful setup on this host. A setup that started before the current cordon does
+    /// not lift it.
+    pub(super) fn record_success(&mut self) {
         if self.reason().is_none() {
             *self = Self { probed_at: self.probed_at, ..Self::default() };
         }
     }
 
-    pub(super) fn succeeded_elsewhere(&mut self, key: SetupKey) {
+    pub(super) fn record_success_elsewhere(&mut self, key: SetupKey) {
         for failure in &mut self.failures {
             failure.works_elsewhere |= failure.key == key;
         }
     }
 
-    /// The workload has failed on all hosts, so it says nothing about this one.
-    pub(super) fn forget(&mut self, workload: &Name) {
+    /// Discards the failure of a workload that failed on every host, since this host is not to
+    /// blame.
+    pub(super) fn forget_workload(&mut self, workload: &Name) {
         self.failures.retain(|failure| failure.workload != *workload);
-        if self.decisive_failure().is_none() {
-            self.state = if self.probes > 0 { State::Probation } else { State::Open };
+        if self.triggering_failure().is_none() {
+            self.state = if self.probe_count > 0 {
+                CordonState::Probation
+            } else {
+                CordonState::Schedulable
+            };
         }
     }
 
-    /// The newest failure that counts, if there are enough for a cordon.
-    fn decisive_failure(&self) -> Option<&HostFailure> {
-        let needed = if self.probes > 0 { 1 } else { FAILURES_MAX };
-        self.failures.iter().filter(|failure| failure.works_elsewhere).skip(needed - 1).last()
+    /// Returns the latest failure attributed to this host, if there are enough to cordon it.
+    fn triggering_failure(&self) -> Option<&HostFailure> {
+        let threshold = if self.probe_count > 0 { 1 } else { FAILURES_BEFORE_CORDON };
+        self.failures.iter().filter(|failure| failure.works_elsewhere).skip(threshold - 1).last()
     }
 
-    /// Cordons the host if it has failed often enough. Returns the reason of a new cordon.
+    /// Cordons the host if it has failed often enough. Returns the reason if a cordon was imposed.
     pub(super) fn impose_if_due(&mut self, now: Millis) -> Option<&str> {
-        if !matches!(self.state, State::Open | State::Probation) {
+        if !matches!(self.state, CordonState::Schedulable | CordonState::Probation) {
             return None;
         }
-        let HostFailure { workload, reason, .. } = self.decisive_failure()?;
-        let length_ms = CORDON_MS << self.probes.min(DOUBLINGS_MAX);
+
+        let HostFailure { workload, reason, .. } = self.triggering_failure()?;
+        let duration_ms = INITIAL_CORDON_MS << self.probe_count.min(MAX_CORDON_DOUBLINGS);
         self.reason = format!(
             "cordoned for {} min: setups that succeed on other hosts keep failing here, most recently `{workload}`: {reason}",
-            length_ms / 60_000
+            duration_ms / 60_000
         );
-        self.state = State::Cordoned { until: now.plus(length_ms) };
+        self.state = CordonState::Cordoned { until: now.plus(duration_ms) };
         Some(&self.reason)
     }
 
-    /// Returns whether the host was cordoned.
+    /// Lifts the cordon until the next failure. Returns whether the host was cordoned.
     pub(super) fn suspend(&mut self) -> bool {
-        let State::Cordoned { until } = self.state else { return false };
-        self.state = State::Suspended { until };
+        let CordonState::Cordoned { until } = self.state else { return false };
+        self.state = CordonState::Suspended { until };
         true
     }
 
-    /// Lets a cordon run out now.
+    /// Makes the current cordon, if any, expire now.
     pub(super) fn expire(&mut self, now: Millis) {
-        if let State::Cordoned { until } = &mut self.state {
+        if let CordonState::Cordoned { until } = &mut self.state {
             *until = now;
         }
     }
 
-    /// Starts the probation if the cordon has run out, and returns whether it has.
-    pub(super) fn probe_if_due(&mut self, now: Millis) -> bool {
-        let is_due = matches!(self.state, State::Cordoned { until } | State::Suspended { until } if now >= until);
+    /// Starts probation if the cordon has expired. Returns whether it did.
+    pub(super) fn start_probation_if_due(&mut self, now: Millis) -> bool {
+        let is_due = matches!(self.state, CordonState::Cordoned { until } | CordonState::Suspended { until } if now >= until);
         if is_due {
-            self.state = State::Probation;
-            self.probes = self.probes.saturating_add(1);
+            self.state = CordonState::Probation;
+            self.probe_count = self.probe_count.saturating_add(1);
             self.probed_at = Some(now);
             self.failures.clear();
         }

@@ -1,375 +1,545 @@
-//! One scheduling cycle: what each workload could do now, given those before it. Nothing is changed here, so the leader's
-//! decisions and `cluster queue` have the same reasons.
+//! A scheduling cycle: works out what each queued workload can do now, given the workloads ahead of
+//! it.
+//!
+//! A cycle does not modify the leader, so scheduling and `cluster queue` share it and report the
+//! same reasons. A head is a blocked workload that is first in the queue for its hosts. Workloads
+//! behind it may backfill (see `backfill.rs`).
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, TaskId};
-use api::queue::Cause;
+use api::queue::WaitCause;
 use api::records::Placement;
 use api::resources::InstanceSize;
-use api::spec::Spec;
-use api::units::Span;
+use api::spec::WorkloadSpec;
+use api::units::TimeSpan;
 
 use super::Leader;
-use super::asks::Asks;
-use super::backfill::{Head, Stay};
+use super::backfill::{Occupancy, QueueHead};
+use super::free_resources::{self, FreeResources, FreeResourcesByWorker, place_gang};
 use super::index::Workload;
-use super::preempt::{Claim, Victim};
-use super::queue::{Capacity, Entry, Shapes};
-use super::room::{self, Room, Rooms, place};
-use super::shares::{Holder, over_quota};
-use super::usage::Usage;
+use super::preempt::{PreemptionRequest, PreemptionVictim};
+use super::queue::{ClusterCapacity, QueuedWorkload, TaskFitCache};
+use super::resource_request::ResourceRequest;
+use super::shares::{RunningWorkload, describe_quota_wait};
+use super::usage::UsageTracker;
 use crate::decision::Millis;
-use crate::text::count;
+use crate::text::format_count;
 
-/// How long the former tasks of a restarting workload may hold up the queue behind it. They are killed, so
-/// seconds suffice. A process that the kernel cannot end must not stop the cluster.
-const CLEARING_HOLD_MS: u64 = 30_000;
-/// Workloads behind the first that get a chance to overtake. There may be thousands.
-const CANDIDATES_MAX: usize = 256;
-/// Workloads that are first in the queue, each for other hosts.
-const HEADS_MAX: usize = 8;
-/// Searches for workloads to preempt that find none. Each looks at all that run.
-const SEARCHES_MAX: usize = 8;
-/// Workloads for which others are being preempted at the same time.
-const PROMISED_MAX: usize = 64;
+/// How long a restarting workload's old tasks may block the queue. The tasks are killed, so seconds
+/// are enough, and an unkillable process must not stall the cluster.
+const MAX_CLEANUP_BLOCK_MS: u64 = 30_000;
+/// How many workloads behind a head are considered for backfill. The queue may hold thousands.
+const MAX_BACKFILL_CANDIDATES: usize = 256;
+/// Limit on queue heads, each of which waits for a different set of hosts.
+const MAX_QUEUE_HEADS: usize = 8;
+/// Limit on unsuccessful searches for a workload to preempt. Each search scans all running
+/// workloads.
+const MAX_FAILED_VICTIM_SEARCHES: usize = 8;
+/// How many workloads may be waiting for their preemptions at the same time.
+const MAX_CONCURRENT_PREEMPTORS: usize = 64;
 
-/// What a queued workload does next.
-pub(super) enum Step {
-    /// With its places, and the digests of the workloads that it overtakes.
+/// The next action for a queued workload.
+pub(super) enum SchedulingAction {
+    /// Start with these placements. The set holds the digests of the workloads being overtaken.
     Start(Vec<Placement>, BTreeSet<u64>),
-    Preempt(Victim),
-    Wait(Waits),
-    /// It waits because one before it does.
-    Behind,
+    Preempt(PreemptionVictim),
+    Wait(WaitReason),
+    /// Wait because a workload further up the queue is waiting.
+    WaitBehindOthers,
 }
 
 /// Why a queued workload is not placed.
-pub(super) struct Waits {
-    pub(super) cause: Cause,
-    pub(super) text: String,
-    /// Whether all behind it wait, too.
-    holds_queue: bool,
-    /// Whether the text becomes the workload's reason, and is not only logged.
+pub(super) struct WaitReason {
+    pub(super) cause: WaitCause,
+    pub(super) message: String,
+    /// Whether all workloads behind this one must wait too.
+    blocks_queue: bool,
+    /// Whether the message is stored in the workload's status as well as logged.
     pub(super) is_recorded: bool,
-    /// Whether tasks of its former generation are left.
-    pub(super) is_clearing: bool,
+    /// Whether tasks from the workload's previous generation remain.
+    pub(super) has_leftover_tasks: bool,
 }
 
-impl Waits {
-    /// It waits for something that is over soon.
-    fn shortly(text: String) -> Self {
-        Self { cause: Cause::Soon, is_recorded: false, ..Self::for_slots(text) }
+impl WaitReason {
+    /// Creates a reason for a wait that should be over soon.
+    fn transient(message: String) -> Self {
+        Self { cause: WaitCause::Soon, is_recorded: false, ..Self::for_slots(message) }
     }
 
-    fn for_slots(text: String) -> Self {
-        let cause = Cause::Capacity;
-        Self { cause, text, holds_queue: true, is_recorded: true, is_clearing: false }
+    fn for_slots(message: String) -> Self {
+        let cause = WaitCause::Capacity;
+        Self { cause, message, blocks_queue: true, is_recorded: true, has_leftover_tasks: false }
     }
 }
 
-pub(super) struct Cycle<'a> {
+pub(super) struct SchedulingCycle<'a> {
     leader: &'a Leader,
-    /// Absent: nobody can preempt, and there are no quotas.
-    usage: Option<&'a Usage>,
-    holders: OnceCell<Vec<Holder<'a>>>,
-    /// What is free now.
-    pub(super) rooms: Rooms,
-    available: Shapes,
-    /// What is free when the workloads that are ending have ended, without what is kept for those that wait for it.
-    soon: OnceCell<Rooms>,
-    has_kept: bool,
-    pub(super) heads: Vec<Head<'a>>,
-    /// The workload that nobody may overtake.
-    holder: Option<&'a Workload>,
-    /// How many ranks elastic jobs are to give up.
-    pub(super) gives: BTreeMap<Name, u32>,
-    candidates: usize,
-    searches: usize,
-    pub(super) capacity: Capacity,
+    /// `None` if there are no quotas and no workload can preempt another.
+    usage: Option<&'a UsageTracker>,
+    resource_holders: OnceCell<Vec<RunningWorkload<'a>>>,
+    /// The resources currently free on each worker.
+    pub(super) free_now: FreeResourcesByWorker,
+    fit_cache: TaskFitCache,
+    /// The resources that will be free once stopping workloads have exited, minus reservations.
+    free_soon: OnceCell<FreeResourcesByWorker>,
+    has_reservations: bool,
+    pub(super) heads: Vec<QueueHead<'a>>,
+    /// The workload that must not be overtaken, if any.
+    queue_blocker: Option<&'a Workload>,
+    /// How many ranks each elastic job must release.
+    pub(super) ranks_to_release: BTreeMap<Name, u32>,
+    backfill_candidate_count: usize,
+    failed_search_count: usize,
+    pub(super) capacity: ClusterCapacity,
 }
 
-impl<'a> Cycle<'a> {
-    pub(super) fn new(leader: &'a Leader, usage: Option<&'a Usage>) -> Self {
-        let (soon, has_kept, heads, holder, gives, candidates, searches) = Default::default();
+impl<'a> SchedulingCycle<'a> {
+    pub(super) fn new(leader: &'a Leader, usage: Option<&'a UsageTracker>) -> Self {
+        let (
+            free_soon,
+            has_reservations,
+            heads,
+            queue_blocker,
+            ranks_to_release,
+            backfill_candidate_count,
+            failed_search_count,
+        ) = Default::default();
         Self {
             leader,
             usage,
-            holders: OnceCell::new(),
-            rooms: leader.rooms(),
-            available: Shapes::default(),
-            soon,
-            has_kept,
+            resource_holders: OnceCell::new(),
+            free_now: leader.free_resources(),
+            fit_cache: TaskFitCache::default(),
+            free_soon,
+            has_reservations,
             heads,
-            holder,
-            gives,
-            candidates,
-            searches,
-            capacity: Capacity::default(),
+            queue_blocker,
+            ranks_to_release,
+            backfill_candidate_count,
+            failed_search_count,
+            capacity: ClusterCapacity::default(),
         }
     }
 
-    /// The workload that one waits behind.
-    pub(super) fn before(&self, workload: &Workload) -> Option<&'a Workload> {
-        let asks = workload.asks();
-        let rival = self.heads.iter().find(|head| head.competes(&self.rooms, asks));
-        rival.map(|head| head.workload).or(self.holder).or(Some(self.heads.first()?.workload))
+    /// Returns the workload that `workload` is waiting behind.
+    pub(super) fn blocking_workload(&self, workload: &Workload) -> Option<&'a Workload> {
+        let request = workload.resource_request();
+        let competing_head =
+            self.heads.iter().find(|head| head.competes_with(&self.free_now, request));
+        competing_head
+            .map(|head| head.workload)
+            .or(self.queue_blocker)
+            .or(Some(self.heads.first()?.workload))
     }
 
-    /// The step of the next entry that is not barred.
-    pub(super) fn step(&mut self, entry: &Entry<'a>, now: Millis) -> Step {
-        // Endpoint slots and the other slots have a line each.
-        let is_in_line = |holder: &Workload| {
-            self.leader.takes_endpoint_slots(holder)
+    /// Decides the action for the next eligible queue entry.
+    pub(super) fn next_action(
+        &mut self,
+        entry: &QueuedWorkload<'a>,
+        now: Millis,
+    ) -> SchedulingAction {
+        // Endpoint slots and regular slots have separate queues.
+        let is_in_same_queue = |queue_blocker: &Workload| {
+            self.leader.takes_endpoint_slots(queue_blocker)
                 == self.leader.takes_endpoint_slots(entry.workload)
         };
-        if self.holder.is_some_and(is_in_line) || self.candidates >= CANDIDATES_MAX {
-            return Step::Behind;
+        if self.queue_blocker.is_some_and(is_in_same_queue)
+            || self.backfill_candidate_count >= MAX_BACKFILL_CANDIDATES
+        {
+            return SchedulingAction::WaitBehindOthers;
         }
-        let is_behind = !self.heads.is_empty() || self.holder.is_some();
-        self.candidates += usize::from(is_behind);
+
+        let is_behind = !self.heads.is_empty() || self.queue_blocker.is_some();
+        self.backfill_candidate_count += usize::from(is_behind);
         match self.try_to_start(entry, now) {
-            Step::Wait(waits) if waits.holds_queue && is_behind => Step::Behind,
-            Step::Wait(waits) if waits.holds_queue => {
-                self.holder = Some(entry.workload);
-                Step::Wait(waits)
+            SchedulingAction::Wait(wait_reason) if wait_reason.blocks_queue && is_behind => {
+                SchedulingAction::WaitBehindOthers
             }
-            step => step,
+            SchedulingAction::Wait(wait_reason) if wait_reason.blocks_queue => {
+                self.queue_blocker = Some(entry.workload);
+                SchedulingAction::Wait(wait_reason)
+            }
+            action => action,
         }
     }
 
-    fn soon(&self) -> &Rooms {
-        self.soon.get_or_init(|| self.leader.rooms_soon())
+    fn free_soon(&self) -> &FreeResourcesByWorker {
+        self.free_soon.get_or_init(|| self.leader.projected_free_resources())
     }
 
-    /// How many tasks a worker may get. `stay`: absent if the heads do not matter.
-    fn fits(&self, at: (&Name, &Room), asks: &Asks, stay: Option<Stay>) -> u32 {
-        let heads = self.heads.iter().filter_map(|head| Some((head, stay?)));
-        heads.fold(at.1.fits(asks), |fits, (head, stay)| match fits {
+    /// Returns how many tasks may be placed on a worker. If `occupancy` is `None`, queue heads are
+    /// ignored.
+    fn max_tasks_on_worker(
+        &self,
+        worker_entry: (&Name, &FreeResources),
+        request: &ResourceRequest,
+        occupancy: Option<Occupancy>,
+    ) -> u32 {
+        let heads = self.heads.iter().filter_map(|head| Some((head, occupancy?)));
+        heads.fold(worker_entry.1.task_capacity(request), |limit, (head, occupancy)| match limit {
             0 => 0,
-            _ => fits.min(head.leaves(self.leader, at, asks, stay)),
+            _ => limit.min(head.backfill_limit(self.leader, worker_entry, request, occupancy)),
         })
     }
 
-    /// The same for all workers, now.
-    fn free(&self, asks: &Asks, stay: Option<Stay>) -> BTreeMap<Name, u32> {
-        let unkept = |name: &Name| match self.has_kept {
-            true => self.soon().get(name).map_or(0, |room| room.fits(asks)),
+    /// Returns how many tasks may be placed on each worker right now, omitting full workers.
+    fn max_tasks_by_worker(
+        &self,
+        request: &ResourceRequest,
+        occupancy: Option<Occupancy>,
+    ) -> BTreeMap<Name, u32> {
+        let unreserved_tasks = |name: &Name| match self.has_reservations {
+            true => {
+                self.free_soon().get(name).map_or(0, |resources| resources.task_capacity(request))
+            }
             false => u32::MAX,
         };
-        let free = self.rooms.iter().map(|at| (at.0, self.fits(at, asks, stay).min(unkept(at.0))));
-        free.filter(|(_, tasks)| *tasks > 0).map(|(name, tasks)| (name.clone(), tasks)).collect()
+        let task_limits = self.free_now.iter().map(|worker_entry| {
+            (
+                worker_entry.0,
+                self.max_tasks_on_worker(worker_entry, request, occupancy)
+                    .min(unreserved_tasks(worker_entry.0)),
+            )
+        });
+        task_limits
+            .filter(|(_, tasks)| *tasks > 0)
+            .map(|(name, tasks)| (name.clone(), tasks))
+            .collect()
     }
 
-    fn try_to_start(&mut self, entry: &Entry<'a>, now: Millis) -> Step {
-        let (leader, workload) = (self.leader, entry.workload);
-        let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let available = self.available.fit(asks, self.rooms.values());
-        let is_first = !self.heads.iter().any(|head| head.competes(&self.rooms, asks));
-        let is_above = |usage: &Usage| usage.has_below(workload.priority());
-        let may_preempt = is_first || entry.is_guaranteed() || self.usage.is_some_and(is_above);
-        // Behind others, it would get fewer of the GPUs that it would like than in its turn.
-        let likes_gpus = || workload.prefers().is_some_and(|size| size.gpus > asks.gpus);
-        if !is_first && (available < needs && !may_preempt || likes_gpus()) {
-            return Step::Behind;
+    fn try_to_start(&mut self, entry: &QueuedWorkload<'a>, now: Millis) -> SchedulingAction {
+        let leader = self.leader;
+        let workload = entry.workload;
+        let request = workload.resource_request();
+        let min_tasks = workload.task_count_range().0;
+        let available_tasks = self.fit_cache.count_fitting_tasks(request, self.free_now.values());
+        let is_first = !self.heads.iter().any(|head| head.competes_with(&self.free_now, request));
+        let outranks_running_work =
+            |usage: &UsageTracker| usage.has_priority_below(workload.priority());
+        let may_preempt =
+            is_first || entry.is_guaranteed() || self.usage.is_some_and(outranks_running_work);
+
+        // Backfilling would give the workload fewer of its preferred GPUs than waiting for its
+        // turn.
+        let prefers_more_gpus =
+            || workload.preferred_instance_size().is_some_and(|size| size.gpus > request.gpus);
+        if !is_first && (available_tasks < min_tasks && !may_preempt || prefers_more_gpus()) {
+            return SchedulingAction::WaitBehindOthers;
         }
-        if let Some(waits) = leader.is_unready(workload, now) {
-            return Step::Wait(waits);
+
+        if let Some(wait_reason) = leader.not_ready_reason(workload, now) {
+            return SchedulingAction::Wait(wait_reason);
         }
-        // A quota does not wait for the first in the queue, but gives way to it.
-        let has_right = entry.is_guaranteed() && workload.is_preemptible();
-        let backfills = leader.scheduler.has_quotas();
-        let stay = if backfills { workload.stay(now) } else { Stay::ForGood };
-        let stay = (!is_first && !has_right).then_some(stay);
+
+        // A workload within its guaranteed quota may start ahead of the head, but must yield to it
+        // later.
+        let may_bypass_heads = entry.is_guaranteed() && workload.is_preemptible();
+        let is_backfill_enabled = leader.scheduler.has_quotas();
+        let occupancy =
+            if is_backfill_enabled { workload.occupancy(now) } else { Occupancy::Indefinite };
+        let occupancy = (!is_first && !may_bypass_heads).then_some(occupancy);
         let quota = leader.scheduler.quota(workload.project());
-        let allowed = self.usage.map_or(u32::MAX, |usage| usage.allowance(workload, quota));
-        if available.min(allowed) >= needs
-            && let Some(step) = self.start(entry, asks.clone(), stay, allowed)
+        let quota_limit =
+            self.usage.map_or(u32::MAX, |usage| usage.task_allowance(workload, quota));
+        if available_tasks.min(quota_limit) >= min_tasks
+            && let Some(action) = self.try_place(entry, request.clone(), occupancy, quota_limit)
         {
-            return step;
+            return action;
         }
-        if let Some(waits) = self.is_out_of_reach(workload, now) {
-            return Step::Wait(waits);
+
+        if let Some(wait_reason) = self.unschedulable_reason(workload, now) {
+            return SchedulingAction::Wait(wait_reason);
         }
-        // Without time limits: nobody is preempted for a workload that could be preempted in turn.
-        let stay = stay.map(|_| Stay::ForGood);
-        if self.usage.is_some() && allowed >= needs && self.keep(asks, needs, stay) {
-            let text = "waits for other workloads to save their state and end".to_owned();
-            let waits = Waits { is_recorded: true, holds_queue: false, ..Waits::shortly(text) };
-            return Step::Wait(waits);
+
+        // Ignore time limits from here on, to avoid preempting for a workload that could then be
+        // preempted itself.
+        let occupancy = occupancy.map(|_| Occupancy::Indefinite);
+        if self.usage.is_some()
+            && quota_limit >= min_tasks
+            && self.try_reserve(request, min_tasks, occupancy)
+        {
+            let message = "waits for other workloads to save their state and end".to_owned();
+            let wait_reason = WaitReason {
+                is_recorded: true,
+                blocks_queue: false,
+                ..WaitReason::transient(message)
+            };
+            return SchedulingAction::Wait(wait_reason);
         }
-        let lacking = || {
-            let (total, on) = (leader.fit_in_all(asks), count(self.rooms.len(), "worker"));
-            let kept =
-                if self.has_kept && available >= needs { ", but kept for others" } else { "" };
+
+        let describe_shortage = || {
+            let total = leader.task_capacity_if_empty(request);
+            let worker_count = format_count(self.free_now.len(), "worker");
+            let reserved_note = if self.has_reservations && available_tasks >= min_tasks {
+                ", but kept for others"
+            } else {
+                ""
+            };
             let failed_setup = workload.describe_failed_setup();
             format!(
-                "{}, {available} of {total} free on {on}{kept}{failed_setup}",
-                leader.what_it_needs(workload)
+                "{}, {available_tasks} of {total} free on {worker_count}{reserved_note}{failed_setup}",
+                leader.describe_requirements(workload)
             )
         };
-        let waits = || match allowed < needs {
-            true => Waits { cause: Cause::Quota, ..Waits::for_slots(over_quota(workload, quota)) },
-            false => Waits::for_slots(lacking()),
+        let build_wait_reason = || match quota_limit < min_tasks {
+            true => WaitReason {
+                cause: WaitCause::Quota,
+                ..WaitReason::for_slots(describe_quota_wait(workload, quota))
+            },
+            false => WaitReason::for_slots(describe_shortage()),
         };
-        let claim = Claim { workload, is_guaranteed: entry.is_guaranteed(), quota };
-        let lacks = needs.saturating_sub(available.min(allowed));
-        let holders = || self.holders.get_or_init(|| leader.holders()).as_slice();
-        let ask_back = || leader.ask_back(claim, holders, lacks, allowed < needs);
-        if let Some(gives) = (is_first && lacks > 0).then(ask_back).flatten() {
-            let waits = waits();
-            self.gives = gives;
-            return Step::Wait(waits);
-        }
-        let promised = leader.scheduler.promised();
-        let has_turn = promised.len() < PROMISED_MAX || promised.contains(&workload.id);
-        let searches = self.usage.is_some() && may_preempt && self.searches < SEARCHES_MAX;
-        let fits = |name: &Name, room: &Room| self.fits((name, room), asks, stay);
-        if searches
-            && claim.has_rights(leader.scheduler.usage())
-            && let Some(victim) =
-                claim.victim(leader.scheduler.usage(), holders(), self.soon(), &fits)
+
+        // Try to shrink elastic jobs before preempting anything.
+        let claim = PreemptionRequest { workload, is_guaranteed: entry.is_guaranteed(), quota };
+        let missing_tasks = min_tasks.saturating_sub(available_tasks.min(quota_limit));
+        let resource_holders =
+            || self.resource_holders.get_or_init(|| leader.running_workloads()).as_slice();
+        let reclaim_ranks = || {
+            leader.plan_rank_reclaim(
+                claim,
+                resource_holders,
+                missing_tasks,
+                quota_limit < min_tasks,
+            )
+        };
+        if let Some(ranks_to_release) =
+            (is_first && missing_tasks > 0).then(reclaim_ranks).flatten()
         {
-            if has_turn {
-                return Step::Preempt(victim);
-            }
-            // Its turn comes when those before it have started.
-            return Step::Wait(Waits::shortly("waits for other preemptions to end".into()));
+            let wait_reason = build_wait_reason();
+            self.ranks_to_release = ranks_to_release;
+            return SchedulingAction::Wait(wait_reason);
         }
-        let is_head = is_first && allowed >= needs && self.heads.len() < HEADS_MAX;
-        let holds_queue = !backfills
-            && asks.hosts.is_any()
-            && asks.excluded.is_empty()
-            && !leader.has_dedicated()
-            && leader.workers.values().all(|it| it.is_lost || it.level >= asks.level);
-        let waits = (is_head || allowed < needs).then(|| Waits { holds_queue, ..waits() });
-        self.searches += usize::from(searches);
-        self.heads.extend(is_head.then(|| Head::new(workload)));
-        waits.map_or(Step::Behind, Step::Wait)
+
+        let preemptors = leader.scheduler.reservations();
+        let can_preempt_now =
+            preemptors.len() < MAX_CONCURRENT_PREEMPTORS || preemptors.contains(&workload.id);
+        let should_search = self.usage.is_some()
+            && may_preempt
+            && self.failed_search_count < MAX_FAILED_VICTIM_SEARCHES;
+        let count_fitting = |name: &Name, resources: &FreeResources| {
+            self.max_tasks_on_worker((name, resources), request, occupancy)
+        };
+        if should_search
+            && claim.may_preempt_any(leader.scheduler.usage())
+            && let Some(victim) = claim.find_victim(
+                leader.scheduler.usage(),
+                resource_holders(),
+                self.free_soon(),
+                &count_fitting,
+            )
+        {
+            if can_preempt_now {
+                return SchedulingAction::Preempt(victim);
+            }
+            // This workload may preempt once the earlier preemptors have started.
+            return SchedulingAction::Wait(WaitReason::transient(
+                "waits for other preemptions to end".into(),
+            ));
+        }
+
+        let is_head = is_first && quota_limit >= min_tasks && self.heads.len() < MAX_QUEUE_HEADS;
+        let blocks_queue = !is_backfill_enabled
+            && request.hosts.matches_any_host()
+            && request.excluded_workers.is_empty()
+            && !leader.has_dedicated_workers()
+            && leader
+                .workers
+                .values()
+                .all(|it| it.is_lost || it.feature_level >= request.min_worker_level);
+        let wait_reason = (is_head || quota_limit < min_tasks)
+            .then(|| WaitReason { blocks_queue, ..build_wait_reason() });
+        self.failed_search_count += usize::from(should_search);
+        self.heads.extend(is_head.then(|| QueueHead::new(workload)));
+        wait_reason.map_or(SchedulingAction::WaitBehindOthers, SchedulingAction::Wait)
     }
 
-    /// Places a workload on what is free now, with at most `allowed` tasks.
-    fn start(
+    /// Places a workload on currently free resources, with at most `quota_limit` tasks.
+    fn try_place(
         &self,
-        entry: &Entry<'a>,
-        mut asks: Asks,
-        stay: Option<Stay>,
-        allowed: u32,
-    ) -> Option<Step> {
-        let (workload, free) = (entry.workload, self.free(&asks, stay));
-        let (needs, most) = workload.tasks();
-        // The other replicas of an endpoint follow one by one, each where there are fewest.
-        let most = if matches!(workload.spec, Spec::Replicas(_)) { needs } else { most };
-        let tasks = most.min(allowed).min(free.values().sum()).max(needs);
-        let mut gang = place(&free, tasks)?;
-        if let Some(size) = workload.prefers() {
+        entry: &QueuedWorkload<'a>,
+        mut request: ResourceRequest,
+        occupancy: Option<Occupancy>,
+        quota_limit: u32,
+    ) -> Option<SchedulingAction> {
+        let workload = entry.workload;
+        let task_limits = self.max_tasks_by_worker(&request, occupancy);
+        let (min_tasks, max_tasks) = workload.task_count_range();
+        // An endpoint's remaining replicas are added one at a time, each on the worker that has the
+        // fewest.
+        let max_tasks =
+            if matches!(workload.spec, WorkloadSpec::Replicas(_)) { min_tasks } else { max_tasks };
+        let tasks = max_tasks.min(quota_limit).min(task_limits.values().sum()).max(min_tasks);
+        let mut gang = place_gang(&task_limits, tasks)?;
+
+        if let Some(size) = workload.preferred_instance_size() {
             let quota = self.leader.scheduler.quota(workload.project());
             let gpus = self.usage.map_or(u32::MAX, |it| it.gpus_allowed(workload, quota, tasks));
             let size = InstanceSize { gpus: size.gpus.min(gpus), ..size };
-            let free = |asks: &Asks| self.free(asks, stay);
-            if let Some((places, gpus)) = room::closest(&self.rooms, &free, &asks, &size, tasks) {
-                (gang, asks.gpus) = (places, gpus);
+            let task_limits_for =
+                |request: &ResourceRequest| self.max_tasks_by_worker(request, occupancy);
+            if let Some((placements, gpus)) = free_resources::place_closest_to_instance_type(
+                &self.free_now,
+                &task_limits_for,
+                &request,
+                &size,
+                tasks,
+            ) {
+                gang = placements;
+                request.gpus = gpus;
             }
         }
-        let used = gang.iter().filter_map(|place| self.rooms.get_key_value(&place.worker));
-        let mut rooms: Rooms = used.map(|(name, room)| (name.clone(), room.clone())).collect();
-        room::assign(&mut rooms, &mut gang, &asks);
-        let heads = self.heads.iter().filter(|head| head.competes(&rooms, &asks));
-        let overtaken = heads.map(|head| head.workload).chain(entry.behind);
-        let gives_way = workload.is_preemptible() && self.leader.scheduler.has_quotas();
-        Some(Step::Start(gang, overtaken.filter(|_| gives_way).map(Workload::digest).collect()))
+
+        let gang_workers =
+            gang.iter().filter_map(|place| self.free_now.get_key_value(&place.worker));
+        let mut gang_resources: FreeResourcesByWorker =
+            gang_workers.map(|(name, resources)| (name.clone(), resources.clone())).collect();
+        free_resources::assign_gpus(&mut gang_resources, &mut gang, &request);
+
+        let heads = self.heads.iter().filter(|head| head.competes_with(&gang_resources, &request));
+        let overtaken = heads.map(|head| head.workload).chain(entry.queued_behind);
+        let must_yield = workload.is_preemptible() && self.leader.scheduler.has_quotas();
+        Some(SchedulingAction::Start(
+            gang,
+            overtaken.filter(|_| must_yield).map(Workload::digest).collect(),
+        ))
     }
 
-    /// Keeps room for a workload, if it has some as soon as those that are ending have ended.
-    fn keep(&mut self, asks: &Asks, needs: u32, stay: Option<Stay>) -> bool {
-        if self.soon.get().is_none() && !self.leader.may_have_room_soon() {
+    /// Reserves resources for a workload if it will fit once stopping workloads have exited.
+    /// Returns whether it did.
+    fn try_reserve(
+        &mut self,
+        request: &ResourceRequest,
+        min_tasks: u32,
+        occupancy: Option<Occupancy>,
+    ) -> bool {
+        if self.free_soon.get().is_none() && !self.leader.may_have_free_slot_soon() {
             return false;
         }
-        let fits = self.soon().iter().map(|at| (at.0, self.fits(at, asks, stay)));
-        let free = fits.filter(|(_, tasks)| *tasks > 0).map(|(name, tasks)| (name.clone(), tasks));
-        let gang = place(&free.collect(), needs);
-        let (Some(mut gang), Some(soon)) = (gang, self.soon.get_mut()) else { return false };
-        room::assign(soon, &mut gang, asks);
-        self.has_kept = true;
+
+        let all_limits = self.free_soon().iter().map(|worker_entry| {
+            (worker_entry.0, self.max_tasks_on_worker(worker_entry, request, occupancy))
+        });
+        let task_limits =
+            all_limits.filter(|(_, tasks)| *tasks > 0).map(|(name, tasks)| (name.clone(), tasks));
+        let gang = place_gang(&task_limits.collect(), min_tasks);
+        let (Some(mut gang), Some(free_soon)) = (gang, self.free_soon.get_mut()) else {
+            return false;
+        };
+
+        free_resources::assign_gpus(free_soon, &mut gang, request);
+        self.has_reservations = true;
         true
     }
 }
 
 impl Leader {
-    /// "needs 2 slots with 1 GPU".
-    pub(super) fn what_it_needs(&self, workload: &Workload) -> String {
-        format!("needs {}", self.slots_for(workload, workload.tasks().0))
+    /// Returns a description such as "needs 2 slots with 1 GPU".
+    pub(super) fn describe_requirements(&self, workload: &Workload) -> String {
+        format!("needs {}", self.describe_slots(workload, workload.task_count_range().0))
     }
 
-    /// Why a workload cannot start yet, whatever is free.
-    pub(super) fn is_unready(&self, workload: &Workload, now: Millis) -> Option<Waits> {
-        // A task may be left of a generation that was given up with its worker, which then came back. It is
-        // being killed.
-        let first =
+    /// Returns why a workload cannot start yet, regardless of free resources.
+    pub(super) fn not_ready_reason(&self, workload: &Workload, now: Millis) -> Option<WaitReason> {
+        // A worker that was declared lost may reconnect with a task from an abandoned generation.
+        // Such a task is already being killed.
+        let first_task_id =
             TaskId { workload: workload.id.clone(), generation: Generation(0), rank: Rank(0) };
-        let left = self.workers.iter().find_map(|(worker, state)| {
-            let (task, _) = state.tasks.range(&first..).next()?;
-            let text = || format!("waiting for rank {} on `{worker}` to end", task.rank.0);
-            (task.workload == workload.id).then(text)
+        let leftover_message = self.workers.iter().find_map(|(worker, state)| {
+            let (task, _) = state.tasks.range(&first_task_id..).next()?;
+            let message = || format!("waiting for rank {} on `{worker}` to end", task.rank.0);
+            (task.workload == workload.id).then(message)
         });
-        if !workload.gang().is_empty() || left.is_some() {
+
+        if !workload.gang().is_empty() || leftover_message.is_some() {
             let gang = self.gangs.get(&workload.id);
-            let is_asked = gang.is_some_and(|gang| gang.adopt_asked.is_some());
-            let since = gang.and_then(|gang| gang.clearing_since).unwrap_or(now);
-            let text = left.unwrap_or_else(|| match is_asked {
+            let is_searching_checkpoints =
+                gang.is_some_and(|gang| gang.checkpoint_search_started_at.is_some());
+            let cleanup_started_at = gang.and_then(|gang| gang.clearing_since).unwrap_or(now);
+            let message = leftover_message.unwrap_or_else(|| match is_searching_checkpoints {
                 true => "searching the store for unrecorded checkpoints".into(),
                 false => "waiting for its last tasks to end".into(),
             });
-            // One that was preempted keeps no room for itself.
-            let holds_queue =
-                now.since(since) < CLEARING_HOLD_MS && workload.status.preempted.is_none();
-            return Some(Waits { holds_queue, is_clearing: true, ..Waits::shortly(text) });
+
+            // A preempted workload must not block the queue to hold on to its resources.
+            let blocks_queue = now.since(cleanup_started_at) < MAX_CLEANUP_BLOCK_MS
+                && workload.status.preemption_reason.is_none();
+            return Some(WaitReason {
+                blocks_queue,
+                has_leftover_tasks: true,
+                ..WaitReason::transient(message)
+            });
         }
-        let wait = Span::millis(workload.back_off(now)?);
-        let text = format!("it starts again {wait} after its last failure");
-        Some(Waits { holds_queue: false, ..Waits::shortly(text) })
+
+        let backoff = TimeSpan::millis(workload.active_backoff_ms(now)?);
+        let message = format!("it starts again {backoff} after its last failure");
+        Some(WaitReason { blocks_queue: false, ..WaitReason::transient(message) })
     }
 }
 
-impl Cycle<'_> {
-    /// Why a workload that has no room would have none if others ended, or waits for the check of a host.
-    pub(super) fn is_out_of_reach(&mut self, workload: &Workload, now: Millis) -> Option<Waits> {
+impl SchedulingCycle<'_> {
+    /// Returns a wait reason if the workload would not fit even after others finish, or is waiting
+    /// for a host check.
+    pub(super) fn unschedulable_reason(
+        &mut self,
+        workload: &Workload,
+        now: Millis,
+    ) -> Option<WaitReason> {
         let leader = self.leader;
-        let kept_back = leader.workers.kept_back().map(|(worker, failed)| match failed {
-            None => Waits::shortly(format!("waiting for the check of the host of `{worker}`")),
-            Some(why) => Waits::for_slots(format!("waiting for slots: `{worker}` {why}")),
-        });
-        if self.rooms.is_empty() {
-            let text = "no worker is attached".to_owned();
-            let none =
-                Waits { is_recorded: leader.workers.is_past_grace(now), ..Waits::for_slots(text) };
-            return Some(kept_back.unwrap_or(none));
+        let host_check_wait =
+            leader.workers.find_health_blocked_worker().map(|(worker, failure)| match failure {
+                None => WaitReason::transient(format!(
+                    "waiting for the check of the host of `{worker}`"
+                )),
+                Some(reason) => {
+                    WaitReason::for_slots(format!("waiting for slots: `{worker}` {reason}"))
+                }
+            });
+
+        if self.free_now.is_empty() {
+            let message = "no worker is attached".to_owned();
+            let no_workers = WaitReason {
+                is_recorded: leader.workers.is_past_grace(now),
+                ..WaitReason::for_slots(message)
+            };
+            return Some(host_check_wait.unwrap_or(no_workers));
         }
+
         if self.capacity.could_run(leader, workload) {
-            return kept_back.filter(|waits| waits.cause == Cause::Soon);
+            return host_check_wait.filter(|wait_reason| wait_reason.cause == WaitCause::Soon);
         }
-        let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let why = match leader.fit_in_all(asks) {
-            0 if !asks.hosts.is_any() => {
+
+        let request = workload.resource_request();
+        let min_tasks = workload.task_count_range().0;
+        let reason = match leader.task_capacity_if_empty(request) {
+            0 if !request.hosts.matches_any_host() => {
                 "but the cluster has none: compare with `cluster workers`, or add workers".into()
             }
-            total if needs > total => format!("but the cluster has only {total}: add workers"),
+            total if min_tasks > total => format!("but the cluster has only {total}: add workers"),
             total if leader.takes_endpoint_slots(workload) => format!(
                 "but endpoints and notebooks use {} of the cluster's {total}, and the other slots are kept for jobs: stop \
                  one, or start `cluster up` with more --workers or with --slots",
-                total - leader.fit_beside_endpoints(asks)
+                total - leader.task_capacity_excluding_endpoints(request)
             ),
             total => format!(
                 "but endpoints use {} of the cluster's {total}: stop an endpoint or add workers",
-                total - leader.fit_beside_endpoints(asks)
+                total - leader.task_capacity_excluding_endpoints(request)
             ),
         };
-        let (needed, closed) = (leader.what_it_needs(workload), leader.closed_to(workload));
+
+        let requirements = leader.describe_requirements(workload);
+        let restriction_note = leader.describe_worker_restriction(workload);
         let failed_setup = workload.describe_failed_setup();
-        let text = format!("{needed}, {why}{closed}{failed_setup}; other workloads may run first");
-        // Right after an election the cluster only looks small.
-        let holds_queue = !leader.workers.is_past_grace(now);
-        Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })
+        let message = format!(
+            "{requirements}, {reason}{restriction_note}{failed_setup}; other workloads may run first"
+        );
+        // Right after an election, workers may still be reconnecting, so the cluster looks smaller
+        // than it is.
+        let blocks_queue = !leader.workers.is_past_grace(now);
+        Some(WaitReason {
+            blocks_queue,
+            ..host_check_wait.unwrap_or_else(|| WaitReason::for_slots(message))
+        })
     }
 }

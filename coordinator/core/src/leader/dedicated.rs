@@ -1,47 +1,64 @@
-//! With `--strict`, a worker that cannot confine tasks serves one project, or none. So does any worker that names a project.
+//! Restricts workers to a single project.
+//!
+//! With `--strict`, a worker that is configured with a project serves only that project. A worker
+//! that cannot sandbox tasks needs such a project, or it serves none.
 
 use api::protocol::session::WorkerHello;
-use api::protocol::tenant::Isolation;
+use api::protocol::tenant::IsolationSupport;
 
 use super::Leader;
 use super::index::Workload;
 use super::workers::Worker;
 
 impl Leader {
-    /// What keeps projects off a worker. `None`: it serves all.
-    pub(super) fn restriction<'a>(&self, worker: &'a Worker) -> Option<&'a Isolation> {
-        Some(&worker.isolation).filter(|it| self.scheduler.is_strict() && !it.serves_all())
+    /// Returns the isolation settings that limit a worker's projects, or `None` if it serves all
+    /// projects.
+    pub(super) fn project_restriction<'a>(
+        &self,
+        worker: &'a Worker,
+    ) -> Option<&'a IsolationSupport> {
+        Some(&worker.isolation).filter(|it| self.scheduler.is_strict() && !it.serves_all_projects())
     }
 
-    pub(super) fn serves(&self, worker: &Worker, workload: &Workload) -> bool {
-        worker.level >= workload.level()
-            && self.restriction(worker).is_none_or(|it| it.serves(workload.project()))
+    pub(super) fn worker_can_run(&self, worker: &Worker, workload: &Workload) -> bool {
+        worker.feature_level >= workload.min_worker_level()
+            && self
+                .project_restriction(worker)
+                .is_none_or(|it| it.serves_project(workload.project()))
     }
 
-    /// Whether projects wait for different workers.
-    pub(super) fn has_dedicated(&self) -> bool {
-        self.scheduler.is_strict() && self.workers.values().any(|it| !it.isolation.serves_all())
+    /// Returns whether any worker is restricted, in which case projects may wait for different
+    /// workers.
+    pub(super) fn has_dedicated_workers(&self) -> bool {
+        self.scheduler.is_strict()
+            && self.workers.values().any(|it| !it.isolation.serves_all_projects())
     }
 
-    /// Such as "; `w1` serves only project `a`", if a workload may not use some worker.
-    pub(super) fn closed_to(&self, workload: &Workload) -> String {
-        let mut closed =
-            self.workers.iter().filter(|(_, it)| !it.is_lost && !self.serves(it, workload));
-        match closed.next() {
-            Some((name, it)) if it.level < workload.level() => {
+    /// Returns a message suffix such as "; `w1` serves only project `a`", or an empty string if the
+    /// workload may use every worker.
+    pub(super) fn describe_worker_restriction(&self, workload: &Workload) -> String {
+        let mut ineligible_workers = self
+            .workers
+            .iter()
+            .filter(|(_, worker)| !worker.is_lost && !self.worker_can_run(worker, workload));
+        match ineligible_workers.next() {
+            Some((name, worker)) if worker.feature_level < workload.min_worker_level() => {
                 format!("; `{name}` has an earlier release, which cannot run it: upgrade it")
             }
-            Some((name, it)) => format!("; `{name}` {}", it.isolation.limit()),
+            Some((name, worker)) => {
+                format!("; `{name}` {}", worker.isolation.describe_restriction())
+            }
             None => String::new(),
         }
     }
 
-    /// Refuses a worker that could get no task. One with tasks from before `--strict` may finish them.
+    /// Rejects a worker that could never be given a task. A worker with tasks from before
+    /// `--strict` was enabled may finish them.
     pub(super) fn check_isolation(&self, hello: &WorkerHello) -> Result<(), String> {
-        let Isolation { can_confine, project, .. } = &hello.isolation;
-        let is_idle = hello.tasks.is_empty() && hello.saving.is_empty();
+        let IsolationSupport { can_confine, project, .. } = &hello.isolation;
+        let is_idle = hello.tasks.is_empty() && hello.uploading_tasks.is_empty();
         match self.scheduler.is_strict() && is_idle && !can_confine && project.is_none() {
-            true => Err(format!("this worker {}", hello.isolation.limit())),
+            true => Err(format!("this worker {}", hello.isolation.describe_restriction())),
             false => Ok(()),
         }
     }

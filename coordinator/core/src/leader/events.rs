@@ -1,38 +1,43 @@
-//! Adds the events of triggers to the transaction that causes them. So none is lost or repeated when the leader changes.
+//! Creates trigger events for record changes.
+//!
+//! An event is added to the same transaction as the change that causes it, so a leader change
+//! cannot lose or duplicate it.
 
 use std::collections::BTreeMap;
 
-use api::records::{Desired, Reference};
+use api::records::{DesiredState, RecordRef};
 
-use super::owners::Owners;
+use super::owners::ReconcileTracker;
 use crate::decision::Millis;
 use crate::filter;
 use crate::kinds::team::{self, Project};
-use crate::kinds::trigger::{Event, EventSpec, Trigger, WAITING_MAX, Watching};
+use crate::kinds::trigger::{CompiledWatch, EventSpec, MAX_QUEUED_EVENTS, Trigger, TriggerEvent};
 use crate::kinds::{Kind, RecordOf};
-use crate::records::{Belongs, Records};
-use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX, Write};
+use crate::records::{RecordOwner, Records};
+use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey, RecordWrite};
 
-/// No event makes a transaction larger. The rest is for counting those that are lost.
-const BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 8 * 7;
+/// Events that would grow a transaction beyond this size are dropped. The remaining space is
+/// reserved for counting the dropped events.
+const MAX_BYTES_WITH_EVENTS: usize = MAX_TRANSACTION_BYTES / 8 * 7;
 
-/// The triggers by their ids, each with the version of its record. Those that wait for changes have the envelope of
-/// their events.
+/// A cache of parsed triggers by ID, each with its record version. Only running triggers that react
+/// to record changes have a watch.
 #[derive(Debug, Default)]
-pub(super) struct Watches {
-    triggers: BTreeMap<String, (u64, Option<Watch>)>,
+pub(super) struct TriggerWatches {
+    triggers: BTreeMap<String, (u64, Option<TriggerWatch>)>,
 }
 
-/// What a trigger waits for, and the envelope of its events.
-type Watch = (Watching, RecordOf<Event>);
+/// A trigger's condition, and the template for its event records.
+type TriggerWatch = (CompiledWatch, RecordOf<TriggerEvent>);
 
-impl Watches {
-    /// `is_request`: the writes are what a user has asked for.
+impl TriggerWatches {
+    /// Appends the events caused by `writes`. `is_request` is true if the writes come directly from
+    /// a user request.
     pub(super) fn add_events(
         &mut self,
         records: &Records,
-        owners: &mut Owners,
-        writes: &mut Vec<Write>,
+        owners: &mut ReconcileTracker,
+        writes: &mut Vec<RecordWrite>,
         is_request: bool,
         now: Millis,
     ) {
@@ -40,87 +45,128 @@ impl Watches {
             return;
         }
         self.refresh(records);
+
         let watches = self.triggers.iter().filter_map(|(id, (_, it))| Some((id, it.as_ref()?)));
-        let mut events: BTreeMap<&String, (&RecordOf<Event>, Vec<EventSpec>)> = BTreeMap::new();
-        for (at, write) in writes.iter().enumerate() {
-            let Write::Put { key, json } = write else { continue };
-            let mut concerned =
-                watches.clone().filter(|(_, it)| it.0.has_kind(&key.kind)).peekable();
-            // Of several writes of one record, the last one counts.
-            if concerned.peek().is_none() || writes[at + 1..].iter().any(|it| it.key() == key) {
+        let mut events: BTreeMap<&String, (&RecordOf<TriggerEvent>, Vec<EventSpec>)> =
+            BTreeMap::new();
+        for (position, write) in writes.iter().enumerate() {
+            let RecordWrite::Put { key, json } = write else { continue };
+            let mut matching_watches =
+                watches.clone().filter(|(_, it)| it.0.watches_kind(&key.kind)).peekable();
+            // If a record is written several times, only the last write counts.
+            if matching_watches.peek().is_none()
+                || writes[position + 1..].iter().any(|it| it.key() == key)
+            {
                 continue;
             }
-            let Some(after) = filter::of_record(key, json) else { continue };
-            // With faults of its own: while the archive cannot be read, no archived record is written.
-            let before = records.clone().get(&key.kind, &key.id);
-            let before = before.and_then(|it| filter::of_record(key, &it.json)).unwrap_or_default();
+
+            let Some(new_fields) = filter::record_cells(key, json) else { continue };
+            // Read through a clone, which tracks archive errors separately. Ignoring them is safe,
+            // because no archived record is written while the archive is unreadable.
+            let old_fields = records.clone().get(&key.kind, &key.id);
+            let old_fields =
+                old_fields.and_then(|it| filter::record_cells(key, &it.json)).unwrap_or_default();
+
             // A trigger sees only its own project.
-            let is_open = key.kind == Project::NAME || !team::SHARED.contains(&key.kind.as_str());
-            let Some(changed) = Belongs::of(json).filter(|_| is_open) else { continue };
-            for (id, (watching, envelope)) in
-                concerned.filter(|(_, it)| it.1.project() == changed.project())
+            let is_watchable =
+                key.kind == Project::NAME || !team::CLUSTER_WIDE_KINDS.contains(&key.kind.as_str());
+            let Some(ownership) = RecordOwner::from_json(json).filter(|_| is_watchable) else {
+                continue;
+            };
+            for (id, (condition, template)) in
+                matching_watches.filter(|(_, it)| it.1.project() == ownership.project())
             {
-                if let Some(event) = watching.event(id, key, [&before, &after], is_request) {
-                    events.entry(id).or_insert((envelope, Vec::new())).1.push(event);
+                if let Some(event) =
+                    condition.event_for_change(id, key, [&old_fields, &new_fields], is_request)
+                {
+                    events.entry(id).or_insert((template, Vec::new())).1.push(event);
                 }
             }
         }
-        let mut bytes: usize = writes.iter().map(Write::bytes).sum();
-        for (trigger, (envelope, found)) in events {
-            let put = |spec: EventSpec| {
-                let key = Event::key(trigger, &spec.number);
-                let (id, created_ms) = (key.id.clone(), now.0);
-                let record = RecordOf::<Event> { id, created_ms, spec, ..envelope.clone() };
-                Write::Put { key, json: serde_json::to_vec(&record).unwrap_or_default() }
+
+        let mut total_bytes: usize = writes.iter().map(RecordWrite::approximate_size).sum();
+        for (trigger, (template, event_specs)) in events {
+            let build_write = |spec: EventSpec| {
+                let key = TriggerEvent::key(trigger, &spec.number);
+                let id = key.id.clone();
+                let created_ms = now.0;
+                let record = RecordOf::<TriggerEvent> { id, created_ms, spec, ..template.clone() };
+                RecordWrite::Put { key, json: serde_json::to_vec(&record).unwrap_or_default() }
             };
-            let (all, mut new) = (found.len(), Vec::new());
-            let room = WAITING_MAX.saturating_sub(Event::waiting(records, trigger).len());
-            for (index, event) in found.into_iter().enumerate().take(room) {
-                let write = put(EventSpec { number: Event::number(records, index), ..event });
-                if bytes + write.bytes() <= BYTES_MAX {
-                    bytes += write.bytes();
-                    new.push(write);
+
+            let event_count = event_specs.len();
+            let mut event_writes = Vec::new();
+            let free_capacity =
+                MAX_QUEUED_EVENTS.saturating_sub(TriggerEvent::queued_keys(records, trigger).len());
+            for (index, event) in event_specs.into_iter().enumerate().take(free_capacity) {
+                let write = build_write(EventSpec {
+                    number: TriggerEvent::next_number(records, index),
+                    ..event
+                });
+                if total_bytes + write.approximate_size() <= MAX_BYTES_WITH_EVENTS {
+                    total_bytes += write.approximate_size();
+                    event_writes.push(write);
                 }
             }
-            if new.len() < all {
-                let lost = Some(counted(records, writes, trigger) + (all - new.len()) as u64);
-                new.push(put(EventSpec { number: Event::LOST.into(), lost, ..Default::default() }));
+
+            if event_writes.len() < event_count {
+                let lost_count = Some(
+                    pending_lost_count(records, writes, trigger)
+                        + (event_count - event_writes.len()) as u64,
+                );
+                event_writes.push(build_write(EventSpec {
+                    number: TriggerEvent::DROPPED_NUMBER.into(),
+                    dropped_count: lost_count,
+                    ..Default::default()
+                }));
             }
-            for write in new {
-                owners.link(write.key().clone(), envelope.parent.as_ref());
+
+            for write in event_writes {
+                owners.link_to_parent(write.key().clone(), template.parent.as_ref());
                 writes.push(write);
             }
         }
     }
 
-    /// Reads the triggers that were written since the last time.
+    /// Reloads the triggers that have changed since the last call.
     fn refresh(&mut self, records: &Records) {
         self.triggers.retain(|id, (version, _)| {
-            records.get_live(Trigger::NAME, id).is_some_and(|found| found.version == *version)
+            records.get_live(Trigger::NAME, id).is_some_and(|entry| entry.version == *version)
         });
-        for (key, found) in records.live(Trigger::NAME, "") {
+
+        for (key, entry) in records.list_live(Trigger::NAME, "") {
             if !self.triggers.contains_key(&key.id) {
-                self.triggers.insert(key.id.clone(), (found.version, read(key, &found.json)));
+                self.triggers
+                    .insert(key.id.clone(), (entry.version, parse_watch(key, &entry.json)));
             }
         }
     }
 }
 
-fn read(key: &RecordKey, json: &[u8]) -> Option<Watch> {
+fn parse_watch(key: &RecordKey, json: &[u8]) -> Option<TriggerWatch> {
     let trigger: RecordOf<Trigger> = serde_json::from_slice(json).ok()?;
-    let watching = Watching::of(&trigger).filter(|_| trigger.desired == Desired::Running)?;
-    let parent = Some(Reference { kind: key.kind.clone(), id: key.id.clone() });
-    let empty =
-        RecordOf::<Event>::of(String::new(), trigger.name, Default::default(), Default::default());
-    let (owner, project) = (trigger.owner, trigger.project);
-    Some((watching, RecordOf::<Event> { owner, project, parent, ..empty }))
+    let condition = CompiledWatch::from_trigger(&trigger)
+        .filter(|_| trigger.desired_state == DesiredState::Running)?;
+
+    let parent = Some(RecordRef { kind: key.kind.clone(), id: key.id.clone() });
+    let empty_record = RecordOf::<TriggerEvent>::from_parts(
+        String::new(),
+        trigger.name,
+        Default::default(),
+        Default::default(),
+    );
+    let owner = trigger.owner;
+    let project = trigger.project;
+    Some((condition, RecordOf::<TriggerEvent> { owner, project, parent, ..empty_record }))
 }
 
-/// The lost events that the trigger has not counted yet, and does not count in these writes.
-fn counted(records: &Records, writes: &[Write], trigger: &str) -> u64 {
-    let key = Event::key(trigger, Event::LOST);
-    let found = records.get_live(&key.kind, &key.id);
-    let found = found.filter(|_| writes.iter().all(|write| *write.key() != key));
-    let found = found.and_then(|it| serde_json::from_slice::<RecordOf<Event>>(&it.json).ok());
-    found.and_then(|it| it.spec.lost).unwrap_or_default()
+/// Returns the number of dropped events that the trigger has not accounted for, either earlier or
+/// in `writes`.
+fn pending_lost_count(records: &Records, writes: &[RecordWrite], trigger: &str) -> u64 {
+    let key = TriggerEvent::key(trigger, TriggerEvent::DROPPED_NUMBER);
+    let entry = records.get_live(&key.kind, &key.id);
+    let entry = entry.filter(|_| writes.iter().all(|write| *write.key() != key));
+    let entry =
+        entry.and_then(|it| serde_json::from_slice::<RecordOf<TriggerEvent>>(&it.json).ok());
+    entry.and_then(|it| it.spec.dropped_count).unwrap_or_default()
 }

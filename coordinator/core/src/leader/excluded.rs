@@ -1,8 +1,8 @@
-//! Workers that one job does not use for now: those that compute differently or have other data than the
-//! job began with, and those on which its processes fail again and again.
+//! Tracks the workers that a job currently avoids: those whose numerics or data differ from what
+//! the job started with, and those on which its processes keep failing.
 //!
-//! Nothing of it is recorded. It is carried from generation to generation, and a new leader finds it out
-//! again.
+//! This state is not persisted. The leader retains it across job restarts, and a new leader
+//! rediscovers it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,51 +10,55 @@ use api::ids::Name;
 
 use crate::decision::Millis;
 
-/// A worker is not used for this long after a failure, and twice as long after each further one.
-const WAIT_MS: u64 = 10_000;
-/// At most that often twice as long: about 21 minutes.
-const DOUBLINGS_MAX: u32 = 7;
+/// How long a worker is avoided after its first failure. Doubles with each further failure.
+const INITIAL_BACKOFF_MS: u64 = 10_000;
+/// Caps the backoff at about 21 minutes.
+const MAX_BACKOFF_DOUBLINGS: u32 = 7;
 /// After this time without a failure, earlier ones no longer count.
-const FORGOTTEN_MS: u64 = 3_600_000;
+const FAILURE_RESET_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Excluded {
-    /// Their processes cannot be ranks of the job at all.
-    unfit: BTreeSet<Name>,
-    /// How often processes failed there in a row, and when last.
-    failing: BTreeMap<Name, (u32, Millis)>,
+pub(super) struct ExcludedWorkers {
+    /// Workers that can never run a rank of this job.
+    incompatible: BTreeSet<Name>,
+    /// Each worker's consecutive failure count and the time of its latest failure.
+    failure_history: BTreeMap<Name, (u32, Millis)>,
 }
 
-fn wait_ms(failures: u32) -> u64 {
-    WAIT_MS << failures.saturating_sub(1).min(DOUBLINGS_MAX)
+fn backoff_ms(failures: u32) -> u64 {
+    INITIAL_BACKOFF_MS << failures.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS)
 }
 
-impl Excluded {
-    /// Whether the job may use the worker now.
+impl ExcludedWorkers {
+    /// Returns whether the job may use the worker now.
     pub(super) fn allows(&self, worker: &Name, now: Millis) -> bool {
-        let failing = self.failing.get(worker);
-        let waits = failing.is_some_and(|(times, last)| now.since(*last) < wait_ms(*times));
-        !waits && self.fits(worker)
+        let failure_history = self.failure_history.get(worker);
+        let is_backing_off = failure_history.is_some_and(|(failure_count, last_failed_at)| {
+            now.since(*last_failed_at) < backoff_ms(*failure_count)
+        });
+        !is_backing_off && self.is_compatible(worker)
     }
 
-    /// Whether the worker's processes can be ranks of the job at all.
-    pub(super) fn fits(&self, worker: &Name) -> bool {
-        !self.unfit.contains(worker)
+    /// Returns whether the worker can run this job's ranks, ignoring any backoff.
+    pub(super) fn is_compatible(&self, worker: &Name) -> bool {
+        !self.incompatible.contains(worker)
     }
 
-    /// Excludes the worker for good. True when that is new.
-    pub(super) fn exclude(&mut self, worker: &Name) -> bool {
-        self.unfit.insert(worker.clone())
+    /// Excludes the worker permanently. Returns false if it was already excluded.
+    pub(super) fn mark_incompatible(&mut self, worker: &Name) -> bool {
+        self.incompatible.insert(worker.clone())
     }
 
-    /// A process failed there. Returns for how long the worker is not used.
-    pub(super) fn failed(&mut self, worker: &Name, now: Millis) -> u64 {
-        let (times, last) = self.failing.entry(worker.clone()).or_insert((0, now));
-        if now.since(*last) >= FORGOTTEN_MS {
-            *times = 0;
+    /// Records a process failure on the worker. Returns the backoff in milliseconds.
+    pub(super) fn record_failure(&mut self, worker: &Name, now: Millis) -> u64 {
+        let (failure_count, last_failed_at) =
+            self.failure_history.entry(worker.clone()).or_insert((0, now));
+        if now.since(*last_failed_at) >= FAILURE_RESET_MS {
+            *failure_count = 0;
         }
-        (*times, *last) = (times.saturating_add(1), now);
-        wait_ms(*times)
+        *failure_count = failure_count.saturating_add(1);
+        *last_failed_at = now;
+        backoff_ms(*failure_count)
     }
 }
 
@@ -63,18 +67,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_with_each_failure_until_an_hour_passes_without_one() {
+    fn backoff_doubles_per_failure_and_resets_after_an_hour() {
         let worker: Name = "w1".parse().expect("a name");
-        let mut excluded = Excluded::default();
+        let mut excluded = ExcludedWorkers::default();
         assert!(excluded.allows(&worker, Millis(0)));
-        assert_eq!(excluded.failed(&worker, Millis(0)), 10_000);
+
+        assert_eq!(excluded.record_failure(&worker, Millis(0)), 10_000);
         assert!(!excluded.allows(&worker, Millis(9_999)));
         assert!(excluded.allows(&worker, Millis(10_000)));
-        assert_eq!(excluded.failed(&worker, Millis(10_000)), 20_000);
-        let waits: Vec<u64> = (0..9).map(|_| excluded.failed(&worker, Millis(0))).collect();
-        assert_eq!(waits.last(), Some(&1_280_000));
-        assert_eq!(excluded.failed(&worker, Millis(3_600_000)), 10_000);
-        assert!(excluded.exclude(&worker) && !excluded.exclude(&worker));
+
+        assert_eq!(excluded.record_failure(&worker, Millis(10_000)), 20_000);
+        let backoffs: Vec<u64> =
+            (0..9).map(|_| excluded.record_failure(&worker, Millis(0))).collect();
+        assert_eq!(backoffs.last(), Some(&1_280_000));
+        assert_eq!(excluded.record_failure(&worker, Millis(3_600_000)), 10_000);
+
+        assert!(excluded.mark_incompatible(&worker) && !excluded.mark_incompatible(&worker));
         assert!(!excluded.allows(&worker, Millis(u64::MAX)));
     }
 }

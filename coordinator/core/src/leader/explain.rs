@@ -1,33 +1,38 @@
-//! Why each workload waits. Only the reasons of the first ones are recorded, because there may be thousands.
+//! Explains why each queued workload is waiting, for `cluster queue` and the console.
+//!
+//! Reasons are computed on demand. The queue may hold thousands of workloads, so only those at the
+//! front have a reason stored in their record.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-use api::queue::{Cause, QueueView, Share, Waiting};
+use api::queue::{ProjectUsage, QueueEntry, QueueView, WaitCause};
 use api::records::KIND_REPLICAS;
 use api::resources::TaskResources;
-use api::spec::limit::Limit;
+use api::spec::limit::TimeLimit;
 
 use super::Leader;
-use super::asks::Asks;
-use super::cycle::{Cycle, Step};
+use super::cycle::{SchedulingAction, SchedulingCycle};
 use super::index::Workload;
-use super::preempt::called;
-use super::queue::{Capacity, Entry};
-use super::shares::over_quota;
-use super::wait::used_ms;
+use super::preempt::display_name_for;
+use super::queue::{ClusterCapacity, QueuedWorkload};
+use super::resource_request::ResourceRequest;
+use super::shares::describe_quota_wait;
+use super::time_limits::used_ms;
 use crate::decision::Millis;
 
 impl Leader {
-    /// The queue, and what the projects use.
-    pub fn queue(&self, now: Millis) -> QueueView {
+    /// Returns the waiting workloads and each project's resource usage.
+    pub fn queue_view(&self, now: Millis) -> QueueView {
         let usage = self.usage_for_queue();
-        // Many pages of the console ask, and mostly nothing waits.
-        let mut cycle = LazyCell::new(|| Cycle::new(self, usage));
+        // Build the cycle lazily: many console pages request this view, and the queue is usually
+        // empty.
+        let mut cycle = LazyCell::new(|| SchedulingCycle::new(self, usage));
         let mut waiting = Vec::new();
-        let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
-            let Asks { cpus, memory, gpus, hosts, .. } = workload.asks().clone();
-            waiting.push(Waiting {
+        let mut add_waiting = |workload: &Workload, tasks, (cause, reason): (WaitCause, String)| {
+            let ResourceRequest { cpus, memory, gpus, hosts, .. } =
+                workload.resource_request().clone();
+            waiting.push(QueueEntry {
                 position: waiting.len() as u32 + 1,
                 id: workload.id.clone(),
                 name: workload.name.clone(),
@@ -35,90 +40,127 @@ impl Leader {
                 project: workload.project().to_owned(),
                 user: workload.owner.clone(),
                 priority: workload.priority(),
-                waited_ms: used_ms(Limit::Queued, &workload.status, now),
+                waited_ms: used_ms(TimeLimit::Queued, &workload.status, now),
                 tasks,
-                each: TaskResources { cpus, memory, gpus },
+                task_resources: TaskResources { cpus, memory, gpus },
                 hosts,
                 cause,
                 reason,
             });
         };
-        for entry in self.ordered_queue(usage, &mut Capacity::default(), usize::MAX, now) {
-            let why = self.why(&mut cycle, &entry, now);
-            add(entry.workload, entry.workload.tasks().0, why);
+
+        for entry in self.ordered_queue(usage, &mut ClusterCapacity::default(), usize::MAX, now) {
+            let explanation = self.explain_wait(&mut cycle, &entry, now);
+            add_waiting(entry.workload, entry.workload.task_count_range().0, explanation);
         }
-        let served = self.index.active().filter(|it| it.spec.kind() == KIND_REPLICAS);
-        for endpoint in served.filter(|it| !it.is_ending()) {
-            let missing = endpoint.tasks().1.saturating_sub(endpoint.gang().len() as u32);
-            if missing > 0 {
-                add(endpoint, missing, self.why_no_replica(&cycle, endpoint, missing));
+
+        let replica_workloads = self.index.active().filter(|it| it.spec.kind() == KIND_REPLICAS);
+        for endpoint in replica_workloads.filter(|it| !it.is_finishing()) {
+            let missing_replicas =
+                endpoint.task_count_range().1.saturating_sub(endpoint.gang().len() as u32);
+            if missing_replicas > 0 {
+                add_waiting(
+                    endpoint,
+                    missing_replicas,
+                    self.explain_missing_replicas(&cycle, endpoint, missing_replicas),
+                );
             }
         }
-        QueueView { projects: self.shares(&waiting), waiting }
+
+        QueueView { projects: self.project_shares(&waiting), waiting }
     }
 
-    fn why<'a>(&self, cycle: &mut Cycle<'a>, entry: &Entry<'a>, now: Millis) -> (Cause, String) {
-        let workload = entry.workload;
-        if entry.is_barred() {
-            let (cause, text) = entry.bar(self);
-            let first = entry.behind.map(|first| format!("; `{}` is before it", first.name));
-            return (cause, text + &first.unwrap_or_default());
-        }
-        let waits = match cycle.step(entry, now) {
-            Step::Start(..) => return (Cause::Soon, "it is about to start".into()),
-            Step::Preempt(_) => return (Cause::Soon, "others are being preempted for it".into()),
-            Step::Wait(waits) => Some(waits),
-            Step::Behind => self.is_unready(workload, now).or_else(|| {
-                let is_large = cycle.rooms.is_empty() || !cycle.capacity.could_run(self, workload);
-                is_large.then(|| cycle.is_out_of_reach(workload, now)).flatten()
-            }),
-        };
-        let behind = || {
-            let first = cycle.before(workload).map(|first| called(first, workload));
-            let first = first.unwrap_or_else(|| "another workload".into());
-            (Cause::Capacity, format!("{}; {first} is first in line", self.what_it_needs(workload)))
-        };
-        waits.map_or_else(behind, |waits| (waits.cause, waits.text))
-    }
-
-    fn why_no_replica(
+    fn explain_wait<'a>(
         &self,
-        cycle: &Cycle<'_>,
+        cycle: &mut SchedulingCycle<'a>,
+        entry: &QueuedWorkload<'a>,
+        now: Millis,
+    ) -> (WaitCause, String) {
+        let workload = entry.workload;
+        if entry.is_blocked() {
+            let (cause, message) = entry.blocking_reason(self);
+            let blocker =
+                entry.queued_behind.map(|blocker| format!("; `{}` is before it", blocker.name));
+            return (cause, message + &blocker.unwrap_or_default());
+        }
+
+        let wait_reason = match cycle.next_action(entry, now) {
+            SchedulingAction::Start(..) => return (WaitCause::Soon, "it is about to start".into()),
+            SchedulingAction::Preempt(_) => {
+                return (WaitCause::Soon, "others are being preempted for it".into());
+            }
+            SchedulingAction::Wait(wait_reason) => Some(wait_reason),
+            SchedulingAction::WaitBehindOthers => {
+                self.not_ready_reason(workload, now).or_else(|| {
+                    let exceeds_capacity =
+                        cycle.free_now.is_empty() || !cycle.capacity.could_run(self, workload);
+                    exceeds_capacity.then(|| cycle.unschedulable_reason(workload, now)).flatten()
+                })
+            }
+        };
+
+        let explain_blocked = || {
+            let blocker = cycle
+                .blocking_workload(workload)
+                .map(|blocker| display_name_for(blocker, workload));
+            let blocker = blocker.unwrap_or_else(|| "another workload".into());
+            (
+                WaitCause::Capacity,
+                format!("{}; {blocker} is first in line", self.describe_requirements(workload)),
+            )
+        };
+        wait_reason
+            .map_or_else(explain_blocked, |wait_reason| (wait_reason.cause, wait_reason.message))
+    }
+
+    fn explain_missing_replicas(
+        &self,
+        cycle: &SchedulingCycle<'_>,
         endpoint: &Workload,
-        missing: u32,
-    ) -> (Cause, String) {
-        let asks = endpoint.asks();
-        let has_room = cycle.rooms.values().any(|room| room.fits(asks) > 0);
-        // While some may start and have no room, more workers would help.
-        if self.allowance(endpoint) < if has_room { missing } else { 1 } {
-            (Cause::Quota, over_quota(endpoint, self.scheduler.quota(endpoint.project())))
-        } else if has_room {
-            (Cause::Soon, "its replicas start one after another".into())
+        missing_replicas: u32,
+    ) -> (WaitCause, String) {
+        let request = endpoint.resource_request();
+        let has_capacity =
+            cycle.free_now.values().any(|resources| resources.task_capacity(request) > 0);
+
+        // If the quota allows some replicas but none fits, report capacity, because more workers
+        // would help.
+        if self.task_allowance(endpoint) < if has_capacity { missing_replicas } else { 1 } {
+            (
+                WaitCause::Quota,
+                describe_quota_wait(endpoint, self.scheduler.quota(endpoint.project())),
+            )
+        } else if has_capacity {
+            (WaitCause::Soon, "its replicas start one after another".into())
         } else {
             (
-                Cause::Capacity,
-                format!("needs {} for more replicas", self.slots_for(endpoint, missing)),
+                WaitCause::Capacity,
+                format!(
+                    "needs {} for more replicas",
+                    self.describe_slots(endpoint, missing_replicas)
+                ),
             )
         }
     }
 
-    fn shares(&self, waiting: &[Waiting]) -> Vec<Share> {
+    fn project_shares(&self, waiting: &[QueueEntry]) -> Vec<ProjectUsage> {
         let usage = self.scheduler.usage();
-        let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-        let known = self.scheduler.projects_with_terms().chain(usage.projects());
-        counts.extend(known.map(|project| (project, 0)));
-        waiting.iter().for_each(|it| *counts.entry(&it.project).or_default() += 1);
-        let share = |(project, waiting): (&str, u32)| {
-            let used = usage.sum(project, |_| true);
-            Share {
+        let mut waiting_counts: BTreeMap<&str, u32> = BTreeMap::new();
+        let projects = self.scheduler.projects_with_limits().chain(usage.projects());
+        waiting_counts.extend(projects.map(|project| (project, 0)));
+        waiting.iter().for_each(|it| *waiting_counts.entry(&it.project).or_default() += 1);
+
+        let build_share = |(project, waiting): (&str, u32)| {
+            let project_usage = usage.project_usage(project, |_| true);
+            ProjectUsage {
                 project: project.to_owned(),
                 quota: self.scheduler.quota(project),
-                cpus: used.cores(),
-                gpus: used.gpus,
-                running: usage.running(project),
+                cpus: project_usage.cores(),
+                gpus: project_usage.gpus,
+                running: usage.running_count(project),
                 waiting,
             }
         };
-        counts.into_iter().map(share).collect()
+        waiting_counts.into_iter().map(build_share).collect()
     }
 }

@@ -1,134 +1,170 @@
-//! The checkpoint that a job should continue from is damaged: the job goes back to the newest one before it.
+//! Rolls a job back to an older checkpoint when the one it should resume from is corrupt.
 //!
-//! A damaged checkpoint is marked, not deleted: the fault may be the store's and pass. A job that has
-//! checkpoints never starts from the beginning. If none can be restored it fails, and a resume tries the
-//! newest one again.
+//! A corrupt checkpoint is marked rather than deleted, because the cause may be a transient store
+//! error. A job that has checkpoints never restarts from scratch. If none can be restored, the job
+//! fails, and resuming it tries the newest checkpoint again.
 
 use api::ids::Rank;
 use api::protocol::session::ExitCause;
-use api::records::{CheckpointRecord, Failure, KIND_CHECKPOINT, Phase, Placement};
+use api::records::{CheckpointRecord, GenerationFailure, KIND_CHECKPOINT, Phase, Placement};
 
 use super::Leader;
-use super::engine::leave_gang;
-use super::gang::{End, START_WAIT_MS};
+use super::engine::finish_generation;
+use super::gang::{START_TIMEOUT_MS, TaskOutcome};
 use super::index::{Job, Workload};
-use super::retain::checkpoints;
+use super::retain::recorded_checkpoints;
 use crate::decision::Millis;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
-use crate::text::count;
+use crate::text::format_count;
 use crate::transaction::RecordKey;
 
 impl Leader {
-    /// If the job failed because it could not restore its checkpoint, it continues from an older one, or fails
-    /// if there is none. That does not count as a failure: each time there is one fewer to try.
+    /// Handles a failure to restore a checkpoint: requeues the job from an older one, or fails it
+    /// if there is none. This does not count towards the failure limit, since each attempt leaves
+    /// one checkpoint fewer to try.
     ///
-    /// In all other cases the failure is returned. Among them: other ranks have restored the checkpoint, so that
-    /// the host is at fault; and the job is to stop anyway.
-    pub(super) fn go_back(
+    /// Returns the failure unhandled in all other cases, for example when other ranks did restore
+    /// the checkpoint (so the host is to blame), or when the job is stopping anyway.
+    pub(super) fn fall_back_to_older_checkpoint(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         job: &Workload,
-        mut failure: Failure,
-    ) -> Option<Failure> {
+        mut failure: GenerationFailure,
+    ) -> Option<GenerationFailure> {
         let now = self.now;
-        let ExitCause::Code { damaged: Some(step), .. } = failure.cause else {
+        let ExitCause::Code { damaged_checkpoint: Some(step), .. } = failure.cause else {
             return Some(failure);
         };
         if job.status.checkpoint.as_ref().is_none_or(|fact| fact.step != step)
-            || job.status.stop_asked
+            || job.status.stop_requested
         {
             return Some(failure);
         }
-        let what = job.describe(&failure);
-        // The processes of a command do not all read it, so the others can tell nothing.
-        if let Some(job) = job.job().filter(|job| !job.is_program()) {
-            // Ranks read a checkpoint only after they have dropped what they held. So an earlier state proves nothing,
-            // and only ranks that have ended or reported since count.
-            let has_restored = |end: &End| {
-                self.has_held(job, end.rank)
-                    && !matches!(end.cause(), ExitCause::Code { damaged: Some(_), .. })
+
+        let description = job.describe_failure(&failure);
+        // Not every process of a user command reads the checkpoint, so its other processes prove
+        // nothing.
+        if let Some(job) = job.as_job().filter(|job| !job.is_user_program()) {
+            // Ranks drop their in-memory state before reading a checkpoint. State held earlier
+            // therefore proves nothing, and only ranks that have since exited or reported count.
+            let has_restored = |outcome: &TaskOutcome| {
+                self.has_held_state(job, outcome.rank)
+                    && !matches!(
+                        outcome.cause(),
+                        ExitCause::Code { damaged_checkpoint: Some(_), .. }
+                    )
             };
-            if self.gangs.get(&job.id).is_some_and(|gang| gang.ends.iter().any(has_restored)) {
-                // It is tried again, unless the others can go on without this rank's host.
-                if (self.members(job, failure.rank).holders == 0
-                    || failure.rank.is_some_and(|rank| self.has_held(job, rank)))
-                    && let ExitCause::Code { retryable, damaged, .. } = &mut failure.cause
+            if self.gangs.get(&job.id).is_some_and(|gang| gang.outcomes.iter().any(has_restored)) {
+                // Retry the same checkpoint, unless the other ranks can continue without this
+                // rank's host.
+                if (self.surviving_ranks(job, failure.rank).state_holders == 0
+                    || failure.rank.is_some_and(|rank| self.has_held_state(job, rank)))
+                    && let ExitCause::Code { retryable, damaged_checkpoint: damaged, .. } =
+                        &mut failure.cause
                 {
-                    (*retryable, *damaged) = (true, None);
+                    *retryable = true;
+                    *damaged = None;
                 }
                 return Some(failure);
             }
-            let is_patient = now.since(Millis(failure.time_ms)) < START_WAIT_MS;
-            if let Some(other) = self.still_restores(job, failure.rank, now).filter(|_| is_patient)
+
+            let is_within_timeout = now.since(Millis(failure.time_ms)) < START_TIMEOUT_MS;
+            if let Some(restoring_rank) =
+                self.find_restoring_rank(job, failure.rank, now).filter(|_| is_within_timeout)
             {
-                let text =
-                    format!("{what}; waiting whether rank {} can restore the checkpoint", other.0);
-                draft.waits(&job.id, &text);
+                let message = format!(
+                    "{description}; waiting whether rank {} can restore the checkpoint",
+                    restoring_rank.0
+                );
+                draft.explain_wait(&job.id, &message);
                 return None;
             }
         }
-        let all = checkpoints(records, &job.id);
-        let all: Vec<CheckpointRecord> = all.into_iter().filter_map(|(_, record)| record).collect();
+
+        let checkpoint_records = recorded_checkpoints(records, &job.id);
+        let checkpoint_records: Vec<CheckpointRecord> =
+            checkpoint_records.into_iter().filter_map(|(_, record)| record).collect();
         let is_older =
-            |record: &&CheckpointRecord| record.damaged.is_none() && record.fact.step < step;
-        let (phase, from, reason) = match all.iter().rev().find(is_older) {
-            Some(older) => {
-                let why = Some(failure.cause.to_string());
-                let newest = all.iter().filter(|record| record.fact.step == step);
-                newest.for_each(|record| mark(draft, record, why.clone()));
-                let from = older.fact.step.0;
-                let reason = format!("{what}; going back to the checkpoint at step {from}");
-                (Phase::Queued, Some(older.fact.clone()), reason)
+            |record: &&CheckpointRecord| record.damage_reason.is_none() && record.fact.step < step;
+        let (phase, resume_from, reason) = match checkpoint_records.iter().rev().find(is_older) {
+            Some(older_record) => {
+                let damage_reason = Some(failure.cause.to_string());
+                let failed_records =
+                    checkpoint_records.iter().filter(|record| record.fact.step == step);
+                failed_records
+                    .for_each(|record| set_checkpoint_damage(draft, record, damage_reason.clone()));
+                let older_step = older_record.fact.step.0;
+                let reason =
+                    format!("{description}; going back to the checkpoint at step {older_step}");
+                (Phase::Queued, Some(older_record.fact.clone()), reason)
             }
             None => {
-                let damaged: Vec<_> =
-                    all.iter().filter(|record| record.damaged.is_some()).collect();
-                damaged.iter().for_each(|record| mark(draft, record, None));
-                let others = match damaged.len() {
+                let damaged_records: Vec<_> = checkpoint_records
+                    .iter()
+                    .filter(|record| record.damage_reason.is_some())
+                    .collect();
+                damaged_records
+                    .iter()
+                    .for_each(|record| set_checkpoint_damage(draft, record, None));
+                let others_note = match damaged_records.len() {
                     0 => String::new(),
-                    n => format!("; {} failed in the same way", count(n, "newer checkpoint")),
+                    damaged_count => format!(
+                        "; {} failed in the same way",
+                        format_count(damaged_count, "newer checkpoint")
+                    ),
                 };
                 let reason = format!(
-                    "{what}{others}: repair the store and continue with `cluster resume {}`, or submit \
+                    "{description}{others_note}: repair the store and continue with `cluster resume {}`, or submit \
                      the job under another name",
                     job.id
                 );
-                let newest = all.last().map(|record| record.fact.clone());
-                (Phase::Failed, newest.or(job.status.checkpoint.clone()), reason)
+                let latest_checkpoint = checkpoint_records.last().map(|record| record.fact.clone());
+                (Phase::Failed, latest_checkpoint.or(job.status.checkpoint.clone()), reason)
             }
         };
+
         let generation = failure.generation;
-        self.change(draft, job, |status| {
-            leave_gang(status, phase, reason.clone(), now);
-            status.checkpoint = from;
+        self.update_status(draft, job, |status| {
+            finish_generation(status, phase, reason.clone(), now);
+            status.checkpoint = resume_from;
             status.add_failure(&failure);
             status.first_cause = Some(failure);
         });
-        draft.note(&job.id, generation, None, reason);
+        draft.publish_note(&job.id, generation, None, reason);
         self.forget_secret(draft, job);
         None
     }
 
-    /// A rank of the gang, other than `without`, that has neither ended nor reported whether it can restore the
-    /// checkpoint.
-    fn still_restores(&self, job: Job<'_>, without: Option<Rank>, now: Millis) -> Option<Rank> {
-        let away = self.away(job, now);
+    /// Returns a rank other than `excluded_rank` that has neither exited nor reported whether it
+    /// can restore the checkpoint.
+    fn find_restoring_rank(
+        &self,
+        job: Job<'_>,
+        excluded_rank: Option<Rank>,
+        now: Millis,
+    ) -> Option<Rank> {
+        let disconnected_worker = self.find_unconnected_worker(job, now);
         let gang = self.gangs.get(&job.id)?;
-        let still = |place: &&Placement| {
-            let is_there =
-                self.workers.task(&job, place).is_some() || Some(&place.worker) == away.as_ref();
-            let has_reported = gang.ends.iter().any(|end| end.rank == place.rank);
-            is_there && !has_reported && Some(place.rank) != without
+
+        let is_restoring = |placement: &&Placement| {
+            let may_be_running = self.workers.task(&job, placement).is_some()
+                || Some(&placement.worker) == disconnected_worker.as_ref();
+            let has_reported = gang.outcomes.iter().any(|outcome| outcome.rank == placement.rank);
+            may_be_running && !has_reported && Some(placement.rank) != excluded_rank
         };
-        job.gang().iter().find(still).map(|place| place.rank)
+        job.gang().iter().find(is_restoring).map(|placement| placement.rank)
     }
 }
 
-/// Records why a checkpoint cannot be restored, or that it may be tried again.
-fn mark(draft: &mut Draft, record: &CheckpointRecord, damaged: Option<String>) {
+/// Records why a checkpoint cannot be restored. `None` allows it to be tried again.
+fn set_checkpoint_damage(
+    draft: &mut DecisionBuilder,
+    record: &CheckpointRecord,
+    damaged: Option<String>,
+) {
     let id = CheckpointRecord::id(&record.job, record.fact.step);
-    let record = CheckpointRecord { damaged, ..record.clone() };
+    let record = CheckpointRecord { damage_reason: damaged, ..record.clone() };
     draft.put(RecordKey::new(KIND_CHECKPOINT, id), &record);
 }

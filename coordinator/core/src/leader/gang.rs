@@ -1,171 +1,179 @@
-//! What this leader knows about one generation of a gang: who placed it, how its tasks ended, and which
-//! failure came first.
+//! The leader's in-memory state for one generation of a gang: which leader placed it, how its tasks
+//! exited, and which failure was the root cause.
 //!
-//! Nothing of it is recorded: a new leader starts with an empty one and learns the rest from the workers.
+//! A gang is the group of tasks that are scheduled together, and each placement of it is a new
+//! generation. This state is not persisted: a new leader starts empty and rebuilds it from worker
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::protocol::session::{ExitCause, SetupFailure, StopCause};
-use api::records::{Failure, Placement};
+use api::records::{GenerationFailure, Placement};
 
-use super::excluded::Excluded;
-use super::goodput::Unwritten;
-use super::watchdog::Pace;
+use super::excluded::ExcludedWorkers;
+use super::goodput::PendingStats;
+use super::watchdog::ProgressMonitor;
 use crate::decision::Millis;
-use crate::text::clip;
+use crate::text::truncate_for_record;
 
-/// How long a task may take from its placement until it runs. Restoring a large checkpoint over a
-/// slow network takes minutes; what takes longer than this hangs.
-pub(super) const START_WAIT_MS: u64 = 1_800_000;
+/// How long a task may take from placement to running before it is considered hung. Restoring a
+/// large checkpoint over a slow network takes minutes.
+pub(super) const START_TIMEOUT_MS: u64 = 1_800_000;
 
-/// What a rank reported before it ended, or when its group broke.
+/// The error that a rank reported before exiting, or when its process group broke.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FailureReport {
     pub(super) message: String,
     pub(super) retryable: bool,
-    /// The rank that it holds responsible.
-    pub(super) blames: Option<Rank>,
-    /// Its process keeps its state and waits for the next generation.
+    /// The peer that the reporting rank holds responsible.
+    pub(super) blamed_rank: Option<Rank>,
+    /// Whether the process still holds its state and is waiting for the next generation.
     pub(super) is_alive: bool,
-    /// The checkpoint that it could not restore because it is damaged.
-    pub(super) damaged: Option<Step>,
-    /// The rank itself has not reported yet: its worker says that it waits.
+    /// The step of the corrupt checkpoint that the rank could not restore.
+    pub(super) damaged_step: Option<Step>,
+    /// Whether the report was inferred from the worker saying that the rank is waiting. The rank
+    /// itself has not reported yet.
     pub(super) is_inferred: bool,
 }
 
-/// A process beside the gang that may become a rank of the next generation.
+/// A standby process that may become a rank of the next generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Spare {
+pub(super) struct SpareProcess {
     pub(super) task: TaskId,
     pub(super) worker: Name,
     pub(super) local_rank: u32,
-    /// It has read its data and built its model.
+    /// Whether the process has loaded its data and built its model.
     pub(super) is_ready: bool,
-    /// Its error message, if it reported one.
+    /// The error that the process reported, if any.
     pub(super) error: Option<String>,
 }
 
-/// How one task ended, or is about to.
+/// A task's exit, its failure report, or both.
 #[derive(Clone, Debug)]
-pub(super) struct End {
+pub(super) struct TaskOutcome {
     pub(super) rank: Rank,
     pub(super) worker: Name,
-    /// When the leader first heard of it.
-    pub(super) at: Millis,
+    /// When the leader first learned of the exit or failure.
+    pub(super) observed_at: Millis,
     pub(super) report: Option<FailureReport>,
     pub(super) exit: Option<ExitCause>,
-    /// It held the job's state.
+    /// Whether the task held the job's training state.
     pub(super) held_state: bool,
 }
 
-impl End {
-    /// Whether its group is broken but its process lives.
+impl TaskOutcome {
+    /// Returns whether the process is still running although its group is broken.
     fn is_alive(&self) -> bool {
         self.exit.is_none() && self.report.as_ref().is_some_and(|report| report.is_alive)
     }
 
     fn is_failure(&self) -> bool {
-        self.report.is_some() || self.exit.as_ref().is_some_and(|e| *e != ExitCause::Completed)
+        self.report.is_some()
+            || self.exit.as_ref().is_some_and(|cause| *cause != ExitCause::Completed)
     }
 
     fn is_inferred(&self) -> bool {
         self.exit.is_none() && self.report.as_ref().is_some_and(|report| report.is_inferred)
     }
 
-    fn blames(&self) -> Option<Rank> {
-        self.report.as_ref()?.blames.filter(|blamed| *blamed != self.rank)
+    fn blamed_rank(&self) -> Option<Rank> {
+        self.report.as_ref()?.blamed_rank.filter(|blamed_rank| *blamed_rank != self.rank)
     }
 
-    /// How it ended. The rank's own message is preferred: it says whether a retry can help.
+    /// Returns the exit cause. Prefers the rank's own report, which says whether a retry can help.
     pub(super) fn cause(&self) -> ExitCause {
         let Some(report) = &self.report else {
             return self.exit.clone().unwrap_or(ExitCause::Completed);
         };
-        let FailureReport { message, retryable, damaged, .. } = report.clone();
+        let FailureReport { message, retryable, damaged_step: damaged, .. } = report.clone();
         if self.is_alive() {
             return ExitCause::GroupBroken { message };
         }
+
         match &self.exit {
             Some(ExitCause::Signal { signal, .. }) => {
                 ExitCause::Signal { signal: *signal, message }
             }
             Some(ExitCause::Code { code, .. }) => {
-                ExitCause::Code { code: *code, message, retryable, damaged }
+                ExitCause::Code { code: *code, message, retryable, damaged_checkpoint: damaged }
             }
             Some(ExitCause::Completed | ExitCause::Killed { .. }) | None => {
-                ExitCause::Code { code: 1, message, retryable, damaged }
+                ExitCause::Code { code: 1, message, retryable, damaged_checkpoint: damaged }
             }
             Some(other) => other.clone(),
         }
     }
 }
 
-/// What the ends of a generation's tasks mean.
+/// The conclusion drawn from a generation's task outcomes.
 #[derive(Clone, Debug)]
-pub(super) enum Verdict {
+pub(super) enum FailureDiagnosis {
     /// Nothing has failed.
-    Fine,
-    /// Something has failed, and the cause will be known soon. The text says what is waited for.
-    Await(String),
-    /// This failed first.
-    Cause(Failure),
-    /// All ranks live and wait for the next generation. Only a former leader knew why.
-    AllWait,
+    Healthy,
+    /// A task has failed and the root cause will be known soon. The string says what the leader is
+    /// waiting for.
+    Pending(String),
+    /// The failure that happened first.
+    RootCause(GenerationFailure),
+    /// All ranks are alive and waiting for the next generation. Only a previous leader knew why.
+    AllRanksWaiting,
 }
 
-/// One generation of one workload.
+/// The in-memory state of one generation of a workload.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gang {
     pub(super) generation: Generation,
-    /// When this leader placed it. Only then it has the generation's secret.
+    /// When this leader placed the gang. `None` if another leader did, in which case this one lacks
+    /// the generation's secret.
     pub(super) placed_at: Option<Millis>,
-    /// In the order in which the leader heard of them.
-    pub(super) ends: Vec<End>,
-    /// Its tasks must be killed although the workload is still active.
+    /// Task exits and failures, in the order the leader learned of them.
+    pub(super) outcomes: Vec<TaskOutcome>,
+    /// Whether the tasks must be killed even though the workload is still active.
     pub(super) must_be_killed: bool,
-    /// Since when its tasks are expected to end by themselves.
+    /// When the leader started waiting for the tasks to exit on their own.
     pub(super) ending_since: Option<Millis>,
-    /// Since when its ranks connect only to save their state and end.
-    pub(super) last_start_since: Option<Millis>,
-    /// The user was told that its ranks take long to connect.
-    pub(super) is_wait_told: bool,
-    /// Since when the next generation waits for its last tasks.
+    /// When the ranks started reconnecting just to save their state and exit.
+    pub(super) final_save_since: Option<Millis>,
+    /// Whether the user has been notified that the ranks are slow to connect.
+    pub(super) has_reported_slow_connect: bool,
+    /// When the next generation started waiting for this one's remaining tasks.
     pub(super) clearing_since: Option<Millis>,
-    /// When the store was asked for checkpoints that are not recorded.
-    pub(super) adopt_asked: Option<Millis>,
-    /// Since when all ranks are ready to connect, but not all fingerprints are known.
-    pub(super) unknown_since: Option<Millis>,
-    /// Since when each replica has accepted requests.
+    /// When the leader requested a search of the store for unrecorded checkpoints.
+    pub(super) checkpoint_search_started_at: Option<Millis>,
+    /// When all ranks became ready to connect while some numeric fingerprints were still unknown.
+    pub(super) awaiting_fingerprints_since: Option<Millis>,
+    /// When each replica started accepting requests.
     pub(super) ready_since: BTreeMap<Rank, Millis>,
-    /// A replica was retired since the last one was added, as far as this leader knows.
-    pub(super) has_retired: bool,
-    /// Ranks that have ended during their setup.
+    /// Whether a replica has been retired since the last one was added, as far as this leader
+    /// knows.
+    pub(super) has_retired_replica: bool,
+    /// Ranks that exited during setup.
     pub(super) failed_setups: BTreeMap<Rank, SetupFailure>,
-    /// Ranks whose order to start was lost with a session.
+    /// Ranks whose start order was lost when a worker session closed.
     pub(super) lost_starts: BTreeSet<Rank>,
-    /// Ranks on workers that are leaving. However these ranks end, it is not a failure.
-    leaving: BTreeMap<Rank, Name>,
-    /// Its tasks were asked to make room. If they do not end in time, that is not a failure.
+    /// Ranks on workers that are leaving the cluster. Their exits never count as failures.
+    leaving_ranks: BTreeMap<Rank, Name>,
+    /// Whether the gang is being preempted. Not exiting in time then does not count as a failure.
     pub(super) is_preempted: bool,
-    /// This leader has ordered its tasks to stop.
+    /// Whether this leader has ordered the tasks to stop.
     pub(super) is_stop_ordered: bool,
-    /// Why all ranks saved their state and ended before the last step, as rank 0 reported it.
-    pub(super) stopped: Option<StopCause>,
+    /// Why all ranks saved their state and exited before the last step, as reported by rank 0.
+    pub(super) stop_cause: Option<StopCause>,
     /// Processes that may become ranks of the next generation.
-    pub(super) spares: Vec<Spare>,
-    /// Why its ranks were asked to leave their group between two steps, if they were.
-    pub(super) pausing: Option<String>,
-    /// Workers that the job does not use for now.
-    pub(super) excluded: Excluded,
-    /// When the leader heard of the first of the losses since the gang last ran.
-    pub(super) incident: Option<Millis>,
-    /// When its steps were reported, and which ranks were slow.
-    pub(super) pace: Pace,
+    pub(super) spares: Vec<SpareProcess>,
+    /// Why the ranks were asked to leave their process group between steps, if they were.
+    pub(super) pause_reason: Option<String>,
+    /// Workers that the job currently avoids.
+    pub(super) excluded_workers: ExcludedWorkers,
+    /// When the leader learned of the first lost rank since the gang was last running.
+    pub(super) incident_started_at: Option<Millis>,
+    /// Step report times and straggler tracking.
+    pub(super) pace: ProgressMonitor,
     /// A slow rank that is to be replaced.
-    pub(super) replacing: Option<Rank>,
-    /// What its steps took since the job's record was last written.
-    pub(super) unwritten: Unwritten,
+    pub(super) straggler_to_replace: Option<Rank>,
+    /// Step timings accumulated since the job's record was last written.
+    pub(super) pending_stats: PendingStats,
 }
 
 impl Gang {
@@ -173,236 +181,311 @@ impl Gang {
         Self { generation, placed_at, ..Self::default() }
     }
 
-    /// The times at which waits began. They are moved when this leader was paused, so that no wait ends early.
-    pub(super) fn times(&mut self) -> impl Iterator<Item = &mut Millis> {
-        let ends = self.ends.iter_mut().map(|end| &mut end.at);
-        let ends = ends.chain(self.ready_since.values_mut());
-        let since = [
+    /// Returns the start times of pending waits. They are shifted after a leader pause, so that no
+    /// timeout fires early.
+    pub(super) fn timestamps_mut(&mut self) -> impl Iterator<Item = &mut Millis> {
+        let outcome_times = self.outcomes.iter_mut().map(|outcome| &mut outcome.observed_at);
+        let task_times = outcome_times.chain(self.ready_since.values_mut());
+        let wait_starts = [
             &mut self.placed_at,
             &mut self.ending_since,
-            &mut self.last_start_since,
-            &mut self.adopt_asked,
-            &mut self.unknown_since,
-            &mut self.incident,
+            &mut self.final_save_since,
+            &mut self.checkpoint_search_started_at,
+            &mut self.awaiting_fingerprints_since,
+            &mut self.incident_started_at,
         ];
-        ends.chain(since.into_iter().flatten()).chain(self.pace.times())
+        task_times.chain(wait_starts.into_iter().flatten()).chain(self.pace.timestamps_mut())
     }
 
-    /// Whether the task is a spare of this gang.
+    /// Returns whether the task is one of this gang's spares.
     pub(super) fn has_spare(&self, task: &TaskId) -> bool {
         self.spares.iter().any(|spare| spare.task == *task)
     }
 
-    /// Whether the rank's worker is leaving.
+    /// Returns whether the rank's worker is leaving the cluster.
     pub(super) fn is_leaving(&self, rank: Rank) -> bool {
-        self.leaving.contains_key(&rank)
+        self.leaving_ranks.contains_key(&rank)
     }
 
-    /// Notes that the rank's worker is leaving. True when that is new.
+    /// Records that the rank's worker is leaving. Returns false if that was already known.
     pub(super) fn mark_leaving(&mut self, rank: Rank, worker: &Name) -> bool {
-        self.leaving.insert(rank, worker.clone()).is_none()
+        self.leaving_ranks.insert(rank, worker.clone()).is_none()
     }
 
-    /// A worker that is leaving, or has left since.
+    /// Returns a worker that is leaving or has already left, if any.
     pub(super) fn leaving_worker(&self) -> Option<&Name> {
-        self.leaving.values().next()
+        self.leaving_ranks.values().next()
     }
 
-    /// Ranks that have ended or are about to: no members of the next generation.
-    pub(super) fn gone(&self) -> impl Iterator<Item = Rank> {
-        self.ends.iter().filter(|end| !end.is_alive()).map(|end| end.rank)
+    /// Returns the ranks that have exited or are about to, and so cannot join the next generation.
+    pub(super) fn terminated_ranks(&self) -> impl Iterator<Item = Rank> {
+        self.outcomes.iter().filter(|outcome| !outcome.is_alive()).map(|outcome| outcome.rank)
     }
 
-    /// Whether a rank lives and waits for the next generation.
-    pub(super) fn has_waiting(&self) -> bool {
-        self.ends.iter().any(End::is_alive)
+    /// Returns whether any rank is alive and waiting for the next generation.
+    pub(super) fn has_waiting_rank(&self) -> bool {
+        self.outcomes.iter().any(TaskOutcome::is_alive)
     }
 
-    /// The failure of a process that has found its checkpoint damaged, however it has ended after that.
-    pub(super) fn damage(&self) -> Option<Failure> {
-        self.ends.iter().find_map(|end| {
-            let mut failure = self.failure(end);
-            if let Some(FailureReport { message, retryable, damaged: damaged @ Some(_), .. }) =
-                end.report.clone()
+    /// Returns the failure of a process that found its checkpoint corrupt, regardless of how it
+    /// then exited.
+    pub(super) fn damaged_checkpoint_failure(&self) -> Option<GenerationFailure> {
+        self.outcomes.iter().find_map(|outcome| {
+            let mut failure = self.build_failure(outcome);
+            if let Some(FailureReport {
+                message, retryable, damaged_step: damaged @ Some(_), ..
+            }) = outcome.report.clone()
             {
-                failure.cause = ExitCause::Code { code: 1, message, retryable, damaged };
+                failure.cause =
+                    ExitCause::Code { code: 1, message, retryable, damaged_checkpoint: damaged };
             }
-            matches!(failure.cause, ExitCause::Code { damaged: Some(_), .. }).then_some(failure)
+            matches!(failure.cause, ExitCause::Code { damaged_checkpoint: Some(_), .. })
+                .then_some(failure)
         })
     }
 
-    /// Ranks that living ones blame for their broken group.
-    pub(super) fn all_blamed(&self) -> Vec<Rank> {
-        self.ends.iter().filter(|end| end.is_alive()).filter_map(End::blames).collect()
+    /// Returns the ranks that surviving ranks blame for breaking the process group.
+    pub(super) fn ranks_blamed_by_survivors(&self) -> Vec<Rank> {
+        self.outcomes
+            .iter()
+            .filter(|outcome| outcome.is_alive())
+            .filter_map(TaskOutcome::blamed_rank)
+            .collect()
     }
 
-    /// The rank that the others blame most for a broken group in which all live.
-    pub(super) fn blamed(&self) -> Option<Rank> {
-        let blamed: Vec<Rank> = self.ends.iter().filter_map(End::blames).collect();
-        let votes = |rank: Rank| blamed.iter().filter(|other| **other == rank).count();
-        blamed.iter().copied().max_by_key(|rank| (votes(*rank), std::cmp::Reverse(*rank)))
+    /// Returns the rank blamed most often. Used when the group broke but every rank is alive.
+    pub(super) fn most_blamed_rank(&self) -> Option<Rank> {
+        let blamed_ranks: Vec<Rank> =
+            self.outcomes.iter().filter_map(TaskOutcome::blamed_rank).collect();
+        let votes = |rank: Rank| blamed_ranks.iter().filter(|other| **other == rank).count();
+        blamed_ranks.iter().copied().max_by_key(|rank| (votes(*rank), std::cmp::Reverse(*rank)))
     }
 
-    /// Whether an end only follows from a worker that leaves: of a rank on that worker, of one that blames
-    /// such a rank, or of any rank once all were asked to stop and the state was saved.
-    fn is_excused(&self, end: &End) -> bool {
-        // A failure that a retry would repeat is not excused by a blamed rank.
-        let is_final = end.report.as_ref().is_some_and(|report| !report.retryable);
-        self.is_leaving(end.rank)
-            || !is_final && end.blames().is_some_and(|blamed| self.is_leaving(blamed))
-            || !is_final && self.is_preempted
-            || self.stopped == Some(StopCause::Order)
+    /// Returns whether an outcome is only a side effect of preemption or of a worker leaving. This
+    /// covers ranks on that worker, ranks that blame them, and every rank once the gang has saved
+    /// its state after a stop order.
+    fn is_expected_exit(&self, outcome: &TaskOutcome) -> bool {
+        // A non-retryable failure counts even if it blames a leaving rank.
+        let is_permanent = outcome.report.as_ref().is_some_and(|report| !report.retryable);
+        self.is_leaving(outcome.rank)
+            || !is_permanent
+                && outcome.blamed_rank().is_some_and(|blamed_rank| self.is_leaving(blamed_rank))
+            || !is_permanent && self.is_preempted
+            || self.stop_cause == Some(StopCause::Order)
     }
 
-    /// Whether a rank has failed, so that the others cannot go on.
+    /// Returns whether a rank has failed, so that the others cannot continue.
     pub(super) fn is_broken(&self) -> bool {
-        self.ends.iter().any(End::is_failure)
+        self.outcomes.iter().any(TaskOutcome::is_failure)
     }
 
-    /// Whether this leader placed it.
-    pub(super) fn is_mine(&self) -> bool {
+    /// Returns whether the gang was placed by this leader rather than inherited.
+    pub(super) fn is_placed_by_this_leader(&self) -> bool {
         self.placed_at.is_some()
     }
 
-    /// Gives up a gang that has been starting for too long, because of `place`. `more_ms` is added to the usual limit.
-    pub(super) fn give_up_if_overdue(&mut self, place: &Placement, now: Millis, more_ms: u64) {
-        let limit = START_WAIT_MS.saturating_add(more_ms);
-        if self.placed_at.is_some_and(|placed| now.since(placed) >= limit) {
-            let minutes = limit / 60_000;
+    /// Fails the task at `placement` if the gang has been starting for longer than the start
+    /// timeout plus `extra_ms`.
+    pub(super) fn fail_if_start_timed_out(
+        &mut self,
+        placement: &Placement,
+        now: Millis,
+        extra_ms: u64,
+    ) {
+        let timeout_ms = START_TIMEOUT_MS.saturating_add(extra_ms);
+        if self.placed_at.is_some_and(|placed_at| now.since(placed_at) >= timeout_ms) {
+            let minutes = timeout_ms / 60_000;
             let reason = format!("it did not run within {minutes} minutes");
-            self.exited(place.rank, &place.worker, ExitCause::NotStarted { reason }, now);
+            self.record_exit(
+                placement.rank,
+                &placement.worker,
+                ExitCause::NotStarted { reason },
+                now,
+            );
         }
     }
 
-    /// The end of `rank`, created now if nothing was known of it.
-    fn end(&mut self, rank: Rank, worker: &Name, now: Millis) -> &mut End {
-        let index = self.ends.iter().position(|end| end.rank == rank).unwrap_or_else(|| {
-            let worker = worker.clone();
-            let (report, exit) = (None, None);
-            self.ends.push(End { rank, worker, at: now, report, exit, held_state: false });
-            self.ends.len() - 1
-        });
-        &mut self.ends[index]
+    /// Returns the outcome of `rank`, inserting an empty one if needed.
+    fn get_or_insert_outcome(
+        &mut self,
+        rank: Rank,
+        worker: &Name,
+        now: Millis,
+    ) -> &mut TaskOutcome {
+        let index =
+            self.outcomes.iter().position(|outcome| outcome.rank == rank).unwrap_or_else(|| {
+                let worker = worker.clone();
+                let report = None;
+                let exit = None;
+                self.outcomes.push(TaskOutcome {
+                    rank,
+                    worker,
+                    observed_at: now,
+                    report,
+                    exit,
+                    held_state: false,
+                });
+                self.outcomes.len() - 1
+            });
+        &mut self.outcomes[index]
     }
 
-    /// The task has ended. The first cause that is heard of counts.
-    pub(super) fn exited(&mut self, rank: Rank, worker: &Name, cause: ExitCause, now: Millis) {
-        self.end(rank, worker, now).exit.get_or_insert_with(|| clip_cause(cause));
+    /// Records a task's exit. The first reported cause wins.
+    pub(super) fn record_exit(&mut self, rank: Rank, worker: &Name, cause: ExitCause, now: Millis) {
+        self.get_or_insert_outcome(rank, worker, now)
+            .exit
+            .get_or_insert_with(|| truncate_cause_message(cause));
     }
 
-    /// The task reports that it cannot go on.
-    pub(super) fn failed(&mut self, rank: Rank, worker: &Name, report: FailureReport, now: Millis) {
-        let report = FailureReport { message: clip(&report.message), ..report };
-        let known = &mut self.end(rank, worker, now).report;
-        if known.as_ref().is_none_or(|known| known.is_inferred) {
-            *known = Some(report);
+    /// Records a task's report that it cannot continue. Only an inferred report is overwritten.
+    pub(super) fn record_failure(
+        &mut self,
+        rank: Rank,
+        worker: &Name,
+        report: FailureReport,
+        now: Millis,
+    ) {
+        let report = FailureReport { message: truncate_for_record(&report.message), ..report };
+        let existing_report = &mut self.get_or_insert_outcome(rank, worker, now).report;
+        if existing_report.as_ref().is_none_or(|existing_report| existing_report.is_inferred) {
+            *existing_report = Some(report);
         }
     }
 
     /// Forgets ranks that are no longer in the record.
-    pub(super) fn remove(&mut self, ranks: &BTreeSet<Rank>) {
-        self.ends.retain(|end| !ranks.contains(&end.rank));
-        self.leaving.retain(|rank, _| !ranks.contains(rank));
+    pub(super) fn remove_ranks(&mut self, ranks: &BTreeSet<Rank>) {
+        self.outcomes.retain(|outcome| !ranks.contains(&outcome.rank));
+        self.leaving_ranks.retain(|rank, _| !ranks.contains(rank));
         self.failed_setups.retain(|rank, _| !ranks.contains(rank));
         self.lost_starts.retain(|rank| !ranks.contains(rank));
     }
 
-    /// A rank that was lost with its worker is back and lives: it did not end.
-    pub(super) fn is_back(&mut self, rank: Rank) {
-        let is_lost = |end: &End| matches!(end.exit, Some(ExitCause::WorkerLost { .. }));
-        self.ends.retain(|end| end.rank != rank || !is_lost(end));
+    /// Clears the outcome of a rank that was presumed lost with its worker but is still running.
+    pub(super) fn mark_reconnected(&mut self, rank: Rank) {
+        let is_lost =
+            |outcome: &TaskOutcome| matches!(outcome.exit, Some(ExitCause::WorkerLost { .. }));
+        self.outcomes.retain(|outcome| outcome.rank != rank || !is_lost(outcome));
     }
 
-    /// How the task ended, if it has.
-    pub(super) fn exit_of(&self, rank: Rank) -> Option<&ExitCause> {
-        self.ends.iter().find(|end| end.rank == rank)?.exit.as_ref()
+    /// Returns how the rank exited, if it has.
+    pub(super) fn exit_cause(&self, rank: Rank) -> Option<&ExitCause> {
+        self.outcomes.iter().find(|outcome| outcome.rank == rank)?.exit.as_ref()
     }
 
-    /// Ranks that ended without an error.
-    pub(super) fn completed(&self) -> impl Iterator<Item = Rank> {
-        let has_completed =
-            |end: &&End| !end.is_failure() && end.exit == Some(ExitCause::Completed);
-        self.ends.iter().filter(has_completed).map(|end| end.rank)
+    /// Returns the ranks that exited without an error.
+    pub(super) fn completed_ranks(&self) -> impl Iterator<Item = Rank> {
+        let has_completed = |outcome: &&TaskOutcome| {
+            !outcome.is_failure() && outcome.exit == Some(ExitCause::Completed)
+        };
+        self.outcomes.iter().filter(has_completed).map(|outcome| outcome.rank)
     }
 
-    /// The failures of its tasks, in the order in which the leader heard of them. Ends that only follow from a
-    /// worker that leaves are left out.
-    pub(super) fn failures(&self) -> impl Iterator<Item = Failure> {
-        let counts = |end: &&End| end.is_failure() && !self.is_excused(end);
-        self.ends.iter().filter(counts).map(|end| self.failure(end))
+    /// Returns task failures in the order the leader learned of them, omitting those caused by a
+    /// worker leaving.
+    pub(super) fn failures(&self) -> impl Iterator<Item = GenerationFailure> {
+        let is_real_failure =
+            |outcome: &&TaskOutcome| outcome.is_failure() && !self.is_expected_exit(outcome);
+        self.outcomes.iter().filter(is_real_failure).map(|outcome| self.build_failure(outcome))
     }
 
-    /// What failed first. A rank that blames another is its victim: the leader waits for the end of the
-    /// blamed one, up to `patience_ms` (the lease of a vanished worker has run out by then), and likewise
-    /// for the exit of a rank that reported its own failure. Ends that only follow from a worker that
-    /// leaves do not count. `present`: where tasks still run.
-    pub(super) fn verdict(&self, present: &[Placement], now: Millis, patience_ms: u64) -> Verdict {
-        let counts = |end: &&End| end.is_failure() && !self.is_excused(end);
-        let (inferred, failures): (Vec<&End>, Vec<&End>) =
-            self.ends.iter().filter(counts).partition(|end| end.is_inferred());
-        let is_over = |end: &End| now.since(end.at) >= patience_ms;
-        let all_wait = self.ends.iter().filter(|end| end.is_alive()).count() == present.len();
-        let Some(first) = failures.first() else {
-            return match inferred.first() {
-                None => Verdict::Fine,
-                Some(first) if all_wait || is_over(first) => Verdict::AllWait,
-                Some(_) => {
-                    Verdict::Await("some ranks stopped training; waiting to learn why".into())
+    /// Determines which failure came first, ignoring those caused by a worker leaving.
+    ///
+    /// A rank that blames a peer is probably not the root cause, so the leader waits up to
+    /// `timeout_ms` for the peer to exit. By then, the lease of a vanished worker has expired. The
+    /// leader likewise waits for the exit of a rank that reported a failure of its own.
+    pub(super) fn diagnose_failure(
+        &self,
+        running_placements: &[Placement],
+        now: Millis,
+        timeout_ms: u64,
+    ) -> FailureDiagnosis {
+        let is_real_failure =
+            |outcome: &&TaskOutcome| outcome.is_failure() && !self.is_expected_exit(outcome);
+        let (inferred_failures, failures): (Vec<&TaskOutcome>, Vec<&TaskOutcome>) =
+            self.outcomes.iter().filter(is_real_failure).partition(|outcome| outcome.is_inferred());
+        let has_timed_out = |outcome: &TaskOutcome| now.since(outcome.observed_at) >= timeout_ms;
+        let are_all_waiting = self.outcomes.iter().filter(|outcome| outcome.is_alive()).count()
+            == running_placements.len();
+
+        let Some(first_failure) = failures.first() else {
+            return match inferred_failures.first() {
+                None => FailureDiagnosis::Healthy,
+                Some(first_failure) if are_all_waiting || has_timed_out(first_failure) => {
+                    FailureDiagnosis::AllRanksWaiting
                 }
+                Some(_) => FailureDiagnosis::Pending(
+                    "some ranks stopped training; waiting to learn why".into(),
+                ),
             };
         };
-        // The others may notice the end of a process before its worker does.
-        let own = failures.iter().filter(|end| end.blames().is_none());
-        if let Some(own) = own.min_by_key(|end| end.is_alive()) {
-            // Where not all ranks wait, one of them may have ended and caused this.
-            let is_known = own.exit.is_some() || own.is_alive() && all_wait || is_over(own);
-            return match is_known {
-                true => Verdict::Cause(self.failure(own)),
-                false if own.is_alive() => {
-                    let rank = own.rank.0;
-                    Verdict::Await(format!("rank {rank} lost its group; waiting to learn why"))
+
+        // Prefer a dead process as the cause, because its peers may notice the exit before its
+        // worker does.
+        let primary_failures = failures.iter().filter(|outcome| outcome.blamed_rank().is_none());
+        if let Some(primary_failure) = primary_failures.min_by_key(|outcome| outcome.is_alive()) {
+            // Unless all ranks are waiting, another one may have exited and caused this failure.
+            let is_confirmed = primary_failure.exit.is_some()
+                || primary_failure.is_alive() && are_all_waiting
+                || has_timed_out(primary_failure);
+            return match is_confirmed {
+                true => FailureDiagnosis::RootCause(self.build_failure(primary_failure)),
+                false if primary_failure.is_alive() => {
+                    let rank = primary_failure.rank.0;
+                    FailureDiagnosis::Pending(format!(
+                        "rank {rank} lost its group; waiting to learn why"
+                    ))
                 }
                 false => {
-                    let rank = own.rank.0;
-                    Verdict::Await(format!("rank {rank} failed; waiting for its process to end"))
+                    let rank = primary_failure.rank.0;
+                    FailureDiagnosis::Pending(format!(
+                        "rank {rank} failed; waiting for its process to end"
+                    ))
                 }
             };
         }
-        // A blamed rank that waits itself has reported all that it knows.
+
+        // A blamed rank that is itself waiting has nothing more to report.
         let has_ended = |rank| {
-            let end = self.ends.iter().find(|end| end.rank == rank);
-            end.is_some_and(|end| end.exit.is_some() || end.is_alive())
+            let outcome = self.outcomes.iter().find(|outcome| outcome.rank == rank);
+            outcome.is_some_and(|outcome| outcome.exit.is_some() || outcome.is_alive())
         };
-        let is_awaited =
-            |rank: &Rank| !has_ended(*rank) && present.iter().any(|place| place.rank == *rank);
-        let awaited =
-            failures.iter().find_map(|end| Some((end.rank.0, end.blames().filter(is_awaited)?.0)));
-        match awaited {
-            Some((victim, blamed)) if !is_over(first) => Verdict::Await(format!(
-                "rank {victim} lost rank {blamed}; waiting to learn what happened to it"
-            )),
-            _ => Verdict::Cause(self.failure(first)),
+        let is_awaited = |rank: &Rank| {
+            !has_ended(*rank) && running_placements.iter().any(|placement| placement.rank == *rank)
+        };
+        let unresolved_blame = failures.iter().find_map(|outcome| {
+            Some((outcome.rank.0, outcome.blamed_rank().filter(is_awaited)?.0))
+        });
+
+        match unresolved_blame {
+            Some((reporting_rank, blamed_rank)) if !has_timed_out(first_failure) => {
+                FailureDiagnosis::Pending(format!(
+                    "rank {reporting_rank} lost rank {blamed_rank}; waiting to learn what happened to it"
+                ))
+            }
+            _ => FailureDiagnosis::RootCause(self.build_failure(first_failure)),
         }
     }
 
-    fn failure(&self, end: &End) -> Failure {
-        let cause = end.cause();
-        let is_lost = |other: &&End| {
-            other.worker == end.worker && matches!(other.exit, Some(ExitCause::WorkerLost { .. }))
+    fn build_failure(&self, outcome: &TaskOutcome) -> GenerationFailure {
+        let cause = outcome.cause();
+        let is_lost = |other: &&TaskOutcome| {
+            other.worker == outcome.worker
+                && matches!(other.exit, Some(ExitCause::WorkerLost { .. }))
         };
-        let several = matches!(cause, ExitCause::WorkerLost { .. })
-            && self.ends.iter().filter(is_lost).count() > 1;
-        Failure {
+        let lost_multiple_ranks = matches!(cause, ExitCause::WorkerLost { .. })
+            && self.outcomes.iter().filter(is_lost).count() > 1;
+
+        GenerationFailure {
             generation: self.generation,
-            rank: (!several).then_some(end.rank),
-            worker: end.worker.clone(),
+            rank: (!lost_multiple_ranks).then_some(outcome.rank),
+            worker: outcome.worker.clone(),
             cause,
-            time_ms: end.at.0,
+            time_ms: outcome.observed_at.0,
         }
     }
 }
 
-fn clip_cause(mut cause: ExitCause) -> ExitCause {
+fn truncate_cause_message(mut cause: ExitCause) -> ExitCause {
     match &mut cause {
         ExitCause::Completed | ExitCause::OutOfMemory { .. } => {}
         ExitCause::Code { message: text, .. }
@@ -410,17 +493,17 @@ fn clip_cause(mut cause: ExitCause) -> ExitCause {
         | ExitCause::GroupBroken { message: text }
         | ExitCause::Killed { reason: text }
         | ExitCause::WorkerLost { reason: text }
-        | ExitCause::NotStarted { reason: text } => *text = clip(text),
+        | ExitCause::NotStarted { reason: text } => *text = truncate_for_record(text),
     }
     cause
 }
 
-/// Why a gang forms a new group.
-pub(super) enum Why {
+/// Why a gang forms a new process group.
+pub(super) enum RegroupReason {
     /// A rank was lost, or the group broke.
-    Failed(Failure),
-    /// The group does not exist, or a worker left. That is not a failure.
+    Failed(GenerationFailure),
+    /// The group does not exist, or a worker left. Not counted as a failure.
     Broken(String),
-    /// Nothing is broken: there is room for more ranks, or a worker leaves.
+    /// The group is healthy, but there is capacity for more ranks or a worker is about to leave.
     Reshape(String),
 }

@@ -1,36 +1,39 @@
-//! The in-memory state of each live workload: its current gang, and history that is not recorded yet.
+//! The in-memory state of each unfinished workload: its gang (the tasks scheduled together) and
+//! history entries that have not been written yet.
 //!
-//! Invariant: when a decision begins, exactly the live workloads have a [`Gang`], each for its recorded generation.
+//! Invariant: at the start of a decision, every unfinished workload has a [`Gang`] for the
+//! generation (placement) in its record, and no other gangs exist.
 
 use std::collections::BTreeMap;
 
 use api::ids::{Name, Rank};
-use api::records::Moment;
+use api::records::PhaseChange;
 
 use super::gang::Gang;
-use super::index::{Index, Workload};
-use super::workers::EXCUSES_MAX;
+use super::index::{Workload, WorkloadIndex};
+use super::workers::MAX_DEADLINE_EXTENSIONS;
 use crate::decision::Millis;
 
-/// Moments that wait for the next change of a job's record.
-const MOMENTS_MAX: usize = 16;
+/// Limit on history entries waiting for the next write of a job's record.
+const MAX_DEFERRED_HISTORY_ENTRIES: usize = 16;
 
 /// Creates, replaces and drops gangs. The code for each kind of workload drives a gang during its generation.
 #[derive(Debug)]
 pub(super) struct GangTracker {
     gangs: BTreeMap<Name, Gang>,
-    /// Moments that are added to a job's history with the next change of its record.
-    moments: BTreeMap<Name, Vec<Moment>>,
+    /// Entries to append to each job's history when its record is next written.
+    deferred_history: BTreeMap<Name, Vec<PhaseChange>>,
 }
 
 impl GangTracker {
-    /// Tracks the live workloads, which an earlier leader has placed or which are still queued.
-    pub(super) fn new(index: &Index) -> Self {
+    /// Starts tracking the unfinished workloads, which are either queued or were placed by a
+    /// previous leader.
+    pub(super) fn new(index: &WorkloadIndex) -> Self {
         let gangs = index
             .live()
             .map(|workload| (workload.id.clone(), Gang::new(workload.generation(), None)))
             .collect();
-        Self { gangs, moments: BTreeMap::new() }
+        Self { gangs, deferred_history: BTreeMap::new() }
     }
 
     pub(super) fn get(&self, id: &Name) -> Option<&Gang> {
@@ -57,36 +60,39 @@ impl GangTracker {
     /// Drops the state of a workload that has ended.
     pub(super) fn forget(&mut self, id: &Name) {
         self.gangs.remove(id);
-        self.moments.remove(id);
+        self.deferred_history.remove(id);
     }
 
-    /// Extends the timeouts of all gangs by a pause of the leader.
+    /// Extends all gang timeouts by the time that the leader was paused.
     pub(super) fn extend_deadlines(&mut self, pause_ms: u64, now: Millis) {
         for gang in self.gangs.values_mut() {
-            if gang.pace.is_excused(EXCUSES_MAX) {
-                gang.times().for_each(|then| *then = then.plus(pause_ms).min(now));
+            if gang.pace.try_extend_deadline(MAX_DEADLINE_EXTENSIONS) {
+                gang.timestamps_mut()
+                    .for_each(|timestamp| *timestamp = timestamp.plus(pause_ms).min(now));
             }
         }
     }
 
-    /// Whether a rank of the current gang is known to have ended.
-    pub(super) fn has_ended(&self, workload: &Workload, rank: Rank) -> bool {
+    /// Returns whether a rank of the current gang is known to have exited.
+    pub(super) fn has_rank_exited(&self, workload: &Workload, rank: Rank) -> bool {
         let gang = self.gangs.get(&workload.id);
         let gang = gang.filter(|gang| gang.generation == workload.generation());
-        workload.status.completed.contains(&rank)
-            || gang.is_some_and(|gang| gang.exit_of(rank).is_some())
+        workload.status.completed_ranks.contains(&rank)
+            || gang.is_some_and(|gang| gang.exit_cause(rank).is_some())
     }
 
-    pub(super) fn lacks_task(&self, workload: &Workload) -> bool {
-        let has_ends = || self.gangs.get(&workload.id).is_some_and(|gang| !gang.ends.is_empty());
-        workload.is_placed() && (workload.gang().len() < workload.tasks().1 as usize || has_ends())
+    pub(super) fn is_missing_tasks(&self, workload: &Workload) -> bool {
+        let has_outcomes =
+            || self.gangs.get(&workload.id).is_some_and(|gang| !gang.outcomes.is_empty());
+        workload.is_placed()
+            && (workload.gang().len() < workload.task_count_range().1 as usize || has_outcomes())
     }
 
-    /// Keeps an entry for the workload's history until its record is next written.
-    pub(super) fn defer_moment(&mut self, workload: &Workload, text: &str, now: Millis) {
-        let moments = self.moments.entry(workload.id.clone()).or_default();
-        if moments.len() < MOMENTS_MAX {
-            moments.push(Moment {
+    /// Buffers a history entry until the workload's record is next written.
+    pub(super) fn defer_history_entry(&mut self, workload: &Workload, text: &str, now: Millis) {
+        let deferred_history = self.deferred_history.entry(workload.id.clone()).or_default();
+        if deferred_history.len() < MAX_DEFERRED_HISTORY_ENTRIES {
+            deferred_history.push(PhaseChange {
                 time_ms: now.0,
                 generation: workload.generation(),
                 phase: workload.phase(),
@@ -95,7 +101,7 @@ impl GangTracker {
         }
     }
 
-    pub(super) fn take_deferred_moments(&mut self, id: &Name) -> Vec<Moment> {
-        self.moments.remove(id).unwrap_or_default()
+    pub(super) fn take_deferred_history(&mut self, id: &Name) -> Vec<PhaseChange> {
+        self.deferred_history.remove(id).unwrap_or_default()
     }
 }

@@ -1,7 +1,9 @@
-//! The workloads that have not ended.
+//! The leader's in-memory index of unfinished workloads: training jobs, commands and endpoint
+//! replicas.
 //!
-//! A new leader reads them from the records. After that its own writes keep the index up to date: it is the
-//! only writer while it leads.
+//! A new leader builds the index from the records. From then on it is the only writer, so its own
+//! writes keep the index current. A workload's gang is the group of tasks that are scheduled
+//! together, and each placement of it is a new generation.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,58 +11,60 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use api::ids::{Generation, Name, TaskId};
-use api::job::{Determinism, JobSpec, Recovery};
-use api::records::{self, Phase, Placement, Processes};
-use api::spec::Spec;
+use api::job::{Determinism, JobSpec, RecoveryPolicy};
+use api::records::{self, Phase, Placement, ProcessMode};
+use api::spec::WorkloadSpec;
 use api::spec::command::CommandSpec;
 
-use super::asks::Asks;
+use super::resource_request::ResourceRequest;
 use crate::kinds::publish::is_unpublished;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// A workload of any kind; a clone shares it.
+/// A cheaply cloneable handle to a workload of any kind.
 #[derive(Clone, Debug)]
-pub(super) struct Workload(Arc<Shared>);
+pub(super) struct Workload(Arc<WorkloadInner>);
 
-/// A record, and what each scheduling cycle would compute from it again.
+/// A workload record, with cached values that every scheduling cycle needs.
 #[derive(Debug)]
-struct Shared {
-    record: records::Workload<Spec>,
+struct WorkloadInner {
+    record: records::Workload<WorkloadSpec>,
     digest: u64,
-    asks: OnceLock<Asks>,
+    resource_request: OnceLock<ResourceRequest>,
 }
 
 impl Deref for Workload {
-    type Target = records::Workload<Spec>;
+    type Target = records::Workload<WorkloadSpec>;
     fn deref(&self) -> &Self::Target {
         &self.0.record
     }
 }
 
-impl From<records::Workload<Spec>> for Workload {
-    fn from(record: records::Workload<Spec>) -> Self {
+impl From<records::Workload<WorkloadSpec>> for Workload {
+    fn from(record: records::Workload<WorkloadSpec>) -> Self {
         let status = &record.status;
-        let text = format!("{} {} {}", record.id, status.submitted_ms, status.generation.0);
-        let hash = blake3::hash(text.as_bytes());
-        // Six bytes are a number that every reader of JSON keeps whole.
-        let digest = hash.as_bytes()[..6].iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
-        Self(Arc::new(Shared { record, digest, asks: OnceLock::new() }))
+        let identity = format!("{} {} {}", record.id, status.submitted_ms, status.generation.0);
+        let hash = blake3::hash(identity.as_bytes());
+        // Use 48 bits, which every JSON parser can represent exactly.
+        let digest =
+            hash.as_bytes()[..6].iter().fold(0, |value, byte| value << 8 | u64::from(*byte));
+        Self(Arc::new(WorkloadInner { record, digest, resource_request: OnceLock::new() }))
     }
 }
 
 impl Workload {
-    /// The record, to be changed.
-    pub(super) fn to_record(&self) -> records::Workload<Spec> {
+    /// Returns a copy of the record for modification.
+    pub(super) fn to_record(&self) -> records::Workload<WorkloadSpec> {
         self.0.record.clone()
     }
 
-    /// What each of its tasks needs of its host.
-    pub(super) fn asks(&self) -> &Asks {
-        self.0.asks.get_or_init(|| self.read_asks())
+    /// Returns the resources that each task needs from its host.
+    pub(super) fn resource_request(&self) -> &ResourceRequest {
+        self.0.resource_request.get_or_init(|| self.compute_resource_request())
     }
 
-    /// Stands for its present generation in the records of others, which must not have its name.
+    /// Returns an opaque ID for the current generation, for use in other workloads' records, which
+    /// must not reveal this one's name.
     pub(super) fn digest(&self) -> u64 {
         self.0.digest
     }
@@ -81,40 +85,43 @@ impl Workload {
         &self.status.gang
     }
 
-    /// Whether it has tasks, or places for them.
+    /// Returns whether the workload has tasks or placements.
     pub(super) fn is_placed(&self) -> bool {
         self.phase().is_active() || self.phase() == Phase::Queued && !self.gang().is_empty()
     }
 
-    /// The task of a place of the current gang.
-    pub(super) fn task(&self, place: &Placement) -> TaskId {
-        place.task(&self.id, self.generation())
+    /// Returns the ID of the task at a placement in the current gang.
+    pub(super) fn task_id(&self, placement: &Placement) -> TaskId {
+        placement.task(&self.id, self.generation())
     }
 
-    /// The place of a task of this worker in the current gang, if it has one.
-    pub(super) fn place_of(&self, worker: &Name, task: &TaskId) -> Option<&Placement> {
-        self.gang().iter().find(|place| place.worker == *worker && self.task(place) == *task)
+    /// Returns the placement of `task` if it is part of the current gang and assigned to `worker`.
+    pub(super) fn placement_of(&self, worker: &Name, task: &TaskId) -> Option<&Placement> {
+        self.gang()
+            .iter()
+            .find(|placement| placement.worker == *worker && self.task_id(placement) == *task)
     }
 
-    /// Whether it has outputs whose last publication has not ended.
+    /// Returns whether the final publication of the workload's outputs is still pending.
     pub(super) fn has_results_to_publish(&self) -> bool {
         is_unpublished(self.spec.outputs(), &self.status)
     }
 
-    /// The gang of ranks, if it is a training job or a command whose processes are ranks.
-    pub(super) fn job(&self) -> Option<Job<'_>> {
+    /// Returns a job view if this is a training job, or a command whose processes are training
+    /// ranks.
+    pub(super) fn as_job(&self) -> Option<Job<'_>> {
         let spec = match &self.spec {
-            Spec::Job(spec) => Some(spec),
-            Spec::Command(_) if self.status.processes == Processes::Ranks => None,
+            WorkloadSpec::Job(spec) => Some(spec),
+            WorkloadSpec::Command(_) if self.status.process_mode == ProcessMode::Ranks => None,
             _ => return None,
         };
         Some(Job { workload: self, spec })
     }
 
-    /// Whether the store may have checkpoints of it that the leader keeps records of.
+    /// Returns whether the store may hold leader-tracked checkpoints for this workload.
     pub(super) fn has_checkpoints(&self) -> bool {
-        matches!(self.spec, Spec::Job(_))
-            || self.status.processes != Processes::Plain
+        matches!(self.spec, WorkloadSpec::Job(_))
+            || self.status.process_mode != ProcessMode::Plain
             || self.status.checkpoint.is_some()
     }
 }
@@ -123,32 +130,33 @@ impl Workload {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Job<'a> {
     workload: &'a Workload,
-    /// Absent: it is a command.
+    /// `None` if the workload is a command.
     pub(super) spec: Option<&'a JobSpec>,
 }
 
 impl Job<'_> {
-    /// Whether its ranks run a user's program.
-    pub(super) fn is_program(&self) -> bool {
+    /// Returns whether the ranks run user code rather than a built-in algorithm.
+    pub(super) fn is_user_program(&self) -> bool {
         self.spec.is_none()
     }
 
-    pub(super) fn recovery(&self) -> &Recovery {
+    pub(super) fn recovery(&self) -> &RecoveryPolicy {
         match &self.workload.spec {
-            Spec::Job(spec) => &spec.recovery,
-            Spec::Command(CommandSpec { recovery: Some(recovery), .. }) => recovery,
-            _ => &CommandSpec::USUAL_RECOVERY,
+            WorkloadSpec::Job(spec) => &spec.recovery,
+            WorkloadSpec::Command(CommandSpec { recovery: Some(recovery), .. }) => recovery,
+            _ => &CommandSpec::DEFAULT_RECOVERY,
         }
     }
 
-    /// Whether all its ranks must have one numeric fingerprint.
-    pub(super) fn is_strict(&self) -> bool {
+    /// Returns whether all ranks must have the same numeric fingerprint.
+    pub(super) fn is_strictly_deterministic(&self) -> bool {
         self.spec.is_some_and(|spec| spec.parallel.determinism == Determinism::Strict)
     }
 
-    /// Whether its ranks have written the model, and only have to end. A program may save one at any time.
-    pub(super) fn has_finished(&self) -> bool {
-        !self.is_program() && self.status.model.is_some()
+    /// Returns whether the ranks have written the final model and only need to exit. Always false
+    /// for user code, which may save a model at any time.
+    pub(super) fn has_finished_training(&self) -> bool {
+        !self.is_user_program() && self.status.model.is_some()
     }
 }
 
@@ -159,75 +167,87 @@ impl Deref for Job<'_> {
     }
 }
 
-/// Queued workloads by their priority, and then in the order in which they were submitted.
-type Queue = BTreeMap<(Reverse<i32>, u64, Name), Workload>;
+/// Queued workloads, ordered by descending priority and then by submission time.
+type ProjectQueue = BTreeMap<(Reverse<i32>, u64, Name), Workload>;
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct WorkloadIndex {
     live: BTreeMap<Name, Workload>,
-    /// Workloads with tasks, or with places for them.
+    /// Workloads that have tasks or placements.
     placed: BTreeMap<Name, Workload>,
-    /// The endpoints among them.
+    /// Placed workloads that are endpoint replicas.
     endpoints: BTreeSet<Name>,
-    /// Those among them with more tasks than they need.
-    grown: BTreeSet<Name>,
-    /// Those among them that give way to some workload of the usual priority, or have been preempted.
-    yielding: BTreeSet<Name>,
-    /// Those that wait for slots, by their projects.
-    queues: BTreeMap<String, Queue>,
-    /// The workloads that had results to publish when the records were read, also those that had ended.
+    /// Placed workloads with more than their minimum number of tasks.
+    above_min_size: BTreeSet<Name>,
+    /// Placed workloads that must yield to some default-priority workload, or are already
+    /// preempted.
+    preemption_candidates: BTreeSet<Name>,
+    /// Workloads waiting for slots, by project.
+    project_queues: BTreeMap<String, ProjectQueue>,
+    /// Workloads, including finished ones, that had unpublished results when the index was built.
     unpublished: Vec<RecordKey>,
-    unreadable: Option<String>,
+    read_error: Option<String>,
 }
 
-impl Index {
+impl WorkloadIndex {
     pub(super) fn new(records: &Records) -> Self {
         let mut index = Self::default();
-        for (key, found) in Spec::KINDS.iter().flat_map(|kind| records.live(kind, "")) {
-            match serde_json::from_slice::<records::Workload<Spec>>(&found.json) {
+        for (key, entry) in WorkloadSpec::KINDS.iter().flat_map(|kind| records.list_live(kind, ""))
+        {
+            match serde_json::from_slice::<records::Workload<WorkloadSpec>>(&entry.json) {
                 Ok(record) => {
-                    let found = Workload::from(record);
-                    index.unpublished.extend(found.has_results_to_publish().then(|| found.key()));
-                    index.set(found);
+                    let workload = Workload::from(record);
+                    index
+                        .unpublished
+                        .extend(workload.has_results_to_publish().then(|| workload.key()));
+                    index.upsert(workload);
                 }
                 Err(error) => {
-                    index.unreadable = Some(format!("cannot read record `{key}`: {error}"))
+                    index.read_error = Some(format!("cannot read record `{key}`: {error}"))
                 }
             }
         }
         index
     }
 
-    /// Notes a workload as it is about to be recorded. If that fails, the leader is dropped.
-    pub(super) fn set(&mut self, workload: Workload) {
-        let (status, priority) = (&workload.status, workload.priority());
+    /// Indexes a workload record that is about to be committed. If the commit fails, the whole
+    /// leader is dropped.
+    pub(super) fn upsert(&mut self, workload: Workload) {
+        let status = &workload.status;
+        let priority = workload.priority();
         let key = (Reverse(priority), status.submitted_ms, workload.id.clone());
-        let queue = self.queues.entry(workload.project().to_owned()).or_default();
+        let queue = self.project_queues.entry(workload.project().to_owned()).or_default();
         match workload.phase() {
             Phase::Queued => queue.insert(key, workload.clone()),
             _ => queue.remove(&key),
         };
         if queue.is_empty() {
-            self.queues.remove(workload.project());
+            self.project_queues.remove(workload.project());
         }
-        let yields = priority < 0 || !status.overtook.is_empty() || status.preempted.is_some();
-        match yields && workload.is_placed() {
-            true => self.yielding.insert(workload.id.clone()),
-            false => self.yielding.remove(&workload.id),
+
+        let is_preemption_candidate = priority < 0
+            || !status.overtaken_workloads.is_empty()
+            || status.preemption_reason.is_some();
+        match is_preemption_candidate && workload.is_placed() {
+            true => self.preemption_candidates.insert(workload.id.clone()),
+            false => self.preemption_candidates.remove(&workload.id),
         };
-        match workload.gang().len() > workload.tasks().0 as usize && workload.is_placed() {
-            true => self.grown.insert(workload.id.clone()),
-            false => self.grown.remove(&workload.id),
+        match workload.gang().len() > workload.task_count_range().0 as usize && workload.is_placed()
+        {
+            true => self.above_min_size.insert(workload.id.clone()),
+            false => self.above_min_size.remove(&workload.id),
         };
+
         if workload.is_placed() {
             self.placed.insert(workload.id.clone(), workload.clone());
-            if let Spec::Replicas(_) = workload.spec {
+            if let WorkloadSpec::Replicas(_) = workload.spec {
                 self.endpoints.insert(workload.id.clone());
             }
         } else {
             self.placed.remove(&workload.id);
             self.endpoints.remove(&workload.id);
         }
+
         if workload.phase().is_terminal() {
             self.live.remove(&workload.id);
         } else {
@@ -247,46 +267,48 @@ impl Index {
         self.live.values()
     }
 
-    /// Those that have a gang, or tasks of a former one.
+    /// Returns the workloads that have a gang, or tasks left from a previous one.
     pub(super) fn placed(&self) -> impl Iterator<Item = &Workload> {
         self.placed.values()
     }
 
-    /// Whether it is an endpoint that has a gang.
+    /// Returns whether `id` is a placed workload of endpoint replicas.
     pub(super) fn is_endpoint(&self, id: &Name) -> bool {
         self.endpoints.contains(id)
     }
 
-    /// Those whose tasks run or are about to.
+    /// Returns the workloads whose tasks are running or about to run.
     pub(super) fn active(&self) -> impl Iterator<Item = &Workload> {
         self.placed().filter(|workload| workload.phase().is_active())
     }
 
-    /// Those that are placed with more tasks than they need.
-    pub(super) fn grown(&self) -> impl Iterator<Item = &Workload> {
-        self.grown.iter().filter_map(|id| self.placed.get(id))
+    /// Returns the placed workloads with more than their minimum number of tasks.
+    pub(super) fn above_min_size(&self) -> impl Iterator<Item = &Workload> {
+        self.above_min_size.iter().filter_map(|id| self.placed.get(id))
     }
 
-    pub(super) fn has_yielding(&self) -> bool {
-        !self.yielding.is_empty()
+    pub(super) fn has_preemption_candidates(&self) -> bool {
+        !self.preemption_candidates.is_empty()
     }
 
-    /// Those that wait for slots.
-    pub(super) fn queue(&self) -> impl Iterator<Item = &Workload> {
-        self.queues.values().flat_map(BTreeMap::values)
+    /// Returns all workloads that are waiting for slots.
+    pub(super) fn queued(&self) -> impl Iterator<Item = &Workload> {
+        self.project_queues.values().flat_map(BTreeMap::values)
     }
 
-    /// The same for each project that has some, in the project's own order.
-    pub(super) fn queues(&self) -> impl Iterator<Item = (&str, impl Iterator<Item = &Workload>)> {
-        self.queues.iter().map(|(project, queue)| (project.as_str(), queue.values()))
+    /// Returns each non-empty project queue, with its workloads in order.
+    pub(super) fn project_queues(
+        &self,
+    ) -> impl Iterator<Item = (&str, impl Iterator<Item = &Workload>)> {
+        self.project_queues.iter().map(|(project, queue)| (project.as_str(), queue.values()))
     }
 
     pub(super) fn len(&self) -> usize {
         self.live.len()
     }
 
-    /// A record that this binary cannot read, if any.
-    pub(super) fn unreadable(&self) -> Option<&str> {
-        self.unreadable.as_deref()
+    /// Returns the error for a record that this binary cannot parse, if any.
+    pub(super) fn read_error(&self) -> Option<&str> {
+        self.read_error.as_deref()
     }
 }

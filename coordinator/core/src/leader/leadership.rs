@@ -1,57 +1,60 @@
-//! One coordinator's term as leader: when it began, which ids it has given out, and whether it must end.
+//! The state of one coordinator's term as leader: its start time, the IDs it has allocated, and
+//! whether it must step down.
 
 use api::ids::NodeId;
 
 use crate::decision::Millis;
-use crate::records::{Records, Unavailable};
+use crate::records::{ArchiveUnavailable, Records};
 
 #[derive(Debug)]
-pub(super) struct Leadership {
+pub(super) struct LeaderTerm {
     node: NodeId,
-    since: Millis,
-    /// The largest number that was used in an id.
+    started_at: Millis,
+    /// The highest number allocated for a workload ID.
     last_id_number: u64,
-    archive_fault: Option<Unavailable>,
+    archive_error: Option<ArchiveUnavailable>,
 }
 
-impl Leadership {
+impl LeaderTerm {
     pub(super) fn new(node: NodeId, now: Millis) -> Self {
-        Self { node, since: now, last_id_number: 0, archive_fault: None }
+        Self { node, started_at: now, last_id_number: 0, archive_error: None }
     }
 
     pub(super) fn node(&self) -> NodeId {
         self.node
     }
 
-    /// When the term began, moved forward by the leader's pauses.
-    pub(super) fn since(&self) -> Millis {
-        self.since
+    /// Returns the start of the term, shifted forward by any time that the leader was paused.
+    pub(super) fn started_at(&self) -> Millis {
+        self.started_at
     }
 
-    /// Keeps a pause of the leader from counting as time in which it has led.
+    /// Excludes a pause from the length of the term.
     pub(super) fn discount_pause(&mut self, pause_ms: u64, now: Millis) {
-        self.since = self.since.plus(pause_ms).min(now);
+        self.started_at = self.started_at.plus(pause_ms).min(now);
     }
 
-    /// Returns a free number for an id. It is above the applied log index and all earlier numbers of this term.
+    /// Returns an unused ID number, greater than the applied log index and every number allocated
+    /// in this term.
     pub(super) fn allocate_id_number(
         &mut self,
         records: &Records,
         is_taken: impl Fn(u64) -> bool,
     ) -> u64 {
-        self.last_id_number = self.last_id_number.max(records.applied()) + 1;
+        self.last_id_number = self.last_id_number.max(records.applied_index()) + 1;
         while is_taken(self.last_id_number) {
             self.last_id_number += 1;
         }
         self.last_id_number
     }
 
-    /// Notes that a decision missed archived records and was dropped. The leader's memory now differs from the log.
-    pub(super) fn record_archive_fault(&mut self, fault: Unavailable) {
-        self.archive_fault = Some(fault);
+    /// Records that a decision was discarded because it could not read archived records. The
+    /// leader's in-memory state no longer matches the log.
+    pub(super) fn record_archive_error(&mut self, error: ArchiveUnavailable) {
+        self.archive_error = Some(error);
     }
 
-    pub(super) fn archive_fault(&self) -> Option<&Unavailable> {
-        self.archive_fault.as_ref()
+    pub(super) fn archive_error(&self) -> Option<&ArchiveUnavailable> {
+        self.archive_error.as_ref()
     }
 }

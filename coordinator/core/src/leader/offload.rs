@@ -1,6 +1,7 @@
-//! Chooses where heavy tasks run, and counts their attempts.
+//! Offloads the coordinator's heavy background tasks to workers, and limits their attempts.
 //!
-//! Invariant: an attempt is committed before it begins, so a task that takes its leader down is not repeated for ever.
+//! Invariant: an attempt is committed before it starts, so a task that crashes the leader is not
+//! retried forever.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,51 +9,55 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Leader;
-use crate::decision::{Attempt, Effect, Eligible, Place, SessionId, Task};
-use crate::draft::Draft;
+use crate::decision::{
+    BackgroundTask, Effect, EligibleWorkers, SessionId, TaskAttempt, TaskPlacement,
+};
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
-/// The kind of the records with [`Attempts`]. Users never see them.
-const KIND: &str = "task-attempts";
-/// A task fails when so many attempts were cut off.
-const ATTEMPTS_MAX: u32 = 5;
-/// So many changes of the leader do not count against a task on a worker, which hardly causes them.
-const ELECTIONS_MAX: u32 = 50;
+/// The record kind that stores [`TaskAttempts`]. Hidden from users.
+const KIND_TASK_ATTEMPTS: &str = "task-attempts";
+/// A task fails after this many interrupted attempts.
+const MAX_ATTEMPTS: u32 = 5;
+/// How many leader changes are not counted against a task that runs on a worker, since it is
+/// unlikely to have caused them.
+const MAX_EXEMPT_ELECTIONS: u32 = 50;
 
-/// How often the heavy task of the record with this kind and id was begun.
+/// How many times a heavy task has been started. `kind` and `id` identify the record that owns it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Attempts {
+struct TaskAttempts {
     kind: String,
     id: String,
     task: String,
     count: u32,
-    /// How many further ones a change of the leader has cut off.
+    /// Attempts interrupted by a leader change, which are not included in `count`.
     #[serde(default)]
     elections: u32,
-    /// Whether the last one ran on a worker.
+    /// Whether the latest attempt ran on a worker.
     #[serde(default)]
     on_worker: bool,
 }
 
-fn key(owner: &RecordKey) -> RecordKey {
-    RecordKey::new(KIND, owner.to_string())
+fn attempts_key(owner: &RecordKey) -> RecordKey {
+    RecordKey::new(KIND_TASK_ATTEMPTS, owner.to_string())
 }
 
-/// The heavy tasks that have begun.
+/// The heavy tasks that have been started.
 #[derive(Debug, Default)]
-pub(super) struct Offloads {
-    /// By their owners.
-    attempts: BTreeMap<RecordKey, Attempts>,
-    /// The workers that run them, by their owners.
+pub(super) struct OffloadedTasks {
+    /// Attempt counts, by owning record.
+    attempts: BTreeMap<RecordKey, TaskAttempts>,
+    /// The session of the worker running each task, by owning record.
     sessions: BTreeMap<RecordKey, SessionId>,
 }
 
-impl Offloads {
+impl OffloadedTasks {
     pub(super) fn new(records: &Records) -> Self {
-        let all = records.live(KIND, "");
-        let all = all.filter_map(|(_, it)| serde_json::from_slice::<Attempts>(&it.json).ok());
-        let attempts = all.map(|it| (RecordKey::new(&it.kind, &it.id), it)).collect();
+        let entries = records.list_live(KIND_TASK_ATTEMPTS, "");
+        let parsed_attempts =
+            entries.filter_map(|(_, it)| serde_json::from_slice::<TaskAttempts>(&it.json).ok());
+        let attempts = parsed_attempts.map(|it| (RecordKey::new(&it.kind, &it.id), it)).collect();
         Self { attempts, ..Self::default() }
     }
 
@@ -60,80 +65,96 @@ impl Offloads {
         self.attempts.keys().cloned()
     }
 
-    /// Forgets the attempts of a task that its owner no longer wants.
-    pub(super) fn retain(&mut self, draft: &mut Draft, owner: &RecordKey, wanted: &[Task]) {
-        let is_unwanted = |it: &Attempts| wanted.iter().all(|task| task.name != it.task);
+    /// Deletes the attempt count of a task that its owner no longer needs.
+    pub(super) fn retain_desired(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        owner: &RecordKey,
+        desired_tasks: &[BackgroundTask],
+    ) {
+        let is_unwanted = |it: &TaskAttempts| desired_tasks.iter().all(|task| task.name != it.task);
         if self.attempts.get(owner).is_some_and(is_unwanted) {
             self.attempts.remove(owner);
             self.sessions.remove(owner);
-            draft.delete(key(owner));
+            draft.delete(attempts_key(owner));
         }
     }
 }
 
 impl Leader {
     /// Places the next attempt of a heavy task, or fails the task.
-    pub(super) fn offload(
+    pub(super) fn offload_task(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         ticket: u64,
-        workers: &Eligible,
-        attempt: &Attempt,
+        eligible_workers: &EligibleWorkers,
+        attempt: &TaskAttempt,
     ) {
-        let Some((owner, task)) = self.owners.task(ticket) else { return };
+        let Some((owner, task)) = self.owners.find_task(ticket) else { return };
         self.owners.offloads.sessions.remove(&owner);
-        let last = self.owners.offloads.attempts.get(&owner);
-        let (former, elections) = last.map_or((0, 0), |it| (it.count, it.elections));
-        let is_excused = *attempt == Attempt::First
-            && last.is_some_and(|it| it.on_worker && it.elections < ELECTIONS_MAX);
-        let count = former + u32::from(*attempt != Attempt::AfterError && !is_excused);
-        if count > ATTEMPTS_MAX {
-            let last = match attempt {
-                Attempt::AfterLoss(why) => why,
+
+        let previous = self.owners.offloads.attempts.get(&owner);
+        let (previous_count, elections) = previous.map_or((0, 0), |it| (it.count, it.elections));
+        let is_exempt = *attempt == TaskAttempt::First
+            && previous.is_some_and(|it| it.on_worker && it.elections < MAX_EXEMPT_ELECTIONS);
+        let count = previous_count + u32::from(*attempt != TaskAttempt::AfterError && !is_exempt);
+        if count > MAX_ATTEMPTS {
+            let last_cause = match attempt {
+                TaskAttempt::AfterLoss(reason) => reason,
                 _ => "the leader changed",
             };
-            let all = former + elections;
-            let why = format!("gave up after {all} interrupted attempts; the last time, {last}");
-            self.owners.task_ended(ticket, Err(why));
-            return draft.effect(Effect::CancelTask { ticket });
+            let total_attempts = previous_count + elections;
+            let reason = format!(
+                "gave up after {total_attempts} interrupted attempts; the last time, {last_cause}"
+            );
+            self.owners.task_ended(ticket, Err(reason));
+            return draft.push_effect(Effect::CancelTask { ticket });
         }
-        let place = self.place_offload(workers);
+
+        let location = self.choose_offload_location(eligible_workers);
         let offloads = &mut self.owners.offloads;
-        if let Place::Worker(session, _) = &place {
+        if let TaskPlacement::Worker(session, _) = &location {
             offloads.sessions.insert(owner.clone(), *session);
         }
+
         let RecordKey { kind, id } = owner.clone();
-        let (elections, on_worker) =
-            (elections + u32::from(is_excused), matches!(place, Place::Worker(..)));
-        let attempts = Attempts { kind, id, task, count, elections, on_worker };
-        if place != Place::Later && offloads.attempts.get(&owner) != Some(&attempts) {
-            draft.put(key(&owner), &attempts);
+        let elections = elections + u32::from(is_exempt);
+        let on_worker = matches!(location, TaskPlacement::Worker(..));
+        let attempts = TaskAttempts { kind, id, task, count, elections, on_worker };
+        if location != TaskPlacement::Later && offloads.attempts.get(&owner) != Some(&attempts) {
+            draft.put(attempts_key(&owner), &attempts);
             offloads.attempts.insert(owner, attempts);
         }
-        draft.effect(Effect::PlaceTask { ticket, place });
+
+        draft.push_effect(Effect::PlaceTask { ticket, placement: location });
     }
 
-    /// The worker with the fewest heavy tasks, and then the most memory. Its slots do not matter.
-    fn place_offload(&self, eligible: &Eligible) -> Place {
-        let fit = self.workers.values().filter(|it| it.takes_offloads && it.takes_tasks());
-        let fit = fit.filter(|worker| self.restriction(worker).is_none());
-        let fit = fit.filter(|worker| match eligible {
-            Eligible::All => true,
-            Eligible::OnHost(host) => worker.host == *host,
-            Eligible::None => false,
+    /// Picks the worker with the fewest heavy tasks, breaking ties by most memory. Slots are
+    /// ignored. Falls back to the coordinator.
+    fn choose_offload_location(&self, eligible: &EligibleWorkers) -> TaskPlacement {
+        let candidates =
+            self.workers.values().filter(|it| it.supports_offloading && it.accepts_tasks());
+        let candidates = candidates.filter(|worker| self.project_restriction(worker).is_none());
+        let candidates = candidates.filter(|worker| match eligible {
+            EligibleWorkers::All => true,
+            EligibleWorkers::OnHost(host) => worker.host == *host,
+            EligibleWorkers::None => false,
         });
-        let busy = self.owners.offloads.sessions.values();
-        let best = fit.min_by_key(|worker| {
-            let tasks = busy.clone().filter(|it| Some(**it) == worker.session).count();
-            (tasks, Reverse(worker.resources.memory))
+
+        let busy_sessions = self.owners.offloads.sessions.values();
+        let best_worker = candidates.min_by_key(|worker| {
+            let task_count =
+                busy_sessions.clone().filter(|it| Some(**it) == worker.session).count();
+            (task_count, Reverse(worker.resources.memory))
         });
+
         // Workers need a moment to find a new leader.
-        let is_early = self.workers.is_empty()
-            && self.now.since(self.leadership.since()) < self.options.lease_ms;
-        match best.and_then(|worker| Some((worker.session?, worker.host.clone()))) {
-            Some((session, host)) => Place::Worker(session, host),
-            None if is_early => Place::Later,
-            None => Place::Coordinator,
+        let is_awaiting_workers = self.workers.is_empty()
+            && self.now.since(self.leadership.started_at()) < self.options.lease_ms;
+        match best_worker.and_then(|worker| Some((worker.session?, worker.host.clone()))) {
+            Some((session, host)) => TaskPlacement::Worker(session, host),
+            None if is_awaiting_workers => TaskPlacement::Later,
+            None => TaskPlacement::Coordinator,
         }
     }
 }

@@ -1,229 +1,277 @@
-//! Which records own which, and which of them the leader has to look at. All of it follows from the records, or may be
-//! lost.
+//! Tracks parent-child links between records, their background tasks, and which records are due for
+//! reconciliation.
+//!
+//! All of this state can either be rebuilt from the records or safely lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::ids::Name;
-use api::records::{Desired, Record, Reference};
+use api::records::{DesiredState, Record, RecordRef};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::claims::Claims;
-use super::offload::Offloads;
-use crate::decision::{Effect, Millis, Task};
-use crate::draft::Draft;
-use crate::kinds::demand::Demands;
-use crate::kinds::view::{Memory, Observation, Started};
+use super::claims::NameClaims;
+use super::offload::OffloadedTasks;
+use crate::decision::{BackgroundTask, Effect, Millis};
+use crate::draft::DecisionBuilder;
+use crate::kinds::demand::DemandTracker;
+use crate::kinds::view::{Observation, ReconcileMemory, StartedTask};
 use crate::kinds::{self, KINDS};
 use crate::records::Records;
-use crate::transaction::{RecordKey, Write};
+use crate::transaction::{RecordKey, RecordWrite};
 
-/// How long observations are kept.
-const OBSERVED_MS: u64 = 120_000;
+/// How long metrics reported by children are retained.
+const OBSERVATION_RETENTION_MS: u64 = 120_000;
 
-static NOTHING: Memory = Memory {
+static EMPTY_STATE: ReconcileMemory = ReconcileMemory {
     children: BTreeSet::new(),
-    changed: BTreeSet::new(),
+    changed_children: BTreeSet::new(),
     tasks: BTreeMap::new(),
     observations: VecDeque::new(),
     demands: BTreeMap::new(),
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Owners {
-    memories: BTreeMap<RecordKey, Memory>,
+pub(super) struct ReconcileTracker {
+    record_states: BTreeMap<RecordKey, ReconcileMemory>,
     parents: BTreeMap<RecordKey, RecordKey>,
-    /// Who has read a record since its last change. An empty id stands for all records of the kind.
+    /// For each record, the records that have read it since it last changed. An empty ID stands for
+    /// all records of that kind.
     readers: BTreeMap<RecordKey, BTreeSet<RecordKey>>,
-    /// The writes of this decision that concern no reader. Otherwise a new endpoint would make all others of its model due.
-    pub(super) notes: Vec<RecordKey>,
-    due: BTreeSet<RecordKey>,
-    wakes: BTreeMap<RecordKey, Millis>,
-    /// Those whose last plan did not count.
-    stuck: BTreeSet<RecordKey>,
-    /// The owners of the tasks that run.
-    tickets: BTreeMap<u64, RecordKey>,
+    /// Writes in the current decision that must not wake readers. Otherwise a new endpoint would
+    /// wake every other endpoint of the same model.
+    pub(super) silent_writes: Vec<RecordKey>,
+    due_records: BTreeSet<RecordKey>,
+    wake_times: BTreeMap<RecordKey, Millis>,
+    /// Records whose last reconciliation plan was not applied.
+    awaiting_retry: BTreeSet<RecordKey>,
+    /// The owner of each running task, by ticket number.
+    task_owners: BTreeMap<u64, RecordKey>,
     last_ticket: u64,
-    pub(super) offloads: Offloads,
-    pub(super) claims: Claims,
+    pub(super) offloads: OffloadedTasks,
+    pub(super) claims: NameClaims,
 }
 
-impl Owners {
-    /// Every record is due.
+impl ReconcileTracker {
+    /// Rebuilds the links from `records`, and marks every record that needs reconciling as due.
     pub(super) fn new(records: &Records) -> Self {
-        let offloads = Offloads::new(records);
-        let mut owners = Self { due: offloads.owners().collect(), offloads, ..Self::default() };
+        let offloads = OffloadedTasks::new(records);
+        let mut tracker =
+            Self { due_records: offloads.owners().collect(), offloads, ..Self::default() };
+
         for kind in KINDS {
-            for (key, found) in records.live(kind.name(), "") {
-                let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&found.json);
-                let is_deleted = record.as_ref().is_ok_and(|it| it.desired == Desired::Deleted);
-                owners.link(key.clone(), record.ok().and_then(|record| record.parent).as_ref());
-                owners.due.extend((kind.is_active() || is_deleted).then(|| key.clone()));
+            for (key, entry) in records.list_live(kind.name(), "") {
+                let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&entry.json);
+                let is_deleted =
+                    record.as_ref().is_ok_and(|it| it.desired_state == DesiredState::Deleted);
+                tracker.link_to_parent(
+                    key.clone(),
+                    record.ok().and_then(|record| record.parent).as_ref(),
+                );
+                tracker
+                    .due_records
+                    .extend((kind.is_reconciled() || is_deleted).then(|| key.clone()));
             }
         }
-        owners
+        tracker
     }
 
-    pub(super) fn link(&mut self, child: RecordKey, parent: Option<&Reference>) {
+    pub(super) fn link_to_parent(&mut self, child: RecordKey, parent: Option<&RecordRef>) {
         let Some(parent) = parent.map(RecordKey::from) else { return };
-        let memory = self.memories.entry(parent.clone()).or_default();
-        memory.children.insert(child.clone());
-        memory.changed.insert(child.clone());
+        let state = self.record_states.entry(parent.clone()).or_default();
+        state.children.insert(child.clone());
+        state.changed_children.insert(child.clone());
         self.parents.insert(child, parent);
     }
 
-    pub(super) fn memory(&self, key: &RecordKey) -> &Memory {
-        self.memories.get(key).unwrap_or(&NOTHING)
+    pub(super) fn record_state(&self, key: &RecordKey) -> &ReconcileMemory {
+        self.record_states.get(key).unwrap_or(&EMPTY_STATE)
     }
 
-    /// Notes whom the writes of a decision concern.
-    pub(super) fn written(&mut self, writes: &[Write]) {
-        let mut notes = std::mem::take(&mut self.notes);
+    /// Marks the records affected by a decision's writes as due.
+    pub(super) fn records_written(&mut self, writes: &[RecordWrite]) {
+        let mut silent_writes = std::mem::take(&mut self.silent_writes);
         for write in writes {
-            let (Write::Put { key, .. } | Write::Delete { key }) = write else { continue };
-            let Some(kind) = kinds::named(&key.kind) else { continue };
-            if let Some(at) = notes.iter().position(|note| note == key) {
-                notes.swap_remove(at);
+            let (RecordWrite::Put { key, .. } | RecordWrite::Delete { key }) = write else {
+                continue;
+            };
+            let Some(kind) = kinds::by_name(&key.kind) else { continue };
+
+            if let Some(position) = silent_writes.iter().position(|silent_key| silent_key == key) {
+                silent_writes.swap_remove(position);
             } else {
-                for read in [key, &RecordKey::new(&key.kind, "")] {
-                    self.due.extend(self.readers.remove(read).into_iter().flatten());
+                for dependency in [key, &RecordKey::new(&key.kind, "")] {
+                    self.due_records.extend(self.readers.remove(dependency).into_iter().flatten());
                 }
             }
-            self.due.extend(self.parents.get(key).cloned());
-            // A record that is gone is looked at once more, so that its tasks end.
-            self.due.extend(kind.is_active().then(|| key.clone()));
-            if write.deletes() {
-                self.unlink(key);
+
+            self.due_records.extend(self.parents.get(key).cloned());
+            // Even a deleted record is reconciled once more, so that its tasks are cancelled.
+            self.due_records.extend(kind.is_reconciled().then(|| key.clone()));
+            if write.is_delete() {
+                self.unlink_from_parent(key);
             }
         }
     }
 
-    fn unlink(&mut self, key: &RecordKey) {
+    fn unlink_from_parent(&mut self, key: &RecordKey) {
         let Some(parent) = self.parents.remove(key) else { return };
-        let Some(memory) = self.memories.get_mut(&parent) else { return };
-        memory.children.remove(key);
-        if memory.children.is_empty() && memory.tasks.is_empty() {
-            self.memories.remove(&parent);
+        let Some(state) = self.record_states.get_mut(&parent) else { return };
+        state.children.remove(key);
+        if state.children.is_empty() && state.tasks.is_empty() {
+            self.record_states.remove(&parent);
         }
     }
 
-    /// Forgets a record that has ended, if nothing is left to do for it and its parent has seen it.
-    pub(super) fn release(&mut self, key: &RecordKey) -> bool {
-        let is_busy = |key: &RecordKey| self.due.contains(key) || self.stuck.contains(key);
-        let stays = is_busy(key)
-            || self.wakes.contains_key(key)
-            || self.memories.contains_key(key)
+    /// Stops tracking a finished record if it has no pending work and its parent has seen it.
+    /// Returns whether it was released.
+    pub(super) fn try_release(&mut self, key: &RecordKey) -> bool {
+        let is_busy =
+            |key: &RecordKey| self.due_records.contains(key) || self.awaiting_retry.contains(key);
+        let is_needed = is_busy(key)
+            || self.wake_times.contains_key(key)
+            || self.record_states.contains_key(key)
             || self.parents.get(key).is_some_and(is_busy);
-        if !stays {
-            self.unlink(key);
+        if !is_needed {
+            self.unlink_from_parent(key);
         }
-        !stays
+        !is_needed
     }
 
-    /// Forgets the readers that have left Raft. What they have read may never be written again.
-    pub(super) fn forget_readers(&mut self, records: &Records) {
+    /// Removes readers that are no longer in Raft. They would otherwise leak, because the records
+    /// they read may never be written again.
+    pub(super) fn prune_readers(&mut self, records: &Records) {
         self.readers.retain(|_, readers| {
             readers.retain(|reader| records.entry(&reader.kind, &reader.id).is_some());
             !readers.is_empty()
         });
     }
 
-    /// Makes those due whose time has come.
-    pub(super) fn wake(&mut self, now: Millis) {
-        self.due.extend(self.wakes.extract_if(.., |_, time| *time <= now).map(|(key, _)| key));
+    /// Marks the records whose wake time has passed as due.
+    pub(super) fn fire_timers(&mut self, now: Millis) {
+        self.due_records
+            .extend(self.wake_times.extract_if(.., |_, time| *time <= now).map(|(key, _)| key));
     }
 
-    /// Makes a record due whose kind is not active, because only few of its records need that.
-    pub(super) fn look_at(&mut self, key: RecordKey) {
-        self.due.insert(key);
+    /// Marks a record as due. Also serves kinds that are not reconciled automatically because few
+    /// of their records need it.
+    pub(super) fn mark_due(&mut self, key: RecordKey) {
+        self.due_records.insert(key);
     }
 
-    pub(super) fn next_due(&mut self) -> Option<RecordKey> {
-        self.due.pop_first()
+    pub(super) fn pop_due(&mut self) -> Option<RecordKey> {
+        self.due_records.pop_first()
     }
 
-    /// Notes when a record is due again: when one of `read` changes, or at the time `wake`.
-    pub(super) fn wait(
+    /// Makes a record due again when one of `dependencies` changes, or at `wake_at`.
+    pub(super) fn wait_for_change(
         &mut self,
         key: &RecordKey,
-        read: BTreeSet<RecordKey>,
-        wake: Option<Millis>,
+        dependencies: BTreeSet<RecordKey>,
+        wake_at: Option<Millis>,
     ) {
-        self.stuck.remove(key);
-        // A child makes its parent due anyway, and one that has ended would stay here for good.
-        for read in read.into_iter().filter(|read| self.parents.get(read) != Some(key)) {
-            self.readers.entry(read).or_default().insert(key.clone());
+        self.awaiting_retry.remove(key);
+        // Skip children: they wake their parent anyway, and a finished child's entry would never be
+        // removed.
+        for dependency in
+            dependencies.into_iter().filter(|dependency| self.parents.get(dependency) != Some(key))
+        {
+            self.readers.entry(dependency).or_default().insert(key.clone());
         }
-        match wake {
-            Some(time) => self.wakes.insert(key.clone(), time),
-            None => self.wakes.remove(key),
+
+        match wake_at {
+            Some(time) => self.wake_times.insert(key.clone(), time),
+            None => self.wake_times.remove(key),
         };
     }
 
-    /// The same for a record whose plan did not count.
-    pub(super) fn retry(&mut self, key: &RecordKey, read: BTreeSet<RecordKey>, wake: Millis) {
-        self.wait(key, read, Some(wake));
-        self.stuck.insert(key.clone());
+    /// Like `wait_for_change`, for a record whose plan was not applied.
+    pub(super) fn schedule_retry(
+        &mut self,
+        key: &RecordKey,
+        dependencies: BTreeSet<RecordKey>,
+        wake_at: Millis,
+    ) {
+        self.wait_for_change(key, dependencies, Some(wake_at));
+        self.awaiting_retry.insert(key.clone());
     }
 
-    /// A plan counts: starts and cancels tasks, so that the record has exactly these.
-    pub(super) fn set_tasks(&mut self, draft: &mut Draft, key: &RecordKey, wanted: Vec<Task>) {
-        self.offloads.retain(draft, key, &wanted);
-        let memory = self.memories.entry(key.clone()).or_default();
-        memory.changed.clear();
-        let is_unwanted = |name: &String, _: &mut _| wanted.iter().all(|task| task.name != *name);
-        for (_, Started { ticket, .. }) in memory.tasks.extract_if(.., is_unwanted) {
-            if self.tickets.remove(&ticket).is_some() {
-                draft.effect(Effect::CancelTask { ticket });
+    /// Starts and cancels background tasks so that the record has exactly `desired_tasks`. Called
+    /// when its plan is applied.
+    pub(super) fn set_tasks(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        key: &RecordKey,
+        desired_tasks: Vec<BackgroundTask>,
+    ) {
+        self.offloads.retain_desired(draft, key, &desired_tasks);
+        let state = self.record_states.entry(key.clone()).or_default();
+        state.changed_children.clear();
+
+        let is_unwanted =
+            |name: &String, _: &mut _| desired_tasks.iter().all(|task| task.name != *name);
+        for (_, StartedTask { ticket, .. }) in state.tasks.extract_if(.., is_unwanted) {
+            if self.task_owners.remove(&ticket).is_some() {
+                draft.push_effect(Effect::CancelTask { ticket });
             }
         }
-        for task in wanted {
-            if !memory.tasks.contains_key(&task.name) {
+
+        for task in desired_tasks {
+            if !state.tasks.contains_key(&task.name) {
                 self.last_ticket += 1;
                 let ticket = self.last_ticket;
-                memory.tasks.insert(task.name.clone(), Started { ticket, result: None });
-                self.tickets.insert(ticket, key.clone());
-                draft.effect(Effect::StartTask { ticket, owner: key.clone(), task });
+                state.tasks.insert(task.name.clone(), StartedTask { ticket, result: None });
+                self.task_owners.insert(ticket, key.clone());
+                draft.push_effect(Effect::StartTask { ticket, owner: key.clone(), task });
             }
         }
-        if memory.children.is_empty() && memory.tasks.is_empty() {
-            self.memories.remove(key);
+
+        if state.children.is_empty() && state.tasks.is_empty() {
+            self.record_states.remove(key);
         }
     }
 
-    /// The owner and the name of a task that runs.
-    pub(super) fn task(&self, ticket: u64) -> Option<(RecordKey, String)> {
-        let owner = self.tickets.get(&ticket)?;
-        let (name, _) = self.memory(owner).tasks.iter().find(|(_, it)| it.ticket == ticket)?;
+    /// Returns the owner and name of a running task.
+    pub(super) fn find_task(&self, ticket: u64) -> Option<(RecordKey, String)> {
+        let owner = self.task_owners.get(&ticket)?;
+        let (name, _) =
+            self.record_state(owner).tasks.iter().find(|(_, it)| it.ticket == ticket)?;
         Some((owner.clone(), name.clone()))
     }
 
     pub(super) fn task_ended(&mut self, ticket: u64, result: Result<Value, String>) {
-        let Some(key) = self.tickets.remove(&ticket) else { return };
+        let Some(key) = self.task_owners.remove(&ticket) else { return };
         let mut tasks =
-            self.memories.get_mut(&key).into_iter().flat_map(|it| it.tasks.values_mut());
+            self.record_states.get_mut(&key).into_iter().flat_map(|it| it.tasks.values_mut());
         if let Some(task) = tasks.find(|task| task.ticket == ticket) {
             task.result = Some(result);
         }
-        self.due.insert(key);
+        self.due_records.insert(key);
     }
 
-    /// What its parent knows of the requests for the replicas with this name.
-    pub(super) fn demands(&mut self, child: &RecordKey, name: &Name) -> Option<&mut Demands> {
-        let memory = self.memories.get_mut(self.parents.get(child)?)?;
-        Some(memory.demands.entry(name.clone()).or_default())
+    /// Returns the request demand that `child`'s parent tracks for the named replicas.
+    pub(super) fn demands_mut(
+        &mut self,
+        child: &RecordKey,
+        name: &Name,
+    ) -> Option<&mut DemandTracker> {
+        let state = self.record_states.get_mut(self.parents.get(child)?)?;
+        Some(state.demands.entry(name.clone()).or_default())
     }
 
-    /// Keeps numbers that a child has reported for its parent, which sees them when it is due.
-    pub(super) fn observe(
+    /// Stores metrics reported by a child, for its parent's next reconciliation.
+    pub(super) fn record_observation(
         &mut self,
         child: &RecordKey,
         time: Millis,
         values: BTreeMap<String, f64>,
     ) {
-        let memory = self.parents.get(child).and_then(|parent| self.memories.get_mut(parent));
-        let Some(Memory { observations, .. }) = memory else { return };
-        while observations.pop_front_if(|old| time.since(old.time) > OBSERVED_MS).is_some() {}
+        let state = self.parents.get(child).and_then(|parent| self.record_states.get_mut(parent));
+        let Some(ReconcileMemory { observations, .. }) = state else { return };
+        while observations
+            .pop_front_if(|oldest| time.since(oldest.time) > OBSERVATION_RETENTION_MS)
+            .is_some()
+        {}
         observations.push_back(Observation { time, child: child.id.clone(), values });
     }
 }
@@ -234,15 +282,26 @@ mod tests {
     use crate::transaction::Transaction;
 
     #[test]
-    fn a_reader_is_forgotten_when_it_has_left_raft() {
-        let [staying, gone] = ["staying", "gone"].map(|id| RecordKey::new("pipeline-run", id));
-        let [shared, own] = ["shared:1", "own:1"].map(|id| RecordKey::new("model", id));
-        let (mut owners, mut records) = (Owners::default(), Records::default());
-        let writes = vec![Write::Put { key: staying.clone(), json: b"{}".to_vec() }];
+    fn readers_no_longer_in_raft_are_pruned() {
+        let [live_reader, evicted_reader] =
+            ["staying", "gone"].map(|id| RecordKey::new("pipeline-run", id));
+        let [shared_model, unshared_model] =
+            ["shared:1", "own:1"].map(|id| RecordKey::new("model", id));
+        let mut tracker = ReconcileTracker::default();
+        let mut records = Records::default();
+        let writes = vec![RecordWrite::Put { key: live_reader.clone(), json: b"{}".to_vec() }];
         records.apply(1, &Transaction { writes, ..Transaction::default() });
-        owners.wait(&staying, [shared.clone()].into(), None);
-        owners.wait(&gone, [shared.clone(), own].into(), None);
-        owners.forget_readers(&records);
-        assert_eq!(owners.readers, BTreeMap::from([(shared, BTreeSet::from([staying]))]));
+        tracker.wait_for_change(&live_reader, [shared_model.clone()].into(), None);
+        tracker.wait_for_change(
+            &evicted_reader,
+            [shared_model.clone(), unshared_model].into(),
+            None,
+        );
+
+        tracker.prune_readers(&records);
+        assert_eq!(
+            tracker.readers,
+            BTreeMap::from([(shared_model, BTreeSet::from([live_reader]))])
+        );
     }
 }

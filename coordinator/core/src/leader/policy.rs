@@ -1,4 +1,5 @@
-//! What differs between the kinds of workloads. Everything else is in `engine.rs`.
+//! Behaviour that differs between workload kinds: training jobs, endpoint replicas and commands.
+//! The shared lifecycle is in `engine.rs`.
 
 mod command;
 
@@ -6,154 +7,180 @@ use std::collections::BTreeSet;
 
 use api::ids::Name;
 use api::job::DeviceKind;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
-use api::records::{Failure, JobStatus, Phase, Placement, Processes, ReplicasSpec};
+use api::records::{GenerationFailure, JobStatus, Phase, Placement, ProcessMode, ReplicasSpec};
 use api::resources::{InstanceSize, TaskResources};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, PING_VARIABLE};
-use api::spec::serving::Serving;
+use api::spec::serving::ServingOptions;
 
 use super::Leader;
-use super::asks::Asks;
-use super::client::{check_endpoint, check_job};
+use super::client::{find_servable_model, validate_job_spec};
 use super::index::Workload;
-use super::train::{begins_at, rank_assignment};
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
+use super::resource_request::ResourceRequest;
+use super::train::{describe_resume_point, rank_assignment};
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
 use crate::kinds::{self, image, model};
 use crate::records::Records;
-use crate::text::count;
+use crate::text::format_count;
 
-/// First wait before a replica or a command starts again. It doubles with each further failure.
-const BACK_OFF_MS: u64 = 1_000;
-/// Failures after which there is no wait.
-const REPLICA_FREE_FAILURES: u32 = 1;
-const COMMAND_FREE_FAILURES: u32 = 3;
-/// Longest wait.
-const BACK_OFF_MAX_MS: u64 = 30_000;
-/// A saved file does not prove progress. So a command also waits after so many failures in a row …
-const QUICK_FREE_FAILURES: u32 = 20;
-/// … that each came within this time of a start.
-const QUICK_MS: u64 = 10_000;
+/// Initial delay before a replica or command restarts. Doubles with each further failure.
+const INITIAL_BACKOFF_MS: u64 = 1_000;
+/// How many failures are retried without a delay.
+const REPLICA_FAILURES_BEFORE_BACKOFF: u32 = 1;
+const COMMAND_FAILURES_BEFORE_BACKOFF: u32 = 3;
+/// Upper limit on the restart delay.
+const MAX_BACKOFF_MS: u64 = 30_000;
+/// A command also backs off after this many consecutive early failures, because saving a file does
+/// not prove that it is making progress.
+const EARLY_FAILURES_BEFORE_BACKOFF: u32 = 20;
+/// A failure within this time of a start counts as early.
+const EARLY_FAILURE_WINDOW_MS: u64 = 10_000;
 
-/// The wait after a number of failures, of which some are `free`.
-fn wait_after(failures: u32, free: u32) -> u64 {
-    let doublings = failures.checked_sub(free + 1);
-    doublings.map_or(0, |times| (BACK_OFF_MS << times.min(16)).min(BACK_OFF_MAX_MS))
+/// Returns the restart delay after `failures` failures. The first `exempt_failures` cause no delay.
+fn backoff_ms(failures: u32, exempt_failures: u32) -> u64 {
+    let doublings = failures.checked_sub(exempt_failures + 1);
+    doublings.map_or(0, |doublings| (INITIAL_BACKOFF_MS << doublings.min(16)).min(MAX_BACKOFF_MS))
 }
 
-/// How many of the last failures in a row came within `life_ms` of a start, after the last recorded checkpoint.
-fn failures_within(status: &JobStatus, life_ms: u64) -> u32 {
-    let saved = status.timeline.checkpoints.last().map_or(0, |(time, _)| *time);
-    let times = status.timeline.failures.iter().map(|it| it.time_ms).filter(|time| *time > saved);
-    let (count, _) = times.fold((0, 0), |(count, before), time| {
-        let started = wait_after(count, QUICK_FREE_FAILURES).saturating_add(before);
-        (if time.saturating_sub(started) < life_ms { count + 1 } else { 1 }, time)
+/// Counts the latest consecutive failures that each came within `window_ms` of a start, since the
+/// last recorded checkpoint.
+fn count_early_failures(status: &JobStatus, window_ms: u64) -> u32 {
+    let last_checkpoint_ms = status.timeline.checkpoints.last().map_or(0, |(time, _)| *time);
+    let failure_times = status
+        .timeline
+        .failures
+        .iter()
+        .map(|it| it.time_ms)
+        .filter(|time| *time > last_checkpoint_ms);
+    let (count, _) = failure_times.fold((0, 0), |(count, previous_failure_ms), time| {
+        let restarted_ms =
+            backoff_ms(count, EARLY_FAILURES_BEFORE_BACKOFF).saturating_add(previous_failure_ms);
+        (if time.saturating_sub(restarted_ms) < window_ms { count + 1 } else { 1 }, time)
     });
     count
 }
 
 impl Workload {
-    /// Fewest and most tasks that it can use at once.
-    pub(super) fn tasks(&self) -> (u32, u32) {
+    /// Returns the minimum and maximum number of tasks that the workload can run at once.
+    pub(super) fn task_count_range(&self) -> (u32, u32) {
         match &self.spec {
-            Spec::Job(spec) => (spec.resources.ranks.min(), spec.resources.ranks.max()),
-            Spec::Replicas(spec) => (1, spec.replicas()),
-            Spec::Command(spec) => (spec.ranks.min(), spec.ranks.max()),
+            WorkloadSpec::Job(spec) => (spec.resources.ranks.min(), spec.resources.ranks.max()),
+            WorkloadSpec::Replicas(spec) => (1, spec.replicas()),
+            WorkloadSpec::Command(spec) => (spec.ranks.min(), spec.ranks.max()),
         }
     }
 
-    /// What each of its tasks needs of its host, beside a slot.
-    pub(super) fn read_asks(&self) -> Asks {
+    /// Computes what each task needs from its host in addition to a slot.
+    pub(super) fn compute_resource_request(&self) -> ResourceRequest {
         let hosts = match &self.spec {
-            Spec::Job(spec) => spec.queue.hosts(),
-            Spec::Replicas(spec) => spec.serving.hosts.clone(),
-            Spec::Command(spec) => spec.queue.hosts(),
+            WorkloadSpec::Job(spec) => spec.queue.host_selector(),
+            WorkloadSpec::Replicas(spec) => spec.serving.hosts.clone(),
+            WorkloadSpec::Command(spec) => spec.queue.host_selector(),
         };
+
         let TaskResources { cpus, memory, gpus } = match &self.spec {
-            Spec::Job(spec) => TaskResources {
+            WorkloadSpec::Job(spec) => TaskResources {
                 cpus: None,
                 memory: spec.resources.memory,
                 gpus: u32::from(spec.resources.device == DeviceKind::Cuda),
             },
-            Spec::Replicas(spec) => {
-                let built_in =
+            WorkloadSpec::Replicas(spec) => {
+                let built_in_resources =
                     TaskResources { gpus: spec.gpus.unwrap_or(0), ..TaskResources::default() };
-                let asks = self.program().map_or(built_in, |program| program.resources.clone());
+                let resources =
+                    self.program().map_or(built_in_resources, |program| program.resources.clone());
                 let memory = spec.serving.serverless.as_ref().and_then(|it| it.memory);
-                TaskResources { memory: memory.or(asks.memory), ..asks }
+                TaskResources { memory: memory.or(resources.memory), ..resources }
             }
-            Spec::Command(spec) => spec.resources.clone(),
+            WorkloadSpec::Command(spec) => spec.resources.clone(),
         };
-        let is_plain = cpus.is_none() && memory.is_none() && gpus == 0;
-        // These mostly wait for requests, and do not end by themselves.
-        let is_small = is_plain
-            && match &self.spec {
-                Spec::Job(_) => false,
-                Spec::Replicas(_) => true,
-                Spec::Command(spec) => spec.app,
-            };
-        let project = Some(self.project().to_owned());
-        let excluded = self.status.setup.excluded_workers();
-        Asks { cpus, memory, gpus, hosts, is_small, project, level: self.level(), excluded }
-    }
 
-    /// Workers of a lower level cannot read its tasks.
-    pub(super) fn level(&self) -> u32 {
-        match &self.spec {
-            Spec::Command(spec) => spec.level(),
-            Spec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelFact::level),
-            Spec::Job(_) => 0,
+        let requests_no_resources = cpus.is_none() && memory.is_none() && gpus == 0;
+        // Replicas and apps mostly wait for requests and never exit on their own.
+        let prefers_endpoint_slot = requests_no_resources
+            && match &self.spec {
+                WorkloadSpec::Job(_) => false,
+                WorkloadSpec::Replicas(_) => true,
+                WorkloadSpec::Command(spec) => spec.app,
+            };
+
+        let project = Some(self.project().to_owned());
+        let excluded_workers = self.status.setup.excluded_workers();
+        ResourceRequest {
+            cpus,
+            memory,
+            gpus,
+            hosts,
+            prefers_endpoint_slot,
+            project,
+            min_worker_level: self.min_worker_level(),
+            excluded_workers,
         }
     }
 
-    /// The user's program that its tasks run.
+    /// Returns the lowest compatibility level that a worker needs to read this workload's
+    /// assignments.
+    pub(super) fn min_worker_level(&self) -> u32 {
+        match &self.spec {
+            WorkloadSpec::Command(spec) => spec.level(),
+            WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
+            WorkloadSpec::Job(_) => 0,
+        }
+    }
+
+    /// Returns the user program that the tasks run, if any.
     pub(super) fn program(&self) -> Option<&CommandSpec> {
         match &self.spec {
-            Spec::Job(_) => None,
-            Spec::Replicas(_) => self.status.model.as_ref()?.program.as_deref(),
-            Spec::Command(spec) => Some(spec),
+            WorkloadSpec::Job(_) => None,
+            WorkloadSpec::Replicas(_) => self.status.model.as_ref()?.program.as_deref(),
+            WorkloadSpec::Command(spec) => Some(spec),
         }
     }
 
-    /// The machine that each of its tasks would like, and does not wait for.
-    pub(super) fn prefers(&self) -> Option<InstanceSize> {
+    /// Returns the instance size that each task prefers. The workload does not wait for one to be
+    /// available.
+    pub(super) fn preferred_instance_size(&self) -> Option<InstanceSize> {
         let instance = match (&self.spec, self.program()) {
-            (Spec::Replicas(ReplicasSpec { gpus: Some(_), .. }), _) => None,
-            (Spec::Replicas(spec), None) => model::built_in_instance(spec.instance.as_ref()),
-            (Spec::Job(spec), _) => spec.requested.as_ref()?.instance.clone(),
+            (WorkloadSpec::Replicas(ReplicasSpec { gpus: Some(_), .. }), _) => None,
+            (WorkloadSpec::Replicas(spec), None) => {
+                model::built_in_instance(spec.instance.as_ref())
+            }
+            (WorkloadSpec::Job(spec), _) => spec.requested.as_ref()?.instance.clone(),
             (_, program) => program?.instance.clone(),
         };
         Some(instance?.size)
     }
 
-    /// What its tasks do once they are asked to stop.
-    pub(super) fn last_work(&self) -> &'static str {
+    /// Describes what the tasks do after being asked to stop.
+    pub(super) fn describe_shutdown(&self) -> &'static str {
         match &self.spec {
-            Spec::Job(_) => "saving a checkpoint",
-            Spec::Command(_) if self.is_group() => "saving a checkpoint",
-            Spec::Replicas(_) => "finishing open requests",
-            Spec::Command(_) => "waiting for its processes to end",
+            WorkloadSpec::Job(_) => "saving a checkpoint",
+            WorkloadSpec::Command(_) if self.is_process_group() => "saving a checkpoint",
+            WorkloadSpec::Replicas(_) => "finishing open requests",
+            WorkloadSpec::Command(_) => "waiting for its processes to end",
         }
     }
 
-    /// What its tasks are called.
-    pub(super) fn tasks_name(&self) -> &'static str {
+    /// Returns the word for this workload's tasks in messages.
+    pub(super) fn task_noun_plural(&self) -> &'static str {
         match &self.spec {
-            Spec::Job(_) => "ranks",
-            Spec::Replicas(_) => "replicas",
-            Spec::Command(_) => "processes",
+            WorkloadSpec::Job(_) => "ranks",
+            WorkloadSpec::Replicas(_) => "replicas",
+            WorkloadSpec::Command(_) => "processes",
         }
     }
 
-    /// "rank 1 on `w2` was killed by signal 9 (SIGKILL)", or "worker `w2` was lost: …" if it ran several.
-    pub(super) fn describe(&self, failure: &Failure) -> String {
-        let Failure { rank, worker, cause, .. } = failure;
-        let who = match (rank, &self.spec) {
+    /// Describes a failure, such as "rank 1 on `w2` was killed by signal 9 (SIGKILL)", or "worker
+    /// `w2` was lost: …" if that worker ran several ranks.
+    pub(super) fn describe_failure(&self, failure: &GenerationFailure) -> String {
+        let GenerationFailure { rank, worker, cause, .. } = failure;
+        let subject = match (rank, &self.spec) {
             (None, _) => format!("worker `{worker}`"),
-            (Some(rank), _) if self.is_group() => format!("rank {} on `{worker}`", rank.0),
-            (Some(rank), Spec::Replicas(_)) => format!("replica {} on `{worker}`", rank.0),
+            (Some(rank), _) if self.is_process_group() => format!("rank {} on `{worker}`", rank.0),
+            (Some(rank), WorkloadSpec::Replicas(_)) => format!("replica {} on `{worker}`", rank.0),
             (Some(rank), _) => format!("process {} on `{worker}`", rank.0),
         };
         let verb = match cause {
@@ -163,143 +190,179 @@ impl Workload {
             ExitCause::OutOfMemory { .. } => "ran ",
             _ => "",
         };
-        format!("{who} {verb}{cause}")
+        format!("{subject} {verb}{cause}")
     }
 
-    /// "training starts on `w1` with 2 ranks".
-    pub(super) fn begins(&self, gang: &[Placement]) -> String {
-        let on = workers_of(gang);
+    /// Returns a message such as "training starts on `w1` with 2 ranks".
+    pub(super) fn describe_start(&self, gang: &[Placement]) -> String {
+        let workers = describe_workers(gang);
         match (&self.spec, &self.status.checkpoint) {
-            (Spec::Job(_), None) => {
-                format!("training starts on {on} with {}", count(gang.len(), "rank"))
+            (WorkloadSpec::Job(_), None) => {
+                format!("training starts on {workers} with {}", format_count(gang.len(), "rank"))
             }
-            (Spec::Job(_), Some(_)) => {
-                let (from, ranks) = (begins_at(&self.status), count(gang.len(), "rank"));
-                format!("training continues {from} on {on} with {ranks}")
+            (WorkloadSpec::Job(_), Some(_)) => {
+                let resume_point = describe_resume_point(&self.status);
+                let ranks = format_count(gang.len(), "rank");
+                format!("training continues {resume_point} on {workers} with {ranks}")
             }
-            (Spec::Replicas(spec), _) => format!("a replica of `{}` starts on {on}", spec.model),
-            (Spec::Command(_), None) => format!("{} on {on}", count(gang.len(), "process")),
-            (Spec::Command(_), Some(_)) => {
-                format!("{} on {on}, {}", count(gang.len(), "process"), begins_at(&self.status))
+            (WorkloadSpec::Replicas(spec), _) => {
+                format!("a replica of `{}` starts on {workers}", spec.model)
+            }
+            (WorkloadSpec::Command(_), None) => {
+                format!("{} on {workers}", format_count(gang.len(), "process"))
+            }
+            (WorkloadSpec::Command(_), Some(_)) => {
+                format!(
+                    "{} on {workers}, {}",
+                    format_count(gang.len(), "process"),
+                    describe_resume_point(&self.status)
+                )
             }
         }
     }
 
-    /// How long after its last failure it starts again; `None`: it may start now.
-    pub(super) fn back_off(&self, now: Millis) -> Option<u64> {
+    /// Returns the restart delay, measured from the last failure, or `None` if the workload may
+    /// start now.
+    pub(super) fn active_backoff_ms(&self, now: Millis) -> Option<u64> {
         let status = &self.status;
-        let failed = status.first_cause.as_ref().filter(|_| status.failures > 0)?;
-        // Ranks and transforms tell their progress exactly.
-        let is_exact = status.processes != Processes::Plain || !status.progress.is_empty();
-        let wait = match &self.spec {
-            Spec::Job(_) => return None,
-            Spec::Replicas(_) => wait_after(status.failures, REPLICA_FREE_FAILURES),
-            Spec::Command(_) => {
-                let quick = if is_exact { 0 } else { failures_within(status, QUICK_MS) };
-                let wait = wait_after(status.failures, COMMAND_FREE_FAILURES);
-                wait.max(wait_after(quick, QUICK_FREE_FAILURES))
+        let failure = status.first_cause.as_ref().filter(|_| status.failures > 0)?;
+
+        // Training ranks and batch transforms report their progress exactly.
+        let has_exact_progress =
+            status.process_mode != ProcessMode::Plain || !status.progress.is_empty();
+        let delay_ms = match &self.spec {
+            WorkloadSpec::Job(_) => return None,
+            WorkloadSpec::Replicas(_) => {
+                backoff_ms(status.failures, REPLICA_FAILURES_BEFORE_BACKOFF)
+            }
+            WorkloadSpec::Command(_) => {
+                let early_failures = if has_exact_progress {
+                    0
+                } else {
+                    count_early_failures(status, EARLY_FAILURE_WINDOW_MS)
+                };
+                let delay_ms = backoff_ms(status.failures, COMMAND_FAILURES_BEFORE_BACKOFF);
+                delay_ms.max(backoff_ms(early_failures, EARLY_FAILURES_BEFORE_BACKOFF))
             }
         };
-        (now.since(Millis(failed.time_ms)) < wait).then_some(wait)
+        (now.since(Millis(failure.time_ms)) < delay_ms).then_some(delay_ms)
     }
 
-    /// Whether its tasks form one group.
-    pub(super) fn is_group(&self) -> bool {
-        self.job().is_some()
+    /// Returns whether the tasks are ranks of one process group.
+    pub(super) fn is_process_group(&self) -> bool {
+        self.as_job().is_some()
     }
 
-    /// Whether the order to start a task may not have reached its worker yet.
-    pub(super) fn starts_tasks(&self) -> bool {
-        self.phase() == Phase::Starting || !self.is_group() && self.phase() == Phase::Running
+    /// Returns whether a start order may still be on its way to a worker.
+    pub(super) fn may_have_pending_starts(&self) -> bool {
+        self.phase() == Phase::Starting
+            || !self.is_process_group() && self.phase() == Phase::Running
     }
 }
 
 impl Leader {
-    /// Moves a workload whose tasks start or run one step further.
+    /// Advances a starting or running workload by one step.
     pub(super) fn advance_gang(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         workload: &Workload,
     ) {
-        match (workload.job(), &workload.spec) {
+        match (workload.as_job(), &workload.spec) {
             (Some(job), _) => self.advance_job(draft, records, job),
-            (None, Spec::Replicas(spec)) => self.advance_replicas(draft, workload, spec),
-            (None, Spec::Command(spec)) => self.advance_command(draft, records, workload, spec),
-            (None, Spec::Job(_)) => {}
+            (None, WorkloadSpec::Replicas(spec)) => self.advance_replicas(draft, workload, spec),
+            (None, WorkloadSpec::Command(spec)) => {
+                self.advance_command(draft, records, workload, spec)
+            }
+            (None, WorkloadSpec::Job(_)) => {}
         }
     }
 
-    /// What the process of a place is to do.
-    pub(super) fn assignment(&self, workload: &Workload, place: &Placement) -> Option<Assignment> {
+    /// Builds the assignment that tells a worker what to run at `placement`.
+    pub(super) fn build_assignment(
+        &self,
+        workload: &Workload,
+        placement: &Placement,
+    ) -> Option<Assignment> {
         match &workload.spec {
-            Spec::Job(spec) => Some(Assignment::Train(rank_assignment(workload, spec, place))),
-            Spec::Replicas(spec) => workload.status.model.clone().map(|model| {
-                let (endpoint, generation) = (workload.name.clone(), workload.generation());
-                // A request that lacks some of the new model's features is no test for it.
-                let has_features = |serving: Option<&Serving>| {
-                    let known = serving.map_or(&[][..], |it| it.features.as_slice());
-                    spec.serving.features.iter().all(|it| known.contains(it))
+            WorkloadSpec::Job(spec) => Some(Assignment::Train(rank_assignment(workload, spec, placement))),
+            WorkloadSpec::Replicas(spec) => workload.status.model.clone().map(|model| {
+                let endpoint = workload.name.clone();
+                let generation = workload.generation();
+
+                // A new replica is tested with a request from a previous one, which works only if
+                // that request has all of the new model's features.
+                let has_features = |serving: Option<&ServingOptions>| {
+                    let features = serving.map_or(&[][..], |it| it.features.as_slice());
+                    spec.serving.features.iter().all(|it| features.contains(it))
                 };
-                let is_former = |place: &&Placement| {
-                    !spec.is_for(place) && has_features(place.serving.as_deref())
+                let is_previous_replica = |placement: &&Placement| {
+                    !spec.matches_placement(placement) && has_features(placement.serving.as_deref())
                 };
-                let former = workload.gang().iter().filter(is_former);
-                let former = former.filter_map(|place| workload.status.replicas.get(&place.rank));
-                // In a rollout, they belong to an earlier workload of the same variant.
+                let previous_replicas = workload.gang().iter().filter(is_previous_replica);
+                let previous_replicas = previous_replicas.filter_map(|placement| workload.status.replicas.get(&placement.rank));
+
+                // During a rollout, the previous replicas belong to an earlier workload of the same
+                // variant.
                 let is_earlier = |other: &&Workload| {
                     kinds::parent_hooks(other.parent.as_ref()).rolls_out
                         && other.parent == workload.parent
                         && other.phase() == Phase::Running
                         && other.status.submitted_ms < workload.status.submitted_ms
-                        && matches!(&other.spec, Spec::Replicas(it) if it.variant == spec.variant && has_features(Some(&it.serving)))
+                        && matches!(&other.spec, WorkloadSpec::Replicas(it) if it.variant == spec.variant && has_features(Some(&it.serving)))
                 };
-                let earlier = self.index.live().filter(is_earlier);
-                let former = former.chain(earlier.flat_map(|it| it.status.replicas.values()));
-                let (former, listen) = (former.copied().collect(), spec.listen);
-                let taking = self.workers.values().filter(|worker| worker.takes_tasks());
-                let hosts: BTreeSet<&String> = taking.map(|worker| &worker.host).collect();
+                let earlier_workloads = self.index.live().filter(is_earlier);
+                let previous_replicas = previous_replicas.chain(earlier_workloads.flat_map(|it| it.status.replicas.values()));
+                let previous_replicas = previous_replicas.copied().collect();
+                let listen = spec.listen;
+
+                let schedulable_workers = self.workers.values().filter(|worker| worker.accepts_tasks());
+                let hosts: BTreeSet<&String> = schedulable_workers.map(|worker| &worker.host).collect();
                 let per_host = spec.replicas().div_ceil(hosts.len().max(1) as u32);
-                let gpus = place.gpus.len() as u32;
+                let gpus = placement.gpus.len() as u32;
                 Assignment::Serve(ServeAssignment {
                     endpoint,
                     generation,
                     model,
                     listen,
-                    former,
+                    previous_replicas,
                     gpus,
-                    per_host,
-                    share: None,
-                    queue: None,
-                    // Workers of earlier releases would refuse the hosts.
-                    serving: Serving {
+                    replicas_per_host: per_host,
+                    transform_shard: None,
+                    queue_key: None,
+                    // Workers from earlier releases would reject the `hosts` field.
+                    serving: ServingOptions {
                         hosts: Default::default(),
-                        ..place.serving.as_deref().cloned().unwrap_or_default()
+                        ..placement.serving.as_deref().cloned().unwrap_or_default()
                     },
                 })
             }),
-            Spec::Command(spec) => Some(command::assignment(workload, spec, place)),
+            WorkloadSpec::Command(spec) => Some(command::build_assignment(workload, spec, placement)),
         }
     }
 }
 
-/// "`w1` and `w2`", or "12 workers".
-pub(super) fn workers_of(gang: &[Placement]) -> String {
-    let workers: BTreeSet<&Name> = gang.iter().map(|place| &place.worker).collect();
+/// Returns a description such as "`w1` and `w2`" or "12 workers".
+pub(super) fn describe_workers(gang: &[Placement]) -> String {
+    let workers: BTreeSet<&Name> = gang.iter().map(|placement| &placement.worker).collect();
     let names: Vec<String> = workers.iter().map(|worker| format!("`{worker}`")).collect();
     match names.as_slice() {
-        [one] => one.clone(),
+        [name] => name.clone(),
         [first, second] => format!("{first} and {second}"),
-        all => count(all.len(), "worker"),
+        names => format_count(names.len(), "worker"),
     }
 }
 
-/// Checks a client's specification and fills in what it left open. Returns the model of an endpoint.
-pub(super) fn check(records: &Records, spec: &mut Spec) -> Result<Option<ModelFact>, Refusal> {
+/// Validates a client's spec and fills in the values it left open. For replicas, returns the model
+/// to serve.
+pub(super) fn validate_and_resolve_spec(
+    records: &Records,
+    spec: &mut WorkloadSpec,
+) -> Result<Option<ModelArtifact>, Rejection> {
     match spec {
-        Spec::Job(job) => check_job(job).map(|()| None),
-        Spec::Replicas(endpoint) => {
-            let mut model = check_endpoint(records, endpoint)?;
+        WorkloadSpec::Job(job) => validate_job_spec(job).map(|()| None),
+        WorkloadSpec::Replicas(endpoint) => {
+            let mut model = find_servable_model(records, endpoint)?;
             endpoint.model = model.id();
             if let Some(program) = &mut model.fact.program {
                 program.instance = endpoint.instance.clone().or(program.instance.take());
@@ -308,16 +371,17 @@ pub(super) fn check(records: &Records, spec: &mut Spec) -> Result<Option<ModelFa
                     program.environment.entry(PING_VARIABLE.into()).or_insert(seconds.to_string());
                 }
             } else if let Some(gpus @ 2..) = endpoint.gpus {
-                return Err(Refusal::Invalid(format!(
+                return Err(Rejection::Invalid(format!(
                     "found {gpus} GPUs for each replica, but a built-in model computes on one: use --gpus 1, and more replicas"
                 )));
             }
+
             image::pin_model(records, &mut model.fact);
             Ok(Some(model.fact))
         }
-        Spec::Command(spec) => {
+        WorkloadSpec::Command(spec) => {
             image::pin_command(records, spec);
-            command::check(spec).map(|()| None)
+            command::validate_spec(spec).map(|()| None)
         }
     }
 }

@@ -1,11 +1,13 @@
-//! Who makes room for whom.
+//! Chooses which workloads to preempt or shrink to make room for another.
 //!
-//! A workload gives way to one of its own project that has a higher priority, or that it has overtaken. If it borrows, it
-//! also gives way to such a one of another project, and to any that is guaranteed. Elastic jobs give up ranks first. Nobody
-//! is preempted unless that is enough.
+//! A workload yields to one in the same project that has a higher priority or that it overtook in
+//! the queue. A workload that is borrowing (running beyond its project's quota) also yields to such
+//! workloads in other projects, and to any guaranteed workload (one within its quota). Elastic jobs
+//! release ranks first. Nothing is preempted unless doing so frees enough resources.
 //!
-//! A preemption is recorded, so that it goes on under a new leader. The workload then saves its state as when its worker
-//! is drained, and returns to the queue. That is not a failure.
+//! A preemption is stored in the record, so it continues under a new leader. The workload saves its
+//! state, as it does when its worker is drained, and returns to the queue. Preemption does not
+//! count as a failure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,182 +17,256 @@ use api::queue::Quota;
 use api::records::Phase;
 
 use super::Leader;
+use super::free_resources::{self, FreeResources, FreeResourcesByWorker, TaskCapacityFn};
 use super::index::Workload;
-use super::room::{self, Fits, Room, Rooms};
-use super::shares::Holder;
-use super::usage::Usage;
+use super::shares::RunningWorkload;
+use super::usage::UsageTracker;
 use super::workers::Worker;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 
-/// A workload that lacks room.
+/// A workload that does not fit and needs others to release resources.
 #[derive(Clone, Copy)]
-pub(super) struct Claim<'a> {
+pub(super) struct PreemptionRequest<'a> {
     pub(super) workload: &'a Workload,
     pub(super) is_guaranteed: bool,
     pub(super) quota: Quota,
 }
 
-/// A workload that is to make room, and why.
-pub(super) struct Victim {
+/// A workload chosen for preemption, and the reason.
+pub(super) struct PreemptionVictim {
     workload: Workload,
-    why: String,
+    reason: String,
 }
 
-/// How the messages of one workload name another. Names do not leave their project.
-pub(super) fn called(other: &Workload, by: &Workload) -> String {
-    match other.project() == by.project() {
+/// Returns how `other` is referred to in `viewer`'s messages. Workload names are never revealed to
+/// other projects.
+pub(super) fn display_name_for(other: &Workload, viewer: &Workload) -> String {
+    match other.project() == viewer.project() {
         true => format!("`{}`", other.name),
         false => "a workload of another project".into(),
     }
 }
 
-impl Claim<'_> {
-    /// False if it can preempt nobody. That is quick to find out.
-    pub(super) fn has_rights(&self, usage: &Usage) -> bool {
+impl PreemptionRequest<'_> {
+    /// Returns false if a cheap check shows that this workload cannot preempt any other.
+    pub(super) fn may_preempt_any(&self, usage: &UsageTracker) -> bool {
         self.is_guaranteed
-            || usage.has_below(self.workload.priority())
+            || usage.has_priority_below(self.workload.priority())
             || usage.is_overtaken(self.workload)
     }
 
-    fn may_preempt(&self, holder: &Holder<'_>) -> bool {
-        let (other, yields) = (holder.workload, holder.workload.yields_to(self.workload));
+    fn may_preempt(&self, holder: &RunningWorkload<'_>) -> bool {
+        let other = holder.workload;
+        let must_yield = holder.workload.yields_to(self.workload);
         match (other.project() == self.workload.project(), holder.is_guaranteed) {
-            (true, _) => yields,
-            (false, true) => yields && self.is_guaranteed && other.has_overtaken(self.workload),
-            (false, false) => yields || self.is_guaranteed && other.is_preemptible(),
+            (true, _) => must_yield,
+            (false, true) => must_yield && self.is_guaranteed && other.has_overtaken(self.workload),
+            (false, false) => must_yield || self.is_guaranteed && other.is_preemptible(),
         }
     }
 
-    /// One of some workloads whose end gives it room, if there are such ones. None of them could be spared. `rooms`: what
-    /// is free without those that end anyway. `fits`: how many of its tasks a worker may get.
-    pub(super) fn victim(
+    /// Finds a minimal set of workloads whose preemption would make this one fit, and returns one
+    /// of them.
+    ///
+    /// `free_by_worker` includes the resources of workloads that are already stopping.
+    /// `count_fitting` returns how many of this workload's tasks a worker can take.
+    pub(super) fn find_victim(
         &self,
-        usage: &Usage,
-        holders: &[Holder<'_>],
-        rooms: &Rooms,
-        fits: Fits<'_>,
-    ) -> Option<Victim> {
+        usage: &UsageTracker,
+        holders: &[RunningWorkload<'_>],
+        free_by_worker: &FreeResourcesByWorker,
+        count_fitting: TaskCapacityFn<'_>,
+    ) -> Option<PreemptionVictim> {
         let Self { workload, quota, .. } = *self;
-        let mut candidates: Vec<&Holder<'_>> =
+        let mut candidates: Vec<&RunningWorkload<'_>> =
             holders.iter().filter(|it| self.may_preempt(it)).collect();
         if candidates.is_empty() {
             return None;
         }
-        // The newest have done the least work that could be lost.
-        candidates.sort_by_cached_key(|Holder { workload: it, .. }| {
-            let since = it.status.running_since_ms.unwrap_or(u64::MAX);
-            (!it.has_overtaken(workload), it.priority(), Reverse((since, it.status.submitted_ms)))
+
+        // All else being equal, preempt the newest workloads, which have the least work to lose.
+        candidates.sort_by_cached_key(|RunningWorkload { workload: candidate, .. }| {
+            let started_ms = candidate.status.running_since_ms.unwrap_or(u64::MAX);
+            (
+                !candidate.has_overtaken(workload),
+                candidate.priority(),
+                Reverse((started_ms, candidate.status.submitted_ms)),
+            )
         });
-        let (needs, each) = (workload.tasks().0, workload.each());
-        let (mut rooms, mut used) = (rooms.clone(), usage.limited(workload, quota));
-        let mut free = room::total(&rooms, fits);
-        // Lets one end, or run on, and says whether the others leave enough then.
-        let mut is_enough = |holder: &Holder<'_>, ends: bool| {
-            let change = if ends { Room::give } else { Room::take };
-            free = room::shift(&mut rooms, holder.workload, change, fits, free);
-            if !quota.borrows() && holder.workload.project() == workload.project() {
-                used = used.map(|used| if ends { used - holder.uses } else { used + holder.uses });
+
+        let min_tasks = workload.task_count_range().0;
+        let per_task_usage = workload.demand_per_task();
+        let mut free_by_worker = free_by_worker.clone();
+        let mut quota_usage = usage.usage_against_limit(workload, quota);
+        let mut available_tasks =
+            free_resources::total_task_capacity(&free_by_worker, count_fitting);
+        // Simulates preempting a workload, or undoing that, and returns whether the request then
+        // fits.
+        let mut simulate_and_check_fit = |holder: &RunningWorkload<'_>, is_preempted: bool| {
+            let adjust_resources =
+                if is_preempted { FreeResources::release } else { FreeResources::allocate };
+            available_tasks = free_resources::adjust_for_workload(
+                &mut free_by_worker,
+                holder.workload,
+                adjust_resources,
+                count_fitting,
+                available_tasks,
+            );
+            if !quota.may_borrow() && holder.workload.project() == workload.project() {
+                quota_usage = quota_usage.map(|quota_usage| {
+                    if is_preempted {
+                        quota_usage - holder.usage
+                    } else {
+                        quota_usage + holder.usage
+                    }
+                });
             }
-            free >= needs && used.is_none_or(|used| each.fits(quota, used) >= needs)
+            available_tasks >= min_tasks
+                && quota_usage.is_none_or(|quota_usage| {
+                    per_task_usage.count_fitting(quota, quota_usage) >= min_tasks
+                })
         };
-        let last = candidates.iter().position(|holder| is_enough(holder, true))?;
-        let mut needed = candidates[last];
-        for holder in candidates[..last].iter().rev() {
-            if !is_enough(holder, false) {
-                is_enough(holder, true);
-                needed = holder;
+
+        // Preempt candidates until the request fits, then restore those that turn out not to be
+        // needed.
+        let last_index =
+            candidates.iter().position(|holder| simulate_and_check_fit(holder, true))?;
+        let mut chosen_holder = candidates[last_index];
+        for holder in candidates[..last_index].iter().rev() {
+            if !simulate_and_check_fit(holder, false) {
+                simulate_and_check_fit(holder, true);
+                chosen_holder = holder;
             }
         }
-        let other = needed.workload;
-        let why = match other.yields_to(workload) {
+
+        let other = chosen_holder.workload;
+        let reason = match other.yields_to(workload) {
             true if other.priority() < workload.priority() => "has a higher priority",
             true => "was first in line",
             false => "is within its quota",
         };
-        let why = format!("preempted for {}, which {why}", called(workload, other));
-        Some(Victim { workload: other.clone(), why })
+        let reason = format!("preempted for {}, which {reason}", display_name_for(workload, other));
+        Some(PreemptionVictim { workload: other.clone(), reason })
     }
 }
 
 impl Leader {
-    pub(super) fn preempt(&mut self, draft: &mut Draft, Victim { workload, why }: Victim) {
-        draft.note(&workload.id, workload.generation(), None, why.clone());
-        self.change(draft, &workload, |status| {
-            status.reason = format!("{why}; {}", workload.last_work());
-            status.preempted = Some(why);
+    pub(super) fn preempt(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        PreemptionVictim { workload, reason }: PreemptionVictim,
+    ) {
+        draft.publish_note(&workload.id, workload.generation(), None, reason.clone());
+        self.update_status(draft, &workload, |status| {
+            status.reason = format!("{reason}; {}", workload.describe_shutdown());
+            status.preemption_reason = Some(reason);
             status.preemptions = status.preemptions.saturating_add(1);
         });
     }
 
-    /// Makes room for another replica of an endpoint that runs. True if a workload was preempted.
-    pub(super) fn preempt_for_replica(&mut self, draft: &mut Draft, endpoint: &Workload) -> bool {
-        if self.is_equal_to_all(endpoint.priority()) {
+    /// Makes room for another replica of a running endpoint. Returns whether a workload was
+    /// preempted.
+    pub(super) fn preempt_for_replica(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        endpoint: &Workload,
+    ) -> bool {
+        if self.can_skip_fair_share(endpoint.priority()) {
             return false;
         }
-        let (usage, quota) = (self.scheduler.usage(), self.scheduler.quota(endpoint.project()));
-        let (rooms, asks) = (self.rooms_soon(), endpoint.asks());
-        let fits = |_: &Name, room: &Room| room.fits(asks);
-        if room::total(&rooms, &fits) > 0 && usage.allowance(endpoint, quota) > 0 {
+
+        let usage = self.scheduler.usage();
+        let quota = self.scheduler.quota(endpoint.project());
+        let free_by_worker = self.projected_free_resources();
+        let resource_request = endpoint.resource_request();
+        let count_fitting =
+            |_: &Name, resources: &FreeResources| resources.task_capacity(resource_request);
+        if free_resources::total_task_capacity(&free_by_worker, &count_fitting) > 0
+            && usage.task_allowance(endpoint, quota) > 0
+        {
             return false;
         }
-        let is_guaranteed = endpoint.each().is_guaranteed(quota, usage.kept_from(endpoint, quota));
-        let claim = Claim { workload: endpoint, is_guaranteed, quota };
-        let Some(victim) = claim.victim(usage, &self.holders(), &rooms, &fits) else {
+
+        let is_guaranteed = endpoint
+            .demand_per_task()
+            .is_guaranteed(quota, usage.unreclaimable_usage(endpoint, quota));
+        let request = PreemptionRequest { workload: endpoint, is_guaranteed, quota };
+        let Some(victim) =
+            request.find_victim(usage, &self.running_workloads(), &free_by_worker, &count_fitting)
+        else {
             return false;
         };
         self.preempt(draft, victim);
         true
     }
 
-    /// How many ranks each elastic job gives up, if together they have as many as a workload `lacks`. Slots that are about
-    /// to become free anyway are not asked for. `is_own`: only ranks of its own project help.
-    pub(super) fn ask_back<'a>(
+    /// Returns how many ranks each elastic job must release to cover `missing_tasks`, or `None` if
+    /// they have too few to spare. Slots that are about to be freed anyway count towards the total.
+    pub(super) fn plan_rank_reclaim<'a>(
         &self,
-        claim: Claim<'_>,
-        holders: impl Fn() -> &'a [Holder<'a>],
-        lacks: u32,
-        is_own: bool,
+        request: PreemptionRequest<'_>,
+        holders: impl Fn() -> &'a [RunningWorkload<'a>],
+        missing_tasks: u32,
+        same_project_only: bool,
     ) -> Option<BTreeMap<Name, u32>> {
-        let (project, hosts) = (claim.workload.project(), &claim.workload.asks().hosts);
-        let gives = |job: &Workload| {
-            let is_lower = job.priority() <= claim.workload.priority();
-            let is_it = |holder: &Holder<'_>| holder.is_guaranteed && holder.workload.id == job.id;
-            let borrows = || !holders().iter().any(is_it);
-            let excluded = &claim.workload.asks().excluded;
-            let places = job.gang().iter().filter(|place| !excluded.contains(&place.worker));
-            let mut workers = places.filter_map(|it| self.workers.get(&it.worker));
-            let is_any = hosts.is_any() && !self.scheduler.is_strict() && excluded.is_empty();
-            (is_any
-                || workers.any(|it| hosts.allows(&it.resources) && self.serves(it, claim.workload)))
+        let project = request.workload.project();
+        let hosts = &request.workload.resource_request().hosts;
+        let can_release_ranks = |job: &Workload| {
+            let has_no_higher_priority = job.priority() <= request.workload.priority();
+            let is_guaranteed_holder =
+                |holder: &RunningWorkload<'_>| holder.is_guaranteed && holder.workload.id == job.id;
+            let is_borrowing = || !holders().iter().any(is_guaranteed_holder);
+            let excluded_workers = &request.workload.resource_request().excluded_workers;
+            let placements =
+                job.gang().iter().filter(|placement| !excluded_workers.contains(&placement.worker));
+            let mut workers = placements.filter_map(|it| self.workers.get(&it.worker));
+            let accepts_any_worker = hosts.matches_any_host()
+                && !self.scheduler.is_strict()
+                && excluded_workers.is_empty();
+            (accepts_any_worker
+                || workers.any(|it| {
+                    hosts.allows(&it.resources) && self.worker_can_run(it, request.workload)
+                }))
                 && match job.project() == project {
-                    true => is_lower,
-                    false => !is_own && (is_lower || claim.is_guaranteed) && borrows(),
+                    true => has_no_higher_priority,
+                    false => {
+                        !same_project_only
+                            && (has_no_higher_priority || request.is_guaranteed)
+                            && is_borrowing()
+                    }
                 }
         };
-        let running = self.index.grown().filter(|workload| workload.phase() == Phase::Running);
-        let surplus = running.filter(|workload| workload.is_group()).filter_map(|job| {
-            let ranks = (job.gang().len() as u32).saturating_sub(job.tasks().0);
-            (ranks > 0 && !job.is_ending() && gives(job)).then_some((&job.id, ranks))
-        });
+
+        let running_workloads =
+            self.index.above_min_size().filter(|workload| workload.phase() == Phase::Running);
+        let surplus =
+            running_workloads.filter(|workload| workload.is_process_group()).filter_map(|job| {
+                let ranks = (job.gang().len() as u32).saturating_sub(job.task_count_range().0);
+                (ranks > 0 && !job.is_finishing() && can_release_ranks(job))
+                    .then_some((&job.id, ranks))
+            });
         let surplus: Vec<(&Name, u32)> = surplus.collect();
         if surplus.is_empty() {
             return None;
         }
-        let is_going = |(name, worker): (&Name, &Worker)| {
-            let stays = |task: &TaskId| {
+
+        let count_exiting_tasks = |(name, worker): (&Name, &Worker)| {
+            let is_placed = |task: &TaskId| {
                 let workload = self.index.get(&task.workload);
-                workload.is_some_and(|workload| workload.place_of(name, task).is_some())
+                workload.is_some_and(|workload| workload.placement_of(name, task).is_some())
             };
-            worker.tasks.keys().filter(|task| !stays(task)).count() as u32
+            worker.tasks.keys().filter(|task| !is_placed(task)).count() as u32
         };
-        let mut lacks = lacks.saturating_sub(self.workers.iter().map(is_going).sum());
-        let mut given = BTreeMap::new();
+        let mut missing_tasks =
+            missing_tasks.saturating_sub(self.workers.iter().map(count_exiting_tasks).sum());
+
+        let mut ranks_to_release = BTreeMap::new();
         for (id, ranks) in surplus {
-            if lacks > 0 {
-                given.insert(id.clone(), ranks.min(lacks));
-                lacks = lacks.saturating_sub(ranks);
+            if missing_tasks > 0 {
+                ranks_to_release.insert(id.clone(), ranks.min(missing_tasks));
+                missing_tasks = missing_tasks.saturating_sub(ranks);
             }
         }
-        (lacks == 0).then_some(given)
+        (missing_tasks == 0).then_some(ranks_to_release)
     }
 }

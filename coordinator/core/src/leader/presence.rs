@@ -1,113 +1,131 @@
-//! Where the tasks of a generation are: the gang of the record compared with what the workers run.
+//! Locates a workload's tasks by comparing the placements in its record (its gang) with what the
+//! workers report.
 //!
-//! Nothing is decided here: see `train.rs` and `replicas.rs`.
+//! The decisions based on this are made in `train.rs` and `replicas.rs`.
 
 use api::protocol::session::ExitCause;
 use api::records::Placement;
-use api::units::Span;
+use api::units::TimeSpan;
 
 use super::Leader;
 use super::gang::Gang;
 use super::index::Workload;
 use crate::decision::Millis;
 
-/// What a workload waits for while `WorkerRegistry::is_saving`.
-pub(super) const SAVING: &str = "its workers to store what its processes have left";
+/// Completes the message "waiting for …" while `WorkerRegistry::is_saving` is true.
+pub(super) const PENDING_UPLOAD_REASON: &str = "its workers to store what its processes have left";
 
-/// Where the ranks of a current gang are.
+/// The placements of the current gang, grouped by the state of their tasks.
 #[derive(Debug, Default)]
-pub(super) struct Presence {
-    /// On a worker that is attached, or was until just now.
+pub(super) struct TaskPresence {
+    /// Tasks on a worker that is connected, or was until moments ago.
     pub(super) present: Vec<Placement>,
-    /// On workers that have not connected to this leader yet.
-    pub(super) away: Vec<Placement>,
-    /// Not started yet, on an attached worker.
+    /// Tasks on workers that have not connected to this leader yet.
+    pub(super) disconnected: Vec<Placement>,
+    /// Tasks that have not been started yet on a connected worker.
     pub(super) unstarted: Vec<Placement>,
-    /// Not on their attached worker: they ended, and nobody knows how.
+    /// Tasks that their connected worker does not report, so they exited for an unknown reason.
     pub(super) missing: Vec<Placement>,
-    /// On a worker that is lost, with what is known of that.
+    /// Tasks on a lost worker, each with the cause.
     pub(super) lost: Vec<(Placement, ExitCause)>,
 }
 
-impl Presence {
-    /// Whether no task of the gang can be anywhere.
+impl TaskPresence {
+    /// Returns whether no task can still be running or about to start.
     pub(super) fn is_empty(&self) -> bool {
-        self.present.is_empty() && self.away.is_empty() && self.unstarted.is_empty()
+        self.present.is_empty() && self.disconnected.is_empty() && self.unstarted.is_empty()
     }
 
-    /// Notes the ends of the missing and the lost. `missing`: what is assumed of a task that ended
-    /// while no coordinator was leading.
-    pub(super) fn note_ends(&mut self, gang: &mut Gang, missing: &ExitCause, now: Millis) {
-        let missing = self.missing.drain(..).map(|place| (place, missing.clone()));
-        for (place, cause) in missing.chain(self.lost.drain(..)) {
-            gang.exited(place.rank, &place.worker, cause, now);
+    /// Records the missing and lost tasks as exited. `assumed_cause` is used for tasks that exited
+    /// while there was no leader.
+    pub(super) fn record_exits(&mut self, gang: &mut Gang, assumed_cause: &ExitCause, now: Millis) {
+        let missing_exits =
+            self.missing.drain(..).map(|placement| (placement, assumed_cause.clone()));
+        for (placement, cause) in missing_exits.chain(self.lost.drain(..)) {
+            gang.record_exit(placement.rank, &placement.worker, cause, now);
         }
     }
 }
 
-/// The end of a task that no leader heard of.
-pub(super) fn ended_unseen() -> ExitCause {
+/// Returns the cause for a task whose exit no leader observed.
+pub(super) fn unobserved_exit_cause() -> ExitCause {
     let reason = "its process ended while no coordinator was leading".into();
     ExitCause::WorkerLost { reason }
 }
 
 impl Leader {
-    /// Where the ranks of the current gang are. Ranks known to have ended are left out.
-    pub(super) fn presence(&self, workload: &Workload, now: Millis) -> Presence {
-        let mut found = Presence::default();
-        // Once a gang runs, all orders to start have arrived, whoever led.
+    /// Locates the tasks of the current gang, omitting those known to have exited.
+    pub(super) fn locate_tasks(&self, workload: &Workload, now: Millis) -> TaskPresence {
+        let mut presence = TaskPresence::default();
+        // Once a gang is running, every start order has arrived, whichever leader sent it.
         let gang = self.gangs.get(&workload.id);
-        let mine = gang.filter(|gang| workload.starts_tasks() && gang.is_mine());
-        for place in workload.gang() {
-            if self.gangs.has_ended(workload, place.rank) {
+        let starting_gang = gang
+            .filter(|gang| workload.may_have_pending_starts() && gang.is_placed_by_this_leader());
+
+        for placement in workload.gang() {
+            if self.gangs.has_rank_exited(workload, placement.rank) {
                 continue;
             }
-            // A process of a former generation is not started again, unless the order was lost.
-            let may_be_unstarted = mine.is_some_and(|gang| {
-                place.started_as.is_none() || gang.lost_starts.contains(&place.rank)
+
+            // A process carried over from a previous generation is not started again, unless its
+            // start order was lost.
+            let may_be_unstarted = starting_gang.is_some_and(|gang| {
+                placement.started_as.is_none() || gang.lost_starts.contains(&placement.rank)
             });
-            let lost = |reason: String| (place.clone(), ExitCause::WorkerLost { reason });
-            match self.workers.get(&place.worker) {
+            let lost_entry = |reason: String| (placement.clone(), ExitCause::WorkerLost { reason });
+            match self.workers.get(&placement.worker) {
                 Some(worker) if worker.is_lost => {
-                    found.lost.push(lost("the worker is gone".into()));
+                    presence.lost.push(lost_entry("the worker is gone".into()));
                 }
-                Some(_) if self.workers.task(workload, place).is_some() => {
-                    found.present.push(place.clone());
+                Some(_) if self.workers.task(workload, placement).is_some() => {
+                    presence.present.push(placement.clone());
                 }
                 Some(worker) if may_be_unstarted && worker.session.is_some() => {
-                    found.unstarted.push(place.clone());
+                    presence.unstarted.push(placement.clone());
                 }
-                Some(_) if may_be_unstarted => found.away.push(place.clone()),
-                Some(_) => found.missing.push(place.clone()),
+                Some(_) if may_be_unstarted => presence.disconnected.push(placement.clone()),
+                Some(_) => presence.missing.push(placement.clone()),
                 None if self.workers.is_past_grace(now) => {
-                    let grace = Span::millis(self.options.grace_ms);
-                    let text = format!("the worker did not connect to the new leader for {grace}");
-                    found.lost.push(lost(text));
+                    let grace = TimeSpan::millis(self.options.grace_ms);
+                    let reason =
+                        format!("the worker did not connect to the new leader for {grace}");
+                    presence.lost.push(lost_entry(reason));
                 }
-                None => found.away.push(place.clone()),
+                None => presence.disconnected.push(placement.clone()),
             }
         }
-        found
+        presence
     }
 
-    /// The present rank that has come least far towards running.
-    pub(super) fn slowest(&self, workload: &Workload, presence: &Presence) -> Option<Placement> {
-        let stage = |place: &&Placement| self.workers.task(workload, place).map(|task| task.stage);
+    /// Returns the present rank that is at the earliest startup stage.
+    pub(super) fn slowest_starting_rank(
+        &self,
+        workload: &Workload,
+        presence: &TaskPresence,
+    ) -> Option<Placement> {
+        let stage =
+            |placement: &&Placement| self.workers.task(workload, placement).map(|task| task.stage);
         presence.present.iter().min_by_key(stage).cloned()
     }
 
-    /// What is left of a generation that is over, in words.
-    pub(super) fn left_over(&self, workload: &Workload, now: Millis) -> Option<String> {
+    /// Describes what a finished generation is still waiting for, if anything.
+    pub(super) fn describe_cleanup_blocker(
+        &self,
+        workload: &Workload,
+        now: Millis,
+    ) -> Option<String> {
         if self.workers.is_saving(&workload.id) {
-            return Some(SAVING.into());
+            return Some(PENDING_UPLOAD_REASON.into());
         }
-        workload.gang().iter().find_map(|place| {
-            let worker = &place.worker;
-            if self.workers.task(workload, place).is_some() {
-                return Some(format!("rank {} on `{worker}` to end", place.rank.0));
+
+        workload.gang().iter().find_map(|placement| {
+            let worker = &placement.worker;
+            if self.workers.task(workload, placement).is_some() {
+                return Some(format!("rank {} on `{worker}` to end", placement.rank.0));
             }
-            let is_away = !self.workers.contains(worker) && !self.workers.is_past_grace(now);
-            is_away.then(|| format!("`{worker}` to connect to the new leader"))
+            let is_disconnected =
+                !self.workers.contains(worker) && !self.workers.is_past_grace(now);
+            is_disconnected.then(|| format!("`{worker}` to connect to the new leader"))
         })
     }
 }

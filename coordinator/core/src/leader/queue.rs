@@ -1,216 +1,269 @@
-//! The order in which queued workloads get their turn.
+//! Orders the workload queue. A project borrows when it uses resources beyond its quota. The
+//! criteria are:
 //!
-//! 1. Those for which others are being preempted.
-//! 2. Those that the quota of their project guarantees.
-//! 3. A higher priority before a lower one.
-//! 4. The project that has borrowed least for its weight. A workload that was first in the queue keeps the turn for its
-//!    project, so that a large one is not displaced each time that a small one ends.
-//! 5. The time of submission.
+//! 1. Workloads for which others are being preempted.
+//! 2. Workloads that their project's quota guarantees.
+//! 3. Higher priority.
+//! 4. The project that has borrowed least relative to its weight.
+//! 5. Earlier submission.
+//!
+//! Under rule 4, a workload that reached the head of the queue holds the turn for its project, so
+//! that a large workload is not displaced every time a small one finishes.
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
 
-use api::queue::Cause;
+use api::queue::WaitCause;
 use api::records::KIND_REPLICAS;
 
 use super::Leader;
-use super::asks::Asks;
+use super::free_resources::FreeResources;
 use super::index::Workload;
-use super::room::Room;
-use super::shares::{Amount, over_quota};
-use super::usage::Usage;
+use super::resource_request::ResourceRequest;
+use super::shares::{ResourceAmount, describe_quota_wait};
+use super::usage::UsageTracker;
 use crate::decision::Millis;
 
-/// Shapes of tasks whose room is remembered. A queue has few.
-const SHAPES_MAX: usize = 32;
+/// Limit on the distinct resource requests in a `TaskFitCache`. A typical queue has few.
+const MAX_CACHED_REQUESTS: usize = 32;
 
-/// What the project of a queued workload allows it.
+/// How a queued workload relates to its project's quota and budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing<'a> {
+pub(super) enum QuotaStatus<'a> {
     Guaranteed,
-    Borrows,
-    /// It would have to borrow, and may not.
+    Borrowing,
+    /// The workload would have to borrow, but is not allowed to.
     OverQuota,
-    /// Why the budget holds it back.
+    /// The budget blocks the workload, for the given reason.
     OverBudget(&'a str),
 }
 
 /// A workload in the queue.
 #[derive(Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct QueuedWorkload<'a> {
     pub(super) workload: &'a Workload,
-    pub(super) standing: Standing<'a>,
-    /// The first one of its project, if that is another one.
-    pub(super) behind: Option<&'a Workload>,
-    /// What its project borrows if all before it run, for its weight.
-    share: u64,
+    pub(super) quota_status: QuotaStatus<'a>,
+    /// The project's first startable workload, if it is ahead of this one.
+    pub(super) queued_behind: Option<&'a Workload>,
+    /// How much the project borrows if all earlier entries run, relative to its weight.
+    borrowed_share: u64,
 }
 
-impl Entry<'_> {
+impl QueuedWorkload<'_> {
     pub(super) fn is_guaranteed(&self) -> bool {
-        self.standing == Standing::Guaranteed
+        self.quota_status == QuotaStatus::Guaranteed
     }
 
-    /// Whether it may not start, however much is free.
-    pub(super) fn is_barred(&self) -> bool {
-        matches!(self.standing, Standing::OverQuota | Standing::OverBudget(_))
+    /// Returns whether the workload may not start, regardless of free resources.
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.quota_status, QuotaStatus::OverQuota | QuotaStatus::OverBudget(_))
     }
 
-    /// Why it is barred.
-    pub(super) fn bar(&self, leader: &Leader) -> (Cause, String) {
-        match self.standing {
-            Standing::OverBudget(why) => (Cause::Budget, format!("waits for the budget: {why}")),
+    /// Returns why the workload is blocked.
+    pub(super) fn blocking_reason(&self, leader: &Leader) -> (WaitCause, String) {
+        match self.quota_status {
+            QuotaStatus::OverBudget(reason) => {
+                (WaitCause::Budget, format!("waits for the budget: {reason}"))
+            }
             _ => (
-                Cause::Quota,
-                over_quota(self.workload, leader.scheduler.quota(self.workload.project())),
+                WaitCause::Quota,
+                describe_quota_wait(self.workload, leader.scheduler.quota(self.workload.project())),
             ),
         }
     }
 }
 
-/// How many tasks of each shape fit into rooms that do not change.
+/// Caches how many tasks fit per resource request. Valid only while the free resources do not
+/// change.
 #[derive(Default)]
-pub(super) struct Shapes(Vec<(Asks, u32)>);
+pub(super) struct TaskFitCache(Vec<(ResourceRequest, u32)>);
 
-impl Shapes {
-    pub(super) fn fit<'a>(&mut self, asks: &Asks, rooms: impl Iterator<Item = &'a Room>) -> u32 {
-        let known = self.0.iter().find(|(shape, _)| shape == asks).map(|(_, tasks)| *tasks);
-        known.unwrap_or_else(|| {
-            let tasks = rooms.map(|room| room.fits(asks)).fold(0, u32::saturating_add);
-            self.0.truncate(SHAPES_MAX);
-            self.0.push((asks.clone(), tasks));
-            tasks
+impl TaskFitCache {
+    pub(super) fn count_fitting_tasks<'a>(
+        &mut self,
+        request: &ResourceRequest,
+        free_resources: impl Iterator<Item = &'a FreeResources>,
+    ) -> u32 {
+        let cached_count = self
+            .0
+            .iter()
+            .find(|(cached_request, _)| cached_request == request)
+            .map(|(_, task_count)| *task_count);
+        cached_count.unwrap_or_else(|| {
+            let task_count = free_resources
+                .map(|resources| resources.task_capacity(request))
+                .fold(0, u32::saturating_add);
+            self.0.truncate(MAX_CACHED_REQUESTS);
+            self.0.push((request.clone(), task_count));
+            task_count
         })
     }
 }
 
-/// What the cluster could run beside its endpoints.
+/// The cluster's resources, excluding those used by endpoints.
 #[derive(Default)]
-pub(super) struct Capacity {
-    first: OnceCell<Option<Room>>,
-    all: OnceCell<Vec<Room>>,
-    shapes: Shapes,
+pub(super) struct ClusterCapacity {
+    first_worker: OnceCell<Option<FreeResources>>,
+    all_workers: OnceCell<Vec<FreeResources>>,
+    fit_cache: TaskFitCache,
 }
 
-impl Capacity {
-    /// Whether the workload could run once the others have ended.
+impl ClusterCapacity {
+    /// Returns whether the workload could run once the other workloads have finished.
     pub(super) fn could_run(&mut self, leader: &Leader, workload: &Workload) -> bool {
-        let (asks, needs) = (workload.asks(), workload.tasks().0);
+        let request = workload.resource_request();
+        let min_tasks = workload.task_count_range().0;
         // Most workloads need only one worker.
-        let first = self.first.get_or_init(|| leader.rooms_beside_endpoints().next());
-        let all = || self.all.get_or_init(|| leader.rooms_beside_endpoints().collect());
-        first.as_ref().is_some_and(|room| needs <= room.fits(asks))
-            || needs <= self.shapes.fit(asks, all().iter())
+        let first_worker =
+            self.first_worker.get_or_init(|| leader.resources_excluding_endpoints().next());
+        let all_workers =
+            || self.all_workers.get_or_init(|| leader.resources_excluding_endpoints().collect());
+        first_worker.as_ref().is_some_and(|resources| min_tasks <= resources.task_capacity(request))
+            || min_tasks <= self.fit_cache.count_fitting_tasks(request, all_workers().iter())
     }
 }
 
 impl Leader {
-    /// What runs, if the order or the rights of queued workloads depend on it. They do not for one team that uses no
-    /// priorities, and then the leader saves the time.
-    pub(super) fn usage_for_queue(&self) -> Option<&Usage> {
-        let mut firsts = self.index.queues().filter_map(|(_, mut queue)| queue.next());
-        let is_plain = firsts.next().is_none_or(|first| self.is_equal_to_all(first.priority()))
-            && firsts.next().is_none();
-        (!is_plain).then(|| self.scheduler.usage())
+    /// Returns the current resource usage if the order or eligibility of queued workloads depends
+    /// on it. With a single project that uses no priorities it does not, and the leader skips that
+    /// work.
+    pub(super) fn usage_for_queue(&self) -> Option<&UsageTracker> {
+        let mut queue_heads = self.index.project_queues().filter_map(|(_, mut queue)| queue.next());
+        let is_simple_fifo =
+            queue_heads.next().is_none_or(|head| self.can_skip_fair_share(head.priority()))
+                && queue_heads.next().is_none();
+        (!is_simple_fifo).then(|| self.scheduler.usage())
     }
 
-    /// The first `most` workloads of each project, in their order.
+    /// Returns the first `max_per_project` workloads of each project, in scheduling order.
     pub(super) fn ordered_queue(
         &self,
-        usage: Option<&Usage>,
-        capacity: &mut Capacity,
-        most: usize,
+        usage: Option<&UsageTracker>,
+        capacity: &mut ClusterCapacity,
+        max_per_project: usize,
         now: Millis,
-    ) -> Vec<Entry<'_>> {
+    ) -> Vec<QueuedWorkload<'_>> {
         let mut entries = Vec::new();
-        let size = self.workers.values().filter(|worker| !worker.is_lost);
-        let size = size.fold(Amount::whole(1, 1), |sum, worker| {
-            sum + Amount::whole(worker.slots, worker.resources.gpus.len() as u32)
+        let live_workers = self.workers.values().filter(|worker| !worker.is_lost);
+        let cluster_size = live_workers.fold(ResourceAmount::from_counts(1, 1), |sum, worker| {
+            sum + ResourceAmount::from_counts(worker.slots, worker.resources.gpus.len() as u32)
         });
-        for (project, queue) in self.index.queues() {
-            let start = entries.len();
-            let held = self.scheduler.budget_hold(project);
-            entries.extend(queue.take(most).map(|workload| {
-                // It has not run since it was submitted or resumed.
+
+        for (project, queue) in self.index.project_queues() {
+            let project_start = entries.len();
+            let budget_hold = self.scheduler.budget_hold(project);
+            entries.extend(queue.take(max_per_project).map(|workload| {
+                // A workload is new if it has not run since it was submitted or resumed.
                 let is_new = workload.status.elapsed_ms == workload.status.elapsed_at_resume_ms
                     && workload.spec.kind() != KIND_REPLICAS;
-                let standing =
-                    held.filter(|_| is_new).map_or(Standing::Borrows, Standing::OverBudget);
-                Entry { workload, standing, behind: None, share: 0 }
+                let quota_status = budget_hold
+                    .filter(|_| is_new)
+                    .map_or(QuotaStatus::Borrowing, QuotaStatus::OverBudget);
+                QueuedWorkload { workload, quota_status, queued_behind: None, borrowed_share: 0 }
             }));
+
             if let Some(usage) = usage {
                 let could_start = |workload: &Workload| {
                     workload.gang().is_empty()
-                        && workload.back_off(now).is_none()
+                        && workload.active_backoff_ms(now).is_none()
                         && capacity.could_run(self, workload)
                 };
-                self.weigh(project, &mut entries[start..], usage, size, could_start);
+                self.apply_project_quota(
+                    project,
+                    &mut entries[project_start..],
+                    usage,
+                    cluster_size,
+                    could_start,
+                );
             }
         }
-        let is_promised =
-            |entry: &Entry<'_>| self.scheduler.promised().contains(&entry.workload.id);
-        if most < usize::MAX
-            && entries.iter().filter(|entry| is_promised(entry)).count()
-                < self.scheduler.promised().len()
+
+        let has_reservation =
+            |entry: &QueuedWorkload<'_>| self.scheduler.reservations().contains(&entry.workload.id);
+        if max_per_project < usize::MAX
+            && entries.iter().filter(|entry| has_reservation(entry)).count()
+                < self.scheduler.reservations().len()
         {
             return self.ordered_queue(usage, capacity, usize::MAX, now);
         }
-        if usage.is_some() || !self.scheduler.promised().is_empty() {
+
+        if usage.is_some() || !self.scheduler.reservations().is_empty() {
             entries.sort_by_cached_key(|entry| {
-                let Entry { workload, share, .. } = entry;
-                let class = (!is_promised(entry), !entry.is_guaranteed());
-                (class, Reverse(workload.priority()), *share, workload.status.submitted_ms)
+                let QueuedWorkload { workload, borrowed_share, .. } = entry;
+                let class = (!has_reservation(entry), !entry.is_guaranteed());
+                (class, Reverse(workload.priority()), *borrowed_share, workload.status.submitted_ms)
             });
         }
         entries
     }
 
-    /// Finds the standing and the share of a project's entries. Those that could not start use up nothing.
-    fn weigh(
+    /// Computes the quota status and borrowed share of a project's entries. Entries that could not
+    /// start consume no quota.
+    fn apply_project_quota(
         &self,
         project: &str,
-        entries: &mut [Entry<'_>],
-        usage: &Usage,
-        size: Amount,
+        entries: &mut [QueuedWorkload<'_>],
+        usage: &UsageTracker,
+        cluster_size: ResourceAmount,
         mut could_start: impl FnMut(&Workload) -> bool,
     ) {
         let quota = self.scheduler.quota(project);
         let weight = quota.weight.map_or(1, |weight| u64::from(weight.get()));
-        // Of what cannot be preempted; of the entries so far that fit into the quota; of all that may start.
-        let mut fixed = usage.sum(project, |class| !class.is_preemptible);
-        let (mut within, mut asked) = (Amount::default(), Amount::default());
-        let (mut first, mut share) = (None, 0_u64);
-        for entry in entries.iter_mut().filter(|entry| !entry.is_barred()) {
-            let (workload, needs) = (entry.workload, entry.workload.needs());
-            let kept = usage.kept_from(workload, quota);
-            let fits = needs.fits(quota, kept + within) > 0;
-            let is_allowed = match quota.borrows() {
-                true => workload.is_preemptible() || needs.fits(quota, fixed) > 0,
-                false => fits,
+
+        // Running totals over the entries visited so far.
+        let mut non_preemptible = usage.project_usage(project, |class| !class.is_preemptible);
+        let mut queued_within_quota = ResourceAmount::default();
+        let mut queued_allowed = ResourceAmount::default();
+        let mut first_startable = None;
+        let mut borrowed_share = 0_u64;
+
+        for entry in entries.iter_mut().filter(|entry| !entry.is_blocked()) {
+            let workload = entry.workload;
+            let demand = entry.workload.min_demand();
+            let retained_usage = usage.unreclaimable_usage(workload, quota);
+            let fits_quota = demand.count_fitting(quota, retained_usage + queued_within_quota) > 0;
+            let is_allowed = match quota.may_borrow() {
+                true => {
+                    workload.is_preemptible() || demand.count_fitting(quota, non_preemptible) > 0
+                }
+                false => fits_quota,
             };
+
             if !is_allowed {
-                entry.standing = Standing::OverQuota;
-            } else if needs.is_guaranteed(quota, kept + within) {
-                entry.standing = Standing::Guaranteed;
+                entry.quota_status = QuotaStatus::OverQuota;
+            } else if demand.is_guaranteed(quota, retained_usage + queued_within_quota) {
+                entry.quota_status = QuotaStatus::Guaranteed;
             }
-            let borrowed = kept + asked - Amount::of(quota);
-            let (part, all) = match needs.gpus {
-                0 => (borrowed.cpus, size.cpus),
-                _ => (borrowed.gpus, size.gpus),
+
+            let borrowed_amount =
+                retained_usage + queued_allowed - ResourceAmount::from_quota(quota);
+            let (borrowed_units, total_units) = match demand.gpus {
+                0 => (borrowed_amount.cpus, cluster_size.cpus),
+                _ => (borrowed_amount.gpus, cluster_size.gpus),
             };
-            if first.is_some() || !self.scheduler.has_turn(project) {
-                // It only grows, so that the project's own order stays. 0 is for the project whose turn it is.
-                share = share.max((1.0 + part as f64 / all as f64 / weight as f64 * 1e12) as u64);
+            if first_startable.is_some() || !self.scheduler.has_turn(project) {
+                // The share never decreases, which preserves the order within the project. A share
+                // of 0 is reserved for the project whose turn it is.
+                borrowed_share = borrowed_share.max(
+                    (1.0 + borrowed_units as f64 / total_units as f64 / weight as f64 * 1e12)
+                        as u64,
+                );
             }
-            (entry.share, entry.behind) = (share, first);
-            // One that may never borrow could wait for an endpoint, so it holds nobody up.
-            let has_turn = is_allowed || !quota.borrows() && !workload.is_above(quota);
+            entry.borrowed_share = borrowed_share;
+            entry.queued_behind = first_startable;
+
+            // A workload that may never borrow could be waiting on an endpoint, so it must not
+            // block others.
+            let has_turn =
+                is_allowed || !quota.may_borrow() && !workload.exceeds_entire_quota(quota);
             if has_turn && could_start(workload) {
-                first.get_or_insert(workload);
-                let count = |counts: bool| if counts { needs } else { Amount::default() };
-                within = within + count(fits);
-                asked = asked + count(is_allowed);
-                fixed = fixed + count(is_allowed && !workload.is_preemptible());
+                first_startable.get_or_insert(workload);
+                let demand_if =
+                    |condition: bool| if condition { demand } else { ResourceAmount::default() };
+                queued_within_quota = queued_within_quota + demand_if(fits_quota);
+                queued_allowed = queued_allowed + demand_if(is_allowed);
+                non_preemptible =
+                    non_preemptible + demand_if(is_allowed && !workload.is_preemptible());
             }
         }
     }

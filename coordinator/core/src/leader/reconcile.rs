@@ -1,58 +1,67 @@
-//! Creates, changes, stops and deletes records of any kind, and carries out what their kinds decide.
+//! Creates, updates, stops and deletes records of any kind, and executes their reconciliation
+//! plans.
 //!
-//! Invariant: the status of a record and the changes of its children are in one transaction.
+//! A kind is a record type, such as a model or a pipeline, with its own reconciliation logic. A
+//! draft collects the writes and effects of one transaction.
+//!
+//! Invariant: a record's status and the changes to its children are committed in one transaction.
 
 use std::collections::BTreeMap;
 
 use api::ids::ModelId;
 use api::json::convert;
-use api::protocol::command::{Apply, Expected};
-use api::protocol::events::ModelFact;
-use api::records::{AnyRecord, Desired, KIND_MODEL, Reference, Workload as WorkloadRecord};
-use api::spec::Spec;
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::protocol::events::ModelArtifact;
+use api::records::{AnyRecord, DesiredState, KIND_MODEL, RecordRef, Workload as WorkloadRecord};
+use api::spec::WorkloadSpec;
 use api::tracking::{RUN_KINDS, TITLE_TAG};
 use serde_json::{Value, json};
 
 use super::Leader;
-use super::client::{Origin, SPEC_BYTES_MAX};
+use super::client::{MAX_SPEC_BYTES, RecordOrigin};
 use super::index::Workload;
-use crate::decision::{Effect, Refusal};
-use crate::draft::Draft;
-use crate::kinds::model::{Files, ModelSpec};
+use crate::decision::{Effect, Rejection};
+use crate::draft::DecisionBuilder;
+use crate::kinds::model::{ModelFiles, ModelSpec};
 use crate::kinds::team::Project;
-use crate::kinds::{self, Action, AnyKind, Applied, KINDS, Kind, View};
+use crate::kinds::{self, AdmittedRequest, AnyKind, ChildAction, KINDS, Kind, ReconcileView};
 use crate::names;
+use crate::permissions;
 use crate::records::Records;
-use crate::rights;
-use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
+use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey};
 
-const TAGS_MAX: usize = 1_000;
-/// MLflow allows 20,000 characters in a tag of an experiment.
-const TAG_BYTES_MAX: usize = 84 << 10;
-/// Of all tags of a record. Its children and models get them, too.
-const TAGS_BYTES_MAX: usize = 512 << 10;
-/// After so many bytes, further children are stopped or deleted by the next transaction.
-const CASCADE_BYTES: usize = TRANSACTION_BYTES_MAX / 16;
-/// Time after which a record is looked at again if its plan could not be carried out.
-const RETRY_MS: u64 = 1_000;
+const MAX_TAGS: usize = 1_000;
+/// MLflow allows 20,000 characters in an experiment tag.
+const MAX_TAG_BYTES: usize = 84 << 10;
+/// Limit on the combined size of a record's tags, which its children and models inherit.
+const MAX_TOTAL_TAG_BYTES: usize = 512 << 10;
+/// Transaction size beyond which the remaining children are stopped or deleted in the next
+/// transaction.
+const MAX_CASCADE_BYTES: usize = MAX_TRANSACTION_BYTES / 16;
+/// Delay before a record is reconciled again if its plan could not be executed.
+const RETRY_DELAY_MS: u64 = 1_000;
 
-type Reply = Result<RecordKey, Refusal>;
+type RecordResult = Result<RecordKey, Rejection>;
 
 impl Leader {
-    /// Looks at records that are due, until one of them has something to commit.
-    pub(super) fn reconcile_due(&mut self, draft: &mut Draft, records: &Records) {
+    /// Reconciles the records that are due, until one of them has something to commit.
+    pub(super) fn reconcile_due(&mut self, draft: &mut DecisionBuilder, records: &Records) {
         while !draft.has_writes()
-            && let Some(key) = self.owners.next_due()
+            && let Some(key) = self.owners.pop_due()
         {
-            let asked = records.clone();
-            match read(&asked, &key) {
+            let isolated_records = records.clone();
+            match read_record(&isolated_records, &key) {
                 Ok((kind, record)) => self.reconcile(draft, records, kind, record, false),
-                Err(_) if asked.sound().is_err() => {
-                    self.owners.retry(&key, Default::default(), self.now.plus(RETRY_MS));
+                Err(_) if isolated_records.check_archive_reads().is_err() => {
+                    self.owners.schedule_retry(
+                        &key,
+                        Default::default(),
+                        self.now.plus(RETRY_DELAY_MS),
+                    );
                 }
                 Err(_) => {
                     self.owners.set_tasks(draft, &key, Vec::new());
-                    self.owners.wait(&key, Default::default(), None);
+                    self.owners.wait_for_change(&key, Default::default(), None);
                 }
             }
         }
@@ -61,66 +70,78 @@ impl Leader {
     /// Creates or changes a record.
     pub(super) fn apply(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
-        apply: Apply,
-    ) -> Reply {
+        origin: &RecordOrigin,
+        apply: ApplyRequest,
+    ) -> RecordResult {
         let edit = apply.spec.get("edit").cloned();
         let (kind, record) = self.admit_within_limits(records, origin, apply)?;
         let key = RecordKey::new(kind.name(), &record.id);
-        let applied = Applied { record: &record, edit, user: &origin.owner, now: self.now };
-        (kind.hooks().applied)(draft, records, applied)?;
-        count_version(draft, records, &record);
+
+        let apply_event =
+            AdmittedRequest { record: &record, edit, user: &origin.owner, now: self.now };
+        (kind.hooks().on_applied)(draft, records, apply_event)?;
+        mark_version_used(draft, records, &record);
         self.reconcile(draft, records, kind, record, true);
         Ok(key)
     }
 
-    /// Makes the next version of a workload's model, and returns its number. No limit keeps a result from being recorded.
-    pub(super) fn register(
+    /// Creates the next version of a workload's model and returns its number. Skips the limit
+    /// checks, so that they never prevent a result from being recorded.
+    pub(super) fn register_model_version(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         workload: &Workload,
-        fact: ModelFact,
+        fact: ModelArtifact,
     ) -> Option<u32> {
-        // Nor does a lagging index: the name record is in Raft, see `archive.rs`.
+        // A lagging index must not block registration either. The name record is in Raft; see
+        // `archive.rs`.
         let records = &records.live_only();
-        let spec = workload.job().and_then(|job| job.spec);
+        let spec = workload.as_job().and_then(|job| job.spec);
         let algorithm = spec.map_or(String::new(), |spec| spec.algorithm.clone());
-        let (job, files) = (Some(workload.id.clone()), Some(Files { algorithm, fact }));
+        let job = Some(workload.id.clone());
+        let files = Some(ModelFiles { algorithm, artifact: fact });
         let spec = json!(ModelSpec { job, files, ..ModelSpec::default() });
-        let apply = Apply::new(KIND_MODEL, workload.name.clone(), spec);
-        let admitted = self.admitted(records, &Origin::of(workload), apply);
-        let (_, record) = admitted.map_err(|refusal| draft.because(refusal.to_string())).ok()?;
-        let version = count_version(draft, records, &record);
-        self.write(draft, &RecordKey::new(KIND_MODEL, &record.id), &record);
+        let apply = ApplyRequest::new(KIND_MODEL, workload.name.clone(), spec);
+
+        let admission = self.admit_record(records, &RecordOrigin::from_workload(workload), apply);
+        let (_, record) =
+            admission.map_err(|rejection| draft.explain_inaction(rejection.to_string())).ok()?;
+        let version = mark_version_used(draft, records, &record);
+        self.write_record(draft, &RecordKey::new(KIND_MODEL, &record.id), &record);
         version
     }
 
     fn admit_within_limits(
         &self,
         records: &Records,
-        origin: &Origin,
-        apply: Apply,
-    ) -> Result<(&'static dyn AnyKind, AnyRecord), Refusal> {
-        let (Apply { kind, name, .. }, bytes) = (&apply, apply.spec.to_string().len());
-        if bytes > SPEC_BYTES_MAX {
-            let text =
-                format!("{kind} `{name}` has {bytes} bytes, expected at most {SPEC_BYTES_MAX}");
-            return Err(Refusal::Invalid(text));
+        origin: &RecordOrigin,
+        apply: ApplyRequest,
+    ) -> Result<(&'static dyn AnyKind, AnyRecord), Rejection> {
+        let ApplyRequest { kind, name, .. } = &apply;
+        let bytes = apply.spec.to_string().len();
+        if bytes > MAX_SPEC_BYTES {
+            let message =
+                format!("{kind} `{name}` has {bytes} bytes, expected at most {MAX_SPEC_BYTES}");
+            return Err(Rejection::Invalid(message));
         }
-        names::check_reserved(records, origin.project(), kind, name.as_str())?;
-        let hooks = kinds::hooks(kind);
+
+        names::check_reserved_suffix(records, origin.project(), kind, name.as_str())?;
+        let hooks = kinds::hooks_for(kind);
         if hooks.shares_names_with_jobs {
-            rights::check_name(records, origin.project(), name)?;
+            permissions::check_model_name_available(records, origin.project(), name)?;
         }
-        let (kind, record) = self.admitted(records, origin, apply)?;
-        let (project, caller) = (origin.project(), origin.rights.as_ref());
-        let addresses = || kind.addresses(&(hooks.references)(&record));
-        rights::check_references(records, project, caller, kind.name(), &addresses)?;
+
+        let (kind, record) = self.admit_record(records, origin, apply)?;
+        let project = origin.project();
+        let caller = origin.permissions.as_ref();
+        let referenced_uris = || kind.addresses(&(hooks.references)(&record));
+        permissions::check_references(records, project, caller, kind.name(), &referenced_uris)?;
+
         if record.revision == 1 {
-            self.check_room(records, kind.name())?;
+            self.check_record_limits(records, kind.name())?;
             if hooks.needs_budget {
                 super::ledger::check_budget(records, origin.project())?;
             }
@@ -129,258 +150,311 @@ impl Leader {
         Ok((kind, record))
     }
 
-    /// The record that a request leads to.
-    fn admitted(
+    /// Validates an apply request and returns the resulting record.
+    fn admit_record(
         &self,
         records: &Records,
-        origin: &Origin,
-        Apply { kind, name, expected, tags, spec }: Apply,
-    ) -> Result<(&'static dyn AnyKind, AnyRecord), Refusal> {
-        let known = kind_of(&kind)?;
-        if Spec::KINDS.contains(&kind.as_str()) {
-            return Err(Refusal::Invalid(format!("a {kind} is submitted, not applied")));
+        origin: &RecordOrigin,
+        ApplyRequest { kind, name, expected, tags, spec }: ApplyRequest,
+    ) -> Result<(&'static dyn AnyKind, AnyRecord), Rejection> {
+        let kind_handler = find_kind(&kind)?;
+        if WorkloadSpec::KINDS.contains(&kind.as_str()) {
+            return Err(Rejection::Invalid(format!("a {kind} is submitted, not applied")));
         }
-        let own = records.of_project(origin.project());
-        let id = known.id(&name, &spec, &self.view(&own, &RecordKey::new(&kind, name.as_str())))?;
-        let key = names::locate(records, &kind, &id);
-        let former = key.map(|key| read(records, &key)).transpose()?.map(|(_, former)| former);
-        let conflict = |what: &str| Err(Refusal::Conflict(format!("{kind} `{name}` {what}")));
-        let is_open = known.is_open_to_users() && origin.parent.is_none();
-        match (&former, expected) {
-            (None, Expected::Revision(_)) => {
-                return Err(Refusal::NotFound(format!("no {kind} `{name}`")));
+
+        let project_records = records.scoped_to_project(origin.project());
+        let id = kind_handler.id(
+            &name,
+            &spec,
+            &self.view(&project_records, &RecordKey::new(&kind, name.as_str())),
+        )?;
+        let key = names::locate_record(records, &kind, &id);
+        let previous =
+            key.map(|key| read_record(records, &key)).transpose()?.map(|(_, previous)| previous);
+
+        let conflict =
+            |problem: &str| Err(Rejection::Conflict(format!("{kind} `{name}` {problem}")));
+        let is_user_editable = kind_handler.is_open_to_users() && origin.parent.is_none();
+        match (&previous, expected) {
+            (None, Precondition::Revision(_)) => {
+                return Err(Rejection::NotFound(format!("no {kind} `{name}`")));
             }
             (None, _) => {}
-            (Some(former), _) if former.project != origin.project => {
+            (Some(previous), _) if previous.project != origin.project => {
                 return conflict("belongs to another project: choose another name");
             }
-            (Some(former), _) if former.desired == Desired::Deleted => {
+            (Some(previous), _) if previous.desired_state == DesiredState::Deleted => {
                 return conflict("is being deleted: try again when it is gone");
             }
-            (Some(former), _) if former.parent != origin.parent && !is_open => {
+            (Some(previous), _) if previous.parent != origin.parent && !is_user_editable => {
                 return conflict("belongs to another record");
             }
-            (Some(_), Expected::Absent) => {
-                let text = format!("{kind} `{name}` already exists: choose another name");
-                return Err(Refusal::Exists(text));
+            (Some(_), Precondition::Absent) => {
+                let message = format!("{kind} `{name}` already exists: choose another name");
+                return Err(Rejection::Exists(message));
             }
-            (Some(former), Expected::Revision(read)) if former.revision != read => {
+            (Some(previous), Precondition::Revision(expected_revision))
+                if previous.revision != expected_revision =>
+            {
                 return conflict("was changed meanwhile: try again");
             }
             (Some(_), _) => {}
         }
-        let mut record = former.clone().unwrap_or_else(|| AnyRecord {
-            format: known.format(),
+
+        let mut record = previous.clone().unwrap_or_else(|| AnyRecord {
+            format: kind_handler.format(),
             owner: origin.owner.clone(),
             project: origin.project.clone(),
             tags: origin.tags.clone(),
             parent: origin.parent.clone(),
             created_ms: self.now.0,
-            ..AnyRecord::of(id, name.clone(), Value::Null, Value::Null)
+            ..AnyRecord::from_parts(id, name.clone(), Value::Null, Value::Null)
         });
-        (record.spec, record.desired) = (spec, Desired::Running);
+        record.spec = spec;
+        record.desired_state = DesiredState::Running;
         record.revision += 1;
         record.tags.extend(tags);
-        let mut view = self.view(&own, &RecordKey::new(&kind, &record.id));
+
+        let mut view = self.view(&project_records, &RecordKey::new(&kind, &record.id));
         view.user.clone_from(&origin.owner);
-        let admitted = known.admit(&record, former.as_ref(), &view)?;
-        records.sound()?;
-        Ok((known, admitted))
+        let admitted_record = kind_handler.admit(&record, previous.as_ref(), &view)?;
+        records.check_archive_reads()?;
+        Ok((kind_handler, admitted_record))
     }
 
     /// Sets and removes tags of any record.
-    pub(super) fn tag(
+    pub(super) fn update_tags(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         key: RecordKey,
-        set: BTreeMap<String, String>,
-        remove: &[String],
-    ) -> Reply {
-        let (_, mut record) = read(records, &key)?;
-        record.tags.retain(|name, _| !remove.contains(name));
-        record.tags.extend(set);
+        tags_to_set: BTreeMap<String, String>,
+        tags_to_remove: &[String],
+    ) -> RecordResult {
+        let (_, mut record) = read_record(records, &key)?;
+        record.tags.retain(|name, _| !tags_to_remove.contains(name));
+        record.tags.extend(tags_to_set);
         check_tags(&record.tags)?;
+
         if RUN_KINDS.contains(&key.kind.as_str())
             && let Some(title) = record.tags.remove(TITLE_TAG)
         {
             record.status["tracking"]["title"] = json!(Some(title).filter(|it| !it.is_empty()));
         }
-        draft.decided(format!("changed the tags of `{key}`"));
-        self.write(draft, &key, &record);
+
+        draft.explain_decision(format!("changed the tags of `{key}`"));
+        self.write_record(draft, &key, &record);
         Ok(key)
     }
 
-    /// Stops or deletes a record with its children. A workload is only deleted if it has ended.
-    pub(super) fn end(
+    /// Stops or deletes a record with its children. A workload is deleted only once it has
+    /// finished.
+    pub(super) fn stop_or_delete(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         key: RecordKey,
-        desired: Desired,
-    ) -> Reply {
+        desired: DesiredState,
+    ) -> RecordResult {
         self.scheduler.request_cycle();
-        if Spec::KINDS.contains(&key.kind.as_str()) {
-            let workload = self.find(records, &key.kind, &format!("@{}", key.id))?;
-            let is_over = workload.phase().is_terminal() && !workload.has_results_to_publish();
-            match is_over && desired == Desired::Deleted {
+        if WorkloadSpec::KINDS.contains(&key.kind.as_str()) {
+            let workload = self.find_workload(records, &key.kind, &format!("@{}", key.id))?;
+            let is_finished = workload.phase().is_terminal() && !workload.has_results_to_publish();
+            match is_finished && desired == DesiredState::Deleted {
                 true => self.delete_workload(draft, records, &workload),
-                false => self.stop(draft, &workload),
+                false => self.stop_workload(draft, &workload),
             }
-            if desired == Desired::Deleted {
+            if desired == DesiredState::Deleted {
                 self.stop_publication_wait(draft, &workload);
             }
             return Ok(key);
         }
-        let (kind, record) = read(records, &key)?;
-        if record.desired < desired {
-            self.reconcile(draft, records, kind, AnyRecord { desired, ..record }, true);
+
+        let (kind, record) = read_record(records, &key)?;
+        if record.desired_state < desired {
+            self.reconcile(
+                draft,
+                records,
+                kind,
+                AnyRecord { desired_state: desired, ..record },
+                true,
+            );
         }
         Ok(key)
     }
 
-    pub(super) fn view<'a>(&'a self, records: &'a Records, key: &RecordKey) -> View<'a> {
-        let mut view =
-            View::new(records, self.owners.memory(key), self.leadership.since(), self.now);
-        view.store = &self.options.store_uri;
+    pub(super) fn view<'a>(&'a self, records: &'a Records, key: &RecordKey) -> ReconcileView<'a> {
+        let mut view = ReconcileView::new(
+            records,
+            self.owners.record_state(key),
+            self.leadership.started_at(),
+            self.now,
+        );
+        view.store_uri = &self.options.store_uri;
         view
     }
 
-    /// Asks the kind what is to be done, and does it. `is_changed`: the record differs from the recorded one.
+    /// Requests a plan from the record's kind and executes it. `is_changed` means that `record`
+    /// differs from the stored version.
     fn reconcile(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         kind: &dyn AnyKind,
         mut record: AnyRecord,
         mut is_changed: bool,
     ) {
         let key = RecordKey::new(kind.name(), &record.id);
-        let origin = Origin {
+        let origin = RecordOrigin {
             owner: record.owner.clone(),
             project: record.project.clone(),
             tags: record.tags.clone(),
-            rights: None,
-            parent: Some(Reference { kind: key.kind.clone(), id: key.id.clone() }),
+            permissions: None,
+            parent: Some(RecordRef { kind: key.kind.clone(), id: key.id.clone() }),
         };
-        // With faults of its own: if the archive cannot be read, only this record waits.
-        let asked = records.clone();
-        let own = asked.of_project(origin.project());
-        if record.desired == Desired::Deleted {
-            let next = self.retention.schedule_deletion_batch(self.now);
-            if self.now < next && !is_changed {
-                return self.owners.retry(&key, Default::default(), next);
+
+        // The clone tracks read errors separately, so an unreadable archive delays only this
+        // record.
+        let isolated_records = records.clone();
+        let project_records = isolated_records.scoped_to_project(origin.project());
+
+        if record.desired_state == DesiredState::Deleted {
+            let next_batch_at = self.retention.schedule_deletion_batch(self.now);
+            if self.now < next_batch_at && !is_changed {
+                return self.owners.schedule_retry(&key, Default::default(), next_batch_at);
             }
-            let archived = own.archived_children(&key);
-            self.retention.deletion_batch_started(archived.len());
-            for child in archived {
-                self.owners.link(child, origin.parent.as_ref());
+            let archived_children = project_records.archived_children(&key);
+            self.retention.on_deletion_batch_started(archived_children.len());
+            for child in archived_children {
+                self.owners.link_to_parent(child, origin.parent.as_ref());
             }
         }
-        let mut view = self.view(&own, &key);
+
+        let mut view = self.view(&project_records, &key);
         if kind.hooks().sees_spending {
-            view.spent = self.spent(&key.id);
+            view.spending = self.project_spending(&key.id);
         }
-        // The outer error is no fault of the plan, so the kind is not told of it.
-        let ask = |view: &View<'_>| {
+
+        // The outer error is not caused by the plan, so it is not reported to the kind.
+        let request_plan = |view: &ReconcileView<'_>| {
             let (status, mut plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
             for task in &mut plan.tasks {
-                if view.tasks().all(|started| started != task.name) {
-                    rights::confine(&asked, origin.project(), kind.name(), task);
+                if view.task_names().all(|started_name| started_name != task.name) {
+                    permissions::confine_task_to_project(
+                        &isolated_records,
+                        origin.project(),
+                        kind.name(),
+                        task,
+                    );
                 }
             }
-            view.fault.take().map_or(Ok(()), |fault| Err(fault.to_string()))?;
-            let checked = self.check_actions(&asked, &origin, &plan.actions);
-            asked.sound().map_err(|e| e.to_string())?;
-            match checked {
-                Err(Refusal::Unavailable(fault)) => Err(fault.to_string()),
-                checked => Ok(checked.map(|()| (status, plan)).map_err(|e| e.to_string())),
+            view.read_error.take().map_or(Ok(()), |error| Err(error.to_string()))?;
+            let validation = self.check_actions(&isolated_records, &origin, &plan.actions);
+            isolated_records.check_archive_reads().map_err(|e| e.to_string())?;
+            match validation {
+                Err(Rejection::Unavailable(error)) => Err(error.to_string()),
+                validation => Ok(validation.map(|()| (status, plan)).map_err(|e| e.to_string())),
             }
         };
-        let decided = ask(&view).and_then(|first| {
-            first.or_else(|refusal| {
-                view.refusal = Some(refusal);
-                ask(&view)?
+
+        let plan_result = request_plan(&view).and_then(|first_attempt| {
+            first_attempt.or_else(|rejection| {
+                view.rejection = Some(rejection);
+                request_plan(&view)?
             })
         });
-        let read = view.read.take();
-        let (status, plan) = match decided {
-            Ok(decided) => decided,
-            Err(why) => {
-                draft.because(format!("`{key}` cannot continue: {why}"));
-                self.owners.retry(&key, read, self.now.plus(RETRY_MS));
+
+        let read_set = view.read_keys.take();
+        let (status, plan) = match plan_result {
+            Ok(decision) => decision,
+            Err(reason) => {
+                draft.explain_inaction(format!("`{key}` cannot continue: {reason}"));
+                self.owners.schedule_retry(&key, read_set, self.now.plus(RETRY_DELAY_MS));
                 if is_changed {
-                    self.write(draft, &key, &record);
+                    self.write_record(draft, &key, &record);
                 }
                 return;
             }
         };
-        // Clients read the status in the response to a change, so that cannot wait.
+
+        // Clients read the status from the response to a change, so a change cannot be deferred.
         let can_wait = !is_changed || (kind.hooks().starts_after_claims && record.revision == 1);
         if can_wait
-            && record.desired == Desired::Running
-            && self.owners.claims.request_missing(&asked, &key, &plan.actions)
+            && record.desired_state == DesiredState::Running
+            && self.owners.claims.request_missing(&isolated_records, &key, &plan.actions)
         {
-            self.owners.retry(&key, read, self.now.plus(RETRY_MS));
+            self.owners.schedule_retry(&key, read_set, self.now.plus(RETRY_DELAY_MS));
             if is_changed {
-                self.write(draft, &key, &record);
+                self.write_record(draft, &key, &record);
             }
             return;
         }
-        self.owners.wait(&key, read, plan.wake);
+
+        self.owners.wait_for_change(&key, read_set, plan.wake_at);
         self.owners.set_tasks(draft, &key, plan.tasks);
-        let former_writes = draft.writes().len();
-        (kind.hooks().reconciled)(
+
+        let previous_write_count = draft.writes().len();
+        (kind.hooks().on_reconciled)(
             draft,
             records,
             &record.name,
             [&record.status, &status],
             self.now,
         );
-        self.owners.notes.extend(draft.writes()[former_writes..].iter().map(|it| it.key().clone()));
+        self.owners
+            .silent_writes
+            .extend(draft.writes()[previous_write_count..].iter().map(|it| it.key().clone()));
+
         is_changed |= status != record.status;
         record.status = status;
-        let mut children = self.owners.memory(&key).children.clone();
-        if record.desired != Desired::Running && records.count(Project::NAME) > 0 {
+
+        let mut children = self.owners.record_state(&key).children.clone();
+        if record.desired_state != DesiredState::Running && records.count(Project::NAME) > 0 {
             // An earlier record of this name may have left its children to another project.
             children.retain(|child| {
-                let project = rights::project_of(&asked, &child.kind, &child.id);
+                let project = permissions::project_of(&isolated_records, &child.kind, &child.id);
                 project.is_none_or(|it| it == origin.project())
             });
         }
-        if plan.is_over
-            || (record.desired == Desired::Deleted && children.is_empty() && !plan.holds)
+
+        if plan.remove_record
+            || (record.desired_state == DesiredState::Deleted
+                && children.is_empty()
+                && !plan.blocks_deletion)
         {
-            draft.decided(format!("deleted `{key}`"));
-            (kind.hooks().removed)(draft, records, &record, self.now);
+            draft.explain_decision(format!("deleted `{key}`"));
+            (kind.hooks().on_removed)(draft, records, &record, self.now);
             if kind.hooks().sees_spending {
                 self.close_account(draft, &key.id);
             }
-            if plan.folder.is_some() || plan.owns_folders {
-                draft.effect(Effect::Delete {
+            if plan.folder_to_delete.is_some() || plan.owns_folders {
+                draft.push_effect(Effect::Delete {
                     owner: key.clone(),
                     workload: record.name,
-                    model: plan.folder,
+                    model: plan.folder_to_delete,
                 });
             }
             return draft.delete(key);
         }
+
         if is_changed {
             if let Ok(row) = serde_json::to_vec(&record).and_then(|json| kind.row(&json)) {
-                draft.decided(format!("`{key}` {}: {}", row.phase, row.reason));
+                draft.explain_decision(format!("`{key}` {}: {}", row.phase, row.reason));
             }
-            self.write(draft, &key, &record);
+            self.write_record(draft, &key, &record);
         }
-        // All of them were checked.
-        if record.desired == Desired::Running {
+
+        // `check_actions` has already validated every action.
+        if record.desired_state == DesiredState::Running {
             for action in plan.actions {
-                let _ = self.act(draft, records, &origin, action);
+                let _ = self.execute_action(draft, records, &origin, action);
             }
             return;
         }
+
         for child in children {
-            if draft.bytes() < CASCADE_BYTES {
-                let _ = self.end(draft, records, child, record.desired);
+            if draft.write_bytes() < MAX_CASCADE_BYTES {
+                let _ = self.stop_or_delete(draft, records, child, record.desired_state);
             }
         }
     }
@@ -388,117 +462,141 @@ impl Leader {
     fn check_actions(
         &self,
         records: &Records,
-        origin: &Origin,
-        actions: &[Action],
-    ) -> Result<(), Refusal> {
+        origin: &RecordOrigin,
+        actions: &[ChildAction],
+    ) -> Result<(), Rejection> {
         let mut bytes = 0;
         for action in actions.iter().cloned() {
-            let added = match action {
-                Action::Submit(mut spec) | Action::Resume(_, mut spec) => {
+            let child_json = match action {
+                ChildAction::Submit(mut spec) | ChildAction::Resume(_, mut spec) => {
                     self.check_submit(records, origin, &mut spec)?;
                     spec.take_experiment()
                         .map(|it| self.check_experiment(records, origin, &it))
                         .transpose()?;
                     serde_json::to_vec(&spec)
                 }
-                Action::Apply(apply) => {
-                    rights::check_step(&records.of_project(origin.project()), &apply)?;
+                ChildAction::Apply(apply) => {
+                    permissions::check_step_allowed(
+                        &records.scoped_to_project(origin.project()),
+                        &apply,
+                    )?;
                     serde_json::to_vec(&self.admit_within_limits(records, origin, apply)?.1)
                 }
-                Action::ApplyUnowned(apply) => {
-                    rights::check_step(&records.of_project(origin.project()), &apply)?;
+                ChildAction::ApplyUnowned(apply) => {
+                    permissions::check_step_allowed(
+                        &records.scoped_to_project(origin.project()),
+                        &apply,
+                    )?;
                     serde_json::to_vec(
-                        &self.admit_within_limits(records, &origin.unowned(), apply)?.1,
+                        &self.admit_within_limits(records, &origin.without_parent(), apply)?.1,
                     )
                 }
-                Action::Stop(child) if records.get_live(&child.kind, &child.id).is_some() => {
+                ChildAction::Stop(child) if records.get_live(&child.kind, &child.id).is_some() => {
                     continue;
                 }
-                Action::Stop(_) | Action::Delete(_) => {
-                    records.whole()?;
+                ChildAction::Stop(_) | ChildAction::Delete(_) => {
+                    records.check_archive_available()?;
                     continue;
                 }
             };
-            bytes += added.map_or(0, |json| json.len());
+            bytes += child_json.map_or(0, |json| json.len());
         }
-        if bytes > SPEC_BYTES_MAX {
-            let text =
-                format!("its new children have {bytes} bytes, expected at most {SPEC_BYTES_MAX}");
-            return Err(Refusal::Invalid(text));
+
+        if bytes > MAX_SPEC_BYTES {
+            let message =
+                format!("its new children have {bytes} bytes, expected at most {MAX_SPEC_BYTES}");
+            return Err(Rejection::Invalid(message));
         }
         Ok(())
     }
 
-    fn act(
+    fn execute_action(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
-        action: Action,
-    ) -> Reply {
+        origin: &RecordOrigin,
+        action: ChildAction,
+    ) -> RecordResult {
         match action {
-            Action::Submit(spec) => self.submit(draft, records, origin, spec),
-            Action::Apply(apply) => self.apply(draft, records, origin, apply),
-            Action::ApplyUnowned(apply) => self.apply(draft, records, &origin.unowned(), apply),
-            Action::Resume(child, spec) => {
-                let ended = self.find(records, &child.kind, &format!("@{}", child.id))?;
-                self.queue_again(draft, records, &ended, Some(spec))
+            ChildAction::Submit(spec) => self.submit(draft, records, origin, spec),
+            ChildAction::Apply(apply) => self.apply(draft, records, origin, apply),
+            ChildAction::ApplyUnowned(apply) => {
+                self.apply(draft, records, &origin.without_parent(), apply)
             }
-            Action::Stop(child) => self.end(draft, records, child, Desired::Stopped),
-            Action::Delete(child) => self.end(draft, records, child, Desired::Deleted),
+            ChildAction::Resume(child, spec) => {
+                let finished_workload =
+                    self.find_workload(records, &child.kind, &format!("@{}", child.id))?;
+                self.requeue(draft, records, &finished_workload, Some(spec))
+            }
+            ChildAction::Stop(child) => {
+                self.stop_or_delete(draft, records, child, DesiredState::Stopped)
+            }
+            ChildAction::Delete(child) => {
+                self.stop_or_delete(draft, records, child, DesiredState::Deleted)
+            }
         }
     }
 
-    fn write(&mut self, draft: &mut Draft, key: &RecordKey, record: &AnyRecord) {
-        if !Spec::KINDS.contains(&key.kind.as_str()) {
-            self.owners.link(key.clone(), record.parent.as_ref());
+    fn write_record(&mut self, draft: &mut DecisionBuilder, key: &RecordKey, record: &AnyRecord) {
+        if !WorkloadSpec::KINDS.contains(&key.kind.as_str()) {
+            self.owners.link_to_parent(key.clone(), record.parent.as_ref());
             draft.put(key.clone(), record);
-        } else if let Ok(workload) = convert::<WorkloadRecord<Spec>>(record) {
-            self.put_quietly(draft, workload);
+        } else if let Ok(workload) = convert::<WorkloadRecord<WorkloadSpec>>(record) {
+            self.write_workload_without_history(draft, workload);
         }
     }
 }
 
-/// Notes that the version of a new record is used, if it has one.
-fn count_version(draft: &mut Draft, records: &Records, record: &AnyRecord) -> Option<u32> {
+/// Marks a new record's version number as used and returns it, if the record has one.
+fn mark_version_used(
+    draft: &mut DecisionBuilder,
+    records: &Records,
+    record: &AnyRecord,
+) -> Option<u32> {
     let id = record.id.parse::<ModelId>().ok().filter(|_| record.revision == 1)?;
     let version = id.version?;
-    let (key, counted) = names::count_version(records, &id);
-    draft.put(key, &counted);
+    let (key, name_record) = names::version_counter_update(records, &id);
+    draft.put(key, &name_record);
     Some(version)
 }
 
-fn kind_of(name: &str) -> Result<&'static dyn AnyKind, Refusal> {
-    kinds::named(name).ok_or_else(|| {
-        let all: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
-        Refusal::Invalid(format!(
+fn find_kind(name: &str) -> Result<&'static dyn AnyKind, Rejection> {
+    kinds::by_name(name).ok_or_else(|| {
+        let kind_names: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
+        Rejection::Invalid(format!(
             "there is no kind `{name:.80}`: expected one of {}",
-            all.join(", ")
+            kind_names.join(", ")
         ))
     })
 }
 
-fn read(records: &Records, key: &RecordKey) -> Result<(&'static dyn AnyKind, AnyRecord), Refusal> {
-    let kind = kind_of(&key.kind)?;
+fn read_record(
+    records: &Records,
+    key: &RecordKey,
+) -> Result<(&'static dyn AnyKind, AnyRecord), Rejection> {
+    let kind = find_kind(&key.kind)?;
     match records.read(&key.kind, &key.id) {
         Ok(Some((_, record))) => Ok((kind, record)),
-        Ok(None) => Err(Refusal::NotFound(format!("no {} `{}`", key.kind, key.id))),
-        Err(error) => Err(Refusal::Conflict(error.to_string())),
+        Ok(None) => Err(Rejection::NotFound(format!("no {} `{}`", key.kind, key.id))),
+        Err(error) => Err(Rejection::Conflict(error.to_string())),
     }
 }
 
-pub(super) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Refusal> {
-    // As they are stored: JSON needs up to six bytes for a control character.
+pub(super) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Rejection> {
+    // Measure the tags as stored: JSON needs up to six bytes for a control character.
     let sizes = || tags.iter().map(|tag| json!(tag).to_string().len());
-    let found = match (sizes().max().unwrap_or(0), sizes().sum::<usize>()) {
-        _ if tags.len() > TAGS_MAX => format!("{} tags", tags.len()),
+    let violation = match (sizes().max().unwrap_or(0), sizes().sum::<usize>()) {
+        _ if tags.len() > MAX_TAGS => format!("{} tags", tags.len()),
         _ if tags.contains_key("") => "a tag without a name".to_owned(),
-        (one, _) if one > TAG_BYTES_MAX => format!("a tag of {one} bytes"),
-        (_, all) if all > TAGS_BYTES_MAX => format!("{all} bytes"),
+        (largest_bytes, _) if largest_bytes > MAX_TAG_BYTES => {
+            format!("a tag of {largest_bytes} bytes")
+        }
+        (_, total_bytes) if total_bytes > MAX_TOTAL_TAG_BYTES => format!("{total_bytes} bytes"),
         _ => return Ok(()),
     };
-    Err(Refusal::Invalid(format!(
-        "a record can have {TAGS_MAX} tags, each with a name and at most {TAG_BYTES_MAX} bytes, and \
-         {TAGS_BYTES_MAX} bytes in all; found {found}"
+
+    Err(Rejection::Invalid(format!(
+        "a record can have {MAX_TAGS} tags, each with a name and at most {MAX_TAG_BYTES} bytes, and \
+         {MAX_TOTAL_TAG_BYTES} bytes in all; found {violation}"
     )))
 }

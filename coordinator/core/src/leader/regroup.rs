@@ -1,304 +1,377 @@
-//! The next generation of a gang that goes on without a restart: which processes stay and keep their state,
-//! which join, and which leave.
+//! Regroups a gang (the processes of a job) without a restart: decides which processes stay and
+//! keep their state, which join and which leave. Each new membership is a generation. A spare is a
+//! process started in advance so that it can join as a rank.
 //!
-//! After a failure the group is broken: its members are told at once, and the lost step is computed again. A
-//! gang that grows, or that gives up ranks of a worker that leaves, is not broken: its ranks are asked to
-//! pause, leave their group together between two steps, and lose nothing. In both cases the ranks find out
-//! among themselves which state is the newest (`trainer::recovery`). Here it is only decided which
-//! processes become ranks.
+//! A failure breaks the group: its members are notified at once, and the lost step is recomputed.
+//! Growing, or dropping the ranks of a departing worker, does not break it: the ranks pause, leave
+//! their group together between two steps, and lose nothing. In both cases the ranks agree among
+//! themselves on the newest state (`trainer::recovery`). This module only decides which processes
+//! become ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, Rank, Secret};
 use api::protocol::session::{ExitCause, Regroup};
-use api::queue::Cause;
-use api::records::{Failure, Phase, Placement, StartedAs, Wait};
-use api::units::Span;
+use api::queue::WaitCause;
+use api::records::{GenerationFailure, InitialRank, Phase, Placement, WaitReason};
+use api::units::TimeSpan;
 
 use super::Leader;
-use super::engine::stop_clock;
-use super::gang::{Gang, Spare, Why};
+use super::engine::accumulate_running_time;
+use super::free_resources;
+use super::gang::{Gang, RegroupReason, SpareProcess};
 use super::index::Job;
-use super::policy::workers_of;
-use super::room;
-use super::train::budget_used;
+use super::policy::describe_workers;
+use super::train::time_budget_used_ms;
 use crate::decision::Millis;
-use crate::draft::Draft;
-use crate::text::count;
+use crate::draft::DecisionBuilder;
+use crate::text::format_count;
 
-/// How long too few members wait for a slot before they save their state and the job is queued. A restarted
-/// worker is back by then.
-const TOO_FEW_WAIT_MS: u64 = 10_000;
+/// How long a gang below its minimum size waits for a slot before it saves its state and the job is
+/// queued. This is long enough for a restarted worker to return.
+const FREE_SLOT_WAIT_MS: u64 = 10_000;
 
-impl Spare {
-    fn place(&self) -> Placement {
-        let started_as = StartedAs { generation: self.task.generation, rank: self.task.rank };
-        let place = Placement::new(self.task.rank, self.worker.clone(), self.local_rank);
-        Placement { started_as: Some(started_as), ..place }
+impl SpareProcess {
+    fn to_placement(&self) -> Placement {
+        let started_as = InitialRank { generation: self.task.generation, rank: self.task.rank };
+        let placement = Placement::new(self.task.rank, self.worker.clone(), self.local_rank);
+        Placement { started_as: Some(started_as), ..placement }
     }
 }
 
 /// Members of a gang that can be ranks of the next generation.
 #[derive(Default)]
-pub(super) struct Members {
-    /// Their places, with what each process was started as.
-    pub(super) places: Vec<Placement>,
-    /// How many of them hold the job's state.
-    pub(super) holders: usize,
+pub(super) struct SurvivingRanks {
+    /// Each placement includes the generation and rank that its process was started with.
+    pub(super) placements: Vec<Placement>,
+    /// Number of members that hold the job's state.
+    pub(super) state_holders: usize,
 }
 
-/// Numbers the ranks of a gang: the given processes, and new ones on free slots up to `ranks`, worker by
-/// worker. New ones go to workers of the gang first, then to where most slots are free.
-pub(super) fn next_gang(
+/// Builds a gang from `processes` plus new processes on free slots, up to `world_size`, and numbers
+/// the ranks worker by worker. New processes go to the gang's workers first, then to the workers
+/// with the most free slots.
+pub(super) fn build_next_gang(
     processes: &[Placement],
-    free: &BTreeMap<Name, u32>,
-    ranks: usize,
+    free_slots: &BTreeMap<Name, u32>,
+    world_size: usize,
 ) -> Vec<Placement> {
-    let mut on: BTreeMap<&Name, (Vec<&Placement>, u32)> = BTreeMap::new();
-    for process in processes.iter().take(ranks) {
-        on.entry(&process.worker).or_default().0.push(process);
+    let mut ranks_by_worker: BTreeMap<&Name, (Vec<&Placement>, u32)> = BTreeMap::new();
+    for process in processes.iter().take(world_size) {
+        ranks_by_worker.entry(&process.worker).or_default().0.push(process);
     }
-    let mut missing = ranks.saturating_sub(processes.len());
-    let mut roomy: Vec<(&Name, u32)> = free.iter().map(|(name, slots)| (name, *slots)).collect();
-    roomy.sort_by_key(|(name, slots)| {
-        (!on.contains_key(name), std::cmp::Reverse(*slots), (*name).clone())
+
+    let mut missing_count = world_size.saturating_sub(processes.len());
+    let mut candidate_workers: Vec<(&Name, u32)> =
+        free_slots.iter().map(|(name, slots)| (name, *slots)).collect();
+    candidate_workers.sort_by_key(|(name, slots)| {
+        (!ranks_by_worker.contains_key(name), std::cmp::Reverse(*slots), (*name).clone())
     });
-    for (worker, slots) in roomy {
-        let taken = missing.min(slots as usize);
-        if taken > 0 {
-            on.entry(worker).or_default().1 += taken as u32;
-            missing -= taken;
+
+    for (worker, slots) in candidate_workers {
+        let slots_to_use = missing_count.min(slots as usize);
+        if slots_to_use > 0 {
+            ranks_by_worker.entry(worker).or_default().1 += slots_to_use as u32;
+            missing_count -= slots_to_use;
         }
     }
+
     let mut gang: Vec<Placement> = Vec::new();
-    for (worker, (mut stay, new)) in on {
-        stay.sort_by_key(|process| process.local_rank);
-        let mut taken: BTreeSet<u32> = stay.iter().map(|process| process.local_rank).collect();
-        gang.extend(stay.into_iter().cloned());
-        for _ in 0..new {
-            let local_rank = lowest_free(&taken);
-            taken.insert(local_rank);
+    for (worker, (mut survivors, new_count)) in ranks_by_worker {
+        survivors.sort_by_key(|process| process.local_rank);
+        let mut used_local_ranks: BTreeSet<u32> =
+            survivors.iter().map(|process| process.local_rank).collect();
+        gang.extend(survivors.into_iter().cloned());
+        for _ in 0..new_count {
+            let local_rank = lowest_unused(&used_local_ranks);
+            used_local_ranks.insert(local_rank);
             gang.push(Placement::new(Rank(0), worker.clone(), local_rank));
         }
     }
-    gang.iter_mut().zip(0..).for_each(|(place, rank)| place.rank = Rank(rank));
+
+    gang.iter_mut().zip(0..).for_each(|(placement, rank)| placement.rank = Rank(rank));
     gang
 }
 
-/// The lowest number that is not taken.
-pub(super) fn lowest_free(taken: &BTreeSet<u32>) -> u32 {
-    (0..).find(|number| !taken.contains(number)).unwrap_or(u32::MAX)
+/// Returns the lowest number that is not in use.
+pub(super) fn lowest_unused(used_numbers: &BTreeSet<u32>) -> u32 {
+    (0..).find(|number| !used_numbers.contains(number)).unwrap_or(u32::MAX)
 }
 
 impl Leader {
-    /// Members of the current gang that can go on: their process lives, on a worker that stays.
-    pub(super) fn members(&self, job: Job<'_>, without: Option<Rank>) -> Members {
-        let mut members = Members::default();
+    /// Returns the gang members whose process is alive and whose worker is not leaving.
+    pub(super) fn surviving_ranks(
+        &self,
+        job: Job<'_>,
+        excluded_rank: Option<Rank>,
+    ) -> SurvivingRanks {
+        let mut members = SurvivingRanks::default();
         let Some(gang) = self.gangs.get(&job.id) else { return members };
-        let gone: BTreeSet<Rank> =
-            gang.gone().chain(job.status.completed.iter().copied()).chain(without).collect();
-        for place in job.gang() {
-            if !gone.contains(&place.rank)
-                && !gang.is_leaving(place.rank)
-                && let Some(task) = self.workers.task(&job, place).filter(|task| !task.kill_sent)
+        let exited_ranks: BTreeSet<Rank> = gang
+            .terminated_ranks()
+            .chain(job.status.completed_ranks.iter().copied())
+            .chain(excluded_rank)
+            .collect();
+
+        for placement in job.gang() {
+            if !exited_ranks.contains(&placement.rank)
+                && !gang.is_leaving(placement.rank)
+                && let Some(task) =
+                    self.workers.task(&job, placement).filter(|task| !task.kill_sent)
             {
-                members.holders += usize::from(task.holds_state);
-                let started_as = StartedAs { generation: job.generation(), rank: place.rank };
-                let started_as = place.started_as.or(Some(started_as));
-                members.places.push(Placement { started_as, ..place.clone() });
+                members.state_holders += usize::from(task.holds_state);
+                let started_as = InitialRank { generation: job.generation(), rank: placement.rank };
+                let started_as = placement.started_as.or(Some(started_as));
+                members.placements.push(Placement { started_as, ..placement.clone() });
             }
         }
         members
     }
 
-    /// A worker of the gang that has not connected to this leader yet: its ranks may be alive.
-    pub(super) fn away(&self, job: Job<'_>, now: Millis) -> Option<Name> {
-        let is_away = |place: &&Placement| {
-            !self.workers.contains(&place.worker) && !self.workers.is_past_grace(now)
+    /// Returns a worker of the gang that has not connected to this leader yet. Its ranks may still
+    /// be alive.
+    pub(super) fn find_unconnected_worker(&self, job: Job<'_>, now: Millis) -> Option<Name> {
+        let is_unconnected = |placement: &&Placement| {
+            !self.workers.contains(&placement.worker) && !self.workers.is_past_grace(now)
         };
-        job.gang().iter().find(is_away).map(|place| place.worker.clone())
+        job.gang().iter().find(is_unconnected).map(|placement| placement.worker.clone())
     }
 
-    /// How many further ranks each worker has room for.
-    pub(super) fn free_for(&self, job: Job<'_>) -> BTreeMap<Name, u32> {
-        let mut free = room::fits(&self.rooms(), job.asks());
-        if job.is_program() {
-            free.retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
+    /// Returns how many more ranks fit on each worker.
+    pub(super) fn free_slots_per_worker(&self, job: Job<'_>) -> BTreeMap<Name, u32> {
+        let mut free_slots =
+            free_resources::task_capacity_by_worker(&self.free_resources(), job.resource_request());
+        if job.is_user_program() {
+            free_slots
+                .retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
         }
-        free
+        free_slots
     }
 
-    /// Spares that live on workers that stay; the ready ones first.
-    pub(super) fn spares(&self, job: &Name) -> Vec<Spare> {
-        let is_usable = |spare: &&Spare| {
+    /// Returns the live spares on healthy workers that are not leaving, with the ready spares
+    /// first.
+    pub(super) fn usable_spares(&self, job: &Name) -> Vec<SpareProcess> {
+        let is_usable = |spare: &&SpareProcess| {
             let worker = self.workers.get(&spare.worker);
-            let worker = worker.filter(|worker| !worker.is_leaving && worker.health.is_fit());
+            let worker = worker.filter(|worker| !worker.is_leaving && worker.health.is_healthy());
             worker.is_some_and(|worker| worker.tasks.contains_key(&spare.task))
         };
+
         let spares = self.gangs.get(job).map(|gang| gang.spares.as_slice()).unwrap_or_default();
-        let mut usable: Vec<Spare> = spares.iter().filter(is_usable).cloned().collect();
-        usable.sort_by_key(|spare| !spare.is_ready);
-        usable
+        let mut live_spares: Vec<SpareProcess> = spares.iter().filter(is_usable).cloned().collect();
+        live_spares.sort_by_key(|spare| !spare.is_ready);
+        live_spares
     }
 
-    /// Continues with what the members hold in memory. False when none of them holds a state: then a new gang
-    /// must start from the last checkpoint.
-    pub(super) fn regroup_job(&mut self, draft: &mut Draft, job: Job<'_>, why: Why) -> bool {
+    /// Continues the job from the state in its members' memory. Returns false if no member holds
+    /// the state, in which case a new gang must start from the last checkpoint.
+    pub(super) fn regroup_job(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        job: Job<'_>,
+        cause: RegroupReason,
+    ) -> bool {
         let now = self.now;
         let name = job.id.clone();
-        // A group that broke a second time while all its ranks live: they cannot reach one of them.
-        if let Why::Failed(Failure { cause: ExitCause::GroupBroken { .. }, .. }) = &why
+
+        // If the group breaks a second time while all ranks are alive, one of them is unreachable.
+        if let RegroupReason::Failed(GenerationFailure {
+            cause: ExitCause::GroupBroken { .. }, ..
+        }) = &cause
             && job.status.failures > 0
-            && let Some(blamed) = self.gangs.get(&name).and_then(Gang::blamed)
-            && let Some(place) = job.gang().iter().find(|place| place.rank == blamed)
+            && let Some(blamed_rank) = self.gangs.get(&name).and_then(Gang::most_blamed_rank)
+            && let Some(placement) =
+                job.gang().iter().find(|placement| placement.rank == blamed_rank)
             && let Some(gang) = self.gangs.get_mut(&name)
         {
-            // It counts as ended, so that its slot becomes free.
+            // Treat the rank as exited to free its slot.
             let reason = "the other ranks lost the connection to it twice".to_owned();
-            gang.exited(blamed, &place.worker, ExitCause::Killed { reason }, now);
+            gang.record_exit(blamed_rank, &placement.worker, ExitCause::Killed { reason }, now);
         }
-        if let Some(away) = self.away(job, now) {
-            draft.waits(&name, &format!("waiting for `{away}` to connect to the new leader"));
+
+        if let Some(unconnected_worker) = self.find_unconnected_worker(job, now) {
+            draft.explain_wait(
+                &name,
+                &format!("waiting for `{unconnected_worker}` to connect to the new leader"),
+            );
             return true;
         }
-        let Members { places: mut members, holders } = self.members(job, None);
-        if holders == 0 {
+
+        let SurvivingRanks { placements: mut members, state_holders } =
+            self.surviving_ranks(job, None);
+        if state_holders == 0 {
             return false;
         }
-        if job.status.stop_asked {
-            // Only those that hold a state are needed to save it.
-            members.retain(|place| {
-                self.workers.task(&job, place).is_some_and(|task| task.holds_state)
+
+        if job.status.stop_requested {
+            // Only the ranks that hold the state are needed to save it.
+            members.retain(|placement| {
+                self.workers.task(&job, placement).is_some_and(|task| task.holds_state)
             });
         }
-        let (min, max) = (job.tasks().0 as usize, job.tasks().1 as usize);
-        let mut free = self.free_for(job);
+
+        let min_ranks = job.task_count_range().0 as usize;
+        let max_ranks = job.task_count_range().1 as usize;
+        let mut free_slots = self.free_slots_per_worker(job);
         if let Some(gang) = self.gangs.get(&name) {
-            free.retain(|worker, _| gang.excluded.fits(worker));
+            free_slots.retain(|worker, _| gang.excluded_workers.is_compatible(worker));
         }
-        let spares = self.spares(&name);
-        let ready = spares.iter().filter(|spare| spare.is_ready).count();
-        let at_hand = members.len() + ready;
-        let room: usize = free.values().map(|slots| *slots as usize).sum();
-        let since = match &why {
-            Why::Failed(failure) => now.since(Millis(failure.time_ms)),
+
+        let spares = self.usable_spares(&name);
+        let ready_spares = spares.iter().filter(|spare| spare.is_ready).count();
+        let available_ranks = members.len() + ready_spares;
+        let total_free_slots: usize = free_slots.values().map(|slots| *slots as usize).sum();
+
+        let since_failure_ms = match &cause {
+            RegroupReason::Failed(failure) => now.since(Millis(failure.time_ms)),
             _ => u64::MAX,
         };
-        let wait = job.recovery().wait_for_replacement.as_millis();
-        let former = job.gang().len();
-        let size = if job.status.stop_asked {
+        let replacement_wait_ms = job.recovery().wait_for_replacement.as_millis();
+        let previous_size = job.gang().len();
+
+        let next_size = if job.status.stop_requested {
             members.len()
-        } else if at_hand >= min {
-            if at_hand < former.min(max) && since < wait {
-                self.tend_spares(draft, job, former.min(max) - members.len());
+        } else if available_ranks >= min_ranks {
+            if available_ranks < previous_size.min(max_ranks)
+                && since_failure_ms < replacement_wait_ms
+            {
+                self.reconcile_spares(draft, job, previous_size.min(max_ranks) - members.len());
                 if !draft.has_writes() {
-                    let left = format!("{at_hand} of {former} ranks are left");
-                    self.wait_for_more(draft, job, &format!("waiting for a replacement: {left}"));
+                    let remaining_summary =
+                        format!("{available_ranks} of {previous_size} ranks are left");
+                    self.record_wait_reason(
+                        draft,
+                        job,
+                        &format!("waiting for a replacement: {remaining_summary}"),
+                    );
                 }
                 return true;
             }
-            at_hand.min(max)
-        } else if members.len() + spares.len() + room >= min {
-            min
-        } else if since < wait.max(TOO_FEW_WAIT_MS) {
-            let left = format!("{} ranks are left, at least {min} are needed", members.len());
-            self.wait_for_more(draft, job, &format!("waiting for a free slot: {left}"));
+            available_ranks.min(max_ranks)
+        } else if members.len() + spares.len() + total_free_slots >= min_ranks {
+            min_ranks
+        } else if since_failure_ms < replacement_wait_ms.max(FREE_SLOT_WAIT_MS) {
+            let remaining_summary =
+                format!("{} ranks are left, at least {min_ranks} are needed", members.len());
+            self.record_wait_reason(
+                draft,
+                job,
+                &format!("waiting for a free slot: {remaining_summary}"),
+            );
             return true;
         } else {
             members.len()
         };
-        let missing = size.saturating_sub(members.len());
-        members.extend(spares.iter().take(missing).map(Spare::place));
-        let mut gang = next_gang(&members, &free, size);
-        room::assign(&mut self.rooms(), &mut gang, job.asks());
-        self.next_generation(draft, job, gang, why);
+
+        let missing_count = next_size.saturating_sub(members.len());
+        members.extend(spares.iter().take(missing_count).map(SpareProcess::to_placement));
+        let mut gang = build_next_gang(&members, &free_slots, next_size);
+        free_resources::assign_gpus(&mut self.free_resources(), &mut gang, job.resource_request());
+        self.start_next_generation(draft, job, gang, cause);
         true
     }
 
-    /// Records, once, that a broken gang waits and for what.
-    fn wait_for_more(&mut self, draft: &mut Draft, job: Job<'_>, text: &str) {
-        let first = self.gangs.get(&job.id).and_then(|gang| gang.ends.first());
-        let lost = first.map_or(String::new(), |end| format!("rank {} was lost; ", end.rank.0));
-        let reason = format!("{lost}{text}");
+    /// Records what a broken gang is waiting for, unless the status already says so.
+    fn record_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, text: &str) {
+        let first_exit = self.gangs.get(&job.id).and_then(|gang| gang.outcomes.first());
+        let loss_prefix =
+            first_exit.map_or(String::new(), |exit| format!("rank {} was lost; ", exit.rank.0));
+        let reason = format!("{loss_prefix}{text}");
         if job.status.reason == reason {
-            return draft.waits(&job.id, text);
+            return draft.explain_wait(&job.id, text);
         }
-        // A gang that has lost nobody may go on as it is, and then this reason is taken back.
-        let wait = lost.is_empty().then(|| Wait { cause: Cause::Capacity, reason: reason.clone() });
-        self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
+
+        // A gang that has lost no rank may continue unchanged, in which case this reason is
+        // cleared.
+        let wait = loss_prefix
+            .is_empty()
+            .then(|| WaitReason { cause: WaitCause::Capacity, reason: reason.clone() });
+        self.update_status(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
     }
 
-    /// Records the next generation and tells all its ranks.
-    fn next_generation(
+    /// Records the next generation and notifies all its ranks.
+    fn start_next_generation(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         job: Job<'_>,
         mut gang: Vec<Placement>,
-        why: Why,
+        cause: RegroupReason,
     ) {
         let now = self.now;
         let name = job.id.clone();
         let generation = job.generation().next();
+
         // A process keeps its devices for life.
-        for place in gang.iter_mut().filter(|place| place.started_as.is_some()) {
-            let worker = self.workers.get(&place.worker);
-            let task = worker.and_then(|w| w.tasks.get(&place.task(&name, generation)));
-            place.gpus = task.map(|task| task.granted.gpus.clone()).unwrap_or_default();
+        for placement in gang.iter_mut().filter(|placement| placement.started_as.is_some()) {
+            let worker = self.workers.get(&placement.worker);
+            let task = worker.and_then(|w| w.tasks.get(&placement.task(&name, generation)));
+            placement.gpus =
+                task.map(|task| task.granted_resources.gpus.clone()).unwrap_or_default();
         }
-        self.lease_addresses(&job, &mut gang);
-        let what = match &why {
-            Why::Failed(failure) => job.describe(failure),
-            Why::Broken(text) | Why::Reshape(text) => text.clone(),
+        self.assign_addresses(&job, &mut gang);
+
+        let cause_description = match &cause {
+            RegroupReason::Failed(failure) => job.describe_failure(failure),
+            RegroupReason::Broken(text) | RegroupReason::Reshape(text) => text.clone(),
         };
-        let new = gang.iter().filter(|place| place.started_as.is_none()).count();
+        let new_count = gang.iter().filter(|placement| placement.started_as.is_none()).count();
         let reason = format!(
-            "{what}; training continues on {} with {}{}",
-            workers_of(&gang),
-            count(gang.len(), "rank"),
-            if new > 0 { format!(", {new} of them new") } else { String::new() }
+            "{cause_description}; training continues on {} with {}{}",
+            describe_workers(&gang),
+            format_count(gang.len(), "rank"),
+            if new_count > 0 { format!(", {new_count} of them new") } else { String::new() }
         );
-        let mut next = Gang::new(generation, Some(now));
-        let failures = match &why {
-            Why::Failed(failure) => self.failures_with(job, failure),
+
+        let mut new_gang = Gang::new(generation, Some(now));
+        let failures = match &cause {
+            RegroupReason::Failed(failure) => self.failure_count_including(job, failure),
             _ => job.status.failures,
         };
-        if let Some(former) = self.gangs.get_mut(&name) {
-            next.incident = match &why {
-                Why::Failed(failure) if failures > job.status.failures => {
+
+        if let Some(previous_gang) = self.gangs.get_mut(&name) {
+            new_gang.incident_started_at = match &cause {
+                RegroupReason::Failed(failure) if failures > job.status.failures => {
                     Some(Millis(failure.time_ms))
                 }
-                _ => former.incident.filter(|_| job.phase() == Phase::Starting),
+                _ => previous_gang.incident_started_at.filter(|_| job.phase() == Phase::Starting),
             };
-            let has_joined = |spare: &Spare| {
-                gang.iter().any(|place| place.task(&name, generation) == spare.task)
+            let has_joined = |spare: &SpareProcess| {
+                gang.iter().any(|placement| placement.task(&name, generation) == spare.task)
             };
-            next.pace = former.pace.carried();
-            next.excluded = std::mem::take(&mut former.excluded);
-            next.spares = std::mem::take(&mut former.spares);
-            next.spares.retain(|spare| !has_joined(spare));
+            new_gang.pace = previous_gang.pace.for_next_generation();
+            new_gang.excluded_workers = std::mem::take(&mut previous_gang.excluded_workers);
+            new_gang.spares = std::mem::take(&mut previous_gang.spares);
+            new_gang.spares.retain(|spare| !has_joined(spare));
         }
+
         self.forget_secret(draft, &job);
-        let mut record = self.accounted(&job);
-        if job.phase() == Phase::Running && !matches!(why, Why::Reshape(_)) {
-            self.count_broken(&mut record.status, &name);
+        let mut record = self.record_with_current_usage(&job);
+        if job.phase() == Phase::Running && !matches!(cause, RegroupReason::Reshape(_)) {
+            self.account_for_lost_work(&mut record.status, &name);
         }
-        let former = self.gangs.begin_generation(name.clone(), next);
+
+        let previous_gang = self.gangs.begin_generation(name.clone(), new_gang);
         let status = &mut record.status;
-        if let Why::Failed(failure) = &why {
+        if let RegroupReason::Failed(failure) = &cause {
             status.add_failure(failure);
         }
-        // Ranks that died at the same time, or could not join.
-        let is_own = |failure: &Failure| match failure.cause {
+
+        // Also record ranks that died at the same time or could not join.
+        let is_independent_failure = |failure: &GenerationFailure| match failure.cause {
             ExitCause::Signal { .. } | ExitCause::OutOfMemory { .. } => {
-                !matches!(why, Why::Reshape(_))
+                !matches!(cause, RegroupReason::Reshape(_))
             }
-            ExitCause::Code { .. } | ExitCause::NotStarted { .. } => matches!(why, Why::Broken(_)),
+            ExitCause::Code { .. } | ExitCause::NotStarted { .. } => {
+                matches!(cause, RegroupReason::Broken(_))
+            }
             _ => false,
         };
-        for failure in former.iter().flat_map(Gang::failures).filter(is_own) {
+        for failure in previous_gang.iter().flat_map(Gang::failures).filter(is_independent_failure)
+        {
             status.add_failure(&failure);
         }
-        stop_clock(status, now);
+
+        accumulate_running_time(status, now);
         status.restarts += 1;
         status.regroups += 1;
         status.spares_started = 0;
@@ -306,168 +379,195 @@ impl Leader {
         status.phase = Phase::Starting;
         status.reason = reason.clone();
         status.gang = gang;
-        status.completed.clear();
-        // What a process of a command has left at its end is no result.
+        status.completed_ranks.clear();
+        // Output left behind by an exited process of a command does not count as a result.
         status.model = None;
-        if let Why::Failed(failure) = why {
+        if let RegroupReason::Failed(failure) = cause {
             if failures > status.failures {
                 status.first_cause = Some(failure);
             }
             status.failures = failures;
         }
-        let next = self.put(draft, record);
-        draft.note(&name, generation, None, reason);
-        for place in next.gang() {
-            match (place.started_as, next.job()) {
-                (Some(_), Some(next)) => self.order_regroup(draft, next, place, &what),
-                _ => self.start(draft, &next, place),
+
+        let updated_workload = self.write_workload(draft, record);
+        draft.publish_note(&name, generation, None, reason);
+        for placement in updated_workload.gang() {
+            match (placement.started_as, updated_workload.as_job()) {
+                (Some(_), Some(updated_job)) => {
+                    self.order_regroup(draft, updated_job, placement, &cause_description)
+                }
+                _ => self.start_placed_task(draft, &updated_workload, placement),
             }
         }
     }
 
-    /// Tells a living process its part in the current generation.
+    /// Sends a running process its rank in the current generation.
     pub(super) fn order_regroup(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         job: Job<'_>,
-        place: &Placement,
+        placement: &Placement,
         reason: &str,
     ) {
         let order = Regroup {
             generation: job.generation(),
-            rank: place.rank,
+            rank: placement.rank,
             world_size: job.gang().len() as u32,
             restore: job.status.checkpoint.clone(),
             secret: Secret::new(""),
-            elapsed: Span::millis(budget_used(&job.status)),
+            elapsed: TimeSpan::millis(time_budget_used_ms(&job.status)),
             reason: reason.to_owned(),
         };
-        self.workers.regroup_task(draft, &place.worker, &job.task(place), order);
+        self.workers.regroup_task(draft, &placement.worker, &job.task_id(placement), order);
     }
 
-    /// Asks the ranks of a job that is preempted to save its state and end. True if they were asked. Ranks that pause
-    /// must form their next group first.
-    fn make_room(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
-        let Some(why) = job.status.preempted.clone() else { return false };
+    /// Orders the ranks of a preempted job to save its state and exit, and returns true if it did
+    /// so. Paused ranks must form their next group first.
+    fn stop_if_preempted(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
+        let Some(stop_reason) = job.status.preemption_reason.clone() else { return false };
         let is_paused =
             job.gang().iter().any(|it| self.workers.task(&job, it).is_some_and(|t| t.is_paused));
-        let gang = self.gangs.get_mut(&job.id).filter(|gang| gang.pausing.is_none() && !is_paused);
+        let gang =
+            self.gangs.get_mut(&job.id).filter(|gang| gang.pause_reason.is_none() && !is_paused);
         let Some(gang) = gang else { return false };
+
         gang.is_preempted = true;
-        self.order_stop(draft, &job, &why);
+        self.send_stop_with_reason(draft, &job, &stop_reason);
         true
     }
 
-    /// Whether the ranks that stay can continue without a checkpoint.
-    fn keeps_whole_state(&self, job: Job<'_>, staying: &[Placement]) -> bool {
+    /// Returns whether the remaining ranks can continue without a checkpoint.
+    fn keeps_whole_state(&self, job: Job<'_>, remaining_placements: &[Placement]) -> bool {
         let Some(spec) = job.spec else { return true };
         let mut hosts = Vec::new();
-        let mut leaving = Vec::new();
-        for (index, place) in job.gang().iter().enumerate() {
-            hosts.push(self.workers.get(&place.worker).map_or("", |worker| worker.host.as_str()));
-            if staying.iter().all(|other| other.rank != place.rank) {
-                leaving.push(index);
+        let mut leaving_indices = Vec::new();
+        for (index, placement) in job.gang().iter().enumerate() {
+            hosts.push(
+                self.workers.get(&placement.worker).map_or("", |worker| worker.host.as_str()),
+            );
+            if remaining_placements.iter().all(|other| other.rank != placement.rank) {
+                leaving_indices.push(index);
             }
         }
-        crate::redundancy::state_survives(&spec.parallel, &hosts, &leaving)
+
+        crate::redundancy::state_survives(&spec.parallel, &hosts, &leaving_indices)
     }
 
-    /// Changes the size of a running gang that is complete: it gives up ranks of workers that leave, and grows
-    /// into free slots. True when something was decided.
-    pub(super) fn reshape_job(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+    /// Resizes a complete, running gang: drops the ranks of departing workers and grows into free
+    /// slots. Returns true if a decision was made.
+    pub(super) fn resize_job(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let name = job.id.clone();
-        if self.make_room(draft, job) {
+        if self.stop_if_preempted(draft, job) {
             return false;
         }
+
         let Some(gang) = self.gangs.get(&name) else { return false };
-        let leaving = gang.leaving_worker().cloned();
-        let (min, max) = (job.tasks().0 as usize, job.tasks().1 as usize);
-        let former = job.gang().len();
-        if leaving.is_none() && former < min {
-            let why = "too few ranks are left: saving the state until there are slots";
-            self.order_stop(draft, &job, why);
+        let leaving_worker = gang.leaving_worker().cloned();
+        let min_ranks = job.task_count_range().0 as usize;
+        let max_ranks = job.task_count_range().1 as usize;
+        let previous_size = job.gang().len();
+        if leaving_worker.is_none() && previous_size < min_ranks {
+            let stop_reason = "too few ranks are left: saving the state until there are slots";
+            self.send_stop_with_reason(draft, &job, stop_reason);
             return false;
         }
-        let replacing = gang.replacing.filter(|_| leaving.is_none());
-        let given = self.scheduler.ranks_to_release(&name);
-        let Members { places: mut members, holders } = self.members(job, replacing);
-        let how = leaving.map(|worker| self.workers.how_it_leaves(&worker));
-        if let Some(how) = how.as_ref().filter(|_| holders == 0) {
+
+        let rank_to_replace = gang.straggler_to_replace.filter(|_| leaving_worker.is_none());
+        let ranks_to_release = self.scheduler.ranks_to_release(&name);
+        let SurvivingRanks { placements: mut members, state_holders } =
+            self.surviving_ranks(job, rank_to_replace);
+        let departure_reason =
+            leaving_worker.map(|worker| self.workers.describe_departure(&worker));
+        if let Some(departure_reason) = departure_reason.as_ref().filter(|_| state_holders == 0) {
             // New ranks could not get the state from anyone.
-            let why = format!("{how}, and no other rank holds the state");
-            self.order_stop(draft, &job, &why);
+            let stop_reason = format!("{departure_reason}, and no other rank holds the state");
+            self.send_stop_with_reason(draft, &job, &stop_reason);
             return false;
         }
-        // Ranks that are pausing take no further order to save.
-        if let Some(how) = how.as_ref().filter(|_| gang.pausing.is_none())
+
+        // Pausing ranks no longer accept an order to save.
+        if let Some(departure_reason) =
+            departure_reason.as_ref().filter(|_| gang.pause_reason.is_none())
             && !self.keeps_whole_state(job, &members)
         {
-            let why = format!("{how}, and the other ranks may lack a part of the state");
-            self.order_stop(draft, &job, &why);
+            let stop_reason =
+                format!("{departure_reason}, and the other ranks may lack a part of the state");
+            self.send_stop_with_reason(draft, &job, &stop_reason);
             return false;
         }
-        let spares = self.spares(&name);
-        let ready = spares.iter().filter(|spare| spare.is_ready).count();
-        let wanted = match &how {
-            Some(_) => former.max(min),
-            None if replacing.is_some() => former,
-            None if given > 0 && self.has_queue() => former - given.min(former),
-            None if former >= max => max,
-            None if self.has_queue() => former,
-            None => max.min(former.saturating_add(self.allowance(&job) as usize)),
+
+        let spares = self.usable_spares(&name);
+        let ready_spares = spares.iter().filter(|spare| spare.is_ready).count();
+        let target_size = match &departure_reason {
+            Some(_) => previous_size.max(min_ranks),
+            None if rank_to_replace.is_some() => previous_size,
+            None if ranks_to_release > 0 && self.has_waiting_workloads() => {
+                previous_size - ranks_to_release.min(previous_size)
+            }
+            None if previous_size >= max_ranks => max_ranks,
+            None if self.has_waiting_workloads() => previous_size,
+            None => max_ranks.min(previous_size.saturating_add(self.task_allowance(&job) as usize)),
         };
-        let at_hand = (members.len() + ready).min(wanted);
-        self.tend_spares(draft, job, wanted.saturating_sub(members.len()));
+        let available_ranks = (members.len() + ready_spares).min(target_size);
+
+        self.reconcile_spares(draft, job, target_size.saturating_sub(members.len()));
         if draft.has_writes() {
             return true;
         }
+
         let is_paused =
-            |place: &Placement| self.workers.task(&job, place).is_some_and(|t| t.is_paused);
+            |placement: &Placement| self.workers.task(&job, placement).is_some_and(|t| t.is_paused);
         let all_paused = job.gang().iter().all(is_paused);
         if let Some(gang) = self.gangs.get_mut(&name).filter(|_| all_paused) {
-            // A former leader paused them; only it knew why.
-            gang.pausing.get_or_insert_with(|| {
+            // A previous leader paused the ranks, and its reason is unknown.
+            gang.pause_reason.get_or_insert_with(|| {
                 "another coordinator took over while the ranks were paused".into()
             });
         }
-        let is_pausing = self.gangs.get(&name).is_some_and(|gang| gang.pausing.is_some());
-        let text = match (how, replacing) {
+
+        let is_pausing = self.gangs.get(&name).is_some_and(|gang| gang.pause_reason.is_some());
+        let resize_reason = match (departure_reason, rank_to_replace) {
             _ if is_pausing => String::new(),
-            (Some(how), _) => {
+            (Some(departure_reason), _) => {
                 // More spares will be ready soon.
-                if at_hand < former && self.spares(&name).len() > ready {
+                if available_ranks < previous_size && self.usable_spares(&name).len() > ready_spares
+                {
                     return false;
                 }
-                if at_hand < min {
-                    let why = format!("{how}, and no other worker can run its ranks");
-                    self.order_stop(draft, &job, &why);
+                if available_ranks < min_ranks {
+                    let stop_reason =
+                        format!("{departure_reason}, and no other worker can run its ranks");
+                    self.send_stop_with_reason(draft, &job, &stop_reason);
                     return false;
                 }
-                how
+                departure_reason
             }
-            (None, Some(_)) if at_hand < former => return false,
+            (None, Some(_)) if available_ranks < previous_size => return false,
             (None, Some(Rank(rank))) => {
                 format!("rank {rank} is replaced because it is slower than the others")
             }
-            (None, None) if at_hand > former => {
-                format!("{} joined", count(at_hand - former, "rank"))
+            (None, None) if available_ranks > previous_size => {
+                format!("{} joined", format_count(available_ranks - previous_size, "rank"))
             }
-            (None, None) if at_hand < former && given > 0 => {
-                format!("other jobs need {}", count(former - at_hand, "slot"))
+            (None, None) if available_ranks < previous_size && ranks_to_release > 0 => {
+                format!("other jobs need {}", format_count(previous_size - available_ranks, "slot"))
             }
             (None, None) => return false,
         };
+
         let Some(gang) = self.gangs.get_mut(&name) else { return false };
-        let reason = gang.pausing.get_or_insert(text).clone();
+        let reason = gang.pause_reason.get_or_insert(resize_reason).clone();
         if !self.workers.pause_ranks(draft, job, &reason) {
             return false;
         }
-        // If a spare has ended meanwhile, too few are left: they form a group once more to save their state.
-        let missing = at_hand.saturating_sub(members.len());
-        members.extend(spares.iter().take(missing).map(Spare::place));
-        members.truncate(at_hand.max(1));
-        let gang = next_gang(&members, &BTreeMap::new(), members.len());
-        self.next_generation(draft, job, gang, Why::Reshape(reason));
+
+        // If a spare has exited in the meantime, too few ranks remain. These form one more group to
+        // save their state.
+        let missing_count = available_ranks.saturating_sub(members.len());
+        members.extend(spares.iter().take(missing_count).map(SpareProcess::to_placement));
+        members.truncate(available_ranks.max(1));
+        let gang = build_next_gang(&members, &BTreeMap::new(), members.len());
+        self.start_next_generation(draft, job, gang, RegroupReason::Reshape(reason));
         true
     }
 }
@@ -478,31 +578,43 @@ mod tests {
 
     use super::*;
 
-    fn process(worker: &str, generation: u64, rank: u32, local_rank: u32) -> Placement {
-        let started_as = Some(StartedAs { generation: Generation(generation), rank: Rank(rank) });
-        let place = Placement::new(Rank(rank), worker.parse().expect("a name"), local_rank);
-        Placement { started_as, ..place }
+    fn running_process(worker: &str, generation: u64, rank: u32, local_rank: u32) -> Placement {
+        let started_as = Some(InitialRank { generation: Generation(generation), rank: Rank(rank) });
+        let placement = Placement::new(Rank(rank), worker.parse().expect("a name"), local_rank);
+        Placement { started_as, ..placement }
     }
 
-    fn described(processes: &[Placement], free: &[(&str, u32)], ranks: usize) -> String {
-        let free = free.iter().map(|(name, slots)| (name.parse().expect("a name"), *slots));
-        let gang = next_gang(processes, &free.collect(), ranks);
-        let each = gang.iter().map(|place| {
-            let from = place.started_as.map(|s| format!("={}/{}", s.generation, s.rank));
-            let from = from.unwrap_or_default();
-            format!("{}:{}#{}{from}", place.rank, place.worker, place.local_rank)
+    fn describe_next_gang(
+        processes: &[Placement],
+        free_slots: &[(&str, u32)],
+        world_size: usize,
+    ) -> String {
+        let free_slots =
+            free_slots.iter().map(|(name, slots)| (name.parse().expect("a name"), *slots));
+        let gang = build_next_gang(processes, &free_slots.collect(), world_size);
+        let descriptions = gang.iter().map(|placement| {
+            let origin = placement.started_as.map(|s| format!("={}/{}", s.generation, s.rank));
+            let origin = origin.unwrap_or_default();
+            format!("{}:{}#{}{origin}", placement.rank, placement.worker, placement.local_rank)
         });
-        each.collect::<Vec<_>>().join(" ")
+        descriptions.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn survivors_keep_their_device_and_ranks_stay_in_order_of_workers() {
-        let stay = [process("w2", 1, 2, 0), process("w1", 1, 1, 1)];
-        assert_eq!(described(&stay, &[], 2), "r0:w1#1=g1/r1 r1:w2#0=g1/r2");
-        // The lost rank's device on w1 is the new one's; hosts of the gang come first.
-        let free = [("w0", 4), ("w1", 1)];
-        assert_eq!(described(&stay, &free, 3), "r0:w1#1=g1/r1 r1:w1#0 r2:w2#0=g1/r2");
-        assert_eq!(described(&stay, &free, 4), "r0:w0#0 r1:w1#1=g1/r1 r2:w1#0 r3:w2#0=g1/r2");
-        assert_eq!(described(&stay, &free, 1), "r0:w2#0=g1/r2");
+    fn survivors_keep_their_device_and_ranks_are_ordered_by_worker() {
+        let survivors = [running_process("w2", 1, 2, 0), running_process("w1", 1, 1, 1)];
+        assert_eq!(describe_next_gang(&survivors, &[], 2), "r0:w1#1=g1/r1 r1:w2#0=g1/r2");
+
+        // The gang's workers are preferred, and the new rank takes the lost rank's device on w1.
+        let free_slots = [("w0", 4), ("w1", 1)];
+        assert_eq!(
+            describe_next_gang(&survivors, &free_slots, 3),
+            "r0:w1#1=g1/r1 r1:w1#0 r2:w2#0=g1/r2"
+        );
+        assert_eq!(
+            describe_next_gang(&survivors, &free_slots, 4),
+            "r0:w0#0 r1:w1#1=g1/r1 r2:w1#0 r3:w2#0=g1/r2"
+        );
+        assert_eq!(describe_next_gang(&survivors, &free_slots, 1), "r0:w2#0=g1/r2");
     }
 }

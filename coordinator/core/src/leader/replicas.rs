@@ -1,464 +1,598 @@
-//! The replicas of one variant of an endpoint. They are independent of each other: one that ends is replaced alone,
-//! and one with an old model ends as soon as a new one accepts requests. What follows if the new model fails is decided
-//! in `kinds/endpoint/reconcile.rs`.
+//! Scales and updates the replicas of one endpoint variant.
+//!
+//! The replicas form the workload's gang (its set of processes) but are independent: a replica that
+//! exits is replaced on its own, and a replica with an old model retires as soon as a new one
+//! accepts requests. `kinds/endpoint/reconcile.rs` decides what happens if the new model fails.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use api::ids::{Name, Rank};
-use api::protocol::events::ModelFact;
-use api::queue::Cause;
-use api::records::{Failure, Phase, Placement, ReplicasSpec, SetupAttempts, StartedAs, Wait};
-use api::spec::Spec;
+use api::protocol::events::ModelArtifact;
+use api::queue::WaitCause;
+use api::records::{
+    GenerationFailure, InitialRank, Phase, Placement, ReplicasSpec, SetupAttempts, WaitReason,
+};
+use api::spec::WorkloadSpec;
 use api::spec::command::PING_VARIABLE;
 
 use super::Leader;
-use super::engine::stop_clock;
-use super::gang::End;
-use super::idle::IDLE;
+use super::engine::accumulate_running_time;
+use super::free_resources::{self, FreeResourcesByWorker};
+use super::gang::TaskOutcome;
+use super::idle::IDLE_REASON;
 use super::index::Workload;
-use super::presence::ended_unseen;
-use super::regroup::lowest_free;
-use super::room::{self, Rooms};
-use super::shares::over_quota;
+use super::presence::unobserved_exit_cause;
+use super::regroup::lowest_unused;
+use super::shares::describe_quota_wait;
 use super::unconfirmed::describe_unconfirmed;
 use super::workers::Worker;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 use crate::transaction::RecordKey;
 
 /// If a replica fails after it has accepted requests for this long, earlier failures do not count.
-const STEADY_MS: u64 = 1_000;
+const STABLE_UPTIME_MS: u64 = 1_000;
 
-/// What matters of a replica for the next step.
+/// The parts of a replica's state that determine the next rollout step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct ReplicaSummary {
     rank: Rank,
-    /// It has the model that the endpoint should serve now.
-    is_current: bool,
-    /// It accepts requests.
+    /// Whether the replica has the model that the endpoint should serve now.
+    has_current_model: bool,
+    /// Whether the replica accepts requests.
     is_ready: bool,
 }
 
-/// The next step.
+/// One step in scaling or updating an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum RolloutStep {
     Nothing,
-    /// Start one more.
+    /// Start one more replica.
     Start,
-    /// Let this one finish its requests and end.
+    /// Let this replica finish its requests and exit.
     Retire(Rank),
 }
 
-/// The next step towards the wanted number of replicas with the right model. `seen`: those that stay. A new one is
-/// ready before an old one ends.
-fn next(seen: &[Seen], replicas: usize) -> Next {
-    let old: Vec<&Seen> = seen.iter().filter(|seen| !seen.is_current).collect();
-    let ready = seen.iter().filter(|seen| seen.is_ready).count();
-    let current = seen.len() - old.len();
-    if let Some(useless) = old.iter().find(|old| !old.is_ready) {
-        return Next::Retire(useless.rank);
+/// Returns the next step towards `target_count` replicas of the current model. `summaries` excludes
+/// replicas that are leaving. A new replica becomes ready before an old one is retired.
+fn next_rollout_step(summaries: &[ReplicaSummary], target_count: usize) -> RolloutStep {
+    let outdated_replicas: Vec<&ReplicaSummary> =
+        summaries.iter().filter(|replica| !replica.has_current_model).collect();
+    let ready_count = summaries.iter().filter(|replica| replica.is_ready).count();
+    let up_to_date_count = summaries.len() - outdated_replicas.len();
+
+    if let Some(unready_replica) =
+        outdated_replicas.iter().find(|old_replica| !old_replica.is_ready)
+    {
+        return RolloutStep::Retire(unready_replica.rank);
     }
-    if let Some(old) = old.first().filter(|_| ready > replicas) {
-        return Next::Retire(old.rank);
+    if let Some(old_replica) = outdated_replicas.first().filter(|_| ready_count > target_count) {
+        return RolloutStep::Retire(old_replica.rank);
     }
-    if current > replicas {
-        return seen.last().map_or(Next::Nothing, |last| Next::Retire(last.rank));
+    if up_to_date_count > target_count {
+        return summaries
+            .last()
+            .map_or(RolloutStep::Nothing, |last| RolloutStep::Retire(last.rank));
     }
-    let most = replicas + usize::from(!old.is_empty());
-    if current < replicas && seen.len() < most { Next::Start } else { Next::Nothing }
+
+    let max_count = target_count + usize::from(!outdated_replicas.is_empty());
+    if up_to_date_count < target_count && summaries.len() < max_count {
+        RolloutStep::Start
+    } else {
+        RolloutStep::Nothing
+    }
 }
 
 impl Leader {
-    /// Gives another specification to replicas that have not ended.
-    pub(super) fn change_replicas(
+    /// Replaces the spec of an endpoint that has not terminated.
+    pub(super) fn update_replicas_spec(
         &mut self,
-        draft: &mut Draft,
-        live: &Workload,
+        draft: &mut DecisionBuilder,
+        endpoint: &Workload,
         spec: ReplicasSpec,
-        mut model: Option<ModelFact>,
+        mut model: Option<ModelArtifact>,
     ) -> RecordKey {
-        let mut record = self.accounted(live);
+        let mut record = self.record_with_current_usage(endpoint);
         let status = &mut record.status;
-        let is_same = matches!(&live.spec, Spec::Replicas(former) if former.model == spec.model);
-        if !is_same {
+        let is_same_model = matches!(&endpoint.spec, WorkloadSpec::Replicas(previous_spec) if previous_spec.model == spec.model);
+        if !is_same_model {
             status.setup = SetupAttempts::default();
         }
-        let serves =
-            |place: &Placement| spec.is_for(place) && status.replicas.contains_key(&place.rank);
-        if !is_same && status.failures > 0 && status.gang.iter().any(serves) {
-            // The failures stay: they tell older clients that their deployment has failed.
+
+        let serves_new_model = |placement: &Placement| {
+            spec.matches_placement(placement) && status.replicas.contains_key(&placement.rank)
+        };
+        if !is_same_model && status.failures > 0 && status.gang.iter().any(serves_new_model) {
+            // Keep the failure count, which older clients use to detect a failed deployment.
             status.reason = format!("returned to model `{}`", spec.model);
         } else {
             status.failures = 0;
-            if !is_same {
+            if !is_same_model {
                 status.reason = format!("changing to model `{}`", spec.model);
             } else if status.phase == Phase::Running {
-                status.reason = describe_unconfirmed(live, &status.unconfirmed)
-                    .unwrap_or_else(|| describe(&status.replicas, &spec));
+                status.reason = describe_unconfirmed(endpoint, &status.unconfirmed_replicas)
+                    .unwrap_or_else(|| describe_readiness(&status.replicas, &spec));
             }
         }
-        if let Some((former, model)) = status.model.as_ref().zip(model.as_mut()).filter(|_| is_same)
+
+        if let Some((previous_model, model)) =
+            status.model.as_ref().zip(model.as_mut()).filter(|_| is_same_model)
         {
-            crate::kinds::image::keep_pins(former, model);
+            crate::kinds::image::copy_pins(previous_model, model);
         }
-        (status.model, record.spec) = (model, Spec::Replicas(spec));
-        self.put(draft, record).key()
+        status.model = model;
+        record.spec = WorkloadSpec::Replicas(spec);
+        self.write_workload(draft, record).key()
     }
 
-    /// Moves an endpoint that is placed one step further.
+    /// Advances a placed endpoint by one step.
     pub(super) fn advance_replicas(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         endpoint: &Workload,
         spec: &ReplicasSpec,
     ) {
         let now = self.now;
-        let mut presence = self.presence(endpoint, now);
-        let slowest = self.slowest(endpoint, &presence);
+        let mut presence = self.locate_tasks(endpoint, now);
+        let slowest_placement = self.slowest_starting_rank(endpoint, &presence);
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
-        if !gang.is_mine() && endpoint.phase() == Phase::Starting {
-            // The former leader's order to start them may be lost: that is not a failure.
-            for place in &presence.missing {
-                gang.mark_leaving(place.rank, &place.worker);
+
+        if !gang.is_placed_by_this_leader() && endpoint.phase() == Phase::Starting {
+            // The previous leader's start order may have been lost, which is not a replica failure.
+            for placement in &presence.missing {
+                gang.mark_leaving(placement.rank, &placement.worker);
             }
         }
-        presence.note_ends(gang, &ended_unseen(), now);
+        presence.record_exits(gang, &unobserved_exit_cause(), now);
+
         let all_ready = endpoint.status.replicas.len() == endpoint.gang().len();
-        if let Some(place) = slowest.filter(|_| !all_ready) {
-            let own = endpoint.program().and_then(|program| program.environment.get(PING_VARIABLE));
-            let seconds = own.and_then(|seconds| seconds.parse::<u64>().ok()).unwrap_or(0);
-            gang.give_up_if_overdue(&place, now, seconds.saturating_mul(1000));
+        if let Some(placement) = slowest_placement.filter(|_| !all_ready) {
+            let timeout_override =
+                endpoint.program().and_then(|program| program.environment.get(PING_VARIABLE));
+            let seconds =
+                timeout_override.and_then(|seconds| seconds.parse::<u64>().ok()).unwrap_or(0);
+            gang.fail_if_start_timed_out(&placement, now, seconds.saturating_mul(1000));
         }
-        let ended: Vec<End> = gang.ends.iter().filter(|end| end.exit.is_some()).cloned().collect();
-        if !ended.is_empty() {
-            return self.replicas_ended(draft, endpoint, spec, &ended);
+
+        let exits: Vec<TaskOutcome> = gang
+            .outcomes
+            .iter()
+            .filter(|replica_exit| replica_exit.exit.is_some())
+            .cloned()
+            .collect();
+        if !exits.is_empty() {
+            return self.remove_exited_replicas(draft, endpoint, spec, &exits);
         }
-        // Orders to stop that were lost with a session. A worker that leaves stops its replicas itself.
-        for place in &presence.present {
-            if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(place.rank))
+
+        // Resend stop orders that were lost with a session. A departing worker stops its replicas
+        // itself.
+        for placement in &presence.present {
+            if self.gangs.get(&endpoint.id).is_some_and(|gang| gang.is_leaving(placement.rank))
                 && self
                     .workers
-                    .task(endpoint, place)
+                    .task(endpoint, placement)
                     .is_some_and(|task| !task.stop_sent && !task.kill_sent)
-                && self.workers.get(&place.worker).is_some_and(|worker| !worker.is_leaving)
+                && self.workers.get(&placement.worker).is_some_and(|worker| !worker.is_leaving)
             {
-                self.retire_replica(draft, endpoint, place.rank);
+                self.retire_replica(draft, endpoint, placement.rank);
             }
         }
-        let address = |place: &Placement| {
+
+        let ready_address = |placement: &Placement| {
             let task =
-                self.workers.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
-            Some((place.rank, task.address?))
+                self.workers.task(endpoint, placement).filter(|t| !t.stop_sent && !t.kill_sent)?;
+            Some((placement.rank, task.address?))
         };
-        let mut ready: BTreeMap<Rank, SocketAddr> =
-            presence.present.iter().filter_map(address).collect();
-        // Replicas go on serving while their workers look for a new leader. None looks for one that only reads.
-        let unknown = presence
-            .away
+        let mut ready_addresses: BTreeMap<Rank, SocketAddr> =
+            presence.present.iter().filter_map(ready_address).collect();
+
+        // Replicas keep serving while their workers look for a new leader. Workers never look for a
+        // read-only leader.
+        let unconnected_placements = presence
+            .disconnected
             .iter()
-            .filter(|it| self.options.reconciles && !self.workers.contains(&it.worker));
-        ready.extend(unknown.filter_map(|it| endpoint.status.replicas.get_key_value(&it.rank)));
+            .filter(|it| self.options.should_reconcile && !self.workers.contains(&it.worker));
+        ready_addresses.extend(
+            unconnected_placements
+                .filter_map(|it| endpoint.status.replicas.get_key_value(&it.rank)),
+        );
+
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
-            gang.ready_since.retain(|rank, _| ready.contains_key(rank));
-            for rank in ready.keys() {
+            gang.ready_since.retain(|rank, _| ready_addresses.contains_key(rank));
+            for rank in ready_addresses.keys() {
                 gang.ready_since.entry(*rank).or_insert(now);
             }
         }
+
         let mut unconfirmed = self.unconfirmed_replicas(endpoint);
-        unconfirmed.retain(|rank| ready.contains_key(rank));
-        if ready != endpoint.status.replicas || unconfirmed != endpoint.status.unconfirmed {
-            return self.change(draft, endpoint, |status| {
-                if !ready.is_empty() {
+        unconfirmed.retain(|rank| ready_addresses.contains_key(rank));
+        if ready_addresses != endpoint.status.replicas
+            || unconfirmed != endpoint.status.unconfirmed_replicas
+        {
+            return self.update_status(draft, endpoint, |status| {
+                if !ready_addresses.is_empty() {
                     status.phase = Phase::Running;
                     status.started_ms.get_or_insert(now.0);
                     status.running_since_ms.get_or_insert(now.0);
                 }
                 status.reason = describe_unconfirmed(endpoint, &unconfirmed)
-                    .unwrap_or_else(|| describe(&ready, spec));
-                status.unconfirmed = unconfirmed;
-                status.replicas = ready;
+                    .unwrap_or_else(|| describe_readiness(&ready_addresses, spec));
+                status.unconfirmed_replicas = unconfirmed;
+                status.replicas = ready_addresses;
             });
         }
-        // Orders to start that were lost with a session.
-        for place in &presence.unstarted {
-            self.start(draft, endpoint, place);
+
+        // Resend start orders that were lost with a session.
+        for placement in &presence.unstarted {
+            self.start_placed_task(draft, endpoint, placement);
         }
-        self.size_replicas(draft, endpoint, spec);
-        self.record_requests(draft, endpoint, spec);
+
+        self.scale_replicas(draft, endpoint, spec);
+        self.flush_requests_if_due(draft, endpoint, spec);
     }
 
-    /// Removes replicas that have ended from the record. Unless they were asked to stop, that is a failure.
-    fn replicas_ended(
+    /// Removes exited replicas from the record. An exit that was not requested counts as a failure.
+    fn remove_exited_replicas(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         endpoint: &Workload,
         spec: &ReplicasSpec,
-        ended: &[End],
+        exits: &[TaskOutcome],
     ) {
         let now = self.now;
         let relocation = self.decide_relocation(endpoint);
         let has_failed_setup = self.has_failed_setup(endpoint);
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
-        let moves = |end: &End| relocation.is_some() && gang.failed_setups.contains_key(&end.rank);
-        let failed =
-            ended.iter().find(|end| !gang.is_leaving(end.rank) && !moves(end)).map(|end| Failure {
+
+        let is_relocating = |replica_exit: &TaskOutcome| {
+            relocation.is_some() && gang.failed_setups.contains_key(&replica_exit.rank)
+        };
+        let first_failure = exits
+            .iter()
+            .find(|replica_exit| {
+                !gang.is_leaving(replica_exit.rank) && !is_relocating(replica_exit)
+            })
+            .map(|replica_exit| GenerationFailure {
                 generation: endpoint.generation(),
-                rank: Some(end.rank),
-                worker: end.worker.clone(),
-                cause: end.cause(),
-                time_ms: end.at.0,
+                rank: Some(replica_exit.rank),
+                worker: replica_exit.worker.clone(),
+                cause: replica_exit.cause(),
+                time_ms: replica_exit.observed_at.0,
             });
-        let served = failed.as_ref().and_then(|failure| gang.ready_since.get(&failure.rank?));
-        let was_steady = served.is_some_and(|since| now.since(*since) >= STEADY_MS);
-        let gone: BTreeSet<Rank> = ended.iter().map(|end| end.rank).collect();
-        gang.remove(&gone);
-        let mut left = endpoint.status.replicas.clone();
-        left.retain(|rank, _| !gone.contains(rank));
-        let is_last = endpoint.gang().iter().all(|place| gone.contains(&place.rank));
-        let what = match &failed {
-            Some(failure) => endpoint.describe(failure),
-            None => format!("the replica on `{}` has stopped", ended[0].worker),
+
+        let ready_since =
+            first_failure.as_ref().and_then(|failure| gang.ready_since.get(&failure.rank?));
+        let was_stable = ready_since.is_some_and(|since| now.since(*since) >= STABLE_UPTIME_MS);
+
+        let exited_ranks: BTreeSet<Rank> =
+            exits.iter().map(|replica_exit| replica_exit.rank).collect();
+        gang.remove_ranks(&exited_ranks);
+        let mut remaining_replicas = endpoint.status.replicas.clone();
+        remaining_replicas.retain(|rank, _| !exited_ranks.contains(rank));
+        let all_exited =
+            endpoint.gang().iter().all(|placement| exited_ranks.contains(&placement.rank));
+
+        let description = match &first_failure {
+            Some(failure) => endpoint.describe_failure(failure),
+            None => format!("the replica on `{}` has stopped", exits[0].worker),
         };
-        let is_final = failed.as_ref().is_some_and(|failure| !failure.cause.is_retryable());
-        let (phase, reason) = match (left.is_empty(), &failed) {
-            (false, None) => (endpoint.phase(), describe(&left, spec)),
-            (false, Some(_)) => (endpoint.phase(), format!("{what}; the other replicas go on")),
-            (true, _) if is_last && spec.replicas() == 0 => (Phase::Running, IDLE.into()),
-            (true, _) if is_final => {
-                (Phase::Failed, format!("{what}: trying again would end the same way"))
+        let is_fatal = first_failure.as_ref().is_some_and(|failure| !failure.cause.is_retryable());
+        let (phase, reason) = match (remaining_replicas.is_empty(), &first_failure) {
+            (false, None) => (endpoint.phase(), describe_readiness(&remaining_replicas, spec)),
+            (false, Some(_)) => {
+                (endpoint.phase(), format!("{description}; the other replicas go on"))
             }
-            (true, _) if is_last => (Phase::Queued, format!("{what}; starting again")),
-            (true, _) => (endpoint.phase(), what),
+            (true, _) if all_exited && spec.replicas() == 0 => (Phase::Running, IDLE_REASON.into()),
+            (true, _) if is_fatal => {
+                (Phase::Failed, format!("{description}: trying again would end the same way"))
+            }
+            (true, _) if all_exited => (Phase::Queued, format!("{description}; starting again")),
+            (true, _) => (endpoint.phase(), description),
         };
-        self.change(draft, endpoint, |status| {
+
+        self.update_status(draft, endpoint, |status| {
             status.reason = reason;
             if let Some(relocation) = &relocation {
                 relocation.record(status);
-                if failed.is_none() {
+                if first_failure.is_none() {
                     status.reason.clone_from(&relocation.reason);
                 }
             } else if has_failed_setup {
                 status.setup = SetupAttempts::default();
             }
-            status.gang.retain(|place| !gone.contains(&place.rank));
-            status.replicas = left;
+            status.gang.retain(|placement| !exited_ranks.contains(&placement.rank));
+            status.replicas = remaining_replicas;
             status.phase = phase;
-            if failed.is_some() {
-                status.failures = if was_steady { 1 } else { status.failures.saturating_add(1) };
-                status.first_cause = failed;
+            if first_failure.is_some() {
+                status.failures = if was_stable { 1 } else { status.failures.saturating_add(1) };
+                status.first_cause = first_failure;
             }
-            if phase != Phase::Running || is_last {
-                stop_clock(status, now);
+            if phase != Phase::Running || all_exited {
+                accumulate_running_time(status, now);
             }
             status.ended_ms = phase.is_terminal().then_some(now.0);
         });
     }
 
-    /// Brings the endpoint closer to its number of replicas, all of the model that it should serve.
-    fn size_replicas(&mut self, draft: &mut Draft, endpoint: &Workload, spec: &ReplicasSpec) {
+    /// Moves the endpoint one step towards its target replica count and current model.
+    fn scale_replicas(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        endpoint: &Workload,
+        spec: &ReplicasSpec,
+    ) {
         let Some(gang) = self.gangs.get(&endpoint.id) else { return };
-        let stays = |place: &&Placement| !gang.is_leaving(place.rank);
-        let seen: Vec<Seen> = endpoint
+        let is_staying = |placement: &&Placement| !gang.is_leaving(placement.rank);
+        let summaries: Vec<ReplicaSummary> = endpoint
             .gang()
             .iter()
-            .filter(stays)
-            .map(|place| Seen {
-                rank: place.rank,
-                is_current: spec.is_for(place),
-                // No replica is given up for one that this leader has not heard of.
-                is_ready: endpoint.status.replicas.contains_key(&place.rank)
-                    && self.workers.task(endpoint, place).is_some(),
+            .filter(is_staying)
+            .map(|placement| ReplicaSummary {
+                rank: placement.rank,
+                has_current_model: spec.matches_placement(placement),
+                // Never retire a replica in favor of one that this leader has not heard from.
+                is_ready: endpoint.status.replicas.contains_key(&placement.rank)
+                    && self.workers.task(endpoint, placement).is_some(),
             })
             .collect();
-        let is_settled = seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
-        let old = seen.iter().find(|seen| !seen.is_current);
-        let replaced = old.filter(|_| !gang.has_retired && seen.iter().any(|seen| seen.is_current));
-        match next(&seen, spec.replicas() as usize) {
+
+        let all_ready =
+            summaries.iter().filter(|replica| replica.is_ready).count() == endpoint.gang().len();
+        let old_replica = summaries.iter().find(|replica| !replica.has_current_model);
+        let replica_to_replace = old_replica.filter(|_| {
+            !gang.has_retired_replica && summaries.iter().any(|replica| replica.has_current_model)
+        });
+
+        match next_rollout_step(&summaries, spec.replicas() as usize) {
             // Above the quota, each new replica replaces exactly one: an update neither grows nor shrinks the endpoint.
-            Next::Start if replaced.is_some() && self.scheduler.exceeds_quota(endpoint) => {
-                if let Some(old) = replaced.filter(|_| is_settled) {
-                    self.retire_replica(draft, endpoint, old.rank);
+            RolloutStep::Start
+                if replica_to_replace.is_some() && self.scheduler.exceeds_quota(endpoint) =>
+            {
+                if let Some(old_replica) = replica_to_replace.filter(|_| all_ready) {
+                    self.retire_replica(draft, endpoint, old_replica.rank);
                 }
             }
-            Next::Start if endpoint.back_off(self.now).is_none() => {
-                // Missing replicas come before the queue; one more than needed does not.
-                let is_short = seen.len() < spec.replicas() as usize;
-                let is_allowed = !is_short || self.allowance(endpoint) > 0;
-                let roomiest = if is_allowed && (is_short || !self.has_queue()) {
-                    self.roomiest(endpoint, spec)
-                } else {
-                    None
-                };
-                match roomiest {
+            RolloutStep::Start if endpoint.active_backoff_ms(self.now).is_none() => {
+                // Missing replicas take precedence over queued workloads; a surge replica does not.
+                let is_below_target = summaries.len() < spec.replicas() as usize;
+                let is_allowed = !is_below_target || self.task_allowance(endpoint) > 0;
+                let chosen_worker =
+                    if is_allowed && (is_below_target || !self.has_waiting_workloads()) {
+                        self.choose_replica_worker(endpoint, spec)
+                    } else {
+                        None
+                    };
+                match chosen_worker {
                     Some(worker) => self.add_replica(draft, endpoint, spec, worker),
-                    // In the queue, it says what it lacks, and elastic jobs give way to it.
-                    None if endpoint.gang().is_empty() => self.change(draft, endpoint, |status| {
-                        (status.phase, status.reason) =
-                            (Phase::Queued, "it needs a replica".into());
-                    }),
-                    None if is_short && self.preempt_for_replica(draft, endpoint) => {}
-                    None if is_settled && !is_allowed && seen.iter().all(|it| it.is_current) => {
-                        let reason = over_quota(endpoint, self.scheduler.quota(endpoint.project()));
+                    // Once queued, the endpoint reports what it lacks, and elastic jobs shrink to
+                    // make room.
+                    None if endpoint.gang().is_empty() => {
+                        self.update_status(draft, endpoint, |status| {
+                            status.phase = Phase::Queued;
+                            status.reason = "it needs a replica".into();
+                        })
+                    }
+                    None if is_below_target && self.preempt_for_replica(draft, endpoint) => {}
+                    None if all_ready
+                        && !is_allowed
+                        && summaries.iter().all(|it| it.has_current_model) =>
+                    {
+                        let reason =
+                            describe_quota_wait(endpoint, self.scheduler.quota(endpoint.project()));
                         let reason = format!("a new replica {reason}");
                         if endpoint.status.reason != reason {
-                            self.change(draft, endpoint, |status| status.reason = reason);
+                            self.update_status(draft, endpoint, |status| status.reason = reason);
                         }
                     }
-                    None if is_settled => self.share_slot(draft, endpoint, spec),
+                    None if all_ready => self.share_slot(draft, endpoint, spec),
                     None => {}
                 }
             }
             // Unconfirmed replicas may be dead, so they cannot take over from a live one.
-            Next::Retire(rank) if is_needed_until_confirmed(endpoint, spec, rank) => {}
-            Next::Retire(rank) => self.retire_replica(draft, endpoint, rank),
-            Next::Nothing | Next::Start => {}
+            RolloutStep::Retire(rank) if is_needed_until_confirmed(endpoint, spec, rank) => {}
+            RolloutStep::Retire(rank) => self.retire_replica(draft, endpoint, rank),
+            RolloutStep::Nothing | RolloutStep::Start => {}
         }
     }
 
-    /// Without a free slot, a new replica shares the slot of one with the former model. That one ends before the next slot
-    /// is shared, also if replicas are missing. Otherwise the worker would keep more replicas than it has slots.
-    fn share_slot(&mut self, draft: &mut Draft, endpoint: &Workload, spec: &ReplicasSpec) {
-        let (new, old): (Vec<_>, Vec<_>) =
-            endpoint.gang().iter().partition(|place| spec.is_for(place));
-        let worker = |place: &Placement| self.workers.get(&place.worker);
-        let is_overfull = |worker: &Worker| {
-            let is_apart = self.has_endpoint_slot(worker, &endpoint.id);
-            let slots = if is_apart { worker.resources.endpoint_slots } else { worker.slots };
-            let rivals = worker.tasks.iter().filter(|(id, task)| {
-                !task.stop_sent && self.has_endpoint_slot(worker, &id.workload) == is_apart
+    /// Lets a new replica share the slot of an outdated replica when no slot is free.
+    ///
+    /// The outdated replica must exit before another slot is shared, even if replicas are missing.
+    /// Otherwise the worker would be left with more replicas than slots.
+    fn share_slot(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        endpoint: &Workload,
+        spec: &ReplicasSpec,
+    ) {
+        let (new_replicas, outdated_replicas): (Vec<_>, Vec<_>) =
+            endpoint.gang().iter().partition(|placement| spec.matches_placement(placement));
+        let worker_of = |placement: &Placement| self.workers.get(&placement.worker);
+        let is_oversubscribed = |worker: &Worker| {
+            let uses_endpoint_slots = self.has_endpoint_slot(worker, &endpoint.id);
+            let slots =
+                if uses_endpoint_slots { worker.resources.endpoint_slots } else { worker.slots };
+            let competing_tasks = worker.tasks.iter().filter(|(id, task)| {
+                !task.stop_sent
+                    && self.has_endpoint_slot(worker, &id.workload) == uses_endpoint_slots
             });
-            rivals.count() > slots as usize
+            competing_tasks.count() > slots as usize
         };
-        let shares = |old: &Placement| {
-            worker(old).is_some_and(is_overfull) && new.iter().any(|new| new.worker == old.worker)
+        let is_sharing_slot = |old_replica: &Placement| {
+            worker_of(old_replica).is_some_and(is_oversubscribed)
+                && new_replicas.iter().any(|new_replica| new_replica.worker == old_replica.worker)
         };
-        let rooms = self.rooms();
-        let suits = |old: &Placement| {
-            !endpoint.asks().excluded.contains(&old.worker)
-                && gpus_on(&old.worker, &rooms, endpoint, spec).len()
+
+        let free_resources = self.free_resources();
+        let is_worker_suitable = |old_replica: &Placement| {
+            !endpoint.resource_request().excluded_workers.contains(&old_replica.worker)
+                && select_replica_gpus(&old_replica.worker, &free_resources, endpoint, spec).len()
                     >= spec.gpus.unwrap_or(0) as usize
-                && worker(old).is_none_or(|worker| {
-                    spec.serving.hosts.allows(&worker.resources) && self.serves(worker, endpoint)
+                && worker_of(old_replica).is_none_or(|worker| {
+                    spec.serving.hosts.allows(&worker.resources)
+                        && self.worker_can_run(worker, endpoint)
                 })
         };
-        if let Some(old) = old.iter().find(|old| shares(old)) {
-            self.retire_replica(draft, endpoint, old.rank);
-        } else if let Some(old) =
-            old.iter().find(|old| worker(old).is_some_and(Worker::takes_tasks) && suits(old))
+
+        if let Some(old_replica) =
+            outdated_replicas.iter().find(|old_replica| is_sharing_slot(old_replica))
         {
-            self.add_replica(draft, endpoint, spec, old.worker.clone());
-        } else if (old.is_empty() && endpoint.asks().gpus > 0) || !old.iter().all(|old| suits(old))
+            self.retire_replica(draft, endpoint, old_replica.rank);
+        } else if let Some(old_replica) = outdated_replicas.iter().find(|old_replica| {
+            worker_of(old_replica).is_some_and(Worker::accepts_tasks)
+                && is_worker_suitable(old_replica)
+        }) {
+            self.add_replica(draft, endpoint, spec, old_replica.worker.clone());
+        } else if (outdated_replicas.is_empty() && endpoint.resource_request().gpus > 0)
+            || !outdated_replicas.iter().all(|old_replica| is_worker_suitable(old_replica))
         {
-            let reason =
-                format!("a new replica waits for a free slot{}", room::describe(endpoint.asks()));
+            let reason = format!(
+                "a new replica waits for a free slot{}",
+                free_resources::describe_request(endpoint.resource_request())
+            );
             if endpoint.status.reason != reason {
-                let wait = Wait { cause: Cause::Capacity, reason };
-                self.change(draft, endpoint, |status| status.wait_for(wait));
+                let wait = WaitReason { cause: WaitCause::Capacity, reason };
+                self.update_status(draft, endpoint, |status| status.wait_for(wait));
             }
         }
     }
 
-    /// The worker for another replica: one with a free slot, the most of the GPUs that it would like, and the fewest
-    /// replicas of this endpoint, first on its host and then on itself.
-    fn roomiest(&self, endpoint: &Workload, spec: &ReplicasSpec) -> Option<Name> {
-        let rooms = self.rooms();
-        let free = room::fits(&rooms, endpoint.asks());
-        let roomy = free.iter().filter(|(_, slots)| **slots > 0);
-        let best = roomy.min_by_key(|&(name, slots)| {
-            let here = endpoint.gang().iter().filter(|place| place.worker == *name).count();
-            let is_small =
-                endpoint.prefers().is_some_and(|size| rooms[name].holds(&size) as usize <= here);
+    /// Chooses a worker with a free slot for a new replica. Prefers the worker that offers most of
+    /// the desired GPUs, then the fewest replicas of this endpoint on its host, then the fewest on
+    /// the worker itself.
+    fn choose_replica_worker(&self, endpoint: &Workload, spec: &ReplicasSpec) -> Option<Name> {
+        let free_resources = self.free_resources();
+        let free_slots =
+            free_resources::task_capacity_by_worker(&free_resources, endpoint.resource_request());
+        let candidates = free_slots.iter().filter(|(_, slots)| **slots > 0);
+        let best = candidates.min_by_key(|&(name, slots)| {
+            let replicas_on_worker =
+                endpoint.gang().iter().filter(|placement| placement.worker == *name).count();
+            let is_too_small = endpoint.preferred_instance_size().is_some_and(|size| {
+                free_resources[name].instance_capacity(&size) as usize <= replicas_on_worker
+            });
             let host = |worker: &Name| self.workers.get(worker).map(|worker| &worker.host);
-            let near = endpoint.gang().iter().filter(|it| host(&it.worker) == host(name)).count();
-            let gpus = gpus_on(name, &rooms, endpoint, spec).len();
-            (Reverse(gpus), is_small, near, here, Reverse(*slots))
+            let replicas_on_host =
+                endpoint.gang().iter().filter(|it| host(&it.worker) == host(name)).count();
+            let gpus = select_replica_gpus(name, &free_resources, endpoint, spec).len();
+            (Reverse(gpus), is_too_small, replicas_on_host, replicas_on_worker, Reverse(*slots))
         });
         best.map(|(name, _)| name.clone())
     }
 
     fn add_replica(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         endpoint: &Workload,
         spec: &ReplicasSpec,
         worker: Name,
     ) {
-        let (former, generation) = (endpoint.generation(), endpoint.generation().next());
-        let ranks: BTreeSet<u32> = endpoint.gang().iter().map(|place| place.rank.0).collect();
-        let mut place = Placement::new(Rank(lowest_free(&ranks)), worker, 0);
-        spec.mark(&mut place);
-        place.gpus = gpus_on(&place.worker, &self.rooms(), endpoint, spec);
-        if endpoint.gang().iter().all(|other| spec.is_for(other)) {
-            let allowed = self.scheduler.usage().gpus_allowed(
+        let previous_generation = endpoint.generation();
+        let generation = endpoint.generation().next();
+        let ranks: BTreeSet<u32> =
+            endpoint.gang().iter().map(|placement| placement.rank.0).collect();
+        let mut placement = Placement::new(Rank(lowest_unused(&ranks)), worker, 0);
+        spec.apply_to_placement(&mut placement);
+        placement.gpus =
+            select_replica_gpus(&placement.worker, &self.free_resources(), endpoint, spec);
+
+        if endpoint.gang().iter().all(|other| spec.matches_placement(other)) {
+            let allowed_gpus = self.scheduler.usage().gpus_allowed(
                 endpoint,
                 self.scheduler.quota(endpoint.project()),
                 1,
             );
-            place.gpus.truncate(allowed.max(endpoint.asks().gpus) as usize);
+            placement.gpus.truncate(allowed_gpus.max(endpoint.resource_request().gpus) as usize);
         }
+
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
-            (gang.generation, gang.placed_at) = (generation, Some(self.now));
-            gang.has_retired = false;
+            gang.generation = generation;
+            gang.placed_at = Some(self.now);
+            gang.has_retired_replica = false;
         }
-        let mut record = self.accounted(endpoint);
+
+        let mut record = self.record_with_current_usage(endpoint);
         let status = &mut record.status;
         status.generation = generation;
-        status.reason = format!("a replica of `{}` starts on `{}`", spec.model, place.worker);
+        status.reason = format!("a replica of `{}` starts on `{}`", spec.model, placement.worker);
         for other in &mut status.gang {
-            other.started_as.get_or_insert(StartedAs { generation: former, rank: other.rank });
+            other
+                .started_as
+                .get_or_insert(InitialRank { generation: previous_generation, rank: other.rank });
         }
-        status.gang.push(place.clone());
-        let endpoint = self.put(draft, record);
-        self.start(draft, &endpoint, &place);
+        status.gang.push(placement.clone());
+
+        let endpoint = self.write_workload(draft, record);
+        self.start_placed_task(draft, &endpoint, &placement);
     }
 
-    /// Asks a replica to finish its requests and end.
-    fn retire_replica(&mut self, draft: &mut Draft, endpoint: &Workload, rank: Rank) {
-        let Some(place) = endpoint.gang().iter().find(|place| place.rank == rank) else { return };
-        let task = endpoint.task(place);
+    /// Asks a replica to finish its requests and exit.
+    fn retire_replica(&mut self, draft: &mut DecisionBuilder, endpoint: &Workload, rank: Rank) {
+        let Some(placement) = endpoint.gang().iter().find(|placement| placement.rank == rank)
+        else {
+            return;
+        };
+        let task = endpoint.task_id(placement);
         let reason = "its endpoint no longer needs it";
-        if self.workers.stop_task(draft, &place.worker, &task, reason) {
-            draft.because(format!("{task} is asked to stop: {reason}"));
+        if self.workers.stop_task(draft, &placement.worker, &task, reason) {
+            draft.explain_inaction(format!("{task} is asked to stop: {reason}"));
             if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
-                gang.mark_leaving(rank, &place.worker);
-                gang.has_retired = true;
+                gang.mark_leaving(rank, &placement.worker);
+                gang.has_retired_replica = true;
             }
         }
     }
 }
 
-/// Whether too few replicas would be left without this one, should the unconfirmed ones be dead.
+/// Returns whether retiring `rank` would leave too few replicas if the unconfirmed ones turn out to
+/// be dead.
 fn is_needed_until_confirmed(endpoint: &Workload, spec: &ReplicasSpec, rank: Rank) -> bool {
     let status = &endpoint.status;
-    !status.unconfirmed.is_empty()
+    !status.unconfirmed_replicas.is_empty()
         && status.replicas.contains_key(&rank)
         && status.ready_replicas().count() <= spec.replicas() as usize
 }
 
-/// The GPUs that a new replica gets on a worker: free ones, and then those of replicas with the former model. Otherwise a
-/// change of the model would leave an endpoint without its GPUs.
-fn gpus_on(worker: &Name, rooms: &Rooms, endpoint: &Workload, spec: &ReplicasSpec) -> Vec<u32> {
-    let held = |is_new: bool| -> BTreeSet<u32> {
-        let here = endpoint.gang().iter().filter(|place| place.worker == *worker);
-        let here = here.filter(|place| spec.is_for(place) == is_new);
-        here.flat_map(|place| place.gpus.iter().copied()).collect()
+/// Selects a new replica's GPUs on `worker`: free GPUs first, then those of outdated replicas.
+/// Without the latter, a model update would leave the endpoint without GPUs.
+fn select_replica_gpus(
+    worker: &Name,
+    free_resources: &FreeResourcesByWorker,
+    endpoint: &Workload,
+    spec: &ReplicasSpec,
+) -> Vec<u32> {
+    let gpus_in_use = |is_new: bool| -> BTreeSet<u32> {
+        let local_placements =
+            endpoint.gang().iter().filter(|placement| placement.worker == *worker);
+        let local_placements =
+            local_placements.filter(|placement| spec.matches_placement(placement) == is_new);
+        local_placements.flat_map(|placement| placement.gpus.iter().copied()).collect()
     };
-    let (room, hosts) = (rooms.get(worker), &spec.serving.hosts);
-    let free: BTreeSet<u32> = room.into_iter().flat_map(|room| room.gpus(hosts)).collect();
-    let mut former = &(&held(false) - &held(true)) - &free;
-    former.retain(|id| room.is_none_or(|room| room.is_of_kind(*id, hosts)));
-    let wanted = endpoint.asks().gpus.max(endpoint.prefers().map_or(0, |size| size.gpus));
-    free.into_iter().chain(former).take(wanted as usize).collect()
+
+    let resources = free_resources.get(worker);
+    let hosts = &spec.serving.hosts;
+    let free_gpus: BTreeSet<u32> =
+        resources.into_iter().flat_map(|resources| resources.matching_gpus(hosts)).collect();
+    let mut reusable_gpus = &(&gpus_in_use(false) - &gpus_in_use(true)) - &free_gpus;
+    reusable_gpus.retain(|id| resources.is_none_or(|resources| resources.gpu_matches(*id, hosts)));
+
+    let gpu_count = endpoint
+        .resource_request()
+        .gpus
+        .max(endpoint.preferred_instance_size().map_or(0, |size| size.gpus));
+    free_gpus.into_iter().chain(reusable_gpus).take(gpu_count as usize).collect()
 }
 
-/// "2 of 3 replicas accept requests".
-fn describe(ready: &BTreeMap<Rank, SocketAddr>, spec: &ReplicasSpec) -> String {
-    match (ready.iter().next(), spec.replicas()) {
-        (Some((_, address)), 1) if ready.len() == 1 => format!("listens on {address}"),
-        (None, 0) => IDLE.into(),
+/// Returns a status line such as "2 of 3 replicas accept requests".
+fn describe_readiness(ready_addresses: &BTreeMap<Rank, SocketAddr>, spec: &ReplicasSpec) -> String {
+    match (ready_addresses.iter().next(), spec.replicas()) {
+        (Some((_, address)), 1) if ready_addresses.len() == 1 => format!("listens on {address}"),
+        (None, 0) => IDLE_REASON.into(),
         (Some(_), 0) => "it needs no replica now".into(),
-        (_, all) => format!("{} of {all} replicas accept requests", ready.len()),
+        (_, target_count) => {
+            format!("{} of {target_count} replicas accept requests", ready_addresses.len())
+        }
     }
 }
 
@@ -466,35 +600,36 @@ fn describe(ready: &BTreeMap<Rank, SocketAddr>, spec: &ReplicasSpec) -> String {
 mod tests {
     use super::*;
 
-    /// "Cr": current and ready, "o": old and not ready.
-    fn seen(text: &str) -> Vec<Seen> {
-        let each = text.split_whitespace().zip(0..).map(|(word, rank)| Seen {
+    /// Parses one word per replica: "Cr" is current and ready, "o" is old and not ready.
+    fn parse_summaries(text: &str) -> Vec<ReplicaSummary> {
+        let summaries = text.split_whitespace().zip(0..).map(|(word, rank)| ReplicaSummary {
             rank: Rank(rank),
-            is_current: word.starts_with('C'),
+            has_current_model: word.starts_with('C'),
             is_ready: word.ends_with('r'),
         });
-        each.collect()
+        summaries.collect()
     }
 
     #[test]
-    fn replicas_are_exchanged_one_by_one_and_somebody_always_serves() {
-        let table = [
-            ("", 1, Next::Start),
-            ("Cr", 1, Next::Nothing),
-            ("Cr", 3, Next::Start),
-            ("Cr Cr Cr", 2, Next::Retire(Rank(2))),
-            // Another model: the new one first.
-            ("or", 1, Next::Start),
-            ("or C", 1, Next::Nothing),
-            ("or Cr", 1, Next::Retire(Rank(0))),
-            ("or or Cr", 2, Next::Retire(Rank(0))),
-            ("or Cr", 2, Next::Start),
-            // One that never came to serve is of no use.
-            ("o Cr", 1, Next::Retire(Rank(0))),
+    fn replicas_are_replaced_one_at_a_time_without_downtime() {
+        let cases = [
+            ("", 1, RolloutStep::Start),
+            ("Cr", 1, RolloutStep::Nothing),
+            ("Cr", 3, RolloutStep::Start),
+            ("Cr Cr Cr", 2, RolloutStep::Retire(Rank(2))),
+            // On a model update, the new replica starts first.
+            ("or", 1, RolloutStep::Start),
+            ("or C", 1, RolloutStep::Nothing),
+            ("or Cr", 1, RolloutStep::Retire(Rank(0))),
+            ("or or Cr", 2, RolloutStep::Retire(Rank(0))),
+            ("or Cr", 2, RolloutStep::Start),
+            // An old replica that never became ready is retired at once.
+            ("o Cr", 1, RolloutStep::Retire(Rank(0))),
         ];
-        for (replicas, wanted, expected) in table {
-            let found = next(&seen(replicas), wanted);
-            assert_eq!(found, expected, "`{replicas}` of {wanted}");
+
+        for (replicas, target_count, expected) in cases {
+            let actual = next_rollout_step(&parse_summaries(replicas), target_count);
+            assert_eq!(actual, expected, "`{replicas}` of {target_count}");
         }
     }
 }

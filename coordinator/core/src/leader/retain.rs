@@ -1,111 +1,124 @@
-//! When checkpoints that are no longer needed are deleted from the store: after records were deleted, after a
-//! generation has ended, when the job ends, and once more when its last rank has ended.
+//! Schedules the garbage collection of checkpoints in the store. A collection runs after checkpoint
+//! records are deleted, after a generation (one incarnation of the job's processes) finishes, when
+//! the job finishes, and once more when its last rank has exited.
 //!
-//! Which ones may be deleted is decided in `retention.rs`, at the time of the deletion. If a leader is lost
-//! before its deletions are done, the job's next collection makes up for it.
+//! `retention.rs` decides at deletion time which checkpoints may go. If a leader is lost before its
+//! deletions are done, the job's next collection catches up.
 //!
-//! [`Retention`] also finds the workloads whose records have expired, and paces the deletion of archived records.
+//! [`RetentionManager`] also finds the workloads whose records have expired, and paces the deletion
+//! of archived records.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use api::ids::{Generation, Name, Step};
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::records::{self, CheckpointRecord, KIND_CHECKPOINT};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use serde::de::IgnoredAny;
 
 use super::index::Workload;
 use super::workers::WorkerRegistry;
 use crate::decision::{Effect, Millis};
-use crate::draft::Draft;
-use crate::records::{Records, SOME};
-use crate::retention::{best, policy};
+use crate::draft::DecisionBuilder;
+use crate::records::{ARCHIVE_DELETE_BATCH_SIZE, Records};
+use crate::retention::{checkpoint_policy, select_best_steps};
 use crate::transaction::RecordKey;
 use crate::{kinds, names};
 
-/// Ended jobs whose last ranks are waited for, the newest. Of one that is forgotten, an incomplete checkpoint
-/// stays in the store until the job is resumed.
-const UNCOLLECTED_MAX: usize = 256;
+/// Limit on the finished jobs tracked until their last ranks exit. Beyond it the oldest job is
+/// dropped, and its incomplete checkpoint stays in the store until the job is resumed.
+const MAX_PENDING_COLLECTIONS: usize = 256;
 /// How often the archive is searched for records that are too old.
-const EXPIRY_MS: u64 = 1_000;
-/// Archived records are not deleted while Raft has so many of their kind, because their tombstones wait there.
-const EXPIRY_RECORDS_MAX: usize = 25_000;
-/// Pause between two portions of archived children that are deleted, so that other decisions get their turn.
-const PORTION_MS: u64 = 100;
+const EXPIRY_SCAN_INTERVAL_MS: u64 = 1_000;
+/// Archived records are not deleted while Raft holds this many records of their kind, because their
+/// tombstones accumulate in Raft.
+const MAX_RAFT_RECORDS_FOR_EXPIRY: usize = 25_000;
+/// Pause between deletion batches of archived children, so that other decisions are not starved.
+const DELETION_BATCH_PAUSE_MS: u64 = 100;
 
-/// Decides when the checkpoints and records of ended workloads are deleted.
+/// Decides when the checkpoints and records of finished workloads are deleted.
 #[derive(Debug)]
-pub(super) struct Retention {
-    /// How long the record of an ended workload is kept. `None` keeps it for ever.
+pub(super) struct RetentionManager {
+    /// How long a finished workload's record is retained. `None` retains it forever.
     period_ms: Option<u64>,
-    /// Jobs that have ended while some of their ranks may still run.
-    uncollected: VecDeque<Workload>,
-    /// Workloads that have ended, by the time of their end, if records are deleted after a while.
-    ended: BTreeSet<(u64, Name)>,
+    /// Finished jobs that may still have running ranks.
+    pending_collections: VecDeque<Workload>,
+    /// Finished workloads, ordered by finish time. Empty if records never expire.
+    finished_workloads: BTreeSet<(u64, Name)>,
     /// When the archive is next searched for expired workloads.
-    next_expiry: Millis,
+    next_expiry_scan: Millis,
     /// When further archived children may be deleted. It is `None` right after a full batch.
-    next_batch: Option<Millis>,
+    next_batch_at: Option<Millis>,
 }
 
-impl Retention {
+impl RetentionManager {
     pub(super) fn new(period_ms: Option<u64>, records: &Records, now: Millis) -> Self {
         Self {
             period_ms,
-            uncollected: VecDeque::new(),
-            ended: names::ended(records, period_ms.is_some()),
-            next_expiry: now,
-            next_batch: Some(now),
+            pending_collections: VecDeque::new(),
+            finished_workloads: names::finished_workloads(records, period_ms.is_some()),
+            next_expiry_scan: now,
+            next_batch_at: Some(now),
         }
     }
 
     /// Starts the workload's retention period if it has ended.
-    pub(super) fn workload_written(&mut self, workload: &Workload) {
+    pub(super) fn on_workload_written(&mut self, workload: &Workload) {
         if self.period_ms.is_some()
             && let Some(ended_ms) = workload.status.ended_ms
         {
-            self.ended.insert((ended_ms, workload.id.clone()));
+            self.finished_workloads.insert((ended_ms, workload.id.clone()));
         }
     }
 
-    /// Forgets workloads that have left Raft. The search of the archive finds them when they expire.
-    pub(super) fn workloads_archived(&mut self, ids: &BTreeSet<String>) {
-        self.ended.retain(|(_, id)| !ids.contains(id.as_str()));
+    /// Stops tracking workloads that moved from Raft to the archive. The archive scan finds them
+    /// when they expire.
+    pub(super) fn on_workloads_archived(&mut self, ids: &BTreeSet<String>) {
+        self.finished_workloads.retain(|(_, id)| !ids.contains(id.as_str()));
     }
 
     /// Takes the next workload whose retention period is over. The caller deletes it.
     pub(super) fn pop_expired(&mut self, records: &Records, now: Millis) -> Option<Workload> {
-        let kept = self.period_ms?;
-        // With faults of its own: this can wait.
-        let asked = records.clone();
-        asked.whole().ok()?;
+        let period_ms = self.period_ms?;
+        // The clone tracks read errors separately, because expiry can be retried later.
+        let isolated_records = records.clone();
+        isolated_records.check_archive_available().ok()?;
 
-        let is_due = |(ended, _): &(u64, Name)| now.since(Millis(*ended)) >= kept;
-        if now >= self.next_expiry && !self.ended.first().is_some_and(is_due) {
-            let kinds = Spec::KINDS.iter().filter(|kind| asked.count(kind) < EXPIRY_RECORDS_MAX);
-            let old = kinds.flat_map(|kind| asked.archived_before(kind, now.since(Millis(kept))));
-            self.ended.extend(old.filter_map(|key| {
-                let (_, found) =
-                    asked.read::<records::Workload<IgnoredAny>>(&key.kind, &key.id).ok()??;
-                Some((found.status.ended_ms?, found.id))
+        let is_expired = |(ended_ms, _): &(u64, Name)| now.since(Millis(*ended_ms)) >= period_ms;
+        if now >= self.next_expiry_scan && !self.finished_workloads.first().is_some_and(is_expired)
+        {
+            let kinds = WorkloadSpec::KINDS
+                .iter()
+                .filter(|kind| isolated_records.count(kind) < MAX_RAFT_RECORDS_FOR_EXPIRY);
+            let expired_keys = kinds.flat_map(|kind| {
+                isolated_records.archived_before(kind, now.since(Millis(period_ms)))
+            });
+            self.finished_workloads.extend(expired_keys.filter_map(|key| {
+                let (_, workload) = isolated_records
+                    .read::<records::Workload<IgnoredAny>>(&key.kind, &key.id)
+                    .ok()??;
+                Some((workload.status.ended_ms?, workload.id))
             }));
-            if !self.ended.first().is_some_and(is_due) {
-                self.next_expiry = now.plus(EXPIRY_MS);
+            if !self.finished_workloads.first().is_some_and(is_expired) {
+                self.next_expiry_scan = now.plus(EXPIRY_SCAN_INTERVAL_MS);
             }
         }
 
-        while self.ended.first().is_some_and(is_due)
-            && let Some((ended, id)) = self.ended.pop_first()
+        while self.finished_workloads.first().is_some_and(is_expired)
+            && let Some((ended_ms, id)) = self.finished_workloads.pop_first()
         {
-            let found = Spec::KINDS.iter().find_map(|kind| {
-                let json = asked.get(kind, id.as_str())?.json;
-                // Its results may still be on their way. Then it is written once more.
-                kinds::named(kind)?.row(&json).ok()?.ended_ms?;
-                serde_json::from_slice::<records::Workload<Spec>>(&json).ok()
+            let workload = WorkloadSpec::KINDS.iter().find_map(|kind| {
+                let json = isolated_records.get(kind, id.as_str())?.json;
+                // Skip a workload whose results are still pending. Its record will be written
+                // again.
+                kinds::by_name(kind)?.row(&json).ok()?.ended_ms?;
+                serde_json::from_slice::<records::Workload<WorkloadSpec>>(&json).ok()
             });
-            let found = found.filter(|it| !kinds::parent_hooks(it.parent.as_ref()).keeps_command);
-            // It may have been resumed, and have ended again later.
-            if let Some(record) = found.filter(|record| record.status.ended_ms == Some(ended)) {
+            let workload =
+                workload.filter(|it| !kinds::parent_hooks(it.parent.as_ref()).keeps_command);
+            // The workload may have been resumed and have finished again later.
+            if let Some(record) = workload.filter(|record| record.status.ended_ms == Some(ended_ms))
+            {
                 return Some(record.into());
             }
         }
@@ -116,113 +129,145 @@ impl Retention {
     ///
     /// The first call after a full batch starts the pause, so the time that the batch took does not shorten it.
     pub(super) fn schedule_deletion_batch(&mut self, now: Millis) -> Millis {
-        *self.next_batch.get_or_insert(now.plus(PORTION_MS))
+        *self.next_batch_at.get_or_insert(now.plus(DELETION_BATCH_PAUSE_MS))
     }
 
     /// Notes that `size` archived children are being deleted. Only a full batch is followed by a pause.
-    pub(super) fn deletion_batch_started(&mut self, size: usize) {
-        if size >= SOME {
-            self.next_batch = None;
+    pub(super) fn on_deletion_batch_started(&mut self, size: usize) {
+        if size >= ARCHIVE_DELETE_BATCH_SIZE {
+            self.next_batch_at = None;
         }
     }
 
     /// Cancels the garbage collection that waits for the job's last ranks.
     pub(super) fn cancel_collection(&mut self, id: &Name) {
-        self.uncollected.retain(|job| job.id != *id);
+        self.pending_collections.retain(|job| job.id != *id);
     }
 
-    /// The job is about to be recorded. If it has ended its garbage is collected, and again when its last ranks have
-    /// ended.
-    pub(super) fn collect_if_over(
+    /// Garbage-collects a finished job's checkpoints, now and again once its last ranks have
+    /// exited. Called just before the job's record is written.
+    pub(super) fn collect_if_finished(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         workers: &WorkerRegistry,
         job: &Workload,
     ) {
         self.cancel_collection(&job.id);
+
         // Nothing was ever written for a job that was never placed.
         let was_placed = job.generation() > Generation(0);
         if !job.has_checkpoints() || !job.phase().is_terminal() || !was_placed {
             return;
         }
-        if has_left(workers, job) {
-            let ended = Some(job.generation());
-            return draft.effect(Effect::CollectGarbage { job: job.id.clone(), ended });
+
+        if have_all_ranks_exited(workers, job) {
+            let finished_generation = Some(job.generation());
+            return draft.push_effect(Effect::CollectGarbage {
+                job: job.id.clone(),
+                ended_generation: finished_generation,
+            });
         }
+
         draft.collect_garbage(&job.id);
-        self.uncollected.push_back(job.clone());
-        if self.uncollected.len() > UNCOLLECTED_MAX {
-            self.uncollected.pop_front();
+        self.pending_collections.push_back(job.clone());
+        if self.pending_collections.len() > MAX_PENDING_COLLECTIONS {
+            self.pending_collections.pop_front();
         }
     }
 
-    /// Collects the garbage of ended jobs whose last rank has ended meanwhile.
-    pub(super) fn collect_left(&mut self, draft: &mut Draft, workers: &WorkerRegistry) {
-        self.uncollected.retain(|job| {
-            let has_left = has_left(workers, job);
-            if has_left {
-                let ended = Some(job.generation());
-                draft.effect(Effect::CollectGarbage { job: job.id.clone(), ended });
+    /// Garbage-collects the finished jobs whose last rank has since exited.
+    pub(super) fn collect_exited_jobs(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        workers: &WorkerRegistry,
+    ) {
+        self.pending_collections.retain(|job| {
+            let has_exited = have_all_ranks_exited(workers, job);
+            if has_exited {
+                let finished_generation = Some(job.generation());
+                draft.push_effect(Effect::CollectGarbage {
+                    job: job.id.clone(),
+                    ended_generation: finished_generation,
+                });
             }
-            !has_left
+            !has_exited
         });
     }
 }
 
-/// Whether no rank of the job's generation runs any more. This is unknown, and thus false, while one of its
-/// workers is not connected: a gang that is cut off there may still be writing.
-fn has_left(workers: &WorkerRegistry, job: &Workload) -> bool {
+/// Returns whether all ranks of the job's generation have exited. Returns false while one of its
+/// workers is disconnected, because ranks that are cut off may still be writing.
+fn have_all_ranks_exited(workers: &WorkerRegistry, job: &Workload) -> bool {
     !workers.is_saving(&job.id)
-        && job.gang().iter().all(|place| {
-            let worker = workers.get(&place.worker).filter(|worker| !worker.is_lost);
-            worker.is_some_and(|worker| !worker.tasks.contains_key(&job.task(place)))
+        && job.gang().iter().all(|placement| {
+            let worker = workers.get(&placement.worker).filter(|worker| !worker.is_lost);
+            worker.is_some_and(|worker| !worker.tasks.contains_key(&job.task_id(placement)))
         })
 }
 
-/// The recorded checkpoints of a job that has not ended, in order of their steps. `None`: the record cannot be read.
-pub(super) fn checkpoints<'a>(
+/// Returns the checkpoint records of an unfinished job, ordered by step. An unreadable record is
+/// `None`.
+pub(super) fn recorded_checkpoints<'a>(
     records: &'a Records,
     job: &Name,
 ) -> Vec<(&'a RecordKey, Option<CheckpointRecord>)> {
     let prefix = format!("{job}/");
-    let all = records.live(KIND_CHECKPOINT, &prefix);
-    all.map(|(key, found)| (key, serde_json::from_slice(&found.json).ok())).collect()
+    let entries = records.list_live(KIND_CHECKPOINT, &prefix);
+    entries.map(|(key, entry)| (key, serde_json::from_slice(&entry.json).ok())).collect()
 }
 
-/// Records beyond the newest `checkpoint.keep`, counting those of `written` that are about to be recorded.
-/// Never those, nor the ones that `checkpoint.keep_every_steps` or `checkpoint.keep_best` keeps.
+/// Returns the checkpoint records beyond the newest `checkpoint.keep`.
+///
+/// `new_checkpoints` are about to be recorded: they count towards the limit but are never returned.
+/// Neither are checkpoints protected by `checkpoint.keep_every_steps` or `checkpoint.keep_best`.
 pub(super) fn surplus_checkpoints(
     records: &Records,
     job: &Workload,
-    written: &[CheckpointFact],
+    new_checkpoints: &[CheckpointInfo],
 ) -> Vec<RecordKey> {
-    let policy = policy(&job.spec);
-    let written_ids: BTreeSet<String> =
-        written.iter().map(|fact| CheckpointRecord::id(&job.id, fact.step)).collect();
-    let mut all = checkpoints(records, &job.id);
-    all.retain(|(key, _)| !written_ids.contains(&key.id));
+    let policy = checkpoint_policy(&job.spec);
+    let new_ids: BTreeSet<String> =
+        new_checkpoints.iter().map(|fact| CheckpointRecord::id(&job.id, fact.step)).collect();
+    let mut entries = recorded_checkpoints(records, &job.id);
+    entries.retain(|(key, _)| !new_ids.contains(&key.id));
+
     let is_damaged = |(_, record): &(_, Option<CheckpointRecord>)| {
-        record.as_ref().is_some_and(|record| record.damaged.is_some())
+        record.as_ref().is_some_and(|record| record.damage_reason.is_some())
     };
-    let (damaged, former): (Vec<_>, Vec<_>) = all.into_iter().partition(is_damaged);
+    let (damaged_entries, intact_entries): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(is_damaged);
+
     let mut best_steps = BTreeSet::new();
     if let Some(policy) = &policy.keep_best {
-        let value = |fact: &CheckpointFact| Some((fact.step, *fact.metrics.get(&policy.metric)?));
-        let recorded = former.iter().filter_map(|(_, record)| Some(&record.as_ref()?.fact));
-        best_steps = best(policy, recorded.chain(written).filter_map(value));
-        // One that cannot be read may be the best.
-        let unreadable = former.iter().filter(|(_, record)| record.is_none());
-        best_steps.extend(unreadable.filter_map(|(key, _)| CheckpointRecord::step_of(&key.id)));
+        let step_and_metric =
+            |fact: &CheckpointInfo| Some((fact.step, *fact.metrics.get(&policy.metric)?));
+        let recorded_facts =
+            intact_entries.iter().filter_map(|(_, record)| Some(&record.as_ref()?.fact));
+        best_steps = select_best_steps(
+            policy,
+            recorded_facts.chain(new_checkpoints).filter_map(step_and_metric),
+        );
+        // An unreadable record might be the best checkpoint.
+        let unreadable = intact_entries.iter().filter(|(_, record)| record.is_none());
+        best_steps
+            .extend(unreadable.filter_map(|(key, _)| CheckpointRecord::step_from_id(&key.id)));
     }
-    let is_kept = |key: &&RecordKey| {
-        let step: Option<Step> = CheckpointRecord::step_of(&key.id);
-        step.is_some_and(|step| policy.is_kept_for_good(step) || best_steps.contains(&step))
+
+    let is_protected = |key: &&RecordKey| {
+        let step: Option<Step> = CheckpointRecord::step_from_id(&key.id);
+        step.is_some_and(|step| policy.is_kept_permanently(step) || best_steps.contains(&step))
     };
-    let kept = (policy.keep.get() as usize).saturating_sub(written_ids.len());
-    let surplus = former.len().saturating_sub(kept);
-    // Damaged ones do not count, and are deleted once all others of their age are.
-    let oldest = former.get(surplus).map(|(key, _)| &key.id).or(written_ids.first());
-    let damaged = damaged.iter().map(|(key, _)| *key).filter(|key| Some(&key.id) < oldest);
-    let former = former.iter().map(|(key, _)| *key).take(surplus);
-    former.chain(damaged).filter(|key| !is_kept(key)).cloned().collect()
+
+    let retain_count = (policy.keep.get() as usize).saturating_sub(new_ids.len());
+    let surplus_count = intact_entries.len().saturating_sub(retain_count);
+    // Damaged checkpoints do not count towards the limit, and are deleted along with the intact
+    // ones of their age.
+    let oldest_retained_id =
+        intact_entries.get(surplus_count).map(|(key, _)| &key.id).or(new_ids.first());
+    let damaged_keys = damaged_entries
+        .iter()
+        .map(|(key, _)| *key)
+        .filter(|key| Some(&key.id) < oldest_retained_id);
+    let surplus_keys = intact_entries.iter().map(|(key, _)| *key).take(surplus_count);
+    surplus_keys.chain(damaged_keys).filter(|key| !is_protected(key)).cloned().collect()
 }

@@ -1,31 +1,33 @@
-//! Records what workers have found in the points of a workload, and stops it if a rule says so.
+//! Records the verdicts of monitoring rules, which workers evaluate on a workload's metrics, and
+//! stops the workload if a rule requires it.
 
 use api::Rank;
-use api::job::Divergence;
+use api::display::truncate;
+use api::job::DivergencePolicy;
 use api::records::Phase;
-use api::rules::{Check, MARKS_MAX, Mark, RuleState, Verdict};
-use api::shown::clip;
-use api::spec::Spec;
+use api::rules::{MAX_MILESTONES, Milestone, RuleCheck, RuleState, RuleVerdict};
+use api::spec::WorkloadSpec;
 
 use super::Leader;
 use super::index::Workload;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 
-/// Longest evidence.
-const TEXT_CHARS_MAX: usize = 800;
+/// Maximum length of a verdict's explanation.
+const MAX_VERDICT_CHARS: usize = 800;
 
 impl Workload {
     fn is_stopped_by(&self, name: &str) -> bool {
         let Some(rule) = self.spec.rules().get(name) else { return false };
-        // Such a job fails by itself, with a better message. A stop would make its last state a matter of chance.
-        let fails = matches!(&self.spec, Spec::Job(job) if job.stop.divergence == Divergence::Stop)
-            && rule.check_of(name) == Some(Check::NotFinite)
+        // A diverging job fails on its own, with a better message. A stop would race with that
+        // failure for the final state.
+        let fails_on_its_own = matches!(&self.spec, WorkloadSpec::Job(job) if job.stop.divergence == DivergencePolicy::Stop)
+            && rule.effective_check(name) == Some(RuleCheck::NotFinite)
             && rule.metric.is_none();
-        rule.stop && !fails
+        rule.stop && !fails_on_its_own
     }
 
-    /// "broke the rule `stall`: …", if it stops for this reason.
-    pub(super) fn broken_rule(&self) -> Option<String> {
+    /// Returns a reason such as "broke the rule `stall`: …" if a rule stopped the workload.
+    pub(super) fn describe_broken_rule(&self) -> Option<String> {
         let name = self.status.stopped_by.as_ref()?;
         let verdict = self.status.findings().find(|verdict| verdict.rule == *name)?;
         Some(format!("broke the rule `{name}`: {}", verdict.text))
@@ -33,54 +35,71 @@ impl Workload {
 }
 
 impl Leader {
-    /// A report may come twice, and a new process begins anew: verdicts only advance, and the first mark counts.
-    pub(super) fn judged(
+    /// Records a rank's verdicts and marks. Reports may be duplicated and a new process starts from
+    /// scratch, so verdicts never regress and only the first mark for each count is stored.
+    pub(super) fn record_verdicts(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         workload: &Workload,
         rank: Rank,
-        (verdicts, marks): (Vec<Verdict>, Vec<Mark>),
+        (verdicts, marks): (Vec<RuleVerdict>, Vec<Milestone>),
     ) {
-        let (mut rules, mut all) = (workload.status.rules.clone(), workload.status.marks.clone());
+        let mut rules = workload.status.rules.clone();
+        let mut recorded_marks = workload.status.milestones.clone();
         let mut stopped_by = None;
-        for Verdict { rule, state, text, .. } in verdicts {
-            let is_open =
-                |known: &&mut Verdict| known.rule == rule && known.state != RuleState::Found;
-            let Some(known) = rules.iter_mut().find(is_open) else { continue };
-            let from = if rank == Rank(0) { String::new() } else { format!("rank {}: ", rank.0) };
-            let text = clip(&(from + &text), TEXT_CHARS_MAX);
-            if state < known.state || (state, &text) == (known.state, &known.text) {
+        for RuleVerdict { rule, state, text, .. } in verdicts {
+            let is_updatable = |recorded_verdict: &&mut RuleVerdict| {
+                recorded_verdict.rule == rule && recorded_verdict.state != RuleState::Found
+            };
+            let Some(recorded_verdict) = rules.iter_mut().find(is_updatable) else { continue };
+
+            let rank_prefix =
+                if rank == Rank(0) { String::new() } else { format!("rank {}: ", rank.0) };
+            let text = truncate(&(rank_prefix + &text), MAX_VERDICT_CHARS);
+            if state < recorded_verdict.state
+                || (state, &text) == (recorded_verdict.state, &recorded_verdict.text)
+            {
                 continue;
             }
-            *known = Verdict { rule: rule.clone(), state, text, time_ms: self.now.0 };
-            draft.decided(format!("`{}`: {known}", workload.id));
+
+            *recorded_verdict =
+                RuleVerdict { rule: rule.clone(), state, text, time_ms: self.now.0 };
+            draft.explain_decision(format!("`{}`: {recorded_verdict}", workload.id));
             if state == RuleState::Found && workload.is_stopped_by(&rule) {
                 stopped_by.get_or_insert(rule);
             }
         }
+
         for mark in marks {
-            if let Err(at) = all.binary_search_by_key(&mark.count, |known| known.count)
-                && all.len() < MARKS_MAX
+            if let Err(index) = recorded_marks
+                .binary_search_by_key(&mark.count, |recorded_mark| recorded_mark.count)
+                && recorded_marks.len() < MAX_MILESTONES
             {
-                draft.because(format!("`{}`: recorded mark {}", workload.id, mark.count));
-                all.insert(at, mark);
+                draft.explain_inaction(format!("`{}`: recorded mark {}", workload.id, mark.count));
+                recorded_marks.insert(index, mark);
             }
         }
-        if (&rules, &all) == (&workload.status.rules, &workload.status.marks) {
-            return draft.because(format!("`{}`: nothing new from its rules", workload.id));
+
+        if (&rules, &recorded_marks) == (&workload.status.rules, &workload.status.milestones) {
+            return draft
+                .explain_inaction(format!("`{}`: nothing new from its rules", workload.id));
         }
-        let mut record = self.accounted(workload);
+
+        let mut record = self.record_with_current_usage(workload);
         let status = &mut record.status;
-        (status.rules, status.marks) = (rules, all);
-        let goes_on = matches!(status.phase, Phase::Queued | Phase::Starting | Phase::Running)
-            && !status.stop_asked;
-        let stops = goes_on && stopped_by.is_some();
-        if stops {
+        status.rules = rules;
+        status.milestones = recorded_marks;
+
+        let is_active = matches!(status.phase, Phase::Queued | Phase::Starting | Phase::Running)
+            && !status.stop_requested;
+        let should_stop = is_active && stopped_by.is_some();
+        if should_stop {
             status.stopped_by = stopped_by;
         }
-        let workload = self.put_quietly(draft, record);
-        if stops {
-            self.stop(draft, &workload);
+
+        let workload = self.write_workload_without_history(draft, record);
+        if should_stop {
+            self.stop_workload(draft, &workload);
         }
     }
 }

@@ -1,169 +1,216 @@
-//! Which workload runs next and where. A gang is placed whole or not at all.
+//! Decides which workload runs next and where. A gang (all tasks of a workload) is placed whole or
+//! not at all.
 //!
-//! `queue.rs` orders the queue, and `cycle.rs` finds what each workload can do. While the first in the queue waits for room, the
-//! others get only what `backfill.rs` leaves them: otherwise many small ones could keep a large one waiting for ever. One
-//! that needs more than the cluster has, not counting the slots of endpoints, cannot run however long the others wait, so
-//! they go first.
+//! `queue.rs` orders the queue, and `cycle.rs` determines what each workload can do. While the head
+//! of the queue waits for resources, the others get only what `backfill.rs` allows, so that small
+//! workloads cannot starve a large one. A workload that needs more than the cluster has, excluding
+//! the slots of endpoints, gains nothing by blocking others, so they go first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
-use api::queue::Cause;
-use api::records::{Placement, Wait};
+use api::queue::WaitCause;
+use api::records::{Placement, WaitReason};
 
 use super::Leader;
-use super::cycle::{Cycle, Step};
+use super::cycle::{SchedulingAction, SchedulingCycle};
+use super::free_resources;
 use super::index::Workload;
-use super::preempt::Victim;
-use super::room;
+use super::preempt::PreemptionVictim;
 use super::scheduler::{CycleOutcome, CycleScope};
 use crate::decision::Millis;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 
-/// Queued workloads of each project that are looked at between two ticks.
-const FRONT: usize = 16;
-/// With more workloads, each tick records the reason of only one behind the front: to find it takes a whole cycle.
-const REASONS_AT_ONCE: usize = 1_024;
+/// Number of queued workloads per project that are examined between two ticks.
+const QUEUE_FRONT_LENGTH: usize = 16;
+/// Above this many workloads, each tick records only one wait reason beyond the front of the queue,
+/// because each reason costs a full cycle.
+const WAIT_REASON_THROTTLE_THRESHOLD: usize = 1_024;
 
-/// Whether a recorded reason would mislead about a workload that only waits behind another one.
-fn is_outdated(wait: &Wait) -> bool {
-    wait.cause != Cause::Capacity
+/// Returns whether the recorded reason would be misleading for a workload that is merely waiting
+/// its turn.
+fn is_wait_reason_stale(wait: &WaitReason) -> bool {
+    wait.cause != WaitCause::Capacity
 }
 
-/// What is written about a queued workload.
-enum Change {
-    Begin(Vec<Placement>, BTreeSet<u64>),
-    Preempt(Victim),
-    /// With the free slots, and why its project does not let it start, if that is so.
+/// A scheduling decision about a queued workload.
+enum ScheduleAction {
+    Start(Vec<Placement>, BTreeSet<u64>),
+    Preempt(PreemptionVictim),
+    /// Stop waiting. Carries the free slots per worker and, if the project blocks the workload, the
+    /// reason.
     GiveUp(BTreeMap<Name, u32>, Option<String>),
-    Wait(Wait),
+    Wait(WaitReason),
 }
 
-/// What a scheduling cycle has found.
+/// The result of one pass over the queue.
 #[derive(Default)]
-struct Found {
-    change: Option<(Workload, Change)>,
-    /// Those that wait for the tasks of their former generation.
-    clearing: Vec<Name>,
+struct QueueScan {
+    action: Option<(Workload, ScheduleAction)>,
+    /// Workloads waiting for the tasks of their previous generation to exit.
+    awaiting_cleanup: Vec<Name>,
     outcome: CycleOutcome,
 }
 
 impl Leader {
-    /// Places the first queued workload that can run, preempts another one for it, or records why it waits. One
-    /// transaction at most.
+    /// Places the first queued workload that can run, preempts another workload for it, or records
+    /// why it waits. Produces at most one transaction.
     ///
-    /// Between ticks, only the front of the queue is looked at: there may be thousands behind.
-    pub(super) fn schedule(&mut self, draft: &mut Draft) {
+    /// Between ticks, only the front of the queue is examined, because the queue may hold thousands
+    /// of workloads.
+    pub(super) fn schedule(&mut self, draft: &mut DecisionBuilder) {
         let Some(scope) = self.scheduler.begin_cycle(&self.index) else { return };
         let now = self.now;
-        let whole = scope == CycleScope::WholeQueue;
-        let has_queued = self.index.queue().next().is_some();
+        let is_full_cycle = scope == CycleScope::WholeQueue;
+        let has_queued = self.index.queued().next().is_some();
 
-        if whole || has_queued {
-            let starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
-            self.scheduler.reset_starting(starting);
+        if is_full_cycle || has_queued {
+            let starting_ids =
+                self.unstarted_placements().map(|(workload, _)| workload.id.clone()).collect();
+            self.scheduler.reset_starting(starting_ids);
         }
         if !has_queued {
             return;
         }
 
-        let found = self.look(draft, now, if whole { usize::MAX } else { FRONT });
-        self.scheduler.finish_cycle(scope, found.outcome);
-        for id in &found.clearing {
+        let scan = self.scan_queue(
+            draft,
+            now,
+            if is_full_cycle { usize::MAX } else { QUEUE_FRONT_LENGTH },
+        );
+        self.scheduler.finish_cycle(scope, scan.outcome);
+        for id in &scan.awaiting_cleanup {
             if let Some(gang) = self.gangs.get_mut(id) {
                 gang.clearing_since.get_or_insert(now);
             }
         }
 
-        let Some((workload, change)) = found.change else {
-            self.scheduler.settle();
+        let Some((workload, action)) = scan.action else {
+            self.scheduler.mark_settled();
             return;
         };
-        if whole && !self.is_deferred(&change) {
+        if is_full_cycle && !self.is_deferred(&action) {
             self.scheduler.continue_full_cycle();
         }
 
-        match change {
-            Change::Begin(mut gang, overtook) => {
-                self.lease_addresses(&workload, &mut gang);
-                self.begin(draft, &workload, gang, overtook);
+        match action {
+            ScheduleAction::Start(mut gang, overtaken) => {
+                self.assign_addresses(&workload, &mut gang);
+                self.start_generation(draft, &workload, gang, overtaken);
             }
-            Change::Preempt(victim) => {
-                self.scheduler.promise_room(workload.id.clone());
+            ScheduleAction::Preempt(victim) => {
+                self.scheduler.add_reservation(workload.id.clone());
                 self.preempt(draft, victim);
             }
-            Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar),
-            Change::Wait(wait) => self.change(draft, &workload, |status| status.wait_for(wait)),
+            ScheduleAction::GiveUp(free_slots, blocking_reason) => {
+                self.stop_at_queue_limit(draft, &workload, &free_slots, blocking_reason)
+            }
+            ScheduleAction::Wait(wait) => {
+                self.update_status(draft, &workload, |status| status.wait_for(wait))
+            }
         }
     }
 
-    fn is_deferred(&self, change: &Change) -> bool {
-        matches!(change, Change::Wait(_)) && self.index.len() > REASONS_AT_ONCE
+    fn is_deferred(&self, action: &ScheduleAction) -> bool {
+        matches!(action, ScheduleAction::Wait(_))
+            && self.index.len() > WAIT_REASON_THROTTLE_THRESHOLD
     }
 
-    /// Goes along the queue until something is to be written.
-    fn look(&self, draft: &mut Draft, now: Millis, most: usize) -> Found {
+    /// Walks the queue until it finds an action to commit.
+    fn scan_queue(
+        &self,
+        draft: &mut DecisionBuilder,
+        now: Millis,
+        max_per_project: usize,
+    ) -> QueueScan {
         let usage = self.usage_for_queue();
-        let (mut cycle, mut found) = (Cycle::new(self, usage), Found::default());
-        let queue = self.ordered_queue(usage, &mut cycle.capacity, most, now);
-        let mut told = BTreeSet::new();
+        let mut cycle = SchedulingCycle::new(self, usage);
+        let mut scan = QueueScan::default();
+        let queue = self.ordered_queue(usage, &mut cycle.capacity, max_per_project, now);
+        let mut reported_projects = BTreeSet::new();
+
         for entry in &queue {
             let workload = entry.workload;
-            let (mut lacks_room, mut reason) = (workload.gang().is_empty(), None);
-            // That workloads wait for those before them is not recorded: there may be thousands.
-            let change = if entry.is_barred() {
-                reason = (lacks_room && told.insert(workload.project())).then(|| entry.bar(self));
+            let mut lacks_resources = workload.gang().is_empty();
+            let mut reason = None;
+            // Waiting behind other workloads is not recorded, because there may be thousands of
+            // them.
+            let action = if entry.is_blocked() {
+                reason = (lacks_resources && reported_projects.insert(workload.project()))
+                    .then(|| entry.blocking_reason(self));
                 None
             } else {
-                match cycle.step(entry, now) {
-                    Step::Start(gang, overtook) => Some(Change::Begin(gang, overtook)),
-                    Step::Preempt(victim) => Some(Change::Preempt(victim)),
-                    Step::Wait(waits) => {
-                        found.clearing.extend(waits.is_clearing.then(|| workload.id.clone()));
-                        lacks_room = waits.cause != Cause::Soon;
-                        draft.waits(&workload.id, &waits.text);
-                        reason = waits.is_recorded.then_some((waits.cause, waits.text));
+                match cycle.next_action(entry, now) {
+                    SchedulingAction::Start(gang, overtaken) => {
+                        Some(ScheduleAction::Start(gang, overtaken))
+                    }
+                    SchedulingAction::Preempt(victim) => Some(ScheduleAction::Preempt(victim)),
+                    SchedulingAction::Wait(wait_info) => {
+                        scan.awaiting_cleanup
+                            .extend(wait_info.has_leftover_tasks.then(|| workload.id.clone()));
+                        lacks_resources = wait_info.cause != WaitCause::Soon;
+                        draft.explain_wait(&workload.id, &wait_info.message);
+                        reason =
+                            wait_info.is_recorded.then_some((wait_info.cause, wait_info.message));
                         None
                     }
-                    Step::Behind => {
-                        reason = (workload.status.wait.as_ref().is_some_and(is_outdated))
-                            .then(|| (Cause::Capacity, "waits for its turn".into()));
+                    SchedulingAction::WaitBehindOthers => {
+                        reason = (workload.status.wait.as_ref().is_some_and(is_wait_reason_stale))
+                            .then(|| (WaitCause::Capacity, "waits for its turn".into()));
                         None
                     }
                 }
             };
-            if change.is_none() && lacks_room && self.scheduler.promised().contains(&workload.id) {
-                found.outcome.disappointed.push(workload.id.clone());
+
+            if action.is_none()
+                && lacks_resources
+                && self.scheduler.reservations().contains(&workload.id)
+            {
+                scan.outcome.lost_reservations.push(workload.id.clone());
             }
+
             let give_up = || {
-                (lacks_room && self.has_waited_enough(workload, now)).then(|| {
-                    let bar = entry.is_barred().then(|| entry.bar(self).1);
-                    Change::GiveUp(room::fits(&cycle.rooms, workload.asks()), bar)
+                (lacks_resources && self.has_exceeded_queue_limit(workload, now)).then(|| {
+                    let blocking_reason = entry.is_blocked().then(|| entry.blocking_reason(self).1);
+                    ScheduleAction::GiveUp(
+                        free_resources::task_capacity_by_worker(
+                            &cycle.free_now,
+                            workload.resource_request(),
+                        ),
+                        blocking_reason,
+                    )
                 })
             };
-            let wait = reason.map(|(cause, reason)| Wait { cause, reason });
-            let wait =
-                wait.filter(|it| workload.status.wait.as_ref() != Some(it)).map(Change::Wait);
-            if let Some(change) = change.or_else(give_up).or(wait) {
-                // Thousands of reasons must not hold up a workload behind them that can start.
-                if self.is_deferred(&change) {
-                    found.change.get_or_insert((workload.clone(), change));
+            let wait = reason.map(|(cause, reason)| WaitReason { cause, reason });
+            let wait = wait
+                .filter(|it| workload.status.wait.as_ref() != Some(it))
+                .map(ScheduleAction::Wait);
+
+            if let Some(action) = action.or_else(give_up).or(wait) {
+                // Recording thousands of wait reasons must not delay a later workload that can
+                // start.
+                if self.is_deferred(&action) {
+                    scan.action.get_or_insert((workload.clone(), action));
                     continue;
                 }
-                found.change = Some((workload.clone(), change));
+                scan.action = Some((workload.clone(), action));
                 break;
             }
         }
-        if self.scheduler.projects_with_terms().next().is_some() {
-            let barred = queue.iter().filter(|entry| entry.is_barred());
-            let mut barred: BTreeSet<&str> = barred.map(|entry| entry.workload.project()).collect();
-            for entry in queue.iter().filter(|entry| !entry.is_barred()) {
-                barred.remove(entry.workload.project());
+
+        if self.scheduler.projects_with_limits().next().is_some() {
+            let blocked_entries = queue.iter().filter(|entry| entry.is_blocked());
+            let mut blocked_projects: BTreeSet<&str> =
+                blocked_entries.map(|entry| entry.workload.project()).collect();
+            for entry in queue.iter().filter(|entry| !entry.is_blocked()) {
+                blocked_projects.remove(entry.workload.project());
             }
-            found.outcome.barred = barred.into_iter().map(str::to_owned).collect();
+            scan.outcome.blocked_projects =
+                blocked_projects.into_iter().map(str::to_owned).collect();
         }
-        found.outcome.heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
-        found.outcome.gives = cycle.gives;
-        found
+
+        scan.outcome.queue_heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
+        scan.outcome.pending_rank_releases = cycle.ranks_to_release;
+        scan
     }
 }

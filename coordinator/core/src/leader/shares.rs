@@ -1,65 +1,68 @@
-//! What the projects use, and what their quotas allow.
+//! Computes the projects' resource usage and what their quotas allow.
 //!
-//! A running workload is *guaranteed* if it fits into the quota of its project, together with those that come before it
-//! there. All others *borrow*. Nothing of this is recorded: it follows from the quotas and the gangs.
+//! A running workload is *guaranteed* if it fits in its project's quota together with the project's
+//! workloads that rank ahead of it. All others *borrow*. This is not persisted, but derived from
+//! the quotas and the placements.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use api::queue::{Queueing, Quota};
+use api::queue::{QueueOptions, Quota};
 use api::records::{Phase, Placement};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 
 use super::Leader;
 use super::index::Workload;
 
-/// Processors are counted in thousandths, so that sums are exact.
-const CORE: u64 = 1_000;
+/// CPUs are counted in thousandths of a core, so that sums are exact.
+const MILLICORES_PER_CORE: u64 = 1_000;
 
-/// Processors and GPUs, as they count for a quota.
+/// CPUs and GPUs, as counted against a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Amount {
-    /// In thousandths of a core.
+pub(super) struct ResourceAmount {
+    /// CPU amount in millicores.
     pub(super) cpus: u64,
     pub(super) gpus: u64,
 }
 
-impl Add for Amount {
+impl Add for ResourceAmount {
     type Output = Self;
     fn add(self, other: Self) -> Self {
-        let (cpus, gpus) = (self.cpus, self.gpus);
+        let cpus = self.cpus;
+        let gpus = self.gpus;
         Self { cpus: cpus.saturating_add(other.cpus), gpus: gpus.saturating_add(other.gpus) }
     }
 }
 
-impl Sub for Amount {
+impl Sub for ResourceAmount {
     type Output = Self;
     fn sub(self, other: Self) -> Self {
-        let (cpus, gpus) = (self.cpus, self.gpus);
+        let cpus = self.cpus;
+        let gpus = self.gpus;
         Self { cpus: cpus.saturating_sub(other.cpus), gpus: gpus.saturating_sub(other.gpus) }
     }
 }
 
-impl Sum for Amount {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::default(), Add::add)
+impl Sum for ResourceAmount {
+    fn sum<I: Iterator<Item = Self>>(amounts: I) -> Self {
+        amounts.fold(Self::default(), Add::add)
     }
 }
 
-impl Amount {
-    /// What a quota guarantees.
-    pub(super) fn of(quota: Quota) -> Self {
-        Self::whole(quota.cpus.unwrap_or(0), quota.gpus.unwrap_or(0))
+impl ResourceAmount {
+    /// Returns the resources that `quota` guarantees.
+    pub(super) fn from_quota(quota: Quota) -> Self {
+        Self::from_counts(quota.cpus.unwrap_or(0), quota.gpus.unwrap_or(0))
     }
 
-    pub(super) fn whole(cores: u32, gpus: u32) -> Self {
-        Self { cpus: u64::from(cores) * CORE, gpus: gpus.into() }
+    pub(super) fn from_counts(cores: u32, gpus: u32) -> Self {
+        Self { cpus: u64::from(cores) * MILLICORES_PER_CORE, gpus: gpus.into() }
     }
 
     pub(super) fn cores(self) -> f64 {
-        self.cpus as f64 / CORE as f64
+        self.cpus as f64 / MILLICORES_PER_CORE as f64
     }
 
     fn times(self, tasks: u32) -> Self {
@@ -67,28 +70,29 @@ impl Amount {
         Self { cpus: self.cpus.saturating_mul(tasks), gpus: self.gpus.saturating_mul(tasks) }
     }
 
-    /// How many times it fits into the quota, beside what is `used`.
-    pub(super) fn fits(self, quota: Quota, used: Self) -> u32 {
-        let left = Self::of(quota) - used;
-        let cpus = quota.cpus.and(left.cpus.checked_div(self.cpus));
-        let gpus = quota.gpus.and(left.gpus.checked_div(self.gpus));
-        let most = cpus.into_iter().chain(gpus).min();
-        most.and_then(|most| u32::try_from(most).ok()).unwrap_or(u32::MAX)
+    /// Returns how many times this amount fits in the quota on top of `used`.
+    pub(super) fn count_fitting(self, quota: Quota, used: Self) -> u32 {
+        let remaining = Self::from_quota(quota) - used;
+        let cpus = quota.cpus.and(remaining.cpus.checked_div(self.cpus));
+        let gpus = quota.gpus.and(remaining.gpus.checked_div(self.gpus));
+        let max_count = cpus.into_iter().chain(gpus).min();
+        max_count.and_then(|max_count| u32::try_from(max_count).ok()).unwrap_or(u32::MAX)
     }
 
-    /// Whether the quota guarantees it beside what is `used`. A quota of processors alone gives no right to GPUs.
+    /// Returns whether the quota guarantees this amount on top of `used`. A CPU-only quota
+    /// guarantees no GPUs.
     pub(super) fn is_guaranteed(self, quota: Quota, used: Self) -> bool {
-        let scarce = if self.gpus > 0 { quota.gpus } else { quota.cpus };
-        scarce.is_some() && self.fits(quota, used) > 0
+        let relevant_limit = if self.gpus > 0 { quota.gpus } else { quota.cpus };
+        relevant_limit.is_some() && self.count_fitting(quota, used) > 0
     }
 }
 
 impl Workload {
-    pub(super) fn queueing(&self) -> Option<&Queueing> {
+    pub(super) fn queueing(&self) -> Option<&QueueOptions> {
         match &self.spec {
-            Spec::Job(spec) => Some(&spec.queue),
-            Spec::Replicas(_) => None,
-            Spec::Command(spec) => Some(&spec.queue),
+            WorkloadSpec::Job(spec) => Some(&spec.queue),
+            WorkloadSpec::Replicas(_) => None,
+            WorkloadSpec::Command(spec) => Some(&spec.queue),
         }
     }
 
@@ -96,131 +100,164 @@ impl Workload {
         self.queueing().map_or(0, |queue| queue.priority)
     }
 
-    /// People and programs are connected to apps and endpoints, so these are never preempted.
+    /// Returns whether the workload may be preempted. Apps and endpoints never are, because clients
+    /// are connected to them.
     pub(super) fn is_preemptible(&self) -> bool {
         self.queueing().is_some_and(|queue| queue.preemptible)
-            && !matches!(&self.spec, Spec::Command(spec) if spec.app)
+            && !matches!(&self.spec, WorkloadSpec::Command(spec) if spec.app)
     }
 
-    /// What each of its tasks counts. One that names no processors counts as one.
-    pub(super) fn each(&self) -> Amount {
+    /// Returns what one task counts against the quota. A task that specifies no CPUs counts as one
+    /// core.
+    pub(super) fn demand_per_task(&self) -> ResourceAmount {
         let threads = match &self.spec {
-            Spec::Job(spec) => Some(spec.resources.threads_per_rank.get()),
-            Spec::Replicas(spec) => spec.serving.threads,
-            Spec::Command(_) => None,
+            WorkloadSpec::Job(spec) => Some(spec.resources.threads_per_rank.get()),
+            WorkloadSpec::Replicas(spec) => spec.serving.threads,
+            WorkloadSpec::Command(_) => None,
         };
-        let asks = self.asks();
-        let cores = asks.cpus.or(threads.map(f64::from)).unwrap_or(1.0);
-        Amount { cpus: ((cores * CORE as f64).round() as u64).max(1), gpus: asks.gpus.into() }
+
+        let request = self.resource_request();
+        let cores = request.cpus.or(threads.map(f64::from)).unwrap_or(1.0);
+        ResourceAmount {
+            cpus: ((cores * MILLICORES_PER_CORE as f64).round() as u64).max(1),
+            gpus: request.gpus.into(),
+        }
     }
 
-    /// The least with which it starts.
-    pub(super) fn needs(&self) -> Amount {
-        self.each().times(self.tasks().0)
+    /// Returns the minimum resources that the workload needs to start.
+    pub(super) fn min_demand(&self) -> ResourceAmount {
+        self.demand_per_task().times(self.task_count_range().0)
     }
 
-    /// Whether it needs more than the whole quota, which must have been lowered since its submission.
-    pub(super) fn is_above(&self, quota: Quota) -> bool {
-        self.needs().fits(quota, Amount::default()) == 0
+    /// Returns whether the workload needs more than the whole quota, which means that the quota was
+    /// lowered after submission.
+    pub(super) fn exceeds_entire_quota(&self, quota: Quota) -> bool {
+        self.min_demand().count_fitting(quota, ResourceAmount::default()) == 0
     }
 
-    /// The places whose tasks have not completed.
-    pub(super) fn places(&self) -> impl Iterator<Item = &Placement> {
-        self.gang().iter().filter(|place| !self.status.completed.contains(&place.rank))
+    /// Returns the placements whose tasks have not completed.
+    pub(super) fn active_placements(&self) -> impl Iterator<Item = &Placement> {
+        self.gang()
+            .iter()
+            .filter(|placement| !self.status.completed_ranks.contains(&placement.rank))
     }
 
-    /// What these count.
-    pub(super) fn uses(&self) -> Amount {
-        let cpus = self.each().cpus;
-        self.places().map(|place| Amount { cpus, gpus: place.gpus.len() as u64 }).sum()
+    /// Returns what the active placements count against the quota.
+    pub(super) fn resource_usage(&self) -> ResourceAmount {
+        let cpus = self.demand_per_task().cpus;
+        self.active_placements()
+            .map(|placement| ResourceAmount { cpus, gpus: placement.gpus.len() as u64 })
+            .sum()
     }
 
-    /// Whether its tasks are about to end.
-    pub(super) fn is_ending(&self) -> bool {
+    /// Returns whether the workload's tasks are about to exit.
+    pub(super) fn is_finishing(&self) -> bool {
         let status = &self.status;
         !matches!(status.phase, Phase::Starting | Phase::Running)
-            || status.preempted.is_some()
-            || status.stop_asked
-            || self.job().is_some_and(|job| job.has_finished())
+            || status.preemption_reason.is_some()
+            || status.stop_requested
+            || self.as_job().is_some_and(|job| job.has_finished_training())
     }
 
-    /// Whether it has started while the other one was before it in the queue.
+    /// Returns whether this workload started while `other` was ahead of it in the queue.
     pub(super) fn has_overtaken(&self, other: &Self) -> bool {
-        self.status.overtook.contains(&other.digest())
+        self.status.overtaken_workloads.contains(&other.digest())
     }
 
-    /// Whether it makes room for the other one, as far as their places in the queue matter.
+    /// Returns whether priority and queue order allow `other` to preempt this workload.
     pub(super) fn yields_to(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.priority(), other.priority());
-        (own < theirs || own == theirs && self.has_overtaken(other)) && self.is_preemptible()
+        let own_priority = self.priority();
+        let other_priority = other.priority();
+        (own_priority < other_priority
+            || own_priority == other_priority && self.has_overtaken(other))
+            && self.is_preemptible()
     }
 }
 
-/// A workload that runs, and is not about to end.
+/// A running workload that is not about to finish.
 #[derive(Debug)]
-pub(super) struct Holder<'a> {
+pub(super) struct RunningWorkload<'a> {
     pub(super) workload: &'a Workload,
-    pub(super) uses: Amount,
+    pub(super) usage: ResourceAmount,
     pub(super) is_guaranteed: bool,
 }
 
-/// Why a workload waits for which the quota is a limit. It has no numbers that change, because it is recorded.
-pub(super) fn over_quota(workload: &Workload, quota: Quota) -> String {
+/// Explains why the quota blocks a workload. The message is persisted, so it omits numbers that
+/// change.
+pub(super) fn describe_quota_wait(workload: &Workload, quota: Quota) -> String {
     let quota = Quota { cpus: quota.cpus, gpus: quota.gpus, ..Quota::default() };
-    let why = match workload.is_preemptible() {
-        _ if workload.is_above(quota) => {
+    let explanation = match workload.is_preemptible() {
+        _ if workload.exceeds_entire_quota(quota) => {
             "it needs more than all of it, and cannot start unless an administrator raises it"
         }
         true => "the project does not borrow",
         false => "it cannot be preempted, so it does not borrow",
     };
-    format!("waits for the quota of project `{}` ({quota}): {why}", workload.project())
+    format!("waits for the quota of project `{}` ({quota}): {explanation}", workload.project())
 }
 
 impl Leader {
-    /// Whether a workload of this priority can neither preempt nor exceed a quota, whatever runs.
-    pub(super) fn is_equal_to_all(&self, priority: i32) -> bool {
-        priority <= 0 && !self.index.has_yielding() && !self.scheduler.has_quotas()
+    /// Returns whether a workload of this priority can neither preempt others nor exceed a quota,
+    /// whatever is running.
+    pub(super) fn can_skip_fair_share(&self, priority: i32) -> bool {
+        priority <= 0 && !self.index.has_preemption_candidates() && !self.scheduler.has_quotas()
     }
 
-    /// All that run, project by project.
-    pub(super) fn holders(&self) -> Vec<Holder<'_>> {
-        let mut projects: BTreeMap<&str, Vec<Holder<'_>>> = BTreeMap::new();
-        for workload in self.index.placed().filter(|workload| workload.holds()) {
-            let holder = Holder { workload, uses: workload.uses(), is_guaranteed: false };
-            projects.entry(workload.project()).or_default().push(holder);
+    /// Returns all running workloads, grouped by project.
+    pub(super) fn running_workloads(&self) -> Vec<RunningWorkload<'_>> {
+        let mut projects: BTreeMap<&str, Vec<RunningWorkload<'_>>> = BTreeMap::new();
+        for workload in self.index.placed().filter(|workload| workload.holds_resources()) {
+            let entry = RunningWorkload {
+                workload,
+                usage: workload.resource_usage(),
+                is_guaranteed: false,
+            };
+            projects.entry(workload.project()).or_default().push(entry);
         }
-        for (project, holders) in &mut projects {
-            let (quota, mut used) = (self.scheduler.quota(project), Amount::default());
+
+        for (project, entries) in &mut projects {
+            let quota = self.scheduler.quota(project);
+            let mut used = ResourceAmount::default();
             if quota.cpus.or(quota.gpus).is_none() {
                 continue;
             }
-            holders.sort_by_cached_key(|Holder { workload: it, .. }| {
-                (it.is_preemptible(), Reverse(it.priority()), it.status.submitted_ms)
+
+            entries.sort_by_cached_key(|RunningWorkload { workload: candidate, .. }| {
+                (
+                    candidate.is_preemptible(),
+                    Reverse(candidate.priority()),
+                    candidate.status.submitted_ms,
+                )
             });
-            for holder in holders {
-                holder.is_guaranteed = holder.uses.is_guaranteed(quota, used);
-                if holder.is_guaranteed {
-                    used = used + holder.uses;
+            for entry in entries {
+                entry.is_guaranteed = entry.usage.is_guaranteed(quota, used);
+                if entry.is_guaranteed {
+                    used = used + entry.usage;
                 }
             }
         }
+
         projects.into_values().flatten().collect()
     }
 
-    /// How many more tasks the quota allows a workload that runs. The spares of others count: they may become ranks.
-    pub(super) fn allowance(&self, workload: &Workload) -> u32 {
+    /// Returns how many more tasks the quota allows a running workload. Other workloads' spare
+    /// processes count as used, because they may become ranks.
+    pub(super) fn task_allowance(&self, workload: &Workload) -> u32 {
         let quota = self.scheduler.quota(workload.project());
-        if quota.is_empty() || quota.borrows() && workload.is_preemptible() {
+        if quota.is_empty() || quota.may_borrow() && workload.is_preemptible() {
             return u32::MAX;
         }
-        let others = self.index.placed().filter(|other| {
-            other.project() == workload.project() && other.id != workload.id && other.holds()
+
+        let other_workloads = self.index.placed().filter(|other| {
+            other.project() == workload.project()
+                && other.id != workload.id
+                && other.holds_resources()
         });
-        let spares = others.filter_map(|other| {
-            Some(other.each().times(self.gangs.get(&other.id)?.spares.len() as u32))
+        let spare_usage = other_workloads.filter_map(|other| {
+            Some(other.demand_per_task().times(self.gangs.get(&other.id)?.spares.len() as u32))
         });
-        let used = self.scheduler.usage().limited(workload, quota).unwrap_or_default();
-        workload.each().fits(quota, spares.fold(used, Add::add))
+
+        let used = self.scheduler.usage().usage_against_limit(workload, quota).unwrap_or_default();
+        workload.demand_per_task().count_fitting(quota, spare_usage.fold(used, Add::add))
     }
 }

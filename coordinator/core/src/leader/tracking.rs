@@ -1,51 +1,55 @@
-//! Records what programs log for runs, and the experiments of runs.
+//! Records experiment tracking data: runs, the values logged for them, and experiments.
 //!
-//! Invariant: the tracking of a workload is written like any other change of it, so the engine's copy always has it.
+//! A run is either one of the cluster's workloads or an external run created by a client.
+//!
+//! Invariant: a workload's tracking data is written like any other change to the workload, so the
+//! leader's in-memory copy always includes it.
 
 use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::records::{NameRecord, Phase, Record, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::tracking::{
-    DEFAULT_EXPERIMENT, ExperimentEdit, KIND_EXPERIMENT, KIND_RUN, Log, Measured, Tracking,
+    DEFAULT_EXPERIMENT, ExperimentEdit, KIND_EXPERIMENT, KIND_RUN, Measurement, RunEdit,
+    RunTracking,
 };
 use serde::Serialize;
 
 use super::Leader;
-use super::client::Origin;
+use super::client::RecordOrigin;
 use super::reconcile::check_tags;
-use crate::decision::Refusal;
-use crate::draft::Draft;
+use crate::decision::Rejection;
+use crate::draft::DecisionBuilder;
 use crate::kinds::RecordOf;
-use crate::kinds::experiment::{self, Experiments};
-use crate::kinds::run::{self, Outside, RunStatus, log};
+use crate::kinds::experiment::{self, ExperimentKind};
+use crate::kinds::run::{self, ExternalRun, ExternalRunStatus, log};
 use crate::names;
 use crate::records::Records;
 use crate::text::quoted;
-use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
+use crate::transaction::{MAX_TRANSACTION_BYTES, RecordKey};
 
-/// Size up to which a record takes more parameters, tags and data. The last values of its metrics may come on top, and
-/// a job that is resumed shares the transaction with its checkpoints.
-const RECORD_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2;
-/// Largest size of the records that get the last values of their metrics together.
-const MEASURED_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 8 * 7;
-const ALIAS_CHARS_MAX: usize = 500;
+/// Size up to which a record accepts more parameters, tags and datasets. This leaves space for the
+/// latest metric values, and for the checkpoints that share a transaction with a resumed job.
+const MAX_RECORD_BYTES: usize = MAX_TRANSACTION_BYTES / 2;
+/// Limit on the combined size of the records whose latest metrics are updated in one request.
+const MAX_METRIC_BATCH_BYTES: usize = MAX_TRANSACTION_BYTES / 8 * 7;
+const MAX_ALIAS_CHARS: usize = 500;
 
-type Reply = Result<RecordKey, Refusal>;
+type RecordResult = Result<RecordKey, Rejection>;
 
 /// The record of a run of any kind.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Tracked {
-    Outside(Box<RecordOf<Outside>>),
-    Workload(Box<Workload<Spec>>),
+enum TrackedRun {
+    External(Box<RecordOf<ExternalRun>>),
+    Workload(Box<Workload<WorkloadSpec>>),
 }
 
-impl Tracked {
-    fn parts(&mut self) -> (&mut Tracking, &mut BTreeMap<String, String>) {
+impl TrackedRun {
+    fn tracking_and_tags_mut(&mut self) -> (&mut RunTracking, &mut BTreeMap<String, String>) {
         match self {
-            Self::Outside(run) => (&mut run.status.tracking, &mut run.tags),
+            Self::External(run) => (&mut run.status.tracking, &mut run.tags),
             Self::Workload(run) => (&mut run.status.tracking, &mut run.tags),
         }
     }
@@ -53,140 +57,172 @@ impl Tracked {
 
 impl Leader {
     /// Creates or changes a run.
-    pub(super) fn log(
+    pub(super) fn log_run(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
-        log: Log,
-    ) -> Reply {
-        let (key, mut record) = match log.creates {
-            true => (RecordKey::new(KIND_RUN, &log.run), self.new_run(records, origin, &log)?),
-            false if log.alias.is_some() => {
-                return Err(Refusal::Invalid("only a new run can get an alias".into()));
+        origin: &RecordOrigin,
+        request: RunEdit,
+    ) -> RecordResult {
+        let (key, mut record) = match request.create_run {
+            true => {
+                (RecordKey::new(KIND_RUN, &request.run), self.new_run(records, origin, &request)?)
             }
-            false => self.tracked(records, &log.run)?,
+            false if request.alias.is_some() => {
+                return Err(Rejection::Invalid("only a new run can get an alias".into()));
+            }
+            false => self.load_run(records, &request.run)?,
         };
-        if !log::only_discards(&log) {
-            run::check_active(records, &key.id, record.parts().0)?;
+
+        if !log::only_discards(&request) {
+            run::check_active(records, &key.id, record.tracking_and_tags_mut().0)?;
         }
-        log.experiment.iter().try_for_each(|id| experiment::check_active(records, id))?;
-        if let Tracked::Outside(run) = &mut record {
-            log::advance(run, &log, self.now)?;
+        request.experiment.iter().try_for_each(|id| experiment::check_active(records, id))?;
+        if let TrackedRun::External(run) = &mut record {
+            log::apply_phase(run, &request, self.now)?;
         }
-        let (alias, creates, (tracking, tags)) = (log.alias.clone(), log.creates, record.parts());
-        let sets_tags = log.tags.values().any(Option::is_some);
-        let adds = log::adds(&log, tracking);
-        log::track(tracking, tags, log)?;
+
+        let alias = request.alias.clone();
+        let is_new_run = request.create_run;
+        let (tracking, tags) = record.tracking_and_tags_mut();
+        let sets_tags = request.tags.values().any(Option::is_some);
+        let adds_content = log::adds_data(&request, tracking);
+        log::apply_edit(tracking, tags, request)?;
         if sets_tags {
             check_tags(tags)?;
         }
-        if !is_change(records, &key, &record, adds)? {
+
+        if !check_record_change(records, &key, &record, adds_content)? {
             return Ok(key);
         }
+
         if let Some(alias) = alias {
-            let alias = names::claim_title(records, origin.project(), KIND_RUN, &alias);
-            draft.put(names::key(KIND_RUN, &alias), &held_by(&key.id));
+            let alias = names::stored_title(records, origin.project(), KIND_RUN, &alias);
+            draft.put(names::name_record_key(KIND_RUN, &alias), &name_record_for(&key.id));
         }
-        if creates {
-            draft.decided(format!("created `{key}`"));
+        if is_new_run {
+            draft.explain_decision(format!("created `{key}`"));
         }
-        self.put_tracked(draft, &key, record);
+        self.put_run(draft, &key, record);
         Ok(key)
     }
 
-    fn new_run(&self, records: &Records, origin: &Origin, log: &Log) -> Result<Tracked, Refusal> {
-        let name = log.run.parse::<Name>().ok().filter(|name| run::is_id(name.as_str()));
+    fn new_run(
+        &self,
+        records: &Records,
+        origin: &RecordOrigin,
+        request: &RunEdit,
+    ) -> Result<TrackedRun, Rejection> {
+        let name =
+            request.run.parse::<Name>().ok().filter(|name| run::is_external_run_id(name.as_str()));
         let name = name.ok_or_else(|| {
-            let found = quoted(&log.run);
-            Refusal::Invalid(format!("found the run id {found}, expected 32 digits of 0-9 and a-f"))
+            let quoted_id = quoted(&request.run);
+            Rejection::Invalid(format!(
+                "found the run id {quoted_id}, expected 32 digits of 0-9 and a-f"
+            ))
         })?;
-        let taken =
-            |text: &str| Err(Refusal::Exists(format!("run {} already exists", quoted(text))));
-        if records.get(KIND_RUN, &log.run).is_some() || names::is_used(records, &name) {
-            return taken(&log.run);
+
+        let already_exists =
+            |text: &str| Err(Rejection::Exists(format!("run {} already exists", quoted(text))));
+        if records.get(KIND_RUN, &request.run).is_some() || names::is_name_used(records, &name) {
+            return already_exists(&request.run);
         }
-        if let Some(alias) = &log.alias {
-            if !(1..=ALIAS_CHARS_MAX).contains(&alias.chars().count()) {
-                let text = format!("the name of a run needs 1 to {ALIAS_CHARS_MAX} characters");
-                return Err(Refusal::Invalid(text));
+
+        if let Some(alias) = &request.alias {
+            if !(1..=MAX_ALIAS_CHARS).contains(&alias.chars().count()) {
+                let text = format!("the name of a run needs 1 to {MAX_ALIAS_CHARS} characters");
+                return Err(Rejection::Invalid(text));
             }
-            names::check_reserved(records, origin.project(), KIND_RUN, alias)?;
-            let stored = names::claim_title(records, origin.project(), KIND_RUN, alias);
-            if names::holder(records, KIND_RUN, &stored).is_some() {
-                return taken(alias);
+            names::check_reserved_suffix(records, origin.project(), KIND_RUN, alias)?;
+            let stored_alias = names::stored_title(records, origin.project(), KIND_RUN, alias);
+            if names::id_for_name(records, KIND_RUN, &stored_alias).is_some() {
+                return already_exists(alias);
             }
         }
-        self.check_room(records, KIND_RUN)?;
+        self.check_record_limits(records, KIND_RUN)?;
+
         let created_ms = self.now.0;
-        let status =
-            RunStatus { phase: Phase::Running, started_ms: created_ms, ..RunStatus::default() };
-        let (owner, project) = (origin.owner.clone(), origin.project.clone());
-        let record =
-            Record { owner, project, created_ms, ..Record::of(log.run.clone(), name, (), status) };
-        Ok(Tracked::Outside(Box::new(record)))
+        let status = ExternalRunStatus {
+            phase: Phase::Running,
+            started_ms: created_ms,
+            ..ExternalRunStatus::default()
+        };
+        let owner = origin.owner.clone();
+        let project = origin.project.clone();
+        let record = Record {
+            owner,
+            project,
+            created_ms,
+            ..Record::from_parts(request.run.clone(), name, (), status)
+        };
+        Ok(TrackedRun::External(Box::new(record)))
     }
 
-    /// Records the last values of the metrics of many runs.
-    pub(super) fn measure(
+    /// Records the latest metric values for a batch of runs.
+    pub(super) fn record_latest_metrics(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        runs: BTreeMap<String, BTreeMap<String, Measured>>,
-    ) -> Reply {
-        let (mut subject, mut changed, mut bytes) = (None, Vec::new(), 0);
+        runs: BTreeMap<String, BTreeMap<String, Measurement>>,
+    ) -> RecordResult {
+        let mut last_key = None;
+        let mut changed_runs = Vec::new();
+        let mut bytes = 0;
         for (id, points) in runs {
-            let (key, mut record) = match self.tracked(records, &id) {
-                Err(Refusal::NotFound(_)) => continue,
-                found => found?,
+            let (key, mut record) = match self.load_run(records, &id) {
+                Err(Rejection::NotFound(_)) => continue,
+                result => result?,
             };
-            if log::measure(record.parts().0, points) {
-                bytes += json(&record)?.len() + key.id.len();
-                changed.push((key.clone(), record));
+            if log::record_metrics(record.tracking_and_tags_mut().0, points) {
+                bytes += serialize_record(&record)?.len() + key.id.len();
+                changed_runs.push((key.clone(), record));
             }
-            if bytes > MEASURED_BYTES_MAX {
-                return Err(Refusal::Invalid(format!(
-                    "the records of these runs have more than {MEASURED_BYTES_MAX} bytes: send fewer at once"
+            if bytes > MAX_METRIC_BATCH_BYTES {
+                return Err(Rejection::Invalid(format!(
+                    "the records of these runs have more than {MAX_METRIC_BATCH_BYTES} bytes: send fewer at once"
                 )));
             }
-            subject = Some(key);
+            last_key = Some(key);
         }
-        for (key, record) in changed {
-            self.put_tracked(draft, &key, record);
+
+        for (key, record) in changed_runs {
+            self.put_run(draft, &key, record);
         }
-        subject.ok_or_else(|| Refusal::NotFound("none of these runs exists".into()))
+        last_key.ok_or_else(|| Rejection::NotFound("none of these runs exists".into()))
     }
 
-    fn tracked(&self, records: &Records, id: &str) -> Result<(RecordKey, Tracked), Refusal> {
-        let exactly = format!("@{id}");
-        let key = run::find(records, &exactly)?;
+    fn load_run(&self, records: &Records, id: &str) -> Result<(RecordKey, TrackedRun), Rejection> {
+        let id_selector = format!("@{id}");
+        let key = run::find(records, &id_selector)?;
         let record = match key.kind.as_str() {
             KIND_RUN => {
-                let found =
-                    records.read(KIND_RUN, id).map_err(|e| Refusal::Conflict(e.to_string()))?;
-                let gone = || Refusal::NotFound(format!("no run `{id}`"));
-                Tracked::Outside(found.ok_or_else(gone)?.1)
+                let stored_run =
+                    records.read(KIND_RUN, id).map_err(|e| Rejection::Conflict(e.to_string()))?;
+                let not_found = || Rejection::NotFound(format!("no run `{id}`"));
+                TrackedRun::External(stored_run.ok_or_else(not_found)?.1)
             }
-            kind => Tracked::Workload(Box::new(self.find(records, kind, &exactly)?.to_record())),
+            kind => TrackedRun::Workload(Box::new(
+                self.find_workload(records, kind, &id_selector)?.to_record(),
+            )),
         };
         Ok((key, record))
     }
 
-    fn put_tracked(&mut self, draft: &mut Draft, key: &RecordKey, record: Tracked) {
+    fn put_run(&mut self, draft: &mut DecisionBuilder, key: &RecordKey, record: TrackedRun) {
         match record {
-            Tracked::Outside(run) => draft.put(key.clone(), &run),
-            Tracked::Workload(run) => drop(self.put_unannounced(draft, *run)),
+            TrackedRun::External(run) => draft.put(key.clone(), &run),
+            TrackedRun::Workload(run) => drop(self.write_workload_without_event(draft, *run)),
         }
     }
 
     /// Creates or changes an experiment.
     pub(super) fn edit_experiment(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
+        origin: &RecordOrigin,
         edit: ExperimentEdit,
-    ) -> Reply {
+    ) -> RecordResult {
         let mut record = match &edit.id {
             Some(id) => experiment::read(records, id)?,
             None => {
@@ -195,35 +231,40 @@ impl Leader {
                 self.new_experiment(records, origin, title)?
             }
         };
-        let (key, former_title) =
-            (RecordKey::new(KIND_EXPERIMENT, &record.id), record.spec.title.clone());
+        let key = RecordKey::new(KIND_EXPERIMENT, &record.id);
+        let previous_title = record.spec.title.clone();
+
         let is_default = record.id == DEFAULT_EXPERIMENT;
         if is_default && edit.is_discarded == Some(true) {
-            return Err(experiment::default_stays());
+            return Err(experiment::cannot_delete_default_error());
         }
         if edit.id.is_some() && edit.is_discarded != Some(false) {
             experiment::check_active(records, &key.id)?;
         }
+
         let project = record.project().to_owned();
         let spec = &mut record.spec;
         if let Some(title) = edit.title.filter(|title| *title != spec.title) {
             self.check_title_is_free(records, &project, &title)?;
             spec.title = title;
         }
-        log::change_details(&mut spec.details, &edit.expects, edit.details)?;
+        log::change_details(&mut spec.details, &edit.expected_details, edit.details)?;
         spec.artifact_location = edit.artifact_location.or(spec.artifact_location.take());
         spec.is_discarded = edit.is_discarded.unwrap_or(spec.is_discarded);
         spec.updated_ms = self.now.0;
+
         log::change_tags(&mut record.tags, edit.tags);
         check_tags(&record.tags)?;
-        is_change(records, &key, &record, true)?;
-        let is_renamed = record.spec.title != former_title;
+        check_record_change(records, &key, &record, true)?;
+
+        let is_renamed = record.spec.title != previous_title;
         if is_renamed && !is_default {
-            draft.delete(title_key(records, &project, &former_title));
+            draft.delete(title_key(records, &project, &previous_title));
         }
         put_experiment(draft, records, &record, (edit.id.is_none() || is_renamed) && !is_default);
+
         let verb = if edit.id.is_none() { "created" } else { "changed" };
-        draft.decided(format!("{verb} `{key}`"));
+        draft.explain_decision(format!("{verb} `{key}`"));
         Ok(key)
     }
 
@@ -232,13 +273,17 @@ impl Leader {
         records: &Records,
         project: &str,
         title: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         experiment::check_title(title)?;
-        names::check_reserved(records, project, KIND_EXPERIMENT, title)?;
-        let Some(id) = titled(records, project, title) else { return Ok(records.sound()?) };
-        let note = experiment::check_active(records, &id).err().map(|why| format!("; {why}"));
-        let (title, note) = (quoted(title), note.unwrap_or_default());
-        Err(Refusal::Exists(format!(
+        names::check_reserved_suffix(records, project, KIND_EXPERIMENT, title)?;
+        let Some(id) = find_experiment_by_title(records, project, title) else {
+            return Ok(records.check_archive_reads()?);
+        };
+
+        let note = experiment::check_active(records, &id).err().map(|error| format!("; {error}"));
+        let title = quoted(title);
+        let note = note.unwrap_or_default();
+        Err(Rejection::Exists(format!(
             "experiment {title} already exists: choose another name{note}"
         )))
     }
@@ -246,112 +291,136 @@ impl Leader {
     fn new_experiment(
         &mut self,
         records: &Records,
-        origin: &Origin,
+        origin: &RecordOrigin,
         title: &str,
-    ) -> Result<RecordOf<Experiments>, Refusal> {
-        self.check_room(records, KIND_EXPERIMENT)?;
-        // An earlier leader may have used several numbers for one transaction.
+    ) -> Result<RecordOf<ExperimentKind>, Rejection> {
+        self.check_record_limits(records, KIND_EXPERIMENT)?;
+        // A previous leader may have allocated several ids in one transaction.
         let is_taken = |number: u64| records.get(KIND_EXPERIMENT, &number.to_string()).is_some();
         let number = self.leadership.allocate_id_number(records, is_taken);
-        let (owner, project) = (origin.owner.clone(), origin.project.clone());
-        Ok(Record { owner, project, ..experiment::new(number, title, self.now) })
+        let owner = origin.owner.clone();
+        let project = origin.project.clone();
+        Ok(Record { owner, project, ..experiment::new_record(number, title, self.now) })
     }
 
-    /// Whether a workload can join the experiment with this title. Returns its id, if it exists.
+    /// Checks that a workload can join the experiment with this title. Returns the experiment's id
+    /// if it already exists.
     pub(super) fn check_experiment(
         &self,
         records: &Records,
-        origin: &Origin,
+        origin: &RecordOrigin,
         title: &str,
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<String>, Rejection> {
         experiment::check_title(title)?;
-        names::check_reserved(records, origin.project(), KIND_EXPERIMENT, title)?;
-        let found = titled(records, origin.project(), title);
-        match &found {
-            Some(id) if records.of_project(origin.project()).get(KIND_EXPERIMENT, id).is_none() => {
+        names::check_reserved_suffix(records, origin.project(), KIND_EXPERIMENT, title)?;
+
+        let experiment_id = find_experiment_by_title(records, origin.project(), title);
+        match &experiment_id {
+            Some(id)
+                if records
+                    .scoped_to_project(origin.project())
+                    .get(KIND_EXPERIMENT, id)
+                    .is_none() =>
+            {
                 let text = format!(
                     "another project has an experiment {}: choose another name",
                     quoted(title)
                 );
-                return Err(Refusal::Conflict(text));
+                return Err(Rejection::Conflict(text));
             }
             Some(id) => experiment::check_active(records, id)?,
-            None => self.check_room(records, KIND_EXPERIMENT)?,
+            None => self.check_record_limits(records, KIND_EXPERIMENT)?,
         }
-        Ok(found)
+        Ok(experiment_id)
     }
 
     /// Puts a workload into the experiment with this title, which is created if necessary.
     pub(super) fn join_experiment(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
-        origin: &Origin,
+        origin: &RecordOrigin,
         title: &str,
-        tracking: &mut Tracking,
-    ) -> Result<(), Refusal> {
-        // Another child of the same parent may just have created it.
-        let drafted = draft.written::<NameRecord>(&title_key(records, origin.project(), title));
-        let id =
-            match self.check_experiment(records, origin, title)?.or(drafted.map(|it| it.newest)) {
-                Some(id) => id,
-                None => {
-                    let record = self.new_experiment(records, origin, title)?;
-                    put_experiment(draft, records, &record, true);
-                    record.id
-                }
-            };
+        tracking: &mut RunTracking,
+    ) -> Result<(), Rejection> {
+        // A sibling workload may have created the experiment in this same transaction.
+        let pending_name =
+            draft.pending_value::<NameRecord>(&title_key(records, origin.project(), title));
+        let id = match self
+            .check_experiment(records, origin, title)?
+            .or(pending_name.map(|it| it.newest_id))
+        {
+            Some(id) => id,
+            None => {
+                let record = self.new_experiment(records, origin, title)?;
+                put_experiment(draft, records, &record, true);
+                record.id
+            }
+        };
+
         tracking.experiment = Some(id).filter(|id| id != DEFAULT_EXPERIMENT);
         Ok(())
     }
 }
 
-/// The experiment that a project would get under a title.
-fn titled(records: &Records, project: &str, title: &str) -> Option<String> {
-    experiment::titled(records, &names::claim_title(records, project, KIND_EXPERIMENT, title))
+/// Returns the id of the experiment that `title` resolves to in `project`.
+fn find_experiment_by_title(records: &Records, project: &str, title: &str) -> Option<String> {
+    experiment::find_id_by_title(
+        records,
+        &names::stored_title(records, project, KIND_EXPERIMENT, title),
+    )
 }
 
 fn title_key(records: &Records, project: &str, title: &str) -> RecordKey {
-    names::key(KIND_EXPERIMENT, &names::claim_title(records, project, KIND_EXPERIMENT, title))
+    names::name_record_key(
+        KIND_EXPERIMENT,
+        &names::stored_title(records, project, KIND_EXPERIMENT, title),
+    )
 }
 
 fn put_experiment(
-    draft: &mut Draft,
+    draft: &mut DecisionBuilder,
     records: &Records,
-    record: &RecordOf<Experiments>,
+    record: &RecordOf<ExperimentKind>,
     has_new_title: bool,
 ) {
     draft.put(RecordKey::new(KIND_EXPERIMENT, &record.id), record);
     if has_new_title {
-        draft.put(title_key(records, record.project(), &record.spec.title), &held_by(&record.id));
+        draft.put(
+            title_key(records, record.project(), &record.spec.title),
+            &name_record_for(&record.id),
+        );
     }
 }
 
-fn held_by(id: &str) -> NameRecord {
-    NameRecord { newest: id.to_owned(), ..NameRecord::default() }
+fn name_record_for(id: &str) -> NameRecord {
+    NameRecord { newest_id: id.to_owned(), ..NameRecord::default() }
 }
 
-fn json(record: &impl Serialize) -> Result<Vec<u8>, Refusal> {
-    serde_json::to_vec(record).map_err(|error| Refusal::Invalid(error.to_string()))
+fn serialize_record(record: &impl Serialize) -> Result<Vec<u8>, Rejection> {
+    serde_json::to_vec(record).map_err(|error| Rejection::Invalid(error.to_string()))
 }
 
-/// Whether a record differs from the stored one. It is refused if a request that `adds` content makes it too large.
-fn is_change(
+/// Returns whether `record` differs from the stored version. Fails if the request adds content and
+/// makes the record too large.
+fn check_record_change(
     records: &Records,
     key: &RecordKey,
     record: &impl Serialize,
-    adds: bool,
-) -> Result<bool, Refusal> {
-    let (new, former) = (json(record)?, records.get(&key.kind, &key.id));
-    records.sound()?;
-    let former = former.as_ref().map_or(&[][..], |found| &found.json);
-    if adds && new.len() > RECORD_BYTES_MAX.max(former.len()) {
-        return Err(Refusal::Invalid(format!(
-            "{} `{}` would have {} bytes, expected at most {RECORD_BYTES_MAX}: log large values as artifacts",
+    adds_content: bool,
+) -> Result<bool, Rejection> {
+    let new_json = serialize_record(record)?;
+    let previous_record = records.get(&key.kind, &key.id);
+    records.check_archive_reads()?;
+    let previous_json = previous_record.as_ref().map_or(&[][..], |entry| &entry.json);
+
+    if adds_content && new_json.len() > MAX_RECORD_BYTES.max(previous_json.len()) {
+        return Err(Rejection::Invalid(format!(
+            "{} `{}` would have {} bytes, expected at most {MAX_RECORD_BYTES}: log large values as artifacts",
             key.kind,
             key.id,
-            new.len()
+            new_json.len()
         )));
     }
-    Ok(new != former)
+    Ok(new_json != previous_json)
 }

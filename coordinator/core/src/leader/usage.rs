@@ -1,7 +1,7 @@
-//! What the running workloads use, by project and by worker.
+//! Tracks the resource usage of running workloads, by project and by worker.
 //!
-//! The leader keeps these sums as it writes each workload, so that a placement need not look at all that run. Those that are
-//! about to end do not count.
+//! The leader updates these totals whenever it writes a workload, so that placement need not scan
+//! all running workloads. Workloads that are about to finish are not counted.
 
 use std::collections::BTreeMap;
 
@@ -9,132 +9,155 @@ use api::ids::Name;
 use api::queue::Quota;
 use api::resources::GrantedResources;
 
+use super::free_resources::{self, FreeResources};
 use super::index::Workload;
-use super::room::{self, Room};
-use super::shares::Amount;
+use super::shares::ResourceAmount;
 
-/// Workloads of a project that count alike for its quota.
+/// Groups a project's workloads that are treated alike for its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Class {
+pub(super) struct PriorityClass {
     priority: i32,
     pub(super) is_preemptible: bool,
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct Total {
-    workloads: u32,
-    uses: Amount,
-    /// The same if elastic jobs had their fewest ranks.
-    least: Amount,
+struct ClassUsage {
+    workload_count: u32,
+    current_usage: ResourceAmount,
+    /// The usage if elastic jobs shrank to their minimum size.
+    min_usage: ResourceAmount,
 }
 
+/// A workload that started while another was ahead of it in the queue.
 #[derive(Debug, PartialEq)]
 struct Overtaker {
     project: String,
-    class: Class,
-    uses: Amount,
-    least: Amount,
+    class: PriorityClass,
+    current_usage: ResourceAmount,
+    min_usage: ResourceAmount,
 }
 
-/// The workload of a task, what the task has of its worker, and whether it is small.
-type Part = (Name, GrantedResources, bool);
+/// A task's workload id, its granted resources, and whether it is small enough for an endpoint
+/// slot.
+type TaskAllocation = (Name, GrantedResources, bool);
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Usage {
-    projects: BTreeMap<String, BTreeMap<Class, Total>>,
-    /// In the order of the workloads, so that every leader rounds alike.
-    workers: BTreeMap<Name, Vec<Part>>,
-    /// By the digest of the workload that they have overtaken.
+pub(super) struct UsageTracker {
+    projects: BTreeMap<String, BTreeMap<PriorityClass, ClassUsage>>,
+    /// Each list is sorted by workload id, so that every leader gets the same floating-point
+    /// rounding.
+    workers: BTreeMap<Name, Vec<TaskAllocation>>,
+    /// Keyed by the digest of the overtaken workload.
     overtakers: BTreeMap<u64, BTreeMap<Name, Overtaker>>,
 }
 
 impl Workload {
-    /// Whether it counts.
-    pub(super) fn holds(&self) -> bool {
-        self.is_placed() && !self.is_ending()
+    /// Returns whether the workload counts towards usage.
+    pub(super) fn holds_resources(&self) -> bool {
+        self.is_placed() && !self.is_finishing()
     }
 
-    fn class(&self) -> Class {
-        Class { priority: self.priority(), is_preemptible: self.is_preemptible() }
+    fn priority_class(&self) -> PriorityClass {
+        PriorityClass { priority: self.priority(), is_preemptible: self.is_preemptible() }
     }
 
-    fn least(&self) -> Amount {
-        if self.is_group() { self.needs() } else { self.uses() }
+    fn min_usage(&self) -> ResourceAmount {
+        if self.is_process_group() { self.min_demand() } else { self.resource_usage() }
     }
 }
 
-/// Changes an entry, and removes it if `change` says that it is empty.
-fn update<K: Ord, V: Default>(map: &mut BTreeMap<K, V>, key: K, change: impl Fn(&mut V) -> bool) {
+/// Applies `change` to an entry, and removes the entry if `change` returns true.
+fn update_or_remove<K: Ord, V: Default>(
+    map: &mut BTreeMap<K, V>,
+    key: K,
+    change: impl Fn(&mut V) -> bool,
+) {
     let mut value = map.remove(&key).unwrap_or_default();
     if !change(&mut value) {
         map.insert(key, value);
     }
 }
 
-impl Usage {
+impl UsageTracker {
     pub(super) fn new<'a>(workloads: impl Iterator<Item = &'a Workload>) -> Self {
         let mut usage = Self::default();
         workloads.for_each(|workload| usage.replace(None, workload));
         usage
     }
 
-    /// Notes a workload. `former`: as it was last noted.
-    pub(super) fn replace(&mut self, former: Option<&Workload>, workload: &Workload) {
-        if let Some(former) = former.filter(|it| it.holds()) {
-            self.remove(former);
+    /// Updates the totals for a new version of a workload. `previous` is the version that was last
+    /// counted.
+    pub(super) fn replace(&mut self, previous: Option<&Workload>, workload: &Workload) {
+        if let Some(previous) = previous.filter(|it| it.holds_resources()) {
+            self.remove(previous);
         }
-        if workload.holds() {
+        if workload.holds_resources() {
             self.add(workload);
         }
     }
 
     fn add(&mut self, workload: &Workload) {
         let classes = self.projects.entry(workload.project().to_owned()).or_default();
-        let total = classes.entry(workload.class()).or_default();
-        let (uses, least) = (workload.uses(), workload.least());
-        total.workloads += 1;
-        (total.uses, total.least) = (total.uses + uses, total.least + least);
-        let (id, asks) = (&workload.id, workload.asks());
-        for place in workload.places() {
-            let parts = self.workers.entry(place.worker.clone()).or_default();
-            let at = parts.partition_point(|(other, ..)| other <= id);
-            parts.insert(at, (id.clone(), room::granted(asks, place), asks.is_small));
+        let total = classes.entry(workload.priority_class()).or_default();
+        let current_usage = workload.resource_usage();
+        let min_usage = workload.min_usage();
+        total.workload_count += 1;
+        (total.current_usage, total.min_usage) =
+            (total.current_usage + current_usage, total.min_usage + min_usage);
+
+        let id = &workload.id;
+        let request = workload.resource_request();
+        for placement in workload.active_placements() {
+            let allocations = self.workers.entry(placement.worker.clone()).or_default();
+            let index = allocations.partition_point(|(other_id, ..)| other_id <= id);
+            allocations.insert(
+                index,
+                (
+                    id.clone(),
+                    free_resources::granted_resources(request, placement),
+                    request.prefers_endpoint_slot,
+                ),
+            );
         }
-        for digest in &workload.status.overtook {
-            let (project, class) = (workload.project().to_owned(), workload.class());
-            let all = self.overtakers.entry(*digest).or_default();
-            all.insert(id.clone(), Overtaker { project, class, uses, least });
+
+        for digest in &workload.status.overtaken_workloads {
+            let project = workload.project().to_owned();
+            let class = workload.priority_class();
+            let overtakers = self.overtakers.entry(*digest).or_default();
+            overtakers.insert(id.clone(), Overtaker { project, class, current_usage, min_usage });
         }
     }
 
     fn remove(&mut self, workload: &Workload) {
-        update(&mut self.projects, workload.project().to_owned(), |classes| {
-            update(classes, workload.class(), |total| {
-                total.workloads = total.workloads.saturating_sub(1);
-                total.uses = total.uses - workload.uses();
-                total.least = total.least - workload.least();
-                total.workloads == 0
+        update_or_remove(&mut self.projects, workload.project().to_owned(), |classes| {
+            update_or_remove(classes, workload.priority_class(), |total| {
+                total.workload_count = total.workload_count.saturating_sub(1);
+                total.current_usage = total.current_usage - workload.resource_usage();
+                total.min_usage = total.min_usage - workload.min_usage();
+                total.workload_count == 0
             });
             classes.is_empty()
         });
-        for place in workload.places() {
-            update(&mut self.workers, place.worker.clone(), |parts| {
-                parts.retain(|(other, ..)| *other != workload.id);
-                parts.is_empty()
+
+        for placement in workload.active_placements() {
+            update_or_remove(&mut self.workers, placement.worker.clone(), |allocations| {
+                allocations.retain(|(other_id, ..)| *other_id != workload.id);
+                allocations.is_empty()
             });
         }
-        for digest in &workload.status.overtook {
-            update(&mut self.overtakers, *digest, |all| {
-                all.remove(&workload.id);
-                all.is_empty()
+
+        for digest in &workload.status.overtaken_workloads {
+            update_or_remove(&mut self.overtakers, *digest, |overtakers| {
+                overtakers.remove(&workload.id);
+                overtakers.is_empty()
             });
         }
     }
 
-    /// Takes from the room of a worker what its tasks have.
-    pub(super) fn fill(&self, worker: &Name, room: &mut Room) {
-        for (_, granted, is_small) in self.workers.get(worker).into_iter().flatten() {
-            room.take(granted, *is_small);
+    /// Subtracts the allocations of the worker's tasks from `resources`.
+    pub(super) fn subtract_allocations(&self, worker: &Name, resources: &mut FreeResources) {
+        for (_, grant, is_small) in self.workers.get(worker).into_iter().flatten() {
+            resources.allocate(grant, *is_small);
         }
     }
 
@@ -142,67 +165,90 @@ impl Usage {
         self.workers.get(worker).map_or(0, Vec::len)
     }
 
-    /// The projects that run something.
+    /// Returns the projects that have running workloads.
     pub(super) fn projects(&self) -> impl Iterator<Item = &str> {
         self.projects.keys().map(String::as_str)
     }
 
-    fn classes(&self, project: &str) -> impl Iterator<Item = (&Class, &Total)> {
+    fn classes(&self, project: &str) -> impl Iterator<Item = (&PriorityClass, &ClassUsage)> {
         self.projects.get(project).into_iter().flatten()
     }
 
-    /// The number of a project's workloads.
-    pub(super) fn running(&self, project: &str) -> u32 {
-        self.classes(project).map(|(_, total)| total.workloads).sum()
+    /// Returns the number of running workloads in a project.
+    pub(super) fn running_count(&self, project: &str) -> u32 {
+        self.classes(project).map(|(_, total)| total.workload_count).sum()
     }
 
-    /// Whether one has a lower priority than this.
-    pub(super) fn has_below(&self, priority: i32) -> bool {
-        let mut lowest = self.projects.values().filter_map(|classes| classes.keys().next());
-        lowest.any(|class| class.priority < priority)
+    /// Returns whether any running workload has a priority below `priority`.
+    pub(super) fn has_priority_below(&self, priority: i32) -> bool {
+        let mut lowest_classes = self.projects.values().filter_map(|classes| classes.keys().next());
+        lowest_classes.any(|class| class.priority < priority)
     }
 
-    /// Whether one has started while this one was before it in the queue.
+    /// Returns whether any running workload started while `workload` was ahead of it in the queue.
     pub(super) fn is_overtaken(&self, workload: &Workload) -> bool {
         self.overtakers.contains_key(&workload.digest())
     }
 
-    /// What some workloads of a project use.
-    pub(super) fn sum(&self, project: &str, counts: impl Fn(Class) -> bool) -> Amount {
-        self.classes(project).filter(|(class, _)| counts(**class)).map(|(_, it)| it.uses).sum()
+    /// Returns the project's total usage in the classes that `includes_class` selects.
+    pub(super) fn project_usage(
+        &self,
+        project: &str,
+        includes_class: impl Fn(PriorityClass) -> bool,
+    ) -> ResourceAmount {
+        self.classes(project)
+            .filter(|(class, _)| includes_class(**class))
+            .map(|(_, it)| it.current_usage)
+            .sum()
     }
 
-    /// What a workload cannot take from others of its project.
-    pub(super) fn kept_from(&self, workload: &Workload, quota: Quota) -> Amount {
-        let (project, priority) = (workload.project(), workload.priority());
-        // Otherwise one elastic job would fill the quota for as long as it runs.
-        let shrinks = !quota.borrows();
-        let staying = self.classes(project);
-        let staying =
-            staying.filter(|(class, _)| !class.is_preemptible || class.priority >= priority);
+    /// Returns the resources that `workload` cannot reclaim from other workloads in its project.
+    pub(super) fn unreclaimable_usage(&self, workload: &Workload, quota: Quota) -> ResourceAmount {
+        let project = workload.project();
+        let priority = workload.priority();
+        // Count elastic jobs at their minimum size, or one of them would fill the quota for as long
+        // as it runs.
+        let assume_min_size = !quota.may_borrow();
+        let protected_classes = self.classes(project);
+        let protected_classes = protected_classes
+            .filter(|(class, _)| !class.is_preemptible || class.priority >= priority);
+
         let overtakers =
             self.overtakers.get(&workload.digest()).into_iter().flat_map(BTreeMap::values);
-        let equal = Class { priority, is_preemptible: true };
-        let yielding = overtakers.filter(|it| it.project == project && it.class == equal);
-        staying.map(|(_, it)| if shrinks { it.least } else { it.uses }).sum::<Amount>()
-            - yielding.map(|it| if shrinks { it.least } else { it.uses }).sum::<Amount>()
+        let same_class = PriorityClass { priority, is_preemptible: true };
+        let preemptible_overtakers =
+            overtakers.filter(|it| it.project == project && it.class == same_class);
+
+        protected_classes
+            .map(|(_, it)| if assume_min_size { it.min_usage } else { it.current_usage })
+            .sum::<ResourceAmount>()
+            - preemptible_overtakers
+                .map(|it| if assume_min_size { it.min_usage } else { it.current_usage })
+                .sum::<ResourceAmount>()
     }
 
-    /// If the quota is a limit for the workload: what counts against it.
-    pub(super) fn limited(&self, workload: &Workload, quota: Quota) -> Option<Amount> {
-        let counts = |class: Class| !quota.borrows() || !class.is_preemptible;
-        counts(workload.class()).then(|| self.sum(workload.project(), counts))
+    /// Returns the usage that counts against the quota, or `None` if the workload may borrow beyond
+    /// the quota.
+    pub(super) fn usage_against_limit(
+        &self,
+        workload: &Workload,
+        quota: Quota,
+    ) -> Option<ResourceAmount> {
+        let includes_class = |class: PriorityClass| !quota.may_borrow() || !class.is_preemptible;
+        includes_class(workload.priority_class())
+            .then(|| self.project_usage(workload.project(), includes_class))
     }
 
-    /// How many more tasks the quota allows the workload.
-    pub(super) fn allowance(&self, workload: &Workload, quota: Quota) -> u32 {
-        self.limited(workload, quota).map_or(u32::MAX, |used| workload.each().fits(quota, used))
+    /// Returns how many more tasks the quota allows the workload.
+    pub(super) fn task_allowance(&self, workload: &Workload, quota: Quota) -> u32 {
+        self.usage_against_limit(workload, quota)
+            .map_or(u32::MAX, |used| workload.demand_per_task().count_fitting(quota, used))
     }
 
-    /// The most GPUs that each of so many new tasks may get.
+    /// Returns the maximum number of GPUs for each of `tasks` new tasks.
     pub(super) fn gpus_allowed(&self, workload: &Workload, quota: Quota, tasks: u32) -> u32 {
-        let limited = self.limited(workload, quota);
-        let one_each = Amount::whole(0, tasks);
-        limited.map_or(u32::MAX, |used| one_each.fits(quota, used))
+        let usage_against_limit = self.usage_against_limit(workload, quota);
+        let one_gpu_per_task = ResourceAmount::from_counts(0, tasks);
+        usage_against_limit.map_or(u32::MAX, |used| one_gpu_per_task.count_fitting(quota, used))
     }
 }

@@ -1,72 +1,75 @@
-//! Finds gangs that hang and ranks that are slower than the others.
+//! Detects hung gangs (the ranks of a job) and stragglers.
 //!
-//! There is no time-out for a step, because a step may take minutes or milliseconds. A gang hangs if it has
-//! reported nothing for many times its own longest pause. Then its flight logs are compared, and the rank that
-//! the others wait for is replaced. A rank that is slower than the others in many steps is reported, and
-//! replaced if the job says so.
+//! There is no fixed step timeout, because a step may take minutes or milliseconds. A gang is hung
+//! if it has been silent for many times its longest interval between steps. The ranks' flight logs
+//! (records of their recent operations) are then compared, and the rank that the others wait for is
+//! replaced. A rank that is slower than the others for many steps is reported, and replaced if the
+//! job's policy says so.
 //!
-//! A user's program may do anything between two steps. Unless the user has set a time, its hang is only reported.
+//! A user's program may do anything between two steps, so its hangs are only reported unless the
+//! user has set a timeout.
 
 use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank};
-use api::job::{Recovery, Stragglers};
+use api::job::{RecoveryPolicy, StragglerPolicy};
 use api::protocol::events::{JobEvent, StepMetrics};
 use api::protocol::session::{ExitCause, RankReport};
-use api::queue::Cause;
-use api::records::{Moment, Phase, Wait};
+use api::queue::WaitCause;
+use api::records::{Phase, PhaseChange, WaitReason};
 
 use super::Leader;
 use super::gang::{FailureReport, Gang};
-use super::goodput::record_moment;
+use super::goodput::push_history_entry;
 use super::index::{Job, Workload};
 use crate::decision::{Effect, Millis};
-use crate::draft::Draft;
-use crate::text::{count, trains_with};
+use crate::draft::DecisionBuilder;
+use crate::text::{format_count, training_status_reason};
 
-/// A gang hangs after this many times the longest pause between two of its steps.
-const PAUSES: u64 = 10;
-/// Validation and the last save get this many times `recovery.hang_min`, because steps do not tell how long they
-/// take.
-const BUSY_TIMES: u64 = 60;
-/// A rank gets this many times as long to follow an order to reconnect.
-const ORDER_TIMES: u64 = 4;
-/// Pauses that must be known before they are used.
-const BEATS_MIN: u64 = 3;
-/// A longer wait between two steps is shown as the reason of the job.
-const WORTH_TELLING_MS: u64 = 2_000;
+/// A gang is hung after this multiple of its longest interval between steps.
+const HANG_INTERVAL_FACTOR: u64 = 10;
+/// Validation and the final save get this multiple of `recovery.hang_min`, because step times do
+/// not predict their duration.
+const BUSY_TIMEOUT_FACTOR: u64 = 60;
+/// A rank gets this multiple of the hang timeout to obey a reconnect order.
+const RECONNECT_TIMEOUT_FACTOR: u64 = 4;
+/// Number of step intervals to observe before the timeout is based on them.
+const MIN_INTERVAL_SAMPLES: u64 = 3;
+/// Waits between two steps that last this long are shown in the job's status.
+const MIN_REPORTED_WAIT_MS: u64 = 2_000;
 /// A wait for the store is over when no task has reported it for this time.
 const STORE_REPORT_VALID_MS: u64 = 15_000;
 /// How long the comparison of the flight logs may take before the gang restarts without it.
 const DIAGNOSIS_WAIT_MS: u64 = 15_000;
-/// A rank is slow if its microbatches take this many times the median of all ranks …
-const SLOW: f64 = 1.5;
-/// … in this many steps in a row, and at least for `recovery.straggler_min`.
-const SLOW_STEPS: u64 = 20;
+/// A rank is slow if its microbatches take this multiple of the median over all ranks.
+const STRAGGLER_RATIO: f64 = 1.5;
+/// A rank is a straggler once it has been slow for this many consecutive steps, and for at least
+/// `recovery.straggler_min`.
+const STRAGGLER_MIN_STEPS: u64 = 20;
 
-/// When a gang's steps were reported.
+/// Tracks the timing of a gang's step reports.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pace {
-    last: Option<Millis>,
-    longest_ms: u64,
-    beats: u64,
-    /// What it does instead of steps, such as validation.
-    busy: Option<String>,
+pub(super) struct ProgressMonitor {
+    last_progress_at: Option<Millis>,
+    longest_interval_ms: u64,
+    interval_count: u64,
+    /// The gang's current activity other than training steps, such as validation.
+    busy_with: Option<String>,
     /// When a task last reported that it waits for the store, unless a step has followed.
-    store_reported: Option<Millis>,
-    /// Whether it was busy when the former generation ended.
+    store_wait_reported_at: Option<Millis>,
+    /// Whether the gang was busy when the previous generation stopped.
     was_busy: bool,
-    /// Whether the user has been told of the present pause.
-    is_told: bool,
-    /// When the flight logs were asked for.
-    asked: Option<Millis>,
-    /// How many pauses of the leader have extended the limit since the last step.
-    excused: u32,
+    /// Whether the user has been warned about the current hang.
+    is_hang_reported: bool,
+    /// When the flight logs were requested.
+    diagnosis_requested_at: Option<Millis>,
+    /// How many leader pauses have extended the deadline since the last step.
+    extension_count: u32,
     straggler: Option<Straggler>,
     /// Slow ranks of this generation that were reported.
-    reported: BTreeSet<Rank>,
+    reported_stragglers: BTreeSet<Rank>,
     /// The rank that is to be replaced, and for how many steps in a row it has not been slow.
-    replaced: Option<(Rank, u64)>,
+    pending_replacement: Option<(Rank, u64)>,
 }
 
 /// The slowest rank of the last steps.
@@ -78,91 +81,116 @@ struct Straggler {
     ratio: f64,
 }
 
-impl Pace {
-    /// A step or a validation was reported.
-    pub(super) fn beat(&mut self, now: Millis) {
-        self.store_reported = None;
-        let was_busy = self.busy.take().is_some();
-        if let Some(last) = self.last.replace(now).filter(|_| !was_busy) {
-            self.longest_ms = self.longest_ms.max(now.since(last));
-            self.beats += 1;
+impl ProgressMonitor {
+    /// Records that a step or a validation was reported.
+    pub(super) fn record_progress(&mut self, now: Millis) {
+        self.store_wait_reported_at = None;
+        let was_busy = self.busy_with.take().is_some();
+        if let Some(last_progress_at) = self.last_progress_at.replace(now).filter(|_| !was_busy) {
+            self.longest_interval_ms = self.longest_interval_ms.max(now.since(last_progress_at));
+            self.interval_count += 1;
         }
-        (self.asked, self.excused, self.is_told, self.was_busy) = (None, 0, false, false);
+        self.diagnosis_requested_at = None;
+        self.extension_count = 0;
+        self.is_hang_reported = false;
+        self.was_busy = false;
     }
 
-    /// Whether another pause of the leader may extend the limit; at most `times` in a row.
-    pub(super) fn is_excused(&mut self, times: u32) -> bool {
-        let is_excused = self.excused < times;
-        self.excused += u32::from(is_excused);
-        is_excused
+    /// Returns whether another leader pause may extend the deadline, and counts it if so. Allows at
+    /// most `max_extensions` in a row.
+    pub(super) fn try_extend_deadline(&mut self, max_extensions: u32) -> bool {
+        let can_extend = self.extension_count < max_extensions;
+        self.extension_count += u32::from(can_extend);
+        can_extend
     }
 
-    /// When the last step was reported, and when the flight logs were asked for.
-    pub(super) fn times(&mut self) -> impl IntoIterator<Item = &mut Millis> {
-        self.last.iter_mut().chain(&mut self.asked).chain(&mut self.store_reported)
+    /// Returns the timestamps from which deadlines are measured, so that the caller can shift them.
+    pub(super) fn timestamps_mut(&mut self) -> impl IntoIterator<Item = &mut Millis> {
+        self.last_progress_at
+            .iter_mut()
+            .chain(&mut self.diagnosis_requested_at)
+            .chain(&mut self.store_wait_reported_at)
     }
 
-    /// `what` has begun, which may take much longer than a step.
-    pub(super) fn busy(&mut self, now: Millis, what: String) {
-        let is_store = what == RankReport::BUSY_WITH_STORE;
+    /// Records the start of `activity`, which may take much longer than a step.
+    pub(super) fn record_busy(&mut self, now: Millis, activity: String) {
+        let is_store = activity == RankReport::BUSY_WITH_STORE;
         if !is_store || !self.waits_for_store(now) {
-            self.last = Some(now);
+            self.last_progress_at = Some(now);
         }
-        self.store_reported = is_store.then_some(now);
-        self.asked = None;
-        self.busy = Some(what);
+        self.store_wait_reported_at = is_store.then_some(now);
+        self.diagnosis_requested_at = None;
+        self.busy_with = Some(activity);
     }
 
     fn waits_for_store(&self, now: Millis) -> bool {
-        self.store_reported.is_some_and(|reported| now.since(reported) < STORE_REPORT_VALID_MS)
+        self.store_wait_reported_at
+            .is_some_and(|reported_at| now.since(reported_at) < STORE_REPORT_VALID_MS)
     }
 
-    /// What the next step has been waiting for, if it is more than a moment.
-    fn waits_for(&self, now: Millis) -> Option<&str> {
-        let is_long = self.last.is_some_and(|last| now.since(last) >= WORTH_TELLING_MS);
-        self.busy.as_deref().filter(|_| is_long)
+    /// Returns the activity that delays the next step, once it has lasted long enough to report.
+    fn blocking_activity(&self, now: Millis) -> Option<&str> {
+        let is_long = self
+            .last_progress_at
+            .is_some_and(|last_progress_at| now.since(last_progress_at) >= MIN_REPORTED_WAIT_MS);
+        self.busy_with.as_deref().filter(|_| is_long)
     }
 
-    /// For the next generation: the known pauses count, the one between the generations does not.
-    pub(super) fn carried(&self) -> Self {
-        let was_busy = self.was_busy || self.busy.is_some();
-        Self { longest_ms: self.longest_ms, beats: self.beats, was_busy, ..Self::default() }
+    /// Returns a monitor that keeps the observed step intervals but ignores the gap between
+    /// generations.
+    pub(super) fn for_next_generation(&self) -> Self {
+        let was_busy = self.was_busy || self.busy_with.is_some();
+        Self {
+            longest_interval_ms: self.longest_interval_ms,
+            interval_count: self.interval_count,
+            was_busy,
+            ..Self::default()
+        }
     }
 
-    /// If the gang hangs: for how long it has reported nothing.
-    fn hangs(&self, now: Millis, min_ms: u64) -> Option<u64> {
-        let silent = now.since(self.last.max(self.store_reported)?);
-        // At first and under a new leader the pauses are not known.
-        let limit = match self.busy.is_some() || self.beats < BEATS_MIN {
-            true => min_ms.saturating_mul(BUSY_TIMES),
-            false => min_ms.max(self.longest_ms.saturating_mul(PAUSES)),
+    /// Returns how long the gang has been silent, if it counts as hung.
+    fn hang_duration_ms(&self, now: Millis, min_ms: u64) -> Option<u64> {
+        let silent_ms = now.since(self.last_progress_at.max(self.store_wait_reported_at)?);
+        // Step intervals are unknown at the start and after a leader change.
+        let limit = match self.busy_with.is_some() || self.interval_count < MIN_INTERVAL_SAMPLES {
+            true => min_ms.saturating_mul(BUSY_TIMEOUT_FACTOR),
+            false => min_ms.max(self.longest_interval_ms.saturating_mul(HANG_INTERVAL_FACTOR)),
         };
-        (min_ms > 0 && silent >= limit && !self.is_told).then_some(silent)
+        (min_ms > 0 && silent_ms >= limit && !self.is_hang_reported).then_some(silent_ms)
     }
 
-    /// How long a rank may take to follow an order to reconnect. A program first finishes what it is busy with.
-    pub(super) fn limit_of_orders(&self, min_ms: u64, is_program: bool) -> u64 {
-        let times = if is_program && self.was_busy { BUSY_TIMES } else { ORDER_TIMES };
-        min_ms.max(self.longest_ms.saturating_mul(PAUSES)).saturating_mul(times)
+    /// Returns how long a rank may take to obey a reconnect order. A user's program finishes its
+    /// current activity first.
+    pub(super) fn reconnect_timeout_ms(&self, min_ms: u64, is_program: bool) -> u64 {
+        let factor = if is_program && self.was_busy {
+            BUSY_TIMEOUT_FACTOR
+        } else {
+            RECONNECT_TIMEOUT_FACTOR
+        };
+        min_ms
+            .max(self.longest_interval_ms.saturating_mul(HANG_INTERVAL_FACTOR))
+            .saturating_mul(factor)
     }
 
     /// Notes which rank was the slowest in a step.
-    pub(super) fn compare(&mut self, metrics: &StepMetrics, now: Millis) {
-        let slow = metrics.slowest.filter(|slowest| slowest.ratio >= SLOW);
-        if let Some((rank, steps)) = &mut self.replaced {
-            *steps = match slow.is_some_and(|slow| slow.rank == *rank) {
+    pub(super) fn track_straggler(&mut self, metrics: &StepMetrics, now: Millis) {
+        let slow_rank = metrics.slowest.filter(|slowest| slowest.ratio >= STRAGGLER_RATIO);
+        if let Some((rank, steps)) = &mut self.pending_replacement {
+            *steps = match slow_rank.is_some_and(|slow_rank| slow_rank.rank == *rank) {
                 true => 0,
                 false => steps.saturating_add(1),
             };
         }
-        let Some(slow) = slow else { return self.straggler = None };
+
+        let Some(slow_rank) = slow_rank else { return self.straggler = None };
         match &mut self.straggler {
-            Some(known) if known.rank == slow.rank => {
-                known.steps += 1;
-                known.ratio = slow.ratio;
+            Some(straggler) if straggler.rank == slow_rank.rank => {
+                straggler.steps += 1;
+                straggler.ratio = slow_rank.ratio;
             }
             other => {
-                let (rank, ratio) = (slow.rank, slow.ratio);
+                let rank = slow_rank.rank;
+                let ratio = slow_rank.ratio;
                 *other = Some(Straggler { rank, since: now, steps: 1, ratio });
             }
         }
@@ -170,86 +198,102 @@ impl Pace {
 }
 
 impl Gang {
-    /// Whether a slow rank that is to be replaced is as fast as the others again, and its replacement has not
-    /// begun.
+    /// Returns whether the rank marked for replacement has caught up before its replacement
+    /// started.
     fn has_recovered(&self) -> bool {
-        let waits = self.replacing.filter(|_| self.pausing.is_none());
-        let is_fast = |(rank, steps): (Rank, u64)| Some(rank) == waits && steps >= SLOW_STEPS;
-        self.pace.replaced.is_some_and(is_fast)
+        let rank_to_replace = self.straggler_to_replace.filter(|_| self.pause_reason.is_none());
+        let is_fast = |(rank, steps): (Rank, u64)| {
+            Some(rank) == rank_to_replace && steps >= STRAGGLER_MIN_STEPS
+        };
+        self.pace.pending_replacement.is_some_and(is_fast)
     }
 }
 
 impl Job<'_> {
     fn only_reports_hangs(&self) -> bool {
-        self.is_program() && self.recovery().hang_min.as_millis() == 0
+        self.is_user_program() && self.recovery().hang_min.as_millis() == 0
     }
 }
 
 impl Leader {
-    /// Looks whether a running gang hangs or has a slow rank. True when something was recorded.
-    pub(super) fn watch_pace(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+    /// Checks a running gang for hangs and stragglers. Returns true if the job's record changed.
+    pub(super) fn check_progress(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
-        let min = match job.only_reports_hangs() {
-            true => Recovery::default().hang_min,
+        let hang_min = match job.only_reports_hangs() {
+            true => RecoveryPolicy::default().hang_min,
             false => job.recovery().hang_min,
         };
-        let (name, min) = (&job.id, min.as_millis());
+        let name = &job.id;
+        let hang_min_ms = hang_min.as_millis();
         let Some(gang) = self.gangs.get_mut(name) else { return false };
-        // A new leader knows nothing of the time before it.
-        gang.pace.last.get_or_insert(now);
+
+        // A new leader has no step history, so it measures from now.
+        gang.pace.last_progress_at.get_or_insert(now);
         let generation = gang.generation;
-        let Some(silent) = gang.pace.hangs(now, min) else {
+        let Some(silent_ms) = gang.pace.hang_duration_ms(now, hang_min_ms) else {
             return self.report_straggler(draft, job);
         };
-        match gang.pace.asked {
+
+        match gang.pace.diagnosis_requested_at {
             None => {
-                gang.pace.asked = Some(now);
+                gang.pace.diagnosis_requested_at = Some(now);
                 let text = format!(
                     "no step for {} s (the longest pause before was {} ms): comparing the flight logs of \
                      the ranks",
-                    silent / 1000,
-                    gang.pace.longest_ms
+                    silent_ms / 1000,
+                    gang.pace.longest_interval_ms
                 );
-                draft.waits(name, &text);
-                draft.note(name, generation, None, text);
-                draft.effect(Effect::Diagnose { job: name.clone(), generation });
+                draft.explain_wait(name, &text);
+                draft.publish_note(name, generation, None, text);
+                draft.push_effect(Effect::Diagnose { job: name.clone(), generation });
             }
-            Some(asked) if now.since(asked) >= DIAGNOSIS_WAIT_MS => {
+            Some(diagnosis_requested_at)
+                if now.since(diagnosis_requested_at) >= DIAGNOSIS_WAIT_MS =>
+            {
                 let text = "the flight logs could not be compared in time".to_owned();
-                self.diagnosed(draft, name, generation, None, text);
+                self.handle_diagnosis(draft, name, generation, None, text);
             }
             Some(_) => {}
         }
         false
     }
 
-    /// Shows what a running job waits for, and that it waits no longer. True if that is to be recorded.
-    pub(super) fn show_wait(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+    /// Updates a running job's status when it starts or stops waiting. Returns true if the record
+    /// changed.
+    pub(super) fn update_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
-        let waits_for = self.gangs.get(&job.id).and_then(|gang| gang.pace.waits_for(now));
-        let reason = match waits_for {
-            Some(what) => format!("waiting for {what}"),
-            None if job.status.wait.is_some() => trains_with(job.gang().len()),
+        let blocking_activity =
+            self.gangs.get(&job.id).and_then(|gang| gang.pace.blocking_activity(now));
+        let reason = match blocking_activity {
+            Some(activity) => format!("waiting for {activity}"),
+            None if job.status.wait.is_some() => training_status_reason(job.gang().len()),
             None => return false,
         };
         if job.phase() != Phase::Running || job.status.reason == reason {
             return false;
         }
-        let wait = waits_for.map(|_| Wait { cause: Cause::Soon, reason: reason.clone() });
+
+        let wait = blocking_activity
+            .map(|_| WaitReason { cause: WaitCause::Soon, reason: reason.clone() });
         if wait.is_some() {
-            // What is no longer needed may fill the store.
+            // The store may be full of obsolete checkpoints.
             draft.collect_garbage(&job.id);
         }
-        self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
+        self.update_status(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
         true
     }
 
-    /// Whether a task of the workload waits for the store. It may hold the only copy of its results, so no time limit
-    /// applies meanwhile. The wait becomes the workload's reason.
-    pub(super) fn update_store_wait(&mut self, draft: &mut Draft, workload: &Workload) -> bool {
+    /// Returns whether a task of the workload is waiting for the store, and shows the wait in its
+    /// status. No time limit applies meanwhile, because the task may hold the only copy of its
+    /// results.
+    pub(super) fn update_store_wait(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        workload: &Workload,
+    ) -> bool {
         let now = self.now;
         let gang = self.gangs.get_mut(&workload.id).filter(|_| workload.phase().is_active());
-        let Some(gang) = gang.filter(|gang| gang.pace.store_reported.is_some()) else {
+        let Some(gang) = gang.filter(|gang| gang.pace.store_wait_reported_at.is_some()) else {
             return false;
         };
 
@@ -259,115 +303,146 @@ impl Leader {
             gang.ending_since = Some(now);
         }
 
-        // `show_wait` speaks for ranks, and a failure matters more than the wait.
-        let sets_reason = is_stopping || workload.job().is_none() && gang.ending_since.is_none();
+        // `update_wait_reason` covers training ranks, and a failure reason takes precedence over
+        // the wait.
+        let sets_reason = is_stopping || workload.as_job().is_none() && gang.ending_since.is_none();
         if sets_reason && is_waiting != workload.status.wait.is_some() {
             let reason = match (is_waiting, is_stopping) {
                 (true, _) => format!("waiting for {}", RankReport::BUSY_WITH_STORE),
-                (false, true) => workload.last_work().to_string(),
-                (false, false) => count(workload.gang().len(), "process"),
+                (false, true) => workload.describe_shutdown().to_string(),
+                (false, false) => format_count(workload.gang().len(), "process"),
             };
-            self.change(draft, workload, |status| {
-                status.wait =
-                    is_waiting.then(|| Wait { cause: Cause::Soon, reason: reason.clone() });
+            self.update_status(draft, workload, |status| {
+                status.wait = is_waiting
+                    .then(|| WaitReason { cause: WaitCause::Soon, reason: reason.clone() });
                 status.reason = reason;
             });
         }
         is_waiting
     }
 
-    fn report_straggler(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+    fn report_straggler(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
         let now = self.now;
-        let (name, policy) = (&job.id, job.recovery().stragglers);
+        let name = &job.id;
+        let policy = job.recovery().stragglers;
         let Some(gang) = self.gangs.get_mut(name) else { return false };
         let generation = gang.generation;
+
         if gang.has_recovered() {
-            let rank = gang.replacing.take();
-            gang.pace.replaced = None;
-            // It may become slow again.
-            gang.pace.reported.retain(|reported| Some(*reported) != rank);
+            let rank = gang.straggler_to_replace.take();
+            gang.pace.pending_replacement = None;
+            // Allow a new report if the rank becomes slow again.
+            gang.pace.reported_stragglers.retain(|reported_rank| Some(*reported_rank) != rank);
             let text = format!(
-                "it has been as fast as the others for {SLOW_STEPS} steps: it is not replaced"
+                "it has been as fast as the others for {STRAGGLER_MIN_STEPS} steps: it is not replaced"
             );
-            draft.note(name, generation, rank, text);
+            draft.publish_note(name, generation, rank, text);
         }
+
         let Some(Straggler { rank, since, steps, ratio }) = gang.pace.straggler.clone() else {
             return false;
         };
-        let min = job.recovery().straggler_min.as_millis();
-        let is_lasting = now.since(since) >= min && steps >= SLOW_STEPS;
-        if !is_lasting || policy == Stragglers::Ignore || !gang.pace.reported.insert(rank) {
+        let min_duration_ms = job.recovery().straggler_min.as_millis();
+        let is_persistent = now.since(since) >= min_duration_ms && steps >= STRAGGLER_MIN_STEPS;
+        if !is_persistent
+            || policy == StragglerPolicy::Ignore
+            || !gang.pace.reported_stragglers.insert(rank)
+        {
             return false;
         }
-        let worker = job.gang().iter().find(|place| place.rank == rank);
-        let worker = worker.map(|place| place.worker.to_string()).unwrap_or_default();
-        let then = match policy {
-            Stragglers::Replace => "it is replaced as soon as another process is ready",
-            _ if job.is_program() => "draining its worker moves it",
+
+        let worker = job.gang().iter().find(|placement| placement.rank == rank);
+        let worker = worker.map(|placement| placement.worker.to_string()).unwrap_or_default();
+        let advice = match policy {
+            StragglerPolicy::Replace => "it is replaced as soon as another process is ready",
+            _ if job.is_user_program() => "draining its worker moves it",
             _ => "set recovery.stragglers = \"replace\" to replace such ranks",
         };
         let text = format!(
             "rank {} on `{worker}` has been {ratio:.1} times as slow as the median of the ranks for {steps} \
-             steps: {then}",
+             steps: {advice}",
             rank.0
         );
-        if policy == Stragglers::Replace {
-            gang.replacing = Some(rank);
-            gang.pace.replaced = Some((rank, 0));
+
+        if policy == StragglerPolicy::Replace {
+            gang.straggler_to_replace = Some(rank);
+            gang.pace.pending_replacement = Some((rank, 0));
         }
-        draft.note(name, generation, Some(rank), text.clone());
-        self.change(draft, &job, |status| {
-            let (time_ms, phase) = (now.0, status.phase);
-            record_moment(&mut status.history, Moment { time_ms, generation, phase, text });
+        draft.publish_note(name, generation, Some(rank), text.clone());
+        self.update_status(draft, &job, |status| {
+            let time_ms = now.0;
+            let phase = status.phase;
+            push_history_entry(
+                &mut status.history,
+                PhaseChange { time_ms, generation, phase, text },
+            );
         });
         true
     }
 
-    /// The result of comparing the flight logs of a gang that hangs. The rank that the others wait for is
-    /// replaced.
-    pub(super) fn diagnosed(
+    /// Handles the result of comparing a hung gang's flight logs, by replacing the rank that the
+    /// others wait for.
+    pub(super) fn handle_diagnosis(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         name: &Name,
         generation: Generation,
         suspect: Option<Rank>,
         text: String,
     ) {
         let now = self.now;
-        let current = self.index.get(name).filter(|job| job.generation() == generation);
-        let places = Vec::from_iter(current.into_iter().flat_map(|job| job.places().cloned()));
-        // The ranks that have finished have no flight log either, but nobody waits for them.
-        let is_late = current.is_some_and(|job| !job.status.completed.is_empty())
-            && places.iter().all(|place| Some(place.rank) != suspect);
-        let (suspect, text) = match places.first().filter(|_| is_late) {
-            Some(late) => (Some(late.rank), "it does not end, and others have finished".into()),
+        let workload = self.index.get(name).filter(|job| job.generation() == generation);
+        let placements =
+            Vec::from_iter(workload.into_iter().flat_map(|job| job.active_placements().cloned()));
+
+        // Finished ranks can look suspect because they have no flight log, but no rank waits for
+        // them.
+        let is_exit_stalled = workload.is_some_and(|job| !job.status.completed_ranks.is_empty())
+            && placements.iter().all(|placement| Some(placement.rank) != suspect);
+        let (suspect, text) = match placements.first().filter(|_| is_exit_stalled) {
+            Some(stalled_placement) => {
+                (Some(stalled_placement.rank), "it does not end, and others have finished".into())
+            }
             None => (suspect, text),
         };
-        let only_reports =
-            current.is_some_and(|it| it.job().is_none_or(|job| job.only_reports_hangs()));
-        let waits = |gang: &&mut Gang| gang.pace.asked.is_some() && gang.generation == generation;
-        let Some(gang) = self.gangs.get_mut(name).filter(waits).filter(|_| !places.is_empty())
-        else {
-            return draft.because(format!("ignored an old comparison of flight logs of `{name}`"));
+
+        let is_report_only =
+            workload.is_some_and(|it| it.as_job().is_none_or(|job| job.only_reports_hangs()));
+        let awaits_diagnosis = |gang: &&mut Gang| {
+            gang.pace.diagnosis_requested_at.is_some() && gang.generation == generation
         };
-        if only_reports {
-            (gang.pace.asked, gang.pace.is_told) = (None, true);
-            let silent = gang.pace.last.map_or(0, |last| now.since(last)) / 1000;
+        let Some(gang) =
+            self.gangs.get_mut(name).filter(awaits_diagnosis).filter(|_| !placements.is_empty())
+        else {
+            return draft
+                .explain_inaction(format!("ignored an old comparison of flight logs of `{name}`"));
+        };
+
+        if is_report_only {
+            gang.pace.diagnosis_requested_at = None;
+            gang.pace.is_hang_reported = true;
+            let silent_seconds = gang
+                .pace
+                .last_progress_at
+                .map_or(0, |last_progress_at| now.since(last_progress_at))
+                / 1000;
             let text = format!(
-                "warning: no step for {silent} s: {text}; with --hang-min, a rank that hangs is replaced"
+                "warning: no step for {silent_seconds} s: {text}; with --hang-min, a rank that hangs is replaced"
             );
             let note = JobEvent::Note { generation, rank: suspect, text, is_warning: true };
             return draft.publish(name, note);
         }
-        (gang.pace.asked, gang.pace.last) = (None, None);
-        draft.note(name, generation, suspect, format!("training hangs: {text}"));
-        // A suspect that is no rank of the gang is ignored.
-        match places.iter().find(|place| Some(place.rank) == suspect) {
-            Some(place) => {
+
+        gang.pace.diagnosis_requested_at = None;
+        gang.pace.last_progress_at = None;
+        draft.publish_note(name, generation, suspect, format!("training hangs: {text}"));
+        // A suspect that is not a rank of the gang is ignored.
+        match placements.iter().find(|placement| Some(placement.rank) == suspect) {
+            Some(placement) => {
                 let reason = format!("training hangs because of this rank: {text}");
                 let cause = ExitCause::Killed { reason: reason.clone() };
-                gang.exited(place.rank, &place.worker, cause, now);
-                self.workers.rank_failed(&place.worker, name, &reason, self.now);
+                gang.record_exit(placement.rank, &placement.worker, cause, now);
+                self.workers.record_suspicious_exit(&placement.worker, name, &reason, self.now);
             }
             // All ranks reconnect. If that does not help, the job makes no progress and fails.
             None => {
@@ -377,8 +452,8 @@ impl Leader {
                     is_alive: true,
                     ..FailureReport::default()
                 };
-                for place in &places {
-                    gang.failed(place.rank, &place.worker, report.clone(), now);
+                for placement in &placements {
+                    gang.record_failure(placement.rank, &placement.worker, report.clone(), now);
                 }
             }
         }

@@ -1,32 +1,34 @@
-//! The workloads that the leader has to look at next. The queue of those that wait for slots is in `queue.rs`.
+//! Tracks the workloads that are due, meaning that the leader must process them next. The
+//! scheduling queue of workloads waiting for slots is in `queue.rs`.
 //!
-//! Invariant: a workload that one decision writes is due in the next one.
+//! Invariant: a workload written by one leader decision is due in the next.
 
 use std::collections::BTreeSet;
 
 use api::ids::Name;
 use api::records::Phase;
 
-use super::index::Index;
+use super::index::WorkloadIndex;
 
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
-    /// Workloads that are to be looked at.
+    /// Workloads waiting to be processed.
     due: BTreeSet<Name>,
     /// Workloads that were written since the last decision.
-    written: BTreeSet<Name>,
-    /// Workloads that lacked a task when they were last looked at.
+    recently_written: BTreeSet<Name>,
+    /// Workloads that lacked a task when they were last processed.
     awaiting_slot: BTreeSet<Name>,
-    /// Workloads whose replicas were ready under the former leader, until they are marked as unconfirmed.
+    /// Workloads whose replicas were ready under the previous leader and have not been marked as
+    /// unconfirmed yet.
     inherited_replicas: Vec<Name>,
 }
 
 impl WorkQueue {
-    pub(super) fn new(index: &Index) -> Self {
-        let serving = index.placed().filter(|workload| {
+    pub(super) fn new(index: &WorkloadIndex) -> Self {
+        let serving_workloads = index.placed().filter(|workload| {
             workload.phase() == Phase::Running && !workload.status.replicas.is_empty()
         });
-        let inherited_replicas = serving.map(|workload| workload.id.clone()).collect();
+        let inherited_replicas = serving_workloads.map(|workload| workload.id.clone()).collect();
         Self { inherited_replicas, ..Self::default() }
     }
 
@@ -47,27 +49,27 @@ impl WorkQueue {
         &self.due
     }
 
-    pub(super) fn workload_written(&mut self, id: Name) {
-        self.written.insert(id);
+    pub(super) fn on_workload_written(&mut self, id: Name) {
+        self.recently_written.insert(id);
     }
 
-    /// Whether the current decision has written the workload.
+    /// Returns whether the current decision has written the workload.
     pub(super) fn was_just_written(&self, id: &Name) -> bool {
-        self.written.contains(id)
+        self.recently_written.contains(id)
     }
 
-    /// Makes the workloads due that the previous decision wrote, and returns them.
+    /// Marks the workloads written by the previous decision as due, and returns them.
     pub(super) fn requeue_written(&mut self) -> BTreeSet<Name> {
-        self.due.extend(self.written.iter().cloned());
-        std::mem::take(&mut self.written)
+        self.due.extend(self.recently_written.iter().cloned());
+        std::mem::take(&mut self.recently_written)
     }
 
-    /// Makes a workload due at the next call of [`Self::slot_freed`].
+    /// Makes a workload due at the next call of [`Self::on_slot_freed`].
     pub(super) fn wait_for_slot(&mut self, id: Name) {
         self.awaiting_slot.insert(id);
     }
 
-    pub(super) fn slot_freed(&mut self) {
+    pub(super) fn on_slot_freed(&mut self) {
         self.due.append(&mut self.awaiting_slot);
     }
 

@@ -1,6 +1,7 @@
-//! What it means for workloads when a worker attaches, leaves, is lost or is checked.
+//! Updates workloads when a worker attaches, leaves, is lost or finishes a health check.
 //!
-//! The registry (`workers.rs`) updates the worker. This file passes the consequences on to the gangs.
+//! The registry (`workers.rs`) updates the worker itself. This file applies the consequences to
+//! each workload's gang (its set of tasks) in the current generation (incarnation of the gang).
 
 use std::collections::BTreeSet;
 
@@ -9,32 +10,32 @@ use api::protocol::session::{CoordinatorMessage, ExitCause, LeaveScope, WorkerHe
 
 use super::Leader;
 use super::gang::FailureReport;
-use super::workers::{HealthNotice, LostTasks, Task};
+use super::workers::{HealthNotice, LostTasks, TaskState};
 use crate::decision::{Effect, Millis, SessionId};
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
-use crate::text::count;
+use crate::text::format_count;
 use crate::transaction::Transaction;
 
 impl Leader {
-    pub(super) fn hello(
+    pub(super) fn handle_worker_hello(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         session: SessionId,
         hello: WorkerHello,
     ) {
         let now = self.now;
-        if let Err(reason) = self.admit(now, &hello) {
-            draft.because(format!("refused worker `{}`: {reason}", hello.name));
-            return draft.effect(Effect::CloseSession { session, reason });
+        if let Err(reason) = self.admit_worker(now, &hello) {
+            draft.explain_inaction(format!("refused worker `{}`: {reason}", hello.name));
+            return draft.push_effect(Effect::CloseSession { session, reason });
         }
 
         let name = hello.name.clone();
         let slots = hello.slots as usize;
         let attachment = self.workers.attach(draft, records, session, hello, now);
 
-        // An order to start that was lost with the session is simply sent again.
+        // Start orders that were lost with the session are resent.
         for task in attachment.lost_starts {
             if let Some(rank) = self.rank_of(&name, &task)
                 && let Some(gang) = self.gangs.get_mut(&task.workload)
@@ -42,23 +43,29 @@ impl Leader {
                 gang.lost_starts.insert(rank);
             }
         }
-        self.lost(draft, &name, attachment.lost_tasks);
+        self.handle_lost_tasks(draft, &name, attachment.lost_tasks);
 
         let node = self.leadership.node();
         let heartbeat = self.options.heartbeat;
         draft.send(session, CoordinatorMessage::Welcome { node, heartbeat });
-        let tail = format!("{}, {}", count(slots, "slot"), count(attachment.task_count, "task"));
-        draft.because(format!("worker `{name}` attached: {tail}"));
+        let summary = format!(
+            "{}, {}",
+            format_count(slots, "slot"),
+            format_count(attachment.task_count, "task")
+        );
+        draft.explain_inaction(format!("worker `{name}` attached: {summary}"));
 
         for view in attachment.reported_tasks {
             let Some(workload) = self.index.get(&view.task.workload) else { continue };
-            let Some(place) = workload.place_of(&name, &view.task) else { continue };
+            let Some(placement) = workload.placement_of(&name, &view.task) else { continue };
             let Some(gang) = self.gangs.get_mut(&workload.id) else { continue };
-            // A rank that was lost with its worker lives, and goes on from what it holds.
-            gang.is_back(place.rank);
-            let Some(task) = self.workers.task(workload, place) else { continue };
-            if view.waits && !task.is_paused && task.generation == workload.generation() {
-                // It reported why to a leader that is gone.
+
+            // A rank presumed lost with its worker is alive, and continues from its in-memory
+            // state.
+            gang.mark_reconnected(placement.rank);
+            let Some(task) = self.workers.task(workload, placement) else { continue };
+            if view.awaits_regroup && !task.is_paused && task.generation == workload.generation() {
+                // The rank reported its reason to a previous leader.
                 let report = FailureReport {
                     message: "it waits for the next generation".into(),
                     retryable: true,
@@ -66,132 +73,149 @@ impl Leader {
                     is_inferred: true,
                     ..FailureReport::default()
                 };
-                gang.failed(place.rank, &name, report, now);
+                gang.record_failure(placement.rank, &name, report, now);
             }
         }
-        self.workers.repeat_asked(draft, &name, now);
+        self.workers.resend_drain_request(draft, &name, now);
     }
 
-    /// Why a worker may not attach.
-    fn admit(&self, now: Millis, hello: &WorkerHello) -> Result<(), String> {
-        let (found, expected) = (&hello.cluster_id, &self.options.cluster_id);
-        if found != expected {
+    /// Checks that a worker may attach, and returns the reason if it may not.
+    fn admit_worker(&self, now: Millis, hello: &WorkerHello) -> Result<(), String> {
+        let actual = &hello.cluster_id;
+        let expected = &self.options.cluster_id;
+        if actual != expected {
             return Err(format!(
-                "it belongs to cluster `{found}`, expected `{expected}`: check cluster.id in its \
+                "it belongs to cluster `{actual}`, expected `{expected}`: check cluster.id in its \
                  cluster.toml"
             ));
         }
+
         self.check_isolation(hello)?;
         self.workers.check_admission(hello, now)
     }
 
-    /// A worker says that it is leaving: however its ranks end from here on, it is not a failure. Ranks of a
-    /// worker that is only avoided go on.
-    pub(super) fn leaving(
+    /// Handles a worker's notice that it is leaving. From now on, no exit of its ranks counts as a
+    /// failure. With `LeaveScope::Avoided`, the ranks keep running.
+    pub(super) fn handle_worker_leaving(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         scope: LeaveScope,
         cause: &str,
     ) {
-        let Some(leaves) = self.workers.mark_leaving(draft, worker, scope, cause) else { return };
-        if scope == LeaveScope::Avoided {
+        let Some(departure) = self.workers.mark_leaving(draft, worker, scope, cause) else {
+            return;
+        };
+        if scope == LeaveScope::Cordon {
             return;
         }
+
         for workload in self.index.active() {
             let Some(gang) = self.gangs.get_mut(&workload.id) else { continue };
-            for place in workload.gang().iter().filter(|place| place.worker == *worker) {
-                if gang.mark_leaving(place.rank, worker) {
-                    let text = format!("asked to stop because `{worker}` {leaves}");
-                    draft.note(&workload.id, gang.generation, Some(place.rank), text);
+            for placement in workload.gang().iter().filter(|placement| placement.worker == *worker)
+            {
+                if gang.mark_leaving(placement.rank, worker) {
+                    let text = format!("asked to stop because `{worker}` {departure}");
+                    draft.publish_note(&workload.id, gang.generation, Some(placement.rank), text);
                 }
             }
         }
     }
 
-    /// This leader was paused for a while, so that messages were not read: the time does not count against
-    /// leases and other waits. After many pauses in a row it counts after all.
-    pub(super) fn was_away(&mut self, milliseconds: u64) {
-        self.workers.extend_deadlines(milliseconds, self.now);
-        self.gangs.extend_deadlines(milliseconds, self.now);
-        self.leadership.discount_pause(milliseconds, self.now);
+    /// Extends leases and other deadlines after this leader was paused and could not read messages.
+    /// After many consecutive pauses, they are no longer extended.
+    pub(super) fn compensate_for_pause(&mut self, pause_ms: u64) {
+        self.workers.extend_deadlines(pause_ms, self.now);
+        self.gangs.extend_deadlines(pause_ms, self.now);
+        self.leadership.discount_pause(pause_ms, self.now);
     }
 
-    /// Loses workers whose lease has run out.
-    pub(super) fn expire(&mut self, draft: &mut Draft) {
+    /// Marks workers whose lease has expired as lost.
+    pub(super) fn expire_leases(&mut self, draft: &mut DecisionBuilder) {
         self.workers.prune(self.now);
 
         for name in self.workers.expired_workers(self.now) {
             let Some(lost_tasks) = self.workers.mark_lost(draft, &name, self.now) else { continue };
             let reason = format!("lost worker `{name}`: {}", lost_tasks.reason);
-            self.lost(draft, &name, lost_tasks);
-            draft.because(reason);
+            self.handle_lost_tasks(draft, &name, lost_tasks);
+            draft.explain_inaction(reason);
         }
     }
 
-    /// Tasks that were taken off a worker's list are lost.
-    fn lost(&mut self, draft: &mut Draft, worker: &Name, lost_tasks: LostTasks) {
+    /// Treats the tasks that were removed from a worker's list as lost.
+    fn handle_lost_tasks(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        worker: &Name,
+        lost_tasks: LostTasks,
+    ) {
         for (task, state) in lost_tasks.tasks {
             let cause = ExitCause::WorkerLost { reason: lost_tasks.reason.clone() };
-            self.ended(draft, worker, &task, Some(state), cause);
+            self.handle_task_exit(draft, worker, &task, Some(state), cause);
         }
     }
 
-    /// A task has ended. If it is one of a current gang, that gang's ends have it from now on. `state`: what
-    /// was known of it, which is no longer on the worker's list.
-    pub(super) fn ended(
+    /// Handles a task's exit, and records it in the task's gang if that is current. `state` is the
+    /// entry that was just removed from the worker's task list.
+    pub(super) fn handle_task_exit(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         task: &TaskId,
-        state: Option<Task>,
+        state: Option<TaskState>,
         cause: ExitCause,
     ) {
         if state.as_ref().is_some_and(|state| !state.kill_sent && !state.stop_sent) {
-            self.workers.rank_died(worker, &task.workload, &cause, self.now);
+            self.workers.record_unexpected_exit(worker, &task.workload, &cause, self.now);
         }
-        self.spare_ended(draft, task, &cause);
+        self.handle_spare_exit(draft, task, &cause);
+
         if let Some(rank) = self.rank_of(worker, task)
             && let Some(gang) = self.gangs.get_mut(&task.workload)
         {
-            gang.exited(rank, worker, cause, self.now);
-            for end in gang.ends.iter_mut().filter(|end| end.rank == rank) {
-                end.held_state |= state.as_ref().is_some_and(|state| state.holds_state);
+            gang.record_exit(rank, worker, cause, self.now);
+            for rank_exit in gang.outcomes.iter_mut().filter(|rank_exit| rank_exit.rank == rank) {
+                rank_exit.held_state |= state.as_ref().is_some_and(|state| state.holds_state);
             }
         }
     }
 
-    /// The rank of a task of this worker in the current generation of a live workload.
+    /// Returns the task's rank in the current generation of a live workload.
     pub(super) fn rank_of(&self, worker: &Name, task: &TaskId) -> Option<Rank> {
         let workload = self.index.get(&task.workload)?;
-        workload.place_of(worker, task).map(|place| place.rank)
+        workload.placement_of(worker, task).map(|placement| placement.rank)
     }
 
-    /// Kills every task that is not needed: of an older generation, of a workload that has ended or is
-    /// between two generations, or unknown. The order is sent once per session. `only`: these workloads and
-    /// those that were just written.
-    pub(super) fn kill_unneeded(&mut self, draft: &mut Draft, only: Option<&BTreeSet<Name>>) {
+    /// Kills tasks that are unknown, belong to an older generation, or belong to a workload that
+    /// has finished or is between generations. Each order is sent once per session.
+    ///
+    /// If `scope` is given, only those workloads and the ones just written are considered.
+    pub(super) fn kill_unneeded_tasks(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        scope: Option<&BTreeSet<Name>>,
+    ) {
         self.workers.kill_tasks(draft, |name, task| {
-            let is_concerned = only.is_none_or(|only| {
-                only.contains(&task.workload) || self.work_queue.was_just_written(&task.workload)
+            let is_in_scope = scope.is_none_or(|scope| {
+                scope.contains(&task.workload) || self.work_queue.was_just_written(&task.workload)
             });
-            if !is_concerned {
+            if !is_in_scope {
                 return None;
             }
 
             let gang = self.gangs.get(&task.workload);
             let reason = match self.index.get(&task.workload) {
                 Some(workload) => {
-                    let place = workload.place_of(name, task);
+                    let placement = workload.placement_of(name, task);
                     let is_needed = workload.phase().is_active()
                         && gang.is_none_or(|gang| !gang.must_be_killed)
-                        && (place.is_some() || gang.is_some_and(|gang| gang.has_spare(task)));
-                    // One that hangs counts as ended: the job goes on without it, and its slot is
-                    // needed.
-                    match place.and_then(|place| gang?.exit_of(place.rank)) {
+                        && (placement.is_some() || gang.is_some_and(|gang| gang.has_spare(task)));
+                    // A hung task counts as exited: the job continues without it and needs its
+                    // slot.
+                    match placement.and_then(|placement| gang?.exit_cause(placement.rank)) {
                         Some(cause) => cause.to_string(),
                         None if is_needed => return None,
-                        None if place.is_some() || workload.generation() == task.generation => {
+                        None if placement.is_some() || workload.generation() == task.generation => {
                             workload.status.reason.clone()
                         }
                         None => format!("superseded by {}", workload.generation()),
@@ -203,51 +227,52 @@ impl Leader {
         });
     }
 
-    /// Begins the checks that are due, and gives up those that take too long.
-    pub(super) fn check_hosts(&mut self, draft: &mut Draft) {
+    /// Starts the health checks that are due, and abandons those that have timed out.
+    pub(super) fn check_hosts(&mut self, draft: &mut DecisionBuilder) {
         self.workers.expire_cordons(self.now);
 
-        for name in self.workers.unfit_workers() {
+        for name in self.workers.unhealthy_workers() {
             if let Some(notice) = self.workers.advance_check(draft, &name, self.now) {
-                self.tell_jobs(draft, &notice);
+                self.notify_jobs(draft, &notice);
             }
         }
     }
 
-    /// The result of a check. True when that may let workloads go on.
-    pub(super) fn checked(
+    /// Handles the result of a health check. Returns true if it may unblock workloads.
+    pub(super) fn handle_health_check_result(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         name: &Name,
         request: u64,
-        failed: &[String],
+        failed_checks: &[String],
     ) -> bool {
         if !self.workers.awaits_check(name, request) {
-            draft.because(format!("ignored an old check of the host of `{name}`"));
+            draft.explain_inaction(format!("ignored an old check of the host of `{name}`"));
             return false;
         }
 
-        if let Some(notice) = self.workers.finish_check(draft, name, failed, self.now) {
-            self.tell_jobs(draft, &notice);
+        if let Some(notice) = self.workers.finish_check(draft, name, failed_checks, self.now) {
+            self.notify_jobs(draft, &notice);
         }
         true
     }
 
-    /// Tells the followers of the jobs that a check concerns. The jobs' history gets the text with the next change
-    /// of their record.
-    fn tell_jobs(&mut self, draft: &mut Draft, notice: &HealthNotice) {
+    /// Notifies the clients that follow the jobs affected by a health check. The message enters
+    /// each job's history with the next change to its record.
+    fn notify_jobs(&mut self, draft: &mut DecisionBuilder, notice: &HealthNotice) {
         for job in &notice.jobs {
             let Some(workload) = self.index.get(job) else { continue };
-            draft.note(job, workload.generation(), None, &notice.text);
-            self.gangs.defer_moment(workload, &notice.text, self.now);
+            draft.publish_note(job, workload.generation(), None, &notice.text);
+            self.gangs.defer_history_entry(workload, &notice.text, self.now);
         }
     }
 
-    /// Brings the roster up to date. The caller commits the transaction.
-    pub fn call_roll(&mut self, now: Millis) -> Option<Transaction> {
-        if !self.options.reconciles {
+    /// Updates the roster, which is the persisted list of workers. The caller commits the
+    /// transaction.
+    pub fn update_roster(&mut self, now: Millis) -> Option<Transaction> {
+        if !self.options.should_reconcile {
             return None;
         }
-        self.workers.update_roster(self.leadership.since(), now)
+        self.workers.update_roster(self.leadership.started_at(), now)
     }
 }

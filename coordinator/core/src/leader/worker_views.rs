@@ -12,12 +12,12 @@ use crate::decision::{Millis, SessionId};
 
 /// Where a task runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TaskPlace {
+pub struct TaskLocation {
     /// The rank or replica.
     pub rank: Rank,
-    /// Its task.
+    /// The task's id.
     pub task: TaskId,
-    /// Its worker.
+    /// The worker that runs the task.
     pub worker: Name,
     /// The worker's host.
     pub host: String,
@@ -26,37 +26,44 @@ pub struct TaskPlace {
 }
 
 impl Leader {
-    /// Places of current gangs whose tasks are not on their workers yet.
-    pub(super) fn unstarted(&self) -> impl Iterator<Item = (&Workload, &Placement)> {
-        let starting = self.scheduler.starting().filter_map(|id| self.index.get(id));
-        starting.filter(|workload| workload.phase().is_active()).flat_map(move |workload| {
-            let places = workload.gang().iter().map(move |place| (workload, place));
-            places.filter(move |(workload, place)| {
-                self.workers.task(workload, place).is_none()
-                    && !self.gangs.has_ended(workload, place.rank)
-            })
-        })
+    /// Returns the current placements whose tasks have not reached their workers yet.
+    pub(super) fn unstarted_placements(&self) -> impl Iterator<Item = (&Workload, &Placement)> {
+        let starting_workloads =
+            self.scheduler.starting_workloads().filter_map(|id| self.index.get(id));
+        starting_workloads.filter(|workload| workload.phase().is_active()).flat_map(
+            move |workload| {
+                let placements = workload.gang().iter().map(move |placement| (workload, placement));
+                placements.filter(move |(workload, placement)| {
+                    self.workers.task(workload, placement).is_none()
+                        && !self.gangs.has_rank_exited(workload, placement.rank)
+                })
+            },
+        )
     }
 
-    /// Whether a worker has a task, or the place for one.
+    /// Returns whether a worker has a task or a placement for one.
     pub(super) fn has_work(&self, name: &Name) -> bool {
         self.workers.get(name).is_some_and(|worker| !worker.tasks.is_empty())
-            || self.index.active().any(|it| it.gang().iter().any(|place| place.worker == *name))
+            || self
+                .index
+                .active()
+                .any(|it| it.gang().iter().any(|placement| placement.worker == *name))
     }
 
-    /// Where the tasks of one generation of a workload run, by rank.
-    pub fn places(&self, workload: &Name, generation: Generation) -> Vec<TaskPlace> {
-        let mut places = Vec::new();
-        let current =
+    /// Returns where the tasks of one generation of a workload run, sorted by rank.
+    pub fn task_locations(&self, workload: &Name, generation: Generation) -> Vec<TaskLocation> {
+        let mut locations = Vec::new();
+        let current_workload =
             self.index.get(workload).filter(|workload| workload.generation() == generation);
+
         for (name, worker) in self.workers.iter() {
-            let rank_of = |task: &TaskId| match current {
-                Some(workload) => workload.place_of(name, task).map(|place| place.rank),
+            let rank_of = |task: &TaskId| match current_workload {
+                Some(workload) => workload.placement_of(name, task).map(|placement| placement.rank),
                 None => (task.generation == generation).then_some(task.rank),
             };
-            let own = worker.tasks.keys().filter(|task| task.workload == *workload);
-            places.extend(own.filter_map(|task| {
-                Some(TaskPlace {
+            let workload_tasks = worker.tasks.keys().filter(|task| task.workload == *workload);
+            locations.extend(workload_tasks.filter_map(|task| {
+                Some(TaskLocation {
                     rank: rank_of(task)?,
                     task: task.clone(),
                     worker: name.clone(),
@@ -65,28 +72,37 @@ impl Leader {
                 })
             }));
         }
-        places.sort_by_key(|place| place.rank);
-        places
+
+        locations.sort_by_key(|location| location.rank);
+        locations
     }
 
-    /// The workers as the leader sees them, by name.
+    /// Returns the leader's view of the workers, sorted by name.
     pub fn workers(&self, now: Millis) -> Vec<WorkerView> {
-        let mut used: BTreeMap<&Name, u32> = BTreeMap::new();
-        for (workload, place) in self.unstarted() {
-            let worker = self.workers.get(&place.worker);
-            let is_apart = worker.is_some_and(|it| self.has_endpoint_slot(it, &workload.id));
-            *used.entry(&place.worker).or_default() += u32::from(!is_apart);
+        let mut reserved_slots: BTreeMap<&Name, u32> = BTreeMap::new();
+        for (workload, placement) in self.unstarted_placements() {
+            let worker = self.workers.get(&placement.worker);
+            let uses_endpoint_slot =
+                worker.is_some_and(|it| self.has_endpoint_slot(it, &workload.id));
+            *reserved_slots.entry(&placement.worker).or_default() += u32::from(!uses_endpoint_slot);
         }
-        let view = |(name, worker): (&Name, &Worker)| {
-            let unstarted = used.get(name).map_or(0, |used| *used);
-            let in_slots =
+
+        let build_view = |(name, worker): (&Name, &Worker)| {
+            let unstarted_count = reserved_slots.get(name).map_or(0, |count| *count);
+            let regular_tasks =
                 worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
-            self.workers.view_of(name, worker, unstarted + in_slots.count() as u32, now)
+            self.workers.build_view(
+                name,
+                worker,
+                unstarted_count + regular_tasks.count() as u32,
+                now,
+            )
         };
-        self.workers.iter().map(view).collect()
+        self.workers.iter().map(build_view).collect()
     }
 
-    /// [`Leader::workers`] with those that are lost or have left, and those for which a new leader waits.
+    /// Returns [`Leader::workers`] plus the workers that are lost, have left, or have yet to
+    /// connect to a new leader.
     pub fn all_workers(&self, now: Millis) -> Vec<WorkerView> {
         self.workers.merge_with_roster(self.workers(now))
     }

@@ -1,9 +1,12 @@
-//! Workers: sessions, leases and what each of them runs. Only `roster.rs` records something of it.
+//! The leader's registry of workers, with their sessions, leases and tasks. Only the roster (the
+//! worker list in `roster.rs`) and pending drain requests are persisted.
 //!
-//! The list of tasks in a worker's hello is the truth about what runs on it. A worker that sends nothing for
-//! the time of its lease is lost: its tasks count as ended, and if it comes back with them they are killed.
+//! A worker opens each session with a hello message, whose task list is authoritative. A worker
+//! that is silent for the length of its lease is lost: its tasks count as exited, and are killed if
+//! it returns with them.
 //!
-//! Only [`WorkerRegistry`] changes a [`Worker`] or a [`Task`]: the rest of the leader gets shared references.
+//! Only [`WorkerRegistry`] modifies a [`Worker`] or a [`TaskState`]; the rest of the leader gets
+//! shared references.
 
 mod health;
 mod leave;
@@ -22,140 +25,148 @@ use std::sync::Arc;
 use api::ids::{Generation, Name, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
 use api::protocol::session::TaskView;
-use api::protocol::tenant::{Isolation, WORKER_LABEL};
+use api::protocol::tenant::{IsolationSupport, WORKER_LABEL};
 use api::records::{Placement, WorkerView};
 use api::resources::{GrantedResources, HostResources};
 
-use self::health::Health;
-use self::leave::Leave;
+use self::health::HostHealth;
+use self::leave::LeaveState;
 use self::roster::Roster;
 use super::cordon::SetupKey;
 use super::index::Workload;
 use crate::decision::{LeaderOptions, Millis, SessionId};
 use crate::records::Records;
 
-/// Workers known at once; each keeps a stream open. More is a mistake or an attack.
-const WORKERS_MAX: usize = 4_096;
-/// How often in a row a pause of the leader may extend a worker's lease.
-pub(super) const EXCUSES_MAX: u32 = 16;
+/// Limit on known workers, each of which holds a stream open. Exceeding it indicates a mistake or
+/// an attack.
+const MAX_WORKERS: usize = 4_096;
+/// Number of consecutive leader pauses that may extend a worker's lease.
+pub(super) const MAX_DEADLINE_EXTENSIONS: u32 = 16;
 
-/// How far a task has come.
+/// A task's progress through startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
-    /// The order to start it was sent.
+pub(super) enum TaskStage {
+    /// The start order was sent.
     #[default]
-    Ordered,
-    /// Its process runs.
+    StartRequested,
+    /// The process is running.
     Started,
-    /// It accepts connections from its peers, or requests.
+    /// The task accepts requests or connections from its peers.
     Listening,
-    /// Its group is formed and its state restored.
+    /// The task has joined its group and restored its state.
     Running,
 }
 
-/// A task on a worker.
+/// The leader's view of a task on a worker.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Task {
-    pub(super) stage: Stage,
+pub(super) struct TaskState {
+    pub(super) stage: TaskStage,
     pub(super) address: Option<SocketAddr>,
     pub(super) fingerprint: Option<String>,
     pub(super) has_peers: bool,
-    /// The generation it was last told to be in; stage, address and peers are of that one.
+    /// The generation that the task was last ordered to join. `stage`, `address` and `has_peers`
+    /// refer to it.
     pub(super) generation: Generation,
-    /// It has run as a rank, so that it holds a state to go on from.
+    /// Whether the task has run as a rank, and so holds training state to continue from.
     pub(super) holds_state: bool,
-    /// The step at which it last began to run.
+    /// The step at which the task last started running.
     pub(super) step: Option<Step>,
-    /// It has left its group between two steps, as ordered.
+    /// Whether the task has obeyed a pause order and left its group between two steps.
     pub(super) is_paused: bool,
     pub(super) pause_sent: bool,
     pub(super) stop_sent: bool,
     pub(super) kill_sent: bool,
-    /// What it may use of its host.
-    pub(super) granted: GrantedResources,
+    /// The host resources that the task may use.
+    pub(super) granted_resources: GrantedResources,
     /// The task's setup, once this leader has seen it succeed.
     pub(super) completed_setup: Option<SetupKey>,
 }
 
-impl Task {
-    fn new(stage: Stage, generation: Generation, granted: GrantedResources) -> Self {
-        Self { stage, generation, granted, ..Self::default() }
+impl TaskState {
+    fn new(stage: TaskStage, generation: Generation, granted_resources: GrantedResources) -> Self {
+        Self { stage, generation, granted_resources, ..Self::default() }
     }
 
-    /// It was ordered to join another generation.
-    fn joins(&mut self, generation: Generation) {
-        // One whose process is not known to run yet must still be started.
-        self.stage = self.stage.min(Stage::Started);
-        (self.generation, self.address, self.has_peers) = (generation, None, false);
-        // The order to join takes back orders to pause and to stop.
-        (self.is_paused, self.pause_sent, self.stop_sent) = (false, false, false);
+    /// Resets the per-generation state after an order to join another generation.
+    fn join_generation(&mut self, generation: Generation) {
+        // A task whose process is not yet known to run must still be started.
+        self.stage = self.stage.min(TaskStage::Started);
+        self.generation = generation;
+        self.address = None;
+        self.has_peers = false;
+        // A join order supersedes pause and stop orders.
+        self.is_paused = false;
+        self.pause_sent = false;
+        self.stop_sent = false;
     }
 
-    /// What a hello says of it, combined with what was known before. Orders may have been lost with the
-    /// former session, so they count as not sent.
-    fn from_view(view: &TaskView, known: Option<Self>) -> Self {
+    /// Merges a task's entry in a hello message with its previous state. Orders may have been lost
+    /// with the previous session, so they count as unsent.
+    fn from_view(view: &TaskView, previous: Option<Self>) -> Self {
         let generation = view.generation();
-        let mut known =
-            known.unwrap_or_else(|| Self::new(Stage::Started, generation, view.resources.clone()));
-        if known.generation != generation {
-            known.joins(generation);
+        let mut previous = previous
+            .unwrap_or_else(|| Self::new(TaskStage::Started, generation, view.resources.clone()));
+        if previous.generation != generation {
+            previous.join_generation(generation);
         }
-        let address = view.address.or(known.address);
-        let stage = if address.is_some() { Stage::Listening } else { Stage::Started };
+
+        let address = view.address.or(previous.address);
+        let stage = if address.is_some() { TaskStage::Listening } else { TaskStage::Started };
         Self {
-            stage: known.stage.max(stage),
+            stage: previous.stage.max(stage),
             address,
             has_peers: view.has_peers,
-            holds_state: view.holds_state || known.holds_state,
+            holds_state: view.holds_state || previous.holds_state,
             stop_sent: false,
             pause_sent: false,
             kill_sent: false,
-            ..known
+            ..previous
         }
     }
 }
 
-/// A worker that this leader has heard of.
+/// A worker that has connected to this leader.
 #[derive(Clone, Debug)]
 pub(super) struct Worker {
     pub(super) host: String,
     pub(super) slots: u32,
-    /// Whether its release can run the heavy tasks of the leader.
-    pub(super) takes_offloads: bool,
-    /// Whether its release lets programs be ranks.
+    /// Whether the worker's release can run heavy tasks offloaded by the leader.
+    pub(super) supports_offloading: bool,
+    /// Whether the worker's release lets user programs act as ranks.
     pub(super) has_rank_sockets: bool,
-    /// The highest level of the commands that its release can read.
-    pub(super) level: u32,
-    pub(super) isolation: Isolation,
+    /// The highest command format level that the worker's release can read.
+    pub(super) feature_level: u32,
+    pub(super) isolation: IsolationSupport,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     pub(super) incarnation: u64,
     pub(super) session: Option<SessionId>,
-    /// When it last sent something.
-    pub(super) heard: Millis,
-    /// How often since then this leader was paused.
-    excused: u32,
-    /// Its lease ran out, or it left without tasks. It has no tasks then.
+    /// When the worker's last message arrived.
+    pub(super) last_heard_at: Millis,
+    /// How many leader pauses have extended the lease since the last message.
+    lease_extensions: u32,
+    /// Whether the lease expired or the worker left without tasks. A lost worker has no tasks.
     pub(super) is_lost: bool,
-    /// It is leaving: nothing is placed on it.
+    /// Whether the worker is leaving, in which case it gets no new tasks.
     pub(super) is_leaving: bool,
-    /// How and why.
-    pub(super) leave: Leave,
-    /// Whether its host may be given work.
-    pub(super) health: Health,
-    pub(super) tasks: BTreeMap<TaskId, Task>,
-    /// Tasks that have ended and of which it still stores something, and since when. They use no slot.
-    pub(super) saving: BTreeMap<TaskId, Millis>,
+    /// How and why the worker is leaving.
+    pub(super) leave_state: LeaveState,
+    /// Determines whether the host may get new tasks.
+    pub(super) health: HostHealth,
+    pub(super) tasks: BTreeMap<TaskId, TaskState>,
+    /// Exited tasks whose files are still uploading, each with the time when the wait started.
+    /// These use no slot.
+    pub(super) pending_uploads: BTreeMap<TaskId, Millis>,
 }
 
 impl Worker {
-    /// Whether it still stores something of a process of the workload that has ended.
+    /// Returns whether the worker is still uploading files of an exited process of the workload.
     pub(super) fn is_saving(&self, workload: &Name) -> bool {
-        !self.is_lost && self.saving.keys().any(|task| task.workload == *workload)
+        !self.is_lost && self.pending_uploads.keys().any(|task| task.workload == *workload)
     }
 
-    /// What one of its slots costs.
-    pub(super) fn rate(&self) -> SlotRate {
+    /// Returns the price of one slot.
+    pub(super) fn slot_rate(&self) -> SlotRate {
         self.price.per_slot(self.slots)
     }
 }
@@ -164,10 +175,10 @@ impl Worker {
 #[derive(Debug)]
 pub(super) struct WorkerRegistry {
     workers: BTreeMap<Name, Worker>,
-    /// The reverse of [`Worker::session`]: it has exactly the open sessions.
+    /// The reverse index of [`Worker::session`], containing exactly the open sessions.
     sessions: BTreeMap<SessionId, Name>,
     /// Workers that were lost and are no longer listed: their hosts are checked when they come back.
-    lost: BTreeSet<Name>,
+    unlisted_lost_workers: BTreeSet<Name>,
     roster: Roster,
     grace: GracePeriod,
     lease_ms: u64,
@@ -189,8 +200,8 @@ impl WorkerRegistry {
         Self {
             workers: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            roster: roster::read(records),
+            unlisted_lost_workers: BTreeSet::new(),
+            roster: roster::load_roster(records),
             grace: GracePeriod {
                 length_ms: options.grace_ms,
                 deadline: now.plus(options.grace_ms),
@@ -213,7 +224,7 @@ impl WorkerRegistry {
         self.workers.is_empty()
     }
 
-    /// The workers in the order of their names, including recently lost ones.
+    /// Iterates over the workers in name order, including recently lost ones.
     pub(super) fn iter(&self) -> btree_map::Iter<'_, Name, Worker> {
         self.workers.iter()
     }
@@ -223,23 +234,24 @@ impl WorkerRegistry {
         self.workers.values()
     }
 
-    /// Whether the time that a new leader gives workers to connect is over.
+    /// Returns whether the grace period for connecting to a new leader is over.
     pub(super) fn is_past_grace(&self, now: Millis) -> bool {
         now >= self.grace.deadline
     }
 
-    /// The task of a place of the current gang, if its worker has it.
-    pub(super) fn task(&self, workload: &Workload, place: &Placement) -> Option<&Task> {
-        self.workers.get(&place.worker)?.tasks.get(&workload.task(place))
+    /// Returns the task for one of the workload's current placements, if its worker has it.
+    pub(super) fn task(&self, workload: &Workload, placement: &Placement) -> Option<&TaskState> {
+        self.workers.get(&placement.worker)?.tasks.get(&workload.task_id(placement))
     }
 
-    /// Whether a worker still stores a checkpoint or files of a process that has ended.
+    /// Returns whether any worker is still uploading a checkpoint or files of an exited process of
+    /// the workload.
     pub(super) fn is_saving(&self, workload: &Name) -> bool {
         self.workers.values().any(|worker| worker.is_saving(workload))
     }
 
     /// Describes a worker for `cluster workers`.
-    pub(super) fn view_of(
+    pub(super) fn build_view(
         &self,
         name: &Name,
         worker: &Worker,
@@ -248,26 +260,28 @@ impl WorkerRegistry {
     ) -> WorkerView {
         let (state, mut reason) = worker.state();
         if reason.is_empty() {
-            reason = worker.health.cordon.probation().unwrap_or_default();
+            reason = worker.health.cordon.probation_message().unwrap_or_default();
         }
+
         let mut resources = HostResources::clone(&worker.resources);
         resources.labels.remove(WORKER_LABEL);
+
         WorkerView {
             name: name.clone(),
             host: worker.host.clone(),
             slots: worker.slots,
             resources,
-            used: used_slots,
-            attached: worker.session.is_some(),
+            used_slots,
+            is_connected: worker.session.is_some(),
             state,
             reason,
             lease_ms: match worker.is_lost {
                 true => 0,
-                false => self.lease_ms.saturating_sub(now.since(worker.heard)),
+                false => self.lease_ms.saturating_sub(now.since(worker.last_heard_at)),
             },
             last_seen_ms: None,
             price: worker.price,
-            // Only its session knows.
+            // Only the worker's session has this information.
             has_identity: false,
             tasks: worker.tasks.keys().map(ToString::to_string).collect(),
         }

@@ -1,151 +1,194 @@
-//! Which projects have a name, and whether a new record needs its full name.
+//! Resolves name clashes between projects. If another project already uses a name, the new record
+//! is stored under its *full name*, which has the project as a suffix.
 
 use api::ids::Name;
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
 
-use super::{exactly, holder, key};
-use crate::decision::Refusal;
+use super::{id_for_name, locate_exact, name_record_key};
+use crate::decision::Rejection;
 use crate::full_name;
-use crate::kinds::team::{self, Project, are_on};
+use crate::kinds::team::{self, Project, roles_enabled};
 use crate::kinds::{self, Envelope, Kind};
 use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// These share their names, because they all make versions of one model.
-const OF_MODELS: [&str; 4] = [KIND_JOB, KIND_COMMAND, KIND_MODEL, "model-group"];
-/// These give their name to a command.
-const WITH_COMMAND: [&str; 5] = ["notebook", "labeling", "transform", "optimization", "analysis"];
-/// A monitor gives its name to these.
-const OF_MONITOR: [&str; 2] = ["alarm", "trigger"];
-/// Their names are any text, and are only in the records of names.
-const TITLED: [&str; 2] = [KIND_EXPERIMENT, KIND_RUN];
+/// Kinds that share a namespace, because they all create versions of the same model.
+const MODEL_NAME_KINDS: [&str; 4] = [KIND_JOB, KIND_COMMAND, KIND_MODEL, "model-group"];
+/// Kinds that start a command with their own name.
+const COMMAND_PARENT_KINDS: [&str; 5] =
+    ["notebook", "labeling", "transform", "optimization", "analysis"];
+/// Kinds that a monitor creates with its own name.
+const MONITOR_CHILD_KINDS: [&str; 2] = ["alarm", "trigger"];
+/// Kinds whose names are free-form strings, stored only in name records.
+const TITLED_KINDS: [&str; 2] = [KIND_EXPERIMENT, KIND_RUN];
 
-/// Whether a record of this kind gives its name to a workload.
+/// Returns whether a record of this kind creates a workload with its own name.
 pub(crate) fn gives_name_to_workload(kind: &str) -> bool {
-    kind == KIND_ENDPOINT || WITH_COMMAND.contains(&kind)
+    kind == KIND_ENDPOINT || COMMAND_PARENT_KINDS.contains(&kind)
 }
 
-/// Whether each project has its own names of this kind.
+/// Returns whether each project has its own namespace for this kind.
 pub(crate) fn is_per_project(kind: &str) -> bool {
-    !team::has_kind(kind) && kinds::named(kind).is_some_and(|it| !it.is_for_administrators())
+    !team::is_access_control_kind(kind)
+        && kinds::by_name(kind).is_some_and(|it| !it.is_for_administrators())
 }
 
-/// The project of the record that is stored under a text, and whether that is its name and not only its id.
-pub(crate) fn owner(records: &Records, kind: &str, text: &str) -> Option<(String, bool)> {
-    let key = exactly(records, kind, text)?;
-    let (_, found) = records.read::<Envelope>(kind, &key.id).ok()??;
-    let is_name = match TITLED.contains(&kind) {
-        true => key.id != text && !text.starts_with('@'),
-        false => found.name.as_str() == full_name::split(kind, text).0,
+/// Returns the project of the referenced record, and whether the reference is the record's name
+/// rather than just its id.
+pub(crate) fn owning_project(
+    records: &Records,
+    kind: &str,
+    reference: &str,
+) -> Option<(String, bool)> {
+    let key = locate_exact(records, kind, reference)?;
+    let (_, envelope) = records.read::<Envelope>(kind, &key.id).ok()??;
+    let is_name = match TITLED_KINDS.contains(&kind) {
+        true => key.id != reference && !reference.starts_with('@'),
+        false => envelope.name.as_str() == full_name::split_version(kind, reference).0,
     };
-    Some((found.project().to_owned(), is_name))
+    Some((envelope.project().to_owned(), is_name))
 }
 
-/// The projects in which a text means a record with a full name.
-pub(crate) fn with_full_name(records: &Records, kind: &str, text: &str) -> Vec<String> {
-    let start = format!("{}{}", full_name::split(kind, text).0, full_name::MARK);
-    // A name can have very many runs or versions, but has one record of its own.
-    let start = match kind {
-        KIND_MODEL => key(KIND_JOB, &start),
-        _ if Spec::KINDS.contains(&kind) || TITLED.contains(&kind) => key(kind, &start),
-        _ => RecordKey::new(kind, start),
+/// Returns the projects that store the referenced record under a full name.
+pub(crate) fn projects_with_full_name(
+    records: &Records,
+    kind: &str,
+    reference: &str,
+) -> Vec<String> {
+    let name_prefix =
+        format!("{}{}", full_name::split_version(kind, reference).0, full_name::PROJECT_SEPARATOR);
+    // A name can have very many runs or versions, but only one name record.
+    let key_prefix = match kind {
+        KIND_MODEL => name_record_key(KIND_JOB, &name_prefix),
+        _ if WorkloadSpec::KINDS.contains(&kind) || TITLED_KINDS.contains(&kind) => {
+            name_record_key(kind, &name_prefix)
+        }
+        _ => RecordKey::new(kind, name_prefix),
     };
-    let found = records.list(&start.kind, &start.id);
-    let ends = found.filter_map(|(key, _)| key.id.strip_prefix(&start.id).map(str::to_owned));
-    let has_it = |project: &String| {
+
+    let matches = records.list(&key_prefix.kind, &key_prefix.id);
+    let project_suffixes =
+        matches.filter_map(|(key, _)| key.id.strip_prefix(&key_prefix.id).map(str::to_owned));
+    let has_record = |project: &String| {
         (project == DEFAULT_PROJECT || records.get_live(Project::NAME, project).is_some())
-            && owner(records, kind, &full_name::of(kind, text, project))
-                .is_some_and(|(own, _)| own == *project)
+            && owning_project(records, kind, &full_name::qualify(kind, reference, project))
+                .is_some_and(|(record_project, _)| record_project == *project)
     };
-    ends.filter(has_it).collect()
+    project_suffixes.filter(has_record).collect()
 }
 
-/// The kinds that have the same record in mind with one name.
-pub(crate) fn kin(kind: &str) -> Vec<&str> {
-    if OF_MODELS.contains(&kind) { OF_MODELS.to_vec() } else { vec![kind] }
+/// Returns the kinds that share a namespace with `kind`, including itself.
+pub(crate) fn kinds_sharing_names(kind: &str) -> Vec<&str> {
+    if MODEL_NAME_KINDS.contains(&kind) { MODEL_NAME_KINDS.to_vec() } else { vec![kind] }
 }
 
-/// The name under which a project has a record that its users call `name`, or will have it.
-pub(crate) fn claim(records: &Records, project: &str, kind: &str, name: &Name) -> Name {
-    if records.count(Project::NAME) == 0 || !is_per_project(kind) || TITLED.contains(&kind) {
+/// Returns the name under which a project stores, or will store, the record that its users call
+/// `name`.
+pub(crate) fn stored_name(records: &Records, project: &str, kind: &str, name: &Name) -> Name {
+    if records.count(Project::NAME) == 0 || !is_per_project(kind) || TITLED_KINDS.contains(&kind) {
         return name.clone();
     }
-    let short = full_name::short(name.as_str(), project).parse::<Name>();
-    // One that is too long is refused if another project has it.
-    let (Ok(short), Ok(full)) =
-        (short, full_name::of(kind, name.as_str(), project).parse::<Name>())
+
+    let short_name = full_name::strip_project(name.as_str(), project).parse::<Name>();
+    // If the full name is too long, keep the short one, which is rejected if another project uses
+    // it.
+    let (Ok(short_name), Ok(qualified_name)) =
+        (short_name, full_name::qualify(kind, name.as_str(), project).parse::<Name>())
     else {
         return name.clone();
     };
-    let all = records.of_all_projects();
+
+    let all_records = records.unscoped();
     let owners = |kinds: &[&str], name: &Name| {
-        Vec::from_iter(kinds.iter().filter_map(|kind| Some(owner(&all, kind, name.as_str())?.0)))
+        Vec::from_iter(
+            kinds
+                .iter()
+                .filter_map(|kind| Some(owning_project(&all_records, kind, name.as_str())?.0)),
+        )
     };
-    let is_own = |owners: &[String]| owners.iter().any(|it| it == project);
-    let (kin, children) = match kind {
-        "monitor" => (kin(kind), &OF_MONITOR[..]),
-        _ if WITH_COMMAND.contains(&kind) => (kin(kind), &OF_MODELS[..]),
-        _ => (kin(kind), &[][..]),
+    let includes_project = |owners: &[String]| owners.iter().any(|it| it == project);
+    let (related_kinds, child_kinds) = match kind {
+        "monitor" => (kinds_sharing_names(kind), &MONITOR_CHILD_KINDS[..]),
+        _ if COMMAND_PARENT_KINDS.contains(&kind) => {
+            (kinds_sharing_names(kind), &MODEL_NAME_KINDS[..])
+        }
+        _ => (kinds_sharing_names(kind), &[][..]),
     };
-    if is_own(&owners(&kin, &full)) {
-        return full;
+
+    if includes_project(&owners(&related_kinds, &qualified_name)) {
+        return qualified_name;
     }
-    let holders = owners(&kin, &short);
-    if is_own(&holders) {
-        return short;
+    let short_name_owners = owners(&related_kinds, &short_name);
+    if includes_project(&short_name_owners) {
+        return short_name;
     }
-    let is_taken = !holders.is_empty() || owners(children, &short).iter().any(|it| it != project);
-    match (is_taken && are_on(records)) || is_own(&owners(children, &full)) {
-        true => full,
+
+    let is_taken = !short_name_owners.is_empty()
+        || owners(child_kinds, &short_name).iter().any(|it| it != project);
+    match (is_taken && roles_enabled(records))
+        || includes_project(&owners(child_kinds, &qualified_name))
+    {
+        true => qualified_name,
         false => name.clone(),
     }
 }
 
-/// The same in the records of one project, as a kind sees them.
-pub(crate) fn claim_own(records: &Records, kind: &str, name: &Name) -> Name {
-    records.only_project().map_or_else(|| name.clone(), |it| claim(records, it, kind, name))
+/// Calls `stored_name` for the project that `records` is scoped to, as it is during a reconcile.
+pub(crate) fn stored_name_in_scope(records: &Records, kind: &str, name: &Name) -> Name {
+    records.scoped_project().map_or_else(|| name.clone(), |it| stored_name(records, it, kind, name))
 }
 
-/// The text under which a project has the title of an experiment or the alias of a run, or will have it.
-pub(crate) fn claim_title(records: &Records, project: &str, kind: &str, title: &str) -> String {
+/// Returns the string under which a project stores, or will store, an experiment title or run
+/// alias.
+pub(crate) fn stored_title(records: &Records, project: &str, kind: &str, title: &str) -> String {
     if records.count(Project::NAME) == 0 {
         return title.to_owned();
     }
-    let (own, full) = (records.of_project(project), format!("{title}{}{project}", full_name::MARK));
-    let is_taken = || holder(records, kind, title).is_some() && are_on(records);
-    match holder(&own, kind, title) {
-        None if holder(&own, kind, &full).is_some() || is_taken() => full,
+
+    let project_records = records.scoped_to_project(project);
+    let qualified_name = format!("{title}{}{project}", full_name::PROJECT_SEPARATOR);
+    let is_taken = || id_for_name(records, kind, title).is_some() && roles_enabled(records);
+    match id_for_name(&project_records, kind, title) {
+        None if id_for_name(&project_records, kind, &qualified_name).is_some() || is_taken() => {
+            qualified_name
+        }
         _ => title.to_owned(),
     }
 }
 
-/// With strict roles, the full names of a project are only for its own records. Earlier releases accepted them from anybody.
-pub(crate) fn check_reserved(
+/// Rejects a name with another project's suffix if strict roles are on. Earlier releases accepted
+/// such names from anybody.
+pub(crate) fn check_reserved_suffix(
     records: &Records,
     project: &str,
     kind: &str,
     name: &str,
-) -> Result<(), Refusal> {
-    let is_own = full_name::short(name, project) != name;
-    if is_own
-        || !name.contains(full_name::MARK)
+) -> Result<(), Rejection> {
+    let has_own_suffix = full_name::strip_project(name, project) != name;
+    if has_own_suffix
+        || !name.contains(full_name::PROJECT_SEPARATOR)
         || !is_per_project(kind)
         || !team::is_strict(records)
     {
         return Ok(());
     }
-    let all = records.live(Project::NAME, "").map(|(key, _)| key.id.as_str());
-    let other = all.chain([DEFAULT_PROJECT]).find(|it| full_name::short(name, it) != name);
+
+    let projects = records.list_live(Project::NAME, "").map(|(key, _)| key.id.as_str());
+    let other_project =
+        projects.chain([DEFAULT_PROJECT]).find(|it| full_name::strip_project(name, it) != name);
     // A project keeps a name that it already has.
-    match other.filter(|_| owner(records, kind, name).is_none_or(|(own, _)| own != project)) {
-        Some(other) => Err(Refusal::Invalid(format!(
-            "found the name {}, but names that end with `{}{other}` are reserved for project `{other}`: choose another name",
+    match other_project.filter(|_| {
+        owning_project(records, kind, name)
+            .is_none_or(|(record_project, _)| record_project != project)
+    }) {
+        Some(other_project) => Err(Rejection::Invalid(format!(
+            "found the name {}, but names that end with `{}{other_project}` are reserved for project `{other_project}`: choose another name",
             quoted(name),
-            full_name::MARK
+            full_name::PROJECT_SEPARATOR
         ))),
         None => Ok(()),
     }
@@ -156,8 +199,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tables_name_kinds_of_projects() {
-        for kind in [&OF_MODELS[..], &WITH_COMMAND, &OF_MONITOR, &TITLED, &["monitor"]].concat() {
+    fn all_listed_kinds_have_per_project_names() {
+        for kind in [
+            &MODEL_NAME_KINDS[..],
+            &COMMAND_PARENT_KINDS,
+            &MONITOR_CHILD_KINDS,
+            &TITLED_KINDS,
+            &["monitor"],
+        ]
+        .concat()
+        {
             assert!(is_per_project(kind), "{kind}");
         }
     }

@@ -1,4 +1,5 @@
-//! The one record that names the segments of the archive, and the index through which they are read.
+//! The archive's manifest (its *head*), and the trait for reading archived records. Finished
+//! records leave Raft in numbered batches, which are stored in segment objects.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,35 +9,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::transaction::RecordKey;
 
-/// Kind of the [`Head`].
+/// The record kind of the [`ArchiveHead`].
 pub const KIND_ARCHIVE: &str = "archive";
-/// Its id.
-pub const HEAD: &str = "head";
+/// The id of the single archive head record.
+pub const ARCHIVE_HEAD_ID: &str = "head";
 
 /// Segments are merged up to this size, before compression.
-const MERGED_BYTES_MAX: u64 = 32 << 20;
-/// The newest segments are merged when there are so many.
-const MERGED_AT: usize = 8;
+const MAX_MERGED_BYTES: u64 = 32 << 20;
+/// The newest segments are merged once there are this many.
+const MIN_TAIL_SEGMENTS_TO_MERGE: usize = 8;
 
-/// What the archive consists of. A segment counts only when the head names it.
+/// The archive's manifest. A segment is part of the archive only if it is listed here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Head {
-    /// The folder of the segments. Clusters that share a store have different ones.
+pub struct ArchiveHead {
+    /// The folder that holds the segments. Clusters that share a store use different folders.
     pub folder: String,
-    /// From the oldest to the newest. A later one replaces records of earlier ones.
-    pub segments: Vec<Segment>,
-    /// The records of the batches up to this number have left Raft. Those of later ones are still in it.
-    pub needed: u64,
-    /// The batches up to this number have lost their tombstones. An index that has only some of them must begin again.
-    pub purged: u64,
+    /// The segments, oldest first. Records in later segments override earlier ones.
+    pub segments: Vec<ArchiveSegment>,
+    /// Batches up to this number have been evicted from Raft. Later batches are still in Raft too.
+    #[serde(rename = "needed")]
+    pub evicted_through: u64,
+    /// Batches up to this number have had their tombstones purged. An index that loaded only some
+    /// of them must be rebuilt.
+    #[serde(rename = "purged")]
+    pub purged_through: u64,
     /// The kinds that have archived records.
     pub kinds: BTreeSet<String>,
-    /// Whether a user has given up a segment. Then a name without a record may have been used.
-    pub has_lost: bool,
-    /// How often the store has moved. An index that has seen fewer moves has former addresses, and must begin again.
+    /// Whether a user has abandoned a segment. If so, a name without a record may still have been
+    /// used.
+    #[serde(rename = "has_lost")]
+    pub has_lost_segments: bool,
+    /// How often the store has moved. An index that has seen fewer moves holds stale URIs, and must
+    /// be rebuilt.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub moved: u64,
+    #[serde(rename = "moved")]
+    pub move_count: u64,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -46,89 +54,105 @@ fn is_zero(number: &u64) -> bool {
 /// An object in the store with the records of consecutive batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Segment {
-    /// The number of its last batch, counted from 1.
-    pub last: u64,
-    /// A part of its key that no other writer chooses.
+pub struct ArchiveSegment {
+    /// The number of the segment's last batch, starting at 1.
+    #[serde(rename = "last")]
+    pub last_batch: u64,
+    /// A part of the object key that no other writer chooses.
     pub nonce: String,
-    /// The nonce with which its last batch was first written. It tells the index of another history.
-    pub mark: String,
-    /// The size of its records.
+    /// The nonce with which the last batch was first written, used to detect an index built from a
+    /// different history.
+    #[serde(rename = "mark")]
+    pub origin_nonce: String,
+    /// The total size of the segment's records.
     pub bytes: u64,
-    /// When its oldest tombstone was written, if it has one.
-    pub deleted_ms: Option<u64>,
-    /// The moves to another store since it was written, the oldest first. Its records still have the former addresses.
+    /// When the oldest tombstone was written, if there is one.
+    #[serde(rename = "deleted_ms")]
+    pub oldest_tombstone_ms: Option<u64>,
+    /// The store moves since the segment was written, oldest first. Its records still hold the old
+    /// URIs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub moves: Vec<Move>,
+    pub moves: Vec<StoreMove>,
 }
 
-/// The addresses of two stores, without a slash at the end. `moved.rs` carries it out.
+/// A move between two stores, given as URIs without a trailing slash. See `store_move.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Move {
-    /// The former store.
+pub struct StoreMove {
+    /// The previous store's URI.
     pub from: String,
-    /// The new one.
+    /// The new store's URI.
     pub to: String,
 }
 
-impl Head {
-    /// The number of the newest batch; 0 before the first.
-    pub fn last(&self) -> u64 {
-        self.segments.last().map_or(0, |segment| segment.last)
+impl ArchiveHead {
+    /// Returns the number of the newest batch, or 0 if there is none.
+    pub fn last_batch(&self) -> u64 {
+        self.segments.last().map_or(0, |segment| segment.last_batch)
     }
 
-    /// Segments that are worth merging. The first is not larger than the others together, so a record is rewritten only
-    /// a few times.
-    pub fn to_merge(&self) -> Option<Range<usize>> {
-        (0..self.segments.len()).find_map(|from| {
-            let sums = self.segments[from..].iter().scan(0, |sum, segment| {
+    /// Returns a range of segments worth merging. Its first segment is no larger than the rest
+    /// combined, so each record is rewritten only a few times.
+    pub fn next_merge_range(&self) -> Option<Range<usize>> {
+        (0..self.segments.len()).find_map(|start| {
+            let cumulative_bytes = self.segments[start..].iter().scan(0, |sum, segment| {
                 *sum += segment.bytes;
                 Some(*sum)
             });
-            let (more, sum) = sums.take_while(|sum| *sum <= MERGED_BYTES_MAX).enumerate().last()?;
-            let run = from..from + more + 1;
-            let least = if run.end == self.segments.len() { MERGED_AT } else { 2 };
-            (run.len() >= least && 2 * self.segments[from].bytes <= sum).then_some(run)
+            let (last_offset, sum) =
+                cumulative_bytes.take_while(|sum| *sum <= MAX_MERGED_BYTES).enumerate().last()?;
+
+            let range = start..start + last_offset + 1;
+            let min_segments =
+                if range.end == self.segments.len() { MIN_TAIL_SEGMENTS_TO_MERGE } else { 2 };
+            (range.len() >= min_segments && 2 * self.segments[start].bytes <= sum).then_some(range)
         })
     }
 }
 
-/// A change of the archive. The caller waits for the commit of one before it asks for the next.
+/// A change to the archive. The caller must wait for each update to commit before requesting the
+/// next.
 #[derive(Clone, Debug)]
-pub enum Archiving {
-    /// Segments were written.
-    Record {
-        /// The head that names them.
-        head: Head,
+pub enum ArchiveUpdate {
+    /// Registers newly written segments.
+    CommitSegments {
+        /// The new head, which lists the segments.
+        head: ArchiveHead,
         /// The records of the new batch, if there is one.
         batch: Vec<RecordKey>,
     },
-    /// The segments of the head have these versions of these records, and the leader's index has loaded all segments.
+    /// Evicts these record versions from Raft. They must be in the head's segments, and the
+    /// leader's index must have loaded all segments.
     Evict(Vec<(RecordKey, u64)>),
 }
 
-/// The archived records, as far as a coordinator has loaded them. An error says why they cannot be read.
+/// Read access to the archived records that a coordinator has loaded. Errors explain why they
+/// cannot be read.
 #[allow(clippy::missing_errors_doc, reason = "said above")]
 pub trait Archive: fmt::Debug + Send + Sync {
-    /// Whether it has all batches up to this number.
-    fn has(&self, number: u64) -> Result<(), String>;
-    /// The version and the content of a record.
-    fn get(&self, kind: &str, id: &str) -> Result<Option<super::Versioned>, String>;
-    /// The first records whose ids begin with `prefix`, from the id `from` on.
+    /// Checks that all batches up to this number are loaded.
+    fn check_loaded_through(&self, batch_number: u64) -> Result<(), String>;
+    /// Returns a record's version and content.
+    fn get(&self, kind: &str, id: &str) -> Result<Option<super::VersionedRecord>, String>;
+    /// Returns up to `limit` records whose ids start with `prefix`, beginning at `start_id`.
     fn list(
         &self,
         kind: &str,
         prefix: &str,
-        from: &str,
+        start_id: &str,
         limit: usize,
-    ) -> Result<Vec<(RecordKey, super::Versioned)>, String>;
-    /// The first children of a record.
+    ) -> Result<Vec<(RecordKey, super::VersionedRecord)>, String>;
+    /// Returns up to `limit` children of a record.
     fn children(&self, parent: &RecordKey, limit: usize) -> Result<Vec<RecordKey>, String>;
-    /// The first records that belong to the experiment with this id.
-    fn members(&self, experiment: &str, limit: usize) -> Result<Vec<RecordKey>, String>;
-    /// The oldest records that have ended before a time.
-    fn ended_before(&self, kind: &str, ms: u64, limit: usize) -> Result<Vec<RecordKey>, String>;
+    /// Returns up to `limit` records that belong to the experiment with this id.
+    fn experiment_members(&self, experiment: &str, limit: usize) -> Result<Vec<RecordKey>, String>;
+    /// Returns up to `limit` records that finished before `cutoff_ms`, oldest first.
+    fn ended_before(
+        &self,
+        kind: &str,
+        cutoff_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, String>;
 }
 
 #[cfg(test)]
@@ -136,23 +160,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merging_keeps_the_segments_few_and_rewrites_little() {
-        for batch in [300, 50 << 10, 3 << 20, 8 << 20] {
-            let (mut head, mut rewritten, batches) = (Head::default(), 0, 2_000);
-            for last in 1..=batches {
-                let (nonce, mark, deleted_ms, moves) = Default::default();
-                head.segments.push(Segment { last, nonce, mark, bytes: batch, deleted_ms, moves });
-                while let Some(run) = head.to_merge() {
-                    let bytes = head.segments[run.clone()].iter().map(|it| it.bytes).sum();
-                    assert!(bytes <= MERGED_BYTES_MAX);
-                    rewritten += bytes;
-                    let merged = Segment { bytes, ..head.segments[run.end - 1].clone() };
-                    head.segments.splice(run, [merged]);
+    fn merging_bounds_segment_count_and_write_amplification() {
+        for batch_bytes in [300, 50 << 10, 3 << 20, 8 << 20] {
+            let mut head = ArchiveHead::default();
+            let mut rewritten_bytes = 0;
+            let batches = 2_000;
+            for last_batch in 1..=batches {
+                let (nonce, origin_nonce, oldest_tombstone_ms, moves) = Default::default();
+                head.segments.push(ArchiveSegment {
+                    last_batch,
+                    nonce,
+                    origin_nonce,
+                    bytes: batch_bytes,
+                    oldest_tombstone_ms,
+                    moves,
+                });
+                while let Some(range) = head.next_merge_range() {
+                    let bytes = head.segments[range.clone()].iter().map(|it| it.bytes).sum();
+                    assert!(bytes <= MAX_MERGED_BYTES);
+                    rewritten_bytes += bytes;
+                    let merged = ArchiveSegment { bytes, ..head.segments[range.end - 1].clone() };
+                    head.segments.splice(range, [merged]);
                 }
             }
-            let (all, count) = (batch * batches, head.segments.len() as u64);
-            assert!(count <= 3 * all / MERGED_BYTES_MAX + 24, "{count} segments of {batch}");
-            assert!(rewritten <= 8 * all, "{rewritten} of {all}");
+
+            let total_bytes = batch_bytes * batches;
+            let count = head.segments.len() as u64;
+            assert!(
+                count <= 3 * total_bytes / MAX_MERGED_BYTES + 24,
+                "{count} segments of {batch_bytes}"
+            );
+            assert!(rewritten_bytes <= 8 * total_bytes, "{rewritten_bytes} of {total_bytes}");
         }
     }
 }

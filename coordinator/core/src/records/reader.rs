@@ -1,4 +1,4 @@
-//! How a reader of records reaches the archive, and what it says if it cannot.
+//! Per-reader state for `Records`: archive access, project scope and the first archive error.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -11,38 +11,39 @@ use crate::transaction::RecordKey;
 /// Archived records that are needed cannot be read at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the records of what has ended cannot be read now: {0}")]
-pub struct Unavailable(pub String);
+pub struct ArchiveUnavailable(pub String);
 
-impl Unavailable {
-    /// As the reason why one record cannot be read.
-    pub fn about(self, kind: &str, id: &str) -> RecordError {
+impl ArchiveUnavailable {
+    /// Converts this into a read error for a specific record.
+    pub fn into_record_error(self, kind: &str, id: &str) -> RecordError {
         let source = serde_json::Error::custom(self);
         RecordError { key: RecordKey::new(kind, id), version: 0, source }
     }
 }
 
-/// How one reader reaches the archive. It is no part of the replicated state.
+/// A reader's archive handle and scope. This is not part of the replicated state.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub(super) struct ReadContext {
     pub(super) archive: Option<Arc<dyn Archive>>,
     pub(super) is_live_only: bool,
-    /// The records of other projects seem not to exist; absent: all are there.
-    pub(super) projects: Option<Arc<BTreeSet<String>>>,
-    pub(super) fault: Arc<Mutex<Option<Unavailable>>>,
+    /// The projects whose records are visible. `None` means all projects.
+    pub(super) visible_projects: Option<Arc<BTreeSet<String>>>,
+    pub(super) archive_error: Arc<Mutex<Option<ArchiveUnavailable>>>,
 }
 
-/// A clone has had no fault.
-impl Clone for Reader {
+/// A clone starts without an archive error.
+impl Clone for ReadContext {
     fn clone(&self) -> Self {
-        let (archive, projects) = (self.archive.clone(), self.projects.clone());
-        Self { archive, projects, fault: Arc::default(), ..*self }
+        let archive = self.archive.clone();
+        let visible_projects = self.visible_projects.clone();
+        Self { archive, visible_projects, archive_error: Arc::default(), ..*self }
     }
 }
 
-impl PartialEq for Reader {
+impl PartialEq for ReadContext {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Reader {}
+impl Eq for ReadContext {}

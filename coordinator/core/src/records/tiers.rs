@@ -1,10 +1,10 @@
 //! Reads records from Raft, and from the archive if Raft lacks them.
 //!
-//! What Raft has always hides the archived copy. A record with empty content is a *tombstone*: it hides the archived copy
-//! of a deleted record, until it is archived itself.
+//! An entry in Raft always hides the archived copy. A record with empty content is a *tombstone*:
+//! it hides the archived copy of a deleted record until the tombstone itself is archived.
 //!
-//! If the archive cannot be read, the answer lacks records. That is remembered as a *fault*, and whoever acts on an answer
-//! asks [`Records::sound`] first.
+//! If the archive cannot be read, results are incomplete and the error is remembered. Callers must
+//! call [`Records::check_archive_reads`] before acting on a result.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,89 +12,97 @@ use std::sync::Arc;
 use api::lock;
 use serde::de::DeserializeOwned;
 
-use super::reader::Unavailable;
-use super::{Archive, Belongs, Head, RecordError, Records, Versioned};
+use super::reader::ArchiveUnavailable;
+use super::{Archive, ArchiveHead, RecordError, RecordOwner, Records, VersionedRecord};
 use crate::kinds::team::{self, Project};
 use crate::kinds::{self, Kind};
-use crate::rights::is_shared;
-use crate::transaction::{RecordKey, Write};
+use crate::permissions::is_shared_across_projects;
+use crate::transaction::{RecordKey, RecordWrite};
 
-/// Most archived records that the leader deletes in one go.
-pub(crate) const SOME: usize = 128;
-/// Archived records that a list reads in one go. Other reads wait meanwhile.
-const PORTION: usize = 128;
+/// Maximum number of archived records that the leader deletes at once.
+pub(crate) const ARCHIVE_DELETE_BATCH_SIZE: usize = 128;
+/// How many archived records a listing reads at once. Other reads wait meanwhile.
+const ARCHIVE_PAGE_SIZE: usize = 128;
 
 impl Records {
-    /// The same records with those of the archive.
+    /// Attaches the archive, so that reads include archived records.
     pub fn with_archive(mut self, archive: Arc<dyn Archive>) -> Self {
         self.reader.archive = Some(archive);
         self
     }
 
-    /// The same records without those of the archive.
+    /// Returns a view that ignores the archive.
     pub fn live_only(&self) -> Self {
         let mut records = self.clone();
         records.reader.is_live_only = true;
         records
     }
 
-    /// Only those of some projects, and those that belong to none. Its faults are also faults of this value.
-    pub fn within(&self, projects: impl IntoIterator<Item = String>) -> Self {
+    /// Returns a view of these projects' records and of those that belong to no project. The view
+    /// shares its archive error with `self`.
+    pub fn scoped_to_projects(&self, projects: impl IntoIterator<Item = String>) -> Self {
         let mut records = self.clone();
-        records.reader.projects = Some(Arc::new(projects.into_iter().collect()));
-        records.reader.fault = Arc::clone(&self.reader.fault);
+        records.reader.visible_projects = Some(Arc::new(projects.into_iter().collect()));
+        records.reader.archive_error = Arc::clone(&self.reader.archive_error);
         records
     }
 
-    /// The reverse.
-    pub(crate) fn of_all_projects(&self) -> Self {
-        let mut records = self.within(Vec::new());
-        records.reader.projects = None;
+    /// Returns a view of all projects' records.
+    pub(crate) fn unscoped(&self) -> Self {
+        let mut records = self.scoped_to_projects(Vec::new());
+        records.reader.visible_projects = None;
         records
     }
 
-    /// The project, if these are the records of only one.
-    pub(crate) fn only_project(&self) -> Option<&str> {
-        self.reader.projects.as_ref().filter(|all| all.len() == 1)?.first().map(String::as_str)
+    /// Returns the project, if this view is scoped to exactly one.
+    pub(crate) fn scoped_project(&self) -> Option<&str> {
+        self.reader
+            .visible_projects
+            .as_ref()
+            .filter(|projects| projects.len() == 1)?
+            .first()
+            .map(String::as_str)
     }
 
-    /// Those that a record of this project can refer to.
-    pub fn of_project(&self, project: &str) -> Cow<'_, Self> {
+    /// Returns a view of the records that this project's records can refer to.
+    pub fn scoped_to_project(&self, project: &str) -> Cow<'_, Self> {
         match self.count(Project::NAME) {
             0 => Cow::Borrowed(self),
-            _ => Cow::Owned(self.within([project.to_owned()])),
+            _ => Cow::Owned(self.scoped_to_projects([project.to_owned()])),
         }
     }
 
-    fn shows(&self, kind: &str, id: &str, found: &Versioned) -> bool {
-        let Some(projects) = &self.reader.projects else { return true };
-        kinds::named(kind).is_none()
-            || team::has_kind(kind)
-            || is_shared(kind, id)
-            || Belongs::of(&found.json).is_some_and(|it| projects.contains(it.project()))
+    fn is_visible(&self, kind: &str, id: &str, record: &VersionedRecord) -> bool {
+        let Some(projects) = &self.reader.visible_projects else { return true };
+        kinds::by_name(kind).is_none()
+            || team::is_access_control_kind(kind)
+            || is_shared_across_projects(kind, id)
+            || RecordOwner::from_json(&record.json)
+                .is_some_and(|it| projects.contains(it.project()))
     }
 
-    /// What the archive consists of.
-    pub fn head(&self) -> &Arc<Head> {
+    /// Returns the archive's manifest.
+    pub fn archive_head(&self) -> &Arc<ArchiveHead> {
         &self.head
     }
 
-    /// The record `id` of `kind`.
-    pub fn get(&self, kind: &str, id: &str) -> Option<Versioned> {
-        self.note(self.try_get(kind, id))
+    /// Looks up a record in Raft or the archive.
+    pub fn get(&self, kind: &str, id: &str) -> Option<VersionedRecord> {
+        self.unwrap_or_record_error(self.try_get(kind, id))
     }
 
-    /// The record `id` of `kind`, if it is in Raft.
-    pub fn get_live(&self, kind: &str, id: &str) -> Option<&Versioned> {
-        self.entry(kind, id).filter(|found| !found.is_tombstone() && self.shows(kind, id, found))
+    /// Looks up a record in Raft only.
+    pub fn get_live(&self, kind: &str, id: &str) -> Option<&VersionedRecord> {
+        self.entry(kind, id)
+            .filter(|record| !record.is_tombstone() && self.is_visible(kind, id, record))
     }
 
-    /// Whether a tombstone hides the archived copy of a record.
+    /// Returns whether a tombstone hides the archived copy of a record.
     pub fn is_deleted(&self, key: &RecordKey) -> bool {
-        self.entry(&key.kind, &key.id).is_some_and(Versioned::is_tombstone)
+        self.entry(&key.kind, &key.id).is_some_and(VersionedRecord::is_tombstone)
     }
 
-    /// The record `id` of `kind`, parsed, with its version.
+    /// Looks up and parses a record, and returns it with its version.
     ///
     /// # Errors
     /// When the document is not a `T`, or the archive cannot be read.
@@ -103,168 +111,197 @@ impl Records {
         kind: &str,
         id: &str,
     ) -> Result<Option<(u64, T)>, RecordError> {
-        let found = self.try_get(kind, id).inspect_err(|fault| self.note(Err(fault.clone())));
-        let found = found.map_err(|fault| fault.about(kind, id))?;
-        let Some(Versioned { version, json }) = found else { return Ok(None) };
-        let error = |source| RecordError { key: RecordKey::new(kind, id), version, source };
-        let document = serde_json::from_slice(&json).map_err(error)?;
+        let record = self
+            .try_get(kind, id)
+            .inspect_err(|archive_error| self.unwrap_or_record_error(Err(archive_error.clone())));
+        let record = record.map_err(|archive_error| archive_error.into_record_error(kind, id))?;
+        let Some(VersionedRecord { version, json }) = record else { return Ok(None) };
+        let to_record_error =
+            |source| RecordError { key: RecordKey::new(kind, id), version, source };
+        let document = serde_json::from_slice(&json).map_err(to_record_error)?;
         Ok(Some((version, document)))
     }
 
-    /// The records of `kind` whose id begins with `id_prefix`, in order of their ids. The archived ones are read as they
-    /// are needed, so [`Records::sound`] only tells afterwards whether they were all.
+    /// Lists the records of `kind` whose id starts with `id_prefix`, ordered by id. Archived
+    /// records are read lazily, so call [`Records::check_archive_reads`] after iterating.
     pub fn list<'a>(
         &'a self,
         kind: &str,
         id_prefix: &str,
-    ) -> Box<dyn Iterator<Item = (RecordKey, Versioned)> + Send + 'a> {
-        let live = self.live(kind, id_prefix).map(|(key, found)| (key.clone(), found.clone()));
-        let mut live = Vec::from_iter(live).into_iter().peekable();
-        let (kind, id_prefix, mut from) =
-            (kind.to_owned(), id_prefix.to_owned(), Some(String::new()));
-        let portions = std::iter::from_fn(move || {
-            let first = from.take()?;
-            let read = self.ask(Some(&kind), |it| it.list(&kind, &id_prefix, &first, PORTION));
-            let found = self.note(read);
-            from = found.get(PORTION - 1).map(|(key, _)| format!("{}\0", key.id));
-            Some(found)
+    ) -> Box<dyn Iterator<Item = (RecordKey, VersionedRecord)> + Send + 'a> {
+        let live_records =
+            self.list_live(kind, id_prefix).map(|(key, record)| (key.clone(), record.clone()));
+        let mut live_records = Vec::from_iter(live_records).into_iter().peekable();
+
+        let kind = kind.to_owned();
+        let id_prefix = id_prefix.to_owned();
+        let mut next_start_id = Some(String::new());
+        let pages = std::iter::from_fn(move || {
+            let start_id = next_start_id.take()?;
+            let result = self.query_archive(Some(&kind), |it| {
+                it.list(&kind, &id_prefix, &start_id, ARCHIVE_PAGE_SIZE)
+            });
+            let page = self.unwrap_or_record_error(result);
+            next_start_id = page.get(ARCHIVE_PAGE_SIZE - 1).map(|(key, _)| format!("{}\0", key.id));
+            Some(page)
         });
-        let mut archived =
-            portions.flatten().filter(|(key, it)| self.is_only_archived(key, it)).peekable();
-        Box::new(std::iter::from_fn(move || match (live.peek(), archived.peek()) {
-            (Some(one), Some(other)) if other.0.id < one.0.id => archived.next(),
-            _ => live.next().or_else(|| archived.next()),
+        let mut archived_records =
+            pages.flatten().filter(|(key, it)| self.is_only_archived(key, it)).peekable();
+
+        Box::new(std::iter::from_fn(move || match (live_records.peek(), archived_records.peek()) {
+            (Some(next_live), Some(next_archived)) if next_archived.0.id < next_live.0.id => {
+                archived_records.next()
+            }
+            _ => live_records.next().or_else(|| archived_records.next()),
         }))
     }
 
-    /// Those of them that are in Raft.
-    pub fn live(
+    /// Lists the records of `kind` in Raft whose id starts with `id_prefix`.
+    pub fn list_live(
         &self,
         kind: &str,
         id_prefix: &str,
-    ) -> impl Iterator<Item = (&RecordKey, &Versioned)> {
-        let all = self.entries_of(kind, id_prefix);
-        all.filter(|(key, found)| !found.is_tombstone() && self.shows(&key.kind, &key.id, found))
+    ) -> impl Iterator<Item = (&RecordKey, &VersionedRecord)> {
+        let entries = self.entries_with_prefix(kind, id_prefix);
+        entries.filter(|(key, record)| {
+            !record.is_tombstone() && self.is_visible(&key.kind, &key.id, record)
+        })
     }
 
-    /// At most `limit` of those that are only in the archive.
-    pub(crate) fn archived(
+    /// Lists at most `limit` matching records that exist only in the archive.
+    pub(crate) fn list_archived(
         &self,
         kind: &str,
         id_prefix: &str,
         limit: usize,
-    ) -> Vec<(RecordKey, Versioned)> {
-        let mut found = self.note(self.ask(Some(kind), |it| it.list(kind, id_prefix, "", limit)));
-        found.retain(|(key, it)| self.is_only_archived(key, it));
-        found
+    ) -> Vec<(RecordKey, VersionedRecord)> {
+        let mut records = self.unwrap_or_record_error(
+            self.query_archive(Some(kind), |it| it.list(kind, id_prefix, "", limit)),
+        );
+        records.retain(|(key, it)| self.is_only_archived(key, it));
+        records
     }
 
-    fn is_only_archived(&self, key: &RecordKey, found: &Versioned) -> bool {
-        self.entry(&key.kind, &key.id).is_none() && self.shows(&key.kind, &key.id, found)
+    fn is_only_archived(&self, key: &RecordKey, record: &VersionedRecord) -> bool {
+        self.entry(&key.kind, &key.id).is_none() && self.is_visible(&key.kind, &key.id, record)
     }
 
-    /// Some children of a record that are only in the archive; at least one if there is any.
+    /// Returns a batch of a record's children that exist only in the archive. The batch is empty
+    /// only if there are none.
     pub(crate) fn archived_children(&self, parent: &RecordKey) -> Vec<RecordKey> {
-        self.some_archived(None, |archive, limit| archive.children(parent, limit))
+        self.archived_key_batch(None, |archive, limit| archive.children(parent, limit))
     }
 
-    /// The same for the records that belong to an experiment.
-    pub(crate) fn archived_members(&self, experiment: &str) -> Vec<RecordKey> {
-        self.some_archived(None, |archive, limit| archive.members(experiment, limit))
+    /// Returns a batch of an experiment's records that exist only in the archive.
+    pub(crate) fn archived_experiment_members(&self, experiment: &str) -> Vec<RecordKey> {
+        self.archived_key_batch(None, |archive, limit| {
+            archive.experiment_members(experiment, limit)
+        })
     }
 
-    /// The same for records of a kind that have ended before a time.
-    pub(crate) fn archived_before(&self, kind: &str, ms: u64) -> Vec<RecordKey> {
-        self.some_archived(Some(kind), |archive, limit| archive.ended_before(kind, ms, limit))
+    /// Returns a batch of records that exist only in the archive and finished before `cutoff_ms`.
+    pub(crate) fn archived_before(&self, kind: &str, cutoff_ms: u64) -> Vec<RecordKey> {
+        self.archived_key_batch(Some(kind), |archive, limit| {
+            archive.ended_before(kind, cutoff_ms, limit)
+        })
     }
 
-    fn some_archived(
+    fn archived_key_batch(
         &self,
         kind: Option<&str>,
-        first: impl Fn(&dyn Archive, usize) -> Result<Vec<RecordKey>, String>,
+        fetch_keys: impl Fn(&dyn Archive, usize) -> Result<Vec<RecordKey>, String>,
     ) -> Vec<RecordKey> {
-        let mut limit = SOME;
+        let mut limit = ARCHIVE_DELETE_BATCH_SIZE;
         loop {
-            let mut keys = self.note(self.ask(kind, |archive| first(archive, limit)));
-            let is_all = keys.len() < limit;
-            let is_shown = |key: &RecordKey| {
-                self.reader.projects.is_none() || self.get(&key.kind, &key.id).is_some()
+            let mut keys = self.unwrap_or_record_error(
+                self.query_archive(kind, |archive| fetch_keys(archive, limit)),
+            );
+            let is_exhausted = keys.len() < limit;
+            let is_in_scope = |key: &RecordKey| {
+                self.reader.visible_projects.is_none() || self.get(&key.kind, &key.id).is_some()
             };
-            keys.retain(|key| self.entry(&key.kind, &key.id).is_none() && is_shown(key));
-            if is_all || !keys.is_empty() {
-                keys.truncate(SOME);
+            keys.retain(|key| self.entry(&key.kind, &key.id).is_none() && is_in_scope(key));
+
+            if is_exhausted || !keys.is_empty() {
+                keys.truncate(ARCHIVE_DELETE_BATCH_SIZE);
                 return keys;
             }
             limit *= 4;
         }
     }
 
-    /// Whether the answers of this value were complete so far.
+    /// Checks that all reads through this view have been complete so far.
     ///
     /// # Errors
-    /// The first fault.
-    pub fn sound(&self) -> Result<(), Unavailable> {
-        lock(&self.reader.fault).clone().map_or(Ok(()), Err)
+    /// Returns the first archive error.
+    pub fn check_archive_reads(&self) -> Result<(), ArchiveUnavailable> {
+        lock(&self.reader.archive_error).clone().map_or(Ok(()), Err)
     }
 
-    /// The same, and whether the archive can be read now. It is asked before a change that reads as it goes.
+    /// Checks that all reads so far were complete and that the archive is readable now. Call this
+    /// before a change that interleaves reads and writes.
     ///
     /// # Errors
-    /// The first fault.
-    pub fn whole(&self) -> Result<(), Unavailable> {
-        self.note(self.ask(None, |_| Ok(())));
-        self.sound()
+    /// Returns the first archive error.
+    pub fn check_archive_available(&self) -> Result<(), ArchiveUnavailable> {
+        self.unwrap_or_record_error(self.query_archive(None, |_| Ok(())));
+        self.check_archive_reads()
     }
 
-    /// Returns the fault, and forgets it.
-    pub(crate) fn take_fault(&self) -> Option<Unavailable> {
-        lock(&self.reader.fault).take()
+    /// Returns and clears the remembered archive error.
+    pub(crate) fn take_archive_error(&self) -> Option<ArchiveUnavailable> {
+        lock(&self.reader.archive_error).take()
     }
 
     /// Turns deletions into tombstones, unless no index can have a copy.
-    pub(crate) fn bury(&self, writes: &mut [Write]) {
+    pub(crate) fn convert_deletes_to_tombstones(&self, writes: &mut [RecordWrite]) {
         for write in writes {
-            let Write::Delete { key } = write else { continue };
-            // While the newest batch is not needed, the indexes of other coordinators may have more or less.
-            let is_settled = self.head.needed == self.head.last();
-            let copy = || self.ask(Some(&key.kind), |archive| archive.get(&key.kind, &key.id));
-            if self.head.kinds.contains(&key.kind) && !(is_settled && copy() == Ok(None)) {
-                *write = Write::Put { key: key.clone(), json: Vec::new() };
+            let RecordWrite::Delete { key } = write else { continue };
+            // Until the newest batch is evicted, other coordinators' indexes may hold more or fewer
+            // records than this one.
+            let is_fully_evicted = self.head.evicted_through == self.head.last_batch();
+            let archived_copy =
+                || self.query_archive(Some(&key.kind), |archive| archive.get(&key.kind, &key.id));
+            if self.head.kinds.contains(&key.kind)
+                && !(is_fully_evicted && archived_copy() == Ok(None))
+            {
+                *write = RecordWrite::Put { key: key.clone(), json: Vec::new() };
             }
         }
     }
 
-    fn try_get(&self, kind: &str, id: &str) -> Result<Option<Versioned>, Unavailable> {
-        let found = match self.entry(kind, id) {
-            Some(found) => (!found.is_tombstone()).then(|| found.clone()),
-            None => self.ask(Some(kind), |archive| archive.get(kind, id))?,
+    fn try_get(&self, kind: &str, id: &str) -> Result<Option<VersionedRecord>, ArchiveUnavailable> {
+        let record = match self.entry(kind, id) {
+            Some(record) => (!record.is_tombstone()).then(|| record.clone()),
+            None => self.query_archive(Some(kind), |archive| archive.get(kind, id))?,
         };
-        Ok(found.filter(|found| self.shows(kind, id, found)))
+        Ok(record.filter(|record| self.is_visible(kind, id, record)))
     }
 
-    /// Asks the archive, unless no record of the kind has left Raft.
-    fn ask<T: Default>(
+    /// Queries the archive, unless no record of the kind has left Raft.
+    fn query_archive<T: Default>(
         &self,
         kind: Option<&str>,
-        ask: impl FnOnce(&dyn Archive) -> Result<T, String>,
-    ) -> Result<T, Unavailable> {
-        let Head { needed, kinds, .. } = &*self.head;
+        query: impl FnOnce(&dyn Archive) -> Result<T, String>,
+    ) -> Result<T, ArchiveUnavailable> {
+        let ArchiveHead { evicted_through: needed, kinds, .. } = &*self.head;
         if self.reader.is_live_only || *needed == 0 || kind.is_some_and(|it| !kinds.contains(it)) {
             return Ok(T::default());
         }
-        let answer = || {
+
+        let run_query = || {
             let archive = self.reader.archive.as_deref().ok_or("there is no index")?;
-            archive.has(*needed)?;
-            let answer = ask(archive)?;
+            archive.check_loaded_through(*needed)?;
+            let result = query(archive)?;
             // A damaged index may have been emptied meanwhile.
-            archive.has(*needed).map(|()| answer)
+            archive.check_loaded_through(*needed).map(|()| result)
         };
-        answer().map_err(Unavailable)
+        run_query().map_err(ArchiveUnavailable)
     }
 
-    fn note<T: Default>(&self, answer: Result<T, Unavailable>) -> T {
-        answer.unwrap_or_else(|fault| {
-            lock(&self.reader.fault).get_or_insert(fault);
+    fn unwrap_or_record_error<T: Default>(&self, result: Result<T, ArchiveUnavailable>) -> T {
+        result.unwrap_or_else(|archive_error| {
+            lock(&self.reader.archive_error).get_or_insert(archive_error);
             T::default()
         })
     }

@@ -4,12 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use api::spec::address::{self, Address};
+use api::spec::address::{self, SpecAddress};
 use api::spec::command::CommandSpec;
 use serde_json::json;
 
 /// Field names that suggest a URI.
-const NAMES: [&str; 12] = [
+const URI_FIELD_NAMES: [&str; 12] = [
     "uri",
     "data",
     "channels",
@@ -24,63 +24,81 @@ const NAMES: [&str; 12] = [
     "folders",
 ];
 /// Phrases in a field's doc comment that suggest a URI.
-const WORDS: [&str; 4] = ["s3://", "file://", "The address of", "The folder "];
+const URI_DOC_PHRASES: [&str; 5] =
+    ["s3://", "file://", "The URI of", "The address of", "The folder "];
 /// The fields that need no type, and why.
 const EXCEPTIONS: [(&str, &str); 6] = [
-    ("Import.key Look.folder Leftovers.folder CommandAssignment.outputs", "the leader chooses it"),
-    ("FeatureGroupStatus.offline_uri MonitorStatus.reference Gathered.channels", "it is a result"),
-    ("Definition.outputs Lookup.outputs", "it is checked with each step"),
-    ("Export.folder", "it is checked when the file is written, and never opened again"),
+    (
+        "ImportInput.key ScanRequest.folder RemovedProjectFiles.folder CommandAssignment.outputs",
+        "the leader chooses it",
+    ),
+    (
+        "FeatureGroupStatus.offline_uri MonitorStatus.reference GatheredInputs.channels",
+        "it is a result",
+    ),
+    ("PipelineDefinition.outputs CacheLookup.outputs", "it is checked with each step"),
+    ("CardExport.folder", "it is checked when the file is written, and never opened again"),
     ("ProjectSpec.folders", "only administrators set it"),
-    ("Answer.outputs ProcessingPaths.outputs", "it is no address of the cluster"),
+    ("CallbackResponse.outputs ProcessingPaths.outputs", "it is no address of the cluster"),
 ];
 
-fn sources(folder: &Path) -> Vec<PathBuf> {
+fn source_files(folder: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(folder).expect("a folder").map(|it| it.expect("an entry").path());
-    paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
+    paths.flat_map(|path| if path.is_dir() { source_files(&path) } else { vec![path] }).collect()
 }
 
 /// Returns the fields in a source file that seem to hold a URI but declare no address type, as
 /// `Struct.field`.
-fn untyped(source: &str) -> Vec<String> {
-    let (mut found, mut above, mut owner) = (Vec::new(), String::new(), None);
+fn find_untyped_uri_fields(source: &str) -> Vec<String> {
+    let mut untyped_fields = Vec::new();
+    let mut preceding_lines = String::new();
+    let mut type_name = None;
     for line in source.lines() {
         if let Some(rest) = line.strip_prefix("pub struct ").or(line.strip_prefix("pub enum ")) {
-            owner = rest.split([' ', '<']).next().filter(|_| above.contains("Serialize"));
+            type_name =
+                rest.split([' ', '<']).next().filter(|_| preceding_lines.contains("Serialize"));
         } else if line == "}" {
-            owner = None;
+            type_name = None;
         }
 
         let line = line.trim().trim_start_matches("pub ");
         if line.starts_with("///") || line.starts_with("#[") || !line.contains([':', '{']) {
-            above += line;
+            preceding_lines += line;
             continue;
         }
 
-        if let Some((owner, (name, kind))) = owner.zip(line.split_once(": "))
-            && (kind.contains("String") || kind.contains("PathBuf"))
-            && (NAMES.contains(&name) || WORDS.iter().any(|it| above.contains(it)))
-            && !above.contains("address::")
+        if let Some((type_name, (name, field_type))) = type_name.zip(line.split_once(": "))
+            && (field_type.contains("String") || field_type.contains("PathBuf"))
+            && (URI_FIELD_NAMES.contains(&name)
+                || URI_DOC_PHRASES.iter().any(|it| preceding_lines.contains(it)))
+            && !preceding_lines.contains("address::")
         {
-            found.push(format!("{owner}.{name}"));
+            untyped_fields.push(format!("{type_name}.{name}"));
         }
-        above.clear();
+        preceding_lines.clear();
     }
-    found
+    untyped_fields
 }
 
 #[test]
-fn every_field_with_an_address_has_a_type() {
+fn every_uri_field_declares_its_role() {
     let sample =
         "#[derive(Serialize)]\npub struct New {\n    /// As `s3://bucket`.\n    pub to: String,\n}";
-    assert_eq!(untyped(sample), ["New.to"]);
+    assert_eq!(find_untyped_uri_fields(sample), ["New.to"]);
 
-    let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let files = ["src/kinds", "../../api/src/spec"].map(|it| sources(&own.join(it))).concat();
+    let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let files =
+        ["src/kinds", "../../api/src/spec"].map(|it| source_files(&crate_dir.join(it))).concat();
     let read = |path| fs::read_to_string(path).expect("a source file");
-    let mut found = Vec::from_iter(files.iter().flat_map(|path| untyped(&read(path))));
-    found.retain(|field| !EXCEPTIONS.iter().any(|(all, _)| all.split(' ').any(|it| it == field)));
-    assert!(found.is_empty(), "give these a `serialize_with` of `api::spec::address`: {found:?}");
+    let mut untyped_fields =
+        Vec::from_iter(files.iter().flat_map(|path| find_untyped_uri_fields(&read(path))));
+    untyped_fields.retain(|field| {
+        !EXCEPTIONS.iter().any(|(fields, _)| fields.split(' ').any(|it| it == field))
+    });
+    assert!(
+        untyped_fields.is_empty(),
+        "give these a `serialize_with` of `api::spec::address`: {untyped_fields:?}"
+    );
 }
 
 /// The types in `api/job` are recognised by name, so renaming one would break the collection.
@@ -98,16 +116,16 @@ fn addresses_are_collected_by_their_types() {
     .expect("a command");
 
     let expected = [
-        Address::Source("aa".into()),
-        Address::Read("s3://b/in".into()),
-        Address::Buckets("/all".into()),
-        Address::Subfolder("model".into()),
-        Address::Written("s3://b/out".into()),
-        Address::Text("s3://b/any".into()),
-        Address::Packages { run: "r".into(), digest: "bb".into() },
+        SpecAddress::Source("aa".into()),
+        SpecAddress::Read("s3://b/in".into()),
+        SpecAddress::Buckets("/all".into()),
+        SpecAddress::Subfolder("model".into()),
+        SpecAddress::Written("s3://b/out".into()),
+        SpecAddress::Text("s3://b/any".into()),
+        SpecAddress::Packages { run: "r".into(), digest: "bb".into() },
     ];
-    assert_eq!(address::of(&command).expect("collected"), expected);
+    assert_eq!(address::collect_addresses(&command).expect("collected"), expected);
 
     let channel = api::job::Channel { uri: "s3://b/in".into(), content_type: None };
-    assert_eq!(address::of(&channel).expect("collected"), expected[1..2]);
+    assert_eq!(address::collect_addresses(&channel).expect("collected"), expected[1..2]);
 }

@@ -1,43 +1,44 @@
 //! Tests the cascading deletion of a parent record that has many archived runs.
 
-use api::protocol::command::{Apply, Command};
-use coordinator_core::Input;
+use api::protocol::command::{ApplyRequest, Command};
+use coordinator_core::LeaderInput;
 use serde_json::json;
 
-use crate::support::Shell;
+use crate::support::LeaderHarness;
 
-const RUNS: usize = 140;
+const RUN_COUNT: usize = 140;
 
-fn tick(shell: &mut Shell, ms: u64) {
+fn advance_time(shell: &mut LeaderHarness, ms: u64) {
     shell.now = shell.now.plus(ms);
-    shell.feed(Input::Tick, None);
+    shell.feed(LeaderInput::Tick, None);
 }
 
 #[test]
-fn archived_runs_are_forgotten_by_the_leader_and_deleted_in_portions() {
-    let (mut shell, name) = (Shell::new(), || "often".to_owned());
+fn archived_runs_leave_leader_memory_and_are_deleted_in_batches() {
+    let mut shell = LeaderHarness::new();
+    let name = || "often".to_owned();
     let run = json!({ "name": name(), "argv": ["a"], "ranks": 1 });
     let spec = json!({ "run": run, "cron": "@hourly", "time_zone": "UTC" });
-    let apply = Apply::new("schedule", name().parse().expect("a name"), spec);
+    let apply = ApplyRequest::new("schedule", name().parse().expect("a name"), spec);
     shell.feed(Command::Apply(apply).into(), None);
 
-    for _ in 0..RUNS {
-        tick(&mut shell, 3_600_000);
+    for _ in 0..RUN_COUNT {
+        advance_time(&mut shell, 3_600_000);
         shell.feed(Command::Stop { kind: "command".into(), name: name() }.into(), None);
     }
     for _ in 0..3 {
-        shell.archive().map(|input| shell.feed(input, None));
+        shell.step_archiver().map(|input| shell.feed(input, None));
     }
 
-    let runs = |shell: &Shell| shell.records.list("command", "").count();
-    assert_eq!((runs(&shell), shell.records.count("command")), (RUNS, 0));
+    let count_runs = |shell: &LeaderHarness| shell.records.list("command", "").count();
+    assert_eq!((count_runs(&shell), shell.records.count("command")), (RUN_COUNT, 0));
     assert!(!format!("{:?}", shell.leader).contains("often-"), "{:?}", shell.leader);
 
     let delete = Command::Delete { kind: "schedule".into(), name: name(), when_unused: false };
     shell.feed(delete.into(), None);
-    assert!((1..RUNS).contains(&runs(&shell)), "{} are left", runs(&shell));
+    assert!((1..RUN_COUNT).contains(&count_runs(&shell)), "{} are left", count_runs(&shell));
     assert!(shell.records.get("schedule", &name()).is_some());
 
-    tick(&mut shell, 200);
-    assert_eq!((runs(&shell), shell.records.get("schedule", &name())), (0, None));
+    advance_time(&mut shell, 200);
+    assert_eq!((count_runs(&shell), shell.records.get("schedule", &name())), (0, None));
 }

@@ -6,22 +6,30 @@ use api::diagnosis::flight::{
     FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState,
 };
 use api::{Generation, Rank};
-use coordinator_core::flight::{evidence, findings, suspect};
+use coordinator_core::flight::{best_evidence, compare_logs, find_suspect};
 
 /// The time at which every log was captured.
-const TAKEN: u64 = 100_000_000_000;
-const G: Generation = Generation(4);
+const CAPTURED_AT_NS: u64 = 100_000_000_000;
+const GENERATION: Generation = Generation(4);
 
 /// Builds a flight log call by call. Times are in tenths of a second before the log was captured.
-struct Log(FlightLog);
+struct FlightLogBuilder(FlightLog);
 
-fn log(rank: u32, tag: &str) -> Log {
-    let (rank, tag) = (Rank(rank), tag.to_owned());
-    let log = FlightLog { generation: G, rank, world_size: 4, tag, taken_ns: TAKEN, ..default() };
-    Log(log)
+fn log_for(rank: u32, tag: &str) -> FlightLogBuilder {
+    let rank = Rank(rank);
+    let tag = tag.to_owned();
+    let log = FlightLog {
+        generation: GENERATION,
+        rank,
+        world_size: 4,
+        tag,
+        snapshot_ns: CAPTURED_AT_NS,
+        ..empty_log()
+    };
+    FlightLogBuilder(log)
 }
 
-fn default() -> FlightLog {
+fn empty_log() -> FlightLog {
     FlightLog::default()
 }
 
@@ -40,53 +48,59 @@ fn barrier() -> FlightCall {
     FlightCall { operation: "barrier".into(), ..FlightCall::default() }
 }
 
-fn message(operation: &str, count: u64, detail: FlightDetail) -> FlightCall {
+fn point_to_point(operation: &str, count: u64, detail: FlightDetail) -> FlightCall {
     let detail = Some(detail);
     FlightCall { operation: operation.into(), reduce: None, detail, ..all_reduce(count) }
 }
 
-impl Log {
+impl FlightLogBuilder {
     /// Declares a group and its members.
-    fn joins(mut self, name: &str, members: &[u32]) -> Self {
+    fn with_group(mut self, name: &str, members: &[u32]) -> Self {
         let members = members.iter().copied().map(Rank).collect();
         let name = name.to_owned();
-        self.0.groups.push(FlightGroup { name, generation: G, members, ..FlightGroup::default() });
+        self.0.groups.push(FlightGroup {
+            name,
+            generation: GENERATION,
+            members,
+            ..FlightGroup::default()
+        });
         self
     }
 
-    fn entry(
+    fn with_call(
         mut self,
         name: &str,
-        number: u64,
+        sequence: u64,
         call: FlightCall,
         state: FlightState,
-        ago: u64,
+        tenths_ago: u64,
     ) -> Self {
-        let begun = TAKEN - ago * 100_000_000;
-        let ended = (!state.is_pending()).then_some(begun);
+        let started_ns = CAPTURED_AT_NS - tenths_ago * 100_000_000;
+        let ended_ns = (!state.is_pending()).then_some(started_ns);
         let entry = FlightEntry {
             group: name.to_owned(),
-            generation: G,
-            sequence: number,
+            generation: GENERATION,
+            sequence,
             call,
             state,
-            queued_ns: begun,
-            started_ns: Some(begun),
-            moving_ns: None,
-            ended_ns: ended,
+            queued_ns: started_ns,
+            started_ns: Some(started_ns),
+            first_transfer_ns: None,
+            ended_ns,
             moved_bytes: 0,
             tag: self.0.tag.clone(),
             error: None,
         };
 
         if !self.0.groups.iter().any(|group| group.name == name) {
-            self = self.joins(name, &[]);
+            self = self.with_group(name, &[]);
         }
         if !entry.is_message() {
             let group = self.0.groups.iter_mut().find(|group| group.name == name).expect("joined");
-            group.called = group.called.max(number + 1);
+            group.call_count = group.call_count.max(sequence + 1);
             if state == FlightState::Completed {
-                (group.completed, group.completed_ns) = (Some(number), ended);
+                group.last_completed_sequence = Some(sequence);
+                group.completed_ns = ended_ns;
             }
         }
 
@@ -94,34 +108,46 @@ impl Log {
         self
     }
 
-    fn did(self, name: &str, number: u64, call: FlightCall, ago: u64) -> Self {
-        self.entry(name, number, call, FlightState::Completed, ago)
+    fn with_completed_call(
+        self,
+        name: &str,
+        sequence: u64,
+        call: FlightCall,
+        tenths_ago: u64,
+    ) -> Self {
+        self.with_call(name, sequence, call, FlightState::Completed, tenths_ago)
     }
 
-    fn inside(self, name: &str, number: u64, call: FlightCall, ago: u64) -> Self {
-        self.entry(name, number, call, FlightState::Started, ago)
+    fn with_pending_call(
+        self,
+        name: &str,
+        sequence: u64,
+        call: FlightCall,
+        tenths_ago: u64,
+    ) -> Self {
+        self.with_call(name, sequence, call, FlightState::Started, tenths_ago)
     }
 
     /// Adds a call that failed half a second after it began.
-    fn failed(self, name: &str, number: u64, call: FlightCall, why: &str) -> Self {
-        let mut log = self.entry(name, number, call, FlightState::Failed, 5);
+    fn with_failed_call(self, name: &str, sequence: u64, call: FlightCall, reason: &str) -> Self {
+        let mut log = self.with_call(name, sequence, call, FlightState::Failed, 5);
         let entry = log.0.entries.last_mut().expect("just written");
-        entry.ended_ns = Some(TAKEN);
-        log.0.ending = Some(why.to_owned());
+        entry.ended_ns = Some(CAPTURED_AT_NS);
+        log.0.exit_reason = Some(reason.to_owned());
         log
     }
 
-    fn of_generation(mut self, generation: u64) -> Self {
+    fn with_generation(mut self, generation: u64) -> Self {
         self.0.generation = Generation(generation);
         self
     }
 }
 
-fn verdict(logs: Vec<Result<Log, &str>>) -> Vec<String> {
-    compared(logs).iter().map(ToString::to_string).collect()
+fn diagnose(logs: Vec<Result<FlightLogBuilder, &str>>) -> Vec<String> {
+    findings_for(logs).iter().map(ToString::to_string).collect()
 }
 
-fn compared(logs: Vec<Result<Log, &str>>) -> Vec<Finding> {
+fn findings_for(logs: Vec<Result<FlightLogBuilder, &str>>) -> Vec<Finding> {
     let ranks: Vec<RankFlight> = logs
         .into_iter()
         .enumerate()
@@ -130,27 +156,33 @@ fn compared(logs: Vec<Result<Log, &str>>) -> Vec<Finding> {
             worker: None,
             host: String::new(),
             source: FlightSource::Live,
-            absent: log.as_ref().err().map(|why| (*why).to_owned()).unwrap_or_default(),
+            missing_reason: log
+                .as_ref()
+                .err()
+                .map(|reason| (*reason).to_owned())
+                .unwrap_or_default(),
             log: log.ok().map(|log| log.0),
         })
         .collect();
-    findings(G, &ranks)
+    compare_logs(GENERATION, &ranks)
 }
 
 /// Returns the diagnosis when ranks 0, 2 and 3 wait in call #118, and rank 1 reports `rank_1_log`.
-fn three_wait(fourth: Result<Log, &'static str>) -> Vec<String> {
-    let waits = |rank| {
-        let log = log(rank, "step 17 reduce").did("data", 117, all_reduce(1024), 33);
-        Ok(log.inside("data", 118, all_reduce(1024), 32))
+fn diagnose_with_three_waiting(rank_1_log: Result<FlightLogBuilder, &'static str>) -> Vec<String> {
+    let waiting_log = |rank| {
+        let log =
+            log_for(rank, "step 17 reduce").with_completed_call("data", 117, all_reduce(1024), 33);
+        Ok(log.with_pending_call("data", 118, all_reduce(1024), 32))
     };
-    verdict(vec![waits(0), fourth, waits(2), waits(3)])
+    diagnose(vec![waiting_log(0), rank_1_log, waiting_log(2), waiting_log(3)])
 }
 
 #[test]
-fn a_rank_that_computes_while_the_others_wait() {
-    let late = log(1, "step 17 backward").did("data", 117, all_reduce(1024), 32);
+fn reports_a_rank_that_computes_while_others_wait() {
+    let late_log =
+        log_for(1, "step 17 backward").with_completed_call("data", 117, all_reduce(1024), 32);
     assert_eq!(
-        three_wait(Ok(late)),
+        diagnose_with_three_waiting(Ok(late_log)),
         ["group `data`: ranks 0, 2, 3 have waited in #118 all-reduce f32 × 1024 (sum) for 3.2 s; \
           rank 1 is behind: it completed #117 3.2 s ago and is in no call (tag: step 17 backward)"]
     );
@@ -159,7 +191,7 @@ fn a_rank_that_computes_while_the_others_wait() {
 #[test]
 fn a_rank_without_a_log_is_the_first_suspect() {
     assert_eq!(
-        three_wait(Err("no answer within 2 s")),
+        diagnose_with_three_waiting(Err("no answer within 2 s")),
         [
             "rank 1 has no flight log: no answer within 2 s",
             "group `data`: ranks 0, 2, 3 have waited in #118 all-reduce f32 × 1024 (sum) for 3.2 \
@@ -169,10 +201,12 @@ fn a_rank_without_a_log_is_the_first_suspect() {
 }
 
 #[test]
-fn a_rank_of_an_older_generation_is_named_and_not_lined_up() {
-    let old = log(1, "step 3").did("data", 500, all_reduce(1024), 1).of_generation(3);
+fn rank_from_an_older_generation_is_reported_but_not_compared() {
+    let stale_log = log_for(1, "step 3")
+        .with_completed_call("data", 500, all_reduce(1024), 1)
+        .with_generation(3);
     assert_eq!(
-        three_wait(Ok(old)),
+        diagnose_with_three_waiting(Ok(stale_log)),
         [
             "rank 1 is in generation 3, but the job is in generation 4",
             "group `data`: ranks 0, 2, 3 have waited in #118 all-reduce f32 × 1024 (sum) for 3.2 \
@@ -182,20 +216,21 @@ fn a_rank_of_an_older_generation_is_named_and_not_lined_up() {
 }
 
 #[test]
-fn a_rank_that_has_not_called_anything_yet() {
+fn reports_a_rank_that_has_made_no_calls() {
     assert_eq!(
-        three_wait(Ok(log(1, "reading data"))),
+        diagnose_with_three_waiting(Ok(log_for(1, "reading data"))),
         ["group `data`: ranks 0, 2, 3 have waited in #118 all-reduce f32 × 1024 (sum) for 3.2 s; \
           rank 1 is behind: it has completed no call and is in no call (tag: reading data)"]
     );
 }
 
 #[test]
-fn calls_that_disagree_name_both_from_the_first_on() {
-    let other =
-        log(1, "step 17").did("data", 117, all_reduce(1024), 33).inside("data", 118, barrier(), 31);
+fn reports_both_sides_of_the_first_mismatched_call() {
+    let mismatched_log = log_for(1, "step 17")
+        .with_completed_call("data", 117, all_reduce(1024), 33)
+        .with_pending_call("data", 118, barrier(), 31);
     assert_eq!(
-        three_wait(Ok(other)),
+        diagnose_with_three_waiting(Ok(mismatched_log)),
         [
             "group `data`: call #118 differs between the ranks: ranks 0, 2, 3 called all-reduce f32 × \
           1024 (sum), rank 1 called barrier; all ranks must make the same calls in the same order"
@@ -206,19 +241,34 @@ fn calls_that_disagree_name_both_from_the_first_on() {
 #[test]
 fn a_rank_that_waits_in_another_group_is_followed_there() {
     // Ranks 0 and 1 make up one `tensor` group, 2 and 3 another one of the same name.
-    let in_data = |rank, members: &[u32]| {
-        let log = log(rank, "step 2").joins("tensor", members).did("tensor", 9, barrier(), 50);
-        Ok(log.did("data", 7, barrier(), 41).inside("data", 8, all_reduce(64), 40))
+    let waiting_in_data = |rank, members: &[u32]| {
+        let log = log_for(rank, "step 2").with_group("tensor", members).with_completed_call(
+            "tensor",
+            9,
+            barrier(),
+            50,
+        );
+        Ok(log.with_completed_call("data", 7, barrier(), 41).with_pending_call(
+            "data",
+            8,
+            all_reduce(64),
+            40,
+        ))
     };
-    let stuck = log(1, "step 2 layer 3")
-        .joins("tensor", &[0, 1])
-        .did("tensor", 9, barrier(), 50)
-        .did("data", 7, barrier(), 41)
-        .inside("tensor", 10, all_reduce(8), 39);
-    let logs = vec![in_data(0, &[0, 1]), Ok(stuck), in_data(2, &[2, 3]), in_data(3, &[2, 3])];
+    let stuck_log = log_for(1, "step 2 layer 3")
+        .with_group("tensor", &[0, 1])
+        .with_completed_call("tensor", 9, barrier(), 50)
+        .with_completed_call("data", 7, barrier(), 41)
+        .with_pending_call("tensor", 10, all_reduce(8), 39);
+    let logs = vec![
+        waiting_in_data(0, &[0, 1]),
+        Ok(stuck_log),
+        waiting_in_data(2, &[2, 3]),
+        waiting_in_data(3, &[2, 3]),
+    ];
 
     assert_eq!(
-        verdict(logs),
+        diagnose(logs),
         [
             "group `data`: ranks 0, 2, 3 have waited in #8 all-reduce f32 × 64 (sum) for 4.0 s; \
              rank 1 is behind: it completed #7 4.1 s ago and has been in `tensor` #10 all-reduce \
@@ -234,24 +284,42 @@ fn a_rank_that_waits_in_another_group_is_followed_there() {
 #[test]
 fn the_suspect_is_the_end_of_a_chain_of_waits() {
     // Ranks 0 and 1 wait for 2 and 3, and 2 waits for 3.
-    let in_data = |rank| Ok(log(rank, "").inside("data", 0, barrier(), 40));
-    let victim = || Ok(log(2, "").joins("tensor", &[2, 3]).inside("tensor", 0, barrier(), 40));
-    let receives = message("recv", 6, FlightDetail::From(2));
+    let waiting_in_data = |rank| Ok(log_for(rank, "").with_pending_call("data", 0, barrier(), 40));
+    let blocked_log = || {
+        Ok(log_for(2, "").with_group("tensor", &[2, 3]).with_pending_call(
+            "tensor",
+            0,
+            barrier(),
+            40,
+        ))
+    };
+    let recv_call = point_to_point("recv", 6, FlightDetail::From(2));
 
-    for hangs in [log(3, ""), log(3, "").inside("stages", 0, receives, 40)] {
-        let found = compared(vec![in_data(0), in_data(1), victim(), Ok(hangs)]);
-        assert_eq!(suspect(&found), Some(Rank(3)), "{found:?}");
-        let shown = evidence(&found, Some(Rank(3))).expect("a finding").to_string();
-        assert!(shown.contains("rank 3 is behind"), "{shown}");
+    for hung_log in [log_for(3, ""), log_for(3, "").with_pending_call("stages", 0, recv_call, 40)] {
+        let results =
+            findings_for(vec![waiting_in_data(0), waiting_in_data(1), blocked_log(), Ok(hung_log)]);
+        assert_eq!(find_suspect(&results), Some(Rank(3)), "{results:?}");
+        let evidence_text = best_evidence(&results, Some(Rank(3))).expect("a finding").to_string();
+        assert!(evidence_text.contains("rank 3 is behind"), "{evidence_text}");
     }
 }
 
 #[test]
-fn ranks_at_two_calls_show_who_is_the_last() {
-    let first = log(0, "").did("data", 4, barrier(), 9).inside("data", 5, barrier(), 8);
-    let second = log(1, "").did("data", 3, barrier(), 12).inside("data", 4, barrier(), 11);
+fn reports_the_lagging_rank_when_ranks_are_in_different_calls() {
+    let first = log_for(0, "").with_completed_call("data", 4, barrier(), 9).with_pending_call(
+        "data",
+        5,
+        barrier(),
+        8,
+    );
+    let second = log_for(1, "").with_completed_call("data", 3, barrier(), 12).with_pending_call(
+        "data",
+        4,
+        barrier(),
+        11,
+    );
     assert_eq!(
-        verdict(vec![Ok(first), Ok(second)]),
+        diagnose(vec![Ok(first), Ok(second)]),
         [
             "group `data`: rank 0 has waited in #5 barrier for 0.8 s; rank 1 is behind: it \
              completed #3 1.2 s ago and has been in `data` #4 barrier for 1.1 s",
@@ -261,42 +329,52 @@ fn ranks_at_two_calls_show_who_is_the_last() {
 }
 
 #[test]
-fn a_gang_that_computes_and_one_that_moves_data() {
-    let computes = |rank| Ok(log(rank, "").did("data", 6, barrier(), 5));
-    let ahead = log(2, "").did("data", 7, barrier(), 1);
+fn describes_ranks_that_are_computing_or_transferring() {
+    let computing_log = |rank| Ok(log_for(rank, "").with_completed_call("data", 6, barrier(), 5));
+    let leading_log = log_for(2, "").with_completed_call("data", 7, barrier(), 1);
     assert_eq!(
-        verdict(vec![computes(0), computes(1), Ok(ahead)]),
+        diagnose(vec![computing_log(0), computing_log(1), Ok(leading_log)]),
         ["group `data`: no rank is in a call; ranks 0, 1 have completed #6, rank 2 has completed \
           #7"]
     );
 
-    let moves = |rank| Ok(log(rank, "").entry("data", 6, barrier(), FlightState::Moving, 5));
+    let transferring_log =
+        |rank| Ok(log_for(rank, "").with_call("data", 6, barrier(), FlightState::Moving, 5));
     assert_eq!(
-        verdict(vec![moves(0), moves(1)]),
+        diagnose(vec![transferring_log(0), transferring_log(1)]),
         ["group `data`: all 2 ranks have been in #6 barrier for 0.5 s"]
     );
 
-    assert_eq!(verdict(vec![Ok(log(0, "")), Ok(log(1, ""))]), [""; 0]);
+    assert_eq!(diagnose(vec![Ok(log_for(0, "")), Ok(log_for(1, ""))]), [""; 0]);
 }
 
 #[test]
-fn a_message_that_was_not_sent_and_one_that_is_on_its_way() {
-    let recv = message("recv", 10, FlightDetail::From(0));
-    let waits = log(1, "stage 1").inside("pipeline", 5, recv.clone(), 30);
-    let computes =
-        log(0, "stage 0 forward").did("pipeline", 4, message("send", 10, FlightDetail::To(1)), 35);
+fn distinguishes_unsent_from_in_flight_messages() {
+    let recv = point_to_point("recv", 10, FlightDetail::From(0));
+    let waiting_log = log_for(1, "stage 1").with_pending_call("pipeline", 5, recv.clone(), 30);
+    let computing_log = log_for(0, "stage 0 forward").with_completed_call(
+        "pipeline",
+        4,
+        point_to_point("send", 10, FlightDetail::To(1)),
+        35,
+    );
     assert_eq!(
-        verdict(vec![Ok(computes), Ok(waits)]),
+        diagnose(vec![Ok(computing_log), Ok(waiting_log)]),
         [
             "group `pipeline`: rank 1 has waited in #5 recv f32 × 10 from rank 0 for 3.0 s; rank 0 is \
           behind: it completed #4 3.5 s ago and is in no call (tag: stage 0 forward)"
         ]
     );
 
-    let sent = log(0, "").did("pipeline", 5, message("send", 10, FlightDetail::To(1)), 2);
-    let waits = log(1, "").inside("pipeline", 5, recv, 30);
+    let sender_log = log_for(0, "").with_completed_call(
+        "pipeline",
+        5,
+        point_to_point("send", 10, FlightDetail::To(1)),
+        2,
+    );
+    let waiting_log = log_for(1, "").with_pending_call("pipeline", 5, recv, 30);
     assert_eq!(
-        verdict(vec![Ok(sent), Ok(waits)]),
+        diagnose(vec![Ok(sender_log), Ok(waiting_log)]),
         [
             "group `pipeline`: rank 1 has been in #5 recv f32 × 10 from rank 0 for 3.0 s; rank 0 has \
           completed it"
@@ -305,15 +383,25 @@ fn a_message_that_was_not_sent_and_one_that_is_on_its_way() {
 }
 
 #[test]
-fn a_message_whose_ends_disagree_between_ranks_numbered_within_their_group() {
-    let sends = log(1, "").joins("pipeline", &[1, 3]);
-    let sends = sends.inside("pipeline", 0, message("send", 10, FlightDetail::To(1)), 3);
-    let takes = log(3, "").joins("pipeline", &[1, 3]);
-    let takes = takes.inside("pipeline", 0, message("recv", 11, FlightDetail::From(0)), 3);
-    let idle = |rank| Ok(log(rank, ""));
+fn send_recv_mismatch_is_reported_with_global_ranks() {
+    let sender_log = log_for(1, "").with_group("pipeline", &[1, 3]);
+    let sender_log = sender_log.with_pending_call(
+        "pipeline",
+        0,
+        point_to_point("send", 10, FlightDetail::To(1)),
+        3,
+    );
+    let receiver_log = log_for(3, "").with_group("pipeline", &[1, 3]);
+    let receiver_log = receiver_log.with_pending_call(
+        "pipeline",
+        0,
+        point_to_point("recv", 11, FlightDetail::From(0)),
+        3,
+    );
+    let idle = |rank| Ok(log_for(rank, ""));
 
     assert_eq!(
-        verdict(vec![idle(0), Ok(sends), idle(2), Ok(takes)]),
+        diagnose(vec![idle(0), Ok(sender_log), idle(2), Ok(receiver_log)]),
         [
             "group `pipeline`: call #0 differs between the ranks: rank 1 called send f32 × 10 to \
              rank 3, rank 3 called recv f32 × 11 from rank 1; all ranks must make the same calls \
@@ -325,10 +413,10 @@ fn a_message_whose_ends_disagree_between_ranks_numbered_within_their_group() {
 }
 
 #[test]
-fn survivors_of_a_killed_rank() {
-    let survivor = |rank, why| {
-        let log = log(rank, "step 9 reduce").did("data", 40, barrier(), 30);
-        Ok(log.failed("data", 41, all_reduce(16), why))
+fn reports_a_killed_rank_and_the_failures_it_caused() {
+    let survivor = |rank, reason| {
+        let log = log_for(rank, "step 9 reduce").with_completed_call("data", 40, barrier(), 30);
+        Ok(log.with_failed_call("data", 41, all_reduce(16), reason))
     };
     let logs = vec![
         survivor(0, "lost r1"),
@@ -338,7 +426,7 @@ fn survivors_of_a_killed_rank() {
     ];
 
     assert_eq!(
-        verdict(logs),
+        diagnose(logs),
         [
             "rank 1 has no flight log: killed by signal 9 (SIGKILL); it left no log",
             "group `data`: ranks 0, 2, 3 failed in #41 all-reduce f32 × 16 (sum) after 0.5 s; rank \
@@ -350,11 +438,11 @@ fn survivors_of_a_killed_rank() {
 }
 
 #[test]
-fn logs_that_make_no_sense_are_no_panic() {
-    let odd = log(0, "")
-        .joins("data", &[7, 9])
-        .entry("data", u64::MAX - 1, barrier(), FlightState::Queued, 0)
-        .inside("data", 3, message("send", 1, FlightDetail::To(u32::MAX)), 0);
-    assert!(!verdict(vec![Ok(odd), Err("gone")]).is_empty());
-    assert!(verdict(Vec::new()).is_empty());
+fn inconsistent_logs_do_not_panic() {
+    let inconsistent_log = log_for(0, "")
+        .with_group("data", &[7, 9])
+        .with_call("data", u64::MAX - 1, barrier(), FlightState::Queued, 0)
+        .with_pending_call("data", 3, point_to_point("send", 1, FlightDetail::To(u32::MAX)), 0);
+    assert!(!diagnose(vec![Ok(inconsistent_log), Err("gone")]).is_empty());
+    assert!(diagnose(Vec::new()).is_empty());
 }

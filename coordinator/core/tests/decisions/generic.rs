@@ -8,7 +8,7 @@ use coordinator_core::kinds::KINDS;
 
 /// The kinds that the leader may mention: the workloads that it runs, the models that they produce
 /// and serve, the images that they run in, and the projects whose quotas they use.
-const OF_THE_ENGINE: [&str; 6] = ["job", "command", "replicas", "model", "image", "project"];
+const ENGINE_KINDS: [&str; 6] = ["job", "command", "replicas", "model", "image", "project"];
 /// The files that implement kind-specific parts of the protocol, with the kinds that each may
 /// mention.
 const EXCEPTIONS: [(&str, &[&str]); 7] = [
@@ -26,59 +26,76 @@ const EXCEPTIONS: [(&str, &[&str]); 7] = [
     ("src/leader/leader_loop.rs", &["feature-group"]),
 ];
 
+/// The kinds whose Rust type is not simply the kind's name in camel case.
+const TYPE_NAMES: [(&str, &str); 5] = [
+    ("event", "TriggerEvent"),
+    ("experiment", "ExperimentKind"),
+    ("key", "ApiKey"),
+    ("pipeline-answer", "CallbackResponseKind"),
+    ("places", "ClosedLocations"),
+];
+
 /// Returns whether the code mentions a kind's constant, type, module or string literal.
-fn names(source: &str, kind: &str) -> bool {
+fn mentions_kind(source: &str, kind: &str) -> bool {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = code.lines().flat_map(|it| it.split("//").take(1).chain([" "])).collect();
 
     let module = kind.replace('-', "_");
-    let capital = |word: &str| word[..1].to_uppercase() + &word[1..];
+    let capitalize = |word: &str| word[..1].to_uppercase() + &word[1..];
+    let type_name = match TYPE_NAMES.iter().find(|(name, _)| *name == kind) {
+        Some((_, type_name)) => (*type_name).to_owned(),
+        None => kind.split('-').map(capitalize).collect(),
+    };
     let forms = [
         format!("KIND_{}", module.to_uppercase()),
-        format!("{}::NAME", kind.split('-').map(capital).collect::<String>()),
+        format!("{type_name}::NAME"),
         format!("kinds::{module}"),
         format!("\"{kind}\""),
     ];
 
-    let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let is_whole = |(at, form): (usize, &str)| {
-        !code[..at].ends_with(is_word) && !code[at + form.len()..].starts_with(is_word)
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+    let is_whole_word = |(offset, form): (usize, &str)| {
+        !code[..offset].ends_with(is_word_char)
+            && !code[offset + form.len()..].starts_with(is_word_char)
     };
     let is_imported = code.split("kinds::{").skip(1).any(|rest| {
-        rest.split(';').take(1).flat_map(|list| list.split(|c| !is_word(c))).any(|it| it == module)
+        rest.split(';')
+            .take(1)
+            .flat_map(|list| list.split(|c| !is_word_char(c)))
+            .any(|it| it == module)
     });
-    is_imported || forms.iter().any(|form| code.match_indices(form.as_str()).any(is_whole))
+    is_imported || forms.iter().any(|form| code.match_indices(form.as_str()).any(is_whole_word))
 }
 
-fn sources(path: &Path) -> Vec<PathBuf> {
+fn source_files(path: &Path) -> Vec<PathBuf> {
     if !path.is_dir() {
         return Vec::from_iter((!path.ends_with("tests.rs")).then(|| path.to_owned()));
     }
     let entries = fs::read_dir(path).expect("a folder");
-    entries.flat_map(|entry| sources(&entry.expect("an entry").path())).collect()
+    entries.flat_map(|entry| source_files(&entry.expect("an entry").path())).collect()
 }
 
 #[test]
-fn the_leader_names_no_kind() {
+fn leader_has_no_kind_specific_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the coordinator's folder");
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for part in ["core/src/leader.rs", "core/src/leader", "src/leader"] {
-        for path in sources(&root.join(part)) {
+        for path in source_files(&root.join(part)) {
             let source = fs::read_to_string(&path).expect("readable");
-            let excepted = EXCEPTIONS.iter().find(|(file, _)| root.join(file) == path);
-            let excepted = excepted.map_or(&[][..], |(_, kinds)| *kinds);
+            let allowed_kinds = EXCEPTIONS.iter().find(|(file, _)| root.join(file) == path);
+            let allowed_kinds = allowed_kinds.map_or(&[][..], |(_, kinds)| *kinds);
             for kind in KINDS.iter().map(|kind| kind.name()) {
-                if !OF_THE_ENGINE.contains(&kind)
-                    && !excepted.contains(&kind)
-                    && names(&source, kind)
+                if !ENGINE_KINDS.contains(&kind)
+                    && !allowed_kinds.contains(&kind)
+                    && mentions_kind(&source, kind)
                 {
-                    found.push(format!("{} names `{kind}`", path.display()));
+                    violations.push(format!("{} names `{kind}`", path.display()));
                 }
             }
         }
     }
 
-    assert!(found.is_empty(), "use `Hooks` (kinds/hooks.rs) instead: {found:#?}");
+    assert!(violations.is_empty(), "use `Hooks` (kinds/hooks.rs) instead: {violations:#?}");
 }
 
 #[test]
@@ -90,7 +107,7 @@ fn a_kind_is_found_in_all_its_forms_but_not_in_comments() {
         "use crate::kinds::{self, feature_group};",
         "kind == \"feature-group\"",
     ] {
-        assert!(names(source, "feature-group"), "{source}");
+        assert!(mentions_kind(source, "feature-group"), "{source}");
     }
-    assert!(!names("KIND_FEATURE_GROUPS // FeatureGroup::NAME", "feature-group"));
+    assert!(!mentions_kind("KIND_FEATURE_GROUPS // FeatureGroup::NAME", "feature-group"));
 }

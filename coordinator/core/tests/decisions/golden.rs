@@ -58,13 +58,13 @@ use std::num::NonZeroU32;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use crate::support::{Shell, Step, fact, hello, metrics};
-use api::caller::{Caller, Proof};
+use crate::support::{DecisionStep, LeaderHarness, step_metrics, test_checkpoint, worker_hello};
+use api::caller::{AuthMethod, Caller};
 use api::ids::{Generation, Name, Step as TrainStep, TaskId};
-use api::job::{BestMode, Determinism, DeviceKind, Elastic, JobSpec, KeepBest, Ranks};
+use api::job::{BestMode, Determinism, DeviceKind, ElasticRange, JobSpec, KeepBest, RankCount};
 use api::price::{HostPrice, Market};
-use api::protocol::command::{Apply, Command};
-use api::protocol::events::{JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
+use api::protocol::command::{ApplyRequest, Command};
+use api::protocol::events::{JobEvent, ModelArtifact, SlowestRank, StepMetrics, StepTime};
 use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, SetupFailure,
     StopCause, TaskEvent, TaskView, WorkerHello, WorkerMessage,
@@ -74,74 +74,78 @@ use api::records::{
     ReplicasSpec, Workload,
 };
 use api::resources::{GpuList, GrantedResources, HostResources};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, PROGRAM_FINGERPRINT};
-use api::spec::limit::Limit;
-use api::spec::transform::Progress;
-use api::units::Span;
+use api::spec::limit::TimeLimit;
+use api::spec::transform::TransformProgress;
+use api::units::TimeSpan;
 use coordinator_core::kinds::tuning::Tuning;
-use coordinator_core::records::{Head, KIND_ARCHIVE};
+use coordinator_core::records::{ArchiveHead, KIND_ARCHIVE};
 use coordinator_core::{
-    Attempt, Decision, Effect, Eligible, Input, Outcome, Place, Refusal, SessionId, Write, kinds,
+    Decision, Effect, EligibleWorkers, LeaderInput, RecordWrite, Rejection, SessionId, TaskAttempt,
+    TaskPlacement, TransactionOutcome, kinds,
 };
 use coordinator_core::{cleanup, spending};
 use serde::de::IgnoredAny;
 
 #[test]
-fn every_script_gives_its_trace() {
+fn every_script_matches_its_golden_trace() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/decisions/scripts");
     let entries = fs::read_dir(&folder).expect("the scripts' folder");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     assert!(paths.len() >= 20, "found only {} scripts in {}", paths.len(), folder.display());
 
-    let only = std::env::var_os("GOLDEN_ONLY").unwrap_or_default().to_string_lossy().into_owned();
-    paths.retain(|path| path.file_name().is_some_and(|it| it.to_string_lossy().contains(&only)));
+    let name_filter =
+        std::env::var_os("GOLDEN_ONLY").unwrap_or_default().to_string_lossy().into_owned();
+    paths.retain(|path| {
+        path.file_name().is_some_and(|it| it.to_string_lossy().contains(&name_filter))
+    });
 
     let is_update = std::env::var_os("UPDATE_GOLDEN").is_some();
-    let mut differing = Vec::new();
+    let mut mismatches = Vec::new();
     for path in paths {
         let script = fs::read_to_string(&path).expect("a script");
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let played = catch_unwind(AssertUnwindSafe(|| play(&name, &script)));
-        let Ok(traced) = played else {
-            differing.push(format!("{name}: failed, see above"));
+        let result = catch_unwind(AssertUnwindSafe(|| run_script(&name, &script)));
+        let Ok(actual) = result else {
+            mismatches.push(format!("{name}: failed, see above"));
             continue;
         };
 
-        if traced == script {
+        if actual == script {
             continue;
         }
         if is_update {
-            fs::write(&path, &traced).expect("the script can be written");
+            fs::write(&path, &actual).expect("the script can be written");
         } else {
-            differing.push(format!("{name}:\n{}", first_difference(&script, &traced)));
+            mismatches.push(format!("{name}:\n{}", first_difference(&script, &actual)));
         }
     }
 
-    assert!(differing.is_empty(), "traces differ:\n\n{}", differing.join("\n\n"));
+    assert!(mismatches.is_empty(), "traces differ:\n\n{}", mismatches.join("\n\n"));
 }
 
-fn first_difference(expected: &str, found: &str) -> String {
-    let lines = expected.lines().map(Some).chain(std::iter::repeat(None));
-    let others = found.lines().map(Some).chain(std::iter::repeat(None));
-    let longest = expected.lines().count().max(found.lines().count());
-    let mut pairs = lines.zip(others).take(longest).enumerate();
-    match pairs.find(|(_, (a, b))| a != b) {
-        Some((line, (a, b))) => format!(
+fn first_difference(expected: &str, actual: &str) -> String {
+    let expected_lines = expected.lines().map(Some).chain(std::iter::repeat(None));
+    let actual_lines = actual.lines().map(Some).chain(std::iter::repeat(None));
+    let line_count = expected.lines().count().max(actual.lines().count());
+    let mut pairs = expected_lines.zip(actual_lines).take(line_count).enumerate();
+    match pairs.find(|(_, (expected_line, actual_line))| expected_line != actual_line) {
+        Some((line, (expected_line, actual_line))) => format!(
             "line {}\n  expected: {}\n  found:    {}",
             line + 1,
-            a.unwrap_or("(end)"),
-            b.unwrap_or("(end)")
+            expected_line.unwrap_or("(end)"),
+            actual_line.unwrap_or("(end)")
         ),
         None => "they differ in line ends".into(),
     }
 }
 
 /// Runs a script, and returns its text with the actual traces filled in.
-fn play(name: &str, script: &str) -> String {
-    let mut stage = Stage::new();
-    let mut played = String::new();
+fn run_script(name: &str, script: &str) -> String {
+    let mut runner = ScriptRunner::new();
+    let mut output = String::new();
     for block in script.split("\n\n").map(|block| block.trim_matches('\n')) {
         if block.is_empty() {
             continue;
@@ -152,100 +156,109 @@ fn play(name: &str, script: &str) -> String {
 
         let mut trace = String::new();
         for line in input.iter().filter(|line| !line.starts_with('#')) {
-            let several = input.iter().filter(|line| !line.starts_with('#')).count() > 1;
+            let has_several_commands =
+                input.iter().filter(|line| !line.starts_with('#')).count() > 1;
             let is_silent = line.starts_with("quiet ") || line.starts_with("run ");
-            if several && !is_silent {
+            if has_several_commands && !is_silent {
                 writeln!(trace, "> {line}").expect("memory");
             }
-            let lines = catch_unwind(AssertUnwindSafe(|| stage.command(line)))
+            let lines = catch_unwind(AssertUnwindSafe(|| runner.run_command(line)))
                 .unwrap_or_else(|_| panic!("{name}: `{line}` failed, see above"));
             lines.iter().for_each(|line| writeln!(trace, "{line}").expect("memory"));
         }
 
-        if !played.is_empty() {
-            played.push('\n');
+        if !output.is_empty() {
+            output.push('\n');
         }
-        writeln!(played, "{}", input.join("\n")).expect("memory");
+        writeln!(output, "{}", input.join("\n")).expect("memory");
         if !trace.is_empty() {
-            write!(played, "---\n{trace}").expect("memory");
+            write!(output, "---\n{trace}").expect("memory");
         }
     }
-    played
+    output
 }
 
 /// Runs script commands, and tracks what scripts leave implicit: session numbers, and which worker
 /// runs each task.
-struct Stage {
-    shell: Shell,
-    sessions: u64,
-    attached: BTreeMap<String, SessionId>,
-    hosts: BTreeMap<TaskId, String>,
+struct ScriptRunner {
+    harness: LeaderHarness,
+    session_count: u64,
+    worker_sessions: BTreeMap<String, SessionId>,
+    task_workers: BTreeMap<TaskId, String>,
     /// The request number of the last health check sent to each worker.
-    checks: BTreeMap<String, u64>,
+    last_check_requests: BTreeMap<String, u64>,
 }
 
 /// A parsed script line: positional words and `key=value` options.
-struct Words<'a> {
-    plain: Vec<&'a str>,
-    pairs: BTreeMap<&'a str, &'a str>,
+struct ScriptArgs<'a> {
+    positional: Vec<&'a str>,
+    options: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Words<'a> {
-    fn of(line: &'a str) -> Self {
-        let mut words = Self { plain: Vec::new(), pairs: BTreeMap::new() };
+impl<'a> ScriptArgs<'a> {
+    fn parse(line: &'a str) -> Self {
+        let mut args = Self { positional: Vec::new(), options: BTreeMap::new() };
         for word in line.split_whitespace() {
             match word.split_once('=') {
                 Some((key, value)) => {
-                    words.pairs.insert(key, value);
+                    args.options.insert(key, value);
                 }
-                None => words.plain.push(word),
+                None => args.positional.push(word),
             }
         }
-        words
+        args
     }
 
-    fn at(&self, index: usize) -> &'a str {
-        self.plain
+    fn arg(&self, index: usize) -> &'a str {
+        self.positional
             .get(index)
-            .unwrap_or_else(|| panic!("word {index} of {:?} is missing", self.plain))
+            .unwrap_or_else(|| panic!("word {index} of {:?} is missing", self.positional))
     }
 
-    fn number(&self, key: &str) -> Option<u64> {
-        self.pairs.get(key).map(|text| number(text))
+    fn numeric_option(&self, key: &str) -> Option<u64> {
+        self.options.get(key).map(|text| parse_number(text))
     }
 
-    fn has(&self, word: &str) -> bool {
-        self.plain.contains(&word)
+    fn has_flag(&self, word: &str) -> bool {
+        self.positional.contains(&word)
     }
 
-    fn rest(&self, from: usize) -> String {
+    fn join_from(&self, from: usize) -> String {
         let rest: Vec<&str> =
-            self.plain.iter().skip(from).copied().filter(|word| *word != "fatal").collect();
+            self.positional.iter().skip(from).copied().filter(|word| *word != "fatal").collect();
         rest.join(" ")
     }
 }
 
-impl Stage {
+impl ScriptRunner {
     fn new() -> Self {
-        let (attached, hosts, checks) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { shell: Shell::new(), sessions: 0, attached, hosts, checks }
+        let worker_sessions = BTreeMap::new();
+        let task_workers = BTreeMap::new();
+        let last_check_requests = BTreeMap::new();
+        Self {
+            harness: LeaderHarness::new(),
+            session_count: 0,
+            worker_sessions,
+            task_workers,
+            last_check_requests,
+        }
     }
 
-    fn command(&mut self, line: &str) -> Vec<String> {
+    fn run_command(&mut self, line: &str) -> Vec<String> {
         if let Some(command) = line.strip_prefix("quiet ") {
-            self.command(command);
+            self.run_command(command);
             return Vec::new();
         }
 
         // The workload id of an additional endpoint variant contains a number that a script cannot
         // know.
-        let mut variants = self.shell.endpoints();
+        let mut variants = self.harness.endpoints();
         variants.sort_by_key(|it| it.status.phase.is_terminal());
         let variants = variants
             .into_iter()
             .filter(|it| it.name.as_str().contains("--") || it.status.phase.is_active());
-        let line = variants.fold(line.to_owned(), |line, it| {
-            line.replace(&format!(" {}/", it.name), &format!(" {}/", it.id))
+        let line = variants.fold(line.to_owned(), |line, variant| {
+            line.replace(&format!(" {}/", variant.name), &format!(" {}/", variant.id))
         });
 
         let line =
@@ -254,23 +267,23 @@ impl Stage {
             .iter()
             .fold(line, |line, it| line.replace(&format!("${it}"), &it.repeat(32)));
 
-        let words = Words::of(&line);
-        match words.at(0) {
+        let args = ScriptArgs::parse(&line);
+        match args.arg(0) {
             "run" => {
-                self.run(words.at(1), words.plain.get(2).unwrap_or(&"0"));
+                self.start_all_ranks(args.arg(1), args.positional.get(2).unwrap_or(&"0"));
                 Vec::new()
             }
             "new-leader" => {
-                self.shell.new_leader();
-                self.attached.clear();
+                self.harness.fail_over();
+                self.worker_sessions.clear();
                 Vec::new()
             }
-            "wait" => self.wait(number(words.at(1))),
+            "wait" => self.wait(parse_number(args.arg(1))),
             "archive" => {
                 let mut lines = Vec::new();
-                for step in 0..words.plain.get(1).map_or(3, |steps| number(steps)) {
-                    match self.shell.archive().map(|input| self.shell.feed(input, None)) {
-                        Some(steps) => lines.extend(self.trace(&steps)),
+                for step in 0..args.positional.get(1).map_or(3, |steps| parse_number(steps)) {
+                    match self.harness.step_archiver().map(|input| self.harness.feed(input, None)) {
+                        Some(steps) => lines.extend(self.trace_steps(&steps)),
                         None if step > 0 => return vec!["  nothing to archive".into()],
                         None => {}
                     }
@@ -278,25 +291,26 @@ impl Stage {
                 lines
             }
             "index" => {
-                self.shell.is_behind = words.has("behind");
+                self.harness.is_index_behind = args.has_flag("behind");
                 Vec::new()
             }
             "retention" => {
-                self.shell.retention_ms = Some(number(words.at(1)));
+                self.harness.retention_ms = Some(parse_number(args.arg(1)));
                 Vec::new()
             }
-            "workers" => self.workers(),
+            "workers" => self.format_workers(),
             "cost" => {
-                let request =
-                    serde_json::from_str(words.plain.get(1).unwrap_or(&"{}")).expect("a request");
-                let Shell { records, leader, now, .. } = &self.shell;
-                let report = match spending::report(records, &request, *now, &|_| true) {
+                let request = serde_json::from_str(args.positional.get(1).unwrap_or(&"{}"))
+                    .expect("a request");
+                let LeaderHarness { records, leader, now, .. } = &self.harness;
+                let report = match spending::build_report(records, &request, *now, &|_| true) {
                     Ok(report) => report,
-                    Err(refusal) => return vec![format!("  {refusal}")],
+                    Err(error) => return vec![format!("  {error}")],
                 };
 
-                let (from, to, header) =
-                    (report.from, report.to, api::spending::Line::HEADER.join(", "));
+                let from = report.from;
+                let to = report.to;
+                let header = api::spending::SpendingLine::HEADER.join(", ");
                 let mut lines = vec![format!("  {from} to {to}: {header}")];
                 lines.extend(
                     report
@@ -307,80 +321,98 @@ impl Stage {
                 lines.extend(
                     report.budgets.iter().map(|it| format!("  budget: {}", it.cells().join(", "))),
                 );
-                let idle = leader.idle(&request, *now);
+                let idle = leader.find_idle_resources(&request, *now);
                 lines.extend(idle.iter().map(|it| format!("  idle: {}", it.cells().join(", "))));
                 lines
             }
             "cleanup" => {
-                let Shell { records, now, .. } = &self.shell;
-                let found =
-                    cleanup::candidates(records, &cleanup::rules(records), *now).expect("readable");
-                let line = |it: api::cleanup::Item| {
-                    let verdict =
-                        it.kept_by.map(|holder| format!("kept by {holder}")).or(it.storage_class);
-                    format!("  {}/{}: {}", it.kind, it.id, verdict.as_deref().unwrap_or("deleted"))
+                let LeaderHarness { records, now, .. } = &self.harness;
+                let candidates =
+                    cleanup::find_candidates(records, &cleanup::rules_by_project(records), *now)
+                        .expect("readable");
+                let format_item = |item: api::cleanup::CleanupCandidate| {
+                    let verdict = item
+                        .kept_by
+                        .map(|holder| format!("kept by {holder}"))
+                        .or(item.storage_class);
+                    format!(
+                        "  {}/{}: {}",
+                        item.kind,
+                        item.id,
+                        verdict.as_deref().unwrap_or("deleted")
+                    )
                 };
-                found.into_iter().map(|one| line(one.item)).collect()
+                candidates.into_iter().map(|candidate| format_item(candidate.item)).collect()
             }
             "queue" => {
-                let view = self.shell.leader.queue(self.shell.now);
+                let view = self.harness.leader.queue_view(self.harness.now);
                 let waiting = view.waiting.iter();
                 let waiting =
                     waiting.map(|it| format!("  {} ({:?}): {}", it.name, it.cause, it.reason));
-                let projects = view.projects.iter().map(|it| {
-                    format!("  project {}: {} processors, {} GPUs", it.project, it.cpus, it.gpus)
+                let projects = view.projects.iter().map(|usage| {
+                    format!(
+                        "  project {}: {} processors, {} GPUs",
+                        usage.project, usage.cpus, usage.gpus
+                    )
                 });
                 waiting.chain(projects).collect()
             }
-            "record" => self.record(words.at(1)),
+            "record" => self.format_status(args.arg(1)),
             "show" => {
-                let found = self.shell.records.get(words.at(1), words.at(2)).expect("a record");
-                vec![format!("  {}", String::from_utf8_lossy(&found.json))]
+                let stored_record =
+                    self.harness.records.get(args.arg(1), args.arg(2)).expect("a record");
+                vec![format!("  {}", String::from_utf8_lossy(&stored_record.json))]
             }
             "columns" => {
-                let found = self.shell.records.get(words.at(1), words.at(2)).expect("a record");
-                let row =
-                    kinds::named(words.at(1)).expect("a kind").row(&found.json).expect("a row");
+                let stored_record =
+                    self.harness.records.get(args.arg(1), args.arg(2)).expect("a record");
+                let row = kinds::by_name(args.arg(1))
+                    .expect("a kind")
+                    .row(&stored_record.json)
+                    .expect("a row");
                 vec![format!("  {}", serde_json::json!(row.columns))]
             }
             "shares" => {
                 type Endpoint = kinds::endpoint::EndpointRecord;
-                let found = self.shell.records.read::<Endpoint>("endpoint", words.at(1));
-                let status = found.expect("readable").expect("an endpoint").1.status;
-                let own = status.shares().into_iter().map(|it| (it, "answers"));
-                let all = own.chain(status.mirrored().map(|it| (it, "copies")));
-                let line = |((it, share), what): ((&kinds::endpoint::Variant, f64), _)| {
-                    let settings = Some(&it.spec.serving).filter(|it| !it.is_plain());
-                    let settings = settings.map(|it| format!(" {}", serde_json::json!(it)));
-                    format!(
-                        "  {} ({}, {:?}): {what} {share:.2}{}",
-                        it.workload,
-                        it.spec.model,
-                        it.state,
-                        settings.unwrap_or_default()
-                    )
-                };
-                all.map(line).collect()
+                let stored_record = self.harness.records.read::<Endpoint>("endpoint", args.arg(1));
+                let status = stored_record.expect("readable").expect("an endpoint").1.status;
+                let serving_shares = status.traffic_shares().into_iter().map(|it| (it, "answers"));
+                let all_shares =
+                    serving_shares.chain(status.shadow_share().map(|it| (it, "copies")));
+                let format_share =
+                    |((variant, share), role): ((&kinds::endpoint::Variant, f64), _)| {
+                        let settings = Some(&variant.spec.serving).filter(|it| !it.is_default());
+                        let settings = settings.map(|it| format!(" {}", serde_json::json!(it)));
+                        format!(
+                            "  {} ({}, {:?}): {role} {share:.2}{}",
+                            variant.workload,
+                            variant.spec.model,
+                            variant.state,
+                            settings.unwrap_or_default()
+                        )
+                    };
+                all_shares.map(format_share).collect()
             }
             "trials" => {
-                let found =
-                    self.shell.records.read::<kinds::RecordOf<Tuning>>("tuning", words.at(1));
-                let line = |it: &kinds::tuning::Trial| {
-                    let (values, value) = (serde_json::json!(it.parameters), it.value());
-                    format!("  {} {values} {} {value:?} {}", it.name, it.phase, it.reason)
+                let stored_record =
+                    self.harness.records.read::<kinds::RecordOf<Tuning>>("tuning", args.arg(1));
+                let format_trial = |trial: &kinds::tuning::Trial| {
+                    let values = serde_json::json!(trial.parameters);
+                    let value = trial.value();
+                    format!("  {} {values} {} {value:?} {}", trial.name, trial.phase, trial.reason)
                 };
-                let status = found.expect("readable").expect("a search").1.status;
-                let trials = status.trials.iter().map(|it| line(it).trim_end().to_owned());
+                let status = stored_record.expect("readable").expect("a search").1.status;
+                let trials = status.trials.iter().map(|it| format_trial(it).trim_end().to_owned());
                 trials.chain([format!("  {}: {}", status.phase, status.reason)]).collect()
             }
             "steps" => {
                 type Run = kinds::RecordOf<kinds::pipeline::PipelineRun>;
-                let found = self.shell.records.read::<Run>("pipeline-run", words.at(1));
-                let status = found.expect("readable").expect("a run").1.status;
+                let stored_record = self.harness.records.read::<Run>("pipeline-run", args.arg(1));
+                let status = stored_record.expect("readable").expect("a run").1.status;
                 let steps = status.steps.iter().map(|(name, step)| {
                     let record = step.record.as_ref().map(|reference| &reference.id);
                     let token = step.token.as_ref();
-                    let details: String = [&step.reason, &step.cache]
+                    let details: String = [&step.reason, &step.cache_note]
                         .into_iter()
                         .chain(record)
                         .chain(token)
@@ -393,46 +425,49 @@ impl Stage {
             }
             // Simulate a program that starts, reports these metrics and exits.
             "trial" => {
-                let (task, metrics) = (format!("{}/g1/r0", words.at(1)), line.split(' ').skip(2));
-                self.command(&format!("started {task}"));
-                self.command(&format!("measured {task} {}", Vec::from_iter(metrics).join(" ")));
-                self.command(&format!("exit {task} completed"))
+                let task = format!("{}/g1/r0", args.arg(1));
+                let metrics = line.split(' ').skip(2);
+                self.run_command(&format!("started {task}"));
+                self.run_command(&format!("measured {task} {}", Vec::from_iter(metrics).join(" ")));
+                self.run_command(&format!("exit {task} completed"))
             }
             "default-experiment" => {
-                vec![format!("  created: {}", self.shell.create_default().is_some())]
+                vec![format!("  created: {}", self.harness.create_default_experiment().is_some())]
             }
-            "goodput" => self.goodput(words.at(1)),
+            "goodput" => self.format_goodput(args.arg(1)),
             "timeline" => {
-                let all = self.record(words.at(1)).into_iter();
-                all.filter(|line| line.starts_with("  timeline")).collect()
+                let status_lines = self.format_status(args.arg(1)).into_iter();
+                status_lines.filter(|line| line.starts_with("  timeline")).collect()
             }
             _ => {
-                let mut input = self.input(&words);
-                if let Input::Command { caller, .. } = &mut input {
-                    self.identify(caller, &words);
+                let mut input = self.parse_input(&args);
+                if let LeaderInput::Command { caller, .. } = &mut input {
+                    self.set_caller(caller, &args);
                 }
-                let steps = self.shell.feed(input, words.pairs.get("request").copied());
+                let steps = self.harness.feed(input, args.options.get("request").copied());
 
                 // While an endpoint changes its model, a new replica may share a slot with an old one.
-                let endpoints = self.shell.endpoints();
-                let changes =
-                    |one: &&ReplicasRecord| !one.status.gang.iter().all(|it| one.spec.is_for(it));
-                let sharing = endpoints.iter().filter(changes).count();
-                for view in self.shell.leader.workers(self.shell.now) {
-                    let slots = view.slots + sharing as u32;
-                    assert!(view.used <= slots, "oversubscribed: {view:?}");
+                let endpoints = self.harness.endpoints();
+                let is_changing_model = |replicas: &&ReplicasRecord| {
+                    !replicas.status.gang.iter().all(|it| replicas.spec.matches_placement(it))
+                };
+                let shared_slots = endpoints.iter().filter(is_changing_model).count();
+                for view in self.harness.leader.workers(self.harness.now) {
+                    let slots = view.slots + shared_slots as u32;
+                    assert!(view.used_slots <= slots, "oversubscribed: {view:?}");
                 }
-                self.trace(&steps)
+                self.trace_steps(&steps)
             }
         }
     }
 
-    fn run(&mut self, name: &str, step: &str) {
+    fn start_all_ranks(&mut self, name: &str, step: &str) {
         let job = self.workload(name).expect("a job to run");
-        let tasks = job.status.gang.iter().map(|place| place.task(&job.id, job.status.generation));
+        let tasks =
+            job.status.gang.iter().map(|placement| placement.task(&job.id, job.status.generation));
         for command in ["listening", "running"] {
             for task in tasks.clone() {
-                self.command(&format!("{command} {task} {step}"));
+                self.run_command(&format!("{command} {task} {step}"));
             }
         }
 
@@ -441,25 +476,25 @@ impl Stage {
     }
 
     /// Returns the job or command with this id.
-    fn workload(&self, id: &str) -> Option<Workload<Spec>> {
-        let read = |kind| self.shell.records.read(kind, id).expect("readable");
+    fn workload(&self, id: &str) -> Option<Workload<WorkloadSpec>> {
+        let read = |kind| self.harness.records.read(kind, id).expect("readable");
         Some(read(KIND_JOB).or_else(|| read(KIND_COMMAND))?.1)
     }
 
     /// Advances the clock, while every attached worker sends heartbeats.
     fn wait(&mut self, milliseconds: u64) -> Vec<String> {
-        let mut left = milliseconds;
+        let mut remaining_ms = milliseconds;
         let mut lines = Vec::new();
-        while left > 0 {
-            let step = left.min(1_000);
-            left -= step;
-            self.shell.now = self.shell.now.plus(step);
-            for session in self.attached.clone().into_values() {
+        while remaining_ms > 0 {
+            let step = remaining_ms.min(1_000);
+            remaining_ms -= step;
+            self.harness.now = self.harness.now.plus(step);
+            for session in self.worker_sessions.clone().into_values() {
                 let message = WorkerMessage::Heartbeat;
-                self.shell.feed(Input::WorkerMessage { session, message }, None);
+                self.harness.feed(LeaderInput::WorkerMessage { session, message }, None);
             }
-            let steps = self.shell.feed(Input::Tick, None);
-            lines.extend(self.trace(&steps));
+            let steps = self.harness.feed(LeaderInput::Tick, None);
+            lines.extend(self.trace_steps(&steps));
         }
 
         // Collapse a line that repeats every second.
@@ -467,187 +502,200 @@ impl Stage {
         lines
     }
 
-    fn identify(&self, caller: &mut Caller, words: &Words<'_>) {
-        match words.pairs.get("as").copied() {
-            Some("nobody") => *caller = Caller::named("nobody"),
+    fn set_caller(&self, caller: &mut Caller, args: &ScriptArgs<'_>) {
+        match args.options.get("as").copied() {
+            Some("nobody") => *caller = Caller::from_user_name("nobody"),
             Some(user) => {
-                let proof = Proof::Session { since_ms: self.shell.now.0 };
-                *caller = Caller { proof, ..Caller::named(user) };
+                let proof = AuthMethod::Session { since_ms: self.harness.now.0 };
+                *caller = Caller { auth_method: proof, ..Caller::from_user_name(user) };
             }
             None => {}
         }
 
-        if let Some(number) = words.number("key") {
-            let found = self.shell.records.live("key", "").nth(number as usize);
-            caller.proof = Proof::Key(found.map(|(key, _)| key.id.clone()).unwrap_or_default());
+        if let Some(number) = args.numeric_option("key") {
+            let stored_record = self.harness.records.list_live("key", "").nth(number as usize);
+            caller.auth_method =
+                AuthMethod::Key(stored_record.map(|(key, _)| key.id.clone()).unwrap_or_default());
         }
-        if let Some(id) = words.pairs.get("job") {
-            caller.proof = Proof::Job(task(id));
+        if let Some(id) = args.options.get("job") {
+            caller.auth_method = AuthMethod::Job(parse_task_id(id));
         }
 
-        caller.project = words.pairs.get("in").copied().unwrap_or_default().to_owned();
+        caller.project = args.options.get("in").copied().unwrap_or_default().to_owned();
     }
 
-    fn input(&mut self, words: &Words<'_>) -> Input {
-        let name = || -> Name { words.at(1).parse().expect("a name") };
-        match words.at(0) {
+    fn parse_input(&mut self, args: &ScriptArgs<'_>) -> LeaderInput {
+        let name = || -> Name { args.arg(1).parse().expect("a name") };
+        match args.arg(0) {
             "tick" => {
-                if let Some(text) = words.plain.get(1) {
-                    self.shell.now = self.shell.now.plus(number(text));
+                if let Some(text) = args.positional.get(1) {
+                    self.harness.now = self.harness.now.plus(parse_number(text));
                 }
-                Input::Tick
+                LeaderInput::Tick
             }
             "away" => {
-                let milliseconds = number(words.at(1));
-                self.shell.now = self.shell.now.plus(milliseconds);
-                Input::WasAway { milliseconds }
+                let milliseconds = parse_number(args.arg(1));
+                self.harness.now = self.harness.now.plus(milliseconds);
+                LeaderInput::WasPaused { milliseconds }
             }
-            "submit" => submit(spec(words)),
+            "submit" => submit_input(job_spec(args)),
             "stop" => {
-                Input::from(Command::Stop { kind: KIND_JOB.into(), name: words.at(1).into() })
+                LeaderInput::from(Command::Stop { kind: KIND_JOB.into(), name: args.arg(1).into() })
             }
-            "command" => submit(command(name().as_str(), words)),
-            "stop-command" => {
-                Input::from(Command::Stop { kind: KIND_COMMAND.into(), name: words.at(1).into() })
-            }
-            "stop-endpoint" => {
-                Input::from(Command::Stop { kind: KIND_REPLICAS.into(), name: words.at(1).into() })
-            }
-            "delete" => Input::from(Command::Delete {
-                kind: words.at(1).into(),
-                name: words.at(2).into(),
-                when_unused: words.has("when-unused"),
+            "command" => submit_input(command_spec(name().as_str(), args)),
+            "stop-command" => LeaderInput::from(Command::Stop {
+                kind: KIND_COMMAND.into(),
+                name: args.arg(1).into(),
+            }),
+            "stop-endpoint" => LeaderInput::from(Command::Stop {
+                kind: KIND_REPLICAS.into(),
+                name: args.arg(1).into(),
+            }),
+            "delete" => LeaderInput::from(Command::Delete {
+                kind: args.arg(1).into(),
+                name: args.arg(2).into(),
+                when_unused: args.has_flag("when-unused"),
             }),
             "resume" => {
-                let changed = (!words.pairs.is_empty()).then(|| spec(words).into());
-                Input::from(Command::Resume { name: words.at(1).into(), spec: changed })
+                let new_spec = (!args.options.is_empty()).then(|| job_spec(args).into());
+                LeaderInput::from(Command::Resume { name: args.arg(1).into(), spec: new_spec })
             }
             "deploy" => {
-                let model = words.pairs["model"].parse().expect("a name");
-                let listen = words.pairs.get("listen").unwrap_or(&"127.0.0.1:0");
+                let model = args.options["model"].parse().expect("a name");
+                let listen = args.options.get("listen").unwrap_or(&"127.0.0.1:0");
                 let listen = listen.parse().expect("an address");
-                let replicas = words.number("replicas").map(|n| n as u32);
-                submit(ReplicasSpec { replicas, ..ReplicasSpec::new(name(), model, listen) })
+                let replicas = args.numeric_option("replicas").map(|n| n as u32);
+                submit_input(ReplicasSpec { replicas, ..ReplicasSpec::new(name(), model, listen) })
             }
             "demand" => {
-                let waiting = words.number("waiting").unwrap_or(0);
-                let running = words.number("running").unwrap_or(0) as f64;
-                let source = (*words.pairs.get("from").unwrap_or(&"gateway")).to_owned();
-                let demand = api::spec::serving::Demand { waiting, running };
-                Input::Demand { source, demands: [(name(), demand)].into() }
+                let waiting = args.numeric_option("waiting").unwrap_or(0);
+                let running = args.numeric_option("running").unwrap_or(0) as f64;
+                let source = (*args.options.get("from").unwrap_or(&"gateway")).to_owned();
+                let demand = api::spec::serving::RequestLoad { waiting, running };
+                LeaderInput::Demand { source, demands: [(name(), demand)].into() }
             }
             "adopted" => {
-                let generation = Generation(number(words.at(2)));
-                let steps = words.plain.iter().skip(3).map(|step| number(step));
-                let facts = steps.map(|step| fact(words.at(1), generation, step, "aa")).collect();
-                Input::Adopted { job: name(), generation, facts }
+                let generation = Generation(parse_number(args.arg(2)));
+                let steps = args.positional.iter().skip(3).map(|step| parse_number(step));
+                let facts = steps
+                    .map(|step| test_checkpoint(args.arg(1), generation, step, "aa"))
+                    .collect();
+                LeaderInput::Adopted { job: name(), generation, checkpoints: facts }
             }
-            "diagnosed" => Input::Diagnosed {
+            "diagnosed" => LeaderInput::Diagnosed {
                 job: name(),
-                generation: Generation(number(words.at(2))),
-                suspect: words.number("suspect").map(|rank| api::Rank(rank as u32)),
-                text: words.rest(3),
+                generation: Generation(parse_number(args.arg(2))),
+                suspect: args.numeric_option("suspect").map(|rank| api::Rank(rank as u32)),
+                text: args.join_from(3),
             },
-            "hello" => self.hello(words),
+            "hello" => self.parse_hello(args),
             "detach" => {
-                let session = self.attached.remove(words.at(1)).expect("an attached worker");
-                Input::WorkerDetached { session }
+                let session = self.worker_sessions.remove(args.arg(1)).expect("an attached worker");
+                LeaderInput::WorkerDetached { session }
             }
             "heartbeat" => {
-                let session = self.attached[words.at(1)];
-                Input::WorkerMessage { session, message: WorkerMessage::Heartbeat }
+                let session = self.worker_sessions[args.arg(1)];
+                LeaderInput::WorkerMessage { session, message: WorkerMessage::Heartbeat }
             }
             "leaving" => {
-                let session = self.attached[words.at(1)];
-                let scope = match words.pairs.get("scope").copied() {
-                    None => LeaveScope::Ends,
-                    Some("drains") => LeaveScope::Drains,
-                    Some("avoided") => LeaveScope::Avoided,
+                let session = self.worker_sessions[args.arg(1)];
+                let scope = match args.options.get("scope").copied() {
+                    None => LeaveScope::Exit,
+                    Some("drains") => LeaveScope::Drain,
+                    Some("avoided") => LeaveScope::Cordon,
                     Some(other) => panic!("`{other}` is not a scope"),
                 };
-                let (deadline_ms, cause) = (None, words.rest(2));
+                let deadline_ms = None;
+                let cause = args.join_from(2);
                 let message = WorkerMessage::Leaving { deadline_ms, cause, scope };
-                Input::WorkerMessage { session, message }
+                LeaderInput::WorkerMessage { session, message }
             }
             "staying" => {
-                let session = self.attached[words.at(1)];
-                Input::WorkerMessage { session, message: WorkerMessage::Staying }
+                let session = self.worker_sessions[args.arg(1)];
+                LeaderInput::WorkerMessage { session, message: WorkerMessage::Staying }
             }
             "checked" => {
-                let session = self.attached[words.at(1)];
-                let late = u64::from(words.has("late"));
-                let request = self.checks.get(words.at(1)).copied().unwrap_or_default() + late;
-                let failed = words.rest(2).replace("late", "");
-                let failed = (!failed.is_empty()).then_some(failed).into_iter().collect();
-                Input::WorkerMessage {
+                let session = self.worker_sessions[args.arg(1)];
+                let request_offset = u64::from(args.has_flag("late"));
+                let request =
+                    self.last_check_requests.get(args.arg(1)).copied().unwrap_or_default()
+                        + request_offset;
+                let failures = args.join_from(2).replace("late", "");
+                let failures = (!failures.is_empty()).then_some(failures).into_iter().collect();
+                LeaderInput::WorkerMessage {
                     session,
-                    message: WorkerMessage::Checked { request, failed },
+                    message: WorkerMessage::Checked { request, failures },
                 }
             }
             "drain" => {
-                let deadline = words.number("deadline").map(Span::millis);
-                Input::from(Command::Drain {
+                let deadline = args.numeric_option("deadline").map(TimeSpan::millis);
+                LeaderInput::from(Command::Drain {
                     worker: name(),
                     deadline,
-                    if_idle: words.has("if-idle"),
+                    if_idle: args.has_flag("if-idle"),
                 })
             }
-            "attempt" => Input::TaskReady {
-                ticket: number(words.at(1)),
-                workers: match words.pairs.get("host").copied() {
-                    None => Eligible::All,
-                    Some("none") => Eligible::None,
-                    Some(host) => Eligible::OnHost(host.to_owned()),
+            "attempt" => LeaderInput::TaskReady {
+                ticket: parse_number(args.arg(1)),
+                workers: match args.options.get("host").copied() {
+                    None => EligibleWorkers::All,
+                    Some("none") => EligibleWorkers::None,
+                    Some(host) => EligibleWorkers::OnHost(host.to_owned()),
                 },
-                attempt: match words.plain.get(2).copied() {
-                    None => Attempt::First,
-                    Some("after-error") => Attempt::AfterError,
-                    Some(_) => Attempt::AfterLoss(words.rest(2)),
+                attempt: match args.positional.get(2).copied() {
+                    None => TaskAttempt::First,
+                    Some("after-error") => TaskAttempt::AfterError,
+                    Some(_) => TaskAttempt::AfterLoss(args.join_from(2)),
                 },
             },
-            "task" => Input::TaskEnded {
-                ticket: number(words.at(1)),
-                result: serde_json::from_str(&words.rest(2)).map_err(|_| words.rest(2)),
+            "task" => LeaderInput::TaskEnded {
+                ticket: parse_number(args.arg(1)),
+                result: serde_json::from_str(&args.join_from(2)).map_err(|_| args.join_from(2)),
             },
             "apply" => {
-                let spec = serde_json::from_str(&words.rest(3)).expect("JSON");
-                let apply = Apply::new(words.at(1), words.at(2).parse().expect("a name"), spec);
-                let user = words.pairs.get("user").copied().unwrap_or_default().to_owned();
-                Input::Command { caller: Caller::token(&user), command: Command::Apply(apply) }
+                let spec = serde_json::from_str(&args.join_from(3)).expect("JSON");
+                let apply =
+                    ApplyRequest::new(args.arg(1), args.arg(2).parse().expect("a name"), spec);
+                let user = args.options.get("user").copied().unwrap_or_default().to_owned();
+                LeaderInput::Command {
+                    caller: Caller::with_cluster_token(&user),
+                    command: Command::Apply(apply),
+                }
             }
-            "request" => {
-                Input::from(serde_json::from_str::<Command>(&words.rest(1)).expect("a command"))
-            }
+            "request" => LeaderInput::from(
+                serde_json::from_str::<Command>(&args.join_from(1)).expect("a command"),
+            ),
             verb @ ("log" | "measure" | "experiment") => {
                 let mut json: serde_json::Value =
-                    serde_json::from_str(&words.rest(1)).expect("JSON");
+                    serde_json::from_str(&args.join_from(1)).expect("JSON");
                 json["command"] = verb.into();
-                Input::Command {
-                    caller: Caller::token("ann"),
+                LeaderInput::Command {
+                    caller: Caller::with_cluster_token("ann"),
                     command: serde_json::from_value(json).expect("a command"),
                 }
             }
-            "halt" => {
-                Input::from(Command::Stop { kind: words.at(1).into(), name: words.at(2).into() })
-            }
-            "tag" => Input::from(Command::Tag {
-                kind: words.at(1).into(),
-                name: words.at(2).into(),
-                set: words.pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
-                remove: words.plain[3..].iter().map(|name| (*name).into()).collect(),
+            "halt" => LeaderInput::from(Command::Stop {
+                kind: args.arg(1).into(),
+                name: args.arg(2).into(),
             }),
-            "undrain" => Input::from(Command::Undrain { worker: name() }),
-            _ => self.task_event(words),
+            "tag" => LeaderInput::from(Command::Tag {
+                kind: args.arg(1).into(),
+                name: args.arg(2).into(),
+                set: args.options.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
+                remove: args.positional[3..].iter().map(|name| (*name).into()).collect(),
+            }),
+            "undrain" => LeaderInput::from(Command::Undrain { worker: name() }),
+            _ => self.parse_task_event(args),
         }
     }
 
-    fn hello(&mut self, words: &Words<'_>) -> Input {
-        let worker = words.at(1);
-        self.sessions += 1;
-        let session = SessionId(self.sessions);
-        self.attached.insert(worker.to_owned(), session);
+    fn parse_hello(&mut self, args: &ScriptArgs<'_>) -> LeaderInput {
+        let worker = args.arg(1);
+        self.session_count += 1;
+        let session = SessionId(self.session_count);
+        self.worker_sessions.insert(worker.to_owned(), session);
 
-        let view = |word: &&str| {
+        let parse_task_view = |word: &&str| {
             let strip_flag = |text: &'_ str, flag: &str| match text.strip_suffix(flag) {
                 Some(rest) => (rest.to_owned(), true),
                 None => (text.to_owned(), false),
@@ -656,162 +704,190 @@ impl Stage {
             let (rest, holds_state) = strip_flag(&rest, "+state");
             let (rest, has_peers) = strip_flag(&rest, "+peers");
             let (rest, generation) = match rest.split_once('~') {
-                Some((rest, generation)) => (rest, Some(Generation(number(generation)))),
+                Some((rest, generation)) => (rest, Some(Generation(parse_number(generation)))),
                 None => (rest.as_str(), None),
             };
             let (id, port) = rest.split_once('@').unwrap_or((rest, ""));
-            let port = (!port.is_empty()).then(|| u16::try_from(number(port)).expect("a port"));
+            let port =
+                (!port.is_empty()).then(|| u16::try_from(parse_number(port)).expect("a port"));
             let address = port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
             TaskView {
-                task: task(id),
+                task: parse_task_id(id),
                 address,
                 has_peers,
                 generation,
                 holds_state,
-                waits,
+                awaits_regroup: waits,
                 resources: Default::default(),
             }
         };
 
-        let tasks: Vec<TaskView> = words.plain.iter().skip(2).map(view).collect();
+        let tasks: Vec<TaskView> = args.positional.iter().skip(2).map(parse_task_view).collect();
         for view in &tasks {
-            self.hosts.insert(view.task.clone(), worker.to_owned());
+            self.task_workers.insert(view.task.clone(), worker.to_owned());
         }
 
-        let text = |key: &str, other: &str| (*words.pairs.get(key).unwrap_or(&other)).to_owned();
-        let gpus = words.number("gpus").unwrap_or_default() as u32;
-        let kinds = |text: &&str| {
+        let option_or = |key: &str, default_value: &str| {
+            (*args.options.get(key).unwrap_or(&default_value)).to_owned()
+        };
+        let gpus = args.numeric_option("gpus").unwrap_or_default() as u32;
+        let parse_gpu_kinds = |text: &&str| {
             let kind = |kind| format!("{kind}:1GiB").try_into().expect("a GPU");
             GpuList::Kinds(text.split(',').map(kind).collect())
         };
-        let slots = words.number("slots").unwrap_or(2) as u32;
+        let slots = args.numeric_option("slots").unwrap_or(2) as u32;
 
         let hello = WorkerHello {
-            cluster_id: text("cluster", "cohort"),
-            host: text("host", &format!("host-of-{worker}")),
+            cluster_id: option_or("cluster", "cohort"),
+            host: option_or("host", &format!("host-of-{worker}")),
             resources: HostResources {
-                cpus: words.number("cpus").unwrap_or_default() as u32,
-                gpus: words.pairs.get("kinds").map_or(GpuList::Count(gpus), kinds).gpus(),
-                labels: queueing(words).host_labels,
-                endpoint_slots: words.number("endpoint_slots").unwrap_or_default() as u32,
+                cpus: args.numeric_option("cpus").unwrap_or_default() as u32,
+                gpus: args
+                    .options
+                    .get("kinds")
+                    .map_or(GpuList::Count(gpus), parse_gpu_kinds)
+                    .gpus(),
+                labels: parse_queueing(args).host_labels,
+                endpoint_slots: args.numeric_option("endpoint_slots").unwrap_or_default() as u32,
                 ..HostResources::default()
             },
-            price: price(words),
-            unhealthy: words.pairs.get("unhealthy").map(|text| (*text).to_owned()),
-            incarnation: words.number("incarnation").unwrap_or(1),
-            takes_offloads: !words.pairs.contains_key("release"),
-            holds_points: true,
-            has_rank_sockets: !words.pairs.contains_key("release"),
-            level: match words.pairs.contains_key("release") {
+            price: parse_price(args),
+            unhealthy_reason: args.options.get("unhealthy").map(|text| (*text).to_owned()),
+            incarnation: args.numeric_option("incarnation").unwrap_or(1),
+            supports_offloads: !args.options.contains_key("release"),
+            buffers_metric_points: true,
+            has_rank_sockets: !args.options.contains_key("release"),
+            level: match args.options.contains_key("release") {
                 true => 0,
                 false => CommandSpec::LEVEL,
             },
-            isolation: api::protocol::tenant::Isolation {
+            isolation: api::protocol::tenant::IsolationSupport {
                 can_confine: ["release", "obstacle"]
                     .iter()
-                    .all(|key| !words.pairs.contains_key(key)),
-                obstacle: text("obstacle", "").replace('_', " "),
-                project: words.pairs.get("serves").map(|it| (*it).to_owned()),
+                    .all(|key| !args.options.contains_key(key)),
+                unsupported_reason: option_or("obstacle", "").replace('_', " "),
+                project: args.options.get("serves").map(|it| (*it).to_owned()),
             },
-            saving: words.pairs.get("saving").map(|id| task(id)).into_iter().collect(),
+            uploading_tasks: args
+                .options
+                .get("saving")
+                .map(|id| parse_task_id(id))
+                .into_iter()
+                .collect(),
             tasks,
-            ..hello(worker, slots)
+            ..worker_hello(worker, slots)
         };
-        Input::WorkerHello { session, hello }
+        LeaderInput::WorkerHello { session, hello }
     }
 
-    fn task_event(&mut self, words: &Words<'_>) -> Input {
-        let task = task(words.at(1));
-        let step = || TrainStep(number(words.at(2)));
-        let generation = words.number("of").map(Generation);
+    fn parse_task_event(&mut self, args: &ScriptArgs<'_>) -> LeaderInput {
+        let task = parse_task_id(args.arg(1));
+        let step = || TrainStep(parse_number(args.arg(2)));
+        let generation = args.numeric_option("of").map(Generation);
         let generation = generation.unwrap_or_else(|| self.generation_of(&task));
-        let is_rank = |it: Workload<Spec>| matches!(it.spec, Spec::Command(spec) if !spec.app);
-        let is_program = self.workload(task.workload.as_str()).is_some_and(is_rank);
-        let usual = if is_program { PROGRAM_FINGERPRINT } else { "avx2/1" };
+        let is_non_app_command = |it: Workload<WorkloadSpec>| matches!(it.spec, WorkloadSpec::Command(spec) if !spec.app);
+        let is_program = self.workload(task.workload.as_str()).is_some_and(is_non_app_command);
+        let default_fingerprint = if is_program { PROGRAM_FINGERPRINT } else { "avx2/1" };
 
-        let report = match words.at(0) {
+        let report = match args.arg(0) {
             "progressed" => RankReport::Progressed,
             "released" => RankReport::Released { step: step() },
             "saved" => {
-                let generation = words.number("generation").map_or(generation, Generation);
-                let saved = |step| fact(task.workload.as_str(), generation, number(step), "aa");
-                let fact = words.plain.get(2).copied().map(saved);
-                return self.say(words, task, TaskEvent::Saved { fact });
+                let generation = args.numeric_option("generation").map_or(generation, Generation);
+                let checkpoint_at = |step| {
+                    test_checkpoint(task.workload.as_str(), generation, parse_number(step), "aa")
+                };
+                let fact = args.positional.get(2).copied().map(checkpoint_at);
+                return self.task_message(args, task, TaskEvent::Saved { checkpoint: fact });
             }
             "listening" => RankReport::Listening {
                 address: SocketAddr::from(([127, 0, 0, 1], 4_000 + task.rank.0 as u16)),
-                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&usual)).to_owned(),
+                fingerprint: (*args.options.get("fingerprint").unwrap_or(&default_fingerprint))
+                    .to_owned(),
             },
             "running" => {
-                let step = words.plain.get(2).map_or(0, |step| number(step));
+                let step = args.positional.get(2).map_or(0, |step| parse_number(step));
                 RankReport::Running { step: TrainStep(step) }
             }
             "measured" => RankReport::Measured {
-                metrics: words
-                    .pairs
+                metrics: args
+                    .options
                     .iter()
                     .map(|(name, it)| ((*name).into(), it.parse().expect("a number")))
                     .collect(),
             },
             "judged" => {
                 let verdict = |(rule, state)| {
-                    let verdict =
-                        serde_json::json!({ "rule": rule, "state": state, "text": words.rest(2) });
+                    let verdict = serde_json::json!({ "rule": rule, "state": state, "text": args.join_from(2) });
                     serde_json::from_value(verdict).ok()
                 };
-                let value = words.number("value").map(|value| value as f64);
-                let (mean, least, most) = (value, value, value);
-                let mark = |count| api::rules::Mark { count, value, mean, least, most };
-                RankReport::Judged {
-                    verdicts: words.pairs.iter().filter_map(verdict).collect(),
-                    marks: words.number("mark").map(mark).into_iter().collect(),
+                let value = args.numeric_option("value").map(|value| value as f64);
+                let mean = value;
+                let min_value = value;
+                let max_value = value;
+                let mark = |count| api::rules::Milestone {
+                    count,
+                    value,
+                    mean,
+                    min: min_value,
+                    max: max_value,
+                };
+                RankReport::RulesEvaluated {
+                    verdicts: args.options.iter().filter_map(verdict).collect(),
+                    milestones: args.numeric_option("mark").map(mark).into_iter().collect(),
                 }
             }
             "answered" => {
-                let (records, is_last) = (number(words.at(2)), words.plain.contains(&"last"));
-                let (sent, bytes) = (words.number("sent").unwrap_or(records), records);
-                let (all_files, all_bytes) = (1, 100);
-                RankReport::Answered(Progress {
+                let records = parse_number(args.arg(2));
+                let is_last = args.positional.contains(&"last");
+                let sent = args.numeric_option("sent").unwrap_or(records);
+                let bytes = records;
+                let all_files = 1;
+                let all_bytes = 100;
+                RankReport::TransformProgress(TransformProgress {
                     records,
                     bytes,
-                    sent,
-                    all_files,
-                    all_bytes,
-                    is_last,
+                    records_sent: sent,
+                    total_files: all_files,
+                    total_bytes: all_bytes,
+                    is_finished: is_last,
                 })
             }
-            "busy" => RankReport::Busy { what: "validation".into() },
+            "busy" => RankReport::Busy { activity: "validation".into() },
             "waits-for-store" => RankReport::waiting_for_store(),
             "paused" => RankReport::Paused { step: step() },
             "ready" => RankReport::Ready {
-                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&usual)).to_owned(),
+                fingerprint: (*args.options.get("fingerprint").unwrap_or(&default_fingerprint))
+                    .to_owned(),
             },
             "broken" => RankReport::Broken {
-                step: words.plain.get(2).map(|step| TrainStep(number(step))),
+                step: args.positional.get(2).map(|step| TrainStep(parse_number(step))),
                 message: "its peer is gone".into(),
-                blames: words.number("blames").map(|rank| api::Rank(rank as u32)),
+                culprit_rank: args.numeric_option("blames").map(|rank| api::Rank(rank as u32)),
             },
             "step" => {
-                let slowest = words
-                    .number("slowest")
-                    .map(|rank| Slowest { rank: api::Rank(rank as u32), ratio: 2.0 });
-                let compute =
-                    words.pairs.get("compute").map_or(0.0, |s| s.parse().expect("seconds"));
+                let slowest = args
+                    .numeric_option("slowest")
+                    .map(|rank| SlowestRank { rank: api::Rank(rank as u32), ratio: 2.0 });
+                let compute = args
+                    .options
+                    .get("compute")
+                    .map_or(0.0, |seconds| seconds.parse().expect("seconds"));
                 let time = StepTime { compute, ..StepTime::default() };
-                RankReport::Step(StepMetrics { slowest, time, ..metrics(step()) })
+                RankReport::Step(StepMetrics { slowest, time, ..step_metrics(step()) })
             }
             "checkpoint" => {
-                let generation = words.number("generation").map_or(generation, Generation);
-                let digest = words.pairs.get("digest").copied().unwrap_or("aa");
+                let generation = args.numeric_option("generation").map_or(generation, Generation);
+                let digest = args.options.get("digest").copied().unwrap_or("aa");
                 let job = task.workload.to_string();
-                let mut fact = fact(&job, generation, number(words.at(2)), digest);
-                if let Some(loss) = words.pairs.get("loss") {
+                let mut fact = test_checkpoint(&job, generation, parse_number(args.arg(2)), digest);
+                if let Some(loss) = args.options.get("loss") {
                     let loss = loss.parse().expect("a number");
                     fact.metrics.insert("validation:loss".into(), loss);
                 }
                 RankReport::Checkpoint(fact)
             }
-            "finished" => RankReport::Finished(ModelFact {
+            "finished" => RankReport::Finished(ModelArtifact {
                 key: format!("models/{}/{}", task.workload, task.generation),
                 sha256: "ab".into(),
                 bytes: 10,
@@ -820,27 +896,27 @@ impl Stage {
                 samples: None,
                 chain: None,
                 environment: BTreeMap::new(),
-                many: None,
-                program: words.pairs.get("type").map(|_| Box::new(command("serve", words))),
+                multi_model_uri: None,
+                program: args.options.get("type").map(|_| Box::new(command_spec("serve", args))),
             }),
             "stopped" => {
-                let by_time = words.has("time").then_some(StopCause::MaxTime);
-                RankReport::Stopped { step: step(), why: by_time.unwrap_or_default() }
+                let by_time = args.has_flag("time").then_some(StopCause::MaxTime);
+                RankReport::Stopped { step: step(), cause: by_time.unwrap_or_default() }
             }
             "failed" => RankReport::Failed {
-                message: words.rest(2),
-                retryable: !words.has("fatal"),
-                blames: words.number("blames").map(|rank| api::Rank(rank as u32)),
-                damaged: words.number("damaged").map(TrainStep),
+                message: args.join_from(2),
+                retryable: !args.has_flag("fatal"),
+                culprit_rank: args.numeric_option("blames").map(|rank| api::Rank(rank as u32)),
+                damaged_checkpoint: args.numeric_option("damaged").map(TrainStep),
             },
             "exit" => {
-                return self.say(
-                    words,
+                return self.task_message(
+                    args,
                     task,
                     TaskEvent::Exited {
-                        cause: cause(words),
-                        saving: words.pairs.contains_key("saving"),
-                        setup: words.pairs.get("setup").map(|kind| match *kind {
+                        cause: parse_exit_cause(args),
+                        is_uploading: args.options.contains_key("saving"),
+                        setup_failure: args.options.get("setup").map(|kind| match *kind {
                             "declined" => SetupFailure::Declined,
                             _ => SetupFailure::Failed,
                         }),
@@ -848,14 +924,22 @@ impl Stage {
                 );
             }
             "set-up" => {
-                return self.say(words, task, TaskEvent::Started { pid: 1, is_set_up: true });
+                return self.task_message(
+                    args,
+                    task,
+                    TaskEvent::Started { pid: 1, is_set_up: true },
+                );
             }
             "started" => {
-                return self.say(words, task, TaskEvent::Started { pid: 1, is_set_up: false });
+                return self.task_message(
+                    args,
+                    task,
+                    TaskEvent::Started { pid: 1, is_set_up: false },
+                );
             }
             other => panic!("`{other}` is not a command"),
         };
-        self.say(words, task, TaskEvent::Report { generation, report })
+        self.task_message(args, task, TaskEvent::Report { generation, report })
     }
 
     /// Returns the newest generation that the task's process belongs to.
@@ -864,7 +948,9 @@ impl Stage {
         let current = job.map(|job| (job.status.generation, job.status.gang));
         match current {
             Some((generation, gang))
-                if gang.iter().any(|place| place.task(&task.workload, generation) == *task) =>
+                if gang
+                    .iter()
+                    .any(|placement| placement.task(&task.workload, generation) == *task) =>
             {
                 generation
             }
@@ -872,27 +958,27 @@ impl Stage {
         }
     }
 
-    fn say(&self, words: &Words<'_>, task: TaskId, event: TaskEvent) -> Input {
-        let host = self.hosts.get(&task).map(String::as_str);
-        let worker = words.pairs.get("on").copied().or(host);
+    fn task_message(&self, args: &ScriptArgs<'_>, task: TaskId, event: TaskEvent) -> LeaderInput {
+        let host = self.task_workers.get(&task).map(String::as_str);
+        let worker = args.options.get("on").copied().or(host);
         let worker = worker.unwrap_or_else(|| panic!("nobody was told to start {task}: say on=…"));
-        let session = *self.attached.get(worker).unwrap_or(&SessionId(0));
-        Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } }
+        let session = *self.worker_sessions.get(worker).unwrap_or(&SessionId(0));
+        LeaderInput::WorkerMessage { session, message: WorkerMessage::Task { task, event } }
     }
 
-    // ---- the trace --------------------------------------------------------------------------
+    // Trace formatting.
 
-    fn trace(&mut self, steps: &[Step]) -> Vec<String> {
+    fn trace_steps(&mut self, steps: &[DecisionStep]) -> Vec<String> {
         let mut lines = Vec::new();
         for step in steps {
-            let mut own = self.trace_decision(&step.decision, step.outcome.as_ref());
-            if step.is_tick && own.is_empty() {
+            let mut step_lines = self.trace_decision(&step.decision, step.outcome.as_ref());
+            if step.is_tick && step_lines.is_empty() {
                 continue;
             }
             if step.is_tick {
-                own.insert(0, "tick".into());
+                step_lines.insert(0, "tick".into());
             }
-            lines.extend(own);
+            lines.extend(step_lines);
         }
 
         if lines.is_empty() {
@@ -901,7 +987,11 @@ impl Stage {
         lines
     }
 
-    fn trace_decision(&mut self, decision: &Decision, outcome: Option<&Outcome>) -> Vec<String> {
+    fn trace_decision(
+        &mut self,
+        decision: &Decision,
+        outcome: Option<&TransactionOutcome>,
+    ) -> Vec<String> {
         let mut lines = Vec::new();
         if decision.transaction.is_none()
             && let Some(outcome) = outcome
@@ -914,7 +1004,7 @@ impl Stage {
         }
         if let Some(transaction) = &decision.transaction {
             // Ledger writes are hidden here, because the `cost` command shows them.
-            let is_shown = |it: &&Write| {
+            let is_shown = |it: &&RecordWrite| {
                 ![spending::KIND_USAGE, spending::KIND_SPENT].contains(&it.key().kind.as_str())
             };
             lines.extend(transaction.writes.iter().filter(is_shown).map(trace_write));
@@ -922,13 +1012,15 @@ impl Stage {
 
         match &decision.reply {
             Some(Ok(key)) => lines.push(format!("  reply {key}")),
-            Some(Err(Refusal::NotFound(text))) => lines.push(format!("  not found: {text}")),
-            Some(Err(Refusal::Exists(text) | Refusal::Conflict(text))) => {
+            Some(Err(Rejection::NotFound(text))) => lines.push(format!("  not found: {text}")),
+            Some(Err(Rejection::Exists(text) | Rejection::Conflict(text))) => {
                 lines.push(format!("  conflict: {text}"))
             }
-            Some(Err(Refusal::Invalid(text))) => lines.push(format!("  invalid: {text}")),
-            Some(Err(Refusal::Denied(why))) => lines.push(format!("  denied: {why}")),
-            Some(Err(Refusal::Unavailable(fault))) => lines.push(format!("  unavailable: {fault}")),
+            Some(Err(Rejection::Invalid(text))) => lines.push(format!("  invalid: {text}")),
+            Some(Err(Rejection::Denied(reason))) => lines.push(format!("  denied: {reason}")),
+            Some(Err(Rejection::Unavailable(error))) => {
+                lines.push(format!("  unavailable: {error}"))
+            }
             None => {}
         }
 
@@ -937,26 +1029,26 @@ impl Stage {
         lines
     }
 
-    fn worker_of(&self, session: SessionId) -> String {
-        let found = self.attached.iter().find(|(_, other)| **other == session);
-        found.map_or_else(|| format!("session {session}"), |(worker, _)| worker.clone())
+    fn worker_name(&self, session: SessionId) -> String {
+        let attached_worker = self.worker_sessions.iter().find(|(_, other)| **other == session);
+        attached_worker.map_or_else(|| format!("session {session}"), |(worker, _)| worker.clone())
     }
 
     fn trace_effect(&mut self, effect: &Effect) -> Option<String> {
         let text = match effect {
             Effect::Send { session, message } => {
-                let worker = self.worker_of(*session);
+                let worker = self.worker_name(*session);
                 if let CoordinatorMessage::Start { task, .. } = message {
-                    self.hosts.insert(task.clone(), worker.clone());
+                    self.task_workers.insert(task.clone(), worker.clone());
                 }
                 if let CoordinatorMessage::Check { request, .. } = message {
-                    self.checks.insert(worker.clone(), *request);
+                    self.last_check_requests.insert(worker.clone(), *request);
                 }
                 format!("to {worker}: {}", trace_message(message))
             }
             Effect::CloseSession { session, reason } => {
-                let worker = self.worker_of(*session);
-                self.attached.retain(|_, other| other != session);
+                let worker = self.worker_name(*session);
+                self.worker_sessions.retain(|_, other| other != session);
                 format!("close {worker}: {reason}")
             }
             // The traced record write already shows the status.
@@ -972,16 +1064,18 @@ impl Stage {
             Effect::Diagnose { job, generation } => {
                 format!("lay the flight logs of {job} {generation} side by side")
             }
-            Effect::CollectGarbage { job, ended } => {
-                let ended = ended.map(|ended| format!(", {ended} has ended")).unwrap_or_default();
-                format!("collect the garbage of {job}{ended}")
+            Effect::CollectGarbage { job, ended_generation: exited_generation } => {
+                let exited_generation = exited_generation
+                    .map(|exited_generation| format!(", {exited_generation} has ended"))
+                    .unwrap_or_default();
+                format!("collect the garbage of {job}{exited_generation}")
             }
             Effect::Delete { workload, model, .. } => match model {
                 Some(key) => format!("delete {key} of {workload}"),
                 None => format!("delete what {workload} has in the store"),
             },
             Effect::StartTask { ticket, owner, task }
-                if task.work == kinds::publish::PUBLISH.work =>
+                if task.work_type == kinds::publish::PUBLISH_TASK.description =>
             {
                 let outputs = task.input["outputs"].as_array().expect("outputs").iter();
                 let folders: Vec<_> = outputs.filter_map(|it| it["folder"].as_str()).collect();
@@ -993,14 +1087,14 @@ impl Stage {
                 )
             }
             Effect::StartTask { ticket, owner, task } => {
-                format!("task {ticket} for {owner}: {} {}", task.work, task.input)
+                format!("task {ticket} for {owner}: {} {}", task.work_type, task.input)
             }
-            Effect::PlaceTask { ticket, place } => match place {
-                Place::Worker(session, _) => {
-                    format!("run task {ticket} on {}", self.worker_of(*session))
+            Effect::PlaceTask { ticket, placement } => match placement {
+                TaskPlacement::Worker(session, _) => {
+                    format!("run task {ticket} on {}", self.worker_name(*session))
                 }
-                Place::Coordinator => format!("run task {ticket} beside the coordinator"),
-                Place::Later => format!("task {ticket} waits for workers"),
+                TaskPlacement::Coordinator => format!("run task {ticket} beside the coordinator"),
+                TaskPlacement::Later => format!("task {ticket} waits for workers"),
             },
             Effect::CancelTask { ticket } => format!("cancel task {ticket}"),
             Effect::ForgetSecret { job, generation } => format!("forget secret {job} {generation}"),
@@ -1008,13 +1102,13 @@ impl Stage {
         Some(format!("  {text}"))
     }
 
-    fn workers(&self) -> Vec<String> {
-        let views = self.shell.leader.workers(self.shell.now);
+    fn format_workers(&self) -> Vec<String> {
+        let views = self.harness.leader.workers(self.harness.now);
         let lines = views.into_iter().map(|view| {
             format!(
                 "  {} {} of {} used, {}, lease {} ms: {}",
                 view.name,
-                view.used,
+                view.used_slots,
                 view.slots,
                 match view.reason.as_str() {
                     "" => view.state.to_string(),
@@ -1028,7 +1122,7 @@ impl Stage {
     }
 
     /// Formats the breakdown of a job's time, leaving out the categories that are zero.
-    fn goodput(&self, name: &str) -> Vec<String> {
+    fn format_goodput(&self, name: &str) -> Vec<String> {
         let job = self.workload(name).expect("a job");
         let json = serde_json::to_value(job.status.goodput).expect("a book");
         let fields = json.as_object().expect("an object").iter().filter(|(_, value)| **value != 0);
@@ -1036,10 +1130,10 @@ impl Stage {
         vec![format!("  {}", parts.join(", "))]
     }
 
-    fn record(&self, name: &str) -> Vec<String> {
+    fn format_status(&self, name: &str) -> Vec<String> {
         let status = match self.workload(name) {
             Some(job) => job.status,
-            None => self.shell.endpoint(name).expect("a job or an endpoint").status,
+            None => self.harness.endpoint(name).expect("a job or an endpoint").status,
         };
         let json = serde_json::to_value(&status).expect("a status");
         let fields = json.as_object().expect("an object").iter();
@@ -1047,17 +1141,18 @@ impl Stage {
     }
 }
 
-fn submit(spec: impl Into<Spec>) -> Input {
-    Input::from(Command::Submit { owner: String::new(), spec: spec.into() })
+fn submit_input(spec: impl Into<WorkloadSpec>) -> LeaderInput {
+    LeaderInput::from(Command::Submit { owner: String::new(), spec: spec.into() })
 }
 
 /// Parses a task id such as "digits/g1/r0".
-fn task(text: &str) -> TaskId {
+fn parse_task_id(text: &str) -> TaskId {
     let mut parts = text.split('/');
-    let mut next = |what: &str| parts.next().unwrap_or_else(|| panic!("{text}: no {what}"));
+    let mut next =
+        |part_name: &str| parts.next().unwrap_or_else(|| panic!("{text}: no {part_name}"));
     let workload = next("name").parse().expect("a name");
-    let generation = number(next("generation"));
-    let rank = number(next("rank"));
+    let generation = parse_number(next("generation"));
+    let rank = parse_number(next("rank"));
     TaskId {
         workload,
         generation: Generation(generation),
@@ -1066,108 +1161,109 @@ fn task(text: &str) -> TaskId {
 }
 
 /// Parses the number in "g3", "r1" or "100".
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.trim_start_matches(|c: char| !c.is_ascii_digit())
         .parse()
         .unwrap_or_else(|_| panic!("`{text}` is not a number"))
 }
 
-fn nonzero(words: &Words<'_>, key: &str) -> Option<NonZeroU32> {
-    NonZeroU32::new(u32::try_from(words.number(key)?).expect("small"))
+fn nonzero_option(args: &ScriptArgs<'_>, key: &str) -> Option<NonZeroU32> {
+    NonZeroU32::new(u32::try_from(args.numeric_option(key)?).expect("small"))
 }
 
-fn ranks(words: &Words<'_>) -> Option<Ranks> {
-    let elastic = nonzero(words, "min").zip(nonzero(words, "max"));
-    let elastic = elastic.map(|(min, max)| Ranks::Elastic(Elastic { min, max }));
-    elastic.or(nonzero(words, "ranks").map(Ranks::Fixed))
+fn parse_ranks(args: &ScriptArgs<'_>) -> Option<RankCount> {
+    let elastic = nonzero_option(args, "min").zip(nonzero_option(args, "max"));
+    let elastic = elastic.map(|(min, max)| RankCount::Elastic(ElasticRange { min, max }));
+    elastic.or(nonzero_option(args, "ranks").map(RankCount::Fixed))
 }
 
-fn command(name: &str, words: &Words<'_>) -> CommandSpec {
-    let ranks = ranks(words).unwrap_or(Ranks::Fixed(NonZeroU32::MIN));
-    let retries = words.number("retries").unwrap_or_default();
-    let size = words.pairs.get("type").and_then(|size| size.split_once('/'));
+fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
+    let ranks = parse_ranks(args).unwrap_or(RankCount::Fixed(NonZeroU32::MIN));
+    let retries = args.numeric_option("retries").unwrap_or_default();
+    let size = args.options.get("type").and_then(|size| size.split_once('/'));
     let instance = size.map(|(cpus, gpus)| {
         let size =
-            serde_json::json!({ "cpus": number(cpus), "memory": "1GiB", "gpus": number(gpus) });
+            serde_json::json!({ "cpus": parse_number(cpus), "memory": "1GiB", "gpus": parse_number(gpus) });
         serde_json::json!({ "name": "ml.x", "size": size })
     });
 
     let is_limit =
-        |(name, _): &(&&str, _)| serde_json::from_value::<Limit>((**name).into()).is_ok();
-    let limits: BTreeMap<_, _> = words.pairs.iter().filter(is_limit).collect();
-    let argv = [words.pairs.get("program").unwrap_or(&"train")];
+        |(name, _): &(&&str, _)| serde_json::from_value::<TimeLimit>((**name).into()).is_ok();
+    let limits: BTreeMap<_, _> = args.options.iter().filter(is_limit).collect();
+    let argv = [args.options.get("program").unwrap_or(&"train")];
     let spec = serde_json::json!({
         "name": name, "argv": argv, "ranks": ranks, "retries": retries, "instance": instance,
-        "limits": limits, "rules": rules(words), "app": words.has("app"),
-        "queue": queueing(words), "resources": { "gpus": words.number("gpus").unwrap_or(0) },
+        "limits": limits, "rules": parse_rules(args), "app": args.has_flag("app"),
+        "queue": parse_queueing(args), "resources": { "gpus": args.numeric_option("gpus").unwrap_or(0) },
     });
     let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
 
-    let mut recovery = CommandSpec::USUAL_RECOVERY;
-    recovery.spares = words.number("spares").unwrap_or_default() as u32;
-    if let Some(time) = words.pairs.get("hang_min") {
+    let mut recovery = CommandSpec::DEFAULT_RECOVERY;
+    recovery.spares = args.numeric_option("spares").unwrap_or_default() as u32;
+    if let Some(time) = args.options.get("hang_min") {
         recovery.hang_min = time.parse().expect("a time");
     }
-    spec.recovery = (recovery != CommandSpec::USUAL_RECOVERY).then(|| Box::new(recovery));
-    spec.keep = nonzero(words, "keep")
+    spec.recovery = (recovery != CommandSpec::DEFAULT_RECOVERY).then(|| Box::new(recovery));
+    spec.checkpoint_retention = nonzero_option(args, "keep")
         .map(|keep| Box::new(api::job::CheckpointPolicy { keep, ..Default::default() }));
 
     let request = serde_json::json!({
         "TrainingJobName": name, "OutputDataConfig": { "S3OutputPath": "s3://b" },
         "CheckpointConfig": { "S3Uri": "s3://b/c" },
     });
-    if words.has("publishes") { spec.with_request(request) } else { spec }
+    if args.has_flag("publishes") { spec.with_request(request) } else { spec }
 }
 
-fn queueing(words: &Words<'_>) -> api::queue::Queueing {
-    let text = |key: &str| words.pairs.get(key).map(|text| (*text).to_owned());
-    api::queue::Queueing {
+fn parse_queueing(args: &ScriptArgs<'_>) -> api::queue::QueueOptions {
+    let text = |key: &str| args.options.get(key).map(|text| (*text).to_owned());
+    api::queue::QueueOptions {
         priority: text("priority").map_or(0, |text| text.parse().expect("a number")),
-        preemptible: !words.has("fixed"),
+        preemptible: !args.has_flag("fixed"),
         host_labels: text("zone").map(|zone| ("zone".into(), zone)).into_iter().collect(),
         gpu_kind: text("kind"),
     }
 }
 
-fn rules(words: &Words<'_>) -> api::rules::Rules {
+fn parse_rules(args: &ScriptArgs<'_>) -> api::rules::Rules {
     let parse = |text: &&str| api::rules::Rule::parse(text).expect("a rule");
-    words.pairs.get("rule").map(parse).into_iter().collect()
+    args.options.get("rule").map(parse).into_iter().collect()
 }
 
-fn on_gpus(resources: &GrantedResources) -> String {
+fn format_gpus(resources: &GrantedResources) -> String {
     resources.gpus.iter().map(|id| format!(" on GPU {id}")).collect()
 }
 
-fn spec(words: &Words<'_>) -> JobSpec {
+fn job_spec(args: &ScriptArgs<'_>) -> JobSpec {
     let text = format!(
         "name = \"{}\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1000\n",
-        words.at(1)
+        args.arg(1)
     );
     let mut spec = JobSpec::parse(&text, "job.toml", Path::new("/data"), &[]).expect("a job");
 
-    let nonzero = |key: &str| nonzero(words, key);
-    if let Some(ranks) = ranks(words) {
+    let nonzero = |key: &str| nonzero_option(args, key);
+    if let Some(ranks) = parse_ranks(args) {
         spec.resources.ranks = ranks;
     }
-    if let Some(wait) = words.pairs.get("wait") {
+    if let Some(wait) = args.options.get("wait") {
         spec.recovery.wait_for_replacement = wait.parse().expect("a span");
     }
-    (spec.rules, spec.queue) = (rules(words), queueing(words));
-    if words.has("replace") {
-        spec.recovery.stragglers = api::job::Stragglers::Replace;
+    spec.rules = parse_rules(args);
+    spec.queue = parse_queueing(args);
+    if args.has_flag("replace") {
+        spec.recovery.stragglers = api::job::StragglerPolicy::Replace;
     }
-    spec.experiment = words.pairs.get("experiment").map(|title| (*title).to_owned());
-    if let Some(steps) = words.number("steps") {
+    spec.experiment = args.options.get("experiment").map(|title| (*title).to_owned());
+    if let Some(steps) = args.numeric_option("steps") {
         spec.stop.max_steps = Some(steps);
     }
-    if let Some(spares) = words.number("spares") {
+    if let Some(spares) = args.numeric_option("spares") {
         spec.recovery.spares = spares as u32;
     }
 
     if let Some(keep) = nonzero("keep") {
         spec.checkpoint.keep = keep;
     }
-    if let Some(steps) = words.number("keep_every") {
+    if let Some(steps) = args.numeric_option("keep_every") {
         spec.checkpoint.keep_every_steps = steps;
     }
     if let Some(count) = nonzero("keep_best") {
@@ -1176,123 +1272,133 @@ fn spec(words: &Words<'_>) -> JobSpec {
         spec.checkpoint.keep_best = Some(KeepBest { metric, mode: BestMode::Min, count });
     }
 
-    if let Some(failures) = words.number("max_failures") {
+    if let Some(failures) = args.numeric_option("max_failures") {
         spec.recovery.max_failures = failures as u32;
     }
-    if let Some(time) = words.pairs.get("max_time") {
+    if let Some(time) = args.options.get("max_time") {
         spec.stop.max_time = Some(time.parse().expect("a span"));
     }
-    if let Some(time) = words.pairs.get("max_wait") {
+    if let Some(time) = args.options.get("max_wait") {
         spec.stop.max_wait = Some(time.parse().expect("a span"));
     }
 
-    if words.has("cuda") {
+    if args.has_flag("cuda") {
         spec.resources.device = DeviceKind::Cuda;
     }
-    if let Some(seconds) = words.number("requested") {
+    if let Some(seconds) = args.numeric_option("requested") {
         let request = serde_json::json!({
             "TrainingJobName": spec.name,
             "OutputDataConfig": { "S3OutputPath": "s3://b" },
             "StoppingCondition": { "MaxRuntimeInSeconds": seconds },
         });
-        spec.requested = Some(Box::new(api::spec::Requested::default().with_request(request)));
+        spec.requested =
+            Some(Box::new(api::spec::SageMakerRequest::default().with_request(request)));
     }
-    if words.has("relaxed") {
+    if args.has_flag("relaxed") {
         spec.parallel.determinism = Determinism::Relaxed;
     }
     spec
 }
 
 /// Parses `spot=0.3/1.2` or `on_demand=1.2`. The default is an on-demand host without a price.
-fn price(words: &Words<'_>) -> HostPrice {
+fn parse_price(args: &ScriptArgs<'_>) -> HostPrice {
     let number = |text: &str| text.parse::<f64>().expect("a price");
-    if let Some((paid, on_demand)) = words.pairs.get("spot").and_then(|text| text.split_once('/')) {
-        let (price, on_demand) = (Some(number(paid)), Some(number(on_demand)));
+    if let Some((paid, on_demand)) = args.options.get("spot").and_then(|text| text.split_once('/'))
+    {
+        let price = Some(number(paid));
+        let on_demand = Some(number(on_demand));
         return HostPrice { market: Market::Spot, price, on_demand };
     }
-    let price = words.pairs.get("on_demand").map(|text| number(text));
+    let price = args.options.get("on_demand").map(|text| number(text));
     HostPrice { market: Market::OnDemand, price, on_demand: None }
 }
 
-fn cause(words: &Words<'_>) -> ExitCause {
-    if let Some(signal) = words.number("signal") {
-        return ExitCause::Signal { signal: signal as i32, message: words.rest(2) };
+fn parse_exit_cause(args: &ScriptArgs<'_>) -> ExitCause {
+    if let Some(signal) = args.numeric_option("signal") {
+        return ExitCause::Signal { signal: signal as i32, message: args.join_from(2) };
     }
-    if let Some(code) = words.number("code") {
-        let retryable = !words.has("fatal");
-        let damaged = words.number("damaged").map(TrainStep);
-        return ExitCause::Code { code: code as i32, message: words.rest(2), retryable, damaged };
+    if let Some(code) = args.numeric_option("code") {
+        let retryable = !args.has_flag("fatal");
+        let damaged = args.numeric_option("damaged").map(TrainStep);
+        return ExitCause::Code {
+            code: code as i32,
+            message: args.join_from(2),
+            retryable,
+            damaged_checkpoint: damaged,
+        };
     }
 
-    match words.at(2) {
+    match args.arg(2) {
         "completed" => ExitCause::Completed,
-        "killed" if words.plain.len() > 3 => ExitCause::Killed { reason: words.rest(3) },
+        "killed" if args.positional.len() > 3 => ExitCause::Killed { reason: args.join_from(3) },
         "killed" => ExitCause::Killed { reason: "told to".into() },
-        "not-started" => ExitCause::NotStarted { reason: words.rest(3) },
+        "not-started" => ExitCause::NotStarted { reason: args.join_from(3) },
         other => panic!("`{other}` is not an end"),
     }
 }
 
-fn trace_write(write: &Write) -> String {
+fn trace_write(write: &RecordWrite) -> String {
     let (key, json) = match write {
-        Write::Put { key, .. } if write.deletes() => {
+        RecordWrite::Put { key, .. } if write.is_delete() => {
             return format!("  delete {key}, with a tombstone");
         }
-        Write::Put { key, json } => (key, json),
-        Write::Evict { key } => return format!("  evict {key}"),
-        Write::Delete { key } => return format!("  delete {key}"),
+        RecordWrite::Put { key, json } => (key, json),
+        RecordWrite::Evict { key } => return format!("  evict {key}"),
+        RecordWrite::Delete { key } => return format!("  delete {key}"),
     };
 
     let text = match key.kind.as_str() {
         KIND_JOB | KIND_COMMAND => {
             let job: Workload<IgnoredAny> = serde_json::from_slice(json).expect("a job");
-            let s = job.status;
-            let checkpoint = s.checkpoint.map_or("-".into(), |fact| fact.step.to_string());
-            let place = |p: &Placement| {
-                let stays = if p.started_as.is_some() { "*" } else { "" };
-                format!("{}:{}{stays}", p.rank, p.worker)
+            let status = job.status;
+            let checkpoint = status.checkpoint.map_or("-".into(), |fact| fact.step.to_string());
+            let format_placement = |placement: &Placement| {
+                let survivor_marker = if placement.started_as.is_some() { "*" } else { "" };
+                format!("{}:{}{survivor_marker}", placement.rank, placement.worker)
             };
-            let gang: Vec<_> = s.gang.iter().map(place).collect();
-            let completed: Vec<_> = s.completed.iter().map(ToString::to_string).collect();
+            let gang: Vec<_> = status.gang.iter().map(format_placement).collect();
+            let completed: Vec<_> =
+                status.completed_ranks.iter().map(ToString::to_string).collect();
             let completed = match completed.is_empty() {
                 true => String::new(),
                 false => format!(" completed {}", completed.join(" ")),
             };
-            let app = s.app.map(|address| format!(" at {address}")).unwrap_or_default();
+            let app = status.app.map(|address| format!(" at {address}")).unwrap_or_default();
             format!(
                 "{} {} [{}]{completed}{app} failures {} checkpoint {checkpoint}: {}",
-                s.phase,
-                s.generation,
+                status.phase,
+                status.generation,
                 gang.join(" "),
-                s.failures,
-                s.reason
+                status.failures,
+                status.reason
             )
         }
         KIND_REPLICAS => {
             let endpoint: ReplicasRecord = serde_json::from_slice(json).expect("an endpoint");
-            let s = endpoint.status;
-            let gang: Vec<_> = s.gang.iter().map(|p| p.worker.to_string()).collect();
-            let address = s.replicas.values().map(ToString::to_string).collect::<Vec<_>>();
+            let status = endpoint.status;
+            let gang: Vec<_> =
+                status.gang.iter().map(|placement| placement.worker.to_string()).collect();
+            let address = status.replicas.values().map(ToString::to_string).collect::<Vec<_>>();
             let address = if address.is_empty() { "-".into() } else { address.join(" ") };
             format!(
                 "{} {} [{}] failures {} address {address}: {}",
-                s.phase,
-                s.generation,
+                status.phase,
+                status.generation,
                 gang.join(" "),
-                s.failures,
-                s.reason
+                status.failures,
+                status.reason
             )
         }
         KIND_ARCHIVE => {
-            let head: Head = serde_json::from_slice(json).expect("a head");
-            format!("{} batches, {} needed", head.last(), head.needed)
+            let head: ArchiveHead = serde_json::from_slice(json).expect("a head");
+            format!("{} batches, {} needed", head.last_batch(), head.evicted_through)
         }
         KIND_CHECKPOINT => {
             let record: CheckpointRecord = serde_json::from_slice(json).expect("a checkpoint");
-            let damaged = if record.damaged.is_some() { ", damaged" } else { "" };
+            let damaged = if record.damage_reason.is_some() { ", damaged" } else { "" };
             format!("{} of {}{damaged}", record.fact.step, record.fact.generation)
         }
-        kind => match kinds::named(kind).map(|kind| kind.row(json).expect("a row")) {
+        kind => match kinds::by_name(kind).map(|kind| kind.row(json).expect("a row")) {
             Some(row) => format!("{}: {}", row.phase, row.reason),
             None => String::from_utf8_lossy(json).into_owned(),
         },
@@ -1319,32 +1425,37 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                         train.local_rank,
                         train.local_world_size,
                         train.elapsed,
-                        on_gpus(resources)
+                        format_gpus(resources)
                     )
                 }
                 Assignment::Serve(serve) => {
-                    let former = serve.former.iter().map(|address| format!(" after {address}"));
-                    let former: String = former.collect();
+                    let previous_addresses =
+                        serve.previous_replicas.iter().map(|address| format!(" after {address}"));
+                    let previous_addresses: String = previous_addresses.collect();
                     format!(
-                        "start {task} serving {}{former}{}",
+                        "start {task} serving {}{previous_addresses}{}",
                         serve.model.key,
-                        on_gpus(resources)
+                        format_gpus(resources)
                     )
                 }
                 Assignment::Command(command) => {
                     assert_eq!(command.secret, None, "the core knows no secret");
-                    assert!(command.spec.recovery.is_none() && command.spec.keep.is_none());
+                    assert!(
+                        command.spec.recovery.is_none()
+                            && command.spec.checkpoint_retention.is_none()
+                    );
                     let mut text = format!("start {task}: {}", command.spec.argv.join(" "));
                     if command.is_joining {
                         let role = if command.spare { "a spare" } else { "a new rank" };
-                        let (local, sees) = (command.local_rank, &command.local_gpus);
-                        write!(text, " as {role}, local {local}, sees GPUs {sees:?}")
+                        let local_rank = command.local_rank;
+                        let visible_gpus = &command.local_gpus;
+                        write!(text, " as {role}, local {local_rank}, sees GPUs {visible_gpus:?}")
                             .expect("memory");
                     }
                     if let Some(fact) = &command.restore {
                         write!(text, " restoring {}", fact.step).expect("memory");
                     }
-                    text + &on_gpus(resources)
+                    text + &format_gpus(resources)
                 }
             }
         }
@@ -1371,8 +1482,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
         CoordinatorMessage::Kill { task, reason } => format!("kill {task} ({reason})"),
         CoordinatorMessage::Stacks { task, .. } => format!("stacks of {task}"),
         CoordinatorMessage::Drain { deadline, reason } => {
-            let within = deadline.map(|span| format!(" within {span}")).unwrap_or_default();
-            format!("drain{within} ({reason})")
+            let deadline_suffix =
+                deadline.map(|span| format!(" within {span}")).unwrap_or_default();
+            format!("drain{deadline_suffix} ({reason})")
         }
         CoordinatorMessage::Undrain => "undrain".into(),
         CoordinatorMessage::Offload { .. } | CoordinatorMessage::Upload { .. } => {
@@ -1397,18 +1509,18 @@ fn trace_event(event: &JobEvent) -> String {
 
 #[test]
 fn replicas_keep_a_short_history() {
-    let mut stage = Stage::new();
+    let mut runner = ScriptRunner::new();
     let files =
         r#"{"algorithm":"mlp","fact":{"key":"k","sha256":"","bytes":1,"step":0,"metrics":{}}}"#;
-    stage.command(&format!(r#"apply model m {{"files":{files}}}"#));
-    stage.command("deploy web model=m:1");
+    runner.run_command(&format!(r#"apply model m {{"files":{files}}}"#));
+    runner.run_command("deploy web model=m:1");
 
     // Each leader starts the replica again.
     for _ in 0..40 {
-        stage.command("new-leader");
-        stage.command("hello w1 slots=1");
+        runner.run_command("new-leader");
+        runner.run_command("hello w1 slots=1");
     }
 
-    let history = stage.shell.endpoint("web").expect("deployed").status.history;
+    let history = runner.harness.endpoint("web").expect("deployed").status.history;
     assert_eq!((history.len(), history[63].generation), (64, Generation(40)));
 }

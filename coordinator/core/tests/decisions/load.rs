@@ -1,4 +1,4 @@
-//! Benchmarks the leader's decisions with many workloads. Run it with `benches/leader.sh`.
+//! Benchmarks the leader's decisions with many workloads. Run it with `benches/speed/leader.sh`.
 
 #![expect(clippy::disallowed_methods, reason = "it measures time")]
 
@@ -12,144 +12,185 @@ use api::job::JobSpec;
 use api::protocol::command::Command;
 use api::protocol::session::{CoordinatorMessage, ExitCause, RankReport, TaskEvent, WorkerMessage};
 use api::records::KIND_JOB;
-use coordinator_core::{Effect, Input, Leader, Millis, Records, SessionId, Transaction};
+use coordinator_core::{Effect, Leader, LeaderInput, Millis, Records, SessionId, Transaction};
 
-use crate::support::archive::{Archiver, Index};
-use crate::support::hello;
-use crate::trace::{lasting_leader, project, request};
+use crate::support::archive::{MockArchiveIndex, MockArchiver};
+use crate::support::worker_hello;
+use crate::trace::{leader_without_lease_expiry, project_request, set_project_quota};
 
-const WORKERS: u64 = 100;
-const SLOTS: u32 = 10;
-const QUEUED: usize = 10_000;
-const PLACED: usize = 2_000;
+const WORKER_COUNT: u64 = 100;
+const SLOTS_PER_WORKER: u32 = 10;
+const QUEUED_JOBS: usize = 10_000;
+const MEASURED_PLACEMENTS: usize = 2_000;
 
-/// A fault-free cluster that applies the leader's decisions and plays the workers.
-struct Cluster {
+/// A fault-free cluster that applies the leader's decisions and simulates the workers.
+struct BenchCluster {
     leader: Leader,
     records: Records,
     now: Millis,
     /// The running tasks, each with its worker's session.
-    running: Vec<(SessionId, TaskId)>,
-    started: usize,
+    running_tasks: Vec<(SessionId, TaskId)>,
+    started_count: usize,
 }
 
-impl Cluster {
-    fn feed(&mut self, input: Input) {
+impl BenchCluster {
+    fn feed(&mut self, input: LeaderInput) {
         let mut inputs = vec![input];
         while let Some(input) = inputs.pop() {
             self.now = self.now.plus(1);
             let decision = self.leader.decide(&self.records, self.now, input);
             if let Some(transaction) = decision.transaction {
-                let index = self.records.applied() + 1;
+                let index = self.records.applied_index() + 1;
                 self.records
                     .apply(index, &Transaction { request_id: String::new(), ..transaction });
-                inputs.push(Input::Committed);
+                inputs.push(LeaderInput::Committed);
             }
             for effect in decision.effects {
                 if let Effect::Send { session, message } = effect {
-                    self.obey(session, message, &mut inputs);
+                    self.simulate_worker(session, message, &mut inputs);
                 }
             }
         }
     }
 
-    fn obey(&mut self, session: SessionId, message: CoordinatorMessage, inputs: &mut Vec<Input>) {
+    fn simulate_worker(
+        &mut self,
+        session: SessionId,
+        message: CoordinatorMessage,
+        inputs: &mut Vec<LeaderInput>,
+    ) {
         let CoordinatorMessage::Start { task, .. } = message else { return };
-        self.started += 1;
+        self.started_count += 1;
 
         let address = SocketAddr::from(([127, 0, 0, 1], 4_000));
         let fingerprint = "cpu".to_owned();
         // `inputs` is a stack, so the last report is processed first.
         let reports =
             [RankReport::Running { step: Step(0) }, RankReport::Listening { address, fingerprint }];
-        inputs.extend(reports.map(|report| say(session, &task, report)));
-        self.running.push((session, task));
+        inputs.extend(reports.map(|report| report_input(session, &task, report)));
+        self.running_tasks.push((session, task));
     }
 }
 
-fn say(session: SessionId, task: &TaskId, report: RankReport) -> Input {
+fn report_input(session: SessionId, task: &TaskId, report: RankReport) -> LeaderInput {
     let event = TaskEvent::Report { generation: task.generation, report };
-    Input::WorkerMessage { session, message: WorkerMessage::Task { task: task.clone(), event } }
+    LeaderInput::WorkerMessage {
+        session,
+        message: WorkerMessage::Task { task: task.clone(), event },
+    }
 }
 
 #[test]
-#[ignore = "measures; run by benches/leader.sh"]
+#[ignore = "measures; run by benches/speed/leader.sh"]
 fn many_workloads() {
-    measure(0);
+    run_benchmark(0);
     println!("in five projects with quotas:");
-    measure(5);
+    run_benchmark(5);
 }
 
-fn measure(projects: usize) {
-    let (records, now) = (Records::default(), Millis(1_767_225_600_000));
-    let leader = lasting_leader(&records, now);
-    let mut cluster = Cluster { leader, records, now, running: Vec::new(), started: 0 };
-    for number in 1..=WORKERS {
-        let hello = hello(&format!("w{number}"), SLOTS);
-        cluster.feed(Input::WorkerHello { session: SessionId(number), hello });
+fn run_benchmark(project_count: usize) {
+    let records = Records::default();
+    let now = Millis(1_767_225_600_000);
+    let leader = leader_without_lease_expiry(&records, now);
+    let mut cluster =
+        BenchCluster { leader, records, now, running_tasks: Vec::new(), started_count: 0 };
+    for number in 1..=WORKER_COUNT {
+        let hello = worker_hello(&format!("w{number}"), SLOTS_PER_WORKER);
+        cluster.feed(LeaderInput::WorkerHello { session: SessionId(number), hello });
     }
 
-    let running = WORKERS as usize * SLOTS as usize;
-    for number in 0..projects {
-        cluster.feed(project(number, serde_json::json!({ "cpus": running / projects })));
+    let total_slots = WORKER_COUNT as usize * SLOTS_PER_WORKER as usize;
+    for number in 0..project_count {
+        cluster.feed(set_project_quota(
+            number,
+            serde_json::json!({ "cpus": total_slots / project_count }),
+        ));
     }
 
     let text = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1000\n";
     let spec = JobSpec::parse(text, "job.toml", Path::new("/"), &[]).expect("a job");
-    let began = Instant::now();
-    for number in 0..running + QUEUED {
+    let started_at = Instant::now();
+    for number in 0..total_slots + QUEUED_JOBS {
         let name = format!("job-{number}").parse().expect("a name");
         let spec = JobSpec { name, ..spec.clone() }.into();
-        let project = number.checked_rem(projects).map(|at| format!("p{at}")).unwrap_or_default();
-        cluster.feed(request(project, Command::Submit { owner: String::new(), spec }));
+        let project = number
+            .checked_rem(project_count)
+            .map(|project_index| format!("p{project_index}"))
+            .unwrap_or_default();
+        cluster.feed(project_request(project, Command::Submit { owner: String::new(), spec }));
     }
-    println!("submitted {} jobs in {:.1} s", running + QUEUED, began.elapsed().as_secs_f64());
-    assert_eq!(cluster.started, running);
+    println!(
+        "submitted {} jobs in {:.1} s",
+        total_slots + QUEUED_JOBS,
+        started_at.elapsed().as_secs_f64()
+    );
+    assert_eq!(cluster.started_count, total_slots);
 
     let ticks = 50;
-    let began = Instant::now();
-    (0..ticks).for_each(|_| cluster.feed(Input::Tick));
-    let tick = began.elapsed().as_secs_f64() / f64::from(ticks);
-    println!("nothing changes: {:.1} ms a look, {:.1} % of a core", tick * 1e3, tick * 5.0 * 100.0);
+    let started_at = Instant::now();
+    (0..ticks).for_each(|_| cluster.feed(LeaderInput::Tick));
+    let seconds_per_tick = started_at.elapsed().as_secs_f64() / f64::from(ticks);
+    println!(
+        "nothing changes: {:.1} ms a look, {:.1} % of a core",
+        seconds_per_tick * 1e3,
+        seconds_per_tick * 5.0 * 100.0
+    );
 
-    let began = Instant::now();
-    for _ in 0..PLACED {
-        let (session, task) = cluster.running.remove(0);
-        let model = api::protocol::events::ModelFact { step: Step(1_000), ..Default::default() };
-        cluster.feed(say(session, &task, RankReport::Finished(model)));
-        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false, setup: None };
-        cluster
-            .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
+    let started_at = Instant::now();
+    for _ in 0..MEASURED_PLACEMENTS {
+        let (session, task) = cluster.running_tasks.remove(0);
+        let model =
+            api::protocol::events::ModelArtifact { step: Step(1_000), ..Default::default() };
+        cluster.feed(report_input(session, &task, RankReport::Finished(model)));
+        let event = TaskEvent::Exited {
+            cause: ExitCause::Completed,
+            is_uploading: false,
+            setup_failure: None,
+        };
+        cluster.feed(LeaderInput::WorkerMessage {
+            session,
+            message: WorkerMessage::Task { task, event },
+        });
     }
 
-    let took = began.elapsed().as_secs_f64();
-    assert_eq!(cluster.started, running + PLACED);
-    let quotas = if projects == 0 { "without" } else { "with" };
-    println!("placements a second {quotas} quotas: {:.0}", PLACED as f64 / took);
+    let elapsed_seconds = started_at.elapsed().as_secs_f64();
+    assert_eq!(cluster.started_count, total_slots + MEASURED_PLACEMENTS);
+    let quotas = if project_count == 0 { "without" } else { "with" };
+    println!(
+        "placements a second {quotas} quotas: {:.0}",
+        MEASURED_PLACEMENTS as f64 / elapsed_seconds
+    );
     println!("snapshot: {:.1} MiB", cluster.records.snapshot().len() as f64 / f64::from(1 << 20));
 
     let jobs: Vec<_> = cluster.records.list(KIND_JOB, "").collect();
     for (key, _) in &jobs {
         let name = format!("@{}", key.id);
-        cluster.feed(Input::from(Command::Stop { kind: KIND_JOB.into(), name }));
+        cluster.feed(LeaderInput::from(Command::Stop { kind: KIND_JOB.into(), name }));
     }
-    while let Some((session, task)) = cluster.running.pop() {
-        let event = TaskEvent::Exited { cause: ExitCause::Completed, saving: false, setup: None };
-        cluster
-            .feed(Input::WorkerMessage { session, message: WorkerMessage::Task { task, event } });
+    while let Some((session, task)) = cluster.running_tasks.pop() {
+        let event = TaskEvent::Exited {
+            cause: ExitCause::Completed,
+            is_uploading: false,
+            setup_failure: None,
+        };
+        cluster.feed(LeaderInput::WorkerMessage {
+            session,
+            message: WorkerMessage::Task { task, event },
+        });
     }
 
-    let (index, mut archiver) = (Arc::new(Index::default()), Archiver::default());
+    let index = Arc::new(MockArchiveIndex::default());
+    let mut archiver = MockArchiver::default();
     cluster.records = cluster.records.with_archive(index.clone());
-    let before = cluster.records.snapshot().len();
+    let bytes_before = cluster.records.snapshot().len();
     for _ in 0..3 {
         archiver.step(&cluster.records, &index).into_iter().for_each(|input| cluster.feed(input));
     }
 
-    let after = cluster.records.snapshot().len();
+    let bytes_after = cluster.records.snapshot().len();
     assert_eq!(cluster.records.list(KIND_JOB, "").count(), jobs.len());
     println!(
-        "snapshot of {} ended jobs: {before} bytes; once they are archived: {after}",
+        "snapshot of {} ended jobs: {bytes_before} bytes; once they are archived: {bytes_after}",
         jobs.len()
     );
 }

@@ -13,13 +13,13 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::error::{Error, Result};
+use crate::error::{FeatureStoreError, Result};
 
-/// The most connections per feature group.
-const CONNECTIONS_MAX: usize = 4;
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// Maximum number of connections per feature group.
+const MAX_CONNECTIONS: usize = 4;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest accepted string. No record or error message is longer.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
+const MAX_STRING_BYTES: u64 = 1 << 20;
 
 /// The address of a Valkey or Redis server: `redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,78 +35,85 @@ impl FromStr for ValkeyAddress {
 
     /// The error does not echo the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]".to_owned();
+        let format_error =
+            || "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]".to_owned();
         let rest = match text.split_once("://") {
             Some(("redis" | "valkey", rest)) => rest,
             Some(("rediss" | "valkeys", _)) => {
                 return Err("TLS is not supported: use a tunnel, and a redis:// address".into());
             }
-            _ => return Err(wrong()),
+            _ => return Err(format_error()),
         };
 
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let (host, database) = rest.split_once('/').unwrap_or((rest, ""));
         let (name, port) = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
-            Some((name, port)) => (name, port.parse::<u16>().map_err(|_| wrong())?),
+            Some((name, port)) => (name, port.parse::<u16>().map_err(|_| format_error())?),
             None => (host, 6379),
         };
         if name.is_empty() {
-            return Err(wrong());
+            return Err(format_error());
         }
 
-        let plain = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let percent_decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         Ok(Self {
             host: format!("{name}:{port}"),
-            user: plain(user),
-            password: (!password.is_empty()).then(|| Secret::new(plain(password))),
+            user: percent_decode(user),
+            password: (!password.is_empty()).then(|| Secret::new(percent_decode(password))),
             database: if database.is_empty() {
                 0
             } else {
-                database.parse().map_err(|_| wrong())?
+                database.parse().map_err(|_| format_error())?
             },
         })
     }
 }
 
 /// The strings and numbers in a response, with nested arrays flattened.
-pub(super) type Reply = Vec<Option<Vec<u8>>>;
+pub(super) type RespReply = Vec<Option<Vec<u8>>>;
 
 type Connection = BufReader<TcpStream>;
 
 /// A connection pool for one server.
-pub(super) struct Client {
+pub(super) struct RespClient {
     address: ValkeyAddress,
-    idle: Mutex<Vec<Connection>>,
-    room: Semaphore,
+    idle_connections: Mutex<Vec<Connection>>,
+    permits: Semaphore,
 }
 
-impl Client {
+impl RespClient {
     pub(super) fn new(address: ValkeyAddress) -> Self {
-        Self { address, idle: Mutex::default(), room: Semaphore::new(CONNECTIONS_MAX) }
+        Self {
+            address,
+            idle_connections: Mutex::default(),
+            permits: Semaphore::new(MAX_CONNECTIONS),
+        }
     }
 
     /// Sends a command, which must be safe to repeat.
-    pub(super) async fn call(&self, words: &[&[u8]]) -> Result<Reply> {
-        let _room = self.room.acquire().await;
-        let answered = timeout(ANSWER_WAIT, self.try_twice(words)).await;
-        let answered = answered.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-        answered.map_err(|error| Error::Lost(format!("Valkey at {}: {error}", self.address.host)))
+    pub(super) async fn call(&self, arguments: &[&[u8]]) -> Result<RespReply> {
+        let _permit = self.permits.acquire().await;
+        let result = timeout(RESPONSE_TIMEOUT, self.call_with_reconnect(arguments)).await;
+        let result = result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+        result.map_err(|error| {
+            FeatureStoreError::SessionLost(format!("Valkey at {}: {error}", self.address.host))
+        })
     }
 
-    async fn try_twice(&self, words: &[&[u8]]) -> io::Result<Reply> {
-        let idle = lock(&self.idle).pop();
+    async fn call_with_reconnect(&self, arguments: &[&[u8]]) -> io::Result<RespReply> {
+        let idle_connection = lock(&self.idle_connections).pop();
         // The server may have closed the idle connection in the meantime.
-        if let Some(mut connection) = idle
-            && let Ok(reply) = ask(&mut connection, words).await
+        if let Some(mut connection) = idle_connection
+            && let Ok(reply) = send_command(&mut connection, arguments).await
         {
-            lock(&self.idle).push(connection);
+            lock(&self.idle_connections).push(connection);
             return Ok(reply);
         }
 
         let mut connection = self.connect().await?;
-        let reply = ask(&mut connection, words).await?;
-        lock(&self.idle).push(connection);
+        let reply = send_command(&mut connection, arguments).await?;
+        lock(&self.idle_connections).push(connection);
         Ok(reply)
     }
 
@@ -118,49 +125,55 @@ impl Client {
 
         if let Some(password) = password {
             let user = if user.is_empty() { "default" } else { user.as_str() };
-            ask(&mut connection, &[b"AUTH", user.as_bytes(), password.reveal().as_bytes()]).await?;
+            send_command(
+                &mut connection,
+                &[b"AUTH", user.as_bytes(), password.reveal().as_bytes()],
+            )
+            .await?;
         }
         if *database != 0 {
-            ask(&mut connection, &[b"SELECT", database.to_string().as_bytes()]).await?;
+            send_command(&mut connection, &[b"SELECT", database.to_string().as_bytes()]).await?;
         }
         Ok(connection)
     }
 }
 
-async fn ask(connection: &mut Connection, words: &[&[u8]]) -> io::Result<Reply> {
-    let mut request = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        request.extend_from_slice(word);
+async fn send_command(connection: &mut Connection, arguments: &[&[u8]]) -> io::Result<RespReply> {
+    let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
+    for argument in arguments {
+        request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+        request.extend_from_slice(argument);
         request.extend_from_slice(b"\r\n");
     }
 
     connection.write_all(&request).await?;
-    read(connection).await
+    read_reply(connection).await
 }
 
-async fn read(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Reply> {
-    let foreign = || io::Error::other("its answer is not in the protocol of Valkey");
-    let (mut reply, mut missing, mut line) = (Reply::new(), 1_u64, String::new());
-    while missing > 0 {
-        missing -= 1;
+async fn read_reply(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<RespReply> {
+    let protocol_error = || io::Error::other("its answer is not in the protocol of Valkey");
+    let mut reply = RespReply::new();
+    let mut remaining_elements = 1_u64;
+    let mut line = String::new();
+    while remaining_elements > 0 {
+        remaining_elements -= 1;
         line.clear();
-        (&mut *input).take(TEXT_BYTES_MAX).read_line(&mut line).await?;
-        let whole = line.strip_suffix("\r\n").ok_or(ErrorKind::UnexpectedEof)?;
-        let (kind, rest) = whole.split_at_checked(1).ok_or_else(foreign)?;
+        (&mut *input).take(MAX_STRING_BYTES).read_line(&mut line).await?;
+        let header = line.strip_suffix("\r\n").ok_or(ErrorKind::UnexpectedEof)?;
+        let (kind, rest) = header.split_at_checked(1).ok_or_else(protocol_error)?;
 
         match (kind, rest.parse::<u32>()) {
             ("-", _) => return Err(io::Error::other(rest.to_owned())),
             ("+" | ":", _) => reply.push(Some(rest.into())),
             ("$" | "*", _) if rest == "-1" => reply.push(None),
-            ("*", Ok(count)) => missing += u64::from(count),
-            ("$", Ok(length)) if u64::from(length) <= TEXT_BYTES_MAX => {
-                let mut text = vec![0; length as usize + 2];
-                input.read_exact(&mut text).await?;
-                text.truncate(length as usize);
-                reply.push(Some(text));
+            ("*", Ok(count)) => remaining_elements += u64::from(count),
+            ("$", Ok(length)) if u64::from(length) <= MAX_STRING_BYTES => {
+                let mut bytes = vec![0; length as usize + 2];
+                input.read_exact(&mut bytes).await?;
+                bytes.truncate(length as usize);
+                reply.push(Some(bytes));
             }
-            _ => return Err(foreign()),
+            _ => return Err(protocol_error()),
         }
     }
     Ok(reply)
@@ -171,29 +184,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_and_no_error_shows_a_password() {
-        let full: ValkeyAddress = "redis://ann:p%40ss@[::1]:7000/2".parse().expect("valid");
+    fn addresses_parse_and_errors_hide_the_password() {
+        let address: ValkeyAddress = "redis://ann:p%40ss@[::1]:7000/2".parse().expect("valid");
         let password = Some(Secret::new("p@ss"));
-        let (host, user) = ("[::1]:7000".into(), "ann".into());
-        assert_eq!(full, ValkeyAddress { host, user, password, database: 2 });
+        let host = "[::1]:7000".into();
+        let user = "ann".into();
+        assert_eq!(address, ValkeyAddress { host, user, password, database: 2 });
         assert_eq!("valkey://cache".parse::<ValkeyAddress>().expect("valid").host, "cache:6379");
 
-        for wrong in
+        for invalid_url in
             ["cache:1", "rediss://:pw@cache", "redis://:pw@", "redis://:pw@a:b", "redis://a/b"]
         {
-            assert!(!wrong.parse::<ValkeyAddress>().expect_err(wrong).contains("pw"));
+            assert!(!invalid_url.parse::<ValkeyAddress>().expect_err(invalid_url).contains("pw"));
         }
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_cut_off_is_an_error() {
-        let whole = b"*2\r\n$1\r\n0\r\n*3\r\n$4\r\na\r\nb\r\n$-1\r\n:7\r\n";
-        let texts = [Some("0"), Some("a\r\nb"), None, Some("7")].map(|it| it.map(Vec::from));
-        assert_eq!(read(&mut &whole[..]).await.expect("whole"), texts);
+    async fn truncated_response_is_an_error() {
+        let response = b"*2\r\n$1\r\n0\r\n*3\r\n$4\r\na\r\nb\r\n$-1\r\n:7\r\n";
+        let expected = [Some("0"), Some("a\r\nb"), None, Some("7")].map(|it| it.map(Vec::from));
+        assert_eq!(read_reply(&mut &response[..]).await.expect("whole"), expected);
 
-        for end in 0..whole.len() {
-            assert!(read(&mut &whole[..end]).await.is_err(), "{end}");
+        for end in 0..response.len() {
+            assert!(read_reply(&mut &response[..end]).await.is_err(), "{end}");
         }
-        assert!(read(&mut &b"HTTP/1.1 400\r\n"[..]).await.is_err());
+        assert!(read_reply(&mut &b"HTTP/1.1 400\r\n"[..]).await.is_err());
     }
 }

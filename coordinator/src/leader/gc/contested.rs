@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::Name;
 use checkpoint::StoredCheckpoint;
-use coordinator_core::Retention;
+use coordinator_core::CheckpointRetention;
 use tracing::warn;
 
 /// The manifest keys that are known to be ours, by job. Only jobs of earlier releases get an entry.
@@ -18,7 +18,7 @@ pub(super) struct OwnCheckpoints(BTreeMap<Name, BTreeSet<String>>);
 
 impl OwnCheckpoints {
     /// Adds the job's recorded checkpoints, and warns once about a job that still runs.
-    pub(super) fn remember(&mut self, job: &Name, retention: &Retention) {
+    pub(super) fn add_recorded(&mut self, job: &Name, retention: &CheckpointRetention) {
         if !retention.has_ended && !self.0.contains_key(job) {
             warn!(
                 "an earlier release started `{job}`, and another cluster may use its folder `jobs/{job}`: \
@@ -26,8 +26,8 @@ impl OwnCheckpoints {
             );
         }
 
-        let recorded = retention.manifests().map(|(key, _)| key.to_owned());
-        self.0.entry(job.clone()).or_default().extend(recorded);
+        let recorded_keys = retention.manifests().map(|(key, _)| key.to_owned());
+        self.0.entry(job.clone()).or_default().extend(recorded_keys);
     }
 
     pub(super) fn contains(&self, job: &Name, checkpoint: &StoredCheckpoint) -> bool {
@@ -36,10 +36,10 @@ impl OwnCheckpoints {
 
     /// Forgets the checkpoints that are gone, because the other cluster may use their keys next.
     pub(super) fn forget_deleted(&mut self, job: &Name, remaining: &[StoredCheckpoint]) {
-        let remaining: BTreeSet<&String> =
-            remaining.iter().map(|found| &found.manifest_key).collect();
+        let remaining_keys: BTreeSet<&String> =
+            remaining.iter().map(|checkpoint| &checkpoint.manifest_key).collect();
         if let Some(keys) = self.0.get_mut(job) {
-            keys.retain(|key| remaining.contains(key));
+            keys.retain(|key| remaining_keys.contains(key));
         }
     }
 }

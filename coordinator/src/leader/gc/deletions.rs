@@ -12,140 +12,161 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use api::{Name, lock};
-use coordinator_core::{Effect, RecordKey, Write};
+use coordinator_core::{Effect, RecordKey, RecordWrite};
 use serde_json::json;
 use store::keys;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
 
-use super::{GarbageCollector, Shared, delete_folder};
-use crate::leader::attempts::{AttemptError, retry};
-use crate::leader::leadership::Leadership;
+use super::{CollectorState, GarbageCollector, delete_folder};
+use crate::leader::attempts::{StoreRequestError, retry};
+use crate::leader::leadership::LeaderHandle;
 
 /// The record kind of deletion markers. A marker's id is the key of the removed record.
-const KIND: &str = "deletion";
+const KIND_DELETION: &str = "deletion";
 /// How often failed deletions are retried.
-const REPEAT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum number of markers that one transaction removes.
-const FORGOTTEN_AT_ONCE: usize = 1_000;
+const MAX_MARKERS_PER_TRANSACTION: usize = 1_000;
 
 /// Tracks this process's deletions by the key of the removed record.
 #[derive(Default)]
-pub(super) struct Deletions {
+pub(super) struct DeletionTracker {
     running: Mutex<BTreeSet<RecordKey>>,
     /// Finished deletions, whose markers can be removed.
-    done: Mutex<BTreeSet<RecordKey>>,
-    has_ended: Notify,
+    finished: Mutex<BTreeSet<RecordKey>>,
+    deletion_finished: Notify,
     /// One lock for each folder in use.
-    turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
+    folder_locks: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
 }
 
-impl Deletions {
-    async fn turn(&self, folder: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = lock(&self.turns);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let turn = turns.get(folder).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(folder.to_owned(), Arc::downgrade(&turn));
-            turn
+impl DeletionTracker {
+    async fn lock_folder(&self, folder: &str) -> OwnedMutexGuard<()> {
+        let folder_lock = {
+            let mut folder_locks = lock(&self.folder_locks);
+            folder_locks.retain(|_, folder_lock| folder_lock.strong_count() > 0);
+            let folder_lock = folder_locks.get(folder).and_then(Weak::upgrade).unwrap_or_default();
+            folder_locks.insert(folder.to_owned(), Arc::downgrade(&folder_lock));
+            folder_lock
         };
-        turn.lock_owned().await
+        folder_lock.lock_owned().await
     }
 }
 
-fn key(owner: &RecordKey) -> RecordKey {
-    RecordKey::new(KIND, owner.to_string())
+fn marker_key(owner: &RecordKey) -> RecordKey {
+    RecordKey::new(KIND_DELETION, owner.to_string())
 }
 
 /// Returns the write that creates a deletion marker, if the effect is a deletion.
-pub(crate) fn note_of(effect: &Effect) -> Option<Write> {
+pub(crate) fn deletion_marker_write(effect: &Effect) -> Option<RecordWrite> {
     let Effect::Delete { owner, workload, model } = effect else { return None };
-    Some(Write::Put { key: key(owner), json: json!([workload, model]).to_string().into_bytes() })
+    Some(RecordWrite::Put {
+        key: marker_key(owner),
+        json: json!([workload, model]).to_string().into_bytes(),
+    })
 }
 
 impl GarbageCollector {
     /// Carries out an [`Effect::Delete`].
-    pub(crate) fn delete(&self, owner: RecordKey, workload: Name, model: Option<String>) {
-        self.begin(owner, workload, model, false);
+    pub(crate) fn delete_objects(
+        &self,
+        owner: RecordKey,
+        workload: Name,
+        model_folder: Option<String>,
+    ) {
+        self.spawn_deletion(owner, workload, model_folder, false);
     }
 
     /// Waits for any running deletion of the folder, and blocks new ones until the guard is
     /// dropped.
-    pub(crate) async fn hold(&self, folder: &str) -> OwnedMutexGuard<()> {
-        self.0.deletions.turn(folder).await
+    pub(crate) async fn lock_folder(&self, folder: &str) -> OwnedMutexGuard<()> {
+        self.0.deletions.lock_folder(folder).await
     }
 
     /// Retries unfinished deletions and removes the markers of finished ones. Runs for the whole
     /// term.
-    pub(crate) async fn finish_deletions(self, leadership: Leadership) {
-        let (own, mut repeat) = (&self.0.deletions, tokio::time::interval(REPEAT));
+    pub(crate) async fn finish_deletions(self, leadership: LeaderHandle) {
+        let tracker = &self.0.deletions;
+        let mut retry_timer = tokio::time::interval(RETRY_INTERVAL);
         loop {
             tokio::select! {
-                _ = repeat.tick() => self.repeat(),
-                () = own.has_ended.notified() => {}
+                _ = retry_timer.tick() => self.retry_unfinished(),
+                () = tracker.deletion_finished.notified() => {}
             }
 
-            let done = Vec::from_iter(std::mem::take(&mut *lock(&own.done)));
-            for owners in done.chunks(FORGOTTEN_AT_ONCE) {
+            let finished_owners = Vec::from_iter(std::mem::take(&mut *lock(&tracker.finished)));
+            for owners in finished_owners.chunks(MAX_MARKERS_PER_TRANSACTION) {
                 // If this fails, the deletions run again, which is harmless.
-                let _ = leadership.forget(owners.iter().map(key).collect()).await;
+                let _ = leadership
+                    .remove_deletion_markers(owners.iter().map(marker_key).collect())
+                    .await;
             }
         }
     }
 
-    fn repeat(&self) {
+    fn retry_unfinished(&self) {
         let records = (self.0.records)();
-        for (key, found) in records.live(KIND, "") {
+        for (key, marker) in records.list_live(KIND_DELETION, "") {
             let Some((kind, id)) = key.id.split_once('/') else { continue };
             let owner = RecordKey::new(kind, id);
             let is_running = lock(&self.0.deletions.running).contains(&owner);
-            if !is_running && let Ok((workload, model_folder)) = serde_json::from_slice(&found.json) {
-                self.begin(owner, workload, model_folder, true);
+            if !is_running
+                && let Ok((workload, model_folder)) = serde_json::from_slice(&marker.json)
+            {
+                self.spawn_deletion(owner, workload, model_folder, true);
             }
         }
     }
 
-    fn begin(&self, owner: RecordKey, workload: Name, model: Option<String>, is_late: bool) {
-        let shared = Arc::clone(&self.0);
-        lock(&shared.deletions.running).insert(owner.clone());
+    fn spawn_deletion(
+        &self,
+        owner: RecordKey,
+        workload: Name,
+        model_folder: Option<String>,
+        is_retry: bool,
+    ) {
+        let state = Arc::clone(&self.0);
+        lock(&state.deletions.running).insert(owner.clone());
 
         self.0.tasks.spawn(async move {
-            let is_model = model.is_some();
-            let mut folders = model.map_or_else(|| keys::owned(&workload).to_vec(), |it| vec![it]);
+            let is_model = model_folder.is_some();
+            let mut folders = model_folder
+                .map_or_else(|| keys::non_model_folders(&workload).to_vec(), |it| vec![it]);
             // An empty prefix would delete the whole store.
             folders.retain(|folder| !folder.trim_matches('/').is_empty());
 
             // The semaphore is never closed.
-            let Ok(_slot) = shared.deletion_slots.acquire().await else { return };
-            let mut is_done = true;
+            let Ok(_slot) = state.deletion_slots.acquire().await else { return };
+            let mut all_deleted = true;
             for folder in folders {
-                let what = format!("delete `{folder}` of a deleted workload");
+                let description = format!("delete `{folder}` of a deleted workload");
                 let delete = || async {
-                    let _turn = shared.deletions.turn(&folder).await;
-                    let is_used = is_late && shared.exists(&owner).await?
-                        || is_model && shared.is_of_a_model(&folder).await?;
-                    if is_used { Ok(()) } else { delete_folder(&shared, &folder).await }
+                    let _guard = state.deletions.lock_folder(&folder).await;
+                    let is_used = is_retry && state.is_id_reused(&owner).await?
+                        || is_model && state.is_used_by_model(&folder).await?;
+                    if is_used { Ok(()) } else { delete_folder(&state, &folder).await }
                 };
                 // `retry` logs the error.
-                is_done &= retry(&what, &shared.closing, delete).await.is_ok();
+                all_deleted &= retry(&description, &state.shutdown, delete).await.is_ok();
             }
 
-            lock(&shared.deletions.running).remove(&owner);
-            lock(&shared.deletions.done).extend(is_done.then_some(owner));
-            shared.deletions.has_ended.notify_one();
+            lock(&state.deletions.running).remove(&owner);
+            lock(&state.deletions.finished).extend(all_deleted.then_some(owner));
+            state.deletions.deletion_finished.notify_one();
         });
     }
 }
 
-impl Shared {
+impl CollectorState {
     /// Returns whether a new record has taken the removed record's id, and with it its folders. The
     /// folders are then deleted with the new record.
-    async fn exists(&self, owner: &RecordKey) -> Result<bool, AttemptError> {
-        let (records, owner) = ((self.records)(), owner.clone());
+    async fn is_id_reused(&self, owner: &RecordKey) -> Result<bool, StoreRequestError> {
+        let records = (self.records)();
+        let owner = owner.clone();
         let search = move || async move {
             let is_found = records.get(&owner.kind, &owner.id).is_some();
-            records.sound()?;
+            records.check_archive_reads()?;
             Ok(is_found)
         };
-        store::off_runtime(search).await
+        store::run_off_runtime(search).await
     }
 }

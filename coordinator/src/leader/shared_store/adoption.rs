@@ -1,52 +1,52 @@
 //! Adopts another cluster's run: checks that the owning cluster is dead, copies the run's state to
 //! a new id, and queues it.
 //!
-//! The original is only read, so nothing is lost if its cluster comes back. The client repeats its request to see the
-//! progress. A new leader begins the adoption again.
+//! The original is only read, so nothing is lost if its cluster comes back. The client repeats its
+//! request to see the progress. A new leader restarts the adoption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::caller::Caller;
 use api::protocol::command::Command;
-use api::protocol::events::CheckpointFact;
+use api::protocol::events::CheckpointInfo;
 use api::protocol::stored::{ADOPTED_FROM_TAG, AdoptProgress, AdoptRequest, StoredRun};
-use api::{Generation, Name, Spec, lock};
+use api::{Generation, Name, WorkloadSpec, lock};
 use checkpoint::{copy_checkpoint, find_complete};
-use coordinator_core::moved::Base;
-use coordinator_core::ownership::{adopted_id, tag_of_mark};
+use coordinator_core::ownership::{adopted_id, tag_from_marker};
+use coordinator_core::store_move::StoreBase;
 use coordinator_core::{Records, stored_run};
 use store::ownership::{self, Heartbeat};
-use store::{Store, StoreError, Tree, keys};
+use store::{FileTree, Store, StoreError, keys};
 use tonic::{Code, Status};
 use tracing::warn;
 
-use super::progress::Progress;
+use super::progress::ProgressSender;
 use super::search;
-use crate::leader::leadership::Leadership;
+use crate::leader::leadership::LeaderHandle;
 
 /// One request to adopt a run, with the handles needed to execute it.
-pub(crate) struct Adoption {
+pub(crate) struct RunAdoption {
     pub(crate) store: Store,
     pub(crate) records: Arc<Records>,
-    pub(crate) leadership: Leadership,
+    pub(crate) leadership: LeaderHandle,
     pub(crate) caller: Caller,
     pub(crate) request_id: String,
     pub(crate) request: AdoptRequest,
 }
 
-impl Adoption {
+impl RunAdoption {
     /// Starts the adoption unless it has already started, and returns its progress.
     pub(crate) fn poll(self) -> Result<AdoptProgress, Status> {
         let adoptions = Arc::clone(&self.leadership.adoptions);
-        let mut known = lock(&adoptions.by_request_id);
-        if let Some(progress) = known.get(&self.request_id) {
+        let mut progress_by_request = lock(&adoptions.by_request_id);
+        if let Some(progress) = progress_by_request.get(&self.request_id) {
             return progress.borrow().clone();
         }
 
-        let progress = Progress::new(Ok(AdoptProgress::Reading));
-        known.insert(self.request_id.clone(), progress.clone());
-        let term_end = self.leadership.over.clone();
+        let progress = ProgressSender::new(Ok(AdoptProgress::Reading));
+        progress_by_request.insert(self.request_id.clone(), progress.clone());
+        let term_end = self.leadership.term_ended.clone();
         tokio::spawn(term_end.run_until_cancelled_owned(async move {
             let result = self.run(&progress).await;
             progress.send_modify(|state| *state = result);
@@ -54,80 +54,81 @@ impl Adoption {
         Ok(AdoptProgress::Reading)
     }
 
-    async fn run(&self, progress: &Progress) -> Result<AdoptProgress, Status> {
-        let base = Base::of(&self.records).ok_or_else(|| self.refuse("the cluster is stopped"))?;
+    async fn run(&self, progress: &ProgressSender) -> Result<AdoptProgress, Status> {
+        let base = StoreBase::from_records(&self.records)
+            .ok_or_else(|| self.rejection("the cluster is stopped"))?;
         let key = keys::run_description(&self.request.name, &self.request.id);
-        let original = search::read(&self.store, &key, &base.uri).await;
-        let original = original.map_err(|error| self.refuse(error))?;
+        let original = search::read_description(&self.store, &key, &base.uri).await;
+        let original = original.map_err(|error| self.rejection(error))?;
 
-        if let Some(id) = self.adopted_by_former_leader() {
+        if let Some(id) = self.id_adopted_by_previous_leader() {
             let step = original.step();
             let generation = original.generation;
             return Ok(AdoptProgress::Done { id, generation, step, warnings: Vec::new() });
         }
         self.check_spec(&original)?;
 
-        if !original.state.is_terminal() && original.cluster != base.mark {
+        if !original.state.is_terminal() && original.cluster != base.marker {
             progress.send_modify(|state| *state = Ok(AdoptProgress::Watching));
             self.check_owner_is_dead(&original).await?;
         }
 
-        let id = self.choose_id(&base.mark).await.map_err(|error| self.refuse(error))?;
+        let id = self.choose_id(&base.marker).await.map_err(|error| self.rejection(error))?;
         let result = self.copy_and_queue(original, &id, progress).await;
         // After an `Unavailable` error, the record may still have been committed, so keep the copy.
         if result.as_ref().is_err_and(|status| status.code() != Code::Unavailable)
-            && let Err(error) = self.store.delete_below(&keys::workload(&id), |_| false).await
+            && let Err(error) = self.store.delete_prefix(&keys::workload(&id), |_| false).await
         {
             warn!(%error, "cannot delete the unused copy `{id}`");
         }
         result
     }
 
-    fn refuse(&self, cause: impl std::fmt::Display) -> Status {
+    fn rejection(&self, cause: impl std::fmt::Display) -> Status {
         Status::failed_precondition(format!("cannot resume `{}`: {cause}", self.request.name))
     }
 
-    fn adopted_by_former_leader(&self) -> Option<Name> {
-        let record = self.records.subject(&self.request_id)?;
+    fn id_adopted_by_previous_leader(&self) -> Option<Name> {
+        let record = self.records.request_subject(&self.request_id)?;
         record.id.parse().ok().filter(|_| record.kind == self.request.spec.kind())
     }
 
     fn check_spec(&self, original: &StoredRun) -> Result<(), Status> {
         let kind = original.spec.kind();
         if self.request.spec.kind() != kind {
-            return Err(self.refuse(format!("the stored run is a {kind}")));
+            return Err(self.rejection(format!("the stored run is a {kind}")));
         }
 
-        if let Spec::Job(job) = &self.request.spec
+        if let WorkloadSpec::Job(job) = &self.request.spec
             && let Some((limit, step)) = job.stop.max_steps.zip(original.step())
             && limit < step.0
         {
             let cause =
                 format!("it has trained {} steps already, and stop.max_steps is {limit}", step.0);
-            return Err(self.refuse(cause));
+            return Err(self.rejection(cause));
         }
         Ok(())
     }
 
     async fn check_owner_is_dead(&self, original: &StoredRun) -> Result<(), Status> {
-        let is_alive = Heartbeat::is_beating(&self.store, &original.cluster).await;
-        if is_alive.map_err(|error| self.refuse(error))? {
-            return Err(self.refuse(format!(
+        let is_alive = Heartbeat::is_alive(&self.store, &original.cluster).await;
+        if is_alive.map_err(|error| self.rejection(error))? {
+            return Err(self.rejection(format!(
                 "another cluster ({}) is still training it: stop it there first",
-                tag_of_mark(&original.cluster)
+                tag_from_marker(&original.cluster)
             )));
         }
         Ok(())
     }
 
-    async fn choose_id(&self, mark: &str) -> Result<Name, StoreError> {
+    async fn choose_id(&self, cluster_mark: &str) -> Result<Name, StoreError> {
         loop {
             let number = {
-                let mut last = lock(&self.leadership.adoptions.last_number);
-                *last = self.records.applied().max(*last + 1);
-                *last
+                let mut last_number = lock(&self.leadership.adoptions.last_number);
+                *last_number = self.records.applied_index().max(*last_number + 1);
+                *last_number
             };
-            let id = adopted_id(&self.request.name, mark, number);
+            let id = adopted_id(&self.request.name, cluster_mark, number);
             // A previous leader may have started a copy with this id.
             if !ownership::has_files(&self.store, &id).await? {
                 return Ok(id);
@@ -139,15 +140,15 @@ impl Adoption {
         &self,
         mut run: StoredRun,
         id: &Name,
-        progress: &Progress,
+        progress: &ProgressSender,
     ) -> Result<AdoptProgress, Status> {
-        let copied = copy_state(&self.store, &mut run, id, progress).await;
-        let warnings = copied.map_err(|error| self.refuse(error))?;
+        let copy_result = copy_state(&self.store, &mut run, id, progress).await;
+        let warnings = copy_result.map_err(|error| self.rejection(error))?;
 
         run.tags.insert(ADOPTED_FROM_TAG.to_owned(), run.id.to_string());
         run.id = id.clone();
         run.spec = self.request.spec.clone();
-        let done = AdoptProgress::Done {
+        let final_progress = AdoptProgress::Done {
             id: id.clone(),
             generation: run.generation,
             step: run.step(),
@@ -156,7 +157,7 @@ impl Adoption {
 
         let command = Command::QueueAdopted { run: Box::new(run) };
         self.leadership.request(self.caller.clone(), command, self.request_id.clone()).await?;
-        Ok(done)
+        Ok(final_progress)
     }
 }
 
@@ -165,11 +166,12 @@ impl Adoption {
 async fn usable_checkpoints(
     store: &Store,
     run: &StoredRun,
-) -> Result<Vec<CheckpointFact>, StoreError> {
+) -> Result<Vec<CheckpointInfo>, StoreError> {
     let mut by_step = BTreeMap::new();
-    for found in find_complete(store, &run.id, None).await? {
-        if found.generation >= run.oldest_open_generation && Some(found.step) > run.step() {
-            by_step.insert(found.step, found);
+    for checkpoint in find_complete(store, &run.id, None).await? {
+        if checkpoint.generation >= run.oldest_open_generation && Some(checkpoint.step) > run.step()
+        {
+            by_step.insert(checkpoint.step, checkpoint);
         }
     }
     Ok(run.checkpoints.iter().cloned().chain(by_step.into_values()).collect())
@@ -181,28 +183,29 @@ async fn copy_state(
     store: &Store,
     run: &mut StoredRun,
     id: &Name,
-    progress: &Progress,
+    progress: &ProgressSender,
 ) -> Result<Vec<String>, StoreError> {
     let checkpoints = usable_checkpoints(store, run).await?;
-    let files = Tree::of_saved(store, &run.id).await?;
-    let wanted = if stored_run::keeps_old_checkpoints(&run.spec) { checkpoints.len() } else { 1 };
+    let files = FileTree::load_saved(store, &run.id).await?;
+    let copy_count =
+        if stored_run::keeps_old_checkpoints(&run.spec) { checkpoints.len() } else { 1 };
 
-    let checkpoint_bytes: u64 = checkpoints.iter().rev().take(wanted).map(|it| it.bytes).sum();
-    let total = checkpoint_bytes + files.bytes();
+    let checkpoint_bytes: u64 = checkpoints.iter().rev().take(copy_count).map(|it| it.bytes).sum();
+    let total = checkpoint_bytes + files.total_bytes();
     progress.send_modify(|state| *state = Ok(AdoptProgress::Copying { bytes: 0, total }));
-    let count_bytes = |more: u64| {
+    let count_bytes = |copied_bytes: u64| {
         progress.send_modify(|state| {
             if let Ok(AdoptProgress::Copying { bytes, .. }) = state {
-                *bytes += more;
+                *bytes += copied_bytes;
             }
         });
     };
 
     let mut warnings = Vec::new();
-    let mut first_damage = None;
+    let mut first_corruption = None;
     run.checkpoints.clear();
     for checkpoint in checkpoints.iter().rev() {
-        if run.checkpoints.len() == wanted {
+        if run.checkpoints.len() == copy_count {
             break;
         }
         match copy_checkpoint(store, checkpoint, id, &count_bytes).await {
@@ -210,7 +213,7 @@ async fn copy_state(
             Err(error @ (StoreError::Corrupt { .. } | StoreError::NotFound { .. })) => {
                 warnings
                     .push(format!("skipped the checkpoint at step {}: {error}", checkpoint.step.0));
-                first_damage.get_or_insert(error);
+                first_corruption.get_or_insert(error);
             }
             Err(error) => return Err(error),
         }
@@ -218,11 +221,12 @@ async fn copy_state(
     }
 
     // A run that had checkpoints must not restart from scratch.
-    if let Some(error) = first_damage.filter(|_| run.checkpoints.is_empty()) {
+    if let Some(error) = first_corruption.filter(|_| run.checkpoints.is_empty()) {
         return Err(error);
     }
 
-    if run.checkpoints.is_empty() && files.folder(store::SAVED_CHECKPOINTS).files().next().is_none()
+    if run.checkpoints.is_empty()
+        && files.subtree(store::SAVED_CHECKPOINTS).files().next().is_none()
     {
         warnings.push("the store has no checkpoint of this run".to_owned());
     }

@@ -3,68 +3,82 @@
 use std::sync::Arc;
 
 use coordinator_core::Records;
-use coordinator_core::moved::Base;
+use coordinator_core::store_move::StoreBase;
 use store::ownership::{BUSY_INTERVAL, Heartbeat, IDLE_INTERVAL};
 use store::{Store, StoreError, keys};
 use tokio::time::{Duration, Instant};
 use tracing::debug;
 
-use super::descriptions::Descriptions;
+use super::descriptions::RunDescriptionWriter;
 use crate::journal;
-use crate::leader::attempts::in_time;
+use crate::leader::attempts::with_timeout;
 use crate::raft_node::RaftHandle;
 
 /// How often the leader checks whether a heartbeat is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Short enough to retry a hanging write before other clusters consider this one dead.
-const WRITE_WAIT: Duration = Duration::from_secs(10);
-const LAST_WRITE_WAIT: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes heartbeats for the whole term.
-pub(crate) async fn run(store: Store, raft: RaftHandle, descriptions: Arc<Descriptions>) {
+pub(crate) async fn run(store: Store, raft: RaftHandle, descriptions: Arc<RunDescriptionWriter>) {
     loop {
-        let is_busy = descriptions.has_unfinished();
-        let folders = own_folders(&raft.records());
-        let written = in_time(WRITE_WAIT, write(&store, &raft.records(), is_busy)).await;
-        if let Err(error) = &written {
+        let is_busy = descriptions.has_unfinished_runs();
+        let folders = owned_folders(&raft.records());
+        let result =
+            with_timeout(WRITE_TIMEOUT, write_heartbeat(&store, &raft.records(), is_busy)).await;
+        if let Err(error) = &result {
             debug!(%error, "cannot write the heartbeat");
         }
 
-        let interval = if is_busy || written.is_err() { BUSY_INTERVAL } else { IDLE_INTERVAL };
-        let due = Instant::now() + interval;
-        let is_current =
-            || descriptions.has_unfinished() == is_busy && own_folders(&raft.records()) == folders;
-        while Instant::now() < due && is_current() {
+        let interval = if is_busy || result.is_err() { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        let next_write_at = Instant::now() + interval;
+        let is_up_to_date = || {
+            descriptions.has_unfinished_runs() == is_busy
+                && owned_folders(&raft.records()) == folders
+        };
+        while Instant::now() < next_write_at && is_up_to_date() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }
 
 /// Writes a final heartbeat at shutdown, because a run has often ended just before.
-pub(crate) async fn write_last(store: &Store, records: &Records, descriptions: &Descriptions) {
-    if let Err(error) =
-        in_time(LAST_WRITE_WAIT, write(store, records, descriptions.has_unfinished())).await
+pub(crate) async fn write_final_heartbeat(
+    store: &Store,
+    records: &Records,
+    descriptions: &RunDescriptionWriter,
+) {
+    if let Err(error) = with_timeout(
+        FINAL_WRITE_TIMEOUT,
+        write_heartbeat(store, records, descriptions.has_unfinished_runs()),
+    )
+    .await
     {
         debug!(%error, "cannot write the last heartbeat");
     }
 }
 
-async fn write(store: &Store, records: &Records, is_busy: bool) -> Result<(), StoreError> {
-    let Some(base) = Base::of(records) else { return Ok(()) };
-    let heartbeat = Heartbeat { time_ms: api::now_ms(), is_busy, folders: own_folders(records) };
-    heartbeat.write(store, &base.mark).await
+async fn write_heartbeat(
+    store: &Store,
+    records: &Records,
+    is_busy: bool,
+) -> Result<(), StoreError> {
+    let Some(base) = StoreBase::from_records(records) else { return Ok(()) };
+    let heartbeat = Heartbeat { time_ms: api::now_ms(), is_busy, folders: owned_folders(records) };
+    heartbeat.write(store, &base.marker).await
 }
 
 /// Returns this cluster's folders that `cluster store delete` cannot identify by name alone.
-fn own_folders(records: &Records) -> Vec<String> {
+fn owned_folders(records: &Records) -> Vec<String> {
     let mut folders = Vec::new();
-    if let Some(name) = journal::name(records) {
+    if let Some(name) = journal::folder_name(records) {
         folders.extend([keys::journal(&name), keys::queues(&name)]);
     }
 
-    let archive = &records.head().folder;
+    let archive = &records.archive_head().folder;
     if !archive.is_empty() {
-        folders.push(history::records::folder(archive));
+        folders.push(history::records::segment_folder(archive));
     }
     folders
 }

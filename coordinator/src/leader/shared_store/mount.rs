@@ -8,14 +8,15 @@ use store::Store;
 pub(crate) fn mount_point(store: &Store) -> Option<String> {
     let folder = store.folder()?;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let points =
+    let mount_points =
         mounts.lines().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
-    points.filter(|point| folder.starts_with(point)).max_by_key(String::len)
+    mount_points.filter(|point| folder.starts_with(point)).max_by_key(String::len)
 }
 
 /// Returns whether the store's previous mount is gone, so that its path now belongs to a parent
 /// file system.
-pub(crate) fn is_unmounted(store: &Store, former_point: &str) -> bool {
-    mount_point(store)
-        .is_some_and(|point| point != former_point && Path::new(former_point).starts_with(point))
+pub(crate) fn is_unmounted(store: &Store, previous_mount_point: &str) -> bool {
+    mount_point(store).is_some_and(|point| {
+        point != previous_mount_point && Path::new(previous_mount_point).starts_with(point)
+    })
 }

@@ -10,40 +10,57 @@ use api::Name;
 use api::records::KIND_NAME;
 use coordinator_core::Records;
 use coordinator_core::kinds::KINDS;
-use coordinator_core::moved::Base;
-use coordinator_core::ownership::{Ownership, has_tag};
+use coordinator_core::ownership::{StoreOwnership, has_tag};
+use coordinator_core::store_move::StoreBase;
 use store::{Store, StoreError, ownership};
 use tracing::warn;
 
 use super::mount::mount_point;
-use crate::leader::attempts::in_time;
+use crate::leader::attempts::with_timeout;
 
 /// Time limit for determining ownership when a cluster first uses a store.
-const JOIN_WAIT: Duration = Duration::from_secs(20);
+const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for claiming a name. After that, the workload gets a numbered id.
-pub(crate) const CLAIM_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Determines what this cluster owns in a store that is new to it. Returns `None` if that is
 /// already recorded.
-pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Option<Ownership> {
-    let known = Ownership::of(records);
-    if known.as_ref().is_some_and(|known| known.store_uri == uri) {
+pub(crate) async fn determine_ownership(
+    store: &Store,
+    uri: &str,
+    records: &Records,
+) -> Option<StoreOwnership> {
+    let recorded_ownership = StoreOwnership::from_records(records);
+    if recorded_ownership
+        .as_ref()
+        .is_some_and(|recorded_ownership| recorded_ownership.store_uri == uri)
+    {
         return None;
     }
 
-    let base = Base::of(records)?;
+    let base = StoreBase::from_records(records)?;
     let has_history = records.count(KIND_NAME) > 0
         || KINDS.iter().any(|kind| kind.hooks().keeps_sources && records.count(kind.name()) > 0)
-        || !records.head().segments.is_empty();
+        || !records.archive_head().segments.is_empty();
     // A cluster that tags its ids cannot have written the untagged objects.
-    let has_untagged_history = has_history && known.is_none_or(|known| known.is_first);
+    let has_untagged_history = has_history
+        && recorded_ownership.is_none_or(|recorded_ownership| recorded_ownership.is_first_cluster);
     let has_written_here = has_untagged_history && base.uri == uri.trim_end_matches('/');
 
-    match in_time(JOIN_WAIT, read_from_store(store, uri, &base.mark, has_written_here)).await {
-        Ok(found) => Some(found),
+    match with_timeout(
+        OWNERSHIP_TIMEOUT,
+        read_from_store(store, uri, &base.marker, has_written_here),
+    )
+    .await
+    {
+        Ok(cluster_ownership) => Some(cluster_ownership),
         Err(error) => {
             warn!(%error, "cannot tell whether other clusters use the store; assuming that they do");
-            Some(Ownership { mark: base.mark, has_unowned_objects: true, ..Ownership::default() })
+            Some(StoreOwnership {
+                marker: base.marker,
+                has_unowned_objects: true,
+                ..StoreOwnership::default()
+            })
         }
     }
 }
@@ -51,24 +68,25 @@ pub(crate) async fn determine(store: &Store, uri: &str, records: &Records) -> Op
 async fn read_from_store(
     store: &Store,
     uri: &str,
-    mark: &str,
+    marker: &str,
     has_written_here: bool,
-) -> Result<Ownership, StoreError> {
+) -> Result<StoreOwnership, StoreError> {
     if has_written_here {
-        ownership::mark_upgraded(store, mark).await?;
+        ownership::mark_upgraded(store, marker).await?;
     }
 
-    let others = ownership::other_clusters(store, mark).await?;
-    let first = ownership::first_cluster(store).await?;
-    let has_unowned_objects = first.is_none()
-        && (!others.is_empty() || (!has_written_here && ownership::has_content(store).await?));
-    let is_first = match first {
-        Some(first) => first == mark,
-        None => !has_unowned_objects && ownership::claim_first(store, mark).await?,
+    let other_clusters = ownership::other_clusters(store, marker).await?;
+    let first_cluster = ownership::first_cluster(store).await?;
+    let has_unowned_objects = first_cluster.is_none()
+        && (!other_clusters.is_empty()
+            || (!has_written_here && ownership::has_content(store).await?));
+    let is_first = match first_cluster {
+        Some(first_cluster) => first_cluster == marker,
+        None => !has_unowned_objects && ownership::claim_first(store, marker).await?,
     };
 
-    if !others.is_empty() || has_unowned_objects {
-        let owners = match others.len() {
+    if !other_clusters.is_empty() || has_unowned_objects {
+        let owners = match other_clusters.len() {
             0 => "a cluster of an earlier release".to_owned(),
             1 => "another cluster".to_owned(),
             count => format!("{count} other clusters"),
@@ -79,10 +97,10 @@ async fn read_from_store(
         );
     }
 
-    Ok(Ownership {
-        mark: mark.to_owned(),
+    Ok(StoreOwnership {
+        marker: marker.to_owned(),
         store_uri: uri.to_owned(),
-        is_first,
+        is_first_cluster: is_first,
         has_unowned_objects,
         mount_point: mount_point(store),
     })
@@ -90,10 +108,12 @@ async fn read_from_store(
 
 /// Claims a name as the id of a new workload. Returns `false` if the name is taken or the store
 /// does not respond.
-pub(crate) async fn claim(store: &Store, records: &Records, name: &Name) -> bool {
-    let Some(own) = Ownership::of(records) else { return false };
-    let claimed = in_time(CLAIM_WAIT, ownership::claim_id(store, &own.mark, name)).await;
-    claimed.unwrap_or_else(|error| {
+pub(crate) async fn claim_name(store: &Store, records: &Records, name: &Name) -> bool {
+    let Some(cluster_ownership) = StoreOwnership::from_records(records) else { return false };
+    let result =
+        with_timeout(CLAIM_TIMEOUT, ownership::claim_id(store, &cluster_ownership.marker, name))
+            .await;
+    result.unwrap_or_else(|error| {
         warn!(%error, "cannot claim `{name}` in the store, so its id gets a number");
         false
     })
@@ -101,14 +121,16 @@ pub(crate) async fn claim(store: &Store, records: &Records, name: &Name) -> bool
 
 /// Returns whether another cluster has claimed one of our workload ids, for example because
 /// `store.uri` is wrong.
-pub(crate) async fn is_foreign(
+pub(crate) async fn is_owned_by_other_cluster(
     store: &Store,
-    own: Option<&Ownership>,
+    cluster_ownership: Option<&StoreOwnership>,
     id: &str,
 ) -> Result<bool, StoreError> {
     let is_numbered = id.rsplit('-').next().is_some_and(|word| word.parse::<u64>().is_ok());
-    let Some(own) = own.filter(|_| !is_numbered) else { return Ok(false) };
-    Ok(ownership::id_owner(store, id).await?.is_some_and(|owner| owner != own.mark))
+    let Some(cluster_ownership) = cluster_ownership.filter(|_| !is_numbered) else {
+        return Ok(false);
+    };
+    Ok(ownership::id_owner(store, id).await?.is_some_and(|owner| owner != cluster_ownership.marker))
 }
 
 /// Returns whether another cluster may have files under one of our workload ids. Earlier releases
@@ -118,24 +140,29 @@ pub(crate) async fn is_foreign(
 /// Fails if the claims or cluster markers cannot be read from the store.
 pub async fn is_contested(
     store: &Store,
-    own: Option<&Ownership>,
+    cluster_ownership: Option<&StoreOwnership>,
     id: &str,
 ) -> Result<bool, StoreError> {
-    let Some(own) = own else { return Ok(false) };
-    if has_tag(&format!("jobs/{id}"), own.tag()) || ownership::id_owner(store, id).await?.is_some()
+    let Some(cluster_ownership) = cluster_ownership else { return Ok(false) };
+    if has_tag(&format!("jobs/{id}"), cluster_ownership.tag())
+        || ownership::id_owner(store, id).await?.is_some()
     {
         return Ok(false);
     }
 
-    // A cluster running db08755 has a marker even before it is upgraded. Older clusters are
-    // invisible until they are upgraded.
-    let has_older_cluster =
-        own.has_unowned_objects && !ownership::other_clusters(store, &own.mark).await?.is_empty();
-    Ok(has_older_cluster || ownership::has_other_upgraded(store, &own.mark).await?)
+    // A cluster built from commit db08755 has a marker even before it is upgraded. Older clusters
+    // are invisible until they are upgraded.
+    let has_older_cluster = cluster_ownership.has_unowned_objects
+        && !ownership::other_clusters(store, &cluster_ownership.marker).await?.is_empty();
+    Ok(has_older_cluster || ownership::has_other_upgraded(store, &cluster_ownership.marker).await?)
 }
 
 /// Returns whether other clusters may need the store's common objects, such as source folders.
-pub(crate) async fn is_shared(store: &Store, own: Option<&Ownership>) -> Result<bool, StoreError> {
-    let Some(own) = own else { return Ok(false) };
-    Ok(own.has_unowned_objects || !ownership::other_clusters(store, &own.mark).await?.is_empty())
+pub(crate) async fn is_store_shared(
+    store: &Store,
+    cluster_ownership: Option<&StoreOwnership>,
+) -> Result<bool, StoreError> {
+    let Some(cluster_ownership) = cluster_ownership else { return Ok(false) };
+    Ok(cluster_ownership.has_unowned_objects
+        || !ownership::other_clusters(store, &cluster_ownership.marker).await?.is_empty())
 }

@@ -8,12 +8,12 @@ use tokio::sync::watch;
 use tonic::Status;
 
 /// Holds an adoption's latest status, which the next poll returns.
-pub(super) type Progress = watch::Sender<Result<AdoptProgress, Status>>;
+pub(super) type ProgressSender = watch::Sender<Result<AdoptProgress, Status>>;
 
 /// The adoptions started during one leader term.
 #[derive(Default)]
-pub(crate) struct Adoptions {
-    pub(super) by_request_id: Mutex<BTreeMap<String, Progress>>,
+pub(crate) struct AdoptionTracker {
+    pub(super) by_request_id: Mutex<BTreeMap<String, ProgressSender>>,
     /// The number in the most recently chosen run id.
     pub(super) last_number: Mutex<u64>,
 }

@@ -7,69 +7,71 @@ use api::Name;
 use api::caller::Role;
 use api::protocol::stored::{RunFilter, StoredRun, StoredRuns};
 use coordinator_core::Records;
-use coordinator_core::members::Members;
-use coordinator_core::moved::{Base, Move};
-use coordinator_core::rights::Rights;
+use coordinator_core::members::RaftMembership;
+use coordinator_core::permissions::Permissions;
+use coordinator_core::store_move::{StoreBase, StoreMove};
 use futures::future::join_all;
 use serde_json::Value;
 use store::{Store, StoreError, keys, ownership, with_retries};
 
 use super::descriptions::RUN_KINDS;
-use crate::leader::attempts::{AttemptError, in_time};
+use crate::leader::attempts::{StoreRequestError, with_timeout};
 
-const RUNS_MAX: usize = 1_000;
-const READS_AT_ONCE: usize = 32;
-const DESCRIPTION_BYTES_MAX: u64 = 64 << 20;
+const MAX_RUNS: usize = 1_000;
+const MAX_CONCURRENT_READS: usize = 32;
+const MAX_DESCRIPTION_BYTES: u64 = 64 << 20;
 /// Slightly shorter than the client's own timeout.
-const LIST_WAIT: Duration = Duration::from_secs(15);
+const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the stored runs that match `filter` and that the caller may see.
-pub(crate) async fn find(
+pub(crate) async fn find_stored_runs(
     store: &Store,
     records: &Records,
-    rights: &Rights,
+    permissions: &Permissions,
     filter: &RunFilter,
-) -> Result<StoredRuns, AttemptError> {
-    let Some(base) = Base::of(records) else { return Ok(StoredRuns::default()) };
+) -> Result<StoredRuns, StoreRequestError> {
+    let Some(base) = StoreBase::from_records(records) else { return Ok(StoredRuns::default()) };
     let folder = match filter {
         RunFilter::Name(name) => keys::runs_named(name),
-        RunFilter::All | RunFilter::Id(_) => keys::RUNS.to_owned(),
+        RunFilter::All | RunFilter::Id(_) => keys::RUNS_FOLDER.to_owned(),
     };
-    let listed = in_time(LIST_WAIT, store.times(&folder)).await?;
+    let listing = with_timeout(LIST_TIMEOUT, store.list_modified_times(&folder)).await?;
 
-    let mut found = StoredRuns::default();
+    let mut response = StoredRuns::default();
     if let RunFilter::Name(name) = filter
-        && listed.is_empty()
+        && listing.is_empty()
     {
-        found.has_undescribed_files = !has_record(records, name)
+        response.has_undescribed_files = !has_record(records, name)
             && ownership::has_files(store, name).await?
             && ownership::id_owner(store, name.as_str()).await?.is_none();
     }
 
-    let mut unknown = unknown_runs(records.clone(), listed, filter.clone()).await?;
-    found.omitted = unknown.len().saturating_sub(RUNS_MAX);
-    unknown.truncate(RUNS_MAX);
-    for batch in unknown.chunks(READS_AT_ONCE) {
-        let reads: Vec<_> = batch.iter().map(|key| read(store, key, &base.uri)).collect();
+    let mut unrecorded_keys = unrecorded_run_keys(records.clone(), listing, filter.clone()).await?;
+    response.omitted_count = unrecorded_keys.len().saturating_sub(MAX_RUNS);
+    unrecorded_keys.truncate(MAX_RUNS);
+    for batch in unrecorded_keys.chunks(MAX_CONCURRENT_READS) {
+        let reads: Vec<_> =
+            batch.iter().map(|key| read_description(store, key, &base.uri)).collect();
         for result in join_all(reads).await {
             match result {
-                Ok(run) => found.runs.push(run),
+                Ok(run) => response.runs.push(run),
                 Err(error) if error.is_not_found() => {}
                 Err(error) if error.is_retryable() => return Err(error.into()),
-                Err(error) => found.unreadable.push(error.to_string()),
+                Err(error) => response.read_errors.push(error.to_string()),
             }
         }
     }
 
     // Our own runs lack a record while they are being deleted, or if they are newer than the restored backup.
-    let is_restored = Members::of(records).is_some_and(|members| !members.origin.is_empty());
-    found.runs.retain(|run| run.cluster != base.mark || is_restored);
-    found.runs.retain(|run| rights.has(Role::Viewer, &run.project));
-    if !rights.is_administrator && *filter == RunFilter::All {
-        found.unreadable.clear();
+    let is_restored = RaftMembership::from_records(records)
+        .is_some_and(|members| !members.restored_from.is_empty());
+    response.runs.retain(|run| run.cluster != base.marker || is_restored);
+    response.runs.retain(|run| permissions.has_role(Role::Viewer, &run.project));
+    if !permissions.is_administrator && *filter == RunFilter::All {
+        response.read_errors.clear();
     }
-    found.runs.sort_by_key(|run| Reverse(run.submitted_ms));
-    Ok(found)
+    response.runs.sort_by_key(|run| Reverse(run.submitted_ms));
+    Ok(response)
 }
 
 fn has_record(records: &Records, id: &Name) -> bool {
@@ -77,36 +79,37 @@ fn has_record(records: &Records, id: &Name) -> bool {
 }
 
 /// Returns the keys of matching descriptions that have no record, most recently written first.
-async fn unknown_runs(
+async fn unrecorded_run_keys(
     records: Records,
-    mut listed: Vec<(String, u64)>,
+    mut listing: Vec<(String, u64)>,
     filter: RunFilter,
-) -> Result<Vec<String>, AttemptError> {
+) -> Result<Vec<String>, StoreRequestError> {
     let select = move || async move {
         let is_selected = |id: Name| match &filter {
-            RunFilter::Id(wanted) if *wanted != id => false,
+            RunFilter::Id(requested_id) if *requested_id != id => false,
             _ => !has_record(&records, &id),
         };
-        listed.retain(|(key, _)| keys::parse_run_description(key).is_some_and(is_selected));
-        records.sound()?;
+        listing.retain(|(key, _)| keys::parse_run_description(key).is_some_and(is_selected));
+        records.check_archive_reads()?;
 
-        listed.sort_by_key(|(_, written_ms)| Reverse(*written_ms));
-        Ok(listed.into_iter().map(|(key, _)| key).collect())
+        listing.sort_by_key(|(_, written_ms)| Reverse(*written_ms));
+        Ok(listing.into_iter().map(|(key, _)| key).collect())
     };
     // Each id may need a blocking query of the index.
-    store::off_runtime(select).await
+    store::run_off_runtime(select).await
 }
 
 /// Reads a run description. If the store has since been copied to `store_uri`, rewrites the URIs in
 /// the description.
-pub(crate) async fn read(
+pub(crate) async fn read_description(
     store: &Store,
     key: &str,
     store_uri: &str,
 ) -> Result<StoredRun, StoreError> {
-    let damaged = |error| StoreError::corrupt(key, format!("it describes no run: {error}"));
-    let json = with_retries(|| store.get_bounded(key, DESCRIPTION_BYTES_MAX)).await?;
-    let document: Value = serde_json::from_slice(&json).map_err(damaged)?;
+    let corruption_error =
+        |error| StoreError::corrupt(key, format!("it describes no run: {error}"));
+    let json = with_retries(|| store.get_bounded(key, MAX_DESCRIPTION_BYTES)).await?;
+    let document: Value = serde_json::from_slice(&json).map_err(corruption_error)?;
     if document["format"] != StoredRun::FORMAT {
         let problem = format!(
             "it has format {}, expected {}: use the release that wrote it",
@@ -116,7 +119,8 @@ pub(crate) async fn read(
         return Err(StoreError::corrupt(key, problem));
     }
 
-    let former_uri = document["store_uri"].as_str().unwrap_or_default();
-    let moved = Move::between(former_uri, store_uri).and_then(|it| it.mover().document(&json));
-    serde_json::from_slice(moved.as_deref().unwrap_or(&json)).map_err(damaged)
+    let previous_uri = document["store_uri"].as_str().unwrap_or_default();
+    let rewritten_json = StoreMove::between(previous_uri, store_uri)
+        .and_then(|it| it.rewriter().rewrite_document(&json));
+    serde_json::from_slice(rewritten_json.as_deref().unwrap_or(&json)).map_err(corruption_error)
 }

@@ -6,67 +6,71 @@ use std::time::Duration;
 
 use coordinator_core::kinds::experiment;
 use coordinator_core::migrate::migrate;
-use coordinator_core::moved::Base;
-use coordinator_core::restored::Restored;
+use coordinator_core::restored::RestoreMarker;
+use coordinator_core::store_move::StoreBase;
 use coordinator_core::{Leader, Millis, Records, Transaction};
 
-use super::lag::Lag;
-use super::{Clock, Term, TermEnded, TermOptions, committed};
-use crate::audit::Appender;
-use crate::leader::epoch::{begin_epoch, tie};
-use crate::leader::leadership::Leadership;
+use super::lag::InputLag;
+use super::{LeaderTerm, TermClock, TermEnded, TermOptions, ensure_committed};
+use crate::audit::AuditAppender;
+use crate::leader::epoch::{add_fencing_preconditions, start_epoch};
+use crate::leader::leadership::LeaderHandle;
 use crate::leader::secrets::GangSecrets;
 use crate::leader::shared_store::ownership;
-use crate::leader::tasks::Tasks;
+use crate::leader::tasks::TaskRunner;
 use crate::raft_node::{ProposeError, RaftHandle};
 
 /// The delay before the next term if a store that may have moved does not respond.
-const STORE_PAUSE: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl Term {
+impl LeaderTerm {
     /// Prepares the records and starts the term's background tasks.
-    pub(crate) async fn begin(
+    pub(crate) async fn start(
         options: TermOptions,
-        leadership: Leadership,
+        leadership: LeaderHandle,
         epoch: String,
     ) -> Result<Self, TermEnded> {
         let status = options.raft.watch_status();
         let raft_term = status.borrow().term;
-        let mut records = begin_epoch(&options.raft, &epoch).await?;
-        check_index(&options, &records).await?;
+        let mut records = start_epoch(&options.raft, &epoch).await?;
+        check_archive_index(&options, &records).await?;
 
-        let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
-        let default = experiment::create_default(&records, Millis(api::now_ms()));
-        for transaction in migrated?.0.into_iter().chain(default) {
-            prepare(&options.raft, &mut records, transaction).await?;
+        let migration =
+            migrate(&records).map_err(|error| TermEnded::UnreadableRecord(error.to_string()));
+        let default_experiment = experiment::create_default(&records, Millis(api::now_ms()));
+        for transaction in migration?.0.into_iter().chain(default_experiment) {
+            commit_at_startup(&options.raft, &mut records, transaction).await?;
         }
 
-        if let Some(restored) = Restored::of(&records) {
-            let skips = restored.skip_time(&records, Millis(api::now_ms()));
-            let mut last = Appender::new(&records).restored(&records, &restored.backup);
-            last.push(restored.remove());
-            for writes in skips.into_iter().map(|write| vec![write]).chain([last]) {
+        if let Some(restore) = RestoreMarker::from_records(&records) {
+            let time_skip_writes = restore.skip_time_since_backup(&records, Millis(api::now_ms()));
+            let mut final_writes =
+                AuditAppender::new(&records).log_restore(&records, &restore.backup_id);
+            final_writes.push(restore.to_delete());
+            for writes in
+                time_skip_writes.into_iter().map(|write| vec![write]).chain([final_writes])
+            {
                 let transaction = Transaction { writes, ..Transaction::default() };
-                prepare(&options.raft, &mut records, transaction).await?;
+                commit_at_startup(&options.raft, &mut records, transaction).await?;
             }
         }
 
         if options.is_active {
-            follow_store(&options, &leadership, &mut records).await?;
+            sync_with_configured_store(&options, &leadership, &mut records).await?;
         }
 
-        let clock = Clock::start();
+        let clock = TermClock::start();
         let now = clock.now();
         let leader = Leader::new(options.leader.clone(), options.node, &records, now);
-        if let Some(cause) = leader.unreadable() {
-            return Err(TermEnded::Unreadable(cause.to_owned()));
+        if let Some(cause) = leader.unreadable_workload_error() {
+            return Err(TermEnded::UnreadableRecord(cause.to_owned()));
         }
 
         if options.is_active {
-            options.gc.take_over();
+            options.gc.catch_up_after_election();
             let deletions = options.gc.clone().finish_deletions(leadership.clone());
-            tokio::spawn(leadership.over.clone().run_until_cancelled_owned(deletions));
-            options.audit_log.lead(leadership.clone());
+            tokio::spawn(leadership.term_ended.clone().run_until_cancelled_owned(deletions));
+            options.audit_log.spawn_flusher(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
         }
 
@@ -75,16 +79,16 @@ impl Term {
             clock,
             sessions: BTreeMap::new(),
             secrets: GangSecrets::default(),
-            tasks: Tasks::new(options.handlers.clone(), options.raft.clone()),
+            tasks: TaskRunner::new(options.handlers.clone(), options.raft.clone()),
             status,
             raft_term,
-            appender: Appender::new(&records),
-            attempt: None,
+            audit_appender: AuditAppender::new(&records),
+            audit_attempt: None,
             records,
-            under_way: VecDeque::new(),
-            transactions: 0,
-            shared_at: 0,
-            lag: Lag::new(now),
+            pending_commits: VecDeque::new(),
+            transaction_count: 0,
+            records_shared_at: 0,
+            lag: InputLag::new(now),
             last_reason: String::new(),
             options,
             leadership,
@@ -94,55 +98,64 @@ impl Term {
 }
 
 /// Commits a transaction before the first decision of a term.
-async fn prepare(
+async fn commit_at_startup(
     raft: &RaftHandle,
     records: &mut Records,
     mut transaction: Transaction,
 ) -> Result<(), TermEnded> {
-    tie(records, &mut transaction);
-    committed(records.apply(records.applied() + 1, &transaction))?;
-    let applied = raft.begin(&transaction)?.await;
-    committed(applied.unwrap_or(Err(ProposeError::Stopped))?)
+    add_fencing_preconditions(records, &mut transaction);
+    ensure_committed(records.apply(records.applied_index() + 1, &transaction))?;
+    let commit_result = raft.start_proposal(&transaction)?.await;
+    ensure_committed(commit_result.unwrap_or(Err(ProposeError::Stopped))?)
 }
 
-async fn check_index(options: &TermOptions, records: &Records) -> Result<(), TermEnded> {
-    let checked = options.archiver.loader.check(records.head(), true).await;
-    Ok(checked.map(drop).map_err(|error| coordinator_core::Unavailable(error.to_string()))?)
+async fn check_archive_index(options: &TermOptions, records: &Records) -> Result<(), TermEnded> {
+    let result = options.archiver.loader.verify_index(records.archive_head(), true).await;
+    Ok(result.map(drop).map_err(|error| coordinator_core::ArchiveUnavailable(error.to_string()))?)
 }
 
 /// Updates the records for the configured store. Must run before any decision, so that none refers
 /// to a previous store.
-async fn follow_store(
+async fn sync_with_configured_store(
     options: &TermOptions,
-    leadership: &Leadership,
+    leadership: &LeaderHandle,
     records: &mut Records,
 ) -> Result<(), TermEnded> {
-    let (store, uri) = (&options.flight_logs.store, options.leader.store_uri.as_str());
-    let base = match Base::of(records) {
+    let store = &options.flight_logs.store;
+    let uri = options.leader.store_uri.as_str();
+    let base = match StoreBase::from_records(records) {
         Some(base) => base,
         None => {
-            let base = Base::first(records, uri, store::nonce());
-            let transaction = Transaction { writes: vec![base.write()], ..Transaction::default() };
-            prepare(&options.raft, records, transaction).await?;
+            let base = StoreBase::initial(records, uri, store::nonce());
+            let transaction =
+                Transaction { writes: vec![base.to_write()], ..Transaction::default() };
+            commit_at_startup(&options.raft, records, transaction).await?;
             base
         }
     };
 
-    let transactions =
-        match crate::moving::follow(records, base, (store, uri), &leadership.over).await {
-            Ok(transactions) => transactions,
-            Err(error) => {
-                tokio::time::sleep(STORE_PAUSE).await;
-                return Err(TermEnded::Store(error.to_string()));
-            }
-        };
+    let transactions = match crate::store_relocation::relocation_transactions(
+        records,
+        base,
+        (store, uri),
+        &leadership.term_ended,
+    )
+    .await
+    {
+        Ok(transactions) => transactions,
+        Err(error) => {
+            tokio::time::sleep(STORE_RETRY_DELAY).await;
+            return Err(TermEnded::Store(error.to_string()));
+        }
+    };
     for transaction in transactions {
-        prepare(&options.raft, records, transaction).await?;
+        commit_at_startup(&options.raft, records, transaction).await?;
     }
 
-    if let Some(ownership) = ownership::determine(store, uri, records).await {
-        let transaction = Transaction { writes: vec![ownership.write()], ..Transaction::default() };
-        prepare(&options.raft, records, transaction).await?;
+    if let Some(ownership) = ownership::determine_ownership(store, uri, records).await {
+        let transaction =
+            Transaction { writes: vec![ownership.to_write()], ..Transaction::default() };
+        commit_at_startup(&options.raft, records, transaction).await?;
     }
-    check_index(options, records).await
+    check_archive_index(options, records).await
 }

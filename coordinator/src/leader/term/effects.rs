@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use api::diagnosis::stacks::StackDump;
 use api::ids::Step;
-use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::events::{CheckpointInfo, JobEvent};
 use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
 use api::records::Workload;
-use api::{Generation, Name, Spec};
-use coordinator_core::flight::{evidence, suspect};
-use coordinator_core::{Effect, Input, SessionId};
+use api::{Generation, Name, WorkloadSpec};
+use coordinator_core::flight::{best_evidence, find_suspect};
+use coordinator_core::{Effect, LeaderInput, SessionId};
 use tonic::Status;
 use tracing::{debug, info};
 
-use super::{Term, TermEnded};
-use crate::flight::WantedStacks;
+use super::{LeaderTerm, TermEnded};
+use crate::flight::StackSelection;
 use crate::leader::adopt::find_unrecorded;
 use crate::leader::hub_tokens;
 use crate::leader::shared_store::ownership;
@@ -22,18 +22,18 @@ use crate::rpc::identity;
 
 /// Returns whether the effect starts an asynchronous replica. Such a replica needs its queue
 /// folder, which must be assigned first.
-pub(super) fn starts_queue(effect: &Effect) -> bool {
+pub(super) fn starts_async_replica(effect: &Effect) -> bool {
     let Effect::Send { message: CoordinatorMessage::Start { assignment, .. }, .. } = effect else {
         return false;
     };
     matches!(&**assignment, Assignment::Serve(serve) if serve.serving.asynchronous.is_some())
 }
 
-impl Term {
+impl LeaderTerm {
     /// Executes an effect. `version` is the version of the records that were committed with it.
-    pub(super) fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
+    pub(super) fn execute_effect(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
         match effect {
-            Effect::Send { session, message } => self.send(session, message)?,
+            Effect::Send { session, message } => self.send_to_worker(session, message)?,
             Effect::CloseSession { session, reason } => {
                 if let Some(handle) = self.sessions.remove(&session) {
                     info!(session = session.0, reason, "closing a worker session");
@@ -45,47 +45,59 @@ impl Term {
                 if let JobEvent::Status(status) = &event
                     && !status.phase.is_active()
                 {
-                    self.secrets.forget(&job, status.generation);
+                    self.secrets.remove_up_to(&job, status.generation);
                 }
                 let version = matches!(event, JobEvent::Status(_)).then_some(version);
                 self.leadership.feeds.publish(&job, event, version);
             }
-            Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
-            Effect::Diagnose { job, generation } => self.diagnose(job, generation),
-            Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
+            Effect::Adopt { job, generation, after } => {
+                self.adopt_unrecorded_checkpoints(job, generation, after)
+            }
+            Effect::Diagnose { job, generation } => self.diagnose_hang(job, generation),
+            Effect::CollectGarbage { job, ended_generation: ended } => {
+                self.options.gc.request_collection(job, ended)
+            }
             Effect::Delete { owner, workload, model } => {
-                self.options.gc.delete(owner, workload, model)
+                self.options.gc.delete_objects(owner, workload, model)
             }
             Effect::StartTask { ticket, owner, mut task } => {
-                hub_tokens::open_for(self.options.raft.keys(), &self.records, &owner, &mut task);
+                hub_tokens::decrypt_task_tokens(
+                    self.options.raft.keys(),
+                    &self.records,
+                    &owner,
+                    &mut task,
+                );
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);
             }
-            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
+            Effect::PlaceTask { ticket, placement: place } => {
+                self.tasks.assign_placement(ticket, place, &self.sessions)
+            }
             Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
-            Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
+            Effect::ForgetSecret { job, generation } => self.secrets.remove_up_to(&job, generation),
         }
         Ok(())
     }
 
     /// Fills in a message's tenant and secrets, and sends it to a worker.
-    pub(super) fn send(
+    pub(super) fn send_to_worker(
         &mut self,
         session: SessionId,
         mut message: CoordinatorMessage,
     ) -> Result<(), TermEnded> {
         if let CoordinatorMessage::Start { task, tenant, assignment, .. } = &mut message {
             let url = || self.options.http.get();
-            *tenant =
-                coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
+            *tenant = coordinator_core::tenant::for_workload(&self.records, &task.workload, url)
+                .map(Box::new);
             if let (Assignment::Serve(serve), Some(_)) = (assignment.as_mut(), tenant.as_ref())
                 && serve.serving.asynchronous.is_some()
             {
-                serve.queue = crate::queues::folder_of(self.options.raft.clone(), &task.workload);
+                serve.queue_key =
+                    crate::queues::queue_folder_of(self.options.raft.clone(), &task.workload);
             }
 
             coordinator_core::hub_tokens::add_secrets(assignment);
             let generation = assignment.generation();
-            let mut secret = || self.secrets.of(&task.workload, generation);
+            let mut secret = || self.secrets.get_or_create(&task.workload, generation);
             match assignment.as_mut() {
                 Assignment::Train(train) => train.secret = secret()?,
                 Assignment::Command(command) => command.secret = Some(secret()?),
@@ -96,7 +108,7 @@ impl Term {
         if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
             &mut message
         {
-            regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
+            regroup.secret = self.secrets.get_or_create(&task.workload, regroup.generation)?;
         }
 
         let Some(handle) = self.sessions.get(&session) else {
@@ -106,25 +118,26 @@ impl Term {
 
         if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message {
             // A worker with an invalid identity is about to have its session closed.
-            let Ok(worker) = identity::label(handle.claim.as_ref(), &self.records) else {
+            let Ok(worker) = identity::verified_label(handle.claim.as_ref(), &self.records) else {
                 return Ok(());
             };
 
-            let find = |kind| self.records.get_live(kind, task.workload.as_str());
-            let found = Spec::KINDS.into_iter().find_map(find);
-            let found =
-                found.and_then(|it| serde_json::from_slice::<Workload<Spec>>(&it.json).ok());
-            let (keys, created_ms) =
-                (self.options.raft.keys(), found.map_or(0, |it| it.status.submitted_ms));
-            if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_keys) {
+            let find_record = |kind| self.records.get_live(kind, task.workload.as_str());
+            let record = WorkloadSpec::KINDS.into_iter().find_map(find_record);
+            let workload = record
+                .and_then(|it| serde_json::from_slice::<Workload<WorkloadSpec>>(&it.json).ok());
+            let keys = self.options.raft.keys();
+            let created_ms = workload.map_or(0, |it| it.status.submitted_ms);
+            if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_store_keys) {
                 let name = handle.claim.as_ref().map(|claim| &claim.worker);
-                tenant.grant = crate::http::store_keys::grant(keys, task, assignment, name);
+                tenant.grant = crate::http::store_keys::sign_grant(keys, task, assignment, name);
             }
 
             let project = tenant.as_ref().map(|it| it.project.as_str());
-            let made = store::task_secrets(keys, task, assignment, created_ms, project, &worker);
-            *secrets = Some(Box::new(made));
-            handle.claim.iter().for_each(|claim| claim.give(&task.workload));
+            let task_secrets =
+                store::build_task_secrets(keys, task, assignment, created_ms, project, &worker);
+            *secrets = Some(Box::new(task_secrets));
+            handle.claim.iter().for_each(|claim| claim.record_assignment(&task.workload));
         }
 
         handle.send(message);
@@ -138,38 +151,40 @@ impl Term {
             let records = self.options.raft.records();
             let leadership = self.leadership.clone();
             tokio::spawn(async move {
-                let is_granted = ownership::claim(&store, &records, &name).await;
-                leadership.answer_claim(name, is_granted).await;
+                let is_granted = ownership::claim_name(&store, &records, &name).await;
+                leadership.report_claim_result(name, is_granted).await;
             });
         }
     }
 
     /// Closes the sessions of workers whose identity is no longer valid. Their tasks count as lost
     /// when their leases expire.
-    pub(super) fn close_revoked(&mut self) {
+    pub(super) fn close_revoked_sessions(&mut self) {
         let records = &self.records;
         self.sessions.retain(|_, handle| {
-            let checked = identity::label(handle.claim.as_ref(), records);
-            checked.map_err(|status| handle.close(status)).is_ok()
+            let identity_check = identity::verified_label(handle.claim.as_ref(), records);
+            identity_check.map_err(|status| handle.close(status)).is_ok()
         });
     }
 
     /// Compares the flight logs of a hanging job's ranks. The result comes back as an input.
-    fn diagnose(&self, job: Name, generation: Generation) {
+    fn diagnose_hang(&self, job: Name, generation: Generation) {
         let records = self.options.raft.records();
-        let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
-        let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
+        let read_workload =
+            |kind| records.read::<Workload<WorkloadSpec>>(kind, job.as_str()).ok().flatten();
+        let Some((_, record)) = WorkloadSpec::KINDS.into_iter().find_map(read_workload) else {
             return;
         };
 
-        let (flight_logs, leadership) =
-            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+        let flight_logs = Arc::clone(&self.options.flight_logs);
+        let leadership = self.leadership.clone();
         tokio::spawn(async move {
             let (suspect, mut text) =
-                match flight_logs.report(&leadership, &record, None, WantedStacks::None).await {
+                match flight_logs.report(&leadership, &record, None, StackSelection::None).await {
                     Ok(report) => {
-                        let suspect = suspect(&report.findings);
-                        let text = evidence(&report.findings, suspect).map(ToString::to_string);
+                        let suspect = find_suspect(&report.findings);
+                        let text =
+                            best_evidence(&report.findings, suspect).map(ToString::to_string);
                         let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
                         (suspect, text)
                     }
@@ -179,35 +194,45 @@ impl Term {
             // Capture the suspect rank's stacks now, because it is killed afterwards.
             let dumps = match suspect {
                 None => Ok(Vec::new()),
-                only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
+                suspect_rank => {
+                    flight_logs
+                        .query_stacks(&leadership, &job, generation, suspect_rank, true)
+                        .await
+                }
             };
             let dumps = dumps.unwrap_or_default();
-            if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
+            if let Some(innermost) = dumps.first().and_then(StackDump::summary) {
                 text = format!("{text}; its {innermost}");
             }
 
             // If the term has ended, the next leader repeats the diagnosis.
-            leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
+            leadership
+                .report_effect_result(LeaderInput::Diagnosed { job, generation, suspect, text })
+                .await;
         });
     }
 
-    fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
-        let (flight_logs, leadership) =
-            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+    /// Searches the store for checkpoints that were completed but not recorded. The result comes
+    /// back as an input.
+    fn adopt_unrecorded_checkpoints(&self, job: Name, generation: Generation, after: Option<Step>) {
+        let flight_logs = Arc::clone(&self.options.flight_logs);
+        let leadership = self.leadership.clone();
         tokio::spawn(async move {
-            let found = find_unrecorded(&flight_logs.store, &job, generation, after).await;
-            let facts = found.unwrap_or_else(|error| {
+            let search_result = find_unrecorded(&flight_logs.store, &job, generation, after).await;
+            let checkpoints = search_result.unwrap_or_else(|error| {
                 let text = format!(
                     "the store cannot be searched for newer checkpoints ({error}): training continues \
                      from the last recorded one"
                 );
                 let note = JobEvent::Note { generation, rank: None, text, is_warning: false };
                 leadership.feeds.publish(&job, note, None);
-                Vec::<CheckpointFact>::new()
+                Vec::<CheckpointInfo>::new()
             });
 
             // If the term has ended, the next leader searches again.
-            leadership.tell(Input::Adopted { job, generation, facts }).await;
+            leadership
+                .report_effect_result(LeaderInput::Adopted { job, generation, checkpoints })
+                .await;
         });
     }
 }

@@ -8,38 +8,41 @@ use coordinator_core::Millis;
 
 /// A leader that is this far behind counts as paused. The leader also stops reading inputs while a
 /// commit takes this long.
-pub(super) const AWAY: Duration = Duration::from_millis(500);
+pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
-pub(super) struct Lag {
+pub(super) struct InputLag {
     /// All inputs before this time have been read, or their delay has been reported to the core.
-    read: Millis,
+    caught_up_to: Millis,
     /// When the queue length was last sampled.
-    marked: Millis,
+    sampled_at: Millis,
     /// How many of the inputs that were queued at `sampled_at` are still unread.
-    left: usize,
+    unread_count: usize,
 }
 
-impl Lag {
+impl InputLag {
     pub(super) fn new(now: Millis) -> Self {
-        Self { read: now, marked: now, left: 0 }
+        Self { caught_up_to: now, sampled_at: now, unread_count: 0 }
     }
 
     /// Records a poll of the input queue, which still holds `queue_len` inputs.
-    pub(super) fn reads(&mut self, now: Millis, waiting: usize) {
-        self.left = self.left.saturating_sub(1).min(waiting);
-        if self.left == 0 && self.excess(now).is_none() {
-            self.read = self.read.max(if waiting == 0 { now } else { self.marked });
-            (self.marked, self.left) = (now, waiting);
+    pub(super) fn record_queue_poll(&mut self, now: Millis, queue_len: usize) {
+        self.unread_count = self.unread_count.saturating_sub(1).min(queue_len);
+        if self.unread_count == 0 && self.pause_ms(now).is_none() {
+            self.caught_up_to =
+                self.caught_up_to.max(if queue_len == 0 { now } else { self.sampled_at });
+            self.sampled_at = now;
+            self.unread_count = queue_len;
         }
     }
 
     /// Returns the pause to report to the core before its next decision, and resets the lag.
-    pub(super) fn take(&mut self, now: Millis) -> Option<u64> {
-        self.excess(now).inspect(|_| self.read = now)
+    pub(super) fn take_pause(&mut self, now: Millis) -> Option<u64> {
+        self.pause_ms(now).inspect(|_| self.caught_up_to = now)
     }
 
-    fn excess(&self, now: Millis) -> Option<u64> {
-        Some(now.since(self.read)).filter(|it| u128::from(*it) > AWAY.as_millis())
+    fn pause_ms(&self, now: Millis) -> Option<u64> {
+        Some(now.since(self.caught_up_to))
+            .filter(|lag_ms| u128::from(*lag_ms) > PAUSE_THRESHOLD.as_millis())
     }
 }
 
@@ -48,19 +51,19 @@ mod tests {
     use super::*;
 
     /// Returns the total pause reported over six seconds, if each input takes `input_ms`.
-    fn excused(step: usize, waiting: usize) -> u64 {
-        let mut lag = Lag::new(Millis(0));
-        let each = (0..=6_000).step_by(step).map(Millis).filter_map(|now| {
-            lag.reads(now, waiting);
-            lag.take(now)
+    fn total_pause_ms(input_ms: usize, queue_len: usize) -> u64 {
+        let mut lag = InputLag::new(Millis(0));
+        let pauses = (0..=6_000).step_by(input_ms).map(Millis).filter_map(|now| {
+            lag.record_queue_poll(now, queue_len);
+            lag.take_pause(now)
         });
-        each.sum()
+        pauses.sum()
     }
 
     #[test]
     fn a_long_queue_counts_like_a_pause_and_a_short_one_does_not() {
-        assert_eq!((excused(200, 0), excused(2, 100)), (0, 0));
-        assert_eq!((excused(3_000, 0), excused(200, 15)), (6_000, 6_000));
-        assert!(excused(3, 1_000) > 5_500);
+        assert_eq!((total_pause_ms(200, 0), total_pause_ms(2, 100)), (0, 0));
+        assert_eq!((total_pause_ms(3_000, 0), total_pause_ms(200, 15)), (6_000, 6_000));
+        assert!(total_pause_ms(3, 1_000) > 5_500);
     }
 }

@@ -6,110 +6,117 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-use api::spec::command::{ACTIVE_ENVIRONMENT, SourceId};
+use api::spec::command::{ACTIVE_ENVIRONMENT_VARIABLES, SourceId};
 use regex::Regex;
 use serde_json::Value;
-use store::{Entry, Store, StoreError, Tree};
+use store::{FileTree, Store, StoreError, TreeEntry};
 
-use super::FILE_BYTES_MAX;
+use super::MAX_FILE_BYTES;
 
 /// Larger files are not searched for paths and URIs.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
+const MAX_TEXT_FILE_BYTES: u64 = 1 << 20;
 /// The extensions of scripts and config files. Only these and files without an extension are
 /// searched.
-const TEXTS: [&str; 19] = [
+const TEXT_EXTENSIONS: [&str; 19] = [
     "R", "bash", "cfg", "conf", "env", "ini", "ipynb", "jl", "js", "json", "pl", "py", "r", "rb",
     "sh", "sql", "toml", "yaml", "yml",
 ];
-const TEXTS_MAX: usize = 500;
+const MAX_TEXT_FILES: usize = 500;
 
 /// An index of an uploaded source folder's files, by path.
 #[derive(Default)]
-pub(super) struct Code {
+pub(super) struct SourceIndex {
     /// Each file's hash, or a symlink's target.
     digests: BTreeMap<String, String>,
     /// The store keys of the Python files.
-    scripts: BTreeMap<String, String>,
+    python_files: BTreeMap<String, String>,
     /// The store keys of all scripts and config files.
-    texts: BTreeMap<String, String>,
+    text_files: BTreeMap<String, String>,
     /// File contents by store key.
-    read: RefCell<BTreeMap<String, Rc<str>>>,
+    content_cache: RefCell<BTreeMap<String, Rc<str>>>,
 }
 
 /// Selects the files in a source folder that count as a step's code.
-pub(super) struct Chosen {
+pub(super) struct CodeFilter {
     /// The paths to include, or `None` for everything except `excluded`.
-    pub(super) only: Option<Vec<String>>,
+    pub(super) included: Option<Vec<String>>,
     /// Paths that are not code, unless the step names them.
-    pub(super) others: Vec<String>,
+    pub(super) excluded: Vec<String>,
 }
 
-impl Chosen {
+impl CodeFilter {
     /// `included` is the step's own `code` list. Paths mentioned in the step's action are always
     /// included.
-    pub(super) fn new(only: Option<&Vec<String>>, not_code: &[String], action: &Value) -> Self {
-        let named = paths_in(action, false);
-        let is_named = |place: &&String| named.iter().any(|it| Path::new(it).starts_with(place));
-        let others = not_code.iter().filter(|it| !is_named(it)).cloned().collect();
-        Self { only: only.map(|only| [only.clone(), named].concat()), others }
+    pub(super) fn new(included: Option<&Vec<String>>, not_code: &[String], action: &Value) -> Self {
+        let mentioned_paths = paths_in(action, false);
+        let is_mentioned =
+            |prefix: &&String| mentioned_paths.iter().any(|it| Path::new(it).starts_with(prefix));
+        let excluded = not_code.iter().filter(|it| !is_mentioned(it)).cloned().collect();
+        Self {
+            included: included.map(|included| [included.clone(), mentioned_paths].concat()),
+            excluded,
+        }
     }
 
-    pub(super) fn has(&self, path: &str) -> bool {
-        match &self.only {
-            Some(only) => is_among(path, only),
-            None => !is_among(path, &self.others),
+    pub(super) fn includes(&self, path: &str) -> bool {
+        match &self.included {
+            Some(included) => is_under_any(path, included),
+            None => !is_under_any(path, &self.excluded),
         }
     }
 
     /// Returns whether a file is excluded only because the step's `code` list omits it.
-    pub(super) fn leaves_out(&self, path: &str) -> bool {
-        !self.has(path) && !is_among(path, &self.others)
+    pub(super) fn is_omitted_from_list(&self, path: &str) -> bool {
+        !self.includes(path) && !is_under_any(path, &self.excluded)
     }
 }
 
-fn is_among(path: &str, places: &[String]) -> bool {
-    places.iter().any(|place| Path::new(path).starts_with(place))
+fn is_under_any(path: &str, prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| Path::new(path).starts_with(prefix))
 }
 
-impl Code {
+impl SourceIndex {
     pub(super) async fn read(store: &Store, source: &SourceId) -> Result<Self, StoreError> {
-        let (tree, mut code) = (Tree::of_source(store, source).await?, Self::default());
+        let tree = FileTree::load_source(store, source).await?;
+        let mut index = Self::default();
 
         // Follow symlinks, since a step's code can link to files that it does not name.
-        let followed = tree.without_links().0;
-        for (path, entry) in tree.entries.iter().chain(&followed.entries) {
+        let resolved_tree = tree.dereference_links().0;
+        for (path, entry) in tree.entries.iter().chain(&resolved_tree.entries) {
             let digest = match entry {
-                Entry::File(file) => {
+                TreeEntry::File(file) => {
                     let is_script = path.ends_with(".py") && file.bytes > 0;
-                    code.scripts.extend(is_script.then(|| (path.clone(), file.key.clone())));
+                    index.python_files.extend(is_script.then(|| (path.clone(), file.key.clone())));
 
-                    let ending = Path::new(path).extension();
-                    if (1..=TEXT_BYTES_MAX).contains(&file.bytes)
-                        && ending.is_none_or(|ending| TEXTS.iter().any(|it| ending == *it))
+                    let extension = Path::new(path).extension();
+                    if (1..=MAX_TEXT_FILE_BYTES).contains(&file.bytes)
+                        && extension.is_none_or(|extension| {
+                            TEXT_EXTENSIONS.iter().any(|it| extension == *it)
+                        })
                     {
-                        code.texts.insert(path.clone(), file.key.clone());
+                        index.text_files.insert(path.clone(), file.key.clone());
                     }
                     format!("{} {}", file.hash(), file.mode & 0o100)
                 }
-                Entry::Link { target } => target.clone(),
-                Entry::Folder => {
-                    let inside = tree.entries.range(format!("{path}/")..format!("{path}0"));
-                    if inside.count() > 0 {
+                TreeEntry::Link { target } => target.clone(),
+                TreeEntry::Folder => {
+                    let children = tree.entries.range(format!("{path}/")..format!("{path}0"));
+                    if children.count() > 0 {
                         continue;
                     }
                     String::new()
                 }
             };
-            code.digests.insert(path.clone(), digest);
+            index.digests.insert(path.clone(), digest);
         }
 
-        Ok(code)
+        Ok(index)
     }
 
     /// Returns the selected paths with their digests. For a symlink that leaves the folder, the
     /// digest is its target.
-    pub(super) fn of(&self, chosen: &Chosen) -> Vec<(&String, &String)> {
-        self.digests.iter().filter(|(path, _)| chosen.has(path)).collect()
+    pub(super) fn selected_digests(&self, filter: &CodeFilter) -> Vec<(&String, &String)> {
+        self.digests.iter().filter(|(path, _)| filter.includes(path)).collect()
     }
 
     /// Returns the paths at which two folders differ.
@@ -125,71 +132,76 @@ impl Code {
     pub(super) async fn add_imports(
         &self,
         store: &Store,
-        chosen: &mut Chosen,
+        filter: &mut CodeFilter,
     ) -> Result<(), StoreError> {
-        let Some(only) = &mut chosen.only else { return Ok(()) };
-        let mut left = Vec::from_iter(&self.scripts);
-        while let Some(at) = left.iter().position(|(path, _)| is_among(path, only)) {
-            let (path, key) = left.swap_remove(at);
-            self.add_modules(path, &self.text(store, key).await?, only);
+        let Some(included) = &mut filter.included else { return Ok(()) };
+        let mut unvisited = Vec::from_iter(&self.python_files);
+        while let Some(position) =
+            unvisited.iter().position(|(path, _)| is_under_any(path, included))
+        {
+            let (path, key) = unvisited.swap_remove(position);
+            self.add_modules(path, &self.read_text(store, key).await?, included);
         }
         Ok(())
     }
 
     /// Returns the path and content of each script or config file reachable from a step's entry
     /// points, through imports or file names.
-    pub(super) async fn texts(
+    pub(super) async fn reachable_text_files(
         &self,
         store: &Store,
-        started: Chosen,
+        entry_points: CodeFilter,
     ) -> Result<Vec<(&str, Rc<str>)>, StoreError> {
-        let (mut reached, mut found) = (started.only.unwrap_or_default(), Vec::new());
-        let mut left = Vec::from_iter(&self.texts);
-        while found.len() < TEXTS_MAX
-            && let Some(at) = left.iter().position(|(path, _)| is_among(path, &reached))
+        let mut reachable_paths = entry_points.included.unwrap_or_default();
+        let mut files = Vec::new();
+        let mut unvisited = Vec::from_iter(&self.text_files);
+        while files.len() < MAX_TEXT_FILES
+            && let Some(position) =
+                unvisited.iter().position(|(path, _)| is_under_any(path, &reachable_paths))
         {
-            let (path, key) = left.swap_remove(at);
-            let text = self.text(store, key).await?;
+            let (path, key) = unvisited.swap_remove(position);
+            let text = self.read_text(store, key).await?;
             if text.contains('\0') {
                 continue;
             }
 
-            self.add_modules(path, &text, &mut reached);
+            self.add_modules(path, &text, &mut reachable_paths);
             // Match on the file name alone, since its folder may appear elsewhere in the text.
             let words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
             let words = BTreeSet::from_iter(words.filter(|word| word.contains('.')));
-            let is_named =
+            let is_mentioned =
                 |other: &&String| other.rsplit('/').next().is_some_and(|it| words.contains(it));
-            reached.extend(left.iter().map(|(other, _)| *other).filter(is_named).cloned());
-            found.push((path.as_str(), text));
+            reachable_paths
+                .extend(unvisited.iter().map(|(other, _)| *other).filter(is_mentioned).cloned());
+            files.push((path.as_str(), text));
         }
-        Ok(found)
+        Ok(files)
     }
 
-    async fn text(&self, store: &Store, key: &str) -> Result<Rc<str>, StoreError> {
-        if let Some(text) = self.read.borrow().get(key) {
+    async fn read_text(&self, store: &Store, key: &str) -> Result<Rc<str>, StoreError> {
+        if let Some(text) = self.content_cache.borrow().get(key) {
             return Ok(Rc::clone(text));
         }
 
         let text: Rc<str> =
-            String::from_utf8_lossy(&store.get_bounded(key, FILE_BYTES_MAX).await?).into();
-        self.read.borrow_mut().insert(key.to_owned(), Rc::clone(&text));
+            String::from_utf8_lossy(&store.get_bounded(key, MAX_FILE_BYTES).await?).into();
+        self.content_cache.borrow_mut().insert(key.to_owned(), Rc::clone(&text));
         Ok(text)
     }
 
     /// Adds the local modules that the script at `path` imports.
-    fn add_modules(&self, path: &str, script: &str, only: &mut Vec<String>) {
-        for module in imports(script) {
+    fn add_modules(&self, path: &str, script: &str, included: &mut Vec<String>) {
+        for module in imported_modules(script) {
             // Any folder may be in the search path.
-            for other in self.scripts.keys() {
-                let is_meant = match module {
-                    "" => {
-                        Path::new(path).parent().is_some_and(|it| Path::new(other).starts_with(it))
-                    }
-                    name => other.trim_end_matches(".py").split('/').any(|part| part == name),
+            for candidate in self.python_files.keys() {
+                let is_imported = match module {
+                    "" => Path::new(path)
+                        .parent()
+                        .is_some_and(|it| Path::new(candidate).starts_with(it)),
+                    name => candidate.trim_end_matches(".py").split('/').any(|part| part == name),
                 };
-                if is_meant && !is_among(other, only) {
-                    only.push(other.clone());
+                if is_imported && !is_under_any(candidate, included) {
+                    included.push(candidate.clone());
                 }
             }
         }
@@ -198,7 +210,7 @@ impl Code {
 
 /// Returns the top-level names of the modules that a script imports. The name is empty for
 /// `from . import a`.
-fn imports(script: &str) -> BTreeSet<&str> {
+fn imported_modules(script: &str) -> BTreeSet<&str> {
     static IMPORT: LazyLock<Regex> = LazyLock::new(|| {
         let import =
             r"(?m)(?:^|[;:])[ \t]*(?:from[ \t]+([\w.]+)[ \t]+import\b|import[ \t]+([^;#\n]+))";
@@ -215,39 +227,41 @@ fn imports(script: &str) -> BTreeSet<&str> {
 /// Returns the words in a resolved action that may be source paths, as in `--config=a.yaml`,
 /// `sh -c './a.sh; ./b.sh'` or `python -m lib.train`.
 fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
-    const WITH_PATHS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
+    const PATH_FIELDS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
     match value {
         Value::String(text) if has_paths => {
             let words = text.split(|it: char| it.is_whitespace() || "=,:;&|<>()'\"".contains(it));
             let words = words.chain([text.as_str()]).map(|word| word.trim_start_matches("./"));
-            let forms = |word: &str| {
+            let candidate_paths = |word: &str| {
                 // A glob pattern selects its whole folder.
-                let fixed = word
-                    .find(['*', '?'])
-                    .map(|at| word[..at].rsplit_once('/').map_or("", |(folder, _)| folder));
+                let glob_folder = word.find(['*', '?']).map(|position| {
+                    word[..position].rsplit_once('/').map_or("", |(folder, _)| folder)
+                });
                 let module = word.replace('.', "/");
                 let package =
                     module.split('/').next().filter(|_| !word.contains('/')).unwrap_or_default();
-                [fixed.unwrap_or(word).to_owned(), format!("{module}.py"), package.to_owned()]
+                [glob_folder.unwrap_or(word).to_owned(), format!("{module}.py"), package.to_owned()]
             };
-            words.flat_map(forms).filter(|word| !word.is_empty()).collect()
+            words.flat_map(candidate_paths).filter(|word| !word.is_empty()).collect()
         }
-        Value::Array(all) => all.iter().flat_map(|it| paths_in(it, has_paths)).collect(),
-        Value::Object(members) => members
+        Value::Array(items) => items.iter().flat_map(|it| paths_in(it, has_paths)).collect(),
+        Value::Object(fields) => fields
             .iter()
-            .flat_map(|(name, it)| paths_in(it, has_paths || WITH_PATHS.contains(&name.as_str())))
+            .flat_map(|(name, it)| paths_in(it, has_paths || PATH_FIELDS.contains(&name.as_str())))
             .collect(),
         _ => Vec::new(),
     }
 }
 
 /// Returns the packages, with versions, in the shell's active Python environment.
-pub(super) fn packages(shell: &BTreeMap<String, String>) -> BTreeSet<String> {
-    let inside = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let active = ACTIVE_ENVIRONMENT.iter().filter_map(|name| shell.get(*name));
-    let pythons = active.flat_map(|folder| inside(&Path::new(folder).join("lib")));
-    let all = pythons.flat_map(|python| inside(&python.path().join("site-packages")));
-    let names = all.map(|entry| entry.file_name().to_string_lossy().into_owned());
+pub(super) fn installed_packages(shell: &BTreeMap<String, String>) -> BTreeSet<String> {
+    let list_dir = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let active_environments =
+        ACTIVE_ENVIRONMENT_VARIABLES.iter().filter_map(|name| shell.get(*name));
+    let python_dirs =
+        active_environments.flat_map(|folder| list_dir(&Path::new(folder).join("lib")));
+    let entries = python_dirs.flat_map(|python| list_dir(&python.path().join("site-packages")));
+    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.filter(|name| name.ends_with("-info")).collect()
 }
 
@@ -259,6 +273,6 @@ mod tests {
     fn imports_are_found_in_all_forms() {
         let script = "import a.b as c, d  # e\nfrom f.g import (\n    h,\n)\ntry: import i; from .j import k\n\
             def l():\n    from . import m\nprint('important n')";
-        assert_eq!(Vec::from_iter(imports(script)), ["", "a", "d", "f", "i", "j"]);
+        assert_eq!(Vec::from_iter(imported_modules(script)), ["", "a", "d", "f", "i", "j"]);
     }
 }

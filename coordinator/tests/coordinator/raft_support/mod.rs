@@ -6,25 +6,25 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::config::{CoordinatorSection, Member, TlsSection};
-use api::units::Span;
+use api::config::{CoordinatorMember, CoordinatorSection, TlsSection};
+use api::units::TimeSpan;
 use api::{NodeId, Secret};
-use coordinator::{ProposeError, RaftHandle, RaftNode, RaftOptions, RaftStatus, StartError};
-use coordinator_core::{Outcome, Precondition, RecordKey, Transaction, Write};
+use coordinator::{ProposeError, RaftHandle, RaftNode, RaftOptions, RaftStartError, RaftStatus};
+use coordinator_core::{Precondition, RecordKey, RecordWrite, Transaction, TransactionOutcome};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::support::guard;
+use crate::support::with_timeout;
 
 /// Returns a transaction that creates counter `number`, with a request id derived from it.
-pub fn counter(number: u64) -> Transaction {
+pub fn create_counter(number: u64) -> Transaction {
     let key = counter_key(number);
     Transaction {
         request_id: format!("request-{number}"),
         preconditions: vec![Precondition::Absent(key.clone())],
-        writes: vec![Write::Put { key, json: number.to_string().into_bytes() }],
+        writes: vec![RecordWrite::Put { key, json: number.to_string().into_bytes() }],
         subject: None,
     }
 }
@@ -40,10 +40,10 @@ pub fn counters(handle: &RaftHandle) -> Vec<u64> {
 }
 
 /// Returns the options for a one-node group that keeps its log in `dir`.
-pub fn lone_options(dir: &Path) -> RaftOptions {
+pub fn single_node_options(dir: &Path) -> RaftOptions {
     let section = CoordinatorSection {
-        election_timeout: Span::millis(500),
-        heartbeat_interval: Span::millis(50),
+        election_timeout: TimeSpan::millis(500),
+        heartbeat_interval: TimeSpan::millis(50),
         snapshot_entries: 16,
         ..CoordinatorSection::default()
     };
@@ -53,42 +53,44 @@ pub fn lone_options(dir: &Path) -> RaftOptions {
         cluster_id: "test".into(),
         seed: 7,
         tls: TlsSection::default(),
-        keys: store::SigningKeys::of_token(Secret::new("right-token")),
+        keys: store::SigningKeys::from_token(Secret::new("right-token")),
     }
 }
 
 /// Waits until a node's status satisfies `predicate`.
-pub async fn status_is(
+pub async fn wait_for_status(
     handle: &RaftHandle,
-    what: &str,
-    wanted: impl FnMut(&RaftStatus) -> bool,
+    description: &str,
+    predicate: impl FnMut(&RaftStatus) -> bool,
 ) -> RaftStatus {
     let mut status = handle.watch_status();
-    guard(what, status.wait_for(wanted)).await.expect("the handle lives").clone()
+    with_timeout(description, status.wait_for(predicate)).await.expect("the handle lives").clone()
 }
 
 /// Waits until a node has applied an entry.
-pub async fn applied(handle: &RaftHandle, index: u64) {
+pub async fn wait_for_applied(handle: &RaftHandle, index: u64) {
     let mut watch = handle.watch_applied();
-    guard("apply", watch.wait_for(|applied| *applied >= index)).await.expect("the handle lives");
+    with_timeout("apply", watch.wait_for(|applied| *applied >= index))
+        .await
+        .expect("the handle lives");
 }
 
 /// One running node with its server.
-pub struct Running {
+pub struct RunningNode {
     pub handle: RaftHandle,
     shutdown: oneshot::Sender<()>,
     server: JoinHandle<()>,
 }
 
 /// A raft group whose nodes can be stopped and started.
-pub struct Group {
+pub struct RaftTestGroup {
     root: tempfile::TempDir,
-    pub members: Vec<Member>,
-    pub nodes: Vec<Option<Running>>,
+    pub members: Vec<CoordinatorMember>,
+    pub nodes: Vec<Option<RunningNode>>,
     pub snapshot_entries: u64,
 }
 
-impl Group {
+impl RaftTestGroup {
     /// Starts `count` nodes on free ports.
     pub async fn start(count: usize, snapshot_entries: u64) -> Self {
         Self::start_some(count, &(0..count).collect::<Vec<_>>(), snapshot_entries).await
@@ -102,7 +104,10 @@ impl Group {
         for index in 0..count {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
             let address = listener.local_addr().expect("bound");
-            members.push(Member { node: NodeId(index as u64 + 1), address: address.into() });
+            members.push(CoordinatorMember {
+                node: NodeId(index as u64 + 1),
+                address: address.into(),
+            });
             listeners.push(listener);
         }
 
@@ -120,25 +125,25 @@ impl Group {
     }
 
     pub fn options(&self, index: usize) -> RaftOptions {
-        let mut options = lone_options(&self.dir(index));
+        let mut options = single_node_options(&self.dir(index));
         options.section.node = self.members[index].node;
         options.section.members = self.members.clone();
         options.section.snapshot_entries = self.snapshot_entries;
         options
     }
 
-    fn start_on(&mut self, index: usize, listener: TcpListener) -> Result<(), StartError> {
+    fn start_on(&mut self, index: usize, listener: TcpListener) -> Result<(), RaftStartError> {
         let (handle, service) = RaftNode::start(self.options(index))?;
-        let (shutdown, asked) = oneshot::channel::<()>();
+        let (shutdown, shutdown_rx) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
             .add_service(service.into_server())
             .serve_with_incoming_shutdown(TcpListenerStream::new(listener), async {
-                let _ = asked.await;
+                let _ = shutdown_rx.await;
             });
         let server =
             tokio::spawn(async { server.await.expect("serves until it is asked to stop") });
 
-        self.nodes[index] = Some(Running { handle, shutdown, server });
+        self.nodes[index] = Some(RunningNode { handle, shutdown, server });
         Ok(())
     }
 
@@ -151,36 +156,36 @@ impl Group {
 
     /// Stops a node; its folder and port are free afterwards.
     pub async fn stop(&mut self, index: usize) {
-        let running = self.nodes[index].take().expect("it runs");
-        guard("stop", running.handle.stop()).await;
-        let _ = running.shutdown.send(());
-        guard("server stop", running.server).await.expect("the server ends well");
+        let node = self.nodes[index].take().expect("it runs");
+        with_timeout("stop", node.handle.stop()).await;
+        let _ = node.shutdown.send(());
+        with_timeout("server stop", node.server).await.expect("the server ends well");
     }
 
     pub fn handle(&self, index: usize) -> &RaftHandle {
         &self.nodes[index].as_ref().expect("it runs").handle
     }
 
-    pub fn running(&self) -> impl Iterator<Item = (usize, &RaftHandle)> {
-        let running = self.nodes.iter().enumerate();
-        running.filter_map(|(index, node)| node.as_ref().map(|node| (index, &node.handle)))
+    pub fn running_nodes(&self) -> impl Iterator<Item = (usize, &RaftHandle)> {
+        let nodes = self.nodes.iter().enumerate();
+        nodes.filter_map(|(index, node)| node.as_ref().map(|node| (index, &node.handle)))
     }
 
     /// Waits until one of the running nodes leads; returns its index.
     pub async fn leader(&self) -> usize {
-        let wait = self.running().map(|(index, handle)| {
+        let waits = self.running_nodes().map(|(index, handle)| {
             let mut status = handle.watch_status();
             Box::pin(async move {
                 status.wait_for(|status| status.is_leader).await.expect("the handle lives");
                 index
             })
         });
-        guard("an election", futures::future::select_all(wait)).await.0
+        with_timeout("an election", futures::future::select_all(waits)).await.0
     }
 
     /// Proposes on the current leader, retrying with the same request id until there is an outcome.
-    pub async fn commit(&self, transaction: Transaction) -> Outcome {
-        guard("a commit", async {
+    pub async fn commit(&self, transaction: Transaction) -> TransactionOutcome {
+        with_timeout("a commit", async {
             loop {
                 let leader = self.leader().await;
                 let deadline = Duration::from_secs(5);
@@ -198,22 +203,22 @@ impl Group {
 
     /// Waits until every running node has caught up, asserts that their records are equal, and
     /// returns the counters.
-    pub async fn converged(&self) -> Vec<u64> {
+    pub async fn wait_for_convergence(&self) -> Vec<u64> {
         let leader = self.leader().await;
         let index = self.handle(leader).status().commit_index;
-        for (_, handle) in self.running() {
-            applied(handle, index).await;
+        for (_, handle) in self.running_nodes() {
+            wait_for_applied(handle, index).await;
         }
 
         let expected = self.handle(leader).records();
-        for (node, handle) in self.running() {
+        for (node, handle) in self.running_nodes() {
             assert_eq!(handle.records().snapshot(), expected.snapshot(), "node {node} differs");
         }
         counters(self.handle(leader))
     }
 
     /// Stops every running node.
-    pub async fn finish(mut self) {
+    pub async fn stop_all(mut self) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_some() {
                 self.stop(index).await;

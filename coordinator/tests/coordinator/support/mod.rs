@@ -11,19 +11,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::config::{ClusterConfig, Member, TlsSection};
+use api::config::{ClusterConfig, CoordinatorMember, TlsSection};
 use api::ids::{NodeId, Step};
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{self, CoordinatorFrame, WorkerFrame};
 use api::protocol::command::Command;
 use api::protocol::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
-use api::protocol::events::{CheckpointFact, ModelFact, StepMetrics};
+use api::protocol::events::{CheckpointInfo, ModelArtifact, StepMetrics};
 use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, LogLine, LogStream, RankOrder, RankReport,
     TaskEvent, TaskView, TrainAssignment, WorkerHello, WorkerMessage,
 };
 use api::resources::GrantedResources;
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{Address, Generation, JobSpec, Name, Rank, Secret, TaskId};
 use client::ClusterClient;
 use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
@@ -34,16 +34,16 @@ use tonic::{Request, Status, Streaming};
 pub const TOKEN: &str = "token-of-the-test-cluster";
 
 /// Fails a test that hangs. The limit is generous, so a healthy run never reaches it.
-pub async fn guard<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(Duration::from_secs(60), future).await {
         Ok(value) => value,
-        Err(_) => panic!("timed out: {what}"),
+        Err(_) => panic!("timed out: {description}"),
     }
 }
 
-pub async fn until(what: &str, is_so: impl Fn() -> bool) {
-    guard(what, async {
-        while !is_so() {
+pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    with_timeout(description, async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
@@ -54,7 +54,7 @@ pub fn name(text: &str) -> Name {
     text.parse().expect("a name")
 }
 
-pub fn spec(job: &str, ranks: u32) -> JobSpec {
+pub fn job_spec(job: &str, ranks: u32) -> JobSpec {
     let text = format!(
         "name = \"{job}\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 100\n\
          [resources]\nranks = {ranks}\n"
@@ -63,39 +63,39 @@ pub fn spec(job: &str, ranks: u32) -> JobSpec {
 }
 
 /// A group of coordinators that run in this process.
-pub struct Group {
+pub struct CoordinatorGroup {
     pub dir: tempfile::TempDir,
     pub config: ClusterConfig,
     pub coordinators: BTreeMap<u64, CoordinatorHandle>,
 }
 
-impl Group {
+impl CoordinatorGroup {
     /// Starts the coordinators and waits until they serve requests.
-    pub async fn start(members: u64) -> Self {
-        Self::start_with(members, |_| {}).await
+    pub async fn start(member_count: u64) -> Self {
+        Self::start_with(member_count, |_| {}).await
     }
 
-    pub async fn start_with(members: u64, change: impl FnOnce(&mut ClusterConfig)) -> Self {
+    pub async fn start_with(member_count: u64, configure: impl FnOnce(&mut ClusterConfig)) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let listeners: Vec<TcpListener> =
-            (0..members).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
+            (0..member_count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
 
         let mut config = ClusterConfig::default();
         config.cluster.dir = dir.path().to_owned();
         config.coordinator.members = listeners
             .iter()
             .zip(1..)
-            .map(|(listener, node)| Member {
+            .map(|(listener, node)| CoordinatorMember {
                 node: NodeId(node),
                 address: listener.local_addr().expect("bound").into(),
             })
             .collect();
-        config.coordinator.election_timeout = Span::millis(400);
-        config.coordinator.heartbeat_interval = Span::millis(40);
+        config.coordinator.election_timeout = TimeSpan::millis(400);
+        config.coordinator.heartbeat_interval = TimeSpan::millis(40);
         // Use long leases, because none of these tests is about a worker that stops responding.
-        config.coordinator.worker_lease = Span::seconds(60);
-        config.coordinator.grace_period = Span::seconds(60);
-        change(&mut config);
+        config.coordinator.worker_lease = TimeSpan::seconds(60);
+        config.coordinator.grace_period = TimeSpan::seconds(60);
+        configure(&mut config);
 
         let mut group = Self { dir, config, coordinators: BTreeMap::new() };
         for (listener, node) in listeners.into_iter().zip(1..) {
@@ -105,7 +105,7 @@ impl Group {
         }
 
         for handle in group.coordinators.values_mut() {
-            guard("ready", handle.ready()).await.expect("ready");
+            with_timeout("ready", handle.wait_until_ready()).await.expect("ready");
         }
         group
     }
@@ -115,15 +115,15 @@ impl Group {
         config.coordinator.node = NodeId(node);
         CoordinatorOptions {
             config,
-            keys: store::SigningKeys::of_token(Secret::new(TOKEN)),
-            validate: Arc::new(|spec: &JobSpec| match spec.algorithm.as_str() {
+            keys: store::SigningKeys::from_token(Secret::new(TOKEN)),
+            validate_job: Arc::new(|spec: &JobSpec| match spec.algorithm.as_str() {
                 "transformer" => Ok(()),
                 other => Err(format!("unknown algorithm `{other}`")),
             }),
             is_active: true,
             handlers: Default::default(),
             listener,
-            fronts: Default::default(),
+            frontends: Default::default(),
         }
     }
 
@@ -138,10 +138,10 @@ impl Group {
 
     /// Waits for a leader and returns its node id.
     pub async fn leader(&self) -> u64 {
-        guard("a leader", async {
+        with_timeout("a leader", async {
             loop {
-                let leading = self.coordinators.iter().find(|(_, handle)| handle.is_leading());
-                if let Some((node, _)) = leading {
+                let leader_entry = self.coordinators.iter().find(|(_, handle)| handle.is_leading());
+                if let Some((node, _)) = leader_entry {
                     return *node;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -155,25 +155,25 @@ impl Group {
     }
 
     pub async fn client(&self) -> ClusterClient {
-        self.client_of(&self.addresses()).await
+        self.client_for(&self.addresses()).await
     }
 
-    pub async fn client_of(&self, addresses: &[SocketAddr]) -> ClusterClient {
+    pub async fn client_for(&self, addresses: &[SocketAddr]) -> ClusterClient {
         let addresses: Vec<Address> = addresses.iter().copied().map(Into::into).collect();
-        let connected = ClusterClient::connect(&addresses, &self.config.tls, Secret::new(TOKEN));
-        guard("connect", connected).await.expect("connects")
+        let connection = ClusterClient::connect(&addresses, &self.config.tls, Secret::new(TOKEN));
+        with_timeout("connect", connection).await.expect("connects")
     }
 
     /// Stops a coordinator and drops its handle.
     pub async fn stop(&mut self, node: u64) {
         let mut handle = self.coordinators.remove(&node).expect("it runs");
-        guard("stop", handle.stop()).await.expect("stops");
+        with_timeout("stop", handle.stop()).await.expect("stops");
     }
 
     /// Restarts a coordinator with its previous address and folder.
     pub async fn restart(&mut self, node: u64) {
         let mut handle = Coordinator::start(self.options(node, None)).expect("starts again");
-        guard("ready", handle.ready()).await.expect("ready");
+        with_timeout("ready", handle.wait_until_ready()).await.expect("ready");
         self.coordinators.insert(node, handle);
     }
 
@@ -187,13 +187,16 @@ impl Group {
 
 pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
-        takes_offloads: false,
-        holds_points: false,
-        takes_secrets: true,
+        supports_offloads: false,
+        buffers_metric_points: false,
+        accepts_task_secrets: true,
         has_rank_sockets: true,
         level: api::spec::command::CommandSpec::LEVEL,
-        isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
-        saving: Vec::new(),
+        isolation: api::protocol::tenant::IsolationSupport {
+            can_confine: true,
+            ..Default::default()
+        },
+        uploading_tasks: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),
         name: name(worker),
@@ -201,7 +204,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
         slots,
         resources: Default::default(),
         price: Default::default(),
-        unhealthy: None,
+        unhealthy_reason: None,
         incarnation: 7,
         version: "0.1.0".into(),
         tasks,
@@ -215,7 +218,7 @@ pub struct FakeWorker {
     sequence: u64,
     acknowledged: u64,
     /// Orders that arrived while waiting for an acknowledgement.
-    early: Vec<CoordinatorMessage>,
+    buffered_orders: Vec<CoordinatorMessage>,
 }
 
 impl FakeWorker {
@@ -240,9 +243,10 @@ impl FakeWorker {
         request.metadata_mut().insert(TOKEN_KEY, token);
         let inbound = WorkerSessionClient::new(channel).attach(request).await?.into_inner();
 
-        let mut worker = Self { frames, inbound, sequence: 0, acknowledged: 0, early: Vec::new() };
-        worker.say(WorkerMessage::Hello(Box::new(hello))).await;
-        match worker.order().await? {
+        let mut worker =
+            Self { frames, inbound, sequence: 0, acknowledged: 0, buffered_orders: Vec::new() };
+        worker.send(WorkerMessage::Hello(Box::new(hello))).await;
+        match worker.next_order().await? {
             CoordinatorMessage::Welcome { .. } => Ok(worker),
             other => panic!("expected a welcome, got {other:?}"),
         }
@@ -250,8 +254,8 @@ impl FakeWorker {
 
     /// Attaches to the leader like a real worker, by trying each address and following leader
     /// hints.
-    pub async fn attach_anywhere(addresses: &[SocketAddr], hello: WorkerHello) -> Self {
-        guard("attach", async {
+    pub async fn attach_to_leader(addresses: &[SocketAddr], hello: WorkerHello) -> Self {
+        with_timeout("attach", async {
             loop {
                 for address in addresses {
                     match Self::attach(*address, hello.clone()).await {
@@ -276,12 +280,12 @@ impl FakeWorker {
     }
 
     /// Sends a message and returns its sequence number.
-    pub async fn say(&mut self, message: WorkerMessage) -> u64 {
+    pub async fn send(&mut self, message: WorkerMessage) -> u64 {
         let json = serde_json::to_vec(&message).expect("serialises");
-        self.say_raw(json).await
+        self.send_raw(json).await
     }
 
-    pub async fn say_raw(&mut self, json: Vec<u8>) -> u64 {
+    pub async fn send_raw(&mut self, json: Vec<u8>) -> u64 {
         self.sequence += 1;
         let frame = WorkerFrame { sequence: self.sequence, json };
         // If the session is closed, the next read reports it.
@@ -291,27 +295,27 @@ impl FakeWorker {
 
     pub async fn report(&mut self, task: &TaskId, report: RankReport) -> u64 {
         let event = TaskEvent::Report { generation: task.generation, report };
-        self.say(WorkerMessage::Task { task: task.clone(), event }).await
+        self.send(WorkerMessage::Task { task: task.clone(), event }).await
     }
 
-    pub async fn exited(&mut self, task: &TaskId, cause: ExitCause) -> u64 {
-        let event = TaskEvent::Exited { cause, saving: false, setup: None };
-        self.say(WorkerMessage::Task { task: task.clone(), event }).await
+    pub async fn report_exit(&mut self, task: &TaskId, cause: ExitCause) -> u64 {
+        let event = TaskEvent::Exited { cause, is_uploading: false, setup_failure: None };
+        self.send(WorkerMessage::Task { task: task.clone(), event }).await
     }
 
-    pub async fn log(&mut self, task: &TaskId, first: u64, texts: &[&str]) -> u64 {
+    pub async fn send_logs(&mut self, task: &TaskId, first_sequence: u64, texts: &[&str]) -> u64 {
         let line = |(sequence, text): (u64, &&str)| LogLine {
             sequence,
             time_ms: 1_000 + sequence,
             stream: LogStream::Stdout,
             text: (*text).to_owned(),
         };
-        let lines = (first..).zip(texts).map(line).collect();
-        self.say(WorkerMessage::Logs { task: task.clone(), lines }).await
+        let lines = (first_sequence..).zip(texts).map(line).collect();
+        self.send(WorkerMessage::Logs { task: task.clone(), lines }).await
     }
 
-    async fn frame(&mut self) -> Result<Option<CoordinatorMessage>, Status> {
-        let frame = guard("a frame", self.inbound.message()).await?;
+    async fn read_frame(&mut self) -> Result<Option<CoordinatorMessage>, Status> {
+        let frame = with_timeout("a frame", self.inbound.message()).await?;
         let frame = frame.ok_or_else(|| Status::cancelled("the session ended"))?;
         assert!(frame.acknowledged >= self.acknowledged, "acknowledgements went back");
         assert!(frame.acknowledged <= self.sequence, "acknowledged what was never said");
@@ -324,35 +328,35 @@ impl FakeWorker {
     }
 
     /// Waits for the next order.
-    pub async fn order(&mut self) -> Result<CoordinatorMessage, Status> {
-        if !self.early.is_empty() {
-            return Ok(self.early.remove(0));
+    pub async fn next_order(&mut self) -> Result<CoordinatorMessage, Status> {
+        if !self.buffered_orders.is_empty() {
+            return Ok(self.buffered_orders.remove(0));
         }
 
         loop {
-            if let Some(message) = self.frame().await? {
+            if let Some(message) = self.read_frame().await? {
                 return Ok(message);
             }
         }
     }
 
     /// Waits until everything up to `sequence` is acknowledged.
-    pub async fn acknowledged(&mut self, sequence: u64) {
+    pub async fn wait_for_ack(&mut self, sequence: u64) {
         while self.acknowledged < sequence {
-            if let Some(message) = self.frame().await.expect("the session lives") {
-                self.early.push(message);
+            if let Some(message) = self.read_frame().await.expect("the session lives") {
+                self.buffered_orders.push(message);
             }
         }
     }
 
     /// Returns the orders that have arrived but have not been consumed.
-    pub fn early(&self) -> &[CoordinatorMessage] {
-        &self.early
+    pub fn buffered_orders(&self) -> &[CoordinatorMessage] {
+        &self.buffered_orders
     }
 
     /// Waits for the next order, which must start a rank.
-    pub async fn start(&mut self) -> (TaskId, TrainAssignment) {
-        match self.order().await.expect("an order") {
+    pub async fn expect_start(&mut self) -> (TaskId, TrainAssignment) {
+        match self.next_order().await.expect("an order") {
             CoordinatorMessage::Start { task, assignment, .. } => match *assignment {
                 Assignment::Train(assignment) => (task, assignment),
                 other => panic!("expected a train task, got {other:?}"),
@@ -362,8 +366,8 @@ impl FakeWorker {
     }
 
     /// Waits for the next order, which must be addressed to a running task.
-    pub async fn deliver(&mut self) -> (TaskId, RankOrder) {
-        match self.order().await.expect("an order") {
+    pub async fn expect_rank_order(&mut self) -> (TaskId, RankOrder) {
+        match self.next_order().await.expect("an order") {
             CoordinatorMessage::Deliver { task, order } => (task, order),
             other => panic!("expected a delivery, got {other:?}"),
         }
@@ -375,7 +379,7 @@ impl FakeWorker {
         let mut tasks = BTreeMap::new();
         let mut secrets = Vec::new();
         for _ in 0..ranks {
-            let (task, assignment) = self.start().await;
+            let (task, assignment) = self.expect_start().await;
             assert_eq!(assignment.world_size, ranks);
             assert_eq!(assignment.rank, task.rank);
             secrets.push(assignment.secret.reveal().to_owned());
@@ -387,14 +391,14 @@ impl FakeWorker {
         let tasks: Vec<TaskId> = tasks.into_values().collect();
         for task in &tasks {
             let event = TaskEvent::Started { pid: 1_000 + task.rank.0, is_set_up: false };
-            self.say(WorkerMessage::Task { task: task.clone(), event }).await;
+            self.send(WorkerMessage::Task { task: task.clone(), event }).await;
             let fingerprint = "cpu/test".to_owned();
             let address = rank_address(task.rank);
             self.report(task, RankReport::Listening { address, fingerprint }).await;
         }
 
         for _ in &tasks {
-            let (task, order) = self.deliver().await;
+            let (task, order) = self.expect_rank_order().await;
             let RankOrder::Peers { addresses, .. } = order else {
                 panic!("expected peers for {task}, got {order:?}")
             };
@@ -409,13 +413,13 @@ impl FakeWorker {
     }
 
     /// Reports the finished model and the exit of every rank.
-    pub async fn finish(&mut self, tasks: &[TaskId]) {
+    pub async fn finish_job(&mut self, tasks: &[TaskId]) {
         self.report(&tasks[0], RankReport::Finished(model(&tasks[0]))).await;
-        let mut last = 0;
+        let mut last_sequence = 0;
         for task in tasks {
-            last = self.exited(task, ExitCause::Completed).await;
+            last_sequence = self.report_exit(task, ExitCause::Completed).await;
         }
-        self.acknowledged(last).await;
+        self.wait_for_ack(last_sequence).await;
     }
 }
 
@@ -423,54 +427,54 @@ pub fn rank_address(rank: Rank) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 40_000 + rank.0 as u16))
 }
 
-pub fn metrics(step: u64) -> StepMetrics {
+pub fn step_metrics(step: u64) -> StepMetrics {
     StepMetrics { step: Step(step), last_step: Step(100), ..StepMetrics::default() }
 }
 
-pub fn checkpoint(task: &TaskId, step: u64) -> CheckpointFact {
-    CheckpointFact {
+pub fn checkpoint(task: &TaskId, step: u64) -> CheckpointInfo {
+    CheckpointInfo {
         step: Step(step),
         generation: task.generation,
         manifest_key: store::keys::manifest(&task.workload, Step(step), task.generation),
         manifest_digest: "ab".repeat(32),
         bytes: 1 << 20,
-        ..CheckpointFact::default()
+        ..CheckpointInfo::default()
     }
 }
 
-fn model(task: &TaskId) -> ModelFact {
-    ModelFact {
+fn model(task: &TaskId) -> ModelArtifact {
+    ModelArtifact {
         key: store::keys::model(&task.workload, task.generation),
         step: Step(100),
-        ..ModelFact::default()
+        ..ModelArtifact::default()
     }
 }
 
-pub fn inventory(tasks: &[TaskId]) -> Vec<TaskView> {
+pub fn task_views(tasks: &[TaskId]) -> Vec<TaskView> {
     let view = |task: &TaskId| TaskView {
         task: task.clone(),
         address: Some(rank_address(task.rank)),
         has_peers: true,
         generation: None,
         holds_state: false,
-        waits: false,
+        awaits_regroup: false,
         resources: GrantedResources::default(),
     };
     tasks.iter().map(view).collect()
 }
 
 /// Returns whether any file under `folder` contains `needle`.
-pub fn folder_holds(folder: &Path, needle: &[u8]) -> bool {
+pub fn folder_contains(folder: &Path, needle: &[u8]) -> bool {
     std::fs::read_dir(folder).expect("a folder").any(|entry| {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            return folder_holds(&path, needle);
+            return folder_contains(&path, needle);
         }
 
         let bytes = match std::fs::read(&path) {
             // A running coordinator may have renamed the file since it was listed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return false,
-            read => read.expect("a file"),
+            result => result.expect("a file"),
         };
         bytes.windows(needle.len()).any(|window| window == needle)
     })
@@ -478,10 +482,10 @@ pub fn folder_holds(folder: &Path, needle: &[u8]) -> bool {
 
 pub const GENERATION: Generation = Generation(1);
 
-pub type Rpc = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
+pub type RawClient = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 
 /// Connects a plain gRPC client, which does not retry.
-pub async fn rpc(address: SocketAddr) -> Rpc {
+pub async fn connect_raw(address: SocketAddr) -> RawClient {
     let endpoint = endpoint(&address.into(), &TlsSection::default());
     let channel = endpoint.expect("an endpoint").connect().await.expect("connects");
     pb::cluster_client::ClusterClient::new(channel)
@@ -495,7 +499,7 @@ pub fn with_token<T>(message: T) -> Request<T> {
 }
 
 /// Builds an authenticated `Execute` request for a command.
-pub fn execute(request_id: &str, command: &Command) -> Request<pb::ExecuteRequest> {
+pub fn execute_request(request_id: &str, command: &Command) -> Request<pb::ExecuteRequest> {
     let command_json = serde_json::to_vec(command).expect("serialises");
     with_token(pb::ExecuteRequest {
         request_id: request_id.to_owned(),

@@ -42,7 +42,7 @@ pub struct Fault {
     /// How long until the fault is undone. `None` for a kill, which is never undone, and for a
     /// stop, which lasts until the run ends.
     #[serde(rename = "lasts_ms", serialize_with = "milliseconds")]
-    pub lasts: Option<Duration>,
+    pub duration: Option<Duration>,
     /// Percentage of the time for which a slow process or a throttled store is suspended; 0 for all
     /// other kinds.
     pub stopped_percent: u8,
@@ -54,8 +54,8 @@ impl fmt::Display for Fault {
         if self.stopped_percent > 0 {
             write!(f, " by {} %", self.stopped_percent)?;
         }
-        match self.lasts {
-            Some(lasts) => write!(f, " for {:.1} s", lasts.as_secs_f64()),
+        match self.duration {
+            Some(duration) => write!(f, " for {:.1} s", duration.as_secs_f64()),
             None => Ok(()),
         }
     }
@@ -65,7 +65,7 @@ impl fmt::Display for Fault {
 /// to signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Role {
+pub enum TargetRole {
     /// Ranks of the job.
     Rank,
     /// Workers that run as separate processes.
@@ -84,7 +84,7 @@ pub enum Role {
     Disk,
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for TargetRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Rank => "rank",
@@ -100,31 +100,35 @@ impl fmt::Display for Role {
 /// The target of a fault. Processes start and exit during a run, so a target is an index into the
 /// processes that are alive when the fault is due, modulo their count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Target {
+pub struct FaultTarget {
     /// The kind of target.
-    pub role: Role,
+    pub role: TargetRole,
     /// The zero-based index among the targets with this role.
-    pub place: u32,
+    #[serde(rename = "place")]
+    pub index: u32,
 }
 
-impl Target {
+impl FaultTarget {
     /// Returns the target's index among `count` live processes, or `None` if `count` is 0.
-    pub fn among(&self, count: usize) -> Option<usize> {
-        (self.place as usize).checked_rem(count)
+    pub fn resolve_index(&self, count: usize) -> Option<usize> {
+        (self.index as usize).checked_rem(count)
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for FaultTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
-            Role::Store | Role::Disk => write!(f, "{}", self.role),
-            _ => write!(f, "{} #{}", self.role, self.place),
+            TargetRole::Store | TargetRole::Disk => write!(f, "{}", self.role),
+            _ => write!(f, "{} #{}", self.role, self.index),
         }
     }
 }
 
 /// Serializes a duration as whole milliseconds.
 #[expect(clippy::ref_option, reason = "the signature that serde calls")]
-fn milliseconds<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    span.map(|span| span.as_millis() as u64).serialize(serializer)
+fn milliseconds<S: Serializer>(
+    duration: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    duration.map(|duration| duration.as_millis() as u64).serialize(serializer)
 }

@@ -17,12 +17,12 @@ mod simulate;
 mod skypilot;
 mod trace;
 
-pub use fault::{Fault, FaultKind, Role, Target};
+pub use fault::{Fault, FaultKind, FaultTarget, TargetRole};
 pub use parcae::format as format_parcae;
-pub use plan::{Plan, PlanOptions, Strike, Targets};
-pub use policy::{Keeps, Policy, classes};
+pub use plan::{FaultPlan, FaultPlanOptions, ScheduledFault, TargetCounts};
+pub use policy::{RecoveryPolicy, StateSource, reference_policies};
 pub use random::Random;
-pub use sample::{Sample, samples};
-pub use simulate::{Outcome, simulate};
+pub use sample::{SampleTrace, generate_samples};
+pub use simulate::{SimulationOutcome, simulate};
 pub use skypilot::format as format_skypilot;
-pub use trace::{Change, Statistics, Trace, TraceError};
+pub use trace::{NodeCountChange, Trace, TraceError, TraceStatistics};

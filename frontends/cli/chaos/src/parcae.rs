@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::trace::{Change, END_MS_MAX, NODES_MAX, Trace, TraceError};
+use crate::trace::{MAX_NODES, MAX_TRACE_MS, NodeCountChange, Trace, TraceError};
 
 #[derive(Deserialize, Serialize)]
-struct Event(u64, Operation, Details);
+struct TraceEvent(u64, Operation, EventDetails);
 
 #[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -26,7 +26,7 @@ enum Operation {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Details {
+struct EventDetails {
     nodes: Vec<String>,
     duration: u64,
 }
@@ -36,31 +36,31 @@ struct Details {
 /// # Errors
 /// Fails on malformed input, reporting the line, the value found and the value expected.
 pub fn parse(text: &str) -> Result<Trace, TraceError> {
-    let mut present = BTreeSet::new();
-    let mut changes: Vec<Change> = Vec::new();
+    let mut live_nodes = BTreeSet::new();
+    let mut changes: Vec<NodeCountChange> = Vec::new();
     let mut end_ms = 0;
 
     for (index, line) in text.lines().enumerate() {
-        let number = index + 1;
-        let begins = line.trim_start();
-        if begins.starts_with('#') || begins.is_empty() {
+        let line_number = index + 1;
+        let trimmed_line = line.trim_start();
+        if trimmed_line.starts_with('#') || trimmed_line.is_empty() {
             continue;
         }
 
-        let Event(at_ms, operation, details) =
-            serde_json::from_str(line).map_err(|error| expected(number, &error))?;
-        check_time(number, at_ms, &changes)?;
-        apply(number, operation, details.nodes, &mut present)?;
+        let TraceEvent(at_ms, operation, details) = serde_json::from_str(line)
+            .map_err(|error| malformed_event_error(line_number, &error))?;
+        check_event_time(line_number, at_ms, &changes)?;
+        apply_operation(line_number, operation, details.nodes, &mut live_nodes)?;
 
-        let nodes = present.len() as u32;
+        let nodes = live_nodes.len() as u32;
         if changes.is_empty() && at_ms > 0 {
-            changes.push(Change { at_ms: 0, nodes: 0 });
+            changes.push(NodeCountChange { at_ms: 0, nodes: 0 });
         }
-        changes.push(Change { at_ms, nodes });
+        changes.push(NodeCountChange { at_ms, nodes });
 
-        if details.duration == 0 || details.duration > END_MS_MAX {
-            let text = format!("duration {}, expected 1 ms to ten years", details.duration);
-            return Err(TraceError::new(number, text));
+        if details.duration == 0 || details.duration > MAX_TRACE_MS {
+            let message = format!("duration {}, expected 1 ms to ten years", details.duration);
+            return Err(TraceError::new(line_number, message));
         }
         end_ms = at_ms + details.duration;
     }
@@ -68,54 +68,59 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
     Ok(Trace::new(changes, end_ms))
 }
 
-fn expected(line: usize, error: &serde_json::Error) -> TraceError {
-    let error = TraceError::json(line, error);
-    let what = format!(
+fn malformed_event_error(line: usize, error: &serde_json::Error) -> TraceError {
+    let error = TraceError::from_json_error(line, error);
+    let message = format!(
         "{}; expected [milliseconds, \"add\" | \"remove\" | \"no-op\" | \"migration\", \
          {{\"nodes\": [names], \"duration\": milliseconds}}]",
-        error.what
+        error.message
     );
-    TraceError { what, ..error }
+    TraceError { message, ..error }
 }
 
-fn check_time(line: usize, at_ms: u64, changes: &[Change]) -> Result<(), TraceError> {
-    if at_ms > END_MS_MAX {
+fn check_event_time(
+    line: usize,
+    at_ms: u64,
+    changes: &[NodeCountChange],
+) -> Result<(), TraceError> {
+    if at_ms > MAX_TRACE_MS {
         return Err(TraceError::new(line, format!("{at_ms} ms, expected at most ten years")));
     }
+
     match changes.last() {
-        Some(before) if at_ms <= before.at_ms => Err(TraceError::new(
+        Some(previous) if at_ms <= previous.at_ms => Err(TraceError::new(
             line,
-            format!("{at_ms} ms, expected more than the {} ms of the event before", before.at_ms),
+            format!("{at_ms} ms, expected more than the {} ms of the event before", previous.at_ms),
         )),
         _ => Ok(()),
     }
 }
 
-fn apply(
+fn apply_operation(
     line: usize,
     operation: Operation,
     nodes: Vec<String>,
-    present: &mut BTreeSet<String>,
+    live_nodes: &mut BTreeSet<String>,
 ) -> Result<(), TraceError> {
     for node in nodes {
-        let wrong = match operation {
-            Operation::Add if present.contains(&node) => "is added twice",
-            Operation::Remove if !present.contains(&node) => "is removed, but was not added",
+        let problem = match operation {
+            Operation::Add if live_nodes.contains(&node) => "is added twice",
+            Operation::Remove if !live_nodes.contains(&node) => "is removed, but was not added",
             Operation::NoOp | Operation::Migration => "changes in an event that changes no node",
             Operation::Add => {
-                present.insert(node);
+                live_nodes.insert(node);
                 continue;
             }
             Operation::Remove => {
-                present.remove(&node);
+                live_nodes.remove(&node);
                 continue;
             }
         };
-        return Err(TraceError::new(line, format!("node `{node}` {wrong}")));
+        return Err(TraceError::new(line, format!("node `{node}` {problem}")));
     }
 
-    if present.len() > NODES_MAX as usize {
-        return Err(TraceError::new(line, format!("expected at most {NODES_MAX} nodes")));
+    if live_nodes.len() > MAX_NODES as usize {
+        return Err(TraceError::new(line, format!("expected at most {MAX_NODES} nodes")));
     }
     Ok(())
 }
@@ -124,23 +129,33 @@ fn apply(
 /// and added nodes get new names.
 pub fn format(tick_ms: u64, counts: &[u32]) -> String {
     let mut text = String::new();
-    let (mut oldest, mut next) = (0u64, 0u64);
+    let mut oldest_node_id = 0u64;
+    let mut next_node_id = 0u64;
 
     for (index, &count) in counts.iter().enumerate() {
-        let (before, count) = (next - oldest, u64::from(count));
-        let (operation, range) = match count {
-            _ if count > before => (Operation::Add, next..next + count - before),
-            _ if count < before => (Operation::Remove, oldest..oldest + before - count),
+        let previous_count = next_node_id - oldest_node_id;
+        let count = u64::from(count);
+        let (operation, changed_ids) = match count {
+            _ if count > previous_count => {
+                (Operation::Add, next_node_id..next_node_id + count - previous_count)
+            }
+            _ if count < previous_count => {
+                (Operation::Remove, oldest_node_id..oldest_node_id + previous_count - count)
+            }
             _ => (Operation::NoOp, 0..0),
         };
         match operation {
-            Operation::Add => next = range.end,
-            Operation::Remove => oldest = range.end,
+            Operation::Add => next_node_id = changed_ids.end,
+            Operation::Remove => oldest_node_id = changed_ids.end,
             _ => {}
         }
 
-        let nodes = range.map(|number| format!("node-{number}")).collect();
-        let event = Event(index as u64 * tick_ms, operation, Details { nodes, duration: tick_ms });
+        let nodes = changed_ids.map(|node_id| format!("node-{node_id}")).collect();
+        let event = TraceEvent(
+            index as u64 * tick_ms,
+            operation,
+            EventDetails { nodes, duration: tick_ms },
+        );
         let line = serde_json::to_string(&event);
         text += &line.expect("names and numbers are always JSON");
         text.push('\n');

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::fault::{Fault, FaultKind, Role, Target};
+use crate::fault::{Fault, FaultKind, FaultTarget, TargetRole};
 use crate::random::Random;
 
 /// The maximum number of faults in a plan: one per second for a day.
-const STRIKES_MAX: usize = 86_400;
+const MAX_FAULTS: usize = 86_400;
 
 /// The number of available targets for each role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Targets {
+pub struct TargetCounts {
     /// The job's maximum number of ranks, or 0 if `--roles` excludes ranks.
     pub ranks: u32,
     /// Workers that run as separate processes, or 0 if `--roles` excludes workers.
@@ -30,33 +30,33 @@ pub struct Targets {
 
 /// The inputs that determine a [`FaultPlan`].
 #[derive(Clone, Debug)]
-pub struct PlanOptions {
+pub struct FaultPlanOptions {
     /// Equal seeds give equal plans.
     pub seed: u64,
     /// All faults start within this time.
     pub duration: Duration,
     /// Mean time between two faults. They form a Poisson process, as independent failures do: two
     /// may come at nearly the same time.
-    pub every: Duration,
+    pub mean_interval: Duration,
     /// The fault kinds, sampled uniformly. A kind that is listed twice is twice as likely.
-    pub faults: Vec<FaultKind>,
+    pub fault_kinds: Vec<FaultKind>,
     /// The number of targets to choose from.
-    pub targets: Targets,
+    pub targets: TargetCounts,
 }
 
 /// A fault with its start time and target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Strike {
+pub struct ScheduledFault {
     /// Milliseconds since the start of the run.
     pub at_ms: u64,
     /// The fault to inject.
     #[serde(flatten)]
     pub fault: Fault,
     /// The target of the fault.
-    pub target: Target,
+    pub target: FaultTarget,
 }
 
-impl fmt::Display for Strike {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:8.3} s  {}: {}", self.at_ms as f64 / 1e3, self.target, self.fault)
     }
@@ -64,43 +64,44 @@ impl fmt::Display for Strike {
 
 /// A schedule of faults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Plan {
+pub struct FaultPlan {
     /// The faults, in chronological order.
-    pub strikes: Vec<Strike>,
+    #[serde(rename = "strikes")]
+    pub faults: Vec<ScheduledFault>,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Generates the plan. The plan is empty if there are no fault kinds or no targets, or if the
     /// first fault would start after the end of the run.
-    pub fn new(options: &PlanOptions) -> Self {
-        let mut random = Random::new(options.seed);
-        let mean_ms = (options.every.as_millis() as f64).max(1.0);
+    pub fn new(options: &FaultPlanOptions) -> Self {
+        let mut rng = Random::new(options.seed);
+        let mean_ms = (options.mean_interval.as_millis() as f64).max(1.0);
         let end_ms = options.duration.as_millis() as f64;
 
-        let mut strikes = Vec::new();
-        let mut at = random.exponential(mean_ms);
-        while at < end_ms && strikes.len() < STRIKES_MAX {
-            let Some(kind) = random.choose(&options.faults) else { break };
-            let fault = measured(*kind, &mut random);
-            if let Some(target) = target(*kind, options.targets, &mut random) {
-                strikes.push(Strike { at_ms: at as u64, fault, target });
+        let mut faults = Vec::new();
+        let mut next_fault_ms = rng.exponential(mean_ms);
+        while next_fault_ms < end_ms && faults.len() < MAX_FAULTS {
+            let Some(kind) = rng.choose(&options.fault_kinds) else { break };
+            let fault = sample_fault(*kind, &mut rng);
+            if let Some(target) = choose_target(*kind, options.targets, &mut rng) {
+                faults.push(ScheduledFault { at_ms: next_fault_ms as u64, fault, target });
             }
-            at += random.exponential(mean_ms);
+            next_fault_ms += rng.exponential(mean_ms);
         }
 
-        Self { strikes }
+        Self { faults }
     }
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for FaultPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.strikes.iter().try_for_each(|strike| writeln!(f, "{strike}"))
+        self.faults.iter().try_for_each(|fault| writeln!(f, "{fault}"))
     }
 }
 
 /// Samples the duration and strength of a fault. An unresponsive rank counts as lost after a second
 /// or two, so the durations fall on both sides of that timeout.
-fn measured(kind: FaultKind, random: &mut Random) -> Fault {
+fn sample_fault(kind: FaultKind, rng: &mut Random) -> Fault {
     let (low_ms, high_ms) = match kind {
         FaultKind::Kill | FaultKind::Stop | FaultKind::KillCoordinator => (0, 0),
         FaultKind::Freeze => (200, 4_000),
@@ -110,36 +111,38 @@ fn measured(kind: FaultKind, random: &mut Random) -> Fault {
     };
 
     // Draw both values for every kind, so that changing one kind does not change later faults.
-    let lasts = Duration::from_millis(random.between(low_ms, high_ms));
-    let share = random.between(30, 80) as u8;
-    let is_part_time = matches!(kind, FaultKind::Slow | FaultKind::ThrottleStore);
+    let duration = Duration::from_millis(rng.between(low_ms, high_ms));
+    let percent = rng.between(30, 80) as u8;
+    let is_throttling = matches!(kind, FaultKind::Slow | FaultKind::ThrottleStore);
     Fault {
         kind,
-        lasts: (high_ms > 0).then_some(lasts),
-        stopped_percent: if is_part_time { share } else { 0 },
+        duration: (high_ms > 0).then_some(duration),
+        stopped_percent: if is_throttling { percent } else { 0 },
     }
 }
 
 /// Chooses a target for a fault of this kind. Returns `None` if there is no candidate.
-fn target(kind: FaultKind, targets: Targets, random: &mut Random) -> Option<Target> {
-    let draw = random.bits();
-    let place = |role, count: u32| {
-        let place = draw.checked_rem(u64::from(count))? as u32;
-        Some(Target { role, place })
+fn choose_target(kind: FaultKind, targets: TargetCounts, rng: &mut Random) -> Option<FaultTarget> {
+    let random_bits = rng.next_u64();
+    let target_with_role = |role, count: u32| {
+        let index = random_bits.checked_rem(u64::from(count))? as u32;
+        Some(FaultTarget { role, index })
     };
 
     match kind {
         FaultKind::Kill | FaultKind::Stop | FaultKind::Freeze | FaultKind::Slow => {
-            let all = u64::from(targets.ranks) + u64::from(targets.workers);
-            let chosen = draw.checked_rem(all)? as u32;
-            Some(match chosen.checked_sub(targets.ranks) {
-                None => Target { role: Role::Rank, place: chosen },
-                Some(place) => Target { role: Role::Worker, place },
+            let process_count = u64::from(targets.ranks) + u64::from(targets.workers);
+            let process_index = random_bits.checked_rem(process_count)? as u32;
+            Some(match process_index.checked_sub(targets.ranks) {
+                None => FaultTarget { role: TargetRole::Rank, index: process_index },
+                Some(index) => FaultTarget { role: TargetRole::Worker, index },
             })
         }
-        FaultKind::Cut => place(Role::Link, targets.links),
-        FaultKind::KillCoordinator => place(Role::Coordinator, targets.coordinators),
-        FaultKind::FillDisk => Some(Target { role: Role::Disk, place: 0 }),
-        FaultKind::ThrottleStore => Some(Target { role: Role::Store, place: 0 }),
+        FaultKind::Cut => target_with_role(TargetRole::Link, targets.links),
+        FaultKind::KillCoordinator => {
+            target_with_role(TargetRole::Coordinator, targets.coordinators)
+        }
+        FaultKind::FillDisk => Some(FaultTarget { role: TargetRole::Disk, index: 0 }),
+        FaultKind::ThrottleStore => Some(FaultTarget { role: TargetRole::Store, index: 0 }),
     }
 }

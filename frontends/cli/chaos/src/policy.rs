@@ -9,7 +9,7 @@ use serde::Serialize;
 /// The source of the training state after a job loses some, but not all, of its nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Keeps {
+pub enum StateSource {
     /// The surviving nodes hold the state in memory, so only the current step is lost.
     Memory,
     /// Every rank restarts from the last checkpoint, so all work since then is lost.
@@ -18,117 +18,127 @@ pub enum Keeps {
 
 /// How a job recovers, and how long each phase takes. Every phase stalls all live nodes.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Policy {
+pub struct RecoveryPolicy {
     /// The name shown in tables.
     pub name: String,
     /// The time to detect a lost node.
-    pub detect: Duration,
+    #[serde(rename = "detect")]
+    pub detection_time: Duration,
     /// The time from detection until the remaining nodes resume.
-    pub shrink: Duration,
+    #[serde(rename = "shrink")]
+    pub shrink_time: Duration,
     /// The stall when nodes join.
-    pub grow: Duration,
-    /// The stall for a preemption with advance notice, which replaces `detect` and `shrink` and
-    /// loses no work. `None` if the policy ignores preemption notices.
-    pub noticed: Option<Duration>,
+    #[serde(rename = "grow")]
+    pub grow_time: Duration,
+    /// The stall for a preemption with advance notice, which replaces `detection_time` and
+    /// `shrink_time` and loses no work. `None` if the policy ignores preemption notices.
+    #[serde(rename = "noticed")]
+    pub stall_with_notice: Option<Duration>,
     /// The time to restart from a checkpoint after all nodes were lost.
-    pub restart: Duration,
+    #[serde(rename = "restart")]
+    pub restart_time: Duration,
     /// The duration of a training step. The current step is recomputed when a node is lost.
-    pub step: Duration,
+    #[serde(rename = "step")]
+    pub step_time: Duration,
     /// The training time between two checkpoints. Values below one second count as one second.
-    pub checkpoint: Duration,
+    #[serde(rename = "checkpoint")]
+    pub checkpoint_interval: Duration,
     /// How long saving a checkpoint pauses training.
-    pub save: Duration,
+    #[serde(rename = "save")]
+    pub save_time: Duration,
     /// The source of the training state after some nodes are lost.
-    pub keeps: Keeps,
+    #[serde(rename = "keeps")]
+    pub state_source: StateSource,
 }
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-impl Policy {
+impl RecoveryPolicy {
     /// Returns Cohort's policy: surviving nodes keep their process and memory, and the job shrinks
     /// immediately and grows in place. With `uses_notices`, nodes that receive a preemption notice
     /// leave between two steps.
-    pub fn cohort(noticed: bool) -> Self {
+    pub fn cohort(uses_notices: bool) -> Self {
         Self {
-            name: if noticed { "cohort, noticed" } else { "cohort" }.into(),
-            detect: seconds(1),
-            shrink: seconds(4),
-            grow: seconds(1),
-            noticed: noticed.then_some(seconds(1)),
-            restart: seconds(5),
-            step: STEP,
-            checkpoint: seconds(60),
-            save: seconds(0),
-            keeps: Keeps::Memory,
+            name: if uses_notices { "cohort, noticed" } else { "cohort" }.into(),
+            detection_time: seconds(1),
+            shrink_time: seconds(4),
+            grow_time: seconds(1),
+            stall_with_notice: uses_notices.then_some(seconds(1)),
+            restart_time: seconds(5),
+            step_time: STEP_TIME,
+            checkpoint_interval: seconds(60),
+            save_time: seconds(0),
+            state_source: StateSource::Memory,
         }
     }
 
     /// Returns Cohort's policy with benchmarked rather than assumed times: a lost host is detected
     /// when its lease expires, and checkpoints are cheap enough to be frequent.
-    pub fn cohort_measured(noticed: bool) -> Self {
+    pub fn cohort_measured(uses_notices: bool) -> Self {
         Self {
-            name: if noticed { "cohort, measured, noticed" } else { "cohort, measured" }.into(),
-            detect: Duration::from_millis(2_500),
-            shrink: Duration::from_millis(500),
-            grow: Duration::from_millis(500),
-            noticed: noticed.then_some(Duration::from_millis(500)),
-            checkpoint: seconds(20),
-            save: Duration::from_millis(50),
-            ..Self::cohort(noticed)
+            name: if uses_notices { "cohort, measured, noticed" } else { "cohort, measured" }
+                .into(),
+            detection_time: Duration::from_millis(2_500),
+            shrink_time: Duration::from_millis(500),
+            grow_time: Duration::from_millis(500),
+            stall_with_notice: uses_notices.then_some(Duration::from_millis(500)),
+            checkpoint_interval: seconds(20),
+            save_time: Duration::from_millis(50),
+            ..Self::cohort(uses_notices)
         }
     }
 
     /// Returns a policy that restarts all ranks on every change, as torchrun's elastic agent does.
-    pub fn restart_all(checkpoint: Duration) -> Self {
-        let minutes = checkpoint.as_secs() / 60;
+    pub fn restart_all(checkpoint_interval: Duration) -> Self {
+        let minutes = checkpoint_interval.as_secs() / 60;
         Self {
             name: format!("restart all, checkpoint every {minutes} min"),
-            detect: seconds(0),
-            shrink: seconds(300),
-            grow: seconds(300),
-            noticed: None,
-            restart: seconds(300),
-            step: STEP,
-            checkpoint,
-            save: seconds(0),
-            keeps: Keeps::Checkpoint,
+            detection_time: seconds(0),
+            shrink_time: seconds(300),
+            grow_time: seconds(300),
+            stall_with_notice: None,
+            restart_time: seconds(300),
+            step_time: STEP_TIME,
+            checkpoint_interval,
+            save_time: seconds(0),
+            state_source: StateSource::Checkpoint,
         }
     }
 
     /// Returns a policy that replaces every rank's process and fetches its state from peers. Every
     /// change costs `stall`.
-    pub fn replace(name: &str, stall: Duration) -> Self {
+    pub fn replace_processes(name: &str, stall: Duration) -> Self {
         Self {
             name: name.into(),
-            detect: seconds(0),
-            shrink: stall,
-            grow: stall,
-            noticed: None,
-            restart: stall,
-            step: STEP,
-            checkpoint: seconds(60),
-            save: seconds(0),
-            keeps: Keeps::Memory,
+            detection_time: seconds(0),
+            shrink_time: stall,
+            grow_time: stall,
+            stall_with_notice: None,
+            restart_time: stall,
+            step_time: STEP_TIME,
+            checkpoint_interval: seconds(60),
+            save_time: seconds(0),
+            state_source: StateSource::Memory,
         }
     }
 }
 
 /// The step time of a large model.
-const STEP: Duration = seconds(5);
+const STEP_TIME: Duration = seconds(5);
 
 /// Returns the policies of the comparison table: first the assumed ones, from slowest to fastest
 /// recovery, then the measured ones.
-pub fn classes() -> Vec<Policy> {
+pub fn reference_policies() -> Vec<RecoveryPolicy> {
     vec![
-        Policy::restart_all(seconds(30 * 60)),
-        Policy::restart_all(seconds(5 * 60)),
-        Policy::replace("replace in 90 s, lose one step", seconds(90)),
-        Policy::replace("migrate in 20 s, lose one step", seconds(20)),
-        Policy::cohort(false),
-        Policy::cohort(true),
-        Policy::cohort_measured(false),
-        Policy::cohort_measured(true),
+        RecoveryPolicy::restart_all(seconds(30 * 60)),
+        RecoveryPolicy::restart_all(seconds(5 * 60)),
+        RecoveryPolicy::replace_processes("replace in 90 s, lose one step", seconds(90)),
+        RecoveryPolicy::replace_processes("migrate in 20 s, lose one step", seconds(20)),
+        RecoveryPolicy::cohort(false),
+        RecoveryPolicy::cohort(true),
+        RecoveryPolicy::cohort_measured(false),
+        RecoveryPolicy::cohort_measured(true),
     ]
 }

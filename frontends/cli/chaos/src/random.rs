@@ -12,7 +12,7 @@ impl Random {
     }
 
     /// Returns 64 uniformly distributed bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,7 +23,7 @@ impl Random {
     /// Returns a number below `bound`, or 0 if `bound` is 0. The result has a very slight modulo
     /// bias.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.bits().checked_rem(bound).unwrap_or(0)
+        self.next_u64().checked_rem(bound).unwrap_or(0)
     }
 
     /// Returns a number in `low..=high`.
@@ -34,7 +34,7 @@ impl Random {
     /// Returns a fraction in [0, 1).
     pub fn fraction(&mut self) -> f64 {
         // The 53 bits that a double holds exactly.
-        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Returns an exponentially distributed waiting time with this mean. Uses `libm`, because the

@@ -11,17 +11,17 @@ use std::fmt;
 use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Serialize};
 
-use crate::trace::{Change, END_MS_MAX, NODES_MAX, Trace, TraceError};
+use crate::trace::{MAX_NODES, MAX_TRACE_MS, NodeCountChange, Trace, TraceError};
 
 #[derive(Deserialize)]
-struct File {
+struct TraceFile {
     metadata: Metadata,
-    data: Counts,
+    data: NodeCounts,
 }
 
 #[derive(Deserialize)]
 struct Metadata {
-    gap_seconds: Gap,
+    gap_seconds: ProbeInterval,
 }
 
 /// Parses a trace in SkyPilot's format.
@@ -30,16 +30,17 @@ struct Metadata {
 /// Fails on malformed input, reporting the line, the value found and the value expected.
 pub fn parse(text: &str) -> Result<Trace, TraceError> {
     // JSON has no comments. Replace them with empty lines, so that errors keep their line numbers.
-    let without: String = text
+    let without_comments: String = text
         .split_inclusive('\n')
         .map(|line| if line.trim_start().starts_with('#') { "\n" } else { line })
         .collect();
-    let file: File = serde_json::from_str(&without).map_err(|error| TraceError::json(1, &error))?;
-    let Gap(gap_ms) = file.metadata.gap_seconds;
-    let Counts(counts) = file.data;
+    let file: TraceFile = serde_json::from_str(&without_comments)
+        .map_err(|error| TraceError::from_json_error(1, &error))?;
+    let ProbeInterval(gap_ms) = file.metadata.gap_seconds;
+    let NodeCounts(counts) = file.data;
 
     let end_ms = (counts.len() as u64).saturating_mul(gap_ms);
-    if end_ms > END_MS_MAX {
+    if end_ms > MAX_TRACE_MS {
         let days = end_ms / 86_400_000;
         return Err(TraceError::new(
             1,
@@ -50,7 +51,7 @@ pub fn parse(text: &str) -> Result<Trace, TraceError> {
     let changes = counts
         .into_iter()
         .enumerate()
-        .map(|(index, nodes)| Change { at_ms: index as u64 * gap_ms, nodes });
+        .map(|(index, nodes)| NodeCountChange { at_ms: index as u64 * gap_ms, nodes });
     Ok(Trace::new(changes, end_ms))
 }
 
@@ -68,13 +69,13 @@ pub fn format(gap_seconds: u32, counts: &[u32]) -> String {
 }
 
 /// Milliseconds between two probes.
-struct Gap(u64);
+struct ProbeInterval(u64);
 
-impl<'de> Deserialize<'de> for Gap {
+impl<'de> Deserialize<'de> for ProbeInterval {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let seconds = f64::deserialize(deserializer)?;
-        let is_sane = (0.001..=86_400.0).contains(&seconds);
-        if !is_sane {
+        let is_in_range = (0.001..=86_400.0).contains(&seconds);
+        if !is_in_range {
             return Err(D::Error::invalid_value(
                 Unexpected::Float(seconds),
                 &"a gap of 0.001 to 86400 seconds",
@@ -86,45 +87,47 @@ impl<'de> Deserialize<'de> for Gap {
 }
 
 /// The node count at each probe: the `data` field, with its rows summed.
-struct Counts(Vec<u32>);
+struct NodeCounts(Vec<u32>);
 
-impl<'de> Deserialize<'de> for Counts {
+impl<'de> Deserialize<'de> for NodeCounts {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(CountsVisitor)
+        deserializer.deserialize_seq(NodeCountsVisitor)
     }
 }
 
-struct CountsVisitor;
+struct NodeCountsVisitor;
 
-impl<'de> Visitor<'de> for CountsVisitor {
-    type Value = Counts;
+impl<'de> Visitor<'de> for NodeCountsVisitor {
+    type Value = NodeCounts;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("`data` as a list of numbers of nodes, or of one such list per zone or node")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Counts, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<NodeCounts, A::Error> {
         let mut sums: Vec<u32> = Vec::new();
-        let mut rows = 0;
+        let mut row_count = 0;
 
-        while let Some(item) = items.next_element::<Item>()? {
+        while let Some(item) = items.next_element::<DataElement>()? {
             match item {
-                Item::Count(count) if rows == 0 => sums.push(count),
-                Item::Row(row) if rows == 0 && sums.is_empty() => (sums, rows) = (row, 1),
-                Item::Row(row) if row.len() == sums.len() && rows > 0 => {
-                    rows += 1;
+                DataElement::Count(count) if row_count == 0 => sums.push(count),
+                DataElement::Row(row) if row_count == 0 && sums.is_empty() => {
+                    (sums, row_count) = (row, 1)
+                }
+                DataElement::Row(row) if row.len() == sums.len() && row_count > 0 => {
+                    row_count += 1;
                     for (sum, count) in sums.iter_mut().zip(row) {
-                        *sum = sum.saturating_add(count).min(NODES_MAX);
+                        *sum = sum.saturating_add(count).min(MAX_NODES);
                     }
                 }
-                Item::Row(row) if rows > 0 => {
-                    let text = format!(
+                DataElement::Row(row) if row_count > 0 => {
+                    let message = format!(
                         "list {} of `data` has {} probes, expected {} as the first has",
-                        rows + 1,
+                        row_count + 1,
                         row.len(),
                         sums.len()
                     );
-                    return Err(A::Error::custom(text));
+                    return Err(A::Error::custom(message));
                 }
                 _ => return Err(A::Error::custom("`data` mixes numbers and lists")),
             }
@@ -133,46 +136,46 @@ impl<'de> Visitor<'de> for CountsVisitor {
         if sums.is_empty() {
             return Err(A::Error::custom("`data` is empty, expected at least one probe"));
         }
-        Ok(Counts(sums))
+        Ok(NodeCounts(sums))
     }
 }
 
 /// An element of `data`: either one probe, or all probes of one zone or node.
-enum Item {
+enum DataElement {
     Count(u32),
     Row(Vec<u32>),
 }
 
-impl<'de> Deserialize<'de> for Item {
+impl<'de> Deserialize<'de> for DataElement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ItemVisitor)
+        deserializer.deserialize_any(DataElementVisitor)
     }
 }
 
-struct ItemVisitor;
+struct DataElementVisitor;
 
-impl<'de> Visitor<'de> for ItemVisitor {
-    type Value = Item;
+impl<'de> Visitor<'de> for DataElementVisitor {
+    type Value = DataElement;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a number of nodes, 0 to {NODES_MAX}")
+        write!(f, "a number of nodes, 0 to {MAX_NODES}")
     }
 
-    fn visit_u64<E: Error>(self, count: u64) -> Result<Item, E> {
-        let count = u32::try_from(count).ok().filter(|&count| count <= NODES_MAX);
+    fn visit_u64<E: Error>(self, count: u64) -> Result<DataElement, E> {
+        let count = u32::try_from(count).ok().filter(|&count| count <= MAX_NODES);
         count
-            .map(Item::Count)
-            .ok_or_else(|| E::custom(format!("expected at most {NODES_MAX} nodes")))
+            .map(DataElement::Count)
+            .ok_or_else(|| E::custom(format!("expected at most {MAX_NODES} nodes")))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Item, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<DataElement, A::Error> {
         let mut row = Vec::new();
-        while let Some(item) = items.next_element::<Item>()? {
+        while let Some(item) = items.next_element::<DataElement>()? {
             match item {
-                Item::Count(count) => row.push(count),
-                Item::Row(_) => return Err(A::Error::custom("lists in lists of `data`")),
+                DataElement::Count(count) => row.push(count),
+                DataElement::Row(_) => return Err(A::Error::custom("lists in lists of `data`")),
             }
         }
-        Ok(Item::Row(row))
+        Ok(DataElement::Row(row))
     }
 }

@@ -8,38 +8,38 @@ use serde::Serialize;
 use crate::{parcae, skypilot};
 
 /// The maximum node count: above that of any published trace, and far too small to overflow sums.
-pub(crate) const NODES_MAX: u32 = 1_000_000;
+pub(crate) const MAX_NODES: u32 = 1_000_000;
 /// The maximum trace length: ten years, in milliseconds.
-pub(crate) const END_MS_MAX: u64 = 10 * 365 * 86_400_000;
+pub(crate) const MAX_TRACE_MS: u64 = 10 * 365 * 86_400_000;
 
 /// An error from parsing a trace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {what}")]
+#[error("line {line}: {message}")]
 pub struct TraceError {
     /// The one-based line number.
     pub line: usize,
     /// Describes the value found and the value expected.
-    pub what: String,
+    pub message: String,
 }
 
 impl TraceError {
-    pub(crate) fn new(line: usize, what: impl Into<String>) -> Self {
-        Self { line, what: what.into() }
+    pub(crate) fn new(line: usize, message: impl Into<String>) -> Self {
+        Self { line, message: message.into() }
     }
 
     /// Converts an error from parsing JSON that starts at `line` of the file.
-    pub(crate) fn json(line: usize, error: &serde_json::Error) -> Self {
+    pub(crate) fn from_json_error(line: usize, error: &serde_json::Error) -> Self {
         let text = error.to_string();
         // Drop serde's line number, which is wrong when the file is parsed one line at a time.
-        let what = text.split(" at line ").next().unwrap_or_default();
+        let message = text.split(" at line ").next().unwrap_or_default();
         let line = line + error.line().saturating_sub(1);
-        Self::new(line, format!("column {}: {what}", error.column()))
+        Self::new(line, format!("column {}: {message}", error.column()))
     }
 }
 
 /// A change of the number of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Change {
+pub struct NodeCountChange {
     /// Milliseconds since the trace's start.
     pub at_ms: u64,
     /// The node count from this time on.
@@ -50,28 +50,34 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Trace {
     /// Sorted by time, starting at 0. Consecutive entries have different node counts.
-    changes: Vec<Change>,
+    changes: Vec<NodeCountChange>,
     /// Milliseconds from the start to the end of the window.
     end_ms: u64,
 }
 
 /// Statistics of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Statistics {
+pub struct TraceStatistics {
     /// The length of the trace in hours.
     pub hours: f64,
     /// The highest node count.
-    pub peak: u32,
+    #[serde(rename = "peak")]
+    pub peak_nodes: u32,
     /// Mean number of nodes over time.
-    pub mean: f64,
+    #[serde(rename = "mean")]
+    pub mean_nodes: f64,
     /// The fraction of the time without any node.
-    pub zero: f64,
+    #[serde(rename = "zero")]
+    pub outage_fraction: f64,
     /// How often the node count fell.
-    pub drops: usize,
+    #[serde(rename = "drops")]
+    pub shrink_events: usize,
     /// The total number of nodes lost.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub nodes_lost: u64,
     /// How often the node count rose, not counting the start.
-    pub grows: usize,
+    #[serde(rename = "grows")]
+    pub growth_events: usize,
 }
 
 impl Trace {
@@ -81,19 +87,22 @@ impl Trace {
     /// # Panics
     /// Panics unless the first change is at 0, the times strictly increase, and `end_ms` is after
     /// the last change. The parsers check this first and report the line.
-    pub fn new(changes: impl IntoIterator<Item = Change>, end_ms: u64) -> Self {
-        let mut kept: Vec<Change> = Vec::new();
+    pub fn new(changes: impl IntoIterator<Item = NodeCountChange>, end_ms: u64) -> Self {
+        let mut merged_changes: Vec<NodeCountChange> = Vec::new();
         let mut last_ms = None;
         for change in changes {
-            assert!(last_ms.map_or(change.at_ms == 0, |last| change.at_ms > last), "in order");
+            assert!(
+                last_ms.map_or(change.at_ms == 0, |last| change.at_ms > last),
+                "changes must be in chronological order"
+            );
             last_ms = Some(change.at_ms);
-            if kept.last().is_none_or(|before| before.nodes != change.nodes) {
-                kept.push(change);
+            if merged_changes.last().is_none_or(|previous| previous.nodes != change.nodes) {
+                merged_changes.push(change);
             }
         }
 
         assert!(last_ms.is_some_and(|last| last < end_ms), "it ends after its last change");
-        Self { changes: kept, end_ms }
+        Self { changes: merged_changes, end_ms }
     }
 
     /// Parses a trace in either format.
@@ -105,13 +114,13 @@ impl Trace {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
 
         let mut lines = text.lines().enumerate();
-        let first = lines.find_map(|(index, line)| {
+        let first_content = lines.find_map(|(index, line)| {
             let line = line.trim_start();
-            let first = line.chars().next().filter(|&c| c != '#')?;
-            Some((index + 1, first))
+            let first_char = line.chars().next().filter(|&c| c != '#')?;
+            Some((index + 1, first_char))
         });
 
-        match first {
+        match first_content {
             Some((_, '{')) => skypilot::parse(text),
             Some((_, '[')) => parcae::parse(text),
             Some((line, other)) => Err(TraceError::new(
@@ -126,7 +135,7 @@ impl Trace {
     }
 
     /// Returns the node count changes in chronological order. The first is at time 0.
-    pub fn changes(&self) -> &[Change] {
+    pub fn changes(&self) -> &[NodeCountChange] {
         &self.changes
     }
 
@@ -136,49 +145,51 @@ impl Trace {
     }
 
     /// Returns `(start_ms, end_ms, nodes)` for each interval with a constant node count.
-    pub fn stretches(&self) -> impl Iterator<Item = (u64, u64, u32)> + '_ {
+    pub fn intervals(&self) -> impl Iterator<Item = (u64, u64, u32)> + '_ {
         let ends = self.changes.iter().skip(1).map(|change| change.at_ms).chain([self.end_ms]);
         self.changes.iter().zip(ends).map(|(change, end)| (change.at_ms, end, change.nodes))
     }
 
-    /// Returns a copy that is scaled down to a peak of at most `peak_max` nodes. Non-zero counts
+    /// Returns a copy that is scaled down to a peak of at most `max_peak` nodes. Non-zero counts
     /// stay non-zero, but small drops may be rounded away.
     #[must_use]
-    pub fn scaled_to(&self, peak_max: u32) -> Self {
-        let peak = self.statistics().peak;
-        if peak <= peak_max || peak == 0 {
+    pub fn scaled_to(&self, max_peak: u32) -> Self {
+        let peak = self.statistics().peak_nodes;
+        if peak <= max_peak || peak == 0 {
             return self.clone();
         }
 
-        let scaled = self.changes.iter().map(|change| {
-            let exact = u64::from(change.nodes) * u64::from(peak_max);
-            let rounded = (exact + u64::from(peak) / 2) / u64::from(peak);
-            let nodes = (rounded as u32).max(u32::from(change.nodes > 0));
-            Change { nodes, ..*change }
+        let scaled_changes = self.changes.iter().map(|change| {
+            let numerator = u64::from(change.nodes) * u64::from(max_peak);
+            let rounded_count = (numerator + u64::from(peak) / 2) / u64::from(peak);
+            let nodes = (rounded_count as u32).max(u32::from(change.nodes > 0));
+            NodeCountChange { nodes, ..*change }
         });
-        Self::new(scaled, self.end_ms)
+        Self::new(scaled_changes, self.end_ms)
     }
 
     /// Computes the trace's summary statistics.
-    pub fn statistics(&self) -> Statistics {
-        let (mut node_ms, mut zero_ms, mut peak) = (0.0, 0, 0);
-        for (start, end, nodes) in self.stretches() {
+    pub fn statistics(&self) -> TraceStatistics {
+        let mut node_ms = 0.0;
+        let mut outage_ms = 0;
+        let mut peak = 0;
+        for (start, end, nodes) in self.intervals() {
             node_ms += (end - start) as f64 * f64::from(nodes);
-            zero_ms += if nodes == 0 { end - start } else { 0 };
+            outage_ms += if nodes == 0 { end - start } else { 0 };
             peak = peak.max(nodes);
         }
 
         let pairs = || self.changes.iter().zip(self.changes.iter().skip(1));
         let losses = || pairs().filter(|(before, after)| after.nodes < before.nodes);
         let end = self.end_ms as f64;
-        Statistics {
+        TraceStatistics {
             hours: end / 3.6e6,
-            peak,
-            mean: node_ms / end,
-            zero: zero_ms as f64 / end,
-            drops: losses().count(),
-            lost: losses().map(|(before, after)| u64::from(before.nodes - after.nodes)).sum(),
-            grows: pairs().filter(|(before, after)| after.nodes > before.nodes).count(),
+            peak_nodes: peak,
+            mean_nodes: node_ms / end,
+            outage_fraction: outage_ms as f64 / end,
+            shrink_events: losses().count(),
+            nodes_lost: losses().map(|(before, after)| u64::from(before.nodes - after.nodes)).sum(),
+            growth_events: pairs().filter(|(before, after)| after.nodes > before.nodes).count(),
         }
     }
 }

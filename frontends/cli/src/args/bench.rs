@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use api::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Calls, JobFile, RetiredFlags};
+use super::{JobFileArgs, MeasurementFlags, RetiredFlags};
 
 /// Subcommands of `cluster bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
     /// Measure a job's step time, without checkpoints.
-    Train(BenchTrain),
+    Train(BenchTrainArgs),
     /// Measure how long a job pauses when a rank dies, leaves or joins.
-    Recovery(BenchRecovery),
+    Recovery(BenchRecoveryArgs),
     /// Measure how fast checkpoints are written and read, and how much they slow a job down.
-    Checkpoint(BenchCheckpoint),
+    Checkpoint(BenchCheckpointArgs),
     /// Measure time and bandwidth of the collective operations between ranks.
-    Collective(BenchCollective),
+    Collective(BenchCollectiveArgs),
     /// Fill the archive of a stopped cluster with the records on the standard input.
     #[command(hide = true)]
     Archive,
@@ -25,10 +25,10 @@ pub enum BenchCommand {
 
 /// Arguments of `cluster bench train`.
 #[derive(Debug, Args)]
-pub struct BenchTrain {
+pub struct BenchTrainArgs {
     /// The job to run.
     #[command(flatten)]
-    pub job: JobFile,
+    pub job: JobFileArgs,
     /// Number of steps to measure.
     #[arg(long, default_value_t = 10)]
     pub steps: u64,
@@ -39,10 +39,10 @@ pub struct BenchTrain {
 
 /// Arguments of `cluster bench recovery`.
 #[derive(Debug, Args)]
-pub struct BenchRecovery {
+pub struct BenchRecoveryArgs {
     /// The job to run.
     #[command(flatten)]
-    pub job: JobFile,
+    pub job: JobFileArgs,
     /// Number of faults, one after another.
     #[arg(long, default_value_t = 10)]
     pub faults: usize,
@@ -72,7 +72,7 @@ pub enum BenchFault {
 
 /// Arguments of `cluster bench checkpoint`.
 #[derive(Debug, Args)]
-pub struct BenchCheckpoint {
+pub struct BenchCheckpointArgs {
     /// Also measure how much checkpoints slow down the job in this file.
     #[arg(value_name = "JOB.toml")]
     pub job: Option<PathBuf>,
@@ -100,15 +100,15 @@ pub struct BenchCheckpoint {
 
 /// Arguments of `cluster bench collective`.
 #[derive(Debug, Args)]
-pub struct BenchCollective {
+pub struct BenchCollectiveArgs {
     /// Operations, separated by commas; training sums gradients with all_reduce or reduce_lanes.
     #[arg(
         long,
         value_enum,
         value_delimiter = ',',
-        default_values_t = Operation::value_variants().to_vec()
+        default_values_t = CollectiveOperation::value_variants().to_vec()
     )]
-    pub ops: Vec<Operation>,
+    pub ops: Vec<CollectiveOperation>,
     /// Sizes of the whole buffer, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "4KiB,64KiB,1MiB,64MiB")]
     pub sizes: Vec<ByteSize>,
@@ -122,10 +122,10 @@ pub struct BenchCollective {
     pub ranks: Vec<u32>,
     /// How ranks exchange data.
     #[arg(long, value_enum, default_value = "auto")]
-    pub transport: Carrier,
+    pub transport: TransportChoice,
     /// How each operation is called.
     #[command(flatten)]
-    pub calls: Calls,
+    pub calls: MeasurementFlags,
     /// Flags that have no effect.
     #[command(flatten)]
     pub retired: RetiredFlags,
@@ -135,7 +135,7 @@ pub struct BenchCollective {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
-pub enum Operation {
+pub enum CollectiveOperation {
     AllReduce,
     ReduceScatter,
     AllGather,
@@ -145,7 +145,7 @@ pub enum Operation {
     ReduceLanes,
 }
 
-impl std::fmt::Display for Operation {
+impl std::fmt::Display for CollectiveOperation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.to_possible_value().as_ref().map_or("", |value| value.get_name()))
     }
@@ -153,7 +153,7 @@ impl std::fmt::Display for Operation {
 
 /// How ranks of one machine exchange data.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Carrier {
+pub enum TransportChoice {
     /// Shared memory if available, else TCP.
     Auto,
     /// Shared memory.
@@ -162,12 +162,12 @@ pub enum Carrier {
     Tcp,
 }
 
-impl From<Carrier> for ::collective::Transport {
-    fn from(carrier: Carrier) -> Self {
-        match carrier {
-            Carrier::Auto => Self::Auto,
-            Carrier::Shm => Self::Shared,
-            Carrier::Tcp => Self::Tcp,
+impl From<TransportChoice> for ::collective::Transport {
+    fn from(choice: TransportChoice) -> Self {
+        match choice {
+            TransportChoice::Auto => Self::Auto,
+            TransportChoice::Shm => Self::Shared,
+            TransportChoice::Tcp => Self::Tcp,
         }
     }
 }

@@ -2,42 +2,42 @@
 
 use std::path::PathBuf;
 
-use api::units::{ByteSize, Span};
-use chaos::{FaultKind, Role};
+use api::units::{ByteSize, TimeSpan};
+use chaos::{FaultKind, TargetRole};
 use clap::{Args, Subcommand};
 
-use super::{ChaosReplay, ChaosSample};
+use super::{ChaosReplayArgs, ChaosSampleArgs};
 
 /// Subcommands of `cluster chaos`.
 #[derive(Debug, Subcommand)]
 pub enum ChaosCommand {
     /// Inject random faults into a cluster on this host, and report the effect on a job.
-    Run(ChaosRun),
+    Run(ChaosRunArgs),
     /// Run or simulate a job on nodes that join and leave according to a spot trace.
-    Replay(ChaosReplay),
+    Replay(ChaosReplayArgs),
     /// Write sample traces with the statistics of published ones.
-    Sample(ChaosSample),
+    Sample(ChaosSampleArgs),
 }
 
 /// Arguments of `cluster chaos run`.
 #[derive(Debug, Args)]
-pub struct ChaosRun {
+pub struct ChaosRunArgs {
     /// Random seed. The same seed gives the same faults at the same times.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// How long to inject faults. At the end, all faults except kills are undone.
     #[arg(long, default_value = "60s")]
-    pub duration: Span,
+    pub duration: TimeSpan,
     /// Mean time between two faults.
     #[arg(long, default_value = "5s")]
-    pub every: Span,
+    pub every: TimeSpan,
     /// Kinds of faults to choose from, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,freeze")]
     pub faults: Vec<FaultKind>,
     /// Targets of the faults kill, stop, freeze and slow, separated by commas. A killed worker is
     /// not restarted.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "rank")]
-    pub roles: Vec<Role>,
+    pub roles: Vec<TargetRole>,
     /// The job whose ranks are targeted [default: the only running job].
     #[arg(long)]
     pub job: Option<String>,

@@ -9,13 +9,13 @@ use collective::ElementType;
 
 /// Flags that control how the benchmark calls each collective operation.
 #[derive(Debug, Args)]
-pub struct Calls {
+pub struct MeasurementFlags {
     /// Split the ranks among this many simulated hosts: shared memory within a host, TCP between
     /// hosts. Needs --transport auto.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub hosts: Option<u32>,
     /// Type of the elements.
-    #[arg(long, default_value = "f32", value_parser = element_type())]
+    #[arg(long, default_value = "f32", value_parser = element_type_parser())]
     pub dtype: ElementType,
     /// Synchronization between two measured calls.
     #[arg(long = "loop", value_enum, default_value = "plain", value_name = "LOOP")]
@@ -28,9 +28,9 @@ pub struct Calls {
     pub warmup: u32,
 }
 
-fn element_type() -> impl TypedValueParser<Value = ElementType> {
+fn element_type_parser() -> impl TypedValueParser<Value = ElementType> {
     PossibleValuesParser::new(ElementType::ALL.map(ElementType::name)).try_map(|name| {
-        ElementType::ALL.into_iter().find(|one| one.name() == name).ok_or("unknown type")
+        ElementType::ALL.into_iter().find(|dtype| dtype.name() == name).ok_or("unknown type")
     })
 }
 
@@ -66,11 +66,11 @@ pub struct RetiredFlags {
 
 impl RetiredFlags {
     /// Returns each retired flag that the user passed, with the reason why it has no effect.
-    pub fn given(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        use api::retired::{ONE_ALGORITHM, ONE_ORDER};
+    pub fn passed_flags(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        use api::retired::{AUTOMATIC_ALGORITHM, FIXED_REDUCTION_ORDER};
 
-        let all = [
-            (self.reduction.is_some(), "--reduction", ONE_ORDER),
+        let flags = [
+            (self.reduction.is_some(), "--reduction", FIXED_REDUCTION_ORDER),
             (self.floor, "--floor", "plain memory copies and sockets are no longer measured"),
             (self.cost, "--cost", "there are no fast sums to compare with"),
             (
@@ -78,9 +78,9 @@ impl RetiredFlags {
                 "--tune",
                 "the algorithm is chosen automatically, so no table is written",
             ),
-            (self.algorithms.is_some(), "--algorithms", ONE_ALGORITHM),
+            (self.algorithms.is_some(), "--algorithms", AUTOMATIC_ALGORITHM),
         ];
 
-        all.into_iter().filter_map(|(is_given, flag, why)| is_given.then_some((flag, why)))
+        flags.into_iter().filter_map(|(is_set, flag, reason)| is_set.then_some((flag, reason)))
     }
 }

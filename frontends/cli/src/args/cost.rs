@@ -1,28 +1,28 @@
 //! Flags for project budgets, the cleanup of old runs and models, and host prices.
 
-use api::budget::{Budget, Period};
-use api::cleanup::Rules;
+use api::budget::{Budget, BudgetPeriod};
+use api::cleanup::CleanupRules;
 use api::config::WorkerSection;
 use api::price::Market;
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::Args;
 
 /// A value, or the word `none`. The alias hides the nested `Option` from clap, which would
 /// otherwise make the flag's value optional.
 type OrNone<T> = Option<T>;
 
-fn amount(text: &str) -> Result<f64, &'static str> {
-    let found = text.parse::<f64>().ok().filter(|it| it.is_finite() && *it >= 0.0);
-    found.ok_or("expected an amount such as 500 or 0.35, without a currency")
+fn parse_amount(text: &str) -> Result<f64, &'static str> {
+    let valid_amount = text.parse::<f64>().ok().filter(|it| it.is_finite() && *it >= 0.0);
+    valid_amount.ok_or("expected an amount such as 500 or 0.35, without a currency")
 }
 
-fn amount_or_none(text: &str) -> Result<OrNone<f64>, &'static str> {
-    (text != "none").then(|| amount(text)).transpose()
+fn parse_amount_or_none(text: &str) -> Result<OrNone<f64>, &'static str> {
+    (text != "none").then(|| parse_amount(text)).transpose()
 }
 
-fn time_or_none(text: &str) -> Result<OrNone<Span>, &'static str> {
-    let found = (text != "none").then(|| text.parse::<Span>()).transpose();
-    found.map_err(|_| "expected a time such as 90d or 12h, or `none`")
+fn parse_duration_or_none(text: &str) -> Result<OrNone<TimeSpan>, &'static str> {
+    let duration = (text != "none").then(|| text.parse::<TimeSpan>()).transpose();
+    duration.map_err(|_| "expected a time such as 90d or 12h, or `none`")
 }
 
 /// Flags that set a project's budget.
@@ -30,11 +30,11 @@ fn time_or_none(text: &str) -> Result<OrNone<Span>, &'static str> {
 pub struct BudgetFlags {
     /// How much the project may spend, in the currency of the workers' prices [default: unchanged;
     /// initially none].
-    #[arg(long, value_name = "AMOUNT|none", value_parser = amount_or_none)]
+    #[arg(long, value_name = "AMOUNT|none", value_parser = parse_amount_or_none)]
     budget: Option<OrNone<f64>>,
     /// The period that the budget covers [default: unchanged; initially month].
     #[arg(long, value_name = "day|month|total")]
-    budget_period: Option<Period>,
+    budget_period: Option<BudgetPeriod>,
     /// Warn once this percentage of the budget is spent [default: unchanged; initially 80].
     #[arg(long, value_name = "PERCENT")]
     budget_warn: Option<u32>,
@@ -45,7 +45,7 @@ pub struct BudgetFlags {
 
 impl BudgetFlags {
     /// Updates `budget` with the flags that are set.
-    pub fn apply(&self, budget: &mut Budget) {
+    pub fn apply_to(&self, budget: &mut Budget) {
         match self.budget {
             Some(None) => *budget = Budget::default(),
             Some(amount) => budget.amount = amount,
@@ -62,14 +62,14 @@ impl BudgetFlags {
 #[derive(Clone, Debug, Args)]
 pub struct CleanupFlags {
     /// Delete unreferenced jobs and commands this long after they end.
-    #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
-    delete_runs_after: Option<OrNone<Span>>,
+    #[arg(long, value_name = "TIME|none", value_parser = parse_duration_or_none)]
+    delete_runs_after: Option<OrNone<TimeSpan>>,
     /// Delete the models of unreferenced runs once they have been unused for this long.
-    #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
-    delete_models_after: Option<OrNone<Span>>,
+    #[arg(long, value_name = "TIME|none", value_parser = parse_duration_or_none)]
+    delete_models_after: Option<OrNone<TimeSpan>>,
     /// Move the files of such runs and models to --storage-class after this time.
-    #[arg(long, value_name = "TIME|none", value_parser = time_or_none)]
-    move_after: Option<OrNone<Span>>,
+    #[arg(long, value_name = "TIME|none", value_parser = parse_duration_or_none)]
+    move_after: Option<OrNone<TimeSpan>>,
     /// An S3 storage class, such as STANDARD_IA or GLACIER_IR.
     #[arg(long, value_name = "CLASS")]
     storage_class: Option<String>,
@@ -77,13 +77,13 @@ pub struct CleanupFlags {
 
 impl CleanupFlags {
     /// Updates `rules` with the flags that are set.
-    pub fn apply(&self, rules: &mut Rules) {
+    pub fn apply_to(&self, rules: &mut CleanupRules) {
         rules.delete_runs_after = self.delete_runs_after.unwrap_or(rules.delete_runs_after);
         rules.delete_models_after = self.delete_models_after.unwrap_or(rules.delete_models_after);
         rules.move_after = self.move_after.unwrap_or(rules.move_after);
 
-        let former = rules.storage_class.take().filter(|_| rules.move_after.is_some());
-        rules.storage_class = self.storage_class.clone().or(former);
+        let previous_class = rules.storage_class.take().filter(|_| rules.move_after.is_some());
+        rules.storage_class = self.storage_class.clone().or(previous_class);
     }
 }
 
@@ -91,19 +91,20 @@ impl CleanupFlags {
 #[derive(Clone, Debug, Default, Args)]
 pub struct PriceFlags {
     /// The price of the whole host for one hour [default: worker.price_per_hour in cluster.toml].
-    #[arg(long, value_name = "AMOUNT", value_parser = amount)]
+    #[arg(long, value_name = "AMOUNT", value_parser = parse_amount)]
     pub price: Option<f64>,
     /// Mark the host as a spot host with this on-demand price.
-    #[arg(long, value_name = "AMOUNT", value_parser = amount, requires = "price")]
+    #[arg(long, value_name = "AMOUNT", value_parser = parse_amount, requires = "price")]
     pub on_demand_price: Option<f64>,
 }
 
 impl PriceFlags {
     /// Updates `worker` with the flags that are set.
-    pub fn apply(&self, worker: &mut WorkerSection) {
+    pub fn apply_to(&self, worker: &mut WorkerSection) {
         worker.price_per_hour = self.price.unwrap_or(worker.price_per_hour);
         if let Some(price) = self.on_demand_price {
-            (worker.market, worker.on_demand_price_per_hour) = (Market::Spot, price);
+            worker.market = Market::Spot;
+            worker.on_demand_price_per_hour = price;
         }
     }
 }

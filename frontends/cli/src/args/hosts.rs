@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::Args;
 
 /// Arguments of `cluster env`.
 #[derive(Debug, Args)]
-pub struct Env {
+pub struct EnvArgs {
     /// The user whose keys are printed [default: you].
     #[arg(long)]
     pub user: Option<String>,
@@ -19,7 +19,7 @@ pub struct Env {
 
 /// Arguments of `cluster certs`.
 #[derive(Debug, Args)]
-pub struct Certs {
+pub struct CertsArgs {
     /// Folder to write to. If it already has a certificate authority, that authority signs the new
     /// certificates.
     #[arg(long, short, value_name = "FOLDER")]
@@ -42,17 +42,18 @@ pub struct Certs {
     /// Create a new authority, which signs from now on. ca.pem also keeps the previous ones.
     #[arg(long, group = "renewal", conflicts_with_all = ["hosts", "names"])]
     pub new_authority: bool,
-    /// Keep only the newest authority in ca.pem, so that certificates of the others are refused.
+    /// Keep only the newest authority in ca.pem, so that certificates signed by older ones are
+    /// rejected.
     #[arg(long, group = "renewal", conflicts_with_all = ["hosts", "names"])]
     pub drop_former_authorities: bool,
 }
 
 /// Arguments of `cluster invite`.
 #[derive(Debug, Args)]
-pub struct Invite {
+pub struct InviteArgs {
     /// How long the invitation is valid. Hosts that have joined stay in the cluster.
     #[arg(long, default_value = "1h", value_name = "TIME")]
-    pub valid: Span,
+    pub valid: TimeSpan,
     /// How many hosts can use the invitation, at most 300 [default: 100 while roles are strict,
     /// else any number].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=300))]
@@ -61,7 +62,7 @@ pub struct Invite {
 
 /// Arguments of `cluster join`.
 #[derive(Debug, Args)]
-pub struct Join {
+pub struct JoinArgs {
     /// File with the output of `cluster invite`, or `-` for standard input. Only the first start
     /// reads it; later starts use the settings in --dir.
     pub invitation: PathBuf,
@@ -96,7 +97,7 @@ pub struct WorkerArgs {
     pub slots: Option<u32>,
     /// A label that workloads can select this host by, in addition to worker.labels in
     /// cluster.toml.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = super::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = super::parse_label)]
     pub label: Vec<(String, String)>,
     /// The host's price.
     #[command(flatten)]

@@ -6,7 +6,7 @@ use clap::Args;
 
 /// Arguments of `cluster example`.
 #[derive(Debug, Args)]
-pub struct Example {
+pub struct ExampleArgs {
     /// The example to write, such as `digits`. Without a name, the examples are listed.
     pub name: Option<String>,
     /// Folder to write to. Existing files are never overwritten [default: the example's name].
@@ -16,14 +16,14 @@ pub struct Example {
 
 /// Arguments of `cluster completions`.
 #[derive(Debug, Args)]
-pub struct Completions {
+pub struct CompletionsArgs {
     /// The shell.
     pub shell: clap_complete::Shell,
 }
 
 /// Arguments of `cluster manual`.
 #[derive(Debug, Args)]
-pub struct Manual {
+pub struct ManualArgs {
     /// Folder to write to, such as ~/.local/share/man/man1. Older pages are replaced.
     #[arg(long, short, value_name = "FOLDER")]
     pub output: PathBuf,

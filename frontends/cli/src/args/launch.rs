@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 
 /// Arguments of `cluster launch`.
 #[derive(Debug, Args)]
-pub struct Launch {
+pub struct LaunchArgs {
     /// Where to start the cluster.
     #[command(subcommand)]
-    pub place: LaunchPlace,
+    pub place: LaunchTarget,
     /// Start the cluster now. Without this option, the file is only written.
     #[arg(long, global = true)]
     pub apply: bool,
@@ -21,7 +21,7 @@ pub struct Launch {
 
 /// Where to start a cluster.
 #[derive(Debug, Subcommand)]
-pub enum LaunchPlace {
+pub enum LaunchTarget {
     /// Run a program on the nodes of a Slurm job. The job is requeued when it reaches its time
     /// limit.
     Slurm {

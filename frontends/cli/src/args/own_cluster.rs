@@ -3,22 +3,26 @@
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 /// The commands that start a cluster, or part of one, even without --local.
-const STARTING: [&str; 6] = ["up", "join", "restore", "coordinator", "worker", "bench"];
+const CLUSTER_STARTING_COMMANDS: [&str; 6] =
+    ["up", "join", "restore", "coordinator", "worker", "bench"];
 
 /// Whether the command starts its own cluster. This is not a flag: the value is derived from the
 /// whole command line, so it covers every subcommand that has --local.
 #[derive(Clone, Copy, Debug)]
-pub struct OwnCluster(pub bool);
+pub struct StartsOwnCluster(pub bool);
 
-impl FromArgMatches for OwnCluster {
+impl FromArgMatches for StartsOwnCluster {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let is_starting = matches.subcommand().is_some_and(|(name, own)| {
+        let starts_cluster = matches.subcommand().is_some_and(|(name, sub_matches)| {
             // Subcommands such as `coordinator list` connect to a running cluster.
-            STARTING.contains(&name) && (name != "coordinator" || own.subcommand().is_none())
+            CLUSTER_STARTING_COMMANDS.contains(&name)
+                && (name != "coordinator" || sub_matches.subcommand().is_none())
         });
-        let is_local = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand())
-            .any(|(_, it)| matches!(it.try_get_one::<bool>("local"), Ok(Some(true))));
-        Ok(Self(is_starting || is_local))
+        let is_local = std::iter::successors(matches.subcommand(), |(_, sub_matches)| {
+            sub_matches.subcommand()
+        })
+        .any(|(_, sub_matches)| matches!(sub_matches.try_get_one::<bool>("local"), Ok(Some(true))));
+        Ok(Self(starts_cluster || is_local))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -27,7 +31,7 @@ impl FromArgMatches for OwnCluster {
     }
 }
 
-impl Args for OwnCluster {
+impl Args for StartsOwnCluster {
     fn augment_args(command: Command) -> Command {
         command
     }

@@ -4,14 +4,14 @@ use std::num::NonZeroU32;
 
 use clap::Args;
 
-use super::JobFile;
+use super::JobFileArgs;
 
 /// Arguments of `cluster plan`.
 #[derive(Debug, Args)]
-pub struct Plan {
+pub struct PlanArgs {
     /// The job.
     #[command(flatten)]
-    pub job: JobFile,
+    pub job: JobFileArgs,
     /// Number of hosts.
     #[arg(long, default_value = "1")]
     pub hosts: NonZeroU32,

@@ -3,13 +3,13 @@
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-use api::queue::{Queueing, Quota};
+use api::queue::{QueueOptions, Quota};
 use clap::Args;
 
 /// Flags that set a project's quota.
 #[derive(Clone, Debug, Args)]
 pub struct QuotaFlags {
-    /// GPUs that the project is guaranteed. A larger job is refused [default: unchanged; initially
+    /// GPUs that the project is guaranteed. A larger job is rejected [default: unchanged; initially
     /// none].
     #[arg(long, value_name = "N|none")]
     gpus: Option<OrNone<u32>>,
@@ -22,7 +22,7 @@ pub struct QuotaFlags {
     borrow: Option<bool>,
     /// The project's share of unguaranteed resources, relative to other projects [default:
     /// unchanged; initially 1].
-    #[arg(long, value_name = "N", value_parser = weight)]
+    #[arg(long, value_name = "N", value_parser = parse_weight)]
     weight: Option<NonZeroU32>,
     /// The highest priority that the project's jobs may have [default: unchanged; initially none].
     #[arg(long, value_name = "N|none", allow_negative_numbers = true)]
@@ -31,12 +31,12 @@ pub struct QuotaFlags {
 
 impl QuotaFlags {
     /// Returns whether the flags set a GPU or CPU guarantee.
-    pub fn guarantee(&self) -> bool {
+    pub fn sets_guarantee(&self) -> bool {
         [self.gpus, self.cpus].into_iter().flatten().any(|OrNone(count)| count.is_some())
     }
 
     /// Updates `quota` with the flags that are set.
-    pub fn apply(&self, quota: &mut Quota) {
+    pub fn apply_to(&self, quota: &mut Quota) {
         quota.gpus = self.gpus.map_or(quota.gpus, |OrNone(gpus)| gpus);
         quota.cpus = self.cpus.map_or(quota.cpus, |OrNone(cpus)| cpus);
         quota.borrow = self.borrow.or(quota.borrow).filter(|borrows| !borrows);
@@ -68,7 +68,7 @@ pub struct QueueFlags {
     #[arg(long)]
     not_preemptible: bool,
     /// Run only on hosts with this label.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     host_label: Vec<(String, String)>,
     /// Run only on GPUs with these words in their name, such as H200.
     #[arg(long, value_name = "KIND")]
@@ -77,16 +77,17 @@ pub struct QueueFlags {
 
 impl QueueFlags {
     /// Validates the flags and converts them to queue settings.
-    pub fn chosen(&self) -> Result<Queueing, String> {
-        let queue = Queueing {
+    pub fn to_queue_settings(&self) -> Result<QueueOptions, String> {
+        let queue = QueueOptions {
             priority: self.priority,
             preemptible: !self.not_preemptible,
             host_labels: self.host_label.iter().cloned().collect(),
             gpu_kind: self.gpu_kind.clone(),
         };
 
-        let is_replaced = |(key, value): &&(String, String)| queue.host_labels[key] != *value;
-        if let Some((key, _)) = self.host_label.iter().find(is_replaced) {
+        let has_conflicting_value =
+            |(key, value): &&(String, String)| queue.host_labels[key] != *value;
+        if let Some((key, _)) = self.host_label.iter().find(has_conflicting_value) {
             return Err(format!(
                 "--host-label {key} has two values, but a host has one: choose it"
             ));
@@ -96,12 +97,12 @@ impl QueueFlags {
     }
 }
 
-fn weight(text: &str) -> Result<NonZeroU32, &'static str> {
+fn parse_weight(text: &str) -> Result<NonZeroU32, &'static str> {
     text.parse().map_err(|_| "expected a whole number from 1")
 }
 
 /// Parses a `KEY=VALUE` label.
-pub fn label(text: &str) -> Result<(String, String), &'static str> {
+pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }

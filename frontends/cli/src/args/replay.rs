@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::{Args, ValueEnum};
 
 /// Arguments of `cluster chaos replay`.
 #[derive(Debug, Args)]
-pub struct ChaosReplay {
+pub struct ChaosReplayArgs {
     /// A trace in the format of SkyPilot (JSON) or Parcae (one event per line).
     pub trace: PathBuf,
     /// With --scale true: the job to run [default: a small transformer].
@@ -16,7 +16,7 @@ pub struct ChaosReplay {
     pub job: Option<PathBuf>,
     /// How to replay the trace [default: true if that takes at most ten minutes].
     #[arg(long, value_enum)]
-    pub scale: Option<Scale>,
+    pub scale: Option<ReplayMode>,
     /// Short for --scale simulate.
     #[arg(long, conflicts_with = "scale")]
     pub simulate: bool,
@@ -29,45 +29,45 @@ pub struct ChaosReplay {
     /// With --scale true: announce each loss with SIGTERM, and kill the worker after this time
     /// [default: kill it at once].
     #[arg(long, value_name = "TIME")]
-    pub notice: Option<Span>,
+    pub notice: Option<TimeSpan>,
     /// With --scale true: seed that decides which nodes are lost [default: 1].
     #[arg(long)]
     pub seed: Option<u64>,
     /// The costs of recovery in a simulation.
     #[command(flatten)]
-    pub costs: Costs,
+    pub costs: RecoveryTimeFlags,
 }
 
 /// Overrides for the recovery times in a simulation. All but `step` apply only to Cohort's
 /// policies.
 #[derive(Debug, Args)]
-pub struct Costs {
+pub struct RecoveryTimeFlags {
     /// In a simulation: time until a loss is detected.
     #[arg(long, value_name = "TIME")]
-    pub detect: Option<Span>,
+    pub detect: Option<TimeSpan>,
     /// In a simulation: time from the detection until the remaining nodes continue.
     #[arg(long, value_name = "TIME")]
-    pub shrink: Option<Span>,
+    pub shrink: Option<TimeSpan>,
     /// In a simulation: pause when nodes join.
     #[arg(long, value_name = "TIME")]
-    pub grow: Option<Span>,
+    pub grow: Option<TimeSpan>,
     /// In a simulation: pause when nodes leave after a notice.
     #[arg(long, value_name = "TIME")]
-    pub noticed: Option<Span>,
+    pub noticed: Option<TimeSpan>,
     /// In a simulation: time to start again after all nodes were lost.
     #[arg(long, value_name = "TIME")]
-    pub restart: Option<Span>,
+    pub restart: Option<TimeSpan>,
     /// In a simulation: training time between two checkpoints, at least 1s.
     #[arg(long, value_name = "TIME")]
-    pub checkpoint: Option<Span>,
+    pub checkpoint: Option<TimeSpan>,
     /// In a simulation: time of one step, for all policies.
     #[arg(long, value_name = "TIME")]
-    pub step: Option<Span>,
+    pub step: Option<TimeSpan>,
 }
 
 /// How a trace is replayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Scale {
+pub enum ReplayMode {
     /// Run one worker process per node, for as long as the trace lasts.
     True,
     /// Calculate the result for several recovery policies.
@@ -76,7 +76,7 @@ pub enum Scale {
 
 /// Arguments of `cluster chaos sample`.
 #[derive(Debug, Args)]
-pub struct ChaosSample {
+pub struct ChaosSampleArgs {
     /// Folder to write to. Files with the same names are replaced.
     #[arg(long, short, value_name = "FOLDER")]
     pub output: PathBuf,

@@ -6,7 +6,7 @@ use clap::Args;
 
 /// The resources for each instance of a notebook or a transform.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Resources {
+pub struct ResourceFlags {
     /// CPU cores per instance [default: no limit].
     #[arg(long)]
     cpus: Option<f64>,
@@ -18,18 +18,18 @@ pub struct Resources {
     gpus: Option<u32>,
 }
 
-impl Resources {
+impl ResourceFlags {
     /// Returns whether any of the flags is set.
-    pub fn is_given(self) -> bool {
+    pub fn is_any_set(self) -> bool {
         self.cpus.is_some() || self.memory.is_some() || self.gpus.is_some()
     }
 
     /// Returns the requested resources, using `defaults` for the flags that are not set.
-    pub fn over(self, former: &TaskResources) -> TaskResources {
+    pub fn with_defaults(self, defaults: &TaskResources) -> TaskResources {
         TaskResources {
-            cpus: self.cpus.or(former.cpus),
-            memory: self.memory.or(former.memory),
-            gpus: self.gpus.unwrap_or(former.gpus),
+            cpus: self.cpus.or(defaults.cpus),
+            memory: self.memory.or(defaults.memory),
+            gpus: self.gpus.unwrap_or(defaults.gpus),
         }
     }
 }

@@ -3,20 +3,20 @@
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use api::job::{BestMode, KeepBest, Ranks};
+use api::job::{BestMode, KeepBest, RankCount};
 use api::rules::Rule;
-use api::units::{ByteSize, Span};
+use api::units::{ByteSize, TimeSpan};
 use clap::{ArgGroup, Args};
 
 /// Arguments of `cluster run`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("environment").multiple(true))]
-pub struct Run {
+pub struct RunArgs {
     /// Number of processes. They run at the same time, on any workers. With MIN..MAX, each start
     /// uses the available slots, and a program that uses cohort.torch also grows and shrinks while
     /// it runs.
     #[arg(long, default_value = "1")]
-    pub ranks: Ranks,
+    pub ranks: RankCount,
     /// Restart all processes up to N times after one fails. Lost hosts and external kills do not
     /// count as failures.
     #[arg(long, default_value_t = 0, value_name = "N")]
@@ -35,8 +35,8 @@ pub struct Run {
     /// For a program that uses cohort.torch: replace a rank that blocks the others once no step has
     /// finished for both this long and ten times the longest earlier pause [default: only report
     /// it].
-    #[arg(long, value_name = "TIME", value_parser = limit)]
-    pub hang_min: Option<Span>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
+    pub hang_min: Option<TimeSpan>,
     /// Keep the newest N of the checkpoints that the program saves with cohort.torch [default: 3].
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroU32>,
@@ -45,15 +45,15 @@ pub struct Run {
     pub keep_every_steps: Option<u64>,
     /// Also keep the best checkpoint by a metric, such as val_loss:min. accuracy:max:2 keeps the
     /// best two.
-    #[arg(long, value_name = "METRIC:MODE[:N]", value_parser = keep_best)]
+    #[arg(long, value_name = "METRIC:MODE[:N]", value_parser = parse_keep_best)]
     pub keep_best: Option<KeepBest>,
     /// Stop the command once its processes have run this long, such as 2h. `cluster resume` resets
     /// the timer [default: no limit].
-    #[arg(long, value_name = "TIME", value_parser = limit)]
-    pub max_time: Option<Span>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
+    pub max_time: Option<TimeSpan>,
     /// Stop the command once it has waited this long in total for slots [default: no limit].
-    #[arg(long, value_name = "TIME", value_parser = limit)]
-    pub max_wait: Option<Span>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
+    pub max_wait: Option<TimeSpan>,
     /// Name of the command in `cluster jobs` [default: the program's name and a number].
     #[arg(long)]
     pub name: Option<String>,
@@ -136,24 +136,27 @@ pub struct Run {
     pub command: Vec<String>,
 }
 
-fn limit(text: &str) -> Result<Span, String> {
-    match text.parse::<Span>().map_err(|error| error.to_string())? {
-        span if span < Span::seconds(1) => {
+fn parse_time_limit(text: &str) -> Result<TimeSpan, String> {
+    match text.parse::<TimeSpan>().map_err(|error| error.to_string())? {
+        span if span < TimeSpan::seconds(1) => {
             Err("expected at least 1s; leave it out for no limit".into())
         }
         span => Ok(span),
     }
 }
 
-fn keep_best(text: &str) -> Result<KeepBest, String> {
+fn parse_keep_best(text: &str) -> Result<KeepBest, String> {
     // Split from the right, because a metric name may contain colons.
-    let counted = text.rsplit_once(':').and_then(|(rest, count)| Some((rest, count.parse().ok()?)));
-    let (rest, count) = counted.unwrap_or((text, NonZeroU32::MIN));
+    let with_count = text
+        .rsplit_once(':')
+        .and_then(|(metric_and_mode, count)| Some((metric_and_mode, count.parse().ok()?)));
+    let (metric_and_mode, count) = with_count.unwrap_or((text, NonZeroU32::MIN));
 
-    let (metric, mode) = match rest.rsplit_once(':').filter(|(metric, _)| !metric.is_empty()) {
-        Some((metric, "min")) => (metric, BestMode::Min),
-        Some((metric, "max")) => (metric, BestMode::Max),
-        _ => return Err("expected a metric and min or max, such as val_loss:min".into()),
-    };
+    let (metric, mode) =
+        match metric_and_mode.rsplit_once(':').filter(|(metric, _)| !metric.is_empty()) {
+            Some((metric, "min")) => (metric, BestMode::Min),
+            Some((metric, "max")) => (metric, BestMode::Max),
+            _ => return Err("expected a metric and min or max, such as val_loss:min".into()),
+        };
     Ok(KeepBest { metric: metric.to_owned(), mode, count })
 }

@@ -3,30 +3,30 @@
 
 use std::path::Path;
 
-use algorithms::{Adapting, AlgorithmError, Loose, is_peft_folder};
+use algorithms::{AdapterEditor, AlgorithmError, DetachedAdapter, is_peft_folder};
 use api::Name;
 use clap::Args;
 use coordinator_core::kinds::model;
 use store::keys::MODEL_DESCRIPTOR;
 
-use super::import::{self, staging};
+use super::import::{self, create_staging_dir};
 use super::models;
-use crate::args::Global;
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
-use crate::hub::{Address, name_after};
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
+use crate::hub::{HubUri, model_name_from_stem};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Arguments of `cluster adapt`.
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("changes").required(true).multiple(true)))]
-pub struct Adapt {
+pub struct AdaptArgs {
     /// A registered language model, or a folder with model.safetensors and model.json.
     model: String,
     /// Add a LoRA adapter under this name. SOURCE is a folder saved by PEFT, or a model. From a
     /// model, the adapter with this name is taken, or else its default adapter.
-    #[arg(long, value_name = "NAME=SOURCE", value_parser = named_source, group = "changes")]
+    #[arg(long, value_name = "NAME=SOURCE", value_parser = parse_named_source, group = "changes")]
     add: Vec<(String, String)>,
     /// Remove an adapter, before any is added.
     #[arg(long, value_name = "NAME", group = "changes")]
@@ -45,99 +45,115 @@ pub struct Adapt {
     ignore_base: bool,
 }
 
-fn named_source(text: &str) -> Result<(String, String), &'static str> {
+fn parse_named_source(text: &str) -> Result<(String, String), &'static str> {
     let (name, source) = text.split_once('=').ok_or("expected NAME=SOURCE")?;
     Ok((name.into(), source.into()))
 }
 
 /// Runs `cluster adapt MODEL`.
-pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
-    let (access, section) = Access::find(global)?;
-    let mut model = open(global, &args.model).await?;
+pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
+    let (access, store_config) = ClusterAccess::find(global)?;
+    let mut model = open_model(global, &args.model).await?;
 
     let is_folder = models::is_path(&args.model, Path::new(&args.model));
-    let own = model::name_in(&args.model).ok().filter(|_| !is_folder);
-    let own = own.or(Address::parse(&args.model)?.and_then(|it| name_after(it.stem()).ok()));
-    let name = args.name.clone().or(own).ok_or_else(|| {
+    let base_name = model::parse_name(&args.model).ok().filter(|_| !is_folder);
+    let base_name = base_name
+        .or(HubUri::parse(&args.model)?.and_then(|it| model_name_from_stem(it.stem()).ok()));
+    let name = args.name.clone().or(base_name).ok_or_else(|| {
         CliError::usage(format!("cannot name a model after `{}`", args.model))
             .with_hint("give it a name with --name")
     })?;
 
-    let default = model.chosen().to_owned();
+    let default_adapter = model.default_adapter().to_owned();
     args.remove.iter().try_for_each(|name| model.remove(name))?;
     for (name, source) in &args.add {
-        let loose = read(global, &model, name, source).await?;
-        match model.is_base_of(&loose) {
+        let adapter = load_adapter(global, &model, name, source).await?;
+        match model.is_base_of(&adapter) {
             Ok(false) if !args.ignore_base => eprintln!(
                 "warning: the shapes of `{source}` fit, but nothing shows that it was trained on this model"
             ),
             Err(error) if !args.ignore_base => {
                 let hint = "add it to that model, or use --ignore-base if the weights are the same; \
                             they are not after --merge, and an adapter that is merged in would be applied twice";
-                return Err(about(source, &error).with_hint(hint));
+                return Err(model_error(source, &error).with_hint(hint));
             }
             _ => {}
         }
 
-        loose.warnings.iter().for_each(|warning| eprintln!("warning: `{source}`: {warning}"));
-        model.add(name, loose)?;
+        adapter.warnings.iter().for_each(|warning| eprintln!("warning: `{source}`: {warning}"));
+        model.add(name, adapter)?;
     }
 
     // If the default adapter was replaced under the same name, its replacement is the default.
-    let default = Some(&default).filter(|name| model.names().contains(name));
-    if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(default) {
-        model.choose(name)?;
+    let default_adapter =
+        Some(&default_adapter).filter(|name| model.adapter_names().contains(name));
+    if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(default_adapter) {
+        model.set_default_adapter(name)?;
     }
 
-    let (names, chosen) = (model.names(), model.chosen().to_owned());
-    let contents = match &args.merge {
-        None if names.is_empty() => "without adapters".into(),
-        None => format!("with the adapters {}; the default is `{chosen}`", names.join(", ")),
-        Some(_) => format!("with the weights of `{chosen}`, without adapters"),
+    let adapter_names = model.adapter_names();
+    let selected_adapter = model.default_adapter().to_owned();
+    let adapter_summary = match &args.merge {
+        None if adapter_names.is_empty() => "without adapters".into(),
+        None => format!(
+            "with the adapters {}; the default is `{selected_adapter}`",
+            adapter_names.join(", ")
+        ),
+        Some(_) => format!("with the weights of `{selected_adapter}`, without adapters"),
     };
 
-    let folder = staging(global, &access)?;
-    let weights = folder.path().join("model.safetensors");
-    let unwritable = || format!("cannot write `{}`", weights.display());
-    let mut file = std::fs::File::create(&weights).or_internal(unwritable())?;
-    let write = if args.merge.is_some() { Adapting::write_merged } else { Adapting::write };
-    let descriptor = write(model, &mut file)?;
-    let json = serde_json::to_vec_pretty(&descriptor).or_internal(unwritable())?;
-    std::fs::write(folder.path().join(MODEL_DESCRIPTOR), json).or_internal(unwritable())?;
+    let folder = create_staging_dir(global, &access)?;
+    let weights_path = folder.path().join("model.safetensors");
+    let write_error = || format!("cannot write `{}`", weights_path.display());
+    let mut file = std::fs::File::create(&weights_path).or_internal(write_error())?;
+    let write_weights =
+        if args.merge.is_some() { AdapterEditor::write_merged } else { AdapterEditor::write };
+    let descriptor = write_weights(model, &mut file)?;
+    let json = serde_json::to_vec_pretty(&descriptor).or_internal(write_error())?;
+    std::fs::write(folder.path().join(MODEL_DESCRIPTOR), json).or_internal(write_error())?;
 
-    let cluster = Reader::open(global, &access).await?;
-    let files = import::store(&cluster, &section, &name, folder.path()).await?;
-    let size = output::bytes(files.fact.bytes);
-    let record = import::register_copy(&cluster, &section, name, (files, folder.path())).await?;
+    let cluster = RecordReader::open(global, &access).await?;
+    let files =
+        import::upload_converted_model(&cluster, &store_config, &name, folder.path()).await?;
+    let size = output::format_bytes(files.artifact.bytes);
+    let record =
+        import::register_upload(&cluster, &store_config, name, files, folder.path()).await?;
 
-    let text = format!("made `{}` ({size}) {contents}", record.id);
-    output::result(global, &super::versions::document(&record, None), &text);
+    let message = format!("made `{}` ({size}) {adapter_summary}", record.id);
+    output::print_result(global, &super::versions::version_to_json(&record, None), &message);
     Ok(())
 }
 
-async fn open(global: &Global, model: &str) -> Result<Adapting> {
-    let files = models::find(global, model).await?;
-    Adapting::new(&files.descriptor, &files.weights).map_err(|error| about(model, &error))
+async fn open_model(global: &GlobalArgs, model: &str) -> Result<AdapterEditor> {
+    let files = models::load_built_in_files(global, model).await?;
+    AdapterEditor::new(&files.descriptor, &files.weights)
+        .map_err(|error| model_error(model, &error))
 }
 
 /// Loads the adapter that `--add NAME=SOURCE` refers to.
-async fn read(global: &Global, model: &Adapting, name: &str, source: &str) -> Result<Loose> {
+async fn load_adapter(
+    global: &GlobalArgs,
+    model: &AdapterEditor,
+    name: &str,
+    source: &str,
+) -> Result<DetachedAdapter> {
     let path = Path::new(source);
-    let is_part =
+    let is_peft_file =
         path.ends_with("adapter_model.safetensors") || path.ends_with("adapter_config.json");
-    let folder = path.parent().filter(|_| is_part).unwrap_or(path);
+    let folder = path.parent().filter(|_| is_peft_file).unwrap_or(path);
     if is_peft_folder(folder) {
         return Ok(model.read_peft(folder)?);
     }
 
     let hint = "SOURCE is a folder with PEFT's adapter_config.json, or a model with an adapter";
-    let mut other = open(global, source).await.map_err(|error| error.with_hint(hint))?;
-    if other.names().iter().any(|own| own == name) {
-        other.choose(name)?;
+    let mut source_model =
+        open_model(global, source).await.map_err(|error| error.with_hint(hint))?;
+    if source_model.adapter_names().iter().any(|adapter_name| adapter_name == name) {
+        source_model.set_default_adapter(name)?;
     }
-    model.read_model(&other).map_err(|error| about(source, &error))
+    model.read_from_model(&source_model).map_err(|error| model_error(source, &error))
 }
 
-fn about(name: &str, error: &AlgorithmError) -> CliError {
+fn model_error(name: &str, error: &AlgorithmError) -> CliError {
     CliError::usage(format!("`{name}`: {error}"))
 }

@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::Expected;
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::units::TimeSpan;
 use clap::{ArgGroup, Args, Subcommand};
 use client::{ClusterClient, statistics};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::alarm::{
-    Alarm, AlarmRecord, AlarmSpec, Comparison, Metric, Missing, Rule, State, Statistic, Verdict,
-    name_of, title,
+    Alarm, AlarmRecord, AlarmRule, AlarmSpec, AlarmState, AlarmVerdict, Comparison, Metric,
+    MissingDataPolicy, Statistic, display_title, name_from_title,
 };
 use coordinator_core::kinds::endpoint::Endpoint;
 use serde_json::json;
 
 use super::{starter, table};
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Subcommands of `cluster alarm`.
 #[derive(Debug, Subcommand)]
 pub enum AlarmCommand {
     /// Create an alarm on an endpoint metric, a run metric or a custom metric.
     #[command(after_help = EXAMPLES)]
-    Create(Box<Create>),
+    Create(Box<CreateAlarmArgs>),
     /// List the alarms with their states.
     List,
     /// Show an alarm with its recent metric values and state changes.
-    Show(Named),
+    Show(AlarmNameArgs),
     /// Override an alarm's state, to test what it triggers. After 10 seconds, the metric determines
     /// the state again.
-    Set(Set),
+    Set(SetAlarmArgs),
     /// Delete an alarm.
-    Delete(Named),
+    Delete(AlarmNameArgs),
 }
 
 const EXAMPLES: &str = "Examples:
@@ -46,19 +46,19 @@ const EXAMPLES: &str = "Examples:
 
 /// Arguments of the subcommands that take only an alarm's name.
 #[derive(Debug, Args)]
-pub struct Named {
+pub struct AlarmNameArgs {
     /// The alarm's name.
     name: String,
 }
 
 /// Arguments of `cluster alarm set`.
 #[derive(Debug, Args)]
-pub struct Set {
+pub struct SetAlarmArgs {
     /// The alarm's name.
     name: String,
     /// The new state.
-    #[arg(value_parser = table::one_of::<State>(&["OK", "ALARM", "INSUFFICIENT_DATA"]))]
-    state: State,
+    #[arg(value_parser = table::enum_parser::<AlarmState>(&["OK", "ALARM", "INSUFFICIENT_DATA"]))]
+    state: AlarmState,
     /// The reason to record for the change.
     #[arg(long, value_name = "TEXT", default_value = "a user has set it")]
     reason: String,
@@ -68,7 +68,7 @@ pub struct Set {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).args(["endpoint", "run", "namespace"]))]
 #[command(group = ArgGroup::new("threshold").required(true).args(["above", "at_least", "below", "at_most"]))]
-pub struct Create {
+pub struct CreateAlarmArgs {
     /// The alarm's name.
     name: String,
     /// The metric. Endpoint metrics have CloudWatch's names, such as ModelLatency or
@@ -107,7 +107,7 @@ pub struct Create {
     at_most: Option<String>,
     /// The time over which the statistic is computed.
     #[arg(long, value_name = "TIME", default_value = "1m")]
-    period: Span,
+    period: TimeSpan,
     /// Number of recent periods to evaluate.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     periods: u32,
@@ -115,8 +115,8 @@ pub struct Create {
     #[arg(long, value_name = "NUMBER")]
     breaches: Option<u32>,
     /// How to treat a period without data.
-    #[arg(long, default_value = "missing", value_parser = table::one_of::<Missing>(&["missing", "ignore", "breaching", "not-breaching"]))]
-    missing: Missing,
+    #[arg(long, default_value = "missing", value_parser = table::enum_parser::<MissingDataPolicy>(&["missing", "ignore", "breaching", "not-breaching"]))]
+    missing: MissingDataPolicy,
     /// A description of the alarm.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
@@ -126,64 +126,71 @@ pub struct Create {
 }
 
 /// Runs a `cluster alarm` subcommand.
-pub async fn execute(global: &Global, command: AlarmCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: AlarmCommand) -> Result<()> {
     let alarm = match command {
-        AlarmCommand::List => return list(global).await,
-        AlarmCommand::Show(it) => return show(global, &it.name).await,
-        AlarmCommand::Delete(it) => {
-            return starter::delete::<Alarm>(global, name_of(&it.name).to_string()).await;
+        AlarmCommand::List => return list_alarms(global).await,
+        AlarmCommand::Show(args) => return show_alarm(global, &args.name).await,
+        AlarmCommand::Delete(args) => {
+            return starter::delete::<Alarm>(global, name_from_title(&args.name).to_string()).await;
         }
-        AlarmCommand::Create(args) => create(&connect(global).await?, &args).await?,
-        AlarmCommand::Set(Set { name, state, reason }) => {
+        AlarmCommand::Create(args) => create_alarm(&connect(global).await?, &args).await?,
+        AlarmCommand::Set(SetAlarmArgs { name, state, reason }) => {
             let client = connect(global).await?;
-            let name = client.record::<Alarm>(name_of(&name).as_str()).await?.name;
-            client.applied::<Alarm>(Verdict { state, reason, value: None }.of(name)).await?
+            let name = client.record::<Alarm>(name_from_title(&name).as_str()).await?.name;
+            client
+                .apply_request::<Alarm>(
+                    AlarmVerdict { state, reason, value: None }.into_request(name),
+                )
+                .await?
         }
     };
 
-    output::result(global, &alarm, &sentence(&alarm));
+    output::print_result(global, &alarm, &describe_alarm(&alarm));
     Ok(())
 }
 
-fn sentence(alarm: &AlarmRecord) -> String {
+fn describe_alarm(alarm: &AlarmRecord) -> String {
     let rule = alarm.spec.rule.as_ref().map(|rule| format!(" watches for {rule}, and"));
-    output::cell(&format!(
+    output::sanitize(&format!(
         "alarm `{}`{} is {}",
-        title(alarm),
+        display_title(alarm),
         rule.unwrap_or_default(),
         Alarm::row(alarm).reason
     ))
 }
 
-fn metric(args: &Create) -> Result<Metric> {
+fn metric_from_args(args: &CreateAlarmArgs) -> Result<Metric> {
     let mut dimensions = Vec::new();
     for pair in &args.dimension {
-        let wrong = || {
+        let usage_error = || {
             CliError::usage(format!(
                 "found --dimension {}, expected NAME=VALUE",
-                output::cell(pair)
+                output::sanitize(pair)
             ))
         };
-        dimensions.push(pair.split_once('=').ok_or_else(wrong)?);
+        dimensions.push(pair.split_once('=').ok_or_else(usage_error)?);
     }
 
-    let named = [
-        (Metric::ENDPOINT, &args.endpoint),
-        (Metric::VARIANT, &args.variant),
-        (Metric::JOB, &args.run),
+    let dimension_flags = [
+        (Metric::ENDPOINT_DIMENSION, &args.endpoint),
+        (Metric::VARIANT_DIMENSION, &args.variant),
+        (Metric::JOB_DIMENSION, &args.run),
     ];
-    dimensions.extend(named.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))));
+    dimensions.extend(
+        dimension_flags.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))),
+    );
 
     let namespace = match (&args.namespace, &args.run) {
         (Some(namespace), _) => namespace.as_str(),
-        (_, Some(_)) => Metric::TRAINING,
-        _ => match statistics::of_endpoints().find(|(_, name)| *name == args.metric) {
+        (_, Some(_)) => Metric::TRAINING_NAMESPACE,
+        _ => match statistics::endpoint_metric_names().find(|(_, name)| *name == args.metric) {
             Some((namespace, _)) => namespace,
             None => {
-                let names = Vec::from_iter(statistics::of_endpoints().map(|(_, name)| name));
-                return Err(CliError::usage(api::document::unknown(
+                let names =
+                    Vec::from_iter(statistics::endpoint_metric_names().map(|(_, name)| name));
+                return Err(CliError::usage(api::document::unknown_name_message(
                     "metric",
-                    &output::cell(&args.metric),
+                    &output::sanitize(&args.metric),
                     &names,
                 )));
             }
@@ -194,54 +201,57 @@ fn metric(args: &Create) -> Result<Metric> {
 }
 
 /// Parses a number, or a duration, which is converted to the metric's unit.
-fn threshold(text: &str, metric: &Metric) -> Result<f64> {
-    let per_ms = match statistics::unit(metric) {
+fn parse_threshold(text: &str, metric: &Metric) -> Result<f64> {
+    let units_per_ms = match statistics::metric_unit(metric) {
         "Microseconds" => Some(1e3),
         "Seconds" => Some(1e-3),
         _ => None,
     };
-    let time = text
-        .parse::<Span>()
+    let duration_in_units = text
+        .parse::<TimeSpan>()
         .ok()
-        .zip(per_ms)
-        .map(|(time, per_ms)| time.as_millis() as f64 * per_ms);
+        .zip(units_per_ms)
+        .map(|(time, units_per_ms)| time.as_millis() as f64 * units_per_ms);
 
-    text.parse().ok().filter(|value: &f64| value.is_finite()).or(time).ok_or_else(|| {
-        let or_time = if per_ms.is_some() { ", or a time such as 50ms" } else { "" };
-        CliError::usage(format!(
-            "found the threshold `{}`, expected a number{or_time}",
-            output::cell(text)
-        ))
-    })
+    text.parse().ok().filter(|value: &f64| value.is_finite()).or(duration_in_units).ok_or_else(
+        || {
+            let duration_hint =
+                if units_per_ms.is_some() { ", or a time such as 50ms" } else { "" };
+            CliError::usage(format!(
+                "found the threshold `{}`, expected a number{duration_hint}",
+                output::sanitize(text)
+            ))
+        },
+    )
 }
 
-async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
-    let metric = metric(args)?;
+async fn create_alarm(client: &ClusterClient, args: &CreateAlarmArgs) -> Result<AlarmRecord> {
+    let metric = metric_from_args(args)?;
     let comparisons = [
         (Comparison::Above, &args.above),
         (Comparison::AtLeast, &args.at_least),
         (Comparison::Below, &args.below),
         (Comparison::AtMost, &args.at_most),
     ];
-    let given =
+    let threshold_flag =
         comparisons.into_iter().find_map(|(comparison, text)| Some((comparison, text.as_deref()?)));
-    let (comparison, text) = given.unwrap_or((Comparison::Above, ""));
+    let (comparison, threshold_text) = threshold_flag.unwrap_or((Comparison::Above, ""));
 
     // Check the names, because an alarm on a misspelled endpoint or variant would never fire.
     if let Some(name) = &args.endpoint {
         let status = client.record::<Endpoint>(&name.to_lowercase()).await?.status;
         let names = Vec::from_iter(status.all_variants().map(|variant| variant.spec.name.as_str()));
         if let Some(variant) = args.variant.as_deref().filter(|variant| !names.contains(variant)) {
-            return Err(CliError::usage(api::document::unknown(
+            return Err(CliError::usage(api::document::unknown_name_message(
                 "variant",
-                &output::cell(variant),
+                &output::sanitize(variant),
                 &names,
             )));
         }
     }
 
-    let rule = Rule {
-        threshold: threshold(text, &metric)?,
+    let rule = AlarmRule {
+        threshold: parse_threshold(threshold_text, &metric)?,
         metric,
         statistic: args.statistic,
         period_seconds: args.period.as_millis().div_ceil(1_000),
@@ -252,76 +262,90 @@ async fn create(client: &ClusterClient, args: &Create) -> Result<AlarmRecord> {
         ignores_few_samples: false,
     };
 
-    let (name, description) = (name_of(&args.name), args.description.clone().unwrap_or_default());
+    let name = name_from_title(&args.name);
+    let description = args.description.clone().unwrap_or_default();
     let title = Some(args.name.clone()).filter(|title| title != name.as_str());
     let spec = AlarmSpec { title, description, rule: Some(rule), ..AlarmSpec::default() };
-    let expected = if args.update { Expected::Any } else { Expected::Absent };
-    Ok(client.apply::<Alarm>(name, &spec, BTreeMap::new(), expected).await?)
+    let precondition = if args.update { Precondition::Any } else { Precondition::Absent };
+    Ok(client.apply::<Alarm>(name, &spec, BTreeMap::new(), precondition).await?)
 }
 
-async fn list(global: &Global) -> Result<()> {
-    let mut all = starter::all::<Alarm>(global).await?;
-    all.sort_by(|a, b| title(a).cmp(title(b)));
+async fn list_alarms(global: &GlobalArgs) -> Result<()> {
+    let mut alarms = starter::fetch_all::<Alarm>(global).await?;
+    alarms.sort_by(|a, b| display_title(a).cmp(display_title(b)));
 
-    let row = |alarm: &AlarmRecord| {
-        let (status, rule) = (&alarm.status, alarm.spec.rule.as_ref().map(Rule::to_string));
-        let owner = alarm.parent.as_ref().map(|it| format!("set by the {} `{}`", it.kind, it.id));
-        let reason = status
-            .problem
+    let format_row = |alarm: &AlarmRecord| {
+        let status = &alarm.status;
+        let rule = alarm.spec.rule.as_ref().map(AlarmRule::to_string);
+        let owner = alarm
+            .parent
             .as_ref()
-            .map_or(status.reason.clone(), |why| format!("cannot read the metric: {why}"));
-        let watches = rule.or(owner).unwrap_or_default();
+            .map(|parent| format!("set by the {} `{}`", parent.kind, parent.id));
+        let reason = status
+            .read_error
+            .as_ref()
+            .map_or(status.reason.clone(), |problem| format!("cannot read the metric: {problem}"));
+        let condition = rule.or(owner).unwrap_or_default();
         vec![
-            title(alarm).into(),
+            display_title(alarm).into(),
             status.state.to_string(),
-            output::ago(status.changed_ms),
-            watches,
+            output::format_ago(status.changed_ms),
+            condition,
             reason,
         ]
     };
 
-    output::list_of_projects(
+    output::print_list_with_projects(
         global,
-        &all,
+        &alarms,
         &["name", "state", "since", "watches for", "reason"],
-        row,
-        all.iter().map(|it| it.project()),
+        format_row,
+        alarms.iter().map(|it| it.project()),
         "no alarms",
     );
     Ok(())
 }
 
-async fn show(global: &Global, name: &str) -> Result<()> {
-    let client = Reader::find(global).await?;
-    let alarm = client.record::<Alarm>(name_of(name).as_str()).await?;
+async fn show_alarm(global: &GlobalArgs, name: &str) -> Result<()> {
+    let client = RecordReader::find(global).await?;
+    let alarm = client.record::<Alarm>(name_from_title(name).as_str()).await?;
 
     let mut values = Vec::new();
     if let Some(rule) = &alarm.spec.rule {
-        let periods = client.datapoints(&rule.reading(api::now_ms())).await?;
+        let periods = client.datapoints(&rule.query(api::now_ms())).await?;
         values.extend(periods.into_iter().map(|point| point.map(|point| point.value)));
     }
 
     if global.json {
         let mut document = json!(alarm);
         document["values"] = json!(values);
-        output::json(&document);
+        output::print_json(&document);
         return Ok(());
     }
 
-    output::line(&sentence(&alarm));
+    output::print_line(&describe_alarm(&alarm));
     if !alarm.spec.description.is_empty() {
-        output::line(&output::cell(&alarm.spec.description));
+        output::print_line(&output::sanitize(&alarm.spec.description));
     }
-    if let Some(Rule { metric, .. }) = &alarm.spec.rule {
-        let last = values[values.len().saturating_sub(12)..].iter();
-        let last =
-            Vec::from_iter(last.map(|value| value.map_or("-".to_owned(), |it| metric.shown(it))));
-        output::line(&format!("the last periods, the oldest first: {}", last.join(", ")));
+    if let Some(AlarmRule { metric, .. }) = &alarm.spec.rule {
+        let recent_values = values[values.len().saturating_sub(12)..].iter();
+        let recent_values = Vec::from_iter(
+            recent_values.map(|value| value.map_or("-".to_owned(), |it| metric.format_value(it))),
+        );
+        output::print_line(&format!(
+            "the last periods, the oldest first: {}",
+            recent_values.join(", ")
+        ));
     }
 
     let changes = alarm.status.history.iter().rev();
-    let rows =
-        changes.map(|it| vec![output::ago(it.time_ms), it.to.to_string(), it.reason.clone()]);
-    output::table(&["when", "state", "reason"], rows.collect(), "its state has not changed yet");
+    let rows = changes.map(|change| {
+        vec![output::format_ago(change.time_ms), change.to.to_string(), change.reason.clone()]
+    });
+    output::print_table(
+        &["when", "state", "reason"],
+        rows.collect(),
+        "its state has not changed yet",
+    );
     Ok(())
 }

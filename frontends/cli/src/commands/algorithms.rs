@@ -1,50 +1,54 @@
 //! `cluster algorithms`: describes the algorithms, from the same schemas that validate job files.
 
-use api::schema::{AlgorithmSchema, Direction, Hyperparameter, Kind};
-use python::Library;
+use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind, MetricDirection};
+use python::LibraryAlgorithm;
 
 use super::library;
-use crate::args::{Algorithms, Global};
+use crate::args::{AlgorithmsArgs, GlobalArgs};
 use crate::error::Result;
 use crate::output;
 
 /// Lists all algorithms, or describes one.
-pub fn show(global: &Global, args: &Algorithms) -> Result<()> {
+pub fn show_algorithms(global: &GlobalArgs, args: &AlgorithmsArgs) -> Result<()> {
     if args.markdown {
-        output::line(&markdown(&library::schemas()));
+        output::print_line(&render_markdown(&library::all_schemas()));
         return Ok(());
     }
 
     let Some(name) = &args.name else {
-        let row = |schema: &AlgorithmSchema| vec![schema.name.clone(), schema.description.clone()];
+        let format_row =
+            |schema: &AlgorithmSchema| vec![schema.name.clone(), schema.description.clone()];
         let header = ["name", "description"];
-        let mut all = library::schemas();
-        all.dedup_by(|second, first| second.name == first.name);
-        output::list(global, &all, &header, row, "no algorithms");
+        let mut schemas = library::all_schemas();
+        schemas.dedup_by(|second, first| second.name == first.name);
+        output::print_list(global, &schemas, &header, format_row, "no algorithms");
         return Ok(());
     };
 
-    let schemas = library::named(name)?;
+    let schemas = library::schemas_named(name)?;
     if global.json {
-        output::json(&schemas[0]);
+        output::print_json(&schemas[0]);
         return Ok(());
     }
 
-    for (at, schema) in schemas.iter().enumerate() {
-        let gap = if at > 0 { "\n" } else { "" };
-        output::line(&format!("{gap}{}: {}", title(schema), schema.description));
-        for Table { header, rows, .. } in tables(schema) {
-            output::line("");
-            output::table(header, rows, "none");
+    for (index, schema) in schemas.iter().enumerate() {
+        let separator = if index > 0 { "\n" } else { "" };
+        output::print_line(&format!("{separator}{}: {}", display_name(schema), schema.description));
+        for SchemaTable { header, rows, .. } in schema_tables(schema) {
+            output::print_line("");
+            output::print_table(header, rows, "none");
         }
-        output::line(&format!("\naccepts requests of type {}", schema.request_types.join(", ")));
+        output::print_line(&format!(
+            "\naccepts requests of type {}",
+            schema.request_types.join(", ")
+        ));
     }
     Ok(())
 }
 
 /// Returns the algorithm's name. If two algorithms share it, adds the keys that select this one.
-fn title(schema: &AlgorithmSchema) -> String {
-    let library = Library::named(&schema.name).filter(|it| it.schema == *schema);
+fn display_name(schema: &AlgorithmSchema) -> String {
+    let library = LibraryAlgorithm::find_by_name(&schema.name).filter(|it| it.schema == *schema);
     match library.map(|it| it.chosen_by.join(" or ")).unwrap_or_default() {
         keys if keys.is_empty() => schema.name.clone(),
         keys => format!("{} with {keys}", schema.name),
@@ -52,77 +56,79 @@ fn title(schema: &AlgorithmSchema) -> String {
 }
 
 /// One of the tables that describe an algorithm.
-struct Table {
+struct SchemaTable {
     header: &'static [&'static str],
     /// The Markdown version of `header`, which leaves self-explanatory columns untitled.
-    markdown: &'static str,
+    markdown_header: &'static str,
     rows: Vec<Vec<String>>,
 }
 
-fn tables(schema: &AlgorithmSchema) -> [Table; 3] {
+fn schema_tables(schema: &AlgorithmSchema) -> [SchemaTable; 3] {
     let channels = schema.channels.iter().map(|channel| {
-        let need = if channel.required { "required" } else { "optional" };
+        let requirement = if channel.required { "required" } else { "optional" };
         let types = channel.content_types.join(", ");
-        vec![channel.name.clone(), need.into(), types, channel.description.clone()]
+        vec![channel.name.clone(), requirement.into(), types, channel.description.clone()]
     });
 
-    let hyperparameters = schema.hyperparameters.iter().map(|h| {
-        let (values, default) = match h {
+    let hyperparameters = schema.hyperparameters.iter().map(|parameter| {
+        let (values, default) = match parameter {
             Hyperparameter { ignored: true, .. } => ("any".into(), "no effect".into()),
-            Hyperparameter { required: true, .. } => (range(h), "required".into()),
-            _ => (range(h), h.default.to_string()),
+            Hyperparameter { required: true, .. } => {
+                (format_allowed_values(parameter), "required".into())
+            }
+            _ => (format_allowed_values(parameter), parameter.default.to_string()),
         };
-        vec![h.name.clone(), values, default, h.description.clone()]
+        vec![parameter.name.clone(), values, default, parameter.description.clone()]
     });
 
     let metrics = schema.metrics.iter().map(|metric| {
-        let better = match metric.direction {
-            Direction::Minimize => "lower is better",
-            Direction::Maximize => "higher is better",
+        let direction = match metric.direction {
+            MetricDirection::Minimize => "lower is better",
+            MetricDirection::Maximize => "higher is better",
         };
-        vec![metric.name.clone(), better.into(), metric.description.clone()]
+        vec![metric.name.clone(), direction.into(), metric.description.clone()]
     });
 
     [
-        Table {
+        SchemaTable {
             header: &["channel", "needed", "content types", "description"],
-            markdown: "| channel | | content types | |\n|---|---|---|---|",
+            markdown_header: "| channel | | content types | |\n|---|---|---|---|",
             rows: channels.collect(),
         },
-        Table {
+        SchemaTable {
             header: &["hyperparameter", "values", "default", "description"],
-            markdown: "| hyperparameter | values | default | |\n|---|---|---|---|",
+            markdown_header: "| hyperparameter | values | default | |\n|---|---|---|---|",
             rows: hyperparameters.collect(),
         },
-        Table {
+        SchemaTable {
             header: &["metric", "direction", "description"],
-            markdown: "| metric | | |\n|---|---|---|",
+            markdown_header: "| metric | | |\n|---|---|---|",
             rows: metrics.collect(),
         },
     ]
 }
 
-fn range(parameter: &Hyperparameter) -> String {
+fn format_allowed_values(parameter: &Hyperparameter) -> String {
     match &parameter.kind {
-        Kind::Bool => "true, false".into(),
-        Kind::Integer { min, max } => format!("{min} … {max}"),
-        Kind::Float { min, max, .. } => format!("{min} … {max}"),
-        Kind::Choice { options } => options.join(", "),
-        Kind::Text => "text".into(),
+        HyperparameterKind::Bool => "true, false".into(),
+        HyperparameterKind::Integer { min, max } => format!("{min} … {max}"),
+        HyperparameterKind::Float { min, max, .. } => format!("{min} … {max}"),
+        HyperparameterKind::Choice { options } => options.join(", "),
+        HyperparameterKind::Text => "text".into(),
     }
 }
 
 /// Renders `docs/reference/algorithms.md`. A test checks that the file is up to date.
-fn markdown(schemas: &[AlgorithmSchema]) -> String {
+fn render_markdown(schemas: &[AlgorithmSchema]) -> String {
     let mut text = String::from(
         "# Algorithms\n\nGenerated by `cluster algorithms --markdown` from the schemas that \
          validate job files.\n",
     );
 
     for schema in schemas {
-        text += &format!("\n## {}\n\n{}\n", title(schema), schema.description);
-        for Table { markdown, rows, .. } in tables(schema) {
-            text += &format!("\n{markdown}\n");
+        text += &format!("\n## {}\n\n{}\n", display_name(schema), schema.description);
+        for SchemaTable { markdown_header, rows, .. } in schema_tables(schema) {
+            text += &format!("\n{markdown_header}\n");
             for row in rows {
                 text += &format!("| `{}` | {} |\n", row[0], row[1..].join(" | "));
             }

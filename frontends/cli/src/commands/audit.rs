@@ -6,27 +6,27 @@ mod follow;
 use std::path::PathBuf;
 
 use api::ExitClass;
-use api::audit::{Entry, Event, Outcome, Page, Search, Who};
+use api::audit::{AuditActor, AuditEntry, AuditEvent, AuditFilter, AuditOutcome, AuditPage};
 use api::protocol::command::Command;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 use store::Store;
 
-use self::follow::Follower;
-use super::logs::{Until, parse_time};
-use crate::args::Global;
-use crate::context::{Access, connect};
+use self::follow::AuditFollower;
+use super::logs::{EndTime, parse_time};
+use crate::args::GlobalArgs;
+use crate::context::{ClusterAccess, connect};
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// The maximum number of integrity problems to print.
-const PROBLEMS_MAX: usize = 20;
+const MAX_PRINTED_PROBLEMS: usize = 20;
 
 /// Arguments of `cluster audit`.
 #[derive(Debug, Args)]
-pub struct Audit {
+pub struct AuditArgs {
     /// Only entries that have this text in any field.
     text: Option<String>,
     /// Only entries of this user, key or job.
@@ -38,16 +38,17 @@ pub struct Audit {
     /// Only entries whose target contains this text, such as `job/digits` or `s3://data/`.
     #[arg(long)]
     target: Option<String>,
-    /// Only changes, or only refusals.
+    /// Only changes, or only rejected requests.
     #[arg(long, value_parser = PossibleValuesParser::new(["changed", "refused"])
-        .try_map(|name| Outcome::named(&name).ok_or("no outcome")))]
-    outcome: Option<Outcome>,
-    /// Begin at this time: `10m` (ago), `14:30` or `2026-03-01T14:30`. Without an offset it is UTC, as in the output.
+        .try_map(|name| AuditOutcome::from_name(&name).ok_or("no outcome")))]
+    outcome: Option<AuditOutcome>,
+    /// Start at this time: `10m` (ago), `14:30` or `2026-03-01T14:30`. Without an offset it is UTC,
+    /// as in the output.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, api::now_ms()))]
     since: Option<u64>,
     /// End before this time.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| Until::parse(text, api::now_ms()))]
-    until: Option<Until>,
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| EndTime::parse(text, api::now_ms()))]
+    until: Option<EndTime>,
     /// Print the newest N entries that match.
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -63,39 +64,42 @@ pub struct Audit {
     verify: bool,
 }
 
-pub async fn audit(global: &Global, args: Audit) -> Result<()> {
-    let until_ms = args.until.map(|until| until.after(args.since));
+/// Runs `cluster audit`.
+pub async fn audit(global: &GlobalArgs, args: AuditArgs) -> Result<()> {
+    let until_ms = args.until.map(|until| until.resolve_ms(args.since));
     if args.since.zip(until_ms).is_some_and(|(since, until)| since >= until) {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
 
     // Connect without --project, which may name a project that has been removed.
-    let whole = Global { project: None, ..global.clone() };
+    let without_project = GlobalArgs { project: None, ..global.clone() };
     if args.verify {
-        let client = Reader::find(&whole).await?;
-        let Page { head, problems, entries: notes, .. } = client.audit(None).await?;
-        let note = |Entry { event, .. }: &Entry| format!("`{}`: {}", event.target, event.detail);
-        let notes: Vec<String> = notes.iter().rev().map(note).collect();
-        notes.iter().for_each(|note| eprintln!("note: {}", output::cell(note)));
+        let client = RecordReader::find(&without_project).await?;
+        let AuditPage { head, problems, entries: notes, .. } = client.audit(None).await?;
+        let format_note =
+            |AuditEntry { event, .. }: &AuditEntry| format!("`{}`: {}", event.target, event.detail);
+        let notes: Vec<String> = notes.iter().rev().map(format_note).collect();
+        notes.iter().for_each(|note| eprintln!("note: {}", output::sanitize(note)));
 
-        let (entries, hash) = (head.number, &head.hash);
+        let entry_count = head.number;
+        let hash = &head.hash;
         if global.json {
-            let ok = problems.is_empty();
-            output::json(
-                &json!({ "ok": ok, "entries": entries, "hash": hash, "problems": problems, "notes": notes }),
+            let is_intact = problems.is_empty();
+            output::print_json(
+                &json!({ "ok": is_intact, "entries": entry_count, "hash": hash, "problems": problems, "notes": notes }),
             );
-        } else if entries == 0 {
-            output::line("the store has no entries of the audit log yet");
+        } else if entry_count == 0 {
+            output::print_line("the store has no entries of the audit log yet");
         } else if problems.is_empty() {
-            output::line(&format!(
-                "the audit log is intact up to entry {entries}, which has the hash {hash}"
+            output::print_line(&format!(
+                "the audit log is intact up to entry {entry_count}, which has the hash {hash}"
             ));
         }
-        return check(&problems).map_err(CliError::told_by_result);
+        return check_integrity(&problems).map_err(CliError::mark_reported_in_result);
     }
 
     let limit = args.limit as usize;
-    let search = Search {
+    let search = AuditFilter {
         user: args.user.unwrap_or_default(),
         project: global.project.as_ref().map(ToString::to_string).unwrap_or_default(),
         action: args.action.unwrap_or_default(),
@@ -109,34 +113,42 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
         // One extra entry reveals whether there are older matches.
         limit: limit + 1,
     };
-    let print = |entry: &Entry| {
+    let print_if_matching = |entry: &AuditEntry| {
         if search.matches(entry) {
-            output::result(global, entry, &output::cell(&row(entry).join("  ")));
+            output::print_result(global, entry, &output::sanitize(&format_row(entry).join("  ")));
         }
     };
 
     if args.follow {
         // Require a running cluster: reading a stopped cluster's files would keep it from starting.
-        let client = connect(&whole).await?;
+        let client = connect(&without_project).await?;
         if let Some(cursor) = &args.cursor {
-            return Follower::at(&client, cursor)?.follow(print).await;
+            return AuditFollower::from_cursor_file(&client, cursor)?
+                .follow(print_if_matching)
+                .await;
         }
 
-        let newest =
-            client.audit(Some(Search { limit: 1, ..Search::default() })).await?.entries.pop();
-        let before = Some(newest.as_ref().map_or(0, |it| it.number) + 1);
-        let past = client.audit(Some(Search { before, limit, ..search.clone() })).await?;
-        past.entries.iter().rev().for_each(print);
-        check(&past.problems)?;
-        return Follower::after(&client, newest).follow(print).await;
+        let newest_entry = client
+            .audit(Some(AuditFilter { limit: 1, ..AuditFilter::default() }))
+            .await?
+            .entries
+            .pop();
+        let before = Some(newest_entry.as_ref().map_or(0, |it| it.number) + 1);
+        let recent_page =
+            client.audit(Some(AuditFilter { before, limit, ..search.clone() })).await?;
+        recent_page.entries.iter().rev().for_each(print_if_matching);
+        check_integrity(&recent_page.problems)?;
+        return AuditFollower::starting_after(&client, newest_entry)
+            .follow(print_if_matching)
+            .await;
     }
 
-    let client = Reader::find(&whole).await?;
+    let client = RecordReader::find(&without_project).await?;
     if let Some(cursor) = &args.cursor {
-        return Follower::at(&client, cursor)?.catch_up(print).await;
+        return AuditFollower::from_cursor_file(&client, cursor)?.catch_up(print_if_matching).await;
     }
 
-    let Page { mut entries, problems, .. } = client.audit(Some(search)).await?;
+    let AuditPage { mut entries, problems, .. } = client.audit(Some(search)).await?;
     if entries.len() > limit {
         eprintln!("older entries match, too: raise --limit, or use --until");
     }
@@ -145,56 +157,58 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
 
     let header =
         ["entry", "time", "who", "project", "from", "action", "target", "outcome", "detail"];
-    output::list(global, &entries, &header, row, "no entry matches");
-    check(&problems)
+    output::print_list(global, &entries, &header, format_row, "no entry matches");
+    check_integrity(&problems)
 }
 
-fn row(Entry { number, event }: &Entry) -> Vec<String> {
+fn format_row(AuditEntry { number, event }: &AuditEntry) -> Vec<String> {
     let time = jiff::Timestamp::from_second((event.time_ms / 1_000) as i64);
     vec![
         number.to_string(),
         time.map(|time| time.to_string()).unwrap_or_default(),
-        event.who.shown(),
-        event.who.project.clone(),
-        format!("{} {}", event.who.front, event.who.address),
+        event.actor.display_name(),
+        event.actor.project.clone(),
+        format!("{} {}", event.actor.frontend, event.actor.address),
         event.action.clone(),
         event.target.clone(),
         event.outcome.name().to_owned(),
-        output::clip(&event.note(), 100),
+        output::truncate(&event.detail_with_count(), 100),
     ]
 }
 
-fn check(problems: &[String]) -> Result<()> {
+fn check_integrity(problems: &[String]) -> Result<()> {
     if problems.is_empty() {
         return Ok(());
     }
 
-    let mut text = problems[..problems.len().min(PROBLEMS_MAX)].join("; ");
-    if problems.len() > PROBLEMS_MAX {
-        text += &format!("; and {} more", problems.len() - PROBLEMS_MAX);
+    let mut summary = problems[..problems.len().min(MAX_PRINTED_PROBLEMS)].join("; ");
+    if problems.len() > MAX_PRINTED_PROBLEMS {
+        summary += &format!("; and {} more", problems.len() - MAX_PRINTED_PROBLEMS);
     }
 
-    let error = CliError::new(ExitClass::Corrupt, format!("the audit log is damaged: {text}"));
+    let error = CliError::new(ExitClass::Corrupt, format!("the audit log is damaged: {summary}"));
     Err(error.with_hint("compare the folder `audit` of the store with a backup, and restore it"))
 }
 
 /// Runs `cluster renew-key`.
-pub async fn renew_key(global: &Global) -> Result<()> {
-    let (access, section) = Access::find(global)?;
+pub async fn renew_key(global: &GlobalArgs) -> Result<()> {
+    let (access, store_config) = ClusterAccess::find(global)?;
     access.cluster_token()?;
 
     // The renewal must be recorded in the audit log, so reach the cluster first.
-    let client = Reader::open(global, &access).await?;
-    let renewal = Store::open(&section, &section.uri)?.renew_key().await?;
+    let client = RecordReader::open(global, &access).await?;
+    let renewal = Store::open(&store_config, &store_config.uri)?.rotate_key().await?;
 
-    let (former, new) = (&renewal.former_key_id, &renewal.key_id);
-    let (who, detail) = (Who::from(client.caller()), format!("from key {former} to key {new}"));
-    let events = vec![Event::new(who, Outcome::Changed, "renew-key", "store", &detail)];
+    let previous_key_id = &renewal.previous_key_id;
+    let new_key_id = &renewal.key_id;
+    let actor = AuditActor::from(client.caller());
+    let detail = format!("from key {previous_key_id} to key {new_key_id}");
+    let events = vec![AuditEvent::new(actor, AuditOutcome::Changed, "renew-key", "store", &detail)];
 
-    let text = format!(
-        "the store now writes under key `{new}`, and keeps key `{former}` for what was written before; \
+    let message = format!(
+        "the store now writes under key `{new_key_id}`, and keeps key `{previous_key_id}` for what was written before; \
          you can remove the former key from the hosts"
     );
-    output::result(global, &renewal, &text);
+    output::print_result(global, &renewal, &message);
     Ok(client.execute(&Command::RecordAudit { events }).await?)
 }

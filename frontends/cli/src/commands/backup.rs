@@ -6,7 +6,7 @@ mod copy;
 mod folder;
 mod foreign;
 mod losses;
-mod moving;
+mod relocate;
 pub mod restore;
 pub mod schedule;
 pub mod task;
@@ -22,19 +22,21 @@ use serde_json::json;
 use store::signing::token_id;
 use store::{Store, StoreKey};
 
-use self::copy::{Copied, Target};
-use self::folder::{Folder, MANIFEST, Manifest, RECORDS, Sum, open_raw};
+use self::copy::{CopyDestination, CopyResult};
+use self::folder::{
+    BackupFolder, BackupManifest, MANIFEST_FILE, ObjectChecksum, RECORDS_FILE, open_raw_store,
+};
 use super::team;
-use crate::args::Global;
-use crate::certificates::make_private_folder;
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::args::GlobalArgs;
+use crate::certificates::create_private_folder;
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Arguments of `cluster backup`.
 #[derive(Debug, Args)]
-pub struct Backup {
+pub struct BackupArgs {
     /// A new or empty folder, or s3://BUCKET/PREFIX.
     pub to: String,
     /// Copy only the records, without checkpoints, models, logs and buckets. Restore it with the same store.
@@ -43,59 +45,67 @@ pub struct Backup {
 }
 
 /// Runs `cluster backup`.
-pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
-    let (access, section) = Access::find(global)?;
+pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
+    let (access, store_config) = ClusterAccess::find(global)?;
     // Require the cluster token, because a user's key can read only parts of the store.
     let token = access.cluster_token()?;
-    let client = Reader::open(global, &access).await?;
+    let client = RecordReader::open(global, &access).await?;
 
-    let from = open_raw(&section, &access.store_uri)?;
-    let folder = open_place(&section, &from, &access.store_uri, &args.to)?;
-    if !is_empty(&folder.top, &args.to).await? {
-        let text = format!("`{}` is not empty: each backup needs a folder of its own", args.to);
-        return Err(CliError::new(ExitClass::Conflict, text));
+    let source = open_raw_store(&store_config, &access.store_uri)?;
+    let folder = open_destination(&store_config, &source, &access.store_uri, &args.to)?;
+    if !is_empty(&folder.root, &args.to).await? {
+        let message = format!("`{}` is not empty: each backup needs a folder of its own", args.to);
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
 
-    let is_closed = close(&client.in_project(""), &args.to).await?;
-    let (key, to) = (StoreKey::load(&section.encryption)?, folder.objects(&section, "")?);
-    let Copied { reply, count, objects, buckets, missing } =
-        copy::copy(&client, (from, key), Target::Folder(to), !args.without_store).await?;
+    let is_restricted = restrict_access(&client.in_project(""), &args.to).await?;
+    let key = StoreKey::load(&store_config.encryption)?;
+    let destination = folder.open_objects(&store_config, "")?;
+    let CopyResult { reply, record_count, objects, buckets, missing } = copy::copy_store(
+        &client,
+        source,
+        key,
+        CopyDestination::Folder(destination),
+        !args.without_store,
+    )
+    .await?;
 
-    let manifest = Manifest {
+    let manifest = BackupManifest {
         created_ms: output::now_ms(),
         term: reply.term,
         coordinators: access.coordinators.clone(),
         store_uri: access.store_uri.clone(),
         token_id: token_id(&token),
         has_store: !args.without_store,
-        records: Sum::of(&reply.records),
+        records: ObjectChecksum::from_content(&reply.records),
         objects,
         buckets,
     };
-    folder.top.put(RECORDS, reply.records.into()).await?;
-    let (id, packed) = manifest.pack()?;
-    folder.top.put(MANIFEST, packed.into()).await?;
+    folder.root.put(RECORDS_FILE, reply.records.into()).await?;
+    let (id, manifest_json) = manifest.encode()?;
+    folder.root.put(MANIFEST_FILE, manifest_json.into()).await?;
 
-    let (objects, bytes) = (manifest.objects.len(), size(&manifest));
+    let object_count = manifest.objects.len();
+    let bytes = total_bytes(&manifest);
     let document = json!({
-        "id": id, "backup": args.to, "records": count, "objects": objects, "bytes": bytes, "missing": missing,
-        "closed": is_closed,
+        "id": id, "backup": args.to, "records": record_count, "objects": object_count, "bytes": bytes, "missing": missing,
+        "closed": is_restricted,
     });
-    let text = format!(
+    let message = format!(
         "backup {id} in `{}`: the records and {} of the store, {}\n\
          it does not have the token, the certificates and the store's key: keep a copy of these",
         args.to,
-        output::count(objects, "object"),
-        output::bytes(bytes)
+        output::format_count(object_count, "object"),
+        output::format_bytes(bytes)
     );
-    output::result(global, &document, &text);
+    output::print_result(global, &document, &message);
 
     if missing.is_empty() {
         return Ok(());
     }
-    let text = format!("the backup lacks {}", missing.join(", "));
+    let message = format!("the backup lacks {}", missing.join(", "));
     let hint = "the store lacks them too, or replaces them faster than they are copied: stop the job, and make another backup";
-    Err(CliError::new(ExitClass::Corrupt, text).with_hint(hint).told_by_result())
+    Err(CliError::new(ExitClass::Corrupt, message).with_hint(hint).mark_reported_in_result())
 }
 
 /// Blocks project members from reading `location`, before anything is written there. Returns
@@ -103,66 +113,73 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
 ///
 /// A leader running an older release cannot do this. The backup then continues with a warning, but
 /// only if no project can read the location anyway.
-async fn close(client: &ClusterClient, place: &str) -> Result<bool> {
-    let uri = team::address_of(place)?;
-    let Err(error) = team::close(client, &uri).await else { return Ok(true) };
+async fn restrict_access(client: &ClusterClient, location: &str) -> Result<bool> {
+    let uri = team::location_uri(location)?;
+    let Err(error) = team::close_location(client, &uri).await else { return Ok(true) };
 
-    let is_reached = match uri.strip_prefix("file://").map(Path::new) {
+    let is_readable_by_projects = match uri.strip_prefix("file://").map(Path::new) {
         _ if !client.whoami().await?.are_roles_on => false,
         None => true,
         Some(path) => {
-            let folders = client.all::<Project>().await?.into_iter().flat_map(|it| it.spec.folders);
-            folders.map(|it| store::reach::without_links(&it)).any(|it| path.starts_with(it))
+            let folders = client
+                .all_records::<Project>()
+                .await?
+                .into_iter()
+                .flat_map(|project| project.spec.folders);
+            folders
+                .map(|folder| store::access_scope::resolve_symlinks(&folder))
+                .any(|folder| path.starts_with(folder))
         }
     };
 
-    let text = format!("cannot close `{place}` to the members of projects: {}", error.message());
-    if is_reached {
+    let message =
+        format!("cannot close `{location}` to the members of projects: {}", error.message());
+    if is_readable_by_projects {
         let hint = "nothing was copied, because they could read it there: choose a folder that belongs to no project";
-        return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::Conflict, message).with_hint(hint));
     }
 
     eprintln!(
-        "warning: {text}; before roles let a project reach it, run `cluster roles close {place}`"
+        "warning: {message}; before roles let a project reach it, run `cluster roles close {location}`"
     );
     Ok(false)
 }
 
-fn size(manifest: &Manifest) -> u64 {
-    manifest.objects.values().map(|sum| sum.bytes).sum::<u64>() + manifest.records.bytes
+fn total_bytes(manifest: &BackupManifest) -> u64 {
+    manifest.objects.values().map(|checksum| checksum.bytes).sum::<u64>() + manifest.records.bytes
 }
 
 /// Opens the destination for a backup of `store`, and creates it if it is a local folder.
-fn open_place(
-    section: &api::config::StoreSection,
+fn open_destination(
+    store_config: &api::config::StoreSection,
     store: &Store,
     store_uri: &str,
     name: &str,
-) -> Result<Folder> {
-    let is_inside = match (Folder::path(name), store.folder()) {
+) -> Result<BackupFolder> {
+    let is_inside_store = match (BackupFolder::local_path(name), store.folder()) {
         (Some(path), Some(root)) => {
             let path = std::path::absolute(path).or_usage(name)?;
-            let existing = path.ancestors().find_map(|folder| folder.canonicalize().ok());
-            existing.is_some_and(|folder| folder.starts_with(root))
+            let existing_ancestor = path.ancestors().find_map(|folder| folder.canonicalize().ok());
+            existing_ancestor.is_some_and(|folder| folder.starts_with(root))
         }
         // If the store is not in S3, the bucket `cohort` is a folder inside the store.
         _ if is_outside_s3(store_uri) && Path::new(name).starts_with("s3://cohort") => true,
         _ => Path::new(name).starts_with(store_uri),
     };
-    if is_inside {
+    if is_inside_store {
         return Err(CliError::usage(format!("`{name}` is inside the store: choose another place")));
     }
 
-    Folder::path(name).into_iter().try_for_each(make_private_folder)?;
-    Folder::open(section, name)
+    BackupFolder::local_path(name).into_iter().try_for_each(create_private_folder)?;
+    BackupFolder::open(store_config, name)
 }
 
-async fn is_empty(place: &Store, name: &str) -> Result<bool> {
-    Ok(match place.folder() {
+async fn is_empty(location: &Store, name: &str) -> Result<bool> {
+    Ok(match location.folder() {
         Some(path) => path
             .read_dir()
             .or_usage(name)?
-            .all(|it| it.is_ok_and(|it| it.file_name() == "lost+found")),
-        None => place.list("").await?.is_empty(),
+            .all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
+        None => location.list("").await?.is_empty(),
     })
 }

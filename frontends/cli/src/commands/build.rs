@@ -1,8 +1,8 @@
 //! `cluster build`: sends a folder to a worker, where `python/cohort/build` builds its Dockerfile.
 
 pub(super) mod docker;
-mod ignored;
-mod kept;
+mod dockerignore;
+mod registry;
 
 use std::path::{Path, PathBuf};
 
@@ -14,22 +14,22 @@ use clap::Args;
 use ignore::WalkBuilder;
 use serde_json::json;
 
-use self::ignored::Ignored;
-use self::kept::Kept;
-use super::run::{Started, conclude, follow};
+use self::dockerignore::IgnoreRules;
+use self::registry::ImageRegistry;
+use super::run::{SubmittedCommand, follow_output, report_outcome};
 use super::source;
-use crate::args::{Global, QueueFlags};
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::args::{GlobalArgs, QueueFlags};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 use crate::signals::Signals;
 
 /// The Dockerfile is passed in an environment variable, which Linux limits to 128 KiB.
-const DOCKERFILE_BYTES_MAX: usize = 120_000;
+const MAX_DOCKERFILE_BYTES: usize = 120_000;
 
 /// Arguments of `cluster build`.
 #[derive(Debug, Default, Args)]
-pub struct Build {
+pub struct BuildArgs {
     /// The folder with the files that the Dockerfile copies.
     folder: PathBuf,
     /// The name of the image. Repeat it for several names.
@@ -54,41 +54,43 @@ pub struct Build {
     queue: QueueFlags,
 }
 
-pub async fn build(global: &Global, args: &Build) -> Result<()> {
-    let (image, digest) = make(global, args, args.dockerfile()?, Vec::new()).await?;
+/// Runs `cluster build`.
+pub async fn build(global: &GlobalArgs, args: &BuildArgs) -> Result<()> {
+    let (image, digest) = build_image(global, args, args.read_dockerfile()?, Vec::new()).await?;
     let result = json!({ "image": image, "digest": digest });
-    output::result(global, &result, &format!("built {image} ({digest})"));
+    output::print_result(global, &result, &format!("built {image} ({digest})"));
     Ok(())
 }
 
-impl Build {
-    fn path(&self) -> PathBuf {
-        let usual = ["Dockerfile", "Containerfile"].map(|name| self.folder.join(name));
-        let found = usual.iter().find(|path| path.exists()).unwrap_or(&usual[0]);
-        self.file.as_ref().unwrap_or(found).clone()
+impl BuildArgs {
+    fn dockerfile_path(&self) -> PathBuf {
+        let candidates = ["Dockerfile", "Containerfile"].map(|name| self.folder.join(name));
+        let default_path = candidates.iter().find(|path| path.exists()).unwrap_or(&candidates[0]);
+        self.file.as_ref().unwrap_or(default_path).clone()
     }
 
-    fn dockerfile(&self) -> Result<String> {
-        let path = self.path();
+    fn read_dockerfile(&self) -> Result<String> {
+        let path = self.dockerfile_path();
         let text = match path == Path::new("-") {
             true => std::io::read_to_string(std::io::stdin()),
             false => std::fs::read_to_string(&path),
         };
         let text = text.or_usage(format!("cannot read `{}`", path.display()))?;
 
-        if text.len() > DOCKERFILE_BYTES_MAX || text.contains('\0') {
-            let (path, most) = (path.display(), DOCKERFILE_BYTES_MAX);
-            let text = format!("`{path}`: expected a text of at most {most} bytes");
-            return Err(CliError::usage(text));
+        if text.len() > MAX_DOCKERFILE_BYTES || text.contains('\0') {
+            let path = path.display();
+            let max_bytes = MAX_DOCKERFILE_BYTES;
+            let message = format!("`{path}`: expected a text of at most {max_bytes} bytes");
+            return Err(CliError::usage(message));
         }
         Ok(text)
     }
 
     /// Returns the options for the Python build module, except for the image tags.
-    fn options(&self) -> Vec<String> {
-        let with_value = |given: &String| match given.contains('=') {
-            true => Some(given.clone()),
-            false => Some(format!("{given}={}", std::env::var(given).ok()?)),
+    fn module_options(&self) -> Vec<String> {
+        let with_value = |build_arg: &String| match build_arg.contains('=') {
+            true => Some(build_arg.clone()),
+            false => Some(format!("{build_arg}={}", std::env::var(build_arg).ok()?)),
         };
 
         let arguments = self.build_arg.iter().filter_map(with_value);
@@ -103,49 +105,53 @@ impl Build {
 
 /// Builds an image and shows the progress. Returns the image's first name and its digest. Exits the
 /// process if a build step fails.
-async fn make(
-    global: &Global,
-    args: &Build,
+async fn build_image(
+    global: &GlobalArgs,
+    args: &BuildArgs,
     dockerfile: String,
     mut options: Vec<String>,
 ) -> Result<(String, String)> {
     let folder = args.folder.canonicalize().ok().filter(|folder| folder.is_dir());
-    let no_folder = || CliError::usage(format!("`{}` is no folder", args.folder.display()));
-    let folder = folder.ok_or_else(no_folder)?;
-    let ignored = Ignored::of(&folder, &args.path())?;
+    let not_a_folder = || CliError::usage(format!("`{}` is no folder", args.folder.display()));
+    let folder = folder.ok_or_else(not_a_folder)?;
+    let ignore_rules = IgnoreRules::load(&folder, &args.dockerfile_path())?;
 
-    let (access, store, client) = Access::connected(global).await?;
-    let kept = Kept::new(&access, &client).await?;
-    let names = args.tag.iter().map(|name| kept.tag(name)).collect::<Result<Vec<_>>>()?;
-    let first = names.first().ok_or_else(|| CliError::usage("name the image with -t NAME"))?;
+    let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
+    let registry = ImageRegistry::new(&access, &client).await?;
+    let names = args.tag.iter().map(|name| registry.parse_tag(name)).collect::<Result<Vec<_>>>()?;
+    let primary_name =
+        names.first().ok_or_else(|| CliError::usage("name the image with -t NAME"))?;
 
     options.extend(names.iter().map(|it| format!("--tag={}:{}", it.repository, it.version())));
-    options.extend(args.options());
-    options.push(format!("--address={}", kept.address));
-    let queue = args.queue.chosen().map_err(CliError::usage)?;
+    options.extend(args.module_options());
+    options.push(format!("--address={}", registry.address));
+    let queue = args.queue.to_queue_settings().map_err(CliError::usage)?;
 
-    let (root, skipped) = (folder.clone(), ignored.clone());
-    let is_entered = move |entry: &ignore::DirEntry| {
-        entry.depth() == 0 || source::is_wanted(entry) && !skipped.has_all(&root, entry.path())
+    let root = folder.clone();
+    let walk_rules = ignore_rules.clone();
+    let should_visit = move |entry: &ignore::DirEntry| {
+        entry.depth() == 0
+            || source::should_upload(entry) && !walk_rules.ignores_subtree(&root, entry.path())
     };
-    let walk = WalkBuilder::new(&folder).standard_filters(false).filter_entry(is_entered).build();
-    let mut tree = source::list_walk(&folder, walk, &source::secrets(&access))?;
-    ignored.remove_from(&mut tree);
-    let sent = source::send_tree(global, &folder, tree, &access, &store).await?;
+    let walk = WalkBuilder::new(&folder).standard_filters(false).filter_entry(should_visit).build();
+    let mut tree = source::list_walked_files(&folder, walk, &source::cluster_key_folders(&access))?;
+    ignore_rules.remove_from(&mut tree);
+    let uploaded_source = source::upload_tree(global, &folder, tree, &access, &store).await?;
 
-    let number = api::random::random_hex::<4>().or_internal("cannot name the build")?;
-    let plain = first.repository.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
-    let name = format!("build-{plain:.40}-{number}").replace("--", "-").parse()?;
+    let suffix = api::random::random_hex::<4>().or_internal("cannot name the build")?;
+    let sanitized_name =
+        primary_name.repository.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+    let name = format!("build-{sanitized_name:.40}-{suffix}").replace("--", "-").parse()?;
     let spec = CommandSpec {
-        source: Some(sent),
+        source: Some(uploaded_source),
         environment: [("COHORT_DOCKERFILE".to_owned(), dockerfile)].into(),
         queue,
-        ..CommandSpec::of_module(name, BUILD_MODULE, options)
+        ..CommandSpec::from_module(name, BUILD_MODULE, options)
     };
 
     let mut signals = Signals::new()?;
-    let started = Started::submit(&client, &spec).await?;
-    let status = follow(global, &client, &started, &mut signals, false).await?;
+    let submission = SubmittedCommand::submit(&client, &spec).await?;
+    let status = follow_output(global, &client, &submission, &mut signals, false).await?;
     if let Some(status) = status.as_ref().ok().filter(|it| it.phase == Phase::Failed) {
         if global.json {
             return Err(CliError::new(ExitClass::JobFailed, status.reason.clone()));
@@ -157,7 +163,7 @@ async fn make(
         }
     }
 
-    conclude(global, &spec.name, None, status)?;
-    let (digest, _) = kept.find(first).await?;
-    Ok((format!("{}:{}", first.repository, first.version()), digest))
+    report_outcome(global, &spec.name, None, status)?;
+    let (digest, _) = registry.find_image(primary_name).await?;
+    Ok((format!("{}:{}", primary_name.repository, primary_name.version()), digest))
 }

@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use api::Name;
 use api::resources::{Gpu, HostResources};
-use api::units::{ByteSize, Span};
+use api::units::{ByteSize, TimeSpan};
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::Millis;
-use coordinator_core::capacity::{Pool, Scaler, Step};
+use coordinator_core::capacity::{Autoscaler, MachinePool, ScalingAction};
 use coordinator_core::kinds::team::WorkerIdentity;
 use serde_json::json;
 use tokio::process::Command;
 
-use super::join::invitation;
-use crate::args::{Global, PriceFlags, label};
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use super::join::create_invitation;
+use crate::args::{GlobalArgs, PriceFlags, parse_label};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::processes::own_program;
+use crate::processes::current_binary;
 use crate::signals::Signals;
 
 /// The name and script of each hook that is embedded in the binary.
-const SHIPPED: [(&str, &str); 2] = [
+const BUILT_IN_HOOKS: [(&str, &str); 2] = [
     ("slurm", include_str!("../../examples/capacity/slurm.sh")),
     ("k8s", include_str!("../../examples/capacity/k8s.sh")),
 ];
 /// A hook call that takes longer than this has failed.
-const HOOK_WAIT: Duration = Duration::from_secs(300);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
 /// A machine's name adds 12 characters to the pool's name, and is limited to 63.
-const POOL_CHARS_MAX: usize = 51;
+const MAX_POOL_NAME_CHARS: usize = 51;
 
 /// Arguments of `cluster capacity`.
 #[derive(Debug, Args)]
-pub struct Capacity {
+pub struct CapacityArgs {
     /// The prefix of the workers' names. Each `cluster capacity` needs its own.
     #[arg(long, value_name = "NAME", default_value = "pool")]
     pool: Name,
@@ -62,33 +62,35 @@ pub struct Capacity {
     #[arg(long, value_name = "KIND")]
     gpu_kind: Option<String>,
     /// A label of the workers. May be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
     #[command(flatten)]
     prices: PriceFlags,
     /// Release a machine after this long without work.
     #[arg(long, value_name = "TIME", default_value = "10m")]
-    idle: Span,
+    idle: TimeSpan,
     /// Release a machine that has had no usable worker for this long.
     #[arg(long, value_name = "TIME", default_value = "30m")]
-    start_timeout: Span,
+    start_timeout: TimeSpan,
     /// How often to poll the queue and the machines.
     #[arg(long, value_name = "TIME", default_value = "10s")]
-    every: Span,
+    every: TimeSpan,
     /// `slurm` with options of sbatch, `k8s` with options of kubectl, or your own program. It gets two more arguments:
     /// `start NAME`, `stop NAME` or `list POOL`.
     #[arg(required = true, trailing_var_arg = true, value_name = "HOOK")]
     hook: Vec<String>,
 }
 
-impl Capacity {
-    fn pool(&self) -> Result<Pool> {
-        let (name, min, max) = (self.pool.clone(), self.min.into(), self.max.into());
-        let mistake = if min > max {
+impl CapacityArgs {
+    fn to_pool(&self) -> Result<MachinePool> {
+        let name = self.pool.clone();
+        let min = self.min.into();
+        let max = self.max.into();
+        let usage_error = if min > max {
             Some(format!("--min {min} is more than --max {max}"))
-        } else if name.as_str().len() > POOL_CHARS_MAX {
-            Some(format!("--pool {name}: expected at most {POOL_CHARS_MAX} characters"))
-        } else if self.every < Span::millis(100) {
+        } else if name.as_str().len() > MAX_POOL_NAME_CHARS {
+            Some(format!("--pool {name}: expected at most {MAX_POOL_NAME_CHARS} characters"))
+        } else if self.every < TimeSpan::millis(100) {
             Some(format!("--every {}: expected at least 100ms", self.every))
         } else if self.start_timeout <= self.every {
             Some(format!(
@@ -109,21 +111,31 @@ impl Capacity {
             ..HostResources::default()
         };
 
-        mistake
+        usage_error
             .map_or_else(|| api::queue::check_labels(&host.labels).map_err(String::from), Err)
             .map_err(CliError::usage)?;
-        let (idle_ms, start_ms) = (self.idle.as_millis(), self.start_timeout.as_millis());
-        Ok(Pool { name, min, max, slots: self.slots(), host, idle_ms, start_ms })
+        let idle_ms = self.idle.as_millis();
+        let start_ms = self.start_timeout.as_millis();
+        Ok(MachinePool {
+            name,
+            min,
+            max,
+            slots: self.slots_per_machine(),
+            host,
+            idle_timeout_ms: idle_ms,
+            start_timeout_ms: start_ms,
+        })
     }
 
-    fn slots(&self) -> u32 {
+    fn slots_per_machine(&self) -> u32 {
         let counts = self.slots.into_iter().chain([self.gpus]).chain(self.cpus);
         counts.chain([1]).find(|count| *count > 0).unwrap_or(1)
     }
 
     /// Returns the `cluster join` flags for a machine. No flag contains a space or needs quotes.
     fn worker_flags(&self, name: &str) -> String {
-        let mut flags = vec![format!("--name={name}"), format!("--slots={}", self.slots())];
+        let mut flags =
+            vec![format!("--name={name}"), format!("--slots={}", self.slots_per_machine())];
         flags.extend(self.label.iter().map(|(key, value)| format!("--label={key}={value}")));
         flags.extend(self.prices.price.map(|price| format!("--price={price}")));
         flags.extend(self.prices.on_demand_price.map(|price| format!("--on-demand-price={price}")));
@@ -131,12 +143,16 @@ impl Capacity {
     }
 
     /// Calls the hook, and returns its output.
-    async fn call(&self, access: &Access, verb: &str, name: &str) -> Result<String> {
-        let (program, arguments) = (&self.hook[0], &self.hook[1..]);
-        let shipped = SHIPPED.iter().find(|(known, _)| known == program).map(|(_, text)| *text);
-        let mut hook = Command::new(shipped.map_or(program.as_str(), |_| "bash"));
-        hook.args(shipped.iter().flat_map(|text| ["-c", *text, program.as_str()]));
-        hook.args(arguments).args([verb, name]).env("COHORT_PROGRAM", own_program()?);
+    async fn call_hook(&self, access: &ClusterAccess, verb: &str, name: &str) -> Result<String> {
+        let program = &self.hook[0];
+        let arguments = &self.hook[1..];
+        let built_in_script = BUILT_IN_HOOKS
+            .iter()
+            .find(|(hook_name, _)| hook_name == program)
+            .map(|(_, script)| *script);
+        let mut hook = Command::new(built_in_script.map_or(program.as_str(), |_| "bash"));
+        hook.args(built_in_script.iter().flat_map(|script| ["-c", *script, program.as_str()]));
+        hook.args(arguments).args([verb, name]).env("COHORT_PROGRAM", current_binary()?);
 
         if verb == "start" {
             hook.env("COHORT_WORKER_FLAGS", self.worker_flags(name));
@@ -149,137 +165,141 @@ impl Capacity {
             // The pods of `cluster launch k8s` already have the cluster's settings, and need no
             // invitation.
             if program != "k8s" {
-                let invitation = invitation(access, self.start_timeout, None, 1).await?;
+                let invitation = create_invitation(access, self.start_timeout, None, 1).await?;
                 hook.env("COHORT_INVITATION", invitation.to_string());
             }
         }
 
         // Capture the output in a file. A worker that the hook leaves running would keep a pipe
         // open.
-        let out = tempfile::NamedTempFile::new().or_internal("cannot create a file")?;
-        hook.stdout(out.reopen().or_internal("cannot open a file")?);
+        let stdout_file = tempfile::NamedTempFile::new().or_internal("cannot create a file")?;
+        hook.stdout(stdout_file.reopen().or_internal("cannot open a file")?);
         // Use a separate process group, so that Ctrl-C does not reach such a worker.
-        let ended = hook.stdin(Stdio::null()).process_group(0).kill_on_drop(true).status();
+        let exit_status = hook.stdin(Stdio::null()).process_group(0).kill_on_drop(true).status();
 
-        let called = format!("`{program} {verb} {name}`");
-        let ended = tokio::time::timeout(HOOK_WAIT, ended).await;
-        let ended =
-            ended.or_usage(format!("{called} did not end within {} s", HOOK_WAIT.as_secs()))?;
-        match ended.or_usage(format!("cannot run {called}"))? {
+        let invocation = format!("`{program} {verb} {name}`");
+        let exit_status = tokio::time::timeout(HOOK_TIMEOUT, exit_status).await;
+        let exit_status = exit_status
+            .or_usage(format!("{invocation} did not end within {} s", HOOK_TIMEOUT.as_secs()))?;
+        match exit_status.or_usage(format!("cannot run {invocation}"))? {
             status if status.success() => {
-                let bytes =
-                    std::fs::read(out.path()).or_internal("cannot read the hook's output")?;
+                let bytes = std::fs::read(stdout_file.path())
+                    .or_internal("cannot read the hook's output")?;
                 Ok(String::from_utf8_lossy(&bytes).into_owned())
             }
-            status => Err(CliError::usage(format!("{called} has failed ({status})"))),
+            status => Err(CliError::usage(format!("{invocation} has failed ({status})"))),
         }
     }
 }
 
 /// Scales the pool until interrupted. The machines then keep running, and the next run adopts them.
-pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
-    let mut scaler = Scaler::new(args.pool()?);
-    let (access, _) = Access::find(global)?;
+pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
+    let mut scaler = Autoscaler::new(args.to_pool()?);
+    let (access, _) = ClusterAccess::find(global)?;
     access.cluster_token()?;
     if args.hook[0] != "k8s" {
-        super::join::authority(&access)?;
+        super::join::load_authority(&access)?;
     }
-    let (client, mut signals) = (access.connect().await?, Signals::new()?);
+    let client = access.connect().await?;
+    let mut signals = Signals::new()?;
 
     // If the first listing fails, the setup is wrong. Later errors may be transient.
-    let mut listed = Ok(list(args, &access).await?);
-    let (pool, mut told) = (&args.pool, String::new());
-    let text =
+    let mut machines = Ok(list_machines(args, &access).await?);
+    let pool = &args.pool;
+    let mut last_failure = String::new();
+    let message =
         format!("pool `{pool}` follows the queue with {} to {} machines", args.min, args.max);
-    output::result(global, &json!({ "event": "pool", "pool": pool }), &text);
+    output::print_result(global, &json!({ "event": "pool", "pool": pool }), &message);
 
     loop {
-        let done = async { round(global, args, &access, &client, &mut scaler, &listed?).await };
-        let failure = done.await.err().map(|error| error.message().to_owned()).unwrap_or_default();
-        if !failure.is_empty() && failure != told {
+        let result =
+            async { reconcile_pool(global, args, &access, &client, &mut scaler, &machines?).await };
+        let failure =
+            result.await.err().map(|error| error.message().to_owned()).unwrap_or_default();
+        if !failure.is_empty() && failure != last_failure {
             eprintln!("warning: {failure}; trying again");
         }
-        told = failure;
+        last_failure = failure;
 
         tokio::select! {
             () = signals.wait() => return Ok(()),
             () = tokio::time::sleep(args.every.0) => {}
         }
-        listed = list(args, &access).await;
+        machines = list_machines(args, &access).await;
     }
 }
 
-async fn list(args: &Capacity, access: &Access) -> Result<BTreeSet<Name>> {
-    let text = args.call(access, "list", args.pool.as_str()).await?;
+async fn list_machines(args: &CapacityArgs, access: &ClusterAccess) -> Result<BTreeSet<Name>> {
+    let hook_output = args.call_hook(access, "list", args.pool.as_str()).await?;
     // Splitting at punctuation also finds the names in the JSON output of a cloud's CLI.
-    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+    let words = hook_output.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
     Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
 /// Revokes the worker identity of a machine that no longer exists.
-async fn revoke(client: &ClusterClient, name: &Name) {
+async fn revoke_identity(client: &ClusterClient, name: &Name) {
     if client.record::<WorkerIdentity>(name.as_str()).await.is_ok()
-        && let Err(error) = super::identities::remove(client, name.as_str()).await
+        && let Err(error) = super::identities::delete_identity(client, name.as_str()).await
     {
         eprintln!("warning: cannot revoke worker `{name}`: {}", error.message());
     }
 }
 
-async fn round(
-    global: &Global,
-    args: &Capacity,
-    access: &Access,
+async fn reconcile_pool(
+    global: &GlobalArgs,
+    args: &CapacityArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
-    scaler: &mut Scaler,
-    listed: &BTreeSet<Name>,
+    scaler: &mut Autoscaler,
+    machines: &BTreeSet<Name>,
 ) -> Result<()> {
     // Read the workers before the queue, so that work scheduled in between gets no extra machine.
-    let workers = client.workers().await.inspect_err(|_| scaler.leader_failed())?;
-    let waiting = client.queue().await?.waiting;
+    let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
+    let queued_work = client.queue().await?.waiting;
 
     // A cloud can reclaim a machine at any time. Errors are ignored, because a leader running an
     // older release has no worker identities.
-    for found in client.all::<WorkerIdentity>().await.unwrap_or_default() {
-        let is_there = listed.contains(&found.name)
-            || workers.iter().any(|it| it.name == found.name && it.attached);
+    for identity in client.all_records::<WorkerIdentity>().await.unwrap_or_default() {
+        let machine_exists = machines.contains(&identity.name)
+            || workers.iter().any(|it| it.name == identity.name && it.is_connected);
         let is_new =
-            api::now_ms().saturating_sub(found.created_ms) < args.start_timeout.as_millis();
-        if scaler.owns(&found.id) && !is_there && !is_new {
-            revoke(client, &found.name).await;
+            api::now_ms().saturating_sub(identity.created_ms) < args.start_timeout.as_millis();
+        if scaler.owns_machine(&identity.id) && !machine_exists && !is_new {
+            revoke_identity(client, &identity.name).await;
         }
     }
 
     let mut failure = None;
-    for step in scaler.decide(listed, &workers, &waiting, Millis(api::now_ms())) {
-        let (event, name, reason, done) = match &step {
-            Step::Start(name) => {
-                let done = match failure.take() {
-                    Some(earlier) => Err(earlier),
-                    None => args.call(access, "start", name.as_str()).await.map(drop),
+    for step in scaler.decide(machines, &workers, &queued_work, Millis(api::now_ms())) {
+        let (event, name, reason, result) = match &step {
+            ScalingAction::Start(name) => {
+                let result = match failure.take() {
+                    Some(earlier_error) => Err(earlier_error),
+                    None => args.call_hook(access, "start", name.as_str()).await.map(drop),
                 };
-                if done.is_err() {
-                    scaler.start_failed(name, Millis(api::now_ms()));
+                if result.is_err() {
+                    scaler.record_start_failure(name, Millis(api::now_ms()));
                 }
-                ("started", name, "work waits, or the pool is below --min", done)
+                ("started", name, "work waits, or the pool is below --min", result)
             }
-            Step::Drain(name) => match client.drain_if_idle(name).await {
+            ScalingAction::Drain(name) => match client.drain_if_idle(name).await {
                 Err(ClientError::Conflict(_)) => continue,
-                done => ("drained", name, "it is idle", done.map(drop).map_err(CliError::from)),
+                result => ("drained", name, "it is idle", result.map(drop).map_err(CliError::from)),
             },
-            Step::Stop(name, why) => {
-                if let Err(error) = args.call(access, "stop", name.as_str()).await {
+            ScalingAction::Stop(name, reason) => {
+                if let Err(error) = args.call_hook(access, "stop", name.as_str()).await {
                     eprintln!("warning: {}; trying again", error.message());
                     continue;
                 }
-                revoke(client, name).await;
-                ("stopped", name, *why, Ok(()))
+                revoke_identity(client, name).await;
+                ("stopped", name, *reason, Ok(()))
             }
         };
 
-        match done {
+        match result {
             Ok(()) => {
                 let document = json!({ "event": event, "worker": name, "reason": reason });
-                output::result(global, &document, &format!("{event} `{name}`: {reason}"));
+                output::print_result(global, &document, &format!("{event} `{name}`: {reason}"));
             }
             Err(error) => failure = Some(error),
         }

@@ -3,95 +3,111 @@
 use std::time::Duration;
 
 use api::ExitClass;
-use api::document::unknown;
+use api::document::unknown_name_message;
 use reqwest::Method;
-use sagemaker::catalogue::{Catalogue, Entry, PATH, SCHEME, untrained};
+use sagemaker::catalogue::{Catalogue, CatalogueEntry, PATH, SCHEME, untrained_model_message};
 
-use crate::args::{self, Global};
-use crate::context::{Access, load_config};
+use crate::args::{self, GlobalArgs};
+use crate::context::{ClusterAccess, load_config};
 use crate::error::{CliError, Result};
-use crate::hub::Address;
+use crate::hub::HubUri;
 use crate::{http, output};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-async fn fetch(access: &Access) -> Result<Catalogue> {
+async fn fetch_catalogue(access: &ClusterAccess) -> Result<Catalogue> {
     let url = http::url_for_programs(access, &access.connect().await?).await?;
-    let url = url.ok_or_else(|| CliError::usage(http::NO_HTTP))? + PATH;
-    let request = http::request(Method::GET, &access.tls, &access.token()?, &url)?.timeout(TIMEOUT);
-    let entries = async { request.send().await?.error_for_status()?.json::<Vec<Entry>>().await };
-    Ok(Catalogue(entries.await.map_err(|error| http::no_answer(&url, &error))?.into()))
+    let url = url.ok_or_else(|| CliError::usage(http::NO_HTTP_MESSAGE))? + PATH;
+    let request =
+        http::request(Method::GET, &access.tls, &access.token()?, &url)?.timeout(FETCH_TIMEOUT);
+    let entries =
+        async { request.send().await?.error_for_status()?.json::<Vec<CatalogueEntry>>().await };
+    Ok(Catalogue(entries.await.map_err(|error| http::no_response_error(&url, &error))?.into()))
 }
 
 /// Returns the running cluster's catalogue, or else the one in the cluster's configuration.
-async fn find(global: &Global) -> Result<Catalogue> {
+async fn load_catalogue(global: &GlobalArgs) -> Result<Catalogue> {
     let mut config = global.config.clone();
-    match Access::find(global) {
+    match ClusterAccess::find(global) {
         Ok((access, _)) if access.is_stopped(global) => config = config.or(access.config),
-        Ok((access, _)) => return fetch(&access).await,
+        Ok((access, _)) => return fetch_catalogue(&access).await,
         Err(_) => {}
     }
 
-    let config = load_config(&Global { config, ..global.clone() })?;
+    let config = load_config(&GlobalArgs { config, ..global.clone() })?;
     Catalogue::load(config.cluster.catalogue.as_deref()).map_err(CliError::usage)
 }
 
-async fn entry(global: &Global, id: &str) -> Result<Entry> {
-    find(global).await?.entry(id).cloned().map_err(|text| CliError::new(ExitClass::NotFound, text))
+async fn find_entry(global: &GlobalArgs, id: &str) -> Result<CatalogueEntry> {
+    load_catalogue(global)
+        .await?
+        .entry(id)
+        .cloned()
+        .map_err(|message| CliError::new(ExitClass::NotFound, message))
 }
 
 /// Resolves `catalogue://ID` to a hub model and, unless the model generates text, its task. Returns
 /// `None` if `uri` has a different scheme.
-pub(super) async fn model(
-    global: &Global,
-    text: &str,
-) -> Result<Option<(Address, Option<String>)>> {
-    let Some(id) = text.strip_prefix(SCHEME) else { return Ok(None) };
-    let Entry { id, model, task, deploy, .. } = entry(global, id).await?;
+pub(super) async fn resolve_model(
+    global: &GlobalArgs,
+    uri: &str,
+) -> Result<Option<(HubUri, Option<String>)>> {
+    let Some(id) = uri.strip_prefix(SCHEME) else { return Ok(None) };
+    let CatalogueEntry { id, model, task, deploy, .. } = find_entry(global, id).await?;
     if !deploy {
         let hint = format!("`cluster catalogue {id}` says how");
-        return Err(CliError::usage(untrained(&model)).with_hint(hint));
+        return Err(CliError::usage(untrained_model_message(&model)).with_hint(hint));
     }
 
     let task = Some(task).filter(|task| !task.ends_with("-generation"));
-    Ok(Address::parse(&format!("hf://{model}"))?.map(|address| (address, task)))
+    Ok(HubUri::parse(&format!("hf://{model}"))?.map(|address| (address, task)))
 }
 
 /// Lists entries, or describes one.
-pub async fn show(global: &Global, args: &args::Catalogue) -> Result<()> {
+pub async fn show(global: &GlobalArgs, args: &args::CatalogueArgs) -> Result<()> {
     if let Some(id) = &args.id {
-        return describe(global, &entry(global, id).await?, args.job);
+        return describe_entry(global, &find_entry(global, id).await?, args.job);
     }
 
-    let (catalogue, task) = (find(global).await?, args.task.as_deref());
+    let catalogue = load_catalogue(global).await?;
+    let task = args.task.as_deref();
     if let Some(task) = task.filter(|task| !catalogue.tasks().contains(task)) {
-        return Err(CliError::usage(unknown("task", task, &catalogue.tasks())));
+        return Err(CliError::usage(unknown_name_message("task", task, &catalogue.tasks())));
     }
 
-    let found = Vec::from_iter(catalogue.search(args.search.as_deref().unwrap_or_default(), task));
-    let row = |it: &&Entry| {
-        vec![it.id.clone(), it.task.clone(), it.licence.clone(), it.marks().join(", ")]
+    let entries =
+        Vec::from_iter(catalogue.search(args.search.as_deref().unwrap_or_default(), task));
+    let format_row = |entry: &&CatalogueEntry| {
+        vec![entry.id.clone(), entry.task.clone(), entry.licence.clone(), entry.badges().join(", ")]
     };
-    output::list(global, &found, &["id", "task", "licence", "notes"], row, "no entry matches");
+    output::print_list(
+        global,
+        &entries,
+        &["id", "task", "licence", "notes"],
+        format_row,
+        "no entry matches",
+    );
     Ok(())
 }
 
-fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
+fn describe_entry(global: &GlobalArgs, entry: &CatalogueEntry, wants_job: bool) -> Result<()> {
     let id = &entry.id;
     if wants_job {
-        let job =
-            entry.job().ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;
-        output::result(global, &serde_json::json!({ "job": job }), &job);
+        let job = entry
+            .fine_tune_job_file()
+            .ok_or_else(|| CliError::usage(format!("`{id}` cannot be fine-tuned")))?;
+        output::print_result(global, &serde_json::json!({ "job": job }), &job);
         return Ok(());
     }
 
-    let quoted = |word: &str| output::cell(&shlex::try_quote(word).unwrap_or_default());
-    let mut lines = vec![format!("{id}: {}\n", output::cell(&entry.description))];
-    let (model, marks) = (format!("hf://{}", entry.model), entry.marks().join(", "));
-    let facts =
-        [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &marks)];
-    let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
-    lines.extend(facts.map(|(name, value)| format!("{name:9}{}", output::cell(value))));
+    let shell_quote = |word: &str| output::sanitize(&shlex::try_quote(word).unwrap_or_default());
+    let mut lines = vec![format!("{id}: {}\n", output::sanitize(&entry.description))];
+    let model = format!("hf://{}", entry.model);
+    let notes = entry.badges().join(", ");
+    let fields =
+        [("model", &model), ("task", &entry.task), ("licence", &entry.licence), ("notes", &notes)];
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+    lines.extend(fields.map(|(name, value)| format!("{name:9}{}", output::sanitize(value))));
 
     if entry.gated {
         lines.push("\nAccept its terms on the hub, and set HF_TOKEN.".into());
@@ -103,9 +119,9 @@ fn describe(global: &Global, entry: &Entry, wants_job: bool) -> Result<()> {
         ));
     }
 
-    let commands = entry.commands(quoted).replace('\n', "\n  ");
+    let commands = entry.example_commands(shell_quote).replace('\n', "\n  ");
     lines
         .push(format!("\nDeploy it, and send a request to the URL that is printed:\n  {commands}"));
-    output::result(global, entry, &lines.join("\n"));
+    output::print_result(global, entry, &lines.join("\n"));
     Ok(())
 }

@@ -2,13 +2,13 @@
 
 use api::Name;
 
-use crate::args::{Certs, Global};
-use crate::certificates::{Authority, ensure_token, read_authorities};
+use crate::args::{CertsArgs, GlobalArgs};
+use crate::certificates::{CertificateAuthority, ensure_token, read_authorities};
 use crate::error::Result;
 use crate::output;
 
 /// Creates the missing files. Existing ones are kept, unless renewal is requested.
-pub fn create(global: &Global, args: &Certs) -> Result<()> {
+pub fn create_certificates(global: &GlobalArgs, args: &CertsArgs) -> Result<()> {
     let hosts: Vec<Name> = args.hosts.iter().map(|host| host.parse()).collect::<Result<_, _>>()?;
     if args.new_authority || args.drop_former_authorities {
         return change_authority(global, args);
@@ -18,7 +18,7 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
         // Fail if there is no authority, because no host would accept a new one's certificates.
         read_authorities(&args.output)?;
     }
-    let authority = Authority::open(&args.output)?;
+    let authority = CertificateAuthority::open(&args.output)?;
     ensure_token(&args.output.join("token"))?;
 
     for host in &hosts {
@@ -27,12 +27,12 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
             false => authority.issue(host.as_str(), &args.names)?,
         };
         let document = serde_json::json!({ "host": host, "tls": tls });
-        let text = format!("{host}: {} and {}", tls.certificate.display(), tls.key.display());
-        output::result(global, &document, &text);
+        let message = format!("{host}: {} and {}", tls.certificate.display(), tls.key.display());
+        output::print_result(global, &document, &message);
     }
 
     if !global.json {
-        output::line(&format!(
+        output::print_line(&format!(
             "copy `ca.pem`, `token` and the host's two files to each host; keep \
              `{}` secret, because it can sign new certificates",
             args.output.join("ca.key").display()
@@ -41,14 +41,15 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
     Ok(())
 }
 
-fn change_authority(global: &Global, args: &Certs) -> Result<()> {
-    let next = match args.new_authority {
-        true => Authority::replace(&args.output).map(|_| ", and then renew their certificates")?,
-        false => Authority::drop_former(&args.output).map(|()| "")?,
+fn change_authority(global: &GlobalArgs, args: &CertsArgs) -> Result<()> {
+    let next_step = match args.new_authority {
+        true => CertificateAuthority::rotate(&args.output)
+            .map(|_| ", and then renew their certificates")?,
+        false => CertificateAuthority::drop_previous_authorities(&args.output).map(|()| "")?,
     };
 
-    let ca = args.output.join("ca.pem");
-    let text = format!("copy `{}` to all hosts{next}", ca.display());
-    output::result(global, &serde_json::json!({ "ca": ca }), &text);
+    let ca_path = args.output.join("ca.pem");
+    let message = format!("copy `{}` to all hosts{next_step}", ca_path.display());
+    output::print_result(global, &serde_json::json!({ "ca": ca_path }), &message);
     Ok(())
 }

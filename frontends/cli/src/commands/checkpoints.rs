@@ -4,53 +4,56 @@
 use std::path::Path;
 
 use api::config::StoreSection;
-use api::protocol::command::{Command, Recorded};
+use api::protocol::command::{Command, RecordWithVersion};
 use api::records::{CheckpointRecord, JobStatus, KIND_JOB, WorkerView, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Generation, Name, Step};
 use checkpoint::{Difference, VerifyReport};
 use client::ClusterClient;
-use coordinator_core::ownership::Ownership;
+use coordinator_core::ownership::StoreOwnership;
 use serde_json::json;
 use store::{Store, StoreError};
 
-use super::export::check_folder;
-use super::named;
-use crate::args::{CheckpointCommand, Global};
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use super::export::check_output_folder;
+use super::record_lookup;
+use crate::args::{CheckpointCommand, GlobalArgs};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Runs `cluster checkpoints JOB`.
-pub async fn list(global: &Global, job: &str) -> Result<()> {
-    let client = Reader::find(global).await?;
-    let (_, records) = records(&client, job).await?;
+pub async fn list(global: &GlobalArgs, job: &str) -> Result<()> {
+    let client = RecordReader::find(global).await?;
+    let (_, records) = fetch_records(&client, job).await?;
 
-    let row = |record: &CheckpointRecord| {
+    let format_row = |record: &CheckpointRecord| {
         vec![
             record.fact.step.0.to_string(),
             record.fact.generation.0.to_string(),
-            output::bytes(record.fact.bytes),
-            output::ago(record.committed_ms),
-            if record.damaged.is_some() { "damaged" } else { "ok" }.to_owned(),
+            output::format_bytes(record.fact.bytes),
+            output::format_ago(record.committed_ms),
+            if record.damage_reason.is_some() { "damaged" } else { "ok" }.to_owned(),
             record.fact.manifest_key.clone(),
         ]
     };
     let header = ["step", "generation", "size", "written", "state", "manifest"];
-    output::list(global, &records, &header, row, "no checkpoints");
+    output::print_list(global, &records, &header, format_row, "no checkpoints");
 
     if records.is_empty() && !global.json {
-        mention_files(&client, job).await;
+        print_plain_files_hint(&client, job).await;
     }
     Ok(())
 }
 
 /// Points out that the checkpoint files of a command are not listed. Most programs save plain
 /// files, which the leader has no records of.
-async fn mention_files(client: &ClusterClient, job: &str) {
-    if find(client, job).await.is_ok_and(|found| matches!(found.spec, Spec::Command(_))) {
+async fn print_plain_files_hint(client: &ClusterClient, job: &str) {
+    if find_workload(client, job)
+        .await
+        .is_ok_and(|workload| matches!(workload.spec, WorkloadSpec::Command(_)))
+    {
         eprintln!(
             "files in CLUSTER_CHECKPOINT_DIR, including those of --recover, are not listed here; \
              `cluster download {job}` fetches them"
@@ -59,10 +62,10 @@ async fn mention_files(client: &ClusterClient, job: &str) {
 }
 
 /// Runs a `cluster checkpoint` subcommand.
-pub async fn run(global: &Global, command: CheckpointCommand) -> Result<()> {
+pub async fn run(global: &GlobalArgs, command: CheckpointCommand) -> Result<()> {
     match command {
         CheckpointCommand::Verify { job, step } => verify(global, &job, step).await,
-        CheckpointCommand::Gc { job, delete } => gc(global, &job, delete).await,
+        CheckpointCommand::Gc { job, delete } => collect_garbage(global, &job, delete).await,
         CheckpointCommand::Diff { job, from, to } => diff(global, &job, from, to).await,
         CheckpointCommand::Export { job, output, step } => {
             export(global, &job, &output, step).await
@@ -70,90 +73,99 @@ pub async fn run(global: &Global, command: CheckpointCommand) -> Result<()> {
     }
 }
 
-async fn export(global: &Global, job: &str, to: &Path, step: Option<u64>) -> Result<()> {
-    if to.is_dir() {
-        let example = to.join("weights.safetensors");
-        let text = format!("--output `{}` is a folder, expected a file", to.display());
-        return Err(CliError::usage(text).with_hint(format!("write to `{}`", example.display())));
+async fn export(
+    global: &GlobalArgs,
+    job: &str,
+    output_path: &Path,
+    step: Option<u64>,
+) -> Result<()> {
+    if output_path.is_dir() {
+        let example = output_path.join("weights.safetensors");
+        let message = format!("--output `{}` is a folder, expected a file", output_path.display());
+        return Err(CliError::usage(message).with_hint(format!("write to `{}`", example.display())));
     }
-    check_folder(to)?;
+    check_output_folder(output_path)?;
 
-    let Opened { records, store, .. } = Opened::find(global, job).await?;
-    let record = pick(job, &records, step)?;
-    let report = checkpoint::export(&store, &record.fact, to).await?;
+    let JobCheckpoints { records, store, .. } = JobCheckpoints::open(global, job).await?;
+    let record = select_checkpoint(job, &records, step)?;
+    let report = checkpoint::export_weights(&store, &record.fact, output_path).await?;
 
-    let text = format!(
+    let message = format!(
         "wrote the weights of step {} to `{}` ({}), sha256 {}",
         record.fact.step.0,
-        to.display(),
-        output::bytes(report.bytes),
+        output_path.display(),
+        output::format_bytes(report.bytes),
         report.sha256
     );
-    output::result(global, &report, &text);
+    output::print_result(global, &report, &message);
     Ok(())
 }
 
 /// The result of verifying one checkpoint.
-enum Verified {
+enum VerifyOutcome {
     /// The checkpoint was read, or one of its files is missing.
     Report(VerifyReport),
     /// The leader deleted the checkpoint after it was listed.
     Deleted,
     /// This host may not read the checkpoint, so its condition is unknown.
-    Unread(CliError),
+    Unreadable(CliError),
 }
 
-async fn verify(global: &Global, job: &str, step: Option<u64>) -> Result<()> {
-    let opened = Opened::find(global, job).await?;
-    let chosen: Vec<&CheckpointRecord> = match step {
-        Some(_) => vec![pick(job, &opened.records, step)?],
-        None => opened.records.iter().collect(),
+async fn verify(global: &GlobalArgs, job: &str, step: Option<u64>) -> Result<()> {
+    let checkpoints = JobCheckpoints::open(global, job).await?;
+    let selected_records: Vec<&CheckpointRecord> = match step {
+        Some(_) => vec![select_checkpoint(job, &checkpoints.records, step)?],
+        None => checkpoints.records.iter().collect(),
     };
-    if chosen.is_empty() && !global.json {
-        output::line("no checkpoints");
-        mention_files(&opened.client, job).await;
+    if selected_records.is_empty() && !global.json {
+        output::print_line("no checkpoints");
+        print_plain_files_hint(&checkpoints.client, job).await;
     }
 
-    let (mut damaged, mut unread) = (0, None);
-    for record in chosen {
+    let mut damaged_count = 0;
+    let mut first_read_error = None;
+    for record in selected_records {
         let step = record.fact.step;
-        let (document, verdict) = match opened.verify(record).await? {
-            Verified::Report(report) => {
-                damaged += usize::from(!report.ok);
-                (json!({ "step": step, "report": report }), verdict(&report))
+        let (document, verdict) = match checkpoints.verify(record).await? {
+            VerifyOutcome::Report(report) => {
+                damaged_count += usize::from(!report.ok);
+                (json!({ "step": step, "report": report }), format_verdict(&report))
             }
-            Verified::Deleted => {
+            VerifyOutcome::Deleted => {
                 let document = json!({ "step": step, "deleted": true });
                 (document, "deleted by the cluster in the meantime".to_owned())
             }
-            Verified::Unread(error) => {
+            VerifyOutcome::Unreadable(error) => {
                 let document = json!({ "step": step, "unread": error.message() });
                 let verdict = format!("NOT READ: {}", error.message());
-                unread.get_or_insert(error);
+                first_read_error.get_or_insert(error);
                 (document, verdict)
             }
         };
-        output::result(global, &document, &format!("step {}: {verdict}", step.0));
+        output::print_result(global, &document, &format!("step {}: {verdict}", step.0));
     }
 
-    if damaged > 0 {
-        let text = format!("job `{job}` has {}", output::count(damaged, "damaged checkpoint"));
-        return Err(CliError::new(ExitClass::Corrupt, text).with_hint(
+    if damaged_count > 0 {
+        let message = format!(
+            "job `{job}` has {}",
+            output::format_count(damaged_count, "damaged checkpoint")
+        );
+        return Err(CliError::new(ExitClass::Corrupt, message).with_hint(
             "jobs continue from the newest intact checkpoint; `cluster checkpoint export \
              --step N` writes its weights to a file",
         ));
     }
-    unread.map_or(Ok(()), Err)
+    first_read_error.map_or(Ok(()), Err)
 }
 
-fn verdict(report: &VerifyReport) -> String {
+fn format_verdict(report: &VerifyReport) -> String {
     let problems: String = report.problems.iter().map(|problem| format!("\n  {problem}")).collect();
     format!(
         "{} ({}, {}, {}){problems}",
         if report.ok { "ok" } else { "DAMAGED" },
-        output::count(report.shards, "shard"),
-        output::count(report.tensors, "tensor"),
-        output::bytes(report.bytes)
+        output::format_count(report.shards, "shard"),
+        output::format_count(report.tensors, "tensor"),
+        output::format_bytes(report.bytes)
     )
 }
 
@@ -165,38 +177,42 @@ fn verdict(report: &VerifyReport) -> String {
 /// files of a newer generation. It uses older files only if they belong to the checkpoint that it
 /// restored. If a rank without a connection to the leader still completes a checkpoint with a
 /// deleted file, the leader ignores this checkpoint.
-async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
-    let (access, section) = Access::find(global)?;
-    let client = Reader::open(global, &access).await?;
-    let Workload { id: name, status, .. } = find(&client, job).await?;
+async fn collect_garbage(global: &GlobalArgs, job: &str, delete: bool) -> Result<()> {
+    let (access, store_config) = ClusterAccess::find(global)?;
+    let client = RecordReader::open(global, &access).await?;
+    let Workload { id: name, status, .. } = find_workload(&client, job).await?;
     let phase = status.phase;
 
     if delete && !phase.is_terminal() {
-        let text =
+        let message =
             format!("job `{job}` is {phase}: its unused files can be deleted after it has ended");
-        return Err(CliError::new(ExitClass::Conflict, text).with_hint(
+        return Err(CliError::new(ExitClass::Conflict, message).with_hint(
             "the cluster deletes unused files itself after each checkpoint; without \
              --delete they are listed",
         ));
     }
-    if delete && let Some(found) = may_still_write(&name, &status, &client.workers().await?) {
-        let text = format!("job `{job}` is {phase}, but {found} and may still write");
-        return Err(CliError::new(ExitClass::Conflict, text)
+    if delete
+        && let Some(active_rank) = describe_active_rank(&name, &status, &client.workers().await?)
+    {
+        let message = format!("job `{job}` is {phase}, but {active_rank} and may still write");
+        return Err(CliError::new(ExitClass::Conflict, message)
             .with_hint("try again when `cluster workers` shows that its ranks have ended"));
     }
 
-    let store = open_store(&section)?;
+    let store = open_store(&store_config)?;
     // A running job may still use files of its current generation.
-    let ended = match phase.is_terminal() {
+    let last_finished_generation = match phase.is_terminal() {
         true => status.generation,
         false => Generation(status.generation.0.saturating_sub(1)),
     };
 
     let models = client.models(None).await?;
-    let models = models.iter().map(coordinator_core::kinds::model::flat);
-    let own = models.filter(|model| model.job == name).map(|model| model.fact.key);
-    let models = status.model.into_iter().map(|model| model.key).chain(own).collect();
-    let orphans = checkpoint::find_orphans(&store, &name, ended, &models).await?;
+    let models = models.iter().map(coordinator_core::kinds::model::to_flat_record);
+    let registered_keys = models.filter(|model| model.job == name).map(|model| model.fact.key);
+    let model_keys =
+        status.model.into_iter().map(|model| model.key).chain(registered_keys).collect();
+    let orphans =
+        checkpoint::find_orphans(&store, &name, last_finished_generation, &model_keys).await?;
     if !orphans.is_empty() && is_folder_contested(&client, &store, &name).await? {
         eprintln!(
             "warning: no file in `jobs/{name}` counts as unused, because an earlier release wrote that folder and \
@@ -211,116 +227,126 @@ async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
 
     if global.json {
         for orphan in &orphans {
-            output::json(&json!({
+            output::print_json(&json!({
                 "key": orphan.key, "bytes": orphan.bytes, "deleted": delete
             }));
         }
         return Ok(());
     }
 
-    let row = |orphan: &store::ObjectInfo| vec![orphan.key.clone(), output::bytes(orphan.bytes)];
-    output::table(&["file", "size"], orphans.iter().map(row).collect(), "no unused files");
+    let format_row =
+        |orphan: &store::ObjectInfo| vec![orphan.key.clone(), output::format_bytes(orphan.bytes)];
+    output::print_table(
+        &["file", "size"],
+        orphans.iter().map(format_row).collect(),
+        "no unused files",
+    );
     if !orphans.is_empty() {
-        let what = if delete { "deleted" } else { "--delete would delete" };
-        let bytes = output::bytes(orphans.iter().map(|orphan| orphan.bytes).sum());
-        output::line(&format!("{what} {} ({bytes})", output::count(orphans.len(), "file")));
+        let action = if delete { "deleted" } else { "--delete would delete" };
+        let bytes = output::format_bytes(orphans.iter().map(|orphan| orphan.bytes).sum());
+        output::print_line(&format!(
+            "{action} {} ({bytes})",
+            output::format_count(orphans.len(), "file")
+        ));
     }
     Ok(())
 }
 
 async fn is_folder_contested(client: &ClusterClient, store: &Store, job: &Name) -> Result<bool> {
-    let list = Command::List { kind: Ownership::KIND.to_owned(), id_prefix: String::new() };
-    let records: Vec<Recorded<Ownership>> = client.execute(&list).await?;
+    let list = Command::List { kind: StoreOwnership::KIND.to_owned(), id_prefix: String::new() };
+    let records: Vec<RecordWithVersion<StoreOwnership>> = client.execute(&list).await?;
     let ownership = records.first().map(|recorded| &recorded.record);
     Ok(coordinator::is_contested(store, ownership, job.as_str()).await?)
 }
 
 /// Describes a rank of an ended job that may still run, because it is being killed or because its
 /// worker is not connected.
-fn may_still_write(job: &Name, status: &JobStatus, workers: &[WorkerView]) -> Option<String> {
-    let own = format!("{job}/");
+fn describe_active_rank(job: &Name, status: &JobStatus, workers: &[WorkerView]) -> Option<String> {
+    let task_prefix = format!("{job}/");
     workers.iter().find_map(|worker| {
         let name = &worker.name;
-        if let Some(task) = worker.tasks.iter().find(|task| task.starts_with(&own)) {
+        if let Some(task) = worker.tasks.iter().find(|task| task.starts_with(&task_prefix)) {
             return Some(format!("its task {task} has not ended on worker `{name}`"));
         }
-        let was_on = status.gang.iter().any(|place| place.worker == *name);
-        (was_on && !worker.attached)
+        let hosted_rank = status.gang.iter().any(|placement| placement.worker == *name);
+        (hosted_rank && !worker.is_connected)
             .then(|| format!("worker `{name}`, which ran one of its ranks, is not connected"))
     })
 }
 
-async fn diff(global: &Global, job: &str, from: Option<u64>, to: Option<u64>) -> Result<()> {
-    let Opened { records, store, .. } = Opened::find(global, job).await?;
-    let second = pick(job, &records, to)?;
+async fn diff(global: &GlobalArgs, job: &str, from: Option<u64>, to: Option<u64>) -> Result<()> {
+    let JobCheckpoints { records, store, .. } = JobCheckpoints::open(global, job).await?;
+    let second = select_checkpoint(job, &records, to)?;
     let first = match from {
-        Some(_) => pick(job, &records, from)?,
+        Some(_) => select_checkpoint(job, &records, from)?,
         None => {
-            let older = records.iter().rfind(|record| record.fact.step < second.fact.step);
-            older.ok_or_else(|| {
+            let previous_record =
+                records.iter().rfind(|record| record.fact.step < second.fact.step);
+            previous_record.ok_or_else(|| {
                 let step = second.fact.step.0;
-                let text =
+                let message =
                     format!("job `{job}` has no checkpoint before step {step} to compare with");
-                CliError::new(ExitClass::NotFound, text)
+                CliError::new(ExitClass::NotFound, message)
             })?
         }
     };
 
     let report = checkpoint::diff(&store, &first.fact, &second.fact).await?;
-    let (from, to) = (first.fact.step, second.fact.step);
+    let from = first.fact.step;
+    let to = second.fact.step;
     if global.json {
-        output::json(&json!({ "from": from, "to": to, "report": report }));
+        output::print_json(&json!({ "from": from, "to": to, "report": report }));
         return Ok(());
     }
 
     let rows = report.differing.iter().map(|tensor| diff_row(&tensor.name, &tensor.difference));
     let header = ["tensor", "difference", "largest difference"];
-    output::table(&header, rows.collect(), "no tensor differs");
-    output::line(&format!(
+    output::print_table(&header, rows.collect(), "no tensor differs");
+    output::print_line(&format!(
         "steps {} and {}: {} tensors differ, {} are equal",
         from.0,
         to.0,
         report.differing.len(),
-        report.same
+        report.identical_tensors
     ));
     Ok(())
 }
 
 fn diff_row(name: &str, difference: &Difference) -> Vec<String> {
-    let (what, largest) = match difference {
+    let (description, largest) = match difference {
         Difference::OnlyFirst => ("only in the first".to_owned(), String::new()),
         Difference::OnlySecond => ("only in the second".to_owned(), String::new()),
         Difference::Kind { first, second } => {
             (format!("{first} in the first, {second} in the second"), String::new())
         }
-        Difference::Values { elements, differing, largest } => (
+        Difference::Values { elements, differing, max_difference: largest } => (
             format!("{differing} of {elements} elements"),
             largest.map_or("NaN".to_owned(), |largest| format!("{largest:.3e}")),
         ),
     };
-    vec![name.to_owned(), what, largest]
+    vec![name.to_owned(), description, largest]
 }
 
 /// A job's checkpoints, with the cluster that recorded them and the store that has them.
-struct Opened {
-    client: Reader,
+struct JobCheckpoints {
+    client: RecordReader,
     name: Name,
     /// The checkpoint records, in step order.
     records: Vec<CheckpointRecord>,
     store: Store,
 }
 
-impl Opened {
-    async fn find(global: &Global, job: &str) -> Result<Self> {
-        let (access, section) = Access::find(global)?;
-        let client = Reader::open(global, &access).await?;
-        let (name, records) = records(&client, job).await?;
-        Ok(Self { client, name, records, store: open_store(&section)? })
+impl JobCheckpoints {
+    async fn open(global: &GlobalArgs, job: &str) -> Result<Self> {
+        let (access, store_config) = ClusterAccess::find(global)?;
+        let client = RecordReader::open(global, &access).await?;
+        let (name, records) = fetch_records(&client, job).await?;
+        Ok(Self { client, name, records, store: open_store(&store_config)? })
     }
 
     /// Reads one checkpoint completely. An error means that the store does not work, so the next
     /// checkpoint could not be read either.
-    async fn verify(&self, record: &CheckpointRecord) -> Result<Verified> {
+    async fn verify(&self, record: &CheckpointRecord) -> Result<VerifyOutcome> {
         let fact = &record.fact;
         let digest = Some(fact.manifest_digest.as_str());
         let report = match checkpoint::verify(&self.store, &fact.manifest_key, digest).await {
@@ -329,56 +355,67 @@ impl Opened {
             Err(error @ StoreError::NotFound { .. }) => {
                 VerifyReport { problems: vec![error.to_string()], ..VerifyReport::default() }
             }
-            Err(error @ StoreError::Denied { .. }) => return Ok(Verified::Unread(error.into())),
+            Err(error @ StoreError::Denied { .. }) => {
+                return Ok(VerifyOutcome::Unreadable(error.into()));
+            }
             Err(error) => return Err(error.into()),
         };
 
-        let is_it = |other: &CheckpointRecord| other.fact.manifest_key == fact.manifest_key;
-        if !report.ok && !records(&self.client, self.name.as_str()).await?.1.iter().any(is_it) {
-            return Ok(Verified::Deleted);
+        let is_same_checkpoint =
+            |other: &CheckpointRecord| other.fact.manifest_key == fact.manifest_key;
+        if !report.ok
+            && !fetch_records(&self.client, self.name.as_str())
+                .await?
+                .1
+                .iter()
+                .any(is_same_checkpoint)
+        {
+            return Ok(VerifyOutcome::Deleted);
         }
-        Ok(Verified::Report(report))
+        Ok(VerifyOutcome::Report(report))
     }
 }
 
 /// Looks up a job or a command by name or id.
-async fn find(client: &ClusterClient, name: &str) -> Result<Workload<Spec>> {
-    let found = named::find(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await?;
-    found.record().or_internal(format!("cannot read the record of `{name}`"))
+async fn find_workload(client: &ClusterClient, name: &str) -> Result<Workload<WorkloadSpec>> {
+    let workload =
+        record_lookup::find_record(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await?;
+    workload.record().or_internal(format!("cannot read the record of `{name}`"))
 }
 
 /// Returns a job's id and its recorded checkpoints, in step order.
-async fn records(client: &ClusterClient, job: &str) -> Result<(Name, Vec<CheckpointRecord>)> {
-    let id = find(client, job).await?.id;
-    let found = client.checkpoints(&id).await?;
-    Ok((id, found.into_iter().map(|(_, record)| record).collect()))
+async fn fetch_records(client: &ClusterClient, job: &str) -> Result<(Name, Vec<CheckpointRecord>)> {
+    let id = find_workload(client, job).await?.id;
+    let checkpoints = client.checkpoints(&id).await?;
+    Ok((id, checkpoints.into_iter().map(|(_, record)| record).collect()))
 }
 
 /// Opens the store, but fails if its folder does not exist. Creating an empty folder would make all
 /// checkpoints appear to be missing.
-fn open_store(section: &StoreSection) -> Result<Store> {
-    let folder = section.uri.strip_prefix("file://").map(Path::new);
+fn open_store(store_config: &StoreSection) -> Result<Store> {
+    let folder = store_config.uri.strip_prefix("file://").map(Path::new);
     if let Some(folder) = folder.filter(|folder| folder.is_absolute() && !folder.exists()) {
-        let text = format!("the store's folder `{}` does not exist", folder.display());
+        let message = format!("the store's folder `{}` does not exist", folder.display());
         let hint = "it must be mounted on this host at the same path as on the cluster's hosts";
-        return Err(CliError::new(ExitClass::NotFound, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::NotFound, message).with_hint(hint));
     }
-    Ok(Store::open(section, &section.uri)?)
+    Ok(Store::open(store_config, &store_config.uri)?)
 }
 
 /// Returns the checkpoint at `step`, or else the newest one.
-fn pick<'a>(
+fn select_checkpoint<'a>(
     job: &str,
     records: &'a [CheckpointRecord],
     step: Option<u64>,
 ) -> Result<&'a CheckpointRecord> {
-    let found = match step {
+    let selected = match step {
         Some(step) => records.iter().find(|record| record.fact.step == Step(step)),
         None => records.last(),
     };
-    found.ok_or_else(|| {
-        let steps: Vec<String> = records.iter().map(|r| r.fact.step.0.to_string()).collect();
-        let text = match step.filter(|_| !steps.is_empty()) {
+    selected.ok_or_else(|| {
+        let steps: Vec<String> =
+            records.iter().map(|record| record.fact.step.0.to_string()).collect();
+        let message = match step.filter(|_| !steps.is_empty()) {
             Some(step) => {
                 format!(
                     "job `{job}` has no checkpoint at step {step}, only at {}",
@@ -387,7 +424,7 @@ fn pick<'a>(
             }
             None => format!("job `{job}` has no checkpoint"),
         };
-        CliError::new(ExitClass::NotFound, text)
+        CliError::new(ExitClass::NotFound, message)
     })
 }
 
@@ -408,20 +445,29 @@ mod tests {
     #[test]
     fn nothing_is_deleted_while_a_rank_may_still_write() {
         let job: Name = "digits".parse().expect("a name");
-        let place = |worker: &str| Placement::new(api::Rank(0), worker.parse().expect("a name"), 0);
-        let status = JobStatus { gang: vec![place("w1"), place("w2")], ..JobStatus::default() };
-        let found = |workers: &[WorkerView]| may_still_write(&job, &status, workers);
+        let placement =
+            |worker: &str| Placement::new(api::Rank(0), worker.parse().expect("a name"), 0);
+        let status =
+            JobStatus { gang: vec![placement("w1"), placement("w2")], ..JobStatus::default() };
+        let active_rank = |workers: &[WorkerView]| describe_active_rank(&job, &status, workers);
 
-        let others = ["digits-2/g1/r0"];
-        assert_eq!(found(&[worker("w1", true, &others), worker("w2", true, &[])]), None);
+        let other_job_tasks = ["digits-2/g1/r0"];
+        assert_eq!(
+            active_rank(&[worker("w1", true, &other_job_tasks), worker("w2", true, &[])]),
+            None
+        );
 
         // One worker is unknown to the leader, another one never had a rank of this job.
-        assert_eq!(found(&[worker("w1", true, &[]), worker("w3", false, &[])]), None);
+        assert_eq!(active_rank(&[worker("w1", true, &[]), worker("w3", false, &[])]), None);
 
-        let dying = found(&[worker("w1", true, &["digits/g1/r0"])]).expect("it runs");
-        assert_eq!(dying, "its task digits/g1/r0 has not ended on worker `w1`");
+        let exiting_task = active_rank(&[worker("w1", true, &["digits/g1/r0"])]).expect("it runs");
+        assert_eq!(exiting_task, "its task digits/g1/r0 has not ended on worker `w1`");
 
-        let away = found(&[worker("w2", false, &[])]).expect("it is out of sight");
-        assert_eq!(away, "worker `w2`, which ran one of its ranks, is not connected");
+        let disconnected_worker =
+            active_rank(&[worker("w2", false, &[])]).expect("it is out of sight");
+        assert_eq!(
+            disconnected_worker,
+            "worker `w2`, which ran one of its ranks, is not connected"
+        );
     }
 }

@@ -1,20 +1,21 @@
 //! Shows what a job has cost, in time and in money.
 
 use api::cost::Cost;
+use api::display::format_money;
 use api::records::{Goodput, JobStatus};
-use api::shown::amount;
 use serde_json::json;
 
 use crate::output;
 
 /// Returns the rank-milliseconds spent on recovery and on lost work.
-fn lost_ms(book: &Goodput) -> u64 {
-    book.lost_ms + book.recovery_ms
+fn lost_ms(goodput: &Goodput) -> u64 {
+    goodput.lost_ms + goodput.recovery_ms
 }
 
 /// Returns the totals for --json, in rank-seconds and in the currency of the workers' prices.
-pub fn document(status: &JobStatus) -> serde_json::Value {
-    let (cost, total) = (&status.cost, status.cost.total());
+pub fn cost_json(status: &JobStatus) -> serde_json::Value {
+    let cost = &status.cost;
+    let total = status.cost.total();
     let seconds = |milliseconds: u64| milliseconds as f64 / 1e3;
     let is_priced = total.priced_ms > 0;
     json!({
@@ -26,18 +27,18 @@ pub fn document(status: &JobStatus) -> serde_json::Value {
         "paid": is_priced.then_some(total.paid),
         "on_demand_price": is_priced.then_some(total.on_demand),
         "saved": is_priced.then_some(total.on_demand - total.paid),
-        "saved_percent": cost.saved_fraction().map(|part| part * 100.0),
+        "saved_percent": cost.saved_fraction().map(|fraction| fraction * 100.0),
     })
 }
 
 /// Prints a line about time and, if prices are known, one about money.
-pub fn show(status: &JobStatus) {
-    for line in lines(&status.cost, &status.goodput) {
-        output::line(&line);
+pub fn print_cost(status: &JobStatus) {
+    for line in format_cost_lines(&status.cost, &status.goodput) {
+        output::print_line(&line);
     }
 }
 
-fn lines(cost: &Cost, book: &Goodput) -> Vec<String> {
+fn format_cost_lines(cost: &Cost, goodput: &Goodput) -> Vec<String> {
     let total = cost.total();
     if total.rank_ms == 0 {
         return Vec::new();
@@ -50,23 +51,30 @@ fn lines(cost: &Cost, book: &Goodput) -> Vec<String> {
         seconds(total.rank_ms),
         seconds(cost.spot.rank_ms),
         seconds(cost.on_demand.rank_ms),
-        seconds(lost_ms(book)),
+        seconds(lost_ms(goodput)),
     )];
 
     if total.priced_ms > 0 {
-        let saved = cost.saved_fraction().map_or_else(String::new, |part| {
-            format!(": {} saved, {:.1} %", amount(total.on_demand - total.paid), part * 100.0)
+        let savings_note = cost.saved_fraction().map_or_else(String::new, |fraction| {
+            format!(
+                ": {} saved, {:.1} %",
+                format_money(total.on_demand - total.paid),
+                fraction * 100.0
+            )
         });
-        let without = match cost.unpriced_ms() {
+        let unpriced_note = match cost.unpriced_ms() {
             0 => String::new(),
-            unpriced => {
-                format!("; {:.1} rank-seconds without a price are not included", seconds(unpriced))
+            unpriced_ms => {
+                format!(
+                    "; {:.1} rank-seconds without a price are not included",
+                    seconds(unpriced_ms)
+                )
             }
         };
         lines.push(format!(
-            "  paid {} instead of {} at on-demand prices{saved}{without}",
-            amount(total.paid),
-            amount(total.on_demand),
+            "  paid {} instead of {} at on-demand prices{savings_note}{unpriced_note}",
+            format_money(total.paid),
+            format_money(total.on_demand),
         ));
     }
     lines
@@ -80,12 +88,12 @@ mod tests {
     #[test]
     fn time_without_a_price_is_mentioned() {
         let mut cost = Cost::default();
-        assert!(lines(&cost, &Goodput::default()).is_empty());
+        assert!(format_cost_lines(&cost, &Goodput::default()).is_empty());
 
         cost.charge(&SlotRate::default(), 1_500);
-        let book = Goodput { lost_ms: 200, recovery_ms: 300, ..Goodput::default() };
+        let goodput = Goodput { lost_ms: 200, recovery_ms: 300, ..Goodput::default() };
         assert_eq!(
-            lines(&cost, &book),
+            format_cost_lines(&cost, &goodput),
             ["cost                 1.5 rank-seconds: 0.0 on spot workers, 1.5 on on-demand \
                  ones; 0.5 lost (recovery, lost work)"]
         );
@@ -93,7 +101,7 @@ mod tests {
         let prices = Some(Prices { paid: 3.0, on_demand: 12.0 });
         cost.charge(&SlotRate { market: Market::Spot, prices }, 3_600_000);
         assert_eq!(
-            lines(&cost, &book)[1],
+            format_cost_lines(&cost, &goodput)[1],
             "  paid 3.00 instead of 12.00 at on-demand prices: 9.00 saved, 75.0 %; 1.5 \
              rank-seconds without a price are not included"
         );

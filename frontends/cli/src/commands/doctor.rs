@@ -11,15 +11,15 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::bundle::Secrets;
-use self::findings::{Finding, State};
-use crate::args::Global;
+use self::bundle::Redactor;
+use self::findings::{CheckStatus, Finding};
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// Arguments of `cluster doctor`.
 #[derive(Debug, Args)]
-pub struct Doctor {
+pub struct DoctorArgs {
     /// Check only this host and its store, and contact no coordinator.
     #[arg(long)]
     host_only: bool,
@@ -29,49 +29,58 @@ pub struct Doctor {
 }
 
 /// Runs all checks, and fails if any of them fails. Warnings do not cause a failure.
-pub async fn doctor(global: &Global, args: &Doctor) -> Result<()> {
-    let (facts, config) = gather::gather(global, args.host_only).await?;
-    let secrets = Secrets::of(&config)?;
-    let mut all = findings::judge(&facts);
-    for one in &mut all {
-        (one.detail, one.advice) = (secrets.hide(&one.detail), secrets.hide(&one.advice));
+pub async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<()> {
+    let (facts, config) = gather::gather_facts(global, args.host_only).await?;
+    let redactor = Redactor::from_config(&config)?;
+    let mut findings = findings::run_checks(&facts);
+    for finding in &mut findings {
+        (finding.detail, finding.advice) =
+            (redactor.redact(&finding.detail), redactor.redact(&finding.advice));
     }
 
     // Report a failure to write the bundle only after the findings have been printed.
-    let written = args.bundle.as_deref().map(|path| bundle::write(path, facts, &secrets));
-    let bundle = args.bundle.as_deref().filter(|_| matches!(written, Some(Ok(()))));
+    let write_result =
+        args.bundle.as_deref().map(|path| bundle::write_bundle(path, facts, &redactor));
+    let bundle = args.bundle.as_deref().filter(|_| matches!(write_result, Some(Ok(()))));
 
-    let failed = Vec::from_iter(all.iter().filter(|one| one.state == State::Failed));
+    let failures =
+        Vec::from_iter(findings.iter().filter(|finding| finding.state == CheckStatus::Failed));
     if global.json {
         let bundle = bundle.map(|path| path.to_string_lossy());
-        output::json(&json!({ "passed": failed.is_empty(), "findings": all, "bundle": bundle }));
+        output::print_json(
+            &json!({ "passed": failures.is_empty(), "findings": findings, "bundle": bundle }),
+        );
     } else {
-        all.iter().for_each(print);
+        findings.iter().for_each(print_finding);
         if let Some(path) = bundle {
-            output::line(&format!("wrote `{}`; it names your hosts and buckets", path.display()));
+            output::print_line(&format!(
+                "wrote `{}`; it names your hosts and buckets",
+                path.display()
+            ));
         }
     }
 
-    written.transpose().map_err(CliError::told_by_result)?;
-    match failed.first() {
+    write_result.transpose().map_err(CliError::mark_reported_in_result)?;
+    match failures.first() {
         Some(first) => {
-            let text = format!("found {}", output::count(failed.len(), "problem"));
-            Err(CliError::new(first.check.exit_class(), text).told_by_result())
+            let message = format!("found {}", output::format_count(failures.len(), "problem"));
+            Err(CliError::new(first.check.exit_class(), message).mark_reported_in_result())
         }
         None => Ok(()),
     }
 }
 
-fn print(Finding { check, state, hosts, detail, advice }: &Finding) {
+fn print_finding(Finding { check, state, hosts, detail, advice }: &Finding) {
     let hosts = match hosts.len() {
         0 => String::new(),
         1..=4 => format!("{}: ", hosts.join(", ")),
         count => format!("{} and {} more: ", hosts[..3].join(", "), count - 3),
     };
 
-    let (state, check) = (state.to_string(), check.to_string());
-    output::line(&output::cell(&format!("{state:<8} {check:<13} {hosts}{detail}")));
+    let state = state.to_string();
+    let check = check.to_string();
+    output::print_line(&output::sanitize(&format!("{state:<8} {check:<13} {hosts}{detail}")));
     if !advice.is_empty() {
-        output::line(&output::cell(&format!("{:<22} to do: {advice}", "")));
+        output::print_line(&output::sanitize(&format!("{:<22} to do: {advice}", "")));
     }
 }

@@ -8,57 +8,63 @@ use api::ExitClass;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::args::Global;
-use crate::context::{Access, LOCK_FILE, cluster_dir, is_running};
+use crate::args::GlobalArgs;
+use crate::context::{ClusterAccess, LOCK_FILE, cluster_dir, is_running};
 use crate::embedded::STOPPING_FILE;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::{output, waiting};
 
-const INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A starting cluster writes its process id within this many polls.
-const ATTEMPTS: u32 = 200;
+const MAX_POLLS: u32 = 200;
 
 /// Stops the cluster as Ctrl-C would, and waits until its process has exited.
-pub async fn down(global: &Global) -> Result<()> {
+pub async fn down(global: &GlobalArgs) -> Result<()> {
     let dir = cluster_dir(global);
-    let pid = process(global, &dir).await?;
+    let pid = find_cluster_pid(global, &dir).await?;
     if let Some(pid) = pid {
         // Signal only once, because a second signal would end the cluster before the jobs have
         // saved.
-        let stopping = dir.join(STOPPING_FILE);
-        let is_asked = fs::File::create_new(&stopping)
+        let stop_marker = dir.join(STOPPING_FILE);
+        let is_already_stopping = fs::File::create_new(&stop_marker)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::AlreadyExists);
-        if !is_asked {
-            let sent = kill(pid, Signal::SIGTERM).inspect_err(|_| drop(fs::remove_file(&stopping)));
-            sent.or_usage(format!("cannot stop process {pid}"))?;
+        if !is_already_stopping {
+            let result =
+                kill(pid, Signal::SIGTERM).inspect_err(|_| drop(fs::remove_file(&stop_marker)));
+            result.or_usage(format!("cannot stop process {pid}"))?;
         }
 
         // Resume the process, in case Ctrl-Z has suspended it.
         let _ = kill(pid, Signal::SIGCONT);
         let exit = async {
-            while !has_ended(pid) {
-                tokio::time::sleep(INTERVAL).await;
+            while !has_exited(pid) {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        waiting::announce("the jobs to save their state, and the cluster to stop", exit).await;
+        waiting::announce_if_slow("the jobs to save their state, and the cluster to stop", exit)
+            .await;
     }
 
-    let text = match pid {
+    let message = match pid {
         Some(_) => format!("the cluster in `{}` has stopped", dir.display()),
         None => format!("nothing to stop: the cluster in `{}` is not running", dir.display()),
     };
-    output::result(global, &serde_json::json!({ "dir": dir, "was_running": pid.is_some() }), &text);
+    output::print_result(
+        global,
+        &serde_json::json!({ "dir": dir, "was_running": pid.is_some() }),
+        &message,
+    );
     Ok(())
 }
 
 /// Returns the id of the cluster's process, or `None` if the cluster is not running.
-async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
-    for _ in 0..ATTEMPTS {
-        let access = Access::read(dir);
+async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>> {
+    for _ in 0..MAX_POLLS {
+        let access = ClusterAccess::read(dir);
         if !is_running(dir) {
-            let is_of_hosts =
-                access.as_ref().map_or(global.config.is_some(), |access| !access.is_here());
-            if is_of_hosts {
+            let is_multi_host =
+                access.as_ref().map_or(global.config.is_some(), |access| !access.is_local());
+            if is_multi_host {
                 return Err(CliError::usage("`cluster down` stops only a cluster of `cluster up`")
                     .with_hint("send SIGTERM to each `cluster worker`, then to the coordinators"));
             }
@@ -70,16 +76,16 @@ async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
         if let Some(pid) = pid.filter(|pid| holds_lock(dir, *pid)) {
             return Ok(Some(pid));
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    let text = format!("cannot find the process that runs the cluster in `{}`", dir.display());
-    Err(CliError::new(ExitClass::Conflict, text)
+    let message = format!("cannot find the process that runs the cluster in `{}`", dir.display());
+    Err(CliError::new(ExitClass::Conflict, message)
         .with_hint("run `cluster down` on the host and as the user that ran `cluster up`"))
 }
 
 /// Returns whether the process's last thread has exited. Only then are its ports free.
-fn has_ended(pid: Pid) -> bool {
+fn has_exited(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']) && threads <= 1)
@@ -87,6 +93,8 @@ fn has_ended(pid: Pid) -> bool {
 
 fn holds_lock(dir: &Path, pid: Pid) -> bool {
     let Ok(lock) = dir.join(LOCK_FILE).canonicalize() else { return false };
-    let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    open.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|path: PathBuf| path == lock)
+    let open_files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    open_files
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .any(|path: PathBuf| path == lock)
 }

@@ -4,8 +4,8 @@
 //! *workload*. A *shadow* variant only receives copies of requests.
 
 mod asynchronous;
-mod caution;
-mod many;
+mod multi_model;
+mod rollout;
 mod serverless;
 mod settings;
 
@@ -14,16 +14,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::protocol::query::Query;
-use api::queue::Cause;
+use api::queue::WaitCause;
 use api::records::{
-    Desired, JobStatus, KIND_ENDPOINT, KIND_REPLICAS, Phase, Record, ReplicasRecord,
+    DesiredState, JobStatus, KIND_ENDPOINT, KIND_REPLICAS, Phase, Record, ReplicasRecord,
 };
 use api::{ExitClass, Name};
 use clap::Args;
 use client::{ClusterClient, Optional};
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::endpoint::{
-    Count, Edit, Endpoint, EndpointRecord, GIVEN_UP, Usage, Variant, percent,
+    Endpoint, EndpointEdit, EndpointRecord, ROLLOUT_ABANDONED, ReplicaCount, Variant, VariantUsage,
+    format_percent,
 };
 use coordinator_core::kinds::model::{self, Model};
 use sagemaker::catalogue::{SCHEME, short_name};
@@ -31,22 +32,22 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use self::caution::{Shadow, shadow};
+pub use self::rollout::{ShadowArgs, shadow};
 use super::{models, table};
-use crate::args::Global;
-use crate::context::Access;
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
-use crate::follow::sentence;
+use crate::follow::format_status;
 use crate::{http, hub, output, waiting};
 
 /// How long `cluster deploy` waits.
-const WAIT: Duration = Duration::from_secs(120);
+const DEPLOY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often to check whether the replicas are waiting for capacity.
-const REASON_INTERVAL: Duration = Duration::from_secs(2);
+const WAIT_REASON_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `cluster deploy`, and the keys of `[deploy]`.
 #[derive(Debug, Args)]
-pub struct Deploy {
+pub struct DeployArgs {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; `hf://ORG/NAME`; or `catalogue://ID`.
     pub model: String,
     /// Name of the endpoint [default: the model's].
@@ -55,7 +56,7 @@ pub struct Deploy {
     /// Number of processes that serve the model, or MIN..MAX to autoscale, such as 0..4 [default: 1
     /// for a new endpoint, else unchanged].
     #[arg(long)]
-    pub replicas: Option<Count>,
+    pub replicas: Option<ReplicaCount>,
     /// With MIN..MAX: the requests per minute that each replica should get [default: 120 at first, else
     /// unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
@@ -69,65 +70,67 @@ pub struct Deploy {
     #[arg(long, default_value = "0.0.0.0:0")]
     pub listen: SocketAddr,
     #[command(flatten)]
-    elasticity: serverless::Elasticity,
+    elasticity: serverless::ScalingFlags,
     #[command(flatten)]
-    settings: settings::Settings,
+    settings: settings::ServingFlags,
     #[command(flatten)]
-    many: many::Many,
+    many: multi_model::MultiModelFlags,
     #[command(flatten)]
-    caution: caution::Options,
+    caution: rollout::RolloutFlags,
 }
 
 /// Arguments of `cluster rollback`.
 #[derive(Debug, Args)]
-pub struct Rollback {
+pub struct RollbackArgs {
     /// The endpoint. Models that have since been rejected or deleted are skipped.
     pub endpoint: Name,
 }
 
 /// Parses a `[deploy]` table. `origin` names its location in error messages.
-pub fn of_table(origin: &str, table: &toml::Table) -> Result<Deploy> {
-    table::with_model(origin, "deploy", table)
+pub fn parse_table(origin: &str, table: &toml::Table) -> Result<DeployArgs> {
+    table::parse_options_with_model(origin, "deploy", table)
 }
 
 /// Converts the options into a child record for the leader to apply. The leader resolves the model.
 #[allow(clippy::unused_async, reason = "all tables have this signature")]
-pub async fn child(global: &Global, args: &Deploy) -> Result<Child> {
+pub async fn to_child_record(global: &GlobalArgs, args: &DeployArgs) -> Result<ChildSpec> {
     if args.many.many {
-        let text = "`many` cannot be a key of [deploy]";
-        return Err(CliError::usage(text)
+        let message = "`many` cannot be a key of [deploy]";
+        return Err(CliError::usage(message)
             .with_hint("`cluster deploy FOLDER --many` makes a model, which can be named here"));
     }
 
-    let files = crate::context::files(global).await;
-    Ok(Child::Record(edit(args, args.model.clone(), &files).of(name(args)?)))
+    let files_uri = crate::context::default_files_uri(global).await;
+    Ok(ChildSpec::Record(
+        deploy_edit(args, args.model.clone(), &files_uri).into_request(endpoint_name(args)?),
+    ))
 }
 
-fn name(args: &Deploy) -> Result<Name> {
+fn endpoint_name(args: &DeployArgs) -> Result<Name> {
     match &args.name {
         Some(name) => Ok(name.parse()?),
-        None if args.many.many => many::name(&args.model),
+        None if args.many.many => multi_model::endpoint_name(&args.model),
         None if args.model.contains(['{', '$']) => Err(CliError::usage(format!(
             "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
             args.model
         ))),
         None if args.model.starts_with(SCHEME) => {
-            hub::name_after(&short_name(&args.model[SCHEME.len()..]))
+            hub::model_name_from_stem(&short_name(&args.model[SCHEME.len()..]))
         }
-        None => match hub::Address::parse(&args.model)? {
-            Some(address) => hub::name_after(address.stem()),
-            None => Ok(model::name_in(&args.model)?),
+        None => match hub::HubUri::parse(&args.model)? {
+            Some(address) => hub::model_name_from_stem(address.stem()),
+            None => Ok(model::parse_name(&args.model)?),
         },
     }
 }
 
-fn edit(args: &Deploy, model: String, files: &str) -> Edit {
-    let Deploy { replicas, target_requests, listen, gpus, .. } = *args;
-    let mut serving = args.settings.patch(files);
-    serving.extend(args.many.patch());
-    args.elasticity.patch(&mut serving);
-    let targets = args.elasticity.targets();
-    Edit::Deploy {
+fn deploy_edit(args: &DeployArgs, model: String, files_uri: &str) -> EndpointEdit {
+    let DeployArgs { replicas, target_requests, listen, gpus, .. } = *args;
+    let mut serving = args.settings.to_patch(files_uri);
+    serving.extend(args.many.patch_entries());
+    args.elasticity.extend_patch(&mut serving);
+    let targets = args.elasticity.target_policies();
+    EndpointEdit::Deploy {
         model,
         listen: Some(listen),
         replicas,
@@ -135,97 +138,108 @@ fn edit(args: &Deploy, model: String, files: &str) -> Edit {
         targets,
         gpus,
         serving,
-        caution: args.caution.chosen(),
+        trial_mode: args.caution.to_strategy(),
     }
 }
 
 /// Runs `cluster deploy MODEL`.
-pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
-    let name = match name(args) {
+pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
+    let name = match endpoint_name(args) {
         // No name can be derived from a path or URI. The registered model's name is used instead.
         Err(_) if args.name.is_none() && !args.many.many => None,
         name => Some(name?),
     };
 
-    let (access, store, client) = Access::connected(global).await?;
-    args.settings.check(&client).await?;
+    let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
+    args.settings.check_feature_groups(&client).await?;
     let model = if let Some(name) = name.as_ref().filter(|_| args.many.many) {
         args.many.register(&access, &store, &client, name, &args.model).await?
     } else {
-        let model = models::ready(global, &client, &args.model, true).await?;
-        args.many.check(&model.id(), &model.fact)?;
+        let model = models::resolve_ready_version(global, &client, &args.model, true).await?;
+        args.many.check_limits_apply(&model.id(), &model.fact)?;
         model.id()
     };
     let name = name.unwrap_or_else(|| model.name.clone());
 
     // An endpoint that is stopping still holds its name.
-    let name_is_free = wait(&client, &name, |endpoint| endpoint.desired == Desired::Running);
-    waiting::announce(&format!("the endpoint name `{name}` to be available"), name_is_free).await?;
+    let name_is_free = wait_for_endpoint(&client, &name, |endpoint| {
+        endpoint.desired_state == DesiredState::Running
+    });
+    waiting::announce_if_slow(&format!("the endpoint name `{name}` to be available"), name_is_free)
+        .await?;
 
-    let files = crate::context::files(global).await;
-    let begun =
-        client.applied::<Endpoint>(edit(args, model.to_string(), &files).of(name.clone())).await?;
+    let files_uri = crate::context::default_files_uri(global).await;
+    let updated_endpoint = client
+        .apply_request::<Endpoint>(
+            deploy_edit(args, model.to_string(), &files_uri).into_request(name.clone()),
+        )
+        .await?;
     tokio::select! {
-        ended = caution::follow(&client, &begun) => ended?,
-        never = tell_waits(&client, &name) => match never {},
+        result = rollout::follow_rollout(&client, &updated_endpoint) => result?,
+        never = print_wait_reasons(&client, &name) => match never {},
     }
-    conclude(global, &access, &client, &name, args.caution.is_shadow()).await
+    wait_and_report(global, &access, &client, &name, args.caution.is_shadow()).await
 }
 
 /// Runs `cluster rollback ENDPOINT`.
-pub async fn rollback(global: &Global, args: &Rollback) -> Result<()> {
-    let (access, _, client) = Access::connected(global).await?;
-    client.applied::<Endpoint>(Edit::Rollback.of(args.endpoint.clone())).await?;
-    conclude(global, &access, &client, &args.endpoint, false).await
+pub async fn rollback(global: &GlobalArgs, args: &RollbackArgs) -> Result<()> {
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
+    client
+        .apply_request::<Endpoint>(EndpointEdit::Rollback.into_request(args.endpoint.clone()))
+        .await?;
+    wait_and_report(global, &access, &client, &args.endpoint, false).await
 }
 
 /// Waits until a change to the endpoint is complete and prints the result, or fails if the change
 /// does. `is_shadow` is true if the change deploys a shadow variant.
-async fn conclude(
-    global: &Global,
-    access: &Access,
+async fn wait_and_report(
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
     name: &Name,
     is_shadow: bool,
 ) -> Result<()> {
-    let failed =
-        |text: String| CliError::new(ExitClass::JobFailed, format!("endpoint `{name}` {text}"));
+    let failure_error = |message: String| {
+        CliError::new(ExitClass::JobFailed, format!("endpoint `{name}` {message}"))
+    };
 
-    let awaited = format!("the replicas of `{name}` to start and load the model");
-    let changed = wait(client, name, |endpoint| endpoint.status.change.is_none());
+    let wait_description = format!("the replicas of `{name}` to start and load the model");
+    let change_finished =
+        wait_for_endpoint(client, name, |endpoint| endpoint.status.change.is_none());
     let no_bar = indicatif::ProgressBar::hidden();
     let endpoint = tokio::select! {
-        endpoint = waiting::announce(&awaited, changed) => endpoint?,
+        endpoint = waiting::announce_if_slow(&wait_description, change_finished) => endpoint?,
         never = waiting::print_setup_steps(client, &no_bar, KIND_ENDPOINT, name.as_str()) => match never {},
-        never = tell_waits(client, name) => match never {},
+        never = print_wait_reasons(client, name) => match never {},
     };
 
-    let endpoint = endpoint.filter(|endpoint| endpoint.desired == Desired::Running);
-    let endpoint = endpoint.ok_or_else(|| failed("was stopped".into()))?;
+    let endpoint = endpoint.filter(|endpoint| endpoint.desired_state == DesiredState::Running);
+    let endpoint = endpoint.ok_or_else(|| failure_error("was stopped".into()))?;
     let status = &endpoint.status;
-    let Some(first) = status.newest_variants().first() else {
-        return Err(failed(sentence(status.phase, &status.reason)));
+    let Some(variant) = status.newest_variants().first() else {
+        return Err(failure_error(format_status(status.phase, &status.reason)));
     };
 
-    let waits = |text: String| {
-        Err(CliError::new(ExitClass::Unavailable, format!("endpoint `{name}` {text}")))
+    let unavailable = |message: String| {
+        Err(CliError::new(ExitClass::Unavailable, format!("endpoint `{name}` {message}")))
     };
-    if let Some(failure) = status.failure.as_deref().filter(|it| *it != GIVEN_UP).map(worker::plain)
+    if let Some(failure) =
+        status.failure.as_deref().filter(|it| *it != ROLLOUT_ABANDONED).map(worker::strip_escapes)
     {
-        return waits(format!(
+        return unavailable(format!(
             "returns to `{}`, because the update has failed: {failure}",
-            first.spec.model
+            variant.spec.model
         ));
     }
 
     let shadow = status.change.as_ref().map_or(&status.shadow, |change| &change.shadow);
     if is_shadow && shadow.is_none() {
-        return waits("has no shadow: another command has ended it".into());
+        return unavailable("has no shadow: another command has ended it".into());
     }
-    let (served, first) =
-        (&first.spec.model, shadow.as_ref().filter(|_| is_shadow).unwrap_or(first));
-    let Some(replicas) = client.replicas(&first.workload).await.optional()? else {
-        return waits(status.reason.clone());
+    let served_model = &variant.spec.model;
+    let variant = shadow.as_ref().filter(|_| is_shadow).unwrap_or(variant);
+    let Some(replicas) = client.replicas(&variant.workload).await.optional()? else {
+        return unavailable(status.reason.clone());
     };
 
     // Even without a change, the replicas may have died, or be unknown to a new leader.
@@ -235,52 +249,57 @@ async fn conclude(
         replicas
     };
     if replicas.status.phase.is_terminal() {
-        return Err(failed(sentence(replicas.status.phase, &replicas.status.reason)));
+        return Err(failure_error(format_status(replicas.status.phase, &replicas.status.reason)));
     }
 
     // One ready replica is enough. The others may still be starting, one after another.
-    let mut ready = replicas
+    let mut ready_placements = replicas
         .status
         .gang
         .iter()
         .filter(|it| replicas.status.ready_replicas().any(|rank| rank == it.rank));
     if !is_serving(&replicas)
-        || status.change.is_some() && !ready.any(|place| first.replicas().is_for(place))
+        || status.change.is_some()
+            && !ready_placements
+                .any(|placement| variant.replicas_spec().matches_placement(placement))
     {
-        return waits(format!(
+        return unavailable(format!(
             "is still {} after {} s: {}; it goes on until it is ready (see `cluster logs {name}`), or until `cluster stop {name} --endpoint`",
             replicas.status.phase,
-            WAIT.as_secs(),
+            DEPLOY_TIMEOUT.as_secs(),
             replicas.status.reason
         ));
     }
 
-    let url = http::invocations(access, client, &endpoint.id).await?;
-    let at =
-        url.as_ref().map_or_else(|| format!("but {}", http::NO_HTTP), |url| format!("at {url}"));
-    let mut document = document(client, &replicas, Some((&endpoint, first))).await;
+    let url = http::invocations_url(access, client, &endpoint.id).await?;
+    let location = url
+        .as_ref()
+        .map_or_else(|| format!("but {}", http::NO_HTTP_MESSAGE), |url| format!("at {url}"));
+    let mut document = variant_json(client, &replicas, Some((&endpoint, variant))).await;
     let base_url = url.as_ref().map(|url| format!("{}/v1", url.trim_end_matches("/invocations")));
     document["url"] = url.into();
-    let mut text = format!("endpoint `{name}` serves `{served}` {at}");
+    let mut message = format!("endpoint `{name}` serves `{served_model}` {location}");
     if is_shadow {
-        text += &format!(
+        message += &format!(
             "\n`{}` is its shadow: `cluster shadow {name}` compares their answers",
-            first.spec.model
+            variant.spec.model
         );
     }
-    output::result(global, &document, &text);
+    output::print_result(global, &document, &message);
 
     if let Some(base_url) = base_url.filter(|_| !global.json)
-        && let Ok(version) = client.record::<Model>(&served.to_string()).await
-        && model::flat(&version).algorithm == "transformer"
+        && let Ok(version) = client.record::<Model>(&served_model.to_string()).await
+        && model::to_flat_record(&version).algorithm == "transformer"
     {
         eprintln!("note: OpenAI's clients take the base URL {base_url}");
     }
 
     // Ignore errors here: the endpoint is serving even if the queue cannot be read.
-    let waiting = client.queue().await.unwrap_or_default().waiting;
-    if let Some(it) = waiting.iter().find(|it| it.id == replicas.id && it.cause == Cause::Quota) {
-        eprintln!("warning: `{name}` cannot have all its replicas, and {}", it.reason);
+    let queued_work = client.queue().await.unwrap_or_default().waiting;
+    if let Some(entry) =
+        queued_work.iter().find(|entry| entry.id == replicas.id && entry.cause == WaitCause::Quota)
+    {
+        eprintln!("warning: `{name}` cannot have all its replicas, and {}", entry.reason);
     }
     Ok(())
 }
@@ -304,17 +323,22 @@ async fn wait_until_serving(
     eprintln!(
         "no replica of `{}` is ready: {}",
         replicas.name,
-        worker::plain(&replicas.status.reason)
+        worker::strip_escapes(&replicas.status.reason)
     );
-    match timeout(WAIT, client.wait_until(KIND_REPLICAS, replicas.id.as_str(), is_settled)).await {
-        Ok(found) => Ok(found?.unwrap_or_else(|| replicas.clone())),
+    match timeout(
+        DEPLOY_TIMEOUT,
+        client.wait_until(KIND_REPLICAS, replicas.id.as_str(), is_settled),
+    )
+    .await
+    {
+        Ok(result) => Ok(result?.unwrap_or_else(|| replicas.clone())),
         Err(_) => Ok(client.replicas(&replicas.name).await?),
     }
 }
 
 /// Prints why new replicas are waiting for capacity, whenever the reason changes.
-async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
-    let reason = async || {
+async fn print_wait_reasons(client: &ClusterClient, name: &Name) -> Infallible {
+    let fetch_reason = async || {
         let endpoint = client.record::<Endpoint>(name.as_str()).await.ok()?;
         let change = endpoint.status.change?;
         let shadow = change.shadow.filter(|it| endpoint.status.shadow.as_ref() != Some(it));
@@ -323,135 +347,149 @@ async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
         let JobStatus { phase, mut reason, wait, .. } = replicas.status;
         if phase == Phase::Queued {
             // Only workloads near the head of the queue have their wait reason in their record.
-            let waiting = client.queue().await.ok()?.waiting;
-            reason =
-                waiting.into_iter().find(|it| it.id == replicas.id).map_or(reason, |it| it.reason);
+            let queued_work = client.queue().await.ok()?.waiting;
+            reason = queued_work
+                .into_iter()
+                .find(|it| it.id == replicas.id)
+                .map_or(reason, |it| it.reason);
         }
-        (phase == Phase::Queued || wait.is_some()).then(|| sentence(phase, &reason))
+        (phase == Phase::Queued || wait.is_some()).then(|| format_status(phase, &reason))
     };
 
-    let mut said = None;
+    let mut last_reason = None;
     loop {
-        tokio::time::sleep(REASON_INTERVAL).await;
-        if let Some(text) = reason().await.filter(|text| said.as_ref() != Some(text)) {
-            eprintln!("{}", said.insert(text));
+        tokio::time::sleep(WAIT_REASON_POLL_INTERVAL).await;
+        if let Some(message) =
+            fetch_reason().await.filter(|message| last_reason.as_ref() != Some(message))
+        {
+            eprintln!("{}", last_reason.insert(message));
         }
     }
 }
 
 /// Returns the endpoint once `is_done` holds, or else after [`DEPLOY_TIMEOUT`]. Returns `None` if
 /// it does not exist.
-async fn wait(
+async fn wait_for_endpoint(
     client: &ClusterClient,
     name: &Name,
     is_done: fn(&EndpointRecord) -> bool,
 ) -> Result<Option<EndpointRecord>> {
-    let until = |is_done| client.wait_until(KIND_ENDPOINT, name.as_str(), is_done);
-    match timeout(WAIT, until(is_done)).await {
-        Ok(found) => Ok(found?),
-        Err(_) => Ok(until(|_| true).await?),
+    let wait_until = |is_done| client.wait_until(KIND_ENDPOINT, name.as_str(), is_done);
+    match timeout(DEPLOY_TIMEOUT, wait_until(is_done)).await {
+        Ok(result) => Ok(result?),
+        Err(_) => Ok(wait_until(|_| true).await?),
     }
 }
 
-async fn all<T: DeserializeOwned>(client: &ClusterClient, kind: &str) -> Result<Vec<T>> {
+async fn list_records<T: DeserializeOwned>(client: &ClusterClient, kind: &str) -> Result<Vec<T>> {
     let query = Query { kinds: vec![kind.into()], order: Some("id".into()), ..Query::default() };
-    Ok(client.query_all(query).await?.into_iter().map(|found| found.record).collect())
+    Ok(client.query_all(query).await?.into_iter().map(|entry| entry.record).collect())
 }
 
 /// Runs `cluster endpoints`, which prints a row for each variant. Replaced variants appear only in
 /// the JSON output.
-pub async fn list(global: &Global) -> Result<()> {
-    let (access, _, client) = Access::connected(global).await?;
-    let endpoints: Vec<EndpointRecord> = all(&client, KIND_ENDPOINT).await?;
-    let mut workloads: Vec<ReplicasRecord> = all(&client, KIND_REPLICAS).await?;
-    workloads.retain(|one| one.parent.as_ref().is_none_or(|it| it.kind != "recommendation"));
+pub async fn list(global: &GlobalArgs) -> Result<()> {
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
+    let endpoints: Vec<EndpointRecord> = list_records(&client, KIND_ENDPOINT).await?;
+    let mut workloads: Vec<ReplicasRecord> = list_records(&client, KIND_REPLICAS).await?;
+    workloads
+        .retain(|workload| workload.parent.as_ref().is_none_or(|it| it.kind != "recommendation"));
 
     for endpoint in &endpoints {
         // An endpoint has no workload while its model is being imported, or if the import failed.
-        let is_shown = |one: &ReplicasRecord| {
-            one.name.as_str() == endpoint.id && one.status.submitted_ms >= endpoint.created_ms
+        let belongs_to_endpoint = |workload: &ReplicasRecord| {
+            workload.name.as_str() == endpoint.id
+                && workload.status.submitted_ms >= endpoint.created_ms
         };
-        if endpoint.status.variants.is_empty() && !workloads.iter().any(is_shown) {
-            workloads.extend(unstarted(endpoint));
+        if endpoint.status.variants.is_empty() && !workloads.iter().any(belongs_to_endpoint) {
+            workloads.extend(placeholder_workload(endpoint));
         }
     }
 
-    let endpoint_of = |one: &ReplicasRecord| {
-        let parent = one.parent.as_ref().filter(|_| !one.status.phase.is_terminal())?;
+    let endpoint_of = |workload: &ReplicasRecord| {
+        let parent = workload.parent.as_ref().filter(|_| !workload.status.phase.is_terminal())?;
         let endpoint = endpoints.iter().find(|endpoint| endpoint.id == parent.id)?;
-        Some((endpoint, endpoint.status.all_variants().find(|it| it.workload == one.name)?))
+        Some((endpoint, endpoint.status.all_variants().find(|it| it.workload == workload.name)?))
     };
 
     // The queue also explains why a running endpoint lacks some of its replicas.
-    let waiting = client.queue().await.unwrap_or_default().waiting;
-    let why = |one: &ReplicasRecord| {
-        let own = waiting.iter().find(|it| it.kind == KIND_REPLICAS && it.id == one.id);
-        own.filter(|it| it.cause != Cause::Soon && !one.status.phase.is_terminal())
+    let queued_work = client.queue().await.unwrap_or_default().waiting;
+    let wait_reason_of = |workload: &ReplicasRecord| {
+        let queue_entry =
+            queued_work.iter().find(|it| it.kind == KIND_REPLICAS && it.id == workload.id);
+        queue_entry
+            .filter(|it| it.cause != WaitCause::Soon && !workload.status.phase.is_terminal())
             .map(|it| it.reason.clone())
     };
 
     if global.json {
-        for one in &workloads {
-            let mut document = document(&client, one, endpoint_of(one)).await;
-            if let Some(why) = why(one) {
-                document["wait_reason"] = why.into();
+        for workload in &workloads {
+            let mut document = variant_json(&client, workload, endpoint_of(workload)).await;
+            if let Some(wait_reason) = wait_reason_of(workload) {
+                document["wait_reason"] = wait_reason.into();
             }
-            output::json(&document);
+            output::print_json(&document);
         }
         return Ok(());
     }
 
-    let owner = |one: &ReplicasRecord| {
-        let parent = one.parent.as_ref()?;
+    let owner_of = |workload: &ReplicasRecord| {
+        let parent = workload.parent.as_ref()?;
         endpoints.iter().find(|endpoint| endpoint.id == parent.id)
     };
-    let is_replaced = |one: &ReplicasRecord| {
-        let Some(endpoint) = owner(one) else { return false };
+    let is_replaced = |workload: &ReplicasRecord| {
+        let Some(endpoint) = owner_of(workload) else { return false };
         // A later workload can take the name of one that has ended.
         let is_successor = |other: &ReplicasRecord| {
-            other.name == one.name && other.status.submitted_ms > one.status.submitted_ms
+            other.name == workload.name && other.status.submitted_ms > workload.status.submitted_ms
         };
-        let is_current = endpoint.status.all_variants().any(|it| it.workload == one.name)
+        let is_current = endpoint.status.all_variants().any(|it| it.workload == workload.name)
             && !workloads.iter().any(is_successor);
         let is_served =
             workloads.iter().filter_map(endpoint_of).any(|(it, _)| it.id == endpoint.id);
-        one.status.phase.is_terminal() && is_served && !is_current
+        workload.status.phase.is_terminal() && is_served && !is_current
     };
-    let shown: Vec<ReplicasRecord> =
-        workloads.iter().filter(|one| !is_replaced(one)).cloned().collect();
+    let visible_workloads: Vec<ReplicasRecord> =
+        workloads.iter().filter(|workload| !is_replaced(workload)).cloned().collect();
 
-    let row = |one: &ReplicasRecord| {
+    let format_row = |workload: &ReplicasRecord| {
         let mut replicas =
-            format!("{} of {}", one.status.ready_replicas().count(), one.spec.replicas());
-        let (mut share, mut reason) = ("-".to_owned(), one.status.reason.clone());
-        match why(one) {
-            Some(why) if one.status.phase == Phase::Queued => reason = why,
-            Some(why) if !reason.contains(&why) => reason = format!("{reason}; {why}"),
+            format!("{} of {}", workload.status.ready_replicas().count(), workload.spec.replicas());
+        let mut share = "-".to_owned();
+        let mut reason = workload.status.reason.clone();
+        match wait_reason_of(workload) {
+            Some(wait_reason) if workload.status.phase == Phase::Queued => reason = wait_reason,
+            Some(wait_reason) if !reason.contains(&wait_reason) => {
+                reason = format!("{reason}; {wait_reason}")
+            }
             _ => {}
         }
 
-        if let Some((endpoint, variant)) = endpoint_of(one) {
-            if let Some(range) = variant.range(&endpoint.spec) {
+        if let Some((endpoint, variant)) = endpoint_of(workload) {
+            if let Some(range) = variant.scaling_summary(&endpoint.spec) {
                 replicas = format!("{replicas} ({range})");
             }
             if variant.spec.serving.serverless.is_some() {
-                reason = format!("{reason}; {}", Usage::of(&one.status));
+                reason = format!("{reason}; {}", VariantUsage::from_status(&workload.status));
             }
 
             let status = &endpoint.status;
-            let is_this_variant = |(candidate, _): &(&Variant, f64)| candidate.workload == one.name;
-            share = match status.mirrored().filter(is_this_variant) {
-                Some((_, copied)) => format!("copies of {}", percent(copied)),
+            let is_this_variant =
+                |(candidate, _): &(&Variant, f64)| candidate.workload == workload.name;
+            share = match status.shadow_share().filter(is_this_variant) {
+                Some((_, mirrored_fraction)) => {
+                    format!("copies of {}", format_percent(mirrored_fraction))
+                }
                 None => {
-                    let routed = status.shares().into_iter().find(is_this_variant);
-                    percent(routed.map_or(0.0, |(_, fraction)| fraction))
+                    let routed_share = status.traffic_shares().into_iter().find(is_this_variant);
+                    format_percent(routed_share.map_or(0.0, |(_, fraction)| fraction))
                 }
             };
 
             if status.rollout().is_some() && status.newest_variants().contains(variant) {
                 reason = format!("{}; {reason}", status.reason);
             }
-            if let Some(host) = endpoint.spec.host() {
+            if let Some(host) = endpoint.spec.host_id() {
                 reason = format!("a component of `{host}`; {reason}");
             }
             if let Some(failure) = &endpoint.status.failure {
@@ -459,15 +497,16 @@ pub async fn list(global: &Global) -> Result<()> {
             }
         }
 
-        let (variant, model) = (one.spec.variant.as_deref().unwrap_or("-"), &one.spec.model);
-        let state = one.status.phase.to_string();
+        let variant = workload.spec.variant.as_deref().unwrap_or("-");
+        let model = &workload.spec.model;
+        let state = workload.status.phase.to_string();
         vec![
-            owner(one).map_or(&one.name, |endpoint| &endpoint.name).to_string(),
+            owner_of(workload).map_or(&workload.name, |endpoint| &endpoint.name).to_string(),
             model.to_string(),
             state,
             replicas,
             variant.into(),
-            one.name.to_string(),
+            workload.name.to_string(),
             share,
             reason,
         ]
@@ -475,24 +514,32 @@ pub async fn list(global: &Global) -> Result<()> {
 
     let header =
         ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
-    let projects = shown.iter().map(|it| it.project());
+    let projects = visible_workloads.iter().map(|it| it.project());
     let hosts = Vec::from_iter(endpoints.iter().filter(|it| it.spec.is_host()));
-    if !shown.is_empty() || hosts.is_empty() {
-        output::list_of_projects(global, &shown, &header, row, projects, "no endpoints");
+    if !visible_workloads.is_empty() || hosts.is_empty() {
+        output::print_list_with_projects(
+            global,
+            &visible_workloads,
+            &header,
+            format_row,
+            projects,
+            "no endpoints",
+        );
     }
     for host in hosts {
-        output::line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
+        output::print_line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
     }
 
-    if let Some(url) = http::invocations(&access, &client, "NAME").await? {
-        output::line(&format!("send requests to {url}"));
+    if let Some(url) = http::invocations_url(&access, &client, "NAME").await? {
+        output::print_line(&format!("send requests to {url}"));
     }
     Ok(())
 }
 
 /// Returns a placeholder workload, so that an endpoint without one can be listed.
-fn unstarted(endpoint: &EndpointRecord) -> Option<ReplicasRecord> {
-    let (name, first) = (&endpoint.name, endpoint.spec.deployment.variants.first()?);
+fn placeholder_workload(endpoint: &EndpointRecord) -> Option<ReplicasRecord> {
+    let name = &endpoint.name;
+    let variant = endpoint.spec.deployment.variants.first()?;
     let status = JobStatus {
         phase: if endpoint.status.phase == Phase::Starting {
             Phase::Queued
@@ -503,23 +550,27 @@ fn unstarted(endpoint: &EndpointRecord) -> Option<ReplicasRecord> {
         submitted_ms: endpoint.created_ms,
         ..JobStatus::default()
     };
-    Some(Record::of(name.clone(), name.clone(), first.workload(name), status))
+    Some(Record::from_parts(name.clone(), name.clone(), variant.to_replicas_spec(name), status))
 }
 
 /// Returns a variant's workload as JSON, together with the relevant fields of its endpoint.
-async fn document(
+async fn variant_json(
     client: &ClusterClient,
     replicas: &ReplicasRecord,
     endpoint: Option<(&EndpointRecord, &Variant)>,
 ) -> Value {
-    let mut document = api::retired::workload(replicas);
+    let mut document = api::retired::workload_with_legacy_fields(replicas);
     if let Some((endpoint, variant)) = endpoint {
         // Add the model that the endpoint rolls back to if the change fails.
-        let mut present = endpoint.status.variants.iter().filter(|it| it.workload == replicas.name);
-        if let Some(former) = present.find(|it| it.spec.model != replicas.spec.model)
-            && let Ok(found) = client.record::<Model>(&former.spec.model.to_string()).await
+        let mut current_variants =
+            endpoint.status.variants.iter().filter(|it| it.workload == replicas.name);
+        if let Some(previous_variant) =
+            current_variants.find(|it| it.spec.model != replicas.spec.model)
+            && let Ok(model_record) =
+                client.record::<Model>(&previous_variant.spec.model.to_string()).await
         {
-            document["status"]["former"] = json!([found.id, model::flat(&found).fact]);
+            document["status"]["former"] =
+                json!([model_record.id, model::to_flat_record(&model_record).fact]);
         }
 
         document["endpoint"] = json!({
@@ -528,8 +579,8 @@ async fn document(
             "failure": endpoint.status.failure,
             "weight": variant.spec.weight,
             "rollout": endpoint.status.rollout(),
-            "is_shadow": endpoint.status.role(&variant.workload, u64::MAX).1,
-            "usage": Usage::of(&replicas.status),
+            "is_shadow": endpoint.status.role_at(&variant.workload, u64::MAX).1,
+            "usage": VariantUsage::from_status(&replicas.status),
             "scaling": endpoint.spec.scaling.get(&variant.spec.name),
         });
     }

@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use api::ExitClass;
-use api::records::{DEFAULT_PROJECT, place, project_name};
-use api::spec::buckets::is_object;
+use api::records::{DEFAULT_PROJECT, project_folder, project_name};
+use api::spec::buckets::is_object_uri;
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE, sdk_settings};
-use sagemaker::{jumpstart, variables, variables_of};
+use sagemaker::{client_variables, credential_variables, jumpstart};
 use store::buckets::default_uri;
-use store::{Credential, Identity};
+use store::{Credential, TrackingIdentity};
 
-use crate::args::{Env, Global};
-use crate::certificates::{make_private_folder, write_private};
-use crate::context::{Access, cluster_dir};
-use crate::error::{CliError, Context, Result};
+use crate::args::{EnvArgs, GlobalArgs};
+use crate::certificates::{create_private_folder, write_private};
+use crate::context::{ClusterAccess, cluster_dir};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::{http, output};
 
-const S3_VARIABLE: &str = "AWS_ENDPOINT_URL_S3";
+const S3_ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL_S3";
 
 /// Where Debian, Red Hat and SUSE keep the public certificate authorities.
 const SYSTEM_BUNDLES: [&str; 3] = [
@@ -26,53 +26,55 @@ const SYSTEM_BUNDLES: [&str; 3] = [
 ];
 
 /// Writes the SageMaker SDK's support files, and prints `export` lines for a shell.
-pub async fn env(global: &Global, args: &Env) -> Result<()> {
-    let (access, mut store) = Access::find(global)?;
-    let (client, credential) = (access.connect().await?, access.credential()?);
+pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
+    let (access, mut store) = ClusterAccess::find(global)?;
+    let client = access.connect().await?;
+    let credential = access.credential()?;
     let url = http::url_for_programs(&access, &client).await?.ok_or_else(|| {
         CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
     })?;
-    output::keep_private();
+    output::make_stdout_private();
 
     let mut project = project_name(&access.project).to_owned();
     if credential.is_some() {
         if args.user.is_some() {
             return Err(CliError::usage("--user has no effect with a key, which names its user"));
         }
-        let rights = client.whoami().await?;
-        project = rights.project().to_owned();
-        store.uri = rights.store_uri;
+        let permissions = client.whoami().await?;
+        project = permissions.project().to_owned();
+        store.uri = permissions.store_uri;
     } else if project != DEFAULT_PROJECT || client.whoami().await.is_ok_and(|it| it.are_roles_on) {
-        let text = "with roles or projects, the clients of AWS and MLflow need a key, not the cluster's token";
+        let message = "with roles or projects, the clients of AWS and MLflow need a key, not the cluster's token";
         let hint =
             "COHORT_KEY=$(cluster key create --user NAME) cluster env, or first `cluster login`";
-        return Err(CliError::new(ExitClass::Denied, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::Denied, message).with_hint(hint));
     }
 
     let user = args.user.clone().or_else(|| std::env::var("USER").ok());
     let user = user.as_deref().unwrap_or("user");
 
     let dir = cluster_dir(global);
-    let mut settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
-    make_private_folder(&settings)?;
+    let mut settings_dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
+    create_private_folder(&settings_dir)?;
     // Each project has its own folder, so that two shells can work in different projects.
     if project != DEFAULT_PROJECT {
-        settings.push(format!("project-{project}"));
-        make_private_folder(&settings)?;
+        settings_dir.push(format!("project-{project}"));
+        create_private_folder(&settings_dir)?;
     }
-    let settings = settings.join("sagemaker.yaml");
+    let settings_file = settings_dir.join("sagemaker.yaml");
 
-    let identity = Identity { user: user.to_owned(), task: None, worker: String::new() };
-    let mut for_mlflow = identity.variables(&access.token()?, &url).to_vec();
+    let identity = TrackingIdentity { user: user.to_owned(), task: None, worker: String::new() };
+    let mut mlflow_variables = identity.env_vars(&access.token()?, &url).to_vec();
     if let Some(credential) = &credential {
-        for_mlflow.retain(|(name, _)| *name != Identity::TOKEN_VARIABLE);
-        for_mlflow.push((Identity::TOKEN_VARIABLE, credential.text().reveal().to_owned()));
+        mlflow_variables.retain(|(name, _)| *name != TrackingIdentity::TOKEN_VARIABLE);
+        mlflow_variables
+            .push((TrackingIdentity::TOKEN_VARIABLE, credential.to_token().reveal().to_owned()));
     }
 
-    let former = |name| std::env::var(name).unwrap_or_default();
-    if !["", url.as_str()].contains(&former(Identity::URI_VARIABLE).as_str())
-        && !former(Identity::TOKEN_VARIABLE).starts_with(Identity::PREFIX)
-        && Credential::parse(&former(Identity::TOKEN_VARIABLE)).is_none()
+    let current_value = |name| std::env::var(name).unwrap_or_default();
+    if !["", url.as_str()].contains(&current_value(TrackingIdentity::URI_VARIABLE).as_str())
+        && !current_value(TrackingIdentity::TOKEN_VARIABLE).starts_with(TrackingIdentity::PREFIX)
+        && Credential::parse(&current_value(TrackingIdentity::TOKEN_VARIABLE)).is_none()
     {
         // Do not print the old URI, which can contain a password.
         eprintln!(
@@ -82,37 +84,39 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     }
 
     let mut variables = match &credential {
-        Some(credential) => variables_of(credential, &url),
-        None => variables(&store, &access.token()?, user, &url),
+        Some(credential) => credential_variables(credential, &url),
+        None => client_variables(&store, &access.token()?, user, &url),
     };
     // Override the user's S3 endpoint, or clients would send the cluster's key to that server.
-    let is_direct = credential.is_none() && sagemaker::is_direct(&store);
-    if !is_direct && !former(S3_VARIABLE).is_empty() {
-        variables.push((S3_VARIABLE, url.clone()));
+    let is_direct = credential.is_none() && sagemaker::clients_use_s3_directly(&store);
+    if !is_direct && !current_value(S3_ENDPOINT_VARIABLE).is_empty() {
+        variables.push((S3_ENDPOINT_VARIABLE, url.clone()));
     }
 
     if url.starts_with("https:") {
-        http::check(&access, &url).await?;
-        let bundle = settings.with_file_name("ca-bundle.pem");
-        write_private(&bundle, authorities(&access.tls.ca)?.as_bytes())?;
+        http::warn_if_unreachable(&access, &url).await?;
+        let bundle = settings_file.with_file_name("ca-bundle.pem");
+        write_private(&bundle, build_ca_bundle(&access.tls.ca)?.as_bytes())?;
         let bundle = bundle.to_string_lossy().into_owned();
-        for_mlflow.push(("MLFLOW_TRACKING_SERVER_CERT_PATH", bundle.clone()));
+        mlflow_variables.push(("MLFLOW_TRACKING_SERVER_CERT_PATH", bundle.clone()));
         variables.push(("AWS_CA_BUNDLE", bundle));
     }
 
     // On real S3, the SDK's default bucket `cohort` may belong to someone else.
-    let names_place = credential.is_some() || (store.uri.starts_with("s3://") && !is_direct);
-    let files = names_place.then(|| default_uri(&store.uri, &place(&project, "")));
-    write_private(&settings, sdk_settings(files.as_deref()).as_bytes())?;
+    let needs_explicit_bucket =
+        credential.is_some() || (store.uri.starts_with("s3://") && !is_direct);
+    let files_uri =
+        needs_explicit_bucket.then(|| default_uri(&store.uri, &project_folder(&project, "")));
+    write_private(&settings_file, sdk_settings(files_uri.as_deref()).as_bytes())?;
 
     // Python imports `sitecustomize.py` at startup.
-    let python = settings.with_file_name("python");
-    make_private_folder(&python)?;
-    write_private(&python.join("sitecustomize.py"), python::script("sdk.py").as_bytes())?;
-    let former = std::env::var("PYTHONPATH").ok();
-    let former = former.iter().flat_map(|paths| paths.split(':')).map(Path::new);
-    let paths = former.filter(|path| *path != python && !path.as_os_str().is_empty());
-    let paths = std::env::join_paths([&*python].into_iter().chain(paths));
+    let python_dir = settings_file.with_file_name("python");
+    create_private_folder(&python_dir)?;
+    write_private(&python_dir.join("sitecustomize.py"), python::script("sdk.py").as_bytes())?;
+    let current_paths = std::env::var("PYTHONPATH").ok();
+    let current_paths = current_paths.iter().flat_map(|paths| paths.split(':')).map(Path::new);
+    let paths = current_paths.filter(|path| *path != python_dir && !path.as_os_str().is_empty());
+    let paths = std::env::join_paths([&*python_dir].into_iter().chain(paths));
     let paths = paths.or_usage("PYTHONPATH")?;
 
     // Notebooks replace the SDK's user config with their own, so also set the admin config if there
@@ -122,50 +126,57 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         None => Path::new(SDK_ADMIN_FILE).exists(),
     };
     if !has_admin_file {
-        variables.push((SDK_ADMIN_VARIABLE, settings.to_string_lossy().into_owned()));
+        variables.push((SDK_ADMIN_VARIABLE, settings_file.to_string_lossy().into_owned()));
     }
     variables.extend([
-        ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
+        ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings_file.to_string_lossy().into_owned()),
         ("PYTHONPATH", paths.to_string_lossy().into_owned()),
     ]);
 
     // Stop using a JumpStart folder from an earlier release, which lacks the catalogue. Keep a
     // folder that the user chose.
     let folder = std::env::var(jumpstart::FOLDER_VARIABLES[0]).unwrap_or_default();
-    let is_ours =
+    let is_cohort_folder =
         !folder.is_empty() && Path::new(&folder).with_file_name("sagemaker.yaml").exists();
-    if is_ours || (folder.is_empty() && !is_object(&store.uri)) {
+    if is_cohort_folder || (folder.is_empty() && !is_object_uri(&store.uri)) {
         variables.extend(jumpstart::FOLDER_VARIABLES.map(|name| (name, String::new())));
         variables.push((jumpstart::BUCKET_VARIABLE.0, jumpstart::BUCKET_VARIABLE.1.into()));
     }
 
     if args.docker {
-        let bin = settings.with_file_name("bin");
-        variables.extend(super::build::docker::install(global, &access, &bin)?);
+        let bin_dir = settings_file.with_file_name("bin");
+        variables.extend(super::build::docker::install_shim(global, &access, &bin_dir)?);
     }
-    variables.extend(for_mlflow);
+    variables.extend(mlflow_variables);
 
     if global.json {
-        output::json(&variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>());
+        output::print_json(
+            &variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
+        );
         return Ok(());
     }
-    export(variables)
+    print_exports(variables)
 }
 
-fn export(variables: Vec<(&str, String)>) -> Result<()> {
+fn print_exports(variables: Vec<(&str, String)>) -> Result<()> {
     for (name, value) in variables {
         let value = shlex::try_quote(&value).or_usage(name)?.into_owned();
-        output::line(&format!("export {name}={value}"));
+        output::print_line(&format!("export {name}={value}"));
     }
     Ok(())
 }
 
 /// Returns a PEM bundle with the cluster's certificate authority and the authorities that clients
 /// already trust, which they still need for S3.
-fn authorities(ca: &Path) -> Result<String> {
-    let own = std::fs::read_to_string(ca).or_usage(format!("cannot read `{}`", ca.display()))?;
-    let given = std::env::var_os("AWS_CA_BUNDLE").map(PathBuf::from);
-    let mut files = given.into_iter().chain(SYSTEM_BUNDLES.map(PathBuf::from));
-    let others = files.find_map(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
-    Ok(if others.contains(&own) { others } else { format!("{own}\n{others}") })
+fn build_ca_bundle(ca: &Path) -> Result<String> {
+    let cluster_ca =
+        std::fs::read_to_string(ca).or_usage(format!("cannot read `{}`", ca.display()))?;
+    let user_bundle = std::env::var_os("AWS_CA_BUNDLE").map(PathBuf::from);
+    let mut files = user_bundle.into_iter().chain(SYSTEM_BUNDLES.map(PathBuf::from));
+    let trusted_cas = files.find_map(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+    Ok(if trusted_cas.contains(&cluster_ca) {
+        trusted_cas
+    } else {
+        format!("{cluster_ca}\n{trusted_cas}")
+    })
 }

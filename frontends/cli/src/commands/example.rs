@@ -11,8 +11,8 @@ use api::ExitClass;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::args::{self, Global};
-use crate::error::{CliError, Context, Result};
+use crate::args::{self, GlobalArgs};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 #[derive(Serialize)]
@@ -171,10 +171,10 @@ const EXAMPLES: &[Example] = &[
 const UP: &str = "cluster up    # unless a cluster runs already; it keeps running, so use a second terminal in this folder";
 
 /// Writes the example, or lists all of them.
-pub fn example(global: &Global, args: &args::Example) -> Result<()> {
+pub fn example(global: &GlobalArgs, args: &args::ExampleArgs) -> Result<()> {
     let Some(name) = &args.name else {
-        let row = |example: &Example| vec![example.name.into(), example.description.into()];
-        output::list(global, EXAMPLES, &["name", "description"], row, "");
+        let format_row = |example: &Example| vec![example.name.into(), example.description.into()];
+        output::print_list(global, EXAMPLES, &["name", "description"], format_row, "");
         return Ok(());
     };
 
@@ -183,23 +183,23 @@ pub fn example(global: &Global, args: &args::Example) -> Result<()> {
         CliError::usage(format!("unknown example `{name}`; expected one of {}", names.join(", ")))
     })?;
     let folder = args.output.as_deref().unwrap_or(Path::new(name));
-    write(example, folder)?;
+    write_example(example, folder)?;
 
     let folder = folder.to_string_lossy();
     let files: Vec<_> = example.files.iter().map(|(path, _)| path).collect();
     let document = json!({ "name": name, "folder": folder, "files": files, "next": example.next });
-    let text = format!(
+    let message = format!(
         "wrote {} to {folder}. To run the example:\n\n  cd {}\n  {}",
-        output::count(files.len(), "file"),
+        output::format_count(files.len(), "file"),
         shlex::try_quote(&folder).unwrap_or_else(|_| folder.clone()),
         example.next.join("\n  "),
     );
-    output::result(global, &document, &text);
+    output::print_result(global, &document, &message);
     Ok(())
 }
 
 /// Writes the example's files, or nothing if any of them already exists.
-fn write(example: &Example, folder: &Path) -> Result<()> {
+fn write_example(example: &Example, folder: &Path) -> Result<()> {
     let files = || example.files.iter().map(|(path, bytes)| (folder.join(path), bytes));
     if let Some((path, _)) = files().find(|(path, _)| path.symlink_metadata().is_ok()) {
         let message = format!("`{}` already exists", path.display());

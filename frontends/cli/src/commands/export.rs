@@ -5,83 +5,88 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use algorithms::{Adapting, ExportedFile};
+use algorithms::{AdapterEditor, ExportedFile};
 use api::records::KIND_MODEL;
 use api::schema::Engine;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Name};
-use history::artifacts::{self, ArtifactError, Artifacts};
+use history::artifacts::{self, ArtifactError, ArtifactStore};
 use serde::de::IgnoredAny;
 use serve::{ModelFiles, ServeError};
-use store::{Store, Tree};
+use store::{FileTree, Store};
 use tokio_stream::StreamExt;
 
-use super::models::{self, Located};
-use super::named;
-use crate::args::{Download, Export, ExportFormat, Global};
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use super::models::{self, LocatedModel};
+use super::record_lookup;
+use crate::args::{DownloadArgs, ExportArgs, ExportFormat, GlobalArgs};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// How many times to try downloading files that a running program keeps changing.
-const DOWNLOADS_MAX: u32 = 10;
+const MAX_DOWNLOAD_ATTEMPTS: u32 = 10;
 /// The subfolder of a download that holds the run's logged artifacts.
-const ARTIFACTS: &str = "artifacts";
+const ARTIFACTS_FOLDER: &str = "artifacts";
 
 /// Runs `cluster export MODEL --format FORMAT`.
-pub async fn export(global: &Global, args: &Export) -> Result<()> {
-    let to = match &args.output {
+pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
+    let destination = match &args.output {
         Some(path) => path.clone(),
         None => default_output(&args.model, args.format)?,
     };
-    check_output(&to)?;
+    check_output(&destination)?;
 
-    let found = models::locate(global, &args.model).await?;
-    let is_files = args.format == ExportFormat::Files && args.adapter.is_none();
-    if !found.is_built_in {
-        return copy_files(global, &found, is_files, &to).await;
+    let located_model = models::locate_model(global, &args.model).await?;
+    let wants_files = args.format == ExportFormat::Files && args.adapter.is_none();
+    if !located_model.is_built_in {
+        return copy_files(global, &located_model, wants_files, &destination).await;
     }
-    let files = found.built_in().await?;
-    if is_files {
-        return write_learned(global, &args.model, &files, &to);
+    let files = located_model.read_built_in_files().await?;
+    if wants_files {
+        return export_classical_model(global, &args.model, &files, &destination);
     }
 
     let ModelFiles { mut descriptor, weights, .. } = files;
     if let Some(name) = &args.adapter {
-        let mut model = Adapting::new(&descriptor, &weights)?;
-        model.choose(name)?;
+        let mut model = AdapterEditor::new(&descriptor, &weights)?;
+        model.set_default_adapter(name)?;
         descriptor = model.descriptor();
     }
 
-    let model = || {
-        let algorithm = algorithms::algorithm(&descriptor.algorithm);
+    let export_model = || {
+        let algorithm = algorithms::find_algorithm(&descriptor.algorithm);
         algorithm.and_then(|it| it.export(&descriptor, &weights)).map_err(ServeError::from)
     };
-    let written = match args.format {
-        ExportFormat::Onnx => Written::File(model()?.into_onnx()?),
-        ExportFormat::Safetensors => Written::Folder(model()?.into_weights()?),
-        ExportFormat::Pytorch => Written::Folder(model()?.into_pytorch(python::script)?),
-        ExportFormat::Peft => Written::Folder(Adapting::new(&descriptor, &weights)?.to_peft()?),
+    let contents = match args.format {
+        ExportFormat::Onnx => ExportContents::File(export_model()?.into_onnx()?),
+        ExportFormat::Safetensors => ExportContents::Folder(export_model()?.into_weights()?),
+        ExportFormat::Pytorch => {
+            ExportContents::Folder(export_model()?.into_pytorch(python::script)?)
+        }
+        ExportFormat::Peft => {
+            ExportContents::Folder(AdapterEditor::new(&descriptor, &weights)?.to_peft()?)
+        }
         ExportFormat::Files => return Err(CliError::usage("--adapter needs another --format")),
     };
 
-    let staged = Staged::beside(&to)?;
-    written.write(&staged.path).or_internal(unwritable(&to))?;
+    let staging = StagedOutput::next_to(&destination)?;
+    contents.write(&staging.path).or_internal(write_error(&destination))?;
     if args.format != ExportFormat::Peft
-        && let Ok(model) = Adapting::new(&descriptor, &weights)
+        && let Ok(model) = AdapterEditor::new(&descriptor, &weights)
     {
-        tell_of_adapters(&model, args.adapter.is_some());
+        report_adapters(&model, args.adapter.is_some());
     }
-    staged.publish(global, written.bytes())
+    staging.publish(global, contents.bytes())
 }
 
 /// Reports which adapter was merged or left out, because the exported files do not show it.
-fn tell_of_adapters(model: &Adapting, is_asked: bool) {
-    let (names, chosen) = (model.names(), model.chosen());
-    if names.iter().any(|name| name == chosen) {
-        eprintln!("note: the adapter `{chosen}` is merged into the weights");
-    } else if !names.is_empty() && !is_asked {
+fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool) {
+    let names = model.adapter_names();
+    let selected_adapter = model.default_adapter();
+    if names.iter().any(|name| name == selected_adapter) {
+        eprintln!("note: the adapter `{selected_adapter}` is merged into the weights");
+    } else if !names.is_empty() && !has_adapter_flag {
         eprintln!(
             "warning: the model has no default adapter, so all are left out ({}): --adapter NAME merges one",
             names.join(", ")
@@ -91,59 +96,70 @@ fn tell_of_adapters(model: &Adapting, is_asked: bool) {
 
 /// Copies the files of a model that is not built in. Such a model cannot be converted, so this
 /// fails unless the user passed `--format files` (`wants_files`).
-async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path) -> Result<()> {
-    let Located { id, kind, fact, .. } = model;
+async fn copy_files(
+    global: &GlobalArgs,
+    model: &LocatedModel,
+    wants_files: bool,
+    destination: &Path,
+) -> Result<()> {
+    let LocatedModel { id, kind, info: fact, .. } = model;
     if fact.chain.is_some() {
-        let text = format!("model `{id}` has several containers ({kind})");
-        return Err(CliError::usage(text).with_hint("export the models that it was made of"));
+        let message = format!("model `{id}` has several containers ({kind})");
+        return Err(CliError::usage(message).with_hint("export the models that it was made of"));
     }
-    if !is_asked {
+    if !wants_files {
         return Err(CliError::usage(format!(
             "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library has saved it"
         )));
     }
 
-    let staged = Staged::beside(to)?;
-    model.write(fact, &staged.path).await?;
-    let bytes = Tree::of_folder(&staged.path)?.bytes();
+    let staging = StagedOutput::next_to(destination)?;
+    model.download_files(fact, &staging.path).await?;
+    let bytes = FileTree::scan_folder(&staging.path)?.total_bytes();
     if bytes == 0 && fact.bytes > 0 {
-        let text = format!("the store does not have the files of model `{id}`, in `{}`", fact.key);
+        let message =
+            format!("the store does not have the files of model `{id}`, in `{}`", fact.key);
         let hint = "check that `store.uri` is the store in which it was saved";
-        return Err(CliError::new(ExitClass::NotFound, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::NotFound, message).with_hint(hint));
     }
 
-    staged.publish(global, bytes)
+    staging.publish(global, bytes)
 }
 
 /// Exports a built-in model that is not a neural network: in another library's format if it has
 /// one, and otherwise in Cohort's own.
-fn write_learned(global: &Global, model: &str, files: &ModelFiles, to: &Path) -> Result<()> {
+fn export_classical_model(
+    global: &GlobalArgs,
+    model: &str,
+    files: &ModelFiles,
+    destination: &Path,
+) -> Result<()> {
     let ModelFiles { descriptor, weights, .. } = files;
-    if algorithms::algorithm(&descriptor.algorithm)?.schema().engine == Engine::Network {
-        let text = format!("model `{model}` is a neural network: choose another --format");
-        return Err(CliError::usage(text));
+    if algorithms::find_algorithm(&descriptor.algorithm)?.schema().engine == Engine::Network {
+        let message = format!("model `{model}` is a neural network: choose another --format");
+        return Err(CliError::usage(message));
     }
 
-    let staged = Staged::beside(to)?;
-    fs::create_dir(&staged.path).or_internal(unwritable(to))?;
-    if algorithms::write_exports(descriptor, weights, &staged.path)?.is_empty() {
-        algorithms::write_model(descriptor, weights, &staged.path)?;
+    let staging = StagedOutput::next_to(destination)?;
+    fs::create_dir(&staging.path).or_internal(write_error(destination))?;
+    if algorithms::write_exports(descriptor, weights, &staging.path)?.is_empty() {
+        algorithms::write_model(descriptor, weights, &staging.path)?;
     }
-    let bytes = Tree::of_folder(&staged.path)?.bytes();
-    staged.publish(global, bytes)
+    let bytes = FileTree::scan_folder(&staging.path)?.total_bytes();
+    staging.publish(global, bytes)
 }
 
 /// Runs `cluster download NAME`.
-pub async fn download(global: &Global, args: &Download) -> Result<()> {
-    let to = args.output.clone().unwrap_or_else(|| args.name.as_str().into());
-    check_output(&to)?;
+pub async fn download(global: &GlobalArgs, args: &DownloadArgs) -> Result<()> {
+    let destination = args.output.clone().unwrap_or_else(|| args.name.as_str().into());
+    check_output(&destination)?;
 
-    let (access, section) = Access::find(global)?;
-    let client = Reader::open(global, &access).await?;
+    let (access, store_config) = ClusterAccess::find(global)?;
+    let client = RecordReader::open(global, &access).await?;
     let (id, is_command): (Name, bool) = match client.workload(KIND_COMMAND, &args.name).await {
         Ok(command) => (command.id, true),
-        Err(missing) => {
-            let run = match named::listed_run(&client, &args.name, missing).await {
+        Err(not_found) => {
+            let run = match record_lookup::find_run_or(&client, &args.name, not_found).await {
                 Err(error) if client.get::<IgnoredAny>(KIND_MODEL, &args.name).await.is_ok() => {
                     let hint = format!(
                         "`cluster export {} --format files` copies the model's files; --help lists other formats",
@@ -151,50 +167,53 @@ pub async fn download(global: &Global, args: &Download) -> Result<()> {
                     );
                     return Err(error.with_hint(hint));
                 }
-                found => found?,
+                result => result?,
             };
             (run.id.parse()?, run.kind == KIND_COMMAND)
         }
     };
     drop(client);
 
-    let store = Store::open(&section, &section.uri)?;
-    let mut attempts = 1..DOWNLOADS_MAX;
+    let store = Store::open(&store_config, &store_config.uri)?;
+    let mut attempts = 1..MAX_DOWNLOAD_ATTEMPTS;
     loop {
-        let tree = if is_command { Tree::of_saved(&store, &id).await? } else { Tree::default() };
-        let logged = logged(&Artifacts::of_run(&store, &id)).await?;
-        if tree.files().next().is_none() && logged.is_empty() {
-            let text = format!("`{}` has saved no files", args.name);
-            return Err(CliError::new(ExitClass::NotFound, text).with_hint(
+        let tree =
+            if is_command { FileTree::load_saved(&store, &id).await? } else { FileTree::default() };
+        let logged_artifacts = list_artifacts(&ArtifactStore::for_run(&store, &id)).await?;
+        if tree.files().next().is_none() && logged_artifacts.is_empty() {
+            let message = format!("`{}` has saved no files", args.name);
+            return Err(CliError::new(ExitClass::NotFound, message).with_hint(
                 "programs save files in the folders CLUSTER_CHECKPOINT_DIR and CLUSTER_OUTPUT_DIR, or log artifacts with MLflow",
             ));
         }
 
-        match write_files(global, &store, &tree, &logged, &to).await {
+        match write_files(global, &store, &tree, &logged_artifacts, &destination).await {
             // The program replaced a file during the download, and the store no longer has the old
             // one.
             Err(error) if error.class() == ExitClass::NotFound && attempts.next().is_some() => {}
-            written => return written,
+            result => return result,
         }
     }
 }
 
 /// Returns the path and handle of every artifact that a run has logged.
-async fn logged(artifacts: &Artifacts) -> Result<Vec<(String, artifacts::File)>> {
-    let failed = |error: ArtifactError| match error {
+async fn list_artifacts(artifacts: &ArtifactStore) -> Result<Vec<(String, artifacts::File)>> {
+    let to_cli_error = |error: ArtifactError| match error {
         ArtifactError::Store(error) => CliError::from(error),
         other => CliError::new(ExitClass::NotFound, other.to_string()),
     };
 
-    let (mut folders, mut files) = (vec![String::new()], Vec::new());
+    let mut folders = vec![String::new()];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
-        for entry in artifacts.list(&folder, None, usize::MAX).await.map_err(failed)?.entries {
+        for entry in artifacts.list(&folder, None, usize::MAX).await.map_err(to_cli_error)?.entries
+        {
             if entry.bytes.is_none() {
                 folders.push(entry.path);
                 continue;
             }
             // `open` rejects a path that escapes the artifacts folder.
-            let file = artifacts.open(&entry.path).await.map_err(failed)?;
+            let file = artifacts.open(&entry.path).await.map_err(to_cli_error)?;
             files.push((entry.path, file));
         }
     }
@@ -203,58 +222,66 @@ async fn logged(artifacts: &Artifacts) -> Result<Vec<(String, artifacts::File)>>
 
 /// Writes the saved files and artifacts to a new folder, atomically.
 async fn write_files(
-    global: &Global,
+    global: &GlobalArgs,
     store: &Store,
-    tree: &Tree,
-    logged: &[(String, artifacts::File)],
-    to: &Path,
+    tree: &FileTree,
+    logged_artifacts: &[(String, artifacts::File)],
+    destination: &Path,
 ) -> Result<()> {
-    let staged = Staged::beside(to)?;
-    tree.restore(store, &staged.path, false).await?;
+    let staging = StagedOutput::next_to(destination)?;
+    tree.restore(store, &staging.path, false).await?;
 
-    for (path, file) in logged {
-        let path = staged.path.join(ARTIFACTS).join(path);
-        fs::create_dir_all(parent(&path)).or_internal(unwritable(to))?;
-        let mut copy = File::create_new(&path).or_internal(unwritable(to))?;
+    for (path, file) in logged_artifacts {
+        let path = staging.path.join(ARTIFACTS_FOLDER).join(path);
+        fs::create_dir_all(parent_or_current(&path)).or_internal(write_error(destination))?;
+        let mut output_file = File::create_new(&path).or_internal(write_error(destination))?;
         let mut parts = file.read(0..file.bytes);
         while let Some(part) = parts.next().await {
-            copy.write_all(&part?).or_internal(unwritable(to))?;
+            output_file.write_all(&part?).or_internal(write_error(destination))?;
         }
     }
 
-    staged.publish(global, tree.bytes() + logged.iter().map(|(_, file)| file.bytes).sum::<u64>())
+    staging.publish(
+        global,
+        tree.total_bytes() + logged_artifacts.iter().map(|(_, file)| file.bytes).sum::<u64>(),
+    )
 }
 
 /// A file or folder that is written in a temporary folder and then renamed. This leaves no partial export after an error.
-struct Staged<'a> {
+struct StagedOutput<'a> {
     path: PathBuf,
-    to: &'a Path,
+    destination: &'a Path,
     _folder: tempfile::TempDir,
 }
 
-impl<'a> Staged<'a> {
-    fn beside(to: &'a Path) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix(".export-").tempdir_in(parent(to));
-        let folder = folder.or_internal(unwritable(to))?;
-        Ok(Self { path: folder.path().join("export"), to, _folder: folder })
+impl<'a> StagedOutput<'a> {
+    fn next_to(destination: &'a Path) -> Result<Self> {
+        let folder =
+            tempfile::Builder::new().prefix(".export-").tempdir_in(parent_or_current(destination));
+        let folder = folder.or_internal(write_error(destination))?;
+        Ok(Self { path: folder.path().join("export"), destination, _folder: folder })
     }
 
-    fn publish(self, global: &Global, bytes: u64) -> Result<()> {
-        fs::rename(&self.path, self.to).or_internal(unwritable(self.to))?;
-        let document = serde_json::json!({ "output": self.to, "bytes": bytes });
-        let size = output::bytes(bytes);
-        output::result(global, &document, &format!("wrote `{}` ({size})", self.to.display()));
+    fn publish(self, global: &GlobalArgs, bytes: u64) -> Result<()> {
+        fs::rename(&self.path, self.destination).or_internal(write_error(self.destination))?;
+        let document = serde_json::json!({ "output": self.destination, "bytes": bytes });
+        let size = output::format_bytes(bytes);
+        output::print_result(
+            global,
+            &document,
+            &format!("wrote `{}` ({size})", self.destination.display()),
+        );
         Ok(())
     }
 }
 
-fn unwritable(to: &Path) -> String {
-    format!("cannot write `{}`", to.display())
+fn write_error(destination: &Path) -> String {
+    format!("cannot write `{}`", destination.display())
 }
 
 /// Returns a path in the current folder, named after the model.
 fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
-    let name = models::stem(Path::new(model)).ok_or_else(|| {
+    let name = models::model_name(Path::new(model)).ok_or_else(|| {
         CliError::usage(format!(
             "cannot name the export after `{model}`: give a path with --output"
         ))
@@ -271,36 +298,37 @@ fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
 
 /// Checks that the export can be written and does not overwrite anything. This happens before the
 /// model is read.
-fn check_output(to: &Path) -> Result<()> {
-    if to.symlink_metadata().is_ok() {
-        let text = format!("`{}` already exists", to.display());
-        return Err(CliError::new(ExitClass::Conflict, text)
+fn check_output(destination: &Path) -> Result<()> {
+    if destination.symlink_metadata().is_ok() {
+        let message = format!("`{}` already exists", destination.display());
+        return Err(CliError::new(ExitClass::Conflict, message)
             .with_hint("delete it, or give another path with --output"));
     }
-    check_folder(to)
+    check_output_folder(destination)
 }
 
 /// Returns an error if the folder of --output does not exist.
-pub(super) fn check_folder(to: &Path) -> Result<()> {
-    let folder = parent(to);
+pub(super) fn check_output_folder(destination: &Path) -> Result<()> {
+    let folder = parent_or_current(destination);
     if folder.is_dir() {
         return Ok(());
     }
-    let text = format!("--output `{}`: there is no folder `{}`", to.display(), folder.display());
-    Err(CliError::usage(text).with_hint("create the folder first, or correct the path"))
+    let message =
+        format!("--output `{}`: there is no folder `{}`", destination.display(), folder.display());
+    Err(CliError::usage(message).with_hint("create the folder first, or correct the path"))
 }
 
-fn parent(path: &Path) -> &Path {
+fn parent_or_current(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// An exported model in memory.
-enum Written {
+enum ExportContents {
     File(Vec<u8>),
     Folder(Vec<ExportedFile>),
 }
 
-impl Written {
+impl ExportContents {
     fn bytes(&self) -> u64 {
         match self {
             Self::File(bytes) => bytes.len() as u64,
@@ -308,12 +336,14 @@ impl Written {
         }
     }
 
-    fn write(&self, to: &Path) -> io::Result<()> {
+    fn write(&self, destination: &Path) -> io::Result<()> {
         match self {
-            Self::File(bytes) => write_file(to, bytes),
+            Self::File(bytes) => write_file(destination, bytes),
             Self::Folder(files) => {
-                fs::create_dir(to)?;
-                files.iter().try_for_each(|file| write_file(&to.join(&file.name), &file.bytes))
+                fs::create_dir(destination)?;
+                files
+                    .iter()
+                    .try_for_each(|file| write_file(&destination.join(&file.name), &file.bytes))
             }
         }
     }

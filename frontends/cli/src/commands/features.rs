@@ -1,60 +1,60 @@
 //! `cluster features` manages the feature store. A feature group keeps the newest values of its
 //! records in an *online store*, and their full history in an *offline store*.
 
+mod offline;
 mod tables;
-mod work;
 
 use api::ExitClass;
-use api::protocol::command::Expected;
-use api::records::Desired;
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::records::DesiredState;
+use api::units::TimeSpan;
 use clap::{Args, Subcommand};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
-    Collection, Deletion, Feature, FeatureGroup, FeatureGroupRecord, FeatureGroupSpec, FeatureType,
-    Found, Writes, name_of, title,
+    CollectionType, Feature, FeatureGroup, FeatureGroupRecord, FeatureGroupSpec, FeatureType,
+    OnlineRecord, RecordDeletion, WriteBatch, display_title, name_from_title,
 };
 use serde_json::{Value, json};
-use store::Buckets;
-use store::buckets::folder_of;
+use store::BucketBackend;
+use store::buckets::buckets_root_for;
 
-use self::tables::{Join, Load, Reading, Sql};
-use super::delete::{self, Delete};
-use super::run::tag;
-use crate::args::Global;
-use crate::context::{Access, connect};
+use self::tables::{JoinFeaturesArgs, LoadTableArgs, SqlArgs, TableReadFlags};
+use super::delete::{self, DeleteArgs};
+use super::run::parse_tag;
+use crate::args::GlobalArgs;
+use crate::context::{ClusterAccess, connect};
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Subcommands of `cluster features`.
 #[derive(Debug, Subcommand)]
 pub enum FeaturesCommand {
     /// Create a feature group, from a table or from a list of features.
     #[command(after_help = EXAMPLES)]
-    Create(Box<Create>),
+    Create(Box<CreateGroupArgs>),
     /// List the feature groups.
     List,
     /// Show a group with its features.
-    Show(Named),
+    Show(GroupNameArgs),
     /// Search the names, descriptions and parameters of features and their groups.
-    Search(Search),
+    Search(SearchFeaturesArgs),
     /// Add features to a group, or change its descriptions or its expiry. A stopped group then
     /// accepts writes again.
-    Change(Change),
+    Change(ChangeGroupArgs),
     /// Write the rows of a table to a group. If any row is invalid, nothing is written.
-    Load(Load),
+    Load(LoadTableArgs),
     /// Print the newest values of records, from the online store.
-    Get(Get),
+    Get(GetRecordsArgs),
     /// Remove records from the online store. The offline store keeps their history, and notes the deletion.
-    Remove(Remove),
+    Remove(RemoveRecordsArgs),
     /// Run a query in DuckDB's SQL on the offline store. Each group is a table.
-    Sql(Sql),
+    Sql(SqlArgs),
     /// Build a training set with a point-in-time join: each row of a table gets the feature values
     /// as of its time.
-    Join(Join),
+    Join(JoinFeaturesArgs),
     /// Delete a group with its online store. The files of its offline store stay.
-    Delete(Named),
+    Delete(GroupNameArgs),
 }
 
 const EXAMPLES: &str = "Examples:
@@ -63,14 +63,14 @@ const EXAMPLES: &str = "Examples:
 
 /// Arguments of the subcommands that take only a group's name.
 #[derive(Debug, Args)]
-pub struct Named {
+pub struct GroupNameArgs {
     /// The feature group.
     group: String,
 }
 
 /// Arguments of `cluster features create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateGroupArgs {
     /// The name of the group.
     group: String,
     /// The feature that identifies a record.
@@ -84,16 +84,16 @@ pub struct Create {
     from: Option<String>,
     /// A feature of the type string, integer or float, or a list such as float[]. With --from, the type of a column. May be
     /// repeated.
-    #[arg(long, value_name = "NAME:TYPE", value_parser = feature, required_unless_present = "from")]
+    #[arg(long, value_name = "NAME:TYPE", value_parser = parse_feature, required_unless_present = "from")]
     feature: Vec<Feature>,
     #[command(flatten)]
-    reading: Reading,
+    reading: TableReadFlags,
     /// A description of the group.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
     /// Records expire this long after their event time, such as 30d.
     #[arg(long, value_name = "TIME")]
-    ttl: Option<Span>,
+    ttl: Option<TimeSpan>,
     /// Where the offline store is [default: s3://cohort/features, or files/features in the store if that is S3].
     #[arg(long, value_name = "URI")]
     offline: Option<String>,
@@ -107,7 +107,7 @@ pub struct Create {
 
 /// Arguments of `cluster features search`.
 #[derive(Debug, Args)]
-pub struct Search {
+pub struct SearchFeaturesArgs {
     /// Words that must all occur. Case is ignored.
     #[arg(required = true)]
     words: Vec<String>,
@@ -115,11 +115,11 @@ pub struct Search {
 
 /// Arguments of `cluster features change`.
 #[derive(Debug, Args)]
-pub struct Change {
+pub struct ChangeGroupArgs {
     /// The feature group.
     group: String,
     /// A new feature. Earlier records have no value for it. May be repeated.
-    #[arg(long, value_name = "NAME:TYPE", value_parser = feature)]
+    #[arg(long, value_name = "NAME:TYPE", value_parser = parse_feature)]
     add: Vec<Feature>,
     /// The description of a feature. May be repeated.
     #[arg(long, value_name = "FEATURE=TEXT")]
@@ -129,12 +129,12 @@ pub struct Change {
     description: Option<String>,
     /// Records written from now on expire this long after their event time; 0s means never.
     #[arg(long, value_name = "TIME")]
-    ttl: Option<Span>,
+    ttl: Option<TimeSpan>,
 }
 
 /// Arguments of `cluster features get`.
 #[derive(Debug, Args)]
-pub struct Get {
+pub struct GetRecordsArgs {
     /// The feature group.
     group: String,
     /// The ids of the records.
@@ -147,7 +147,7 @@ pub struct Get {
 
 /// Arguments of `cluster features remove`.
 #[derive(Debug, Args)]
-pub struct Remove {
+pub struct RemoveRecordsArgs {
     /// The feature group.
     group: String,
     /// The ids of the records.
@@ -159,25 +159,25 @@ pub struct Remove {
     time: Option<String>,
 }
 
-fn feature(text: &str) -> Result<Feature, String> {
-    let expected = || "expected NAME:TYPE with the type string, integer or float".to_owned();
-    let (name, kind) = text.rsplit_once(':').ok_or_else(expected)?;
+fn parse_feature(text: &str) -> Result<Feature, String> {
+    let usage_error = || "expected NAME:TYPE with the type string, integer or float".to_owned();
+    let (name, kind) = text.rsplit_once(':').ok_or_else(usage_error)?;
     let (kind, collection) =
-        kind.strip_suffix("[]").map_or((kind, None), |kind| (kind, Some(Collection::List)));
-    let kind: FeatureType = serde_json::from_value(kind.into()).map_err(|_| expected())?;
+        kind.strip_suffix("[]").map_or((kind, None), |kind| (kind, Some(CollectionType::List)));
+    let kind: FeatureType = serde_json::from_value(kind.into()).map_err(|_| usage_error())?;
     Ok(Feature { collection, ..Feature::new(name, kind) })
 }
 
-fn type_of(feature: &Feature) -> String {
+fn format_type(feature: &Feature) -> String {
     format!("{}{}", feature.kind, if feature.collection.is_some() { "[]" } else { "" })
 }
 
-fn seconds(ttl: Span) -> Option<u64> {
+fn ttl_seconds(ttl: TimeSpan) -> Option<u64> {
     Some(ttl.as_millis().div_ceil(1000)).filter(|seconds| *seconds > 0)
 }
 
 /// Formats a feature value as a table cell.
-fn shown(value: Option<&Value>) -> String {
+fn format_value(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),
@@ -186,51 +186,59 @@ fn shown(value: Option<&Value>) -> String {
 }
 
 /// Runs a `cluster features` subcommand.
-pub async fn execute(global: &Global, command: FeaturesCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: FeaturesCommand) -> Result<()> {
     match command {
-        FeaturesCommand::Create(args) => create(global, &args).await,
-        FeaturesCommand::List => list(global).await,
+        FeaturesCommand::Create(args) => create_group(global, &args).await,
+        FeaturesCommand::List => list_groups(global).await,
         FeaturesCommand::Show(args) => {
-            show(global, &Reader::find(global).await?.feature_group(&args.group).await?);
+            print_group(
+                global,
+                &RecordReader::find(global).await?.feature_group(&args.group).await?,
+            );
             Ok(())
         }
-        FeaturesCommand::Search(args) => search(global, &args.words).await,
-        FeaturesCommand::Change(args) => change(global, &args).await,
+        FeaturesCommand::Search(args) => search_features(global, &args.words).await,
+        FeaturesCommand::Change(args) => change_group(global, &args).await,
         FeaturesCommand::Load(args) => tables::load(global, &args).await,
-        FeaturesCommand::Get(args) => get(global, args).await,
-        FeaturesCommand::Remove(args) => remove(global, args).await,
+        FeaturesCommand::Get(args) => get_records(global, args).await,
+        FeaturesCommand::Remove(args) => remove_records(global, args).await,
         FeaturesCommand::Sql(args) => tables::sql(global, &args).await,
         FeaturesCommand::Join(args) => tables::join(global, &args).await,
         FeaturesCommand::Delete(args) => {
-            let (names, kind) = (vec![name_of(&args.group).to_string()], FeatureGroup::NAME);
-            delete::delete(global, &Delete { names, kind: Some(kind.to_owned()) }).await
+            let names = vec![name_from_title(&args.group).to_string()];
+            let kind = FeatureGroup::NAME;
+            delete::delete(global, &DeleteArgs { names, kind: Some(kind.to_owned()) }).await
         }
     }
 }
 
-async fn create(global: &Global, args: &Create) -> Result<()> {
-    let (has_online, has_offline) =
-        (args.only.as_deref() != Some("offline"), args.only.as_deref() != Some("online"));
-    for (is_useless, text) in [
-        (args.from.is_none() && args.reading.is_given(), "--without and --read need --from"),
+async fn create_group(global: &GlobalArgs, args: &CreateGroupArgs) -> Result<()> {
+    let has_online = args.only.as_deref() != Some("offline");
+    let has_offline = args.only.as_deref() != Some("online");
+    for (is_invalid, message) in [
+        (args.from.is_none() && args.reading.is_any_set(), "--without and --read need --from"),
         (args.offline.is_some() && !has_offline, "--offline cannot be used with --only online"),
         (args.ttl.is_some() && !has_online, "--ttl cannot be used with --only offline"),
     ] {
-        if is_useless {
-            return Err(CliError::usage(text));
+        if is_invalid {
+            return Err(CliError::usage(message));
         }
     }
 
-    let (access, store) = Access::find(global)?;
-    let (client, name) = (access.connect().await?, name_of(&args.group));
-    let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
-    let uri = args.offline.clone().unwrap_or(crate::context::files(global).await + "features");
+    let (access, store) = ClusterAccess::find(global)?;
+    let client = access.connect().await?;
+    let name = name_from_title(&args.group);
+    let tags = args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?;
+    let uri = args
+        .offline
+        .clone()
+        .unwrap_or(crate::context::default_files_uri(global).await + "features");
     // Called for its side effect of creating the cluster's own bucket.
-    folder_of(&uri, &store);
-    if !Buckets::at(&store, &uri).accepts(&uri) {
-        let text =
+    buckets_root_for(&uri, &store);
+    if !BucketBackend::for_uri(&store, &uri).can_write_to(&uri) {
+        let message =
             format!("--offline {uri}: expected s3://BUCKET/PREFIX with a bucket that exists");
-        return Err(CliError::usage(text));
+        return Err(CliError::usage(message));
     }
 
     let mut spec = FeatureGroupSpec {
@@ -241,34 +249,35 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
         features: args.feature.clone(),
         online: has_online,
         offline: has_offline.then_some(uri),
-        ttl_seconds: args.ttl.and_then(seconds),
+        ttl_seconds: args.ttl.and_then(ttl_seconds),
         request: None,
     };
 
     let mut rows = None;
     if let Some(table) = &args.from {
         // Check for a name conflict before reading the table, which can take a long time.
-        if client.probing().feature_group(&args.group).await.is_ok() {
-            let text = format!("feature group `{}` already exists", args.group);
-            return Err(CliError::new(ExitClass::Conflict, text)
+        if client.for_name_check().feature_group(&args.group).await.is_ok() {
+            let message = format!("feature group `{}` already exists", args.group);
+            return Err(CliError::new(ExitClass::Conflict, message)
                 .with_hint("`cluster features load` writes a table to it"));
         }
-        let done = tables::read(global, &spec, table, &args.reading, true).await?;
-        spec.features = serde_json::from_value(done.summary.details["features"].clone())
+        let task_output = tables::read_table(global, &spec, table, &args.reading, true).await?;
+        spec.features = serde_json::from_value(task_output.summary.details["features"].clone())
             .map_err(|error| CliError::internal(error.to_string()))?;
-        rows = Some(done);
+        rows = Some(task_output);
     }
 
-    let group = client.apply::<FeatureGroup>(name, &spec, tags, Expected::Absent).await?;
-    show(global, &group);
+    let group = client.apply::<FeatureGroup>(name, &spec, tags, Precondition::Absent).await?;
+    print_group(global, &group);
 
     let Some(rows) = rows else { return Ok(()) };
     let hint = format!("the group exists: `cluster features load {} TABLE` fills it", args.group);
-    let written = tables::write(global, &client, &args.group, group, &rows, None).await;
-    written.map_err(|error| error.with_hint(hint))
+    let write_result =
+        tables::write_records(global, &client, &args.group, group, &rows, None).await;
+    write_result.map_err(|error| error.with_hint(hint))
 }
 
-fn stores(spec: &FeatureGroupSpec) -> &'static str {
+fn describe_stores(spec: &FeatureGroupSpec) -> &'static str {
     match (spec.online, spec.offline.is_some()) {
         (true, true) => "online, offline",
         (true, false) => "online",
@@ -276,65 +285,81 @@ fn stores(spec: &FeatureGroupSpec) -> &'static str {
     }
 }
 
-async fn list(global: &Global) -> Result<()> {
-    let all = Reader::find(global).await?.feature_groups().await?;
-    let row = |group: &FeatureGroupRecord| {
+async fn list_groups(global: &GlobalArgs) -> Result<()> {
+    let groups = RecordReader::find(global).await?.feature_groups().await?;
+    let format_row = |group: &FeatureGroupRecord| {
         let spec = &group.spec;
         vec![
-            title(group).to_owned(),
+            display_title(group).to_owned(),
             spec.identifier.clone(),
             spec.features.len().to_string(),
-            stores(spec).to_owned(),
-            output::ago(group.created_ms),
-            output::clip(&spec.description, 60),
+            describe_stores(spec).to_owned(),
+            output::format_ago(group.created_ms),
+            output::truncate(&spec.description, 60),
         ]
     };
     let header = ["name", "id", "features", "stores", "created", "description"];
-    let projects = all.iter().map(|it| it.project());
-    output::list_of_projects(global, &all, &header, row, projects, "no feature groups");
+    let projects = groups.iter().map(|it| it.project());
+    output::print_list_with_projects(
+        global,
+        &groups,
+        &header,
+        format_row,
+        projects,
+        "no feature groups",
+    );
     Ok(())
 }
 
-fn show(global: &Global, group: &FeatureGroupRecord) {
+fn print_group(global: &GlobalArgs, group: &FeatureGroupRecord) {
     if global.json {
-        return output::json(group);
+        return output::print_json(group);
     }
 
     let spec = &group.spec;
-    let facts = [
-        ("feature group", Some(title(group).to_owned())),
-        ("state", (group.desired == Desired::Stopped).then(|| "stopped: no writes".to_owned())),
+    let fields = [
+        ("feature group", Some(display_title(group).to_owned())),
+        (
+            "state",
+            (group.desired_state == DesiredState::Stopped).then(|| "stopped: no writes".to_owned()),
+        ),
         ("description", Some(spec.description.clone()).filter(|text| !text.is_empty())),
         ("id", Some(spec.identifier.clone())),
         ("event time", Some(spec.event_time.clone())),
-        ("stores", Some(stores(spec).to_owned())),
-        ("expiry", spec.ttl_seconds.map(|seconds| Span::seconds(seconds).to_string())),
+        ("stores", Some(describe_stores(spec).to_owned())),
+        ("expiry", spec.ttl_seconds.map(|seconds| TimeSpan::seconds(seconds).to_string())),
         ("offline files", group.status.offline_uri.clone()),
     ];
-    let facts = facts.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]));
-    output::rows(facts.collect());
+    let fields = fields.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]));
+    output::print_rows(fields.collect());
 
-    output::line("");
-    let row = |it: &Feature| vec![it.name.clone(), type_of(it), it.description.clone()];
-    output::table(&["feature", "type", "description"], spec.features.iter().map(row).collect(), "");
+    output::print_line("");
+    let format_row = |it: &Feature| vec![it.name.clone(), format_type(it), it.description.clone()];
+    output::print_table(
+        &["feature", "type", "description"],
+        spec.features.iter().map(format_row).collect(),
+        "",
+    );
 }
 
-async fn search(global: &Global, words: &[String]) -> Result<()> {
-    let (all, words) = (Reader::find(global).await?.feature_groups().await?, words.join(" "));
-    let found = client::offline::search(&all, &words).into_iter().map(|(group, feature)| {
+async fn search_features(global: &GlobalArgs, words: &[String]) -> Result<()> {
+    let groups = RecordReader::find(global).await?.feature_groups().await?;
+    let words = words.join(" ");
+    let matches = client::offline::search_features(&groups, &words).into_iter().map(|(group, feature)| {
         json!({
-            "group": title(group), "feature": feature.name, "type": type_of(feature),
+            "group": display_title(group), "feature": feature.name, "type": format_type(feature),
             "description": feature.description,
         })
     });
 
     let header = ["group", "feature", "type", "description"];
-    let row = |found: &Value| header.iter().map(|name| shown(found.get(*name))).collect();
-    output::list(global, &Vec::from_iter(found), &header, row, "no feature matches");
+    let format_row =
+        |entry: &Value| header.iter().map(|name| format_value(entry.get(*name))).collect();
+    output::print_list(global, &Vec::from_iter(matches), &header, format_row, "no feature matches");
     Ok(())
 }
 
-async fn change(global: &Global, args: &Change) -> Result<()> {
+async fn change_group(global: &GlobalArgs, args: &ChangeGroupArgs) -> Result<()> {
     let edit = |group: &mut FeatureGroupRecord| {
         let spec = &mut group.spec;
         spec.features.extend(args.add.iter().cloned());
@@ -343,25 +368,30 @@ async fn change(global: &Global, args: &Change) -> Result<()> {
                 CliError::usage(format!("--describe {text}: expected FEATURE=TEXT"))
             })?;
             let names = Vec::from_iter(spec.features.iter().map(|it| it.name.as_str()));
-            let at = names.iter().position(|it| *it == name);
-            let at =
-                at.ok_or_else(|| CliError::usage(api::document::unknown("feature", name, &names)))?;
-            description.clone_into(&mut spec.features[at].description);
+            let index = names.iter().position(|it| *it == name);
+            let index = index.ok_or_else(|| {
+                CliError::usage(api::document::unknown_name_message("feature", name, &names))
+            })?;
+            description.clone_into(&mut spec.features[index].description);
         }
 
         if let Some(description) = &args.description {
             spec.description.clone_from(description);
         }
-        spec.ttl_seconds = args.ttl.map_or(spec.ttl_seconds, seconds);
+        spec.ttl_seconds = args.ttl.map_or(spec.ttl_seconds, ttl_seconds);
         Ok(())
     };
 
-    let (client, name) = (connect(global).await?, name_of(&args.group));
-    show(global, &client.update::<FeatureGroup, CliError>(name.as_str(), edit).await?);
+    let client = connect(global).await?;
+    let name = name_from_title(&args.group);
+    print_group(global, &client.update::<FeatureGroup, CliError>(name.as_str(), edit).await?);
     Ok(())
 }
 
-async fn get(global: &Global, Get { group, ids, feature }: Get) -> Result<()> {
+async fn get_records(
+    global: &GlobalArgs,
+    GetRecordsArgs { group, ids, feature }: GetRecordsArgs,
+) -> Result<()> {
     let client = connect(global).await?;
     let mut names = feature.clone();
     if names.is_empty() {
@@ -369,39 +399,45 @@ async fn get(global: &Global, Get { group, ids, feature }: Get) -> Result<()> {
         names.extend(features.into_iter().map(|it| it.name));
     }
 
-    let all = client.read_features(&group, ids.clone(), feature).await?;
-    let found = Vec::from_iter(all.iter().flatten());
+    let records = client.read_features(&group, ids.clone(), feature).await?;
+    let existing_records = Vec::from_iter(records.iter().flatten());
     if global.json {
-        for (id, found) in ids.iter().zip(&all).filter_map(|(id, it)| Some((id, it.as_ref()?))) {
-            let (values, expires_ms) = (&found.values, found.expires_ms);
-            output::json(&json!({ "id": id, "values": values, "expires_ms": expires_ms }));
+        for (id, record) in ids.iter().zip(&records).filter_map(|(id, it)| Some((id, it.as_ref()?)))
+        {
+            let values = &record.values;
+            let expires_ms = record.expires_ms;
+            output::print_json(&json!({ "id": id, "values": values, "expires_ms": expires_ms }));
         }
-    } else if !found.is_empty() {
+    } else if !existing_records.is_empty() {
         // Print features as rows rather than columns, because there can be many.
-        let row = |name: &String| -> Vec<String> {
-            let values = found.iter().map(|it| shown(it.values.get(name)));
+        let format_row = |name: &String| -> Vec<String> {
+            let values = existing_records.iter().map(|it| format_value(it.values.get(name)));
             [name.clone()].into_iter().chain(values).collect()
         };
-        output::rows(names.iter().map(row).collect());
+        output::print_rows(names.iter().map(format_row).collect());
     }
 
-    check_found(&group, &ids, &all)
+    check_records_exist(&group, &ids, &records)
 }
 
-fn check_found(group: &str, ids: &[String], all: &[Option<Found>]) -> Result<()> {
-    let missing = ids.iter().zip(all).filter(|(_, found)| found.is_none());
-    let missing = Vec::from_iter(missing.map(|(id, _)| format!("`{id}`")));
-    if missing.is_empty() {
+fn check_records_exist(
+    group: &str,
+    ids: &[String],
+    records: &[Option<OnlineRecord>],
+) -> Result<()> {
+    let missing_ids = ids.iter().zip(records).filter(|(_, record)| record.is_none());
+    let missing_ids = Vec::from_iter(missing_ids.map(|(id, _)| format!("`{id}`")));
+    if missing_ids.is_empty() {
         return Ok(());
     }
 
-    let text = format!("feature group `{group}` has no record {}", missing.join(", "));
-    Err(CliError::new(ExitClass::NotFound, text)
+    let message = format!("feature group `{group}` has no record {}", missing_ids.join(", "));
+    Err(CliError::new(ExitClass::NotFound, message)
         .with_hint("`cluster features sql` shows those that have expired or were removed"))
 }
 
 /// Returns the current time in the group's event time format.
-fn now(spec: &FeatureGroupSpec) -> String {
+fn current_event_time(spec: &FeatureGroupSpec) -> String {
     let now = jiff::Timestamp::now();
     match spec.features.iter().find(|it| it.name == spec.event_time).map(|it| it.kind) {
         Some(FeatureType::Integer) => now.as_second().to_string(),
@@ -419,41 +455,48 @@ fn is_too_early(deletion: &str, record: &str) -> bool {
     at_most::<f64>(deletion, record) || at_most::<jiff::Timestamp>(deletion, record)
 }
 
-async fn remove(global: &Global, Remove { group, mut ids, time }: Remove) -> Result<()> {
+async fn remove_records(
+    global: &GlobalArgs,
+    RemoveRecordsArgs { group, mut ids, time }: RemoveRecordsArgs,
+) -> Result<()> {
     // A duplicate id would be reported as a deletion that came too early.
     ids.sort();
     ids.dedup();
 
     let client = connect(global).await?;
     let spec = client.feature_group(&group).await?.spec;
-    let event_time = time.unwrap_or_else(|| now(&spec));
+    let event_time = time.unwrap_or_else(|| current_event_time(&spec));
     if spec.online {
-        let all = client.read_features(&group, ids.clone(), vec![spec.event_time.clone()]).await?;
-        check_found(&group, &ids, &all)?;
+        let records =
+            client.read_features(&group, ids.clone(), vec![spec.event_time.clone()]).await?;
+        check_records_exist(&group, &ids, &records)?;
         // Check before writing, because the offline store would record even an ineffective
         // deletion.
-        for (id, found) in ids.iter().zip(all.iter().flatten()) {
-            let own = shown(found.values.get(&spec.event_time));
-            if is_too_early(&event_time, &own) {
-                let text = format!(
-                    "record `{id}` has the event time {own}, and the deletion at {event_time} is not later"
+        for (id, record) in ids.iter().zip(records.iter().flatten()) {
+            let record_time = format_value(record.values.get(&spec.event_time));
+            if is_too_early(&event_time, &record_time) {
+                let message = format!(
+                    "record `{id}` has the event time {record_time}, and the deletion at {event_time} is not later"
                 );
-                return Err(CliError::new(ExitClass::Conflict, text)
+                return Err(CliError::new(ExitClass::Conflict, message)
                     .with_hint("nothing was removed; give a later --time"));
             }
         }
     }
 
-    let deletion = |id| Deletion { id, event_time: event_time.clone(), hard: false };
-    let writes = Writes { delete: ids.into_iter().map(deletion).collect(), ..Writes::default() };
-    let written = client.write_features(&group, writes).await?;
+    let deletion = |id| RecordDeletion { id, event_time: event_time.clone(), hard: false };
+    let writes =
+        WriteBatch { delete: ids.into_iter().map(deletion).collect(), ..WriteBatch::default() };
+    let write_result = client.write_features(&group, writes).await?;
 
-    let records = written.records - written.historic;
-    let mut text = format!("removed {} from `{group}`", api::count(records, "record"));
-    if written.historic > 0 {
-        let count = api::count(written.historic, "record");
-        text += &format!("; {count} got a later event meanwhile, which holds after the deletion");
+    let removed_count = write_result.records - write_result.superseded_records;
+    let mut message =
+        format!("removed {} from `{group}`", api::format_count(removed_count, "record"));
+    if write_result.superseded_records > 0 {
+        let count = api::format_count(write_result.superseded_records, "record");
+        message +=
+            &format!("; {count} got a later event meanwhile, which holds after the deletion");
     }
-    output::result(global, &json!({ "group": group, "records": records }), &text);
+    output::print_result(global, &json!({ "group": group, "records": removed_count }), &message);
     Ok(())
 }

@@ -4,34 +4,36 @@
 use std::time::Duration;
 
 use api::ExitClass;
-use api::diagnosis::finding::{FlightSource, RankFlight, seconds};
+use api::diagnosis::finding::{FlightSource, RankFlight, format_seconds};
 use api::diagnosis::flight::{FlightEntry, FlightLog};
 use api::diagnosis::stacks::{StackDump, ThreadStack};
 
-use crate::args::{Flight, Global};
+use crate::args::{FlightArgs, GlobalArgs};
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Number of operations that `--rank` shows. `--json` shows all.
-const ENTRIES_SHOWN: usize = 40;
+const MAX_SHOWN_ENTRIES: usize = 40;
 
 /// Runs `cluster flight JOB`.
-pub async fn show(global: &Global, args: &Flight) -> Result<()> {
+pub async fn show(global: &GlobalArgs, args: &FlightArgs) -> Result<()> {
     let name = &args.name;
-    let mut report = Reader::find(global).await?.flight(name, args.generation, args.stacks).await?;
+    let mut report =
+        RecordReader::find(global).await?.flight_report(name, args.generation, args.stacks).await?;
     if let Some(rank) = args.rank {
         let count = report.ranks.len();
         report.ranks.retain(|flight| flight.rank.0 == rank);
         report.stacks.retain(|dump| dump.rank.0 == rank);
         if report.ranks.is_empty() {
-            let text = format!("job `{name}` has no rank {rank}: its ranks are 0 to {}", count - 1);
-            return Err(CliError::new(ExitClass::NotFound, text));
+            let message =
+                format!("job `{name}` has no rank {rank}: its ranks are 0 to {}", count - 1);
+            return Err(CliError::new(ExitClass::NotFound, message));
         }
     }
 
     if global.json {
-        output::json(&report);
+        output::print_json(&report);
         return Ok(());
     }
 
@@ -46,8 +48,8 @@ pub async fn show(global: &Global, args: &Flight) -> Result<()> {
         "since",
         "position",
     ];
-    output::table(&header, report.ranks.iter().map(row).collect(), "no ranks");
-    report.notes.iter().chain(&report.verdict).for_each(|text| output::line(text));
+    output::print_table(&header, report.ranks.iter().map(rank_row).collect(), "no ranks");
+    report.notes.iter().chain(&report.verdict).for_each(|text| output::print_line(text));
 
     if args.rank.is_some() {
         report.ranks.iter().filter_map(|flight| flight.log.as_ref()).for_each(print_entries);
@@ -56,8 +58,8 @@ pub async fn show(global: &Global, args: &Flight) -> Result<()> {
     Ok(())
 }
 
-fn row(flight: &RankFlight) -> Vec<String> {
-    let mut row = vec![flight.rank.0.to_string(), host(flight)];
+fn rank_row(flight: &RankFlight) -> Vec<String> {
+    let mut row = vec![flight.rank.0.to_string(), host_label(flight)];
     let Some(log) = &flight.log else {
         row.extend(["-", "none", "-", "-", "-", "-", "-"].map(str::to_owned));
         return row;
@@ -71,19 +73,22 @@ fn row(flight: &RankFlight) -> Vec<String> {
     };
     row.push(source.to_owned());
 
-    let completed = log.last_completed();
-    row.push(completed.map_or_else(|| "-".into(), |e| format!("{} #{}", e.group, e.sequence)));
-    let since = |time: u64| seconds(nanoseconds(log.ago(time)));
-    match log.current() {
+    let last_completed = log.last_completed();
+    row.push(
+        last_completed
+            .map_or_else(|| "-".into(), |entry| format!("{} #{}", entry.group, entry.sequence)),
+    );
+    let format_age = |time: u64| format_seconds(nanoseconds(log.elapsed_since(time)));
+    match log.current_operation() {
         Some(entry) => row.extend([
             format!("{} {entry}", entry.group),
             entry.state.to_string(),
-            since(entry.since_ns()),
+            format_age(entry.since_ns()),
         ]),
         None => row.extend([
             "none".into(),
             "not in a call".into(),
-            completed.and_then(|entry| entry.ended_ns).map_or_else(|| "-".into(), since),
+            last_completed.and_then(|entry| entry.ended_ns).map_or_else(|| "-".into(), format_age),
         ]),
     }
 
@@ -91,7 +96,7 @@ fn row(flight: &RankFlight) -> Vec<String> {
     row
 }
 
-fn host(flight: &RankFlight) -> String {
+fn host_label(flight: &RankFlight) -> String {
     match (flight.host.as_str(), &flight.worker) {
         ("", Some(worker)) => format!("({worker})"),
         ("", None) => "-".into(),
@@ -101,20 +106,20 @@ fn host(flight: &RankFlight) -> String {
 
 /// Prints a rank's most recent operations, oldest first.
 fn print_entries(log: &FlightLog) {
-    let surplus = log.entries.len().saturating_sub(ENTRIES_SHOWN);
-    let rows = log.entries.iter().skip(surplus).map(|entry| entry_row(log, entry)).collect();
-    output::line("");
+    let skipped_count = log.entries.len().saturating_sub(MAX_SHOWN_ENTRIES);
+    let rows = log.entries.iter().skip(skipped_count).map(|entry| entry_row(log, entry)).collect();
+    output::print_line("");
     let header = ["ago", "call", "state", "took", "position", "error"];
-    output::table(&header, rows, "no operations yet");
+    output::print_table(&header, rows, "no operations yet");
 }
 
 fn entry_row(log: &FlightLog, entry: &FlightEntry) -> Vec<String> {
-    let took = entry.ended_ns.map(|end| end.saturating_sub(entry.since_ns()));
+    let duration_ns = entry.ended_ns.map(|end| end.saturating_sub(entry.since_ns()));
     vec![
-        seconds(nanoseconds(log.ago(entry.queued_ns))),
+        format_seconds(nanoseconds(log.elapsed_since(entry.queued_ns))),
         format!("{} {entry}", entry.group),
         entry.state.to_string(),
-        took.map_or_else(|| "-".into(), |time| format!("{:.3} ms", time as f64 / 1e6)),
+        duration_ns.map_or_else(|| "-".into(), |time| format!("{:.3} ms", time as f64 / 1e6)),
         entry.tag.clone(),
         entry.error.clone().unwrap_or_default(),
     ]
@@ -122,36 +127,41 @@ fn entry_row(log: &FlightLog, entry: &FlightEntry) -> Vec<String> {
 
 /// Prints the stacks of a rank's threads. Threads with the same stack are grouped.
 fn print_stacks(dump: &StackDump) {
-    let ago = Duration::from_millis(api::now_ms().saturating_sub(dump.taken_ms));
-    let absent = match dump.absent.as_str() {
+    let age = Duration::from_millis(api::now_ms().saturating_sub(dump.taken_ms));
+    let absence_note = match dump.missing_reason.as_str() {
         "" => String::new(),
-        why => format!(" ({why})"),
+        reason => format!(" ({reason})"),
     };
 
-    output::line("");
-    output::line(&format!(
-        "threads of rank {} of generation {} on {}, process {}, {} ago{absent}:",
+    output::print_line("");
+    output::print_line(&format!(
+        "threads of rank {} of generation {} on {}, process {}, {} ago{absence_note}:",
         dump.rank.0,
         dump.generation.0,
         dump.host,
         dump.pid,
-        seconds(nanoseconds(ago))
+        format_seconds(nanoseconds(age))
     ));
 
-    let mut alike: Vec<Vec<&ThreadStack>> = Vec::new();
+    let mut groups: Vec<Vec<&ThreadStack>> = Vec::new();
     for thread in &dump.threads {
-        let key = |thread: &ThreadStack| (thread.position(), thread.frames.clone());
-        match alike.iter_mut().find(|known| known.first().map(|t| key(t)) == Some(key(thread))) {
-            Some(known) => known.push(thread),
-            None => alike.push(vec![thread]),
+        let key = |thread: &ThreadStack| (thread.describe_state(), thread.frames.clone());
+        match groups
+            .iter_mut()
+            .find(|group| group.first().map(|thread| key(thread)) == Some(key(thread)))
+        {
+            Some(group) => group.push(thread),
+            None => groups.push(vec![thread]),
         }
     }
 
-    for threads in alike {
-        let name = |t: &&ThreadStack| format!("`{}` {} ({} ms)", t.name, t.id, t.cpu_ms);
+    for threads in groups {
+        let name = |thread: &&ThreadStack| {
+            format!("`{}` {} ({} ms)", thread.name, thread.id, thread.cpu_ms)
+        };
         let names: Vec<String> = threads.iter().map(name).collect();
-        output::line(&format!("  {}: {}", names.join(", "), threads[0].position()));
-        threads[0].frames.iter().for_each(|frame| output::line(&format!("    {frame}")));
+        output::print_line(&format!("  {}: {}", names.join(", "), threads[0].describe_state()));
+        threads[0].frames.iter().for_each(|frame| output::print_line(&format!("    {frame}")));
     }
 }
 

@@ -7,18 +7,18 @@ use client::ClusterClient;
 use coordinator_core::kinds;
 use serde_json::Value;
 
-use super::listing::{Entry, Layout, Listing, title};
-use super::named;
-use crate::args::Global;
-use crate::error::{Context, Result};
+use super::listing::{ListEntry, ListFlags, ListLayout, column_title};
+use super::record_lookup;
+use crate::args::GlobalArgs;
+use crate::error::{ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Arguments of `cluster get`.
 #[derive(Debug, Args)]
-pub struct Get {
+pub struct GetArgs {
     /// The kind of record to list.
-    #[arg(value_parser = named::kind_parser())]
+    #[arg(value_parser = record_lookup::kind_parser())]
     kind: String,
     /// Show the whole record with this name or id.
     name: Option<String>,
@@ -26,12 +26,12 @@ pub struct Get {
     #[arg(long, requires = "name")]
     describe: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListFlags,
 }
 
-pub async fn get(global: &Global, args: &Get) -> Result<()> {
-    let mut query = args.listing.query(&[&args.kind])?;
-    let client = Reader::find(global).await?;
+pub async fn get(global: &GlobalArgs, args: &GetArgs) -> Result<()> {
+    let mut query = args.listing.to_query(&[&args.kind])?;
+    let client = RecordReader::find(global).await?;
 
     if let Some(name) = &args.name {
         // If the user passed a whole access key, drop its secret part, so that it cannot reach
@@ -41,14 +41,14 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
 
         // An image name can contain characters that its record's name cannot.
         let image = match args.kind.as_str() {
-            "image" => Some(super::images::find(&client, name).await?.0.id),
+            "image" => Some(super::images::find_repository(&client, name).await?.0.id),
             _ => None,
         };
         let name = image.as_deref().unwrap_or(name);
 
-        let found = named::find(&client, &[&args.kind], name, |_| true).await;
+        let lookup = record_lookup::find_record(&client, &[&args.kind], name, |_| true).await;
         let is_default = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
-        let found = found.map_err(|error| {
+        let entry = lookup.map_err(|error| {
             match is_default && error.class() == api::ExitClass::NotFound {
                 true => error.with_hint(
                     "`default` has no record until it is changed; `cluster project list` shows it",
@@ -56,63 +56,74 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
                 false => error,
             }
         })?;
-        query.filter.push(Condition::new("id", Operator::Equal, found.envelope.id));
+        query.filter.push(Condition::new("id", Operator::Equal, entry.envelope.id));
     }
 
-    let layout = Records { args, is_filtered: !query.filter.is_empty() };
+    let layout = RecordLayout { args, is_filtered: !query.filter.is_empty() };
     args.listing.print(global, &client, query, &layout).await
 }
 
-struct Records<'a> {
-    args: &'a Get,
+struct RecordLayout<'a> {
+    args: &'a GetArgs,
     is_filtered: bool,
 }
 
 /// Returns the record as JSON, with its kind and state added.
-fn document(entry: &Entry) -> Result<Value> {
+fn record_json(entry: &ListEntry) -> Result<Value> {
     let mut document: Value = entry.record().or_internal("cannot read a record")?;
     document["kind"] = entry.kind.as_str().into();
     document["state"] = entry.row.phase.to_string().into();
     Ok(document)
 }
 
-impl Layout for Records<'_> {
-    fn json(&self, entry: &Entry) -> Result<Value> {
-        document(entry)
+impl ListLayout for RecordLayout<'_> {
+    fn to_json(&self, entry: &ListEntry) -> Result<Value> {
+        record_json(entry)
     }
 
-    async fn table(&self, _: &ClusterClient, entries: &[Entry], fields: &[String]) -> Result<()> {
+    async fn print_table(
+        &self,
+        _: &ClusterClient,
+        entries: &[ListEntry],
+        fields: &[String],
+    ) -> Result<()> {
         if let (Some(_), [entry]) = (&self.args.name, entries) {
             if self.args.describe {
-                super::describe::print(entry, &document(entry)?);
+                super::describe::print_record(entry, &record_json(entry)?);
                 return Ok(());
             }
-            format!("{:#}", document(entry)?)
+            format!("{:#}", record_json(entry)?)
                 .lines()
-                .for_each(|line| output::line(&output::cell(line)));
+                .for_each(|line| output::print_line(&output::sanitize(line)));
             return Ok(());
         }
 
         let kind = &self.args.kind;
         let mut columns =
-            kinds::named(kind).map(|kind| kind.columns().to_vec()).unwrap_or_default();
+            kinds::by_name(kind).map(|kind| kind.columns().to_vec()).unwrap_or_default();
         columns
             .retain(|column| !column.ends_with('.') && !fields.iter().any(|field| field == column));
-        columns
-            .retain(|it| kind != api::records::KIND_MODEL || !kinds::model::UNLISTED.contains(it));
-        columns.retain(|it| *it != kinds::command::LISTED);
+        columns.retain(|it| {
+            kind != api::records::KIND_MODEL || !kinds::model::HIDDEN_COLUMNS.contains(it)
+        });
+        columns.retain(|it| *it != kinds::command::LISTED_COLUMN);
         columns.splice(0..0, fields.iter().map(String::as_str));
 
-        let row = |entry: &Entry| {
-            let Entry { envelope, row, .. } = entry;
-            let own = columns.iter().map(|column| output::clip(&entry.cell(column), 40));
-            let first = [envelope.id.clone(), row.phase.to_string()].into_iter();
-            first.chain(own).chain([output::ago(row.created_ms), row.reason.clone()]).collect()
+        let format_row = |entry: &ListEntry| {
+            let ListEntry { envelope, row, .. } = entry;
+            let kind_cells =
+                columns.iter().map(|column| output::truncate(&entry.format_field(column), 40));
+            let leading_cells = [envelope.id.clone(), row.phase.to_string()].into_iter();
+            leading_cells
+                .chain(kind_cells)
+                .chain([output::format_ago(row.created_ms), row.reason.clone()])
+                .collect()
         };
 
-        let header = ["id", "state"].into_iter().chain(columns.iter().map(|column| title(column)));
+        let header =
+            ["id", "state"].into_iter().chain(columns.iter().map(|column| column_title(column)));
         let header: Vec<&str> = header.chain(["created", "reason"]).collect();
-        let empty = match (self.is_filtered, kind.as_str()) {
+        let empty_message = match (self.is_filtered, kind.as_str()) {
             (true, _) => format!("no {kind} matches"),
             // A record of this kind only says which project owns a bucket.
             (false, "bucket") => {
@@ -127,7 +138,12 @@ impl Layout for Records<'_> {
         };
 
         let projects = entries.iter().map(|it| it.envelope.project());
-        output::table_of_projects(&header, entries.iter().map(row).collect(), projects, &empty);
+        output::print_table_with_projects(
+            &header,
+            entries.iter().map(format_row).collect(),
+            projects,
+            &empty_message,
+        );
         Ok(())
     }
 }

@@ -2,30 +2,35 @@
 //! `cluster delete`.
 
 use api::ExitClass;
-use api::protocol::command::Expected;
-use api::spec::image::Reference;
+use api::protocol::command::Precondition;
+use api::spec::image::ImageReference;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::image::{Edit, Image, RepositorySpec};
+use coordinator_core::kinds::image::{Image, RepositoryEdit, RepositorySpec};
 
 use crate::error::{CliError, Result};
 
 /// Returns the repository that a name or id refers to, and the tag or digest if the name has one.
-pub async fn find(client: &ClusterClient, name: &str) -> Result<(RecordOf<Image>, Option<String>)> {
-    let read = Reference::parse(name).map_err(CliError::usage)?;
-    let mut all = client.all::<Image>().await?;
-    let is_elsewhere = |it: &RecordOf<Image>| {
-        !read.is_of_cluster()
-            && !it.status.hosts.iter().any(|host| read.host.as_ref() == Some(host))
+pub async fn find_repository(
+    client: &ClusterClient,
+    name: &str,
+) -> Result<(RecordOf<Image>, Option<String>)> {
+    let reference = ImageReference::parse(name).map_err(CliError::usage)?;
+    let mut repositories = client.all_records::<Image>().await?;
+    let is_other_registry = |record: &RecordOf<Image>| {
+        !reference.is_in_cluster_registry()
+            && !record.status.hosts.iter().any(|host| reference.host.as_ref() == Some(host))
     };
-    all.retain(|it| [&it.spec.repository, &it.id].contains(&&read.repository) && !is_elsewhere(it));
+    repositories.retain(|it| {
+        [&it.spec.repository, &it.id].contains(&&reference.repository) && !is_other_registry(it)
+    });
 
-    match (all.pop(), all.is_empty()) {
-        (Some(found), true) => Ok((found, read.digest.or(read.tag))),
+    match (repositories.pop(), repositories.is_empty()) {
+        (Some(record), true) => Ok((record, reference.digest.or(reference.tag))),
         (Some(_), false) => {
-            let text =
+            let message =
                 format!("the image `{name}` exists in several projects: choose one with --project");
-            Err(CliError::new(ExitClass::Conflict, text))
+            Err(CliError::new(ExitClass::Conflict, message))
         }
         (None, _) => Err(CliError::new(
             ExitClass::NotFound,
@@ -37,18 +42,19 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<(RecordOf<Image>
 /// Deletes the tag or image that `name` selects, or else the whole repository. Returns the
 /// repository's record id.
 pub async fn delete(client: &ClusterClient, name: &str) -> Result<String> {
-    let (found, version) = find(client, name).await?;
-    let (project, repository) = (found.project().to_owned(), found.spec.repository);
+    let (record, version) = find_repository(client, name).await?;
+    let project = record.project().to_owned();
+    let repository = record.spec.repository;
     let id = coordinator_core::kinds::image::record_name(&project, &repository)
         .map_err(CliError::usage)?;
 
     let client = client.as_caller(api::caller::Caller { project, ..client.caller().clone() });
     match version {
         Some(version) => {
-            let spec = RepositorySpec { repository, edit: Some(Edit::Remove(version)) };
-            client.apply::<Image>(id, &spec, Default::default(), Expected::Any).await?;
+            let spec = RepositorySpec { repository, edit: Some(RepositoryEdit::Remove(version)) };
+            client.apply::<Image>(id, &spec, Default::default(), Precondition::Any).await?;
         }
         None => drop(client.delete("image", id.as_str()).await?),
     }
-    Ok(found.id)
+    Ok(record.id)
 }

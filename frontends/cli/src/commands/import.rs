@@ -1,106 +1,118 @@
 //! `cluster import` converts a Hugging Face or GGUF model, and registers it in the cluster.
 
-pub mod published;
+pub mod on_demand;
 mod staging;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use algorithms::WeightFile;
-use algorithms::import::{self, Format, Source};
+use algorithms::import::{self, HubSource, WeightFormat};
 use api::Name;
 use api::config::{ClusterConfig, StoreSection};
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::records::KIND_MODEL;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::model::{Files, Model};
+use coordinator_core::kinds::model::{Model, ModelFiles};
 use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{Store, Tree, import_weights, keys};
+use store::{FileTree, Store, import_weights, keys};
 
-use crate::args::{Global, Import, Weights};
-use crate::context::{Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder};
-use crate::embedded::{Embedded, EmbeddedOptions};
-use crate::error::{CliError, Context, Result};
-use crate::hub::{Address, Hub, RUN_VLLM, name_after};
+use crate::args::{GlobalArgs, ImportArgs, WeightFormatArg};
+use crate::context::{
+    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder,
+};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
+use crate::error::{CliError, ErrorContext, Result};
+use crate::hub::{HubUri, HuggingFaceHub, UNSUPPORTED_MODEL_HINT, model_name_from_stem};
 use crate::output;
-use crate::reader::Reader;
-use staging::Staging;
+use crate::reader::RecordReader;
+use staging::StagingDir;
 
 /// The model version tag that records which hub commit was imported.
 const SOURCE_TAG: &str = "imported-from";
 
 /// Runs `cluster import PATH`.
-pub async fn import(global: &Global, args: &Import) -> Result<()> {
+pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
     let new_dir = dir_without_cluster(global);
-    let found = new_dir.is_none().then(|| Access::find(global)).transpose()?;
-    let (name, path, source) = match Address::parse(&args.path.to_string_lossy())? {
+    let existing_cluster = new_dir.is_none().then(|| ClusterAccess::find(global)).transpose()?;
+    let (name, path, source) = match HubUri::parse(&args.path.to_string_lossy())? {
         Some(address) => {
-            let name = args.name.clone().map_or_else(|| name_after(address.stem()), Ok)?;
-            let hub = Hub::of_user()?;
-            let pinned = hub.pin(address).await?;
-            (name, hub.fetch(&pinned, false).await?.path, Some(pinned.source))
+            let name =
+                args.name.clone().map_or_else(|| model_name_from_stem(address.stem()), Ok)?;
+            let hub = HuggingFaceHub::for_current_user()?;
+            let pinned_model = hub.pin(address).await?;
+            (name, hub.fetch(&pinned_model, false).await?.path, Some(pinned_model.source))
         }
         None => {
-            let stem = stem_of(&args.path)?;
-            (args.name.clone().map_or_else(|| name_after(&stem), Ok)?, args.path.clone(), None)
+            let stem = model_name_from_path(&args.path)?;
+            (
+                args.name.clone().map_or_else(|| model_name_from_stem(&stem), Ok)?,
+                args.path.clone(),
+                None,
+            )
         }
     };
 
     let format = args.weights.map(|weights| match weights {
-        Weights::F32 => Format::F32,
-        Weights::Bf16 => Format::Bf16,
-        Weights::Int8 => Format::Q8_0,
-        Weights::Int4 => Format::Q4_0,
+        WeightFormatArg::F32 => WeightFormat::F32,
+        WeightFormatArg::Bf16 => WeightFormat::Bf16,
+        WeightFormatArg::Int8 => WeightFormat::Q8_0,
+        WeightFormatArg::Int4 => WeightFormat::Q4_0,
     });
     let conversion =
         Conversion { format, ignores_generation_config: args.ignore_generation_config, source };
-    let folder = match &found {
-        Some((access, _)) => staging(global, access)?,
-        None => Staging::new(Path::new(".")).or_internal("cannot write to the current folder")?,
+    let folder = match &existing_cluster {
+        Some((access, _)) => create_staging_dir(global, access)?,
+        None => {
+            StagingDir::new(Path::new(".")).or_internal("cannot write to the current folder")?
+        }
     };
     let formats = conversion.run(&path, folder.path())?;
 
     // Suppress the notice that the cluster is stopped, because `create_cluster` already explains
     // that.
-    let quiet = Global { json: global.json || new_dir.is_some(), ..global.clone() };
+    let quiet_global = GlobalArgs { json: global.json || new_dir.is_some(), ..global.clone() };
     if let Some(dir) = new_dir {
         create_cluster(global, dir).await?;
     }
 
-    let (access, section) = found.map_or_else(|| Access::find(global), Ok)?;
-    let cluster = Reader::open(&quiet, &access).await?;
-    let files = store(&cluster, &section, &name, folder.path()).await?;
-    let size = output::bytes(files.fact.bytes);
-    let record = register(&cluster, &section, name, (files, folder.path()), &conversion).await?;
+    let (access, store_config) =
+        existing_cluster.map_or_else(|| ClusterAccess::find(global), Ok)?;
+    let cluster = RecordReader::open(&quiet_global, &access).await?;
+    let files = upload_converted_model(&cluster, &store_config, &name, folder.path()).await?;
+    let size = output::format_bytes(files.artifact.bytes);
+    let record =
+        register_and_tag(&cluster, &store_config, name, files, folder.path(), &conversion).await?;
 
-    let (id, formats) = (&record.id, names(&formats));
-    let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
-    output::result(global, &super::versions::document(&record, None), &text);
+    let id = &record.id;
+    let formats = format_names(&formats);
+    let message = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
+    output::print_result(global, &super::versions::version_to_json(&record, None), &message);
     Ok(())
 }
 
 /// Returns the cluster folder that the command line refers to, if no cluster has ever run there.
-fn dir_without_cluster(global: &Global) -> Option<PathBuf> {
+fn dir_without_cluster(global: &GlobalArgs) -> Option<PathBuf> {
     let dir = cluster_dir(global);
     let login = login_folder().filter(|_| global.dir.is_none()).map(|it| it.join(LOGIN_FILE));
-    let mut traces =
+    let mut cluster_files =
         [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
 
     // A key or a project belongs to a cluster that exists somewhere.
     let has_key = std::env::var_os(KEY_VARIABLE).is_some_and(|key| !key.is_empty());
-    let is_named = global.config.is_some() || global.project.is_some() || has_key;
-    (!is_named && !traces.any(|path| path.exists())).then_some(dir)
+    let names_cluster = global.config.is_some() || global.project.is_some() || has_key;
+    (!names_cluster && !cluster_files.any(|path| path.exists())).then_some(dir)
 }
 
 /// Initializes a stopped cluster in `dir`, so that it can hold models.
-async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
+async fn create_cluster(global: &GlobalArgs, dir: PathBuf) -> Result<()> {
     eprintln!(
         "creating a cluster in `{}` for the model, with one coordinator and a folder as its store; `cluster up` starts it",
         dir.display()
     );
     let options = EmbeddedOptions::local(global, dir, ClusterConfig::default(), 0);
-    let embedded = Embedded::start(EmbeddedOptions { workers: 0, ..options }).await?;
+    let embedded = EmbeddedCluster::start(EmbeddedOptions { workers: 0, ..options }).await?;
     embedded.access.connect().await?.status().await?;
     embedded.stop().await
 }
@@ -109,42 +121,45 @@ async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
 #[derive(Default)]
 struct Conversion {
     /// The format for the weight matrices, or `None` to keep their original types.
-    format: Option<Format>,
+    format: Option<WeightFormat>,
     ignores_generation_config: bool,
-    source: Option<Source>,
+    source: Option<HubSource>,
 }
 
 impl Conversion {
     /// Writes the converted weights and descriptor to `output_dir`. Returns the formats of the
     /// weight matrices.
-    fn run(&self, path: &Path, to: &Path) -> Result<Vec<Format>> {
+    fn run(&self, path: &Path, output_dir: &Path) -> Result<Vec<WeightFormat>> {
         let mut model = import::open(path)?;
-        import::check_config(&model.config).map_err(|it| CliError::from(it).with_hint(RUN_VLLM))?;
+        import::check_config(&model.config)
+            .map_err(|it| CliError::from(it).with_hint(UNSUPPORTED_MODEL_HINT))?;
         model.format = self.format;
         if self.ignores_generation_config {
             model.ignore_generation_config();
         }
         model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
 
-        let (weights, bar) = (to.join(MODEL_WEIGHTS), output::progress_bar("converting"));
-        bar.set_length(model.bytes());
-        let unwritable = format!("cannot write to `{}`", to.display());
-        let file = File::create(&weights).or_internal(&unwritable)?;
-        let converted = algorithms::convert(model, &mut bar.wrap_write(&file));
+        let weights = output_dir.join(MODEL_WEIGHTS);
+        let bar = output::progress_bar("converting");
+        bar.set_length(model.estimated_bytes());
+        let write_error = format!("cannot write to `{}`", output_dir.display());
+        let file = File::create(&weights).or_internal(&write_error)?;
+        let conversion_result = algorithms::convert_model(model, &mut bar.wrap_write(&file));
         bar.finish_and_clear();
 
-        let descriptor = algorithms::ModelDescriptor { source: self.source.clone(), ..converted? };
+        let descriptor =
+            algorithms::ModelDescriptor { source: self.source.clone(), ..conversion_result? };
         let json =
             serde_json::to_vec_pretty(&descriptor).or_internal("cannot describe the model")?;
-        let written = std::fs::write(to.join(MODEL_DESCRIPTOR), json);
-        written.and_then(|()| file.sync_all()).or_internal(&unwritable)?;
+        let write_result = std::fs::write(output_dir.join(MODEL_DESCRIPTOR), json);
+        write_result.and_then(|()| file.sync_all()).or_internal(&write_error)?;
 
         let formats = WeightFile::open(&weights)?.formats();
-        if self.format.is_some_and(Format::is_quantised)
+        if self.format.is_some_and(WeightFormat::is_quantised)
             && !formats.iter().all(|it| it.is_quantised())
         {
             eprintln!(
-                "warning: matrices whose number of inputs is no multiple of 32 keep their type"
+                "warning: matrices whose number of inputs is not a multiple of 32 keep their type"
             );
         }
         Ok(formats)
@@ -152,109 +167,120 @@ impl Conversion {
 
     /// Returns the value for [`SOURCE_TAG`]: the hub URI, followed by any options that changed the
     /// model.
-    fn tag(&self) -> Option<String> {
-        let address = Address::from(self.source.as_ref()?);
+    fn source_tag(&self) -> Option<String> {
+        let address = HubUri::from(self.source.as_ref()?);
         let format = self.format.map(|format| format!(" as {format}")).unwrap_or_default();
-        let plain = if self.ignores_generation_config { " without generation_config" } else { "" };
-        Some(format!("{address}{format}{plain}"))
+        let config_note =
+            if self.ignores_generation_config { " without generation_config" } else { "" };
+        Some(format!("{address}{format}{config_note}"))
     }
 }
 
-fn names(formats: &[Format]) -> String {
+fn format_names(formats: &[WeightFormat]) -> String {
     Vec::from_iter(formats.iter().map(|format| format.name())).join(" and ")
 }
 
 /// Copies a converted model to the store.
-pub(super) async fn store(
+pub(super) async fn upload_converted_model(
     client: &ClusterClient,
-    section: &StoreSection,
+    store_config: &StoreSection,
     name: &Name,
     folder: &Path,
-) -> Result<Files> {
-    let (weights, gone) = (folder.join(MODEL_WEIGHTS), "the converted model is gone");
-    let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(gone)?;
+) -> Result<ModelFiles> {
+    let weights = folder.join(MODEL_WEIGHTS);
+    let missing_error = "the converted model is gone";
+    let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(missing_error)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;
 
     let bar = output::progress_bar("copying to the store");
-    bar.set_length(weights.metadata().or_internal(gone)?.len());
-    let rights = client.whoami().await?;
-    let store = Store::open(section, &section.uri)?
-        .for_project(&rights.store_prefix)
-        .for_cluster(&rights.cluster_tag);
-    let fact =
-        import_weights(&store, name, None, json.into(), &weights, &|sent| bar.inc(sent)).await;
+    bar.set_length(weights.metadata().or_internal(missing_error)?.len());
+    let permissions = client.whoami().await?;
+    let store = Store::open(store_config, &store_config.uri)?
+        .for_project(&permissions.store_prefix)
+        .for_cluster(&permissions.cluster_tag);
+    let model_info = import_weights(&store, name, None, json.into(), &weights, &|sent_bytes| {
+        bar.inc(sent_bytes)
+    })
+    .await;
     bar.finish_and_clear();
-    Ok(Files { algorithm, fact: fact? })
+    Ok(ModelFiles { algorithm, artifact: model_info? })
 }
 
 /// Copies the files of a model that a program serves to the store. Within a project, identical
 /// files get the same key.
-pub(super) async fn store_files(
+pub(super) async fn upload_files(
     client: &ClusterClient,
-    section: &StoreSection,
+    store_config: &StoreSection,
     folder: &Path,
-) -> Result<ModelFact> {
-    let mut tree = Tree::of_folder(folder)?;
-    tree.identify(folder, "").await?;
-    let (sha256, store) = (tree.content_digest(), Store::open(section, &section.uri)?);
+) -> Result<ModelArtifact> {
+    let mut tree = FileTree::scan_folder(folder)?;
+    tree.compute_keys(folder, "").await?;
+    let sha256 = tree.content_digest();
+    let store = Store::open(store_config, &store_config.uri)?;
 
-    let rights = client.whoami().await?;
-    let key = keys::imported_content(&rights.store_prefix, &rights.cluster_tag, &sha256);
-    let fact = store::import_model(&store, folder, key).await?;
-    Ok(ModelFact { sha256, ..fact })
+    let permissions = client.whoami().await?;
+    let key = keys::imported_content(&permissions.store_prefix, &permissions.cluster_tag, &sha256);
+    let model_info = store::import_model(&store, folder, key).await?;
+    Ok(ModelArtifact { sha256, ..model_info })
 }
 
 /// Registers a model version for files that were uploaded from `folder`.
-pub(super) async fn register_copy(
+pub(super) async fn register_upload(
     client: &ClusterClient,
-    section: &StoreSection,
+    store_config: &StoreSection,
     name: Name,
-    (Files { algorithm, fact }, folder): (Files, &Path),
+    ModelFiles { algorithm, artifact: model_info }: ModelFiles,
+    folder: &Path,
 ) -> Result<RecordOf<Model>> {
-    let record = client.register(name, &algorithm, fact.clone()).await?;
-    let store = Store::open(section, &section.uri)?;
-    store::complete_import(&store, &fact, folder).await.map_err(|error| {
+    let record = client.register(name, &algorithm, model_info.clone()).await?;
+    let store = Store::open(store_config, &store_config.uri)?;
+    store::complete_import(&store, &model_info, folder).await.map_err(|error| {
         CliError::from(error)
             .with_hint(format!("`{}` may lack files: repeat this command", record.id))
     })?;
     Ok(record)
 }
 
-async fn register(
+async fn register_and_tag(
     client: &ClusterClient,
-    section: &StoreSection,
+    store_config: &StoreSection,
     name: Name,
-    copy: (Files, &Path),
+    upload: ModelFiles,
+    folder: &Path,
     conversion: &Conversion,
 ) -> Result<RecordOf<Model>> {
-    let record = register_copy(client, section, name, copy).await?;
-    let Some(tag) = conversion.tag() else { return Ok(record) };
+    let record = register_upload(client, store_config, name, upload, folder).await?;
+    let Some(tag) = conversion.source_tag() else { return Ok(record) };
     client.tag(KIND_MODEL, &record.id, [(SOURCE_TAG.into(), tag)].into(), Vec::new()).await?;
     Ok(client.record::<Model>(&record.id).await?)
 }
 
 /// Creates an empty folder in which a model's files are prepared for upload.
-pub(super) fn staging(global: &Global, access: &Access) -> Result<Staging> {
+pub(super) fn create_staging_dir(
+    global: &GlobalArgs,
+    access: &ClusterAccess,
+) -> Result<StagingDir> {
     // Prefer the folder of a local cluster, because the system's temporary folder may be small.
-    let place = match access.is_here() {
+    let parent_dir = match access.is_local() {
         true => cluster_dir(global),
         false => std::env::temp_dir(),
     };
-    Staging::new(&place).or_internal(format!("cannot write to `{}`", place.display()))
+    StagingDir::new(&parent_dir).or_internal(format!("cannot write to `{}`", parent_dir.display()))
 }
 
 /// Returns a folder's name, or a file's name without its extension.
-fn stem_of(path: &Path) -> Result<String> {
+fn model_name_from_path(path: &Path) -> Result<String> {
     let absolute = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()));
-    let page = path.to_str().and_then(|it| it.strip_prefix("https://huggingface.co/"));
-    let repository = Vec::from_iter(page.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
+    let hub_path = path.to_str().and_then(|it| it.strip_prefix("https://huggingface.co/"));
+    let repository =
+        Vec::from_iter(hub_path.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
     let hint = format!("a model of the Hugging Face hub is hf://{repository}");
     let absolute = absolute.map_err(|it| it.with_hint(hint))?;
 
     // The hub's cache has `models--ORG--NAME/snapshots/COMMIT`, whose files are links to `blobs/HASH`.
-    let cached = absolute.ancestors().nth(2).and_then(|it| it.file_name()?.to_str());
-    let stem = match (cached.filter(|it| it.starts_with("models--")), absolute.is_dir()) {
-        (Some(cached), true) => cached.rsplit("--").next().map(AsRef::as_ref),
+    let cache_folder = absolute.ancestors().nth(2).and_then(|it| it.file_name()?.to_str());
+    let stem = match (cache_folder.filter(|it| it.starts_with("models--")), absolute.is_dir()) {
+        (Some(cache_folder), true) => cache_folder.rsplit("--").next().map(AsRef::as_ref),
         (Some(_), false) => path.file_stem(),
         (None, true) => absolute.file_name(),
         (None, false) => absolute.file_stem(),

@@ -7,22 +7,22 @@ use api::JobSpec;
 use requests::job;
 
 use super::{data, models};
-use crate::args::{Global, JobFile};
+use crate::args::{GlobalArgs, JobFileArgs};
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// Data up to this size is checked before a job is submitted, which takes well under a second.
-pub(super) const CHECKED_BYTES_MAX: u64 = 64 << 20;
+pub(super) const MAX_CHECKED_BYTES: u64 = 64 << 20;
 
 /// Reads and checks a job file. Also checks the data if it is small.
-pub async fn load_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+pub async fn load_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
     let spec = read_job(global, file).await?;
-    data::read(&spec, Some(CHECKED_BYTES_MAX))?;
+    data::check_local_data(&spec, Some(MAX_CHECKED_BYTES))?;
     Ok(spec)
 }
 
 /// Like [`load_job`], but does not read the data.
-pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
     let runner = match file.path.extension().and_then(OsStr::to_str) {
         Some("py") => Some("python3"),
         Some("sh") => Some("bash"),
@@ -34,55 +34,55 @@ pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
             .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
     }
 
-    let mut spec = check(resolve_job(global, file).await?)?;
+    let mut spec = finalize_job(resolve_job(global, file).await?)?;
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
 }
 
-fn folder_of(file: &JobFile) -> &Path {
+fn folder_of(file: &JobFileArgs) -> &Path {
     file.path.parent().unwrap_or(Path::new(""))
 }
 
 /// Decides how the job is split across its ranks, and checks that its local data exists.
-pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
-    if let Some(assumed) = job::settle(&mut spec)? {
-        eprintln!("note: {assumed}");
+pub(super) fn finalize_job(mut spec: JobSpec) -> Result<JobSpec> {
+    if let Some(assumption) = job::plan_and_validate(&mut spec)? {
+        eprintln!("note: {assumption}");
     }
 
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
         // A token file with a recipe next to it is built if it is missing, and rejected if it is
         // out of date.
-        if ::data::ensure_recipe(path, &mut pack_progress())? || path.exists() {
+        if ::data::build_pack_from_recipe(path, &mut pack_progress())? || path.exists() {
             continue;
         }
 
-        let text = format!("channels.{name}.uri: `{}` does not exist", path.display());
+        let message = format!("channels.{name}.uri: `{}` does not exist", path.display());
         let hint = "relative paths start in the folder of the job file";
-        return Err(CliError::usage(text).with_hint(hint));
+        return Err(CliError::usage(message).with_hint(hint));
     }
 
     Ok(spec)
 }
 
 /// Loads a job file, and fills in its defaults and the dimensions of its base model.
-pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::unreadable)?;
+pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
+    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::explain_parse_error)?;
     crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
-    resolve(global, &mut spec, Some(folder_of(file))).await?;
+    apply_defaults(global, &mut spec, Some(folder_of(file))).await?;
     Ok(spec)
 }
 
 /// Fills in a job's defaults. The base model's path is relative to `folder`; pass `None` if that
 /// model is already resolved.
-pub(super) async fn resolve(
-    global: &Global,
+pub(super) async fn apply_defaults(
+    global: &GlobalArgs,
     spec: &mut JobSpec,
     folder: Option<&Path>,
 ) -> Result<()> {
-    let takes_base = job::takes_base(spec)?;
-    let base = match spec.model.as_mut().zip(folder).filter(|_| takes_base) {
-        Some((model, folder)) => Some(models::base(global, folder, model).await?),
+    let uses_base_model = job::accepts_base_model(spec)?;
+    let base = match spec.model.as_mut().zip(folder).filter(|_| uses_base_model) {
+        Some((model, folder)) => Some(models::resolve_base_model(global, folder, model).await?),
         None => None,
     };
     Ok(job::resolve(spec, base)?)
@@ -92,10 +92,10 @@ pub(super) async fn resolve(
 /// hidden without a terminal.
 pub fn pack_progress() -> impl FnMut(u64, u64) {
     let bar = output::progress_bar("packing");
-    move |done, total| {
+    move |position, total| {
         bar.set_length(total);
-        bar.set_position(done);
-        if done >= total {
+        bar.set_position(position);
+        if position >= total {
             bar.finish_and_clear();
         }
     }

@@ -6,32 +6,32 @@ use std::fs;
 use std::path::Path;
 
 use api::config::{TlsSection, WorkerSection};
-use api::protocol::command::Expected;
-use api::protocol::invitation::{EXPIRY, Invitation};
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::protocol::invitation::{EXPIRY_ENCRYPTION_LABEL, Invitation};
+use api::units::TimeSpan;
 use api::{Address, ExitClass, Name, Secret};
 use coordinator_core::kinds::team;
-use coordinator_core::kinds::team::identity::{InvitationSpec, Issued};
+use coordinator_core::kinds::team::identity::{InvitationSpec, IssuedCertificate};
 use store::{WorkerKey, open_secret, seal_secret};
 
 use super::roles;
-use crate::args::{Global, Invite, Join};
-use crate::certificates::{Authority, make_private_folder, write_private};
-use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT};
-use crate::error::{CliError, Context, Result};
+use crate::args::{GlobalArgs, InviteArgs, JoinArgs};
+use crate::certificates::{CertificateAuthority, create_private_folder, write_private};
+use crate::context::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The default number of hosts per invitation. With roles enabled, each use needs its own
 /// pre-issued certificate.
-const USES_DEFAULT: u32 = 100;
+const DEFAULT_USES: u32 = 100;
 /// The secret name under which the pre-issued certificates are encrypted.
-const SEALED: &str = "certificate";
-const NO_RANDOM: &str = "the system provides no random bytes";
+const CERTIFICATE_SECRET_NAME: &str = "certificate";
+const NO_RANDOMNESS_ERROR: &str = "the system provides no random bytes";
 
 /// Prints an invitation.
-pub async fn invite(global: &Global, args: &Invite) -> Result<()> {
-    let (access, _) = Access::find(global)?;
-    let invitation = invitation(&access, args.valid, args.uses, USES_DEFAULT).await?;
+pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
+    let (access, _) = ClusterAccess::find(global)?;
+    let invitation = create_invitation(&access, args.valid, args.uses, DEFAULT_USES).await?;
 
     let is_local = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
     if invitation.coordinators.iter().all(is_local) {
@@ -43,14 +43,16 @@ pub async fn invite(global: &Global, args: &Invite) -> Result<()> {
     let document = serde_json::json!({
         "invitation": invitation.to_string(), "expires_ms": invitation.expires_ms,
     });
-    output::keep_private();
-    output::result(global, &document, &invitation.to_string());
+    output::make_stdout_private();
+    output::print_result(global, &document, &invitation.to_string());
     Ok(())
 }
 
 /// Returns the content of `ca.pem` and the certificate authority, or `None` if the cluster has no
 /// TLS.
-pub(super) fn authority(access: &Access) -> Result<Option<(String, Authority)>> {
+pub(super) fn load_authority(
+    access: &ClusterAccess,
+) -> Result<Option<(String, CertificateAuthority)>> {
     if !access.tls.is_enabled() {
         return Ok(None);
     }
@@ -58,37 +60,38 @@ pub(super) fn authority(access: &Access) -> Result<Option<(String, Authority)>> 
     let ca = &access.tls.ca;
     let folder = ca.parent().unwrap_or(ca);
     if !folder.join("ca.key").exists() {
-        let text = format!("`{}` does not contain ca.key", folder.display());
-        return Err(CliError::usage(text).with_hint(
+        let message = format!("`{}` does not contain ca.key", folder.display());
+        return Err(CliError::usage(message).with_hint(
             "call this where `cluster certs` or `cluster launch` has created the certificates, with a \
              cluster.toml whose tls.ca is in that folder",
         ));
     }
 
-    let text = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
-    Ok(Some((text, Authority::open(folder)?)))
+    let ca_pem = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
+    Ok(Some((ca_pem, CertificateAuthority::open(folder)?)))
 }
 
 /// Creates an invitation, with a client certificate that expires along with it. With strict roles,
 /// `uses` defaults to `default_uses`.
-pub(super) async fn invitation(
-    access: &Access,
-    valid: Span,
+pub(super) async fn create_invitation(
+    access: &ClusterAccess,
+    validity: TimeSpan,
     uses: Option<u32>,
-    default: u32,
+    default_uses: u32,
 ) -> Result<Invitation> {
-    let (token, authority) = (access.cluster_token()?, authority(access)?);
+    let token = access.cluster_token()?;
+    let authority = load_authority(access)?;
 
-    let asked = async {
+    let connection = async {
         let client = access.connect().await?.in_project("");
         Ok::<_, CliError>((client.whoami().await?, client))
     };
-    let counted = match asked.await {
+    let use_limit = match connection.await {
         // Without strict roles or --uses, the invitation hands out the cluster token, which scripts
         // for earlier releases rely on.
-        Ok((rights, client)) => uses
-            .or(rights.are_roles_strict.then_some(default))
-            .map(|uses| (client, uses, rights.are_roles_on)),
+        Ok((permissions, client)) => uses
+            .or(permissions.are_roles_strict.then_some(default_uses))
+            .map(|uses| (client, uses, permissions.are_roles_on)),
         Err(error) if uses.is_none() => {
             eprintln!(
                 "warning: the invitation gives the cluster's token, and strict roles refuse it: {}",
@@ -99,42 +102,55 @@ pub(super) async fn invitation(
         Err(error) => return Err(error),
     };
 
-    let (id, expires_ms) = (store::nonce(), output::now_ms().saturating_add(valid.as_millis()));
+    let id = store::nonce();
+    let expires_ms = output::now_ms().saturating_add(validity.as_millis());
     let id: Name = format!("invitation-{id}").parse()?;
-    let seal = |key: &Secret, name: &str, text: String| {
-        seal_secret(key, name, &Secret::new(text)).ok_or_else(|| CliError::internal(NO_RANDOM))
+    let encrypt = |key: &Secret, name: &str, text: String| {
+        seal_secret(key, name, &Secret::new(text))
+            .ok_or_else(|| CliError::internal(NO_RANDOMNESS_ERROR))
     };
-    let ending = counted.as_ref().map(|_| format!(" {id}")).unwrap_or_default();
-    let pass = Secret::new(seal(&token, EXPIRY, format!("{expires_ms}{ending}"))?);
+    let id_suffix = use_limit.as_ref().map(|_| format!(" {id}")).unwrap_or_default();
+    let passcode =
+        Secret::new(encrypt(&token, EXPIRY_ENCRYPTION_LABEL, format!("{expires_ms}{id_suffix}"))?);
 
-    if let Some((client, uses, gives_identity)) = counted {
+    if let Some((client, uses, gives_identity)) = use_limit {
         let mut certificates = Vec::new();
         if let Some((_, authority)) = authority.as_ref().filter(|_| gives_identity) {
             for _ in 0..uses {
                 let (certificate, key, hash) = authority.issue_worker()?;
-                let sealed =
-                    seal(&pass, SEALED, serde_json::json!([certificate, key]).to_string())?;
-                certificates.push(Issued { hash, sealed });
+                let ciphertext = encrypt(
+                    &passcode,
+                    CERTIFICATE_SECRET_NAME,
+                    serde_json::json!([certificate, key]).to_string(),
+                )?;
+                certificates.push(IssuedCertificate { hash, encrypted_bundle: ciphertext });
             }
         }
-        let spec = InvitationSpec { expires_ms, uses, used: 0, gives_identity, certificates };
-        client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Expected::Absent).await?;
+        let spec = InvitationSpec {
+            expires_ms,
+            max_uses: uses,
+            use_count: 0,
+            gives_identity,
+            certificates,
+        };
+        client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Precondition::Absent).await?;
     }
 
-    let tls = authority.map(|(text, authority)| {
+    let tls = authority.map(|(ca_pem, authority)| {
         authority
-            .issue_for(valid.0)
-            .map(|(certificate, key)| [text, certificate, key].map(Secret::new))
+            .issue_temporary(validity.0)
+            .map(|(certificate, key)| [ca_pem, certificate, key].map(Secret::new))
     });
-    let (coordinators, tls) = (access.coordinators.clone(), tls.transpose()?);
-    Ok(Invitation { coordinators, tls, expires_ms, pass })
+    let coordinators = access.coordinators.clone();
+    let tls = tls.transpose()?;
+    Ok(Invitation { coordinators, tls, expires_ms, join_token: passcode })
 }
 
 /// Fetches the settings of the cluster if this host does not have them, and runs a worker.
-pub async fn join(global: &Global, args: &Join) -> Result<()> {
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+pub async fn join(global: &GlobalArgs, args: &JoinArgs) -> Result<()> {
+    let dir = global.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
-    let path = dir.join("cluster.toml");
+    let config_path = dir.join("cluster.toml");
 
     // Make the invitation file private: it admits workers, and this host is about to run other
     // people's programs.
@@ -147,12 +163,12 @@ pub async fn join(global: &Global, args: &Join) -> Result<()> {
         output::make_private(file);
     }
 
-    if path.exists() {
-        eprintln!("this host has joined already: its settings are in `{}`", path.display());
+    if config_path.exists() {
+        eprintln!("this host has joined already: its settings are in `{}`", config_path.display());
     } else {
         if dir.join(CLIENT_FILE).exists() {
-            let text = format!("`{}` belongs to another cluster", dir.display());
-            return Err(CliError::usage(text).with_hint("choose another folder with --dir"));
+            let message = format!("`{}` belongs to another cluster", dir.display());
+            return Err(CliError::usage(message).with_hint("choose another folder with --dir"));
         }
 
         let text = match args.invitation.to_str() {
@@ -163,34 +179,37 @@ pub async fn join(global: &Global, args: &Join) -> Result<()> {
         let invitation = text.parse::<Invitation>();
         let invitation = invitation.map_err(|error| CliError::usage(error.to_string()))?;
         let name = roles::worker_name(args.worker.name.as_deref(), "")?;
-        enrol(&invitation, &name, &dir, &path).await?;
+        enrol(&invitation, &name, &dir, &config_path).await?;
     }
 
-    let global = Global { config: Some(path), ..global.clone() };
-    roles::worker(&global, &args.worker).await
+    let global = GlobalArgs { config: Some(config_path), ..global.clone() };
+    roles::run_worker(&global, &args.worker).await
 }
 
-async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, path: &Path) -> Result<()> {
+async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, config_path: &Path) -> Result<()> {
     if invitation.expires_ms < output::now_ms() {
         return Err(CliError::new(ExitClass::Denied, "the invitation has expired")
             .with_hint("`cluster invite` creates another one"));
     }
 
-    let temporary = tempfile::tempdir().or_internal("cannot create a folder")?;
-    let tls = write_tls(temporary.path(), invitation.tls.as_ref())?;
-    let (key, text) = WorkerKey::create(name).or_internal(NO_RANDOM)?;
+    let temp_dir = tempfile::tempdir().or_internal("cannot create a folder")?;
+    let tls = write_tls(temp_dir.path(), invitation.tls.as_ref())?;
+    let (key, key_text) = WorkerKey::create(name).or_internal(NO_RANDOMNESS_ERROR)?;
     // Create the folder first, because the request uses up the invitation.
-    make_private_folder(dir)?;
+    create_private_folder(dir)?;
     let mut enrolment = client::join(invitation, &tls, &key).await?;
     if enrolment.token.reveal().is_empty() {
-        enrolment.token = text;
+        enrolment.token = key_text;
     }
 
-    if let Some(([ca, ..], sealed)) = invitation.tls.clone().zip(enrolment.sealed_tls.as_ref()) {
-        let opened = open_secret(&invitation.pass, SEALED, sealed);
-        let opened = opened.and_then(|it| serde_json::from_str::<[Secret; 2]>(it.reveal()).ok());
+    if let Some(([ca, ..], ciphertext)) =
+        invitation.tls.clone().zip(enrolment.encrypted_tls.as_ref())
+    {
+        let plaintext = open_secret(&invitation.join_token, CERTIFICATE_SECRET_NAME, ciphertext);
+        let plaintext =
+            plaintext.and_then(|it| serde_json::from_str::<[Secret; 2]>(it.reveal()).ok());
         let [certificate, key] =
-            opened.ok_or_else(|| CliError::internal("the certificate is damaged"))?;
+            plaintext.ok_or_else(|| CliError::internal("the certificate is damaged"))?;
         enrolment.tls = Some([ca, certificate, key]);
     }
 
@@ -212,20 +231,20 @@ async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, path: &Path) ->
         ..WorkerSection::default()
     };
 
-    let access = Access {
+    let access = ClusterAccess {
         coordinators: invitation.coordinators.clone(),
         tls: config.tls.clone(),
         token_file: config.cluster.token_file.clone(),
         store_uri: config.store_uri(),
-        config: Some(path.to_owned()),
+        config: Some(config_path.to_owned()),
         pid: 0,
-        ..Access::default()
+        ..ClusterAccess::default()
     };
 
     let document = serde_json::to_vec_pretty(&access).or_internal("cannot describe the cluster")?;
     write_private(&dir.join(CLIENT_FILE), &document)?;
     let text = toml::to_string(&config).or_internal("cannot write the settings")?;
-    write_private(path, text.as_bytes())
+    write_private(config_path, text.as_bytes())
 }
 
 /// Writes the certificate authority, a certificate and its key.

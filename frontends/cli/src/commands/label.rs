@@ -1,30 +1,30 @@
 //! `cluster label` runs a labeling job, in which people label text, images or videos, optionally
 //! helped by a model.
 
-use api::protocol::command::Expected;
-use api::records::{KIND_WORKLOAD, Phase, Record, Reference};
+use api::protocol::command::Precondition;
+use api::records::{KIND_WORKLOAD, Phase, Record, RecordRef};
 use api::resources::TaskResources;
-use api::units::{ByteSize, Span};
+use api::units::{ByteSize, TimeSpan};
 use api::{ExitClass, Name};
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::labeling::{
-    ACCURACY, KIND_LABELING, Labeling, LabelingSpec, TaskType,
+    DEFAULT_ACCURACY, KIND_LABELING, Labeling, LabelingSpec, LabelingTask,
 };
 use serde_json::json;
 
-use super::run::tag;
-use super::table::one_of;
-use super::transform::address;
-use crate::args::Global;
-use crate::context::Access;
+use super::run::parse_tag;
+use super::table::enum_parser;
+use super::transform::absolute_uri;
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::{follow, http, output};
 
-type Job = RecordOf<Labeling>;
+type LabelingJob = RecordOf<Labeling>;
 
-const TASKS: &[&str] =
+const TASK_NAMES: &[&str] =
     &["text-classes", "text-spans", "image-classes", "image-boxes", "video-classes"];
 
 /// Arguments of `cluster label`.
@@ -35,8 +35,8 @@ pub struct Label {
     #[arg(required_unless_present = "link", requires_all = ["task", "output"])]
     data: Option<String>,
     /// The kind of labeling task.
-    #[arg(long, value_parser = one_of::<TaskType>(TASKS))]
-    task: Option<TaskType>,
+    #[arg(long, value_parser = enum_parser::<LabelingTask>(TASK_NAMES))]
+    task: Option<LabelingTask>,
     /// The class names, separated by commas.
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     classes: Vec<String>,
@@ -88,80 +88,89 @@ pub struct Label {
     person: Option<String>,
     /// How long the link works.
     #[arg(long, value_name = "TIME", default_value = "24h")]
-    valid: Span,
+    valid: TimeSpan,
 }
 
 impl Label {
-    fn spec(&self, name: &Name) -> Result<LabelingSpec> {
+    fn to_spec(&self, name: &Name) -> Result<LabelingSpec> {
         let classes = self.classes.iter().chain(&self.class);
         let spec = LabelingSpec {
             task: self.task.unwrap_or_default(),
-            data: address("data", self.data.as_deref().unwrap_or_default())?,
-            output: address("output", self.output.as_deref().unwrap_or_default())?,
+            data: absolute_uri("data", self.data.as_deref().unwrap_or_default())?,
+            output: absolute_uri("output", self.output.as_deref().unwrap_or_default())?,
             classes: classes.map(|name| name.trim().to_owned()).collect(),
             attribute: self.attribute.clone().unwrap_or_else(|| name.to_string()),
             instructions: self.instructions.clone().unwrap_or_default(),
-            people: self.people,
-            accuracy: self.active.then(|| self.accuracy.unwrap_or(ACCURACY)),
+            labelers_per_item: self.people,
+            accuracy: self.active.then(|| self.accuracy.unwrap_or(DEFAULT_ACCURACY)),
             human_max: self.max_items,
             resources: TaskResources { cpus: self.cpus, memory: self.memory, gpus: 0 },
             ..LabelingSpec::default()
         };
-        spec.check().map_err(CliError::usage)?;
+        spec.validate().map_err(CliError::usage)?;
         Ok(spec)
     }
 
     /// Returns the labeler's name, and their link to the editor of the job `name`.
-    async fn link_to(
+    async fn editor_link(
         &self,
         name: &str,
-        access: &Access,
+        access: &ClusterAccess,
         client: &ClusterClient,
     ) -> Result<(String, String)> {
-        let missing = format!("{}: see http.listen in cluster.toml", http::NO_HTTP);
-        let url = http::url(access, client).await?.ok_or(CliError::usage(missing))?;
+        let no_http_error = format!("{}: see http.listen in cluster.toml", http::NO_HTTP_MESSAGE);
+        let url = http::base_url(access, client).await?.ok_or(CliError::usage(no_http_error))?;
 
         let person = self.person.clone().or_else(|| std::env::var("USER").ok());
         let person = person.filter(|it| !it.trim().is_empty());
-        let person = person.ok_or(CliError::usage("say who labels, with --person NAME"))?;
+        let person = person.ok_or(CliError::usage("name the labeler with --person NAME"))?;
 
         let valid_ms = u64::try_from(self.valid.0.as_millis()).unwrap_or(u64::MAX);
         let until_ms = api::now_ms().saturating_add(valid_ms);
         let guest = api::caller::Caller { user: person.clone(), ..client.caller().clone() };
         let path = store::app_link(&access.token()?, name, &guest, until_ms);
-        output::keep_private();
+        output::make_stdout_private();
         Ok((person, format!("{url}{path}")))
     }
 }
 
 /// Runs `cluster label`.
-pub async fn label(global: &Global, args: &Label) -> Result<()> {
-    let name = args.name.clone().map_or_else(|| super::named::after("labels", "labels"), Ok)?;
-    let spec = args.link.is_none().then(|| args.spec(&name)).transpose()?;
-    let (access, _, client) = Access::connected(global).await?;
+pub async fn label(global: &GlobalArgs, args: &Label) -> Result<()> {
+    let name = args
+        .name
+        .clone()
+        .map_or_else(|| super::record_lookup::generate_name("labels", "labels"), Ok)?;
+    let spec = args.link.is_none().then(|| args.to_spec(&name)).transpose()?;
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
     let Some(spec) = spec else {
         let job = client.record::<Labeling>(args.link.as_deref().unwrap_or_default()).await?;
-        let (person, link) = args.link_to(&job.id, &access, &client).await?;
-        output::result(global, &json!({ "name": job.id, "person": person, "link": link }), &link);
+        let (person, link) = args.editor_link(&job.id, &access, &client).await?;
+        output::print_result(
+            global,
+            &json!({ "name": job.id, "person": person, "link": link }),
+            &link,
+        );
         return Ok(());
     };
 
-    let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
-    let job = client.apply::<Labeling>(name, &spec, tags, Expected::Absent).await?;
+    let tags = args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?;
+    let job = client.apply::<Labeling>(name, &spec, tags, Precondition::Absent).await?;
     let name = &job.id;
     if args.detach {
-        let text = format!(
+        let message = format!(
             "started labeling job `{name}`; `cluster label --link {name}` prints a link to its editor"
         );
-        output::result(global, &job, &text);
+        output::print_result(global, &job, &message);
         return Ok(());
     }
 
-    let invite = async {
-        let is_open = |job: &Job| job.status.has_editor && job.status.phase == Phase::Running;
-        let opened = client.wait_until(KIND_LABELING, name, is_open).await;
-        if matches!(opened, Ok(Some(_))) && !global.json {
-            match args.link_to(name, &access, &client).await {
+    let print_link_when_ready = async {
+        let is_editor_ready = |job: &LabelingJob| {
+            job.status.is_editor_submitted && job.status.phase == Phase::Running
+        };
+        let ready_job = client.wait_until(KIND_LABELING, name, is_editor_ready).await;
+        if matches!(ready_job, Ok(Some(_))) && !global.json {
+            match args.editor_link(name, &access, &client).await {
                 Ok((person, link)) => eprintln!(
                     "\nopen this link to label as `{person}`; `cluster label --link {name} --person NAME` makes one \
                      for another person:\n{link}"
@@ -174,61 +183,68 @@ pub async fn label(global: &Global, args: &Label) -> Result<()> {
 
     tokio::select! {
         result = watch(global, &client, name) => result,
-        result = invite => result,
+        result = print_link_when_ready => result,
     }
 }
 
 /// Shows a job's progress and result. Ctrl-C stops watching, but the job keeps running.
-pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let ended =
-        follow::or_leave(client, KIND_LABELING, name, global.json, "shows its progress").await?;
-    let job: Job = ended.record().map_err(|error| CliError::internal(error.to_string()))?;
+pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Result<()> {
+    let final_entry =
+        follow::follow_or_detach(client, KIND_LABELING, name, global.json, "shows its progress")
+            .await?;
+    let job: LabelingJob =
+        final_entry.record().map_err(|error| CliError::internal(error.to_string()))?;
     let hint = format!("`cluster resume {name}` continues with the answers so far");
-    follow::outcome_of(&ended).map_err(|error| error.with_hint(hint))?;
+    follow::record_outcome(&final_entry).map_err(|error| error.with_hint(hint))?;
 
-    let (reason, to) = (&job.status.reason, job.spec.manifest(&job.name));
-    let to = output::cell(to.strip_prefix("file://").unwrap_or(&to));
-    output::result(global, &job, &format!("labeling job `{name}` {reason}: {to}"));
+    let reason = &job.status.reason;
+    let manifest_uri = job.spec.manifest_uri(&job.name);
+    let manifest_uri =
+        output::sanitize(manifest_uri.strip_prefix("file://").unwrap_or(&manifest_uri));
+    output::print_result(global, &job, &format!("labeling job `{name}` {reason}: {manifest_uri}"));
     Ok(())
 }
 
 /// Returns the labeling job with this name, unless a newer job or command has taken the name.
-pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<Job>> {
+pub async fn find_job(client: &ClusterClient, name: &str) -> Result<Option<LabelingJob>> {
     let job = match client.record::<Labeling>(name).await {
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
-        found => found?,
+        result => result?,
     };
 
-    let newest = super::named::if_any(client.workload(KIND_WORKLOAD, name).await)?;
-    let is_own = |parent: Reference| parent.kind == KIND_LABELING;
-    Ok(newest.is_none_or(|it| it.parent.is_some_and(is_own)).then_some(job))
+    let newest_workload =
+        super::record_lookup::none_unless_unavailable(client.workload(KIND_WORKLOAD, name).await)?;
+    let is_labeling_parent = |parent: RecordRef| parent.kind == KIND_LABELING;
+    Ok(newest_workload.is_none_or(|it| it.parent.is_some_and(is_labeling_parent)).then_some(job))
 }
 
 /// Continues a job that has failed or was stopped.
 pub async fn resume(
-    global: &Global,
+    global: &GlobalArgs,
     client: &ClusterClient,
-    job: Job,
-    follows: bool,
+    job: LabelingJob,
+    should_follow: bool,
 ) -> Result<()> {
     let Record { id, name, spec, status, .. } = job;
     if !matches!(status.phase, Phase::Stopped | Phase::Failed) {
-        let text = format!("labeling job `{id}` has nothing to continue ({})", status.phase);
-        return Err(CliError::new(ExitClass::Conflict, text));
+        let message = format!("labeling job `{id}` has nothing to continue ({})", status.phase);
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
 
     // If the job ended between two of its commands, applying its spec again is enough to resume it.
-    let now = client.apply::<Labeling>(name, &spec, Default::default(), Expected::Any).await?;
-    if let Some(command) = now.status.command.filter(|_| now.status.ended_ms.is_some()) {
+    let current =
+        client.apply::<Labeling>(name, &spec, Default::default(), Precondition::Any).await?;
+    if let Some(command) = current.status.command.filter(|_| current.status.ended_ms.is_some()) {
         client.resume(format!("@{command}"), None).await?;
-        let is_open = move |now: &Job| now.status.ended_ms != status.ended_ms;
-        client.wait_until(KIND_LABELING, &id, is_open).await?;
+        let has_resumed = move |current: &LabelingJob| current.status.ended_ms != status.ended_ms;
+        client.wait_until(KIND_LABELING, &id, has_resumed).await?;
     }
 
-    if follows {
+    if should_follow {
         return watch(global, client, &id).await;
     }
-    let text = format!("labeling job `{id}` continues; `cluster follow {id}` shows its progress");
-    output::result(global, &json!({ "job": id, "state": "queued" }), &text);
+    let message =
+        format!("labeling job `{id}` continues; `cluster follow {id}` shows its progress");
+    output::print_result(global, &json!({ "job": id, "state": "queued" }), &message);
     Ok(())
 }

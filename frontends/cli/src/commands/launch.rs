@@ -6,27 +6,29 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use api::config::ClusterConfig;
-use api::spec::buckets::is_object;
+use api::spec::buckets::is_object_uri;
 use regex::Regex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::args::{Global, Launch, LaunchPlace};
-use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
-use crate::context::DIR_DEFAULT;
-use crate::error::{CliError, Context, Result};
+use crate::args::{GlobalArgs, LaunchArgs, LaunchTarget};
+use crate::certificates::{
+    CertificateAuthority, create_private_folder, ensure_token, write_private,
+};
+use crate::context::DEFAULT_DIR;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::processes::own_program;
+use crate::processes::current_binary;
 
-const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
-const SSH: &str = include_str!("../../examples/launch/ssh.sh");
-const K8S: &str = include_str!("../../examples/launch/helm/templates/cluster.yaml");
-const UNIT: &str = include_str!("../../examples/launch/systemd/cohort@.service");
+const SLURM_SCRIPT: &str = include_str!("../../examples/launch/slurm.sh");
+const SSH_SCRIPT: &str = include_str!("../../examples/launch/ssh.sh");
+const K8S_TEMPLATE: &str = include_str!("../../examples/launch/helm/templates/cluster.yaml");
+const SYSTEMD_UNIT: &str = include_str!("../../examples/launch/systemd/cohort@.service");
 /// The line of `ssh.sh` that reads the systemd unit from a checkout. The written script inlines the
 /// unit instead.
-const READS_UNIT: &str = r#"cat "$(dirname "$0")/systemd/cohort@.service""#;
+const READ_UNIT_LINE: &str = r#"cat "$(dirname "$0")/systemd/cohort@.service""#;
 /// SHA-256 digests of the scripts that earlier releases wrote, which are safe to overwrite.
-const RELEASED: [&str; 6] = [
+const RELEASED_SCRIPT_DIGESTS: [&str; 6] = [
     "1286e895b969fbcec49cf9aa833e8162c6d64d12426ee4f19e1e7b58ec6e156a",
     "4a94067b49aab9114b300da15fab2d90d4882e025c43b7cd67180b01d523af74",
     "d693ecec8c82fc46eab69419b7ef0b54db260fd894d5b868b9654d8ab3290855",
@@ -35,48 +37,52 @@ const RELEASED: [&str; 6] = [
     "efed664dcbe78704c362be6521e20d30710f5fae3e3efa58c648d823f0154583",
 ];
 /// The command that forwards local ports to the cluster.
-const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070 7080";
+const PORT_FORWARD_COMMAND: &str = "kubectl port-forward service/cohort 7070 7080";
 
 /// Writes the launch script or manifests and, with `--apply`, runs them.
-pub fn launch(global: &Global, args: &Launch) -> Result<()> {
+pub fn launch(global: &GlobalArgs, args: &LaunchArgs) -> Result<()> {
     check_store(&args.place)?;
-    let (name, (text, client)) = match &args.place {
-        LaunchPlace::Slurm { .. } => ("slurm.sh", (SLURM.to_owned(), None)),
-        LaunchPlace::Ssh { .. } => {
-            ("ssh.sh", (SSH.replace(READS_UNIT, &format!("cat <<'UNIT'\n{UNIT}UNIT")), None))
-        }
-        place @ LaunchPlace::K8s { .. } => ("k8s.yaml", manifests(place)?),
+    let (name, (text, client_config)) = match &args.place {
+        LaunchTarget::Slurm { .. } => ("slurm.sh", (SLURM_SCRIPT.to_owned(), None)),
+        LaunchTarget::Ssh { .. } => (
+            "ssh.sh",
+            (
+                SSH_SCRIPT.replace(READ_UNIT_LINE, &format!("cat <<'UNIT'\n{SYSTEMD_UNIT}UNIT")),
+                None,
+            ),
+        ),
+        target @ LaunchTarget::K8s { .. } => ("k8s.yaml", render_manifests(target)?),
     };
 
     let file = args.output.clone().unwrap_or_else(|| name.into());
-    let command = command(&args.place, &file);
-    write(&file, &text)?;
-    if let Some((path, client)) = client {
-        write_private(&path, client.as_bytes())?;
+    let command = launch_command(&args.place, &file);
+    write_launch_file(&file, &text)?;
+    if let Some((path, client_config)) = client_config {
+        write_private(&path, client_config.as_bytes())?;
     }
 
     if args.apply {
-        return apply(&command);
+        return run_launch_command(&command);
     }
     let document = json!({ "file": file, "command": command });
-    let text = format!("wrote {}; now run: {}", file.display(), quoted(&command)?);
-    output::result(global, &document, &text);
+    let message = format!("wrote {}; now run: {}", file.display(), shell_join(&command)?);
+    output::print_result(global, &document, &message);
     Ok(())
 }
 
 /// Rejects a store URI that the hosts cannot share.
-fn check_store(place: &LaunchPlace) -> Result<()> {
-    let store = match place {
-        LaunchPlace::Slurm { store: None, .. } => return Ok(()),
-        LaunchPlace::Slurm { store: Some(store), .. }
-        | LaunchPlace::Ssh { store, .. }
-        | LaunchPlace::K8s { store, .. } => store,
+fn check_store(target: &LaunchTarget) -> Result<()> {
+    let store = match target {
+        LaunchTarget::Slurm { store: None, .. } => return Ok(()),
+        LaunchTarget::Slurm { store: Some(store), .. }
+        | LaunchTarget::Ssh { store, .. }
+        | LaunchTarget::K8s { store, .. } => store,
     };
 
     // Kubernetes pods have no shared folder.
     let is_shared_folder =
-        !matches!(place, LaunchPlace::K8s { .. }) && store.starts_with("file:///");
-    if !(is_shared_folder || is_object(store)) || store.contains(char::is_control) {
+        !matches!(target, LaunchTarget::K8s { .. }) && store.starts_with("file:///");
+    if !(is_shared_folder || is_object_uri(store)) || store.contains(char::is_control) {
         return Err(CliError::usage(format!(
             "--store {store}: expected an address such as s3://bucket/cohort"
         )));
@@ -85,9 +91,10 @@ fn check_store(place: &LaunchPlace) -> Result<()> {
 }
 
 /// Writes the launch file, but refuses to overwrite one that the user may have changed.
-fn write(file: &Path, text: &str) -> Result<()> {
-    let is_released = |found: &str| RELEASED.contains(&&*api::hex(Sha256::digest(found)));
-    if fs::read_to_string(file).is_ok_and(|found| found != text && !is_released(&found)) {
+fn write_launch_file(file: &Path, text: &str) -> Result<()> {
+    let is_released =
+        |contents: &str| RELEASED_SCRIPT_DIGESTS.contains(&&*api::hex(Sha256::digest(contents)));
+    if fs::read_to_string(file).is_ok_and(|contents| contents != text && !is_released(&contents)) {
         let error = format!("`{}` exists and is different", file.display());
         return Err(CliError::usage(error).with_hint("delete it, or choose another with --output"));
     }
@@ -102,10 +109,10 @@ fn write(file: &Path, text: &str) -> Result<()> {
 }
 
 /// Returns the command line that runs the launch file.
-fn command(place: &LaunchPlace, file: &Path) -> Vec<String> {
+fn launch_command(target: &LaunchTarget, file: &Path) -> Vec<String> {
     let file = Path::new(".").join(file).to_string_lossy().into_owned();
-    match place {
-        LaunchPlace::Slurm { nodes, option, store, name, command } => {
+    match target {
+        LaunchTarget::Slurm { nodes, option, store, name, command } => {
             let mut words = vec!["sbatch".to_owned(), format!("--nodes={nodes}")];
             words.extend_from_slice(option);
             words.push(file);
@@ -114,53 +121,55 @@ fn command(place: &LaunchPlace, file: &Path) -> Vec<String> {
             words.extend_from_slice(command);
             words
         }
-        LaunchPlace::Ssh { store, hosts } => {
+        LaunchTarget::Ssh { store, hosts } => {
             [file, store.clone()].into_iter().chain(hosts.clone()).collect()
         }
-        LaunchPlace::K8s { .. } => ["kubectl", "apply", "-f", &file].map(str::to_owned).to_vec(),
+        LaunchTarget::K8s { .. } => ["kubectl", "apply", "-f", &file].map(str::to_owned).to_vec(),
     }
 }
 
 /// Formats a command line with shell quoting.
-fn quoted(command: &[String]) -> Result<String> {
+fn shell_join(command: &[String]) -> Result<String> {
     shlex::try_join(command.iter().map(String::as_str)).or_usage("cannot show the command")
 }
 
-fn apply(command: &[String]) -> Result<()> {
-    let (program, arguments) = (&command[0], &command[1..]);
+fn run_launch_command(command: &[String]) -> Result<()> {
+    let program = &command[0];
+    let arguments = &command[1..];
     // Add this binary's folder to PATH, because the scripts call `cluster` by name.
-    let (path, own) = (std::env::var_os("PATH").unwrap_or_default(), own_program()?);
-    let folders = std::env::split_paths(&path).chain(own.parent().map(Path::to_owned));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let current_exe = current_binary()?;
+    let folders = std::env::split_paths(&path).chain(current_exe.parent().map(Path::to_owned));
     let path = std::env::join_paths(folders).unwrap_or(path.clone());
 
     let status = Command::new(program).args(arguments).env("PATH", path).status();
     let status = status.or_usage(program.clone())?;
     match status.success() {
         true => Ok(()),
-        false => Err(CliError::usage(format!("`{}` failed: {status}", quoted(command)?))),
+        false => Err(CliError::usage(format!("`{}` failed: {status}", shell_join(command)?))),
     }
 }
 
 /// Renders the Kubernetes manifests, creating certificates unless an earlier call already did. Also
 /// returns the path and content of a client cluster.toml for this machine.
-fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)> {
-    let LaunchPlace::K8s { store, image, workers, gpus } = place else {
-        return Ok((K8S.to_owned(), None));
+fn render_manifests(target: &LaunchTarget) -> Result<(String, Option<(PathBuf, String)>)> {
+    let LaunchTarget::K8s { store, image, workers, gpus } = target else {
+        return Ok((K8S_TEMPLATE.to_owned(), None));
     };
 
-    let folder = std::path::absolute(Path::new(DIR_DEFAULT).join("k8s"));
+    let folder = std::path::absolute(Path::new(DEFAULT_DIR).join("k8s"));
     let folder = folder.or_usage("cannot find the current folder")?;
-    make_private_folder(&folder)?;
-    let tls = Authority::open(&folder)?.issue("host", &["127.0.0.1".to_owned()])?;
+    create_private_folder(&folder)?;
+    let tls = CertificateAuthority::open(&folder)?.issue("host", &["127.0.0.1".to_owned()])?;
     let token_file = folder.join("token");
     ensure_token(&token_file)?;
 
-    let mut client = ClusterConfig { tls: tls.clone(), ..ClusterConfig::default() };
-    client.cluster.id = "k8s".into();
-    client.cluster.token_file = token_file.clone();
-    client.store.uri.clone_from(store);
-    let client = toml::to_string(&client).or_internal("cannot write the settings")?;
-    let client = format!("# Needs `{K8S_CLIENT}`.\n{client}");
+    let mut client_config = ClusterConfig { tls: tls.clone(), ..ClusterConfig::default() };
+    client_config.cluster.id = "k8s".into();
+    client_config.cluster.token_file = token_file.clone();
+    client_config.store.uri.clone_from(store);
+    let client_config = toml::to_string(&client_config).or_internal("cannot write the settings")?;
+    let client_config = format!("# Needs `{PORT_FORWARD_COMMAND}`.\n{client_config}");
 
     let read = |path: &PathBuf| {
         let text = fs::read_to_string(path).or_usage(path.display().to_string())?;
@@ -170,16 +179,20 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
         "token": read(&token_file)?, "ca": read(&tls.ca)?, "certificate": read(&tls.certificate)?, "key": read(&tls.key)?,
         "store": store, "image": image, "workers": workers, "gpus": gpus, "storage": "10Gi",
     });
-    Ok((render(K8S, &values)?, Some((folder.join("cluster.toml"), client))))
+    Ok((
+        render_template(K8S_TEMPLATE, &values)?,
+        Some((folder.join("cluster.toml"), client_config)),
+    ))
 }
 
 /// Renders the chart's template as Helm would, so that users do not need Helm. An `if` condition is
 /// true if it names a key of `values`. A test compares the result with Helm's.
-fn render(template: &str, values: &Value) -> Result<String> {
-    let value = Regex::new(r"\{\{ \.Values\.(\w+)( \| trim)?( \| toJson)? \}\}");
-    let value = value.or_internal("cannot read the chart")?;
+fn render_template(template: &str, values: &Value) -> Result<String> {
+    let placeholder = Regex::new(r"\{\{ \.Values\.(\w+)( \| trim)?( \| toJson)? \}\}");
+    let placeholder = placeholder.or_internal("cannot read the chart")?;
 
-    let (mut text, mut conditions) = (String::new(), Vec::<bool>::new());
+    let mut text = String::new();
+    let mut conditions = Vec::<bool>::new();
     for line in template.lines() {
         match line.trim().strip_prefix("{{- ").and_then(|it| it.strip_suffix("}}")).map(str::trim) {
             Some("else") => conditions.last_mut().into_iter().for_each(|it| *it = !*it),
@@ -190,12 +203,13 @@ fn render(template: &str, values: &Value) -> Result<String> {
             None if conditions.contains(&false) => {}
             None => {
                 // A JSON string is also a valid string of YAML and TOML.
-                text += &value.replace_all(line, |found: &regex::Captures<'_>| {
-                    match &values[&found[1]] {
-                        Value::String(plain) if found.get(3).is_none() => plain.clone(),
+                text +=
+                    &placeholder.replace_all(line, |captures: &regex::Captures<'_>| match &values
+                        [&captures[1]]
+                    {
+                        Value::String(string) if captures.get(3).is_none() => string.clone(),
                         other => other.to_string(),
-                    }
-                });
+                    });
                 text.push('\n');
             }
         }

@@ -6,66 +6,83 @@ use std::path::Path;
 use api::records::JobStatus;
 use api::spec::command::CommandSpec;
 use client::ClusterClient;
-pub use requests::library::{algorithm, named, of, schemas, workload};
+pub use requests::library::{algorithm_name, all_schemas, for_job, schemas_named, to_workload};
 use serde_json::json;
 
-use super::run::{self, Started};
+use super::run::{self, SubmittedCommand};
 use super::stored::launch::Launcher;
 use super::{cost, results};
-use crate::args::{Global, Submit};
-use crate::context::{Access, load_config};
-use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::args::{GlobalArgs, SubmitArgs};
+use crate::context::{ClusterAccess, load_config};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
-use crate::follow::outcome;
+use crate::follow::job_outcome;
 use crate::signals::Signals;
 use crate::{context, output};
 
 /// Runs `cluster submit` for a library job.
-pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Result<()> {
-    let (name, mut signals) = (spec.name.as_str(), Signals::new()?);
-    let watch = async |access: Access, client: ClusterClient, signals: &mut Signals| {
+pub async fn submit(global: &GlobalArgs, args: &SubmitArgs, spec: &CommandSpec) -> Result<()> {
+    let name = spec.name.as_str();
+    let mut signals = Signals::new()?;
+    let launch_and_follow = async |access: ClusterAccess,
+                                   client: ClusterClient,
+                                   signals: &mut Signals| {
         let launcher = Launcher { global, access: &access, client: &client };
-        let launched = launcher.launch(spec.clone().into(), args.resume, Some(signals)).await?;
-        let Some(launched) = launched else { return Ok(None) };
-        let status = run::follow(global, &client, &Started::of(&launched), signals, false).await?;
-        Ok::<_, CliError>(Some(status.unwrap_or_else(|error| output::end_unread(&error))))
+        let record = launcher.launch(spec.clone().into(), args.resume, Some(signals)).await?;
+        let Some(record) = record else { return Ok(None) };
+        let status = run::follow_output(
+            global,
+            &client,
+            &SubmittedCommand::from_launched(&record),
+            signals,
+            false,
+        )
+        .await?;
+        Ok::<_, CliError>(Some(status.unwrap_or_else(|error| output::exit_on_write_error(&error))))
     };
 
     if args.local {
         let dir = context::local_run_folder(global, name, args.resume);
         let config = load_config(global)?;
         let options = EmbeddedOptions::local(global, dir.clone(), config, spec.ranks.max());
-        let Some(status) = Embedded::run(options, &mut signals, watch).await? else {
+        let Some(status) = EmbeddedCluster::run(options, &mut signals, launch_and_follow).await?
+        else {
             return Ok(());
         };
-        return conclude(global, name, &status, Some(&dir)).await;
+        return print_result(global, name, &status, Some(&dir)).await;
     }
 
-    let (access, _, client) = Access::connected(global).await?;
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
     if args.follow {
-        let Some(status) = watch(access, client, &mut signals).await? else { return Ok(()) };
-        return conclude(global, name, &status, None).await;
+        let Some(status) = launch_and_follow(access, client, &mut signals).await? else {
+            return Ok(());
+        };
+        return print_result(global, name, &status, None).await;
     }
 
     let launcher = Launcher { global, access: &access, client: &client };
     if launcher.launch(spec.clone().into(), args.resume, Some(&mut signals)).await?.is_none() {
         return Ok(());
     }
-    let text = format!("submitted job `{name}`; `cluster logs {name} -f` shows its progress");
-    output::result(global, &json!({ "job": name, "state": "queued", "data": null }), &text);
+    let message = format!("submitted job `{name}`; `cluster logs {name} -f` shows its progress");
+    output::print_result(
+        global,
+        &json!({ "job": name, "state": "queued", "data": null }),
+        &message,
+    );
     Ok(())
 }
 
 /// Prints the metrics and the model's location. `local_dir` is the folder of a local run.
-async fn conclude(
-    global: &Global,
+async fn print_result(
+    global: &GlobalArgs,
     name: &str,
     status: &JobStatus,
-    dir: Option<&Path>,
+    local_dir: Option<&Path>,
 ) -> Result<()> {
-    let fact = status.model.as_ref();
-    let model = fact.map(|fact| match dir {
-        Some(dir) => run::model_folder(dir, &fact.key).display().to_string(),
+    let model_info = status.model.as_ref();
+    let model = model_info.map(|model_info| match local_dir {
+        Some(dir) => run::model_folder(dir, &model_info.key).display().to_string(),
         None => format!("{name}:{}", status.model_version.unwrap_or(1)),
     });
 
@@ -76,26 +93,26 @@ async fn conclude(
             "reason": status.reason,
             "generation": status.generation,
             "restarts": status.restarts,
-            "cost": cost::document(status),
+            "cost": cost::cost_json(status),
             "history": status.history,
             "model": model,
-            "sha256": fact.map(|fact| &fact.sha256),
+            "sha256": model_info.map(|model_info| &model_info.sha256),
             "metrics": status.metrics,
             "first_cause": status.first_cause,
         });
-        if let Some(fact) = fact {
-            let folder = dir.map(|dir| run::model_folder(dir, &fact.key));
-            results::add_results(global, &mut document, (&fact.key, folder.as_deref())).await;
+        if let Some(model_info) = model_info {
+            let folder = local_dir.map(|dir| run::model_folder(dir, &model_info.key));
+            results::add_results(global, &mut document, (&model_info.key, folder.as_deref())).await;
         }
-        output::json(&document);
+        output::print_json(&document);
     } else if let Some(model) = model {
-        let metrics = output::metrics(&status.metrics);
-        output::line(&format!("job `{name}` {}: {metrics}", status.phase));
-        output::line(&format!("model: {model}"));
-        if dir.is_none() {
-            output::line(&format!("serve it with: cluster deploy {model}"));
+        let metrics = output::format_metrics(&status.metrics);
+        output::print_line(&format!("job `{name}` {}: {metrics}", status.phase));
+        output::print_line(&format!("model: {model}"));
+        if local_dir.is_none() {
+            output::print_line(&format!("serve it with: cluster deploy {model}"));
         }
     }
 
-    outcome(name, status).map_err(CliError::told_by_result)
+    job_outcome(name, status).map_err(CliError::mark_reported_in_result)
 }

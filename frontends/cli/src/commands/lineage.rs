@@ -8,21 +8,21 @@ use api::records::{KIND_ENDPOINT, KIND_MODEL};
 use clap::Args;
 use client::ClusterClient;
 use client::lineage::{Direction, Lineage, Vertex};
-use coordinator_core::kinds::links::Node;
+use coordinator_core::kinds::links::LineageNode;
 
-use super::named;
-use crate::args::Global;
-use crate::error::{CliError, Context, Result};
+use super::record_lookup;
+use crate::args::GlobalArgs;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Arguments of `cluster lineage`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct LineageArgs {
     /// An endpoint, a model, a job, a command or a transform; or data, by a path with a `/` or by s3://BUCKET/KEY.
     name: String,
     /// The kind of record, if several have this name.
-    #[arg(long, value_parser = named::kind_parser())]
+    #[arg(long, value_parser = record_lookup::kind_parser())]
     kind: Option<String>,
     /// Show only its inputs.
     #[arg(long, conflicts_with = "down")]
@@ -35,61 +35,68 @@ pub struct Show {
     depth: u32,
 }
 
-pub async fn show(global: &Global, args: &Show) -> Result<()> {
-    let client = Reader::find(global).await?;
-    let start = node(&client, args).await?;
+pub async fn show(global: &GlobalArgs, args: &LineageArgs) -> Result<()> {
+    let client = RecordReader::find(global).await?;
+    let start = resolve_start_node(&client, args).await?;
     let upstream = (!args.down).then_some(Direction::Up);
     let downstream = (!args.up).then_some(Direction::Down);
     let directions: Vec<Direction> = upstream.into_iter().chain(downstream).collect();
 
     let lineage = client.lineage(&start, &directions, args.depth).await?;
     if global.json {
-        output::json(&lineage);
+        output::print_json(&lineage);
         return Ok(());
     }
 
     let key = start.key();
-    output::line(&lineage.vertex(&key).map(described).unwrap_or_default());
+    output::print_line(&lineage.vertex(&key).map(format_vertex).unwrap_or_default());
     for direction in directions {
         let mut lines = Vec::new();
-        tree(&lineage, &key, direction, "", &mut BTreeSet::from([key.as_str()]), &mut lines);
+        append_tree(&lineage, &key, direction, "", &mut BTreeSet::from([key.as_str()]), &mut lines);
         let title = if direction == Direction::Up { "made from" } else { "used by" };
-        let end = if lines.is_empty() { " nothing that the cluster has recorded" } else { "" };
-        output::line(&format!("\n{title}{end}"));
-        lines.iter().for_each(|line| output::line(line));
+        let empty_note =
+            if lines.is_empty() { " nothing that the cluster has recorded" } else { "" };
+        output::print_line(&format!("\n{title}{empty_note}"));
+        lines.iter().for_each(|line| output::print_line(line));
     }
 
-    if lineage.is_cut {
-        output::line("\nthere is more than is shown: begin at one of these, or use --up or --down");
+    if lineage.is_truncated {
+        output::print_line(
+            "\nthere is more than is shown: begin at one of these, or use --up or --down",
+        );
     }
     Ok(())
 }
 
-async fn node(client: &ClusterClient, Show { name, kind, .. }: &Show) -> Result<Node> {
+async fn resolve_start_node(
+    client: &ClusterClient,
+    LineageArgs { name, kind, .. }: &LineageArgs,
+) -> Result<LineageNode> {
     if name.contains("://") {
-        return Ok(Node::data(name));
+        return Ok(LineageNode::data(name));
     }
 
-    let data = || Ok(Node::data(&std::path::absolute(name).or_usage(name)?.to_string_lossy()));
+    let data_node =
+        || Ok(LineageNode::data(&std::path::absolute(name).or_usage(name)?.to_string_lossy()));
     if name.contains('/') && kind.is_none() {
-        return data();
+        return data_node();
     }
 
     // A job, its model and its endpoint often share a name. Prefer the endpoint, whose lineage
     // includes the other two.
-    let mut kinds = named::kinds();
+    let mut kinds = record_lookup::kinds_in_search_order();
     kinds.sort_by_key(|kind| (*kind != KIND_ENDPOINT, *kind != KIND_MODEL));
     kinds.retain(|it| kind.as_ref().is_none_or(|kind| kind == it));
 
-    match named::find(client, &kinds, name, |_| true).await {
-        Ok(found) => Ok(Node::record(&found.kind, &found.envelope.id)),
+    match record_lookup::find_record(client, &kinds, name, |_| true).await {
+        Ok(entry) => Ok(LineageNode::record(&entry.kind, &entry.envelope.id)),
         Err(error) if error.class() != ExitClass::NotFound => Err(error),
-        Err(_) if kind.is_none() && std::path::Path::new(name).exists() => data(),
+        Err(_) if kind.is_none() && std::path::Path::new(name).exists() => data_node(),
         Err(error) => {
             // A stopped endpoint has no record, but its models still link to it.
-            let stopped = Node::record(KIND_ENDPOINT, name);
-            match client.lineage(&stopped, &[Direction::Up], 1).await?.edges.is_empty() {
-                false => Ok(stopped),
+            let stopped_endpoint = LineageNode::record(KIND_ENDPOINT, name);
+            match client.lineage(&stopped_endpoint, &[Direction::Up], 1).await?.edges.is_empty() {
+                false => Ok(stopped_endpoint),
                 true if kind.is_some() => Err(error),
                 true => Err(CliError::new(
                     ExitClass::NotFound,
@@ -101,25 +108,27 @@ async fn node(client: &ClusterClient, Show { name, kind, .. }: &Show) -> Result<
 }
 
 /// Formats a vertex, such as "job digits (succeeded, of tuning search)".
-fn described(vertex: &Vertex) -> String {
+fn format_vertex(vertex: &Vertex) -> String {
     let state = vertex.state.filter(|_| vertex.kind != KIND_MODEL).map(|it| it.to_string());
-    let gone = if vertex.kind == KIND_ENDPOINT { "stopped" } else { "deleted" };
-    let notes = (state.into_iter().chain(vertex.is_deleted.then(|| gone.to_owned())))
+    let deleted_label = if vertex.kind == KIND_ENDPOINT { "stopped" } else { "deleted" };
+    let notes = (state.into_iter().chain(vertex.is_deleted.then(|| deleted_label.to_owned())))
         .chain(vertex.parent.iter().map(|it| format!("of {} {}", it.kind, it.id)));
-    let notes = notes.reduce(|all, one| format!("{all}, {one}")).map(|all| format!(" ({all})"));
-    output::cell(&format!("{} {}{}", vertex.kind, vertex.id, notes.unwrap_or_default()))
+    let notes = notes
+        .reduce(|joined, note| format!("{joined}, {note}"))
+        .map(|joined| format!(" ({joined})"));
+    output::sanitize(&format!("{} {}{}", vertex.kind, vertex.id, notes.unwrap_or_default()))
 }
 
 /// Appends the tree of nodes reachable from `key` to `lines`. Each node is expanded only once.
-fn tree<'a>(
+fn append_tree<'a>(
     lineage: &'a Lineage,
     key: &str,
     direction: Direction,
     indent: &str,
-    drawn: &mut BTreeSet<&'a str>,
+    expanded_keys: &mut BTreeSet<&'a str>,
     lines: &mut Vec<String>,
 ) {
-    let ends = lineage.edges.iter().filter_map(|edge| {
+    let neighbours = lineage.edges.iter().filter_map(|edge| {
         let (near, far) = if direction == Direction::Up {
             (&edge.to, &edge.from)
         } else {
@@ -127,16 +136,23 @@ fn tree<'a>(
         };
         Some((edge, lineage.vertex(far).filter(|_| near == key)?))
     });
-    let ends: Vec<_> = ends.collect();
+    let neighbours: Vec<_> = neighbours.collect();
 
-    for (number, (edge, vertex)) in ends.iter().enumerate() {
-        let (branch, below) =
-            if number + 1 == ends.len() { ("└─", "  ") } else { ("├─", "│ ") };
+    for (index, (edge, vertex)) in neighbours.iter().enumerate() {
+        let (branch, child_indent) =
+            if index + 1 == neighbours.len() { ("└─", "  ") } else { ("├─", "│ ") };
         let digest = edge.digest.as_ref().map(|it| format!(", digest {it:.12}"));
-        let role = output::cell(&format!("{}{}", edge.label, digest.unwrap_or_default()));
-        lines.push(format!("{indent}{branch} {}  [{role}]", described(vertex)));
-        if drawn.insert(&vertex.key) {
-            tree(lineage, &vertex.key, direction, &format!("{indent}{below} "), drawn, lines);
+        let role = output::sanitize(&format!("{}{}", edge.label, digest.unwrap_or_default()));
+        lines.push(format!("{indent}{branch} {}  [{role}]", format_vertex(vertex)));
+        if expanded_keys.insert(&vertex.key) {
+            append_tree(
+                lineage,
+                &vertex.key,
+                direction,
+                &format!("{indent}{child_indent} "),
+                expanded_keys,
+                lines,
+            );
         }
     }
 }

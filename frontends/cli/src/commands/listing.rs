@@ -6,33 +6,35 @@ use std::collections::BTreeMap;
 use api::ExitClass;
 use api::document::with_suggestion;
 use api::protocol::filter;
-use api::protocol::query::{Change, Condition, FIELDS, Listed, Operator, Query, Watch, has_field};
+use api::protocol::query::{
+    COMMON_FIELDS, Condition, ListedRecord, Operator, Query, RecordChange, RecordWatch, has_field,
+};
 use api::records::Phase;
 use clap::Args;
-pub use client::Entry;
-use client::{ClientError, ClusterClient, Waits};
+pub use client::ListEntry;
+use client::{ClientError, ClusterClient, WaitReasons};
 use coordinator_core::kinds;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// The maximum number of ids in one query condition.
-pub const IDS_MAX: usize = 500;
+pub const MAX_IDS_PER_CONDITION: usize = 500;
 
 /// The kind and the id of a record.
-type Key = (String, String);
+type RecordKey = (String, String);
 
 /// The flags that all list commands share.
 #[derive(Debug, Args)]
-pub struct Listing {
+pub struct ListFlags {
     /// List only records in these states, such as `running,failed`.
-    #[arg(long, value_delimiter = ',', value_parser = phase)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_phase)]
     state: Vec<Phase>,
     /// List only records with this tag. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
@@ -56,27 +58,28 @@ pub struct Listing {
     watch: bool,
 }
 
-fn phase(text: &str) -> Result<Phase, String> {
+fn parse_phase(text: &str) -> Result<Phase, String> {
     let parsed = Phase::deserialize(Value::from(text));
     parsed.map_err(|error| with_suggestion(&error.to_string()))
 }
 
 /// How a command prints its records.
-pub trait Layout {
+pub trait ListLayout {
     /// Returns the document that --json prints for one record.
-    fn json(&self, entry: &Entry) -> Result<Value>;
+    fn to_json(&self, entry: &ListEntry) -> Result<Value>;
     /// Prints the records as a table, with extra columns for the `fields` that the user sorted or
     /// filtered by.
-    async fn table(
+    async fn print_table(
         &self,
         client: &ClusterClient,
-        entries: &[Entry],
+        entries: &[ListEntry],
         fields: &[String],
     ) -> Result<()>;
 }
 
-impl Listing {
-    pub fn query(&self, kinds: &[&str]) -> Result<Query> {
+impl ListFlags {
+    /// Builds the query for records of these kinds.
+    pub fn to_query(&self, kinds: &[&str]) -> Result<Query> {
         let mut filter = Vec::new();
         if !self.state.is_empty() {
             filter.push(Condition::new("state", Operator::In, json!(self.state)));
@@ -97,9 +100,9 @@ impl Listing {
         let sort = self.sort.as_deref().unwrap_or_default();
         let (key, descending) = sort.strip_prefix('-').map_or((sort, false), |key| (key, true));
         let columns =
-            kinds.iter().filter_map(|kind| kinds::named(kind)).flat_map(|kind| kind.columns());
-        let known: Vec<&str> = FIELDS.iter().chain(columns).copied().collect();
-        let order = match has_field(&known, key) || !known.contains(&"metrics.") {
+            kinds.iter().filter_map(|kind| kinds::by_name(kind)).flat_map(|kind| kind.columns());
+        let known_fields: Vec<&str> = COMMON_FIELDS.iter().chain(columns).copied().collect();
+        let order = match has_field(&known_fields, key) || !known_fields.contains(&"metrics.") {
             true => key.to_owned(),
             false => format!("metrics.{key}"),
         };
@@ -113,7 +116,7 @@ impl Listing {
             cursor: self.cursor.clone(),
             // With --watch, allow unknown names, because the first record with a metric may be yet
             // to come.
-            checks_names: !self.watch,
+            validate_names: !self.watch,
             ..Query::default()
         })
     }
@@ -121,10 +124,10 @@ impl Listing {
     /// Prints the list, and with --watch its changes.
     pub async fn print(
         &self,
-        global: &Global,
-        client: &Reader,
+        global: &GlobalArgs,
+        client: &RecordReader,
         query: Query,
-        layout: &impl Layout,
+        layout: &impl ListLayout,
     ) -> Result<()> {
         if self.watch && !client.is_live() {
             let error = CliError::new(ExitClass::Unavailable, "--watch needs a cluster that runs");
@@ -132,25 +135,28 @@ impl Listing {
         }
 
         let mut fields: Vec<String> = Vec::new();
-        let metrics =
-            query.filter.iter().map(|one| &one.field).filter(|field| field.starts_with("metrics."));
+        let metrics = query
+            .filter
+            .iter()
+            .map(|condition| &condition.field)
+            .filter(|field| field.starts_with("metrics."));
         for field in query.order.iter().chain(metrics) {
             let is_shown = ["kind", "id", "name", "state", "reason", "created", "text"]
                 .contains(&field.as_str());
             fields.extend((!is_shown && !fields.contains(field)).then(|| field.clone()));
         }
 
-        let mut printer = Printer {
+        let mut printer = ListPrinter {
             global,
             client,
             layout,
             query,
             fields,
-            shown: self.watch.then(BTreeMap::new),
+            printed_lines: self.watch.then(BTreeMap::new),
         };
 
         loop {
-            let version = printer.list().await?;
+            let version = printer.print_all_pages().await?;
             if !self.watch {
                 return Ok(());
             }
@@ -162,40 +168,42 @@ impl Listing {
     }
 }
 
-struct Printer<'a, L> {
-    global: &'a Global,
+struct ListPrinter<'a, L> {
+    global: &'a GlobalArgs,
     client: &'a ClusterClient,
     layout: &'a L,
     query: Query,
     fields: Vec<String>,
     /// With --watch, the latest summary line of each record in the list.
-    shown: Option<BTreeMap<Key, String>>,
+    printed_lines: Option<BTreeMap<RecordKey, String>>,
 }
 
-impl<L: Layout> Printer<'_, L> {
+impl<L: ListLayout> ListPrinter<'_, L> {
     /// Prints all pages, and returns the version of the first, from which a watch can start. Later
     /// pages may be newer, which at worst repeats some changes.
-    async fn list(&mut self) -> Result<u64> {
-        let (mut query, mut entries, mut first) = (self.query.clone(), Vec::new(), None);
-        self.shown.iter_mut().for_each(BTreeMap::clear);
-        let mut waits = None;
+    async fn print_all_pages(&mut self) -> Result<u64> {
+        let mut query = self.query.clone();
+        let mut entries = Vec::new();
+        let mut first_version = None;
+        self.printed_lines.iter_mut().for_each(BTreeMap::clear);
+        let mut wait_reasons = None;
 
         loop {
             let page = self.client.query(&query).await?;
-            let version = *first.get_or_insert(page.version);
+            let version = *first_version.get_or_insert(page.version);
             query.limit = query.limit.map(|limit| limit.saturating_sub(page.records.len() as u32));
             query.cursor = page.cursor;
 
-            for Listed { kind, record, .. } in page.records {
-                let mut entry = Entry::new(kind, record)?;
+            for ListedRecord { kind, record, .. } in page.records {
+                let mut entry = ListEntry::new(kind, record)?;
                 let may_wait = entry.row.ended_ms.is_none();
-                self.explain(&mut entry, &mut waits, may_wait).await;
-                let line = self.line(&entry);
-                if let Some(shown) = &mut self.shown {
-                    shown.insert((entry.kind.clone(), entry.envelope.id.clone()), line);
+                self.add_wait_reason(&mut entry, &mut wait_reasons, may_wait).await;
+                let line = self.summary_line(&entry);
+                if let Some(printed_lines) = &mut self.printed_lines {
+                    printed_lines.insert((entry.kind.clone(), entry.envelope.id.clone()), line);
                 }
                 match self.global.json {
-                    true => self.json(&entry, waits.as_ref())?,
+                    true => self.print_json(&entry, wait_reasons.as_ref())?,
                     false => entries.push(entry),
                 }
             }
@@ -205,10 +213,12 @@ impl<L: Layout> Printer<'_, L> {
             }
 
             if !self.global.json {
-                self.layout.table(self.client, &entries, &self.fields).await?;
+                self.layout.print_table(self.client, &entries, &self.fields).await?;
             }
             match query.cursor {
-                Some(cursor) if self.global.json => output::json(&json!({ "cursor": cursor })),
+                Some(cursor) if self.global.json => {
+                    output::print_json(&json!({ "cursor": cursor }))
+                }
                 Some(cursor) => {
                     eprintln!("there are more: repeat the command with --cursor {cursor}")
                 }
@@ -220,31 +230,39 @@ impl<L: Layout> Printer<'_, L> {
 
     /// Adds the reason why an entry is waiting. The queue is fetched lazily, for the first entry
     /// that may be waiting.
-    async fn explain(&self, entry: &mut Entry, waits: &mut Option<Waits>, may_wait: bool) {
-        if may_wait && waits.is_none() {
-            *waits = Some(self.client.waits().await.unwrap_or_default());
+    async fn add_wait_reason(
+        &self,
+        entry: &mut ListEntry,
+        wait_reasons: &mut Option<WaitReasons>,
+        may_wait: bool,
+    ) {
+        if may_wait && wait_reasons.is_none() {
+            *wait_reasons = Some(self.client.wait_reasons().await.unwrap_or_default());
         }
-        if let Some(waits) = waits.as_ref().filter(|_| entry.row.ended_ms.is_none()) {
-            entry.row.reason = waits.reason(&entry.kind, &entry.envelope.id, &entry.row.reason);
+        if let Some(wait_reasons) = wait_reasons.as_ref().filter(|_| entry.row.ended_ms.is_none()) {
+            entry.row.reason =
+                wait_reasons.display_reason(&entry.kind, &entry.envelope.id, &entry.row.reason);
         }
     }
 
-    fn json(&self, entry: &Entry, waits: Option<&Waits>) -> Result<()> {
-        let mut document = self.layout.json(entry)?;
-        if let Some(waits) = waits {
-            waits.add_to(&mut document, &entry.kind, &entry.envelope.id);
+    fn print_json(&self, entry: &ListEntry, wait_reasons: Option<&WaitReasons>) -> Result<()> {
+        let mut document = self.layout.to_json(entry)?;
+        if let Some(wait_reasons) = wait_reasons {
+            wait_reasons.add_to_json(&mut document, &entry.kind, &entry.envelope.id);
         }
-        output::json(&document);
+        output::print_json(&document);
         Ok(())
     }
 
-    fn line(&self, entry: &Entry) -> String {
-        let Entry { kind, envelope, row, .. } = entry;
-        let values =
-            self.fields.iter().map(|field| format!(", {} {}", title(field), entry.cell(field)));
-        let (values, colon) =
-            (values.collect::<String>(), if row.reason.is_empty() { "" } else { ": " });
-        output::cell(&format!(
+    fn summary_line(&self, entry: &ListEntry) -> String {
+        let ListEntry { kind, envelope, row, .. } = entry;
+        let values = self
+            .fields
+            .iter()
+            .map(|field| format!(", {} {}", column_title(field), entry.format_field(field)));
+        let values = values.collect::<String>();
+        let colon = if row.reason.is_empty() { "" } else { ": " };
+        output::sanitize(&format!(
             "{kind} `{}` {}{values}{colon}{}",
             envelope.id, row.phase, row.reason
         ))
@@ -254,26 +272,28 @@ impl<L: Layout> Printer<'_, L> {
     async fn watch(&mut self, after: u64) -> Result<()> {
         let mut stream = match self
             .client
-            .changes(Watch { kinds: self.query.kinds.clone(), id: None, after })
+            .watch_changes(RecordWatch { kinds: self.query.kinds.clone(), id: None, after })
             .await
         {
             Err(ClientError::Conflict(_)) => return Ok(()),
-            opened => opened?,
+            result => result?,
         };
 
         while let Some(changes) = stream.next().await {
             match changes {
                 Err(ClientError::Conflict(_)) => break,
-                changes => self.changed(changes?.changes).await?,
+                changes => self.print_changes(changes?.changes).await?,
             }
         }
         Ok(())
     }
 
-    async fn changed(&mut self, changes: Vec<Change<Box<RawValue>>>) -> Result<()> {
+    async fn print_changes(&mut self, changes: Vec<RecordChange<Box<RawValue>>>) -> Result<()> {
         let keys = Vec::from_iter(changes.iter().map(|it| (it.kind.clone(), it.id.clone())));
-        let present = changes.into_iter().filter_map(|it| Some(((it.kind, it.id), it.record?)));
-        let (mut matching, mut leaving) = (BTreeMap::from_iter(present), BTreeMap::new());
+        let changed_records =
+            changes.into_iter().filter_map(|it| Some(((it.kind, it.id), it.record?)));
+        let mut matching_records = BTreeMap::from_iter(changed_records);
+        let mut unmatched_records = BTreeMap::new();
 
         // Ignore kind-specific conditions, which only keep the initial list short. Even a command
         // that ends at once should be reported.
@@ -282,65 +302,69 @@ impl<L: Layout> Printer<'_, L> {
         if !filter.is_empty() {
             // The filter runs on the current state, so print that state rather than the older one
             // in the change, which could otherwise be the record's last line.
-            let mut others = Vec::from_iter(matching.into_keys());
-            matching = self.read(&others, &filter).await?;
-            let shown = self.shown.get_or_insert_default();
-            others.retain(|key| shown.contains_key(key) && !matching.contains_key(key));
-            leaving = self.read(&others, &[]).await?;
+            let mut changed_keys = Vec::from_iter(matching_records.into_keys());
+            matching_records = self.fetch_matching(&changed_keys, &filter).await?;
+            let printed_lines = self.printed_lines.get_or_insert_default();
+            changed_keys.retain(|key| {
+                printed_lines.contains_key(key) && !matching_records.contains_key(key)
+            });
+            unmatched_records = self.fetch_matching(&changed_keys, &[]).await?;
         }
 
-        let mut waits = None;
+        let mut wait_reasons = None;
         for key in keys {
-            let former = self.shown.get_or_insert_default().remove(&key);
-            let stays = matching.contains_key(&key);
-            if !stays && former.is_none() {
+            let previous_line = self.printed_lines.get_or_insert_default().remove(&key);
+            let still_matches = matching_records.contains_key(&key);
+            if !still_matches && previous_line.is_none() {
                 continue;
             }
 
-            let Some(record) = matching.remove(&key).or_else(|| leaving.remove(&key)) else {
+            let Some(record) =
+                matching_records.remove(&key).or_else(|| unmatched_records.remove(&key))
+            else {
                 let (kind, id) = key;
                 let document = json!({ "kind": kind, "id": id, "deleted": true });
-                output::result(self.global, &document, &format!("{kind} `{id}` was deleted"));
+                output::print_result(self.global, &document, &format!("{kind} `{id}` was deleted"));
                 continue;
             };
 
-            let mut entry = Entry::new(key.0.clone(), record)?;
+            let mut entry = ListEntry::new(key.0.clone(), record)?;
             // Running records change too often to fetch the queue for each change.
             let may_wait = entry.row.phase == Phase::Queued;
-            self.explain(&mut entry, &mut waits, may_wait).await;
+            self.add_wait_reason(&mut entry, &mut wait_reasons, may_wait).await;
 
-            let line = self.line(&entry);
+            let line = self.summary_line(&entry);
             if self.global.json {
-                self.json(&entry, waits.as_ref())?;
-            } else if former.as_ref() != Some(&line) {
-                output::line(&line);
+                self.print_json(&entry, wait_reasons.as_ref())?;
+            } else if previous_line.as_ref() != Some(&line) {
+                output::print_line(&line);
             }
-            self.shown.get_or_insert_default().extend(stays.then_some((key, line)));
+            self.printed_lines.get_or_insert_default().extend(still_matches.then_some((key, line)));
         }
         Ok(())
     }
 
     /// Fetches the records in `keys` that currently match `filter`.
-    async fn read(
+    async fn fetch_matching(
         &self,
-        keys: &[Key],
+        keys: &[RecordKey],
         filter: &[Condition],
-    ) -> Result<BTreeMap<Key, Box<RawValue>>> {
-        let mut found = BTreeMap::new();
-        for keys in keys.chunks(IDS_MAX) {
+    ) -> Result<BTreeMap<RecordKey, Box<RawValue>>> {
+        let mut records = BTreeMap::new();
+        for keys in keys.chunks(MAX_IDS_PER_CONDITION) {
             let ids = Vec::from_iter(keys.iter().map(|(_, id)| id.as_str()));
             let filter = [filter, &[Condition::new("id", Operator::In, ids)]].concat();
             let query = Query { filter, order: None, ..self.query.clone() };
-            for Listed { kind, record, .. } in self.client.query_all(query).await? {
-                let Entry { kind, envelope, json, .. } = Entry::new(kind, record)?;
-                found.insert((kind, envelope.id), json);
+            for ListedRecord { kind, record, .. } in self.client.query_all(query).await? {
+                let ListEntry { kind, envelope, json, .. } = ListEntry::new(kind, record)?;
+                records.insert((kind, envelope.id), json);
             }
         }
-        Ok(found)
+        Ok(records)
     }
 }
 
 /// Returns a field's column heading.
-pub fn title(field: &str) -> &str {
+pub fn column_title(field: &str) -> &str {
     field.strip_prefix("metrics.").or(field.strip_prefix("hyperparameters.")).unwrap_or(field)
 }

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use api::ExitClass;
 use api::pb::{LogLine, LogsRequest};
 use api::records::{KIND_REPLICAS, KIND_WORKLOAD, Workload};
-use api::spec::Spec;
-use api::units::Span;
+use api::spec::WorkloadSpec;
+use api::units::TimeSpan;
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::endpoint::Endpoint;
@@ -15,16 +15,16 @@ use jiff::tz::Offset;
 use serde_json::json;
 use tokio_stream::{StreamExt, StreamMap};
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 const DAY_MS: u64 = 86_400_000;
 
 /// Arguments of `cluster logs`.
 #[derive(Debug, Args)]
-pub struct Logs {
+pub struct LogsArgs {
     /// The name or id of a job, an endpoint or a command.
     name: String,
     /// Print new lines as they arrive, until the job ends.
@@ -39,13 +39,14 @@ pub struct Logs {
     /// Print only the newest N of the lines that the other options select.
     #[arg(long, short = 'n', value_name = "N")]
     tail: Option<u64>,
-    /// Begin at this time: `10m` (ago), `14:30` or `2026-03-01T14:30`. Without an offset it is UTC, as in the output.
+    /// Start at this time: `10m` (ago), `14:30` or `2026-03-01T14:30`. Without an offset it is UTC,
+    /// as in the output.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, api::now_ms()))]
     since: Option<u64>,
     /// End before this time.
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
-    #[arg(value_parser = |text: &str| Until::parse(text, api::now_ms()))]
-    until: Option<Until>,
+    #[arg(value_parser = |text: &str| EndTime::parse(text, api::now_ms()))]
+    until: Option<EndTime>,
     /// Print only the lines that match this regular expression. If it is repeated, they must match all.
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Vec<String>,
@@ -58,13 +59,13 @@ pub struct Logs {
 }
 
 /// Runs `cluster logs NAME`.
-pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
-    let until_ms = args.until.map(|until| until.after(args.since));
+pub async fn logs(global: &GlobalArgs, args: &LogsArgs) -> Result<()> {
+    let until_ms = args.until.map(|until| until.resolve_ms(args.since));
     if args.since.zip(until_ms).is_some_and(|(since, until)| since >= until) {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
 
-    let client = Reader::find(global).await?;
+    let client = RecordReader::find(global).await?;
     let request = LogsRequest {
         rank: args.rank,
         follow: args.follow && client.is_live(),
@@ -79,11 +80,11 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
         ..Default::default()
     };
 
-    let sources = sources(&client, &args.name).await?;
+    let sources = find_log_sources(&client, &args.name).await?;
     let workloads = || sources.iter().map(|(_, workload)| workload);
-    check(args, workloads())?;
+    check_rank_and_generation(args, workloads())?;
     if let Some(first) = workloads().next() {
-        super::jobs::tell_hidden(&client, "logs", &args.name, &first.spec).await;
+        super::jobs::note_shadowed_job(&client, "logs", &args.name, &first.spec).await;
     }
 
     let mut is_empty = true;
@@ -97,16 +98,16 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
         }
         while let Some((index, line)) = streams.next().await {
             let (variant, _) = &sources[index];
-            print(global, args, variant.as_deref(), &line?);
+            print_log_line(global, args, variant.as_deref(), &line?);
             is_empty = false;
         }
     }
 
-    let is_whole =
+    let is_unfiltered =
         request == LogsRequest { rank: args.rank, follow: request.follow, ..Default::default() };
     match args.rank {
         _ if !is_empty => {}
-        _ if !is_whole => eprintln!("`{}` has no such lines", args.name),
+        _ if !is_unfiltered => eprintln!("`{}` has no such lines", args.name),
         // An elastic job may never have grown to this rank.
         Some(rank) => eprintln!("rank {rank} of `{}` has printed nothing", args.name),
         None => {}
@@ -116,20 +117,20 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
 
 /// Returns the workload with this name, or the workloads of an endpoint's variants. If there are
 /// several, each is paired with its variant's name.
-async fn sources(
+async fn find_log_sources(
     client: &ClusterClient,
     name: &str,
-) -> Result<Vec<(Option<String>, Workload<Spec>)>> {
-    let named = client.workload(KIND_WORKLOAD, name).await;
-    let is_other = |one: &Workload<Spec>| {
-        !one.status.phase.is_terminal() && !matches!(one.spec, Spec::Replicas(_))
+) -> Result<Vec<(Option<String>, Workload<WorkloadSpec>)>> {
+    let by_name = client.workload(KIND_WORKLOAD, name).await;
+    let is_active_job = |workload: &Workload<WorkloadSpec>| {
+        !workload.status.phase.is_terminal() && !matches!(workload.spec, WorkloadSpec::Replicas(_))
     };
 
-    let mut found: Vec<(_, Workload<Spec>)> = Vec::new();
-    if !name.starts_with('@') && !named.as_ref().is_ok_and(is_other) {
+    let mut sources: Vec<(_, Workload<WorkloadSpec>)> = Vec::new();
+    if !name.starts_with('@') && !by_name.as_ref().is_ok_and(is_active_job) {
         // Another project's endpoint must not hide the caller's own job.
-        let asker = if named.is_ok() { client.probing() } else { client.clone() };
-        let endpoint = match asker.record::<Endpoint>(name).await {
+        let lookup_client = if by_name.is_ok() { client.for_name_check() } else { client.clone() };
+        let endpoint = match lookup_client.record::<Endpoint>(name).await {
             Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => None,
             endpoint => Some(endpoint?),
         };
@@ -140,38 +141,42 @@ async fn sources(
                 Err(ClientError::NotFound(_)) => {}
                 // During a rollout, two variants have the same name.
                 workload if is_rolling => {
-                    found.push((Some(variant.workload.to_string()), workload?))
+                    sources.push((Some(variant.workload.to_string()), workload?))
                 }
-                workload => found.push((Some(variant.spec.name.to_string()), workload?)),
+                workload => sources.push((Some(variant.spec.name.to_string()), workload?)),
             }
         }
     }
 
     // During a change to the endpoint, an unchanged variant is listed twice.
-    found.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
-    found.dedup_by(|(_, a), (_, b)| a.id == b.id);
-    match found.as_mut_slice() {
-        [] => match named {
-            Ok(workload) => found.push((None, workload)),
-            Err(missing) => found.push((None, titled(client, name, missing).await?)),
+    sources.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
+    sources.dedup_by(|(_, a), (_, b)| a.id == b.id);
+    match sources.as_mut_slice() {
+        [] => match by_name {
+            Ok(workload) => sources.push((None, workload)),
+            Err(not_found) => {
+                sources.push((None, find_by_run_name(client, name, not_found).await?))
+            }
         },
         [(variant, _)] => *variant = None,
         _ => {}
     }
-    Ok(found)
+    Ok(sources)
 }
 
 /// Finds the workload whose program has renamed its run to `name`.
-async fn titled(
+async fn find_by_run_name(
     client: &ClusterClient,
     name: &str,
-    missing: ClientError,
-) -> Result<Workload<Spec>> {
-    let run = super::named::listed_run(client, name, missing).await?;
+    not_found: ClientError,
+) -> Result<Workload<WorkloadSpec>> {
+    let run = super::record_lookup::find_run_or(client, name, not_found).await?;
     if run.workload.is_none() {
-        let text =
-            format!("`{}` ran outside the cluster, which has no logs of it", output::cell(name));
-        return Err(CliError::new(ExitClass::NotFound, text)
+        let message = format!(
+            "`{}` ran outside the cluster, which has no logs of it",
+            output::sanitize(name)
+        );
+        return Err(CliError::new(ExitClass::NotFound, message)
             .with_hint("start the program with `cluster run`, and its output is kept"));
     }
     Ok(client.workload(KIND_WORKLOAD, &format!("@{}", run.id)).await?)
@@ -179,32 +184,40 @@ async fn titled(
 
 /// Fails if the requested rank or generation cannot exist, which would otherwise look like an empty
 /// log.
-fn check<'a>(args: &Logs, workloads: impl Iterator<Item = &'a Workload<Spec>>) -> Result<()> {
-    let (mut count, mut newest) = (1, 0);
+fn check_rank_and_generation<'a>(
+    args: &LogsArgs,
+    workloads: impl Iterator<Item = &'a Workload<WorkloadSpec>>,
+) -> Result<()> {
+    let mut rank_count = 1;
+    let mut last_generation = 0;
     for Workload { spec, status, .. } in workloads {
         let ranks = match spec {
-            Spec::Job(job) => job.resources.ranks.max(),
-            Spec::Replicas(endpoint) => endpoint.replicas(),
-            Spec::Command(command) => command.ranks.max(),
+            WorkloadSpec::Job(job) => job.resources.ranks.max(),
+            WorkloadSpec::Replicas(endpoint) => endpoint.replicas(),
+            WorkloadSpec::Command(command) => command.ranks.max(),
         };
         // The logs of processes that started as spares are numbered after those of the ranks.
-        count = count.max(ranks.max(status.ranks_most).saturating_add(status.spares_most));
-        newest = newest.max(status.generation.0);
+        rank_count =
+            rank_count.max(ranks.max(status.peak_ranks).saturating_add(status.peak_spares));
+        last_generation = last_generation.max(status.generation.0);
     }
 
     let text = match (args.rank, args.generation) {
-        (Some(rank), _) if rank >= count => {
-            format!("rank {rank}: its ranks are 0 to {}", count - 1)
+        (Some(rank), _) if rank >= rank_count => {
+            format!("rank {rank}: its ranks are 0 to {}", rank_count - 1)
         }
-        (_, Some(generation)) if generation > newest && !args.follow => {
-            format!("generation {generation}: it has had {}", api::count(newest, "generation"))
+        (_, Some(generation)) if generation > last_generation && !args.follow => {
+            format!(
+                "generation {generation}: it has had {}",
+                api::format_count(last_generation, "generation")
+            )
         }
         _ => return Ok(()),
     };
     Err(CliError::new(ExitClass::NotFound, format!("`{}` has no {text}", args.name)))
 }
 
-fn print(global: &Global, args: &Logs, variant: Option<&str>, line: &LogLine) {
+fn print_log_line(global: &GlobalArgs, args: &LogsArgs, variant: Option<&str>, line: &LogLine) {
     let LogLine { generation, rank, sequence, time_ms, stream, text, .. } = line;
     if global.json {
         let mut document = json!({
@@ -214,34 +227,37 @@ fn print(global: &Global, args: &Logs, variant: Option<&str>, line: &LogLine) {
         if let Some(variant) = variant {
             document["variant"] = variant.into();
         }
-        return output::json(&document);
+        return output::print_json(&document);
     }
 
-    let (seconds, millis) = (time_ms / 1000, time_ms % 1000);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    let variant = variant.map(|name| format!("{} ", output::cell(name))).unwrap_or_default();
+    let seconds = time_ms / 1000;
+    let millis = time_ms % 1000;
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
+    let variant = variant.map(|name| format!("{} ", output::sanitize(name))).unwrap_or_default();
     let number = if args.numbers { format!(" #{sequence}") } else { String::new() };
-    let mark = match stream.as_str() {
+    let stream_marker = match stream.as_str() {
         "stderr" => "!",
         "gap" => "…",
         _ => " ",
     };
-    output::line(&format!(
-        "{hour:02}:{minute:02}:{second:02}.{millis:03} {variant}g{generation} r{rank}{number}{mark} {text}"
+    output::print_line(&format!(
+        "{hour:02}:{minute:02}:{second:02}.{millis:03} {variant}g{generation} r{rank}{number}{stream_marker} {text}"
     ));
 }
 
 /// The value of `--until`. A bare time of day can mean yesterday or today, so both readings are
 /// kept until `--since` is known. For any other input, the two fields are equal.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Until {
+pub(super) struct EndTime {
     /// The most recent past occurrence of the time of day.
     most_recent_ms: u64,
     /// Today's occurrence, which may be in the future.
     today_ms: u64,
 }
 
-impl Until {
+impl EndTime {
     pub(super) fn parse(text: &str, now_ms: u64) -> Result<Self, &'static str> {
         let time = parse_time(text, now_ms)?;
         let today = now_ms - now_ms % DAY_MS + time % DAY_MS;
@@ -251,7 +267,7 @@ impl Until {
 
     /// Returns the end time in milliseconds. A time of day means yesterday only if the range starts
     /// before that.
-    pub(super) fn after(self, since: Option<u64>) -> u64 {
+    pub(super) fn resolve_ms(self, since: Option<u64>) -> u64 {
         if since.is_some_and(|since| since < self.most_recent_ms) {
             self.most_recent_ms
         } else {
@@ -269,7 +285,7 @@ fn is_time_of_day(text: &str) -> bool {
 /// Parses a time into milliseconds since the Unix epoch. A time of day means its most recent
 /// occurrence.
 pub(super) fn parse_time(text: &str, now_ms: u64) -> Result<u64, &'static str> {
-    if let Ok(ago) = text.parse::<Span>() {
+    if let Ok(ago) = text.parse::<TimeSpan>() {
         return Ok(now_ms.saturating_sub(ago.as_millis()));
     }
 
@@ -281,13 +297,14 @@ pub(super) fn parse_time(text: &str, now_ms: u64) -> Result<u64, &'static str> {
     let time = text.parse::<Time>().ok().filter(|_| is_time_of_day(text));
     let time =
         time.ok_or("expected a time such as `10m`, `14:30` or `2026-03-01T14:30:00+01:00`")?;
-    let of_day = time.duration_since(Time::midnight()).as_millis() as u64;
-    Ok(now_ms.saturating_sub((now_ms + DAY_MS - of_day) % DAY_MS))
+    let ms_since_midnight = time.duration_since(Time::midnight()).as_millis() as u64;
+    Ok(now_ms.saturating_sub((now_ms + DAY_MS - ms_since_midnight) % DAY_MS))
 }
 
 pub(super) fn parse_lines(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
     let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let number = |part: &str, open| if part.is_empty() { Some(open) } else { part.parse().ok() };
+    let number =
+        |part: &str, default| if part.is_empty() { Some(default) } else { part.parse().ok() };
     let lines = number(first, 0).zip(number(last, u64::MAX)).map(|(first, last)| first..=last);
     lines.filter(|lines| !lines.is_empty()).ok_or("expected FIRST..LAST, such as `100..200`")
 }
@@ -308,7 +325,8 @@ mod tests {
         assert_eq!(time("1970-01-01T03:00+01:00"), Some(2 * HOUR));
         assert_eq!(["", "2026", "11:00+01:00", "25:00", "1970-02-30"].map(time), [None; 5]);
 
-        let until = |text, since| Until::parse(text, DAY_MS + 10 * HOUR).map(|it| it.after(since));
+        let until =
+            |text, since| EndTime::parse(text, DAY_MS + 10 * HOUR).map(|it| it.resolve_ms(since));
         assert_eq!(until("11:00", None), Ok(DAY_MS + 11 * HOUR));
         assert_eq!(until("11:00", time("09:00")), Ok(DAY_MS + 11 * HOUR));
         assert_eq!(until("23:00", time("22:00")), Ok(23 * HOUR));

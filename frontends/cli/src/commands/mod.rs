@@ -1,4 +1,7 @@
-//! The list of commands. Each file beside it has the commands of one subject; a new one is entered here, and in a group of help.rs.
+//! Defines the `cluster` subcommands and dispatches them. Each submodule implements the commands
+//! for one subject.
+//!
+//! To add a command, list it here and in one of the groups in help.rs.
 
 mod adapt;
 mod alarm;
@@ -48,7 +51,6 @@ pub mod members;
 mod metrics;
 mod models;
 mod monitor;
-mod named;
 mod notebook;
 #[cfg(test)]
 mod offered;
@@ -56,6 +58,7 @@ mod packages;
 mod pipeline;
 mod plan;
 mod queue;
+mod record_lookup;
 mod registry;
 mod renewal;
 mod rerun;
@@ -89,18 +92,21 @@ use clap::{Parser, Subcommand};
 use coordinator_core::kinds::model::Approval;
 
 pub use self::run::{exec, start_on_host};
-use crate::args::{self, DataCommand, Global};
+use crate::args::{self, DataCommand, GlobalArgs};
 use crate::error::Result;
 
-/// When a name means a record of a kind, without `--kind`.
+/// The commands that can find a record of a kind by its name alone, without `--kind`.
 #[derive(Clone, Copy, PartialEq)]
 enum ByName {
     Stop,
     StopAndDelete,
 }
 
-/// Lists kinds in the order in which a name is looked for. A kind can bring a command: its module, and there its
-/// arguments and its function. Without a comment here, that of the arguments is its help.
+/// Lists the record kinds in the order in which a name is looked up.
+///
+/// A kind can also declare a subcommand, as `mod MODULE: ARGS => FUNCTION`. The subcommand is named
+/// after its arguments type. Its help is the doc comment given here, or else that type's doc
+/// comment.
 macro_rules! kinds {
     ($($kind:literal: $by_name:ident $(, $(#[$help:meta])* mod $module:ident: $args:ident => $run:ident)?;)*) => {
         $($(pub mod $module;)?)*
@@ -113,7 +119,7 @@ macro_rules! kinds {
         }
 
         impl KindCommand {
-            async fn execute(self, global: &Global) -> Result<()> {
+            async fn execute(self, global: &GlobalArgs) -> Result<()> {
                 match self {
                     $($(Self::$args(args) => $module::$run(global, &args).await,)?)*
                 }
@@ -122,18 +128,20 @@ macro_rules! kinds {
     };
 }
 
-// Deleting a job twice must not delete its model or its schedule, so these are not here.
+// Models and schedules are not listed, so that deleting a job twice cannot delete its model or its
+// schedule.
 kinds! {
     "job": StopAndDelete;
     "notebook": Stop;
     "transform": StopAndDelete,
-        /// Let a model answer all records of some files, and write its answers.
+        /// Run batch inference on all records of some files, and write the predictions.
         mod transform: Transform => transform;
     "labeling": StopAndDelete,
-        /// Let people label texts, images or videos in Label Studio, with the help of a model if you like.
+        /// Let people label text, images or videos in Label Studio, optionally helped by a model.
         mod label: Label => label;
     "optimization": StopAndDelete,
-        /// Make a faster version of a model with ONNX Runtime, if its answers to your data stay the same.
+        /// Create a faster version of a model with ONNX Runtime, if its predictions on your data
+        /// stay the same.
         mod optimize: Optimize => optimize;
     "endpoint": StopAndDelete;
     "replicas": StopAndDelete;
@@ -141,7 +149,7 @@ kinds! {
     "tuning": Stop;
     "pipeline-run": Stop;
     "recommendation": Stop,
-        /// Find the cheapest way to deploy a model for a load, with load tests.
+        /// Run load tests to find the cheapest way to deploy a model for a given load.
         mod recommend: Recommend => recommend;
 }
 
@@ -152,43 +160,45 @@ kinds! {
 pub struct Cli {
     /// Options that every command accepts.
     #[command(flatten)]
-    pub global: Global,
-    /// The command.
+    pub global: GlobalArgs,
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The commands.
+/// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Train the best model for a table, and report how good it is. It needs no running cluster.
+    /// Train the best model for a table, and report its quality. No running cluster is needed.
     ///
-    /// It prepares the columns, warns of ids and leaks, keeps rows apart for a test, and combines the best of linear models and
-    /// boosted trees. It writes a flow and a pipeline to the folder NAME, which you can edit, run again and schedule.
-    Train(Box<train::Train>),
+    /// The command prepares the columns, warns about id columns and target leakage, holds out a
+    /// test set, and ensembles the best linear models and boosted trees. It writes a flow and a
+    /// pipeline to the folder NAME, which you can edit, run again and schedule.
+    Train(Box<train::TrainArgs>),
     /// List the examples, or write one to a folder.
-    Example(args::Example),
+    Example(args::ExampleArgs),
     /// Run a cluster on this machine until Ctrl-C.
-    Up(args::Up),
-    /// Stop the cluster that `cluster up` runs in this folder or above, and wait until it has ended. Jobs save a checkpoint first.
+    Up(args::UpArgs),
+    /// Stop the cluster that `cluster up` runs in this folder or a parent, and wait until it has
+    /// exited. Jobs save a checkpoint first.
     Down,
     /// Open the console in a browser, signed in.
-    Console(console::Console),
+    Console(console::ConsoleArgs),
     /// Open JupyterLab on a worker. It starts with a copy of this folder, and keeps its files when it stops.
-    Notebook(notebook::Notebook),
+    Notebook(notebook::NotebookArgs),
     /// Submit a job; with --local, run it on this machine without a cluster.
-    Submit(args::Submit),
-    /// Estimate the memory and time of a job on some GPUs, and recommend how to divide it among them.
-    Plan(args::Plan),
+    Submit(args::SubmitArgs),
+    /// Estimate a job's memory and time on some GPUs, and recommend how to shard it across them.
+    Plan(args::PlanArgs),
     /// Run any command on the cluster, print its output and return its exit code.
-    Run(args::RunOnce),
-    /// Build a Dockerfile on a worker, and keep the image in the cluster.
-    Build(Box<build::Build>),
+    Run(args::RunOnceArgs),
+    /// Build a Dockerfile on a worker, and store the image in the cluster.
+    Build(Box<build::BuildArgs>),
     /// Prepare a table with the steps of a flow.toml: clean, join, encode, scale and split it.
     #[command(subcommand)]
     Flow(flow::FlowCommand),
     /// Search for the best hyperparameters of a job or of any command.
-    Tune(Box<tune::Tune>),
+    Tune(Box<tune::TuneArgs>),
     /// Run steps that depend on each other, from a pipeline.toml.
     #[command(subcommand)]
     Pipeline(pipeline::PipelineCommand),
@@ -200,137 +210,142 @@ pub enum Command {
     Trigger(trigger::TriggerCommand),
     /// List jobs, and the commands of `cluster run` that have not ended. Also works while the
     /// cluster is stopped.
-    Jobs(jobs::Jobs),
+    Jobs(jobs::JobsArgs),
     /// Show a job, a command or another run with its state, its ranks and its first failure.
-    Job(args::Named),
+    Job(args::NameArgs),
     /// List runs with their metrics and parameters: jobs, commands, and programs that log from outside the cluster.
-    Runs(runs::Runs),
+    Runs(runs::RunsArgs),
     /// List the experiments, which group runs.
-    Experiments(runs::Experiments),
+    Experiments(runs::ExperimentsArgs),
     /// Print the output of a job, an endpoint or a command.
-    Logs(logs::Logs),
+    Logs(logs::LogsArgs),
     /// Show the metrics of jobs, commands or endpoints as a table, as charts or as CSV. Also works while the
     /// cluster is stopped.
-    Metrics(metrics::Metrics),
+    Metrics(metrics::MetricsArgs),
     /// Show what differs between runs: parameters, data, source, packages, metrics, cost and model. Also works while
     /// the cluster is stopped.
-    Compare(compare::Compare),
-    /// Show what an endpoint, a model, a run or data were made from, and what has used them. Also works while the
-    /// cluster is stopped.
-    Lineage(lineage::Show),
+    Compare(compare::CompareArgs),
+    /// Show the inputs that an endpoint, a model, a run or a dataset came from, and everything
+    /// derived from it. Also works while the cluster is stopped.
+    Lineage(lineage::LineageArgs),
     /// Repeat a job or a command from its record, with the same source and packages.
-    Rerun(rerun::Rerun),
-    /// Show the progress of a job, a tuning job, a transform or a run of a pipeline until it ends.
-    Follow(args::Named),
+    Rerun(rerun::RerunArgs),
+    /// Show the progress of a job, a tuning job, a transform or a pipeline run until it ends.
+    Follow(args::NameArgs),
     /// Show what each rank of a job is doing, and which rank the others wait for.
-    Flight(args::Flight),
+    Flight(args::FlightArgs),
     /// Stop a job, an endpoint, a command or anything else. A job saves a checkpoint first.
-    Stop(stop::Stop),
-    /// Continue a stopped or failed job or command from its last checkpoint, also one of a lost cluster, or train a finished job further.
-    Resume(args::Resume),
+    Stop(stop::StopArgs),
+    /// Resume a stopped or failed job or command from its last checkpoint, even if its cluster is
+    /// lost, or train a finished job further.
+    Resume(args::ResumeArgs),
     /// Show, add or remove the tags of a job, a model or anything else.
-    Tag(tag::Tag),
+    Tag(tag::TagArgs),
     /// List the records of any kind, or show one.
-    Get(get::Get),
-    /// Show what waits and why, and what the projects use of their quotas.
+    Get(get::GetArgs),
+    /// Show the queued work and why it is waiting, and each project's quota usage.
     Queue,
     /// Show what the projects have spent, their budgets, and the endpoints and notebooks that are idle.
-    Cost(spending::Cost),
-    /// Show what the rules for old runs and models would delete or move. With flags, it tries other rules. It changes nothing.
+    Cost(spending::CostArgs),
+    /// Preview what the cleanup rules for old runs and models would delete or move, without
+    /// changing anything. Use the flags to try other rules.
     Cleanup(args::CleanupFlags),
     /// List workers.
-    Workers(workers::Workers),
+    Workers(workers::WorkersArgs),
     /// Move tasks off a worker and schedule no new ones on it. A job for which no other worker has
     /// room saves a checkpoint and waits.
-    Drain(args::Drain),
+    Drain(args::DrainArgs),
     /// Schedule tasks on a drained worker again.
-    Undrain(args::WorkerName),
+    Undrain(args::WorkerNameArgs),
     /// List the checkpoints of a job or command.
-    Checkpoints(args::Named),
+    Checkpoints(args::NameArgs),
     /// Verify, compare or export checkpoints of a job, or delete files that none of them needs.
     #[command(subcommand)]
     Checkpoint(args::CheckpointCommand),
     /// List models, or the versions of one, or show a version with its history.
-    Models(versions::Models),
-    /// Add a model to a group of the registry, as its next version.
-    Register(registry::Register),
-    /// Approve a version of a model for deployment.
-    Approve(registry::Review),
-    /// Reject a version of a model, so that it cannot be deployed. Endpoints that serve it go on.
-    Reject(registry::Review),
-    /// Give a version of a model an alias, so that NAME@ALIAS means it.
-    Alias(registry::Alias),
-    /// Create or change a group of the registry.
-    ModelGroup(registry::Group),
+    Models(versions::ModelsArgs),
+    /// Add a model to a registry group, as the group's next version.
+    Register(registry::RegisterArgs),
+    /// Approve a model version for deployment.
+    Approve(registry::ReviewArgs),
+    /// Reject a model version, so that it cannot be deployed. Endpoints that already serve it keep
+    /// running.
+    Reject(registry::ReviewArgs),
+    /// Give a model version an alias, so that NAME@ALIAS refers to it.
+    Alias(registry::AliasArgs),
+    /// Create or change a model group in the registry.
+    ModelGroup(registry::ModelGroupArgs),
     /// Add a language model from Hugging Face or llama.cpp to the cluster's models.
-    Import(args::Import),
-    /// Make a new version of a language model with other LoRA adapters, or with one merged into its weights.
-    Adapt(adapt::Adapt),
-    /// Make one model of several, which answer in series or are called by their names.
-    Combine(combine::Combine),
+    Import(args::ImportArgs),
+    /// Create a new version of a language model with different LoRA adapters, or with one merged
+    /// into its weights.
+    Adapt(adapt::AdaptArgs),
+    /// Combine several models into one, whose containers run in sequence or are called by name.
+    Combine(combine::CombineArgs),
     /// List endpoints.
     Endpoints,
     /// Serve a registered model on the cluster, or change the model that an endpoint serves.
-    Deploy(endpoints::Deploy),
+    Deploy(endpoints::DeployArgs),
     /// Return an endpoint to the model that it served before. Repeat it to go further back.
-    Rollback(endpoints::Rollback),
-    /// Compare the answers of an endpoint's shadow with those that its callers get.
-    Shadow(endpoints::Shadow),
+    Rollback(endpoints::RollbackArgs),
+    /// Compare the responses of an endpoint's shadow model with the production responses.
+    Shadow(endpoints::ShadowArgs),
     /// Watch metrics with alarms, which can roll an update back, start a pipeline or call a webhook.
     #[command(subcommand)]
     Alarm(alarm::AlarmCommand),
-    /// Show or change how the replicas of an endpoint follow a metric, alarms or the time.
-    Scale(Box<scale::Scale>),
+    /// Show or change how an endpoint autoscales: by a metric, by alarms or on a schedule.
+    Scale(Box<scale::ScaleArgs>),
     /// Delete jobs, endpoints or commands that have ended, models, or anything else.
-    Delete(delete::Delete),
+    Delete(delete::DeleteArgs),
     /// Serve a model on this machine, without a cluster.
-    Serve(args::Serve),
+    Serve(args::ServeArgs),
     /// Send a request to a model or an endpoint.
-    Predict(args::Predict),
+    Predict(args::PredictArgs),
     /// Talk to a language model. Each line of standard input is a message.
-    Chat(models::chat::Chat),
-    /// The commands of the table `kinds!`.
+    Chat(models::chat::ChatArgs),
+    /// The subcommands declared in `kinds!`.
     #[command(flatten)]
     Kind(KindCommand),
-    /// Watch an endpoint for drift, and for changes of its quality, its bias and its attributions.
+    /// Monitor an endpoint for drift in its data, quality, bias and feature attributions.
     #[command(subcommand)]
     Monitor(monitor::MonitorCommand),
-    /// Measure the bias of data and of a model, and explain the model's answers.
-    Clarify(Box<monitor::analysis::Clarify>),
+    /// Measure bias in data and in a model, and explain the model's predictions.
+    Clarify(Box<monitor::analysis::ClarifyArgs>),
     /// Convert a model for PyTorch, transformers or ONNX Runtime.
-    Export(args::Export),
+    Export(args::ExportArgs),
     /// Copy the files of a run to this machine: a command's checkpoints and other output, and MLflow's artifacts.
-    Download(args::Download),
-    /// Keep features for training and serving: load tables, look records up, run SQL and make training sets.
+    Download(args::DownloadArgs),
+    /// Manage the feature store: load tables, look up records, run SQL and build training sets.
     #[command(subcommand)]
     Features(features::FeaturesCommand),
     /// Check or pack training data.
     #[command(subcommand)]
     Data(DataCommand),
     /// List the built-in algorithms, or describe one.
-    Algorithms(args::Algorithms),
+    Algorithms(args::AlgorithmsArgs),
     /// List the pretrained models that can be deployed and fine-tuned, or describe one.
-    Catalogue(args::Catalogue),
-    /// Search the log of all changes and refusals, or verify it. Also works while the cluster is stopped.
-    Audit(audit::Audit),
-    /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
+    Catalogue(args::CatalogueArgs),
+    /// Search or verify the audit log of all changes and rejected requests. Also works while the
+    /// cluster is stopped.
+    Audit(audit::AuditArgs),
+    /// Switch the store's encryption to the last key in the key file, while the cluster runs.
     RenewKey,
     /// Replace the cluster's token while it runs.
     #[command(subcommand)]
     Token(renewal::TokenCommand),
-    /// Replace the key from which the keys of users and the credentials of jobs follow.
+    /// Replace the signing key from which user keys and job credentials are derived.
     #[command(subcommand)]
     SigningKey(renewal::SigningKeyCommand),
     /// Show the coordinators and which one is the leader.
     Status,
-    /// Print the variables with which MLflow, boto3, the aws command and the SageMaker SDK use this cluster, for
-    /// `eval "$(cluster env)"`.
-    Env(args::Env),
-    /// Use a cluster with a key, which is read from standard input.
-    Login(login::Login),
-    /// Forget the key of `cluster login`.
+    /// Print the environment variables that point MLflow, boto3, the aws command and the SageMaker
+    /// SDK at this cluster, for `eval "$(cluster env)"`.
+    Env(args::EnvArgs),
+    /// Log in to a cluster with a key, which is read from standard input.
+    Login(login::LoginArgs),
+    /// Delete the key that `cluster login` saved.
     Logout,
-    /// Show who you are for the cluster, and your roles.
+    /// Show your identity and roles in the cluster.
     Whoami,
     /// Add users and give them roles.
     #[command(subcommand)]
@@ -338,35 +353,36 @@ pub enum Command {
     /// Add projects, and give them buckets, folders and limits.
     #[command(subcommand)]
     Project(team::project::ProjectCommand),
-    /// Keep users, projects and quotas in a file.
+    /// Manage users, projects and quotas with a file.
     #[command(subcommand)]
     Team(team::file::TeamCommand),
     /// Create and revoke the keys of users and programs.
     #[command(subcommand)]
     Key(team::key::KeyCommand),
-    /// Turn the check of roles on or off.
+    /// Turn role-based access control on or off.
     #[command(subcommand)]
     Roles(team::RolesCommand),
     /// Create certificates and a token for a cluster of several hosts.
-    Certs(args::Certs),
+    Certs(args::CertsArgs),
     /// Print an invitation with which other hosts can join the cluster.
-    Invite(args::Invite),
-    /// Revoke the certificate and the key of a worker, and end the open invitations. Its session ends at once, and its tasks
-    /// start again elsewhere.
-    Revoke(args::WorkerName),
+    Invite(args::InviteArgs),
+    /// Revoke a worker's certificate and key, and cancel the open invitations. The worker is
+    /// disconnected at once, and its tasks restart elsewhere.
+    Revoke(args::WorkerNameArgs),
     /// Join a cluster with an invitation, and run a worker.
-    Join(args::Join),
+    Join(args::JoinArgs),
     /// Start a cluster with Slurm, ssh or Kubernetes.
-    Launch(args::Launch),
-    /// Start workers while work waits and give idle ones back, with Slurm, Kubernetes or your own program.
-    Capacity(Box<capacity::Capacity>),
-    /// Copy the records and the store of a cluster to a folder, also while it runs.
-    Backup(backup::Backup),
-    /// Have the cluster make encrypted, incremental backups at regular times.
+    Launch(args::LaunchArgs),
+    /// Start workers while work is queued and release idle ones, with Slurm, Kubernetes or your own
+    /// program.
+    Capacity(Box<capacity::CapacityArgs>),
+    /// Copy a cluster's records and store to a folder, even while it runs.
+    Backup(backup::BackupArgs),
+    /// Schedule encrypted, incremental backups.
     #[command(subcommand)]
-    BackupSchedule(backup::schedule::Schedule),
-    /// Make a new cluster from a backup, or check a backup.
-    Restore(backup::restore::Restore),
+    BackupSchedule(backup::schedule::BackupScheduleCommand),
+    /// Create a new cluster from a backup, or check a backup.
+    Restore(backup::restore::RestoreArgs),
     /// List the runs that other clusters have left in the store, or delete a dead cluster's objects.
     #[command(subcommand)]
     Store(stored::StoreCommand),
@@ -375,7 +391,7 @@ pub enum Command {
     /// Run one worker; needs --config.
     Worker(args::WorkerArgs),
     /// Check this host and the cluster, and say what to do about each problem.
-    Doctor(doctor::Doctor),
+    Doctor(doctor::DoctorArgs),
     /// Test the hardware of this machine.
     #[command(subcommand)]
     Check(check::CheckCommand),
@@ -385,53 +401,56 @@ pub enum Command {
     /// Inject faults into a running cluster, or replay a trace of spot nodes.
     #[command(subcommand)]
     Chaos(args::ChaosCommand),
-    /// Fill a folder with the Python packages that a cluster without the internet needs.
-    Packages(packages::Packages),
-    /// Print the script with which a shell completes commands and flags.
-    Completions(args::Completions),
+    /// Download the Python packages that an offline cluster needs to a folder.
+    Packages(packages::PackagesArgs),
+    /// Print a shell completion script for commands and flags.
+    Completions(args::CompletionsArgs),
     /// Write the manual pages to a folder.
-    Manual(args::Manual),
-    /// The program `docker` of `cluster env --docker`.
+    Manual(args::ManualArgs),
+    /// Run as the `docker` shim of `cluster env --docker`.
     #[command(hide = true)]
-    Docker(build::docker::Words),
-    /// One process of a command; started by a worker.
+    Docker(build::docker::DockerShimArgs),
+    /// Run one process of a command; started by a worker.
     #[command(hide = true)]
     Exec,
     /// Start a program on another host of a command; started by mpirun.
     #[command(hide = true)]
-    StartOnHost(args::StartOnHost),
-    /// One heavy task of the leader; started by a worker or a coordinator.
+    StartOnHost(args::StartOnHostArgs),
+    /// Run an expensive task on behalf of the leader; started by a worker or a coordinator.
     #[command(hide = true)]
     LeaderTask,
-    /// One rank of a job; started by a worker.
+    /// Run one rank of a job; started by a worker.
     #[command(hide = true)]
     Rank,
-    /// One replica of an endpoint; started by a worker.
+    /// Run one replica of an endpoint; started by a worker.
     #[command(hide = true)]
     Replica,
     /// Test memory, arithmetic and devices of this host; started by a worker.
     #[command(hide = true)]
     SelfTest {
-        /// Test the first GPU that it sees.
+        /// Test the first visible GPU.
         #[arg(long)]
         gpu: bool,
     },
-    /// One part of `cluster check gpu`, which starts it.
+    /// Run one GPU check; started by `cluster check gpu`.
     #[command(hide = true)]
     CheckPart,
-    /// Read tables for the Python code that has started it.
+    /// Read tables on behalf of the parent Python process.
     #[command(hide = true)]
     TableReader,
 }
 
-/// Runs a command to its end.
+/// Runs the parsed command to completion.
 pub async fn run(cli: Cli) -> Result<()> {
     let global = &cli.global;
-    // This reads whether the cluster is offline, before anything is downloaded. A new cluster has only its own settings.
+
+    // Loading the cluster's settings also sets offline mode, which must happen before any download.
+    // A new cluster from `cluster up` uses only its own settings.
     if global.config.is_some() || !matches!(cli.command, Command::Up(_)) {
-        // Commands that need the cluster report its errors.
-        let _ = crate::context::Access::find(global);
+        // Ignore errors here: the commands that need the cluster report them.
+        let _ = crate::context::ClusterAccess::find(global);
     }
+
     match cli.command {
         Command::Train(args) => train::train(global, &args).await,
         Command::Example(args) => example::example(global, &args),
@@ -452,8 +471,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Tune(args) => tune::tune(global, &args).await,
         Command::Jobs(args) => jobs::list(global, &args).await,
         Command::Job(args) => jobs::show(global, &args.name).await,
-        Command::Runs(args) => runs::list(global, &args).await,
-        Command::Experiments(args) => runs::experiments(global, &args).await,
+        Command::Runs(args) => runs::list_runs(global, &args).await,
+        Command::Experiments(args) => runs::list_experiments(global, &args).await,
         Command::Logs(args) => logs::logs(global, &args).await,
         Command::Metrics(args) => metrics::show(global, &args).await,
         Command::Compare(args) => compare::compare(global, &args).await,
@@ -466,15 +485,15 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Tag(args) => tag::tag(global, args).await,
         Command::Get(args) => get::get(global, &args).await,
         Command::Queue => queue::show(global).await,
-        Command::Cost(args) => spending::cost(global, args).await,
-        Command::Cleanup(args) => spending::cleanup(global, &args).await,
+        Command::Cost(args) => spending::print_cost_report(global, args).await,
+        Command::Cleanup(args) => spending::preview_cleanup(global, &args).await,
         Command::Capacity(args) => capacity::run(global, &args).await,
         Command::Workers(args) => workers::list(global, args).await,
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,
         Command::Audit(args) => audit::audit(global, args).await,
-        Command::Token(command) => renewal::token(global, command).await,
-        Command::SigningKey(command) => renewal::signing_key(global, command).await,
+        Command::Token(command) => renewal::run_token_command(global, command).await,
+        Command::SigningKey(command) => renewal::run_signing_key_command(global, command).await,
         Command::RenewKey => audit::renew_key(global).await,
         Command::Status => jobs::status(global).await,
         Command::Checkpoints(args) => checkpoints::list(global, &args.name).await,
@@ -483,8 +502,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Register(args) => registry::register(global, &args).await,
         Command::Approve(args) => registry::review(global, &args, Approval::Approved).await,
         Command::Reject(args) => registry::review(global, &args, Approval::Rejected).await,
-        Command::Alias(args) => registry::alias(global, &args).await,
-        Command::ModelGroup(args) => registry::group(global, &args).await,
+        Command::Alias(args) => registry::set_alias(global, &args).await,
+        Command::ModelGroup(args) => registry::update_group(global, &args).await,
         Command::Scale(args) => scale::scale(global, &args).await,
         Command::Shadow(args) => endpoints::shadow(global, &args).await,
         Command::Alarm(command) => alarm::execute(global, command).await,
@@ -505,7 +524,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Download(args) => export::download(global, &args).await,
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,
         Command::Data(DataCommand::Pack(args)) => data::pack(global, &args),
-        Command::Algorithms(args) => algorithms::show(global, &args),
+        Command::Algorithms(args) => algorithms::show_algorithms(global, &args),
         Command::Catalogue(args) => catalogue::show(global, &args).await,
         Command::Login(args) => login::login(global, args).await,
         Command::Logout => login::logout(global),
@@ -515,9 +534,11 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Team(command) => team::file::execute(global, command).await,
         Command::Key(command) => team::key::execute(global, command).await,
         Command::Roles(command) => team::roles(global, command).await,
-        Command::Certs(args) if !args.workers.is_empty() => identities::issue(global, &args).await,
+        Command::Certs(args) if !args.workers.is_empty() => {
+            identities::issue_identities(global, &args).await
+        }
         Command::Revoke(args) => identities::revoke(global, &args).await,
-        Command::Certs(args) => certs::create(global, &args),
+        Command::Certs(args) => certs::create_certificates(global, &args),
         Command::Env(args) => env::env(global, &args).await,
         Command::Invite(args) => join::invite(global, &args).await,
         Command::Join(args) => join::join(global, &args).await,
@@ -528,16 +549,20 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Restore(args) => backup::restore::restore(global, &args).await,
         Command::Coordinator(args) => match args.command {
             Some(command) => members::execute(global, command).await,
-            None => roles::coordinator(global, &args).await,
+            None => roles::run_coordinator(global, &args).await,
         },
-        Command::Worker(args) => roles::worker(global, &args).await,
+        Command::Worker(args) => roles::run_worker(global, &args).await,
         Command::Doctor(args) => doctor::doctor(global, &args).await,
         Command::Check(command) => check::run(global, command).await,
         Command::Bench(command) => bench::run(global, command).await,
         Command::Chaos(command) => chaos::run(global, command).await,
-        Command::Packages(args) => packages::fill(global, &args),
-        Command::Completions(args) => manual::completions(global, &args, spelling::command()),
-        Command::Manual(args) => manual::pages(global, &args, spelling::command()),
+        Command::Packages(args) => packages::download_packages(global, &args),
+        Command::Completions(args) => {
+            manual::print_completions(global, &args, spelling::build_command())
+        }
+        Command::Manual(args) => {
+            manual::write_manual_pages(global, &args, spelling::build_command())
+        }
         // `main` runs these itself, before it starts the runtime.
         Command::Exec
         | Command::StartOnHost(_)

@@ -1,22 +1,23 @@
-//! `cluster predict`. Below it are the ways to find a model, and the other commands that run one.
+//! `cluster predict` sends a request to an endpoint, or to a model on this machine. The submodules
+//! resolve model references and implement the other commands that run a model.
 
+pub(super) mod async_inference;
 pub(super) mod chat;
+mod explain;
 mod find;
 mod folder;
 mod local;
-mod meaning;
-mod parts;
-pub(super) mod queued;
-mod store_address;
+mod store_uri;
+mod streaming;
 
 use std::io::{IsTerminal, Read};
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use algorithms::Response;
+use algorithms::InferenceResponse;
 use api::protocol::connect::REQUEST_ID_KEY;
-use api::spec::model::TARGET_CONTAINER;
-use api::spec::serving::TARGET_MODEL;
+use api::spec::model::TARGET_CONTAINER_HEADER;
+use api::spec::serving::TARGET_MODEL_HEADER;
 use api::{ExitClass, Name};
 use client::ClientError;
 use coordinator_core::kinds::endpoint::Endpoint;
@@ -26,120 +27,142 @@ use serve::{ModelFiles, ServeError, ServerOptions};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::find::{
-    Located, base, deployable, for_step, locate, ready, registered, to_register, version_to_delete,
+    LocatedModel, find_registered_version, locate_model, resolve_base_model, resolve_deployable_id,
+    resolve_for_pipeline_step, resolve_for_registration, resolve_ready_version, version_to_delete,
 };
-pub(super) use self::folder::{is_path, stem};
-use self::local::load;
+pub(super) use self::folder::{is_path, model_name};
+use self::local::load_built_in_model;
 pub use self::local::serve;
-use crate::args::{Global, Predict};
-use crate::context::{Access, load_config};
-use crate::error::{CliError, Context, Result};
+use crate::args::{GlobalArgs, PredictArgs};
+use crate::context::{ClusterAccess, load_config};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{http, output};
 
-/// Largest request that `cluster predict` reads.
-const INPUT_BYTES_MAX: u64 = 64 << 20;
+/// The size limit for a request that `cluster predict` reads.
+const MAX_INPUT_BYTES: u64 = 64 << 20;
 
-/// The files of a model, for a command that only takes those of built-in algorithms.
-pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
-    locate(global, model).await?.built_in().await
+/// Loads a model's files, for the commands that support only built-in algorithms.
+pub(super) async fn load_built_in_files(global: &GlobalArgs, model: &str) -> Result<ModelFiles> {
+    locate_model(global, model).await?.read_built_in_files().await
 }
 
-/// `cluster predict MODEL`.
-pub async fn predict(global: &Global, args: &Predict) -> Result<()> {
-    if args.queued.is_asked() {
-        return queued::predict(global, args).await;
+/// Runs `cluster predict MODEL`.
+pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
+    if args.queued.uses_queue() {
+        return async_inference::predict(global, args).await;
     }
+
     let (content_type, body) = request_body(args)?;
     if let Some(url) = endpoint_url(global, &args.model).await? {
         if args.gpu {
-            let text = format!("`{}` is an endpoint, so --gpu has no effect", args.model);
-            return Err(CliError::usage(text).with_hint(
+            let message = format!("`{}` is an endpoint, so --gpu has no effect", args.model);
+            return Err(CliError::usage(message).with_hint(
                 "use `cluster deploy --gpus 1` for the endpoint, or name the model as NAME:VERSION",
             ));
         }
-        let request = post(global, &args.model, &url)?;
-        return ask(global, args, &url, request.header("content-type", content_type).body(body))
-            .await;
+        let request = post_request(global, &args.model, &url)?;
+        return send_and_print(
+            global,
+            args,
+            &url,
+            request.header("content-type", content_type).body(body),
+        )
+        .await;
     }
-    let refuse = |option: &str| {
-        let text = format!("`{}` is no running endpoint, so it has no {option}", args.model);
-        Err(CliError::usage(text).with_hint("`cluster endpoints` lists them"))
+
+    let reject_option = |option: &str| {
+        let message = format!("`{}` is no running endpoint, so it has no {option}", args.model);
+        Err(CliError::usage(message).with_hint("`cluster endpoints` lists them"))
     };
     if args.target_model.is_some() {
-        return refuse("--target-model");
+        return reject_option("--target-model");
     }
-    let found = locate(global, &args.model).await;
-    let is_direct = |it: &Located| it.fact.chain.as_ref().is_some_and(|chain| chain.is_direct);
-    if args.container.is_some() && !found.as_ref().is_ok_and(is_direct) {
-        return refuse("--container");
+
+    let lookup = locate_model(global, &args.model).await;
+    let is_direct = |it: &LocatedModel| it.info.chain.as_ref().is_some_and(|chain| chain.is_direct);
+    if args.container.is_some() && !lookup.as_ref().is_ok_and(is_direct) {
+        return reject_option("--container");
     }
-    let found = found?;
-    if !found.is_built_in {
-        return ask_program(global, args, &found, content_type, body).await;
+
+    let located_model = lookup?;
+    if !located_model.is_built_in {
+        return predict_with_local_server(global, args, &located_model, content_type, body).await;
     }
-    let mut model = load(&found, args.gpu).await?;
-    if let Some(model) = model.predictor.learned() {
-        let request = learners::Request::new(content_type, "application/json", &body);
-        let answer = model.answer(&request).map_err(|e| CliError::usage(e.to_string()))?;
-        print_remarks(&answer.remarks);
-        output::line(String::from_utf8_lossy(&answer.body).trim_end());
+
+    let mut model = load_built_in_model(&located_model, args.gpu).await?;
+    if let Some(model) = model.predictor.learner_model() {
+        let request = learners::InferenceRequest::new(content_type, "application/json", &body);
+        let response =
+            model.handle_request(&request).map_err(|e| CliError::usage(e.to_string()))?;
+        print_remarks(&response.parse_notes);
+        output::print_line(String::from_utf8_lossy(&response.body).trim_end());
         return Ok(());
     }
-    let accepted = model.predictor.request_types();
-    let requests = serve::parse_body(content_type, &body, &accepted)
+
+    let accepted_types = model.predictor.request_types();
+    let requests = serve::parse_body(content_type, &body, &accepted_types)
         .map_err(|e| CliError::usage(e.to_string()))?
         .requests;
     for request in &requests {
         model.predictor.check(request)?;
     }
-    let streams = args.stream && !global.json && requests.len() == 1;
-    if let Some(writer) = model.predictor.writer().filter(|_| streams) {
-        parts::print(args.text.as_deref().unwrap_or_default().as_bytes());
-        let answers =
-            cuda::catch(|| writer.write(requests, &mut |part| parts::print(part.text.as_bytes())));
-        output::line("");
-        if let Response::Text(written) = answers.map_err(ServeError::Gpu)?.remove(0)? {
-            warn_of_forgotten(written.forgotten.into());
+
+    let should_stream = args.stream && !global.json && requests.len() == 1;
+    if let Some(writer) = model.predictor.text_generator().filter(|_| should_stream) {
+        streaming::print_chunk(args.text.as_deref().unwrap_or_default().as_bytes());
+        let responses = cuda::catch(|| {
+            writer.generate(requests, &mut |part| streaming::print_chunk(part.text.as_bytes()))
+        });
+        output::print_line("");
+        if let InferenceResponse::Text(generation) =
+            responses.map_err(ServeError::Gpu)?.remove(0)?
+        {
+            warn_about_dropped_tokens(generation.evicted_tokens.into());
         }
         return Ok(());
     }
-    for answer in cuda::catch(|| model.predictor.predict(requests)).map_err(ServeError::Gpu)? {
-        let answer = answer?;
+
+    for response in cuda::catch(|| model.predictor.predict(requests)).map_err(ServeError::Gpu)? {
+        let response = response?;
         if global.json {
-            output::json(&answer);
+            output::print_json(&response);
         } else {
-            print_answer(args, &answer);
+            print_response(args, &response);
         }
     }
     Ok(())
 }
 
-fn print_answer(args: &Predict, answer: &Response) {
-    match answer {
-        Response::Class { label, probability, probabilities } => {
-            output::line(&format!("{label} ({:.1} %)", probability * 100.0));
-            let mut ranked = probabilities.clone();
-            ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
-            for (label, probability) in ranked.iter().skip(1).take(2) {
-                output::line(&format!("  {label} ({:.1} %)", probability * 100.0));
+fn print_response(args: &PredictArgs, response: &InferenceResponse) {
+    match response {
+        InferenceResponse::Class { label, probability, probabilities } => {
+            output::print_line(&format!("{label} ({:.1} %)", probability * 100.0));
+            let mut ranked_classes = probabilities.clone();
+            ranked_classes.sort_by(|a, b| b.1.total_cmp(&a.1));
+            for (label, probability) in ranked_classes.iter().skip(1).take(2) {
+                output::print_line(&format!("  {label} ({:.1} %)", probability * 100.0));
             }
         }
-        Response::Body(_) => {}
-        Response::Text(algorithms::Written { text, forgotten, .. }) => {
-            warn_of_forgotten((*forgotten).into());
-            output::line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
+        InferenceResponse::Body(_) => {}
+        InferenceResponse::Text(algorithms::Completion {
+            text,
+            evicted_tokens: dropped_tokens,
+            ..
+        }) => {
+            warn_about_dropped_tokens((*dropped_tokens).into());
+            output::print_line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
         }
     }
 }
 
-/// Says how a model has read its request.
-fn print_remarks(remarks: &learners::Remarks) {
-    remarks.notes.iter().for_each(|note| eprintln!("note: {}", output::cell(note)));
+/// Prints the model's notes and warnings about how it interpreted the request.
+fn print_remarks(remarks: &learners::ParseNotes) {
+    remarks.notes.iter().for_each(|note| eprintln!("note: {}", output::sanitize(note)));
     remarks.warning().iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
-fn warn_of_forgotten(tokens: u64) {
+fn warn_about_dropped_tokens(tokens: u64) {
     if tokens > 0 {
         eprintln!(
             "warning: the context was full: by the end, the model no longer saw the first {tokens} tokens"
@@ -147,8 +170,8 @@ fn warn_of_forgotten(tokens: u64) {
     }
 }
 
-/// The request and its content type, from the command line, a file or standard input.
-fn request_body(args: &Predict) -> Result<(&'static str, Vec<u8>)> {
+/// Returns the request's content type and body, from the command line, a file or standard input.
+fn request_body(args: &PredictArgs) -> Result<(&'static str, Vec<u8>)> {
     if args.text.is_some() || args.chat.is_some() {
         let mut body = json!({
             "max_tokens": args.max_tokens, "temperature": args.temperature, "top_k": args.top_k, "seed": args.seed,
@@ -162,6 +185,7 @@ fn request_body(args: &Predict) -> Result<(&'static str, Vec<u8>)> {
         }
         return Ok(("application/json", body.to_string().into_bytes()));
     }
+
     let Some(path) = &args.input else {
         return Err(CliError::usage(
             "there is no request: give --input FILE, --text TEXT or --chat TEXT",
@@ -170,31 +194,34 @@ fn request_body(args: &Predict) -> Result<(&'static str, Vec<u8>)> {
     read_request(path)
 }
 
-/// The content type and the body of the request in a file.
+/// Reads a request from a file, and returns its content type and body.
 pub(super) fn read_request(path: &Path) -> Result<(&'static str, Vec<u8>)> {
     let mut body = Vec::new();
-    let read = if path == Path::new("-") {
-        std::io::stdin().take(INPUT_BYTES_MAX + 1).read_to_end(&mut body)
+    let read_result = if path == Path::new("-") {
+        std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_end(&mut body)
     } else {
-        std::fs::File::open(path).and_then(|f| f.take(INPUT_BYTES_MAX + 1).read_to_end(&mut body))
+        std::fs::File::open(path).and_then(|f| f.take(MAX_INPUT_BYTES + 1).read_to_end(&mut body))
     };
-    read.or_usage(format!("cannot read `{}`", path.display()))?;
-    if body.len() as u64 > INPUT_BYTES_MAX {
-        let limit = output::bytes(INPUT_BYTES_MAX);
-        let text = format!("`{}` is larger than {limit}, the limit for requests", path.display());
-        return Err(CliError::usage(text));
+    read_result.or_usage(format!("cannot read `{}`", path.display()))?;
+
+    if body.len() as u64 > MAX_INPUT_BYTES {
+        let limit = output::format_bytes(MAX_INPUT_BYTES);
+        let message =
+            format!("`{}` is larger than {limit}, the limit for requests", path.display());
+        return Err(CliError::usage(message));
     }
+
     const BOM: &[u8] = "\u{feff}".as_bytes();
-    let content_type = content_type(path);
-    let is_data = content_type == "text/csv" || content_type.starts_with("application/json");
-    if is_data && body.starts_with(BOM) {
+    let content_type = content_type_for(path);
+    let is_text_data = content_type == "text/csv" || content_type.starts_with("application/json");
+    if is_text_data && body.starts_with(BOM) {
         body.drain(..BOM.len());
     }
     Ok((content_type, body))
 }
 
-/// The content type for a file name. Images are recognized later by their content.
-fn content_type(path: &Path) -> &'static str {
+/// Returns the content type for a file name. Images are recognized later by their content.
+fn content_type_for(path: &Path) -> &'static str {
     let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default();
     match extension.to_lowercase().as_str() {
         "jsonl" | "ndjson" => "application/jsonlines",
@@ -205,33 +232,38 @@ fn content_type(path: &Path) -> &'static str {
     }
 }
 
-/// The URL of the running endpoint with this name. `None` if there is none, or if the name is a
-/// path.
-async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
+/// Returns the URL of the running endpoint with this name. Returns `None` if there is none, or if
+/// the name is a path.
+async fn endpoint_url(global: &GlobalArgs, name: &str) -> Result<Option<String>> {
     if name.starts_with("http://") || name.starts_with("https://") {
         let url = name.trim_end_matches('/');
         let url = url.strip_suffix("/invocations").unwrap_or(url);
         return Ok(Some(format!("{url}/invocations")));
     }
+
     if is_path(name, Path::new(name)) || name.parse::<Name>().is_err() {
         return Ok(None);
     }
-    let Ok((access, _)) = Access::find(global) else { return Ok(None) };
+
+    let Ok((access, _)) = ClusterAccess::find(global) else { return Ok(None) };
     if access.is_stopped(global) {
         return Ok(None);
     }
+
     let client = access.connect().await?;
-    let runs = match client.record::<Endpoint>(name).await {
-        // It may be the name of one variant's workload.
-        Err(ClientError::NotFound(_)) => {
-            client.replicas(name).await.map(|found| (found.status.phase, found.name.to_string()))
-        }
-        found => found.map(|found| (found.status.phase, found.id)),
+    let phase_and_id = match client.record::<Endpoint>(name).await {
+        // The name may refer to the workload of a single variant.
+        Err(ClientError::NotFound(_)) => client
+            .replicas(name)
+            .await
+            .map(|replicas| (replicas.status.phase, replicas.name.to_string())),
+        record => record.map(|record| (record.status.phase, record.id)),
     };
-    match runs {
+
+    match phase_and_id {
         Ok((phase, id)) if !phase.is_terminal() => {
-            let url = http::invocations(&access, &client, &id).await?.ok_or_else(|| {
-                CliError::new(ExitClass::Unavailable, http::NO_HTTP)
+            let url = http::invocations_url(&access, &client, &id).await?.ok_or_else(|| {
+                CliError::new(ExitClass::Unavailable, http::NO_HTTP_MESSAGE)
                     .with_hint("another program may use the port of http.listen in cluster.toml")
             });
             url.map(Some)
@@ -241,104 +273,131 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
     }
 }
 
-/// A request to `url`, which belongs to what the user has called `name`.
-fn post(global: &Global, name: &str, url: &str) -> Result<RequestBuilder> {
-    // No secret goes in plain text to an address that the user has typed.
+/// Builds a POST request to `url`, which was resolved from the user's input `name`.
+fn post_request(global: &GlobalArgs, name: &str, url: &str) -> Result<RequestBuilder> {
+    // Never send credentials over plain HTTP to a URL that the user typed.
     if !name.starts_with("http:") {
-        return http::post(&Access::find(global)?.0, url);
+        return http::post(&ClusterAccess::find(global)?.0, url);
     }
     let client = reqwest::Client::builder().build();
-    Ok(client.map_err(|error| http::no_answer(url, &error))?.post(url))
+    Ok(client.map_err(|error| http::no_response_error(url, &error))?.post(url))
 }
 
-/// Turns a refusal into an error.
-async fn successful(who: &str, answer: reqwest::Response) -> Result<reqwest::Response> {
-    let status = answer.status();
+/// Converts an unsuccessful HTTP response into an error.
+async fn error_for_status(
+    server_name: &str,
+    response: reqwest::Response,
+) -> Result<reqwest::Response> {
+    let status = response.status();
     let class = match status.as_u16() {
-        200..300 => return Ok(answer),
+        200..300 => return Ok(response),
         401 | 403 => ExitClass::Denied,
         400..500 => ExitClass::Usage,
         _ => ExitClass::Unavailable,
     };
-    let id = answer.headers().get(REQUEST_ID_KEY).filter(|_| status.is_server_error());
-    let id = id.and_then(|id| Some(format!(" (request {})", worker::plain(id.to_str().ok()?))));
-    let text = answer.text().await.map_err(|error| http::no_answer(who, &error))?;
-    let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-    let why = worker::plain(parts::error_in(&refusal).unwrap_or(text.trim()));
-    Err(CliError::new(class, format!("{who} answered {status}: {why}{}", id.unwrap_or_default())))
+
+    let id = response.headers().get(REQUEST_ID_KEY).filter(|_| status.is_server_error());
+    let id =
+        id.and_then(|id| Some(format!(" (request {})", worker::strip_escapes(id.to_str().ok()?))));
+    let text =
+        response.text().await.map_err(|error| http::no_response_error(server_name, &error))?;
+    let error_body: Value = serde_json::from_str(&text).unwrap_or_default();
+    let reason =
+        worker::strip_escapes(streaming::error_message(&error_body).unwrap_or(text.trim()));
+    Err(CliError::new(
+        class,
+        format!("{server_name} answered {status}: {reason}{}", id.unwrap_or_default()),
+    ))
 }
 
-/// Starts the programs of a model on this machine, for one request.
-async fn ask_program(
-    global: &Global,
-    args: &Predict,
-    model: &Located,
+/// Starts a model's server processes on this machine, and sends them a single request.
+async fn predict_with_local_server(
+    global: &GlobalArgs,
+    args: &PredictArgs,
+    model: &LocatedModel,
     content_type: &str,
     body: Vec<u8>,
 ) -> Result<()> {
-    let mut section = load_config(global)?.serve;
-    section.body_max.0 = INPUT_BYTES_MAX;
-    // It also limits what one container passes to the next.
-    section.queue_bytes.0 = section.queue_bytes.0.max(16 * INPUT_BYTES_MAX);
-    let options = ServerOptions { listen: (Ipv4Addr::LOCALHOST, 0).into(), section };
-    let answered = async {
-        let (server, _files) = local::start(model, options, args.gpu, args.trust_code).await?;
+    let mut serve_config = load_config(global)?.serve;
+    serve_config.body_max.0 = MAX_INPUT_BYTES;
+    // The queue size also limits the data that one container passes to the next.
+    serve_config.queue_bytes.0 = serve_config.queue_bytes.0.max(16 * MAX_INPUT_BYTES);
+    let options = ServerOptions { listen: (Ipv4Addr::LOCALHOST, 0).into(), config: serve_config };
+
+    let prediction = async {
+        let (server, _files) =
+            local::start_program_server(model, options, args.gpu, args.trust_code).await?;
         let client = reqwest::Client::builder().no_proxy().build();
         let url = format!("http://{}/invocations", server.address());
         let request = client.or_internal("cannot make requests")?.post(url);
-        let (who, request) = (
-            format!("model `{}`", model.id),
-            request.header("content-type", content_type).body(body),
-        );
+        let server_name = format!("model `{}`", model.id);
+        let request = request.header("content-type", content_type).body(body);
+
         tokio::select! {
             biased;
             Err(error) = server.run(CancellationToken::new()) => Err(CliError::from(error)),
-            answered = ask(global, args, &who, request) => answered,
+            result = send_and_print(global, args, &server_name, request) => result,
         }
     };
-    // Its files are deleted before this process ends.
+
+    // Handle Ctrl-C here, so that the model's temporary files are deleted before this process
+    // exits.
     let mut signals = Signals::new()?;
     tokio::select! {
-        answered = answered => return answered,
+        result = prediction => return result,
         () = signals.wait() => {}
     }
     std::process::exit(EXIT_INTERRUPTED)
 }
 
-/// Sends a request, and prints its answer. `who`: how messages name the server.
-async fn ask(global: &Global, args: &Predict, who: &str, request: RequestBuilder) -> Result<()> {
-    let unreachable = |error: reqwest::Error| http::no_answer(who, &error);
-    let targets = [(TARGET_CONTAINER, &args.container), (TARGET_MODEL, &args.target_model)];
+/// Sends a request and prints the response. `server_name` identifies the server in error messages.
+async fn send_and_print(
+    global: &GlobalArgs,
+    args: &PredictArgs,
+    server_name: &str,
+    request: RequestBuilder,
+) -> Result<()> {
+    let connection_error = |error: reqwest::Error| http::no_response_error(server_name, &error);
+    let targets =
+        [(TARGET_CONTAINER_HEADER, &args.container), (TARGET_MODEL_HEADER, &args.target_model)];
     let request = targets.into_iter().fold(request, |request, target| match target {
         (header, Some(name)) => request.header(header, name),
         (_, None) => request,
     });
-    // Programs read the bare answer. The layout is that of the whole endpoint, not of one of its models.
-    let is_for_person = !global.json && std::io::stderr().is_terminal();
-    let is_whole = args.container.is_none() && args.target_model.is_none();
-    let again = request.try_clone().filter(|_| is_for_person && is_whole);
-    let answer = request.send().await.map_err(unreachable)?;
-    print_remarks(&serve::remarks_of(answer.headers()));
-    let status = answer.status();
-    if status.is_success() && answer.content_length().is_none() {
-        return parts::follow(global, args, answer).await;
+
+    // Explain the response only to a person, because scripts expect it unchanged. The explanation
+    // uses the output layout of the whole endpoint, so it does not apply to a single container or
+    // model.
+    let is_interactive = !global.json && std::io::stderr().is_terminal();
+    let targets_whole_endpoint = args.container.is_none() && args.target_model.is_none();
+    let layout_request = request.try_clone().filter(|_| is_interactive && targets_whole_endpoint);
+
+    let response = request.send().await.map_err(connection_error)?;
+    print_remarks(&serve::parse_remarks(response.headers()));
+    let status = response.status();
+    if status.is_success() && response.content_length().is_none() {
+        return streaming::print_stream(global, args, response).await;
     }
-    let container = answer.headers().get(gateway::CONTAINER_HEADER);
+
+    let container = response.headers().get(gateway::CONTAINER_HEADER);
     let container = container.and_then(|name| name.to_str().ok());
-    let who = container.map_or(who.to_owned(), |name| format!("container `{name}` of {who}"));
-    let answer = successful(&who, answer).await?;
-    let kind = answer.headers().get("content-type");
-    if !global.json && kind.is_some_and(|it| it.as_bytes().starts_with(b"image/")) {
-        parts::print(&answer.bytes().await.map_err(unreachable)?);
+    let server_name = container
+        .map_or(server_name.to_owned(), |name| format!("container `{name}` of {server_name}"));
+    let response = error_for_status(&server_name, response).await?;
+
+    let response_type = response.headers().get("content-type");
+    if !global.json && response_type.is_some_and(|it| it.as_bytes().starts_with(b"image/")) {
+        streaming::print_chunk(&response.bytes().await.map_err(connection_error)?);
         return Ok(());
     }
-    let text = answer.text().await.map_err(unreachable)?;
-    match serde_json::from_str::<Response>(&text) {
-        Ok(answer) if !global.json => print_answer(args, &answer),
-        _ => output::line(text.trim_end()),
+
+    let text = response.text().await.map_err(connection_error)?;
+    match serde_json::from_str::<InferenceResponse>(&text) {
+        Ok(response) if !global.json => print_response(args, &response),
+        _ => output::print_line(text.trim_end()),
     }
-    if let Some(request) = again {
-        meaning::tell(&text, request).await;
+    if let Some(request) = layout_request {
+        explain::explain_numeric_response(&text, request).await;
     }
     Ok(())
 }

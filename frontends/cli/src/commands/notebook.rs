@@ -5,9 +5,9 @@ mod files;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::records::Phase;
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{ExitClass, Name};
 use clap::Args;
 use client::{ClientError, ClusterClient};
@@ -15,26 +15,27 @@ use coordinator_core::kinds::notebook::{Notebook as Kind, NotebookSpec};
 use coordinator_core::kinds::{Kind as _, RecordOf};
 use serde_json::json;
 
-use super::console::browse;
-use super::run::{encrypt, secret, variable};
-use crate::args::{Global, Resources};
-use crate::context::Access;
+use super::console::open_in_browser;
+use super::run::{encrypt_secrets, parse_variable, read_secret};
+use crate::args::{GlobalArgs, ResourceFlags};
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::{follow, http, output};
 
 /// Words that users may type as a subcommand. These are rejected as notebook names.
-const VERBS: [&str; 8] = ["create", "delete", "list", "ls", "open", "show", "start", "stop"];
+const RESERVED_WORDS: [&str; 8] =
+    ["create", "delete", "list", "ls", "open", "show", "start", "stop"];
 
 /// Arguments of `cluster notebook`. A notebook keeps its settings until they are changed.
 #[derive(Debug, Args)]
-pub struct Notebook {
+pub struct NotebookArgs {
     /// The notebook, which is created if necessary [default: USER-notebook].
     name: Option<Name>,
     #[command(flatten)]
-    resources: Resources,
+    resources: ResourceFlags,
     /// Stop the notebook after this much idle time; 0s never stops it [default: 1h].
     #[arg(long, value_name = "TIME")]
-    idle: Option<Span>,
+    idle: Option<TimeSpan>,
     /// A script to run in the notebook's folder at every start, before JupyterLab.
     #[arg(long, value_name = "FILE")]
     start_script: Option<PathBuf>,
@@ -63,10 +64,10 @@ pub struct Notebook {
     detach: bool,
 }
 
-impl Notebook {
-    fn name(&self, user: &str) -> Result<Name> {
+impl NotebookArgs {
+    fn notebook_name(&self, user: &str) -> Result<Name> {
         match &self.name {
-            Some(name) if VERBS.contains(&name.as_str()) => {
+            Some(name) if RESERVED_WORDS.contains(&name.as_str()) => {
                 Err(CliError::usage(format!("found `{name}`, expected the name of a notebook")).with_hint(
                     "`cluster get notebook` lists notebooks, `cluster stop NAME` stops one, and `cluster delete NAME \
                      --kind notebook` deletes one",
@@ -81,53 +82,66 @@ impl Notebook {
     }
 
     /// Applies the arguments to the `previous` spec, and returns the spec for the next start.
-    async fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
-        let starts = former.starts.wrapping_add(1);
+    async fn updated_spec(
+        &self,
+        previous: NotebookSpec,
+        access: &ClusterAccess,
+    ) -> Result<NotebookSpec> {
+        let starts = previous.start_counter.wrapping_add(1);
         // The store keeps the notebook's initial files only while the record refers to them.
-        let kept = match self.defaults {
-            true => NotebookSpec { files: former.files, ..NotebookSpec::default() },
-            false => former,
+        let base_spec = match self.defaults {
+            true => NotebookSpec { files: previous.files, ..NotebookSpec::default() },
+            false => previous,
         };
-        let resources = self.resources.over(&kept.resources);
-        let mut spec = NotebookSpec { starts, resources, idle: self.idle.or(kept.idle), ..kept };
+        let resources = self.resources.with_defaults(&base_spec.resources);
+        let mut spec = NotebookSpec {
+            start_counter: starts,
+            resources,
+            idle: self.idle.or(base_spec.idle),
+            ..base_spec
+        };
         if let Some(file) = &self.start_script {
             spec.start_script = Some(api::document::read_text(file)?);
         }
 
-        let variables: Vec<_> = self.env.iter().map(|it| variable(it)).collect::<Result<_>>()?;
-        spec.secrets.retain(|name, _| variables.iter().all(|(new, _)| new != name));
+        let variables: Vec<_> =
+            self.env.iter().map(|it| parse_variable(it)).collect::<Result<_>>()?;
+        spec.secrets
+            .retain(|name, _| variables.iter().all(|(variable_name, _)| variable_name != name));
         spec.environment.extend(variables);
 
-        let secrets: Vec<_> = self.secret.iter().map(|it| secret(it)).collect::<Result<_>>()?;
-        spec.secrets.extend(encrypt(access, &secrets).await?);
+        let secrets: Vec<_> =
+            self.secret.iter().map(|it| read_secret(it)).collect::<Result<_>>()?;
+        spec.secrets.extend(encrypt_secrets(access, &secrets).await?);
         spec.environment.retain(|name, _| !spec.secrets.contains_key(name));
         Ok(spec)
     }
 }
 
-/// `cluster notebook`.
-pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
+/// Runs `cluster notebook`.
+pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
     let user = std::env::var("USER").unwrap_or_default();
-    let name = args.name(&user)?;
-    let (access, store, client) = Access::connected(global).await?;
-    let url = http::url(&access, &client).await?.ok_or_else(|| {
-        CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
+    let name = args.notebook_name(&user)?;
+    let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
+    let url = http::base_url(&access, &client).await?.ok_or_else(|| {
+        CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP_MESSAGE))
     })?;
 
-    let (former, expected) = match client.probing().record::<Kind>(name.as_str()).await {
-        Ok(found) => (found.spec, Expected::Revision(found.revision)),
-        Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
+    let (previous, precondition) = match client.for_name_check().record::<Kind>(name.as_str()).await
+    {
+        Ok(existing) => (existing.spec, Precondition::Revision(existing.revision)),
+        Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Precondition::Absent),
         Err(error) => return Err(error.into()),
     };
-    let is_new = matches!(expected, Expected::Absent);
+    let is_new = matches!(precondition, Precondition::Absent);
     if !is_new && args.files.is_some() {
-        let text = format!("notebook `{name}` exists, and --files would replace its files");
+        let message = format!("notebook `{name}` exists, and --files would replace its files");
         let hint = "choose a new name, or upload the files in JupyterLab";
-        return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::Conflict, message).with_hint(hint));
     }
 
-    let mut spec = args.changed(former, &access).await?;
-    let mut news = match is_new {
+    let mut spec = args.updated_spec(previous, &access).await?;
+    let mut notice = match is_new {
         true => format!("created notebook `{name}`"),
         false => format!(
             "notebook `{name}` keeps its own files; one with a new name starts with those of this folder"
@@ -135,34 +149,39 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     };
     if is_new
         && !args.empty
-        && let Some((id, what)) =
-            files::send(global, args.files.as_deref(), &access, &store).await?
+        && let Some((id, description)) =
+            files::upload_initial_files(global, args.files.as_deref(), &access, &store).await?
     {
         spec.files = Some(id);
-        news += &format!(" with a copy of {what}; `cluster download {name}` fetches your changes");
+        notice += &format!(
+            " with a copy of {description}; `cluster download {name}` fetches your changes"
+        );
     }
 
-    let mut record =
-        match client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await {
-            // The coordinators run an earlier release.
-            Err(ClientError::Invalid(why)) if args.files.is_none() && why.contains("`files`") => {
-                (spec.files, news) = (None, format!("created notebook `{name}` without files"));
-                client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), Expected::Absent).await?
-            }
-            applied => applied?,
-        };
+    let mut record = match client
+        .apply::<Kind>(name.clone(), &spec, BTreeMap::new(), precondition)
+        .await
+    {
+        // The coordinators run an earlier release.
+        Err(ClientError::Invalid(reason)) if args.files.is_none() && reason.contains("`files`") => {
+            spec.files = None;
+            notice = format!("created notebook `{name}` without files");
+            client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), Precondition::Absent).await?
+        }
+        result => result?,
+    };
 
     // Report a copy that the user did not request, even with --json.
     let is_implicit_copy = is_new && args.files.is_none() && spec.files.is_some();
     if !global.json || is_implicit_copy {
-        eprintln!("{news}");
+        eprintln!("{notice}");
     }
 
     if !args.detach {
         let bar = indicatif::ProgressBar::hidden();
         record = tokio::select! {
-            settled = wait(global, &client, name.as_str()) => settled?,
-            never = follow::tell_wait(&client, &bar, Kind::NAME, name.as_str(), false) => match never {},
+            result = wait_until_ready(global, &client, name.as_str()) => result?,
+            never = follow::report_wait_reasons(&client, &bar, Kind::NAME, name.as_str(), false) => match never {},
         };
     }
 
@@ -170,8 +189,9 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     if phase.is_terminal() {
         let class =
             if phase == Phase::Failed { ExitClass::JobFailed } else { ExitClass::JobStopped };
-        let text = format!("notebook `{name}` {}", follow::sentence(phase, &record.status.reason));
-        let error = CliError::new(class, text);
+        let message =
+            format!("notebook `{name}` {}", follow::format_status(phase, &record.status.reason));
+        let error = CliError::new(class, message);
         return Err(match record.status.command {
             Some(_) => error.with_hint(format!(
                 "its files are kept; `cluster logs {name}` shows its output, and `cluster notebook {name} --defaults` \
@@ -188,36 +208,42 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         store::app_link(&access.token()?, &record.id, client.caller(), until_ms)
     );
 
-    output::keep_private();
+    output::make_stdout_private();
     let is_opened = !(args.print || args.detach || global.json)
-        && browse(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
+        && open_in_browser(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
 
-    let how = if is_opened { "if no browser shows it, open" } else { "open" };
-    let text =
-        format!("notebook `{name}` is {phase}; {how} this link within {minutes} minutes:\n{link}");
+    let instruction = if is_opened { "if no browser shows it, open" } else { "open" };
+    let message = format!(
+        "notebook `{name}` is {phase}; {instruction} this link within {minutes} minutes:\n{link}"
+    );
     let url = format!("{url}/apps/{}", record.id);
-    output::result(
+    output::print_result(
         global,
         &json!({ "name": name, "state": phase, "url": url, "link": link }),
-        &text,
+        &message,
     );
     Ok(())
 }
 
 /// Waits until JupyterLab responds or fails to start.
-async fn wait(global: &Global, client: &ClusterClient, name: &str) -> Result<RecordOf<Kind>> {
-    let mut said = String::new();
-    let is_settled = |found: &RecordOf<Kind>| {
-        let phase = found.status.phase;
+async fn wait_until_ready(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    name: &str,
+) -> Result<RecordOf<Kind>> {
+    let mut last_message = String::new();
+    let is_settled = |record: &RecordOf<Kind>| {
+        let phase = record.status.phase;
         let is_settled = phase == Phase::Running || phase.is_terminal();
-        let text = output::cell(&follow::sentence(phase, &found.status.reason));
-        if !is_settled && !global.json && text != said {
-            eprintln!("{text}");
-            said = text;
+        let message = output::sanitize(&follow::format_status(phase, &record.status.reason));
+        if !is_settled && !global.json && message != last_message {
+            eprintln!("{message}");
+            last_message = message;
         }
         is_settled
     };
 
-    let deleted = || CliError::new(ExitClass::NotFound, format!("notebook `{name}` was deleted"));
-    client.wait_until(Kind::NAME, name, is_settled).await?.ok_or_else(deleted)
+    let deleted_error =
+        || CliError::new(ExitClass::NotFound, format!("notebook `{name}` was deleted"));
+    client.wait_until(Kind::NAME, name, is_settled).await?.ok_or_else(deleted_error)
 }

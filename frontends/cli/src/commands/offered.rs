@@ -11,35 +11,37 @@ use clap::{Arg, Command};
 use super::spelling;
 
 /// Returns every user-facing command with its full name and its non-inherited arguments.
-fn commands() -> Vec<(String, Command, Vec<Arg>)> {
+fn visible_commands() -> Vec<(String, Command, Vec<Arg>)> {
     fn visit(
         name: String,
         command: &Command,
         inherited: &[Arg],
-        all: &mut Vec<(String, Command, Vec<Arg>)>,
+        commands: &mut Vec<(String, Command, Vec<Arg>)>,
     ) {
-        let is_own = |arg: &&Arg| {
+        let is_declared_here = |arg: &&Arg| {
             !inherited.iter().any(|other| other.is_global_set() && other.get_id() == arg.get_id())
                 && (inherited.is_empty() || !["help", "version"].contains(&arg.get_id().as_str()))
         };
-        let own = command.get_arguments().filter(is_own).cloned().collect();
-        all.push((name.clone(), command.clone(), own));
+        let declared_args = command.get_arguments().filter(is_declared_here).cloned().collect();
+        commands.push((name.clone(), command.clone(), declared_args));
 
         let arguments: Vec<Arg> = command.get_arguments().cloned().collect();
-        for sub in
-            command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+        for subcommand in command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
         {
-            visit(format!("{name} {}", sub.get_name()), sub, &arguments, all);
+            visit(format!("{name} {}", subcommand.get_name()), subcommand, &arguments, commands);
         }
     }
 
-    let (mut root, mut all) = (spelling::command(), Vec::new());
+    let mut root = spelling::build_command();
+    let mut commands = Vec::new();
     root.build();
-    visit("cluster".to_owned(), &root, &[], &mut all);
-    all
+    visit("cluster".to_owned(), &root, &[], &mut commands);
+    commands
 }
 
-fn flags(arg: &Arg) -> Vec<String> {
+fn flag_spellings(arg: &Arg) -> Vec<String> {
     let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
     let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
     shorts.map(|short| format!("-{short}")).chain(longs.map(|long| format!("--{long}"))).collect()
@@ -47,43 +49,44 @@ fn flags(arg: &Arg) -> Vec<String> {
 
 #[test]
 fn no_command_flag_or_value_disappears() {
-    let mut found = BTreeSet::new();
-    for (name, _, arguments) in commands() {
+    let mut entries = BTreeSet::new();
+    for (name, _, arguments) in visible_commands() {
         for arg in arguments {
             // The name of a positional argument may change, but its position may not.
             let position = arg.get_index().map(|index| format!("<{index}>"));
-            for flag in flags(&arg).into_iter().chain(position) {
+            for flag in flag_spellings(&arg).into_iter().chain(position) {
                 for value in arg.get_possible_values() {
                     let values = value.get_name_and_aliases();
-                    found.extend(values.map(|value| format!("{name} {flag} = {value}")));
+                    entries.extend(values.map(|value| format!("{name} {flag} = {value}")));
                 }
-                found.extend(arg.get_env().map(|env| format!("{name} {flag} ${}", env.display())));
-                found.insert(format!("{name} {flag}"));
+                entries
+                    .extend(arg.get_env().map(|env| format!("{name} {flag} ${}", env.display())));
+                entries.insert(format!("{name} {flag}"));
             }
         }
-        found.insert(name);
+        entries.insert(name);
     }
 
-    list::compare("command", &found);
+    list::assert_items_match("command", &entries);
 }
 
 /// Formats help text on one line and restores the final period, which clap removes.
-fn sentence(text: Option<&clap::builder::StyledStr>) -> String {
+fn format_help(text: Option<&clap::builder::StyledStr>) -> String {
     let text = text.map(ToString::to_string).unwrap_or_default();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.is_empty() || text.ends_with('.') { text } else { text + "." }
 }
 
-fn row(arg: &Arg) -> String {
+fn argument_row(arg: &Arg) -> String {
     let has_value = arg.get_action().takes_values();
     let value = arg.get_value_names().filter(|_| has_value).unwrap_or_default().join(" ");
-    let name = format!("{} {value}", flags(arg).join(", "));
+    let name = format!("{} {value}", flag_spellings(arg).join(", "));
 
-    let mut text = sentence(arg.get_help());
+    let mut text = format_help(arg.get_help());
     let values = arg.get_possible_values();
     if values.iter().any(|value| value.get_help().is_some()) {
         for value in values {
-            text += &format!("<br>`{}`: {}", value.get_name(), sentence(value.get_help()));
+            text += &format!("<br>`{}`: {}", value.get_name(), format_help(value.get_help()));
         }
     } else if !values.is_empty() {
         let names: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
@@ -93,8 +96,11 @@ fn row(arg: &Arg) -> String {
         text += &format!(" Variable: `{}`.", variable.display());
     }
 
-    let defaults: Vec<_> =
-        arg.get_default_values().iter().map(|one| one.to_string_lossy()).collect();
+    let defaults: Vec<_> = arg
+        .get_default_values()
+        .iter()
+        .map(|default_value| default_value.to_string_lossy())
+        .collect();
     let default = match defaults.is_empty() || !has_value {
         true if arg.is_required_set() => "required".to_owned(),
         true => String::new(),
@@ -105,33 +111,37 @@ fn row(arg: &Arg) -> String {
 }
 
 #[test]
-fn the_page_of_commands_is_current() {
+fn command_reference_page_is_up_to_date() {
     let mut page = "# Commands and options\n\nGenerated from the program; `cluster COMMAND --help` prints the same. \
                     The options of `cluster` apply to every command.\n[json.md](json.md) lists the fields that `--json` prints.\n"
         .to_owned();
 
-    for (name, mut command, arguments) in commands() {
+    for (name, mut command, arguments) in visible_commands() {
         let usage = command.render_usage().to_string();
-        let (usage, about) = (usage.trim_start_matches("Usage: "), sentence(command.get_about()));
+        let usage = usage.trim_start_matches("Usage: ");
+        let about = format_help(command.get_about());
         page += &format!("\n## `{name}`\n\n{about}\n\n```text\n{usage}\n```\n");
         if !arguments.is_empty() {
             page += "\n| argument | default | meaning |\n|---|---|---|\n";
-            page.extend(arguments.iter().map(row));
+            page.extend(arguments.iter().map(argument_row));
         }
 
-        let subs: Vec<_> = command
+        let subcommands: Vec<_> = command
             .get_subcommands()
-            .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+            .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
             .collect();
-        if !subs.is_empty() {
+        if !subcommands.is_empty() {
             page += "\n| command | what it does |\n|---|---|\n";
         }
-        for sub in subs {
-            let anchor = format!("{name} {}", sub.get_name()).replace(' ', "-");
-            page +=
-                &format!("| [`{}`](#{anchor}) | {} |\n", sub.get_name(), sentence(sub.get_about()));
+        for subcommand in subcommands {
+            let anchor = format!("{name} {}", subcommand.get_name()).replace(' ', "-");
+            page += &format!(
+                "| [`{}`](#{anchor}) | {} |\n",
+                subcommand.get_name(),
+                format_help(subcommand.get_about())
+            );
         }
     }
 
-    list::compare_page("docs/reference/commands.md", &page);
+    list::assert_page_is_current("docs/reference/commands.md", &page);
 }

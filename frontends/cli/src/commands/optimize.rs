@@ -1,22 +1,22 @@
-//! `cluster optimize`: makes a faster version of a model.
+//! `cluster optimize` creates a faster version of a model with ONNX Runtime.
 
 use api::Name;
-use api::protocol::command::{Apply, Expected};
+use api::protocol::command::{ApplyRequest, Precondition};
 use api::resources::TaskResources;
-use api::spec::limit::Limit;
-use api::units::{ByteSize, Span};
+use api::spec::limit::TimeLimit;
+use api::units::{ByteSize, TimeSpan};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::optimization::{
-    Demands, KIND_OPTIMIZATION, Optimization, OptimizationSpec,
+    AcceptanceCriteria, KIND_OPTIMIZATION, Optimization, OptimizationSpec,
 };
 use serde_json::json;
 
-use super::run::tag;
-use super::{models, named, table, transform};
-use crate::args::Global;
+use super::run::parse_tag;
+use super::{models, record_lookup, table, transform};
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::{follow, output};
@@ -78,7 +78,7 @@ pub struct Optimize {
     memory: Option<ByteSize>,
     /// Stop the optimisation after it has run this long.
     #[arg(long, value_name = "TIME")]
-    max_time: Option<Span>,
+    max_time: Option<TimeSpan>,
     /// Give the optimisation and its result a tag.
     #[arg(long, value_name = "KEY=VALUE")]
     tag: Vec<String>,
@@ -88,77 +88,97 @@ pub struct Optimize {
 }
 
 /// Builds a pipeline step from an `[optimize]` table. `origin` locates the table in error messages.
-pub fn step(origin: &str, table: &toml::Table) -> Result<Child> {
-    Ok(Child::Record(apply(table::with_model(origin, "optimize", table)?)?))
+pub fn parse_step(origin: &str, table: &toml::Table) -> Result<ChildSpec> {
+    Ok(ChildSpec::Record(build_request(table::parse_options_with_model(
+        origin, "optimize", table,
+    )?)?))
 }
 
-fn apply(args: Optimize) -> Result<Apply> {
-    let name = args.name.map_or_else(|| named::after(&args.model, "optimize"), Ok)?;
+fn build_request(args: Optimize) -> Result<ApplyRequest> {
+    let name =
+        args.name.map_or_else(|| record_lookup::generate_name(&args.model, "optimize"), Ok)?;
     let Optimize { rows, tolerance, agreement, accuracy_loss, speedup, cpus, memory, .. } = args;
-    let is_sized = cpus.is_some() || memory.is_some();
+    let has_resources = cpus.is_some() || memory.is_some();
 
     let spec = OptimizationSpec {
         model: args.model,
         group: args.group,
         compilation: None,
-        data: transform::address("data", &args.data)?,
+        data: transform::absolute_uri("data", &args.data)?,
         label: args.label,
         header: args.header.map(|text| text == "yes"),
         content_type: args.content_type,
         accept: args.accept,
         int8: args.int8,
-        demands: Demands { rows, tolerance, agreement, accuracy_loss, speedup },
-        resources: is_sized.then_some(TaskResources { cpus, memory, gpus: 0 }),
-        limits: args.max_time.map(|time| (Limit::Running, time)).into_iter().collect(),
+        criteria: AcceptanceCriteria { rows, tolerance, agreement, accuracy_loss, speedup },
+        resources: has_resources.then_some(TaskResources { cpus, memory, gpus: 0 }),
+        limits: args.max_time.map(|time| (TimeLimit::Running, time)).into_iter().collect(),
     };
-    spec.check().map_err(CliError::usage)?;
+    spec.validate().map_err(CliError::usage)?;
 
-    let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
-    let apply = Apply::new(KIND_OPTIMIZATION, name, json!(spec));
-    Ok(Apply { tags, expected: Expected::Absent, ..apply })
+    let tags = args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?;
+    let request = ApplyRequest::new(KIND_OPTIMIZATION, name, json!(spec));
+    Ok(ApplyRequest { tags, expected: Precondition::Absent, ..request })
 }
 
-/// `cluster optimize`.
-pub async fn optimize(global: &Global, args: &Optimize) -> Result<()> {
-    let (mut apply, client) = (apply(args.clone())?, connect(global).await?);
-    apply.spec["model"] = json!(models::deployable(global, &client, &args.model).await?);
-    let record = client.applied::<Optimization>(apply).await?;
+/// Runs `cluster optimize`.
+pub async fn optimize(global: &GlobalArgs, args: &Optimize) -> Result<()> {
+    let mut request = build_request(args.clone())?;
+    let client = connect(global).await?;
+    request.spec["model"] =
+        json!(models::resolve_deployable_id(global, &client, &args.model).await?);
+    let record = client.apply_request::<Optimization>(request).await?;
 
     if args.detach {
-        let text =
+        let message =
             format!("started optimization `{0}`; `cluster follow {0}` waits for it", record.id);
-        output::result(global, &record, &text);
+        output::print_result(global, &record, &message);
         return Ok(());
     }
     watch(global, &client, &record.id).await
 }
 
 /// Returns whether `name` refers to an optimisation, and no later job or command has reused it.
-pub async fn is_meant(client: &ClusterClient, name: &str) -> Result<bool> {
-    let Some(found) = named::if_any(client.record::<Optimization>(name).await)? else {
+pub async fn is_optimization_name(client: &ClusterClient, name: &str) -> Result<bool> {
+    let Some(optimization) =
+        record_lookup::none_unless_unavailable(client.record::<Optimization>(name).await)?
+    else {
         return Ok(false);
     };
-    let newest = named::if_any(client.workload(api::records::KIND_WORKLOAD, name).await)?;
-    Ok(newest.zip(found.status.command).is_none_or(|(newest, own)| newest.id == own))
+    let newest_workload = record_lookup::none_unless_unavailable(
+        client.workload(api::records::KIND_WORKLOAD, name).await,
+    )?;
+    Ok(newest_workload
+        .zip(optimization.status.command)
+        .is_none_or(|(newest_workload, command_id)| newest_workload.id == command_id))
 }
 
 /// Waits for an optimisation and prints its result. Ctrl-C leaves the optimisation running.
-pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let ended =
-        follow::or_leave(client, KIND_OPTIMIZATION, name, global.json, "waits for it").await?;
+pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Result<()> {
+    let final_entry =
+        follow::follow_or_detach(client, KIND_OPTIMIZATION, name, global.json, "waits for it")
+            .await?;
     let record: RecordOf<Optimization> =
-        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
+        final_entry.record().map_err(|error| CliError::internal(error.to_string()))?;
 
     let status = &record.status;
     if !global.json && !status.metrics.is_empty() {
-        let row = |(what, old, new): (&str, f64, f64)| {
-            vec![what.to_owned(), api::shown::metric(old), api::shown::metric(new)]
+        let format_row = |(metric_name, original, optimized): (&str, f64, f64)| {
+            vec![
+                metric_name.to_owned(),
+                api::display::format_metric(original),
+                api::display::format_metric(optimized),
+            ]
         };
-        output::table(&["", "original", "optimised"], status.compared().map(row).collect(), "");
-        status.agreement().inspect(|text| output::line(text));
+        output::print_table(
+            &["", "original", "optimised"],
+            status.metric_comparisons().map(format_row).collect(),
+            "",
+        );
+        status.describe_agreement().inspect(|text| output::print_line(text));
     }
 
-    follow::outcome_of(&ended).map_err(|error| match status.command {
+    follow::record_outcome(&final_entry).map_err(|error| match status.command {
         Some(_) => {
             error.with_hint(format!("nothing was registered; `cluster logs {name}` says more"))
         }
@@ -166,14 +186,14 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
     })?;
 
     let group = match &record.spec.group {
-        Some(group) => client.group_of(group).await?,
+        Some(group) => client.model_group_by_name(group).await?,
         None => None,
     };
-    let next = match (&status.version, group.is_some_and(|it| it.spec.requires_approval)) {
+    let next_step = match (&status.version, group.is_some_and(|it| it.spec.requires_approval)) {
         (Some(version), true) => format!("; `cluster approve {version}` allows its deployment"),
         (Some(version), false) => format!("; `cluster deploy {version}` serves it"),
         (None, _) => String::new(),
     };
-    output::result(global, &record, &format!("{}{next}", status.reason));
+    output::print_result(global, &record, &format!("{}{next_step}", status.reason));
     Ok(())
 }

@@ -4,19 +4,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use worker::Filled;
+use worker::DownloadReport;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::load_config;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The AWS images whose packages are included unless --only excludes them.
-const IMAGES: [&str; 2] = ["sagemaker-scikit-learn:1.2-1", "sagemaker-xgboost:1.7-1"];
+const DEFAULT_IMAGES: [&str; 2] = ["sagemaker-scikit-learn:1.2-1", "sagemaker-xgboost:1.7-1"];
 
 /// Arguments of `cluster packages`.
 #[derive(Debug, Args)]
-pub struct Packages {
+pub struct PackagesArgs {
     /// The destination folder, for use as worker.packages. Existing files are kept.
     folder: PathBuf,
     /// The workers' Python version, such as 3.12. May be repeated [default: this machine's
@@ -39,30 +39,31 @@ pub struct Packages {
 }
 
 /// Downloads the packages into the folder. Fails if any package list is left incomplete.
-pub fn fill(global: &Global, args: &Packages) -> Result<()> {
+pub fn download_packages(global: &GlobalArgs, args: &PackagesArgs) -> Result<()> {
     // If the configuration sets `offline`, only an index that the user has configured is queried.
     load_config(global)?;
 
-    let temporary = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
-    let lists = lists(args, temporary.path())?;
+    let temp_dir = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
+    let lists = select_package_lists(args, temp_dir.path())?;
     let folder = (!args.dry_run).then_some(args.folder.as_path());
-    let all = worker::fill_folder(folder, &lists, &args.python)
+    let results = worker::download_packages(folder, &lists, &args.python)
         .or_usage(format!("cannot fill `{}`", args.folder.display()))?;
 
-    let row = |filled: &Filled| {
-        let state = match (&filled.problem, &filled.skipped) {
+    let format_row = |result: &DownloadReport| {
+        let state = match (&result.error, &result.skip_reason) {
             (Some(_), _) => "failed".to_owned(),
-            (None, Some(why)) => format!("left out: {why}"),
-            (None, None) => output::count(filled.packages.len(), "package"),
+            (None, Some(reason)) => format!("left out: {reason}"),
+            (None, None) => output::format_count(result.packages.len(), "package"),
         };
-        vec![filled.list.clone(), filled.python.clone(), state]
+        vec![result.list.clone(), result.python.clone(), state]
     };
-    output::list(global, &all, &["list", "python", "result"], row, "");
+    output::print_list(global, &results, &["list", "python", "result"], format_row, "");
 
-    let problems =
-        Vec::from_iter(all.iter().filter_map(|Filled { list, python, problem, .. }| {
+    let problems = Vec::from_iter(results.iter().filter_map(
+        |DownloadReport { list, python, error: problem, .. }| {
             Some(format!("`{list}` with Python {python}: {}", problem.as_ref()?))
-        }));
+        },
+    ));
     match problems.is_empty() {
         true => Ok(()),
         false => Err(CliError::usage(problems.join("\n"))),
@@ -71,29 +72,30 @@ pub fn fill(global: &Global, args: &Packages) -> Result<()> {
 
 /// Returns the name and path of each selected package list. The built-in lists and the images'
 /// lists are first written to `temp_dir`.
-fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let names = Vec::from_iter(python::lists().map(|(name, _)| name).chain(IMAGES));
+fn select_package_lists(args: &PackagesArgs, temp_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let names =
+        Vec::from_iter(python::requirement_files().map(|(name, _)| name).chain(DEFAULT_IMAGES));
     if let Some(name) = args.only.iter().find(|it| *it != "none" && !names.contains(&it.as_str())) {
         let expected = names.join(", ");
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
 
     // vLLM is very large, and only of use with a GPU.
-    let is_usual = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
-    let is_wanted = |name: &str| is_usual(name) || args.only.iter().any(|it| it == name);
+    let is_default = |name: &str| args.only.is_empty() && name != "serving/hub/gpu";
+    let is_selected = |name: &str| is_default(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();
     // Write unselected lists too, because some lists include others.
-    for (name, path) in python::lists() {
-        let file = to.join(path);
+    for (name, path) in python::requirement_files() {
+        let file = temp_dir.join(path);
         fs::create_dir_all(file.with_file_name(""))
             .and_then(|()| fs::write(&file, python::file(path).unwrap_or_default()))
             .or_internal(format!("cannot write `{}`", file.display()))?;
-        lists.extend(is_wanted(name).then(|| (name.to_owned(), file)));
+        lists.extend(is_selected(name).then(|| (name.to_owned(), file)));
     }
 
-    let images = IMAGES.into_iter().filter(|name| is_wanted(name));
-    for (number, name) in images.chain(args.image.iter().map(String::as_str)).enumerate() {
-        let file = sagemaker::write_image(name, &to.join(number.to_string()));
+    let images = DEFAULT_IMAGES.into_iter().filter(|name| is_selected(name));
+    for (index, name) in images.chain(args.image.iter().map(String::as_str)).enumerate() {
+        let file = sagemaker::write_image_environment(name, &temp_dir.join(index.to_string()));
         lists.push((name.to_owned(), file.or_usage(format!("image `{name}`"))?));
     }
 

@@ -9,49 +9,49 @@ mod tables;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use api::protocol::command::{Command, Expected, Recorded};
+use api::protocol::command::{Command, Precondition, RecordWithVersion};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
 use api::{ExitClass, Name};
 use clap::{Args, Subcommand};
-use client::{ClientError, ClusterClient, Entry};
+use client::{ClientError, ClusterClient, ListEntry};
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::pipeline::{
-    self, Answer, KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline, PipelineAnswer, PipelineRun, RunSpec,
-    StepState,
+    self, CallbackResponse, CallbackResponseKind, KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline,
+    PipelineRun, PipelineRunSpec, StepState,
 };
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use self::file::Checked;
-pub use self::placeholders::literal;
-pub use self::report::{bar, follow, watch};
-use super::check::needs;
-use crate::args::{Global, Submit};
-use crate::context::{Access, DIR_DEFAULT, connect, load_config};
-use crate::embedded::{Embedded, EmbeddedOptions};
+use self::file::ValidatedPipeline;
+pub use self::placeholders::escape_placeholders;
+pub use self::report::{follow_run, progress_bar, watch};
+use super::check::requirements;
+use crate::args::{GlobalArgs, SubmitArgs};
+use crate::context::{ClusterAccess, DEFAULT_DIR, connect, load_config};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// The number of runs that `cluster pipeline runs` lists.
-const RUNS_SHOWN: u32 = 50;
+const MAX_SHOWN_RUNS: u32 = 50;
 /// The minimum number of slots in a local run's embedded cluster.
-const LOCAL_SLOTS: u32 = 4;
+const MIN_LOCAL_SLOTS: u32 = 4;
 
-/// `cluster pipeline …`.
+/// Subcommands of `cluster pipeline`.
 #[derive(Debug, Subcommand)]
 pub enum PipelineCommand {
     /// Save a file and run it, or run a saved pipeline, and show the progress. Steps whose code and data have not changed
     /// are taken from the cache.
-    Run(Start),
+    Run(PipelineRunArgs),
     /// Check a pipeline file and list its steps. Works without a cluster.
-    Check(File),
+    Check(PipelineFileArgs),
     /// Save a pipeline file and its folder without running it. Schedules and triggers run the last
     /// saved version.
-    Save(File),
+    Save(PipelineFileArgs),
     /// List the saved pipelines.
     List,
     /// List the latest runs.
@@ -73,13 +73,13 @@ pub enum PipelineCommand {
         detach: bool,
     },
     /// Complete or reject a step that is waiting for a callback.
-    Answer(Reply),
+    Answer(CallbackReplyArgs),
 }
 
 /// Arguments that select a pipeline file.
 #[derive(Debug, Args)]
 #[group(skip)]
-pub struct File {
+pub struct PipelineFileArgs {
     /// The pipeline file.
     #[arg(value_name = "FILE", default_value = "pipeline.toml")]
     path: PathBuf,
@@ -90,7 +90,7 @@ pub struct File {
 
 /// Arguments of `cluster pipeline run`.
 #[derive(Debug, Default, Args)]
-pub struct Start {
+pub struct PipelineRunArgs {
     /// The file, or the name of a saved pipeline.
     #[arg(value_name = "FILE|NAME", default_value = "pipeline.toml")]
     pipeline: String,
@@ -123,7 +123,7 @@ pub struct Start {
 
 /// Arguments of `cluster pipeline answer`.
 #[derive(Debug, Args)]
-pub struct Reply {
+pub struct CallbackReplyArgs {
     /// The id of the run, the name of a pipeline for its latest run, or the token of the callback.
     run: String,
     /// The step [default: the only waiting step].
@@ -139,28 +139,33 @@ pub struct Reply {
     reason: Option<String>,
 }
 
-/// Runs a subcommand.
-pub async fn execute(global: &Global, command: PipelineCommand) -> Result<()> {
+/// Runs a `cluster pipeline` subcommand.
+pub async fn execute(global: &GlobalArgs, command: PipelineCommand) -> Result<()> {
     match command {
-        PipelineCommand::Run(args) => run(global, &args).await,
-        PipelineCommand::Check(File { path, overrides }) => {
-            let checked = file::read(&global.local(), &path, &overrides).await?;
-            report::show_pipeline(global, checked.name.as_str(), &checked.spec);
+        PipelineCommand::Run(args) => run_pipeline(global, &args).await,
+        PipelineCommand::Check(PipelineFileArgs { path, overrides }) => {
+            let validated = file::read_pipeline(&global.for_local_run(), &path, &overrides).await?;
+            report::show_pipeline(global, validated.name.as_str(), &validated.spec);
             Ok(())
         }
-        PipelineCommand::Save(File { path, overrides }) => {
+        PipelineCommand::Save(PipelineFileArgs { path, overrides }) => {
             let RecordOf::<Pipeline> { name, revision, .. } =
-                save(global, &file::read(global, &path, &overrides).await?).await?;
-            let text = format!("saved pipeline `{name}`; `cluster pipeline run {name}` runs it");
-            output::result(global, &json!({ "pipeline": name, "revision": revision }), &text);
+                save_pipeline(global, &file::read_pipeline(global, &path, &overrides).await?)
+                    .await?;
+            let message = format!("saved pipeline `{name}`; `cluster pipeline run {name}` runs it");
+            output::print_result(
+                global,
+                &json!({ "pipeline": name, "revision": revision }),
+                &message,
+            );
             Ok(())
         }
-        PipelineCommand::List => list(global).await,
+        PipelineCommand::List => list_pipelines(global).await,
         PipelineCommand::Runs { pipeline } => list_runs(global, pipeline.as_deref()).await,
         PipelineCommand::Show { name } => {
-            let client = Reader::find(global).await?;
+            let client = RecordReader::find(global).await?;
             match client.record::<Pipeline>(&name).await {
-                Ok(found) => report::show_pipeline(global, &name, &found.spec),
+                Ok(record) => report::show_pipeline(global, &name, &record.spec),
                 Err(ClientError::NotFound(_)) => {
                     report::show_run(global, &client, &find_run(&client, &name).await?).await?;
                 }
@@ -172,48 +177,61 @@ pub async fn execute(global: &Global, command: PipelineCommand) -> Result<()> {
             let client = connect(global).await?;
             let RecordOf::<PipelineRun> { id, revision, spec, .. } =
                 find_run(&client, &run).await?;
-            client.applied::<PipelineRun>(spec.retry(id.parse()?, revision)).await?;
-            attend(global, &client, &id, detach).await
+            client.apply_request::<PipelineRun>(spec.retry_request(id.parse()?, revision)).await?;
+            follow_unless_detached(global, &client, &id, detach).await
         }
-        PipelineCommand::Answer(args) => answer(global, args).await,
+        PipelineCommand::Answer(args) => answer_callback(global, args).await,
     }
 }
 
 /// Runs `cluster submit` for a pipeline file.
-pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
+pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     if args.experiment.is_some() {
         return Err(CliError::usage(
             "--experiment: each step of a pipeline names its own experiment",
         ));
     }
 
-    let (pipeline, overrides) =
-        (args.job.path.to_string_lossy().into(), args.job.overrides.clone());
-    let (local, detach) = (args.local, !args.local && !args.follow);
-    run(global, &Start { pipeline, overrides, local, detach, ..Start::default() }).await
+    let pipeline = args.job.path.to_string_lossy().into();
+    let overrides = args.job.overrides.clone();
+    let local = args.local;
+    let detach = !args.local && !args.follow;
+    run_pipeline(
+        global,
+        &PipelineRunArgs { pipeline, overrides, local, detach, ..PipelineRunArgs::default() },
+    )
+    .await
 }
 
 /// Builds the child record that starts a pipeline run. `pipeline` is a saved pipeline's name, or a
 /// file, which is saved first. Each of `parameters` has the form `NAME=VALUE`.
-pub async fn child(
-    global: &Global,
+pub async fn to_child_record(
+    global: &GlobalArgs,
     pipeline: &str,
     overrides: &[String],
     parameters: &[String],
-) -> Result<Child> {
-    let name = match read(global, pipeline, overrides).await? {
-        Some(checked) => save(global, &checked).await?.name,
+) -> Result<ChildSpec> {
+    let name = match read_if_file(global, pipeline, overrides).await? {
+        Some(validated) => save_pipeline(global, &validated).await?.name,
         None => connect(global).await?.record::<Pipeline>(pipeline).await?.name,
     };
-    Ok(Child::Record(
-        RunSpec { parameters: pairs("--param", parameters)?, ..RunSpec::new(name) }.start(),
+    Ok(ChildSpec::Record(
+        PipelineRunSpec {
+            parameters: parse_assignments("--param", parameters)?,
+            ..PipelineRunSpec::new(name)
+        }
+        .start_request(),
     ))
 }
 
 /// Reads `pipeline` as a file. Returns `None` if it is the name of a saved pipeline instead.
-async fn read(global: &Global, pipeline: &str, overrides: &[String]) -> Result<Option<Checked>> {
+async fn read_if_file(
+    global: &GlobalArgs,
+    pipeline: &str,
+    overrides: &[String],
+) -> Result<Option<ValidatedPipeline>> {
     if Path::new(pipeline).is_file() || pipeline.parse::<Name>().is_err() {
-        return file::read(global, Path::new(pipeline), overrides).await.map(Some);
+        return file::read_pipeline(global, Path::new(pipeline), overrides).await.map(Some);
     }
 
     match overrides {
@@ -224,79 +242,91 @@ async fn read(global: &Global, pipeline: &str, overrides: &[String]) -> Result<O
     }
 }
 
-async fn save(global: &Global, checked: &Checked) -> Result<RecordOf<Pipeline>> {
-    let (access, store, client) = Access::connected(global).await?;
-    let spec = checked.send(global, &access, &store, &client).await?;
+async fn save_pipeline(
+    global: &GlobalArgs,
+    validated: &ValidatedPipeline,
+) -> Result<RecordOf<Pipeline>> {
+    let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
+    let spec = validated.upload(global, &access, &store, &client).await?;
     Ok(client
-        .apply::<Pipeline>(checked.name.clone(), &spec, BTreeMap::new(), Expected::Any)
+        .apply::<Pipeline>(validated.name.clone(), &spec, BTreeMap::new(), Precondition::Any)
         .await?)
 }
 
-fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, Value>> {
+fn parse_assignments(option: &str, assignments: &[String]) -> Result<BTreeMap<String, Value>> {
     let pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.into()));
         pair.ok_or_else(|| CliError::usage(format!("{option} {text}: expected NAME=VALUE")))
     };
-    texts.iter().map(pair).collect()
+    assignments.iter().map(pair).collect()
 }
 
 /// Warns about parameters that name a file in the current folder, because steps resolve paths
 /// against the pipeline's folder and would not find it.
-fn warn_of_paths(file: &Path, parameters: &[String]) {
+fn warn_about_paths(file: &Path, parameters: &[String]) {
     let folder = file.parent().unwrap_or(Path::new(""));
     for (name, value) in parameters.iter().filter_map(|it| it.split_once('=')) {
-        let [meant, read] =
+        let [local_path, pipeline_path] =
             [PathBuf::from(value), folder.join(value)].map(|it| it.canonicalize().ok());
-        if let Some(meant) = meant.filter(|it| it.is_file() && Some(it) != read.as_ref()) {
-            let (folder, meant) = (folder.display(), meant.display());
-            let text = format!(
-                "paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={meant}"
+        if let Some(local_path) =
+            local_path.filter(|it| it.is_file() && Some(it) != pipeline_path.as_ref())
+        {
+            let folder = folder.display();
+            let local_path = local_path.display();
+            let message = format!(
+                "paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={local_path}"
             );
-            eprintln!("warning: {}", output::cell(&text));
+            eprintln!("warning: {}", output::sanitize(&message));
         }
     }
 }
 
-async fn run(global: &Global, args: &Start) -> Result<()> {
-    let global = &Global { is_local: args.local, ..global.clone() };
-    let checked = read(global, &args.pipeline, &args.overrides).await?;
-    if let Some(checked) = &checked {
+async fn run_pipeline(global: &GlobalArgs, args: &PipelineRunArgs) -> Result<()> {
+    let global = &GlobalArgs { is_local: args.local, ..global.clone() };
+    let validated = read_if_file(global, &args.pipeline, &args.overrides).await?;
+    if let Some(validated) = &validated {
         // Check the parameters before the file replaces the saved pipeline.
-        let parameters = &checked.spec.definition.parameters;
-        pipeline::parameters(parameters, &pairs("--param", &args.param)?)
+        let parameters = &validated.spec.definition.parameters;
+        pipeline::resolve_parameters(parameters, &parse_assignments("--param", &args.param)?)
             .map_err(CliError::usage)?;
-        warn_of_paths(Path::new(&args.pipeline), &args.param);
+        warn_about_paths(Path::new(&args.pipeline), &args.param);
     }
 
     if !args.local {
         let client = connect(global).await?;
-        let id = start(global, &client, checked.as_ref(), args).await?;
-        return attend(global, &client, &id, args.detach).await;
+        let id = start_run(global, &client, validated.as_ref(), args).await?;
+        return follow_unless_detached(global, &client, &id, args.detach).await;
     }
 
-    let name = checked.as_ref().map_or(args.pipeline.as_str(), |checked| checked.name.as_str());
-    let dir = global.dir.clone().unwrap_or_else(|| Path::new(DIR_DEFAULT).join("runs").join(name));
+    let name =
+        validated.as_ref().map_or(args.pipeline.as_str(), |validated| validated.name.as_str());
+    let dir = global.dir.clone().unwrap_or_else(|| Path::new(DEFAULT_DIR).join("runs").join(name));
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let options =
-        EmbeddedOptions::local(global, dir.clone(), load_config(global)?, cores.max(LOCAL_SLOTS));
+    let options = EmbeddedOptions::local(
+        global,
+        dir.clone(),
+        load_config(global)?,
+        cores.max(MIN_LOCAL_SLOTS),
+    );
     let mut global = global.clone();
-    (global.dir, global.config) = (Some(dir.clone()), None);
+    global.dir = Some(dir.clone());
+    global.config = None;
 
-    Embedded::run(options, &mut Signals::new()?, async |_, client, signals| {
-        let id = start(&global, &client, checked.as_ref(), args).await?;
+    EmbeddedCluster::run(options, &mut Signals::new()?, async |_, client, signals| {
+        let id = start_run(&global, &client, validated.as_ref(), args).await?;
         if !global.json {
             eprintln!("started run `{id}`; other commands need --dir {}", dir.display());
         }
 
-        let mut watching = std::pin::pin!(watch(&global, &client, &id));
+        let mut progress = std::pin::pin!(watch(&global, &client, &id));
         tokio::select! {
-            ended = &mut watching => return ended,
+            result = &mut progress => return result,
             () = signals.wait() => eprintln!("stopping; press Ctrl-C again to exit without waiting"),
         }
 
         let stop = Command::Stop { kind: KIND_PIPELINE_RUN.into(), name: id.clone() };
-        client.execute::<Recorded<IgnoredAny>>(&stop).await?;
-        signals.or_exit(watching).await
+        client.execute::<RecordWithVersion<IgnoredAny>>(&stop).await?;
+        signals.or_exit(progress).await
     })
     .await
 }
@@ -304,74 +334,90 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
 /// Saves a pipeline file and starts a run that bypasses the cache. Each of `parameters` has the
 /// form `NAME=VALUE`. Returns the run id.
 pub async fn start_fresh(
-    global: &Global,
+    global: &GlobalArgs,
     client: &ClusterClient,
     path: &Path,
-    param: Vec<String>,
+    parameters: Vec<String>,
 ) -> Result<String> {
-    let checked = file::read(global, path, &[]).await?;
-    start(global, client, Some(&checked), &Start { param, fresh: true, ..Start::default() }).await
+    let validated = file::read_pipeline(global, path, &[]).await?;
+    start_run(
+        global,
+        client,
+        Some(&validated),
+        &PipelineRunArgs { param: parameters, fresh: true, ..PipelineRunArgs::default() },
+    )
+    .await
 }
 
 /// Starts a run, saving `validated` first if present. Returns the run id.
-async fn start(
-    global: &Global,
+async fn start_run(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    checked: Option<&Checked>,
-    args: &Start,
+    validated: Option<&ValidatedPipeline>,
+    args: &PipelineRunArgs,
 ) -> Result<String> {
-    let pipeline = match checked {
-        Some(checked) => save(global, checked).await?,
+    let pipeline = match validated {
+        Some(validated) => save_pipeline(global, validated).await?,
         None => client.record::<Pipeline>(&args.pipeline).await?,
     };
 
     if args.local {
         let steps = pipeline.spec.definition.steps.iter();
         let steps = steps.filter(|step| args.only.is_empty() || args.only.contains(&step.name));
-        needs::admit(&Vec::from_iter(steps)).await?;
+        requirements::check_gpu_requirements(&Vec::from_iter(steps)).await?;
     }
 
     let reuse = match &args.reuse {
         None if !args.only.is_empty() => {
-            let latest = runs(client, Some(pipeline.name.as_str()), RUNS_SHOWN).await?;
-            let before = pipeline.spec.definition.before(&args.only);
-            let has_all = |run: &RecordOf<PipelineRun>| {
-                let mut needed =
-                    before.iter().filter(|name| !args.only.iter().any(|it| it == *name));
-                needed
+            let recent_runs =
+                latest_runs(client, Some(pipeline.name.as_str()), MAX_SHOWN_RUNS).await?;
+            let upstream_steps = pipeline.spec.definition.transitive_dependencies(&args.only);
+            let has_upstream_results = |run: &RecordOf<PipelineRun>| {
+                let mut required_steps =
+                    upstream_steps.iter().filter(|name| !args.only.iter().any(|it| it == *name));
+                required_steps
                     .all(|name| run.status.steps.get(*name).is_some_and(|it| it.state.is_success()))
             };
 
-            let mut found = None;
-            for entry in latest {
+            let mut reusable_run = None;
+            for entry in recent_runs {
                 let run = client.record::<PipelineRun>(&entry.envelope.id).await?;
-                if has_all(&run) {
-                    found = Some(run.id);
+                if has_upstream_results(&run) {
+                    reusable_run = Some(run.id);
                     break;
                 }
             }
-            found
+            reusable_run
         }
         reuse => reuse.clone(),
     };
 
-    let spec = RunSpec {
-        revision: Some(pipeline.revision).filter(|_| checked.is_some()),
-        parameters: pairs("--param", &args.param)?,
+    let spec = PipelineRunSpec {
+        revision: Some(pipeline.revision).filter(|_| validated.is_some()),
+        parameters: parse_assignments("--param", &args.param)?,
         parallel: args.parallel,
-        only: args.only.clone(),
-        reuse,
-        is_fresh: args.fresh,
-        ..RunSpec::new(pipeline.name)
+        selected_steps: args.only.clone(),
+        source_run: reuse,
+        bypass_cache: args.fresh,
+        ..PipelineRunSpec::new(pipeline.name)
     };
-    Ok(client.applied::<PipelineRun>(spec.start()).await?.id)
+    Ok(client.apply_request::<PipelineRun>(spec.start_request()).await?.id)
 }
 
 /// Follows a run's progress. With `detach`, only prints how to follow it.
-async fn attend(global: &Global, client: &ClusterClient, id: &str, detach: bool) -> Result<()> {
+async fn follow_unless_detached(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    id: &str,
+    detach: bool,
+) -> Result<()> {
     if detach {
         let document = json!({ "run": id, "state": Phase::Running });
-        output::result(global, &document, &format!("started run `{id}`; {}", continues(id)));
+        output::print_result(
+            global,
+            &document,
+            &format!("started run `{id}`; {}", follow_hint(id)),
+        );
         return Ok(());
     }
 
@@ -380,151 +426,164 @@ async fn attend(global: &Global, client: &ClusterClient, id: &str, detach: bool)
         eprintln!("started run `{id}`");
     }
     tokio::select! {
-        ended = watch(global, client, id) => ended,
-        () = signals.wait() => leave(id),
+        result = watch(global, client, id) => result,
+        () = signals.wait() => exit_leaving_run(id),
     }
 }
 
-fn continues(id: &str) -> String {
+fn follow_hint(id: &str) -> String {
     format!("`cluster follow {id}` shows its progress, `cluster stop {id}` stops it")
 }
 
 /// Exits this process after Ctrl-C, while the run continues on the cluster.
-pub fn leave(id: &str) -> ! {
-    eprintln!("\nrun `{id}` continues: {}", continues(id));
+pub fn exit_leaving_run(id: &str) -> ! {
+    eprintln!("\nrun `{id}` continues: {}", follow_hint(id));
     std::process::exit(EXIT_INTERRUPTED)
 }
 
 /// Returns the latest runs, newest first.
-async fn runs(client: &ClusterClient, pipeline: Option<&str>, most: u32) -> Result<Vec<Entry>> {
+async fn latest_runs(
+    client: &ClusterClient,
+    pipeline: Option<&str>,
+    limit: u32,
+) -> Result<Vec<ListEntry>> {
     let filter = pipeline.map(|name| Condition::new("pipeline", Operator::Equal, name));
-    runs_where(client, filter, most).await
+    query_runs(client, filter, limit).await
 }
 
-async fn runs_where(
+async fn query_runs(
     client: &ClusterClient,
     filter: Option<Condition>,
-    most: u32,
-) -> Result<Vec<Entry>> {
-    let (kinds, filter) = (vec![KIND_PIPELINE_RUN.into()], Vec::from_iter(filter));
-    let query = Query { kinds, filter, descending: true, limit: Some(most), ..Query::default() };
+    limit: u32,
+) -> Result<Vec<ListEntry>> {
+    let kinds = vec![KIND_PIPELINE_RUN.into()];
+    let filter = Vec::from_iter(filter);
+    let query = Query { kinds, filter, descending: true, limit: Some(limit), ..Query::default() };
     Ok(client.entries(&query).await?.0)
 }
 
 /// Finds the run with this id, or the latest run of the pipeline with this name.
 async fn find_run(client: &ClusterClient, name: &str) -> Result<RecordOf<PipelineRun>> {
-    let missing = match client.record::<PipelineRun>(name).await {
-        Err(missing @ ClientError::NotFound(_)) => missing,
-        found => return Ok(found?),
+    let not_found = match client.record::<PipelineRun>(name).await {
+        Err(not_found @ ClientError::NotFound(_)) => not_found,
+        result => return Ok(result?),
     };
-    let latest = runs(client, Some(name), 1).await?.pop().ok_or(missing)?;
-    Ok(client.record::<PipelineRun>(&latest.envelope.id).await?)
+    let latest_run = latest_runs(client, Some(name), 1).await?.pop().ok_or(not_found)?;
+    Ok(client.record::<PipelineRun>(&latest_run.envelope.id).await?)
 }
 
-async fn list(global: &Global) -> Result<()> {
-    let client = Reader::find(global).await?;
+async fn list_pipelines(global: &GlobalArgs) -> Result<()> {
+    let client = RecordReader::find(global).await?;
     let query = Query { kinds: vec![KIND_PIPELINE.into()], ..Query::default() };
 
-    let (mut all, mut projects) = (Vec::new(), Vec::new());
-    for listed in client.query_all::<RecordOf<Pipeline>>(query).await? {
-        projects.push(listed.record.project().to_owned());
-        let RecordOf::<Pipeline> { id, name, spec, status, revision, .. } = listed.record;
+    let mut documents = Vec::new();
+    let mut projects = Vec::new();
+    for entry in client.query_all::<RecordOf<Pipeline>>(query).await? {
+        projects.push(entry.record.project().to_owned());
+        let RecordOf::<Pipeline> { id, name, spec, status, revision, .. } = entry.record;
         // `Equal` would match by name, which several projects can share. `In` matches the id.
-        let own = Condition::new("pipeline", Operator::In, vec![id]);
-        let last = runs_where(&client, Some(own), 1).await?.pop();
-        all.push(json!({
+        let by_pipeline_id = Condition::new("pipeline", Operator::In, vec![id]);
+        let last_run = query_runs(&client, Some(by_pipeline_id), 1).await?.pop();
+        documents.push(json!({
             "pipeline": name, "description": spec.description, "steps": spec.definition.steps.len(),
             "revision": revision, "saved_ms": status.changed_ms,
-            "last_run": last.as_ref().map(|it| &it.envelope.id), "last_state": last.as_ref().map(|it| it.row.phase),
+            "last_run": last_run.as_ref().map(|it| &it.envelope.id), "last_state": last_run.as_ref().map(|it| it.row.phase),
         }));
     }
 
-    let row = |it: &Value| cells(it, &["pipeline", "steps", "saved_ms", "last_run", "last_state"]);
-    let empty = "no pipelines yet; `cluster pipeline run pipeline.toml` saves and runs one";
+    let row =
+        |it: &Value| format_cells(it, &["pipeline", "steps", "saved_ms", "last_run", "last_state"]);
+    let empty_message = "no pipelines yet; `cluster pipeline run pipeline.toml` saves and runs one";
     let header = ["pipeline", "steps", "saved", "last run", "state"];
-    output::list_of_projects(
+    output::print_list_with_projects(
         global,
-        &all,
+        &documents,
         &header,
         row,
         projects.iter().map(String::as_str),
-        empty,
+        empty_message,
     );
     Ok(())
 }
 
-async fn list_runs(global: &Global, pipeline: Option<&str>) -> Result<()> {
-    let client = Reader::find(global).await?;
-    let mut found = runs(&client, pipeline, RUNS_SHOWN).await?;
-    let waits = client.explain(&mut found).await;
-    let all = Vec::from_iter(found.iter().map(|Entry { kind, envelope, row, .. }| {
+async fn list_runs(global: &GlobalArgs, pipeline: Option<&str>) -> Result<()> {
+    let client = RecordReader::find(global).await?;
+    let mut entries = latest_runs(&client, pipeline, MAX_SHOWN_RUNS).await?;
+    let wait_reasons = client.annotate_wait_reasons(&mut entries).await;
+    let documents = Vec::from_iter(entries.iter().map(|ListEntry { kind, envelope, row, .. }| {
         let mut document = json!({
             "run": envelope.id, "pipeline": row.columns.get("pipeline"), "user": envelope.owner, "state": row.phase,
             "reason": row.reason, "started_ms": row.created_ms, "ended_ms": row.ended_ms,
         });
-        waits.add_to(&mut document, kind, &envelope.id);
+        wait_reasons.add_to_json(&mut document, kind, &envelope.id);
         document
     }));
 
-    let row = |it: &Value| {
+    let row = |document: &Value| {
         // The reason is not truncated, because it ends with advice on what to do.
-        let reason = pipeline::text(&it["reason"]);
-        [cells(it, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
+        let reason = pipeline::to_plain_string(&document["reason"]);
+        [format_cells(document, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
     };
-    output::list_of_projects(
+    output::print_list_with_projects(
         global,
-        &all,
+        &documents,
         &["run", "pipeline", "started", "state", "reason"],
         row,
-        found.iter().map(|it| it.envelope.project()),
+        entries.iter().map(|it| it.envelope.project()),
         "no runs yet",
     );
 
-    if all.len() == RUNS_SHOWN as usize && !global.json {
-        output::line(&format!("`cluster get {KIND_PIPELINE_RUN}` lists all runs"));
+    if documents.len() == MAX_SHOWN_RUNS as usize && !global.json {
+        output::print_line(&format!("`cluster get {KIND_PIPELINE_RUN}` lists all runs"));
     }
     Ok(())
 }
 
-fn cells(document: &Value, keys: &[&str]) -> Vec<String> {
+fn format_cells(document: &Value, keys: &[&str]) -> Vec<String> {
     let cell = |key: &&str| match &document[*key] {
         Value::Null => String::new(),
-        time if key.ends_with("_ms") => output::ago(time.as_u64().unwrap_or_default()),
-        value => output::clip(&pipeline::text(value), 100),
+        time if key.ends_with("_ms") => output::format_ago(time.as_u64().unwrap_or_default()),
+        value => output::truncate(&pipeline::to_plain_string(value), 100),
     };
     keys.iter().map(cell).collect()
 }
 
-async fn answer(global: &Global, args: Reply) -> Result<()> {
+async fn answer_callback(global: &GlobalArgs, args: CallbackReplyArgs) -> Result<()> {
     let client = connect(global).await?;
     let is_token = args.run.len() == 10 && args.run.bytes().all(|it| it.is_ascii_hexdigit());
     let token = match find_run(&client, &args.run).await {
-        Err(missing) if is_token && missing.class() == ExitClass::NotFound => args.run.clone(),
-        found => token_of(found?, args.step.as_deref())?,
+        Err(not_found) if is_token && not_found.class() == ExitClass::NotFound => args.run.clone(),
+        result => callback_token(result?, args.step.as_deref())?,
     };
 
-    let (note, outputs) = (args.reason.unwrap_or_default(), pairs("--output", &args.output)?);
-    let answer =
-        Answer { failure: args.reject.then(|| note.clone()), outputs, note, ..Answer::default() };
-    let apply = answer.to(token.parse()?);
-    let Answer { run, step, .. } = client.applied::<PipelineAnswer>(apply).await?.spec;
+    let note = args.reason.unwrap_or_default();
+    let outputs = parse_assignments("--output", &args.output)?;
+    let reply = CallbackResponse {
+        failure: args.reject.then(|| note.clone()),
+        outputs,
+        note,
+        ..CallbackResponse::default()
+    };
+    let request = reply.to_request(token.parse()?);
+    let CallbackResponse { run, step, .. } =
+        client.apply_request::<CallbackResponseKind>(request).await?.spec;
 
     let verb = if args.reject { "rejected" } else { "answered" };
     let document = json!({ "run": run, "step": step, "rejected": args.reject });
-    output::result(global, &document, &format!("{verb} step `{step}` of run `{run}`"));
+    output::print_result(global, &document, &format!("{verb} step `{step}` of run `{run}`"));
     Ok(())
 }
 
-fn token_of(run: RecordOf<PipelineRun>, step: Option<&str>) -> Result<String> {
-    let waiting = run.status.steps.iter().filter(|(_, it)| it.state == StepState::Waiting);
-    let names = Vec::from_iter(waiting.clone().map(|(name, _)| name.as_str())).join(", ");
-    let mut meant = waiting.filter(|(name, _)| step.is_none_or(|step| step == *name));
+fn callback_token(run: RecordOf<PipelineRun>, step: Option<&str>) -> Result<String> {
+    let waiting_steps = run.status.steps.iter().filter(|(_, it)| it.state == StepState::Waiting);
+    let names = Vec::from_iter(waiting_steps.clone().map(|(name, _)| name.as_str())).join(", ");
+    let mut candidates = waiting_steps.filter(|(name, _)| step.is_none_or(|step| step == *name));
 
     let id = &run.id;
-    Err(match (meant.next(), meant.next()) {
-        (Some((_, only)), None) => return Ok(only.token.clone().unwrap_or_default()),
+    Err(match (candidates.next(), candidates.next()) {
+        (Some((_, step_status)), None) => return Ok(step_status.token.clone().unwrap_or_default()),
         _ if names.is_empty() => {
-            let state = crate::follow::sentence(run.status.phase, &run.status.reason);
+            let state = crate::follow::format_status(run.status.phase, &run.status.reason);
             CliError::new(
                 ExitClass::NotFound,
                 format!("no step of run `{id}` waits for an answer ({state})"),

@@ -1,125 +1,137 @@
 //! `cluster plan`: recommends how to split a job across ranks, without starting anything.
 
-use api::job::{Parallel, Precision};
-use planner::{Cluster, Device, Pipeline, Plan, Plans, Times, Workload, parameters, simulate};
+use api::job::{ParallelConfig, Precision};
+use planner::{
+    ClusterTopology, DeviceProfile, ParallelPlan, PassDurations, PipelineLayout, RankedPlans,
+    Workload, simulate, total_parameters,
+};
 
 use super::job_file::resolve_job;
-use crate::args::{Global, Plan as Args};
-use crate::error::{CliError, Context, Result};
+use crate::args::{GlobalArgs, PlanArgs as Args};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The maximum number of plans in a table.
-const ROWS_MAX: usize = 6;
+const MAX_ROWS: usize = 6;
 /// The maximum width of the schedule diagram.
-const COLUMNS_MAX: usize = 100;
+const MAX_DIAGRAM_COLUMNS: usize = 100;
 
 /// Compares the plans for a job and recommends one.
-pub async fn show(global: &Global, args: &Args) -> Result<()> {
-    let spec = resolve_job(&global.local(), &args.job).await?;
-    if super::library::of(&spec).is_some() {
-        let text = format!("`{}` needs no plan: each rank is one instance", spec.algorithm);
-        return Err(CliError::usage(text));
+pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
+    let spec = resolve_job(&global.for_local_run(), &args.job).await?;
+    if super::library::for_job(&spec).is_some() {
+        let message = format!("`{}` needs no plan: each rank is one instance", spec.algorithm);
+        return Err(CliError::usage(message));
     }
 
-    let work = Workload::of(&spec)?;
-    let cluster = Cluster {
+    let workload = Workload::from_spec(&spec)?;
+    let cluster = ClusterTopology {
         hosts: args.hosts.get() as usize,
         ranks_per_host: args.gpus.get() as usize,
-        device: Device::of_job(&args.gpu, &spec)?,
+        device: DeviceProfile::for_job(&args.gpu, &spec)?,
     };
-    let plans = Plans::of(&work, &cluster);
-    let best = plans.recommended();
-    let given = Plan::given(&spec.parallel, &work, &cluster);
-    let lines = match &best {
-        Ok(plan) => job_lines(&cluster, &plan.mesh.settings(&spec.parallel), work.precision)?,
+    let plans = RankedPlans::search(&workload, &cluster);
+    let recommended = plans.recommended();
+    let configured_plan = ParallelPlan::from_settings(&spec.parallel, &workload, &cluster);
+    let job_toml = match &recommended {
+        Ok(plan) => format_job_sections(
+            &cluster,
+            &plan.mesh.to_settings(&spec.parallel),
+            workload.precision,
+        )?,
         Err(_) => String::new(),
     };
 
     if global.json {
-        output::json(&serde_json::json!({
+        output::print_json(&serde_json::json!({
             "job": spec.name,
-            "parameters": parameters(&work.sizes),
-            "adapter_parameters": work.sizes.adapter * work.sizes.layers,
+            "parameters": total_parameters(&workload.sizes),
+            "adapter_parameters": workload.sizes.adapter_params_per_layer * workload.sizes.layers,
             "ranks": cluster.ranks(),
-            "recommended": best.as_ref().ok(),
-            "given": given,
-            "job_toml": lines,
-            "possible": plans.possible,
-            "impossible": plans.impossible,
+            "recommended": recommended.as_ref().ok(),
+            "given": configured_plan,
+            "job_toml": job_toml,
+            "possible": plans.feasible,
+            "impossible": plans.infeasible,
         }));
-        return best.map(|_| ()).map_err(|error| CliError::from(error).told_by_result());
+        return recommended
+            .map(|_| ())
+            .map_err(|error| CliError::from(error).mark_reported_in_result());
     }
 
-    let samples = work.microbatch * work.per_lane * work.lanes;
-    output::line(&format!(
+    let samples = workload.microbatch_size * workload.microbatches_per_lane * workload.lanes;
+    output::print_line(&format!(
         "{}: {} parameters, {} of {} tokens per step, {} on {}\n",
         spec.name,
-        large(parameters(&work.sizes)),
-        output::count(samples, "sample"),
-        work.sizes.sequence_length,
-        output::count(cluster.ranks(), "rank"),
-        output::count(cluster.hosts, "host"),
+        format_large_count(total_parameters(&workload.sizes)),
+        output::format_count(samples, "sample"),
+        workload.sizes.sequence_length,
+        output::format_count(cluster.ranks(), "rank"),
+        output::format_count(cluster.hosts, "host"),
     ));
 
-    if let Some(given) = given.filter(|given| best.as_ref().ok() != Some(&given)) {
-        table(&[given], "as in the job file");
+    if let Some(configured_plan) = configured_plan
+        .filter(|configured_plan| recommended.as_ref().ok() != Some(&configured_plan))
+    {
+        print_plans(&[configured_plan], "as in the job file");
     }
-    if !plans.possible.is_empty() {
-        table(&plans.possible, "possible, the recommended plan first");
+    if !plans.feasible.is_empty() {
+        print_plans(&plans.feasible, "possible, the recommended plan first");
     }
-    if !plans.impossible.is_empty() {
-        let why = if best.is_ok() { "faster, but not possible" } else { "not possible" };
-        table(&plans.impossible, why);
+    if !plans.infeasible.is_empty() {
+        let title = if recommended.is_ok() { "faster, but not possible" } else { "not possible" };
+        print_plans(&plans.infeasible, title);
     }
 
     if !cluster.device.is_cpu {
-        output::line(&format!(
+        output::print_line(&format!(
             "The times are estimates from the data sheet of the {}, with resources.precision = \"{}\". Cohort has \
              not been timed on a GPU.",
             args.gpu,
-            name(&work.precision)
+            setting_name(&workload.precision)
         ));
         let advice = "With \"tf32\" or \"bf16\", matrix products run on the tensor cores, several times faster.\n";
-        output::line(if work.precision == Precision::F32 { advice } else { "" });
+        output::print_line(if workload.precision == Precision::F32 { advice } else { "" });
     }
-    if work.sizes.adapter > 0 {
-        output::line(
+    if workload.sizes.adapter_params_per_layer > 0 {
+        output::print_line(
             "The memory is that of training the adapter. The times are those of training all weights: an adapter takes \
              about a third less, and exchanges almost nothing between data ranks.\n",
         );
     }
-    if work.lanes < cluster.ranks() {
-        output::line(&format!(
+    if workload.lanes < cluster.ranks() {
+        output::print_line(&format!(
             "With batch.lanes = {lanes}, at most {lanes} ranks compute different samples. More lanes allow \
              other plans.\n",
-            lanes = work.lanes
+            lanes = workload.lanes
         ));
     }
 
-    let best = best?;
-    output::line(&format!("for {}:\n\n{lines}", args.job.path.display()));
-    if best.mesh.pipeline > 1 {
-        draw(best, work.microbatches(&best.mesh));
+    let recommended = recommended?;
+    output::print_line(&format!("for {}:\n\n{job_toml}", args.job.path.display()));
+    if recommended.mesh.pipeline > 1 {
+        draw_schedule(recommended, workload.microbatches(&recommended.mesh));
     }
     Ok(())
 }
 
-fn table(plans: &[Plan], title: &str) {
-    output::line(&format!("{title}:"));
-    let row = |plan: &Plan| {
-        let (mesh, time) = (&plan.mesh, &plan.time);
-        let share = |part: f64| format!("{:.0} %", 100.0 * part / plan.seconds());
+fn print_plans(plans: &[ParallelPlan], title: &str) {
+    output::print_line(&format!("{title}:"));
+    let format_row = |plan: &ParallelPlan| {
+        let mesh = &plan.mesh;
+        let time = &plan.time;
+        let format_share = |seconds: f64| format!("{:.0} %", 100.0 * seconds / plan.seconds());
         let mut row = vec![
             mesh.data.to_string(),
             mesh.pipeline.to_string(),
             mesh.tensor.to_string(),
             mesh.zero.to_string(),
-            name(&mesh.recompute),
-            if mesh.pipeline > 1 { name(&mesh.schedule) } else { String::new() },
+            setting_name(&mesh.recompute),
+            if mesh.pipeline > 1 { setting_name(&mesh.schedule) } else { String::new() },
             format!("{:.3} s", plan.seconds()),
-            share(time.bubble),
-            share(time.communication),
-            output::bytes(plan.memory.total() as u64),
+            format_share(time.bubble),
+            format_share(time.communication),
+            output::format_bytes(plan.memory.total() as u64),
         ];
         row.extend(plan.problem.as_ref().map(ToString::to_string));
         row
@@ -138,12 +150,12 @@ fn table(plans: &[Plan], title: &str) {
         "memory",
     ];
     header.extend(plans.iter().any(|plan| plan.problem.is_some()).then_some("problem"));
-    output::table(&header, plans.iter().take(ROWS_MAX).map(row).collect(), "");
-    output::line("");
+    output::print_table(&header, plans.iter().take(MAX_ROWS).map(format_row).collect(), "");
+    output::print_line("");
 }
 
 /// Formats a large count, such as "7.5 billion".
-fn large(number: f64) -> String {
+fn format_large_count(number: f64) -> String {
     match number {
         1e9.. => format!("{:.1} billion", number / 1e9),
         _ => format!("{:.1} million", number / 1e6),
@@ -151,17 +163,22 @@ fn large(number: f64) -> String {
 }
 
 /// Returns a setting's value as it is spelled in job.toml.
-fn name(setting: &impl serde::Serialize) -> String {
+fn setting_name(setting: &impl serde::Serialize) -> String {
     let value = serde_json::to_value(setting).unwrap_or_default();
     value.as_str().unwrap_or_default().to_owned()
 }
 
 /// Formats the job file sections for a plan, omitting default values.
-fn job_lines(cluster: &Cluster, settings: &Parallel, precision: Precision) -> Result<String> {
-    let table = |parallel: &Parallel| {
+fn format_job_sections(
+    cluster: &ClusterTopology,
+    settings: &ParallelConfig,
+    precision: Precision,
+) -> Result<String> {
+    let to_table = |parallel: &ParallelConfig| {
         toml::Table::try_from(parallel).or_internal("cannot write the settings")
     };
-    let (mut settings, defaults) = (table(settings)?, table(&Parallel::default())?);
+    let mut settings = to_table(settings)?;
+    let defaults = to_table(&ParallelConfig::default())?;
     settings.retain(|key, value| defaults.get(key) != Some(value));
 
     let device = if cluster.device.is_cpu { "cpu" } else { "cuda" };
@@ -170,23 +187,27 @@ fn job_lines(cluster: &Cluster, settings: &Parallel, precision: Precision) -> Re
         if settings.is_empty() { String::new() } else { format!("\n[parallel]\n{settings}") };
     let precision = match precision {
         Precision::F32 => String::new(),
-        other => format!("precision = \"{}\"\n", name(&other)),
+        other => format!("precision = \"{}\"\n", setting_name(&other)),
     };
     Ok(format!("[resources]\ndevice = \"{device}\"\n{precision}ranks = {ranks}\n{parallel}"))
 }
 
 /// Draws the pipeline schedule, truncated to `MAX_DIAGRAM_COLUMNS`.
-fn draw(plan: &Plan, microbatches: usize) {
-    let pipeline = Pipeline::new(plan.mesh.schedule, plan.mesh.pipeline, microbatches);
-    let lists: Vec<_> = (0..pipeline.stages).map(|stage| pipeline.actions(stage)).collect();
-    let times =
-        Times { forward: 1.0, backward_input: 1.0, backward_weights: 1.0, communication: 0.0 };
-    let Ok(timeline) = simulate(&pipeline, &lists, &times) else { return };
+fn draw_schedule(plan: &ParallelPlan, microbatches: usize) {
+    let pipeline = PipelineLayout::new(plan.mesh.schedule, plan.mesh.pipeline, microbatches);
+    let stage_actions: Vec<_> = (0..pipeline.stages).map(|stage| pipeline.actions(stage)).collect();
+    let times = PassDurations {
+        forward: 1.0,
+        backward_input: 1.0,
+        backward_weights: 1.0,
+        communication: 0.0,
+    };
+    let Ok(timeline) = simulate(&pipeline, &stage_actions, &times) else { return };
 
-    output::line("Stages and microbatches (F: forward pass, B: backward pass):\n");
+    output::print_line("Stages and microbatches (F: forward pass, B: backward pass):\n");
     for line in timeline.to_string().lines() {
-        let shown: String = line.chars().take(COLUMNS_MAX).collect();
-        let rest = if shown.len() < line.len() { " …" } else { "" };
-        output::line(&format!("{shown}{rest}"));
+        let visible_part: String = line.chars().take(MAX_DIAGRAM_COLUMNS).collect();
+        let ellipsis = if visible_part.len() < line.len() { " …" } else { "" };
+        output::print_line(&format!("{visible_part}{ellipsis}"));
     }
 }

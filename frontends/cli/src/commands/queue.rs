@@ -2,47 +2,53 @@
 
 use std::time::Duration;
 
-use api::queue::{Share, Waiting};
+use api::display;
+use api::queue::{ProjectUsage, QueueEntry};
 use api::records::DEFAULT_PROJECT;
-use api::shown;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::Result;
 use crate::output;
 
-/// `cluster queue`.
-pub async fn show(global: &Global) -> Result<()> {
-    let view = connect(global).await?.queue().await?;
+/// Runs `cluster queue`.
+pub async fn show(global: &GlobalArgs) -> Result<()> {
+    let queue = connect(global).await?.queue().await?;
     if global.json {
-        output::json(&view);
+        output::print_json(&queue);
         return Ok(());
     }
 
-    let row = |it: &Waiting| {
+    let format_row = |entry: &QueueEntry| {
         vec![
-            it.position.to_string(),
-            it.name.to_string(),
-            it.project.clone(),
-            it.user.clone(),
-            it.priority.to_string(),
-            shown::span(Duration::from_millis(it.waited_ms)),
-            it.reason.clone(),
+            entry.position.to_string(),
+            entry.name.to_string(),
+            entry.project.clone(),
+            entry.user.clone(),
+            entry.priority.to_string(),
+            display::format_duration(Duration::from_millis(entry.waited_ms)),
+            entry.reason.clone(),
         ]
     };
     let header = ["place", "name", "project", "user", "priority", "waited", "why"];
-    let if_empty = "nothing waits for a slot; `cluster jobs` shows what is starting or running";
-    output::table(&header, view.waiting.iter().map(row).collect(), if_empty);
+    let empty_message =
+        "nothing waits for a slot; `cluster jobs` shows what is starting or running";
+    output::print_table(&header, queue.waiting.iter().map(format_row).collect(), empty_message);
 
-    if view.projects.iter().any(|it| it.project != DEFAULT_PROJECT || !it.quota.is_empty()) {
-        let row = |it: &Share| {
-            let numbers = [it.running.into(), it.waiting.into(), it.gpus as f64, it.cpus];
+    if queue.projects.iter().any(|it| it.project != DEFAULT_PROJECT || !it.quota.is_empty()) {
+        let format_row = |usage: &ProjectUsage| {
+            let numbers =
+                [usage.running.into(), usage.waiting.into(), usage.gpus as f64, usage.cpus];
             let numbers = numbers.map(|number| number.to_string());
-            [it.project.clone()].into_iter().chain(numbers).chain([it.quota.to_string()]).collect()
+            [usage.project.clone()]
+                .into_iter()
+                .chain(numbers)
+                .chain([usage.quota.to_string()])
+                .collect()
         };
-        let header = ["project", "running", "waiting", "GPUs", "processors", "quota"];
-        output::line("");
-        output::table(&header, view.projects.iter().map(row).collect(), "");
+        let header = ["project", "running", "waiting", "GPUs", "CPUs", "quota"];
+        output::print_line("");
+        output::print_table(&header, queue.projects.iter().map(format_row).collect(), "");
     }
     Ok(())
 }

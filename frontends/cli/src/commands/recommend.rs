@@ -4,24 +4,26 @@ mod samples;
 
 use std::path::PathBuf;
 
-use api::protocol::command::{Apply, Expected};
-use api::units::Span;
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::units::TimeSpan;
 use api::{ExitClass, Name};
 use clap::Args;
 use client::ClusterClient;
-use coordinator_core::kinds::recommendation::{Recommendation, RecommendationSpec, Setting, Test};
+use coordinator_core::kinds::recommendation::{
+    DeploymentSetting, LoadTestResult, Recommendation, RecommendationSpec,
+};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::json;
 
-use super::{models, named};
-use crate::args::Global;
-use crate::context::Access;
+use super::{models, record_lookup};
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
-use crate::plot::{Chart, Line, Point, Scale, Target};
+use crate::plot::{AxisScale, Chart, ChartLine, PlotTarget, Point};
 use crate::{follow, output};
 
 /// With fewer requests, the 99th percentile is the slowest one.
-const REQUESTS_MIN: u64 = 100;
+const MIN_REQUESTS: u64 = 100;
 
 /// Arguments of `cluster recommend`.
 #[derive(Debug, Args)]
@@ -30,7 +32,7 @@ pub struct Recommend {
     model: String,
     /// The 99th percentile latency limit, such as 50ms.
     #[arg(long, value_name = "TIME")]
-    p99: Option<Span>,
+    p99: Option<TimeSpan>,
     /// Requests per second [default: half of each setting's maximum throughput].
     #[arg(long, value_name = "NUMBER")]
     rate: Option<f64>,
@@ -52,7 +54,7 @@ pub struct Recommend {
     batch_max: Vec<u32>,
     /// How long to load-test each setting.
     #[arg(long, value_name = "TIME", default_value = "5s")]
-    duration: Span,
+    duration: TimeSpan,
     /// Draw the chart into this file (.svg or .png) instead of the terminal.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
@@ -64,27 +66,32 @@ pub struct Recommend {
     detach: bool,
 }
 
-/// `cluster recommend`.
-pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
-    let target = Target::of(args.plot.as_deref())?;
-    let folder = target.file().and_then(|file| file.parent());
+/// Runs `cluster recommend`.
+pub async fn recommend(global: &GlobalArgs, args: &Recommend) -> Result<()> {
+    let plot_target = PlotTarget::from_file(args.plot.as_deref())?;
+    let folder = plot_target.file().and_then(|file| file.parent());
     if let Some(folder) = folder.filter(|it| !it.as_os_str().is_empty() && !it.is_dir()) {
         return Err(CliError::usage(format!("--plot: there is no folder `{}`", folder.display())));
     }
 
-    let (_, store, client) = Access::connected(global).await?;
-    let model = models::deployable(global, &client, &args.model).await?;
+    let (_, store, client) = ClusterAccess::find_and_connect(global).await?;
+    let model = models::resolve_deployable_id(global, &client, &args.model).await?;
     let samples = match args.input.as_slice() {
-        [] => samples::usual(&client, &store, &model).await?,
-        files => samples::of_files(files, args.content_type.as_deref())?,
+        [] => samples::default_samples(&client, &store, &model).await?,
+        files => samples::from_files(files, args.content_type.as_deref())?,
     };
 
     let mut settings = Vec::new();
     for (&replicas, &threads) in
         args.replicas.iter().flat_map(|a| args.threads.iter().map(move |b| (a, b)))
     {
-        let with = |&most| Setting { replicas, threads, batch_max: Some(most), instance: None };
-        settings.extend(args.batch_max.iter().map(with));
+        let with_batch_size = |&batch_size| DeploymentSetting {
+            replicas,
+            threads,
+            batch_max: Some(batch_size),
+            instance: None,
+        };
+        settings.extend(args.batch_max.iter().map(with_batch_size));
     }
 
     let Recommend { rate, p99, duration, .. } = *args;
@@ -98,62 +105,65 @@ pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
         duration,
         request: None,
     };
-    spec.check().map_err(CliError::usage)?;
+    spec.validate().map_err(CliError::usage)?;
 
-    let name = args.name.clone().map_or_else(|| named::after(&args.model, "load"), Ok)?;
-    let apply =
-        Apply { expected: Expected::Absent, ..Apply::new(Recommendation::NAME, name, json!(spec)) };
-    let id = client.applied::<Recommendation>(apply).await?.id;
+    let name =
+        args.name.clone().map_or_else(|| record_lookup::generate_name(&args.model, "load"), Ok)?;
+    let request = ApplyRequest {
+        expected: Precondition::Absent,
+        ..ApplyRequest::new(Recommendation::NAME, name, json!(spec))
+    };
+    let id = client.apply_request::<Recommendation>(request).await?.id;
 
-    let text = format!(
+    let message = format!(
         "started recommendation `{id}`; `cluster follow {id}` shows its progress and result"
     );
     if args.detach {
-        output::result(global, &json!({ "name": id }), &text);
+        output::print_result(global, &json!({ "name": id }), &message);
         return Ok(());
     } else if !global.json {
-        eprintln!("{text}");
+        eprintln!("{message}");
     }
-    watch(global, &client, &id, &target).await
+    watch(global, &client, &id, &plot_target).await
 }
 
 /// Shows the progress of a recommendation, and its result.
 pub async fn watch(
-    global: &Global,
+    global: &GlobalArgs,
     client: &ClusterClient,
     id: &str,
-    target: &Target<'_>,
+    plot_target: &PlotTarget<'_>,
 ) -> Result<()> {
-    let ended = follow::record(client, Recommendation::NAME, id, global.json).await?;
+    let final_entry = follow::follow_record(client, Recommendation::NAME, id, global.json).await?;
     let RecordOf::<Recommendation> { spec, status, .. } =
-        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
-    let (costs, unit) = Test::costs(&status.tests);
+        final_entry.record().map_err(|error| CliError::internal(error.to_string()))?;
+    let (costs, unit) = LoadTestResult::costs(&status.tests);
     let command = status.best.map(|best| {
-        format!("cluster deploy {} {}", spec.model, status.tests[best].setting.options())
+        format!("cluster deploy {} {}", spec.model, status.tests[best].setting.deploy_options())
     });
 
     if global.json {
-        output::json(
+        output::print_json(
             &json!({ "name": id, "model": spec.model, "tests": status.tests, "best": status.best, "command": command }),
         );
     } else if !costs.is_empty() {
-        let rows = status.tests.iter().enumerate().map(|(at, test)| {
-            test.cells(status.best == Some(at))
+        let rows = status.tests.iter().enumerate().map(|(index, test)| {
+            test.cells(status.best == Some(index))
                 .iter()
-                .map(|it| output::cell(&output::clip(it, 60)))
+                .map(|it| output::sanitize(&output::truncate(it, 60)))
                 .collect()
         });
-        let header = Test::HEADER.map(str::to_uppercase);
-        output::table(&header.each_ref().map(String::as_str), rows.collect(), "");
+        let header = LoadTestResult::HEADER.map(str::to_uppercase);
+        output::print_table(&header.each_ref().map(String::as_str), rows.collect(), "");
     }
-    if !costs.is_empty() && (!global.json || target.file().is_some()) {
-        target.show(&[chart(&spec, &status.tests, unit)])?;
+    if !costs.is_empty() && (!global.json || plot_target.file().is_some()) {
+        plot_target.show(&[latency_chart(&spec, &status.tests, unit)])?;
     }
 
-    follow::outcome_of(&ended)?;
-    if costs.iter().any(|(_, _, found)| found.requests < REQUESTS_MIN) {
+    follow::record_outcome(&final_entry)?;
+    if costs.iter().any(|(_, _, measurement)| measurement.requests < MIN_REQUESTS) {
         eprintln!(
-            "warning: a test had fewer than {REQUESTS_MIN} requests, so its 99th percentile is a guess: give a longer --duration"
+            "warning: a test had fewer than {MIN_REQUESTS} requests, so its 99th percentile is a guess: give a longer --duration"
         );
     }
 
@@ -161,34 +171,37 @@ pub async fn watch(
     let command = command
         .ok_or_else(|| CliError::new(ExitClass::JobFailed, status.reason).with_hint(hint))?;
     if !global.json {
-        output::line(&format!("\nThe cheapest setting that is good enough: {command}"));
+        output::print_line(&format!("\nThe cheapest setting that is good enough: {command}"));
     }
     Ok(())
 }
 
 /// Plots latency against cost, with one line per thread count and batch size, and one for the
 /// latency limit.
-fn chart(spec: &RecommendationSpec, tests: &[Test], unit: &str) -> Chart {
-    let (mut lines, mut costs) = (Vec::<Line>::new(), Test::costs(tests).0);
+fn latency_chart(spec: &RecommendationSpec, tests: &[LoadTestResult], unit: &str) -> Chart {
+    let mut lines = Vec::<ChartLine>::new();
+    let mut costs = LoadTestResult::costs(tests).0;
     let point = |x, y| Point { x, y, precedes_gap: false };
     costs.sort_by(|(_, cost, _), (_, other_cost, _)| cost.total_cmp(other_cost));
-    for (at, cost, found) in &costs {
-        let Setting { threads, batch_max, .. } = tests[*at].setting;
-        let batch = batch_max.map(|most| format!(", batches of {most}")).unwrap_or_default();
-        let label = format!("{}{batch}", api::count(threads, "thread"));
-        let point = point(*cost, found.p99_ms);
+    for (index, cost, measurement) in &costs {
+        let DeploymentSetting { threads, batch_max, .. } = tests[*index].setting;
+        let batch =
+            batch_max.map(|batch_size| format!(", batches of {batch_size}")).unwrap_or_default();
+        let label = format!("{}{batch}", api::format_count(threads, "thread"));
+        let point = point(*cost, measurement.p99_ms);
         match lines.iter_mut().find(|line| line.label == label) {
             Some(line) => line.points.push(point),
-            None => lines.push(Line { label, colour: lines.len(), points: vec![point] }),
+            None => lines.push(ChartLine { label, colour: lines.len(), points: vec![point] }),
         }
     }
 
     if let Some(limit) = spec.p99 {
-        let ends = costs.first().into_iter().chain(costs.last());
-        let points = ends.map(|(_, cost, _)| point(*cost, limit.0.as_secs_f64() * 1e3)).collect();
-        lines.push(Line { label: "limit".into(), colour: lines.len(), points });
+        let extremes = costs.first().into_iter().chain(costs.last());
+        let points =
+            extremes.map(|(_, cost, _)| point(*cost, limit.0.as_secs_f64() * 1e3)).collect();
+        lines.push(ChartLine { label: "limit".into(), colour: lines.len(), points });
     }
 
     let title = "99th percentile of the latency, in ms".to_owned();
-    Chart::new(title, unit.into(), (Scale::Linear, Scale::Logarithmic), lines)
+    Chart::new(title, unit.into(), (AxisScale::Linear, AxisScale::Logarithmic), lines)
 }

@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use api::Name;
-use api::protocol::command::{Apply, Expected};
+use api::protocol::command::{ApplyRequest, Precondition};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::model::{self, Approval, Edit, Model, ModelSpec};
+use coordinator_core::kinds::child::ChildSpec;
+use coordinator_core::kinds::model::{self, Approval, Model, ModelEdit, ModelSpec};
 use coordinator_core::kinds::model_group::{ModelGroup, ModelGroupSpec};
 use serde_json::json;
 
-use super::tag::pair;
+use super::tag::parse_tag;
 use super::{models, table, versions};
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// Arguments of `cluster register`, and the keys of `[register]`.
 #[derive(Debug, Args)]
-pub struct Register {
+pub struct RegisterArgs {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// The group in which to register the model as a new version. Created if necessary.
@@ -31,10 +31,10 @@ pub struct Register {
     #[arg(long, value_name = "TEXT")]
     pub description: Option<String>,
     /// A metric to record in addition to the training metrics; can be repeated.
-    #[arg(long, value_name = "NAME=NUMBER", value_parser = pair)]
+    #[arg(long, value_name = "NAME=NUMBER", value_parser = parse_tag)]
     pub metric: Vec<(String, String)>,
     /// A metadata entry; can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_tag)]
     pub metadata: Vec<(String, String)>,
     /// Move this alias to the new version; can be repeated.
     #[arg(long)]
@@ -52,7 +52,7 @@ pub struct Register {
 
 /// Arguments of `cluster approve` and `cluster reject`.
 #[derive(Debug, Args)]
-pub struct Review {
+pub struct ReviewArgs {
     /// The version, as NAME:VERSION, NAME@ALIAS, or NAME for the newest one.
     pub model: String,
     /// The reason, which is recorded with your name and the time.
@@ -62,7 +62,7 @@ pub struct Review {
 
 /// Arguments of `cluster alias`.
 #[derive(Debug, Args)]
-pub struct Alias {
+pub struct AliasArgs {
     /// The version, as NAME:VERSION, NAME@ALIAS, or NAME for the newest one.
     pub model: String,
     /// The alias, such as `champion`. If another version in the group has it, it is moved.
@@ -74,7 +74,7 @@ pub struct Alias {
 
 /// Arguments of `cluster model-group`.
 #[derive(Debug, Args)]
-pub struct Group {
+pub struct ModelGroupArgs {
     /// The name of the group, which its versions share.
     pub name: Name,
     /// Whether only approved versions can be deployed or used for a transform [default: false for a
@@ -87,55 +87,72 @@ pub struct Group {
 }
 
 /// Parses a `[register]` table. `origin` locates the table in error messages.
-pub fn of_table(origin: &str, table: &toml::Table) -> Result<Register> {
-    table::with_model(origin, "register", table)
+pub fn parse_table(origin: &str, table: &toml::Table) -> Result<RegisterArgs> {
+    table::parse_options_with_model(origin, "register", table)
 }
 
 /// Builds the pipeline step that registers a model. The leader resolves the model's name.
-pub fn step(args: &Register) -> Child {
-    Child::Record(request(args, args.model.clone(), true))
+pub fn to_step(args: &RegisterArgs) -> ChildSpec {
+    ChildSpec::Record(register_request(args, args.model.clone(), true))
 }
 
-fn request(args: &Register, from: String, is_automatic: bool) -> Apply {
-    let edit = Edit {
+fn register_request(args: &RegisterArgs, source_model: String, is_automatic: bool) -> ApplyRequest {
+    let edit = ModelEdit {
         is_automatic,
         approval: args.approve.then_some(Approval::Approved),
         reason: args.reason.clone().unwrap_or_default(),
         description: args.description.clone(),
-        metrics: args.metric.iter().map(|(name, it)| (name.clone(), json!(it))).collect(),
-        metadata: args.metadata.iter().map(|(key, it)| (key.clone(), Some(it.clone()))).collect(),
+        metrics: args.metric.iter().map(|(name, value)| (name.clone(), json!(value))).collect(),
+        metadata: args
+            .metadata
+            .iter()
+            .map(|(key, value)| (key.clone(), Some(value.clone())))
+            .collect(),
         aliases: args.alias.iter().map(|alias| (alias.clone(), true)).collect(),
         requires_approval: args.require_approval,
-        ..Edit::default()
+        ..ModelEdit::default()
     };
-    edit.register(args.group.clone(), ModelSpec { from: Some(from), ..ModelSpec::default() })
+    edit.into_register_request(
+        args.group.clone(),
+        ModelSpec { from: Some(source_model), ..ModelSpec::default() },
+    )
 }
 
-/// `cluster register MODEL --group NAME`.
-pub async fn register(global: &Global, args: &Register) -> Result<()> {
+/// Runs `cluster register MODEL --group NAME`.
+pub async fn register(global: &GlobalArgs, args: &RegisterArgs) -> Result<()> {
     let client = connect(global).await?;
-    let from = models::to_register(global, &client, &args.model, &args.group).await?;
-    let version = client.applied::<Model>(request(args, from.to_string(), false)).await?;
+    let source_model =
+        models::resolve_for_registration(global, &client, &args.model, &args.group).await?;
+    let version = client
+        .apply_request::<Model>(register_request(args, source_model.to_string(), false))
+        .await?;
 
-    let group = client.group_of(&version.name).await?;
-    let next = match (args.approve, group.is_some_and(|it| it.spec.requires_approval)) {
+    let group = client.model_group_by_name(&version.name).await?;
+    let next_step = match (args.approve, group.is_some_and(|it| it.spec.requires_approval)) {
         (true, _) => ", and approved it".to_owned(),
         (false, true) => format!("; `cluster approve {}` allows its deployment", version.id),
         (false, false) => String::new(),
     };
-    print(global, &client, &version, &format!("registered `{from}` as `{}`{next}", version.id))
-        .await
+    print_version(
+        global,
+        &client,
+        &version,
+        &format!("registered `{source_model}` as `{}`{next_step}", version.id),
+    )
+    .await
 }
 
-/// `cluster approve VERSION` and `cluster reject VERSION`.
-pub async fn review(global: &Global, args: &Review, approval: Approval) -> Result<()> {
+/// Runs `cluster approve VERSION` or `cluster reject VERSION`.
+pub async fn review(global: &GlobalArgs, args: &ReviewArgs, approval: Approval) -> Result<()> {
     let client = connect(global).await?;
-    let id = models::registered(&client, &args.model).await?.id;
-    let edit = Edit::review(approval, args.reason.as_deref().unwrap_or_default());
+    let id = models::find_registered_version(&client, &args.model).await?.id;
+    let edit = ModelEdit::review(approval, args.reason.as_deref().unwrap_or_default());
     let version = client.edit_model(&id, edit).await?;
-    print(global, &client, &version, &format!("{approval} `{id}`")).await?;
+    print_version(global, &client, &version, &format!("{approval} `{id}`")).await?;
 
-    for endpoint in model::serving(&version).iter().filter(|_| approval == Approval::Rejected) {
+    for endpoint in
+        model::serving_endpoints(&version).iter().filter(|_| approval == Approval::Rejected)
+    {
         eprintln!(
             "warning: endpoint `{endpoint}` still serves it; `cluster rollback {endpoint}` returns to the model before"
         );
@@ -143,38 +160,49 @@ pub async fn review(global: &Global, args: &Review, approval: Approval) -> Resul
     Ok(())
 }
 
-/// `cluster alias VERSION ALIAS`.
-pub async fn alias(global: &Global, args: &Alias) -> Result<()> {
+/// Runs `cluster alias VERSION ALIAS`.
+pub async fn set_alias(global: &GlobalArgs, args: &AliasArgs) -> Result<()> {
     let client = connect(global).await?;
-    let named = models::registered(&client, &args.model).await?;
-    let aliased = format!("{}@{}", named.name, args.alias);
-    let id = if args.remove { client.version(&aliased).await?.id } else { named.id.clone() };
-    if id != named.id && args.model != named.name.as_str() {
-        return Err(CliError::usage(format!("`{aliased}` means `{id}`, not `{}`", named.id)));
+    let named_version = models::find_registered_version(&client, &args.model).await?;
+    let alias_reference = format!("{}@{}", named_version.name, args.alias);
+    let id = if args.remove {
+        client.model_version(&alias_reference).await?.id
+    } else {
+        named_version.id.clone()
+    };
+    if id != named_version.id && args.model != named_version.name.as_str() {
+        return Err(CliError::usage(format!(
+            "`{alias_reference}` means `{id}`, not `{}`",
+            named_version.id
+        )));
     }
 
-    let edit = Edit { aliases: [(args.alias.clone(), !args.remove)].into(), ..Edit::default() };
+    let edit =
+        ModelEdit { aliases: [(args.alias.clone(), !args.remove)].into(), ..ModelEdit::default() };
     let version = client.edit_model(&id, edit).await?;
 
-    let text = match args.remove {
-        true => format!("`{aliased}` no longer means `{id}`"),
-        false => format!("`{aliased}` now means `{id}`"),
+    let message = match args.remove {
+        true => format!("`{alias_reference}` no longer means `{id}`"),
+        false => format!("`{alias_reference}` now means `{id}`"),
     };
-    print(global, &client, &version, &text).await
+    print_version(global, &client, &version, &message).await
 }
 
-/// `cluster model-group NAME`.
-pub async fn group(global: &Global, args: &Group) -> Result<()> {
+/// Runs `cluster model-group NAME`.
+pub async fn update_group(global: &GlobalArgs, args: &ModelGroupArgs) -> Result<()> {
     let client = connect(global).await?;
-    let (mut spec, expected) = match client.probing().group_of(&args.name).await? {
-        Some(known) => (known.spec, Expected::Revision(known.revision)),
-        None => (ModelGroupSpec::default(), Expected::Absent),
-    };
+    let (mut spec, precondition) =
+        match client.for_name_check().model_group_by_name(&args.name).await? {
+            Some(existing_group) => {
+                (existing_group.spec, Precondition::Revision(existing_group.revision))
+            }
+            None => (ModelGroupSpec::default(), Precondition::Absent),
+        };
 
     spec.requires_approval = args.require_approval.unwrap_or(spec.requires_approval);
     spec.description = args.description.clone().unwrap_or(spec.description);
     let group =
-        client.apply::<ModelGroup>(args.name.clone(), &spec, BTreeMap::new(), expected).await?;
+        client.apply::<ModelGroup>(args.name.clone(), &spec, BTreeMap::new(), precondition).await?;
 
     let document = json!({
         "name": group.name,
@@ -183,17 +211,17 @@ pub async fn group(global: &Global, args: &Group) -> Result<()> {
         "requires_approval": group.spec.requires_approval,
         "aliases": group.status.aliases,
     });
-    output::result(global, &document, &versions::headline(&group));
+    output::print_result(global, &document, &versions::describe_group(&group));
     Ok(())
 }
 
-async fn print(
-    global: &Global,
+async fn print_version(
+    global: &GlobalArgs,
     client: &ClusterClient,
     version: &RecordOf<Model>,
-    text: &str,
+    message: &str,
 ) -> Result<()> {
-    let group = client.group_of(&version.name).await?;
-    output::result(global, &versions::document(version, group.as_ref()), text);
+    let group = client.model_group_by_name(&version.name).await?;
+    output::print_result(global, &versions::version_to_json(version, group.as_ref()), message);
     Ok(())
 }

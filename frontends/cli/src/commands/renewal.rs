@@ -3,16 +3,18 @@
 use std::path::PathBuf;
 
 use api::protocol::command::Command;
-use api::protocol::renewal::{Answer, Numbered, State, Step, Subject};
+use api::protocol::renewal::{
+    NumberedSecret, RenewalAction, RenewalResponse, SecretKind, SecretState,
+};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::args::Global;
-use crate::context::Access;
-use crate::error::{Context, Result};
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
+use crate::error::{ErrorContext, Result};
 use crate::output;
 
-/// `cluster token …`.
+/// Subcommands of `cluster token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// List the tokens by number, with the hosts that still use a previous one.
@@ -33,7 +35,7 @@ pub enum TokenCommand {
     },
 }
 
-/// `cluster signing-key …`.
+/// Subcommands of `cluster signing-key`.
 #[derive(Debug, Subcommand)]
 pub enum SigningKeyCommand {
     /// List the signing keys by number, with the user keys and programs that still need a previous
@@ -52,75 +54,96 @@ pub enum SigningKeyCommand {
 }
 
 /// Runs a `cluster token` subcommand.
-pub async fn token(global: &Global, command: TokenCommand) -> Result<()> {
+pub async fn run_token_command(global: &GlobalArgs, command: TokenCommand) -> Result<()> {
     let (step, file) = match command {
-        TokenCommand::List => (Step::List, None),
-        TokenCommand::Renew { output } => (Step::Renew, output),
-        TokenCommand::Retire { force } => (retire(force), None),
+        TokenCommand::List => (RenewalAction::List, None),
+        TokenCommand::Renew { output } => (RenewalAction::Renew, output),
+        TokenCommand::Retire { force } => (retire_step(force), None),
     };
-    take(global, Subject::Token, step, file).await
+    run_rotation_step(global, SecretKind::Token, step, file).await
 }
 
 /// Runs a `cluster signing-key` subcommand.
-pub async fn signing_key(global: &Global, command: SigningKeyCommand) -> Result<()> {
+pub async fn run_signing_key_command(
+    global: &GlobalArgs,
+    command: SigningKeyCommand,
+) -> Result<()> {
     let step = match command {
-        SigningKeyCommand::List => Step::List,
-        SigningKeyCommand::Renew => Step::Renew,
-        SigningKeyCommand::Retire { force } => retire(force),
+        SigningKeyCommand::List => RenewalAction::List,
+        SigningKeyCommand::Renew => RenewalAction::Renew,
+        SigningKeyCommand::Retire { force } => retire_step(force),
     };
-    take(global, Subject::SigningKey, step, None).await
+    run_rotation_step(global, SecretKind::SigningKey, step, None).await
 }
 
-fn retire(force: bool) -> Step {
-    if force { Step::RetireAnyway } else { Step::Retire }
+fn retire_step(force: bool) -> RenewalAction {
+    if force { RenewalAction::ForceRetire } else { RenewalAction::Retire }
 }
 
-fn row(one: &Numbered) -> Vec<String> {
-    let state = json!(one.state).as_str().unwrap_or_default().to_owned();
-    let since = one.since_ms.map_or_else(|| "-".to_owned(), output::ago);
-    vec![one.number.to_string(), state, since, one.needed_by.join(", ")]
+fn format_row(secret: &NumberedSecret) -> Vec<String> {
+    let state = json!(secret.state).as_str().unwrap_or_default().to_owned();
+    let since = secret.since_ms.map_or_else(|| "-".to_owned(), output::format_ago);
+    vec![secret.number.to_string(), state, since, secret.needed_by.join(", ")]
 }
 
-async fn take(global: &Global, subject: Subject, step: Step, file: Option<PathBuf>) -> Result<()> {
-    let (access, _, client) = Access::connected(global).await?;
+async fn run_rotation_step(
+    global: &GlobalArgs,
+    subject: SecretKind,
+    step: RenewalAction,
+    file: Option<PathBuf>,
+) -> Result<()> {
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
     // Read the token now, before a coordinator on this host replaces it.
-    let (former, client) = (access.token()?, client.in_project(""));
-    let Answer { all, token, is_half_retired } =
+    let previous_token = access.token()?;
+    let client = client.in_project("");
+    let RenewalResponse { versions: secrets, token, is_half_retired } =
         client.execute(&Command::Renewal { subject, step }).await?;
 
-    let (noun, command) = (subject.noun(), subject.command());
-    let number = all.iter().rfind(|it| it.state == State::Current).map_or(0, |it| it.number);
-    let (mut saved, mut document) = (String::new(), json!({ "current": number, "all": all }));
+    let noun = subject.display_name();
+    let command = subject.subcommand_name();
+    let current_number =
+        secrets.iter().rfind(|it| it.state == SecretState::Current).map_or(0, |it| it.number);
+    let mut saved_note = String::new();
+    let mut document = json!({ "current": current_number, "all": secrets });
     if let Some(token) = token {
         let file = file.unwrap_or_else(|| access.token_file.clone());
-        let kept = coordinator::former_token_file(&file, &store::signing::token_id(&former));
-        coordinator::replace_token(&file, &token, [former]).or_usage(format!(
+        let previous_token_file =
+            coordinator::previous_token_file(&file, &store::signing::token_id(&previous_token));
+        coordinator::replace_token(&file, &token, [previous_token]).or_usage(format!(
             "the token is renewed, but cannot be saved in `{}`; copy that of a coordinator, or renew it again with --output",
             file.display()
         ))?;
-        saved = format!(
+        saved_note = format!(
             ", and saved in `{}`\nthe former one is in `{}`: keep it as long as the backups from its time",
             file.display(),
-            kept.display()
+            previous_token_file.display()
         );
-        document["former_token_file"] = json!(kept.to_string_lossy());
+        document["former_token_file"] = json!(previous_token_file.to_string_lossy());
     }
 
-    let text = match step {
-        Step::List => None,
-        Step::Renew => Some(format!(
-            "{noun} {number} is in use{saved}\n\
+    let message = match step {
+        RenewalAction::List => None,
+        RenewalAction::Renew => Some(format!(
+            "{noun} {current_number} is in use{saved_note}\n\
              `cluster {command} list` shows what needs a former one, and `cluster {command} retire` ends them"
         )),
-        Step::Retire | Step::RetireAnyway => Some(format!("only {noun} {number} is accepted now")),
+        RenewalAction::Retire | RenewalAction::ForceRetire => {
+            Some(format!("only {noun} {current_number} is accepted now"))
+        }
     };
-    match text {
-        Some(text) => output::result(global, &document, &text),
-        None => output::list(global, &all, &["number", "state", "since", "needed by"], row, ""),
+    match message {
+        Some(message) => output::print_result(global, &document, &message),
+        None => output::print_list(
+            global,
+            &secrets,
+            &["number", "state", "since", "needed by"],
+            format_row,
+            "",
+        ),
     }
 
-    let is_first_retired = all.first().is_some_and(|it| it.state == State::Retired);
-    match (is_half_retired, subject == Subject::Token, is_first_retired) {
+    let is_first_retired = secrets.first().is_some_and(|it| it.state == SecretState::Retired);
+    match (is_half_retired, subject == SecretKind::Token, is_first_retired) {
         (false, ..) => {}
         (true, true, true) | (true, false, false) => eprintln!(
             "warning: the first token is also signing key 0, so whoever has it can still forge users' keys: \

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::address::own_ip;
+use api::address::detect_local_ip;
 use api::config::ClusterConfig;
 use api::document::read_text;
 use api::protocol::connect::read_token;
@@ -17,20 +17,20 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use worker::{Worker, WorkerOptions};
 
-use crate::args::{CoordinatorArgs, Global, WorkerArgs};
-use crate::certificates::make_private_folder;
+use crate::args::{CoordinatorArgs, GlobalArgs, WorkerArgs};
+use crate::certificates::create_private_folder;
 use crate::context::load_config;
 use crate::embedded::{probe_data_plane, probe_store, unreadable_tls_files};
-use crate::error::{CliError, Context, Result};
-use crate::processes::{die_with_replay, own_program};
+use crate::error::{CliError, ErrorContext, Result};
+use crate::processes::{current_binary, die_with_replay};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::task_handlers::validate_job;
-use crate::{fronts, waiting};
+use crate::{frontends, waiting};
 
 const MISSING_TLS_HINT: &str = "`cluster certs` creates these files; a relative path is looked up in the \
     current folder, then next to cluster.toml";
 
-fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
+fn required_config(global: &GlobalArgs, role: &str) -> Result<ClusterConfig> {
     if global.config.is_none() {
         return Err(CliError::usage(format!("`cluster {role}` needs --config cluster.toml"))
             .with_hint("`cluster up` runs a cluster on this machine without a configuration"));
@@ -47,17 +47,24 @@ fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
 }
 
 /// How long to wait for the store when its encryption key is checked.
-const KEY_WAIT: Duration = Duration::from_secs(10);
+const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fails if the store's encryption key differs from this worker's. Otherwise the worker's ranks
 /// would fail later, once their whole job has started. An unresponsive store only causes a warning,
 /// because it may respond later.
 async fn check_store_key(config: &ClusterConfig) -> Result<()> {
     let store = Store::open(&config.store, &config.store.uri)?;
-    let awaited = format!("the store {} to answer", config.store.uri);
-    match tokio::time::timeout(KEY_WAIT, waiting::announce(&awaited, store.check_key())).await {
+    let wait_description = format!("the store {} to answer", config.store.uri);
+    match tokio::time::timeout(
+        KEY_CHECK_TIMEOUT,
+        waiting::announce_if_slow(&wait_description, store.check_encryption_key()),
+    )
+    .await
+    {
         Ok(Ok(())) => {}
-        Ok(Err(error)) if error.is_key_mistake() || matches!(error, StoreError::Corrupt { .. }) => {
+        Ok(Err(error))
+            if error.is_encryption_key_error() || matches!(error, StoreError::Corrupt { .. }) =>
+        {
             return Err(error.into());
         }
         Ok(Err(error)) => warn!(%error, "cannot check the encryption key of the store"),
@@ -74,8 +81,8 @@ fn log_state_folder(folder: &Path) {
     info!(target: "status", "starting with {state} in `{}`", folder.display());
 }
 
-/// `cluster coordinator`.
-pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> {
+/// Runs `cluster coordinator`.
+pub async fn run_coordinator(global: &GlobalArgs, args: &CoordinatorArgs) -> Result<()> {
     worker::keep_heap_small();
     let mut config = required_config(global, "coordinator")?;
     config.coordinator.join |= args.join;
@@ -84,32 +91,33 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
         config.validate()?;
     }
 
-    let keys = store::SigningKeys::of_token(read_token(&config.cluster.token_file)?);
-    make_private_folder(&config.cluster.dir)?;
+    let keys = store::SigningKeys::from_token(read_token(&config.cluster.token_file)?);
+    create_private_folder(&config.cluster.dir)?;
     log_state_folder(&config.cluster.dir.join(format!("raft/{}", config.coordinator.node)));
     info!(target: "status", "waiting for the store {} to pass a write test", config.store_uri());
     probe_store(&config).await?;
 
     let shutdown = stop_on_signal()?;
-    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &keys)?;
+    let (frontends, handlers) =
+        frontends::build_frontends(&config, &config.coordinator.addresses(), &keys)?;
     let validate = Arc::new(validate_job);
     let options = CoordinatorOptions {
         config,
         keys,
-        validate,
+        validate_job: validate,
         listener: None,
         is_active: true,
-        fronts,
+        frontends,
         handlers,
     };
     Ok(Coordinator::run(options, shutdown).await?)
 }
 
-/// `cluster worker`.
-pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
+/// Runs `cluster worker`.
+pub async fn run_worker(global: &GlobalArgs, args: &WorkerArgs) -> Result<()> {
     worker::keep_heap_small();
     let mut config = required_config(global, "worker")?;
-    args.prices.apply(&mut config.worker);
+    args.prices.apply_to(&mut config.worker);
     // Only an explicit --project binds a worker. COHORT_PROJECT is meant for the user's own
     // commands.
     if std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project")) {
@@ -122,9 +130,9 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
 
     let coordinators = config.coordinator.addresses();
     if config.worker.data_address.is_none() {
-        let known = AddressBook::new(&config.cluster.dir, &coordinators).addresses();
-        let found = own_ip(&known).or_usage("worker.data_address is not set");
-        config.worker.data_address = Some(found?);
+        let known_addresses = AddressBook::new(&config.cluster.dir, &coordinators).addresses();
+        let local_ip = detect_local_ip(&known_addresses).or_usage("worker.data_address is not set");
+        config.worker.data_address = Some(local_ip?);
         config.validate()?;
     }
     probe_data_plane(&config)?;
@@ -136,9 +144,11 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     }
 
     let token = token?;
-    let own = store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
-    let configured = own.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
-    let name = worker_name(args.name.as_deref(), &configured)?;
+    let identity =
+        store::WorkerKey::parse(token.reveal()).filter(|_| config.worker.name.is_empty());
+    let configured_name =
+        identity.map_or_else(|| config.worker.name.clone(), |key| key.worker.to_string());
+    let name = worker_name(args.name.as_deref(), &configured_name)?;
 
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let slots = args.slots.unwrap_or(config.worker.slots);
@@ -148,7 +158,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         endpoint_slots: 0,
         coordinators,
         token,
-        program: own_program()?,
+        binary_path: current_binary()?,
         config_file: global.config.clone(),
         dir: config.cluster.dir.join(format!("worker-{name}")),
         name,
@@ -163,8 +173,8 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
 
 /// Returns the worker name from the command line, from cluster.toml, or else from the hostname with
 /// invalid characters replaced by `-`.
-pub(super) fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
-    if let Some(name) = given.or(Some(configured)).filter(|name| !name.is_empty()) {
+pub(super) fn worker_name(name_flag: Option<&str>, configured_name: &str) -> Result<Name> {
+    if let Some(name) = name_flag.or(Some(configured_name)).filter(|name| !name.is_empty()) {
         return Ok(name.parse()?);
     }
 
@@ -172,14 +182,14 @@ pub(super) fn worker_name(given: Option<&str>, configured: &str) -> Result<Name>
         CliError::usage(format!("cannot read the name of this host: {e}"))
             .with_hint("give the worker a name with --name")
     })?;
-    let legal: String = host
+    let sanitized_name: String = host
         .trim()
         .to_lowercase()
         .chars()
         .map(|c| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' })
         .take(63)
         .collect();
-    Ok(legal.trim_matches('-').parse()?)
+    Ok(sanitized_name.trim_matches('-').parse()?)
 }
 
 /// Returns a token that is cancelled by Ctrl-C or SIGTERM. A second signal ends the process at

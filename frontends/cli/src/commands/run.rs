@@ -10,11 +10,11 @@ use std::process::ExitCode;
 
 use api::config::StoreSection;
 use api::pb::LogLine;
-use api::protocol::command::{Command, Recorded};
+use api::protocol::command::{Command, RecordWithVersion};
 use api::protocol::events::JobEvent;
 use api::protocol::session::ExitCause;
 use api::records::{JobStatus, Phase, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::{Name, Secret};
 use client::ClusterClient;
@@ -22,33 +22,33 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_stream::StreamExt;
 use worker::Executor;
 
-pub use self::file::{command_in, of_file, of_table};
-pub(super) use self::spec::secret;
-use self::spec::spec;
-pub(super) use self::spec::{active_shell, encrypt, shell};
-pub use self::spec::{tag, variable};
+pub use self::file::{args_from_file, args_from_table, take_command};
+use self::spec::build_spec;
+pub(super) use self::spec::read_secret;
+pub(super) use self::spec::{active_shell_variables, encrypt_secrets, shell_variables};
+pub use self::spec::{parse_tag, parse_variable};
 use super::source;
-use super::stored::adopt::Launched;
+use super::stored::adopt::LaunchedRun;
 use super::stored::launch::Launcher;
-use crate::args::{Global, Run, StartOnHost};
-use crate::context::{Access, load_config, local_run_folder};
-use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::args::{GlobalArgs, RunArgs, StartOnHostArgs};
+use crate::context::{ClusterAccess, load_config, local_run_folder};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Runs the program. Exits with the exit code of the process that failed first.
-pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()> {
     if resume && args.name.is_none() {
         return Err(CliError::usage(
             "--resume finds a run by its name: add --name NAME, or `name` in [run]",
         ));
     }
 
-    let (mut spec, secrets) = read(args)?;
+    let (mut spec, secrets) = read_command(args)?;
     let mut signals = Signals::new()?;
     let dir = local_run_folder(global, spec.name.as_str(), resume);
-    let launch = async |access: &Access,
+    let launch = async |access: &ClusterAccess,
                         client: &ClusterClient,
                         spec: CommandSpec,
                         signals: &mut Signals| {
@@ -61,69 +61,93 @@ pub async fn run(global: &Global, args: &Run, resume: bool) -> Result<()> {
     };
 
     let status = if args.local {
-        spec.shell = shell(args);
+        spec.shell = shell_variables(args);
         let config = load_config(global)?;
         let slots = args.ranks.max().saturating_add(args.spares);
         let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
-        let work = async |access: Access, client: ClusterClient, signals: &mut Signals| {
-            let spec = CommandSpec { secrets: encrypt(&access, &secrets).await?, ..spec.clone() };
+        let launch_and_follow = async |access: ClusterAccess,
+                                       client: ClusterClient,
+                                       signals: &mut Signals| {
+            let spec =
+                CommandSpec { secrets: encrypt_secrets(&access, &secrets).await?, ..spec.clone() };
             let Some(launched) = launch(&access, &client, spec, signals).await? else {
                 return Ok(None);
             };
-            follow(global, &client, &Started::of(&launched), signals, false).await.map(Some)
+            follow_output(
+                global,
+                &client,
+                &SubmittedCommand::from_launched(&launched),
+                signals,
+                false,
+            )
+            .await
+            .map(Some)
         };
-        let Some(status) = Embedded::run(options, &mut signals, work).await? else { return Ok(()) };
+        let Some(status) = EmbeddedCluster::run(options, &mut signals, launch_and_follow).await?
+        else {
+            return Ok(());
+        };
         status
     } else {
-        let (access, store, client) = Access::connected(global).await?;
-        let spec = for_cluster(global, args, (spec.clone(), secrets), &access, &store).await?;
+        let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
+        let spec =
+            prepare_for_cluster(global, args, (spec.clone(), secrets), &access, &store).await?;
         let Some(launched) = launch(&access, &client, spec, &mut signals).await? else {
             return Ok(());
         };
         if args.detach {
-            output::result(global, &launched.record, launched.record.id.as_str());
+            output::print_result(global, &launched.record, launched.record.id.as_str());
             return Ok(());
         }
-        let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
-        follow(global, &client, &Started::of(&launched), &mut signals, can_continue).await?
+        let can_detach = io::stdin().is_terminal() && io::stderr().is_terminal();
+        follow_output(
+            global,
+            &client,
+            &SubmittedCommand::from_launched(&launched),
+            &mut signals,
+            can_detach,
+        )
+        .await?
     };
 
     // Keep the folder as if --dir had named it, so that the next --resume sees that the run
     // succeeded.
     let global =
-        &Global { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
-    conclude(global, &spec.name, Some(&dir).filter(|_| args.local), status)
+        &GlobalArgs { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
+    report_outcome(global, &spec.name, Some(&dir).filter(|_| args.local), status)
 }
 
 /// A command and its named secrets, which are not encrypted yet.
-type Unsealed = (CommandSpec, Vec<(String, Secret)>);
+type CommandWithSecrets = (CommandSpec, Vec<(String, Secret)>);
 
 /// Validates the arguments, builds the command and reads its secrets.
-pub(super) fn read(args: &Run) -> Result<Unsealed> {
-    let spec = spec(args)?;
-    let mut secrets = args.secret.iter().map(|text| secret(text)).collect::<Result<Vec<_>>>()?;
+pub(super) fn read_command(args: &RunArgs) -> Result<CommandWithSecrets> {
+    let spec = build_spec(args)?;
+    let mut secrets =
+        args.secret.iter().map(|text| read_secret(text)).collect::<Result<Vec<_>>>()?;
     if let Some(file) = &args.requirements {
-        secrets.extend(git::credentials(file)?);
+        secrets.extend(git::collect_credentials(file)?);
     }
     Ok((spec, secrets))
 }
 
 /// Encrypts a command's secrets, and uploads its folder if the cluster is remote.
-pub(super) async fn for_cluster(
-    global: &Global,
-    args: &Run,
-    (mut spec, secrets): Unsealed,
-    access: &Access,
+pub(super) async fn prepare_for_cluster(
+    global: &GlobalArgs,
+    args: &RunArgs,
+    (mut spec, secrets): CommandWithSecrets,
+    access: &ClusterAccess,
     store: &StoreSection,
 ) -> Result<CommandSpec> {
-    spec.secrets = encrypt(access, &secrets).await?;
-    if access.is_here() {
-        spec.shell = shell(args);
+    spec.secrets = encrypt_secrets(access, &secrets).await?;
+    if access.is_local() {
+        spec.shell = shell_variables(args);
     } else if let Some(folder) = spec.folder.as_ref().filter(|_| !args.shared_folder) {
         let image = spec.image.as_ref().filter(|image| image.name.starts_with("./"));
         let image = image.map(|image| folder.join(&image.name[2..]));
-        let sent = source::send(global, folder, image.as_deref(), access, store).await?;
-        spec.source = Some(sent);
+        let source_id =
+            source::upload_folder(global, folder, image.as_deref(), access, store).await?;
+        spec.source = Some(source_id);
         spec.origin.git = store::git_state(folder).await;
     }
     Ok(spec)
@@ -131,16 +155,16 @@ pub(super) async fn for_cluster(
 
 /// Prints where the results are. Unless the run succeeded, exits with the code of the process that
 /// failed first. `local_dir` is set for a local run.
-pub(super) fn conclude(
-    global: &Global,
+pub(super) fn report_outcome(
+    global: &GlobalArgs,
     name: &Name,
-    dir: Option<&PathBuf>,
+    local_dir: Option<&PathBuf>,
     status: io::Result<JobStatus>,
 ) -> Result<()> {
-    let status = status.unwrap_or_else(|error| output::end_unread(&error));
+    let status = status.unwrap_or_else(|error| output::exit_on_write_error(&error));
     if let Some(model) = status.model.as_ref().filter(|_| !global.json) {
         let version = status.model_version.unwrap_or(1);
-        match dir {
+        match local_dir {
             Some(dir) => {
                 eprintln!("saved its model in {}", model_folder(dir, &model.key).display())
             }
@@ -148,7 +172,9 @@ pub(super) fn conclude(
                 "saved model `{name}:{version}`; `cluster export {name} --format files` writes its files"
             ),
         }
-    } else if let Some(dir) = dir.filter(|dir| global.dir.is_none() && is_empty(dir, &status)) {
+    } else if let Some(dir) =
+        local_dir.filter(|dir| global.dir.is_none() && succeeded_without_files(dir, &status))
+    {
         let _ = std::fs::remove_dir_all(dir);
         let _ = dir.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
     }
@@ -156,13 +182,13 @@ pub(super) fn conclude(
     // Print only the rules that could not be evaluated. The others' findings are in the log.
     for verdict in status.rules.iter().filter(|it| it.state == api::rules::RuleState::Unjudged) {
         if !global.json {
-            eprintln!("{}", worker::plain(&verdict.to_string()));
+            eprintln!("{}", worker::strip_escapes(&verdict.to_string()));
         }
     }
 
     // Ignore failures from earlier generations, because the command has restarted since.
-    let last = status.first_cause.filter(|failure| failure.generation == status.generation);
-    let code = match (status.phase, last.map(|failure| failure.cause)) {
+    let last_failure = status.first_cause.filter(|failure| failure.generation == status.generation);
+    let exit_code = match (status.phase, last_failure.map(|failure| failure.cause)) {
         (Phase::Succeeded, _) => return Ok(()),
         (_, Some(ExitCause::Code { code, .. })) => code,
         (_, Some(ExitCause::Signal { signal, .. })) => 128 + signal,
@@ -171,18 +197,18 @@ pub(super) fn conclude(
     };
 
     if !global.json {
-        eprintln!("`{name}` {}", crate::follow::sentence(status.phase, &status.reason));
+        eprintln!("`{name}` {}", crate::follow::format_status(status.phase, &status.reason));
     }
-    std::process::exit(code)
+    std::process::exit(exit_code)
 }
 
 /// Returns whether a local run succeeded without saving any files.
-fn is_empty(dir: &Path, status: &JobStatus) -> bool {
-    let entries = |path: PathBuf| path.read_dir().into_iter().flatten().flatten();
-    let saved =
-        entries(dir.join("worker-w1/runs")).flat_map(|run| entries(run.path().join("saved")));
+fn succeeded_without_files(dir: &Path, status: &JobStatus) -> bool {
+    let list_dir = |path: PathBuf| path.read_dir().into_iter().flatten().flatten();
+    let saved_folders =
+        list_dir(dir.join("worker-w1/runs")).flat_map(|run| list_dir(run.path().join("saved")));
     status.phase == Phase::Succeeded
-        && saved.flat_map(|folder| entries(folder.path())).next().is_none()
+        && saved_folders.flat_map(|folder| list_dir(folder.path())).next().is_none()
 }
 
 /// Returns the folder in which a local run's worker keeps the model with this store key.
@@ -193,68 +219,74 @@ pub(super) fn model_folder(dir: &Path, key: &str) -> PathBuf {
 
 /// `cluster exec`: downloads a program's data, then replaces this process with the program.
 pub fn exec() -> ExitCode {
-    let plan = match Executor::read() {
-        Ok(plan) => plan,
-        Err(error) => return not_started(&error, error.exit_code()),
+    let executor = match Executor::from_stdin() {
+        Ok(executor) => executor,
+        Err(error) => return report_start_failure(&error, error.exit_code()),
     };
-    match trainer::localize_selected(plan.channels(), plan.selections(), plan.store()) {
+    match trainer::localize_channels(executor.channels(), executor.selections(), executor.store()) {
         Ok(channels) => {
-            let error = plan.exec(&channels);
-            not_started(&error, error.exit_code())
+            let error = executor.exec(&channels);
+            report_start_failure(&error, error.exit_code())
         }
         Err(error) => {
-            plan.report_setup_failure();
-            not_started(&error, 1)
+            executor.report_setup_failure();
+            report_start_failure(&error, 1)
         }
     }
 }
 
-/// `cluster start-on-host`.
-pub fn start_on_host(args: &StartOnHost) -> ExitCode {
+/// `cluster start-on-host`: starts a program on a host, and returns its exit code.
+pub fn start_on_host(args: &StartOnHostArgs) -> ExitCode {
     match worker::start_on_host(&args.hosts, &args.words) {
         Ok(code) => ExitCode::from(code),
-        Err(error) => not_started(&error, 1),
+        Err(error) => report_start_failure(&error, 1),
     }
 }
 
-fn not_started(error: &dyn std::error::Error, code: u8) -> ExitCode {
+fn report_start_failure(error: &dyn std::error::Error, code: u8) -> ExitCode {
     eprintln!("cluster: {error}");
     ExitCode::from(code)
 }
 
 /// Asks on the terminal whether to stop a command. A second Ctrl-C counts as "no".
-async fn wants_to_stop(name: &Name, signals: &mut Signals) -> bool {
+async fn confirm_stop(name: &Name, signals: &mut Signals) -> bool {
     eprint!("\nstop `{name}`? [y/N] ");
-    let (mut answer, mut input) = (String::new(), BufReader::new(tokio::io::stdin()));
+    let mut answer = String::new();
+    let mut input = BufReader::new(tokio::io::stdin());
     tokio::select! {
-        read = input.read_line(&mut answer) => read.is_ok() && answer.trim().eq_ignore_ascii_case("y"),
+        read_result = input.read_line(&mut answer) => read_result.is_ok() && answer.trim().eq_ignore_ascii_case("y"),
         () = signals.wait() => false,
     }
 }
 
 /// A submitted command whose output can be followed.
-pub(super) struct Started {
+pub(super) struct SubmittedCommand {
     name: Name,
     /// The record id as `@ID`. The name is not enough, because a later command may reuse it.
     id: String,
-    is_alone: bool,
+    is_single_rank: bool,
     /// Output from this generation (restart) and earlier ones is old, and is skipped.
-    known: u64,
+    last_old_generation: u64,
 }
 
-impl Started {
+impl SubmittedCommand {
     pub(super) async fn submit(client: &ClusterClient, spec: &CommandSpec) -> Result<Self> {
         let id = format!("@{}", client.submit(spec).await?.id);
-        Ok(Self { name: spec.name.clone(), id, is_alone: spec.ranks.max() == 1, known: 0 })
+        Ok(Self {
+            name: spec.name.clone(),
+            id,
+            is_single_rank: spec.ranks.max() == 1,
+            last_old_generation: 0,
+        })
     }
 
-    pub(super) fn of(launched: &Launched) -> Self {
+    pub(super) fn from_launched(launched: &LaunchedRun) -> Self {
         let record = &launched.record;
         Self {
             name: record.name.clone(),
             id: format!("@{}", record.id),
-            is_alone: matches!(&record.spec, Spec::Command(spec) if spec.ranks.max() == 1),
-            known: launched.last_old_generation.0,
+            is_single_rank: matches!(&record.spec, WorkloadSpec::Command(spec) if spec.ranks.max() == 1),
+            last_old_generation: launched.last_old_generation.0,
         }
     }
 
@@ -265,15 +297,15 @@ impl Started {
 
     /// Describes a restarted command, given its record from before the restart. Returns `None` if
     /// the workload is not a command.
-    pub(super) fn again(found: &Workload<Spec>) -> Option<Self> {
-        let Spec::Command(spec) = &found.spec else { return None };
+    pub(super) fn from_restarted(record: &Workload<WorkloadSpec>) -> Option<Self> {
+        let WorkloadSpec::Command(spec) = &record.spec else { return None };
         // A generation that was still running may have printed more since then.
-        let is_new = u64::from(!found.status.phase.is_terminal());
+        let running_generations = u64::from(!record.status.phase.is_terminal());
         Some(Self {
-            name: found.name.clone(),
-            id: format!("@{}", found.id),
-            is_alone: spec.ranks.max() == 1,
-            known: found.status.generation.0.saturating_sub(is_new),
+            name: record.name.clone(),
+            id: format!("@{}", record.id),
+            is_single_rank: spec.ranks.max() == 1,
+            last_old_generation: record.status.generation.0.saturating_sub(running_generations),
         })
     }
 }
@@ -283,26 +315,29 @@ impl Started {
 ///
 /// The first Ctrl-C stops the command, after asking for confirmation if `can_detach` is set. The
 /// second exits only this process.
-pub(super) async fn follow(
-    global: &Global,
+pub(super) async fn follow_output(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    started: &Started,
+    submitted_command: &SubmittedCommand,
     signals: &mut Signals,
-    can_continue: bool,
+    can_detach: bool,
 ) -> Result<io::Result<JobStatus>> {
-    let Started { name, id, is_alone, known } = started;
+    let SubmittedCommand { name, id, is_single_rank, last_old_generation } = submitted_command;
     let mut lines = client.logs(id, None, true).await?;
-    let (mut is_stopping, mut is_whole) = (false, true);
-    let (mut are_over, mut is_queued, mut told) = (false, false, String::new());
-    let mut generation = *known;
-    let mut tell = |reason: String| {
-        if reason != told {
+    let mut is_stopping = false;
+    let mut is_output_complete = true;
+    let mut events_finished = false;
+    let mut is_queued = false;
+    let mut last_reason = String::new();
+    let mut generation = *last_old_generation;
+    let mut report_queue_reason = |reason: String| {
+        if reason != last_reason {
             eprintln!("`{name}` is queued: {reason}");
-            told = reason;
+            last_reason = reason;
         }
     };
 
-    let command = Command::Get { kind: KIND_COMMAND.to_owned(), id: id.clone() };
+    let get_record = Command::Get { kind: KIND_COMMAND.to_owned(), id: id.clone() };
     // The events explain why the command is waiting or restarting.
     let mut events = client.watch(id).await?;
 
@@ -311,11 +346,11 @@ pub(super) async fn follow(
             line = lines.next() => match line {
                 Some(line) => {
                     let line = line?;
-                    if line.generation <= *known {
+                    if line.generation <= *last_old_generation {
                         continue;
                     }
-                    is_whole &= line.stream != "gap";
-                    if let Err(error) = show(global, *is_alone, &line) {
+                    is_output_complete &= line.stream != "gap";
+                    if let Err(error) = print_log_line(global, *is_single_rank, &line) {
                         // As in a shell, the program is stopped if its output is no longer read.
                         client.stop::<CommandSpec>(KIND_COMMAND, id).await?;
                         return Ok(Err(error));
@@ -323,29 +358,29 @@ pub(super) async fn follow(
                 }
                 None => break,
             },
-            event = events.next(), if !are_over => match event {
+            event = events.next(), if !events_finished => match event {
                 Some(Ok(JobEvent::Note { is_warning: true, generation, text, .. }))
-                    if generation.0 > started.known => eprintln!("{text}"),
+                    if generation.0 > submitted_command.last_old_generation => eprintln!("{text}"),
                 Some(Ok(JobEvent::Status(status))) => {
                     is_queued = status.phase == Phase::Queued;
-                    let is_new = status.wait.is_none() && status.generation.0 == 0;
-                    let has_survivors = status.gang.iter().any(|place| place.started_as.is_some());
-                    if is_queued && !is_new {
-                        tell(status.reason);
-                    } else if has_survivors && status.phase == Phase::Starting && status.generation.0 > generation {
+                    let is_just_submitted = status.wait.is_none() && status.generation.0 == 0;
+                    let has_surviving_ranks = status.gang.iter().any(|member| member.started_as.is_some());
+                    if is_queued && !is_just_submitted {
+                        report_queue_reason(status.reason);
+                    } else if has_surviving_ranks && status.phase == Phase::Starting && status.generation.0 > generation {
                         generation = status.generation.0;
                         eprintln!("`{name}`: {}", status.reason);
                     }
                 }
                 Some(_) => {}
-                None => are_over = true,
+                None => events_finished = true,
             },
-            why = crate::follow::next_reason(client, id), if is_queued => tell(why.reason),
+            queue_explanation = crate::follow::poll_queue_entry(client, id), if is_queued => report_queue_reason(queue_explanation.reason),
             () = signals.wait() => {
                 if std::mem::replace(&mut is_stopping, true) {
                     std::process::exit(EXIT_INTERRUPTED);
                 }
-                if can_continue && !wants_to_stop(name, signals).await {
+                if can_detach && !confirm_stop(name, signals).await {
                     eprintln!("`{name}` continues: `cluster logs {id} -f` shows its output");
                     std::process::exit(EXIT_INTERRUPTED);
                 }
@@ -355,11 +390,11 @@ pub(super) async fn follow(
         }
     }
 
-    let found: Recorded<Workload<CommandSpec>> = client.execute(&command).await?;
-    let status = found.record.status;
-    if !is_whole && status.phase == Phase::Succeeded {
-        let text = format!("`{id}` succeeded, but some lines of its output are missing");
-        return Err(CliError::internal(text).with_hint(format!(
+    let response: RecordWithVersion<Workload<CommandSpec>> = client.execute(&get_record).await?;
+    let status = response.record.status;
+    if !is_output_complete && status.phase == Phase::Succeeded {
+        let message = format!("`{id}` succeeded, but some lines of its output are missing");
+        return Err(CliError::internal(message).with_hint(format!(
             "`cluster logs {id}` shows the lines that were kept; write large outputs to a file"
         )));
     }
@@ -367,7 +402,7 @@ pub(super) async fn follow(
 }
 
 /// Prints a line of the program's output. Adds the rank if there are several processes.
-fn show(global: &Global, is_alone: bool, line: &LogLine) -> io::Result<()> {
+fn print_log_line(global: &GlobalArgs, is_single_rank: bool, line: &LogLine) -> io::Result<()> {
     if global.json {
         let json = serde_json::json!({
             "rank": line.rank, "stream": line.stream, "text": line.text, "time_ms": line.time_ms,
@@ -375,7 +410,7 @@ fn show(global: &Global, is_alone: bool, line: &LogLine) -> io::Result<()> {
         return writeln!(io::stdout(), "{json}");
     }
 
-    let text = match is_alone {
+    let text = match is_single_rank {
         true => line.text.clone(),
         false => format!("r{}: {}", line.rank, line.text),
     };

@@ -13,21 +13,21 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::{RecordOf, experiment};
 use serde_json::{Value, json};
 
-use super::jobs::list::{differing, hidden, values};
-use super::listing::{Entry, IDS_MAX, Layout, Listing, title};
-use crate::args::Global;
-use crate::error::{Context, Result};
+use super::jobs::list::{differing_hyperparameters, find_shadowed_ids, format_values};
+use super::listing::{ListEntry, ListFlags, ListLayout, MAX_IDS_PER_CONDITION, column_title};
+use crate::args::GlobalArgs;
+use crate::error::{ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// Longer names are truncated in tables.
-const NAME_CHARS_MAX: usize = 40;
+const MAX_NAME_CHARS: usize = 40;
 /// The number of metric columns, unless the user chooses the metrics.
-const METRICS_SHOWN: usize = 3;
+const DEFAULT_METRIC_COLUMNS: usize = 3;
 
 /// Arguments of `cluster runs`.
 #[derive(Debug, Args)]
-pub struct Runs {
+pub struct RunsArgs {
     /// List only runs whose name, id, program, algorithm or reason contains this text.
     text: Option<String>,
     /// List only this experiment's runs.
@@ -37,57 +37,57 @@ pub struct Runs {
     #[arg(long)]
     discarded: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListFlags,
 }
 
 /// Arguments of `cluster experiments`.
 #[derive(Debug, Args)]
-pub struct Experiments {
+pub struct ExperimentsArgs {
     /// List only experiments whose name contains this text.
     text: Option<String>,
     /// List the experiments deleted through MLflow instead. MLflow can restore them.
     #[arg(long)]
     discarded: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListFlags,
 }
 
 /// Adds the filters that both commands share. Returns whether the user has filtered the list.
-fn narrow(query: &mut Query, text: Option<&str>, discarded: bool) -> bool {
+fn add_filters(query: &mut Query, text: Option<&str>, discarded: bool) -> bool {
     query.filter.extend(text.map(|text| Condition::new("text", Operator::Contains, text)));
-    let is_narrowed = discarded || !query.filter.is_empty();
+    let is_filtered = discarded || !query.filter.is_empty();
     if discarded || query.filter.iter().all(|condition| condition.field != "discarded") {
         query.filter.push(Condition::new("discarded", Operator::Equal, discarded));
     }
-    is_narrowed
+    is_filtered
 }
 
-pub async fn list(global: &Global, args: &Runs) -> Result<()> {
-    let mut query = args.listing.query(&RUN_KINDS)?;
-    let client = Reader::find(global).await?;
+pub async fn list_runs(global: &GlobalArgs, args: &RunsArgs) -> Result<()> {
+    let mut query = args.listing.to_query(&RUN_KINDS)?;
+    let client = RecordReader::find(global).await?;
     if let Some(name) = &args.experiment {
-        let found = match client.experiment_named(name).await {
-            Err(missing @ ClientError::NotFound(_)) => {
-                client.experiment(name).await.or(Err(missing))
+        let lookup = match client.experiment_named(name).await {
+            Err(not_found @ ClientError::NotFound(_)) => {
+                client.experiment(name).await.or(Err(not_found))
             }
-            found => found,
+            result => result,
         };
-        query.filter.push(Condition::new("experiment", Operator::Equal, found?.id));
+        query.filter.push(Condition::new("experiment", Operator::Equal, lookup?.id));
     }
 
-    let is_narrowed = narrow(&mut query, args.text.as_deref(), args.discarded);
-    let table = RunTable { is_narrowed, shows_experiment: args.experiment.is_none() };
+    let is_filtered = add_filters(&mut query, args.text.as_deref(), args.discarded);
+    let table = RunTable { is_filtered, shows_experiment: args.experiment.is_none() };
     args.listing.print(global, &client, query, &table).await
 }
 
 struct RunTable {
-    is_narrowed: bool,
+    is_filtered: bool,
     shows_experiment: bool,
 }
 
 /// Returns the `--json` form of a run.
-fn document(run: &Run) -> Value {
-    let (metrics, not_finite) = api::metrics::split(run.metrics.clone());
+fn run_to_json(run: &Run) -> Value {
+    let (metrics, not_finite) = api::metrics::split_non_finite(run.metrics.clone());
     json!({
         "kind": run.kind,
         "id": run.id,
@@ -105,16 +105,16 @@ fn document(run: &Run) -> Value {
     })
 }
 
-impl Layout for RunTable {
-    fn json(&self, entry: &Entry) -> Result<Value> {
-        let run = Run::read(&entry.kind, entry.json.get().as_bytes());
-        Ok(document(&run.or_internal(format!("cannot read run `{}`", entry.envelope.id))?))
+impl ListLayout for RunTable {
+    fn to_json(&self, entry: &ListEntry) -> Result<Value> {
+        let run = Run::from_json(&entry.kind, entry.json.get().as_bytes());
+        Ok(run_to_json(&run.or_internal(format!("cannot read run `{}`", entry.envelope.id))?))
     }
 
-    async fn table(
+    async fn print_table(
         &self,
         client: &ClusterClient,
-        entries: &[Entry],
+        entries: &[ListEntry],
         fields: &[String],
     ) -> Result<()> {
         let mut fields: Vec<&str> = fields.iter().map(String::as_str).collect();
@@ -123,50 +123,70 @@ impl Layout for RunTable {
             fields.extend(common_metrics(entries));
         }
 
-        let (hidden, mut differing) = (hidden(client, entries).await?, differing(entries));
-        differing.retain(|name| !fields.contains(name));
-        let titles = titles(client, if self.shows_experiment { entries } else { &[] }).await?;
+        let shadowed_ids = find_shadowed_ids(client, entries).await?;
+        let mut varying_parameters = differing_hyperparameters(entries);
+        varying_parameters.retain(|name| !fields.contains(name));
+        let titles =
+            experiment_titles(client, if self.shows_experiment { entries } else { &[] }).await?;
 
         let mut header = vec!["name", "id", "kind"];
         header.extend(self.shows_experiment.then_some("experiment").into_iter().chain(["state"]));
-        header.extend(fields.iter().map(|field| title(field)).chain(["created", "took"]));
-        header.extend((!differing.is_empty()).then_some("parameters"));
+        header.extend(fields.iter().map(|field| column_title(field)).chain(["created", "took"]));
+        header.extend((!varying_parameters.is_empty()).then_some("parameters"));
 
-        let row = |entry: &Entry| {
-            let Entry { kind, envelope, row, .. } = entry;
-            let short = |text: &str| output::clip(&output::cell(text), NAME_CHARS_MAX);
-            let mark = if hidden.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
-            let mut cells =
-                vec![short(&entry.cell("title")), format!("{mark}{}", envelope.id), kind.clone()];
-            let id = entry.cell("experiment");
-            cells.extend(self.shows_experiment.then(|| short(titles.get(&id).unwrap_or(&id))));
+        let format_row = |entry: &ListEntry| {
+            let ListEntry { kind, envelope, row, .. } = entry;
+            let clipped_cell =
+                |text: &str| output::truncate(&output::sanitize(text), MAX_NAME_CHARS);
+            let id_prefix =
+                if shadowed_ids.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
+            let mut cells = vec![
+                clipped_cell(&entry.format_field("title")),
+                format!("{id_prefix}{}", envelope.id),
+                kind.clone(),
+            ];
+            let id = entry.format_field("experiment");
+            cells.extend(
+                self.shows_experiment.then(|| clipped_cell(titles.get(&id).unwrap_or(&id))),
+            );
             cells.push(row.phase.to_string());
-            cells.extend(fields.iter().map(|field| short(&entry.cell(field))));
-            cells.extend([output::ago(row.created_ms), took(row.created_ms, row.ended_ms)]);
-            let parameters = || values(entry, &differing).unwrap_or_else(|| "-".into());
-            cells.extend((!differing.is_empty()).then(parameters));
+            cells.extend(fields.iter().map(|field| clipped_cell(&entry.format_field(field))));
+            cells.extend([
+                output::format_ago(row.created_ms),
+                format_duration(row.created_ms, row.ended_ms),
+            ]);
+            let parameters =
+                || format_values(entry, &varying_parameters).unwrap_or_else(|| "-".into());
+            cells.extend((!varying_parameters.is_empty()).then(parameters));
             cells
         };
 
-        let empty = match self.is_narrowed {
+        let empty_message = match self.is_filtered {
             true => "no runs match",
             false => {
                 "no runs: start one with `cluster submit` or `cluster run`, or log one with MLflow"
             }
         };
         let projects = entries.iter().map(|it| it.envelope.project());
-        output::table_of_projects(&header, entries.iter().map(row).collect(), projects, empty);
+        output::print_table_with_projects(
+            &header,
+            entries.iter().map(format_row).collect(),
+            projects,
+            empty_message,
+        );
         Ok(())
     }
 }
 
-fn took(created_ms: u64, ended_ms: Option<u64>) -> String {
-    let span = |ended: u64| output::span(Duration::from_millis(ended.saturating_sub(created_ms)));
-    ended_ms.map_or_else(|| "-".into(), span)
+fn format_duration(created_ms: u64, ended_ms: Option<u64>) -> String {
+    let format_span = |end_ms: u64| {
+        output::format_duration(Duration::from_millis(end_ms.saturating_sub(created_ms)))
+    };
+    ended_ms.map_or_else(|| "-".into(), format_span)
 }
 
 /// Returns the metrics that the most runs have, preferring validation metrics in a tie.
-fn common_metrics(entries: &[Entry]) -> impl Iterator<Item = &str> {
+fn common_metrics(entries: &[ListEntry]) -> impl Iterator<Item = &str> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for field in entries.iter().flat_map(|entry| entry.row.columns.keys()) {
         if field.starts_with("metrics.") {
@@ -175,56 +195,66 @@ fn common_metrics(entries: &[Entry]) -> impl Iterator<Item = &str> {
     }
 
     let mut counts = Vec::from_iter(counts);
-    counts.sort_by_key(|(field, count)| Reverse((*count, title(field).contains("val"))));
-    counts.into_iter().take(METRICS_SHOWN).map(|(field, _)| field)
+    counts.sort_by_key(|(field, count)| Reverse((*count, column_title(field).contains("val"))));
+    counts.into_iter().take(DEFAULT_METRIC_COLUMNS).map(|(field, _)| field)
 }
 
 /// Returns the titles of these runs' experiments, by experiment id.
-async fn titles(client: &ClusterClient, entries: &[Entry]) -> Result<BTreeMap<String, String>> {
-    let ids: BTreeSet<String> = entries.iter().map(|entry| entry.cell("experiment")).collect();
+async fn experiment_titles(
+    client: &ClusterClient,
+    entries: &[ListEntry],
+) -> Result<BTreeMap<String, String>> {
+    let ids: BTreeSet<String> =
+        entries.iter().map(|entry| entry.format_field("experiment")).collect();
     let mut titles = BTreeMap::new();
-    for ids in Vec::from_iter(ids).chunks(IDS_MAX) {
+    for ids in Vec::from_iter(ids).chunks(MAX_IDS_PER_CONDITION) {
         let filter = vec![Condition::new("id", Operator::In, ids)];
-        let (found, _) = client.experiments_page(&Query { filter, ..Query::default() }).await?;
-        titles.extend(found.into_iter().map(|one| (one.id, one.title)));
+        let (page, _) = client.experiments_page(&Query { filter, ..Query::default() }).await?;
+        titles.extend(page.into_iter().map(|experiment| (experiment.id, experiment.title)));
     }
     Ok(titles)
 }
 
 /// Returns the tracking details that `cluster job` prints for any run, other than its parameters
 /// and metrics.
-pub(super) async fn facts(
+pub(super) async fn tracking_details(
     client: &ClusterClient,
     run: &Run,
 ) -> Result<Vec<(&'static str, String)>> {
-    let mut facts = Vec::new();
-    facts.extend(run.tracking.title.clone().map(|title| ("run name", title)));
+    let mut details = Vec::new();
+    details.extend(run.tracking.title.clone().map(|title| ("run name", title)));
     if run.experiment != DEFAULT_EXPERIMENT {
-        facts.push(("experiment", client.experiment(&run.experiment).await?.title));
+        details.push(("experiment", client.experiment(&run.experiment).await?.title));
     }
-    facts.extend(
+    details.extend(
         run.tracking.is_discarded.then(|| ("discarded", "yes; MLflow can restore it".into())),
     );
-    Ok(facts)
+    Ok(details)
 }
 
 /// `cluster job` for a run outside the cluster.
-pub(super) async fn show(global: &Global, client: &ClusterClient, run: &Run) -> Result<()> {
+pub(super) async fn show_external_run(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    run: &Run,
+) -> Result<()> {
     if global.json {
-        output::json(&document(run));
+        output::print_json(&run_to_json(run));
         return Ok(());
     }
 
     let mut lines: Vec<(&str, String)> = vec![("id", run.id.clone())];
-    lines.extend(facts(client, run).await?);
+    lines.extend(tracking_details(client, run).await?);
     lines.extend([
         ("state", run.phase.to_string()),
-        ("started", output::ago(run.created_ms)),
+        ("started", output::format_ago(run.created_ms)),
         ("user", run.user.clone()),
-        ("tags", super::tag::text(&run.tags)),
+        ("tags", super::tag::format_tags(&run.tags)),
     ]);
-    lines.extend(run.ended_ms.map(|_| ("took", took(run.created_ms, run.ended_ms))));
-    lines.extend(run.metrics.iter().map(|(name, value)| (name.as_str(), output::metric(*value))));
+    lines.extend(run.ended_ms.map(|_| ("took", format_duration(run.created_ms, run.ended_ms))));
+    lines.extend(
+        run.metrics.iter().map(|(name, value)| (name.as_str(), output::format_metric(*value))),
+    );
 
     print_pairs(lines.into_iter().filter(|(_, text)| !text.is_empty()));
     print_parameters(&run.parameters);
@@ -234,10 +264,10 @@ pub(super) async fn show(global: &Global, client: &ClusterClient, run: &Run) -> 
 /// Prints one name and value per line.
 pub(super) fn print_pairs(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) {
     for (key, value) in pairs {
-        output::line(&format!(
+        output::print_line(&format!(
             "{:<20} {}",
-            output::cell(key.as_ref()),
-            output::cell(value.as_ref())
+            output::sanitize(key.as_ref()),
+            output::sanitize(value.as_ref())
         ));
     }
 }
@@ -245,14 +275,14 @@ pub(super) fn print_pairs(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl
 /// Prints the parameters after a blank line, if there are any.
 pub(super) fn print_parameters(parameters: &BTreeMap<String, String>) {
     if !parameters.is_empty() {
-        output::line("");
+        output::print_line("");
         print_pairs(parameters);
     }
 }
 
-pub async fn experiments(global: &Global, args: &Experiments) -> Result<()> {
-    let mut query = args.listing.query(&[KIND_EXPERIMENT])?;
-    narrow(&mut query, None, args.discarded);
+pub async fn list_experiments(global: &GlobalArgs, args: &ExperimentsArgs) -> Result<()> {
+    let mut query = args.listing.to_query(&[KIND_EXPERIMENT])?;
+    add_filters(&mut query, None, args.discarded);
     // Filter on `title`, because the `text` field would also match ids and the reason.
     query
         .filter
@@ -265,14 +295,14 @@ pub async fn experiments(global: &Global, args: &Experiments) -> Result<()> {
         }
     }
 
-    args.listing.print(global, &Reader::find(global).await?, query, &ExperimentTable).await
+    args.listing.print(global, &RecordReader::find(global).await?, query, &ExperimentTable).await
 }
 
 struct ExperimentTable;
 
-impl Layout for ExperimentTable {
-    fn json(&self, entry: &Entry) -> Result<Value> {
-        let record: RecordOf<experiment::Experiments> =
+impl ListLayout for ExperimentTable {
+    fn to_json(&self, entry: &ListEntry) -> Result<Value> {
+        let record: RecordOf<experiment::ExperimentKind> =
             entry.record().or_internal("cannot read an experiment")?;
         let Experiment { id, title, user, created_ms, updated_ms, is_discarded, tags, .. } =
             record.into();
@@ -287,17 +317,24 @@ impl Layout for ExperimentTable {
         }))
     }
 
-    async fn table(&self, _: &ClusterClient, entries: &[Entry], _: &[String]) -> Result<()> {
-        let row = |entry: &Entry| {
-            let (id, tags) = (entry.envelope.id.clone(), super::tag::text(&entry.envelope.tags));
-            let (created, tags) = (output::ago(entry.row.created_ms), output::clip(&tags, 80));
-            vec![entry.cell("title"), id, entry.cell("user"), created, tags]
+    async fn print_table(
+        &self,
+        _: &ClusterClient,
+        entries: &[ListEntry],
+        _: &[String],
+    ) -> Result<()> {
+        let format_row = |entry: &ListEntry| {
+            let id = entry.envelope.id.clone();
+            let tags = super::tag::format_tags(&entry.envelope.tags);
+            let created = output::format_ago(entry.row.created_ms);
+            let tags = output::truncate(&tags, 80);
+            vec![entry.format_field("title"), id, entry.format_field("user"), created, tags]
         };
 
         let header = ["name", "id", "user", "created", "tags"];
-        let (rows, projects) =
-            (entries.iter().map(row).collect(), entries.iter().map(|it| it.envelope.project()));
-        output::table_of_projects(&header, rows, projects, "no experiments match");
+        let rows = entries.iter().map(format_row).collect();
+        let projects = entries.iter().map(|it| it.envelope.project());
+        output::print_table_with_projects(&header, rows, projects, "no experiments match");
         Ok(())
     }
 }

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::Expected;
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::units::TimeSpan;
 use clap::{Args, Subcommand};
 use client::ClientError;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::schedule::{
-    Missed, SCHEDULE_TAG, Schedule, ScheduleSpec, TIME_TAG, Times, Timing,
+    MissedRunPolicy, SCHEDULE_TAG, Schedule, ScheduleSpec, ScheduleTimes, ScheduleTiming, TIME_TAG,
 };
-use coordinator_core::kinds::starter::Overlap;
+use coordinator_core::kinds::starter::OverlapPolicy;
 
-use super::starter::{self, Named, one_of, say};
+use super::starter::{self, NameArg, enum_parser, print_field};
 use super::template;
-use crate::args::{Global, JobFile, Run, Submit};
+use crate::args::{GlobalArgs, JobFileArgs, RunArgs, SubmitArgs};
 use crate::commands::submitted_file::SubmittedFile;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 const UTC: &str = "UTC";
 
@@ -31,7 +31,7 @@ pub enum ScheduleCommand {
     /// named after what it runs.
     Submit {
         #[command(flatten)]
-        job: JobFile,
+        job: JobFileArgs,
         /// The experiment for the scheduled runs. The first run creates it.
         #[arg(long, value_name = "NAME")]
         experiment: Option<String>,
@@ -42,43 +42,43 @@ pub enum ScheduleCommand {
         #[arg(long)]
         name: Option<api::Name>,
         #[command(flatten)]
-        when: When,
+        when: ScheduleTimingArgs,
     },
     /// Run a command at regular times, with the options of `cluster run`.
     #[command(mut_arg("local", |it| it.hide(true)), mut_arg("detach", |it| it.hide(true)))]
     #[group(id = "scheduled")]
     Run {
         #[command(flatten)]
-        when: When,
+        when: ScheduleTimingArgs,
         #[command(flatten)]
-        run: Box<Run>,
+        run: Box<RunArgs>,
     },
     /// List the schedules.
     List,
     /// Show a schedule with its next times and its last runs.
-    Show(Named),
+    Show(NameArg),
     /// Skip scheduled times until the schedule is resumed. Runs that are already due continue.
-    Pause(Named),
+    Pause(NameArg),
     /// Resume a paused or stopped schedule from its next scheduled time.
-    Resume(Named),
+    Resume(NameArg),
     /// Start an extra run now, or after the current one if runs may not overlap.
-    Trigger(Named),
+    Trigger(NameArg),
     /// Stop a schedule and its runs. The runs and their logs are kept.
-    Stop(Named),
+    Stop(NameArg),
     /// Stop a schedule, and delete it with all its runs, their checkpoints and their logs. Models are kept.
-    Delete(Named),
+    Delete(NameArg),
 }
 
 /// Arguments that set a schedule's times and policies.
 #[derive(Debug, Args)]
-pub struct When {
+pub struct ScheduleTimingArgs {
     /// The times, as in a crontab: 'MINUTE HOUR DAY MONTH WEEKDAY', such as '30 2 * * mon-fri', or '@daily'. AWS's
     /// 'cron(30 2 ? * MON-FRI *)' works, too.
     #[arg(long, value_name = "EXPRESSION", required_unless_present_any = ["every", "at"])]
     cron: Option<String>,
     /// The time between two runs, such as 15m or 1d. The first run is that long from now.
-    #[arg(long, value_name = "TIME", conflicts_with = "cron", value_parser = interval)]
-    every: Option<Span>,
+    #[arg(long, value_name = "TIME", conflicts_with = "cron", value_parser = parse_interval)]
+    every: Option<TimeSpan>,
     /// Run only once, at a time such as 2026-03-30T02:30.
     #[arg(long, value_name = "TIME", conflicts_with_all = ["cron", "every", "start", "end"])]
     at: Option<String>,
@@ -97,163 +97,187 @@ pub struct When {
     time_zone: Option<String>,
     /// How to make up for times missed while the cluster was down: no run, one run, or a run for
     /// each [default: latest].
-    #[arg(long, value_parser = one_of::<Missed>(&["skip", "latest", "all"]))]
-    missed: Option<Missed>,
+    #[arg(long, value_parser = enum_parser::<MissedRunPolicy>(&["skip", "latest", "all"]))]
+    missed: Option<MissedRunPolicy>,
     /// If the previous run has not ended: skip the new one, let it wait, stop the previous one, or
     /// run both [default: skip].
-    #[arg(long, value_parser = starter::overlap())]
-    overlap: Option<Overlap>,
+    #[arg(long, value_parser = starter::overlap_parser())]
+    overlap: Option<OverlapPolicy>,
     /// Update the existing schedule of this name. Its runs are kept, as are its time zone and
     /// policies unless you set them.
     #[arg(long)]
     update: bool,
 }
 
-fn interval(text: &str) -> Result<Span, String> {
+fn parse_interval(text: &str) -> Result<TimeSpan, String> {
     let hint = "a week is 7d, and --cron takes @daily, @weekly and @monthly";
-    text.parse::<Span>().map_err(|error| format!("{error}; {hint}"))
+    text.parse::<TimeSpan>().map_err(|error| format!("{error}; {hint}"))
 }
 
 /// Runs a subcommand.
-pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: ScheduleCommand) -> Result<()> {
     if let ScheduleCommand::Submit { when, .. } | ScheduleCommand::Run { when, .. } = &command {
         // Validate the times before uploading a folder.
         let zone = when.time_zone.as_deref().unwrap_or(UTC);
         let [cron, at, start, end] =
             [&when.cron, &when.at, &when.start, &when.end].map(Option::as_deref);
-        Times::parse(Timing { cron, every: when.every, at, start, end, zone })
+        ScheduleTimes::parse(ScheduleTiming { cron, every: when.every, at, start, end, zone })
             .map_err(CliError::usage)?;
     }
 
     match command {
         ScheduleCommand::Submit { job, experiment, param, name, when } => {
-            let args = Submit { job, experiment, local: false, follow: false, resume: false };
-            create(global, name, template::of_file(global, &args, &param).await?, when).await?;
+            let args = SubmitArgs { job, experiment, local: false, follow: false, resume: false };
+            create_schedule(global, name, template::from_file(global, &args, &param).await?, when)
+                .await?;
             if !global.json && SubmittedFile::read(&args.job.path).is_pipeline() {
-                let file = output::cell(&args.job.path.to_string_lossy());
+                let file = output::sanitize(&args.job.path.to_string_lossy());
                 eprintln!(
-                    "note: it runs a copy of the pipeline and its files; after an edit, `cluster pipeline save {file}` updates that"
+                    "note: it runs a copy of the pipeline and its files; after an edit, `cluster pipeline save {file}` updates the copy"
                 );
             }
             Ok(())
         }
         ScheduleCommand::Run { when, run } => {
-            create(global, None, template::of_command(global, &run).await?, when).await
+            create_schedule(global, None, template::from_command(global, &run).await?, when).await
         }
-        ScheduleCommand::List => list(global).await,
-        ScheduleCommand::Show(Named { name }) => show(global, &name).await,
-        ScheduleCommand::Pause(it) => change(global, &it.name, |spec, _| spec.paused = true).await,
-        ScheduleCommand::Resume(it) => {
-            change(global, &it.name, |spec, _| spec.paused = false).await
+        ScheduleCommand::List => list_schedules(global).await,
+        ScheduleCommand::Show(NameArg { name }) => show_schedule(global, &name).await,
+        ScheduleCommand::Pause(target) => {
+            update_schedule(global, &target.name, |spec, _| spec.paused = true).await
         }
-        ScheduleCommand::Trigger(Named { name }) => {
+        ScheduleCommand::Resume(target) => {
+            update_schedule(global, &target.name, |spec, _| spec.paused = false).await
+        }
+        ScheduleCommand::Trigger(NameArg { name }) => {
             let trigger = |spec: &mut ScheduleSpec, was_stopped| {
                 spec.triggers += 1;
                 spec.paused |= was_stopped;
             };
-            change(global, &name, trigger).await?;
+            update_schedule(global, &name, trigger).await?;
             if !global.json {
-                output::line(&format!(
+                output::print_line(&format!(
                     "one more run is due; `cluster schedule show {name}` lists it"
                 ));
             }
             Ok(())
         }
-        ScheduleCommand::Stop(it) => starter::stop::<Schedule>(global, it.name).await,
-        ScheduleCommand::Delete(it) => starter::delete::<Schedule>(global, it.name).await,
+        ScheduleCommand::Stop(target) => starter::stop::<Schedule>(global, target.name).await,
+        ScheduleCommand::Delete(target) => starter::delete::<Schedule>(global, target.name).await,
     }
 }
 
-async fn create(global: &Global, name: Option<api::Name>, run: Child, when: When) -> Result<()> {
-    let (client, name) = (connect(global).await?, name.unwrap_or_else(|| run.name().clone()));
-    let pass = starter::pass(&when.pass)?;
-    let spec = |former: Option<&ScheduleSpec>| ScheduleSpec {
+async fn create_schedule(
+    global: &GlobalArgs,
+    name: Option<api::Name>,
+    run: ChildSpec,
+    timing: ScheduleTimingArgs,
+) -> Result<()> {
+    let client = connect(global).await?;
+    let name = name.unwrap_or_else(|| run.name().clone());
+    let passed_values = starter::parse_passed_values(&timing.pass)?;
+    let build_spec = |previous: Option<&ScheduleSpec>| ScheduleSpec {
         run: run.clone(),
-        pass: pass.clone(),
-        cron: when.cron.clone(),
-        every: when.every,
-        at: when.at.clone(),
-        start: when.start.clone(),
-        end: when.end.clone(),
-        time_zone: when
+        bindings: passed_values.clone(),
+        cron: timing.cron.clone(),
+        every: timing.every,
+        at: timing.at.clone(),
+        start: timing.start.clone(),
+        end: timing.end.clone(),
+        time_zone: timing
             .time_zone
             .as_deref()
-            .or(former.map(|it| &*it.time_zone))
+            .or(previous.map(|it| &*it.time_zone))
             .unwrap_or(UTC)
             .into(),
-        missed: when.missed.or(former.map(|it| it.missed)).unwrap_or_default(),
-        overlap: when.overlap.or(former.map(|it| it.overlap)).unwrap_or_default(),
-        paused: former.is_some_and(|it| it.paused),
-        triggers: former.map_or(0, |it| it.triggers),
+        missed: timing.missed.or(previous.map(|it| it.missed)).unwrap_or_default(),
+        overlap: timing.overlap.or(previous.map(|it| it.overlap)).unwrap_or_default(),
+        paused: previous.is_some_and(|it| it.paused),
+        triggers: previous.map_or(0, |it| it.triggers),
         request: None,
     };
 
-    if when.update {
-        let update = |former: &mut ScheduleSpec, was_stopped| {
-            *former = spec(Some(former));
-            former.paused |= was_stopped;
+    if timing.update {
+        let update = |previous: &mut ScheduleSpec, was_stopped| {
+            *previous = build_spec(Some(previous));
+            previous.paused |= was_stopped;
         };
-        return change(global, name.as_str(), update).await;
+        return update_schedule(global, name.as_str(), update).await;
     }
 
-    match client.apply::<Schedule>(name, &spec(None), BTreeMap::new(), Expected::Absent).await {
+    match client
+        .apply::<Schedule>(name, &build_spec(None), BTreeMap::new(), Precondition::Absent)
+        .await
+    {
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             Err(CliError::from(error).with_hint("--update changes the schedule of this name"))
         }
-        created => Ok(created.map(|record| starter::tell::<Schedule>(global, &record))?),
+        result => Ok(result.map(|record| starter::print_status::<Schedule>(global, &record))?),
     }
 }
 
-async fn change(global: &Global, name: &str, edit: impl Fn(&mut ScheduleSpec, bool)) -> Result<()> {
-    starter::change::<Schedule>(global, name, edit).await
+async fn update_schedule(
+    global: &GlobalArgs,
+    name: &str,
+    edit: impl Fn(&mut ScheduleSpec, bool),
+) -> Result<()> {
+    starter::update_and_print::<Schedule>(global, name, edit).await
 }
 
-async fn list(global: &Global) -> Result<()> {
-    let row = |RecordOf::<Schedule> { name, spec, status, .. }: &RecordOf<Schedule>| {
-        let left_out = status.missed + status.runs.overlapped + status.runs.refused;
-        let (runs, reason) = (status.runs.started.to_string(), status.reason.clone());
+async fn list_schedules(global: &GlobalArgs) -> Result<()> {
+    let format_row = |RecordOf::<Schedule> { name, spec, status, .. }: &RecordOf<Schedule>| {
+        let skipped_count =
+            status.missed_count + status.runs.overlap_skips + status.runs.rejected_count;
+        let runs = status.runs.started_count.to_string();
+        let reason = status.reason.clone();
         vec![
             name.to_string(),
             spec.timing().to_string(),
             runs,
-            left_out.to_string(),
-            starter::last(&status.runs),
+            skipped_count.to_string(),
+            starter::format_last_run(&status.runs),
             reason,
         ]
     };
 
-    let empty = "no schedules yet; `cluster schedule submit job.toml --every 1d` creates one";
+    let empty_message =
+        "no schedules yet; `cluster schedule submit job.toml --every 1d` creates one";
     let header = ["name", "when", "runs", "left out", "last run", "state"];
-    starter::list::<Schedule>(global, &header, row, empty).await
+    starter::list::<Schedule>(global, &header, format_row, empty_message).await
 }
 
-async fn show(global: &Global, name: &str) -> Result<()> {
-    let reader = Reader::find(global).await?;
+async fn show_schedule(global: &GlobalArgs, name: &str) -> Result<()> {
+    let reader = RecordReader::find(global).await?;
     let record = reader.record::<Schedule>(name).await?;
     if global.json {
-        output::json(&record);
+        output::print_json(&record);
         return Ok(());
     }
 
-    let (spec, status) = (&record.spec, &record.status);
-    say("schedule", &format!("{}: {}", record.name, status.reason));
-    starter::say_run(&spec.run, &spec.pass);
-    let rules = format!("missed: {:?}, overlap: {:?}", spec.missed, spec.overlap).to_lowercase();
-    say("when", &format!("{}; {rules}", spec.timing()));
-    if let (Ok(times), Some(_)) = (spec.times(), status.next_ms) {
-        let next = std::iter::successors(status.next_ms, |time| times.after(*time));
-        say("next", &next.take(3).map(|time| times.show(time)).collect::<Vec<_>>().join(", "));
+    let spec = &record.spec;
+    let status = &record.status;
+    print_field("schedule", &format!("{}: {}", record.name, status.reason));
+    starter::print_run_template(&spec.run, &spec.bindings);
+    let policies = format!("missed: {:?}, overlap: {:?}", spec.missed, spec.overlap).to_lowercase();
+    print_field("when", &format!("{}; {policies}", spec.timing()));
+    if let (Ok(times), Some(_)) = (spec.parse_schedule(), status.next_ms) {
+        let next_times = std::iter::successors(status.next_ms, |time| times.next_after(*time));
+        print_field(
+            "next",
+            &next_times.take(3).map(|time| times.format_local(time)).collect::<Vec<_>>().join(", "),
+        );
     }
 
-    let (runs, missed, overlapped) =
-        (output::count(status.runs.started, "run"), status.missed, status.runs.overlapped);
-    let refused = status.runs.refused;
-    say(
+    let runs = output::format_count(status.runs.started_count, "run");
+    let missed = status.missed_count;
+    let overlapped = status.runs.overlap_skips;
+    let rejected = status.runs.rejected_count;
+    print_field(
         "so far",
-        &format!("{runs}; left out: {missed} missed, {overlapped} overlapping, {refused} refused"),
+        &format!("{runs}; left out: {missed} missed, {overlapped} overlapping, {rejected} refused"),
     );
-    if let Some(last) = status.runs.last.as_ref().filter(|last| last.id.is_none()) {
-        say("last", &last.reason);
+    if let Some(last_run) = status.runs.last.as_ref().filter(|last_run| last_run.id.is_none()) {
+        print_field("last", &last_run.reason);
     }
 
     starter::show_runs(&reader, &spec.run, SCHEDULE_TAG, &record.id, "scheduled for", TIME_TAG)

@@ -7,121 +7,133 @@ use api::config::StoreSection;
 use api::spec::command::SourceId;
 use ignore::{DirEntry, Walk, WalkBuilder};
 use indicatif::{ProgressBar, ProgressStyle};
-use store::{Store, Tree, largest, save_source};
+use store::{FileTree, Store, largest_folders, save_source};
 use worker::{IGNORE_FILE, source_files};
 
-use crate::args::Global;
-use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, LOGIN_FILE};
+use crate::args::GlobalArgs;
+use crate::context::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOGIN_FILE};
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// An upload above this size prints its largest folders.
-const ANNOUNCED_BYTES: u64 = 64 << 20;
+const LARGE_UPLOAD_BYTES: u64 = 64 << 20;
 
 /// Uploads `folder` to the cluster's store. `image` is included even if an ignore file excludes it.
-pub(super) async fn send(
-    global: &Global,
+pub(super) async fn upload_folder(
+    global: &GlobalArgs,
     folder: &Path,
     image: Option<&Path>,
-    access: &Access,
-    section: &StoreSection,
+    access: &ClusterAccess,
+    store_config: &StoreSection,
 ) -> Result<SourceId> {
-    let mut tree = list_for(folder, access)?;
+    let mut tree = list_files_to_upload(folder, access)?;
     for entry in
         image.into_iter().flat_map(|image| WalkBuilder::new(image).standard_filters(false).build())
     {
-        tree.add(folder, entry.map_err(unreadable)?.path())?;
+        tree.add_path(folder, entry.map_err(walk_error)?.path())?;
     }
-    send_tree(global, folder, tree, access, section).await
+    upload_tree(global, folder, tree, access, store_config).await
 }
 
 /// Uploads the files of `folder` that `tree` lists.
-pub(super) async fn send_tree(
-    global: &Global,
+pub(super) async fn upload_tree(
+    global: &GlobalArgs,
     folder: &Path,
-    tree: Tree,
-    access: &Access,
-    section: &StoreSection,
+    tree: FileTree,
+    access: &ClusterAccess,
+    store_config: &StoreSection,
 ) -> Result<SourceId> {
     let prefix = access.connect().await?.store_prefix().await?;
-    let store = Store::open(section, &section.uri)?.for_project(&prefix);
+    let store = Store::open(store_config, &store_config.uri)?.for_project(&prefix);
 
-    let bar = ProgressBar::new(0);
+    let progress_bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {
-        bar.set_style(style);
+        progress_bar.set_style(style);
     }
-    let begin = |files: &[(&str, u64)]| {
+    let on_start = |files: &[(&str, u64)]| {
         let bytes = files.iter().map(|(_, bytes)| bytes).sum();
-        bar.set_length(bytes);
-        if bytes > ANNOUNCED_BYTES && !global.json {
-            let name =
-                |(folder, bytes): &(String, u64)| format!("{folder} ({})", output::bytes(*bytes));
-            let largest: Vec<String> = largest(files).iter().map(name).collect();
-            let (bytes, largest) = (output::bytes(bytes), largest.join(", "));
+        progress_bar.set_length(bytes);
+        if bytes > LARGE_UPLOAD_BYTES && !global.json {
+            let format_folder = |(folder, bytes): &(String, u64)| {
+                format!("{folder} ({})", output::format_bytes(*bytes))
+            };
+            let largest_names: Vec<String> =
+                largest_folders(files).iter().map(format_folder).collect();
+            let bytes = output::format_bytes(bytes);
+            let largest_names = largest_names.join(", ");
             eprintln!(
-                "sending {bytes} to the cluster: {largest}; list what is not needed in {IGNORE_FILE} (for a build, in .dockerignore)"
+                "sending {bytes} to the cluster: {largest_names}; list what is not needed in {IGNORE_FILE} (for a build, in .dockerignore)"
             );
         }
     };
 
-    let id = save_source(&store, folder, tree, begin, &mut |bytes| bar.inc(bytes)).await;
-    bar.finish_and_clear();
+    let id =
+        save_source(&store, folder, tree, on_start, &mut |bytes| progress_bar.inc(bytes)).await;
+    progress_bar.finish_and_clear();
     Ok(id?)
 }
 
 /// Lists the files in `folder` to upload, leaving out this cluster's keys.
-pub(super) fn list_for(folder: &Path, access: &Access) -> Result<Tree> {
-    list(folder, &secrets(access))
+pub(super) fn list_files_to_upload(folder: &Path, access: &ClusterAccess) -> Result<FileTree> {
+    list_files(folder, &cluster_key_folders(access))
 }
 
 /// Returns the folders that hold this cluster's token and TLS key.
-pub(super) fn secrets(access: &Access) -> [PathBuf; 2] {
-    let secrets = [&access.token_file, &access.tls.key].map(|path| path.parent().unwrap_or(path));
-    secrets.map(|path| path.canonicalize().unwrap_or_default())
+pub(super) fn cluster_key_folders(access: &ClusterAccess) -> [PathBuf; 2] {
+    let key_folders =
+        [&access.token_file, &access.tls.key].map(|path| path.parent().unwrap_or(path));
+    key_folders.map(|path| path.canonicalize().unwrap_or_default())
 }
 
 /// Returns `false` for a cluster's state folder, which is never uploaded.
-pub(super) fn is_wanted(entry: &DirEntry) -> bool {
-    let is_cluster = |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
-    entry.file_name() != DIR_DEFAULT && !is_cluster(entry.path())
+pub(super) fn should_upload(entry: &DirEntry) -> bool {
+    let is_cluster_state =
+        |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
+    entry.file_name() != DEFAULT_DIR && !is_cluster_state(entry.path())
 }
 
 /// Lists all files except those that `.gitignore` and `.clusterignore` exclude. Owner-only files
 /// are also left out if they are in one of `key_folders`, or in a folder that `certs` or `login`
 /// wrote.
-fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
-    list_walk(folder, source_files(folder, is_wanted), secrets)
+fn list_files(folder: &Path, key_folders: &[PathBuf]) -> Result<FileTree> {
+    list_walked_files(folder, source_files(folder, should_upload), key_folders)
 }
 
 /// Like `list_files`, but with the ignore rules of `walk`.
-pub(super) fn list_walk(folder: &Path, walk: Walk, secrets: &[PathBuf]) -> Result<Tree> {
-    let mut tree = Tree::default();
+pub(super) fn list_walked_files(
+    folder: &Path,
+    walk: Walk,
+    key_folders: &[PathBuf],
+) -> Result<FileTree> {
+    let mut tree = FileTree::default();
     for entry in walk {
-        let entry = entry.map_err(unreadable)?;
+        let entry = entry.map_err(walk_error)?;
         let path = entry.path();
         let is_secret = || {
             // Previous tokens are kept in a subfolder of the key folder.
             let mut parents = path.ancestors().skip(1);
             let parent =
-                parents.find(|it| *it != api::config::former_tokens(&it.with_extension("")));
-            let found = parent.and_then(|parent| parent.canonicalize().ok());
-            let is_private = path.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
-            is_private && found.is_some_and(|parent| secrets.contains(&parent) || has_keys(&parent))
+                parents.find(|it| *it != api::config::previous_tokens_dir(&it.with_extension("")));
+            let canonical_parent = parent.and_then(|parent| parent.canonicalize().ok());
+            let is_private = path.metadata().is_ok_and(|metadata| metadata.mode() & 0o077 == 0);
+            is_private
+                && canonical_parent
+                    .is_some_and(|parent| key_folders.contains(&parent) || has_keys(&parent))
         };
 
         if entry.depth() > 0 && !is_secret() {
-            tree.add(folder, path)?;
+            tree.add_path(folder, path)?;
         }
     }
     Ok(tree)
 }
 
 fn has_keys(folder: &Path) -> bool {
-    let has = |name: &str| folder.join(name).is_file();
-    has(LOGIN_FILE) || has("ca.pem") && (has("token") || has("ca.key"))
+    let has_file = |name: &str| folder.join(name).is_file();
+    has_file(LOGIN_FILE) || has_file("ca.pem") && (has_file("token") || has_file("ca.key"))
 }
 
-fn unreadable(error: ignore::Error) -> CliError {
+fn walk_error(error: ignore::Error) -> CliError {
     CliError::usage(format!("cannot send this folder: {error}"))
 }
 
@@ -133,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ignored_files_stay_here() {
+    fn ignored_files_and_keys_are_not_uploaded() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = [
             (".gitignore", "data/*\n*.log\n"),
@@ -165,9 +177,9 @@ mod tests {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
         }
 
-        let secrets = [folder.path().join("keys").canonicalize().expect("there")];
-        let tree = list(folder.path(), &secrets).expect("listed");
-        let sent: Vec<&String> = tree.files().map(|(path, _)| path).collect();
+        let key_folders = [folder.path().join("keys").canonicalize().expect("there")];
+        let tree = list_files(folder.path(), &key_folders).expect("listed");
+        let uploaded_paths: Vec<&String> = tree.files().map(|(path, _)| path).collect();
 
         let expected = [
             IGNORE_FILE,
@@ -180,6 +192,6 @@ mod tests {
             "tls/ca.pem",
             "train.py",
         ];
-        assert_eq!(sent, expected);
+        assert_eq!(uploaded_paths, expected);
     }
 }

@@ -6,13 +6,13 @@ use std::ffi::OsString;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 
-use super::{Cli, help, named, verbs};
+use super::{Cli, help, record_lookup, verbs};
 
 /// The global flags whose value is the next word.
-const WITH_VALUE: [&str; 3] = ["--dir", "--config", "--project"];
+const GLOBAL_FLAGS_WITH_VALUE: [&str; 3] = ["--dir", "--config", "--project"];
 
 /// The nouns whose plural is a list command, each with the command that shows a single item.
-const LISTS: &[(&str, Option<&str>)] = &[
+const LIST_COMMANDS: &[(&str, Option<&str>)] = &[
     ("algorithm", Some("algorithms")),
     ("endpoint", Some("get endpoint --describe")),
     ("experiment", Some("experiments")),
@@ -23,11 +23,11 @@ const LISTS: &[(&str, Option<&str>)] = &[
 ];
 
 /// Command names that users know from other tools, each with a hint about the equivalent here.
-const HINTS: &[(&str, &str)] = &[
+const UNKNOWN_COMMAND_HINTS: &[(&str, &str)] = &[
     (
         "evaluate eval score test",
         "`cluster metrics RUN` shows the scores of a run, and `cluster compare RUN RUN` compares runs. \
-         `cluster transform MODEL --data URI --output URI` writes a model's answers to other data",
+         `cluster transform MODEL --data URI --output URI` writes a model's predictions for other data",
     ),
     ("init new", "`cluster example` lists the examples, and `cluster example NAME` writes one"),
     ("start", "`cluster up` starts a cluster, and `cluster submit JOB.toml` a job"),
@@ -37,7 +37,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "list ls ps",
-        "`cluster jobs`, `cluster models`, `cluster endpoints` and `cluster get KIND` list",
+        "`cluster jobs`, `cluster models`, `cluster endpoints` and `cluster get KIND` list resources",
     ),
     (
         "show describe",
@@ -50,65 +50,70 @@ const HINTS: &[(&str, &str)] = &[
 ];
 
 /// Builds the complete clap command, including the added verbs and the help template.
-pub fn command() -> clap::Command {
-    Cli::command().mut_subcommands(verbs::add).help_template(help::template())
+pub fn build_command() -> clap::Command {
+    Cli::command().mut_subcommands(verbs::add_missing_verbs).help_template(help::template())
 }
 
 /// Parses the command line. Also returns a note to print if the user may have meant something else.
-pub fn parse(words: Vec<OsString>) -> Result<(Cli, Option<String>), clap::Error> {
-    let line = Line(words);
-    let (first, second) = line.head();
+pub fn parse_command_line(words: Vec<OsString>) -> Result<(Cli, Option<String>), clap::Error> {
+    let line = CommandLine(words);
+    let (first, second) = line.command_words();
     let error = match line.parse() {
-        Ok(cli) => return Ok((cli, note_on_name(first, second))),
+        Ok(cli) => return Ok((cli, note_if_list_used_as_name(first, second))),
         Err(help) if !help.use_stderr() => return Err(help),
         Err(error) => error,
     };
 
-    let root = command();
-    let typed = |count: usize| [first, second][..count].join(" ");
-    if let Some((count, meant)) = guess(&root, first, second) {
-        let note = format!("`cluster {}` is taken as `cluster {meant}`", typed(count));
-        return Ok((line.replace(count, &meant).parse()?, Some(note)));
+    let root = build_command();
+    let typed_words = |count: usize| [first, second][..count].join(" ");
+    if let Some((count, replacement)) = guess_command(&root, first, second) {
+        let note = format!("`cluster {}` is taken as `cluster {replacement}`", typed_words(count));
+        return Ok((line.replace(count, &replacement).parse()?, Some(note)));
     }
 
-    let Some((count, hint)) = hint(first, second) else { return Err(error) };
-    let text = format!("there is no command `cluster {}`\nhint: {hint}\n", typed(count));
-    Err(clap::Error::raw(ErrorKind::InvalidSubcommand, text))
+    let Some((count, hint)) = suggest_command(first, second) else { return Err(error) };
+    let message = format!("there is no command `cluster {}`\nhint: {hint}\n", typed_words(count));
+    Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message))
 }
 
 /// The binary's name and its arguments.
-struct Line(Vec<OsString>);
+struct CommandLine(Vec<OsString>);
 
-impl Line {
+impl CommandLine {
     /// Returns the positions of the first two command words, skipping global flags and stopping at
     /// any other flag.
-    fn places(&self) -> Vec<usize> {
-        let (mut places, mut at) = (Vec::new(), 1);
-        while let Some(word) = self.0.get(at).and_then(|word| word.to_str()) {
+    fn command_word_positions(&self) -> Vec<usize> {
+        let mut positions = Vec::new();
+        let mut index = 1;
+        while let Some(word) = self.0.get(index).and_then(|word| word.to_str()) {
             match word.split('=').next().unwrap_or_default() {
-                flag if WITH_VALUE.contains(&flag) => at += usize::from(flag == word),
+                flag if GLOBAL_FLAGS_WITH_VALUE.contains(&flag) => {
+                    index += usize::from(flag == word)
+                }
                 "--json" | "--verbose" => {}
                 flag if flag.starts_with("-v") => {}
-                flag if flag.starts_with('-') || places.len() == 2 => break,
-                _ => places.push(at),
+                flag if flag.starts_with('-') || positions.len() == 2 => break,
+                _ => positions.push(index),
             }
-            at += 1;
+            index += 1;
         }
-        places
+        positions
     }
 
     /// Returns the first two command words, with an empty string for a missing one.
-    fn head(&self) -> (&str, &str) {
-        let mut words = self.places().into_iter().filter_map(|at| self.0[at].to_str());
+    fn command_words(&self) -> (&str, &str) {
+        let mut words =
+            self.command_word_positions().into_iter().filter_map(|index| self.0[index].to_str());
         (words.next().unwrap_or_default(), words.next().unwrap_or_default())
     }
 
     /// Returns a copy with the first `count` command words replaced.
-    fn replace(&self, count: usize, new: &str) -> Self {
-        let (mut words, places) = (Vec::new(), self.places());
-        for (at, word) in self.0.iter().enumerate() {
-            match places.iter().take(count).position(|place| *place == at) {
-                Some(0) => words.extend(new.split(' ').map(OsString::from)),
+    fn replace(&self, count: usize, replacement: &str) -> Self {
+        let mut words = Vec::new();
+        let positions = self.command_word_positions();
+        for (index, word) in self.0.iter().enumerate() {
+            match positions.iter().take(count).position(|position| *position == index) {
+                Some(0) => words.extend(replacement.split(' ').map(OsString::from)),
                 Some(_) => {}
                 None => words.push(word.clone()),
             }
@@ -121,10 +126,10 @@ impl Line {
         Cli::try_parse_from(&self.0).or_else(|error| {
             // The complete command produces the help and errors. If it accepts the line, the line
             // uses one of the added verbs.
-            command().try_get_matches_from(&self.0)?;
-            let (noun, verb) = self.head();
-            let meaning = verbs::meaning(noun, verb).ok_or(error)?;
-            Cli::try_parse_from(self.replace(2, &meaning.words).0)
+            build_command().try_get_matches_from(&self.0)?;
+            let (noun, verb) = self.command_words();
+            let meaning = verbs::resolve_alias(noun, verb).ok_or(error)?;
+            Cli::try_parse_from(self.replace(2, &meaning.target_command).0)
         })
     }
 }
@@ -135,8 +140,8 @@ fn singular(word: &str) -> &str {
 
 /// Returns a note for lines like `cluster jobs list`, which searches for jobs named `list`. Users
 /// rarely mean that.
-fn note_on_name(first: &str, second: &str) -> Option<String> {
-    let all = match first {
+fn note_if_list_used_as_name(first: &str, second: &str) -> Option<String> {
+    let list_command = match first {
         "jobs" | "runs" | "experiments" | "models" | "algorithms" => first,
         "job" => "jobs",
         "notebook" => "get notebook",
@@ -144,51 +149,65 @@ fn note_on_name(first: &str, second: &str) -> Option<String> {
     };
     ["list", "ls"]
         .contains(&second)
-        .then(|| format!("`{second}` is taken as a name here; `cluster {all}` lists all"))
+        .then(|| format!("`{second}` is taken as a name here; `cluster {list_command}` lists all"))
 }
 
 /// If the intended command is clear, returns the number of words to replace and their replacement.
-fn guess(root: &clap::Command, first: &str, second: &str) -> Option<(usize, String)> {
-    let kind =
-        |word: &str| named::kinds().into_iter().find(|it| [word, singular(word)].contains(it));
-    let own_list = |word: &str| LISTS.iter().find(|(name, _)| *name == singular(word));
+fn guess_command(root: &clap::Command, first: &str, second: &str) -> Option<(usize, String)> {
+    let find_kind = |word: &str| {
+        record_lookup::kinds_in_search_order()
+            .into_iter()
+            .find(|it| [word, singular(word)].contains(it))
+    };
+    let find_list_entry =
+        |word: &str| LIST_COMMANDS.iter().find(|(name, _)| *name == singular(word));
     // Finds the command group with a `list` subcommand that `word` refers to.
-    let noun = |word: &str| {
-        let mut nouns = root.get_subcommands().filter(|it| it.find_subcommand("list").is_some());
-        nouns.find(|it| singular(it.get_name()) == singular(word)).map(clap::Command::get_name)
+    let find_group = |word: &str| {
+        let mut groups = root.get_subcommands().filter(|it| it.find_subcommand("list").is_some());
+        groups.find(|it| singular(it.get_name()) == singular(word)).map(clap::Command::get_name)
     };
 
-    let list = |word: &str| {
-        let own = own_list(word).map(|(name, _)| format!("{name}s"));
-        let by_noun = || noun(word).map(|noun| format!("{noun} list"));
-        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind}")))
+    let list_command_for = |word: &str| {
+        let dedicated_command = find_list_entry(word).map(|(name, _)| format!("{name}s"));
+        let group_command = || find_group(word).map(|noun| format!("{noun} list"));
+        dedicated_command
+            .or_else(group_command)
+            .or_else(|| find_kind(word).map(|kind| format!("get {kind}")))
     };
-    let show = |word: &str| {
-        let own = own_list(word).and_then(|(_, show_one)| *show_one).map(str::to_owned);
-        let by_noun = || noun(word).map(|noun| format!("{noun} show"));
-        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind} --describe")))
+    let show_command_for = |word: &str| {
+        let dedicated_command =
+            find_list_entry(word).and_then(|(_, show_one)| *show_one).map(str::to_owned);
+        let group_command = || find_group(word).map(|noun| format!("{noun} show"));
+        dedicated_command
+            .or_else(group_command)
+            .or_else(|| find_kind(word).map(|kind| format!("get {kind} --describe")))
     };
 
     let is_command = root.find_subcommand(first).is_some();
-    let (count, meant) = match (first, second) {
-        ("get", word) => (2, kind(word).map(|kind| format!("get {kind}")).or_else(|| list(word))?),
-        ("list" | "ls", word) => (2, list(word)?),
-        ("show" | "describe", word) => (2, show(word)?),
+    let (count, replacement) = match (first, second) {
+        ("get", word) => (
+            2,
+            find_kind(word).map(|kind| format!("get {kind}")).or_else(|| list_command_for(word))?,
+        ),
+        ("list" | "ls", word) => (2, list_command_for(word)?),
+        ("show" | "describe", word) => (2, show_command_for(word)?),
         // Here the next word is a program, and the error is about something else.
         ("run", _) => return None,
-        (word, "list" | "ls") => (2, list(word)?),
-        (word, "show" | "describe") => (2, show(word)?),
-        (word, "") if !is_command => (1, list(word)?),
-        (word, _) if !is_command => (1, noun(word)?.to_owned()),
+        (word, "list" | "ls") => (2, list_command_for(word)?),
+        (word, "show" | "describe") => (2, show_command_for(word)?),
+        (word, "") if !is_command => (1, list_command_for(word)?),
+        (word, _) if !is_command => (1, find_group(word)?.to_owned()),
         _ => return None,
     };
-    (meant != [first, second][..count].join(" ")).then_some((count, meant))
+    (replacement != [first, second][..count].join(" ")).then_some((count, replacement))
 }
 
 /// Suggests a command for a guess that is too ambiguous or destructive to run. Also returns how
 /// many words the suggestion replaces.
-fn hint(first: &str, second: &str) -> Option<(usize, String)> {
-    if let Some((_, hint)) = HINTS.iter().find(|(names, _)| names.split(' ').any(|word| word == first)) {
+fn suggest_command(first: &str, second: &str) -> Option<(usize, String)> {
+    if let Some((_, hint)) =
+        UNKNOWN_COMMAND_HINTS.iter().find(|(names, _)| names.split(' ').any(|word| word == first))
+    {
         return Some((1, (*hint).to_owned()));
     }
 
@@ -212,21 +231,22 @@ fn hint(first: &str, second: &str) -> Option<(usize, String)> {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<OsString> {
+    fn split_args(line: &str) -> Vec<OsString> {
         ["cluster"].into_iter().chain(line.split(' ')).map(OsString::from).collect()
     }
 
     /// Asserts that `line` parses to the same command as `canonical`, and returns the note.
-    fn means(line: &str, meant: &str) -> Option<String> {
-        let (found, note) = parse(words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
-        let expected = Cli::try_parse_from(words(meant)).expect(meant);
-        assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{line}");
+    fn assert_parses_as(line: &str, canonical: &str) -> Option<String> {
+        let (actual, note) =
+            parse_command_line(split_args(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let expected = Cli::try_parse_from(split_args(canonical)).expect(canonical);
+        assert_eq!(format!("{actual:?}"), format!("{expected:?}"), "{line}");
         note
     }
 
     #[test]
     fn added_verbs_stand_for_other_commands() {
-        for (line, meant) in [
+        for (line, canonical) in [
             ("monitor delete a b", "delete a b --kind monitor"),
             ("--dir list pipeline --json delete a", "delete a --kind pipeline --json --dir list"),
             ("--project=p -vv flow list", "get flow --project p -vv"),
@@ -237,13 +257,13 @@ mod tests {
             ("checkpoint list a", "checkpoints a"),
             ("schedule delete a", "schedule delete a"),
         ] {
-            assert_eq!(means(line, meant), None, "{line}");
+            assert_eq!(assert_parses_as(line, canonical), None, "{line}");
         }
     }
 
     #[test]
-    fn a_clear_guess_runs_and_says_so() {
-        for (line, meant) in [
+    fn clear_guess_is_accepted_with_a_note() {
+        for (line, canonical) in [
             ("get models", "get model"),
             ("get workers", "workers"),
             ("pipelines", "pipeline list"),
@@ -255,22 +275,28 @@ mod tests {
             ("model show a", "models a"),
             ("describe schedule a", "schedule show a"),
         ] {
-            assert!(means(line, meant).is_some_and(|note| note.contains("is taken as")), "{line}");
+            assert!(
+                assert_parses_as(line, canonical).is_some_and(|note| note.contains("is taken as")),
+                "{line}"
+            );
         }
     }
 
     #[test]
-    fn list_stays_a_name_where_it_was_one() {
+    fn list_is_parsed_as_a_name_where_valid() {
         for line in ["jobs list", "models list", "runs list", "job list", "notebook list"] {
-            assert!(means(line, line).is_some_and(|note| note.contains("lists all")), "{line}");
+            assert!(
+                assert_parses_as(line, line).is_some_and(|note| note.contains("lists all")),
+                "{line}"
+            );
         }
         for line in ["run list", "models delete", "get model models", "delete monitor a"] {
-            assert_eq!(means(line, line), None, "{line}");
+            assert_eq!(assert_parses_as(line, line), None, "{line}");
         }
     }
 
     #[test]
-    fn other_guesses_fail_and_name_the_command() {
+    fn ambiguous_guesses_fail_with_a_suggestion() {
         for (line, expected) in [
             ("evaluate a", "`cluster metrics RUN`"),
             ("models delete a", "`cluster delete NAME:VERSION`"),
@@ -280,12 +306,12 @@ mod tests {
             ("get nothing", "possible values"),
             ("deplyo a", "deploy"),
         ] {
-            let error = parse(words(line)).expect_err(line);
+            let error = parse_command_line(split_args(line)).expect_err(line);
             assert!(error.exit_code() == 2 && error.to_string().contains(expected), "{error}");
         }
 
-        let root = command();
-        let mut hinted = HINTS.iter().flat_map(|(names, _)| names.split(' '));
-        assert_eq!(hinted.find(|word| root.find_subcommand(word).is_some()), None);
+        let root = build_command();
+        let mut hinted_names = UNKNOWN_COMMAND_HINTS.iter().flat_map(|(names, _)| names.split(' '));
+        assert_eq!(hinted_names.find(|word| root.find_subcommand(word).is_some()), None);
     }
 }

@@ -1,19 +1,19 @@
 //! `cluster cost` reports spending, and `cluster cleanup` previews what the cleanup rules would do.
 
-use api::cleanup::{Item, Rules};
-use api::shown;
-use api::spending::{BudgetLine, Idle, Line, Request};
-use api::units::Span;
+use api::cleanup::{CleanupCandidate, CleanupRules};
+use api::display;
+use api::spending::{BudgetLine, IdleResource, SpendingLine, SpendingQuery};
+use api::units::TimeSpan;
 use clap::Args;
 
-use crate::args::{CleanupFlags, Global};
+use crate::args::{CleanupFlags, GlobalArgs};
 use crate::context::connect;
 use crate::error::Result;
 use crate::output;
 
 /// Arguments of `cluster cost`.
 #[derive(Debug, Args)]
-pub struct Cost {
+pub struct CostArgs {
     /// Group by project, user, kind, day, month or tag:KEY. Separate several with commas.
     #[arg(long, value_name = "WHAT", value_delimiter = ',', default_value = "project")]
     by: Vec<String>,
@@ -25,72 +25,87 @@ pub struct Cost {
     to: Option<String>,
     /// Report endpoints and notebooks that have been idle for this long.
     #[arg(long, value_name = "TIME", default_value = "30m")]
-    idle: Span,
+    idle: TimeSpan,
 }
 
 /// `cluster cost`.
-pub async fn cost(global: &Global, Cost { by, from, to, idle }: Cost) -> Result<()> {
-    let report = connect(global).await?.cost(Request { from, to, by, idle: Some(idle) }).await?;
+pub async fn print_cost_report(
+    global: &GlobalArgs,
+    CostArgs { by, from, to, idle }: CostArgs,
+) -> Result<()> {
+    let report = connect(global)
+        .await?
+        .cost_report(SpendingQuery { from, to, group_by: by, idle_threshold: Some(idle) })
+        .await?;
     if global.json {
-        output::json(&report);
+        output::print_json(&report);
         return Ok(());
     }
 
-    output::line(&format!("from {} to {} (UTC)", report.from, report.to));
-    let row = |line: &Line| {
-        let named = line.group.iter().map(|it| if it.is_empty() { "-".into() } else { it.clone() });
-        named.chain(line.cells()).collect::<Vec<String>>()
+    output::print_line(&format!("from {} to {} (UTC)", report.from, report.to));
+    let format_row = |line: &SpendingLine| {
+        let group_cells =
+            line.group.iter().map(|it| if it.is_empty() { "-".into() } else { it.clone() });
+        group_cells.chain(line.cells()).collect::<Vec<String>>()
     };
-    let mut rows: Vec<_> = report.lines.iter().map(row).collect();
+    let mut rows: Vec<_> = report.lines.iter().map(format_row).collect();
     if rows.len() > 1 {
-        let mut group = vec![String::new(); report.by.len()];
+        let mut group = vec![String::new(); report.group_by.len()];
         group[0] = "total".to_owned();
-        rows.push(row(&Line { group, ..report.total.clone() }));
+        rows.push(format_row(&SpendingLine { group, ..report.total.clone() }));
     }
 
-    let header: Vec<&str> = report.by.iter().map(String::as_str).chain(Line::HEADER).collect();
-    output::table(&header, rows, "nothing has run");
-    report.total.caveat().iter().for_each(|text| output::line(text));
+    let header: Vec<&str> =
+        report.group_by.iter().map(String::as_str).chain(SpendingLine::HEADER).collect();
+    output::print_table(&header, rows, "nothing has run");
+    report.total.unpriced_warning().iter().for_each(|text| output::print_line(text));
 
-    let budgets: Vec<_> = report.budgets.iter().map(|it| it.cells().to_vec()).collect();
-    let unused: Vec<_> = report.idle.iter().map(|it| it.cells().to_vec()).collect();
-    let more = [("budgets", &BudgetLine::HEADER[..], budgets), ("idle", &Idle::HEADER[..], unused)];
-    for (title, header, rows) in more.into_iter().filter(|(_, _, rows)| !rows.is_empty()) {
-        output::line(&format!("\n{title}"));
-        output::table(header, rows, "");
+    let budget_rows: Vec<_> = report.budgets.iter().map(|it| it.cells().to_vec()).collect();
+    let idle_rows: Vec<_> = report.idle_resources.iter().map(|it| it.cells().to_vec()).collect();
+    let extra_tables = [
+        ("budgets", &BudgetLine::HEADER[..], budget_rows),
+        ("idle", &IdleResource::HEADER[..], idle_rows),
+    ];
+    for (title, header, rows) in extra_tables.into_iter().filter(|(_, _, rows)| !rows.is_empty()) {
+        output::print_line(&format!("\n{title}"));
+        output::print_table(header, rows, "");
     }
     Ok(())
 }
 
 /// `cluster cleanup`.
-pub async fn cleanup(global: &Global, flags: &CleanupFlags) -> Result<()> {
-    let mut rules = Rules::default();
-    flags.apply(&mut rules);
-    let items = connect(global).await?.cleanup(rules).await?;
+pub async fn preview_cleanup(global: &GlobalArgs, flags: &CleanupFlags) -> Result<()> {
+    let mut rules = CleanupRules::default();
+    flags.apply_to(&mut rules);
+    let items = connect(global).await?.preview_cleanup(rules).await?;
     if global.json {
-        items.iter().for_each(output::json);
+        items.iter().for_each(output::print_json);
         return Ok(());
     }
 
-    let row = |it: &Item| {
-        let verdict = match (&it.kept_by, &it.storage_class) {
+    let format_row = |item: &CleanupCandidate| {
+        let action = match (&item.kept_by, &item.storage_class) {
             (Some(holder), _) => format!("keep: {holder} refers to it"),
             (None, Some(class)) => format!("move to {class}"),
             (None, None) => "delete".to_owned(),
         };
         vec![
-            it.project.clone(),
-            it.kind.clone(),
-            it.id.clone(),
-            shown::ago(it.unused_since_ms),
-            verdict,
+            item.project.clone(),
+            item.kind.clone(),
+            item.id.clone(),
+            display::format_ago(item.unused_since_ms),
+            action,
         ]
     };
 
     let header = ["project", "kind", "id", "last used", "the rules would"];
-    output::table(&header, items.iter().map(row).collect(), "no rule applies to anything now");
+    output::print_table(
+        &header,
+        items.iter().map(format_row).collect(),
+        "no rule applies to anything now",
+    );
     if !items.is_empty() {
-        output::line(
+        output::print_line(
             "this was a dry run: the leader applies the rules that `cluster project set` has set",
         );
     }

@@ -1,62 +1,62 @@
 //! Code shared by `cluster schedule` and `cluster trigger`. Schedules and triggers are both
 //! *starters*: records that start runs.
 
-use api::protocol::command::{Command, Recorded};
+use api::protocol::command::{Command, RecordWithVersion};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use clap::Args;
 use clap::builder::TypedValueParser;
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::starter::{Overlap, Pass, Runs};
+use coordinator_core::kinds::child::ChildSpec;
+use coordinator_core::kinds::starter::{OverlapPolicy, ParameterBindings, RunTracker};
 use coordinator_core::kinds::{Kind, RecordOf};
 
-use super::delete::Delete;
-pub use super::table::one_of;
-use crate::args::Global;
+use super::delete::DeleteArgs;
+pub use super::table::enum_parser;
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 /// The number of runs that `show` lists.
-const RUNS_SHOWN: u32 = 10;
+const MAX_RUNS_SHOWN: u32 = 10;
 
 /// The argument that selects a schedule or a trigger.
 #[derive(Debug, Args)]
 #[group(skip)]
-pub struct Named {
+pub struct NameArg {
     /// The name.
     pub name: String,
 }
 
 /// Returns the parser for `--overlap`.
-pub fn overlap() -> impl TypedValueParser<Value = Overlap> {
-    one_of(&["skip", "wait", "replace", "allow"])
+pub fn overlap_parser() -> impl TypedValueParser<Value = OverlapPolicy> {
+    enum_parser(&["skip", "wait", "replace", "allow"])
 }
 
 /// Parses the `NAME=FACT` values of `--pass`.
-pub fn pass(texts: &[String]) -> Result<Pass> {
-    let pair = |text: &String| {
+pub fn parse_passed_values(values: &[String]) -> Result<ParameterBindings> {
+    let parse_pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, fact)| (name.to_owned(), fact.to_owned()));
         pair.ok_or_else(|| CliError::usage(format!("--pass {text}: expected NAME=FACT")))
     };
-    texts.iter().map(pair).collect()
+    values.iter().map(parse_pair).collect()
 }
 
 /// Runs [`update_spec`] and prints the resulting status.
-pub async fn change<K: Kind>(
-    global: &Global,
+pub async fn update_and_print<K: Kind>(
+    global: &GlobalArgs,
     name: &str,
     edit: impl Fn(&mut K::Spec, bool),
 ) -> Result<()> {
-    tell::<K>(global, &changed::<K>(&connect(global).await?, name, edit).await?);
+    print_status::<K>(global, &update_spec::<K>(&connect(global).await?, name, edit).await?);
     Ok(())
 }
 
 /// Updates a record's spec. The second argument of `edit` is whether the record was stopped.
-pub async fn changed<K: Kind>(
+pub async fn update_spec<K: Kind>(
     client: &ClusterClient,
     name: &str,
     edit: impl Fn(&mut K::Spec, bool),
@@ -70,82 +70,93 @@ pub async fn changed<K: Kind>(
 }
 
 /// Prints the record's current status.
-pub fn tell<K: Kind>(global: &Global, record: &RecordOf<K>) {
+pub fn print_status<K: Kind>(global: &GlobalArgs, record: &RecordOf<K>) {
     let text = format!("{} `{}`: {}", K::NAME, record.name, K::row(record).reason);
-    output::result(global, record, &text);
+    output::print_result(global, record, &text);
 }
 
 /// `stop NAME`.
-pub async fn stop<K: Kind>(global: &Global, name: String) -> Result<()> {
-    let stop = Command::Stop { kind: K::NAME.into(), name };
-    let stopped: Recorded<_> = connect(global).await?.execute(&stop).await?;
-    tell::<K>(global, &stopped.record);
+pub async fn stop<K: Kind>(global: &GlobalArgs, name: String) -> Result<()> {
+    let command = Command::Stop { kind: K::NAME.into(), name };
+    let response: RecordWithVersion<_> = connect(global).await?.execute(&command).await?;
+    print_status::<K>(global, &response.record);
     Ok(())
 }
 
 /// `delete NAME`.
-pub async fn delete<K: Kind>(global: &Global, name: String) -> Result<()> {
-    super::delete::delete(global, &Delete { names: vec![name], kind: Some(K::NAME.into()) }).await
+pub async fn delete<K: Kind>(global: &GlobalArgs, name: String) -> Result<()> {
+    super::delete::delete(global, &DeleteArgs { names: vec![name], kind: Some(K::NAME.into()) })
+        .await
 }
 
 /// Returns all records of kind `K`.
-pub async fn all<K: Kind>(global: &Global) -> Result<Vec<RecordOf<K>>> {
-    Ok(Reader::find(global).await?.records(K::NAME, Vec::new()).await?)
+pub async fn fetch_all<K: Kind>(global: &GlobalArgs) -> Result<Vec<RecordOf<K>>> {
+    Ok(RecordReader::find(global).await?.records(K::NAME, Vec::new()).await?)
 }
 
 /// Prints all records of kind `K`. The last cell of each row must be the status reason, which is
 /// extended with why the record's work is waiting.
 pub async fn list<K: Kind>(
-    global: &Global,
+    global: &GlobalArgs,
     header: &[&str],
-    row: impl Fn(&RecordOf<K>) -> Vec<String>,
-    empty: &str,
+    format_row: impl Fn(&RecordOf<K>) -> Vec<String>,
+    empty_message: &str,
 ) -> Result<()> {
-    let reader = Reader::find(global).await?;
-    let all: Vec<RecordOf<K>> = reader.records(K::NAME, Vec::new()).await?;
-    let waits = reader.waits().await.unwrap_or_default();
+    let reader = RecordReader::find(global).await?;
+    let records: Vec<RecordOf<K>> = reader.records(K::NAME, Vec::new()).await?;
+    let waits = reader.wait_reasons().await.unwrap_or_default();
 
     if global.json {
-        for record in &all {
+        for record in &records {
             let mut document = serde_json::json!(record);
-            waits.add_to(&mut document, K::NAME, &record.id);
-            output::json(&document);
+            waits.add_to_json(&mut document, K::NAME, &record.id);
+            output::print_json(&document);
         }
         return Ok(());
     }
 
-    let rows = all.iter().map(|record| {
-        let mut cells = row(record);
+    let rows = records.iter().map(|record| {
+        let mut cells = format_row(record);
         if let Some(reason) = cells.last_mut() {
-            *reason = waits.reason(K::NAME, &record.id, reason);
+            *reason = waits.display_reason(K::NAME, &record.id, reason);
         }
         cells
     });
-    output::table_of_projects(header, rows.collect(), all.iter().map(|it| it.project()), empty);
+    output::print_table_with_projects(
+        header,
+        rows.collect(),
+        records.iter().map(|it| it.project()),
+        empty_message,
+    );
     Ok(())
 }
 
 /// Formats the last run's outcome, such as "failed 3 min ago".
-pub fn last(runs: &Runs) -> String {
-    let last = runs.last.as_ref();
-    last.map(|last| format!("{} {}", last.phase, output::ago(last.ended_ms))).unwrap_or_default()
+pub fn format_last_run(runs: &RunTracker) -> String {
+    let last_run = runs.last.as_ref();
+    last_run
+        .map(|last_run| format!("{} {}", last_run.phase, output::format_ago(last_run.ended_ms)))
+        .unwrap_or_default()
 }
 
 /// Prints one labelled line of `show` output.
-pub fn say(label: &str, text: &str) {
-    output::line(&format!("{label:<10}{}", output::cell(text)));
+pub fn print_field(label: &str, text: &str) {
+    output::print_line(&format!("{label:<10}{}", output::sanitize(text)));
 }
 
 /// Prints what the schedule or trigger runs, and which values it passes on.
-pub fn say_run(run: &Child, pass: &Pass) {
+pub fn print_run_template(run: &ChildSpec, passed_values: &ParameterBindings) {
     match run {
-        Child::Workload(Spec::Command(command)) => say("runs", &command.argv.join(" ")),
-        other => say("runs", &format!("the {} `{}`", other.kind(), other.name())),
+        ChildSpec::Workload(WorkloadSpec::Command(command)) => {
+            print_field("runs", &command.argv.join(" "))
+        }
+        other => print_field("runs", &format!("the {} `{}`", other.kind(), other.name())),
     }
-    if !pass.is_empty() {
-        say(
+    if !passed_values.is_empty() {
+        print_field(
             "passes",
-            &Vec::from_iter(pass.iter().map(|(name, fact)| format!("{name}={fact}"))).join(", "),
+            &Vec::from_iter(passed_values.iter().map(|(name, fact)| format!("{name}={fact}")))
+                .join(", "),
         );
     }
 }
@@ -154,32 +165,32 @@ pub fn say_run(run: &Child, pass: &Pass) {
 /// each run's `cause_tag`, which records why it started.
 pub async fn show_runs(
     client: &ClusterClient,
-    run: &Child,
-    tag: &str,
-    id: &str,
+    run: &ChildSpec,
+    owner_tag: &str,
+    owner_id: &str,
     cause_heading: &str,
     cause_tag: &str,
 ) -> Result<()> {
-    let filter = vec![Condition::new(&format!("tags.{tag}"), Operator::Equal, id)];
-    let (kinds, at) = match run {
-        Child::Workload(_) => (Spec::KINDS.map(str::to_owned).into(), "@"),
-        Child::Record(apply) => (vec![apply.kind.clone()], ""),
+    let filter = vec![Condition::new(&format!("tags.{owner_tag}"), Operator::Equal, owner_id)];
+    let (kinds, id_prefix) = match run {
+        ChildSpec::Workload(_) => (WorkloadSpec::KINDS.map(str::to_owned).into(), "@"),
+        ChildSpec::Record(apply) => (vec![apply.kind.clone()], ""),
     };
     let query =
-        Query { kinds, filter, descending: true, limit: Some(RUNS_SHOWN), ..Query::default() };
-    let (mut entries, next) = client.entries(&query).await?;
-    client.explain(&mut entries).await;
+        Query { kinds, filter, descending: true, limit: Some(MAX_RUNS_SHOWN), ..Query::default() };
+    let (mut entries, next_page) = client.entries(&query).await?;
+    client.annotate_wait_reasons(&mut entries).await;
 
     let rows = entries.into_iter().map(|entry| {
         let id = &entry.envelope.id;
-        let cause = entry.cell(&format!("tags.{cause_tag}"));
-        vec![format!("{at}{id}"), cause, entry.row.phase.to_string(), entry.row.reason]
+        let cause = entry.format_field(&format!("tags.{cause_tag}"));
+        vec![format!("{id_prefix}{id}"), cause, entry.row.phase.to_string(), entry.row.reason]
     });
-    output::line("");
-    output::table(&["run", cause_heading, "state", "reason"], rows.collect(), "no runs yet");
-    if next.is_some() {
-        output::line(&format!(
-            "`cluster get {} --filter 'tags.{tag} = {id}'` lists all runs",
+    output::print_line("");
+    output::print_table(&["run", cause_heading, "state", "reason"], rows.collect(), "no runs yet");
+    if next_page.is_some() {
+        output::print_line(&format!(
+            "`cluster get {} --filter 'tags.{owner_tag} = {owner_id}'` lists all runs",
             run.kind()
         ));
     }

@@ -12,10 +12,10 @@ pub(super) mod resume;
 use api::Name;
 use api::protocol::stored::{ADOPTED_FROM_TAG, RunFilter, StoredRun};
 use clap::Subcommand;
-use coordinator_core::ownership::tag_of_mark;
+use coordinator_core::ownership::tag_from_marker;
 use serde_json::json;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::connect;
 use crate::error::Result;
 use crate::output;
@@ -31,36 +31,40 @@ pub enum StoreCommand {
     /// List the other clusters that have used the store.
     Clusters,
     /// Delete the runs, models and images of a dead cluster.
-    Delete(clusters::Delete),
+    Delete(clusters::DeleteClusterArgs),
 }
 
-pub async fn execute(global: &Global, command: StoreCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: StoreCommand) -> Result<()> {
     match command {
         StoreCommand::Runs { name } => list_runs(global, name).await,
-        StoreCommand::Clusters => clusters::list(global).await,
-        StoreCommand::Delete(args) => clusters::delete(global, &args).await,
+        StoreCommand::Clusters => clusters::list_clusters(global).await,
+        StoreCommand::Delete(args) => clusters::delete_cluster(global, &args).await,
     }
 }
 
-async fn list_runs(global: &Global, name: Option<Name>) -> Result<()> {
+async fn list_runs(global: &GlobalArgs, name: Option<Name>) -> Result<()> {
     let client = connect(global).await?;
-    let found = lookup::search(&client, name.map_or(RunFilter::All, RunFilter::Name)).await?;
-    for problem in &found.unreadable {
-        eprintln!("warning: {}", output::cell(problem));
+    let listing =
+        lookup::search_runs(&client, name.map_or(RunFilter::All, RunFilter::Name)).await?;
+    for problem in &listing.read_errors {
+        eprintln!("warning: {}", output::sanitize(problem));
     }
-    if found.omitted > 0 {
-        eprintln!("note: {} older runs are not shown: select some by their name", found.omitted);
+    if listing.omitted_count > 0 {
+        eprintln!(
+            "note: {} older runs are not shown: select some by their name",
+            listing.omitted_count
+        );
     }
 
     if global.json {
-        found.runs.iter().for_each(|run| output::json(&document(run)));
+        listing.runs.iter().for_each(|run| output::print_json(&run_to_json(run)));
         return Ok(());
     }
 
     let header = ["name", "id", "cluster", "state", "step", "submitted", "model"];
-    let rows = found.runs.iter().map(row).collect();
-    let projects = found.runs.iter().map(|run| run.project.as_str());
-    output::table_of_projects(
+    let rows = listing.runs.iter().map(format_row).collect();
+    let projects = listing.runs.iter().map(|run| run.project.as_str());
+    output::print_table_with_projects(
         &header,
         rows,
         projects,
@@ -69,12 +73,12 @@ async fn list_runs(global: &Global, name: Option<Name>) -> Result<()> {
     Ok(())
 }
 
-fn document(run: &StoredRun) -> serde_json::Value {
+fn run_to_json(run: &StoredRun) -> serde_json::Value {
     json!({
         "name": run.name,
         "id": run.id,
         "kind": run.spec.kind(),
-        "cluster": tag_of_mark(&run.cluster),
+        "cluster": tag_from_marker(&run.cluster),
         "project": run.project,
         "user": run.user,
         "state": lookup::state_label(run),
@@ -82,18 +86,18 @@ fn document(run: &StoredRun) -> serde_json::Value {
         "submitted_ms": run.submitted_ms,
         "secrets": run.secrets,
         "adopted_from": run.tags.get(ADOPTED_FROM_TAG),
-        "model": lookup::model_address(run),
+        "model": lookup::model_uri(run),
     })
 }
 
-fn row(run: &StoredRun) -> Vec<String> {
+fn format_row(run: &StoredRun) -> Vec<String> {
     vec![
         run.name.to_string(),
         run.id.to_string(),
-        tag_of_mark(&run.cluster).to_owned(),
+        tag_from_marker(&run.cluster).to_owned(),
         lookup::state_label(run),
         run.step().map_or("-".to_owned(), |step| step.0.to_string()),
-        output::ago(run.submitted_ms),
-        lookup::model_address(run).unwrap_or_else(|| "-".to_owned()),
+        output::format_ago(run.submitted_ms),
+        lookup::model_uri(run).unwrap_or_else(|| "-".to_owned()),
     ]
 }

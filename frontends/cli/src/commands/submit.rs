@@ -7,41 +7,41 @@ use api::JobSpec;
 use api::records::{JobStatus, KIND_JOB, Phase};
 use client::ClusterClient;
 
-use crate::args::{Global, Resume, Submit};
-use crate::commands::check::needs;
-use crate::commands::job_file::{CHECKED_BYTES_MAX, read_job};
-use crate::commands::stored::adopt::Launched;
+use crate::args::{GlobalArgs, ResumeArgs, SubmitArgs};
+use crate::commands::check::requirements;
+use crate::commands::job_file::{MAX_CHECKED_BYTES, read_job};
+use crate::commands::stored::adopt::LaunchedRun;
 use crate::commands::stored::launch::Launcher;
-use crate::commands::stored::resume::from_store;
+use crate::commands::stored::resume::resume_from_store;
 use crate::commands::submitted_file::SubmittedFile;
 use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table, transform};
-use crate::context::{Access, free_run_folder, load_config, local_run_folder};
-use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::context::{ClusterAccess, free_run_folder, load_config, local_run_folder};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
-use crate::follow::{follow, outcome};
+use crate::follow::{follow_job, job_outcome};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
-use crate::waiting::announce;
+use crate::waiting::announce_if_slow;
 
 /// The most data to check up front with --local. Reading more twice would take longer than starting
 /// the job.
-const CHECKED_LOCAL_BYTES_MAX: u64 = 512 << 10;
+const MAX_CHECKED_LOCAL_BYTES: u64 = 512 << 10;
 
 /// How often to check whether a job has stopped.
-const STOP_INTERVAL: Duration = Duration::from_millis(50);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster submit`.
-pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
-    let global = &Global { is_local: args.local, ..global.clone() };
-    let refuse_resume = |found: &str| match args.resume {
+pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
+    let global = &GlobalArgs { is_local: args.local, ..global.clone() };
+    let reject_resume = |file_contents: &str| match args.resume {
         true => Err(CliError::usage(format!(
-            "--resume is for jobs and commands, and this file has {found}: leave it out"
+            "--resume is for jobs and commands, and this file has {file_contents}: leave it out"
         ))),
         false => Ok(()),
     };
     let cluster_command_options = |file, command: &str| {
-        let options = table::in_file(args, file, command)?;
-        refuse_resume(&format!("[{command}]"))?;
+        let options = table::take_command_table(args, file, command)?;
+        reject_resume(&format!("[{command}]"))?;
         if args.local {
             return Err(CliError::usage(format!("[{command}] needs a cluster, not --local")));
         }
@@ -50,122 +50,131 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
 
     match SubmittedFile::read(&args.job.path) {
         SubmittedFile::Flow => {
-            let flow = super::flow::of_file(args);
-            refuse_resume("a flow")?;
-            super::flow::start(global, &flow).await
+            let flow = super::flow::args_from_submit(args);
+            reject_resume("a flow")?;
+            super::flow::run_flow(global, &flow).await
         }
         SubmittedFile::Pipeline => {
-            refuse_resume("a pipeline")?;
+            reject_resume("a pipeline")?;
             super::pipeline::submit(global, args).await
         }
         SubmittedFile::Search => {
-            let search = super::tune::of_file(args)?;
-            refuse_resume("a search")?;
+            let search = super::tune::args_from_file(args)?;
+            reject_resume("a search")?;
             super::tune::tune(global, &search).await
         }
         SubmittedFile::Transform(file) => {
-            let batch = transform::of_file(args, file)?;
-            refuse_resume("a transform")?;
+            let batch = transform::args_from_file(args, file)?;
+            reject_resume("a transform")?;
             transform::transform(global, &batch).await
         }
         SubmittedFile::Trigger(file) => {
-            let trigger = super::trigger::of_file(args, file)?;
-            refuse_resume("a trigger")?;
+            let trigger = super::trigger::args_from_file(args, file)?;
+            reject_resume("a trigger")?;
             super::trigger::create(global, &trigger).await
         }
-        SubmittedFile::Run(file) => run::run(global, &run::of_file(args, file)?, args.resume).await,
+        SubmittedFile::Run(file) => {
+            run::run(global, &run::args_from_file(args, file)?, args.resume).await
+        }
         SubmittedFile::Register(file) => {
             let (origin, keys) = cluster_command_options(file, "register")?;
-            registry::register(global, &registry::of_table(&origin, &keys)?).await
+            registry::register(global, &registry::parse_table(&origin, &keys)?).await
         }
         SubmittedFile::Deploy(file) => {
             let (origin, keys) = cluster_command_options(file, "deploy")?;
-            endpoints::deploy(global, &endpoints::of_table(&origin, &keys)?).await
+            endpoints::deploy(global, &endpoints::parse_table(&origin, &keys)?).await
         }
         SubmittedFile::Job => submit_job(global, args).await,
     }
 }
 
-async fn submit_job(global: &Global, args: &Submit) -> Result<()> {
+async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
     let mut spec = read_job(global, &args.job).await?;
     spec.experiment = args.experiment.clone().or(spec.experiment);
-    if let Some(library) = library::of(&spec) {
-        let command = library.command(&spec).map_err(CliError::usage)?;
+    if let Some(library) = library::for_job(&spec) {
+        let command = library.build_command(&spec).map_err(CliError::usage)?;
         return library::submit(global, args, &command).await;
     }
 
     // With --follow or --local, the ranks' own data report is shown, so only small datasets are
     // checked here.
-    let limit = if args.local { CHECKED_LOCAL_BYTES_MAX } else { CHECKED_BYTES_MAX };
-    let found = data::read(&spec, (args.local || args.follow).then_some(limit))?;
+    let limit = if args.local { MAX_CHECKED_LOCAL_BYTES } else { MAX_CHECKED_BYTES };
+    let data_reports = data::check_local_data(&spec, (args.local || args.follow).then_some(limit))?;
     if args.local {
-        needs::admit(&spec).await?;
+        requirements::check_gpu_requirements(&spec).await?;
         let dir = local_run_folder(global, spec.name.as_str(), args.resume);
         let slots = spec.resources.ranks.max().saturating_add(spec.recovery.spares);
-        return run_local(global, dir, slots, What::Submit { spec: &spec, resume: args.resume })
-            .await;
+        return run_local(
+            global,
+            dir,
+            slots,
+            LocalRunSource::Submit { spec: &spec, resume: args.resume },
+        )
+        .await;
     }
 
-    let (access, _, client) = Access::connected(global).await?;
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
     let name = spec.name.as_str();
     let launcher = Launcher { global, access: &access, client: &client };
-    let Some(launched) = launcher.launch(spec.clone().into(), args.resume, None).await? else {
+    let Some(launched_run) = launcher.launch(spec.clone().into(), args.resume, None).await? else {
         return Ok(());
     };
     if args.follow {
-        let status = follow(&client, name, global.json).await?;
-        return conclude(global, name, &status, &access).await;
+        let status = follow_job(&client, name, global.json).await?;
+        return report_job_outcome(global, name, &status, &access).await;
     }
 
-    let reports = match &found {
-        Some(found) => found.iter().map(|report| format!("{report}\n")).collect(),
+    let report_text = match &data_reports {
+        Some(data_reports) => data_reports.iter().map(|report| format!("{report}\n")).collect(),
         None => {
             format!("the ranks will check the data; `cluster job {name}` shows the result\n")
         }
     };
-    let verb = if launched.is_resumed { "continuing" } else { "submitted" };
-    let state = if launched.is_resumed { launched.record.status.phase } else { Phase::Queued };
-    let document = serde_json::json!({ "job": name, "state": state, "data": found });
-    let text = format!("{reports}{verb} job `{name}`; `cluster follow {name}` shows its progress");
-    output::result(global, &document, &text);
+    let verb = if launched_run.is_resumed { "continuing" } else { "submitted" };
+    let state =
+        if launched_run.is_resumed { launched_run.record.status.phase } else { Phase::Queued };
+    let document = serde_json::json!({ "job": name, "state": state, "data": data_reports });
+    let text =
+        format!("{report_text}{verb} job `{name}`; `cluster follow {name}` shows its progress");
+    output::print_result(global, &document, &text);
     Ok(())
 }
 
 /// `cluster resume`.
-pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
+pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
     let name = args.name.as_str();
     if args.local {
         let dir = folder_to_resume_in(global, name)?;
-        return run_local(global, dir, api::job::LANES_MAX, What::Resume(args)).await;
+        return run_local(global, dir, api::job::MAX_LANES, LocalRunSource::Resume(args)).await;
     }
 
-    let (access, _, client) = Access::connected(global).await?;
-    if let Some(adopted) = Box::pin(from_store(global, &access, &client, args)).await? {
-        return follow_adopted(global, &access, &client, args, &adopted).await;
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
+    if let Some(adopted_run) = Box::pin(resume_from_store(global, &access, &client, args)).await? {
+        return follow_adopted(global, &access, &client, args, &adopted_run).await;
     }
     if args.attach {
         return attach(global, &client, name).await;
     }
 
     if let Some(job) =
-        super::label::find(&client, name).await?.filter(|_| args.overrides.is_empty())
+        super::label::find_job(&client, name).await?.filter(|_| args.overrides.is_empty())
     {
         return super::label::resume(global, &client, job, args.follow).await;
     }
     match transform::find(&client, name).await?.filter(|_| args.overrides.is_empty()) {
-        Some(found) if args.follow => {
-            transform::resume(&client, found).await?;
+        Some(transform_record) if args.follow => {
+            transform::resume(&client, transform_record).await?;
             return transform::watch(global, &client, name).await;
         }
-        Some(found) => transform::resume(&client, found).await?,
-        None => resume_changed(&client, name, &args.overrides).await?,
+        Some(transform_record) => transform::resume(&client, transform_record).await?,
+        None => resume_with_overrides(&client, name, &args.overrides).await?,
     }
     report_resumed(global, &access, &client, name, args.follow).await
 }
 
 /// Returns the state folder for a local resume. The folder may be new if the store is configured
 /// elsewhere.
-fn folder_to_resume_in(global: &Global, name: &str) -> Result<PathBuf> {
+fn folder_to_resume_in(global: &GlobalArgs, name: &str) -> Result<PathBuf> {
     let config = global.config.as_deref().map(crate::context::read_config).transpose()?;
     if config.is_some_and(|config| !config.store.uri.is_empty()) {
         let name: api::Name = name.trim_start_matches('@').parse()?;
@@ -176,144 +185,171 @@ fn folder_to_resume_in(global: &Global, name: &str) -> Result<PathBuf> {
         CliError::usage("`cluster resume --local` needs --dir with the folder of the first run")
     })?;
     // Fails if no cluster has ever run in this folder.
-    Access::read(&dir)?;
+    ClusterAccess::read(&dir)?;
     Ok(dir)
 }
 
 async fn follow_adopted(
-    global: &Global,
-    access: &Access,
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
-    args: &Resume,
-    adopted: &Launched,
+    args: &ResumeArgs,
+    adopted_run: &LaunchedRun,
 ) -> Result<()> {
-    let name = &adopted.record.name;
-    let client = &client.in_project(adopted.record.project());
+    let name = &adopted_run.record.name;
+    let client = &client.in_project(adopted_run.record.project());
     if !args.attach {
         return report_resumed(global, access, client, name.as_str(), args.follow).await;
     }
 
-    let ended =
-        run::follow(global, client, &run::Started::of(adopted), &mut Signals::new()?, false)
-            .await?;
-    run::conclude(global, name, None, ended)
+    let final_status = run::follow_output(
+        global,
+        client,
+        &run::SubmittedCommand::from_launched(adopted_run),
+        &mut Signals::new()?,
+        false,
+    )
+    .await?;
+    run::report_outcome(global, name, None, final_status)
 }
 
 /// Reports that a job or command is queued again, or follows it until it ends.
 async fn report_resumed(
-    global: &Global,
-    access: &Access,
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
     name: &str,
-    follows: bool,
+    should_follow: bool,
 ) -> Result<()> {
-    let is_job = super::named::if_any(client.job(name).await)?.is_some();
-    if follows {
-        let status = follow(client, name, global.json).await?;
+    let is_job = super::record_lookup::none_unless_unavailable(client.job(name).await)?.is_some();
+    if should_follow {
+        let status = follow_job(client, name, global.json).await?;
         if !is_job {
-            return outcome(name, &status);
+            return job_outcome(name, &status);
         }
-        return conclude(global, name, &status, access).await;
+        return report_job_outcome(global, name, &status, access).await;
     }
 
     let document = serde_json::json!({ "job": name, "state": "queued" });
-    output::result(global, &document, &format!("`{name}` is queued again"));
+    output::print_result(global, &document, &format!("`{name}` is queued again"));
     Ok(())
 }
 
 /// Resumes a command if necessary, then follows its output as `cluster run` does.
-async fn attach(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
+async fn attach(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Result<()> {
     let mut signals = Signals::new()?;
-    let found = jobs::find(client, name, |one| matches!(one.spec, api::Spec::Command(_))).await?;
-    let started = run::Started::again(&found).ok_or_else(|| {
+    let record = jobs::find_workload(client, name, |workload| {
+        matches!(workload.spec, api::WorkloadSpec::Command(_))
+    })
+    .await?;
+    let submitted_command = run::SubmittedCommand::from_restarted(&record).ok_or_else(|| {
         CliError::usage(format!("--attach: `{name}` is not a command of `cluster run`"))
             .with_hint("--follow shows the progress of a job")
     })?;
 
-    resume_unless_done(client, &format!("@{}", found.id), &[]).await?;
-    let ended = run::follow(global, client, &started, &mut signals, false).await?;
-    run::conclude(global, &found.name, None, ended)
+    resume_unless_done(client, &format!("@{}", record.id), &[]).await?;
+    let final_status =
+        run::follow_output(global, client, &submitted_command, &mut signals, false).await?;
+    run::report_outcome(global, &record.name, None, final_status)
 }
 
 /// How a local run gets its job.
 #[derive(Clone, Copy)]
-enum What<'a> {
+enum LocalRunSource<'a> {
     Submit {
         spec: &'a JobSpec,
         resume: bool,
     },
     /// Resume an earlier job or command.
-    Resume(&'a Resume),
+    Resume(&'a ResumeArgs),
 }
 
 /// Runs a job until it ends, on its own cluster in `dir`.
-async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) -> Result<()> {
+async fn run_local(
+    global: &GlobalArgs,
+    dir: PathBuf,
+    slots: u32,
+    source: LocalRunSource<'_>,
+) -> Result<()> {
     let config = load_config(global)?;
     let mut signals = Signals::new()?;
     let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
 
-    let command = Embedded::run(options, &mut signals, async |access, client, signals| {
-        let mut is_new = false;
-        let name = &match what {
-            What::Submit { spec, resume } => {
-                let launcher = Launcher { global, access: &access, client: &client };
-                let launched = launcher.launch(spec.clone().into(), resume, Some(signals)).await?;
-                let Some(launched) = launched else { return Ok(None) };
-                is_new = !launched.is_resumed;
-                spec.name.to_string()
+    let command_outcome =
+        EmbeddedCluster::run(options, &mut signals, async |access, client, signals| {
+            let mut is_new = false;
+            let name = &match source {
+                LocalRunSource::Submit { spec, resume } => {
+                    let launcher = Launcher { global, access: &access, client: &client };
+                    let launched_run =
+                        launcher.launch(spec.clone().into(), resume, Some(signals)).await?;
+                    let Some(launched_run) = launched_run else { return Ok(None) };
+                    is_new = !launched_run.is_resumed;
+                    spec.name.to_string()
+                }
+                LocalRunSource::Resume(args) => {
+                    let adoption = Box::pin(resume_from_store(global, &access, &client, args));
+                    let adopted_run = signals.or_exit(adoption).await?;
+                    let name = adopted_run
+                        .as_ref()
+                        .map_or(args.name.clone(), |it| it.record.name.to_string());
+                    let overrides = if adopted_run.is_some() { &[] } else { &args.overrides[..] };
+
+                    let record = jobs::find_workload(&client, &name, |_| true).await?;
+                    match spec_with_overrides(&client, &name, overrides).await? {
+                        // Nothing will run: only the earlier result is printed.
+                        None if record.status.phase == Phase::Succeeded => {}
+                        spec => {
+                            requirements::check_gpu_requirements(
+                                spec.as_ref().unwrap_or(&record.spec),
+                            )
+                            .await?
+                        }
+                    }
+                    if adopted_run.is_none() {
+                        resume_unless_done(&client, &name, overrides).await?;
+                    }
+                    if let Some(submitted_command) = run::SubmittedCommand::from_restarted(&record)
+                    {
+                        let submitted_command = adopted_run
+                            .as_ref()
+                            .map_or(submitted_command, run::SubmittedCommand::from_launched);
+                        let final_status =
+                            run::follow_output(global, &client, &submitted_command, signals, false)
+                                .await?;
+                        return Ok(Some((record.name, final_status)));
+                    }
+                    name
+                }
+            };
+
+            if !global.json {
+                eprintln!("running job `{name}` in `{}`", dir.display());
             }
-            What::Resume(args) => {
-                let adopting = Box::pin(from_store(global, &access, &client, args));
-                let adopted = signals.or_exit(adopting).await?;
-                let name =
-                    adopted.as_ref().map_or(args.name.clone(), |it| it.record.name.to_string());
-                let overrides = if adopted.is_some() { &[] } else { &args.overrides[..] };
+            let status = follow_or_stop(global, &client, name, signals).await?;
 
-                let found = jobs::find(&client, &name, |_| true).await?;
-                match changed(&client, &name, overrides).await? {
-                    // Nothing will run: only the earlier result is printed.
-                    None if found.status.phase == Phase::Succeeded => {}
-                    spec => needs::admit(spec.as_ref().unwrap_or(&found.spec)).await?,
-                }
-                if adopted.is_none() {
-                    resume_unless_done(&client, &name, overrides).await?;
-                }
-                if let Some(started) = run::Started::again(&found) {
-                    let started = adopted.as_ref().map_or(started, run::Started::of);
-                    let ended = run::follow(global, &client, &started, signals, false).await?;
-                    return Ok(Some((found.name, ended)));
-                }
-                name
+            // If the job failed on bad data, report the same error as an up-front check would, and free
+            // the name.
+            if let LocalRunSource::Submit { spec, .. } = source
+                && is_new
+                && status.phase == Phase::Failed
+                && status.data.is_empty()
+                && let Err(error) = data::check_local_data(spec, Some(MAX_CHECKED_BYTES))
+            {
+                client.delete(KIND_JOB, name).await?;
+                return Err(error);
             }
-        };
 
-        if !global.json {
-            eprintln!("running job `{name}` in `{}`", dir.display());
-        }
-        let status = follow_or_stop(global, &client, name, signals).await?;
+            let result = report_job_outcome(&global.for_local_run(), name, &status, &access).await;
+            if status.phase == Phase::Stopped && !global.json {
+                eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
+            }
+            result.map(|()| None)
+        })
+        .await?;
 
-        // If the job failed on bad data, report the same error as an up-front check would, and free
-        // the name.
-        if let What::Submit { spec, .. } = what
-            && is_new
-            && status.phase == Phase::Failed
-            && status.data.is_empty()
-            && let Err(error) = data::read(spec, Some(CHECKED_BYTES_MAX))
-        {
-            client.delete(KIND_JOB, name).await?;
-            return Err(error);
-        }
-
-        let concluded = conclude(&global.local(), name, &status, &access).await;
-        if status.phase == Phase::Stopped && !global.json {
-            eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
-        }
-        concluded.map(|()| None)
-    })
-    .await?;
-
-    match command {
-        Some((name, ended)) => run::conclude(global, &name, Some(&dir), ended),
+    match command_outcome {
+        Some((name, final_status)) => run::report_outcome(global, &name, Some(&dir), final_status),
         None => Ok(()),
     }
 }
@@ -321,22 +357,22 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
 /// Follows a job. The first Ctrl-C stops the job, which saves a checkpoint. The second one ends
 /// this process.
 async fn follow_or_stop(
-    global: &Global,
+    global: &GlobalArgs,
     client: &ClusterClient,
     name: &str,
     signals: &mut Signals,
 ) -> Result<JobStatus> {
-    let watching = follow(client, name, global.json);
-    tokio::pin!(watching);
+    let follow_future = follow_job(client, name, global.json);
+    tokio::pin!(follow_future);
     tokio::select! {
-        status = &mut watching => return status,
+        status = &mut follow_future => return status,
         () = signals.wait() => {}
     }
 
     eprintln!("stopping, and saving a checkpoint; press Ctrl-C again to stop at once");
     client.stop::<JobSpec>(KIND_JOB, name).await?;
     tokio::select! {
-        status = &mut watching => status,
+        status = &mut follow_future => status,
         () = signals.wait() => std::process::exit(EXIT_INTERRUPTED),
     }
 }
@@ -349,65 +385,71 @@ async fn resume_unless_done(
     name: &str,
     overrides: &[String],
 ) -> Result<()> {
-    let phase = async || Ok::<_, CliError>(jobs::find(client, name, |_| true).await?.status.phase);
+    let fetch_phase =
+        async || Ok::<_, CliError>(jobs::find_workload(client, name, |_| true).await?.status.phase);
     // The job may still be stopping if the previous process exited before it had stopped.
-    let stopped = async {
+    let wait_for_stop = async {
         loop {
-            match phase().await {
-                Ok(Phase::Stopping) => tokio::time::sleep(STOP_INTERVAL).await,
+            match fetch_phase().await {
+                Ok(Phase::Stopping) => tokio::time::sleep(STOP_POLL_INTERVAL).await,
                 other => return other,
             }
         }
     };
 
-    let now = announce("the job to stop", stopped).await?;
-    if !overrides.is_empty() || now.is_terminal() && now != Phase::Succeeded {
-        resume_changed(client, name, overrides).await?;
+    let current_phase = announce_if_slow("the job to stop", wait_for_stop).await?;
+    if !overrides.is_empty() || current_phase.is_terminal() && current_phase != Phase::Succeeded {
+        resume_with_overrides(client, name, overrides).await?;
     }
     Ok(())
 }
 
 /// Resumes a job or a command. Only jobs accept `overrides`.
-async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]) -> Result<()> {
+async fn resume_with_overrides(
+    client: &ClusterClient,
+    name: &str,
+    overrides: &[String],
+) -> Result<()> {
     crate::retired::warn_about_settings(None, overrides);
-    match client.resume(name, changed(client, name, overrides).await?).await {
+    match client.resume(name, spec_with_overrides(client, name, overrides).await?).await {
         Err(error @ client::ClientError::NotFound(_)) => Err(CliError::from(error)
             .with_hint("`cluster store runs` lists the runs of other clusters")),
-        resumed => Ok(resumed.map(drop)?),
+        result => Ok(result.map(drop)?),
     }
 }
 
 /// Returns the job's spec with `overrides` applied, or `None` if there are no overrides.
-async fn changed(
+async fn spec_with_overrides(
     client: &ClusterClient,
     name: &str,
     overrides: &[String],
-) -> Result<Option<api::Spec>> {
+) -> Result<Option<api::WorkloadSpec>> {
     Ok(match overrides {
         [] => None,
-        changes => Some(client.job(name).await?.1.spec.changed(changes)?.into()),
+        changes => Some(client.job(name).await?.1.spec.with_overrides(changes)?.into()),
     })
 }
 
 /// Prints where the model is and how to serve it. Returns an error if the job failed or was
 /// stopped. With --json, the last line contains `state`, `model` and `sha256`.
-pub(super) async fn conclude(
-    global: &Global,
+pub(super) async fn report_job_outcome(
+    global: &GlobalArgs,
     name: &str,
     status: &JobStatus,
-    access: &Access,
+    access: &ClusterAccess,
 ) -> Result<()> {
-    let (fact, is_login) = (status.model.as_ref(), access.store_uri.is_empty());
-    let store_uri = &match is_login {
+    let model_info = status.model.as_ref();
+    let is_key_login = access.store_uri.is_empty();
+    let store_uri = &match is_key_login {
         true => crate::context::store_and_project(global).await.0,
         false => access.store_uri.clone(),
     };
     // The path of the weights file, or its URI on S3.
-    let store = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
-    let folder = fact.map(|fact| format!("{store}/{}", fact.key));
+    let store_root = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
+    let folder = model_info.map(|model_info| format!("{store_root}/{}", model_info.key));
 
     if global.json {
-        output::json(&serde_json::json!({
+        output::print_json(&serde_json::json!({
             "job": name,
             "state": status.phase,
             "reason": status.reason,
@@ -415,31 +457,33 @@ pub(super) async fn conclude(
             "restarts": status.restarts,
             "regroups": status.regroups,
             "goodput": status.goodput,
-            "cost": cost::document(status),
+            "cost": cost::cost_json(status),
             "history": status.history,
             "model": folder.map(|folder| format!("{folder}/model.safetensors")),
-            "sha256": fact.map(|fact| &fact.sha256),
-            "steps": fact.map(|fact| fact.step),
-            "metrics": fact.map(|fact| &fact.metrics),
-            "samples": fact.map(|fact| fact.samples),
+            "sha256": model_info.map(|model_info| &model_info.sha256),
+            "steps": model_info.map(|model_info| model_info.step),
+            "metrics": model_info.map(|model_info| &model_info.metrics),
+            "samples": model_info.map(|model_info| model_info.samples),
             "first_cause": status.first_cause,
         }));
-    } else if let (Some(fact), Some(folder)) = (fact, folder) {
-        let (step, metrics) = (fact.step.0, output::metrics(&fact.metrics));
-        output::line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
+    } else if let (Some(model_info), Some(folder)) = (model_info, folder) {
+        let step = model_info.step.0;
+        let metrics = output::format_metrics(&model_info.metrics);
+        output::print_line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
 
         // A user who is logged in with a key cannot open the store's files.
         let version = format!("{name}:{}", status.model_version.unwrap_or(1));
-        let model = if is_login { version.clone() } else { format!("{folder}/model.safetensors") };
-        let command = match is_login || (!global.is_local && status.model_version.is_some()) {
+        let model =
+            if is_key_login { version.clone() } else { format!("{folder}/model.safetensors") };
+        let command = match is_key_login || (!global.is_local && status.model_version.is_some()) {
             true => format!("deploy {version}"),
             false => format!("serve {folder}"),
         };
 
-        output::line(&format!("model: {model}"));
-        output::line(&format!("sha256: {}", fact.sha256));
-        output::line(&format!("serve it with: cluster {command}"));
+        output::print_line(&format!("model: {model}"));
+        output::print_line(&format!("sha256: {}", model_info.sha256));
+        output::print_line(&format!("serve it with: cluster {command}"));
     }
 
-    outcome(name, status).map_err(CliError::told_by_result)
+    job_outcome(name, status).map_err(CliError::mark_reported_in_result)
 }

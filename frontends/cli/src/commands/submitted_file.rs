@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use api::document;
-use python::flow::SOURCE;
+use python::flow::SOURCE_CHANNEL;
 
-/// The type of a submitted file. Where the file only holds a command's options, the variant has its content. The other
-/// types have readers of their own, whose errors name lines.
+/// The type of a submitted file. A file that only holds a command's options carries its parsed
+/// table. The other types have dedicated parsers, whose errors include line numbers.
 pub enum SubmittedFile {
     Flow,
     Pipeline,
@@ -28,9 +28,9 @@ impl SubmittedFile {
 
     fn classify(file: toml::Table) -> Self {
         // A flow has steps, too.
-        if file.get(SOURCE).is_some_and(toml::Value::is_table) {
+        if file.get(SOURCE_CHANNEL).is_some_and(toml::Value::is_table) {
             Self::Flow
-        } else if file.contains_key("steps") && !file.contains_key(SOURCE) {
+        } else if file.contains_key("steps") && !file.contains_key(SOURCE_CHANNEL) {
             Self::Pipeline
         } else if file.contains_key("tune") {
             Self::Search

@@ -11,16 +11,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use api::ExitClass;
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use clap::Subcommand;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::team::{Places, PlacesSpec, Roles, RolesSpec, places};
+use coordinator_core::kinds::team::{
+    ClosedLocations, ClosedLocationsSpec, Roles, RolesSpec, closed_locations,
+};
 use serde_json::json;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::context::connect;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// `cluster roles …`.
@@ -62,28 +64,29 @@ pub enum RolesCommand {
 }
 
 /// `cluster roles`.
-pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
-    let client = whole(global).await?;
-    let shows_places = !matches!(command, RolesCommand::On { .. } | RolesCommand::Off);
+pub async fn roles(global: &GlobalArgs, command: RolesCommand) -> Result<()> {
+    let client = connect_without_project(global).await?;
+    let shows_locations = !matches!(command, RolesCommand::On { .. } | RolesCommand::Off);
     let spec = match command {
-        RolesCommand::On { strict } => switch(&client, true, strict).await?,
-        RolesCommand::Off => switch(&client, false, Some(false)).await?,
-        RolesCommand::AllowWebhooks { to } => allow_webhooks(&client, &to, true).await?,
-        RolesCommand::ForbidWebhooks { to } => allow_webhooks(&client, &to, false).await?,
-        RolesCommand::Show => read_places(&client).await?,
-        RolesCommand::Close { place } => close(&client, &address_of(&place)?).await?,
-        RolesCommand::Open { place } => open(&client, &address_of(&place)?).await?,
+        RolesCommand::On { strict } => set_roles_enabled(&client, true, strict).await?,
+        RolesCommand::Off => set_roles_enabled(&client, false, Some(false)).await?,
+        RolesCommand::AllowWebhooks { to } => set_webhook_rule(&client, &to, true).await?,
+        RolesCommand::ForbidWebhooks { to } => set_webhook_rule(&client, &to, false).await?,
+        RolesCommand::Show => read_access_policy(&client).await?,
+        RolesCommand::Close { place } => close_location(&client, &location_uri(&place)?).await?,
+        RolesCommand::Open { place } => reopen_location(&client, &location_uri(&place)?).await?,
     };
 
-    let are_on = match client.record::<Roles>(Roles::ID).await {
+    let roles_enabled = match client.record::<Roles>(Roles::ID).await {
         Err(ClientError::NotFound(_)) => false,
-        found => found?.spec.are_on,
+        result => result?.spec.enabled,
     };
-    let (is_strict, closed) = (are_on && spec.is_strict, spec.closed);
-    let state = match (are_on, is_strict) {
+    let is_strict = roles_enabled && spec.is_strict;
+    let closed_locations = spec.closed;
+    let state = match (roles_enabled, is_strict) {
         (true, true) => {
             "roles are on, and strict: every request needs a key, a session or the cluster's token\n\
-             a bucket that no project has claimed is nobody's: `cluster project set NAME --bucket BUCKET` gives it to one"
+             a bucket that no project has claimed is closed to all projects: `cluster project set NAME --bucket BUCKET` gives it to one"
         }
         (true, false) => {
             "roles are on: every request needs a key, a session or the cluster's token"
@@ -91,132 +94,155 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
         (false, _) => "roles are off: only keys are confined to the roles of their users",
     };
 
-    let lines =
-        closed.iter().filter(|_| shows_places).map(|it| format!("\nclosed: {}", output::cell(it)));
-    let webhooks = spec.webhooks.iter().filter(|_| shows_places);
+    let lines = closed_locations
+        .iter()
+        .filter(|_| shows_locations)
+        .map(|it| format!("\nclosed: {}", output::sanitize(it)));
+    let webhooks = spec.webhooks.iter().filter(|_| shows_locations);
     let lines = lines.chain(webhooks.map(|it| format!("\nwebhooks may go to: {it}")));
     let text = format!("{state}{}", String::from_iter(lines));
-    let document =
-        json!({ "on": are_on, "strict": is_strict, "closed": closed, "webhooks": spec.webhooks });
-    output::result(global, &document, &text);
+    let document = json!({ "on": roles_enabled, "strict": is_strict, "closed": closed_locations, "webhooks": spec.webhooks });
+    output::print_result(global, &document, &text);
     Ok(())
 }
 
-async fn switch(client: &ClusterClient, are_on: bool, strict: Option<bool>) -> Result<PlacesSpec> {
-    let (name, spec) = (Roles::ID.parse()?, RolesSpec { are_on });
-    client.apply::<Roles>(name, &spec, BTreeMap::new(), Expected::Any).await?;
+async fn set_roles_enabled(
+    client: &ClusterClient,
+    roles_enabled: bool,
+    strict: Option<bool>,
+) -> Result<ClosedLocationsSpec> {
+    let name = Roles::ID.parse()?;
+    let spec = RolesSpec { enabled: roles_enabled };
+    client.apply::<Roles>(name, &spec, BTreeMap::new(), Precondition::Any).await?;
 
-    let found = read_places(client).await?;
-    match strict.filter(|is_strict| *is_strict != found.is_strict) {
-        Some(is_strict) => change_places(client, |spec| spec.is_strict = is_strict).await,
-        None => Ok(found),
+    let policy = read_access_policy(client).await?;
+    match strict.filter(|is_strict| *is_strict != policy.is_strict) {
+        Some(is_strict) => update_access_policy(client, |spec| spec.is_strict = is_strict).await,
+        None => Ok(policy),
     }
 }
 
-async fn read_places(client: &ClusterClient) -> Result<PlacesSpec> {
-    match client.record::<Places>(Places::ID).await {
+async fn read_access_policy(client: &ClusterClient) -> Result<ClosedLocationsSpec> {
+    match client.record::<ClosedLocations>(ClosedLocations::ID).await {
         // A leader on an earlier release does not know this record kind.
-        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => Ok(PlacesSpec::default()),
-        found => Ok(found?.spec),
+        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => {
+            Ok(ClosedLocationsSpec::default())
+        }
+        result => Ok(result?.spec),
     }
 }
 
 /// Applies `change` to the policy, creating it if necessary. The request is sent even if nothing
 /// changes, so that a caller without permission is refused.
-async fn change_places(
+async fn update_access_policy(
     client: &ClusterClient,
-    mut change: impl FnMut(&mut PlacesSpec),
-) -> Result<PlacesSpec> {
+    mut change: impl FnMut(&mut ClosedLocationsSpec),
+) -> Result<ClosedLocationsSpec> {
     if let Err(ClientError::NotFound(_) | ClientError::Invalid(_)) =
-        client.record::<Places>(Places::ID).await
+        client.record::<ClosedLocations>(ClosedLocations::ID).await
     {
-        let (name, mut spec) = (Places::ID.parse()?, PlacesSpec::default());
+        let name = ClosedLocations::ID.parse()?;
+        let mut spec = ClosedLocationsSpec::default();
         change(&mut spec);
-        match client.apply::<Places>(name, &spec, BTreeMap::new(), Expected::Absent).await {
+        match client
+            .apply::<ClosedLocations>(name, &spec, BTreeMap::new(), Precondition::Absent)
+            .await
+        {
             Err(ClientError::Exists(_)) => {}
-            Err(ClientError::Invalid(why)) if why.starts_with("there is no kind") => {
-                let text = "the leader has an earlier release, which knows no closed places and no --strict";
-                return Err(CliError::new(ExitClass::Conflict, text)
+            Err(ClientError::Invalid(reason)) if reason.starts_with("there is no kind") => {
+                let message = "the leader has an earlier release, which knows no closed places and no --strict";
+                return Err(CliError::new(ExitClass::Conflict, message)
                     .with_hint("upgrade all coordinators first"));
             }
-            created => return Ok(created?.spec),
+            result => return Ok(result?.spec),
         }
     }
 
-    let changed = client.update::<Places, CliError>(Places::ID, |it| {
+    let update = client.update::<ClosedLocations, CliError>(ClosedLocations::ID, |it| {
         change(&mut it.spec);
         Ok(())
     });
-    Ok(changed.await?.spec)
+    Ok(update.await?.spec)
 }
 
-async fn allow_webhooks(client: &ClusterClient, to: &str, is_allowed: bool) -> Result<PlacesSpec> {
+async fn set_webhook_rule(
+    client: &ClusterClient,
+    destination: &str,
+    is_allowed: bool,
+) -> Result<ClosedLocationsSpec> {
     let mut was_allowed = false;
-    let changed = change_places(client, |spec| {
-        was_allowed = spec.webhooks.iter().any(|rule| rule == to);
-        spec.webhooks.retain(|rule| rule != to);
-        spec.webhooks.extend(is_allowed.then(|| to.to_owned()));
+    let update = update_access_policy(client, |spec| {
+        was_allowed = spec.webhooks.iter().any(|rule| rule == destination);
+        spec.webhooks.retain(|rule| rule != destination);
+        spec.webhooks.extend(is_allowed.then(|| destination.to_owned()));
     });
-    let changed = changed.await?;
+    let policy = update.await?;
 
     if is_allowed || was_allowed {
-        return Ok(changed);
+        return Ok(policy);
     }
-    Err(CliError::new(ExitClass::NotFound, format!("no rule for webhooks is `{to}`"))
+    Err(CliError::new(ExitClass::NotFound, format!("there is no webhook rule `{destination}`"))
         .with_hint("`cluster roles show` lists them"))
 }
 
 /// Converts a folder or URI to the form used in the list of closed locations.
-pub(super) fn address_of(place: &str) -> Result<String> {
-    let path = place.strip_prefix("file://").or_else(|| (!place.contains("://")).then_some(place));
-    Ok(places::plain(&match path {
-        Some(path) => store::reach::address(&std::path::absolute(Path::new(path)).or_usage(place)?),
-        None => place.to_owned(),
+pub(super) fn location_uri(location: &str) -> Result<String> {
+    let path = location
+        .strip_prefix("file://")
+        .or_else(|| (!location.contains("://")).then_some(location));
+    Ok(closed_locations::normalize_uri(&match path {
+        Some(path) => store::access_scope::folder_uri(
+            &std::path::absolute(Path::new(path)).or_usage(location)?,
+        ),
+        None => location.to_owned(),
     }))
 }
 
 /// Closes a location, even while roles are off, because they may be turned on later.
-pub(super) async fn close(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
-    change_places(client, |spec| places::close(&mut spec.closed, uri)).await
+pub(super) async fn close_location(
+    client: &ClusterClient,
+    uri: &str,
+) -> Result<ClosedLocationsSpec> {
+    update_access_policy(client, |spec| closed_locations::close(&mut spec.closed, uri)).await
 }
 
-async fn open(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
+async fn reopen_location(client: &ClusterClient, uri: &str) -> Result<ClosedLocationsSpec> {
     let mut was_closed = false;
-    let changed = change_places(client, |spec| {
-        was_closed = spec.closed.iter().any(|place| place == uri);
-        spec.closed.retain(|place| place != uri);
+    let update = update_access_policy(client, |spec| {
+        was_closed = spec.closed.iter().any(|location| location == uri);
+        spec.closed.retain(|location| location != uri);
     });
-    let changed = changed.await?;
+    let policy = update.await?;
 
-    let text = format!("`{uri}` is not among the closed places");
+    let message = format!("`{uri}` is not among the closed places");
     if was_closed {
-        Ok(changed)
+        Ok(policy)
     } else {
-        Err(CliError::usage(text).with_hint("`cluster roles show` lists them"))
+        Err(CliError::usage(message).with_hint("`cluster roles show` lists them"))
     }
 }
 
 /// Connects without selecting a project, because the one given with `--project` may not exist yet.
-async fn whole(global: &Global) -> Result<ClusterClient> {
+async fn connect_without_project(global: &GlobalArgs) -> Result<ClusterClient> {
     Ok(connect(global).await?.in_project(""))
 }
 
 /// Deletes a record and reports it with `verb`, such as "revoked".
-async fn remove<K: Kind>(
-    global: &Global,
+async fn delete_record<K: Kind>(
+    global: &GlobalArgs,
     client: &ClusterClient,
     name: &str,
-    done: &str,
+    verb: &str,
 ) -> Result<()> {
     let id = client.delete(K::NAME, name).await?;
-    output::result(
+    output::print_result(
         global,
         &json!({ "kind": K::NAME, "id": id }),
-        &format!("{done} {} `{id}`", K::NAME),
+        &format!("{verb} {} `{id}`", K::NAME),
     );
     Ok(())
 }
 
-fn or_dash(text: String) -> String {
+fn dash_if_empty(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }

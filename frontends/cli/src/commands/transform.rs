@@ -3,25 +3,25 @@
 use std::num::NonZeroU32;
 
 use api::Name;
-use api::job::Ranks;
+use api::job::RankCount;
 use api::json_path::JsonPath;
-use api::protocol::command::{Apply, Expected};
-use api::records::{Desired, Phase, Record};
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::records::{DesiredState, Phase, Record};
 use api::resources::TaskResources;
-use api::spec::limit::Limit;
-use api::spec::transform::{Assemble, Batch, Header, KIND_TRANSFORM, Split};
-use api::units::{ByteSize, Span};
+use api::spec::limit::TimeLimit;
+use api::spec::transform::{AssemblyMode, BatchConfig, CsvHeaderMode, KIND_TRANSFORM, SplitType};
+use api::units::{ByteSize, TimeSpan};
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::transform::{Transform as Kind, TransformSpec};
 use serde_json::json;
 
-use super::run::{tag, variable};
-use super::table::one_of;
+use super::run::{parse_tag, parse_variable};
+use super::table::enum_parser;
 use super::{models, table};
-use crate::args::{Global, Resources, Submit};
+use crate::args::{GlobalArgs, ResourceFlags, SubmitArgs};
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::{follow, output};
@@ -46,7 +46,7 @@ pub struct Transform {
     name: Option<Name>,
     /// Number of processes that share the data, or a range such as 1..4 [default: 1].
     #[arg(long, value_name = "N")]
-    instances: Option<Ranks>,
+    instances: Option<RankCount>,
     /// The part of each record that the model gets, such as '$[1:]', "$['age','income']" or '$.features'.
     #[arg(long, value_name = "PATH")]
     input_filter: Option<JsonPath>,
@@ -58,8 +58,8 @@ pub struct Transform {
     output_filter: Option<JsonPath>,
     /// Whether CSV data has a header row; `repeat` sends it with each request [default: yes if
     /// there are names above numbers].
-    #[arg(long, value_parser = one_of::<Header>(&["yes", "no", "repeat"]))]
-    header: Option<Header>,
+    #[arg(long, value_parser = enum_parser::<CsvHeaderMode>(&["yes", "no", "repeat"]))]
+    header: Option<CsvHeaderMode>,
     /// The content type of the data [default: inferred from each file name].
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
@@ -67,12 +67,12 @@ pub struct Transform {
     #[arg(long, value_name = "TYPE")]
     accept: Option<String>,
     /// How to split files into records; `none` sends each file whole [default: by content type].
-    #[arg(long, value_parser = one_of::<Split>(&["none", "line", "recordio", "tfrecord"]))]
-    split: Option<Split>,
+    #[arg(long, value_parser = enum_parser::<SplitType>(&["none", "line", "recordio", "tfrecord"]))]
+    split: Option<SplitType>,
     /// `line` writes one line per record; `none` writes the responses as they are, unchecked
     /// [default: line, unless files are sent whole].
-    #[arg(long, value_parser = one_of::<Assemble>(&["line", "none"]))]
-    assemble: Option<Assemble>,
+    #[arg(long, value_parser = enum_parser::<AssemblyMode>(&["line", "none"]))]
+    assemble: Option<AssemblyMode>,
     /// The maximum records per request [default: as many as fit].
     #[arg(long, value_name = "N")]
     records: Option<NonZeroU32>,
@@ -84,15 +84,15 @@ pub struct Transform {
     concurrency: Option<NonZeroU32>,
     /// The timeout for each request [default: 10m].
     #[arg(long, value_name = "TIME")]
-    timeout: Option<Span>,
+    timeout: Option<TimeSpan>,
     /// How many times to retry a request after a timeout or a server error [default: 3].
     #[arg(long, value_name = "N")]
     retries: Option<u32>,
     #[command(flatten)]
-    resources: Resources,
+    resources: ResourceFlags,
     /// Stop the transform after it has run this long.
     #[arg(long, value_name = "TIME")]
-    max_time: Option<Span>,
+    max_time: Option<TimeSpan>,
     /// Set an environment variable for the model's program.
     #[arg(long, value_name = "KEY=VALUE")]
     env: Vec<String>,
@@ -108,37 +108,39 @@ pub struct Transform {
     detach: bool,
 }
 
-/// The transform of a file with a table `[transform]`.
-pub fn of_file(args: &Submit, file: toml::Table) -> Result<Transform> {
-    let (origin, table) = table::in_file(args, file, "transform")?;
+/// Parses a submitted file's `[transform]` table.
+pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<Transform> {
+    let (origin, table) = table::take_command_table(args, file, "transform")?;
     if args.local || args.experiment.is_some() {
         return Err(CliError::usage("a transform takes neither --local nor --experiment"));
     }
-    Ok(Transform { detach: !args.follow, ..of_table(&origin, &table)? })
+    Ok(Transform { detach: !args.follow, ..args_from_table(&origin, &table)? })
 }
 
 /// Parses a `[transform]` table. `origin` locates the table in error messages.
-pub fn of_table(origin: &str, table: &toml::Table) -> Result<Transform> {
-    table::with_model(origin, "transform", table)
+pub fn args_from_table(origin: &str, table: &toml::Table) -> Result<Transform> {
+    table::parse_options_with_model(origin, "transform", table)
 }
 
 /// Converts a path to an absolute URI. A path that begins with a placeholder is left unchanged.
-pub(super) fn address(name: &str, text: &str) -> Result<String> {
-    Ok(requests::options::address(name, text)?)
+pub(super) fn absolute_uri(name: &str, text: &str) -> Result<String> {
+    Ok(requests::options::absolute_uri(name, text)?)
 }
 
 /// Builds the transform that a pipeline, schedule or trigger starts. Neither the model nor the data
 /// need exist yet.
-#[allow(clippy::unused_async, reason = "as for the other tables")]
-pub async fn child(_: &Global, args: &Transform) -> Result<Child> {
-    Ok(Child::Record(apply(args.clone())?))
+#[allow(clippy::unused_async, reason = "matches the builders for the other step types")]
+pub async fn build_child(_: &GlobalArgs, args: &Transform) -> Result<ChildSpec> {
+    Ok(ChildSpec::Record(build_apply_request(args.clone())?))
 }
 
-fn apply(args: Transform) -> Result<Apply> {
-    let name = args.name.map_or_else(|| super::named::after(&args.model, "transform"), Ok)?;
-    let batch = Batch {
-        data: address("data", &args.data)?,
-        output: address("output", &args.output)?,
+fn build_apply_request(args: Transform) -> Result<ApplyRequest> {
+    let name = args
+        .name
+        .map_or_else(|| super::record_lookup::generate_name(&args.model, "transform"), Ok)?;
+    let batch = BatchConfig {
+        data: absolute_uri("data", &args.data)?,
+        output: absolute_uri("output", &args.output)?,
         content_type: args.content_type,
         accept: args.accept,
         split: args.split,
@@ -149,10 +151,10 @@ fn apply(args: Transform) -> Result<Apply> {
         timeout: args.timeout,
         retries: args.retries,
         input_filter: args.input_filter,
-        joins: args.join,
+        joins_input: args.join,
         output_filter: args.output_filter,
         assemble: args.assemble,
-        ..Batch::default()
+        ..BatchConfig::default()
     };
 
     let spec = TransformSpec {
@@ -162,85 +164,96 @@ fn apply(args: Transform) -> Result<Apply> {
         capture: args.capture,
         resources: args
             .resources
-            .is_given()
-            .then(|| args.resources.over(&TaskResources::default())),
-        environment: args.env.iter().map(|text| variable(text)).collect::<Result<_>>()?,
-        limits: args.max_time.map(|time| (Limit::Running, time)).into_iter().collect(),
+            .is_any_set()
+            .then(|| args.resources.with_defaults(&TaskResources::default())),
+        environment: args.env.iter().map(|text| parse_variable(text)).collect::<Result<_>>()?,
+        limits: args.max_time.map(|time| (TimeLimit::Running, time)).into_iter().collect(),
         ..TransformSpec::default()
     };
-    spec.check().map_err(CliError::usage)?;
+    spec.validate().map_err(CliError::usage)?;
 
-    let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
-    Ok(Apply { tags, expected: Expected::Absent, ..Apply::new(KIND_TRANSFORM, name, json!(spec)) })
+    let tags = args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?;
+    Ok(ApplyRequest {
+        tags,
+        expected: Precondition::Absent,
+        ..ApplyRequest::new(KIND_TRANSFORM, name, json!(spec))
+    })
 }
 
 /// `cluster transform`.
-pub async fn transform(global: &Global, args: &Transform) -> Result<()> {
-    let (mut apply, client) = (apply(args.clone())?, connect(global).await?);
+pub async fn transform(global: &GlobalArgs, args: &Transform) -> Result<()> {
+    let mut request = build_apply_request(args.clone())?;
+    let client = connect(global).await?;
     // Resolve the model now: one created through the SageMaker API may have changed in S3.
-    apply.spec["model"] = json!(models::deployable(global, &client, &args.model).await?);
-    let record = client.applied::<Kind>(apply).await?;
+    request.spec["model"] =
+        json!(models::resolve_deployable_id(global, &client, &args.model).await?);
+    let record = client.apply_request::<Kind>(request).await?;
 
     if args.detach {
-        let text =
+        let message =
             format!("started transform `{0}`; `cluster follow {0}` shows its progress", record.id);
-        output::result(global, &record, &text);
+        output::print_result(global, &record, &message);
         return Ok(());
     }
     watch(global, &client, &record.id).await
 }
 
 /// Shows a transform's progress and result. Ctrl-C leaves the transform running.
-pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let ended =
-        follow::or_leave(client, KIND_TRANSFORM, name, global.json, "shows its progress").await?;
+pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Result<()> {
+    let final_entry =
+        follow::follow_or_detach(client, KIND_TRANSFORM, name, global.json, "shows its progress")
+            .await?;
     let record: RecordOf<Kind> =
-        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
+        final_entry.record().map_err(|error| CliError::internal(error.to_string()))?;
 
-    follow::outcome_of(&ended).map_err(|error| match record.status.command {
+    follow::record_outcome(&final_entry).map_err(|error| match record.status.command {
         Some(_) => error.with_hint(format!(
             "`cluster logs {name}` shows the output of the model; `cluster resume {name}` continues with the same options"
         )),
         None => error,
     })?;
 
-    record.status.warning.iter().for_each(|it| eprintln!("warning: {}", output::cell(it)));
-    let (reason, to) = (&record.status.reason, &record.spec.batch.output);
-    let to = output::cell(to.strip_prefix("file://").unwrap_or(to));
-    output::result(global, &record, &format!("transform `{name}` {reason}: {to}"));
+    record.status.warning.iter().for_each(|it| eprintln!("warning: {}", output::sanitize(it)));
+    let reason = &record.status.reason;
+    let output_uri = &record.spec.batch.output;
+    let output_uri = output::sanitize(output_uri.strip_prefix("file://").unwrap_or(output_uri));
+    output::print_result(global, &record, &format!("transform `{name}` {reason}: {output_uri}"));
     Ok(())
 }
 
 /// Finds the transform with this name, unless a later job or command has reused the name.
 pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<RecordOf<Kind>>> {
-    let found = match client.record::<Kind>(name).await {
+    let record = match client.record::<Kind>(name).await {
         Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => return Ok(None),
-        found => found?,
+        result => result?,
     };
 
-    let newest = super::named::if_any(client.workload(api::records::KIND_WORKLOAD, name).await)?;
-    let is_own = |id: &Name| found.status.command.as_ref().is_none_or(|own| own == id);
-    let is_meant = newest.is_none_or(|workload| is_own(&workload.id));
-    Ok(is_meant.then_some(found))
+    let newest = super::record_lookup::none_unless_unavailable(
+        client.workload(api::records::KIND_WORKLOAD, name).await,
+    )?;
+    let belongs_to_transform =
+        |id: &Name| record.status.command.as_ref().is_none_or(|command_id| command_id == id);
+    let is_current = newest.is_none_or(|workload| belongs_to_transform(&workload.id));
+    Ok(is_current.then_some(record))
 }
 
 /// Continues a transform that has failed or was stopped.
-pub async fn resume(client: &ClusterClient, found: RecordOf<Kind>) -> Result<()> {
-    let Record { id, name, spec, status, desired, .. } = found;
+pub async fn resume(client: &ClusterClient, record: RecordOf<Kind>) -> Result<()> {
+    let Record { id, name, spec, status, desired_state: desired, .. } = record;
     let Some(command) = status.command.filter(|_| status.phase != Phase::Succeeded) else {
-        let text = format!(
+        let message = format!(
             "transform `{id}` has nothing to continue ({}): start another one",
             status.phase
         );
-        return Err(CliError::new(api::ExitClass::Conflict, text));
+        return Err(CliError::new(api::ExitClass::Conflict, message));
     };
 
-    if desired == Desired::Stopped && status.phase.is_terminal() {
-        client.apply::<Kind>(name, &spec, Default::default(), Expected::Any).await?;
+    if desired == DesiredState::Stopped && status.phase.is_terminal() {
+        client.apply::<Kind>(name, &spec, Default::default(), Precondition::Any).await?;
     }
     client.resume(format!("@{command}"), None).await?;
 
-    let is_open = move |now: &RecordOf<Kind>| now.status.ended_ms != status.ended_ms;
-    client.wait_until(KIND_TRANSFORM, &id, is_open).await?;
+    let has_restarted = move |current: &RecordOf<Kind>| current.status.ended_ms != status.ended_ms;
+    client.wait_until(KIND_TRANSFORM, &id, has_restarted).await?;
     Ok(())
 }

@@ -4,26 +4,26 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use api::protocol::command::Expected;
-use api::records::Desired;
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::records::DesiredState;
+use api::units::TimeSpan;
 use api::{JobSpec, Name};
 use clap::{ArgGroup, Args, Subcommand};
 use client::ClientError;
 use coordinator_core::kinds::alarm::{self, Alarm};
-use coordinator_core::kinds::starter::{Overlap, Pass};
+use coordinator_core::kinds::starter::{OverlapPolicy, ParameterBindings};
 use coordinator_core::kinds::trigger::{
-    EVENT_TAG, Failure, OBJECTS_MAX, Objects, Source, TRIGGER_TAG, Target, Trigger, TriggerSpec,
-    Watch,
+    EVENT_TAG, EventFailure, MAX_OBJECTS_PER_EVENT, ObjectWatch, RecordWatch, TRIGGER_TAG, Trigger,
+    TriggerSource, TriggerSpec, TriggerTarget,
 };
 use coordinator_core::kinds::{Kind, RecordOf};
 
-use super::starter::{self, Named, change, say};
+use super::starter::{self, NameArg, print_field, update_and_print};
 use super::{run, table, template};
-use crate::args::{Global, JobFile, Submit};
-use crate::context::Access;
+use crate::args::{GlobalArgs, JobFileArgs, SubmitArgs};
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 use crate::{output, waiting};
 
 /// `cluster trigger …`.
@@ -31,19 +31,19 @@ use crate::{output, waiting};
 pub enum TriggerCommand {
     /// Start a run or call a webhook whenever new objects appear or records change.
     #[command(after_help = EXAMPLES)]
-    Create(Box<Create>),
+    Create(Box<CreateTriggerArgs>),
     /// List the triggers.
     List,
     /// Show a trigger with its last runs and its failures.
-    Show(Named),
+    Show(NameArg),
     /// Hold a trigger's events until it is resumed.
-    Pause(Named),
+    Pause(NameArg),
     /// Continue a trigger that was paused or stopped.
-    Resume(Named),
+    Resume(NameArg),
     /// Stop a trigger and its runs, and drop its pending events. The runs and their logs are kept.
-    Stop(Named),
+    Stop(NameArg),
     /// Stop a trigger, and delete it with all its runs, their checkpoints and their logs. Models are kept.
-    Delete(Named),
+    Delete(NameArg),
 }
 
 const EXAMPLES: &str = "Examples:
@@ -55,7 +55,7 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true).args(["topic", "objects", "on", "alarm"]))]
 #[command(group = ArgGroup::new("target").required(true).args(["submit", "webhook", "command"]))]
-pub struct Create {
+pub struct CreateTriggerArgs {
     /// The trigger's name.
     name: Name,
     /// Wait for new or changed objects: a folder, or s3://BUCKET/PREFIX.
@@ -72,7 +72,7 @@ pub struct Create {
         conflicts_with = "on",
         help_heading = "New objects"
     )]
-    every: Span,
+    every: TimeSpan,
     /// How long an object must stay unchanged before it counts.
     #[arg(
         long,
@@ -81,7 +81,7 @@ pub struct Create {
         conflicts_with = "on",
         help_heading = "New objects"
     )]
-    settle: Span,
+    settle: TimeSpan,
     /// The maximum objects per run [default: 1 if `uri`, `key` or `path` is passed, else 1000].
     #[arg(long, value_name = "NUMBER", conflicts_with = "on", help_heading = "New objects")]
     batch: Option<u32>,
@@ -134,8 +134,8 @@ pub struct Create {
     #[arg(long, value_name = "NAME=FACT", conflicts_with = "webhook", help_heading = "Runs")]
     pass: Vec<String>,
     /// If the last run has not ended: drop the event, let it wait, stop the last run, or run both [default: wait].
-    #[arg(long, value_parser = starter::overlap(), conflicts_with = "webhook", help_heading = "Runs")]
-    overlap: Option<Overlap>,
+    #[arg(long, value_parser = starter::overlap_parser(), conflicts_with = "webhook", help_heading = "Runs")]
+    overlap: Option<OverlapPolicy>,
     /// Send each event to this URL, as signed JSON.
     #[arg(long, value_name = "URL", requires = "secret", help_heading = "Webhooks")]
     webhook: Option<String>,
@@ -153,49 +153,52 @@ pub struct Create {
 }
 
 /// Runs a subcommand.
-pub async fn execute(global: &Global, command: TriggerCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: TriggerCommand) -> Result<()> {
     match command {
         TriggerCommand::Create(args) => create(global, &args).await,
-        TriggerCommand::List => list(global).await,
-        TriggerCommand::Show(it) => show(global, &it.name).await,
-        TriggerCommand::Pause(it) => {
-            change::<Trigger>(global, &it.name, |spec, _| spec.paused = true).await
+        TriggerCommand::List => list_triggers(global).await,
+        TriggerCommand::Show(trigger) => show_trigger(global, &trigger.name).await,
+        TriggerCommand::Pause(trigger) => {
+            update_and_print::<Trigger>(global, &trigger.name, |spec, _| spec.paused = true).await
         }
-        TriggerCommand::Resume(it) => {
-            change::<Trigger>(global, &it.name, |spec, _| spec.paused = false).await
+        TriggerCommand::Resume(trigger) => {
+            update_and_print::<Trigger>(global, &trigger.name, |spec, _| spec.paused = false).await
         }
-        TriggerCommand::Stop(it) => starter::stop::<Trigger>(global, it.name).await,
-        TriggerCommand::Delete(it) => starter::delete::<Trigger>(global, it.name).await,
+        TriggerCommand::Stop(trigger) => starter::stop::<Trigger>(global, trigger.name).await,
+        TriggerCommand::Delete(trigger) => starter::delete::<Trigger>(global, trigger.name).await,
     }
 }
 
-/// The options in a file with the table `[trigger]`.
-pub fn of_file(args: &Submit, file: toml::Table) -> Result<Create> {
-    let (origin, mut table) = table::in_file(args, file, "trigger")?;
-    let wrong = |problem: &str| CliError::usage(format!("{origin}: [trigger]: {problem}"));
+/// Parses a submitted file's `[trigger]` table.
+pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<CreateTriggerArgs> {
+    let (origin, mut table) = table::take_command_table(args, file, "trigger")?;
+    let usage_error = |problem: &str| CliError::usage(format!("{origin}: [trigger]: {problem}"));
     if args.local || args.follow || args.experiment.is_some() {
-        return Err(wrong(
+        return Err(usage_error(
             "leave out --local, --follow and --experiment: a trigger runs nothing yet",
         ));
     }
 
     let name = table.remove("name").and_then(|name| name.as_str().map(str::to_owned));
-    let name = name.ok_or_else(|| wrong("expected name = \"NAME\""))?;
-    let command = run::command_in(&origin, &mut table)?;
+    let name = name.ok_or_else(|| usage_error("expected name = \"NAME\""))?;
+    let command = run::take_command(&origin, &mut table)?;
     // The file is declarative, so it replaces any existing trigger.
     table.insert("update".into(), true.into());
-    table::named(&origin, "trigger", Some(name), &table, command)
+    table::parse_named_options(&origin, "trigger", Some(name), &table, command)
 }
 
-fn source(args: &Create, pass: &Pass) -> Result<Source> {
+fn build_source(
+    args: &CreateTriggerArgs,
+    passed_values: &ParameterBindings,
+) -> Result<TriggerSource> {
     // SageMaker clients identify a topic by its ARN.
     if let Some(topic) = args.topic.as_ref().and_then(|topic| topic.rsplit(':').next()) {
-        return Ok(Source::Topic(topic.to_owned()));
+        return Ok(TriggerSource::Topic(topic.to_owned()));
     }
 
     if let Some(title) = &args.alarm {
-        let filter = Some(format!("name = '{}' and alarm = ALARM", alarm::name_of(title)));
-        return Ok(Source::Records(Watch {
+        let filter = Some(format!("name = '{}' and alarm = ALARM", alarm::name_from_title(title)));
+        return Ok(TriggerSource::Records(RecordWatch {
             kinds: vec![Alarm::NAME.into()],
             filter,
             changes: Vec::new(),
@@ -203,162 +206,196 @@ fn source(args: &Create, pass: &Pass) -> Result<Source> {
     }
 
     let Some(uri) = &args.objects else {
-        let (kinds, filter, changes) = (args.on.clone(), args.filter.clone(), args.changes.clone());
-        return Ok(Source::Records(Watch { kinds, filter, changes }));
+        let kinds = args.on.clone();
+        let filter = args.filter.clone();
+        let changes = args.changes.clone();
+        return Ok(TriggerSource::Records(RecordWatch { kinds, filter, changes }));
     };
 
-    let uri = JobSpec::of_channel("objects", uri)?.channel_uris().into_values().collect();
-    let is_single = pass.values().any(|fact| ["uri", "key", "path"].contains(&fact.as_str()));
-    let batch = args.batch.unwrap_or(if is_single { 1 } else { OBJECTS_MAX });
-    let (suffix, existing) = (args.suffix.clone().unwrap_or_default(), args.existing);
-    Ok(Source::Objects(Objects {
+    let uri = JobSpec::from_channel("objects", uri)?.channel_uris().into_values().collect();
+    let needs_single_object =
+        passed_values.values().any(|fact| ["uri", "key", "path"].contains(&fact.as_str()));
+    let batch = args.batch.unwrap_or(if needs_single_object { 1 } else { MAX_OBJECTS_PER_EVENT });
+    let suffix = args.suffix.clone().unwrap_or_default();
+    let existing = args.existing;
+    Ok(TriggerSource::Objects(ObjectWatch {
         uri,
         suffix,
-        every: args.every,
-        settle: args.settle,
-        batch,
-        existing,
+        scan_interval: args.every,
+        settle_time: args.settle,
+        batch_size: batch,
+        include_existing: existing,
     }))
 }
 
-async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> Result<Target> {
+async fn build_target(
+    global: &GlobalArgs,
+    args: &CreateTriggerArgs,
+    passed_values: ParameterBindings,
+    access: &ClusterAccess,
+) -> Result<TriggerTarget> {
     if let Some((url, name)) = args.webhook.clone().zip(args.secret.as_ref()) {
-        let (name, secret) = run::secret(name)?;
-        let sealed_as = coordinator::task_handlers::webhook::sealed_as(&url, &secret);
-        let sealed_as =
-            sealed_as.map_err(|why| CliError::usage(format!("--secret {name}: {why}")))?;
-        let secret = access.seal(&sealed_as, &secret).await?;
-        return Ok(Target::Webhook { url, secret });
+        let (name, secret) = run::read_secret(name)?;
+        let encryption_name = coordinator::task_handlers::webhook::secret_name(&url, &secret);
+        let encryption_name = encryption_name
+            .map_err(|reason| CliError::usage(format!("--secret {name}: {reason}")))?;
+        let secret = access.encrypt_secret(&encryption_name, &secret).await?;
+        return Ok(TriggerTarget::Webhook { url, secret });
     }
 
     let run = match args.submit.clone() {
         Some(path) => {
-            let job = JobFile { path, overrides: args.overrides.clone() };
-            let file = Submit { job, experiment: None, local: false, follow: false, resume: false };
-            template::of_file(global, &file, &args.param).await?
+            let job = JobFileArgs { path, overrides: args.overrides.clone() };
+            let submit_args =
+                SubmitArgs { job, experiment: None, local: false, follow: false, resume: false };
+            template::from_file(global, &submit_args, &args.param).await?
         }
         None => {
             let table = toml::Table::from_iter([("name".into(), args.name.as_str().into())]);
-            let run = table::options("the command", "run", &table, args.command.clone())?;
-            template::of_command(global, &run).await?
+            let run = table::parse_options("the command", "run", &table, args.command.clone())?;
+            template::from_command(global, &run).await?
         }
     };
-    Ok(Target::Start { run, pass, overlap: args.overlap.unwrap_or(Overlap::Wait) })
+    Ok(TriggerTarget::Start {
+        run,
+        bindings: passed_values,
+        overlap: args.overlap.unwrap_or(OverlapPolicy::Wait),
+    })
 }
 
 /// `cluster trigger create`. Waits until the trigger has listed the existing objects, so that every
 /// later object counts as new.
-pub async fn create(global: &Global, args: &Create) -> Result<()> {
-    let (pass, (access, _)) = (starter::pass(&args.pass)?, Access::find(global)?);
-    let (client, name, source) =
-        (access.connect().await?, args.name.as_str(), source(args, &pass)?);
-    let spec =
-        TriggerSpec { source, target: target(global, args, pass, &access).await?, paused: false };
+pub async fn create(global: &GlobalArgs, args: &CreateTriggerArgs) -> Result<()> {
+    let passed_values = starter::parse_passed_values(&args.pass)?;
+    let (access, _) = ClusterAccess::find(global)?;
+    let client = access.connect().await?;
+    let name = args.name.as_str();
+    let source = build_source(args, &passed_values)?;
+    let spec = TriggerSpec {
+        source,
+        target: build_target(global, args, passed_values, &access).await?,
+        paused: false,
+    };
 
-    let created =
-        client.apply::<Trigger>(args.name.clone(), &spec, BTreeMap::new(), Expected::Absent);
-    let mut record = match created.await {
+    let create_request =
+        client.apply::<Trigger>(args.name.clone(), &spec, BTreeMap::new(), Precondition::Absent);
+    let mut record = match create_request.await {
         Err(ClientError::Exists(_) | ClientError::Conflict(_)) if args.update => {
-            let update = |former: &mut TriggerSpec, was_stopped| {
-                *former = TriggerSpec { paused: former.paused || was_stopped, ..spec.clone() };
+            let update = |previous: &mut TriggerSpec, was_stopped| {
+                *previous = TriggerSpec { paused: previous.paused || was_stopped, ..spec.clone() };
             };
-            starter::changed::<Trigger>(&client, name, update).await?
+            starter::update_spec::<Trigger>(&client, name, update).await?
         }
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             return Err(
                 CliError::from(error).with_hint("--update replaces the trigger of this name")
             );
         }
-        created => created?,
+        result => result?,
     };
 
     if args.objects.is_some() {
-        let has_looked = |it: &RecordOf<Trigger>| {
-            let is_over = it.status.seen.is_some() || it.status.problem.is_some();
-            it.revision >= record.revision && is_over || it.desired != Desired::Running
+        let has_listed_objects = |trigger: &RecordOf<Trigger>| {
+            let listing_finished =
+                trigger.status.seen_list_key.is_some() || trigger.status.scan_error.is_some();
+            trigger.revision >= record.revision && listing_finished
+                || trigger.desired_state != DesiredState::Running
         };
-        let listed = client.wait_until(Trigger::NAME, name, has_looked);
-        record = waiting::announce("the first listing of the watched objects", listed)
-            .await?
-            .unwrap_or(record);
+        let first_listing = client.wait_until(Trigger::NAME, name, has_listed_objects);
+        record =
+            waiting::announce_if_slow("the first listing of the watched objects", first_listing)
+                .await?
+                .unwrap_or(record);
     }
 
-    if let Some(problem) = record.status.problem.as_ref().filter(|_| record.status.seen.is_none()) {
+    if let Some(problem) =
+        record.status.scan_error.as_ref().filter(|_| record.status.seen_list_key.is_none())
+    {
         if record.revision == 1 {
             client.delete(Trigger::NAME, name).await?;
         }
         return Err(CliError::usage(format!("trigger `{name}` {problem}")));
     }
 
-    starter::tell::<Trigger>(global, &record);
+    starter::print_status::<Trigger>(global, &record);
     Ok(())
 }
 
-async fn list(global: &Global) -> Result<()> {
-    let row = |RecordOf::<Trigger> { name, spec, status, .. }: &RecordOf<Trigger>| {
-        let (runs, failed) =
-            (status.runs.started.to_string(), (status.runs.refused + status.lost).to_string());
+async fn list_triggers(global: &GlobalArgs) -> Result<()> {
+    let format_row = |RecordOf::<Trigger> { name, spec, status, .. }: &RecordOf<Trigger>| {
+        let runs = status.runs.started_count.to_string();
+        let failure_count = (status.runs.rejected_count + status.dropped_events).to_string();
         vec![
             name.to_string(),
-            spec.target.shown(),
+            spec.target.describe(),
             runs,
-            failed,
-            starter::last(&status.runs),
+            failure_count,
+            starter::format_last_run(&status.runs),
             status.reason.clone(),
         ]
     };
 
-    let empty = "no triggers yet; `cluster trigger create --help` shows how to create one";
+    let empty_message = "no triggers yet; `cluster trigger create --help` shows how to create one";
     let header = ["name", "action", "runs", "failed", "last run", "state"];
-    starter::list::<Trigger>(global, &header, row, empty).await
+    starter::list::<Trigger>(global, &header, format_row, empty_message).await
 }
 
-async fn show(global: &Global, name: &str) -> Result<()> {
-    let reader = Reader::find(global).await?;
+async fn show_trigger(global: &GlobalArgs, name: &str) -> Result<()> {
+    let reader = RecordReader::find(global).await?;
     let record = reader.record::<Trigger>(name).await?;
     if global.json {
-        output::json(&record);
+        output::print_json(&record);
         return Ok(());
     }
 
-    let (spec, status, runs) = (&record.spec, &record.status, &record.status.runs);
-    say("trigger", &format!("{}: {}", record.name, status.reason));
-    say("when", &spec.source.shown());
-    let done = match &spec.target {
-        Target::Start { run, pass, overlap } => {
-            starter::say_run(run, pass);
-            say("overlap", &format!("{overlap:?}").to_lowercase());
+    let spec = &record.spec;
+    let status = &record.status;
+    let runs = &record.status.runs;
+    print_field("trigger", &format!("{}: {}", record.name, status.reason));
+    print_field("when", &spec.source.describe());
+    let run_summary = match &spec.target {
+        TriggerTarget::Start { run, bindings: pass, overlap } => {
+            starter::print_run_template(run, pass);
+            print_field("overlap", &format!("{overlap:?}").to_lowercase());
             format!(
                 "{}; left out: {} overlapping,",
-                output::count(runs.started, "run"),
-                runs.overlapped
+                output::format_count(runs.started_count, "run"),
+                runs.overlap_skips
             )
         }
         webhook => {
-            say("action", &webhook.shown());
-            if let Source::Topic(_) = spec.source {
-                say(
+            print_field("action", &webhook.describe());
+            if let TriggerSource::Topic(_) = spec.source {
+                print_field(
                     "waiting",
                     "`cluster predict ENDPOINT --backlog` shows what is not delivered yet",
                 );
                 return Ok(());
             }
-            format!("{} delivered,", runs.started)
+            format!("{} delivered,", runs.started_count)
         }
     };
-    say("so far", &format!("{done} {} given up, {} lost", runs.refused, status.lost));
+    print_field(
+        "so far",
+        &format!("{run_summary} {} given up, {} lost", runs.rejected_count, status.dropped_events),
+    );
 
     let retries = status.retries.values().map(|retry| ("tried again", retry));
-    let row = |(state, it): (&str, &Failure)| {
-        vec![it.event.clone(), it.attempts.to_string(), state.to_owned(), it.reason.clone()]
+    let format_row = |(state, failure): (&str, &EventFailure)| {
+        vec![
+            failure.event.clone(),
+            failure.attempts.to_string(),
+            state.to_owned(),
+            failure.reason.clone(),
+        ]
     };
     let rows: Vec<_> =
-        retries.chain(status.failures.iter().map(|it| ("given up", it))).map(row).collect();
+        retries.chain(status.failures.iter().map(|it| ("given up", it))).map(format_row).collect();
     if !rows.is_empty() {
-        output::line("");
-        output::table(&["event", "attempts", "state", "failure"], rows, "");
+        output::print_line("");
+        output::print_table(&["event", "attempts", "state", "failure"], rows, "");
     }
 
-    let Target::Start { run, .. } = &spec.target else { return Ok(()) };
+    let TriggerTarget::Start { run, .. } = &spec.target else { return Ok(()) };
     starter::show_runs(&reader, run, TRIGGER_TAG, &record.id, "event", EVENT_TAG).await
 }

@@ -21,60 +21,63 @@ const NOUNS: &[(&str, &str)] = &[
 ];
 
 /// The command that a verb stands for.
-pub struct Meaning {
+pub struct VerbAlias {
     /// The target command without `cluster`. The user's arguments are appended.
-    pub words: String,
-    names: Names,
+    pub target_command: String,
+    arity: NameArity,
 }
 
 /// How many names a verb takes.
-enum Names {
+enum NameArity {
     None,
     One,
     Many,
 }
 
 /// Returns the command that `cluster NOUN VERB` stands for when the noun lacks that verb.
-pub fn meaning(noun: &str, verb: &str) -> Option<Meaning> {
+pub fn resolve_alias(noun: &str, verb: &str) -> Option<VerbAlias> {
     let kind = NOUNS.iter().find(|(name, _)| *name == noun).map(|(_, kind)| *kind);
-    let (words, names) = match (noun, verb) {
-        ("user" | "project" | "coordinator", "delete") => (format!("{noun} remove"), Names::One),
-        ("key", "delete") => ("key revoke".to_owned(), Names::One),
-        ("coordinator", "show") => ("status".to_owned(), Names::None),
-        ("checkpoint", "list") => ("checkpoints".to_owned(), Names::One),
-        (_, "list") => (format!("get {}", kind?), Names::None),
-        (_, "show") => (format!("get {} --describe", kind?), Names::One),
-        (_, "delete") => (format!("delete --kind {}", kind?), Names::Many),
+    let (target_command, arity) = match (noun, verb) {
+        ("user" | "project" | "coordinator", "delete") => {
+            (format!("{noun} remove"), NameArity::One)
+        }
+        ("key", "delete") => ("key revoke".to_owned(), NameArity::One),
+        ("coordinator", "show") => ("status".to_owned(), NameArity::None),
+        ("checkpoint", "list") => ("checkpoints".to_owned(), NameArity::One),
+        (_, "list") => (format!("get {}", kind?), NameArity::None),
+        (_, "show") => (format!("get {} --describe", kind?), NameArity::One),
+        (_, "delete") => (format!("delete --kind {}", kind?), NameArity::Many),
         _ => return None,
     };
-    Some(Meaning { words, names })
+    Some(VerbAlias { target_command, arity })
 }
 
 /// Adds the verbs that a command lacks.
-pub fn add(mut noun: Command) -> Command {
+pub fn add_missing_verbs(mut noun: Command) -> Command {
     let name = noun.get_name().to_owned();
     for verb in VERBS {
-        let missing = meaning(&name, verb).filter(|_| noun.find_subcommand(verb).is_none());
-        let Some(Meaning { words, names }) = missing else { continue };
+        let alias = resolve_alias(&name, verb).filter(|_| noun.find_subcommand(verb).is_none());
+        let Some(VerbAlias { target_command, arity }) = alias else { continue };
 
-        let thing = if name == "checkpoint" { "job" } else { name.as_str() };
+        let subject = if name == "checkpoint" { "job" } else { name.as_str() };
         let argument = Arg::new("name").value_name("NAME").required(true);
-        let argument = argument.help(format!("The name or id of the {thing}"));
-        let what = match (verb, &names) {
+        let argument = argument.help(format!("The name or id of the {subject}"));
+        let description = match (verb, &arity) {
             ("list", _) if name == "flow" => {
                 "List the flows that were saved in the console".to_owned()
             }
             ("list", _) => format!("List the {name}s"),
-            ("show", Names::None) => format!("Show the {name}s"),
+            ("show", NameArity::None) => format!("Show the {name}s"),
             ("show", _) => format!("Show a {name}"),
             _ => format!("Delete a {name}"),
         };
 
-        let added = Command::new(verb).about(format!("{what}, as `cluster {words}` does"));
-        noun = noun.subcommand(match names {
-            Names::None => added,
-            Names::One => added.arg(argument),
-            Names::Many => added.arg(argument.num_args(1..)),
+        let subcommand =
+            Command::new(verb).about(format!("{description}, as `cluster {target_command}` does"));
+        noun = noun.subcommand(match arity {
+            NameArity::None => subcommand,
+            NameArity::One => subcommand.arg(argument),
+            NameArity::Many => subcommand.arg(argument.num_args(1..)),
         });
     }
     noun
@@ -83,12 +86,12 @@ pub fn add(mut noun: Command) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::{named, spelling};
+    use crate::commands::{record_lookup, spelling};
 
     #[test]
     fn every_noun_has_list_show_and_delete() {
         // These manage no records. Checkpoints belong to their job, and are deleted with it.
-        let others = [
+        let exempt_groups = [
             "bench",
             "chaos",
             "check",
@@ -102,11 +105,13 @@ mod tests {
             "token",
         ];
 
-        let root = spelling::command();
+        let root = spelling::build_command();
         for noun in root.get_subcommands().filter(|it| it.has_subcommands()) {
             let has_all = VERBS.iter().all(|verb| noun.find_subcommand(verb).is_some());
-            assert_eq!(has_all, !others.contains(&noun.get_name()), "{}", noun.get_name());
+            assert_eq!(has_all, !exempt_groups.contains(&noun.get_name()), "{}", noun.get_name());
         }
-        assert!(NOUNS.iter().all(|(_, kind)| named::kinds().contains(kind)));
+        assert!(
+            NOUNS.iter().all(|(_, kind)| record_lookup::kinds_in_search_order().contains(kind))
+        );
     }
 }

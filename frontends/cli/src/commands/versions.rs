@@ -3,24 +3,24 @@
 use api::Name;
 use api::records::Phase;
 use clap::Args;
-use client::models::{Logged, Named, kind_of};
-use coordinator_core::kinds::model::{self, Model, Review, Served};
+use client::models::{LoggedModelInfo, ResolvedModel, describe_model_kind};
+use coordinator_core::kinds::model::{self, Model, Review, ServingPeriod};
 use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{named, results, runs, tag};
-use crate::args::Global;
+use super::{record_lookup, results, runs, tag};
+use crate::args::GlobalArgs;
 use crate::error::Result;
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
-type Version = RecordOf<Model>;
-type Group = RecordOf<ModelGroup>;
+type VersionRecord = RecordOf<Model>;
+type GroupRecord = RecordOf<ModelGroup>;
 
 /// Arguments of `cluster models`.
 #[derive(Debug, Args)]
-pub struct Models {
+pub struct ModelsArgs {
     /// A model NAME, to list its versions. Or NAME:VERSION, NAME@ALIAS, a run or a logged model, to
     /// show it with its approvals and endpoints.
     pub model: Option<String>,
@@ -31,83 +31,92 @@ pub struct Models {
 }
 
 /// `cluster models`.
-pub async fn list(global: &Global, args: &Models) -> Result<()> {
-    let client = Reader::find(global).await?;
-    let Some(text) = &args.model else {
-        let mut all = client.models(None).await?;
+pub async fn list(global: &GlobalArgs, args: &ModelsArgs) -> Result<()> {
+    let client = RecordReader::find(global).await?;
+    let Some(reference) = &args.model else {
+        let mut versions = client.models(None).await?;
         // Logged models are opt-in with --json, because scripts expect every line to be usable as
         // NAME:VERSION.
         if args.logged || !global.json {
-            let logged = client.logged_besides(&all).await?;
-            all.extend(logged.iter().map(Logged::listed));
+            let logged_models = client.unregistered_logged_models(&versions).await?;
+            versions.extend(logged_models.iter().map(LoggedModelInfo::as_version_record));
         }
-        print_list(global, &all, &client.groups().await?, "no models");
+        print_list(global, &versions, &client.model_groups().await?, "no models");
         return Ok(());
     };
 
-    if let Ok(name) = text.parse::<Name>() {
-        let (group, versions) = (client.group_of(&name).await?, client.models(Some(&name)).await?);
+    if let Ok(name) = reference.parse::<Name>() {
+        let group = client.model_group_by_name(&name).await?;
+        let versions = client.models(Some(&name)).await?;
         if group.is_some() || !versions.is_empty() {
             if let Some(group) = group.as_ref().filter(|_| !global.json) {
-                output::line(&headline(group));
+                output::print_line(&describe_group(group));
             }
             print_list(global, &versions, group.as_slice(), "no versions");
             return Ok(());
         }
     }
 
-    match named::model(&client, text).await? {
-        Named::Version(it) => {
-            print_one(global, &it, client.group_of(&it.name).await?.as_ref()).await;
+    match record_lookup::resolve_model(&client, reference).await? {
+        ResolvedModel::Version(version) => {
+            print_version(
+                global,
+                &version,
+                client.model_group_by_name(&version.name).await?.as_ref(),
+            )
+            .await;
         }
-        Named::Logged(logged) => print_one(global, &logged.listed(), None).await,
+        ResolvedModel::Logged(logged_model) => {
+            print_version(global, &logged_model.as_version_record(), None).await
+        }
     }
     Ok(())
 }
 
 /// Describes a model group in one line.
-pub(super) fn headline(group: &Group) -> String {
+pub(super) fn describe_group(group: &GroupRecord) -> String {
     let spec = &group.spec;
     let title = if spec.title == group.id { String::new() } else { format!(" ({})", spec.title) };
     let policy = if spec.requires_approval { "requires" } else { "does not require" };
     let colon = if spec.description.is_empty() { "" } else { ": " };
-    output::cell(&format!(
+    output::sanitize(&format!(
         "group `{}`{title} {policy} approval{colon}{}",
         group.id, spec.description
     ))
 }
 
-fn aliases<'a>(version: &Version, group: Option<&'a Group>) -> Vec<&'a str> {
-    let of = group.zip(model::id(version).version);
-    of.map(|(group, number)| group.status.aliases_of(number)).unwrap_or_default()
+fn version_aliases<'a>(version: &VersionRecord, group: Option<&'a GroupRecord>) -> Vec<&'a str> {
+    let group_and_number = group.zip(model::id(version).version);
+    group_and_number.map(|(group, number)| group.status.aliases_of(number)).unwrap_or_default()
 }
 
 /// Formats the approval status, or returns an empty string if the version has neither an approval
 /// nor a group.
-fn approval(version: &Version, group: Option<&Group>) -> String {
-    let matters = model::has_approval(version) || group.is_some();
-    if matters { model::approval(version).to_string() } else { String::new() }
+fn format_approval(version: &VersionRecord, group: Option<&GroupRecord>) -> String {
+    let is_relevant = model::has_approval(version) || group.is_some();
+    if is_relevant { model::approval(version).to_string() } else { String::new() }
 }
 
 /// Returns the `--json` form of a version.
-pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
-    let (mut document, row) = (json!(model::flat(version)), Model::row(version));
+pub(super) fn version_to_json(version: &VersionRecord, group: Option<&GroupRecord>) -> Value {
+    let mut document = json!(model::to_flat_record(version));
+    let row = Model::row(version);
     for (field, value) in [
         ("id", json!(version.id)),
-        ("kind", json!(kind_of(version))),
+        ("kind", json!(describe_model_kind(version))),
         ("owner", json!(version.owner)),
         ("tags", json!(version.tags)),
         ("state", json!(row.phase)),
         ("reason", json!(row.reason)),
         ("from", json!(version.spec.from)),
-        ("description", json!(version.spec.about.description)),
+        ("description", json!(version.spec.annotations.description)),
         ("metrics", json!(model::metrics(version))),
-        ("metadata", json!(version.spec.about.metadata)),
-        ("aliases", json!(aliases(version, group))),
+        ("metadata", json!(version.spec.annotations.metadata)),
+        ("aliases", json!(version_aliases(version, group))),
         ("approval", json!(model::approval(version))),
         ("reviews", json!(version.status.reviews)),
-        ("serving", json!(model::serving(version))),
-        ("served", json!(version.status.served)),
+        ("serving", json!(model::serving_endpoints(version))),
+        ("served", json!(version.status.serving_periods)),
     ] {
         document[field] = value;
     }
@@ -115,57 +124,65 @@ pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
 }
 
 /// Formats the model's kind. A logged model's name is uninformative, so its run is added.
-fn what(version: &Version) -> String {
-    match version.spec.about.run.as_str() {
-        "" => kind_of(version),
-        run => format!("{} (run {run})", kind_of(version)),
+fn format_kind(version: &VersionRecord) -> String {
+    match version.spec.annotations.run.as_str() {
+        "" => describe_model_kind(version),
+        run => format!("{} (run {run})", describe_model_kind(version)),
     }
 }
 
 /// Formats the model's size, or "-" for a logged model, whose size is unknown.
-fn size(version: &Version) -> String {
-    let bytes = model::id(version).version.map(|_| model::flat(version).fact.bytes);
-    bytes.map_or_else(|| "-".into(), output::bytes)
+fn format_size(version: &VersionRecord) -> String {
+    let bytes = model::id(version).version.map(|_| model::to_flat_record(version).fact.bytes);
+    bytes.map_or_else(|| "-".into(), output::format_bytes)
 }
 
 /// Formats the metrics for a table cell. A `cluster train` model has each metric three times, which
 /// would not fit, so only its test metrics are shown.
-fn main_metrics(version: &Version) -> String {
+fn main_metrics(version: &VersionRecord) -> String {
     let mut metrics = model::metrics(version);
-    let has = |prefix: &str| metrics.keys().any(|name| name.starts_with(prefix));
-    if has("baseline:") && has("test:") {
+    let has_prefix = |prefix: &str| metrics.keys().any(|name| name.starts_with(prefix));
+    if has_prefix("baseline:") && has_prefix("test:") {
         metrics.retain(|name, _| name.starts_with("test:"));
     }
-    output::metrics(&metrics)
+    output::format_metrics(&metrics)
 }
 
-fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &str) {
-    let group = |version: &Version| groups.iter().find(|group| group.name == version.name);
+fn print_list(
+    global: &GlobalArgs,
+    versions: &[VersionRecord],
+    groups: &[GroupRecord],
+    empty_message: &str,
+) {
+    let find_group =
+        |version: &VersionRecord| groups.iter().find(|find_group| find_group.name == version.name);
     if global.json {
-        return versions.iter().for_each(|one| output::json(&document(one, group(one))));
+        return versions.iter().for_each(|version| {
+            output::print_json(&version_to_json(version, find_group(version)))
+        });
     }
 
-    let cells = |version: &Version| {
+    let format_row = |version: &VersionRecord| {
         let row = Model::row(version);
-        let last = match row.phase {
+        let metrics_or_reason = match row.phase {
             Phase::Succeeded => main_metrics(version),
             _ => format!("({})", row.reason),
         };
         vec![
             version.id.clone(),
-            what(version),
-            size(version),
-            output::ago(version.created_ms),
-            approval(version, group(version)),
-            aliases(version, group(version)).join(", "),
-            model::serving(version).join(", "),
-            last,
+            format_kind(version),
+            format_size(version),
+            output::format_ago(version.created_ms),
+            format_approval(version, find_group(version)),
+            version_aliases(version, find_group(version)).join(", "),
+            model::serving_endpoints(version).join(", "),
+            metrics_or_reason,
         ]
     };
 
     let mut header =
         vec!["name", "algorithm", "size", "created", "approval", "aliases", "serving", "metrics"];
-    let mut rows: Vec<Vec<String>> = versions.iter().map(cells).collect();
+    let mut rows: Vec<Vec<String>> = versions.iter().map(format_row).collect();
     // Hide the approval, aliases and serving columns if they are empty.
     for column in (4..7).rev() {
         if rows.iter().all(|row| row[column].is_empty()) {
@@ -174,58 +191,70 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
         }
     }
 
-    output::table_of_projects(&header, rows, versions.iter().map(|it| it.project()), empty);
+    output::print_table_with_projects(
+        &header,
+        rows,
+        versions.iter().map(|it| it.project()),
+        empty_message,
+    );
 }
 
-async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
+async fn print_version(global: &GlobalArgs, version: &VersionRecord, group: Option<&GroupRecord>) {
     if global.json {
-        let (mut document, fact) = (document(version, group), model::flat(version).fact);
-        if python::Library::named(&kind_of(version)).is_some() && fact.program.is_some() {
-            results::add_results(global, &mut document, (&fact.key, None)).await;
+        let mut document = version_to_json(version, group);
+        let model_info = model::to_flat_record(version).fact;
+        if python::LibraryAlgorithm::find_by_name(&describe_model_kind(version)).is_some()
+            && model_info.program.is_some()
+        {
+            results::add_results(global, &mut document, (&model_info.key, None)).await;
         }
-        return output::json(&document);
+        return output::print_json(&document);
     }
 
-    let (spec, status) = (&version.spec, &version.status);
-    let job = spec.job.as_ref().map_or(spec.about.run.clone(), ToString::to_string);
-    let facts = [
+    let spec = &version.spec;
+    let status = &version.status;
+    let job = spec.job.as_ref().map_or(spec.annotations.run.clone(), ToString::to_string);
+    let details = [
         ("model", version.id.clone()),
         ("state", Model::row(version).reason),
-        ("description", spec.about.description.clone()),
-        ("approval", approval(version, group)),
-        ("aliases", aliases(version, group).join(", ")),
-        ("stage", spec.about.stage.clone()),
-        ("files", format!("{}, {}", kind_of(version), size(version))),
-        ("registered from", spec.from.clone().unwrap_or_else(|| model::uri(version).to_owned())),
+        ("description", spec.annotations.description.clone()),
+        ("approval", format_approval(version, group)),
+        ("aliases", version_aliases(version, group).join(", ")),
+        ("stage", spec.annotations.stage.clone()),
+        ("files", format!("{}, {}", describe_model_kind(version), format_size(version))),
+        (
+            "registered from",
+            spec.from.clone().unwrap_or_else(|| model::source_uri(version).to_owned()),
+        ),
         ("made by", job),
-        ("created", output::ago(version.created_ms)),
+        ("created", output::format_ago(version.created_ms)),
         ("user", version.owner.clone()),
-        ("metrics", output::metrics(&model::metrics(version))),
-        ("metadata", tag::text(&spec.about.metadata)),
-        ("tags", tag::text(&version.tags)),
+        ("metrics", output::format_metrics(&model::metrics(version))),
+        ("metadata", tag::format_tags(&spec.annotations.metadata)),
+        ("tags", tag::format_tags(&version.tags)),
     ];
-    runs::print_pairs(facts.into_iter().filter(|(_, value)| !value.is_empty()));
+    runs::print_pairs(details.into_iter().filter(|(_, value)| !value.is_empty()));
 
-    let review = |Review { approval, user, time_ms, reason }: &Review| {
-        vec![approval.to_string(), user.clone(), output::ago(*time_ms), reason.clone()]
+    let review_row = |Review { approval, user, time_ms, reason }: &Review| {
+        vec![approval.to_string(), user.clone(), output::format_ago(*time_ms), reason.clone()]
     };
-    let served = |Served { endpoint, from_ms, until_ms }: &Served| {
+    let serving_row = |ServingPeriod { endpoint, from_ms, until_ms }: &ServingPeriod| {
         vec![
             endpoint.to_string(),
-            output::ago(*from_ms),
-            until_ms.map_or("now".into(), output::ago),
+            output::format_ago(*from_ms),
+            until_ms.map_or("now".into(), output::format_ago),
         ]
     };
 
-    output::line("");
-    let reviews = status.reviews.iter().map(review).collect();
-    output::table(
+    output::print_line("");
+    let reviews = status.reviews.iter().map(review_row).collect();
+    output::print_table(
         &["decision", "by", "when", "why"],
         reviews,
         "nobody has approved or rejected it",
     );
 
-    output::line("");
-    let times = status.served.iter().map(served).collect();
-    output::table(&["endpoint", "from", "until"], times, "no endpoint has served it");
+    output::print_line("");
+    let serving_rows = status.serving_periods.iter().map(serving_row).collect();
+    output::print_table(&["endpoint", "from", "until"], serving_rows, "no endpoint has served it");
 }

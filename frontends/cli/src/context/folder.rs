@@ -4,29 +4,29 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use super::{Access, CLIENT_FILE, DIR_DEFAULT, LOCK_FILE, LOGIN_FILE, login_folder};
-use crate::args::Global;
+use super::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOCK_FILE, LOGIN_FILE, login_folder};
+use crate::args::GlobalArgs;
 use crate::output;
 
 /// Returns the cluster's folder: the --dir folder, or else `.cohort`. If `.cohort` has no cluster
 /// and nothing else selects one, the nearest `.cohort` in a parent folder is used. With --config,
 /// the one next to that file may be used.
-pub fn cluster_dir(global: &Global) -> PathBuf {
-    let found = || {
-        let is_settled = global.own_cluster.0
+pub fn cluster_dir(global: &GlobalArgs) -> PathBuf {
+    let search_parents = || {
+        let is_already_selected = global.own_cluster.0
             || global.config.is_some()
-            || has_cluster(Path::new(DIR_DEFAULT))
+            || has_cluster(Path::new(DEFAULT_DIR))
             || login_folder().is_some_and(|it| it.join(LOGIN_FILE).exists());
-        let here = std::env::current_dir().ok().filter(|_| !is_settled)?;
-        match above(&here, nix::unistd::geteuid().as_raw()) {
+        let current_dir = std::env::current_dir().ok().filter(|_| !is_already_selected)?;
+        match find_in_parents(&current_dir, nix::unistd::geteuid().as_raw()) {
             Ok(dir) => dir,
-            Err(foreign) => {
+            Err(foreign_dir) => {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     eprintln!(
                         "warning: `{}` is not used, because it belongs to another user; if you trust it, name it \
                          with --dir",
-                        output::cell(&foreign.to_string_lossy())
+                        output::sanitize(&foreign_dir.to_string_lossy())
                     );
                 });
                 None
@@ -37,46 +37,47 @@ pub fn cluster_dir(global: &Global) -> PathBuf {
     global
         .dir
         .clone()
-        .or_else(found)
+        .or_else(search_parents)
         .or_else(|| next_to_config(global))
-        .unwrap_or_else(|| DIR_DEFAULT.into())
+        .unwrap_or_else(|| DEFAULT_DIR.into())
 }
 
 /// Returns the `.cohort` next to the --config file, if `cluster up` ran there with that file and
 /// the current folder has no cluster.
-fn next_to_config(global: &Global) -> Option<PathBuf> {
+fn next_to_config(global: &GlobalArgs) -> Option<PathBuf> {
     let config_file = global.config.as_deref()?;
-    if global.own_cluster.0 || has_cluster(Path::new(DIR_DEFAULT)) {
+    if global.own_cluster.0 || has_cluster(Path::new(DEFAULT_DIR)) {
         return None;
     }
 
-    let dir = config_file.with_file_name(DIR_DEFAULT);
-    let is_own = dir.symlink_metadata().ok()?.uid() == nix::unistd::geteuid().as_raw();
-    let started_with = Access::read(&dir).ok()?.config?.canonicalize().ok()?;
-    (is_own && started_with == config_file.canonicalize().ok()?).then_some(dir)
+    let dir = config_file.with_file_name(DEFAULT_DIR);
+    let is_owned_by_user = dir.symlink_metadata().ok()?.uid() == nix::unistd::geteuid().as_raw();
+    let original_config = ClusterAccess::read(&dir).ok()?.config?.canonicalize().ok()?;
+    (is_owned_by_user && original_config == config_file.canonicalize().ok()?).then_some(dir)
 }
 
 /// Returns whether `dir` holds a cluster, a login or a host's settings, rather than only local
 /// runs. An unreadable folder is assumed to.
 fn has_cluster(dir: &Path) -> bool {
-    let traces = [CLIENT_FILE, LOGIN_FILE, LOCK_FILE, "raft", "cluster.toml"];
-    dir.is_dir() && traces.iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
+    let marker_files = [CLIENT_FILE, LOGIN_FILE, LOCK_FILE, "raft", "cluster.toml"];
+    dir.is_dir() && marker_files.iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
 }
 
 /// Finds the nearest cluster folder in the parents of `start`. Returns it as an error if `uid` does
 /// not own it, because its owner would receive the user's code and secrets.
-fn above(here: &Path, user: u32) -> Result<Option<PathBuf>, PathBuf> {
+fn find_in_parents(start: &Path, uid: u32) -> Result<Option<PathBuf>, PathBuf> {
     // Jobs run inside their cluster's folder, and must not pick up the token of that cluster or an
     // enclosing one.
-    let is_of_cluster =
-        |folder: &Path| folder.ends_with(DIR_DEFAULT) || folder.join(LOCK_FILE).exists();
-    let outside = here.ancestors().take_while(|folder| !is_of_cluster(folder));
-    let nearest = outside.skip(1).map(|folder| folder.join(DIR_DEFAULT)).find(|it| has_cluster(it));
+    let is_cluster_folder =
+        |folder: &Path| folder.ends_with(DEFAULT_DIR) || folder.join(LOCK_FILE).exists();
+    let ancestors = start.ancestors().take_while(|folder| !is_cluster_folder(folder));
+    let nearest =
+        ancestors.skip(1).map(|folder| folder.join(DEFAULT_DIR)).find(|it| has_cluster(it));
     let Some(dir) = nearest else { return Ok(None) };
 
     // For a symbolic link, check both the link and its target.
-    let ends = [dir.symlink_metadata(), dir.metadata()];
-    match ends.into_iter().all(|end| end.is_ok_and(|it| it.uid() == user)) {
+    let link_and_target = [dir.symlink_metadata(), dir.metadata()];
+    match link_and_target.into_iter().all(|metadata| metadata.is_ok_and(|it| it.uid() == uid)) {
         true => Ok(Some(dir)),
         false => Err(dir),
     }
@@ -92,21 +93,21 @@ mod tests {
     use crate::commands::Cli;
 
     #[test]
-    fn the_nearest_own_cluster_is_found_but_not_from_inside_a_cluster() {
+    fn finds_the_users_nearest_cluster_except_from_inside_a_cluster() {
         let folder = tempfile::tempdir().expect("a folder");
-        let at = |path: &str| folder.path().join(path);
+        let path_of = |path: &str| folder.path().join(path);
         for path in [".cohort/raft", "a/.cohort/runs/x", "b/.cohort/raft", "other"] {
-            fs::create_dir_all(at(path)).expect("created");
+            fs::create_dir_all(path_of(path)).expect("created");
         }
-        fs::write(at("other").join(LOCK_FILE), "").expect("written");
+        fs::write(path_of("other").join(LOCK_FILE), "").expect("written");
 
-        let user = nix::unistd::geteuid().as_raw();
-        assert_eq!(above(&at("a/deep"), user), Ok(Some(at(".cohort"))));
-        assert_eq!(above(&at("b/deep"), user), Ok(Some(at("b/.cohort"))));
-        assert_eq!(above(&at("b/deep"), user + 1), Err(at("b/.cohort")));
+        let uid = nix::unistd::geteuid().as_raw();
+        assert_eq!(find_in_parents(&path_of("a/deep"), uid), Ok(Some(path_of(".cohort"))));
+        assert_eq!(find_in_parents(&path_of("b/deep"), uid), Ok(Some(path_of("b/.cohort"))));
+        assert_eq!(find_in_parents(&path_of("b/deep"), uid + 1), Err(path_of("b/.cohort")));
 
-        for of_job in [".cohort/worker-w1", "a/.cohort/runs/x", "other/worker-w1"] {
-            assert_eq!(above(&at(of_job), user), Ok(None), "{of_job}");
+        for job_dir in [".cohort/worker-w1", "a/.cohort/runs/x", "other/worker-w1"] {
+            assert_eq!(find_in_parents(&path_of(job_dir), uid), Ok(None), "{job_dir}");
         }
     }
 
@@ -123,9 +124,9 @@ mod tests {
         ] {
             // Clap needs a large stack for so many commands.
             let thread = std::thread::Builder::new().stack_size(16 << 20);
-            let parsed =
+            let handle =
                 thread.spawn(move || Cli::parse_from(line.split(' ')).global.own_cluster.0);
-            assert_eq!(parsed.expect("a thread").join().expect("parsed"), expected, "{line}");
+            assert_eq!(handle.expect("a thread").join().expect("parsed"), expected, "{line}");
         }
     }
 }

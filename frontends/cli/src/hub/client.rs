@@ -6,57 +6,57 @@ use std::error::Error;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use api::{ExitClass, outside};
+use api::{ExitClass, offline};
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode, Url, redirect};
 use serde_json::Value;
 
-use super::address::is_commit;
-use crate::error::{CliError, Context, Result};
+use super::uri::is_commit;
+use crate::error::{CliError, ErrorContext, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Generous, because a mirror may fetch a large file before it responds.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
-const REDIRECTS_MAX: u32 = 10;
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_REDIRECTS: u32 = 10;
 /// The maximum number of consecutive attempts without progress.
-const ATTEMPTS_MAX: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 /// The delay after the first failure, which doubles with each further one.
-const PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest rate limit wait to accept. The hub counts requests in five-minute windows.
-const WAIT_SECONDS_MAX: u64 = 300;
+const MAX_WAIT_SECS: u64 = 300;
 /// The maximum number of consecutive rate limit waits.
-const WAITS_MAX: u32 = 3;
+const MAX_RATE_LIMIT_WAITS: u32 = 3;
 /// The header with the hash of a file whose content is stored elsewhere.
 pub(super) const LINKED_ETAG: &str = "x-linked-etag";
 
-pub(super) struct Client {
+pub(super) struct HubClient {
     http: reqwest::Client,
     endpoint: Url,
     token: Option<HeaderValue>,
     /// The number of rate limit waits since the last successful response.
-    waits: AtomicU32,
+    rate_limit_waits: AtomicU32,
 }
 
 /// The files in a repository at one commit.
-pub(super) struct Listed {
+pub(super) struct RepositoryListing {
     pub(super) commit: String,
     pub(super) files: BTreeSet<String>,
 }
 
 /// Counts transient failures and backs off exponentially.
 #[derive(Default)]
-pub(super) struct Attempts {
+pub(super) struct Backoff {
     failures: u32,
 }
 
-impl Attempts {
+impl Backoff {
     /// Sleeps before the next attempt. Returns `error` if it is permanent or no attempts remain.
-    pub(super) async fn failed(&mut self, error: CliError) -> Result<()> {
+    pub(super) async fn wait_or_fail(&mut self, error: CliError) -> Result<()> {
         self.failures += 1;
-        if error.class() != ExitClass::Unavailable || self.failures >= ATTEMPTS_MAX {
+        if error.class() != ExitClass::Unavailable || self.failures >= MAX_ATTEMPTS {
             return Err(error);
         }
-        tokio::time::sleep(PAUSE * (1 << (self.failures - 1))).await;
+        tokio::time::sleep(INITIAL_BACKOFF * (1 << (self.failures - 1))).await;
         Ok(())
     }
 }
@@ -68,35 +68,35 @@ pub(super) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> 
 /// Returns how long to wait before retrying a refused request. `header` looks up a response header.
 fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) -> Option<u64> {
     // `"api";r=0;t=55` means that this quota has 0 requests left for the next 55 seconds.
-    let of_quota = |quota: &str| {
+    let quota_wait = |quota: &str| {
         let number = |name: &str| {
             let mut parts = quota.split(';').filter_map(|part| part.split_once('='));
             parts.find(|(key, _)| key.trim() == name)?.1.trim().parse::<u64>().ok()
         };
         number("t").filter(|_| number("r").unwrap_or(0) == 0)
     };
-    let quotas = header("ratelimit").unwrap_or_default().split(',').filter_map(of_quota);
+    let quotas = header("ratelimit").unwrap_or_default().split(',').filter_map(quota_wait);
 
-    let after = header("retry-after").map(str::trim).and_then(|text| {
+    let retry_after = header("retry-after").map(str::trim).and_then(|text| {
         text.parse::<u64>().ok().or_else(|| {
             let time = jiff::fmt::rfc2822::parse(text).ok()?.timestamp().as_second();
             Some(u64::try_from(time).ok()?.saturating_sub(now_ms / 1000))
         })
     });
-    quotas.chain(after).max()
+    quotas.chain(retry_after).max()
 }
 
 /// Returns the wait in seconds that a 429 or 503 response requests.
-fn wait_of(response: &Response) -> Option<u64> {
+fn requested_wait_secs(response: &Response) -> Option<u64> {
     let is_busy = matches!(response.status().as_u16(), 429 | 503);
     seconds_to_wait(|name| header(response, name), api::now_ms()).filter(|_| is_busy)
 }
 
-impl Client {
+impl HubClient {
     pub(super) fn new(endpoint: &str, token: Option<&str>) -> Result<Self> {
         let endpoint = Url::parse(endpoint).ok().filter(|url| url.scheme().starts_with("http"));
         let endpoint = endpoint.filter(|url| !url.cannot_be_a_base()).ok_or_else(|| {
-            CliError::usage("HF_ENDPOINT is no URL, expected one such as https://huggingface.co")
+            CliError::usage("HF_ENDPOINT is not a URL, expected one such as https://huggingface.co")
         })?;
 
         let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
@@ -107,36 +107,36 @@ impl Client {
 
         let http =
             reqwest::Client::builder().user_agent("cohort").redirect(redirect::Policy::none());
-        let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(SILENCE_MAX).build();
+        let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT).build();
         Ok(Self {
             http: http.or_usage("cannot use the certificates or the proxy")?,
             endpoint,
             token,
-            waits: AtomicU32::new(0),
+            rate_limit_waits: AtomicU32::new(0),
         })
     }
 
     /// Resolves a revision to a commit and lists its files. See [`Self::send_with_retries`] for
     /// `is_cached`.
-    pub(super) async fn list(
+    pub(super) async fn list_files(
         &self,
         repository: &str,
         revision: &str,
         is_cached: bool,
-    ) -> Result<Listed> {
+    ) -> Result<RepositoryListing> {
         let path = ["api", "models"].into_iter().chain(repository.split('/'));
         let url = self.url(path.chain(["revision", revision]));
-        let response = self.ask(Method::GET, url, repository, is_cached).await?;
-        let body = response.bytes().await.map_err(|error| self.unreachable(error))?;
+        let response = self.send_with_retries(Method::GET, url, repository, is_cached).await?;
+        let body = response.bytes().await.map_err(|error| self.connection_error(error))?;
 
-        let about: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let commit = about["sha"].as_str().filter(|commit| is_commit(commit));
-        let Some((commit, files)) = commit.zip(about["siblings"].as_array()) else {
+        let model_info: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let commit = model_info["sha"].as_str().filter(|commit| is_commit(commit));
+        let Some((commit, files)) = commit.zip(model_info["siblings"].as_array()) else {
             let text = format!("{} does not answer as the Hugging Face hub does", self.origin());
             return Err(CliError::usage(text).with_hint("check HF_ENDPOINT and HTTPS_PROXY"));
         };
         let files = files.iter().filter_map(|file| Some(file["rfilename"].as_str()?.to_owned()));
-        Ok(Listed { commit: commit.to_owned(), files: files.collect() })
+        Ok(RepositoryListing { commit: commit.to_owned(), files: files.collect() })
     }
 
     pub(super) fn url<'a>(&self, path: impl Iterator<Item = &'a str>) -> Url {
@@ -147,20 +147,25 @@ impl Client {
 
     /// Sends a request, retrying transient failures. With `is_cached`, the caller can fall back to
     /// the cache, so rate limits are not waited out.
-    pub(super) async fn ask(
+    pub(super) async fn send_with_retries(
         &self,
         method: Method,
         url: Url,
         repository: &str,
         is_cached: bool,
     ) -> Result<Response> {
-        self.waits.store(if is_cached { WAITS_MAX } else { 0 }, Ordering::Relaxed);
-        let mut attempts = Attempts::default();
+        self.rate_limit_waits
+            .store(if is_cached { MAX_RATE_LIMIT_WAITS } else { 0 }, Ordering::Relaxed);
+        let mut backoff = Backoff::default();
         loop {
             match self.send(method.clone(), url.clone(), 0, repository).await {
                 Ok(response) => return Ok(response),
-                Err(error) if self.waits.load(Ordering::Relaxed) > WAITS_MAX => return Err(error),
-                Err(error) => attempts.failed(error).await?,
+                Err(error)
+                    if self.rate_limit_waits.load(Ordering::Relaxed) > MAX_RATE_LIMIT_WAITS =>
+                {
+                    return Err(error);
+                }
+                Err(error) => backoff.wait_or_fail(error).await?,
             }
         }
     }
@@ -173,30 +178,37 @@ impl Client {
         start: u64,
         repository: &str,
     ) -> Result<Response> {
-        for _ in 0..REDIRECTS_MAX {
+        for _ in 0..MAX_REDIRECTS {
             self.check_host(&url)?;
-            let response = self.send_patiently(&method, &url, start).await?;
+            let response = self.send_respecting_rate_limit(&method, &url, start).await?;
             let status = response.status();
-            let tells_hash = method == Method::HEAD && header(&response, LINKED_ETAG).is_some();
+            let has_linked_hash =
+                method == Method::HEAD && header(&response, LINKED_ETAG).is_some();
             if status.is_success()
-                || (status.is_redirection() && tells_hash)
+                || (status.is_redirection() && has_linked_hash)
                 || (status == StatusCode::RANGE_NOT_SATISFIABLE && start > 0)
             {
-                self.waits.store(0, Ordering::Relaxed);
+                self.rate_limit_waits.store(0, Ordering::Relaxed);
                 return Ok(response);
             }
 
-            match header(&response, LOCATION.as_str()).and_then(|to| url.join(to).ok()) {
+            match header(&response, LOCATION.as_str()).and_then(|location| url.join(location).ok())
+            {
                 Some(next) if status.is_redirection() => url = next,
-                _ => return Err(self.refusal(&response, repository)),
+                _ => return Err(self.response_error(&response, repository)),
             }
         }
-        Err(CliError::usage(format!("{} redirects more than {REDIRECTS_MAX} times", self.origin())))
+        Err(CliError::usage(format!("{} redirects more than {MAX_REDIRECTS} times", self.origin())))
     }
 
     /// Sends one request without following redirects. Waits and resends it if the hub asks for
     /// that.
-    async fn send_patiently(&self, method: &Method, url: &Url, start: u64) -> Result<Response> {
+    async fn send_respecting_rate_limit(
+        &self,
+        method: &Method,
+        url: &Url,
+        start: u64,
+    ) -> Result<Response> {
         loop {
             let mut request = self.http.request(method.clone(), url.clone());
             if let Some(token) =
@@ -207,22 +219,24 @@ impl Client {
             if start > 0 {
                 request = request.header(RANGE, format!("bytes={start}-"));
             }
-            let response = request.send().await.map_err(|error| self.unreachable(error))?;
+            let response = request.send().await.map_err(|error| self.connection_error(error))?;
 
-            let wait = wait_of(&response).filter(|seconds| *seconds <= WAIT_SECONDS_MAX);
-            let has_patience = |_: &u64| self.waits.fetch_add(1, Ordering::Relaxed) < WAITS_MAX;
-            let Some(seconds) = wait.filter(has_patience) else { return Ok(response) };
-            eprintln!("{} {}; waiting", self.origin(), self.limit(&response));
+            let wait = requested_wait_secs(&response).filter(|seconds| *seconds <= MAX_WAIT_SECS);
+            let may_wait_again = |_: &u64| {
+                self.rate_limit_waits.fetch_add(1, Ordering::Relaxed) < MAX_RATE_LIMIT_WAITS
+            };
+            let Some(seconds) = wait.filter(may_wait_again) else { return Ok(response) };
+            eprintln!("{} {}; waiting", self.origin(), self.describe_status(&response));
             // Add a second, because the hub rounds down.
             tokio::time::sleep(Duration::from_secs(seconds + 1)).await;
         }
     }
 
     /// Describes a response's status and any rate limit that it reports.
-    fn limit(&self, response: &Response) -> String {
+    fn describe_status(&self, response: &Response) -> String {
         let status = response.status();
         let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
-        let wait = match wait_of(response) {
+        let wait = match requested_wait_secs(response) {
             Some(seconds) => format!(" and asks to wait {seconds} s"),
             None if is_limited => ", which can last five minutes".to_owned(),
             None => String::new(),
@@ -241,19 +255,22 @@ impl Client {
     /// mirror.
     fn check_host(&self, url: &Url) -> Result<()> {
         let host = url.host_str().unwrap_or_default();
-        if url.host_str() == self.endpoint.host_str() || outside::is_loopback(host) {
+        if url.host_str() == self.endpoint.host_str() || offline::is_loopback(host) {
             return Ok(());
         }
-        let what = format!("`{host}`, to which {} redirects,", self.origin());
-        outside::check(&what, "set HF_ENDPOINT to a mirror that has the files itself")
-            .map_err(|error| CliError::usage(error.to_string()))
+        let description = format!("`{host}`, to which {} redirects,", self.origin());
+        offline::check_host_allowed(
+            &description,
+            "set HF_ENDPOINT to a mirror that has the files itself",
+        )
+        .map_err(|error| CliError::usage(error.to_string()))
     }
 
     fn origin(&self) -> String {
         self.endpoint.origin().ascii_serialization()
     }
 
-    pub(super) fn unreachable(&self, error: reqwest::Error) -> CliError {
+    pub(super) fn connection_error(&self, error: reqwest::Error) -> CliError {
         let error = error.without_url();
         let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
         let cause = causes.last().map(ToString::to_string).unwrap_or_default();
@@ -263,9 +280,10 @@ impl Client {
         )
     }
 
-    fn refusal(&self, response: &Response, repository: &str) -> CliError {
-        let (status, origin) = (response.status(), self.origin());
-        let token = match self.token {
+    fn response_error(&self, response: &Response, repository: &str) -> CliError {
+        let status = response.status();
+        let origin = self.origin();
+        let token_advice = match self.token {
             Some(_) => "check that HF_TOKEN is valid and may read it",
             None => "set HF_TOKEN to a token that may read it",
         };
@@ -273,7 +291,7 @@ impl Client {
         let (class, text) = match (header(response, "x-error-code"), status.as_u16()) {
             (Some("GatedRepo"), _) => (
                 ExitClass::Denied,
-                format!("is gated: accept its terms at {origin}/{repository}, and {token}"),
+                format!("is gated: accept its terms at {origin}/{repository}, and {token_advice}"),
             ),
             (Some("RevisionNotFound"), _) => (ExitClass::NotFound, "has no such revision".into()),
             (Some("EntryNotFound"), _) => {
@@ -284,14 +302,16 @@ impl Client {
             (_, 401 | 404) => (
                 ExitClass::NotFound,
                 format!(
-                    "was not found at {origin}: check its name and revision, or if it is private, {token}"
+                    "was not found at {origin}: check its name and revision, or if it is private, {token_advice}"
                 ),
             ),
             (_, 408 | 429 | 500..) => {
-                let limit = self.limit(response);
-                (ExitClass::Unavailable, format!("cannot be read now: {origin} {limit}"))
+                let status_text = self.describe_status(response);
+                (ExitClass::Unavailable, format!("cannot be read now: {origin} {status_text}"))
             }
-            _ => (ExitClass::Denied, format!("is refused by {origin} with {status}: {token}")),
+            _ => {
+                (ExitClass::Denied, format!("is refused by {origin} with {status}: {token_advice}"))
+            }
         };
 
         let error = CliError::new(class, format!("model `{repository}` {text}"));
@@ -309,10 +329,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_is_the_longest_that_an_answer_names() {
+    fn uses_the_longest_wait_in_the_response_headers() {
         // 2015-10-21, 07:28:00.
         let now_ms = 1_445_412_480_000;
-        for (limit, after, expected) in [
+        for (rate_limit, retry_after, expected) in [
             (Some(r#""api";r=0;t=55"#), None, Some(55)),
             (Some(r#""api" ; t = 7 ; r = 0"#), Some("3"), Some(7)),
             (Some(r#""api";r=9;t=200, "resolvers";r=0;t=20"#), None, Some(20)),
@@ -323,8 +343,12 @@ mod tests {
             (Some("t=-1;;=,"), Some("soon"), None),
             (Some("t=99999999999999999999999"), Some(""), None),
         ] {
-            let header = |name: &str| if name == "ratelimit" { limit } else { after };
-            assert_eq!(seconds_to_wait(header, now_ms), expected, "{limit:?}, {after:?}");
+            let header = |name: &str| if name == "ratelimit" { rate_limit } else { retry_after };
+            assert_eq!(
+                seconds_to_wait(header, now_ms),
+                expected,
+                "{rate_limit:?}, {retry_after:?}"
+            );
         }
     }
 }

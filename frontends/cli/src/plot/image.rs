@@ -10,54 +10,56 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::{Chart, Trace, shorten};
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
 const FONT: &[u8] = include_bytes!("font.ttf");
 /// A generic family, because an SVG viewer supplies its own font.
-const FAMILY: &str = "sans-serif";
+const FONT_FAMILY: &str = "sans-serif";
 const TEXT_SIZE: i32 = 16;
 const TITLE_SIZE: i32 = 20;
 /// A line with at most this many points gets a dot on each.
-const DOTS_MAX: usize = 30;
+const MAX_DOTTED_POINTS: usize = 30;
 /// Height of a line of text.
-const LINE: i32 = 20;
+const LINE_HEIGHT: i32 = 20;
 const PADDING: i32 = 16;
 /// Tableau's palette.
 const COLOURS: [u32; 10] = [
     0x1f77b4, 0xff7f0e, 0x2ca02c, 0xd62728, 0x9467bd, 0x8c564b, 0xe377c2, 0x7f7f7f, 0xbcbd22,
     0x17becf,
 ];
-const INK: RGBColor = RGBColor(40, 40, 40);
-const FRAME: RGBColor = RGBColor(150, 150, 150);
-const GRID: RGBColor = RGBColor(230, 230, 230);
+const TEXT_COLOUR: RGBColor = RGBColor(40, 40, 40);
+const FRAME_COLOUR: RGBColor = RGBColor(150, 150, 150);
+const GRID_COLOUR: RGBColor = RGBColor(230, 230, 230);
 /// The width reserved for a line's colour swatch in the legend.
-const SAMPLE: i32 = 26;
+const SWATCH_WIDTH: i32 = 26;
 
-type Drawn<B> = Result<(), DrawingAreaErrorKind<<B as DrawingBackend>::ErrorType>>;
+type DrawResult<B> = Result<(), DrawingAreaErrorKind<<B as DrawingBackend>::ErrorType>>;
 
 /// Renders the charts as an SVG document.
-pub fn svg(charts: &[Chart]) -> Result<String> {
-    let (layout, mut text) = (Layout::of(charts)?, String::new());
-    let drawn = layout.draw(SVGBackend::with_string(&mut text, layout.size()));
-    drawn.or_internal("cannot draw the chart")?;
+pub fn render_svg(charts: &[Chart]) -> Result<String> {
+    let layout = Layout::for_charts(charts)?;
+    let mut text = String::new();
+    let draw_result = layout.draw(SVGBackend::with_string(&mut text, layout.size()));
+    draw_result.or_internal("cannot draw the chart")?;
     Ok(text)
 }
 
 /// Renders the charts as a PNG file.
-pub fn png(charts: &[Chart]) -> Result<Vec<u8>> {
+pub fn render_png(charts: &[Chart]) -> Result<Vec<u8>> {
     // Double the size, because small letters render unevenly. With many charts, that would need too
     // much memory.
     let zoom = if charts.len() <= 6 { 2 } else { 1 };
-    let layout = Layout { is_bitmap: true, zoom, ..Layout::of(charts)? };
+    let layout = Layout { is_bitmap: true, zoom, ..Layout::for_charts(charts)? };
     let (width, height) = layout.size();
 
-    let (mut pixels, mut file) = (vec![0; width as usize * height as usize * 3], Vec::new());
-    let drawn = layout.draw(BitMapBackend::with_buffer(&mut pixels, (width, height)));
-    drawn.or_internal("cannot draw the chart")?;
+    let mut pixels = vec![0; width as usize * height as usize * 3];
+    let mut file = Vec::new();
+    let draw_result = layout.draw(BitMapBackend::with_buffer(&mut pixels, (width, height)));
+    draw_result.or_internal("cannot draw the chart")?;
 
     let encoder = PngEncoder::new(&mut file);
-    let encoded = encoder.write_image(&pixels, width, height, ExtendedColorType::Rgb8);
-    encoded.or_internal("cannot encode the chart")?;
+    let encode_result = encoder.write_image(&pixels, width, height, ExtendedColorType::Rgb8);
+    encode_result.or_internal("cannot encode the chart")?;
     Ok(file)
 }
 
@@ -73,8 +75,8 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    fn of(charts: &'a [Chart]) -> Result<Self> {
-        plotters::style::register_font(FAMILY, FontStyle::Normal, FONT)
+    fn for_charts(charts: &'a [Chart]) -> Result<Self> {
+        plotters::style::register_font(FONT_FAMILY, FontStyle::Normal, FONT)
             .map_err(|_| CliError::internal("the font of charts is damaged"))?;
         let (columns, width, height) = match charts.len() {
             0 | 1 => (1, 960, 520),
@@ -86,101 +88,118 @@ impl<'a> Layout<'a> {
 
     /// Returns the number of columns in a chart's legend, and their width.
     fn legend_columns(&self, chart: &Chart) -> (usize, i32) {
-        let room = self.width - 2 * PADDING;
-        let longest = chart.traces.iter().map(|trace| text_width(&trace.label, TEXT_SIZE)).max();
-        let width = (longest.unwrap_or(0) + SAMPLE + PADDING).min(room);
-        ((room / width) as usize, width)
+        let available_width = self.width - 2 * PADDING;
+        let max_label_width =
+            chart.traces.iter().map(|trace| text_width(&trace.label, TEXT_SIZE)).max();
+        let width = (max_label_width.unwrap_or(0) + SWATCH_WIDTH + PADDING).min(available_width);
+        ((available_width / width) as usize, width)
     }
 
     fn panel_height(&self) -> i32 {
         let rows = |chart: &Chart| {
             let legend = chart.traces.len().div_ceil(self.legend_columns(chart).0);
-            legend as i32 + i32::from(!chart.key().is_empty())
+            legend as i32 + i32::from(!chart.marker_legend().is_empty())
         };
-        self.height + self.charts.iter().map(rows).max().unwrap_or(0) * LINE + PADDING
+        self.height + self.charts.iter().map(rows).max().unwrap_or(0) * LINE_HEIGHT + PADDING
     }
 
     fn size(&self) -> (u32, u32) {
         let rows = self.charts.len().div_ceil(self.columns) as u32;
-        let (width, height) = (self.width * self.zoom, self.panel_height() * self.zoom);
+        let width = self.width * self.zoom;
+        let height = self.panel_height() * self.zoom;
         (width as u32 * self.columns as u32, height as u32 * rows)
     }
 
-    fn draw<B: DrawingBackend>(&self, backend: B) -> Drawn<B> {
+    fn draw<B: DrawingBackend>(&self, backend: B) -> DrawResult<B> {
         let page = backend.into_drawing_area();
         page.fill(&WHITE)?;
         let areas = page.split_evenly((self.charts.len().div_ceil(self.columns), self.columns));
         for (chart, area) in self.charts.iter().zip(areas) {
             let panel = Panel { area, zoom: self.zoom, is_bitmap: self.is_bitmap };
             self.draw_chart(chart, &panel)?;
-            self.legend(chart, &panel)?;
+            self.draw_legend(chart, &panel)?;
         }
         page.present()
     }
 
-    fn draw_chart<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> Drawn<B> {
+    fn draw_chart<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> DrawResult<B> {
         let y_ticks = chart.y.ticks(self.height as usize / 65);
-        let labels = y_ticks.iter().map(|(_, label)| text_width(label, TEXT_SIZE)).max();
-        let (left, right) = (PADDING + labels.unwrap_or(0).max(30) + 8, self.width - 2 * PADDING);
-        let (top, bottom) = (PADDING + 2 * LINE, self.height - 2 * LINE - PADDING);
+        let max_label_width = y_ticks.iter().map(|(_, label)| text_width(label, TEXT_SIZE)).max();
+        let left = PADDING + max_label_width.unwrap_or(0).max(30) + 8;
+        let right = self.width - 2 * PADDING;
+        let top = PADDING + 2 * LINE_HEIGHT;
+        let bottom = self.height - 2 * LINE_HEIGHT - PADDING;
         // Inset the lines from the frame.
         let x_at = |x: f64| f64::from(left + 8) + f64::from(right - left - 16) * x;
         let y_at = |y: f64| f64::from(bottom - 4) - f64::from(bottom - top - 8) * y;
 
-        let title = fit(&chart.title, TITLE_SIZE, right - left);
-        panel.text(&title, (left, PADDING + 6), (TITLE_SIZE, HPos::Left, INK))?;
+        let title = shorten_to_width(&chart.title, TITLE_SIZE, right - left);
+        panel.draw_text(&title, (left, PADDING + 6), (TITLE_SIZE, HPos::Left, TEXT_COLOUR))?;
         for (y, label) in &y_ticks {
-            panel.rule([(left.into(), y_at(*y)), (right.into(), y_at(*y))], GRID)?;
-            panel.text(label, (left - 8, y_at(*y) as i32), (TEXT_SIZE, HPos::Right, INK))?;
+            panel
+                .draw_grid_line([(left.into(), y_at(*y)), (right.into(), y_at(*y))], GRID_COLOUR)?;
+            panel.draw_text(
+                label,
+                (left - 8, y_at(*y) as i32),
+                (TEXT_SIZE, HPos::Right, TEXT_COLOUR),
+            )?;
         }
 
-        let centred = (TEXT_SIZE, HPos::Center, INK);
+        let centred = (TEXT_SIZE, HPos::Center, TEXT_COLOUR);
         for (x, label) in chart.x.ticks(self.width as usize / 120) {
-            panel.rule([(x_at(x), top.into()), (x_at(x), bottom.into())], GRID)?;
-            panel.text(&label, (x_at(x) as i32, bottom + 14), centred)?;
+            panel.draw_grid_line([(x_at(x), top.into()), (x_at(x), bottom.into())], GRID_COLOUR)?;
+            panel.draw_text(&label, (x_at(x) as i32, bottom + 14), centred)?;
         }
-        panel.text(&chart.x_label, ((left + right) / 2, bottom + 14 + LINE), centred)?;
-        panel.rectangle([(left, top), (right, bottom)], FRAME.into())?;
+        panel.draw_text(
+            &chart.x_label,
+            ((left + right) / 2, bottom + 14 + LINE_HEIGHT),
+            centred,
+        )?;
+        panel.draw_rectangle([(left, top), (right, bottom)], FRAME_COLOUR.into())?;
 
         for trace in &chart.traces {
-            let has_few = trace.strokes.iter().map(Vec::len).sum::<usize>() <= DOTS_MAX;
+            let has_dots = trace.strokes.iter().map(Vec::len).sum::<usize>() <= MAX_DOTTED_POINTS;
             for stroke in &trace.strokes {
-                panel.line(
+                panel.draw_line(
                     stroke.iter().map(|(x, y)| (x_at(*x), y_at(*y))),
-                    has_few,
-                    colour(trace),
+                    has_dots,
+                    trace_colour(trace),
                 )?;
             }
 
             // Drop nearby markers of the same kind, which would overlap.
-            let mut marks = trace.marks.clone();
+            let mut marks = trace.markers.clone();
             marks.dedup_by(|(next_x, next_marker), (last_x, last_marker)| {
                 *next_marker == *last_marker && (x_at(*next_x) - x_at(*last_x)).abs() < 9.0
             });
             for (x, mark) in marks {
-                let style = (TITLE_SIZE, HPos::Center, colour(trace));
-                panel.text(&mark.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
+                let style = (TITLE_SIZE, HPos::Center, trace_colour(trace));
+                panel.draw_text(&mark.symbol().to_string(), (x_at(x) as i32, top - 9), style)?;
             }
         }
         Ok(())
     }
 
-    fn legend<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> Drawn<B> {
-        let ((columns, width), plain) = (self.legend_columns(chart), (TEXT_SIZE, HPos::Left, INK));
-        let mut y = self.height + LINE / 2;
+    fn draw_legend<B: DrawingBackend>(&self, chart: &Chart, panel: &Panel<B>) -> DrawResult<B> {
+        let (columns, width) = self.legend_columns(chart);
+        let text_style = (TEXT_SIZE, HPos::Left, TEXT_COLOUR);
+        let mut y = self.height + LINE_HEIGHT / 2;
         for row in chart.traces.chunks(columns) {
             for (column, trace) in (0..).zip(row) {
                 let x = PADDING + column * width;
-                panel.rectangle([(x, y - 2), (x + SAMPLE - 8, y + 2)], colour(trace).filled())?;
-                panel.text(
-                    &fit(&trace.label, TEXT_SIZE, width - SAMPLE),
-                    (x + SAMPLE, y),
-                    plain,
+                panel.draw_rectangle(
+                    [(x, y - 2), (x + SWATCH_WIDTH - 8, y + 2)],
+                    trace_colour(trace).filled(),
+                )?;
+                panel.draw_text(
+                    &shorten_to_width(&trace.label, TEXT_SIZE, width - SWATCH_WIDTH),
+                    (x + SWATCH_WIDTH, y),
+                    text_style,
                 )?;
             }
-            y += LINE;
+            y += LINE_HEIGHT;
         }
-        panel.text(&chart.key(), (PADDING, y), plain)
+        panel.draw_text(&chart.marker_legend(), (PADDING, y), text_style)
     }
 }
 
@@ -192,41 +211,45 @@ struct Panel<B: DrawingBackend> {
 }
 
 impl<B: DrawingBackend> Panel<B> {
-    fn pixel<T: Into<f64>>(&self, (x, y): (T, T)) -> (i32, i32) {
+    fn to_pixel<T: Into<f64>>(&self, (x, y): (T, T)) -> (i32, i32) {
         let zoomed = |value: T| (value.into() * f64::from(self.zoom)).round() as i32;
         (zoomed(x), zoomed(y))
     }
 
-    fn text(
+    fn draw_text(
         &self,
         text: &str,
-        at: (i32, i32),
-        (size, anchor, ink): (i32, HPos, RGBColor),
-    ) -> Drawn<B> {
+        position: (i32, i32),
+        (size, anchor, text_colour): (i32, HPos, RGBColor),
+    ) -> DrawResult<B> {
         // The bitmap backend places letters slightly too high.
-        let at = (at.0, at.1 + if self.is_bitmap { size / 5 } else { 0 });
-        let font = (FAMILY, size * self.zoom).into_font().color(&ink);
-        self.area.draw_text(text, &font.pos(Pos::new(anchor, VPos::Center)), self.pixel(at))
+        let position = (position.0, position.1 + if self.is_bitmap { size / 5 } else { 0 });
+        let font = (FONT_FAMILY, size * self.zoom).into_font().color(&text_colour);
+        self.area.draw_text(
+            text,
+            &font.pos(Pos::new(anchor, VPos::Center)),
+            self.to_pixel(position),
+        )
     }
 
-    fn rule(&self, ends: [(f64, f64); 2], colour: RGBColor) -> Drawn<B> {
-        self.area.draw(&PathElement::new(ends.map(|end| self.pixel(end)), colour))
+    fn draw_grid_line(&self, ends: [(f64, f64); 2], colour: RGBColor) -> DrawResult<B> {
+        self.area.draw(&PathElement::new(ends.map(|end| self.to_pixel(end)), colour))
     }
 
-    fn rectangle(&self, corners: [(i32, i32); 2], style: ShapeStyle) -> Drawn<B> {
-        self.area.draw(&Rectangle::new(corners.map(|corner| self.pixel(corner)), style))
+    fn draw_rectangle(&self, corners: [(i32, i32); 2], style: ShapeStyle) -> DrawResult<B> {
+        self.area.draw(&Rectangle::new(corners.map(|corner| self.to_pixel(corner)), style))
     }
 
-    fn line(
+    fn draw_line(
         &self,
         points: impl Iterator<Item = (f64, f64)>,
         has_dots: bool,
         colour: RGBColor,
-    ) -> Drawn<B> {
-        let mut pixels: Vec<_> = points.map(|point| self.pixel(point)).collect();
+    ) -> DrawResult<B> {
+        let mut pixels: Vec<_> = points.map(|point| self.to_pixel(point)).collect();
         pixels.dedup();
-        for at in pixels.iter().filter(|_| has_dots || pixels.len() == 1) {
-            self.area.draw(&Circle::new(*at, 3 * self.zoom, colour.filled()))?;
+        for position in pixels.iter().filter(|_| has_dots || pixels.len() == 1) {
+            self.area.draw(&Circle::new(*position, 3 * self.zoom, colour.filled()))?;
         }
 
         if !self.is_bitmap {
@@ -242,20 +265,20 @@ impl<B: DrawingBackend> Panel<B> {
 }
 
 /// Returns a line's colour. After ten lines the palette repeats, first lighter and then darker.
-fn colour(trace: &Trace) -> RGBColor {
+fn trace_colour(trace: &Trace) -> RGBColor {
     let [_, red, green, blue] = COLOURS[trace.colour % COLOURS.len()].to_be_bytes();
     let shade = |part: u8| [part, part / 2 + 128, part / 2][trace.colour / COLOURS.len() % 3];
     RGBColor(shade(red), shade(green), shade(blue))
 }
 
 fn text_width(text: &str, size: i32) -> i32 {
-    (FAMILY, size).into_font().box_size(text).map_or(0, |(width, _)| width as i32)
+    (FONT_FAMILY, size).into_font().box_size(text).map_or(0, |(width, _)| width as i32)
 }
 
 /// Shortens `text` until it is at most `width` pixels wide.
-fn fit(text: &str, size: i32, width: i32) -> String {
-    let shorter = (1..=text.chars().count().min(width as usize / 3)).rev();
-    shorter
+fn shorten_to_width(text: &str, size: i32, width: i32) -> String {
+    let lengths = (1..=text.chars().count().min(width as usize / 3)).rev();
+    lengths
         .map(|max| shorten(text, max))
         .find(|it| text_width(it, size) <= width)
         .unwrap_or_default()

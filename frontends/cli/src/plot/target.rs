@@ -4,15 +4,15 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 use super::Chart;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The width in columns when the output is not a terminal.
-const WIDTH_DEFAULT: usize = 80;
-const WIDTH_MAX: usize = 160;
+const DEFAULT_WIDTH: usize = 80;
+const MAX_WIDTH: usize = 160;
 
 /// Where charts are drawn.
-pub enum Target<'a> {
+pub enum PlotTarget<'a> {
     /// The terminal, with its width in columns.
     Terminal { width: usize },
     /// An SVG file.
@@ -21,14 +21,14 @@ pub enum Target<'a> {
     Png(&'a Path),
 }
 
-impl<'a> Target<'a> {
+impl<'a> PlotTarget<'a> {
     /// Chooses the format from the file's extension, or the terminal if there is no file.
-    pub fn of(file: Option<&'a Path>) -> Result<Self> {
+    pub fn from_file(file: Option<&'a Path>) -> Result<Self> {
         let Some(file) = file else {
             let width = terminal::Term::stdout().size_checked().map(|(_, columns)| columns.into());
             let width = width.or_else(|| std::env::var("COLUMNS").ok()?.parse().ok());
             return Ok(Self::Terminal {
-                width: width.unwrap_or(WIDTH_DEFAULT).clamp(40, WIDTH_MAX),
+                width: width.unwrap_or(DEFAULT_WIDTH).clamp(40, MAX_WIDTH),
             });
         };
 
@@ -58,13 +58,14 @@ impl<'a> Target<'a> {
     /// Draws the charts to this target.
     pub fn show(&self, charts: &[Chart]) -> Result<()> {
         let (file, bytes) = match self {
-            Self::Svg(file) => (file, super::image::svg(charts)?.into_bytes()),
-            Self::Png(file) => (file, super::image::png(charts)?),
+            Self::Svg(file) => (file, super::image::render_svg(charts)?.into_bytes()),
+            Self::Png(file) => (file, super::image::render_png(charts)?),
             Self::Terminal { width } => {
                 let is_coloured = std::io::stdout().is_terminal()
                     && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-                let texts = charts.iter().map(|it| super::terminal::draw(it, *width, is_coloured));
-                output::line(&texts.collect::<Vec<_>>().join("\n\n"));
+                let rendered_charts =
+                    charts.iter().map(|it| super::terminal::draw(it, *width, is_coloured));
+                output::print_line(&rendered_charts.collect::<Vec<_>>().join("\n\n"));
                 return Ok(());
             }
         };

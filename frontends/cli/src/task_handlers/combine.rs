@@ -3,49 +3,55 @@
 
 use std::path::Path;
 
-use api::protocol::events::ModelFact;
-use api::spec::model::Chain;
+use api::protocol::events::ModelArtifact;
+use api::spec::model::ContainerChain;
 use coordinator_core::kinds::model;
-use store::{Store, StoreError, Tree, keys};
+use store::{FileTree, Store, StoreError, keys};
 
 /// Copies each container's model into the new model's folder. `staging` is an empty local folder.
-pub async fn join(
+pub async fn combine_models(
     store: &Store,
     staging: &Path,
-    model::Combine { name, key, mut chain }: model::Combine,
-) -> Result<ModelFact, StoreError> {
-    for (index, member) in chain.containers.iter_mut().enumerate() {
+    model::CombineInput { name, key, mut chain }: model::CombineInput,
+) -> Result<ModelArtifact, StoreError> {
+    for (index, container) in chain.containers.iter_mut().enumerate() {
         let folder = staging.join(index.to_string());
-        let failed = |error: std::io::Error| StoreError::Host {
+        let host_error = |error: std::io::Error| StoreError::Host {
             path: folder.display().to_string(),
             problem: error.to_string(),
         };
-        std::fs::create_dir_all(&folder).map_err(failed)?;
-        member.fact = copy(store, member.fact.clone(), Chain::key(&key, index), &folder).await?;
-        std::fs::remove_dir_all(&folder).map_err(failed)?;
+        std::fs::create_dir_all(&folder).map_err(host_error)?;
+        container.artifact = copy_model(
+            store,
+            container.artifact.clone(),
+            ContainerChain::container_key(&key, index),
+            &folder,
+        )
+        .await?;
+        std::fs::remove_dir_all(&folder).map_err(host_error)?;
     }
 
     Ok(store::join_models(&name, key, chain))
 }
 
 /// Copies a model's files to the store folder `key`. `staging` is an empty local folder.
-async fn copy(
+async fn copy_model(
     store: &Store,
-    fact: ModelFact,
+    model_info: ModelArtifact,
     key: String,
     staging: &Path,
-) -> Result<ModelFact, StoreError> {
-    if fact.program.is_some() {
-        Tree::of_model(store, &fact.key).await?.restore(store, staging, false).await?;
+) -> Result<ModelArtifact, StoreError> {
+    if model_info.program.is_some() {
+        FileTree::load_model(store, &model_info.key).await?.restore(store, staging, false).await?;
         store::import_model(store, staging, key.clone()).await?;
     } else {
         for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
-            let file = store.open_object(&format!("{}/{name}", fact.key)).await?;
+            let file = store.open_object(&format!("{}/{name}", model_info.key)).await?;
             store
                 .put_stream(&format!("{key}/{name}"), Some(file.bytes), file.read(0..file.bytes))
                 .await?;
         }
     }
 
-    Ok(ModelFact { key, ..fact })
+    Ok(ModelArtifact { key, ..model_info })
 }

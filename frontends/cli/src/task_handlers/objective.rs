@@ -3,39 +3,42 @@
 use api::protocol::offload::TaskError;
 use api::tracking::Number;
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::tuning::{FinalValue, Reading};
-use history::curves::{Run, Selection, prominence};
+use coordinator_core::kinds::tuning::{FinalObjective, ObjectiveRequest};
+use history::curves::{CurveSelection, RunCurves, display_order};
 
 /// Reads a metric's last point from a run's curves, which hold every acknowledged point.
-pub async fn read(
+pub async fn read_objective(
     client: ClusterClient,
-    Reading { run, metric }: Reading,
-) -> Result<FinalValue, TaskError> {
-    let selection = Selection {
+    ObjectiveRequest { run, metric }: ObjectiveRequest,
+) -> Result<FinalObjective, TaskError> {
+    let selection = CurveSelection {
         runs: vec![format!("@{}", run.id)],
         kind: Some(run.kind),
         metrics: vec![metric.clone()],
-        ..Selection::default()
+        ..CurveSelection::default()
     };
     let runs = client.metrics(&selection).await.map_err(|error| {
-        let is_lasting = matches!(error, ClientError::NotFound(_) | ClientError::Invalid(_));
-        TaskError { message: error.to_string(), is_temporary: !is_lasting, code: None }
+        let is_permanent = matches!(error, ClientError::NotFound(_) | ClientError::Invalid(_));
+        TaskError { message: error.to_string(), is_temporary: !is_permanent, code: None }
     })?;
     final_value(runs.into_iter().next().unwrap_or_default(), &metric)
 }
 
-fn final_value(run: Run, metric: &str) -> Result<FinalValue, TaskError> {
+fn final_value(run: RunCurves, metric: &str) -> Result<FinalObjective, TaskError> {
     let curves = run.curves.iter().filter(|curve| curve.metric == metric);
-    let Some((curve, last)) = curves.min_by_key(|it| it.rank).and_then(|it| Some((it, it.last?)))
+    let Some((curve, last_point)) =
+        curves.min_by_key(|it| it.rank).and_then(|it| Some((it, it.last?)))
     else {
-        let is_of_machine = |name: &String| prominence(name).0;
-        let names = run.names.into_iter().filter(|name| !is_of_machine(name)).collect();
-        return Ok(FinalValue { value: None, names });
+        let is_system_metric = |name: &String| display_order(name).0;
+        let names = run.metric_names.into_iter().filter(|name| !is_system_metric(name)).collect();
+        return Ok(FinalObjective { value: None, metric_names: names });
     };
 
-    match run.gaps.iter().find(|gap| gap.follows(curve, &last, None)) {
+    match run.gaps.iter().find(|gap| gap.follows_point(curve, &last_point, None)) {
         // Later points may be missing, so an earlier value would be mistaken for the result.
-        Some(gap) => Err(TaskError::lasting(gap)),
-        None => Ok(FinalValue { value: Some(Number(last.value)), names: Vec::new() }),
+        Some(gap) => Err(TaskError::permanent(gap)),
+        None => {
+            Ok(FinalObjective { value: Some(Number(last_point.value)), metric_names: Vec::new() })
+        }
     }
 }

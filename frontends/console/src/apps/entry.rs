@@ -1,4 +1,5 @@
-//! The routes of the console that lead a browser to the port of the apps.
+//! Console routes that redirect a browser to the separate port that serves apps, such as
+//! JupyterLab.
 
 use std::sync::Arc;
 
@@ -8,65 +9,84 @@ use axum::response::{IntoResponse, Redirect, Response};
 use gateway::AppsPort;
 use maud::html;
 
+use crate::context::{ConsoleOptions, RequestContext};
 use crate::guard;
-use crate::page::{Page, Problem, Result};
-use crate::visit::{ConsoleOptions, Visit};
+use crate::page::{Page, PageError, Result};
 
-/// For how long the link holds that a browser follows at once. The clocks of coordinators can differ.
-const HAND_OVER_MS: u64 = 300_000;
+/// The lifetime of the signed link. The browser follows it immediately, but coordinator clocks can
+/// differ.
+const LINK_LIFETIME_MS: u64 = 300_000;
 
-/// `/apps/NAME`: opens an app for the user of the console's session.
-pub(crate) async fn hand_over(
-    visit: Visit,
+/// Handles `/apps/NAME`: opens an app for the signed-in user.
+pub(crate) async fn open_app(
+    context: RequestContext,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response> {
-    let name = name.parse::<Name>().map_err(|error| Problem::invalid(error.to_string()))?;
-    super::allow(&visit.pass, name.as_str(), None).await?;
-    let to = visit.query.only(&["to"]);
-    // Otherwise the page of one app could get itself a session for any other.
+    let name = name.parse::<Name>().map_err(|error| PageError::invalid(error.to_string()))?;
+    super::authorize(&context.authorization, name.as_str(), None).await?;
+
+    let target_query = context.query.select(&["to"]);
+    // Require a click for cross-origin requests. Otherwise, one app's page could obtain a session
+    // for any other app.
     if request.headers().get("sec-fetch-site").is_some_and(|it| it != "same-origin" && it != "none")
     {
         let body = html! {
             section.card.narrow {
                 p { "Another page has sent you here. Go on only if you wanted to open this app." }
-                p { a href=(to.at(&format!("/apps/{name}"))) { "Open " (name) } }
+                p { a href=(target_query.to_url(&format!("/apps/{name}"))) { "Open " (name) } }
             }
         };
         return Ok(Page::new(name.as_str(), body).into_response());
     }
+
     let link = store::app_link(
-        &visit.options.keys.token(),
+        &context.options.keys.current_token(),
         name.as_str(),
-        visit.pass.caller(),
-        now_ms() + HAND_OVER_MS,
+        context.authorization.caller(),
+        now_ms() + LINK_LIFETIME_MS,
     );
-    redirect(&visit.options, &request, &(link + &to.at("").replacen('?', "&", 1)))
+    redirect_to_apps_port(
+        &context.options,
+        &request,
+        &(link + &target_query.to_url("").replacen('?', "&", 1)),
+    )
 }
 
-/// `/open/NAME`: only the coordinator knows its port for apps, so signed links begin here.
+/// Handles `/open/NAME`. Signed links start here, because only the coordinator knows its apps port.
 pub(crate) async fn follow_link(
     State(options): State<Arc<ConsoleOptions>>,
     request: Request,
 ) -> Result<Response> {
-    redirect(&options, &request, request.uri().path_and_query().map_or("/", |path| path.as_str()))
+    redirect_to_apps_port(
+        &options,
+        &request,
+        request.uri().path_and_query().map_or("/", |path| path.as_str()),
+    )
 }
 
-/// Keeps the host by which the browser has come, which may be the near end of `ssh -L`.
-fn redirect(options: &ConsoleOptions, request: &Request, path: &str) -> Result<Response> {
+/// Redirects to the apps port. By default this keeps the host that the browser used, which may be
+/// the local end of `ssh -L`.
+fn redirect_to_apps_port(
+    options: &ConsoleOptions,
+    request: &Request,
+    path: &str,
+) -> Result<Response> {
     let Some(AppsPort(port)) = request.extensions().get::<AppsPort>() else {
-        return Err(Problem::missing(
+        return Err(PageError::not_found(
             "apps cannot be opened from this port: use that of http.listen",
         ));
     };
+
     let origin = match options.apps.url.as_str() {
         "" => {
-            let (scheme, host) = (options.scheme(), guard::host(request));
-            let name =
+            let scheme = options.scheme();
+            let host = guard::request_host(request);
+            let host_name =
                 host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |it| it.0);
-            format!("{scheme}://{name}:{port}")
+            format!("{scheme}://{host_name}:{port}")
         }
-        // The port leads on to the app's own host.
+        // Any subdomain works, because the apps port redirects to the app's own host.
         url => url.replace('*', "open"),
     };
     Ok(Redirect::to(&format!("{origin}{path}")).into_response())

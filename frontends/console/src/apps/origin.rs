@@ -1,96 +1,106 @@
-//! The origin of each app: a host name of its own, so that a browser keeps its scripts and cookies from all others.
+//! Gives each app, such as JupyterLab, its own host name, so that browsers isolate its scripts and
+//! cookies from other apps.
 
 use api::Secret;
 use api::spec::command::KIND_COMMAND;
 use axum::extract::Request;
 use coordinator_core::Records;
 use coordinator_core::kinds::team::is_strict;
-use coordinator_core::rights::project_of;
+use coordinator_core::permissions::project_of;
 
+use crate::context::ConsoleOptions;
 use crate::guard;
-use crate::visit::ConsoleOptions;
 
-/// Browsers resolve all names that end with it themselves.
-const LOCALHOST: &str = ".localhost";
-/// Of the digest at the end of a label: too many for a project to find a name with the label of another's app.
-const DIGITS: usize = 32;
-/// What is left for the name in the 63 characters of a label.
-const NAME_CHARS: usize = 62 - DIGITS;
+/// Browsers resolve names with this suffix without DNS.
+const LOCALHOST_SUFFIX: &str = ".localhost";
+/// The length of the digest that ends a DNS label, long enough that no project can find a collision
+/// with another's app.
+const DIGEST_DIGITS: usize = 32;
+/// The space left for the app's name in a 63-character DNS label.
+const MAX_NAME_CHARS: usize = 62 - DIGEST_DIGITS;
 
-/// Where a request for an app belongs.
+/// The origin that should serve a request for an app.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// At the host for which it has asked.
-    Here,
-    /// At this one, with its scheme and port.
-    At(String),
-    /// There is no such app, so it has none yet.
+pub(super) enum AppOrigin {
+    /// The host that the request was sent to.
+    Current,
+    /// Another origin, including its scheme and port.
+    Redirect(String),
+    /// The app does not exist, so it has no origin yet.
     Unknown,
-    /// It needs its own, and no host name is available.
+    /// The app needs its own origin, but no host name is available.
     Unavailable,
 }
 
-/// The origin for a request for the app with this name.
-pub(super) fn of(
+/// Determines the origin for a request to the app `name`.
+pub(super) fn resolve(
     options: &ConsoleOptions,
     records: &Records,
     request: &Request,
     name: &str,
-) -> Origin {
-    let (url, host) = (options.apps.url.as_str(), guard::host(request));
-    let own = guard::name_of(host).unwrap_or_default();
-    let is_local = ["localhost", "127.0.0.1", "::1"].contains(&&*own) || own.ends_with(LOCALHOST);
-    // Not every client resolves such names, so plain roles keep the addresses of earlier releases.
+) -> AppOrigin {
+    let url = options.apps.url.as_str();
+    let host = guard::request_host(request);
+    let host_name = guard::host_name(host).unwrap_or_default();
+    let is_local = ["localhost", "127.0.0.1", "::1"].contains(&&*host_name)
+        || host_name.ends_with(LOCALHOST_SUFFIX);
+
+    // Not every client resolves `*.localhost`, so only strict roles force a separate host.
     let is_strict = is_strict(records);
     let pattern = if url.contains('*') {
         url.to_owned()
-    } else if is_local && (is_strict || is_of_app(url, host)) {
+    } else if is_local && (is_strict || is_app_host(url, host)) {
         let port = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
         let port = port.map(|(_, port)| format!(":{port}")).unwrap_or_default();
-        format!("{}://*{LOCALHOST}{port}", scheme(options))
+        format!("{}://*{LOCALHOST_SUFFIX}{port}", scheme(options))
     } else {
-        return if is_strict { Origin::Unavailable } else { Origin::Here };
+        return if is_strict { AppOrigin::Unavailable } else { AppOrigin::Current };
     };
-    let command = coordinator_core::locate(records, KIND_COMMAND, name);
+
+    let command = coordinator_core::locate_record(records, KIND_COMMAND, name);
     let Some(project) = command.and_then(|key| project_of(records, &key.kind, &key.id)) else {
-        return Origin::Unknown;
+        return AppOrigin::Unknown;
     };
-    let origin = pattern.replace('*', &label(name, &project));
-    if host_of(&origin) == Some(own) { Origin::Here } else { Origin::At(origin) }
+    let origin = pattern.replace('*', &dns_label(name, &project));
+    if host_of(&origin) == Some(host_name) {
+        AppOrigin::Current
+    } else {
+        AppOrigin::Redirect(origin)
+    }
 }
 
-/// The scheme by which browsers reach the port of the apps.
+/// Returns the scheme that browsers use to reach the apps port.
 pub(super) fn scheme(options: &ConsoleOptions) -> &'static str {
     if options.apps.url.starts_with("https:") { "https" } else { options.scheme() }
 }
 
-/// Whether a host can be that of an app. `url`: `http.apps_url`.
-pub(super) fn is_of_app(url: &str, host: &str) -> bool {
-    let Some(host) = guard::name_of(host) else { return false };
+/// Returns whether `host` could be an app's own host. `url` is `http.apps_url`.
+pub(super) fn is_app_host(url: &str, host: &str) -> bool {
+    let Some(host) = guard::host_name(host) else { return false };
     let Some((label, domain)) = host.split_once('.') else { return false };
     if url.contains('*') {
         return host_of(&url.replace("*.", "")).is_some_and(|it| it == domain);
     }
+
     let digest = label.rsplit('-').next().unwrap_or_default();
-    domain == &LOCALHOST[1..]
-        && digest.len() == DIGITS
+    domain == &LOCALHOST_SUFFIX[1..]
+        && digest.len() == DIGEST_DIGITS
         && digest.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn host_of(url: &str) -> Option<String> {
-    guard::name_of(url.split_once("://")?.1)
+    guard::host_name(url.split_once("://")?.1)
 }
 
-/// With the project, because a browser keeps the scripts and the data of an app after another project has taken its name.
-fn label(name: &str, project: &str) -> String {
+/// Returns an app's DNS label. The label depends on the project, because browsers retain an app's
+/// scripts and data even after another project reuses its name.
+fn dns_label(name: &str, project: &str) -> String {
     let digest = store::derive_secret(&Secret::new(project), &format!("origin of {name}"));
-    // Browsers decode labels that begin with `xn--`.
-    let words = Vec::from_iter(name.split('-').filter(|word| !word.is_empty())).join("-");
-    format!(
-        "{}-{:.DIGITS$}",
-        format!("{words:.NAME_CHARS$}").trim_end_matches('-'),
-        digest.reveal()
-    )
+    // Collapse repeated hyphens, because browsers decode labels that start with `xn--` as Punycode.
+    let normalized_name = Vec::from_iter(name.split('-').filter(|word| !word.is_empty())).join("-");
+    let short_name = format!("{:.*}", MAX_NAME_CHARS, normalized_name);
+    let short_digest = format!("{:.*}", DIGEST_DIGITS, digest.reveal());
+    format!("{}-{short_digest}", short_name.trim_end_matches('-'))
 }
 
 #[cfg(test)]
@@ -98,20 +108,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_is_a_host_name_for_one_app_of_one_project() {
-        let long = "a".repeat(62);
-        let first = format!("{long}1");
-        let apps = [("lab", "a"), ("lab", "b"), ("xn--a", "a"), (first.as_str(), "a")];
-        let mut all = Vec::from(apps.map(|(name, project)| label(name, project)));
-        all.push(label(&format!("{long}2"), "a"));
-        for label in &all {
+    fn dns_labels_are_valid_and_unique_per_app_and_project() {
+        let long_prefix = "a".repeat(62);
+        let long_name = format!("{long_prefix}1");
+        let apps = [("lab", "a"), ("lab", "b"), ("xn--a", "a"), (long_name.as_str(), "a")];
+        let mut labels = Vec::from(apps.map(|(name, project)| dns_label(name, project)));
+        labels.push(dns_label(&format!("{long_prefix}2"), "a"));
+
+        for label in &labels {
             assert!(label.parse::<api::Name>().is_ok() && !label.contains("--"), "{label}");
-            assert!(is_of_app("", &format!("{label}.localhost:7085")), "{label}");
-            assert_eq!(all.iter().filter(|it| *it == label).count(), 1);
+            assert!(is_app_host("", &format!("{label}.localhost:7085")), "{label}");
+            assert_eq!(labels.iter().filter(|it| *it == label).count(), 1);
         }
-        assert_eq!(all[0].len(), "lab-".len() + 128 / 4);
+        assert_eq!(labels[0].len(), "lab-".len() + 128 / 4);
+
         let url = "https://*.apps.example:7085";
-        assert!(is_of_app(url, "a.apps.example:7085") && !is_of_app(url, "a.b.apps.example"));
-        assert!(!is_of_app(url, "a.other.example") && !is_of_app("", "console.localhost"));
+        assert!(is_app_host(url, "a.apps.example:7085") && !is_app_host(url, "a.b.apps.example"));
+        assert!(!is_app_host(url, "a.other.example") && !is_app_host("", "console.localhost"));
     }
 }

@@ -1,133 +1,148 @@
-//! Answers the script of the charts: which metrics some runs have, and the lines of those that it names.
+//! The `/curves` endpoint for `charts.js`, which returns the metric names of a set of runs and the
+//! lines of the requested metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::now_ms;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use history::curves::{Detail, Part, Run, Selection, prominence};
+use history::curves::{CurveDetail, CurveMessage, CurveSelection, RunCurves, display_order};
 use serde::Serialize;
 
-use super::lines::{Chart, Drawing, Series};
+use super::lines::{Chart, ChartBuilder, LegendEntry};
 use crate::compare;
-use crate::page::{Problem, Result};
-use crate::runs::columns::Row;
-use crate::visit::Visit;
+use crate::context::RequestContext;
+use crate::page::{PageError, Result};
+use crate::runs::columns::RunRow;
 
-const METRICS_MAX: usize = 24;
-/// The runs of a chart share these points, within the bounds for one line.
-const CHART_POINTS: usize = 10_000;
-const LINE_POINTS: (usize, usize) = (40, 1_000);
-/// Points can reach the store so long after their run has ended.
-const LATE_MS: u64 = 15_000;
+const MAX_METRICS: usize = 24;
+/// The point budget of a chart, divided among its runs within the per-line bounds.
+const POINTS_PER_CHART: usize = 10_000;
+const POINTS_PER_LINE_BOUNDS: (usize, usize) = (40, 1_000);
+/// Points can reach the store up to this long after their run finishes.
+const LATE_POINTS_GRACE_MS: u64 = 15_000;
 
 #[derive(Serialize)]
-struct Answer<'a> {
+struct CurvesResponse<'a> {
     /// All metrics of the runs.
     names: Vec<&'a str>,
-    /// The entries of the legend, if there are several runs.
-    series: Vec<Series>,
+    /// The legend entries, if there are several runs.
+    series: Vec<LegendEntry>,
     charts: Vec<Chart>,
     notes: Vec<String>,
-    /// Whether more points can come.
+    /// Whether more points may arrive.
     live: bool,
 }
 
-/// The fields: those of a comparison; `metric`, repeated; `x=time`; `zoom=step:FIRST:LAST` or `zoom=time:FIRST:LAST`; and
-/// `means`, which adds what smoothing needs. Mistakes are plain text.
-pub(crate) async fn curves(visit: Visit) -> Response {
-    answer(&visit).await.unwrap_or_else(|problem| (problem.status, problem.message).into_response())
+/// Handles `/curves`. Errors are plain text. In addition to the comparison page's parameters, the
+/// query accepts:
+///
+/// - `metric`, repeated
+/// - `x=time`
+/// - `zoom=step:FIRST:LAST` or `zoom=time:FIRST:LAST`
+/// - `means`, which adds the data needed for smoothing
+pub(crate) async fn get_curves(context: RequestContext) -> Response {
+    build_response(&context)
+        .await
+        .unwrap_or_else(|error| (error.status, error.message).into_response())
 }
 
-async fn answer(visit: &Visit) -> Result<Response> {
-    let fields = &visit.query;
-    let (metrics, group): (Vec<_>, _) = (fields.all("metric").collect(), fields.get("group"));
-    if metrics.len() > METRICS_MAX {
+async fn build_response(context: &RequestContext) -> Result<Response> {
+    let query = &context.query;
+    let metrics: Vec<_> = query.get_all("metric").collect();
+    let group = query.get("group");
+    if metrics.len() > MAX_METRICS {
         let count = metrics.len();
-        return Err(Problem::invalid(format!(
-            "{count} metrics are named: expected at most {METRICS_MAX}"
+        return Err(PageError::invalid(format!(
+            "{count} metrics are named: expected at most {MAX_METRICS}"
         )));
     }
-    let rows = compare::chosen(visit, ["title", "ended"].into_iter().chain(group)).await?;
-    let points = (CHART_POINTS / rows.len()).clamp(LINE_POINTS.0, LINE_POINTS.1);
-    let mut selection = Selection {
+
+    let rows = compare::selected_rows(context, ["title", "ended"].into_iter().chain(group)).await?;
+    let points =
+        (POINTS_PER_CHART / rows.len()).clamp(POINTS_PER_LINE_BOUNDS.0, POINTS_PER_LINE_BOUNDS.1);
+    let mut selection = CurveSelection {
         runs: rows.iter().map(|row| format!("@{}", row.text("id"))).collect(),
-        // No metric has the empty name, and no name at all would select every one.
+        // An empty list would select every metric, so add a name that matches none.
         metrics: metrics.iter().chain(&[""]).map(|name| (*name).to_owned()).collect(),
-        detail: Detail::Thinned(points as u32),
-        ..Selection::default()
+        detail: CurveDetail::Thinned(points as u32),
+        ..CurveSelection::default()
     };
-    match fields.get("zoom").and_then(zoom) {
+    match query.get("zoom").and_then(parse_zoom) {
         Some(("step", range)) => selection.steps = range,
         Some(("time", range)) => selection.times_ms = range,
         _ => {}
     }
-    let runs = visit.client.metrics(&selection).await?;
-    let is_timed = fields.get("x").is_some();
-    let mut drawings: BTreeMap<&str, Drawing<'_>> = metrics
+
+    let runs = context.client.metrics(&selection).await?;
+    let has_time_axis = query.get("x").is_some();
+    let mut builders: BTreeMap<&str, ChartBuilder<'_>> = metrics
         .iter()
-        .map(|metric| (*metric, Drawing::new(metric, &rows, &runs, is_timed)))
+        .map(|metric| (*metric, ChartBuilder::new(metric, &rows, &runs, has_time_axis)))
         .collect();
 
-    // Means must come from all points: those that thinning keeps are the extremes.
-    let needs_all =
-        |it: &Drawing<'_>| group.is_some() || (fields.get("means").is_some() && it.is_thinned());
-    selection.metrics = drawings
+    // Means must be computed from all points, because downsampling keeps only the extremes.
+    let needs_all_points = |builder: &ChartBuilder<'_>| {
+        group.is_some() || (query.get("means").is_some() && builder.is_downsampled())
+    };
+    selection.metrics = builders
         .iter()
-        .filter(|(_, it)| needs_all(it))
+        .filter(|(_, builder)| needs_all_points(builder))
         .map(|(name, _)| (*name).to_owned())
         .collect();
     if !selection.metrics.is_empty() {
-        selection.detail = Detail::Surviving;
-        let mut begun = 0;
+        selection.detail = CurveDetail::Surviving;
+        let mut runs_seen = 0;
         let reduce = |part| match part {
-            Part::Run(_) => begun += 1,
-            Part::Curve(curve) => {
-                if let Some(drawing) = drawings.get_mut(curve.metric.as_str()) {
-                    drawing.reduce(begun - 1, &curve);
+            CurveMessage::Run(_) => runs_seen += 1,
+            CurveMessage::Curve(curve) => {
+                if let Some(builder) = builders.get_mut(curve.metric.as_str()) {
+                    builder.add_full_curve(runs_seen - 1, &curve);
                 }
             }
-            Part::Gap(_) => {}
+            CurveMessage::Gap(_) => {}
         };
-        visit.client.read_metrics(&selection, reduce).await?;
+        context.client.read_metrics(&selection, reduce).await?;
     }
 
-    let groups = group.map(|field| Series::of_groups(&rows, field));
-    let all = runs.iter().flat_map(|run| &run.names).map(String::as_str);
-    let mut names = Vec::from_iter(BTreeSet::from_iter(all));
+    let groups = group.map(|field| LegendEntry::for_groups(&rows, field));
+    let all_names = runs.iter().flat_map(|run| &run.metric_names).map(String::as_str);
+    let mut names = Vec::from_iter(BTreeSet::from_iter(all_names));
     // `layer2` comes before `layer10`.
     names.sort_by_cached_key(|name| {
-        (prominence(name), name.replace(|it: char| it.is_ascii_digit(), ""), name.len())
+        (display_order(name), name.replace(|it: char| it.is_ascii_digit(), ""), name.len())
     });
-    let is_open = |row: &Row| {
-        row.milliseconds("ended").is_none_or(|ended| now_ms().abs_diff(ended) < LATE_MS)
+
+    let may_get_points = |row: &RunRow| {
+        row.milliseconds("ended")
+            .is_none_or(|ended_ms| now_ms().abs_diff(ended_ms) < LATE_POINTS_GRACE_MS)
     };
-    let answer = Answer {
+    let response = CurvesResponse {
         names,
-        charts: drawings.into_values().map(|drawing| drawing.finish(groups.as_deref())).collect(),
-        series: groups.unwrap_or_else(|| Series::of_runs(&rows)),
-        notes: notes(&rows, &runs),
-        live: rows.iter().any(is_open),
+        charts: builders.into_values().map(|builder| builder.finish(groups.as_deref())).collect(),
+        series: groups.unwrap_or_else(|| LegendEntry::for_runs(&rows)),
+        notes: missing_data_notes(&rows, &runs),
+        live: rows.iter().any(may_get_points),
     };
-    Ok(Json(answer).into_response())
+    Ok(Json(response).into_response())
 }
 
-type Range = (Option<u64>, Option<u64>);
+type ZoomRange = (Option<u64>, Option<u64>);
 
-fn zoom(text: &str) -> Option<(&str, Range)> {
+fn parse_zoom(text: &str) -> Option<(&str, ZoomRange)> {
     let (axis, range) = text.split_once(':')?;
     let (first, last) = range.split_once(':')?;
     let [first, last] = [first, last].map(|end| end.parse::<f64>().ok().filter(|end| *end > 0.0));
     Some((axis, (first.map(|it| it.floor() as u64), last.map(|it| it.ceil() as u64))))
 }
 
-/// What is missing.
-fn notes(rows: &[Row], runs: &[Run]) -> Vec<String> {
-    let of_run = |(row, run): (&Row, &Run)| {
-        let name =
+/// Returns notes about gaps and warnings in the runs' metrics.
+fn missing_data_notes(rows: &[RunRow], runs: &[RunCurves]) -> Vec<String> {
+    let run_notes = |(row, run): (&RunRow, &RunCurves)| {
+        let prefix =
             if rows.len() > 1 { format!("{:.60}: ", row.text("title")) } else { String::new() };
         let texts = run.gaps.iter().map(ToString::to_string).chain(run.warning.clone());
-        texts.map(|text| format!("{name}{text}")).collect::<Vec<_>>()
+        texts.map(|text| format!("{prefix}{text}")).collect::<Vec<_>>()
     };
-    rows.iter().zip(runs).flat_map(of_run).collect()
+    rows.iter().zip(runs).flat_map(run_notes).collect()
 }

@@ -1,135 +1,166 @@
 //! Parallel coordinates: an axis for each parameter that differs and one for a metric, and a line for each run.
 
-use api::shown::{self, clip};
-use coordinator_core::kinds::run::{Line, Run, Section};
-use history::axis::{self, Scale};
+use api::display::{self, truncate};
+use coordinator_core::kinds::run::{AttributeSection, ComparisonRow, Run};
+use history::axis::{self, AxisScale};
 use maud::{Markup, html};
 
-use super::{COLOURS, distinct, swatch};
-use crate::parts::path_of;
-use crate::visit::Fields;
+use super::{PALETTE_SIZE, distinct_values, swatch_classes};
+use crate::context::FormFields;
+use crate::parts::record_path;
 
-const PARAMETERS_MAX: usize = 9;
-/// An axis labels at most so many values.
-const LABELS_MAX: usize = 14;
+const MAX_PARAMETERS: usize = 9;
+/// Maximum number of labels per axis.
+const MAX_LABELS: usize = 14;
 /// Numbers that span this factor get a logarithmic axis, if half of them would be in the lowest fifth of a linear one.
-const LOGARITHMIC_FROM: f64 = 50.0;
-/// Above this, the margin of a whole axis is lost in rounding, and the axis can have no length.
-const WHOLE_MAX: f64 = 1e15;
-/// Classes `tone0` and so on, from the lowest value of the metric to the highest.
-const TONES: f64 = 8.0;
+const MIN_LOG_SCALE_RATIO: f64 = 50.0;
+/// Above this value, an integer axis loses its padding to rounding and may end up with zero length.
+const MAX_INTEGER_SCALE_VALUE: f64 = 1e15;
+/// The number of CSS classes (`tone0`, `tone1`, …) that colour lines from the lowest metric value
+/// to the highest.
+const TONE_COUNT: f64 = 8.0;
 const WIDTH: f64 = 1_200.0;
 const MARGIN: f64 = 130.0;
-/// The ends of the axes, and the place of runs without a value.
-const TOP: f64 = 44.0;
-const BOTTOM: f64 = 294.0;
-const NONE: f64 = 326.0;
+/// The y coordinates of the axis ends, and of runs without a value.
+const TOP_Y: f64 = 44.0;
+const BOTTOM_Y: f64 = 294.0;
+const MISSING_VALUE_Y: f64 = 326.0;
 
-/// Positions are between 0 and 1.
+/// One vertical axis. Positions range from 0 to 1.
 #[derive(Debug, PartialEq)]
-struct Axis {
+struct ParallelAxis {
     name: String,
     is_logarithmic: bool,
-    /// Of each run.
+    /// The position of each run.
     positions: Vec<Option<f64>>,
     labels: Vec<(f64, String)>,
 }
 
-impl Axis {
-    fn of_numbers(name: &str, numbers: &[Option<f64>]) -> Self {
-        let finite = || numbers.iter().flatten().copied().filter(|it| it.is_finite());
-        let (low, high) = (finite().fold(f64::INFINITY, f64::min), finite().fold(0.0, f64::max));
-        let is_crowded = 2 * finite().filter(|it| *it <= high / 5.0).count() >= finite().count();
-        let is_logarithmic = low > 0.0 && high / low >= LOGARITHMIC_FROM && is_crowded;
+impl ParallelAxis {
+    fn from_numbers(name: &str, numbers: &[Option<f64>]) -> Self {
+        let finite_values = || numbers.iter().flatten().copied().filter(|it| it.is_finite());
+        let low = finite_values().fold(f64::INFINITY, f64::min);
+        let high = finite_values().fold(0.0, f64::max);
+        let is_skewed_low =
+            2 * finite_values().filter(|it| *it <= high / 5.0).count() >= finite_values().count();
+        let is_logarithmic = low > 0.0 && high / low >= MIN_LOG_SCALE_RATIO && is_skewed_low;
         let scale = match is_logarithmic {
-            true => Scale::Logarithmic,
-            false if low >= 0.0 && high < WHOLE_MAX && finite().all(|it| it.fract() == 0.0) => {
-                Scale::Whole
+            true => AxisScale::Logarithmic,
+            false
+                if low >= 0.0
+                    && high < MAX_INTEGER_SCALE_VALUE
+                    && finite_values().all(|it| it.fract() == 0.0) =>
+            {
+                AxisScale::Integer
             }
-            false => Scale::Linear,
+            false => AxisScale::Linear,
         };
-        let axis = axis::Axis::new(scale, finite()).padded();
+
+        let axis = axis::Axis::new(scale, finite_values()).with_padding();
         let positions = numbers.iter().map(|number| axis.position((*number)?)).collect();
         Self { name: name.to_owned(), is_logarithmic, positions, labels: axis.ticks(6) }
     }
 
-    fn of_texts(name: &str, values: &[Option<String>]) -> Self {
-        let (found, places) = distinct(values);
-        let number = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
-        let numbers = Vec::from_iter(values.iter().map(|it| number(it.as_deref()?)));
-        let axis = Self::of_numbers(name, &numbers);
-        // Numbers that differ only in their last digits, such as long seeds, would be in one place.
-        let is_spread = found.len() <= 1 || axis.positions.iter().flatten().any(|it| *it > 0.9);
-        if is_spread && found.iter().all(|text| number(text).is_some()) {
-            // A few values are their own labels, if they have room.
-            let own = |(place, text): (usize, &&str)| {
-                let position = axis.positions[places.iter().position(|it| *it == Some(place))?]?;
-                Some((position, clip(text, 12)))
+    fn from_strings(name: &str, values: &[Option<String>]) -> Self {
+        let (unique_values, value_indices) = distinct_values(values);
+        let parse_number = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
+        let numbers = Vec::from_iter(values.iter().map(|it| parse_number(it.as_deref()?)));
+        let axis = Self::from_numbers(name, &numbers);
+
+        // Numbers that differ only in their last digits, such as long seeds, would collapse to one
+        // position.
+        let is_spread =
+            unique_values.len() <= 1 || axis.positions.iter().flatten().any(|it| *it > 0.9);
+        if is_spread && unique_values.iter().all(|text| parse_number(text).is_some()) {
+            // With only a few values, label the values themselves if they fit.
+            let to_label = |(index, text): (usize, &&str)| {
+                let position =
+                    axis.positions[value_indices.iter().position(|it| *it == Some(index))?]?;
+                Some((position, truncate(text, 12)))
             };
-            let own: Vec<_> = found.iter().enumerate().take(LABELS_MAX).filter_map(own).collect();
-            let has_room =
-                found.len() <= 8 && own.windows(2).all(|pair| pair[1].0 - pair[0].0 > 0.06);
-            return if has_room { Self { labels: own, ..axis } } else { axis };
+            let value_labels: Vec<_> =
+                unique_values.iter().enumerate().take(MAX_LABELS).filter_map(to_label).collect();
+            let labels_fit = unique_values.len() <= 8
+                && value_labels.windows(2).all(|pair| pair[1].0 - pair[0].0 > 0.06);
+            return if labels_fit { Self { labels: value_labels, ..axis } } else { axis };
         }
-        let position = |place: usize| 1.0 - (place as f64 + 0.5) / found.len() as f64;
-        let labelled = found.iter().enumerate().step_by(found.len().div_ceil(LABELS_MAX));
+
+        let position = |index: usize| 1.0 - (index as f64 + 0.5) / unique_values.len() as f64;
+        let labelled_values =
+            unique_values.iter().enumerate().step_by(unique_values.len().div_ceil(MAX_LABELS));
         Self {
             name: name.to_owned(),
             is_logarithmic: false,
-            positions: places.iter().map(|place| place.map(position)).collect(),
-            labels: labelled.map(|(place, text)| (position(place), ends(text))).collect(),
+            positions: value_indices.iter().map(|index| index.map(position)).collect(),
+            labels: labelled_values
+                .map(|(index, text)| (position(index), elide_middle(text)))
+                .collect(),
         }
     }
 }
 
-/// Long values often differ only at their end.
-fn ends(text: &str) -> String {
+/// Shortens a label in the middle, because long values often differ only at the end.
+fn elide_middle(text: &str) -> String {
     match text.chars().count() {
         ..=16 => text.to_owned(),
         count => text.chars().take(8).chain(['…']).chain(text.chars().skip(count - 7)).collect(),
     }
 }
 
-fn height(position: Option<f64>) -> f64 {
-    position.map_or(NONE, |position| (BOTTOM + (TOP - BOTTOM) * position).round())
+fn y_coordinate(position: Option<f64>) -> f64 {
+    position.map_or(MISSING_VALUE_Y, |position| (BOTTOM_Y + (TOP_Y - BOTTOM_Y) * position).round())
 }
 
-/// `lines`: the parameters that differ and all metrics. The field `by` names the metric.
-pub(super) fn card(runs: &[Run], labels: &[String], lines: &[Line], fields: &Fields) -> Markup {
-    let of = |section| lines.iter().filter(move |line| line.section == section);
-    let present = |line: &Line| line.values.iter().flatten().count();
-    let usual = || of(Section::Metrics).min_by_key(|line| runs.len() - present(line));
-    let metric = of(Section::Metrics)
+/// Renders the plot's card. `lines` holds the differing parameters and all metrics. The query
+/// parameter `by` selects the metric.
+pub(super) fn parallel_card(
+    runs: &[Run],
+    labels: &[String],
+    lines: &[ComparisonRow],
+    fields: &FormFields,
+) -> Markup {
+    let lines_in = |section| lines.iter().filter(move |line| line.section == section);
+    let value_count = |line: &ComparisonRow| line.values.iter().flatten().count();
+    let default_metric =
+        || lines_in(AttributeSection::Metrics).min_by_key(|line| runs.len() - value_count(line));
+    let metric = lines_in(AttributeSection::Metrics)
         .find(|line| Some(line.name.as_str()) == fields.get("by"))
-        .or_else(usual);
-    // The parent of a sweep has no result and no parameters, which would make all of them differ.
-    let differs = |line: &&Line| {
-        let all = line.values.iter().zip(metric.iter().flat_map(|it| &it.values));
+        .or_else(default_metric);
+
+    // Ignore a sweep's parent run. It has no result and no parameters, so it would make every
+    // parameter appear to differ.
+    let differs = |line: &&ComparisonRow| {
+        let pairs = line.values.iter().zip(metric.iter().flat_map(|it| &it.values));
         let mut values =
-            all.filter(|(own, result)| own.is_some() || result.is_some()).map(|it| it.0);
+            pairs.filter(|(value, result)| value.is_some() || result.is_some()).map(|it| it.0);
         values.next().is_some_and(|first| values.any(|value| value != first))
     };
-    let mut parameters: Vec<_> = of(Section::Parameters).filter(differs).collect();
-    // A few runs have the colours of their curves, and more those of their results.
-    let has_own_colours = runs.len() <= COLOURS && fields.get("group").is_none();
+    let mut parameters: Vec<_> = lines_in(AttributeSection::Parameters).filter(differs).collect();
+
+    // A few runs are coloured to match their curves. Larger sets are coloured by metric value.
+    let uses_run_colours = runs.len() <= PALETTE_SIZE && fields.get("group").is_none();
     let Some(metric) = metric.filter(|_| !parameters.is_empty() && runs.len() > 2) else {
         return html! {};
     };
-    // A text that is different in every run, such as a path, says the least.
+
+    // Sort uninformative parameters last, such as a path that is different in every run.
     parameters.sort_by_cached_key(|line| {
-        let found = distinct(&line.values).0;
+        let unique_values = distinct_values(&line.values).0;
         (
-            found.len() == 1 || (found.len() > LABELS_MAX && found[0].parse::<f64>().is_err()),
-            runs.len() - present(line),
+            unique_values.len() == 1
+                || (unique_values.len() > MAX_LABELS && unique_values[0].parse::<f64>().is_err()),
+            runs.len() - value_count(line),
         )
     });
+
     let columns = Vec::from_iter(parameters.iter().map(|it| (it.name.as_str(), &it.values[..])));
-    let strands = runs.iter().enumerate().map(|(at, run)| Strand {
-        label: &labels[at],
-        path: Some(path_of(run.kind, &run.id)),
+    let run_lines = runs.iter().enumerate().map(|(run_index, run)| RunLine {
+        label: &labels[run_index],
+        path: Some(record_path(run.kind, &run.id)),
         value: run.metrics.get(&metric.name).copied(),
-        swatch: has_own_colours.then(|| (swatch(at), run.id.as_str())),
+        swatch: uses_run_colours.then(|| (swatch_classes(run_index), run.id.as_str())),
     });
+
     html! {
         section.card #parallel {
             .row {
@@ -137,80 +168,84 @@ pub(super) fn card(runs: &[Run], labels: &[String], lines: &[Line], fields: &Fie
                 label data-keep {
                     "Metric "
                     select name="by" data-reloads="parallel" {
-                        @for line in of(Section::Metrics) { option value=(line.name) selected[line.name == metric.name] { (clip(&line.name, 60)) } }
+                        @for line in lines_in(AttributeSection::Metrics) { option value=(line.name) selected[line.name == metric.name] { (truncate(&line.name, 60)) } }
                     }
                 }
             }
-            (drawing(&columns, &metric.name, &Vec::from_iter(strands)))
+            (render_plot(&columns, &metric.name, &Vec::from_iter(run_lines)))
         }
     }
 }
 
 /// The line of one run.
-pub(crate) struct Strand<'a> {
+pub(crate) struct RunLine<'a> {
     pub(crate) label: &'a str,
-    /// Its page.
+    /// The URL path of the run's page.
     pub(crate) path: Option<String>,
     pub(crate) value: Option<f64>,
-    /// Its own colour and its id; absent: the colour shows its value.
+    /// The run's colour classes and ID. If `None`, the line is coloured by its value.
     pub(crate) swatch: Option<(String, &'a str)>,
 }
 
-/// `parameters`: at least one, each with its name and a value for each strand.
-pub(crate) fn drawing(
+/// Renders the plot. `parameters` must not be empty, and each has a name and one value per run.
+pub(crate) fn render_plot(
     parameters: &[(&str, &[Option<String>])],
     metric: &str,
-    strands: &[Strand<'_>],
+    run_lines: &[RunLine<'_>],
 ) -> Markup {
-    let (parameters, left_out) = parameters.split_at(parameters.len().min(PARAMETERS_MAX));
+    let (parameters, omitted_parameters) =
+        parameters.split_at(parameters.len().min(MAX_PARAMETERS));
     let mut axes: Vec<_> =
-        parameters.iter().map(|(name, values)| Axis::of_texts(name, values)).collect();
-    axes.push(Axis::of_numbers(metric, &Vec::from_iter(strands.iter().map(|it| it.value))));
-    let (step, last) =
-        (((WIDTH - 2.0 * MARGIN) / parameters.len() as f64).round(), &axes[parameters.len()]);
-    let x = |place: usize| MARGIN + step * place as f64;
-    let path = |at: usize| {
-        let curve = |(place, pair): (usize, &[Axis])| {
-            let (middle, from, to) = (
-                x(place) + step / 2.0,
-                height(pair[0].positions[at]),
-                height(pair[1].positions[at]),
-            );
-            format!("C{middle} {from} {middle} {to} {} {to}", x(place + 1))
+        parameters.iter().map(|(name, values)| ParallelAxis::from_strings(name, values)).collect();
+    axes.push(ParallelAxis::from_numbers(
+        metric,
+        &Vec::from_iter(run_lines.iter().map(|it| it.value)),
+    ));
+
+    let axis_spacing = ((WIDTH - 2.0 * MARGIN) / parameters.len() as f64).round();
+    let metric_axis = &axes[parameters.len()];
+    let x = |index: usize| MARGIN + axis_spacing * index as f64;
+    let svg_path = |run_index: usize| {
+        let curve = |(index, pair): (usize, &[ParallelAxis])| {
+            let middle = x(index) + axis_spacing / 2.0;
+            let from = y_coordinate(pair[0].positions[run_index]);
+            let to = y_coordinate(pair[1].positions[run_index]);
+            format!("C{middle} {from} {middle} {to} {} {to}", x(index + 1))
         };
         let curves: String = axes.windows(2).enumerate().map(curve).collect();
-        format!("M{MARGIN} {}{curves}", height(axes[0].positions[at]))
+        format!("M{MARGIN} {}{curves}", y_coordinate(axes[0].positions[run_index]))
     };
+
     html! {
         .scroll tabindex="0" role="group" aria-label="Parallel coordinates; the next table has the same values" {
-            svg.parallel viewBox={ "0 0 " (WIDTH) " " (NONE + 14.0) } {
-                g.lines { @for (at, Strand { label, path: page, value, swatch }) in strands.iter().enumerate() {
-                    @let label = format!("{label}: {}", value.map_or("no value".into(), shown::metric));
-                    @let tone = last.positions[at].map(|it| format!("tone{}", (it * TONES).min(TONES - 1.0) as u8));
+            svg.parallel viewBox={ "0 0 " (WIDTH) " " (MISSING_VALUE_Y + 14.0) } {
+                g.lines { @for (run_index, RunLine { label, path: page, value, swatch }) in run_lines.iter().enumerate() {
+                    @let label = format!("{label}: {}", value.map_or("no value".into(), display::format_metric));
+                    @let tone = metric_axis.positions[run_index].map(|it| format!("tone{}", (it * TONE_COUNT).min(TONE_COUNT - 1.0) as u8));
                     a href=[page] tabindex="-1" aria-label=(label) {
                         title { (label) }
-                        path class=[swatch.as_ref().map(|it| &it.0).or(tone.as_ref())] data-run=[swatch.as_ref().map(|it| it.1)] d=(path(at)) {}
+                        path class=[swatch.as_ref().map(|it| &it.0).or(tone.as_ref())] data-run=[swatch.as_ref().map(|it| it.1)] d=(svg_path(run_index)) {}
                     }
                 } }
-                @for (place, axis) in axes.iter().enumerate() {
-                    @let (side, anchor) = if place == parameters.len() { (8, "start") } else { (-8, "end") };
-                    g.axis transform={ "translate(" (x(place)) ")" } text-anchor=(anchor) {
-                        text.name y="16" text-anchor="middle" { title { (axis.name) } (clip(&axis.name, (step.min(240.0) / 8.0) as usize)) }
+                @for (index, axis) in axes.iter().enumerate() {
+                    @let (label_offset, anchor) = if index == parameters.len() { (8, "start") } else { (-8, "end") };
+                    g.axis transform={ "translate(" (x(index)) ")" } text-anchor=(anchor) {
+                        text.name y="16" text-anchor="middle" { title { (axis.name) } (truncate(&axis.name, (axis_spacing.min(240.0) / 8.0) as usize)) }
                         @if axis.is_logarithmic { text y="32" text-anchor="middle" { "logarithmic" } }
-                        line y1=(TOP) y2=(BOTTOM) {}
+                        line y1=(TOP_Y) y2=(BOTTOM_Y) {}
                         @for (position, label) in &axis.labels {
-                            @let y = height(Some(*position));
+                            @let y = y_coordinate(Some(*position));
                             line x1="-3" x2="3" y1=(y) y2=(y) {}
-                            text x=(side) y=(y + 4.0) { (label) }
+                            text x=(label_offset) y=(y + 4.0) { (label) }
                         }
                         @if axis.positions.contains(&None) {
-                            text x=(side) y=(NONE + 4.0) { @if side > 0 { "none or not finite" } @else { "none" } }
+                            text x=(label_offset) y=(MISSING_VALUE_Y + 4.0) { @if label_offset > 0 { "none or not finite" } @else { "none" } }
                         }
                     }
                 }
             }
         }
-        @if !left_out.is_empty() { p.muted { "Not drawn: " (api::count(left_out.len(), "further parameter")) "." } }
+        @if !omitted_parameters.is_empty() { p.muted { "Not drawn: " (api::format_count(omitted_parameters.len(), "further parameter")) "." } }
     }
 }
 
@@ -218,11 +253,12 @@ pub(crate) fn drawing(
 mod tests {
     use super::*;
 
-    /// Whether it is logarithmic, the positions in per cent, and the labels.
-    fn axis(values: &str) -> (bool, Vec<Option<u8>>, String) {
+    /// Returns whether the axis is logarithmic, its positions in percent, and its labels.
+    fn describe_axis(values: &str) -> (bool, Vec<Option<u8>>, String) {
         let values: Vec<_> =
             values.split(' ').map(|it| (it != "-").then(|| it.to_owned())).collect();
-        let Axis { is_logarithmic, positions, labels, .. } = Axis::of_texts("a", &values);
+        let ParallelAxis { is_logarithmic, positions, labels, .. } =
+            ParallelAxis::from_strings("a", &values);
         let positions =
             positions.iter().map(|it| it.map(|it| (it * 100.0).round() as u8)).collect();
         (
@@ -235,48 +271,60 @@ mod tests {
     #[test]
     fn axes_are_linear_logarithmic_or_categorical() {
         assert_eq!(
-            axis("4 2 - 6"),
+            describe_axis("4 2 - 6"),
             (false, vec![Some(50), Some(2), None, Some(98)], "2 4 6".into())
         );
         assert_eq!(
-            axis("1e-4 0.01 1"),
+            describe_axis("1e-4 0.01 1"),
             (true, vec![Some(2), Some(50), Some(98)], "1e-4 0.01 1".into())
         );
         assert_eq!(
-            axis("0 1 100"),
+            describe_axis("0 1 100"),
             (false, vec![Some(2), Some(3), Some(98)], "0 20 40 60 80 100".into())
         );
-        assert_eq!(axis("sgd 1 sgd"), (false, vec![Some(25), Some(75), Some(25)], "1 sgd".into()));
-        assert_eq!(axis("3 -").1, [Some(50), None]);
+        assert_eq!(
+            describe_axis("sgd 1 sgd"),
+            (false, vec![Some(25), Some(75), Some(25)], "1 sgd".into())
+        );
+        assert_eq!(describe_axis("3 -").1, [Some(50), None]);
     }
 
     #[test]
-    fn long_numbers_are_told_apart() {
+    fn long_numbers_get_distinct_positions() {
         assert_eq!(
-            axis("123456789012345678904 123456789012345678905"),
+            describe_axis("123456789012345678904 123456789012345678905"),
             (false, vec![Some(75), Some(25)], "12345678…5678904 12345678…5678905".into())
         );
     }
 
     #[test]
     fn every_finite_number_is_on_its_axis() {
-        let sizes = [0.0, 5e-324, 1e-305, 1e-300, 1.0, 9e14, 1e15, 9e15, 1.2e20, 1e300, f64::MAX];
-        let all = sizes.into_iter().flat_map(|it: f64| [it, -it, it.next_down()]);
-        for (one, other) in all.clone().flat_map(|one| all.clone().map(move |it| (one, it))) {
-            let metric = Axis::of_numbers("a", &[Some(one), Some(other)]);
-            let parameter = Axis::of_texts("a", &[one, other].map(|it| Some(it.to_string())));
-            for Axis { positions, labels, .. } in [metric, parameter] {
-                let mut all = positions.into_iter().chain(labels.iter().map(|it| Some(it.0)));
-                let is_on = |it: Option<f64>| it.is_some_and(|it| (0.0..=1.0).contains(&it));
-                assert!(all.all(is_on), "{one:e} and {other:e}");
+        let magnitudes =
+            [0.0, 5e-324, 1e-305, 1e-300, 1.0, 9e14, 1e15, 9e15, 1.2e20, 1e300, f64::MAX];
+        let samples = magnitudes.into_iter().flat_map(|it: f64| [it, -it, it.next_down()]);
+        for (first_value, second_value) in
+            samples.clone().flat_map(|first_value| samples.clone().map(move |it| (first_value, it)))
+        {
+            let metric = ParallelAxis::from_numbers("a", &[Some(first_value), Some(second_value)]);
+            let parameter = ParallelAxis::from_strings(
+                "a",
+                &[first_value, second_value].map(|it| Some(it.to_string())),
+            );
+            for ParallelAxis { positions, labels, .. } in [metric, parameter] {
+                let mut all_positions =
+                    positions.into_iter().chain(labels.iter().map(|it| Some(it.0)));
+                let is_on_axis = |it: Option<f64>| it.is_some_and(|it| (0.0..=1.0).contains(&it));
+                assert!(all_positions.all(is_on_axis), "{first_value:e} and {second_value:e}");
             }
         }
     }
 
     #[test]
     fn a_metric_that_is_not_finite_has_no_position() {
-        let axis =
-            Axis::of_numbers("loss", &[Some(f64::NAN), Some(f64::INFINITY), Some(-1.0), None]);
+        let axis = ParallelAxis::from_numbers(
+            "loss",
+            &[Some(f64::NAN), Some(f64::INFINITY), Some(-1.0), None],
+        );
         assert_eq!(
             Vec::from_iter(axis.positions.iter().map(Option::is_some)),
             [false, false, true, false]

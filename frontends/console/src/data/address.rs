@@ -1,81 +1,105 @@
-//! The address of a file or a folder in a bucket, and who may use it. The rights are those of S3's front, except that the
-//! store's own objects are never offered.
+//! Bucket URIs and their access checks for the Data page. Permissions match the S3 frontend's,
+//! except that the store's internal objects are never exposed.
 
 use api::caller::Role;
-use api::records::{DEFAULT_PROJECT, place};
+use api::records::{DEFAULT_PROJECT, project_folder};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team::{Bucket, Project};
-use coordinator_core::rights::{Action, project_of_address};
-use store::buckets::{OWN, default_uri, in_store, is_path};
-use store::objects::Content;
+use coordinator_core::permissions::{AccessRequest, project_of_uri};
+use store::buckets::{DEFAULT_BUCKET, default_uri, internal_key, is_valid_path};
+use store::objects::ContentStream;
 
-use crate::page::{Problem, Result};
-use crate::visit::{Fields, Visit};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{PageError, Result};
 
-pub(crate) const PATH: &str = "/data";
+pub(crate) const DATA_PATH: &str = "/data";
 const SCHEME: &str = "s3://";
-/// Where the files of a project are uploaded, unless the user opens another folder.
-const HOME: &str = "data/";
-/// Leaves room for what a name of a job or an endpoint gets appended.
-const NAME_CHARS_MAX: usize = 30;
+/// The default folder for a project's uploads.
+const UPLOAD_FOLDER: &str = "data/";
+/// Leaves space for the suffixes that are added to job and endpoint names.
+const MAX_SUGGESTED_NAME_CHARS: usize = 30;
 
-/// That of a folder ends with a slash.
+/// The `s3://` URI of a file or folder. Folder URIs end in a slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Address(String);
+pub(crate) struct DataUri(String);
 
-impl Address {
+impl DataUri {
     pub(super) fn parse(uri: &str) -> Result<Self> {
         let path = uri.strip_prefix(SCHEME).unwrap_or_default();
         let bucket = path.split('/').next().unwrap_or_default();
-        let is_plain = |it: char| it.is_ascii_alphanumeric() || ".-_".contains(it);
-        if !is_path(path.strip_suffix('/').unwrap_or(path))
+        let is_bucket_char = |it: char| it.is_ascii_alphanumeric() || ".-_".contains(it);
+        if !is_valid_path(path.strip_suffix('/').unwrap_or(path))
             || path.contains('\0')
             || bucket.starts_with('.')
-            || !bucket.chars().all(is_plain)
+            || !bucket.chars().all(is_bucket_char)
         {
-            return Err(Problem::invalid(format!(
+            return Err(PageError::invalid(format!(
                 "found `{uri:.200}`, expected an address such as s3://bucket/folder/file.csv, without `//`, `.` or `..`"
             )));
         }
+
         Ok(Self(if path == bucket { format!("{uri}/") } else { uri.to_owned() }))
     }
 
-    /// The file that the request names, if the visitor has this role for it.
-    pub(crate) async fn file(visit: &Visit, role: Role) -> Result<Self> {
-        let file = Self::parse(visit.query.get("uri").unwrap_or_default())?;
+    /// Returns the file in the request's `uri` parameter, if the user has `role` for it.
+    pub(crate) async fn authorized_file(context: &RequestContext, role: Role) -> Result<Self> {
+        let file = Self::parse(context.query.get("uri").unwrap_or_default())?;
         if file.is_folder() {
-            return Err(Problem::invalid(format!(
+            return Err(PageError::invalid(format!(
                 "`{:.200}` is a folder, expected a file",
                 file.0
             )));
         }
-        file.allow(visit, role).await?;
+
+        file.authorize(context, role).await?;
         Ok(file)
     }
 
-    /// The folder for the uploads of the visitor's project.
-    pub(super) fn home(visit: &Visit) -> Result<Self> {
-        let (rights, own) = (visit.pass.rights(), own_project(visit));
-        // A user with several projects may have chosen none.
-        let first = rights.roles.keys().next().filter(|_| !rights.has(Role::Viewer, own));
-        Self::parse(&files(visit, first.map_or(own, String::as_str), HOME))
+    /// Returns the default upload folder of the user's project.
+    pub(super) fn upload_folder(context: &RequestContext) -> Result<Self> {
+        let permissions = context.authorization.permissions();
+        let project = current_project(context);
+        // A user with several projects may not have selected one.
+        let fallback_project = permissions
+            .roles
+            .keys()
+            .next()
+            .filter(|_| !permissions.has_role(Role::Viewer, project));
+        Self::parse(&project_folder_uri(
+            context,
+            fallback_project.map_or(project, String::as_str),
+            UPLOAD_FOLDER,
+        ))
     }
 
-    /// The folders at which the visitor can begin: those of projects, and buckets.
-    pub(super) fn places(visit: &Visit) -> Result<Vec<Self>> {
-        let records = visit.pass.records();
-        let ids = |kind| Vec::from_iter(records.live(kind, "").map(|(key, _)| key.id.clone()));
-        let mut all = vec![files(visit, DEFAULT_PROJECT, HOME), files(visit, DEFAULT_PROJECT, "")];
-        all.extend(ids(Project::NAME).iter().map(|project| files(visit, project, "")));
-        let buckets = visit.options.objects.buckets()?.unwrap_or_else(|| ids(Bucket::NAME));
-        all.extend(buckets.iter().map(|name| format!("{SCHEME}{name}/")));
-        let mut places = vec![Self::home(visit)?];
-        for place in all.iter().filter_map(|uri| Self::parse(uri).ok()) {
-            if place.may(visit, Role::Viewer) && !places.contains(&place) {
-                places.push(place);
+    /// Returns the project folders and buckets that the user can start browsing from.
+    pub(super) fn shortcuts(context: &RequestContext) -> Result<Vec<Self>> {
+        let records = context.authorization.records();
+        let record_ids =
+            |kind| Vec::from_iter(records.list_live(kind, "").map(|(key, _)| key.id.clone()));
+        let mut candidates = vec![
+            project_folder_uri(context, DEFAULT_PROJECT, UPLOAD_FOLDER),
+            project_folder_uri(context, DEFAULT_PROJECT, ""),
+        ];
+        candidates.extend(
+            record_ids(Project::NAME)
+                .iter()
+                .map(|project| project_folder_uri(context, project, "")),
+        );
+        let buckets = context
+            .options
+            .objects
+            .local_bucket_names()?
+            .unwrap_or_else(|| record_ids(Bucket::NAME));
+        candidates.extend(buckets.iter().map(|name| format!("{SCHEME}{name}/")));
+
+        let mut shortcuts = vec![Self::upload_folder(context)?];
+        for shortcut in candidates.iter().filter_map(|uri| Self::parse(uri).ok()) {
+            if shortcut.is_allowed(context, Role::Viewer) && !shortcuts.contains(&shortcut) {
+                shortcuts.push(shortcut);
             }
         }
-        Ok(places)
+        Ok(shortcuts)
     }
 
     pub(crate) fn uri(&self) -> &str {
@@ -90,84 +114,95 @@ impl Address {
         self.0[SCHEME.len()..].split('/').next().unwrap_or_default()
     }
 
-    /// Its last part.
+    /// Returns the last path component.
     pub(crate) fn name(&self) -> &str {
         self.0.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
     }
 
-    /// A valid name for what is made from this file.
+    /// Derives a valid resource name from the file name.
     pub(crate) fn suggested_name(&self) -> String {
         let stem = self.name().split('.').find(|it| !it.is_empty()).unwrap_or_default();
         let words = stem.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
         let name = Vec::from_iter(words).join("-").to_ascii_lowercase();
-        let name = name[..name.len().min(NAME_CHARS_MAX)].trim_end_matches('-');
+        let name = name[..name.len().min(MAX_SUGGESTED_NAME_CHARS)].trim_end_matches('-');
         if name.parse::<api::Name>().is_ok() { name.to_owned() } else { "table".to_owned() }
     }
 
-    /// Only for links: a server can list names that are no valid addresses.
+    /// Appends `name` without validation. Use this only for links, because a server can list names
+    /// that are not valid URIs.
     pub(super) fn join(&self, name: &str) -> Self {
         Self(format!("{}{name}", self.0))
     }
 
-    /// The folders that contain it, from its bucket on.
-    pub(super) fn above(&self) -> Vec<Self> {
+    /// Returns the enclosing folders, starting with the bucket.
+    pub(super) fn ancestors(&self) -> Vec<Self> {
         let slashes = self.0.trim_end_matches('/').match_indices('/').skip(2);
-        slashes.map(|(at, _)| Self(self.0[..=at].to_owned())).collect()
+        slashes.map(|(index, _)| Self(self.0[..=index].to_owned())).collect()
     }
 
-    pub(super) fn fields(&self) -> Fields {
-        Fields::default().with("uri", Some(&self.0))
+    pub(super) fn to_query(&self) -> FormFields {
+        FormFields::default().with("uri", Some(&self.0))
     }
 
-    /// The link to a page about it.
-    pub(crate) fn at(&self, path: &str) -> String {
-        self.fields().at(path)
+    /// Returns a link to the page at `path` for this URI.
+    pub(crate) fn link_to(&self, path: &str) -> String {
+        self.to_query().to_url(path)
     }
 
-    /// The project in which jobs can read it.
-    pub(crate) fn project(&self, visit: &Visit) -> String {
-        let owner = project_of_address(&visit.pass.records(), &self.0);
-        let is_bound = visit.pass.rights().are_roles_on && !owner.is_empty();
-        if is_bound { owner } else { own_project(visit).to_owned() }
+    /// Returns the project whose jobs can read this URI.
+    pub(crate) fn project(&self, context: &RequestContext) -> String {
+        let owner = project_of_uri(&context.authorization.records(), &self.0);
+        let must_use_owner = context.authorization.permissions().are_roles_on && !owner.is_empty();
+        if must_use_owner { owner } else { current_project(context).to_owned() }
     }
 
-    /// Why not even an administrator may use it here.
-    fn refusal(&self, visit: &Visit) -> Option<String> {
-        let all = files(visit, DEFAULT_PROJECT, "");
-        if in_store(&visit.options.section.uri, &self.0).is_some() {
-            return Some(format!("this is the cluster's store: the files of users are in {all}"));
+    /// Returns the reason, if any, that not even an administrator may use this URI here.
+    fn forbidden_reason(&self, context: &RequestContext) -> Option<String> {
+        let files_root = project_folder_uri(context, DEFAULT_PROJECT, "");
+        if internal_key(&context.options.store_config.uri, &self.0).is_some() {
+            return Some(format!(
+                "this is the cluster's store: the files of users are in {files_root}"
+            ));
         }
-        // In AWS it may be a stranger's.
-        let is_beside = self.bucket() == OWN
-            && !all.starts_with(&format!("{SCHEME}{OWN}/"))
-            && visit.pass.records().get_live(Bucket::NAME, OWN).is_none();
-        is_beside.then(|| format!("a store in S3 has no bucket `{OWN}`: use {all}"))
+
+        // On AWS, a bucket with the default name may belong to a stranger.
+        let is_unclaimed_default_bucket = self.bucket() == DEFAULT_BUCKET
+            && !files_root.starts_with(&format!("{SCHEME}{DEFAULT_BUCKET}/"))
+            && context.authorization.records().get_live(Bucket::NAME, DEFAULT_BUCKET).is_none();
+        is_unclaimed_default_bucket
+            .then(|| format!("a store in S3 has no bucket `{DEFAULT_BUCKET}`: use {files_root}"))
     }
 
-    /// Whether to offer what needs this role.
-    pub(super) fn may(&self, visit: &Visit, role: Role) -> bool {
-        let (pass, action) = (&visit.pass, Action::Address(role, &self.0));
-        self.refusal(visit).is_none() && pass.rights().allow(&pass.records(), action).is_ok()
+    /// Returns whether the user has `role` for this URI, to decide which controls to show.
+    pub(super) fn is_allowed(&self, context: &RequestContext, role: Role) -> bool {
+        let authorization = &context.authorization;
+        let action = AccessRequest::Uri(role, &self.0);
+        self.forbidden_reason(context).is_none()
+            && authorization.permissions().authorize(&authorization.records(), action).is_ok()
     }
 
-    /// Decides, and notes a refusal in the audit log.
-    pub(super) async fn allow(&self, visit: &Visit, role: Role) -> Result<()> {
-        if let Some(why) = self.refusal(visit) {
-            return Err(visit.pass.refuse(&self.0, why).into());
+    /// Checks that the user has `role` for this URI, recording a rejection in the audit log.
+    pub(super) async fn authorize(&self, context: &RequestContext, role: Role) -> Result<()> {
+        if let Some(reason) = self.forbidden_reason(context) {
+            return Err(context.authorization.reject(&self.0, reason).into());
         }
-        visit.pass.allow(Action::Address(role, &self.0)).await?;
-        // A write would create it, and without an owner.
-        let (bucket, known) = (self.bucket(), visit.options.objects.buckets()?);
-        if bucket != OWN && known.is_some_and(|all| all.iter().all(|it| it != bucket)) {
-            return Err(Problem::missing(format!("the cluster has no bucket `{bucket:.80}`")));
+        context.authorization.authorize(AccessRequest::Uri(role, &self.0)).await?;
+
+        // Reject unknown buckets, because a write would create one without an owner.
+        let bucket = self.bucket();
+        let local_buckets = context.options.objects.local_bucket_names()?;
+        if bucket != DEFAULT_BUCKET
+            && local_buckets.is_some_and(|names| names.iter().all(|it| it != bucket))
+        {
+            return Err(PageError::not_found(format!("the cluster has no bucket `{bucket:.80}`")));
         }
         Ok(())
     }
 
-    /// The size and the content of a file.
-    pub(crate) async fn open(&self, visit: &Visit) -> Result<(u64, Content)> {
-        visit.options.objects.open(&self.0).await.map_err(|error| match error.is_not_found() {
-            true => Problem::missing(format!(
+    /// Returns a file's size and content.
+    pub(crate) async fn open(&self, context: &RequestContext) -> Result<(u64, ContentStream)> {
+        context.options.objects.open(&self.0).await.map_err(|error| match error.is_not_found() {
+            true => PageError::not_found(format!(
                 "there is no file `{:.1000}`; the address of a folder ends with `/`",
                 self.0
             )),
@@ -176,17 +211,17 @@ impl Address {
     }
 }
 
-/// The project of the visitor's new records.
-fn own_project(visit: &Visit) -> &str {
-    match visit.client.caller().project.as_str() {
-        "" => visit.pass.rights().project(),
-        chosen => chosen,
+/// Returns the project that the user's new records go to.
+fn current_project(context: &RequestContext) -> &str {
+    match context.client.caller().project.as_str() {
+        "" => context.authorization.permissions().project(),
+        selected_project => selected_project,
     }
 }
 
-/// The address of a folder among the files of a project.
-fn files(visit: &Visit, project: &str, folder: &str) -> String {
-    default_uri(&visit.options.section.uri, &place(project, folder))
+/// Returns the URI of `folder` within a project's files.
+fn project_folder_uri(context: &RequestContext, project: &str, folder: &str) -> String {
+    default_uri(&context.options.store_config.uri, &project_folder(project, folder))
 }
 
 #[cfg(test)]
@@ -194,15 +229,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_stays_in_its_bucket() {
+    fn uris_cannot_escape_their_bucket() {
         for uri in ["", "/etc", "s3://", "s3://a//", "s3://a/../b", "s3://.uploads/", "s3://a?b/c"]
         {
-            assert!(Address::parse(uri).is_err(), "{uri}");
+            assert!(DataUri::parse(uri).is_err(), "{uri}");
         }
-        let file = Address::parse("s3://a/b c/..My Größe (2).csv").expect("valid");
-        let above = file.above();
-        assert_eq!(Vec::from_iter(above.iter().map(Address::uri)), ["s3://a/", "s3://a/b c/"]);
+
+        let file = DataUri::parse("s3://a/b c/..My Größe (2).csv").expect("valid");
+        let ancestors = file.ancestors();
+        assert_eq!(Vec::from_iter(ancestors.iter().map(DataUri::uri)), ["s3://a/", "s3://a/b c/"]);
         assert_eq!(file.suggested_name(), "my-gr-e-2");
-        assert_eq!(Address::parse("s3://a").expect("valid"), above[0]);
+        assert_eq!(DataUri::parse("s3://a").expect("valid"), ancestors[0]);
     }
 }

@@ -1,124 +1,142 @@
-//! Reads the beginning of a file as a table, with the reader that jobs use. It runs in the coordinator, so all sizes are limited.
+//! Previews the start of a file as a table, using the same reader as jobs. This runs in the
+//! coordinator, so all sizes are limited.
 
 use std::io::{Cursor, Read};
 use std::path::PathBuf;
 
-use api::shown;
+use api::display;
 use futures::TryStreamExt;
-use sniff::{Options, Source};
-use store::objects::Content;
+use store::objects::ContentStream;
+use table_reader::{ReadOptions, TableSource};
 use tokio::sync::Semaphore;
 
-use super::address::Address;
-use crate::visit::Visit;
+use super::address::DataUri;
+use crate::context::RequestContext;
 
-/// What is fetched of a file, and what is unpacked of that.
-const BYTES_MAX: usize = 32 << 20;
-/// The rows that decide the types, and those that are shown.
-const ROWS_READ: u64 = 10_000;
-const ROWS_SHOWN: usize = 50;
-/// A workbook is unpacked in memory.
-static READERS: Semaphore = Semaphore::const_new(1);
+/// The limit on both the downloaded and the decompressed size.
+const MAX_PREVIEW_BYTES: usize = 32 << 20;
+/// The number of rows used to infer column types.
+const MAX_ROWS_READ: u64 = 10_000;
+const MAX_ROWS_SHOWN: usize = 50;
+/// Allows one preview at a time, because workbooks are decompressed in memory.
+static READER_PERMITS: Semaphore = Semaphore::const_new(1);
 
-pub(crate) struct Table {
-    /// Their names and types.
+pub(crate) struct TablePreview {
+    /// The name and type of each column.
     pub(crate) columns: Vec<(String, String)>,
     pub(super) rows: Vec<Vec<Option<String>>>,
     pub(super) notes: Vec<String>,
-    /// The number of rows that were read, and whether these are all.
-    pub(super) read: u64,
-    pub(super) is_whole: bool,
+    /// The number of rows that were read.
+    pub(super) rows_read: u64,
+    /// Whether the whole file was read.
+    pub(super) is_complete: bool,
 }
 
-pub(crate) struct NoTable {
-    pub(crate) why: String,
-    /// Whether a job might read it nevertheless.
+pub(crate) struct PreviewError {
+    pub(crate) reason: String,
+    /// Whether only the preview's size limit is at fault, so that a job might still read the file.
     pub(crate) is_too_large: bool,
 }
 
-fn unreadable(why: impl ToString) -> NoTable {
-    NoTable { why: why.to_string(), is_too_large: false }
+fn unreadable_error(reason: impl ToString) -> PreviewError {
+    PreviewError { reason: reason.to_string(), is_too_large: false }
 }
 
-/// `bytes` and `content`: those of the file.
-pub(crate) async fn read(
-    visit: &Visit,
-    file: &Address,
-    bytes: u64,
-    mut content: Content,
-) -> Result<Table, NoTable> {
-    let permit = READERS.acquire().await.map_err(unreadable)?;
-    let mut begin = Vec::new();
-    while begin.len() < BYTES_MAX
-        && let Some(part) = content.try_next().await.map_err(unreadable)?
+/// Builds a preview from a file's size and content.
+pub(crate) async fn read_preview(
+    context: &RequestContext,
+    file: &DataUri,
+    file_bytes: u64,
+    mut content: ContentStream,
+) -> Result<TablePreview, PreviewError> {
+    let permit = READER_PERMITS.acquire().await.map_err(unreadable_error)?;
+    let mut head = Vec::new();
+    while head.len() < MAX_PREVIEW_BYTES
+        && let Some(chunk) = content.try_next().await.map_err(unreadable_error)?
     {
-        begin.extend_from_slice(&part);
+        head.extend_from_slice(&chunk);
     }
-    let (name, path) = (file.name().to_owned(), visit.options.objects.plain_file(file.uri()));
-    let reading = tokio::task::spawn_blocking(move || {
-        let (_permit, is_cut) = (permit, (begin.len() as u64) < bytes);
-        let (source, is_cut) = source(&name, begin, is_cut, path)?;
-        parse(source, is_cut).map_err(|why| match is_cut {
-            true => too_large(&format!("its beginning is no table ({why})")),
-            false => unreadable(why),
+
+    let name = file.name().to_owned();
+    let path = context.options.objects.unencrypted_path(file.uri());
+    let parse_task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let is_truncated = (head.len() as u64) < file_bytes;
+        let (source, is_truncated) = prepare_source(&name, head, is_truncated, path)?;
+        parse_table(source, is_truncated).map_err(|reason| match is_truncated {
+            true => too_large_error(&format!("its beginning is no table ({reason})")),
+            false => unreadable_error(reason),
         })
     });
-    reading.await.map_err(unreadable)?
+    parse_task.await.map_err(unreadable_error)?
 }
 
-fn too_large(why: &str) -> NoTable {
-    let limit = shown::bytes(BYTES_MAX as u64);
-    NoTable { why: format!("the file has more than {limit}, and {why}"), is_too_large: true }
+fn too_large_error(reason: &str) -> PreviewError {
+    let limit = display::format_bytes(MAX_PREVIEW_BYTES as u64);
+    PreviewError {
+        reason: format!("the file has more than {limit}, and {reason}"),
+        is_too_large: true,
+    }
 }
 
-/// What the reader gets, and whether its end is missing. `path`: the whole file, if it is on this host.
-fn source(
+/// Returns the input for the table reader, and whether it is truncated. `path` is the complete
+/// file, if it is local.
+fn prepare_source(
     name: &str,
-    begin: Vec<u8>,
-    is_cut: bool,
+    head: Vec<u8>,
+    is_truncated: bool,
     path: Option<PathBuf>,
-) -> Result<(Source, bool), NoTable> {
-    if let Some(path) = path.filter(|_| begin.starts_with(b"PAR1")) {
-        return Ok((Source::file(&path, &path), false));
+) -> Result<(TableSource, bool), PreviewError> {
+    if let Some(path) = path.filter(|_| head.starts_with(b"PAR1")) {
+        return Ok((TableSource::from_file(&path, &path), false));
     }
-    let (bytes, _, is_packed) = Source::unpack(Box::new(Cursor::new(begin))).map_err(unreadable)?;
-    let mut plain = Vec::new();
-    let unpacked = bytes.take(BYTES_MAX as u64 + 1).read_to_end(&mut plain);
-    if let Err(error) = unpacked
-        && !(is_cut && is_packed)
+
+    let (reader, _, is_compressed) =
+        TableSource::decompress(Box::new(Cursor::new(head))).map_err(unreadable_error)?;
+    let mut decompressed = Vec::new();
+    let read_result = reader.take(MAX_PREVIEW_BYTES as u64 + 1).read_to_end(&mut decompressed);
+    if let Err(error) = read_result
+        && !(is_truncated && is_compressed)
     {
-        return Err(unreadable(format!("{name} cannot be unpacked: {error}")));
+        return Err(unreadable_error(format!("{name} cannot be unpacked: {error}")));
     }
-    let is_cut = is_cut || plain.len() > BYTES_MAX;
-    if is_cut && (plain.starts_with(b"PAR1") || plain.starts_with(b"PK\x03\x04")) {
-        return Err(too_large("its format can only be read as a whole"));
+
+    let is_truncated = is_truncated || decompressed.len() > MAX_PREVIEW_BYTES;
+    if is_truncated
+        && (decompressed.starts_with(b"PAR1") || decompressed.starts_with(b"PK\x03\x04"))
+    {
+        return Err(too_large_error("its format can only be read as a whole"));
     }
-    if is_cut {
-        let end = plain.iter().rposition(|byte| *byte == b'\n');
-        plain.truncate(end.map_or(plain.len(), |at| at + 1));
+    if is_truncated {
+        let end = decompressed.iter().rposition(|byte| *byte == b'\n');
+        decompressed.truncate(end.map_or(decompressed.len(), |index| index + 1));
     }
-    Ok((Source::bytes(name, plain), is_cut))
+    Ok((TableSource::from_bytes(name, decompressed), is_truncated))
 }
 
-fn parse(source: Source, is_cut: bool) -> Result<Table, String> {
-    let options = Options { limit: Some(ROWS_READ), ..Options::default() };
-    let (table, mut rows) = (sniff::Table::open(vec![source], &options)?, Vec::new());
+fn parse_table(source: TableSource, is_truncated: bool) -> Result<TablePreview, String> {
+    let options = ReadOptions { limit: Some(MAX_ROWS_READ), ..ReadOptions::default() };
+    let table = table_reader::Table::open(vec![source], &options)?;
+    let mut rows = Vec::new();
     if table.layout.columns.is_empty() {
         return Err("the file is empty".into());
     }
-    let read = table.for_each_row(|row| {
-        if rows.len() < ROWS_SHOWN {
-            let cell = |text: &str| (!text.is_empty()).then(|| shown::clip(text, 1_000));
+
+    let summary = table.for_each_row(|row| {
+        if rows.len() < MAX_ROWS_SHOWN {
+            let cell = |text: &str| (!text.is_empty()).then(|| display::truncate(text, 1_000));
             rows.push(Vec::from_iter(row.cells().map(cell)));
         }
         Ok(())
     })?;
-    let described = |it: sniff::Column| (it.name, format!("{:?}", it.kind).to_lowercase());
-    Ok(Table {
-        columns: table.layout.columns.into_iter().map(described).collect(),
+
+    let name_and_type =
+        |column: table_reader::Column| (column.name, format!("{:?}", column.kind).to_lowercase());
+    Ok(TablePreview {
+        columns: table.layout.columns.into_iter().map(name_and_type).collect(),
         rows,
-        notes: [table.notes, read.notes].concat(),
-        read: read.rows,
-        is_whole: !is_cut && read.rows < ROWS_READ,
+        notes: [table.notes, summary.notes].concat(),
+        rows_read: summary.rows,
+        is_complete: !is_truncated && summary.rows < MAX_ROWS_READ,
     })
 }

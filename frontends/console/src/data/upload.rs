@@ -1,36 +1,37 @@
-//! Takes a file from the browser. The body of the request is its content, which goes straight on to the bucket.
+//! File uploads from the browser. The request body is streamed directly to the bucket.
 //!
-//! A browser shows no answer that comes while it still sends. So `data.js` first asks with `check=BYTES` and no body.
+//! Browsers do not surface a response that arrives while they are still sending, so `data.js` first
+//! sends a preflight request with `check=BYTES` and no body.
 
 use std::time::Duration;
 
 use api::caller::Role;
-use api::shown;
+use api::display;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
 use store::StoreError;
-use store::objects::Content;
+use store::objects::ContentStream;
 use tokio::time::timeout;
 
-use super::address::Address;
-use crate::page::{Problem, Result, field};
-use crate::visit::Visit;
+use super::address::DataUri;
+use crate::context::RequestContext;
+use crate::page::{PageError, Result, parse_field};
 
-const BYTES_MAX: u64 = 10 << 30;
-/// Those of file systems and of S3.
-const NAME_BYTES_MAX: usize = 255;
-const URI_BYTES_MAX: usize = 1_000;
-/// An upload ends if nothing arrives for so long.
-const STALL_MAX: Duration = Duration::from_secs(120);
+const MAX_UPLOAD_BYTES: u64 = 10 << 30;
+/// The limits of file systems and of S3.
+const MAX_NAME_BYTES: usize = 255;
+const MAX_URI_BYTES: usize = 1_000;
+/// An upload fails if no data arrives for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn form(folder: &Address) -> Markup {
+pub(super) fn form(folder: &DataUri) -> Markup {
     html! {
         form.card #upload data-folder=(folder.uri()) {
             h2 { "Upload" }
             p.muted {
-                "Choose files or drop them here, each of at most " (shown::bytes(BYTES_MAX)) ". "
+                "Choose files or drop them here, each of at most " (display::format_bytes(MAX_UPLOAD_BYTES)) ". "
                 "You can train a model on a table in CSV, Parquet, JSON or Excel's .xlsx."
             }
             .row {
@@ -44,72 +45,87 @@ pub(super) fn form(folder: &Address) -> Markup {
     }
 }
 
-pub(crate) async fn receive(visit: Visit, headers: HeaderMap, body: Body) -> Result<StatusCode> {
-    let file = Address::file(&visit, Role::Member).await?;
-    let announced: Option<u64> = field(&visit.query, "check")?;
-    let sent = headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-    let bytes = announced.or(sent).ok_or_else(|| Problem {
+pub(crate) async fn receive(
+    context: RequestContext,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode> {
+    let file = DataUri::authorized_file(&context, Role::Member).await?;
+    let preflight_bytes: Option<u64> = parse_field(&context.query, "check")?;
+    let content_length =
+        headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    let bytes = preflight_bytes.or(content_length).ok_or_else(|| PageError {
         status: StatusCode::LENGTH_REQUIRED,
         message: "an upload needs the header Content-Length".into(),
     })?;
-    check(&file, bytes)?;
-    let may_replace = visit.query.get("replace").is_some();
-    match visit.options.objects.open(file.uri()).await.map(|(bytes, _)| bytes) {
-        Ok(old) if !may_replace => {
-            let message = format!("a file with this name exists already ({})", shown::bytes(old));
-            return Err(Problem { status: StatusCode::CONFLICT, message });
+    check_limits(&file, bytes)?;
+
+    let may_replace = context.query.get("replace").is_some();
+    match context.options.objects.open(file.uri()).await.map(|(bytes, _)| bytes) {
+        Ok(existing_bytes) if !may_replace => {
+            let message = format!(
+                "a file with this name exists already ({})",
+                display::format_bytes(existing_bytes)
+            );
+            return Err(PageError { status: StatusCode::CONFLICT, message });
         }
         Err(error) if !error.is_not_found() => return Err(error.into()),
-        _ if announced.is_some() => return Ok(StatusCode::NO_CONTENT),
+        _ if preflight_bytes.is_some() => return Ok(StatusCode::NO_CONTENT),
         _ => {}
     }
-    // If the browser goes away, the parts on a server must still be removed, or the change be noted.
-    let written = tokio::spawn(async move {
-        let (objects, content) = (&visit.options.objects, exactly(body, bytes));
+
+    // Run in a separate task, so that if the browser disconnects, the upload is still cleaned up or
+    // recorded in the audit log.
+    let upload_task = tokio::spawn(async move {
+        let objects = &context.options.objects;
+        let content = exact_length_stream(body, bytes);
         match may_replace {
             true => objects.put(file.uri(), None, content).await?,
             false => objects.put_new(file.uri(), content).await?,
         }
-        visit.pass.changed(file.uri());
+        context.authorization.audit_change(file.uri());
         Ok::<_, StoreError>(StatusCode::CREATED)
     });
-    match written.await.unwrap_or_else(|error| Err(StoreError::Settings(error.to_string()))) {
-        Err(StoreError::Address(why)) => Err(Problem::invalid(why)),
-        written => Ok(written?),
+    match upload_task.await.unwrap_or_else(|error| Err(StoreError::Settings(error.to_string()))) {
+        Err(StoreError::InvalidAddress(reason)) => Err(PageError::invalid(reason)),
+        result => Ok(result?),
     }
 }
 
-fn check(file: &Address, bytes: u64) -> Result<()> {
-    if bytes > BYTES_MAX {
+fn check_limits(file: &DataUri, bytes: u64) -> Result<()> {
+    if bytes > MAX_UPLOAD_BYTES {
         let message = format!(
             "the file is larger than the limit of {}: copy it with `aws s3 cp` and the variables of `cluster env`",
-            shown::bytes(BYTES_MAX)
+            display::format_bytes(MAX_UPLOAD_BYTES)
         );
-        return Err(Problem { status: StatusCode::PAYLOAD_TOO_LARGE, message });
+        return Err(PageError { status: StatusCode::PAYLOAD_TOO_LARGE, message });
     }
+
     let uri = file.uri();
-    let is_long = uri.len() > URI_BYTES_MAX || uri.split('/').any(|it| it.len() > NAME_BYTES_MAX);
-    if is_long || uri.contains(char::is_control) {
-        return Err(Problem::invalid(format!(
-            "a name has at most {NAME_BYTES_MAX} bytes and no control characters, and an address {URI_BYTES_MAX} bytes: rename the file"
+    let is_too_long =
+        uri.len() > MAX_URI_BYTES || uri.split('/').any(|it| it.len() > MAX_NAME_BYTES);
+    if is_too_long || uri.contains(char::is_control) {
+        return Err(PageError::invalid(format!(
+            "a name has at most {MAX_NAME_BYTES} bytes and no control characters, and an address {MAX_URI_BYTES} bytes: rename the file"
         )));
     }
     Ok(())
 }
 
-/// The body, which fails unless it has so many bytes. With HTTP/2, a cancelled request just ends.
-fn exactly(body: Body, bytes: u64) -> Content {
+/// Streams the body, failing unless it is exactly `bytes` long. Over HTTP/2, a cancelled request
+/// simply looks like the end of the body.
+fn exact_length_stream(body: Body, bytes: u64) -> ContentStream {
     let content = stream::try_unfold(
         (body.into_data_stream(), 0),
-        move |(mut body, done)| async move {
-            match timeout(STALL_MAX, body.next()).await {
-                Ok(Some(Ok(part))) if done + part.len() as u64 <= bytes => {
-                    let done = done + part.len() as u64;
-                    Ok(Some((part, (body, done))))
+        move |(mut body, received_bytes)| async move {
+            match timeout(STALL_TIMEOUT, body.next()).await {
+                Ok(Some(Ok(chunk))) if received_bytes + chunk.len() as u64 <= bytes => {
+                    let received_bytes = received_bytes + chunk.len() as u64;
+                    Ok(Some((chunk, (body, received_bytes))))
                 }
-                Ok(None) if done == bytes => Ok(None),
-                _ => Err(StoreError::Address(format!(
-                    "the upload broke off after {done} of {bytes} bytes, and nothing was stored: try again"
+                Ok(None) if received_bytes == bytes => Ok(None),
+                _ => Err(StoreError::InvalidAddress(format!(
+                    "the upload broke off after {received_bytes} of {bytes} bytes, and nothing was stored: try again"
                 ))),
             }
         },

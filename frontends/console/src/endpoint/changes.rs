@@ -1,65 +1,83 @@
-//! How a new model does: the progress of a rollout, the comparison with a shadow, and the alarms of the endpoint.
+//! The endpoint page's sections on model updates: rollout progress, shadow comparison and alarms.
 
 use api::now_ms;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::KIND_MODEL;
-use client::statistics::Latency;
+use client::statistics::LatencyPercentiles;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::alarm::{Alarm, name_of};
+use coordinator_core::kinds::alarm::{Alarm, name_from_title};
 use coordinator_core::kinds::endpoint::{
-    EndpointRecord, EndpointStatus, Rollout, Tally, Variant, percent,
+    EndpointRecord, EndpointStatus, RequestCounts, Rollout, Variant, format_percent,
 };
 use maud::{Markup, html};
 
+use crate::context::RequestContext;
 use crate::page::Result;
-use crate::parts::{self, card, figure, path_of};
-use crate::visit::Visit;
+use crate::parts::{self, card, record_path, stat_tile};
 
-pub(super) async fn section(visit: &Visit, endpoint: &EndpointRecord) -> Result<Markup> {
+pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
     let filter = vec![Condition::new("endpoint", Operator::Equal, endpoint.id.as_str())];
     let query = Query { kinds: vec![Alarm::NAME.into()], filter, ..Query::default() };
-    let (alarms, _) = visit.client.entries(&query).await?;
+    let (alarms, _) = context.client.entries(&query).await?;
+
     Ok(html! {
-        @if let Some(it) = endpoint.status.rollout() { (rollout(it)) }
-        (shadow(visit, endpoint).await?)
-        @if !alarms.is_empty() { (card("Alarms", crate::records::table(Alarm::NAME, &alarms, None))) }
+        @if let Some(rollout) = endpoint.status.rollout() { (rollout_card(rollout)) }
+        (shadow_card(context, endpoint).await?)
+        @if !alarms.is_empty() { (card("Alarms", crate::records::render_table(Alarm::NAME, &alarms, None))) }
     })
 }
 
-/// The share of the requests that a variant gets.
-pub(super) fn share(status: &EndpointStatus, variant: &Variant) -> String {
-    let is_it = |(one, _): &(&Variant, f64)| std::ptr::eq(*one, variant);
-    let copies =
-        status.mirrored().filter(is_it).map(|(_, share)| format!("copies of {}", percent(share)));
-    let own = status.shares().into_iter().find(is_it).map(|(_, share)| percent(share));
-    let is_present = status.variants.iter().any(|one| std::ptr::eq(one, variant));
-    own.or(copies).unwrap_or_else(|| if is_present { "0 %" } else { "after the change" }.into())
+/// Describes the share of requests that a variant receives.
+pub(super) fn traffic_share(status: &EndpointStatus, variant: &Variant) -> String {
+    let is_this_variant = |(candidate, _): &(&Variant, f64)| std::ptr::eq(*candidate, variant);
+    let mirrored_share = status
+        .shadow_share()
+        .filter(is_this_variant)
+        .map(|(_, share)| format!("copies of {}", format_percent(share)));
+    let direct_share = status
+        .traffic_shares()
+        .into_iter()
+        .find(is_this_variant)
+        .map(|(_, share)| format_percent(share));
+    let is_current = status.variants.iter().any(|candidate| std::ptr::eq(candidate, variant));
+    direct_share
+        .or(mirrored_share)
+        .unwrap_or_else(|| if is_current { "0 %" } else { "after the change" }.into())
 }
 
-fn rollout(rollout: &Rollout) -> Markup {
-    let errors = |name: &str, tally: &Tally| {
-        figure(name, tally.errors(), &format!("in {}", api::count(tally.requests, "request")))
+fn rollout_card(rollout: &Rollout) -> Markup {
+    let error_figure = |name: &str, tally: &RequestCounts| {
+        stat_tile(
+            name,
+            tally.errors(),
+            &format!("in {}", api::format_count(tally.requests, "request")),
+        )
     };
-    let doing = match rollout.baked_ms {
-        Some(until) => {
-            format!("watched for another {}", parts::span(until.saturating_sub(now_ms())))
+    let activity = match rollout.bake_until_ms {
+        Some(until_ms) => {
+            format!(
+                "watched for another {}",
+                parts::format_duration(until_ms.saturating_sub(now_ms()))
+            )
         }
         None => "its replicas are starting".to_owned(),
     };
-    let (strategy, step) = (&rollout.strategy, format!("{} of {}", rollout.step, rollout.steps));
-    let moved = html! { progress aria-label="Requests that have moved" value=(rollout.share) {} " " (rollout.percent()) };
+    let strategy = &rollout.strategy;
+    let step = format!("{} of {}", rollout.step, rollout.steps);
+    let progress_bar = html! { progress aria-label="Requests that have moved" value=(rollout.share) {} " " (rollout.format_share()) };
+
     let content = html! {
         .figures {
-            (figure("Step", step, &doing))
-            (figure("New model", moved, "of the requests"))
-            (errors("Errors of the new model", &rollout.new))
-            (errors("Errors of the old model", &rollout.old))
+            (stat_tile("Step", step, &activity))
+            (stat_tile("New model", progress_bar, "of the requests"))
+            (error_figure("Errors of the new model", &rollout.new_counts))
+            (error_figure("Errors of the old model", &rollout.old_counts))
         }
         p.muted {
             "It is rolled back if its replicas do not start"
             @if strategy.watches_errors { ", if it fails more often than the old model" }
             @for title in &strategy.alarms {
-                ", if " a href=(path_of(Alarm::NAME, name_of(title).as_str())) { (title) } " is raised"
+                ", if " a href=(record_path(Alarm::NAME, name_from_title(title).as_str())) { (title) } " is raised"
             }
             ", or if you ask for it."
         }
@@ -67,34 +85,37 @@ fn rollout(rollout: &Rollout) -> Markup {
     card("Update", content)
 }
 
-async fn shadow(visit: &Visit, endpoint: &EndpointRecord) -> Result<Markup> {
-    let report = visit.client.shadow_report(endpoint).await?;
-    let Some(((shadow, share), report)) = endpoint.status.mirrored().zip(report) else {
+async fn shadow_card(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
+    let report = context.client.shadow_report(endpoint).await?;
+    let Some(((shadow, share), report)) = endpoint.status.shadow_share().zip(report) else {
         return Ok(html! {});
     };
-    let (name, model) = (&endpoint.id, shadow.spec.model.to_string());
-    let times = [("Production", report.production_latency), ("Shadow", report.shadow_latency)];
-    let times = html! {
-        @for (of, latency) in times {
-            @if let Some(Latency { p50_ms, p99_ms }) = latency {
-                tr { th scope="row" { (of) } td { (format!("{p50_ms:.1} ms")) } td { (format!("{p99_ms:.1} ms")) } }
+
+    let name = &endpoint.id;
+    let model = shadow.spec.model.to_string();
+    let latencies = [("Production", report.production_latency), ("Shadow", report.shadow_latency)];
+    let latency_rows = html! {
+        @for (label, latency) in latencies {
+            @if let Some(LatencyPercentiles { p50_ms, p99_ms }) = latency {
+                tr { th scope="row" { (label) } td { (format!("{p50_ms:.1} ms")) } td { (format!("{p99_ms:.1} ms")) } }
             }
         }
     };
+
     let content = html! {
         p {
-            a href=(path_of(KIND_MODEL, &model)) { (model) } " gets copies of " (percent(share))
-            " of the requests. The comparison began " (parts::ago(report.since_ms)) "."
-            @if report.skipped > 0 { " It leaves out " (api::count(report.skipped, "request")) ": the shadow was busy, or the caller had left." }
+            a href=(record_path(KIND_MODEL, &model)) { (model) } " gets copies of " (format_percent(share))
+            " of the requests. The comparison began " (parts::time_ago(report.since_ms)) "."
+            @if report.skipped > 0 { " It leaves out " (api::format_count(report.skipped, "request")) ": the shadow was busy, or the caller had left." }
         }
         .figures {
             @for (outcome, count, share) in report.outcomes() {
-                (figure(&parts::capital(outcome), share, &api::count(count, "answer")))
+                (stat_tile(&parts::capitalize(outcome), share, &api::format_count(count, "answer")))
             }
         }
-        @if report.shadow_latency.is_some() { (parts::table("Latency", ["Latency", "Median", "99th percentile"], times)) }
+        @if report.shadow_latency.is_some() { (parts::table("Latency", ["Latency", "Median", "99th percentile"], latency_rows)) }
         p.muted {
-            (parts::sentence(&format!(
+            (parts::render_message(&format!(
                 "`cluster deploy {model} --name {name}` promotes it, and `cluster shadow {name} --end` removes it."
             )))
         }

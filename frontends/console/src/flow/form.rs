@@ -1,25 +1,26 @@
-//! Draws and reads forms from the description of their fields. It knows no step by its name.
+//! Renders and parses the flow editor's forms from their field descriptions. Nothing here is
+//! specific to a step type.
 
 use std::sync::LazyLock;
 
 use maud::{Markup, html};
-use python::flow::{Field, Keys, description};
+use python::flow::{FieldSchema, FlowSection, schema};
 use serde_json::{Value, json};
 
-use super::edit::{Draft, Place, step_type, type_of};
-use super::preview::{Column, Preview};
-use crate::parts::{capital, sentence};
-use crate::visit::Fields;
+use super::edit::{FlowDraft, FlowPart, find_step_type, step_type_name};
+use super::preview::{Column, FlowPreview};
+use crate::context::FormFields;
+use crate::parts::{capitalize, render_message};
 
 /// The fields that belong to the whole flow.
-pub(super) static RESULT: LazyLock<[Field; 5]> = LazyLock::new(|| {
-    let field = |name: &str, kind: &str, description: &str, options: &[&str]| Field {
+pub(super) static RESULT_FIELDS: LazyLock<[FieldSchema; 5]> = LazyLock::new(|| {
+    let field = |name: &str, kind: &str, description: &str, options: &[&str]| FieldSchema {
         name: name.into(),
         kind: kind.into(),
         description: description.into(),
         default: options.first().map(|first| json!(first)),
         options: options.iter().map(|option| (*option).to_owned()).collect(),
-        ..Field::default()
+        ..FieldSchema::default()
     };
     [
         field(
@@ -40,19 +41,19 @@ pub(super) static RESULT: LazyLock<[Field; 5]> = LazyLock::new(|| {
     ]
 });
 
-/// The name of a field in a request. The prefix keeps it apart from the form's own.
-fn key(field: &Field) -> String {
+/// Returns a field's input name. The prefix avoids clashes with the form's own inputs.
+fn input_name(field: &FieldSchema) -> String {
     format!("key.{}", field.name)
 }
 
-/// The values in a form. An invalid number stays a text, and the preview refuses it.
-pub(super) fn read(fields: &[Field], form: &Fields) -> Keys {
-    let value = |field: &Field| {
-        let name = key(field);
-        // Browsers send every line break so.
-        let mut all = form.all(&name).map(|text| text.replace("\r\n", "\n"));
-        let typed = |text: &str| match serde_json::from_str::<Value>(text) {
-            // TOML has no larger integers.
+/// Parses a submitted form. An invalid number stays a string, which the preview then rejects.
+pub(super) fn read_values(fields: &[FieldSchema], form: &FormFields) -> FlowSection {
+    let read_field = |field: &FieldSchema| {
+        let name = input_name(field);
+        // Browsers submit every line break as CRLF.
+        let mut inputs = form.get_all(&name).map(|text| text.replace("\r\n", "\n"));
+        let parse_scalar = |text: &str| match serde_json::from_str::<Value>(text) {
+            // TOML integers are limited to `i64`.
             Ok(value) if value.is_i64() || value.is_boolean() => value,
             Ok(value) if value.is_f64() && text.contains(['.', 'e', 'E']) => value,
             _ => json!(text),
@@ -60,11 +61,12 @@ pub(super) fn read(fields: &[Field], form: &Fields) -> Keys {
         let lines = |text: String| -> Vec<String> {
             text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
         };
+
         let value: Value = match field.kind.as_str() {
-            "columns" | "choices" => all.collect(),
-            "texts" => lines(all.next()?).into(),
-            "numbers" => all.next()?.split_whitespace().map(typed).collect(),
-            "integer" | "number" | "boolean" => typed(&all.next()?),
+            "columns" | "choices" => inputs.collect(),
+            "texts" => lines(inputs.next()?).into(),
+            "numbers" => inputs.next()?.split_whitespace().map(parse_scalar).collect(),
+            "integer" | "number" | "boolean" => parse_scalar(&inputs.next()?),
             "types" => {
                 let prefix = format!("{name}.");
                 let pairs = form.0.iter().filter_map(|(name, value)| {
@@ -72,171 +74,207 @@ pub(super) fn read(fields: &[Field], form: &Fields) -> Keys {
                 });
                 Value::Object(pairs.collect())
             }
-            _ => all.next()?.into(),
+            _ => inputs.next()?.into(),
         };
         (value != json!([]) && value != json!({})).then(|| (field.name.clone(), value))
     };
-    fields.iter().filter_map(value).collect()
+
+    fields.iter().filter_map(read_field).collect()
 }
 
-/// A value as it is typed. A list has several.
-fn texts(value: Option<&Value>) -> Vec<String> {
+/// Formats a value for form inputs, with one string per list item.
+fn input_strings(value: Option<&Value>) -> Vec<String> {
     match value {
         None | Some(Value::Null) => Vec::new(),
         Some(Value::String(text)) => vec![text.clone()],
-        Some(Value::Array(all)) => all.iter().flat_map(|one| texts(Some(one))).collect(),
+        Some(Value::Array(items)) => {
+            items.iter().flat_map(|item| input_strings(Some(item))).collect()
+        }
         Some(other) => vec![other.to_string()],
     }
 }
 
-/// The values of a step in one line.
-pub(super) fn summary(step: &Keys) -> String {
-    let mut fields = Vec::from_iter(step_type(type_of(step)).into_iter().flat_map(|of| &of.fields));
+/// Summarizes a step's values in one line.
+pub(super) fn summary(step: &FlowSection) -> String {
+    let mut fields = Vec::from_iter(
+        find_step_type(step_type_name(step)).into_iter().flat_map(|definition| &definition.fields),
+    );
     fields.sort_by_key(|field| !field.kind.starts_with("column"));
     let values = fields.iter().map(|field| match step.get(&field.name) {
         Some(Value::Bool(true)) => field.name.clone(),
         Some(Value::Bool(false)) => String::new(),
-        value => texts(value).join(", "),
+        value => input_strings(value).join(", "),
     });
     values.filter(|text| !text.is_empty()).collect::<Vec<_>>().join(" · ")
 }
 
-/// What the fields of a form can name.
-struct Known<'a> {
+/// The columns and tables that a form's fields can refer to.
+struct FormChoices<'a> {
     columns: &'a [Column],
     tables: Vec<String>,
 }
 
-/// The content of the form of a place. `typed`: what was sent and refused.
-pub(super) fn of(
-    draft: &Draft,
-    place: &Place,
-    preview: &Preview,
-    typed: Option<&Fields>,
+/// Renders the form for `part`. `rejected_form` restores the input of a failed submission.
+pub(super) fn render(
+    draft: &FlowDraft,
+    part: &FlowPart,
+    preview: &FlowPreview,
+    rejected_form: Option<&FormFields>,
 ) -> Markup {
-    let (flow, source) = (&draft.flow, description().source.as_slice());
-    let after = |number: usize| preview.stages.get(number).map(|stage| &stage.columns);
-    let of_step = |title: String, name: &str, keys: Keys, before: usize| {
-        let (about, fields) =
-            step_type(name).map_or(("", &[][..]), |of| (of.description.as_str(), &of.fields[..]));
-        (format!("{title}: {}", capital(name)), about, fields, keys, after(before))
+    let flow = &draft.flow;
+    let source = schema().source.as_slice();
+    let columns_after = |number: usize| preview.stages.get(number).map(|stage| &stage.columns);
+    let step_form = |title: String, name: &str, values: FlowSection, previous_step: usize| {
+        let (help_text, fields) = find_step_type(name).map_or(("", &[][..]), |definition| {
+            (definition.description.as_str(), &definition.fields[..])
+        });
+        (
+            format!("{title}: {}", capitalize(name)),
+            help_text,
+            fields,
+            values,
+            columns_after(previous_step),
+        )
     };
-    let more = "The steps `join` and `sql` can use it by its name.";
-    let (title, about, fields, keys, columns) = match place {
-        Place::Source => ("Source".into(), "", source, flow.source.clone(), after(0)),
-        Place::Table(name) => {
-            let keys = flow.tables.get(name).cloned().unwrap_or_default();
-            (format!("Table {name}"), more, source, keys, preview.tables.get(name))
+    let table_help = "The steps `join` and `sql` can use it by its name.";
+
+    let (title, help_text, fields, values, columns) = match part {
+        FlowPart::Source => ("Source".into(), "", source, flow.source.clone(), columns_after(0)),
+        FlowPart::Table(name) => {
+            let values = flow.tables.get(name).cloned().unwrap_or_default();
+            (format!("Table {name}"), table_help, source, values, preview.tables.get(name))
         }
-        Place::NewTable => ("New table".into(), more, source, Keys::new(), None),
-        Place::Step(number) => {
+        FlowPart::NewTable => ("New table".into(), table_help, source, FlowSection::new(), None),
+        FlowPart::Step(number) => {
             let step = &flow.steps[number - 1];
-            of_step(format!("Step {number}"), type_of(step), step.clone(), number - 1)
+            step_form(format!("Step {number}"), step_type_name(step), step.clone(), number - 1)
         }
-        Place::NewStep(before, of) => of_step("New step".into(), of, Keys::new(), *before),
-        Place::Result => {
-            let last = preview.stages.last().map(|stage| &stage.columns);
-            ("Target and output".into(), "", &RESULT[..], draft.result(), last)
+        FlowPart::NewStep(previous_step, type_name) => {
+            step_form("New step".into(), type_name, FlowSection::new(), *previous_step)
+        }
+        FlowPart::Result => {
+            let last_columns = preview.stages.last().map(|stage| &stage.columns);
+            (
+                "Target and output".into(),
+                "",
+                &RESULT_FIELDS[..],
+                draft.result_values(),
+                last_columns,
+            )
         }
     };
-    let keys = typed.map_or(keys, |form| read(fields, form));
+
+    let values = rejected_form.map_or(values, |form| read_values(fields, form));
     let tables = flow.tables.keys().cloned().collect();
-    let known = Known { columns: columns.map_or(&[][..], Vec::as_slice), tables };
-    let is_source = matches!(place, Place::Source | Place::Table(_) | Place::NewTable);
-    // How a source is saved is nearly always detected.
-    let (first, folded): (Vec<_>, Vec<_>) = fields.iter().partition(|it| it.required || !is_source);
-    let draw = |fields: &[&Field]| html! { @for one in fields { (field(one, keys.get(&one.name), &known)) } };
+    let choices = FormChoices { columns: columns.map_or(&[][..], Vec::as_slice), tables };
+    let is_source = matches!(part, FlowPart::Source | FlowPart::Table(_) | FlowPart::NewTable);
+    // Collapse a source's optional fields, because its format is nearly always detected
+    // automatically.
+    let (main_fields, advanced_fields): (Vec<_>, Vec<_>) =
+        fields.iter().partition(|it| it.required || !is_source);
+    let render_fields = |fields: &[&FieldSchema]| html! { @for field in fields { (render_field(field, values.get(&field.name), &choices)) } };
+
     html! {
         h2 { (title) }
-        @if !about.is_empty() { p.muted { (sentence(about)) } }
+        @if !help_text.is_empty() { p.muted { (render_message(help_text)) } }
         .fields {
-            @if *place == Place::NewTable {
-                label { "Name" input name="name" required value=[typed.and_then(|form| form.get("name"))]; }
+            @if *part == FlowPart::NewTable {
+                label { "Name" input name="name" required value=[rejected_form.and_then(|form| form.get("name"))]; }
             }
-            (draw(&first))
+            (render_fields(&main_fields))
         }
         @if is_source {
-            details open[folded.iter().any(|field| keys.contains_key(&field.name))] {
+            details open[advanced_fields.iter().any(|field| values.contains_key(&field.name))] {
                 summary { "Databases, and how the file is read" }
                 .fields {
-                    (draw(&folded))
+                    (render_fields(&advanced_fields))
                     label { "Password of the database" input type="password" name="password" autocomplete="new-password" placeholder="unchanged"; }
                 }
             }
         }
         .row {
             button.primary { "Apply" }
-            @if let Place::Step(number) = place {
+            @if let FlowPart::Step(number) = part {
                 @if *number > 1 { button name="action" value="up" formnovalidate { "Move up" } }
                 @if *number < flow.steps.len() { button name="action" value="down" formnovalidate { "Move down" } }
             }
-            @if matches!(place, Place::Step(_) | Place::Table(_)) { button name="action" value="remove" formnovalidate { "Remove" } }
+            @if matches!(part, FlowPart::Step(_) | FlowPart::Table(_)) { button name="action" value="remove" formnovalidate { "Remove" } }
         }
     }
 }
 
-/// One field. `flow.js` hides it while its `when` does not hold.
-fn field(field: &Field, value: Option<&Value>, known: &Known<'_>) -> Markup {
-    let (name, label, kind) = (key(field), capital(&field.name), field.kind.as_str());
-    let (hint, usual) = (format!("hint-{}", field.name), texts(field.default.as_ref()));
-    let is_chosen = ["choice", "choices"].contains(&kind);
-    let given = if value.is_none() && is_chosen { usual.clone() } else { texts(value) };
-    let fitting =
-        known.columns.iter().filter(|it| field.types.is_empty() || field.types.contains(&it.of));
-    let offered: Vec<String> = match kind {
-        "column" | "columns" => fitting.map(|column| column.name.clone()).collect(),
-        "table" => known.tables.clone(),
+/// Renders one field. `flow.js` hides it while its `when` condition is false.
+fn render_field(field: &FieldSchema, value: Option<&Value>, choices: &FormChoices<'_>) -> Markup {
+    let name = input_name(field);
+    let label = capitalize(&field.name);
+    let kind = field.kind.as_str();
+    let hint_id = format!("hint-{}", field.name);
+    let defaults = input_strings(field.default.as_ref());
+    let is_choice = ["choice", "choices"].contains(&kind);
+    let current_values =
+        if value.is_none() && is_choice { defaults.clone() } else { input_strings(value) };
+
+    let compatible_columns = choices
+        .columns
+        .iter()
+        .filter(|it| field.types.is_empty() || field.types.contains(&it.data_type));
+    let options: Vec<String> = match kind {
+        "column" | "columns" => compatible_columns.map(|column| column.name.clone()).collect(),
+        "table" => choices.tables.clone(),
         "boolean" => vec!["true".into(), "false".into()],
         _ => field.options.clone(),
     };
-    // A name that no longer exists stays, so that it is not dropped unnoticed.
-    let others = offered.iter().filter(|name| !given.contains(name));
-    let lost = given.iter().filter(|name| !offered.contains(name));
-    let when = (!field.when.is_empty()).then(|| json!(field.when).to_string());
+
+    // Keep listing a value that no longer exists, so that it is not dropped silently.
+    let unselected_options = options.iter().filter(|name| !current_values.contains(name));
+    let stale_values = current_values.iter().filter(|name| !options.contains(name));
+    let condition = (!field.when.is_empty()).then(|| json!(field.when).to_string());
     let is_wide = ["columns", "choices", "types", "sql"].contains(&kind) || field.name == "uri";
+
     html! {
-        fieldset.wide[is_wide] id={ "field-" (field.name) } data-when=[when] {
+        fieldset.wide[is_wide] id={ "field-" (field.name) } data-when=[condition] {
             @match kind {
                 "columns" | "choices" => {
                     legend { (label) }
                     .ticks {
-                        @for one in given.iter().chain(others) {
-                            label { input type="checkbox" name=(name) value=(one) checked[given.contains(one)]; (one) }
+                        @for item in current_values.iter().chain(unselected_options) {
+                            label { input type="checkbox" name=(name) value=(item) checked[current_values.contains(item)]; (item) }
                         }
                     }
                 }
-                "types" => { legend { (label) } (types(field, value, known.columns)) }
+                "types" => { legend { (label) } (column_type_selectors(field, value, choices.columns)) }
                 "column" | "table" | "choice" | "boolean" => label { (label)
-                    select name=(name) required[field.required] aria-describedby=(hint) {
-                        @if !is_chosen || usual.is_empty() {
-                            option value="" { @if let Some(usual) = usual.first() { "default: " (usual) } }
+                    select name=(name) required[field.required] aria-describedby=(hint_id) {
+                        @if !is_choice || defaults.is_empty() {
+                            option value="" { @if let Some(default_value) = defaults.first() { "default: " (default_value) } }
                         }
-                        @for one in lost.chain(&offered) { option value=(one) selected[given.contains(one)] { (one) } }
+                        @for item in stale_values.chain(&options) { option value=(item) selected[current_values.contains(item)] { (item) } }
                     }
                 },
                 "sql" | "texts" | "numbers" => label { (label) @if kind != "sql" { ", one in each line" }
-                    textarea name=(name) rows="3" spellcheck="false" required[field.required] placeholder=(usual.join("\n")) aria-describedby=(hint) { (given.join("\n")) }
+                    textarea name=(name) rows="3" spellcheck="false" required[field.required] placeholder=(defaults.join("\n")) aria-describedby=(hint_id) { (current_values.join("\n")) }
                 },
                 _ => label { (label)
-                    input name=(name) value=[given.first()] required[field.required] placeholder=[usual.first()] aria-describedby=(hint);
+                    input name=(name) value=[current_values.first()] required[field.required] placeholder=[defaults.first()] aria-describedby=(hint_id);
                 },
             }
-            small.muted id=(hint) { (sentence(&field.description)) }
+            small.muted id=(hint_id) { (render_message(&field.description)) }
         }
     }
 }
 
-/// A choice of the type for each column.
-fn types(field: &Field, value: Option<&Value>, columns: &[Column]) -> Markup {
-    let given = value.and_then(Value::as_object).cloned().unwrap_or_default();
-    let lost = given.keys().filter(|name| columns.iter().all(|column| column.name != **name));
+/// Renders a type selector for each column.
+fn column_type_selectors(field: &FieldSchema, value: Option<&Value>, columns: &[Column]) -> Markup {
+    let current_values = value.and_then(Value::as_object).cloned().unwrap_or_default();
+    let stale_values =
+        current_values.keys().filter(|name| columns.iter().all(|column| column.name != **name));
     html! {
         .ticks {
-            @for column in columns.iter().map(|column| &column.name).chain(lost) {
+            @for column in columns.iter().map(|column| &column.name).chain(stale_values) {
                 label { (column)
-                    select name={ (key(field)) "." (column) } {
+                    select name={ (input_name(field)) "." (column) } {
                         option value="" { "detect" }
-                        @for of in &field.options { option selected[given.get(column).is_some_and(|it| it == of)] { (of) } }
+                        @for data_type in &field.options { option selected[current_values.get(column).is_some_and(|it| it == data_type)] { (data_type) } }
                     }
                 }
             }

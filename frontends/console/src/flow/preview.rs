@@ -1,5 +1,5 @@
-//! Asks for the preview of a flow. An app answers (`python/cohort/flows/editor.py`), which starts when a page needs it and
-//! ends when it is idle.
+//! Requests a flow's preview from a helper app (`python/cohort/flows/editor.py`), which starts on
+//! demand and exits when idle.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::caller::Role;
 use api::records::{KIND_WORKLOAD, Phase, Workload};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
-use api::{Name, Spec};
+use api::{Name, WorkloadSpec};
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
 use client::ClientError;
@@ -16,36 +16,36 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::edit::Draft;
-use crate::apps::NoAnswer;
-use crate::page::{Problem, Result};
-use crate::visit::Visit;
+use super::edit::FlowDraft;
+use crate::apps::AppError;
+use crate::context::RequestContext;
+use crate::page::{PageError, Result};
 
-const MODULE: &str = "flows.editor";
-/// A query can be written to run for ever.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
-const STOP_WAIT: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+const EDITOR_MODULE: &str = "flows.editor";
+/// A limit is needed because a user's query may never finish.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
-/// What `python/cohort/flows/preview.py` finds.
+/// The output of `python/cohort/flows/preview.py`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Preview {
-    /// The source, and the table after each step that works.
-    pub(super) stages: Vec<Stage>,
+pub(super) struct FlowPreview {
+    /// The source, and the table after each successful step.
+    pub(super) stages: Vec<PreviewStage>,
     pub(super) tables: BTreeMap<String, Vec<Column>>,
-    pub(super) error: Option<Failure>,
-    /// The stage to which the rest belongs.
+    pub(super) error: Option<StepFailure>,
+    /// The stage that the fields below describe.
     pub(super) step: Option<usize>,
     pub(super) is_sample: bool,
     pub(super) rows: Vec<Vec<Option<String>>>,
     pub(super) parts: BTreeMap<String, u64>,
-    pub(super) profile: Vec<Profile>,
+    pub(super) profile: Vec<ColumnProfile>,
     pub(super) warnings: Vec<Warning>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Stage {
+pub(super) struct PreviewStage {
     pub(super) rows: u64,
     pub(super) columns: Vec<Column>,
     #[serde(default)]
@@ -56,31 +56,31 @@ pub(super) struct Stage {
 pub(super) struct Column {
     pub(super) name: String,
     #[serde(rename = "type")]
-    pub(super) of: String,
+    pub(super) data_type: String,
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Failure {
+pub(super) struct StepFailure {
     pub(super) step: usize,
     pub(super) message: String,
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Profile {
+pub(super) struct ColumnProfile {
     pub(super) name: String,
     #[serde(rename = "type")]
-    pub(super) of: String,
+    pub(super) data_type: String,
     pub(super) missing: u64,
     pub(super) distinct: u64,
     pub(super) min: Option<String>,
     pub(super) max: Option<String>,
     pub(super) mean: Option<f64>,
     pub(super) deviation: Option<f64>,
-    pub(super) bars: Vec<Bar>,
+    pub(super) bars: Vec<HistogramBar>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Bar {
+pub(super) struct HistogramBar {
     pub(super) label: String,
     pub(super) count: u64,
 }
@@ -91,99 +91,125 @@ pub(super) struct Warning {
     pub(super) message: String,
 }
 
-pub(super) enum Answer {
-    Ready(Preview),
-    /// With what it waits for.
+pub(super) enum PreviewState {
+    Ready(FlowPreview),
+    /// The app is not ready yet, for the given reason.
     Starting(String),
     Failed(String),
 }
 
-/// The name of the app of a flow.
-fn name_of(flow: &Name) -> Result<Name> {
-    // Long names are cut, and may then be equal.
+/// Returns the name of a flow's preview app.
+fn app_name(flow: &Name) -> Result<Name> {
+    // The hash keeps truncated names distinct.
     let hash = blake3::hash(flow.as_str().as_bytes()).to_hex();
     let name = format!("preview-{:.40}-{}", flow.as_str(), &hash[..6]).parse::<Name>();
-    name.map_err(|error| Problem::invalid(error.to_string()))
+    name.map_err(|error| PageError::invalid(error.to_string()))
 }
 
-async fn find(visit: &Visit, name: &Name) -> Result<Option<Workload<Spec>>> {
-    match visit.client.probing().workload(KIND_WORKLOAD, name.as_str()).await {
+async fn find_app(context: &RequestContext, name: &Name) -> Result<Option<Workload<WorkloadSpec>>> {
+    match context.client.for_name_check().workload(KIND_WORKLOAD, name.as_str()).await {
         Err(ClientError::NotFound(_)) => Ok(None),
-        Ok(found) if !matches!(&found.spec, Spec::Command(it) if it.module() == Some(MODULE)) => {
-            Err(Problem::invalid(format!("the preview needs the name `{name}`: delete that run")))
+        Ok(app) if !matches!(&app.spec, WorkloadSpec::Command(it) if it.module() == Some(EDITOR_MODULE)) => {
+            Err(PageError::invalid(format!("the preview needs the name `{name}`: delete that run")))
         }
-        found => Ok(Some(found?)),
+        app => Ok(Some(app?)),
     }
 }
 
-/// Stops and deletes the app of a flow, so that old ones do not fill the list of runs.
-pub(crate) async fn end(visit: &Visit, flow: &Name) -> Result<()> {
-    let Some(found) = find(visit, &name_of(flow)?).await? else { return Ok(()) };
-    let (client, exact) = (&visit.client, format!("@{}", found.id));
-    let ended = async {
-        if !found.status.phase.is_terminal() {
-            client.stop::<IgnoredAny>(KIND_COMMAND, &exact).await?;
-            let is_over = |it: &Workload<IgnoredAny>| it.status.phase.is_terminal();
-            let _ = timeout(STOP_WAIT, client.wait_until(KIND_COMMAND, found.id.as_str(), is_over))
-                .await;
+/// Stops and deletes a flow's preview app, so that old ones do not clutter the list of runs.
+pub(crate) async fn stop_app(context: &RequestContext, flow: &Name) -> Result<()> {
+    let Some(app) = find_app(context, &app_name(flow)?).await? else { return Ok(()) };
+    let client = &context.client;
+    let reference = format!("@{}", app.id);
+
+    let cleanup = async {
+        if !app.status.phase.is_terminal() {
+            client.stop::<IgnoredAny>(KIND_COMMAND, &reference).await?;
+            let has_finished = |it: &Workload<IgnoredAny>| it.status.phase.is_terminal();
+            let _ = timeout(
+                STOP_TIMEOUT,
+                client.wait_until(KIND_COMMAND, app.id.as_str(), has_finished),
+            )
+            .await;
         }
-        client.delete(KIND_COMMAND, &exact).await
+        client.delete(KIND_COMMAND, &reference).await
     };
-    match ended.await {
-        // Another page was faster, or the next one deletes it.
+
+    match cleanup.await {
+        // Either another request deleted the app first, or a later one will.
         Ok(_) | Err(ClientError::NotFound(_) | ClientError::Conflict(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The data after a step.
-pub(super) async fn ask(visit: &Visit, flow: &Name, draft: &Draft, step: usize) -> Result<Answer> {
-    if !visit.pass.rights().has(Role::Member, &visit.client.caller().project) {
-        return Ok(Answer::Failed("it runs a program, which needs the role member".into()));
+/// Requests a preview of the data after `step`, starting the app if necessary.
+pub(super) async fn request_preview(
+    context: &RequestContext,
+    flow: &Name,
+    draft: &FlowDraft,
+    step: usize,
+) -> Result<PreviewState> {
+    if !context.authorization.permissions().has_role(Role::Member, &context.client.caller().project)
+    {
+        return Ok(PreviewState::Failed("it runs a program, which needs the role member".into()));
     }
-    let (name, channels) = (name_of(flow)?, draft.flow.channels());
-    let found = find(visit, &name).await?;
-    let fits = |spec: &Spec| matches!(spec, Spec::Command(it) if it.channels == channels && it.secrets == draft.secrets);
-    match found.filter(|found| fits(&found.spec)).map(|found| found.status) {
-        // It would fail again.
-        Some(status) if status.phase == Phase::Failed => return Ok(Answer::Failed(status.reason)),
+
+    let name = app_name(flow)?;
+    let channels = draft.flow.channels();
+    let app = find_app(context, &name).await?;
+    let is_up_to_date = |spec: &WorkloadSpec| matches!(spec, WorkloadSpec::Command(it) if it.channels == channels && it.secrets == draft.secrets);
+    match app.filter(|app| is_up_to_date(&app.spec)).map(|app| app.status) {
+        // Do not restart an app that would fail again.
+        Some(status) if status.phase == Phase::Failed => {
+            return Ok(PreviewState::Failed(status.reason));
+        }
         Some(status) if !status.phase.is_terminal() => {}
         _ => {
-            end(visit, flow).await?;
-            let command = CommandSpec::of_module(name, MODULE, Vec::<String>::new());
+            stop_app(context, flow).await?;
+            let command = CommandSpec::from_module(name, EDITOR_MODULE, Vec::<String>::new());
             let command =
                 CommandSpec { app: true, channels, secrets: draft.secrets.clone(), ..command };
-            return match visit.client.submit(&command).await {
+            return match context.client.submit(&command).await {
                 Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {
-                    Ok(Answer::Starting("submitted".into()))
+                    Ok(PreviewState::Starting("submitted".into()))
                 }
-                Err(ClientError::Invalid(why)) => Ok(Answer::Failed(why)),
+                Err(ClientError::Invalid(reason)) => Ok(PreviewState::Failed(reason)),
                 Err(error) => Err(error.into()),
             };
         }
     }
+
     let body = json!({ "flow": draft.flow, "step": step }).to_string();
     let request = Request::post("/preview").header(header::CONTENT_LENGTH, body.len());
     let request = request.body(Body::from(body)).unwrap_or_default();
-    let answer = match timeout(ANSWER_WAIT, visit.ask_app(name.as_str(), request)).await {
-        Ok(Ok(answer)) => answer,
-        // The next page finds out why it has ended.
-        Ok(Err(NoAnswer::Starting(why) | NoAnswer::Ended(why))) => {
-            return Ok(Answer::Starting(why));
-        }
-        Ok(Err(NoAnswer::Refused(refused))) => return Err(refused.into()),
-        Ok(Err(NoAnswer::Failed(why))) => return Ok(Answer::Failed(why)),
-        Err(_) => {
-            end(visit, flow).await?;
-            let limit = api::shown::span(ANSWER_WAIT);
-            return Ok(Answer::Failed(format!(
-                "it took more than {limit}; change or remove the slow step"
-            )));
-        }
-    };
-    let bytes = to_bytes(answer.into_body(), ANSWER_BYTES_MAX).await.map_err(|e| e.to_string());
-    Ok(match bytes.and_then(|bytes| serde_json::from_slice(&bytes).map_err(|e| e.to_string())) {
-        Ok(preview) => Answer::Ready(preview),
-        Err(why) => Answer::Failed(format!("cannot read the answer of `{name}`: {why}")),
-    })
+    let response =
+        match timeout(RESPONSE_TIMEOUT, context.send_to_app(name.as_str(), request)).await {
+            Ok(Ok(response)) => response,
+            // If the app has exited, the next page load reports why.
+            Ok(Err(AppError::Starting(reason) | AppError::Gone(reason))) => {
+                return Ok(PreviewState::Starting(reason));
+            }
+            Ok(Err(AppError::Forbidden(rejection))) => return Err(rejection.into()),
+            Ok(Err(AppError::Failed(reason))) => return Ok(PreviewState::Failed(reason)),
+            Err(_) => {
+                stop_app(context, flow).await?;
+                let limit = api::display::format_duration(RESPONSE_TIMEOUT);
+                return Ok(PreviewState::Failed(format!(
+                    "it took more than {limit}; change or remove the slow step"
+                )));
+            }
+        };
+
+    let bytes =
+        to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string());
+    Ok(
+        match bytes
+            .and_then(|bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()))
+        {
+            Ok(preview) => PreviewState::Ready(preview),
+            Err(reason) => {
+                PreviewState::Failed(format!("cannot read the answer of `{name}`: {reason}"))
+            }
+        },
+    )
 }

@@ -1,7 +1,8 @@
-//! Reads a log in pages, by time.
+//! Pages through a log in time order.
 //!
-//! A log has one numbered stream of lines for each process, and their lines arrive with different delays. So a place
-//! in it is a position in every stream: a [`Cursor`]. Then no line is missed or repeated, whatever the clocks say.
+//! A log has one numbered stream of lines per process, and the streams arrive with different
+//! delays. A [`LogCursor`] therefore holds a position in every stream, so that no line is skipped
+//! or repeated, regardless of clock skew.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,64 +14,79 @@ use client::ClusterClient;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
-use crate::page::{Problem, Result};
+use crate::page::{PageError, Result};
 
-const PAGE_LINES: usize = 300;
-const PAGE_MATCHES: usize = 100;
-/// A search answers this long after its first match, so that this can be read while the rest is searched.
-const SEARCH_PATIENCE: Duration = Duration::from_secs(1);
+const LINES_PER_PAGE: usize = 300;
+const MATCHES_PER_PAGE: usize = 100;
+/// A search responds this long after its first match, so that the user can read it while the rest
+/// is searched.
+const SEARCH_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of the next line of each generation and rank; absent: 0. As text: `1.0.25,1.1.7`.
+/// The next line number for each generation and rank, defaulting to 0. The string form is
+/// `1.0.25,1.1.7`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Cursor(BTreeMap<(u64, u32), u64>);
+pub(super) struct LogCursor(BTreeMap<(u64, u32), u64>);
 
-impl Cursor {
-    fn of(positions: impl IntoIterator<Item = LogPosition>) -> Self {
-        Self(positions.into_iter().map(|at| ((at.generation, at.rank), at.sequence)).collect())
+impl LogCursor {
+    fn from_positions(positions: impl IntoIterator<Item = LogPosition>) -> Self {
+        Self(
+            positions
+                .into_iter()
+                .map(|position| ((position.generation, position.rank), position.sequence))
+                .collect(),
+        )
     }
 
     fn positions(&self) -> Vec<LogPosition> {
-        let position =
+        let to_position =
             |(&(generation, rank), &sequence)| LogPosition { generation, rank, sequence };
-        self.0.iter().map(position).collect()
+        self.0.iter().map(to_position).collect()
     }
 
-    fn after(&self, lines: &[LogLine]) -> Self {
-        let read = lines.iter().filter(|line| !is_unread(line));
-        let mut after = self.clone();
-        after.0.extend(read.map(|it| ((it.generation, it.rank), it.sequence.saturating_add(1))));
-        after
+    fn advanced_past(&self, lines: &[LogLine]) -> Self {
+        let read_lines = lines.iter().filter(|line| !is_read_failure(line));
+        let mut cursor = self.clone();
+        cursor
+            .0
+            .extend(read_lines.map(|it| ((it.generation, it.rank), it.sequence.saturating_add(1))));
+        cursor
     }
 
-    pub(super) fn is_beginning(&self) -> bool {
+    pub(super) fn is_at_start(&self) -> bool {
         self.0.values().all(|number| *number == 0)
     }
 }
 
-impl fmt::Display for Cursor {
+impl fmt::Display for LogCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = self.0.iter().map(|((generation, rank), at)| format!("{generation}.{rank}.{at}"));
-        f.write_str(&all.collect::<Vec<_>>().join(","))
+        let positions = self
+            .0
+            .iter()
+            .map(|((generation, rank), sequence)| format!("{generation}.{rank}.{sequence}"));
+        f.write_str(&positions.collect::<Vec<_>>().join(","))
     }
 }
 
-impl FromStr for Cursor {
-    type Err = Problem;
+impl FromStr for LogCursor {
+    type Err = PageError;
 
     fn from_str(text: &str) -> Result<Self> {
-        Ok(Self::of(text.split_terminator(',').map(position).collect::<Result<Vec<_>>>()?))
+        Ok(Self::from_positions(
+            text.split_terminator(',').map(parse_position).collect::<Result<Vec<_>>>()?,
+        ))
     }
 }
 
-/// Reads the name of a line.
-pub(super) fn position(text: &str) -> Result<LogPosition> {
+/// Parses a line ID of the form `GENERATION.RANK.NUMBER`.
+pub(super) fn parse_position(text: &str) -> Result<LogPosition> {
     let mut parts = text.splitn(3, '.');
-    let mut read = || {
-        let (generation, rank) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let mut parse = || {
+        let generation = parts.next()?.parse().ok()?;
+        let rank = parts.next()?.parse().ok()?;
         Some(LogPosition { generation, rank, sequence: parts.next()?.parse().ok()? })
     };
-    read().ok_or_else(|| {
-        Problem::invalid(format!("the line is `{text:.60}`, expected GENERATION.RANK.NUMBER"))
+    parse().ok_or_else(|| {
+        PageError::invalid(format!("the line is `{text:.60}`, expected GENERATION.RANK.NUMBER"))
     })
 }
 
@@ -78,55 +94,59 @@ pub(super) fn is_gap(line: &LogLine) -> bool {
     line.stream == "gap"
 }
 
-/// Whether it says that the end of a stream could not be read. A later request may get those lines.
-pub(super) fn is_unread(line: &LogLine) -> bool {
+/// Returns whether `line` reports that the end of a stream could not be read. A later request may
+/// get those lines.
+pub(super) fn is_read_failure(line: &LogLine) -> bool {
     is_gap(line) && line.time_ms == 0
 }
 
-/// The lines between two places.
+/// The lines between two cursors.
 #[derive(Default)]
-pub(super) struct Part {
-    pub(super) from: Cursor,
-    pub(super) to: Cursor,
+pub(super) struct LogPage {
+    pub(super) from: LogCursor,
+    pub(super) to: LogCursor,
     pub(super) lines: Vec<LogLine>,
     pub(super) has_newer: bool,
-    /// The index of the line that was asked for.
+    /// The index of the requested line.
     pub(super) target: Option<usize>,
 }
 
-/// The lines that a request selects.
-pub(super) struct Log<'a> {
+/// Reads pages of the lines that `request` selects.
+pub(super) struct LogPager<'a> {
     pub(super) client: &'a ClusterClient,
     pub(super) request: LogsRequest,
 }
 
-impl Log<'_> {
-    async fn tail(&self, request: LogsRequest, count: usize) -> Result<Part> {
+impl LogPager<'_> {
+    async fn tail(&self, request: LogsRequest, count: usize) -> Result<LogPage> {
         let (starts, mut stream) = self.client.read_tail(request, count as u64).await?;
-        let (from, mut lines) = (Cursor::of(starts), Vec::new());
+        let from = LogCursor::from_positions(starts);
+        let mut lines = Vec::new();
         while let Some(line) = stream.next().await {
             lines.push(line?);
         }
-        Ok(Part { to: from.after(&lines), from, lines, ..Part::default() })
+        Ok(LogPage { to: from.advanced_past(&lines), from, lines, ..LogPage::default() })
     }
 
-    pub(super) async fn end(&self, count: Option<usize>) -> Result<Part> {
-        self.tail(self.request.clone(), count.unwrap_or(PAGE_LINES)).await
+    pub(super) async fn last_page(&self, count: Option<usize>) -> Result<LogPage> {
+        self.tail(self.request.clone(), count.unwrap_or(LINES_PER_PAGE)).await
     }
 
-    pub(super) async fn older(&self, to: Cursor) -> Result<Part> {
-        if to.is_beginning() {
-            return Ok(Part::default());
+    pub(super) async fn page_before(&self, to: LogCursor) -> Result<LogPage> {
+        if to.is_at_start() {
+            return Ok(LogPage::default());
         }
         let request = LogsRequest { ends: to.positions(), ..self.request.clone() };
-        Ok(Part { to, ..self.tail(request, PAGE_LINES).await? })
+        Ok(LogPage { to, ..self.tail(request, LINES_PER_PAGE).await? })
     }
 
-    pub(super) async fn newer(&self, from: Cursor) -> Result<Part> {
+    pub(super) async fn page_after(&self, from: LogCursor) -> Result<LogPage> {
         let request = LogsRequest { starts: from.positions(), ..self.request.clone() };
         let is_search = !request.patterns.is_empty();
         let mut stream = self.client.read_logs(request).await?;
-        let (mut lines, mut deadline) = (Vec::new(), None);
+
+        let mut lines = Vec::new();
+        let mut deadline = None;
         let has_newer = loop {
             let next = match deadline {
                 Some(deadline) => timeout_at(deadline, stream.next()).await,
@@ -135,52 +155,56 @@ impl Log<'_> {
             let line = match next {
                 Ok(None) => break false,
                 Ok(Some(line))
-                    if lines.len() < if is_search { PAGE_MATCHES } else { PAGE_LINES } =>
+                    if lines.len() < if is_search { MATCHES_PER_PAGE } else { LINES_PER_PAGE } =>
                 {
                     line?
                 }
                 _ => break true,
             };
             if is_search && !is_gap(&line) {
-                deadline.get_or_insert_with(|| Instant::now() + SEARCH_PATIENCE);
+                deadline.get_or_insert_with(|| Instant::now() + SEARCH_FLUSH_DELAY);
             }
             lines.push(line);
         };
-        let to = from.after(&lines);
-        Ok(Part { has_newer: has_newer && to != from, from, to, lines, target: None })
+
+        let to = from.advanced_past(&lines);
+        Ok(LogPage { has_newer: has_newer && to != from, from, to, lines, target: None })
     }
 
-    /// The place after all lines up to this time.
-    async fn cursor_at(&self, time_ms: u64) -> Result<Cursor> {
+    /// Returns the cursor just after all lines up to `time_ms`.
+    async fn cursor_at(&self, time_ms: u64) -> Result<LogCursor> {
         let until_ms = Some(time_ms.saturating_add(1));
         Ok(self.tail(LogsRequest { until_ms, ..self.request.clone() }, 1).await?.to)
     }
 
-    /// A page before a place, and one after it, whose first line is the target.
-    async fn around(&self, at: Cursor) -> Result<Part> {
-        let (older, newer) = tokio::try_join!(self.older(at.clone()), self.newer(at))?;
-        let (count, lines) = (older.lines.len(), [older.lines, newer.lines].concat());
-        let target = lines.len().checked_sub(1).map(|last| last.min(count));
-        Ok(Part { from: older.from, lines, target, ..newer })
+    /// Reads one page before and one page after `cursor`. The first line after it is the target.
+    async fn page_around(&self, cursor: LogCursor) -> Result<LogPage> {
+        let (older, newer) =
+            tokio::try_join!(self.page_before(cursor.clone()), self.page_after(cursor))?;
+        let older_count = older.lines.len();
+        let lines = [older.lines, newer.lines].concat();
+        let target = lines.len().checked_sub(1).map(|last| last.min(older_count));
+        Ok(LogPage { from: older.from, lines, target, ..newer })
     }
 
-    pub(super) async fn around_time(&self, time_ms: u64) -> Result<Part> {
-        self.around(self.cursor_at(time_ms).await?).await
+    pub(super) async fn around_time(&self, time_ms: u64) -> Result<LogPage> {
+        self.page_around(self.cursor_at(time_ms).await?).await
     }
 
-    pub(super) async fn around_line(&self, at: LogPosition) -> Result<Part> {
-        let LogPosition { generation, rank, sequence } = at;
-        let ends = vec![LogPosition { sequence: sequence.saturating_add(1), ..at }];
-        let request = LogsRequest { starts: vec![at], ends, ..self.request.clone() };
+    pub(super) async fn around_line(&self, target: LogPosition) -> Result<LogPage> {
+        let LogPosition { generation, rank, sequence } = target;
+        let ends = vec![LogPosition { sequence: sequence.saturating_add(1), ..target }];
+        let request = LogsRequest { starts: vec![target], ends, ..self.request.clone() };
         let line = self.client.read_logs(request).await?.next().await.transpose()?;
         let line = line.ok_or_else(|| {
-            Problem::missing(format!(
+            PageError::not_found(format!(
                 "this log has no line {sequence} of rank {rank} in generation {generation}"
             ))
         })?;
+
         let mut cursor = self.cursor_at(line.time_ms).await?;
         cursor.0.insert((generation, rank), sequence);
-        self.around(cursor).await
+        self.page_around(cursor).await
     }
 }
 
@@ -189,17 +213,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_passes_lines_and_gaps_but_not_what_could_not_be_read() {
+    fn cursor_advances_past_lines_and_gaps_but_not_read_failures() {
         let line = |rank, sequence, time_ms, stream: &str| {
             let stream = stream.to_owned();
             LogLine { generation: 1, rank, sequence, time_ms, stream, ..LogLine::default() }
         };
+
         let lines = [line(0, 5, 9, "stdout"), line(1, 70, 9, "gap"), line(2, 3, 0, "gap")];
-        let cursor: Cursor = "1.0.5,1.2.3,2.0.8".parse().expect("a cursor");
-        assert_eq!(cursor.after(&lines).to_string(), "1.0.6,1.1.71,1.2.3,2.0.8");
-        assert!("".parse::<Cursor>().expect("a cursor").is_beginning());
-        for wrong in ["1.0", "1.0.5.6", "1.-1.5", ",", "1.99999999999.0"] {
-            assert!(wrong.parse::<Cursor>().is_err(), "{wrong}");
+        let cursor: LogCursor = "1.0.5,1.2.3,2.0.8".parse().expect("a cursor");
+        assert_eq!(cursor.advanced_past(&lines).to_string(), "1.0.6,1.1.71,1.2.3,2.0.8");
+        assert!("".parse::<LogCursor>().expect("a cursor").is_at_start());
+
+        for invalid_cursor in ["1.0", "1.0.5.6", "1.-1.5", ",", "1.99999999999.0"] {
+            assert!(invalid_cursor.parse::<LogCursor>().is_err(), "{invalid_cursor}");
         }
     }
 }

@@ -2,16 +2,16 @@ use serde_json::json;
 
 use super::*;
 
-fn drawn(mut picture: Value) -> String {
-    picture["title"] = "<script>".into();
-    let page = draw_all(vec![picture], "/pictures/job/a").into_string();
+fn render_plot(mut plot: Value) -> String {
+    plot["title"] = "<script>".into();
+    let page = draw_all(vec![plot], "/pictures/job/a").into_string();
     assert!(!page.contains("<script>") && !page.contains("cannot be drawn"), "{page}");
     page
 }
 
 #[test]
-fn captions_sum_up_the_data() {
-    for (picture, expected) in [
+fn captions_summarize_the_data() {
+    for (plot, expected) in [
         (
             json!({"type": "confusion", "labels": ["a", "b"], "counts": [[3, 1], [0, 4]]}),
             "87.5 % of 8 samples",
@@ -42,45 +42,49 @@ fn captions_sum_up_the_data() {
             r#"x="150" y="0" width="150" height="75""#,
         ),
     ] {
-        let page = drawn(picture);
+        let page = render_plot(plot);
         assert!(page.contains(expected), "{expected}: {page}");
     }
 }
 
 #[test]
-fn any_sizes_numbers_and_texts_give_a_bounded_page() {
+fn extreme_inputs_produce_a_bounded_page() {
     let numbers = [json!(0), json!(null), json!(3e38), json!(-3e38), json!(1e-44), json!(1e300)];
     let text = format!("\"><script>{}", "é".repeat(300));
+
     for (seed, length) in [0, 1, 2, 7, 3000].into_iter().enumerate() {
-        let number = |at: usize| &numbers[(at * 7 / 3 + seed) % numbers.len()];
-        let list = |each: &dyn Fn(usize) -> Value| Value::from_iter((0..length).map(each));
-        let (points, texts) =
-            (list(&|at| json!([number(at), number(at + 1)])), list(&|_| json!(text)));
-        let levels = list(&|at| json!([number(at), [number(at), 1, number(at + 2)]]));
-        for picture in [
-            json!({"type": "confusion", "labels": texts, "counts": list(&|at| json!(vec![u64::MAX; at % 5]))}),
+        let number = |index: usize| &numbers[(index * 7 / 3 + seed) % numbers.len()];
+        let list =
+            |make_item: &dyn Fn(usize) -> Value| Value::from_iter((0..length).map(make_item));
+        let points = list(&|index| json!([number(index), number(index + 1)]));
+        let labels = list(&|_| json!(text));
+        let quantiles =
+            list(&|index| json!([number(index), [number(index), 1, number(index + 2)]]));
+
+        for plot in [
+            json!({"type": "confusion", "labels": labels, "counts": list(&|index| json!(vec![u64::MAX; index % 5]))}),
             json!({"type": "residuals", "points": points}),
-            json!({"type": "roc", "curves": list(&|at| json!({"label": text, "area": 1e300, "points": [[at, 0], [1, -3e38], [1, 1]]}))}),
-            json!({"type": "clusters", "points": points, "groups": [u32::MAX], "names": texts, "centres": points}),
-            json!({"type": "bars", "bars": list(&|at| json!([text, number(at)]))}),
-            json!({"type": "forecast", "values": list(&|at| json!(number(at))), "start": usize::MAX / (seed + 1), "quantiles": levels}),
-            json!({"type": "anomalies", "points": list(&|at| json!([u64::MAX - at as u64, number(at), number(at + 3)])), "feature": text, "threshold": number(0)}),
-            json!({"type": "boxes", "jpeg": text, "size": [u32::MAX * (seed as u32 % 2), 0], "boxes": list(&|at| json!({"label": text, "score": number(at), "corners": [1e300, -1, 0, 1e-9]}))}),
+            json!({"type": "roc", "curves": list(&|index| json!({"label": text, "area": 1e300, "points": [[index, 0], [1, -3e38], [1, 1]]}))}),
+            json!({"type": "clusters", "points": points, "groups": [u32::MAX], "names": labels, "centres": points}),
+            json!({"type": "bars", "bars": list(&|index| json!([text, number(index)]))}),
+            json!({"type": "forecast", "values": list(&|index| json!(number(index))), "start": usize::MAX / (seed + 1), "quantiles": quantiles}),
+            json!({"type": "anomalies", "points": list(&|index| json!([u64::MAX - index as u64, number(index), number(index + 3)])), "feature": text, "threshold": number(0)}),
+            json!({"type": "boxes", "jpeg": text, "size": [u32::MAX * (seed as u32 % 2), 0], "boxes": list(&|index| json!({"label": text, "score": number(index), "corners": [1e300, -1, 0, 1e-9]}))}),
         ] {
-            let page = drawn(picture);
+            let page = render_plot(plot);
             assert!(page.len() < 300_000, "{} bytes: {page:.300}", page.len());
-            for mistake in ["\"NaN", " NaN", "\"inf", "Minf", "Linf"] {
-                assert!(!page.contains(mistake), "{mistake}: {page:.2000}");
+            for non_finite_marker in ["\"NaN", " NaN", "\"inf", "Minf", "Linf"] {
+                assert!(!page.contains(non_finite_marker), "{non_finite_marker}: {page:.2000}");
             }
         }
     }
 }
 
 #[test]
-fn a_bad_picture_hides_no_other() {
-    let good = json!({"title": "Good", "type": "bars", "bars": []});
-    let page =
-        draw_all(vec![json!({"title": "", "type": "pie"}), json!(null), good], "").into_string();
+fn invalid_plot_does_not_hide_other_plots() {
+    let valid_plot = json!({"title": "Good", "type": "bars", "bars": []});
+    let page = draw_all(vec![json!({"title": "", "type": "pie"}), json!(null), valid_plot], "")
+        .into_string();
     assert!(page.contains("Picture 1 cannot be drawn: unknown variant `pie`"), "{page}");
     assert!(page.contains("Picture 2 cannot be drawn") && page.contains("<h3>Good</h3>"), "{page}");
 }

@@ -1,97 +1,105 @@
-//! The first tab of a run: why it has failed, how good it is, how far it is, its curves, and all that is recorded about it.
+//! A run's "Overview" tab: failure cause, model quality, progress, metric charts and recorded
+//! details.
 
 use std::time::Duration;
 
+use api::display::{self, truncate};
 use api::protocol::events::{JobEvent, StepMetrics};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{Goodput, JobStatus, KIND_JOB, KIND_MODEL, Phase};
 use api::rules::RuleState;
-use api::shown::{self, clip};
 use api::tracking::{KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN};
-use api::{Spec, count, now_ms};
-use coordinator_core::kinds::run::{Run, Section};
+use api::{WorkloadSpec, format_count, now_ms};
+use coordinator_core::kinds::run::{AttributeSection, Run};
 use futures::StreamExt;
 use maud::{Markup, html};
 use tokio::time::{Instant, timeout_at};
 
-use super::timeline::{Events, incidents, log_of, who};
-use super::{checkpoints, model_of};
+use super::timeline::{RunTimeline, collect_incidents, describe_source, incident_log_url};
+use super::{read_checkpoints, registered_model_id};
+use crate::automl_result::AutoMlResult;
+use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
-use crate::parts::{self, card, figure, path_of, span};
-use crate::quality::quality;
-use crate::trained::Trained;
-use crate::visit::{Fields, Visit};
+use crate::parts::{self, card, format_duration, record_path, stat_tile};
+use crate::quality::top_quality_metrics;
 use crate::{charts, logs, pictures};
 
 const PARENT_TAG: &str = "mlflow.parentRunId";
-const NESTED_MAX: u32 = 20;
-const MODELS_MAX: usize = 20;
-/// Further rows of a card are folded.
-const UNFOLDED_MAX: usize = 12;
-/// Longer values are folded.
-const VALUE_CHARS_MAX: usize = 120;
+const MAX_NESTED_RUNS: u32 = 20;
+const MAX_LISTED_MODELS: usize = 20;
+/// A card's rows beyond this count are collapsed.
+const MAX_VISIBLE_ROWS: usize = 12;
+/// Longer values are collapsed.
+const MAX_VALUE_CHARS: usize = 120;
 const EXCERPT_LINES: usize = 15;
-/// How long the events of a running job are read.
-const EVENTS_WAIT: Duration = Duration::from_millis(80);
+/// How long to read a running job's event stream.
+const EVENT_READ_WINDOW: Duration = Duration::from_millis(80);
 
-pub(super) async fn fill(visit: &Visit, run: &Run, page: &mut Page) -> Result<()> {
-    let nested = Condition::new(&format!("tags.{PARENT_TAG}"), Operator::Equal, run.id.as_str());
+pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Page) -> Result<()> {
+    let is_child = Condition::new(&format!("tags.{PARENT_TAG}"), Operator::Equal, run.id.as_str());
     let filter =
-        vec![nested, Condition::new("discarded", Operator::Equal, serde_json::Value::Null)];
-    let nested = Query { filter, descending: true, limit: Some(NESTED_MAX), ..Query::default() };
+        vec![is_child, Condition::new("discarded", Operator::Equal, serde_json::Value::Null)];
+    let child_query =
+        Query { filter, descending: true, limit: Some(MAX_NESTED_RUNS), ..Query::default() };
     let status = run.workload.as_ref().map(|(_, status)| status);
     let model = status.and_then(|it| it.model.as_ref()).map_or("", |model| &model.key);
-    let (nested, kept, cause, step, details, packages, drawn) = tokio::join!(
-        visit.client.runs(&nested),
-        checkpoints(visit, run),
-        first_cause(visit, run),
-        last_step(visit, run),
-        details(visit, run),
-        store::read_packages(&visit.options.store, run.packages_digest()),
-        pictures::section(visit, (run.kind, &run.id), model),
+
+    let (child_result, checkpoint_records, cause, step, details, packages, plots) = tokio::join!(
+        context.client.runs(&child_query),
+        read_checkpoints(context, run),
+        render_first_cause(context, run),
+        read_latest_step(context, run),
+        detail_rows(context, run),
+        store::read_packages(&context.options.store, run.packages_digest()),
+        pictures::render_section(context, (run.kind, &run.id), model),
     );
-    let ((nested, next), kept, facts) = (nested?, kept?, run.facts(&packages));
-    let cards = |sections: &[Section], most| {
+    let (child_runs, next_page) = child_result?;
+    let checkpoint_records = checkpoint_records?;
+    let facts = run.attributes(&packages);
+
+    let cards = |sections: &[AttributeSection], max_visible| {
         let rows = |section| {
             facts
                 .iter()
                 .filter(move |fact| fact.section == section)
-                .map(|it| (it.name.clone(), it.shown()))
+                .map(|it| (it.name.clone(), it.display_value()))
         };
-        html! { @for section in sections { (folded(section.title(), rows(*section).collect(), most)) } }
+        html! { @for section in sections { (collapsible_card(section.title(), rows(*section).collect(), max_visible)) } }
     };
-    let (best, trained) = (quality(&run.metrics), Trained::of_run(visit, run).await);
+    let quality_metrics = top_quality_metrics(&run.metrics);
+    let training_summary = AutoMlResult::from_run(context, run).await;
+
     page.body = html! {
         @if run.tracking.is_discarded { p.notice #discarded { "This run or its experiment was deleted with MLflow. Lists hide it until it is restored." } }
         (cause)
-        (warnings(run))
-        @if let Some(trained) = &trained { (trained.summary()) }
-        @else if !best.is_empty() {
+        (render_warnings(run))
+        @if let Some(training_summary) = &training_summary { (training_summary.render_summary()) }
+        @else if !quality_metrics.is_empty() {
             section #quality {
                 h2 { "Quality" }
-                .figures { @for (name, value) in &best { (figure(&clip(name, 60), shown::metric(*value), "last value")) } }
+                .figures { @for (name, value) in &quality_metrics { (stat_tile(&truncate(name, 60), display::format_metric(*value), "last value")) } }
             }
         }
-        (drawn)
-        @if let Some(trained) = &trained { (trained.details(visit, &run.id)) }
-        .figures #figures { (figures(run, step.as_ref())) }
-        (charts::of_run(visit, run))
-        @if let Some((spec, status)) = &run.workload { (rules(spec, status)) }
-        @if let Some(status) = status { section.card #timeline { h2 { "Timeline" } (Events::of(status, &kept).picture()) } }
-        @if !nested.is_empty() { section.card #nested { h2 { "Nested runs" } (nested_runs(run, &nested, next.is_some())) } }
-        // Fixed columns: no card moves when another one is unfolded.
+        (plots)
+        @if let Some(training_summary) = &training_summary { (training_summary.render_details(context, &run.id)) }
+        .figures #figures { (render_stats(run, step.as_ref())) }
+        (charts::for_run(context, run))
+        @if let Some((spec, status)) = &run.workload { (render_rules(spec, status)) }
+        @if let Some(status) = status { section.card #timeline { h2 { "Timeline" } (RunTimeline::from_status(status, &checkpoint_records).render_chart()) } }
+        @if !child_runs.is_empty() { section.card #nested { h2 { "Nested runs" } (render_nested_runs(run, &child_runs, next_page.is_some())) } }
+        // Columns are fixed, so that expanding one card does not rearrange the others.
         .columns #facts {
             div {
-                (card("Details", parts::facts(details)))
-                (cards(&[Section::Parameters], UNFOLDED_MAX))
+                (card("Details", parts::definition_list(details)))
+                (cards(&[AttributeSection::Parameters], MAX_VISIBLE_ROWS))
             }
             div {
-                (cards(&[Section::Metrics, Section::Model, Section::Data, Section::Source], UNFOLDED_MAX))
-                (folded("Tags", run.tags.clone().into_iter().collect(), UNFOLDED_MAX))
+                (cards(&[AttributeSection::Metrics, AttributeSection::Model, AttributeSection::Data, AttributeSection::Source], MAX_VISIBLE_ROWS))
+                (collapsible_card("Tags", run.tags.clone().into_iter().collect(), MAX_VISIBLE_ROWS))
             }
             div {
-                @if let Some(status) = status.filter(|it| has_steps(run) && it.goodput.total_ms() > 0) { (goodput(&status.goodput)) }
-                (cards(&[Section::Cost, Section::Settings, Section::Packages], UNFOLDED_MAX / 3))
+                @if let Some(status) = status.filter(|it| reports_steps(run) && it.goodput.total_ms() > 0) { (render_goodput(&status.goodput)) }
+                (cards(&[AttributeSection::Cost, AttributeSection::Settings, AttributeSection::Packages], MAX_VISIBLE_ROWS / 3))
             }
         }
     };
@@ -99,19 +107,24 @@ pub(super) async fn fill(visit: &Visit, run: &Run, page: &mut Page) -> Result<()
     Ok(())
 }
 
-/// Those of `cluster job`: what a rerun has found changed, that of the record, and the findings of rules.
-fn warnings(run: &Run) -> Markup {
-    let own = run.workload.as_ref().and_then(|(_, status)| status.warning.clone());
+/// Renders the same warnings as `cluster job`: changes detected by a rerun, the record's warning,
+/// and rule findings.
+fn render_warnings(run: &Run) -> Markup {
+    let status_warning = run.workload.as_ref().and_then(|(_, status)| status.warning.clone());
     let findings = run.workload.iter().flat_map(|(_, status)| status.findings());
-    let all = run.changes().into_iter().chain(own).chain(findings.map(ToString::to_string));
-    html! { @for text in all { p.notice.warning { (parts::sentence(&text)) } } }
+    let messages = run
+        .changes_from_original()
+        .into_iter()
+        .chain(status_warning)
+        .chain(findings.map(ToString::to_string));
+    html! { @for text in messages { p.notice.warning { (parts::render_message(&text)) } } }
 }
 
-fn rules(spec: &Spec, status: &JobStatus) -> Markup {
+fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Markup {
     let rows = html! {
         @for verdict in &status.rules {
-            @let stops = spec.rules().get(&verdict.rule).is_some_and(|rule| rule.stop);
-            // The colours of the phases.
+            @let stops_run = spec.rules().get(&verdict.rule).is_some_and(|rule| rule.stop);
+            // Reuse the phase colours.
             @let colour = match verdict.state {
                 RuleState::Waiting => Phase::Queued,
                 RuleState::Unjudged => Phase::Stopped,
@@ -120,219 +133,248 @@ fn rules(spec: &Spec, status: &JobStatus) -> Markup {
                 RuleState::Found => Phase::Failed,
             };
             tr {
-                th scope="row" { (parts::clipped(&verdict.rule, 60)) }
+                th scope="row" { (parts::render_truncated(&verdict.rule, 60)) }
                 td { span class={ "state " (colour) } { (verdict.state) } }
-                td { (if stops { "stop" } else { "report" }) }
-                td.prose { (parts::sentence(&verdict.text)) }
-                td { (parts::ago(verdict.time_ms)) }
+                td { (if stops_run { "stop" } else { "report" }) }
+                td.prose { (parts::render_message(&verdict.text)) }
+                td { (parts::time_ago(verdict.time_ms)) }
             }
         }
     };
+
     let table = parts::table("Rules", ["Rule", "State", "Action", "Evidence", "Changed"], rows);
     html! { @if !status.rules.is_empty() { section.card #rules { h2 { "Rules" } (table) } } }
 }
 
-async fn first_cause(visit: &Visit, run: &Run) -> Markup {
+async fn render_first_cause(context: &RequestContext, run: &Run) -> Markup {
     let Some((_, status)) = &run.workload else { return html! {} };
-    let found = status
-        .first_cause
-        .as_ref()
-        .and_then(|cause| Some((cause, incidents(status).into_iter().find(|it| it.is(cause))?)));
+    let cause_and_incident = status.first_cause.as_ref().and_then(|cause| {
+        Some((cause, collect_incidents(status).into_iter().find(|it| it.matches_failure(cause))?))
+    });
     let has_failed = run.phase == Phase::Failed;
-    let Some((cause, incident)) = found else {
-        return html! { @if has_failed { p.notice.error #first-cause { (parts::sentence(&run.reason)) } } };
+    let Some((cause, incident)) = cause_and_incident else {
+        return html! { @if has_failed { p.notice.error #first-cause { (parts::render_message(&run.reason)) } } };
     };
+
     let is_fatal =
-        has_failed && (cause.generation == status.generation || status.fails_with.is_some());
+        has_failed && (cause.generation == status.generation || status.pending_failure.is_some());
     let has_recovered = status
         .history
         .iter()
         .any(|it| it.phase == Phase::Running && it.generation > cause.generation);
     let excerpt = match incident.process.filter(|_| is_fatal) {
-        Some(process) => logs::excerpt(visit, &run.id, process, EXCERPT_LINES).await,
+        Some(process) => logs::excerpt(context, &run.id, process, EXCERPT_LINES).await,
         None => html! {},
     };
+
     html! {
         section.notice.error[is_fatal].warning[!is_fatal] #first-cause {
             h2 { (if has_recovered && !is_fatal { "First cause of a failure from which it recovered" } else { "First cause" }) }
-            p { strong { (parts::sentence(&who(&incident))) } ": " (parts::sentence(&cause.cause.to_string())) }
+            p { strong { (parts::render_message(&describe_source(&incident))) } ": " (parts::render_message(&cause.cause.to_string())) }
             (excerpt)
-            p { a href=(log_of(&run.id, &incident)) { "Show it in the log" } span.muted { " · generation " (cause.generation.0) ", " (parts::ago(cause.time_ms)) } }
+            p { a href=(incident_log_url(&run.id, &incident)) { "Show it in the log" } span.muted { " · generation " (cause.generation.0) ", " (parts::time_ago(cause.time_ms)) } }
         }
     }
 }
 
-/// Whether its processes report their steps, as ranks do.
-fn has_steps(run: &Run) -> bool {
+/// Returns whether the run's processes report training steps, as job ranks do.
+fn reports_steps(run: &Run) -> bool {
     run.kind == KIND_JOB || run.workload.as_ref().is_some_and(|(_, it)| it.goodput.steps > 0)
 }
 
-/// The newest step of a running job. The record is some seconds behind, and does not know the last step.
-async fn last_step(visit: &Visit, run: &Run) -> Option<StepMetrics> {
+/// Reads a running job's latest step from its events. The record lags by a few seconds and lacks
+/// the final step number.
+async fn read_latest_step(context: &RequestContext, run: &Run) -> Option<StepMetrics> {
     if run.kind != KIND_JOB || run.phase != Phase::Running {
         return None;
     }
-    let mut events = visit.client.watch(format!("@{}", run.id)).await.ok()?;
+
+    let mut events = context.client.watch(format!("@{}", run.id)).await.ok()?;
     events.next().await?.ok()?;
-    let (deadline, mut last) = (Instant::now() + EVENTS_WAIT, None);
+
+    let deadline = Instant::now() + EVENT_READ_WINDOW;
+    let mut latest_step = None;
     while let Ok(Some(Ok(event))) = timeout_at(deadline, events.next()).await {
         if let JobEvent::Step(step) = event {
-            last = Some(step);
+            latest_step = Some(step);
         }
     }
-    last
+    latest_step
 }
 
-fn figures(run: &Run, step: Option<&StepMetrics>) -> Markup {
-    let took = span(run.ended_ms.unwrap_or_else(now_ms).saturating_sub(run.created_ms));
+fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Markup {
+    let duration =
+        format_duration(run.ended_ms.unwrap_or_else(now_ms).saturating_sub(run.created_ms));
     let Some((spec, status)) = &run.workload else {
         return html! {
-            (figure("Time", took, "outside the cluster"))
-            (figure("Parameters", run.parameters.len(), ""))
-            (figure("Metrics", run.metrics.len(), ""))
+            (stat_tile("Time", duration, "outside the cluster"))
+            (stat_tile("Parameters", run.parameters.len(), ""))
+            (stat_tile("Metrics", run.metrics.len(), ""))
         };
     };
-    let (cost, failures) = (status.cost.total(), incidents(status).len());
+
+    let cost = status.cost.total();
+    let failures = collect_incidents(status).len();
     html! {
-        @if let Spec::Job(job) = spec { (progress(status, step, job.stop.max_steps)) }
-        (figure("Time", took, &status.started_ms.map_or("not started".to_owned(), |at| format!("started after {}", span(at.saturating_sub(run.created_ms))))))
-        (figure("Restarts", status.restarts, &format!("{} on its timeline", count(failures, "failure"))))
-        @if let Some(fraction) = status.goodput.fraction().filter(|_| has_steps(run)) {
-            (figure("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} computed again", count(status.goodput.steps_redone, "step"))))
+        @if let WorkloadSpec::Job(job) = spec { (render_progress(status, step, job.stop.max_steps)) }
+        (stat_tile("Time", duration, &status.started_ms.map_or("not started".to_owned(), |started_ms| format!("started after {}", format_duration(started_ms.saturating_sub(run.created_ms))))))
+        (stat_tile("Restarts", status.restarts, &format!("{} on its timeline", format_count(failures, "failure"))))
+        @if let Some(fraction) = status.goodput.fraction().filter(|_| reports_steps(run)) {
+            (stat_tile("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} computed again", format_count(status.goodput.steps_redone, "step"))))
         }
-        @if cost.priced_ms == 0 { (figure("Time of ranks", span(cost.rank_ms), "its workers have no price")) }
-        @else if status.cost.unpriced_ms() == 0 { (figure("Cost", shown::amount(cost.paid), &format!("for {} of ranks", span(cost.rank_ms)))) }
-        @else { (figure("Cost", shown::amount(cost.paid), &format!("{} of ranks have no price", span(status.cost.unpriced_ms())))) }
+        @if cost.priced_ms == 0 { (stat_tile("Time of ranks", format_duration(cost.rank_ms), "its workers have no price")) }
+        @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of ranks", format_duration(cost.rank_ms)))) }
+        @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of ranks have no price", format_duration(status.cost.unpriced_ms())))) }
     }
 }
 
-fn progress(status: &JobStatus, step: Option<&StepMetrics>, max_steps: Option<u64>) -> Markup {
-    let saved = status.checkpoint.as_ref().map(|fact| fact.step.0);
-    let (done, last, note) = match (step, &status.model) {
-        (Some(it), _) => (
-            it.step.0,
-            Some(it.last_step.0),
-            format!("{:.0} samples a second", it.samples_per_second),
+fn render_progress(
+    status: &JobStatus,
+    step: Option<&StepMetrics>,
+    max_steps: Option<u64>,
+) -> Markup {
+    let checkpoint_step = status.checkpoint.as_ref().map(|fact| fact.step.0);
+    let (current_step, final_step, note) = match (step, &status.model) {
+        (Some(metrics), _) => (
+            metrics.step.0,
+            Some(metrics.last_step.0),
+            format!("{:.0} samples a second", metrics.samples_per_second),
         ),
         (None, Some(model)) => (model.step.0, None, "finished".to_owned()),
         (None, None) => {
-            let note = saved
+            let note = checkpoint_step
                 .map_or("no checkpoint".to_owned(), |step| format!("checkpoint at step {step}"));
-            (status.reported.0.max(saved.unwrap_or(0)), max_steps, note)
+            (status.last_reported_step.0.max(checkpoint_step.unwrap_or(0)), max_steps, note)
         }
     };
+
     html! {
         .figure {
             span.muted { "Step" }
-            strong { (done) @if let Some(last) = last { small.muted { " of " (last) } } }
-            small.muted { @if let Some(last) = last { progress max=(last) value=(done) aria-label="Steps" {} " " } (note) }
+            strong { (current_step) @if let Some(final_step) = final_step { small.muted { " of " (final_step) } } }
+            small.muted { @if let Some(final_step) = final_step { progress max=(final_step) value=(current_step) aria-label="Steps" {} " " } (note) }
         }
     }
 }
 
-/// What it is, and links to what it belongs to and has made. What was deleted is named by its id.
-async fn details(visit: &Visit, run: &Run) -> Vec<(&'static str, Markup)> {
-    let link = |kind, id: &str, name: &str| html! { a href=(path_of(kind, id)) { (clip(name, VALUE_CHARS_MAX)) } };
-    let experiment = visit
+/// Returns the run's basic facts, with links to its owners and outputs. Deleted records are shown
+/// by id.
+async fn detail_rows(context: &RequestContext, run: &Run) -> Vec<(&'static str, Markup)> {
+    let link = |kind, id: &str, name: &str| html! { a href=(record_path(kind, id)) { (truncate(name, MAX_VALUE_CHARS)) } };
+    let experiment = context
         .client
         .experiment(&run.experiment)
         .await
         .map_or_else(|_| run.experiment.clone(), |it| it.title);
+
     let mut rows = vec![
         ("Id", html! { code { (run.id) } }),
         ("Kind", html! { (if run.kind == KIND_RUN { "outside the cluster" } else { run.kind }) }),
         ("Experiment", link(KIND_EXPERIMENT, &run.experiment, &experiment)),
         (
             "Created",
-            html! { (parts::ago(run.created_ms)) @if !run.user.is_empty() { " by " (run.user) } },
+            html! { (parts::time_ago(run.created_ms)) @if !run.user.is_empty() { " by " (run.user) } },
         ),
     ];
-    let project = coordinator_core::rights::project_of_workload(&visit.pass.records(), &run.id);
+
+    let project = coordinator_core::permissions::project_of_workload(
+        &context.authorization.records(),
+        &run.id,
+    );
     let project = project.filter(|it| it != api::records::DEFAULT_PROJECT);
     rows.extend(project.map(|it| ("Project", html! { (it) })));
-    rows.extend(run.ended_ms.map(|ended| ("Ended", parts::ago(ended))));
+    rows.extend(run.ended_ms.map(|ended_ms| ("Ended", parts::time_ago(ended_ms))));
+
     for (name, id) in
-        [("Parent", run.tags.get(PARENT_TAG).map(String::as_str)), ("Repeats", run.repeats())]
+        [("Parent", run.tags.get(PARENT_TAG).map(String::as_str)), ("Repeats", run.original_run())]
     {
         let Some(id) = id else { continue };
-        let found = visit.client.run(&format!("@{id}")).await;
+        let related_run = context.client.run(&format!("@{id}")).await;
         rows.push((
             name,
-            found.map_or_else(
-                |_| html! { (clip(id, VALUE_CHARS_MAX)) },
+            related_run.map_or_else(
+                |_| html! { (truncate(id, MAX_VALUE_CHARS)) },
                 |it| link(it.kind, id, &it.name),
             ),
         ));
     }
-    rows.extend(model_of(run).map(|model| ("Model", link(KIND_MODEL, &model, &model))));
+
+    rows.extend(registered_model_id(run).map(|model| ("Model", link(KIND_MODEL, &model, &model))));
     let models = &run.tracking.models;
-    for model in models.iter().rev().take(MODELS_MAX) {
-        let found = crate::actions::find(visit, KIND_LOGGED_MODEL, &model.model).await;
-        let shown = found.map_or_else(
+    for model in models.iter().rev().take(MAX_LISTED_MODELS) {
+        let model_entry =
+            crate::actions::find_record(context, KIND_LOGGED_MODEL, &model.model).await;
+        let model_link = model_entry.map_or_else(
             |_| html! { (model.model) },
-            |it| link(KIND_LOGGED_MODEL, &model.model, &it.cell("title")),
+            |it| link(KIND_LOGGED_MODEL, &model.model, &it.format_field("title")),
         );
         rows.push(match model.step {
-            Some(step) => ("Logged model", html! { (shown) span.muted { " at step " (step) } }),
-            None => ("Uses the model", shown),
+            Some(step) => {
+                ("Logged model", html! { (model_link) span.muted { " at step " (step) } })
+            }
+            None => ("Uses the model", model_link),
         });
     }
-    if models.len() > MODELS_MAX {
-        rows.push(("Earlier models", html! { (models.len() - MODELS_MAX) }));
+    if models.len() > MAX_LISTED_MODELS {
+        rows.push(("Earlier models", html! { (models.len() - MAX_LISTED_MODELS) }));
     }
     rows
 }
 
-/// A card of facts, of which only the first are shown at once.
-fn folded(title: &str, rows: Vec<(String, String)>, most: usize) -> Markup {
+/// Renders a card of name-value rows, collapsing those after about `max_visible`.
+fn collapsible_card(title: &str, rows: Vec<(String, String)>, max_visible: usize) -> Markup {
     let row = |(name, value): &(String, String)| {
-        let short = clip(value, VALUE_CHARS_MAX);
+        let short_value = truncate(value, MAX_VALUE_CHARS);
         (
             name.clone(),
-            html! { @if short == *value { (value) } @else { details { summary { (clip(value, 60)) } (value) } } },
+            html! { @if short_value == *value { (value) } @else { details { summary { (truncate(value, 60)) } (value) } } },
         )
     };
     if rows.is_empty() {
         return html! {};
     }
-    let (first, rest) = rows.split_at(if rows.len() > most + 2 { most } else { rows.len() });
+
+    let (visible_rows, hidden_rows) =
+        rows.split_at(if rows.len() > max_visible + 2 { max_visible } else { rows.len() });
     html! {
         section.card id=(title.to_lowercase().replace(' ', "-")) {
             h2 { (title) }
-            (parts::facts(first.iter().map(row)))
-            @if !rest.is_empty() { details { summary { (rest.len()) " more" } (parts::facts(rest.iter().map(row))) } }
+            (parts::definition_list(visible_rows.iter().map(row)))
+            @if !hidden_rows.is_empty() { details { summary { (hidden_rows.len()) " more" } (parts::definition_list(hidden_rows.iter().map(row))) } }
         }
     }
 }
 
-fn goodput(book: &Goodput) -> Markup {
-    let total = book.total_ms();
-    let rows = book.parts().map(|(name, ms)| {
+fn render_goodput(accounting: &Goodput) -> Markup {
+    let total = accounting.total_ms();
+    let rows = accounting.breakdown().map(|(name, ms)| {
         let share = format!("{:.1} %", ms as f64 / total as f64 * 100.0);
-        (name, html! { progress max=(total) value=(ms) aria-label=(name) {} " " (share) span.muted { " · " (span(ms)) } })
+        (name, html! { progress max=(total) value=(ms) aria-label=(name) {} " " (share) span.muted { " · " (format_duration(ms)) } })
     });
-    html! { section.card #goodput { h2 { "How the ranks used their time" } (parts::facts(rows)) } }
+    html! { section.card #goodput { h2 { "How the ranks used their time" } (parts::definition_list(rows)) } }
 }
 
-fn nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Markup {
+fn render_nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Markup {
     let rows = html! {
         @for run in runs {
             tr id={ "run-" (run.id) } {
-                th scope="row" { a href=(path_of(run.kind, &run.id)) { (clip(&run.name, 60)) } }
-                td { (parts::state(run.phase)) }
-                td { (parts::ago(run.created_ms)) }
-                td.prose { (run.metrics.iter().take(4).map(|(name, value)| format!("{name} {}", shown::metric(*value))).collect::<Vec<_>>().join(", ")) }
+                th scope="row" { a href=(record_path(run.kind, &run.id)) { (truncate(&run.name, 60)) } }
+                td { (parts::state_badge(run.phase)) }
+                td { (parts::time_ago(run.created_ms)) }
+                td.prose { (run.metrics.iter().take(4).map(|(name, value)| format!("{name} {}", display::format_metric(*value))).collect::<Vec<_>>().join(", ")) }
             }
         }
     };
-    let all =
-        Fields::default().with("filter", Some(&format!("tags.{PARENT_TAG} = '{}'", parent.id)));
-    let compared = Fields(runs.iter().map(|run| ("run".to_owned(), run.id.clone())).collect());
+
+    let all_runs_query =
+        FormFields::default().with("filter", Some(&format!("tags.{PARENT_TAG} = '{}'", parent.id)));
+    let compare_query =
+        FormFields(runs.iter().map(|run| ("run".to_owned(), run.id.clone())).collect());
     html! {
         (parts::table("Nested runs", ["Name", "State", "Created", "Metrics"], rows))
         p.row {
-            a href=(all.at("/runs")) { (if has_more { "Show all" } else { "Show in the table of runs" }) }
-            @if runs.len() > 1 { a href=(compared.at("/compare")) { "Compare these" } }
+            a href=(all_runs_query.to_url("/runs")) { (if has_more { "Show all" } else { "Show in the table of runs" }) }
+            @if runs.len() > 1 { a href=(compare_query.to_url("/compare")) { "Compare these" } }
         }
     }
 }
@@ -350,9 +392,10 @@ mod tests {
             json!({"name": "again", "argv": ["true"], "ranks": 1, "origin": {"repeats": repeats}});
         let status = json!({"provenance": {"image": "b"}, "warning": "slow"});
         let record = json!({"id": "again", "name": "again", "spec": spec, "status": status});
-        let run = Run::read("command", record.to_string().as_bytes()).expect("a command");
+        let run = Run::from_json("command", record.to_string().as_bytes()).expect("a command");
+
         assert_eq!(
-            warnings(&run).into_string(),
+            render_warnings(&run).into_string(),
             "<p class=\"notice warning\">the image differs from that of <code>base</code></p><p class=\"notice warning\">slow</p>"
         );
     }

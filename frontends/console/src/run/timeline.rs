@@ -1,20 +1,21 @@
-//! What has happened to a workload, as a picture and as a list.
+//! A workload's event history, as a chart and as a table. A generation is one start or restart of
+//! the workload's ranks.
 
-use api::records::{CheckpointRecord, Incident, JobStatus, Moment, Phase};
-use api::{count, now_ms};
+use api::records::{CheckpointRecord, Incident, JobStatus, Phase, PhaseChange};
+use api::{format_count, now_ms};
 use maud::{Markup, html};
 
 use crate::logs;
-use crate::page::{Problem, Result};
+use crate::page::{PageError, Result};
 use crate::parts::{self, card};
 
-/// The distances that the marks of the axis can have, in seconds.
-const TICKS: [u64; 17] =
+/// The possible intervals between axis ticks, in seconds.
+const TICK_INTERVALS: [u64; 17] =
     [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 21_600, 43_200, 86_400];
-const TICKS_MAX: u64 = 6;
+const MAX_TICKS: u64 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum EventKind {
     Queue,
     Start,
     Running,
@@ -26,172 +27,215 @@ enum Kind {
     End,
 }
 
-/// Each with its class, which is also its value in the filter, and its name.
-const KINDS: [(Kind, &str, &str); 9] = [
-    (Kind::Queue, "queue", "Queue"),
-    (Kind::Start, "start", "Start"),
-    (Kind::Running, "work", "Running"),
-    (Kind::Checkpoint, "checkpoint", "Checkpoint"),
-    (Kind::Failure, "failure", "Failure"),
-    (Kind::Recovery, "recovery", "Recovery"),
-    (Kind::Stop, "stop", "Stopping"),
-    (Kind::Note, "note", "Note"),
-    (Kind::End, "end", "End"),
+/// Each event kind with its CSS class (also its filter value) and label.
+const EVENT_KINDS: [(EventKind, &str, &str); 9] = [
+    (EventKind::Queue, "queue", "Queue"),
+    (EventKind::Start, "start", "Start"),
+    (EventKind::Running, "work", "Running"),
+    (EventKind::Checkpoint, "checkpoint", "Checkpoint"),
+    (EventKind::Failure, "failure", "Failure"),
+    (EventKind::Recovery, "recovery", "Recovery"),
+    (EventKind::Stop, "stop", "Stopping"),
+    (EventKind::Note, "note", "Note"),
+    (EventKind::End, "end", "End"),
 ];
 
 #[derive(Debug)]
-struct Event {
-    kind: Kind,
+struct TimelineEvent {
+    kind: EventKind,
     time_ms: u64,
-    /// Absent: it takes no time.
-    took_ms: Option<u64>,
+    /// `None` for an instantaneous event.
+    duration_ms: Option<u64>,
     generation: Option<u64>,
     text: String,
     incident: Option<Incident>,
 }
 
-impl Event {
-    fn new(kind: Kind, time_ms: u64, generation: Option<u64>, text: String) -> Self {
-        Self { kind, time_ms, took_ms: None, generation, text, incident: None }
+impl TimelineEvent {
+    fn new(kind: EventKind, time_ms: u64, generation: Option<u64>, text: String) -> Self {
+        Self { kind, time_ms, duration_ms: None, generation, text, incident: None }
     }
 }
 
-/// The events of a workload, by time.
-pub(super) struct Events {
-    events: Vec<Event>,
-    /// From its submission to its end, or until now.
-    began_ms: u64,
-    took_ms: u64,
-    /// What is no longer recorded.
-    dropped: Vec<String>,
+/// A workload's events, in chronological order.
+pub(super) struct RunTimeline {
+    events: Vec<TimelineEvent>,
+    /// The timeline runs from submission until the workload finishes, or until now.
+    start_ms: u64,
+    duration_ms: u64,
+    /// Descriptions of the history that the record no longer holds.
+    dropped_history: Vec<String>,
 }
 
-/// The failures that are known. Earlier releases have recorded only the last first cause.
-pub(super) fn incidents(status: &JobStatus) -> Vec<Incident> {
-    let known = &status.timeline.failures;
-    let other = status.first_cause.iter().filter(|cause| !known.iter().any(|it| it.is(cause)));
-    other.map(|cause| Incident::new(cause, &[])).chain(known.iter().cloned()).collect()
+/// Returns all known failures. Records from older releases hold only the most recent `first_cause`.
+pub(super) fn collect_incidents(status: &JobStatus) -> Vec<Incident> {
+    let recorded_failures = &status.timeline.failures;
+    let unrecorded_causes = status
+        .first_cause
+        .iter()
+        .filter(|cause| !recorded_failures.iter().any(|it| it.matches_failure(cause)));
+    unrecorded_causes
+        .map(|cause| Incident::new(cause, &[]))
+        .chain(recorded_failures.iter().cloned())
+        .collect()
 }
 
-/// "Rank 1 on `w1`".
-pub(super) fn who(incident: &Incident) -> String {
+/// Describes where a failure happened, such as "Rank 1 on `w1`".
+pub(super) fn describe_source(incident: &Incident) -> String {
     match incident.rank {
         Some(rank) => format!("Rank {} on `{}`", rank.0, incident.worker),
         None => format!("Worker `{}`", incident.worker),
     }
 }
 
-/// The end of the log of the process that failed, or else that of all processes at that time.
-pub(super) fn log_of(id: &str, incident: &Incident) -> String {
-    logs::link(id, incident.process, Some(incident.time_ms).filter(|_| incident.process.is_none()))
+/// Links to the end of the failed process's log or, if there is no such process, to all logs at the
+/// time of the failure.
+pub(super) fn incident_log_url(id: &str, incident: &Incident) -> String {
+    logs::log_url(
+        id,
+        incident.process,
+        Some(incident.time_ms).filter(|_| incident.process.is_none()),
+    )
 }
 
-/// Each phase lasts until the next one.
-fn phases(history: &[Moment], incidents: &[Incident], now_ms: u64) -> Vec<Event> {
+/// Converts the phase history to events. Each phase lasts until the next one starts.
+fn phase_events(
+    history: &[PhaseChange],
+    incidents: &[Incident],
+    now_ms: u64,
+) -> Vec<TimelineEvent> {
     let groups: Vec<_> =
         history.chunk_by(|a, b| (a.phase, a.generation) == (b.phase, b.generation)).collect();
-    let (mut events, mut last_run) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut last_running_generation = 0;
     for (index, group) in groups.iter().enumerate() {
-        let Moment { time_ms, generation, phase, text } = &group[0];
-        let recovers =
-            incidents.iter().any(|it| (last_run..generation.0).contains(&it.generation.0));
+        let PhaseChange { time_ms, generation, phase, text } = &group[0];
+        let is_recovery = incidents
+            .iter()
+            .any(|it| (last_running_generation..generation.0).contains(&it.generation.0));
         let kind = match phase {
-            Phase::Queued => Kind::Queue,
-            Phase::Starting if recovers => Kind::Recovery,
-            Phase::Starting => Kind::Start,
-            Phase::Running => Kind::Running,
-            Phase::Stopping => Kind::Stop,
-            Phase::Stopped | Phase::Succeeded | Phase::Failed => Kind::End,
+            Phase::Queued => EventKind::Queue,
+            Phase::Starting if is_recovery => EventKind::Recovery,
+            Phase::Starting => EventKind::Start,
+            Phase::Running => EventKind::Running,
+            Phase::Stopping => EventKind::Stop,
+            Phase::Stopped | Phase::Succeeded | Phase::Failed => EventKind::End,
         };
-        // What a user resumes is no recovery.
+
+        // A resume by the user does not count as a recovery.
         match kind {
-            Kind::Running => last_run = generation.0,
-            Kind::End => last_run = generation.0 + 1,
+            EventKind::Running => last_running_generation = generation.0,
+            EventKind::End => last_running_generation = generation.0 + 1,
             _ => {}
         }
+
         let until_ms = groups.get(index + 1).map_or(now_ms, |next| next[0].time_ms);
-        let is_unnamed = kind == Kind::End && !text.starts_with(&phase.to_string());
-        let text = if is_unnamed { format!("{phase}: {text}") } else { text.clone() };
+        let needs_phase_prefix = kind == EventKind::End && !text.starts_with(&phase.to_string());
+        let text = if needs_phase_prefix { format!("{phase}: {text}") } else { text.clone() };
         let generation = Some(generation.0).filter(|number| *number > 0);
-        let took_ms = (kind != Kind::End).then(|| until_ms.saturating_sub(*time_ms));
-        events.push(Event { took_ms, ..Event::new(kind, *time_ms, generation, text) });
-        events.extend(
-            group[1..]
-                .iter()
-                .map(|it| Event::new(Kind::Note, it.time_ms, generation, it.text.clone())),
-        );
+        let duration_ms = (kind != EventKind::End).then(|| until_ms.saturating_sub(*time_ms));
+        events.push(TimelineEvent {
+            duration_ms,
+            ..TimelineEvent::new(kind, *time_ms, generation, text)
+        });
+        events.extend(group[1..].iter().map(|it| {
+            TimelineEvent::new(EventKind::Note, it.time_ms, generation, it.text.clone())
+        }));
     }
     events
 }
 
-impl Events {
-    pub(super) fn of(status: &JobStatus, kept: &[CheckpointRecord]) -> Self {
-        Self::at(status, kept, now_ms())
+impl RunTimeline {
+    pub(super) fn from_status(status: &JobStatus, checkpoints: &[CheckpointRecord]) -> Self {
+        Self::from_status_at(status, checkpoints, now_ms())
     }
 
-    fn at(status: &JobStatus, kept: &[CheckpointRecord], now_ms: u64) -> Self {
-        let (incidents, end_ms) = (incidents(status), status.ended_ms.unwrap_or(now_ms));
-        let mut saved: Vec<_> = kept.iter().map(|it| (it.committed_ms, it.fact.step)).collect();
-        saved.extend(&status.timeline.checkpoints);
-        saved.sort_unstable();
-        saved.dedup();
-        let saved = saved.into_iter().map(|(time_ms, step)| {
-            Event::new(Kind::Checkpoint, time_ms, None, format!("saved step {}", step.0))
-        });
-        let failed = incidents.iter().map(|it| Event {
-            incident: Some(it.clone()),
-            ..Event::new(
-                Kind::Failure,
-                it.time_ms,
-                Some(it.generation.0),
-                format!("{}: {}", who(it), it.text),
+    fn from_status_at(status: &JobStatus, checkpoints: &[CheckpointRecord], now_ms: u64) -> Self {
+        let incidents = collect_incidents(status);
+        let end_ms = status.ended_ms.unwrap_or(now_ms);
+
+        let mut checkpoint_times: Vec<_> =
+            checkpoints.iter().map(|it| (it.committed_ms, it.fact.step)).collect();
+        checkpoint_times.extend(&status.timeline.checkpoints);
+        checkpoint_times.sort_unstable();
+        checkpoint_times.dedup();
+        let checkpoint_events = checkpoint_times.into_iter().map(|(time_ms, step)| {
+            TimelineEvent::new(
+                EventKind::Checkpoint,
+                time_ms,
+                None,
+                format!("saved step {}", step.0),
             )
         });
-        let mut events: Vec<_> =
-            saved.chain(failed).chain(phases(&status.history, &incidents, end_ms)).collect();
-        // The order is stable, so a failure stands before what follows from it.
+
+        let failure_events = incidents.iter().map(|incident| TimelineEvent {
+            incident: Some(incident.clone()),
+            ..TimelineEvent::new(
+                EventKind::Failure,
+                incident.time_ms,
+                Some(incident.generation.0),
+                format!("{}: {}", describe_source(incident), incident.text),
+            )
+        });
+
+        let mut events: Vec<_> = checkpoint_events
+            .chain(failure_events)
+            .chain(phase_events(&status.history, &incidents, end_ms))
+            .collect();
+        // The sort is stable, so a failure precedes the phase change that it causes.
         events.sort_by_key(|event| event.time_ms);
-        let mut dropped = Vec::new();
+
+        let mut dropped_history = Vec::new();
         if status.history.first().map_or(status.generation.0 > 0, |first| first.generation.0 > 0) {
-            dropped.push("the earliest changes of its state".to_owned());
+            dropped_history.push("the earliest changes of its state".to_owned());
         }
-        if status.timeline.dropped > 0 {
-            dropped.push(format!(
+        if status.timeline.dropped_count > 0 {
+            dropped_history.push(format!(
                 "{} of the earliest checkpoints and failures",
-                status.timeline.dropped
+                status.timeline.dropped_count
             ));
         }
-        let began_ms = status.submitted_ms;
+
+        let start_ms = status.submitted_ms;
         let last_ms = events.last().map_or(0, |event| event.time_ms).max(end_ms);
-        Self { events, began_ms, took_ms: last_ms.saturating_sub(began_ms).max(1), dropped }
+        Self {
+            events,
+            start_ms,
+            duration_ms: last_ms.saturating_sub(start_ms).max(1),
+            dropped_history,
+        }
     }
 
-    fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Event> {
+    fn of_kind(&self, kind: EventKind) -> impl Iterator<Item = &TimelineEvent> {
         self.events.iter().filter(move |event| event.kind == kind)
     }
 
-    /// One lane for each kind. Places are percentages, so that the picture takes any width and its text keeps its size.
-    pub(super) fn picture(&self) -> Markup {
-        let share = |ms: u64| format!("{:.3}%", ms as f64 / self.took_ms as f64 * 100.0);
-        let lanes = KINDS.iter().filter(|(kind, ..)| ![Kind::Note, Kind::End].contains(kind));
-        let fits = |seconds: &u64| self.took_ms / 1_000 < seconds * TICKS_MAX;
-        let tick = TICKS
+    /// Renders one lane per event kind. Positions are percentages, so the chart fits any width
+    /// without scaling its text.
+    pub(super) fn render_chart(&self) -> Markup {
+        let to_percent = |ms: u64| format!("{:.3}%", ms as f64 / self.duration_ms as f64 * 100.0);
+        let lanes = EVENT_KINDS
+            .iter()
+            .filter(|(kind, ..)| ![EventKind::Note, EventKind::End].contains(kind));
+        let fits = |seconds: &u64| self.duration_ms / 1_000 < seconds * MAX_TICKS;
+        let tick_interval = TICK_INTERVALS
             .into_iter()
             .find(fits)
-            .unwrap_or((self.took_ms / 86_400_000 / TICKS_MAX + 1) * 86_400);
+            .unwrap_or((self.duration_ms / 86_400_000 / MAX_TICKS + 1) * 86_400);
+
         html! {
             .timeline {
                 @for (kind, class, name) in lanes.filter(|(kind, ..)| self.of_kind(*kind).next().is_some()) {
-                    @let all: Vec<_> = self.of_kind(*kind).collect();
-                    @let total = all.iter().map(|event| event.took_ms).sum::<Option<u64>>().map_or(all.len().to_string(), took);
+                    @let lane_events: Vec<_> = self.of_kind(*kind).collect();
+                    @let total = lane_events.iter().map(|event| event.duration_ms).sum::<Option<u64>>().map_or(lane_events.len().to_string(), format_duration);
                     span { (name) }
-                    svg class=(class) role="img" aria-label={ (name) ": " (count(all.len(), "time")) } {
-                        @for event in all {
-                            @let since = event.time_ms.saturating_sub(self.began_ms);
-                            @let (x, title) = (share(since), html! { title { "after " (took(since)) ": " (event.text) } });
-                            @match event.took_ms {
-                                Some(ms) => rect x=(x) y="5" width=(share(ms)) height="10" rx="1" { (title) },
-                                None if *kind == Kind::Failure => circle cx=(x) cy="10" r="5" { (title) },
+                    svg class=(class) role="img" aria-label={ (name) ": " (format_count(lane_events.len(), "time")) } {
+                        @for event in lane_events {
+                            @let offset_ms = event.time_ms.saturating_sub(self.start_ms);
+                            @let (x, title) = (to_percent(offset_ms), html! { title { "after " (format_duration(offset_ms)) ": " (event.text) } });
+                            @match event.duration_ms {
+                                Some(ms) => rect x=(x) y="5" width=(to_percent(ms)) height="10" rx="1" { (title) },
+                                None if *kind == EventKind::Failure => circle cx=(x) cy="10" r="5" { (title) },
                                 None => line x1=(x) x2=(x) y1="5" y2="15" { (title) },
                             }
                         }
@@ -199,56 +243,58 @@ impl Events {
                     span.muted { (total) }
                 }
                 svg.axis aria-hidden="true" {
-                    @for seconds in (0..=self.took_ms / 1_000).step_by(tick as usize) {
-                        @let x = share(seconds * 1_000);
+                    @for seconds in (0..=self.duration_ms / 1_000).step_by(tick_interval as usize) {
+                        @let x = to_percent(seconds * 1_000);
                         line x1=(x) x2=(x) y1="0" y2="4" {}
-                        text x=(x) y="17" { (mark(seconds, tick)) }
+                        text x=(x) y="17" { (tick_label(seconds, tick_interval)) }
                     }
                 }
             }
-            @if !self.dropped.is_empty() { p.muted { "The record no longer has " (self.dropped.join(", and ")) "." } }
+            @if !self.dropped_history.is_empty() { p.muted { "The record no longer has " (self.dropped_history.join(", and ")) "." } }
         }
     }
 
-    /// The picture, and the events of the `chosen` class or of all.
-    pub(super) fn tab(&self, id: &str, chosen: Option<&str>) -> Result<Markup> {
-        if let Some(other) =
-            chosen.filter(|chosen| KINDS.iter().all(|(_, class, _)| class != chosen))
+    /// Renders the chart and the event table, optionally filtered to `selected_type`.
+    pub(super) fn render_tab(&self, id: &str, selected_type: Option<&str>) -> Result<Markup> {
+        if let Some(unknown_type) = selected_type
+            .filter(|selected_type| EVENT_KINDS.iter().all(|(_, class, _)| class != selected_type))
         {
-            let known = KINDS.map(|(_, class, _)| class).join(", ");
-            return Err(Problem::invalid(format!(
-                "the type is `{other:.40}`, expected one of {known}"
+            let known_types = EVENT_KINDS.map(|(_, class, _)| class).join(", ");
+            return Err(PageError::invalid(format!(
+                "the type is `{unknown_type:.40}`, expected one of {known_types}"
             )));
         }
+
         let rows = html! {
             @for event in &self.events {
-                @let (_, class, name) = KINDS[event.kind as usize];
-                @if chosen.is_none_or(|chosen| chosen == class) {
+                @let (_, class, name) = EVENT_KINDS[event.kind as usize];
+                @if selected_type.is_none_or(|selected_type| selected_type == class) {
                     tr class=(class) id={ (class) "-" (event.time_ms) "-" (event.incident.as_ref().and_then(|it| it.rank).map_or(0, |rank| rank.0)) } {
                         @let time = parts::timestamp(event.time_ms);
                         td { time datetime=(time) { (time.strftime("%b %-d, %H:%M:%S")) } }
                         th scope="row" { span.dot {} (name) }
                         td { @if let Some(generation) = event.generation { (generation) } }
-                        td { @if let Some(ms) = event.took_ms { (took(ms)) } }
-                        td.prose { (parts::sentence(&event.text)) }
+                        td { @if let Some(ms) = event.duration_ms { (format_duration(ms)) } }
+                        td.prose { (parts::render_message(&event.text)) }
                         td {
-                            @if let Some(incident) = &event.incident { a href=(log_of(id, incident)) { "Log" } }
-                            @else if event.generation.is_some() || event.kind == Kind::Checkpoint { a href=(logs::link(id, None, Some(event.time_ms))) { "Log" } }
+                            @if let Some(incident) = &event.incident { a href=(incident_log_url(id, incident)) { "Log" } }
+                            @else if event.generation.is_some() || event.kind == EventKind::Checkpoint { a href=(logs::log_url(id, None, Some(event.time_ms))) { "Log" } }
                         }
                     }
                 }
             }
         };
+
         Ok(html! {
-            (card("Timeline", self.picture()))
+            (card("Timeline", self.render_chart()))
             section.card #events {
                 .row {
                     h2.grow { "Events" }
                     nav.tabs.small aria-label="Types of events" {
-                        a href="?" aria-current=[chosen.is_none().then_some("true")] { "All" }
-                        @for (kind, class, name) in KINDS {
-                            @let (found, is_chosen) = (self.of_kind(kind).count(), chosen == Some(class));
-                            @if found > 0 || is_chosen { a href={ "?type=" (class) } aria-current=[is_chosen.then_some("true")] { (name) " " (found) } }
+                        a href="?" aria-current=[selected_type.is_none().then_some("true")] { "All" }
+                        @for (kind, class, name) in EVENT_KINDS {
+                            @let (event_count, is_selected) = (self.of_kind(kind).count(), selected_type == Some(class));
+                            @if event_count > 0 || is_selected { a href={ "?type=" (class) } aria-current=[is_selected.then_some("true")] { (name) " " (event_count) } }
                         }
                     }
                 }
@@ -258,32 +304,33 @@ impl Events {
     }
 }
 
-/// Recoveries often take less than a second.
-fn took(ms: u64) -> String {
+/// Formats a duration with sub-second precision, because recoveries often take less than a second.
+fn format_duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
         1_000..10_000 => format!("{:.1} s", ms as f64 / 1e3),
-        _ => parts::span(ms),
+        _ => parts::format_duration(ms),
     }
 }
 
-/// The text at a mark of the axis, in the unit of their distance.
-fn mark(seconds: u64, tick: u64) -> String {
+/// Formats a tick label in the unit of the tick interval.
+fn tick_label(seconds: u64, tick_interval: u64) -> String {
     let units = [(86_400, "d"), (3_600, "h"), (60, "min")];
-    let (unit, name) = units.into_iter().find(|(unit, _)| tick >= *unit).unwrap_or((1, "s"));
+    let (unit, name) =
+        units.into_iter().find(|(unit, _)| tick_interval >= *unit).unwrap_or((1, "s"));
     format!("{} {name}", seconds / unit)
 }
 
 #[cfg(test)]
 mod tests {
     use api::protocol::session::ExitCause;
-    use api::records::Failure;
+    use api::records::GenerationFailure;
     use api::{Generation, Rank, Step};
 
     use super::*;
 
     fn status(history: &[(u64, u64, Phase)]) -> JobStatus {
-        let moment = |&(time_ms, generation, phase)| Moment {
+        let moment = |&(time_ms, generation, phase)| PhaseChange {
             time_ms,
             generation: Generation(generation),
             phase,
@@ -292,9 +339,9 @@ mod tests {
         JobStatus { history: history.iter().map(moment).collect(), ..JobStatus::default() }
     }
 
-    fn failure(time_ms: u64, generation: u64) -> Failure {
+    fn failure(time_ms: u64, generation: u64) -> GenerationFailure {
         let cause = ExitCause::Signal { signal: 9, message: "<script>".into() };
-        Failure {
+        GenerationFailure {
             generation: Generation(generation),
             rank: Some(Rank(1)),
             worker: "w1".parse().expect("a name"),
@@ -323,16 +370,22 @@ mod tests {
         status.add_failure(&failure(60, 3));
         status.first_cause = Some(failure(60, 3));
         status.timeline.add_checkpoint(30, Step(7));
-        let events = Events::at(&status, &[], 100);
-        let short = |it: &Event| {
-            format!("{:?}{}", it.kind, it.took_ms.map(|ms| format!(":{ms}")).unwrap_or_default())
+
+        let events = RunTimeline::from_status_at(&status, &[], 100);
+        let summarize = |event: &TimelineEvent| {
+            format!(
+                "{:?}{}",
+                event.kind,
+                event.duration_ms.map(|ms| format!(":{ms}")).unwrap_or_default()
+            )
         };
         assert_eq!(
-            events.events.iter().map(short).collect::<Vec<_>>().join(" "),
+            events.events.iter().map(summarize).collect::<Vec<_>>().join(" "),
             "Queue:10 Start:10 Running:20 Note Checkpoint Failure Recovery:5 Running:5 Start:5 Running:5 Failure End Queue:10 Start:20"
         );
-        assert!(KINDS.iter().enumerate().all(|(index, (kind, ..))| *kind as usize == index));
-        let page = events.tab("a", Some("failure")).expect("a type").into_string();
+        assert!(EVENT_KINDS.iter().enumerate().all(|(index, (kind, ..))| *kind as usize == index));
+
+        let page = events.render_tab("a", Some("failure")).expect("a type").into_string();
         assert_eq!(
             (page.matches("<tr class=").count(), page.matches("<tr class=\"failure\"").count()),
             (2, 2)
@@ -346,14 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_dropped_is_stated() {
+    fn chart_reports_dropped_history() {
         let mut status = status(&[(500, 9, Phase::Running)]);
         (0..1_000).for_each(|step| status.timeline.add_checkpoint(step, Step(step)));
         (1..100).for_each(|generation| status.add_failure(&failure(generation, generation)));
-        let events = Events::at(&status, &[], u64::from(u32::MAX));
+        let events = RunTimeline::from_status_at(&status, &[], u64::from(u32::MAX));
         assert_eq!(events.events.len(), 1 + 128 + 64);
         let expected =
             "the earliest changes of its state, and 907 of the earliest checkpoints and failures";
-        assert!(events.picture().into_string().contains(expected));
+        assert!(events.render_chart().into_string().contains(expected));
     }
 }

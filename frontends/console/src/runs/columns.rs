@@ -1,23 +1,24 @@
-//! The columns of the table of runs, and the values in them.
+//! Column selection and value formatting for the runs table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::protocol::query::{FIELDS, Query, has_field};
-use api::shown::{self, clip};
+use api::display::{self, truncate};
+use api::protocol::query::{COMMON_FIELDS, Query, has_field};
 use api::tracking::RUN_KINDS;
 use coordinator_core::kinds;
-use history::curves::prominence;
+use history::curves::display_order;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use crate::page::{Problem, Result};
+use crate::page::{PageError, Result};
 use crate::parts;
 
-pub(crate) const METRICS: &str = "metrics.";
-pub(crate) const PARAMETERS: &str = "hyperparameters.";
-pub(super) const TAGS: &str = "tags.";
-/// The columns that are no metric, parameter or tag, with their headings. Name and state are always shown.
-pub(super) const GENERAL: [(&str, &str); 9] = [
+pub(crate) const METRIC_PREFIX: &str = "metrics.";
+pub(crate) const PARAMETER_PREFIX: &str = "hyperparameters.";
+pub(super) const TAG_PREFIX: &str = "tags.";
+/// The columns other than metrics, parameters and tags, with their headings. Name and state are
+/// always shown.
+pub(super) const GENERAL_COLUMNS: [(&str, &str); 9] = [
     ("experiment", "Experiment"),
     ("user", "User"),
     ("kind", "Kind"),
@@ -28,21 +29,21 @@ pub(super) const GENERAL: [(&str, &str); 9] = [
     ("cost", "Cost"),
     ("reason", "Why"),
 ];
-const CHOSEN_MAX: usize = 200;
-/// Metrics, and parameters, that are shown if the user has chosen no columns.
-const DEFAULTS_MAX: usize = 3;
-/// Metrics among which these are chosen.
-const CANDIDATES_MAX: usize = 30;
+const MAX_SELECTED_COLUMNS: usize = 200;
+/// How many metrics, and how many parameters, are shown when the user has selected no columns.
+const MAX_DEFAULT_COLUMNS: usize = 3;
+/// How many metrics are considered for the default columns.
+const MAX_CANDIDATE_METRICS: usize = 30;
 
-/// The titles of the experiments by their ids.
-pub(super) type Titles<'a> = BTreeMap<&'a str, &'a str>;
+/// Experiment titles by id.
+pub(super) type ExperimentTitles<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Some fields of a run, as the index has them.
+/// Selected fields of a run, as stored in the index.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Row(pub(crate) BTreeMap<String, Value>);
+pub(crate) struct RunRow(pub(crate) BTreeMap<String, Value>);
 
-impl Row {
-    /// Empty if the run lacks the field.
+impl RunRow {
+    /// Returns a string field, or an empty string if the run lacks it.
     pub(crate) fn text(&self, field: &str) -> &str {
         self.0.get(field).and_then(Value::as_str).unwrap_or_default()
     }
@@ -55,43 +56,50 @@ impl Row {
         self.0.get(field)?.as_f64().or_else(|| self.text(field).parse().ok())
     }
 
-    /// A value with all its digits.
-    pub(crate) fn written(&self, field: &str) -> Option<String> {
+    /// Formats a value without rounding.
+    pub(crate) fn format_exact(&self, field: &str) -> Option<String> {
         let value = self.0.get(field)?;
         Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
     }
 
-    /// A value for other programs: times in UTC, and durations in seconds.
-    pub(super) fn exported(&self, field: &str, titles: &Titles<'_>) -> Option<String> {
+    /// Formats a value for machine use: times in UTC and durations in seconds.
+    pub(super) fn format_for_export(
+        &self,
+        field: &str,
+        titles: &ExperimentTitles<'_>,
+    ) -> Option<String> {
         match field {
             "created" | "ended" => {
                 let time = jiff::Timestamp::from_millisecond(self.0.get(field)?.as_i64()?);
-                time.map(|time| time.to_string()).ok().or_else(|| self.written(field))
+                time.map(|time| time.to_string()).ok().or_else(|| self.format_exact(field))
             }
             "duration" => Some((self.milliseconds(field)? as f64 / 1e3).to_string()),
             "experiment" => {
-                let id = self.written(field)?;
+                let id = self.format_exact(field)?;
                 Some(titles.get(id.as_str()).map_or(id.clone(), |title| (*title).to_owned()))
             }
-            _ => self.written(field),
+            _ => self.format_exact(field),
         }
     }
 
-    /// A value for people.
-    pub(super) fn cell(&self, field: &str, titles: &Titles<'_>) -> Markup {
+    /// Renders a value as a human-readable table cell.
+    pub(super) fn render_cell(&self, field: &str, titles: &ExperimentTitles<'_>) -> Markup {
         let content = match field {
-            "created" | "ended" => self.milliseconds(field).map(parts::ago),
-            "duration" => self.milliseconds(field).map(|ms| html! { (parts::span(ms)) }),
-            "cost" => self.number(field).map(|cost| html! { (shown::amount(cost)) }),
-            "reason" => Some(parts::sentence(&clip(self.text(field), 200))),
-            _ if field.starts_with(METRICS) => self.number(field).map(|value| {
-                html! { span title=[self.written(field)] { (shown::metric(value)) } }
+            "created" | "ended" => self.milliseconds(field).map(parts::time_ago),
+            "duration" => self.milliseconds(field).map(|ms| html! { (parts::format_duration(ms)) }),
+            "cost" => self.number(field).map(|cost| html! { (display::format_money(cost)) }),
+            "reason" => Some(parts::render_message(&truncate(self.text(field), 200))),
+            _ if field.starts_with(METRIC_PREFIX) => self.number(field).map(|value| {
+                html! { span title=[self.format_exact(field)] { (display::format_metric(value)) } }
             }),
-            _ if field.starts_with(PARAMETERS) => {
-                self.written(field).map(|text| parts::rounded(&text, 36))
+            _ if field.starts_with(PARAMETER_PREFIX) => {
+                self.format_exact(field).map(|text| parts::render_rounded(&text, 36))
             }
-            _ => self.exported(field, titles).map(|text| parts::clipped(&text, 36)),
+            _ => {
+                self.format_for_export(field, titles).map(|text| parts::render_truncated(&text, 36))
+            }
         };
+
         html! {
             td.number[is_numeric(field)].prose[field == "reason"] {
                 @match content { Some(content) => (content), None => span.muted { "–" } }
@@ -101,89 +109,122 @@ impl Row {
 }
 
 pub(super) fn is_numeric(field: &str) -> bool {
-    field.starts_with(METRICS) || ["duration", "cost"].contains(&field)
+    field.starts_with(METRIC_PREFIX) || ["duration", "cost"].contains(&field)
 }
 
-/// The name of a column, and what sort of column it is.
+/// Returns a column's display name and its category, such as "metric".
 pub(super) fn heading(field: &str) -> (&str, Option<&'static str>) {
-    let sorts = [(METRICS, "metric"), (PARAMETERS, "parameter"), (TAGS, "tag")];
-    let named =
-        sorts.into_iter().find_map(|(it, sort)| Some((field.strip_prefix(it)?, Some(sort))));
-    let general = GENERAL.iter().find(|(name, _)| *name == field);
-    named.unwrap_or((general.map_or(field, |(_, heading)| heading), None))
+    let categories =
+        [(METRIC_PREFIX, "metric"), (PARAMETER_PREFIX, "parameter"), (TAG_PREFIX, "tag")];
+    let prefixed_heading = categories
+        .into_iter()
+        .find_map(|(prefix, category)| Some((field.strip_prefix(prefix)?, Some(category))));
+    let general_column = GENERAL_COLUMNS.iter().find(|(name, _)| *name == field);
+    prefixed_heading.unwrap_or((general_column.map_or(field, |(_, heading)| heading), None))
 }
 
-/// Refuses too many columns, and those that no run can have.
-pub(super) fn check(chosen: &[&str]) -> Result<()> {
-    let own = RUN_KINDS.into_iter().filter_map(kinds::named).flat_map(|kind| kind.columns());
-    let known: Vec<&str> = FIELDS.iter().chain(own).copied().collect();
-    Err(Problem::invalid(match chosen.iter().find(|field| !has_field(&known, field)) {
-        Some(field) => format!(
-            "there is no column `{field:.80}`: expected one such as `{METRICS}loss`, `{PARAMETERS}lr` or `{TAGS}team`"
-        ),
-        None if chosen.len() > CHOSEN_MAX => {
-            format!("{} columns are chosen: expected at most {CHOSEN_MAX}", chosen.len())
-        }
-        None => return Ok(()),
-    }))
+/// Rejects a selection with too many columns, or with a column that no run can have.
+pub(super) fn validate_selection(selected_columns: &[&str]) -> Result<()> {
+    let kind_columns =
+        RUN_KINDS.into_iter().filter_map(kinds::by_name).flat_map(|kind| kind.columns());
+    let available_fields: Vec<&str> = COMMON_FIELDS.iter().chain(kind_columns).copied().collect();
+
+    Err(PageError::invalid(
+        match selected_columns.iter().find(|field| !has_field(&available_fields, field)) {
+            Some(field) => format!(
+                "there is no column `{field:.80}`: expected one such as `{METRIC_PREFIX}loss`, `{PARAMETER_PREFIX}lr` or `{TAG_PREFIX}team`"
+            ),
+            None if selected_columns.len() > MAX_SELECTED_COLUMNS => {
+                format!(
+                    "{} columns are chosen: expected at most {MAX_SELECTED_COLUMNS}",
+                    selected_columns.len()
+                )
+            }
+            None => return Ok(()),
+        },
+    ))
 }
 
-/// These columns, and those that are always shown.
-pub(super) fn fields_for<'a>(columns: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+/// Returns `columns` plus the ones that are always shown.
+pub(super) fn with_required_fields<'a>(columns: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let fields = BTreeSet::from_iter(columns.into_iter().chain(["title", "state"]));
     fields.into_iter().map(str::to_owned).collect()
 }
 
-/// The columns that a query is about.
-fn asked(query: &Query) -> impl Iterator<Item = &str> {
+/// Returns the columns that a query sorts or filters by.
+fn referenced_columns(query: &Query) -> impl Iterator<Item = &str> {
     let fields = query
         .order
         .iter()
         .chain(query.filter.iter().filter(|it| it.kind.is_none()).map(|it| &it.field));
-    let unshown = ["title", "name", "state", "text", "discarded", "experiment", "parent"];
-    fields.map(String::as_str).filter(move |field| !unshown.contains(field))
+    let excluded_fields = ["title", "name", "state", "text", "discarded", "experiment", "parent"];
+    fields.map(String::as_str).filter(move |field| !excluded_fields.contains(field))
 }
 
-/// What [`defaults`] chooses from. `known`: the fields that the runs have.
-pub(super) fn candidates<'a>(query: &'a Query, known: &'a [String]) -> Vec<&'a str> {
-    let mut metrics: Vec<&str> =
-        known.iter().filter_map(|it| it.starts_with(METRICS).then_some(&**it)).collect();
-    metrics.sort_by_cached_key(|field| prominence(&field[METRICS.len()..]));
-    metrics.truncate(CANDIDATES_MAX);
-    metrics.into_iter().chain([PARAMETERS, "experiment", "duration"]).chain(asked(query)).collect()
+/// Returns the fields that [`choose_defaults`] chooses from.
+pub(super) fn default_candidates<'a>(
+    query: &'a Query,
+    available_fields: &'a [String],
+) -> Vec<&'a str> {
+    let mut metrics: Vec<&str> = available_fields
+        .iter()
+        .filter_map(|it| it.starts_with(METRIC_PREFIX).then_some(&**it))
+        .collect();
+    metrics.sort_by_cached_key(|field| display_order(&field[METRIC_PREFIX.len()..]));
+    metrics.truncate(MAX_CANDIDATE_METRICS);
+    metrics
+        .into_iter()
+        .chain([PARAMETER_PREFIX, "experiment", "duration"])
+        .chain(referenced_columns(query))
+        .collect()
 }
 
-/// The fields among which the column Quality chooses. `known`: the fields that the runs have.
-pub(super) fn of_quality(known: &[String]) -> Vec<String> {
-    let ranked = crate::quality::ranked(known.iter().filter_map(|it| it.strip_prefix(METRICS)));
-    ranked.into_iter().take(2 * CANDIDATES_MAX).map(|name| format!("{METRICS}{name}")).collect()
+/// Returns the candidate fields for the Quality column.
+pub(super) fn quality_fields(available_fields: &[String]) -> Vec<String> {
+    let ranked_names = crate::quality::rank_quality_metrics(
+        available_fields.iter().filter_map(|it| it.strip_prefix(METRIC_PREFIX)),
+    );
+    ranked_names
+        .into_iter()
+        .take(2 * MAX_CANDIDATE_METRICS)
+        .map(|name| format!("{METRIC_PREFIX}{name}"))
+        .collect()
 }
 
-/// The columns that tell these runs apart, and those that the query is about.
-pub(super) fn defaults(query: &Query, rows: &[Row]) -> Vec<String> {
+/// Chooses the columns that distinguish these runs, plus those that the query references.
+pub(super) fn choose_defaults(query: &Query, rows: &[RunRow]) -> Vec<String> {
     let mut values = BTreeMap::<&str, Vec<&Value>>::new();
     for (field, value) in rows.iter().flat_map(|row| &row.0) {
         values.entry(field).or_default().push(value);
     }
-    let differs =
-        |field: &str| values.get(field).is_some_and(|all| all.iter().any(|it| *it != all[0]));
-    let best = |prefix: &str| {
+
+    let differs = |field: &str| {
+        values
+            .get(field)
+            .is_some_and(|field_values| field_values.iter().any(|it| *it != field_values[0]))
+    };
+    let top_fields = |prefix: &str| {
         let mut fields: Vec<&str> =
             values.keys().copied().filter(|it| it.starts_with(prefix)).collect();
-        fields.retain(|field| prefix == METRICS || rows.len() == 1 || differs(field));
-        // Runs of different kinds would leave most cells empty.
+        fields.retain(|field| prefix == METRIC_PREFIX || rows.len() == 1 || differs(field));
+        // Skip fields that most runs lack, which is common when runs of different kinds are mixed.
         fields.retain(|field| 2 * values[field].len() >= rows.len());
         fields.sort_by_cached_key(|field| {
-            let (is_of_machine, rank) = prominence(&field[prefix.len()..]);
-            (is_of_machine, rows.len() - values[field].len(), rank)
+            let (is_system_metric, rank) = display_order(&field[prefix.len()..]);
+            (is_system_metric, rows.len() - values[field].len(), rank)
         });
-        fields.into_iter().take(DEFAULTS_MAX)
+        fields.into_iter().take(MAX_DEFAULT_COLUMNS)
     };
-    let general = ["experiment", "created", "duration"];
-    let general = general.into_iter().filter(|field| *field != "experiment" || differs(field));
+
+    let general_columns = ["experiment", "created", "duration"];
+    let general_columns =
+        general_columns.into_iter().filter(|field| *field != "experiment" || differs(field));
     let mut seen = BTreeSet::new();
-    let all = general.chain(asked(query)).chain(best(METRICS)).chain(best(PARAMETERS));
-    all.filter(|field| seen.insert(*field)).map(str::to_owned).collect()
+    let columns = general_columns
+        .chain(referenced_columns(query))
+        .chain(top_fields(METRIC_PREFIX))
+        .chain(top_fields(PARAMETER_PREFIX));
+    columns.filter(|field| seen.insert(*field)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -193,18 +234,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_common_metrics_parameters_that_differ_and_the_order() {
-        let row = |lr: &str, own: &str| {
+    fn defaults_are_common_metrics_varying_parameters_and_the_sort_field() {
+        let row = |lr: &str, extra_field: &str| {
             let fields = json!({
-                "experiment": "0", "hyperparameters.lr": lr, "hyperparameters.same": "1", own: 1,
+                "experiment": "0", "hyperparameters.lr": lr, "hyperparameters.same": "1", extra_field: 1,
                 "metrics.a": 1, "metrics.accuracy": 1, "metrics.loss": 1, "metrics.system:cpu": 1,
             });
-            Row(serde_json::from_value(fields).expect("a row"))
+            RunRow(serde_json::from_value(fields).expect("a row"))
         };
         let rows = [row("0.1", "metrics.rare_loss"), row("0.2", "tags.team")];
         let query = Query { order: Some("tags.team".into()), ..Query::default() };
+
         assert_eq!(
-            defaults(&query, &rows).join(" "),
+            choose_defaults(&query, &rows).join(" "),
             "created duration tags.team metrics.loss metrics.accuracy metrics.a hyperparameters.lr"
         );
     }

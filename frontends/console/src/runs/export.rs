@@ -1,9 +1,9 @@
-//! All runs that match, as CSV.
+//! Streams all matching runs as CSV.
 
 use std::collections::HashSet;
 
+use api::display::escape_csv_cell;
 use api::protocol::query::{Condition, Operator, Query};
-use api::shown::csv_cell;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -11,72 +11,88 @@ use client::Experiment;
 use futures::{StreamExt, stream};
 use serde_json::Value;
 
-use super::columns::{self, Row, Titles};
-use super::{Table, rows, titles};
+use super::columns::{self, ExperimentTitles, RunRow};
+use super::{RunsTable, experiment_titles, read_rows};
+use crate::context::RequestContext;
 use crate::page::Result;
-use crate::visit::Visit;
 
-/// Every export begins with these.
-const FIRST: [&str; 3] = ["id", "title", "state"];
-/// The clocks of coordinators and programs may differ by so much.
-const CLOCKS_MS: u64 = 600_000;
+/// The first columns of every export.
+const LEADING_COLUMNS: [&str; 3] = ["id", "title", "state"];
+/// The allowed clock difference between coordinators and user processes.
+const CLOCK_SKEW_MS: u64 = 600_000;
 
-struct Export {
-    visit: Visit,
+struct CsvExport {
+    context: RequestContext,
     columns: Vec<String>,
     experiments: Vec<Experiment>,
-    /// What remains to be read, the last one first.
+    /// A stack of the queries still to run.
     queries: Vec<Query>,
-    written: HashSet<String>,
+    written_ids: HashSet<String>,
 }
 
-impl Export {
-    /// The lines of the next page.
-    async fn next(&mut self) -> Option<Result<String>> {
+impl CsvExport {
+    /// Returns the CSV lines for the next page of runs.
+    async fn next_page(&mut self) -> Option<Result<String>> {
         let query = self.queries.pop()?;
-        let fields = columns::fields_for(self.columns.iter().map(String::as_str));
-        Some(rows(&self.visit, &query, &fields).await.map(|(mut rows, cursor)| {
+        let fields = columns::with_required_fields(self.columns.iter().map(String::as_str));
+        Some(read_rows(&self.context, &query, &fields).await.map(|(mut rows, cursor)| {
             self.queries.extend(cursor.map(|cursor| Query { cursor: Some(cursor), ..query }));
-            rows.retain(|row| self.written.insert(row.text("id").to_owned()));
-            lines(&rows, &self.columns, &titles(&self.experiments))
+            rows.retain(|row| self.written_ids.insert(row.text("id").to_owned()));
+            format_csv_rows(&rows, &self.columns, &experiment_titles(&self.experiments))
         }))
     }
 }
 
-fn line(cells: impl Iterator<Item = String>) -> String {
-    cells.map(|cell| csv_cell(&cell)).collect::<Vec<_>>().join(",") + "\r\n"
+fn format_csv_line(cells: impl Iterator<Item = String>) -> String {
+    cells.map(|cell| escape_csv_cell(&cell)).collect::<Vec<_>>().join(",") + "\r\n"
 }
 
-fn lines(rows: &[Row], columns: &[String], titles: &Titles<'_>) -> String {
-    let cells =
-        |row: &Row| line(columns.iter().map(|it| row.exported(it, titles).unwrap_or_default()));
-    rows.iter().map(cells).collect()
-}
-
-pub(crate) async fn export(visit: Visit) -> Result<Response> {
-    let fields = visit.query.with("cursor", None);
-    let (table, experiments) =
-        (Table::read(&visit, &fields, Vec::new()).await?, visit.client.experiments().await?);
-    let chosen = table.columns.into_iter().filter(|column| !FIRST.contains(&column.as_str()));
-    let columns: Vec<String> = FIRST.map(str::to_owned).into_iter().chain(chosen).collect();
-    let all = Query { limit: None, ..table.query };
-    // The metrics of a run that has not ended can move it from a later page to an earlier one. Such a run comes last.
-    let moved = |operator, value: Value| {
-        let filter = [&all.filter[..], &[Condition::new("ended", operator, value)]].concat();
-        Query { filter, order: None, ..all.clone() }
+fn format_csv_rows(rows: &[RunRow], columns: &[String], titles: &ExperimentTitles<'_>) -> String {
+    let format_row = |row: &RunRow| {
+        format_csv_line(
+            columns.iter().map(|it| row.format_for_export(it, titles).unwrap_or_default()),
+        )
     };
-    let lately = api::now_ms() - CLOCKS_MS;
-    let mut queries = match all.order.as_deref() {
+    rows.iter().map(format_row).collect()
+}
+
+pub(crate) async fn export_csv(context: RequestContext) -> Result<Response> {
+    let fields = context.query.with("cursor", None);
+    let table = RunsTable::read(&context, &fields, Vec::new()).await?;
+    let experiments = context.client.experiments().await?;
+    let selected_columns =
+        table.columns.into_iter().filter(|column| !LEADING_COLUMNS.contains(&column.as_str()));
+    let columns: Vec<String> =
+        LEADING_COLUMNS.map(str::to_owned).into_iter().chain(selected_columns).collect();
+
+    let main_query = Query { limit: None, ..table.query };
+    // An active run's metrics can move it to a page that was already exported. Extra queries append
+    // such runs at the end.
+    let catch_up_query = |operator, value: Value| {
+        let filter = [&main_query.filter[..], &[Condition::new("ended", operator, value)]].concat();
+        Query { filter, order: None, ..main_query.clone() }
+    };
+    let recent_cutoff_ms = api::now_ms() - CLOCK_SKEW_MS;
+    let mut queries = match main_query.order.as_deref() {
         Some("created") => Vec::new(),
-        _ => vec![moved(Operator::Greater, lately.into()), moved(Operator::Equal, Value::Null)],
+        _ => vec![
+            catch_up_query(Operator::Greater, recent_cutoff_ms.into()),
+            catch_up_query(Operator::Equal, Value::Null),
+        ],
     };
-    queries.push(all);
-    let head = line(columns.iter().cloned());
-    let export = Export { visit, columns, experiments, queries, written: HashSet::new() };
+    queries.push(main_query);
+
+    let header_line = format_csv_line(columns.iter().cloned());
+    let export = CsvExport { context, columns, experiments, queries, written_ids: HashSet::new() };
     let pages =
-        stream::unfold(export, |mut export| async move { Some((export.next().await?, export)) });
-    let chunks =
-        stream::iter([Ok(head)]).chain(pages).flat_map(|page| stream::iter(chunks_of(page)));
+        stream::unfold(
+            export,
+            |mut export| async move { Some((export.next_page().await?, export)) },
+        );
+    let chunks = stream::iter([Ok(header_line)])
+        .chain(pages)
+        .flat_map(|page| stream::iter(to_body_chunks(page)));
+
     let headers = [
         (header::CONTENT_TYPE, "text/csv; charset=utf-8"),
         (header::CONTENT_DISPOSITION, "attachment; filename=\"runs.csv\""),
@@ -84,13 +100,14 @@ pub(crate) async fn export(visit: Visit) -> Result<Response> {
     Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
-/// An error breaks the connection, so the download fails. The line before it is for proxies that hide this.
-fn chunks_of(page: Result<String>) -> Vec<Result<String, String>> {
+/// Converts a page to body chunks. An error aborts the connection so that the download fails; a
+/// warning line goes first, in case a proxy hides the abort.
+fn to_body_chunks(page: Result<String>) -> Vec<Result<String, String>> {
     match page {
         Ok(lines) => vec![Ok(lines)],
-        Err(problem) => {
-            let text = format!("THIS EXPORT IS INCOMPLETE: {}", problem.message);
-            vec![Ok(line([text].into_iter())), Err(problem.message)]
+        Err(error) => {
+            let text = format!("THIS EXPORT IS INCOMPLETE: {}", error.message);
+            vec![Ok(format_csv_line([text].into_iter())), Err(error.message)]
         }
     }
 }
@@ -100,10 +117,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::page::Problem;
+    use crate::page::PageError;
 
     #[test]
-    fn values_are_exact_and_no_formulas() {
+    fn values_are_exact_and_formulas_are_escaped() {
         let row = json!({
             "title": "=1+1", "experiment": "7", "created": 1_000, "duration": 1_500, "metrics.a": -0.1 - 0.2,
             "metrics.b": "NaN", "hyperparameters.c": "-1e-3", "tags.d": "two\nlines",
@@ -111,9 +128,10 @@ mod tests {
         let columns =
             "title experiment created duration metrics.a metrics.b hyperparameters.c tags.d tags.e";
         let columns: Vec<_> = columns.split(' ').map(str::to_owned).collect();
+
         assert_eq!(
-            lines(
-                &[Row(serde_json::from_value(row).expect("a row"))],
+            format_csv_rows(
+                &[RunRow(serde_json::from_value(row).expect("a row"))],
                 &columns,
                 &[("7", "@a")].into()
             ),
@@ -122,8 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn an_export_that_breaks_off_says_so_and_fails() {
+    fn interrupted_export_writes_a_warning_and_fails() {
         let expected = [Ok("THIS EXPORT IS INCOMPLETE: why\r\n".to_owned()), Err("why".to_owned())];
-        assert_eq!(chunks_of(Err(Problem::invalid("why"))), expected);
+        assert_eq!(to_body_chunks(Err(PageError::invalid("why"))), expected);
     }
 }

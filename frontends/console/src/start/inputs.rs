@@ -1,48 +1,48 @@
-//! The fields of a form, and those that follow from the schema of an algorithm.
+//! Form inputs, including those generated from an algorithm's schema.
 
 use std::collections::BTreeMap;
 
 use api::JobSpec;
-use api::schema::{AlgorithmSchema, Engine, Hyperparameter, Kind};
+use api::schema::{AlgorithmSchema, Engine, Hyperparameter, HyperparameterKind};
 use maud::{Markup, html};
 
-use crate::page::{Problem, Result};
+use crate::context::FormFields;
+use crate::page::{PageError, Result};
 use crate::parts;
-use crate::visit::Fields;
 
-pub(super) const HYPERPARAMETERS: &str = "hyperparameters.";
-pub(super) const ADDRESS_HINT: &str = "/data/train.csv or s3://bucket/key";
-/// The hyperparameters that are shown although they have a default.
-const PROMINENT: [&str; 3] = ["label", "target", "validation_fraction"];
+pub(super) const HYPERPARAMETER_PREFIX: &str = "hyperparameters.";
+pub(super) const URI_PLACEHOLDER: &str = "/data/train.csv or s3://bucket/key";
+/// Hyperparameters that stay visible even though they have a default.
+const PROMINENT_HYPERPARAMETERS: [&str; 3] = ["label", "target", "validation_fraction"];
 
-/// One field.
+/// A text field or drop-down in a form.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Input {
-    /// Its name in the form. That of a job's setting is the key of `--set`.
+pub(super) struct FormInput {
+    /// The field name. For a job setting, this is the `--set` key.
     pub(super) key: String,
     pub(super) title: String,
-    pub(super) about: String,
-    /// What an empty field means.
+    pub(super) help: String,
+    /// The value used when the field is empty.
     pub(super) default: String,
-    /// What an empty field shows, if not its default.
-    pub(super) hint: String,
-    /// What the job has without a change.
+    /// The text shown in an empty field, instead of the default.
+    pub(super) placeholder: String,
+    /// The job's current value.
     pub(super) value: String,
-    /// The only values; empty: any.
+    /// The allowed values. Empty allows any value.
     pub(super) options: Vec<String>,
     pub(super) is_required: bool,
-    /// Whether TOML needs quotes around it.
-    pub(super) is_text: bool,
-    /// Whether it is folded away.
-    pub(super) is_rare: bool,
+    /// Whether the value must be quoted in TOML.
+    pub(super) is_string: bool,
+    /// Whether the field is in the collapsed section.
+    pub(super) is_advanced: bool,
 }
 
-impl Input {
-    pub(super) fn new(key: &str, title: &str, about: &str) -> Self {
-        Self { key: key.into(), title: title.into(), about: about.into(), ..Self::default() }
+impl FormInput {
+    pub(super) fn new(key: &str, title: &str, help: &str) -> Self {
+        Self { key: key.into(), title: title.into(), help: help.into(), ..Self::default() }
     }
 
-    pub(super) fn or(self, default: impl ToString) -> Self {
+    pub(super) fn with_default(self, default: impl ToString) -> Self {
         Self { default: default.to_string(), value: default.to_string(), ..self }
     }
 
@@ -50,121 +50,148 @@ impl Input {
         Self { is_required: true, ..self }
     }
 
-    pub(super) fn among(self, options: impl IntoIterator<Item = impl ToString>) -> Self {
+    pub(super) fn with_options(self, options: impl IntoIterator<Item = impl ToString>) -> Self {
         Self { options: options.into_iter().map(|it| it.to_string()).collect(), ..self }
     }
 
-    pub(super) fn draw(&self, form: &Fields) -> Markup {
-        let typed = form.get(&self.key);
-        let hint = if self.hint.is_empty() { &self.default } else { &self.hint };
-        let others = || self.options.iter().filter(|it| **it != self.default);
+    pub(super) fn render(&self, form: &FormFields) -> Markup {
+        let submitted_value = form.get(&self.key);
+        let placeholder =
+            if self.placeholder.is_empty() { &self.default } else { &self.placeholder };
+        let non_default_options = || self.options.iter().filter(|it| **it != self.default);
+
         html! {
             label {
                 span { (self.title) @if self.is_required { span.muted { " (required)" } } }
                 @if self.options.is_empty() {
-                    input name=(self.key) value=[typed] placeholder=(hint) required[self.is_required] spellcheck="false";
+                    input name=(self.key) value=[submitted_value] placeholder=(placeholder) required[self.is_required] spellcheck="false";
                 } @else {
                     select name=(self.key) required[self.is_required] {
-                        option value="" { (hint) }
-                        @for option in others() { option value=(option) selected[typed == Some(option.as_str())] { (option) } }
-                        @if let Some(other) = typed.filter(|it| *it != self.default && !others().any(|known| known == *it)) {
-                            option value=(other) selected { (other) }
+                        option value="" { (placeholder) }
+                        @for option in non_default_options() { option value=(option) selected[submitted_value == Some(option.as_str())] { (option) } }
+                        @if let Some(unlisted_value) = submitted_value.filter(|it| *it != self.default && !non_default_options().any(|option| option == *it)) {
+                            option value=(unlisted_value) selected { (unlisted_value) }
                         }
                     }
                 }
-                @if !self.about.is_empty() { small { (parts::sentence(&self.about)) } }
+                @if !self.help.is_empty() { small { (parts::render_message(&self.help)) } }
             }
         }
     }
 
-    /// Its value in a form, if that is a change.
-    pub(super) fn changed<'a>(&'a self, form: &'a Fields) -> Option<&'a str> {
-        let typed = form.get(&self.key).map(str::trim).filter(|it| !it.is_empty());
-        // A field of one line drops the line breaks of its value.
-        let shown = self.value.replace(['\r', '\n'], "");
-        Some(typed.unwrap_or(&self.default)).filter(|it| *it != shown.trim())
+    /// Returns the submitted value, if it differs from the current one.
+    pub(super) fn changed_value<'a>(&'a self, form: &'a FormFields) -> Option<&'a str> {
+        let submitted_value = form.get(&self.key).map(str::trim).filter(|it| !it.is_empty());
+        // Browsers strip line breaks from single-line fields.
+        let displayed_value = self.value.replace(['\r', '\n'], "");
+        Some(submitted_value.unwrap_or(&self.default)).filter(|it| *it != displayed_value.trim())
     }
 
-    /// The same as a value of `--set`. `is_toml`: it changes a job, not a command.
-    pub(super) fn setting(&self, form: &Fields, is_toml: bool) -> Result<Option<String>> {
-        let (key, Some(text)) = (&self.key, self.changed(form)) else { return Ok(None) };
+    /// Returns the change as a `--set` argument. `is_toml` is true for jobs and false for commands.
+    pub(super) fn to_override(&self, form: &FormFields, is_toml: bool) -> Result<Option<String>> {
+        let (key, Some(text)) = (&self.key, self.changed_value(form)) else { return Ok(None) };
         match text {
-            "" if is_toml && !key.starts_with(HYPERPARAMETERS) => Err(Problem::invalid(format!(
-                "`{key}` is empty, but a rerun cannot remove it: give a value, or submit a new job"
-            ))),
-            _ if is_toml && self.is_text => Ok(Some(format!("{key}={}", toml::Value::from(text)))),
+            "" if is_toml && !key.starts_with(HYPERPARAMETER_PREFIX) => {
+                Err(PageError::invalid(format!(
+                    "`{key}` is empty, but a rerun cannot remove it: give a value, or submit a new job"
+                )))
+            }
+            _ if is_toml && self.is_string => {
+                Ok(Some(format!("{key}={}", toml::Value::from(text))))
+            }
             _ => Ok(Some(format!("{key}={text}"))),
         }
     }
 }
 
-/// Fields side by side, with the rare ones folded under `summary`.
-pub(super) fn grid(inputs: &[Input], form: &Fields, summary: &str) -> Markup {
-    let (rare, usual): (Vec<_>, Vec<_>) = inputs.iter().partition(|it| it.is_rare);
+/// Renders inputs in a grid, with the advanced ones collapsed under `summary`.
+pub(super) fn render_grid(inputs: &[FormInput], form: &FormFields, summary: &str) -> Markup {
+    let (advanced_inputs, basic_inputs): (Vec<_>, Vec<_>) =
+        inputs.iter().partition(|it| it.is_advanced);
     html! {
-        @if !usual.is_empty() { .fields { @for input in &usual { (input.draw(form)) } } }
-        @if !rare.is_empty() {
-            details open[rare.iter().any(|it| form.get(&it.key).is_some())] {
-                summary { (summary) " (" (rare.len()) ")" }
-                .fields { @for input in &rare { (input.draw(form)) } }
+        @if !basic_inputs.is_empty() { .fields { @for input in &basic_inputs { (input.render(form)) } } }
+        @if !advanced_inputs.is_empty() {
+            details open[advanced_inputs.iter().any(|it| form.get(&it.key).is_some())] {
+                summary { (summary) " (" (advanced_inputs.len()) ")" }
+                .fields { @for input in &advanced_inputs { (input.render(form)) } }
             }
         }
     }
 }
 
-/// A form in which nothing is changed.
-pub(super) fn unchanged<'a>(inputs: impl IntoIterator<Item = &'a Input>) -> Fields {
-    let set = inputs.into_iter().filter(|it| it.value != it.default && !it.value.is_empty());
-    Fields(set.map(|it| (it.key.clone(), it.value.clone())).collect())
+/// Returns the values of a form that the user has not edited.
+pub(super) fn initial_values<'a>(inputs: impl IntoIterator<Item = &'a FormInput>) -> FormFields {
+    let non_default_inputs =
+        inputs.into_iter().filter(|it| it.value != it.default && !it.value.is_empty());
+    FormFields(non_default_inputs.map(|it| (it.key.clone(), it.value.clone())).collect())
 }
 
-/// `given`: the addresses that the job has.
-pub(super) fn channels(schema: &AlgorithmSchema, given: &BTreeMap<String, String>) -> Vec<Input> {
-    // That of a network follows from `model.from`.
-    let known =
-        schema.channels.iter().filter(|it| it.name != "model" || schema.engine != Engine::Network);
-    let all = known.map(|it| Input {
-        hint: ADDRESS_HINT.into(),
-        value: given.get(&it.name).cloned().unwrap_or_default(),
-        is_required: it.required,
-        is_text: true,
-        ..Input::new(&format!("channels.{}.uri", it.name), &it.name, &it.description)
-    });
-    all.collect()
-}
-
-/// `given`: the values that the job has.
-pub(super) fn hyperparameters(
+/// Returns an input for each data channel, prefilled with the job's current URIs.
+pub(super) fn channel_inputs(
     schema: &AlgorithmSchema,
-    given: &BTreeMap<String, String>,
-) -> Vec<Input> {
-    let input = |it: &Hyperparameter| {
-        let default = if it.required { String::new() } else { it.default.to_string() };
-        let value = given.get(&it.name).unwrap_or(&default).clone();
-        let (options, range) = match &it.kind {
-            Kind::Bool => (vec!["true".to_owned(), "false".to_owned()], String::new()),
-            Kind::Choice { options } => (options.clone(), String::new()),
-            Kind::Integer { min, max } => (Vec::new(), range(*min as f64, *max as f64)),
-            Kind::Float { min, max, .. } => (Vec::new(), range(*min, *max)),
-            Kind::Text => (Vec::new(), String::new()),
+    current_values: &BTreeMap<String, String>,
+) -> Vec<FormInput> {
+    // A neural network's `model` channel is derived from `model.from`.
+    let visible_channels =
+        schema.channels.iter().filter(|it| it.name != "model" || schema.engine != Engine::Network);
+    let inputs = visible_channels.map(|channel| FormInput {
+        placeholder: URI_PLACEHOLDER.into(),
+        value: current_values.get(&channel.name).cloned().unwrap_or_default(),
+        is_required: channel.required,
+        is_string: true,
+        ..FormInput::new(
+            &format!("channels.{}.uri", channel.name),
+            &channel.name,
+            &channel.description,
+        )
+    });
+    inputs.collect()
+}
+
+/// Returns an input for each hyperparameter, prefilled with the job's current values.
+pub(super) fn hyperparameter_inputs(
+    schema: &AlgorithmSchema,
+    current_values: &BTreeMap<String, String>,
+) -> Vec<FormInput> {
+    let input = |parameter: &Hyperparameter| {
+        let default =
+            if parameter.required { String::new() } else { parameter.default.to_string() };
+        let value = current_values.get(&parameter.name).unwrap_or(&default).clone();
+        let (options, range) = match &parameter.kind {
+            HyperparameterKind::Bool => {
+                (vec!["true".to_owned(), "false".to_owned()], String::new())
+            }
+            HyperparameterKind::Choice { options } => (options.clone(), String::new()),
+            HyperparameterKind::Integer { min, max } => {
+                (Vec::new(), describe_range(*min as f64, *max as f64))
+            }
+            HyperparameterKind::Float { min, max, .. } => (Vec::new(), describe_range(*min, *max)),
+            HyperparameterKind::Text => (Vec::new(), String::new()),
         };
-        let (key, about) =
-            (format!("{HYPERPARAMETERS}{}", it.name), it.description.clone() + &range);
-        Input {
-            is_rare: !it.required && value == default && !PROMINENT.contains(&it.name.as_str()),
-            is_required: it.required,
-            is_text: matches!(it.kind, Kind::Text | Kind::Choice { .. }),
+
+        let key = format!("{HYPERPARAMETER_PREFIX}{}", parameter.name);
+        let help = parameter.description.clone() + &range;
+        FormInput {
+            is_advanced: !parameter.required
+                && value == default
+                && !PROMINENT_HYPERPARAMETERS.contains(&parameter.name.as_str()),
+            is_required: parameter.required,
+            is_string: matches!(
+                parameter.kind,
+                HyperparameterKind::Text | HyperparameterKind::Choice { .. }
+            ),
             default,
             value,
             options,
-            ..Input::new(&key, &it.name, &about)
+            ..FormInput::new(&key, &parameter.name, &help)
         }
     };
+
     schema.hyperparameters.iter().filter(|it| !it.ignored).map(input).collect()
 }
 
-/// Limits that nobody reaches are left out.
-fn range(min: f64, max: f64) -> String {
+/// Describes a valid range, omitting limits too large to matter.
+fn describe_range(min: f64, max: f64) -> String {
     let number =
         |it: f64| if it != 0.0 && it.abs() < 1e-4 { format!("{it:e}") } else { it.to_string() };
     match (min > -1e6, max < 1e6) {
@@ -174,37 +201,48 @@ fn range(min: f64, max: f64) -> String {
     }
 }
 
-/// The usual settings of a job file. `job`: the one that is repeated.
-pub(super) fn settings(schema: &AlgorithmSchema, job: Option<&JobSpec>) -> Vec<Input> {
-    let mut all = Vec::new();
+/// Returns inputs for the common job settings, prefilled from `job` for a rerun.
+pub(super) fn job_setting_inputs(
+    schema: &AlgorithmSchema,
+    job: Option<&JobSpec>,
+) -> Vec<FormInput> {
+    let mut inputs = Vec::new();
     if schema.engine == Engine::Network {
-        let ends = "Training needs this or the other limit.";
-        all.extend([
-            Input::new("stop.max_epochs", "Epochs", ends),
-            Input::new("stop.max_steps", "Steps", ends),
-            Input::new("batch.global", "Batch", "Samples of a step, over all ranks.").or(64),
-            Input::new("resources.device", "Device", "").or("cpu").among(["cpu", "cuda"]),
+        let limit_help = "Training needs this or the other limit.";
+        inputs.extend([
+            FormInput::new("stop.max_epochs", "Epochs", limit_help),
+            FormInput::new("stop.max_steps", "Steps", limit_help),
+            FormInput::new("batch.global", "Batch", "Samples of a step, over all ranks.")
+                .with_default(64),
+            FormInput::new("resources.device", "Device", "")
+                .with_default("cpu")
+                .with_options(["cpu", "cuda"]),
         ]);
     }
     if schema.name == "transformer" {
-        let about = "A model of the cluster to start from, such as `smollm2:1`.";
-        all.push(Input { is_text: true, ..Input::new("model.from", "Base model", about) });
+        let help = "A model of the cluster to start from, such as `smollm2:1`.";
+        inputs.push(FormInput {
+            is_string: true,
+            ..FormInput::new("model.from", "Base model", help)
+        });
     }
-    all.extend([
-        Input::new("resources.ranks", "Ranks", "Processes that train together.").or(1),
-        Input::new("resources.threads_per_rank", "Threads of each rank", "").or(1),
+    inputs.extend([
+        FormInput::new("resources.ranks", "Ranks", "Processes that train together.")
+            .with_default(1),
+        FormInput::new("resources.threads_per_rank", "Threads of each rank", "").with_default(1),
     ]);
-    let Some(file) =
+
+    let Some(job_toml) =
         job.and_then(|job| toml::Value::try_from(JobSpec { requested: None, ..job.clone() }).ok())
     else {
-        return all;
+        return inputs;
     };
-    for input in &mut all {
-        if let Some(value) = input.key.split('.').try_fold(&file, |table, key| table.get(key)) {
+    for input in &mut inputs {
+        if let Some(value) = input.key.split('.').try_fold(&job_toml, |table, key| table.get(key)) {
             input.value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         }
     }
-    all
+    inputs
 }
 
 #[cfg(test)]
@@ -212,21 +250,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_become_settings_and_texts_stay_texts() {
-        let label = Input {
-            is_text: true,
+    fn only_changes_become_overrides_and_strings_are_quoted() {
+        let label = FormInput {
+            is_string: true,
             value: "y".into(),
-            ..Input::new("hyperparameters.label", "", "")
+            ..FormInput::new("hyperparameters.label", "", "")
         };
-        let rate =
-            Input { value: "0.5".into(), ..Input::new("hyperparameters.rate", "", "").or(0.1) };
-        let of =
-            |input: &Input, form: &[u8]| input.setting(&Fields::parse(form), true).expect("valid");
-        assert_eq!(of(&label, b"hyperparameters.label=+y"), None);
+        let rate = FormInput {
+            value: "0.5".into(),
+            ..FormInput::new("hyperparameters.rate", "", "").with_default(0.1)
+        };
+        let override_for = |input: &FormInput, form: &[u8]| {
+            input.to_override(&FormFields::parse(form), true).expect("valid")
+        };
+
+        assert_eq!(override_for(&label, b"hyperparameters.label=+y"), None);
         assert_eq!(
-            of(&label, b"hyperparameters.label=true").as_deref(),
+            override_for(&label, b"hyperparameters.label=true").as_deref(),
             Some(r#"hyperparameters.label="true""#)
         );
-        assert_eq!(of(&rate, b"").as_deref(), Some("hyperparameters.rate=0.1"));
+        assert_eq!(override_for(&rate, b"").as_deref(), Some("hyperparameters.rate=0.1"));
     }
 }

@@ -1,30 +1,31 @@
-//! The form for a monitor of an endpoint. It also lets the endpoint capture its requests.
+//! The form that creates a monitor for an endpoint, enabling request capture on the endpoint if
+//! necessary.
 
-use api::Spec;
+use api::WorkloadSpec;
 use api::caller::Role;
-use api::protocol::command::{Apply, Expected};
-use api::records::{KIND_ENDPOINT, place};
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::records::{KIND_ENDPOINT, project_folder};
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::response::Response;
 use client::Optional;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::endpoint::{Endpoint, EndpointRecord};
 use coordinator_core::kinds::model::Model;
 use coordinator_core::kinds::monitor::Monitor;
-use coordinator_core::kinds::pipeline::{Pipeline, RunSpec};
-use coordinator_core::rights::Action;
+use coordinator_core::kinds::pipeline::{Pipeline, PipelineRunSpec};
+use coordinator_core::permissions::AccessRequest;
 use maud::html;
-use requests::monitor::{Columns, Create, MIN_ROWS};
+use requests::monitor::{ColumnArgs, CreateMonitorArgs, DEFAULT_MIN_ROWS};
 
-use super::inputs::{ADDRESS_HINT, Input, grid};
-use crate::page::{Page, Problem, Result, field};
-use crate::parts::{self, path_of};
-use crate::visit::{Fields, Visit};
+use super::inputs::{FormInput, URI_PLACEHOLDER, render_grid};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result, parse_field};
+use crate::parts::{self, record_path};
 
-/// The options of `cluster monitor create` that messages name, and their fields.
-const TITLES: [(&str, &str); 5] = [
+/// Maps the `cluster monitor create` flags that appear in errors to the form's labels.
+const FIELD_LABELS: [(&str, &str); 5] = [
     ("--watch", "Watch"),
     ("--label", "Label column"),
     ("--facet", "Groups"),
@@ -32,208 +33,249 @@ const TITLES: [(&str, &str); 5] = [
     ("--every", "Time between checks"),
 ];
 
-struct Draft {
-    /// In the project of the endpoint.
-    visit: Visit,
+struct MonitorForm {
+    /// The request context, scoped to the endpoint's project.
+    context: RequestContext,
     endpoint: EndpointRecord,
     pipelines: Vec<String>,
 }
 
-impl Draft {
-    async fn open(visit: Visit, name: &str) -> Result<Self> {
-        visit.pass.allow(Action::Record(Role::Member, KIND_ENDPOINT, name)).await?;
-        let endpoint = visit.client.record::<Endpoint>(name).await?;
-        let visit = visit.in_project(endpoint.project());
-        let pipelines = visit.client.all::<Pipeline>().await?.into_iter().map(|it| it.id).collect();
-        Ok(Self { visit, endpoint, pipelines })
+impl MonitorForm {
+    async fn open(context: RequestContext, name: &str) -> Result<Self> {
+        context
+            .authorization
+            .authorize(AccessRequest::Record(Role::Member, KIND_ENDPOINT, name))
+            .await?;
+        let endpoint = context.client.record::<Endpoint>(name).await?;
+        let context = context.in_project(endpoint.project());
+        let pipelines =
+            context.client.all_records::<Pipeline>().await?.into_iter().map(|it| it.id).collect();
+        Ok(Self { context, endpoint, pipelines })
     }
 
-    fn captures(&self) -> bool {
+    fn is_capturing(&self) -> bool {
         self.endpoint.status.newest_variants().iter().any(|it| it.spec.serving.capture.is_some())
     }
 
-    /// The data and the label with which its model was trained, as far as they are known.
-    async fn training(&self) -> Option<Fields> {
-        let (client, variant) =
-            (&self.visit.client, self.endpoint.status.newest_variants().first()?);
+    /// Prefills the baseline and label from the model's training run, where known.
+    async fn values_from_training(&self) -> Option<FormFields> {
+        let client = &self.context.client;
+        let variant = self.endpoint.status.newest_variants().first()?;
         let job = client.record::<Model>(&variant.spec.model.to_string()).await.ok()?.spec.job?;
         let run = client.run(&format!("@{job}")).await.ok()?;
         let channels = match &run.workload.as_ref()?.0 {
-            Spec::Job(job) => job.channel_uris(),
-            Spec::Command(command) => command.channels.clone(),
-            Spec::Replicas(_) => return None,
+            WorkloadSpec::Job(job) => job.channel_uris(),
+            WorkloadSpec::Command(command) => command.channels.clone(),
+            WorkloadSpec::Replicas(_) => return None,
         };
+
         let label = ["label", "target"].into_iter().find_map(|name| run.parameters.get(name));
         // Jobs count columns from 1, and monitors from 0.
-        let label = label.filter(|it| !["", "auto"].contains(&it.as_str())).map(|it| {
-            it.parse::<u32>()
-                .map_or_else(|_| it.clone(), |number| number.saturating_sub(1).to_string())
+        let label = label.filter(|column| !["", "auto"].contains(&column.as_str())).map(|column| {
+            column
+                .parse::<u32>()
+                .map_or_else(|_| column.clone(), |number| number.saturating_sub(1).to_string())
         });
-        let form = Fields::default().with("baseline", channels.get("train").map(String::as_str));
+
+        let form =
+            FormFields::default().with("baseline", channels.get("train").map(String::as_str));
         Some(form.with("label", label.as_deref()))
     }
 
-    fn page(&self, form: &Fields, mistake: Option<&str>) -> Page {
+    fn render_page(&self, form: &FormFields, error: Option<&str>) -> Page {
         let id = &self.endpoint.id;
-        let rare = |input: Input| Input { is_rare: true, ..input };
-        let baseline = "A table like the one on which the model was trained. For quality: one that it has not seen.";
+        let advanced = |input: FormInput| FormInput { is_advanced: true, ..input };
+        let baseline_help = "A table like the one on which the model was trained. For quality: one that it has not seen.";
         let mut inputs = vec![
-            Input {
-                hint: ADDRESS_HINT.into(),
-                ..Input::new("baseline", "Baseline", baseline).required()
+            FormInput {
+                placeholder: URI_PLACEHOLDER.into(),
+                ..FormInput::new("baseline", "Baseline", baseline_help).required()
             },
-            Input::new(
+            FormInput::new(
                 "label",
                 "Label column",
                 "The column of the baseline that requests lack: its name, or its number from 0.",
             ),
-            Input::new(
+            FormInput::new(
                 "watch",
                 "Watch",
                 "Quality and bias need the true answers, which `cluster monitor labels` sends.",
             )
-            .or("data")
-            .among(["quality", "bias", "attributions"]),
-            Input::new("every", "Time between checks", "").or("1h"),
-            rare(Input {
-                hint: format!("{id}, or such as {id}-quality"),
-                ..Input::new("name", "Name", "")
+            .with_default("data")
+            .with_options(["quality", "bias", "attributions"]),
+            FormInput::new("every", "Time between checks", "").with_default("1h"),
+            advanced(FormInput {
+                placeholder: format!("{id}, or such as {id}-quality"),
+                ..FormInput::new("name", "Name", "")
             }),
-            rare(
-                Input::new(
+            advanced(
+                FormInput::new(
                     "min_rows",
                     "Fewest rows",
                     "A check with fewer rows leaves them to the next one.",
                 )
-                .or(MIN_ROWS),
+                .with_default(DEFAULT_MIN_ROWS),
             ),
-            rare(Input::new(
+            advanced(FormInput::new(
                 "facet",
                 "Groups",
                 "For bias: a column such as `sex`, `sex=female` or `age=60.5`.",
             )),
-            rare(Input::new(
+            advanced(FormInput::new(
                 "positive",
                 "Positive label",
                 "For bias: the good outcome. For quality: the positive class.",
             )),
         ];
+
         if !self.pipelines.is_empty() {
-            let input =
-                Input::new("pipeline", "Pipeline to start at an alarm", "").among(&self.pipelines);
-            inputs.push(Input { hint: "none".into(), ..input });
+            let input = FormInput::new("pipeline", "Pipeline to start at an alarm", "")
+                .with_options(&self.pipelines);
+            inputs.push(FormInput { placeholder: "none".into(), ..input });
         }
-        if !self.captures() {
+        if !self.is_capturing() {
             inputs.push(
-                Input::new("capture", "Percent of the requests to capture", "From 1 to 100.")
-                    .or(100),
+                FormInput::new("capture", "Percent of the requests to capture", "From 1 to 100.")
+                    .with_default(100),
             );
         }
+
         let fields = html! {
-            @if !self.captures() {
+            @if !self.is_capturing() {
                 p.notice #captures {
                     "This endpoint does not capture its requests yet. It will keep them and their answers in the store, for which new replicas replace the present ones."
                     @if self.endpoint.status.newest_variants().len() > 1 { " Only its first variant will capture." }
                 }
             }
-            (grid(&inputs, form, "More settings"))
+            (render_grid(&inputs, form, "More settings"))
         };
         let body = html! {
             p.lead { "A monitor compares the requests and answers of an endpoint with a baseline, and raises an alarm when they drift." }
-            (super::form(fields, mistake, "Create", &path_of(KIND_ENDPOINT, id)))
+            (super::render_form(fields, error, "Create", &record_path(KIND_ENDPOINT, id)))
         };
-        let words =
+
+        let command_args =
             ["monitor", "create", id, "--baseline", form.get("baseline").unwrap_or("train.csv")];
-        Page::new(format!("New monitor of {id}"), body).placed("/records/monitor", words)
+        Page::new(format!("New monitor of {id}"), body)
+            .with_section_and_command("/records/monitor", command_args)
     }
 
-    async fn create(&self, form: &Fields) -> Result<String> {
-        let (visit, project) = (&self.visit, self.endpoint.project());
-        let files = store::buckets::default_uri(&visit.options.section.uri, &place(project, ""));
-        let baseline = field::<String>(form, "baseline")?;
+    async fn create(&self, form: &FormFields) -> Result<String> {
+        let context = &self.context;
+        let project = self.endpoint.project();
+        let default_bucket_uri = store::buckets::default_uri(
+            &context.options.store_config.uri,
+            &project_folder(project, ""),
+        );
+        let baseline = parse_field::<String>(form, "baseline")?;
         let baseline = baseline
-            .ok_or_else(|| Problem::invalid("baseline: expected the address of a table"))?;
-        super::check_exists(
-            visit,
+            .ok_or_else(|| PageError::invalid("baseline: expected the address of a table"))?;
+        super::check_path_exists(
+            context,
             "baseline",
-            &requests::options::address("baseline", &baseline)?,
+            &requests::options::absolute_uri("baseline", &baseline)?,
         )?;
-        let mut columns = Columns::default();
-        (columns.label, columns.positive) = (field(form, "label")?, field(form, "positive")?);
-        columns.facet.extend(field::<String>(form, "facet")?);
-        let options = Create {
+
+        let mut columns = ColumnArgs::default();
+        (columns.label, columns.positive) =
+            (parse_field(form, "label")?, parse_field(form, "positive")?);
+        columns.facet.extend(parse_field::<String>(form, "facet")?);
+        let options = CreateMonitorArgs {
             endpoint: self.endpoint.id.clone(),
             baseline,
-            watch: super::choice(form, "watch")?.unwrap_or_default(),
+            watch: super::parse_choice(form, "watch")?.unwrap_or_default(),
             columns,
-            name: field(form, "name")?,
-            every: field(form, "every")?,
-            min_rows: field(form, "min_rows")?.unwrap_or(MIN_ROWS),
-            ..Create::default()
+            name: parse_field(form, "name")?,
+            every: parse_field(form, "every")?,
+            min_rows: parse_field(form, "min_rows")?.unwrap_or(DEFAULT_MIN_ROWS),
+            ..CreateMonitorArgs::default()
         };
-        let run = field(form, "pipeline")?.map(|name| Child::Record(RunSpec::new(name).start()));
-        let wanted = requests::monitor::apply(&options, &files, run).map_err(|error| {
-            let retitle = |text: String, (option, title): &(&str, &str)| {
-                text.replace(option, &format!("`{title}`"))
-            };
-            Problem::invalid(TITLES.iter().fold(error.message, retitle))
-        })?;
-        let expected = requests::monitor::replaceable(&visit.client, &wanted.name).await;
-        if !self.captures() {
-            // Before the endpoint changes.
-            let former =
-                visit.client.probing().record::<Monitor>(wanted.name.as_str()).await.optional()?;
-            if former.is_some() && expected == Expected::Absent {
-                return Err(Problem::invalid(format!(
+
+        let run = parse_field(form, "pipeline")?
+            .map(|name| ChildSpec::Record(PipelineRunSpec::new(name).start_request()));
+        let request = requests::monitor::build_request(&options, &default_bucket_uri, run)
+            .map_err(|error| {
+                let replace_flag = |text: String, (option, title): &(&str, &str)| {
+                    text.replace(option, &format!("`{title}`"))
+                };
+                PageError::invalid(FIELD_LABELS.iter().fold(error.message, replace_flag))
+            })?;
+
+        let expected =
+            requests::monitor::creation_precondition(&context.client, &request.name).await;
+        if !self.is_capturing() {
+            // Check for a name conflict before changing the endpoint.
+            let existing_monitor = context
+                .client
+                .for_name_check()
+                .record::<Monitor>(request.name.as_str())
+                .await
+                .optional()?;
+            if existing_monitor.is_some() && expected == Precondition::Absent {
+                return Err(PageError::invalid(format!(
                     "monitor `{}` already exists: choose another name",
-                    wanted.name
+                    request.name
                 )));
             }
-            self.capture(form, &files).await?;
+            self.enable_capture(form, &default_bucket_uri).await?;
         }
-        let monitor =
-            visit.once(form, "monitor").applied::<Monitor>(Apply { expected, ..wanted }).await?;
-        Ok(path_of(Monitor::NAME, &monitor.id))
+
+        let monitor = context
+            .idempotent_client(form, "monitor")
+            .apply_request::<Monitor>(ApplyRequest { expected, ..request })
+            .await?;
+        Ok(record_path(Monitor::NAME, &monitor.id))
     }
 
-    async fn capture(&self, form: &Fields, files: &str) -> Result<()> {
-        let (percent, status) = (field(form, "capture")?.unwrap_or(100), &self.endpoint.status);
+    async fn enable_capture(&self, form: &FormFields, default_bucket_uri: &str) -> Result<()> {
+        let percent = parse_field(form, "capture")?.unwrap_or(100);
+        let status = &self.endpoint.status;
         if !(1..=100).contains(&percent) {
-            return Err(Problem::invalid(format!("capture: found {percent}, expected 1 to 100")));
+            return Err(PageError::invalid(format!("capture: found {percent}, expected 1 to 100")));
         }
-        // Another deployment would end a rollout.
-        let Some(first) = status.newest_variants().first().filter(|_| status.rollout().is_none())
+
+        // A new deployment would abort a rollout in progress.
+        let Some(first_variant) =
+            status.newest_variants().first().filter(|_| status.rollout().is_none())
         else {
-            return Err(Problem::invalid(
+            return Err(PageError::invalid(
                 "the endpoint is changing to another model: wait until that has ended",
             ));
         };
-        let capture = requests::monitor::capture(percent, files);
-        let edit =
-            requests::endpoint::deployment(first.spec.model.to_string(), None, Some(capture));
-        self.visit
-            .once(form, "capture")
-            .applied::<Endpoint>(edit.of(self.endpoint.name.clone()))
+
+        let capture = requests::monitor::capture_setting(percent, default_bucket_uri);
+        let edit = requests::endpoint::deploy_edit(
+            first_variant.spec.model.to_string(),
+            None,
+            Some(capture),
+        );
+        self.context
+            .idempotent_client(form, "capture")
+            .apply_request::<Endpoint>(edit.into_request(self.endpoint.name.clone()))
             .await?;
         Ok(())
     }
 }
 
-/// The address of the form.
-pub(crate) fn path(endpoint: &str) -> String {
-    format!("/new/monitor/{}", parts::segment(endpoint))
+/// Returns the form's URL path.
+pub(crate) fn form_path(endpoint: &str) -> String {
+    format!("/new/monitor/{}", parts::encode_segment(endpoint))
 }
 
-pub(crate) async fn ask(visit: Visit, Path(name): Path<String>) -> Result<Page> {
-    let draft = Draft::open(visit, &name).await?;
-    Ok(draft.page(&draft.training().await.unwrap_or_default(), None))
+pub(crate) async fn show_form(context: RequestContext, Path(name): Path<String>) -> Result<Page> {
+    let monitor_form = MonitorForm::open(context, &name).await?;
+    Ok(monitor_form
+        .render_page(&monitor_form.values_from_training().await.unwrap_or_default(), None))
 }
 
 pub(crate) async fn create(
-    visit: Visit,
+    context: RequestContext,
     Path(name): Path<String>,
     form: Bytes,
 ) -> Result<Response> {
-    let (draft, form) = (Draft::open(visit, &name).await?, Fields::parse(&form));
-    Ok(super::answer(draft.create(&form).await, |mistake| draft.page(&form, Some(mistake))))
+    let monitor_form = MonitorForm::open(context, &name).await?;
+    let form = FormFields::parse(&form);
+    Ok(super::redirect_or_show_error(monitor_form.create(&form).await, |error| {
+        monitor_form.render_page(&form, Some(error))
+    }))
 }

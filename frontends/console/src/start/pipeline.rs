@@ -6,81 +6,105 @@ use axum::extract::Path;
 use axum::response::Response;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{
-    KIND_PIPELINE, KIND_PIPELINE_RUN, Parameter, Pipeline, PipelineRun, RunSpec, Type, text,
+    KIND_PIPELINE, KIND_PIPELINE_RUN, ParameterType, Pipeline, PipelineParameter, PipelineRun,
+    PipelineRunSpec, to_plain_string,
 };
-use coordinator_core::rights::Action;
+use coordinator_core::permissions::AccessRequest;
 use maud::html;
 
-use super::inputs::{self, Input};
-use crate::page::{Page, Problem, Result};
-use crate::parts::{path_of, segment};
-use crate::visit::{Fields, Visit};
+use super::inputs::{self, FormInput};
+use crate::context::{FormFields, RequestContext};
+use crate::page::{Page, PageError, Result};
+use crate::parts::{encode_segment, record_path};
 
-const PARAMETER: &str = "parameter.";
+const PARAMETER_PREFIX: &str = "parameter.";
 
-/// The address of the form. `run`: the id of one whose parameters it begins with.
-pub(crate) fn path(pipeline: &str, run: Option<&str>) -> String {
-    Fields::default().with("run", run).at(&format!("/new/pipeline-run/{}", segment(pipeline)))
+/// Returns the form's URL path. `run` is the id of a run whose parameters prefill the form.
+pub(crate) fn form_path(pipeline: &str, run: Option<&str>) -> String {
+    FormFields::default()
+        .with("run", run)
+        .to_url(&format!("/new/pipeline-run/{}", encode_segment(pipeline)))
 }
 
-async fn open(visit: &Visit, name: &str) -> Result<RecordOf<Pipeline>> {
-    visit.pass.allow(Action::Record(Role::Member, KIND_PIPELINE, name)).await?;
-    Ok(visit.client.record::<Pipeline>(name).await?)
+async fn load_pipeline(context: &RequestContext, name: &str) -> Result<RecordOf<Pipeline>> {
+    context
+        .authorization
+        .authorize(AccessRequest::Record(Role::Member, KIND_PIPELINE, name))
+        .await?;
+    Ok(context.client.record::<Pipeline>(name).await?)
 }
 
-fn input(parameter: &Parameter) -> Input {
-    let about = match parameter.of {
-        Type::String | Type::Boolean => "",
-        Type::Integer => "A whole number.",
-        Type::Float => "A number.",
-        Type::List => "A list, such as `[\"a\", \"b\"]`.",
+fn parameter_input(parameter: &PipelineParameter) -> FormInput {
+    let help = match parameter.value_type {
+        ParameterType::String | ParameterType::Boolean => "",
+        ParameterType::Integer => "A whole number.",
+        ParameterType::Float => "A number.",
+        ParameterType::List => "A list, such as `[\"a\", \"b\"]`.",
     };
-    let input = Input::new(&format!("{PARAMETER}{}", parameter.name), &parameter.name, about);
-    let input = match parameter.of {
-        Type::Boolean => input.among([true, false]),
-        _ => input.among(parameter.choices.iter().map(text)),
+
+    let input =
+        FormInput::new(&format!("{PARAMETER_PREFIX}{}", parameter.name), &parameter.name, help);
+    let input = match parameter.value_type {
+        ParameterType::Boolean => input.with_options([true, false]),
+        _ => input.with_options(parameter.choices.iter().map(to_plain_string)),
     };
+
     match &parameter.default {
-        Some(default) => input.or(text(default)),
+        Some(default) => input.with_default(to_plain_string(default)),
         None => input.required(),
     }
 }
 
-fn page(pipeline: &RecordOf<Pipeline>, form: &Fields, mistake: Option<&str>) -> Page {
-    let (id, spec) = (&pipeline.id, &pipeline.spec);
-    let all = Vec::from_iter(spec.definition.parameters.iter().map(input));
+fn render_page(pipeline: &RecordOf<Pipeline>, form: &FormFields, error: Option<&str>) -> Page {
+    let id = &pipeline.id;
+    let spec = &pipeline.spec;
+    let parameter_inputs = Vec::from_iter(spec.definition.parameters.iter().map(parameter_input));
     let fields = html! {
-        @if all.is_empty() { p { "This pipeline has no parameters." } } @else { (inputs::grid(&all, form, "")) }
+        @if parameter_inputs.is_empty() { p { "This pipeline has no parameters." } } @else { (inputs::render_grid(&parameter_inputs, form, "")) }
         label.tick { input type="checkbox" name="fresh" value="1" checked[form.get("fresh").is_some()]; "Run every step, even if the cache has its result" }
     };
+
     let body = html! {
         @if !spec.description.is_empty() { p.lead { (spec.description) } }
-        (super::form(fields, mistake, "Run", &path_of(KIND_PIPELINE, id)))
+        (super::render_form(fields, error, "Run", &record_path(KIND_PIPELINE, id)))
     };
-    Page::new(format!("Run {id}"), body).placed("/records/pipeline", ["pipeline", "run", id])
+    Page::new(format!("Run {id}"), body)
+        .with_section_and_command("/records/pipeline", ["pipeline", "run", id])
 }
 
-pub(crate) async fn ask(visit: Visit, Path(name): Path<String>) -> Result<Page> {
-    let (pipeline, mut form) = (open(&visit, &name).await?, Fields::default());
-    if let Some(run) = visit.query.get("run") {
-        let values = visit.client.record::<PipelineRun>(run).await?.spec.parameters;
-        form.0.extend(values.iter().map(|(name, it)| (format!("{PARAMETER}{name}"), text(it))));
+pub(crate) async fn show_form(context: RequestContext, Path(name): Path<String>) -> Result<Page> {
+    let pipeline = load_pipeline(&context, &name).await?;
+    let mut form = FormFields::default();
+    if let Some(run) = context.query.get("run") {
+        let values = context.client.record::<PipelineRun>(run).await?.spec.parameters;
+        form.0.extend(
+            values
+                .iter()
+                .map(|(name, it)| (format!("{PARAMETER_PREFIX}{name}"), to_plain_string(it))),
+        );
     }
-    Ok(page(&pipeline, &form, None))
+    Ok(render_page(&pipeline, &form, None))
 }
 
-pub(crate) async fn run(visit: Visit, Path(name): Path<String>, form: Bytes) -> Result<Response> {
-    let (pipeline, form) = (open(&visit, &name).await?, Fields::parse(&form));
-    let given = form.0.iter().filter_map(|(key, value)| {
-        Some((key.strip_prefix(PARAMETER)?.to_owned(), value.as_str().into()))
+pub(crate) async fn start_run(
+    context: RequestContext,
+    Path(name): Path<String>,
+    form: Bytes,
+) -> Result<Response> {
+    let pipeline = load_pipeline(&context, &name).await?;
+    let form = FormFields::parse(&form);
+    let parameters = form.0.iter().filter_map(|(key, value)| {
+        Some((key.strip_prefix(PARAMETER_PREFIX)?.to_owned(), value.as_str().into()))
     });
-    let spec = RunSpec {
-        parameters: given.collect(),
-        is_fresh: form.get("fresh").is_some(),
-        ..RunSpec::new(pipeline.name.clone())
+    let spec = PipelineRunSpec {
+        parameters: parameters.collect(),
+        bypass_cache: form.get("fresh").is_some(),
+        ..PipelineRunSpec::new(pipeline.name.clone())
     };
-    let client = visit.in_project(pipeline.project()).once(&form, "run");
-    let started = client.applied::<PipelineRun>(spec.start()).await.map_err(Problem::from);
-    let started = started.map(|run| path_of(KIND_PIPELINE_RUN, &run.id));
-    Ok(super::answer(started, |mistake| page(&pipeline, &form, Some(mistake))))
+
+    let client = context.in_project(pipeline.project()).idempotent_client(&form, "run");
+    let result =
+        client.apply_request::<PipelineRun>(spec.start_request()).await.map_err(PageError::from);
+    let result = result.map(|run| record_path(KIND_PIPELINE_RUN, &run.id));
+    Ok(super::redirect_or_show_error(result, |error| render_page(&pipeline, &form, Some(error))))
 }

@@ -1,27 +1,27 @@
-//! What a form adds to a job to search for its hyperparameters: their ranges, the objective, and the trials.
+//! The extra form inputs for a hyperparameter search: ranges, objective and trial settings.
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::{Apply, Expected};
-use api::schema::{AlgorithmSchema, Hyperparameter, Kind};
-use api::space::Space;
-use api::{JobSpec, Name, Spec};
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind};
+use api::space::SearchSpace;
+use api::{JobSpec, Name, WorkloadSpec};
 use coordinator_core::kinds::Kind as _;
-use coordinator_core::kinds::tuning::{self, Definition, Template, Tuning, TuningSpec};
+use coordinator_core::kinds::tuning::{self, TrialDefinition, TrialTemplate, Tuning, TuningSpec};
 use maud::{Markup, html};
-use requests::search::JOB_OBJECTIVE;
+use requests::search::DEFAULT_OBJECTIVE;
 use serde_json::json;
 
-use super::inputs::{Input, grid};
-use crate::page::{Problem, Result, field};
+use super::inputs::{FormInput, render_grid};
+use crate::context::FormFields;
+use crate::page::{PageError, Result, parse_field};
 use crate::parts;
-use crate::visit::Fields;
 
-/// The field that names each parameter that is searched.
-const SEARCHED: &str = "searched";
-const RANGE: &str = "range.";
-/// The parameters that people search first. The others are folded.
-const USUAL: [&str; 14] = [
+/// The repeated field that names the hyperparameters to search.
+const SEARCHED_FIELD: &str = "searched";
+const RANGE_PREFIX: &str = "range.";
+/// The most commonly tuned hyperparameters. The others are collapsed.
+const COMMON_HYPERPARAMETERS: [&str; 14] = [
     "learning_rate",
     "eta",
     "max_depth",
@@ -38,167 +38,197 @@ const USUAL: [&str; 14] = [
     "num_factors",
 ];
 
-/// The fields of a search.
-pub(super) struct Search {
-    /// The parameters that can be searched, each with the range that is offered.
+/// The form inputs for a search.
+pub(super) struct SearchInputs {
+    /// The tunable hyperparameters, each with a suggested range.
     ranges: Vec<(Hyperparameter, String)>,
-    settings: Vec<Input>,
+    settings: Vec<FormInput>,
 }
 
-impl Search {
-    /// `values`: the hyperparameters of the job. `reported`: its metrics, if it has run.
+impl SearchInputs {
+    /// Creates the inputs from the job's hyperparameter `values` and, if the job has run, its
+    /// metrics.
     pub(super) fn new(
         schema: &AlgorithmSchema,
         values: &BTreeMap<String, String>,
-        reported: &BTreeMap<String, f64>,
+        run_metrics: &BTreeMap<String, f64>,
     ) -> Self {
-        let tunable = schema.hyperparameters.iter().filter(|it| it.tunable && !it.ignored);
-        let ranges = tunable.map(|it| {
-            let value = values.get(&it.name).cloned().unwrap_or_else(|| it.default.to_string());
-            (it.clone(), around(&it.kind, value.parse().ok()))
+        let tunable_parameters =
+            schema.hyperparameters.iter().filter(|it| it.tunable && !it.ignored);
+        let ranges = tunable_parameters.map(|parameter| {
+            let value = values
+                .get(&parameter.name)
+                .cloned()
+                .unwrap_or_else(|| parameter.default.to_string());
+            (parameter.clone(), suggest_range(&parameter.kind, value.parse().ok()))
         });
+
         let mut metrics = Vec::from_iter(schema.metrics.iter().map(|it| it.name.as_str()));
         metrics.sort_by_key(|name| {
             (
-                !reported.contains_key(*name),
-                *name != JOB_OBJECTIVE,
+                !run_metrics.contains_key(*name),
+                *name != DEFAULT_OBJECTIVE,
                 !name.starts_with("validation:"),
             )
         });
-        let first = metrics.first().copied().unwrap_or_default();
+        let default_objective = metrics.first().copied().unwrap_or_default();
+
         let settings = vec![
-            Input::new(
+            FormInput::new(
                 "objective",
                 "Objective",
                 "The best trial has the best last value of this metric.",
             )
-            .or(first)
-            .among(metrics),
-            Input { hint: "20, or the whole grid".into(), ..Input::new("trials", "Trials", "") },
-            Input::new("parallel", "Trials at the same time", "").or(1),
-            Input::new("strategy", "Strategy", "A grid needs lists or whole numbers.")
-                .or("bayesian")
-                .among(["random", "grid", "hyperband"]),
+            .with_default(default_objective)
+            .with_options(metrics),
+            FormInput {
+                placeholder: "20, or the whole grid".into(),
+                ..FormInput::new("trials", "Trials", "")
+            },
+            FormInput::new("parallel", "Trials at the same time", "").with_default(1),
+            FormInput::new("strategy", "Strategy", "A grid needs lists or whole numbers.")
+                .with_default("bayesian")
+                .with_options(["random", "grid", "hyperband"]),
         ];
         Self { ranges: ranges.collect(), settings }
     }
 
-    /// What a new form has.
-    pub(super) fn offered(&self) -> Fields {
-        let first = USUAL.iter().find(|name| self.ranges.iter().any(|(it, _)| it.name == **name));
-        let ranges =
-            self.ranges.iter().map(|(it, range)| (format!("{RANGE}{}", it.name), range.clone()));
-        Fields(ranges.collect()).with(SEARCHED, first.copied())
+    /// Returns the values of a new form.
+    pub(super) fn initial_values(&self) -> FormFields {
+        let preselected_name = COMMON_HYPERPARAMETERS
+            .iter()
+            .find(|name| self.ranges.iter().any(|(it, _)| it.name == **name));
+        let ranges = self
+            .ranges
+            .iter()
+            .map(|(it, range)| (format!("{RANGE_PREFIX}{}", it.name), range.clone()));
+        FormFields(ranges.collect()).with(SEARCHED_FIELD, preselected_name.copied())
     }
 
-    pub(super) fn draw(&self, form: &Fields) -> Markup {
-        let is_ticked = |it: &Hyperparameter| form.all(SEARCHED).any(|name| name == it.name);
-        let all = self.ranges.iter().map(|(it, _)| it);
-        let (usual, rare): (Vec<_>, Vec<_>) =
-            all.partition(|it| USUAL.contains(&it.name.as_str()) || is_ticked(it));
-        let rows = |all: &[&Hyperparameter]| {
+    pub(super) fn render(&self, form: &FormFields) -> Markup {
+        let is_checked =
+            |it: &Hyperparameter| form.get_all(SEARCHED_FIELD).any(|name| name == it.name);
+        let parameters = self.ranges.iter().map(|(it, _)| it);
+        let (common_parameters, other_parameters): (Vec<_>, Vec<_>) = parameters
+            .partition(|it| COMMON_HYPERPARAMETERS.contains(&it.name.as_str()) || is_checked(it));
+
+        let rows = |parameters: &[&Hyperparameter]| {
             html! {
-                @for it in all {
-                    @let key = format!("{RANGE}{}", it.name);
+                @for parameter in parameters {
+                    @let key = format!("{RANGE_PREFIX}{}", parameter.name);
                     .range {
-                        label { input type="checkbox" name=(SEARCHED) value=(it.name) checked[is_ticked(it)]; (it.name) }
-                        input name=(key) value=[form.get(&key)] aria-label={ "Range of " (it.name) } spellcheck="false";
-                        small { (parts::sentence(&it.description)) }
+                        label { input type="checkbox" name=(SEARCHED_FIELD) value=(parameter.name) checked[is_checked(parameter)]; (parameter.name) }
+                        input name=(key) value=[form.get(&key)] aria-label={ "Range of " (parameter.name) } spellcheck="false";
+                        small { (parts::render_message(&parameter.description)) }
                     }
                 }
             }
         };
+
         html! {
             h2 { "What is searched" }
-            p.muted { (parts::sentence("Tick the hyperparameters. A range is `0..0.5`, `log:1e-5..1`, `int:2..10` or a list such as `adam,sgd`.")) }
-            (rows(&usual))
-            @if !rare.is_empty() { details open[usual.is_empty()] { summary { "More ranges (" (rare.len()) ")" } (rows(&rare)) } }
+            p.muted { (parts::render_message("Tick the hyperparameters. A range is `0..0.5`, `log:1e-5..1`, `int:2..10` or a list such as `adam,sgd`.")) }
+            (rows(&common_parameters))
+            @if !other_parameters.is_empty() { details open[common_parameters.is_empty()] { summary { "More ranges (" (other_parameters.len()) ")" } (rows(&other_parameters)) } }
             h2 { "Trials" }
-            (grid(&self.settings, form, ""))
+            (render_grid(&self.settings, form, ""))
         }
     }
 
-    /// The search that a form describes. `workload`: what the cluster runs for the job.
-    pub(super) fn apply(
+    /// Builds the request that creates the search. `workload` is the spec that the cluster runs for
+    /// `job`.
+    pub(super) fn build_request(
         &self,
-        form: &Fields,
+        form: &FormFields,
         name: Name,
         job: &JobSpec,
-        workload: Spec,
-    ) -> Result<Apply> {
-        let mut space = Space::default();
-        for name in form.all(SEARCHED) {
-            let range = form.get(&format!("{RANGE}{name}")).unwrap_or_default().parse();
-            space.add(name, range).map_err(Problem::invalid)?;
+        workload: WorkloadSpec,
+    ) -> Result<ApplyRequest> {
+        let mut space = SearchSpace::default();
+        for name in form.get_all(SEARCHED_FIELD) {
+            let range = form.get(&format!("{RANGE_PREFIX}{name}")).unwrap_or_default().parse();
+            space.add(name, range).map_err(PageError::invalid)?;
         }
         if space.ranges().is_empty() {
-            return Err(Problem::invalid("nothing is searched: tick at least one hyperparameter"));
+            return Err(PageError::invalid(
+                "nothing is searched: tick at least one hyperparameter",
+            ));
         }
+
         let objective = form.get("objective").unwrap_or(&self.settings[0].default).to_owned();
-        let metric =
-            requests::library::schema(job)?.metrics.into_iter().find(|it| it.name == objective);
-        // An unknown one is refused below.
-        let direction = metric.map_or(api::schema::Direction::Minimize, |it| it.direction);
-        let template = Template::Workload(Box::new(workload.clone()));
-        let definition = Definition { name: String::new(), objective, space, template };
+        let metric = requests::library::schema_for_job(job)?
+            .metrics
+            .into_iter()
+            .find(|it| it.name == objective);
+        // An unknown objective is rejected below.
+        let direction = metric.map_or(api::schema::MetricDirection::Minimize, |it| it.direction);
+
+        let template = TrialTemplate::Workload(Box::new(workload.clone()));
+        let definition = TrialDefinition { name: String::new(), objective, space, template };
         let mut spec = TuningSpec {
-            strategy: super::choice(form, "strategy")?.unwrap_or_default(),
-            parallel: field(form, "parallel")?.unwrap_or(1),
+            strategy: super::parse_choice(form, "strategy")?.unwrap_or_default(),
+            parallel: parse_field(form, "parallel")?.unwrap_or(1),
             ..TuningSpec::new(vec![definition], direction, 0)
         };
-        spec.trials = match field(form, "trials")? {
+        spec.trials = match parse_field(form, "trials")? {
             Some(trials) => trials,
             None => requests::search::default_trials(&spec)?,
         };
-        requests::search::define(&mut spec, 0, job, workload)?;
-        tuning::check(&spec).map_err(Problem::invalid)?;
-        Ok(Apply { expected: Expected::Absent, ..Apply::new(Tuning::NAME, name, json!(spec)) })
+
+        requests::search::set_trial_template(&mut spec, 0, job, workload)?;
+        tuning::validate_spec(&spec).map_err(PageError::invalid)?;
+        Ok(ApplyRequest {
+            expected: Precondition::Absent,
+            ..ApplyRequest::new(Tuning::NAME, name, json!(spec))
+        })
     }
 }
 
-/// A range around a value. That of the schema has all legal values, which are mostly useless ones.
-fn around(kind: &Kind, value: Option<f64>) -> String {
-    let ends = |factor: f64, otherwise: [f64; 2], min: f64, max: f64| {
-        let ends = value.filter(|it| *it > 0.0).map_or(otherwise, |it| [it / factor, it * factor]);
-        ends.map(|it| format!("{it:.1e}").parse().unwrap_or(it).max(min).min(max))
+/// Suggests a range around `value`. The schema's range covers all legal values, most of which are
+/// useless.
+fn suggest_range(kind: &HyperparameterKind, value: Option<f64>) -> String {
+    let bounds = |factor: f64, fallback: [f64; 2], min: f64, max: f64| {
+        let bounds = value.filter(|it| *it > 0.0).map_or(fallback, |it| [it / factor, it * factor]);
+        bounds.map(|it| format!("{it:.1e}").parse().unwrap_or(it).max(min).min(max))
     };
+
     match kind {
-        Kind::Bool => "true,false".into(),
-        Kind::Choice { options } => options.join(","),
-        Kind::Integer { min, max } => {
-            let [low, high] = ends(2.0, [1.0, 10.0], *min as f64, *max as f64);
+        HyperparameterKind::Bool => "true,false".into(),
+        HyperparameterKind::Choice { options } => options.join(","),
+        HyperparameterKind::Integer { min, max } => {
+            let [low, high] = bounds(2.0, [1.0, 10.0], *min as f64, *max as f64);
             format!("int:{}..{}", low.ceil(), high.floor())
         }
-        Kind::Float { min, max, log: true } => {
-            let [low, high] = ends(10.0, [1e-4, 0.1], *min, *max);
+        HyperparameterKind::Float { min, max, log: true } => {
+            let [low, high] = bounds(10.0, [1e-4, 0.1], *min, *max);
             format!("log:{low}..{high}")
         }
-        Kind::Float { min, max, .. } => {
-            let [low, high] = ends(2.0, [0.0, 1.0], *min, *max);
+        HyperparameterKind::Float { min, max, .. } => {
+            let [low, high] = bounds(2.0, [0.0, 1.0], *min, *max);
             format!("{low}..{high}")
         }
-        Kind::Text => String::new(),
+        HyperparameterKind::Text => String::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use api::space::Range;
+    use api::space::ParameterRange;
 
     use super::*;
 
     #[test]
-    fn the_schemas_allow_the_ends_of_all_ranges_that_are_offered() {
-        for schema in requests::library::schemas() {
+    fn suggested_ranges_are_within_schema_limits() {
+        for schema in requests::library::all_schemas() {
             for (parameter, range) in
-                Search::new(&schema, &BTreeMap::new(), &BTreeMap::new()).ranges
+                SearchInputs::new(&schema, &BTreeMap::new(), &BTreeMap::new()).ranges
             {
                 let (min, max) = match parameter.kind {
-                    Kind::Integer { min, max } => (min as f64, max as f64),
-                    Kind::Float { min, max, .. } => (min, max),
+                    HyperparameterKind::Integer { min, max } => (min as f64, max as f64),
+                    HyperparameterKind::Float { min, max, .. } => (min, max),
                     _ => continue,
                 };
-                let is_inside = matches!(range.parse(), Ok(Range::Numbers(it)) if min <= it.min && it.max <= max);
+                let is_inside = matches!(range.parse(), Ok(ParameterRange::Numbers(it)) if min <= it.min && it.max <= max);
                 assert!(is_inside, "{} of {}: {range}", parameter.name, schema.name);
             }
         }

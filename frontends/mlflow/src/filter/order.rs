@@ -1,4 +1,4 @@
-//! Sorts what a search has found, and cuts it into pages.
+//! Sorts and paginates search results.
 
 use std::cmp::Ordering;
 
@@ -7,32 +7,32 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use super::{Field, Searched, Value};
-use crate::error::{Error, Result};
+use super::{FieldValue, SearchField, Searchable};
+use crate::error::{MlflowError, Result};
 
-/// One entry of `order_by`.
+/// An entry of `order_by`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Order {
-    pub(crate) field: Field,
+pub(crate) struct SortOrder {
+    pub(crate) field: SearchField,
     pub(crate) descending: bool,
 }
 
-/// A value as it is sorted. In both directions NaN follows the numbers, and an absent value comes last.
+/// A sortable value. In both directions, NaN follows the numbers and an absent value comes last.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Key {
+pub(crate) enum SortKey {
     Number(Number),
     Text(String),
     NaN,
     Absent,
 }
 
-impl Key {
-    fn of(value: Value<'_>) -> Self {
+impl SortKey {
+    fn from_value(value: FieldValue<'_>) -> Self {
         match value {
-            Value::Number(number) if number.is_nan() => Self::NaN,
-            Value::Number(number) => Self::Number(Number(number)),
-            Value::Text(text) => Self::Text(text.into_owned()),
-            Value::Several(_) | Value::Absent => Self::Absent,
+            FieldValue::Number(number) if number.is_nan() => Self::NaN,
+            FieldValue::Number(number) => Self::Number(Number(number)),
+            FieldValue::Text(text) => Self::Text(text.into_owned()),
+            FieldValue::AnyOf(_) | FieldValue::Absent => Self::Absent,
         }
     }
 
@@ -43,6 +43,7 @@ impl Key {
             Self::NaN => 2,
             Self::Absent => 3,
         };
+
         let order = match (self, other) {
             (Self::Number(a), Self::Number(b)) => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
             (Self::Text(a), Self::Text(b)) => a.cmp(b),
@@ -52,90 +53,107 @@ impl Key {
     }
 }
 
-fn compare(orders: &[Order], a: &[Key], b: &[Key]) -> Ordering {
-    let mut all = orders.iter().zip(a).zip(b).map(|((it, a), b)| a.compare(b, it.descending));
-    all.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+fn compare_keys(orders: &[SortOrder], a: &[SortKey], b: &[SortKey]) -> Ordering {
+    let mut orderings = orders.iter().zip(a).zip(b).map(|((it, a), b)| a.compare(b, it.descending));
+    orderings.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }
 
-/// Collects one page. Its token names a place in the order, so new things do not shift later pages.
+/// Collects one page of results. The page token holds a position in the sort order, so new items do
+/// not shift later pages.
 #[derive(Debug)]
-pub(crate) struct Pager<'a, T> {
-    /// The last one is by a field that is unique.
-    orders: &'a [Order],
+pub(crate) struct PageCollector<'a, T> {
+    /// The last entry must sort by a unique field.
+    orders: &'a [SortOrder],
     limit: usize,
-    after: Option<Vec<Key>>,
-    found: Vec<(Vec<Key>, T)>,
+    start_after: Option<Vec<SortKey>>,
+    items: Vec<(Vec<SortKey>, T)>,
 }
 
-impl<'a, T: Searched> Pager<'a, T> {
-    pub(crate) fn new(orders: &'a [Order], limit: usize, token: Option<&str>) -> Result<Self> {
-        let read = |token: &str| {
+impl<'a, T: Searchable> PageCollector<'a, T> {
+    pub(crate) fn new(orders: &'a [SortOrder], limit: usize, token: Option<&str>) -> Result<Self> {
+        let decode_token = |token: &str| {
             let json = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
-            match serde_json::from_slice::<(Vec<Order>, Vec<Key>)>(&json) {
-                Ok((own, keys)) if own == orders && keys.len() == orders.len() => Ok(keys),
-                _ => Err(Error::invalid(
+            match serde_json::from_slice::<(Vec<SortOrder>, Vec<SortKey>)>(&json) {
+                Ok((token_orders, keys))
+                    if token_orders == orders && keys.len() == orders.len() =>
+                {
+                    Ok(keys)
+                }
+                _ => Err(MlflowError::invalid(
                     "Invalid page token: expected the one of the former page, with the same order_by.",
                 )),
             }
         };
-        Ok(Self { orders, limit, after: token.map(read).transpose()?, found: Vec::new() })
+
+        Ok(Self {
+            orders,
+            limit,
+            start_after: token.map(decode_token).transpose()?,
+            items: Vec::new(),
+        })
     }
 
-    /// The place at which the former page has ended.
-    pub(crate) fn after(&self) -> Option<&[Key]> {
-        self.after.as_deref()
+    /// Returns the sort keys of the previous page's last item.
+    pub(crate) fn start_after(&self) -> Option<&[SortKey]> {
+        self.start_after.as_deref()
     }
 
-    pub(crate) fn keys(&self, thing: &T) -> Vec<Key> {
-        self.orders.iter().map(|order| Key::of(thing.value(&order.field))).collect()
+    pub(crate) fn sort_keys(&self, item: &T) -> Vec<SortKey> {
+        self.orders.iter().map(|order| SortKey::from_value(item.value(&order.field))).collect()
     }
 
-    pub(crate) fn add(&mut self, thing: T) {
-        let keys = self.keys(&thing);
-        if self.after().is_none_or(|after| compare(self.orders, &keys, after).is_gt()) {
-            self.found.push((keys, thing));
+    pub(crate) fn add(&mut self, item: T) {
+        let keys = self.sort_keys(&item);
+        if self
+            .start_after()
+            .is_none_or(|start_after| compare_keys(self.orders, &keys, start_after).is_gt())
+        {
+            self.items.push((keys, item));
         }
     }
 
-    /// How many more it needs to fill the page, and to know that another one follows.
-    pub(crate) fn lacks(&self) -> usize {
-        (self.limit + 1).saturating_sub(self.found.len())
+    /// Returns how many more items are needed to fill the page and to know that another page
+    /// follows.
+    pub(crate) fn remaining_needed(&self) -> usize {
+        (self.limit + 1).saturating_sub(self.items.len())
     }
 
-    /// Whether the page is final, if nothing that is still to come is before `reached` by the first `fields` orders.
-    pub(crate) fn is_final(&mut self, reached: &[Key], fields: usize) -> bool {
-        if self.lacks() > 0 {
+    /// Returns whether the page can no longer change, given that no remaining item sorts before
+    /// `last_scanned` on the first `field_count` fields.
+    pub(crate) fn is_final(&mut self, last_scanned: &[SortKey], field_count: usize) -> bool {
+        if self.remaining_needed() > 0 {
             return false;
         }
-        self.sort();
-        compare(&self.orders[..fields], &self.found[self.limit - 1].0, reached).is_lt()
+        self.sort_and_truncate();
+        compare_keys(&self.orders[..field_count], &self.items[self.limit - 1].0, last_scanned)
+            .is_lt()
     }
 
-    fn sort(&mut self) {
-        self.found.sort_by(|a, b| compare(self.orders, &a.0, &b.0));
-        self.found.truncate(self.limit + 1);
+    fn sort_and_truncate(&mut self) {
+        self.items.sort_by(|a, b| compare_keys(self.orders, &a.0, &b.0));
+        self.items.truncate(self.limit + 1);
     }
 
-    /// The page, and the token of the next one.
+    /// Returns the page and the next page's token.
     pub(crate) fn finish(mut self) -> (Vec<T>, Option<String>) {
-        self.sort();
-        let token = (self.lacks() == 0).then(|| {
-            self.found.pop();
-            let place = (self.orders, &self.found[self.limit - 1].0);
-            URL_SAFE_NO_PAD.encode(serde_json::to_vec(&place).unwrap_or_default())
+        self.sort_and_truncate();
+        let token = (self.remaining_needed() == 0).then(|| {
+            self.items.pop();
+            let position = (self.orders, &self.items[self.limit - 1].0);
+            URL_SAFE_NO_PAD.encode(serde_json::to_vec(&position).unwrap_or_default())
         });
-        (self.found.into_iter().map(|(_, thing)| thing).collect(), token)
+        (self.items.into_iter().map(|(_, item)| item).collect(), token)
     }
 }
 
-/// One page of things that are all at hand. `limit` is at least 1.
-pub(crate) fn page<T: Searched>(
-    things: Vec<T>,
-    orders: &[Order],
+/// Returns one page of an in-memory list. `limit` must be at least 1.
+pub(crate) fn paginate<T: Searchable>(
+    items: Vec<T>,
+    orders: &[SortOrder],
     limit: usize,
     token: Option<&str>,
 ) -> Result<(Vec<T>, Option<String>)> {
-    let mut pager = Pager::new(orders, limit, token)?;
-    things.into_iter().for_each(|thing| pager.add(thing));
+    let mut pager = PageCollector::new(orders, limit, token)?;
+    items.into_iter().for_each(|item| pager.add(item));
     Ok(pager.finish())
 }

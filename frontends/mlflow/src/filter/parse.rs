@@ -1,228 +1,263 @@
-//! Reads filters and the entries of `order_by`. Every error names a position.
+//! Parses filters and `order_by` entries. Syntax errors report a position.
 
 use std::collections::BTreeSet;
 
-use super::{Clause, Entity, Field, Language, Order, Sign, Test, Type, lower_case};
-use crate::error::{Error, Result, shown};
+use super::{
+    Comparator, FieldEntity, FieldType, FilterClause, Predicate, SearchField, SearchSchema,
+    SortOrder, lower_case,
+};
+use crate::error::{MlflowError, Result, sanitize_for_message};
 
-const CLAUSES_MAX: usize = 200;
-const ORDERS_MAX: usize = 20;
-/// The time that `LIKE` can take grows with this.
-const PATTERN_BYTES_MAX: usize = 1_000;
+const MAX_CLAUSES: usize = 200;
+const MAX_ORDER_FIELDS: usize = 20;
+/// Bounds the time that a `LIKE` match can take.
+const MAX_PATTERN_BYTES: usize = 1_000;
 const QUOTES: [char; 3] = ['\'', '"', '`'];
-const ENTITIES: [(Entity, &[&str]); 5] = [
-    (Entity::Attribute, &["attributes", "attribute", "attr", "run"]),
-    (Entity::Metric, &["metrics", "metric"]),
-    (Entity::Parameter, &["params", "param", "parameters", "parameter"]),
-    (Entity::Tag, &["tags", "tag"]),
-    (Entity::Dataset, &["datasets", "dataset"]),
+const ENTITIES: [(FieldEntity, &[&str]); 5] = [
+    (FieldEntity::Attribute, &["attributes", "attribute", "attr", "run"]),
+    (FieldEntity::Metric, &["metrics", "metric"]),
+    (FieldEntity::Parameter, &["params", "param", "parameters", "parameter"]),
+    (FieldEntity::Tag, &["tags", "tag"]),
+    (FieldEntity::Dataset, &["datasets", "dataset"]),
 ];
 const DATASET_KEYS: [&str; 3] = ["name", "digest", "context"];
-const SIGNS: [(&str, Sign); 6] = [
-    ("=", Sign::Equal),
-    ("!=", Sign::NotEqual),
-    ("<", Sign::Less),
-    ("<=", Sign::LessOrEqual),
-    (">", Sign::Greater),
-    (">=", Sign::GreaterOrEqual),
+const COMPARATORS: [(&str, Comparator); 6] = [
+    ("=", Comparator::Equal),
+    ("!=", Comparator::NotEqual),
+    ("<", Comparator::Less),
+    ("<=", Comparator::LessOrEqual),
+    (">", Comparator::Greater),
+    (">=", Comparator::GreaterOrEqual),
 ];
 
-impl Language {
-    pub(crate) fn filter(&self, text: &str) -> Result<Vec<Clause>> {
-        let (mut reader, mut clauses) = (Reader::new("filter", text), Vec::new());
-        // MLflow does not insist on an `AND` between clauses, nor on a clause after it.
-        while let Some(token) = reader.next()? {
+impl SearchSchema {
+    pub(crate) fn parse_filter(&self, text: &str) -> Result<Vec<FilterClause>> {
+        let mut lexer = Lexer::new("filter", text);
+        let mut clauses = Vec::new();
+        // MLflow requires neither an `AND` between clauses nor a clause after an `AND`.
+        while let Some(token) = lexer.next_token()? {
             if token.eq_ignore_ascii_case("or") {
-                return Err(reader.expected("AND; MLflow's filters have no OR"));
-            } else if clauses.len() == CLAUSES_MAX {
-                return Err(reader.expected(&format!("the end after {CLAUSES_MAX} comparisons")));
+                return Err(lexer.expected("AND; MLflow's filters have no OR"));
+            } else if clauses.len() == MAX_CLAUSES {
+                return Err(lexer.expected(&format!("the end after {MAX_CLAUSES} comparisons")));
             } else if !token.eq_ignore_ascii_case("and") {
-                let (field, kind) = self.read_field(&reader)?;
-                let test = self.read_test(&mut reader, field.entity, kind)?;
-                clauses.push(Clause { field, test });
+                let (field, field_type) = self.read_field(&lexer)?;
+                let predicate = self.read_predicate(&mut lexer, field.entity, field_type)?;
+                clauses.push(FilterClause { field, predicate });
             }
         }
         Ok(clauses)
     }
 
-    /// A text that is only a field.
-    pub(crate) fn field(&self, text: &str) -> Result<Field> {
-        let mut reader = Reader::new("field", text);
-        reader.next()?;
-        let (field, _) = self.read_field(&reader)?;
-        reader.end().map(|()| field)
+    /// Parses a string that contains only a field.
+    pub(crate) fn parse_field(&self, text: &str) -> Result<SearchField> {
+        let mut lexer = Lexer::new("field", text);
+        lexer.next_token()?;
+        let (field, _) = self.read_field(&lexer)?;
+        lexer.expect_end().map(|()| field)
     }
 
-    /// Entries such as `metrics.loss DESC`.
-    pub(crate) fn orders(&self, texts: &[&str]) -> Result<Vec<Order>> {
-        if texts.len() > ORDERS_MAX {
-            return Err(Error::value("order_by", texts, &format!("at most {ORDERS_MAX} fields.")));
+    /// Parses entries such as `metrics.loss DESC`.
+    pub(crate) fn parse_order_by(&self, entries: &[&str]) -> Result<Vec<SortOrder>> {
+        if entries.len() > MAX_ORDER_FIELDS {
+            return Err(MlflowError::value(
+                "order_by",
+                entries,
+                &format!("at most {MAX_ORDER_FIELDS} fields."),
+            ));
         }
-        let mut orders: Vec<Order> = Vec::new();
-        for text in texts {
-            let mut reader = Reader::new("order_by clause", text);
-            reader.next()?;
-            let (field, _) = self.read_field(&reader)?;
-            if field.entity == Entity::Dataset {
-                return Err(reader.expected("an attribute, a metric, a parameter or a tag"));
+
+        let mut orders: Vec<SortOrder> = Vec::new();
+        for text in entries {
+            let mut lexer = Lexer::new("order_by clause", text);
+            lexer.next_token()?;
+            let (field, _) = self.read_field(&lexer)?;
+            if field.entity == FieldEntity::Dataset {
+                return Err(lexer.expected("an attribute, a metric, a parameter or a tag"));
             } else if orders.iter().any(|order| order.field == field) {
-                return Err(reader.expected("another field: `order_by` contains duplicate fields"));
+                return Err(lexer.expected("another field: `order_by` contains duplicate fields"));
             }
-            let descending = match reader.next()?.map(str::to_ascii_uppercase).as_deref() {
+
+            let descending = match lexer.next_token()?.map(str::to_ascii_uppercase).as_deref() {
                 None | Some("ASC") => false,
                 Some("DESC") => true,
-                Some(_) => return Err(reader.expected("ASC or DESC")),
+                Some(_) => return Err(lexer.expected("ASC or DESC")),
             };
-            reader.end()?;
-            orders.push(Order { field, descending });
+            lexer.expect_end()?;
+            orders.push(SortOrder { field, descending });
         }
         Ok(orders)
     }
 
-    /// The present token as a field.
-    fn read_field(&self, reader: &Reader<'_>) -> Result<(Field, Type)> {
-        let (entity, key) = reader.token.split_once('.').unwrap_or(("attribute", reader.token));
-        let mut known = ENTITIES
-            .iter()
-            .filter(|(entity, _)| *entity == Entity::Attribute || self.entities.contains(entity));
-        let prefixes: Vec<&str> = known.clone().map(|(_, names)| names[0]).collect();
-        let Some(&(entity, _)) = known.find(|(_, names)| names.contains(&unquoted(entity))) else {
-            return Err(reader.expected(&format!("an entity type: {}", prefixes.join(", "))));
+    /// Parses the current token as a field.
+    fn read_field(&self, lexer: &Lexer<'_>) -> Result<(SearchField, FieldType)> {
+        let (entity, key) = lexer.token.split_once('.').unwrap_or(("attribute", lexer.token));
+        let mut allowed_entities = ENTITIES.iter().filter(|(entity, _)| {
+            *entity == FieldEntity::Attribute || self.entities.contains(entity)
+        });
+        let prefixes: Vec<&str> = allowed_entities.clone().map(|(_, names)| names[0]).collect();
+        let Some(&(entity, _)) =
+            allowed_entities.find(|(_, names)| names.contains(&strip_quotes(entity)))
+        else {
+            return Err(lexer.expected(&format!("an entity type: {}", prefixes.join(", "))));
         };
-        let mut key = unquoted(key);
-        let kind = match entity {
-            Entity::Attribute => {
+
+        let mut key = strip_quotes(key);
+        let field_type = match entity {
+            FieldEntity::Attribute => {
                 key = self.aliases.iter().find(|(alias, _)| *alias == key).map_or(key, |it| it.1);
-                let Some((_, kind)) = self.attributes.iter().find(|(name, _)| *name == key) else {
+                let Some((_, field_type)) = self.attributes.iter().find(|(name, _)| *name == key)
+                else {
                     let names: Vec<&str> = self.attributes.iter().map(|(name, _)| *name).collect();
-                    let (names, prefixes) = (names.join(", "), prefixes[1..].join(".KEY, "));
+                    let names = names.join(", ");
+                    let prefixes = prefixes[1..].join(".KEY, ");
                     return Err(
-                        reader.expected(&format!("an attribute key ({names}) or {prefixes}.KEY"))
+                        lexer.expected(&format!("an attribute key ({names}) or {prefixes}.KEY"))
                     );
                 };
-                *kind
+                *field_type
             }
-            Entity::Dataset if DATASET_KEYS.contains(&key) => Type::Id,
-            Entity::Dataset => return Err(reader.expected("a dataset key: name, digest, context")),
-            _ if key.is_empty() => return Err(reader.expected("a key after the dot")),
-            Entity::Metric => Type::Number,
-            _ if self.lists => Type::Id,
-            _ => Type::Text,
+            FieldEntity::Dataset if DATASET_KEYS.contains(&key) => FieldType::Id,
+            FieldEntity::Dataset => {
+                return Err(lexer.expected("a dataset key: name, digest, context"));
+            }
+            _ if key.is_empty() => return Err(lexer.expected("a key after the dot")),
+            FieldEntity::Metric => FieldType::Number,
+            _ if self.allows_lists => FieldType::Id,
+            _ => FieldType::Text,
         };
-        Ok((Field { entity, key: key.to_owned() }, kind))
+        Ok((SearchField { entity, key: key.to_owned() }, field_type))
     }
 
-    fn read_test(&self, reader: &mut Reader<'_>, entity: Entity, kind: Type) -> Result<Test> {
-        let comparator = reader.next()?.unwrap_or_default().to_ascii_uppercase();
-        if kind == Type::Number {
-            let Some((_, sign)) = SIGNS.iter().find(|(text, _)| *text == comparator) else {
-                return Err(reader.expected("a comparator for numbers: =, !=, <, <=, >, >="));
+    fn read_predicate(
+        &self,
+        lexer: &mut Lexer<'_>,
+        entity: FieldEntity,
+        field_type: FieldType,
+    ) -> Result<Predicate> {
+        let comparator = lexer.next_token()?.unwrap_or_default().to_ascii_uppercase();
+        if field_type == FieldType::Number {
+            let Some((_, operator)) = COMPARATORS.iter().find(|(text, _)| *text == comparator)
+            else {
+                return Err(lexer.expected("a comparator for numbers: =, !=, <, <=, >, >="));
             };
-            let is_number = |text: &&str| text.contains(|letter: char| letter.is_ascii_digit());
-            let number = reader.next()?.filter(is_number).and_then(|text| text.parse().ok());
-            let number =
-                number.ok_or_else(|| reader.expected("a numeric value, without quotes"))?;
-            return Ok(Test::Number(*sign, number));
+            let is_number =
+                |text: &&str| text.contains(|character: char| character.is_ascii_digit());
+            let number = lexer.next_token()?.filter(is_number).and_then(|text| text.parse().ok());
+            let number = number.ok_or_else(|| lexer.expected("a numeric value, without quotes"))?;
+            return Ok(Predicate::Number(*operator, number));
         }
-        let (has_lists, is_optional) =
-            (kind == Type::Id, matches!(entity, Entity::Parameter | Entity::Tag));
+
+        let allows_lists = field_type == FieldType::Id;
+        let is_nullable = matches!(entity, FieldEntity::Parameter | FieldEntity::Tag);
         Ok(match comparator.as_str() {
-            "=" => Test::Among([reader.text()?.to_owned()].into()),
-            "!=" => Test::NotAmong([reader.text()?.to_owned()].into()),
-            "LIKE" => Test::Like(reader.pattern()?.to_owned()),
-            "ILIKE" => Test::LikeInAnyCase(lower_case(reader.pattern()?)),
-            "IN" if has_lists => Test::Among(reader.list()?),
-            "NOT" if has_lists => {
-                reader.one_of(&["IN"])?;
-                Test::NotAmong(reader.list()?)
+            "=" => Predicate::In([lexer.read_string()?.to_owned()].into()),
+            "!=" => Predicate::NotIn([lexer.read_string()?.to_owned()].into()),
+            "LIKE" => Predicate::Like(lexer.read_pattern()?.to_owned()),
+            "ILIKE" => Predicate::LikeIgnoreCase(lower_case(lexer.read_pattern()?)),
+            "IN" if allows_lists => Predicate::In(lexer.read_list()?),
+            "NOT" if allows_lists => {
+                lexer.expect_one_of(&["IN"])?;
+                Predicate::NotIn(lexer.read_list()?)
             }
-            "IS" if is_optional => match reader.one_of(&["NULL", "NOT"])? {
-                "NULL" => Test::Absent,
-                _ => reader.one_of(&["NULL"]).map(|_| Test::Present)?,
+            "IS" if is_nullable => match lexer.expect_one_of(&["NULL", "NOT"])? {
+                "NULL" => Predicate::IsNull,
+                _ => lexer.expect_one_of(&["NULL"]).map(|_| Predicate::IsNotNull)?,
             },
             _ => {
-                let lists = if has_lists { ", IN, NOT IN" } else { "" };
-                let nulls = if is_optional { ", IS NULL, IS NOT NULL" } else { "" };
-                let all = format!("a comparator for strings: =, !=, LIKE, ILIKE{lists}{nulls}");
-                return Err(reader.expected(&all));
+                let lists = if allows_lists { ", IN, NOT IN" } else { "" };
+                let nulls = if is_nullable { ", IS NULL, IS NOT NULL" } else { "" };
+                let expectation =
+                    format!("a comparator for strings: =, !=, LIKE, ILIKE{lists}{nulls}");
+                return Err(lexer.expected(&expectation));
             }
         })
     }
 }
 
-fn unquoted(text: &str) -> &str {
+fn strip_quotes(text: &str) -> &str {
     let inner = |quote: &char| text.strip_prefix(*quote)?.strip_suffix(*quote);
     QUOTES.iter().find_map(inner).unwrap_or(text)
 }
 
-/// The length of the quoted text at the start, with its quotes. As in MLflow, a quote that is doubled or follows a
-/// backslash does not end it, unless no other one does; and both characters stay in the value.
+/// Returns the length of the quoted string at the start of `text`, including its quotes. As in
+/// MLflow, a doubled or backslash-escaped quote does not close the string, and both characters stay
+/// in the value. If nothing else closes it, the last backslash-escaped quote does.
 fn quoted_length(text: &str) -> Option<usize> {
-    let (bytes, mut at, mut escaped) = (text.as_bytes(), 1, None);
-    while let Some(&byte) = bytes.get(at) {
-        if (byte == b'\\' || byte == bytes[0]) && bytes.get(at + 1) == Some(&bytes[0]) {
-            at += 2;
-            escaped = (byte == b'\\').then_some(at).or(escaped);
+    let bytes = text.as_bytes();
+    let mut position = 1;
+    let mut last_escaped_quote = None;
+    while let Some(&byte) = bytes.get(position) {
+        if (byte == b'\\' || byte == bytes[0]) && bytes.get(position + 1) == Some(&bytes[0]) {
+            position += 2;
+            last_escaped_quote = (byte == b'\\').then_some(position).or(last_escaped_quote);
         } else if byte == bytes[0] {
-            return Some(at + 1);
+            return Some(position + 1);
         } else {
-            at += 1;
+            position += 1;
         }
     }
-    escaped
+    last_escaped_quote
 }
 
-/// Cuts a text into tokens.
-struct Reader<'a> {
-    /// What the text is, for messages.
-    what: &'static str,
+/// Splits a string into tokens.
+struct Lexer<'a> {
+    /// The name of the input in error messages, such as "filter".
+    input_name: &'static str,
     text: &'a str,
-    /// The last token, and the byte at which it starts. It is empty at the end.
+    /// The current token, which begins at byte `start`. Empty at the end of the input.
     token: &'a str,
     start: usize,
 }
 
-impl<'a> Reader<'a> {
-    fn new(what: &'static str, text: &'a str) -> Self {
-        Self { what, text, token: "", start: 0 }
+impl<'a> Lexer<'a> {
+    fn new(input_name: &'static str, text: &'a str) -> Self {
+        Self { input_name, text, token: "", start: 0 }
     }
 
-    fn expected(&self, expected: &str) -> Error {
-        let at = self.text[..self.start].chars().count() + 1;
-        let found = match self.token {
+    fn expected(&self, expected: &str) -> MlflowError {
+        let position = self.text[..self.start].chars().count() + 1;
+        let actual = match self.token {
             "" => "the end".to_owned(),
-            token => format!("`{}`", shown(token)),
+            token => format!("`{}`", sanitize_for_message(token)),
         };
-        let what = self.what;
-        Error::invalid(format!(
-            "Invalid {what}: found {found} at character {at}, expected {expected}."
+        let input_name = self.input_name;
+        MlflowError::invalid(format!(
+            "Invalid {input_name}: found {actual} at character {position}, expected {expected}."
         ))
     }
 
-    fn next(&mut self) -> Result<Option<&'a str>> {
+    fn next_token(&mut self) -> Result<Option<&'a str>> {
         let rest = self.text[self.start + self.token.len()..].trim_start();
-        (self.start, self.token) = (self.text.len() - rest.len(), rest);
-        let is_sign = |letter: char| "<>=!".contains(letter);
+        self.start = self.text.len() - rest.len();
+        self.token = rest;
+
+        let is_operator_char = |character: char| "<>=!".contains(character);
         let length = match rest.chars().next() {
             None => return Ok(None),
             Some('(' | ')' | ',' | ';') => 1,
-            Some(first) if is_sign(first) => rest.find(|it| !is_sign(it)).unwrap_or(rest.len()),
+            Some(first) if is_operator_char(first) => {
+                rest.find(|it| !is_operator_char(it)).unwrap_or(rest.len())
+            }
             Some(_) => self.word_length(rest)?,
         };
+
         self.token = &rest[..length];
         Ok(Some(self.token))
     }
 
-    /// A word consists of parts with dots between them, and each part can be in quotes.
+    /// Returns the length of the leading word, which consists of dot-separated, optionally quoted
+    /// parts.
     fn word_length(&self, text: &str) -> Result<usize> {
-        let ends =
+        let is_delimiter =
             |it: char| it.is_whitespace() || "<>=!(),;.".contains(it) || QUOTES.contains(&it);
+
         let mut length = 0;
         loop {
             let rest = &text[length..];
             length += match rest.starts_with(QUOTES) {
                 true => quoted_length(rest).ok_or_else(|| self.expected("a closing quote"))?,
-                false => rest.find(ends).unwrap_or(rest.len()),
+                false => rest.find(is_delimiter).unwrap_or(rest.len()),
             };
             if !text[length..].starts_with('.') {
                 return Ok(length);
@@ -231,47 +266,49 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn end(&mut self) -> Result<()> {
-        self.next()?.map_or(Ok(()), |_| Err(self.expected("the end")))
+    fn expect_end(&mut self) -> Result<()> {
+        self.next_token()?.map_or(Ok(()), |_| Err(self.expected("the end")))
     }
 
-    fn one_of(&mut self, words: &[&'static str]) -> Result<&'static str> {
-        let token = self.next()?.unwrap_or_default();
-        let found = words.iter().find(|word| word.eq_ignore_ascii_case(token));
-        found.copied().ok_or_else(|| self.expected(&format!("`{}`", words.join("` or `"))))
+    fn expect_one_of(&mut self, words: &[&'static str]) -> Result<&'static str> {
+        let token = self.next_token()?.unwrap_or_default();
+        let matching_word = words.iter().find(|word| word.eq_ignore_ascii_case(token));
+        matching_word.copied().ok_or_else(|| self.expected(&format!("`{}`", words.join("` or `"))))
     }
 
-    fn text(&mut self) -> Result<&'a str> {
-        self.next()?;
-        self.present_text()
+    fn read_string(&mut self) -> Result<&'a str> {
+        self.next_token()?;
+        self.current_string()
     }
 
-    fn present_text(&self) -> Result<&'a str> {
+    fn current_string(&self) -> Result<&'a str> {
         let token = self.token;
         match token.starts_with(['\'', '"']) && quoted_length(token) == Some(token.len()) {
-            true => Ok(unquoted(token)),
+            true => Ok(strip_quotes(token)),
             false => Err(self.expected("a quoted string value, such as 'my-value'")),
         }
     }
 
-    fn pattern(&mut self) -> Result<&'a str> {
-        let pattern = Some(self.text()?).filter(|pattern| pattern.len() <= PATTERN_BYTES_MAX);
-        pattern.ok_or_else(|| self.expected(&format!("at most {PATTERN_BYTES_MAX} bytes")))
+    fn read_pattern(&mut self) -> Result<&'a str> {
+        let pattern =
+            Some(self.read_string()?).filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES);
+        pattern.ok_or_else(|| self.expected(&format!("at most {MAX_PATTERN_BYTES} bytes")))
     }
 
-    /// MLflow reads a list as a tuple of Python. So it can end with a comma, and backslashes escape.
-    fn list(&mut self) -> Result<BTreeSet<String>> {
-        self.one_of(&["("])?;
-        let mut texts = BTreeSet::new();
-        while self.next()? != Some(")") || texts.is_empty() {
-            let parts = self.present_text()?.split("\\\\");
+    /// Reads a list. MLflow parses lists as Python tuples, so a trailing comma is allowed and
+    /// backslashes are escapes.
+    fn read_list(&mut self) -> Result<BTreeSet<String>> {
+        self.expect_one_of(&["("])?;
+        let mut values = BTreeSet::new();
+        while self.next_token()? != Some(")") || values.is_empty() {
+            let parts = self.current_string()?.split("\\\\");
             let parts: Vec<_> =
                 parts.map(|it| it.replace("\\'", "'").replace("\\\"", "\"")).collect();
-            texts.insert(parts.join("\\"));
-            if self.one_of(&[",", ")"])? == ")" {
+            values.insert(parts.join("\\"));
+            if self.expect_one_of(&[",", ")"])? == ")" {
                 break;
             }
         }
-        Ok(texts)
+        Ok(values)
     }
 }

@@ -1,8 +1,8 @@
 use super::*;
-use crate::search::RUNS;
+use crate::search::RUN_SCHEMA;
 
-/// Seeded random numbers below a bound.
-fn draws(mut seed: u64) -> impl FnMut(usize) -> usize {
+/// Returns a seeded generator of random numbers below a bound.
+fn seeded_rng(mut seed: u64) -> impl FnMut(usize) -> usize {
     move |bound| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33) as usize % bound
@@ -10,24 +10,31 @@ fn draws(mut seed: u64) -> impl FnMut(usize) -> usize {
 }
 
 #[test]
-fn clauses_are_read() {
+fn parses_clauses() {
     let text = "metric.`val/loss`<=-1e-3 AND tags.mlflow.source.name ilike \"%É_\" and param.'a b' is not null \
                 and run_id NOT IN ('a', \"b\\\"\",) and `Run name` = 'it''s' and created>.5";
-    let clause =
-        |entity, key: &str, test| Clause { field: Field { entity, key: key.into() }, test };
+    let clause = |entity, key: &str, predicate| FilterClause {
+        field: SearchField { entity, key: key.into() },
+        predicate,
+    };
     let expected = [
-        clause(Entity::Metric, "val/loss", Test::Number(Sign::LessOrEqual, -0.001)),
-        clause(Entity::Tag, "mlflow.source.name", Test::LikeInAnyCase("%é_".into())),
-        clause(Entity::Parameter, "a b", Test::Present),
-        clause(Entity::Attribute, "run_id", Test::NotAmong(["a".into(), "b\"".into()].into())),
-        clause(Entity::Attribute, "run_name", Test::Among(["it''s".into()].into())),
-        clause(Entity::Attribute, "start_time", Test::Number(Sign::Greater, 0.5)),
+        clause(FieldEntity::Metric, "val/loss", Predicate::Number(Comparator::LessOrEqual, -0.001)),
+        clause(FieldEntity::Tag, "mlflow.source.name", Predicate::LikeIgnoreCase("%é_".into())),
+        clause(FieldEntity::Parameter, "a b", Predicate::IsNotNull),
+        clause(
+            FieldEntity::Attribute,
+            "run_id",
+            Predicate::NotIn(["a".into(), "b\"".into()].into()),
+        ),
+        clause(FieldEntity::Attribute, "run_name", Predicate::In(["it''s".into()].into())),
+        clause(FieldEntity::Attribute, "start_time", Predicate::Number(Comparator::Greater, 0.5)),
     ];
-    assert_eq!(RUNS.filter(text).expect("a filter"), expected);
+
+    assert_eq!(RUN_SCHEMA.parse_filter(text).expect("a filter"), expected);
 }
 
 #[test]
-fn a_mistake_is_named_with_its_position() {
+fn syntax_errors_report_their_position() {
     for (text, message) in [
         ("metrics.é >", "the end at character 12, expected a numeric value"),
         ("metrics.a > '1'", "`'1'` at character 13, expected a numeric value"),
@@ -41,14 +48,14 @@ fn a_mistake_is_named_with_its_position() {
         ("metrix.a < 1", "`metrix.a` at character 1, expected an entity type"),
         ("run_id in ()", "`)` at character 12, expected a quoted string value"),
     ] {
-        let error = RUNS.filter(text).expect_err(text).message;
+        let error = RUN_SCHEMA.parse_filter(text).expect_err(text).message;
         assert!(error.starts_with(&format!("Invalid filter: found {message}")), "{text}: {error}");
     }
 }
 
 #[test]
-fn any_text_gives_clauses_or_one_line_with_a_position() {
-    let pieces = [
+fn random_input_parses_or_fails_with_a_one_line_error() {
+    let fragments = [
         "tags.a = 'b'",
         "metrics.é<1",
         "run_id in ('",
@@ -71,69 +78,85 @@ fn any_text_gives_clauses_or_one_line_with_a_position() {
         " is null",
         " desc",
     ];
-    let (mut draw, mut read) = (draws(34), 0);
+
+    let mut random_below = seeded_rng(34);
+    let mut parsed_clauses = 0;
     for _ in 0..20_000 {
-        let text: String = (0..draw(7)).map(|_| pieces[draw(pieces.len())]).collect();
-        for result in [RUNS.filter(&text).map(|it| it.len()), RUNS.orders(&[&text]).map(|_| 0)] {
+        let text: String =
+            (0..random_below(7)).map(|_| fragments[random_below(fragments.len())]).collect();
+        for result in [
+            RUN_SCHEMA.parse_filter(&text).map(|it| it.len()),
+            RUN_SCHEMA.parse_order_by(&[&text]).map(|_| 0),
+        ] {
             match result {
-                Ok(clauses) => read += clauses,
+                Ok(clauses) => parsed_clauses += clauses,
                 Err(error) => {
                     let (_, rest) =
                         error.message.rsplit_once(" at character ").expect("a position");
-                    let at: usize =
+                    let position: usize =
                         rest[..rest.find(',').expect("a comma")].parse().expect("a number");
-                    assert!(at <= text.chars().count() + 1, "{text:?}: {error:?}");
+                    assert!(position <= text.chars().count() + 1, "{text:?}: {error:?}");
                     assert!(!error.message.contains('\n'), "{text:?}: {error:?}");
                 }
             }
         }
     }
-    assert!(read > 200, "{read}");
+
+    assert!(parsed_clauses > 200, "{parsed_clauses}");
 }
 
 #[test]
-fn like_agrees_with_its_definition() {
-    fn defined(text: &[char], pattern: &[char]) -> bool {
+fn like_matches_a_reference_implementation() {
+    fn reference_like(text: &[char], pattern: &[char]) -> bool {
         match pattern {
             [] => text.is_empty(),
-            ['%', rest @ ..] => (0..=text.len()).any(|at| defined(&text[at..], rest)),
+            ['%', rest @ ..] => {
+                (0..=text.len()).any(|position| reference_like(&text[position..], rest))
+            }
             [first, rest @ ..] => {
                 text.first().is_some_and(|it| ['_', *it].contains(first))
-                    && defined(&text[1..], rest)
+                    && reference_like(&text[1..], rest)
             }
         }
     }
-    let mut draw = draws(7);
+
+    let mut random_below = seeded_rng(7);
     for _ in 0..20_000 {
-        let [text, pattern] = [3, 4].map(|kinds| {
-            (0..draw(7)).map(|_| ['a', 'é', '%', '_'][draw(kinds)]).collect::<Vec<_>>()
+        let [text, pattern] = [3, 4].map(|alphabet_size| {
+            (0..random_below(7))
+                .map(|_| ['a', 'é', '%', '_'][random_below(alphabet_size)])
+                .collect::<Vec<_>>()
         });
-        let found = is_like(&String::from_iter(&text), &String::from_iter(&pattern));
-        assert_eq!(found, defined(&text, &pattern), "{text:?} {pattern:?}");
+        let actual = matches_like(&String::from_iter(&text), &String::from_iter(&pattern));
+        assert_eq!(actual, reference_like(&text, &pattern), "{text:?} {pattern:?}");
     }
 }
 
 #[test]
-fn pages_have_nan_and_then_absent_values_last() {
-    struct Thing(u8, Option<f64>);
-    impl Searched for Thing {
-        fn value(&self, field: &Field) -> Value<'_> {
-            let number = if field.entity == Entity::Metric { self.1 } else { Some(self.0.into()) };
-            number.map_or(Value::Absent, Value::Number)
+fn nan_and_absent_values_sort_last() {
+    struct TestItem(u8, Option<f64>);
+    impl Searchable for TestItem {
+        fn value(&self, field: &SearchField) -> FieldValue<'_> {
+            let number =
+                if field.entity == FieldEntity::Metric { self.1 } else { Some(self.0.into()) };
+            number.map_or(FieldValue::Absent, FieldValue::Number)
         }
     }
+
     let values = [None, Some(f64::NAN), Some(1.0), Some(f64::INFINITY), Some(1.0), None];
     for (order, expected) in
         [("metrics.m", [2, 4, 3, 1, 0, 5]), ("metrics.m DESC", [3, 2, 4, 1, 0, 5])]
     {
-        let orders = RUNS.orders(&[order, "start_time"]).expect("orders");
-        let (mut found, mut token) = (Vec::new(), None);
+        let orders = RUN_SCHEMA.parse_order_by(&[order, "start_time"]).expect("orders");
+        let mut ids = Vec::new();
+        let mut token = None;
         for _ in expected {
-            let things = (0..).zip(values).map(|(id, value)| Thing(id, value)).collect();
-            let (things, next) = page(things, &orders, 1, token.as_deref()).expect("a page");
-            found.extend(things.iter().map(|thing| thing.0));
-            token = next;
+            let items = (0..).zip(values).map(|(id, value)| TestItem(id, value)).collect();
+            let (items, next_token) =
+                paginate(items, &orders, 1, token.as_deref()).expect("a page");
+            ids.extend(items.iter().map(|item| item.0));
+            token = next_token;
         }
-        assert_eq!((found, token), (expected.to_vec(), None));
+        assert_eq!((ids, token), (expected.to_vec(), None));
     }
 }

@@ -1,123 +1,157 @@
-//! Where the files of a version are. The rules for sources are MLflow's.
+//! Resolves where a model version's files are, following MLflow's rules for sources.
 
 use client::ClusterClient;
-use coordinator_core::kinds::model::{self, About, State};
+use coordinator_core::kinds::model::{self, ModelAnnotations, ModelState};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 
-use super::{Version, versions};
-use crate::error::{Code, Error, Result, shown};
-use crate::request::Fields;
+use super::{VersionRecord, versions};
+use crate::error::{ErrorCode, MlflowError, Result, sanitize_for_message};
+use crate::request::RequestFields;
 use crate::{artifacts, entities, logged_models, runs, validation};
 
-/// The key of what this front keeps about a version.
-const DETAILS: &str = "mlflow";
-const SOURCE_MAX: usize = 2_048;
+/// The key under which this frontend stores its data in a version's details.
+const DETAILS_KEY: &str = "mlflow";
+const MAX_SOURCE_LENGTH: usize = 2_048;
 
-/// What a new version is made from.
-pub(super) struct Origin {
-    pub(super) about: About,
-    /// The version whose files it shares.
-    pub(super) from: Option<String>,
+/// The resolved source of a new version.
+pub(super) struct VersionSource {
+    pub(super) metadata: ModelAnnotations,
+    /// The existing version whose files the new version shares.
+    pub(super) source_version: Option<String>,
 }
 
-pub(super) fn detail<'a>(version: &'a Version, name: &str) -> Option<&'a str> {
-    version.spec.about.details.get(DETAILS)?[name].as_str()
+pub(super) fn detail<'a>(version: &'a VersionRecord, name: &str) -> Option<&'a str> {
+    version.spec.annotations.details.get(DETAILS_KEY)?[name].as_str()
 }
 
-/// What its creator has named as its source.
-pub(super) fn of(version: &Version) -> String {
-    detail(version, "source").map_or_else(|| location(version), str::to_owned)
+/// Returns the source that the version's creator specified.
+pub(super) fn source_uri(version: &VersionRecord) -> String {
+    detail(version, "source").map_or_else(|| download_location(version), str::to_owned)
 }
 
-/// From where clients download it.
-pub(super) fn location(version: &Version) -> String {
+/// Returns the URI from which clients download the version.
+pub(super) fn download_location(version: &VersionRecord) -> String {
     match (detail(version, "location"), model::state(version)) {
         (Some(location), _) => location.to_owned(),
-        (None, State::Ready(_)) => artifacts::of_version(&version.name, versions::number(version)),
-        (None, _) => version.spec.about.uri.clone(),
+        (None, ModelState::Ready(_)) => {
+            artifacts::version_uri(&version.name, versions::version_number(version))
+        }
+        (None, _) => version.spec.annotations.uri.clone(),
     }
 }
 
-/// Reads the request for a new version.
-pub(super) async fn read(client: &ClusterClient, fields: &Fields) -> Result<Origin> {
-    let (source, run, model) =
-        (fields.required("source")?, fields.text("run_id")?, fields.text("model_id")?);
-    validation::length("source", source, SOURCE_MAX)?;
-    let wrong = |why: &str| {
-        Error::invalid(format!("Invalid model version source: '{}'. {why}", shown(source)))
-    };
-    let foreign = |id: &str| {
-        wrong(&format!(
-            "The {id} request parameter must identify the resource that contains the source."
+/// Resolves and validates the source in a create-version request.
+pub(super) async fn resolve(
+    client: &ClusterClient,
+    fields: &RequestFields,
+) -> Result<VersionSource> {
+    let source = fields.required("source")?;
+    let run = fields.string("run_id")?;
+    let model = fields.string("model_id")?;
+    validation::check_length("source", source, MAX_SOURCE_LENGTH)?;
+
+    let invalid_source = |reason: &str| {
+        MlflowError::invalid(format!(
+            "Invalid model version source: '{}'. {reason}",
+            sanitize_for_message(source)
         ))
     };
-    let absent = |id: &str, error: Error| {
-        if error.code == Code::ResourceDoesNotExist { foreign(id) } else { error }
+    let owner_mismatch = |parameter: &str| {
+        invalid_source(&format!(
+            "The {parameter} request parameter must identify the resource that contains the source."
+        ))
     };
+    let map_not_found = |parameter: &str, error: MlflowError| {
+        if error.code == ErrorCode::ResourceDoesNotExist {
+            owner_mismatch(parameter)
+        } else {
+            error
+        }
+    };
+
     if percent_decode_str(source).decode_utf8_lossy().split('/').any(|part| part == "..") {
-        return Err(wrong("Expected an absolute address without `..`."));
+        return Err(invalid_source("Expected an absolute address without `..`."));
     }
+
     let (scheme, path) = source.split_once(":/").unwrap_or_default();
-    let (first, rest) = path.split_once('/').unwrap_or((path, ""));
-    // The run or the logged model that the request names, with the address of its files.
-    let owner = async || match (model, run) {
+    let (first_segment, rest) = path.split_once('/').unwrap_or((path, ""));
+    // Returns the artifact URI of the run or logged model named in the request, and the model's
+    // source run.
+    let find_owner = async || match (model, run) {
         (Some(id), _) => {
-            let found =
-                logged_models::find(client, id).await.map_err(|it| absent("model_id", it))?;
-            Ok((logged_models::artifact_uri(&found), found.spec.run))
+            let logged_model = logged_models::find(client, id)
+                .await
+                .map_err(|it| map_not_found("model_id", it))?;
+            Ok((logged_models::artifact_uri(&logged_model), logged_model.spec.run))
         }
         (None, Some(id)) => {
-            let found = runs::find(client, id).await.map_err(|it| absent("run_id", it))?;
-            Ok((entities::artifact_uri(&found), None))
+            let owner_run =
+                runs::find(client, id).await.map_err(|it| map_not_found("run_id", it))?;
+            Ok((entities::artifact_uri(&owner_run), None))
         }
-        (None, None) => Err(foreign("run_id")),
+        (None, None) => Err(owner_mismatch("run_id")),
     };
+
     let (mut source, mut location) = (source.to_owned(), source.to_owned());
-    let (mut run, mut from) = (run.map(str::to_owned), None);
+    let mut run = run.map(str::to_owned);
+    let mut source_version = None;
     let uri = match scheme {
-        "models" if !rest.is_empty() || first.contains('@') => {
-            let (group, version) = match first.rsplit_once('@').filter(|_| rest.is_empty()) {
-                Some((title, alias)) => versions::aliased(client, title, alias).await?,
+        "models" if !rest.is_empty() || first_segment.contains('@') => {
+            let (group, version) = match first_segment.rsplit_once('@').filter(|_| rest.is_empty())
+            {
+                Some((title, alias)) => versions::find_by_alias(client, title, alias).await?,
                 None if rest.parse::<u32>().is_ok() => {
-                    versions::numbered(client, first, rest).await?
+                    versions::find_by_number(client, first_segment, rest).await?
                 }
                 None if rest.eq_ignore_ascii_case("latest") => {
-                    versions::newest(client, first, None).await?
+                    versions::find_newest(client, first_segment, None).await?
                 }
-                None => versions::newest(client, first, Some(versions::stage(rest)?)).await?,
+                None => {
+                    versions::find_newest(client, first_segment, Some(versions::parse_stage(rest)?))
+                        .await?
+                }
             };
-            source = format!("models:/{}/{}", group.spec.title, versions::number(&version));
-            (location, run) =
-                (self::location(&version), Some(versions::run_of(&version).to_owned()));
-            from = matches!(model::state(&version), State::Ready(_)).then_some(version.id);
-            version.spec.about.uri
+            source = format!("models:/{}/{}", group.spec.title, versions::version_number(&version));
+            location = download_location(&version);
+            run = Some(versions::source_run_id(&version).to_owned());
+            source_version =
+                matches!(model::state(&version), ModelState::Ready(_)).then_some(version.id);
+            version.spec.annotations.uri
         }
-        "models" if model != Some(first) => return Err(foreign("model_id")),
+        "models" if model != Some(first_segment) => return Err(owner_mismatch("model_id")),
         "models" => {
-            let (uri, made_by) = owner().await?;
-            (location, run) = (uri.clone(), run.or(made_by));
+            let (uri, source_run) = find_owner().await?;
+            location = uri.clone();
+            run = run.or(source_run);
             uri
         }
-        "runs" if model.is_some() || run.as_deref() != Some(first) => {
-            return Err(foreign("run_id"));
+        "runs" if model.is_some() || run.as_deref() != Some(first_segment) => {
+            return Err(owner_mismatch("run_id"));
         }
-        "runs" => format!("{}/{rest}", owner().await?.0),
+        "runs" => format!("{}/{rest}", find_owner().await?.0),
         "" | "file" | "mlflow-artifacts" => {
-            let (root, made_by) = owner().await?;
-            let inside =
+            let (root, source_run) = find_owner().await?;
+            let relative_path =
                 source.strip_prefix(&root).filter(|it| it.is_empty() || it.starts_with('/'));
-            inside.ok_or_else(|| foreign(if model.is_some() { "model_id" } else { "run_id" }))?;
-            run = run.or(made_by);
+            relative_path.ok_or_else(|| {
+                owner_mismatch(if model.is_some() { "model_id" } else { "run_id" })
+            })?;
+            run = run.or(source_run);
             source.clone()
         }
-        _ if first.is_empty() && !rest.trim_end_matches('/').contains('/') => {
-            return Err(wrong("Expected a path after the host or bucket."));
+        _ if first_segment.is_empty() && !rest.trim_end_matches('/').contains('/') => {
+            return Err(invalid_source("Expected a path after the host or bucket."));
         }
         _ => source.clone(),
     };
+
     let details =
-        json!({ "source": source, "location": location, "run_link": fields.text("run_link")? });
-    let (run, details) = (run.unwrap_or_default(), [(DETAILS.to_owned(), details)].into());
-    Ok(Origin { about: About { uri, run, details, ..About::default() }, from })
+        json!({ "source": source, "location": location, "run_link": fields.string("run_link")? });
+    let run = run.unwrap_or_default();
+    let details = [(DETAILS_KEY.to_owned(), details)].into();
+    Ok(VersionSource {
+        metadata: ModelAnnotations { uri, run, details, ..ModelAnnotations::default() },
+        source_version,
+    })
 }

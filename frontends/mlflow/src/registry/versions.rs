@@ -1,253 +1,345 @@
-//! The routes of model versions, with their stages and aliases.
+//! Routes for model versions, their stages and their aliases.
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use api::records::KIND_MODEL;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
 use client::{ClusterClient, Optional};
-use coordinator_core::kinds::model::{self, About, Edit, Model, ModelSpec};
+use coordinator_core::kinds::model::{self, Model, ModelAnnotations, ModelEdit, ModelSpec};
 use coordinator_core::kinds::model_group::check_alias;
 use serde_json::{Value, json};
 
-use super::source::{self, Origin};
-use super::{Group, Version, search, tag_change, tags, title, versions_of};
+use super::source::{self, VersionSource};
+use super::{
+    GroupRecord, VersionRecord, list_versions, parse_model_name, parse_tag_change, parse_tags,
+    search,
+};
 use crate::MlflowOptions;
-use crate::auth::Caller;
-use crate::entities::Pairs;
-use crate::error::{Error, Result, shown};
-use crate::request::{Done, Fields, done};
+use crate::auth::MlflowCaller;
+use crate::entities::KeyValueList;
+use crate::error::{MlflowError, Result, sanitize_for_message};
+use crate::request::{EmptyResponse, RequestFields, empty_response};
 
-/// The first one is no stage.
+/// MLflow's stages. The first means that no stage is set.
 const STAGES: [&str; 4] = ["None", "Staging", "Production", "Archived"];
 const ARCHIVED: &str = STAGES[3];
 
 pub(super) fn routes() -> Router<MlflowOptions> {
     Router::new()
         .route("/mlflow/model-versions/create", post(create))
-        .route("/mlflow/model-versions/get", get(read))
+        .route("/mlflow/model-versions/get", get(get_version))
         .route("/mlflow/model-versions/get-download-uri", get(download_uri))
-        .route("/mlflow/model-versions/search", get(search::versions))
-        .route("/mlflow/model-versions/update", patch(describe))
-        .route("/mlflow/model-versions/transition-stage", post(transition))
-        .route("/mlflow/model-versions/delete", delete(remove))
-        .route("/mlflow/model-versions/set-tag", post(|caller, fields| tag(caller, fields, true)))
+        .route("/mlflow/model-versions/search", get(search::search_versions))
+        .route("/mlflow/model-versions/update", patch(update_description))
+        .route("/mlflow/model-versions/transition-stage", post(transition_stage))
+        .route("/mlflow/model-versions/delete", delete(delete_version))
+        .route(
+            "/mlflow/model-versions/set-tag",
+            post(|caller, fields| update_tag(caller, fields, true)),
+        )
         .route(
             "/mlflow/model-versions/delete-tag",
-            delete(|caller, fields| tag(caller, fields, false)),
+            delete(|caller, fields| update_tag(caller, fields, false)),
         )
 }
 
-pub(super) fn number(version: &Version) -> u32 {
+pub(super) fn version_number(version: &VersionRecord) -> u32 {
     model::id(version).version.unwrap_or_default()
 }
 
-pub(super) fn updated_ms(version: &Version) -> u64 {
+pub(super) fn updated_ms(version: &VersionRecord) -> u64 {
     version.status.updated_ms.max(version.created_ms)
 }
 
-pub(super) fn run_of(version: &Version) -> &str {
+pub(super) fn source_run_id(version: &VersionRecord) -> &str {
     let job = version.spec.job.as_ref().map(|job| job.as_str());
-    Some(&*version.spec.about.run).filter(|run| !run.is_empty()).or(job).unwrap_or_default()
+    Some(&*version.spec.annotations.run).filter(|run| !run.is_empty()).or(job).unwrap_or_default()
 }
 
-fn stage_of(version: &Version) -> &str {
-    Some(&*version.spec.about.stage).filter(|stage| !stage.is_empty()).unwrap_or(STAGES[0])
+fn stage_of(version: &VersionRecord) -> &str {
+    Some(&*version.spec.annotations.stage).filter(|stage| !stage.is_empty()).unwrap_or(STAGES[0])
 }
 
-pub(super) fn stage(text: &str) -> Result<&'static str> {
+pub(super) fn parse_stage(text: &str) -> Result<&'static str> {
     STAGES.into_iter().find(|stage| stage.eq_ignore_ascii_case(text)).ok_or_else(|| {
-        let (text, all) = (shown(text), STAGES.join(", "));
-        Error::invalid(format!("Invalid Model Version stage: {text}. Value must be one of {all}."))
+        let text = sanitize_for_message(text);
+        let valid_stages = STAGES.join(", ");
+        MlflowError::invalid(format!(
+            "Invalid Model Version stage: {text}. Value must be one of {valid_stages}."
+        ))
     })
 }
 
-/// The newest version of each stage.
-pub(super) fn latest_of(versions: &[Version]) -> impl Iterator<Item = &Version> {
-    let newest =
-        |stage| versions.iter().filter(|it| stage_of(it) == stage).max_by_key(|it| number(it));
-    let mut all: Vec<&Version> = STAGES.into_iter().filter_map(newest).collect();
-    all.sort_by_key(|it| number(it));
-    all.into_iter()
+/// Returns the newest version in each stage.
+pub(super) fn latest_per_stage(versions: &[VersionRecord]) -> impl Iterator<Item = &VersionRecord> {
+    let newest_in_stage = |stage| {
+        versions.iter().filter(|it| stage_of(it) == stage).max_by_key(|it| version_number(it))
+    };
+    let mut latest_versions: Vec<&VersionRecord> =
+        STAGES.into_iter().filter_map(newest_in_stage).collect();
+    latest_versions.sort_by_key(|it| version_number(it));
+    latest_versions.into_iter()
 }
 
-/// MLflow leaves out the aliases in searches and within a registered model.
-pub(super) fn written(group: &Group, version: &Version, has_aliases: bool) -> Value {
-    let aliases = has_aliases.then(|| group.status.aliases_of(number(version)));
+/// Converts a version to MLflow's JSON. MLflow omits aliases in search results and inside a
+/// registered model.
+pub(super) fn to_entity(
+    group: &GroupRecord,
+    version: &VersionRecord,
+    include_aliases: bool,
+) -> Value {
+    let aliases = include_aliases.then(|| group.status.aliases_of(version_number(version)));
     json!({
         "name": group.spec.title,
-        "version": number(version).to_string(),
+        "version": version_number(version).to_string(),
         "creation_timestamp": version.created_ms,
         "last_updated_timestamp": updated_ms(version),
         "user_id": version.owner,
         "current_stage": stage_of(version),
-        "description": version.spec.about.description,
-        "source": source::of(version),
-        "run_id": run_of(version),
+        "description": version.spec.annotations.description,
+        "source": source::source_uri(version),
+        "run_id": source_run_id(version),
         "run_link": source::detail(version, "run_link").unwrap_or_default(),
         // Clients read the files where they were logged, so they need not wait for the cluster's copy.
         "status": "READY",
-        "tags": Pairs(&version.tags),
+        "tags": KeyValueList(&version.tags),
         "aliases": aliases.unwrap_or_default(),
     })
 }
 
-fn whole(group: &Group, version: &Version) -> Json<Value> {
-    Json(json!({ "model_version": written(group, version, true) }))
+fn version_response(group: &GroupRecord, version: &VersionRecord) -> Json<Value> {
+    Json(json!({ "model_version": to_entity(group, version, true) }))
 }
 
-/// A version by its number.
-pub(super) async fn numbered(
+/// Finds a version by its number.
+pub(super) async fn find_by_number(
     client: &ClusterClient,
     title: &str,
     text: &str,
-) -> Result<(Group, Version)> {
-    let wrong = |_| {
-        Error::invalid(format!("Parameter 'version' must be an integer, got '{}'.", shown(text)))
-    };
-    let number = text.trim().parse::<i64>().map_err(wrong)?;
-    let absent = || {
-        Error::not_found(format!(
-            "Model Version (name={}, version={number}) not found",
-            shown(title)
+) -> Result<(GroupRecord, VersionRecord)> {
+    let invalid_number = |_| {
+        MlflowError::invalid(format!(
+            "Parameter 'version' must be an integer, got '{}'.",
+            sanitize_for_message(text)
         ))
     };
-    let group = super::look_up(client, title).await?.ok_or_else(absent)?;
-    let found = client.record::<Model>(&format!("{}:{number}", group.name)).await.optional()?;
-    Ok((group, found.filter(model::is_in_registry).ok_or_else(absent)?))
+    let number = text.trim().parse::<i64>().map_err(invalid_number)?;
+
+    let not_found = || {
+        MlflowError::not_found(format!(
+            "Model Version (name={}, version={number}) not found",
+            sanitize_for_message(title)
+        ))
+    };
+    let group = super::find_optional(client, title).await?.ok_or_else(not_found)?;
+    let record = client.record::<Model>(&format!("{}:{number}", group.name)).await.optional()?;
+    Ok((group, record.filter(model::is_in_registry).ok_or_else(not_found)?))
 }
 
-/// A version by an alias, or by `latest`.
-pub(super) async fn aliased(
+/// Finds a version by an alias or `latest`.
+pub(super) async fn find_by_alias(
     client: &ClusterClient,
     title: &str,
     alias: &str,
-) -> Result<(Group, Version)> {
+) -> Result<(GroupRecord, VersionRecord)> {
     if alias.eq_ignore_ascii_case("latest") {
-        return newest(client, title, None).await;
+        return find_newest(client, title, None).await;
     }
+
     let group = super::find(client, title).await?;
-    let absent = || Error::invalid(format!("Registered model alias {} not found.", shown(alias)));
-    numbered(client, title, &group.status.aliases.get(alias).ok_or_else(absent)?.to_string()).await
+    let not_found = || {
+        MlflowError::invalid(format!(
+            "Registered model alias {} not found.",
+            sanitize_for_message(alias)
+        ))
+    };
+    find_by_number(
+        client,
+        title,
+        &group.status.aliases.get(alias).ok_or_else(not_found)?.to_string(),
+    )
+    .await
 }
 
-/// The newest version of a stage, or of all.
-pub(super) async fn newest(
+/// Finds the newest version, optionally within a stage.
+pub(super) async fn find_newest(
     client: &ClusterClient,
     title: &str,
     stage: Option<&str>,
-) -> Result<(Group, Version)> {
+) -> Result<(GroupRecord, VersionRecord)> {
     let group = super::find(client, title).await?;
-    let all = versions_of(client, Some(&group.name)).await?.into_iter();
-    let found = all.filter(|it| stage.is_none_or(|stage| stage_of(it) == stage)).max_by_key(number);
-    let absent =
-        || Error::not_found(format!("Latest version not found for model {}.", shown(title)));
-    Ok((group, found.ok_or_else(absent)?))
+    let versions = list_versions(client, Some(&group.name)).await?.into_iter();
+    let record = versions
+        .filter(|it| stage.is_none_or(|stage| stage_of(it) == stage))
+        .max_by_key(version_number);
+    let not_found = || {
+        MlflowError::not_found(format!(
+            "Latest version not found for model {}.",
+            sanitize_for_message(title)
+        ))
+    };
+    Ok((group, record.ok_or_else(not_found)?))
 }
 
-async fn find(client: &ClusterClient, fields: &Fields) -> Result<(Group, Version)> {
-    numbered(client, title(fields, "name")?, fields.required("version")?).await
+async fn find(
+    client: &ClusterClient,
+    fields: &RequestFields,
+) -> Result<(GroupRecord, VersionRecord)> {
+    find_by_number(client, parse_model_name(fields, "name")?, fields.required("version")?).await
 }
 
-async fn create(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let (title, tags) = (title(&fields, "name")?, tags(&fields)?);
-    let Origin { about, from } = source::read(&client, &fields).await?;
+async fn create(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let title = parse_model_name(&fields, "name")?;
+    let tags = parse_tags(&fields)?;
+    let VersionSource { metadata, source_version } = source::resolve(&client, &fields).await?;
     let group = super::find(&client, title).await?;
-    let description = fields.text("description")?.unwrap_or_default().to_owned();
-    let spec = ModelSpec { from, about: About { description, ..about }, ..ModelSpec::default() };
-    let apply = Apply { tags, ..Edit::default().register(group.name.clone(), spec) };
-    Ok(whole(&group, &client.applied::<Model>(apply).await?))
+
+    let description = fields.string("description")?.unwrap_or_default().to_owned();
+    let spec = ModelSpec {
+        from: source_version,
+        annotations: ModelAnnotations { description, ..metadata },
+        ..ModelSpec::default()
+    };
+    let apply = ApplyRequest {
+        tags,
+        ..ModelEdit::default().into_register_request(group.name.clone(), spec)
+    };
+    Ok(version_response(&group, &client.apply_request::<Model>(apply).await?))
 }
 
-async fn read(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    find(&client, &fields).await.map(|(group, version)| whole(&group, &version))
+async fn get_version(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    find(&client, &fields).await.map(|(group, version)| version_response(&group, &version))
 }
 
-async fn download_uri(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    Ok(Json(json!({ "artifact_uri": source::location(&find(&client, &fields).await?.1) })))
+async fn download_uri(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    Ok(Json(json!({ "artifact_uri": source::download_location(&find(&client, &fields).await?.1) })))
 }
 
-async fn describe(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let description = Some(fields.text("description")?.unwrap_or_default().to_owned());
+async fn update_description(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let description = Some(fields.string("description")?.unwrap_or_default().to_owned());
     let (group, version) = find(&client, &fields).await?;
-    Ok(whole(
+    Ok(version_response(
         &group,
-        &client.edit_model(&version.id, Edit { description, ..Edit::default() }).await?,
+        &client.edit_model(&version.id, ModelEdit { description, ..ModelEdit::default() }).await?,
     ))
 }
 
-/// The others are archived afterwards, so the stage is never without a version.
-async fn transition(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let (wanted, archives) =
-        (stage(fields.required("stage")?)?, fields.flag("archive_existing_versions")?);
-    if archives == Some(true) && [STAGES[0], ARCHIVED].contains(&wanted) {
-        return Err(Error::invalid(format!(
-            "Model version transition cannot archive existing model versions because '{wanted}' is not an Active \
+/// Moves a version to a stage. Other versions are archived afterwards, so the stage is never empty.
+async fn transition_stage(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let target_stage = parse_stage(fields.required("stage")?)?;
+    let archive_existing = fields.flag("archive_existing_versions")?;
+    if archive_existing == Some(true) && [STAGES[0], ARCHIVED].contains(&target_stage) {
+        return Err(MlflowError::invalid(format!(
+            "Model version transition cannot archive existing model versions because '{target_stage}' is not an Active \
              stage. Valid stages are Staging and Production."
         )));
     }
-    let edit = |stage: &str| Edit { stage: Some(stage.replace(STAGES[0], "")), ..Edit::default() };
+
+    let edit = |stage: &str| ModelEdit {
+        stage: Some(stage.replace(STAGES[0], "")),
+        ..ModelEdit::default()
+    };
     let (group, version) = find(&client, &fields).await?;
-    let version = client.edit_model(&version.id, edit(wanted)).await?;
-    if archives == Some(true) {
-        let all = versions_of(&client, Some(&group.name)).await?;
-        for other in all.iter().filter(|it| it.id != version.id && stage_of(it) == wanted) {
+    let version = client.edit_model(&version.id, edit(target_stage)).await?;
+
+    if archive_existing == Some(true) {
+        let versions = list_versions(&client, Some(&group.name)).await?;
+        for other in
+            versions.iter().filter(|it| it.id != version.id && stage_of(it) == target_stage)
+        {
             client.edit_model(&other.id, edit(ARCHIVED)).await?;
         }
     }
-    Ok(whole(&group, &version))
+    Ok(version_response(&group, &version))
 }
 
-async fn remove(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Done>> {
+async fn delete_version(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<EmptyResponse>> {
     let (_, version) = find(&client, &fields).await?;
     // The registered model outlives its last version.
-    super::recorded(&client, &fields).await?;
+    super::ensure_group_record(&client, &fields).await?;
     client.delete(KIND_MODEL, &version.id).await?;
-    Ok(done())
+    Ok(empty_response())
 }
 
-async fn tag(Caller { client, .. }: Caller, fields: Fields, is_set: bool) -> Result<Json<Done>> {
-    let ((set, remove), (_, version)) =
-        (tag_change(&fields, is_set)?, find(&client, &fields).await?);
-    client.tag(KIND_MODEL, &version.id, set, remove).await?;
-    Ok(done())
+async fn update_tag(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+    is_set: bool,
+) -> Result<Json<EmptyResponse>> {
+    let (tags_to_set, keys_to_remove) = parse_tag_change(&fields, is_set)?;
+    let (_, version) = find(&client, &fields).await?;
+    client.tag(KIND_MODEL, &version.id, tags_to_set, keys_to_remove).await?;
+    Ok(empty_response())
 }
 
-pub(super) async fn latest(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
-    let group = super::find(&client, title(&fields, "name")?).await?;
-    let stages = fields.texts("stages")?.into_iter().map(stage).collect::<Result<Vec<_>>>()?;
-    let all = versions_of(&client, Some(&group.name)).await?;
-    let found = latest_of(&all).filter(|it| stages.is_empty() || stages.contains(&stage_of(it)));
+pub(super) async fn get_latest_versions(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
+    let group = super::find(&client, parse_model_name(&fields, "name")?).await?;
+    let stages =
+        fields.strings("stages")?.into_iter().map(parse_stage).collect::<Result<Vec<_>>>()?;
+    let versions = list_versions(&client, Some(&group.name)).await?;
+    let matches = latest_per_stage(&versions)
+        .filter(|it| stages.is_empty() || stages.contains(&stage_of(it)));
     Ok(Json(
-        json!({ "model_versions": found.map(|it| written(&group, it, true)).collect::<Value>() }),
+        json!({ "model_versions": matches.map(|it| to_entity(&group, it, true)).collect::<Value>() }),
     ))
 }
 
-pub(super) async fn by_alias(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Value>> {
+pub(super) async fn get_by_alias(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<Value>> {
     let (group, version) =
-        aliased(&client, title(&fields, "name")?, fields.required("alias")?).await?;
-    Ok(whole(&group, &version))
+        find_by_alias(&client, parse_model_name(&fields, "name")?, fields.required("alias")?)
+            .await?;
+    Ok(version_response(&group, &version))
 }
 
-fn alias(fields: &Fields, is_set: bool) -> Result<Edit> {
+fn alias_edit(fields: &RequestFields, is_set: bool) -> Result<ModelEdit> {
     let aliases = BTreeMap::from([(fields.required("alias")?.to_owned(), is_set)]);
-    Ok(Edit { aliases, ..Edit::default() })
+    Ok(ModelEdit { aliases, ..ModelEdit::default() })
 }
 
-pub(super) async fn set_alias(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Done>> {
-    check_alias(fields.required("alias")?).map_err(Error::invalid)?;
-    client.edit_model(&find(&client, &fields).await?.1.id, alias(&fields, true)?).await?;
-    Ok(done())
+pub(super) async fn set_alias(
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<EmptyResponse>> {
+    check_alias(fields.required("alias")?).map_err(MlflowError::invalid)?;
+    client.edit_model(&find(&client, &fields).await?.1.id, alias_edit(&fields, true)?).await?;
+    Ok(empty_response())
 }
 
 pub(super) async fn delete_alias(
-    Caller { client, .. }: Caller,
-    fields: Fields,
-) -> Result<Json<Done>> {
-    let group = super::find(&client, title(&fields, "name")?).await?;
+    MlflowCaller { client, .. }: MlflowCaller,
+    fields: RequestFields,
+) -> Result<Json<EmptyResponse>> {
+    let group = super::find(&client, parse_model_name(&fields, "name")?).await?;
     if let Some(version) = group.status.aliases.get(fields.required("alias")?) {
-        client.edit_model(&format!("{}:{version}", group.name), alias(&fields, false)?).await?;
+        client
+            .edit_model(&format!("{}:{version}", group.name), alias_edit(&fields, false)?)
+            .await?;
     }
-    Ok(done())
+    Ok(empty_response())
 }

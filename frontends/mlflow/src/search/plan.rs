@@ -1,137 +1,170 @@
-//! Turns a search into queries of the index.
+//! Translates a run search into queries on the cluster's record index.
 //!
-//! The index compares in its own way: `1e-3` equals `0.001`, and texts that are numbers sort as numbers. So a query may
-//! return more runs than the filter accepts, but never fewer, and only numbers are sorted there. It has the state and the end
-//! of a job, not those that its script has given to its run.
+//! The index has its own comparison rules: `1e-3` equals `0.001`, and numeric strings sort as
+//! numbers. A query may therefore return more runs than the filter accepts, but never fewer, and
+//! the index is used to sort only numbers. The index holds a job's own state and end time, not
+//! those that its script set on the MLflow run.
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::tracking::{KIND_RUN, Number, RUN_KINDS};
 use serde_json::{Value, json};
 
-use crate::entities::{self, RUN_NAME, STATES, View};
-use crate::filter::{Clause, Entity, Field, Key, Order, Sign, Test};
+use crate::entities::{self, ALL_PHASES, RUN_NAME_TAG, ViewType};
+use crate::filter::{
+    Comparator, FieldEntity, FilterClause, Predicate, SearchField, SortKey, SortOrder,
+};
 
-/// With the conditions of a scan, these stay within the limits of a query.
-const CONDITIONS_MAX: usize = 24;
-const VALUES_MAX: usize = 3_900;
+/// These limits leave room within the query limits for the conditions that a scan adds.
+const MAX_CONDITIONS: usize = 24;
+const MAX_VALUES: usize = 3_900;
 
-/// A part of the runs. All runs of a scan come before those of the next one.
+/// A query for a subset of the runs. All runs of one scan sort before those of the next.
 #[derive(Debug)]
-pub(super) struct Scan {
+pub(super) struct IndexScan {
     pub(super) query: Query,
-    /// By how many of the search's first orders the runs arrive sorted.
+    /// How many of the search's leading sort fields the results are already sorted by.
     pub(super) sorted_fields: usize,
 }
 
-/// The query for all runs that can pass the filter.
-pub(super) fn query(clauses: &[Clause], view: View) -> Query {
+/// Builds a query for all runs that may match the filter.
+pub(super) fn build_query(clauses: &[FilterClause], view: ViewType) -> Query {
     let mut filter = match view {
-        View::Active => vec![Condition::new("discarded", Operator::Equal, Value::Null)],
-        View::Deleted => vec![Condition::new("discarded", Operator::NotEqual, Value::Null)],
-        View::All => Vec::new(),
+        ViewType::Active => vec![Condition::new("discarded", Operator::Equal, Value::Null)],
+        ViewType::Deleted => vec![Condition::new("discarded", Operator::NotEqual, Value::Null)],
+        ViewType::All => Vec::new(),
     };
-    let mut values = 0;
-    for condition in clauses.iter().filter_map(condition).take(CONDITIONS_MAX) {
-        let more = condition.value.as_array().map_or(1, Vec::len);
-        if values + more <= VALUES_MAX {
-            values += more;
+
+    let mut value_count = 0;
+    for condition in clauses.iter().filter_map(to_index_condition).take(MAX_CONDITIONS) {
+        let added_count = condition.value.as_array().map_or(1, Vec::len);
+        if value_count + added_count <= MAX_VALUES {
+            value_count += added_count;
             filter.push(condition);
         }
     }
+
     Query { kinds: RUN_KINDS.map(str::to_owned).into(), filter, ..Query::default() }
 }
 
-fn column(field: &Field) -> Option<String> {
+fn index_column(field: &SearchField) -> Option<String> {
     Some(match field.parts() {
-        (Entity::Attribute, "run_name") | (Entity::Tag, RUN_NAME) => "title".into(),
-        (Entity::Attribute, "run_id") => "id".into(),
-        (Entity::Attribute, "experiment_id") => "experiment".into(),
-        (Entity::Attribute, "start_time") => "created".into(),
-        (Entity::Attribute, "end_time") => "ended".into(),
-        (Entity::Attribute | Entity::Dataset, _) => return None,
-        (Entity::Metric, key) => format!("metrics.{key}"),
-        (Entity::Parameter, key) => format!("hyperparameters.{key}"),
-        (Entity::Tag, key) => format!("tags.{key}"),
+        (FieldEntity::Attribute, "run_name") | (FieldEntity::Tag, RUN_NAME_TAG) => "title".into(),
+        (FieldEntity::Attribute, "run_id") => "id".into(),
+        (FieldEntity::Attribute, "experiment_id") => "experiment".into(),
+        (FieldEntity::Attribute, "start_time") => "created".into(),
+        (FieldEntity::Attribute, "end_time") => "ended".into(),
+        (FieldEntity::Attribute | FieldEntity::Dataset, _) => return None,
+        (FieldEntity::Metric, key) => format!("metrics.{key}"),
+        (FieldEntity::Parameter, key) => format!("hyperparameters.{key}"),
+        (FieldEntity::Tag, key) => format!("tags.{key}"),
     })
 }
 
-fn condition(Clause { field, test }: &Clause) -> Option<Condition> {
-    if field.parts() == (Entity::Attribute, "status") {
-        let states = STATES.iter().filter(|phase| test.accepts(entities::status(**phase)));
+fn to_index_condition(FilterClause { field, predicate }: &FilterClause) -> Option<Condition> {
+    if field.parts() == (FieldEntity::Attribute, "status") {
+        let states =
+            ALL_PHASES.iter().filter(|phase| predicate.accepts(entities::status_name(**phase)));
         let state = Condition::new("state", Operator::In, json!(states.collect::<Vec<_>>()));
         return Some(Condition { kind: Some(KIND_RUN.to_owned()), ..state });
     }
-    let present = (Operator::NotEqual, Value::Null);
-    let (operator, value) = match test {
-        Test::Number(_, bound) if bound.is_infinite() => present,
-        Test::Number(Sign::Equal, bound) => (Operator::Equal, json!(bound)),
-        Test::Number(Sign::Less, bound) => (Operator::Less, json!(bound)),
-        Test::Number(Sign::LessOrEqual, bound) => (Operator::LessOrEqual, json!(bound)),
-        Test::Number(Sign::Greater, bound) => (Operator::Greater, json!(bound)),
-        Test::Number(Sign::GreaterOrEqual, bound) => (Operator::GreaterOrEqual, json!(bound)),
-        // The index would also take a text for the name of an experiment.
-        Test::Among(ids) if field.parts() == (Entity::Attribute, "experiment_id") => {
+
+    let not_null = (Operator::NotEqual, Value::Null);
+    let (operator, value) = match predicate {
+        Predicate::Number(_, bound) if bound.is_infinite() => not_null,
+        Predicate::Number(Comparator::Equal, bound) => (Operator::Equal, json!(bound)),
+        Predicate::Number(Comparator::Less, bound) => (Operator::Less, json!(bound)),
+        Predicate::Number(Comparator::LessOrEqual, bound) => (Operator::LessOrEqual, json!(bound)),
+        Predicate::Number(Comparator::Greater, bound) => (Operator::Greater, json!(bound)),
+        Predicate::Number(Comparator::GreaterOrEqual, bound) => {
+            (Operator::GreaterOrEqual, json!(bound))
+        }
+        // Pass only numeric ids, because the index would treat other strings as experiment names.
+        Predicate::In(ids) if field.parts() == (FieldEntity::Attribute, "experiment_id") => {
             (Operator::In, ids.iter().filter_map(|id| id.parse::<u64>().ok()).collect())
         }
-        Test::Among(texts) => (Operator::In, json!(texts)),
-        Test::Like(pattern) => {
-            let longest = pattern.split(['%', '_']).max_by_key(|part| part.len());
-            (Operator::Contains, longest.unwrap_or_default().into())
+        Predicate::In(strings) => (Operator::In, json!(strings)),
+        Predicate::Like(pattern) => {
+            let longest_literal = pattern.split(['%', '_']).max_by_key(|part| part.len());
+            (Operator::Contains, longest_literal.unwrap_or_default().into())
         }
-        Test::Absent => (Operator::Equal, Value::Null),
-        _ => present,
+        Predicate::IsNull => (Operator::Equal, Value::Null),
+        _ => not_null,
     };
-    let is_derived = field.entity == Entity::Tag && entities::is_derived_tag(&field.key);
-    let kind = (is_derived || *field == Field::attribute("end_time")).then(|| KIND_RUN.to_owned());
-    Some(Condition { kind, ..Condition::new(&column(field)?, operator, value) })
+
+    let is_derived = field.entity == FieldEntity::Tag && entities::is_derived_tag(&field.key);
+    let kind =
+        (is_derived || *field == SearchField::attribute("end_time")).then(|| KIND_RUN.to_owned());
+    Some(Condition { kind, ..Condition::new(&index_column(field)?, operator, value) })
 }
 
-/// The scans that give the runs behind the place `after`. There are at least two `orders`.
-pub(super) fn scans(query: &Query, orders: &[Order], after: Option<&[Key]>) -> Vec<Scan> {
-    let is_start = |at: usize| orders[at].field.parts() == (Entity::Attribute, "start_time");
-    let first = &orders[0];
-    let is_metric = first.field.entity == Entity::Metric;
-    let is_number = is_metric || is_start(0);
-    let Some(column) = column(&first.field).filter(|_| is_number) else {
-        return vec![Scan { query: query.clone(), sorted_fields: 0 }];
+/// Plans the scans for the runs that sort after the position `after`. `orders` must have at least
+/// two entries.
+pub(super) fn plan_scans(
+    query: &Query,
+    orders: &[SortOrder],
+    after: Option<&[SortKey]>,
+) -> Vec<IndexScan> {
+    let is_start_time =
+        |index: usize| orders[index].field.parts() == (FieldEntity::Attribute, "start_time");
+    let primary_order = &orders[0];
+    let is_metric = primary_order.field.entity == FieldEntity::Metric;
+    let is_number = is_metric || is_start_time(0);
+    let Some(column) = index_column(&primary_order.field).filter(|_| is_number) else {
+        return vec![IndexScan { query: query.clone(), sorted_fields: 0 }];
     };
+
     let scan = |conditions: Vec<Condition>, order: &str, descending, sorted_fields| {
         let filter = [query.filter.clone(), conditions].concat();
         let query = Query { filter, order: Some(order.to_owned()), descending, ..query.clone() };
-        Scan { query, sorted_fields }
+        IndexScan { query, sorted_fields }
     };
-    let from = |column: &str, at: usize| {
-        let Key::Number(bound) = after?[at] else { return None };
-        let onwards =
-            if orders[at].descending { Operator::LessOrEqual } else { Operator::GreaterOrEqual };
-        Some(Condition::new(column, onwards, json!(bound)))
+    let resume_condition = |column: &str, index: usize| {
+        let SortKey::Number(bound) = after?[index] else { return None };
+        let operator =
+            if orders[index].descending { Operator::LessOrEqual } else { Operator::GreaterOrEqual };
+        Some(Condition::new(column, operator, json!(bound)))
     };
-    if is_start(0) {
-        return vec![scan(Vec::from_iter(from(&column, 0)), &column, first.descending, 1)];
-    }
-    let (reached, mut scans) = (after.map(|keys| &keys[0]), Vec::new());
-    if !matches!(reached, Some(Key::NaN | Key::Absent)) {
-        let lowest = json!(Number(f64::NEG_INFINITY));
-        let all = || Condition::new(&column, Operator::GreaterOrEqual, lowest);
-        // The index sorts equal values by their start, in the same direction.
-        let fields = if is_start(1) && orders[1].descending == first.descending { 2 } else { 1 };
-        scans.push(scan(
-            vec![from(&column, 0).unwrap_or_else(all)],
+
+    if is_start_time(0) {
+        return vec![scan(
+            Vec::from_iter(resume_condition(&column, 0)),
             &column,
-            first.descending,
+            primary_order.descending,
+            1,
+        )];
+    }
+
+    let last_key = after.map(|keys| &keys[0]);
+    let mut scans = Vec::new();
+    if !matches!(last_key, Some(SortKey::NaN | SortKey::Absent)) {
+        let lowest = json!(Number(f64::NEG_INFINITY));
+        let any_number = || Condition::new(&column, Operator::GreaterOrEqual, lowest);
+        // The index breaks ties by start time, in the same direction.
+        let fields = if is_start_time(1) && orders[1].descending == primary_order.descending {
+            2
+        } else {
+            1
+        };
+        scans.push(scan(
+            vec![resume_condition(&column, 0).unwrap_or_else(any_number)],
+            &column,
+            primary_order.descending,
             fields,
         ));
     }
-    let has_nan = reached != Some(&Key::Absent);
-    let nan = has_nan.then(|| (Key::NaN, json!(Number(f64::NAN))));
-    for (key, value) in nan.into_iter().chain([(Key::Absent, Value::Null)]) {
+
+    let needs_nan_scan = last_key != Some(&SortKey::Absent);
+    let nan = needs_nan_scan.then(|| (SortKey::NaN, json!(Number(f64::NAN))));
+    for (key, value) in nan.into_iter().chain([(SortKey::Absent, Value::Null)]) {
         let mut conditions = vec![Condition::new(&column, Operator::Equal, value)];
-        conditions.extend(from("created", 1).filter(|_| is_start(1) && reached == Some(&key)));
+        conditions.extend(
+            resume_condition("created", 1).filter(|_| is_start_time(1) && last_key == Some(&key)),
+        );
         scans.push(scan(
             conditions,
             "created",
             orders[1].descending,
-            if is_start(1) { 2 } else { 0 },
+            if is_start_time(1) { 2 } else { 0 },
         ));
     }
     scans

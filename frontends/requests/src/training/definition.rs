@@ -1,130 +1,160 @@
-//! The pipeline of a training. Its steps and parameters are those that `cluster train` writes, but each run drafts its own flow.
+//! Renders a training pipeline as a specification. The steps and parameters match those that
+//! `cluster train` writes, but each run generates its own data preparation flow.
 
 use api::records::WorkerView;
-use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::model::{self, ModelSpec};
 use coordinator_core::kinds::pipeline::{
-    Cache, Condition, Definition, Operator, Parameter, PipelineSpec, Step, StepAction, Type,
-    address, get, join, runs_folder,
+    CachePolicy, Condition, Operator, ParameterType, PipelineDefinition, PipelineParameter,
+    PipelineSpec, PipelineStep, StepAction, get_expr, join_expr, runs_folder, uri_expr,
 };
-use python::automl::{NOT_DEPLOYED, spread};
+use python::automl::{NOT_DEPLOYED_MESSAGE, spread_across_workers};
 use serde_json::{Value, json};
 
 use super::{CAPTURE_PERCENT, TrainingPipeline, TrainingStep};
-use crate::error::{Error, Result};
-use crate::monitor::{Create, MIN_ROWS};
+use crate::error::{RequestError, Result};
+use crate::monitor::{CreateMonitorArgs, DEFAULT_MIN_ROWS};
 
-/// Stands for a value that only a run knows.
-const LATER: &str = "s3://known-later/value";
+/// A placeholder for a value that is only known at run time.
+const PLACEHOLDER_URI: &str = "s3://known-later/value";
 
 impl TrainingPipeline<'_> {
-    /// Builds the specification for a table and a time limit.
-    /// `files`: how the addresses of the project's files begin.
-    pub fn to_spec(&self, files: &str, workers: &[WorkerView]) -> Result<PipelineSpec> {
+    /// Builds the specification for a table and a time limit. `default_bucket_uri` is the URI
+    /// prefix of the project's files.
+    pub fn to_spec(
+        &self,
+        default_bucket_uri: &str,
+        workers: &[WorkerView],
+    ) -> Result<PipelineSpec> {
         let mut steps = Vec::new();
         for step in self.steps() {
-            let action = self.step_action(step, files, workers)?;
+            let action = self.step_action(step, default_bucket_uri, workers)?;
             let after =
                 Vec::from_iter(step.predecessor().map(|predecessor| predecessor.name().to_owned()));
             let is_cached = matches!(step, TrainingStep::Train);
-            let cache = is_cached.then_some(Cache { expire_ms: None, code: None });
-            steps.push(Step {
+            let cache = is_cached.then_some(CachePolicy { expire_ms: None, code: None });
+            steps.push(PipelineStep {
                 after,
                 branch: step.branch(),
                 cache,
-                ..Step::new(step.name().into(), action)
+                ..PipelineStep::new(step.name().into(), action)
             });
         }
 
-        let parameter = |name: &str, of, default| Parameter {
+        let parameter = |name: &str, value_type, default| PipelineParameter {
             name: name.into(),
-            of,
+            value_type,
             default: Some(default),
             choices: Vec::new(),
         };
-        let mut parameters = vec![parameter("data", Type::String, json!(self.training.data))];
+        let mut parameters =
+            vec![parameter("data", ParameterType::String, json!(self.training.data_uri))];
         for numeric in self.numeric_parameters() {
             parameters.push(parameter(numeric.name, numeric.value_type, numeric.default));
         }
 
-        let outputs = Some(format!("{files}{}", runs_folder(self.name)));
-        let definition = Definition { parameters, steps, outputs, ..Definition::default() };
+        let outputs = Some(format!("{default_bucket_uri}{}", runs_folder(self.name)));
+        let definition =
+            PipelineDefinition { parameters, steps, outputs, ..PipelineDefinition::default() };
         Ok(PipelineSpec { definition, ..PipelineSpec::default() })
     }
 
     fn step_action(
         &self,
         step: TrainingStep,
-        files: &str,
+        default_bucket_uri: &str,
         workers: &[WorkerView],
     ) -> Result<StepAction> {
         let name = self.name;
-        let data = address("/", vec![get("Parameters.data")]);
+        let data = uri_expr("/", vec![get_expr("Parameters.data")]);
 
         Ok(match step {
             TrainingStep::Train => {
-                let mut command = self.training.command(name.clone()).map_err(Error::usage)?;
-                spread(&mut command, workers);
-                let job = Child::Workload(command.into());
+                let mut command =
+                    self.training.build_command(name.clone()).map_err(RequestError::usage)?;
+                spread_across_workers(&mut command, workers);
+                let job = ChildSpec::Workload(command.into());
 
-                let (kind, mut child) = (job.kind().to_owned(), json!(job));
+                let kind = job.kind().to_owned();
+                let mut child = json!(job);
                 child["channels"]["train"] = data.clone();
                 child["hyperparameters"]["source"] = data;
-                child["hyperparameters"]["time"] = join(vec![get("Parameters.seconds")]);
+                child["hyperparameters"]["time"] = join_expr(vec![get_expr("Parameters.seconds")]);
                 StepAction::Start { kind, child, is_unowned: false }
             }
             TrainingStep::Register => {
-                let version = ModelSpec { from: Some(LATER.into()), ..ModelSpec::default() };
-                let register = model::Edit { is_automatic: true, ..model::Edit::default() };
-                let register = Child::Record(register.register(name.clone(), version));
-                lasting(&register, &join(vec![get("Steps.train.model")]))
+                let version =
+                    ModelSpec { from: Some(PLACEHOLDER_URI.into()), ..ModelSpec::default() };
+                let register =
+                    model::ModelEdit { is_automatic: true, ..model::ModelEdit::default() };
+                let register =
+                    ChildSpec::Record(register.into_register_request(name.clone(), version));
+                persistent_step(&register, &join_expr(vec![get_expr("Steps.train.model")]))
             }
             TrainingStep::CheckQuality => {
-                let (gain, least) = (get("Steps.train.metrics.gain"), get("Parameters.min_gain"));
+                let gain = get_expr("Steps.train.metrics.gain");
+                let min_gain = get_expr("Parameters.min_gain");
                 StepAction::Condition(vec![Condition::Compare(
                     gain,
                     Operator::GreaterOrEqual,
-                    least,
+                    min_gain,
                 )])
             }
-            TrainingStep::Refuse => StepAction::Fail(message(NOT_DEPLOYED)),
+            TrainingStep::Reject => StepAction::Fail(message_expression(NOT_DEPLOYED_MESSAGE)),
             TrainingStep::Deploy => {
-                let capture = crate::monitor::capture(CAPTURE_PERCENT, files);
-                let deploy = crate::endpoint::deployment(LATER.to_owned(), None, Some(capture));
-                let deploy = Child::Record(deploy.of(name.clone()));
-                lasting(&deploy, &join(vec![get("Steps.register.model")]))
+                let capture = crate::monitor::capture_setting(CAPTURE_PERCENT, default_bucket_uri);
+                let deploy =
+                    crate::endpoint::deploy_edit(PLACEHOLDER_URI.to_owned(), None, Some(capture));
+                let deploy = ChildSpec::Record(deploy.into_request(name.clone()));
+                persistent_step(&deploy, &join_expr(vec![get_expr("Steps.register.model")]))
             }
             TrainingStep::Monitor => {
-                let (endpoint, baseline) = (name.to_string(), LATER.to_owned());
-                let options =
-                    Create { endpoint, baseline, min_rows: MIN_ROWS, ..Create::default() };
-                let monitor = Child::Record(crate::monitor::apply(&options, files, None)?);
-                lasting(&monitor, &data)
+                let endpoint = name.to_string();
+                let baseline = PLACEHOLDER_URI.to_owned();
+                let options = CreateMonitorArgs {
+                    endpoint,
+                    baseline,
+                    min_rows: DEFAULT_MIN_ROWS,
+                    ..CreateMonitorArgs::default()
+                };
+                let monitor = ChildSpec::Record(crate::monitor::build_request(
+                    &options,
+                    default_bucket_uri,
+                    None,
+                )?);
+                persistent_step(&monitor, &data)
             }
         })
     }
 }
 
-/// The expression for a text of ours with `{steps.…}` and `{parameters.…}`.
-fn message(text: &str) -> Value {
-    let part = |(at, part): (usize, &str)| match at % 2 {
+/// Converts a built-in message with `{steps.…}` and `{parameters.…}` placeholders to a pipeline
+/// expression.
+fn message_expression(text: &str) -> Value {
+    let part = |(index, part): (usize, &str)| match index % 2 {
         0 => json!(part),
-        _ => get(&(part[..1].to_uppercase() + &part[1..])),
+        _ => get_expr(&(part[..1].to_uppercase() + &part[1..])),
     };
-    join(text.split(['{', '}']).enumerate().map(part).collect())
+    join_expr(text.split(['{', '}']).enumerate().map(part).collect())
 }
 
-/// A step whose record outlives the run. `later` takes the place of [`LATER`].
-fn lasting(record: &Child, later: &Value) -> StepAction {
-    fn fill(value: &mut Value, later: &Value) {
+/// Builds a step whose record outlives the run, substituting `replacement` for [`PLACEHOLDER_URI`].
+fn persistent_step(record: &ChildSpec, replacement: &Value) -> StepAction {
+    fn replace_placeholder(value: &mut Value, replacement: &Value) {
         match value {
-            Value::String(text) if text == LATER => *value = later.clone(),
-            Value::Array(all) => all.iter_mut().for_each(|it| fill(it, later)),
-            Value::Object(all) => all.values_mut().for_each(|it| fill(it, later)),
+            Value::String(text) if text == PLACEHOLDER_URI => *value = replacement.clone(),
+            Value::Array(children) => {
+                children.iter_mut().for_each(|it| replace_placeholder(it, replacement))
+            }
+            Value::Object(children) => {
+                children.values_mut().for_each(|it| replace_placeholder(it, replacement))
+            }
             _ => {}
         }
     }
-    let (kind, mut child) = (record.kind().to_owned(), json!(record));
-    fill(&mut child, later);
+
+    let kind = record.kind().to_owned();
+    let mut child = json!(record);
+    replace_placeholder(&mut child, replacement);
     StepAction::Start { kind, child, is_unowned: true }
 }

@@ -1,6 +1,6 @@
 //! Renders a training pipeline as the commented TOML that `cluster train` writes.
 
-use python::automl::NOT_DEPLOYED;
+use python::automl::NOT_DEPLOYED_MESSAGE;
 
 use super::{CAPTURE_PERCENT, TrainingPipeline, TrainingStep};
 
@@ -39,7 +39,7 @@ impl TrainingPipeline<'_> {
                  # To demand more, raise `min_gain`, or compare another metric, such as `test:auc`.\n\
                  {header}condition = \"{{steps.train.metrics.gain}} >= {{parameters.min_gain}}\"\n"
             ),
-            TrainingStep::Refuse => format!("\n{header}fail = \"{NOT_DEPLOYED}\"\n"),
+            TrainingStep::Reject => format!("\n{header}fail = \"{NOT_DEPLOYED_MESSAGE}\"\n"),
             TrainingStep::Deploy => format!(
                 "\n{header}[steps.deploy.deploy]\nmodel = \"{{steps.register.model}}\"\nname = \"{name}\"\n\
                  capture = {CAPTURE_PERCENT}\n"

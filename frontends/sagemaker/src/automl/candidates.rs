@@ -1,88 +1,106 @@
-//! What a job has found, from the `report.json` that it has saved. The candidates are the ensemble and its members.
+//! Reads an AutoML job's results from its saved `report.json`. The candidates are the ensemble and
+//! its members.
 
 use api::records::{Phase, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::buckets::{SAVED_MODEL, SAVED_OUTPUT};
 use serde_json::{Map, Value, json};
-use store::Tree;
+use store::FileTree;
 
-use super::containers::Containers;
-use super::objective::{self, ONLY_REPORTED};
-use super::request::{self, Asked};
-use crate::context::{Api, Caller};
+use super::containers::CandidateContainers;
+use super::objective::{self, REPORT_ONLY_METRIC};
+use super::request::{self, AutoMlRequest};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::Result;
 use crate::jobs;
-use crate::values::{self, items, present, seconds, sortable, text};
+use crate::values::{
+    self, array_items, get_str, non_null_fields, number_sort_key, to_epoch_seconds,
+};
 
-/// The name of the best candidate, after that of its job. `algorithms/automl/autopilot.py` writes the files that are named here.
+/// The name suffix of the best candidate. `algorithms/automl/autopilot.py` writes the files that
+/// this module refers to.
 const ENSEMBLE: &str = "ensemble";
-const OBJECTIVE: &str = "FinalAutoMLJobObjectiveMetric";
+const OBJECTIVE_FIELD: &str = "FinalAutoMLJobObjectiveMetric";
 
-/// The report of a job that has ended.
-pub(super) struct Results<'a> {
-    asked: Asked<'a>,
+/// The results of a finished job.
+pub(super) struct AutoMlResults<'a> {
+    automl_request: AutoMlRequest<'a>,
     report: Value,
-    /// The address of the model; empty if there is none.
-    archive: &'a str,
-    /// When the job began and ended, in milliseconds.
-    times: [u64; 2],
+    /// The model archive's URI, or empty if there is no model.
+    model_uri: &'a str,
+    start_and_end_ms: [u64; 2],
 }
 
-impl<'a> Results<'a> {
-    /// From the cluster's store, because programs delete the copy in their bucket.
-    pub(super) async fn read(api: &Api, job: &'a Workload<Spec>) -> Result<Option<Self>> {
-        if !matches!(jobs::phase(job), Phase::Succeeded | Phase::Stopped) {
+impl<'a> AutoMlResults<'a> {
+    /// Reads the report from the cluster's store, because user scripts delete the copy in their
+    /// bucket.
+    pub(super) async fn read(
+        api: &ApiContext,
+        job: &'a Workload<WorkloadSpec>,
+    ) -> Result<Option<Self>> {
+        if !matches!(jobs::reported_phase(job), Phase::Succeeded | Phase::Stopped) {
             return Ok(None);
         }
-        let (store, wanted) = (api.store()?, format!("{SAVED_OUTPUT}/report.json"));
-        let saved = Tree::of_saved(&store, &job.id).await?;
-        let Some((_, file)) = saved.files().find(|(path, _)| **path == wanted) else {
+
+        let store = api.store()?;
+        let report_path = format!("{SAVED_OUTPUT}/report.json");
+        let saved_files = FileTree::load_saved(&store, &job.id).await?;
+        let Some((_, file)) = saved_files.files().find(|(path, _)| **path == report_path) else {
             return Ok(None);
         };
         let report = serde_json::from_slice(&store.get(&file.key).await?).ok();
+
         let model = job.spec.outputs().iter().find(|it| it.folder == SAVED_MODEL);
-        let (asked, archive) = (Asked::of(request::of(job)), model.map_or("", |it| &it.uri));
-        let times = [job.status.started_ms, job.status.ended_ms];
-        let times = times.map(|time| time.unwrap_or(job.status.submitted_ms));
-        Ok(report.map(|report| Self { asked, report, archive, times }))
+        let automl_request = AutoMlRequest::new(request::from_job(job));
+        let model_uri = model.map_or("", |it| &it.uri);
+        let start_and_end_ms = [job.status.started_ms, job.status.ended_ms];
+        let start_and_end_ms = start_and_end_ms.map(|time| time.unwrap_or(job.status.submitted_ms));
+        Ok(report.map(|report| Self { automl_request, report, model_uri, start_and_end_ms }))
     }
 
     fn problem(&self) -> &str {
-        text(&self.report, "problem")
+        get_str(&self.report, "problem")
     }
 
-    /// SageMaker's and our name of the metric by which candidates are compared.
+    /// Returns the SageMaker and native names of the metric that ranks the candidates.
     fn objective(&self) -> Option<(&'static str, &'static str)> {
-        let own = match text(&self.report, "metric") {
-            // It has the same order, and programs sort for AWS's default.
-            "r2" if self.asked.objective().is_none() => "mse",
-            "mae" if self.problem() == "forecast" && self.asked.objective() != Some("MAE") => {
+        let native_name = match get_str(&self.report, "metric") {
+            // MSE ranks candidates as R² does, and user scripts sort by AWS's default objective.
+            "r2" if self.automl_request.objective().is_none() => "mse",
+            "mae"
+                if self.problem() == "forecast"
+                    && self.automl_request.objective() != Some("MAE") =>
+            {
                 "wape"
             }
-            own => own,
+            native_name => native_name,
         };
-        objective::metrics(self.problem()).find(|(_, known)| *known == own)
+        objective::metrics_for(self.problem()).find(|(_, metric)| *metric == native_name)
     }
 
-    /// What the job has found wrong with the data. The SDK does not show the log of an AutoML job.
+    /// Returns the job's warnings about the data. The SDK does not show an AutoML job's log.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        items(&self.report["warnings"]).iter().map(|it| format!("warning: {}", text(it, "message")))
+        array_items(&self.report["warnings"])
+            .iter()
+            .map(|it| format!("warning: {}", get_str(it, "message")))
     }
 
-    /// What a description has of them.
-    pub(super) fn members(&self, caller: &Caller) -> Map<String, Value> {
-        let notebook =
-            |name: &str| format!("{}/SageMakerAutopilot{name}Notebook.ipynb", self.asked.folder());
-        let problem = objective::problem_type(self.problem());
-        let of_table =
+    /// Returns the result fields of a describe response.
+    pub(super) fn description_fields(&self, caller: &ApiCaller) -> Map<String, Value> {
+        let notebook = |name: &str| {
+            format!("{}/SageMakerAutopilot{name}Notebook.ipynb", self.automl_request.output_uri())
+        };
+        let problem = objective::to_sagemaker_problem(self.problem());
+        let tabular_attributes =
             problem.map(|it| json!({ "TabularResolvedAttributes": { "ProblemType": it } }));
-        let resolved = present(json!({
+        let resolved = non_null_fields(json!({
             "AutoMLJobObjective": self.objective().map(|(name, _)| json!({ "MetricName": name })),
-            "AutoMLProblemTypeResolvedAttributes": of_table,
-            "CompletionCriteria": self.asked.criteria(),
+            "AutoMLProblemTypeResolvedAttributes": tabular_attributes,
+            "CompletionCriteria": self.automl_request.completion_criteria(),
             "ProblemType": problem,
         }));
-        present(json!({
+
+        non_null_fields(json!({
             "AutoMLJobArtifacts": {
                 "CandidateDefinitionNotebookLocation": notebook("CandidateDefinition"),
                 "DataExplorationNotebookLocation": notebook("DataExploration"),
@@ -92,99 +110,120 @@ impl<'a> Results<'a> {
         }))
     }
 
-    /// The ensemble comes first. The other trials are not in the model, so they could not be deployed.
-    pub(super) fn candidates(&self, caller: &Caller) -> Vec<Value> {
-        let all = items(&self.report["candidates"]).iter();
+    /// Lists the ensemble, then its members. Other trials are not part of the model, so they could
+    /// not be deployed.
+    pub(super) fn candidates(&self, caller: &ApiCaller) -> Vec<Value> {
+        let trials = array_items(&self.report["candidates"]).iter();
         let members =
-            Vec::from_iter(all.filter(|it| it["weight"].as_f64().is_some_and(|it| it > 0.0)));
-        if members.is_empty() || self.archive.is_empty() {
+            Vec::from_iter(trials.filter(|it| it["weight"].as_f64().is_some_and(|it| it > 0.0)));
+        if members.is_empty() || self.model_uri.is_empty() {
             return Vec::new();
         }
-        let others = members.iter().filter(|_| members.len() > 1);
-        let others = others.map(|it| self.candidate(caller, Some(text(it, "name")), it));
-        [self.candidate(caller, None, &self.report)].into_iter().chain(others).collect()
+
+        let member_candidates = members.iter().filter(|_| members.len() > 1);
+        let member_candidates =
+            member_candidates.map(|it| self.candidate(caller, Some(get_str(it, "name")), it));
+        [self.candidate(caller, None, &self.report)].into_iter().chain(member_candidates).collect()
     }
 
-    /// `scores`: what has its `validation`, and perhaps its `test`.
-    fn candidate(&self, caller: &Caller, member: Option<&str>, scores: &Value) -> Value {
-        let (job, folder) = (self.asked.name(), self.asked.folder());
+    /// Describes the ensemble or one `member`. `scores` has a `validation` object and optionally a
+    /// `test` object.
+    fn candidate(&self, caller: &ApiCaller, member: Option<&str>, scores: &Value) -> Value {
+        let job = self.automl_request.name();
+        let folder = self.automl_request.output_uri();
         let name = format!("{job}-{}", member.unwrap_or(ENSEMBLE).replace('_', "-"));
-        let objective = self.objective().and_then(|(name, own)| {
-            let (value, direction) = (scores["validation"][own].as_f64()?, objective::direction(name));
+        let objective = self.objective().and_then(|(name, native_name)| {
+            let value = scores["validation"][native_name].as_f64()?;
+            let direction = objective::direction(name);
             Some(json!({ "Type": direction, "MetricName": name, "StandardMetricName": name, "Value": value }))
         });
+
         let mut metrics = Vec::new();
         for (set, key) in [("Validation", "validation"), ("Test", "test")] {
-            for (name, own) in objective::metrics(self.problem()) {
-                let Some(value) = scores[key][own].as_f64() else { continue };
-                let short = Some(name).filter(|it| *it != ONLY_REPORTED);
-                metrics.push(present(json!({
-                    "MetricName": short, "StandardMetricName": name, "Set": set, "Value": value,
+            for (name, native_name) in objective::metrics_for(self.problem()) {
+                let Some(value) = scores[key][native_name].as_f64() else { continue };
+                let metric_name = Some(name).filter(|it| *it != REPORT_ONLY_METRIC);
+                metrics.push(non_null_fields(json!({
+                    "MetricName": metric_name, "StandardMetricName": name, "Set": set, "Value": value,
                 })));
             }
         }
+
         let reports = member.is_none().then(|| {
             json!({ "Explainability": format!("{folder}/explainability"), "ModelInsights": format!("{folder}/insights") })
         });
-        let properties =
-            present(json!({ "CandidateArtifactLocations": reports, "CandidateMetrics": metrics }));
-        let (archive, problem, is_tuning) = (self.archive, self.problem(), self.asked.is_tuning());
-        let containers = Containers { archive, problem, is_tuning }.of(&name, member);
-        let [start, end] = self.times.map(seconds);
+        let properties = non_null_fields(
+            json!({ "CandidateArtifactLocations": reports, "CandidateMetrics": metrics }),
+        );
+        let model_uri = self.model_uri;
+        let problem = self.problem();
+        let is_tuning = self.automl_request.is_tuning();
+        let containers =
+            CandidateContainers { model_uri, problem, is_tuning }.to_json(&name, member);
+        let [start, end] = self.start_and_end_ms.map(to_epoch_seconds);
         let step = json!({
             "CandidateStepType": "AWS::SageMaker::TrainingJob",
             "CandidateStepArn": caller.arn("training-job", job),
             "CandidateStepName": job,
         });
-        let members = present(json!({
+
+        let fields = non_null_fields(json!({
             "CandidateName": name,
             "CandidateProperties": properties,
             "CandidateStatus": "Completed",
             "CandidateSteps": [step],
             "CreationTime": start,
             "EndTime": end,
-            OBJECTIVE: objective,
+            OBJECTIVE_FIELD: objective,
             "InferenceContainerDefinitions": { "CPU": containers },
             "InferenceContainers": containers,
             "LastModifiedTime": end,
             "ObjectiveStatus": "Succeeded",
         }));
-        members.into()
+        fields.into()
     }
 }
 
-/// The properties `BestCandidateProperties` of a pipeline's step. `description`: that of its job.
+/// Builds a pipeline step's `BestCandidateProperties` from its job's `description`.
 pub(crate) fn report_paths(description: &Value) -> Value {
     let folders =
         &description["BestCandidate"]["CandidateProperties"]["CandidateArtifactLocations"];
-    let path = |kind: &str, file: &str| format!("{}/{ENSEMBLE}/{file}", text(folders, kind));
+    let path = |kind: &str, file: &str| format!("{}/{ENSEMBLE}/{file}", get_str(folders, kind));
     json!({
         "ExplainabilityJsonReportPath": path("Explainability", "analysis.json"),
         "ModelInsightsJsonReportPath": path("ModelInsights", "statistics.json"),
     })
 }
 
-/// Answers `ListCandidatesForAutoMLJob`. All have the same times and status, so by these the best comes first.
-pub(super) fn page(request: &Value, all: Vec<Value>) -> Result<Value> {
+/// Handles `ListCandidatesForAutoMLJob`. All candidates share their times and status, so sorting by
+/// those puts the best first.
+pub(super) fn list_page(request: &Value, candidates: Vec<Value>) -> Result<Value> {
     let by_value = request["SortBy"] == "FinalObjectiveMetricValue";
-    let is_wanted = |one: &Value| {
+    let matches_filters = |entry: &Value| {
         let filters =
             [("StatusEquals", "CandidateStatus"), ("CandidateNameEquals", "CandidateName")];
-        filters.iter().all(|(asked, own)| request[*asked].is_null() || request[*asked] == one[*own])
+        filters.iter().all(|(filter_field, candidate_field)| {
+            request[*filter_field].is_null() || request[*filter_field] == entry[*candidate_field]
+        })
     };
-    let keyed =
-        all.into_iter().enumerate().filter(|(_, one)| is_wanted(one)).map(|(place, one)| {
-            let value = one[OBJECTIVE]["Value"].as_f64().filter(|_| by_value).unwrap_or_default();
-            (format!("{} {place:05}", sortable(value)), one)
+
+    let keyed_candidates = candidates
+        .into_iter()
+        .enumerate()
+        .filter(|(_, entry)| matches_filters(entry))
+        .map(|(index, entry)| {
+            let value =
+                entry[OBJECTIVE_FIELD]["Value"].as_f64().filter(|_| by_value).unwrap_or_default();
+            (format!("{} {index:05}", number_sort_key(value)), entry)
         });
     let is_ascending = !by_value || request["SortOrder"] != "Descending";
-    values::cut(request, "Candidates", keyed.collect(), is_ascending, 100)
+    values::paginate_entries(request, "Candidates", keyed_candidates.collect(), is_ascending, 100)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::Asks;
+    use crate::context::PollingStyle;
 
     #[test]
     fn the_candidates_are_the_ensemble_and_its_members() {
@@ -194,23 +233,33 @@ mod tests {
             "candidates": [trial("lightgbm-2", 2.0, 0.7), trial("xgboost-3", 3.0, 0.0), trial("linear-1", 4.0, 0.3)],
         });
         let request = json!({ "AutoMLJobName": "A" });
-        let results =
-            Results { asked: Asked::of(&request), report, archive: "s3://b/m", times: [0, 1] };
+        let results = AutoMlResults {
+            automl_request: AutoMlRequest::new(&request),
+            report,
+            model_uri: "s3://b/m",
+            start_and_end_ms: [0, 1],
+        };
         let [user, region, url] = [""; 3].map(str::to_owned);
-        let all = results.candidates(&Caller { user, region, url, asks: Asks::Once });
-        let best = json!({ "Type": "Minimize", "MetricName": "MSE", "StandardMetricName": "MSE", "Value": 1.0 });
-        assert_eq!(all[0][OBJECTIVE], best);
-        assert_eq!(all[0]["CandidateProperties"]["CandidateMetrics"][2]["Set"], "Test");
-        assert_eq!(all[2]["InferenceContainers"][1]["Environment"]["COHORT_CANDIDATE"], "linear-1");
+        let candidates =
+            results.candidates(&ApiCaller { user, region, url, polling: PollingStyle::Once });
+
+        let expected_objective = json!({ "Type": "Minimize", "MetricName": "MSE", "StandardMetricName": "MSE", "Value": 1.0 });
+        assert_eq!(candidates[0][OBJECTIVE_FIELD], expected_objective);
+        assert_eq!(candidates[0]["CandidateProperties"]["CandidateMetrics"][2]["Set"], "Test");
+        assert_eq!(
+            candidates[2]["InferenceContainers"][1]["Environment"]["COHORT_CANDIDATE"],
+            "linear-1"
+        );
+
         let names = |request: Value| {
-            let page = page(&request, all.clone()).expect("a page");
+            let list_page = list_page(&request, candidates.clone()).expect("a page");
             Value::from_iter(
-                items(&page["Candidates"]).iter().map(|it| it["CandidateName"].clone()),
+                array_items(&list_page["Candidates"]).iter().map(|it| it["CandidateName"].clone()),
             )
         };
         assert_eq!(names(json!({})), json!(["A-ensemble", "A-lightgbm-2", "A-linear-1"]));
-        let worst = json!({ "SortBy": "FinalObjectiveMetricValue", "SortOrder": "Descending", "MaxResults": 1 });
-        assert_eq!(names(worst), json!(["A-linear-1"]));
+        let worst_first_request = json!({ "SortBy": "FinalObjectiveMetricValue", "SortOrder": "Descending", "MaxResults": 1 });
+        assert_eq!(names(worst_first_request), json!(["A-linear-1"]));
         assert_eq!(names(json!({ "StatusEquals": "Failed" })), json!([]));
     }
 }

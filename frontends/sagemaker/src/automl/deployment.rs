@@ -1,56 +1,67 @@
-//! `ModelDeployConfig`. The API keeps no state, so a pipeline runs the job and then deploys its model.
+//! Implements `ModelDeployConfig`. The API is stateless, so a pipeline runs the job and then
+//! deploys its model.
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use api::records::Workload;
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use client::Optional;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::endpoint::Endpoint;
 use coordinator_core::kinds::pipeline::{
-    KIND_PIPELINE_RUN, Pipeline, PipelineRun, PipelineSpec, RunSpec, Step, StepAction,
+    KIND_PIPELINE_RUN, Pipeline, PipelineRun, PipelineRunSpec, PipelineSpec, PipelineStep,
+    StepAction,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::request::{self, Asked, NAME};
-use crate::context::{Api, Call, HOLD};
+use super::request::{self, AutoMlRequest, NAME_FIELD};
+use crate::context::{ApiContext, LONG_POLL_TIMEOUT, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::instances;
-use crate::values::{self, name_of, text};
+use crate::values::{self, get_str, to_record_name};
 
-/// The step with the job.
-const SEARCH: &str = "search";
+/// The step that runs the AutoML job.
+const SEARCH_STEP: &str = "search";
 
-type Run = RecordOf<PipelineRun>;
+type PipelineRunRecord = RecordOf<PipelineRun>;
 
 /// Starts the pipeline for a request, and waits until its job exists.
-pub(super) async fn start(call: Call<'_>, endpoint: &str) -> Result<()> {
-    let Call { api, caller, operation, request } = call;
-    // The last step would replace its model.
+pub(super) async fn start(call: OperationCall<'_>, endpoint: &str) -> Result<()> {
+    let OperationCall { api, caller, operation, request } = call;
+    // Reject an existing endpoint, because the last step would replace its model.
     if api
         .client
-        .probing()
-        .record::<Endpoint>(name_of(endpoint)?.as_str())
+        .for_name_check()
+        .record::<Endpoint>(to_record_name(endpoint)?.as_str())
         .await
         .optional()?
         .is_some()
     {
-        let text = format!("The endpoint {endpoint} exists already: choose another EndpointName.");
-        return Err(ApiError::validation(text));
+        let message =
+            format!("The endpoint {endpoint} exists already: choose another EndpointName.");
+        return Err(ApiError::validation(message));
     }
-    let job = text(request, NAME);
+
+    let job_name = get_str(request, NAME_FIELD);
     let mut spec = PipelineSpec {
-        description: format!("Runs the AutoML job {job}, and deploys its best candidate."),
-        sender: Some(caller.sender()),
+        description: format!("Runs the AutoML job {job_name}, and deploys its best candidate."),
+        sender: Some(caller.to_sender()),
         ..PipelineSpec::default()
     };
-    spec.definition.steps = steps(operation, request, endpoint);
-    let (name, tags) = (name_of(&format!("{job}-deployment"))?, values::tags(request));
-    api.client.apply::<Pipeline>(name.clone(), &spec, tags, Expected::Absent).await?;
-    let run = api.client.applied::<PipelineRun>(RunSpec::new(name).start()).await?;
-    let has_job = |run: &Run| run.status.steps.get(SEARCH).is_some_and(|it| it.record.is_some());
-    let is_settled = |run: &Run| has_job(run) || run.status.phase.is_terminal();
-    match timeout(HOLD, api.client.wait_until(KIND_PIPELINE_RUN, &run.id, is_settled)).await {
+    spec.definition.steps = build_steps(operation, request, endpoint);
+    let name = to_record_name(&format!("{job_name}-deployment"))?;
+    let tags = values::parse_tags(request);
+    api.client.apply::<Pipeline>(name.clone(), &spec, tags, Precondition::Absent).await?;
+    let run =
+        api.client.apply_request::<PipelineRun>(PipelineRunSpec::new(name).start_request()).await?;
+
+    let has_job = |run: &PipelineRunRecord| {
+        run.status.steps.get(SEARCH_STEP).is_some_and(|it| it.record.is_some())
+    };
+    let is_settled = |run: &PipelineRunRecord| has_job(run) || run.status.phase.is_terminal();
+    match timeout(LONG_POLL_TIMEOUT, api.client.wait_until(KIND_PIPELINE_RUN, &run.id, is_settled))
+        .await
+    {
         Ok(Ok(Some(run))) if has_job(&run) => Ok(()),
         Ok(Ok(Some(run))) => Err(ApiError::validation(run.status.reason)),
         _ => Err(ApiError::validation(format!(
@@ -60,17 +71,21 @@ pub(super) async fn start(call: Call<'_>, endpoint: &str) -> Result<()> {
     }
 }
 
-fn steps(operation: &str, request: &Value, endpoint: &str) -> Vec<Step> {
+fn build_steps(operation: &str, request: &Value, endpoint: &str) -> Vec<PipelineStep> {
     let get = |path: &str| json!({ "Get": format!("Steps.{path}") });
     let step = |name: &str, operation: &str, member: Option<&str>, arguments: Value| {
-        let (operation, name_member) = (operation.to_owned(), member.map(str::to_owned));
-        let is_unowned = name != SEARCH;
-        let action = StepAction::Request { operation, arguments, name_member, is_unowned };
-        Step::new(name.to_owned(), action)
+        let operation = operation.to_owned();
+        let name_member = member.map(str::to_owned);
+        let is_unowned = name != SEARCH_STEP;
+        let action =
+            StepAction::Request { operation, arguments, name_field: name_member, is_unowned };
+        PipelineStep::new(name.to_owned(), action)
     };
-    // With a name member, the name is only a prefix. So these two never clash with the user's names.
+
+    // With `name_member` set, a name is only a prefix, so the model and config never clash with the
+    // user's names.
     let model = json!({
-        "ModelName": request[NAME],
+        "ModelName": request[NAME_FIELD],
         "Containers": get("search.BestCandidate.InferenceContainers"),
         "ExecutionRoleArn": request["RoleArn"],
     });
@@ -78,22 +93,31 @@ fn steps(operation: &str, request: &Value, endpoint: &str) -> Vec<Step> {
         "VariantName": "AllTraffic",
         "ModelName": get("model.ModelName"),
         "InitialInstanceCount": 1,
-        "InstanceType": instances::COMMON,
+        "InstanceType": instances::UNIVERSAL_INSTANCE_TYPE,
     });
-    let config = json!({ "EndpointConfigName": request[NAME], "ProductionVariants": [variant] });
-    let served =
+    let config =
+        json!({ "EndpointConfigName": request[NAME_FIELD], "ProductionVariants": [variant] });
+    let endpoint_request =
         json!({ "EndpointName": endpoint, "EndpointConfigName": get("config.EndpointConfigName") });
+
     vec![
-        step(SEARCH, operation, None, request.clone()),
+        step(SEARCH_STEP, operation, None, request.clone()),
         step("model", "CreateModel", Some("ModelName"), model),
         step("config", "CreateEndpointConfig", Some("EndpointConfigName"), config),
-        step("endpoint", "CreateEndpoint", None, served),
+        step("endpoint", "CreateEndpoint", None, endpoint_request),
     ]
 }
 
-/// The run that deploys the model of a job, if there is one.
-pub(super) async fn run(api: &Api, job: &Workload<Spec>) -> Result<Option<Run>> {
-    match job.parent.as_ref().filter(|_| Asked::of(request::of(job)).endpoint().is_some()) {
+/// Returns the pipeline run that deploys a job's model, if any.
+pub(super) async fn find_run(
+    api: &ApiContext,
+    job: &Workload<WorkloadSpec>,
+) -> Result<Option<PipelineRunRecord>> {
+    match job
+        .parent
+        .as_ref()
+        .filter(|_| AutoMlRequest::new(request::from_job(job)).endpoint_name().is_some())
+    {
         Some(parent) => Ok(api.client.record::<PipelineRun>(&parent.id).await.optional()?),
         None => Ok(None),
     }

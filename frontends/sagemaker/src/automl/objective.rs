@@ -1,8 +1,8 @@
-//! The names of metrics in SageMaker's AutoML and in the algorithm `automl`.
+//! Maps metric names between SageMaker AutoML and the native `automl` algorithm.
 
 use crate::error::{ApiError, Result};
 
-/// SageMaker's name, ours, and the problem that has it. `classification` stands for both kinds.
+/// (SageMaker name, native name, problem type). `classification` covers both binary and multiclass.
 const METRICS: [(&str, &str, &str); 18] = [
     ("Accuracy", "accuracy", "classification"),
     ("BalancedAccuracy", "balanced_accuracy", "classification"),
@@ -23,53 +23,62 @@ const METRICS: [(&str, &str, &str); 18] = [
     ("RMSE", "rmse", "forecast"),
     ("WAPE", "wape", "forecast"),
 ];
-/// The values of `ProblemType`, and ours.
-const PROBLEMS: [(&str, &str); 3] = [
+/// (SageMaker `ProblemType`, native name).
+const PROBLEM_TYPES: [(&str, &str); 3] = [
     ("BinaryClassification", "binary"),
     ("MulticlassClassification", "multiclass"),
     ("Regression", "regression"),
 ];
 /// A metric that SageMaker reports, but does not take as an objective.
-pub(super) const ONLY_REPORTED: &str = "LogLoss";
+pub(super) const REPORT_ONLY_METRIC: &str = "LogLoss";
 
-/// SageMaker's and our name of each metric that a problem has.
-pub(super) fn metrics(problem: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let has_classes = matches!(problem, "binary" | "multiclass");
-    let fits = move |of: &str| of == problem || (has_classes && of == "classification");
-    METRICS.into_iter().filter(move |(.., of)| fits(of)).map(|(name, own, _)| (name, own))
+/// Returns the SageMaker and native names of a problem type's metrics.
+pub(super) fn metrics_for(problem: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let is_classification = matches!(problem, "binary" | "multiclass");
+    let applies = move |metric_problem: &str| {
+        metric_problem == problem || (is_classification && metric_problem == "classification")
+    };
+    METRICS
+        .into_iter()
+        .filter(move |(.., metric_problem)| applies(metric_problem))
+        .map(|(name, native_name, _)| (name, native_name))
 }
 
-/// Our problem for a `ProblemType`.
-pub(super) fn problem(name: &str) -> Option<&'static str> {
-    PROBLEMS.iter().find(|it| it.0 == name).map(|it| it.1)
+/// Converts a SageMaker `ProblemType` to its native name.
+pub(super) fn to_native_problem(name: &str) -> Option<&'static str> {
+    PROBLEM_TYPES.iter().find(|it| it.0 == name).map(|it| it.1)
 }
 
-/// The opposite.
-pub(super) fn problem_type(problem: &str) -> Option<&'static str> {
-    PROBLEMS.iter().find(|it| it.1 == problem).map(|it| it.0)
+/// Converts a native problem name to a SageMaker `ProblemType`.
+pub(super) fn to_sagemaker_problem(problem: &str) -> Option<&'static str> {
+    PROBLEM_TYPES.iter().find(|it| it.1 == problem).map(|it| it.0)
 }
 
-/// Our metric for an objective, and the problem: the one that is given, or else the one that has this objective.
-pub(super) fn chosen(
+/// Returns the native metric for `objective`, and the problem type, which is inferred from the
+/// objective if not given.
+pub(super) fn resolve(
     objective: &str,
     problem: Option<&'static str>,
 ) -> Result<(&'static str, &'static str)> {
-    let implied = || METRICS.iter().find(|it| it.0 == objective && it.2 != "forecast");
-    let problem = problem.or_else(|| implied().map(|it| it.2)).unwrap_or("regression");
-    let found = metrics(problem).find(|(name, _)| *name == objective);
-    // WAPE has the order of MAE, and is the quantile loss of the median.
-    let searched = |own| if ["wape", "wql"].contains(&own) { "mae" } else { own };
-    found.map(|(_, own)| (searched(own), problem)).ok_or_else(|| {
-        let known = metrics(problem).map(|(name, _)| name).filter(|it| *it != ONLY_REPORTED);
+    let implied_entry = || METRICS.iter().find(|it| it.0 == objective && it.2 != "forecast");
+    let problem = problem.or_else(|| implied_entry().map(|it| it.2)).unwrap_or("regression");
+    let metric = metrics_for(problem).find(|(name, _)| *name == objective);
+
+    // WAPE ranks models as MAE does, and equals the quantile loss at the median.
+    let search_metric =
+        |native_name| if ["wape", "wql"].contains(&native_name) { "mae" } else { native_name };
+    metric.map(|(_, native_name)| (search_metric(native_name), problem)).ok_or_else(|| {
+        let valid_objectives =
+            metrics_for(problem).map(|(name, _)| name).filter(|it| *it != REPORT_ONLY_METRIC);
         ApiError::validation(format!(
             "AutoMLJobObjective is {objective}, expected one for {}: {}",
-            problem_type(problem).unwrap_or("a forecast"),
-            Vec::from_iter(known).join(", ")
+            to_sagemaker_problem(problem).unwrap_or("a forecast"),
+            Vec::from_iter(valid_objectives).join(", ")
         ))
     })
 }
 
-/// The `Type` of an objective.
+/// Returns an objective's `Type`: `Maximize` or `Minimize`.
 pub(super) fn direction(objective: &str) -> &'static str {
     let is_score = objective == "R2"
         || METRICS

@@ -3,76 +3,80 @@
 use std::collections::BTreeMap;
 
 use api::records::Workload;
-use api::spec::Spec;
-use api::spec::buckets::{Form, Output, SAVED_MODEL, SAVED_OUTPUT, When};
+use api::spec::WorkloadSpec;
+use api::spec::buckets::{OutputFormat, OutputSpec, PublishTime, SAVED_MODEL, SAVED_OUTPUT};
 use serde_json::{Map, Value, json};
 
 use super::containers::IMAGE;
 use super::objective;
-use crate::context::{Api, Caller};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
-use crate::values::{self, items, name_of, present, text, texts};
+use crate::values::{self, array_items, get_str, non_null_fields, string_items, to_record_name};
 use crate::{jobs, training};
 
-pub(super) const NAME: &str = "AutoMLJobName";
-/// The member of the training job's request that has the one of AutoML.
-pub(crate) const KEPT: &str = "AutoMLJob";
-/// The limits of a job that names none. AWS's jobs have only the second, and take hours.
-const SECONDS: u64 = 600;
-const CANDIDATES: u64 = 100;
-const TOTAL_TIME: &str = "MaxAutoMLJobRuntimeInSeconds";
-const TABLES: &str = "TabularJobConfig";
-const SERIES: &str = "TimeSeriesForecastingJobConfig";
+pub(super) const NAME_FIELD: &str = "AutoMLJobName";
+/// The field of the training job's request that holds the original AutoML request.
+pub(crate) const EMBEDDED_REQUEST_FIELD: &str = "AutoMLJob";
+/// The default time limit. AWS limits only the number of candidates by default, so its jobs take
+/// hours.
+const DEFAULT_MAX_SECONDS: u64 = 600;
+const DEFAULT_MAX_CANDIDATES: u64 = 100;
+const MAX_RUNTIME_FIELD: &str = "MaxAutoMLJobRuntimeInSeconds";
+const TABULAR_CONFIG: &str = "TabularJobConfig";
+const FORECAST_CONFIG: &str = "TimeSeriesForecastingJobConfig";
 
-/// The request of AutoML that has made a job, or null.
-pub(super) fn of(job: &Workload<Spec>) -> &Value {
-    jobs::request_of(job).map_or(&Value::Null, |request| &request[KEPT])
+/// Returns the AutoML request that created a job, or null.
+pub(super) fn from_job(job: &Workload<WorkloadSpec>) -> &Value {
+    jobs::original_request(job).map_or(&Value::Null, |request| &request[EMBEDDED_REQUEST_FIELD])
 }
 
-/// A request of either version.
-pub(super) struct Asked<'a> {
+/// A `CreateAutoMLJob` or `CreateAutoMLJobV2` request.
+pub(super) struct AutoMlRequest<'a> {
     request: &'a Value,
-    /// The settings of the problem, as version 2 has them.
+    /// The problem settings, in the V2 layout.
     config: Value,
     channels: &'a [Value],
-    /// What has `SecurityConfig` and `DataSplitConfig`.
-    general: &'a Value,
+    /// The object that holds `SecurityConfig` and `DataSplitConfig`.
+    job_config: &'a Value,
     is_forecast: bool,
-    pub(super) is_draft: bool,
+    pub(super) is_definitions_only: bool,
 }
 
-impl<'a> Asked<'a> {
-    pub(super) fn of(request: &'a Value) -> Self {
-        let (all, first) = (&request["AutoMLProblemTypeConfig"], &request["AutoMLJobConfig"]);
-        let is_forecast = all[SERIES].is_object();
-        let (config, channels, general) = if all.is_object() {
-            let config = all[if is_forecast { SERIES } else { TABLES }].clone();
-            (config, items(&request["AutoMLJobInputDataConfig"]), request)
+impl<'a> AutoMlRequest<'a> {
+    pub(super) fn new(request: &'a Value) -> Self {
+        let v2_config = &request["AutoMLProblemTypeConfig"];
+        let v1_config = &request["AutoMLJobConfig"];
+        let is_forecast = v2_config[FORECAST_CONFIG].is_object();
+        let (config, channels, job_config) = if v2_config.is_object() {
+            let config =
+                v2_config[if is_forecast { FORECAST_CONFIG } else { TABULAR_CONFIG }].clone();
+            (config, array_items(&request["AutoMLJobInputDataConfig"]), request)
         } else {
-            let (channels, generation) =
-                (items(&request["InputDataConfig"]), &first["CandidateGenerationConfig"]);
+            let channels = array_items(&request["InputDataConfig"]);
+            let generation = &v1_config["CandidateGenerationConfig"];
             let member = |name: &str| channels.iter().find_map(|it| it.get(name));
             let algorithms = generation.get("AlgorithmsConfig");
-            let config = present(json!({
+            let config = non_null_fields(json!({
                 "CandidateGenerationConfig": algorithms.map(|it| json!({ "AlgorithmsConfig": it })),
-                "CompletionCriteria": first["CompletionCriteria"],
+                "CompletionCriteria": v1_config["CompletionCriteria"],
                 "FeatureSpecificationS3Uri": generation["FeatureSpecificationS3Uri"],
                 "GenerateCandidateDefinitionsOnly": request["GenerateCandidateDefinitionsOnly"],
-                // Programs that name no mode expect the containers of this one.
-                "Mode": first["Mode"].as_str().unwrap_or("HYPERPARAMETER_TUNING"),
+                // Scripts that specify no mode expect this mode's container layout.
+                "Mode": v1_config["Mode"].as_str().unwrap_or("HYPERPARAMETER_TUNING"),
                 "ProblemType": request["ProblemType"],
                 "SampleWeightAttributeName": member("SampleWeightAttributeName"),
                 "TargetAttributeName": member("TargetAttributeName"),
             }));
-            (config.into(), channels, first)
+            (config.into(), channels, v1_config)
         };
-        let is_draft = config["GenerateCandidateDefinitionsOnly"] == true;
-        Self { request, config, channels, general, is_forecast, is_draft }
+
+        let is_definitions_only = config["GenerateCandidateDefinitionsOnly"] == true;
+        Self { request, config, channels, job_config, is_forecast, is_definitions_only }
     }
 
     pub(super) fn name(&self) -> &'a str {
-        text(self.request, NAME)
+        get_str(self.request, NAME_FIELD)
     }
 
     pub(super) fn is_tuning(&self) -> bool {
@@ -84,80 +88,89 @@ impl<'a> Asked<'a> {
     }
 
     fn target(&self) -> &str {
-        let of = if self.is_forecast { &self.config["TimeSeriesConfig"] } else { &self.config };
-        text(of, "TargetAttributeName")
+        let section =
+            if self.is_forecast { &self.config["TimeSeriesConfig"] } else { &self.config };
+        get_str(section, "TargetAttributeName")
     }
 
-    /// Where the job's reports and notebooks are.
-    pub(super) fn folder(&self) -> String {
-        let path = text(&self.request["OutputDataConfig"], "S3OutputPath");
+    /// Returns the folder that holds the job's reports and notebooks.
+    pub(super) fn output_uri(&self) -> String {
+        let path = get_str(&self.request["OutputDataConfig"], "S3OutputPath");
         format!("{}/{}", path.trim_end_matches('/'), self.name())
     }
 
-    /// The endpoint that is to serve the best candidate.
-    pub(super) fn endpoint(&self) -> Option<String> {
+    /// Returns the endpoint that should serve the best candidate, if any.
+    pub(super) fn endpoint_name(&self) -> Option<String> {
         let config = &self.request["ModelDeployConfig"];
-        let generated = config["AutoGenerateEndpointName"] == true;
-        let named = config["EndpointName"].as_str().map(str::to_owned);
-        named.or_else(|| generated.then(|| format!("{}-endpoint", self.name())))
+        let auto_generate = config["AutoGenerateEndpointName"] == true;
+        let explicit_name = config["EndpointName"].as_str().map(str::to_owned);
+        explicit_name.or_else(|| auto_generate.then(|| format!("{}-endpoint", self.name())))
     }
 
-    /// The limits that are in effect.
-    pub(super) fn criteria(&self) -> Value {
-        let limit =
-            |name: &str, usual| self.config["CompletionCriteria"][name].as_u64().unwrap_or(usual);
-        json!({ "MaxCandidates": limit("MaxCandidates", CANDIDATES), TOTAL_TIME: limit(TOTAL_TIME, SECONDS) })
+    /// Returns the effective limits.
+    pub(super) fn completion_criteria(&self) -> Value {
+        let limit = |name: &str, default| {
+            self.config["CompletionCriteria"][name].as_u64().unwrap_or(default)
+        };
+        json!({ "MaxCandidates": limit("MaxCandidates", DEFAULT_MAX_CANDIDATES), MAX_RUNTIME_FIELD: limit(MAX_RUNTIME_FIELD, DEFAULT_MAX_SECONDS) })
     }
 
-    /// The request with the members of the other version, too.
-    pub(super) fn members(&self) -> Map<String, Value> {
-        let channel = |given: &Value, target: Option<&str>| {
-            Value::from(present(json!({
-                "ChannelType": given["ChannelType"].as_str().unwrap_or("training"),
-                "CompressionType": given["CompressionType"],
-                "ContentType": given["ContentType"],
-                "DataSource": given["DataSource"],
+    /// Returns the request's fields, plus their equivalents in the other API version.
+    pub(super) fn description_fields(&self) -> Map<String, Value> {
+        let channel = |input: &Value, target: Option<&str>| {
+            Value::from(non_null_fields(json!({
+                "ChannelType": input["ChannelType"].as_str().unwrap_or("training"),
+                "CompressionType": input["CompressionType"],
+                "ContentType": input["ContentType"],
+                "DataSource": input["DataSource"],
                 "TargetAttributeName": target,
             })))
         };
         let channels =
             |target| Value::from_iter(self.channels.iter().map(|it| channel(it, target)));
-        let (member, kind) =
-            if self.is_forecast { (SERIES, "TimeSeriesForecasting") } else { (TABLES, "Tabular") };
-        let mut all = present(json!({
+        let (member, kind) = if self.is_forecast {
+            (FORECAST_CONFIG, "TimeSeriesForecasting")
+        } else {
+            (TABULAR_CONFIG, "Tabular")
+        };
+
+        let mut fields = non_null_fields(json!({
             "AutoMLJobInputDataConfig": channels(None),
             "AutoMLProblemTypeConfig": { member: self.config },
             "AutoMLProblemTypeConfigName": kind,
-            "DataSplitConfig": self.general["DataSplitConfig"],
-            "GenerateCandidateDefinitionsOnly": self.is_draft,
+            "DataSplitConfig": self.job_config["DataSplitConfig"],
+            "GenerateCandidateDefinitionsOnly": self.is_definitions_only,
             "InputDataConfig": channels(Some(self.target())),
             "ProblemType": self.config["ProblemType"],
-            "SecurityConfig": self.general["SecurityConfig"],
+            "SecurityConfig": self.job_config["SecurityConfig"],
         }));
-        all.extend(present(self.request.clone()));
-        all
+        fields.extend(non_null_fields(self.request.clone()));
+        fields
     }
 
-    /// Refuses what would silently be something else.
-    fn check(&self) -> Result<()> {
-        let invalid = |text: &str| Err(ApiError::validation(text));
+    /// Rejects requests that would otherwise silently behave differently than asked.
+    fn validate(&self) -> Result<()> {
+        let invalid = |message: &str| Err(ApiError::validation(message));
         let kinds = self.request["AutoMLProblemTypeConfig"].as_object();
         let kinds = Vec::from_iter(kinds.into_iter().flat_map(Map::keys).map(String::as_str));
         if !self.config.is_object() || kinds.len() > 1 {
-            let found = if kinds.is_empty() { "nothing".to_owned() } else { kinds.join(" and ") };
+            let kind_names =
+                if kinds.is_empty() { "nothing".to_owned() } else { kinds.join(" and ") };
             return invalid(&format!(
-                "AutoMLProblemTypeConfig has {found}, expected {TABLES} or {SERIES}: AutoML takes only tables and time series here."
+                "AutoMLProblemTypeConfig has {kind_names}, expected {TABULAR_CONFIG} or {FORECAST_CONFIG}: AutoML takes only tables and time series here."
             ));
         }
-        let held_out = self.channels.iter().filter(|it| is_validation(it)).count();
-        if self.channels.len() != held_out + 1 {
+
+        let validation_channels = self.channels.iter().filter(|it| is_validation(it)).count();
+        if self.channels.len() != validation_channels + 1 {
             return invalid(
                 "Expected one channel for training, and at most one with the ChannelType validation.",
             );
         }
-        if held_out > 0 && self.fraction().is_some() {
+        if validation_channels > 0 && self.validation_fraction().is_some() {
             return invalid("Expected a validation channel or a ValidationFraction, but not both.");
         }
+
         let mut targets = self.channels.iter().filter_map(|it| it["TargetAttributeName"].as_str());
         if targets.any(|it| it != self.target()) {
             return invalid(
@@ -167,38 +180,41 @@ impl<'a> Asked<'a> {
         if self.channels.iter().any(|it| it["DataSource"].is_null()) {
             return invalid("A channel has no DataSource: expected an S3DataSource.");
         }
+
         let deploy = &self.request["ModelDeployConfig"];
         if deploy["AutoGenerateEndpointName"] == true && deploy["EndpointName"].is_string() {
             return invalid("Expected AutoGenerateEndpointName or an EndpointName, but not both.");
         }
-        if self.is_draft && self.endpoint().is_some() {
+        if self.is_definitions_only && self.endpoint_name().is_some() {
             return invalid(
                 "GenerateCandidateDefinitionsOnly trains no model: leave out ModelDeployConfig.",
             );
         }
-        if let Some(found) = self.fraction().filter(|it| !(0.01..=0.5).contains(it)) {
-            return invalid(&format!("ValidationFraction is {found}, expected 0.01 to 0.5."));
+        if let Some(value) = self.validation_fraction().filter(|it| !(0.01..=0.5).contains(it)) {
+            return invalid(&format!("ValidationFraction is {value}, expected 0.01 to 0.5."));
         }
+
         let aggregation = self.config["Transformations"]["Aggregation"][self.target()].as_str();
         let algorithms = &self.config["CandidateGenerationConfig"]["AlgorithmsConfig"];
-        values::refuse(&[
+        values::reject_if_used(&[
             ("An Aggregation other than avg", aggregation.is_some_and(|it| it != "avg")),
-            ("A validation channel for a forecast", self.is_forecast && held_out > 0),
-            ("AlgorithmsConfig", !items(&algorithms[0]["AutoMLAlgorithms"]).is_empty()),
+            ("A validation channel for a forecast", self.is_forecast && validation_channels > 0),
+            ("AlgorithmsConfig", !array_items(&algorithms[0]["AutoMLAlgorithms"]).is_empty()),
             ("SampleWeightAttributeName", self.config["SampleWeightAttributeName"].is_string()),
         ])
     }
 
-    fn fraction(&self) -> Option<f64> {
-        self.general["DataSplitConfig"]["ValidationFraction"].as_f64()
+    fn validation_fraction(&self) -> Option<f64> {
+        self.job_config["DataSplitConfig"]["ValidationFraction"].as_f64()
     }
 
-    /// The settings that have no effect.
-    fn ignored(&self) -> Vec<&'static str> {
-        let (config, security) = (&self.config, &self.general["SecurityConfig"]);
-        let if_forecast = |of| if self.is_forecast { of } else { &Value::Null };
-        let places = [
-            (if_forecast(self.general), "DataSplitConfig"),
+    /// Returns the settings in the request that have no effect here.
+    fn ignored_settings(&self) -> Vec<&'static str> {
+        let config = &self.config;
+        let security = &self.job_config["SecurityConfig"];
+        let if_forecast = |section| if self.is_forecast { section } else { &Value::Null };
+        let settings = [
+            (if_forecast(self.job_config), "DataSplitConfig"),
             (if_forecast(config), "FeatureSpecificationS3Uri"),
             (&config["CompletionCriteria"], "MaxRuntimePerTrainingJobInSeconds"),
             (config, "HolidayConfig"),
@@ -209,51 +225,61 @@ impl<'a> Asked<'a> {
             (security, "VolumeKmsKeyId"),
             (security, "VpcConfig"),
         ];
+
         let is_used = |value: &Value| !value.is_null() && *value != false && *value != "";
-        places.into_iter().filter(|(of, name)| is_used(&of[*name])).map(|(_, name)| name).collect()
+        settings
+            .into_iter()
+            .filter(|(section, name)| is_used(&section[*name]))
+            .map(|(_, name)| name)
+            .collect()
     }
 
     fn hyperparameters(&self) -> Result<BTreeMap<&'static str, String>> {
-        let (config, criteria) = (&self.config, self.criteria());
-        let mut all = BTreeMap::from([
-            ("target", as_json(self.target())),
-            ("time", criteria[TOTAL_TIME].to_string()),
+        let config = &self.config;
+        let criteria = self.completion_criteria();
+        let mut parameters = BTreeMap::from([
+            ("target", escape_column_name(self.target())),
+            ("time", criteria[MAX_RUNTIME_FIELD].to_string()),
             ("trials", criteria["MaxCandidates"].to_string()),
         ]);
+
         let forecast = self.is_forecast.then_some("forecast");
-        let mut problem = forecast.or(objective::problem(text(config, "ProblemType")));
+        let mut problem = forecast.or(objective::to_native_problem(get_str(config, "ProblemType")));
         if let Some(name) = self.objective() {
-            let (metric, implied) = objective::chosen(name, problem)?;
-            all.insert("metric", metric.into());
-            problem = Some(implied);
+            let (metric, resolved_problem) = objective::resolve(name, problem)?;
+            parameters.insert("metric", metric.into());
+            problem = Some(resolved_problem);
         }
-        all.extend(problem.filter(|_| !self.is_forecast).map(|it| ("problem", it.into())));
-        all.extend(self.fraction().map(|it| ("test_fraction", it.to_string())));
-        all.extend(self.is_draft.then(|| ("draft_only", "true".into())));
+        parameters.extend(problem.filter(|_| !self.is_forecast).map(|it| ("problem", it.into())));
+        parameters.extend(self.validation_fraction().map(|it| ("test_fraction", it.to_string())));
+        parameters.extend(self.is_definitions_only.then(|| ("draft_only", "true".into())));
+
         if self.is_forecast {
             let names = &config["TimeSeriesConfig"];
-            let mut series = vec![text(names, "ItemIdentifierAttributeName").to_owned()];
-            series.extend(texts(&names["GroupingAttributeNames"]));
-            all.extend([
-                ("frequency", text(config, "ForecastFrequency").to_owned()),
+            let mut series = vec![get_str(names, "ItemIdentifierAttributeName").to_owned()];
+            series.extend(string_items(&names["GroupingAttributeNames"]));
+            parameters.extend([
+                ("frequency", get_str(config, "ForecastFrequency").to_owned()),
                 ("horizon", config["ForecastHorizon"].to_string()),
-                ("quantiles", quantiles(&texts(&config["ForecastQuantiles"]))?),
+                ("quantiles", parse_quantiles(&string_items(&config["ForecastQuantiles"]))?),
                 ("series_columns", json!(series).to_string()),
-                ("time_column", as_json(text(names, "TimestampAttributeName"))),
+                ("time_column", escape_column_name(get_str(names, "TimestampAttributeName"))),
             ]);
         }
-        Ok(all)
+        Ok(parameters)
     }
 
-    /// The request `CreateTrainingJob` that does the same.
-    fn training(&self) -> Result<Value> {
-        self.check()?;
-        let channel = |given: &Value| {
-            let name = if is_validation(given) { "test" } else { "train" };
-            let mut own =
-                present(json!({ "ChannelName": name, "ContentType": given["ContentType"] }));
-            own.insert("DataSource".into(), given["DataSource"].clone());
-            Value::from(own)
+    /// Builds the equivalent `CreateTrainingJob` request.
+    fn to_training_request(&self) -> Result<Value> {
+        self.validate()?;
+
+        let channel = |input: &Value| {
+            let name = if is_validation(input) { "test" } else { "train" };
+            let mut fields = non_null_fields(
+                json!({ "ChannelName": name, "ContentType": input["ContentType"] }),
+            );
+            fields.insert("DataSource".into(), input["DataSource"].clone());
+            Value::from(fields)
         };
         let mut channels = Vec::from_iter(self.channels.iter().map(channel));
         if let Some(uri) =
@@ -262,21 +288,22 @@ impl<'a> Asked<'a> {
             let source = json!({ "S3DataSource": { "S3DataType": "S3Prefix", "S3Uri": uri } });
             channels.push(json!({ "ChannelName": "feature_specification", "DataSource": source }));
         }
-        let members = present(json!({
+
+        let request_fields = non_null_fields(json!({
             "TrainingJobName": self.name(),
             "AlgorithmSpecification": { "TrainingImage": IMAGE, "TrainingInputMode": "File" },
             "EnableNetworkIsolation": false,
             "HyperParameters": self.hyperparameters()?,
             "InputDataConfig": channels,
             "OutputDataConfig": self.request["OutputDataConfig"],
-            // Without an instance type, it gets all processors of its host.
+            // Without an instance type, the job gets all of its host's CPUs.
             "ResourceConfig": { "InstanceCount": 1 },
             "RoleArn": self.request["RoleArn"],
             "StoppingCondition": {},
             "Tags": self.request["Tags"],
-            KEPT: without_tags(self.request),
+            EMBEDDED_REQUEST_FIELD: without_tags(self.request),
         }));
-        Ok(members.into())
+        Ok(request_fields.into())
     }
 }
 
@@ -284,38 +311,62 @@ fn is_validation(channel: &Value) -> bool {
     channel["ChannelType"] == "validation"
 }
 
-/// A job reads a text in quotes as JSON, so the name of a column that has them needs more.
-fn as_json(name: &str) -> String {
+/// JSON-encodes a column name that starts with a quote, because the job parses quoted values as
+/// JSON.
+fn escape_column_name(name: &str) -> String {
     if name.starts_with('"') { json!(name).to_string() } else { name.to_owned() }
 }
 
-/// Such as `0.1,0.9` for `p10` and `p90`.
-fn quantiles(names: &[String]) -> Result<String> {
+/// Converts names such as `p10` and `p90` to `0.1,0.9`.
+fn parse_quantiles(names: &[String]) -> Result<String> {
     if names.is_empty() {
         return Ok("0.1,0.5,0.9".into());
     }
-    let read = |name: &String| {
+
+    let parse = |name: &String| {
         let percent = name.strip_prefix('p').and_then(|it| it.parse::<u8>().ok());
         let percent = percent.filter(|it| (1..100).contains(it)).ok_or_else(|| {
             ApiError::validation(format!("ForecastQuantiles has {name}, expected p1 to p99"))
         })?;
         Ok((f64::from(percent) / 100.0).to_string())
     };
-    Ok(names.iter().map(read).collect::<Result<Vec<_>>>()?.join(","))
+    Ok(names.iter().map(parse).collect::<Result<Vec<_>>>()?.join(","))
 }
 
-/// The command that does what a request of either version asks for.
-pub(crate) async fn workload(api: &Api, caller: &Caller, request: &Value) -> Result<Spec> {
-    let asked = Asked::of(request);
-    let mut spec =
-        training::workload(api, caller, name_of(asked.name())?, &asked.training()?).await?;
-    if let Spec::Command(command) = &mut spec {
-        let notes = command.note.take().into_iter().chain(jobs::note_ignored(&asked.ignored()));
-        command.note = notes.reduce(|all, one| format!("{all}; {one}"));
-        // Programs fetch the notebooks and reports one by one.
-        command.outputs.retain(|it| it.folder == SAVED_MODEL && !asked.is_draft);
-        let (folder, uri) = (SAVED_OUTPUT.to_owned(), asked.folder());
-        command.outputs.push(Output { folder, uri, form: Form::Objects, when: When::AtEnd });
+/// Builds the command that runs a V1 or V2 request.
+pub(crate) async fn build_workload(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<WorkloadSpec> {
+    let automl_request = AutoMlRequest::new(request);
+    let mut spec = training::build_workload(
+        api,
+        caller,
+        to_record_name(automl_request.name())?,
+        &automl_request.to_training_request()?,
+    )
+    .await?;
+    if let WorkloadSpec::Command(command) = &mut spec {
+        let notes = command
+            .note
+            .take()
+            .into_iter()
+            .chain(jobs::format_ignored_note(&automl_request.ignored_settings()));
+        command.note = notes.reduce(|combined, note| format!("{combined}; {note}"));
+
+        // User scripts fetch the notebooks and reports as individual objects.
+        command
+            .outputs
+            .retain(|it| it.folder == SAVED_MODEL && !automl_request.is_definitions_only);
+        let folder = SAVED_OUTPUT.to_owned();
+        let uri = automl_request.output_uri();
+        command.outputs.push(OutputSpec {
+            folder,
+            uri,
+            form: OutputFormat::Objects,
+            when: PublishTime::AtEnd,
+        });
     }
     Ok(spec)
 }
@@ -329,24 +380,25 @@ mod tests {
         json!({ "ChannelType": kind, "DataSource": source, "TargetAttributeName": "Churn?" })
     }
 
-    fn first(more: Value) -> Value {
-        let mut request = json!({ NAME: "A", "InputDataConfig": [channel("training")] });
-        present(more).into_iter().for_each(|(name, value)| request[name] = value);
+    fn v1_request(overrides: Value) -> Value {
+        let mut request = json!({ NAME_FIELD: "A", "InputDataConfig": [channel("training")] });
+        non_null_fields(overrides).into_iter().for_each(|(name, value)| request[name] = value);
         request
     }
 
-    fn second(config: Value) -> Value {
+    fn v2_request(config: Value) -> Value {
         let channel = json!({ "DataSource": channel("training")["DataSource"] });
-        json!({ NAME: "A", "AutoMLJobInputDataConfig": [channel], "AutoMLProblemTypeConfig": config })
+        json!({ NAME_FIELD: "A", "AutoMLJobInputDataConfig": [channel], "AutoMLProblemTypeConfig": config })
     }
 
     fn hyperparameters(request: &Value) -> Value {
-        Asked::of(request).training().expect("accepted")["HyperParameters"].take()
+        AutoMlRequest::new(request).to_training_request().expect("accepted")["HyperParameters"]
+            .take()
     }
 
     #[test]
     fn both_versions_make_the_same_job() {
-        let request = first(json!({
+        let request = v1_request(json!({
             "InputDataConfig": [channel("validation"), channel("training")],
             "AutoMLJobObjective": { "MetricName": "F1macro" },
             "AutoMLJobConfig": {
@@ -357,16 +409,18 @@ mod tests {
         let expected = json!({
             "target": "Churn?", "problem": "multiclass", "metric": "f1", "time": "600", "trials": "5",
         });
-        for request in [Asked::of(&request).members().into(), request] {
-            let asked = Asked::of(&request);
+
+        for request in [AutoMlRequest::new(&request).description_fields().into(), request] {
+            let automl_request = AutoMlRequest::new(&request);
             assert_eq!(hyperparameters(&request), expected);
-            let channels = asked.training().expect("accepted")["InputDataConfig"].take();
+            let channels =
+                automl_request.to_training_request().expect("accepted")["InputDataConfig"].take();
             assert_eq!(
                 [&channels[0]["ChannelName"], &channels[1]["ChannelName"]],
                 ["test", "train"]
             );
-            assert_eq!(asked.ignored(), ["MaxRuntimePerTrainingJobInSeconds"]);
-            assert!(asked.is_tuning());
+            assert_eq!(automl_request.ignored_settings(), ["MaxRuntimePerTrainingJobInSeconds"]);
+            assert!(automl_request.is_tuning());
         }
     }
 
@@ -376,9 +430,10 @@ mod tests {
             "TargetAttributeName": "sold", "TimestampAttributeName": "day",
             "ItemIdentifierAttributeName": "item", "GroupingAttributeNames": ["shop, town"],
         });
-        let request = second(json!({ SERIES: {
+        let request = v2_request(json!({ FORECAST_CONFIG: {
             "ForecastFrequency": "W", "ForecastHorizon": 4, "ForecastQuantiles": ["p5", "p70"], "TimeSeriesConfig": names,
         } }));
+
         let expected = json!({
             "target": "sold", "time_column": "day", "series_columns": r#"["item","shop, town"]"#,
             "frequency": "W", "horizon": "4", "quantiles": "0.05,0.7", "time": "600", "trials": "100",
@@ -387,26 +442,33 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused() {
+    fn unsupported_requests_are_rejected() {
         let split = json!({ "DataSplitConfig": { "ValidationFraction": 0.1 } });
-        let both = [channel("training"), channel("validation")];
+        let both_channels = [channel("training"), channel("validation")];
         let weighted = json!({ "TargetAttributeName": "y", "SampleWeightAttributeName": "w" });
         let auc = json!({ "MetricName": "AUC" });
-        for (request, words) in [
-            (second(json!({ "ImageClassificationJobConfig": {} })), "only tables and time series"),
-            (second(json!({ TABLES: weighted })), "SampleWeightAttributeName is not"),
+
+        for (request, expected_message) in [
             (
-                first(json!({ "InputDataConfig": [channel("validation")] })),
+                v2_request(json!({ "ImageClassificationJobConfig": {} })),
+                "only tables and time series",
+            ),
+            (v2_request(json!({ TABULAR_CONFIG: weighted })), "SampleWeightAttributeName is not"),
+            (
+                v1_request(json!({ "InputDataConfig": [channel("validation")] })),
                 "one channel for training",
             ),
-            (first(json!({ "InputDataConfig": both, "AutoMLJobConfig": split })), "not both"),
             (
-                first(json!({ "ProblemType": "Regression", "AutoMLJobObjective": auc })),
+                v1_request(json!({ "InputDataConfig": both_channels, "AutoMLJobConfig": split })),
+                "not both",
+            ),
+            (
+                v1_request(json!({ "ProblemType": "Regression", "AutoMLJobObjective": auc })),
                 "MAE, MSE, R2, RMSE",
             ),
         ] {
-            let error = Asked::of(&request).training().expect_err("refused");
-            assert!(error.message.contains(words), "{}", error.message);
+            let error = AutoMlRequest::new(&request).to_training_request().expect_err("refused");
+            assert!(error.message.contains(expected_message), "{}", error.message);
         }
     }
 }

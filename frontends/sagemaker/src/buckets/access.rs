@@ -1,42 +1,43 @@
-//! The rights that requests for S3 need. A bucket belongs to the project that has created it.
+//! Authorizes S3 requests. A bucket belongs to the project that created it. The "store" is the
+//! cluster's own object store, which is exposed as a special bucket.
 
 use std::fs;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use api::caller::{Caller, Front, Proof, Role};
-use api::records::{DEFAULT_PROJECT, place};
+use api::caller::{AuthMethod, Caller, Frontend, Role};
+use api::records::{DEFAULT_PROJECT, project_folder};
 use axum::http::{Extensions, HeaderMap, StatusCode, Uri};
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::team::{Bucket, claim, is_open};
-use coordinator_core::rights::{Action, Rights, is_built_in};
-use gate::{Gate, Pass, Refused};
+use coordinator_core::kinds::team::{Bucket, claim_bucket_request, is_open_to_default_project};
+use coordinator_core::permissions::{AccessRequest, Permissions, is_built_in};
+use gate::{AccessError, AccessGate, AuthorizedRequest};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::Credentials;
 use s3s::dto::{CopySource, DeleteObjectsInput, PutObjectInput};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
-use store::buckets::{default_uri, folder_of, in_store};
-use store::{Buckets, Credential, STORE_BUCKET};
+use store::buckets::{buckets_root_for, default_uri, internal_key};
+use store::{BucketBackend, Credential, STORE_BUCKET};
 
-use super::objects::failed;
-use super::{layout, split};
-use crate::context::Api;
+use super::objects::io_to_s3_error;
+use super::{layout, split_uri};
+use crate::context::ApiContext;
 use crate::error::Result;
 use crate::{jumpstart, keys};
 
-/// Why a request is refused before its caller is known.
-pub(super) const WRONG_KEY: &str = "the access key or the signature is wrong";
-/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
-pub(super) const XML_BYTES_MAX: usize = 4 << 20;
-pub(super) const COPY_SOURCE: &str = "x-amz-copy-source";
-/// Operations after which nobody sees a change.
-const PREPARATIONS: [&str; 4] =
+/// The reason for rejecting a request whose caller could not be identified.
+pub(super) const INVALID_KEY_MESSAGE: &str = "the access key or the signature is wrong";
+/// The largest XML request body. A list of 10,000 parts with checksums is about half this size.
+pub(super) const MAX_XML_BYTES: usize = 4 << 20;
+pub(super) const COPY_SOURCE_HEADER: &str = "x-amz-copy-source";
+/// Operations that make no visible change.
+const STAGING_OPERATIONS: [&str; 4] =
     ["AbortMultipartUpload", "CreateMultipartUpload", "UploadPart", "UploadPartCopy"];
 
-/// What a request wants. `bucket` and `key` are empty if it names none.
+/// The operation and target to authorize. `bucket` and `key` are empty if the request names none.
 #[derive(Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct BucketAccessRequest<'a> {
     pub(super) operation: &'a str,
     pub(super) bucket: &'a str,
     pub(super) key: &'a str,
@@ -44,28 +45,28 @@ pub(super) struct Asked<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-struct Allowed {
-    pass: Pass,
+struct AccessGrant {
+    authorization: AuthorizedRequest,
     operation: String,
     bucket: String,
     key: String,
 }
 
-/// An extension of a request: what has been decided about it.
-pub(super) struct Visit {
-    api: Api,
-    gate: Gate,
+/// A request extension that holds the authorization decision.
+pub(super) struct S3RequestContext {
+    api: ApiContext,
+    gate: AccessGate,
     address: Option<IpAddr>,
-    /// Empty until its signature is checked; `None` if it was refused then.
-    decided: OnceLock<Option<Allowed>>,
+    /// Unset until the signature has been checked. `None` if the request was then rejected.
+    decision: OnceLock<Option<AccessGrant>>,
 }
 
-fn only_reads(operation: &str) -> bool {
+fn is_read_only(operation: &str) -> bool {
     ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb))
 }
 
-/// A refusal as S3's clients read it.
-pub(super) fn denied(Refused { status, message }: Refused) -> S3Error {
+/// Converts a rejection to an S3 error.
+pub(super) fn to_s3_error(AccessError { status, message }: AccessError) -> S3Error {
     let code = match status {
         StatusCode::TOO_MANY_REQUESTS => S3ErrorCode::SlowDown,
         StatusCode::SERVICE_UNAVAILABLE => S3ErrorCode::ServiceUnavailable,
@@ -75,25 +76,31 @@ pub(super) fn denied(Refused { status, message }: Refused) -> S3Error {
     S3Error::with_message(code, message)
 }
 
-/// Decides about reading the objects that begin with an address.
-pub(crate) async fn allow_reading(pass: &Pass, store_uri: &str, uri: &str) -> Result<(), Refused> {
-    let rule = |rights: &Rights, records: &Records| match in_store(store_uri, uri) {
-        _ if is_built_in(uri) => Ok(rights.allow(records, Action::Enter)?),
-        Some(key) => layout::allow_prefix(rights, records, key),
-        None => Ok(rights.allow(records, Action::Address(Role::Viewer, uri))?),
+/// Authorizes reading all objects whose URI starts with `uri`.
+pub(crate) async fn authorize_read(
+    authorization: &AuthorizedRequest,
+    store_uri: &str,
+    uri: &str,
+) -> Result<(), AccessError> {
+    let rule = |permissions: &Permissions, records: &Records| match internal_key(store_uri, uri) {
+        _ if is_built_in(uri) => Ok(permissions.authorize(records, AccessRequest::AnyUser)?),
+        Some(key) => layout::authorize_prefix_read(permissions, records, key),
+        None => Ok(permissions.authorize(records, AccessRequest::Uri(Role::Viewer, uri))?),
     };
-    pass.decide(uri, rule).await
+    authorization.authorize_with(uri, rule).await
 }
 
-impl Asked<'_> {
-    /// The key, or how all keys of a listing begin.
-    fn prefix(&self) -> String {
+impl BucketAccessRequest<'_> {
+    /// Returns the object key, or a listing's key prefix.
+    fn key_or_prefix(&self) -> String {
         if !self.key.is_empty() || !self.operation.starts_with("List") {
             return self.key.to_owned();
         }
+
         let query = form_urlencoded::parse(self.uri.query().unwrap_or_default().as_bytes());
         let mut prefixes = query.filter(|(name, _)| name == "prefix");
-        // Servers differ in which of two they take.
+        // With duplicate `prefix` parameters, servers disagree on which applies, so assume no
+        // prefix.
         match (prefixes.next(), prefixes.next()) {
             (Some((_, prefix)), None) => prefix.into_owned(),
             _ => String::new(),
@@ -101,238 +108,301 @@ impl Asked<'_> {
     }
 }
 
-impl Visit {
-    pub(super) fn new(api: Api, extensions: &Extensions) -> Result<Self, Refused> {
-        let (gate, address) = (Gate::of(extensions)?, gate::address(extensions));
-        Ok(Self { api, gate, address, decided: OnceLock::new() })
+impl S3RequestContext {
+    pub(super) fn new(api: ApiContext, extensions: &Extensions) -> Result<Self, AccessError> {
+        let (gate, address) = (AccessGate::from_extensions(extensions)?, gate::peer_ip(extensions));
+        Ok(Self { api, gate, address, decision: OnceLock::new() })
     }
 
-    pub(super) fn of(extensions: &Extensions) -> S3Result<Arc<Self>> {
+    pub(super) fn from_extensions(extensions: &Extensions) -> S3Result<Arc<Self>> {
         extensions.get::<Arc<Self>>().cloned().ok_or_else(|| s3_error!(AccessDenied))
     }
 
-    /// The pass of a request that is allowed.
-    pub(super) fn pass(&self) -> S3Result<&Pass> {
-        let allowed = self.decided.get().and_then(Option::as_ref);
-        allowed.map(|allowed| &allowed.pass).ok_or_else(|| s3_error!(AccessDenied))
+    /// Returns the request's authorization, or `AccessDenied` if it was not granted.
+    pub(super) fn authorization(&self) -> S3Result<&AuthorizedRequest> {
+        let grant = self.decision.get().and_then(Option::as_ref);
+        grant.map(|grant| &grant.authorization).ok_or_else(|| s3_error!(AccessDenied))
     }
 
-    /// The address of the files for which a project names no place.
-    fn files(&self, project: &str) -> String {
-        default_uri(&self.api.options.store.uri, &place(project, ""))
+    /// Returns the default URI prefix for a project's files.
+    fn project_files_uri(&self, project: &str) -> String {
+        default_uri(&self.api.options.store.uri, &project_folder(project, ""))
     }
 
-    /// The bucket in which every project has a folder.
+    /// Returns the bucket in which every project has a folder.
     pub(super) fn shared_bucket(&self) -> String {
-        split(&self.files(DEFAULT_PROJECT)).unwrap_or_default().0.to_owned()
+        split_uri(&self.project_files_uri(DEFAULT_PROJECT)).unwrap_or_default().0.to_owned()
     }
 
-    /// Whether a list of buckets shows this one.
-    pub(super) fn sees(&self, records: &Records, bucket: &str) -> bool {
+    /// Returns whether `ListBuckets` shows this bucket to the caller.
+    pub(super) fn can_see_bucket(&self, records: &Records, bucket: &str) -> bool {
         let uri = format!("s3://{bucket}/");
-        let may_read =
-            |pass: &Pass| pass.rights().allow(records, Action::Address(Role::Viewer, &uri)).is_ok();
-        self.pass().is_ok_and(may_read) || bucket == self.shared_bucket()
+        let may_read = |authorization: &AuthorizedRequest| {
+            authorization
+                .permissions()
+                .authorize(records, AccessRequest::Uri(Role::Viewer, &uri))
+                .is_ok()
+        };
+        self.authorization().is_ok_and(may_read) || bucket == self.shared_bucket()
     }
 
-    /// Decides about a request whose signature, if it has one, is right.
+    /// Authorizes a request and records the decision. Any signature has already been verified.
     pub(super) async fn check(
         &self,
         credentials: Option<&Credentials>,
-        asked: Asked<'_>,
+        access: BucketAccessRequest<'_>,
     ) -> S3Result<()> {
-        let checked = self.decide(credentials, asked).await;
+        let result = self.authorize(credentials, access).await;
         let [operation, bucket, key] =
-            [asked.operation, asked.bucket, asked.key].map(str::to_owned);
-        let allowed = checked.as_ref().ok().map(|pass| Allowed {
-            pass: pass.clone(),
+            [access.operation, access.bucket, access.key].map(str::to_owned);
+        let grant = result.as_ref().ok().map(|authorization| AccessGrant {
+            authorization: authorization.clone(),
             operation,
             bucket,
             key,
         });
-        let _ = self.decided.set(allowed);
-        checked.map(drop)
+        let _ = self.decision.set(grant);
+        result.map(drop)
     }
 
-    async fn decide(&self, credentials: Option<&Credentials>, asked: Asked<'_>) -> S3Result<Pass> {
+    async fn authorize(
+        &self,
+        credentials: Option<&Credentials>,
+        access: BucketAccessRequest<'_>,
+    ) -> S3Result<AuthorizedRequest> {
         let Some(Credentials { access_key, .. }) = credentials else {
-            return Err(denied(self.gate.refuse(
-                &self.unknown(),
-                asked.operation,
+            return Err(to_s3_error(self.gate.reject_unauthenticated(
+                &self.anonymous_caller(),
+                access.operation,
                 "Signature is required",
             )));
         };
-        let caller = match Credential::of(&self.api.options.keys.current(), access_key) {
+
+        let caller = match Credential::derive(&self.api.options.keys.current_key(), access_key) {
             Some(credential) => credential.caller(),
-            None => Caller::named(&keys::user_of(access_key).unwrap_or_default()),
+            None => {
+                Caller::from_user_name(&keys::user_from_access_key(access_key).unwrap_or_default())
+            }
         };
-        let pass = self
+        let authorization = self
             .gate
-            .admit(caller.at(Front::S3, self.address), asked.operation)
+            .admit(caller.with_source(Frontend::S3, self.address), access.operation)
             .await
-            .map_err(denied)?;
-        let is_for_store = is_for_store(asked.uri.path());
-        if pass.caller().proof == Proof::Named && is_for_store {
-            return Err(denied(
-                pass.refuse("", "this needs a key: get one with `cluster key create`"),
+            .map_err(to_s3_error)?;
+
+        let is_for_store = is_for_store(access.uri.path());
+        if authorization.caller().auth_method == AuthMethod::Named && is_for_store {
+            return Err(to_s3_error(
+                authorization.reject("", "this needs a key: get one with `cluster key create`"),
             ));
         }
-        // With a default prefix, SageMaker's SDK fails on a bucket that is missing instead of creating it.
-        if pass.caller().proof != Proof::Named && asked.bucket == self.shared_bucket() {
-            folder_of(&self.files(DEFAULT_PROJECT), &self.api.options.store);
+
+        // Create the folder: with a default prefix, the SageMaker SDK fails on a missing bucket
+        // instead of creating it.
+        if authorization.caller().auth_method != AuthMethod::Named
+            && access.bucket == self.shared_bucket()
+        {
+            buckets_root_for(&self.project_files_uri(DEFAULT_PROJECT), &self.api.options.store);
         }
-        if pass.rights().are_roles_strict && self.is_beside_store(&pass, asked) {
-            return Err(self.refuse_beside_store(&pass, asked));
+        if authorization.permissions().are_roles_strict
+            && self.targets_unclaimed_cohort_bucket(&authorization, access)
+        {
+            return Err(self.reject_cohort_bucket(&authorization, access));
         }
+
         if is_for_store {
-            layout::allow(&pass, asked.operation, &asked.prefix()).await.map_err(denied)?;
-        } else if !self.create(&pass, asked).await? {
-            self.allow(&pass, asked).await.map_err(|mut refused| {
-                let project = pass.rights().project();
-                if asked.bucket == self.shared_bucket() && project != DEFAULT_PROJECT {
-                    refused.message +=
-                        &format!("; project `{project}` has {}", self.files(project));
+            layout::authorize(&authorization, access.operation, &access.key_or_prefix())
+                .await
+                .map_err(to_s3_error)?;
+        } else if !self.create_project_bucket(&authorization, access).await? {
+            self.authorize_operation(&authorization, access).await.map_err(|mut rejection| {
+                let project = authorization.permissions().project();
+                if access.bucket == self.shared_bucket() && project != DEFAULT_PROJECT {
+                    rejection.message +=
+                        &format!("; project `{project}` has {}", self.project_files_uri(project));
                 }
-                denied(refused)
+                to_s3_error(rejection)
             })?;
         }
-        Ok(pass)
+        Ok(authorization)
     }
 
-    /// Whether a request is for the bucket `cohort` beside a store in S3, and nobody has said that it is the cluster's. Programs
-    /// that were written for a store in a folder name it. Some servers would create it, and in AWS it may be a stranger's.
-    pub(super) fn is_beside_store(&self, pass: &Pass, asked: Asked<'_>) -> bool {
-        let Rights { is_administrator, are_roles_on, .. } = *pass.rights();
-        let is_meant =
-            !are_roles_on || only_reads(asked.operation) || asked.operation == "CreateBucket";
-        asked.bucket == "cohort"
-            && asked.bucket != self.shared_bucket()
-            && !(is_administrator && is_meant)
-            && pass.records().get_live(Bucket::NAME, asked.bucket).is_none()
+    /// Returns whether a request targets the bucket `cohort` although the store is on S3 and nobody
+    /// has claimed that bucket. Scripts written for a folder store use this name. Some servers
+    /// would create the bucket, and on AWS it may belong to a stranger.
+    pub(super) fn targets_unclaimed_cohort_bucket(
+        &self,
+        authorization: &AuthorizedRequest,
+        access: BucketAccessRequest<'_>,
+    ) -> bool {
+        let Permissions { is_administrator, are_roles_on, .. } = *authorization.permissions();
+        let is_intentional =
+            !are_roles_on || is_read_only(access.operation) || access.operation == "CreateBucket";
+        access.bucket == "cohort"
+            && access.bucket != self.shared_bucket()
+            && !(is_administrator && is_intentional)
+            && authorization.records().get_live(Bucket::NAME, access.bucket).is_none()
     }
 
-    /// The answer to such a request, unless the bucket is in use.
-    pub(super) fn refuse_beside_store(&self, pass: &Pass, asked: Asked<'_>) -> S3Error {
-        let files = self.files(pass.rights().project());
-        let text = format!("a store in S3 has no bucket `cohort`: use {files}");
-        denied(pass.refuse(&format!("s3://cohort/{}", asked.key), text))
+    /// Builds the rejection for a request to the unclaimed `cohort` bucket.
+    pub(super) fn reject_cohort_bucket(
+        &self,
+        authorization: &AuthorizedRequest,
+        access: BucketAccessRequest<'_>,
+    ) -> S3Error {
+        let files_uri = self.project_files_uri(authorization.permissions().project());
+        let message = format!("a store in S3 has no bucket `cohort`: use {files_uri}");
+        to_s3_error(authorization.reject(&format!("s3://cohort/{}", access.key), message))
     }
 
-    async fn allow(&self, pass: &Pass, asked: Asked<'_>) -> Result<(), Refused> {
-        let Asked { operation, bucket, key, headers, .. } = asked;
-        let (store_uri, uri) =
-            (&self.api.options.store.uri, format!("s3://{bucket}/{}", asked.prefix()));
-        for source in headers.get_all(COPY_SOURCE) {
+    async fn authorize_operation(
+        &self,
+        authorization: &AuthorizedRequest,
+        access: BucketAccessRequest<'_>,
+    ) -> Result<(), AccessError> {
+        let BucketAccessRequest { operation, bucket, key, headers, .. } = access;
+        let store_uri = &self.api.options.store.uri;
+        let uri = format!("s3://{bucket}/{}", access.key_or_prefix());
+
+        for source in headers.get_all(COPY_SOURCE_HEADER) {
             match CopySource::parse(source.to_str().unwrap_or_default()) {
                 Ok(CopySource::Bucket { bucket, key, .. }) => {
-                    allow_reading(pass, store_uri, &format!("s3://{bucket}/{key}")).await?;
+                    authorize_read(authorization, store_uri, &format!("s3://{bucket}/{key}"))
+                        .await?;
                 }
-                _ => pass.allow(Action::Administer).await?,
+                _ => authorization.authorize(AccessRequest::Administer).await?,
             }
         }
+
         let is_shared = bucket == self.shared_bucket();
         let (is_folder, is_missing) = match &self.api.options.buckets {
-            Buckets::Folder(all) => (true, key.is_empty() && !all.join(bucket).exists()),
-            Buckets::Server(_) => (false, false),
+            BucketBackend::Folder(root) => (true, key.is_empty() && !root.join(bucket).exists()),
+            BucketBackend::Server(_) => (false, false),
         };
+
         match operation {
-            "ListBuckets" => pass.allow(Action::Enter).await,
-            // Clients ask before they create a bucket.
+            "ListBuckets" => authorization.authorize(AccessRequest::AnyUser).await,
+            // Clients probe a bucket before they create it.
             "HeadBucket" | "GetBucketLocation" | "GetBucketVersioning"
                 if is_shared || is_missing =>
             {
-                pass.allow(Action::Enter).await
+                authorization.authorize(AccessRequest::AnyUser).await
             }
-            "CreateBucket" if is_shared => pass.allow_changes().await,
-            "GetObject" | "HeadObject" if jumpstart::has_object(&uri) => {
-                pass.allow(Action::Enter).await
+            "CreateBucket" if is_shared => authorization.require_write_access().await,
+            "GetObject" | "HeadObject" if jumpstart::is_virtual_object(&uri) => {
+                authorization.authorize(AccessRequest::AnyUser).await
             }
-            _ if only_reads(operation) => allow_reading(pass, store_uri, &uri).await,
-            // Their keys are in the body. `Access` checks each.
-            "PostObject" | "DeleteObjects" if is_folder => pass.allow_changes().await,
-            // The same, by `allow_deleting`.
-            "DeleteObjects" if is_shared => pass.allow_changes().await,
+            _ if is_read_only(operation) => authorize_read(authorization, store_uri, &uri).await,
+            // The keys are in the body, and `AccessControl` checks each one.
+            "PostObject" | "DeleteObjects" if is_folder => {
+                authorization.require_write_access().await
+            }
+            // Here `authorize_delete` checks each key.
+            "DeleteObjects" if is_shared => authorization.require_write_access().await,
             _ if !is_folder
                 && is_shared
-                && (key.is_empty() || in_store(store_uri, &uri).is_some()) =>
+                && (key.is_empty() || internal_key(store_uri, &uri).is_some()) =>
             {
-                let text = "this bucket has the cluster's store: only single objects among the files of projects can be changed";
-                Err(pass.refuse(&uri, text))
+                let message = "this bucket has the cluster's store: only single objects among the files of projects can be changed";
+                Err(authorization.reject(&uri, message))
             }
-            _ => pass.allow(Action::Address(Role::Member, &uri)).await,
+            _ => authorization.authorize(AccessRequest::Uri(Role::Member, &uri)).await,
         }
     }
 
-    /// Decides about one of the keys of an allowed `DeleteObjects`.
-    pub(super) async fn allow_deleting(&self, asked: Asked<'_>, key: &str) -> S3Result<()> {
-        let asked = Asked { operation: "DeleteObject", key, ..asked };
-        self.allow(self.pass()?, asked).await.map_err(denied)
+    /// Authorizes one key of a `DeleteObjects` request that has passed the initial check.
+    pub(super) async fn authorize_delete(
+        &self,
+        access: BucketAccessRequest<'_>,
+        key: &str,
+    ) -> S3Result<()> {
+        let access = BucketAccessRequest { operation: "DeleteObject", key, ..access };
+        self.authorize_operation(self.authorization()?, access).await.map_err(to_s3_error)
     }
 
-    /// Makes a new bucket for the caller's project, if that is what it asks for. The default project needs no record for one that is open to it.
-    async fn create(&self, pass: &Pass, asked: Asked<'_>) -> S3Result<bool> {
-        let (Buckets::Folder(all), "CreateBucket") = (&self.api.options.buckets, asked.operation)
+    /// For `CreateBucket`, creates a bucket owned by the caller's project, and returns whether it
+    /// did. The default project needs no ownership record for a bucket that is open to it.
+    async fn create_project_bucket(
+        &self,
+        authorization: &AuthorizedRequest,
+        access: BucketAccessRequest<'_>,
+    ) -> S3Result<bool> {
+        let (BucketBackend::Folder(root), "CreateBucket") =
+            (&self.api.options.buckets, access.operation)
         else {
             return Ok(false);
         };
-        let (folder, project) = (all.join(asked.bucket), pass.rights().project());
-        let has_owner = pass.records().get_live(Bucket::NAME, asked.bucket).is_some();
-        if (project == DEFAULT_PROJECT && is_open(&pass.records(), asked.bucket))
+
+        let folder = root.join(access.bucket);
+        let project = authorization.permissions().project();
+        let has_owner = authorization.records().get_live(Bucket::NAME, access.bucket).is_some();
+        if (project == DEFAULT_PROJECT
+            && is_open_to_default_project(&authorization.records(), access.bucket))
             || has_owner
             || folder.exists()
-            || asked.bucket == self.shared_bucket()
+            || access.bucket == self.shared_bucket()
         {
             return Ok(false);
         }
-        pass.allow(Action::In(Role::Member, project)).await.map_err(denied)?;
-        // First, because an owner of a name without a folder could have jobs read the bucket of that name in AWS.
-        fs::create_dir(&folder).map_err(failed)?;
-        let client = self.api.client.as_caller(pass.caller().clone());
-        match client.applied::<Bucket>(claim(asked.bucket)).await {
+
+        authorization
+            .authorize(AccessRequest::InProject(Role::Member, project))
+            .await
+            .map_err(to_s3_error)?;
+        // Create the folder first: owning a name without a folder would let jobs read the AWS
+        // bucket of that name.
+        fs::create_dir(&folder).map_err(io_to_s3_error)?;
+        let client = self.api.client.as_caller(authorization.caller().clone());
+        match client.apply_request::<Bucket>(claim_bucket_request(access.bucket)).await {
             Ok(_) => Ok(true),
             Err(error) => {
                 let _ = fs::remove_dir(&folder);
-                let text = format!("cannot give the bucket to project `{project}`: {error}");
+                let message = format!("cannot give the bucket to project `{project}`: {error}");
                 Err(match error {
-                    client::ClientError::Conflict(_) => s3_error!(BucketAlreadyExists, "{text}"),
-                    _ => s3_error!(ServiceUnavailable, "{text}"),
+                    client::ClientError::Conflict(_) => s3_error!(BucketAlreadyExists, "{message}"),
+                    _ => s3_error!(ServiceUnavailable, "{message}"),
                 })
             }
         }
     }
 
-    fn unknown(&self) -> Caller {
-        Caller::default().at(Front::S3, self.address)
+    fn anonymous_caller(&self) -> Caller {
+        Caller::default().with_source(Frontend::S3, self.address)
     }
 
-    /// Notes a refusal that has come before any decision here.
-    pub(super) fn refused(&self, what: &str) {
-        if self.decided.get().is_none() {
-            self.gate.refuse(&self.unknown(), what, WRONG_KEY);
+    /// Audits a rejection that happened before the authorization check, such as a bad signature.
+    pub(super) fn record_rejection(&self, action: &str) {
+        if self.decision.get().is_none() {
+            self.gate.reject_unauthenticated(&self.anonymous_caller(), action, INVALID_KEY_MESSAGE);
         }
     }
 
-    /// Notes what the request has changed.
-    pub(super) async fn succeeded(&self) -> Result<()> {
-        let Some(Some(Allowed { pass, operation, bucket, key })) = self.decided.get() else {
+    /// Audits a successful change, and releases a deleted bucket's ownership record.
+    pub(super) async fn record_success(&self) -> Result<()> {
+        let Some(Some(AccessGrant { authorization, operation, bucket, key })) = self.decision.get()
+        else {
             return Ok(());
         };
-        if only_reads(operation) || PREPARATIONS.contains(&operation.as_str()) {
+        if is_read_only(operation) || STAGING_OPERATIONS.contains(&operation.as_str()) {
             return Ok(());
         }
+
         match bucket == STORE_BUCKET {
-            // A folder has thousands of files, whose names are hashes.
-            true => pass.counted(&Vec::from_iter(key.split('/').take(2)).join("/")),
-            false => pass.changed(&format!("s3://{bucket}/{key}")),
+            // Count writes per prefix, because one uploaded folder has thousands of hash-named
+            // files.
+            true => authorization
+                .audit_frequent_change(&Vec::from_iter(key.split('/').take(2)).join("/")),
+            false => authorization.audit_change(&format!("s3://{bucket}/{key}")),
         }
-        let has_owner = || pass.records().get_live(Bucket::NAME, bucket).is_some();
-        if let Buckets::Folder(all) = &self.api.options.buckets
+
+        let has_owner = || authorization.records().get_live(Bucket::NAME, bucket).is_some();
+        if let BucketBackend::Folder(root) = &self.api.options.buckets
             && operation == "DeleteBucket"
             && has_owner()
         {
-            let client = self.api.client.as_caller(pass.caller().clone());
+            let client = self.api.client.as_caller(authorization.caller().clone());
             if let Err(error) = client.delete(Bucket::NAME, bucket).await {
-                fs::create_dir_all(all.join(bucket))?;
+                fs::create_dir_all(root.join(bucket))?;
                 return Err(error.into());
             }
         }
@@ -340,55 +410,62 @@ impl Visit {
     }
 }
 
-/// How `s3s` asks.
-pub(super) struct Access;
+/// The access control hooks that `s3s` calls.
+pub(super) struct AccessControl;
 
-async fn allow_writing(extensions: &Extensions, bucket: &str, key: &str) -> S3Result<()> {
-    let (visit, uri) = (Visit::of(extensions)?, format!("s3://{bucket}/{key}"));
-    visit.pass()?.allow(Action::Address(Role::Member, &uri)).await.map_err(denied)
+async fn authorize_write(extensions: &Extensions, bucket: &str, key: &str) -> S3Result<()> {
+    let context = S3RequestContext::from_extensions(extensions)?;
+    let uri = format!("s3://{bucket}/{key}");
+    context
+        .authorization()?
+        .authorize(AccessRequest::Uri(Role::Member, &uri))
+        .await
+        .map_err(to_s3_error)
 }
 
 #[async_trait::async_trait]
-impl S3Access for Access {
+impl S3Access for AccessControl {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let visit = Visit::of(cx.extensions_mut())?;
-        let asked = Asked {
+        let context = S3RequestContext::from_extensions(cx.extensions_mut())?;
+        let access = BucketAccessRequest {
             operation: cx.s3_op().name(),
             bucket: cx.s3_path().get_bucket_name().unwrap_or_default(),
             key: cx.s3_path().get_object_key().unwrap_or_default(),
             uri: cx.uri(),
             headers: cx.headers(),
         };
-        let length = asked.headers.get("content-length").and_then(|it| it.to_str().ok());
-        // s3s would answer with an internal error, which clients repeat.
-        if matches!(asked.operation, "DeleteObjects" | "CompleteMultipartUpload")
-            && length.and_then(|it| it.parse::<usize>().ok()) > Some(XML_BYTES_MAX)
+
+        let length = access.headers.get("content-length").and_then(|it| it.to_str().ok());
+        // s3s would respond with an internal error, which clients retry.
+        if matches!(access.operation, "DeleteObjects" | "CompleteMultipartUpload")
+            && length.and_then(|it| it.parse::<usize>().ok()) > Some(MAX_XML_BYTES)
         {
             return Err(s3_error!(
                 MaxMessageLengthExceeded,
-                "the request has more than {XML_BYTES_MAX} bytes of XML: name fewer keys or parts"
+                "the request has more than {MAX_XML_BYTES} bytes of XML: name fewer keys or parts"
             ));
         }
-        visit.check(cx.credentials(), asked).await
+
+        context.check(cx.credentials(), access).await
     }
 
-    /// Also for `PostObject`, whose key is in a form.
+    /// Checks the key of a `PostObject` request, which is in the form body.
     async fn put_object(&self, request: &mut S3Request<PutObjectInput>) -> S3Result<()> {
         if request.method != axum::http::Method::POST {
             return Ok(());
         }
-        allow_writing(&request.extensions, &request.input.bucket, &request.input.key).await
+        authorize_write(&request.extensions, &request.input.bucket, &request.input.key).await
     }
 
     async fn delete_objects(&self, request: &mut S3Request<DeleteObjectsInput>) -> S3Result<()> {
-        for named in &request.input.delete.objects {
-            allow_writing(&request.extensions, &request.input.bucket, &named.key).await?;
+        for object in &request.input.delete.objects {
+            authorize_write(&request.extensions, &request.input.bucket, &object.key).await?;
         }
         Ok(())
     }
 }
 
-/// Whether a path names the bucket of the store itself.
+/// Returns whether a path targets the bucket of the store itself.
 pub(super) fn is_for_store(path: &str) -> bool {
     path.split('/').nth(1) == Some(STORE_BUCKET)
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use s3s::checksum::ChecksumHasher;
 
-/// Checksums in Base64, by the names of their headers.
+/// Base64 checksums, keyed by header name.
 pub(super) type Checksums = BTreeMap<String, String>;
 
-/// The headers of all algorithms.
+/// The header for each supported algorithm.
 pub(super) const HEADERS: [&str; 5] = [
     "x-amz-checksum-crc32",
     "x-amz-checksum-crc32c",
@@ -17,7 +17,7 @@ pub(super) const HEADERS: [&str; 5] = [
     "x-amz-checksum-sha256",
 ];
 
-/// The [`Checksums`] in one of the many types of `s3s` that have a field for each algorithm.
+/// Extracts the [`Checksums`] from any of the `s3s` types that have one field per algorithm.
 macro_rules! checksums_in {
     ($from:expr) => {{
         let from = &$from;
@@ -35,7 +35,7 @@ macro_rules! checksums_in {
     }};
 }
 
-/// Such a value, with these [`Checksums`].
+/// Sets the per-algorithm fields of an `s3s` value from [`Checksums`].
 macro_rules! with_checksums {
     ($value:expr, $sums:expr) => {{
         let mut value = $value;
@@ -52,13 +52,13 @@ macro_rules! with_checksums {
 
 pub(super) use {checksums_in, with_checksums};
 
-/// The header of an algorithm, such as `SHA256`.
-pub(super) fn header(algorithm: &str) -> String {
+/// Returns the header name for an algorithm such as `SHA256`.
+pub(super) fn header_name(algorithm: &str) -> String {
     format!("x-amz-checksum-{}", algorithm.to_lowercase())
 }
 
-/// Computes the checksums whose headers are wanted.
-pub(super) fn hasher(is_wanted: impl Fn(&str) -> bool) -> ChecksumHasher {
+/// Creates a hasher for the algorithms whose header satisfies `is_wanted`.
+pub(super) fn new_hasher(is_wanted: impl Fn(&str) -> bool) -> ChecksumHasher {
     let [crc32, crc32c, crc64nvme, sha1, sha256] = HEADERS.map(is_wanted);
     ChecksumHasher {
         crc32: crc32.then(Default::default),
@@ -69,9 +69,10 @@ pub(super) fn hasher(is_wanted: impl Fn(&str) -> bool) -> ChecksumHasher {
     }
 }
 
-/// The checksum of the checksums of all parts, with their number. `None` if a part lacks it.
+/// Computes the checksum of the parts' checksums, suffixed with the part count. Returns `None` if a
+/// part lacks that checksum.
 pub(super) fn composite(header: &str, parts: &[&Checksums]) -> Option<Checksums> {
-    let mut hasher = hasher(|name| name == header);
+    let mut hasher = new_hasher(|name| name == header);
     for part in parts {
         hasher.update(&BASE64_STANDARD.decode(part.get(header)?).ok()?);
     }
@@ -80,17 +81,17 @@ pub(super) fn composite(header: &str, parts: &[&Checksums]) -> Option<Checksums>
     Some(sums)
 }
 
-/// S3's word for what these checksums cover.
-pub(super) fn kind(sums: &Checksums) -> Option<&'static str> {
+/// Returns S3's `ChecksumType` for these checksums.
+pub(super) fn checksum_type(sums: &Checksums) -> Option<&'static str> {
     sums.values().next().map(|sum| if sum.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" })
 }
 
-/// Describes a checksum of a client that differs from the one that was computed. The number of
-/// parts may be left out.
-pub(super) fn mismatch(given: &Checksums, found: &Checksums) -> Option<String> {
-    found.iter().find_map(|(name, sum)| {
-        let given = given.get(name)?;
-        let is_same = given == sum || sum.split('-').next() == Some(given.as_str());
+/// Describes the first client checksum that differs from the computed one. The client may omit the
+/// part count suffix.
+pub(super) fn find_mismatch(client_sums: &Checksums, computed_sums: &Checksums) -> Option<String> {
+    computed_sums.iter().find_map(|(name, sum)| {
+        let client_sum = client_sums.get(name)?;
+        let is_same = client_sum == sum || sum.split('-').next() == Some(client_sum.as_str());
         (!is_same).then(|| format!("{name} does not match the content, which has {sum}"))
     })
 }

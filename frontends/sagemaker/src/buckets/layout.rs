@@ -1,7 +1,8 @@
-//! Which keys of the store a caller without the cluster's token may read and write. All others are not offered.
+//! Defines which store keys a caller without the cluster token may read and write. All other keys
+//! are inaccessible.
 //!
-//! Sources and imported models have the [`prefix`] of their project. Clients of earlier releases send them without one, which
-//! only strict roles refuse.
+//! Source snapshots and imported models carry their project's [`prefix`]. Older clients upload them
+//! without one, which is rejected only in strict roles mode.
 
 use api::caller::Role;
 use api::records::KIND_MODEL;
@@ -10,174 +11,205 @@ use api::tracking::KIND_LOGGED_MODEL;
 use coordinator_core::Records;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
-use coordinator_core::rights::{Action, Rights, project_of_outputs, stored};
-use gate::{Pass, Refused};
-use store::buckets::is_path;
+use coordinator_core::permissions::{
+    AccessRequest, Permissions, project_of_outputs, stored_sources,
+};
+use gate::{AccessError, AuthorizedRequest};
+use store::buckets::is_valid_path;
 
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
-/// Says with which key the store is encrypted. Callers get everything decrypted, so for them there is none.
-const MARK: &str = "encryption.json";
-/// The digits of a hash, and the fewest that nobody guesses.
+/// Identifies the store's encryption key. Callers receive decrypted data, so this object is hidden
+/// from them.
+const ENCRYPTION_MARKER: &str = "encryption.json";
+/// The number of hex digits in a hash.
 const HASH_DIGITS: usize = 64;
+/// The fewest hex digits that count as unguessable.
 const NONCE_DIGITS: usize = 16;
 
-/// Counted from the Unix epoch.
+/// Returns the current week, counted from the Unix epoch.
 pub(super) fn this_week() -> u64 {
     api::now_ms() / WEEK_MS
 }
 
 pub(super) fn is_hash(text: &str) -> bool {
-    text.len() == HASH_DIGITS && is_secret(text)
+    text.len() == HASH_DIGITS && is_unguessable(text)
 }
 
-fn is_secret(text: &str) -> bool {
+fn is_unguessable(text: &str) -> bool {
     text.len() >= NONCE_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The prefix in a key that the command line writes, which may be empty. `None`: it writes no such key. The folders of the
-/// leader's imports have names that can be guessed.
-fn written_prefix(key: &str, this_week: u64) -> Option<&str> {
-    // The garbage collection would never come to a later week.
-    let is_week = |week: &str| week.parse().is_ok_and(|week: u64| week <= this_week + 1);
+/// Returns the project prefix (possibly empty) of a key that the CLI writes, or `None` for any
+/// other key. Requiring an unguessable folder name excludes the leader's own imports.
+fn writable_key_prefix(key: &str, this_week: u64) -> Option<&str> {
+    // Garbage collection would never reach a week further in the future.
+    let is_valid_week = |week: &str| week.parse().is_ok_and(|week: u64| week <= this_week + 1);
+
     match Vec::from_iter(key.split('/'))[..] {
-        ["source", week, "content", name] => (is_week(week) && is_hash(name)).then_some(""),
-        ["source", week, own, "content", name] => {
-            (is_week(week) && is_secret(own) && is_hash(name)).then_some(own)
+        ["source", week, "content", name] => (is_valid_week(week) && is_hash(name)).then_some(""),
+        ["source", week, project_prefix, "content", name] => {
+            (is_valid_week(week) && is_unguessable(project_prefix) && is_hash(name))
+                .then_some(project_prefix)
         }
         ["source", week, "folders", name] => {
-            let (own, hash) = prefix::split(name.strip_suffix(".json")?);
-            (is_week(week) && is_hash(hash)).then_some(own)
+            let (project_prefix, hash) = prefix::split(name.strip_suffix(".json")?);
+            (is_valid_week(week) && is_hash(hash)).then_some(project_prefix)
         }
         ["imported", folder, _, ..] => {
-            let is_new = is_path(key) && folder.rsplit('-').next().is_some_and(is_secret);
+            let is_new =
+                is_valid_path(key) && folder.rsplit('-').next().is_some_and(is_unguessable);
             is_new.then_some(prefix::split(folder).0)
         }
         _ => None,
     }
 }
 
-/// Whether objects without a prefix are closed to all but their projects.
-pub(super) fn is_strict(rights: &Rights) -> bool {
-    rights.are_roles_on && rights.are_roles_strict
+/// Returns whether objects without a prefix are restricted to their own projects.
+pub(super) fn is_strict(permissions: &Permissions) -> bool {
+    permissions.are_roles_on && permissions.are_roles_strict
 }
 
-/// Asks for a role in the project with this prefix.
-async fn allow_prefixed(pass: &Pass, key: &str, role: Role, found: &str) -> Result<(), Refused> {
-    let rule = |rights: &Rights, records: &Records| -> Result<(), Refused> {
-        let project = stored::project_of_prefix(records, found).unwrap_or_default();
-        Ok(rights.allow(records, Action::In(role, &project))?)
-    };
-    pass.decide(key, rule).await
-}
-
-/// Decides about a source folder or a list of packages. To others it seems to be missing.
-async fn allow_stored(
-    pass: &Pass,
+/// Requires `role` in the project that has `project_prefix`.
+async fn require_role_for_prefix(
+    authorization: &AuthorizedRequest,
     key: &str,
-    has: impl Fn(&Records, &dyn Fn(&str) -> bool) -> bool,
-) -> Result<(), Refused> {
-    let rule = |rights: &Rights, records: &Records| -> Result<(), Refused> {
-        rights.allow(records, Action::Enter)?;
-        let is_own = has(records, &|project| rights.has(Role::Viewer, project));
-        is_own.then_some(()).ok_or_else(|| Refused::missing("object", key))
+    role: Role,
+    project_prefix: &str,
+) -> Result<(), AccessError> {
+    let rule = |permissions: &Permissions, records: &Records| -> Result<(), AccessError> {
+        let project =
+            stored_sources::project_of_prefix(records, project_prefix).unwrap_or_default();
+        Ok(permissions.authorize(records, AccessRequest::InProject(role, &project))?)
     };
-    pass.decide(key, rule).await
+    authorization.authorize_with(key, rule).await
 }
 
-async fn allow_writing(pass: &Pass, key: &str, found: &str) -> Result<(), Refused> {
-    if !found.is_empty() {
-        return allow_prefixed(pass, key, Role::Member, found).await;
+/// Authorizes reading a source folder or package list. Unless a project visible to the caller
+/// references it, it appears to be missing.
+async fn authorize_if_referenced(
+    authorization: &AuthorizedRequest,
+    key: &str,
+    is_referenced: impl Fn(&Records, &dyn Fn(&str) -> bool) -> bool,
+) -> Result<(), AccessError> {
+    let rule = |permissions: &Permissions, records: &Records| -> Result<(), AccessError> {
+        permissions.authorize(records, AccessRequest::AnyUser)?;
+        let is_visible =
+            is_referenced(records, &|project| permissions.has_role(Role::Viewer, project));
+        is_visible.then_some(()).ok_or_else(|| AccessError::not_found("object", key))
+    };
+    authorization.authorize_with(key, rule).await
+}
+
+async fn authorize_write(
+    authorization: &AuthorizedRequest,
+    key: &str,
+    project_prefix: &str,
+) -> Result<(), AccessError> {
+    if !project_prefix.is_empty() {
+        return require_role_for_prefix(authorization, key, Role::Member, project_prefix).await;
     }
-    pass.allow_changes().await?;
+
+    authorization.require_write_access().await?;
     let has_nonce = key.split('/').nth(1).is_some_and(|folder| folder.contains('-'));
-    match has_nonce || !is_strict(pass.rights()) {
+    match has_nonce || !is_strict(authorization.permissions()) {
         true => Ok(()),
-        false => Err(pass.refuse(
+        false => Err(authorization.reject(
             key,
             "these files would belong to no project: choose one with --project, and use this release of `cluster`",
         )),
     }
 }
 
-/// Decides about an operation. `key`: the prefix, if it lists.
-pub(super) async fn allow(pass: &Pass, operation: &str, key: &str) -> Result<(), Refused> {
+/// Authorizes an operation on the store. For a listing, `key` is the prefix.
+pub(super) async fn authorize(
+    authorization: &AuthorizedRequest,
+    operation: &str,
+    key: &str,
+) -> Result<(), AccessError> {
     let parts = Vec::from_iter(key.strip_suffix('/').unwrap_or(key).split('/'));
-    let written = written_prefix(key, this_week());
+    let write_prefix = writable_key_prefix(key, this_week());
+
     match (operation, &parts[..]) {
-        ("GetObject" | "HeadObject", [MARK]) => Err(Refused::missing("object", MARK)),
-        // `stored.rs` decides about this content.
+        ("GetObject" | "HeadObject", [ENCRYPTION_MARKER]) => Err(AccessError::not_found("object", ENCRYPTION_MARKER)),
+        // The store bucket's handler checks access to this content.
         ("ListObjectsV2", ["source", _, "content"])
-        | ("GetObject" | "HeadObject", ["source", _, "content", _]) => pass.allow(Action::Enter).await,
-        ("ListObjectsV2", ["source", _, own, "content"])
-        | ("GetObject" | "HeadObject", ["source", _, own, "content", _]) => {
-            allow_prefixed(pass, key, Role::Viewer, own).await
+        | ("GetObject" | "HeadObject", ["source", _, "content", _]) => authorization.authorize(AccessRequest::AnyUser).await,
+        ("ListObjectsV2", ["source", _, project_prefix, "content"])
+        | ("GetObject" | "HeadObject", ["source", _, project_prefix, "content", _]) => {
+            require_role_for_prefix(authorization, key, Role::Viewer, project_prefix).await
         }
         ("GetObject" | "HeadObject", ["source", _, "folders", name]) => {
             let digest = name.trim_end_matches(".json");
-            allow_stored(pass, key, |records, sees| stored::has_source(records, digest, sees)).await
+            authorize_if_referenced(authorization, key, |records, can_view| stored_sources::can_read_source(records, digest, can_view)).await
         }
         ("GetObject" | "HeadObject", ["packages", name]) => {
             let digest = name.trim_end_matches(".txt");
-            allow_stored(pass, key, |records, sees| stored::has_packages(records, digest, "", sees)).await
+            authorize_if_referenced(authorization, key, |records, can_view| stored_sources::can_read_packages(records, digest, "", can_view)).await
         }
         (
             "GetObject" | "HeadObject" | "ListObjectsV2",
             ["imported" | "jobs" | "logged-models" | "pipelines", _, ..],
-        ) => pass.decide(key, |rights, records| allow_folder(rights, records, &parts)).await,
+        ) => authorization.authorize_with(key, |permissions, records| authorize_folder_read(permissions, records, &parts)).await,
         (
             "PutObject" | "CreateMultipartUpload" | "UploadPart" | "CompleteMultipartUpload" | "AbortMultipartUpload",
             _,
-        ) if written.is_some() => allow_writing(pass, key, written.unwrap_or_default()).await,
-        _ => Err(pass.refuse(
+        ) if write_prefix.is_some() => authorize_write(authorization, key, write_prefix.unwrap_or_default()).await,
+        _ => Err(authorization.reject(
             key,
             "this needs the store itself: run it on a host of the cluster, with --config cluster.toml",
         )),
     }
 }
 
-/// Decides about reading all keys that begin with `prefix`.
-pub(super) fn allow_prefix(
-    rights: &Rights,
+/// Authorizes reading all keys that start with `prefix`.
+pub(super) fn authorize_prefix_read(
+    permissions: &Permissions,
     records: &Records,
     prefix: &str,
-) -> Result<(), Refused> {
-    // `jobs/a` is also the beginning of `jobs/ab`.
+) -> Result<(), AccessError> {
+    // Check the enclosing folder, because the prefix `jobs/a` also matches `jobs/ab`.
     let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
-    allow_folder(rights, records, &Vec::from_iter(folder.split('/')))
+    authorize_folder_read(permissions, records, &Vec::from_iter(folder.split('/')))
 }
 
-/// Decides about reading an object, or all below a folder.
-fn allow_folder(rights: &Rights, records: &Records, parts: &[&str]) -> Result<(), Refused> {
+/// Authorizes reading an object, or everything under a folder.
+fn authorize_folder_read(
+    permissions: &Permissions,
+    records: &Records,
+    parts: &[&str],
+) -> Result<(), AccessError> {
     let key = parts.join("/");
     let project;
     let action = match parts {
-        _ if !is_path(&key) => Action::Administer,
-        ["jobs", id, ..] => Action::Workload(Role::Viewer, id),
-        ["logged-models", id, ..] => Action::Record(Role::Viewer, KIND_LOGGED_MODEL, id),
+        _ if !is_valid_path(&key) => AccessRequest::Administer,
+        ["jobs", id, ..] => AccessRequest::Workload(Role::Viewer, id),
+        ["logged-models", id, ..] => AccessRequest::Record(Role::Viewer, KIND_LOGGED_MODEL, id),
         ["pipelines", name, rest @ ..] => {
             project = project_of_outputs(records, name, rest);
-            Action::In(Role::Viewer, &project)
+            AccessRequest::InProject(Role::Viewer, &project)
         }
-        _ => Action::Administer,
+        _ => AccessRequest::Administer,
     };
-    let Err(denied) = rights.allow(records, action) else { return Ok(()) };
+    let Err(denial) = permissions.authorize(records, action) else { return Ok(()) };
+
     // Models outlive their jobs.
-    let has_model =
-        is_path(&key) && holders(records, &key).iter().any(|it| rights.has(Role::Viewer, it));
-    has_model.then_some(()).ok_or_else(|| denied.into())
+    let has_model = is_valid_path(&key)
+        && model_projects(records, &key).iter().any(|it| permissions.has_role(Role::Viewer, it));
+    has_model.then_some(()).ok_or_else(|| denial.into())
 }
 
-/// The projects of the models whose folder is this key, or contains it.
-pub(super) fn holders(records: &Records, key: &str) -> Vec<String> {
-    let all = records.list(KIND_MODEL, "");
-    let all =
-        all.filter_map(|(_, found)| serde_json::from_slice::<RecordOf<Model>>(&found.json).ok());
-    let holds = |found: &RecordOf<Model>| {
-        let folder = model::flat(found).fact.key;
+/// Returns the projects of the models whose folder equals or contains `key`.
+pub(super) fn model_projects(records: &Records, key: &str) -> Vec<String> {
+    let models = records.list(KIND_MODEL, "");
+    let models = models
+        .filter_map(|(_, record)| serde_json::from_slice::<RecordOf<Model>>(&record.json).ok());
+    let contains_key = |record: &RecordOf<Model>| {
+        let folder = model::to_flat_record(record).fact.key;
         let rest = key.strip_prefix(folder.as_str()).filter(|_| !folder.is_empty());
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    all.filter(holds).map(|found| found.project().to_owned()).collect()
+
+    models.filter(contains_key).map(|record| record.project().to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -203,11 +235,11 @@ mod tests {
             ("imported/HASH", false),
             ("jobs/a/model/g1/model.json", false),
             ("audit/a/b", false),
-            (MARK, false),
+            (ENCRYPTION_MARKER, false),
         ] {
-            let full = key.replace("HASH", &"a".repeat(64)).replace("OWN", &"b".repeat(16));
-            assert_eq!(written_prefix(&full, 9).is_some(), expected, "{key}");
-            let has_prefix = written_prefix(&full, 9) == Some("b".repeat(16).as_str());
+            let full_key = key.replace("HASH", &"a".repeat(64)).replace("OWN", &"b".repeat(16));
+            assert_eq!(writable_key_prefix(&full_key, 9).is_some(), expected, "{key}");
+            let has_prefix = writable_key_prefix(&full_key, 9) == Some("b".repeat(16).as_str());
             assert_eq!(has_prefix, key.contains("OWN"), "{key}");
         }
     }

@@ -1,4 +1,4 @@
-//! Listings of objects, in the three forms that S3 has for them.
+//! S3's three object listings: `ListObjects`, `ListObjectsV2` and `ListObjectVersions`.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::dto::{
@@ -8,25 +8,25 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
-use super::objects::Objects;
-use crate::context::ACCOUNT;
+use super::objects::LocalBuckets;
+use crate::context::AWS_ACCOUNT_ID;
 
-/// S3's limit for the entries of one answer.
-const PAGE_MAX: i32 = 1000;
+/// S3's limit on entries per response.
+const MAX_PAGE_SIZE: i32 = 1000;
 /// The version of every object in a bucket without versioning.
-pub(super) const VERSION: &str = "null";
-/// What `encoding-type=url` encodes.
-const ENCODED: &AsciiSet =
+pub(super) const NULL_VERSION: &str = "null";
+/// The characters that `encoding-type=url` escapes.
+const URL_ESCAPES: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// Which keys a request asks for, and how they are written.
-pub(super) struct Query {
+/// The keys that a listing selects, and how to encode them.
+pub(super) struct ListingQuery {
     pub(super) prefix: String,
     pub(super) delimiter: Option<String>,
     pub(super) encoding: Option<EncodingType>,
 }
 
-impl Query {
+impl ListingQuery {
     pub(super) fn new(
         prefix: Option<String>,
         delimiter: Option<String>,
@@ -39,107 +39,116 @@ impl Query {
         Ok(Self { prefix: prefix.unwrap_or_default(), delimiter, encoding })
     }
 
-    /// The length of the common prefix under which a key is listed, if it has one.
-    pub(super) fn group(&self, key: &str) -> Option<usize> {
+    /// Returns the length of the common prefix under which a key is listed, if any.
+    pub(super) fn common_prefix_len(&self, key: &str) -> Option<usize> {
         let delimiter = self.delimiter.as_deref()?;
-        let found = key.strip_prefix(&self.prefix)?.find(delimiter)?;
-        Some(self.prefix.len() + found + delimiter.len())
+        let offset = key.strip_prefix(&self.prefix)?.find(delimiter)?;
+        Some(self.prefix.len() + offset + delimiter.len())
     }
 
-    /// A key as the answer has it.
-    pub(super) fn write(&self, key: &str) -> String {
+    /// Encodes a key for the response.
+    pub(super) fn encode_key(&self, key: &str) -> String {
         if self.encoding.is_some() { encode(key) } else { key.to_owned() }
     }
 
-    pub(super) fn written(&self, key: &Option<String>) -> Option<String> {
-        key.as_deref().map(|key| self.write(key))
+    pub(super) fn encode_optional(&self, key: &Option<String>) -> Option<String> {
+        key.as_deref().map(|key| self.encode_key(key))
     }
 }
 
-/// Cuts a list to the length that a request asks for. Returns that length, and whether more follows.
-pub(super) fn cut<T>(all: &mut Vec<T>, most: Option<i32>) -> S3Result<(i32, bool)> {
-    let most = most.unwrap_or(PAGE_MAX).min(PAGE_MAX);
-    let count = usize::try_from(most)
+/// Truncates `entries` to the requested page size. Returns that size and whether more entries
+/// follow.
+pub(super) fn truncate_page<T>(
+    entries: &mut Vec<T>,
+    page_size: Option<i32>,
+) -> S3Result<(i32, bool)> {
+    let page_size = page_size.unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE);
+    let count = usize::try_from(page_size)
         .map_err(|_| s3_error!(InvalidArgument, "the length of a page cannot be negative"))?;
-    let has_more = count > 0 && all.len() > count;
-    all.truncate(count);
-    Ok((most, has_more))
+    let has_more = count > 0 && entries.len() > count;
+    entries.truncate(count);
+    Ok((page_size, has_more))
 }
 
-/// All users share the buckets.
-pub(super) fn owner() -> Option<Owner> {
-    Some(Owner { id: Some(ACCOUNT.to_owned()), display_name: Some("cohort".to_owned()) })
+/// Returns the single owner that is reported to all users.
+pub(super) fn shared_owner() -> Option<Owner> {
+    Some(Owner { id: Some(AWS_ACCOUNT_ID.to_owned()), display_name: Some("cohort".to_owned()) })
 }
 
 fn encode(key: &str) -> String {
-    utf8_percent_encode(key, ENCODED).to_string()
+    utf8_percent_encode(key, URL_ESCAPES).to_string()
 }
 
 fn decode(token: &str) -> String {
     percent_decode_str(token).decode_utf8_lossy().into_owned()
 }
 
-/// The key in a token, as a marker of the older listings.
-fn marker(page: &ListObjectsV2Output) -> Option<String> {
+/// Converts the continuation token to the marker that the older listings use.
+fn next_marker(page: &ListObjectsV2Output) -> Option<String> {
     let token = page.next_continuation_token.as_deref()?;
     Some(if page.encoding_type.is_some() { token.to_owned() } else { decode(token) })
 }
 
-impl Objects {
+impl LocalBuckets {
     pub(super) fn list(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
-        let query = Query::new(input.prefix, input.delimiter, input.encoding_type)?;
-        let mut keys = self.keys(&input.bucket, &query.prefix)?;
-        keys.iter_mut().for_each(|key| key.truncate(query.group(key).unwrap_or(key.len())));
+        let query = ListingQuery::new(input.prefix, input.delimiter, input.encoding_type)?;
+        let mut keys = self.list_keys(&input.bucket, &query.prefix)?;
+        keys.iter_mut()
+            .for_each(|key| key.truncate(query.common_prefix_len(key).unwrap_or(key.len())));
+
         let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
         let after = token.map(decode).or_else(|| input.start_after.clone());
         keys.retain(|key| Some(key) > after.as_ref());
         keys.sort();
         keys.dedup();
-        let (most, has_more) = cut(&mut keys, input.max_keys)?;
-        let next = keys.last().filter(|_| has_more).map(|key| encode(key));
-        let (mut contents, mut groups) = (Vec::new(), Vec::new());
+        let (page_size, has_more) = truncate_page(&mut keys, input.max_keys)?;
+        let next_token = keys.last().filter(|_| has_more).map(|key| encode(key));
+
+        let mut contents = Vec::new();
+        let mut common_prefixes = Vec::new();
         for key in keys {
-            if query.group(&key).is_some() {
-                groups.push(CommonPrefix { prefix: Some(query.write(&key)) });
+            if query.common_prefix_len(&key).is_some() {
+                common_prefixes.push(CommonPrefix { prefix: Some(query.encode_key(&key)) });
                 continue;
             }
-            let object = match self.open(&self.path(&input.bucket, &key)?) {
+            let object = match self.open(&self.object_path(&input.bucket, &key)?) {
                 Err(error) if *error.code() == S3ErrorCode::NoSuchKey => continue,
                 object => object?,
             };
             contents.push(Object {
-                key: Some(query.write(&key)),
+                key: Some(query.encode_key(&key)),
                 e_tag: object.e_tag(),
                 size: Some(object.bytes as i64),
                 last_modified: Some(object.modified),
                 storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
-                owner: owner().filter(|_| input.fetch_owner == Some(true)),
+                owner: shared_owner().filter(|_| input.fetch_owner == Some(true)),
                 ..Default::default()
             });
         }
+
         Ok(ListObjectsV2Output {
             name: Some(input.bucket),
-            prefix: Some(query.write(&query.prefix)),
-            delimiter: query.written(&query.delimiter),
-            start_after: query.written(&input.start_after),
+            prefix: Some(query.encode_key(&query.prefix)),
+            delimiter: query.encode_optional(&query.delimiter),
+            start_after: query.encode_optional(&input.start_after),
             continuation_token: input.continuation_token,
-            max_keys: Some(most),
-            key_count: Some((contents.len() + groups.len()) as i32),
+            max_keys: Some(page_size),
+            key_count: Some((contents.len() + common_prefixes.len()) as i32),
             contents: Some(contents),
-            common_prefixes: Some(groups),
+            common_prefixes: Some(common_prefixes),
             is_truncated: Some(has_more),
-            next_continuation_token: next,
+            next_continuation_token: next_token,
             encoding_type: query.encoding,
             ..Default::default()
         })
     }
 
     pub(super) fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
-        // boto3 does not decode the prefix of this answer.
+        // boto3 does not decode the prefix in this response.
         let prefix = Some(input.prefix.clone().unwrap_or_default());
         let page = self.list(ListObjectsV2Input { fetch_owner: Some(true), ..input.into() })?;
         Ok(ListObjectsOutput {
-            next_marker: marker(&page),
+            next_marker: next_marker(&page),
             marker: Some(page.start_after.unwrap_or_default()),
             prefix,
             name: page.name,
@@ -153,7 +162,8 @@ impl Objects {
         })
     }
 
-    /// Tools use this listing to empty any bucket.
+    /// Lists each object as a single version. Tools use this listing to empty a bucket, even
+    /// without versioning.
     pub(super) fn list_versions(
         &self,
         input: ListObjectVersionsInput,
@@ -167,22 +177,24 @@ impl Objects {
             start_after: input.key_marker,
             ..Default::default()
         })?;
+
         let version = |object: Object| ObjectVersion {
             key: object.key,
             e_tag: object.e_tag,
             size: object.size,
             last_modified: object.last_modified,
-            owner: owner(),
+            owner: shared_owner(),
             storage_class: Some(ObjectVersionStorageClass::from_static(
                 ObjectStorageClass::STANDARD,
             )),
-            version_id: Some(VERSION.to_owned()),
+            version_id: Some(NULL_VERSION.to_owned()),
             is_latest: Some(true),
             ..Default::default()
         };
+
         Ok(ListObjectVersionsOutput {
-            next_key_marker: marker(&page),
-            next_version_id_marker: page.next_continuation_token.map(|_| VERSION.to_owned()),
+            next_key_marker: next_marker(&page),
+            next_version_id_marker: page.next_continuation_token.map(|_| NULL_VERSION.to_owned()),
             key_marker: Some(page.start_after.unwrap_or_default()),
             version_id_marker: Some(input.version_id_marker.unwrap_or_default()),
             versions: Some(page.contents.into_iter().flatten().map(version).collect()),

@@ -1,7 +1,9 @@
-//! Objects of S3 as files. All coordinators share the folder, and the results of jobs are copied into it directly.
+//! Stores S3 objects as files. All coordinators share the folder, and job results are copied into
+//! it directly.
 //!
-//! An object appears by a rename, after its checksums were verified. Its attributes are in a file that is named after its path,
-//! length and time, so they never describe other content.
+//! An object becomes visible through a rename, after its checksums are verified. Its attributes are
+//! in a file named after its path, size and modification time, so they never describe different
+//! content.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -19,21 +21,25 @@ use s3s::path::check_bucket_name;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use store::bucket_files::{Reader, Sealer};
-use store::buckets::{CONFLICT, find_keys, has_files, is_path, make_room, remove_empty};
-use store::objects::ATTRIBUTES;
-pub(super) use store::objects::UPLOADS;
+use store::bucket_files::{BucketFileReader, FileEncryptor};
+use store::buckets::{
+    KEY_CONFLICT_MESSAGE, find_keys, has_files, is_valid_path, prepare_object_path,
+    remove_empty_tree,
+};
+use store::objects::ATTRIBUTES_FOLDER;
+pub(super) use store::objects::UPLOADS_FOLDER;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 use tokio_stream::StreamExt;
 
 use super::checksums::{self, Checksums, checksums_in};
 
-/// Objects whose keys end with a slash are files of the second name below the first, where jobs do not see them.
-const FOLDERS: &str = ".folders";
-const FOLDER_OBJECT: &str = ".cohort-folder";
-/// Headers of a request that are stored with its object, besides the user's metadata.
-const STORED: [&str; 6] = [
+/// An object whose key ends with a slash is stored under this directory as a `FOLDER_OBJECT_FILE`,
+/// where jobs do not see it.
+const FOLDER_OBJECTS_DIR: &str = ".folders";
+const FOLDER_OBJECT_FILE: &str = ".cohort-folder";
+/// The request headers that are stored with an object, in addition to user metadata.
+const STORED_HEADERS: [&str; 6] = [
     "cache-control",
     "content-disposition",
     "content-encoding",
@@ -42,68 +48,70 @@ const STORED: [&str; 6] = [
     "expires",
 ];
 
-/// The folder with the buckets.
+/// The root folder that contains the buckets.
 #[derive(Clone)]
-pub(super) struct Objects(pub(super) PathBuf);
+pub(super) struct LocalBuckets(pub(super) PathBuf);
 
-/// What is known about an object besides its content.
+/// An object's metadata.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Attributes {
+pub(super) struct StoredAttributes {
     pub(super) e_tag: String,
     pub(super) headers: BTreeMap<String, String>,
     pub(super) checksums: Checksums,
-    /// The multipart upload that has made it, and its parts.
+    /// The multipart upload that created the object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) upload: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) parts: Vec<Piece>,
-    /// Of an upload: the algorithm of its checksum, and whether that is of the content instead of the parts' checksums.
+    pub(super) parts: Vec<PartInfo>,
+    /// The checksum algorithm of a multipart upload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) algorithm: Option<String>,
+    /// Whether an upload's checksum covers the content rather than the parts' checksums.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_full: bool,
+    #[serde(rename = "is_full")]
+    pub(super) is_full_object_checksum: bool,
 }
 
-/// What an object remembers of a part.
+/// The size and checksums of one part of an object.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct PartInfo {
     pub(super) bytes: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) checksums: Checksums,
 }
 
-/// What a write expects of the object that it replaces: `If-Match` and `If-None-Match`.
+/// A write's `If-Match` and `If-None-Match` conditions on the object that it replaces.
 #[derive(Default)]
-pub(super) struct Conditions {
-    pub(super) is: Option<ETagCondition>,
-    pub(super) is_not: Option<ETagCondition>,
+pub(super) struct WritePreconditions {
+    pub(super) if_match: Option<ETagCondition>,
+    pub(super) if_none_match: Option<ETagCondition>,
 }
 
-/// An open object. It stays the same if somebody replaces it.
-pub(super) struct Object {
-    file: Reader,
+/// An open object. Its content does not change if the object is replaced.
+pub(super) struct OpenObject {
+    file: BucketFileReader,
     pub(super) bytes: u64,
     pub(super) modified: Timestamp,
-    pub(super) attributes: Attributes,
+    pub(super) attributes: StoredAttributes,
 }
 
-/// An object that nobody sees yet.
-pub(super) struct Draft {
+/// An object that is being written and is not visible yet.
+pub(super) struct PendingObject {
     file: tokio::fs::File,
     path: TempPath,
-    sealer: Sealer,
-    pub(super) attributes: Attributes,
+    sealer: FileEncryptor,
+    pub(super) attributes: StoredAttributes,
 }
 
-impl Objects {
+impl LocalBuckets {
     pub(super) fn new(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder.join(ATTRIBUTES))?;
-        fs::create_dir_all(folder.join(UPLOADS))?;
+        fs::create_dir_all(folder.join(ATTRIBUTES_FOLDER))?;
+        fs::create_dir_all(folder.join(UPLOADS_FOLDER))?;
         Ok(Self(folder.to_owned()))
     }
 
-    /// Does work that waits for the disk in another thread.
-    pub(super) async fn blocking<T: Send + 'static>(
+    /// Runs disk I/O on a blocking thread.
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(Self) -> S3Result<T> + Send + 'static,
     ) -> S3Result<T> {
@@ -111,7 +119,7 @@ impl Objects {
         tokio::task::spawn_blocking(move || work(objects)).await.map_err(S3Error::internal_error)?
     }
 
-    pub(super) fn bucket(&self, name: &str) -> S3Result<PathBuf> {
+    pub(super) fn bucket_path(&self, name: &str) -> S3Result<PathBuf> {
         let path = self.0.join(name);
         (check_bucket_name(name) && path.is_dir())
             .then_some(path)
@@ -119,243 +127,296 @@ impl Objects {
     }
 
     pub(super) fn remove_bucket(&self, name: &str) -> S3Result<()> {
-        let folders = [self.0.join(FOLDERS).join(name), self.bucket(name)?];
+        let folders = [self.0.join(FOLDER_OBJECTS_DIR).join(name), self.bucket_path(name)?];
         if folders.iter().any(|folder| has_files(folder)) {
             return Err(s3_error!(BucketNotEmpty, "The bucket you tried to delete is not empty"));
         }
-        folders.iter().filter(|it| it.exists()).try_for_each(|it| remove_empty(it)).map_err(failed)
+        folders
+            .iter()
+            .filter(|it| it.exists())
+            .try_for_each(|it| remove_empty_tree(it))
+            .map_err(io_to_s3_error)
     }
 
-    /// The file of an object.
-    pub(super) fn path(&self, bucket: &str, key: &str) -> S3Result<PathBuf> {
-        let folder = self.bucket(bucket)?;
-        if !is_path(key.strip_suffix('/').unwrap_or(key)) || key.contains('\0') {
+    /// Returns the path of an object's file.
+    pub(super) fn object_path(&self, bucket: &str, key: &str) -> S3Result<PathBuf> {
+        let folder = self.bucket_path(bucket)?;
+        if !is_valid_path(key.strip_suffix('/').unwrap_or(key)) || key.contains('\0') {
             return Err(s3_error!(
                 InvalidRequest,
                 "keys cannot have empty parts, `.` or `..` here"
             ));
         }
+
         Ok(match key.ends_with('/') {
-            true => self.0.join(FOLDERS).join(bucket).join(key).join(FOLDER_OBJECT),
+            true => self.0.join(FOLDER_OBJECTS_DIR).join(bucket).join(key).join(FOLDER_OBJECT_FILE),
             false => folder.join(key),
         })
     }
 
-    /// The keys of a bucket that begin with a prefix, in any order.
-    pub(super) fn keys(&self, bucket: &str, prefix: &str) -> S3Result<Vec<String>> {
-        let (mut keys, mut folders) = (Vec::new(), Vec::new());
-        find_keys(&self.bucket(bucket)?, "", prefix, &mut keys).map_err(failed)?;
-        find_keys(&self.0.join(FOLDERS).join(bucket), "", prefix, &mut folders).map_err(failed)?;
-        let folders = folders.iter().filter_map(|file| file.strip_suffix(FOLDER_OBJECT));
+    /// Lists a bucket's keys that start with `prefix`, unsorted.
+    pub(super) fn list_keys(&self, bucket: &str, prefix: &str) -> S3Result<Vec<String>> {
+        let mut keys = Vec::new();
+        let mut folders = Vec::new();
+        find_keys(&self.bucket_path(bucket)?, "", prefix, &mut keys).map_err(io_to_s3_error)?;
+        find_keys(&self.0.join(FOLDER_OBJECTS_DIR).join(bucket), "", prefix, &mut folders)
+            .map_err(io_to_s3_error)?;
+        let folders = folders.iter().filter_map(|file| file.strip_suffix(FOLDER_OBJECT_FILE));
         keys.extend(folders.filter(|key| key.starts_with(prefix)).map(str::to_owned));
         Ok(keys)
     }
 
-    /// Keeps all coordinators from changing an object until the file is closed. Objects share 256 locks.
+    /// Locks an object across all coordinators until the returned file is closed. Objects share 256
+    /// locks.
     fn lock(&self, path: &Path) -> io::Result<File> {
         let path = path.strip_prefix(&self.0).unwrap_or(path).as_os_str();
         let name = format!("lock-{:02x}", Sha256::digest(path.as_encoded_bytes())[0]);
-        let file =
-            File::options().create(true).append(true).open(self.0.join(ATTRIBUTES).join(name))?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.0.join(ATTRIBUTES_FOLDER).join(name))?;
         file.lock()?;
         Ok(file)
     }
 
-    pub(super) fn open(&self, path: &Path) -> S3Result<Object> {
-        let file = Reader::open(path).map_err(|error| match error.kind() {
+    pub(super) fn open(&self, path: &Path) -> S3Result<OpenObject> {
+        let file = BucketFileReader::open(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => s3_error!(NoSuchKey),
-            _ => failed(error),
+            _ => io_to_s3_error(error),
         })?;
-        let found = file.metadata.clone();
-        if !found.is_file() {
+        let metadata = file.metadata.clone();
+        if !metadata.is_file() {
             return Err(s3_error!(NoSuchKey));
         }
-        let version = self.version(path, &found);
-        let stored = fs::read(self.0.join(ATTRIBUTES).join(&version)).unwrap_or_default();
-        // The suffix tells clients that this is no MD5 of the content.
-        let of_job = |_| Attributes { e_tag: format!("{version}-1"), ..Attributes::default() };
-        let attributes = serde_json::from_slice(&stored).unwrap_or_else(of_job);
+
+        let version = self.version(path, &metadata);
+        let attributes_json =
+            fs::read(self.0.join(ATTRIBUTES_FOLDER).join(&version)).unwrap_or_default();
+        // Job results have no attributes file. The suffix tells clients that the ETag is not an MD5
+        // of the content.
+        let fallback_attributes =
+            |_| StoredAttributes { e_tag: format!("{version}-1"), ..StoredAttributes::default() };
+        let attributes =
+            serde_json::from_slice(&attributes_json).unwrap_or_else(fallback_attributes);
         let modified =
-            UNIX_EPOCH + Duration::from_secs(u32::try_from(found.mtime()).map_or(0, u64::from));
-        Ok(Object { bytes: file.bytes, file, modified: modified.into(), attributes })
+            UNIX_EPOCH + Duration::from_secs(u32::try_from(metadata.mtime()).map_or(0, u64::from));
+        Ok(OpenObject { bytes: file.bytes, file, modified: modified.into(), attributes })
     }
 
-    fn version(&self, path: &Path, found: &fs::Metadata) -> String {
-        store::objects::version(&self.0, path, found)
+    fn version(&self, path: &Path, metadata: &fs::Metadata) -> String {
+        store::objects::version_id(&self.0, path, metadata)
     }
 
-    fn attributes_path(&self, path: &Path, found: &fs::Metadata) -> PathBuf {
-        self.0.join(ATTRIBUTES).join(self.version(path, found))
+    fn attributes_path(&self, path: &Path, metadata: &fs::Metadata) -> PathBuf {
+        self.0.join(ATTRIBUTES_FOLDER).join(self.version(path, metadata))
     }
 
-    pub(super) fn draft(&self, attributes: Attributes) -> S3Result<Draft> {
-        // Workers of other users read it, as far as the umask allows.
-        let created = tempfile::Builder::new()
+    pub(super) fn create_pending(&self, attributes: StoredAttributes) -> S3Result<PendingObject> {
+        // Workers running as other users must be able to read the file, subject to the umask.
+        let temp_file = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o666))
-            .tempfile_in(self.0.join(UPLOADS));
-        let (file, path) = created.map_err(failed)?.into_parts();
-        let sealer = Sealer::new(&self.0.join(UPLOADS)).map_err(failed)?;
-        Ok(Draft { file: file.into(), path, sealer, attributes })
+            .tempfile_in(self.0.join(UPLOADS_FOLDER));
+        let (file, path) = temp_file.map_err(io_to_s3_error)?.into_parts();
+        let sealer = FileEncryptor::new(&self.0.join(UPLOADS_FOLDER)).map_err(io_to_s3_error)?;
+        Ok(PendingObject { file: file.into(), path, sealer, attributes })
     }
 
-    /// Writes the body of a request, and verifies its checksums. `also`: the header of one more that is computed.
+    /// Writes a request body and verifies its checksums. `extra_checksum` is the header name of one
+    /// more checksum to compute.
     pub(super) async fn receive<T>(
         &self,
         body: Option<StreamingBlob>,
         request: &S3Request<T>,
-        also: Option<String>,
-    ) -> S3Result<Draft> {
-        let mut given = request.headers.clone();
-        let mut hasher = checksums::hasher(|name| {
-            given.contains_key(name)
-                || given.get("x-amz-trailer").is_some_and(|trailer| *trailer == name)
-                || also.as_deref() == Some(name)
+        extra_checksum: Option<String>,
+    ) -> S3Result<PendingObject> {
+        let mut headers = request.headers.clone();
+        let mut hasher = checksums::new_hasher(|name| {
+            headers.contains_key(name)
+                || headers.get("x-amz-trailer").is_some_and(|trailer| *trailer == name)
+                || extra_checksum.as_deref() == Some(name)
         });
-        let (mut draft, mut md5) = (self.draft(Attributes::of(&given))?, Md5::new());
+
+        let mut pending = self.create_pending(StoredAttributes::from_headers(&headers))?;
+        let mut md5 = Md5::new();
         let hash = |bytes: &[u8]| {
             md5.update(bytes);
             hasher.update(bytes);
         };
-        draft.append(body.ok_or_else(|| s3_error!(IncompleteBody))?, hash).await?;
-        given
+        pending.append(body.ok_or_else(|| s3_error!(IncompleteBody))?, hash).await?;
+        headers
             .extend(request.trailing_headers.as_ref().and_then(|it| it.take()).unwrap_or_default());
+
         let md5 = md5.finalize();
-        draft.attributes.e_tag = api::hex(md5);
-        draft.attributes.checksums = checksums_in!(hasher.finalize());
+        pending.attributes.e_tag = api::hex(md5);
+        pending.attributes.checksums = checksums_in!(hasher.finalize());
         let md5 = ("content-md5".to_owned(), BASE64_STANDARD.encode(md5));
-        for (name, sum) in draft.attributes.checksums.clone().into_iter().chain([md5]) {
-            if given.get(&name).is_some_and(|given| *given != sum) {
+        for (name, sum) in pending.attributes.checksums.clone().into_iter().chain([md5]) {
+            if headers.get(&name).is_some_and(|client_sum| *client_sum != sum) {
                 return Err(s3_error!(
                     BadDigest,
                     "{name} does not match the content, which has {sum}"
                 ));
             }
         }
-        Ok(draft)
+        Ok(pending)
     }
 
     /// Makes an object visible.
     pub(super) async fn commit(
         &self,
-        draft: Draft,
-        to: &Path,
-        conditions: Conditions,
+        pending: PendingObject,
+        destination: &Path,
+        conditions: WritePreconditions,
     ) -> S3Result<Option<ETag>> {
-        let Draft { mut file, path, sealer, attributes } = draft;
-        file.write_all(&sealer.finish().map_err(failed)?).await.map_err(failed)?;
-        file.flush().await.map_err(failed)?;
-        file.sync_all().await.map_err(failed)?;
-        let (file, to) = (file.into_std().await, to.to_owned());
-        self.blocking(move |objects| {
-            let _lock = match objects.lock(&to) {
-                Err(error) if conditions.is.is_some() => {
+        let PendingObject { mut file, path, sealer, attributes } = pending;
+        file.write_all(&sealer.finish().map_err(io_to_s3_error)?).await.map_err(io_to_s3_error)?;
+        file.flush().await.map_err(io_to_s3_error)?;
+        file.sync_all().await.map_err(io_to_s3_error)?;
+
+        let file = file.into_std().await;
+        let destination = destination.to_owned();
+        self.run_blocking(move |objects| {
+            let _lock = match objects.lock(&destination) {
+                Err(error) if conditions.if_match.is_some() => {
                     return Err(s3_error!(NotImplemented, "If-Match needs file locks: {error}"));
                 }
                 // Other writes work on a file system without locks, too.
                 lock => lock,
             };
-            conditions.check(&objects, &to)?;
-            // The clock of the file system is too coarse to tell two versions apart.
-            file.set_modified(SystemTime::now()).map_err(failed)?;
-            let is_new = conditions.is_not.is_some_and(|it| it.is_any());
-            objects.rename(path, &to, &attributes, is_new)?;
+            conditions.check(&objects, &destination)?;
+
+            // The file system's clock is too coarse to distinguish two versions.
+            file.set_modified(SystemTime::now()).map_err(io_to_s3_error)?;
+            let must_not_exist = conditions.if_none_match.is_some_and(|it| it.is_any());
+            objects.rename(path, &destination, &attributes, must_not_exist)?;
             Ok(Some(ETag::Strong(attributes.e_tag)))
         })
         .await
     }
 
-    /// `is_new`: nothing may be replaced, not even the result of a job, which is written without the lock.
+    /// Moves a finished file into place. With `must_not_exist`, nothing is replaced, not even a job
+    /// result, which is written without the lock.
     fn rename(
         &self,
-        from: TempPath,
-        to: &Path,
-        attributes: &Attributes,
-        is_new: bool,
+        temp_path: TempPath,
+        destination: &Path,
+        attributes: &StoredAttributes,
+        must_not_exist: bool,
     ) -> S3Result<()> {
-        make_room(to).map_err(failed)?;
-        let old = to.metadata().ok().map(|found| self.attributes_path(to, &found));
-        let new = self
-            .attributes_path(to, &File::open(&from).and_then(|it| it.metadata()).map_err(failed)?);
-        fs::write(&new, serde_json::json!(attributes).to_string()).map_err(failed)?;
-        let renamed = if is_new { from.persist_noclobber(to) } else { from.persist(to) };
-        if old.as_ref() != Some(&new) {
-            let unused = if renamed.is_ok() { old } else { Some(new) };
-            // The results of jobs have no such file.
-            let _ = unused.map(fs::remove_file);
+        prepare_object_path(destination).map_err(io_to_s3_error)?;
+        let old_attributes = destination
+            .metadata()
+            .ok()
+            .map(|metadata| self.attributes_path(destination, &metadata));
+        let new_attributes = self.attributes_path(
+            destination,
+            &File::open(&temp_path).and_then(|it| it.metadata()).map_err(io_to_s3_error)?,
+        );
+        fs::write(&new_attributes, serde_json::json!(attributes).to_string())
+            .map_err(io_to_s3_error)?;
+
+        let result = if must_not_exist {
+            temp_path.persist_noclobber(destination)
+        } else {
+            temp_path.persist(destination)
+        };
+        if old_attributes.as_ref() != Some(&new_attributes) {
+            let stale_attributes =
+                if result.is_ok() { old_attributes } else { Some(new_attributes) };
+            // Job results have no attributes file, so ignore errors.
+            let _ = stale_attributes.map(fs::remove_file);
         }
-        renamed.map_err(|refused| match refused.error.kind() {
+
+        result.map_err(|failure| match failure.error.kind() {
             ErrorKind::AlreadyExists => s3_error!(PreconditionFailed),
-            _ => failed(refused.error),
+            _ => io_to_s3_error(failure.error),
         })
     }
 
-    /// Deletes an object if it is there. Its folder stays, because another request may be about to write there.
-    pub(super) fn remove(&self, path: &Path, is_meant: impl Fn(&Object) -> bool) -> S3Result<()> {
+    /// Deletes an object if it exists. Its folder stays, because another request may be about to
+    /// write there.
+    pub(super) fn remove(
+        &self,
+        path: &Path,
+        precondition: impl Fn(&OpenObject) -> bool,
+    ) -> S3Result<()> {
         let _lock = self.lock(path);
-        if self.open(path).is_ok_and(|object| !is_meant(&object)) {
+        if self.open(path).is_ok_and(|object| !precondition(&object)) {
             return Err(s3_error!(PreconditionFailed));
         }
-        let Some(found) = path.metadata().ok().filter(fs::Metadata::is_file) else { return Ok(()) };
-        let _ = fs::remove_file(self.attributes_path(path, &found));
+
+        let Some(metadata) = path.metadata().ok().filter(fs::Metadata::is_file) else {
+            return Ok(());
+        };
+        let _ = fs::remove_file(self.attributes_path(path, &metadata));
         match fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(io_to_s3_error(error)),
             _ => Ok(()),
         }
     }
 }
 
-impl Conditions {
-    pub(super) fn of(headers: &HeaderMap) -> S3Result<Self> {
+impl WritePreconditions {
+    pub(super) fn from_headers(headers: &HeaderMap) -> S3Result<Self> {
         let read = |name: &str| {
-            let found = headers.get(name).map(|it| ETagCondition::parse_http_header(it.as_bytes()));
-            found.transpose().map_err(|_| s3_error!(InvalidArgument, "{name} is no ETag"))
+            let condition =
+                headers.get(name).map(|it| ETagCondition::parse_http_header(it.as_bytes()));
+            condition.transpose().map_err(|_| s3_error!(InvalidArgument, "{name} is no ETag"))
         };
-        Ok(Self { is: read("if-match")?, is_not: read("if-none-match")? })
+        Ok(Self { if_match: read("if-match")?, if_none_match: read("if-none-match")? })
     }
 
-    pub(super) fn check(&self, objects: &Objects, path: &Path) -> S3Result<()> {
-        if self.is.is_none() && self.is_not.is_none() {
+    pub(super) fn check(&self, objects: &LocalBuckets, path: &Path) -> S3Result<()> {
+        if self.if_match.is_none() && self.if_none_match.is_none() {
             return Ok(());
         }
+
         let object = match objects.open(path) {
-            Err(error) if *error.code() == S3ErrorCode::NoSuchKey && self.is.is_none() => {
+            Err(error) if *error.code() == S3ErrorCode::NoSuchKey && self.if_match.is_none() => {
                 return Ok(());
             }
             object => object?,
         };
-        match (object.is(&self.is, &None), object.is(&self.is_not, &None)) {
+        match (
+            object.matches_version(&self.if_match, &None),
+            object.matches_version(&self.if_none_match, &None),
+        ) {
             (Some(false), _) | (_, Some(true)) => Err(s3_error!(PreconditionFailed)),
             _ => Ok(()),
         }
     }
 }
 
-impl Attributes {
-    /// Those that the headers of a request give to an object.
-    pub(super) fn of(headers: &HeaderMap) -> Self {
-        let stored = headers.iter().filter_map(|(name, value)| {
-            let (name, mut value) =
-                (name.as_str(), str::from_utf8(value.as_bytes()).ok()?.to_owned());
+impl StoredAttributes {
+    /// Extracts an object's attributes from request headers.
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
+        let stored_headers = headers.iter().filter_map(|(name, value)| {
+            let name = name.as_str();
+            let mut value = str::from_utf8(value.as_bytes()).ok()?.to_owned();
             if name == "content-encoding" {
-                // This one only describes the request.
-                let others = value.split(',').filter(|one| one.trim() != "aws-chunked");
-                value = others.map(str::to_owned).reduce(|all, one| format!("{all},{one}"))?;
+                // `aws-chunked` describes the request, not the object.
+                let encodings =
+                    value.split(',').filter(|encoding| encoding.trim() != "aws-chunked");
+                value = encodings
+                    .map(str::to_owned)
+                    .reduce(|joined, encoding| format!("{joined},{encoding}"))?;
                 value = value.trim().to_owned();
             }
-            (STORED.contains(&name) || name.starts_with("x-amz-meta-"))
+            (STORED_HEADERS.contains(&name) || name.starts_with("x-amz-meta-"))
                 .then(|| (name.to_owned(), value))
         });
-        Self { headers: stored.collect(), ..Self::default() }
+        Self { headers: stored_headers.collect(), ..Self::default() }
     }
 }
 
-impl Object {
+impl OpenObject {
     pub(super) fn e_tag(&self) -> Option<ETag> {
         Some(ETag::Strong(self.attributes.e_tag.clone()))
     }
 
-    /// Whether it is the version that a request names by its tag, or else by a time. `None`: it names none.
-    pub(super) fn is(
+    /// Returns whether the object matches `e_tag` or, without one, is unmodified since `time`.
+    /// Returns `None` if neither is given.
+    pub(super) fn matches_version(
         &self,
         e_tag: &Option<ETagCondition>,
         time: &Option<Timestamp>,
@@ -366,14 +427,14 @@ impl Object {
         e_tag.as_ref().map(is_same).or(time.as_ref().map(|time| self.modified <= *time))
     }
 
-    /// Its content, or a part of it.
+    /// Streams the content, or a range of it.
     pub(super) fn read(self, range: Option<Range<u64>>) -> S3Result<StreamingBlob> {
         let range = range.unwrap_or(0..self.bytes);
         Ok(StreamingBlob::wrap(self.file.stream(range)))
     }
 }
 
-impl Draft {
+impl PendingObject {
     pub(super) async fn append(
         &mut self,
         mut body: StreamingBlob,
@@ -382,25 +443,25 @@ impl Draft {
         while let Some(bytes) = body.next().await {
             let bytes = bytes.map_err(|error| s3_error!(IncompleteBody, "{error}"))?;
             hash(&bytes);
-            let bytes = self.sealer.push(bytes).map_err(failed)?;
-            self.file.write_all(&bytes).await.map_err(failed)?;
+            let bytes = self.sealer.push(bytes).map_err(io_to_s3_error)?;
+            self.file.write_all(&bytes).await.map_err(io_to_s3_error)?;
         }
         Ok(())
     }
 }
 
-/// The sorted names in a folder.
-pub(super) fn names(folder: &Path) -> S3Result<Vec<String>> {
-    let entries = fs::read_dir(folder).map_err(failed)?.flatten();
+/// Returns the sorted entry names in a folder.
+pub(super) fn list_names(folder: &Path) -> S3Result<Vec<String>> {
+    let entries = fs::read_dir(folder).map_err(io_to_s3_error)?.flatten();
     let mut names: Vec<_> = entries.filter_map(|it| it.file_name().into_string().ok()).collect();
     names.sort();
     Ok(names)
 }
 
-pub(super) fn failed(error: io::Error) -> S3Error {
+pub(super) fn io_to_s3_error(error: io::Error) -> S3Error {
     match error.kind() {
         ErrorKind::NotADirectory | ErrorKind::IsADirectory | ErrorKind::AlreadyExists => {
-            s3_error!(InvalidRequest, "{CONFLICT}")
+            s3_error!(InvalidRequest, "{KEY_CONFLICT_MESSAGE}")
         }
         ErrorKind::InvalidFilename => {
             s3_error!(KeyTooLongError, "each part of a key has at most 255 bytes here")

@@ -1,29 +1,35 @@
-//! Reads an object at Google or Azure for a monitor's program. It has no keys for these, and S3's API cannot name their buckets.
+//! Reads objects from Google or Azure storage on behalf of a monitor's process, which has no keys
+//! for them. The S3 API cannot address those buckets.
 
 use api::config::StoreSection;
 use api::spec::buckets::is_outside_s3;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use gate::Pass;
+use gate::AuthorizedRequest;
 use serde_json::Value;
-use store::objects::Objects;
+use store::objects::ObjectClient;
 
-use super::allow_reading;
+use super::authorize_read;
 use crate::error::{ApiError, Result};
-use crate::values::text;
+use crate::values::get_str;
 
-/// Its name in `python/cohort/monitor/api.py`. SageMaker has no such operation.
+/// The operation name used by `python/cohort/monitor/api.py`. It is not part of SageMaker.
 pub(crate) const OPERATION: &str = "GetOutsideObject";
 
-/// The content of the object at `Uri`, if the caller may read it.
-pub(crate) async fn answer(store: &StoreSection, pass: &Pass, request: &Value) -> Result<Response> {
-    let uri = text(request, "Uri");
+/// Returns the content of the object at `Uri`, if the caller may read it.
+pub(crate) async fn get_object(
+    store: &StoreSection,
+    authorization: &AuthorizedRequest,
+    request: &Value,
+) -> Result<Response> {
+    let uri = get_str(request, "Uri");
     if !is_outside_s3(uri) || uri.ends_with('/') {
-        let text = format!("found `{uri:.200}`, expected gs://BUCKET/KEY or az://CONTAINER/KEY");
-        return Err(ApiError::validation(text));
+        let message = format!("found `{uri:.200}`, expected gs://BUCKET/KEY or az://CONTAINER/KEY");
+        return Err(ApiError::validation(message));
     }
-    allow_reading(pass, &store.uri, uri).await?;
-    let (bytes, content) = Objects::of(store).open(uri).await?;
+
+    authorize_read(authorization, &store.uri, uri).await?;
+    let (bytes, content) = ObjectClient::from_config(store).open(uri).await?;
     Ok(([(header::CONTENT_LENGTH, bytes.to_string())], Body::from_stream(content)).into_response())
 }

@@ -1,84 +1,113 @@
-//! Reads the hyperparameters and content types of a request, which are texts, as an algorithm's schema has them.
+//! Converts a request's hyperparameters and content types from strings to the form that an
+//! algorithm's schema expects.
 
 use std::collections::BTreeMap;
 
-use api::schema::{AlgorithmSchema, Kind, Value};
+use api::schema::{AlgorithmSchema, HyperparameterKind, HyperparameterValue};
 use serde_json::Value as Json;
 
 use crate::channels::manifest_type;
-use crate::values::{OBJECTIVE_PARAMETER, OWN, text};
+use crate::values::{OBJECTIVE_PARAMETER, RESERVED_HYPERPARAMETER_PREFIX, get_str};
 
 /// Content types that say nothing about the format, unless the algorithm lists them.
-const VAGUE: [&str; 5] =
+const GENERIC_CONTENT_TYPES: [&str; 5] =
     ["", "auto", "text/plain", "application/octet-stream", "binary/octet-stream"];
 
-/// The hyperparameters of a request, without those that the SDK and tuning jobs add.
-pub(super) fn given(request: &Json) -> impl Iterator<Item = (&str, &str)> {
-    let all = request["HyperParameters"].as_object().into_iter().flatten();
-    let all = all.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)));
-    all.filter(|(name, _)| !name.starts_with(OWN) && *name != OBJECTIVE_PARAMETER)
+/// Returns a request's hyperparameters, except those added by the SDK and tuning jobs.
+pub(super) fn user_hyperparameters(request: &Json) -> impl Iterator<Item = (&str, &str)> {
+    let entries = request["HyperParameters"].as_object().into_iter().flatten();
+    let entries = entries.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)));
+    entries.filter(|(name, _)| {
+        !name.starts_with(RESERVED_HYPERPARAMETER_PREFIX) && *name != OBJECTIVE_PARAMETER
+    })
 }
 
-/// Whether a hyperparameter is for the machinery of AWS's images, such as `_kvstore`.
-pub(super) fn is_of_container(schema: &AlgorithmSchema, name: &str) -> bool {
-    name.starts_with('_') && schema.hyperparameters.iter().all(|known| known.name != name)
+/// Returns whether a hyperparameter configures the internals of AWS's images, such as `_kvstore`.
+pub(super) fn is_container_setting(schema: &AlgorithmSchema, name: &str) -> bool {
+    name.starts_with('_') && schema.hyperparameters.iter().all(|definition| definition.name != name)
 }
 
-/// The hyperparameters with their types. Unknown ones and wrong values stay texts, which the schema then refuses.
-pub(super) fn hyperparameters(schema: &AlgorithmSchema, request: &Json) -> BTreeMap<String, Value> {
-    let own = given(request).filter(|(name, _)| !is_of_container(schema, name));
+/// Parses hyperparameters to their types. Unknown names and invalid values stay strings, which the
+/// schema then rejects.
+pub(super) fn parse_hyperparameters(
+    schema: &AlgorithmSchema,
+    request: &Json,
+) -> BTreeMap<String, HyperparameterValue> {
+    let algorithm_values =
+        user_hyperparameters(request).filter(|(name, _)| !is_container_setting(schema, name));
     let read = |(name, text): (&str, &str)| {
-        let known = schema.hyperparameters.iter().find(|known| known.name == name);
-        (name.to_owned(), typed(known.map_or(&Kind::Text, |known| &known.kind), text))
+        let definition = schema.hyperparameters.iter().find(|definition| definition.name == name);
+        (
+            name.to_owned(),
+            parse_value(
+                definition.map_or(&HyperparameterKind::Text, |definition| &definition.kind),
+                text,
+            ),
+        )
     };
-    own.map(read).collect()
+    algorithm_values.map(read).collect()
 }
 
-fn typed(kind: &Kind, text: &str) -> Value {
+fn parse_value(kind: &HyperparameterKind, text: &str) -> HyperparameterValue {
     // Some estimators write values as JSON.
     let text = serde_json::from_str::<String>(text).unwrap_or_else(|_| text.to_owned());
-    let word = text.trim().to_lowercase();
-    let number = word.parse::<f64>().ok().filter(|number| number.is_finite());
+    let normalized = text.trim().to_lowercase();
+    let number = normalized.parse::<f64>().ok().filter(|number| number.is_finite());
+
     let value = match kind {
-        Kind::Text => None,
-        _ if word == api::schema::AUTO => Some(Value::Text(word)),
-        Kind::Bool => match word.as_str() {
-            "true" | "1" => Some(Value::Bool(true)),
-            "false" | "0" => Some(Value::Bool(false)),
+        HyperparameterKind::Text => None,
+        _ if normalized == api::schema::AUTO => Some(HyperparameterValue::Text(normalized)),
+        HyperparameterKind::Bool => match normalized.as_str() {
+            "true" | "1" => Some(HyperparameterValue::Bool(true)),
+            "false" | "0" => Some(HyperparameterValue::Bool(false)),
             _ => None,
         },
-        Kind::Integer { .. } => {
-            let whole = number.filter(|it| it.fract() == 0.0 && it.abs() < 2_f64.powi(53));
-            word.parse().ok().or(whole.map(|it| it as i64)).map(Value::Integer)
+        HyperparameterKind::Integer { .. } => {
+            let whole_number = number.filter(|it| it.fract() == 0.0 && it.abs() < 2_f64.powi(53));
+            normalized
+                .parse()
+                .ok()
+                .or(whole_number.map(|it| it as i64))
+                .map(HyperparameterValue::Integer)
         }
-        Kind::Float { .. } => number.map(Value::Float),
-        Kind::Choice { options } => {
-            options.iter().find(|it| it.to_lowercase() == word).cloned().map(Value::Text)
-        }
+        HyperparameterKind::Float { .. } => number.map(HyperparameterValue::Float),
+        HyperparameterKind::Choice { options } => options
+            .iter()
+            .find(|it| it.to_lowercase() == normalized)
+            .cloned()
+            .map(HyperparameterValue::Text),
     };
-    value.unwrap_or(Value::Text(text))
+    value.unwrap_or(HyperparameterValue::Text(text))
 }
 
-/// The content type of a channel. `None`: the files tell it.
+/// Returns a channel's content type, or `None` to detect it from the files.
 pub(super) fn content_type(schema: &AlgorithmSchema, channel: &Json) -> Option<String> {
     if let Some(kind) = manifest_type(channel) {
         return Some(kind);
     }
-    let given = text(channel, "ContentType");
-    let (essence, parameters) = given.split_at(given.find(';').unwrap_or(given.len()));
+
+    let raw_type = get_str(channel, "ContentType");
+    let (essence, parameters) = raw_type.split_at(raw_type.find(';').unwrap_or(raw_type.len()));
     let essence = essence.trim().to_lowercase();
     let essence = essence.trim_end_matches(".gz");
-    let known = schema.channels.iter().find(|known| channel["ChannelName"] == *known.name);
-    let listed = known.map_or(&[][..], |known| &known.content_types);
+    let definition =
+        schema.channels.iter().find(|definition| channel["ChannelName"] == *definition.name);
+    let supported_types = definition.map_or(&[][..], |definition| &definition.content_types);
+
     // People also write `csv`, `parquet`, or `text/x-libsvm` for `text/libsvm`.
-    let short = |kind: &str| kind.rsplit(['/', '-']).next().unwrap_or_default().to_owned();
-    let is_like = |kind: &&String| {
-        short(kind) == short(essence) || (short(kind) == "jsonlines" && short(essence) == "json")
+    let short_name = |kind: &str| kind.rsplit(['/', '-']).next().unwrap_or_default().to_owned();
+    let is_similar = |kind: &&String| {
+        short_name(kind) == short_name(essence)
+            || (short_name(kind) == "jsonlines" && short_name(essence) == "json")
     };
-    match listed.iter().find(|kind| *kind == essence).or_else(|| listed.iter().find(is_like)) {
+    match supported_types
+        .iter()
+        .find(|kind| *kind == essence)
+        .or_else(|| supported_types.iter().find(is_similar))
+    {
         Some(kind) => Some(format!("{kind}{parameters}")),
-        None if VAGUE.contains(&essence) => None,
-        None => Some(given.to_owned()),
+        None if GENERIC_CONTENT_TYPES.contains(&essence) => None,
+        None => Some(raw_type.to_owned()),
     }
 }
 
@@ -109,14 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn texts_get_the_types_of_the_schema() {
+    fn strings_are_parsed_to_schema_types() {
         let read = |name: &str, text: &str| {
-            let all = json!({ name: text, "_kvstore": "auto", "sagemaker_region": "x" });
-            let given = hyperparameters(&schema(), &json!({ "HyperParameters": all }));
+            let entries = json!({ name: text, "_kvstore": "auto", "sagemaker_region": "x" });
+            let values = parse_hyperparameters(&schema(), &json!({ "HyperParameters": entries }));
             schema()
-                .resolve(&given)
-                .map_or_else(|e| e.to_string(), |all| json!(all[name]).to_string())
+                .resolve(&values)
+                .map_or_else(|e| e.to_string(), |entries| json!(entries[name]).to_string())
         };
+
         for (name, text, expected) in [
             ("b", "True", "true"),
             ("b", "\"0\"", "false"),
@@ -135,8 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn content_types_get_the_spelling_of_the_schema() {
-        for (given, expected) in [
+    fn content_types_are_normalized_to_schema_spelling() {
+        for (raw_type, expected) in [
             ("Text/CSV; label_size=0", Some("text/csv; label_size=0")),
             ("csv", Some("text/csv")),
             ("json.gz", Some("application/jsonlines")),
@@ -145,7 +175,7 @@ mod tests {
             ("text/plain", None),
             ("", None),
         ] {
-            let channel = json!({ "ChannelName": "train", "ContentType": given });
+            let channel = json!({ "ChannelName": "train", "ContentType": raw_type });
             assert_eq!(content_type(&schema(), &channel).as_deref(), expected);
         }
     }

@@ -1,46 +1,49 @@
 //! Translates `DataCaptureConfig`.
 
-use api::spec::serving::Capture;
+use api::spec::serving::DataCaptureConfig;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use serde_json::{Value, json};
 
-use crate::context::Api;
+use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
-use crate::values::text;
+use crate::values::get_str;
 
-/// What an endpoint configuration asks for.
-pub(crate) fn of(api: &Api, config: &Value) -> Result<Option<Capture>> {
-    let asked = &config["DataCaptureConfig"];
-    if !asked.is_object() || asked["EnableCapture"] == false {
+/// Reads the capture settings from an endpoint configuration.
+pub(crate) fn from_config(api: &ApiContext, config: &Value) -> Result<Option<DataCaptureConfig>> {
+    let capture_config = &config["DataCaptureConfig"];
+    if !capture_config.is_object() || capture_config["EnableCapture"] == false {
         return Ok(None);
     }
-    let uri = text(asked, "DestinationS3Uri").to_owned();
-    if !api.options.buckets.accepts(&uri) {
-        let text = format!("DataCaptureConfig: {uri}: there is no such bucket here");
-        return Err(ApiError::validation(text));
+
+    let uri = get_str(capture_config, "DestinationS3Uri").to_owned();
+    if !api.options.buckets.can_write_to(&uri) {
+        let message = format!("DataCaptureConfig: {uri}: there is no such bucket here");
+        return Err(ApiError::validation(message));
     }
-    let modes = || asked["CaptureOptions"].as_array().into_iter().flatten();
-    let keeps = |side| modes().any(|mode| text(mode, "CaptureMode").contains(side));
-    let percent = asked["InitialSamplingPercentage"].as_u64().unwrap_or(0).min(100) as u32;
-    let mut capture = Capture {
+
+    let modes = || capture_config["CaptureOptions"].as_array().into_iter().flatten();
+    let captures = |side| modes().any(|mode| get_str(mode, "CaptureMode").contains(side));
+    let percent = capture_config["InitialSamplingPercentage"].as_u64().unwrap_or(0).min(100) as u32;
+    let mut capture = DataCaptureConfig {
         uri,
         percent,
-        input: keeps("Input"),
-        output: keeps("Output"),
-        ..Capture::default()
+        input: captures("Input"),
+        output: captures("Output"),
+        ..DataCaptureConfig::default()
     };
-    let types = &asked["CaptureContentTypeHeader"];
+
+    let types = &capture_config["CaptureContentTypeHeader"];
     if types.is_object() {
         let list = |member| serde_json::from_value(types[member].clone()).unwrap_or_default();
-        (capture.csv_types, capture.json_types) =
-            (list("CsvContentTypes"), list("JsonContentTypes"));
+        capture.csv_types = list("CsvContentTypes");
+        capture.json_types = list("JsonContentTypes");
     }
     Ok(Some(capture))
 }
 
-/// The member of `DescribeEndpoint`.
-pub(super) fn summary(endpoint: &EndpointRecord) -> Option<(String, Value)> {
-    let mut variants = endpoint.status.routes().iter();
+/// Returns the `DataCaptureConfig` field of a `DescribeEndpoint` response.
+pub(super) fn describe(endpoint: &EndpointRecord) -> Option<(String, Value)> {
+    let mut variants = endpoint.status.routed_variants().iter();
     let capture = variants.find_map(|variant| variant.spec.serving.capture.as_ref())?;
     let summary = json!({
         "EnableCapture": true, "CaptureStatus": "Started", "CurrentSamplingPercentage": capture.percent,

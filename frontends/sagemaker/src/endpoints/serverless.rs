@@ -2,78 +2,91 @@
 
 use std::collections::BTreeMap;
 
-use api::spec::serving::Serverless;
+use api::spec::serving::ServerlessConfig;
 use api::units::ByteSize;
 use coordinator_core::kinds::endpoint::{EndpointSpec, Variant, VariantSpec};
 use serde_json::{Value, json};
 
-use super::count;
+use super::parse_count;
 use crate::error::{ApiError, Result};
-use crate::values::text;
+use crate::values::get_str;
 
-const CONFIG: &str = "ServerlessConfig";
-const MANAGED: &str = "ManagedInstanceScaling";
+const SERVERLESS_FIELD: &str = "ServerlessConfig";
+const MANAGED_SCALING_FIELD: &str = "ManagedInstanceScaling";
 
-/// Checks a variant of a configuration.
-pub(crate) fn check(asked: &Value) -> Result<()> {
-    let wrong = |text: String| Err(ApiError::validation(text));
-    let name = text(asked, "VariantName");
-    if let Some((min, max)) = limits_of(asked).filter(|(min, max)| min > max) {
-        return wrong(format!(
+/// Validates the serverless and scaling settings of a variant.
+pub(crate) fn validate_variant(variant_config: &Value) -> Result<()> {
+    let invalid = |message: String| Err(ApiError::validation(message));
+    let name = get_str(variant_config, "VariantName");
+    if let Some((min, max)) = variant_scaling_limits(variant_config).filter(|(min, max)| min > max)
+    {
+        return invalid(format!(
             "variant {name} has MinInstanceCount {min} above MaxInstanceCount {max}"
         ));
     }
-    let Some(serverless) = of(asked) else { return Ok(()) };
-    let others = ["InstanceType", "InitialInstanceCount", MANAGED];
-    if let Some(other) = others.into_iter().find(|member| !asked[member].is_null()) {
-        return wrong(format!("variant {name} has both {CONFIG} and {other}: remove one of them"));
+
+    let Some(serverless) = from_variant(variant_config) else { return Ok(()) };
+    let conflicting_fields = ["InstanceType", "InitialInstanceCount", MANAGED_SCALING_FIELD];
+    if let Some(conflict) =
+        conflicting_fields.into_iter().find(|member| !variant_config[member].is_null())
+    {
+        return invalid(format!(
+            "variant {name} has both {SERVERLESS_FIELD} and {conflict}: remove one of them"
+        ));
     }
-    match count(&asked[CONFIG]["MemorySizeInMB"]).unwrap_or_default() {
+
+    match parse_count(&variant_config[SERVERLESS_FIELD]["MemorySizeInMB"]).unwrap_or_default() {
         size if size % 1024 != 0 => {
-            wrong(format!("MemorySizeInMB is {size}: expected a multiple of 1024"))
+            invalid(format!("MemorySizeInMB is {size}: expected a multiple of 1024"))
         }
         _ if serverless.provisioned > serverless.max_concurrency => {
-            wrong("ProvisionedConcurrency must be at most MaxConcurrency".into())
+            invalid("ProvisionedConcurrency must be at most MaxConcurrency".into())
         }
         _ => Ok(()),
     }
 }
 
-/// As in SageMaker, each of the requests that run at the same time has a replica with this memory.
-pub(super) fn of(asked: &Value) -> Option<Serverless> {
-    let config = &asked[CONFIG];
-    Some(Serverless {
-        max_concurrency: count(&config["MaxConcurrency"])?,
+/// Reads a variant's serverless settings. As in SageMaker, each concurrent request gets its own
+/// replica with the configured memory.
+pub(super) fn from_variant(variant_config: &Value) -> Option<ServerlessConfig> {
+    let config = &variant_config[SERVERLESS_FIELD];
+    Some(ServerlessConfig {
+        max_concurrency: parse_count(&config["MaxConcurrency"])?,
         per_replica: 1,
-        provisioned: count(&config["ProvisionedConcurrency"]).unwrap_or(0),
-        memory: count(&config["MemorySizeInMB"]).map(|size| ByteSize(u64::from(size) << 20)),
+        provisioned: parse_count(&config["ProvisionedConcurrency"]).unwrap_or(0),
+        memory: parse_count(&config["MemorySizeInMB"]).map(|size| ByteSize(u64::from(size) << 20)),
     })
 }
 
-/// The limits of the variants of a configuration whose scaling is managed.
-pub(super) fn limits(config: &Value) -> BTreeMap<String, (u32, u32)> {
+/// Returns the minimum and maximum instance counts of each variant with managed scaling.
+pub(super) fn scaling_limits(config: &Value) -> BTreeMap<String, (u32, u32)> {
     let variants = config["ProductionVariants"].as_array().into_iter().flatten();
-    variants.filter_map(|it| Some((text(it, "VariantName").into(), limits_of(it)?))).collect()
+    variants
+        .filter_map(|it| Some((get_str(it, "VariantName").into(), variant_scaling_limits(it)?)))
+        .collect()
 }
 
-fn limits_of(asked: &Value) -> Option<(u32, u32)> {
-    let managed =
-        Some(&asked[MANAGED]).filter(|it| it.is_object() && it["Status"] != "DISABLED")?;
-    let initial = count(&asked["InitialInstanceCount"]).unwrap_or(1);
-    let min = count(&managed["MinInstanceCount"]).unwrap_or(1);
-    Some((min, count(&managed["MaxInstanceCount"]).unwrap_or(initial.max(min))))
+fn variant_scaling_limits(variant_config: &Value) -> Option<(u32, u32)> {
+    let managed_scaling = Some(&variant_config[MANAGED_SCALING_FIELD])
+        .filter(|it| it.is_object() && it["Status"] != "DISABLED")?;
+    let initial = parse_count(&variant_config["InitialInstanceCount"]).unwrap_or(1);
+    let min = parse_count(&managed_scaling["MinInstanceCount"]).unwrap_or(1);
+    Some((min, parse_count(&managed_scaling["MaxInstanceCount"]).unwrap_or(initial.max(min))))
 }
 
 /// Applies an entry of `UpdateEndpointWeightsAndCapacities`.
-pub(super) fn update(variant: &mut VariantSpec, desired: &Value) -> Result<()> {
-    let (name, update) = (&variant.name, &desired["ServerlessUpdateConfig"]);
+pub(super) fn apply_update(variant: &mut VariantSpec, desired: &Value) -> Result<()> {
+    let name = &variant.name;
+    let update = &desired["ServerlessUpdateConfig"];
     match &mut variant.serving.serverless {
         Some(_) if !desired["DesiredInstanceCount"].is_null() => Err(ApiError::validation(
             format!("variant {name} is serverless: use ServerlessUpdateConfig"),
         )),
-        Some(it) => {
-            it.max_concurrency = count(&update["MaxConcurrency"]).unwrap_or(it.max_concurrency);
-            it.provisioned = count(&update["ProvisionedConcurrency"]).unwrap_or(it.provisioned);
+        Some(settings) => {
+            settings.max_concurrency =
+                parse_count(&update["MaxConcurrency"]).unwrap_or(settings.max_concurrency);
+            settings.provisioned =
+                parse_count(&update["ProvisionedConcurrency"]).unwrap_or(settings.provisioned);
             Ok(())
         }
         None if update.is_null() => Ok(()),
@@ -83,7 +96,8 @@ pub(super) fn update(variant: &mut VariantSpec, desired: &Value) -> Result<()> {
     }
 }
 
-/// Completes the summary of a variant. `desired`: the same after the change that is under way.
+/// Adds the serverless and scaling fields to a variant's summary. `desired` is the variant after
+/// the change in progress.
 pub(super) fn describe(
     summary: &mut Value,
     spec: &EndpointSpec,
@@ -91,27 +105,30 @@ pub(super) fn describe(
     desired: &Variant,
 ) {
     let config = |variant: &Variant| {
-        let it = variant.spec.serving.serverless.as_ref()?;
-        let mut config = json!({ "MaxConcurrency": it.max_concurrency });
-        if let Some(size) = it.memory {
+        let settings = variant.spec.serving.serverless.as_ref()?;
+        let mut config = json!({ "MaxConcurrency": settings.max_concurrency });
+        if let Some(size) = settings.memory {
             config["MemorySizeInMB"] = (size.0 >> 20).into();
         }
-        if let provisioned @ 1.. = variant.trend.provisioned.unwrap_or(it.provisioned) {
+        if let provisioned @ 1.. = variant.scaling_state.provisioned.unwrap_or(settings.provisioned)
+        {
             config["ProvisionedConcurrency"] = provisioned.into();
         }
         Some(config)
     };
-    let Some(members) = summary.as_object_mut() else { return };
-    for (when, variant) in [("Current", variant), ("Desired", desired)] {
+
+    let Some(fields) = summary.as_object_mut() else { return };
+    for (prefix, variant) in [("Current", variant), ("Desired", desired)] {
         if let Some(config) = config(variant) {
-            members.remove(&format!("{when}InstanceCount"));
-            members.insert(format!("{when}{CONFIG}"), config);
+            fields.remove(&format!("{prefix}InstanceCount"));
+            fields.insert(format!("{prefix}{SERVERLESS_FIELD}"), config);
         }
     }
+
     let scaling = spec.scaling.get(&variant.spec.name).filter(|_| config(variant).is_none());
-    if let Some((min, max)) = scaling.map(|it| it.limits(&variant.trend)) {
-        let managed =
+    if let Some((min, max)) = scaling.map(|it| it.limits(&variant.scaling_state)) {
+        let managed_scaling =
             json!({ "Status": "ENABLED", "MinInstanceCount": min, "MaxInstanceCount": max });
-        members.insert(MANAGED.into(), managed);
+        fields.insert(MANAGED_SCALING_FIELD.into(), managed_scaling);
     }
 }

@@ -1,80 +1,87 @@
-//! The names of experiments in this API. Elsewhere a title can be any text; here a name has only letters, digits and
-//! hyphens, and its case does not count.
+//! Maps experiment titles to SageMaker names. A title can be any string, but a SageMaker name is
+//! case-insensitive and has only letters, digits and hyphens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::Experiment;
 
-use super::documents::{EXPERIMENT, missing};
-use crate::context::Api;
+use super::documents::{EXPERIMENT_ARN_TYPE, not_found};
+use crate::context::ApiContext;
 use crate::error::Result;
 
-/// Longest name.
-const NAME_MAX: usize = 120;
-/// So much of a text is kept where something is added to it, as in the SDK.
-const STEM_MAX: usize = 100;
+const MAX_NAME_LENGTH: usize = 120;
+/// A name is truncated to this length before a prefix or suffix is added, as in the SDK.
+const MAX_STEM_LENGTH: usize = 100;
 
-/// The experiments that are not discarded with their names, by their ids.
+/// The SageMaker name and record of each non-deleted experiment, by id.
 #[derive(Default)]
-pub(crate) struct Catalog(BTreeMap<String, (String, Experiment)>);
+pub(crate) struct ExperimentCatalog(BTreeMap<String, (String, Experiment)>);
 
-impl Catalog {
-    pub(crate) async fn read(api: &Api) -> Result<Self> {
-        let mut all = api.client.experiments().await?;
-        all.retain(|one| !one.is_discarded);
-        // A title that is a name keeps it. Among equal ones, the oldest does.
-        all.sort_by_cached_key(|one| (usable(&one.title, "") != one.title, one.created_ms));
-        let mut used = BTreeSet::new();
-        let named = all.into_iter().map(|one| {
-            let mut name = usable(&one.title, EXPERIMENT);
-            if name != one.title || !used.insert(name.to_lowercase()) {
-                name = format!("{}-{}", stem(&name), one.id);
-                while !used.insert(name.to_lowercase()) {
+impl ExperimentCatalog {
+    pub(crate) async fn read(api: &ApiContext) -> Result<Self> {
+        let mut experiments = api.client.experiments().await?;
+        experiments.retain(|experiment| !experiment.is_discarded);
+        // A title that is already a valid name gets that name. Among duplicates, the oldest
+        // experiment wins.
+        experiments.sort_by_cached_key(|experiment| {
+            (sanitize_name(&experiment.title, "") != experiment.title, experiment.created_ms)
+        });
+
+        let mut used_names = BTreeSet::new();
+        let entries = experiments.into_iter().map(|experiment| {
+            let mut name = sanitize_name(&experiment.title, EXPERIMENT_ARN_TYPE);
+            if name != experiment.title || !used_names.insert(name.to_lowercase()) {
+                name = format!("{}-{}", stem(&name), experiment.id);
+                while !used_names.insert(name.to_lowercase()) {
                     name.push('x');
                 }
             }
-            (one.id.clone(), (name, one))
+            (experiment.id.clone(), (name, experiment))
         });
-        Ok(Self(named.collect()))
+        Ok(Self(entries.collect()))
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &Experiment)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Experiment)> {
         self.0.values().map(|(name, experiment)| (name.as_str(), experiment))
     }
 
-    pub(crate) fn named(&self, name: &str) -> Result<(&str, &Experiment)> {
-        let found = self.all().find(|(known, _)| known.eq_ignore_ascii_case(name));
-        if self.all().filter(|(_, one)| one.title == name).count() > 1 {
+    pub(crate) fn find_by_name(&self, name: &str) -> Result<(&str, &Experiment)> {
+        let entry = self.iter().find(|(candidate, _)| candidate.eq_ignore_ascii_case(name));
+        if self.iter().filter(|(_, experiment)| experiment.title == name).count() > 1 {
             return Err(crate::error::ApiError::validation(format!(
                 "the experiment `{name}` exists in several projects: choose one with `cluster env --project`"
             )));
         }
-        found.ok_or_else(|| missing(EXPERIMENT, name))
+        entry.ok_or_else(|| not_found(EXPERIMENT_ARN_TYPE, name))
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<(&str, &Experiment)> {
         self.0.get(id).map(|(name, experiment)| (name.as_str(), experiment))
     }
 
-    /// The experiments whose default group has this name.
-    pub(crate) fn with_group(&self, trial: &str) -> impl Iterator<Item = (&str, &Experiment)> {
-        self.all().filter(move |(name, _)| default_group(name).eq_ignore_ascii_case(trial))
+    /// Returns the experiments whose default run group is named `trial`.
+    pub(crate) fn with_default_group(
+        &self,
+        trial: &str,
+    ) -> impl Iterator<Item = (&str, &Experiment)> {
+        self.iter().filter(move |(name, _)| default_group_name(name).eq_ignore_ascii_case(trial))
     }
 }
 
-/// The trial in which the SDK puts the runs of an experiment. Runs of other origins are in it, too.
-pub(super) fn default_group(experiment: &str) -> String {
+/// Returns the name of the trial in which the SDK puts an experiment's runs. Runs created by other
+/// clients are in it too.
+pub(super) fn default_group_name(experiment: &str) -> String {
     format!("Default-Run-Group-{}", stem(experiment))
 }
 
 fn stem(name: &str) -> &str {
-    name[..name.len().min(STEM_MAX)].trim_end_matches('-')
+    name[..name.len().min(MAX_STEM_LENGTH)].trim_end_matches('-')
 }
 
-/// A text as a name, or `otherwise` if nothing is left of it.
-pub(super) fn usable(text: &str, otherwise: &str) -> String {
+/// Converts `text` to a valid name, or returns `fallback` if no valid characters remain.
+pub(super) fn sanitize_name(text: &str, fallback: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
     let mut name = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
-    name.truncate(NAME_MAX);
-    Some(name.trim_matches('-')).filter(|name| !name.is_empty()).unwrap_or(otherwise).to_owned()
+    name.truncate(MAX_NAME_LENGTH);
+    Some(name.trim_matches('-')).filter(|name| !name.is_empty()).unwrap_or(fallback).to_owned()
 }

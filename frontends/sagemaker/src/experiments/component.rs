@@ -1,177 +1,221 @@
-//! A run as a trial component.
+//! Describes a run as a SageMaker trial component.
 
 use std::collections::BTreeMap;
 
 use api::records::{Record, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use coordinator_core::kinds::run::Run;
-use history::artifacts::Artifacts;
+use history::artifacts::ArtifactStore;
 use serde_json::{Map, Value, json};
 
-use super::catalog::{Catalog, usable};
-use super::documents::{COMPONENT, history};
-use super::reserved::{CHANGED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
-use super::runs::{job_kind, name, request};
+use super::catalog::{ExperimentCatalog, sanitize_name};
+use super::documents::{COMPONENT_ARN_TYPE, audit_fields};
+use super::reserved::{
+    INPUT_PREFIX, MESSAGE_KEY, MODIFIED_TIME_KEY, NAME_KEY, OUTPUT_PREFIX, PARAMETER_PREFIX,
+    VERBATIM_FIELDS,
+};
+use super::runs::{component_name, job_kind, job_request};
 use super::trials;
-use crate::context::{Api, Caller};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::values::{name_of, number, present, seconds, text};
+use crate::values::{
+    get_str, non_null_fields, parse_lossless_number, to_epoch_seconds, to_record_name,
+};
 use crate::{jobs, training};
 
-/// As many outputs as AWS allows.
-const FILES_MAX: usize = 60;
+/// AWS's limit on a component's output artifacts.
+const MAX_OUTPUT_ARTIFACTS: usize = 60;
 
-/// The record of a run that is a job.
-pub(crate) fn job(run: &Run) -> Option<Workload<Spec>> {
+/// Returns the workload record of a run, if the run is a job.
+pub(crate) fn job_record(run: &Run) -> Option<Workload<WorkloadSpec>> {
     let (spec, mut status) = run.workload.clone()?;
     status.tracking = run.tracking.clone();
-    let record = Record::of(run.id.parse().ok()?, spec.name().clone(), spec, status);
+    let record = Record::from_parts(run.id.parse().ok()?, spec.name().clone(), spec, status);
     Some(Record { owner: run.user.clone(), tags: run.tags.clone(), ..record })
 }
 
-/// A parameter with the type that its text suggests.
-pub(super) fn parameter(text: &str) -> Value {
-    number(text).map_or_else(|| json!({ "StringValue": text }), |it| json!({ "NumberValue": it }))
+/// Converts a parameter to a `NumberValue` if it parses as a number, and otherwise to a
+/// `StringValue`.
+pub(super) fn infer_parameter(text: &str) -> Value {
+    parse_lossless_number(text)
+        .map_or_else(|| json!({ "StringValue": text }), |it| json!({ "NumberValue": it }))
 }
 
-/// A component as `Describe…` and `Search` have it, as far as its record tells.
-pub(crate) fn document(api: &Api, caller: &Caller, catalog: &Catalog, run: &Run) -> Value {
-    let (name, details) = (name(run), &run.tracking.details);
-    let changed = details.get(CHANGED).and_then(Value::as_u64).max(run.ended_ms);
-    let mut members = history(&run.user, run.created_ms, changed.unwrap_or_default());
-    let chosen =
-        request(run).and_then(|it| it["ExperimentConfig"]["TrialComponentDisplayName"].as_str());
-    let title = run.tracking.title.as_deref().or(chosen).unwrap_or_default();
+/// Builds the component for `DescribeTrialComponent` and `Search`, using only the run's record.
+pub(crate) fn describe(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    catalog: &ExperimentCatalog,
+    run: &Run,
+) -> Value {
+    let name = component_name(run);
+    let details = &run.tracking.details;
+    let modified_ms = details.get(MODIFIED_TIME_KEY).and_then(Value::as_u64).max(run.ended_ms);
+    let mut fields = audit_fields(&run.user, run.created_ms, modified_ms.unwrap_or_default());
+    let requested_title = job_request(run)
+        .and_then(|it| it["ExperimentConfig"]["TrialComponentDisplayName"].as_str());
+    let title = run.tracking.title.as_deref().or(requested_title).unwrap_or_default();
     let parent = |(experiment, trial)| json!({ "ExperimentName": experiment, "TrialName": trial });
-    let typed = |(name, text): (&String, &String)| {
-        let given = details.get(&format!("{PARAMETER}{name}")).cloned();
-        (name.clone(), given.unwrap_or_else(|| parameter(text)))
+    let typed_parameter = |(name, text): (&String, &String)| {
+        let stored_value = details.get(&format!("{PARAMETER_PREFIX}{name}")).cloned();
+        (name.clone(), stored_value.unwrap_or_else(|| infer_parameter(text)))
     };
-    let last = |(name, last): (&String, &f64)| present(json!({ "MetricName": name, "Last": last }));
-    members.extend(present(json!({
+    let metric_summary = |(name, value): (&String, &f64)| {
+        non_null_fields(json!({ "MetricName": name, "Last": value }))
+    };
+
+    fields.extend(non_null_fields(json!({
         "TrialComponentName": name,
-        "TrialComponentArn": caller.arn(COMPONENT, &name),
-        "DisplayName": usable(title, &name),
-        "Parameters": run.parameters.iter().map(typed).collect::<Map<_, _>>(),
+        "TrialComponentArn": caller.arn(COMPONENT_ARN_TYPE, &name),
+        "DisplayName": sanitize_name(title, &name),
+        "Parameters": run.parameters.iter().map(typed_parameter).collect::<Map<_, _>>(),
         "InputArtifacts": {},
         "OutputArtifacts": {},
-        "Metrics": run.metrics.iter().map(last).collect::<Value>(),
-        "Parents": trials::parents(catalog, run).into_iter().map(parent).collect::<Value>(),
-        "Tags": crate::tags::listed(&run.tags),
+        "Metrics": run.metrics.iter().map(metric_summary).collect::<Value>(),
+        "Parents": trials::parent_trials(catalog, run).into_iter().map(parent).collect::<Value>(),
+        "Tags": crate::tags::to_json(&run.tags),
     })));
-    let message = details.get(MESSAGE).and_then(Value::as_str);
-    if message.is_some() || !details.contains_key(NAME) {
+
+    let message = details.get(MESSAGE_KEY).and_then(Value::as_str);
+    if message.is_some() || !details.contains_key(NAME_KEY) {
         let status = jobs::STATUSES.iter().find(|(_, phases)| phases.contains(&run.phase));
         let message = if run.workload.is_some() { Some(run.reason.as_str()) } else { message };
         let message = message.filter(|it| !it.is_empty());
         let status = json!({
             "PrimaryStatus": status.map(|(status, _)| status),
-            "Message": message.map(|it| format!("{it:.0$}", jobs::REASON_CHARS_MAX).replace('\n', " ")),
+            "Message": message.map(|it| format!("{it:.0$}", jobs::MAX_FAILURE_REASON_CHARS).replace('\n', " ")),
         });
-        let started = run.workload.as_ref().map_or(Some(run.created_ms), |(_, it)| it.started_ms);
-        members.extend(present(json!({
-            "Status": present(status),
-            "StartTime": started.map(seconds),
-            "EndTime": run.ended_ms.map(seconds),
+        let started_ms =
+            run.workload.as_ref().map_or(Some(run.created_ms), |(_, it)| it.started_ms);
+        fields.extend(non_null_fields(json!({
+            "Status": non_null_fields(status),
+            "StartTime": started_ms.map(to_epoch_seconds),
+            "EndTime": run.ended_ms.map(to_epoch_seconds),
         })));
     }
-    for member in KEPT {
-        members.extend(
+
+    for member in VERBATIM_FIELDS {
+        fields.extend(
             details.get(&format!("sagemaker.{member}")).map(|it| (member.into(), it.clone())),
         );
     }
-    let mut document = Value::from(members);
-    if let Some(job) = job(run) {
+
+    let mut document = Value::from(fields);
+    if let Some(job) = job_record(run) {
         add_job(api, caller, run, &job, &mut document);
     }
     add_artifacts(run, &mut document);
     document
 }
 
-/// Adds what SageMaker records about a job.
-fn add_job(api: &Api, caller: &Caller, run: &Run, job: &Workload<Spec>, document: &mut Value) {
-    let (noun, _) = job_kind(run);
-    let detail: Value = match noun {
-        "Training" => training::document(api, caller, job),
-        _ => jobs::description(job).into_iter().chain(jobs::summary(caller, job, noun)).collect(),
+/// Adds the source, parameters and artifacts that SageMaker records for a job.
+fn add_job(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    run: &Run,
+    job: &Workload<WorkloadSpec>,
+    document: &mut Value,
+) {
+    let (job_type, _) = job_kind(run);
+    let detail: Value = match job_type {
+        "Training" => training::describe_job(api, caller, job),
+        _ => jobs::common_description(job)
+            .into_iter()
+            .chain(jobs::summarize_job(caller, job, job_type))
+            .collect(),
     };
-    let arn = &detail[format!("{noun}JobArn")];
-    document["Source"] = json!({ "SourceArn": arn, "SourceType": format!("SageMaker{noun}Job") });
+    let arn = &detail[format!("{job_type}JobArn")];
+    document["Source"] =
+        json!({ "SourceArn": arn, "SourceType": format!("SageMaker{job_type}Job") });
     document["Sources"] = json!([document["Source"]]);
-    let either = |a: &str, b: &str| detail.pointer(a).or(detail.pointer(b));
-    let image = either("/AlgorithmSpecification/TrainingImage", "/AppSpecification/ImageUri");
-    let hosts = either("/ResourceConfig", "/ProcessingResources/ClusterConfig");
-    let hosts = ["InstanceCount", "InstanceType", "VolumeSizeInGB"]
-        .map(|name| (name, hosts.and_then(|hosts| hosts.get(name))));
-    for (name, value) in hosts.into_iter().chain([("ImageUri", image)]) {
+
+    let first_present = |a: &str, b: &str| detail.pointer(a).or(detail.pointer(b));
+    let image =
+        first_present("/AlgorithmSpecification/TrainingImage", "/AppSpecification/ImageUri");
+    let cluster_config = first_present("/ResourceConfig", "/ProcessingResources/ClusterConfig");
+    let host_settings = ["InstanceCount", "InstanceType", "VolumeSizeInGB"]
+        .map(|name| (name, cluster_config.and_then(|config| config.get(name))));
+    for (name, value) in host_settings.into_iter().chain([("ImageUri", image)]) {
         let Some(value) = value else { continue };
         let kind = if value.is_number() { "NumberValue" } else { "StringValue" };
         document["Parameters"][format!("SageMaker.{name}")] = json!({ kind: value });
     }
+
     let lists = [
         ("Input", "/InputDataConfig", "ChannelName", "/DataSource/S3DataSource/S3Uri"),
         ("Input", "/ProcessingInputs", "InputName", "/S3Input/S3Uri"),
         ("Output", "/ProcessingOutputConfig/Outputs", "OutputName", "/S3Output/S3Uri"),
     ];
-    for (side, list, name, address) in lists {
-        for one in detail.pointer(list).and_then(Value::as_array).into_iter().flatten() {
-            document[format!("{side}Artifacts")][text(one, name)] =
-                json!({ "Value": one.pointer(address) });
+    for (side, list, name, uri_pointer) in lists {
+        for entry in detail.pointer(list).and_then(Value::as_array).into_iter().flatten() {
+            document[format!("{side}Artifacts")][get_str(entry, name)] =
+                json!({ "Value": entry.pointer(uri_pointer) });
         }
     }
+
     let results = [
-        ("SageMaker.ModelArtifact", text(&detail["ModelArtifacts"], "S3ModelArtifacts")),
-        ("SageMaker.Checkpoints", text(&detail["CheckpointConfig"], "S3Uri")),
+        ("SageMaker.ModelArtifact", get_str(&detail["ModelArtifacts"], "S3ModelArtifacts")),
+        ("SageMaker.Checkpoints", get_str(&detail["CheckpointConfig"], "S3Uri")),
     ];
-    for (name, address) in results.into_iter().filter(|(_, address)| !address.is_empty()) {
-        document["OutputArtifacts"][name] = json!({ "Value": address });
+    for (name, uri) in results.into_iter().filter(|(_, uri)| !uri.is_empty()) {
+        document["OutputArtifacts"][name] = json!({ "Value": uri });
     }
-    document["SourceDetail"] = json!({ "SourceArn": arn, format!("{noun}Job"): detail });
+
+    document["SourceDetail"] = json!({ "SourceArn": arn, format!("{job_type}Job"): detail });
 }
 
-/// Adds the data and models that any front has logged.
+/// Adds the datasets and models logged through any frontend.
 fn add_artifacts(run: &Run, document: &mut Value) {
     for dataset in &run.tracking.datasets {
         if document["InputArtifacts"].get(&dataset.name).is_none() {
-            document["InputArtifacts"][&dataset.name] = json!({ "Value": dataset.address() });
+            document["InputArtifacts"][&dataset.name] = json!({ "Value": dataset.uri() });
         }
     }
+
     for link in &run.tracking.models {
         let member = if link.step.is_some() { "OutputArtifacts" } else { "InputArtifacts" };
         document[member][&link.model] = json!({ "Value": format!("models:/{}", link.model) });
     }
-    for (member, prefix) in [("InputArtifacts", INPUT), ("OutputArtifacts", OUTPUT)] {
-        for (key, address) in &run.tags {
+
+    for (member, prefix) in [("InputArtifacts", INPUT_PREFIX), ("OutputArtifacts", OUTPUT_PREFIX)] {
+        for (key, uri) in &run.tags {
             let Some(name) = key.strip_prefix(prefix) else { continue };
-            let artifact = json!({ "Value": address, "MediaType": run.tracking.details.get(key) });
-            document[member][name] = present(artifact).into();
+            let artifact = json!({ "Value": uri, "MediaType": run.tracking.details.get(key) });
+            document[member][name] = non_null_fields(artifact).into();
         }
     }
 }
 
-/// Adds what is in the store: the summaries of metrics, and MLflow's artifacts. The keys are the ids of the runs.
-pub(crate) async fn complete(api: &Api, mut documents: BTreeMap<&str, &mut Value>) -> Result<()> {
+/// Adds the metric summaries and MLflow artifacts from the store. `documents` is keyed by run id.
+pub(crate) async fn add_stored_data(
+    api: &ApiContext,
+    mut documents: BTreeMap<&str, &mut Value>,
+) -> Result<()> {
     super::points::add_summaries(api, &mut documents).await?;
+
     let store = api.store()?;
     let mut listings = tokio::task::JoinSet::new();
     let mut ids = documents.keys().copied().collect::<Vec<_>>().into_iter();
     loop {
-        // Several at a time, because the store can be far away.
+        // List several runs concurrently, because the store may have high latency.
         for id in ids.by_ref().take(16 - listings.len()) {
-            let (id, store) = (name_of(id)?, store.clone());
+            let id = to_record_name(id)?;
+            let store = store.clone();
             listings.spawn(async move {
-                let listing = Artifacts::of_run(&store, &id).list("", None, FILES_MAX).await;
+                let listing =
+                    ArtifactStore::for_run(&store, &id).list("", None, MAX_OUTPUT_ARTIFACTS).await;
                 listing.map(|listing| (id, listing.entries))
             });
         }
-        let Some(listed) = listings.join_next().await else { return Ok(()) };
-        let listed = listed.map_err(|error| ApiError::unavailable(&error))?;
-        let (id, files) = listed.map_err(|error| ApiError::unavailable(&error))?;
+
+        let Some(result) = listings.join_next().await else { return Ok(()) };
+        let result = result.map_err(|error| ApiError::unavailable(&error))?;
+        let (id, files) = result.map_err(|error| ApiError::unavailable(&error))?;
         let outputs = documents.get_mut(id.as_str()).map(|it| &mut it["OutputArtifacts"]);
         let Some(outputs) = outputs.and_then(Value::as_object_mut) else { continue };
-        for file in files.into_iter().take(FILES_MAX.saturating_sub(outputs.len())) {
-            let address = json!({ "Value": format!("runs:/{id}/{}", file.path) });
-            outputs.entry(file.path).or_insert(address);
+        for file in files.into_iter().take(MAX_OUTPUT_ARTIFACTS.saturating_sub(outputs.len())) {
+            let artifact = json!({ "Value": format!("runs:/{id}/{}", file.path) });
+            outputs.entry(file.path).or_insert(artifact);
         }
     }
 }

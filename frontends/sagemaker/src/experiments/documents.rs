@@ -1,73 +1,77 @@
-//! The parts that the answers about experiments, trials and their components share.
+//! Response fields and errors shared by experiments, trials and trial components.
 
 use client::Experiment;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::artifact::Artifact;
 use serde_json::{Map, Value, json};
 
-use super::catalog::usable;
-use super::reserved::DESCRIPTION;
-use crate::context::Caller;
+use super::catalog::sanitize_name;
+use super::reserved::DESCRIPTION_TAG;
+use crate::context::ApiCaller;
 use crate::error::{ApiError, Result};
-use crate::values::{present, seconds};
+use crate::values::{non_null_fields, to_epoch_seconds};
 
-/// What the three are called in names of resources.
-pub(crate) const EXPERIMENT: &str = "experiment";
+pub(crate) const EXPERIMENT_ARN_TYPE: &str = "experiment";
 
-pub(crate) const TRIAL: &str = "experiment-trial";
+pub(crate) const TRIAL_ARN_TYPE: &str = "experiment-trial";
 
-pub(crate) const COMPONENT: &str = "experiment-trial-component";
+pub(crate) const COMPONENT_ARN_TYPE: &str = "experiment-trial-component";
 
-/// The detail with the display name of an experiment.
-pub(crate) const DISPLAY_NAME: &str = "sagemaker.display-name";
+/// The details key that holds an experiment's display name.
+pub(crate) const DISPLAY_NAME_KEY: &str = "sagemaker.display-name";
 
-/// An experiment as `Describe…` and `Search` have it.
-pub(crate) fn document(caller: &Caller, name: &str, experiment: &Experiment) -> Value {
-    let shown = experiment.details.get(DISPLAY_NAME).cloned();
-    let mut members = history(&experiment.user, experiment.created_ms, experiment.updated_ms);
-    members.extend(present(json!({
+/// Builds the experiment for `DescribeExperiment` and `Search`.
+pub(crate) fn describe_experiment(
+    caller: &ApiCaller,
+    name: &str,
+    experiment: &Experiment,
+) -> Value {
+    let display_name = experiment.details.get(DISPLAY_NAME_KEY).cloned();
+    let mut fields = audit_fields(&experiment.user, experiment.created_ms, experiment.updated_ms);
+    fields.extend(non_null_fields(json!({
         "ExperimentName": name,
-        "ExperimentArn": caller.arn(EXPERIMENT, name),
-        "DisplayName": shown.unwrap_or_else(|| usable(&experiment.title, name).into()),
-        "Description": experiment.tags.get(DESCRIPTION),
-        "Tags": crate::tags::listed(&experiment.tags),
+        "ExperimentArn": caller.arn(EXPERIMENT_ARN_TYPE, name),
+        "DisplayName": display_name.unwrap_or_else(|| sanitize_name(&experiment.title, name).into()),
+        "Description": experiment.tags.get(DESCRIPTION_TAG),
+        "Tags": crate::tags::to_json(&experiment.tags),
     })));
-    members.into()
+    fields.into()
 }
 
-/// Who has created something, and when it was changed.
-pub(crate) fn history(user: &str, created_ms: u64, changed_ms: u64) -> Map<String, Value> {
-    present(json!({
-        "CreationTime": seconds(created_ms),
+/// Returns the creator, creation time and modification time fields.
+pub(crate) fn audit_fields(user: &str, created_ms: u64, modified_ms: u64) -> Map<String, Value> {
+    non_null_fields(json!({
+        "CreationTime": to_epoch_seconds(created_ms),
         "CreatedBy": { "UserProfileName": user },
-        "LastModifiedTime": seconds(changed_ms.max(created_ms)),
+        "LastModifiedTime": to_epoch_seconds(modified_ms.max(created_ms)),
     }))
 }
 
-/// What messages call the kind in a resource name.
-pub(crate) fn noun(kind: &str) -> &str {
+/// Returns the name that error messages use for an ARN resource type.
+pub(crate) fn type_name(kind: &str) -> &str {
     match kind {
-        EXPERIMENT => "Experiment",
-        TRIAL => "Trial",
-        COMPONENT => "TrialComponent",
+        EXPERIMENT_ARN_TYPE => "Experiment",
+        TRIAL_ARN_TYPE => "Trial",
+        COMPONENT_ARN_TYPE => "TrialComponent",
         Artifact::NAME => "Artifact",
         other => other,
     }
 }
 
-pub(crate) fn missing(kind: &str, name: &str) -> ApiError {
-    ApiError::new("ResourceNotFound", format!("{} '{name}' does not exist.", noun(kind)))
+pub(crate) fn not_found(kind: &str, name: &str) -> ApiError {
+    ApiError::new("ResourceNotFound", format!("{} '{name}' does not exist.", type_name(kind)))
 }
 
-/// The SDK looks for "already exists", and then loads it.
-pub(crate) fn taken(kind: &str, name: &str) -> ApiError {
-    ApiError::validation(format!("{} with name ({name}) already exists.", noun(kind)))
+/// Creates the error for a duplicate name. The SDK looks for "already exists" and then loads the
+/// resource.
+pub(crate) fn already_exists(kind: &str, name: &str) -> ApiError {
+    ApiError::validation(format!("{} with name ({name}) already exists.", type_name(kind)))
 }
 
-/// `None` if there is no such thing.
-pub(crate) fn optional<T>(found: Result<T, impl Into<ApiError>>) -> Result<Option<T>> {
-    match found.map_err(Into::into) {
+/// Converts a `ResourceNotFound` error to `None`.
+pub(crate) fn none_if_not_found<T>(result: Result<T, impl Into<ApiError>>) -> Result<Option<T>> {
+    match result.map_err(Into::into) {
         Err(error) if error.kind == "ResourceNotFound" => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }

@@ -1,36 +1,40 @@
-//! The tags and details in which a run keeps what SageMaker says of a trial component.
+//! The keys under which a run stores its SageMaker trial component data, in its tags and in its
+//! details (a free-form JSON map).
 
-/// With its name, the tag that has the address of an artifact, and the detail that has its media type.
-pub(super) const INPUT: &str = "sagemaker.input.";
+/// Followed by an input artifact's name. The tag with this key holds the URI, and the detail holds
+/// the media type.
+pub(super) const INPUT_PREFIX: &str = "sagemaker.input.";
 
-pub(super) const OUTPUT: &str = "sagemaker.output.";
+/// The equivalent of `INPUT_PREFIX` for output artifacts.
+pub(super) const OUTPUT_PREFIX: &str = "sagemaker.output.";
 
-/// The details of a run: its name in `CreateTrialComponent`,
-pub(super) const NAME: &str = "sagemaker.name";
+/// The details key for the name passed to `CreateTrialComponent`.
+pub(super) const NAME_KEY: &str = "sagemaker.name";
 
-/// the message of its status, if it was given a status,
-pub(super) const MESSAGE: &str = "sagemaker.message";
+/// The details key for the status message. Present only if a status was set.
+pub(super) const MESSAGE_KEY: &str = "sagemaker.message";
 
-/// when this API last changed it,
-pub(super) const CHANGED: &str = "sagemaker.changed";
+/// The details key for the time of the last change made through this API.
+pub(super) const MODIFIED_TIME_KEY: &str = "sagemaker.changed";
 
-/// whether it is a job whose component was deleted,
-pub(super) const DELETED: &str = "sagemaker.deleted";
+/// The details key that marks a job whose component was deleted.
+pub(super) const DELETED_KEY: &str = "sagemaker.deleted";
 
-/// and, with its name, a parameter whose type cannot be told from its text.
-pub(super) const PARAMETER: &str = "sagemaker.parameter.";
+/// Followed by a parameter's name. The detail holds the typed value if the type cannot be inferred
+/// from the string.
+pub(super) const PARAMETER_PREFIX: &str = "sagemaker.parameter.";
 
-/// Members of requests that are kept as they are, each as the detail `sagemaker.MEMBER`.
-pub(super) const KEPT: [&str; 3] = ["StartTime", "EndTime", "MetadataProperties"];
+/// Request fields that are stored unchanged, each under the details key `sagemaker.FIELD`.
+pub(super) const VERBATIM_FIELDS: [&str; 3] = ["StartTime", "EndTime", "MetadataProperties"];
 
-/// With the name of an artifact, the tag that shows its address to the other fronts.
-pub(super) const TAG: &str = "sagemaker.artifact.";
+/// Followed by an artifact's name. The tag exposes the artifact's URI to the other frontends.
+pub(super) const ARTIFACT_TAG_PREFIX: &str = "sagemaker.artifact.";
 
-/// The tag in which MLflow has the description.
-pub(crate) const DESCRIPTION: &str = "mlflow.note.content";
+/// The tag in which MLflow stores a description.
+pub(crate) const DESCRIPTION_TAG: &str = "mlflow.note.content";
 
-/// Whether this API shows a tag as something else.
-pub(crate) fn is_member(tag: &str) -> bool {
-    let prefixes = [INPUT, OUTPUT, TAG];
-    tag == DESCRIPTION || prefixes.iter().any(|prefix| tag.starts_with(prefix))
+/// Returns whether this API exposes a tag as a dedicated field rather than as a tag.
+pub(crate) fn is_reserved_tag(tag: &str) -> bool {
+    let prefixes = [INPUT_PREFIX, OUTPUT_PREFIX, ARTIFACT_TAG_PREFIX];
+    tag == DESCRIPTION_TAG || prefixes.iter().any(|prefix| tag.starts_with(prefix))
 }

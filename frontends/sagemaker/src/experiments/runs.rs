@@ -1,98 +1,112 @@
-//! Finds the run that the name of a trial component means.
+//! Maps between trial component names and runs.
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::tracking::{KIND_RUN, RUN_KINDS};
 use coordinator_core::kinds::run::Run;
 use serde_json::Value;
 
-use super::documents::{COMPONENT, missing, optional};
-use super::reserved::{DELETED, NAME};
-use crate::context::Api;
+use super::documents::{COMPONENT_ARN_TYPE, none_if_not_found, not_found};
+use super::reserved::{DELETED_KEY, NAME_KEY};
+use crate::context::ApiContext;
 use crate::error::Result;
 use crate::jobs;
-use crate::values::{name_of, text};
+use crate::values::{get_str, to_record_name};
 
-/// The nouns of jobs, and how the names of their components end.
-const JOBS: [(&str, &str); 2] =
+/// Each job type, with the suffix of its trial component's name.
+const JOB_TYPES: [(&str, &str); 2] =
     [("Training", "-aws-training-job"), ("Processing", "-aws-processing-job")];
 
-/// The unique second name of the run of a component.
+/// Returns the unique alias under which a component's run can be looked up.
 pub(super) fn alias(name: &str) -> String {
     format!("sagemaker/{}", name.to_lowercase())
 }
 
-/// The run that a component's name means.
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Run> {
-    let lower = name.to_lowercase();
-    let is_meant = |run: &Run| {
-        self::name(run).eq_ignore_ascii_case(name)
+/// Finds the run for a component name.
+pub(crate) async fn find(api: &ApiContext, name: &str) -> Result<Run> {
+    let lowercase_name = name.to_lowercase();
+    let is_match = |run: &Run| {
+        component_name(run).eq_ignore_ascii_case(name)
             && !run.tracking.is_discarded
-            && !run.tracking.details.contains_key(DELETED)
+            && !run.tracking.details.contains_key(DELETED_KEY)
     };
-    let job = JOBS.iter().find_map(|(noun, end)| Some((noun, lower.strip_suffix(end)?)));
+
+    let job = JOB_TYPES
+        .iter()
+        .find_map(|(job_type, suffix)| Some((job_type, lowercase_name.strip_suffix(suffix)?)));
     let mut keys = vec![alias(name)];
     match job {
-        Some((noun, job)) => keys.extend(job_id(api, noun, job).await?.map(|id| format!("@{id}"))),
-        None if name_of(name).is_ok() => keys.push(format!("@{lower}")),
+        Some((job_type, job)) => {
+            keys.extend(find_job_id(api, job_type, job).await?.map(|id| format!("@{id}")))
+        }
+        None if to_record_name(name).is_ok() => keys.push(format!("@{lowercase_name}")),
         None => {}
     }
+
     for key in keys {
-        if let Some(run) = optional(api.client.run(&key).await)?.filter(is_meant) {
+        if let Some(run) = none_if_not_found(api.client.run(&key).await)?.filter(is_match) {
             return Ok(run);
         }
     }
-    Err(missing(COMPONENT, name))
+    Err(not_found(COMPONENT_ARN_TYPE, name))
 }
 
-/// The id of a job. `noun`: such as "Training".
-pub(crate) async fn job_id(api: &Api, noun: &str, name: &str) -> Result<Option<String>> {
-    match jobs::find(api, &format!("{noun}JobName"), name).await {
+/// Finds a job's id. `job_type` is a name such as "Training".
+pub(crate) async fn find_job_id(
+    api: &ApiContext,
+    job_type: &str,
+    name: &str,
+) -> Result<Option<String>> {
+    match jobs::find_job(api, &format!("{job_type}JobName"), name).await {
         Err(error) if !error.is_temporary() => Ok(None),
-        found => Ok(Some(found?.id.to_string())),
+        result => Ok(Some(result?.id.to_string())),
     }
 }
 
-/// The name of the component that a resource name means: its own, or that of its job.
-pub(crate) fn name_in(arn: &str) -> Option<String> {
+/// Returns the component name for the ARN of a component or a job.
+pub(crate) fn component_name_from_arn(arn: &str) -> Option<String> {
     let (kind, name) = arn.rsplit(':').next()?.split_once('/')?;
-    let job = JOBS.iter().find(|(_, end)| end.strip_prefix("-aws-") == Some(kind));
-    let end = job.map(|(_, end)| *end).or((kind == COMPONENT).then_some(""))?;
-    Some(format!("{name}{end}"))
+    let job = JOB_TYPES.iter().find(|(_, suffix)| suffix.strip_prefix("-aws-") == Some(kind));
+    let suffix = job.map(|(_, suffix)| *suffix).or((kind == COMPONENT_ARN_TYPE).then_some(""))?;
+    Some(format!("{name}{suffix}"))
 }
 
-/// Lists the runs that are components and satisfy a filter.
-pub(crate) fn query(mut filter: Vec<Condition>) -> Query {
-    for field in ["discarded".to_owned(), format!("details.{DELETED}")] {
+/// Builds a query for the non-deleted components that match `filter`.
+pub(crate) fn components_query(mut filter: Vec<Condition>) -> Query {
+    for field in ["discarded".to_owned(), format!("details.{DELETED_KEY}")] {
         filter.push(Condition::new(&field, Operator::Equal, Value::Null));
     }
     Query { kinds: RUN_KINDS.map(str::to_owned).into(), filter, ..Query::default() }
 }
 
-/// The request that has created a job.
-pub(crate) fn request(run: &Run) -> Option<&Value> {
-    run.workload.as_ref()?.0.request()
+/// Returns the SageMaker request that created a job.
+pub(crate) fn job_request(run: &Run) -> Option<&Value> {
+    run.workload.as_ref()?.0.sagemaker_request()
 }
 
-/// Whether this API has created a run.
-pub(super) fn is_of_sagemaker(run: &Run) -> bool {
-    request(run).is_some() || run.tracking.details.contains_key(NAME)
+/// Returns whether this API created the run.
+pub(super) fn is_created_by_sagemaker(run: &Run) -> bool {
+    job_request(run).is_some() || run.tracking.details.contains_key(NAME_KEY)
 }
 
-/// The noun of a job, and how the name of its component ends.
+/// Returns a job's type and the suffix of its component's name.
 pub(crate) fn job_kind(run: &Run) -> (&'static str, &'static str) {
-    JOBS[usize::from(request(run).is_some_and(|it| it["ProcessingJobName"].is_string()))]
+    JOB_TYPES[usize::from(job_request(run).is_some_and(|it| it["ProcessingJobName"].is_string()))]
 }
 
-pub(crate) fn name(run: &Run) -> String {
+pub(crate) fn component_name(run: &Run) -> String {
     if run.kind == KIND_RUN {
         return run
             .tracking
             .details
-            .get(NAME)
+            .get(NAME_KEY)
             .and_then(Value::as_str)
             .unwrap_or(&run.id)
             .to_owned();
     }
-    let (noun, end) = job_kind(run);
-    format!("{}{end}", request(run).map_or(&*run.id, |it| text(it, &format!("{noun}JobName"))))
+
+    let (job_type, suffix) = job_kind(run);
+    format!(
+        "{}{suffix}",
+        job_request(run).map_or(&*run.id, |it| get_str(it, &format!("{job_type}JobName")))
+    )
 }

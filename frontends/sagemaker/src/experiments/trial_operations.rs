@@ -2,28 +2,35 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::trial::Trial;
 use serde_json::{Value, json};
 
-use super::catalog::Catalog;
-use super::documents::TRIAL;
+use super::catalog::ExperimentCatalog;
+use super::documents::TRIAL_ARN_TYPE;
 use super::runs;
-use super::trials::{create, document, find, find_even_empty, is_stored, members, parents, title};
-use crate::context::Call;
+use super::trials::{
+    create, describe, find, find_including_empty, is_stored, member_runs, parent_trials, trial_name,
+};
+use crate::context::OperationCall;
 use crate::error::{ApiError, Result};
-use crate::search::{self, Resource};
-use crate::values::text;
+use crate::search::{self, SearchResource};
+use crate::values::get_str;
 
-pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let name = text(request, "TrialName");
+pub(super) async fn handle_operation(
+    call: OperationCall<'_>,
+    catalog: &ExperimentCatalog,
+) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, "TrialName");
+
     let trial = match operation {
         "ListTrials" => return list(call, catalog).await,
-        "DescribeTrial" => return Ok(document(caller, catalog, &find(api, catalog, name).await?)),
+        "DescribeTrial" => return Ok(describe(caller, catalog, &find(api, catalog, name).await?)),
         "CreateTrial" => {
-            create(api, &catalog.named(text(request, "ExperimentName"))?.1.id, request).await?
+            create(api, &catalog.find_by_name(get_str(request, "ExperimentName"))?.1.id, request)
+                .await?
         }
         "UpdateTrial" => {
             let mut trial = find(api, catalog, name).await?;
@@ -31,12 +38,12 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
                 trial.spec.request["DisplayName"] = request["DisplayName"].clone();
             }
             api.client
-                .apply::<Trial>(trial.name, &trial.spec, BTreeMap::new(), Expected::Any)
+                .apply::<Trial>(trial.name, &trial.spec, BTreeMap::new(), Precondition::Any)
                 .await?
         }
         _ => {
-            let trial = find_even_empty(api, catalog, name).await?;
-            if !members(api, catalog, &trial, 1).await?.is_empty() {
+            let trial = find_including_empty(api, catalog, name).await?;
+            if !member_runs(api, catalog, &trial, 1).await?.is_empty() {
                 return Err(ApiError::validation(format!(
                     "Trial '{name}' still has trial components: disassociate them first."
                 )));
@@ -47,19 +54,21 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
             trial
         }
     };
-    Ok(json!({ "TrialArn": caller.arn(TRIAL, title(&trial)) }))
+
+    Ok(json!({ "TrialArn": caller.arn(TRIAL_ARN_TYPE, trial_name(&trial)) }))
 }
 
-pub(super) async fn list(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
-    let Call { api, request, .. } = call;
+pub(super) async fn list(call: OperationCall<'_>, catalog: &ExperimentCatalog) -> Result<Value> {
+    let OperationCall { api, request, .. } = call;
     let mut filters = Vec::new();
     if let Some(name) = request["ExperimentName"].as_str() {
-        filters.push(json!({ "Name": "ExperimentName", "Value": catalog.named(name)?.0 }));
+        filters.push(json!({ "Name": "ExperimentName", "Value": catalog.find_by_name(name)?.0 }));
     }
     if let Some(name) = request["TrialComponentName"].as_str() {
-        let parents = parents(catalog, &runs::find(api, name).await?);
+        let parents = parent_trials(catalog, &runs::find(api, name).await?);
         let names: Vec<String> = parents.into_iter().map(|(_, trial)| trial).collect();
         filters.push(json!({ "Name": "TrialName", "Operator": "In", "Value": names.join(",") }));
     }
-    search::list(call, catalog, Resource::Trial, filters).await
+
+    search::list(call, catalog, SearchResource::Trial, filters).await
 }

@@ -1,7 +1,8 @@
-//! Athena, as far as queries of the feature store need it. A query is a command, and its result is a CSV
-//! file in a bucket. The tables are the feature groups, and those that earlier commands have defined.
+//! The subset of Athena needed to query the feature store. A query runs as a command and writes its
+//! result as a CSV file to a bucket. The tables are the feature groups, plus tables defined by
+//! earlier queries.
 //!
-//! Source: the service model `athena` of botocore.
+//! Follows botocore's `athena` service model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -10,55 +11,62 @@ use std::time::Duration;
 use api::protocol::query::{Condition, Operator, Query};
 use api::random::random_hex;
 use api::records::{Phase, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use axum::http::request::Parts;
-use client::offline::{self, RESULT, SQL_BYTES_MAX, Work, WorkError, named_in};
+use client::offline::{
+    self, MAX_SQL_BYTES, OfflineTask, OfflineTaskError, RESULT_FOLDER, groups_named_in_sql,
+};
 use client::{ClientError, Optional};
 use regex::Regex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use store::Tree;
+use store::FileTree;
 
 use super::rows;
-use crate::context::{Api, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::jobs;
-use crate::values::{name_of, seconds, text};
+use crate::values::{get_str, to_epoch_seconds, to_record_name};
 
-/// The tag of a command that has defined a table, with the name of the table.
+/// The tag on a command that defined a table. Its value is the table name.
 const TABLE_TAG: &str = "athena-table";
-/// So long an answer waits for the end of a query. The SDK asks only every five seconds.
-const HOLD: Duration = Duration::from_secs(5);
-/// Most names of tables that are looked for.
-const TABLES_MAX: usize = 200;
-/// The most rows of a page of results, as in Athena, and its most bytes.
-const PAGE_ROWS: u64 = 1_000;
-const PAGE_BYTES: u64 = 4 << 20;
+/// How long a response waits for a query to finish. The SDK polls only every five seconds.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many table names are looked up for one query.
+const MAX_TABLES: usize = 200;
+/// Athena's limit on rows per result page.
+const MAX_PAGE_ROWS: u64 = 1_000;
+const MAX_PAGE_BYTES: u64 = 4 << 20;
 
-/// The name and the location of a new table. Python checks the rest.
-static DEFINITION: LazyLock<Regex> = LazyLock::new(|| {
+/// Captures a new table's name and location. The Python query runner validates the rest.
+static CREATE_TABLE_REGEX: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"(?is)^\s*CREATE\s+EXTERNAL\s+TABLE\s+(\w{1,200})\s*\(.*\bLOCATION\s+'([^']+)'")
         .expect("a test uses it")
 });
-/// The last part of a name after `FROM` or `JOIN`.
-static TABLE: LazyLock<Regex> = LazyLock::new(|| {
+/// Captures the unqualified table name after `FROM` or `JOIN`.
+static TABLE_REFERENCE_REGEX: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r#"(?i)\b(?:FROM|JOIN)\s+(?:"?\w+"?\.)*"?(\w+)"#).expect("a test uses it")
 });
 
-impl From<WorkError> for ApiError {
-    fn from(error: WorkError) -> Self {
+impl From<OfflineTaskError> for ApiError {
+    fn from(error: OfflineTaskError) -> Self {
         match error {
-            WorkError::Client(error) => error.into(),
-            WorkError::Store(error) => error.into(),
-            WorkError::Host(error) => error.into(),
+            OfflineTaskError::Client(error) => error.into(),
+            OfflineTaskError::Store(error) => error.into(),
+            OfflineTaskError::Host(error) => error.into(),
         }
     }
 }
 
-/// The operation and the request. Older clients name the operation in a header, and newer ones in the path.
-pub(crate) fn routed(head: &Parts, (operation, request): (String, Value)) -> (String, Value) {
-    let (method, path) = (head.method.as_str(), head.uri.path());
+/// Returns the operation and its request. Older clients name the operation in a header, and newer
+/// ones in the path.
+pub(crate) fn resolve_operation(
+    head: &Parts,
+    (operation, request): (String, Value),
+) -> (String, Value) {
+    let method = head.method.as_str();
+    let path = head.uri.path();
     let parts = Vec::from_iter(path.split('/').skip(1));
     let (operation, id) = match (method, &parts[..]) {
         (_, [""]) => return (operation, request),
@@ -68,18 +76,21 @@ pub(crate) fn routed(head: &Parts, (operation, request): (String, Value)) -> (St
         ("POST", ["query-executions", id, "stop"]) => ("StopQueryExecution", id),
         _ => return (format!("{method} {path}"), request),
     };
+
     let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     let mut request: Value = query.into_owned().collect();
     request["QueryExecutionId"] = json!(id);
     (operation.into(), request)
 }
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
-    let id = text(request, "QueryExecutionId");
-    let answer = match operation {
-        "StartQueryExecution" => start(api, caller, request).await,
+pub(crate) async fn answer(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<Value> {
+    let id = get_str(request, "QueryExecutionId");
+    let result = match operation {
+        "StartQueryExecution" => start_query(api, caller, request).await,
         "GetQueryExecution" => describe(api, id).await,
-        "GetQueryResults" => results(api, id, request).await,
+        "GetQueryResults" => get_results(api, id, request).await,
         "StopQueryExecution" => stop(api, id).await,
         _ => Err(ApiError::new(
             "UnknownOperationException",
@@ -89,7 +100,8 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
             ),
         )),
     };
-    answer.map_err(|error| match error.kind {
+
+    result.map_err(|error| match error.kind {
         "ValidationException" | "ResourceNotFound" | "ResourceInUse" => {
             ApiError::new("InvalidRequestException", error.message)
         }
@@ -97,8 +109,8 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
     })
 }
 
-/// The id of a query. A repeated request has the same token, and gets the same id.
-fn id_of(caller: &Caller, request: &Value) -> Result<String> {
+/// Generates a query's id. A retried request has the same token and gets the same id.
+fn query_id(caller: &ApiCaller, request: &Value) -> Result<String> {
     let id = match request["ClientRequestToken"].as_str() {
         Some(_) => api::hex(&Sha256::digest(format!("{} {request}", caller.user))[..16]),
         None => random_hex::<16>().map_err(|error| ApiError::unavailable(&error))?,
@@ -106,87 +118,95 @@ fn id_of(caller: &Caller, request: &Value) -> Result<String> {
     Ok([&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-"))
 }
 
-async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let (sql, id) = (text(request, "QueryString"), id_of(caller, request)?);
-    let output = text(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
-    let refusal = match sql.len() {
+async fn start_query(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    let sql = get_str(request, "QueryString");
+    let id = query_id(caller, request)?;
+    let output = get_str(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
+    let rejection = match sql.len() {
         0 => Some("QueryString is empty."),
-        bytes if bytes > SQL_BYTES_MAX => Some("QueryString has more than 262144 bytes."),
+        bytes if bytes > MAX_SQL_BYTES => Some("QueryString has more than 262144 bytes."),
         _ if output.is_empty() => Some("No output location provided: set ResultConfiguration."),
         _ if !request["ExecutionParameters"].is_null() => {
             Some("ExecutionParameters are not available here: write the values in the query.")
         }
         _ => None,
     };
-    refusal.map_or(Ok(()), |text| Err(ApiError::validation(text)))?;
-    let reply = json!({ "QueryExecutionId": id });
+    rejection.map_or(Ok(()), |message| Err(ApiError::validation(message)))?;
+
+    let response = json!({ "QueryExecutionId": id });
     if find(api, &id).await.is_ok() {
-        return Ok(reply);
+        return Ok(response);
     }
+
     let task =
         json!({ "do": "athena", "sql": sql, "file": format!("{id}.csv"), "request": request });
     let groups = api.client.feature_groups().await?;
-    let mut work = Work { task, output: Some(output.to_owned()), ..Work::default() };
+    let mut work = OfflineTask { task, output: Some(output.to_owned()), ..OfflineTask::default() };
     let mut tags = BTreeMap::new();
-    if let Some((_, [name, location])) = DEFINITION.captures(sql).map(|it| it.extract()) {
-        if !api.options.buckets.accepts(location) {
-            let text = format!("LOCATION {location:.200}: there is no such bucket here");
-            return Err(ApiError::validation(text));
+    if let Some((_, [name, location])) = CREATE_TABLE_REGEX.captures(sql).map(|it| it.extract()) {
+        if !api.options.buckets.can_write_to(location) {
+            let message = format!("LOCATION {location:.200}: there is no such bucket here");
+            return Err(ApiError::validation(message));
         }
         work.task["location"] = location.into();
         tags.insert(TABLE_TAG.to_owned(), name.to_lowercase());
     } else {
-        work.groups = named_in(sql, &groups);
-        work.task["tables"] = json!(defined(api, sql, &mut work.channels).await?);
+        work.groups = groups_named_in_sql(sql, &groups);
+        work.task["tables"] = json!(find_table_definitions(api, sql, &mut work.channels).await?);
     }
-    let name = name_of(&format!("query-{id}"))?;
+
+    let name = to_record_name(&format!("query-{id}"))?;
     let command = api.client.offline_command(&api.options.store, name, work).await?;
     match api.client.submit(&CommandSpec { tags, ..command }).await {
-        Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(reply),
+        Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(response),
         Err(error) => Err(error.into()),
     }
 }
 
-fn tables_in(sql: &str) -> BTreeSet<String> {
-    TABLE.captures_iter(sql).map(|it| it[1].to_lowercase()).collect()
+fn referenced_tables(sql: &str) -> BTreeSet<String> {
+    TABLE_REFERENCE_REGEX.captures_iter(sql).map(|it| it[1].to_lowercase()).collect()
 }
 
-/// The statements that have defined tables of a query, by the channels with their files.
-async fn defined(
-    api: &Api,
+/// Returns the `CREATE` statements of the tables that `sql` uses, keyed by the channel that is
+/// added for each table's files.
+async fn find_table_definitions(
+    api: &ApiContext,
     sql: &str,
     channels: &mut BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, Value>> {
-    let (mut names, mut found) = (tables_in(sql), BTreeMap::new());
+    let mut names = referenced_tables(sql);
+    let mut definitions = BTreeMap::new();
     if names.is_empty() {
-        return Ok(found);
+        return Ok(definitions);
     }
-    let wanted = Vec::from_iter(names.iter().take(TABLES_MAX).cloned());
+
+    let table_names = Vec::from_iter(names.iter().take(MAX_TABLES).cloned());
     let filter = vec![
-        Condition::new(&format!("tags.{TABLE_TAG}"), Operator::In, wanted),
+        Condition::new(&format!("tags.{TABLE_TAG}"), Operator::In, table_names),
         Condition::new("state", Operator::Equal, json!(Phase::Succeeded)),
     ];
     let kinds = vec![KIND_COMMAND.to_owned()];
     let query = Query { kinds, filter, descending: true, ..Query::default() };
-    for listed in api.client.query::<Workload<CommandSpec>>(&query).await?.records {
-        // The newest definition counts.
-        if listed.record.tags.get(TABLE_TAG).is_some_and(|name| names.remove(name)) {
-            let task = offline::task_of(&api.store()?, &listed.record.spec).await?;
-            let channel = format!("table{}", found.len());
-            channels.insert(channel.clone(), text(&task, "location").to_owned());
-            found.insert(channel, task["sql"].clone());
+
+    for entry in api.client.query::<Workload<CommandSpec>>(&query).await?.records {
+        // The newest definition wins.
+        if entry.record.tags.get(TABLE_TAG).is_some_and(|name| names.remove(name)) {
+            let task = offline::read_task(&api.store()?, &entry.record.spec).await?;
+            let channel = format!("table{}", definitions.len());
+            channels.insert(channel.clone(), get_str(&task, "location").to_owned());
+            definitions.insert(channel, task["sql"].clone());
         }
     }
-    Ok(found)
+    Ok(definitions)
 }
 
-async fn find(api: &Api, id: &str) -> Result<Workload<Spec>> {
-    let missing = || ApiError::validation(format!("QueryExecution {id:.80} was not found"));
-    let name = name_of(&format!("query-{id}")).map_err(|_| missing())?;
-    api.client.workload(KIND_COMMAND, name.as_str()).await.optional()?.ok_or_else(missing)
+async fn find(api: &ApiContext, id: &str) -> Result<Workload<WorkloadSpec>> {
+    let not_found = || ApiError::validation(format!("QueryExecution {id:.80} was not found"));
+    let name = to_record_name(&format!("query-{id}")).map_err(|_| not_found())?;
+    api.client.workload(KIND_COMMAND, name.as_str()).await.optional()?.ok_or_else(not_found)
 }
 
-async fn stop(api: &Api, id: &str) -> Result<Value> {
+async fn stop(api: &ApiContext, id: &str) -> Result<Value> {
     let query = find(api, id).await?;
     if !query.status.phase.is_terminal() {
         jobs::stop(api, &query).await?;
@@ -194,8 +214,8 @@ async fn stop(api: &Api, id: &str) -> Result<Value> {
     Ok(json!({}))
 }
 
-fn state_of(query: &Workload<Spec>) -> &'static str {
-    match jobs::phase(query) {
+fn state_of(query: &Workload<WorkloadSpec>) -> &'static str {
+    match jobs::reported_phase(query) {
         Phase::Queued => "QUEUED",
         Phase::Succeeded => "SUCCEEDED",
         Phase::Failed => "FAILED",
@@ -204,8 +224,9 @@ fn state_of(query: &Workload<Spec>) -> &'static str {
     }
 }
 
-/// A page of the command's own copy of the result. The first row has the names, and a token is a place in the file.
-async fn results(api: &Api, id: &str, request: &Value) -> Result<Value> {
+/// Returns a page from the command's own copy of the result. The first row holds the column names,
+/// and the page token is a byte offset.
+async fn get_results(api: &ApiContext, id: &str, request: &Value) -> Result<Value> {
     let query = find(api, id).await?;
     let state = state_of(&query);
     if state != "SUCCEEDED" {
@@ -214,76 +235,94 @@ async fn results(api: &Api, id: &str, request: &Value) -> Result<Value> {
     if request["QueryResultType"].as_str().is_some_and(|it| it != "DATA_ROWS") {
         return Err(ApiError::validation("The only QueryResultType here is DATA_ROWS."));
     }
+
     let store = api.store()?;
-    let (saved, path) = (Tree::of_saved(&store, &query.id).await?, format!("{RESULT}/{id}.csv"));
-    let file = saved.files().find(|(known, _)| **known == path).map(|(_, file)| file.clone());
-    let (Some(file), Some(summary)) = (file, offline::summary_of(&store, &saved).await?) else {
+    let saved_files = FileTree::load_saved(&store, &query.id).await?;
+    let path = format!("{RESULT_FOLDER}/{id}.csv");
+    let file = saved_files
+        .files()
+        .find(|(file_path, _)| **file_path == path)
+        .map(|(_, file)| file.clone());
+    let (Some(file), Some(summary)) = (file, offline::read_summary(&store, &saved_files).await?)
+    else {
         return Err(ApiError::validation("The result is only at the OutputLocation now."));
     };
-    let number = |name: &str, usual: u64, max: u64| {
-        let given = &request[name];
-        let found = given.as_u64().or_else(|| given.as_str()?.parse().ok());
-        match found.filter(|number| (1..=max).contains(number)) {
-            None if !given.is_null() => Err(ApiError::validation(format!(
+
+    let number = |name: &str, default: u64, max: u64| {
+        let raw_value = &request[name];
+        let value = raw_value.as_u64().or_else(|| raw_value.as_str()?.parse().ok());
+        match value.filter(|number| (1..=max).contains(number)) {
+            None if !raw_value.is_null() => Err(ApiError::validation(format!(
                 "{name} is {:.80}: expected 1 to {max}.",
-                given.to_string()
+                raw_value.to_string()
             ))),
-            found => Ok(found.unwrap_or(usual)),
+            value => Ok(value.unwrap_or(default)),
         }
     };
-    let count = number("MaxResults", PAGE_ROWS, PAGE_ROWS)?;
+    let count = number("MaxResults", MAX_PAGE_ROWS, MAX_PAGE_ROWS)?;
     let start = number("NextToken", 0, file.bytes.saturating_sub(1))?;
-    let range = start..file.bytes.min(start + PAGE_BYTES);
+
+    let range = start..file.bytes.min(start + MAX_PAGE_BYTES);
     let (rows, bytes) = match range.is_empty() {
         true => (Vec::new(), 0),
-        false => rows::page(&store.get_range(&file.key, range, file.bytes).await?, count as usize),
-    };
-    let (next, columns) = (start + bytes as u64, super::items(&summary.details["columns"]));
-    let set = json!({ "Rows": rows, "ResultSetMetadata": { "ColumnInfo": columns } });
-    let mut reply = json!({ "UpdateCount": 0, "ResultSet": set });
-    if next < file.bytes {
-        if bytes == 0 {
-            let text = "A row has more than 4 MiB: read the file at the OutputLocation.";
-            return Err(ApiError::validation(text));
+        false => {
+            rows::parse_page(&store.get_range(&file.key, range, file.bytes).await?, count as usize)
         }
-        reply["NextToken"] = next.to_string().into();
+    };
+
+    let next_offset = start + bytes as u64;
+    let columns = super::array_items(&summary.details["columns"]);
+    let result_set = json!({ "Rows": rows, "ResultSetMetadata": { "ColumnInfo": columns } });
+    let mut response = json!({ "UpdateCount": 0, "ResultSet": result_set });
+    if next_offset < file.bytes {
+        if bytes == 0 {
+            let message = "A row has more than 4 MiB: read the file at the OutputLocation.";
+            return Err(ApiError::validation(message));
+        }
+        response["NextToken"] = next_offset.to_string().into();
     }
-    Ok(reply)
+    Ok(response)
 }
 
-async fn describe(api: &Api, id: &str) -> Result<Value> {
+async fn describe(api: &ApiContext, id: &str) -> Result<Value> {
     let mut query = find(api, id).await?;
-    let has_ended = |query: &Workload<Spec>| jobs::phase(query).is_terminal();
-    if !has_ended(&query) {
-        let ended = api.client.wait_until(KIND_COMMAND, query.id.as_str(), has_ended);
-        let ended = tokio::time::timeout(HOLD, ended).await;
-        query = match ended {
-            Ok(Ok(Some(ended))) => ended,
+    let has_finished = |query: &Workload<WorkloadSpec>| jobs::reported_phase(query).is_terminal();
+    if !has_finished(&query) {
+        let finish = api.client.wait_until(KIND_COMMAND, query.id.as_str(), has_finished);
+        let outcome = tokio::time::timeout(LONG_POLL_TIMEOUT, finish).await;
+        query = match outcome {
+            Ok(Ok(Some(finished_query))) => finished_query,
             _ => find(api, id).await?,
         };
     }
-    let (store, state) = (api.store()?, &query.status);
+
+    let store = api.store()?;
+    let state = &query.status;
     let task = match &query.spec {
-        Spec::Command(command) => offline::task_of(&store, command).await?,
+        WorkloadSpec::Command(command) => offline::read_task(&store, command).await?,
         _ => Value::Null,
     };
-    let name = state_of(&query);
-    let mut status = json!({ "State": name, "SubmissionDateTime": seconds(state.submitted_ms) });
+
+    let state_name = state_of(&query);
+    let mut status =
+        json!({ "State": state_name, "SubmissionDateTime": to_epoch_seconds(state.submitted_ms) });
     let mut statistics = json!({});
-    if let Some(end) = state.ended_ms.filter(|_| has_ended(&query)) {
-        status["CompletionDateTime"] = seconds(end);
+    if let Some(end) = state.ended_ms.filter(|_| has_finished(&query)) {
+        status["CompletionDateTime"] = to_epoch_seconds(end);
         statistics["TotalExecutionTimeInMillis"] = end.saturating_sub(state.submitted_ms).into();
     }
-    if name == "FAILED" {
-        let saved = Tree::of_saved(&store, &query.id).await?;
-        let error = offline::summary_of(&store, &saved).await?.and_then(|it| it.error);
-        let usual = || format!("{}; `cluster logs {}` shows more", state.reason, query.name);
-        status["StateChangeReason"] = error.unwrap_or_else(usual).into();
-    } else if name == "QUEUED" {
+    if state_name == "FAILED" {
+        let saved_files = FileTree::load_saved(&store, &query.id).await?;
+        let error = offline::read_summary(&store, &saved_files).await?.and_then(|it| it.error);
+        let fallback_reason =
+            || format!("{}; `cluster logs {}` shows more", state.reason, query.name);
+        status["StateChangeReason"] = error.unwrap_or_else(fallback_reason).into();
+    } else if state_name == "QUEUED" {
         status["StateChangeReason"] = json!(state.reason);
     }
+
     let request = &task["request"];
-    let folder = text(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
+    let folder = get_str(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
     Ok(json!({ "QueryExecution": {
         "QueryExecutionId": id,
         "Query": task["sql"],
@@ -303,10 +342,12 @@ mod tests {
     #[test]
     fn tables_are_found_in_definitions_and_queries() {
         let sql = "CREATE EXTERNAL TABLE Base_1 (a INT) ROW FORMAT SERDE 'x' LOCATION 's3://b/k';";
-        let (_, found) = DEFINITION.captures(sql).expect("a definition").extract();
-        assert_eq!(found, ["Base_1", "s3://b/k"]);
-        let tables =
-            tables_in("SELECT * FROM \"db\".\"Base_1\" x\nleft join other ON x.a = other.a");
+        let (_, captures) = CREATE_TABLE_REGEX.captures(sql).expect("a definition").extract();
+        assert_eq!(captures, ["Base_1", "s3://b/k"]);
+
+        let tables = referenced_tables(
+            "SELECT * FROM \"db\".\"Base_1\" x\nleft join other ON x.a = other.a",
+        );
         assert_eq!(Vec::from_iter(tables), ["base_1", "other"]);
     }
 }

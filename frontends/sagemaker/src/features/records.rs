@@ -1,38 +1,40 @@
-//! SageMaker Feature Store Runtime: the records of feature groups. The feature store checks the values.
+//! SageMaker Feature Store Runtime, which reads and writes feature group records. The feature store
+//! validates the values.
 //!
-//! Source: the service model `sagemaker-featurestore-runtime` of botocore.
+//! Follows botocore's `sagemaker-featurestore-runtime` service model.
 
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use chrono::{DateTime, SecondsFormat};
 use coordinator_core::kinds::feature_group::{
-    Deletion, FeatureGroupRecord, Found, Target, Values, Writes, title,
+    FeatureGroupRecord, FeatureValues, OnlineRecord, RecordDeletion, TargetStore, WriteBatch,
+    display_title,
 };
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::{find, items, name_in, ttl};
-use crate::context::Api;
+use super::{array_items, find, name_from_arn, parse_ttl_seconds};
+use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
-use crate::values::{text, texts};
+use crate::values::{get_str, string_items};
 
-/// Records of one `BatchGetRecord`, and of one `BatchWriteRecord`, as in SageMaker.
-const READS_MAX: usize = 100;
-const WRITES_MAX: usize = 25;
+/// SageMaker's limits on records per `BatchGetRecord` and per `BatchWriteRecord`.
+const MAX_BATCH_READS: usize = 100;
+const MAX_BATCH_WRITES: usize = 25;
 
-type Answer = Result<Value>;
+type JsonResult = Result<Value>;
 
-/// Whether a path is one of this service.
-pub(crate) fn has_path(path: &str) -> bool {
+/// Returns whether a URL path belongs to this service.
+pub(crate) fn handles_path(path: &str) -> bool {
     path.starts_with("/FeatureGroup/") || matches!(path, "/BatchGetRecord" | "/BatchWriteRecord")
 }
 
-pub(crate) async fn answer(api: &Api, head: &Parts, body: &[u8]) -> Answer {
-    route(api, head, body).await.map_err(of_service)
+pub(crate) async fn handle_operation(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
+    route(api, head, body).await.map_err(to_runtime_error)
 }
 
-/// This service has other names for its errors.
-fn of_service(error: ApiError) -> ApiError {
+/// Maps an error to the codes that this service uses.
+fn to_runtime_error(error: ApiError) -> ApiError {
     let (kind, status) = match error.kind {
         "ValidationException" => ("ValidationError", error.status),
         "ResourceNotFound" => (error.kind, StatusCode::NOT_FOUND),
@@ -42,94 +44,117 @@ fn of_service(error: ApiError) -> ApiError {
     ApiError { kind, status, ..error }
 }
 
-async fn route(api: &Api, head: &Parts, body: &[u8]) -> Answer {
+async fn route(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
     let request = match body {
         [] => json!({}),
         body => serde_json::from_slice(body)
             .map_err(|error| ApiError::new("SerializationException", error.to_string()))?,
     };
+
     let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     let query: Vec<(String, String)> = query.into_owned().collect();
-    let all = |name: &str| Vec::from_iter(query.iter().filter(|it| it.0 == name).map(|it| &it.1));
-    let one = |name: &str| all(name).first().map(|it| (*it).clone()).unwrap_or_default();
-    // The same in each attempt of a client, so that a repeated write counts once.
-    let key = head.headers.get("amz-sdk-invocation-id").and_then(|id| id.to_str().ok());
+    let query_values =
+        |name: &str| Vec::from_iter(query.iter().filter(|it| it.0 == name).map(|it| &it.1));
+    let query_value =
+        |name: &str| query_values(name).first().map(|it| (*it).clone()).unwrap_or_default();
+    // The id is the same across a client's retries, so a repeated write is applied once.
+    let idempotency_key = head.headers.get("amz-sdk-invocation-id").and_then(|id| id.to_str().ok());
+
     let path = head.uri.path();
     let rest = path.strip_prefix("/FeatureGroup/").unwrap_or(path);
     let (group, action) = rest.split_once('/').unwrap_or((rest, ""));
     let group = percent_decode_str(group).decode_utf8_lossy();
-    let (group, id) = (name_in(&group), one("RecordIdentifierValueAsString"));
+    let group = name_from_arn(&group);
+    let id = query_value("RecordIdentifierValueAsString");
+
     let writes = match (head.method.as_str(), action) {
         ("POST", "BatchGetRecord") => return batch_get(api, &request).await,
-        ("POST", "BatchWriteRecord") => return batch_write(api, &request, key).await,
+        ("POST", "BatchWriteRecord") => return batch_write(api, &request, idempotency_key).await,
         ("POST", "ListRecords") => return list(api, group, &request).await,
         ("GET", "") => {
-            let names = all("FeatureName").into_iter().cloned().collect();
-            let with_expiry = one("ExpirationTimeResponse") == "Enabled";
-            let found = read(api, group, vec![id], names, with_expiry).await?;
-            return Ok(found.into_iter().flatten().next().unwrap_or_else(|| json!({})));
+            let names = query_values("FeatureName").into_iter().cloned().collect();
+            let with_expiry = query_value("ExpirationTimeResponse") == "Enabled";
+            let records = read_records(api, group, vec![id], names, with_expiry).await?;
+            return Ok(records.into_iter().flatten().next().unwrap_or_else(|| json!({})));
         }
-        ("PUT", "") => put(&request)?,
+        ("PUT", "") => parse_put(&request)?,
         ("POST", "Record") => {
-            let (group, mut changes) = (find(api, group).await?, values(&request["Features"])?);
+            let group = find(api, group).await?;
+            let mut changes = parse_values(&request["Features"])?;
             let id = request["RecordIdentifierValueAsString"].clone();
             if changes.insert(group.spec.identifier, id.clone()).is_some_and(|it| it != id) {
                 return Err(ApiError::validation("The identifier of a record cannot be changed."));
             }
-            Writes { update: vec![changes], ..options(&request)? }
+            WriteBatch { update: vec![changes], ..write_options(&request)? }
         }
         ("DELETE", "") => {
-            let hard = match one("DeletionMode").as_str() {
+            let hard = match query_value("DeletionMode").as_str() {
                 "" | "SoftDelete" => false,
                 "HardDelete" => true,
-                other => return Err(unexpected("DeletionMode", other, "SoftDelete or HardDelete")),
+                other => {
+                    return Err(invalid_value("DeletionMode", other, "SoftDelete or HardDelete"));
+                }
             };
-            let delete = vec![Deletion { id, event_time: one("EventTime"), hard }];
-            Writes { delete, ..options(&json!({ "TargetStores": all("TargetStores") }))? }
+            let delete = vec![RecordDeletion { id, event_time: query_value("EventTime"), hard }];
+            WriteBatch {
+                delete,
+                ..write_options(&json!({ "TargetStores": query_values("TargetStores") }))?
+            }
         }
         (method, _) => {
-            let text = format!("there is no operation {method} {path:.200} here");
-            return Err(ApiError::new("UnknownOperationException", text));
+            let message = format!("there is no operation {method} {path:.200} here");
+            return Err(ApiError::new("UnknownOperationException", message));
         }
     };
-    api.client.write_features(group, Writes { key: key.map(str::to_owned), ..writes }).await?;
+
+    api.client
+        .write_features(
+            group,
+            WriteBatch { idempotency_key: idempotency_key.map(str::to_owned), ..writes },
+        )
+        .await?;
     Ok(json!({}))
 }
 
-fn unexpected(member: &str, found: &str, expected: &str) -> ApiError {
-    ApiError::validation(format!("{member} is '{found:.80}': expected {expected}."))
+fn invalid_value(member: &str, actual: &str, expected: &str) -> ApiError {
+    ApiError::validation(format!("{member} is '{actual:.80}': expected {expected}."))
 }
 
-/// Writes without records, for the stores and with the expiry that a request names.
-fn options(request: &Value) -> Result<Writes> {
-    let stores = items(&request["TargetStores"]);
+/// Returns an empty write batch with the request's target stores and TTL.
+fn write_options(request: &Value) -> Result<WriteBatch> {
+    let stores = array_items(&request["TargetStores"]);
     if let Some(other) = stores.iter().find(|it| *it != "OnlineStore" && *it != "OfflineStore") {
         let other = other.as_str().unwrap_or_default();
-        return Err(unexpected("TargetStores", other, "OnlineStore or OfflineStore"));
+        return Err(invalid_value("TargetStores", other, "OnlineStore or OfflineStore"));
     }
-    let only = match ["OnlineStore", "OfflineStore"].map(|it| stores.contains(&it.into())) {
-        [true, false] => Some(Target::Online),
-        [false, true] => Some(Target::Offline),
+
+    let single_store = match ["OnlineStore", "OfflineStore"].map(|it| stores.contains(&it.into())) {
+        [true, false] => Some(TargetStore::Online),
+        [false, true] => Some(TargetStore::Offline),
         _ => None,
     };
-    Ok(Writes { only, ttl_seconds: ttl(&request["TtlDuration"])?, ..Writes::default() })
+    Ok(WriteBatch {
+        target_store: single_store,
+        ttl_seconds: parse_ttl_seconds(&request["TtlDuration"])?,
+        ..WriteBatch::default()
+    })
 }
 
-fn put(request: &Value) -> Result<Writes> {
-    let record = serde_json::value::to_raw_value(&values(&request["Record"])?);
+fn parse_put(request: &Value) -> Result<WriteBatch> {
+    let record = serde_json::value::to_raw_value(&parse_values(&request["Record"])?);
     let record = record.map_err(|error| ApiError::validation(error.to_string()))?;
-    Ok(Writes { put: vec![record], ..options(request)? })
+    Ok(WriteBatch { put: vec![record], ..write_options(request)? })
 }
 
-fn values(record: &Value) -> Result<Values> {
-    let mut values = Values::new();
-    for feature in items(record) {
-        let name = text(feature, "FeatureName");
+fn parse_values(record: &Value) -> Result<FeatureValues> {
+    let mut values = FeatureValues::new();
+    for feature in array_items(record) {
+        let name = get_str(feature, "FeatureName");
         let value = match (&feature["ValueAsString"], &feature["ValueAsStringList"]) {
             (Value::Null, value) | (value, Value::Null) => value.clone(),
             _ => {
-                let text = format!("'{name:.80}' has both ValueAsString and ValueAsStringList.");
-                return Err(ApiError::validation(text));
+                let message = format!("'{name:.80}' has both ValueAsString and ValueAsStringList.");
+                return Err(ApiError::validation(message));
             }
         };
         if values.insert(name.to_owned(), value).is_some() {
@@ -139,117 +164,160 @@ fn values(record: &Value) -> Result<Values> {
     Ok(values)
 }
 
-/// The members `Record` and `ExpiresAt`.
-fn record(group: &FeatureGroupRecord, found: &Found, with_expiry: bool) -> Value {
-    let as_text = |value: &Value| match value {
+/// Builds the `Record` and `ExpiresAt` response fields.
+fn record_response(
+    group: &FeatureGroupRecord,
+    stored_record: &OnlineRecord,
+    with_expiry: bool,
+) -> Value {
+    let stringify = |value: &Value| match value {
         Value::String(_) | Value::Null => value.clone(),
         number => number.to_string().into(),
     };
     let features = group.spec.features.iter().filter_map(|feature| {
-        let (member, value) = match found.values.get(&feature.name)? {
-            Value::Array(all) => ("ValueAsStringList", all.iter().map(as_text).collect()),
-            value => ("ValueAsString", as_text(value)),
+        let (member, value) = match stored_record.values.get(&feature.name)? {
+            Value::Array(elements) => {
+                ("ValueAsStringList", elements.iter().map(stringify).collect())
+            }
+            value => ("ValueAsString", stringify(value)),
         };
         Some(json!({ "FeatureName": feature.name, member: value }))
     });
+
     let mut record = json!({ "Record": features.collect::<Value>() });
-    let expiry = found.expires_ms.filter(|_| with_expiry).and_then(DateTime::from_timestamp_millis);
+    let expiry =
+        stored_record.expires_ms.filter(|_| with_expiry).and_then(DateTime::from_timestamp_millis);
     if let Some(time) = expiry {
         record["ExpiresAt"] = time.to_rfc3339_opts(SecondsFormat::AutoSi, true).into();
     }
     record
 }
 
-async fn read(
-    api: &Api,
+async fn read_records(
+    api: &ApiContext,
     group: &str,
     ids: Vec<String>,
     names: Vec<String>,
     with_expiry: bool,
 ) -> Result<Vec<Option<Value>>> {
     let group = find(api, group).await?;
-    let all = api.client.read_features(title(&group), ids, names).await?;
-    Ok(all.iter().map(|found| Some(record(&group, found.as_ref()?, with_expiry))).collect())
+    let stored_records = api.client.read_features(display_title(&group), ids, names).await?;
+    Ok(stored_records
+        .iter()
+        .map(|stored_record| Some(record_response(&group, stored_record.as_ref()?, with_expiry)))
+        .collect())
 }
 
-fn check_count(what: &str, count: usize, max: usize) -> Result<()> {
+fn check_count(noun: &str, count: usize, max: usize) -> Result<()> {
     match (1..=max).contains(&count) {
         true => Ok(()),
         false => Err(ApiError::validation(format!(
-            "The request has {count} {what}: expected 1 to {max}."
+            "The request has {count} {noun}: expected 1 to {max}."
         ))),
     }
 }
 
-async fn batch_get(api: &Api, request: &Value) -> Answer {
-    let wanted = items(&request["Identifiers"]);
-    let ids_of = |one: &Value| texts(&one["RecordIdentifiersValueAsString"]);
-    check_count("groups", wanted.len(), READS_MAX)?;
-    check_count("identifiers", wanted.iter().map(|one| ids_of(one).len()).sum(), READS_MAX)?;
+async fn batch_get(api: &ApiContext, request: &Value) -> JsonResult {
+    let lookups = array_items(&request["Identifiers"]);
+    let ids_of = |lookup: &Value| string_items(&lookup["RecordIdentifiersValueAsString"]);
+    check_count("groups", lookups.len(), MAX_BATCH_READS)?;
+    check_count(
+        "identifiers",
+        lookups.iter().map(|lookup| ids_of(lookup).len()).sum(),
+        MAX_BATCH_READS,
+    )?;
+
     let with_expiry = request["ExpirationTimeResponse"] == "Enabled";
-    let (mut records, mut errors) = (Vec::new(), Vec::new());
-    for one in wanted {
-        let (group, ids) = (text(one, "FeatureGroupName"), ids_of(one));
-        let named = |id: &String, mut entry: Value| {
+    let mut records = Vec::new();
+    let mut errors = Vec::new();
+    for lookup in lookups {
+        let group = get_str(lookup, "FeatureGroupName");
+        let ids = ids_of(lookup);
+        let with_identifier = |id: &String, mut entry: Value| {
             entry["FeatureGroupName"] = group.into();
             entry["RecordIdentifierValueAsString"] = json!(id);
             entry
         };
-        let mut parts = vec![ids.as_slice()];
-        while let Some(ids) = parts.pop() {
-            match read(api, group, ids.to_vec(), texts(&one["FeatureNames"]), with_expiry).await {
-                Ok(all) => {
-                    records.extend(ids.iter().zip(all).filter_map(|(id, it)| Some(named(id, it?))));
+
+        let mut batches = vec![ids.as_slice()];
+        while let Some(ids) = batches.pop() {
+            match read_records(
+                api,
+                group,
+                ids.to_vec(),
+                string_items(&lookup["FeatureNames"]),
+                with_expiry,
+            )
+            .await
+            {
+                Ok(results) => {
+                    records.extend(
+                        ids.iter()
+                            .zip(results)
+                            .filter_map(|(id, it)| Some(with_identifier(id, it?))),
+                    );
                 }
                 Err(error) if error.is_temporary() => return Err(error),
-                // An id of the wrong type must not fail the others.
-                Err(_) if ids.len() > 1 => parts.extend(ids.chunks(1).rev()),
-                Err(error) => errors.extend(ids.iter().map(|id| named(id, failure(error.clone())))),
+                // Retry the ids one by one, so that an id of the wrong type does not fail the
+                // others.
+                Err(_) if ids.len() > 1 => batches.extend(ids.chunks(1).rev()),
+                Err(error) => errors
+                    .extend(ids.iter().map(|id| with_identifier(id, batch_error(error.clone())))),
             }
         }
     }
+
     Ok(json!({ "Records": records, "Errors": errors, "UnprocessedIdentifiers": [] }))
 }
 
-fn failure(error: ApiError) -> Value {
-    let ApiError { kind, message, .. } = of_service(error);
+fn batch_error(error: ApiError) -> Value {
+    let ApiError { kind, message, .. } = to_runtime_error(error);
     json!({ "ErrorCode": kind, "ErrorMessage": message })
 }
 
-async fn batch_write(api: &Api, request: &Value, key: Option<&str>) -> Answer {
-    let entries = items(&request["Entries"]);
-    check_count("entries", entries.len(), WRITES_MAX)?;
-    let (usual, mut errors) = (ttl(&request["TtlDuration"])?, Vec::new());
-    // One after another, because of equal events the later one wins.
+async fn batch_write(
+    api: &ApiContext,
+    request: &Value,
+    idempotency_key: Option<&str>,
+) -> JsonResult {
+    let entries = array_items(&request["Entries"]);
+    check_count("entries", entries.len(), MAX_BATCH_WRITES)?;
+    let default_ttl = parse_ttl_seconds(&request["TtlDuration"])?;
+    let mut errors = Vec::new();
+
+    // Write sequentially, because the later write wins when event times are equal.
     for (number, entry) in entries.iter().enumerate() {
-        let written = async {
-            let writes = put(entry)?;
-            let (key, ttl_seconds) =
-                (key.map(|key| format!("{key}-{number}")), writes.ttl_seconds.or(usual));
-            let group = name_in(text(entry, "FeatureGroupName"));
-            let writes = Writes { key, ttl_seconds, ..writes };
+        let write = async {
+            let writes = parse_put(entry)?;
+            let idempotency_key =
+                idempotency_key.map(|idempotency_key| format!("{idempotency_key}-{number}"));
+            let ttl_seconds = writes.ttl_seconds.or(default_ttl);
+            let group = name_from_arn(get_str(entry, "FeatureGroupName"));
+            let writes = WriteBatch { idempotency_key, ttl_seconds, ..writes };
             api.client.write_features(group, writes).await.map_err(ApiError::from)
         };
-        match written.await {
+        match write.await {
             Ok(_) => {}
             Err(error) if error.is_temporary() => return Err(error),
             Err(error) => {
-                let mut failed = failure(error);
-                failed["Entry"] = entry.clone();
-                errors.push(failed);
+                let mut error_entry = batch_error(error);
+                error_entry["Entry"] = entry.clone();
+                errors.push(error_entry);
             }
         }
     }
+
     Ok(json!({ "Errors": errors, "UnprocessedEntries": [] }))
 }
 
-async fn list(api: &Api, group: &str, request: &Value) -> Answer {
+async fn list(api: &ApiContext, group: &str, request: &Value) -> JsonResult {
     let count = request["MaxResults"].as_u64().map_or(10, |count| count as usize);
-    check_count("MaxResults", count, READS_MAX)?;
+    check_count("MaxResults", count, MAX_BATCH_READS)?;
     let cursor = request["NextToken"].as_str().map(str::to_owned);
     let with_deleted = request["IncludeSoftDeletedRecords"] == true;
     let page = api.client.list_feature_ids(group, cursor, count, with_deleted).await?;
-    let mut reply = json!({ "RecordIdentifiers": page.ids });
-    page.cursor.into_iter().for_each(|token| reply["NextToken"] = token.into());
-    Ok(reply)
+
+    let mut response = json!({ "RecordIdentifiers": page.ids });
+    page.cursor.into_iter().for_each(|token| response["NextToken"] = token.into());
+    Ok(response)
 }

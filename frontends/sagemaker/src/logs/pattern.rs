@@ -1,10 +1,11 @@
-//! CloudWatch's filter patterns for unstructured text, as regular expressions.
+//! Translates CloudWatch filter patterns for unstructured text into regular expressions.
 
-/// The expressions that a line must match, and those that it must not.
+/// Returns the regexes that a line must match and the regexes that it must not match.
 ///
-/// A pattern is `%REGEX%`, or terms: words and "phrases". All must be in a line, except those with `-`, which must not.
-/// One of the terms with `?` must be, but CloudWatch ignores these if there are other terms.
-pub(super) fn translate(pattern: &str) -> Result<(Vec<String>, Vec<String>), String> {
+/// A pattern is either `%REGEX%` or a list of terms, each a word or a "quoted phrase". Plain terms
+/// are required, and terms prefixed with `-` are excluded. At least one `?` term must match, but
+/// CloudWatch ignores `?` terms if there are any other terms.
+pub(super) fn to_regexes(pattern: &str) -> Result<(Vec<String>, Vec<String>), String> {
     let mut rest = pattern.trim();
     if let Some(regex) = rest.strip_prefix('%').and_then(|rest| rest.strip_suffix('%')) {
         return Ok((vec![regex.to_owned()], Vec::new()));
@@ -14,33 +15,39 @@ pub(super) fn translate(pattern: &str) -> Result<(Vec<String>, Vec<String>), Str
                     terms, \"phrases\" or %REGEX%"
             .into());
     }
-    let (mut required, mut excluded, mut optional) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut required = Vec::new();
+    let mut excluded = Vec::new();
+    let mut optional = Vec::new();
     while !rest.is_empty() {
         let (terms, start) = match rest.as_bytes()[0] {
             b'-' => (&mut excluded, 1),
             b'?' => (&mut optional, 1),
             _ => (&mut required, 0),
         };
-        let (term, after) = term(rest[start..].trim_start())?;
+        let (term, remainder) = parse_term(rest[start..].trim_start())?;
         // `" "` matches everything.
         terms.extend((!term.trim().is_empty()).then(|| regex::escape(&term)));
-        rest = after.trim_start();
+        rest = remainder.trim_start();
     }
+
     if required.is_empty() && excluded.is_empty() && !optional.is_empty() {
         required.push(optional.join("|"));
     }
     Ok((required, excluded))
 }
 
-/// The first word or phrase, and the text after it.
-fn term(text: &str) -> Result<(String, &str), String> {
+/// Splits off the first word or quoted phrase and returns it with the remaining text.
+fn parse_term(text: &str) -> Result<(String, &str), String> {
     let Some(phrase) = text.strip_prefix('"') else {
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         return Ok((word.to_owned(), rest));
     };
-    let (mut term, mut chars) = (String::new(), phrase.chars());
-    while let Some(next) = chars.next() {
-        match next {
+
+    let mut term = String::new();
+    let mut chars = phrase.chars();
+    while let Some(character) = chars.next() {
+        match character {
             '"' => return Ok((term, chars.as_str())),
             '\\' if chars.as_str().starts_with(['"', '\\']) => term.extend(chars.next()),
             other => term.push(other),
@@ -62,11 +69,16 @@ mod tests {
             ("?ERROR ?WARN -REQUEST", "", "REQUEST"),
             (" %gr[ae]y% ", "gr[ae]y", ""),
         ] {
-            let found = translate(pattern).expect("valid");
-            assert_eq!([found.0.join(","), found.1.join(",")], [required, excluded], "{pattern}");
+            let regexes = to_regexes(pattern).expect("valid");
+            assert_eq!(
+                [regexes.0.join(","), regexes.1.join(",")],
+                [required, excluded],
+                "{pattern}"
+            );
         }
+
         for pattern in ["{ $.a = 1 }", "[a, b]", "\"open"] {
-            assert!(translate(pattern).is_err(), "{pattern}");
+            assert!(to_regexes(pattern).is_err(), "{pattern}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `PutMetricData`.
+//! Implements CloudWatch's `PutMetricData`.
 
 use std::io::Read;
 
@@ -7,107 +7,132 @@ use axum::http::{HeaderMap, header};
 use coordinator_core::kinds::alarm::Metric;
 use serde_json::{Value, json};
 
-use super::{items, metric_of};
-use crate::context::Api;
+use super::{array_items, parse_metric};
+use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
-use crate::values::{self, text};
+use crate::values::{self, get_str};
 
-/// The limits of CloudWatch.
-const DATA_MAX: usize = 1_000;
-const VALUES_MAX: usize = 150;
-const AGE_MS_MAX: u64 = 14 * 86_400_000;
-const LEAD_MS_MAX: u64 = 2 * 3_600_000;
-const UNPACKED_BYTES_MAX: u64 = 8 << 20;
+/// These limits match CloudWatch's.
+const MAX_DATA_ENTRIES: usize = 1_000;
+const MAX_VALUES: usize = 150;
+const MAX_AGE_MS: u64 = 14 * 86_400_000;
+const MAX_FUTURE_MS: u64 = 2 * 3_600_000;
+const MAX_DECOMPRESSED_BYTES: u64 = 8 << 20;
 
-/// boto3 compresses large requests.
-pub(crate) fn unpacked(headers: &HeaderMap, body: Bytes) -> Result<Bytes> {
+/// Decompresses a gzip body, which boto3 sends for large requests.
+pub(crate) fn decompress_body(headers: &HeaderMap, body: Bytes) -> Result<Bytes> {
     if headers.get(header::CONTENT_ENCODING).is_none_or(|encoding| encoding != "gzip") {
         return Ok(body);
     }
-    let mut plain = Vec::new();
-    match flate2::read::GzDecoder::new(&*body).take(UNPACKED_BYTES_MAX + 1).read_to_end(&mut plain)
+
+    let mut decompressed_body = Vec::new();
+    match flate2::read::GzDecoder::new(&*body)
+        .take(MAX_DECOMPRESSED_BYTES + 1)
+        .read_to_end(&mut decompressed_body)
     {
-        Ok(bytes) if bytes as u64 <= UNPACKED_BYTES_MAX => Ok(plain.into()),
-        Ok(_) => Err(invalid(format!("the request has more than {UNPACKED_BYTES_MAX} bytes"))),
-        Err(error) => Err(invalid(format!("cannot decompress the request: {error}"))),
+        Ok(bytes) if bytes as u64 <= MAX_DECOMPRESSED_BYTES => Ok(decompressed_body.into()),
+        Ok(_) => Err(invalid_parameter(format!(
+            "the request has more than {MAX_DECOMPRESSED_BYTES} bytes"
+        ))),
+        Err(error) => Err(invalid_parameter(format!("cannot decompress the request: {error}"))),
     }
 }
 
-fn invalid(text: String) -> ApiError {
-    ApiError::new("InvalidParameterValue", text)
+fn invalid_parameter(message: String) -> ApiError {
+    ApiError::new("InvalidParameterValue", message)
 }
 
-pub(super) async fn answer(api: &Api, request: &Value) -> Result<Value> {
-    let (namespace, data, now) =
-        (text(request, "Namespace"), items(&request["MetricData"]), api::now_ms());
-    values::refuse(&[("EntityMetricData", !request["EntityMetricData"].is_null())])?;
+pub(super) async fn put_metric_data(api: &ApiContext, request: &Value) -> Result<Value> {
+    let namespace = get_str(request, "Namespace");
+    let data = array_items(&request["MetricData"]);
+    let now = api::now_ms();
+    values::reject_if_used(&[("EntityMetricData", !request["EntityMetricData"].is_null())])?;
     if namespace.starts_with("AWS/") {
-        return Err(invalid(
+        return Err(invalid_parameter(
             "namespaces that begin with AWS/ are reserved: choose another one".into(),
         ));
     }
-    if !(1..=DATA_MAX).contains(&data.len()) {
-        return Err(invalid(format!(
-            "MetricData has {} members: expected 1 to {DATA_MAX}",
+    if !(1..=MAX_DATA_ENTRIES).contains(&data.len()) {
+        return Err(invalid_parameter(format!(
+            "MetricData has {} members: expected 1 to {MAX_DATA_ENTRIES}",
             data.len()
         )));
     }
-    let mut all = Vec::new();
+
+    let mut points = Vec::new();
     for datum in data {
-        let metric = Metric { namespace: namespace.to_owned(), ..metric_of(datum, datum) };
-        let wrong = |why: &str| invalid(format!("{}: {why}", crate::sizes::shown(&metric.name)));
-        let time_ms =
-            values::time(datum, "Timestamp")?.map_or(now, |seconds| (seconds * 1e3) as u64);
-        if !(now - AGE_MS_MAX..=now + LEAD_MS_MAX).contains(&time_ms) {
-            return Err(wrong("Timestamp must be within the last two weeks or the next two hours"));
+        let metric = Metric { namespace: namespace.to_owned(), ..parse_metric(datum, datum) };
+        let invalid_datum = |reason: &str| {
+            invalid_parameter(format!(
+                "{}: {reason}",
+                crate::sizes::truncate_for_display(&metric.name)
+            ))
+        };
+        let time_ms = values::get_timestamp(datum, "Timestamp")?
+            .map_or(now, |seconds| (seconds * 1e3) as u64);
+        if !(now - MAX_AGE_MS..=now + MAX_FUTURE_MS).contains(&time_ms) {
+            return Err(invalid_datum(
+                "Timestamp must be within the last two weeks or the next two hours",
+            ));
         }
-        let samples = samples(datum).map_err(|why| wrong(&why))?;
-        all.extend(
+
+        let samples = parse_samples(datum).map_err(|reason| invalid_datum(&reason))?;
+        points.extend(
             samples.into_iter().map(|(value, count)| (metric.clone(), time_ms, value, count)),
         );
     }
-    api.client.put_metrics(&all).await?;
+
+    api.client.put_metrics(&points).await?;
     Ok(json!({}))
 }
 
-/// Each value of a datum, with the number of samples for which it stands.
-fn samples(datum: &Value) -> Result<Vec<(f64, f64)>, String> {
-    let number = |value: &Value| {
+/// Returns a datum's values as `(value, sample count)` pairs.
+fn parse_samples(datum: &Value) -> Result<Vec<(f64, f64)>, String> {
+    let parse_number = |value: &Value| {
         value
             .as_f64()
             .ok_or_else(|| format!("found {:.40}, expected a finite number", value.to_string()))
     };
-    let (set, values, counts) =
-        (&datum["StatisticValues"], items(&datum["Values"]), items(&datum["Counts"]));
-    match (!datum["Value"].is_null(), !values.is_empty(), !set.is_null()) {
-        (true, false, false) => Ok(vec![(number(&datum["Value"])?, 1.0)]),
-        (false, true, false) if values.len() > VALUES_MAX => {
-            Err(format!("found {} Values, expected at most {VALUES_MAX}", values.len()))
+
+    let statistic_set = &datum["StatisticValues"];
+    let values = array_items(&datum["Values"]);
+    let counts = array_items(&datum["Counts"]);
+    match (!datum["Value"].is_null(), !values.is_empty(), !statistic_set.is_null()) {
+        (true, false, false) => Ok(vec![(parse_number(&datum["Value"])?, 1.0)]),
+        (false, true, false) if values.len() > MAX_VALUES => {
+            Err(format!("found {} Values, expected at most {MAX_VALUES}", values.len()))
         }
         (false, true, false) if !counts.is_empty() && counts.len() != values.len() => {
             Err(format!("found {} Counts for {} Values", counts.len(), values.len()))
         }
         (false, true, false) => {
-            let each = values
+            let counted_values = values
                 .iter()
                 .enumerate()
-                .filter(|(at, _)| counts.get(*at).is_none_or(|it| *it != 0.0));
-            each.map(|(at, value)| Ok((number(value)?, counts.get(at).map_or(Ok(1.0), number)?)))
+                .filter(|(index, _)| counts.get(*index).is_none_or(|it| *it != 0.0));
+            counted_values
+                .map(|(index, value)| {
+                    Ok((parse_number(value)?, counts.get(index).map_or(Ok(1.0), parse_number)?))
+                })
                 .collect()
         }
         (false, false, true) => {
-            let [count, sum, min, max] =
-                ["SampleCount", "Sum", "Minimum", "Maximum"].map(|it| number(&set[it]));
-            let (count, sum, min, max) = (count?, sum?, min?, max?);
+            let [count, sum, min, max] = ["SampleCount", "Sum", "Minimum", "Maximum"]
+                .map(|it| parse_number(&statistic_set[it]));
+            let count = count?;
+            let sum = sum?;
+            let min = min?;
+            let max = max?;
             let mean = sum / count;
-            // The margin is for rounding.
-            let margin = 1e-9 * min.abs().max(max.abs());
-            if count <= 0.0 || !(min - margin..=max + margin).contains(&mean) {
+            // Allow for rounding errors.
+            let tolerance = 1e-9 * min.abs().max(max.abs());
+            if count <= 0.0 || !(min - tolerance..=max + tolerance).contains(&mean) {
                 return Err(
                     "SampleCount must be above 0, and the mean from Minimum to Maximum".into()
                 );
             }
-            // Points without a weight keep the extremes.
+
+            // Zero-weight points preserve the minimum and maximum.
             Ok(vec![(mean.min(max).max(min), count), (min, 0.0), (max, 0.0)])
         }
         _ => Err("expected exactly one of Value, Values and StatisticValues".into()),

@@ -1,101 +1,132 @@
-//! What only this front knows about the metrics of jobs: their names at AWS, and the patterns of their requests.
+//! The SageMaker-specific parts of job metrics: their AWS names, and the log regexes defined in job
+//! requests.
 
 use api::pb::LogsRequest;
 use api::records::{KIND_ENDPOINT, KIND_JOB, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
-use client::statistics::{Periods, usage_among};
+use client::statistics::{PeriodSeries, usage_metrics_for_curves};
 use coordinator_core::kinds::alarm::Metric;
 use regex::Regex;
 use tokio_stream::StreamExt;
 
-use crate::context::Api;
+use crate::context::ApiContext;
 use crate::error::Result;
-use crate::jobs::{self, request_of};
-use crate::values::text;
+use crate::jobs::{self, original_request};
+use crate::values::get_str;
 use crate::{built_in, images};
 
-async fn find_job(api: &Api, member: &str, name: &str) -> Result<Option<Workload<Spec>>> {
-    match jobs::find(api, member, name).await {
+async fn try_find_job(
+    api: &ApiContext,
+    name_field: &str,
+    name: &str,
+) -> Result<Option<Workload<WorkloadSpec>>> {
+    match jobs::find_job(api, name_field, name).await {
         Err(error) if error.is_temporary() => Err(error),
-        found => Ok(found.ok()),
+        result => Ok(result.ok()),
     }
 }
 
-/// How a metric is found in the log.
-fn pattern(api: &Api, job: &Workload<Spec>, name: &str) -> Option<Regex> {
-    let request = request_of(job)?;
+/// Returns the regex that extracts a metric from the job's log.
+fn metric_regex(api: &ApiContext, job: &Workload<WorkloadSpec>, name: &str) -> Option<Regex> {
+    let request = original_request(job)?;
     let algorithm = &request["AlgorithmSpecification"];
     let mut definitions = algorithm["MetricDefinitions"].as_array().into_iter().flatten();
     let pattern = match definitions.find(|definition| definition["Name"] == name) {
-        Some(definition) => text(definition, "Regex").to_owned(),
-        None => match built_in::of_request(api, request) {
-            Some(schema) => built_in::pattern(schema, name),
-            None => images::find(text(algorithm, "TrainingImage"))?.algorithm?.pattern(name),
+        Some(definition) => get_str(definition, "Regex").to_owned(),
+        None => match built_in::native_schema(api, request) {
+            Some(schema) => built_in::metric_regex(schema, name),
+            None => images::find_environment(get_str(algorithm, "TrainingImage"))?
+                .algorithm?
+                .metric_regex(name),
         },
     };
     Regex::new(&pattern).ok()
 }
 
-/// Takes the values from the log of a job instead, if its curves cannot have them.
-pub(super) async fn amend(api: &Api, job: &str, metric: &str, to: &mut Periods) -> Result<()> {
-    // Jobs of older releases have no points, and `step` is no metric of the cluster.
-    let is_older = to.gaps.iter().any(|gap| gap.rank.is_none() && gap.generation == 1);
-    let job = find_job(api, Metric::JOB, job).await?;
+/// Replaces `periods` with values parsed from the job's log if the job's recorded time series
+/// cannot contain the metric.
+pub(super) async fn fill_from_logs(
+    api: &ApiContext,
+    job: &str,
+    metric: &str,
+    periods: &mut PeriodSeries,
+) -> Result<()> {
+    // Jobs from older releases recorded no points, and the cluster does not treat `step` as a
+    // metric.
+    let is_legacy_job = periods.gaps.iter().any(|gap| gap.rank.is_none() && gap.generation == 1);
+    let job = try_find_job(api, Metric::JOB_DIMENSION, job).await?;
     let is_only_logged = job.as_ref().is_some_and(|job| {
-        built_in::defined(&job.spec).any(|(name, _)| name == metric)
+        built_in::user_metric_patterns(&job.spec).any(|(name, _)| name == metric)
             && !["train:loss", "train:accuracy", "validation:loss", "validation:accuracy"]
                 .contains(&metric)
     });
-    if to.has_curves && !is_older && metric != "step" && !is_only_logged {
+    if periods.has_curves && !is_legacy_job && metric != "step" && !is_only_logged {
         return Ok(());
     }
-    let Some((pattern, job)) = job.and_then(|job| Some((pattern(api, &job, metric)?, job))) else {
+    let Some((pattern, job)) = job.and_then(|job| Some((metric_regex(api, &job, metric)?, job)))
+    else {
         return Ok(());
     };
-    (to.by_start, to.gaps) = Default::default();
-    let (since_ms, until_ms) = (to.times_ms.start, Some(to.times_ms.end));
-    let (job, rank) = (format!("@{}", job.id), Some(0));
+
+    (periods.by_start, periods.gaps) = Default::default();
+    let since_ms = periods.times_ms.start;
+    let until_ms = Some(periods.times_ms.end);
+    let job = format!("@{}", job.id);
+    let rank = Some(0);
     let request = LogsRequest { job, rank, since_ms, until_ms, ..LogsRequest::default() };
+
     let mut lines = api.client.read_logs(request).await?;
     while let Some(line) = lines.next().await.transpose()? {
-        let captured = pattern.captures(&line.text).and_then(|found| found.get(1).or(found.get(0)));
-        let value = captured.and_then(|text| text.as_str().trim().parse().ok());
+        let capture =
+            pattern.captures(&line.text).and_then(|captures| captures.get(1).or(captures.get(0)));
+        let value = capture.and_then(|text| text.as_str().trim().parse().ok());
         if let Some(value) = value.filter(|_| line.stream != "gap") {
-            to.add(line.time_ms, value);
+            periods.add(line.time_ms, value);
         }
     }
     Ok(())
 }
 
-/// The kinds of records that have metrics in a namespace, or in any.
-pub(super) fn kinds_in(namespace: Option<&str>) -> &'static [&'static str] {
+/// Returns the record kinds that have metrics in `namespace`, or in any namespace for `None`.
+pub(super) fn record_kinds_for(namespace: Option<&str>) -> &'static [&'static str] {
     match namespace {
         None => &[KIND_JOB, KIND_COMMAND, KIND_ENDPOINT],
-        Some(Metric::TRAINING | Metric::PROCESSING) => &[KIND_JOB, KIND_COMMAND],
-        Some(Metric::INSTANCES | Metric::REQUESTS) => &[KIND_ENDPOINT],
+        Some(Metric::TRAINING_NAMESPACE | Metric::PROCESSING_NAMESPACE) => {
+            &[KIND_JOB, KIND_COMMAND]
+        }
+        Some(Metric::INSTANCES_NAMESPACE | Metric::REQUESTS_NAMESPACE) => &[KIND_ENDPOINT],
         Some(_) => &[],
     }
 }
 
-/// The metrics of a job.
-pub(super) async fn of_job(api: &Api, name: &str) -> Result<Vec<Metric>> {
-    let (job, namespace) = match find_job(api, Metric::JOB, name).await? {
-        Some(job) => (Some(job), Metric::TRAINING),
-        None => (find_job(api, "ProcessingJobName", name).await?, Metric::PROCESSING),
+/// Lists a job's training metrics and per-host usage metrics.
+pub(super) async fn list_job_metrics(api: &ApiContext, name: &str) -> Result<Vec<Metric>> {
+    let (job, namespace) = match try_find_job(api, Metric::JOB_DIMENSION, name).await? {
+        Some(job) => (Some(job), Metric::TRAINING_NAMESPACE),
+        None => (try_find_job(api, "ProcessingJobName", name).await?, Metric::PROCESSING_NAMESPACE),
     };
     let Some(job) = job else { return Ok(Vec::new()) };
+
     let names = api.client.curve_names(name).await?;
-    let mut own: Vec<_> = names.iter().filter(|name| !name.starts_with("system:")).collect();
+    let mut metric_names: Vec<_> =
+        names.iter().filter(|name| !name.starts_with("system:")).collect();
     if names.is_empty() {
-        own.extend(job.status.metrics.keys().filter(|name| pattern(api, &job, name).is_some()));
+        metric_names.extend(
+            job.status.metrics.keys().filter(|name| metric_regex(api, &job, name).is_some()),
+        );
     }
-    let own = own.iter().filter(|_| namespace == Metric::TRAINING);
-    let mut all: Vec<_> =
-        own.map(|it| Metric::new(namespace, it, &[(Metric::JOB, name)])).collect();
-    for number in 1..=job.status.ranks_most {
-        let (host, usage) = (format!("{name}/algo-{number}"), usage_among(&names).into_iter());
-        all.extend(usage.map(|usage| Metric::new(namespace, usage, &[(Metric::HOST, &host)])));
+
+    let metric_names = metric_names.iter().filter(|_| namespace == Metric::TRAINING_NAMESPACE);
+    let mut metrics: Vec<_> = metric_names
+        .map(|it| Metric::new(namespace, it, &[(Metric::JOB_DIMENSION, name)]))
+        .collect();
+    for host_number in 1..=job.status.peak_ranks {
+        let host = format!("{name}/algo-{host_number}");
+        let usage = usage_metrics_for_curves(&names).into_iter();
+        metrics.extend(
+            usage.map(|usage| Metric::new(namespace, usage, &[(Metric::HOST_DIMENSION, &host)])),
+        );
     }
-    Ok(all)
+    Ok(metrics)
 }

@@ -1,30 +1,31 @@
-//! The steps `QualityCheck` and `ClarifyCheck` of pipelines. Each is an analysis whose command is the processing job of the step.
+//! Implements the `QualityCheck` and `ClarifyCheck` pipeline steps. Each runs as an analysis record
+//! whose command is the step's processing job.
 
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use client::Optional;
 use coordinator_core::kinds::analysis::{Analysis, AnalysisSpec};
 use coordinator_core::kinds::{model, pipeline};
 use serde_json::{Value, json};
 
-use super::present;
-use super::request::{BASELINES, add_file};
-use crate::context::{Api, Caller};
+use super::non_null_fields;
+use super::request::{BASELINE_FILES, add_input_file};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::values::{name_of, text};
+use crate::values::{get_str, to_record_name};
 use crate::{models, processing, registry, resources};
 
-/// The member of the request of a processing job that has the other members of its step.
-pub(crate) const CHECK: &str = "Check";
-/// The types of these steps.
-pub(crate) const TYPES: [&str; 2] = ["QualityCheck", "ClarifyCheck"];
-/// What later steps can read.
-pub(crate) const PROPERTIES: [&str; 4] = [
+/// The extra field in the processing job request that carries the step's check settings.
+pub(crate) const CHECK_FIELD: &str = "Check";
+/// The pipeline step types handled here.
+pub(crate) const CHECK_STEP_TYPES: [&str; 2] = ["QualityCheck", "ClarifyCheck"];
+/// The properties that later steps can read.
+pub(crate) const CHECK_PROPERTIES: [&str; 4] = [
     "BaselineUsedForDriftCheckConstraints",
     "BaselineUsedForDriftCheckStatistics",
     "CalculatedBaselineConstraints",
     "CalculatedBaselineStatistics",
 ];
-const MEMBERS: [&str; 8] = [
+const CHECK_SETTING_FIELDS: [&str; 8] = [
     "CheckType",
     "FailOnViolation",
     "ModelName",
@@ -34,8 +35,9 @@ const MEMBERS: [&str; 8] = [
     "SuppliedBaselineConstraints",
     "SuppliedBaselineStatistics",
 ];
-/// Each check: its place in the `DriftCheckBaselines` of a model, and what its constraints are called there.
-const CHECKS: [(&str, &str, &str); 5] = [
+/// Each entry is `(check type, section of a model's DriftCheckBaselines, constraints field in that
+/// section)`.
+const CHECK_TYPES: [(&str, &str, &str); 5] = [
     ("DATA_QUALITY", "ModelDataQuality", "Constraints"),
     ("MODEL_QUALITY", "ModelQuality", "Constraints"),
     ("DATA_BIAS", "Bias", "PreTrainingConstraints"),
@@ -43,115 +45,147 @@ const CHECKS: [(&str, &str, &str); 5] = [
     ("MODEL_EXPLAINABILITY", "Explainability", "Constraints"),
 ];
 
-/// What a step has besides its arguments.
-pub(crate) fn of_step(step: &Value) -> Result<Value, String> {
-    if !CHECKS.iter().any(|(known, ..)| step["CheckType"] == *known) {
-        return Err(format!("`CheckType` must be one of {}", CHECKS.map(|it| it.0).join(", ")));
+/// Extracts a check step's settings, other than its `Arguments`.
+pub(crate) fn extract_check_settings(step: &Value) -> Result<Value, String> {
+    if !CHECK_TYPES.iter().any(|(check_type, ..)| step["CheckType"] == *check_type) {
+        return Err(format!(
+            "`CheckType` must be one of {}",
+            CHECK_TYPES.map(|it| it.0).join(", ")
+        ));
     }
-    Ok(present(MEMBERS.into_iter().map(|name| (name, step[name].clone())).collect()).into())
+    Ok(non_null_fields(
+        CHECK_SETTING_FIELDS.into_iter().map(|name| (name, step[name].clone())).collect(),
+    )
+    .into())
 }
 
-/// Whether the check that has these members is one of Clarify.
+/// Returns whether these settings describe a Clarify check.
 fn is_clarify(check: &Value) -> bool {
-    !text(check, "CheckType").ends_with("QUALITY")
+    !get_str(check, "CheckType").ends_with("QUALITY")
 }
 
-/// A parameter of a pipeline can be a text.
-fn flag(check: &Value, member: &str, usual: bool) -> Result<bool> {
-    let given = check.get(member).map(|it| pipeline::text(it).to_lowercase().parse());
-    let wrong = |_| ApiError::validation(format!("`{member}` must be true or false"));
-    given.unwrap_or(Ok(usual)).map_err(wrong)
+/// Reads a boolean setting, which may be a string if it comes from a pipeline parameter.
+fn parse_flag(check: &Value, field: &str, default: bool) -> Result<bool> {
+    let parsed_value =
+        check.get(field).map(|it| pipeline::to_plain_string(it).to_lowercase().parse());
+    let invalid_flag = |_| ApiError::validation(format!("`{field}` must be true or false"));
+    parsed_value.unwrap_or(Ok(default)).map_err(invalid_flag)
 }
 
-/// The baselines of the newest approved version in a group.
-async fn registered(api: &Api, caller: &Caller, group: &str) -> Result<Value> {
-    let versions = api.client.models(Some(&name_of(group)?)).await.optional()?.unwrap_or_default();
-    let approved = versions.iter().filter(|it| model::approval(it) == model::Approval::Approved);
-    match approved.max_by_key(|it| model::id(it).version) {
-        Some(newest) => {
-            Ok(registry::describe(api, caller, &newest.id).await?["DriftCheckBaselines"].take())
-        }
+/// Returns the baselines of the newest approved version in a model package group.
+async fn load_registered_baselines(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    group: &str,
+) -> Result<Value> {
+    let versions =
+        api.client.models(Some(&to_record_name(group)?)).await.optional()?.unwrap_or_default();
+    let approved_versions =
+        versions.iter().filter(|it| model::approval(it) == model::Approval::Approved);
+    match approved_versions.max_by_key(|it| model::id(it).version) {
+        Some(latest_version) => Ok(registry::describe_package(api, caller, &latest_version.id)
+            .await?["DriftCheckBaselines"]
+            .take()),
         None => Ok(Value::Null),
     }
 }
 
-/// The analysis of a step. Its `request` has the properties and the metadata of the step.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
+/// Builds the analysis for a check step. The analysis's `request` field stores the step's
+/// properties and metadata.
+pub(crate) async fn build_check_analysis(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
     let mut job = request.clone();
-    let check = &job.as_object_mut().and_then(|it| it.remove(CHECK)).unwrap_or_default();
-    let (skips, renews) =
-        (flag(check, "SkipCheck", false)?, flag(check, "RegisterNewBaseline", false)?);
-    let (_, place, constraints) =
-        CHECKS.into_iter().find(|it| check["CheckType"] == it.0).unwrap_or_default();
+    let check = &job.as_object_mut().and_then(|it| it.remove(CHECK_FIELD)).unwrap_or_default();
+    let skip_check = parse_flag(check, "SkipCheck", false)?;
+    let register_new_baseline = parse_flag(check, "RegisterNewBaseline", false)?;
+
+    let (_, baseline_section, constraints_field) =
+        CHECK_TYPES.into_iter().find(|it| check["CheckType"] == it.0).unwrap_or_default();
     let group = check["ModelPackageGroupName"].as_str().filter(|it| !it.is_empty());
-    let registered = match group {
-        Some(group) => registered(api, caller, group).await?,
+    let registered_baselines = match group {
+        Some(group) => load_registered_baselines(api, caller, group).await?,
         None => Value::Null,
     };
-    let output = text(&request["ProcessingOutputConfig"]["Outputs"][0]["S3Output"], "S3Uri")
+
+    let output = get_str(&request["ProcessingOutputConfig"]["Outputs"][0]["S3Output"], "S3Uri")
         .trim_end_matches('/');
-    let name = text(request, "ProcessingJobName");
-    let mut about = json!(present(json!({
+    let name = get_str(request, "ProcessingJobName");
+    let mut properties = json!(non_null_fields(json!({
         "CheckType": check["CheckType"],
         "ModelPackageGroupName": group,
-        "SkipCheck": skips,
-        "RegisterNewBaseline": renews,
+        "SkipCheck": skip_check,
+        "RegisterNewBaseline": register_new_baseline,
         "CheckJobArn": caller.arn("processing-job", name),
-        "ViolationReport": (!skips).then(|| format!("{output}/constraint_violations.json")),
+        "ViolationReport": (!skip_check).then(|| format!("{output}/constraint_violations.json")),
     })));
-    for (member, variable, folder) in BASELINES {
-        let (is_constraints, file) = (member == "Constraints", member.to_lowercase());
+
+    for (baseline_kind, variable, folder) in BASELINE_FILES {
+        let is_constraints = baseline_kind == "Constraints";
+        let file = baseline_kind.to_lowercase();
         let file = match (is_clarify(check), is_constraints) {
             (true, false) => continue,
             (true, true) => "analysis",
             (false, _) => &file,
         };
-        let supplied =
-            check[format!("SuppliedBaseline{member}")].as_str().filter(|it| !it.is_empty());
-        let known = &registered[place][if is_constraints { constraints } else { member }];
-        let (former, new) = (supplied.or(known["S3Uri"].as_str()), format!("{output}/{file}.json"));
-        match former {
-            _ if skips => {}
-            Some(uri) => add_file(&mut job, uri, variable, folder),
+
+        let supplied_uri =
+            check[format!("SuppliedBaseline{baseline_kind}")].as_str().filter(|it| !it.is_empty());
+        let registered_baseline = &registered_baselines[baseline_section]
+            [if is_constraints { constraints_field } else { baseline_kind }];
+        let previous_uri = supplied_uri.or(registered_baseline["S3Uri"].as_str());
+        let new_uri = format!("{output}/{file}.json");
+        match previous_uri {
+            _ if skip_check => {}
+            Some(uri) => add_input_file(&mut job, uri, variable, folder),
             None if is_constraints || check["CheckType"] == "DATA_QUALITY" => {
                 return Err(ApiError::validation(format!(
-                    "there is no baseline to check against: set SuppliedBaseline{member}, name a ModelPackageGroupName \
+                    "there is no baseline to check against: set SuppliedBaseline{baseline_kind}, name a ModelPackageGroupName \
                      whose newest approved version has DriftCheckBaselines, or set SkipCheck"
                 )));
             }
             None => {}
         }
-        let used = if renews { &new } else { former.unwrap_or_default() };
-        about[format!("BaselineUsedForDriftCheck{member}")] = used.into();
-        about[format!("CalculatedBaseline{member}")] = new.into();
+
+        let drift_baseline_uri =
+            if register_new_baseline { &new_uri } else { previous_uri.unwrap_or_default() };
+        properties[format!("BaselineUsedForDriftCheck{baseline_kind}")] = drift_baseline_uri.into();
+        properties[format!("CalculatedBaseline{baseline_kind}")] = new_uri.into();
     }
+
     job["Environment"]["suggest_baseline"] = "true".into();
     let model = match check["ModelName"].as_str() {
-        Some(name) => Some(models::version(api, caller, name).await?.to_string()),
+        Some(name) => Some(models::resolve_version(api, caller, name).await?.to_string()),
         None => None,
     };
-    let plain = AnalysisSpec::of(processing::command(api, caller, name_of(name)?, &job).await?);
-    let (must_pass, request) = (flag(check, "FailOnViolation", true)?, Some(about));
-    resources::new::<Analysis>(
+
+    let base_spec = AnalysisSpec::from_command(
+        processing::build_command(api, caller, to_record_name(name)?, &job).await?,
+    );
+    let must_pass = parse_flag(check, "FailOnViolation", true)?;
+    let request = Some(properties);
+    resources::build_create_apply::<Analysis>(
         name,
-        &AnalysisSpec { model, must_pass, request, ..plain },
+        &AnalysisSpec { model, must_pass, request, ..base_spec },
         Default::default(),
     )
 }
 
-/// The properties of the step with this analysis.
-pub(crate) async fn describe(api: &Api, id: &str) -> Result<Value> {
+/// Returns the properties of the step that ran the analysis `id`.
+pub(crate) async fn describe_check(api: &ApiContext, id: &str) -> Result<Value> {
     let spec = api.client.record::<Analysis>(id).await?.spec;
     let mut properties = spec.request.unwrap_or_default();
-    // So that the cache notices if its files are gone.
+    // Include the outputs so that the step cache notices if the files are deleted.
     properties["ProcessingOutputConfig"] =
         spec.command.request.unwrap_or_default()["ProcessingOutputConfig"].take();
     Ok(properties)
 }
 
-/// Its `Metadata` in the list of steps, if these are the properties of such a step.
-pub(crate) fn metadata(properties: &Value) -> Option<Value> {
-    let mut members = properties.as_object().filter(|it| it.contains_key("CheckType"))?.clone();
-    members.remove("ProcessingOutputConfig");
-    Some(json!({ TYPES[usize::from(is_clarify(properties))]: members }))
+/// Returns the `Metadata` for the step list, or `None` if the properties are not from a check step.
+pub(crate) fn step_metadata(properties: &Value) -> Option<Value> {
+    let mut fields = properties.as_object().filter(|it| it.contains_key("CheckType"))?.clone();
+    fields.remove("ProcessingOutputConfig");
+    Some(json!({ CHECK_STEP_TYPES[usize::from(is_clarify(properties))]: fields }))
 }

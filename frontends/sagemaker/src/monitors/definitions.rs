@@ -1,73 +1,96 @@
-//! The job definitions of the four types. Their records keep the request, which is also the answer to `Describe…`.
+//! Implements job definitions for the four monitoring types. Each record stores the request, which
+//! is also the `Describe…` response.
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use client::Optional;
 use coordinator_core::kinds::endpoint_config::EndpointConfigSpec;
-use coordinator_core::kinds::monitor::{MonitorDefinition, Subject};
+use coordinator_core::kinds::monitor::{MonitorDefinition, MonitorSubject};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::request::Job;
-use super::{in_use, is_wanted, not_found, present, type_of};
-use crate::context::{Api, Call};
+use super::request::JobDefinition;
+use super::{
+    map_name_conflict, matches_filters, monitoring_type_names, non_null_fields, not_found,
+};
+use crate::context::{ApiContext, OperationCall};
 use crate::error::Result;
 use crate::resources::without_tags;
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::values::{self, ListOperation, get_str, to_epoch_seconds, to_record_name};
 
-const NAME: &str = "JobDefinitionName";
-const NOUN: &str = "Monitoring Job Definition";
+const DEFINITION_NAME_FIELD: &str = "JobDefinitionName";
+const RESOURCE_LABEL: &str = "Monitoring Job Definition";
 
-type Definition = RecordOf<MonitorDefinition>;
+type DefinitionRecord = RecordOf<MonitorDefinition>;
 
-pub(super) async fn answer(call: Call<'_>, subject: Subject) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
-    let (name, (_, kind)) = (text(request, NAME), type_of(subject));
+pub(super) async fn handle_operation(
+    call: OperationCall<'_>,
+    subject: MonitorSubject,
+) -> Result<Value> {
+    let OperationCall { api, caller, operation, request } = call;
+    let name = get_str(request, DEFINITION_NAME_FIELD);
+    let (_, resource_type) = monitoring_type_names(subject);
+
     if operation.starts_with("Create") {
-        Job::of_definition(subject, request).check()?;
+        JobDefinition::from_request(subject, request).validate_input()?;
         let spec = EndpointConfigSpec { request: without_tags(request) };
-        let created = api.client.apply::<MonitorDefinition>(
-            name_of(name)?,
+        let creation = api.client.apply::<MonitorDefinition>(
+            to_record_name(name)?,
             &spec,
-            values::tags(request),
-            Expected::Absent,
+            values::parse_tags(request),
+            Precondition::Absent,
         );
-        created.await.map_err(|error| in_use(error, NOUN, name))?;
-        return Ok(json!({ "JobDefinitionArn": caller.arn(kind, name) }));
+        creation.await.map_err(|error| map_name_conflict(error, RESOURCE_LABEL, name))?;
+        return Ok(json!({ "JobDefinitionArn": caller.arn(resource_type, name) }));
     }
+
     if operation.starts_with("List") {
-        let summary = |found: &Definition| {
-            let (of, name) = (&found.spec.request, text(&found.spec.request, NAME));
-            present(json!({
+        let summarize = |definition: &DefinitionRecord| {
+            let stored_request = &definition.spec.request;
+            let name = get_str(&definition.spec.request, DEFINITION_NAME_FIELD);
+            non_null_fields(json!({
                 "MonitoringJobDefinitionName": name,
-                "MonitoringJobDefinitionArn": caller.arn(kind, name),
-                "CreationTime": seconds(found.created_ms),
-                "EndpointName": text(&Job::of_definition(subject, of).input["EndpointInput"], "EndpointName"),
+                "MonitoringJobDefinitionArn": caller.arn(resource_type, name),
+                "CreationTime": to_epoch_seconds(definition.created_ms),
+                "EndpointName": get_str(&JobDefinition::from_request(subject, stored_request).input["EndpointInput"], "EndpointName"),
             }))
         };
-        let summaries = |page: Vec<Definition>| {
-            let all = page.iter().filter(|it| is_of(subject, it)).map(summary);
-            std::future::ready(Ok(all.filter(|one| is_wanted(request, one)).collect()))
+        let summaries = |page: Vec<DefinitionRecord>| {
+            let entries = page.iter().filter(|it| has_subject(subject, it)).map(summarize);
+            std::future::ready(Ok(entries
+                .filter(|entry| matches_filters(request, entry))
+                .collect()))
         };
-        let listing =
-            Listing::plain("JobDefinition", &[MonitorDefinition::NAME], "JobDefinitionSummaries");
+        let listing = ListOperation::unfiltered(
+            "JobDefinition",
+            &[MonitorDefinition::NAME],
+            "JobDefinitionSummaries",
+        );
         return values::list_pages(api, request, &listing, summaries).await;
     }
-    let found = find(api, subject, name).await?;
+
+    let definition = find_definition(api, subject, name).await?;
     if operation.starts_with("Delete") {
-        api.client.delete(MonitorDefinition::NAME, &found.id).await?;
+        api.client.delete(MonitorDefinition::NAME, &definition.id).await?;
         return Ok(json!({}));
     }
-    let mut reply = found.spec.request;
-    reply["JobDefinitionArn"] = caller.arn(kind, text(&reply, NAME)).into();
-    reply["CreationTime"] = seconds(found.created_ms);
-    Ok(reply)
+
+    let mut response = definition.spec.request;
+    response["JobDefinitionArn"] =
+        caller.arn(resource_type, get_str(&response, DEFINITION_NAME_FIELD)).into();
+    response["CreationTime"] = to_epoch_seconds(definition.created_ms);
+    Ok(response)
 }
 
-fn is_of(subject: Subject, definition: &Definition) -> bool {
-    Job::of_definition(subject, &definition.spec.request).app.is_object()
+fn has_subject(subject: MonitorSubject, definition: &DefinitionRecord) -> bool {
+    JobDefinition::from_request(subject, &definition.spec.request).app.is_object()
 }
 
-pub(super) async fn find(api: &Api, subject: Subject, name: &str) -> Result<Definition> {
-    let found = api.client.record::<MonitorDefinition>(name_of(name)?.as_str()).await.optional()?;
-    found.filter(|it| is_of(subject, it)).ok_or_else(|| not_found(NOUN, name))
+pub(super) async fn find_definition(
+    api: &ApiContext,
+    subject: MonitorSubject,
+    name: &str,
+) -> Result<DefinitionRecord> {
+    let definition =
+        api.client.record::<MonitorDefinition>(to_record_name(name)?.as_str()).await.optional()?;
+    definition.filter(|it| has_subject(subject, it)).ok_or_else(|| not_found(RESOURCE_LABEL, name))
 }

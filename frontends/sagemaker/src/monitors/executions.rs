@@ -1,22 +1,25 @@
-//! The executions of monitoring schedules.
+//! Lists the executions of monitoring schedules. Each execution is a cluster analysis record.
 
 use std::collections::BTreeMap;
 
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
-use coordinator_core::kinds::analysis::{Analysis, Outcome};
+use coordinator_core::kinds::analysis::{Analysis, AnalysisOutcome};
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
-use super::{NAME, Schedule, find, identity, is_wanted, present};
-use crate::context::{Api, Caller};
+use super::{
+    SCHEDULE_NAME_FIELD, ScheduleRecord, find_schedule, identifying_fields, matches_filters,
+    non_null_fields,
+};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::Result;
-use crate::jobs::REASON_CHARS_MAX;
-use crate::values::{self, Listing, seconds};
+use crate::jobs::MAX_FAILURE_REASON_CHARS;
+use crate::values::{self, ListOperation, to_epoch_seconds};
 
-/// SageMaker's words for a window without requests.
-const NO_DATA: &str = "Job inputs had no data";
+/// SageMaker's failure reason for a time window with no requests.
+const NO_DATA_MESSAGE: &str = "Job inputs had no data";
 const STATUSES: &[(&str, &[Phase])] = &[
     ("Completed", &[Phase::Succeeded]),
     ("CompletedWithViolations", &[Phase::Succeeded]),
@@ -27,70 +30,85 @@ const STATUSES: &[(&str, &[Phase])] = &[
     ("Stopping", &[Phase::Stopping]),
 ];
 
-/// `None`: the analysis computes a baseline.
-pub(super) fn summary(
-    caller: &Caller,
-    schedule: &Schedule,
+/// Returns `None` for an analysis that computes a baseline, which is not an execution.
+pub(super) fn summarize_execution(
+    caller: &ApiCaller,
+    schedule: &ScheduleRecord,
     analysis: &RecordOf<Analysis>,
 ) -> Option<Map<String, Value>> {
-    let (window, status) = (analysis.spec.window.as_ref()?, &analysis.status);
+    let window = analysis.spec.window.as_ref()?;
+    let status = &analysis.status;
     let (state, failure) = match (status.phase, status.outcome()) {
         (Phase::Stopped, _) => ("Stopped", None),
         (Phase::Stopping, _) => ("Stopping", None),
-        (_, Some(Outcome::Violations)) => ("CompletedWithViolations", None),
-        (_, Some(Outcome::Passed | Outcome::Described)) => ("Completed", None),
-        (_, Some(Outcome::NoData)) => ("Failed", Some(NO_DATA)),
-        (_, Some(Outcome::Failed)) => ("Failed", Some(status.reason.as_str())),
+        (_, Some(AnalysisOutcome::Violations)) => ("CompletedWithViolations", None),
+        (_, Some(AnalysisOutcome::Passed | AnalysisOutcome::Described)) => ("Completed", None),
+        (_, Some(AnalysisOutcome::NoData)) => ("Failed", Some(NO_DATA_MESSAGE)),
+        (_, Some(AnalysisOutcome::Failed)) => ("Failed", Some(status.reason.as_str())),
         (_, None) => (if status.is_submitted { "InProgress" } else { "Pending" }, None),
     };
-    let is_job = status.is_submitted && analysis.spec.command.request.is_some();
-    let mut members = identity(schedule);
-    members.extend(present(json!({
-        "ScheduledTime": seconds(window.time_ms),
-        "CreationTime": seconds(analysis.created_ms),
-        "LastModifiedTime": seconds(status.ended_ms.unwrap_or(analysis.created_ms)),
+
+    let has_processing_job = status.is_submitted && analysis.spec.command.request.is_some();
+    let mut fields = identifying_fields(schedule);
+    fields.extend(non_null_fields(json!({
+        "ScheduledTime": to_epoch_seconds(window.time_ms),
+        "CreationTime": to_epoch_seconds(analysis.created_ms),
+        "LastModifiedTime": to_epoch_seconds(status.ended_ms.unwrap_or(analysis.created_ms)),
         "MonitoringExecutionStatus": state,
-        "ProcessingJobArn": is_job.then(|| caller.arn("processing-job", &analysis.id)),
-        "FailureReason": failure.map(|text| text.chars().take(REASON_CHARS_MAX).collect::<String>()),
+        "ProcessingJobArn": has_processing_job.then(|| caller.arn("processing-job", &analysis.id)),
+        "FailureReason": failure.map(|text| text.chars().take(MAX_FAILURE_REASON_CHARS).collect::<String>()),
     })));
-    Some(members)
+    Some(fields)
 }
 
-pub(super) async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let (schedules, filter) = match request[NAME].as_str() {
+pub(super) async fn list_executions(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<Value> {
+    let (schedules, filter) = match request[SCHEDULE_NAME_FIELD].as_str() {
         Some(name) => {
-            let found = find(api, name).await?;
-            let filter = Condition::new("monitor", Operator::Equal, found.id.as_str());
-            (vec![found], filter)
+            let schedule = find_schedule(api, name).await?;
+            let filter = Condition::new("monitor", Operator::Equal, schedule.id.as_str());
+            (vec![schedule], filter)
         }
         None => {
-            let all = api.client.records::<Schedule>(Monitor::NAME, Vec::new()).await?;
-            (all, Condition::new("monitor", Operator::NotEqual, Value::Null))
+            let all_schedules =
+                api.client.records::<ScheduleRecord>(Monitor::NAME, Vec::new()).await?;
+            (all_schedules, Condition::new("monitor", Operator::NotEqual, Value::Null))
         }
     };
     let schedules: BTreeMap<_, _> = schedules.iter().map(|it| (&it.name, it)).collect();
-    let is_in_time = |one: &Map<String, Value>| {
-        let time = one["ScheduledTime"].as_f64().unwrap_or_default();
+
+    let is_in_time_range = |entry: &Map<String, Value>| {
+        let time = entry["ScheduledTime"].as_f64().unwrap_or_default();
         request["ScheduledTimeAfter"].as_f64().is_none_or(|after| time > after)
             && request["ScheduledTimeBefore"].as_f64().is_none_or(|before| time < before)
     };
     let summaries = |page: Vec<RecordOf<Analysis>>| {
-        let all = page.iter().filter_map(|it| {
-            summary(caller, schedules.get(&it.spec.window.as_ref()?.monitor)?, it)
+        let entries = page.iter().filter_map(|it| {
+            summarize_execution(caller, schedules.get(&it.spec.window.as_ref()?.monitor)?, it)
         });
-        std::future::ready(Ok(all
-            .filter(|one| is_wanted(request, one) && is_in_time(one))
+        std::future::ready(Ok(entries
+            .filter(|entry| matches_filters(request, entry) && is_in_time_range(entry))
             .collect()))
     };
-    let listing = Listing {
+
+    let listing = ListOperation {
         filter: vec![filter],
         statuses: STATUSES,
-        ..Listing::plain("MonitoringExecution", &[Analysis::NAME], "MonitoringExecutionSummaries")
+        ..ListOperation::unfiltered(
+            "MonitoringExecution",
+            &[Analysis::NAME],
+            "MonitoringExecutionSummaries",
+        )
     };
-    // The executions of one schedule are created in the order of their times, so a page need not read them all.
-    let mut sorted = request.clone();
-    if request[NAME].is_string() && request["SortBy"] == "ScheduledTime" {
-        sorted["SortBy"] = "CreationTime".into();
+
+    // A schedule's executions are created in scheduled order. Sorting by creation time therefore
+    // avoids reading them all for one page.
+    let mut list_request = request.clone();
+    if request[SCHEDULE_NAME_FIELD].is_string() && request["SortBy"] == "ScheduledTime" {
+        list_request["SortBy"] = "CreationTime".into();
     }
-    values::list_pages(api, &sorted, &listing, summaries).await
+    values::list_pages(api, &list_request, &listing, summaries).await
 }

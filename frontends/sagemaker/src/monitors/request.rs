@@ -1,35 +1,39 @@
-//! Turns a monitoring schedule into a monitor. The template of its executions is a processing job, with the variables and the
-//! folders that SageMaker gives a monitoring container.
+//! Converts a monitoring schedule into a cluster monitor. Executions are created from a processing
+//! job template that has the environment variables and folders that SageMaker gives a monitoring
+//! container.
 
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{ObjectSelection, SelectionRule};
 use api::spec::command::CommandSpec;
-use api::units::Span;
-use coordinator_core::kinds::analysis::{DATA, LABELS};
-use coordinator_core::kinds::monitor::{Input, MonitorSpec, Offsets, Subject};
+use api::units::TimeSpan;
+use coordinator_core::kinds::analysis::{DATA_CHANNEL, LABELS_CHANNEL};
+use coordinator_core::kinds::monitor::{MonitorInput, MonitorSpec, MonitorSubject, WindowOffsets};
 use serde_json::{Value, json};
 
-use super::{NAME, definitions, present, subject_of, type_of};
-use crate::buckets::Buckets;
-use crate::context::{Api, Caller};
+use super::{
+    SCHEDULE_NAME_FIELD, definitions, monitoring_type_names, non_null_fields, parse_monitoring_type,
+};
+use crate::buckets::BucketBackend;
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
-use crate::values::{duration_ms, name_of, text};
+use crate::values::{get_str, parse_duration_ms, to_record_name};
 use crate::{images, jobs, processing, values};
 
-const ROOT: &str = "/opt/ml/processing";
-/// The files of a baseline: the member that names one, its variable, and its folder.
-pub(super) const BASELINES: [(&str, &str, &str); 2] = [
+const PROCESSING_ROOT: &str = "/opt/ml/processing";
+/// The baseline files, as `(request field, environment variable, folder)`.
+pub(super) const BASELINE_FILES: [(&str, &str, &str); 2] = [
     ("Statistics", "baseline_statistics", "baseline/stats"),
     ("Constraints", "baseline_constraints", "baseline/constraints"),
 ];
-/// The same for the files that belong to the program.
-const PROGRAMS: [(&str, &str, &str); 3] = [
+/// The scripts and configuration in an app specification, as
+/// `(request field, environment variable, folder)`.
+const APP_FILES: [(&str, &str, &str); 3] = [
     ("RecordPreprocessorSourceUri", "record_preprocessor_script", "code/preprocessing"),
     ("PostAnalyticsProcessorSourceUri", "post_analytics_processor_script", "code/postprocessing"),
     ("ConfigUri", "analysis_config", "input/config"),
 ];
-/// The members of an input that become variables.
-const ATTRIBUTES: [(&str, &str); 5] = [
+/// Maps input fields to environment variables.
+const ATTRIBUTE_VARIABLES: [(&str, &str); 5] = [
     ("FeaturesAttribute", "features_attribute"),
     ("InferenceAttribute", "inference_attribute"),
     ("ProbabilityAttribute", "probability_attribute"),
@@ -37,10 +41,10 @@ const ATTRIBUTES: [(&str, &str); 5] = [
     ("ExcludeFeaturesAttribute", "exclude_features_attribute"),
 ];
 
-/// The parts of a job definition, which each type names differently.
-pub(super) struct Job<'a> {
-    subject: Subject,
-    whole: &'a Value,
+/// The sections of a job definition, whose field names differ between monitoring types.
+pub(super) struct JobDefinition<'a> {
+    subject: MonitorSubject,
+    document: &'a Value,
     pub(super) app: &'a Value,
     environment: &'a Value,
     baseline: &'a Value,
@@ -49,37 +53,37 @@ pub(super) struct Job<'a> {
     resources: &'a Value,
 }
 
-impl<'a> Job<'a> {
-    pub(super) fn of_definition(subject: Subject, whole: &'a Value) -> Self {
-        let part = |name: &str| &whole[format!("{}{name}", type_of(subject).0)];
+impl<'a> JobDefinition<'a> {
+    pub(super) fn from_request(subject: MonitorSubject, document: &'a Value) -> Self {
+        let section = |name: &str| &document[format!("{}{name}", monitoring_type_names(subject).0)];
         Self {
             subject,
-            whole,
-            app: part("AppSpecification"),
-            environment: &part("AppSpecification")["Environment"],
-            baseline: part("BaselineConfig"),
-            input: part("JobInput"),
-            output: part("JobOutputConfig"),
-            resources: &whole["JobResources"],
+            document,
+            app: section("AppSpecification"),
+            environment: &section("AppSpecification")["Environment"],
+            baseline: section("BaselineConfig"),
+            input: section("JobInput"),
+            output: section("JobOutputConfig"),
+            resources: &document["JobResources"],
         }
     }
 
-    /// The older form, which is a part of its schedule.
-    fn inline(whole: &'a Value) -> Self {
+    /// Reads the legacy format, in which the definition is embedded in the schedule.
+    fn from_inline(document: &'a Value) -> Self {
         Self {
-            subject: Subject::Data,
-            whole,
-            app: &whole["MonitoringAppSpecification"],
-            environment: &whole["Environment"],
-            baseline: &whole["BaselineConfig"],
-            input: &whole["MonitoringInputs"][0],
-            output: &whole["MonitoringOutputConfig"],
-            resources: &whole["MonitoringResources"],
+            subject: MonitorSubject::Data,
+            document,
+            app: &document["MonitoringAppSpecification"],
+            environment: &document["Environment"],
+            baseline: &document["BaselineConfig"],
+            input: &document["MonitoringInputs"][0],
+            output: &document["MonitoringOutputConfig"],
+            resources: &document["MonitoringResources"],
         }
     }
 
-    /// The endpoint or the batch transforms. Refuses what cannot work.
-    pub(super) fn check(&self) -> Result<&'a Value> {
+    /// Validates the input and returns its `EndpointInput` or `BatchTransformInput`.
+    pub(super) fn validate_input(&self) -> Result<&'a Value> {
         let source = match (&self.input["EndpointInput"], &self.input["BatchTransformInput"]) {
             (source @ Value::Object(_), Value::Null) | (Value::Null, source @ Value::Object(_)) => {
                 source
@@ -90,222 +94,258 @@ impl<'a> Job<'a> {
                 ));
             }
         };
+
         let has_labels = self.input["GroundTruthS3Input"].is_object();
         if has_labels && !self.input["GroundTruthS3Input"]["S3Uri"].is_string() {
             return Err(ApiError::validation("GroundTruthS3Input needs an S3Uri"));
         }
-        let labels_batches = has_labels && source["EndpointName"].is_null();
-        values::refuse(&[
+        let is_labeled_batch_input = has_labels && source["EndpointName"].is_null();
+        values::reject_if_used(&[
             ("the S3InputMode Pipe", source["S3InputMode"] == "Pipe"),
             (
                 "a bias monitor for a BatchTransformInput",
-                labels_batches && self.subject != Subject::Quality,
+                is_labeled_batch_input && self.subject != MonitorSubject::Quality,
             ),
         ])?;
-        let is_told =
+
+        let names_prediction =
             ["InferenceAttribute", "ProbabilityAttribute"].iter().any(|it| source[*it].is_string());
-        if labels_batches && !is_told {
+        if is_labeled_batch_input && !names_prediction {
             return Err(ApiError::validation(
                 "the output of a transform can contain its input: name the prediction with InferenceAttribute or ProbabilityAttribute",
             ));
         }
-        offsets(source, ["StartTimeOffset", "EndTimeOffset"]).map(|_| source)
+
+        parse_offsets(source, ["StartTimeOffset", "EndTimeOffset"]).map(|_| source)
     }
 }
 
-/// The window that two members such as `-PT1H` describe.
-fn offsets(of: &Value, members: [&str; 2]) -> Result<Option<Offsets>> {
-    let [start, end] = members.map(|member| {
-        let back = |given: &str| match given.strip_prefix('-') {
-            Some(rest) => duration_ms(rest),
-            None => duration_ms(given).filter(|ahead| *ahead == 0),
+/// Parses a time window from a start and an end field with values such as `-PT1H`.
+fn parse_offsets(config: &Value, fields: [&str; 2]) -> Result<Option<WindowOffsets>> {
+    let [start, end] = fields.map(|field| {
+        let parse_lookback_ms = |offset: &str| match offset.strip_prefix('-') {
+            Some(rest) => parse_duration_ms(rest),
+            None => parse_duration_ms(offset).filter(|ahead_ms| *ahead_ms == 0),
         };
-        let wrong = |given| {
+        let invalid_offset = |offset| {
             ApiError::validation(format!(
-                "{member} is `{given:.40}`, expected a time such as -PT1H"
+                "{field} is `{offset:.40}`, expected a time such as -PT1H"
             ))
         };
-        of[member]
+        config[field]
             .as_str()
-            .map(|it| back(it).map(Span::millis).ok_or_else(|| wrong(it)))
+            .map(|it| parse_lookback_ms(it).map(TimeSpan::millis).ok_or_else(|| invalid_offset(it)))
             .transpose()
     });
+
     match (start?, end?) {
-        (Some(start), Some(end)) => Ok(Some(Offsets { start, end })),
+        (Some(start), Some(end)) => Ok(Some(WindowOffsets { start, end })),
         (None, None) => Ok(None),
-        _ => Err(ApiError::validation(format!(
-            "expected both {}, or neither",
-            members.join(" and ")
-        ))),
+        _ => {
+            Err(ApiError::validation(format!("expected both {}, or neither", fields.join(" and "))))
+        }
     }
 }
 
-/// Adds a file to the inputs of a processing job, and its path to the variables.
-pub(super) fn add_file(job: &mut Value, uri: &str, variable: &str, folder: &str) {
-    let path = format!("{ROOT}/{folder}");
-    let from = json!({
+/// Adds a file to a processing job's inputs and sets `variable` to its local path.
+pub(super) fn add_input_file(job: &mut Value, uri: &str, variable: &str, folder: &str) {
+    let path = format!("{PROCESSING_ROOT}/{folder}");
+    let s3_input = json!({
         "S3Uri": uri, "LocalPath": path, "S3DataType": "S3Prefix", "S3InputMode": "File",
         "S3DataDistributionType": "FullyReplicated", "S3CompressionType": "None",
     });
     if let Value::Array(inputs) = &mut job["ProcessingInputs"] {
-        inputs.push(json!({ "InputName": variable, "S3Input": from }));
+        inputs.push(json!({ "InputName": variable, "S3Input": s3_input }));
     }
     job["Environment"][variable] =
         format!("{path}/{}", uri.rsplit('/').next().unwrap_or_default()).into();
 }
 
-/// What `CreateMonitoringSchedule` and `UpdateMonitoringSchedule` ask for.
-pub(super) async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<MonitorSpec> {
+/// Builds the monitor for `CreateMonitoringSchedule` or `UpdateMonitoringSchedule`.
+pub(super) async fn build_monitor_spec(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<MonitorSpec> {
     let config = &request["MonitoringScheduleConfig"];
-    let (named, inline) =
-        (config["MonitoringJobDefinitionName"].as_str(), &config["MonitoringJobDefinition"]);
+    let definition_name = config["MonitoringJobDefinitionName"].as_str();
+    let inline_definition = &config["MonitoringJobDefinition"];
     let definition;
-    let job = match (named, subject_of(text(config, "MonitoringType")), inline) {
+    let job = match (
+        definition_name,
+        parse_monitoring_type(get_str(config, "MonitoringType")),
+        inline_definition,
+    ) {
         (Some(name), Some(subject), Value::Null) => {
-            definition = definitions::find(api, subject, name).await?;
-            Job::of_definition(subject, &definition.spec.request)
+            definition = definitions::find_definition(api, subject, name).await?;
+            JobDefinition::from_request(subject, &definition.spec.request)
         }
-        (None, _, Value::Object(_)) => Job::inline(inline),
+        (None, _, Value::Object(_)) => JobDefinition::from_inline(inline_definition),
         _ => {
-            let text = "expected either a MonitoringJobDefinitionName with its MonitoringType, or a MonitoringJobDefinition";
-            return Err(ApiError::validation(text));
+            let message = "expected either a MonitoringJobDefinitionName with its MonitoringType, or a MonitoringJobDefinition";
+            return Err(ApiError::validation(message));
         }
     };
-    let (source, when) = (job.check()?, &config["ScheduleConfig"]);
+
+    let source = job.validate_input()?;
+    let schedule_config = &config["ScheduleConfig"];
     let input = match source["EndpointName"].as_str() {
-        Some(name) => Input::Endpoint(name_of(name)?),
-        None => Input::Batches(text(source, "DataCapturedDestinationS3Uri").into()),
+        Some(name) => MonitorInput::Endpoint(to_record_name(name)?),
+        None => MonitorInput::Batches(get_str(source, "DataCapturedDestinationS3Uri").into()),
     };
-    let offsets = offsets(when, ["DataAnalysisStartTime", "DataAnalysisEndTime"])?
-        .or(offsets(source, ["StartTimeOffset", "EndTimeOffset"])?);
-    // Hourly, if it says nothing.
-    let expression = when["ScheduleExpression"].as_str().unwrap_or("cron(0 * ? * * *)");
-    let is_once = expression == "NOW";
-    if is_once && offsets.is_none() {
+    let offsets = parse_offsets(schedule_config, ["DataAnalysisStartTime", "DataAnalysisEndTime"])?
+        .or(parse_offsets(source, ["StartTimeOffset", "EndTimeOffset"])?);
+
+    // The default schedule is hourly.
+    let expression = schedule_config["ScheduleExpression"].as_str().unwrap_or("cron(0 * ? * * *)");
+    let runs_once = expression == "NOW";
+    if runs_once && offsets.is_none() {
         return Err(ApiError::validation(
             "the schedule NOW needs a DataAnalysisStartTime and a DataAnalysisEndTime",
         ));
     }
-    let output = text(&job.output["MonitoringOutputs"][0]["S3Output"], "S3Uri").to_owned();
-    let command = command(api, caller, text(request, NAME), &job, source).await?;
+
+    let output = get_str(&job.output["MonitoringOutputs"][0]["S3Output"], "S3Uri").to_owned();
+    let command =
+        build_command_template(api, caller, get_str(request, SCHEDULE_NAME_FIELD), &job, source)
+            .await?;
     Ok(MonitorSpec {
         labels: job.input["GroundTruthS3Input"]["S3Uri"].as_str().map(str::to_owned),
-        cron: (!is_once).then(|| around_the_clock(expression).unwrap_or_else(|| expression.into())),
+        cron: (!runs_once)
+            .then(|| wrap_hours_past_midnight(expression).unwrap_or_else(|| expression.into())),
         offsets,
-        paused: is_once,
-        runs_now: is_once,
+        paused: runs_once,
+        runs_now: runs_once,
         request: Some(without_tags(request)),
         ..MonitorSpec::new(job.subject, input, command, output)
     })
 }
 
-/// For monitors, AWS documents the hour `17/12` as every 12 hours from 17:00 on. In cron it is 17:00 alone.
-fn around_the_clock(expression: &str) -> Option<String> {
+/// Rewrites an hour field such as `17/12`. For monitors, AWS documents this as every 12 hours
+/// starting at 17:00, whereas cron reads it as 17:00 only.
+fn wrap_hours_past_midnight(expression: &str) -> Option<String> {
     let hours = expression.strip_prefix("cron(0 ")?.strip_suffix(" ? * * *)")?;
-    let (first, step) = hours.split_once('/')?;
-    let (first, step) = (first.parse::<u8>().ok()?, step.parse::<u8>().ok()?);
-    ((1..=first).contains(&step) && first < 24)
-        .then(|| format!("cron(0 {first}-{}/{step} ? * * *)", first - 1))
+    let (first_hour, step) = hours.split_once('/')?;
+    let first_hour = first_hour.parse::<u8>().ok()?;
+    let step = step.parse::<u8>().ok()?;
+    ((1..=first_hour).contains(&step) && first_hour < 24)
+        .then(|| format!("cron(0 {first_hour}-{}/{step} ? * * *)", first_hour - 1))
 }
 
-/// The template of the executions. Each of them adds its window, and its own name and output.
-async fn command(
-    api: &Api,
-    caller: &Caller,
+/// Builds the command template. Each execution adds its own time window, name and output location.
+async fn build_command_template(
+    api: &ApiContext,
+    caller: &ApiCaller,
     name: &str,
-    job: &Job<'_>,
+    job: &JobDefinition<'_>,
     source: &Value,
 ) -> Result<CommandSpec> {
-    let Job { app, whole, .. } = *job;
-    let (mut output, is_ours) = (
-        job.output["MonitoringOutputs"][0]["S3Output"].clone(),
-        images::module(text(app, "ImageUri")).is_some(),
-    );
+    let JobDefinition { app, document, .. } = *job;
+    let mut output = job.output["MonitoringOutputs"][0]["S3Output"].clone();
+    let is_built_in_image = images::replacement_module(get_str(app, "ImageUri")).is_some();
     output["S3UploadMode"] = "EndOfJob".into();
+
     let has_labels = job.input["GroundTruthS3Input"].is_object();
-    let capture = json!({ "sagemakerCaptureJson": { "captureIndexNames": ["endpointInput", "endpointOutput"] } });
-    // Ours sees which of the two were captured.
-    let format = source.get("DatasetFormat").or((!is_ours).then_some(&capture));
-    let mut variables = present(json!({
+    let capture_format = json!({ "sagemakerCaptureJson": { "captureIndexNames": ["endpointInput", "endpointOutput"] } });
+    // The built-in monitor detects whether inputs, outputs or both were captured.
+    let format = source.get("DatasetFormat").or((!is_built_in_image).then_some(&capture_format));
+    let mut variables = non_null_fields(json!({
         "dataset_source": source["LocalPath"],
         "dataset_format": format.map(Value::to_string),
         "output_path": output["LocalPath"],
         "publish_cloudwatch_metrics": "Enabled",
         "sagemaker_endpoint_name": source["EndpointName"],
         "sagemaker_monitoring_schedule_name": name,
-        "analysis_type": (job.subject == Subject::Quality).then_some("MODEL_QUALITY"),
+        "analysis_type": (job.subject == MonitorSubject::Quality).then_some("MODEL_QUALITY"),
         "problem_type": app["ProblemType"],
-        "ground_truth_source": has_labels.then(|| format!("{ROOT}/groundtruth")),
-        "dataset_has_ids": (is_ours && has_labels && source["EndpointName"].is_null()).then_some("true"),
-        "allow_no_data": is_ours.then_some("true"),
+        "ground_truth_source": has_labels.then(|| format!("{PROCESSING_ROOT}/groundtruth")),
+        "dataset_has_ids": (is_built_in_image && has_labels && source["EndpointName"].is_null()).then_some("true"),
+        "allow_no_data": is_built_in_image.then_some("true"),
     }));
-    for (member, variable) in ATTRIBUTES.into_iter().filter(|(it, _)| !source[it].is_null()) {
+    for (field, variable) in ATTRIBUTE_VARIABLES.into_iter().filter(|(it, _)| !source[it].is_null())
+    {
         variables.insert(
             variable.into(),
-            coordinator_core::kinds::pipeline::text(&source[member]).into(),
+            coordinator_core::kinds::pipeline::to_plain_string(&source[field]).into(),
         );
     }
     variables.extend(job.environment.as_object().cloned().unwrap_or_default());
-    let program = json!({
+
+    let app_specification = json!({
         "ImageUri": app["ImageUri"],
         "ContainerEntrypoint": app["ContainerEntrypoint"],
         "ContainerArguments": app["ContainerArguments"],
     });
-    let mut request = Value::from(present(json!({
+    let mut request = Value::from(non_null_fields(json!({
         "ProcessingJobName": name,
-        "AppSpecification": present(program),
+        "AppSpecification": non_null_fields(app_specification),
         "Environment": variables,
         "ProcessingInputs": [],
         "ProcessingOutputConfig": { "Outputs": [{ "OutputName": "result", "S3Output": output }] },
         "ProcessingResources": job.resources,
-        "RoleArn": whole["RoleArn"],
-        "StoppingCondition": whole["StoppingCondition"],
-        "NetworkConfig": whole["NetworkConfig"],
+        "RoleArn": document["RoleArn"],
+        "StoppingCondition": document["StoppingCondition"],
+        "NetworkConfig": document["NetworkConfig"],
     })));
-    let baselines = BASELINES.map(|(it, variable, folder)| {
-        (&job.baseline[format!("{it}Resource")]["S3Uri"], variable, folder)
+
+    let baselines = BASELINE_FILES.map(|(baseline_kind, variable, folder)| {
+        (&job.baseline[format!("{baseline_kind}Resource")]["S3Uri"], variable, folder)
     });
-    let programs = PROGRAMS.map(|(member, variable, folder)| (&app[member], variable, folder));
-    for (uri, variable, folder) in baselines.into_iter().chain(programs) {
-        uri.as_str().into_iter().for_each(|uri| add_file(&mut request, uri, variable, folder));
+    let app_files = APP_FILES.map(|(field, variable, folder)| (&app[field], variable, folder));
+    for (uri, variable, folder) in baselines.into_iter().chain(app_files) {
+        uri.as_str()
+            .into_iter()
+            .for_each(|uri| add_input_file(&mut request, uri, variable, folder));
     }
-    let mut command = processing::command(api, caller, name_of(name)?, &request).await?;
-    let mut inputs = vec![(DATA.to_owned(), processing::inside(text(source, "LocalPath"))?)];
-    inputs.extend(has_labels.then(|| (LABELS.to_owned(), "processing/groundtruth".into())));
-    if let Some(baselining) = job.baseline["BaseliningJobName"].as_str() {
-        // That job may still run, so its files are not looked for yet.
-        let of = jobs::find(api, "ProcessingJobName", baselining).await?;
-        let of =
-            jobs::request_of(&of).map(|it| &it["ProcessingOutputConfig"]["Outputs"][0]["S3Output"]);
-        let results = of.map_or("", |it| text(it, "S3Uri")).trim_end_matches('/');
+
+    let mut command =
+        processing::build_command(api, caller, to_record_name(name)?, &request).await?;
+    let mut inputs = vec![(
+        DATA_CHANNEL.to_owned(),
+        processing::parse_local_path(get_str(source, "LocalPath"))?,
+    )];
+    inputs.extend(has_labels.then(|| (LABELS_CHANNEL.to_owned(), "processing/groundtruth".into())));
+
+    if let Some(baseline_job_name) = job.baseline["BaseliningJobName"].as_str() {
+        // The baseline job may still be running, so do not check that its files exist.
+        let baseline_job = jobs::find_job(api, "ProcessingJobName", baseline_job_name).await?;
+        let baseline_output = jobs::original_request(&baseline_job)
+            .map(|it| &it["ProcessingOutputConfig"]["Outputs"][0]["S3Output"]);
+        let results_uri =
+            baseline_output.map_or("", |it| get_str(it, "S3Uri")).trim_end_matches('/');
         let files: &[&str] = match job.subject {
-            Subject::Data => &["constraints.json", "statistics.json"],
-            Subject::Quality => &["constraints.json"],
-            Subject::Bias | Subject::Attributions => &["analysis.json"],
+            MonitorSubject::Data => &["constraints.json", "statistics.json"],
+            MonitorSubject::Quality => &["constraints.json"],
+            MonitorSubject::Bias | MonitorSubject::Attributions => &["analysis.json"],
         };
         let buckets = match &api.options.buckets {
-            Buckets::Folder(all) => Some(all.clone()),
-            Buckets::Server(_) => None,
+            BucketBackend::Folder(root) => Some(root.clone()),
+            BucketBackend::Server(_) => None,
         };
-        for (file, (member, variable, folder)) in files.iter().zip(BASELINES.into_iter().rev()) {
+
+        for (file, (field, variable, folder)) in files.iter().zip(BASELINE_FILES.into_iter().rev())
+        {
             if !command.environment.contains_key(variable) {
-                let channel = member.to_lowercase();
-                command.environment.insert(variable.into(), format!("{ROOT}/{folder}/{file}"));
-                command.channels.insert(channel.clone(), format!("{results}/{file}"));
+                let channel = field.to_lowercase();
+                command
+                    .environment
+                    .insert(variable.into(), format!("{PROCESSING_ROOT}/{folder}/{file}"));
+                command.channels.insert(channel.clone(), format!("{results_uri}/{file}"));
                 command.selections.insert(
                     channel.clone(),
-                    Selection { rule: Rule::Prefix, buckets: buckets.clone() },
+                    ObjectSelection { rule: SelectionRule::Prefix, buckets: buckets.clone() },
                 );
                 inputs.push((channel, format!("processing/{folder}").into()));
             }
         }
     }
+
     let paths = command.processing.get_or_insert_default();
     paths.inputs.extend(inputs);
-    // Where a user's container leaves its numbers.
-    paths
-        .outputs
-        .extend((!is_ours).then(|| ("metrics".into(), "output/metrics/cloudwatch".into())));
+    // Custom containers write their metrics to this folder.
+    paths.outputs.extend(
+        (!is_built_in_image).then(|| ("metrics".into(), "output/metrics/cloudwatch".into())),
+    );
     Ok(command)
 }
 
@@ -314,11 +354,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hours_with_a_step_go_on_after_midnight() {
-        let hours = |hours: &str| around_the_clock(&format!("cron(0 {hours} ? * * *)"));
-        assert_eq!(hours("17/12").as_deref(), Some("cron(0 17-16/12 ? * * *)"));
-        for as_in_cron in ["0/2", "5/10", "17", "*", "24/2", "3/0"] {
-            assert_eq!(hours(as_in_cron), None, "{as_in_cron}");
+    fn hour_steps_continue_past_midnight() {
+        let rewrite_hours =
+            |field: &str| wrap_hours_past_midnight(&format!("cron(0 {field} ? * * *)"));
+        assert_eq!(rewrite_hours("17/12").as_deref(), Some("cron(0 17-16/12 ? * * *)"));
+        for standard_hours in ["0/2", "5/10", "17", "*", "24/2", "3/0"] {
+            assert_eq!(rewrite_hours(standard_hours), None, "{standard_hours}");
         }
     }
 }

@@ -1,181 +1,237 @@
-//! The properties of a step: the members of the answer to `Describe…` for what it has created.
+//! Resolves and validates step properties: the fields of the `Describe…` response for the resource
+//! that a step created.
 
-use api::json_path::Step as Part;
+use api::json_path::PathStep as Part;
 use api::protocol::offload::TaskError;
-use api::records::Reference;
+use api::records::RecordRef;
 use client::ClientError;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::analysis::Analysis;
-use coordinator_core::kinds::function::INVOKE;
+use coordinator_core::kinds::function::INVOKE_OPERATION;
 use coordinator_core::kinds::pipeline::{
-    ANSWERED, Describe, FILES, Root, Step, StepAction, references,
+    CALLBACK_OUTPUTS_PROPERTY, DescribeRequest, FILES_PROPERTY, PathRoot, PipelineStep, StepAction,
+    references,
 };
 use serde_json::{Value, json};
 
 use crate::automl::candidates::report_paths;
-use crate::context::{Api, ApiOptions, Call, Caller};
+use crate::context::{ApiCaller, ApiContext, ApiOptions, OperationCall};
 use crate::error::Result;
-use crate::experiments::trials::Assignment;
-use crate::model::{self, Form};
+use crate::experiments::trials::ExperimentAssignment;
+use crate::model::{self, ShapeLayout};
 use crate::monitors::checks;
-use crate::values::{items, text};
+use crate::values::{array_items, get_str};
 use crate::{jobs, operations};
 
-/// The properties of a tuning step also have the answer to this operation.
-const LIST_TRIALS: &str = "ListTrainingJobsForHyperParameterTuningJob";
-const TUNING: &str = "HyperParameterTuningJob";
-/// The properties of an AutoML step also have the addresses of its reports.
-const REPORTS: &str = "BestCandidateProperties";
-const AUTO_ML: &str = "AutoMLJob";
-/// So many of the best training jobs are among them, as on AWS.
-const TRIALS_MAX: u32 = 50;
+/// A tuning step's properties also include this operation's response.
+const LIST_TRIALS_OPERATION: &str = "ListTrainingJobsForHyperParameterTuningJob";
+const TUNING_JOB: &str = "HyperParameterTuningJob";
+/// An AutoML step's properties also include the URIs of its reports.
+const REPORTS_PROPERTY: &str = "BestCandidateProperties";
+const AUTO_ML_JOB: &str = "AutoMLJob";
+/// The number of top training jobs in a tuning step's properties, as on AWS.
+const MAX_TRIALS: u32 = 50;
 
-/// The handler of [`DESCRIBE`](coordinator_core::kinds::pipeline::DESCRIBE). It blocks.
+/// Handles the [`DESCRIBE`](coordinator_core::kinds::pipeline::DESCRIBE_TASK) task. Blocks the calling
+/// thread.
 ///
 /// # Errors
-/// Why the record cannot be described.
-pub async fn describe_step(options: ApiOptions, input: Describe) -> Result<Value, TaskError> {
-    let Describe { operation, record, sender } = input;
-    let api = Api::of_sender(options, &sender).await?;
-    Ok(describe(&api, &Caller::of(sender), noun(&operation), &record).await?)
+/// Returns the reason why the record cannot be described.
+pub async fn describe_step(
+    options: ApiOptions,
+    input: DescribeRequest,
+) -> Result<Value, TaskError> {
+    let DescribeRequest { operation, record, sender } = input;
+    let api = ApiContext::for_sender(options, &sender).await?;
+    Ok(describe_record(
+        &api,
+        &ApiCaller::from_sender(sender),
+        created_resource(&operation),
+        &record,
+    )
+    .await?)
 }
 
-/// What an operation creates, such as `TrainingJob`.
-fn noun(operation: &str) -> &str {
+/// Returns the resource that an operation creates, such as `TrainingJob`.
+fn created_resource(operation: &str) -> &str {
     operation.trim_start_matches("Create").trim_end_matches("V2")
 }
 
-/// The name under which the record of a step was requested. The id of a model adds its version, and that of a job can add a
-/// number.
-pub(super) async fn name_of(api: &Api, record: &Reference) -> Result<String> {
+/// Returns the name with which a step's record was requested. A model ID appends a version to the
+/// name, and a job ID may append a number.
+pub(super) async fn requested_name(api: &ApiContext, record: &RecordRef) -> Result<String> {
     let id = &record.id;
-    let is_numbered = id.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with('-');
-    if jobs::KINDS.contains(&record.kind.as_str()) && is_numbered {
+    let has_number_suffix = id.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with('-');
+    if jobs::RECORD_KINDS.contains(&record.kind.as_str()) && has_number_suffix {
         match api.client.workload(&record.kind, &format!("@{id}")).await {
             Err(ClientError::NotFound(_)) => {}
-            found => return Ok(found?.name.to_string()),
+            result => return Ok(result?.name.to_string()),
         }
     }
     Ok(id.split(':').take(1).collect())
 }
 
-async fn describe(api: &Api, caller: &Caller, noun: &str, record: &Reference) -> Result<Value> {
+async fn describe_record(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    resource: &str,
+    record: &RecordRef,
+) -> Result<Value> {
     let id = record.id.as_str();
     if record.kind == Analysis::NAME {
-        return checks::describe(api, id).await;
+        return checks::describe_check(api, id).await;
     }
-    if noun == INVOKE {
-        return crate::functions::invocation::describe(api, id).await;
+    if resource == INVOKE_OPERATION {
+        return crate::functions::invocation::describe_step(api, id).await;
     }
-    if noun == "ModelPackage" {
-        return crate::registry::describe(api, caller, id).await;
+    if resource == "ModelPackage" {
+        return crate::registry::describe_package(api, caller, id).await;
     }
-    let mut request = json!({ format!("{noun}Name"): name_of(api, record).await? });
-    let operation = format!("Describe{noun}");
-    let mut reply = operations::answer(Call::new(api, caller, &operation, &request)).await?;
-    if noun == TUNING {
-        let objective = &reply["BestTrainingJob"]["FinalHyperParameterTuningJobObjectiveMetric"];
+
+    let mut request = json!({ format!("{resource}Name"): requested_name(api, record).await? });
+    let operation = format!("Describe{resource}");
+    let mut response =
+        operations::handle_operation(OperationCall::new(api, caller, &operation, &request)).await?;
+
+    if resource == TUNING_JOB {
+        let objective = &response["BestTrainingJob"]["FinalHyperParameterTuningJobObjectiveMetric"];
         let order = if objective["Type"] == "Minimize" { "Ascending" } else { "Descending" };
         request["SortBy"] = "FinalObjectiveMetricValue".into();
-        (request["SortOrder"], request["MaxResults"]) = (order.into(), TRIALS_MAX.into());
-        let mut best = operations::answer(Call::new(api, caller, LIST_TRIALS, &request)).await?;
-        reply["TrainingJobSummaries"] = best["TrainingJobSummaries"].take();
+        (request["SortOrder"], request["MaxResults"]) = (order.into(), MAX_TRIALS.into());
+        let mut best_trials = operations::handle_operation(OperationCall::new(
+            api,
+            caller,
+            LIST_TRIALS_OPERATION,
+            &request,
+        ))
+        .await?;
+        response["TrainingJobSummaries"] = best_trials["TrainingJobSummaries"].take();
     }
-    if noun == AUTO_ML {
-        reply[REPORTS] = report_paths(&reply);
+
+    if resource == AUTO_ML_JOB {
+        response[REPORTS_PROPERTY] = report_paths(&response);
     }
-    if matches!(noun, "TrainingJob" | "ProcessingJob") {
-        // The job did not exist yet when its request was prepared. A trial only groups jobs, so no step fails for it.
-        let joined = async {
-            Assignment::of(api, &reply["ExperimentConfig"]).await?.complete(api, id).await
+
+    if matches!(resource, "TrainingJob" | "ProcessingJob") {
+        // Add the job to its trial now, because the job did not exist when its request was
+        // prepared. Trials only group jobs, so an error here does not fail the step.
+        let join_trial = async {
+            ExperimentAssignment::from_config(api, &response["ExperimentConfig"])
+                .await?
+                .add_job_to_trial(api, id)
+                .await
         };
-        if let Err(error) = joined.await {
+        if let Err(error) = join_trial.await {
             tracing::warn!(job = id, error = error.message, "cannot put a job into its trial");
         }
     }
-    Ok(reply)
+
+    Ok(response)
 }
 
-/// Checks the properties that a value uses against the service model. The engine checks the names of steps, and the
-/// properties of those that make no request.
-pub(super) fn check(value: &Value, steps: &[Step]) -> Result<(), String> {
-    for get in references(value)?.iter().filter(|get| get.root == Root::Steps) {
-        let step = steps.iter().find(|step| step.name == get.name);
+/// Validates the step properties that `value` references against the service model. The engine
+/// validates step names, and the properties of steps that make no API request.
+pub(super) fn validate_references(value: &Value, steps: &[PipelineStep]) -> Result<(), String> {
+    for reference in references(value)?.iter().filter(|reference| reference.root == PathRoot::Steps)
+    {
+        let step = steps.iter().find(|step| step.name == reference.name);
         let Some(StepAction::Request { operation, arguments, .. }) = step.map(|it| &it.action)
         else {
             continue;
         };
-        let wrong = |problem| format!("unknown property of the step `{}`: {problem}", get.name);
-        let keys: Vec<&str> = get.path.iter().map_while(key).collect();
-        if operation == INVOKE {
-            let names =
-                Vec::from_iter(items(&arguments[ANSWERED]).iter().map(|it| text(it, "OutputName")));
-            if get.path.len() == 2 && matches!(keys[..], [ANSWERED, name] if names.contains(&name))
+
+        let unknown_property =
+            |problem| format!("unknown property of the step `{}`: {problem}", reference.name);
+        let keys: Vec<&str> = reference.path.iter().map_while(segment_name).collect();
+        if operation == INVOKE_OPERATION {
+            let names = Vec::from_iter(
+                array_items(&arguments[CALLBACK_OUTPUTS_PROPERTY])
+                    .iter()
+                    .map(|it| get_str(it, "OutputName")),
+            );
+            if reference.path.len() == 2
+                && matches!(keys[..], [CALLBACK_OUTPUTS_PROPERTY, name] if names.contains(&name))
             {
                 continue;
             }
-            return Err(wrong(format!("expected one of its {ANSWERED} [{}]", names.join(", "))));
+            return Err(unknown_property(format!(
+                "expected one of its {CALLBACK_OUTPUTS_PROPERTY} [{}]",
+                names.join(", ")
+            )));
         }
+
         match keys[..] {
-            [FILES, ..] => continue,
-            [REPORTS, name]
-                if noun(operation) == AUTO_ML && report_paths(&Value::Null)[name].is_string() =>
+            [FILES_PROPERTY, ..] => continue,
+            [REPORTS_PROPERTY, name]
+                if created_resource(operation) == AUTO_ML_JOB
+                    && report_paths(&Value::Null)[name].is_string() =>
             {
                 continue;
             }
             [name]
-                if arguments[checks::CHECK].is_object() && checks::PROPERTIES.contains(&name) =>
+                if arguments[checks::CHECK_FIELD].is_object()
+                    && checks::CHECK_PROPERTIES.contains(&name) =>
             {
                 continue;
             }
-            _ if arguments[checks::CHECK].is_object() => {
-                return Err(wrong(format!("expected one of {}", checks::PROPERTIES.join(", "))));
+            _ if arguments[checks::CHECK_FIELD].is_object() => {
+                return Err(unknown_property(format!(
+                    "expected one of {}",
+                    checks::CHECK_PROPERTIES.join(", ")
+                )));
             }
             ["ProcessingOutputConfig", "Outputs", name, ..] => {
-                output(arguments, name).map_err(wrong)?;
+                find_output_index(arguments, name).map_err(unknown_property)?;
             }
             _ => {}
         }
-        let described = match (noun(operation), keys.first()) {
-            (TUNING, Some(&"TrainingJobSummaries")) => LIST_TRIALS.to_owned(),
-            (noun, _) => format!("Describe{noun}"),
+
+        let describe_operation = match (created_resource(operation), keys.first()) {
+            (TUNING_JOB, Some(&"TrainingJobSummaries")) => LIST_TRIALS_OPERATION.to_owned(),
+            (resource, _) => format!("Describe{resource}"),
         };
-        follow(model::output(&described), &get.path).map_err(wrong)?;
+        validate_path(model::output_shape(&describe_operation), &reference.path)
+            .map_err(unknown_property)?;
     }
     Ok(())
 }
 
-fn key(part: &Part) -> Option<&str> {
-    match part {
+fn segment_name(segment: &Part) -> Option<&str> {
+    match segment {
         Part::Name(key) => Some(key),
         _ => None,
     }
 }
 
-/// The place of an output among those of a processing job. `None`: an expression names one of them.
-pub(super) fn output(arguments: &Value, name: &str) -> Result<Option<usize>, String> {
+/// Returns the index of a processing job's output. Returns `None` if any output name is an
+/// expression.
+pub(super) fn find_output_index(arguments: &Value, name: &str) -> Result<Option<usize>, String> {
     let outputs = arguments["ProcessingOutputConfig"]["Outputs"].as_array().into_iter().flatten();
     let names: Option<Vec<&str>> = outputs.map(|output| output["OutputName"].as_str()).collect();
     let Some(names) = names else { return Ok(None) };
-    let place = names.iter().position(|known| *known == name);
-    let known = || if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    place.map(Some).ok_or_else(|| format!("it has no output `{name}`; its outputs: {}", known()))
+    let index = names.iter().position(|output_name| *output_name == name);
+    let format_names = || if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    index
+        .map(Some)
+        .ok_or_else(|| format!("it has no output `{name}`; its outputs: {}", format_names()))
 }
 
-fn follow(mut shape: &'static str, path: &[Part]) -> Result<(), String> {
-    for part in path {
-        let name = match part {
+fn validate_path(mut shape: &'static str, path: &[Part]) -> Result<(), String> {
+    for segment in path {
+        let name = match segment {
             Part::Name(key) => key.clone(),
             Part::Index(index) => format!("[{index}]"),
             _ => return Err("found a selection of several values, expected one".into()),
         };
-        shape = match (model::form(shape), part) {
-            (Form::List(inner), _) | (Form::Map(inner), Part::Name(_)) => inner,
-            (Form::Structure(members), _) => {
-                let found = members.iter().find(|(member, _)| *member == name);
-                found.map(|(_, inner)| *inner).ok_or_else(|| {
-                    let known: Vec<&str> = members.iter().map(|(member, _)| *member).collect();
-                    format!("found `{name}`, expected one of {}", known.join(", "))
+
+        shape = match (model::shape_layout(shape), segment) {
+            (ShapeLayout::List(inner), _) | (ShapeLayout::Map(inner), Part::Name(_)) => inner,
+            (ShapeLayout::Structure(members), _) => {
+                let entry = members.iter().find(|(member, _)| *member == name);
+                entry.map(|(_, inner)| *inner).ok_or_else(|| {
+                    let member_names: Vec<&str> =
+                        members.iter().map(|(member, _)| *member).collect();
+                    format!("found `{name}`, expected one of {}", member_names.join(", "))
                 })?
             }
             _ => return Err(format!("found `{name}` after a value that has no such part")),

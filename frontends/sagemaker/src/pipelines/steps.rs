@@ -1,26 +1,26 @@
-//! The steps of an execution, and the answers to its callbacks.
+//! Lists an execution's steps and completes its callback steps.
 
 use std::collections::BTreeMap;
 
-use api::records::Reference;
+use api::records::RecordRef;
 use api::spec::command::KIND_COMMAND;
-use coordinator_core::kinds::function::INVOKE;
+use coordinator_core::kinds::function::INVOKE_OPERATION;
 use coordinator_core::kinds::pipeline::{
-    self, ANSWERED, Answer, OUTCOME, PipelineAnswer, PipelineRun, PipelineSpec, Step, StepAction,
-    StepState, StepStatus,
+    self, CALLBACK_OUTPUTS_PROPERTY, CallbackResponse, CallbackResponseKind, OUTCOME_PROPERTY,
+    PipelineRun, PipelineSpec, PipelineStep, StepAction, StepState, StepStatus,
 };
 use serde_json::{Value, json};
 
-use super::executions::{self, Run, refusal};
-use super::{kept, present, properties, title};
-use crate::context::{Api, Call, Caller};
+use super::executions::{self, RunRecord, map_execution_error};
+use super::{display_name, non_null_fields, properties, stored_request};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::monitors::checks;
-use crate::values::{self, name_of, seconds, text};
+use crate::values::{self, get_str, to_epoch_seconds, to_record_name};
 
-/// For each kind of records: its member in `Metadata`, and its kind in resource names.
-const RESOURCES: [(&str, &str, &str); 7] = [
+/// Each entry is `(record kind, field in Metadata, ARN resource type)`.
+const RESOURCE_TYPES: [(&str, &str, &str); 7] = [
     (KIND_COMMAND, "TrainingJob", "training-job"),
     ("job", "TrainingJob", "training-job"),
     ("tuning", "TuningJob", "hyper-parameter-tuning-job"),
@@ -30,137 +30,177 @@ const RESOURCES: [(&str, &str, &str); 7] = [
     ("endpoint", "Endpoint", "endpoint"),
 ];
 
-/// A parameter as the API writes it.
-pub(super) fn named((name, value): (&String, &Value)) -> Value {
-    json!({ "Name": name, "Value": pipeline::text(value) })
+/// Formats a parameter as a `Name`/`Value` object.
+pub(super) fn parameter_to_json((name, value): (&String, &Value)) -> Value {
+    json!({ "Name": name, "Value": pipeline::to_plain_string(value) })
 }
 
-/// The parameters in a member of a request.
-pub(super) fn by_name(list: &Value) -> Result<BTreeMap<String, Value>> {
-    let mut all = BTreeMap::new();
-    for one in list.as_array().into_iter().flatten() {
-        let name = text(one, "Name");
-        if all.insert(name.to_owned(), one["Value"].clone()).is_some() {
+/// Parses a list of `Name`/`Value` objects, rejecting duplicate names.
+pub(super) fn parse_parameters(list: &Value) -> Result<BTreeMap<String, Value>> {
+    let mut parameters = BTreeMap::new();
+    for parameter in list.as_array().into_iter().flatten() {
+        let name = get_str(parameter, "Name");
+        if parameters.insert(name.to_owned(), parameter["Value"].clone()).is_some() {
             return Err(ApiError::validation(format!("the parameter `{name}` is given twice")));
         }
     }
-    Ok(all)
+    Ok(parameters)
 }
 
-/// Answers a callback, and returns its run.
-pub(super) async fn answer(api: &Api, request: &Value, failure: Option<&str>) -> Result<Run> {
-    let answer = Answer {
+/// Reports a callback step's result and returns its run.
+pub(super) async fn complete_callback(
+    api: &ApiContext,
+    request: &Value,
+    failure: Option<&str>,
+) -> Result<RunRecord> {
+    let callback_result = CallbackResponse {
         failure: failure.map(str::to_owned),
-        outputs: by_name(&request["OutputParameters"])?,
-        ..Answer::default()
+        outputs: parse_parameters(&request["OutputParameters"])?,
+        ..CallbackResponse::default()
     };
-    let apply = answer.to(name_of(text(request, "CallbackToken"))?);
-    let answered = api.client.applied::<PipelineAnswer>(apply).await.map_err(refusal)?;
-    Ok(api.client.record::<PipelineRun>(&answered.spec.run).await?)
+    let apply = callback_result.to_request(to_record_name(get_str(request, "CallbackToken"))?);
+    let result_record = api
+        .client
+        .apply_request::<CallbackResponseKind>(apply)
+        .await
+        .map_err(map_execution_error)?;
+    Ok(api.client.record::<PipelineRun>(&result_record.spec.run).await?)
 }
 
-/// The steps that have begun, the latest first.
-pub(super) async fn list(call: Call<'_>, run: &Run, copy: &PipelineSpec) -> Result<Value> {
-    let Call { api, caller, request, .. } = call;
-    let (pipeline, steps) = (title(copy, run.spec.pipeline.as_str()), &copy.definition.steps);
-    let known: BTreeMap<&str, _> =
-        steps.iter().zip(0..).map(|(step, number)| (step.name.as_str(), (step, number))).collect();
+/// Lists the steps that have started, newest first by default.
+pub(super) async fn list_steps(
+    call: OperationCall<'_>,
+    run: &RunRecord,
+    pipeline_snapshot: &PipelineSpec,
+) -> Result<Value> {
+    let OperationCall { api, caller, request, .. } = call;
+    let pipeline = display_name(pipeline_snapshot, run.spec.pipeline.as_str());
+    let steps = &pipeline_snapshot.definition.steps;
+    let steps_by_name: BTreeMap<&str, _> =
+        steps.iter().zip(0..).map(|(step, index)| (step.name.as_str(), (step, index))).collect();
+
     let mut statuses = run.status.steps.clone();
-    // This API knows its own jobs by their names, and those of `cluster` by their ids.
+    // This API identifies its own jobs by name, and jobs from the `cluster` CLI by ID.
     for step in steps.iter().filter(|step| matches!(step.action, StepAction::Request { .. })) {
         let record = statuses.get_mut(&step.name).and_then(|status| status.record.as_mut());
-        if let Some(job) = record.filter(|record| jobs::KINDS.contains(&record.kind.as_str())) {
-            job.id = properties::name_of(api, job).await?;
+        if let Some(job) =
+            record.filter(|record| jobs::RECORD_KINDS.contains(&record.kind.as_str()))
+        {
+            job.id = properties::requested_name(api, job).await?;
         }
     }
-    // A check that has failed has no properties, but its metadata name the violations.
+
+    // A failed check has no properties, but its metadata must still point to the violations.
     for status in statuses.values_mut().filter(|status| status.properties.is_null()) {
         if let Some(record) = status.record.as_ref().filter(|it| it.kind == "analysis") {
-            status.properties = checks::describe(api, &record.id).await.unwrap_or_default();
+            status.properties = checks::describe_check(api, &record.id).await.unwrap_or_default();
         }
     }
-    let listed = statuses.iter().filter_map(|(name, status)| {
-        // The elements of a list are `NAME[INDEX]`.
-        let (step, number): (&Step, u32) = *known.get(name.split('[').next()?)?;
+
+    let entries = statuses.iter().filter_map(|(name, status)| {
+        // A step that runs once per list element has statuses named `NAME[INDEX]`.
+        let (step, index): (&PipelineStep, u32) = *steps_by_name.get(name.split('[').next()?)?;
         let started_ms = status.started_ms.or(status.ended_ms).unwrap_or(run.created_ms);
-        let source = |state| {
+        let source_execution = |state| {
             let id = status.from_run.as_ref().filter(|_| status.state == state)?;
-            Some(json!({ "SourcePipelineExecutionArn": executions::arn(caller, pipeline, id) }))
+            Some(json!({ "SourcePipelineExecutionArn": executions::execution_arn(caller, pipeline, id) }))
         };
-        let members = present(json!({
+        let fields = non_null_fields(json!({
             "StepName": name,
             "StepDisplayName": Some(&step.title).filter(|it| !it.is_empty()),
             "StepDescription": Some(&step.description).filter(|it| !it.is_empty()),
             "StepStatus": step_status(run, status.state)?,
-            "StartTime": seconds(started_ms),
-            "EndTime": status.ended_ms.map(seconds),
+            "StartTime": to_epoch_seconds(started_ms),
+            "EndTime": status.ended_ms.map(to_epoch_seconds),
             "AttemptCount": status.attempts,
-            "FailureReason": (status.state == StepState::Failed).then(|| jobs::failure(&status.reason)),
-            "CacheHitResult": source(StepState::Cached),
-            "SelectiveExecutionResult": source(StepState::Reused),
-            "Metadata": metadata(caller, copy, step, status),
+            "FailureReason": (status.state == StepState::Failed).then(|| jobs::truncate_failure_reason(&status.reason)),
+            "CacheHitResult": source_execution(StepState::Cached),
+            "SelectiveExecutionResult": source_execution(StepState::Reused),
+            "Metadata": build_metadata(caller, pipeline_snapshot, step, status),
         }));
-        Some((format!("{started_ms:020} {number:010} {name}"), members.into()))
+        Some((format!("{started_ms:020} {index:010} {name}"), fields.into()))
     });
-    // The SDK reads only the first page, also to find the result of a function.
-    let (is_ascending, all) = (request["SortOrder"] == "Ascending", u32::MAX.into());
-    values::cut(request, "PipelineExecutionSteps", listed.collect(), is_ascending, all)
+
+    // Default to a single page: the SDK reads only the first, even when it looks for a function's
+    // result.
+    let is_ascending = request["SortOrder"] == "Ascending";
+    let page_size = u32::MAX.into();
+    values::paginate_entries(
+        request,
+        "PipelineExecutionSteps",
+        entries.collect(),
+        is_ascending,
+        page_size,
+    )
 }
 
-fn step_status(run: &Run, state: StepState) -> Option<&'static str> {
+fn step_status(run: &RunRecord, state: StepState) -> Option<&'static str> {
     Some(match state {
         StepState::Pending | StepState::Skipped => return None,
         StepState::Succeeded | StepState::Cached | StepState::Reused => "Succeeded",
         StepState::Failed => "Failed",
         StepState::Stopped => "Stopped",
-        StepState::Running | StepState::Waiting | StepState::Retrying => executions::status(run),
+        StepState::Running | StepState::Waiting | StepState::Retrying => {
+            executions::execution_status(run)
+        }
     })
 }
 
-fn metadata(caller: &Caller, copy: &PipelineSpec, step: &Step, status: &StepStatus) -> Value {
-    let found = match &step.action {
-        // Only this one has the capitals of its group.
+fn build_metadata(
+    caller: &ApiCaller,
+    pipeline_snapshot: &PipelineSpec,
+    step: &PipelineStep,
+    status: &StepStatus,
+) -> Value {
+    let action_metadata = match &step.action {
+        // Only this ARN preserves the group name's capitalization.
         _ if status.properties["ModelPackageArn"].is_string() => {
             Some(json!({ "RegisterModel": { "Arn": status.properties["ModelPackageArn"] } }))
         }
-        StepAction::Start { .. } => status.record.as_ref().and_then(|it| resource(caller, "", it)),
-        StepAction::Request { operation, arguments, .. } if operation == INVOKE => {
-            let outputs = status.properties[ANSWERED].as_object().into_iter().flatten();
-            let arn = crate::functions::arn(caller, text(arguments, "FunctionName"));
+        StepAction::Start { .. } => {
+            status.record.as_ref().and_then(|it| resource_metadata(caller, "", it))
+        }
+        StepAction::Request { operation, arguments, .. } if operation == INVOKE_OPERATION => {
+            let outputs =
+                status.properties[CALLBACK_OUTPUTS_PROPERTY].as_object().into_iter().flatten();
+            let arn = crate::functions::function_arn(caller, get_str(arguments, "FunctionName"));
             Some(
-                json!({ "Lambda": { "Arn": arn, ANSWERED: outputs.map(named).collect::<Value>() } }),
+                json!({ "Lambda": { "Arn": arn, CALLBACK_OUTPUTS_PROPERTY: outputs.map(parameter_to_json).collect::<Value>() } }),
             )
         }
         StepAction::Request { operation, .. } => {
-            status.record.as_ref().and_then(|it| resource(caller, operation, it))
+            status.record.as_ref().and_then(|it| resource_metadata(caller, operation, it))
         }
-        StepAction::Condition(_) => status.properties[OUTCOME].as_bool().map(
+        StepAction::Condition(_) => status.properties[OUTCOME_PROPERTY].as_bool().map(
             |outcome| json!({ "Condition": { "Outcome": if outcome { "True" } else { "False" } } }),
         ),
         StepAction::Fail(_) => Some(json!({ "Fail": { "ErrorMessage": status.reason } })),
         StepAction::Callback { .. } => {
-            let outputs = status.properties[ANSWERED].as_object().into_iter().flatten();
-            let members = present(json!({
+            let outputs =
+                status.properties[CALLBACK_OUTPUTS_PROPERTY].as_object().into_iter().flatten();
+            let fields = non_null_fields(json!({
                 "CallbackToken": status.token,
-                "SqsQueueUrl": kept(copy.request.as_ref())["SqsQueueUrls"][&step.name],
-                "OutputParameters": outputs.map(named).collect::<Value>(),
+                "SqsQueueUrl": stored_request(pipeline_snapshot.request.as_ref())["SqsQueueUrls"][&step.name],
+                "OutputParameters": outputs.map(parameter_to_json).collect::<Value>(),
             }));
-            Some(json!({ "Callback": members }))
+            Some(json!({ "Callback": fields }))
         }
     };
-    checks::metadata(&status.properties).or(found).unwrap_or_else(|| json!({}))
+
+    checks::step_metadata(&status.properties).or(action_metadata).unwrap_or_else(|| json!({}))
 }
 
-/// `operation`: the one that has created the record, if any.
-fn resource(caller: &Caller, operation: &str, record: &Reference) -> Option<Value> {
-    let (member, kind, name) = match operation {
+/// Builds the metadata that links a step to its record. `operation` is the API operation that
+/// created the record, or empty.
+fn resource_metadata(caller: &ApiCaller, operation: &str, record: &RecordRef) -> Option<Value> {
+    let (field, kind, name) = match operation {
         "CreateProcessingJob" => ("ProcessingJob", "processing-job", record.id.clone()),
         "CreateAutoMLJob" | "CreateAutoMLJobV2" => ("AutoMLJob", "automl-job", record.id.clone()),
         "CreateModel" => ("Model", "model", record.id.split(':').next()?.to_owned()),
         _ => {
-            let (_, member, kind) = RESOURCES.iter().find(|(kind, ..)| *kind == record.kind)?;
-            (*member, *kind, record.id.replace(':', "/"))
+            let (_, field, kind) = RESOURCE_TYPES.iter().find(|(kind, ..)| *kind == record.kind)?;
+            (*field, *kind, record.id.replace(':', "/"))
         }
     };
-    Some(json!({ member: { "Arn": caller.arn(kind, &name) } }))
+    Some(json!({ field: { "Arn": caller.arn(kind, &name) } }))
 }

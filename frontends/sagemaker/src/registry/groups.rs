@@ -1,103 +1,116 @@
-//! Model package groups. As on AWS, the versions of one that this API has created need approval.
+//! Implements model package groups. As on AWS, versions in a group created through this API require
+//! approval.
 
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use client::ClientError;
 use coordinator_core::kinds::model_group::{ModelGroup, ModelGroupSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
-use super::{name_in, user};
-use crate::context::{Api, Call, Caller};
+use super::{name_from_arn, user_context};
+use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::values::{self, ListOperation, get_str, to_epoch_seconds, to_record_name};
 
-const ARN: &str = "model-package-group";
-/// The detail with the resource policy. It is kept, and has no effect.
-const POLICY: &str = "sagemaker:ResourcePolicy";
+const RESOURCE_TYPE: &str = "model-package-group";
+/// The key in `details` for the resource policy, which is stored but not enforced.
+const POLICY_DETAIL_KEY: &str = "sagemaker:ResourcePolicy";
 
-type Group = RecordOf<ModelGroup>;
+type GroupRecord = RecordOf<ModelGroup>;
 
-pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(super) async fn handle_operation(
+    OperationCall { api, caller, operation, request }: OperationCall<'_>,
+) -> Result<Value> {
     if operation == "ListModelPackageGroups" {
-        return list(api, caller, request).await;
+        return list_groups(api, caller, request).await;
     }
-    let title = text(request, "ModelPackageGroupName");
-    let name = name_of(name_in(title))?;
-    let arn = caller.arn(ARN, name.as_str());
+
+    let title = get_str(request, "ModelPackageGroupName");
+    let name = to_record_name(name_from_arn(title))?;
+    let arn = caller.arn(RESOURCE_TYPE, name.as_str());
     if operation == "CreateModelPackageGroup" {
-        let description = text(request, "ModelPackageGroupDescription").to_owned();
-        let (spec, tags) = (ModelGroupSpec { description, ..new(title) }, values::tags(request));
-        return match api.client.apply::<ModelGroup>(name, &spec, tags, Expected::Absent).await {
+        let description = get_str(request, "ModelPackageGroupDescription").to_owned();
+        let spec = ModelGroupSpec { description, ..new_group_spec(title) };
+        let tags = values::parse_tags(request);
+        return match api.client.apply::<ModelGroup>(name, &spec, tags, Precondition::Absent).await {
             Err(ClientError::Exists(_)) => {
                 Err(ApiError::validation(format!("Model Package Group already exists: {arn}")))
             }
-            created => Ok(created.map(|_| json!({ "ModelPackageGroupArn": arn }))?),
+            result => Ok(result.map(|_| json!({ "ModelPackageGroupArn": arn }))?),
         };
     }
-    let group = find(api, caller, title).await?;
+
+    let group = find_group(api, caller, title).await?;
     match operation {
         "DescribeModelPackageGroup" => {
-            let mut reply = summary(caller, &group);
-            reply.insert("CreatedBy".into(), user(&group.owner));
-            Ok(reply.into())
+            let mut response = summarize_group(caller, &group);
+            response.insert("CreatedBy".into(), user_context(&group.owner));
+            Ok(response.into())
         }
         "DeleteModelPackageGroup" => match api.client.delete(ModelGroup::NAME, &group.id).await {
             Err(ClientError::Conflict(_)) => Err(ApiError::validation(format!(
                 "Model Package Group {arn} cannot be deleted because it still contains Model Packages."
             ))),
-            deleted => Ok(deleted.map(|_| json!({}))?),
+            result => Ok(result.map(|_| json!({}))?),
         },
-        "GetModelPackageGroupPolicy" => match group.spec.details.get(POLICY) {
+        "GetModelPackageGroupPolicy" => match group.spec.details.get(POLICY_DETAIL_KEY) {
             Some(policy) => Ok(json!({ "ResourcePolicy": policy })),
             None => Err(ApiError::validation(format!("Cannot find resource policy for: {arn}"))),
         },
         _ => {
             let policy = request.get("ResourcePolicy");
-            let set = |group: &mut Group| {
-                group.spec.details.remove(POLICY);
-                group.spec.details.extend(policy.map(|it| (POLICY.to_owned(), it.clone())));
+            let set_policy = |group: &mut GroupRecord| {
+                group.spec.details.remove(POLICY_DETAIL_KEY);
+                group
+                    .spec
+                    .details
+                    .extend(policy.map(|it| (POLICY_DETAIL_KEY.to_owned(), it.clone())));
                 Ok(())
             };
-            api.client.update::<ModelGroup, ApiError>(&group.id, set).await?;
+            api.client.update::<ModelGroup, ApiError>(&group.id, set_policy).await?;
             Ok(policy.map_or(json!({}), |_| json!({ "ModelPackageGroupArn": arn })))
         }
     }
 }
 
-/// A group of this API.
-pub(super) fn new(title: &str) -> ModelGroupSpec {
+/// Returns the default spec for a group created through this API.
+pub(super) fn new_group_spec(title: &str) -> ModelGroupSpec {
     ModelGroupSpec { title: title.to_owned(), requires_approval: true, ..ModelGroupSpec::default() }
 }
 
-/// A group by its name or ARN.
-pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Group> {
-    let name = name_of(name_in(text))?;
-    let arn = caller.arn(ARN, name.as_str());
-    let missing = || ApiError::validation(format!("ModelPackageGroup {arn} does not exist."));
-    api.client.group_of(&name).await?.ok_or_else(missing)
+/// Finds a group by name or ARN.
+pub(crate) async fn find_group(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    name_or_arn: &str,
+) -> Result<GroupRecord> {
+    let name = to_record_name(name_from_arn(name_or_arn))?;
+    let arn = caller.arn(RESOURCE_TYPE, name.as_str());
+    let not_found = || ApiError::validation(format!("ModelPackageGroup {arn} does not exist."));
+    api.client.model_group_by_name(&name).await?.ok_or_else(not_found)
 }
 
-/// Its title, unless MLflow has given it one by which this API does not find it.
-pub(super) fn shown_name(group: &Group) -> &str {
+/// Returns the group's title, or its ID if MLflow has set a title that this API cannot look up.
+pub(super) fn display_name(group: &GroupRecord) -> &str {
     if group.spec.title.eq_ignore_ascii_case(&group.id) { &group.spec.title } else { &group.id }
 }
 
-fn summary(caller: &Caller, group: &Group) -> Map<String, Value> {
-    let members = [
-        ("ModelPackageGroupName", shown_name(group).into()),
-        ("ModelPackageGroupArn", caller.arn(ARN, &group.id).into()),
+fn summarize_group(caller: &ApiCaller, group: &GroupRecord) -> Map<String, Value> {
+    let fields = [
+        ("ModelPackageGroupName", display_name(group).into()),
+        ("ModelPackageGroupArn", caller.arn(RESOURCE_TYPE, &group.id).into()),
         ("ModelPackageGroupDescription", group.spec.description.as_str().into()),
         ("ModelPackageGroupStatus", "Completed".into()),
-        ("CreationTime", seconds(group.created_ms)),
+        ("CreationTime", to_epoch_seconds(group.created_ms)),
     ];
-    members.into_iter().filter(|(_, it)| it != "").map(|(name, it)| (name.into(), it)).collect()
+    fields.into_iter().filter(|(_, it)| it != "").map(|(name, it)| (name.into(), it)).collect()
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    const MEMBER: &str = "ModelPackageGroupSummaryList";
+async fn list_groups(api: &ApiContext, caller: &ApiCaller, request: &Value) -> Result<Value> {
+    const LIST_FIELD: &str = "ModelPackageGroupSummaryList";
     if request["CrossAccountFilterOption"] == "CrossAccount" {
-        return Ok(json!({ MEMBER: [] }));
+        return Ok(json!({ LIST_FIELD: [] }));
     }
-    let listing = Listing::plain("ModelPackageGroup", &[ModelGroup::NAME], MEMBER);
-    values::list(api, request, &listing, |group| summary(caller, &group)).await
+    let listing = ListOperation::unfiltered("ModelPackageGroup", &[ModelGroup::NAME], LIST_FIELD);
+    values::list_records(api, request, &listing, |group| summarize_group(caller, &group)).await
 }

@@ -1,6 +1,8 @@
-//! AWS's event stream (`application/vnd.amazon.eventstream`), in which an answer arrives part by part.
+//! Encodes the AWS event stream format (`application/vnd.amazon.eventstream`), used for streaming
+//! responses.
 //!
-//! A message has its length and that of its headers, their CRC-32, the headers, the payload, and the CRC-32 of all that.
+//! A message consists of the total length, the header length, a CRC-32 of both lengths, the
+//! headers, the payload, and a CRC-32 of everything before it.
 
 use std::convert::Infallible;
 
@@ -9,22 +11,23 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 
 pub(super) const CONTENT_TYPE: &str = "application/vnd.amazon.eventstream";
-/// Largest payload of an event. Clients refuse much larger ones.
-const PAYLOAD_BYTES_MAX: usize = 1 << 20;
-/// The type of a header whose value is a text.
-const TEXT: u8 = 7;
+/// The payload limit per event. Clients reject much larger events.
+const MAX_PAYLOAD_BYTES: usize = 1 << 20;
+/// The type code for a header with a string value.
+const STRING_HEADER_TYPE: u8 = 7;
 
-/// The events of an answer. If it breaks off, the last one is an error that begins with `broken`.
-pub(super) fn of(answer: Body, broken: String) -> Body {
-    let start = Some((answer.into_data_stream(), broken));
-    Body::from_stream(stream::unfold(start, async |state| {
-        let (mut parts, broken) = state?;
+/// Encodes a response body as events. If the body fails midway, the last event is an error that
+/// starts with `error_prefix`.
+pub(super) fn encode_stream(body: Body, error_prefix: String) -> Body {
+    let initial_state = Some((body.into_data_stream(), error_prefix));
+    Body::from_stream(stream::unfold(initial_state, async |state| {
+        let (mut parts, error_prefix) = state?;
         let (events, state) = match parts.next().await? {
             Ok(part) => {
-                let events = part.chunks(PAYLOAD_BYTES_MAX).map(payload_part).collect::<Vec<_>>();
-                (events.concat(), Some((parts, broken)))
+                let events = part.chunks(MAX_PAYLOAD_BYTES).map(payload_part).collect::<Vec<_>>();
+                (events.concat(), Some((parts, error_prefix)))
             }
-            Err(error) => (stream_error(&format!("{broken}: {error}")), None),
+            Err(error) => (stream_error(&format!("{error_prefix}: {error}")), None),
         };
         Some((Ok::<_, Infallible>(events), state))
     }))
@@ -36,7 +39,7 @@ fn payload_part(bytes: &[u8]) -> Vec<u8> {
         (":content-type", "application/octet-stream"),
         (":message-type", "event"),
     ];
-    message(&headers, bytes)
+    encode_message(&headers, bytes)
 }
 
 fn stream_error(text: &str) -> Vec<u8> {
@@ -46,30 +49,33 @@ fn stream_error(text: &str) -> Vec<u8> {
         (":message-type", "exception"),
     ];
     let body = json!({ "Message": text, "ErrorCode": "StreamBroken" });
-    message(&headers, body.to_string().as_bytes())
+    encode_message(&headers, body.to_string().as_bytes())
 }
 
-fn message(headers: &[(&str, &str)], payload: &[u8]) -> Vec<u8> {
-    let mut head = Vec::new();
+fn encode_message(headers: &[(&str, &str)], payload: &[u8]) -> Vec<u8> {
+    let mut header_bytes = Vec::new();
     for (name, value) in headers {
-        head.push(name.len() as u8);
-        head.extend(name.as_bytes());
-        head.push(TEXT);
-        head.extend((value.len() as u16).to_be_bytes());
-        head.extend(value.as_bytes());
+        header_bytes.push(name.len() as u8);
+        header_bytes.extend(name.as_bytes());
+        header_bytes.push(STRING_HEADER_TYPE);
+        header_bytes.extend((value.len() as u16).to_be_bytes());
+        header_bytes.extend(value.as_bytes());
     }
-    let length = 16 + head.len() + payload.len();
+
+    // The two lengths and the two checksums take four bytes each.
+    let length = 16 + header_bytes.len() + payload.len();
     let mut message = Vec::with_capacity(length);
-    message.extend([length, head.len()].into_iter().flat_map(|it| (it as u32).to_be_bytes()));
-    seal(&mut message);
-    message.extend(head);
+    message
+        .extend([length, header_bytes.len()].into_iter().flat_map(|it| (it as u32).to_be_bytes()));
+    append_crc(&mut message);
+    message.extend(header_bytes);
     message.extend(payload);
-    seal(&mut message);
+    append_crc(&mut message);
     message
 }
 
-/// Appends the CRC-32 of what is there.
-fn seal(message: &mut Vec<u8>) {
+/// Appends the CRC-32 of the bytes so far.
+fn append_crc(message: &mut Vec<u8>) {
     let mut crc = flate2::Crc::new();
     crc.update(message);
     message.extend(crc.sum().to_be_bytes());

@@ -1,267 +1,341 @@
-//! Translates the policies of Application Auto Scaling: target tracking, and steps.
+//! Translates Application Auto Scaling's target tracking and step scaling policies.
 
 use coordinator_core::kinds::alarm::{self, AlarmRecord, Statistic};
 use coordinator_core::kinds::endpoint::{
-    Adjustment, CustomMetric, Metric, Policy, Scaling, Step, StepPolicy,
+    AdjustmentType, CustomMetric, ScalingConfig, StepAdjustment, StepPolicy, TargetPolicy,
+    TrackedMetric,
 };
 use serde_json::{Value, json};
 
-use super::{Target, member, present};
-use crate::context::ACCOUNT;
+use super::{ScalableTarget, parse_field, without_nulls};
+use crate::context::AWS_ACCOUNT_ID;
 use crate::error::{ApiError, Result};
-use crate::values::{refuse, seconds, text};
+use crate::values::{get_str, reject_if_used, to_epoch_seconds};
 
-/// The types of policies, and the members with their settings.
-const TRACKING: (&str, &str) =
+/// Each pair is a policy type and the request field that holds its settings.
+const TARGET_TRACKING: (&str, &str) =
     ("TargetTrackingScaling", "TargetTrackingScalingPolicyConfiguration");
-const STEPS: (&str, &str) = ("StepScaling", "StepScalingPolicyConfiguration");
-const PREDEFINED: &str = "PredefinedMetricSpecification";
-const CUSTOMIZED: &str = "CustomizedMetricSpecification";
-/// The metrics that the leader knows itself: their names as predefined metrics, and in CloudWatch.
-const OWN: [(Metric, Option<&str>, &str, Statistic); 4] = [
+const STEP_SCALING: (&str, &str) = ("StepScaling", "StepScalingPolicyConfiguration");
+const PREDEFINED_METRIC_FIELD: &str = "PredefinedMetricSpecification";
+const CUSTOM_METRIC_FIELD: &str = "CustomizedMetricSpecification";
+/// The metrics that the leader tracks natively, as
+/// `(metric, predefined metric name, CloudWatch name, statistic)`.
+const NATIVE_METRICS: [(TrackedMetric, Option<&str>, &str, Statistic); 4] = [
     (
-        Metric::Requests,
+        TrackedMetric::Requests,
         Some("SageMakerVariantInvocationsPerInstance"),
         "InvocationsPerInstance",
         Statistic::Sum,
     ),
     (
-        Metric::Concurrency,
+        TrackedMetric::Concurrency,
         Some("SageMakerVariantConcurrentRequestsPerModelHighResolution"),
         "ConcurrentRequestsPerModel",
         Statistic::Average,
     ),
     (
-        Metric::Utilization,
+        TrackedMetric::Utilization,
         Some("SageMakerVariantProvisionedConcurrencyUtilization"),
         "ServerlessProvisionedConcurrencyUtilization",
         Statistic::Average,
     ),
-    (Metric::Backlog, None, "ApproximateBacklogSizePerInstance", Statistic::Average),
+    (TrackedMetric::Backlog, None, "ApproximateBacklogSizePerInstance", Statistic::Average),
 ];
-/// What components call the first two.
-const OF_COPIES: [(Metric, &str); 2] = [
-    (Metric::Requests, "SageMakerInferenceComponentInvocationsPerCopy"),
-    (Metric::Concurrency, "SageMakerInferenceComponentConcurrentRequestsPerCopyHighResolution"),
+/// The predefined metric names for inference components.
+const COMPONENT_METRICS: [(TrackedMetric, &str); 2] = [
+    (TrackedMetric::Requests, "SageMakerInferenceComponentInvocationsPerCopy"),
+    (
+        TrackedMetric::Concurrency,
+        "SageMakerInferenceComponentConcurrentRequestsPerCopyHighResolution",
+    ),
 ];
-const ADJUSTMENTS: [(&str, Adjustment); 3] = [
-    ("ChangeInCapacity", Adjustment::Change),
-    ("PercentChangeInCapacity", Adjustment::Percent),
-    ("ExactCapacity", Adjustment::Exact),
+const ADJUSTMENT_TYPES: [(&str, AdjustmentType); 3] = [
+    ("ChangeInCapacity", AdjustmentType::Change),
+    ("PercentChangeInCapacity", AdjustmentType::Percent),
+    ("ExactCapacity", AdjustmentType::Exact),
 ];
-/// AWS's default for the cooldowns of endpoints, in seconds.
-const COOLDOWN: u32 = 300;
+/// AWS's default cooldown for endpoints.
+const DEFAULT_COOLDOWN_SECONDS: u32 = 300;
 
-fn arn(target: &Target<'_>, name: &str) -> String {
-    target.arn_of("scalingPolicy", &format!("policyName/{name}"))
+fn policy_arn(target: &ScalableTarget<'_>, name: &str) -> String {
+    target.child_arn("scalingPolicy", &format!("policyName/{name}"))
 }
 
-pub(super) fn put(target: &Target<'_>, scaling: &mut Scaling, request: &Value) -> Result<Value> {
-    let name = text(request, "PolicyName");
-    let is_stepped = request[STEPS.1].is_object();
-    match request["PolicyType"].as_str().unwrap_or(if is_stepped { STEPS.0 } else { TRACKING.0 }) {
-        found if found == TRACKING.0 => {
-            let policy = tracking(target, name, &request[TRACKING.1])?;
-            // One that came with the limits gives way.
-            let mut given = scaling.policies.iter().filter(|it| it.request.is_some());
-            if let Some(other) = given.find(|it| it.metric == policy.metric && it.name != name) {
-                let text = format!(
+pub(super) fn put(
+    target: &ScalableTarget<'_>,
+    scaling: &mut ScalingConfig,
+    request: &Value,
+) -> Result<Value> {
+    let name = get_str(request, "PolicyName");
+    let has_step_config = request[STEP_SCALING.1].is_object();
+    match request["PolicyType"].as_str().unwrap_or(if has_step_config {
+        STEP_SCALING.0
+    } else {
+        TARGET_TRACKING.0
+    }) {
+        policy_type if policy_type == TARGET_TRACKING.0 => {
+            let policy = parse_tracking_policy(target, name, &request[TARGET_TRACKING.1])?;
+            // Only policies created through this API conflict. A policy that was set along with the
+            // scaling limits is replaced.
+            let mut api_policies = scaling.policies.iter().filter(|it| it.request.is_some());
+            if let Some(other) =
+                api_policies.find(|it| it.metric == policy.metric && it.name != name)
+            {
+                let message = format!(
                     "{} already has the policy `{}` for this metric",
                     target.id, other.name
                 );
-                return Err(ApiError::validation(text));
+                return Err(ApiError::validation(message));
             }
-            scaling.track(policy);
+            scaling.set_target_policy(policy);
         }
-        found if found == STEPS.0 => {
-            let policy = steps(name, &request[STEPS.1])?;
+        policy_type if policy_type == STEP_SCALING.0 => {
+            let policy = parse_step_policy(name, &request[STEP_SCALING.1])?;
             scaling.remove_policy(name);
             scaling.steps.push(policy);
         }
         other => {
             return Err(ApiError::validation(format!(
                 "PolicyType is {other:.80}, but only {} and {} are available here",
-                TRACKING.0, STEPS.0
+                TARGET_TRACKING.0, STEP_SCALING.0
             )));
         }
     }
-    Ok(json!({ "PolicyARN": arn(target, name), "Alarms": [] }))
+
+    Ok(json!({ "PolicyARN": policy_arn(target, name), "Alarms": [] }))
 }
 
-pub(super) fn delete(target: &Target<'_>, scaling: &mut Scaling, request: &Value) -> Result<()> {
-    let name = text(request, "PolicyName");
+pub(super) fn delete(
+    target: &ScalableTarget<'_>,
+    scaling: &mut ScalingConfig,
+    request: &Value,
+) -> Result<()> {
+    let name = get_str(request, "PolicyName");
     scaling
         .remove_policy(name)
         .then_some(())
-        .ok_or_else(|| target.missing(&format!("policy `{name}`")))
+        .ok_or_else(|| target.not_found(&format!("policy `{name}`")))
 }
 
-fn tracking(target: &Target<'_>, name: &str, settings: &Value) -> Result<Policy> {
-    let value = member(settings, "TargetValue")?.filter(|target: &f64| *target > 0.0);
-    let (kind, metric) = match (&settings[PREDEFINED], &settings[CUSTOMIZED]) {
-        (asked @ Value::Object(_), Value::Null) => (PREDEFINED, predefined(asked)?),
-        (Value::Null, asked @ Value::Object(_)) => (CUSTOMIZED, customized(target, asked)?),
-        _ => {
-            return Err(ApiError::validation(format!(
-                "{} needs either {PREDEFINED} or {CUSTOMIZED}",
-                TRACKING.1
-            )));
-        }
-    };
-    Ok(Policy {
+fn parse_tracking_policy(
+    target: &ScalableTarget<'_>,
+    name: &str,
+    settings: &Value,
+) -> Result<TargetPolicy> {
+    let target_value = parse_field(settings, "TargetValue")?.filter(|target: &f64| *target > 0.0);
+    let (metric_field, metric) =
+        match (&settings[PREDEFINED_METRIC_FIELD], &settings[CUSTOM_METRIC_FIELD]) {
+            (metric_spec @ Value::Object(_), Value::Null) => {
+                (PREDEFINED_METRIC_FIELD, parse_predefined_metric(metric_spec)?)
+            }
+            (Value::Null, metric_spec @ Value::Object(_)) => {
+                (CUSTOM_METRIC_FIELD, parse_custom_metric(target, metric_spec)?)
+            }
+            _ => {
+                return Err(ApiError::validation(format!(
+                    "{} needs either {PREDEFINED_METRIC_FIELD} or {CUSTOM_METRIC_FIELD}",
+                    TARGET_TRACKING.1
+                )));
+            }
+        };
+
+    Ok(TargetPolicy {
         name: name.to_owned(),
         metric,
-        target: value.ok_or_else(|| ApiError::validation("TargetValue must be above 0"))?,
-        out_cooldown: member(settings, "ScaleOutCooldown")?.unwrap_or(COOLDOWN),
-        in_cooldown: member(settings, "ScaleInCooldown")?.unwrap_or(COOLDOWN),
-        only_grows: member(settings, "DisableScaleIn")?.unwrap_or_default(),
-        request: Some(json!({ kind: settings[kind] })),
+        target: target_value.ok_or_else(|| ApiError::validation("TargetValue must be above 0"))?,
+        out_cooldown: parse_field(settings, "ScaleOutCooldown")?
+            .unwrap_or(DEFAULT_COOLDOWN_SECONDS),
+        in_cooldown: parse_field(settings, "ScaleInCooldown")?.unwrap_or(DEFAULT_COOLDOWN_SECONDS),
+        disable_scale_in: parse_field(settings, "DisableScaleIn")?.unwrap_or_default(),
+        request: Some(json!({ metric_field: settings[metric_field] })),
         created_ms: None,
     })
 }
 
-fn predefined(asked: &Value) -> Result<Metric> {
-    let name = text(asked, "PredefinedMetricType");
-    let found = OWN.into_iter().find(|(_, predefined, ..)| *predefined == Some(name));
-    let of_copies = OF_COPIES.into_iter().find(|(_, own)| *own == name).map(|(metric, _)| metric);
-    found.map(|(metric, ..)| metric).or(of_copies).ok_or_else(|| {
-        let all = OWN.into_iter().filter_map(|(_, predefined, ..)| predefined);
-        let all = Vec::from_iter(all.chain(OF_COPIES.map(|(_, name)| name)));
+fn parse_predefined_metric(metric_spec: &Value) -> Result<TrackedMetric> {
+    let name = get_str(metric_spec, "PredefinedMetricType");
+    let variant_metric =
+        NATIVE_METRICS.into_iter().find(|(_, predefined_name, ..)| *predefined_name == Some(name));
+    let component_metric = COMPONENT_METRICS
+        .into_iter()
+        .find(|(_, metric_name)| *metric_name == name)
+        .map(|(metric, _)| metric);
+    variant_metric.map(|(metric, ..)| metric).or(component_metric).ok_or_else(|| {
+        let supported_names =
+            NATIVE_METRICS.into_iter().filter_map(|(_, predefined_name, ..)| predefined_name);
+        let supported_names =
+            Vec::from_iter(supported_names.chain(COMPONENT_METRICS.map(|(_, name)| name)));
         ApiError::validation(format!(
             "PredefinedMetricType is `{name:.80}`, expected one of {}",
-            all.join(", ")
+            supported_names.join(", ")
         ))
     })
 }
 
-fn customized(target: &Target<'_>, asked: &Value) -> Result<Metric> {
-    refuse(&[("metric math in a policy", !asked["Metrics"].is_null())])?;
-    let dimensions = asked["Dimensions"].as_array().into_iter().flatten();
-    let dimensions: Vec<_> = dimensions.map(|it| (text(it, "Name"), text(it, "Value"))).collect();
+fn parse_custom_metric(target: &ScalableTarget<'_>, metric_spec: &Value) -> Result<TrackedMetric> {
+    reject_if_used(&[("metric math in a policy", !metric_spec["Metrics"].is_null())])?;
+
+    let dimensions = metric_spec["Dimensions"].as_array().into_iter().flatten();
+    let dimensions: Vec<_> =
+        dimensions.map(|it| (get_str(it, "Name"), get_str(it, "Value"))).collect();
     let metric = alarm::Metric {
-        unit: member(asked, "Unit")?,
-        ..alarm::Metric::new(text(asked, "Namespace"), text(asked, "MetricName"), &dimensions)
+        unit: parse_field(metric_spec, "Unit")?,
+        ..alarm::Metric::new(
+            get_str(metric_spec, "Namespace"),
+            get_str(metric_spec, "MetricName"),
+            &dimensions,
+        )
     };
-    let statistic: Statistic = text(asked, "Statistic").parse().map_err(ApiError::validation)?;
-    let is_own = metric.namespace == alarm::Metric::REQUESTS
+    let statistic: Statistic =
+        get_str(metric_spec, "Statistic").parse().map_err(ApiError::validation)?;
+
+    let is_target_metric = metric.namespace == alarm::Metric::REQUESTS_NAMESPACE
         && metric
-            .dimension(alarm::Metric::ENDPOINT)
+            .dimension(alarm::Metric::ENDPOINT_DIMENSION)
             .is_some_and(|it| it.eq_ignore_ascii_case(target.endpoint))
-        && metric.dimension(alarm::Metric::VARIANT).is_none_or(|it| it == target.variant.spec.name);
-    let own = OWN
-        .into_iter()
-        .find(|(_, _, name, usual)| is_own && *name == metric.name && *usual == statistic);
-    if own.is_none() {
-        client::statistics::check_followed(&metric).map_err(ApiError::validation)?;
+        && metric
+            .dimension(alarm::Metric::VARIANT_DIMENSION)
+            .is_none_or(|it| it == target.variant.spec.name);
+    let native_metric = NATIVE_METRICS.into_iter().find(|(_, _, name, native_statistic)| {
+        is_target_metric && *name == metric.name && *native_statistic == statistic
+    });
+    if native_metric.is_none() {
+        client::statistics::validate_tracked_metric(&metric).map_err(ApiError::validation)?;
     }
-    Ok(own.map_or(Metric::Custom(CustomMetric { metric, statistic }), |(own, ..)| own))
+    Ok(native_metric.map_or(
+        TrackedMetric::Custom(CustomMetric { metric, statistic }),
+        |(native_metric, ..)| native_metric,
+    ))
 }
 
-fn steps(name: &str, settings: &Value) -> Result<StepPolicy> {
-    let adjustment = ADJUSTMENTS.into_iter().find(|(name, _)| settings["AdjustmentType"] == *name);
+fn parse_step_policy(name: &str, settings: &Value) -> Result<StepPolicy> {
+    let adjustment =
+        ADJUSTMENT_TYPES.into_iter().find(|(name, _)| settings["AdjustmentType"] == *name);
     let (_, adjustment) = adjustment.ok_or_else(|| {
-        let all = ADJUSTMENTS.map(|(name, _)| name).join(", ");
-        ApiError::validation(format!("{} needs an AdjustmentType: one of {all}", STEPS.1))
+        let supported_names = ADJUSTMENT_TYPES.map(|(name, _)| name).join(", ");
+        ApiError::validation(format!(
+            "{} needs an AdjustmentType: one of {supported_names}",
+            STEP_SCALING.1
+        ))
     })?;
-    let step = |asked: &Value| {
-        let amount = member(asked, "ScalingAdjustment")?;
-        Ok(Step {
-            lower: member(asked, "MetricIntervalLowerBound")?,
-            upper: member(asked, "MetricIntervalUpperBound")?,
+
+    let parse_step = |step_json: &Value| {
+        let amount = parse_field(step_json, "ScalingAdjustment")?;
+        Ok(StepAdjustment {
+            lower: parse_field(step_json, "MetricIntervalLowerBound")?,
+            upper: parse_field(step_json, "MetricIntervalUpperBound")?,
             amount: amount.ok_or_else(|| ApiError::validation("a step needs ScalingAdjustment"))?,
         })
     };
-    let all = settings["StepAdjustments"].as_array().into_iter().flatten();
+
+    let step_adjustments = settings["StepAdjustments"].as_array().into_iter().flatten();
     Ok(StepPolicy {
         name: name.to_owned(),
         adjustment,
-        steps: all.map(step).collect::<Result<_>>()?,
-        least: member(settings, "MinAdjustmentMagnitude")?,
-        cooldown: member(settings, "Cooldown")?.unwrap_or(COOLDOWN),
-        aggregation: member(settings, "MetricAggregationType")?,
+        steps: step_adjustments.map(parse_step).collect::<Result<_>>()?,
+        min_adjustment: parse_field(settings, "MinAdjustmentMagnitude")?,
+        cooldown: parse_field(settings, "Cooldown")?.unwrap_or(DEFAULT_COOLDOWN_SECONDS),
+        aggregation: parse_field(settings, "MetricAggregationType")?,
         ..StepPolicy::default()
     })
 }
 
-/// The policies of a target, by their names.
+/// Describes a target's policies, keyed by name.
 pub(super) fn describe(
-    target: &Target<'_>,
-    scaling: &Scaling,
+    target: &ScalableTarget<'_>,
+    scaling: &ScalingConfig,
     alarms: &[AlarmRecord],
 ) -> Vec<(String, Value)> {
-    let entry = |name: &str,
-                 (kind, member): (&str, &str),
-                 settings: Value,
-                 alarms: Value,
-                 created: Option<u64>| {
-        let one = json!({
-            "PolicyARN": arn(target, name),
+    let build_entry = |name: &str,
+                       (kind, settings_field): (&str, &str),
+                       settings: Value,
+                       alarms: Value,
+                       created_ms: Option<u64>| {
+        let description = json!({
+            "PolicyARN": policy_arn(target, name),
             "PolicyName": name,
             "PolicyType": kind,
-            member: present(settings),
+            settings_field: without_nulls(settings),
             "Alarms": alarms,
-            "CreationTime": seconds(created.unwrap_or_default()),
+            "CreationTime": to_epoch_seconds(created_ms.unwrap_or_default()),
         });
-        (name.to_owned(), one)
+        (name.to_owned(), description)
     };
-    let targets = scaling.policies.iter().map(|it| {
-        let mut settings = it.request.clone().unwrap_or_else(|| specification(target, &it.metric));
-        settings["TargetValue"] = it.target.into();
-        settings["ScaleOutCooldown"] = it.out_cooldown.into();
-        settings["ScaleInCooldown"] = it.in_cooldown.into();
-        settings["DisableScaleIn"] = it.only_grows.into();
-        entry(&it.name, TRACKING, settings, json!([]), it.created_ms)
+
+    let tracking_entries = scaling.policies.iter().map(|policy| {
+        let mut settings =
+            policy.request.clone().unwrap_or_else(|| metric_specification(target, &policy.metric));
+        settings["TargetValue"] = policy.target.into();
+        settings["ScaleOutCooldown"] = policy.out_cooldown.into();
+        settings["ScaleInCooldown"] = policy.in_cooldown.into();
+        settings["DisableScaleIn"] = policy.disable_scale_in.into();
+        build_entry(&policy.name, TARGET_TRACKING, settings, json!([]), policy.created_ms)
     });
-    let steps = scaling.steps.iter().map(|it| {
-        let steps = it.steps.iter().map(|step| {
-            present(json!({
+
+    let step_entries = scaling.steps.iter().map(|policy| {
+        let steps = policy.steps.iter().map(|step| {
+            without_nulls(json!({
                 "MetricIntervalLowerBound": step.lower,
                 "MetricIntervalUpperBound": step.upper,
                 "ScalingAdjustment": step.amount,
             }))
         });
         let settings = json!({
-            "AdjustmentType": ADJUSTMENTS.iter().find(|(_, one)| *one == it.adjustment).map(|(name, _)| name),
+            "AdjustmentType": ADJUSTMENT_TYPES.iter().find(|(_, adjustment)| *adjustment == policy.adjustment).map(|(name, _)| name),
             "StepAdjustments": steps.collect::<Value>(),
-            "MinAdjustmentMagnitude": it.least,
-            "Cooldown": it.cooldown,
-            "MetricAggregationType": it.aggregation,
+            "MinAdjustmentMagnitude": policy.min_adjustment,
+            "Cooldown": policy.cooldown,
+            "MetricAggregationType": policy.aggregation,
         });
-        let starts = |alarm: &&AlarmRecord| {
-            let (actions, of) = (&alarm.spec.actions, (target.endpoint, target.variant.spec.name.as_str()));
-            let mut all = actions.alarm.iter().chain(&actions.ok).chain(&actions.insufficient_data);
-            it.alarm.as_ref() == Some(&alarm.id) || all.any(|arn| it.has_arn(arn, of))
+
+        let triggers_policy = |alarm: &&AlarmRecord| {
+            let actions = &alarm.spec.actions;
+            let target_names = (target.endpoint, target.variant.spec.name.as_str());
+            let mut action_arns = actions.alarm.iter().chain(&actions.ok).chain(&actions.insufficient_data);
+            policy.alarm.as_ref() == Some(&alarm.id) || action_arns.any(|arn| policy.has_arn(arn, target_names))
         };
-        let alarms = alarms.iter().filter(starts).map(alarm::title).map(|name| {
-            let arn = format!("arn:aws:cloudwatch:{}:{ACCOUNT}:alarm:{name}", target.caller.region);
+        let alarms = alarms.iter().filter(triggers_policy).map(alarm::display_title).map(|name| {
+            let arn = format!("arn:aws:cloudwatch:{}:{AWS_ACCOUNT_ID}:alarm:{name}", target.caller.region);
             json!({ "AlarmName": name, "AlarmARN": arn })
         });
-        entry(&it.name, STEPS, settings, alarms.collect(), it.created_ms)
+        build_entry(&policy.name, STEP_SCALING, settings, alarms.collect(), policy.created_ms)
     });
-    targets.chain(steps).collect()
+
+    tracking_entries.chain(step_entries).collect()
 }
 
-/// The metric of a policy that `cluster` has made.
-fn specification(target: &Target<'_>, metric: &Metric) -> Value {
-    let custom = match (metric, OWN.into_iter().find(|(own, ..)| own == metric)) {
-        (Metric::Custom(custom), _) => custom.clone(),
+/// Builds the metric specification for a policy created with the `cluster` CLI.
+fn metric_specification(target: &ScalableTarget<'_>, metric: &TrackedMetric) -> Value {
+    let custom_metric = match (
+        metric,
+        NATIVE_METRICS.into_iter().find(|(native_metric, ..)| native_metric == metric),
+    ) {
+        (TrackedMetric::Custom(custom_metric), _) => custom_metric.clone(),
         (_, Some((_, None, name, statistic))) => {
-            let of = [(alarm::Metric::ENDPOINT, target.endpoint)];
+            let endpoint_dimension = [(alarm::Metric::ENDPOINT_DIMENSION, target.endpoint)];
             CustomMetric {
-                metric: alarm::Metric::new(alarm::Metric::REQUESTS, name, &of),
+                metric: alarm::Metric::new(
+                    alarm::Metric::REQUESTS_NAMESPACE,
+                    name,
+                    &endpoint_dimension,
+                ),
                 statistic,
             }
         }
-        (_, own) => {
-            return json!({ PREDEFINED: { "PredefinedMetricType": own.and_then(|it| it.1) } });
+        (_, native_metric) => {
+            return json!({ PREDEFINED_METRIC_FIELD: { "PredefinedMetricType": native_metric.and_then(|it| it.1) } });
         }
     };
-    let dimensions =
-        custom.metric.dimensions.iter().map(|(name, it)| json!({ "Name": name, "Value": it }));
-    json!({ CUSTOMIZED: {
-        "Namespace": custom.metric.namespace,
-        "MetricName": custom.metric.name,
+
+    let dimensions = custom_metric
+        .metric
+        .dimensions
+        .iter()
+        .map(|(name, it)| json!({ "Name": name, "Value": it }));
+    json!({ CUSTOM_METRIC_FIELD: {
+        "Namespace": custom_metric.metric.namespace,
+        "MetricName": custom_metric.metric.name,
         "Dimensions": dimensions.collect::<Value>(),
-        "Statistic": custom.statistic,
+        "Statistic": custom_metric.statistic,
     } })
 }

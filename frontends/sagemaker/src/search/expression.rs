@@ -1,20 +1,20 @@
-//! Search expressions.
+//! Parses SageMaker search expressions and evaluates them against JSON documents.
 
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::property::{Property, Type};
+use super::property::{Property, ValueType};
 use crate::error::{ApiError, Result};
-use crate::values::{number, parse_time, text};
+use crate::values::{get_str, parse_lossless_number, parse_time};
 
-/// Filters in an expression with all its parts. AWS allows 20 in each list.
-const FILTERS_MAX: usize = 400;
+/// The total filter limit, including subexpressions. AWS allows 20 per list.
+const MAX_FILTERS: usize = 400;
 
 #[derive(Debug)]
 pub(super) enum Expression {
     All(Vec<Expression>),
     Any(Vec<Expression>),
-    /// One element of the list satisfies all filters.
+    /// Matches if a single list element satisfies all the filters.
     Nested(Property, Vec<Filter>),
     Filter(Filter),
 }
@@ -23,14 +23,14 @@ pub(super) enum Expression {
 pub(super) struct Filter {
     pub(super) property: Property,
     pub(super) operator: Operator,
-    /// The value; for `In`, all of them.
+    /// The value to compare with, or several values for `In`.
     pub(super) values: Vec<Operand>,
 }
 
 #[derive(Debug)]
 pub(super) struct Operand {
     pub(super) text: String,
-    /// Times are seconds.
+    /// The numeric value, if any. Timestamps are in seconds.
     pub(super) number: Option<f64>,
 }
 
@@ -49,134 +49,156 @@ pub(super) enum Operator {
 }
 
 impl Expression {
-    /// `root`: the shape of the documents.
-    pub(super) fn new(root: &'static str, expression: &Value) -> Result<Self> {
-        Self::read(root, expression, &mut 0)
+    /// Parses an expression over documents whose service model shape is `root_shape`.
+    pub(super) fn new(root_shape: &'static str, expression: &Value) -> Result<Self> {
+        Self::parse(root_shape, expression, &mut 0)
     }
 
-    fn read(root: &'static str, expression: &Value, count: &mut usize) -> Result<Self> {
-        let each = |of: &Value, member: &str| of[member].as_array().cloned().unwrap_or_default();
-        let mut filter = |filter: &Value| {
-            *count += 1;
-            if *count > FILTERS_MAX {
-                let text = format!("A search expression has at most {FILTERS_MAX} filters.");
-                return Err(ApiError::validation(text));
+    fn parse(
+        root_shape: &'static str,
+        expression: &Value,
+        filter_count: &mut usize,
+    ) -> Result<Self> {
+        let list_field =
+            |object: &Value, field: &str| object[field].as_array().cloned().unwrap_or_default();
+        let mut parse_filter = |parse_filter: &Value| {
+            *filter_count += 1;
+            if *filter_count > MAX_FILTERS {
+                let message = format!("A search expression has at most {MAX_FILTERS} filters.");
+                return Err(ApiError::validation(message));
             }
-            Filter::new(root, filter)
+            Filter::new(root_shape, parse_filter)
         };
+
         let mut parts = Vec::new();
-        for one in each(expression, "Filters") {
-            parts.push(Self::Filter(filter(&one)?));
+        for filter_json in list_field(expression, "Filters") {
+            parts.push(Self::Filter(parse_filter(&filter_json)?));
         }
-        for nested in each(expression, "NestedFilters") {
-            let name = text(&nested, "NestedPropertyName");
-            let (list, mut filters) = (Property::new(root, name)?, Vec::new());
-            for one in each(&nested, "Filters") {
-                let mut filter = filter(&one)?;
+
+        for nested_filter in list_field(expression, "NestedFilters") {
+            let name = get_str(&nested_filter, "NestedPropertyName");
+            let list = Property::new(root_shape, name)?;
+            let mut filters = Vec::new();
+            for filter_json in list_field(&nested_filter, "Filters") {
+                let mut filter = parse_filter(&filter_json)?;
                 if !filter.property.steps.starts_with(&list.steps) {
-                    let text = format!("`{}` is not a property of `{name}`", text(&one, "Name"));
-                    return Err(ApiError::validation(text));
+                    let message = format!(
+                        "`{}` is not a property of `{name}`",
+                        get_str(&filter_json, "Name")
+                    );
+                    return Err(ApiError::validation(message));
                 }
                 filter.property.steps.drain(..list.steps.len());
                 filters.push(filter);
             }
             parts.push(Self::Nested(list, filters));
         }
-        for inner in each(expression, "SubExpressions") {
-            parts.push(Self::read(root, &inner, count)?);
+
+        for subexpression in list_field(expression, "SubExpressions") {
+            parts.push(Self::parse(root_shape, &subexpression, filter_count)?);
         }
+
         let is_any = expression["Operator"] == "Or" && parts.len() > 1;
         Ok(if is_any { Self::Any(parts) } else { Self::All(parts) })
     }
 
-    /// Whether a document matches. One that is not complete does if it may match when it is.
+    /// Returns whether a document matches. Unless `is_complete`, filters on expensive fields are
+    /// assumed to match.
     pub(super) fn matches(&self, document: &Value, is_complete: bool) -> bool {
         match self {
             Self::All(parts) => parts.iter().all(|part| part.matches(document, is_complete)),
             Self::Any(parts) => parts.iter().any(|part| part.matches(document, is_complete)),
-            _ if !is_complete && self.is_costly() => true,
+            _ if !is_complete && self.is_expensive() => true,
             Self::Nested(list, filters) => {
-                let fits = |element: &Value| filters.iter().all(|filter| filter.matches(element));
-                list.elements(document).into_iter().any(fits)
+                let is_match =
+                    |element: &Value| filters.iter().all(|filter| filter.matches(element));
+                list.elements(document).into_iter().any(is_match)
             }
             Self::Filter(filter) => filter.matches(document),
         }
     }
 
-    /// Whether it needs complete documents.
-    pub(super) fn is_costly(&self) -> bool {
+    /// Returns whether the expression uses fields that need store reads or extra queries.
+    pub(super) fn is_expensive(&self) -> bool {
         match self {
-            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::is_costly),
+            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::is_expensive),
             Self::Nested(list, filters) => {
-                list.is_costly() || filters.iter().any(|filter| filter.property.is_costly())
+                list.is_expensive() || filters.iter().any(|filter| filter.property.is_expensive())
             }
-            Self::Filter(filter) => filter.property.is_costly(),
+            Self::Filter(filter) => filter.property.is_expensive(),
         }
     }
 
-    /// The filters that every match satisfies, and that need their property to exist.
-    pub(super) fn required(&self) -> Vec<&Filter> {
+    /// Returns the filters that every match must satisfy and that require their property to exist.
+    pub(super) fn required_filters(&self) -> Vec<&Filter> {
         match self {
-            Self::All(parts) => parts.iter().flat_map(Self::required).collect(),
+            Self::All(parts) => parts.iter().flat_map(Self::required_filters).collect(),
             Self::Filter(filter) if !filter.is_negated() => vec![filter],
             _ => Vec::new(),
         }
     }
 
-    /// The values of which every match has one in these members.
-    pub(super) fn choices(&self, members: &[&'static str]) -> Option<Vec<&str>> {
-        let is_choice = |filter: &&Filter| {
-            filter.property.is(members)
+    /// Returns the values to which the expression restricts the property at `path`, if any.
+    pub(super) fn allowed_values(&self, path: &[&'static str]) -> Option<Vec<&str>> {
+        let restricts_property = |filter: &&Filter| {
+            filter.property.has_path(path)
                 && matches!(filter.operator, Operator::Equals | Operator::In)
         };
-        let filter = self.required().into_iter().find(is_choice)?;
+        let filter = self.required_filters().into_iter().find(restricts_property)?;
         Some(filter.values.iter().map(|value| value.text.as_str()).collect())
     }
 }
 
 impl Filter {
-    fn new(root: &'static str, filter: &Value) -> Result<Self> {
-        let name = text(filter, "Name");
-        let property = Property::new(root, name)?;
+    fn new(root_shape: &'static str, filter: &Value) -> Result<Self> {
+        let name = get_str(filter, "Name");
+        let property = Property::new(root_shape, name)?;
         let operator = Operator::deserialize(&filter["Operator"]).unwrap_or(Operator::Equals);
-        let wrong = |text: &str| ApiError::validation(format!("`{name}` {operator:?}: {text}"));
-        let texts = match (operator, filter["Value"].as_str()) {
+        let invalid_filter =
+            |text: &str| ApiError::validation(format!("`{name}` {operator:?}: {text}"));
+        let raw_values = match (operator, filter["Value"].as_str()) {
             (Operator::Exists | Operator::NotExists, _) => Vec::new(),
-            (_, None) => return Err(wrong("the filter needs a Value")),
+            (_, None) => return Err(invalid_filter("the filter needs a Value")),
             (Operator::In, Some(list)) => list.split(',').map(str::trim).collect(),
             (_, Some(text)) => vec![text],
         };
-        let is_order = matches!(
+
+        let is_ordering = matches!(
             operator,
             Operator::GreaterThan
                 | Operator::GreaterThanOrEqualTo
                 | Operator::LessThan
                 | Operator::LessThanOrEqualTo
         );
-        let operand = |text: &str| {
-            let found = |expected: &str| wrong(&format!("found `{text:.80}`, expected {expected}"));
-            let any_number = || {
+        let parse_operand = |text: &str| {
+            let type_error = |expected: &str| {
+                invalid_filter(&format!("found `{text:.80}`, expected {expected}"))
+            };
+            let parse_number = || {
                 let number = text.parse::<f64>().ok().filter(|number| !number.is_nan());
-                number.ok_or_else(|| found("a number"))
+                number.ok_or_else(|| type_error("a number"))
             };
             let number = match property.kind {
-                Type::Text | Type::Name if is_order => {
-                    return Err(wrong("not supported for texts"));
+                ValueType::Text | ValueType::Name if is_ordering => {
+                    return Err(invalid_filter("not supported for texts"));
                 }
-                Type::Number | Type::Time if operator == Operator::Contains => {
-                    return Err(wrong("only supported for texts"));
+                ValueType::Number | ValueType::Time if operator == Operator::Contains => {
+                    return Err(invalid_filter("only supported for texts"));
                 }
-                Type::Text | Type::Name => None,
-                Type::Time => Some(
-                    parse_time(text).ok_or_else(|| found("a time such as 2026-01-31T12:00:00"))?,
+                ValueType::Text | ValueType::Name => None,
+                ValueType::Time => Some(
+                    parse_time(text)
+                        .ok_or_else(|| type_error("a time such as 2026-01-31T12:00:00"))?,
                 ),
-                Type::Mixed if !is_order => number(text),
-                Type::Mixed | Type::Number => Some(any_number()?),
+                ValueType::Mixed if !is_ordering => parse_lossless_number(text),
+                ValueType::Mixed | ValueType::Number => Some(parse_number()?),
             };
-            let text = if property.kind == Type::Name { text.to_lowercase() } else { text.into() };
+            let text =
+                if property.kind == ValueType::Name { text.to_lowercase() } else { text.into() };
             Ok(Operand { text, number })
         };
-        let values = texts.into_iter().map(operand).collect::<Result<_, _>>()?;
+
+        let values = raw_values.into_iter().map(parse_operand).collect::<Result<_, _>>()?;
         Ok(Self { property, operator, values })
     }
 
@@ -185,38 +207,39 @@ impl Filter {
     }
 
     fn matches(&self, document: &Value) -> bool {
-        let fits = |found: &Value| {
-            let found = Operand::of(found, self.property.kind);
-            self.values.is_empty() || self.values.iter().any(|wanted| self.compare(&found, wanted))
+        let is_match = |actual: &Value| {
+            let actual = Operand::from_value(actual, self.property.kind);
+            self.values.is_empty()
+                || self.values.iter().any(|expected| self.compare(&actual, expected))
         };
-        self.property.values(document).into_iter().any(fits) != self.is_negated()
+        self.property.scalar_values(document).into_iter().any(is_match) != self.is_negated()
     }
 
-    /// As if the operator were not negated.
-    fn compare(&self, found: &Operand, wanted: &Operand) -> bool {
-        match (self.operator, found.number.zip(wanted.number)) {
-            (Operator::Contains, _) => found.text.contains(&wanted.text),
+    /// Compares two operands, ignoring any negation in the operator.
+    fn compare(&self, actual: &Operand, expected: &Operand) -> bool {
+        match (self.operator, actual.number.zip(expected.number)) {
+            (Operator::Contains, _) => actual.text.contains(&expected.text),
             (Operator::Equals | Operator::NotEquals | Operator::In, None) => {
-                found.text == wanted.text
+                actual.text == expected.text
             }
             (_, None) => false,
-            (Operator::GreaterThan, Some((found, wanted))) => found > wanted,
-            (Operator::GreaterThanOrEqualTo, Some((found, wanted))) => found >= wanted,
-            (Operator::LessThan, Some((found, wanted))) => found < wanted,
-            (Operator::LessThanOrEqualTo, Some((found, wanted))) => found <= wanted,
-            (_, Some((found, wanted))) => found == wanted,
+            (Operator::GreaterThan, Some((actual, expected))) => actual > expected,
+            (Operator::GreaterThanOrEqualTo, Some((actual, expected))) => actual >= expected,
+            (Operator::LessThan, Some((actual, expected))) => actual < expected,
+            (Operator::LessThanOrEqualTo, Some((actual, expected))) => actual <= expected,
+            (_, Some((actual, expected))) => actual == expected,
         }
     }
 }
 
 impl Operand {
-    /// A value of a document.
-    pub(super) fn of(value: &Value, kind: Type) -> Self {
+    /// Converts a document value for comparison.
+    pub(super) fn from_value(value: &Value, kind: ValueType) -> Self {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         match kind {
-            Type::Text => Self { text, number: None },
-            Type::Name => Self { text: text.to_lowercase(), number: None },
-            _ => Self { number: value.as_f64().or_else(|| number(&text)), text },
+            ValueType::Text => Self { text, number: None },
+            ValueType::Name => Self { text: text.to_lowercase(), number: None },
+            _ => Self { number: value.as_f64().or_else(|| parse_lossless_number(&text)), text },
         }
     }
 }
@@ -227,9 +250,9 @@ mod tests {
 
     use super::*;
 
-    fn filter(words: &str) -> Value {
-        let words: Vec<&str> = words.splitn(3, ' ').collect();
-        json!({ "Name": words[0], "Operator": words[1], "Value": words.get(2) })
+    fn filter(filter_text: &str) -> Value {
+        let parts: Vec<&str> = filter_text.splitn(3, ' ').collect();
+        json!({ "Name": parts[0], "Operator": parts[1], "Value": parts.get(2) })
     }
 
     fn matches(expression: &Value) -> Result<bool, String> {
@@ -270,27 +293,32 @@ mod tests {
             ("Tags Contains tea", true),
             ("Parents.TrialName Equals t", true),
         ];
-        for (words, expected) in cases {
-            assert_eq!(matches(&json!({ "Filters": [filter(words)] })), Ok(expected), "{words}");
+        for (filter_text, expected) in cases {
+            assert_eq!(
+                matches(&json!({ "Filters": [filter(filter_text)] })),
+                Ok(expected),
+                "{filter_text}"
+            );
         }
     }
 
     #[test]
-    fn nested_filters_are_about_one_element() {
+    fn nested_filters_must_match_the_same_element() {
         let filters =
             json!(["Parents.ExperimentName Equals e", "Parents.TrialName Equals t"].map(filter));
-        let nested = json!([{ "NestedPropertyName": "Parents", "Filters": filters }]);
+        let nested_filter = json!([{ "NestedPropertyName": "Parents", "Filters": filters }]);
         assert_eq!(matches(&json!({ "Filters": filters })), Ok(true));
-        assert_eq!(matches(&json!({ "NestedFilters": nested })), Ok(false));
-        let both = |operator| {
-            let inner = [json!({ "Filters": filters })];
-            json!({ "NestedFilters": nested, "SubExpressions": inner, "Operator": operator })
+        assert_eq!(matches(&json!({ "NestedFilters": nested_filter })), Ok(false));
+
+        let combine = |operator| {
+            let subexpression = [json!({ "Filters": filters })];
+            json!({ "NestedFilters": nested_filter, "SubExpressions": subexpression, "Operator": operator })
         };
-        assert_eq!([matches(&both("Or")), matches(&both("And"))], [Ok(true), Ok(false)]);
+        assert_eq!([matches(&combine("Or")), matches(&combine("And"))], [Ok(true), Ok(false)]);
     }
 
     #[test]
-    fn a_wrong_filter_is_an_error() {
+    fn rejects_invalid_filters() {
         let cases = [
             ("Paramters.a Exists", "did you mean `Parameters`?"),
             ("DisplayName.x Exists", "expected nothing more"),
@@ -299,15 +327,16 @@ mod tests {
             ("CreationTime LessThan yesterday", "expected a time"),
             ("DisplayName Equals", "needs a Value"),
         ];
-        for (words, expected) in cases {
-            let found = matches(&json!({ "Filters": [filter(words)] })).expect_err(words);
-            assert!(found.contains(expected), "{found}");
+        for (filter_text, expected) in cases {
+            let message =
+                matches(&json!({ "Filters": [filter(filter_text)] })).expect_err(filter_text);
+            assert!(message.contains(expected), "{message}");
         }
     }
 
     #[test]
-    fn no_name_of_a_property_panics_or_loops() {
-        let words = [
+    fn property_parsing_never_panics_or_loops() {
+        let segments = [
             "",
             "Tags",
             "Metrics",
@@ -320,10 +349,10 @@ mod tests {
             "é",
         ];
         for number in 0..10_000 {
-            let name = [1, 10, 100, 1_000].map(|place| words[number / place % 10]).join(".");
-            let found = Property::new("TrialComponent", name.trim_end_matches('.'));
+            let name = [1, 10, 100, 1_000].map(|place| segments[number / place % 10]).join(".");
+            let result = Property::new("TrialComponent", name.trim_end_matches('.'));
             assert!(
-                found.is_ok() || found.is_err_and(|it| it.message.starts_with("Unknown")),
+                result.is_ok() || result.is_err_and(|it| it.message.starts_with("Unknown")),
                 "{name}"
             );
         }

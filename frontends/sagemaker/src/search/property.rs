@@ -1,14 +1,14 @@
-//! The properties that a search names, such as `Metrics.loss.Min`. They are checked against the service model, so that a
-//! wrong name is an error and not an empty answer.
+//! Parses search property paths such as `Metrics.loss.Min`. Paths are validated against the service
+//! model, so a typo causes an error instead of an empty result.
 
-use api::document::nearest;
+use api::document::closest_name;
 use serde_json::Value;
 
 use crate::error::{ApiError, Result};
-use crate::model::{Form, form};
+use crate::model::{ShapeLayout, shape_layout};
 
-/// The members that are read from the store, or need further queries.
-const COSTLY: [&str; 8] = [
+/// The fields that need store reads or extra queries.
+const EXPENSIVE_FIELDS: [&str; 8] = [
     "Min",
     "Max",
     "Avg",
@@ -18,125 +18,143 @@ const COSTLY: [&str; 8] = [
     "OutputArtifacts",
     "TrialComponentSummaries",
 ];
-/// The names whose case does not count, besides those of resources.
-const NAMES: [&str; 5] =
+/// The fields, in addition to ARNs, that are compared case-insensitively.
+const CASE_INSENSITIVE_FIELDS: [&str; 5] =
     ["ExperimentName", "ModelCardName", "TrialName", "TrialComponentName", "TrainingJobName"];
 
-/// One step into a document. It is taken in every element of a list.
+/// A step in a property path. On a list, the step applies to every element.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Step {
-    /// To a member of a structure.
+pub(super) enum PathStep {
+    /// Selects a structure member.
     Member(&'static str),
-    /// To an entry of a map.
+    /// Selects a map entry.
     Entry(String),
-    /// To the elements in which this member has this value.
+    /// Selects the elements whose given member has the given value.
     Where(&'static str, String),
 }
 
-/// How values are compared.
+/// Determines how values are compared.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Type {
+pub(super) enum ValueType {
     Text,
-    /// A text whose case does not count.
+    /// A case-insensitive string.
     Name,
     Number,
     Time,
-    /// As numbers if both are numbers, otherwise as texts.
+    /// Compared as numbers if both values are numeric, otherwise as strings.
     Mixed,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Property {
-    pub(super) steps: Vec<Step>,
-    pub(super) kind: Type,
+    pub(super) steps: Vec<PathStep>,
+    pub(super) kind: ValueType,
 }
 
 impl Property {
-    /// `root`: the shape of the documents.
-    pub(super) fn new(root: &'static str, name: &str) -> Result<Self> {
-        let mut rest = name.strip_prefix(root).and_then(|it| it.strip_prefix('.')).unwrap_or(name);
-        let (mut shape, mut steps) = (root, Vec::new());
+    /// Parses a path into documents whose service model shape is `root_shape`.
+    pub(super) fn new(root_shape: &'static str, name: &str) -> Result<Self> {
+        let mut rest =
+            name.strip_prefix(root_shape).and_then(|it| it.strip_prefix('.')).unwrap_or(name);
+        let mut shape = root_shape;
+        let mut steps = Vec::new();
+
         let kind = loop {
-            match (form(shape), steps.last()) {
-                (Form::List(inner), last) => {
+            match (shape_layout(shape), steps.last()) {
+                (ShapeLayout::List(inner), last) => {
                     shape = inner;
-                    if rest.is_empty() || member(inner, rest).is_some() {
+                    if rest.is_empty() || find_member(inner, rest).is_some() {
                         continue;
                     }
-                    if matches!(last, Some(Step::Member("Tags" | "Parameters"))) {
-                        steps.push(Step::Where("Key", rest.to_owned()));
+
+                    if matches!(last, Some(PathStep::Member("Tags" | "Parameters"))) {
+                        steps.push(PathStep::Where("Key", rest.to_owned()));
                         rest = "Value";
-                    } else if last == Some(&Step::Member("Metrics")) {
-                        let (metric, statistic) = split(inner, rest).unwrap_or((rest, "Last"));
-                        steps.push(Step::Where("MetricName", metric.to_owned()));
+                    } else if last == Some(&PathStep::Member("Metrics")) {
+                        let (metric, statistic) =
+                            split_trailing_member(inner, rest).unwrap_or((rest, "Last"));
+                        steps.push(PathStep::Where("MetricName", metric.to_owned()));
                         rest = statistic;
                     }
                 }
-                (Form::Map(_) | Form::Structure(_), _) if rest.is_empty() => break Type::Mixed,
-                (Form::Map(inner), _) => {
-                    let (key, after) = split(inner, rest).unwrap_or((rest, ""));
-                    steps.push(Step::Entry(key.to_owned()));
-                    (shape, rest) = (inner, after);
+                (ShapeLayout::Map(_) | ShapeLayout::Structure(_), _) if rest.is_empty() => {
+                    break ValueType::Mixed;
                 }
-                (Form::Structure(members), _) => {
-                    let (first, after) = rest.split_once('.').unwrap_or((rest, ""));
-                    if (shape, first) == ("TrainingJob", "Metrics") && !after.is_empty() {
-                        steps.push(Step::Member("FinalMetricDataList"));
-                        steps.push(Step::Where("MetricName", after.to_owned()));
-                        (shape, rest) = ("MetricData", "Value");
+                (ShapeLayout::Map(inner), _) => {
+                    let (key, remainder) = split_trailing_member(inner, rest).unwrap_or((rest, ""));
+                    steps.push(PathStep::Entry(key.to_owned()));
+                    shape = inner;
+                    rest = remainder;
+                }
+                (ShapeLayout::Structure(members), _) => {
+                    let (segment, remainder) = rest.split_once('.').unwrap_or((rest, ""));
+                    if (shape, segment) == ("TrainingJob", "Metrics") && !remainder.is_empty() {
+                        steps.push(PathStep::Member("FinalMetricDataList"));
+                        steps.push(PathStep::Where("MetricName", remainder.to_owned()));
+                        shape = "MetricData";
+                        rest = "Value";
                         continue;
                     }
+
                     let names: Vec<&str> = members.iter().map(|(name, _)| *name).collect();
-                    let found = member(shape, first).ok_or_else(|| unknown(name, first, &names))?;
-                    steps.push(Step::Member(found.0));
-                    (shape, rest) = (found.1, after);
+                    let field = find_member(shape, segment)
+                        .ok_or_else(|| unknown_property(name, segment, &names))?;
+                    steps.push(PathStep::Member(field.0));
+                    shape = field.1;
+                    rest = remainder;
                 }
-                _ if !rest.is_empty() => return Err(unknown(name, rest, &[])),
-                (Form::Number, _) => break Type::Number,
-                (Form::Time, _) => break Type::Time,
-                (_, Some(Step::Entry(_))) => break Type::Mixed,
-                (_, Some(Step::Member(last))) if NAMES.contains(last) || last.ends_with("Arn") => {
-                    break Type::Name;
+                _ if !rest.is_empty() => return Err(unknown_property(name, rest, &[])),
+                (ShapeLayout::Number, _) => break ValueType::Number,
+                (ShapeLayout::Time, _) => break ValueType::Time,
+                (_, Some(PathStep::Entry(_))) => break ValueType::Mixed,
+                (_, Some(PathStep::Member(last)))
+                    if CASE_INSENSITIVE_FIELDS.contains(last) || last.ends_with("Arn") =>
+                {
+                    break ValueType::Name;
                 }
-                _ => break Type::Text,
+                _ => break ValueType::Text,
             }
         };
+
         Ok(Self { steps, kind })
     }
 
-    pub(super) fn is(&self, members: &[&'static str]) -> bool {
-        self.steps.iter().cloned().eq(members.iter().copied().map(Step::Member))
+    pub(super) fn has_path(&self, members: &[&'static str]) -> bool {
+        self.steps.iter().cloned().eq(members.iter().copied().map(PathStep::Member))
     }
 
-    /// Whether only a completed document has it.
-    pub(super) fn is_costly(&self) -> bool {
-        let is_costly = |step: &Step| matches!(step, Step::Member(name) if COSTLY.contains(name));
-        self.steps.iter().any(is_costly)
-            || (self.steps.first() == Some(&Step::Member("Metrics"))
-                && !matches!(self.steps.last(), Some(Step::Member("Last" | "MetricName"))))
+    /// Returns whether the property is present only after the expensive fields are loaded.
+    pub(super) fn is_expensive(&self) -> bool {
+        let is_expensive = |step: &PathStep| matches!(step, PathStep::Member(name) if EXPENSIVE_FIELDS.contains(name));
+        self.steps.iter().any(is_expensive)
+            || (self.steps.first() == Some(&PathStep::Member("Metrics"))
+                && !matches!(self.steps.last(), Some(PathStep::Member("Last" | "MetricName"))))
     }
 
-    /// What a document has there. The elements of lists count one by one.
+    /// Returns the values at this path, with lists flattened.
     pub(super) fn elements<'a>(&self, document: &'a Value) -> Vec<&'a Value> {
-        let each =
+        let flatten_list =
             |value: &'a Value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        self.steps.iter().fold(vec![document], |found, step| {
-            let next = found.into_iter().filter_map(|value| match step {
-                Step::Member(name) => value.get(name),
-                Step::Entry(key) => value.get(key),
-                Step::Where(member, wanted) => Some(value).filter(|it| it[member] == **wanted),
+        self.steps.iter().fold(vec![document], |current_values, step| {
+            let next_values = current_values.into_iter().filter_map(|value| match step {
+                PathStep::Member(name) => value.get(name),
+                PathStep::Entry(key) => value.get(key),
+                PathStep::Where(member, expected) => {
+                    Some(value).filter(|it| it[member] == **expected)
+                }
             });
-            next.flat_map(each).filter(|value| !value.is_null()).collect()
+            next_values.flat_map(flatten_list).filter(|value| !value.is_null()).collect()
         })
     }
 
-    /// The texts, numbers and truth values in its elements.
-    pub(super) fn values<'a>(&self, document: &'a Value) -> Vec<&'a Value> {
-        let (mut open, mut values) = (self.elements(document), Vec::new());
-        while let Some(value) = open.pop() {
+    /// Returns every string, number and boolean at or below this path.
+    pub(super) fn scalar_values<'a>(&self, document: &'a Value) -> Vec<&'a Value> {
+        let mut stack = self.elements(document);
+        let mut values = Vec::new();
+        while let Some(value) = stack.pop() {
             match value {
-                Value::Object(members) => open.extend(members.values()),
-                Value::Array(elements) => open.extend(elements),
+                Value::Object(members) => stack.extend(members.values()),
+                Value::Array(elements) => stack.extend(elements),
                 Value::Null => {}
                 value => values.push(value),
             }
@@ -145,22 +163,22 @@ impl Property {
     }
 }
 
-/// The name and the shape of a member.
-fn member(shape: &str, name: &str) -> Option<(&'static str, &'static str)> {
-    let Form::Structure(members) = form(shape) else { return None };
-    members.into_iter().find(|(known, _)| *known == name)
+/// Returns the name and shape of a structure member.
+fn find_member(shape: &str, name: &str) -> Option<(&'static str, &'static str)> {
+    let ShapeLayout::Structure(members) = shape_layout(shape) else { return None };
+    members.into_iter().find(|(member_name, _)| *member_name == name)
 }
 
-/// Cuts a member of the shape from the end of a key, which can have dots itself.
-fn split<'a>(shape: &str, path: &'a str) -> Option<(&'a str, &'a str)> {
-    path.rsplit_once('.').filter(|(_, last)| member(shape, last).is_some())
+/// Splits `KEY.MEMBER`, where `MEMBER` belongs to `shape` and `KEY` may contain dots.
+fn split_trailing_member<'a>(shape: &str, path: &'a str) -> Option<(&'a str, &'a str)> {
+    path.rsplit_once('.').filter(|(_, last)| find_member(shape, last).is_some())
 }
 
-fn unknown(property: &str, part: &str, known: &[&str]) -> ApiError {
-    let hint = match nearest(part, known) {
-        Some(near) => format!("did you mean `{near}`?"),
-        None if known.is_empty() => "expected nothing more".to_owned(),
-        None => format!("expected one of {}", known.join(", ")),
+fn unknown_property(property: &str, part: &str, valid_names: &[&str]) -> ApiError {
+    let hint = match closest_name(part, valid_names) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
+        None if valid_names.is_empty() => "expected nothing more".to_owned(),
+        None => format!("expected one of {}", valid_names.join(", ")),
     };
     ApiError::validation(format!("Unknown property `{property}` at `{part}`: {hint}"))
 }

@@ -1,4 +1,4 @@
-//! Turns `CreateTrainingJob` into a command.
+//! Converts a `CreateTrainingJob` request into a cluster command.
 
 mod mpi;
 pub(super) mod script;
@@ -7,108 +7,121 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use api::Name;
-use api::job::Ranks;
+use api::job::RankCount;
 use api::spec::command::{CommandSpec, SourceId};
-use coordinator_core::rights::is_built_in;
+use coordinator_core::permissions::is_built_in;
 use regex::Regex;
 use serde_json::Value;
 
 use super::rules;
-use crate::channels::{Channels, check_image_attributes, manifest_type};
-use crate::context::{Api, Caller};
+use crate::channels::{InputChannels, check_image_attributes, manifest_type};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::jobs::{ignored, note_ignored};
-use crate::values::{OWN, text};
+use crate::jobs::{format_ignored_note, ignored_settings};
+use crate::values::{RESERVED_HYPERPARAMETER_PREFIX, get_str};
 use crate::{built_in, images, jobs, jumpstart, packages, values};
 
-/// The command that does what a request asks for.
-pub(crate) async fn command(
-    api: &Api,
-    caller: &Caller,
+/// Builds the command that runs a training job.
+pub(crate) async fn build_command(
+    api: &ApiContext,
+    caller: &ApiCaller,
     id: Name,
     request: &Value,
 ) -> Result<CommandSpec> {
-    refuse_missing(request)?;
+    reject_unsupported(request)?;
     let mut hyperparameters: BTreeMap<String, String> =
         serde_json::from_value(request["HyperParameters"].clone()).unwrap_or_default();
     let algorithm = &request["AlgorithmSpecification"];
-    let image = text(algorithm, "TrainingImage");
-    images::check(&api.options, image)?;
-    let mut argv = jobs::argv(algorithm);
-    let mut runtime = images::find(image);
+    let image = get_str(algorithm, "TrainingImage");
+    images::ensure_supported(&api.options, image)?;
+
+    let mut argv = jobs::container_argv(algorithm);
+    let mut runtime = images::find_environment(image);
     let folder = tempfile::tempdir()?;
     let folder = folder.path();
-    let is_lora = image == jumpstart::LORA.0;
+    let is_lora = image == jumpstart::LORA_IMAGE_AND_MODULE.0;
     let script = match argv.is_empty() {
         true => script::unpack(api, request, folder, runtime.is_some()).await?,
         false => None,
     };
+
     if let Some(script) = &script {
         argv.clone_from(&script.argv);
-    } else if let Some(library) = images::library(image, &request["HyperParameters"])
+    } else if let Some(library) = images::training_library(image, &request["HyperParameters"])
         && (argv.is_empty() || argv == ["train"])
     {
-        argv = CommandSpec::of_module(id.clone(), &library.module, [""; 0]).argv;
+        argv = CommandSpec::from_module(id.clone(), &library.module, [""; 0]).argv;
     } else if argv.is_empty() && is_lora {
-        argv = CommandSpec::of_module(id.clone(), jumpstart::LORA.1, [""; 0]).argv;
+        argv =
+            CommandSpec::from_module(id.clone(), jumpstart::LORA_IMAGE_AND_MODULE.1, [""; 0]).argv;
     } else if argv.is_empty() {
         if runtime.as_ref().is_some_and(|runtime| runtime.algorithm.is_none()) {
-            let text = format!("the image {image} needs a script: use `entry_point` of the SDK");
-            return Err(ApiError::validation(text));
+            let message = format!("the image {image} needs a script: use `entry_point` of the SDK");
+            return Err(ApiError::validation(message));
         }
         argv.push("train".into());
     }
+
     let is_mpi = mpi::is_enabled(request);
-    // An image has no way to the other instances, so each would train by itself.
-    values::refuse(&[(
+    // A custom image cannot launch processes on the other instances, so each would train alone.
+    values::reject_if_used(&[(
         "the distribution `mpi` without `entry_point` or with your own image",
         is_mpi && (script.is_none() || runtime.is_none()),
     )])?;
+
     let installs_source = script.as_ref().is_some_and(|script| script.installs_source);
     let (source, python) = match &mut runtime {
         Some(runtime) => {
             runtime.installs_source = installs_source;
-            runtime.packages.extend(is_mpi.then(|| mpi::PACKAGE.to_owned()));
-            (Some(jobs::source(api, folder, runtime).await?), None)
+            runtime.packages.extend(is_mpi.then(|| mpi::MPI_PACKAGE.to_owned()));
+            (Some(jobs::store_source(api, folder, runtime).await?), None)
         }
         None if script.is_some() => {
-            let python = packages::in_image(folder, installs_source)?;
-            (Some(jobs::store(api, folder).await?), python)
+            let python = packages::python_spec_for_custom_image(folder, installs_source)?;
+            (Some(jobs::store_folder(api, folder).await?), python)
         }
         None => (None, None),
     };
-    let count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);
-    let ranks = u32::try_from(count).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
-    let name = text(request, "TrainingJobName");
+
+    let instance_count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);
+    let ranks =
+        u32::try_from(instance_count).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
+    let name = get_str(request, "TrainingJobName");
     let mut environment =
         BTreeMap::from([("TRAINING_JOB_ARN".to_owned(), caller.arn("training-job", name))]);
-    let own: BTreeMap<String, String> =
+    let user_environment: BTreeMap<String, String> =
         serde_json::from_value(request["Environment"].clone()).unwrap_or_default();
-    environment.extend(own);
+    environment.extend(user_environment);
     if is_mpi {
-        mpi::launch(request, &mut argv, &mut environment)?;
+        mpi::wrap_with_mpirun(request, &mut argv, &mut environment)?;
     }
     if runtime.as_ref().is_some_and(|runtime| runtime.pickles_model) {
         environment.insert("COHORT_PICKLES_MODEL".to_owned(), "1".to_owned());
     }
-    // JumpStart has a model for each kind of problem.
-    let kinds = [(":classification", "classifier"), (":regression", "regressor")];
-    let kind = kinds.iter().find(|it| image.starts_with("built-in/") && image.ends_with(it.0));
-    environment.extend(kind.map(|it| ("COHORT_PREDICTOR_TYPE".to_owned(), it.1.to_owned())));
-    let (mut channels, mut manifests) = (Channels::default(), BTreeMap::new());
+
+    // JumpStart has separate models for classification and regression.
+    let predictor_types = [(":classification", "classifier"), (":regression", "regressor")];
+    let predictor_type =
+        predictor_types.iter().find(|it| image.starts_with("built-in/") && image.ends_with(it.0));
+    environment
+        .extend(predictor_type.map(|it| ("COHORT_PREDICTOR_TYPE".to_owned(), it.1.to_owned())));
+
+    let mut channels = InputChannels::default();
+    let mut manifests = BTreeMap::new();
     let mut is_from_hub = false;
     for channel in request["InputDataConfig"].as_array().into_iter().flatten() {
-        let (name, source) = (text(channel, "ChannelName"), &channel["DataSource"]["S3DataSource"]);
-        if let Some((_, model)) = jumpstart::model_at(text(source, "S3Uri")) {
+        let name = get_str(channel, "ChannelName");
+        let source = &channel["DataSource"]["S3DataSource"];
+        if let Some((_, model)) = jumpstart::parse_model_uri(get_str(source, "S3Uri")) {
             hyperparameters.entry("pretrained_model".into()).or_insert_with(|| model.to_owned());
             is_from_hub = true;
         }
-        if is_built_in(text(source, "S3Uri")) {
+        if is_built_in(get_str(source, "S3Uri")) {
             continue;
         }
-        if let Some(kind) = manifest_type(channel) {
+        if let Some(content_type) = manifest_type(channel) {
             check_image_attributes(channel)?;
-            manifests.insert(name, kind);
+            manifests.insert(name, content_type);
         }
         channels.add(api, name, source).await?;
     }
@@ -116,115 +129,129 @@ pub(crate) async fn command(
         let types = serde_json::json!(manifests).to_string();
         environment.insert("COHORT_CONTENT_TYPES".to_owned(), types);
     }
+
     let mut command =
-        images::command(image, runtime.as_ref(), id, argv).with_request(request.clone());
+        images::build_command(image, runtime.as_ref(), id, argv).with_request(request.clone());
     command.image = command.image.filter(|_| !is_lora);
-    // Only the cluster's own code runs.
+    // Lifting network isolation is safe here, because only Cohort's own code runs.
     let needs_network = is_from_hub && command.network_isolation && command.module().is_some();
     command.network_isolation &= !needs_network;
+
     let notes = command
         .note
         .clone()
         .into_iter()
-        .chain(note_ignored(&ignored(request)))
+        .chain(format_ignored_note(&ignored_settings(request)))
         .chain(
             needs_network
                 .then(|| "network isolation is off, as the model comes from the hub".to_owned()),
         )
-        .chain(rules::note(request));
+        .chain(rules::unsupported_rules_note(request));
+
     Ok(CommandSpec {
-        note: notes.reduce(|all, one| format!("{all}; {one}")),
-        ranks: Ranks::Fixed(ranks),
+        note: notes.reduce(|joined_notes, note| format!("{joined_notes}; {note}")),
+        ranks: RankCount::Fixed(ranks),
         source,
         python: python.or(command.python.clone()),
-        checkpoints: checkpoints(api, request).await?,
+        checkpoints: store_existing_checkpoints(api, request).await?,
         channels: channels.uris,
         selections: channels.selections,
-        pipes: pipes(request),
-        sharded: sharded(request),
+        pipes: pipe_channels(request),
+        sharded_channels: sharded_channels(request),
         hyperparameters: Some(hyperparameters),
-        metrics: metrics(algorithm)?,
-        rules: rules::of_request(request),
-        secrets: jobs::access(api, caller),
+        metrics: parse_metric_definitions(algorithm)?,
+        rules: rules::from_request(request),
+        secrets: jobs::sealed_api_variables(api, caller),
         environment,
-        instance: crate::instances::of(api, &request["ResourceConfig"]),
+        instance: crate::instances::from_request(api, &request["ResourceConfig"]),
         ..command
     })
 }
 
-/// The checkpoints that are in S3 already.
-async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>> {
-    let uri = text(&request["CheckpointConfig"], "S3Uri");
+/// Copies the checkpoints that already exist in S3 into the cluster's store.
+async fn store_existing_checkpoints(api: &ApiContext, request: &Value) -> Result<Option<SourceId>> {
+    let uri = get_str(&request["CheckpointConfig"], "S3Uri");
     if uri.is_empty() {
         return Ok(None);
     }
-    if !api.options.buckets.accepts(uri) {
-        let text = format!("CheckpointConfig S3Uri {uri}: there is no such bucket here");
-        return Err(ApiError::validation(text));
+    if !api.options.buckets.can_write_to(uri) {
+        let message = format!("CheckpointConfig S3Uri {uri}: there is no such bucket here");
+        return Err(ApiError::validation(message));
     }
-    let copy = tempfile::tempdir_in(&api.options.staging)?;
-    let found = api.options.buckets.read(uri, copy.path()).await?;
-    let folder = found.unwrap_or_else(|| copy.path().to_owned());
-    Ok(Some(jobs::store(api, &folder).await?))
+
+    let download_dir = tempfile::tempdir_in(&api.options.staging_dir)?;
+    let local_path = api.options.buckets.materialize(uri, download_dir.path()).await?;
+    let folder = local_path.unwrap_or_else(|| download_dir.path().to_owned());
+    Ok(Some(jobs::store_folder(api, &folder).await?))
 }
 
-/// The channels that are named pipes. An augmented manifest arrives as files, although SageMaker demands Pipe mode for it.
-fn pipes(request: &Value) -> BTreeSet<String> {
-    let mode = text(&request["AlgorithmSpecification"], "TrainingInputMode");
+/// Returns the channels delivered as named pipes. Augmented manifests are delivered as files,
+/// although SageMaker requires Pipe mode for them.
+fn pipe_channels(request: &Value) -> BTreeSet<String> {
+    let mode = get_str(&request["AlgorithmSpecification"], "TrainingInputMode");
     let channels = request["InputDataConfig"].as_array().into_iter().flatten();
     let is_pipe = |channel: &&Value| {
         channel["InputMode"].as_str().unwrap_or(mode) == "Pipe" && manifest_type(channel).is_none()
     };
-    channels.filter(is_pipe).map(|channel| text(channel, "ChannelName").to_owned()).collect()
+    channels.filter(is_pipe).map(|channel| get_str(channel, "ChannelName").to_owned()).collect()
 }
 
-/// The channels of which each instance gets a share of the files.
-fn sharded(request: &Value) -> BTreeSet<String> {
+/// Returns the channels whose files are sharded across instances.
+fn sharded_channels(request: &Value) -> BTreeSet<String> {
     let channels = request["InputDataConfig"].as_array().into_iter().flatten();
     let is_sharded = |channel: &&Value| {
         channel["DataSource"]["S3DataSource"]["S3DataDistributionType"] == "ShardedByS3Key"
     };
-    channels.filter(is_sharded).map(|channel| text(channel, "ChannelName").to_owned()).collect()
+    channels.filter(is_sharded).map(|channel| get_str(channel, "ChannelName").to_owned()).collect()
 }
 
-/// Refuses what would silently be something else.
-fn refuse_missing(request: &Value) -> Result<()> {
+/// Rejects settings that would silently behave differently than on SageMaker.
+fn reject_unsupported(request: &Value) -> Result<()> {
     let channels = request["InputDataConfig"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let any = |is: &dyn Fn(&Value) -> bool| channels.iter().any(is);
+    let any_channel = |predicate: &dyn Fn(&Value) -> bool| channels.iter().any(predicate);
     let has_type = |it: &Value, kind: &str| it["DataSource"]["S3DataSource"]["S3DataType"] == kind;
-    let pipes = pipes(request);
-    let is_pipe = |channel: &Value| pipes.contains(text(channel, "ChannelName"));
-    let launches = |name: &str| {
-        text(&request["HyperParameters"], &format!("{OWN}{name}_enabled"))
-            .eq_ignore_ascii_case("true")
+    let pipes = pipe_channels(request);
+    let is_pipe = |channel: &Value| pipes.contains(get_str(channel, "ChannelName"));
+    let has_distribution = |name: &str| {
+        get_str(
+            &request["HyperParameters"],
+            &format!("{RESERVED_HYPERPARAMETER_PREFIX}{name}_enabled"),
+        )
+        .eq_ignore_ascii_case("true")
     };
-    let image = text(&request["AlgorithmSpecification"], "TrainingImage");
-    let library = images::library(image, &request["HyperParameters"]);
+
+    let image = get_str(&request["AlgorithmSpecification"], "TrainingImage");
+    let library = images::training_library(image, &request["HyperParameters"]);
     let mut types =
         library.iter().flat_map(|it| &it.schema.channels).flat_map(|it| &it.content_types);
-    let reads_manifests = types.any(|it| it == "image/*") && !built_in::has_program(request);
+    let reads_manifests = types.any(|it| it == "image/*") && !built_in::has_entry_point(request);
     let is_manifest = |it: &Value| manifest_type(it).is_some();
-    let missing = [
+
+    let unsupported_features = [
         (
             "a job without TrainingImage",
             request["AlgorithmSpecification"]["TrainingImage"].is_null(),
         ),
         ("InstanceGroups", request["ResourceConfig"]["InstanceGroups"][0].is_object()),
-        ("Gzip in Pipe mode", any(&|it| is_pipe(it) && it["CompressionType"] == "Gzip")),
-        ("ShuffleConfig in Pipe mode", any(&|it| is_pipe(it) && it["ShuffleConfig"].is_object())),
-        // Each instance would train by itself.
+        ("Gzip in Pipe mode", any_channel(&|it| is_pipe(it) && it["CompressionType"] == "Gzip")),
+        (
+            "ShuffleConfig in Pipe mode",
+            any_channel(&|it| is_pipe(it) && it["ShuffleConfig"].is_object()),
+        ),
+        // Without support for these distributions, each instance would train alone.
         (
             "the distribution `parameter_server`",
-            request["ResourceConfig"]["InstanceCount"] != 1 && launches("parameter_server"),
+            request["ResourceConfig"]["InstanceCount"] != 1 && has_distribution("parameter_server"),
         ),
         (
             "the distribution `multi_worker_mirrored_strategy`",
-            launches("multi_worker_mirrored_strategy"),
+            has_distribution("multi_worker_mirrored_strategy"),
         ),
         (
             "the distribution `smdistributed`",
-            launches("distributed_dataparallel")
-                || launches("mpi") && request["HyperParameters"]["mp_parameters"].is_string(),
+            has_distribution("distributed_dataparallel")
+                || has_distribution("mpi")
+                    && request["HyperParameters"]["mp_parameters"].is_string(),
         ),
         (
             "a CheckpointConfig with another LocalPath than /opt/ml/checkpoints",
@@ -234,27 +261,31 @@ fn refuse_missing(request: &Value) -> Result<()> {
         ),
         (
             "RecordWrapperType RecordIO",
-            any(&|it| it["RecordWrapperType"] == "RecordIO" && !is_manifest(it)),
+            any_channel(&|it| it["RecordWrapperType"] == "RecordIO" && !is_manifest(it)),
         ),
         // The order of the manifest would be lost.
-        ("ManifestFile in Pipe mode", any(&|it| is_pipe(it) && has_type(it, "ManifestFile"))),
-        ("AugmentedManifestFile", any(&is_manifest) && !reads_manifests),
+        (
+            "ManifestFile in Pipe mode",
+            any_channel(&|it| is_pipe(it) && has_type(it, "ManifestFile")),
+        ),
+        ("AugmentedManifestFile", any_channel(&is_manifest) && !reads_manifests),
         (
             "FileSystemDataSource",
-            any(&|channel| channel["DataSource"]["FileSystemDataSource"].is_object()),
+            any_channel(&|channel| channel["DataSource"]["FileSystemDataSource"].is_object()),
         ),
     ];
-    values::refuse(&missing)
+    values::reject_if_used(&unsupported_features)
 }
 
-fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>> {
+fn parse_metric_definitions(algorithm: &Value) -> Result<BTreeMap<String, String>> {
     let definitions = algorithm["MetricDefinitions"].as_array().into_iter().flatten();
-    let read = |definition: &Value| {
-        let (name, pattern) = (text(definition, "Name"), text(definition, "Regex"));
+    let parse_definition = |definition: &Value| {
+        let name = get_str(definition, "Name");
+        let pattern = get_str(definition, "Regex");
         Regex::new(pattern).map_err(|error| {
             ApiError::validation(format!("the regular expression of the metric {name}: {error}"))
         })?;
         Ok((name.to_owned(), pattern.to_owned()))
     };
-    definitions.map(read).collect()
+    definitions.map(parse_definition).collect()
 }

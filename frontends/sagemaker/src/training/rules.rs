@@ -1,192 +1,216 @@
-//! The rules of SageMaker's Debugger and profiler as rules of the cluster, which read metrics instead of tensors.
+//! Translates SageMaker Debugger and profiler rules into cluster rules, which read metrics instead
+//! of tensors.
 //!
 //! Source: "List of Debugger built-in rules" in SageMaker's developer guide, and the package `smdebug_rulesconfig`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
+use api::display::truncate;
 use api::records::{Phase, Workload};
-use api::rules::{Check, Rule, RuleState, Rules};
-use api::shown::clip;
-use api::spec::Spec;
-use api::units::Span;
+use api::rules::{Rule, RuleCheck, RuleState, Rules};
+use api::spec::WorkloadSpec;
+use api::units::TimeSpan;
 use regex::Regex;
 use serde_json::{Map, Value, json};
 
-use crate::values::{seconds, text};
+use crate::values::{get_str, to_epoch_seconds};
 
-/// The members of a request, and those of the description.
-const MEMBERS: [(&str, &str); 2] = [
+/// Each pair is a request field with rule configurations and the response field with their
+/// statuses.
+const RULE_FIELDS: [(&str, &str); 2] = [
     ("DebugRuleConfigurations", "DebugRuleEvaluationStatuses"),
     ("ProfilerRuleConfigurations", "ProfilerRuleEvaluationStatuses"),
 ];
 /// Parameters that only say where tensors are, or how often they are read.
-const PLUMBING: [&str; 4] =
+const IGNORED_PARAMETERS: [&str; 4] =
     ["base_trial", "collection_names", "use_losses_collection", "scan_interval_us"];
-const DETAILS_CHARS_MAX: usize = 1_023;
+const MAX_DETAILS_CHARS: usize = 1_023;
 
-/// A rule of a request.
-struct Asked<'a> {
-    /// Where the description has its status.
-    member: &'static str,
+/// A rule configuration from a request.
+struct RequestedRule<'a> {
+    /// The response field that reports this rule's status.
+    status_field: &'static str,
     title: &'a str,
-    /// Its name in the command.
+    /// The rule's unique name in the command spec.
     name: String,
-    /// The rule with what has no effect, or why it cannot be evaluated.
+    /// The translated rule and its ignored settings, or the reason why it cannot be evaluated.
     rule: Result<(Rule, Vec<String>), String>,
 }
 
-fn asked(request: &Value) -> Vec<Asked<'_>> {
+fn parse_rules(request: &Value) -> Vec<RequestedRule<'_>> {
     let mut names = BTreeSet::new();
-    let mut all = Vec::new();
-    for (configurations, member) in MEMBERS {
-        for configuration in request[configurations].as_array().into_iter().flatten() {
-            let title = text(configuration, "RuleConfigurationName");
-            // Names may be repeated, and longer than ours.
-            let mut name = clip(&title.replace(char::is_control, " "), 50);
+    let mut requested_rules = Vec::new();
+    for (config_field, status_field) in RULE_FIELDS {
+        for configuration in request[config_field].as_array().into_iter().flatten() {
+            let title = get_str(configuration, "RuleConfigurationName");
+            // SageMaker rule names may repeat, and may be longer than the cluster allows.
+            let mut name = truncate(&title.replace(char::is_control, " "), 50);
             while !names.insert(name.clone()) {
                 name.push('+');
             }
-            let rule = translate(request, &configuration["RuleParameters"]).and_then(|found| {
-                found.0.validate(&name).map_err(|it| format!("A parameter is not valid: {it}."))?;
-                Ok(found)
-            });
-            all.push(Asked { member, title, name, rule });
+
+            let rule =
+                translate_rule(request, &configuration["RuleParameters"]).and_then(|translation| {
+                    translation
+                        .0
+                        .validate(&name)
+                        .map_err(|it| format!("A parameter is not valid: {it}."))?;
+                    Ok(translation)
+                });
+            requested_rules.push(RequestedRule { status_field, title, name, rule });
         }
     }
-    all
+    requested_rules
 }
 
-/// The rules of a request that can be evaluated. The others do not keep the job from running.
-pub(crate) fn of_request(request: &Value) -> Rules {
-    asked(request).into_iter().filter_map(|it| Some((it.name, it.rule.ok()?.0))).collect()
+/// Returns the request's supported rules. Unsupported rules do not prevent the job from running.
+pub(crate) fn from_request(request: &Value) -> Rules {
+    parse_rules(request).into_iter().filter_map(|it| Some((it.name, it.rule.ok()?.0))).collect()
 }
 
-/// A line for the log that names the others.
-pub(crate) fn note(request: &Value) -> Option<String> {
-    let others = asked(request).into_iter().filter(|it| it.rule.is_err());
-    let others: Vec<String> = others.map(|it| it.name).collect();
-    (!others.is_empty()).then(|| format!("these rules cannot be evaluated: {}", others.join(", ")))
+/// Returns a log note that lists the unsupported rules.
+pub(crate) fn unsupported_rules_note(request: &Value) -> Option<String> {
+    let unsupported_rules = parse_rules(request).into_iter().filter(|it| it.rule.is_err());
+    let unsupported_rules: Vec<String> = unsupported_rules.map(|it| it.name).collect();
+    (!unsupported_rules.is_empty())
+        .then(|| format!("these rules cannot be evaluated: {}", unsupported_rules.join(", ")))
 }
 
-/// The parameters that are not used yet.
-struct Parameters<'a>(BTreeMap<&'a str, &'a str>);
+/// The rule parameters that have not been consumed yet.
+struct RuleParameters<'a>(BTreeMap<&'a str, &'a str>);
 
-impl Parameters<'_> {
-    fn number<T: FromStr>(&mut self, key: &str, default: T) -> Result<T, String> {
-        let Some(found) = self.0.remove(key) else { return Ok(default) };
-        found.trim().parse().map_err(|_| format!("{key} is `{found}`: expected a number."))
+impl RuleParameters<'_> {
+    fn take_number<T: FromStr>(&mut self, key: &str, default: T) -> Result<T, String> {
+        let Some(value) = self.0.remove(key) else { return Ok(default) };
+        value.trim().parse().map_err(|_| format!("{key} is `{value}`: expected a number."))
     }
 
-    /// The first of the job's metrics that `tensor_regex` matches.
-    fn metric(&mut self, request: &Value) -> Option<String> {
+    /// Returns the first job metric that matches `tensor_regex`, and consumes that parameter on a
+    /// match.
+    fn take_metric(&mut self, request: &Value) -> Option<String> {
         let patterns = self.0.get("tensor_regex")?.split(',').take(16);
         let patterns: Vec<Regex> = patterns.filter_map(|it| Regex::new(it.trim()).ok()).collect();
         let definitions = request["AlgorithmSpecification"]["MetricDefinitions"].as_array()?;
-        let mut names = definitions.iter().map(|definition| text(definition, "Name"));
+        let mut names = definitions.iter().map(|definition| get_str(definition, "Name"));
         let name = names.find(|name| patterns.iter().any(|pattern| pattern.is_match(name)))?;
         self.0.remove("tensor_regex");
         Some(name.to_owned())
     }
 }
 
-fn translate(request: &Value, parameters: &Value) -> Result<(Rule, Vec<String>), String> {
+fn translate_rule(request: &Value, parameters: &Value) -> Result<(Rule, Vec<String>), String> {
     let pairs = parameters.as_object().into_iter().flatten();
     let pairs = pairs.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)));
-    let mut given = Parameters(pairs.filter(|(key, _)| !PLUMBING.contains(key)).collect());
-    let invoked = given.0.remove("rule_to_invoke").unwrap_or_default();
-    if given.0.contains_key("source_s3_uri") {
+    let mut params =
+        RuleParameters(pairs.filter(|(key, _)| !IGNORED_PARAMETERS.contains(key)).collect());
+    let rule_type = params.0.remove("rule_to_invoke").unwrap_or_default();
+    if params.0.contains_key("source_s3_uri") {
         return Err("Custom rules cannot be evaluated here.".into());
     }
-    let is_this_job = |prefix: &str| text(request, "TrainingJobName").starts_with(prefix);
-    let (mut rule, mut unused) = (Rule::default(), Vec::new());
-    rule.check = Some(match invoked {
+
+    let is_this_job = |prefix: &str| get_str(request, "TrainingJobName").starts_with(prefix);
+    let mut rule = Rule::default();
+    let mut ignored_settings = Vec::new();
+    rule.check = Some(match rule_type {
         "LossNotDecreasing" => {
-            rule.metric = given.metric(request);
-            rule.window = Some(given.number("num_steps", 10)?);
-            rule.percent = Some(given.number("diff_percent", 0.1)?);
-            Check::LossNotDecreasing
+            rule.metric = params.take_metric(request);
+            rule.window = Some(params.take_number("num_steps", 10)?);
+            rule.percent = Some(params.take_number("diff_percent", 0.1)?);
+            RuleCheck::LossNotDecreasing
         }
         "Overfit" => {
-            rule.after = given.number("start_step", 0_u64)?.checked_sub(1);
-            rule.patience = Some(given.number("patience", 1)?);
-            rule.percent = Some((given.number("ratio_threshold", 0.1_f64)? * 1e8).round() / 1e6);
-            Check::ValidationGap
+            rule.after = params.take_number("start_step", 0_u64)?.checked_sub(1);
+            rule.patience = Some(params.take_number("patience", 1)?);
+            rule.percent =
+                Some((params.take_number("ratio_threshold", 0.1_f64)? * 1e8).round() / 1e6);
+            RuleCheck::ValidationGap
         }
         "Overtraining" => {
-            rule.patience = Some(given.number("patience_validation", 10)?);
-            rule.threshold = Some(given.number("delta", 0.01)?);
-            Check::Overtraining
+            rule.patience = Some(params.take_number("patience_validation", 10)?);
+            rule.threshold = Some(params.take_number("delta", 0.01)?);
+            RuleCheck::Overtraining
         }
         "ExplodingTensor" => {
-            rule.metric = given.metric(request);
-            Check::NotFinite
+            rule.metric = params.take_metric(request);
+            RuleCheck::NotFinite
         }
         "VanishingGradient" => {
-            (rule.patience, rule.threshold) = (Some(1), Some(given.number("threshold", 1e-7)?));
-            Check::VanishingGradient
+            (rule.patience, rule.threshold) =
+                (Some(1), Some(params.take_number("threshold", 1e-7)?));
+            RuleCheck::VanishingGradient
         }
         "StalledTrainingRule" => {
-            rule.time = Some(Span::seconds(given.number("threshold", 1_800)?));
-            if given.0.get("training_job_name_prefix").is_none_or(|prefix| is_this_job(prefix)) {
-                given.0.remove("training_job_name_prefix");
-                let stops = given.0.remove("stop_training_on_fire");
-                rule.stop = stops.is_some_and(|it| it.eq_ignore_ascii_case("true"));
+            rule.time = Some(TimeSpan::seconds(params.take_number("threshold", 1_800)?));
+            if params.0.get("training_job_name_prefix").is_none_or(|prefix| is_this_job(prefix)) {
+                params.0.remove("training_job_name_prefix");
+                let stop_on_fire = params.0.remove("stop_training_on_fire");
+                rule.stop = stop_on_fire.is_some_and(|it| it.eq_ignore_ascii_case("true"));
             }
-            Check::Stall
+            RuleCheck::Stall
         }
         "LowGPUUtilization" => {
-            // Both are numbers of measurements.
-            let count = given.number("window", 500_u64)?.max(given.number("patience", 1_000)?);
+            // `window` and `patience` both count profiler samples.
+            let count =
+                params.take_number("window", 500_u64)?.max(params.take_number("patience", 1_000)?);
             let interval = request["ProfilerConfig"]["ProfilingIntervalInMilliseconds"].as_u64();
             let time_ms = count.saturating_mul(interval.unwrap_or(500));
-            rule.time = Some(Span::seconds(time_ms.div_ceil(1_000)));
-            rule.percent = Some(given.number("threshold_p95", 70.0)?);
-            Check::IdleGpu
+            rule.time = Some(TimeSpan::seconds(time_ms.div_ceil(1_000)));
+            rule.percent = Some(params.take_number("threshold_p95", 70.0)?);
+            RuleCheck::IdleGpu
         }
         _ => {
             return Err(format!(
-                "The rule `{invoked}` cannot be evaluated here. These can: LossNotDecreasing, Overfit, Overtraining, \
+                "The rule `{rule_type}` cannot be evaluated here. These can: LossNotDecreasing, Overfit, Overtraining, \
                  ExplodingTensor, VanishingGradient, StalledTrainingRule, LowGPUUtilization."
             ));
         }
     });
-    // The SDK escapes the quotes once more.
-    let actions = given.0.remove("action_json").unwrap_or("[]").replace("\\\"", "\"");
+
+    // The SDK escapes the quotes twice.
+    let actions = params.0.remove("action_json").unwrap_or("[]").replace("\\\"", "\"");
     let actions = match serde_json::from_str(&actions) {
-        Ok(Value::Array(all)) => all,
-        Ok(one @ Value::Object(_)) => vec![one],
+        Ok(Value::Array(list)) => list,
+        Ok(action @ Value::Object(_)) => vec![action],
         _ => return Err("action_json is no list of actions.".into()),
     };
     for action in &actions {
-        match (text(action, "name"), text(action, "training_job_prefix")) {
+        match (get_str(action, "name"), get_str(action, "training_job_prefix")) {
             ("stoptraining", prefix) if is_this_job(prefix) => rule.stop = true,
-            ("stoptraining", _) => unused.push("stopping another job".to_owned()),
-            (name, _) => unused.push(format!("the action {name}")),
+            ("stoptraining", _) => ignored_settings.push("stopping another job".to_owned()),
+            (name, _) => ignored_settings.push(format!("the action {name}")),
         }
     }
-    unused.extend(given.0.into_keys().map(str::to_owned));
-    Ok((rule, unused))
+
+    ignored_settings.extend(params.0.into_keys().map(str::to_owned));
+    Ok((rule, ignored_settings))
 }
 
-/// The statuses of a job's rules. Those of a job that was made with `cluster` count as the Debugger's.
-pub(super) fn statuses(job: &Workload<Spec>) -> Map<String, Value> {
+/// Returns the status fields for a job's rules. Rules set through the `cluster` CLI are reported as
+/// Debugger rules.
+pub(super) fn statuses(job: &Workload<WorkloadSpec>) -> Map<String, Value> {
     let status = &job.status;
-    let own = |name| {
+    let cluster_rule = |name| {
         let rule = Ok((Rule::default(), Vec::new()));
-        Asked { member: MEMBERS[0].1, title: name, name: String::from(name), rule }
+        RequestedRule {
+            status_field: RULE_FIELDS[0].1,
+            title: name,
+            name: String::from(name),
+            rule,
+        }
     };
-    let all = match crate::jobs::request_of(job) {
-        Some(request) => asked(request),
-        None => job.spec.rules().keys().map(String::as_str).map(own).collect(),
+    let requested_rules = match crate::jobs::original_request(job) {
+        Some(request) => parse_rules(request),
+        None => job.spec.rules().keys().map(String::as_str).map(cluster_rule).collect(),
     };
-    let mut members: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
-    for Asked { member, title, name, rule } in all {
+
+    let mut statuses_by_field: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for RequestedRule { status_field, title, name, rule } in requested_rules {
         let verdict = status.rules.iter().find(|verdict| verdict.rule == name);
         let (state, details) = match (rule, verdict) {
-            (Err(why), _) => ("Error", why),
+            (Err(reason), _) => ("Error", reason),
             (_, None) => ("Error", "The job was created before rules were evaluated.".into()),
-            (Ok((_, unused)), Some(verdict)) => {
+            (Ok((_, ignored_settings)), Some(verdict)) => {
                 let state = match verdict.state {
                     RuleState::Waiting | RuleState::Watching => "InProgress",
                     RuleState::Found => "IssuesFound",
@@ -198,20 +222,25 @@ pub(super) fn statuses(job: &Workload<Spec>) -> Map<String, Value> {
                 if verdict.state == RuleState::Unjudged {
                     details += " Rules read the job's metrics, such as those of MetricDefinitions, not its tensors.";
                 }
-                if !unused.is_empty() {
-                    details += &format!(" No effect here: {}.", unused.join(", "));
+                if !ignored_settings.is_empty() {
+                    details += &format!(" No effect here: {}.", ignored_settings.join(", "));
                 }
                 (state, details)
             }
         };
-        members.entry(member).or_default().push(json!({
+
+        statuses_by_field.entry(status_field).or_default().push(json!({
             "RuleConfigurationName": title,
             "RuleEvaluationStatus": state,
-            "StatusDetails": clip(&details.replace(char::is_control, " "), DETAILS_CHARS_MAX),
-            "LastModifiedTime": seconds(verdict.map_or(status.submitted_ms, |it| it.time_ms)),
+            "StatusDetails": truncate(&details.replace(char::is_control, " "), MAX_DETAILS_CHARS),
+            "LastModifiedTime": to_epoch_seconds(verdict.map_or(status.submitted_ms, |it| it.time_ms)),
         }));
     }
-    members.into_iter().map(|(member, all)| (member.to_owned(), all.into())).collect()
+
+    statuses_by_field
+        .into_iter()
+        .map(|(status_field, entries)| (status_field.to_owned(), entries.into()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -219,13 +248,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_parameters_keep_a_job_from_running() {
-        let stops = |prefix| {
+    fn invalid_rule_parameters_never_block_a_job() {
+        let stop_action = |prefix| {
             format!(r#"[{{\"training_job_prefix\": \"{prefix}\", \"name\": \"stoptraining\"}}]"#)
         };
         let rules = [
-            json!({ "rule_to_invoke": "LossNotDecreasing", "tensor_regex": "x,^obj", "action_json": stops("job") }),
-            json!({ "rule_to_invoke": "Overfit", "ratio_threshold": "0.07", "action_json": stops("other") }),
+            json!({ "rule_to_invoke": "LossNotDecreasing", "tensor_regex": "x,^obj", "action_json": stop_action("job") }),
+            json!({ "rule_to_invoke": "Overfit", "ratio_threshold": "0.07", "action_json": stop_action("other") }),
             json!({ "rule_to_invoke": "StalledTrainingRule", "stop_training_on_fire": "True", "mode": "EVAL" }),
             json!({ "rule_to_invoke": "StalledTrainingRule", "threshold": "18446744073709551615" }),
             json!({ "rule_to_invoke": "Overtraining", "delta": "NaN" }),
@@ -233,19 +262,22 @@ mod tests {
             json!({ "rule_to_invoke": "Overfit", "source_s3_uri": "s3://b/rule.py" }),
             Value::Null,
         ];
-        let named = rules.map(|it| json!({ "RuleConfigurationName": "a", "RuleParameters": it }));
+        let configurations =
+            rules.map(|it| json!({ "RuleConfigurationName": "a", "RuleParameters": it }));
         let request = json!({
             "TrainingJobName": "job-1",
             "AlgorithmSpecification": { "MetricDefinitions": [{ "Name": "objective" }] },
-            "DebugRuleConfigurations": named,
+            "DebugRuleConfigurations": configurations,
         });
+
         let expected = json!({
             "a": { "check": "loss-not-decreasing", "stop": true, "metric": "objective", "window": 10, "percent": 0.1 },
             "a+": { "check": "validation-gap", "patience": 1, "percent": 7.0 },
             "a++": { "check": "stall", "stop": true, "time": "30m" },
         });
-        assert_eq!(json!(of_request(&request)), expected);
-        let unused = asked(&request).into_iter().flat_map(|it| it.rule.map(|it| it.1)).flatten();
-        assert_eq!(Vec::from_iter(unused), ["stopping another job", "mode"]);
+        assert_eq!(json!(from_request(&request)), expected);
+        let ignored_settings =
+            parse_rules(&request).into_iter().flat_map(|it| it.rule.map(|it| it.1)).flatten();
+        assert_eq!(Vec::from_iter(ignored_settings), ["stopping another job", "mode"]);
     }
 }

@@ -1,62 +1,88 @@
-//! Turns `CreateHyperParameterTuningJob` into a search whose trials are requests `CreateTrainingJob`.
+//! Converts `CreateHyperParameterTuningJob` into a tuning record whose trials are
+//! `CreateTrainingJob` requests.
 
-use api::protocol::command::{Apply, Expected};
-use api::schema::Direction;
-use api::units::Span;
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::schema::MetricDirection;
+use api::units::TimeSpan;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::child::Request;
+use coordinator_core::kinds::child::SageMakerRequest;
 use coordinator_core::kinds::tuning::{
-    self, Completion, Definition, Resource, Strategy, TRIALS_MAX, Template, Tuning, TuningSpec,
-    WarmStart,
+    self, CompletionCriteria, HyperbandResource, MAX_TRIALS, SearchStrategy, TrialDefinition,
+    TrialTemplate, Tuning, TuningSpec, WarmStart,
 };
 use serde_json::{Value, json};
 
-use super::{ARN, JOB, NAME, ranges};
-use crate::context::{Api, Caller};
+use super::{JOB, JOB_NAME_FIELD, RESOURCE_TYPE, ranges};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::values::{self, OBJECTIVE_PARAMETER, OWN, name_of, text};
+use crate::values::{
+    self, OBJECTIVE_PARAMETER, RESERVED_HYPERPARAMETER_PREFIX, get_str, to_record_name,
+};
 use crate::{built_in, images, operations, resources, training};
 
-pub(super) const CONFIG: &str = "HyperParameterTuningJobConfig";
-pub(super) const OBJECTIVE: &str = "HyperParameterTuningJobObjective";
-pub(super) const STRATEGIES: [(&str, Strategy); 4] = [
-    ("Bayesian", Strategy::Bayesian),
-    ("Random", Strategy::Random),
-    ("Grid", Strategy::Grid),
-    ("Hyperband", Strategy::Hyperband),
+pub(super) const CONFIG_FIELD: &str = "HyperParameterTuningJobConfig";
+pub(super) const OBJECTIVE_FIELD: &str = "HyperParameterTuningJobObjective";
+pub(super) const STRATEGIES: [(&str, SearchStrategy); 4] = [
+    ("Bayesian", SearchStrategy::Bayesian),
+    ("Random", SearchStrategy::Random),
+    ("Grid", SearchStrategy::Grid),
+    ("Hyperband", SearchStrategy::Hyperband),
 ];
-const CREATE_TRIAL: &str = "CreateTrainingJob";
+const TRIAL_OPERATION: &str = "CreateTrainingJob";
 
-/// The record that a request asks for.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
-    let (name, config) = (name_of(text(request, NAME))?, &request[CONFIG]);
-    let (mut definitions, mut direction) = (Vec::new(), None);
-    for given in given_definitions(request)? {
-        // A definition's own objective and ranges come before those of the job.
-        let either =
-            |own, common| if given[own].is_object() { &given[own] } else { &config[common] };
-        let objective = either("TuningObjective", OBJECTIVE);
+/// Builds the `Apply` command that creates the tuning record.
+pub(crate) async fn build_apply(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    let name = to_record_name(get_str(request, JOB_NAME_FIELD))?;
+    let config = &request[CONFIG_FIELD];
+    let mut definitions = Vec::new();
+    let mut direction = None;
+    for definition_json in requested_definitions(request)? {
+        // A definition's objective and ranges override the job-level settings.
+        let setting_with_fallback = |definition_field, job_field| {
+            if definition_json[definition_field].is_object() {
+                &definition_json[definition_field]
+            } else {
+                &config[job_field]
+            }
+        };
+        let objective = setting_with_fallback("TuningObjective", OBJECTIVE_FIELD);
         if *direction.get_or_insert(&objective["Type"]) != &objective["Type"] {
             return Err(ApiError::validation("all objectives must have the same Type"));
         }
-        let ranges = either("HyperParameterRanges", "ParameterRanges");
-        definitions.push(definition(api, caller, request, given, objective, ranges)?);
+        let ranges = setting_with_fallback("HyperParameterRanges", "ParameterRanges");
+        definitions.push(parse_definition(
+            api,
+            caller,
+            request,
+            definition_json,
+            objective,
+            ranges,
+        )?);
     }
-    let is_maximum = direction.is_some_and(|it| it == "Maximize");
-    let direction = if is_maximum { Direction::Maximize } else { Direction::Minimize };
-    let mut spec = settings(request, TuningSpec::new(definitions, direction, TRIALS_MAX))?;
-    spec.warm_start = warm_start(api, caller, &request["WarmStartConfig"]).await?;
-    tuning::check(&spec).map_err(ApiError::validation)?;
+
+    let is_maximizing = direction.is_some_and(|it| it == "Maximize");
+    let direction =
+        if is_maximizing { MetricDirection::Maximize } else { MetricDirection::Minimize };
+    let mut spec = apply_settings(request, TuningSpec::new(definitions, direction, MAX_TRIALS))?;
+    spec.warm_start = parse_warm_start(api, caller, &request["WarmStartConfig"]).await?;
+
+    tuning::validate_spec(&spec).map_err(ApiError::validation)?;
     for definition in &spec.definitions {
         check_trial(api, caller, definition).await?;
     }
-    let (tags, expected) = (values::tags(request), Expected::Absent);
-    Ok(Apply { tags, expected, ..Apply::new(Tuning::NAME, name, json!(spec)) })
+
+    let tags = values::parse_tags(request);
+    let expected = Precondition::Absent;
+    Ok(ApplyRequest { tags, expected, ..ApplyRequest::new(Tuning::NAME, name, json!(spec)) })
 }
 
-/// The request of a training job, completed if a tuning job has made it. A trial must not continue from the
-/// checkpoints of another one.
-pub(crate) fn of_trial(request: &Value) -> Value {
+/// Gives a tuning trial its own checkpoint URI, so that it never resumes from another trial's
+/// checkpoints. Other training requests are returned unchanged.
+pub(crate) fn with_trial_checkpoint_uri(request: &Value) -> Value {
     let mut trial = request.clone();
     if request["TuningJobArn"].is_string()
         && let Some(Value::String(uri)) = trial.pointer_mut("/CheckpointConfig/S3Uri")
@@ -64,88 +90,112 @@ pub(crate) fn of_trial(request: &Value) -> Value {
         *uri = format!(
             "{}/{}/checkpoints",
             uri.trim_end_matches('/'),
-            text(request, "TrainingJobName")
+            get_str(request, "TrainingJobName")
         );
     }
     trial
 }
 
-fn given_definitions(request: &Value) -> Result<&[Value]> {
+fn requested_definitions(request: &Value) -> Result<&[Value]> {
     match (&request["TrainingJobDefinition"], request["TrainingJobDefinitions"].as_array()) {
-        (one @ Value::Object(_), None) => Ok(std::slice::from_ref(one)),
-        (Value::Null, Some(all)) => Ok(all),
+        (entry @ Value::Object(_), None) => Ok(std::slice::from_ref(entry)),
+        (Value::Null, Some(entries)) => Ok(entries),
         _ => Err(ApiError::validation(
             "expected exactly one of TrainingJobDefinition and TrainingJobDefinitions",
         )),
     }
 }
 
-fn definition(
-    api: &Api,
-    caller: &Caller,
+fn parse_definition(
+    api: &ApiContext,
+    caller: &ApiCaller,
     request: &Value,
-    given: &Value,
+    definition_json: &Value,
     objective: &Value,
     ranges: &Value,
-) -> Result<Definition> {
-    let (name, metric) = (text(given, "DefinitionName"), text(objective, "MetricName"));
-    let refuse = |why: String| match name {
-        "" => ApiError::validation(why),
-        _ => ApiError::validation(format!("job definition `{name}`: {why}")),
+) -> Result<TrialDefinition> {
+    let name = get_str(definition_json, "DefinitionName");
+    let metric = get_str(objective, "MetricName");
+    let invalid_definition = |reason: String| match name {
+        "" => ApiError::validation(reason),
+        _ => ApiError::validation(format!("job definition `{name}`: {reason}")),
     };
     if metric.is_empty() {
-        return Err(refuse(format!("there is no objective: set {OBJECTIVE} or TuningObjective")));
+        return Err(invalid_definition(format!(
+            "there is no objective: set {OBJECTIVE_FIELD} or TuningObjective"
+        )));
     }
-    let space = ranges::read(ranges, request["Autotune"].is_object()).map_err(refuse)?;
-    let mut arguments = given.as_object().cloned().unwrap_or_default();
-    let mut take = |member: &str| arguments.remove(member).unwrap_or_default();
-    let (mut fixed, instances) =
-        (take("StaticHyperParameters"), take("HyperParameterTuningResourceConfig"));
+
+    let space = ranges::parse_search_space(ranges, request["Autotune"].is_object())
+        .map_err(invalid_definition)?;
+    let mut arguments = definition_json.as_object().cloned().unwrap_or_default();
+    let mut take = |field: &str| arguments.remove(field).unwrap_or_default();
+    let mut static_parameters = take("StaticHyperParameters");
+    let instances = take("HyperParameterTuningResourceConfig");
     drop(["DefinitionName", "TuningObjective", "HyperParameterRanges"].map(take));
-    if let Some(name) = space.ranges().keys().find(|name| !fixed[name].is_null()) {
-        return Err(refuse(format!(
+    if let Some(name) = space.ranges().keys().find(|name| !static_parameters[name].is_null()) {
+        return Err(invalid_definition(format!(
             "parameter `{name}` has a range, and a value in StaticHyperParameters; remove one"
         )));
     }
-    fixed[OBJECTIVE_PARAMETER] = metric.into();
+
+    static_parameters[OBJECTIVE_PARAMETER] = metric.into();
     let mut arguments = Value::from(arguments);
-    arguments["HyperParameters"] = fixed;
-    arguments["TrainingJobName"] = request[NAME].clone();
-    arguments["TuningJobArn"] = caller.arn(ARN, text(request, NAME)).into();
+    arguments["HyperParameters"] = static_parameters;
+    arguments["TrainingJobName"] = request[JOB_NAME_FIELD].clone();
+    arguments["TuningJobArn"] = caller.arn(RESOURCE_TYPE, get_str(request, JOB_NAME_FIELD)).into();
     if instances.is_object() {
         // An instance type is only a preference here, so the first one is always available.
-        let first = instances["InstanceConfigs"].get(0).unwrap_or(&instances);
-        let members = ["InstanceType", "InstanceCount", "VolumeSizeInGB"].into_iter();
-        let members = members.filter_map(|member| Some((member, first.get(member)?.clone())));
-        arguments["ResourceConfig"] = members.collect();
+        let first_config = instances["InstanceConfigs"].get(0).unwrap_or(&instances);
+        let fields = ["InstanceType", "InstanceCount", "VolumeSizeInGB"].into_iter();
+        let fields = fields.filter_map(|field| Some((field, first_config.get(field)?.clone())));
+        arguments["ResourceConfig"] = fields.collect();
     }
-    define_objective(api, &mut arguments, metric).map_err(refuse)?;
-    let template = Request { operation: CREATE_TRIAL.into(), arguments, sender: caller.sender() };
-    let (name, objective) = (name.to_owned(), metric.to_owned());
-    Ok(Definition { name, objective, space, template: Template::Request(template) })
+
+    define_objective(api, &mut arguments, metric).map_err(invalid_definition)?;
+    let template = SageMakerRequest {
+        operation: TRIAL_OPERATION.into(),
+        arguments,
+        sender: caller.to_sender(),
+    };
+    let name = name.to_owned();
+    let objective = metric.to_owned();
+    Ok(TrialDefinition { name, objective, space, template: TrialTemplate::Request(template) })
 }
 
-/// Checks that a trial can report its objective. A built-in algorithm needs no definition of it, and a script in its
-/// image is expected to print it in the same way.
-fn define_objective(api: &Api, trial: &mut Value, metric: &str) -> Result<(), String> {
-    if let Some(schema) = built_in::of_request(api, trial) {
-        let names = Vec::from_iter(schema.metrics.iter().map(|known| known.name.as_str()));
-        let unknown =
-            || api::document::unknown(&format!("metric of `{}`:", schema.name), metric, &names);
-        return names.contains(&metric).then_some(()).ok_or_else(unknown);
+/// Checks that a trial can report its objective. A built-in algorithm needs no metric definition,
+/// and a script that runs in its image is expected to log the metric in the same format.
+fn define_objective(api: &ApiContext, trial: &mut Value, metric: &str) -> Result<(), String> {
+    if let Some(schema) = built_in::native_schema(api, trial) {
+        let names =
+            Vec::from_iter(schema.metrics.iter().map(|schema_metric| schema_metric.name.as_str()));
+        let unknown_metric = || {
+            api::document::unknown_name_message(
+                &format!("metric of `{}`:", schema.name),
+                metric,
+                &names,
+            )
+        };
+        return names.contains(&metric).then_some(()).ok_or_else(unknown_metric);
     }
-    let has_script = trial["HyperParameters"][format!("{OWN}program")].is_string();
+
+    let has_script =
+        trial["HyperParameters"][format!("{RESERVED_HYPERPARAMETER_PREFIX}program")].is_string();
     let algorithm = &mut trial["AlgorithmSpecification"];
-    let mut defined = algorithm["MetricDefinitions"].as_array().cloned().unwrap_or_default();
-    match images::find(text(algorithm, "TrainingImage")).and_then(|image| image.algorithm) {
-        _ if defined.iter().any(|one| one["Name"] == metric) => {}
+    let mut metric_definitions =
+        algorithm["MetricDefinitions"].as_array().cloned().unwrap_or_default();
+    match images::find_environment(get_str(algorithm, "TrainingImage"))
+        .and_then(|image| image.algorithm)
+    {
+        _ if metric_definitions.iter().any(|entry| entry["Name"] == metric) => {}
         Some(built_in) if has_script => {
-            defined.push(json!({ "Name": metric, "Regex": built_in.pattern(metric) }));
-            algorithm["MetricDefinitions"] = defined.into();
+            metric_definitions
+                .push(json!({ "Name": metric, "Regex": built_in.metric_regex(metric) }));
+            algorithm["MetricDefinitions"] = metric_definitions.into();
         }
         Some(_) => {}
         None => {
-            images::check(&api.options, text(algorithm, "TrainingImage"))
+            images::ensure_supported(&api.options, get_str(algorithm, "TrainingImage"))
                 .map_err(|error| error.message)?;
             return Err(format!(
                 "the objective `{metric}` is not in MetricDefinitions; add it with the regular expression that finds it in the log"
@@ -155,72 +205,94 @@ fn define_objective(api: &Api, trial: &mut Value, metric: &str) -> Result<(), St
     Ok(())
 }
 
-/// Adds the strategy, the limits and the criteria of completion.
-fn settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec> {
-    let (config, is_autotune) = (&request[CONFIG], request["Autotune"].is_object());
-    let (limits, criteria) = (&config["ResourceLimits"], &config["TuningJobCompletionCriteria"]);
-    let count = |value: &Value| value.as_u64().map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+/// Applies the request's strategy, resource limits and completion criteria.
+fn apply_settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec> {
+    let config = &request[CONFIG_FIELD];
+    let is_autotune = request["Autotune"].is_object();
+    let limits = &config["ResourceLimits"];
+    let criteria = &config["TuningJobCompletionCriteria"];
+    let to_u32 = |value: &Value| value.as_u64().map(|it| u32::try_from(it).unwrap_or(u32::MAX));
     let strategy = STRATEGIES.iter().find(|(name, _)| config["Strategy"] == *name);
     let strategy = strategy.map_or(spec.strategy, |(_, strategy)| *strategy);
-    let parameters = spec.definitions.iter().map(|it| it.space.ranges().len() as u32).sum::<u32>();
-    let points = spec.definitions.iter().map(|it| it.space.count().unwrap_or(0));
-    let trials = match count(&limits["MaxNumberOfTrainingJobs"]) {
+
+    let parameter_count =
+        spec.definitions.iter().map(|it| it.space.ranges().len() as u32).sum::<u32>();
+    let grid_sizes = spec.definitions.iter().map(|it| it.space.point_count().unwrap_or(0));
+    let trials = match to_u32(&limits["MaxNumberOfTrainingJobs"]) {
         Some(trials) => trials,
-        None if strategy == Strategy::Grid => {
-            count(&points.fold(0, u64::saturating_add).into()).unwrap_or(0).max(1)
+        None if strategy == SearchStrategy::Grid => {
+            to_u32(&grid_sizes.fold(0, u64::saturating_add).into()).unwrap_or(0).max(1)
         }
-        None if is_autotune => (10 * parameters).clamp(20, 100),
-        None if limits["MaxRuntimeInSeconds"].is_u64() => TRIALS_MAX,
+        None if is_autotune => (10 * parameter_count).clamp(20, 100),
+        None if limits["MaxRuntimeInSeconds"].is_u64() => MAX_TRIALS,
         None => {
-            let text = "ResourceLimits needs MaxNumberOfTrainingJobs or MaxRuntimeInSeconds";
-            return Err(ApiError::validation(text));
+            let message = "ResourceLimits needs MaxNumberOfTrainingJobs or MaxRuntimeInSeconds";
+            return Err(ApiError::validation(message));
         }
     };
-    let rungs = &config["StrategyConfig"]["HyperbandStrategyConfig"];
-    let rung = |member: &str| rungs[member].as_u64().filter(|_| strategy == Strategy::Hyperband);
+
+    let hyperband_config = &config["StrategyConfig"]["HyperbandStrategyConfig"];
+    let resource_limit = |field: &str| {
+        hyperband_config[field].as_u64().filter(|_| strategy == SearchStrategy::Hyperband)
+    };
     let convergence = criteria["ConvergenceDetected"]["CompleteOnConvergence"].as_str();
     Ok(TuningSpec {
         strategy,
         trials,
-        parallel: count(&limits["MaxParallelTrainingJobs"]).unwrap_or(1),
+        parallel: to_u32(&limits["MaxParallelTrainingJobs"]).unwrap_or(1),
         seed: config["RandomSeed"].as_u64(),
         early_stopping: config["TrainingJobEarlyStoppingType"] == "Auto",
-        resource: Resource { min: rung("MinResource"), max: rung("MaxResource") },
-        completion: Completion {
+        resource: HyperbandResource {
+            min: resource_limit("MinResource"),
+            max: resource_limit("MaxResource"),
+        },
+        completion: CompletionCriteria {
             target: criteria["TargetObjectiveMetricValue"].as_f64(),
-            patience: count(
+            patience: to_u32(
                 &criteria["BestObjectiveNotImproving"]["MaxNumberOfTrainingJobsNotImproving"],
             ),
             convergence: convergence.map_or(is_autotune, |it| it == "Enabled"),
-            max_time: limits["MaxRuntimeInSeconds"].as_u64().map(Span::seconds),
+            max_time: limits["MaxRuntimeInSeconds"].as_u64().map(TimeSpan::seconds),
         },
         request: Some(resources::without_tags(request)),
         ..spec
     })
 }
 
-async fn warm_start(api: &Api, caller: &Caller, config: &Value) -> Result<Option<WarmStart>> {
-    let Some(given) = config["ParentHyperParameterTuningJobs"].as_array() else { return Ok(None) };
+async fn parse_warm_start(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    config: &Value,
+) -> Result<Option<WarmStart>> {
+    let Some(parent_jobs) = config["ParentHyperParameterTuningJobs"].as_array() else {
+        return Ok(None);
+    };
     let mut parents = Vec::new();
-    for parent in given {
-        parents.push(match JOB.find(api, caller, text(parent, NAME)).await {
+    for parent in parent_jobs {
+        parents.push(match JOB.find(api, caller, get_str(parent, JOB_NAME_FIELD)).await {
             Err(error) if !error.is_temporary() => {
                 return Err(ApiError::validation(format!("WarmStartConfig: {}", error.message)));
             }
-            found => found?.id,
+            parent_job => parent_job?.id,
         });
     }
     Ok(Some(WarmStart { parents, is_transfer: config["WarmStartType"] == "TransferLearning" }))
 }
 
-/// Prepares a trial without starting it, so that a wrong image, script or channel is refused at once.
-async fn check_trial(api: &Api, caller: &Caller, definition: &Definition) -> Result<()> {
-    let Template::Request(template) = &definition.template else { return Ok(()) };
-    let mut trial = of_trial(&template.arguments);
+/// Prepares a trial without starting it, so that a bad image, script or channel is rejected
+/// immediately.
+async fn check_trial(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    definition: &TrialDefinition,
+) -> Result<()> {
+    let TrialTemplate::Request(template) = &definition.template else { return Ok(()) };
+    let mut trial = with_trial_checkpoint_uri(&template.arguments);
     for (name, range) in definition.space.ranges() {
-        trial["HyperParameters"][name] = range.value(0.5).into();
+        trial["HyperParameters"][name] = range.value_at(0.5).into();
     }
-    operations::check(api, CREATE_TRIAL, &mut trial)?;
-    let name = name_of(text(&trial, "TrainingJobName"))?;
-    training::workload(api, caller, name, &trial).await.map(drop)
+
+    operations::validate_and_normalize(api, TRIAL_OPERATION, &mut trial)?;
+    let name = to_record_name(get_str(&trial, "TrainingJobName"))?;
+    training::build_workload(api, caller, name, &trial).await.map(drop)
 }

@@ -1,10 +1,12 @@
-"""From a raw table to one model that takes raw rows: a flow, and the best mix of many candidates.
+"""AutoML: turns a raw table into a model that accepts raw rows.
 
-`draft.py` writes the flow, and `prepared.py` runs it. `search.py` decides what is fitted next,
-`lanes.py` has it fitted by `families.py`, and `ensemble.py` is what is saved and served.
-`forecast` turns series into such a table.
+The model is a flow (a list of data preparation steps) followed by an ensemble of the best candidates. `draft.py`
+generates the flow, and `prepared.py` runs it. `search.py` chooses the next trial, `lanes.py` dispatches it to the
+learners in `families.py`, and `ensemble.py` defines the saved model. `forecast` converts time series into a table
+for the same search.
 """
 
-REPORT, FLOW = "report.json", "flow.toml"
-# In a model for SageMaker's API: the classes as its table spells them.
-LABELS = "labels.json"
+REPORT_FILE = "report.json"
+FLOW_FILE = "flow.toml"
+# The class labels as spelled in the input table. Only saved for jobs from the SageMaker API.
+LABELS_FILE = "labels.json"

@@ -1,21 +1,26 @@
-"""Trains a model on a raw table."""
+"""The AutoML training entry point."""
+
+from __future__ import annotations
 
 import sys
 import time
 from types import TracebackType
+from typing import TYPE_CHECKING
 
-STARTED = time.monotonic()
-# EX_SOFTWARE. `cluster train` takes the code 1 for bad input, shows only the last line, and deletes the log.
-CRASHED = 70
+START_TIME = time.monotonic()
+# EX_SOFTWARE. Exit code 1 would make `cluster train` assume bad input, show only the last line and delete the log.
+CRASH_EXIT_CODE = 70
 
 
-def crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+def exit_on_uncaught_exception(
+    kind: type[BaseException], error: BaseException, trace: TracebackType | None
+) -> None:
     sys.__excepthook__(kind, error, trace)
-    sys.exit(CRASHED)
+    sys.exit(CRASH_EXIT_CODE)
 
 
-# Imports can fail, too.
-sys.excepthook = crash
+# Install the hook first, because the imports below can fail too.
+sys.excepthook = exit_on_uncaught_exception
 
 import json
 import os
@@ -24,161 +29,224 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from ...files import Refusal, counted, listed, shown
+from ...files import InputError, format_count, format_list, format_value
 from .. import pictures
 from ..job import Job
-from ..results import Measured
-from . import FLOW, REPORT
+from ..results import Evaluation
+from . import FLOW_FILE, REPORT_FILE
 from .autopilot import Autopilot
 from .forecast import prepared as forecast
-from .measures import MINIMIZED
-from .prepared import Prepared, attempt, prepare
+from .measures import MINIMIZED_METRICS
+from .prepared import PreparedData, prepare, prepare_table
 
-# On a test of a few hundred rows, guessing often reaches it.
-AUC_OF_CHANCE = 0.55
+if TYPE_CHECKING:
+    from .training import TrainingResult
+
+# Random guessing often reaches this AUC on a test set of a few hundred rows.
+CHANCE_AUC = 0.55
 
 
-def describe(job: Job, rows: Prepared) -> None:
+def log_dataset_summary(job: Job, rows: PreparedData) -> None:
     report = rows.report
-    kind = f"{len(rows.classes)} classes: {listed(rows.classes)}" if rows.classes else "numbers"
-    job.say(f"the target is {shown(report['target'])}, with {kind}")
-    job.say(
-        f"{counted(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for the test"
+    target_kind = (
+        f"{len(rows.classes)} classes: {format_list(rows.classes)}" if rows.classes else "numbers"
     )
+    job.say(f"the target is {format_value(report['target'])}, with {target_kind}")
+    job.say(
+        f"{format_count(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for the test"
+    )
+
     for line in report["notes"]:
         job.say(f"note: {line}")
     for warning in report["warnings"]:
         job.say(f"warning: {warning['message']}")
 
 
-def compare(metric: str, test: dict[str, float], baseline: dict[str, float]) -> dict[str, float]:
-    """The metrics for a pipeline's condition. `gain`: the share of the baseline's error that the model removes."""
+def compare_with_baseline(
+    metric: str, test: dict[str, float], baseline: dict[str, float]
+) -> dict[str, float]:
+    """Returns the metrics that a pipeline condition can test.
 
-    def gain(name: str, own: float, usual: float) -> float:
-        error, most = (own, usual) if name in MINIMIZED else (1 - own, 1 - usual)
-        return max(-1.0, 1 - error / most) if most > 0 else 0.0 if error <= 0 else -1.0
+    `gain` is the fraction of the baseline's error that the model removes.
+    """
 
-    own, usual = (float(f"{it[metric]:.5g}") for it in (test, baseline))
-    found = gain(metric, own, usual)
-    # Guessing also beats the most frequent class in metrics such as recall.
+    def error_reduction(name: str, model_score: float, baseline_score: float) -> float:
+        error, baseline_error = (
+            (model_score, baseline_score)
+            if name in MINIMIZED_METRICS
+            else (1 - model_score, 1 - baseline_score)
+        )
+        return (
+            max(-1.0, 1 - error / baseline_error)
+            if baseline_error > 0
+            else 0.0
+            if error <= 0
+            else -1.0
+        )
+
+    model_score, baseline_score = (float(f"{it[metric]:.5g}") for it in (test, baseline))
+    relative_gain = error_reduction(metric, model_score, baseline_score)
+
+    # Random guessing also beats the majority class on metrics such as recall, so check the AUC too.
     if "auc" in test:
-        found = min(found, gain("auc", test["auc"], AUC_OF_CHANCE))
-    # Only rounding keeps such a forecast from a baseline that is perfect.
+        relative_gain = min(relative_gain, error_reduction("auc", test["auc"], CHANCE_AUC))
+    # A forecast this accurate can only lose to a perfect baseline through rounding.
     if test.get("wape", 1) < 1e-4:
-        found = max(found, 0.0)
-    found = round(found, 4)
-    return {"score": own, "baseline": usual, "gain": found, f"gain:{metric}": found}
+        relative_gain = max(relative_gain, 0.0)
+
+    relative_gain = round(relative_gain, 4)
+    return {
+        "score": model_score,
+        "baseline": baseline_score,
+        "gain": relative_gain,
+        f"gain:{metric}": relative_gain,
+    }
 
 
-def judge(job: Job, report: dict[str, Any]) -> None:
-    """Records the scores, and warns if they say nothing, or nothing good."""
-    metric, baseline = report["metric"], report["baseline"]
+def record_scores(job: Job, report: dict[str, Any]) -> None:
+    """Records the scores, and warns if they are missing, poor or suspiciously good."""
+    metric = report["metric"]
+    baseline = report["baseline"]
     scores = {
         "validation": report["validation"],
         "test": report["test"],
         "baseline": baseline["test"],
     }
-    metrics = {f"{part}:{name}": it for part, own in scores.items() for name, it in own.items()}
-    known = [
+    metrics = {
+        f"{split}:{name}": value
+        for split, split_scores in scores.items()
+        for name, value in split_scores.items()
+    }
+
+    comparable_metrics = [
         it for it in (metric, "accuracy", "mae") if it in report["test"] and it in baseline["test"]
     ]
-    if known:
-        metrics |= compare(known[0], report["test"], baseline["test"])
+    if comparable_metrics:
+        metrics |= compare_with_baseline(comparable_metrics[0], report["test"], baseline["test"])
     job.report(report["trials"] + 1, metrics, "")
-    own, usual, text = report["test"].get(metric), baseline["test"].get(metric), ""
-    if own is None or usual is None:
-        text = f"the rows of the test all have the same target, so they have no {metric}"
+
+    model_score = report["test"].get(metric)
+    baseline_score = baseline["test"].get(metric)
+    warning = ""
+    if model_score is None or baseline_score is None:
+        warning = f"the rows of the test all have the same target, so they have no {metric}"
     else:
-        job.say(f"test {metric}: {own:.4g}; {baseline['name']}: {usual:.4g}")
+        job.say(f"test {metric}: {model_score:.4g}; {baseline['name']}: {baseline_score:.4g}")
         if metrics["gain"] < 0.01:
-            lead = (metrics["score"] - metrics["baseline"]) * (-1 if metric in MINIMIZED else 1)
-            text = (
-                f"the model is {'worse' if lead < 0 else 'hardly better'} than {baseline['name']}"
+            margin = (metrics["score"] - metrics["baseline"]) * (
+                -1 if metric in MINIMIZED_METRICS else 1
+            )
+            warning = (
+                f"the model is {'worse' if margin < 0 else 'hardly better'} than {baseline['name']}"
             )
         elif (
             max(report["test"].get(it, 0) for it in ("auc", "r2")) > 0.9999
             and report["problem"] != "multiclass"
         ):
-            text = f"the model is almost perfect: check that {listed([it for it, _ in report['importances'][:3]])} are known beforehand, or else use --ignore"
-    if text:
-        job.say(f"warning: {text}")
-        report["warnings"].append({"column": "", "kind": "score", "message": text})
+            warning = f"the model is almost perfect: check that {format_list([it for it, _ in report['importances'][:3]])} are known beforehand, or else use --ignore"
+
+    if warning:
+        job.say(f"warning: {warning}")
+        report["warnings"].append({"column": "", "kind": "score", "message": warning})
 
 
-def finish(job: Job, rows: Prepared, result: Any) -> None:
-    is_known = rows.test.labels >= 0 if rows.classes else slice(None)
-    tested = Measured("test", rows.test.labels[is_known], result.test[is_known])
-    drawn = tested.drawn([str(it) for it in rows.classes or ()]) if len(tested.labels) else []
-    if drawn and rows.classes:
-        guesses = result.model.guesses(tested.predictions)
-        drawn[0] = pictures.confusion(
-            "test", tested.labels, guesses, [str(it) for it in rows.classes]
+def finish(job: Job, data: PreparedData, result: TrainingResult) -> None:
+    is_known = data.test.labels >= 0 if data.classes else slice(None)
+    test_results = Evaluation("test", data.test.labels[is_known], result.test[is_known])
+    charts = (
+        test_results.build_charts([str(it) for it in data.classes or ()])
+        if len(test_results.labels)
+        else []
+    )
+    if charts and data.classes:
+        predicted_classes = result.model.guesses(test_results.predictions)
+        charts[0] = pictures.confusion_matrix_chart(
+            "test", test_results.labels, predicted_classes, [str(it) for it in data.classes]
         )
-    job.finish([*drawn, pictures.bars("Importance of the columns", rows.report["importances"])])
+
+    job.finish(
+        [*charts, pictures.bar_chart("Importance of the columns", data.report["importances"])]
+    )
 
 
-def write(folder: Path, rows: Prepared) -> None:
-    rows.report["seconds"] = round(time.monotonic() - STARTED, 2)
-    (folder / REPORT).write_text(json.dumps(rows.report, allow_nan=False))
-    (folder / FLOW).write_text(rows.file, encoding="utf-8")
+def write(folder: Path, data: PreparedData) -> None:
+    data.report["seconds"] = round(time.monotonic() - START_TIME, 2)
+    (folder / REPORT_FILE).write_text(json.dumps(data.report, allow_nan=False))
+    (folder / FLOW_FILE).write_text(data.file, encoding="utf-8")
 
 
 def train(job: Job, scratch: Path) -> None:
-    is_drafted = job.settings["target"] and not job.settings["flow"] and "train" in job.channels
-    autopilot = Autopilot(job, scratch) if job.is_requested and is_drafted else None
+    generates_flow = job.settings["target"] and not job.settings["flow"] and "train" in job.channels
+    autopilot = Autopilot(job, scratch) if job.is_requested and generates_flow else None
     settings = job.settings | {
-        it: None for it in ("problem", "metric") if job.settings[it] == "auto"
+        key: None for key in ("problem", "metric") if job.settings[key] == "auto"
     }
+
     if any(it.is_sharded for it in job.channels.values()) and job.count > 1:
-        raise Refusal("each instance needs the whole table: use FullyReplicated")
+        raise InputError("each instance needs the whole table: use FullyReplicated")
     if not settings["flow"] and (job.channels.keys() - {"test"}) != {"train"}:
-        raise Refusal(
-            f"found the channels {listed(sorted(job.channels))}, expected train, and perhaps test"
+        raise InputError(
+            f"found the channels {format_list(sorted(job.channels))}, expected train, and perhaps test"
         )
-    paths = {"source" if name == "train" else name: it.folder for name, it in job.channels.items()}
-    has_model = job.rank == 0 and not settings["draft_only"]
+
+    paths = {
+        "source" if name == "train" else name: channel.folder
+        for name, channel in job.channels.items()
+    }
+    saves_model = job.rank == 0 and not settings["draft_only"]
     (scratch / "model").mkdir()
-    folder = job.model if has_model else scratch / "model"
-    rows = prepare(
-        forecast.attempt if settings["horizon"] else attempt, settings, job.seed, paths, folder
+    folder = job.model if saves_model else scratch / "model"
+    data = prepare(
+        forecast.prepare_forecast if settings["horizon"] else prepare_table,
+        settings,
+        job.seed,
+        paths,
+        folder,
     )
-    describe(job, rows)
+    log_dataset_summary(job, data)
+
     if not settings["draft_only"]:
-        # The libraries take long to load.
-        from .forecast.training import Forecasting
+        # Import lazily, because the ML libraries are slow to load.
+        from .forecast.training import ForecastTraining
         from .training import Training
 
-        training = (Forecasting if settings["horizon"] else Training)(job, rows, STARTED)
+        training = (ForecastTraining if settings["horizon"] else Training)(job, data, START_TIME)
         if not (result := training.run()):
             return
-        rows.report |= result.report
-        judge(job, rows.report)
-        if isinstance(training, Forecasting):
+
+        data.report |= result.report
+        record_scores(job, data.report)
+        if isinstance(training, ForecastTraining):
             training.finish(result)
         else:
-            finish(job, rows, result)
+            finish(job, data, result)
+
         # Another version of DuckDB could compute the flow differently.
         packages = job.files.joinpath("requirements.txt").read_text().splitlines(True)
-        kept = "".join(it for it in packages if not it.startswith(("psycopg", "duckdb")))
-        (job.model / "requirements.txt").write_text(f"{kept}duckdb=={version('duckdb')}\n")
-        write(job.model, rows)
+        requirements = "".join(
+            line for line in packages if not line.startswith(("psycopg", "duckdb"))
+        )
+        (job.model / "requirements.txt").write_text(f"{requirements}duckdb=={version('duckdb')}\n")
+        write(job.model, data)
+
     if job.rank == 0:
         output = Path(os.environ.get("CLUSTER_OUTPUT_DIR") or job.base / "output/data")
         output.mkdir(parents=True, exist_ok=True)
-        write(output, rows)
+        write(output, data)
         if autopilot:
-            autopilot.finish(output, rows.report, rows.file)
+            autopilot.finish(output, data.report, data.file)
 
 
 def main() -> None:
     job = Job(__package__)
     try:
-        # /tmp can be in memory.
+        # Avoid /tmp, which may be backed by memory.
         with tempfile.TemporaryDirectory(dir=job.base) as scratch:
             train(job, Path(scratch))
-    except Refusal as refusal:
-        sys.exit(str(refusal))
-    # Unloading the libraries would take a second.
+    except InputError as error:
+        sys.exit(str(error))
+
+    # Skip interpreter shutdown, where unloading the libraries would take a second.
     sys.stdout.flush()
     os._exit(0)
 

@@ -1,4 +1,4 @@
-"""What only SageMaker's AutoML needs: its feature specification, labels as they were written, and its documents."""
+"""SageMaker Autopilot compatibility: feature specifications, original label spellings and generated reports."""
 
 import json
 import os
@@ -7,100 +7,120 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...files import Refusal, listed
-from ...flows.engine import Failure, read_source, start
-from ...flows.profile import profile
-from ...flows.settings import Keys
+from ...files import InputError, format_list
+from ...flows.engine import StepError, read_source, start
+from ...flows.profile import profile_table
+from ...flows.settings import Settings
 from ...reading import Database
 from ...reading.sources import files_of
 from ...table import spellings
 from ..job import Job
-from . import LABELS, documents
+from . import LABELS_FILE, documents
 from .prepared import MEMORY_MIB
 
-SPECIFICATION, NAMES = "feature_specification", "FeatureAttributeNames"
+FEATURE_SPEC_CHANNEL = "feature_specification"
+FEATURE_NAMES_KEY = "FeatureAttributeNames"
 
 
-def specified(files: Sequence[Path]) -> list[str]:
-    """The columns that the file at `FeatureSpecificationS3Uri` names."""
+def read_feature_names(files: Sequence[Path]) -> list[str]:
+    """Returns the columns listed in the file from `FeatureSpecificationS3Uri`."""
     try:
         (path,) = files
-        keys = dict(json.loads(path.read_bytes()))
+        spec = dict(json.loads(path.read_bytes()))
     except (ValueError, TypeError):
-        keys = {}
-    names = keys.pop(NAMES, None)
-    if keys:
-        raise Refusal(
-            f"the feature specification has {listed(list(keys))}, expected only `{NAMES}`: "
+        spec = {}
+
+    names = spec.pop(FEATURE_NAMES_KEY, None)
+    if spec:
+        raise InputError(
+            f"the feature specification has {format_list(list(spec))}, expected only `{FEATURE_NAMES_KEY}`: "
             "the types of the columns are found in the data"
         )
     if not names or not isinstance(names, list):
-        raise Refusal(f'expected one file such as {{"{NAMES}": ["age"]}} as feature specification')
+        raise InputError(
+            f'expected one file such as {{"{FEATURE_NAMES_KEY}": ["age"]}} as feature specification'
+        )
     return [str(it) for it in names]
 
 
-def as_written(source: Path, target: str, classes: list[Any]) -> list[Any]:
-    """Programs compare answers with their own cells, such as ` >50K`, but the reader cleans those.
+def original_labels(source: Path, target: str, classes: list[Any]) -> list[Any]:
+    """Returns the class labels as the source file spells them.
 
-    Other tables than CSV keep the clean labels.
+    The reader cleans up cells such as ` >50K`, but clients compare predictions with their raw data. Formats other
+    than CSV keep the cleaned labels.
     """
-    found: dict[Any, str] = {}
-    with suppress(Refusal):
-        found |= spellings(files_of(source), source, target)
-    for clean, written in list(found.items()):
+    original_by_label: dict[Any, str] = {}
+    with suppress(InputError):
+        original_by_label |= spellings(files_of(source), source, target)
+    for clean_label, original in list(original_by_label.items()):
         with suppress(ValueError):
-            found.setdefault(float(clean), written)
-    return [it if found.get(it, str(it)) == str(it) else found[it] for it in classes]
+            original_by_label.setdefault(float(clean_label), original)
+
+    return [
+        label
+        if original_by_label.get(label, str(label)) == str(label)
+        else original_by_label[label]
+        for label in classes
+    ]
 
 
 class Autopilot:
     def __init__(self, job: Job, scratch: Path) -> None:
-        """Describes the table, and turns the feature specification into settings of the job."""
-        self.job, self.source = job, job.channels["train"].folder
+        """Profiles the table, and converts the feature specification into job settings."""
+        self.job = job
+        self.source = job.channels["train"].folder
         settings, flow = job.settings, {"target": job.settings["target"], "source": {}}
         (scratch / "profile").mkdir()
+
         with Database(scratch / "profile", MEMORY_MIB) as db:
             try:
                 frame = read_source(db, flow, "source", self.source)
-            except Failure as failure:
-                raise Refusal(str(failure).removeprefix("table `source`: ")) from None
+            except StepError as failure:
+                raise InputError(str(failure).removeprefix("table `source`: ")) from None
             table = start(db, flow, {"source": frame}, False)
-            self.columns: list[Keys] = profile(table)["profile"]
-            if not (channel := job.channels.pop(SPECIFICATION, None)):
+            self.columns: list[Settings] = profile_table(table)["profile"]
+
+            if not (channel := job.channels.pop(FEATURE_SPEC_CHANNEL, None)):
                 return
-            names = specified(channel.files())
-            if unknown := [it for it in names if it not in table.columns]:
-                raise Refusal(
-                    f"the feature specification names {listed(unknown)}, "
-                    f"expected some of {listed(list(table.columns), 20)}"
+            names = read_feature_names(channel.files())
+            if unknown_columns := [it for it in names if it not in table.columns]:
+                raise InputError(
+                    f"the feature specification names {format_list(unknown_columns)}, "
+                    f"expected some of {format_list(list(table.columns), 20)}"
                 )
-            others = [it for it in table.columns if it not in (*names, table.target)]
-            settings["ignore"] = json.dumps(others)
-            # Whoever names a column wants it, even if it looks like a leak.
+
+            unlisted_columns = [it for it in table.columns if it not in (*names, table.target)]
+            settings["ignore"] = json.dumps(unlisted_columns)
+            # Keep explicitly listed columns, even if they look like target leakage.
             settings["keep"] = json.dumps(names)
 
-    def finish(self, output: Path, report: Keys, flow: str) -> None:
-        """Adds to the job's output. `frontends/sagemaker/src/automl/candidates.rs` names these files."""
-        name = os.environ["TRAINING_JOB_ARN"].rpartition("/")[2]
+    def finish(self, output: Path, report: Settings, flow: str) -> None:
+        """Writes the notebooks and reports, at the paths that `frontends/sagemaker/src/automl/candidates.rs`
+        expects.
+        """
+        job_name = os.environ["TRAINING_JOB_ARN"].rpartition("/")[2]
         files = {
-            "SageMakerAutopilotDataExplorationNotebook.ipynb": documents.exploration(
+            "SageMakerAutopilotDataExplorationNotebook.ipynb": documents.build_exploration_notebook(
                 report, self.columns
             ),
-            "SageMakerAutopilotCandidateDefinitionNotebook.ipynb": documents.definition(
-                name, report, flow
+            "SageMakerAutopilotCandidateDefinitionNotebook.ipynb": documents.build_candidate_notebook(
+                job_name, report, flow
             ),
         }
+
         if report.get("candidates"):
             files |= {
-                f"explainability/ensemble/{key}": it
-                for key, it in documents.explanation(report).items()
+                f"explainability/ensemble/{key}": content
+                for key, content in documents.build_explainability_files(report).items()
             }
             files |= {
-                f"insights/ensemble/{key}": it for key, it in documents.insights(report).items()
+                f"insights/ensemble/{key}": content
+                for key, content in documents.build_insights_files(report).items()
             }
             if classes := report.get("classes"):
-                labels = as_written(self.source, report["target"], classes)
-                (self.job.model / LABELS).write_text(json.dumps(labels))
+                labels = original_labels(self.source, report["target"], classes)
+                (self.job.model / LABELS_FILE).write_text(json.dumps(labels))
+
         for path, text in files.items():
             (output / path).parent.mkdir(parents=True, exist_ok=True)
             (output / path).write_text(text, encoding="utf-8")

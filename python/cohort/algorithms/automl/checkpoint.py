@@ -1,46 +1,55 @@
-"""Saves the finished trials, so that a job that is interrupted loses only the latest ones."""
+"""Checkpoints finished trials, so that an interrupted job loses only the most recent ones."""
 
 import json
 from pathlib import Path
 
-from .ensemble import packed, unpacked
-from .search import Candidate, Fit, Search
+from .ensemble import pack_arrays, unpack_arrays
+from .search import Candidate, FitResult, Search
 
-FILE = "automl-checkpoint.npz"
-PLAN = ("compared", "rate", "cost", "most", "reserve")
+CHECKPOINT_FILE = "automl-checkpoint.npz"
+SEARCH_STATE_ATTRIBUTES = ("compared", "rate", "cost", "most", "reserve")
 
 
 def save(folder: Path, search: Search, identity: str, seconds: float) -> None:
-    """`seconds`: those that the job has used."""
-    arrays, listed = dict[str, object](), []
+    """Saves the search atomically, up to its first unfinished trial."""
+    arrays = dict[str, object]()
+    saved_candidates = []
     for candidate in search.candidates:
         if candidate.loss is None and not candidate.has_failed:
             break
-        listed.append(vars(candidate) | {"fits": list(candidate.fits)})
+        saved_candidates.append(vars(candidate) | {"fits": list(candidate.fits)})
         for fold, fit in candidate.fits.items():
-            arrays |= {f"{candidate.trial} {fold} {key}": it for key, it in vars(fit).items()}
-    state = {"identity": identity, "seconds": seconds, "candidates": listed}
-    state["plan"] = {key: getattr(search, key) for key in PLAN}
-    part = folder / f"{FILE}.part"
-    part.write_bytes(packed(state=json.dumps(state), **arrays))
-    part.replace(folder / FILE)
+            arrays |= {f"{candidate.trial} {fold} {key}": value for key, value in vars(fit).items()}
+
+    state = {"identity": identity, "seconds": seconds, "candidates": saved_candidates}
+    state["plan"] = {key: getattr(search, key) for key in SEARCH_STATE_ATTRIBUTES}
+
+    temp_path = folder / f"{CHECKPOINT_FILE}.part"
+    temp_path.write_bytes(pack_arrays(state=json.dumps(state), **arrays))
+    temp_path.replace(folder / CHECKPOINT_FILE)
 
 
 def restore(folder: Path, search: Search, identity: str) -> float:
-    """Returns the seconds that were used; 0 without a checkpoint of the same training."""
-    if not (folder / FILE).exists():
+    """Restores the search and returns the seconds already spent, or 0 if no checkpoint matches."""
+    if not (folder / CHECKPOINT_FILE).exists():
         return 0
-    arrays = unpacked((folder / FILE).read_bytes())
+
+    arrays = unpack_arrays((folder / CHECKPOINT_FILE).read_bytes())
     state = json.loads(str(arrays["state"]))
     if state["identity"] != identity or not state["candidates"]:
         return 0
+
     vars(search).update(state["plan"])
-    for keys in state["candidates"]:
+    for fields in state["candidates"]:
         fits = {
-            fold: Fit(
-                **{key: arrays[f"{keys['trial']} {fold} {key}"] for key in Fit.__annotations__}
+            fold: FitResult(
+                **{
+                    key: arrays[f"{fields['trial']} {fold} {key}"]
+                    for key in FitResult.__annotations__
+                }
             )
-            for fold in keys["fits"]
+            for fold in fields["fits"]
         }
-        search.candidates.append(Candidate(**keys | {"fits": fits}))
+        search.candidates.append(Candidate(**fields | {"fits": fits}))
+
     return float(state["seconds"])

@@ -1,14 +1,14 @@
-"""The notebooks and reports that SageMaker's AutoML promises, made from the job's report."""
+"""Builds the notebooks and reports that SageMaker Autopilot produces, from the job's report."""
 
 import html
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from ...flows.settings import Keys
+from ...flows.settings import Settings
 
-SECTIONS = {"binary": "binary_classification", "multiclass": "multiclass_classification"}
-AGAIN = """\
+SECTION_BY_PROBLEM = {"binary": "binary_classification", "multiclass": "multiclass_classification"}
+RERUN_CELL_TEMPLATE = """\
 import boto3
 from sagemaker.estimator import Estimator
 
@@ -21,45 +21,54 @@ estimator = Estimator("built-in/automl", job["RoleArn"], 1, "ml.m5.4xlarge", hyp
 estimator.fit(data)"""
 
 
-def text(value: Any) -> str:
-    """As HTML in one line, which Jupyter takes for neither Markdown nor a formula."""
-    written = "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
-    return html.escape(written).translate({ord(it): f"&#{ord(it)};" for it in "\r\n$\\"})
+def text(value: object) -> str:
+    """Formats a value as one line of HTML that Jupyter will not parse as Markdown or math."""
+    formatted = "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
+    return html.escape(formatted).translate({ord(it): f"&#{ord(it)};" for it in "\r\n$\\"})
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
-    def line(tag: str, cells: Sequence[Any]) -> str:
+def table(headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
+    def html_row(tag: str, cells: Sequence[Any]) -> str:
         return "<tr>" + "".join(f"<{tag}>{text(it)}</{tag}>" for it in cells) + "</tr>\n"
 
-    return f"<table>\n{line('th', head)}{''.join(line('td', it) for it in rows)}</table>"
+    return f"<table>\n{html_row('th', headers)}{''.join(html_row('td', it) for it in rows)}</table>"
 
 
-def notebook(parts: Sequence[str], code: str = "") -> str:
-    cells: list[Keys] = [{"cell_type": "markdown", "source": it} for it in parts]
+def build_notebook(parts: Sequence[str], code: str = "") -> str:
+    cells: list[Settings] = [{"cell_type": "markdown", "source": it} for it in parts]
     if code:
         cells.append({"cell_type": "code", "source": code, "outputs": [], "execution_count": None})
+
     kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
-    whole = {"cells": [it | {"metadata": {}} for it in cells], "metadata": {"kernelspec": kernel}}
-    return json.dumps(whole | {"nbformat": 4, "nbformat_minor": 4}, indent=1)
+    document = {
+        "cells": [it | {"metadata": {}} for it in cells],
+        "metadata": {"kernelspec": kernel},
+    }
+    return json.dumps(document | {"nbformat": 4, "nbformat_minor": 4}, indent=1)
 
 
-def page(title: str, *parts: str) -> str:
+def html_page(title: str, *parts: str) -> str:
     style = "body { font-family: sans-serif } td, th { padding: 0.2em 1em; text-align: left }"
     head = f'<!doctype html>\n<meta charset="utf-8"><title>{title}</title><style>{style}</style>'
     return "\n".join([head, f"<h1>{title}</h1>", *parts])
 
 
-def exploration(report: Keys, columns: Sequence[Keys]) -> str:
+def build_exploration_notebook(report: Settings, columns: Sequence[Settings]) -> str:
     counts = ((f"rows: {name}", it) for name, it in report["rows"].items())
     facts = [("target", report["target"]), ("problem", report["problem"]), *counts]
     remarks = [("warning", it["message"]) for it in report["warnings"]]
     remarks += [("note", it) for it in report["notes"]]
+
     keys = ("name", "type", "missing", "distinct", "min", "max", "mean", "deviation")
     rows = (
-        [*map(it.get, keys), "; ".join(f"{bar['label']}: {bar['count']}" for bar in it["bars"])]
-        for it in columns
+        [
+            *map(column.get, keys),
+            "; ".join(f"{bar['label']}: {bar['count']}" for bar in column["bars"]),
+        ]
+        for column in columns
     )
-    return notebook(
+
+    return build_notebook(
         [
             "# The data",
             table(("fact", "value"), facts),
@@ -71,44 +80,63 @@ def exploration(report: Keys, columns: Sequence[Keys]) -> str:
     )
 
 
-def definition(name: str, report: Keys, flow: str) -> str:
+def build_candidate_notebook(name: str, report: Settings, flow: str) -> str:
     parts = [
         "# The candidates",
         "## Preparation\n\nThis flow prepares the rows for all candidates.",
     ]
     parts += [f"<pre>{text(flow)}</pre>"]
+
     if candidates := report.get("candidates"):
         metric = report["metric"]
         rows = (
-            (it["name"], it["validation"].get(metric), it["weight"], json.dumps(it["settings"]))
-            for it in candidates
+            (
+                candidate["name"],
+                candidate["validation"].get(metric),
+                candidate["weight"],
+                json.dumps(candidate["settings"]),
+            )
+            for candidate in candidates
         )
         parts += ["## Trials\n\nThose with a weight are in the ensemble."]
         parts += [table(("name", f"validation {metric}", "weight", "settings"), rows)]
+
     parts += ["## Run the search\n\nChange the settings, and run this cell."]
-    return notebook(parts, AGAIN.format(name=name))
+    return build_notebook(parts, RERUN_CELL_TEMPLATE.format(name=name))
 
 
-def explanation(report: Keys) -> dict[str, str]:
-    """The files by their names."""
-    shares = report.get("importances") or []
-    said = "<p>How far the predictions move if a column is shuffled. The shares add up to 1.</p>"
-    found = {"version": "1.0", "explanations": {"permutation": {"importances": dict(shares)}}}
+def build_explainability_files(report: Settings) -> dict[str, str]:
+    """Returns the feature importance reports, keyed by file name."""
+    importances = report.get("importances") or []
+    description = (
+        "<p>How far the predictions move if a column is shuffled. The shares add up to 1.</p>"
+    )
+    analysis = {
+        "version": "1.0",
+        "explanations": {"permutation": {"importances": dict(importances)}},
+    }
     return {
-        "analysis.json": json.dumps(found),
-        "report.html": page("Importance of the columns", said, table(("column", "share"), shares)),
+        "analysis.json": json.dumps(analysis),
+        "report.html": html_page(
+            "Importance of the columns", description, table(("column", "share"), importances)
+        ),
     }
 
 
-def insights(report: Keys) -> dict[str, str]:
-    """The same. `statistics.json` has the form of Model Monitor's."""
-    test, baseline = report["test"], report["baseline"]
-    section = f"{SECTIONS.get(report['problem'], report['problem'])}_metrics"
-    found = {"version": 0.0, "dataset": {"item_count": report["rows"]["test"]}}
-    found[section] = {name: {"value": it} for name, it in test.items()}
-    head = ("metric", "validation", "test", f"test of {baseline['name']}")
-    rows = ((it, report["validation"].get(it), test[it], baseline["test"].get(it)) for it in test)
+def build_insights_files(report: Settings) -> dict[str, str]:
+    """Returns the model quality reports, keyed by file name. `statistics.json` uses Model Monitor's format."""
+    test = report["test"]
+    baseline = report["baseline"]
+    section = f"{SECTION_BY_PROBLEM.get(report['problem'], report['problem'])}_metrics"
+    statistics = {"version": 0.0, "dataset": {"item_count": report["rows"]["test"]}}
+    statistics[section] = {name: {"value": it} for name, it in test.items()}
+
+    headers = ("metric", "validation", "test", f"test of {baseline['name']}")
+    rows = (
+        (metric, report["validation"].get(metric), test[metric], baseline["test"].get(metric))
+        for metric in test
+    )
     return {
-        "statistics.json": json.dumps(found),
-        "report.html": page("Quality of the model", table(head, rows)),
+        "statistics.json": json.dumps(statistics),
+        "report.html": html_page("Quality of the model", table(headers, rows)),
     }

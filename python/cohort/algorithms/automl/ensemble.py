@@ -1,6 +1,6 @@
-"""The saved model: a weighted mean of members, each the mean of its models from the folds.
+"""The saved model: a weighted average of members, each of which averages its per-fold models.
 
-No file is a pickle. Each library's trees are in its own format, and all else is arrays.
+Nothing is pickled. Boosted trees use their library's native format, and other models are stored as arrays.
 """
 
 from __future__ import annotations
@@ -15,84 +15,90 @@ from typing import Any
 
 import numpy
 
-from .features import Dense, Features
+from .features import DenseEncoder, FeatureEncoder
 
-FILE, MEMBERS = "ensemble.json", "members"
-# From rows to a column for an amount or for the second of two classes, or else to one for each class.
+ENSEMBLE_FILE = "ensemble.json"
+MEMBERS_DIR = "members"
+# Returns one column for regression or binary classification (the second class), and otherwise one column per class.
 Predictor = Callable[["Batch"], Any]
 
 
 class Batch:
-    """Rows, in the forms that the families take. Each form is made once."""
+    """A batch of rows, converted on demand to each model family's input format and cached."""
 
-    def __init__(self, features: Any, dense: Dense, threads: int = 1) -> None:
-        self.features, self.scaling, self.threads = features, dense, threads
-        self.categorical = [at for at, size in enumerate(dense.sizes) if size]
+    def __init__(self, features: numpy.ndarray, dense: DenseEncoder, threads: int = 1) -> None:
+        self.features = features
+        self.scaling = dense
+        self.threads = threads
+        self.categorical = [index for index, size in enumerate(dense.sizes) if size]
         self.made: dict[Any, Any] = {}
 
-    def once(self, key: Any, make: Callable[[], Any]) -> Any:
+    def once(self, key: Any, compute: Callable[[], Any]) -> Any:
         if key not in self.made:
-            self.made[key] = make()
+            self.made[key] = compute()
         return self.made[key]
 
     def dense(self, pieces: int) -> Any:
         return self.once(pieces, lambda: self.scaling(self.features, pieces))
 
-    def for_xgboost(self, labels: Any = None) -> Any:
+    def for_xgboost(self, labels: numpy.ndarray | None = None) -> Any:
         import xgboost
 
-        kinds = ["c" if size else "q" for size in self.scaling.sizes]
+        feature_types = ["c" if size else "q" for size in self.scaling.sizes]
         return xgboost.DMatrix(
             self.features,
             labels,
-            feature_types=kinds,
+            feature_types=feature_types,
             enable_categorical=True,
             nthread=self.threads,
         )
 
-    def for_catboost(self, labels: Any = None) -> Any:
+    def for_catboost(self, labels: numpy.ndarray | None = None) -> Any:
         import catboost
 
         cells = self.features
         if self.categorical:
-            # The library takes categories only as whole numbers or texts, and none may be missing.
+            # CatBoost requires categories to be integers or strings, with no missing values.
             cells = cells.astype(object)
             cells[:, self.categorical] = numpy.nan_to_num(
                 self.features[:, self.categorical], nan=-1
             ).astype(int)
+
         return catboost.Pool(
             cells, labels, cat_features=self.categorical, thread_count=self.threads
         )
 
 
-def packed(**arrays: Any) -> bytes:
+def pack_arrays(**arrays: Any) -> bytes:
     stream = io.BytesIO()
     numpy.savez(stream, **arrays)
     return stream.getvalue()
 
 
-def unpacked(content: bytes) -> dict[str, Any]:
+def unpack_arrays(content: bytes) -> dict[str, Any]:
     with numpy.load(io.BytesIO(content)) as arrays:
         return dict(arrays)
 
 
-def probabilities(scores: Any) -> Any:
+def logits_to_probabilities(scores: numpy.ndarray) -> Any:
     if scores.shape[1] == 1:
         return 0.5 + 0.5 * numpy.tanh(scores / 2)
-    powers = numpy.exp(scores - scores.max(axis=1, keepdims=True))
-    return powers / powers.sum(axis=1, keepdims=True)
+    exponentials = numpy.exp(scores - scores.max(axis=1, keepdims=True))
+    return exponentials / exponentials.sum(axis=1, keepdims=True)
 
 
-def forward(rows: Any, layers: Sequence[tuple[Any, Any]], has_classes: bool) -> Any:
+def forward(rows: numpy.ndarray, layers: Sequence[tuple[Any, Any]], has_classes: bool) -> Any:
     for weights, bias in layers[:-1]:
         rows = numpy.maximum(rows @ weights + bias, 0)
     scores = rows @ layers[-1][0] + layers[-1][1]
-    return probabilities(scores) if has_classes else scores
+    return logits_to_probabilities(scores) if has_classes else scores
 
 
 def load_network(content: bytes, has_classes: bool) -> Predictor:
-    arrays = unpacked(content)
-    layers = [(arrays[f"weights{at}"], arrays[f"bias{at}"]) for at in range(len(arrays) // 2)]
+    arrays = unpack_arrays(content)
+    layers = [
+        (arrays[f"weights{index}"], arrays[f"bias{index}"]) for index in range(len(arrays) // 2)
+    ]
     return lambda batch: forward(batch.dense(int(arrays["pieces"])), layers, has_classes)
 
 
@@ -118,7 +124,7 @@ def load_catboost(content: bytes, has_classes: bool) -> Predictor:
     def predict(batch: Batch) -> Any:
         rows = batch.once("catboost", batch.for_catboost)
         scores = model.predict(rows, "RawFormulaVal", thread_count=batch.threads)
-        return probabilities(scores.reshape(len(scores), -1)) if has_classes else scores
+        return logits_to_probabilities(scores.reshape(len(scores), -1)) if has_classes else scores
 
     return predict
 
@@ -126,8 +132,8 @@ def load_catboost(content: bytes, has_classes: bool) -> Predictor:
 def load_forest(content: bytes, _: bool) -> Predictor:
     from scipy.sparse import csr_matrix
 
-    arrays = unpacked(content)
-    roots, children, columns, limits = (
+    arrays = unpack_arrays(content)
+    roots, children, columns, thresholds = (
         arrays[it] for it in ("roots", "children", "columns", "limits")
     )
     leaves = csr_matrix(
@@ -136,20 +142,25 @@ def load_forest(content: bytes, _: bool) -> Predictor:
 
     def predict(batch: Batch) -> Any:
         rows = batch.dense(0)
-        # All rows go down all trees at once. A leaf has no children.
-        nodes, cells = numpy.tile(roots, len(rows)), rows.ravel()
-        starts = numpy.repeat(numpy.arange(len(rows)) * rows.shape[1], len(roots))
-        moving = numpy.flatnonzero(children[nodes, 0])
-        while len(moving):
-            own = nodes[moving]
-            is_right = cells[starts[moving] + columns[own]] > limits[own]
-            nodes[moving] = own = children[own, is_right.view("int8")]
-            moving = moving[children[own, 0] > 0]
-        shares = numpy.full(len(nodes), 1 / len(roots), dtype="float32")
-        reached = csr_matrix(
-            (shares, nodes, numpy.arange(len(rows) + 1) * len(roots)), (len(rows), len(columns))
+        # Traverse all trees for all rows at once. A child index of 0 marks a leaf.
+        nodes = numpy.tile(roots, len(rows))
+        cells = rows.ravel()
+        row_offsets = numpy.repeat(numpy.arange(len(rows)) * rows.shape[1], len(roots))
+        active = numpy.flatnonzero(children[nodes, 0])
+        while len(active):
+            current_nodes = nodes[active]
+            is_right = (
+                cells[row_offsets[active] + columns[current_nodes]] > thresholds[current_nodes]
+            )
+            nodes[active] = current_nodes = children[current_nodes, is_right.view("int8")]
+            active = active[children[current_nodes, 0] > 0]
+
+        tree_weights = numpy.full(len(nodes), 1 / len(roots), dtype="float32")
+        leaf_weights = csr_matrix(
+            (tree_weights, nodes, numpy.arange(len(rows) + 1) * len(roots)),
+            (len(rows), len(columns)),
         )
-        return (reached @ leaves).toarray()
+        return (leaf_weights @ leaves).toarray()
 
     return predict
 
@@ -158,55 +169,60 @@ LOADERS = {"lightgbm": load_lightgbm, "xgboost": load_xgboost, "catboost": load_
 LOADERS |= {"linear": load_network, "network": load_network, "forest": load_forest}
 
 
-def load(family: str, content: bytes, has_classes: bool) -> Predictor:
+def load_predictor(family: str, content: bytes, has_classes: bool) -> Predictor:
     predict = LOADERS[family](content, has_classes)
     return lambda batch: predict(batch).reshape(len(batch.features), -1).astype("float32")
 
 
 @dataclass
-class Member:
+class EnsembleMember:
     name: str
     family: str
     weight: float
-    # Its files are `members/NAME.0`, `members/NAME.1` and so on, compressed by zlib.
+    # The number of models, stored zlib-compressed as `members/NAME.0`, `members/NAME.1` and so on.
     models: int
 
 
 @dataclass
 class Ensemble:
-    dense: Dense
-    members: list[Member]
-    # None for amounts.
+    dense: DenseEncoder
+    members: list[EnsembleMember]
+    # None for regression.
     classes: list[Any] | None
-    # The members predict amounts in these units.
+    # Regression members predict the target standardized by this mean and deviation.
     mean: float = 0.0
     deviation: float = 1.0
-    # The predicted class is the one whose probability, times its factor, is the largest.
+    # Per-class multipliers, applied to the probabilities before the argmax.
     factors: list[float] | None = None
 
-    def save(self, folder: Path, features: Features) -> None:
-        (folder / FILE).write_text(json.dumps(asdict(self) | asdict(features)))
+    def save(self, folder: Path, features: FeatureEncoder) -> None:
+        (folder / ENSEMBLE_FILE).write_text(json.dumps(asdict(self) | asdict(features)))
 
     @classmethod
-    def read(cls, folder: Path) -> tuple[Ensemble, Features]:
-        keys = json.loads((folder / FILE).read_text())
-        features = Features(keys.pop("categories"))
-        keys |= {
-            "dense": Dense(**keys["dense"]),
-            "members": [Member(**it) for it in keys["members"]],
+    def read(cls, folder: Path) -> tuple[Ensemble, FeatureEncoder]:
+        fields = json.loads((folder / ENSEMBLE_FILE).read_text())
+        features = FeatureEncoder(fields.pop("categories"))
+        fields |= {
+            "dense": DenseEncoder(**fields["dense"]),
+            "members": [EnsembleMember(**it) for it in fields["members"]],
         }
-        return cls(**keys), features
+        return cls(**fields), features
 
-    def predictor(self, folder: Path, most: int | None = None) -> Callable[[Any], Any]:
-        """From features to what `finished` gives. `most`: only so many models of each member."""
-        models, total = [], sum(it.weight for it in self.members)
+    def predictor(self, folder: Path, max_models: int | None = None) -> Callable[[Any], Any]:
+        """Loads up to `max_models` models per member, and returns a function from features to predictions."""
+        models = []
+        total_weight = sum(it.weight for it in self.members)
         for member in self.members:
-            paths = [folder / MEMBERS / f"{member.name}.{at}" for at in range(member.models)][:most]
+            paths = [
+                folder / MEMBERS_DIR / f"{member.name}.{index}" for index in range(member.models)
+            ][:max_models]
             for path in paths:
-                model = load(member.family, zlib.decompress(path.read_bytes()), bool(self.classes))
-                models.append((member.weight / total / len(paths), model))
+                model = load_predictor(
+                    member.family, zlib.decompress(path.read_bytes()), bool(self.classes)
+                )
+                models.append((member.weight / total_weight / len(paths), model))
 
-        def predict(features: Any) -> Any:
+        def predict(features: numpy.ndarray) -> Any:
             batch = Batch(features, self.dense)
             return self.finished(
                 sum(weight * model(batch).astype(float) for weight, model in models)
@@ -214,12 +230,12 @@ class Ensemble:
 
         return predict
 
-    def finished(self, outputs: Any) -> Any:
-        """An amount for each row, or the probability of each class."""
+    def finished(self, outputs: numpy.ndarray) -> Any:
+        """Converts raw member outputs into regression values or per-class probabilities."""
         if not self.classes:
             return outputs[:, 0].astype(float) * self.deviation + self.mean
         outputs = outputs.astype(float).clip(0, 1)
         return numpy.hstack([1 - outputs, outputs]) if outputs.shape[1] == 1 else outputs
 
-    def guesses(self, predictions: Any) -> Any:
+    def guesses(self, predictions: numpy.ndarray) -> Any:
         return (predictions * (self.factors or 1)).argmax(axis=1)

@@ -1,4 +1,4 @@
-"""Fits one model of a family on the rows of one fold. Each stops when its time is up."""
+"""Fits one model of a given family (LightGBM, linear, ...) on one fold, stopping at the deadline."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import catboost
 import lightgbm
@@ -18,126 +18,157 @@ import scipy.sparse
 import xgboost
 from sklearn import ensemble, linear_model, neural_network
 
-from .ensemble import Batch, forward, packed
-from .mixing import of_truth
+from .ensemble import Batch, forward, pack_arrays
+from .mixing import true_class_probability
+
+if TYPE_CHECKING:
+    from lightgbm.callback import CallbackEnv
 
 Settings = dict[str, Any]
-ROUNDS_MAX, EPOCHS_MAX, TREES = 5000, 400, 100
-# These limit the size of a forest: for one tree, and for all.
-LEAVES_MAX, NODES_MAX = 20_000, 800_000
-# LightGBM gets these even if its time is up: it may be the only model.
-ROUNDS_MIN = 20
+MAX_ROUNDS = 5000
+MAX_EPOCHS = 400
+FOREST_TREES = 100
+# Size limits for a forest.
+MAX_LEAVES_PER_TREE = 20_000
+MAX_FOREST_NODES = 800_000
+# LightGBM runs this many rounds even past its deadline, because it may be the only model.
+MIN_ROUNDS = 20
 
 
 @dataclass
 class Fold:
     train: Batch
     labels: Any
-    # None if all rows are trained on. Then `rounds` says how long.
+    # None when training on all rows, in which case `rounds` sets the training length.
     held: Batch | None
     held_labels: Any
-    # 0 for amounts.
+    # The number of classes, or 0 for regression.
     classes: int
     seed: int
     rounds: int
-    # Of `time.monotonic`.
+    # A `time.monotonic` timestamp.
     deadline: float
 
     @property
-    def is_late(self) -> bool:
+    def is_past_deadline(self) -> bool:
         return time.monotonic() > self.deadline
 
     @property
-    def most_rounds(self) -> int:
-        """On a few rows that are easy to separate, the loss would fall for ever."""
-        return self.rounds or min(ROUNDS_MAX, 100 + 2 * len(self.labels))
+    def max_rounds(self) -> int:
+        """Caps the rounds by dataset size, because the loss on small separable data never stops falling."""
+        return self.rounds or min(MAX_ROUNDS, 100 + 2 * len(self.labels))
 
-    def choice(self, amounts: str, two: str, more: str) -> str:
-        return more if self.classes > 2 else two if self.classes else amounts
+    def choice(self, regression: str, binary: str, multiclass: str) -> str:
+        return multiclass if self.classes > 2 else binary if self.classes else regression
 
 
-def losses(outputs: Any, labels: Any, has_classes: bool) -> Any:
-    """Of each row: the squared error, or the cross-entropy."""
+def row_losses(outputs: numpy.ndarray, labels: numpy.ndarray, has_classes: bool) -> Any:
+    """Returns each row's squared error for regression, or its cross-entropy for classification."""
     if not has_classes:
         return (outputs[:, 0] - labels) ** 2
-    return -numpy.log(of_truth(outputs, labels))
+    return -numpy.log(true_class_probability(outputs, labels))
 
 
-def patience(rate: float) -> int:
+def early_stopping_patience(rate: float) -> int:
     return int(10 + 1.5 / rate)
 
 
 def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    def watch(round_: Any) -> None:
-        # The library's own early stopping does not tell its best round when the time is up.
-        results = round_.evaluation_result_list
-        if not results or results[0][2] < best[0]:
-            best[:] = results[0][2] if results else 0, round_.iteration + 1
-        is_late = fold.is_late and round_.iteration >= ROUNDS_MIN
-        if is_late or round_.iteration - best[1] >= patience(settings["learning_rate"]):
-            raise lightgbm.callback.EarlyStopException(round_.iteration, results)
+    def check_early_stopping(env: CallbackEnv) -> None:
+        # LightGBM's built-in early stopping does not report the best round when the deadline ends training.
+        results = env.evaluation_result_list
+        if not results or results[0][2] < best_loss_and_round[0]:
+            best_loss_and_round[:] = results[0][2] if results else 0, env.iteration + 1
+        is_past_deadline = fold.is_past_deadline and env.iteration >= MIN_ROUNDS
+        if is_past_deadline or env.iteration - best_loss_and_round[1] >= early_stopping_patience(
+            settings["learning_rate"]
+        ):
+            raise lightgbm.callback.EarlyStopException(env.iteration, results)
 
-    best: list[Any] = [math.inf, 1]
-    keys = {"objective": fold.choice("regression", "binary", "multiclass"), "seed": fold.seed}
-    keys |= {
+    best_loss_and_round: list[Any] = [math.inf, 1]
+    params = {"objective": fold.choice("regression", "binary", "multiclass"), "seed": fold.seed}
+    params |= {
         "num_class": fold.classes if fold.classes > 2 else 1,
         "num_threads": fold.train.threads,
     }
-    keys |= {"verbosity": -1, "deterministic": True, "force_col_wise": True, "bagging_freq": 1}
-    keys |= settings | {
+    params |= {"verbosity": -1, "deterministic": True, "force_col_wise": True, "bagging_freq": 1}
+    params |= settings | {
         "min_data_in_leaf": min(settings["min_data_in_leaf"], 1 + len(fold.labels) // 20)
     }
-    # With the usual 100, a small table could not split its categories.
-    keys["min_data_per_group"] = min(100, 1 + len(fold.labels) // 50)
+    # With the default of 100, a small table could not split on its categories.
+    params["min_data_per_group"] = min(100, 1 + len(fold.labels) // 50)
+
     rows = lightgbm.Dataset(
         fold.train.features, fold.labels, categorical_feature=fold.train.categorical
     )
-    held = [rows.create_valid(fold.held.features, fold.held_labels)] if fold.held else []
+    validation = [rows.create_valid(fold.held.features, fold.held_labels)] if fold.held else []
     model = lightgbm.train(
-        keys, rows, fold.most_rounds, held, callbacks=[watch], keep_training_booster=True
+        params,
+        rows,
+        fold.max_rounds,
+        validation,
+        callbacks=[check_early_stopping],
+        keep_training_booster=True,
     )
-    return model.model_to_string(num_iteration=best[1]).encode(), best[1]
+    return model.model_to_string(
+        num_iteration=best_loss_and_round[1]
+    ).encode(), best_loss_and_round[1]
 
 
 def fit_xgboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    keys = {"objective": fold.choice("reg:squarederror", "binary:logistic", "multi:softprob")}
-    keys |= {"seed": fold.seed, "nthread": fold.train.threads, "verbosity": 0, **settings}  # type: ignore[dict-item]
-    rows, held = fold.train.for_xgboost(fold.labels), fold.held and fold.held.for_xgboost()
-    more = {"num_class": fold.classes} if fold.classes > 2 else {}
-    model, least, best = xgboost.Booster(keys | more, [rows, held] if held else [rows]), math.inf, 1
-    for round_ in range(1, 1 + fold.most_rounds):
-        model.update(rows, round_ - 1)
-        loss = -round_
-        if held:
-            outputs = model.predict(held, validate_features=False).reshape(held.num_row(), -1)
-            loss = losses(outputs, fold.held_labels, fold.classes > 0).mean()
-        if loss < least:
-            least, best = loss, round_
-        if fold.is_late or round_ - best >= patience(settings["learning_rate"]):
+    params = {"objective": fold.choice("reg:squarederror", "binary:logistic", "multi:softprob")}
+    params |= {"seed": fold.seed, "nthread": fold.train.threads, "verbosity": 0, **settings}  # type: ignore[dict-item]
+    rows = fold.train.for_xgboost(fold.labels)
+    validation = fold.held and fold.held.for_xgboost()
+    class_params = {"num_class": fold.classes} if fold.classes > 2 else {}
+    model = xgboost.Booster(params | class_params, [rows, validation] if validation else [rows])
+    best_loss = math.inf
+    best_round = 1
+
+    for round_number in range(1, 1 + fold.max_rounds):
+        model.update(rows, round_number - 1)
+        loss = -round_number
+        if validation:
+            outputs = model.predict(validation, validate_features=False).reshape(
+                validation.num_row(), -1
+            )
+            loss = row_losses(outputs, fold.held_labels, fold.classes > 0).mean()
+
+        if loss < best_loss:
+            best_loss = loss
+            best_round = round_number
+        if fold.is_past_deadline or round_number - best_round >= early_stopping_patience(
+            settings["learning_rate"]
+        ):
             break
-    return bytes(model[:best].save_raw()), best
+
+    return bytes(model[:best_round].save_raw()), best_round
 
 
 def fit_catboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    class Watch:
-        def after_iteration(self, _: Any) -> bool:
-            return not fold.is_late
+    class DeadlineCallback:
+        def after_iteration(self, _: object) -> bool:
+            return not fold.is_past_deadline
 
-    keys: Settings = {
+    params: Settings = {
         "loss_function": fold.choice("RMSE", "Logloss", "MultiClass"),
         "random_seed": fold.seed,
     }
-    keys |= {"iterations": fold.most_rounds, "thread_count": fold.train.threads}
-    keys |= {"allow_writing_files": False, "logging_level": "Silent", "boosting_type": "Plain"}
-    model = catboost.CatBoost(keys | settings)
+    params |= {"iterations": fold.max_rounds, "thread_count": fold.train.threads}
+    params |= {"allow_writing_files": False, "logging_level": "Silent", "boosting_type": "Plain"}
+
+    model = catboost.CatBoost(params | settings)
     model.fit(
         fold.train.for_catboost(fold.labels),
         eval_set=fold.held and fold.held.for_catboost(fold.held_labels),
-        early_stopping_rounds=2 * patience(settings["learning_rate"]) if fold.held else None,
-        # Each call copies the losses of all rounds.
-        callbacks=[Watch()] if fold.deadline < math.inf else None,
+        early_stopping_rounds=2 * early_stopping_patience(settings["learning_rate"])
+        if fold.held
+        else None,
+        # Skip the callback if possible, because each call copies the losses of all rounds.
+        callbacks=[DeadlineCallback()] if fold.deadline < math.inf else None,
     )
-    # These would make equal models differ.
+
+    # Remove the metadata that would make identical models differ.
     for key in ("model_guid", "train_finish_time"):
         del model.get_metadata()[key]
     with tempfile.TemporaryDirectory() as folder:
@@ -147,89 +178,124 @@ def fit_catboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
 
 def saved(layers: list[tuple[Any, Any]], pieces: int) -> bytes:
     arrays: dict[str, Any] = {}
-    for at, (weights, bias) in enumerate(layers):
-        arrays |= {f"weights{at}": weights.astype("float32"), f"bias{at}": bias.astype("float32")}
-    return packed(pieces=pieces, **arrays)
+    for index, (weights, bias) in enumerate(layers):
+        arrays |= {
+            f"weights{index}": weights.astype("float32"),
+            f"bias{index}": bias.astype("float32"),
+        }
+    return pack_arrays(pieces=pieces, **arrays)
 
 
 def fit_linear(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    rows, penalty = fold.train.dense(settings["pieces"]), settings["penalty"]
+    rows = fold.train.dense(settings["pieces"])
+    penalty = settings["penalty"]
     if fold.classes:
         model = linear_model.LogisticRegression(C=1 / penalty, max_iter=50, warm_start=True)
         for _ in range(6):
-            if model.fit(rows, fold.labels).n_iter_[0] < 50 or fold.is_late:
+            if model.fit(rows, fold.labels).n_iter_[0] < 50 or fold.is_past_deadline:
                 break
     else:
         model = linear_model.Ridge(penalty).fit(rows, fold.labels)
+
     return saved(
         [(numpy.atleast_2d(model.coef_).T, numpy.atleast_1d(model.intercept_))], settings["pieces"]
     ), 0
 
 
 def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    """The model is a moving average of the weights, which is steadier than the last ones."""
-    rows, pieces = fold.train.dense(settings["pieces"]), settings["pieces"]
-    kind = neural_network.MLPClassifier if fold.classes else neural_network.MLPRegressor
-    size, random = int(numpy.clip(len(rows) // 32, 8, 256)), numpy.random.RandomState(fold.seed)
-    layers, rate = [settings["width"]] * settings["depth"], settings["rate"]
-    model = kind(
+    """Trains an MLP and returns a moving average of its weights, which is more stable than the final weights."""
+    rows = fold.train.dense(settings["pieces"])
+    pieces = settings["pieces"]
+    model_class = neural_network.MLPClassifier if fold.classes else neural_network.MLPRegressor
+    batch_size = int(numpy.clip(len(rows) // 32, 8, 256))
+    rng = numpy.random.RandomState(fold.seed)
+    layers = [settings["width"]] * settings["depth"]
+    rate = settings["rate"]
+    model = model_class(
         hidden_layer_sizes=layers,
         alpha=settings["penalty"],
-        batch_size=size,
+        batch_size=batch_size,
         learning_rate_init=rate,
-        random_state=random,
+        random_state=rng,
     )
     labels = fold.labels if fold.classes else fold.labels.astype("float32")
-    more = {"classes": numpy.arange(fold.classes)} if fold.classes else {}
-    mean: list[Any] = []
-    least, best, kept = math.inf, 0, mean
-    for epoch in range(1, 1 + (fold.rounds or EPOCHS_MAX)):
-        # In a large table, an epoch is a sample.
-        chosen = random.permutation(len(rows))[: 64 * size]
-        model.partial_fit(rows[chosen], labels[chosen], **more)
-        share, own = max(0.1, 3 / (2 + epoch)), [*model.coefs_, *model.intercepts_]
-        mean = [(1 - share) * old + share * new for old, new in zip(mean or own, own, strict=True)]
-        averaged = list(zip(mean[: len(mean) // 2], mean[len(mean) // 2 :], strict=True))
+    class_params = {"classes": numpy.arange(fold.classes)} if fold.classes else {}
+
+    moving_average: list[Any] = []
+    best_loss = math.inf
+    best_epoch = 0
+    best_layers = moving_average
+    for epoch in range(1, 1 + (fold.rounds or MAX_EPOCHS)):
+        # On a large table, each epoch uses only a sample.
+        sample = rng.permutation(len(rows))[: 64 * batch_size]
+        model.partial_fit(rows[sample], labels[sample], **class_params)
+
+        update_rate = max(0.1, 3 / (2 + epoch))
+        parameters = [*model.coefs_, *model.intercepts_]
+        moving_average = [
+            (1 - update_rate) * old + update_rate * new
+            for old, new in zip(moving_average or parameters, parameters, strict=True)
+        ]
+        averaged_layers = list(
+            zip(
+                moving_average[: len(moving_average) // 2],
+                moving_average[len(moving_average) // 2 :],
+                strict=True,
+            )
+        )
+
         loss = -epoch
         if fold.held:
-            outputs = forward(fold.held.dense(pieces)[:10_000], averaged, fold.classes > 0)
-            loss = losses(outputs, fold.held_labels[:10_000], fold.classes > 0).mean()
-        if loss < least:
-            least, best, kept = loss, epoch, averaged
-        if fold.is_late or epoch - best > 4 + best // 4:
+            outputs = forward(fold.held.dense(pieces)[:10_000], averaged_layers, fold.classes > 0)
+            loss = row_losses(outputs, fold.held_labels[:10_000], fold.classes > 0).mean()
+        if loss < best_loss:
+            best_loss = loss
+            best_epoch = epoch
+            best_layers = averaged_layers
+        if fold.is_past_deadline or epoch - best_epoch > 4 + best_epoch // 4:
             break
-    return saved(kept, pieces), best
+
+    return saved(best_layers, pieces), best_epoch
 
 
 def fit_forest(fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    kind = ensemble.ExtraTreesClassifier if fold.classes else ensemble.ExtraTreesRegressor
-    leaf = max(settings["min_samples_leaf"], len(fold.labels) // LEAVES_MAX)
-    model = kind(
+    model_class = ensemble.ExtraTreesClassifier if fold.classes else ensemble.ExtraTreesRegressor
+    min_leaf_size = max(settings["min_samples_leaf"], len(fold.labels) // MAX_LEAVES_PER_TREE)
+    model = model_class(
         random_state=fold.seed,
         n_jobs=fold.train.threads,
         warm_start=True,
-        **settings | {"min_samples_leaf": leaf},
+        **settings | {"min_samples_leaf": min_leaf_size},
     )
-    for count in range(TREES // 10, TREES + 1, TREES // 10):
+
+    for count in range(FOREST_TREES // 10, FOREST_TREES + 1, FOREST_TREES // 10):
         model.set_params(n_estimators=count).fit(fold.train.dense(0), fold.labels)
-        if fold.is_late or sum(it.tree_.node_count for it in model.estimators_) > NODES_MAX:
+        if (
+            fold.is_past_deadline
+            or sum(it.tree_.node_count for it in model.estimators_) > MAX_FOREST_NODES
+        ):
             break
+
     trees = [it.tree_ for it in model.estimators_]
     roots = numpy.cumsum([0] + [it.node_count for it in trees[:-1]])
-    children, values = [], []
+    children = []
+    values = []
     for tree, root in zip(trees, roots, strict=True):
         pairs = numpy.column_stack([tree.children_left, tree.children_right])
         children.append(numpy.where(pairs < 0, 0, pairs + root).astype("int32"))
-        own = tree.value[:, 0, int(fold.classes == 2) :] * (pairs[:, :1] < 0)
-        values.append(scipy.sparse.csr_matrix(own.astype("float32")))
+        leaf_values = tree.value[:, 0, int(fold.classes == 2) :] * (pairs[:, :1] < 0)
+        values.append(scipy.sparse.csr_matrix(leaf_values.astype("float32")))
+
     leaves = scipy.sparse.vstack(values, "csr")
     arrays = {"roots": roots, "children": numpy.vstack(children), "shape": leaves.shape}
     arrays |= {"columns": numpy.hstack([it.feature for it in trees]).astype("int32")}
     arrays |= {"limits": numpy.hstack([it.threshold for it in trees]).astype("float32")}
-    return packed(values=leaves.data, classes=leaves.indices, starts=leaves.indptr, **arrays), 0
+    return pack_arrays(
+        values=leaves.data, classes=leaves.indices, starts=leaves.indptr, **arrays
+    ), 0
 
 
-FITS: dict[str, Callable[[Fold, Settings], tuple[bytes, int]]] = {
+FIT_BY_FAMILY: dict[str, Callable[[Fold, Settings], tuple[bytes, int]]] = {
     "lightgbm": fit_lightgbm,
     "xgboost": fit_xgboost,
     "catboost": fit_catboost,
@@ -240,8 +306,8 @@ FITS: dict[str, Callable[[Fold, Settings], tuple[bytes, int]]] = {
 
 
 def fit(family: str, fold: Fold, settings: Settings) -> tuple[bytes, int]:
-    """The model, and the rounds that were best for it."""
+    """Returns the serialized model and its best number of rounds."""
     with warnings.catch_warnings():
-        # Such as that a solver has not converged. The validation shows what that has cost.
+        # Silence convergence warnings and the like. Their effect shows in the validation score.
         warnings.simplefilter("ignore")
-        return FITS[family](fold, settings)
+        return FIT_BY_FAMILY[family](fold, settings)

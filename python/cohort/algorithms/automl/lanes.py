@@ -1,4 +1,4 @@
-"""The processes that fit models, on this instance and on the others. Each has all rows."""
+"""The pool of worker processes that fit models, across all instances. Each worker has the full dataset."""
 
 from __future__ import annotations
 
@@ -18,94 +18,107 @@ from threadpoolctl import threadpool_limits
 
 from ..peers import Peers
 from . import ensemble, families
-from .ensemble import Batch, packed, unpacked
-from .features import Dense
-from .search import ALL_ROWS, Fit, Task
+from .ensemble import Batch, pack_arrays, unpack_arrays
+from .features import DenseEncoder
+from .search import ALL_ROWS, FitResult, Task
 
-# A fit gets one thread for so many cells. That also limits the copies of a large table.
+# A fit gets one thread per this many cells. Large tables thus get fewer workers, and fewer copies in memory.
 CELLS_PER_THREAD = 5_000_000
-ENDED = "its process has ended, perhaps for lack of memory"
+WORKER_DIED_MESSAGE = "its process has ended, perhaps for lack of memory"
 
 
 @dataclass
 class Data:
     features: Any
-    # Indices of classes, or standardised amounts.
+    # Class indices, or standardized regression targets.
     labels: Any
     classes: int
-    # For each row the fold that holds it out; -1 for none.
+    # The validation fold of each row, or -1 for rows that are never held out.
     folds: Any
     test: Any
-    dense: Dense
+    dense: DenseEncoder
     seed: int
 
 
-def perform(data: Data, task: Task, threads: int) -> Fit:
-    start, is_held = time.monotonic(), data.folds == task.fold
-    train, held, test = (
+def run_task(data: Data, task: Task, threads: int) -> FitResult:
+    start = time.monotonic()
+    is_validation = data.folds == task.fold
+    train, validation, test = (
         Batch(it, data.dense, threads)
-        for it in (data.features[~is_held], data.features[is_held], data.test)
+        for it in (data.features[~is_validation], data.features[is_validation], data.test)
     )
+
     seed = (data.seed + 100 * task.trial + task.fold) % 2**31
-    own = None if task.fold == ALL_ROWS else held
-    # The rest of its time is for the predictions.
+    holdout = None if task.fold == ALL_ROWS else validation
+    # Reserve the rest of the time for prediction.
     deadline = start + 0.8 * task.seconds
     fold = families.Fold(
         train,
-        data.labels[~is_held],
-        own,
-        data.labels[is_held],
+        data.labels[~is_validation],
+        holdout,
+        data.labels[is_validation],
         data.classes,
         seed,
         task.rounds,
         deadline,
     )
     content, rounds = families.fit(task.family, fold, task.settings)
-    # Scores are those of the saved model.
-    predict = ensemble.load(task.family, content, data.classes > 0)
-    tested = predict(test)
-    validated = predict(held) if own else tested[:0]
-    if not (numpy.isfinite(tested).all() and numpy.isfinite(validated).all()):
+
+    # Reload the model, so that the scores describe exactly what is saved.
+    predict = ensemble.load_predictor(task.family, content, data.classes > 0)
+    test_outputs = predict(test)
+    validation_outputs = predict(validation) if holdout else test_outputs[:0]
+    if not (numpy.isfinite(test_outputs).all() and numpy.isfinite(validation_outputs).all()):
         raise ValueError("some predictions are no numbers")
+
     model = numpy.frombuffer(zlib.compress(content, 1), "uint8")
-    return Fit(model, validated, tested, rounds, time.monotonic() - start)
+    return FitResult(model, validation_outputs, test_outputs, rounds, time.monotonic() - start)
 
 
-def work(data: Data, connection: Connection, threads: int, inherited: list[Connection]) -> None:
-    # Or it would wait forever if the job is killed.
-    for other in inherited:
-        other.close()
+def worker_loop(
+    data: Data, connection: Connection, threads: int, inherited_connections: list[Connection]
+) -> None:
+    # Close the parent's pipe ends, or this worker would never see EOF if the job is killed.
+    for inherited_connection in inherited_connections:
+        inherited_connection.close()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
     with threadpool_limits(threads), suppress(EOFError, OSError):
         while True:
             task = Task(**json.loads(connection.recv_bytes()))
             try:
-                answer = packed(**vars(perform(data, task, threads)))
+                response = pack_arrays(**vars(run_task(data, task, threads)))
             except Exception as error:  # noqa: BLE001
-                answer = packed(error=" ".join(f"{type(error).__name__}: {error}".split())[:300])
-            connection.send_bytes(answer)
+                response = pack_arrays(
+                    error=" ".join(f"{type(error).__name__}: {error}".split())[:300]
+                )
+            connection.send_bytes(response)
 
 
-class Lanes:
-    """All instances make one. Only the first gives tasks."""
+class WorkerPool:
+    """A pool that spans all instances. Every instance creates it, and only rank 0 submits tasks."""
 
     def __init__(self, data: Data, peers: Peers, threads: int) -> None:
-        each = max(1, min(threads, data.features.size // CELLS_PER_THREAD))
-        self.data, self.threads = data, each
+        threads_per_worker = max(1, min(threads, data.features.size // CELLS_PER_THREAD))
+        self.data = data
+        self.threads = threads_per_worker
         self.idle: list[Connection] = []
         self.busy: dict[Connection, Task] = {}
         self.processes: list[Any] = []
+
         digest = zlib.crc32(data.labels.tobytes(), zlib.crc32(data.features.tobytes()))
-        counts = peers.gather([threads // each, digest])
-        if any(own != digest for _, own in counts):
+        peer_infos = peers.gather([threads // threads_per_worker, digest])
+        if any(peer_digest != digest for _, peer_digest in peer_infos):
             raise SystemExit("the instances have different rows: give each the whole table")
-        self.count = sum(count for count, _ in counts)
+        self.count = sum(count for count, _ in peer_infos)
+
         if peers.rank > 0:
             host, port, key = peers.gather(None)[0]
-            for _ in range(threads // each):
+            for _ in range(threads // threads_per_worker):
                 self.start(Client((host, port), authkey=key.encode()))
             return
-        for _ in range(threads // each):
+
+        for _ in range(threads // threads_per_worker):
             self.add()
         if peers.count > 1:
             key = secrets.token_hex()
@@ -114,45 +127,48 @@ class Lanes:
                 self.idle += [listener.accept() for _ in range(self.count - len(self.idle))]
 
     def add(self) -> None:
-        own, other = multiprocessing.Pipe()
-        self.idle.append(own)
-        self.start(other)
+        parent_end, child_end = multiprocessing.Pipe()
+        self.idle.append(parent_end)
+        self.start(child_end)
 
     def start(self, connection: Connection) -> None:
-        # A fork shares the rows and the libraries.
+        # Fork, so that the worker shares the data and the loaded libraries.
         process = multiprocessing.get_context("fork").Process(
-            target=work, args=(self.data, connection, self.threads, [*self.idle, *self.busy])
+            target=worker_loop, args=(self.data, connection, self.threads, [*self.idle, *self.busy])
         )
         process.start()
         connection.close()
         self.processes.append(process)
 
-    def give(self, task: Task) -> None:
-        lane = self.idle.pop(0)
-        self.busy[lane] = task
-        # `finished` notices a lane that has ended.
+    def submit_task(self, task: Task) -> None:
+        worker = self.idle.pop(0)
+        self.busy[worker] = task
+        # A dead worker is detected when its result is collected.
         with suppress(OSError):
-            lane.send_bytes(json.dumps(asdict(task)).encode())
+            worker.send_bytes(json.dumps(asdict(task)).encode())
 
-    def finished(self, seconds: float) -> list[tuple[Task, Fit | str]]:
-        """Waits at most so long. A text says why a task has failed."""
-        found: list[tuple[Task, Fit | str]] = []
-        ready = wait(list(self.busy), seconds)
-        for lane in [it for it in self.busy if it in ready]:
-            task = self.busy.pop(lane)
+    def finished(self, timeout: float) -> list[tuple[Task, FitResult | str]]:
+        """Waits up to `timeout` seconds, and returns the finished tasks, each with its fit or an error message."""
+        results: list[tuple[Task, FitResult | str]] = []
+        ready = wait(list(self.busy), timeout)
+        for worker in [it for it in self.busy if it in ready]:
+            task = self.busy.pop(worker)
             try:
-                answer = unpacked(lane.recv_bytes())
+                response = unpack_arrays(worker.recv_bytes())
             except (EOFError, OSError):
                 self.count -= 1
-                found.append((task, ENDED))
-                # Fewer lanes need less memory, so only the last one is replaced.
+                results.append((task, WORKER_DIED_MESSAGE))
+                # Fewer workers need less memory, so only the last one is replaced.
                 if not self.count:
                     self.count = 1
                     self.add()
                 continue
-            self.idle.append(lane)
-            found.append((task, str(answer["error"]) if "error" in answer else Fit(**answer)))
-        return found
+
+            self.idle.append(worker)
+            results.append(
+                (task, str(response["error"]) if "error" in response else FitResult(**response))
+            )
+        return results
 
     def close(self) -> None:
         for process in self.processes:

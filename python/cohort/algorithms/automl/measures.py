@@ -1,59 +1,87 @@
-"""What predictions are judged by."""
+"""Evaluation metrics for AutoML models."""
 
 from typing import Any
 
 import numpy
 
-from ..results import Measured
+from ..results import Evaluation
 from .ensemble import Ensemble
 
-MINIMIZED = ("log_loss", "rmse", "mse", "mae")
-# These gain if rare classes are predicted more often, or less.
-BY_FACTORS = ("balanced_accuracy", "f1", "precision", "recall")
+MINIMIZED_METRICS = ("log_loss", "rmse", "mse", "mae")
+# These metrics can improve if rare classes are predicted more or less often.
+THRESHOLD_SENSITIVE_METRICS = ("balanced_accuracy", "f1", "precision", "recall")
 
 
-def positive(shares: Any) -> int:
-    """Of two classes, the rarer one in training."""
-    return int(shares[1] <= shares[0])
+def positive_class(class_priors: numpy.ndarray) -> int:
+    """Returns the positive class of a binary problem: the one that is rarer in training."""
+    return int(class_priors[1] <= class_priors[0])
 
 
-def of_guesses(labels: Any, guesses: Any, shares: Any) -> dict[str, float]:
-    """`shares`: of the classes in training."""
-    known, count = labels[labels >= 0], len(shares)
-    right = numpy.bincount(labels[labels == guesses], minlength=count)
-    true, guessed = (numpy.bincount(it, minlength=count) for it in (known, guesses))
-    chosen = [positive(shares)] if count == 2 else true + guessed > 0
-    recall, precision = right / true.clip(1), right / guessed.clip(1)
-    found = {
-        "accuracy": right.sum() / len(labels),
-        "balanced_accuracy": recall[true > 0].sum() / max(1, (true > 0).sum()),
-    }
-    found |= {"f1": (2 * right / (true + guessed).clip(1))[chosen].mean()}
-    found |= {"precision": precision[chosen].mean(), "recall": recall[chosen].mean()}
-    return {name: float(it) for name, it in found.items()}
-
-
-def measure(model: Ensemble, labels: Any, predictions: Any, shares: Any) -> dict[str, float]:
-    found = Measured("", labels, predictions).metrics()
-    if not model.classes:
-        return found | {"mse": found["rmse"] ** 2}
-    of_truth = numpy.where(labels < 0, 0, predictions[numpy.arange(len(labels)), labels])
-    found["log_loss"] = float(-numpy.log(of_truth.clip(1e-15)).mean())
-    return found | of_guesses(labels, model.guesses(predictions), shares)
-
-
-def factors(metric: str, labels: Any, predictions: Any, shares: Any) -> list[float] | None:
-    """For `Ensemble.factors`: the power of the classes' shares with which the metric is best."""
-    if metric not in BY_FACTORS:
-        return None
-    # Equal shares have equal powers, so two classes get a threshold instead.
-    base = (
-        numpy.array([1, 0.05] if shares[1] <= shares[0] else [0.05, 1])
-        if len(shares) == 2
-        else shares
+def classification_metrics(
+    labels: numpy.ndarray, predicted_classes: numpy.ndarray, class_priors: numpy.ndarray
+) -> dict[str, float]:
+    """Scores predicted classes. `class_priors` holds the class frequencies in training."""
+    known_labels = labels[labels >= 0]
+    class_count = len(class_priors)
+    true_positives = numpy.bincount(labels[labels == predicted_classes], minlength=class_count)
+    actual_counts, predicted_counts = (
+        numpy.bincount(it, minlength=class_count) for it in (known_labels, predicted_classes)
     )
-    tried = [base**-power for power in sorted(numpy.linspace(-0.5, 1.5, 41), key=abs)]
+    scored_classes = (
+        [positive_class(class_priors)] if class_count == 2 else actual_counts + predicted_counts > 0
+    )
+    recall = true_positives / actual_counts.clip(1)
+    precision = true_positives / predicted_counts.clip(1)
+
+    metrics = {
+        "accuracy": true_positives.sum() / len(labels),
+        "balanced_accuracy": recall[actual_counts > 0].sum() / max(1, (actual_counts > 0).sum()),
+    }
+    metrics |= {
+        "f1": (2 * true_positives / (actual_counts + predicted_counts).clip(1))[
+            scored_classes
+        ].mean()
+    }
+    metrics |= {
+        "precision": precision[scored_classes].mean(),
+        "recall": recall[scored_classes].mean(),
+    }
+    return {name: float(it) for name, it in metrics.items()}
+
+
+def measure(
+    model: Ensemble, labels: numpy.ndarray, predictions: numpy.ndarray, class_priors: Any
+) -> dict[str, float]:
+    metrics = Evaluation("", labels, predictions).metrics()
+    if not model.classes:
+        return metrics | {"mse": metrics["rmse"] ** 2}
+
+    true_class_probability = numpy.where(
+        labels < 0, 0, predictions[numpy.arange(len(labels)), labels]
+    )
+    metrics["log_loss"] = float(-numpy.log(true_class_probability.clip(1e-15)).mean())
+    return metrics | classification_metrics(labels, model.guesses(predictions), class_priors)
+
+
+def tune_class_factors(
+    metric: str, labels: numpy.ndarray, predictions: numpy.ndarray, class_priors: numpy.ndarray
+) -> list[float] | None:
+    """Returns the `Ensemble.factors` that maximize the metric, searching over powers of the class priors."""
+    if metric not in THRESHOLD_SENSITIVE_METRICS:
+        return None
+
+    # Powers of equal priors would all be equal, so binary problems search over a threshold instead.
+    base = (
+        numpy.array([1, 0.05] if class_priors[1] <= class_priors[0] else [0.05, 1])
+        if len(class_priors) == 2
+        else class_priors
+    )
+
+    candidates = [base**-power for power in sorted(numpy.linspace(-0.5, 1.5, 41), key=abs)]
     best = max(
-        tried, key=lambda it: of_guesses(labels, (predictions * it).argmax(axis=1), shares)[metric]
+        candidates,
+        key=lambda it: classification_metrics(
+            labels, (predictions * it).argmax(axis=1), class_priors
+        )[metric],
     )
     return [float(it) for it in best]

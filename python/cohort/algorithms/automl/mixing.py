@@ -1,7 +1,7 @@
-"""Finds the weights with which the candidates are combined.
+"""Chooses the ensemble weights of the candidates.
 
-One greedy selection (Caruana et al., 2004) would follow the chance in the validation rows. So several
-are averaged, each on a sample of the rows and, if these are few, of the candidates.
+A single greedy selection (Caruana et al., 2004) would overfit the validation rows. Several selections are therefore
+averaged, each on a sample of the rows and, for small datasets, of the candidates.
 """
 
 import math
@@ -10,24 +10,29 @@ from typing import Any
 
 import numpy
 
-BAGS, STEPS = 8, 12
-# The most numbers in one sample. With at most so many rows, AUC is cheap enough to be used itself.
-CELLS_MAX, FEW_ROWS = 200_000, 6000
-# A lighter member costs more time in each request than it is worth.
-WEIGHT_MIN = 0.03
+BAG_COUNT = 8
+SELECTION_STEPS = 12
+# The size limit of one sample, and the row count up to which AUC is cheap enough to optimize directly.
+MAX_SAMPLE_CELLS = 200_000
+SMALL_DATASET_ROWS = 6000
+# A member with less weight is not worth its inference time.
+MIN_WEIGHT = 0.03
 
 
-def of_truth(outputs: Any, labels: Any) -> Any:
-    """The probability of each row's class, which is never quite 0."""
+def true_class_probability(outputs: numpy.ndarray, labels: numpy.ndarray) -> Any:
+    """Returns the predicted probability of each row's true class, clipped away from 0."""
     if outputs.shape[1] == 1:
         return numpy.where(labels == 1, outputs[:, 0], 1 - outputs[:, 0]).clip(1e-5)
     return outputs[numpy.arange(len(labels)), labels].clip(1e-5)
 
 
-def loss_of(metric: str, labels: Any, width: int) -> Callable[[Any], float]:
-    """For outputs of this width. Mostly it is their squared error, which is steadier than accuracy."""
+def loss_for_metric(metric: str, labels: numpy.ndarray, width: int) -> Callable[[Any], float]:
+    """Returns the loss for outputs with `width` columns. The default is squared error, which is less noisy than
+    accuracy.
+    """
     if metric == "log_loss":
-        return lambda it: float(-numpy.log(of_truth(it, labels)).mean())
+        return lambda it: float(-numpy.log(true_class_probability(it, labels)).mean())
+
     truth = (labels[:, None] == numpy.arange(width) if width > 1 else labels[:, None]).astype(
         "float32"
     )
@@ -36,36 +41,51 @@ def loss_of(metric: str, labels: Any, width: int) -> Callable[[Any], float]:
     return lambda it: float(((it - truth) ** 2).mean())
 
 
-def rank_loss(labels: Any) -> Callable[[Any], float]:
-    """It falls as the AUC of two classes rises."""
+def rank_loss(labels: numpy.ndarray) -> Callable[[Any], float]:
+    """Returns a loss that decreases as binary AUC increases."""
     return lambda it: -float(numpy.flatnonzero(labels[it[:, 0].argsort()]).sum())
 
 
-def mix(outputs: Sequence[Any], loss: Callable[[Any], float], steps: int = STEPS) -> Any:
-    counts, total = numpy.zeros(len(outputs)), numpy.zeros_like(outputs[0])
-    best, least = counts, math.inf
+def select_greedily(
+    outputs: Sequence[Any], loss: Callable[[Any], float], steps: int = SELECTION_STEPS
+) -> Any:
+    counts = numpy.zeros(len(outputs))
+    total = numpy.zeros_like(outputs[0])
+    best_weights = counts
+    best_loss = math.inf
+
     for step in range(1, steps + 1):
-        tried = [loss((total + it) / step) for it in outputs]
-        chosen = int(numpy.argmin(tried))
-        counts[chosen] += 1
-        total += outputs[chosen]
-        if tried[chosen] < least:
-            best, least = counts / step, tried[chosen]
-    return best
+        losses = [loss((total + it) / step) for it in outputs]
+        best_index = int(numpy.argmin(losses))
+        counts[best_index] += 1
+        total += outputs[best_index]
+        if losses[best_index] < best_loss:
+            best_weights = counts / step
+            best_loss = losses[best_index]
+    return best_weights
 
 
-def weights(outputs: Sequence[Any], labels: Any, metric: str) -> list[float]:
-    """`outputs`: of each candidate, for the rows with these labels."""
-    random, found = numpy.random.default_rng(0), numpy.zeros(len(outputs))
+def fit_ensemble_weights(outputs: Sequence[Any], labels: numpy.ndarray, metric: str) -> list[float]:
+    """Returns one weight per candidate, given each candidate's validation outputs."""
+    rng = numpy.random.default_rng(0)
+    mean_weights = numpy.zeros(len(outputs))
     rows, width = outputs[0].shape
-    share = numpy.interp(rows, [FEW_ROWS / 3, FEW_ROWS], [0.6, 1])
-    for bag in range(BAGS):
-        among = numpy.sort(
-            random.permutation(len(outputs))[: max(4, math.ceil(share * len(outputs)))]
+    candidate_fraction = numpy.interp(rows, [SMALL_DATASET_ROWS / 3, SMALL_DATASET_ROWS], [0.6, 1])
+
+    for bag in range(BAG_COUNT):
+        candidate_indices = numpy.sort(
+            rng.permutation(len(outputs))[: max(4, math.ceil(candidate_fraction * len(outputs)))]
         )
-        sample = random.integers(rows, size=min(rows, CELLS_MAX // width))
-        is_ranked = metric == "auc" and width == 1 and rows <= FEW_ROWS and bag % 2
-        loss = rank_loss(labels[sample]) if is_ranked else loss_of(metric, labels[sample], width)
-        found[among] += mix([outputs[it][sample] for it in among], loss) / BAGS
-    found[found < min(WEIGHT_MIN, found.max())] = 0
-    return [float(it) for it in found / found.sum()]
+        sample = rng.integers(rows, size=min(rows, MAX_SAMPLE_CELLS // width))
+        uses_rank_loss = metric == "auc" and width == 1 and rows <= SMALL_DATASET_ROWS and bag % 2
+        loss = (
+            rank_loss(labels[sample])
+            if uses_rank_loss
+            else loss_for_metric(metric, labels[sample], width)
+        )
+        mean_weights[candidate_indices] += (
+            select_greedily([outputs[it][sample] for it in candidate_indices], loss) / BAG_COUNT
+        )
+
+    mean_weights[mean_weights < min(MIN_WEIGHT, mean_weights.max())] = 0
+    return [float(it) for it in mean_weights / mean_weights.sum()]

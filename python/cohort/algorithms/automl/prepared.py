@@ -1,4 +1,4 @@
-"""Runs a flow, drafted or given, and takes its rows as arrays."""
+"""Runs a flow (a list of data preparation steps), generated or user-supplied, and loads its output as arrays."""
 
 import copy
 import json
@@ -13,316 +13,396 @@ from typing import Any
 import numpy
 
 from ... import table as reader
-from ...files import Refusal, counted, listed, shown
+from ...files import InputError, format_count, format_list, format_value
 from ...flows import model
-from ...flows.engine import Failure, Steps, blamed, in_fitting_reading, read_source, sources, start
-from ...flows.profile import Sample, profile
-from ...flows.settings import Keys
-from ...flows.table import Table
+from ...flows.engine import (
+    StepError,
+    StepRunner,
+    attribute_errors,
+    read_source,
+    run_with_legacy_fallback,
+    source_settings,
+    start,
+)
+from ...flows.profile import ColumnSample, profile_table
+from ...flows.settings import Settings
+from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
-from ...reading.database import NUMBERS
+from ...reading.database import NUMERIC_TYPES
 from ...reading.sources import files_of
 from ...serving import tables
-from ...serving.formats import Refused
+from ...serving.formats import RequestError
 from ..flow.serve import Served
-from ..preparation import LARGEST
+from ..preparation import MAX_FLOAT32
 from . import target as targets
-from .draft import Draft, written
-from .features import CATEGORIES_MAX, Features
+from .draft import FlowDrafter, format_flow
+from .features import MAX_CATEGORIES, FeatureEncoder
 from .target import Target
 
 MEMORY_MIB = 1024
-# The rows that go through the saved flow at a time.
-BATCH = 20_000
+# Number of rows passed through the saved flow at a time.
+FLOW_BATCH_ROWS = 20_000
 
 
 @dataclass
-class Rows:
+class LabeledRows:
     features: Any
-    # Amounts, or the indices of classes; -1 for a class that training does not have.
+    # Regression targets or class indices. -1 marks a class that is absent from training.
     labels: Any
 
 
 @dataclass
-class Prepared:
+class PreparedData:
     target: Target
-    # The text of the flow.
+    # The flow as TOML.
     file: str
     # The part of the report that needs no model.
-    report: Keys
-    features: Features
+    report: Settings
+    features: FeatureEncoder
     classes: list[Any] | None
-    train: Rows
-    test: Rows
-    # How the rows were split, and for `time` and `group` the rank of each row of `train`.
+    train: LabeledRows
+    test: LabeledRows
+    # The split method and, for `time` and `group`, each training row's time rank or group index.
     method: str = "random"
     ranks: Any = None
-    # For each column of the source, the features that are made from it.
+    # Maps each source column to the indices of the features derived from it.
     origins: dict[str, list[int]] = field(default_factory=dict)
 
 
 def prepare(
-    attempt: Callable[..., Prepared],
+    prepare_fn: Callable[..., PreparedData],
     settings: Mapping[str, Any],
     seed: int,
     paths: Mapping[str, Path],
     folder: Path,
-) -> Prepared:
-    """Saves the fitted flow in `folder`. `paths`: of the flow's tables, and of `test`.
+) -> PreparedData:
+    """Prepares the data, and saves the fitted flow in `folder`.
 
-    `attempt`: the function of that name below, or that of forecasts.
+    `paths` locates the flow's tables and the optional `test` table. `prepare_fn` is the tabular or the forecasting
+    implementation.
     """
     if not settings["flow"]:
         if not settings["target"]:
-            raise Refusal("the hyperparameter `target` is missing: name the column to predict")
+            raise InputError("the hyperparameter `target` is missing: name the column to predict")
         source = {"uri": settings["source"] or "table.csv"}
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
-        return attempt(settings, paths, folder, flow, False, [])
+        return prepare_fn(settings, paths, folder, flow, False, [])
+
     try:
         flow = dict(json.loads(settings["flow"]))
     except (ValueError, TypeError):
-        raise Refusal("the hyperparameter `flow` is no flow in JSON") from None
-    if unused := [it for it in ("split_time", "split_group", "ignore", "keep") if settings[it]]:
-        raise Refusal(f"{listed(unused)} cannot change a given flow: edit its steps instead")
+        raise InputError("the hyperparameter `flow` is no flow in JSON") from None
+    if conflicting_settings := [
+        it for it in ("split_time", "split_group", "ignore", "keep") if settings[it]
+    ]:
+        raise InputError(
+            f"{format_list(conflicting_settings)} cannot change a given flow: edit its steps instead"
+        )
+
     flow["target"] = settings["target"] or flow.get("target")
     if not flow["target"]:
-        raise Refusal('the flow has no target: add a line such as target = "price"')
-    return in_fitting_reading(flow, partial(attempt, settings, paths, folder))
+        raise InputError('the flow has no target: add a line such as target = "price"')
+    return run_with_legacy_fallback(flow, partial(prepare_fn, settings, paths, folder))
 
 
 @contextmanager
-def opened(
-    flow: Keys, paths: Mapping[str, Path], folder: Path, notes: list[str]
+def open_sources(
+    flow: Settings, paths: Mapping[str, Path], folder: Path, notes: list[str]
 ) -> Iterator[tuple[Database, dict[str, Frame]]]:
-    """The tables of a flow. What the reader has noticed is added to `notes`."""
+    """Opens a flow's source tables, and appends the reader's remarks to `notes`."""
     with (
         tempfile.TemporaryDirectory(dir=folder.parent) as scratch,
         Database(Path(scratch), MEMORY_MIB) as db,
     ):
         try:
-            frames = {name: read_source(db, flow, name, paths.get(name)) for name in sources(flow)}
-        except Failure as failure:
-            raise Refusal(str(failure).removeprefix("table `source`: ")) from None
+            frames = {
+                name: read_source(db, flow, name, paths.get(name)) for name in source_settings(flow)
+            }
+        except StepError as failure:
+            raise InputError(str(failure).removeprefix("table `source`: ")) from None
         notes += [it for frame in frames.values() for it in frame.notes]
         db.lock([folder])
         yield db, frames
 
 
-def dropped_leaks(table: Table, before: Mapping[str, Column]) -> list[Keys]:
-    """Among the columns that a step has just dropped. So the report names them, also if the flow was drafted earlier."""
+def dropped_leak_warnings(
+    table: FlowTable, previous_columns: Mapping[str, Column]
+) -> list[Settings]:
+    """Checks the columns that a step just dropped for leakage, so that the report lists them even for a reused
+    flow.
+    """
     if table.target not in table.columns:
         return []
-    own = copy.copy(table)
-    own.show({n: it for n, it in before.items() if n == table.target or n not in table.columns})
-    text = "alone predicts the target ({:.2f} of 1), as a leak does; the flow leaves it out"
+
+    dropped_table = copy.copy(table)
+    dropped_table.show(
+        {
+            name: it
+            for name, it in previous_columns.items()
+            if name == table.target or name not in table.columns
+        }
+    )
+    message = "alone predicts the target ({:.2f} of 1), as a leak does; the flow leaves it out"
     return [
-        it | {"message": f"{shown(it['column'])} {text.format(it['score'])}"}
-        for it in profile(own)["warnings"]
-        if "score" in it
+        warning
+        | {"message": f"{format_value(warning['column'])} {message.format(warning['score'])}"}
+        for warning in profile_table(dropped_table)["warnings"]
+        if "score" in warning
     ]
 
 
-def attempt(
+def prepare_table(
     settings: Mapping[str, Any],
     paths: Mapping[str, Path],
     folder: Path,
-    flow: Keys,
+    flow: Settings,
     is_strict: bool,
     notes: list[str],
-) -> Prepared:
-    with opened(flow, paths, folder, notes) as (db, frames):
-        find = partial(targets.find, problem=settings["problem"], metric=settings["metric"])
-        table, reasons, warnings = start(db, flow, frames, is_strict), list[str](), list[Keys]()
+) -> PreparedData:
+    with open_sources(flow, paths, folder, notes) as (db, frames):
+        find_target = partial(
+            targets.infer_target, problem=settings["problem"], metric=settings["metric"]
+        )
+        table = start(db, flow, frames, is_strict)
+        reasons = list[str]()
+        warnings = list[Settings]()
         if not settings["flow"]:
-            find(table)
-            draft = Draft(table, settings)
+            find_target(table)
+            draft = FlowDrafter(table, settings)
             draft.clean_rows()
-            draft.complete(find(table))
-            flow, reasons, warnings = flow | {"steps": draft.steps}, draft.reasons, draft.warnings
+            draft.complete(find_target(table))
+            flow = flow | {"steps": draft.steps}
+            reasons = draft.reasons
+            warnings = draft.warnings
             table = start(db, flow, frames, is_strict)
-        steps, method, order = list(flow.get("steps") or ()), "random", "0"
+
+        steps = list(flow.get("steps") or ())
+        method = "random"
+        order_sql = "0"
         if not any(it.get("type") == "split" for it in steps):
             steps.append({"type": "split", "test": settings["test_fraction"]})
             notes += ["the flow has no split, so the rows for the test are drawn at random"] * (
                 "test" not in paths
             )
-        before = dict(table.columns)
-        for number, own in Steps(table, steps):
+
+        previous_columns = dict(table.columns)
+        for number, step_notes in StepRunner(table, steps):
             step = steps[number - 1]
             if settings["flow"] and step["type"] == "drop":
-                warnings += dropped_leaks(table, before)
-            before = dict(table.columns)
-            notes += [f"step {number}: {it}" for it in own]
+                warnings += dropped_leak_warnings(table, previous_columns)
+            previous_columns = dict(table.columns)
+            notes += [f"step {number}: {it}" for it in step_notes]
             if step["type"] == "split" and step.get("method") in ("time", "group"):
-                method, order = step["method"], table.column(step["column"]).sql
-                table.carried.append(order)
+                method = step["method"]
+                order_sql = table.column(step["column"]).sql
+                table.carried_columns.append(order_sql)
             if step.get("method") == "oversample":
                 notes.append("repeated rows make the validation too easy; the test is not affected")
-        with blamed(len(steps), "the result"):
-            target = find(table)
-            if table.unserved or len(table.columns) < 2:
-                raise Refusal(
-                    f"it cannot prepare a request: {table.unserved or 'it has only the target'}"
+
+        with attribute_errors(len(steps), "the result"):
+            target = find_target(table)
+            if table.unservable_reason or len(table.columns) < 2:
+                raise InputError(
+                    f"it cannot prepare a request: {table.unservable_reason or 'it has only the target'}"
                 )
             if "test" not in paths and "test" not in table.parts:
-                raise Refusal(
+                raise InputError(
                     "the split keeps no rows for the test: give it a share such as test = 0.2"
                 )
             if settings["flow"]:
-                warnings += [it for it in profile(table)["warnings"] if it["kind"] != "missing"]
-            found = fetch(table, target, order, "test" in paths)
-            needed = model.save(table, folder)
-        found.file, found.method = written(flow, reasons), method
-        found.report |= {
-            "warnings": warnings + found.report["warnings"],
+                warnings += [
+                    it for it in profile_table(table)["warnings"] if it["kind"] != "missing"
+                ]
+            data = fetch_arrays(table, target, order_sql, "test" in paths)
+            required_columns = model.save(table, folder)
+
+        data.file = format_flow(flow, reasons)
+        data.method = method
+        data.report |= {
+            "warnings": warnings + data.report["warnings"],
             "notes": notes,
-            "needed": needed,
+            "needed": required_columns,
         }
-        found.report["example"] = example(table, needed)
+        data.report["example"] = example_request(table, required_columns)
         if "test" in paths:
-            found.test = read_test(found, table, paths["test"], folder)
-            check_copies(found)
-    if not len(found.test.labels):
-        raise Refusal(
+            data.test = read_test_table(data, table, paths["test"], folder)
+            warn_about_test_overlap(data)
+
+    if not len(data.test.labels):
+        raise InputError(
             "no row is left for the test: keep a larger share, or split by another column"
         )
-    if (largest := max(abs(it.labels).max() for it in (found.train, found.test))) > LARGEST:
-        raise Refusal(
-            f"the target {shown(target.name)} reaches {largest:g}, expected numbers up to {LARGEST:g}: "
+    if (largest := max(abs(it.labels).max() for it in (data.train, data.test))) > MAX_FLOAT32:
+        raise InputError(
+            f"the target {format_value(target.name)} reaches {largest:g}, expected numbers up to {MAX_FLOAT32:g}: "
             "correct the table, or use a larger unit"
         )
-    if found.classes and found.test.labels.max() < 0:
-        raise Refusal(
-            f"no row of the test has a class of the training ({listed(found.classes)}): "
+    if data.classes and data.test.labels.max() < 0:
+        raise InputError(
+            f"no row of the test has a class of the training ({format_list(data.classes)}): "
             "spell the classes alike, or split the rows in another way"
         )
-    if unknown := int((found.test.labels < 0).sum() if found.classes else 0):
-        text = f"the test has {counted(unknown, 'row')} of a class that training lacks: such rows count as wrong"
-        found.report["warnings"].append({"column": target.name, "kind": "classes", "message": text})
+    if unknown_class_rows := int((data.test.labels < 0).sum() if data.classes else 0):
+        message = f"the test has {format_count(unknown_class_rows, 'row')} of a class that training lacks: such rows count as wrong"
+        data.report["warnings"].append(
+            {"column": target.name, "kind": "classes", "message": message}
+        )
+
     rows = {
         "source": table.source.rows,
-        "train": len(found.train.labels),
-        "test": len(found.test.labels),
+        "train": len(data.train.labels),
+        "test": len(data.test.labels),
     }
-    found.report |= {
+    data.report |= {
         "problem": target.problem,
         "target": target.name,
         "metric": target.metric,
-        "classes": found.classes,
+        "classes": data.classes,
         "rows": rows,
     }
-    return found
+    return data
 
 
-def check_copies(found: Prepared) -> None:
-    """Warns if more rows of a test table equal rows of the training than chance explains."""
+def warn_about_test_overlap(data: PreparedData) -> None:
+    """Warns if the test table shares more rows with the training data than chance would explain."""
 
-    def digests(rows: Rows) -> Any:
+    def hash_rows(rows: LabeledRows) -> Any:
         digest = rows.labels.astype(float).view("uint64")
         for cells in rows.features.T:
             digest = (digest ^ digest >> 32) * 0x9E3779B97F4A7C15 + cells.view("uint32")
         return digest
 
-    known, counts = numpy.unique(digests(found.train), return_counts=True)
-    is_copy = numpy.isin(digests(found.test), known)
+    train_hashes, counts = numpy.unique(hash_rows(data.train), return_counts=True)
+    is_copy = numpy.isin(hash_rows(data.test), train_hashes)
     if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[counts > 1].sum() / counts.sum():
-        text = f"{is_copy.mean():.0%} of the test's rows are also in the training, so its scores are too good"
-        found.report["warnings"].append({"column": "", "kind": "duplicates", "message": text})
+        message = f"{is_copy.mean():.0%} of the test's rows are also in the training, so its scores are too good"
+        data.report["warnings"].append({"column": "", "kind": "duplicates", "message": message})
 
 
-def example(table: Table, needed: list[str]) -> dict[str, Any]:
-    """A row for a request: the first of those with the fewest gaps."""
-    columns = [table.source.columns[it] for it in needed]
+def example_request(table: FlowTable, required_columns: list[str]) -> dict[str, Any]:
+    """Returns an example request: the most complete of the first 100 rows."""
+    columns = [table.source.columns[it] for it in required_columns]
     cells = ", ".join(
-        it.sql if it.type in NUMBERS else f"{zones.written(it)}::VARCHAR" for it in columns
+        it.sql if it.type in NUMERIC_TYPES else f"{zones.text_output_sql(it)}::VARCHAR"
+        for it in columns
     )
     rows = table.db.all(f"SELECT {cells} FROM {table.source.sql} ORDER BY place LIMIT 100")
-    return dict(zip(needed, min(rows, key=lambda row: row.count(None)), strict=True))
+    return dict(zip(required_columns, min(rows, key=lambda row: row.count(None)), strict=True))
 
 
-def labels_of(values: Any, classes: list[Any] | None) -> Any:
+def encode_labels(values: Any, classes: list[Any] | None) -> Any:
     if classes is None:
         return numpy.array(values, dtype=float)
-    indices = {it: at for at, it in enumerate(classes)}
+    indices = {it: index for index, it in enumerate(classes)}
     return numpy.array([indices.get(it, -1) for it in values], dtype=int)
 
 
-def fetch(table: Table, target: Target, order: str, has_test: bool) -> Prepared:
-    """`order`: SQL for the time or the group of a row. With `has_test`, all rows are for training."""
+def fetch_arrays(table: FlowTable, target: Target, order_sql: str, has_test: bool) -> PreparedData:
+    """Loads the table into training and test arrays.
+
+    `order_sql` selects a row's time or group. `has_test` means that there is a separate test table, so all rows are
+    used for training.
+    """
     columns = {name: it for name, it in table.columns.items() if name != target.name}
     if dates := [name for name, it in columns.items() if it.type in ("date", "timestamp")]:
-        raise Refusal(f"{listed(dates)} has dates, expected numbers or texts: add a step `dates`")
+        raise InputError(
+            f"{format_list(dates)} has dates, expected numbers or texts: add a step `dates`"
+        )
+
     label = table.columns[target.name]
-    own = label.sql if label.type in NUMBERS else f"{label.sql}::VARCHAR"
+    label_sql = label.sql if label.type in NUMERIC_TYPES else f"{label.sql}::VARCHAR"
     cells = ", ".join(
-        f"{it.sql}::{'DOUBLE' if it.type in NUMBERS else 'VARCHAR'} AS f{at}"
-        for at, it in enumerate(columns.values())
+        f"{it.sql}::{'DOUBLE' if it.type in NUMERIC_TYPES else 'VARCHAR'} AS f{index}"
+        for index, it in enumerate(columns.values())
     )
-    query = f"SELECT {cells}, {own} AS label, part, {order} AS rank FROM {table.sql} WHERE label NOT NULL ORDER BY place"
-    found = table.db.connection.execute(query).fetchnumpy()
-    warnings, values = list[Keys](), numpy.ma.getdata(found["label"])
+    query = f"SELECT {cells}, {label_sql} AS label, part, {order_sql} AS rank FROM {table.sql} WHERE label NOT NULL ORDER BY place"
+    result = table.db.connection.execute(query).fetchnumpy()
+
+    warnings = list[Settings]()
+    values = numpy.ma.getdata(result["label"])
     if missing := table.rows - len(values):
-        text = (
-            f"{shown(target.name)} is missing in {counted(missing, 'row')}: such rows are left out"
+        message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: such rows are left out"
+        warnings.append({"column": target.name, "kind": "missing", "message": message})
+
+    is_train = numpy.asarray(result["part"] != 2) | has_test
+    arrays = [result[f"f{index}"] for index in range(len(columns))]
+    features = FeatureEncoder.fit([it[is_train] for it in arrays])
+    matrix = features.encode_columns(arrays)
+    train_values = sorted(set(values[is_train].tolist()))
+    if len(train_values) < 2:
+        raise InputError(
+            f"the rows for training have only one value of {format_value(target.name)}: add rows, or split them in another way"
         )
-        warnings.append({"column": target.name, "kind": "missing", "message": text})
-    is_train = numpy.asarray(found["part"] != 2) | has_test
-    arrays = [found[f"f{at}"] for at in range(len(columns))]
-    features = Features.fit([it[is_train] for it in arrays])
-    matrix, trained = features.of_columns(arrays), sorted(set(values[is_train].tolist()))
-    if len(trained) < 2:
-        raise Refusal(
-            f"the rows for training have only one value of {shown(target.name)}: add rows, or split them in another way"
-        )
-    classes = trained if target.has_classes else None
-    labels = labels_of(values.tolist(), classes)
-    train, test = (Rows(matrix[it], labels[it]) for it in (is_train, ~is_train))
-    prepared = Prepared(target, "", {"warnings": warnings}, features, classes, train, test)
-    prepared.ranks = Sample.of(found["rank"][is_train]).codes
-    raw = {it.sql: name for name, it in table.source.columns.items() if it.type == "text"}
-    for at, (name, column) in enumerate(columns.items()):
-        # Then the reader finds them in a request by other spellings, such as 2134 for `02134`.
-        if column.sql in raw and 0 < len(known := features.categories[at] or []) < CATEGORIES_MAX:
-            table.categories[raw[column.sql]] = known
-        # What is computed from several columns counts by itself.
+
+    classes = train_values if target.has_classes else None
+    labels = encode_labels(values.tolist(), classes)
+    train, test = (LabeledRows(matrix[it], labels[it]) for it in (is_train, ~is_train))
+    prepared = PreparedData(target, "", {"warnings": warnings}, features, classes, train, test)
+    prepared.ranks = ColumnSample.of(result["rank"][is_train]).codes
+
+    source_name_by_sql = {
+        it.sql: name for name, it in table.source.columns.items() if it.type == "text"
+    }
+    for index, (name, column) in enumerate(columns.items()):
+        # Recording the categories lets the reader match other spellings in requests, such as 2134 for `02134`.
+        if (
+            column.sql in source_name_by_sql
+            and 0 < len(categories := features.categories[index] or []) < MAX_CATEGORIES
+        ):
+            table.categories[source_name_by_sql[column.sql]] = categories
+        # A feature derived from several columns is listed under its own name.
         origin = min(column.origins) if len(column.origins) == 1 else name
-        prepared.origins.setdefault(origin, []).append(at)
+        prepared.origins.setdefault(origin, []).append(index)
     return prepared
 
 
-def read_test(found: Prepared, table: Table, path: Path, folder: Path) -> Rows:
-    """These rows take the way of a request."""
-    flow, name = Served(), found.target.name
+def read_test_table(data: PreparedData, table: FlowTable, path: Path, folder: Path) -> LabeledRows:
+    """Reads a separate test table through the same code path as inference requests."""
+    flow = Served()
+    name = data.target.name
     connection = flow.load(folder)
     if flow.inputs["label"] is None or table.columns[name].sql != table.source.columns[name].sql:
-        raise Refusal(
+        raise InputError(
             "the flow computes the target, so it cannot read a test table: split its source"
         )
-    like: Keys = flow.inputs | {"needed": sorted([*flow.inputs["needed"], flow.inputs["label"]])}
+
+    input_layout: Settings = flow.inputs | {
+        "needed": sorted([*flow.inputs["needed"], flow.inputs["label"]])
+    }
     try:
         root = path if path.is_dir() else path.parent
-        whole = {column: it for column, it in flow.types.items() if it == "integer"}
-        cells = reader.read(files_of(path), None, root=root, like=like, types=whole)
-        at = cells.names.index(like["layout"]["columns"][like["label"]]["name"])
+        integer_types = {column: it for column, it in flow.types.items() if it == "integer"}
+        cells = reader.read(files_of(path), None, root=root, like=input_layout, types=integer_types)
+        label_index = cells.names.index(
+            input_layout["layout"]["columns"][input_layout["label"]]["name"]
+        )
         rows = [
             pair
             for pair in zip(tables.rows(cells, flow.inputs), cells.cells, strict=True)
-            if pair[1][at] is not None
+            if pair[1][label_index] is not None
         ]
         if not rows:
-            raise Refusal(f"no row has a value of {shown(name)}")
-        batches = ([own for own, _ in rows[it : it + BATCH]] for it in range(0, len(rows), BATCH))
-        matrix = numpy.vstack(
-            [found.features.of_rows(flow.prepared(it, connection)) for it in batches]
+            raise InputError(f"no row has a value of {format_value(name)}")
+
+        batches = (
+            [row for row, _ in rows[offset : offset + FLOW_BATCH_ROWS]]
+            for offset in range(0, len(rows), FLOW_BATCH_ROWS)
         )
-    except (Refusal, Refused) as refusal:
-        raise Refusal(f"the test table: {refusal.args[-1]}") from None
+        matrix = numpy.vstack(
+            [data.features.encode_rows(flow.prepared(it, connection)) for it in batches]
+        )
+    except (InputError, RequestError) as error:
+        raise InputError(f"the test table: {error.args[-1]}") from None
     finally:
         connection.close()
-    found.report["notes"] += [f"the test table: {it}" for it in cells.notes]
+
+    data.report["notes"] += [f"the test table: {it}" for it in cells.notes]
     if missing := cells.rows - len(rows):
-        found.report["notes"].append(
-            f"the test table lacks the target in {counted(missing, 'row')}: such rows are left out"
+        data.report["notes"].append(
+            f"the test table lacks the target in {format_count(missing, 'row')}: such rows are left out"
         )
-    value = float if table.columns[name].type in NUMBERS else str
-    return Rows(matrix, labels_of([value(str(row[at])) for _, row in rows], found.classes))
+
+    parse_label = float if table.columns[name].type in NUMERIC_TYPES else str
+    return LabeledRows(
+        matrix, encode_labels([parse_label(str(row[label_index])) for _, row in rows], data.classes)
+    )

@@ -1,7 +1,8 @@
-"""Decides what is fitted next. It has no clock: each call is told the seconds that are left.
+"""Schedules the model search. There is no clock here: callers pass in the remaining seconds.
 
-A quick first fit shows what the table costs, and so the learning rate and how many folds each
-candidate gets. If that is not all of them, the last part of the time fits the chosen candidates on the others.
+A quick pilot fit measures the training cost, which sets the learning rate and the number of folds per candidate. If
+candidates are compared on only some folds, the end of the time budget goes to fitting the selected ones on the
+rest.
 """
 
 from __future__ import annotations
@@ -13,27 +14,27 @@ from typing import Any
 import numpy
 
 from . import space
-from .target import FOLDS
+from .target import FOLD_COUNT
 
-# The fold that holds nothing out.
+# The fold index that means training on all rows.
 ALL_ROWS = -2
-TRIALS = 200
-# The learning rate of the first fit, and the range of the later ones.
-QUICK, RATES = 0.1, (0.02, 0.1)
-# The time is planned for so many candidates that cost what LightGBM does.
-PLANNED = 20
-HELD_ROWS = 3000
-# Without a limit of time, a trial depends only on those that began so many before it.
-LAG = 8
-# Besides the first ones, only the best so many candidates keep their models.
-KEPT = 16
-# Linear models, networks and forests get no table with more cells.
-DENSE_CELLS_MAX = 200_000_000
+DEFAULT_TRIALS = 200
+PILOT_LEARNING_RATE = 0.1
+LEARNING_RATE_RANGE = (0.02, 0.1)
+# The time budget assumes this many candidates, each as expensive as LightGBM.
+PLANNED_CANDIDATES = 20
+TARGET_VALIDATION_ROWS = 3000
+# Without a time limit, a trial only depends on trials more than this many places before it.
+TRIAL_LAG = 8
+# Apart from the initial candidates, only this many of the best retain their models.
+MAX_RETAINED_CANDIDATES = 16
+# Linear models, networks and forests are skipped if their input would be larger.
+MAX_DENSE_CELLS = 200_000_000
 
 
 @dataclass
 class Task:
-    # -1 for the quick first fit.
+    # -1 for the pilot fit.
     trial: int
     family: str
     settings: space.Settings
@@ -43,9 +44,9 @@ class Task:
 
 
 @dataclass
-class Fit:
+class FitResult:
     model: Any
-    # Its outputs for the rows that it has held out, and for those of the test.
+    # The model's outputs for the held-out rows and for the test rows.
     held: Any
     test: Any
     rounds: int
@@ -57,8 +58,8 @@ class Candidate:
     trial: int
     family: str
     settings: space.Settings
-    fits: dict[int, Fit] = field(default_factory=dict)
-    # Known when it has all its folds.
+    fits: dict[int, FitResult] = field(default_factory=dict)
+    # Set once all comparison folds have finished.
     loss: float | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     seconds: float = 0.0
@@ -71,8 +72,8 @@ class Candidate:
     def held(self, folds: int) -> Any:
         return numpy.vstack([self.fits[it].held for it in range(folds)])
 
-    def saved(self) -> list[Fit]:
-        """A model of all rows replaces those of the folds."""
+    def saved(self) -> list[FitResult]:
+        """Returns the fit on all rows if there is one, or else the per-fold fits."""
         return [
             self.fits[it] for it in ([ALL_ROWS] if ALL_ROWS in self.fits else sorted(self.fits))
         ]
@@ -81,116 +82,163 @@ class Candidate:
         return numpy.mean([it.test for it in self.saved()], axis=0, dtype=float)
 
 
-def folds_of(labels: Any, has_classes: bool, method: str, ranks: Any, seed: int) -> Any:
-    """For each row the fold that holds it out. `ranks`: of its time or its group."""
-    random, found = numpy.random.default_rng(seed), numpy.empty(len(labels), dtype=int)
+def assign_folds(
+    labels: numpy.ndarray, has_classes: bool, method: str, ranks: numpy.ndarray, seed: int
+) -> Any:
+    """Returns each row's validation fold, or -1 for none. `ranks` holds each row's time rank or group index."""
+    rng = numpy.random.default_rng(seed)
+    folds = numpy.empty(len(labels), dtype=int)
     if method == "time":
-        # One fold with the latest rows, as in the test.
+        # Use a single fold of the latest rows, mirroring the test split.
         cut = min(numpy.quantile(ranks, 0.8, method="lower"), ranks.max() - 1)
-        found[:] = numpy.where(ranks > cut, 0, -1)
+        folds[:] = numpy.where(ranks > cut, 0, -1)
     elif method == "group":
-        found[:] = (random.permutation(ranks.max() + 2) % FOLDS)[ranks]
+        folds[:] = (rng.permutation(ranks.max() + 2) % FOLD_COUNT)[ranks]
     else:
-        order = random.permutation(len(labels))
+        order = rng.permutation(len(labels))
         order = order[labels[order].argsort(kind="stable")] if has_classes else order
-        found[order] = numpy.arange(len(labels)) % FOLDS
+        folds[order] = numpy.arange(len(labels)) % FOLD_COUNT
+
     # Each fold must train on each class.
     for label in numpy.unique(labels) if has_classes else ():
-        own = numpy.flatnonzero(labels == label)
-        if (found[own] == found[own[0]]).all():
-            found[own[0]] = -1
-    is_held = found >= 0
-    found[is_held] = numpy.unique(found[is_held], return_inverse=True)[1]
-    return found
+        class_rows = numpy.flatnonzero(labels == label)
+        if (folds[class_rows] == folds[class_rows[0]]).all():
+            folds[class_rows[0]] = -1
+
+    is_held_out = folds >= 0
+    folds[is_held_out] = numpy.unique(folds[is_held_out], return_inverse=True)[1]
+    return folds
 
 
 @dataclass
 class Search:
-    # All that there are, and those on which candidates are compared.
+    # The total number of folds, and the number used to compare candidates.
     folds: int
     compared: int
     # Whether the chosen candidates are fitted again on all rows, instead of on more folds.
     refits: bool
     trials: int
     seed: int
-    # Of the table in the form for networks, by the number of pieces.
+    # A function from the number of encoding pieces to the size of the dense feature matrix.
     dense_cells: Any
     is_timed: bool
     rate: float = 0.05
-    # The seconds of the first fit at that rate; None until it has ended.
+    # Estimated seconds per LightGBM fit at that learning rate. None until the pilot has finished.
     cost: float | None = None
-    # The most seconds of one fit, and those that are kept for the chosen candidates.
+    # The time limit of one fit, and the time reserved for the selected candidates' final fits.
     most: float = math.inf
     reserve: float = 0.0
     candidates: list[Candidate] = field(default_factory=list)
     queue: list[Task] = field(default_factory=list)
 
-    def pilot(self, left: float) -> Task:
+    def pilot_task(self, seconds_left: float) -> Task:
         family, settings = space.propose(0, [], self.seed)
-        return Task(-1, family, settings | {"learning_rate": QUICK}, 0, left / 10)
-
-    def plan(self, seconds: float, held: int, left: float, lanes: int) -> None:
-        """`seconds`, `held`: the time of the pilot, and the rows that it has held out."""
-        fits = left * lanes / (PLANNED * seconds)
-        self.rate = round(float(numpy.clip(QUICK * min(self.folds, 4) / fits, *RATES)), 3)
-        self.rate = max(self.rate, round(min(0.05, QUICK * self.folds / fits), 3))
-        self.cost = seconds * QUICK / self.rate
-        usual = fits * self.rate / QUICK
-        # Rather half the candidates than a comparison on few rows.
-        self.compared = int(
-            numpy.clip(round(max(usual, min(2 * usual, HELD_ROWS / held))), 1, self.folds)
+        return Task(
+            -1, family, settings | {"learning_rate": PILOT_LEARNING_RATE}, 0, seconds_left / 10
         )
-        self.reserve = left * 0.4 * (1 if self.refits else 1 - self.compared / self.folds)
-        self.most = (left - self.reserve) * min(1, lanes / self.compared / 4)
 
-    def ranked(self, before: float = math.inf) -> list[Candidate]:
-        done = (it for it in self.candidates if it.loss is not None and it.trial < before)
-        return sorted(done, key=lambda it: (it.loss, it.trial))
+    def plan(self, seconds: float, validation_rows: int, seconds_left: float, workers: int) -> None:
+        """Derives the learning rate, the fold count and the time limits from the pilot fit."""
+        fits_per_candidate = seconds_left * workers / (PLANNED_CANDIDATES * seconds)
+        self.rate = round(
+            float(
+                numpy.clip(
+                    PILOT_LEARNING_RATE * min(self.folds, 4) / fits_per_candidate,
+                    *LEARNING_RATE_RANGE,
+                )
+            ),
+            3,
+        )
+        self.rate = max(
+            self.rate, round(min(0.05, PILOT_LEARNING_RATE * self.folds / fits_per_candidate), 3)
+        )
+        self.cost = seconds * PILOT_LEARNING_RATE / self.rate
 
-    def next(self, left: float, lanes: int) -> Task | None:
-        """The next fit of a candidate, if one can begin now."""
+        affordable_folds = fits_per_candidate * self.rate / PILOT_LEARNING_RATE
+        # Give up to half of the candidates away rather than compare them on too few rows.
+        self.compared = int(
+            numpy.clip(
+                round(
+                    max(
+                        affordable_folds,
+                        min(2 * affordable_folds, TARGET_VALIDATION_ROWS / validation_rows),
+                    )
+                ),
+                1,
+                self.folds,
+            )
+        )
+
+        self.reserve = seconds_left * 0.4 * (1 if self.refits else 1 - self.compared / self.folds)
+        self.most = (seconds_left - self.reserve) * min(1, workers / self.compared / 4)
+
+    def ranked_candidates(self, before_trial: float = math.inf) -> list[Candidate]:
+        finished_candidates = (
+            it for it in self.candidates if it.loss is not None and it.trial < before_trial
+        )
+        return sorted(finished_candidates, key=lambda it: (it.loss, it.trial))
+
+    def next(self, seconds_left: float, workers: int) -> Task | None:
+        """Returns the next task, if one can start now."""
         while not self.queue and len(self.candidates) < self.trials:
             trial = len(self.candidates)
-            before = math.inf if self.is_timed else trial - LAG
-            is_open = (
-                it.loss is None and not it.has_failed for it in self.candidates if it.trial < before
+            before_trial = math.inf if self.is_timed else trial - TRIAL_LAG
+            is_unfinished = (
+                it.loss is None and not it.has_failed
+                for it in self.candidates
+                if it.trial < before_trial
             )
-            if trial >= len(space.FIRST) and not self.is_timed and any(is_open):
+            if trial >= len(space.INITIAL_CANDIDATES) and not self.is_timed and any(is_unfinished):
                 return None
-            # The fits that run now end first.
+
+            # Allow time for the running fits to finish first.
             seconds = min(
-                self.most, (left - self.reserve) / (0.5 + math.ceil(self.compared / lanes))
+                self.most,
+                (seconds_left - self.reserve) / (0.5 + math.ceil(self.compared / workers)),
             )
             if trial and seconds < min(self.most, self.cost or 0) / 2:
                 return None
-            ranked = [(it.family, it.settings) for it in self.ranked(before)]
+
+            ranked = [(it.family, it.settings) for it in self.ranked_candidates(before_trial)]
             family, settings = space.propose(trial, ranked, self.seed)
-            if family in space.RATES:
-                # A library must learn faster if it cannot have its usual rounds.
-                haste = max(1, space.COSTS[family] * (self.cost or 0) / seconds) if trial else 1
-                rate = self.rate * space.RATES[family] * haste
-                settings["learning_rate"] = round(min(rate, 3 * QUICK), 3)
+            if family in space.LEARNING_RATE_FACTORS:
+                # Raise the learning rate if there is no time for the usual number of rounds.
+                speedup = (
+                    max(1, space.RELATIVE_COSTS[family] * (self.cost or 0) / seconds)
+                    if trial
+                    else 1
+                )
+                rate = self.rate * space.LEARNING_RATE_FACTORS[family] * speedup
+                settings["learning_rate"] = round(min(rate, 3 * PILOT_LEARNING_RATE), 3)
+
             self.candidates.append(Candidate(trial, family, settings))
-            cells = 0 if family in space.RATES else self.dense_cells(settings.get("pieces", 0))
-            if cells > DENSE_CELLS_MAX:
+            cells = (
+                0
+                if family in space.LEARNING_RATE_FACTORS
+                else self.dense_cells(settings.get("pieces", 0))
+            )
+            if cells > MAX_DENSE_CELLS:
                 self.candidates[-1].has_failed = True
                 continue
             self.queue = [Task(trial, family, settings, it, seconds) for it in range(self.compared)]
+
         if not self.queue:
             return None
         # The later folds of the first trial always get some time, or there would be no model.
         task = self.queue.pop(0)
-        return replace(task, seconds=min(task.seconds, max(left, 0 if task.trial else 0.1)))
+        return replace(task, seconds=min(task.seconds, max(seconds_left, 0 if task.trial else 0.1)))
 
-    def record(self, task: Task, fit: Fit | None) -> Candidate | None:
-        """`fit`: None if it has failed. Returns the candidate if that was its last fold."""
+    def record(self, task: Task, fit: FitResult | None) -> Candidate | None:
+        """Records a fit, or a failure if `fit` is None. Returns the candidate if this was its last comparison fold."""
         candidate = self.candidates[task.trial]
         if candidate.has_failed or (fit is None and candidate.loss is not None):
             return None
         if fit is None:
-            candidate.has_failed, candidate.fits = True, {}
+            candidate.has_failed = True
+            candidate.fits = {}
             self.queue = [it for it in self.queue if it.trial != task.trial]
             return None
+
         candidate.fits[task.fold] = fit
         candidate.seconds += float(fit.seconds)
         return (
@@ -198,37 +246,38 @@ class Search:
         )
 
     def kept(self) -> list[Candidate]:
-        """The candidates that may be chosen. The others lose their models."""
-        found = []
-        for place, candidate in enumerate(self.ranked()):
-            if place < KEPT or candidate.trial < len(space.FIRST):
-                found.append(candidate)
+        """Returns the candidates eligible for the ensemble, and frees the other candidates' models."""
+        survivors = []
+        for rank, candidate in enumerate(self.ranked_candidates()):
+            if rank < MAX_RETAINED_CANDIDATES or candidate.trial < len(space.INITIAL_CANDIDATES):
+                survivors.append(candidate)
             else:
                 candidate.fits = {}
-        return [it for it in found if it.fits]
+        return [it for it in survivors if it.fits]
 
-    def complete(self, chosen: list[tuple[Candidate, float]]) -> None:
-        """Plans the remaining fits of the chosen candidates. The more weight, the sooner."""
-        planned = []
-        for candidate, weight in chosen:
-            fits, task = (
-                candidate.fits.values(),
-                Task(candidate.trial, candidate.family, candidate.settings, 0, 0),
-            )
+    def complete(self, members: list[tuple[Candidate, float]]) -> None:
+        """Queues the remaining fits of the ensemble members, favoring those with more weight."""
+        prioritized_tasks = []
+        for candidate, weight in members:
+            fits = candidate.fits.values()
+            task = Task(candidate.trial, candidate.family, candidate.settings, 0, 0)
             task.seconds = max(float(it.seconds) for it in fits)
             if self.refits:
-                # With a quarter more rows, somewhat more rounds are best.
+                # With 25% more rows, slightly more rounds work best.
                 task.fold, task.rounds = ALL_ROWS, math.ceil(1.1 * max(it.rounds for it in fits))
-                planned.append((-weight, task))
+                prioritized_tasks.append((-weight, task))
             for fold in range(self.compared, self.folds):
-                planned.append((fold**2 * task.seconds / weight, replace(task, fold=fold)))
-        tasks = (task for _, task in sorted(planned, key=lambda it: it[0]))
+                prioritized_tasks.append(
+                    (fold**2 * task.seconds / weight, replace(task, fold=fold))
+                )
+
+        tasks = (task for _, task in sorted(prioritized_tasks, key=lambda it: it[0]))
         self.queue = [it for it in tasks if it.fold not in self.candidates[it.trial].fits]
 
-    def next_of_chosen(self, left: float) -> Task | None:
+    def next_final_task(self, seconds_left: float) -> Task | None:
         while self.queue:
             task = self.queue.pop(0)
-            if task.seconds * (1.5 if self.refits else 1.05) < left:
-                task.seconds = left if self.refits else min(left, self.most)
+            if task.seconds * (1.5 if self.refits else 1.05) < seconds_left:
+                task.seconds = seconds_left if self.refits else min(seconds_left, self.most)
                 return task
         return None

@@ -1,4 +1,4 @@
-"""Answers raw rows: the flow prepares them, and the ensemble predicts."""
+"""Serves an AutoML model: its flow prepares the raw rows, and the ensemble predicts."""
 
 import json
 import os
@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy
 
-from ...files import listed
+from ...files import format_list
 from ...serving import formats, tables
-from ...serving.formats import CSV, JSON, JSON_LINES, Answer
+from ...serving.formats import CSV, JSON, JSON_LINES, EncodedResponse
 from ...serving.script import Unusable
 from ..flow import serve as flow
-from . import LABELS
+from . import LABELS_FILE
 from .ensemble import Ensemble
 
-KEYS = ("predicted_label", "probability", "probabilities", "labels")
-# Larger requests are divided, because a forest needs memory for each row.
-ROWS = 4096
+OUTPUT_KEYS = ("predicted_label", "probability", "probabilities", "labels")
+# Larger requests are split into batches, because a forest's memory use grows with the row count.
+BATCH_ROWS = 4096
 
 
 class Served(flow.Served):
@@ -28,22 +28,27 @@ class Served(flow.Served):
         if name := os.environ.get("COHORT_CANDIDATE"):
             names = [it.name for it in self.ensemble.members]
             if name not in names:
-                raise Unusable(f"COHORT_CANDIDATE is {name}, expected one of {listed(names, 40)}")
+                raise Unusable(
+                    f"COHORT_CANDIDATE is {name}, expected one of {format_list(names, 40)}"
+                )
             self.ensemble.members = [self.ensemble.members[names.index(name)]]
-            # A member's scores were measured without them.
+            # An individual member was scored without the class factors.
             self.ensemble.factors = None
-        asked = os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", "")
-        self.keys = [it.strip() for it in asked.split(",") if it.strip()]
-        known = KEYS if self.ensemble.classes else KEYS[:1]
-        if not {*self.keys} <= {*known}:
+
+        requested_outputs = os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", "")
+        self.keys = [it.strip() for it in requested_outputs.split(",") if it.strip()]
+        supported_keys = OUTPUT_KEYS if self.ensemble.classes else OUTPUT_KEYS[:1]
+        if not {*self.keys} <= {*supported_keys}:
             raise Unusable(
-                f"SAGEMAKER_INFERENCE_OUTPUT is {asked}, expected some of {listed(known)}"
+                f"SAGEMAKER_INFERENCE_OUTPUT is {requested_outputs}, expected some of {format_list(supported_keys)}"
             )
+
         self.labels = self.ensemble.classes
-        if self.keys and (folder / LABELS).exists():
-            self.labels = json.loads((folder / LABELS).read_text())
-        # For SageMaker's mode HYPERPARAMETER_TUNING: `probability` is that of the second class.
-        self.is_of_second = os.environ.get("COHORT_PROBABILITY") == "positive"
+        if self.keys and (folder / LABELS_FILE).exists():
+            self.labels = json.loads((folder / LABELS_FILE).read_text())
+
+        # In SageMaker's HYPERPARAMETER_TUNING mode, `probability` refers to the second class.
+        self.reports_positive_probability = os.environ.get("COHORT_PROBABILITY") == "positive"
         self.predictor = self.ensemble.predictor(folder)
         return super().load(folder)
 
@@ -51,56 +56,72 @@ class Served(flow.Served):
         return CSV if self.keys else JSON
 
     def layout(self, model: Any) -> dict[str, Any]:
-        answers: dict[str, Any] = {
+        output_layout: dict[str, Any] = {
             "kind": "regression",
             "score": self.keys[0] if self.keys else "score",
         }
         if classes := self.ensemble.classes:
             fields = {"class": "predicted_label", "score": "probabilities"}
-            answers = {"kind": "classification", **fields, "classes": classes}
-        return {**self.inputs, "answers": answers}
+            output_layout = {"kind": "classification", **fields, "classes": classes}
+        return {**self.inputs, "answers": output_layout}
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         rows = super().decode(body, content_type, model)
-        found = self.features.of_rows(rows)
-        for at, name in enumerate(self.flow["outputs"]):
-            if self.features.categories[at] is not None:
-                count = int(numpy.isnan(found[:, at]).sum()) - sum(row[at] is None for row in rows)
-                tables.unknown[name] = max(count, tables.unknown.get(name, 0))
-        return found
+        matrix = self.features.encode_rows(rows)
+        for index, name in enumerate(self.flow["outputs"]):
+            if self.features.categories[index] is not None:
+                unknown_count = int(numpy.isnan(matrix[:, index]).sum()) - sum(
+                    row[index] is None for row in rows
+                )
+                tables.unknown_categories[name] = max(
+                    unknown_count, tables.unknown_categories.get(name, 0)
+                )
+        return matrix
 
     def predict(self, data: Any, model: Any) -> Any:
         return numpy.concatenate(
-            [self.predictor(data[at : at + ROWS]) for at in range(0, len(data), ROWS)]
+            [
+                self.predictor(data[start : start + BATCH_ROWS])
+                for start in range(0, len(data), BATCH_ROWS)
+            ]
         )
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
-        classes, values = self.labels, formats.plain(prediction)
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+        response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
+        classes = self.labels
+        values = formats.plain(prediction)
         if classes:
-            guesses = self.ensemble.guesses(numpy.asarray(prediction)).tolist()
-            whole = [
+            predicted_classes = self.ensemble.guesses(numpy.asarray(prediction)).tolist()
+            full_rows = [
                 dict(
                     zip(
-                        KEYS,
-                        (classes[at], own[1 if self.is_of_second else at], own, classes),
+                        OUTPUT_KEYS,
+                        (
+                            classes[class_index],
+                            probabilities[1 if self.reports_positive_probability else class_index],
+                            probabilities,
+                            classes,
+                        ),
                         strict=True,
                     )
                 )
-                for at, own in zip(guesses, values, strict=True)
+                for class_index, probabilities in zip(predicted_classes, values, strict=True)
             ]
-            # In CSV, a class and its probabilities are what the other models of tables answer.
-            keys = self.keys or (KEYS[:3:2] if kind == CSV else KEYS[:3])
-            rows = [{key: it[key] for key in keys} for it in whole]
+            # CSV defaults to the label and the probabilities, like the other tabular models.
+            output_keys = self.keys or (
+                OUTPUT_KEYS[:3:2] if response_type == CSV else OUTPUT_KEYS[:3]
+            )
+            rows = [{key: it[key] for key in output_keys} for it in full_rows]
         else:
             rows = [{self.keys[0] if self.keys else "score": it} for it in values]
-        if kind == CSV:
-            # On SageMaker, a list is one cell.
+
+        if response_type == CSV:
+            # SageMaker puts a whole list into one cell.
             cells = [
                 [str(it) if self.keys and isinstance(it, list) else it for it in row.values()]
                 for row in rows
             ]
             return formats.write_csv(cells), CSV
-        if kind == JSON_LINES:
+        if response_type == JSON_LINES:
             return "".join(formats.write_json(row) + "\n" for row in rows), JSON_LINES
         return formats.write_json({"predictions": rows}), JSON

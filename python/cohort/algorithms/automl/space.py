@@ -1,4 +1,4 @@
-"""The candidates: a fixed list that suits most tables, and then variations of the best."""
+"""The search space: a fixed list of candidates that suits most tables, followed by mutations of the best."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 Settings = dict[str, Any]
 
-# For each setting its usual value, and the range in which it varies on a logarithmic scale, or its choices.
-SPACES: dict[str, dict[str, tuple[Any, Any]]] = {
+# Maps each setting to (default, domain). A tuple domain is a log-scale range, and a list holds choices.
+SEARCH_SPACES: dict[str, dict[str, tuple[Any, Any]]] = {
     "lightgbm": {
         "num_leaves": (31, (3, 255)),
         "min_data_in_leaf": (20, (2, 100)),
@@ -46,11 +46,11 @@ SPACES: dict[str, dict[str, tuple[Any, Any]]] = {
     },
     "forest": {"max_features": (0.4, (0.05, 1.0)), "min_samples_leaf": (1, (1, 30))},
 }
-# The learning rate of each library, relative to that of the search; and its time, relative to LightGBM's.
-COSTS = {"lightgbm": 1.5, "xgboost": 2.0, "catboost": 4.0}
-RATES = {"lightgbm": 1.0, "xgboost": 1.0, "catboost": 2.0}
-# Unlike models first, because their mean gains the most.
-FIRST: list[tuple[str, Settings]] = [
+# Each library's training time relative to LightGBM's, and its multiplier for the search's learning rate.
+RELATIVE_COSTS = {"lightgbm": 1.5, "xgboost": 2.0, "catboost": 4.0}
+LEARNING_RATE_FACTORS = {"lightgbm": 1.0, "xgboost": 1.0, "catboost": 2.0}
+# Diverse models come first, because they gain the most from ensembling.
+INITIAL_CANDIDATES: list[tuple[str, Settings]] = [
     ("lightgbm", {}),
     ("network", {}),
     ("linear", {}),
@@ -68,25 +68,34 @@ FIRST: list[tuple[str, Settings]] = [
 ]
 
 
-def varied(family: str, settings: Settings, draw: random.Random) -> Settings:
-    found = dict(settings)
-    for name, (usual, values) in SPACES[family].items():
+def mutate_settings(family: str, settings: Settings, rng: random.Random) -> Settings:
+    new_settings = dict(settings)
+    for name, (default, values) in SEARCH_SPACES[family].items():
         if isinstance(values, list):
-            found[name] = draw.choice(values) if draw.random() < 0.35 else found[name]
+            new_settings[name] = rng.choice(values) if rng.random() < 0.35 else new_settings[name]
             continue
+
         low, high = values
-        value = min(high, max(low, found[name] * math.exp(draw.gauss(0, math.log(high / low) / 4))))
-        found[name] = round(value) if isinstance(usual, int) else float(f"{value:.2g}")
-    return found
+        value = min(
+            high, max(low, new_settings[name] * math.exp(rng.gauss(0, math.log(high / low) / 4)))
+        )
+        new_settings[name] = round(value) if isinstance(default, int) else float(f"{value:.2g}")
+    return new_settings
 
 
-def propose(number: int, ranked: Sequence[tuple[str, Settings]], seed: int) -> tuple[str, Settings]:
-    """The family and the settings of a trial. `ranked`: earlier ones, the best first."""
-    if number < len(FIRST) or not ranked:
-        family, own = FIRST[number % len(FIRST)]
-        return family, {name: usual for name, (usual, _) in SPACES[family].items()} | own
-    draw, best = random.Random(f"{seed} {number}"), dict[str, Settings]()
+def propose(trial: int, ranked: Sequence[tuple[str, Settings]], seed: int) -> tuple[str, Settings]:
+    """Returns a trial's model family and settings. `ranked` lists the earlier trials, best first."""
+    if trial < len(INITIAL_CANDIDATES) or not ranked:
+        family, overrides = INITIAL_CANDIDATES[trial % len(INITIAL_CANDIDATES)]
+        return family, {
+            name: default for name, (default, _) in SEARCH_SPACES[family].items()
+        } | overrides
+
+    rng = random.Random(f"{seed} {trial}")
+    best_by_family = dict[str, Settings]()
     for family, settings in ranked:
-        best.setdefault(family, settings)
-    (family,) = draw.choices(list(best), [0.65**at for at in range(len(best))])
-    return family, varied(family, best[family], draw)
+        best_by_family.setdefault(family, settings)
+    (family,) = rng.choices(
+        list(best_by_family), [0.65**rank for rank in range(len(best_by_family))]
+    )
+    return family, mutate_settings(family, best_by_family[family], rng)

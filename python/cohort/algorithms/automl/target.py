@@ -1,24 +1,34 @@
-"""Finds out what is to be predicted, and refuses a target from which nothing can be learnt."""
+"""Infers the problem type and the metric from the target column, and rejects unusable targets."""
 
 import re
 from dataclasses import dataclass
 
-from ...files import Refusal, counted, listed, shown
-from ...flows.table import Table
-from ...reading.database import NUMBERS
+from ...files import InputError, format_count, format_list, format_value
+from ...flows.table import FlowTable
+from ...reading.database import NUMERIC_TYPES
 
-FOLDS, ROWS_MIN = 8, 20
-# More different whole numbers are amounts, unless the job says otherwise.
-GUESSED_CLASSES_MAX, CLASSES_MAX = 20, 1000
-OF_CLASSES = ("auc", "accuracy", "balanced_accuracy", "f1", "precision", "recall", "log_loss")
-USUAL = {"binary": "auc", "multiclass": "accuracy", "regression": "r2"}
-ID = re.compile(r"(?i:(.*[\W_])?(id|uuid|guid|key)|(row[\W_]?)?index)|.*[a-z](Id|ID)")
+FOLD_COUNT = 8
+MIN_ROWS = 20
+# An integer target with more distinct values is treated as regression, unless the job says otherwise.
+MAX_INFERRED_CLASSES = 20
+MAX_CLASSES = 1000
+CLASSIFICATION_METRICS = (
+    "auc",
+    "accuracy",
+    "balanced_accuracy",
+    "f1",
+    "precision",
+    "recall",
+    "log_loss",
+)
+DEFAULT_METRICS = {"binary": "auc", "multiclass": "accuracy", "regression": "r2"}
+ID_NAME_PATTERN = re.compile(r"(?i:(.*[\W_])?(id|uuid|guid|key)|(row[\W_]?)?index)|.*[a-z](Id|ID)")
 
 
 @dataclass
 class Target:
     name: str
-    # A key of `USUAL`.
+    # `binary`, `multiclass` or `regression`.
     problem: str
     metric: str
 
@@ -27,68 +37,84 @@ class Target:
         return self.problem != "regression"
 
 
-def counts_rows(table: Table, name: str) -> bool:
-    """Whether a column of whole numbers only numbers the rows."""
+def is_row_id(table: FlowTable, name: str) -> bool:
+    """Returns whether an integer column looks like a row number or an ID."""
     column = table.column(name)
     if column.type != "integer":
         return False
+
     sql = column.sql
     rows, distinct, span = table.db.one(
         f"SELECT count({sql}), count(DISTINCT {sql}), max({sql})::DOUBLE - min({sql}) FROM {table.sql}"
     )
-    if rows < ROWS_MIN:
+    if rows < MIN_ROWS:
         return False
-    return bool(distinct >= 0.9 * rows if ID.fullmatch(name) else distinct == rows > span / 1.5)
+    return bool(
+        distinct >= 0.9 * rows if ID_NAME_PATTERN.fullmatch(name) else distinct == rows > span / 1.5
+    )
 
 
-def find(table: Table, problem: str | None, metric: str | None) -> Target:
-    """`problem` and `metric`: those that the job asks for."""
+def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> Target:
+    """Validates the target. `problem` and `metric` are the job's settings, or None to infer them."""
     name = table.target or ""
-    column, title = table.column(name), f"the target {shown(name)}"
-    sql, is_numeric = column.sql, column.type in NUMBERS
+    column = table.column(name)
+    subject = f"the target {format_value(name)}"
+    sql = column.sql
+    is_numeric = column.type in NUMERIC_TYPES
     rows, distinct = table.db.one(f"SELECT count({sql}), count(DISTINCT {sql}) FROM {table.sql}")
-    first = (
+    examples_query = (
         f"SELECT DISTINCT {sql}::VARCHAR FROM {table.sql} WHERE {sql} NOT NULL ORDER BY 1 LIMIT 3"
     )
-    values = listed([it for (it,) in table.db.all(first)]) + ", …" * (distinct > 3)
-    if rows < ROWS_MIN:
-        raise Refusal(
-            f"{title} has a value in {counted(rows, 'row')}, expected at least {ROWS_MIN}, "
-            f"for {FOLDS} folds and a test: add rows"
+    examples = format_list([it for (it,) in table.db.all(examples_query)]) + ", …" * (distinct > 3)
+
+    if rows < MIN_ROWS:
+        raise InputError(
+            f"{subject} has a value in {format_count(rows, 'row')}, expected at least {MIN_ROWS}, "
+            f"for {FOLD_COUNT} folds and a test: add rows"
         )
     if distinct == 1:
-        raise Refusal(
-            f"{title} has only one value ({values}), expected at least two: add other rows, "
+        raise InputError(
+            f"{subject} has only one value ({examples}), expected at least two: add other rows, "
             "or choose another column"
         )
     if column.type in ("date", "timestamp"):
-        raise Refusal(f"{title} has dates, expected classes or numbers: choose another column")
+        raise InputError(f"{subject} has dates, expected classes or numbers: choose another column")
+
     if metric and not problem:
-        problem = "classification" if metric in OF_CLASSES else "regression"
-    described = (it for it in table.source.layout["columns"] if it["name"] == name)
-    is_mixed = (
-        any(it.get("usual") in NUMBERS for it in described) and distinct > GUESSED_CLASSES_MAX
+        problem = "classification" if metric in CLASSIFICATION_METRICS else "regression"
+    source_columns = (it for it in table.source.layout["columns"] if it["name"] == name)
+    is_mostly_numeric = (
+        any(it.get("usual") in NUMERIC_TYPES for it in source_columns)
+        and distinct > MAX_INFERRED_CLASSES
     )
-    if not is_numeric and (problem == "regression" or (is_mixed and not problem)):
-        why = column.doubt or f"it has {values}"
-        raise Refusal(f"{title} does not consist of numbers ({why}): correct the table")
+    if not is_numeric and (problem == "regression" or (is_mostly_numeric and not problem)):
+        reason = column.doubt or f"it has {examples}"
+        raise InputError(f"{subject} does not consist of numbers ({reason}): correct the table")
+
     is_regression = problem == "regression"
     if not problem and is_numeric:
-        are_few = column.type == "integer" and distinct <= min(GUESSED_CLASSES_MAX, rows / 5)
-        is_regression = not (are_few or distinct == 2)
-    is_id = distinct > min(rows / 2, CLASSES_MAX)
-    if (not problem and counts_rows(table, name)) if is_regression else is_id:
-        raise Refusal(
-            f"{title} looks like an id, with {distinct:,} different values in {rows:,} rows "
-            f"({values}): expected a column of classes or amounts"
+        has_few_values = column.type == "integer" and distinct <= min(
+            MAX_INFERRED_CLASSES, rows / 5
+        )
+        is_regression = not (has_few_values or distinct == 2)
+
+    is_id = distinct > min(rows / 2, MAX_CLASSES)
+    if (not problem and is_row_id(table, name)) if is_regression else is_id:
+        raise InputError(
+            f"{subject} looks like an id, with {distinct:,} different values in {rows:,} rows "
+            f"({examples}): expected a column of classes or amounts"
             + "; if these are amounts, use --problem regression"
             * is_numeric
         )
-    found = "regression" if is_regression else "binary" if distinct == 2 else "multiclass"
-    if problem == "binary" and found != problem:
-        raise Refusal(f"{title} has {distinct:,} classes ({values}), expected two for `binary`")
-    if metric and (metric in OF_CLASSES) == is_regression:
-        raise Refusal(
-            f"the metric `{metric}` does not fit the problem `{found}`: use `{USUAL[found]}`"
+
+    problem_type = "regression" if is_regression else "binary" if distinct == 2 else "multiclass"
+    if problem == "binary" and problem_type != problem:
+        raise InputError(
+            f"{subject} has {distinct:,} classes ({examples}), expected two for `binary`"
         )
-    return Target(name, found, metric or USUAL[found])
+    if metric and (metric in CLASSIFICATION_METRICS) == is_regression:
+        raise InputError(
+            f"the metric `{metric}` does not fit the problem `{problem_type}`: use `{DEFAULT_METRICS[problem_type]}`"
+        )
+
+    return Target(name, problem_type, metric or DEFAULT_METRICS[problem_type])

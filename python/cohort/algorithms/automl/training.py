@@ -12,116 +12,147 @@ from typing import Any
 
 import numpy
 
-from ...files import Refusal, counted
-from ..job import STOPPED, Job
+from ...files import InputError, format_count
+from ..job import STOPPED_EXIT_CODE, Job
 from ..peers import Peers
 from . import checkpoint, measures, mixing
-from .ensemble import MEMBERS, Ensemble, Member
-from .features import Dense
-from .lanes import ENDED, Data, Lanes
-from .prepared import Prepared
-from .search import QUICK, TRIALS, Candidate, Fit, Search, Task, folds_of
+from .ensemble import MEMBERS_DIR, Ensemble, EnsembleMember
+from .features import DenseEncoder
+from .lanes import WORKER_DIED_MESSAGE, Data, WorkerPool
+from .prepared import PreparedData
+from .search import (
+    DEFAULT_TRIALS,
+    PILOT_LEARNING_RATE,
+    Candidate,
+    FitResult,
+    Search,
+    Task,
+    assign_folds,
+)
 
 CHECKPOINT_SECONDS = 120
-# For the importances: the most rows in all, and for one column.
-SHUFFLED_ROWS, SHUFFLED_EACH = 8000, 400
-SHUFFLED_CELLS = 2_000_000
+# Row limits for permutation importance.
+MAX_PERMUTED_ROWS = 8000
+MAX_PERMUTED_ROWS_PER_COLUMN = 400
+PERMUTATION_BATCH_CELLS = 2_000_000
 
 
 @dataclass
-class Result:
+class TrainingResult:
     model: Ensemble
-    # The predictions for the rows of `train` with the indices `held`, each by models that have not seen it.
+    # The indices of the validation rows within `train`. `validation` holds their out-of-fold predictions.
     held: Any
     validation: Any
     test: Any
-    # `validation`, `test`, `baseline`, `importances`, `trials` and `candidates`.
+    # Has the keys `validation`, `test`, `baseline`, `importances`, `positive`, `trials` and `candidates`.
     report: dict[str, Any]
 
 
 class Training:
-    def __init__(self, job: Job, rows: Prepared, started: float) -> None:
-        """`started`: by `time.monotonic`, when the job's time began."""
-        self.job, self.rows, self.started, self.metric = job, rows, started, rows.target.metric
-        labels, has_classes = rows.train.labels, bool(rows.classes)
+    def __init__(self, job: Job, rows: PreparedData, start_time: float) -> None:
+        """Sets up the search. `start_time` is the `time.monotonic` value from which the time limit counts."""
+        self.job = job
+        self.rows = rows
+        self.started = start_time
+        self.metric = rows.target.metric
+        labels = rows.train.labels
+        has_classes = bool(rows.classes)
         self.model = model = Ensemble(
-            Dense.fit(rows.train.features, rows.features.sizes), [], rows.classes
+            DenseEncoder.fit(rows.train.features, rows.features.sizes), [], rows.classes
         )
-        self.shares = numpy.bincount(labels) / len(labels) if has_classes else None
+
+        self.class_priors = numpy.bincount(labels) / len(labels) if has_classes else None
         if not has_classes:
             model.mean, model.deviation = float(labels.mean()), float(labels.std()) or 1.0
             labels = (labels - model.mean) / model.deviation
-        folds = folds_of(labels, has_classes, rows.method, rows.ranks, job.seed)
+
+        folds = assign_folds(labels, has_classes, rows.method, rows.ranks, job.seed)
         if folds.max() < 0 or (folds == 0).all():
-            raise Refusal(
+            raise InputError(
                 f"the rows for training have only one {rows.method}, expected several: split by another column"
             )
-        classes, count = len(rows.classes or ()), int(folds.max()) + 1
+
+        classes = len(rows.classes or ())
+        fold_count = int(folds.max()) + 1
         self.data = Data(
             rows.train.features, labels, classes, folds, rows.test.features, model.dense, job.seed
         )
-        trials, self.limit = job.settings["trials"], job.settings["time"]
+
+        trials = job.settings["trials"]
+        self.limit = job.settings["time"]
         self.search = Search(
-            count,
-            count,
+            fold_count,
+            fold_count,
             rows.method == "time",
-            trials or TRIALS,
+            trials or DEFAULT_TRIALS,
             job.seed,
             lambda pieces: len(labels) * model.dense.width(pieces),
             bool(self.limit),
         )
+
         self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {job.seed} {job.settings}"
-        self.saved, self.failure = time.monotonic(), ""
-        # The fits whose process has ended.
-        self.lost = 0
+        self.saved = time.monotonic()
+        self.failure = ""
+        # Number of fits whose worker process died.
+        self.lost_fits = 0
 
     def left(self) -> float:
-        """The seconds for fits. The rest is for the report and for storing the model."""
-        used = time.monotonic() - self.started
-        return 0.96 * self.limit - 1 - used if self.limit else math.inf
+        """Returns the seconds left for fitting, after reserving time for the report and for saving the model."""
+        elapsed = time.monotonic() - self.started
+        return 0.96 * self.limit - 1 - elapsed if self.limit else math.inf
 
     def held(self, folds: int) -> Any:
         return numpy.hstack([numpy.flatnonzero(self.data.folds == it) for it in range(folds)])
 
-    def measure(self, labels: Any, outputs: Any) -> dict[str, float]:
-        return measures.measure(self.model, labels, self.model.finished(outputs), self.shares)
+    def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
+        return measures.measure(self.model, labels, self.model.finished(outputs), self.class_priors)
 
     def choose(self, candidates: list[Candidate], folds: int) -> list[tuple[Candidate, float]]:
         labels = self.data.labels[self.held(folds)]
-        weights = mixing.weights([it.held(folds) for it in candidates], labels, self.metric)
+        weights = mixing.fit_ensemble_weights(
+            [it.held(folds) for it in candidates], labels, self.metric
+        )
         pairs = (it for it in zip(candidates, weights, strict=True) if it[1])
         return sorted(pairs, key=lambda it: -it[1])
 
-    def record(self, task: Task, fit: Fit | str) -> None:
-        search, metric = self.search, self.metric
+    def record(self, task: Task, fit: FitResult | str) -> None:
+        search = self.search
+        metric = self.metric
         if isinstance(fit, str):
-            self.failure, self.lost = fit, self.lost + (fit == ENDED)
+            self.failure, self.lost_fits = fit, self.lost_fits + (fit == WORKER_DIED_MESSAGE)
             self.job.say(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
         if not (candidate := search.record(task, None if isinstance(fit, str) else fit)):
             return
-        held, outputs = self.held(search.compared), candidate.held(search.compared)
-        candidate.loss = mixing.loss_of(metric, self.data.labels[held], outputs.shape[1])(outputs)
-        candidate.metrics = self.measure(self.rows.train.labels[held], outputs)
+
+        validation_rows = self.held(search.compared)
+        outputs = candidate.held(search.compared)
+        candidate.loss = mixing.loss_for_metric(
+            metric, self.data.labels[validation_rows], outputs.shape[1]
+        )(outputs)
+        candidate.metrics = self.measure(self.rows.train.labels[validation_rows], outputs)
         search.kept()
-        scores = [it.metrics[metric] for it in search.ranked() if metric in it.metrics]
-        line = f"trial {len(search.ranked())}: {candidate.name}"
+
+        scores = [it.metrics[metric] for it in search.ranked_candidates() if metric in it.metrics]
+        line = f"trial {len(search.ranked_candidates())}: {candidate.name}"
         if metric in candidate.metrics:
-            best = (min if metric in measures.MINIMIZED else max)(scores)
+            best = (min if metric in measures.MINIMIZED_METRICS else max)(scores)
             line += f" {metric} {candidate.metrics[metric]:.4g}, best {best:.4g}"
             self.job.report(len(scores), {f"validation:{metric}": best}, "")
         self.job.say(f"{line} ({candidate.seconds:.1f} s)")
 
-    def drive(self, lanes: Lanes, take: Callable[[], Task | None]) -> None:
-        """Until there is nothing to take, or the time is up and there is a model."""
+    def drive(self, pool: WorkerPool, next_task: Callable[[], Task | None]) -> None:
+        """Feeds tasks to the workers until none remain, or until time is up and at least one model exists."""
         while True:
-            while lanes.idle and (task := take()):
-                lanes.give(task)
-            if not lanes.busy or (self.left() < 0 and self.search.ranked()):
+            while pool.idle and (task := next_task()):
+                pool.submit_task(task)
+            if not pool.busy or (self.left() < 0 and self.search.ranked_candidates()):
                 return
-            finished = lanes.finished(0.1)
+
+            results = pool.finished(0.1)
             is_stopping = self.job.is_stopping()
-            for task, fit in [] if is_stopping else finished:
+            for task, fit in [] if is_stopping else results:
                 self.record(task, fit)
+
             if is_stopping or time.monotonic() - self.saved > CHECKPOINT_SECONDS:
                 self.saved = time.monotonic()
                 checkpoint.save(
@@ -129,75 +160,99 @@ class Training:
                 )
             if is_stopping:
                 self.job.say(
-                    f"stopped after {counted(len(self.search.ranked()), 'trial')}, checkpoint saved"
+                    f"stopped after {format_count(len(self.search.ranked_candidates()), 'trial')}, checkpoint saved"
                 )
-                sys.exit(STOPPED)
+                sys.exit(STOPPED_EXIT_CODE)
 
-    def find(self, lanes: Lanes) -> tuple[list[tuple[Candidate, float]], int]:
-        """The chosen candidates with their weights, and the folds that all of them have."""
+    def find(self, pool: WorkerPool) -> tuple[list[tuple[Candidate, float]], int]:
+        """Returns the selected candidates with their weights, and the number of folds that all of them completed."""
         search = self.search
-        if used := checkpoint.restore(self.job.checkpoints, search, self.identity):
-            self.started -= used
+        if elapsed := checkpoint.restore(self.job.checkpoints, search, self.identity):
+            self.started -= elapsed
             self.job.say(
-                f"continuing from the checkpoint after {counted(len(search.ranked()), 'trial')}"
+                f"continuing from the checkpoint after {format_count(len(search.ranked_candidates()), 'trial')}"
             )
         elif self.limit:
-            lanes.give(search.pilot(max(1, self.left())))
-            ((task, fit),) = lanes.finished(1e6)
+            pool.submit_task(search.pilot_task(max(1, self.left())))
+            ((task, fit),) = pool.finished(1e6)
             if isinstance(fit, str):
-                raise Refusal(f"no model can be fitted: {fit}")
+                raise InputError(f"no model can be fitted: {fit}")
             search.plan(
-                max(0.02, float(fit.seconds)), len(fit.held), max(1, self.left()), lanes.count
+                max(0.02, float(fit.seconds)), len(fit.held), max(1, self.left()), pool.count
             )
-            # If the time allows no lower rate, it was the first fit of the first trial.
-            if search.rate >= QUICK and (first := search.next(max(1, self.left()), lanes.count)):
-                search.candidates[0].settings = first.settings | task.settings
-                self.record(first, fit)
+            # If there is no time for a lower learning rate, reuse the pilot as the first trial's first fit.
+            if search.rate >= PILOT_LEARNING_RATE and (
+                first_task := search.next(max(1, self.left()), pool.count)
+            ):
+                search.candidates[0].settings = first_task.settings | task.settings
+                self.record(first_task, fit)
+
         self.job.say(
-            f"comparing models on {search.compared} of {counted(search.folds, 'fold')}, {lanes.count} at a time"
+            f"comparing models on {search.compared} of {format_count(search.folds, 'fold')}, {pool.count} at a time"
         )
-        self.drive(lanes, lambda: search.next(self.left(), lanes.count))
+        self.drive(pool, lambda: search.next(self.left(), pool.count))
         if not (candidates := search.kept()):
-            raise Refusal(f"no model can be fitted: {self.failure}")
-        chosen = self.choose(candidates, search.compared)
-        search.complete(chosen)
-        self.drive(lanes, lambda: search.next_of_chosen(self.left()))
+            raise InputError(f"no model can be fitted: {self.failure}")
+
+        members = self.choose(candidates, search.compared)
+        search.complete(members)
+        self.drive(pool, lambda: search.next_final_task(self.left()))
+
         folds = search.compared
-        while all(folds in it.fits for it, _ in chosen):
+        while all(folds in it.fits for it, _ in members):
             folds += 1
         return self.choose(
-            [it for it, _ in chosen], folds
-        ) if folds > search.compared else chosen, folds
+            [it for it, _ in members], folds
+        ) if folds > search.compared else members, folds
 
     def importances(self) -> list[tuple[str, float]]:
-        """How far the predictions move if the values of a column are shuffled, as shares of 1."""
-        origins, random = self.rows.origins, numpy.random.default_rng(0)
-        predict, features = self.model.predictor(self.job.model, 1), self.rows.train.features
-        count = max(20, min(SHUFFLED_EACH, SHUFFLED_ROWS // len(origins)))
-        own, others = (features[random.integers(len(features), size=count)] for _ in range(2))
-        start, usual = time.monotonic(), predict(own)
+        """Returns permutation importances: how much shuffling each column changes the predictions, normalized to
+        sum to 1.
+        """
+        origins = self.rows.origins
+        rng = numpy.random.default_rng(0)
+        predict = self.model.predictor(self.job.model, 1)
+        features = self.rows.train.features
+        count = max(20, min(MAX_PERMUTED_ROWS_PER_COLUMN, MAX_PERMUTED_ROWS // len(origins)))
+        original_rows, donor_rows = (
+            features[rng.integers(len(features), size=count)] for _ in range(2)
+        )
+
+        start = time.monotonic()
+        original_predictions = predict(original_rows)
         if self.limit:
-            affordable = (0.3 + 0.015 * self.limit) / (time.monotonic() - start) / len(origins)
-            count = max(min(10, 1 + 2000 // len(origins)), int(count * min(1, affordable)))
-        groups, parts = list(origins.values()), []
-        size = max(1, SHUFFLED_CELLS // own[:count].size)
-        for some in (groups[at : at + size] for at in range(0, len(groups), size)):
-            changed = numpy.tile(own[:count], (len(some), 1, 1))
-            for block, columns in zip(changed, some, strict=True):
-                block[:, columns] = others[:count, columns]
-            parts.append(predict(changed.reshape(-1, own.shape[1])))
-        moved = numpy.concatenate(parts).reshape(len(origins), count, -1)
-        amounts = abs(moved - usual[:count].reshape(count, -1)).mean(axis=(1, 2))
-        shares = (amounts / (amounts.sum() or 1)).round(4).tolist()
+            affordable_fraction = (
+                (0.3 + 0.015 * self.limit) / (time.monotonic() - start) / len(origins)
+            )
+            count = max(min(10, 1 + 2000 // len(origins)), int(count * min(1, affordable_fraction)))
+
+        groups = list(origins.values())
+        parts = []
+        groups_per_batch = max(1, PERMUTATION_BATCH_CELLS // original_rows[:count].size)
+        for group_batch in (
+            groups[index : index + groups_per_batch]
+            for index in range(0, len(groups), groups_per_batch)
+        ):
+            permuted_rows = numpy.tile(original_rows[:count], (len(group_batch), 1, 1))
+            for block, columns in zip(permuted_rows, group_batch, strict=True):
+                block[:, columns] = donor_rows[:count, columns]
+            parts.append(predict(permuted_rows.reshape(-1, original_rows.shape[1])))
+
+        permuted_predictions = numpy.concatenate(parts).reshape(len(origins), count, -1)
+        mean_changes = abs(
+            permuted_predictions - original_predictions[:count].reshape(count, -1)
+        ).mean(axis=(1, 2))
+        shares = (mean_changes / (mean_changes.sum() or 1)).round(4).tolist()
         return sorted(zip(origins, shares, strict=True), key=lambda it: -it[1])
 
     def baseline(self) -> dict[str, Any]:
-        labels, has_classes = self.rows.test.labels, bool(self.rows.classes)
-        usual = numpy.median(self.rows.train.labels) if self.metric == "mae" else self.model.mean
+        labels = self.rows.test.labels
+        has_classes = bool(self.rows.classes)
+        constant = numpy.median(self.rows.train.labels) if self.metric == "mae" else self.model.mean
         predictions = (
-            numpy.tile(self.shares, (len(labels), 1))
+            numpy.tile(self.class_priors, (len(labels), 1))
             if has_classes
-            else numpy.full(len(labels), usual)
+            else numpy.full(len(labels), constant)
         )
         name = (
             "the most frequent class"
@@ -206,80 +261,99 @@ class Training:
             if self.metric == "mae"
             else "the mean"
         )
-        plain = Ensemble(self.model.dense, [], self.model.classes)
-        return {"name": name, "test": measures.measure(plain, labels, predictions, self.shares)}
 
-    def tell_of_gaps(self) -> None:
-        """Of a search that was poorer than asked for."""
-        report, trials = self.rows.report, len(self.search.ranked())
-        if self.lost:
-            text = f"the search has lost {counted(self.lost, 'fit')}, perhaps for lack of memory: with more, the model may be better"
-            self.job.say(f"warning: {text}")
-            report["warnings"].append({"column": "", "kind": "trials", "message": text})
+        empty_model = Ensemble(self.model.dense, [], self.model.classes)
+        return {
+            "name": name,
+            "test": measures.measure(empty_model, labels, predictions, self.class_priors),
+        }
+
+    def warn_if_search_incomplete(self) -> None:
+        """Reports lost fits, or a time limit that allowed very few trials."""
+        report = self.rows.report
+        trials = len(self.search.ranked_candidates())
+        if self.lost_fits:
+            message = f"the search has lost {format_count(self.lost_fits, 'fit')}, perhaps for lack of memory: with more, the model may be better"
+            self.job.say(f"warning: {message}")
+            report["warnings"].append({"column": "", "kind": "trials", "message": message})
         elif self.limit and trials < min(3, self.search.trials):
-            text = f"the time was enough for only {counted(trials, 'trial')}: with more, the model may be much better"
-            self.job.say(f"note: {text}")
-            report["notes"].append(text)
+            message = f"the time was enough for only {format_count(trials, 'trial')}: with more, the model may be much better"
+            self.job.say(f"note: {message}")
+            report["notes"].append(message)
 
-    def run(self) -> Result | None:
-        """Saves the ensemble. Only the first instance has a result."""
-        job, model, rows = self.job, self.model, self.rows
+    def run(self) -> TrainingResult | None:
+        """Trains and saves the ensemble. Returns None on all instances except rank 0."""
+        job = self.job
+        model = self.model
+        rows = self.rows
         peers = Peers(job.rank, job.count)
-        # Also for the lanes, so that a stop is not taken for a failure of their trials.
+        # The workers inherit this, so that a stop request is not mistaken for a failed trial.
         job.defer_stop()
-        lanes = Lanes(self.data, peers, job.threads)
+        pool = WorkerPool(self.data, peers, job.threads)
+
         try:
             if job.rank > 0:
-                if peers.gather(None)[0] == STOPPED:
-                    sys.exit(STOPPED)
+                if peers.gather(None)[0] == STOPPED_EXIT_CODE:
+                    sys.exit(STOPPED_EXIT_CODE)
                 return None
             try:
-                chosen, folds = self.find(lanes)
+                members, folds = self.find(pool)
             except SystemExit:
-                peers.gather(STOPPED)
+                peers.gather(STOPPED_EXIT_CODE)
                 raise
             peers.gather(None)
         finally:
-            lanes.close()
-        self.tell_of_gaps()
-        (job.model / MEMBERS).mkdir(exist_ok=True)
-        for candidate, weight in chosen:
+            pool.close()
+
+        self.warn_if_search_incomplete()
+        (job.model / MEMBERS_DIR).mkdir(exist_ok=True)
+        for candidate, weight in members:
             model.members.append(
-                Member(candidate.name, candidate.family, weight, len(candidate.saved()))
+                EnsembleMember(candidate.name, candidate.family, weight, len(candidate.saved()))
             )
-            for at, fit in enumerate(candidate.saved()):
-                (job.model / MEMBERS / f"{candidate.name}.{at}").write_bytes(fit.model.tobytes())
-        held = self.held(folds)
+            for index, fit in enumerate(candidate.saved()):
+                (job.model / MEMBERS_DIR / f"{candidate.name}.{index}").write_bytes(
+                    fit.model.tobytes()
+                )
+
+        validation_rows = self.held(folds)
         validation = model.finished(
-            sum(weight * it.held(folds).astype(float) for it, weight in chosen)
+            sum(weight * it.held(folds).astype(float) for it, weight in members)
         )
-        test = model.finished(sum(weight * it.tested() for it, weight in chosen))
+        test = model.finished(sum(weight * it.tested() for it, weight in members))
         if rows.classes:
-            model.factors = measures.factors(
-                self.metric, rows.train.labels[held], validation, self.shares
+            model.factors = measures.tune_class_factors(
+                self.metric, rows.train.labels[validation_rows], validation, self.class_priors
             )
+
         model.save(job.model, rows.features)
-        (job.checkpoints / checkpoint.FILE).unlink(missing_ok=True)
-        weights, ranked = {it.name: it.weight for it in model.members}, self.search.ranked()
-        sign = 1 if self.metric in measures.MINIMIZED else -1
+        (job.checkpoints / checkpoint.CHECKPOINT_FILE).unlink(missing_ok=True)
+
+        weights = {it.name: it.weight for it in model.members}
+        ranked = self.search.ranked_candidates()
+        sign = 1 if self.metric in measures.MINIMIZED_METRICS else -1
         report = {
-            "validation": measures.measure(model, rows.train.labels[held], validation, self.shares),
-            "test": measures.measure(model, rows.test.labels, test, self.shares),
+            "validation": measures.measure(
+                model, rows.train.labels[validation_rows], validation, self.class_priors
+            ),
+            "test": measures.measure(model, rows.test.labels, test, self.class_priors),
             "baseline": self.baseline(),
             "importances": self.importances(),
-            "positive": rows.classes[measures.positive(self.shares)]
+            "positive": rows.classes[measures.positive_class(self.class_priors)]
             if rows.target.problem == "binary" and rows.classes
             else None,
             "trials": len(ranked),
             "candidates": [
                 {
-                    "name": it.name,
-                    "family": it.family,
-                    "settings": it.settings,
-                    "validation": it.metrics,
+                    "name": candidate.name,
+                    "family": candidate.family,
+                    "settings": candidate.settings,
+                    "validation": candidate.metrics,
                 }
-                | {"weight": weights.get(it.name, 0), "seconds": round(it.seconds, 2)}
-                for it in sorted(ranked, key=lambda it: sign * it.metrics.get(self.metric, 0))
+                | {"weight": weights.get(candidate.name, 0), "seconds": round(candidate.seconds, 2)}
+                for candidate in sorted(
+                    ranked, key=lambda candidate: sign * candidate.metrics.get(self.metric, 0)
+                )
             ],
         }
-        return Result(model, held, validation, test, report)
+        return TrainingResult(model, validation_rows, validation, test, report)

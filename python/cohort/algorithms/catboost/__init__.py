@@ -1,1 +1,1 @@
-"""CatBoost, on one instance."""
+"""Single-instance training and serving with CatBoost."""

@@ -1,4 +1,4 @@
-"""Answers with a model of CatBoost."""
+"""Serves a CatBoost model."""
 
 from pathlib import Path
 from typing import Any
@@ -7,37 +7,42 @@ import catboost
 import numpy
 import pandas
 
-from ..answers import Trees
+from ..answers import TreeModelHandler
 from ..preparation import Preparation
 
-MODEL = "model"
-# Threads and columns cost more than they save for fewer rows.
-MANY_ROWS = 256
+MODEL_FILE = "model"
+# Below this size, threads and a columnar DataFrame cost more than they save.
+LARGE_BATCH_ROWS = 256
 
 
-def pool(features: Any, preparation: Preparation, labels: Any = None) -> Any:
-    """The library takes categories only as whole numbers or texts, and none may be missing."""
+def build_pool(features: Any, preparation: Preparation, labels: numpy.ndarray | None = None) -> Any:
+    """Builds CatBoost's input, in which categories must be integers or strings, with no missing values."""
     categorical = preparation.categorical()
     if categorical:
         codes = numpy.nan_to_num(features[:, categorical], nan=-1).astype(int)
-        if len(features) < MANY_ROWS:
+        if len(features) < LARGE_BATCH_ROWS:
             features = features.astype(object)
             features[:, categorical] = codes
         else:
             columns = dict(enumerate(features.T)) | dict(zip(categorical, codes.T, strict=True))
             features = pandas.DataFrame(columns)
-    threads = 1 if len(features) < MANY_ROWS else -1
+
+    threads = 1 if len(features) < LARGE_BATCH_ROWS else -1
     return catboost.Pool(features, labels, cat_features=categorical, thread_count=threads)
 
 
-def predict(model: Any, features: Any, preparation: Preparation, threads: int) -> Any:
-    kind = "Probability" if preparation.classes else "RawFormulaVal"
-    return model.predict(pool(features, preparation), prediction_type=kind, thread_count=threads)
+def predict(
+    model: catboost.CatBoost, features: numpy.ndarray, preparation: Preparation, threads: int
+) -> Any:
+    prediction_type = "Probability" if preparation.classes else "RawFormulaVal"
+    return model.predict(
+        build_pool(features, preparation), prediction_type=prediction_type, thread_count=threads
+    )
 
 
-class Served(Trees):
+class Served(TreeModelHandler):
     def load(self, folder: Path) -> Any:
-        return catboost.CatBoost().load_model(str(folder / MODEL))
+        return catboost.CatBoost().load_model(str(folder / MODEL_FILE))
 
-    def predict(self, data: Any, model: Any) -> Any:
-        return predict(model, data, self.preparation, 1 if len(data) < MANY_ROWS else -1)
+    def predict(self, data: numpy.ndarray, model: catboost.CatBoost) -> Any:
+        return predict(model, data, self.preparation, 1 if len(data) < LARGE_BATCH_ROWS else -1)

@@ -1,5 +1,8 @@
-"""The model of a flow. `flows/model.py` saves it, so it has no schema."""
+"""Serves a fitted flow (a list of data preparation steps) as a model.
 
-FILE = "flow.json"
-# The rows of the tables that it joins.
-JOINED = "joined.sqlite"
+There is no `schema.toml`, because the model is saved by `flows/model.py` rather than trained.
+"""
+
+FLOW_FILE = "flow.json"
+# Holds the rows of the tables that the flow joins.
+JOINED_TABLES_FILE = "joined.sqlite"

@@ -1,53 +1,66 @@
-"""The model of a flow that release a4043d3 has stored. It has no layout, and its query reads texts
-as the source had them."""
+"""Supports flow models in the legacy format of release a4043d3.
+
+These models store no table layout, and their query expects cells as the source file spelled them.
+"""
 
 import re
 from typing import Any
 
 from ... import table
 
-TEXT = "'((?:[^']|'')*)'"
-# How its query begins to read a cell. A `nullif` around that has each word for a missing value.
-CELL = r"((?:nullif\()*)CASE WHEN starts_with\(cells\[{0}\], .*? ELSE cells\[{0}\] END"
+SQL_STRING_PATTERN = "'((?:[^']|'')*)'"
+# Matches the start of a cell read in the query, which is wrapped in one `nullif` per missing value marker.
+CELL_READ_PATTERN = r"((?:nullif\()*)CASE WHEN starts_with\(cells\[{0}\], .*? ELSE cells\[{0}\] END"
 
 
-def missing_words(query: str) -> list[str]:
-    found = re.search(CELL.format(1), query)
-    words = re.findall(TEXT, query[found.end() :])[: found[1].count("(")] if found else []
+def missing_value_markers(query: str) -> list[str]:
+    match = re.search(CELL_READ_PATTERN.format(1), query)
+    words = (
+        re.findall(SQL_STRING_PATTERN, query[match.end() :])[: match[1].count("(")] if match else []
+    )
     return [it.replace("''", "'") for it in words]
 
 
-def described(flow: dict[str, Any], name: str) -> dict[str, Any]:
-    needed = flow["needed"]
-    column = {"name": name, "type": needed.get(name, "text")}
+def describe_column(flow: dict[str, Any], name: str) -> dict[str, Any]:
+    required_columns = flow["needed"]
+    column = {"name": name, "type": required_columns.get(name, "text")}
     column["decimal"] = "," if name in flow.get("commas", ()) else "."
+
     if column["type"] in ("date", "timestamp"):
-        cell = CELL.format(list(needed).index(name) + 1)
-        parsed = rf"try_strptime\({cell}(?:, {TEXT}\))*, (?P<list>\[?)'(?P<format>[^']*)"
-        if found := re.search(parsed, flow["query"]):
-            if not found["list"]:
-                # The user's own format is tried first, and could misread a clean date.
+        cell = CELL_READ_PATTERN.format(list(required_columns).index(name) + 1)
+        strptime_pattern = (
+            rf"try_strptime\({cell}(?:, {SQL_STRING_PATTERN}\))*, (?P<list>\[?)'(?P<format>[^']*)"
+        )
+        if match := re.search(strptime_pattern, flow["query"]):
+            if not match["list"]:
+                # The query tries the user's format first, which could misread a normalized date.
                 column["type"] = "text"
-            elif "/" in found["format"]:
-                column["date_format"] = found["format"]
+            elif "/" in match["format"]:
+                column["date_format"] = match["format"]
+
     return column
 
 
-def inputs(flow: dict[str, Any]) -> dict[str, Any]:
-    names, needed, target = flow["names"], flow["needed"], flow["target"]
+def reconstruct_inputs(flow: dict[str, Any]) -> dict[str, Any]:
+    names = flow["names"]
+    required_columns = flow["needed"]
+    target = flow["target"]
     layout = {
-        # It was not stored. With decimal commas, `1.234` was 1234 between semicolons.
+        # The separator was not stored. With decimal commas, `1.234` meant 1234, as in semicolon-separated files.
         "separator": ";" if flow.get("commas") else ",",
         "has_header": True,
-        "missing": missing_words(flow["query"]),
-        "columns": [described(flow, name) for name in names],
+        "missing": missing_value_markers(flow["query"]),
+        "columns": [describe_column(flow, name) for name in names],
     }
-    label = names.index(target) if target in names and target not in needed else None
-    return table.inputs(layout, [*map(names.index, needed)], label)
+
+    label = names.index(target) if target in names and target not in required_columns else None
+    return table.inputs(layout, [*map(names.index, required_columns)], label)
 
 
-def for_query(cells: list[str | None], kind: str) -> list[str | None]:
-    """With decimal commas, it would take the point of a clean 1.234 for one between thousands."""
+def adapt_cells(cells: list[str | None], kind: str) -> list[str | None]:
+    """Adds an exponent to numbers, so that a decimal-comma query does not read the point in 1.234 as a thousands
+    separator.
+    """
     if kind != "number":
         return cells
     return [it if it is None or "e" in it.lower() else f"{it}e0" for it in cells]

@@ -1,4 +1,4 @@
-"""Answers an image with the probabilities of the classes."""
+"""Serves an image classifier, which returns class probabilities."""
 
 from __future__ import annotations
 
@@ -8,30 +8,35 @@ from typing import Any
 
 import torch
 
-from ...serving.defaults import Defaults
-from ...serving.formats import CSV, JSON, JSON_LINES, Answer, negotiate
+from ...serving.defaults import DefaultHandlers
+from ...serving.formats import CSV, JSON, JSON_LINES, EncodedResponse, negotiate
 from ..images import pixels, weights
 from .network import Classifier
 
 
-class Served(Defaults):
+class Served(DefaultHandlers):
     def load(self, folder: Path) -> Any:
         return Classifier.load(folder)
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        return model.input(pixels.of_request(body, content_type))
+    def decode(self, body: bytes, content_type: str, model: Classifier) -> Any:
+        return model.input(pixels.decode_request(body, content_type))
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: torch.Tensor, model: Classifier) -> Any:
         with torch.no_grad():
             return model.probabilities(model.network(data[None].to(weights.device())))[0].tolist()
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind = negotiate(accept, (JSON, JSON_LINES, CSV))
-        if kind == CSV:
-            return ",".join(map(str, prediction)) + "\n", kind
+    def encode(self, prediction: Any, accept: str, model: Classifier) -> EncodedResponse:
+        response_type = negotiate(accept, (JSON, JSON_LINES, CSV))
+        if response_type == CSV:
+            return ",".join(map(str, prediction)) + "\n", response_type
+
         if "verbose" in accept:
-            best = prediction.index(max(prediction))
-            answer = {"probabilities": prediction, "labels": model.names, "predicted_label": best}
+            best_class = prediction.index(max(prediction))
+            response = {
+                "probabilities": prediction,
+                "labels": model.names,
+                "predicted_label": best_class,
+            }
         else:
-            answer = prediction if kind == JSON else {"prediction": prediction}
-        return json.dumps(answer) + "\n" * (kind == JSON_LINES), kind
+            response = prediction if response_type == JSON else {"prediction": prediction}
+        return json.dumps(response) + "\n" * (response_type == JSON_LINES), response_type

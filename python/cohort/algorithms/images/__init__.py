@@ -1,1 +1,1 @@
-"""What the algorithms for images share. `sources` needs no packages."""
+"""Code shared by the image algorithms. `sources` has no third-party dependencies."""

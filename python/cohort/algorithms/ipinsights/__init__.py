@@ -1,5 +1,5 @@
-"""IP Insights: vectors of entities and of addresses, whose product says how usual a pair is."""
+"""IP Insights: learns embeddings of entities and IP addresses, whose dot product scores how typical a pair is."""
 
-from .. import wait_passively
+from .. import disable_openmp_spinning
 
-wait_passively()
+disable_openmp_spinning()

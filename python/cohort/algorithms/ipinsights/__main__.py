@@ -1,4 +1,4 @@
-"""Trains to tell the rows from wrong examples, which have other addresses."""
+"""Trains IP Insights to distinguish observed pairs from negative samples with different addresses."""
 
 from __future__ import annotations
 
@@ -11,108 +11,167 @@ import torch
 from torch.nn import functional
 
 from ... import table
-from ...files import Refusal, counted
+from ...files import InputError, format_count
 from .. import loop, pictures, results
 from ..job import Job
 from . import pairs
-from .network import Network, prefixes_of
+from .network import IpInsightsNetwork, prefix_keys
 
-LOSS, AUC = "train:binary_classification_cross_entropy", "validation:discriminator_auc"
-SAMPLE = 20_000
+LOSS_METRIC = "train:binary_classification_cross_entropy"
+AUC_METRIC = "validation:discriminator_auc"
+ROC_SAMPLE_ROWS = 20_000
 
 
-def optimizer_of(network: Network, given: dict[str, Any]) -> Any:
-    """It touches only the vectors that a step has used, so large tables cost no time."""
+def build_optimizer(network: IpInsightsNetwork, settings: dict[str, Any]) -> Any:
+    """Builds a sparse Adam that only updates the embeddings used in a step, so table size does not affect speed."""
 
-    def decay(*_: Any) -> None:
-        for it in network.parameters():
-            it.grad = it.grad.coalesce() if it.grad.is_sparse else it.grad.to_sparse(1)
-            own = it.data.index_select(0, it.grad.indices()[0])
-            it.grad.values().add_(own, alpha=given["weight_decay"])
+    def apply_weight_decay(*_: Any) -> None:
+        for parameter in network.parameters():
+            parameter.grad = (
+                parameter.grad.coalesce()
+                if parameter.grad.is_sparse
+                else parameter.grad.to_sparse(1)
+            )
+            touched_rows = parameter.data.index_select(0, parameter.grad.indices()[0])
+            parameter.grad.values().add_(touched_rows, alpha=settings["weight_decay"])
 
-    optimizer = torch.optim.SparseAdam(network.parameters(), given["learning_rate"])
-    optimizer.register_step_pre_hook(decay)
+    optimizer = torch.optim.SparseAdam(network.parameters(), settings["learning_rate"])
+    optimizer.register_step_pre_hook(apply_weight_decay)
     return optimizer
 
 
-def used(layer: Any, rows: Any) -> tuple[Any, Any]:
-    """The place of each row among the different ones, and their vectors with a sparse gradient."""
-    different, places = rows.unique(return_inverse=True)
-    return places, functional.embedding(different, layer.weight, padding_idx=0, sparse=True)
+def sparse_lookup(layer: torch.nn.Embedding, rows: torch.Tensor) -> tuple[Any, Any]:
+    """Returns each row's index among the unique rows, and those rows' embeddings with a sparse gradient."""
+    unique_rows, indices = rows.unique(return_inverse=True)
+    return indices, functional.embedding(unique_rows, layer.weight, padding_idx=0, sparse=True)
 
 
 def read(job: Job, name: str) -> Any:
     parts = []
     try:
         for path in job.channels[name].files():
-            found = table.read([path], None, **pairs.OPTIONS)
-            for note in found.notes:
+            parsed_table = table.read([path], None, **pairs.READER_OPTIONS)
+            for note in parsed_table.notes:
                 job.say(f"channel {name}: {note}")
-            parts.append(pairs.encode(found.cells, found.place, True))
+            parts.append(pairs.encode(parsed_table.cells, parsed_table.place, True))
         if not sum(map(len, parts)):
-            raise Refusal("there are no rows, expected an entity and an address in each")
-    except Refusal as refusal:
-        raise Refusal(f"channel {name}: {refusal}") from None
+            raise InputError("there are no rows, expected an entity and an address in each")
+    except InputError as error:
+        raise InputError(f"channel {name}: {error}") from None
+
     return torch.from_numpy(numpy.concatenate(parts)).to(loop.device())
 
 
-def curves(network: Network, rows: Any) -> list[Any]:
-    """Against both kinds of wrong examples, and against each. They are the same every time."""
-    dice, true = numpy.random.default_rng(0), rows.cpu().numpy()
-    addresses = [true[:, 1], dice.integers(0, 1 << 32, len(true)), dice.permutation(true[:, 1])]
-    right, *wrong = (network.scores(numpy.column_stack([true[:, 0], it])) for it in addresses)
-    kinds = {"all": wrong, "random addresses": wrong[:1], "shuffled addresses": wrong[1:]}
-    found = []
-    for name, own in kinds.items():
-        scores = numpy.concatenate([right, *own])
-        found.append((name, *(results.roc(numpy.arange(len(scores)) < len(true), scores) or ())))
-    return found
+def roc_curves(network: IpInsightsNetwork, rows: torch.Tensor) -> list[Any]:
+    """Returns ROC curves against all, random and shuffled negatives, which are drawn with a fixed seed."""
+    rng = numpy.random.default_rng(0)
+    real_pairs = rows.cpu().numpy()
+    addresses = [
+        real_pairs[:, 1],
+        rng.integers(0, 1 << 32, len(real_pairs)),
+        rng.permutation(real_pairs[:, 1]),
+    ]
+    positive_scores, *negative_scores = (
+        network.scores(numpy.column_stack([real_pairs[:, 0], it])) for it in addresses
+    )
+
+    negatives_by_kind = {
+        "all": negative_scores,
+        "random addresses": negative_scores[:1],
+        "shuffled addresses": negative_scores[1:],
+    }
+    named_curves = []
+    for name, negatives in negatives_by_kind.items():
+        scores = numpy.concatenate([positive_scores, *negatives])
+        named_curves.append(
+            (name, *(results.roc_curve(numpy.arange(len(scores)) < len(real_pairs), scores) or ()))
+        )
+    return named_curves
 
 
 def train(job: Job) -> None:
-    given, rows = job.settings, read(job, "train")
-    held = read(job, "validation") if "validation" in job.channels else None
-    randoms, shuffles = (given[f"{it}_negative_sampling_rate"] for it in ("random", "shuffled"))
-    if not randoms + shuffles:
-        raise Refusal("both negative sampling rates are 0, so nothing can be learned; raise one")
-    entities = rows[:, 0].unique()
-    prefixes, times = prefixes_of(rows[:, 1]).unique(return_counts=True)
-    # Those that come once show the model what to make of an unknown one.
-    prefixes = prefixes[times >= min(2, int(times.max()))]
-    vectors = min(len(entities), given["num_entity_vectors"] or len(entities))
-    job.say(f"{counted(len(rows), 'row')}; entities: {len(entities):,}, with {vectors:,} vectors")
-    shape = [entities, prefixes, vectors, given["vector_dim"], given["num_ip_encoder_layers"]]
-    network = Network(*shape).to(loop.device())
-    if held is not None and (unknown := int((network.rows_of(held[:, 0]) == 0).sum())):
-        job.say(f"channel validation: {counted(unknown, 'row')} with an entity that train lacks")
-    training = loop.Loop(job, network, optimizer_of(network, given))
-    size = given["mini_batch_size"] or min(10_000, max(32, len(rows) // 50))
-    state, owners, parts = training.state, network.rows_of(rows[:, 0]), network.parts_of(rows[:, 1])
+    settings = job.settings
+    rows = read(job, "train")
+    validation = read(job, "validation") if "validation" in job.channels else None
+    random_negatives, shuffled_negatives = (
+        settings[f"{it}_negative_sampling_rate"] for it in ("random", "shuffled")
+    )
+    if not random_negatives + shuffled_negatives:
+        raise InputError("both negative sampling rates are 0, so nothing can be learned; raise one")
 
-    def batches(dice: random.Random) -> Any:
-        order = numpy.random.default_rng(dice.getrandbits(64)).permutation(len(rows))
-        return torch.from_numpy(order).to(rows.device).tensor_split(math.ceil(len(rows) / size))
+    entities = rows[:, 0].unique()
+    prefixes, prefix_counts = prefix_keys(rows[:, 1]).unique(return_counts=True)
+    # Drop prefixes that occur only once, so that the model learns to handle unknown ones.
+    prefixes = prefixes[prefix_counts >= min(2, int(prefix_counts.max()))]
+    vector_count = min(len(entities), settings["num_entity_vectors"] or len(entities))
+    job.say(
+        f"{format_count(len(rows), 'row')}; entities: {len(entities):,}, with {vector_count:,} vectors"
+    )
+
+    network_args = [
+        entities,
+        prefixes,
+        vector_count,
+        settings["vector_dim"],
+        settings["num_ip_encoder_layers"],
+    ]
+    network = IpInsightsNetwork(*network_args).to(loop.device())
+    if validation is not None and (
+        unknown_count := int((network.rows_of(validation[:, 0]) == 0).sum())
+    ):
+        job.say(
+            f"channel validation: {format_count(unknown_count, 'row')} with an entity that train lacks"
+        )
+
+    training = loop.TrainingLoop(job, network, build_optimizer(network, settings))
+    batch_size = settings["mini_batch_size"] or min(10_000, max(32, len(rows) // 50))
+    state = training.state
+    entity_indices = network.rows_of(rows[:, 0])
+    prefix_indices = network.parts_of(rows[:, 1])
+
+    def batches(rng: random.Random) -> Any:
+        order = numpy.random.default_rng(rng.getrandbits(64)).permutation(len(rows))
+        return (
+            torch.from_numpy(order).to(rows.device).tensor_split(math.ceil(len(rows) / batch_size))
+        )
 
     for batch in training.batches(batches):
-        drawn = torch.randint(1 << 32, (randoms * len(batch),), device=rows.device)
-        places = torch.cat([parts[batch], network.parts_of(drawn)])
-        addresses = network.encode(*used(network.parts, places)).unflatten(0, (-1, len(batch)))
-        own = functional.embedding(*used(network.owners, owners[batch]))
-        others = [(own * addresses[0].roll(at + 1, 0)).sum(1) for at in range(shuffles)]
-        right, *wrong = (own * addresses).sum(2).unbind()
-        loss = functional.softplus(torch.cat([-right, *wrong, *others])).mean()
-        training.learn(loss, {LOSS: loss.item() * len(batch) / len(rows)})
+        random_addresses = torch.randint(
+            1 << 32, (random_negatives * len(batch),), device=rows.device
+        )
+        indices = torch.cat([prefix_indices[batch], network.parts_of(random_addresses)])
+        addresses = network.encode(*sparse_lookup(network.parts, indices)).unflatten(
+            0, (-1, len(batch))
+        )
+        entity_vectors = functional.embedding(*sparse_lookup(network.owners, entity_indices[batch]))
+
+        shuffled_scores = [
+            (entity_vectors * addresses[0].roll(shift + 1, 0)).sum(1)
+            for shift in range(shuffled_negatives)
+        ]
+        positive_scores, *negative_scores = (entity_vectors * addresses).sum(2).unbind()
+        loss = functional.softplus(
+            torch.cat([-positive_scores, *negative_scores, *shuffled_scores])
+        ).mean()
+        training.optimizer_step(loss, {LOSS_METRIC: loss.item() * len(batch) / len(rows)})
+
         if not state["done"]:
-            tested = {} if held is None else {AUC: curves(network, held)[0][1]}
-            watched = -tested[AUC] if tested else None
-            training.report(state["epochs"], state["sums"] | tested, watched, 0)
-            state["is_over"] = state["epochs"] == given["epochs"]
+            validation_metrics = (
+                {} if validation is None else {AUC_METRIC: roc_curves(network, validation)[0][1]}
+            )
+            validation_loss = -validation_metrics[AUC_METRIC] if validation_metrics else None
+            training.report(state["epochs"], state["sums"] | validation_metrics, validation_loss, 0)
+            state["is_over"] = state["epochs"] == settings["epochs"]
 
-    def draw(_: int) -> list[Any]:
-        own = rows[:: len(rows) // SAMPLE + 1] if held is None else held
-        return [pictures.roc("train" if held is None else "validation", curves(network, own))]
+    def build_charts(_: int) -> list[Any]:
+        chart_rows = rows[:: len(rows) // ROC_SAMPLE_ROWS + 1] if validation is None else validation
+        return [
+            pictures.roc_chart(
+                "train" if validation is None else "validation", roc_curves(network, chart_rows)
+            )
+        ]
 
-    training.finish(lambda: loop.save(job.model, network, shape), draw)
+    training.finish(lambda: loop.save(job.model, network, network_args), build_charts)
 
 
 loop.main(__package__, train)

@@ -1,4 +1,4 @@
-"""Turns rows of an entity and an address into two numbers each."""
+"""Encodes each (entity, IPv4 address) row as two integers."""
 
 from __future__ import annotations
 
@@ -12,37 +12,45 @@ from typing import Any
 
 import numpy
 
-from ...files import Refusal, counted, shown
+from ...files import InputError, format_count, format_value
 
-# For the reader of tables. Among texts it can only guess at a header, but an address shows it.
-OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
-NAME = re.compile("ip|add?r|source|client", re.IGNORECASE)
+# The table reader could only guess at a header in all-text data, so it is detected here, from the address cell.
+READER_OPTIONS: dict[str, Any] = {"header": False, "rest": "text"}
+ADDRESS_HEADER_PATTERN = re.compile("ip|add?r|source|client", re.IGNORECASE)
 
 
 @functools.lru_cache(1 << 16)
-def key_of(entity: str) -> int:
-    """The model keeps no names."""
+def hash_entity(entity: str) -> int:
+    """Hashes an entity to 64 bits, so that the model stores no names."""
     name = unicodedata.normalize("NFC", entity).encode(errors="replace")
     return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big", signed=True)
 
 
-def encode(rows: Iterable[Sequence[Any]], place: Callable[[int], str], is_table: bool) -> Any:
-    """`is_table`: whether the first row can be a header."""
-    found = []
-    for at, row in enumerate(rows):
+def encode(
+    rows: Iterable[Sequence[Any]], locate_row: Callable[[int], str], may_have_header: bool
+) -> Any:
+    """Returns an array of (entity hash, address) rows."""
+    values = []
+    for index, row in enumerate(rows):
         if len(row) != 2:
-            cells = counted(len(row), "cell")
-            raise Refusal(f"{place(at)} has {cells}, expected an entity and its address")
+            cells = format_count(len(row), "cell")
+            raise InputError(f"{locate_row(index)} has {cells}, expected an entity and its address")
+
         entity, address = ("" if it is None else str(it).strip() for it in row)
         try:
-            number = int.from_bytes(socket.inet_pton(socket.AF_INET, address), "big")
+            address_value = int.from_bytes(socket.inet_pton(socket.AF_INET, address), "big")
         except (OSError, ValueError):
-            if is_table and at == 0 and NAME.search(address):
+            if may_have_header and index == 0 and ADDRESS_HEADER_PATTERN.search(address):
                 continue
-            header = ", or a header such as user,address" * (is_table and at == 0)
-            expected = f"expected an IPv4 address such as 192.0.2.1{header}"
-            raise Refusal(f"{place(at)}: the second cell is {shown(address)}, {expected}") from None
+            header_hint = ", or a header such as user,address" * (may_have_header and index == 0)
+            expected = f"expected an IPv4 address such as 192.0.2.1{header_hint}"
+            raise InputError(
+                f"{locate_row(index)}: the second cell is {format_value(address)}, {expected}"
+            ) from None
+
         if not entity:
-            raise Refusal(f"{place(at)}: the first cell is empty, expected the name of an entity")
-        found += [key_of(entity), number]
-    return numpy.array(found, "int64").reshape(-1, 2)
+            raise InputError(
+                f"{locate_row(index)}: the first cell is empty, expected the name of an entity"
+            )
+        values += [hash_entity(entity), address_value]
+    return numpy.array(values, "int64").reshape(-1, 2)

@@ -1,4 +1,4 @@
-"""The model of Blei, Ng and Jordan (2003): its inference, and its file."""
+"""Variational inference and serialization for LDA (Blei, Ng and Jordan, 2003)."""
 
 from __future__ import annotations
 
@@ -11,78 +11,104 @@ import numpy
 from scipy import sparse
 from scipy.special import digamma, gammaln
 
-FILE = "model_algo-1"
-# The numbers of a block, which should fit into the processor's cache.
-CELLS = 1 << 18
-# The rounds of inference in a document: while training, and for answers and metrics.
-ROUGH, EXACT = 20, 100
-TINY = 1e-30
+MODEL_FILE = "model_algo-1"
+# Number of values per block, chosen to fit in the CPU cache.
+BLOCK_CELLS = 1 << 18
+# Variational iterations per document: few while training, and more for predictions and metrics.
+TRAINING_ITERATIONS = 20
+INFERENCE_ITERATIONS = 100
+EPSILON = 1e-30
 
 
-class Inferred(NamedTuple):
-    # For each document, the share of each topic.
+class InferenceResult(NamedTuple):
+    # The topic proportions of each document.
     mixtures: Any
-    # A lower bound of the log-likelihood, for each word.
+    # A lower bound on the per-word log-likelihood.
     bound: float
-    # For each topic, how often it is expected to have given each word.
+    # The expected count of each word in each topic.
     expected: Any
 
 
 class Model(NamedTuple):
-    # The prior of a document's mixture, and for each topic the probability of each word.
+    # The Dirichlet prior on topic proportions, and each topic's word distribution.
     alpha: Any
     beta: Any
 
-    def infer(self, counts: Any, rounds: int = EXACT, each: Callable[..., Any] = map) -> Inferred:
-        """Documents of similar lengths are padded to one block. `each` can use threads."""
-        alpha, by_word = self.alpha, numpy.ascontiguousarray(self.beta.T)
+    def infer(
+        self,
+        counts: sparse.csr_matrix,
+        rounds: int = INFERENCE_ITERATIONS,
+        each: Callable[..., Any] = map,
+    ) -> InferenceResult:
+        """Runs the E-step on padded blocks of similar-length documents. `each` may be a parallel `map`."""
+        alpha = self.alpha
+        beta_by_word = numpy.ascontiguousarray(self.beta.T)
         lengths = counts.getnnz(axis=1)
         gamma = numpy.tile(alpha, (len(lengths), 1))
-        weights, ratios = numpy.zeros_like(gamma), numpy.zeros(counts.nnz, "float32")
+        weights = numpy.zeros_like(gamma)
+        ratios = numpy.zeros(counts.nnz, "float32")
 
-        def solve(rows: Any) -> float:
+        def infer_block(rows: numpy.ndarray) -> float:
             offsets = numpy.arange(lengths[rows[0]])
             is_word = offsets < lengths[rows, None]
-            places = (counts.indptr[rows, None] + offsets) * is_word
-            times, words = counts.data[places] * is_word, by_word[counts.indices[places]]
-            weight = numpy.ones((len(rows), len(alpha)), "float32")
-            ratio = times / (words.sum(axis=2) + TINY)
-            for _ in range(rounds):
-                own = alpha + weight * (ratio[:, None] @ words)[:, 0]
-                logs = digamma(own) - digamma(own.sum(axis=1, keepdims=True))
-                # The floor avoids subnormal numbers, which are slow.
-                weight = numpy.exp(numpy.maximum(logs, -40))
-                chances = (words @ weight[..., None])[..., 0] + TINY
-                ratio = times / chances
-            gamma[rows], weights[rows], ratios[places[is_word]] = own, weight, ratio[is_word]
-            own, prior = own.astype(float), alpha.astype(float)
-            found = ((prior - own) * logs + gammaln(own) - gammaln(prior)).sum()
-            found += (gammaln(prior.sum()) - gammaln(own.sum(axis=1))).sum()
-            return float(found + (times * numpy.log(chances)).sum(dtype=float))
+            positions = (counts.indptr[rows, None] + offsets) * is_word
+            word_counts = counts.data[positions] * is_word
+            word_betas = beta_by_word[counts.indices[positions]]
 
-        order, blocks = (-lengths).argsort(kind="stable")[: numpy.count_nonzero(lengths)], []
+            weight = numpy.ones((len(rows), len(alpha)), "float32")
+            ratio = word_counts / (word_betas.sum(axis=2) + EPSILON)
+            for _ in range(rounds):
+                block_gamma = alpha + weight * (ratio[:, None] @ word_betas)[:, 0]
+                expected_log_theta = digamma(block_gamma) - digamma(
+                    block_gamma.sum(axis=1, keepdims=True)
+                )
+                # The floor avoids subnormal numbers, which are slow.
+                weight = numpy.exp(numpy.maximum(expected_log_theta, -40))
+                word_probabilities = (word_betas @ weight[..., None])[..., 0] + EPSILON
+                ratio = word_counts / word_probabilities
+            gamma[rows], weights[rows], ratios[positions[is_word]] = (
+                block_gamma,
+                weight,
+                ratio[is_word],
+            )
+
+            block_gamma = block_gamma.astype(float)
+            prior = alpha.astype(float)
+            block_bound = (
+                (prior - block_gamma) * expected_log_theta + gammaln(block_gamma) - gammaln(prior)
+            ).sum()
+            block_bound += (gammaln(prior.sum()) - gammaln(block_gamma.sum(axis=1))).sum()
+            return float(
+                block_bound + (word_counts * numpy.log(word_probabilities)).sum(dtype=float)
+            )
+
+        order = (-lengths).argsort(kind="stable")[: numpy.count_nonzero(lengths)]
+        blocks = []
         while len(order):
-            size = max(1, CELLS // (int(lengths[order[0]]) * len(alpha)))
-            blocks.append(order[:size])
-            order = order[size:]
-        bound = sum(each(solve, blocks)) / (counts.data.sum(dtype=float) or 1)
-        scaled = sparse.csr_matrix((ratios, counts.indices, counts.indptr), counts.shape)
+            block_size = max(1, BLOCK_CELLS // (int(lengths[order[0]]) * len(alpha)))
+            blocks.append(order[:block_size])
+            order = order[block_size:]
+
+        bound = sum(each(infer_block, blocks)) / (counts.data.sum(dtype=float) or 1)
+        ratio_matrix = sparse.csr_matrix((ratios, counts.indices, counts.indptr), counts.shape)
         mixtures = gamma / gamma.sum(axis=1, keepdims=True)
-        return Inferred(mixtures, bound, (scaled.T @ weights).T * self.beta)
+        return InferenceResult(mixtures, bound, (ratio_matrix.T @ weights).T * self.beta)
 
     def save(self, folder: Path) -> None:
-        """As on SageMaker: a list of MXNet's arrays, each dense, on the processor and of float32."""
+        """Saves in SageMaker's format: a list of dense float32 MXNet CPU arrays."""
         parts = [struct.pack("<3Q", 0x112, 0, 2)]
-        for it in self:
+        for array in self:
             parts.append(
-                struct.pack(f"<IiI{it.ndim}q3i", 0xF993FAC9, 0, it.ndim, *it.shape, 1, 0, 0)
+                struct.pack(
+                    f"<IiI{array.ndim}q3i", 0xF993FAC9, 0, array.ndim, *array.shape, 1, 0, 0
+                )
             )
-            parts.append(it.astype("<f4").tobytes())
-        (folder / FILE).write_bytes(b"".join(parts) + bytes(8))
+            parts.append(array.astype("<f4").tobytes())
+        (folder / MODEL_FILE).write_bytes(b"".join(parts) + bytes(8))
 
     @staticmethod
     def load(folder: Path) -> Model:
-        data = (folder / FILE).read_bytes()
-        (count,) = struct.unpack_from("<q", data, 36)
-        beta = numpy.frombuffer(data[96 + 4 * count : -8], "<f4")
-        return Model(numpy.frombuffer(data, "<f4", count, 56), beta.reshape(count, -1))
+        data = (folder / MODEL_FILE).read_bytes()
+        (topic_count,) = struct.unpack_from("<q", data, 36)
+        beta = numpy.frombuffer(data[96 + 4 * topic_count : -8], "<f4")
+        return Model(numpy.frombuffer(data, "<f4", topic_count, 56), beta.reshape(topic_count, -1))

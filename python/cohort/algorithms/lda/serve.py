@@ -1,17 +1,22 @@
-"""Answers a document with its mixture of topics."""
+"""Serves LDA, which returns each document's topic mixture."""
+
+from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ..topics.counts import Topics
+from ..topics.counts import TopicModelHandler
 from .model import Model
 
+if TYPE_CHECKING:
+    from scipy import sparse
 
-class Served(Topics):
+
+class Served(TopicModelHandler):
     field = "topic_mixture"
 
     def load(self, folder: Path) -> Any:
         return Model.load(folder)
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: sparse.csr_matrix, model: Model) -> Any:
         return model.infer(data).mixtures

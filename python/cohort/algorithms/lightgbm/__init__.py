@@ -1,1 +1,1 @@
-"""LightGBM, on one or several instances."""
+"""Training and serving with LightGBM, on one or several instances."""

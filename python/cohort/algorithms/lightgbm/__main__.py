@@ -1,4 +1,4 @@
-"""Trains with LightGBM."""
+"""The LightGBM training entry point."""
 
 from __future__ import annotations
 
@@ -6,109 +6,149 @@ import json
 import pickle
 import sys
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lightgbm
 
 from .. import tables, trees
-from ..job import STOPPED, Job
+from ..job import STOPPED_EXIT_CODE, Job
 from ..peers import Peers
-from ..results import line_of
-from .serve import MODEL, predict
+from ..results import format_metrics_line
+from .serve import MODEL_FILE, predict
 
-CHECKPOINT, CHECKPOINT_SECONDS = "lightgbm-checkpoint.json", 30
-# These are not for the library.
-OWN = {*tables.OPTIONS, "predictor_type", "validation_fraction", "metric", "objective"}
+if TYPE_CHECKING:
+    from lightgbm.callback import CallbackEnv
+
+CHECKPOINT_FILE = "lightgbm-checkpoint.json"
+CHECKPOINT_SECONDS = 30
+# These settings are not passed directly to LightGBM.
+OWN = {*tables.TABLE_OPTIONS, "predictor_type", "validation_fraction", "metric", "objective"}
 OWN |= {"num_boost_round", "early_stopping_rounds"}
-AMOUNTS = ("rmse", "l1", "l2", "huber", "fair")
-TWO = ("binary_logloss", "binary_error", "auc", "average_precision", "cross_entropy")
-MANY = ("multi_logloss", "multi_error", "auc_mu")
+REGRESSION_METRICS = ("rmse", "l1", "l2", "huber", "fair")
+BINARY_METRICS = ("binary_logloss", "binary_error", "auc", "average_precision", "cross_entropy")
+MULTICLASS_METRICS = ("multi_logloss", "multi_error", "auc_mu")
 
 
-def parameters_of(job: Job, classes: int, metrics: list[str]) -> dict[str, Any]:
+def build_params(job: Job, classes: int, metrics: list[str]) -> dict[str, Any]:
     settings = job.settings
-    found = {name: it for name, it in settings.items() if name not in OWN and it is not None}
-    allowed = AMOUNTS if not classes else TWO if classes == 2 else MANY
-    if classes == 2 and metrics and metrics[0] in MANY:
-        allowed = MANY
-    if wrong := [name for name in metrics if name not in allowed]:
+    params = {
+        name: value for name, value in settings.items() if name not in OWN and value is not None
+    }
+    allowed_metrics = (
+        REGRESSION_METRICS
+        if not classes
+        else BINARY_METRICS
+        if classes == 2
+        else MULTICLASS_METRICS
+    )
+    if classes == 2 and metrics and metrics[0] in MULTICLASS_METRICS:
+        allowed_metrics = MULTICLASS_METRICS
+    if invalid_metrics := [name for name in metrics if name not in allowed_metrics]:
         problem = f"{classes} classes" if classes else "a regression"
-        sys.exit(f"the metric {wrong[0]} does not fit {problem}: use {', '.join(allowed)}")
+        sys.exit(
+            f"the metric {invalid_metrics[0]} does not fit {problem}: use {', '.join(allowed_metrics)}"
+        )
     if classes and settings["objective"]:
         sys.exit(
             f"the objective {settings['objective']} is for numbers, but the labels are classes"
         )
-    found |= {"metric": metrics or [allowed[0]], "seed": job.seed % (1 << 31)}
-    found |= {"objective": settings["objective"] or "regression"}
+
+    params |= {"metric": metrics or [allowed_metrics[0]], "seed": job.seed % (1 << 31)}
+    params |= {"objective": settings["objective"] or "regression"}
     if classes:
-        is_binary = allowed == TWO
-        found |= {"objective": "binary"} if is_binary else {"objective": "multiclass"}
-        found |= {"num_class": 1 if is_binary else classes}
-    unused = {"tweedie_variance_power": found["objective"] != "tweedie"}
-    unused |= dict.fromkeys(("scale_pos_weight", "is_unbalance"), allowed != TWO)
-    unused |= dict.fromkeys(("bagging_fraction", "bagging_freq"), found["boosting"] == "goss")
-    unused |= {"early_stopping_rounds": found["boosting"] == "dart"}
-    for name in (name for name, is_unused in unused.items() if is_unused):
-        found.pop(name, None)
+        is_binary = allowed_metrics == BINARY_METRICS
+        params |= {"objective": "binary"} if is_binary else {"objective": "multiclass"}
+        params |= {"num_class": 1 if is_binary else classes}
+
+    is_unused_by_name = {"tweedie_variance_power": params["objective"] != "tweedie"}
+    is_unused_by_name |= dict.fromkeys(
+        ("scale_pos_weight", "is_unbalance"), allowed_metrics != BINARY_METRICS
+    )
+    is_unused_by_name |= dict.fromkeys(
+        ("bagging_fraction", "bagging_freq"), params["boosting"] == "goss"
+    )
+    is_unused_by_name |= {"early_stopping_rounds": params["boosting"] == "dart"}
+    for name in (name for name, is_unused in is_unused_by_name.items() if is_unused):
+        params.pop(name, None)
         if name in job.given:
             job.say(f"hyperparameter `{name}` has no effect with these labels and settings")
-    # Otherwise the library chooses its method by timing both.
-    found |= {"deterministic": True, "force_col_wise": True}
-    return found | {"num_threads": found["num_threads"] or job.threads}
+
+    # Without this, LightGBM picks row-wise or column-wise histograms by timing both.
+    params |= {"deterministic": True, "force_col_wise": True}
+    return params | {"num_threads": params["num_threads"] or job.threads}
 
 
-class Progress:
+class ProgressCallback:
     """Reports metrics, saves checkpoints and ends the training early."""
 
-    def __init__(self, problem: trees.Problem, peers: Peers, watched: str, patience: int) -> None:
+    def __init__(
+        self, problem: trees.TabularProblem, peers: Peers, watched: str, patience: int
+    ) -> None:
         job = problem.job
-        self.job, self.watched, self.patience, self.saved = job, watched, patience, time.monotonic()
-        self.peers, self.path, self.is_stopped = peers, job.checkpoints / CHECKPOINT, False
-        # The other kinds cannot continue from a model.
+        self.job = job
+        self.watched = watched
+        self.patience = patience
+        self.saved = time.monotonic()
+        self.peers = peers
+        self.path = job.checkpoints / CHECKPOINT_FILE
+        self.is_stopped = False
+        # The other boosting types cannot resume from a saved model.
         self.is_saving = job.settings["boosting"] in ("gbdt", "goss")
         self.identity = peers.gather(job.identity(["num_boost_round"], problem.changes))
-        found = peers.gather(self.restore() if job.rank == 0 else None)[0]
-        # `best`: the rounds of the best model, with `metrics`.
-        self.state = found or {"rounds": 0, "best": 0, "metrics": {}, "model": None}
+        checkpoint = peers.gather(self.restore() if job.rank == 0 else None)[0]
+        # `best` is the best model's round count, and `metrics` holds its scores.
+        self.state = checkpoint or {"rounds": 0, "best": 0, "metrics": {}, "model": None}
 
     def restore(self) -> Any:
         if not self.path.exists():
             return None
-        found = json.loads(self.path.read_text())
-        is_same = found["identity"] == self.identity
-        if is_same and found["rounds"] < self.job.settings["num_boost_round"]:
-            self.job.say(f"continuing from the checkpoint after round {found['rounds']}")
-            return found
+
+        checkpoint = json.loads(self.path.read_text())
+        is_same = checkpoint["identity"] == self.identity
+        if is_same and checkpoint["rounds"] < self.job.settings["num_boost_round"]:
+            self.job.say(f"continuing from the checkpoint after round {checkpoint['rounds']}")
+            return checkpoint
         self.job.say(
             "the checkpoint has other data or settings: training starts from the beginning"
         )
         return None
 
-    def __call__(self, round_: Any) -> None:
-        results, state = round_.evaluation_result_list, self.state
-        metrics = {f"{one[0]}:{one[1]}": one[2] for one in results}
+    def __call__(self, round_: CallbackEnv) -> None:
+        results = round_.evaluation_result_list
+        state = self.state
+        metrics = {f"{result[0]}:{result[1]}": result[2] for result in results}
         state["rounds"] += 1
-        # The channel test is reported only for the model that is kept.
-        seen = {name: value for name, value in metrics.items() if not name.startswith("test:")}
-        line = line_of(f"[{state['rounds']}]", seen)
-        self.job.report(state["rounds"], seen, line * (self.job.settings["verbosity"] > 0))
+
+        # Test metrics are only reported for the final model.
+        visible_metrics = {
+            name: value for name, value in metrics.items() if not name.startswith("test:")
+        }
+        line = format_metrics_line(f"[{state['rounds']}]", visible_metrics)
+        self.job.report(
+            state["rounds"], visible_metrics, line * (self.job.settings["verbosity"] > 0)
+        )
+
         name, sign = next(
-            (f"{a}:{b}", 1 if up else -1) for a, b, _, up, *_ in results if b == self.watched
+            (f"{dataset}:{metric}", 1 if is_higher_better else -1)
+            for dataset, metric, _, is_higher_better, *_ in results
+            if metric == self.watched
         )
         is_first = not (self.patience and state["metrics"])
         if is_first or sign * metrics[name] > sign * state["metrics"][name]:
             state |= {"best": state["rounds"], "metrics": metrics}
         elif state["rounds"] - state["best"] >= self.patience:
             raise lightgbm.callback.EarlyStopException(state["best"] - 1, results)
+
         if state["rounds"] < self.job.settings["num_boost_round"]:
             self.is_stopped = any(self.peers.gather(self.job.is_stopping()))
         is_due = self.is_stopped or time.monotonic() - self.saved > CHECKPOINT_SECONDS
         if is_due and self.is_saving and self.job.rank == 0:
-            more = {"model": round_.model.model_to_string(), "identity": self.identity}
-            part = self.path.with_suffix(".part")
-            part.write_text(json.dumps(state | more))
-            part.replace(self.path)
+            extra_state = {"model": round_.model.model_to_string(), "identity": self.identity}
+            temp_path = self.path.with_suffix(".part")
+            temp_path.write_text(json.dumps(state | extra_state))
+            temp_path.replace(self.path)
             self.saved = time.monotonic()
+
         if self.is_stopped:
             self.job.say(
                 f"stopped at round {state['rounds']}" + ", checkpoint saved" * self.is_saving
@@ -117,19 +157,24 @@ class Progress:
 
 
 def train(job: Job) -> None:
-    settings, peers = job.settings, Peers(job.rank, job.count)
-    named = dict.fromkeys([settings["metric"], trees.tuned_metric(job)])
-    metrics = [name for name in named if name and name not in ("accuracy", "r2")]
-    implied = tables.CLASSES if metrics else None
-    is_regression = settings["objective"] or named.keys() & {*AMOUNTS, "r2"}
-    implied = tables.NUMBERS if is_regression else implied
-    problem = trees.Problem(job, implied, peers.gather)
-    parameters, rows = parameters_of(job, len(problem.classes), metrics), problem.train
-    has_patience = problem.validation and settings["boosting"] != "dart"
-    patience = max(0, settings["early_stopping_rounds"]) if has_patience else 0
-    # Before the instances meet in `Progress`, so that all obey a later stop in the same way.
+    settings = job.settings
+    peers = Peers(job.rank, job.count)
+    requested_metrics = dict.fromkeys([settings["metric"], trees.tuned_metric(job)])
+    metrics = [name for name in requested_metrics if name and name not in ("accuracy", "r2")]
+    implied_label_kind = tables.CLASSES if metrics else None
+    is_regression = settings["objective"] or requested_metrics.keys() & {*REGRESSION_METRICS, "r2"}
+    implied_label_kind = tables.NUMBERS if is_regression else implied_label_kind
+    problem = trees.TabularProblem(job, implied_label_kind, peers.gather)
+
+    parameters = build_params(job, len(problem.classes), metrics)
+    rows = problem.train
+    can_stop_early = problem.validation and settings["boosting"] != "dart"
+    patience = max(0, settings["early_stopping_rounds"]) if can_stop_early else 0
+
+    # Do this before the instances synchronize below, so that all handle a later stop the same way.
     job.defer_stop()
-    progress = Progress(problem, peers, parameters["metric"][0], patience)
+    progress = ProgressCallback(problem, peers, parameters["metric"][0], patience)
+
     if job.count > 1:
         learner = parameters["tree_learner"].replace("serial", "data")
         if learner == "feature" and problem.is_sharded:
@@ -137,43 +182,46 @@ def train(job: Job) -> None:
         if learner != "feature" and not problem.is_sharded:
             rows = rows[job.rank :: job.count]
         parameters |= peers.network() | {"tree_learner": learner, "pre_partition": True}
+
     categorical = problem.preparation.categorical()
     data = lightgbm.Dataset(rows.features, rows.labels, categorical_feature=categorical)
-    measured = problem.measured()
-    former = progress.state["model"]
+    eval_sets = problem.evaluation_sets()
+    previous_model = progress.state["model"]
     booster = lightgbm.train(
-        # The library's own lines of information say little.
+        # Hide LightGBM's info messages, which add little.
         parameters | {"verbosity": parameters["verbosity"] if parameters["verbosity"] > 1 else -1},
         data,
         settings["num_boost_round"] - progress.state["rounds"],
         valid_sets=[
-            data if held is rows else data.create_valid(held.features, held.labels)
-            for held in measured.values()
+            data if eval_rows is rows else data.create_valid(eval_rows.features, eval_rows.labels)
+            for eval_rows in eval_sets.values()
         ],
-        valid_names=list(measured),
-        init_model=former and lightgbm.Booster(model_str=former),
+        valid_names=list(eval_sets),
+        init_model=previous_model and lightgbm.Booster(model_str=previous_model),
         callbacks=[progress],
         keep_training_booster=True,
     )
+
     if job.rank == 0:
         job.say(f"keeping the model of round [{progress.state['best']}]")
-        text = booster.model_to_string(num_iteration=progress.state["best"])
-        (job.model / MODEL).write_text(text)
-        kept = lightgbm.Booster(model_str=text)
+        model_text = booster.model_to_string(num_iteration=progress.state["best"])
+        (job.model / MODEL_FILE).write_text(model_text)
+        best_booster = lightgbm.Booster(model_str=model_text)
         if job.is_requested:
-            # Programs for SageMaker load this file with joblib.
-            (job.model / "model.pkl").write_bytes(pickle.dumps(kept))
+            # Code written for SageMaker loads this file with joblib.
+            (job.model / "model.pkl").write_bytes(pickle.dumps(best_booster))
         problem.finish(
             progress.state["rounds"],
             progress.state["metrics"],
-            lambda features: predict(kept, features, problem.preparation, job.threads),
-            kept.feature_importance("gain"),
+            lambda features: predict(best_booster, features, problem.preparation, job.threads),
+            best_booster.feature_importance("gain"),
             {"mae": "l1"},
         )
+
     if progress.is_stopped:
-        # The others wait for the model.
+        # The other ranks wait until rank 0 has saved the model.
         peers.gather(None)
-        sys.exit(STOPPED)
+        sys.exit(STOPPED_EXIT_CODE)
 
 
 try:

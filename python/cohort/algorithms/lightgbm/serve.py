@@ -1,4 +1,4 @@
-"""Answers with a model of LightGBM."""
+"""Serves a LightGBM model."""
 
 from pathlib import Path
 from typing import Any
@@ -6,23 +6,25 @@ from typing import Any
 import lightgbm
 import numpy
 
-from ..answers import Trees
+from ..answers import TreeModelHandler
 from ..preparation import Preparation
 
-MODEL = "model.txt"
-# Threads cost more than they save for fewer rows.
-MANY_ROWS = 256
+MODEL_FILE = "model.txt"
+# Below this size, threads cost more than they save.
+LARGE_BATCH_ROWS = 256
 
 
-def predict(booster: Any, features: Any, preparation: Preparation, threads: int) -> Any:
-    found = booster.predict(features, num_threads=threads)
-    is_binary = preparation.classes and found.ndim == 1
-    return numpy.column_stack([1 - found, found]) if is_binary else found
+def predict(
+    booster: lightgbm.Booster, features: numpy.ndarray, preparation: Preparation, threads: int
+) -> Any:
+    outputs = booster.predict(features, num_threads=threads)
+    is_binary = preparation.classes and outputs.ndim == 1
+    return numpy.column_stack([1 - outputs, outputs]) if is_binary else outputs
 
 
-class Served(Trees):
+class Served(TreeModelHandler):
     def load(self, folder: Path) -> Any:
-        return lightgbm.Booster(model_file=folder / MODEL)
+        return lightgbm.Booster(model_file=folder / MODEL_FILE)
 
-    def predict(self, data: Any, model: Any) -> Any:
-        return predict(model, data, self.preparation, int(len(data) < MANY_ROWS))
+    def predict(self, data: numpy.ndarray, model: lightgbm.Booster) -> Any:
+        return predict(model, data, self.preparation, int(len(data) < LARGE_BATCH_ROWS))

@@ -1,5 +1,5 @@
 """The Neural Topic Model: the variational document model of Miao, Yu and Blunsom (2016)."""
 
-from .. import wait_passively
+from .. import disable_openmp_spinning
 
-wait_passively()
+disable_openmp_spinning()

@@ -1,4 +1,4 @@
-"""Trains."""
+"""The Neural Topic Model training entry point."""
 
 from __future__ import annotations
 
@@ -9,84 +9,99 @@ from typing import Any
 import numpy
 import torch
 
-from ...files import Refusal
+from ...files import InputError
 from .. import loop
 from ..job import Job
 from ..topics import summary
 from ..topics.counts import Corpus
-from .network import Network, blocks, dense
+from .network import NeuralTopicModel, dense_blocks, to_dense_tensor
 
-LAYER_MIN = 64
-# The loss can stand still at first, until the encoder and the topics have found each other.
-STEPS_MIN = 200
+MIN_LAYER_SIZE = 64
+# Delays early stopping, because the loss can plateau until the encoder and the decoder align.
+MIN_STEPS = 200
 
 
-def layers_of(text: str, topics: int) -> list[int]:
+def parse_layer_sizes(text: str, topics: int) -> list[int]:
     if text.lower() in ("auto", ""):
-        return [max(LAYER_MIN, times * topics) for times in (3, 2)]
-    cells = text.strip("[] ").replace(",", " ").split()
-    if not all(cell.isdecimal() and int(cell) for cell in cells):
-        raise Refusal(f"encoder_layers is {text!r}, expected auto or sizes such as 100,50")
-    return list(map(int, cells))
+        return [max(MIN_LAYER_SIZE, multiplier * topics) for multiplier in (3, 2)]
+
+    sizes = text.strip("[] ").replace(",", " ").split()
+    if not all(size.isdecimal() and int(size) for size in sizes):
+        raise InputError(f"encoder_layers is {text!r}, expected auto or sizes such as 100,50")
+    return list(map(int, sizes))
 
 
 def train(job: Job) -> None:
-    corpus, given = Corpus(job), job.settings
-    counts, topics = corpus.counts["train"], given["num_topics"]
-    sizes = [corpus.width, *layers_of(given["encoder_layers"], topics)]
-    shape = (sizes, topics, given["encoder_layers_activation"], given["batch_norm"])
-    network = Network(*shape)
-    # The topics need only learn how documents differ from the frequencies of the words.
+    corpus = Corpus(job)
+    settings = job.settings
+    counts = corpus.counts["train"]
+    topics = settings["num_topics"]
+    sizes = [corpus.width, *parse_layer_sizes(settings["encoder_layers"], topics)]
+    network_args = (sizes, topics, settings["encoder_layers_activation"], settings["batch_norm"])
+    network = NeuralTopicModel(*network_args)
+
+    # Start from the corpus word frequencies, so that topics only have to learn deviations from them.
     network.decoder.weight.data *= 0.1
     network.decoder.bias.data.copy_(torch.from_numpy(numpy.log1p(counts.sum(axis=0).A1)))
-    drawn = math.ceil(counts.shape[0] * given["sub_sample"])
-    steps = math.ceil(drawn / given["mini_batch_size"])
-    if given["batch_norm"] and drawn // steps < 2:
-        raise Refusal("a batch has 1 document, but batch_norm needs 2; raise mini_batch_size")
-    optimizer = loop.optimizer(job, given["optimizer"], network.to(loop.device()))
-    training = loop.Loop(job, network, optimizer)
+
+    documents_per_epoch = math.ceil(counts.shape[0] * settings["sub_sample"])
+    steps = math.ceil(documents_per_epoch / settings["mini_batch_size"])
+    if settings["batch_norm"] and documents_per_epoch // steps < 2:
+        raise InputError("a batch has 1 document, but batch_norm needs 2; raise mini_batch_size")
+
+    optimizer = loop.build_optimizer(job, settings["optimizer"], network.to(loop.device()))
+    training = loop.TrainingLoop(job, network, optimizer)
     state = training.state
 
-    def batches(dice: random.Random) -> Any:
-        order = numpy.random.default_rng(dice.getrandbits(64)).permutation(counts.shape[0])
-        return numpy.array_split(order[:drawn], steps)
+    def batches(rng: random.Random) -> Any:
+        order = numpy.random.default_rng(rng.getrandbits(64)).permutation(counts.shape[0])
+        return numpy.array_split(order[:documents_per_epoch], steps)
 
-    def measure(name: str) -> dict[str, float]:
-        if (own := corpus.counts.get(name)) is None:
+    def evaluate(name: str) -> dict[str, float]:
+        if (channel_counts := corpus.counts.get(name)) is None:
             return {}
-        # The same noise each time, so that epochs can be compared.
-        dice = torch.Generator().manual_seed(0)
+        # Use fixed noise, so that epochs are comparable.
+        rng = torch.Generator().manual_seed(0)
         with torch.no_grad():
-            total = sum(network.eval().loss(it, dice).item() for it in blocks(own))
-        return {f"{name}:total_loss": total / own.shape[0]}
+            total = sum(network.eval().loss(it, rng).item() for it in dense_blocks(channel_counts))
+        return {f"{name}:total_loss": total / channel_counts.shape[0]}
 
     for rows in training.batches(batches):
-        loss = network.loss(dense(counts[rows]))
-        scaled = loss * (given["rescale_gradient"] / len(rows))
-        training.learn(scaled, {"loss": loss.item()}, given["clip_gradient"] or 0)
-        if not state["done"]:
-            metrics = {"train:total_loss": state["sums"]["loss"] / drawn, **measure("validation")}
-            *_, watched = metrics.values()
-            training.report(state["epochs"], metrics, watched, watched * given["tolerance"])
-            is_stuck = (
-                state["waited"] >= given["num_patience_epochs"] and state["step"] >= STEPS_MIN
-            )
-            state["is_over"] = is_stuck or state["epochs"] == given["epochs"]
+        loss = network.loss(to_dense_tensor(counts[rows]))
+        scaled_loss = loss * (settings["rescale_gradient"] / len(rows))
+        training.optimizer_step(scaled_loss, {"loss": loss.item()}, settings["clip_gradient"] or 0)
 
-    def draw(at: int) -> list[Any]:
-        if tested := measure("test"):
-            job.report(at, tested)
-        words = (network.loads() @ network.axes).T.cpu().numpy()
-        # A topic gains weight only against the others, even one whose own axis is unused.
-        words -= words.mean(axis=0)
-        return summary.describe(corpus, words, network.mixtures(summary.sample(counts)))
+        if not state["done"]:
+            metrics = {
+                "train:total_loss": state["sums"]["loss"] / documents_per_epoch,
+                **evaluate("validation"),
+            }
+            *_, stopping_loss = metrics.values()
+            training.report(
+                state["epochs"], metrics, stopping_loss, stopping_loss * settings["tolerance"]
+            )
+            has_plateaued = (
+                state["waited"] >= settings["num_patience_epochs"] and state["step"] >= MIN_STEPS
+            )
+            state["is_over"] = has_plateaued or state["epochs"] == settings["epochs"]
+
+    def build_charts(report_step: int) -> list[Any]:
+        if test_metrics := evaluate("test"):
+            job.report(report_step, test_metrics)
+        topic_words = (network.loads() @ network.axes).T.cpu().numpy()
+        # Center across topics, because a topic's weight is only relative to the others, even if its own axis is
+        # unused.
+        topic_words -= topic_words.mean(axis=0)
+        return summary.summarize_topics(
+            corpus, topic_words, network.mixtures(summary.sample_documents(counts))
+        )
 
     def save() -> None:
         network.find_topics()
         corpus.save()
-        loop.save(job.model, network, shape)
+        loop.save(job.model, network, network_args)
 
-    training.finish(save, draw)
+    training.finish(save, build_charts)
 
 
 loop.main(__package__, train)

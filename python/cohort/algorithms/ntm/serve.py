@@ -1,18 +1,23 @@
-"""Answers a document with the weights of the topics."""
+"""Serves the Neural Topic Model, which returns each document's topic weights."""
+
+from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..loop import load
-from ..topics.counts import Topics
-from .network import Network
+from ..topics.counts import TopicModelHandler
+from .network import NeuralTopicModel
+
+if TYPE_CHECKING:
+    from scipy import sparse
 
 
-class Served(Topics):
+class Served(TopicModelHandler):
     field = "topic_weights"
 
     def load(self, folder: Path) -> Any:
-        return load(folder, Network)
+        return load(folder, NeuralTopicModel)
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: sparse.csr_matrix, model: NeuralTopicModel) -> Any:
         return model.mixtures(data)

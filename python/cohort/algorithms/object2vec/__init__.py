@@ -1,5 +1,5 @@
-"""Object2Vec: two encoders of sequences, and a network that compares their vectors."""
+"""Object2Vec: two sequence encoders, and a network that compares their embeddings."""
 
-from .. import wait_passively
+from .. import disable_openmp_spinning
 
-wait_passively()
+disable_openmp_spinning()

@@ -1,4 +1,4 @@
-"""Trains."""
+"""The Object2Vec training entry point."""
 
 from __future__ import annotations
 
@@ -8,92 +8,113 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-from ...files import Refusal
+from ...files import InputError
 from .. import loop, sequences
 from ..job import Job
-from ..results import Measured
-from .data import Pairs, pretrain
-from .network import Network
+from ..results import Evaluation
+from .data import PairDataset, load_pretrained_embeddings
+from .network import Object2VecNetwork
 
 
-def complete(job: Job) -> None:
-    """Gives the second encoder what it takes from the first."""
-    given = job.settings
+def inherit_encoder_settings(job: Job) -> None:
+    """Fills in the settings that the second encoder inherits from the first."""
+    settings = job.settings
     for key in ("max_seq_len", "vocab_size"):
-        given[f"enc1_{key}"] = given[f"enc1_{key}"] or given[f"enc0_{key}"]
-    if given["enc1_network"] != "enc0":
+        settings[f"enc1_{key}"] = settings[f"enc1_{key}"] or settings[f"enc0_{key}"]
+    if settings["enc1_network"] != "enc0":
         return
+
     for key in ("network", "layers", "cnn_filter_width", "token_embedding_dim"):
-        own, first = f"enc1_{key}", given[f"enc0_{key}"]
-        if own in job.given and given[own] not in (first, "enc0"):
-            job.say(f"hyperparameter `{own}` has no effect, because enc1_network is enc0")
-        given[own] = first
+        enc1_key = f"enc1_{key}"
+        enc0_value = settings[f"enc0_{key}"]
+        if enc1_key in job.given and settings[enc1_key] not in (enc0_value, "enc0"):
+            job.say(f"hyperparameter `{enc1_key}` has no effect, because enc1_network is enc0")
+        settings[enc1_key] = enc0_value
 
 
-def create(job: Job, labels: Any) -> Any:
-    given = job.settings
-    if labels.min() == labels.max() and not (labels[0] and given["negative_sampling_rate"]):
+def create_network(job: Job, labels: Any) -> Any:
+    settings = job.settings
+    if labels.min() == labels.max() and not (labels[0] and settings["negative_sampling_rate"]):
         advice = "add pairs with another label, or use the label 1 and negative_sampling_rate"
-        raise Refusal(f"all pairs of channel train have the label {labels[0]}; {advice}")
-    network = Network(given)
-    for at, encoder in enumerate(network.encoders):
-        if given[f"enc{at}_pretrained_embedding_file"]:
-            pretrain(job, f"enc{at}", encoder.embedding.weight)
+        raise InputError(f"all pairs of channel train have the label {labels[0]}; {advice}")
+
+    network = Object2VecNetwork(settings)
+    for side, encoder in enumerate(network.encoders):
+        if settings[f"enc{side}_pretrained_embedding_file"]:
+            load_pretrained_embeddings(job, f"enc{side}", encoder.embedding.weight)
     if network.is_regression:
         network.head[-1].bias.data.fill_(float(labels.mean()))
     return network.to(loop.device())
 
 
-def judge(network: Network, outputs: Any, labels: Any) -> dict[str, Any]:
-    """Means over the pairs. The first is the loss."""
+def compute_metrics(
+    network: Object2VecNetwork, outputs: torch.Tensor, labels: torch.Tensor
+) -> dict[str, Any]:
+    """Returns metrics averaged over the pairs. The first entry is the loss."""
     if network.is_regression:
         return {"mean_squared_error": functional.mse_loss(outputs[:, 0], labels)}
-    right = (outputs.argmax(1) == labels).float().mean()
-    return {"cross_entropy": functional.cross_entropy(outputs, labels), "accuracy": right}
+    accuracy = (outputs.argmax(1) == labels).float().mean()
+    return {"cross_entropy": functional.cross_entropy(outputs, labels), "accuracy": accuracy}
 
 
-def measure(network: Network, name: str, pairs: Pairs) -> tuple[dict[str, float], Measured]:
-    # Without negative pairs, a model that always says 1 would be the best.
+def measure(
+    network: Object2VecNetwork, name: str, pairs: PairDataset
+) -> tuple[dict[str, float], Evaluation]:
+    # Without negative pairs, a model that always predicts 1 would score best.
     rows = pairs.rows(network.given["negative_sampling_rate"] * int(pairs.labels.all()), 0)
-    outputs, labels = network.eval().apply_to(pairs.sides, rows), torch.from_numpy(rows[2])
-    metrics = {f"{name}:{key}": it.item() for key, it in judge(network, outputs, labels).items()}
+    outputs = network.eval().apply_to(pairs.sides, rows)
+    labels = torch.from_numpy(rows[2])
+    metrics = {
+        f"{name}:{key}": it.item() for key, it in compute_metrics(network, outputs, labels).items()
+    }
     scores = outputs[:, 0] if network.is_regression else outputs.softmax(1)
-    return metrics, Measured(name, labels.numpy(), scores.numpy())
+    return metrics, Evaluation(name, labels.numpy(), scores.numpy())
 
 
 def train(job: Job) -> None:
-    complete(job)
-    data = {it: Pairs(job, it) for it in ("train", "validation", "test") if it in job.channels}
-    given, pairs, network = job.settings, data["train"], create(job, data["train"].labels)
-    run = loop.Loop(job, network, loop.optimizer(job, given["optimizer"], network))
+    inherit_encoder_settings(job)
+    data = {
+        it: PairDataset(job, it) for it in ("train", "validation", "test") if it in job.channels
+    }
+    settings = job.settings
+    pairs = data["train"]
+    network = create_network(job, data["train"].labels)
+    training = loop.TrainingLoop(
+        job, network, loop.build_optimizer(job, settings["optimizer"], network)
+    )
 
-    def of_epoch(dice: random.Random) -> list[Any]:
-        rows = pairs.rows(given["negative_sampling_rate"], dice.getrandbits(64))
-        lengths = sum(it.lengths[rows[at]] for at, it in pairs.sides.items())
-        size, width = given["mini_batch_size"], given["bucket_width"]
-        return [(rows, it) for it in sequences.groups(lengths, size, width, dice)]
+    def batches_for_epoch(rng: random.Random) -> list[Any]:
+        rows = pairs.rows(settings["negative_sampling_rate"], rng.getrandbits(64))
+        lengths = sum(it.lengths[rows[side]] for side, it in pairs.sides.items())
+        size = settings["mini_batch_size"]
+        width = settings["bucket_width"]
+        return [(rows, it) for it in sequences.groups(lengths, size, width, rng)]
 
-    for rows, group in run.batches(of_epoch):
-        outputs = network({at: it.take(rows[at][group]) for at, it in pairs.sides.items()})
-        means = judge(network, outputs, torch.from_numpy(rows[2][group]).to(outputs.device))
+    for rows, group in training.batches(batches_for_epoch):
+        outputs = network({side: it.take(rows[side][group]) for side, it in pairs.sides.items()})
+        means = compute_metrics(
+            network, outputs, torch.from_numpy(rows[2][group]).to(outputs.device)
+        )
         sums = {f"train:{key}": it.item() * len(group) / len(rows[2]) for key, it in means.items()}
-        run.learn(next(iter(means.values())), sums)
-        if not (state := run.state)["done"]:
-            held = data.get("validation")
-            found = measure(network, "validation", held)[0] if held else {}
-            loss, gain = next(iter(found.values()), None), given["early_stopping_tolerance"]
-            run.report(state["epochs"], state["sums"] | found, loss, gain)
-            has_waited = state["waited"] >= given["early_stopping_patience"]
-            state["is_over"] = has_waited or state["epochs"] == given["epochs"]
+        training.optimizer_step(next(iter(means.values())), sums)
 
-    def draw(at: int) -> list[Any]:
+        if not (state := training.state)["done"]:
+            validation = data.get("validation")
+            validation_metrics = measure(network, "validation", validation)[0] if validation else {}
+            loss = next(iter(validation_metrics.values()), None)
+            min_delta = settings["early_stopping_tolerance"]
+            training.report(state["epochs"], state["sums"] | validation_metrics, loss, min_delta)
+            is_out_of_patience = state["waited"] >= settings["early_stopping_patience"]
+            state["is_over"] = is_out_of_patience or state["epochs"] == settings["epochs"]
+
+    def build_charts(report_step: int) -> list[Any]:
         name = [*data][-1]
-        metrics, measured = measure(network, name, data[name])
+        metrics, evaluation = measure(network, name, data[name])
         if name == "test":
-            job.report(at, metrics)
-        return measured.drawn([str(it) for it in range(given["num_classes"])])
+            job.report(report_step, metrics)
+        return evaluation.build_charts([str(it) for it in range(settings["num_classes"])])
 
-    run.finish(lambda: loop.save(job.model, network, [given]), draw)
+    training.finish(lambda: loop.save(job.model, network, [settings]), build_charts)
 
 
 loop.main(__package__, train)

@@ -1,4 +1,4 @@
-"""Reads pairs, and pretrained vectors of tokens."""
+"""Reads Object2Vec's sequence pairs and pretrained token embeddings."""
 
 from __future__ import annotations
 
@@ -7,73 +7,104 @@ from typing import Any
 import numpy
 import torch
 
-from ...files import Refusal
-from ..images.sources import lines, parse_json
+from ...files import InputError
+from ..images.sources import parse_json, read_lines
 from ..job import Job
-from ..sequences import Sequences, checked, vocabulary
+from ..sequences import TokenSequences, read_vocabulary, validate_tokens
 
 
-class Pairs:
+class PairDataset:
     def __init__(self, job: Job, name: str) -> None:
-        given, labels, cut = job.settings, [], 0
-        is_class, count = given["output_layer"] == "softmax", given["num_classes"]
+        settings = job.settings
+        labels = []
+        truncated_count = 0
+        is_classification = settings["output_layer"] == "softmax"
+        class_count = settings["num_classes"]
         sides: list[list[list[int]]] = [[], []]
-        limits = [(given[f"enc{at}_vocab_size"], given[f"enc{at}_max_seq_len"]) for at in (0, 1)]
-        for place, line in lines(job.channels[name].files()):
-            row = parse_json(line, place)
+        limits = [
+            (settings[f"enc{side}_vocab_size"], settings[f"enc{side}_max_seq_len"])
+            for side in (0, 1)
+        ]
+
+        for location, line in read_lines(job.channels[name].files()):
+            row = parse_json(line, location)
             if not isinstance(row, dict) or not row.keys() >= {"in0", "in1", "label"}:
                 expected = '{"in0": [3, 17], "in1": [5], "label": 1}'
-                raise Refusal(f"{place}: found {line[:60]!r}, expected such as {expected}")
-            for at, (size, length) in enumerate(limits):
-                tokens = checked(row[f"in{at}"], size, f"{place}: in{at}")
-                sides[at].append(tokens[:length])
-                cut += len(tokens) > length
+                raise InputError(f"{location}: found {line[:60]!r}, expected such as {expected}")
+
+            for side, (vocab_size, max_length) in enumerate(limits):
+                tokens = validate_tokens(row[f"in{side}"], vocab_size, f"{location}: in{side}")
+                sides[side].append(tokens[:max_length])
+                truncated_count += len(tokens) > max_length
+
             label = row["label"]
             is_number = type(label) in (int, float) and abs(label) < 1e18
-            if not is_number or (is_class and label not in range(count)):
-                other = "for amounts, set output_layer to mean_squared_error"
+            if not is_number or (is_classification and label not in range(class_count)):
+                hint = "for amounts, set output_layer to mean_squared_error"
                 expected = (
-                    f"a class below num_classes, {count}; {other}" if is_class else "a number"
+                    f"a class below num_classes, {class_count}; {hint}"
+                    if is_classification
+                    else "a number"
                 )
-                raise Refusal(f"{place}: found the label {label!r:.40}, expected {expected}")
+                raise InputError(f"{location}: found the label {label!r:.40}, expected {expected}")
             labels.append(label)
+
         if not labels:
-            raise Refusal(f"channel {name} has no pairs, expected JSON Lines")
-        note = f"; {cut} sequences are cut to their max_seq_len" * bool(cut)
+            raise InputError(f"channel {name} has no pairs, expected JSON Lines")
+        note = f"; {truncated_count} sequences are cut to their max_seq_len" * bool(truncated_count)
         job.say(f"channel {name}: {len(labels)} pairs{note}")
-        self.sides = dict(enumerate(map(Sequences, sides)))
-        self.labels = numpy.array(labels, numpy.int64 if is_class else numpy.float32)
 
-    def rows(self, rate: int, seed: int) -> tuple[Any, Any, Any]:
-        """Left rows, right rows and labels, with `rate` random pairs for each whose label is not 0."""
-        own, extra = numpy.arange(len(self.labels)), self.labels.nonzero()[0].repeat(rate)
-        others = numpy.random.default_rng(seed).integers(len(own), size=len(extra))
-        labels = numpy.pad(self.labels, (0, len(extra)))
-        return numpy.append(own, extra), numpy.append(own, others), labels
+        self.sides = dict(enumerate(map(TokenSequences, sides)))
+        self.labels = numpy.array(labels, numpy.int64 if is_classification else numpy.float32)
+
+    def rows(self, negative_rate: int, seed: int) -> tuple[Any, Any, Any]:
+        """Returns (left indices, right indices, labels), adding `negative_rate` random pairs per nonzero label."""
+        pair_indices = numpy.arange(len(self.labels))
+        negative_left = self.labels.nonzero()[0].repeat(negative_rate)
+        negative_right = numpy.random.default_rng(seed).integers(
+            len(pair_indices), size=len(negative_left)
+        )
+        labels = numpy.pad(self.labels, (0, len(negative_left)))
+        return (
+            numpy.append(pair_indices, negative_left),
+            numpy.append(pair_indices, negative_right),
+            labels,
+        )
 
 
-def pretrain(job: Job, name: str, weight: Any) -> None:
-    """Copies vectors in GloVe's format from the channel auxiliary."""
-    channel, paths = job.channels.get("auxiliary"), []
+def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> None:
+    """Copies GloVe-format embeddings from the `auxiliary` channel into `weight`."""
+    channel = job.channels.get("auxiliary")
+    paths = []
     for key in (f"{name}_vocab_file", f"{name}_pretrained_embedding_file"):
         paths += [it for it in channel.files() if it.name == job.settings[key]] if channel else []
         if not paths or paths[-1].name != job.settings[key]:
-            raise Refusal(f"{key} is {job.settings[key]!r}, expected a file of channel auxiliary")
-    words, (size, width), found = vocabulary(paths[0]), weight.shape, set()
+            raise InputError(
+                f"{key} is {job.settings[key]!r}, expected a file of channel auxiliary"
+            )
+
+    words, (vocab_size, embedding_dim), matched_words = (
+        read_vocabulary(paths[0]),
+        weight.shape,
+        set(),
+    )
     with paths[-1].open(encoding="utf-8-sig", errors="replace") as file:
-        for number, line in enumerate(file, 1):
-            # Some words of GloVe have spaces.
-            word, *cells = line.rstrip().rsplit(" ", width)
-            if words.get(word, size) >= size or (number == 1 and len(cells) == 1):
+        for line_number, line in enumerate(file, 1):
+            # Split from the right, because some GloVe tokens contain spaces.
+            word, *cells = line.rstrip().rsplit(" ", embedding_dim)
+            if words.get(word, vocab_size) >= vocab_size or (line_number == 1 and len(cells) == 1):
                 continue
             try:
-                weight.data[words[word]] = torch.tensor([*map(float, cells)]).reshape(width)
+                weight.data[words[word]] = torch.tensor([*map(float, cells)]).reshape(embedding_dim)
             except (ValueError, RuntimeError):
-                expected = f"a word and {width} numbers, as {name}_token_embedding_dim says"
-                raise Refusal(f"{paths[-1].name}, line {number}: expected {expected}") from None
-            found.add(word)
-    said = f"{paths[-1].name} has vectors of {width} numbers for {len(found)} of {len(words)} words"
-    if not found:
-        raise Refusal(f"{said}; check {name}_token_embedding_dim and {name}_vocab_file")
-    job.say(f"{name}: {said}")
+                expected = f"a word and {embedding_dim} numbers, as {name}_token_embedding_dim says"
+                raise InputError(
+                    f"{paths[-1].name}, line {line_number}: expected {expected}"
+                ) from None
+            matched_words.add(word)
+
+    summary = f"{paths[-1].name} has vectors of {embedding_dim} numbers for {len(matched_words)} of {len(words)} words"
+    if not matched_words:
+        raise InputError(f"{summary}; check {name}_token_embedding_dim and {name}_vocab_file")
+    job.say(f"{name}: {summary}")
     weight.requires_grad_(not job.settings[f"{name}_freeze_pretrained_embedding"])

@@ -1,43 +1,54 @@
-"""Answers a pair with its scores, and one side of a pair with its vector."""
+"""Serves Object2Vec, which returns scores for a pair, or the embedding of a single sequence."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-from ...files import Refusal
-from ...serving.defaults import Defaults
-from ...serving.formats import Answer, Refused
+from ...files import InputError
+from ...serving.defaults import DefaultHandlers
+from ...serving.formats import EncodedResponse, RequestError
 from .. import instances, loop
-from ..sequences import Sequences, checked
-from .network import Network
+from ..sequences import TokenSequences, validate_tokens
+from .network import Object2VecNetwork
 
 
-class Served(Defaults):
+class Served(DefaultHandlers):
     def load(self, folder: Path) -> Any:
-        return loop.load(folder, Network)
+        return loop.load(folder, Object2VecNetwork)
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        rows, sides = instances.rows(body, content_type), {}
-        for at in (0, 1):
-            found = [row.get(f"in{at}") if isinstance(row, dict) else None for row in rows]
-            size, most = (model.given[f"enc{at}_{it}"] for it in ("vocab_size", "max_seq_len"))
+    def decode(self, body: bytes, content_type: str, model: Object2VecNetwork) -> Any:
+        rows = instances.parse_instances(body, content_type)
+        sides = {}
+        for side in (0, 1):
+            token_lists = [row.get(f"in{side}") if isinstance(row, dict) else None for row in rows]
+            vocab_size, max_length = (
+                model.given[f"enc{side}_{it}"] for it in ("vocab_size", "max_seq_len")
+            )
             try:
-                if any(it is not None for it in found):
-                    places = (f"instance {it + 1}: in{at}" for it in range(len(rows)))
-                    pairs = zip(found, places, strict=True)
-                    sides[at] = Sequences([checked(it, size, place)[:most] for it, place in pairs])
-            except Refusal as error:
-                raise Refused(400, str(error)) from None
+                if any(it is not None for it in token_lists):
+                    locations = (f"instance {it + 1}: in{side}" for it in range(len(rows)))
+                    pairs = zip(token_lists, locations, strict=True)
+                    sides[side] = TokenSequences(
+                        [
+                            validate_tokens(it, vocab_size, location)[:max_length]
+                            for it, location in pairs
+                        ]
+                    )
+            except InputError as error:
+                raise RequestError(400, str(error)) from None
+
         if not sides:
-            raise Refused(400, 'expected such as {"instances": [{"in0": [3, 17], "in1": [5]}]}')
+            raise RequestError(
+                400, 'expected such as {"instances": [{"in0": [3, 17], "in1": [5]}]}'
+            )
         return sides
 
-    def predict(self, data: Any, model: Any) -> Any:
-        found = model.apply_to(data)
+    def predict(self, data: Any, model: Object2VecNetwork) -> Any:
+        outputs = model.apply_to(data)
         if len(data) == 1:
-            return {"embeddings": found}
-        return {"scores": found if model.is_regression else found.softmax(1)}
+            return {"embeddings": outputs}
+        return {"scores": outputs if model.is_regression else outputs.softmax(1)}
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+    def encode(self, prediction: Any, accept: str, model: Object2VecNetwork) -> EncodedResponse:
         return instances.answer(prediction, accept)

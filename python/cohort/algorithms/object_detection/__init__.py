@@ -1,1 +1,1 @@
-"""Object detection: FCOS of torchvision on a backbone of timm."""
+"""Object detection with torchvision's FCOS on a timm backbone."""

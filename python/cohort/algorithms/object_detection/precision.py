@@ -1,4 +1,4 @@
-"""Average precision, as COCO defines it for one threshold of the overlap."""
+"""COCO-style average precision at a single IoU threshold."""
 
 from __future__ import annotations
 
@@ -8,61 +8,80 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from ..images.sources import Key
+from ..images.sources import ClassKey
 from .objects import Box, Corners
 
-# The recalls at which the precision is read.
-LEVELS = [step * 0.01 for step in range(101)]
+# The recall values at which precision is sampled.
+RECALL_LEVELS = [step * 0.01 for step in range(101)]
 
 
-class Found(NamedTuple):
+class Detection(NamedTuple):
     key: int
     score: float
     corners: Corners
 
 
-# The class and score of a detection, and whether it is right.
-Verdict = tuple[int, float, bool]
+# A detection's class and score, and whether it is a true positive.
+DetectionMatch = tuple[int, float, bool]
 
 
-def overlap(found: Corners, true: Box) -> float:
-    """The intersection over the union, or for a crowd over the found box."""
-    left, top, right, bottom = true.corners
-    width = min(found[2], right) - max(found[0], left)
-    height = min(found[3], bottom) - max(found[1], top)
+def box_iou(predicted: Corners, ground_truth: Box) -> float:
+    """Returns intersection over union or, for a crowd, intersection over the predicted area."""
+    left, top, right, bottom = ground_truth.corners
+    width = min(predicted[2], right) - max(predicted[0], left)
+    height = min(predicted[3], bottom) - max(predicted[1], top)
     if width <= 0 or height <= 0:
         return 0.0
-    own, common = (found[2] - found[0]) * (found[3] - found[1]), width * height
-    return common / (own if true.is_ignored else own + (right - left) * (bottom - top) - common)
+
+    predicted_area = (predicted[2] - predicted[0]) * (predicted[3] - predicted[1])
+    intersection = width * height
+    return intersection / (
+        predicted_area
+        if ground_truth.is_ignored
+        else predicted_area + (right - left) * (bottom - top) - intersection
+    )
 
 
-def judge(found: Iterable[Found], boxes: Sequence[Box], threshold: float) -> list[Verdict]:
-    """Of one image. Each object counts once, for the most confident detection."""
-    free, verdicts = [box for box in boxes if not box.is_ignored], []
-    ignored = [box for box in boxes if box.is_ignored]
-    for key, score, corners in sorted(found, key=lambda one: -one.score):
-        near = [(overlap(corners, box), at) for at, box in enumerate(free) if box.key == key]
-        best, at = max(near, default=(0, 0))
-        if best >= threshold:
-            del free[at]
-        elif any(box.key == key and overlap(corners, box) >= threshold for box in ignored):
+def match_detections(
+    detections: Iterable[Detection], boxes: Sequence[Box], threshold: float
+) -> list[DetectionMatch]:
+    """Matches one image's detections to its boxes. Each box goes to the most confident detection."""
+    unmatched_boxes = [box for box in boxes if not box.is_ignored]
+    matches = []
+    ignored_boxes = [box for box in boxes if box.is_ignored]
+
+    for key, score, corners in sorted(detections, key=lambda detection: -detection.score):
+        overlaps = [
+            (box_iou(corners, box), index)
+            for index, box in enumerate(unmatched_boxes)
+            if box.key == key
+        ]
+        best_iou, index = max(overlaps, default=(0, 0))
+        if best_iou >= threshold:
+            del unmatched_boxes[index]
+        elif any(box.key == key and box_iou(corners, box) >= threshold for box in ignored_boxes):
             continue
-        verdicts.append((key, score, best >= threshold))
-    return verdicts
+        matches.append((key, score, best_iou >= threshold))
+    return matches
 
 
-def by_class(verdicts: Iterable[Verdict], boxes: Iterable[Box]) -> dict[Key, float]:
-    """The average precision of each class that has objects."""
+def average_precision_by_class(
+    matches: Iterable[DetectionMatch], boxes: Iterable[Box]
+) -> dict[ClassKey, float]:
+    """Returns the average precision of each class that has ground truth boxes."""
     counts = Counter(box.key for box in boxes if not box.is_ignored)
-    hits: dict[Key, list[bool]] = defaultdict(list)
-    for number, _, is_right in sorted(verdicts, key=lambda one: -one[1]):
-        hits[number].append(is_right)
-    found = {}
+    hits: dict[ClassKey, list[bool]] = defaultdict(list)
+    for class_id, _, is_correct in sorted(matches, key=lambda match: -match[1]):
+        hits[class_id].append(is_correct)
+
+    average_precisions = {}
     for key, count in counts.items():
-        rights = list(itertools.accumulate(hits[key]))
-        recalls = [right / count for right in rights]
-        precisions = [right / number for number, right in enumerate(rights, 1)]
+        true_positives = list(itertools.accumulate(hits[key]))
+        recalls = [hit_count / count for hit_count in true_positives]
+        precisions = [hit_count / rank for rank, hit_count in enumerate(true_positives, 1)]
         # The best precision at this recall or a higher one.
-        best = [*itertools.accumulate([0.0, *reversed(precisions)], max)][::-1]
-        found[key] = sum(best[bisect.bisect_left(recalls, it)] for it in LEVELS) / len(LEVELS)
-    return found
+        interpolated = [*itertools.accumulate([0.0, *reversed(precisions)], max)][::-1]
+        average_precisions[key] = sum(
+            interpolated[bisect.bisect_left(recalls, it)] for it in RECALL_LEVELS
+        ) / len(RECALL_LEVELS)
+    return average_precisions

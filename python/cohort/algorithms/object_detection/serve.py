@@ -1,41 +1,51 @@
-"""Answers an image with the objects in it."""
+"""Serves an object detector, which returns the objects found in an image."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ...serving.defaults import Defaults
-from ...serving.formats import JSON, JSON_LINES, Answer, negotiate
+from ...serving.defaults import DefaultHandlers
+from ...serving.formats import JSON, JSON_LINES, EncodedResponse, negotiate
 from ..images import pixels, weights
-from ..images.sources import parameter
+from ..images.sources import content_type_parameter
 from .network import Detector
 
+if TYPE_CHECKING:
+    from PIL import Image
 
-class Served(Defaults):
+
+class Served(DefaultHandlers):
     def load(self, folder: Path) -> Any:
         return Detector.load(folder)
 
-    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        return pixels.of_request(body, content_type)
+    def decode(self, body: bytes, content_type: str, model: Detector) -> Any:
+        return pixels.decode_request(body, content_type)
 
-    def predict(self, data: Any, model: Any) -> Any:
+    def predict(self, data: Image.Image, model: Detector) -> Any:
         return data.size, model.detect(model.input(data)[None].to(weights.device()))[0]
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind, ((width, height), found) = negotiate(accept, (JSON, JSON_LINES)), prediction
-        answer: dict[str, Any] = {"prediction": [[float(key), it, *box] for key, it, box in found]}
-        if parameter(accept, "annotation") == "1":
+    def encode(self, prediction: Any, accept: str, model: Detector) -> EncodedResponse:
+        response_type = negotiate(accept, (JSON, JSON_LINES))
+        ((width, height), detections) = prediction
+        response: dict[str, Any] = {
+            "prediction": [[float(key), score, *box] for key, score, box in detections]
+        }
+        if content_type_parameter(accept, "annotation") == "1":
             boxes = [
                 {"class_id": key, "score": score}
                 | {"left": round(left * width), "width": round((right - left) * width)}
                 | {"top": round(top * height), "height": round((bottom - top) * height)}
-                for key, score, (left, top, right, bottom) in found
+                for key, score, (left, top, right, bottom) in detections
             ]
-            answer = {
+            response = {
                 "image_size": [{"width": width, "height": height, "depth": 3}],
                 "annotations": boxes,
-                "categories": [{"class_id": at, "name": it} for at, it in enumerate(model.names)],
+                "categories": [
+                    {"class_id": class_id, "name": name}
+                    for class_id, name in enumerate(model.names)
+                ],
             }
-        return json.dumps(answer) + "\n" * (kind == JSON_LINES), kind
+
+        return json.dumps(response) + "\n" * (response_type == JSON_LINES), response_type

@@ -1,1 +1,1 @@
-"""Fine-tunes a model of transformers to classes of texts or images."""
+"""Fine-tunes a Hugging Face Transformers model for text or image classification."""

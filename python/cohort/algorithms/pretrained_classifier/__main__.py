@@ -1,4 +1,4 @@
-"""Trains."""
+"""The fine-tuning entry point for pretrained classifiers."""
 
 from __future__ import annotations
 
@@ -11,73 +11,82 @@ import torch
 import transformers
 
 from ... import table
-from ...files import Refusal
+from ...files import InputError
 from .. import earlier, loop, pictures
 from ..image_classification import labels
 from ..images import pixels
-from ..images.sources import Classes, Files
+from ..images.sources import ChannelFiles, ClassIndex
 from ..job import Job
 
-# A class, and an image or the texts.
+# A class name, paired with an image or with a list of strings.
 Example = tuple[str, Any]
 
 
-def texts_of(job: Job, channel: str) -> list[Example]:
+def read_text_examples(job: Job, channel: str) -> list[Example]:
     files = job.channels[channel].files()
     if not files:
-        raise Refusal(f"channel {channel} is empty, expected a table such as data.csv")
-    found = table.read(files, None, rest="text", names=["label"])
-    for note in found.notes:
+        raise InputError(f"channel {channel} is empty, expected a table such as data.csv")
+
+    parsed_table = table.read(files, None, rest="text", names=["label"])
+    for note in parsed_table.notes:
         job.say(f"channel {channel}: {note}")
-    if len(found.names) not in (2, 3):
-        raise Refusal(
-            f"channel {channel}: found {len(found.names)} columns, expected a class and one or two texts"
+    if len(parsed_table.names) not in (2, 3):
+        raise InputError(
+            f"channel {channel}: found {len(parsed_table.names)} columns, expected a class and one or two texts"
         )
-    at = found.names.index("label") if "label" in found.names else 0
+
+    label_index = parsed_table.names.index("label") if "label" in parsed_table.names else 0
     examples = []
-    for number, row in enumerate(found.cells):
-        if not (label := row[at]):
-            raise Refusal(f"{found.place(number)}: the class is missing")
-        examples.append((label, [text or "" for text in row[:at] + row[at + 1 :]]))
+    for number, row in enumerate(parsed_table.cells):
+        if not (label := row[label_index]):
+            raise InputError(f"{parsed_table.place(number)}: the class is missing")
+        examples.append(
+            (label, [text or "" for text in row[:label_index] + row[label_index + 1 :]])
+        )
     return examples
 
 
-def images_of(job: Job, channel: str) -> list[Example]:
-    found = labels.of_folders(Files(job.channels, channel, "lst"))
-    return [(str(it.keys[0]), it.source) for it in found]
+def read_image_examples(job: Job, channel: str) -> list[Example]:
+    examples = labels.examples_from_folders(ChannelFiles(job.channels, channel, "lst"))
+    return [(str(it.keys[0]), it.source) for it in examples]
 
 
 def load(kind: Any, source: str, **options: Any) -> Any:
     try:
         return kind.from_pretrained(source, **options)
     except (OSError, ValueError) as error:
-        why = " ".join(str(error).split())[:300]
-        if "gated repo" in why:
-            why = "it is gated; accept its terms on the hub, and set HF_TOKEN"
-        raise Refusal(f"cannot load the model {source}: {why}") from None
+        reason = " ".join(str(error).split())[:300]
+        if "gated repo" in reason:
+            reason = "it is gated; accept its terms on the hub, and set HF_TOKEN"
+        raise InputError(f"cannot load the model {source}: {reason}") from None
 
 
-class Tuning:
+class FineTuner:
     def __init__(self, job: Job, source: str) -> None:
-        self.job, config = job, load(transformers.AutoConfig, source)
+        self.job = job
+        config = load(transformers.AutoConfig, source)
         self.is_image = type(config) in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
-        read = images_of if self.is_image else texts_of
+        read = read_image_examples if self.is_image else read_text_examples
         self.train = read(job, "train")
-        self.names = Classes([label for label, _ in self.train], {}, None).names
+        self.names = ClassIndex([label for label, _ in self.train], {}, None).names
         if not 2 <= len(self.names) <= max(20, len(self.train) // 2):
-            where = "" if self.is_image else "; the class is the first column, or that named label"
-            raise Refusal(
+            hint = "" if self.is_image else "; the class is the first column, or that named label"
+            raise InputError(
                 f"channel train: found {len(self.names)} classes in {len(self.train)} examples, "
-                f"expected at least 2, with several examples each{where}"
+                f"expected at least 2, with several examples each{hint}"
             )
-        self.numbers = {name: number for number, name in enumerate(self.names)}
+
+        self.class_ids = {name: number for number, name in enumerate(self.names)}
         self.validation = read(job, "validation") if "validation" in job.channels else self.split()
-        if unknown := sorted({label for label, _ in self.validation} - {*self.names}):
-            raise Refusal(f"channel validation: the class {unknown[0]!r:.40} is not in train")
+        if unknown_classes := sorted({label for label, _ in self.validation} - {*self.names}):
+            raise InputError(
+                f"channel validation: the class {unknown_classes[0]!r:.40} is not in train"
+            )
         job.say(
             f"{len(self.train)} examples for training and {len(self.validation)} for validation, "
             f"of {len(self.names)} classes: {', '.join(self.names):.200}"
         )
+
         processor, model = (
             (transformers.AutoImageProcessor, transformers.AutoModelForImageClassification)
             if self.is_image
@@ -88,27 +97,32 @@ class Tuning:
             model,
             source,
             id2label=dict(enumerate(self.names)),
-            label2id=self.numbers,
+            label2id=self.class_ids,
             problem_type="single_label_classification",
             ignore_mismatched_sizes=True,
             dtype=torch.float32,
         ).to(loop.device())
-        self.length = min(getattr(self.processor, "model_max_length", 512), 512)
+
+        self.max_length = min(getattr(self.processor, "model_max_length", 512), 512)
         if not self.is_image:
             sizes = (len(self.processor(*it, verbose=False).input_ids) for _, it in self.train)
-            if cut := sum(size > self.length for size in sizes):
-                job.say(f"{cut} examples are cut after {self.length} tokens")
+            if truncated_count := sum(token_count > self.max_length for token_count in sizes):
+                job.say(f"{truncated_count} examples are cut after {self.max_length} tokens")
 
     def split(self) -> list[Example]:
-        """Takes the same share of each class out of the training data."""
+        """Removes a stratified validation split from the training data, and returns it."""
         ratio = self.job.settings["validation_split_ratio"]
-        left = {it: int(n * ratio) for it, n in Counter(label for label, _ in self.train).items()}
-        both: tuple[list[Example], list[Example]] = [], []
+        remaining_quota = {
+            name: int(count * ratio)
+            for name, count in Counter(label for label, _ in self.train).items()
+        }
+        splits: tuple[list[Example], list[Example]] = [], []
         for example in random.Random(0).sample(self.train, len(self.train)):
-            left[example[0]] -= 1
-            both[left[example[0]] >= 0].append(example)
-        self.train = both[0]
-        return both[1]
+            remaining_quota[example[0]] -= 1
+            splits[remaining_quota[example[0]] >= 0].append(example)
+
+        self.train = splits[0]
+        return splits[1]
 
     def compute(self, batch: list[Example]) -> Any:
         if self.is_image:
@@ -116,67 +130,82 @@ class Tuning:
             inputs = self.processor(images, return_tensors="pt")
         else:
             columns = map(list, zip(*(texts for _, texts in batch), strict=True))
-            cut = {"padding": True, "truncation": True, "max_length": self.length}
-            inputs = self.processor(*columns, return_tensors="pt", **cut)
-        inputs["labels"] = torch.tensor([self.numbers[label] for label, _ in batch])
+            tokenizer_options = {"padding": True, "truncation": True, "max_length": self.max_length}
+            inputs = self.processor(*columns, return_tensors="pt", **tokenizer_options)
+
+        inputs["labels"] = torch.tensor([self.class_ids[label] for label, _ in batch])
         return self.network(**inputs.to(loop.device()))
 
     def validate(self, size: int) -> tuple[float, list[int], list[int]]:
-        """The mean loss, the true classes and the predicted ones."""
+        """Returns the mean loss, the true classes and the predicted classes."""
         self.network.eval()
-        loss, guesses = 0.0, []
+        loss = 0.0
+        predictions = []
         with torch.no_grad():
-            for at in range(0, len(self.validation), size):
-                found = self.compute(self.validation[at : at + size])
-                loss += found.loss.item() * len(found.logits) / len(self.validation)
-                guesses += found.logits.argmax(1).tolist()
-        return loss, [self.numbers[label] for label, _ in self.validation], guesses
+            for start in range(0, len(self.validation), size):
+                outputs = self.compute(self.validation[start : start + size])
+                loss += outputs.loss.item() * len(outputs.logits) / len(self.validation)
+                predictions += outputs.logits.argmax(1).tolist()
+        return loss, [self.class_ids[label] for label, _ in self.validation], predictions
 
     def optimizer(self) -> Any:
-        given, layers = self.job.settings, self.network.modules()
-        usual = 5e-4 if any(isinstance(it, torch.nn.BatchNorm2d) for it in layers) else 5e-5
-        if given["train_only_top_layer"]:
+        settings = self.job.settings
+        layers = self.network.modules()
+        default_rate = 5e-4 if any(isinstance(it, torch.nn.BatchNorm2d) for it in layers) else 5e-5
+        if settings["train_only_top_layer"]:
             self.network.base_model.requires_grad_(False)
-            usual = 3e-3
-        rate = given["adam-learning-rate"] or given["learning_rate"] or usual
+            default_rate = 3e-3
+        rate = settings["adam-learning-rate"] or settings["learning_rate"] or default_rate
         return torch.optim.AdamW([it for it in self.network.parameters() if it.requires_grad], rate)
 
     def run(self) -> None:
-        job, given, count = self.job, self.job.settings, len(self.train)
-        size, optimizer = given["batch-size"] or given["batch_size"], self.optimizer()
-        steps, training = math.ceil(count / size), loop.Loop(job, self.network, optimizer)
-        state, total = training.state, steps * given["epochs"]
+        job, settings, count = self.job, self.job.settings, len(self.train)
+        batch_size = settings["batch-size"] or settings["batch_size"]
+        optimizer = self.optimizer()
+        steps = math.ceil(count / batch_size)
+        training = loop.TrainingLoop(job, self.network, optimizer)
+        state = training.state
+        total_steps = steps * settings["epochs"]
 
-        def batches(dice: random.Random) -> list[list[Example]]:
-            order = dice.sample(self.train, count)
-            return [order[at::steps] for at in range(steps)]
+        def batches(rng: random.Random) -> list[list[Example]]:
+            order = rng.sample(self.train, count)
+            return [order[start::steps] for start in range(steps)]
 
         for batch in training.batches(batches):
-            # It rises for a tenth of the steps, and then falls.
-            share = min(state["step"] / (total // 10 + 1), (total + 1 - state["step"]) / total)
-            optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * share
+            # Warm up for the first tenth of the steps, then decay linearly.
+            lr_factor = min(
+                state["step"] / (total_steps // 10 + 1),
+                (total_steps + 1 - state["step"]) / total_steps,
+            )
+            optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * lr_factor
+
             loss = self.compute(batch).loss
-            training.learn(loss, {"train:loss": loss.item() * len(batch) / count})
+            training.optimizer_step(loss, {"train:loss": loss.item() * len(batch) / count})
             if state["done"] == 0:
-                self.report(training, size)
-                state["is_over"] = state["epochs"] == given["epochs"]
+                self.report(training, batch_size)
+                state["is_over"] = state["epochs"] == settings["epochs"]
 
-        def draw(_: int) -> list[Any]:
-            _loss, truth, guesses = self.validate(size)
-            return [pictures.confusion("validation", truth, guesses, self.names)] if truth else []
+        def build_charts(_: int) -> list[Any]:
+            _loss, truth, predictions = self.validate(batch_size)
+            return (
+                [pictures.confusion_matrix_chart("validation", truth, predictions, self.names)]
+                if truth
+                else []
+            )
 
-        training.finish(self.save, draw)
+        training.finish(self.save, build_charts)
 
-    def report(self, training: loop.Loop, size: int) -> None:
-        epoch, metrics = training.state["epochs"], dict(training.state["sums"])
-        loss, truth, guesses = self.validate(size)
+    def report(self, training: loop.TrainingLoop, size: int) -> None:
+        epoch = training.state["epochs"]
+        metrics = dict(training.state["sums"])
+        loss, truth, predictions = self.validate(size)
         if truth:
-            right = sum(a == b for a, b in zip(truth, guesses, strict=True)) / len(truth)
-            metrics |= {"validation:loss": loss, "validation:accuracy": right}
+            accuracy = sum(a == b for a, b in zip(truth, predictions, strict=True)) / len(truth)
+            metrics |= {"validation:loss": loss, "validation:accuracy": accuracy}
             if self.job.is_requested:
-                # What programs for JumpStart look for in the log.
-                of_text = {"eval_loss": round(loss, 4), "eval_accuracy": round(right, 4)}
-                self.job.say(f"val Acc: {right:.4f}" if self.is_image else str(of_text))
+                # Code written for SageMaker JumpStart parses these log lines.
+                text_metrics = {"eval_loss": round(loss, 4), "eval_accuracy": round(accuracy, 4)}
+                self.job.say(f"val Acc: {accuracy:.4f}" if self.is_image else str(text_metrics))
         training.report(epoch, metrics, loss if truth else None, 0)
 
     def save(self) -> None:
@@ -187,10 +216,10 @@ class Tuning:
 def train(job: Job) -> None:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    with earlier.folder_of(job) as folder:
+    with earlier.open_initial_model(job) as folder:
         if not (source := folder or job.settings["pretrained_model"]):
-            raise Refusal("expected the hyperparameter pretrained_model, or the channel model")
-        Tuning(job, str(source)).run()
+            raise InputError("expected the hyperparameter pretrained_model, or the channel model")
+        FineTuner(job, str(source)).run()
 
 
 loop.main(__package__, train)

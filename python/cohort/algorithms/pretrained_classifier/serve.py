@@ -1,7 +1,7 @@
-"""It is served as any other model of transformers."""
+"""Serves the classifier with the standard handler for Transformers models."""
 
 from __future__ import annotations
 
-from ...serving.defaults import HuggingFace
+from ...serving.defaults import HuggingFaceHandlers
 
-Served = HuggingFace
+Served = HuggingFaceHandlers

@@ -1,5 +1,5 @@
-"""Semantic segmentation: FCN, PSPNet or DeepLabV3 on a backbone of timm."""
+"""Semantic segmentation with FCN, PSPNet or DeepLabV3 on a timm backbone."""
 
-from .. import wait_passively
+from .. import disable_openmp_spinning
 
-wait_passively()
+disable_openmp_spinning()

@@ -1,4 +1,4 @@
-"""Trains."""
+"""The semantic segmentation training entry point."""
 
 from __future__ import annotations
 
@@ -13,131 +13,162 @@ from torch.nn import functional
 
 from .. import pictures
 from ..images import pixels, training, weights
-from ..images.sources import BadData
+from ..images.sources import DataError
 from ..job import Job
 from . import masks
-from .masks import IGNORED, Example
-from .network import STRIDE, Segmenter, resized
+from .masks import IGNORE_INDEX, Example
+from .network import OUTPUT_STRIDE, Segmenter, resize_bilinear
 
-PICTURES = 2
+PREVIEW_COUNT = 2
 NEAREST = Image.Resampling.NEAREST
 
 
-class Segmentation(training.Task):
+class SegmentationTask(training.Task):
     objective = "validation:mIOU"
 
     def __init__(self, job: Job) -> None:
-        self.job, given, names = job, job.settings, dict[int, str]()
-        if given["lr_scheduler"] != "step" and given["lr_scheduler_step"]:
+        self.job = job
+        settings = job.settings
+        names = dict[int, str]()
+        if settings["lr_scheduler"] != "step" and settings["lr_scheduler_step"]:
             job.say("hyperparameter `lr_scheduler_step` has no effect unless lr_scheduler is step")
-            given["lr_scheduler_step"] = ""
-        elif given["lr_scheduler"] == "step" and not given["lr_scheduler_step"]:
-            raise BadData("lr_scheduler is step, which needs lr_scheduler_step, such as 10,20")
-        # What the other algorithms for images let their users choose.
-        given |= {"freeze_layer_pattern": "", "precision_dtype": "float32", "eps": 1e-8}
-        given |= {"beta_1": 0.9, "beta_2": 0.999, "gamma": given["gamma1"]}
+            settings["lr_scheduler_step"] = ""
+        elif settings["lr_scheduler"] == "step" and not settings["lr_scheduler_step"]:
+            raise DataError("lr_scheduler is step, which needs lr_scheduler_step, such as 10,20")
+
+        # Fix the settings that the shared training loop needs but this algorithm does not expose.
+        settings |= {"freeze_layer_pattern": "", "precision_dtype": "float32", "eps": 1e-8}
+        settings |= {"beta_1": 0.9, "beta_2": 0.999, "gamma": settings["gamma1"]}
+
         self.train, self.validation = training.split(job, lambda it: masks.read(job, it, names))
-        found: set[int] = set()
+        seen_classes: set[int] = set()
         for example in (*self.train, *self.validation):
-            found |= {*numpy.bincount(example.classes().ravel())[:IGNORED].nonzero()[0].tolist()}
-            if max(found, default=0) >= (count := given["num_classes"] or IGNORED):
-                expected = f"0 to {count - 1} (num_classes), or {IGNORED} to ignore a pixel"
-                raise BadData(
-                    f"{example.mask.name} has the class {max(found)}, expected {expected}"
+            seen_classes |= {
+                *numpy.bincount(example.classes().ravel())[:IGNORE_INDEX].nonzero()[0].tolist()
+            }
+            if max(seen_classes, default=0) >= (count := settings["num_classes"] or IGNORE_INDEX):
+                expected = f"0 to {count - 1} (num_classes), or {IGNORE_INDEX} to ignore a pixel"
+                raise DataError(
+                    f"{example.mask.name} has the class {max(seen_classes)}, expected {expected}"
                 )
-        if len(found) < 2:
-            advice = (
-                f"the value {IGNORED} is ignored, unless the channel label_map gives it a class"
+        if len(seen_classes) < 2:
+            advice = f"the value {IGNORE_INDEX} is ignored, unless the channel label_map gives it a class"
+            raise DataError(
+                f"the masks have {len(seen_classes)} class, expected at least 2; {advice}"
             )
-            raise BadData(f"the masks have {len(found)} class, expected at least 2; {advice}")
-        self.count = given["num_classes"] or max(found | names.keys()) + 1
-        self.names = [names.get(at, str(at)) for at in range(self.count)]
+
+        self.count = settings["num_classes"] or max(seen_classes | names.keys()) + 1
+        self.names = [names.get(index, str(index)) for index in range(self.count)]
         job.say(
             f"{len(self.train)} images for training and {len(self.validation)} for validation, "
             f"with {self.count} classes"
         )
-        name = given["backbone"].replace("-", "") + ".a1_in1k"
-        with weights.folder_of(job) as folder:
-            earlier = folder and "segmenter" in weights.config(folder) and Segmenter.load(folder)
-            is_pretrained = given["use_pretrained_model"] or bool(folder)
-            if earlier:
-                base = earlier.base
+
+        name = settings["backbone"].replace("-", "") + ".a1_in1k"
+        with weights.open_initial_model(job) as folder:
+            previous_model = (
+                folder and "segmenter" in weights.read_config(folder) and Segmenter.load(folder)
+            )
+            is_pretrained = settings["use_pretrained_model"] or bool(folder)
+            if previous_model:
+                backbone = previous_model.base
             else:
-                base = weights.create(folder or name, is_pretrained, 0, None, output_stride=STRIDE)
-        start = name if is_pretrained else f"random weights of {name}"
-        job.say(f"starting from {'the channel model' if folder else start}")
-        self.network = Segmenter(base, self.names, given["algorithm"], given["base_size"])
-        if earlier and earlier.about | {"side": given["base_size"]} == self.network.about:
-            self.network.head = earlier.head
-        elif earlier:
+                backbone = weights.create_network(
+                    folder or name, is_pretrained, 0, None, output_stride=OUTPUT_STRIDE
+                )
+        initial_weights = name if is_pretrained else f"random weights of {name}"
+        job.say(f"starting from {'the channel model' if folder else initial_weights}")
+
+        self.network = Segmenter(backbone, self.names, settings["algorithm"], settings["base_size"])
+        if (
+            previous_model
+            and previous_model.about | {"side": settings["base_size"]} == self.network.about
+        ):
+            self.network.head = previous_model.head
+        elif previous_model:
             job.say("the model has other classes or another algorithm, so its head starts anew")
 
-    def load(self, example: Any, dice: random.Random | None) -> tuple[Any, Any]:
+    def load(self, example: Example, rng: random.Random | None) -> tuple[Any, Any]:
         mask = Image.fromarray(example.classes())
         image = pixels.decode(example.image.read(), example.image.name, mask.size)
-        if not dice:
+        if not rng:
             return image, torch.tensor(numpy.asarray(mask.resize(image.size, NEAREST)))
-        size, side = self.network.size(image, dice.uniform(0.5, 2)), self.job.settings["crop_size"]
-        image, mask = image.resize(size, pixels.BILINEAR), mask.resize(size, NEAREST)
-        if dice.random() < 0.5:
-            image, mask = ImageOps.mirror(image), ImageOps.mirror(mask)
-        left, top = (round((it - side) * dice.random()) for it in size)
-        target = Image.new("L", (side, side), IGNORED)
+
+        size = self.network.size(image, rng.uniform(0.5, 2))
+        side = self.job.settings["crop_size"]
+        image = image.resize(size, pixels.BILINEAR)
+        mask = mask.resize(size, NEAREST)
+        if rng.random() < 0.5:
+            image = ImageOps.mirror(image)
+            mask = ImageOps.mirror(mask)
+
+        left, top = (round((it - side) * rng.random()) for it in size)
+        target = Image.new("L", (side, side), IGNORE_INDEX)
         target.paste(mask, (-left, -top))
         image = image.crop((left, top, left + side, top + side))
         return self.network.input(image), torch.tensor(numpy.asarray(target))
 
-    def batch(self, inputs: Sequence[Any], device: Any) -> Any:
-        """Validation sees each image in its own shape, as an endpoint does."""
+    def batch(self, inputs: Sequence[Any], device: torch.device) -> Any:
+        """Stacks training crops. Validation images keep their own sizes, as they do in serving."""
         return super().batch(inputs, device) if torch.is_tensor(inputs[0]) else inputs
 
-    def losses(self, network: Any, inputs: Any, targets: list[Any]) -> dict[str, Any]:
+    def losses(
+        self, network: torch.nn.Module, inputs: torch.Tensor, targets: list[Any]
+    ) -> dict[str, Any]:
         target = torch.stack(targets).to(inputs.device, torch.int64)
-        logits = resized(network(inputs), inputs.shape[2:])
-        total = functional.cross_entropy(logits, target, ignore_index=IGNORED, reduction="sum")
-        return {"train:loss": total / (target != IGNORED).sum().clamp(min=1)}
+        logits = resize_bilinear(network(inputs), inputs.shape[2:])
+        total = functional.cross_entropy(logits, target, ignore_index=IGNORE_INDEX, reduction="sum")
+        return {"train:loss": total / (target != IGNORE_INDEX).sum().clamp(min=1)}
 
     def predict(self, inputs: Any, targets: list[Any]) -> list[Any]:
-        """For each class, the pixels that have it in both masks, in the true, and in the predicted."""
-        found = []
+        """Returns each image's per-class pixel counts: correct, ground truth and predicted."""
+        pixel_counts = []
         for image, target in zip(inputs, targets, strict=True):
-            is_known = target != IGNORED
-            said, true = self.network.logits(image).max(0).indices.cpu()[is_known], target[is_known]
-            parts = true[said == true], true, said
-            found.append(numpy.stack([it.bincount(minlength=self.count).numpy() for it in parts]))
-        return found
+            is_known = target != IGNORE_INDEX
+            predicted = self.network.logits(image).max(0).indices.cpu()[is_known]
+            actual = target[is_known]
+            parts = actual[predicted == actual], actual, predicted
+            pixel_counts.append(
+                numpy.stack([it.bincount(minlength=self.count).numpy() for it in parts])
+            )
+        return pixel_counts
 
     def overlaps(self, results: list[Any]) -> list[tuple[str, float]]:
         counts = zip(self.names, *numpy.sum(results, 0).tolist(), strict=True)
-        return [(it, both / (true + said - both)) for it, both, true, said in counts if true + said]
+        return [
+            (name, correct / (actual + predicted - correct))
+            for name, correct, actual, predicted in counts
+            if actual + predicted
+        ]
 
     def measure(self, results: list[Any]) -> dict[str, float]:
-        both, true, _ = numpy.sum(results, (0, 2)).tolist()
-        if not true:
-            raise BadData(f"all pixels of the masks for validation have the value {IGNORED}")
-        mean = float(numpy.mean([it for _, it in self.overlaps(results)]))
-        return {"validation:mIOU": mean, "validation:pixel_accuracy": both / true}
+        correct, actual, _ = numpy.sum(results, (0, 2)).tolist()
+        if not actual:
+            raise DataError(f"all pixels of the masks for validation have the value {IGNORE_INDEX}")
+        mean_iou = float(numpy.mean([it for _, it in self.overlaps(results)]))
+        return {"validation:mIOU": mean_iou, "validation:pixel_accuracy": correct / actual}
 
     def save(self, results: list[Any]) -> list[dict[str, Any]]:
         self.network.eval().save(self.job.model)
         if not results:
             return []
-        # Those with the most pixels outside of their largest class.
-        order = numpy.argsort([it[1].max() - it[1].sum() for it in results])[:PICTURES]
-        drawn = [one for at in order for one in self.draw(self.validation[at])]
+
+        # Preview the images with the most pixels outside their dominant class.
+        order = numpy.argsort([it[1].max() - it[1].sum() for it in results])[:PREVIEW_COUNT]
+        previews = [preview for index in order for preview in self.draw(self.validation[index])]
         title = "Intersection over union of each class on validation"
-        return [*drawn, pictures.bars(title, self.overlaps(results))]
+        return [*previews, pictures.bar_chart(title, self.overlaps(results))]
 
     def draw(self, example: Example) -> Iterator[dict[str, Any]]:
         image, target = self.load(example, None)
-        said = self.network.logits(image).argmax(0).byte().cpu()
-        for title, mask in ("Annotation of", target), ("Prediction for", said):
+        predicted = self.network.logits(image).argmax(0).byte().cpu()
+        for title, mask in ("Annotation of", target), ("Prediction for", predicted):
             # Steps of the golden ratio give neighbouring classes different hues.
             hsv = torch.stack([mask * 157 + 120, mask | 255, mask | 255], 2).numpy()
             tint = Image.frombytes("HSV", image.size, hsv.tobytes()).convert("RGB")
-            cover = Image.fromarray(((mask % IGNORED > 0).byte() * 128).numpy())
-            shown = Image.composite(tint, image, cover)
-            yield pixels.picture(f"{title} {example.image.name}", shown, [])
+            alpha = Image.fromarray(((mask % IGNORE_INDEX > 0).byte() * 128).numpy())
+            overlay = Image.composite(tint, image, alpha)
+            yield pixels.build_preview(f"{title} {example.image.name}", overlay, [])
 
 
-training.main(__package__, Segmentation)
+training.main(__package__, SegmentationTask)

@@ -1,4 +1,4 @@
-"""The images of a channel with their masks, whose pixels are classes."""
+"""Reads a channel's images and their segmentation masks."""
 
 from __future__ import annotations
 
@@ -10,80 +10,102 @@ from typing import Any, NamedTuple
 import numpy
 from PIL import Image
 
-from ..images.sources import BadData, Files, Source, name_classes, parse_json, read_text
+from ..images.sources import (
+    ChannelFiles,
+    DataError,
+    ImageSource,
+    merge_class_names,
+    parse_json,
+    read_text,
+)
 from ..job import Job
 
-# Pixels that count neither for training nor for the metrics.
-IGNORED = 255
+# Pixels with this value are excluded from both the loss and the metrics.
+IGNORE_INDEX = 255
 
 
 class Example(NamedTuple):
-    image: Source
-    mask: Source
-    # The class of each value of a pixel, or -1.
+    image: ImageSource
+    mask: ImageSource
+    # A lookup table from pixel value to class, with -1 for invalid values.
     table: Any
 
     def classes(self) -> Any:
         try:
             values = numpy.asarray(Image.open(io.BytesIO(self.mask.read()), formats=["PNG"]))
         except Exception as error:  # noqa: BLE001
-            why = type(error).__name__
-            raise BadData(f"{self.mask.name} is no readable PNG file ({why})") from None
+            reason = type(error).__name__
+            raise DataError(f"{self.mask.name} is no readable PNG file ({reason})") from None
+
         if values.ndim == 3 and (values[..., : values.shape[2] // 3 * 3] != values[..., :1]).any():
-            raise BadData(f"{self.mask.name} has colours, expected a palette or shades of grey")
+            raise DataError(f"{self.mask.name} has colours, expected a palette or shades of grey")
         values = (values[..., 0] if values.ndim == 3 else values).astype(numpy.int32)
-        found = self.table[values.clip(max=256)]
-        if found.min() < 0:
-            value, expected = values.flat[found.argmin()], "a class from 0 to 254, or of label_map"
-            raise BadData(f"{self.mask.name} has the value {value}, expected {expected}")
-        return found.astype(numpy.uint8)
+
+        class_ids = self.table[values.clip(max=256)]
+        if class_ids.min() < 0:
+            value = values.flat[class_ids.argmin()]
+            expected = "a class from 0 to 254, or of label_map"
+            raise DataError(f"{self.mask.name} has the value {value}, expected {expected}")
+        return class_ids.astype(numpy.uint8)
 
 
-def table_of(job: Job, name: str) -> Any:
-    """Without a label map of its own, validation has that of train."""
-    table, values = numpy.full(257, -1, numpy.int16), {at: at for at in range(IGNORED)}
+def build_class_table(job: Job, name: str) -> Any:
+    """Builds the pixel-to-class lookup table. Validation falls back to the training label map."""
+    table = numpy.full(257, -1, numpy.int16)
+    class_by_value = {value: value for value in range(IGNORE_INDEX)}
     if channel := job.channels.get("label_map"):
         paths = {it.name: it for it in channel.files()}
         path = paths.get(f"{name}_label_map.json") or paths.get("train_label_map.json")
         try:
-            given = parse_json(read_text(path), path.name) if path else {}
-            if "map" in given:
-                values = {int(value): int(key) for key, value in given["map"].items()}
+            label_map = parse_json(read_text(path), path.name) if path else {}
+            if "map" in label_map:
+                class_by_value = {int(value): int(key) for key, value in label_map["map"].items()}
             else:
-                scale = int(given["scale"])
-                values = {value: value // scale for value in range(0, 256, scale)}
-            if not values or not all(0 <= it <= 255 for pair in values.items() for it in pair):
+                scale = int(label_map["scale"])
+                class_by_value = {value: value // scale for value in range(0, 256, scale)}
+            if not class_by_value or not all(
+                0 <= it <= 255 for pair in class_by_value.items() for it in pair
+            ):
                 raise ValueError
         except (KeyError, ValueError, TypeError, AttributeError):
             expected = 'train_label_map.json with {"scale": 3} or {"map": {"CLASS": VALUE}}'
-            raise BadData(f"channel label_map: expected {expected}, up to 255") from None
-    table[IGNORED], table[[*values]] = IGNORED, [*values.values()]
+            raise DataError(f"channel label_map: expected {expected}, up to 255") from None
+
+    table[IGNORE_INDEX], table[[*class_by_value]] = IGNORE_INDEX, [*class_by_value.values()]
     return table
 
 
 def read(job: Job, name: str, names: dict[int, str]) -> list[Example]:
-    """Adds the names of classes in a manifest to `names`."""
-    files, table, found = Files(job.channels, name, "annotation"), table_of(job, name), []
-    for place, image, mask, about in files.manifests():
-        found.append(Example(image, files.find(str(mask), place), table))
+    """Returns the channel's examples, and records a manifest's class names in `names`."""
+    files = ChannelFiles(job.channels, name, "annotation")
+    table = build_class_table(job, name)
+    examples = []
+    for location, image, mask, metadata in files.read_manifests():
+        examples.append(Example(image, files.find(str(mask), location), table))
         try:
-            colours = about.get("internal-color-map", {}).items()
-            name_classes(names, {key: it["class-name"] for key, it in colours}, place)
+            color_map = metadata.get("internal-color-map", {}).items()
+            merge_class_names(names, {key: it["class-name"] for key, it in color_map}, location)
         except (KeyError, TypeError, AttributeError):
-            raise BadData(f"{place}: expected a class-name in each of internal-color-map") from None
-    if found:
-        return found
+            raise DataError(
+                f"{location}: expected a class-name in each of internal-color-map"
+            ) from None
+    if examples:
+        return examples
+
     if not files.images or not (channel := job.channels.get(f"{name}_annotation")):
         expected = f"images, with their masks in the channel {name}_annotation, or a manifest"
-        raise BadData(f"channel {name}: expected {expected}")
+        raise DataError(f"channel {name}: expected {expected}")
+
     masks = {it.relative_to(channel.folder).with_suffix(""): it for it in files.ending(".png")}
     for path in files.images:
         stem = Path(files.relative(path)).with_suffix("")
-        # The prefix `data/train` also brings the files of `data/train_annotation`.
-        if (twin := masks.get(Path(*stem.parts[1:]))) and filecmp.cmp(twin, path, shallow=False):
+        # Skip masks that ended up here because the prefix `data/train` also matches `data/train_annotation`.
+        if (matching_mask := masks.get(Path(*stem.parts[1:]))) and filecmp.cmp(
+            matching_mask, path, shallow=False
+        ):
             continue
         if stem not in masks:
-            raise BadData(f"{files.source(path).name} has no mask {channel.name}/{stem}.png")
-        mask = Source(f"{channel.name}/{stem}.png", masks[stem])
-        found.append(Example(files.source(path), mask, table))
-    return found
+            raise DataError(f"{files.source(path).name} has no mask {channel.name}/{stem}.png")
+        mask = ImageSource(f"{channel.name}/{stem}.png", masks[stem])
+        examples.append(Example(files.source(path), mask, table))
+    return examples

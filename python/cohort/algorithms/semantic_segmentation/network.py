@@ -1,9 +1,10 @@
-"""A backbone whose features are 1/8 of the image, and a head that classifies each of them."""
+"""The segmentation network: a backbone with output stride 8, and a head that classifies each position."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -14,14 +15,17 @@ from torchvision.transforms.functional import normalize, to_tensor
 
 from ..images import pixels, weights
 
-STRIDE = 8
+if TYPE_CHECKING:
+    from PIL import Image
+
+OUTPUT_STRIDE = 8
 
 
-def resized(maps: Any, size: Any) -> Any:
-    return functional.interpolate(maps, tuple(size), mode="bilinear")
+def resize_bilinear(feature_maps: torch.Tensor, size: Sequence[int]) -> Any:
+    return functional.interpolate(feature_maps, tuple(size), mode="bilinear")
 
 
-class Pyramid(nn.Module):  # type: ignore[misc]
+class PyramidPoolingHead(nn.Module):  # type: ignore[misc]
     """The head of PSPNet (Zhao et al. 2017)."""
 
     def __init__(self, width: int, classes: int) -> None:
@@ -32,27 +36,27 @@ class Pyramid(nn.Module):  # type: ignore[misc]
         )
         self.head = FCNHead(width + width // 4 * 4, classes)
 
-    def forward(self, maps: Any) -> Any:
-        pooled = [resized(pool(maps), maps.shape[2:]) for pool in self.pools]
+    def forward(self, maps: torch.Tensor) -> Any:
+        pooled = [resize_bilinear(pool(maps), maps.shape[2:]) for pool in self.pools]
         return self.head(torch.cat([maps, *pooled], 1))
 
 
 class Segmenter(nn.Module):  # type: ignore[misc]
     def __init__(self, base: Any, names: list[str], algorithm: str, side: int) -> None:
-        """`side`: the longer side to which images are scaled."""
+        """Creates the network. Images are scaled so that their longer side is `side`."""
         super().__init__()
         self.base = base
         self.about: dict[str, Any] = {"names": names, "algorithm": algorithm, "side": side}
-        head = {"fcn": FCNHead, "psp": Pyramid, "deeplab": DeepLabHead}[algorithm]
-        self.head = head(base.num_features, len(names))
+        head_class = {"fcn": FCNHead, "psp": PyramidPoolingHead, "deeplab": DeepLabHead}[algorithm]
+        self.head = head_class(base.num_features, len(names))
         if algorithm == "deeplab":
-            # Its norm has one value for each image, so it would refuse a batch of one.
+            # The global pooling branch's batch norm sees one value per image, so it would fail on a batch of one.
             self.head[0].convs[-1][2] = nn.Identity()
 
     @classmethod
     def load(cls, folder: Path) -> Segmenter:
-        base = weights.create(folder, False, 0, None, output_stride=STRIDE)
-        model = cls(base, **weights.config(folder)["segmenter"])
+        base = weights.create_network(folder, False, 0, None, output_stride=OUTPUT_STRIDE)
+        model = cls(base, **weights.read_config(folder)["segmenter"])
         model.load_state_dict(weights.read(folder))
         model.to(weights.device()).eval()
         return model
@@ -60,20 +64,20 @@ class Segmenter(nn.Module):  # type: ignore[misc]
     def save(self, folder: Path) -> None:
         weights.save(folder, self, self.base, {"segmenter": self.about}, [self.about["side"]] * 2)
 
-    def size(self, image: Any, zoom: float = 1) -> tuple[int, int]:
+    def size(self, image: Image.Image, zoom: float = 1) -> tuple[int, int]:
         scale = zoom * self.about["side"] / max(image.size)
         return max(1, round(image.width * scale)), max(1, round(image.height * scale))
 
-    def input(self, image: Any) -> Any:
-        own = self.base.pretrained_cfg
-        return normalize(to_tensor(image), own["mean"], own["std"])
+    def input(self, image: Image.Image) -> Any:
+        pretrained_config = self.base.pretrained_cfg
+        return normalize(to_tensor(image), pretrained_config["mean"], pretrained_config["std"])
 
-    def forward(self, inputs: Any) -> Any:
+    def forward(self, inputs: torch.Tensor) -> Any:
         return self.head(self.base.forward_features(inputs))
 
-    def logits(self, image: Any) -> Any:
-        """For each class and each pixel of the image."""
+    def logits(self, image: Image.Image) -> Any:
+        """Returns the class logits for every pixel, at the image's original size."""
         inputs = self.input(image.resize(self.size(image), pixels.BILINEAR))[None]
         with torch.no_grad():
             found = self(inputs.to(weights.device(), memory_format=torch.channels_last))
-        return resized(found, image.size[::-1])[0]
+        return resize_bilinear(found, image.size[::-1])[0]

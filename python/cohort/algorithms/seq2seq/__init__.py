@@ -1,5 +1,5 @@
 """Sequence-to-Sequence: a recurrent encoder and decoder, with attention."""
 
-from .. import wait_passively
+from .. import disable_openmp_spinning
 
-wait_passively()
+disable_openmp_spinning()

@@ -12,87 +12,114 @@ import torch
 from torch import nn
 from torch.nn.functional import dropout
 
-from ..sequences import Bidirectional
+from ..sequences import BidirectionalRnn
 
-SYMBOLS = ("<pad>", "<unk>", "<s>", "</s>")
+SPECIAL_TOKENS = ("<pad>", "<unk>", "<s>", "</s>")
 PAD, UNKNOWN, START, END = range(4)
 
 
-class Network(nn.Module):  # type: ignore[misc]
-    def __init__(self, given: dict[str, Any]) -> None:
+class Seq2SeqNetwork(nn.Module):  # type: ignore[misc]
+    def __init__(self, settings: dict[str, Any]) -> None:
         super().__init__()
-        self.given, width, count = given, given["rnn_num_hidden"], given["num_layers_decoder"]
-        cell = {"lstm": nn.LSTM, "gru": nn.GRU}[given["rnn_cell_type"]]
-        self.source = nn.Embedding(len(given["source_words"]), given["num_embed_source"])
-        self.target = nn.Embedding(len(given["target_words"]), given["num_embed_target"])
-        self.encoder = Bidirectional(cell, given["num_embed_source"], width)
-        upper = range(given["num_layers_encoder"] - 1)
+        self.given = settings
+        width = settings["rnn_num_hidden"]
+        decoder_layers = settings["num_layers_decoder"]
+        cell = {"lstm": nn.LSTM, "gru": nn.GRU}[settings["rnn_cell_type"]]
+        self.source = nn.Embedding(len(settings["source_words"]), settings["num_embed_source"])
+        self.target = nn.Embedding(len(settings["target_words"]), settings["num_embed_target"])
+
+        self.encoder = BidirectionalRnn(cell, settings["num_embed_source"], width)
+        upper = range(settings["num_layers_encoder"] - 1)
         self.upper = nn.ModuleList(cell(width, width, batch_first=True) for _ in upper)
-        inputs = [given["num_embed_target"], *[width] * (count - 1)]
-        self.decoder = nn.ModuleList(cell(it, width, batch_first=True) for it in inputs)
-        # The decoder's state: its parts, its layers, the rows, and its width.
-        self.shape = (1 + (cell is nn.LSTM), count, -1, width)
-        self.first = nn.Linear(width, self.shape[0] * count * width)
-        self.key, self.mix = nn.Linear(width, width), nn.Linear(2 * width, width)
-        self.output = nn.Linear(width, len(given["target_words"]))
 
-    def encode(self, tokens: Any, mask: Any) -> tuple[list[Any], Any]:
-        """What attention needs, and the first state of the decoder."""
-        found = dropout(self.source(tokens), self.given["embed_dropout_source"], self.training)
-        found = self.encoder(found, mask)
+        input_sizes = [settings["num_embed_target"], *[width] * (decoder_layers - 1)]
+        self.decoder = nn.ModuleList(cell(it, width, batch_first=True) for it in input_sizes)
+        # The decoder state's shape: (2 for an LSTM or 1 for a GRU, layers, batch, hidden size).
+        self.shape = (1 + (cell is nn.LSTM), decoder_layers, -1, width)
+        self.first = nn.Linear(width, self.shape[0] * decoder_layers * width)
+        self.key = nn.Linear(width, width)
+        self.mix = nn.Linear(2 * width, width)
+        self.output = nn.Linear(width, len(settings["target_words"]))
+
+    def encode(self, tokens: torch.Tensor, mask: torch.Tensor) -> tuple[list[Any], Any]:
+        """Returns the attention memory (values, keys, mask), and the decoder's initial state."""
+        hidden = dropout(self.source(tokens), self.given["embed_dropout_source"], self.training)
+        hidden = self.encoder(hidden, mask)
         for layer in self.upper:
-            found = layer(found)[0] + found * self.given["rnn_residual_connections"]
-        mean = (found * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
-        state = self.first(mean).tanh().view(len(mean), -1, self.shape[3]).transpose(0, 1)
-        return [found, self.key(found), mask], state.contiguous().view(self.shape)
+            hidden = layer(hidden)[0] + hidden * self.given["rnn_residual_connections"]
 
-    def decode(self, tokens: Any, memory: list[Any], state: Any) -> tuple[Any, Any, Any]:
-        """The inputs of `output`, the weights of the source's tokens in each, and the next state."""
-        (values, keys, mask), given, states = memory, self.given, list[Any]()
-        found = dropout(self.target(tokens), given["embed_dropout_target"], self.training)
-        for layer, own in zip(self.decoder, state.split(1, 1), strict=True):
-            output, parts = layer(found, (*own,) if len(own) == 2 else own[0])
-            found = output + found if states and given["rnn_residual_connections"] else output
-            states.append(torch.stack([*parts]).view_as(own))
-        weights = (found @ keys.mT).masked_fill(~mask[:, None], -math.inf).softmax(2)
-        both = torch.cat([found, weights @ values], 2)
-        both = dropout(both, given["rnn_decoder_hidden_dropout"], self.training)
-        return self.mix(both).tanh(), weights, torch.cat(states, 1)
+        mean = (hidden * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
+        state = self.first(mean).tanh().view(len(mean), -1, self.shape[3]).transpose(0, 1)
+        return [hidden, self.key(hidden), mask], state.contiguous().view(self.shape)
+
+    def decode(
+        self, tokens: torch.Tensor, memory: list[Any], state: torch.Tensor
+    ) -> tuple[Any, Any, Any]:
+        """Returns the inputs for the output layer, the attention weights, and the next decoder state."""
+        (values, keys, mask), settings, states = memory, self.given, list[Any]()
+        hidden = dropout(self.target(tokens), settings["embed_dropout_target"], self.training)
+        for layer, layer_state in zip(self.decoder, state.split(1, 1), strict=True):
+            output, new_state = layer(
+                hidden, (*layer_state,) if len(layer_state) == 2 else layer_state[0]
+            )
+            hidden = output + hidden if states and settings["rnn_residual_connections"] else output
+            states.append(torch.stack([*new_state]).view_as(layer_state))
+
+        weights = (hidden @ keys.mT).masked_fill(~mask[:, None], -math.inf).softmax(2)
+        with_context = torch.cat([hidden, weights @ values], 2)
+        with_context = dropout(with_context, settings["rnn_decoder_hidden_dropout"], self.training)
+        return self.mix(with_context).tanh(), weights, torch.cat(states, 1)
 
     def forward(self, source: Any, target: Any) -> tuple[Any, Any]:
-        """The logits of the target's tokens after START, and those tokens."""
+        """Returns the logits for the target tokens after START, and those tokens."""
         tokens, mask = target
-        found = self.decode(tokens[:, :-1], *self.encode(*source))[0]
-        return self.output(found[mask[:, 1:]]), tokens[:, 1:][mask[:, 1:]]
+        hidden = self.decode(tokens[:, :-1], *self.encode(*source))[0]
+        return self.output(hidden[mask[:, 1:]]), tokens[:, 1:][mask[:, 1:]]
 
     @torch.no_grad()  # type: ignore[untyped-decorator, misc, unused-ignore]
-    def search(self, tokens: Any, mask: Any) -> list[tuple[list[int], Any]]:
-        """For each source, the target with the best mean score, and its matrix of attention."""
-        beams, rows, lengths = self.given["beam_size"], len(tokens), mask.sum(1)
+    def search(self, tokens: torch.Tensor, mask: torch.Tensor) -> list[tuple[list[int], Any]]:
+        """Runs beam search. Returns each source's best length-normalized hypothesis and its attention matrix."""
+        beams = self.given["beam_size"]
+        rows = len(tokens)
+        lengths = mask.sum(1)
         memory, state = self.encode(tokens, mask)
         memory = [it.repeat_interleave(beams, 0) for it in memory]
         state = state.repeat_interleave(beams, 2)
-        limits = (2 * lengths).clamp(min=self.given["max_seq_len_target"]).repeat_interleave(beams)
-        firsts = torch.arange(rows, device=tokens.device)[:, None] * beams
-        said = tokens.new_full((rows * beams, 1), START)
-        seen = memory[0].new_zeros(rows * beams, 0, mask.shape[1])
-        sums = memory[0].new_full((rows * beams, 1), -math.inf)
-        sums[::beams], is_done = 0, said[:, 0] != START
-        for at in range(int(limits.max())):
-            found, weights, state = self.decode(said[:, -1:], memory, state)
-            scores = self.output(found[:, 0]).log_softmax(1)
-            scores[:, [PAD, START] if at else [PAD, START, END]] = -math.inf
-            # A finished target continues with PAD, at no cost.
+
+        max_lengths = (
+            (2 * lengths).clamp(min=self.given["max_seq_len_target"]).repeat_interleave(beams)
+        )
+        beam_offsets = torch.arange(rows, device=tokens.device)[:, None] * beams
+        hypotheses = tokens.new_full((rows * beams, 1), START)
+        attention_history = memory[0].new_zeros(rows * beams, 0, mask.shape[1])
+        log_prob_sums = memory[0].new_full((rows * beams, 1), -math.inf)
+        log_prob_sums[::beams], is_done = 0, hypotheses[:, 0] != START
+
+        for step in range(int(max_lengths.max())):
+            hidden, weights, state = self.decode(hypotheses[:, -1:], memory, state)
+            scores = self.output(hidden[:, 0]).log_softmax(1)
+            scores[:, [PAD, START] if step else [PAD, START, END]] = -math.inf
+            # A finished hypothesis is extended with PAD at no cost.
             scores[is_done], scores[is_done, PAD] = -math.inf, 0
-            scores += sums
-            counts = (said[:, 1:] != PAD).sum(1) + ~is_done
-            best = (scores / counts[:, None]).view(rows, -1).topk(beams).indices
-            parents, new = (firsts + best // scores.shape[1]).flatten(), best % scores.shape[1]
-            sums, state = scores[parents, new.flatten(), None], state[:, :, parents]
-            said = torch.cat([said[parents], new.view(-1, 1)], 1)
-            seen = torch.cat([seen, weights], 1)[parents]
-            is_done = is_done[parents] | (said[:, -1] == END) | (at + 1 >= limits)
-            if (is_done | sums[:, 0].isinf()).all():
+            scores += log_prob_sums
+
+            hypothesis_lengths = (hypotheses[:, 1:] != PAD).sum(1) + ~is_done
+            top_indices = (scores / hypothesis_lengths[:, None]).view(rows, -1).topk(beams).indices
+            parents = (beam_offsets + top_indices // scores.shape[1]).flatten()
+            next_tokens = top_indices % scores.shape[1]
+            log_prob_sums = scores[parents, next_tokens.flatten(), None]
+            state = state[:, :, parents]
+            hypotheses = torch.cat([hypotheses[parents], next_tokens.view(-1, 1)], 1)
+            attention_history = torch.cat([attention_history, weights], 1)[parents]
+
+            is_done = is_done[parents] | (hypotheses[:, -1] == END) | (step + 1 >= max_lengths)
+            if (is_done | log_prob_sums[:, 0].isinf()).all():
                 break
-        targets = [[it for it in row if it not in (PAD, END)] for row in said[::beams, 1:].tolist()]
-        return [(it, seen[at * beams, : len(it), : lengths[at]]) for at, it in enumerate(targets)]
+
+        targets = [
+            [it for it in row if it not in (PAD, END)] for row in hypotheses[::beams, 1:].tolist()
+        ]
+        return [
+            (target, attention_history[row_index * beams, : len(target), : lengths[row_index]])
+            for row_index, target in enumerate(targets)
+        ]

@@ -1,1 +1,1 @@
-"""What LDA and the Neural Topic Model share."""
+"""Code shared by LDA and the Neural Topic Model."""

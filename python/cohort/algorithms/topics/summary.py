@@ -1,36 +1,53 @@
-"""Says what the topics of a model are about."""
+"""Summarizes a topic model by each topic's top words and its share of the corpus."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 
 from .. import pictures
 from .counts import Corpus
 
-WORDS, PICTURES = 10, 5
-# Shares are measured on so many documents.
-SAMPLE = 2000
+if TYPE_CHECKING:
+    from scipy import sparse
+
+TOP_WORD_COUNT = 10
+MAX_TOPIC_CHARTS = 5
+# Topic shares are estimated from this many documents.
+SAMPLE_DOCUMENTS = 2000
 
 
-def sample(counts: Any, size: int = SAMPLE) -> Any:
+def sample_documents(counts: sparse.csr_matrix, size: int = SAMPLE_DOCUMENTS) -> Any:
     return counts[numpy.random.default_rng(0).permutation(counts.shape[0])[:size]]
 
 
-def describe(corpus: Corpus, topics: Any, mixtures: Any) -> list[dict[str, Any]]:
-    """Returns pictures. `topics`: the weights of the words. `mixtures`: of some documents."""
-    shares, words = mixtures.mean(axis=0), corpus.words
-    tops = (-topics).argsort(axis=1)[:, :WORDS]
-    lines = [f"topic {at}: {' '.join(words[it] for it in top)}" for at, top in enumerate(tops)]
+def summarize_topics(
+    corpus: Corpus, topics: numpy.ndarray, mixtures: numpy.ndarray
+) -> list[dict[str, Any]]:
+    """Logs and saves the top words, and returns charts.
+
+    `topics` holds each topic's word weights, and `mixtures` the topic proportions of sample documents.
+    """
+    shares = mixtures.mean(axis=0)
+    words = corpus.words
+    top_words = (-topics).argsort(axis=1)[:, :TOP_WORD_COUNT]
+    lines = [
+        f"topic {topic}: {' '.join(words[word_id] for word_id in top)}"
+        for topic, top in enumerate(top_words)
+    ]
     corpus.job.say("\n".join(lines))
     (corpus.job.model / "topics.txt").write_text("".join(it + "\n" for it in lines), "utf-8")
+
     if len(shares) > 1 and (mixtures.std(axis=0) < 0.1 * shares).all():
         corpus.job.say("warning: all documents have nearly the same topics; add data or epochs")
+
     order = (-shares).argsort()
-    named = [(lines[at].removeprefix("topic "), float(shares[at])) for at in order]
-    drawn = [pictures.bars("Topics, by their share of the documents", named)]
-    for at in order[:PICTURES]:
-        bars = [(words[it], float(topics[at, it])) for it in tops[at]]
-        drawn.append(pictures.bars(f"The leading words of topic {at}", bars))
-    return drawn
+    labeled_shares = [
+        (lines[topic].removeprefix("topic "), float(shares[topic])) for topic in order
+    ]
+    charts = [pictures.bar_chart("Topics, by their share of the documents", labeled_shares)]
+    for topic in order[:MAX_TOPIC_CHARTS]:
+        bars = [(words[word_id], float(topics[topic, word_id])) for word_id in top_words[topic]]
+        charts.append(pictures.bar_chart(f"The leading words of topic {topic}", bars))
+    return charts

@@ -1,17 +1,17 @@
-"""Answers as SageMaker's image does, for a model that has names, texts or classes."""
+"""Serves XGBoost models that have column names, categories or class labels, in SageMaker's response formats."""
 
 import os
 from pathlib import Path
 from typing import Any
 
 from ...serving import boosters, formats
-from ...serving.defaults import Boosting
-from ...serving.formats import CSV, JSON, LIBSVM, Answer, Refused
-from ...serving.tables import UNNAMED_MAX
+from ...serving.defaults import XGBoostHandlers
+from ...serving.formats import CSV, JSON, LIBSVM, EncodedResponse, RequestError
+from ...serving.tables import MAX_UNNAMED_COLUMNS
 from ..preparation import Preparation
 
 
-class Served(Boosting):
+class Served(XGBoostHandlers):
     content_type = CSV
 
     def __init__(self) -> None:
@@ -22,14 +22,17 @@ class Served(Boosting):
         pass
 
     def layout(self, model: Any) -> dict[str, Any] | None:
-        found = self.preparation
-        if not self.ensemble or not (found.inputs or found.names or found.width <= UNNAMED_MAX):
+        preparation = self.preparation
+        if not self.ensemble or not (
+            preparation.inputs or preparation.names or preparation.width <= MAX_UNNAMED_COLUMNS
+        ):
             return None
-        answers = self.answers(self.ensemble)
-        if found.labels:
-            answers["classes"] = found.labels
-            answers |= {} if self.keys else {"class": "predicted_label"}
-        return found.like | {"answers": answers}
+
+        output_layout = self.answers(self.ensemble)
+        if preparation.labels:
+            output_layout["classes"] = preparation.labels
+            output_layout |= {} if self.keys else {"class": "predicted_label"}
+        return preparation.like | {"answers": output_layout}
 
     def accept(self, model: Any) -> str:
         return CSV if os.environ.get("COHORT_IMAGE") else JSON
@@ -38,10 +41,14 @@ class Served(Boosting):
         if formats.media_type(content_type) != LIBSVM:
             return self.preparation.request(body, content_type)
         if self.preparation.categorical():
-            raise Refused(415, f"the model has categories, which {LIBSVM} lacks: send {CSV}")
+            raise RequestError(415, f"the model has categories, which {LIBSVM} lacks: send {CSV}")
         return super().decode(body, content_type, model)
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind = (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+        objective_and_classes = (
+            (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
+        )
         scores = formats.plain(prediction)
-        return boosters.write(scores, accept, self.keys, *kind, self.preparation.labels)
+        return boosters.write(
+            scores, accept, self.keys, *objective_and_classes, self.preparation.labels
+        )

@@ -1,1 +1,1 @@
-"""The editor of a labeling job: Label Studio, in the process of the job."""
+"""The labeling editor: Label Studio, running inside the job's process."""

@@ -1,4 +1,4 @@
-"""The images and videos of items, as a browser can show them."""
+"""Serves the items' images and videos in formats that browsers can display."""
 
 import io
 import re
@@ -7,53 +7,60 @@ from pathlib import Path
 
 from PIL import Image, ImageOps
 
-Reply = tuple[str, list[tuple[str, str]], Iterable[bytes]]
+HttpResponse = tuple[str, list[tuple[str, str]], Iterable[bytes]]
 
-VIDEOS = {".webm": "video/webm", ".ogv": "video/ogg"}
-ORIENTATION = 0x0112
-PIECE_BYTES = 1 << 20
+VIDEO_CONTENT_TYPES = {".webm": "video/webm", ".ogv": "video/ogg"}
+EXIF_ORIENTATION = 0x0112
+CHUNK_BYTES = 1 << 20
 
 
-def size(path: Path) -> tuple[int, int]:
-    """As people and training jobs see the image: turned as its camera says."""
+def image_size(path: Path) -> tuple[int, int]:
+    """Returns an image's size after EXIF rotation, which is how labelers and training jobs see it."""
     with Image.open(path) as image:
         width, height = image.size
-        return (height, width) if image.getexif().get(ORIENTATION, 1) > 4 else (width, height)
+        return (height, width) if image.getexif().get(EXIF_ORIENTATION, 1) > 4 else (width, height)
 
 
-def image(path: Path) -> Reply:
-    with Image.open(path) as stored:
-        # Browsers do not agree on which formats they turn.
-        if stored.format in ("JPEG", "PNG") and stored.getexif().get(ORIENTATION, 1) == 1:
-            kind, data = stored.format.lower(), path.read_bytes()
+def image_response(path: Path) -> HttpResponse:
+    with Image.open(path) as original:
+        # Browsers differ in the formats for which they apply EXIF rotation.
+        if original.format in ("JPEG", "PNG") and original.getexif().get(EXIF_ORIENTATION, 1) == 1:
+            image_format = original.format.lower()
+            data = path.read_bytes()
         else:
-            turned, buffer = ImageOps.exif_transpose(stored), io.BytesIO()
-            if turned.mode.startswith("I;16"):
-                turned.save(buffer, "PNG")
+            upright = ImageOps.exif_transpose(original)
+            buffer = io.BytesIO()
+            if upright.mode.startswith("I;16"):
+                upright.save(buffer, "PNG")
             else:
-                mode = "RGBA" if turned.has_transparency_data else "RGB"
-                turned.convert(mode).save(buffer, "PNG", compress_level=1)
-            kind, data = "png", buffer.getvalue()
-    return "200 OK", [("Content-Type", f"image/{kind}")], [data]
+                mode = "RGBA" if upright.has_transparency_data else "RGB"
+                upright.convert(mode).save(buffer, "PNG", compress_level=1)
+            image_format = "png"
+            data = buffer.getvalue()
+
+    return "200 OK", [("Content-Type", f"image/{image_format}")], [data]
 
 
-def video(path: Path, wanted: str) -> Reply:
-    """`wanted`: the header `Range`, without which nobody can jump in a video."""
+def video_response(path: Path, range_header: str) -> HttpResponse:
+    """Streams a video. `range_header` is the Range header, which players need for seeking."""
     length = path.stat().st_size
-    asked = re.fullmatch(r"bytes=(\d{1,18})-(\d{0,18})", wanted)
-    start, end = 0, length
-    headers = [("Content-Type", VIDEOS.get(path.suffix.lower(), "video/mp4"))]
-    if asked:
-        start, end = int(asked[1]), min(int(asked[2] or length) + 1, length)
+    range_match = re.fullmatch(r"bytes=(\d{1,18})-(\d{0,18})", range_header)
+    start = 0
+    end = length
+    headers = [("Content-Type", VIDEO_CONTENT_TYPES.get(path.suffix.lower(), "video/mp4"))]
+
+    if range_match:
+        start = int(range_match[1])
+        end = min(int(range_match[2] or length) + 1, length)
         if start >= end:
             return "416 Range Not Satisfiable", [("Content-Range", f"bytes */{length}")], []
         headers.append(("Content-Range", f"bytes {start}-{end - 1}/{length}"))
 
-    def pieces() -> Iterator[bytes]:
+    def read_chunks() -> Iterator[bytes]:
         with path.open("rb") as stream:
             stream.seek(start)
-            for at in range(start, end, PIECE_BYTES):
-                yield stream.read(min(PIECE_BYTES, end - at))
+            for offset in range(start, end, CHUNK_BYTES):
+                yield stream.read(min(CHUNK_BYTES, end - offset))
 
     headers += [("Accept-Ranges", "bytes"), ("Content-Length", str(end - start))]
-    return "206 Partial Content" if asked else "200 OK", headers, pieces()
+    return "206 Partial Content" if range_match else "200 OK", headers, read_chunks()

@@ -1,7 +1,7 @@
-"""The editor's HTTP server. It lets only those requests through to Label Studio that labeling needs.
+"""The editor's HTTP server, which forwards only the requests needed for labeling to Label Studio.
 
-Label Studio has no roles. Without this, everybody could delete the project, read the answers of
-others, or make it call other hosts.
+Label Studio has no roles. Without this filter, anyone could delete the project, read other labelers' answers, or
+make it contact other hosts.
 """
 
 import json
@@ -15,10 +15,10 @@ import waitress
 
 from ... import app
 from . import media
-from .studio import Studio
+from .studio import EmbeddedStudio
 
-QUEUE = "/projects/1/data"
-ALLOWED = re.compile(
+QUEUE_PATH = "/projects/1/data"
+ALLOWED_REQUESTS = re.compile(
     r"GET /(react-app|static)/.*"
     r"|GET /api/(current-user/whoami|projects/1|projects/1/label-stream-history|version)/?"
     r"|GET /api/(dm/(project|columns|views|actions)|label_links|users)/?"
@@ -26,83 +26,108 @@ ALLOWED = re.compile(
     r"|POST /api/tasks/\d+(/annotations/\d+)?/drafts/?|(PATCH|DELETE) /api/drafts/\d+/?"
     r"|POST /api/tasks/\d+/annotations/?|(PATCH|DELETE) /api/annotations/\d+/?"
 )
-# What the page also asks for. The list of all tasks would show the answers of others.
-EMPTY = {"GET /api/ml": [], "GET /api/tasks": {"tasks": [], "total": 0}}
-# The browser asks no other host, whatever a page contains.
-POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
-BODY_BYTES_MAX = 16 << 20
+# The page also requests these. The real task list would reveal other labelers' answers.
+STUB_RESPONSES = {"GET /api/ml": [], "GET /api/tasks": {"tasks": [], "total": 0}}
+# Stops the browser from contacting other hosts, whatever a page contains.
+CONTENT_SECURITY_POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:"
+MAX_BODY_BYTES = 16 << 20
 THREADS = 16
 
-Start = Callable[..., Any]
+StartResponse = Callable[..., Any]
 
 
-def document(status: str, value: object) -> media.Reply:
+def json_response(status: str, value: object) -> media.HttpResponse:
     return status, [("Content-Type", "application/json")], [json.dumps(value).encode()]
 
 
-def refusal(status: str, message: str) -> media.Reply:
-    """In the form that the editor shows to the person."""
-    return document(status, {"detail": message})
+def error_response(status: str, message: str) -> media.HttpResponse:
+    """Builds an error response in the format that the editor displays."""
+    return json_response(status, {"detail": message})
 
 
-def own_reply(studio: Studio, request: dict[str, Any]) -> media.Reply | None:
-    """None: Label Studio answers."""
-    path, query = request["PATH_INFO"], parse_qs(request.get("QUERY_STRING", ""))
-    line, items = f"{request['REQUEST_METHOD']} {path}", studio.answers.items
-    is_action = line.rstrip("/") == "POST /api/dm/actions" and query.get("id") == ["next_task"]
-    if studio.is_closed and (is_action or line.rstrip("/") == "GET /api/projects/1/next"):
-        return refusal("404 Not Found", "No item is left.")
-    if is_action:
-        # That way of asking ignores which items other people have open.
+def intercept_request(studio: EmbeddedStudio, request: dict[str, Any]) -> media.HttpResponse | None:
+    """Handles or rejects a request, or returns None to forward it to Label Studio."""
+    path = request["PATH_INFO"]
+    query = parse_qs(request.get("QUERY_STRING", ""))
+    request_line = f"{request['REQUEST_METHOD']} {path}"
+    items = studio.answers.items
+
+    is_next_task_action = request_line.rstrip("/") == "POST /api/dm/actions" and query.get(
+        "id"
+    ) == ["next_task"]
+    if studio.is_closed and (
+        is_next_task_action or request_line.rstrip("/") == "GET /api/projects/1/next"
+    ):
+        return error_response("404 Not Found", "No item is left.")
+    if is_next_task_action:
+        # Reroute, because the action endpoint ignores which items other labelers have open.
         request.update(REQUEST_METHOD="GET", PATH_INFO="/api/projects/1/next/")
         request.update(QUERY_STRING="", CONTENT_LENGTH="0")
         return None
-    named = re.match(r"/(?:api/(?:tasks|annotations|drafts)|items)/(\d{1,18})", path)
-    if named and int(named[1]) < studio.first_id:
-        return refusal("409 Conflict", "The editor has started again. Load this page again.")
-    if ALLOWED.fullmatch(line) or (line == f"GET {QUEUE}" and "labeling" in query):
+
+    id_match = re.match(r"/(?:api/(?:tasks|annotations|drafts)|items)/(\d{1,18})", path)
+    if id_match and int(id_match[1]) < studio.first_id:
+        return error_response("409 Conflict", "The editor has started again. Load this page again.")
+
+    if ALLOWED_REQUESTS.fullmatch(request_line) or (
+        request_line == f"GET {QUEUE_PATH}" and "labeling" in query
+    ):
         return None
-    if line in EMPTY:
-        return document("200 OK", EMPTY[line])
-    index = studio.offered.get(int(named[1])) if named and line.startswith("GET /items/") else None
+    if request_line in STUB_RESPONSES:
+        return json_response("200 OK", STUB_RESPONSES[request_line])
+
+    index = (
+        studio.item_by_task_id.get(int(id_match[1]))
+        if id_match and request_line.startswith("GET /items/")
+        else None
+    )
     if index is not None and (file := items[index].path):
         try:
             if studio.task.kind == "video-classes":
-                return media.video(file, request.get("HTTP_RANGE", ""))
-            return media.image(file)
+                return media.video_response(file, request.get("HTTP_RANGE", ""))
+            return media.image_response(file)
         except Exception as error:  # noqa: BLE001
             print(f"cannot show {file}, so people can only skip it: {error}")
-            return refusal("422 Unprocessable Content", "This file cannot be shown.")
-    if line.startswith("GET ") and not path.startswith(("/api/", "/items/", "/sw.js")):
-        return "302 Found", [("Location", f"{studio.prefix}{QUEUE}?labeling=1")], []
-    return refusal("403 Forbidden", "This part of Label Studio is switched off.")
+            return error_response("422 Unprocessable Content", "This file cannot be shown.")
+
+    if request_line.startswith("GET ") and not path.startswith(("/api/", "/items/", "/sw.js")):
+        return "302 Found", [("Location", f"{studio.prefix}{QUEUE_PATH}?labeling=1")], []
+    return error_response("403 Forbidden", "This part of Label Studio is switched off.")
 
 
-def serve(studio: Studio) -> int:
-    """Answers in other threads. Returns the port."""
+def serve(studio: EmbeddedStudio) -> int:
+    """Starts the server on background threads and returns its port."""
 
-    def application(request: dict[str, Any], start: Start) -> Iterable[bytes]:
-        def guarded(status: str, headers: list[tuple[str, str]], *more: Any) -> Any:
-            added = [("Content-Security-Policy", POLICY), ("X-Content-Type-Options", "nosniff")]
-            return start(status, headers + added, *more)
+    def application(request: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
+        def start_with_security_headers(
+            status: str, headers: list[tuple[str, str]], *exc_info: Any
+        ) -> Any:
+            security_headers = [
+                ("Content-Security-Policy", CONTENT_SECURITY_POLICY),
+                ("X-Content-Type-Options", "nosniff"),
+            ]
+            return start_response(status, headers + security_headers, *exc_info)
 
         person = app.user_of(lambda name: request.get("HTTP_" + name.upper().replace("-", "_")))
         request["PATH_INFO"] = request["PATH_INFO"].removeprefix(studio.prefix)
         request["SCRIPT_NAME"] = studio.prefix
-        denied = refusal("403 Forbidden", "Open the editor from the cluster's console.")
-        reply = own_reply(studio, request) if person else denied
-        if reply is None:
-            answer: Iterable[bytes] = studio.respond(person or "", request, guarded)
-            return answer
-        guarded(reply[0], reply[1])
-        return reply[2]
+
+        forbidden = error_response("403 Forbidden", "Open the editor from the cluster's console.")
+        response = intercept_request(studio, request) if person else forbidden
+        if response is None:
+            body: Iterable[bytes] = studio.respond(
+                person or "", request, start_with_security_headers
+            )
+            return body
+        start_with_security_headers(response[0], response[1])
+        return response[2]
 
     server = waitress.create_server(
         application,
         host="127.0.0.1",
         port=0,
         threads=THREADS,
-        max_request_body_size=BODY_BYTES_MAX,
+        max_request_body_size=MAX_BODY_BYTES,
         clear_untrusted_proxy_headers=False,
     )
     threading.Thread(target=server.run, daemon=True).start()

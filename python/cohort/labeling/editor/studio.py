@@ -1,4 +1,6 @@
-"""Label Studio with one project. Its database is in memory: the saved answers fill it at each start."""
+"""Embeds Label Studio with a single project. Its in-memory database is rebuilt from the saved answers."""
+
+from __future__ import annotations
 
 import importlib.util
 import json
@@ -12,13 +14,16 @@ import threading
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ..answers import Answers, Responses
+from ..answers import AnswerLog, Responses
 from ..task import Task
 from . import forms, media
 
-# Nobody else gets an item for so long after a person has opened it.
+if TYPE_CHECKING:
+    from django.http import HttpRequest
+
+# How long an item stays reserved for the labeler who opened it.
 LOCK_SECONDS = 600
 SETTINGS = {
     "COLLECT_ANALYTICS": "false",
@@ -38,41 +43,48 @@ SETTINGS = {
     "DATABASE_NAME": "file:labels?mode=memory&cache=shared",
     "TASK_LOCK_TTL": str(LOCK_SECONDS),
 }
-# Analytics, tokens and other origins.
-UNWANTED = ("ContextLog", "XApiKey", "JWTAuthentication", "Cors")
-USER = "cohort.user"
-HEAD = Path(__file__).with_name("head.html").read_bytes()
-# Each start has ids of its own, so an answer from a page that has stayed open cannot reach another item.
-IDS_PER_START = 1_000_000
+# Middleware for analytics, token authentication and cross-origin requests.
+DISABLED_MIDDLEWARE = ("ContextLog", "XApiKey", "JWTAuthentication", "Cors")
+USER_KEY = "cohort.user"
+EXTRA_HEAD_HTML = Path(__file__).with_name("head.html").read_bytes()
+# Each restart uses a fresh ID range, so an answer from a stale page cannot land on another item.
+IDS_PER_GENERATION = 1_000_000
 
 
-def as_person(respond: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Django's middleware. The cluster has said who sends a request. They see only their own answers."""
+def as_person(get_response: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Django middleware that adopts the cluster-authenticated user and hides other users' answers."""
 
-    def answer(request: Any) -> Any:
-        request.user = user = request.META[USER]
-        response = respond(request)
+    def middleware(request: HttpRequest) -> Any:
+        request.user = user = request.META[USER_KEY]
+        response = get_response(request)
+
         if response.status_code == 200 and re.fullmatch(r"/api/tasks/\d+/?", request.path_info):
             task = json.loads(response.content)
-            own = [it for it in task["annotations"] if it["completed_by"]["id"] == user.id]
-            shown = {name: task[name] for name in ("id", "inner_id", "data", "project", "drafts")}
-            response.content = json.dumps(shown | {"annotations": own})
+            user_annotations = [
+                it for it in task["annotations"] if it["completed_by"]["id"] == user.id
+            ]
+            visible_fields = {
+                name: task[name] for name in ("id", "inner_id", "data", "project", "drafts")
+            }
+            response.content = json.dumps(visible_fields | {"annotations": user_annotations})
         elif response.status_code == 200 and request.path_info.startswith("/projects/"):
-            response.content = response.content.replace(b"</head>", HEAD + b"</head>", 1)
+            response.content = response.content.replace(b"</head>", EXTRA_HEAD_HTML + b"</head>", 1)
         else:
             return response
+
         response["Content-Length"] = len(response.content)
         return response
 
-    return answer
+    return middleware
 
 
-def configure(prefix: str, folder: str) -> None:
-    chosen = SETTINGS | {"BASE_DATA_DIR": folder, "SECRET_KEY": secrets.token_hex()}
-    os.environ.update({f"LABEL_STUDIO_{name}": value for name, value in chosen.items()})
+def configure_django(prefix: str, folder: str) -> None:
+    overrides = SETTINGS | {"BASE_DATA_DIR": folder, "SECRET_KEY": secrets.token_hex()}
+    os.environ.update({f"LABEL_STUDIO_{name}": value for name, value in overrides.items()})
     os.environ["DJANGO_SETTINGS_MODULE"] = "label_studio.core.settings.label_studio"
     os.environ["LOG_LEVEL"] = "ERROR"
-    # Its parts import each other by their short names.
+
+    # Label Studio's apps import each other as top-level packages.
     package = importlib.util.find_spec("label_studio")
     sys.path[:0] = package and package.submodule_search_locations or []
     logging.basicConfig(level=logging.ERROR)
@@ -83,16 +95,24 @@ def configure(prefix: str, folder: str) -> None:
     from django.conf import settings
     from django.db import connection
 
-    layers = [it for it in settings.MIDDLEWARE if not any(part in it for part in UNWANTED)]
-    after = layers.index("django.contrib.auth.middleware.AuthenticationMiddleware") + 1
-    settings.MIDDLEWARE = [*layers[:after], f"{__name__}.as_person", *layers[after:]]
+    middleware = [
+        it for it in settings.MIDDLEWARE if not any(part in it for part in DISABLED_MIDDLEWARE)
+    ]
+    insert_at = middleware.index("django.contrib.auth.middleware.AuthenticationMiddleware") + 1
+    settings.MIDDLEWARE = [
+        *middleware[:insert_at],
+        f"{__name__}.as_person",
+        *middleware[insert_at:],
+    ]
     settings.FORCE_SCRIPT_NAME = prefix
     django.setup()
-    # An empty queue is no error.
+
+    # Label Studio logs an empty queue as an error, so filter that out.
     logging.disable(logging.WARNING)
     for handler in logging.getLogger().handlers:
         handler.addFilter(lambda it: not it.exc_info or "NotFound" not in str(it.exc_info[0]))
-    # Only now are all models known. Its migrations would take a minute to make the same tables.
+
+    # Importing the URLs registers all models. Create their tables directly, since migrating takes a minute.
     importlib.import_module(settings.ROOT_URLCONF)
     with connection.schema_editor() as schema:
         for model in apps.get_models():
@@ -100,22 +120,25 @@ def configure(prefix: str, folder: str) -> None:
                 schema.create_model(model)
 
 
-class Studio:
-    """One thread at a time uses Label Studio, so no item goes to too many people."""
+class EmbeddedStudio:
+    """Serializes access to Label Studio, so that no item is given to too many labelers."""
 
-    def __init__(self, task: Task, answers: Answers, prefix: str, generation: int) -> None:
-        self.task, self.answers, self.prefix = task, answers, prefix
+    def __init__(self, task: Task, answers: AnswerLog, prefix: str, generation: int) -> None:
+        self.task = task
+        self.answers = answers
+        self.prefix = prefix
         self.lock = threading.Lock()
-        self.first_id = (generation - 1) * IDS_PER_START + 1
-        # The items by the ids of their tasks.
-        self.offered: dict[int, int] = {}
+        self.first_id = (generation - 1) * IDS_PER_GENERATION + 1
+        # Maps Label Studio task IDs to item indexes.
+        self.item_by_task_id: dict[int, int] = {}
         self.users: dict[str, Any] = {}
-        # The job has enough labels, so nobody gets another item.
+        # Set once the job has enough labels, so that no more items are handed out.
         self.is_closed = False
-        # Who sends the present request.
+        # The labeler who sent the current request.
         self.person = ""
+
         with tempfile.TemporaryDirectory() as folder:
-            configure(prefix, folder)
+            configure_django(prefix, folder)
 
         from data_manager.models import View
         from django.core.handlers.wsgi import WSGIHandler
@@ -131,11 +154,12 @@ class Studio:
                 cursor.execute(
                     "INSERT INTO sqlite_sequence VALUES (%s, %s)", [table, self.first_id]
                 )
+
         owner = User.objects.create(email="cluster", username="cluster")
         self.organization = Organization.create_organization(created_by=owner, title="Cohort")
         self.project = Project.objects.create(
             title=task.name.ljust(3)[:50],
-            label_config=forms.form(task),
+            label_config=forms.labeling_config(task),
             organization=self.organization,
             created_by=owner,
             maximum_annotations=task.people,
@@ -144,6 +168,7 @@ class Studio:
             is_published=True,
         )
         View.objects.create(project=self.project, user=owner, data={"title": "Items"})
+
         pre_save.connect(self.save, sender=Annotation)
         pre_delete.connect(self.withdraw, sender=Annotation)
         self.handler = WSGIHandler()
@@ -152,7 +177,7 @@ class Studio:
         from users.models import User
 
         if person not in self.users:
-            # Its pages put these into scripts.
+            # Sanitize the name, because Label Studio's pages embed it in scripts.
             name = re.sub(r"[^\w.@-]", " ", person)[:100]
             self.users[person] = user = User.objects.create(
                 email=f"{name} ({len(self.users) + 1})",
@@ -165,61 +190,80 @@ class Studio:
         return self.users[person]
 
     def offer(self, indexes: Sequence[int], responses: Responses) -> None:
-        """Adds the items that it lacks to the end of the queue."""
+        """Appends the items that are not yet queued."""
         from tasks.models import Annotation
         from tasks.models import Task as Row
 
         with self.lock:
-            known, rows, earlier = set(self.offered.values()), [], []
-            for index in (index for index in indexes if index not in known):
-                text, number = self.answers.items[index].text, self.first_id + len(self.offered)
-                self.offered[number] = index
-                data = {"item": f"{self.prefix}/items/{number}" if text is None else text}
-                own = {"project": self.project, "overlap": self.task.people, "inner_id": index + 1}
-                rows.append(Row(id=number, data=data, **own))
-                # It only needs to know who has had the item.
-                for person in responses.get(index, {}):
-                    by = {"project": self.project, "completed_by": self.user(person)}
-                    earlier.append(Annotation(task_id=number, result=[], was_cancelled=True, **by))
-            Row.objects.bulk_create(rows, batch_size=500)
-            Annotation.objects.bulk_create(earlier, batch_size=500)
+            offered_items = set(self.item_by_task_id.values())
+            rows = []
+            previous_annotations = []
+            for index in (index for index in indexes if index not in offered_items):
+                text = self.answers.items[index].text
+                task_id = self.first_id + len(self.item_by_task_id)
+                self.item_by_task_id[task_id] = index
+                data = {"item": f"{self.prefix}/items/{task_id}" if text is None else text}
+                task_fields = {
+                    "project": self.project,
+                    "overlap": self.task.people,
+                    "inner_id": index + 1,
+                }
+                rows.append(Row(id=task_id, data=data, **task_fields))
 
-    def item_of(self, annotation: Any) -> int:
+                # Empty annotations suffice: Label Studio only needs to know who has seen the item.
+                for person in responses.get(index, {}):
+                    annotation_fields = {"project": self.project, "completed_by": self.user(person)}
+                    previous_annotations.append(
+                        Annotation(
+                            task_id=task_id, result=[], was_cancelled=True, **annotation_fields
+                        )
+                    )
+
+            Row.objects.bulk_create(rows, batch_size=500)
+            Annotation.objects.bulk_create(previous_annotations, batch_size=500)
+
+    def item_index_for(self, annotation: Any) -> int:
         from rest_framework.exceptions import PermissionDenied
 
         if annotation.completed_by_id != self.users[self.person].id:
             raise PermissionDenied("This is the answer of another person.")
-        return self.offered[int(annotation.task_id)]
+        return self.item_by_task_id[int(annotation.task_id)]
 
     def save(self, instance: Any, **_: Any) -> None:
-        """The answer is in a file before the person is told that it is saved."""
+        """Persists an answer before Label Studio confirms it to the labeler."""
         from rest_framework.exceptions import ParseError
         from tasks.models import Annotation
 
-        item, value = self.answers.items[self.item_of(instance)], None
-        own = {"task_id": instance.task_id, "completed_by_id": instance.completed_by_id}
-        # Two tabs of one person show the same item.
-        if instance._state.adding and Annotation.objects.filter(**own).exists():
+        item = self.answers.items[self.item_index_for(instance)]
+        value = None
+        same_task_and_user = {
+            "task_id": instance.task_id,
+            "completed_by_id": instance.completed_by_id,
+        }
+        # A labeler may have the same item open in two tabs.
+        if instance._state.adding and Annotation.objects.filter(**same_task_and_user).exists():
             raise ParseError("You have answered this item already. Load this page again.")
+
         if not instance.was_cancelled:
             try:
                 has_boxes = self.task.kind == "image-boxes"
-                size = media.size(item.path) if item.path and has_boxes else (0, 0)
-                value = forms.value_of(self.task, item, instance.result, size)
+                size = media.image_size(item.path) if item.path and has_boxes else (0, 0)
+                value = forms.parse_results(self.task, item, instance.result, size)
             except (ValueError, OSError) as error:
                 raise ParseError(str(error)) from None
+
         self.answers.put(item.index, self.person, value)
 
     def withdraw(self, instance: Any, **_: Any) -> None:
-        self.answers.withdraw(self.item_of(instance), self.person)
+        self.answers.withdraw(self.item_index_for(instance), self.person)
 
-    def respond(self, person: str, request: dict[str, Any], start: Any) -> Any:
+    def respond(self, person: str, request: dict[str, Any], start_response: Any) -> Any:
         from django.conf import settings
 
         with self.lock:
-            # Its pages need their whole address, and each person may come by another one.
+            # Label Studio's pages need an absolute URL, and each labeler may use a different host name.
             scheme = "https" if request.get("HTTP_X_FORWARDED_PROTO") == "https" else "http"
             settings.HOSTNAME = f"{scheme}://{request.get('HTTP_HOST')}{self.prefix}"
             settings.FRONTEND_HOSTNAME = settings.HOSTNAME
             self.person = person
-            return self.handler(request | {USER: self.user(person)}, start)
+            return self.handler(request | {USER_KEY: self.user(person)}, start_response)

@@ -1,4 +1,4 @@
-"""The former name of `sagemaker_training`. Its last release needs Python 3.9 or older."""
+"""Aliases `sagemaker_training` under its old name, whose last release needs Python 3.9 or older."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def training_env() -> Any:
 
 
 def _rename(name: str, module: Any) -> None:
-    """Most modules had a private name, too."""
+    """Registers a module as both `name` and `_name`, since most also had a private name."""
     for alias in (name, f"_{name}"):
         globals()[alias] = sys.modules[f"{__name__}.{alias}"] = module
 

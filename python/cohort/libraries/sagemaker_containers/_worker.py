@@ -1,4 +1,4 @@
-"""What the `output_fn` of an endpoint returns."""
+"""The response type that an endpoint's `output_fn` returns."""
 
 from __future__ import annotations
 

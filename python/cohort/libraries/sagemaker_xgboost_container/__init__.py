@@ -1,1 +1,1 @@
-"""The parts of the library in SageMaker's XGBoost image that scripts use. PyPI does not have it."""
+"""Reimplements the commonly used parts of the library in SageMaker's XGBoost image, which is not on PyPI."""

@@ -1,4 +1,4 @@
-"""Lets training continue after an interruption. A checkpoint is `xgboost-checkpoint.ROUND`."""
+"""Resumes training after an interruption. Checkpoints are named `xgboost-checkpoint.ROUND`."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ import xgboost
 CHECKPOINT_FILENAME = "xgboost-checkpoint"
 
 
-def _checkpoints(folder: str) -> list[tuple[int, pathlib.Path]]:
-    found = pathlib.Path(folder).glob(f"{CHECKPOINT_FILENAME}.*")
-    return sorted((int(path.suffix[1:]), path) for path in found if path.suffix[1:].isdecimal())
+def _list_checkpoints(folder: str) -> list[tuple[int, pathlib.Path]]:
+    paths = pathlib.Path(folder).glob(f"{CHECKPOINT_FILENAME}.*")
+    return sorted((int(path.suffix[1:]), path) for path in paths if path.suffix[1:].isdecimal())
 
 
 def load_checkpoint(checkpoint_dir: str | None, max_try: int = 5) -> tuple[str | None, int]:
-    """The path of the newest checkpoint, and how many rounds it contains."""
-    if not checkpoint_dir or not (found := _checkpoints(checkpoint_dir)):
+    """Returns the path of the newest checkpoint and the number of rounds it contains."""
+    if not checkpoint_dir or not (checkpoints := _list_checkpoints(checkpoint_dir)):
         return None, 0
-    return str(found[-1][1]), found[-1][0] + 1
+    return str(checkpoints[-1][1]), checkpoints[-1][0] + 1
 
 
 class SaveCheckpointCallBack(xgboost.callback.TrainingCallback):  # type: ignore[misc]
-    """Saves each round, and keeps the newest `max_to_keep`."""
+    """Saves a checkpoint after each round, retaining the newest `max_to_keep`."""
 
     def __init__(
         self,
@@ -36,25 +36,28 @@ class SaveCheckpointCallBack(xgboost.callback.TrainingCallback):  # type: ignore
         iteration: int = 0,
         end_iteration: int | None = None,
     ) -> None:
-        self.folder, self.next, self.kept = checkpoint_dir, start_iteration, max(max_to_keep, 1)
+        self.folder = checkpoint_dir
+        self.next = start_iteration
+        self.kept = max(max_to_keep, 1)
         self.rank = rank
         os.makedirs(checkpoint_dir, exist_ok=True)
 
     def after_iteration(self, model: Any, epoch: int, evals_log: Any) -> bool:
-        # Every instance saves, because all must continue from the same round.
+        # `rank` defaults to 0, so every instance saves: all must resume from the same round.
         if self.rank == 0:
-            unfinished = pathlib.Path(self.folder, f".{os.getpid()}.json")
-            model.save_model(unfinished)
-            unfinished.replace(unfinished.with_name(f"{CHECKPOINT_FILENAME}.{self.next}"))
-            for number, path in _checkpoints(self.folder):
-                if number <= self.next - self.kept:
+            temporary_path = pathlib.Path(self.folder, f".{os.getpid()}.json")
+            model.save_model(temporary_path)
+            temporary_path.replace(temporary_path.with_name(f"{CHECKPOINT_FILENAME}.{self.next}"))
+            for round_number, path in _list_checkpoints(self.folder):
+                if round_number <= self.next - self.kept:
                     path.unlink(missing_ok=True)
+
         self.next += 1
         return False
 
 
 class PrintCheckpoint(xgboost.callback.EvaluationMonitor):  # type: ignore[misc]
-    """Prints the metrics with the number of the round in the whole job."""
+    """Prints metrics with round numbers that continue across restarts."""
 
     def __init__(
         self,
@@ -77,15 +80,19 @@ print_checkpointed_evaluation = PrintCheckpoint
 
 
 def train(train_args: dict[str, Any], checkpoint_dir: str) -> xgboost.Booster:
-    """`xgboost.train(**train_args)`, from the newest checkpoint on."""
-    path, done = load_checkpoint(checkpoint_dir)
-    own = [PrintCheckpoint(start_iteration=done), SaveCheckpointCallBack(checkpoint_dir, done)]
-    changed = {
-        "num_boost_round": max(train_args.get("num_boost_round", 10) - done, 0),
-        "callbacks": [*(train_args.get("callbacks") or []), *own],
+    """Calls `xgboost.train(**train_args)`, resuming from the newest checkpoint."""
+    path, completed_rounds = load_checkpoint(checkpoint_dir)
+    checkpoint_callbacks = [
+        PrintCheckpoint(start_iteration=completed_rounds),
+        SaveCheckpointCallBack(checkpoint_dir, completed_rounds),
+    ]
+    overrides = {
+        "num_boost_round": max(train_args.get("num_boost_round", 10) - completed_rounds, 0),
+        "callbacks": [*(train_args.get("callbacks") or []), *checkpoint_callbacks],
         "verbose_eval": False,
     }
+
     if path:
         print(f"continuing from {path}")
-        changed["xgb_model"] = path
-    return xgboost.train(**(train_args | changed))
+        overrides["xgb_model"] = path
+    return xgboost.train(**(train_args | overrides))

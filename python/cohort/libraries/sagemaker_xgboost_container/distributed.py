@@ -1,4 +1,4 @@
-"""Connects the instances of a job, so that `xgboost.train` uses the rows of all of them."""
+"""Connects a job's instances so that `xgboost.train` trains on their combined rows."""
 
 from __future__ import annotations
 
@@ -12,28 +12,30 @@ from typing import Any
 import xgboost
 from xgboost.tracker import RabitTracker
 
-# The tracker has another interface since XGBoost 2.1.
-_IS_NEW = hasattr(RabitTracker, "wait_for")
-# The pauses grow. The first instance may read its data for long.
-_ATTEMPTS = 60
+# The tracker's interface changed in XGBoost 2.1.
+_HAS_NEW_TRACKER = hasattr(RabitTracker, "wait_for")
+# Retries back off. Allow many, since the first instance may take a long time to read its data.
+_CONNECT_ATTEMPTS = 60
 
 
 def wait_hostname_resolution(sm_hosts: Sequence[str]) -> None:
-    """The names exist from the start."""
+    """Checks that the host names resolve. No waiting is needed, because they exist from the start."""
     for host in sm_hosts:
         socket.gethostbyname(host)
 
 
 class RabitHelper:
-    """One of the connected instances."""
+    """An instance's handle to the connected group."""
 
     def __init__(self, is_master: bool, current_host: str, master_port: int) -> None:
-        self.is_master, self.current_host, self.master_port = is_master, current_host, master_port
+        self.is_master = is_master
+        self.current_host = current_host
+        self.master_port = master_port
         self.rank: int = xgboost.collective.get_rank()
         self.world_size: int = xgboost.collective.get_world_size()
 
     def synchronize(self, data: Any) -> list[Any]:
-        """The values of all instances."""
+        """Gathers `data` from all instances."""
         if self.world_size == 1:
             return [data]
         return [xgboost.collective.broadcast(data, root) for root in range(self.world_size)]
@@ -50,28 +52,35 @@ def Rabit(
 ) -> Iterator[RabitHelper]:
     hosts = sorted(hosts)
     master = master_host or hosts[0]
-    # A fixed port would be taken if two jobs share a host.
+    # A fixed port would conflict when two jobs share a host.
     port = port or int(os.environ.get("MASTER_PORT", "9099"))
     if len(hosts) == 1:
         yield RabitHelper(True, current_host, port)
         return
-    address, tracker = socket.gethostbyname(master), None
+
+    address = socket.gethostbyname(master)
+    tracker = None
     if current_host == master:
         tracker = RabitTracker(host_ip=address, n_workers=len(hosts), port=port, sortby="task")
-        tracker.start(*([] if _IS_NEW else [len(hosts)]))
+        tracker.start(*([] if _HAS_NEW_TRACKER else [len(hosts)]))
+
     settings = {
         "dmlc_tracker_uri": address,
         "dmlc_tracker_port": port,
         "dmlc_task_id": f"{hosts.index(current_host):05}",
-        "dmlc_retry" if _IS_NEW else "dmlc_worker_connect_retry": max_connect_attempts or _ATTEMPTS,
+        "dmlc_retry" if _HAS_NEW_TRACKER else "dmlc_worker_connect_retry": max_connect_attempts
+        or _CONNECT_ATTEMPTS,
     }
-    settings = {name if _IS_NEW else name.upper(): value for name, value in settings.items()}
-    # After an error the process must end, not wait for the others to say goodbye.
+    settings = {
+        name if _HAS_NEW_TRACKER else name.upper(): value for name, value in settings.items()
+    }
+
+    # No try/finally: after an error the process must exit instead of waiting for the other instances.
     xgboost.collective.init(**settings)
     yield RabitHelper(current_host == master, current_host, port)
     xgboost.collective.finalize()
     if tracker:
-        (tracker.wait_for if _IS_NEW else tracker.join)()
+        (tracker.wait_for if _HAS_NEW_TRACKER else tracker.join)()
 
 
 def _free_port() -> int:
@@ -96,13 +105,19 @@ def rabit_run(
 
     The two ports are not used: the cluster has reserved one for this job.
     """
-    with Rabit(hosts, current_host, max_connect_attempts=max_connect_attempts) as everybody:
-        answers = everybody.synchronize((current_host, bool(include_in_training), _free_port()))
-    ports = {host: port for host, has_data, port in answers if has_data}
+    with Rabit(hosts, current_host, max_connect_attempts=max_connect_attempts) as all_instances:
+        host_info = all_instances.synchronize(
+            (current_host, bool(include_in_training), _free_port())
+        )
+
+    ports = {host: port for host, has_data, port in host_info if has_data}
     if not ports:
         raise RuntimeError("no instance has training data")
     if not include_in_training:
         print(f"{current_host} has no data and does not train", file=sys.stderr)
         sys.exit(0)
-    with Rabit(list(ports), current_host, None, ports[min(ports)], max_connect_attempts) as own:
-        exec_fun(**(args | {"is_master": own.is_master} if update_rabit_args else args))
+
+    with Rabit(
+        list(ports), current_host, None, ports[min(ports)], max_connect_attempts
+    ) as training_group:
+        exec_fun(**(args | {"is_master": training_group.is_master} if update_rabit_args else args))

@@ -1,4 +1,4 @@
-"""Turns the bodies of requests into matrices."""
+"""Decodes request bodies into matrices."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ import numpy
 import xgboost
 
 
-def _text(body: str | bytes | bytearray) -> str:
+def _decode_body(body: str | bytes | bytearray) -> str:
     return body if isinstance(body, str) else body.decode("utf-8-sig")
 
 
-def delimiter_of(line: str) -> str:
-    """What separates the numbers in a line of CSV."""
-    found = re.search(r"[,;\t|]", line) or re.search(" ", line.strip())
-    return found[0] if found else ","
+def detect_delimiter(line: str) -> str:
+    """Returns the delimiter of a numeric CSV line."""
+    match = re.search(r"[,;\t|]", line) or re.search(" ", line.strip())
+    return match[0] if match else ","
 
 
 def csv_to_numpy(body: str | bytes, dtype: Any = None) -> Any:
-    """An empty field is a missing value."""
-    lines = [line for line in _text(body).splitlines() if line]
+    """Parses numeric CSV, treating empty fields as missing values."""
+    lines = [line for line in _decode_body(body).splitlines() if line]
     if not lines:
         raise ValueError("the CSV has no rows")
-    delimiter = delimiter_of(lines[0])
+
+    delimiter = detect_delimiter(lines[0])
     return numpy.array(
         [[float(field.strip() or "nan") for field in line.split(delimiter)] for line in lines],
         dtype=dtype or float,
@@ -40,22 +41,22 @@ def csv_to_dmatrix(input: str | bytes, dtype: Any = None) -> xgboost.DMatrix:
 
 
 def libsvm_to_dmatrix(string_like: str | bytes) -> xgboost.DMatrix:
-    """Index 1 is column 1, as in training. A line may lack its label."""
-    lines = [line.strip() for line in _text(string_like).splitlines() if line.strip()]
-    # The library would take the first feature for `label:weight`.
+    """Parses LIBSVM lines, whose labels are optional. Index 1 maps to column 1, as in training."""
+    lines = [line.strip() for line in _decode_body(string_like).splitlines() if line.strip()]
+    # Add a dummy label, or XGBoost would parse the first feature as `label:weight`.
     text = "".join(f"0 {line}\n" if ":" in line.split()[0] else f"{line}\n" for line in lines)
     return read_libsvm([io.BytesIO(text.encode())])
 
 
 def read_libsvm(parts: Iterable[BinaryIO]) -> xgboost.DMatrix:
-    """One matrix with the rows of all parts, which are closed then."""
-    # XGBoost looks at every file in the folder of its input, and fails if another process deletes one meanwhile.
+    """Reads all parts into one matrix and closes them."""
+    # Use a private directory: XGBoost scans its input's directory and fails if a file disappears meanwhile.
     with tempfile.TemporaryDirectory() as folder:
-        with open(f"{folder}/rows", "wb") as joined:
+        with open(f"{folder}/rows", "wb") as combined_file:
             for part in parts:
                 with part:
-                    shutil.copyfileobj(part, joined)
-                joined.write(b"\n")
+                    shutil.copyfileobj(part, combined_file)
+                combined_file.write(b"\n")
         return xgboost.DMatrix(f"{folder}/rows?format=libsvm")
 
 

@@ -1,1 +1,1 @@
-"""Serves the models of Hugging Face's hub: JumpStart's forms, embeddings, and any language model."""
+"""Serves Hugging Face hub models: JumpStart's request formats, embeddings and language models."""

@@ -1,8 +1,8 @@
-"""Writes texts with vLLM or transformers, for `serve/src/engine.rs`, which reads and answers the requests.
+"""Generates text with vLLM or transformers for `serve/src/engine.rs`, which handles the HTTP requests.
 
-A message is the length of a JSON document (4 bytes, little endian), and the document. This process
-greets, loads the model, and describes it. An order has a `job` with its `inputs`; one without them
-ends that job. Each step answers with a list of events: one for each new token, or why a job has failed.
+Each message is a JSON document prefixed with its length (4 bytes, little endian). This process sends a greeting,
+loads the model and sends its description. Each command then names a `job`, which starts if the command has `inputs`
+and is cancelled otherwise. Each step sends a list of events: one per new token or failed job.
 """
 
 from __future__ import annotations
@@ -17,48 +17,80 @@ import threading
 import traceback
 from typing import Any
 
-# The value of each setting that has no effect.
-NEUTRAL = {"repetition_penalty": 1.0, "temperature": 1.0, "top_k": None, "top_p": 1.0, "min_p": 0.0}
-# The least and the largest value of those that `engine.rs` has not checked.
-RANGES = {"max_length": (1, 2**32), "typical_p": (0.001, 1), "no_repeat_ngram_size": (0, 100)}
+# The value at which each sampling setting has no effect.
+NEUTRAL_SETTINGS = {
+    "repetition_penalty": 1.0,
+    "temperature": 1.0,
+    "top_k": None,
+    "top_p": 1.0,
+    "min_p": 0.0,
+}
+# The minimum and maximum of the settings that `engine.rs` does not validate.
+SETTING_RANGES = {
+    "max_length": (1, 2**32),
+    "typical_p": (0.001, 1),
+    "no_repeat_ngram_size": (0, 100),
+}
 
 
-class Text:
-    """One answer. Backends choose its tokens; it knows their text, and when to end."""
+class GeneratedSequence:
+    """A completion in progress. The backend picks its tokens, and this class decodes them and decides when to stop."""
 
-    def __init__(self, key: tuple[int, int], asked: dict[str, Any], backend: Any) -> None:
-        self.key, self.asked, self.tokenizer = key, asked, backend.tokenizer
-        recommended = backend.generation.to_diff_dict()
-        for name, neutral in NEUTRAL.items():
-            if asked.get(name) is None:
-                is_used = recommended.get("do_sample") or name == "repetition_penalty"
-                asked[name] = (is_used and recommended.get(name)) or neutral
-        for name, (least, most) in RANGES.items():
-            if not isinstance(it := asked.get(name, least), int | float) or not least <= it <= most:
-                raise ValueError(f"`{name}` is {it!r:.80}, expected {least} to {most}")
-        self.prompt = self.encode(asked["prompt"])[-(asked["truncate"] or 0) :]
-        named = [*self.prompt, *asked["stop_token_ids"], *dict(asked["logit_bias"])]
-        if (token := max(named)) >= backend.vocabulary:
+    def __init__(self, key: tuple[int, int], request: dict[str, Any], backend: Any) -> None:
+        self.key = key
+        self.request = request
+        self.tokenizer = backend.tokenizer
+        model_defaults = backend.generation.to_diff_dict()
+        for name, neutral in NEUTRAL_SETTINGS.items():
+            if request.get(name) is None:
+                is_used = model_defaults.get("do_sample") or name == "repetition_penalty"
+                request[name] = (is_used and model_defaults.get(name)) or neutral
+
+        for name, (minimum, maximum) in SETTING_RANGES.items():
+            if (
+                not isinstance(value := request.get(name, minimum), int | float)
+                or not minimum <= value <= maximum
+            ):
+                raise ValueError(f"`{name}` is {value!r:.80}, expected {minimum} to {maximum}")
+
+        self.prompt = self.encode(request["prompt"])[-(request["truncate"] or 0) :]
+        token_ids = [*self.prompt, *request["stop_token_ids"], *dict(request["logit_bias"])]
+        if (token := max(token_ids)) >= backend.vocabulary:
             raise ValueError(f"found the token {token}, expected 0 to {backend.vocabulary - 1}")
-        used = len(self.prompt) if backend.continues else 1
-        if used >= backend.window or len(self.prompt) > backend.prompt_max:
+
+        used_context = len(self.prompt) if backend.continues else 1
+        if used_context >= backend.window or len(self.prompt) > backend.prompt_max:
             raise ValueError(
                 f"this model's maximum context length is {backend.window} tokens, "
                 f"and the prompt has {len(self.prompt)}: shorten it"
             )
-        if (length := int(asked.get("max_length", backend.window))) <= used:
-            raise ValueError(f"`max_length` is {length}, expected more than the prompt's {used}")
-        self.limit = min(asked["max_tokens"] or length, min(length, backend.window) - used)
-        if asked["min_tokens"] > self.limit:
-            raise ValueError(f"`min_tokens` is {asked['min_tokens']}, expected 0 to {self.limit}")
-        ends = backend.generation.eos_token_id
-        ends = [*(ends if isinstance(ends, list) else [ends]), self.tokenizer.eos_token_id]
-        self.ends = {*(() if asked["ignore_eos"] else ends), *asked["stop_token_ids"]} - {None}
-        self.seed = secrets.randbits(63) if asked["seed"] is None else asked["seed"]
-        # A token's text can depend on those before it, as its leading space does.
-        self.unread = self.prompt[-4:] if backend.continues else []
-        self.known, self.count, self.held = len(self.unread), 0, ""
-        self.special = set(self.tokenizer.all_special_ids)
+
+        if (length := int(request.get("max_length", backend.window))) <= used_context:
+            raise ValueError(
+                f"`max_length` is {length}, expected more than the prompt's {used_context}"
+            )
+        self.limit = min(
+            request["max_tokens"] or length, min(length, backend.window) - used_context
+        )
+        if request["min_tokens"] > self.limit:
+            raise ValueError(f"`min_tokens` is {request['min_tokens']}, expected 0 to {self.limit}")
+
+        eos_ids = backend.generation.eos_token_id
+        eos_ids = [
+            *(eos_ids if isinstance(eos_ids, list) else [eos_ids]),
+            self.tokenizer.eos_token_id,
+        ]
+        self.ends = {*(() if request["ignore_eos"] else eos_ids), *request["stop_token_ids"]} - {
+            None
+        }
+        self.seed = secrets.randbits(63) if request["seed"] is None else request["seed"]
+
+        # Decode with some preceding tokens, because they affect a token's text, such as its leading space.
+        self.decode_window = self.prompt[-4:] if backend.continues else []
+        self.prefix_length = len(self.decode_window)
+        self.count = 0
+        self.pending_text = ""
+        self.special_ids = set(self.tokenizer.all_special_ids)
 
     def encode(self, prompt: Any) -> list[int]:
         if isinstance(prompt, str):
@@ -70,10 +102,11 @@ class Text:
             text = self.tokenizer.apply_chat_template(
                 prompt["messages"], tokenize=False, add_generation_prompt=True, **variables
             )
-            for at, message in enumerate(prompt["messages"]):
+            for index, message in enumerate(prompt["messages"]):
                 if message["role"] != "assistant" and message["content"].strip() not in text:
-                    raise ValueError(f"the chat template leaves out `messages[{at}]`")
+                    raise ValueError(f"the chat template leaves out `messages[{index}]`")
             prompt = self.tokenizer.encode(text, add_special_tokens=False)
+
         if not prompt:
             raise ValueError("the prompt has no tokens: give it some text")
         return list(prompt)
@@ -82,61 +115,88 @@ class Text:
         options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
         return str(self.tokenizer.decode(tokens, **options))
 
-    def scored(self, token: int, logprob: float, top: Any = ()) -> list[Any]:
-        before, is_special = self.unread[: self.known], token in self.special
-        text = self.decode([*before, token])[len(self.decode(before)) :]
+    def describe_token(self, token: int, logprob: float, top: Any = ()) -> list[Any]:
+        prefix = self.decode_window[: self.prefix_length]
+        is_special = token in self.special_ids
+        text = self.decode([*prefix, token])[len(self.decode(prefix)) :]
         name = self.tokenizer.decode([token]) if is_special else text
-        return [token, name, is_special, max(logprob, -9999), [self.scored(*it) for it in top]]
+        return [
+            token,
+            name,
+            is_special,
+            max(logprob, -9999),
+            [self.describe_token(*it) for it in top],
+        ]
 
     def add(self, token: int, logprob: float, top: list[tuple[int, float]]) -> dict[str, Any]:
-        """The event for the next token."""
+        """Appends a token and returns the event for it."""
         event: dict[str, Any] = {"is_end": token in self.ends}
-        if self.asked["logprobs"] is not None:
-            event["token"] = self.scored(token, logprob, top)
+        if self.request["logprobs"] is not None:
+            event["token"] = self.describe_token(token, logprob, top)
+
         self.count += 1
         reason = "stop" if event["is_end"] else "length" if self.count == self.limit else None
-        self.unread += [] if event["is_end"] else [token]
-        new = self.decode(self.unread)[len(self.decode(self.unread[: self.known])) :]
-        if reason or (new and not new.endswith("\ufffd")):
-            self.held += new
-            self.unread = self.unread[self.known :]
-            self.known = len(self.unread)
-        stops = self.asked["stop"] if self.count >= self.asked["min_tokens"] else []
-        found = [(self.held.find(stop), stop) for stop in stops if stop in self.held]
-        if token in self.special and not event["is_end"]:
-            found += [(len(self.held), it) for it in stops if it == self.tokenizer.decode([token])]
-        end = len(self.held)
-        if found:
-            reason, (end, event["stop"]) = "stop", min(found)
+
+        self.decode_window += [] if event["is_end"] else [token]
+        new_text = self.decode(self.decode_window)[
+            len(self.decode(self.decode_window[: self.prefix_length])) :
+        ]
+        if reason or (new_text and not new_text.endswith("\ufffd")):
+            self.pending_text += new_text
+            self.decode_window = self.decode_window[self.prefix_length :]
+            self.prefix_length = len(self.decode_window)
+
+        stops = self.request["stop"] if self.count >= self.request["min_tokens"] else []
+        stop_matches = [
+            (self.pending_text.find(stop), stop) for stop in stops if stop in self.pending_text
+        ]
+        if token in self.special_ids and not event["is_end"]:
+            stop_matches += [
+                (len(self.pending_text), it) for it in stops if it == self.tokenizer.decode([token])
+            ]
+
+        end = len(self.pending_text)
+        if stop_matches:
+            reason = "stop"
+            (end, event["stop"]) = min(stop_matches)
         elif not reason:
-            # The rest may be the start of a stop sequence.
-            starts = (at for at in range(end) for it in stops if it.startswith(self.held[at:]))
-            end = next(starts, end)
-        event["text"], self.held = self.held[:end], self.held[end:]
+            # Hold back any suffix that could be the start of a stop sequence.
+            partial_stop_starts = (
+                index
+                for index in range(end)
+                for it in stops
+                if it.startswith(self.pending_text[index:])
+            )
+            end = next(partial_stop_starts, end)
+
+        event["text"], self.pending_text = self.pending_text[:end], self.pending_text[end:]
         if reason:
             event |= {"reason": reason, "prompt_tokens": len(self.prompt), "seed": self.seed}
         return event
 
 
 class Engine:
-    """The texts that are being written."""
+    """Tracks the sequences that are being generated."""
 
     def __init__(self, backend: Any) -> None:
         self.backend = backend
-        self.texts: dict[tuple[int, int], Text] = {}
+        self.texts: dict[tuple[int, int], GeneratedSequence] = {}
 
-    def obey(self, order: dict[str, Any]) -> list[dict[str, Any]]:
-        job = order["job"]
+    def handle_command(self, command: dict[str, Any]) -> list[dict[str, Any]]:
+        job = command["job"]
         for key in [key for key in self.texts if key[0] == job]:
             self.backend.remove(self.texts.pop(key))
-        for at, asked in enumerate(order.get("inputs", ())):
+
+        for index, request in enumerate(command.get("inputs", ())):
             try:
-                text = Text((job, at), asked | asked["shaping"] | order["own"], self.backend)
-                self.backend.add(text)
-                self.texts[text.key] = text
+                sequence = GeneratedSequence(
+                    (job, index), request | request["shaping"] | command["own"], self.backend
+                )
+                self.backend.add(sequence)
+                self.texts[sequence.key] = sequence
             except Exception as error:  # noqa: BLE001
-                self.obey({"job": job})
-                return [{"job": job, "at": at, "mistake": str(error)[:1000]}]
+                self.handle_command({"job": job})
+                return [{"job": job, "at": index, "mistake": str(error)[:1000]}]
         return []
 
     def step(self) -> list[dict[str, Any]]:
@@ -155,9 +215,9 @@ class Engine:
 
 
 def main(server: socket.socket) -> None:
-    orders: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+    commands: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
 
-    def send(document: Any) -> None:
+    def send(document: object) -> None:
         body = json.dumps(document, ensure_ascii=False, allow_nan=False).encode(errors="replace")
         server.sendall(len(body).to_bytes(4, "little") + body)
 
@@ -165,7 +225,7 @@ def main(server: socket.socket) -> None:
         stream = server.makefile("rb")
         try:
             while length := stream.read(4):
-                orders.put(json.loads(stream.read(int.from_bytes(length, "little"))))
+                commands.put(json.loads(stream.read(int.from_bytes(length, "little"))))
         finally:
             os._exit(0)
 
@@ -179,12 +239,14 @@ def main(server: socket.socket) -> None:
         traceback.print_exc()
         send({"error": " ".join(str(error).split())[:1000]})
         sys.exit(1)
-    described = {name: getattr(backend, name) for name in ("window", "continues", "settings")}
-    send(described | {"has_chat": bool(backend.tokenizer.chat_template)})
+
+    model_info = {name: getattr(backend, name) for name in ("window", "continues", "settings")}
+    send(model_info | {"has_chat": bool(backend.tokenizer.chat_template)})
+
     while True:
-        while not engine.texts or not orders.empty():
-            if refused := engine.obey(orders.get()):
-                send(refused)
+        while not engine.texts or not commands.empty():
+            if error_events := engine.handle_command(commands.get()):
+                send(error_events)
         send(engine.step())
 
 

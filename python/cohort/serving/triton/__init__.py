@@ -1,1 +1,1 @@
-"""Serves a model repository of NVIDIA's Triton, with the Open Inference Protocol."""
+"""Serves an NVIDIA Triton model repository over the Open Inference Protocol."""

@@ -1,31 +1,31 @@
-"""The module `triton_python_backend_utils` of Python models."""
+"""Emulates `triton_python_backend_utils`, the module that Triton's Python models import."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import numpy
 
-from ..formats import Refused
+from ..formats import RequestError
 from . import tensors
 from .config import Config
 
-# HTTP's status for some codes of TritonError. 503 would make the gateway send the request again.
-STATUSES = {2: 404, 3: 400, 5: 501, 6: 400}
-# The backends of the models that run, the innermost last.
-RUNNING: list[Any] = []
+# Maps TritonError codes to HTTP statuses. 503 is avoided, because the gateway would retry the request.
+HTTP_STATUS_BY_CODE = {2: 404, 3: 400, 5: 501, 6: 400}
+# The stack of backends that are currently executing, innermost last.
+ACTIVE_BACKENDS: list[Any] = []
 
 
 @contextlib.contextmanager
-def entered(backend: Any) -> Iterator[None]:
-    """In Triton, each model has a process. Here, only its own files can be imported meanwhile."""
+def model_import_scope(backend: Any) -> Iterator[None]:
+    """Makes only this model's files importable, emulating Triton's separate process for each model."""
 
-    def switch(old: Any, new: Any) -> None:
+    def swap_modules(old: Any, new: Any) -> None:
         if old:
             folders = (str(old.model.path), str(old.model.folder))
             names = {it.stem for it in (*old.model.path.iterdir(), *old.model.folder.iterdir())}
@@ -37,13 +37,13 @@ def entered(backend: Any) -> Iterator[None]:
             sys.path += [str(new.model.path), str(new.model.folder)]
             sys.modules.update(new.modules)
 
-    outer = RUNNING[-1] if RUNNING else None
-    switch(outer, backend)
-    RUNNING.append(backend)
+    outer = ACTIVE_BACKENDS[-1] if ACTIVE_BACKENDS else None
+    swap_modules(outer, backend)
+    ACTIVE_BACKENDS.append(backend)
     try:
         yield
     finally:
-        switch(RUNNING.pop(), outer)
+        swap_modules(ACTIVE_BACKENDS.pop(), outer)
 
 
 class TritonModelException(Exception):
@@ -55,46 +55,63 @@ class TritonError:
     UNKNOWN, INTERNAL, NOT_FOUND, INVALID_ARG, UNAVAILABLE, UNSUPPORTED, ALREADY_EXISTS = range(7)
 
     def __init__(self, message: str, code: int = INTERNAL) -> None:
-        self.message, self.code = lambda: str(message), lambda: code
+        self.message = lambda: str(message)
+        self.code = lambda: code
 
 
 class Tensor:
-    def __init__(self, name: str, array: Any) -> None:
-        if not isinstance(array, numpy.ndarray) or tensors.type_of(array) not in tensors.NAMES:
-            found = getattr(array, "dtype", type(array).__name__)
-            raise TritonModelException(f"tensor `{name}` is {found}, expected an array of NumPy")
-        own = tensors.normal(array)
-        self.name, self.as_numpy, self.shape = lambda: name, lambda: own, lambda: list(own.shape)
-        self.is_cpu, self.to_dlpack = lambda: True, own.__dlpack__
+    def __init__(self, name: str, array: numpy.ndarray) -> None:
+        if (
+            not isinstance(array, numpy.ndarray)
+            or tensors.datatype_of(array) not in tensors.DATATYPES
+        ):
+            actual_type = getattr(array, "dtype", type(array).__name__)
+            raise TritonModelException(
+                f"tensor `{name}` is {actual_type}, expected an array of NumPy"
+            )
+        data = tensors.normalized_copy(array)
+        self.name = lambda: name
+        self.as_numpy = lambda: data
+        self.shape = lambda: list(data.shape)
+        self.is_cpu = lambda: True
+        self.to_dlpack = data.__dlpack__
 
 
 class InferenceResponse:
-    def __init__(self, output_tensors: Any = (), error: Any = None) -> None:
+    def __init__(self, output_tensors: Iterable[Tensor] = (), error: Any = None) -> None:
         self.output_tensors = lambda: list(output_tensors)
-        self.error, self.has_error = lambda: error, lambda: error is not None
+        self.error = lambda: error
+        self.has_error = lambda: error is not None
 
 
 class InferenceRequest:
     def __init__(
-        self, inputs: list[Tensor], requested_output_names: list[str], **more: Any
+        self, inputs: list[Tensor], requested_output_names: list[str], **options: Any
     ) -> None:
-        self.inputs, self.requested_output_names = lambda: inputs, lambda: requested_output_names
-        given = more.get("parameters") or {}
-        self.parameters = lambda: given if isinstance(given, str) else json.dumps(given)
-        self.request_id, self.is_cancelled = lambda: more.get("request_id", ""), lambda: False
-        self._model = more.get("model_name"), more.get("model_version", -1)
+        self.inputs = lambda: inputs
+        self.requested_output_names = lambda: requested_output_names
+        parameters = options.get("parameters") or {}
+        self.parameters = lambda: (
+            parameters if isinstance(parameters, str) else json.dumps(parameters)
+        )
+        self.request_id = lambda: options.get("request_id", "")
+        self.is_cancelled = lambda: False
+        self._model = options.get("model_name"), options.get("model_version", -1)
 
     def exec(self) -> InferenceResponse:
         """Calls another model of the repository."""
         arrays = {it.name(): it.as_numpy() for it in self.inputs()}
-        about = {"request_id": self.request_id(), "parameters": json.loads(self.parameters())}
+        request_info = {
+            "request_id": self.request_id(),
+            "parameters": json.loads(self.parameters()),
+        }
         try:
-            model = RUNNING[-1].model.repository.find(*self._model)
-            found = model.infer(arrays, list(self.requested_output_names()), about)
+            model = ACTIVE_BACKENDS[-1].model.repository.find(*self._model)
+            outputs = model.infer(arrays, list(self.requested_output_names()), request_info)
         except Exception as error:  # noqa: BLE001
-            text = error.args[1] if isinstance(error, Refused) else repr(error)
-            return InferenceResponse(error=TritonError(text))
-        return InferenceResponse([Tensor(name, it) for name, it in found.items()])
+            message = error.args[1] if isinstance(error, RequestError) else repr(error)
+            return InferenceResponse(error=TritonError(message))
+        return InferenceResponse([Tensor(name, it) for name, it in outputs.items()])
 
 
 def get_input_config_by_name(model_config: Config, name: str) -> Config | None:
@@ -114,7 +131,7 @@ def get_output_tensor_by_name(inference_response: InferenceResponse, name: str) 
 
 
 def triton_string_to_numpy(triton_type_string: str) -> Any:
-    return tensors.TYPES[tensors.OF_CONFIG[triton_type_string]].type
+    return tensors.NUMPY_DTYPES[tensors.DATATYPE_BY_CONFIG_TYPE[triton_type_string]].type
 
 
 Logger = SimpleNamespace(log_verbose=lambda _: None, INFO=0, WARNING=1, ERROR=2, VERBOSE=3)

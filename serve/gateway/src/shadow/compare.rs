@@ -1,4 +1,5 @@
-//! Whether two answers say the same.
+//! Compares a shadow variant's response with the original, tolerating rounding and formatting
+//! differences.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
@@ -6,15 +7,16 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use serde_json::Value;
 
-/// Larger answers are only equal or different.
-const KEPT_BYTES_MAX: usize = 1 << 20;
-/// Numbers are close if they differ by this part of the larger one, or by the second figure.
-const RELATIVE: f64 = 1e-4;
-const ABSOLUTE: f64 = 1e-6;
+/// Larger responses are compared exactly, never as `Close`.
+const MAX_STORED_BYTES: usize = 1 << 20;
+/// Numbers are close if they differ by at most this fraction of the larger one, or by
+/// `ABSOLUTE_TOLERANCE`.
+const RELATIVE_TOLERANCE: f64 = 1e-4;
+const ABSOLUTE_TOLERANCE: f64 = 1e-6;
 
-/// What has become of a copy.
+/// The result of mirroring one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum ShadowOutcome {
     Equal,
     Close,
     Different,
@@ -22,9 +24,9 @@ pub(super) enum Outcome {
     Skipped,
 }
 
-impl Outcome {
-    /// The curve that counts it.
-    pub(super) fn curve(self) -> &'static str {
+impl ShadowOutcome {
+    /// Returns the name of the metric that counts this outcome.
+    pub(super) fn metric_name(self) -> &'static str {
         match self {
             Self::Equal => "shadow:equal",
             Self::Close => "shadow:close",
@@ -35,103 +37,119 @@ impl Outcome {
     }
 }
 
-/// What is kept of an answer.
-pub(super) struct Answer {
+/// The parts of a response that a comparison needs.
+pub(super) struct ResponseSummary {
     status: StatusCode,
-    /// The beginning of the body.
-    head: Vec<u8>,
-    /// Of the rest, if there is one.
-    digest: Option<DefaultHasher>,
-    pub(super) took: Duration,
+    body_prefix: Vec<u8>,
+    /// Hashes any bytes beyond the prefix.
+    tail_hasher: Option<DefaultHasher>,
+    pub(super) latency: Duration,
 }
 
-impl Answer {
+impl ResponseSummary {
     pub(super) fn new(status: StatusCode) -> Self {
-        Self { status, head: Vec::new(), digest: None, took: Duration::ZERO }
+        Self { status, body_prefix: Vec::new(), tail_hasher: None, latency: Duration::ZERO }
     }
 
-    pub(super) fn add(&mut self, part: &[u8]) {
-        let (kept, rest) = part.split_at(part.len().min(KEPT_BYTES_MAX - self.head.len()));
-        self.head.extend_from_slice(kept);
+    pub(super) fn append(&mut self, chunk: &[u8]) {
+        let (prefix, rest) =
+            chunk.split_at(chunk.len().min(MAX_STORED_BYTES - self.body_prefix.len()));
+        self.body_prefix.extend_from_slice(prefix);
         if !rest.is_empty() {
-            self.digest.get_or_insert_default().write(rest);
+            self.tail_hasher.get_or_insert_default().write(rest);
         }
     }
 
-    /// How the shadow's answer compares with this one.
-    pub(super) fn compare(&self, copy: &Self) -> Outcome {
-        let digests = [self, copy].map(|it| it.digest.as_ref().map(Hasher::finish));
-        match (self.status.is_success(), copy.status.is_success()) {
-            (true, false) => Outcome::Failed,
-            // The texts of errors name lines and files.
-            (false, _) if self.status == copy.status => Outcome::Equal,
-            (true, _) if self.head == copy.head && digests[0] == digests[1] => Outcome::Equal,
-            (true, _) if digests == [None; 2] && are_close(&self.head, &copy.head) => {
-                Outcome::Close
+    /// Compares the shadow's response with this one.
+    pub(super) fn compare(&self, shadow: &Self) -> ShadowOutcome {
+        let digests = [self, shadow].map(|it| it.tail_hasher.as_ref().map(Hasher::finish));
+        match (self.status.is_success(), shadow.status.is_success()) {
+            (true, false) => ShadowOutcome::Failed,
+            // Error messages mention files and lines, so only the status is compared.
+            (false, _) if self.status == shadow.status => ShadowOutcome::Equal,
+            (true, _) if self.body_prefix == shadow.body_prefix && digests[0] == digests[1] => {
+                ShadowOutcome::Equal
             }
-            _ => Outcome::Different,
+            (true, _)
+                if digests == [None; 2]
+                    && bodies_are_close(&self.body_prefix, &shadow.body_prefix) =>
+            {
+                ShadowOutcome::Close
+            }
+            _ => ShadowOutcome::Different,
         }
     }
 }
 
-fn are_close(one: &[u8], other: &[u8]) -> bool {
-    if let (Some((shape, one)), Some((others, other))) = (array(one), array(other)) {
-        return shape == others && pairwise(one, other, is_near);
+fn bodies_are_close(left: &[u8], right: &[u8]) -> bool {
+    if let (Some((shape, left)), Some((right_shape, right))) = (parse_npy(left), parse_npy(right)) {
+        return shape == right_shape && all_pairs_match(left, right, numbers_are_close);
     }
-    if let (Ok(one), Ok(other)) = (documents(one), documents(other)) {
-        return pairwise(&one, &other, is_like);
+
+    if let (Ok(left), Ok(right)) = (parse_json_documents(left), parse_json_documents(right)) {
+        return all_pairs_match(&left, &right, json_is_close);
     }
-    let (Ok(one), Ok(other)) = (str::from_utf8(one), str::from_utf8(other)) else { return false };
-    let is_like = |one: &str, other: &str| match (one.trim().parse(), other.trim().parse()) {
-        (Ok(one), Ok(other)) => is_near(one, other),
-        _ => one == other,
-    };
-    pairwise(one.trim_end().lines(), other.trim_end().lines(), |one, other| {
-        pairwise(one.split([',', '\t']), other.split([',', '\t']), is_like)
+
+    let (Ok(left), Ok(right)) = (str::from_utf8(left), str::from_utf8(right)) else { return false };
+    let cells_are_close =
+        |left: &str, right: &str| match (left.trim().parse(), right.trim().parse()) {
+            (Ok(left), Ok(right)) => numbers_are_close(left, right),
+            _ => left == right,
+        };
+    all_pairs_match(left.trim_end().lines(), right.trim_end().lines(), |left, right| {
+        all_pairs_match(left.split([',', '\t']), right.split([',', '\t']), cells_are_close)
     })
 }
 
-fn pairwise<I: IntoIterator>(one: I, other: I, is_like: impl Fn(I::Item, I::Item) -> bool) -> bool {
-    let mut others = other.into_iter();
-    let is_matched = |one| others.next().is_some_and(|other| is_like(one, other));
-    one.into_iter().all(is_matched) && others.next().is_none()
+fn all_pairs_match<I: IntoIterator>(
+    left: I,
+    right: I,
+    items_match: impl Fn(I::Item, I::Item) -> bool,
+) -> bool {
+    let mut right_items = right.into_iter();
+    let matches_next = |left| right_items.next().is_some_and(|right| items_match(left, right));
+    left.into_iter().all(matches_next) && right_items.next().is_none()
 }
 
-/// Whole numbers may be classes or ids, so they must be equal.
-fn is_near(one: f64, other: f64) -> bool {
-    let is_measured =
-        one.is_finite() && other.is_finite() && (one.fract() != 0.0 || other.fract() != 0.0);
-    one == other
-        || (one.is_nan() && other.is_nan())
-        || (is_measured
-            && (one - other).abs() <= ABSOLUTE.max(RELATIVE * one.abs().max(other.abs())))
+/// Compares with a tolerance, except for integers, which may be classes or ids.
+fn numbers_are_close(left: f64, right: f64) -> bool {
+    let allows_tolerance =
+        left.is_finite() && right.is_finite() && (left.fract() != 0.0 || right.fract() != 0.0);
+    left == right
+        || (left.is_nan() && right.is_nan())
+        || (allows_tolerance
+            && (left - right).abs()
+                <= ABSOLUTE_TOLERANCE.max(RELATIVE_TOLERANCE * left.abs().max(right.abs())))
 }
 
-/// JSON or JSON Lines.
-fn documents(body: &[u8]) -> serde_json::Result<Vec<Value>> {
+/// Parses JSON or JSON Lines.
+fn parse_json_documents(body: &[u8]) -> serde_json::Result<Vec<Value>> {
     serde_json::Deserializer::from_slice(body).into_iter().collect()
 }
 
-fn is_like(one: &Value, other: &Value) -> bool {
-    match (one, other) {
-        (Value::Array(one), Value::Array(other)) => pairwise(one, other, is_like),
-        (Value::Object(one), Value::Object(other)) => {
-            let is_shared = |(name, one)| other.get(name).is_some_and(|other| is_like(one, other));
-            one.len() == other.len() && one.iter().all(is_shared)
+fn json_is_close(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Array(left), Value::Array(right)) => all_pairs_match(left, right, json_is_close),
+        (Value::Object(left), Value::Object(right)) => {
+            let field_matches =
+                |(name, left)| right.get(name).is_some_and(|right| json_is_close(left, right));
+            left.len() == right.len() && left.iter().all(field_matches)
         }
-        _ if one.is_f64() || other.is_f64() => {
-            one.as_f64().zip(other.as_f64()).is_some_and(|(one, other)| is_near(one, other))
-        }
-        _ => one == other,
+        _ if left.is_f64() || right.is_f64() => left
+            .as_f64()
+            .zip(right.as_f64())
+            .is_some_and(|(left, right)| numbers_are_close(left, right)),
+        _ => left == right,
     }
 }
 
-/// The header without the type, and the numbers, of an array of floats in NumPy's format.
-fn array(body: &[u8]) -> Option<(&str, Vec<f64>)> {
+/// Parses a NumPy float array. Returns its header without the dtype, and its values.
+fn parse_npy(body: &[u8]) -> Option<(&str, Vec<f64>)> {
     let (length, rest) = body.strip_prefix(b"\x93NUMPY\x01\x00")?.split_first_chunk()?;
     let (header, data) = rest.split_at_checked(u16::from_le_bytes(*length).into())?;
     let (width, shape) =
         str::from_utf8(header).ok()?.strip_prefix("{'descr': '<f")?.split_once('\'')?;
+
     let numbers = match width {
         "4" => data.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).into()).collect(),
         "8" => data.as_chunks().0.iter().map(|it| f64::from_le_bytes(*it)).collect(),
@@ -142,22 +160,22 @@ fn array(body: &[u8]) -> Option<(&str, Vec<f64>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Close, Different, Equal, Failed};
+    use super::ShadowOutcome::{Close, Different, Equal, Failed};
     use super::*;
 
-    fn answer(status: u16, body: &[u8], part_bytes: usize) -> Answer {
-        let mut answer = Answer::new(StatusCode::from_u16(status).expect("a status"));
-        body.chunks(part_bytes).for_each(|part| answer.add(part));
-        answer
+    fn summarize(status: u16, body: &[u8], chunk_bytes: usize) -> ResponseSummary {
+        let mut summary = ResponseSummary::new(StatusCode::from_u16(status).expect("a status"));
+        body.chunks(chunk_bytes).for_each(|chunk| summary.append(chunk));
+        summary
     }
 
-    fn compare(one: impl AsRef<[u8]>, other: impl AsRef<[u8]>) -> Outcome {
-        answer(200, one.as_ref(), 1_001).compare(&answer(200, other.as_ref(), 7))
+    fn compare(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> ShadowOutcome {
+        summarize(200, left.as_ref(), 1_001).compare(&summarize(200, right.as_ref(), 7))
     }
 
     #[test]
-    fn only_rounding_and_layout_are_close() {
-        for (one, other, expected) in [
+    fn only_rounding_and_formatting_differences_count_as_close() {
+        for (left, right, expected) in [
             ("a,1", "a,1", Equal),
             ("a,0.33333333\nb,1\n", "a,0.33333334\nb,1.0", Close),
             ("a,0.333", "a,0.334", Different),
@@ -173,37 +191,47 @@ mod tests {
             ("", "1", Different),
         ] {
             assert_eq!(
-                (compare(one, other), compare(other, one)),
+                (compare(left, right), compare(right, left)),
                 (expected, expected),
-                "{one} {other}"
+                "{left} {right}"
             );
         }
     }
 
     #[test]
-    fn arrays_of_numpy_are_compared_by_their_numbers() {
+    fn numpy_arrays_are_compared_by_value() {
         let npy = |width: u8, shape: &str, data: &[u8]| {
             let header =
                 format!("{{'descr': '<f{width}', 'fortran_order': False, 'shape': {shape}, }}");
             [b"\x93NUMPY\x01\x00", &[header.len() as u8, 0][..], header.as_bytes(), data].concat()
         };
-        let single = npy(4, "(1,)", &0.1_f32.to_le_bytes());
-        assert_eq!(compare(&single, npy(8, "(1,)", &0.1_f64.to_le_bytes())), Close);
-        assert_eq!(compare(&single, npy(8, "(1,)", &0.2_f64.to_le_bytes())), Different);
-        assert_eq!(compare(&single, npy(4, "(1, 1)", &0.1_f32.to_le_bytes())), Different);
-        assert!((0..single.len()).all(|end| compare(&single, &single[..end]) == Different));
+
+        let f32_array = npy(4, "(1,)", &0.1_f32.to_le_bytes());
+        assert_eq!(compare(&f32_array, npy(8, "(1,)", &0.1_f64.to_le_bytes())), Close);
+        assert_eq!(compare(&f32_array, npy(8, "(1,)", &0.2_f64.to_le_bytes())), Different);
+        assert_eq!(compare(&f32_array, npy(4, "(1, 1)", &0.1_f32.to_le_bytes())), Different);
+        assert!(
+            (0..f32_array.len()).all(|end| compare(&f32_array, &f32_array[..end]) == Different)
+        );
     }
 
     #[test]
-    fn large_answers_and_errors_are_compared_too() {
-        let large = "1".repeat(KEPT_BYTES_MAX + 5_000);
+    fn compares_large_responses_and_errors() {
+        let large_body = "1".repeat(MAX_STORED_BYTES + 5_000);
         assert_eq!(
-            (compare(&large, &large), compare(&large, format!("{large}1"))),
+            (compare(&large_body, &large_body), compare(&large_body, format!("{large_body}1"))),
             (Equal, Different)
         );
-        let of = |one, other| answer(one, b"a", 1).compare(&answer(other, b"b", 1));
+
+        let compare_statuses =
+            |left, right| summarize(left, b"a", 1).compare(&summarize(right, b"b", 1));
         assert_eq!(
-            [of(200, 500), of(400, 400), of(400, 500), of(500, 200)],
+            [
+                compare_statuses(200, 500),
+                compare_statuses(400, 400),
+                compare_statuses(400, 500),
+                compare_statuses(500, 200)
+            ],
             [Failed, Equal, Different, Different]
         );
     }

@@ -1,43 +1,47 @@
-//! The bytes in which a coordinator sends curves. They keep every bit of a value, and are quick to read.
+//! The binary format in which a coordinator sends curves. It preserves every bit of a value, and is
+//! fast to parse.
 //!
-//! Each part has a letter, its length and its content. Numbers have 8 bytes and are little-endian. A part can continue in
-//! the next frame. Readers skip parts whose letter they do not know.
+//! Each message has a one-letter tag, a length and a payload. Numbers are little-endian, and 8
+//! bytes long except for a point's generation. A message can span frames. Readers skip unknown
+//! tags.
 
-use super::types::{Curve, Gap, Point, Run};
+use super::types::{Curve, CurveGap, CurvePoint, RunCurves};
 
-const HEAD_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 const POINT_BYTES: usize = 29;
 
-/// A part of the answer to a selection.
+/// A message in the response to a curve query.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Part {
+pub enum CurveMessage {
     /// The next run, without its curves.
-    Run(Run),
-    /// A curve of the last run.
+    Run(RunCurves),
+    /// A curve of the most recent run.
     Curve(Curve),
-    /// A further gap of the last run.
-    Gap(Gap),
+    /// An additional gap in the most recent run.
+    Gap(CurveGap),
 }
 
-impl Part {
-    pub(super) fn pack(&self, to: &mut Vec<u8>) {
-        let start = to.len();
-        to.extend([0; HEAD_BYTES]);
-        // JSON of texts and whole numbers can always be written to memory.
-        to[start] = match self {
-            Self::Run(run) => serde_json::to_writer(&mut *to, run).map_or(0, |()| b'R'),
-            Self::Gap(gap) => serde_json::to_writer(&mut *to, gap).map_or(0, |()| b'G'),
+impl CurveMessage {
+    pub(super) fn pack(&self, output: &mut Vec<u8>) {
+        let start = output.len();
+        output.extend([0; HEADER_BYTES]);
+
+        // Serializing strings and integers to memory cannot fail.
+        output[start] = match self {
+            Self::Run(run) => serde_json::to_writer(&mut *output, run).map_or(0, |()| b'R'),
+            Self::Gap(gap) => serde_json::to_writer(&mut *output, gap).map_or(0, |()| b'G'),
             Self::Curve(curve) => {
-                pack_curve(curve, to);
+                pack_curve(curve, output);
                 b'C'
             }
         };
-        let length = (to.len() - start - HEAD_BYTES) as u64;
-        to[start + 1..start + HEAD_BYTES].copy_from_slice(&length.to_le_bytes());
+
+        let length = (output.len() - start - HEADER_BYTES) as u64;
+        output[start + 1..start + HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Adds it to the runs that were received before.
-    pub fn add_to(self, runs: &mut Vec<Run>) {
+    /// Applies this message to the runs received so far.
+    pub fn add_to(self, runs: &mut Vec<RunCurves>) {
         match (self, runs.last_mut()) {
             (Self::Run(run), _) => runs.push(run),
             (Self::Curve(curve), Some(run)) => run.curves.push(curve),
@@ -47,7 +51,7 @@ impl Part {
     }
 }
 
-fn pack_curve(curve: &Curve, to: &mut Vec<u8>) {
+fn pack_curve(curve: &Curve, output: &mut Vec<u8>) {
     let (min, max) = curve.extremes.unwrap_or((f64::NAN, f64::NAN));
     let numbers = [
         curve.metric.len() as u64,
@@ -55,27 +59,28 @@ fn pack_curve(curve: &Curve, to: &mut Vec<u8>) {
         curve.rank.into(),
         curve.has_steps.into(),
         curve.count,
-        curve.not_finite,
-        curve.replaced,
-        curve.generations,
+        curve.non_finite_count,
+        curve.replaced_count,
+        curve.generation_count,
         min.to_bits(),
         max.to_bits(),
     ];
-    numbers.iter().for_each(|number| to.extend_from_slice(&number.to_le_bytes()));
-    to.extend_from_slice(curve.metric.as_bytes());
-    to.extend_from_slice(curve.variant.as_bytes());
-    to.reserve((curve.points.len() + 1) * POINT_BYTES);
+    numbers.iter().for_each(|number| output.extend_from_slice(&number.to_le_bytes()));
+    output.extend_from_slice(curve.metric.as_bytes());
+    output.extend_from_slice(curve.variant.as_bytes());
+
+    output.reserve((curve.points.len() + 1) * POINT_BYTES);
     for point in [curve.last.unwrap_or_default()].iter().chain(&curve.points) {
         let mut bytes = [point.is_replaced.into(); POINT_BYTES];
         bytes[..8].copy_from_slice(&point.step.to_le_bytes());
         bytes[8..16].copy_from_slice(&point.time_ms.to_le_bytes());
         bytes[16..24].copy_from_slice(&point.value.to_le_bytes());
         bytes[24..28].copy_from_slice(&point.generation.to_le_bytes());
-        to.extend_from_slice(&bytes);
+        output.extend_from_slice(&bytes);
     }
 }
 
-fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+fn take_bytes<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (head, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(*head)
@@ -84,75 +89,92 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 fn unpack_curve(mut bytes: &[u8]) -> Option<Curve> {
     let mut numbers = [0; 10];
     for number in &mut numbers {
-        *number = u64::from_le_bytes(take(&mut bytes)?);
+        *number = u64::from_le_bytes(take_bytes(&mut bytes)?);
     }
-    let [metric, variant, rank, has_steps, count, not_finite, replaced, generations, min, max] =
-        numbers;
-    let mut text = |length| {
+    let [
+        metric_length,
+        variant_length,
+        rank,
+        has_steps,
+        count,
+        non_finite_count,
+        replaced_count,
+        generation_count,
+        min,
+        max,
+    ] = numbers;
+
+    let mut take_string = |length| {
         let text = bytes.split_off(..usize::try_from(length).ok()?)?;
         String::from_utf8(text.to_vec()).ok()
     };
-    let (metric, variant) = (text(metric)?, text(variant)?);
-    let point = |bytes: &mut &[u8]| {
-        Some(Point {
-            step: i64::from_le_bytes(take(bytes)?),
-            time_ms: u64::from_le_bytes(take(bytes)?),
-            value: f64::from_le_bytes(take(bytes)?),
-            generation: u32::from_le_bytes(take(bytes)?),
-            is_replaced: take(bytes)? != [0],
+    let metric = take_string(metric_length)?;
+    let variant = take_string(variant_length)?;
+
+    let take_point = |bytes: &mut &[u8]| {
+        Some(CurvePoint {
+            step: i64::from_le_bytes(take_bytes(bytes)?),
+            time_ms: u64::from_le_bytes(take_bytes(bytes)?),
+            value: f64::from_le_bytes(take_bytes(bytes)?),
+            generation: u32::from_le_bytes(take_bytes(bytes)?),
+            is_replaced: take_bytes(bytes)? != [0],
         })
     };
-    let last = Some(point(&mut bytes)?).filter(|_| count > 0);
+    let last = Some(take_point(&mut bytes)?).filter(|_| count > 0);
     let mut points = Vec::with_capacity(bytes.len() / POINT_BYTES);
     while !bytes.is_empty() {
-        points.push(point(&mut bytes)?);
+        points.push(take_point(&mut bytes)?);
     }
-    let (min, max) = (f64::from_bits(min), f64::from_bits(max));
+
+    let min = f64::from_bits(min);
+    let max = f64::from_bits(max);
     Some(Curve {
         metric,
         variant,
         rank: rank.try_into().ok()?,
         has_steps: has_steps != 0,
         count,
-        not_finite,
-        replaced,
-        generations,
+        non_finite_count,
+        replaced_count,
+        generation_count,
         extremes: (min <= max).then_some((min, max)),
         last,
         points,
     })
 }
 
-/// Finds the parts in a stream of frames.
+/// Reassembles messages from a stream of frames.
 #[derive(Debug, Default)]
-pub struct Unpacker {
-    bytes: Vec<u8>,
+pub struct MessageDecoder {
+    buffer: Vec<u8>,
 }
 
-impl Unpacker {
-    /// The parts that are complete with this frame. `None`: the bytes are no parts.
-    pub fn push(&mut self, frame: &[u8]) -> Option<Vec<Part>> {
-        self.bytes.extend_from_slice(frame);
-        let (mut rest, mut parts) = (&self.bytes[..], Vec::new());
-        while let Some(([letter, length @ ..], after)) = rest.split_first_chunk::<HEAD_BYTES>()
+impl MessageDecoder {
+    /// Returns the messages that this frame completes, or `None` if the data is malformed.
+    pub fn push(&mut self, frame: &[u8]) -> Option<Vec<CurveMessage>> {
+        self.buffer.extend_from_slice(frame);
+        let mut rest = &self.buffer[..];
+        let mut messages = Vec::new();
+        while let Some(([tag, length @ ..], remaining)) = rest.split_first_chunk::<HEADER_BYTES>()
             && let Ok(length) = usize::try_from(u64::from_le_bytes(*length))
-            && let Some((content, after)) = after.split_at_checked(length)
+            && let Some((content, remaining)) = remaining.split_at_checked(length)
         {
-            rest = after;
-            parts.push(match letter {
-                b'R' => Part::Run(serde_json::from_slice(content).ok()?),
-                b'G' => Part::Gap(serde_json::from_slice(content).ok()?),
-                b'C' => Part::Curve(unpack_curve(content)?),
+            rest = remaining;
+            messages.push(match tag {
+                b'R' => CurveMessage::Run(serde_json::from_slice(content).ok()?),
+                b'G' => CurveMessage::Gap(serde_json::from_slice(content).ok()?),
+                b'C' => CurveMessage::Curve(unpack_curve(content)?),
                 _ => continue,
             });
         }
-        let used = self.bytes.len() - rest.len();
-        self.bytes.drain(..used);
-        Some(parts)
+
+        let consumed_bytes = self.buffer.len() - rest.len();
+        self.buffer.drain(..consumed_bytes);
+        Some(messages)
     }
 
-    /// Whether no part has been begun.
-    pub fn is_between_parts(&self) -> bool {
-        self.bytes.is_empty()
+    /// Returns whether no partial message is buffered.
+    pub fn is_between_messages(&self) -> bool {
+        self.buffer.is_empty()
     }
 }

@@ -1,103 +1,120 @@
-//! What a client asks for.
+//! A client's query for metric curves.
 
 use api::histogram;
 use serde::{Deserialize, Serialize};
 
-use super::types::Point;
+use super::types::CurvePoint;
 
-/// Fewest points to which a curve is thinned: both ends, both extremes and a NaN.
-pub const THINNED_MIN: u32 = 5;
-/// Most runs, and most names of metrics, in one selection.
-const NAMES_MAX: usize = 1_000;
+/// The fewest points that a curve can be thinned to: both ends, both extremes and a NaN.
+pub const MIN_THINNED_POINTS: u32 = 5;
+/// The limit on runs, and on metric names, in one selection.
+const MAX_NAMES: usize = 1_000;
 
-/// Runs, and a part of their points.
+/// Selects runs and a subset of their points.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Selection {
-    /// Their names, or their ids as `@ID`.
+pub struct CurveSelection {
+    /// Run names, or ids written as `@ID`.
     pub runs: Vec<String>,
-    /// Their kind; absent: of the same name, a job, a command, an endpoint or a run outside the cluster, in this order.
+    /// The kind of run. If absent, a name is tried as a job, a command, an endpoint and an external
+    /// run, in that order.
     pub kind: Option<String>,
-    /// Names of metrics, in which `*` stands for any text; none: all.
+    /// Metric names, with `*` as a wildcard. Empty selects all.
     pub metrics: Vec<String>,
-    /// Absent: all ranks.
+    /// The rank to select, or `None` for all.
     pub rank: Option<u32>,
     /// The first and the last step.
     pub steps: (Option<u64>, Option<u64>),
     /// The first and the last time.
     pub times_ms: (Option<u64>, Option<u64>),
     /// Which of the points are sent.
-    pub detail: Detail,
-    /// The cluster is stopped, so no process runs, whatever its record says.
-    pub is_stopped: bool,
-    /// Logged points whose steps are all 0 keep them. Otherwise they are a curve without steps.
+    pub detail: CurveDetail,
+    /// If set, no process is running, whatever its record says.
+    #[serde(rename = "is_stopped")]
+    pub is_cluster_stopped: bool,
+    /// Whether logged points whose steps are all 0 keep those steps. Otherwise they form a curve
+    /// without steps.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_steps: bool,
-    /// Segments from well before the first time are not read, so the numbers of points without steps mean nothing.
+    #[serde(rename = "keeps_steps")]
+    pub keeps_zero_steps: bool,
+    /// Skips segments from well before the time range. The numbering of points without steps is
+    /// then meaningless.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub skips_earlier: bool,
+    #[serde(rename = "skips_earlier")]
+    pub skips_earlier_segments: bool,
 }
 
 /// Which points of a curve are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Detail {
-    /// None: only its figures.
+pub enum CurveDetail {
+    /// No points, only the summary statistics.
     #[default]
-    Figures,
-    /// At most so many, with the extremes of each stretch and its first value that is not finite.
+    #[serde(rename = "figures")]
+    StatisticsOnly,
+    /// At most this many points: each bin's extremes and its first non-finite value.
     Thinned(u32),
-    /// All that were not replaced.
+    /// All points that were not replaced after a restart.
     Surviving,
-    /// All.
+    /// All points, including replaced ones.
     Everything,
 }
 
-impl Selection {
-    /// What is wrong with it.
-    pub fn mistake(&self) -> Option<String> {
+impl CurveSelection {
+    /// Returns why the selection is invalid, if it is.
+    pub fn validation_error(&self) -> Option<String> {
         let is_reversed = |range| matches!(range, (Some(first), Some(last)) if first > last);
-        let (runs, metrics) = (self.runs.len(), self.metrics.len());
+        let runs = self.runs.len();
+        let metrics = self.metrics.len();
+
         Some(match self.detail {
-            _ if !(1..=NAMES_MAX).contains(&runs) => {
-                format!("{runs} runs are named: expected 1 to {NAMES_MAX}")
+            _ if !(1..=MAX_NAMES).contains(&runs) => {
+                format!("{runs} runs are named: expected 1 to {MAX_NAMES}")
             }
-            _ if metrics > NAMES_MAX => {
-                format!("{metrics} metrics are named: expected at most {NAMES_MAX}; use `*`")
+            _ if metrics > MAX_NAMES => {
+                format!("{metrics} metrics are named: expected at most {MAX_NAMES}; use `*`")
             }
             _ if is_reversed(self.steps) => "the first step is after the last one".into(),
             _ if is_reversed(self.times_ms) => "the first time is after the last one".into(),
-            Detail::Thinned(points @ ..THINNED_MIN) => {
-                format!("cannot thin a curve to {points} points: expected at least {THINNED_MIN}")
+            CurveDetail::Thinned(points @ ..MIN_THINNED_POINTS) => {
+                format!(
+                    "cannot thin a curve to {points} points: expected at least {MIN_THINNED_POINTS}"
+                )
             }
             _ => return None,
         })
     }
 
-    pub(super) fn has_metric(&self, name: &str) -> bool {
-        // The buckets of histograms are no curves for people.
+    pub(super) fn includes_metric(&self, name: &str) -> bool {
+        // Histogram buckets are internal, and hidden unless requested explicitly.
         let is_hidden = name.starts_with(histogram::PREFIX);
         let mut patterns =
             self.metrics.iter().filter(|it| !is_hidden || it.starts_with(histogram::PREFIX));
-        (self.metrics.is_empty() && !is_hidden) || patterns.any(|pattern| matches(pattern, name))
+        (self.metrics.is_empty() && !is_hidden)
+            || patterns.any(|pattern| matches_glob(pattern, name))
     }
 
-    /// Segments that end before this time are not needed. The margin is for clocks that differ or were set back.
+    /// Returns the time before which segments can be skipped. The margin allows for clock skew and
+    /// resets.
     pub(super) fn since_ms(&self) -> u64 {
-        self.times_ms.0.filter(|_| self.skips_earlier).map_or(0, |ms| ms.saturating_sub(600_000))
+        self.times_ms
+            .0
+            .filter(|_| self.skips_earlier_segments)
+            .map_or(0, |ms| ms.saturating_sub(600_000))
     }
 
-    pub(super) fn has_rank(&self, rank: u32) -> bool {
-        self.rank.is_none_or(|wanted| wanted == rank)
+    pub(super) fn includes_rank(&self, rank: u32) -> bool {
+        self.rank.is_none_or(|selected_rank| selected_rank == rank)
     }
 
-    /// Removes the points outside its ranges.
-    pub(super) fn clip(&self, points: &mut Vec<Point>) {
+    /// Removes the points outside the step and time ranges.
+    pub(super) fn clip(&self, points: &mut Vec<CurvePoint>) {
         if (self.steps, self.times_ms) != Default::default() {
             let range = |(first, last): (Option<u64>, Option<u64>)| {
                 first.map_or(i128::MIN, i128::from)..=last.map_or(i128::MAX, i128::from)
             };
-            let (steps, times) = (range(self.steps), range(self.times_ms));
+            let steps = range(self.steps);
+            let times = range(self.times_ms);
             points.retain(|point| {
                 steps.contains(&point.step.into()) && times.contains(&point.time_ms.into())
             });
@@ -105,19 +122,27 @@ impl Selection {
     }
 }
 
-/// Sorts the metrics first that people look for first, and those of the machine last.
-pub fn prominence(metric: &str) -> (bool, usize) {
-    let first = ["loss", "acc", "valid", "requests", "errors", ":p", "rate", "norm"];
+/// Returns a sort key that puts the most commonly watched metrics first, and system metrics last.
+pub fn display_order(metric: &str) -> (bool, usize) {
+    let priority_keywords = ["loss", "acc", "valid", "requests", "errors", ":p", "rate", "norm"];
     let name = metric.to_lowercase();
-    let is_of_machine = name.starts_with("system:") || name.starts_with("system/");
-    (is_of_machine, first.iter().position(|it| name.contains(it)).unwrap_or(first.len()))
+    let is_system_metric = name.starts_with("system:") || name.starts_with("system/");
+    (
+        is_system_metric,
+        priority_keywords
+            .iter()
+            .position(|it| name.contains(it))
+            .unwrap_or(priority_keywords.len()),
+    )
 }
 
-/// Whether a name fits a pattern, in which `*` stands for any text.
-pub fn matches(pattern: &str, name: &str) -> bool {
+/// Returns whether a name matches a pattern in which `*` is a wildcard.
+pub fn matches_glob(pattern: &str, name: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
     let inner = name.strip_prefix(head).and_then(|name| name.strip_suffix(tail));
     let mut parts = middle.split('*');
-    inner.and_then(|inner| parts.try_fold(inner, |left, it| Some(left.split_once(it)?.1))).is_some()
+    inner
+        .and_then(|inner| parts.try_fold(inner, |remaining, it| Some(remaining.split_once(it)?.1)))
+        .is_some()
 }

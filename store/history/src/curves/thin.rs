@@ -1,43 +1,51 @@
-//! Leaves out points without hiding spikes or NaN.
+//! Downsamples a curve without hiding spikes or NaN.
 
-use super::selection::THINNED_MIN;
-use super::types::Point;
+use super::selection::MIN_THINNED_POINTS;
+use super::types::CurvePoint;
 
-/// At most `max` of the points, in their order: the first, the last, and of each stretch in between the smallest and
-/// the largest finite value and the first other one.
-pub(super) fn thin(points: Vec<Point>, max: u32) -> Vec<Point> {
-    let max = max.max(THINNED_MIN) as usize;
-    if points.len() <= max {
+/// Returns at most `max_points` points, in order: the first, the last, and from each bin in between
+/// the minimum, the maximum and the first non-finite value.
+pub(super) fn thin_points(points: Vec<CurvePoint>, max_points: u32) -> Vec<CurvePoint> {
+    let max_points = max_points.max(MIN_THINNED_POINTS) as usize;
+    if points.len() <= max_points {
         return points;
     }
-    let inner = &points[1..points.len() - 1];
-    let per_stretch = if inner.iter().all(|point| point.value.is_finite()) { 2 } else { 3 };
-    let stretches = (max - 2) / per_stretch;
-    let mut kept = Vec::with_capacity(max);
-    kept.push(points[0]);
-    let edge = |index: usize| (index as u64 * inner.len() as u64 / stretches as u64) as usize;
-    for index in 0..stretches {
-        let stretch = &inner[edge(index)..edge(index + 1)];
+
+    let interior = &points[1..points.len() - 1];
+    let points_per_bin = if interior.iter().all(|point| point.value.is_finite()) { 2 } else { 3 };
+    let bin_count = (max_points - 2) / points_per_bin;
+
+    let mut thinned = Vec::with_capacity(max_points);
+    thinned.push(points[0]);
+    let bin_edge =
+        |index: usize| (index as u64 * interior.len() as u64 / bin_count as u64) as usize;
+    for index in 0..bin_count {
+        let bin = &interior[bin_edge(index)..bin_edge(index + 1)];
         const NONE: usize = usize::MAX;
-        let (mut min, mut max, mut places) = (f64::INFINITY, f64::NEG_INFINITY, [NONE; 3]);
-        for (place, point) in stretch.iter().enumerate() {
+        // The offsets of the minimum, the maximum and the first non-finite value.
+        let mut min = f64::INFINITY;
+        let mut max = f64::NEG_INFINITY;
+        let mut selected_offsets = [NONE; 3];
+        for (offset, point) in bin.iter().enumerate() {
             if !point.value.is_finite() {
-                places[2] = places[2].min(place);
+                selected_offsets[2] = selected_offsets[2].min(offset);
                 continue;
             }
             if point.value < min {
-                (min, places[0]) = (point.value, place);
+                (min, selected_offsets[0]) = (point.value, offset);
             }
             if point.value >= max {
-                (max, places[1]) = (point.value, place);
+                (max, selected_offsets[1]) = (point.value, offset);
             }
         }
-        if places[0] == places[1] {
-            places[1] = NONE;
+
+        if selected_offsets[0] == selected_offsets[1] {
+            selected_offsets[1] = NONE;
         }
-        places.sort_unstable();
-        kept.extend(places.iter().filter_map(|place| stretch.get(*place)));
+        selected_offsets.sort_unstable();
+        thinned.extend(selected_offsets.iter().filter_map(|offset| bin.get(*offset)));
     }
-    kept.push(points[points.len() - 1]);
-    kept
+
+    thinned.push(points[points.len() - 1]);
+    thinned
 }

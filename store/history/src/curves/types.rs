@@ -1,4 +1,5 @@
-//! Runs, their curves and their gaps.
+//! Runs, their metric curves, and gaps in them. A *generation* is one start of a workload's
+//! processes.
 
 use std::fmt;
 
@@ -7,58 +8,60 @@ use serde::{Deserialize, Serialize};
 
 use crate::metrics::logged;
 
-/// A job, a command, a run outside the cluster, or all replicas of an endpoint.
+/// The metrics of a job, a command, an external run, or all replicas of an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Run {
-    /// Its name.
+pub struct RunCurves {
+    /// The run's name.
     pub name: String,
-    /// Its id.
+    /// The run's id.
     pub id: String,
-    /// Its name, or its id if it was asked for by its id.
+    /// The name, or the id if the run was selected by id.
     pub label: String,
-    /// Its kind.
+    /// The kind of record, such as a job or an endpoint.
     pub kind: String,
-    /// Its state.
+    /// The current phase.
     pub state: Phase,
-    /// When it first ran.
+    /// When the run first started.
     pub started_ms: Option<u64>,
-    /// The names of all its metrics, also of those that were not selected.
-    pub names: Vec<String>,
-    /// Whether any of its processes has written to the store, if only that it has no points.
+    /// The names of all metrics, including unselected ones.
+    #[serde(rename = "names")]
+    pub metric_names: Vec<String>,
+    /// Whether any process has written a metric stream, even an empty one.
     pub has_streams: bool,
-    /// What its processes have written that is not kept.
+    /// Describes any output of the processes that was not retained.
     pub warning: Option<String>,
-    /// What is missing, whatever was selected.
-    pub gaps: Vec<Gap>,
+    /// All gaps, regardless of the selection.
+    pub gaps: Vec<CurveGap>,
     /// The selected curves.
     #[serde(skip)]
     pub curves: Vec<Curve>,
 }
 
-/// One value of a curve.
+/// A single measurement on a curve.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Point {
-    /// Its step, or its number from 1 if the curve has no steps.
+pub struct CurvePoint {
+    /// The step, or a one-based index if the curve has no steps.
     pub step: i64,
     /// Milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// It may be NaN or infinite.
+    /// The value, which may be NaN or infinite.
     pub value: f64,
-    /// The generation in which it was measured; 0: a program has logged it.
+    /// The generation that measured the point, or 0 if user code logged it.
     pub generation: u32,
-    /// A later generation has gone back to this step or an earlier one.
+    /// Whether a later generation restarted from this step or an earlier one.
     pub is_replaced: bool,
 }
 
-impl Point {
-    /// Whether a program has logged it. Otherwise the worker has captured it.
+impl CurvePoint {
+    /// Returns whether user code logged the point, rather than the worker capturing it.
     pub fn is_logged(&self) -> bool {
         u64::from(self.generation) == logged::GENERATION.0
     }
 }
 
-/// The selected points of one metric and one rank. Its figures are about those that were not replaced, before thinning.
+/// The selected points of one metric and rank. The statistics cover the points that were not
+/// replaced, before thinning.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Curve {
     /// The name of the metric.
@@ -67,60 +70,69 @@ pub struct Curve {
     pub variant: String,
     /// The rank or replica.
     pub rank: u32,
-    /// False: the source gave no steps, so repeated work cannot be recognised.
+    /// Whether the source gave steps. Without them, repeated work cannot be recognised.
     pub has_steps: bool,
     /// Number of points.
     pub count: u64,
-    /// Number of those that are NaN or infinite.
-    pub not_finite: u64,
-    /// Number of further points that were replaced.
-    pub replaced: u64,
+    /// The number of points that are NaN or infinite.
+    pub non_finite_count: u64,
+    /// The number of replaced points, which `count` excludes.
+    pub replaced_count: u64,
     /// Number of generations that have points.
-    pub generations: u64,
+    pub generation_count: u64,
     /// The smallest and the largest finite value.
     pub extremes: Option<(f64, f64)>,
     /// The last point.
-    pub last: Option<Point>,
-    /// As many as the selection asks for, in the order in which they were measured. Logged ones are sorted by step.
-    pub points: Vec<Point>,
+    pub last: Option<CurvePoint>,
+    /// The points that the selection requests, in measurement order. Logged points are sorted by
+    /// step.
+    pub points: Vec<CurvePoint>,
 }
 
 /// Points that are or may be missing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Gap {
+pub struct CurveGap {
     /// The variant of an endpoint; otherwise empty.
     pub variant: String,
-    /// The generation in which the process was started, or in which its points break off; 0: logged points.
+    /// The generation in which the process started or its points stop. 0 for logged points.
     pub generation: u64,
-    /// Its rank in that generation; absent: all ranks.
+    /// The process's rank in that generation, or `None` for all ranks.
     pub rank: Option<u32>,
-    /// The time after which points are missing; absent: from the start.
+    /// The start of the gap, or `None` if it extends from the beginning.
     pub from_ms: Option<u64>,
-    /// The time up to which they are missing; absent: to the end of the process.
+    /// The end of the gap, or `None` if it extends to the end of the process.
     pub to_ms: Option<u64>,
-    /// Their number, if it is known.
+    /// The number of missing points, if known.
     pub points: Option<u64>,
-    /// Why.
+    /// Why the points are missing.
     pub reason: String,
 }
 
-impl Gap {
-    /// Whether points of a curve may be missing between two of its points, or after its last one.
-    pub fn follows(&self, curve: &Curve, point: &Point, next: Option<&Point>) -> bool {
+impl CurveGap {
+    /// Returns whether this gap lies between `point` and `next`, or after a curve's last point.
+    pub fn follows_point(
+        &self,
+        curve: &Curve,
+        point: &CurvePoint,
+        next: Option<&CurvePoint>,
+    ) -> bool {
         if point.is_logged() != (self.generation == logged::GENERATION.0)
             || self.variant != curve.variant
             || self.rank.is_some_and(|rank| rank != curve.rank)
         {
             return false;
         }
-        let is_before = |from| next.is_none_or(|next| from < next.time_ms);
+
+        let is_before_next = |from| next.is_none_or(|next| from < next.time_ms);
         match (self.from_ms, self.to_ms) {
-            // Points within the time of a gap show that it is about other metrics.
+            // If the curve has points during the gap, the gap concerns other metrics.
             (Some(from), Some(to)) => {
-                point.time_ms <= from && is_before(from) && is_before(to.saturating_sub(1))
+                point.time_ms <= from
+                    && is_before_next(from)
+                    && is_before_next(to.saturating_sub(1))
             }
-            (Some(from), None) => point.time_ms <= from && is_before(from),
+            (Some(from), None) => point.time_ms <= from && is_before_next(from),
             (None, _) => {
                 u64::from(point.generation) < self.generation
                     && next.is_none_or(|next| u64::from(next.generation) >= self.generation)
@@ -129,17 +141,19 @@ impl Gap {
     }
 }
 
-/// Without its times.
-impl fmt::Display for Gap {
+/// Describes the gap, omitting its times.
+impl fmt::Display for CurveGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.points {
             Some(1) => write!(f, "1 point is missing")?,
             Some(points) => write!(f, "{points} points are missing")?,
             None => write!(f, "points may be missing")?,
         }
+
         if self.generation == logged::GENERATION.0 {
             return write!(f, " of those that were logged: {}", self.reason);
         }
+
         write!(f, " in generation {}", self.generation)?;
         if let Some(rank) = self.rank {
             write!(f, ", rank {rank}")?;

@@ -1,7 +1,8 @@
-//! Merges the small files of a task. A merged file gets a new name, and is written before its parts are deleted. So a merge
-//! can be interrupted at any time, and a write that arrives late replaces nothing.
+//! Merges a task's small log files. A merged file gets a new name, and is written before its parts
+//! are deleted, so a merge can be interrupted at any time and a delayed write overwrites nothing.
 //!
-//! The newest chunk is never merged: a worker may upload it again with more lines, and it shows readers where lines are missing.
+//! The newest chunk is never merged: a worker may upload it again with more lines, and it lets
+//! readers detect missing lines.
 
 use std::io::{self, Read as _, Write as _};
 
@@ -11,132 +12,158 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use store::{Store, StoreError};
 
-use super::{FILE_BYTES_MAX, File, Listing, Merged};
+use super::{LogFile, LogListing, MAX_FILE_BYTES, MergedRange};
 
-/// Fewest chunks that are merged while their task runs.
-pub const MERGED_CHUNKS_MIN: usize = 12;
-/// A file with so many bytes after decompression is not merged again.
-pub(super) const FULL_BYTES: u64 = 4 << 20;
+/// The fewest chunks that are merged while their task is running.
+pub const MIN_CHUNKS_TO_MERGE: usize = 12;
+/// A file of this uncompressed size is not merged again.
+pub(super) const FULL_FILE_BYTES: u64 = 4 << 20;
 /// A frame ends with the first line beyond this size.
 const FRAME_BYTES: usize = 256 << 10;
-const READS_AT_ONCE: usize = 16;
+const CONCURRENT_READS: usize = 16;
 
-/// Merges the newest files in the folder of a task. Only the task's worker may call this. It must have uploaded all lines
-/// before the number `end`, and may upload later ones meanwhile.
+/// Merges the newest files in a task's folder. Only the task's worker may call this. It must have
+/// uploaded all lines before `end_line`, and may upload later ones concurrently.
 pub fn merge<'a>(
     store: &'a Store,
     folder: &'a str,
-    end: u64,
-    has_ended: bool,
+    end_line: u64,
+    is_task_finished: bool,
 ) -> BoxFuture<'a, Result<(), StoreError>> {
     Box::pin(async move {
-        let Listing { mut files, mut replaced } = Listing::read(store, folder).await?;
-        files.retain(|file| file.first < end);
-        let read = move |file: File| {
+        let LogListing { mut files, mut superseded } = LogListing::read(store, folder).await?;
+        files.retain(|file| file.first_line < end_line);
+
+        let read_file = move |file: LogFile| {
             let key = file.key(folder);
-            async move { (file, store.get_bounded(&key, FILE_BYTES_MAX).await) }
+            async move { (file, store.get_bounded(&key, MAX_FILE_BYTES).await) }
         };
-        let chosen = choose(&files, has_ended).to_vec();
-        let mut reads = stream::iter(chosen).map(read).buffered(READS_AT_ONCE).boxed();
-        let mut group = Group::default();
+        let selected_files = select_files(&files, is_task_finished).to_vec();
+        let mut reads =
+            stream::iter(selected_files).map(read_file).buffered(CONCURRENT_READS).boxed();
+
+        let mut group = MergeGroup::default();
         while let Some((file, bytes)) = reads.next().await {
-            // Readers ignore what the group's name covers. So a file within its range must be in it, and the range has no room
-            // for a file that the listing has missed.
-            let (overlaps, is_full) =
-                (file.first < group.end, group.text.len() as u64 >= FULL_BYTES);
-            if file.first > group.end || (is_full && !overlaps) {
-                replaced.extend(std::mem::take(&mut group).write(store, folder).await?);
-                delete(store, folder, std::mem::take(&mut replaced)).await?;
+            // Readers ignore every file within the group's range. The group must therefore include
+            // each overlapping file, and must not span a gap, which could hide a file that the
+            // listing missed.
+            let overlaps = file.first_line < group.end_line;
+            let is_full = group.text.len() as u64 >= FULL_FILE_BYTES;
+            if file.first_line > group.end_line || (is_full && !overlaps) {
+                superseded.extend(std::mem::take(&mut group).write(store, folder).await?);
+                delete_files(store, folder, std::mem::take(&mut superseded)).await?;
             }
-            // A damaged file stays, so that readers can name it.
+
+            // Leave a damaged file in place, so that readers can report it.
             let is_added = match bytes {
                 Ok(bytes) => group.add(file, &bytes).is_some(),
-                // If it is gone, the log is being deleted, and must not get a new file.
+                // A missing file means that the log is being deleted, so no new file may be
+                // written.
                 Err(error) if error.is_retryable() || error.is_not_found() => return Err(error),
                 Err(_) => false,
             };
             if overlaps && !is_added {
-                group = Group::default();
+                group = MergeGroup::default();
             }
         }
-        if files.last().is_some_and(|newest| newest.first >= group.end) {
-            replaced.extend(group.write(store, folder).await?);
+
+        if files.last().is_some_and(|newest| newest.first_line >= group.end_line) {
+            superseded.extend(group.write(store, folder).await?);
         }
-        delete(store, folder, replaced).await
+        delete_files(store, folder, superseded).await
     })
 }
 
-async fn delete(store: &Store, folder: &str, files: Vec<File>) -> Result<(), StoreError> {
+async fn delete_files(store: &Store, folder: &str, files: Vec<LogFile>) -> Result<(), StoreError> {
     let keys: Vec<String> = files.iter().map(|file| file.key(folder)).collect();
     store.delete_all(keys).await
 }
 
-/// The chunks since the last merged file, and small merged files before them. While the task runs, each of these must grow by
-/// half. So a line is written a logarithmic number of times.
-pub(super) fn choose(files: &[File], has_ended: bool) -> &[File] {
-    let Some((newest, earlier)) = files.split_last() else { return &[] };
-    let mut start = earlier.iter().rposition(|file| file.merged.is_some()).map_or(0, |at| at + 1);
-    while let Some(&File { first, merged: Some(Merged { end, bytes }) }) = earlier[..start].last()
-        && bytes < FULL_BYTES
-        && (has_ended || (end - first) / 2 <= newest.first.saturating_sub(end))
+/// Selects the chunks since the last merged file, and the small merged files before them. While the
+/// task runs, each of those must grow by half, so a line is rewritten only a logarithmic number of
+/// times.
+pub(super) fn select_files(files: &[LogFile], is_task_finished: bool) -> &[LogFile] {
+    let Some((newest, older_files)) = files.split_last() else { return &[] };
+    let mut start =
+        older_files.iter().rposition(|file| file.merged.is_some()).map_or(0, |index| index + 1);
+    while let Some(&LogFile {
+        first_line,
+        merged: Some(MergedRange { end_line, uncompressed_bytes: bytes }),
+    }) = older_files[..start].last()
+        && bytes < FULL_FILE_BYTES
+        && (is_task_finished
+            || (end_line - first_line) / 2 <= newest.first_line.saturating_sub(end_line))
     {
         start -= 1;
     }
-    if earlier.len() - start > 1 { &earlier[start..] } else { &[] }
+
+    if older_files.len() - start > 1 { &older_files[start..] } else { &[] }
 }
 
-/// Files that become one.
+/// Files being merged into one.
 #[derive(Default)]
-struct Group {
-    parts: Vec<File>,
+struct MergeGroup {
+    parts: Vec<LogFile>,
     text: Vec<u8>,
-    /// The number after that of the last line.
-    end: u64,
+    /// The exclusive end of the line range.
+    end_line: u64,
 }
 
-impl Group {
-    /// Adds the lines that it lacks. `None`: the file is damaged, and nothing was added.
-    fn add(&mut self, file: File, bytes: &[u8]) -> Option<()> {
+impl MergeGroup {
+    /// Adds a file's new lines. Returns `None` and adds nothing if the file is damaged.
+    fn add(&mut self, file: LogFile, bytes: &[u8]) -> Option<()> {
         let mut text = Vec::new();
-        zstd::Decoder::new(bytes).ok()?.take(FILE_BYTES_MAX / 2).read_to_end(&mut text).ok()?;
+        zstd::Decoder::new(bytes).ok()?.take(MAX_FILE_BYTES / 2).read_to_end(&mut text).ok()?;
         let lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
-        // Chunks have no checksum. Damage within one must not spread to the lines around it.
-        let numbers = lines.iter().map(|line| number(line)).collect::<Option<Vec<u64>>>()?;
-        let end = numbers.last()?.checked_add(1)?;
-        if numbers[0] != file.first || end < file.end() || !numbers.is_sorted_by(|a, b| a < b) {
+
+        // Chunks have no checksum, so validate each line to keep corruption out of the merged file.
+        let line_numbers =
+            lines.iter().map(|line| parse_line_number(line)).collect::<Option<Vec<u64>>>()?;
+        let end_line = line_numbers.last()?.checked_add(1)?;
+        if line_numbers[0] != file.first_line
+            || end_line < file.end_line()
+            || !line_numbers.is_sorted_by(|a, b| a < b)
+        {
             return None;
         }
-        let known = numbers.partition_point(|number| *number < self.end);
-        self.text.extend(lines[known..].concat());
-        self.end = self.end.max(end);
+
+        let duplicate_count = line_numbers.partition_point(|number| *number < self.end_line);
+        self.text.extend(lines[duplicate_count..].concat());
+        self.end_line = self.end_line.max(end_line);
         self.parts.push(file);
         Some(())
     }
 
-    /// Returns the files that it has replaced.
-    async fn write(self, store: &Store, folder: &str) -> Result<Vec<File>, StoreError> {
-        let Self { mut parts, text, end } = self;
-        let [File { first, .. }, _, ..] = parts[..] else { return Ok(Vec::new()) };
-        let file = File { first, merged: Some(Merged { end, bytes: text.len() as u64 }) };
+    /// Writes the merged file, and returns the files that it supersedes.
+    async fn write(self, store: &Store, folder: &str) -> Result<Vec<LogFile>, StoreError> {
+        let Self { mut parts, text, end_line } = self;
+        let [LogFile { first_line, .. }, _, ..] = parts[..] else { return Ok(Vec::new()) };
+
+        let file = LogFile {
+            first_line,
+            merged: Some(MergedRange { end_line, uncompressed_bytes: text.len() as u64 }),
+        };
         let key = file.key(folder);
-        let bytes = store::off_runtime(move || async move { compress(&text) }).await;
+        let bytes = store::run_off_runtime(move || async move { compress(&text) }).await;
         let bytes = bytes.map_err(|error| StoreError::corrupt(&key, error.to_string()))?;
         store.put(&key, bytes).await?;
+
         parts.retain(|part| *part != file);
         Ok(parts)
     }
 }
 
-/// The number of a whole line.
-fn number(line: &[u8]) -> Option<u64> {
+/// Returns the sequence number of a complete line.
+fn parse_line_number(line: &[u8]) -> Option<u64> {
     Some(serde_json::from_slice::<LogLine>(line.strip_suffix(b"\n")?).ok()?.sequence)
 }
 
 fn compress(mut text: &[u8]) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     while !text.is_empty() {
-        let beyond = text.iter().skip(FRAME_BYTES).position(|byte| *byte == b'\n');
-        let (frame, rest) = text.split_at(beyond.map_or(text.len(), |at| FRAME_BYTES + at + 1));
+        let newline_offset = text.iter().skip(FRAME_BYTES).position(|byte| *byte == b'\n');
+        let (frame, rest) =
+            text.split_at(newline_offset.map_or(text.len(), |index| FRAME_BYTES + index + 1));
         let mut encoder = zstd::Encoder::new(&mut bytes, 3)?;
         encoder.include_checksum(true)?;
         encoder.write_all(frame)?;

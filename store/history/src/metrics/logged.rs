@@ -1,109 +1,141 @@
-//! The points that programs log for a run. They are no stream but a set: their order means nothing, and a point that is in
-//! several segments counts once. So a write can be repeated, and two leaders can write at the same time.
+//! Stores the points that user code logs for a run. They form a set rather than a stream: order is
+//! irrelevant, and a point in several segments counts once. Writes are therefore idempotent, and
+//! two leaders can write concurrently.
 //!
-//! A segment is named after its number of points and a nonce. It is deleted only after a newer one has all its points.
+//! A segment is named after its point count and a nonce. It is deleted only once a newer one has
+//! all its points.
 
 use std::collections::BTreeMap;
 
-use api::tracking::{Measured, Number};
+use api::tracking::{Measurement, Number};
 use api::{Generation, Name, Rank, TaskId};
 use futures::future::try_join_all;
 use store::{ObjectInfo, Store, StoreError, keys};
 
 use super::read::{SegmentKey, read_listed};
-use super::segment::{Label, Point, SEGMENT_POINTS_MAX, SUFFIX, Segment, Series};
+use super::segment::{MAX_SEGMENT_POINTS, Point, SEGMENT_SUFFIX, Segment, Series, SeriesLabel};
 
-/// The generation of logged points. No process has it.
+/// The generation number reserved for logged points. No process uses it.
 pub const GENERATION: Generation = Generation(0);
 
-/// Points by the name of their metric.
-pub type Points = BTreeMap<String, Vec<Measured>>;
+/// Points keyed by metric name.
+pub type PointsByMetric = BTreeMap<String, Vec<Measurement>>;
 
-/// The label of a logged metric.
-pub(crate) fn label(name: &str) -> Label {
-    Label { name: name.to_owned(), generation: GENERATION, rank: Rank(0), is_counted: false }
+/// Returns a logged metric's label.
+pub(crate) fn label(name: &str) -> SeriesLabel {
+    SeriesLabel {
+        name: name.to_owned(),
+        generation: GENERATION,
+        rank: Rank(0),
+        has_implicit_steps: false,
+    }
 }
 
-/// Points as a series. A negative step keeps its bits.
-pub(crate) fn series(name: &str, points: &[Measured]) -> Series {
+/// Converts points to a series. Negative steps are reinterpreted as unsigned.
+pub(crate) fn to_series(name: &str, points: &[Measurement]) -> Series {
     let mut series = Series::new(label(name));
-    for Measured { step, time_ms, value } in points {
-        let (step, time_ms) = (step.cast_unsigned(), time_ms.cast_unsigned());
+    for Measurement { step, time_ms, value } in points {
+        let step = step.cast_unsigned();
+        let time_ms = time_ms.cast_unsigned();
         series.push(Point { step, time_ms, value: value.0 });
     }
     series
 }
 
-/// Adds points to those of a run. The new segment takes in the smallest ones, as long as each grows by half. So a run
-/// has a logarithmic number of segments, and a point is written a logarithmic number of times.
-pub async fn write(store: &Store, run: &Name, mut points: Points) -> Result<(), StoreError> {
+/// Adds points to a run. The new segment absorbs the smallest existing ones, as long as each grows
+/// by half. Both the number of segments and the rewrites of each point therefore stay logarithmic.
+pub async fn write(
+    store: &Store,
+    run: &Name,
+    mut points: PointsByMetric,
+) -> Result<(), StoreError> {
     let mut total: u64 = points.values().map(|points| points.len() as u64).sum();
-    let listed = store.list(&keys::logged_metrics(run)).await?;
-    let mut small: Vec<_> = listed.iter().filter_map(|object| parse(run, object)).collect();
-    small.retain(|segment| {
+    let objects = store.list(&keys::logged_metrics(run)).await?;
+    let mut merge_candidates: Vec<_> =
+        objects.iter().filter_map(|object| parse_segment_key(run, object)).collect();
+    merge_candidates.retain(|segment| {
         let size = segment.points.end;
-        let fits = size <= 2 * total && size + total <= SEGMENT_POINTS_MAX;
+        let fits = size <= 2 * total && size + total <= MAX_SEGMENT_POINTS;
         total += if fits { size } else { 0 };
         fits
     });
-    let objects = try_join_all(small.iter().map(|it| store.get_bounded(&it.key, it.bytes))).await?;
-    let mut replaced = Vec::new();
-    for (segment, bytes) in small.iter().zip(objects) {
-        // A damaged segment stays, so that readers can name it.
-        if let Ok(read) = Segment::decode(&bytes, &|_| true) {
-            add(&mut points, read);
-            replaced.push(segment.key.clone());
+
+    let contents =
+        try_join_all(merge_candidates.iter().map(|it| store.get_bounded(&it.key, it.bytes)))
+            .await?;
+    let mut superseded_keys = Vec::new();
+    for (segment, bytes) in merge_candidates.iter().zip(contents) {
+        // Leave a damaged segment in place, so that readers can report it.
+        if let Ok(decoded) = Segment::decode(&bytes, &|_| true) {
+            add_segment_points(&mut points, decoded);
+            superseded_keys.push(segment.key.clone());
         }
     }
-    for (count, bytes) in encode(points) {
-        let key = format!("{}/{count:012}-{}{SUFFIX}", keys::logged_metrics(run), store::nonce());
+
+    for (count, bytes) in encode_segments(points) {
+        let key =
+            format!("{}/{count:012}-{}{SEGMENT_SUFFIX}", keys::logged_metrics(run), store::nonce());
         store.put(&key, bytes.into()).await?;
     }
-    store.delete_all(replaced).await
+    store.delete_all(superseded_keys).await
 }
 
-/// The point of a metric with the largest step, among those in the segments of a run.
-pub async fn last(store: &Store, run: &Name, metric: &str) -> Result<Option<Point>, StoreError> {
-    let listed = store.list(&keys::logged_metrics(run)).await?;
-    let segments: Vec<_> = listed.iter().filter_map(|object| parse(run, object)).collect();
-    let (mut points, wanted) = (Vec::new(), label(metric));
+/// Returns the metric's stored point with the largest step.
+pub async fn last_point(
+    store: &Store,
+    run: &Name,
+    metric: &str,
+) -> Result<Option<Point>, StoreError> {
+    let objects = store.list(&keys::logged_metrics(run)).await?;
+    let segments: Vec<_> =
+        objects.iter().filter_map(|object| parse_segment_key(run, object)).collect();
+
+    let mut points = Vec::new();
+    let metric_label = label(metric);
     for segment in segments {
         let summaries = read_listed(store, &[segment], &|_| false, 0).await?.summaries;
-        points.extend(summaries.into_iter().find(|it| it.label == wanted).map(|it| it.last));
+        points.extend(
+            summaries.into_iter().find(|it| it.label == metric_label).map(|it| it.last_point),
+        );
     }
     Ok(points.into_iter().max_by_key(|point| (point.step.cast_signed(), point.time_ms)))
 }
 
-/// The segment that an object is, if it has logged points.
-pub(super) fn parse(run: &Name, ObjectInfo { key, bytes }: &ObjectInfo) -> Option<SegmentKey> {
-    let (folder, name) = key.strip_suffix(SUFFIX)?.rsplit_once('/')?;
-    let count = name.split_once('-')?.0.parse().ok().filter(|it| *it <= SEGMENT_POINTS_MAX)?;
+/// Parses an object's key, if the object is a segment of logged points.
+pub(super) fn parse_segment_key(
+    run: &Name,
+    ObjectInfo { key, bytes }: &ObjectInfo,
+) -> Option<SegmentKey> {
+    let (folder, name) = key.strip_suffix(SEGMENT_SUFFIX)?.rsplit_once('/')?;
+    let count = name.split_once('-')?.0.parse().ok().filter(|it| *it <= MAX_SEGMENT_POINTS)?;
     let task = TaskId { workload: run.clone(), generation: GENERATION, rank: Rank(0) };
     let segment = SegmentKey { task, points: 0..count, key: key.clone(), bytes: *bytes };
     (folder == keys::logged_metrics(run)).then_some(segment)
 }
 
-fn add(points: &mut Points, segment: Segment) {
+fn add_segment_points(points: &mut PointsByMetric, segment: Segment) {
     for Series { label, steps, times_ms, values } in segment.series {
-        let measured = |((step, time_ms), value): ((u64, u64), f64)| Measured {
+        let to_measurement = |((step, time_ms), value): ((u64, u64), f64)| Measurement {
             step: step.cast_signed(),
             time_ms: time_ms.cast_signed(),
             value: Number(value),
         };
-        let read = steps.into_iter().zip(times_ms).zip(values).map(measured);
-        points.entry(label.name).or_default().extend(read);
+        let new_points = steps.into_iter().zip(times_ms).zip(values).map(to_measurement);
+        points.entry(label.name).or_default().extend(new_points);
     }
 }
 
-/// Segments with their numbers of points.
-fn encode(points: Points) -> Vec<(u64, Vec<u8>)> {
+/// Returns the encoded segments, each with its point count.
+fn encode_segments(points: PointsByMetric) -> Vec<(u64, Vec<u8>)> {
     let mut segments: Vec<Segment> = Vec::new();
     for (name, mut points) in points {
-        points.sort_by(Measured::order);
-        points.dedup_by(|a, b| a.order(b).is_eq());
-        for part in points.chunks(SEGMENT_POINTS_MAX as usize) {
-            let (count, series) = (part.len() as u64, series(&name, part));
-            match segments.last_mut().filter(|last| last.end + count <= SEGMENT_POINTS_MAX) {
+        points.sort_by(Measurement::cmp_recency);
+        points.dedup_by(|a, b| a.cmp_recency(b).is_eq());
+
+        for chunk in points.chunks(MAX_SEGMENT_POINTS as usize) {
+            let count = chunk.len() as u64;
+            let series = to_series(&name, chunk);
+            match segments.last_mut().filter(|last| last.end + count <= MAX_SEGMENT_POINTS) {
                 Some(last) => {
                     last.end += count;
                     last.series.push(series);
@@ -118,5 +150,6 @@ fn encode(points: Points) -> Vec<(u64, Vec<u8>)> {
             }
         }
     }
+
     segments.iter().map(|segment| (segment.end, segment.encode())).collect()
 }

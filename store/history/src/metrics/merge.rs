@@ -1,60 +1,70 @@
-//! Merges the small segments of a task. The merged one is written before the others are deleted, and readers ignore segments
-//! that another one covers. So a merge can be interrupted at any time.
+//! Merges a task's small metric segments. The merged segment is written before the others are
+//! deleted, and readers ignore covered segments, so a merge can be interrupted at any time.
 //!
-//! A listing is not atomic: it could miss the new segment and the deleted ones. So while the task runs, these stay until the
-//! next merge.
+//! A listing is not atomic, and could miss both the new segment and the deleted ones. While the
+//! task runs, superseded segments therefore stay until the next merge.
 
 use api::TaskId;
 use futures::future::try_join_all;
 use store::{Store, StoreError, keys};
 
-use super::read::{SegmentKey, of_streams};
-use super::segment::{SEGMENT_POINTS_MAX, Segment};
+use super::read::{SegmentKey, partition_stream_segments};
+use super::segment::{MAX_SEGMENT_POINTS, Segment};
 
-/// Fewest segments that are merged while their task runs.
-pub const MERGED_SEGMENTS_MIN: usize = 12;
-/// Most segments that are read at once.
-const MERGED_SEGMENTS_MAX: usize = 64;
+/// The fewest segments that are merged while their task is running.
+pub const MIN_SEGMENTS_TO_MERGE: usize = 12;
+/// Limits how many segments are read at once.
+const MAX_SEGMENTS_TO_MERGE: usize = 64;
 
-/// Merges the newest segments of a task, if that is worth it. Only the writer of the stream may call this. It must have
-/// uploaded all points before the number `end`, and may upload later ones meanwhile.
+/// Merges a task's newest segments, if worthwhile. Only the stream's writer may call this. It must
+/// have uploaded all points numbered below `uploaded_end`, and may upload later ones concurrently.
 pub async fn compact(
     store: &Store,
     task: &TaskId,
-    end: u64,
-    has_ended: bool,
+    uploaded_end: u64,
+    is_task_finished: bool,
 ) -> Result<(), StoreError> {
-    let folder = keys::metrics_of_task(&task.workload, task.generation, task.rank);
-    let (mut current, mut replaced) = of_streams(&task.workload, store.list(&folder).await?);
-    current.retain(|segment| segment.points.end <= end);
-    let chosen = &current[current.len() - count(&current, has_ended)..];
+    let folder = keys::task_metrics(&task.workload, task.generation, task.rank);
+    let (mut live_segments, mut superseded) =
+        partition_stream_segments(&task.workload, store.list(&folder).await?);
+    live_segments.retain(|segment| segment.points.end <= uploaded_end);
+
+    let selected_segments =
+        &live_segments[live_segments.len() - merge_count(&live_segments, is_task_finished)..];
     let objects =
-        try_join_all(chosen.iter().map(|it| store.get_bounded(&it.key, it.bytes))).await?;
-    // A damaged segment stays, so that readers can name it.
+        try_join_all(selected_segments.iter().map(|it| store.get_bounded(&it.key, it.bytes)))
+            .await?;
+
+    // Leave a damaged segment in place, so that readers can report it.
     let parts = objects.iter().rev().map_while(|bytes| Segment::decode(bytes, &|_| true).ok());
     let mut parts: Vec<Segment> = parts.collect();
     if parts.len() > 1 {
-        if has_ended {
-            replaced.extend_from_slice(&chosen[chosen.len() - parts.len()..]);
+        if is_task_finished {
+            superseded
+                .extend_from_slice(&selected_segments[selected_segments.len() - parts.len()..]);
         }
         parts.reverse();
         let merged = Segment::join(parts);
         store.put(&merged.key(task), merged.encode().into()).await?;
     }
-    store.delete_all(replaced.into_iter().map(|segment| segment.key).collect()).await
+
+    store.delete_all(superseded.into_iter().map(|segment| segment.key).collect()).await
 }
 
-/// How many of the newest segments to merge. While the task runs, the oldest of them must grow by half. So a point is
-/// written a logarithmic number of times.
-fn count(segments: &[SegmentKey], has_ended: bool) -> usize {
-    let (mut points, mut count) = (0, 0);
-    for (newer, segment) in segments.iter().rev().take(MERGED_SEGMENTS_MAX).enumerate() {
+/// Returns how many of the newest segments to merge. While the task runs, the oldest of them must
+/// grow by half, so a point is rewritten only a logarithmic number of times.
+fn merge_count(segments: &[SegmentKey], is_task_finished: bool) -> usize {
+    let mut points = 0;
+    let mut count = 0;
+    for (newer_count, segment) in segments.iter().rev().take(MAX_SEGMENTS_TO_MERGE).enumerate() {
         let size = segment.points.end - segment.points.start;
-        if size > SEGMENT_POINTS_MAX - points {
+        if size > MAX_SEGMENT_POINTS - points {
             break;
         }
-        if newer > 0 && has_ended || newer + 1 >= MERGED_SEGMENTS_MIN && size <= 2 * points {
-            count = newer + 1;
+        if newer_count > 0 && is_task_finished
+            || newer_count + 1 >= MIN_SEGMENTS_TO_MERGE && size <= 2 * points
+        {
+            count = newer_count + 1;
         }
         points += size;
     }

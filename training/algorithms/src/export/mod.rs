@@ -1,4 +1,4 @@
-//! Trained models for other software: PyTorch, Hugging Face `transformers`, ONNX Runtime.
+//! Exports trained models to PyTorch, Hugging Face `transformers` and ONNX Runtime.
 //!
 //! An algorithm describes its model once, as an [`ExportedModel`]: the weights with PyTorch's names
 //! and layouts, and the forward pass over them. This code writes the formats.
@@ -7,9 +7,9 @@ mod graph;
 mod onnx;
 mod weights;
 
-pub(crate) use graph::{Operand, float, integer, integers};
-pub(crate) use onnx::{FLOAT, Graph, INTEGER, Size};
-pub(crate) use weights::{Weight, read, safetensors};
+pub(crate) use graph::{Operand, float_attribute, int_attribute, ints_attribute};
+pub(crate) use onnx::{Dimension, FLOAT, Graph, INT64};
+pub(crate) use weights::{ExportedWeight, convert_weights, to_safetensors};
 
 use serde::Serialize;
 
@@ -18,60 +18,60 @@ use crate::error::AlgorithmError;
 /// One file of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportedFile {
-    /// Its name, without a folder.
+    /// The file name, without a folder.
     pub name: String,
-    /// Its content.
+    /// The file's contents.
     pub bytes: Vec<u8>,
 }
 
-/// A trained model for other software.
+/// A trained model, ready to be written in any export format.
 #[derive(Debug)]
 pub struct ExportedModel {
-    /// Under PyTorch's names, in its layouts.
-    pub(crate) weights: Vec<Weight>,
+    /// The weights, with PyTorch's names and layouts.
+    pub(crate) weights: Vec<ExportedWeight>,
     /// The forward pass, which refers to the weights by name.
     pub(crate) graph: Graph,
     /// The files that a reader needs besides the weights: `config.json`, and a tokenizer where
     /// there is one.
-    pub(crate) documents: Vec<ExportedFile>,
-    /// The name of the script with the forward pass; absent if `transformers` has it.
-    pub(crate) module: Option<&'static str>,
+    pub(crate) config_files: Vec<ExportedFile>,
+    /// The Python script that implements the forward pass, or `None` if `transformers` provides it.
+    pub(crate) script_name: Option<&'static str>,
 }
 
 impl ExportedModel {
-    /// The files of a folder from which PyTorch loads the weights: `model.safetensors`,
-    /// `config.json` and a tokenizer if there is one.
+    /// Returns the files from which PyTorch loads the weights: `model.safetensors`, `config.json`
+    /// and the tokenizer, if any.
     ///
     /// # Errors
     /// If the weights cannot be written as safetensors.
     pub fn into_weights(self) -> Result<Vec<ExportedFile>, AlgorithmError> {
-        let mut files = self.documents;
-        files.push(safetensors(&self.weights)?);
+        let mut files = self.config_files;
+        files.push(to_safetensors(&self.weights)?);
         Ok(files)
     }
 
-    /// The files of [`ExportedModel::into_weights`], and a `model.py` that runs them unless
-    /// `transformers` does. `script` gives the text of a script by its name.
+    /// Returns the files from [`ExportedModel::into_weights`], plus a `model.py` unless
+    /// `transformers` can run the model. `load_script` returns a script's source given its name.
     ///
     /// # Errors
     /// If the weights cannot be written as safetensors.
     pub fn into_pytorch(
         self,
-        script: fn(&str) -> &'static str,
+        load_script: fn(&str) -> &'static str,
     ) -> Result<Vec<ExportedFile>, AlgorithmError> {
-        let module = self.module.map(|name| ExportedFile::text(name, script(name)));
+        let script_file = self.script_name.map(|name| ExportedFile::text(name, load_script(name)));
         let mut files = self.into_weights()?;
-        files.extend(module);
+        files.extend(script_file);
         Ok(files)
     }
 
-    /// The bytes of one ONNX file. The texts of `config.json` and of the tokenizer are in its metadata
-    /// under the names of the files.
+    /// Serializes the model as one ONNX file. `config.json` and the tokenizer are embedded in its
+    /// metadata, keyed by file name.
     ///
     /// # Errors
     /// If the file would be larger than the format allows.
     pub fn into_onnx(self) -> Result<Vec<u8>, AlgorithmError> {
-        self.graph.encode(self.weights, self.documents)
+        self.graph.encode(self.weights, self.config_files)
     }
 }
 
@@ -80,7 +80,7 @@ impl ExportedFile {
         Self { name: name.into(), bytes: text.into().into_bytes() }
     }
 
-    /// A document of plain numbers and text as indented JSON.
+    /// Creates a pretty-printed JSON file. `document` must contain only plain numbers and strings.
     pub(crate) fn json(name: &str, document: &impl Serialize) -> Self {
         let text = serde_json::to_string_pretty(document).expect("plain numbers and text");
         Self::text(name, text + "\n")

@@ -1,12 +1,12 @@
 //! The part of ONNX's file format that an export needs. Field numbers and types are those of the
 //! published `onnx.proto` (format version 8, which came with operator set 17).
 
-/// Type of an element: 32-bit floats.
+/// The element type code for 32-bit floats.
 pub(crate) const FLOAT: i32 = 1;
-/// Type of an element: 64-bit integers.
-pub(crate) const INTEGER: i32 = 7;
+/// The element type code for 64-bit integers.
+pub(crate) const INT64: i32 = 7;
 
-/// A file.
+/// The top-level message of an ONNX file.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Model {
     #[prost(int64, tag = "1")]
@@ -20,10 +20,10 @@ pub(crate) struct Model {
     #[prost(message, repeated, tag = "8")]
     pub(crate) operator_sets: Vec<OperatorSet>,
     #[prost(message, repeated, tag = "14")]
-    pub(crate) metadata: Vec<Property>,
+    pub(crate) metadata: Vec<MetadataEntry>,
 }
 
-/// Which version of the operators is meant.
+/// The operator set version that a model uses.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct OperatorSet {
     #[prost(string, tag = "1")]
@@ -32,16 +32,16 @@ pub(crate) struct OperatorSet {
     pub(crate) version: i64,
 }
 
-/// A text under a key.
+/// A key-value pair in the model's metadata.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Property {
+pub(crate) struct MetadataEntry {
     #[prost(string, tag = "1")]
     pub(crate) key: String,
     #[prost(string, tag = "2")]
     pub(crate) value: String,
 }
 
-/// Operators in an order in which they can run.
+/// A computation graph, with nodes in topological order.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Graph {
     #[prost(message, repeated, tag = "1")]
@@ -51,12 +51,12 @@ pub(crate) struct Graph {
     #[prost(message, repeated, tag = "5")]
     pub(crate) constants: Vec<Tensor>,
     #[prost(message, repeated, tag = "11")]
-    pub(crate) inputs: Vec<Value>,
+    pub(crate) inputs: Vec<ValueInfo>,
     #[prost(message, repeated, tag = "12")]
-    pub(crate) outputs: Vec<Value>,
+    pub(crate) outputs: Vec<ValueInfo>,
 }
 
-/// One operator; its inputs and outputs are names of values.
+/// An operator call. Its inputs and outputs are value names.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Node {
     #[prost(string, repeated, tag = "1")]
@@ -71,7 +71,7 @@ pub(crate) struct Node {
     pub(crate) attributes: Vec<Attribute>,
 }
 
-/// A setting of an operator: one of the three, as `kind` says.
+/// An operator attribute. `kind` says which of the three value fields is set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Attribute {
     #[prost(string, tag = "1")]
@@ -93,7 +93,7 @@ pub(crate) struct Tensor {
     #[prost(int64, repeated, packed = "false", tag = "1")]
     pub(crate) shape: Vec<i64>,
     #[prost(int32, tag = "2")]
-    pub(crate) element: i32,
+    pub(crate) element_type: i32,
     #[prost(string, tag = "8")]
     pub(crate) name: String,
     /// Little-endian.
@@ -103,25 +103,25 @@ pub(crate) struct Tensor {
 
 /// An input or output of the graph.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Value {
+pub(crate) struct ValueInfo {
     #[prost(string, tag = "1")]
     pub(crate) name: String,
     #[prost(message, optional, tag = "2")]
-    pub(crate) kind: Option<ValueKind>,
+    pub(crate) kind: Option<ValueType>,
 }
 
-/// What a value is: here always a tensor.
+/// The type of a value. Exports use only tensors.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ValueKind {
+pub(crate) struct ValueType {
     #[prost(message, optional, tag = "1")]
-    pub(crate) tensor: Option<TensorKind>,
+    pub(crate) tensor: Option<TensorType>,
 }
 
 /// A tensor's type and shape.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct TensorKind {
+pub(crate) struct TensorType {
     #[prost(int32, tag = "1")]
-    pub(crate) element: i32,
+    pub(crate) element_type: i32,
     #[prost(message, optional, tag = "2")]
     pub(crate) shape: Option<Shape>,
 }
@@ -130,14 +130,14 @@ pub(crate) struct TensorKind {
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Shape {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) sizes: Vec<Size>,
+    pub(crate) dims: Vec<Dimension>,
 }
 
-/// A size: a number, or the name of one that every call may choose.
+/// A dimension: either a constant size or a symbolic name.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Size {
+pub(crate) struct Dimension {
     #[prost(int64, optional, tag = "1")]
-    pub(crate) fixed: Option<i64>,
+    pub(crate) dim_value: Option<i64>,
     #[prost(string, optional, tag = "2")]
-    pub(crate) free: Option<String>,
+    pub(crate) dim_param: Option<String>,
 }

@@ -1,52 +1,56 @@
-//! The sizes of the residual network and the blocks that follow from them.
+//! Defines the residual network's dimensions and builds its blocks.
 
 use serde::{Deserialize, Serialize};
 
 use crate::block::Model;
 use crate::image::blocks::{head, residual, stem};
-use data::{ImageGeometry, Shape};
+use data::{ImageGeometry, ImageShape};
 
-/// The stem halves images whose shorter side has at least this many pixels: most of the time goes
-/// into the first stage, and large images lose little.
-const STEM_HALVES_FROM: usize = 16;
+/// The stem halves the resolution of images whose shorter side has at least this many pixels. The
+/// first stage dominates the run time, and large images lose little detail.
+const MIN_SIDE_FOR_STEM_DOWNSAMPLING: usize = 16;
 
-/// The sizes that a job chooses; the others follow from the images.
+/// The dimensions that a job sets. The rest are derived from the images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Network {
-    /// Channels of the first stage; doubles from stage to stage.
+pub(crate) struct ResNetConfig {
+    /// The channel count of the first stage, which doubles with each stage.
     pub(crate) width: usize,
-    /// Stages; every one but the first halves the image.
+    /// The number of stages. Each stage after the first halves the resolution.
     pub(crate) stages: usize,
     /// Residual blocks per stage.
     pub(crate) blocks: usize,
-    /// Step of the stem's convolution; 0: chosen by the size of the images.
+    /// The stride of the stem's convolution, or 0 to choose it from the image size.
     pub(crate) stem_stride: usize,
 }
 
-/// The shape after a padded 3×3 convolution.
-fn convolved(from: Shape, stride: usize, channels: usize) -> Shape {
-    let along = |n: usize| (n - 1) / stride + 1;
-    Shape { height: along(from.height), width: along(from.width), channels }
+/// Returns the shape after a padded 3×3 convolution.
+fn conv_output_shape(input_shape: ImageShape, stride: usize, channels: usize) -> ImageShape {
+    let output_len = |n: usize| (n - 1) / stride + 1;
+    ImageShape {
+        height: output_len(input_shape.height),
+        width: output_len(input_shape.width),
+        channels,
+    }
 }
 
-impl Network {
-    /// Most channels of the first stage of a small network.
-    pub(super) const WIDTH_MAX: usize = 1024;
-    /// Most stages: each halves the image, and 64 pixels are down to 1 after six.
-    pub(super) const STAGES_MAX: usize = 6;
-    /// Most blocks per stage: ResNet-152 has 36.
-    pub(super) const BLOCKS_MAX: usize = 64;
-    /// Longest step of the stem: with a longer one, a kernel of 3 would skip pixels.
-    pub(super) const STEM_STRIDE_MAX: usize = 3;
+impl ResNetConfig {
+    /// The channel limit for the first stage.
+    pub(super) const MAX_WIDTH: usize = 1024;
+    /// Each stage halves the resolution, and six halvings reduce 64 pixels to 1.
+    pub(super) const MAX_STAGES: usize = 6;
+    /// The block limit per stage. For comparison, ResNet-152 has up to 36.
+    pub(super) const MAX_BLOCKS: usize = 64;
+    /// With a larger stride, a 3×3 kernel would skip pixels.
+    pub(super) const MAX_STEM_STRIDE: usize = 3;
 
-    /// The sizes, if they are within their bounds.
-    pub(super) fn checked(self) -> Result<Self, String> {
+    /// Checks that every dimension is within bounds.
+    pub(super) fn validate(self) -> Result<Self, String> {
         let ranges = [
-            ("width", self.width, 1..=Self::WIDTH_MAX),
-            ("stages", self.stages, 1..=Self::STAGES_MAX),
-            ("blocks", self.blocks, 1..=Self::BLOCKS_MAX),
-            ("stem_stride", self.stem_stride, 0..=Self::STEM_STRIDE_MAX),
+            ("width", self.width, 1..=Self::MAX_WIDTH),
+            ("stages", self.stages, 1..=Self::MAX_STAGES),
+            ("blocks", self.blocks, 1..=Self::MAX_BLOCKS),
+            ("stem_stride", self.stem_stride, 0..=Self::MAX_STEM_STRIDE),
         ];
         match ranges.into_iter().find(|(_, value, range)| !range.contains(value)) {
             None => Ok(self),
@@ -56,38 +60,46 @@ impl Network {
         }
     }
 
-    /// Step of the stem's convolution over such images.
+    /// Returns the stem's stride for images with this geometry.
     pub(super) fn stem_stride(&self, geometry: &ImageGeometry) -> usize {
         match self.stem_stride {
-            0 if geometry.height.min(geometry.width) >= STEM_HALVES_FROM => 2,
+            0 if geometry.height.min(geometry.width) >= MIN_SIDE_FOR_STEM_DOWNSAMPLING => 2,
             0 => 1,
-            given => given,
+            stride => stride,
         }
     }
 
-    /// Step of the first convolution of a block.
+    /// Returns the stride of a block's first convolution.
     pub(super) fn stride(&self, stage: usize, index: usize) -> usize {
         if stage > 0 && index == 0 { 2 } else { 1 }
     }
 
-    /// Channels of a stage.
+    /// Returns a stage's channel count.
     pub(super) fn channels(&self, stage: usize) -> usize {
         self.width << stage
     }
 
-    /// The model for such images: `stem`, `stages.0.0` …, `head`.
-    pub(crate) fn model(&self, geometry: &ImageGeometry) -> Model {
-        let (image, stride) = (Shape::from(geometry), self.stem_stride(geometry));
-        let mut shape = convolved(image, stride, self.width);
+    /// Builds the blocks `stem`, `stages.0.0`, …, `head` for images with this geometry.
+    pub(crate) fn build_model(&self, geometry: &ImageGeometry) -> Model {
+        let image = ImageShape::from(geometry);
+        let stride = self.stem_stride(geometry);
+        let mut shape = conv_output_shape(image, stride, self.width);
         let mut blocks = vec![stem(image, shape, stride)];
+
         for stage in 0..self.stages {
             for index in 0..self.blocks {
                 let stride = self.stride(stage, index);
-                let to = convolved(shape, stride, self.channels(stage));
-                blocks.push(residual(&format!("stages.{stage}.{index}"), shape, to, stride));
-                shape = to;
+                let output_shape = conv_output_shape(shape, stride, self.channels(stage));
+                blocks.push(residual(
+                    &format!("stages.{stage}.{index}"),
+                    shape,
+                    output_shape,
+                    stride,
+                ));
+                shape = output_shape;
             }
         }
+
         blocks.push(head(shape, geometry.labels.len()));
         Model { blocks }
     }

@@ -4,122 +4,143 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, Cut, Init, ParamSpec};
-use data::Shape;
-use ops::{Activation, Convolution, GroupNorm};
+use crate::block::{Block, Init, ParamSpec, Sharding};
+use data::ImageShape;
+use ops::{Activation, ConvolutionShape, GroupNormShape};
 
-/// Most groups per norm; fewer where they do not divide the channels.
-const GROUPS_MAX: usize = 8;
+/// A norm uses fewer groups if this number does not divide its channel count.
+const MAX_NORM_GROUPS: usize = 8;
 
-/// Groups of a norm over so many channels.
-pub(super) fn groups(channels: usize) -> usize {
-    (1..=GROUPS_MAX).rev().find(|&groups| channels.is_multiple_of(groups)).unwrap_or(1)
+/// Returns the number of groups for a group norm over `channels` channels.
+pub(super) fn norm_groups(channels: usize) -> usize {
+    (1..=MAX_NORM_GROUPS).rev().find(|&groups| channels.is_multiple_of(groups)).unwrap_or(1)
 }
 
-fn normalise(
+fn apply_group_norm(
     x: Tensor<2>,
     params: &[Tensor<1>],
     shortcut: Option<Tensor<2>>,
-    shape: Shape,
+    shape: ImageShape,
 ) -> Tensor<2> {
     let channels = shape.channels;
-    let sizes = GroupNorm { pixels: shape.pixels(), channels, groups: groups(channels) };
+    let sizes =
+        GroupNormShape { pixels: shape.pixel_count(), channels, groups: norm_groups(channels) };
     ops::group_norm(x, params[0].clone(), params[1].clone(), shortcut, sizes)
 }
 
-/// The weights of a convolution. They begin with the variance that keeps the size of activations
-/// through rectifiers (He et al. 2015).
-fn kernel(layer: &str, size: usize, inputs: usize, outputs: usize) -> ParamSpec {
+/// Declares a convolution's weights with He initialization, which preserves the activation scale
+/// through ReLUs (He et al. 2015).
+fn kernel_spec(layer: &str, size: usize, inputs: usize, outputs: usize) -> ParamSpec {
     let std = (2.0 / (size * size * inputs) as f32).sqrt();
     let shape = vec![size, size, inputs, outputs];
     let name = format!("{layer}.weight");
-    ParamSpec { name, shape, init: Init::Normal { std }, decay: true, cut: Cut::Whole }
+    ParamSpec {
+        name,
+        shape,
+        init: Init::Normal { std },
+        decay: true,
+        sharding: Sharding::Replicated,
+    }
 }
 
-/// A convolution with a kernel of `size`², padded so that the borders are kept.
-fn convolution(
-    from: Shape,
+/// Describes a convolution with a `size`×`size` kernel and "same" padding.
+fn conv_config(
+    input_shape: ImageShape,
     batch: usize,
     outputs: usize,
     size: usize,
     stride: usize,
-) -> Convolution {
-    Convolution {
+) -> ConvolutionShape {
+    ConvolutionShape {
         batch,
-        height: from.height,
-        width: from.width,
-        channels: from.channels,
-        outputs,
-        kernel: size,
+        height: input_shape.height,
+        width: input_shape.width,
+        channels: input_shape.channels,
+        out_channels: outputs,
+        kernel_size: size,
         stride,
         padding: size / 2,
     }
 }
 
-/// The scale and shift of a norm.
-fn norm(name: &str, channels: usize, scale: Init) -> [ParamSpec; 2] {
+/// Declares a norm's scale and bias.
+fn norm_specs(name: &str, channels: usize, scale: Init) -> [ParamSpec; 2] {
     [
         ParamSpec::vector(format!("{name}.norm.weight"), channels, scale),
         ParamSpec::vector(format!("{name}.norm.bias"), channels, Init::Zeros),
     ]
 }
 
-/// The first convolution, from images of the shape `from` to activations of the shape `to`.
-pub(super) fn stem(from: Shape, to: Shape, stride: usize) -> Block {
-    let mut params = vec![kernel("stem.convolution", 3, from.channels, to.channels)];
-    params.extend(norm("stem", to.channels, Init::Ones));
+/// Builds the stem, the convolution that is applied to the input images.
+pub(super) fn stem(input_shape: ImageShape, output_shape: ImageShape, stride: usize) -> Block {
+    let mut params =
+        vec![kernel_spec("stem.convolution", 3, input_shape.channels, output_shape.channels)];
+    params.extend(norm_specs("stem", output_shape.channels, Init::Ones));
+
     Block::new(params, move |params, input, _context| {
         let x = input.features();
         let [batch, _] = x.dims();
-        let sizes = convolution(from, batch, to.channels, 3, stride);
-        let x = ops::convolution_of_images(x, params[0].clone(), sizes);
-        normalise(x, &params[1..3], None, to).reshape([batch, to.values()])
+        let sizes = conv_config(input_shape, batch, output_shape.channels, 3, stride);
+        let x = ops::convolution_channels_first(x, params[0].clone(), sizes);
+        apply_group_norm(x, &params[1..3], None, output_shape)
+            .reshape([batch, output_shape.value_count()])
     })
 }
 
-/// Two convolutions with a shortcut around them.
-pub(super) fn residual(name: &str, from: Shape, to: Shape, stride: usize) -> Block {
-    let channels = to.channels;
-    let mut params = vec![kernel(&format!("{name}.first"), 3, from.channels, channels)];
-    params.extend(norm(&format!("{name}.first"), channels, Init::Ones));
-    params.push(kernel(&format!("{name}.second"), 3, channels, channels));
-    // Begins at 0, so that the block begins as its shortcut (Goyal et al. 2017).
-    params.extend(norm(&format!("{name}.second"), channels, Init::Zeros));
-    if stride != 1 || from.channels != channels {
-        // The shortcut's projection, since the shape changes.
-        params.push(kernel(&format!("{name}.shortcut"), 1, from.channels, channels));
+/// Builds a residual block: two convolutions with a skip connection.
+pub(super) fn residual(
+    name: &str,
+    input_shape: ImageShape,
+    output_shape: ImageShape,
+    stride: usize,
+) -> Block {
+    let channels = output_shape.channels;
+    let mut params = vec![kernel_spec(&format!("{name}.first"), 3, input_shape.channels, channels)];
+    params.extend(norm_specs(&format!("{name}.first"), channels, Init::Ones));
+    params.push(kernel_spec(&format!("{name}.second"), 3, channels, channels));
+    // Initialize this scale to zero so that the block starts out as just its shortcut (Goyal et al.
+    // 2017).
+    params.extend(norm_specs(&format!("{name}.second"), channels, Init::Zeros));
+    if stride != 1 || input_shape.channels != channels {
+        // The shape changes, so the shortcut needs a projection.
+        params.push(kernel_spec(&format!("{name}.shortcut"), 1, input_shape.channels, channels));
     }
+
     Block::new(params, move |params, input, _context| {
         let x = input.features();
         let [batch, _] = x.dims();
-        let x = x.reshape([batch * from.pixels(), from.channels]);
-        let first = convolution(from, batch, channels, 3, stride);
-        let inner = ops::convolution(x.clone(), params[0].clone(), first);
-        let inner = normalise(inner, &params[1..3], None, to);
-        let second = convolution(to, batch, channels, 3, 1);
-        let inner = ops::convolution(inner, params[3].clone(), second);
+        let x = x.reshape([batch * input_shape.pixel_count(), input_shape.channels]);
+
+        let first_conv = conv_config(input_shape, batch, channels, 3, stride);
+        let hidden = ops::convolution(x.clone(), params[0].clone(), first_conv);
+        let hidden = apply_group_norm(hidden, &params[1..3], None, output_shape);
+        let second_conv = conv_config(output_shape, batch, channels, 3, 1);
+        let hidden = ops::convolution(hidden, params[3].clone(), second_conv);
+
         let shortcut = match params.get(6) {
             None => x,
             Some(weight) => {
-                let sizes = convolution(from, batch, channels, 1, stride);
+                let sizes = conv_config(input_shape, batch, channels, 1, stride);
                 ops::convolution(x, weight.clone(), sizes)
             }
         };
-        normalise(inner, &params[4..6], Some(shortcut), to).reshape([batch, to.values()])
+        apply_group_norm(hidden, &params[4..6], Some(shortcut), output_shape)
+            .reshape([batch, output_shape.value_count()])
     })
 }
 
-/// Mean over the image, then one logit per class.
-pub(super) fn head(from: Shape, classes: usize) -> Block {
-    let channels = from.channels;
+/// Builds the head: global average pooling followed by one logit per class.
+pub(super) fn head(input_shape: ImageShape, classes: usize) -> Block {
+    let channels = input_shape.channels;
     let weight = ParamSpec {
         name: "head.weight".into(),
         shape: vec![channels, classes],
         init: Init::Normal { std: (1.0 / channels as f32).sqrt() },
         decay: true,
-        cut: Cut::Whole,
+        sharding: Sharding::Replicated,
     };
     let bias = ParamSpec::vector("head.bias".into(), classes, Init::Zeros);
+
     Block::new(vec![weight, bias], move |params, input, _context| {
         let pooled = ops::mean_over_pixels(input.features(), channels);
         ops::linear(pooled, params[0].clone(), Some(params[1].clone()), Activation::None)

@@ -1,56 +1,56 @@
-//! The residual network for other software: PyTorch's names and layouts, a description of all
-//! sizes, and the forward pass as operators. `model.py` is the same forward pass in Python.
+//! Exports the residual network: weights with PyTorch's names and layouts, a configuration file,
+//! and the forward pass as an ONNX graph. `model.py` implements the same forward pass in Python.
 
 use serde::Serialize;
 
-use super::architecture::Network;
-use super::blocks::groups;
-use super::settings::{NAME, Parameters};
+use super::architecture::ResNetConfig;
+use super::blocks::norm_groups;
+use super::settings::{ALGORITHM_NAME, ClassifierParameters};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::{
-    ExportedFile, ExportedModel, FLOAT, Graph, Operand, Size, Weight, float, integer, integers,
-    read,
+    Dimension, ExportedFile, ExportedModel, ExportedWeight, FLOAT, Graph, Operand, convert_weights,
+    float_attribute, int_attribute, ints_attribute,
 };
 use crate::weights::WeightFile;
 use Operand::{Floats, Integers, Named};
 use data::ImageGeometry;
 use ops::GROUP_NORM_EPSILON;
 
-/// `config.json`: all sizes of the network.
+/// The contents of `config.json`.
 #[derive(Serialize)]
-struct Config<'a> {
+struct ExportConfig<'a> {
     algorithm: &'static str,
     #[serde(flatten)]
     geometry: &'a ImageGeometry,
-    /// Step of the first convolution, which has the channels and groups of the first stage.
+    /// The stride of the first convolution, which has the first stage's channel and group counts.
     stem_stride: usize,
     stages: Vec<Stage>,
-    /// Of every norm.
+    /// The epsilon used by every norm.
     epsilon: f32,
     activation: &'static str,
 }
 
-/// Blocks of one width.
+/// A sequence of blocks with the same channel count.
 #[derive(Serialize)]
 struct Stage {
     channels: usize,
     /// Groups of channels that are normalised together.
     groups: usize,
     blocks: usize,
-    /// Step of the first block's first convolution; that of all others is 1.
+    /// The stride of the first block's first convolution. All other convolutions have stride 1.
     stride: usize,
 }
 
-impl<'a> Config<'a> {
-    fn new(network: &Network, geometry: &'a ImageGeometry) -> Self {
+impl<'a> ExportConfig<'a> {
+    fn new(network: &ResNetConfig, geometry: &'a ImageGeometry) -> Self {
         let stage = |stage| {
             let channels = network.channels(stage);
             let stride = network.stride(stage, 0);
-            Stage { channels, groups: groups(channels), blocks: network.blocks, stride }
+            Stage { channels, groups: norm_groups(channels), blocks: network.blocks, stride }
         };
         Self {
-            algorithm: NAME,
+            algorithm: ALGORITHM_NAME,
             geometry,
             stem_stride: network.stem_stride(geometry),
             stages: (0..network.stages).map(stage).collect(),
@@ -59,47 +59,57 @@ impl<'a> Config<'a> {
         }
     }
 
-    /// From pixel values as in the training data to probabilities.
-    fn graph(&self) -> Graph {
+    /// Builds the graph that maps raw pixel values, scaled as in the training data, to class
+    /// probabilities.
+    fn build_graph(&self) -> Graph {
         let ImageGeometry { height, width, channels, labels, mean, std, .. } = self.geometry;
         let mut graph = Graph::default();
-        let [channels, height, width] = [*channels, *height, *width].map(Size::always);
-        let sizes = [Size::chosen("batch"), channels, height, width];
-        let x = graph.input("pixels", FLOAT, &sizes);
-        let x = graph.apply("Sub", &[Named(&x), Floats(&[*mean])], &[]);
-        let x = graph.apply("Div", &[Named(&x), Floats(&[*std])], &[]);
-        let x = self.convolution(&mut graph, "stem", &x, self.stem_stride, self.stages[0].groups);
-        let mut x = graph.apply("Relu", &[Named(&x)], &[]);
+        let [channels, height, width] = [*channels, *height, *width].map(Dimension::fixed);
+        let sizes = [Dimension::dynamic("batch"), channels, height, width];
+        let x = graph.add_input("pixels", FLOAT, &sizes);
+        let x = graph.add_node("Sub", &[Named(&x), Floats(&[*mean])], &[]);
+        let x = graph.add_node("Div", &[Named(&x), Floats(&[*std])], &[]);
+
+        let x =
+            self.add_conv_and_norm(&mut graph, "stem", &x, self.stem_stride, self.stages[0].groups);
+        let mut x = graph.add_node("Relu", &[Named(&x)], &[]);
+
         let mut channels = self.stages[0].channels;
         for (index, stage) in self.stages.iter().enumerate() {
             for block in 0..stage.blocks {
                 let stride = if block == 0 { stage.stride } else { 1 };
                 let name = format!("stages.{index}.{block}");
                 let part = |part: &str| format!("{name}.{part}");
-                let first = self.convolution(&mut graph, &part("first"), &x, stride, stage.groups);
-                let first = graph.apply("Relu", &[Named(&first)], &[]);
-                let second = self.convolution(&mut graph, &part("second"), &first, 1, stage.groups);
+                let first =
+                    self.add_conv_and_norm(&mut graph, &part("first"), &x, stride, stage.groups);
+                let first = graph.add_node("Relu", &[Named(&first)], &[]);
+                let second =
+                    self.add_conv_and_norm(&mut graph, &part("second"), &first, 1, stage.groups);
                 if stride != 1 || channels != stage.channels {
                     let weight = part("shortcut.weight");
-                    let strides = integers("strides", &[stride as i64; 2]);
-                    x = graph.apply("Conv", &[Named(&x), Named(&weight)], &[strides]);
+                    let strides = ints_attribute("strides", &[stride as i64; 2]);
+                    x = graph.add_node("Conv", &[Named(&x), Named(&weight)], &[strides]);
                 }
-                let sum = graph.apply("Add", &[Named(&second), Named(&x)], &[]);
-                x = graph.apply("Relu", &[Named(&sum)], &[]);
+                let sum = graph.add_node("Add", &[Named(&second), Named(&x)], &[]);
+                x = graph.add_node("Relu", &[Named(&sum)], &[]);
                 channels = stage.channels;
             }
         }
-        let x = graph.apply("GlobalAveragePool", &[Named(&x)], &[]);
-        let x = graph.apply("Flatten", &[Named(&x)], &[]);
+
+        let x = graph.add_node("GlobalAveragePool", &[Named(&x)], &[]);
+        let x = graph.add_node("Flatten", &[Named(&x)], &[]);
         let head = [Named(&x), Named("head.weight"), Named("head.bias")];
-        let x = graph.apply("Gemm", &head, &[integer("transB", 1)]);
-        graph.apply("Softmax", &[Named(&x)], &[integer("axis", 1)]);
-        graph.output("probabilities", &[Size::chosen("batch"), Size::always(labels.len())]);
+        let x = graph.add_node("Gemm", &head, &[int_attribute("transB", 1)]);
+        graph.add_node("Softmax", &[Named(&x)], &[int_attribute("axis", 1)]);
+        graph.mark_output(
+            "probabilities",
+            &[Dimension::dynamic("batch"), Dimension::fixed(labels.len())],
+        );
         graph
     }
 
-    /// A convolution of 3×3 and its group norm, which is an instance norm over the groups.
-    fn convolution(
+    /// Adds a 3×3 convolution and its group norm, expressed as an instance norm over the groups.
+    fn add_conv_and_norm(
         &self,
         graph: &mut Graph,
         name: &str,
@@ -108,43 +118,49 @@ impl<'a> Config<'a> {
         groups: usize,
     ) -> String {
         let part = |part: &str| format!("{name}.{part}");
-        let attributes = [integers("strides", &[stride as i64; 2]), integers("pads", &[1; 4])];
+        let attributes =
+            [ints_attribute("strides", &[stride as i64; 2]), ints_attribute("pads", &[1; 4])];
         let weight = part("convolution.weight");
-        let x = graph.apply("Conv", &[Named(x), Named(&weight)], &attributes);
-        let shape = graph.apply("Shape", &[Named(&x)], &[]);
-        let x = graph.apply("Reshape", &[Named(&x), Integers(&[0, groups as i64, -1])], &[]);
-        let (ones, zeros) = (vec![1.0; groups], vec![0.0; groups]);
-        let x = graph.apply(
+        let x = graph.add_node("Conv", &[Named(x), Named(&weight)], &attributes);
+
+        let shape = graph.add_node("Shape", &[Named(&x)], &[]);
+        let x = graph.add_node("Reshape", &[Named(&x), Integers(&[0, groups as i64, -1])], &[]);
+        let ones = vec![1.0; groups];
+        let zeros = vec![0.0; groups];
+        let x = graph.add_node(
             "InstanceNormalization",
             &[Named(&x), Floats(&ones), Floats(&zeros)],
-            &[float("epsilon", self.epsilon)],
+            &[float_attribute("epsilon", self.epsilon)],
         );
-        let x = graph.apply("Reshape", &[Named(&x), Named(&shape)], &[]);
-        // One number per channel, spread over its pixels.
-        let mut spread = |vector: &str| {
-            graph.apply("Unsqueeze", &[Named(&part(vector)), Integers(&[1, 2])], &[])
+        let x = graph.add_node("Reshape", &[Named(&x), Named(&shape)], &[]);
+
+        // Broadcast each channel's scale and bias over its pixels.
+        let mut broadcast = |vector: &str| {
+            graph.add_node("Unsqueeze", &[Named(&part(vector)), Integers(&[1, 2])], &[])
         };
-        let (weight, bias) = (spread("norm.weight"), spread("norm.bias"));
-        let x = graph.apply("Mul", &[Named(&x), Named(&weight)], &[]);
-        graph.apply("Add", &[Named(&x), Named(&bias)], &[])
+        let weight = broadcast("norm.weight");
+        let bias = broadcast("norm.bias");
+        let x = graph.add_node("Mul", &[Named(&x), Named(&weight)], &[]);
+        graph.add_node("Add", &[Named(&x), Named(&bias)], &[])
     }
 }
 
-/// The model for other software.
+/// Exports a trained image classifier.
 pub(super) fn export(
     descriptor: &ModelDescriptor,
     weights: &WeightFile,
 ) -> Result<ExportedModel, AlgorithmError> {
-    let Parameters { network, geometry } = Parameters::read(descriptor)?;
-    let config = Config::new(&network, &geometry);
-    let weights = read(&network.model(&geometry), weights, |spec, values| {
-        vec![Weight::outputs_first(torch_name(&spec.name), spec, values)]
+    let ClassifierParameters { network, geometry } =
+        ClassifierParameters::from_descriptor(descriptor)?;
+    let config = ExportConfig::new(&network, &geometry);
+    let weights = convert_weights(&network.build_model(&geometry), weights, |spec, values| {
+        vec![ExportedWeight::with_torch_layout(torch_name(&spec.name), spec, values)]
     })?;
     Ok(ExportedModel {
         weights,
-        graph: config.graph(),
-        documents: vec![ExportedFile::json("config.json", &config)],
-        module: Some("model.py"),
+        graph: config.build_graph(),
+        config_files: vec![ExportedFile::json("config.json", &config)],
+        script_name: Some("model.py"),
     })
 }
 
@@ -164,39 +180,55 @@ mod tests {
     use super::super::ImageClassification;
     use super::*;
     use crate::algorithm::Algorithm;
-    use crate::request::{ImageInput, Request, Response};
-    use crate::testing::{compare_elsewhere, geometry, noise, perturbed, safetensors};
+    use crate::request::{ImageInput, InferenceRequest, InferenceResponse};
+    use crate::testing::{
+        compare_with_external_runtimes, perturbed_params, seeded_noise, test_geometry,
+        to_weight_file,
+    };
 
-    /// Has everything that can differ: colour, a stem that halves, groups of several sizes,
-    /// projections.
-    const NETWORK: Network = Network { width: 12, stages: 2, blocks: 2, stem_stride: 0 };
+    /// Covers every variation: color input, a downsampling stem, several group sizes and projection
+    /// shortcuts.
+    const NETWORK: ResNetConfig = ResNetConfig { width: 12, stages: 2, blocks: 2, stem_stride: 0 };
 
-    fn trained() -> (ModelDescriptor, WeightFile) {
-        let geometry = geometry([17, 18, 3], 3, (90.0, 70.0));
-        let model = NETWORK.model(&geometry);
-        let weights = safetensors(&model, &perturbed(&model, 0.1));
-        (ModelDescriptor::new(NAME, &Parameters { network: NETWORK, geometry }), weights)
+    fn test_model() -> (ModelDescriptor, WeightFile) {
+        let geometry = test_geometry([17, 18, 3], 3, (90.0, 70.0));
+        let model = NETWORK.build_model(&geometry);
+        let weights = to_weight_file(&model, &perturbed_params(&model, 0.1));
+        (
+            ModelDescriptor::new(
+                ALGORITHM_NAME,
+                &ClassifierParameters { network: NETWORK, geometry },
+            ),
+            weights,
+        )
     }
 
     #[test]
-    fn weights_have_the_layout_of_pytorch() {
-        let (descriptor, weights) = trained();
+    fn weights_use_pytorch_layout() {
+        let (descriptor, weights) = test_model();
         let exported = export(&descriptor, &weights).expect("exports");
-        assert_eq!(exported.loose_ends(), Vec::<String>::new());
+        assert_eq!(exported.dangling_names(), Vec::<String>::new());
+
         let file = ::safetensors::SafeTensors::deserialize(&weights).expect("valid");
-        let ours = file.tensor("stages.1.0.first.weight").expect("there").data();
-        let theirs =
+        let native_bytes = file.tensor("stages.1.0.first.weight").expect("there").data();
+        let exported_weight =
             exported.weights.iter().find(|w| w.name == "stages.1.0.first.convolution.weight");
-        let theirs = theirs.expect("there");
-        assert_eq!(theirs.shape, [24, 12, 3, 3]);
+        let exported_weight = exported_weight.expect("there");
+        assert_eq!(exported_weight.shape, [24, 12, 3, 3]);
         // Row 2, column 1, input 5, output 7.
-        let (here, there) = (((2 * 3 + 1) * 12 + 5) * 24 + 7, ((7 * 12 + 5) * 3 + 2) * 3 + 1);
-        assert_eq!(ours[4 * here..][..4], theirs.bytes[4 * there..][..4]);
-        let shapes =
+        let native_index = ((2 * 3 + 1) * 12 + 5) * 24 + 7;
+        let exported_index = ((7 * 12 + 5) * 3 + 2) * 3 + 1;
+        assert_eq!(
+            native_bytes[4 * native_index..][..4],
+            exported_weight.bytes[4 * exported_index..][..4]
+        );
+
+        let shape_of =
             |name: &str| exported.weights.iter().find(|w| w.name == name).map(|w| &w.shape);
-        assert_eq!(shapes("head.weight"), Some(&vec![3, 24]));
-        assert_eq!(shapes("stages.1.0.shortcut.weight"), Some(&vec![24, 12, 1, 1]));
-        let config = String::from_utf8(exported.documents[0].bytes.clone()).expect("text");
+        assert_eq!(shape_of("head.weight"), Some(&vec![3, 24]));
+        assert_eq!(shape_of("stages.1.0.shortcut.weight"), Some(&vec![24, 12, 1, 1]));
+
+        let config = String::from_utf8(exported.config_files[0].bytes.clone()).expect("text");
         let config: serde_json::Value = serde_json::from_str(&config).expect("JSON");
         let stage = serde_json::json!({"channels": 24, "groups": 8, "blocks": 2, "stride": 2});
         assert_eq!((&config["stem_stride"], &config["stages"][1]), (&2.into(), &stage));
@@ -204,26 +236,34 @@ mod tests {
 
     #[test]
     fn pytorch_and_onnx_runtime_give_the_same_probabilities() {
-        let (descriptor, weights) = trained();
+        let (descriptor, weights) = test_model();
         let shape = [5, 3, 17, 18];
-        let planar: Vec<f32> =
-            noise("pixels", shape.iter().product()).iter().map(|x| 128.0 + 127.0 * x).collect();
+        let planar: Vec<f32> = seeded_noise("pixels", shape.iter().product())
+            .iter()
+            .map(|x| 128.0 + 127.0 * x)
+            .collect();
+
         // Requests have the channels last.
         let request = |image: &[f32]| {
-            let pixels = (0..17 * 18).flat_map(|at| (0..3).map(move |c| image[c * 17 * 18 + at]));
-            let (values, shape) = (pixels.collect(), vec![17, 18, 3]);
-            Request::Image(ImageInput::Pixels { values, shape })
+            let pixels =
+                (0..17 * 18).flat_map(|pixel| (0..3).map(move |c| image[c * 17 * 18 + pixel]));
+            let values = pixels.collect();
+            let shape = vec![17, 18, 3];
+            InferenceRequest::Image(ImageInput::Pixels { values, shape })
         };
         let requests = planar.chunks_exact(3 * 17 * 18).map(request).collect();
-        let mut predictor = ImageClassification
-            .predictor(&descriptor, &weights, &ops::Device::Processor)
-            .expect("loads");
+
+        let mut predictor =
+            ImageClassification.predictor(&descriptor, &weights, &ops::Device::Cpu).expect("loads");
         let mut probabilities = Vec::new();
-        for answer in predictor.predict(requests) {
-            let Ok(Response::Class { probabilities: row, .. }) = answer else { panic!("a class") };
+        for response in predictor.predict(requests) {
+            let Ok(InferenceResponse::Class { probabilities: row, .. }) = response else {
+                panic!("a class")
+            };
             probabilities.extend(row.into_iter().map(|(_, probability)| probability));
         }
+
         let export = || export(&descriptor, &weights).expect("exports");
-        compare_elsewhere(export, (&shape, planar.into()), &probabilities);
+        compare_with_external_runtimes(export, (&shape, planar.into()), &probabilities);
     }
 }

@@ -2,8 +2,8 @@
 
 mod architecture;
 mod blocks;
+mod confusion_matrix;
 mod export;
-mod picture;
 mod predictor;
 mod settings;
 
@@ -14,14 +14,16 @@ use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
 use ops::Device;
 
-use crate::algorithm::{Algorithm, Predictor, Problem, Training};
+use crate::algorithm::{Algorithm, NetworkProblem, Predictor, TrainingTask};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::weights::WeightFile;
 use data::{Channel, Dataset, LocalChannels, open_listed_images};
 use predictor::ImagePredictor;
-use settings::{LISTS, NAME, Parameters, Setup, check_classes};
+use settings::{
+    ALGORITHM_NAME, ClassifierParameters, ImageJobConfig, LIST_CHANNELS, check_classes,
+};
 
 /// The algorithm `image-classification`.
 pub(crate) struct ImageClassification;
@@ -31,34 +33,46 @@ impl Algorithm for ImageClassification {
         settings::schema()
     }
 
-    fn open(&self, spec: &JobSpec, channels: &LocalChannels) -> Result<Training, AlgorithmError> {
-        let (setup, tensor) = (Setup::read(spec)?, spec.parallel.tensor);
-        if tensor.get() > 1 {
+    fn open(
+        &self,
+        spec: &JobSpec,
+        channels: &LocalChannels,
+    ) -> Result<TrainingTask, AlgorithmError> {
+        let config = ImageJobConfig::from_spec(spec)?;
+        let tensor_parallel_size = spec.parallel.tensor;
+        if tensor_parallel_size.get() > 1 {
             return Err(AlgorithmError::Hyperparameters(format!(
-                "parallel.tensor = {tensor}: ranks cannot divide the matrices of `{NAME}`: leave it 1, and \
+                "parallel.tensor = {tensor_parallel_size}: ranks cannot divide the matrices of `{ALGORITHM_NAME}`: leave it 1, and \
                  use parallel.zero or parallel.pipeline"
             )));
         }
+
         let train = Channel::require(spec, channels, "train")?;
-        let [train_lists, validation_lists] = LISTS.map(|name| Channel::find(spec, channels, name));
-        let train = open_listed_images(&train, train_lists.as_ref(), None, setup.images)?;
+        let [train_lists, validation_lists] =
+            LIST_CHANNELS.map(|name| Channel::find(spec, channels, name));
+        let train = open_listed_images(&train, train_lists.as_ref(), None, config.images)?;
         let geometry = train.geometry().clone();
         check_classes(spec, &geometry.labels)?;
+
         let (train, validation) = match Channel::find(spec, channels, "validation") {
             Some(channel) => {
                 let lists = validation_lists.as_ref();
-                (train, Some(open_listed_images(&channel, lists, Some(&geometry), setup.images)?))
+                (train, Some(open_listed_images(&channel, lists, Some(&geometry), config.images)?))
             }
-            None => train.split(setup.validation_fraction),
+            None => train.split(config.validation_fraction),
         };
-        Ok(Training::Network(Problem {
-            model: setup.network.model(&geometry),
+
+        Ok(TrainingTask::Network(NetworkProblem {
+            model: config.network.build_model(&geometry),
             train: Box::new(train),
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
             base: None,
             descriptor: ModelDescriptor {
-                answers_with_list: spec.requested.is_some(),
-                ..ModelDescriptor::new(NAME, &Parameters { network: setup.network, geometry })
+                responds_with_list: spec.requested.is_some(),
+                ..ModelDescriptor::new(
+                    ALGORITHM_NAME,
+                    &ClassifierParameters { network: config.network, geometry },
+                )
             },
         }))
     }

@@ -1,29 +1,29 @@
-//! A trained image classifier.
+//! Serves a trained image classifier.
 
 use burn::tensor::{Device, Tensor};
 
-use crate::algorithm::{OtherNetwork, Predictor};
+use crate::algorithm::{ExternalNetwork, Predictor};
 use crate::block::Model;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::image::settings::{self, Parameters};
-use crate::parameters::Table;
-use crate::request::{ImageInput, Request, RequestError, Response};
+use crate::image::settings::{self, ClassifierParameters};
+use crate::parameters::ParamTable;
+use crate::request::{ImageInput, InferenceRequest, InferenceResponse, RequestError};
 use crate::weights::{WeightFile, load_weights};
 use data::{BlockInput, ImageGeometry};
 use ops::{Mode, tensor_from_vec, tensor_into_vec};
 
-/// Most images of one forward pass: bounds the memory of a batch, and larger ones are no faster.
-const BATCH_MAX: usize = 64;
-/// Largest PNG or JPEG file.
-const ENCODED_BYTES_MAX: usize = 16 << 20;
+/// Limits the memory used by one forward pass. Larger batches are no faster.
+const MAX_BATCH_SIZE: usize = 64;
+/// The size limit for a PNG or JPEG file.
+const MAX_ENCODED_BYTES: usize = 16 << 20;
 
-/// An image classifier ready to answer.
+/// An image classifier loaded for inference.
 pub(super) struct ImagePredictor {
     model: Model,
     params: Vec<Vec<Tensor<1>>>,
     geometry: ImageGeometry,
-    other: Option<OtherNetwork>,
+    external_network: Option<ExternalNetwork>,
 }
 
 impl ImagePredictor {
@@ -32,44 +32,50 @@ impl ImagePredictor {
         weights: &WeightFile,
         device: &ops::Device,
     ) -> Result<Self, AlgorithmError> {
-        let Parameters { network, geometry } = Parameters::read(descriptor)?;
-        let model = network.model(&geometry);
-        let table = Table::of(&model);
-        let params = table.by_block(&load_weights(&table, weights, device)?);
-        Ok(Self { model, params, geometry, other: None })
+        let ClassifierParameters { network, geometry } =
+            ClassifierParameters::from_descriptor(descriptor)?;
+        let model = network.build_model(&geometry);
+        let table = ParamTable::from_model(&model);
+        let params = table.group_by_block(&load_weights(&table, weights, device)?);
+        Ok(Self { model, params, geometry, external_network: None })
     }
 
-    fn input(&self, request: &Request) -> Result<Vec<f32>, RequestError> {
+    fn preprocess(&self, request: &InferenceRequest) -> Result<Vec<f32>, RequestError> {
         self.check(request)?;
         match request {
-            Request::Image(ImageInput::Pixels { values, .. }) => {
-                self.geometry.input_of_pixels(values)
+            InferenceRequest::Image(ImageInput::Pixels { values, .. }) => {
+                self.geometry.preprocess_pixels(values)
             }
-            Request::Image(ImageInput::Encoded(bytes)) => self.geometry.input_of_picture(bytes),
-            Request::Generate(_) | Request::Body { .. } => return Err(wrong_kind()),
+            InferenceRequest::Image(ImageInput::Encoded(bytes)) => {
+                self.geometry.preprocess_encoded_image(bytes)
+            }
+            InferenceRequest::Generate(_) | InferenceRequest::Body { .. } => {
+                return Err(wrong_request_type());
+            }
         }
         .map_err(|error| RequestError::Invalid(error.to_string()))
     }
 
-    /// Whether nested lists have the model's order of values. Lists of one element do not matter,
-    /// so `1x28x28` and `28x28` are the same.
-    fn fits(&self, shape: &[usize]) -> bool {
-        let ordered = |shape: &[usize]| -> Vec<usize> {
+    /// Returns whether nested pixel lists have the model's dimension order. Dimensions of size 1
+    /// are ignored, so `1x28x28` equals `28x28`.
+    fn matches_layout(&self, shape: &[usize]) -> bool {
+        let squeeze = |shape: &[usize]| -> Vec<usize> {
             shape.iter().copied().filter(|length| *length != 1).collect()
         };
         let ImageGeometry { height, width, channels, .. } = self.geometry;
-        let found = ordered(shape);
-        found.len() < 2 || found == ordered(&[height, width, channels])
+        let actual_dims = squeeze(shape);
+        actual_dims.len() < 2 || actual_dims == squeeze(&[height, width, channels])
     }
 
-    /// Probabilities of every class, image after image.
-    fn probabilities(&mut self, images: &[&[f32]]) -> Vec<f32> {
-        if let Some(network) = &mut self.other {
+    /// Returns the class probabilities, one row per image.
+    fn compute_probabilities(&mut self, images: &[&[f32]]) -> Vec<f32> {
+        if let Some(network) = &mut self.external_network {
             let mut probabilities = vec![0.0; images.len() * self.geometry.labels.len()];
             network(images, &mut probabilities);
             return probabilities;
         }
-        let shape = [images.len(), self.geometry.features()];
+
+        let shape = [images.len(), self.geometry.feature_count()];
         let images = tensor_from_vec(images.concat(), shape, &Device::flex());
         let input = BlockInput::Features(images);
         let mut logits = tensor_into_vec(self.model.forward(&self.params, input, Mode::Evaluate));
@@ -79,18 +85,19 @@ impl ImagePredictor {
         logits
     }
 
-    fn response(&self, probabilities: &[f32]) -> Result<Response, RequestError> {
+    fn build_response(&self, probabilities: &[f32]) -> Result<InferenceResponse, RequestError> {
         if !probabilities.iter().all(|probability| probability.is_finite()) {
-            let text = "the pixel values are so large that the model's arithmetic overflows: give \
+            let message = "the pixel values are so large that the model's arithmetic overflows: give \
                         them in the scale of the training data";
-            return Err(RequestError::Invalid(text.into()));
+            return Err(RequestError::Invalid(message.into()));
         }
-        let likelier = |best: usize, i: usize| {
+
+        let pick_more_likely = |best: usize, i: usize| {
             if probabilities[i] > probabilities[best] { i } else { best }
         };
-        let best = (0..probabilities.len()).fold(0, likelier);
+        let best = (0..probabilities.len()).fold(0, pick_more_likely);
         let labels = self.geometry.labels.iter().cloned();
-        Ok(Response::Class {
+        Ok(InferenceResponse::Class {
             label: self.geometry.labels[best].clone(),
             probability: probabilities[best],
             probabilities: labels.zip(probabilities.iter().copied()).collect(),
@@ -99,22 +106,27 @@ impl ImagePredictor {
 }
 
 impl Predictor for ImagePredictor {
-    fn predict(&mut self, requests: Vec<Request>) -> Vec<Result<Response, RequestError>> {
-        let inputs: Vec<_> = requests.iter().map(|request| self.input(request)).collect();
+    fn predict(
+        &mut self,
+        requests: Vec<InferenceRequest>,
+    ) -> Vec<Result<InferenceResponse, RequestError>> {
+        let inputs: Vec<_> = requests.iter().map(|request| self.preprocess(request)).collect();
         let images: Vec<&[f32]> = inputs.iter().flatten().map(Vec::as_slice).collect();
-        let mut answers = Vec::with_capacity(images.len());
-        for batch in images.chunks(BATCH_MAX) {
-            let probabilities = self.probabilities(batch);
+
+        let mut responses = Vec::with_capacity(images.len());
+        for batch in images.chunks(MAX_BATCH_SIZE) {
+            let probabilities = self.compute_probabilities(batch);
             let rows = probabilities.chunks_exact(self.geometry.labels.len());
-            answers.extend(rows.map(|row| self.response(row)));
+            responses.extend(rows.map(|row| self.build_response(row)));
         }
-        let mut answers = answers.into_iter();
-        let mut answer = |_: Vec<f32>| answers.next().expect("one answer per image");
-        inputs.into_iter().map(|input| input.and_then(&mut answer)).collect()
+
+        let mut responses = responses.into_iter();
+        let mut next_response = |_: Vec<f32>| responses.next().expect("one answer per image");
+        inputs.into_iter().map(|input| input.and_then(&mut next_response)).collect()
     }
 
-    fn use_network(&mut self, network: OtherNetwork) -> bool {
-        self.other = Some(network);
+    fn use_external_network(&mut self, network: ExternalNetwork) -> bool {
+        self.external_network = Some(network);
         true
     }
 
@@ -122,33 +134,39 @@ impl Predictor for ImagePredictor {
         settings::schema().request_types
     }
 
-    fn check(&self, request: &Request) -> Result<(), RequestError> {
+    fn check(&self, request: &InferenceRequest) -> Result<(), RequestError> {
         match request {
-            Request::Image(ImageInput::Pixels { shape, .. }) if !self.fits(shape) => {
-                let found: Vec<String> = shape.iter().map(usize::to_string).collect();
+            InferenceRequest::Image(ImageInput::Pixels { shape, .. })
+                if !self.matches_layout(shape) =>
+            {
+                let actual_dims: Vec<String> = shape.iter().map(usize::to_string).collect();
                 Err(RequestError::Invalid(format!(
                     "found rows of {} values, expected {} (height x width x channels) or one list",
-                    found.join("x"),
+                    actual_dims.join("x"),
                     self.geometry
                 )))
             }
-            Request::Image(ImageInput::Pixels { values, .. }) => self
+            InferenceRequest::Image(ImageInput::Pixels { values, .. }) => self
                 .geometry
                 .check_pixels(values)
                 .map_err(|error| RequestError::Invalid(error.to_string())),
-            Request::Image(ImageInput::Encoded(bytes)) if bytes.len() > ENCODED_BYTES_MAX => {
+            InferenceRequest::Image(ImageInput::Encoded(bytes))
+                if bytes.len() > MAX_ENCODED_BYTES =>
+            {
                 Err(RequestError::Invalid(format!(
-                    "the image file has {} bytes, expected at most {ENCODED_BYTES_MAX}",
+                    "the image file has {} bytes, expected at most {MAX_ENCODED_BYTES}",
                     bytes.len()
                 )))
             }
-            Request::Image(ImageInput::Encoded(_)) => Ok(()),
-            Request::Generate(_) | Request::Body { .. } => Err(wrong_kind()),
+            InferenceRequest::Image(ImageInput::Encoded(_)) => Ok(()),
+            InferenceRequest::Generate(_) | InferenceRequest::Body { .. } => {
+                Err(wrong_request_type())
+            }
         }
     }
 }
 
-fn wrong_kind() -> RequestError {
+fn wrong_request_type() -> RequestError {
     RequestError::Invalid(
         "this model classifies images, found a prompt: send pixels or an image".into(),
     )

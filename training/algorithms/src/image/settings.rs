@@ -1,4 +1,4 @@
-//! The schema of image classification, a job's hyperparameters as sizes, and `model.json`.
+//! Defines the image classification schema, and parses its hyperparameters and `model.json`.
 
 use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
@@ -6,41 +6,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::image::architecture::Network;
+use crate::image::architecture::ResNetConfig;
 use crate::schema::{
-    boolean, channels, classification_metrics, integer, optimizer_hyperparameters, setting,
-    validation_fraction,
+    boolean, classification_metrics, integer, optimizer_hyperparameters, read_hyperparameter,
+    train_and_validation_channels, validation_fraction,
 };
 use data::{AugmentOptions, IMAGE_CONTENT_TYPES, ImageGeometry, ImageOptions};
 
 /// The value of `algorithm` in job.toml.
-pub(super) const NAME: &str = "image-classification";
+pub(super) const ALGORITHM_NAME: &str = "image-classification";
 /// The channels with the `.lst` files for `train` and `validation`.
-pub(super) const LISTS: [&str; 2] = ["train_lst", "validation_lst"];
-/// Most values of one image of a model read from a file (a 4096² colour image): bounds what a
-/// damaged `model.json` can make a server allocate.
-const FEATURES_MAX: usize = 3 << 24;
+pub(super) const LIST_CHANNELS: [&str; 2] = ["train_lst", "validation_lst"];
+/// The limit on values per image (a 4096×4096 color image), so that a corrupt `model.json` cannot
+/// make a server allocate too much.
+const MAX_FEATURES: usize = 3 << 24;
 
-/// The schema.
+/// Returns the algorithm's hyperparameters, channels and metrics.
 pub(super) fn schema() -> AlgorithmSchema {
     let mut hyperparameters = vec![
         integer(
             "width",
             16,
-            (1, Network::WIDTH_MAX as i64),
+            (1, ResNetConfig::MAX_WIDTH as i64),
             "Channels of the first stage; doubles per stage.",
         ),
         integer(
             "stages",
             3,
-            (1, Network::STAGES_MAX as i64),
+            (1, ResNetConfig::MAX_STAGES as i64),
             "Stages; every one but the first halves the image.",
         ),
-        integer("blocks", 1, (1, Network::BLOCKS_MAX as i64), "Residual blocks per stage."),
+        integer("blocks", 1, (1, ResNetConfig::MAX_BLOCKS as i64), "Residual blocks per stage."),
         integer(
             "stem_stride",
             0,
-            (0, Network::STEM_STRIDE_MAX as i64),
+            (0, ResNetConfig::MAX_STEM_STRIDE as i64),
             "Step of the first convolution; 0: 2 for images of 16 pixels and more, else 1.",
         ),
         integer(
@@ -56,15 +56,19 @@ pub(super) fn schema() -> AlgorithmSchema {
         validation_fraction(),
     ];
     hyperparameters.extend(optimizer_hyperparameters());
-    let mut channels = channels(
+
+    let mut channels = train_and_validation_channels(
         &IMAGE_CONTENT_TYPES,
         "Labelled images: a folder of pictures per class, tables of pixels or pictures, IDX \
          files, or an augmented manifest.",
     );
-    let lists = "Lines with a number, the number of a class and the path of a picture in that channel, separated by tabs.";
-    channels.extend(LISTS.map(|name| api_job::schema::channel(name, &["text/plain"], lists)));
+    let list_description = "Lines with a number, the number of a class and the path of a picture in that channel, separated by tabs.";
+    channels.extend(
+        LIST_CHANNELS.map(|name| api_job::schema::channel(name, &["text/plain"], list_description)),
+    );
+
     AlgorithmSchema {
-        name: NAME.into(),
+        name: ALGORITHM_NAME.into(),
         engine: api_job::schema::Engine::Network,
         description: "A small residual network that classifies images.".into(),
         hyperparameters,
@@ -76,75 +80,84 @@ pub(super) fn schema() -> AlgorithmSchema {
     }
 }
 
-/// SageMaker's clients take the place of a probability in an answer for the number of its class.
+/// Checks that a SageMaker job's labels are `0..num_classes`, because SageMaker clients treat a
+/// probability's index as its class number.
 pub(super) fn check_classes(spec: &JobSpec, labels: &[String]) -> Result<(), AlgorithmError> {
-    let Some(requested) = &spec.requested else { return Ok(()) };
-    let given = requested.request["HyperParameters"]["num_classes"].as_str().unwrap_or_default();
-    let given = given.trim_matches(['"', ' ']);
-    let are_numbered = labels.iter().zip(0..).all(|(label, at): (_, u32)| *label == at.to_string());
-    if are_numbered && given.parse() == Ok(labels.len() as f64) {
+    let Some(sagemaker_job) = &spec.requested else { return Ok(()) };
+    let num_classes =
+        sagemaker_job.request["HyperParameters"]["num_classes"].as_str().unwrap_or_default();
+    let num_classes = num_classes.trim_matches(['"', ' ']);
+    let are_numbered =
+        labels.iter().zip(0..).all(|(label, index): (_, u32)| *label == index.to_string());
+    if are_numbered && num_classes.parse() == Ok(labels.len() as f64) {
         return Ok(());
     }
+
     Err(AlgorithmError::Hyperparameters(format!(
-        "num_classes = {given}, but the {} labels of `train` are {:.200}: expected every number from 0 to num_classes - 1",
+        "num_classes = {num_classes}, but the {} labels of `train` are {:.200}: expected every number from 0 to num_classes - 1",
         labels.len(),
         labels.join(", ")
     )))
 }
 
 /// A job's hyperparameters.
-pub(super) struct Setup {
-    pub(super) network: Network,
+pub(super) struct ImageJobConfig {
+    pub(super) network: ResNetConfig,
     pub(super) images: ImageOptions,
     pub(super) validation_fraction: f32,
 }
 
-impl Setup {
-    pub(super) fn read(spec: &JobSpec) -> Result<Self, AlgorithmError> {
-        let network = Network {
-            width: setting(spec, "width")?,
-            stages: setting(spec, "stages")?,
-            blocks: setting(spec, "blocks")?,
-            stem_stride: setting(spec, "stem_stride")?,
+impl ImageJobConfig {
+    pub(super) fn from_spec(spec: &JobSpec) -> Result<Self, AlgorithmError> {
+        let network = ResNetConfig {
+            width: read_hyperparameter(spec, "width")?,
+            stages: read_hyperparameter(spec, "stages")?,
+            blocks: read_hyperparameter(spec, "blocks")?,
+            stem_stride: read_hyperparameter(spec, "stem_stride")?,
         };
-        let augment = match setting(spec, "augment")? {
-            true => AugmentOptions { shift: setting(spec, "shift")?, flip: setting(spec, "flip")? },
+        let augment = match read_hyperparameter(spec, "augment")? {
+            true => AugmentOptions {
+                shift: read_hyperparameter(spec, "shift")?,
+                flip: read_hyperparameter(spec, "flip")?,
+            },
             false => AugmentOptions::default(),
         };
+
         Ok(Self {
-            network: network.checked().map_err(AlgorithmError::Hyperparameters)?,
-            images: ImageOptions { augment, size: setting(spec, "image_size")? },
-            validation_fraction: setting(spec, "validation_fraction")?,
+            network: network.validate().map_err(AlgorithmError::Hyperparameters)?,
+            images: ImageOptions { augment, size: read_hyperparameter(spec, "image_size")? },
+            validation_fraction: read_hyperparameter(spec, "validation_fraction")?,
         })
     }
 }
 
-/// What `model.json` holds under `parameters`.
+/// The `parameters` section of `model.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Parameters {
-    pub(super) network: Network,
+pub(super) struct ClassifierParameters {
+    pub(super) network: ResNetConfig,
     pub(super) geometry: ImageGeometry,
 }
 
-impl Parameters {
+impl ClassifierParameters {
     /// Reads and checks `model.json`.
-    pub(super) fn read(descriptor: &ModelDescriptor) -> Result<Self, AlgorithmError> {
-        let refuse = |message: String| Err(AlgorithmError::descriptor(message));
-        let parameters: Self = descriptor.read(NAME)?;
-        parameters.network.checked().map_err(AlgorithmError::descriptor)?;
+    pub(super) fn from_descriptor(descriptor: &ModelDescriptor) -> Result<Self, AlgorithmError> {
+        let reject = |message: String| Err(AlgorithmError::descriptor(message));
+        let parameters: Self = descriptor.parse_parameters(ALGORITHM_NAME)?;
+        parameters.network.validate().map_err(AlgorithmError::descriptor)?;
+
         let ImageGeometry { height, width, channels, labels, mean, std, .. } = &parameters.geometry;
         let features = height.checked_mul(*width).and_then(|n| n.checked_mul(*channels));
-        if !features.is_some_and(|n| (1..=FEATURES_MAX).contains(&n)) {
-            return refuse(format!(
-                "images of {height}x{width}x{channels}, expected 1 to {FEATURES_MAX} values"
+        if !features.is_some_and(|n| (1..=MAX_FEATURES).contains(&n)) {
+            return reject(format!(
+                "images of {height}x{width}x{channels}, expected 1 to {MAX_FEATURES} values"
             ));
         }
         if labels.is_empty() {
-            return refuse("has no labels".into());
+            return reject("has no labels".into());
         }
         if !mean.is_finite() || !std.is_finite() || *std <= 0.0 {
-            return refuse(format!("normalises by mean {mean} and standard deviation {std}"));
+            return reject(format!("normalises by mean {mean} and standard deviation {std}"));
         }
         Ok(parameters)
     }

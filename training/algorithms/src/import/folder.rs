@@ -1,70 +1,79 @@
-//! Reads the folder of a model on the Hugging Face hub, as `git clone` or `hf download` makes it.
+//! Reads a Hugging Face model folder, as created by `git clone` or `hf download`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use inference::Format;
+use inference::WeightFormat;
 use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::Value;
-use sniff::Content;
+use table_reader::DecodedContent;
 
-use super::{ForeignModel, ForeignTensors};
+use super::{ExternalModel, ExternalTensors};
 use crate::error::AlgorithmError;
 
-/// Longest header of a safetensors file: what the format allows.
-const HEADER_BYTES_MAX: u64 = 100_000_000;
+/// The header size limit of the safetensors format.
+const MAX_HEADER_BYTES: u64 = 100_000_000;
 
-/// How a file begins that git has cloned without its content.
-const LFS: &str = "version https://git-lfs";
-const ONLY_POINTER: &str =
+/// The start of a Git LFS pointer file, left when a repository is cloned without its content.
+const LFS_POINTER_PREFIX: &str = "version https://git-lfs";
+const LFS_POINTER_MESSAGE: &str =
     "is only a pointer of git LFS: run `git lfs pull`, or import hf://ORG/NAME";
 
-/// The files of PEFT.
+/// The files that identify a PEFT adapter.
 const ADAPTER_FILES: [&str; 3] =
     ["adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"];
 
-/// Where `transformers` saves the chat template for conversations with tools.
-pub const TOOL_TEMPLATE: &str = "additional_chat_templates/tool_use.jinja";
+/// The file in which `transformers` saves the chat template for tool use.
+pub const TOOL_TEMPLATE_FILE: &str = "additional_chat_templates/tool_use.jinja";
 
-/// Weights in PyTorch's own format, in one file or in several.
-pub const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
-/// What is said about one of them.
-pub const ONLY_PICKLES: &str = "holds the weights as a pickle, which can run code, expected \
+/// The files that indicate pickled PyTorch weights, either single-file or sharded.
+pub const PICKLE_FILES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
+/// The error message for a model that has only pickled weights.
+pub const PICKLE_ONLY_MESSAGE: &str = "holds the weights as a pickle, which can run code, expected \
     safetensors: load the model with `transformers`, call `save_pretrained`, and import that folder";
 
 /// Opens the model in `folder`.
 ///
 /// # Errors
 /// If a file is missing or damaged; the message names it.
-pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
-    let refuse = |name: &str, message: String| AlgorithmError::foreign(folder.join(name), message);
-    let documents = Documents(folder);
-    let json = |name: &str| documents.json(name);
+pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
+    let file_error =
+        |name: &str, message: String| AlgorithmError::model_file(folder.join(name), message);
+    let config_files = ConfigFiles(folder);
+    let load_json = |name: &str| config_files.read_json(name);
     if let Some(name) = ADAPTER_FILES.into_iter().find(|name| folder.join(name).exists()) {
         let message = "belongs to an adapter: import the model that it was trained for, and add \
                        the adapter with `cluster adapt`";
-        return Err(refuse(name, message.into()));
+        return Err(file_error(name, message.into()));
     }
-    let config = json("config.json")?;
+
+    let config = load_json("config.json")?;
     if !config.is_object() {
         let message = "is missing, expected a folder with a model of Hugging Face's `transformers`";
-        return Err(refuse("config.json", message.into()));
+        return Err(file_error("config.json", message.into()));
     }
-    let mut left_out = Vec::new();
+
+    let mut import_warnings = Vec::new();
     if !config["auto_map"].is_null() {
-        left_out.push("the Python code that `auto_map` in config.json names is not used".into());
+        import_warnings
+            .push("the Python code that `auto_map` in config.json names is not used".into());
     }
-    let mut index = json("model.safetensors.index.json")?;
-    // As in `transformers`. Saving a model again leaves the older index in place.
+
+    let mut index = load_json("model.safetensors.index.json")?;
+    // Like `transformers`, prefer the single file, because re-saving a model leaves a stale index
+    // behind.
     if !index.is_null() && folder.join("model.safetensors").exists() {
-        let is_other = |file: &Value| file != "model.safetensors";
-        if index.take()["weight_map"].as_object().is_some_and(|map| map.values().any(is_other)) {
-            left_out.push("model.safetensors is used, and not the files of the index".into());
+        let is_other_file = |file: &Value| file != "model.safetensors";
+        if index.take()["weight_map"].as_object().is_some_and(|map| map.values().any(is_other_file))
+        {
+            import_warnings
+                .push("model.safetensors is used, and not the files of the index".into());
         }
     }
+
     let files = match index["weight_map"].as_object() {
         None => vec!["model.safetensors"],
         Some(map) => {
@@ -75,40 +84,45 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         }
     };
     if !folder.join(files.first().unwrap_or(&"")).exists()
-        && let Some(name) = PICKLES.into_iter().find(|name| folder.join(name).exists())
+        && let Some(name) = PICKLE_FILES.into_iter().find(|name| folder.join(name).exists())
     {
-        return Err(refuse(name, ONLY_PICKLES.into()));
+        return Err(file_error(name, PICKLE_ONLY_MESSAGE.into()));
     }
+
     let mut tensors = FolderTensors::default();
     for name in files {
         if Path::new(name).file_name() != Some(name.as_ref()) {
             let message = format!("names the file `{name}`, expected one in the same folder");
-            return Err(refuse("model.safetensors.index.json", message));
+            return Err(file_error("model.safetensors.index.json", message));
         }
-        tensors.add(folder.join(name))?;
+        tensors.add_file(folder.join(name))?;
     }
-    let tokenizer_config = documents.tokenizer_config()?;
-    // Older models have these settings among the others.
-    let generation = Some(json("generation_config.json")?).filter(Value::is_object);
-    let generation = generation.unwrap_or_else(|| config.clone());
-    let [chat_template, tool_template] = documents.templates()?;
+
+    let tokenizer_config = config_files.tokenizer_config()?;
+    // Older models keep their generation settings in config.json.
+    let generation_config = Some(load_json("generation_config.json")?).filter(Value::is_object);
+    let generation_config = generation_config.unwrap_or_else(|| config.clone());
+
+    let [chat_template, tool_template] = config_files.chat_templates()?;
     if chat_template.is_none()
         && (tool_template.is_some() || tokenizer_config["chat_template"].is_array())
     {
-        left_out.push("none of the chat templates is called `default`, so none is used".into());
+        import_warnings
+            .push("none of the chat templates is called `default`, so none is used".into());
     } else if chat_template.is_none() && folder.join("chat_template.json").exists() {
-        left_out.push(
+        import_warnings.push(
             "chat_template.json is not used: save its template as chat_template.jinja".into(),
         );
     }
-    let tokenizer = documents.text("tokenizer.json")?;
+
+    let tokenizer = config_files.read_text("tokenizer.json")?;
     let tensors = Box::new(tensors);
-    Ok(ForeignModel {
+    Ok(ExternalModel {
         config,
         tokenizer,
         tokenizer_config,
-        generation,
-        left_out,
+        generation_config,
+        import_warnings,
         chat_template,
         tool_template,
         tensors,
@@ -116,138 +130,164 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
     })
 }
 
-/// The texts in the folder of a model or of an adapter.
-pub(crate) struct Documents<'a>(pub(crate) &'a Path);
+/// Reads the text and JSON files in a model or adapter folder.
+pub(crate) struct ConfigFiles<'a>(pub(crate) &'a Path);
 
-impl Documents<'_> {
-    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, AlgorithmError> {
-        let refuse = |message: String| Err(AlgorithmError::foreign(self.0.join(name), message));
-        match std::fs::read(self.0.join(name)).map(sniff::decode) {
-            Ok(Content::Text(text, _)) if text.starts_with(LFS) => refuse(ONLY_POINTER.into()),
-            // Python reads all line ends as one, so git's on Windows must not reach a prompt.
-            Ok(Content::Text(text, encoding)) if encoding.name().starts_with("UTF") => {
+impl ConfigFiles<'_> {
+    pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, AlgorithmError> {
+        let file_error =
+            |message: String| Err(AlgorithmError::model_file(self.0.join(name), message));
+        match std::fs::read(self.0.join(name)).map(table_reader::decode) {
+            Ok(DecodedContent::Text(text, _)) if text.starts_with(LFS_POINTER_PREFIX) => {
+                file_error(LFS_POINTER_MESSAGE.into())
+            }
+            // Normalize line endings as Python does, so that CRLFs from Git on Windows never reach
+            // a prompt.
+            Ok(DecodedContent::Text(text, encoding)) if encoding.name().starts_with("UTF") => {
                 Ok(Some(text.replace("\r\n", "\n").replace('\r', "\n")))
             }
-            Ok(_) => refuse("is not text in UTF-8".into()),
+            Ok(_) => file_error("is not text in UTF-8".into()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => refuse(format!("cannot be read: {error}")),
+            Err(error) => file_error(format!("cannot be read: {error}")),
         }
     }
 
-    /// Null if the file is missing.
-    pub(crate) fn json(&self, name: &str) -> Result<Value, AlgorithmError> {
-        let Some(text) = self.text(name)? else { return Ok(Value::Null) };
+    /// Parses a JSON file, or returns null if it is missing.
+    pub(crate) fn read_json(&self, name: &str) -> Result<Value, AlgorithmError> {
+        let Some(text) = self.read_text(name)? else { return Ok(Value::Null) };
         serde_json::from_str(&text).map_err(|error| {
-            AlgorithmError::foreign(self.0.join(name), format!("is not JSON: {error}"))
+            AlgorithmError::model_file(self.0.join(name), format!("is not JSON: {error}"))
         })
     }
 
     pub(crate) fn tokenizer_config(&self) -> Result<Value, AlgorithmError> {
-        let config = self.json("tokenizer_config.json")?;
-        // As in `transformers`, this older file counts only beside older settings.
-        if let Value::Object(older) = self.json("special_tokens_map.json")?
+        let config = self.read_json("tokenizer_config.json")?;
+        // As in `transformers`, this legacy file applies only if the config has the legacy format
+        // too.
+        if let Value::Object(legacy_tokens) = self.read_json("special_tokens_map.json")?
             && config["added_tokens_decoder"].is_null()
         {
             let mut keys = config.as_object().cloned().unwrap_or_default();
-            keys.extend(older);
+            keys.extend(legacy_tokens);
             return Ok(keys.into());
         }
         Ok(config)
     }
 
-    /// The chat templates called `default` and `tool_use`. As in `transformers`, files replace those of the settings.
-    pub(crate) fn templates(&self) -> Result<[Option<String>; 2], AlgorithmError> {
-        let files = [self.text("chat_template.jinja")?, self.text(TOOL_TEMPLATE)?];
+    /// Returns the `default` and `tool_use` chat templates. As in `transformers`, template files
+    /// override the tokenizer config.
+    pub(crate) fn chat_templates(&self) -> Result<[Option<String>; 2], AlgorithmError> {
+        let files = [self.read_text("chat_template.jinja")?, self.read_text(TOOL_TEMPLATE_FILE)?];
         if files[0].is_some() {
             return Ok(files);
         }
-        let ([_, of_file], config) = (files, self.json("tokenizer_config.json")?);
-        let found = &config["chat_template"];
-        let named = |name: &str| {
-            let listed = found.as_array().and_then(|all| all.iter().find(|it| it["name"] == name));
-            listed.map_or(&found[name], |it| &it["template"]).as_str().map(str::to_owned)
+
+        let [_, tool_template_file] = files;
+        let config = self.read_json("tokenizer_config.json")?;
+        let configured_templates = &config["chat_template"];
+        let template_named = |name: &str| {
+            let list_entry = configured_templates
+                .as_array()
+                .and_then(|entries| entries.iter().find(|it| it["name"] == name));
+            list_entry
+                .map_or(&configured_templates[name], |it| &it["template"])
+                .as_str()
+                .map(str::to_owned)
         };
-        let default = found.as_str().map(str::to_owned).or_else(|| named("default"));
-        Ok([default, of_file.or_else(|| named("tool_use"))])
+        let default =
+            configured_templates.as_str().map(str::to_owned).or_else(|| template_named("default"));
+        Ok([default, tool_template_file.or_else(|| template_named("tool_use"))])
     }
 }
 
-/// The tensors of some safetensors files.
+/// The tensors in a set of safetensors files.
 #[derive(Default)]
 pub(crate) struct FolderTensors {
     files: Vec<(PathBuf, File)>,
-    /// Of each tensor: its file, where the file's tensors begin, and its place among them.
-    places: BTreeMap<String, (usize, u64, TensorInfo)>,
+    /// Maps a tensor name to its file index, the offset of that file's data section, and its header
+    /// entry.
+    locations: BTreeMap<String, (usize, u64, TensorInfo)>,
 }
 
 impl FolderTensors {
-    pub(crate) fn add(&mut self, path: PathBuf) -> Result<(), AlgorithmError> {
-        let refuse = |message: String| AlgorithmError::foreign(&path, message);
-        let unreadable = |error: std::io::Error| refuse(format!("cannot be read: {error}"));
+    pub(crate) fn add_file(&mut self, path: PathBuf) -> Result<(), AlgorithmError> {
+        let file_error = |message: String| AlgorithmError::model_file(&path, message);
+        let read_error = |error: std::io::Error| file_error(format!("cannot be read: {error}"));
         let mut file = File::open(&path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => refuse("is missing, expected weights as safetensors".into()),
-            _ => unreadable(error),
+            ErrorKind::NotFound => file_error("is missing, expected weights as safetensors".into()),
+            _ => read_error(error),
         })?;
+
         let mut length = [0; 8];
-        file.read_exact(&mut length).map_err(unreadable)?;
-        if LFS.as_bytes().starts_with(&length) {
-            return Err(refuse(ONLY_POINTER.into()));
+        file.read_exact(&mut length).map_err(read_error)?;
+        if LFS_POINTER_PREFIX.as_bytes().starts_with(&length) {
+            return Err(file_error(LFS_POINTER_MESSAGE.into()));
         }
         let length = u64::from_le_bytes(length);
-        if length > HEADER_BYTES_MAX {
-            return Err(refuse("is not a safetensors file".into()));
+        if length > MAX_HEADER_BYTES {
+            return Err(file_error("is not a safetensors file".into()));
         }
+
         let mut header = Vec::new();
-        (&file).take(length).read_to_end(&mut header).map_err(unreadable)?;
+        (&file).take(length).read_to_end(&mut header).map_err(read_error)?;
         let header: Metadata = serde_json::from_slice(&header)
-            .map_err(|error| refuse(format!("is not a safetensors file: {error}")))?;
-        let (found, start) = (file.metadata().map_err(unreadable)?.len(), 8 + length);
-        let expected = start + header.data_len() as u64;
-        if found != expected {
-            return Err(refuse(format!("has {found} bytes, expected {expected}: copy it again")));
+            .map_err(|error| file_error(format!("is not a safetensors file: {error}")))?;
+
+        let file_size = file.metadata().map_err(read_error)?.len();
+        let data_start = 8 + length;
+        let expected_size = data_start + header.data_len() as u64;
+        if file_size != expected_size {
+            return Err(file_error(format!(
+                "has {file_size} bytes, expected {expected_size}: copy it again"
+            )));
         }
+
         for (name, info) in header.tensors() {
-            if self.places.contains_key(&name) {
-                return Err(refuse(format!("tensor `{name}` is in another file, too")));
+            if self.locations.contains_key(&name) {
+                return Err(file_error(format!("tensor `{name}` is in another file, too")));
             }
-            self.places.insert(name, (self.files.len(), start, info.clone()));
+            self.locations.insert(name, (self.files.len(), data_start, info.clone()));
         }
         self.files.push((path, file));
         Ok(())
     }
 }
 
-impl ForeignTensors for FolderTensors {
+impl ExternalTensors for FolderTensors {
     fn list(&self) -> Vec<(String, Vec<usize>)> {
         let shape = |(name, (_, _, info)): (&String, &(usize, u64, TensorInfo))| {
             (name.clone(), info.shape.clone())
         };
-        self.places.iter().map(shape).collect()
+        self.locations.iter().map(shape).collect()
     }
 
-    fn format(&self, name: &str) -> Result<Format, AlgorithmError> {
-        let Some((file, _, info)) = self.places.get(name) else {
+    fn format(&self, name: &str) -> Result<WeightFormat, AlgorithmError> {
+        let Some((file, _, info)) = self.locations.get(name) else {
             return Err(AlgorithmError::weights(format!("tensor `{name}` is missing")));
         };
         match info.dtype {
-            Dtype::F32 => Ok(Format::F32),
-            Dtype::F16 => Ok(Format::F16),
-            Dtype::BF16 => Ok(Format::Bf16),
-            other => Err(AlgorithmError::foreign(
+            Dtype::F32 => Ok(WeightFormat::F32),
+            Dtype::F16 => Ok(WeightFormat::F16),
+            Dtype::BF16 => Ok(WeightFormat::Bf16),
+            other => Err(AlgorithmError::model_file(
                 &self.files[*file].0,
                 format!("tensor `{name}` has the type {other:?}, supported are F32, F16 and BF16"),
             )),
         }
     }
 
-    fn rows(&mut self, name: &str) -> Result<(Format, Vec<u8>), AlgorithmError> {
+    fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
         let format = self.format(name)?;
-        let (file, start, TensorInfo { data_offsets: (from, to), .. }) = &self.places[name];
+        let (file, data_start, TensorInfo { data_offsets: (start_offset, end_offset), .. }) =
+            &self.locations[name];
         let (path, file) = &mut self.files[*file];
-        let mut bytes = vec![0; to - from];
-        file.seek(SeekFrom::Start(start + *from as u64))
+
+        let mut bytes = vec![0; end_offset - start_offset];
+        file.seek(SeekFrom::Start(data_start + *start_offset as u64))
             .and_then(|_| file.read_exact(&mut bytes))
-            .map_err(|error| AlgorithmError::foreign(&*path, format!("cannot be read: {error}")))?;
+            .map_err(|error| {
+                AlgorithmError::model_file(&*path, format!("cannot be read: {error}"))
+            })?;
         Ok((format, bytes))
     }
 }

@@ -1,16 +1,16 @@
-//! What a model's files ask of generation. Each setting that changes an answer is used, refused or
-//! named in a warning.
+//! Imports a model's generation settings. Every setting that affects the output is applied,
+//! rejected or reported in a warning.
 
 use serde_json::Value;
 
-use super::ForeignModel;
+use super::ExternalModel;
 use crate::error::AlgorithmError;
-use crate::shaping::Shaping;
-use crate::transformer::chat::has_call_form;
+use crate::sampling_options::SamplingOptions;
+use crate::transformer::chat::supports_tool_calls;
 use data::{TextTokenizer, is_blank};
 
-/// Keys that become the defaults of requests.
-const USED: [&str; 8] = [
+/// The keys that become request defaults.
+const SUPPORTED_KEYS: [&str; 8] = [
     "do_sample",
     "temperature",
     "top_k",
@@ -21,8 +21,8 @@ const USED: [&str; 8] = [
     "frequency_penalty",
 ];
 
-/// Keys that change even the most likely answer, and the number with which they do not.
-const REFUSED: [(&str, Option<f64>); 20] = [
+/// Unsupported keys that affect even greedy decoding, each with the numeric value that disables it.
+const REJECTED_KEYS: [(&str, Option<f64>); 20] = [
     ("encoder_repetition_penalty", Some(1.0)),
     ("no_repeat_ngram_size", Some(0.0)),
     ("encoder_no_repeat_ngram_size", Some(0.0)),
@@ -45,114 +45,133 @@ const REFUSED: [(&str, Option<f64>); 20] = [
     ("watermarking_config", None),
 ];
 
-/// Keys that only keep unlikely tokens from being drawn.
-const FILTERS: [(&str, Option<f64>); 4] = [
+/// Unsupported keys that only exclude unlikely tokens from sampling.
+const IGNORED_SAMPLING_FILTERS: [(&str, Option<f64>); 4] = [
     ("typical_p", Some(1.0)),
     ("top_h", None),
     ("epsilon_cutoff", Some(0.0)),
     ("eta_cutoff", Some(0.0)),
 ];
 
-impl ForeignModel {
-    /// Forgets all of `generation_config.json` but its special tokens.
+impl ExternalModel {
+    /// Discards everything in `generation_config.json` except the special tokens.
     pub fn ignore_generation_config(&mut self) {
-        if let Some(keys) = self.generation.as_object_mut() {
+        if let Some(keys) = self.generation_config.as_object_mut() {
             keys.retain(|key, _| {
                 ["bos_token_id", "eos_token_id", "pad_token_id"].contains(&&**key)
             });
         }
     }
 
-    /// What the model has, and the imported one will not have.
+    /// Returns warnings about the features that the import drops.
     pub fn warnings(&self) -> Vec<String> {
-        let filters = FILTERS.into_iter().filter(|_| self.is_sampled());
-        let unused = filters.chain([("max_new_tokens", None)]);
-        let unused = unused.filter_map(|key| asked(&self.generation, key));
-        let unused = unused.map(|asked| format!("the model recommends {asked}, which is not used"));
-        let tools = self.tool_template.as_ref().filter(|it| !has_call_form(it)).map(|_| {
+        let filters = IGNORED_SAMPLING_FILTERS.into_iter().filter(|_| self.uses_sampling());
+        let ignored_settings = filters.chain([("max_new_tokens", None)]);
+        let ignored_settings = ignored_settings
+            .filter_map(|(key, neutral)| describe_if_set(&self.generation_config, key, neutral));
+        let ignored_settings = ignored_settings
+            .map(|setting| format!("the model recommends {setting}, which is not used"));
+
+        let tool_template_warning = self.tool_template.as_ref().filter(|it| !supports_tool_calls(it)).map(|_| {
             "the chat template `tool_use` is not used: it writes calls of tools in no form that can be read"
                 .to_owned()
         });
-        self.left_out
+
+        self.import_warnings
             .iter()
             .cloned()
-            .chain(unused)
-            .chain(tools)
-            .chain(self.about_prompts())
+            .chain(ignored_settings)
+            .chain(tool_template_warning)
+            .chain(self.prompt_token_warning())
             .collect()
     }
 
-    /// Says if the tokenizer's files ask for other tokens around a prompt than it will get.
-    fn about_prompts(&self) -> Option<String> {
+    /// Returns a warning if prompts will get different special tokens than the tokenizer files
+    /// specify.
+    fn prompt_token_warning(&self) -> Option<String> {
         let tokenizer = TextTokenizer::from_json(self.tokenizer.as_ref()?).ok()?;
-        let (settings, has_start) = (&self.tokenizer_config, tokenizer.added_start().is_some());
-        let asked = if settings["add_bos_token"] == !has_start {
+        let settings = &self.tokenizer_config;
+        let has_start = tokenizer.added_start_token().is_some();
+        let problem = if settings["add_bos_token"] == !has_start {
             "`add_bos_token` contradicts tokenizer.json"
-        } else if tokenizer.adds_more() || settings["add_eos_token"] == true {
+        } else if tokenizer.adds_other_special_tokens() || settings["add_eos_token"] == true {
             "the tokenizer's settings add an end token or others to every text"
         } else {
             return None;
         };
+
         Some(format!(
-            "{asked}: prompts get {} start token",
+            "{problem}: prompts get {} start token",
             if has_start { "only the" } else { "no" }
         ))
     }
 
-    /// The temperature and the `top_k` for requests that have none.
-    pub(crate) fn sampling(&self) -> Result<(Option<f32>, Option<u32>), AlgorithmError> {
-        let asked = unsupported_generation(&self.generation);
-        if !asked.is_empty() {
+    /// Returns the default temperature and `top_k`.
+    pub(crate) fn default_sampling(&self) -> Result<(Option<f32>, Option<u32>), AlgorithmError> {
+        let unsupported_settings = unsupported_generation_settings(&self.generation_config);
+        if !unsupported_settings.is_empty() {
             let message = format!(
                 "asks for {}, which is not supported: use --ignore-generation-config to import the \
                  model without it",
-                asked.join(" and ")
+                unsupported_settings.join(" and ")
             );
-            return Err(AlgorithmError::foreign("generation_config.json", message));
+            return Err(AlgorithmError::model_file("generation_config.json", message));
         }
-        let is_wrong = |key: &&str| match &self.generation[*key] {
+
+        let has_wrong_type = |key: &&str| match &self.generation_config[*key] {
             Value::Null => false,
-            found if *key == "do_sample" => !found.is_boolean(),
-            found => !found.is_number(),
+            setting_value if *key == "do_sample" => !setting_value.is_boolean(),
+            setting_value => !setting_value.is_number(),
         };
-        if let Some(key) = USED.into_iter().find(is_wrong) {
+        if let Some(key) = SUPPORTED_KEYS.into_iter().find(has_wrong_type) {
             let expected = if key == "do_sample" { "true or false" } else { "a number" };
-            let message = format!("`{key}` is {}, expected {expected}", self.generation[key]);
-            return Err(AlgorithmError::foreign("generation_config.json", message));
+            let message =
+                format!("`{key}` is {}, expected {expected}", self.generation_config[key]);
+            return Err(AlgorithmError::model_file("generation_config.json", message));
         }
-        let number = |key: &str| self.generation[key].as_f64().filter(|_| self.is_sampled());
+
+        let number =
+            |key: &str| self.generation_config[key].as_f64().filter(|_| self.uses_sampling());
         let top_k = number("top_k").filter(|top_k| *top_k >= 1.0);
         Ok((number("temperature").map(|value| value as f32), top_k.map(|value| value as u32)))
     }
 
-    /// The penalties and the nucleus for requests that have none.
-    pub(crate) fn shaping(&self) -> Result<Shaping, AlgorithmError> {
-        let number = |key: &str, neutral| self.generation[key].as_f64().filter(|n| *n != neutral);
-        let shaping = Shaping {
-            top_p: number("top_p", 1.0).filter(|_| self.is_sampled()),
-            min_p: number("min_p", 0.0).filter(|_| self.is_sampled()),
+    /// Returns the default penalties and nucleus sampling settings.
+    pub(crate) fn default_sampling_options(&self) -> Result<SamplingOptions, AlgorithmError> {
+        let number =
+            |key: &str, neutral| self.generation_config[key].as_f64().filter(|n| *n != neutral);
+        let options = SamplingOptions {
+            top_p: number("top_p", 1.0).filter(|_| self.uses_sampling()),
+            min_p: number("min_p", 0.0).filter(|_| self.uses_sampling()),
             repetition_penalty: number("repetition_penalty", 1.0),
             presence_penalty: number("presence_penalty", 0.0),
             frequency_penalty: number("frequency_penalty", 0.0),
         };
-        shaping.check().map_err(|text| AlgorithmError::foreign("generation_config.json", text))?;
-        Ok(shaping)
+        options
+            .validate()
+            .map_err(|message| AlgorithmError::model_file("generation_config.json", message))?;
+        Ok(options)
     }
 
-    /// Without this, `transformers` does not read the settings of sampling.
-    fn is_sampled(&self) -> bool {
-        self.generation["do_sample"] == true
+    /// Returns whether `do_sample` is set. Without it, `transformers` ignores the sampling
+    /// settings.
+    fn uses_sampling(&self) -> bool {
+        self.generation_config["do_sample"] == true
     }
 }
 
-/// The settings of a `generation_config.json` that change even the most likely answer, and are not supported.
-pub(crate) fn unsupported_generation(generation: &Value) -> Vec<String> {
-    REFUSED.into_iter().filter_map(|key| asked(generation, key)).collect()
+/// Lists the unsupported settings in a `generation_config.json` that affect even greedy decoding.
+pub(crate) fn unsupported_generation_settings(generation: &Value) -> Vec<String> {
+    REJECTED_KEYS
+        .into_iter()
+        .filter_map(|(key, neutral)| describe_if_set(generation, key, neutral))
+        .collect()
 }
 
-/// The key and its value, if that asks for something.
-fn asked(generation: &Value, (key, neutral): (&str, Option<f64>)) -> Option<String> {
-    let found = &generation[key];
-    let is_neutral = neutral.is_some() && found.as_f64() == neutral;
-    (!is_neutral && !is_blank(found) && *found != false).then(|| format!("`{key}` = {found}"))
+/// Formats a setting for a message, or returns `None` if it is unset or has its neutral value.
+fn describe_if_set(generation: &Value, key: &str, neutral: Option<f64>) -> Option<String> {
+    let setting_value = &generation[key];
+    let is_neutral = neutral.is_some() && setting_value.as_f64() == neutral;
+    (!is_neutral && !is_blank(setting_value) && *setting_value != false)
+        .then(|| format!("`{key}` = {setting_value}"))
 }

@@ -11,16 +11,16 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use inference::Format;
+use inference::WeightFormat;
 use serde_json::{Value, json};
 
-use self::encoding::Encoding;
+use self::encoding::TensorEncoding;
 use self::file::GgufFile;
 use crate::error::AlgorithmError;
-use crate::import::{ForeignModel, ForeignTensors};
+use crate::import::{ExternalModel, ExternalTensors};
 
-/// Tensors of a layer, here and in Hugging Face's Llama.
-const LAYER: [(&str, &str); 11] = [
+/// Maps GGUF layer tensor names to those of Hugging Face's Llama.
+const LAYER_TENSOR_NAMES: [(&str, &str); 11] = [
     ("attn_norm", "input_layernorm"),
     ("attn_q", "self_attn.q_proj"),
     ("attn_k", "self_attn.k_proj"),
@@ -36,61 +36,65 @@ const LAYER: [(&str, &str); 11] = [
 
 /// Values of `general.architecture`. Each is also the model's `model_type`.
 const ARCHITECTURES: [&str; 3] = ["llama", "qwen2", "qwen3"];
-/// What matrices of a rare type become. Its rounding is far finer than theirs.
-const WIDENED: Format = Format::F16;
+/// The format for matrices whose quantization the engine does not support. It is far more precise
+/// than those formats.
+const FALLBACK_FORMAT: WeightFormat = WeightFormat::F16;
 
-/// By how much each pair of features turns slower than without scaling.
-const LLAMA3_FACTORS: &str = "rope_freqs.weight";
+/// The tensor with Llama 3's RoPE scaling: the factor by which each feature pair rotates more
+/// slowly.
+const ROPE_FACTORS_TENSOR: &str = "rope_freqs.weight";
 
-/// Opens a GGUF file with a Llama or a Qwen.
+/// Opens a GGUF file that holds a Llama or Qwen model.
 ///
 /// # Errors
-/// If it is damaged, or has something that cannot be read; the message names it.
-pub fn open_gguf(path: &Path) -> Result<ForeignModel, AlgorithmError> {
+/// Fails if the file is corrupt or uses an unsupported feature, which the message names.
+pub fn open_gguf(path: &Path) -> Result<ExternalModel, AlgorithmError> {
     let file = GgufFile::open(path)?;
-    let config = config(&file)?;
+    let config = build_config(&file)?;
     let tokenizer =
-        tokenizer::tokenizer_json(&file.metadata).map_err(|error| file.refuse(error))?;
+        tokenizer::tokenizer_json(&file.metadata).map_err(|error| file.file_error(error))?;
     let [chat_template, tool_template] =
         ["tokenizer.chat_template", "tokenizer.chat_template.tool_use"]
             .map(|key| file.metadata.get(key).and_then(Value::as_str).map(str::to_owned));
-    let weights = file.tensors.keys().filter(|name| *name != LLAMA3_FACTORS);
-    let names = weights.map(|name| (foreign_name(name), name.clone())).collect();
-    let heads = |key: &str| config[key].as_u64().unwrap_or_default() as usize;
-    let heads = (config["model_type"] == "llama")
-        .then(|| [heads("num_attention_heads"), heads("num_key_value_heads")]);
-    let left_out = Vec::from_iter(about_rare_types(&file));
-    let generation = generation(&file.metadata);
-    Ok(ForeignModel {
-        tokenizer_config: tokenizer::named_tokens(&file.metadata),
-        tensors: Box::new(Tensors { file, names, heads }),
+
+    let weights = file.tensors.keys().filter(|name| *name != ROPE_FACTORS_TENSOR);
+    let names = weights.map(|name| (hugging_face_name(name), name.clone())).collect();
+    let head_count = |key: &str| config[key].as_u64().unwrap_or_default() as usize;
+    let interleaved_heads = (config["model_type"] == "llama")
+        .then(|| [head_count("num_attention_heads"), head_count("num_key_value_heads")]);
+
+    let import_warnings = Vec::from_iter(widened_types_warning(&file));
+    let generation_config = build_generation_config(&file.metadata);
+    Ok(ExternalModel {
+        tokenizer_config: tokenizer::special_tokens_config(&file.metadata),
+        tensors: Box::new(GgufTensors { file, names, interleaved_heads }),
         tokenizer: Some(tokenizer),
         config,
-        generation,
-        left_out,
+        generation_config,
+        import_warnings,
         chat_template,
         tool_template,
         format: None,
     })
 }
 
-/// Says which types the model does not keep.
-fn about_rare_types(file: &GgufFile) -> Option<String> {
-    let rare = file.tensors.values().filter_map(|stored| match stored.encoding {
-        Encoding::Widened(rare) => Some(rare.name),
-        Encoding::Kept(_) => None,
+/// Returns a warning that lists the quantization types that will be widened.
+fn widened_types_warning(file: &GgufFile) -> Option<String> {
+    let widened_types = file.tensors.values().filter_map(|tensor| match tensor.encoding {
+        TensorEncoding::Widened(encoding) => Some(encoding.name),
+        TensorEncoding::Native(_) => None,
     });
-    let rare = Vec::from_iter(BTreeSet::from_iter(rare)).join(", ");
-    (!rare.is_empty()).then(|| {
+    let widened_types = Vec::from_iter(BTreeSet::from_iter(widened_types)).join(", ");
+    (!widened_types.is_empty()).then(|| {
         format!(
-            "weights of type {rare} are widened to {WIDENED}, unless --weights names another type: a \
+            "weights of type {widened_types} are widened to {FALLBACK_FORMAT}, unless --weights names another type: a \
              file with Q4_K_M or Q4_0 gives a smaller and faster model"
         )
     })
 }
 
-/// The `generation_config.json` that the model has at Hugging Face.
-fn generation(metadata: &BTreeMap<String, Value>) -> Value {
+/// Reconstructs the model's Hugging Face `generation_config.json`.
+fn build_generation_config(metadata: &BTreeMap<String, Value>) -> Value {
     let find = |key: &str| metadata.get(&format!("general.sampling.{key}"));
     json!({
         "eos_token_id": tokenizer::end_tokens(metadata),
@@ -103,21 +107,24 @@ fn generation(metadata: &BTreeMap<String, Value>) -> Value {
     })
 }
 
-/// The `config.json` that the model has at Hugging Face.
-fn config(file: &GgufFile) -> Result<Value, AlgorithmError> {
+/// Reconstructs the model's Hugging Face `config.json`.
+fn build_config(file: &GgufFile) -> Result<Value, AlgorithmError> {
     let metadata = &file.metadata;
     let architecture = metadata.get("general.architecture").and_then(Value::as_str);
     let family = architecture.unwrap_or_default();
     if !ARCHITECTURES.contains(&family) {
-        let known = ARCHITECTURES.join(", ");
-        return Err(file.refuse(format!("its architecture is `{family}`, supported are {known}")));
+        let supported = ARCHITECTURES.join(", ");
+        return Err(
+            file.file_error(format!("its architecture is `{family}`, supported are {supported}"))
+        );
     }
     if metadata.get("split.count").and_then(Value::as_u64) > Some(1) {
-        let text = "is one of several parts: join them with `llama-gguf-split --merge`";
-        return Err(file.refuse(text));
+        let message = "is one of several parts: join them with `llama-gguf-split --merge`";
+        return Err(file.file_error(message));
     }
+
     let find = |key: &str| metadata.get(&format!("{family}.{key}")).cloned();
-    let missing = |what: &str| file.refuse(format!("{what} is missing"));
+    let missing = |item: &str| file.file_error(format!("{item} is missing"));
     let require =
         |key: &str| find(key).ok_or_else(|| missing(&format!("metadata `{family}.{key}`")));
     let heads = require("attention.head_count")?;
@@ -136,16 +143,21 @@ fn config(file: &GgufFile) -> Result<Value, AlgorithmError> {
         "vocab_size": vocabulary.ok_or_else(|| missing("tensor `token_embd.weight`"))?,
         "tie_word_embeddings": !file.tensors.contains_key("output.weight"),
     });
-    let size = config["hidden_size"].as_u64().zip(config["num_attention_heads"].as_u64());
-    let size = size.and_then(|(width, heads)| width.checked_div(heads));
-    let size = find("attention.key_length").map_or(size, |length| length.as_u64());
-    if let Some(found) = find("rope.dimension_count").filter(|found| found.as_u64() != size) {
-        let text = format!("`{family}.rope.dimension_count` is {found}, supported is a whole head");
-        return Err(file.refuse(text));
+
+    let head_dim = config["hidden_size"].as_u64().zip(config["num_attention_heads"].as_u64());
+    let head_dim = head_dim.and_then(|(width, heads)| width.checked_div(heads));
+    let head_dim = find("attention.key_length").map_or(head_dim, |length| length.as_u64());
+    if let Some(rope_dims) =
+        find("rope.dimension_count").filter(|rope_dims| rope_dims.as_u64() != head_dim)
+    {
+        let message =
+            format!("`{family}.rope.dimension_count` is {rope_dims}, supported is a whole head");
+        return Err(file.file_error(message));
     }
+
     let optional = [
         ("sliding_window", find("attention.sliding_window").filter(|window| *window != 0)),
-        ("head_dim", size.map(Value::from)),
+        ("head_dim", head_dim.map(Value::from)),
         ("rope_scaling", rope_scaling(file, family)?),
         ("bos_token_id", metadata.get("tokenizer.ggml.bos_token_id").cloned()),
         ("pad_token_id", metadata.get("tokenizer.ggml.padding_token_id").cloned()),
@@ -159,12 +171,12 @@ fn config(file: &GgufFile) -> Result<Value, AlgorithmError> {
     Ok(config)
 }
 
-/// How positions are scaled for a longer context, if they are. Of Llama 3's settings the file has only
-/// what follows from them: how much slower each pair of features turns, at most `factor` times. The others
-/// are the same in all versions.
+/// Reconstructs the RoPE scaling settings, if any. For Llama 3, the file stores only the derived
+/// slowdown of each feature pair, whose maximum is `factor`. The remaining settings are the same in
+/// all Llama 3 versions.
 fn rope_scaling(file: &GgufFile, family: &str) -> Result<Option<Value>, AlgorithmError> {
-    if file.tensors.contains_key(LLAMA3_FACTORS) {
-        let (format, bytes) = file.rows(LLAMA3_FACTORS)?;
+    if file.tensors.contains_key(ROPE_FACTORS_TENSOR) {
+        let (format, bytes) = file.read_rows(ROPE_FACTORS_TENSOR)?;
         let slowdowns = format.decode(&bytes);
         let factor = slowdowns.iter().copied().fold(1.0, f32::max);
         return Ok(Some(json!({
@@ -172,16 +184,17 @@ fn rope_scaling(file: &GgufFile, family: &str) -> Result<Option<Value>, Algorith
             "original_max_position_embeddings": 8192, "slowdowns": slowdowns,
         })));
     }
+
     let find = |key: &str| file.metadata.get(&format!("{family}.rope.{key}")).cloned();
-    let factor = find("scaling.factor").or(find("scale_linear")).and_then(|one| one.as_f64());
+    let factor = find("scaling.factor").or(find("scale_linear")).and_then(|value| value.as_f64());
     // Without a type, llama.cpp scales linearly.
     let linear = factor.filter(|factor| ![0.0, 1.0].contains(factor)).map(|_| json!("linear"));
     let kind = find("scaling.type").or(linear).filter(|kind| *kind != "none");
     Ok(kind.map(|kind| json!({ "rope_type": kind })))
 }
 
-/// Hugging Face's name of a tensor; the same name if it has none there.
-fn foreign_name(name: &str) -> String {
+/// Returns a tensor's Hugging Face name, or the GGUF name if there is no equivalent.
+fn hugging_face_name(name: &str) -> String {
     let (part, kind) = name.rsplit_once('.').unwrap_or((name, ""));
     match part {
         "token_embd" => return format!("model.embed_tokens.{kind}"),
@@ -189,66 +202,70 @@ fn foreign_name(name: &str) -> String {
         "output" => return format!("lm_head.{kind}"),
         _ => {}
     }
+
     let layer = part.strip_prefix("blk.").and_then(|rest| rest.split_once('.'));
-    let known = layer.and_then(|(index, part)| {
-        let (_, foreign) = LAYER.iter().find(|(own, _)| *own == part)?;
-        Some(format!("model.layers.{index}.{foreign}.{kind}"))
+    let layer_name = layer.and_then(|(index, part)| {
+        let (_, hf_name) = LAYER_TENSOR_NAMES.iter().find(|(gguf_name, _)| *gguf_name == part)?;
+        Some(format!("model.layers.{index}.{hf_name}.{kind}"))
     });
-    known.unwrap_or_else(|| name.to_owned())
+    layer_name.unwrap_or_else(|| name.to_owned())
 }
 
-struct Tensors {
+struct GgufTensors {
     file: GgufFile,
-    /// The names in the file by those at Hugging Face.
+    /// Maps Hugging Face names to GGUF names.
     names: BTreeMap<String, String>,
-    /// Of the queries, and of keys and values, if the file has their rows in another order.
-    heads: Option<[usize; 2]>,
+    /// The query and key/value head counts, if the file interleaves those rows for RoPE.
+    interleaved_heads: Option<[usize; 2]>,
 }
 
-impl Tensors {
-    fn own<'a>(&'a self, name: &'a str) -> &'a str {
+impl GgufTensors {
+    fn gguf_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.names.get(name).map_or(name, String::as_str)
     }
 }
 
-impl ForeignTensors for Tensors {
+impl ExternalTensors for GgufTensors {
     fn list(&self) -> Vec<(String, Vec<usize>)> {
-        let shape = |own: &String| self.file.tensors[own].shape.clone();
-        self.names.iter().map(|(name, own)| (name.clone(), shape(own))).collect()
+        let shape = |gguf_name: &String| self.file.tensors[gguf_name].shape.clone();
+        self.names.iter().map(|(name, gguf_name)| (name.clone(), shape(gguf_name))).collect()
     }
 
-    fn format(&self, name: &str) -> Result<Format, AlgorithmError> {
-        Ok(match self.file.find(self.own(name))?.encoding {
-            Encoding::Kept(format) => format,
-            Encoding::Widened(_) => WIDENED,
+    fn format(&self, name: &str) -> Result<WeightFormat, AlgorithmError> {
+        Ok(match self.file.find_tensor(self.gguf_name(name))?.encoding {
+            TensorEncoding::Native(format) => format,
+            TensorEncoding::Widened(_) => FALLBACK_FORMAT,
         })
     }
 
-    fn rows(&mut self, name: &str) -> Result<(Format, Vec<u8>), AlgorithmError> {
-        let own = self.own(name);
-        let (format, bytes) = self.file.rows(own)?;
-        let heads = match (own.split('.').nth(2), self.heads) {
+    fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError> {
+        let gguf_name = self.gguf_name(name);
+        let (format, bytes) = self.file.read_rows(gguf_name)?;
+        let heads = match (gguf_name.split('.').nth(2), self.interleaved_heads) {
             (Some("attn_q"), Some([queries, _])) => queries,
             (Some("attn_k"), Some([_, keys])) => keys,
             _ => return Ok((format, bytes)),
         };
-        let rows = self.file.tensors[own].shape[0];
+
+        let rows = self.file.tensors[gguf_name].shape[0];
         if !rows.is_multiple_of(heads) || !(rows / heads).is_multiple_of(2) {
             let message =
-                format!("tensor `{own}` has {rows} rows, which {heads} heads cannot share");
-            return Err(self.file.refuse(message));
+                format!("tensor `{gguf_name}` has {rows} rows, which {heads} heads cannot share");
+            return Err(self.file.file_error(message));
         }
-        Ok((format, with_halves_apart(&bytes, rows, heads)))
+        Ok((format, deinterleave_rope_rows(&bytes, rows, heads)))
     }
 }
 
-/// Rotary positions turn pairs of features. GGUF stores the two of a pair beside each other, Hugging
-/// Face half a head apart.
-fn with_halves_apart(bytes: &[u8], rows: usize, heads: usize) -> Vec<u8> {
-    let (width, size) = (bytes.len() / rows, rows / heads);
-    let from = |row: usize| {
-        let (head, within) = (row / size, row % size);
-        head * size + within % (size / 2) * 2 + within / (size / 2)
+/// Reorders rows for RoPE, which rotates pairs of features. GGUF stores a pair in adjacent rows,
+/// whereas Hugging Face stores it half a head apart.
+fn deinterleave_rope_rows(bytes: &[u8], rows: usize, heads: usize) -> Vec<u8> {
+    let row_bytes = bytes.len() / rows;
+    let head_dim = rows / heads;
+    let source_row = |row: usize| {
+        let head = row / head_dim;
+        let row_in_head = row % head_dim;
+        head * head_dim + row_in_head % (head_dim / 2) * 2 + row_in_head / (head_dim / 2)
     };
-    Vec::from_iter((0..rows).map(|row| &bytes[from(row) * width..][..width])).concat()
+    Vec::from_iter((0..rows).map(|row| &bytes[source_row(row) * row_bytes..][..row_bytes])).concat()
 }

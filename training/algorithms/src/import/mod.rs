@@ -1,4 +1,4 @@
-//! Reads models that other software has made.
+//! Reads models from other frameworks.
 //!
 //! Whatever the format, a model is presented as Hugging Face's `transformers` stores it: with its
 //! `config.json`, its `tokenizer.json`, and its tensors under the names and with the shapes of that
@@ -12,19 +12,19 @@ mod tests;
 
 use std::path::Path;
 
-pub use inference::Format;
+pub use inference::WeightFormat;
 use serde::{Deserialize, Serialize};
 
 use crate::error::AlgorithmError;
 pub use crate::transformer::check_config;
 use folder::open_folder;
-pub(crate) use folder::{Documents, FolderTensors};
-pub use folder::{ONLY_PICKLES, PICKLES, TOOL_TEMPLATE};
-pub(crate) use generation::unsupported_generation;
+pub(crate) use folder::{ConfigFiles, FolderTensors};
+pub use folder::{PICKLE_FILES, PICKLE_ONLY_MESSAGE, TOOL_TEMPLATE_FILE};
+pub(crate) use generation::unsupported_generation_settings;
 use gguf::open_gguf;
 
-/// A model of other software.
-pub struct ForeignModel {
+/// A model from another framework, opened for import.
+pub struct ExternalModel {
     /// `config.json`.
     pub config: serde_json::Value,
     /// `tokenizer.json`, if the model has one.
@@ -32,73 +32,74 @@ pub struct ForeignModel {
     /// `tokenizer_config.json`, or null.
     pub(crate) tokenizer_config: serde_json::Value,
     /// `generation_config.json`, or null.
-    pub(crate) generation: serde_json::Value,
-    /// Sentences about files and settings that are not used.
-    pub(crate) left_out: Vec<String>,
-    /// The Jinja template that makes a prompt of a conversation, if the model has one.
+    pub(crate) generation_config: serde_json::Value,
+    /// Warnings about files and settings that the import ignores.
+    pub(crate) import_warnings: Vec<String>,
+    /// The Jinja template that turns a conversation into a prompt, if the model has one.
     pub chat_template: Option<String>,
-    /// The template for conversations with tools, if that is another one.
+    /// The separate template for conversations with tools, if there is one.
     pub(crate) tool_template: Option<String>,
     /// The weights.
-    pub tensors: Box<dyn ForeignTensors>,
-    /// The type that the matrices get; none: each keeps its own.
-    pub format: Option<Format>,
+    pub tensors: Box<dyn ExternalTensors>,
+    /// The format to convert matrices to. If `None`, each keeps its original format.
+    pub format: Option<WeightFormat>,
 }
 
 /// A model on the Hugging Face hub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct HubSource {
     /// `ORG/NAME`.
     pub repository: String,
-    /// The hash of the commit.
+    /// The commit hash.
     pub commit: String,
-    /// The GGUF file in it, if the model is one.
+    /// The file within the repository, for a GGUF model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
 }
 
-impl ForeignModel {
-    /// About as many bytes as its weights will have.
-    pub fn bytes(&self) -> u64 {
+impl ExternalModel {
+    /// Estimates the size of the imported weights.
+    pub fn estimated_bytes(&self) -> u64 {
         let size = |(name, shape): &(String, Vec<usize>)| {
             let format = self.format.or(self.tensors.format(name).ok());
-            let (numbers, bytes) = format.unwrap_or(Format::F32).block();
-            (shape.iter().product::<usize>() / numbers * bytes) as u64
+            let (values_per_block, block_bytes) =
+                format.unwrap_or(WeightFormat::F32).block_layout();
+            (shape.iter().product::<usize>() / values_per_block * block_bytes) as u64
         };
         self.tensors.list().iter().map(size).sum()
     }
 }
 
-/// The tensors of a model of other software.
-pub trait ForeignTensors {
-    /// Name and shape of every tensor.
+/// Reads the tensors of a model from another framework.
+pub trait ExternalTensors {
+    /// Returns every tensor's name and shape.
     fn list(&self) -> Vec<(String, Vec<usize>)>;
 
-    /// The type in which a tensor is kept.
+    /// Returns the format in which a tensor is stored unless it is converted.
     ///
     /// # Errors
     /// If the tensor is missing, or of a type that cannot be read.
-    fn format(&self, name: &str) -> Result<Format, AlgorithmError>;
+    fn format(&self, name: &str) -> Result<WeightFormat, AlgorithmError>;
 
-    /// The rows of one tensor, and the type that these bytes have.
+    /// Reads a tensor's raw rows and returns them with their format.
     ///
     /// # Errors
-    /// The same, and if the tensor is damaged.
-    fn rows(&mut self, name: &str) -> Result<(Format, Vec<u8>), AlgorithmError>;
+    /// If the tensor is missing, corrupt or of an unsupported type.
+    fn read_rows(&mut self, name: &str) -> Result<(WeightFormat, Vec<u8>), AlgorithmError>;
 
-    /// The elements of one tensor, row-major.
+    /// Reads a tensor as `f32` values in row-major order.
     ///
     /// # Errors
-    /// Those of [`rows`](Self::rows).
+    /// See [`read_rows`](Self::read_rows).
     fn read(&mut self, name: &str) -> Result<Vec<f32>, AlgorithmError> {
-        self.rows(name).map(|(format, bytes)| format.decode(&bytes))
+        self.read_rows(name).map(|(format, bytes)| format.decode(&bytes))
     }
 }
 
-/// Opens a folder as Hugging Face stores models, or a GGUF file.
+/// Opens a Hugging Face model folder or a GGUF file.
 ///
 /// # Errors
 /// If a file is missing or damaged; the message names it.
-pub fn open(path: &Path) -> Result<ForeignModel, AlgorithmError> {
+pub fn open(path: &Path) -> Result<ExternalModel, AlgorithmError> {
     if path.is_dir() { open_folder(path) } else { open_gguf(path) }
 }

@@ -1,7 +1,7 @@
-//! Adapters of low rank (LoRA, Hu et al. 2021): how a model describes them, and their parameters.
+//! Describes low-rank adapters (LoRA, Hu et al. 2021) and declares their parameters.
 //!
-//! As in PEFT, every linear layer of `transformers` has its own pair of matrices, also where one matrix here has several
-//! such layers side by side.
+//! As in PEFT, each `transformers` linear layer gets its own pair of matrices, even where Cohort
+//! fuses several such layers into one matrix.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,25 +10,24 @@ use burn::tensor::Tensor;
 use serde::{Deserialize, Serialize};
 
 use super::architecture::Architecture;
-use super::family::Family;
-use super::layout::place;
-use super::parameters::Parameters;
-use crate::block::{Cut, Init, ParamSpec};
-use crate::weights::ADAPTERS;
-use ops::{LowRank, Mode, TensorGroup};
+use super::family::ModelFamily;
+use super::layout::transformers_layout;
+use super::parameters::TransformerConfig;
+use crate::block::{Init, ParamSpec, Sharding};
+use crate::weights::ADAPTER_PREFIX;
+use ops::{LoraPair, Mode, TensorGroup};
 
-/// The name of a model without any adapter.
-pub(super) const BASE: &str = "base";
-/// The highest rank.
-pub(super) const RANK_MAX: usize = 1024;
-/// The most adapters of a model.
-const ADAPTERS_MAX: usize = 256;
-/// The longest name of an adapter.
-const NAME_MAX: usize = 64;
+/// The adapter name that selects the model without any adapter.
+pub(super) const BASE_MODEL_NAME: &str = "base";
+/// The highest supported LoRA rank.
+pub(super) const MAX_RANK: usize = 1024;
+/// The limit per model.
+const MAX_ADAPTERS: usize = 256;
+const MAX_NAME_LEN: usize = 64;
 
 /// A linear layer that an adapter can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Target {
+pub(super) enum LoraTarget {
     #[serde(rename = "q_proj")]
     Q,
     #[serde(rename = "k_proj")]
@@ -53,58 +52,58 @@ pub(super) enum Target {
     MlpProj,
 }
 
-/// A matrix of a layer.
+/// A weight matrix in a transformer layer. It may fuse several targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Dense {
+pub(super) enum LayerMatrix {
     Qkv,
     Output,
     Up,
     Down,
 }
 
-impl Target {
-    /// Those of a family.
-    pub(super) fn all(family: Family) -> &'static [Self] {
+impl LoraTarget {
+    /// Returns the targets that a model family has.
+    pub(super) fn for_family(family: ModelFamily) -> &'static [Self] {
         match family {
-            Family::Gpt2 => &[Self::Attn, Self::AttnProj, Self::Fc, Self::MlpProj],
-            Family::Llama(_) => {
+            ModelFamily::Gpt2 => &[Self::Attn, Self::AttnProj, Self::Fc, Self::MlpProj],
+            ModelFamily::Llama(_) => {
                 &[Self::Q, Self::K, Self::V, Self::O, Self::Gate, Self::Up, Self::Down]
             }
         }
     }
 
-    /// Its name in PEFT's `target_modules`.
+    /// Returns the name used in PEFT's `target_modules`.
     pub(super) fn name(self) -> String {
         let name = serde_json::to_value(self).unwrap_or_default();
         name.as_str().unwrap_or_default().to_owned()
     }
 
-    /// The names of some, with commas.
-    pub(super) fn list<'a>(targets: impl IntoIterator<Item = &'a Self>) -> String {
+    /// Joins the targets' names with commas.
+    pub(super) fn join_names<'a>(targets: impl IntoIterator<Item = &'a Self>) -> String {
         targets.into_iter().map(|target| target.name()).collect::<Vec<_>>().join(",")
     }
 
-    /// Its matrix, and which of the layers of `transformers` in that matrix it is.
-    fn place(self) -> (Dense, usize) {
+    /// Returns the fused matrix that contains this target, and the target's index within it.
+    fn matrix_and_segment(self) -> (LayerMatrix, usize) {
         match self {
-            Self::Q | Self::Attn => (Dense::Qkv, 0),
-            Self::K => (Dense::Qkv, 1),
-            Self::V => (Dense::Qkv, 2),
-            Self::O | Self::AttnProj => (Dense::Output, 0),
-            Self::Gate | Self::Fc => (Dense::Up, 0),
-            Self::Up => (Dense::Up, 1),
-            Self::Down | Self::MlpProj => (Dense::Down, 0),
+            Self::Q | Self::Attn => (LayerMatrix::Qkv, 0),
+            Self::K => (LayerMatrix::Qkv, 1),
+            Self::V => (LayerMatrix::Qkv, 2),
+            Self::O | Self::AttnProj => (LayerMatrix::Output, 0),
+            Self::Gate | Self::Fc => (LayerMatrix::Up, 0),
+            Self::Up => (LayerMatrix::Up, 1),
+            Self::Down | Self::MlpProj => (LayerMatrix::Down, 0),
         }
     }
 }
 
-impl Dense {
-    fn part(self) -> &'static str {
+impl LayerMatrix {
+    fn param_name(self) -> &'static str {
         ["attention.qkv", "attention.output", "mlp.up", "mlp.down"][self as usize]
     }
 
-    /// Whether the ranks of a tensor group divide its outputs, and not its inputs.
-    fn divides_outputs(self) -> bool {
+    /// Returns whether tensor parallelism shards this matrix by outputs rather than by inputs.
+    fn is_column_parallel(self) -> bool {
         matches!(self, Self::Qkv | Self::Up)
     }
 }
@@ -112,24 +111,24 @@ impl Dense {
 /// An adapter in `model.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Adapter {
+pub(super) struct LoraConfig {
     pub(super) rank: usize,
     pub(super) alpha: f64,
-    /// Whether `alpha` is divided by the root of the rank (Kalajdzievski 2023).
+    /// Whether `alpha` is divided by the square root of the rank (Kalajdzievski 2023).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) rslora: bool,
-    pub(super) targets: BTreeSet<Target>,
+    pub(super) targets: BTreeSet<LoraTarget>,
 }
 
 /// The two matrices of one target in one layer.
-pub(super) struct Pair {
-    pub(super) target: Target,
-    pub(super) dense: Dense,
-    /// The matrix that it changes.
+pub(super) struct AdapterMatrices {
+    pub(super) target: LoraTarget,
+    pub(super) matrix: LayerMatrix,
+    /// The base matrix that the pair adapts.
     pub(super) weight: ParamSpec,
-    /// The outputs of that matrix that it changes.
+    /// The output columns of `weight` that the pair adapts.
     pub(super) columns: Range<usize>,
-    /// What `transformers` calls the target: `model.layers.0.self_attn.q_proj`.
+    /// The module name in `transformers`, such as `model.layers.0.self_attn.q_proj`.
     pub(super) module: String,
     /// `[inputs, rank]`.
     pub(super) a: ParamSpec,
@@ -137,69 +136,86 @@ pub(super) struct Pair {
     pub(super) b: ParamSpec,
 }
 
-impl Adapter {
-    /// The factor of the product of each pair.
+impl LoraConfig {
+    /// Returns the scale applied to each pair's product.
     pub(super) fn scale(&self) -> f32 {
         let rank = self.rank as f64;
         (self.alpha / if self.rslora { rank.sqrt() } else { rank }) as f32
     }
 
-    /// An error if a model of this family cannot have it.
-    pub(super) fn check(&self, family: Family) -> Result<(), String> {
-        let known = Target::all(family);
-        if !(1..=RANK_MAX).contains(&self.rank) {
-            Err(format!("its rank is {}, expected 1 to {RANK_MAX}", self.rank))
+    /// Checks that the adapter is valid for a model of this family.
+    pub(super) fn validate(&self, family: ModelFamily) -> Result<(), String> {
+        let supported_targets = LoraTarget::for_family(family);
+        if !(1..=MAX_RANK).contains(&self.rank) {
+            Err(format!("its rank is {}, expected 1 to {MAX_RANK}", self.rank))
         } else if !self.scale().is_finite() {
             Err(format!("its alpha is {:e}, which is too large", self.alpha))
-        } else if self.targets.is_empty() || self.targets.iter().any(|it| !known.contains(it)) {
-            let (found, known) = (Target::list(&self.targets), Target::list(known));
-            Err(format!("its targets are `{found}`, expected some of {known}"))
+        } else if self.targets.is_empty()
+            || self.targets.iter().any(|it| !supported_targets.contains(it))
+        {
+            let actual_targets = LoraTarget::join_names(&self.targets);
+            let supported_targets = LoraTarget::join_names(supported_targets);
+            Err(format!("its targets are `{actual_targets}`, expected some of {supported_targets}"))
         } else {
             Ok(())
         }
     }
 
-    /// Its pairs in one layer, by matrix and columns, if it has this name.
-    pub(super) fn pairs(&self, name: &str, architecture: &Architecture, layer: usize) -> Vec<Pair> {
+    /// Returns one layer's pairs, ordered by matrix and column. `name` is the adapter's name.
+    pub(super) fn pairs(
+        &self,
+        name: &str,
+        architecture: &Architecture,
+        layer: usize,
+    ) -> Vec<AdapterMatrices> {
         let params = architecture.layer_params(layer);
-        let pair = |&target: &Target| {
-            let (dense, index) = target.place();
-            let own = format!("layers.{layer}.{}.weight", dense.part());
-            let weight = params.iter().find(|spec| spec.name == own).expect("a layer has it");
-            let place = place(architecture, weight);
-            let width = |(_, shape): &(String, Vec<usize>)| shape[usize::from(!place.transposed)];
-            let first: usize = place.tensors[..index].iter().map(width).sum();
-            let (inputs, outputs) = (weight.shape[0], width(&place.tensors[index]));
-            let [of_a, of_b] = cuts(&weight.cut, outputs);
-            let spec = |factor: &str, shape: [usize; 2], init, cut| ParamSpec {
-                name: format!("{ADAPTERS}{name}.layers.{layer}.{}.{factor}", target.name()),
+        let build_pair = |&target: &LoraTarget| {
+            let (matrix, index) = target.matrix_and_segment();
+            let weight_name = format!("layers.{layer}.{}.weight", matrix.param_name());
+            let weight =
+                params.iter().find(|spec| spec.name == weight_name).expect("a layer has it");
+
+            let hf_layout = transformers_layout(architecture, weight);
+            let width =
+                |(_, shape): &(String, Vec<usize>)| shape[usize::from(!hf_layout.transposed)];
+            let first_column: usize = hf_layout.tensors[..index].iter().map(width).sum();
+            let inputs = weight.shape[0];
+            let outputs = width(&hf_layout.tensors[index]);
+
+            let [a_sharding, b_sharding] = factor_shardings(&weight.sharding, outputs);
+            let spec = |factor: &str, shape: [usize; 2], init, sharding| ParamSpec {
+                name: format!("{ADAPTER_PREFIX}{name}.layers.{layer}.{}.{factor}", target.name()),
                 shape: shape.into(),
                 init,
                 decay: true,
-                cut,
+                sharding,
             };
             let bound = (inputs as f32).sqrt().recip();
-            Pair {
+            AdapterMatrices {
                 target,
-                dense,
+                matrix,
                 weight: weight.clone(),
-                columns: first..first + outputs,
-                module: place.tensors[index].0.trim_end_matches(".weight").to_owned(),
-                a: spec("a", [inputs, self.rank], Init::Uniform { bound }, of_a),
-                // So a new adapter changes nothing.
-                b: spec("b", [self.rank, outputs], Init::Zeros, of_b),
+                columns: first_column..first_column + outputs,
+                module: hf_layout.tensors[index].0.trim_end_matches(".weight").to_owned(),
+                a: spec("a", [inputs, self.rank], Init::Uniform { bound }, a_sharding),
+                // Starting `b` at zero makes a new adapter a no-op.
+                b: spec("b", [self.rank, outputs], Init::Zeros, b_sharding),
             }
         };
-        self.targets.iter().map(pair).collect()
+        self.targets.iter().map(build_pair).collect()
     }
 
-    /// Its pairs in all layers.
-    pub(super) fn all_pairs(&self, name: &str, architecture: &Architecture) -> Vec<Pair> {
+    /// Returns the pairs for all layers.
+    pub(super) fn all_pairs(
+        &self,
+        name: &str,
+        architecture: &Architecture,
+    ) -> Vec<AdapterMatrices> {
         (0..architecture.layers).flat_map(|layer| self.pairs(name, architecture, layer)).collect()
     }
 
-    /// What one layer computes with it.
-    pub(super) fn layer(
+    /// Builds the part of the adapter that applies to one layer.
+    pub(super) fn for_layer(
         &self,
         name: &str,
         architecture: &Architecture,
@@ -211,100 +227,118 @@ impl Adapter {
     }
 }
 
-/// How ranks divide `a` and `b`, if they divide the matrix in this way. One of the two stays whole.
-fn cuts(cut: &Cut, outputs: usize) -> [Cut; 2] {
-    match cut {
-        Cut::Whole => [Cut::Whole, Cut::Whole],
-        Cut::Rows => [Cut::Rows, Cut::Whole],
-        Cut::Columns(widths) if widths.iter().sum::<usize>() == outputs => {
-            [Cut::Whole, cut.clone()]
+/// Returns how `a` and `b` are sharded, given the base matrix's sharding. At least one of them is
+/// replicated.
+fn factor_shardings(sharding: &Sharding, outputs: usize) -> [Sharding; 2] {
+    match sharding {
+        Sharding::Replicated => [Sharding::Replicated, Sharding::Replicated],
+        Sharding::Rows => [Sharding::Rows, Sharding::Replicated],
+        Sharding::Columns(widths) if widths.iter().sum::<usize>() == outputs => {
+            [Sharding::Replicated, sharding.clone()]
         }
-        Cut::Columns(_) => [Cut::Whole, Cut::Columns(vec![outputs])],
-        Cut::ByHeads(heads, cut) => {
-            cuts(cut, outputs).map(|cut| Cut::ByHeads(*heads, Box::new(cut)))
-        }
+        Sharding::Columns(_) => [Sharding::Replicated, Sharding::Columns(vec![outputs])],
+        Sharding::ByHeads(heads, sharding) => factor_shardings(sharding, outputs)
+            .map(|sharding| Sharding::ByHeads(*heads, Box::new(sharding))),
     }
 }
 
 /// An adapter in one layer.
 pub(super) struct LayerAdapter {
-    pairs: Vec<Pair>,
+    pairs: Vec<AdapterMatrices>,
     layer: usize,
     scale: f32,
     dropout: f32,
 }
 
 impl LayerAdapter {
-    /// `a` and `b` of each pair.
+    /// Returns the `a` and `b` parameters of each pair.
     pub(super) fn params(&self) -> Vec<ParamSpec> {
         self.pairs.iter().flat_map(|pair| [pair.a.clone(), pair.b.clone()]).collect()
     }
 
-    /// The updates of a matrix that `group` divides. `tensors` are those of [`Self::params`].
+    /// Returns the low-rank updates for a matrix sharded across `group`. `tensors` follows the
+    /// order of [`Self::params`].
     pub(super) fn updates(
         &self,
         tensors: &[Tensor<1>],
-        (dense, group): (Dense, &TensorGroup),
+        (matrix, group): (LayerMatrix, &TensorGroup),
         mode: Mode,
-    ) -> Vec<LowRank> {
-        let update = |(pair, factors): (&Pair, &[Tensor<1>; 2])| {
+    ) -> Vec<LoraPair> {
+        let update = |(pair, factors): (&AdapterMatrices, &[Tensor<1>; 2])| {
             let mut factors = factors.clone();
-            // Each rank finds a summand of the gradient of the matrix that all have.
-            let whole = &mut factors[usize::from(!dense.divides_outputs())];
-            if group.ranks() > 1 {
-                let [len] = whole.dims();
-                *whole = ops::enter_group(whole.clone().reshape([1, len]), group).reshape([len]);
+            // Each rank computes only a partial gradient for the replicated factor, so the group
+            // must sum them.
+            let replicated_factor = &mut factors[usize::from(!matrix.is_column_parallel())];
+            if group.rank_count() > 1 {
+                let [len] = replicated_factor.dims();
+                *replicated_factor =
+                    ops::enter_tensor_parallel(replicated_factor.clone().reshape([1, len]), group)
+                        .reshape([len]);
             }
-            // Ranks with the same inputs drop the same ones.
-            let (ranks, inputs) =
-                if dense.divides_outputs() { (group.ranks(), 0) } else { (1, group.place()) };
-            let place = format!("layers.{}.{}.{inputs}", self.layer, pair.target.name());
+
+            // Ranks that see the same inputs must use the same dropout mask.
+            let (ranks, input_shard) = if matrix.is_column_parallel() {
+                (group.rank_count(), 0)
+            } else {
+                (1, group.rank_index())
+            };
+            let dropout_key = format!("layers.{}.{}.{input_shard}", self.layer, pair.target.name());
             let columns = pair.columns.start / ranks..pair.columns.end / ranks;
-            LowRank::new(factors, columns, self.scale).dropping(self.dropout, &place, mode)
+            LoraPair::new(factors, columns, self.scale).with_dropout(
+                self.dropout,
+                &dropout_key,
+                mode,
+            )
         };
+
         let pairs = self.pairs.iter().zip(tensors.as_chunks().0);
-        pairs.filter(|(pair, _)| pair.dense == dense).map(update).collect()
+        pairs.filter(|(pair, _)| pair.matrix == matrix).map(update).collect()
     }
 }
 
-impl Parameters {
-    /// The tensors of all adapters.
+impl TransformerConfig {
+    /// Returns the parameters of all adapters.
     pub(super) fn adapter_params(&self) -> Vec<ParamSpec> {
         let pairs =
             self.adapters.iter().flat_map(|(name, it)| it.all_pairs(name, &self.architecture));
         pairs.flat_map(|pair| [pair.a, pair.b]).collect()
     }
 
-    /// The default adapter and its name.
-    pub(super) fn chosen_adapter(&self) -> Option<(&str, &Adapter)> {
+    /// Returns the default adapter and its name.
+    pub(super) fn default_adapter_entry(&self) -> Option<(&str, &LoraConfig)> {
         let name = self.default_adapter.as_deref()?;
         Some((name, self.adapters.get(name)?))
     }
 
-    /// An error if its adapters cannot be computed.
+    /// Validates the adapters, their names and the default selection.
     pub(super) fn check_adapters(&self) -> Result<(), String> {
-        if self.adapters.len() > ADAPTERS_MAX {
+        if self.adapters.len() > MAX_ADAPTERS {
             return Err(format!(
-                "{} adapters, a model can have {ADAPTERS_MAX}",
+                "{} adapters, a model can have {MAX_ADAPTERS}",
                 self.adapters.len()
             ));
         }
+
         for (name, adapter) in &self.adapters {
             let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-            // In a request, `default` is the model as it is deployed.
-            let is_taken = name == BASE || name == "default";
-            if is_taken || !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_legal) {
+            // In a request, `default` refers to the model as deployed.
+            let is_reserved = name == BASE_MODEL_NAME || name == "default";
+            if is_reserved
+                || !(1..=MAX_NAME_LEN).contains(&name.len())
+                || !name.chars().all(is_legal)
+            {
                 return Err(format!(
-                    "an adapter cannot be called {name:?}: use 1 to {NAME_MAX} letters, digits, `-` \
-                     and `_`, and neither `{BASE}` nor `default`"
+                    "an adapter cannot be called {name:?}: use 1 to {MAX_NAME_LEN} letters, digits, `-` \
+                     and `_`, and neither `{BASE_MODEL_NAME}` nor `default`"
                 ));
             }
-            let checked = adapter.check(self.architecture.family);
-            checked.map_err(|why| format!("adapter `{name}`: {why}"))?;
+            let result = adapter.validate(self.architecture.family);
+            result.map_err(|reason| format!("adapter `{name}`: {reason}"))?;
         }
+
         match &self.default_adapter {
             Some(name) if !self.adapters.contains_key(name) => {
-                let names = self.adapters.keys().map(String::as_str).chain([BASE]);
+                let names = self.adapters.keys().map(String::as_str).chain([BASE_MODEL_NAME]);
                 let names = names.collect::<Vec<_>>().join(", ");
                 Err(format!("the model has no adapter `{name}`: choose one of {names}"))
             }

@@ -5,91 +5,96 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, Context, Model};
-use crate::transformer::adapter::{Dense, LayerAdapter};
+use crate::block::{Block, ForwardContext, Model};
+use crate::transformer::adapter::{LayerAdapter, LayerMatrix};
 use crate::transformer::architecture::Architecture;
-use crate::transformer::family::Family;
+use crate::transformer::family::ModelFamily;
 use data::BlockInput;
-use ops::{Activation, Flat, Heads, LowRank, Mode, RotaryAngles, TensorGroup};
+use ops::{Activation, FlatBuffer, HeadLayout, LoraPair, Mode, RotaryAngles, TensorGroup};
 
-/// Weight and bias of a dense layer or norm.
-type Part<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);
+/// The weight and optional bias of a linear layer or norm.
+type WeightAndBias<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);
 
-/// The output of a dense layer, and the bias that it still lacks.
-type Branch = (Tensor<2>, Option<Tensor<1>>);
+/// A linear layer's output, and any bias that has not been added yet.
+type ResidualBranch = (Tensor<2>, Option<Tensor<1>>);
 
 /// A layer's parameters by role, in the order of [`Architecture::layer_params`].
 struct LayerParams<'a> {
     architecture: Architecture,
-    /// The ranks that divide the matrices.
+    /// The tensor-parallel group across which the matrices are sharded.
     group: &'a TensorGroup,
-    /// Those that divide the attention: this one alone, if they cannot have equally many heads.
+    /// The group across which attention is sharded. This is a single rank if the heads do not
+    /// divide evenly.
     attention_group: TensorGroup,
-    attention_norm: Part<'a>,
-    qkv: Part<'a>,
-    /// The weights of the norms of each head's queries and keys, and their epsilon.
+    attention_norm: WeightAndBias<'a>,
+    qkv: WeightAndBias<'a>,
+    /// The weights and epsilon of the per-head query and key norms.
     head_norms: Option<([&'a Tensor<1>; 2], f32)>,
-    output: Part<'a>,
-    mlp_norm: Part<'a>,
-    up: Part<'a>,
-    down: Part<'a>,
-    /// An adapter, its tensors, and the mode of its dropout.
+    output: WeightAndBias<'a>,
+    mlp_norm: WeightAndBias<'a>,
+    up: WeightAndBias<'a>,
+    down: WeightAndBias<'a>,
+    /// An adapter, its tensors, and the mode that controls its dropout.
     adapter: Option<(&'a LayerAdapter, &'a [Tensor<1>], Mode)>,
 }
 
 impl<'a> LayerParams<'a> {
     fn new(architecture: Architecture, params: &'a [Tensor<1>], group: &'a TensorGroup) -> Self {
         let mut params = params.iter();
-        let mut part = |has_bias: bool| {
+        let mut next_part = |has_bias: bool| {
             let weight = params.next().expect("every part has a weight");
             (weight, if has_bias { params.next() } else { None })
         };
-        let (bias, qkv_bias) =
-            (architecture.family.has_biases(), architecture.family.has_qkv_bias());
+        let bias = architecture.family.has_biases();
+        let qkv_bias = architecture.family.has_qkv_bias();
+
         Self {
             architecture,
             group,
-            attention_group: match architecture.attention().keys % group.ranks() {
+            attention_group: match architecture.attention_heads().kv_heads % group.rank_count() {
                 0 => group.clone(),
-                _ => TensorGroup::alone(),
+                _ => TensorGroup::single_rank(),
             },
-            attention_norm: part(bias),
-            qkv: part(qkv_bias),
-            head_norms: (architecture.family.qk_norm())
-                .map(|epsilon| ([part(false).0, part(false).0], epsilon)),
-            output: part(bias),
-            mlp_norm: part(bias),
-            up: part(bias),
-            down: part(bias),
+            attention_norm: next_part(bias),
+            qkv: next_part(qkv_bias),
+            head_norms: (architecture.family.qk_norm_epsilon())
+                .map(|epsilon| ([next_part(false).0, next_part(false).0], epsilon)),
+            output: next_part(bias),
+            mlp_norm: next_part(bias),
+            up: next_part(bias),
+            down: next_part(bias),
             adapter: None,
         }
     }
 
-    /// The same layer with an adapter, whose tensors are those of [`LayerAdapter::params`].
-    fn with(self, adapter: &'a LayerAdapter, tensors: &'a [Tensor<1>], mode: Mode) -> Self {
+    /// Attaches an adapter. `tensors` follows the order of [`LayerAdapter::params`].
+    fn with_adapter(self, adapter: &'a LayerAdapter, tensors: &'a [Tensor<1>], mode: Mode) -> Self {
         Self { adapter: Some((adapter, tensors, mode)), ..self }
     }
 
-    fn updates(&self, dense: Dense, group: &TensorGroup) -> Vec<LowRank> {
-        let updates =
-            self.adapter.map(|(it, tensors, mode)| it.updates(tensors, (dense, group), mode));
+    fn lora_updates(&self, matrix: LayerMatrix, group: &TensorGroup) -> Vec<LoraPair> {
+        let updates = self
+            .adapter
+            .map(|(adapter, tensors, mode)| adapter.updates(tensors, (matrix, group), mode));
         updates.unwrap_or_default()
     }
 
-    /// This rank's heads.
-    fn heads(&self) -> Heads {
-        self.architecture.attention().divided(self.attention_group.ranks())
+    /// Returns this rank's attention heads.
+    fn heads(&self) -> HeadLayout {
+        self.architecture.attention_heads().shard(self.attention_group.rank_count())
     }
 
-    /// The output of the layer `index`. `attend` gets queries, keys and values.
+    /// Runs layer `index`. `attend` computes attention from the fused queries, keys and values.
     fn forward(
         &self,
         x: Tensor<2>,
         angles: Option<&RotaryAngles>,
         attend: impl FnOnce(Tensor<2>) -> Tensor<2>,
-        (index, dropout, mode): (usize, f32, Mode),
+        index: usize,
+        dropout: f32,
+        mode: Mode,
     ) -> Tensor<2> {
-        let added = |x, (branch, bias), name: &str| {
+        let add_residual = |x, (branch, bias), name: &str| {
             ops::add_branch(
                 x,
                 branch,
@@ -97,92 +102,119 @@ impl<'a> LayerParams<'a> {
                 Some((dropout, &format!("layers.{index}.{name}"), mode)),
             )
         };
-        let attended = attend(self.queries_keys_values(x.clone(), angles));
-        let updates = self.updates(Dense::Output, &self.attention_group);
-        let x = added(x, leave(attended, self.output, updates, &self.attention_group), "attention");
-        added(x.clone(), self.mlp(x), "mlp")
+
+        let attention_output = attend(self.project_qkv(x.clone(), angles));
+        let updates = self.lora_updates(LayerMatrix::Output, &self.attention_group);
+        let x = add_residual(
+            x,
+            row_parallel_linear(attention_output, self.output, updates, &self.attention_group),
+            "attention",
+        );
+        add_residual(x.clone(), self.mlp(x), "mlp")
     }
 
-    /// Queries, keys and values of every row, turned by `angles` if there are any.
-    fn queries_keys_values(&self, x: Tensor<2>, angles: Option<&RotaryAngles>) -> Tensor<2> {
-        let normed = norm(self.architecture.family, x, self.attention_norm);
-        let normed = ops::enter_group(normed, &self.attention_group);
-        let updates = self.updates(Dense::Qkv, &self.attention_group);
-        let packed = dense(normed, self.qkv, updates, Activation::None);
-        let packed = match self.head_norms {
-            None => packed,
+    /// Computes each row's queries, keys and values, applying RoPE if `angles` is given.
+    fn project_qkv(&self, x: Tensor<2>, angles: Option<&RotaryAngles>) -> Tensor<2> {
+        let normed = apply_norm(self.architecture.family, x, self.attention_norm);
+        let normed = ops::enter_tensor_parallel(normed, &self.attention_group);
+        let updates = self.lora_updates(LayerMatrix::Qkv, &self.attention_group);
+        let qkv = apply_linear(normed, self.qkv, updates, Activation::None);
+
+        let qkv = match self.head_norms {
+            None => qkv,
             Some((weights, epsilon)) => {
                 let weights = weights.map(Tensor::clone);
-                ops::head_norms(packed, self.heads(), weights, epsilon, &self.attention_group)
+                ops::head_norms(qkv, self.heads(), weights, epsilon, &self.attention_group)
             }
         };
         match angles {
-            None => packed,
-            Some(angles) => ops::rotary(packed, self.heads(), angles.clone()),
+            None => qkv,
+            Some(angles) => ops::rotary(qkv, self.heads(), angles.clone()),
         }
     }
 
-    fn mlp(&self, x: Tensor<2>) -> Branch {
+    fn mlp(&self, x: Tensor<2>) -> ResidualBranch {
         let family = self.architecture.family;
         let activation = match family {
-            Family::Gpt2 => Activation::Gelu,
-            Family::Llama(_) => Activation::SwiGlu,
+            ModelFamily::Gpt2 => Activation::Gelu,
+            ModelFamily::Llama(_) => Activation::SwiGlu,
         };
-        let normed = ops::enter_group(norm(family, x, self.mlp_norm), self.group);
-        let inner = dense(normed, self.up, self.updates(Dense::Up, self.group), activation);
-        leave(inner, self.down, self.updates(Dense::Down, self.group), self.group)
+
+        let normed = ops::enter_tensor_parallel(apply_norm(family, x, self.mlp_norm), self.group);
+        let hidden = apply_linear(
+            normed,
+            self.up,
+            self.lora_updates(LayerMatrix::Up, self.group),
+            activation,
+        );
+        row_parallel_linear(
+            hidden,
+            self.down,
+            self.lora_updates(LayerMatrix::Down, self.group),
+            self.group,
+        )
     }
 }
 
-/// A dense layer over the features of all ranks. Its bias is added once, and on a GPU together with the residual.
-fn leave(
+/// Applies a linear layer whose inputs are sharded, and sums the result across ranks. The bias is
+/// added only once. On a GPU, it is fused with the residual addition.
+fn row_parallel_linear(
     x: Tensor<2>,
-    (weight, bias): Part<'_>,
-    updates: Vec<LowRank>,
+    (weight, bias): WeightAndBias<'_>,
+    updates: Vec<LoraPair>,
     group: &TensorGroup,
-) -> Branch {
-    if group.ranks() == 1 && !Flat::from(x.clone()).is_on_device() {
-        return (dense(x, (weight, bias), updates, Activation::None), None);
+) -> ResidualBranch {
+    if group.rank_count() == 1 && !FlatBuffer::from(x.clone()).is_on_device() {
+        return (apply_linear(x, (weight, bias), updates, Activation::None), None);
     }
-    (ops::leave_group(dense(x, (weight, None), updates, Activation::None), group), bias.cloned())
+    (
+        ops::leave_tensor_parallel(
+            apply_linear(x, (weight, None), updates, Activation::None),
+            group,
+        ),
+        bias.cloned(),
+    )
 }
 
-fn norm(family: Family, x: Tensor<2>, (weight, bias): Part<'_>) -> Tensor<2> {
+fn apply_norm(family: ModelFamily, x: Tensor<2>, (weight, bias): WeightAndBias<'_>) -> Tensor<2> {
     match (family, bias) {
-        (Family::Llama(llama), _) => ops::rms_norm(x, weight.clone(), llama.norm_epsilon as f32),
-        (Family::Gpt2, bias) => {
+        (ModelFamily::Llama(llama), _) => {
+            ops::rms_norm(x, weight.clone(), llama.norm_epsilon as f32)
+        }
+        (ModelFamily::Gpt2, bias) => {
             let bias = bias.expect("a layer norm has a bias");
             ops::layer_norm(x, weight.clone(), bias.clone())
         }
     }
 }
 
-fn dense(
+fn apply_linear(
     x: Tensor<2>,
-    (weight, bias): Part<'_>,
-    updates: Vec<LowRank>,
+    (weight, bias): WeightAndBias<'_>,
+    updates: Vec<LoraPair>,
     activation: Activation,
 ) -> Tensor<2> {
-    ops::adapted_linear(x, (weight.clone(), bias.cloned()), activation, updates)
+    ops::lora_linear(x, (weight.clone(), bias.cloned()), activation, updates)
 }
 
-/// Logits of every row, for the tokens of this rank. `params` are those of the head.
-fn logits(
+/// Computes each row's logits for this rank's vocabulary shard. `params` holds the head's
+/// parameters.
+fn compute_logits(
     architecture: Architecture,
     params: &[Tensor<1>],
     x: Tensor<2>,
     group: &TensorGroup,
 ) -> Tensor<2> {
     let [scale, shift @ .., weight] = params else { panic!("a head has a norm and a weight") };
-    let normed = norm(architecture.family, x, (scale, shift.first()));
-    let normed = ops::enter_group(normed, group);
+    let normed = apply_norm(architecture.family, x, (scale, shift.first()));
+    let normed = ops::enter_tensor_parallel(normed, group);
     if architecture.tied {
         return ops::linear_transposed(normed, weight.clone());
     }
     ops::linear(normed, weight.clone(), None, Activation::None)
 }
 
-/// Token embeddings, and position embeddings if the family has them.
+/// Builds the embedding block: token embeddings, plus position embeddings if the family has them.
 pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
     let width = architecture.width;
     Block::new(architecture.embedding_params(), move |params, input, context| {
@@ -200,38 +232,40 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
     })
 }
 
-/// One pre-norm transformer layer: attention, then a perceptron, each added to its input. The tensors of an adapter
-/// follow its own.
+/// Builds a pre-norm transformer layer: attention, then an MLP, each with a residual connection. An
+/// adapter's tensors follow the layer's own.
 pub(super) fn layer(
     architecture: Architecture,
     index: usize,
     dropout: f32,
     adapter: Option<LayerAdapter>,
 ) -> Block {
-    let (width, specs) = (architecture.width, architecture.layer_params(index));
-    let own = specs.len();
+    let width = architecture.width;
+    let specs = architecture.layer_params(index);
+    let base_param_count = specs.len();
     Block::new(specs, move |tensors, input, context| {
-        let Context { mode, group, .. } = context;
+        let ForwardContext { mode, group, .. } = context;
         let x = input.features();
         let [batch, features] = x.dims();
         let sequence = features / width;
-        let mut params = LayerParams::new(architecture, &tensors[..own], group);
+
+        let mut params = LayerParams::new(architecture, &tensors[..base_param_count], group);
         if let Some(adapter) = &adapter {
-            params = params.with(adapter, &tensors[own..], *mode);
+            params = params.with_adapter(adapter, &tensors[base_param_count..], *mode);
         }
+
         let heads = params.heads();
         let sequences = context.sequences(batch, sequence);
-        let angles = architecture.family.angles(heads.size, sequences.longest());
-        let angles = angles.map(|angles| angles.restarting(&sequences));
+        let angles = architecture.family.rotary_angles(heads.head_dim, sequences.max_length());
+        let angles = angles.map(|angles| angles.with_sequences(&sequences));
+
         let x = x.reshape([batch * sequence, width]);
-        let attend = |packed| ops::causal_attention(packed, &sequences, heads);
-        params
-            .forward(x, angles.as_ref(), attend, (index, dropout, *mode))
-            .reshape([batch, features])
+        let attend = |qkv| ops::causal_attention(qkv, &sequences, heads);
+        params.forward(x, angles.as_ref(), attend, index, dropout, *mode).reshape([batch, features])
     })
 }
 
-/// Final norm and the logits of the next token.
+/// Builds the head: the final norm and the next-token logits.
 pub(super) fn head(architecture: Architecture) -> Block {
     let width = architecture.width;
     Block::new(architecture.head_params(), move |params, input, context| {
@@ -239,15 +273,15 @@ pub(super) fn head(architecture: Architecture) -> Block {
         let [batch, features] = x.dims();
         let sequence = features / width;
         let x = x.reshape([batch * sequence, width]);
-        let logits = logits(architecture, params, x, &context.group);
-        let [_, tokens] = logits.dims();
-        logits.reshape([batch, sequence * tokens])
+        let logits = compute_logits(architecture, params, x, &context.group);
+        let [_, vocabulary_size] = logits.dims();
+        logits.reshape([batch, sequence * vocabulary_size])
     })
 }
 
 impl Architecture {
-    /// The model: `embedding`, `layers.0` …, `head`.
-    pub(crate) fn model(&self, dropout: f32) -> Model {
+    /// Builds the blocks `embedding`, `layers.0`, …, `head`.
+    pub(crate) fn build_model(&self, dropout: f32) -> Model {
         let mut blocks = vec![embedding(*self, dropout)];
         blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None)));
         blocks.push(head(*self));

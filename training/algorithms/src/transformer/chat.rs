@@ -1,9 +1,9 @@
-//! Makes a text of a conversation with the model's own template, as `transformers` does it. A
-//! message that the template would leave out is an error, and lesser parts are named.
+//! Renders a conversation with the model's chat template, as `transformers` does. It is an error if
+//! the template drops a whole message. Dropped fields are reported to the caller.
 
 mod calls;
 mod json;
-mod thoughts;
+mod reasoning;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,189 +15,237 @@ use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, ErrorKind, Value, context};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
-pub use calls::CallForm;
+pub use calls::ToolCallFormat;
 use data::{Conversation, Message, Tool, ToolCall};
-pub use thoughts::Thought;
+pub use reasoning::ReasoningFormat;
 
-/// Steps of a template. Long conversations take thousands; a template without an end is stopped after
-/// milliseconds.
-const STEPS_MAX: u64 = 1 << 20;
-const NAME: &str = "chat template";
-/// Stands for the content of a message, to see where the template puts it.
-const PROBE: &str = "cohortprobe";
-/// The date in training data, which must be the same whenever they are read: 26 July 2024, the
-/// default of Llama's templates.
-const TRAINING_DAY: Duration = Duration::from_secs(1_721_952_000);
+/// The template execution budget. Long conversations take thousands of steps, and an endless
+/// template is stopped within milliseconds.
+const MAX_TEMPLATE_STEPS: u64 = 1 << 20;
+const TEMPLATE_NAME: &str = "chat template";
+/// Starts the markers that are substituted into messages to find out what the template renders.
+const PROBE_PREFIX: &str = "cohortprobe";
+/// The date that templates see during training, fixed so that training data is reproducible. 26
+/// July 2024 is the default in Llama's templates.
+const TRAINING_DATE: Duration = Duration::from_secs(1_721_952_000);
 
-/// What the text of a conversation is for.
+/// The reason for rendering a conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// The assistant's next message continues it.
+pub(super) enum RenderPurpose {
+    /// A prompt that the assistant's next message continues.
     Prompt,
-    /// It is complete.
+    /// A complete conversation to train on.
     Training,
 }
 
-/// What a chat template makes of a conversation.
+/// Describes how a chat template renders a conversation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Preview {
-    /// The parts that the model does not see, such as `messages[0].name`.
-    pub left_out: Vec<String>,
-    /// How the answer can think.
-    pub thought: Thought,
+pub struct PromptPreview {
+    /// The fields that the model does not see, such as `messages[0].name`.
+    pub omitted_fields: Vec<String>,
+    /// The reasoning tags, and their state at the end of the prompt.
+    pub reasoning: ReasoningFormat,
 }
 
-/// A template in Jinja2.
+/// A Jinja2 chat template.
 pub(super) struct ChatTemplate {
-    /// A model with a broken template still continues texts.
+    /// Compilation errors are deferred, so that a model with a broken template can still complete
+    /// plain text.
     environment: Result<Environment<'static>, String>,
-    purpose: Purpose,
+    purpose: RenderPurpose,
     source: String,
-    /// How it writes calls, if it passes on tools, calls and results.
-    own_form: Option<CallForm>,
-    /// Takes its place in conversations with tools.
-    for_tools: Option<Box<Self>>,
+    /// The template's tool call format, if it renders tools, calls and results.
+    native_call_format: Option<ToolCallFormat>,
+    /// The template to use instead for conversations with tools.
+    tool_template: Option<Box<Self>>,
 }
 
 impl ChatTemplate {
-    /// `tokens` are those that it may name, such as `bos_token`.
-    pub(super) fn new(source: &str, tokens: BTreeMap<String, String>, purpose: Purpose) -> Self {
+    /// Compiles a template. `tokens` holds the special tokens that it may refer to, such as
+    /// `bos_token`.
+    pub(super) fn new(
+        source: &str,
+        tokens: BTreeMap<String, String>,
+        purpose: RenderPurpose,
+    ) -> Self {
         let environment = compile(source, tokens, purpose)
             .map_err(|error| format!("the model's chat template cannot be read: {error}"));
-        let template =
-            Self { environment, purpose, source: source.into(), own_form: None, for_tools: None };
-        Self { own_form: template.find_form(), ..template }
+        let template = Self {
+            environment,
+            purpose,
+            source: source.into(),
+            native_call_format: None,
+            tool_template: None,
+        };
+        Self { native_call_format: template.detect_call_format(), ..template }
     }
 
-    /// With a second template for conversations with tools, if its calls can be read.
-    pub(super) fn with_tools(self, other: Option<Self>) -> Self {
-        Self { for_tools: other.filter(|it| it.own_form.is_some()).map(Box::new), ..self }
+    /// Adds a separate template for conversations with tools, provided that its call format is
+    /// recognized.
+    pub(super) fn with_tool_template(self, tool_template: Option<Self>) -> Self {
+        Self {
+            tool_template: tool_template.filter(|it| it.native_call_format.is_some()).map(Box::new),
+            ..self
+        }
     }
 
-    /// How the model is to write calls of tools.
-    pub(super) fn call_form(&self) -> CallForm {
-        self.for_tools.as_deref().unwrap_or(self).own_form.unwrap_or(CallForm::HERMES)
+    /// Returns the format in which the model is expected to write tool calls.
+    pub(super) fn tool_call_format(&self) -> ToolCallFormat {
+        self.tool_template
+            .as_deref()
+            .unwrap_or(self)
+            .native_call_format
+            .unwrap_or(ToolCallFormat::HERMES)
     }
 
-    /// The tags of the model's thoughts.
-    pub(super) fn thought(&self, is_token: impl Fn(&str) -> bool) -> Thought {
-        Thought::of(&self.source, is_token)
+    /// Detects the model's reasoning tags.
+    pub(super) fn reasoning_format(&self, is_token: impl Fn(&str) -> bool) -> ReasoningFormat {
+        ReasoningFormat::detect(&self.source, is_token)
     }
 
-    /// What becomes of a conversation, for a model with this `thought`.
-    pub(super) fn preview(&self, talk: &Conversation, thought: Thought) -> Result<Preview, String> {
-        let (prompt, left_out) = self.render_checked(talk)?;
-        let before = self.render_first(talk, usize::MAX, false).unwrap_or_else(|_| prompt.clone());
-        Ok(Preview { left_out, thought: thought.after(&prompt, &before) })
+    /// Renders a conversation and reports the omitted fields and the resulting reasoning state.
+    pub(super) fn preview(
+        &self,
+        conversation: &Conversation,
+        reasoning: ReasoningFormat,
+    ) -> Result<PromptPreview, String> {
+        let (prompt, omitted_fields) = self.render_checked(conversation)?;
+        let history =
+            self.render_prefix(conversation, usize::MAX, false).unwrap_or_else(|_| prompt.clone());
+        Ok(PromptPreview { omitted_fields, reasoning: reasoning.after_prompt(&prompt, &history) })
     }
 
-    fn other_for(&self, talk: &Conversation) -> Option<&Self> {
-        self.for_tools.as_deref().filter(|_| !talk.tools.is_empty())
+    fn tool_template_for(&self, conversation: &Conversation) -> Option<&Self> {
+        self.tool_template.as_deref().filter(|_| !conversation.tools.is_empty())
     }
 
-    /// The text of a conversation.
-    pub(super) fn render(&self, talk: &Conversation) -> Result<String, String> {
-        self.render_checked(talk).map(|(text, _)| text)
+    /// Renders a conversation.
+    pub(super) fn render(&self, conversation: &Conversation) -> Result<String, String> {
+        self.render_checked(conversation).map(|(text, _)| text)
     }
 
-    /// The same, and the parts that it lacks. Clients send these back as they have got them, so a prompt can do without them.
+    /// Renders a conversation and lists the fields that the template omits. Prompts tolerate these
+    /// omissions, because clients merely echo such fields from earlier responses.
     pub(super) fn render_checked(
         &self,
-        talk: &Conversation,
+        conversation: &Conversation,
     ) -> Result<(String, Vec<String>), String> {
-        if let Some(other) = self.other_for(talk) {
-            return other.render_checked(talk);
+        if let Some(tool_template) = self.tool_template_for(conversation) {
+            return tool_template.render_checked(conversation);
         }
-        let asks = self.purpose == Purpose::Prompt;
-        let text = self.render_first(talk, usize::MAX, asks)?;
-        let (mut probed, count) = (talk.clone(), talk.messages.len());
-        for (at, message) in probed.messages.iter_mut().enumerate() {
-            // A template may write calls only if there is no text beside them.
+
+        let add_generation_prompt = self.purpose == RenderPurpose::Prompt;
+        let text = self.render_prefix(conversation, usize::MAX, add_generation_prompt)?;
+
+        // Render again with numbered markers in each field, to see which fields reach the output.
+        let mut marked_conversation = conversation.clone();
+        let count = conversation.messages.len();
+        for (index, message) in marked_conversation.messages.iter_mut().enumerate() {
+            // Some templates render calls only if the message has no text.
             if message.tool_calls.is_empty() || !message.content.is_empty() {
-                message.content = probe_text(at);
+                message.content = probe_text(index);
             }
-            // A tool's name only repeats that of its call.
+            // A tool message's name only repeats the name in the call.
             if let Some(name) = message.name.as_mut().filter(|_| message.role != "tool") {
-                name.push_str(&probe_mark(count + at));
+                name.push_str(&probe_marker(count + index));
             }
             if let Some(call) = message.tool_calls.last_mut() {
-                call.name.push_str(&probe_mark(2 * count + at));
+                call.name.push_str(&probe_marker(2 * count + index));
             }
         }
-        let probed = self.render_first(&probed, usize::MAX, asks)?.to_lowercase();
-        let number = |rest: &str| rest.split_once('x')?.0.parse::<usize>().ok();
-        let shown: BTreeSet<usize> = probed.split(PROBE).skip(1).filter_map(number).collect();
-        let mut left_out = Vec::new();
-        let mut known = BTreeSet::from(["system", "user", "assistant"]);
-        known.extend(talk.uses_tools().then_some("tool"));
-        for (at, message) in talk.messages.iter().enumerate() {
-            let role = self.role(&message.role);
+        let marked_text = self
+            .render_prefix(&marked_conversation, usize::MAX, add_generation_prompt)?
+            .to_lowercase();
+        let parse_marker = |rest: &str| rest.split_once('x')?.0.parse::<usize>().ok();
+        let rendered_markers: BTreeSet<usize> =
+            marked_text.split(PROBE_PREFIX).skip(1).filter_map(parse_marker).collect();
+
+        let mut omitted_fields = Vec::new();
+        let mut checked_roles = BTreeSet::from(["system", "user", "assistant"]);
+        checked_roles.extend(conversation.uses_tools().then_some("tool"));
+        for (index, message) in conversation.messages.iter().enumerate() {
+            let role = self.resolve_role(&message.role);
             let has_calls = !message.tool_calls.is_empty();
-            let lacks_content = !shown.contains(&at) && !message.content.is_empty();
-            if lacks_content && !(asks && has_calls) {
+            let omits_content = !rendered_markers.contains(&index) && !message.content.is_empty();
+            if omits_content && !(add_generation_prompt && has_calls) {
                 return Err(format!(
-                    "`messages[{at}]` has the role `{role}`, and the model's chat template leaves \
+                    "`messages[{index}]` has the role `{role}`, and the model's chat template leaves \
                      such a message out: put its text into another message"
                 ));
             }
-            // Many templates take every role that they do not know for the assistant's.
-            if known.insert(role) && !self.names(role) && !self.writes(role) {
+            // Many templates treat any unknown role as the assistant.
+            if checked_roles.insert(role)
+                && !self.mentions_role(role)
+                && !self.renders_arbitrary_roles(role)
+            {
                 return Err(format!(
-                    "`messages[{at}]` has the role `{role}`, which the model's chat template does \
+                    "`messages[{index}]` has the role `{role}`, which the model's chat template does \
                      not know: use `system`, `user` or `assistant`"
                 ));
             }
-            let lacks_thought =
+
+            let omits_reasoning =
                 !message.reasoning.is_empty() && !self.source.contains("reasoning_content");
-            if lacks_thought && !asks {
+            if omits_reasoning && !add_generation_prompt {
                 return Err(format!(
-                    "`messages[{at}]` has `reasoning_content`, which the model's chat template \
+                    "`messages[{index}]` has `reasoning_content`, which the model's chat template \
                      does not know: leave it out"
                 ));
             }
+
             let is_named = message.name.is_some() && message.role != "tool";
             let parts = [
-                ("content", lacks_content),
-                ("name", is_named && !shown.contains(&(count + at))),
-                ("reasoning_content", lacks_thought),
-                ("tool_calls", has_calls && !shown.contains(&(2 * count + at))),
+                ("content", omits_content),
+                ("name", is_named && !rendered_markers.contains(&(count + index))),
+                ("reasoning_content", omits_reasoning),
+                ("tool_calls", has_calls && !rendered_markers.contains(&(2 * count + index))),
             ];
-            let lacking = parts.into_iter().filter(|(_, is_lacking)| *is_lacking);
-            left_out.extend(lacking.map(|(key, _)| format!("messages[{at}].{key}")));
+            let omitted_parts = parts.into_iter().filter(|(_, is_omitted)| *is_omitted);
+            omitted_fields.extend(omitted_parts.map(|(key, _)| format!("messages[{index}].{key}")));
         }
-        Ok((text, left_out))
+        Ok((text, omitted_fields))
     }
 
-    /// The text of the first `count` messages, unchecked. With `asks`, the assistant's turn begins.
-    pub(super) fn render_first(
+    /// Renders the first `count` messages without checking for omissions. `add_generation_prompt`
+    /// opens the assistant's turn.
+    pub(super) fn render_prefix(
         &self,
-        talk: &Conversation,
+        conversation: &Conversation,
         count: usize,
-        asks: bool,
+        add_generation_prompt: bool,
     ) -> Result<String, String> {
-        if let Some(other) = self.other_for(talk) {
-            return other.render_first(talk, count, asks);
+        if let Some(tool_template) = self.tool_template_for(conversation) {
+            return tool_template.render_prefix(conversation, count, add_generation_prompt);
         }
-        let (messages, tools) = if self.own_form.is_none() && talk.uses_tools() {
-            let takes_system =
-                self.probe(&["system", "user"]).is_ok_and(|text| text.contains(&probe_mark(0)));
-            (Cow::from(calls::as_text(talk, count, takes_system)?), &[][..])
+
+        let (messages, tools) = if self.native_call_format.is_none() && conversation.uses_tools() {
+            let supports_system_role = self
+                .render_probe(&["system", "user"])
+                .is_ok_and(|text| text.contains(&probe_marker(0)));
+            (
+                Cow::from(calls::inline_tools_as_text(conversation, count, supports_system_role)?),
+                &[][..],
+            )
         } else {
-            (Cow::from(&talk.messages[..count.min(talk.messages.len())]), &talk.tools[..])
+            (
+                Cow::from(&conversation.messages[..count.min(conversation.messages.len())]),
+                &conversation.tools[..],
+            )
         };
-        self.run(&messages, tools, &talk.variables, asks)
+        self.render_messages(&messages, tools, &conversation.variables, add_generation_prompt)
     }
 
-    /// What the template puts after the assistant's last message.
-    pub(super) fn after_answer(&self) -> Option<String> {
-        let text = self.probe(&["user", "assistant"]).ok()?;
-        Some(text.rsplit_once(&probe_mark(1))?.1.to_owned())
+    /// Returns the text that the template puts after the assistant's last message.
+    pub(super) fn assistant_suffix(&self) -> Option<String> {
+        let text = self.render_probe(&["user", "assistant"]).ok()?;
+        Some(text.rsplit_once(&probe_marker(1))?.1.to_owned())
     }
 
-    /// Tries a tool, its call and its result.
-    fn find_form(&self) -> Option<CallForm> {
-        let (name, id) = (probe_mark(0), "123456789".to_owned());
-        let [description, argument, result] = [1, 2, 3].map(probe_mark);
+    /// Detects the tool call format by rendering a sample tool, call and result.
+    fn detect_call_format(&self) -> Option<ToolCallFormat> {
+        let name = probe_marker(0);
+        let id = "123456789".to_owned();
+        let [description, argument, result] = [1, 2, 3].map(probe_marker);
         let parameters = r#"{"type": "object", "properties": {"a": {"type": "string", "description": ""}}, "required": []}"#;
         let function = format!(
             r#"{{"name": "{name}", "description": "{description}", "parameters": {parameters}}}"#
@@ -206,84 +254,103 @@ impl ChatTemplate {
             Tool { name: name.clone(), parameters: parameters.into(), is_strict: false, function };
         let arguments = format!(r#"{{"a": "{argument}"}}"#);
         let call = ToolCall { id: id.clone(), name: name.clone(), arguments };
+
         let with_calls = |count: usize| {
             let messages = [
                 Message::new("user", "a"),
                 Message { tool_calls: vec![call.clone(); count], ..Message::new("assistant", "") },
                 Message { tool_call_id: Some(id.clone()), ..Message::new("tool", result.as_str()) },
             ];
-            self.run(&messages, std::slice::from_ref(&tool), &BTreeMap::new(), true).ok()
+            self.render_messages(&messages, std::slice::from_ref(&tool), &BTreeMap::new(), true)
+                .ok()
         };
+
         let text = with_calls(1)?;
-        let is_whole = [&description, &argument, &result].iter().all(|mark| text.contains(*mark));
-        let form = CallForm::found_in(&text, &name).filter(|_| is_whole)?;
-        let shows_two = || with_calls(2).is_some_and(|text| text.matches(&argument).count() > 1);
-        Some(CallForm { repeats: form.repeats || shows_two(), ..form })
+        let renders_everything =
+            [&description, &argument, &result].iter().all(|mark| text.contains(*mark));
+        let call_format = ToolCallFormat::detect(&text, &name).filter(|_| renders_everything)?;
+        let renders_multiple_calls =
+            || with_calls(2).is_some_and(|text| text.matches(&argument).count() > 1);
+        Some(ToolCallFormat {
+            supports_multiple_calls: call_format.supports_multiple_calls
+                || renders_multiple_calls(),
+            ..call_format
+        })
     }
 
-    /// `developer` is OpenAI's newer name of `system`.
-    fn role<'a>(&self, role: &'a str) -> &'a str {
-        if role == "developer" && !self.names(role) { "system" } else { role }
+    /// Maps `developer`, OpenAI's newer name for `system`, unless the template knows that role.
+    fn resolve_role<'a>(&self, name: &'a str) -> &'a str {
+        if name == "developer" && !self.mentions_role(name) { "system" } else { name }
     }
 
-    fn names(&self, role: &str) -> bool {
+    fn mentions_role(&self, role: &str) -> bool {
         ['"', '\''].iter().any(|quote| self.source.contains(&format!("{quote}{role}{quote}")))
     }
 
-    /// Whether the template passes any role on to the model.
-    fn writes(&self, role: &str) -> bool {
-        let other = format!("{role}{PROBE}");
-        let text = self.probe(&["user", &other]).unwrap_or_default();
-        text.to_lowercase().contains(&other.to_lowercase())
+    /// Returns whether the template writes unknown role names into the prompt.
+    fn renders_arbitrary_roles(&self, role: &str) -> bool {
+        let unknown_role = format!("{role}{PROBE_PREFIX}");
+        let text = self.render_probe(&["user", &unknown_role]).unwrap_or_default();
+        text.to_lowercase().contains(&unknown_role.to_lowercase())
     }
 
-    fn probe(&self, roles: &[&str]) -> Result<String, String> {
-        let message = |(at, role): (usize, &&str)| Message::new(role, probe_text(at));
+    fn render_probe(&self, roles: &[&str]) -> Result<String, String> {
+        let message = |(index, role): (usize, &&str)| Message::new(role, probe_text(index));
         let messages: Vec<Message> = roles.iter().enumerate().map(message).collect();
-        self.run(&messages, &[], &BTreeMap::new(), self.purpose == Purpose::Prompt)
+        self.render_messages(
+            &messages,
+            &[],
+            &BTreeMap::new(),
+            self.purpose == RenderPurpose::Prompt,
+        )
     }
 
-    fn run(
+    fn render_messages(
         &self,
         messages: &[Message],
         tools: &[Tool],
         variables: &BTreeMap<String, String>,
-        asks: bool,
+        add_generation_prompt: bool,
     ) -> Result<String, String> {
         let mut values = BTreeMap::new();
         for (name, value) in variables {
             values.insert(name.as_str(), json::parse(value)?);
         }
-        let messages = messages.iter().map(|message| self.message(message));
+        let messages = messages.iter().map(|message| self.message_to_value(message));
         values.insert("messages", messages.collect::<Result<_, _>>()?);
-        values.insert("add_generation_prompt", asks.into());
+        values.insert("add_generation_prompt", add_generation_prompt.into());
         if !tools.is_empty() {
             let tools = tools.iter().map(|tool| {
                 json::parse(&format!(r#"{{"type": "function", "function": {}}}"#, tool.function))
             });
             values.insert("tools", tools.collect::<Result<_, _>>()?);
         }
+
         let environment = self.environment.as_ref().map_err(String::clone)?;
         environment
-            .get_template(NAME)
+            .get_template(TEMPLATE_NAME)
             .and_then(|template| template.render(Value::from_pairs(values)))
             .map_err(|error| format!("the model's chat template refuses these messages: {error}"))
     }
 
-    /// Templates ask which keys a message has, so it gets no empty ones.
-    fn message(&self, message: &Message) -> Result<Value, String> {
-        let Message { role, content, reasoning, tool_calls, tool_call_id, name } = message;
+    /// Converts a message for the template. Empty optional keys are omitted, because templates test
+    /// which keys are present.
+    fn message_to_value(&self, source: &Message) -> Result<Value, String> {
+        let Message { role, content, reasoning, tool_calls, tool_call_id, name } = source;
         let call = |call: &ToolCall| {
             let arguments = json::parse(&call.arguments)?;
             let function = [("name", Value::from(call.name.as_str())), ("arguments", arguments)];
-            let (id, function) = (self.id(&call.id), Value::from_pairs(function));
+            let id = self.normalize_call_id(&call.id);
+            let function = Value::from_pairs(function);
             Ok::<_, String>(context! { id => id, type => "function", function => function })
         };
         let calls: Value = tool_calls.iter().map(call).collect::<Result<_, _>>()?;
-        let has_id = tool_call_id.is_some() || self.own_form == Some(CallForm::MISTRAL);
-        let id = self.id(tool_call_id.as_deref().unwrap_or_default());
+
+        let has_id =
+            tool_call_id.is_some() || self.native_call_format == Some(ToolCallFormat::MISTRAL);
+        let id = self.normalize_call_id(tool_call_id.as_deref().unwrap_or_default());
         let keys = [
-            ("role", Some(Value::from(self.role(role)))),
+            ("role", Some(Value::from(self.resolve_role(role)))),
             ("content", Some(content.as_str().into())),
             ("reasoning_content", (!reasoning.is_empty()).then(|| reasoning.as_str().into())),
             ("tool_calls", (!tool_calls.is_empty()).then_some(calls)),
@@ -293,67 +360,69 @@ impl ChatTemplate {
         Ok(Value::from_pairs(keys.into_iter().filter_map(|(key, value)| Some((key, value?)))))
     }
 
-    /// Mistral's templates take only ids of nine letters and digits.
-    fn id(&self, id: &str) -> Value {
-        if self.own_form != Some(CallForm::MISTRAL) {
-            return id.into();
+    /// Adapts a call ID for Mistral's templates, which accept only nine alphanumeric characters.
+    fn normalize_call_id(&self, call_id: &str) -> Value {
+        if self.native_call_format != Some(ToolCallFormat::MISTRAL) {
+            return call_id.into();
         }
-        let plain: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
-        format!("{:0>9}", &plain[plain.len().saturating_sub(9)..]).into()
+        let alphanumeric: String = call_id.chars().filter(char::is_ascii_alphanumeric).collect();
+        format!("{:0>9}", &alphanumeric[alphanumeric.len().saturating_sub(9)..]).into()
     }
 }
 
-/// Whether a template passes on tools and results, and writes calls in a form that can be read.
-pub(crate) fn has_call_form(source: &str) -> bool {
+/// Returns whether a template renders tools and results, and writes calls in a recognized format.
+pub(crate) fn supports_tool_calls(source: &str) -> bool {
     let tokens = ["bos_token", "eos_token"].map(|name| (name.to_owned(), String::new()));
-    ChatTemplate::new(source, tokens.into(), Purpose::Prompt).own_form.is_some()
+    ChatTemplate::new(source, tokens.into(), RenderPurpose::Prompt).native_call_format.is_some()
 }
 
-fn probe_mark(at: usize) -> String {
-    format!("{PROBE}{at}x")
+fn probe_marker(index: usize) -> String {
+    format!("{PROBE_PREFIX}{index}x")
 }
 
-fn probe_text(at: usize) -> String {
-    format!(" {}", probe_mark(at))
+fn probe_text(index: usize) -> String {
+    format!(" {}", probe_marker(index))
 }
 
 fn compile(
     source: &str,
     tokens: BTreeMap<String, String>,
-    purpose: Purpose,
+    purpose: RenderPurpose,
 ) -> Result<Environment<'static>, Error> {
     let mut environment = Environment::new();
     environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
-    environment.set_fuel(Some(STEPS_MAX));
+    environment.set_fuel(Some(MAX_TEMPLATE_STEPS));
     environment.set_unknown_method_callback(unknown_method_callback);
-    environment.add_filter("tojson", json::filter);
-    // minijinja takes `none` for an empty list, and Python does not.
+
+    environment.add_filter("tojson", json::tojson_filter);
+    // minijinja treats `none` as an empty list, but Python does not.
     environment.add_test("iterable", |value: Value| !value.is_none() && value.try_iter().is_ok());
     environment.add_function("raise_exception", |message: String| {
         Err::<String, _>(Error::new(ErrorKind::InvalidOperation, message))
     });
     environment.add_function("strftime_now", move |format: String| {
         let now = match purpose {
-            Purpose::Prompt => SystemTime::now(),
-            Purpose::Training => SystemTime::UNIX_EPOCH + TRAINING_DAY,
+            RenderPurpose::Prompt => SystemTime::now(),
+            RenderPurpose::Training => SystemTime::UNIX_EPOCH + TRAINING_DATE,
         };
         let mut text = String::new();
         write!(text, "{}", DateTime::<Utc>::from(now).format(&format))
             .map_err(|_| Error::new(ErrorKind::InvalidOperation, "not a format of dates"))?;
         Ok::<_, Error>(text)
     });
+
     for name in ["tools", "documents"] {
         environment.add_global(name, Value::from(()));
     }
     for (name, token) in tokens {
         environment.add_global(name, token);
     }
-    environment.add_template_owned(NAME, without_generation_tags(source))?;
+    environment.add_template_owned(TEMPLATE_NAME, without_generation_tags(source))?;
     Ok(environment)
 }
 
-/// `{% generation %}` marks the assistant's text for `transformers`. It changes no text, and has a
-/// scope of its own, as `{% with %}` has.
+/// Replaces `{% generation %}`, which marks the assistant's text for `transformers`, with
+/// `{% with %}`. Both open a scope and leave the text unchanged.
 fn without_generation_tags(source: &str) -> String {
     let replace = |piece: &str| {
         let tag = piece.split_once("%}").map_or("", |(tag, _)| tag);
@@ -369,14 +438,15 @@ fn without_generation_tags(source: &str) -> String {
 mod tests {
     use super::*;
 
-    fn render_as(template: &str, role: &str, purpose: Purpose) -> Result<String, String> {
+    fn render_as(template: &str, role: &str, purpose: RenderPurpose) -> Result<String, String> {
         let messages = vec![Message::new(role, "<Be 'brief'>"), Message::new("user", " Hi ")];
         let tokens = BTreeMap::from([("bos_token".to_owned(), "<s>".to_owned())]);
         ChatTemplate::new(template, tokens, purpose).render(&messages.into())
     }
 
-    /// The template, and then all messages where they do not count.
-    fn render(template: &str, purpose: Purpose) -> Result<String, String> {
+    /// Renders `template`. All messages are appended to pass the omission check, then stripped from
+    /// the result.
+    fn render(template: &str, purpose: RenderPurpose) -> Result<String, String> {
         let text = render_as(&format!("{template}|{{{{ messages }}}}"), "system", purpose)?;
         Ok(text.split('|').next().unwrap_or_default().to_owned())
     }
@@ -387,7 +457,7 @@ mod tests {
                      {%- if message['role'].startswith('sys') %}\n{% continue %}\n{% endif %}\n\
                      <{{ message.role }}>{{ message['content'].strip() + '\\n' }}\n\
                      {%- endfor %}\n{% if add_generation_prompt %}\n<assistant>{% endif %}";
-        assert_eq!(render(turns, Purpose::Training).as_deref(), Ok("<s><user>Hi\n"));
+        assert_eq!(render(turns, RenderPurpose::Training).as_deref(), Ok("<s><user>Hi\n"));
         for (template, expected) in [
             (turns, "<s><user>Hi\n<assistant>"),
             ("a {%- generation -%} generation {%endgeneration%}\nb", "ageneration b"),
@@ -395,16 +465,17 @@ mod tests {
             ("{% if messages is iterable and tools is not iterable %}a{% endif %}", "a"),
             ("{{ messages[0].content | tojson(ensure_ascii=false) }}", "\"<Be 'brief'>\""),
         ] {
-            assert_eq!(render(template, Purpose::Prompt).as_deref(), Ok(expected));
+            assert_eq!(render(template, RenderPurpose::Prompt).as_deref(), Ok(expected));
         }
+
         let date = |purpose| render("{{ strftime_now('%F') }}", purpose).expect("a date");
-        assert_eq!(date(Purpose::Training), "2024-07-26");
-        assert!(date(Purpose::Prompt).as_str() > "2025");
+        assert_eq!(date(RenderPurpose::Training), "2024-07-26");
+        assert!(date(RenderPurpose::Prompt).as_str() > "2025");
     }
 
     #[test]
-    fn a_template_that_refuses_or_never_ends_is_an_error() {
-        let error = |template| render(template, Purpose::Prompt).expect_err("refused");
+    fn raising_or_endless_templates_are_errors() {
+        let error = |template| render(template, RenderPurpose::Prompt).expect_err("refused");
         let text = error("{{ raise_exception('no system message') }}");
         assert!(text.contains("refuses these messages") && text.contains("no system message"));
         error("{{ strftime_now('%!') }}");
@@ -413,40 +484,48 @@ mod tests {
     }
 
     #[test]
-    fn tools_go_through_the_template_or_through_plain_messages() {
+    fn tools_use_the_template_or_fall_back_to_plain_messages() {
         let messages = r#"[{"role": "user", "content": "Q"},
             {"role": "assistant", "tool_calls": [{"id": "call_1", "name": "f", "arguments": {"b":1,"a":"<"}}]},
             {"role": "tool", "tool_call_id": "call_1", "content": "R"}]"#;
-        let talk = Conversation {
+        let conversation = Conversation {
             messages: data::read_messages("messages", messages).expect("messages"),
             tools: data::read_tools("tools", r#"[{"name":"f","description":"D"}]"#).expect("tools"),
             variables: BTreeMap::from([("mood".into(), "\"calm\"".into())]),
         };
+
         let render = |start: &str, call: &str| {
             let source = format!(
                 "{start}{{% for m in messages %}}|{{{{ m.role[0] }}}}:{{{{ m.content }}}}\
                  {{% for c in m.tool_calls %}}{call}{{% endfor %}}{{% endfor %}}"
             );
-            let template = ChatTemplate::new(&source, BTreeMap::new(), Purpose::Prompt);
-            (template.call_form(), template.render(&talk).expect(&source))
+            let template = ChatTemplate::new(&source, BTreeMap::new(), RenderPurpose::Prompt);
+            (template.tool_call_format(), template.render(&conversation).expect(&source))
         };
-        let (tools, tool) =
-            ("{{ tools[0].function | tojson }}", r#"{"name": "f", "description": "D"}"#);
+
+        let tools = "{{ tools[0].function | tojson }}";
+        let tool = r#"{"name": "f", "description": "D"}"#;
         let call = r#"{"name": "f", "arguments": {"b": 1, "a": "<"}}"#;
-        let own = render(tools, "[{{ c.function | tojson }}]{{ c.id }}{{ mood }}");
-        assert_eq!(own, (CallForm::MISTRAL, format!("{tool}|u:Q|a:[{call}]0000call1calm|t:R")));
+        let native_result = render(tools, "[{{ c.function | tojson }}]{{ c.id }}{{ mood }}");
+        assert_eq!(
+            native_result,
+            (ToolCallFormat::MISTRAL, format!("{tool}|u:Q|a:[{call}]0000call1calm|t:R"))
+        );
         let llama = r#"{"name": "{{ c.function.name }}", "parameters": {{ c.function.arguments | tojson }}}"#;
-        assert_eq!(render(tools, llama).0, CallForm { repeats: true, ..CallForm::LLAMA });
-        let only = format!("{{% if loop.first %}}{llama}{{% endif %}}");
-        assert_eq!(render(tools, &only).0, CallForm::LLAMA);
+        assert_eq!(
+            render(tools, llama).0,
+            ToolCallFormat { supports_multiple_calls: true, ..ToolCallFormat::LLAMA }
+        );
+        let first_call_only = format!("{{% if loop.first %}}{llama}{{% endif %}}");
+        assert_eq!(render(tools, &first_call_only).0, ToolCallFormat::LLAMA);
 
         let end =
             format!("Q|a:<tool_call>\n{call}\n</tool_call>|u:<tool_response>\nR\n</tool_response>");
         let no_system =
             "{% if messages[0].role == 'system' %}{{ raise_exception('no') }}{% endif %}";
         for (start, first) in [("", "|s:You can call"), (no_system, "|u:You can call")] {
-            let (form, text) = render(start, llama);
-            assert_eq!(form, CallForm::HERMES, "the template does not show the tools");
+            let (call_format, text) = render(start, llama);
+            assert_eq!(call_format, ToolCallFormat::HERMES, "the template does not show the tools");
             assert!(
                 text.starts_with(first) && text.contains(tool) && text.ends_with(&end),
                 "{text}"
@@ -454,50 +533,69 @@ mod tests {
         }
     }
 
-    const CALLS: &str = r#"{{ tools | tojson }}{% for m in messages %}{% if m.tool_calls %}{% for c in m.tool_calls %}
+    const TOOL_CALL_TEMPLATE: &str = r#"{{ tools | tojson }}{% for m in messages %}{% if m.tool_calls %}{% for c in m.tool_calls %}
         {"name": "{{ c.function.name }}", "parameters": {{ c.function.arguments | tojson }}}{% endfor %}
         {% else %}{{ m.content }}{% endif %}{% endfor %}"#;
 
-    fn template(source: &str, purpose: Purpose) -> ChatTemplate {
+    fn template(source: &str, purpose: RenderPurpose) -> ChatTemplate {
         ChatTemplate::new(source, BTreeMap::new(), purpose)
     }
 
     #[test]
-    fn a_prompt_names_what_it_lacks_and_training_refuses_it() {
+    fn omitted_fields_are_reported_for_prompts_and_rejected_for_training() {
         let messages = r#"[{"role": "user", "content": "Q", "name": "Ann"},
             {"role": "assistant", "content": "So.", "reasoning_content": "hm", "tool_calls": [{"name": "f"}]},
             {"role": "tool", "content": "R", "name": "f"}]"#;
-        let talk = Conversation::from(data::read_messages("messages", messages).expect("messages"));
-        let lacks =
-            |source: &str| template(source, Purpose::Prompt).render_checked(&talk).expect(source).1;
-        let all = ["messages[0].name", "messages[1].content", "messages[1].reasoning_content"];
-        assert_eq!(lacks(CALLS), all);
-        assert_eq!(lacks(&format!("{CALLS}{{{{ messages[0].name }}}}")), all[1..]);
+        let conversation =
+            Conversation::from(data::read_messages("messages", messages).expect("messages"));
+
+        let omitted_by = |source: &str| {
+            template(source, RenderPurpose::Prompt).render_checked(&conversation).expect(source).1
+        };
+        let expected_fields =
+            ["messages[0].name", "messages[1].content", "messages[1].reasoning_content"];
+        assert_eq!(omitted_by(TOOL_CALL_TEMPLATE), expected_fields);
         assert_eq!(
-            lacks(&CALLS.replace("if m.tool_calls", "if not m.content"))[2],
+            omitted_by(&format!("{TOOL_CALL_TEMPLATE}{{{{ messages[0].name }}}}")),
+            expected_fields[1..]
+        );
+        assert_eq!(
+            omitted_by(&TOOL_CALL_TEMPLATE.replace("if m.tool_calls", "if not m.content"))[2],
             "messages[1].tool_calls"
         );
-        template(CALLS, Purpose::Training).render(&talk).expect_err("the text would not be learnt");
+        template(TOOL_CALL_TEMPLATE, RenderPurpose::Training)
+            .render(&conversation)
+            .expect_err("the text would not be learnt");
     }
 
     #[test]
     fn the_template_for_tools_is_used_only_with_tools() {
-        let both = |other| {
-            template("plain{{ messages }}", Purpose::Prompt)
-                .with_tools(Some(template(other, Purpose::Prompt)))
+        let with_both_templates = |tool_source| {
+            template("plain{{ messages }}", RenderPurpose::Prompt)
+                .with_tool_template(Some(template(tool_source, RenderPurpose::Prompt)))
         };
-        let mut talk = Conversation::from(vec![Message::new("user", "Q")]);
-        let is_plain = |other, talk: &Conversation| {
-            both(other).render(talk).expect("a text").starts_with("plain")
+
+        let mut conversation = Conversation::from(vec![Message::new("user", "Q")]);
+        let is_plain = |tool_source, conversation: &Conversation| {
+            with_both_templates(tool_source)
+                .render(conversation)
+                .expect("a text")
+                .starts_with("plain")
         };
-        assert!(is_plain(CALLS, &talk));
-        talk.tools = data::read_tools("tools", r#"[{"name": "f"}]"#).expect("tools");
-        assert!(!is_plain(CALLS, &talk) && both(CALLS).call_form().tag.is_none());
-        assert!(is_plain("{{ messages[0].content }}", &talk), "its calls could not be read");
+        assert!(is_plain(TOOL_CALL_TEMPLATE, &conversation));
+        conversation.tools = data::read_tools("tools", r#"[{"name": "f"}]"#).expect("tools");
+        assert!(
+            !is_plain(TOOL_CALL_TEMPLATE, &conversation)
+                && with_both_templates(TOOL_CALL_TEMPLATE).tool_call_format().tag.is_none()
+        );
+        assert!(
+            is_plain("{{ messages[0].content }}", &conversation),
+            "its calls could not be read"
+        );
     }
 
     #[test]
-    fn only_the_start_of_the_answer_opens_or_ends_a_thought() {
+    fn only_the_generation_prompt_opens_or_closes_reasoning() {
         for (start, expected) in [
             ("{% if add_generation_prompt %}A:{% endif %}", ("<think>", false, false)),
             ("{% if add_generation_prompt %}<think>\nOkay{% endif %}", ("<think>", true, false)),
@@ -508,30 +606,45 @@ mod tests {
             ("[THINK]\n", ("[THINK]", true, false)),
         ] {
             let template =
-                template(&format!("{{{{ messages[0].content }}}}{start}"), Purpose::Prompt);
-            let talk = vec![Message::new("user", "What is <think>")].into();
-            let found = template.preview(&talk, template.thought(|_| false)).expect(start).thought;
-            assert_eq!((found.open, found.is_open, found.is_over), expected, "{start}");
+                template(&format!("{{{{ messages[0].content }}}}{start}"), RenderPurpose::Prompt);
+            let conversation = vec![Message::new("user", "What is <think>")].into();
+            let reasoning = template
+                .preview(&conversation, template.reasoning_format(|_| false))
+                .expect(start)
+                .reasoning;
+            assert_eq!(
+                (reasoning.open, reasoning.is_open, reasoning.is_closed),
+                expected,
+                "{start}"
+            );
         }
     }
 
     #[test]
-    fn every_message_reaches_the_model_or_is_refused() {
-        let ask = |turn: &str, role| {
+    fn every_message_is_rendered_or_rejected() {
+        let render_turns = |turn: &str, role| {
             let template = format!("{{% for m in messages %}}{turn}{{% endfor %}}");
-            render_as(&template, role, Purpose::Prompt).unwrap_or_else(|error| error)
+            render_as(&template, role, RenderPurpose::Prompt).unwrap_or_else(|error| error)
         };
-        let any = "{{ m.role }}:{{ m.content }}";
-        let users = "{% if m.role == 'user' %}{{ m.content }}{% endif %}";
-        let two = "{% if m.role == 'user' %}Q{% else %}A{% endif %}{{ m.content }}";
+        let any_role = "{{ m.role }}:{{ m.content }}";
+        let user_only = "{% if m.role == 'user' %}{{ m.content }}{% endif %}";
+        let two_roles = "{% if m.role == 'user' %}Q{% else %}A{% endif %}{{ m.content }}";
         for (turn, role, expected) in [
-            (any, "developer", "system:<Be"),
-            (any, "tool", "tool:<Be"),
-            (users, "system", "`messages[0]` has the role `system`, and the model's chat template"),
-            (two, "assistant", "A<Be"),
-            (two, "User", "`messages[0]` has the role `User`, which the model's chat template"),
+            (any_role, "developer", "system:<Be"),
+            (any_role, "tool", "tool:<Be"),
+            (
+                user_only,
+                "system",
+                "`messages[0]` has the role `system`, and the model's chat template",
+            ),
+            (two_roles, "assistant", "A<Be"),
+            (
+                two_roles,
+                "User",
+                "`messages[0]` has the role `User`, which the model's chat template",
+            ),
         ] {
-            assert!(ask(turn, role).starts_with(expected), "{}", ask(turn, role));
+            assert!(render_turns(turn, role).starts_with(expected), "{}", render_turns(turn, role));
         }
     }
 }

@@ -1,45 +1,56 @@
-//! How a job learns from conversations and completions.
+//! Configures fine-tuning on conversations and prompt/completion pairs.
 
 use api_job::JobSpec;
-use data::{Marks, SEPARATOR, TextTokenizer, Tuning};
+use data::{DOCUMENT_SEPARATOR, FineTuningOptions, SpecialTokens, TextTokenizer};
 
 use crate::error::AlgorithmError;
-use crate::schema::setting;
+use crate::schema::read_hyperparameter;
 
-/// What ends an answer where tokens are bytes.
-const BYTE_ENDS: &[u32] = &[SEPARATOR as u32];
+/// The token that ends a response when the tokenizer works on raw bytes.
+const BYTE_END_TOKENS: &[u32] = &[DOCUMENT_SEPARATOR as u32];
 
-/// The job's rules for whole examples, unless it cuts them into windows. `context` is that of the model.
-pub(super) fn tuning<'a>(
+/// Returns the options for training on whole examples, or `None` if the job splits its data into
+/// fixed windows.
+pub(super) fn fine_tuning_options<'a>(
     spec: &JobSpec,
     tokenizer: &'a TextTokenizer,
-    mut marks: Marks<'a>,
-    context: usize,
-) -> Result<Option<Tuning<'a>>, AlgorithmError> {
-    // Jobs of releases without this hyperparameter must find the tokens of their checkpoints.
-    let counts_all = match setting::<Option<String>>(spec, "loss_on")?.as_deref() {
-        Some("answers") => false,
-        Some("all") => true,
-        _ => return Ok(None),
-    };
-    let length_max = match setting::<Option<usize>>(spec, "example_length")? {
-        None | Some(0) => setting(spec, "sequence_length")?,
-        Some(given) if given <= context => given,
-        Some(given) => {
+    mut special_tokens: SpecialTokens<'a>,
+    context_length: usize,
+) -> Result<Option<FineTuningOptions<'a>>, AlgorithmError> {
+    // Jobs that predate this hyperparameter use windows, so that their tokens still match their
+    // checkpoints.
+    let loss_on_all_tokens =
+        match read_hyperparameter::<Option<String>>(spec, "loss_on")?.as_deref() {
+            Some("answers") => false,
+            Some("all") => true,
+            _ => return Ok(None),
+        };
+
+    let max_length = match read_hyperparameter::<Option<usize>>(spec, "example_length")? {
+        None | Some(0) => read_hyperparameter(spec, "sequence_length")?,
+        Some(length) if length <= context_length => length,
+        Some(length) => {
             return Err(AlgorithmError::Hyperparameters(format!(
-                "hyperparameters.example_length = {given}, but the model has a context of {context} tokens"
+                "hyperparameters.example_length = {length}, but the model has a context of {context_length} tokens"
             )));
         }
     };
-    let if_longer = match spec.model {
-        _ if length_max < context => "raise hyperparameters.example_length",
+    let too_long_hint = match spec.model {
+        _ if max_length < context_length => "raise hyperparameters.example_length",
         None => "raise hyperparameters.sequence_length",
         Some(_) => "the model's context is not longer",
     };
-    if tokenizer.json().is_none() && marks.ends.is_empty() {
-        marks.ends = BYTE_ENDS;
+
+    if tokenizer.json().is_none() && special_tokens.ends.is_empty() {
+        special_tokens.ends = BYTE_END_TOKENS;
     }
-    Ok(Some(Tuning { tokenizer, marks, counts_all, length_max, if_longer }))
+    Ok(Some(FineTuningOptions {
+        tokenizer,
+        special_tokens,
+        loss_on_prompts: loss_on_all_tokens,
+        max_length,
+        overlength_hint: too_long_hint,
+    }))
 }
 
 #[cfg(test)]
@@ -47,265 +58,353 @@ mod tests {
     use std::collections::BTreeMap;
     use std::ops::Range;
 
-    use api_job::schema::Value;
+    use api_job::schema::HyperparameterValue;
     use burn::tensor::{Device, Int, Tensor};
-    use data::{BlockInput, LocalChannels, Microbatch, Packing};
+    use data::{BlockInput, LocalChannels, Microbatch, SequencePacking};
     use ops::{Mode, Sequences};
     use serde_json::json;
 
     use super::*;
-    use crate::algorithm::{Algorithm, Problem, Training};
+    use crate::algorithm::{Algorithm, NetworkProblem, TrainingTask};
     use crate::base::BASE_CHANNEL;
     use crate::descriptor::ModelDescriptor;
-    use crate::testing::{check_on_gpu, gradients, job, output, perturbed, safetensors};
+    use crate::testing::{
+        check_on_gpu, compute_gradients, forward_output, perturbed_params, resolved_job,
+        to_weight_file,
+    };
     use crate::transformer::Transformer;
     use crate::transformer::architecture::Architecture;
-    use crate::transformer::parameters::{NAME, Parameters};
+    use crate::transformer::parameters::{ALGORITHM_NAME, TransformerConfig};
     use crate::transformer::tests::{TINY, TINY_LLAMA, TINY_QWEN3};
 
-    /// Examples as their length, and the positions that count.
+    /// Each example is its length and the positions that contribute to the loss.
     const EXAMPLES: [(usize, Range<usize>); 4] = [(4, 2..4), (6, 1..5), (1, 0..1), (5, 4..5)];
 
-    fn packed(examples: &[(usize, Range<usize>)]) -> Microbatch {
-        let (mut tokens, mut targets, mut counted) = (Vec::new(), Vec::new(), Vec::new());
-        for (length, answer) in examples {
-            let token = |at: usize| ((at * at + length) % 11) as i64;
-            counted.extend(answer.clone().map(|at| tokens.len() + at));
-            targets.extend(answer.clone().map(|at| token(at + 1)));
+    fn packed_microbatch(examples: &[(usize, Range<usize>)]) -> Microbatch {
+        let mut tokens = Vec::new();
+        let mut targets = Vec::new();
+        let mut target_rows = Vec::new();
+        for (length, target_range) in examples {
+            let token = |position: usize| ((position * position + length) % 11) as i64;
+            target_rows.extend(target_range.clone().map(|position| tokens.len() + position));
+            targets.extend(target_range.clone().map(|position| token(position + 1)));
             tokens.extend((0..*length).map(token));
         }
+
         let ints = |ints: &[i64]| Tensor::<1, Int>::from_ints(ints, &Device::flex());
-        let sequences = Sequences::of_lengths(examples.iter().map(|(length, _)| *length));
+        let sequences = Sequences::from_lengths(examples.iter().map(|(length, _)| *length));
         Microbatch {
             input: BlockInput::Tokens(ints(&tokens).reshape([1, tokens.len()])),
             targets: ints(&targets),
             samples: 1,
             tokens: tokens.len() as u64,
-            packing: Some(Packing { sequences, counted: counted.into() }),
+            packing: Some(SequencePacking { sequences, loss_positions: target_rows.into() }),
         }
     }
 
     #[test]
-    fn a_packed_sample_has_the_loss_and_the_gradients_of_its_examples_alone() {
+    fn packing_preserves_loss_and_gradients() {
         for architecture in [TINY, TINY_LLAMA, TINY_QWEN3] {
-            let model = architecture.model(0.0);
-            let values = perturbed(&model, 0.2);
-            let (loss, found) = gradients(&model, &values, &packed(&EXAMPLES));
-            let (mut expected_loss, mut expected) = (0.0, vec![0.0; found.len()]);
+            let model = architecture.build_model(0.0);
+            let values = perturbed_params(&model, 0.2);
+            let (loss, actual) = compute_gradients(&model, &values, &packed_microbatch(&EXAMPLES));
+
+            let mut expected_loss = 0.0;
+            let mut expected = vec![0.0; actual.len()];
             for example in EXAMPLES {
-                let alone = packed(std::slice::from_ref(&example));
-                let own = gradients(&model, &values, &alone).1;
-                expected.iter_mut().zip(own).for_each(|(sum, own)| *sum += own);
-                // From all logits of a pass that knows nothing of packing.
-                let logits = output(&model, &values, alone.input, Mode::Evaluate);
+                let single_batch = packed_microbatch(std::slice::from_ref(&example));
+                let example_gradients = compute_gradients(&model, &values, &single_batch).1;
+                expected
+                    .iter_mut()
+                    .zip(example_gradients)
+                    .for_each(|(sum, gradient)| *sum += gradient);
+                // Compute the reference loss from a plain forward pass without packing.
+                let logits = forward_output(&model, &values, single_batch.input, Mode::Evaluate);
                 let logits = ops::tensor_into_vec(logits);
-                for (at, target) in example.1.zip(alone.targets.into_data().iter::<i64>()) {
-                    let row = &logits[at * 11..][..11];
+                for (position, target) in
+                    example.1.zip(single_batch.targets.into_data().iter::<i64>())
+                {
+                    let row = &logits[position * 11..][..11];
                     let total: f32 = row.iter().map(|logit| logit.exp()).sum();
                     expected_loss += f64::from(total.ln() - row[target as usize]);
                 }
             }
+
             assert!((loss - expected_loss).abs() < 1e-4, "{loss}, not {expected_loss}");
-            assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-4));
+            assert!(actual.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-4));
         }
     }
 
     #[test]
     fn a_gpu_keeps_packed_examples_apart() {
         for architecture in [TINY, TINY_QWEN3] {
-            let model = Architecture { layers: 1, ..architecture }.model(0.2);
-            check_on_gpu(&model, &perturbed(&model, 0.2), &packed(&EXAMPLES));
+            let model = Architecture { layers: 1, ..architecture }.build_model(0.2);
+            check_on_gpu(&model, &perturbed_params(&model, 0.2), &packed_microbatch(&EXAMPLES));
         }
     }
 
     /// Turns end with `$`, at which generation stops.
-    const PLAIN: &str = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}$ {% endfor %}\
+    const PLAIN_TEMPLATE: &str = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}$ {% endfor %}\
                          {% if add_generation_prompt %}a:{% endif %}";
-    /// Only the last turn keeps its thought.
-    const FORGETS: &str = "{% for m in messages %}{{ m.role[0] }}:{% if loop.last %}{{ m.content }}\
+    /// Only the last turn keeps its reasoning, the text before `|`.
+    const REASONING_STRIPPING_TEMPLATE: &str = "{% for m in messages %}{{ m.role[0] }}:{% if loop.last %}{{ m.content }}\
                            {% else %}{{ m.content.split('|')[-1] }}{% endif %}$ {% endfor %}\
                            {% if add_generation_prompt %}a:{% endif %}";
 
-    /// The problem of a model of bytes with this template. A setting without a value is one that the job lacks.
-    fn open(template: &str, rows: &str, sets: &[(&str, Option<Value>)]) -> Result<Problem, String> {
-        open_with_twin(template, rows, sets, b'$')
-    }
-
-    /// The same, and the byte `twin` has the weights of the end token.
-    fn open_with_twin(
+    /// Opens a job on a byte-level model with this template. An override of `None` removes the
+    /// hyperparameter.
+    fn open(
         template: &str,
         rows: &str,
-        sets: &[(&str, Option<Value>)],
-        twin: u8,
-    ) -> Result<Problem, String> {
+        overrides: &[(&str, Option<HyperparameterValue>)],
+    ) -> Result<NetworkProblem, String> {
+        open_with_duplicate_embedding(template, rows, overrides, b'$')
+    }
+
+    /// Opens a job on a byte-level model in which `duplicate_byte` has the same embedding as the
+    /// end token.
+    fn open_with_duplicate_embedding(
+        template: &str,
+        rows: &str,
+        overrides: &[(&str, Option<HyperparameterValue>)],
+        duplicate_byte: u8,
+    ) -> Result<NetworkProblem, String> {
         let folder = tempfile::tempdir().expect("a folder");
         let architecture = Architecture { vocabulary: 256, sequence_length: 64, ..TINY_LLAMA };
-        let parameters = Parameters {
+        let parameters = TransformerConfig {
             chat_template: Some(template.into()),
             end_tokens: vec![b'$'.into()],
-            ..Parameters::new(architecture, &TextTokenizer::bytes())
+            ..TransformerConfig::new(architecture, &TextTokenizer::byte_level())
         };
-        let (descriptor, model) =
-            (ModelDescriptor::new(NAME, &parameters), architecture.model(0.0));
+        let descriptor = ModelDescriptor::new(ALGORITHM_NAME, &parameters);
+        let model = architecture.build_model(0.0);
+
         let write = |name: &str, bytes: &[u8]| {
             std::fs::write(folder.path().join(name), bytes).expect("written");
             folder.path().join(name)
         };
         write("model.json", &serde_json::to_vec(&descriptor).expect("JSON"));
         // The embeddings come first.
-        let (mut values, at) =
-            (perturbed(&model, 0.1), |byte: u8| usize::from(byte) * architecture.width);
-        values.copy_within(at(b'$')..at(b'$' + 1), at(twin));
-        write("model.safetensors", &safetensors(&model, &values));
-        let (rows, mut given) = (write("a.jsonl", rows.as_bytes()), BTreeMap::new());
-        Transformer.adopt(&descriptor, &mut given).expect("it agrees");
-        let mut spec = job(&Transformer, &rows, "");
-        spec.hyperparameters = Transformer.schema().resolve(&given).expect("legal");
-        for (name, value) in sets {
+        let mut values = perturbed_params(&model, 0.1);
+        let embedding_offset = |byte: u8| usize::from(byte) * architecture.width;
+        values.copy_within(
+            embedding_offset(b'$')..embedding_offset(b'$' + 1),
+            embedding_offset(duplicate_byte),
+        );
+        write("model.safetensors", &to_weight_file(&model, &values));
+
+        let rows = write("a.jsonl", rows.as_bytes());
+        let mut hyperparameters = BTreeMap::new();
+        Transformer.inherit_hyperparameters(&descriptor, &mut hyperparameters).expect("it agrees");
+        let mut spec = resolved_job(&Transformer, &rows, "");
+        spec.hyperparameters = Transformer.schema().resolve(&hyperparameters).expect("legal");
+        for (name, value) in overrides {
             spec.hyperparameters.remove(*name);
             spec.hyperparameters.extend(value.clone().map(|value| (name.to_string(), value)));
         }
+
         let channels = LocalChannels::from([
             ("train".to_owned(), rows),
             (BASE_CHANNEL.to_owned(), folder.path().to_owned()),
         ]);
-        let opened = Transformer.open(&spec, &channels).map_err(|error| error.to_string())?;
-        let Training::Network(problem) = opened else { panic!("a network") };
+        let task = Transformer.open(&spec, &channels).map_err(|error| error.to_string())?;
+        let TrainingTask::Network(problem) = task else { panic!("a network") };
         Ok(problem)
     }
 
-    /// The passages of all samples, with the tokens that count in brackets.
-    fn learnt(problem: &Problem) -> Vec<String> {
-        let all: Vec<u64> = (0..problem.train.len()).collect();
-        let batch = problem.train.microbatch(&all, None).expect("its samples");
+    /// Returns every training sequence as text, with the loss targets in brackets.
+    fn annotate_targets(problem: &NetworkProblem) -> Vec<String> {
+        let sample_ids: Vec<u64> = (0..problem.train.len()).collect();
+        let batch = problem.train.microbatch(&sample_ids, None).expect("its samples");
         let BlockInput::Tokens(tokens) = batch.input else { panic!("tokens") };
-        let letters = |ids: Vec<i64>| ids.into_iter().map(|id| char::from(id as u8)).collect();
-        let tokens: Vec<char> = letters(tokens.into_data().iter().collect());
-        let targets: Vec<char> = letters(batch.targets.into_data().iter().collect());
-        let Packing { sequences, counted } = batch.packing.expect("packed");
-        let after = |row: usize| match counted.binary_search(&row) {
+        let to_chars = |ids: Vec<i64>| ids.into_iter().map(|id| char::from(id as u8)).collect();
+        let tokens: Vec<char> = to_chars(tokens.into_data().iter().collect());
+        let targets: Vec<char> = to_chars(batch.targets.into_data().iter().collect());
+
+        let SequencePacking { sequences, loss_positions: target_rows } =
+            batch.packing.expect("packed");
+        let next_token = |row: usize| match target_rows.binary_search(&row) {
             Ok(target) => format!("[{}]", targets[target]),
             Err(_) => tokens[row + 1].to_string(),
         };
         let text = |rows: Range<usize>| {
-            format!("{}{}", tokens[rows.start], rows.map(after).collect::<String>())
+            format!("{}{}", tokens[rows.start], rows.map(next_token).collect::<String>())
                 .replace("][", "")
         };
         sequences.ranges().map(text).collect()
     }
 
-    /// Messages in turn, the user's first.
+    /// Builds alternating user and assistant messages.
     fn messages(contents: &[&str]) -> serde_json::Value {
         let roles = ["user", "assistant"].into_iter().cycle();
         roles.zip(contents).map(|(role, text)| json!({"role": role, "content": text})).collect()
     }
 
     #[test]
-    fn the_loss_counts_each_answer_after_the_prompt_of_an_endpoint() {
-        let talk = json!({"messages": messages(&["1", "x|2", "3", "y|4", "5"])});
-        let mut weighted = talk.clone();
-        weighted["messages"][1]["weight"] = 0.into();
-        let mut rendered = talk.clone();
-        rendered["text"] = "u:1$ a:x|2$".into();
-        let answer = json!([{"role": "assistant", "content": "4"}]);
-        let lists = json!({"prompt": messages(&["1", "2", "3"]), "completion": answer});
-        let thinks = PLAIN.replace("%}a:{%", "%}a:?{%");
-        let twice = PLAIN.replace("a:{% endif", "a:{% else %}${% endif");
-        let endless = PLAIN.replace('$', "");
+    fn loss_covers_each_response_after_its_serving_prompt() {
+        let conversation = json!({"messages": messages(&["1", "x|2", "3", "y|4", "5"])});
+        let mut with_zero_weight = conversation.clone();
+        with_zero_weight["messages"][1]["weight"] = 0.into();
+        let mut with_text = conversation.clone();
+        with_text["text"] = "u:1$ a:x|2$".into();
+        let completion = json!([{"role": "assistant", "content": "4"}]);
+        let prompt_and_completion =
+            json!({"prompt": messages(&["1", "2", "3"]), "completion": completion});
+
+        let reasoning_template = PLAIN_TEMPLATE.replace("%}a:{%", "%}a:?{%");
+        let double_end_template = PLAIN_TEMPLATE.replace("a:{% endif", "a:{% else %}${% endif");
+        let no_end_template = PLAIN_TEMPLATE.replace('$', "");
+
         for (template, row, expected) in [
-            (PLAIN, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"][..]),
-            (PLAIN, &rendered, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
-            (&thinks, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
-            (&twice, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
-            (FORGETS, &talk, &["u:1$ a:2$ u:3$ a:[y|4$]", "u:1$ a:[x|2$]"]),
-            (&endless, &talk, &["u:1 a:x|2 u:3 a:[y|4 $]", "u:1 a:[x|2 $]"]),
-            (PLAIN, &weighted, &["u:1$ a:x|2$ u:3$ a:[y|4$]"]),
-            (PLAIN, &lists, &["u:1$ a:2$ u:3$ a:[4$]"]),
-            (PLAIN, &json!({"prompt": "1+1=", "completion": "2"}), &["1+1=[2$]"]),
+            (PLAIN_TEMPLATE, &conversation, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"][..]),
+            (PLAIN_TEMPLATE, &with_text, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
+            (&reasoning_template, &conversation, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
+            (&double_end_template, &conversation, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
+            (
+                REASONING_STRIPPING_TEMPLATE,
+                &conversation,
+                &["u:1$ a:2$ u:3$ a:[y|4$]", "u:1$ a:[x|2$]"],
+            ),
+            (&no_end_template, &conversation, &["u:1 a:x|2 u:3 a:[y|4 $]", "u:1 a:[x|2 $]"]),
+            (PLAIN_TEMPLATE, &with_zero_weight, &["u:1$ a:x|2$ u:3$ a:[y|4$]"]),
+            (PLAIN_TEMPLATE, &prompt_and_completion, &["u:1$ a:2$ u:3$ a:[4$]"]),
+            (PLAIN_TEMPLATE, &json!({"prompt": "1+1=", "completion": "2"}), &["1+1=[2$]"]),
         ] {
             let problem = open(template, &row.to_string(), &[]).expect("opens");
-            assert_eq!(learnt(&problem), expected, "{template}");
+            assert_eq!(annotate_targets(&problem), expected, "{template}");
         }
+
         let row = json!({"messages": messages(&["1", "2"])}).to_string();
-        let with = |value: Option<&str>| {
-            let sets = [("loss_on", value.map(|it| Value::Text(it.into())))];
-            open(PLAIN, &format!("{row}\n").repeat(9), &sets).expect("opens")
+        let open_with_loss_on = |value: Option<&str>| {
+            let overrides = [("loss_on", value.map(|it| HyperparameterValue::Text(it.into())))];
+            open(PLAIN_TEMPLATE, &format!("{row}\n").repeat(9), &overrides).expect("opens")
         };
-        assert_eq!(learnt(&with(Some("all")))[0], "u[:1$ a:2$ ]");
-        let joined = blake3::hash(["u:1$ a:2$ "; 9].join("\0").as_bytes()).to_hex();
-        for earlier in [with(None), with(Some("windows"))] {
-            assert!(!earlier.train.is_packed() && earlier.train.digest() == joined.as_str());
+        assert_eq!(annotate_targets(&open_with_loss_on(Some("all")))[0], "u[:1$ a:2$ ]");
+        let expected_digest = blake3::hash(["u:1$ a:2$ "; 9].join("\0").as_bytes()).to_hex();
+        for windowed_problem in [open_with_loss_on(None), open_with_loss_on(Some("windows"))] {
+            assert!(
+                !windowed_problem.train.is_packed()
+                    && windowed_problem.train.digest() == expected_digest.as_str()
+            );
         }
     }
 
     #[test]
-    fn what_is_not_learnt_is_named_with_its_line() {
-        let talk = |contents: &[&str]| json!({"messages": messages(contents)});
-        let with = |key: &str, value: &str| json!({"messages": messages(&["1", "2"]), key: value});
-        let cuts = PLAIN.replace("m.content", "m.content.split('|')[-1]");
-        let thinks = PLAIN.replace("%}a:{%", "%}a:<think>{%");
-        let mut greeting = talk(&["0", "1", "2", "3"]);
+    fn warns_about_unused_data_with_line_numbers() {
+        let conversation = |contents: &[&str]| json!({"messages": messages(contents)});
+        let with_extra_key =
+            |key: &str, value: &str| json!({"messages": messages(&["1", "2"]), key: value});
+        let truncating_template = PLAIN_TEMPLATE.replace("m.content", "m.content.split('|')[-1]");
+        let reasoning_template = PLAIN_TEMPLATE.replace("%}a:{%", "%}a:<think>{%");
+        let mut greeting = conversation(&["0", "1", "2", "3"]);
         greeting["messages"].as_array_mut().expect("a list").remove(0);
+
         for (template, row, loss_on, expected) in [
-            (FORGETS, talk(&["1", "x|2", "3", "y|4"]), "answers", ""),
-            (&thinks, talk(&["1", "<think>x</think>2"]), "answers", ""),
-            (PLAIN, with("id", "7"), "answers", ""),
-            (PLAIN, with("prompt", "1"), "answers", ""),
-            (&cuts, talk(&["1", "2|2"]), "answers", "cuts a part of an answer"),
-            (FORGETS, talk(&["1", "x|2", "3", "y|4"]), "all", "cuts a part of an answer"),
-            (&cuts, talk(&["1", "x|2 and so on"]), "windows", "cuts a part of an answer"),
-            (&thinks, talk(&["1", "2"]), "answers", "begins every answer with a thought"),
-            (PLAIN, greeting, "answers", "before the first message of the user"),
-            (PLAIN, talk(&["1", "2", "3"]), "answers", "after the last answer"),
-            (PLAIN, with("reasoning", "x"), "answers", "the key `reasoning` is not used"),
-            (PLAIN, with("rationale", "x"), "answers", "the key `rationale` is not used"),
+            (REASONING_STRIPPING_TEMPLATE, conversation(&["1", "x|2", "3", "y|4"]), "answers", ""),
+            (&reasoning_template, conversation(&["1", "<think>x</think>2"]), "answers", ""),
+            (PLAIN_TEMPLATE, with_extra_key("id", "7"), "answers", ""),
+            (PLAIN_TEMPLATE, with_extra_key("prompt", "1"), "answers", ""),
             (
-                PLAIN,
+                &truncating_template,
+                conversation(&["1", "2|2"]),
+                "answers",
+                "cuts a part of an answer",
+            ),
+            (
+                REASONING_STRIPPING_TEMPLATE,
+                conversation(&["1", "x|2", "3", "y|4"]),
+                "all",
+                "cuts a part of an answer",
+            ),
+            (
+                &truncating_template,
+                conversation(&["1", "x|2 and so on"]),
+                "windows",
+                "cuts a part of an answer",
+            ),
+            (
+                &reasoning_template,
+                conversation(&["1", "2"]),
+                "answers",
+                "begins every answer with a thought",
+            ),
+            (PLAIN_TEMPLATE, greeting, "answers", "before the first message of the user"),
+            (PLAIN_TEMPLATE, conversation(&["1", "2", "3"]), "answers", "after the last answer"),
+            (
+                PLAIN_TEMPLATE,
+                with_extra_key("reasoning", "x"),
+                "answers",
+                "the key `reasoning` is not used",
+            ),
+            (
+                PLAIN_TEMPLATE,
+                with_extra_key("rationale", "x"),
+                "answers",
+                "the key `rationale` is not used",
+            ),
+            (
+                PLAIN_TEMPLATE,
                 json!({"prompt": "1", "completion": "2", "label": false}),
                 "answers",
                 "`label`",
             ),
-            (PLAIN, json!({"prompt": "1", "completion": "2", "input": "3"}), "answers", "`input`"),
+            (
+                PLAIN_TEMPLATE,
+                json!({"prompt": "1", "completion": "2", "input": "3"}),
+                "answers",
+                "`input`",
+            ),
         ] {
-            let sets = [
-                ("loss_on", Some(Value::Text(loss_on.into()))),
-                ("sequence_length", Some(Value::Integer(8))),
+            let overrides = [
+                ("loss_on", Some(HyperparameterValue::Text(loss_on.into()))),
+                ("sequence_length", Some(HyperparameterValue::Integer(8))),
             ];
-            let problem = open(template, &row.to_string(), &sets).expect("opens");
-            let mut found = Training::Network(problem).reports().remove(0).warnings;
-            found.retain(|warning| warning.ends_with("a.jsonl line 1"));
-            assert_eq!(found.len(), usize::from(!expected.is_empty()), "{row}: {found:?}");
-            assert!(found.iter().all(|warning| warning.contains(expected)), "{found:?}");
+            let problem = open(template, &row.to_string(), &overrides).expect("opens");
+            let mut warnings = TrainingTask::Network(problem).reports().remove(0).warnings;
+            warnings.retain(|warning| warning.ends_with("a.jsonl line 1"));
+            assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{row}: {warnings:?}");
+            assert!(warnings.iter().all(|warning| warning.contains(expected)), "{warnings:?}");
         }
     }
 
     #[test]
-    fn lora_names_an_end_token_that_the_model_cannot_tell_from_others() {
+    fn lora_warns_about_an_untrained_end_token() {
         let row = json!({"messages": messages(&["1", "2"])}).to_string();
-        for (twin, rank, is_named) in [(b'#', 2, true), (b'#', 0, false), (b'$', 2, false)] {
-            let sets = [("lora_rank", Some(Value::Integer(rank)))];
-            let problem = open_with_twin(PLAIN, &row, &sets, twin).expect("opens");
-            let found = Training::Network(problem).reports().remove(0).warnings;
-            let names = |warning: &String| warning.contains("not been trained on the token `36`");
-            assert_eq!(found.iter().any(names), is_named, "{found:?}");
+        for (duplicate_byte, rank, expects_warning) in
+            [(b'#', 2, true), (b'#', 0, false), (b'$', 2, false)]
+        {
+            let overrides = [("lora_rank", Some(HyperparameterValue::Integer(rank)))];
+            let problem =
+                open_with_duplicate_embedding(PLAIN_TEMPLATE, &row, &overrides, duplicate_byte)
+                    .expect("opens");
+            let warnings = TrainingTask::Network(problem).reports().remove(0).warnings;
+            let mentions_token =
+                |warning: &String| warning.contains("not been trained on the token `36`");
+            assert_eq!(warnings.iter().any(mentions_token), expects_warning, "{warnings:?}");
         }
     }
 
     #[test]
-    fn an_example_that_cannot_be_learnt_is_named_with_its_line() {
-        let talk = |contents: &[&str]| json!({"messages": messages(contents)}).to_string();
-        let (good, knows_bots) = (talk(&["1", "2"]), format!("{PLAIN}{{# 'bot' #}}"));
+    fn invalid_examples_are_reported_with_line_numbers() {
+        let conversation = |contents: &[&str]| json!({"messages": messages(contents)}).to_string();
+        let valid_row = conversation(&["1", "2"]);
+        let bot_template = format!("{PLAIN_TEMPLATE}{{# 'bot' #}}");
         for (row, expected) in [
-            (talk(&["1"]), ": has no answer to learn"),
-            (talk(&["1", " "]), ": has an empty answer: message 2"),
-            (talk(&["1", &"2".repeat(20)]), " has 28 tokens, more than 16 tokens: raise hyper"),
-            (good.replace("assistant", "bot"), ": message 2 has the role `bot`"),
-            (good[..30].to_owned(), ": is not an object in JSON: it is cut off"),
-            (good.replace("content", "text"), ": `messages[0]` has"),
+            (conversation(&["1"]), ": has no answer to learn"),
+            (conversation(&["1", " "]), ": has an empty answer: message 2"),
+            (
+                conversation(&["1", &"2".repeat(20)]),
+                " has 28 tokens, more than 16 tokens: raise hyper",
+            ),
+            (valid_row.replace("assistant", "bot"), ": message 2 has the role `bot`"),
+            (valid_row[..30].to_owned(), ": is not an object in JSON: it is cut off"),
+            (valid_row.replace("content", "text"), ": `messages[0]` has"),
         ] {
-            for (line, rows) in [(1, format!("{row}\n{good}")), (3, format!("{good}\n\n{row}"))] {
-                let sets = [("example_length", Some(Value::Integer(16)))];
-                let error = open(&knows_bots, &rows, &sets).err().expect(expected);
+            for (line, rows) in
+                [(1, format!("{row}\n{valid_row}")), (3, format!("{valid_row}\n\n{row}"))]
+            {
+                let overrides = [("example_length", Some(HyperparameterValue::Integer(16)))];
+                let error = open(&bot_template, &rows, &overrides).err().expect(expected);
                 assert!(error.contains(&format!("a.jsonl line {line}{expected}")), "{error}");
             }
         }

@@ -1,4 +1,4 @@
-//! What the layers of a language model are made of.
+//! The supported model families, GPT-2 and Llama, and Llama's rotary position embeddings (RoPE).
 
 use std::f64::consts::TAU;
 use std::sync::{Mutex, PoisonError};
@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use ops::RotaryAngles;
 
-/// The angles of the first positions, for the last model and size of a head. All layers and steps need the same.
-static ANGLES: Mutex<Option<((Llama, usize), RotaryAngles)>> = Mutex::new(None);
+/// Caches the RoPE angles for the most recently used settings and head size. Every layer and step
+/// needs the same angles.
+static ROTARY_ANGLE_CACHE: Mutex<Option<((Llama, usize), RotaryAngles)>> = Mutex::new(None);
 
-/// Two ways to build a layer.
+/// Determines the structure of a transformer layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Family {
+pub(crate) enum ModelFamily {
     /// Layer norms, learned positions, GELU, and biases everywhere (Radford et al. 2019).
     #[default]
     Gpt2,
@@ -21,15 +22,15 @@ pub(crate) enum Family {
     Llama(Llama),
 }
 
-/// What differs between the models of the Llama family.
+/// The settings that vary between models in the Llama family.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Llama {
     /// Added to the mean square in norms.
     pub(crate) norm_epsilon: f64,
-    /// The slowest pair of features turns by about 1 / `rope_theta` per position.
+    /// The RoPE base. The slowest feature pair rotates by about `1 / rope_theta` per position.
     pub(crate) rope_theta: f64,
-    /// How the positions of a longer context than the first training's are told apart.
+    /// The RoPE scaling for contexts longer than the original training context.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rope_scaling: Option<RopeScaling>,
     /// Whether queries, keys and values have biases, as in Qwen2.
@@ -40,21 +41,21 @@ pub(crate) struct Llama {
     pub(crate) qk_norm: bool,
 }
 
-/// Llama 3's longer context: slow pairs of features turn `factor` times slower, and fast ones as
-/// before. The names are those of `transformers`.
+/// Llama 3's RoPE scaling: low frequencies are divided by `factor`, and high frequencies are
+/// unchanged. Field names match `transformers`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RopeScaling {
     pub(crate) factor: f64,
-    /// Pairs that turn less often than this in the original context are slow.
+    /// Pairs with fewer rotations than this over the original context count as low-frequency.
     pub(crate) low_freq_factor: f64,
-    /// Pairs that turn more often are fast.
+    /// Pairs with more rotations than this count as high-frequency.
     pub(crate) high_freq_factor: f64,
     /// The original context in tokens.
     pub(crate) original_max_position_embeddings: u32,
 }
 
 impl Default for Llama {
-    /// As Llama 2.
+    /// Returns Llama 2's settings.
     fn default() -> Self {
         Self {
             norm_epsilon: 1e-5,
@@ -66,13 +67,13 @@ impl Default for Llama {
     }
 }
 
-impl Family {
-    /// Whether norms and dense layers have biases.
+impl ModelFamily {
+    /// Returns whether norms and linear layers have biases.
     pub(super) fn has_biases(self) -> bool {
         self == Self::Gpt2
     }
 
-    /// Whether the dense layer of queries, keys and values has a bias.
+    /// Returns whether the QKV projection has a bias.
     pub(super) fn has_qkv_bias(self) -> bool {
         match self {
             Self::Gpt2 => true,
@@ -80,50 +81,60 @@ impl Family {
         }
     }
 
-    /// The epsilon of the norms of each head's queries and keys, if there are any.
-    pub(crate) fn qk_norm(self) -> Option<f32> {
+    /// Returns the epsilon of the per-head query and key norms, if the model has them.
+    pub(crate) fn qk_norm_epsilon(self) -> Option<f32> {
         match self {
             Self::Llama(llama) if llama.qk_norm => Some(llama.norm_epsilon as f32),
             _ => None,
         }
     }
 
-    /// How far the queries and keys at the first positions are turned, if the positions are rotary. `size`
-    /// is that of a head.
-    pub(super) fn angles(self, size: usize, positions: usize) -> Option<RotaryAngles> {
+    /// Returns the RoPE angles for the first `positions` positions, or `None` if the family does
+    /// not use RoPE.
+    pub(super) fn rotary_angles(self, head_size: usize, positions: usize) -> Option<RotaryAngles> {
         let Self::Llama(llama) = self else { return None };
-        let wanted = positions * (size / 2);
-        let mut kept = ANGLES.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.take_if(|(key, angles)| *key != (llama, size) || angles.len() < wanted);
-        let compute = || ((llama, size), llama.angles(size, positions.next_power_of_two()));
-        Some(kept.get_or_insert_with(compute).1.first(wanted))
+        let angle_count = positions * (head_size / 2);
+
+        let mut cache = ROTARY_ANGLE_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.take_if(|(key, angles)| *key != (llama, head_size) || angles.len() < angle_count);
+        let compute =
+            || ((llama, head_size), llama.compute_angles(head_size, positions.next_power_of_two()));
+        Some(cache.get_or_insert_with(compute).1.prefix(angle_count))
     }
 }
 
 impl Llama {
-    /// The angles of the first positions.
-    fn angles(&self, size: usize, positions: usize) -> RotaryAngles {
-        let speeds = self.speeds(size);
-        let turn = |position: usize| {
-            let angle = move |&speed: &f32| f64::from(speed * position as f32);
-            speeds.iter().map(angle).map(|angle| [libm::cos(angle) as f32, libm::sin(angle) as f32])
+    /// Computes the cosines and sines for the first `positions` positions.
+    fn compute_angles(&self, head_size: usize, positions: usize) -> RotaryAngles {
+        let frequencies = self.frequencies(head_size);
+        let cos_sin_at = |position: usize| {
+            let angle = move |&frequency: &f32| f64::from(frequency * position as f32);
+            frequencies
+                .iter()
+                .map(angle)
+                .map(|angle| [libm::cos(angle) as f32, libm::sin(angle) as f32])
         };
-        (0..positions).flat_map(turn).collect()
+        (0..positions).flat_map(cos_sin_at).collect()
     }
 
-    /// The angle per position of every pair of features of a head, in 32 bits as in `transformers`, so
-    /// that far positions have the same angles.
-    pub(super) fn speeds(&self, size: usize) -> Vec<f32> {
-        (0..size / 2).map(|pair| self.speed(2.0 * pair as f64 / size as f64) as f32).collect()
+    /// Returns each feature pair's rotation per position. Uses `f32`, as `transformers` does, so
+    /// that distant positions get the same angles.
+    pub(super) fn frequencies(&self, head_size: usize) -> Vec<f32> {
+        (0..head_size / 2)
+            .map(|pair| self.frequency(2.0 * pair as f64 / head_size as f64) as f32)
+            .collect()
     }
 
-    /// The angle per position of the pair at `place`, from 0 (the fastest) to 1.
-    fn speed(&self, place: f64) -> f64 {
-        let speed = libm::pow(self.rope_theta, -place);
-        let Some(scaling) = self.rope_scaling else { return speed };
-        let turns = f64::from(scaling.original_max_position_embeddings) * speed / TAU;
-        let (low, high) = (scaling.low_freq_factor, scaling.high_freq_factor);
-        let fast = ((turns - low) / (high - low)).clamp(0.0, 1.0);
-        speed * (fast + (1.0 - fast) / scaling.factor)
+    /// Returns the rotation per position for the pair at `pair_fraction`, which runs from 0
+    /// (fastest) to 1.
+    fn frequency(&self, pair_fraction: f64) -> f64 {
+        let frequency = libm::pow(self.rope_theta, -pair_fraction);
+        let Some(scaling) = self.rope_scaling else { return frequency };
+
+        let rotations = f64::from(scaling.original_max_position_embeddings) * frequency / TAU;
+        let low = scaling.low_freq_factor;
+        let high = scaling.high_freq_factor;
+        let unscaled_weight = ((rotations - low) / (high - low)).clamp(0.0, 1.0);
+        frequency * (unscaled_weight + (1.0 - unscaled_weight) / scaling.factor)
     }
 }

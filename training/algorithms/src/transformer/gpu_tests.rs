@@ -1,51 +1,71 @@
-//! Whole passes of the language model on the stand-in for a GPU, against the processor.
+//! Compares full language model passes on the mock GPU with the CPU.
 
 use cuda::Precision;
 
 use super::architecture::Architecture;
-use super::division_tests::check_division;
-use super::tests::{TINY, TINY_LLAMA, TINY_QWEN3, microbatch};
-use crate::parameters::Table;
-use crate::testing::{check_on_gpu, gradients, gradients_on, perturbed};
+use super::tensor_parallel_tests::check_sharded_gradients;
+use super::tests::{TINY, TINY_LLAMA, TINY_QWEN3, repeating_microbatch};
+use crate::parameters::ParamTable;
+use crate::testing::{check_on_gpu, compute_gradients, gradients_on_device, perturbed_params};
 use ops::{Device, TensorGroup};
 
-/// Both families, with tied and untied heads.
+/// Returns both families, each with tied and untied heads.
 fn architectures() -> [Architecture; 4] {
-    let other_head = |model: Architecture| Architecture { tied: !model.tied, layers: 1, ..model };
-    [TINY, TINY_LLAMA, other_head(TINY), other_head(TINY_LLAMA)]
+    let toggle_tying = |model: Architecture| Architecture { tied: !model.tied, layers: 1, ..model };
+    [TINY, TINY_LLAMA, toggle_tying(TINY), toggle_tying(TINY_LLAMA)]
 }
 
 #[test]
-fn a_gpu_finds_the_gradients_of_the_processor() {
+fn gpu_gradients_match_cpu() {
     for architecture in architectures() {
-        let model = architecture.model(0.2);
-        check_on_gpu(&model, &perturbed(&model, 0.2), &microbatch(architecture, 2));
+        let model = architecture.build_model(0.2);
+        check_on_gpu(
+            &model,
+            &perturbed_params(&model, 0.2),
+            &repeating_microbatch(architecture, 2),
+        );
     }
 }
 
 #[test]
-fn a_gpu_finds_nearly_the_same_gradients_in_bf16() {
-    let gpu = cuda::testing::gpu();
+fn bf16_gpu_gradients_are_close_to_cpu() {
+    let gpu = cuda::testing::mock_gpu();
     gpu.set_precision(Precision::Bf16);
+
     for (architecture, dropout) in [(TINY, 0.0), (TINY, 0.2), (TINY_LLAMA, 0.0), (TINY_QWEN3, 0.0)]
     {
-        let (model, batch) = (architecture.model(dropout), microbatch(architecture, 2));
-        let values = perturbed(&model, 0.2);
-        let (_, expected) = gradients(&model, &values, &batch);
-        let (_, found) =
-            gradients_on(Device::Gpu(gpu), &TensorGroup::alone(), &model, &values, &batch);
-        for entry in &Table::of(&model).entries {
-            let (found, expected) = (&found[entry.range.clone()], &expected[entry.range.clone()]);
-            let apart: f32 = found.iter().zip(expected).map(|(a, b)| (a - b).powi(2)).sum();
-            let error = (apart / expected.iter().map(|x| x * x).sum::<f32>()).sqrt();
-            assert!((1e-4..3e-2).contains(&error), "{}: {error}", entry.spec.name);
+        let model = architecture.build_model(dropout);
+        let batch = repeating_microbatch(architecture, 2);
+        let values = perturbed_params(&model, 0.2);
+        let (_, expected) = compute_gradients(&model, &values, &batch);
+        let (_, actual) = gradients_on_device(
+            Device::Gpu(gpu),
+            &TensorGroup::single_rank(),
+            &model,
+            &values,
+            &batch,
+        );
+
+        for entry in &ParamTable::from_model(&model).entries {
+            let actual = &actual[entry.range.clone()];
+            let expected = &expected[entry.range.clone()];
+            let squared_error: f32 =
+                actual.iter().zip(expected).map(|(a, b)| (a - b).powi(2)).sum();
+            let relative_error =
+                (squared_error / expected.iter().map(|x| x * x).sum::<f32>()).sqrt();
+            assert!(
+                (1e-4..3e-2).contains(&relative_error),
+                "{}: {relative_error}",
+                entry.spec.name
+            );
         }
     }
-    assert_eq!(ops::gpu::fallbacks(), 0);
+
+    assert_eq!(ops::gpu::fallback_count(), 0);
 }
 
 #[test]
-fn ranks_divide_the_matrices_on_a_gpu() {
-    check_division(Device::Gpu(cuda::testing::gpu()));
-    assert_eq!(ops::gpu::fallbacks(), 0);
+fn tensor_parallelism_works_on_gpu() {
+    check_sharded_gradients(Device::Gpu(cuda::testing::mock_gpu()));
+    assert_eq!(ops::gpu::fallback_count(), 0);
 }

@@ -1,38 +1,44 @@
-//! The forward pass of the language model as ONNX operators, over the weights of `transformers`.
+//! Expresses the language model's forward pass as an ONNX graph over weights in the `transformers`
+//! layout.
 
 use super::architecture::Architecture;
-use super::family::{Family, Llama};
-use crate::export::{FLOAT, Graph, INTEGER, Operand, Size, float, integer, integers};
+use super::family::{Llama, ModelFamily};
+use crate::export::{
+    Dimension, FLOAT, Graph, INT64, Operand, float_attribute, int_attribute, ints_attribute,
+};
 use Operand::{Floats, Integer, Integers, Named};
 use ops::{GELU_CUBE, GELU_SLOPE, LAYER_NORM_EPSILON};
 
-/// From tokens to the logits of what follows each of them.
-pub(super) fn graph(architecture: &Architecture) -> Graph {
-    let batch_and_sequence = [Size::chosen("batch"), Size::chosen("sequence")];
+/// Builds the graph that maps token IDs to next-token logits.
+pub(super) fn build_graph(architecture: &Architecture) -> Graph {
+    let batch_and_sequence = [Dimension::dynamic("batch"), Dimension::dynamic("sequence")];
     let mut graph = Graph::default();
-    let ids = graph.input("input_ids", INTEGER, &batch_and_sequence);
-    let (table, head) = match architecture.family {
-        Family::Gpt2 => ("transformer.wte.weight", "lm_head.weight"),
-        Family::Llama(_) => ("model.embed_tokens.weight", "lm_head.weight"),
+    let ids = graph.add_input("input_ids", INT64, &batch_and_sequence);
+    let (embedding_weight, head) = match architecture.family {
+        ModelFamily::Gpt2 => ("transformer.wte.weight", "lm_head.weight"),
+        ModelFamily::Llama(_) => ("model.embed_tokens.weight", "lm_head.weight"),
     };
-    let tokens = graph.apply("Gather", &[Named(table), Named(&ids)], &[]);
-    let length = graph.apply("Shape", &[Named(&ids)], &[integer("start", 1)]);
-    // 0 for the positions that a position may see, -∞ above the diagonal.
-    let square = [Named(&length), Named(&length)];
-    let square = graph.apply("Concat", &square, &[integer("axis", 0)]);
-    let mask = graph.apply("Expand", &[Floats(&[f32::NEG_INFINITY]), Named(&square)], &[]);
-    let mask = graph.apply("Trilu", &[Named(&mask), Integer(1)], &[integer("upper", 1)]);
+    let tokens = graph.add_node("Gather", &[Named(embedding_weight), Named(&ids)], &[]);
+    let length = graph.add_node("Shape", &[Named(&ids)], &[int_attribute("start", 1)]);
+
+    // The causal mask is -∞ above the diagonal and 0 elsewhere.
+    let mask_dims = [Named(&length), Named(&length)];
+    let mask_shape = graph.add_node("Concat", &mask_dims, &[int_attribute("axis", 0)]);
+    let mask = graph.add_node("Expand", &[Floats(&[f32::NEG_INFINITY]), Named(&mask_shape)], &[]);
+    let mask = graph.add_node("Trilu", &[Named(&mask), Integer(1)], &[int_attribute("upper", 1)]);
+
     let x = match architecture.family {
-        Family::Gpt2 => gpt2_layers(&mut graph, architecture, &tokens, [&length, &mask]),
-        Family::Llama(llama) => {
+        ModelFamily::Gpt2 => gpt2_layers(&mut graph, architecture, &tokens, [&length, &mask]),
+        ModelFamily::Llama(llama) => {
             llama_layers(&mut graph, architecture, llama, &tokens, [&length, &mask])
         }
     };
-    let head = if architecture.tied { table } else { head };
-    let head = graph.apply("Transpose", &[Named(head)], &[integers("perm", &[1, 0])]);
-    graph.apply("MatMul", &[Named(&x), Named(&head)], &[]);
+
+    let head = if architecture.tied { embedding_weight } else { head };
+    let head = graph.add_node("Transpose", &[Named(head)], &[ints_attribute("perm", &[1, 0])]);
+    graph.add_node("MatMul", &[Named(&x), Named(&head)], &[]);
     let [batch, sequence] = batch_and_sequence;
-    graph.output("logits", &[batch, sequence, Size::always(architecture.vocabulary)]);
+    graph.mark_output("logits", &[batch, sequence, Dimension::fixed(architecture.vocabulary)]);
     graph
 }
 
@@ -42,32 +48,41 @@ fn gpt2_layers(
     tokens: &str,
     [length, mask]: [&str; 2],
 ) -> String {
-    let table = [Named("transformer.wpe.weight"), Integers(&[0]), Named(length)];
-    let positions = graph.apply("Slice", &table, &[]);
-    let mut x = graph.apply("Add", &[Named(tokens), Named(&positions)], &[]);
-    let (heads, size) = (architecture.heads as i64, architecture.attention().size as i64);
+    let slice_inputs = [Named("transformer.wpe.weight"), Integers(&[0]), Named(length)];
+    let positions = graph.add_node("Slice", &slice_inputs, &[]);
+    let mut x = graph.add_node("Add", &[Named(tokens), Named(&positions)], &[]);
+
+    let heads = architecture.heads as i64;
+    let head_size = architecture.attention_heads().head_dim as i64;
     for index in 0..architecture.layers {
         let part = |part: &str| format!("transformer.h.{index}.{part}");
-        let normed = norm(graph, &part("ln_1"), &x);
-        let packed = dense(graph, &part("attn.c_attn"), &normed);
-        let shape = Integers(&[0, 0, 3, heads, size]);
-        let packed = graph.apply("Reshape", &[Named(&packed), shape], &[]);
-        // [query, key or value; batch; head; sequence; size]
-        let packed =
-            graph.apply("Transpose", &[Named(&packed)], &[integers("perm", &[2, 0, 3, 1, 4])]);
-        let mut take = |index| graph.apply("Gather", &[Named(&packed), Integer(index)], &[]);
-        let (queries, keys, values) = (take(0), take(1), take(2));
-        let keys = graph.apply("Transpose", &[Named(&keys)], &[integers("perm", &[0, 1, 3, 2])]);
-        let attended = attention(graph, architecture, [&queries, &keys, &values], mask);
-        let attended = dense(graph, &part("attn.c_proj"), &attended);
-        x = graph.apply("Add", &[Named(&x), Named(&attended)], &[]);
-        let normed = norm(graph, &part("ln_2"), &x);
-        let up = dense(graph, &part("mlp.c_fc"), &normed);
+        let normed = layer_norm(graph, &part("ln_1"), &x);
+        let qkv = gpt2_linear(graph, &part("attn.c_attn"), &normed);
+        let shape = Integers(&[0, 0, 3, heads, head_size]);
+        let qkv = graph.add_node("Reshape", &[Named(&qkv), shape], &[]);
+        // Shape: [query/key/value, batch, head, sequence, head_size]
+        let qkv = graph.add_node(
+            "Transpose",
+            &[Named(&qkv)],
+            &[ints_attribute("perm", &[2, 0, 3, 1, 4])],
+        );
+        let mut take = |index| graph.add_node("Gather", &[Named(&qkv), Integer(index)], &[]);
+        let queries = take(0);
+        let keys = take(1);
+        let values = take(2);
+        let keys =
+            graph.add_node("Transpose", &[Named(&keys)], &[ints_attribute("perm", &[0, 1, 3, 2])]);
+        let attention_output = attention(graph, architecture, [&queries, &keys, &values], mask);
+        let attention_output = gpt2_linear(graph, &part("attn.c_proj"), &attention_output);
+        x = graph.add_node("Add", &[Named(&x), Named(&attention_output)], &[]);
+
+        let normed = layer_norm(graph, &part("ln_2"), &x);
+        let up = gpt2_linear(graph, &part("mlp.c_fc"), &normed);
         let up = gelu(graph, &up);
-        let down = dense(graph, &part("mlp.c_proj"), &up);
-        x = graph.apply("Add", &[Named(&x), Named(&down)], &[]);
+        let down = gpt2_linear(graph, &part("mlp.c_proj"), &up);
+        x = graph.add_node("Add", &[Named(&x), Named(&down)], &[]);
     }
-    norm(graph, "transformer.ln_f", &x)
+    layer_norm(graph, "transformer.ln_f", &x)
 }
 
 fn llama_layers(
@@ -77,123 +92,147 @@ fn llama_layers(
     tokens: &str,
     [length, mask]: [&str; 2],
 ) -> String {
-    let heads = architecture.attention();
-    let [keys, group, size] = [heads.keys, heads.group(), heads.size].map(|count| count as i64);
-    // [sequence, size / 2]
-    let length = graph.apply("Squeeze", &[Named(length)], &[]);
-    let positions = graph.apply("Range", &[Integer(0), Named(&length), Integer(1)], &[]);
-    let positions = graph.apply("Cast", &[Named(&positions)], &[integer("to", FLOAT.into())]);
-    let positions = graph.apply("Unsqueeze", &[Named(&positions), Integers(&[1])], &[]);
-    let speeds = llama.speeds(heads.size);
-    let angles = graph.apply("Mul", &[Named(&positions), Floats(&speeds)], &[]);
-    let turns = ["Cos", "Sin"].map(|operator| graph.apply(operator, &[Named(&angles)], &[]));
+    let heads = architecture.attention_heads();
+    let [kv_heads, group_size, head_size] =
+        [heads.kv_heads, heads.group_size(), heads.head_dim].map(|count| count as i64);
+
+    // The RoPE angles have shape [sequence, head_size / 2].
+    let length = graph.add_node("Squeeze", &[Named(length)], &[]);
+    let positions = graph.add_node("Range", &[Integer(0), Named(&length), Integer(1)], &[]);
+    let positions =
+        graph.add_node("Cast", &[Named(&positions)], &[int_attribute("to", FLOAT.into())]);
+    let positions = graph.add_node("Unsqueeze", &[Named(&positions), Integers(&[1])], &[]);
+    let frequencies = llama.frequencies(heads.head_dim);
+    let angles = graph.add_node("Mul", &[Named(&positions), Floats(&frequencies)], &[]);
+    let cos_sin = ["Cos", "Sin"].map(|operator| graph.add_node(operator, &[Named(&angles)], &[]));
+
     let mut x = tokens.to_owned();
     for index in 0..architecture.layers {
         let part = |part: &str| format!("model.layers.{index}.{part}");
         let normed = rms_norm(graph, &part("input_layernorm"), &x, llama);
-        // [batch, key head, query heads of it, sequence, size]
-        let mut by_head = |name: &str, group: i64, norm: Option<&str>| {
-            let mut x = torch_dense(graph, &part(name), &normed);
+        // Shape: [batch, KV head, query head in its group, sequence, head_size]
+        let mut project_heads = |name: &str, group_size: i64, norm: Option<&str>| {
+            let mut x = torch_linear(graph, &part(name), &normed);
             if llama.qkv_bias {
                 let bias = part(name) + ".bias";
-                x = graph.apply("Add", &[Named(&x), Named(&bias)], &[]);
+                x = graph.add_node("Add", &[Named(&x), Named(&bias)], &[]);
             }
-            let shape = Integers(&[0, 0, keys, group, size]);
-            x = graph.apply("Reshape", &[Named(&x), shape], &[]);
+            let shape = Integers(&[0, 0, kv_heads, group_size, head_size]);
+            x = graph.add_node("Reshape", &[Named(&x), shape], &[]);
             if let Some(norm) = norm.filter(|_| llama.qk_norm) {
                 x = rms_norm(graph, &part(norm), &x, llama);
             }
-            graph.apply("Transpose", &[Named(&x)], &[integers("perm", &[0, 2, 3, 1, 4])])
+            graph.add_node("Transpose", &[Named(&x)], &[ints_attribute("perm", &[0, 2, 3, 1, 4])])
         };
-        let queries = by_head("self_attn.q_proj", group, Some("self_attn.q_norm"));
-        let keys = by_head("self_attn.k_proj", 1, Some("self_attn.k_norm"));
-        let values = by_head("self_attn.v_proj", 1, None);
-        let [queries, keys] = [queries, keys].map(|x| turned(graph, &x, &turns, size));
-        let keys = graph.apply("Transpose", &[Named(&keys)], &[integers("perm", &[0, 1, 2, 4, 3])]);
-        let attended = attention(graph, architecture, [&queries, &keys, &values], mask);
-        let attended = torch_dense(graph, &part("self_attn.o_proj"), &attended);
-        x = graph.apply("Add", &[Named(&x), Named(&attended)], &[]);
+
+        let queries = project_heads("self_attn.q_proj", group_size, Some("self_attn.q_norm"));
+        let keys = project_heads("self_attn.k_proj", 1, Some("self_attn.k_norm"));
+        let values = project_heads("self_attn.v_proj", 1, None);
+        let [queries, keys] = [queries, keys].map(|x| apply_rope(graph, &x, &cos_sin, head_size));
+        let keys = graph.add_node(
+            "Transpose",
+            &[Named(&keys)],
+            &[ints_attribute("perm", &[0, 1, 2, 4, 3])],
+        );
+        let attention_output = attention(graph, architecture, [&queries, &keys, &values], mask);
+        let attention_output = torch_linear(graph, &part("self_attn.o_proj"), &attention_output);
+        x = graph.add_node("Add", &[Named(&x), Named(&attention_output)], &[]);
+
         let normed = rms_norm(graph, &part("post_attention_layernorm"), &x, llama);
-        let gate = torch_dense(graph, &part("mlp.gate_proj"), &normed);
-        let share = graph.apply("Sigmoid", &[Named(&gate)], &[]);
-        let gate = graph.apply("Mul", &[Named(&gate), Named(&share)], &[]);
-        let up = torch_dense(graph, &part("mlp.up_proj"), &normed);
-        let up = graph.apply("Mul", &[Named(&gate), Named(&up)], &[]);
-        let down = torch_dense(graph, &part("mlp.down_proj"), &up);
-        x = graph.apply("Add", &[Named(&x), Named(&down)], &[]);
+        let gate = torch_linear(graph, &part("mlp.gate_proj"), &normed);
+        let sigmoid = graph.add_node("Sigmoid", &[Named(&gate)], &[]);
+        let gate = graph.add_node("Mul", &[Named(&gate), Named(&sigmoid)], &[]);
+        let up = torch_linear(graph, &part("mlp.up_proj"), &normed);
+        let up = graph.add_node("Mul", &[Named(&gate), Named(&up)], &[]);
+        let down = torch_linear(graph, &part("mlp.down_proj"), &up);
+        x = graph.add_node("Add", &[Named(&x), Named(&down)], &[]);
     }
     rms_norm(graph, "model.norm", &x, llama)
 }
 
-/// Queries or keys turned by the angles with these cosines and sines.
-fn turned(graph: &mut Graph, x: &str, [cosines, sines]: &[String; 2], size: i64) -> String {
-    let mut half = |from: i64| {
-        let range = [Integers(&[from]), Integers(&[from + size / 2]), Integers(&[4])];
-        graph.apply("Slice", &[&[Named(x)], range.as_slice()].concat(), &[])
+/// Rotates queries or keys by the angles with these cosines and sines.
+fn apply_rope(
+    graph: &mut Graph,
+    x: &str,
+    [cosines, sines]: &[String; 2],
+    head_size: i64,
+) -> String {
+    let mut half = |start: i64| {
+        let range = [Integers(&[start]), Integers(&[start + head_size / 2]), Integers(&[4])];
+        graph.add_node("Slice", &[&[Named(x)], range.as_slice()].concat(), &[])
     };
-    let (a, b) = (half(0), half(size / 2));
-    let mut product = |x: &str, by: &str| graph.apply("Mul", &[Named(x), Named(by)], &[]);
-    let (a_cosine, a_sine) = (product(&a, cosines), product(&a, sines));
-    let (b_cosine, b_sine) = (product(&b, cosines), product(&b, sines));
-    let first = graph.apply("Sub", &[Named(&a_cosine), Named(&b_sine)], &[]);
-    let second = graph.apply("Add", &[Named(&b_cosine), Named(&a_sine)], &[]);
-    graph.apply("Concat", &[Named(&first), Named(&second)], &[integer("axis", 4)])
+    let a = half(0);
+    let b = half(head_size / 2);
+
+    let mut product =
+        |x: &str, factor: &str| graph.add_node("Mul", &[Named(x), Named(factor)], &[]);
+    let a_cosine = product(&a, cosines);
+    let a_sine = product(&a, sines);
+    let b_cosine = product(&b, cosines);
+    let b_sine = product(&b, sines);
+    let first = graph.add_node("Sub", &[Named(&a_cosine), Named(&b_sine)], &[]);
+    let second = graph.add_node("Add", &[Named(&b_cosine), Named(&a_sine)], &[]);
+    graph.add_node("Concat", &[Named(&first), Named(&second)], &[int_attribute("axis", 4)])
 }
 
 fn rms_norm(graph: &mut Graph, name: &str, x: &str, llama: Llama) -> String {
-    let square = graph.apply("Mul", &[Named(x), Named(x)], &[]);
-    let mean = graph.apply("ReduceMean", &[Named(&square)], &[integers("axes", &[-1])]);
-    let mean = graph.apply("Add", &[Named(&mean), Floats(&[llama.norm_epsilon as f32])], &[]);
-    let root = graph.apply("Sqrt", &[Named(&mean)], &[]);
-    let x = graph.apply("Div", &[Named(x), Named(&root)], &[]);
-    graph.apply("Mul", &[Named(&x), Named(&format!("{name}.weight"))], &[])
+    let square = graph.add_node("Mul", &[Named(x), Named(x)], &[]);
+    let mean = graph.add_node("ReduceMean", &[Named(&square)], &[ints_attribute("axes", &[-1])]);
+    let mean = graph.add_node("Add", &[Named(&mean), Floats(&[llama.norm_epsilon as f32])], &[]);
+    let root = graph.add_node("Sqrt", &[Named(&mean)], &[]);
+    let x = graph.add_node("Div", &[Named(x), Named(&root)], &[]);
+    graph.add_node("Mul", &[Named(&x), Named(&format!("{name}.weight"))], &[])
 }
 
-/// A dense layer whose weight has outputs first, without its bias.
-fn torch_dense(graph: &mut Graph, name: &str, x: &str) -> String {
+/// Adds a linear layer with an `[outputs, inputs]` weight and no bias.
+fn torch_linear(graph: &mut Graph, name: &str, x: &str) -> String {
     let weight = format!("{name}.weight");
-    let weight = graph.apply("Transpose", &[Named(&weight)], &[integers("perm", &[1, 0])]);
-    graph.apply("MatMul", &[Named(x), Named(&weight)], &[])
+    let weight = graph.add_node("Transpose", &[Named(&weight)], &[ints_attribute("perm", &[1, 0])]);
+    graph.add_node("MatMul", &[Named(x), Named(&weight)], &[])
 }
 
-fn norm(graph: &mut Graph, name: &str, x: &str) -> String {
-    let (weight, bias) = (format!("{name}.weight"), format!("{name}.bias"));
+fn layer_norm(graph: &mut Graph, name: &str, x: &str) -> String {
+    let weight = format!("{name}.weight");
+    let bias = format!("{name}.bias");
     let inputs = [Named(x), Named(&weight), Named(&bias)];
-    graph.apply("LayerNormalization", &inputs, &[float("epsilon", LAYER_NORM_EPSILON)])
+    graph.add_node("LayerNormalization", &inputs, &[float_attribute("epsilon", LAYER_NORM_EPSILON)])
 }
 
-fn dense(graph: &mut Graph, name: &str, x: &str) -> String {
-    let (weight, bias) = (format!("{name}.weight"), format!("{name}.bias"));
-    let x = graph.apply("MatMul", &[Named(x), Named(&weight)], &[]);
-    graph.apply("Add", &[Named(&x), Named(&bias)], &[])
+fn gpt2_linear(graph: &mut Graph, name: &str, x: &str) -> String {
+    let weight = format!("{name}.weight");
+    let bias = format!("{name}.bias");
+    let x = graph.add_node("MatMul", &[Named(x), Named(&weight)], &[]);
+    graph.add_node("Add", &[Named(&x), Named(&bias)], &[])
 }
 
-/// Attention of every position over itself and those before it. Sequence and size are the last two
-/// dimensions of the inputs, for keys the other way round.
+/// Adds causal attention. The inputs end with the dimensions `[sequence, head_size]`, except for
+/// the keys, which are transposed.
 fn attention(
     graph: &mut Graph,
     architecture: &Architecture,
     [queries, keys, values]: [&str; 3],
     mask: &str,
 ) -> String {
-    let heads = architecture.attention();
-    let scores = graph.apply("MatMul", &[Named(queries), Named(keys)], &[]);
-    let scores = graph.apply("Mul", &[Named(&scores), Floats(&[heads.scale()])], &[]);
-    let scores = graph.apply("Add", &[Named(&scores), Named(mask)], &[]);
-    let weights = graph.apply("Softmax", &[Named(&scores)], &[integer("axis", -1)]);
-    let x = graph.apply("MatMul", &[Named(&weights), Named(values)], &[]);
-    let shape = Integers(&[0, heads.queries as i64, -1, heads.size as i64]);
-    let x = graph.apply("Reshape", &[Named(&x), shape], &[]);
-    let x = graph.apply("Transpose", &[Named(&x)], &[integers("perm", &[0, 2, 1, 3])]);
-    graph.apply("Reshape", &[Named(&x), Integers(&[0, 0, heads.width() as i64])], &[])
+    let heads = architecture.attention_heads();
+    let scores = graph.add_node("MatMul", &[Named(queries), Named(keys)], &[]);
+    let scores = graph.add_node("Mul", &[Named(&scores), Floats(&[heads.scale()])], &[]);
+    let scores = graph.add_node("Add", &[Named(&scores), Named(mask)], &[]);
+    let weights = graph.add_node("Softmax", &[Named(&scores)], &[int_attribute("axis", -1)]);
+    let x = graph.add_node("MatMul", &[Named(&weights), Named(values)], &[]);
+
+    let shape = Integers(&[0, heads.query_heads as i64, -1, heads.head_dim as i64]);
+    let x = graph.add_node("Reshape", &[Named(&x), shape], &[]);
+    let x = graph.add_node("Transpose", &[Named(&x)], &[ints_attribute("perm", &[0, 2, 1, 3])]);
+    graph.add_node("Reshape", &[Named(&x), Integers(&[0, 0, heads.query_width() as i64])], &[])
 }
 
-/// GELU's tanh form, x · sigmoid(2 · sqrt(2/π) · (x + 0.044715 · x³)): operator set 17 has none.
+/// Adds GELU's tanh approximation, x · sigmoid(2 · sqrt(2/π) · (x + 0.044715 · x³)), because opset
+/// 17 has no GELU operator.
 fn gelu(graph: &mut Graph, x: &str) -> String {
-    let cube = graph.apply("Pow", &[Named(x), Floats(&[3.0])], &[]);
-    let cube = graph.apply("Mul", &[Named(&cube), Floats(&[GELU_CUBE])], &[]);
-    let sum = graph.apply("Add", &[Named(x), Named(&cube)], &[]);
-    let sum = graph.apply("Mul", &[Named(&sum), Floats(&[GELU_SLOPE])], &[]);
-    let share = graph.apply("Sigmoid", &[Named(&sum)], &[]);
-    graph.apply("Mul", &[Named(x), Named(&share)], &[])
+    let cube = graph.add_node("Pow", &[Named(x), Floats(&[3.0])], &[]);
+    let cube = graph.add_node("Mul", &[Named(&cube), Floats(&[GELU_CUBE])], &[]);
+    let sum = graph.add_node("Add", &[Named(x), Named(&cube)], &[]);
+    let sum = graph.add_node("Mul", &[Named(&sum), Floats(&[GELU_SLOPE])], &[]);
+    let sigmoid = graph.add_node("Sigmoid", &[Named(&sum)], &[]);
+    graph.add_node("Mul", &[Named(x), Named(&sigmoid)], &[])
 }

@@ -1,14 +1,14 @@
-//! Where `transformers` keeps the parameters of a language model: for import and export.
+//! Maps Cohort's language model parameters to `transformers` tensors, for import and export.
 
 use crate::block::ParamSpec;
 use crate::transformer::architecture::Architecture;
-use crate::transformer::family::Family;
+use crate::transformer::family::ModelFamily;
 
-/// Every part of the model here, and what `transformers` calls it. Where that library has several
-/// layers for one of ours, their outputs lie side by side. `#` is the number of the layer.
-type Names = &'static [(&'static str, &'static [&'static str])];
+/// Maps each Cohort module name to its `transformers` names. Several names mean that Cohort fuses
+/// those layers by concatenating their outputs. `#` stands for the layer index.
+type NameMapping = &'static [(&'static str, &'static [&'static str])];
 
-const GPT2: Names = &[
+const GPT2_NAMES: NameMapping = &[
     ("embedding.tokens", &["transformer.wte"]),
     ("embedding.positions", &["transformer.wpe"]),
     ("attention.norm", &["transformer.h.#.ln_1"]),
@@ -21,7 +21,7 @@ const GPT2: Names = &[
     ("head.output", &["lm_head"]),
 ];
 
-const LLAMA: Names = &[
+const LLAMA_NAMES: NameMapping = &[
     ("embedding.tokens", &["model.embed_tokens"]),
     ("attention.norm", &["model.layers.#.input_layernorm"]),
     (
@@ -42,42 +42,53 @@ const LLAMA: Names = &[
     ("head.output", &["lm_head"]),
 ];
 
-/// The tensors of `transformers` that hold one parameter.
+/// The `transformers` tensors that make up one Cohort parameter.
 #[derive(Debug, PartialEq)]
-pub(super) struct Place {
-    /// Name and shape of each; one below the other they are the parameter.
+pub(super) struct TransformersLayout {
+    /// Each tensor's name and shape. Stacking their rows gives the parameter.
     pub(super) tensors: Vec<(String, Vec<usize>)>,
-    /// Whether they are the transpose of the matrix here.
+    /// Whether the tensors are transposed relative to Cohort's matrix.
     pub(super) transposed: bool,
 }
 
-/// Where a parameter of a model of this architecture is.
-pub(super) fn place(architecture: &Architecture, spec: &ParamSpec) -> Place {
-    let (owner, kind) = spec.name.rsplit_once('.').expect("a weight or a bias");
-    let (layer, part) = match owner.strip_prefix("layers.").and_then(|rest| rest.split_once('.')) {
-        Some(layer_and_part) => layer_and_part,
-        None => ("", owner),
-    };
-    let is_llama = architecture.family != Family::Gpt2;
-    let names = if is_llama { LLAMA } else { GPT2 };
-    let (_, names) = names.iter().find(|(ours, _)| *ours == part).expect("every part has names");
-    // GPT-2 keeps its other matrices inputs first, as they are here.
+/// Returns the `transformers` tensors that correspond to a parameter.
+pub(super) fn transformers_layout(
+    architecture: &Architecture,
+    spec: &ParamSpec,
+) -> TransformersLayout {
+    let (module_path, kind) = spec.name.rsplit_once('.').expect("a weight or a bias");
+    let (layer, part) =
+        match module_path.strip_prefix("layers.").and_then(|rest| rest.split_once('.')) {
+            Some(layer_and_part) => layer_and_part,
+            None => ("", module_path),
+        };
+
+    let is_llama = architecture.family != ModelFamily::Gpt2;
+    let names = if is_llama { LLAMA_NAMES } else { GPT2_NAMES };
+    let (_, names) =
+        names.iter().find(|(native_name, _)| *native_name == part).expect("every part has names");
+
+    // Apart from the head, GPT-2 stores matrices as `[inputs, outputs]`, as Cohort does.
     let is_outputs_first = part == "head.output" || (is_llama && part != "embedding.tokens");
     let transposed = is_outputs_first && spec.shape.len() == 2;
     let mut shape = spec.shape.clone();
     if transposed {
         shape.reverse();
     }
-    let heads = architecture.attention();
+
+    let heads = architecture.attention_heads();
     let rows = match (part, names.len()) {
         ("embedding.tokens" | "head.output", _) => vec![architecture.vocabulary],
         (_, 1) => vec![shape[0]],
         (_, 2) => vec![shape[0] / 2; 2],
-        _ => [heads.queries, heads.keys, heads.keys].map(|count| count * heads.size).to_vec(),
+        _ => [heads.query_heads, heads.kv_heads, heads.kv_heads]
+            .map(|count| count * heads.head_dim)
+            .to_vec(),
     };
+
     let tensor = |(name, rows): (&&str, usize)| {
         let shape = [&[rows], &shape[1..]].concat();
         (format!("{}.{kind}", name.replace('#', layer)), shape)
     };
-    Place { tensors: names.iter().zip(rows).map(tensor).collect(), transposed }
+    TransformersLayout { tensors: names.iter().zip(rows).map(tensor).collect(), transposed }
 }

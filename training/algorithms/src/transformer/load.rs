@@ -1,122 +1,133 @@
-//! Makes a model that the scheduler can drive from stored weights.
+//! Loads stored weights into an inference backend that the generation scheduler can drive.
 
-use inference::{Activation, Backend, Dense, Heads, Layer, LowRank, Model, Norm, Positions};
+use inference::{
+    Activation, Backend, Dense, HeadLayout, Layer, LoraPair, Model, Norm, PositionEncoding,
+};
 use ops::Device;
 
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
-use crate::parameters::Table;
-use crate::transformer::adapter::Dense as Role;
-use crate::transformer::family::Family;
-use crate::transformer::parameters::Parameters;
+use crate::parameters::ParamTable;
+use crate::transformer::adapter::LayerMatrix as Role;
+use crate::transformer::family::ModelFamily;
+use crate::transformer::parameters::TransformerConfig;
 use crate::weights::WeightFile;
 
-/// The model on `device`. Its adapters are numbered in the order of their names.
-pub(super) fn load(
-    parameters: &Parameters,
+/// Loads the model onto `device`. Adapters are indexed in name order.
+pub(super) fn load_backend(
+    parameters: &TransformerConfig,
     weights: &WeightFile,
     device: &Device,
 ) -> Result<Box<dyn Backend>, AlgorithmError> {
-    let table = Table::of(&parameters.architecture.model(0.0));
-    let model = Parts { parameters, weights, table: &table }.model()?;
-    weights.only(table.entries.iter().map(|entry| &entry.spec))?;
+    let table = ParamTable::from_model(&parameters.architecture.build_model(0.0));
+    let model = ModelLoader { parameters, weights, table: &table }.load_model()?;
+    weights.reject_unknown_tensors(table.entries.iter().map(|entry| &entry.spec))?;
     Ok(match device {
-        Device::Processor => model.backend(),
-        Device::Gpu(gpu) => model.on_gpu(*gpu),
+        Device::Cpu => model.into_cpu_backend(),
+        Device::Gpu(gpu) => model.into_gpu_backend(*gpu),
     })
 }
 
-/// Reads the parts of a model by their names.
-struct Parts<'a> {
-    parameters: &'a Parameters,
+/// Loads a model's components by parameter name.
+struct ModelLoader<'a> {
+    parameters: &'a TransformerConfig,
     weights: &'a WeightFile,
-    table: &'a Table,
+    table: &'a ParamTable,
 }
 
-impl Parts<'_> {
-    fn model(&self) -> Result<Model, AlgorithmError> {
+impl ModelLoader<'_> {
+    fn load_model(&self) -> Result<Model, AlgorithmError> {
         let architecture = self.parameters.architecture;
-        let ops::Heads { queries, keys, size } = architecture.attention();
-        let tokens = self.weights.table(self.weight("embedding.tokens"))?;
+        let ops::HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size } =
+            architecture.attention_heads();
+        let tokens = self.weights.read_embedding_table(self.weight_spec("embedding.tokens"))?;
         let (activation, positions) = match architecture.family {
-            Family::Gpt2 => {
-                let table = self.weights.values(self.weight("embedding.positions"))?;
-                (Activation::Gelu, Positions::Learned(table))
+            ModelFamily::Gpt2 => {
+                let table = self.weights.read_values(self.weight_spec("embedding.positions"))?;
+                (Activation::Gelu, PositionEncoding::Learned(table))
             }
-            Family::Llama(llama) => (Activation::SwiGlu, Positions::Rotary(llama.speeds(size))),
+            ModelFamily::Llama(llama) => {
+                (Activation::SwiGlu, PositionEncoding::Rotary(llama.frequencies(size)))
+            }
         };
         let head = if architecture.tied {
             vec![tokens.clone()]
         } else {
-            self.weights.matrices(self.weight("head.output"))?
+            self.weights.read_matrices(self.weight_spec("head.output"))?
         };
+
         Ok(Model {
-            window: architecture.sequence_length,
-            heads: Heads { queries, keys, size },
+            context_length: architecture.sequence_length,
+            heads: HeadLayout { query_heads: queries, kv_heads: keys, head_dim: size },
             activation,
-            tokens,
+            token_embeddings: tokens,
             positions,
             layers: (0..architecture.layers)
-                .map(|index| self.layer(index))
+                .map(|index| self.load_layer(index))
                 .collect::<Result<_, _>>()?,
-            norm: self.norm("head.norm")?,
-            head,
+            final_norm: self.load_norm("head.norm")?,
+            lm_head: head,
         })
     }
 
-    fn layer(&self, index: usize) -> Result<Layer, AlgorithmError> {
-        let norm = |part: &str| self.norm(&format!("layers.{index}.{part}"));
-        let head_norms = match self.parameters.architecture.family.qk_norm() {
+    fn load_layer(&self, index: usize) -> Result<Layer, AlgorithmError> {
+        let norm = |part: &str| self.load_norm(&format!("layers.{index}.{part}"));
+        let head_norms = match self.parameters.architecture.family.qk_norm_epsilon() {
             Some(_) => Some([norm("attention.query_norm")?, norm("attention.key_norm")?]),
             None => None,
         };
+
         Ok(Layer {
             attention_norm: norm("attention.norm")?,
-            qkv: self.dense(index, "attention.qkv", Role::Qkv)?,
+            qkv: self.load_dense(index, "attention.qkv", Role::Qkv)?,
             head_norms,
-            output: self.dense(index, "attention.output", Role::Output)?,
+            output: self.load_dense(index, "attention.output", Role::Output)?,
             mlp_norm: norm("mlp.norm")?,
-            up: self.dense(index, "mlp.up", Role::Up)?,
-            down: self.dense(index, "mlp.down", Role::Down)?,
+            up: self.load_dense(index, "mlp.up", Role::Up)?,
+            down: self.load_dense(index, "mlp.down", Role::Down)?,
         })
     }
 
-    fn dense(&self, layer: usize, part: &str, role: Role) -> Result<Dense, AlgorithmError> {
+    fn load_dense(&self, layer: usize, part: &str, role: Role) -> Result<Dense, AlgorithmError> {
         let mut adapters = Vec::new();
         for (name, adapter) in &self.parameters.adapters {
             let pairs = adapter.pairs(name, &self.parameters.architecture, layer);
-            let own = pairs.iter().filter(|pair| pair.dense == role).map(|pair| {
-                let (a, b) = (self.weights.matrices(&pair.a)?, self.weights.matrices(&pair.b)?);
-                Ok(LowRank { columns: pair.columns.clone(), a, b, scale: adapter.scale() })
+            let updates = pairs.iter().filter(|pair| pair.matrix == role).map(|pair| {
+                let a = self.weights.read_matrices(&pair.a)?;
+                let b = self.weights.read_matrices(&pair.b)?;
+                Ok(LoraPair { columns: pair.columns.clone(), a, b, scale: adapter.scale() })
             });
-            adapters.push(own.collect::<Result<_, AlgorithmError>>()?);
+            adapters.push(updates.collect::<Result<_, AlgorithmError>>()?);
         }
+
         let name = format!("layers.{layer}.{part}");
-        let matrices = self.weights.matrices(self.weight(&name))?;
-        Ok(Dense { matrices, bias: self.bias(&name)?, adapters })
+        let matrices = self.weights.read_matrices(self.weight_spec(&name))?;
+        Ok(Dense { matrices, bias: self.load_bias(&name)?, adapters })
     }
 
-    fn norm(&self, name: &str) -> Result<Norm, AlgorithmError> {
+    fn load_norm(&self, name: &str) -> Result<Norm, AlgorithmError> {
         let epsilon = match self.parameters.architecture.family {
-            Family::Gpt2 => ops::LAYER_NORM_EPSILON,
-            Family::Llama(llama) => llama.norm_epsilon as f32,
+            ModelFamily::Gpt2 => ops::LAYER_NORM_EPSILON,
+            ModelFamily::Llama(llama) => llama.norm_epsilon as f32,
         };
         Ok(Norm {
-            weight: self.weights.values(self.weight(name))?,
-            bias: self.bias(name)?,
+            weight: self.weights.read_values(self.weight_spec(name))?,
+            bias: self.load_bias(name)?,
             epsilon,
         })
     }
 
-    fn bias(&self, name: &str) -> Result<Option<Vec<f32>>, AlgorithmError> {
-        self.find(&format!("{name}.bias")).map(|spec| self.weights.values(spec)).transpose()
+    fn load_bias(&self, name: &str) -> Result<Option<Vec<f32>>, AlgorithmError> {
+        self.find_spec(&format!("{name}.bias"))
+            .map(|spec| self.weights.read_values(spec))
+            .transpose()
     }
 
-    fn weight(&self, name: &str) -> &ParamSpec {
-        self.find(&format!("{name}.weight")).expect("every part of the family has a weight")
+    fn weight_spec(&self, name: &str) -> &ParamSpec {
+        self.find_spec(&format!("{name}.weight")).expect("every part of the family has a weight")
     }
 
-    fn find(&self, name: &str) -> Option<&ParamSpec> {
+    fn find_spec(&self, name: &str) -> Option<&ParamSpec> {
         self.table.entries.iter().map(|entry| &entry.spec).find(|spec| spec.name == name)
     }
 }

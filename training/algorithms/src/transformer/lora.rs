@@ -1,29 +1,28 @@
-//! Jobs that train an adapter, and leave the weights of their model as they are.
+//! Configures LoRA jobs, which train an adapter and leave the base model's weights frozen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_job::schema::{Hyperparameter, Value};
+use api_job::schema::{Hyperparameter, HyperparameterValue};
 
-use super::adapter::{Adapter, RANK_MAX, Target};
+use super::adapter::{LoraConfig, LoraTarget, MAX_RANK};
 use super::architecture::Architecture;
 use super::blocks::{embedding, head, layer};
-use super::parameters::Parameters;
+use super::parameters::TransformerConfig;
 use crate::base::BaseModel;
 use crate::block::Model;
 use crate::error::AlgorithmError;
 use crate::schema::{float, integer, text};
 
-/// PEFT's word for all targets.
-pub(super) const ALL: &str = "all-linear";
-/// The name of a new adapter.
-const NEW: &str = "lora";
+/// PEFT's name for targeting every linear layer.
+pub(super) const ALL_LINEAR: &str = "all-linear";
+const NEW_ADAPTER_NAME: &str = "lora";
 
 pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
     [
         integer(
             "lora_rank",
             0,
-            (0, RANK_MAX as i64),
+            (0, MAX_RANK as i64),
             "Rank of a LoRA adapter that is trained instead of the weights of `[model] from`; 0: all \
              weights are trained.",
         ),
@@ -43,45 +42,48 @@ pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
         ),
         text(
             "lora_targets",
-            ALL,
+            ALL_LINEAR,
             "The linear layers that the adapter changes, by PEFT's names with commas: q_proj,v_proj.",
         ),
     ]
 }
 
 /// The adapter that a job trains.
-pub(super) struct Lora {
+pub(super) struct LoraTraining {
     name: String,
-    adapter: Adapter,
+    adapter: LoraConfig,
     dropout: f32,
 }
 
-impl Lora {
-    /// None if the job trains all weights of this model. Jobs of earlier releases have none of the hyperparameters.
-    pub(super) fn read(
-        given: &BTreeMap<String, Value>,
-        model: &Parameters,
+impl LoraTraining {
+    /// Returns `None` if the job trains all weights. Jobs from earlier releases lack the LoRA
+    /// hyperparameters.
+    pub(super) fn from_hyperparameters(
+        settings: &BTreeMap<String, HyperparameterValue>,
+        model: &TransformerConfig,
     ) -> Result<Option<Self>, AlgorithmError> {
-        let refuse = |message: String| Err(AlgorithmError::Hyperparameters(message));
+        let reject = |message: String| Err(AlgorithmError::Hyperparameters(message));
         let [rank, alpha, dropout] = ["lora_rank", "lora_alpha", "lora_dropout"].map(|name| {
-            match given.get(name) {
-                Some(Value::Integer(number)) => *number as f64,
-                Some(Value::Float(number)) => *number,
-                // The schema refuses others.
+            match settings.get(name) {
+                Some(HyperparameterValue::Integer(number)) => *number as f64,
+                Some(HyperparameterValue::Float(number)) => *number,
+                // The schema rejects other types.
                 _ => 0.0,
             }
         });
-        let words = given.get("lora_targets").map_or(ALL.into(), Value::to_string);
+        let target_names =
+            settings.get("lora_targets").map_or(ALL_LINEAR.into(), HyperparameterValue::to_string);
+
         if rank == 0.0 {
             if !model.adapters.is_empty() {
-                return refuse(
+                return reject(
                     "the model to start from has adapters, which would not fit its trained weights: set \
                      hyperparameters.lora_rank, or start from the result of `cluster adapt MODEL --merge NAME`"
                         .into(),
                 );
             }
-            if alpha != 0.0 || dropout != 0.0 || words != ALL {
-                return refuse(
+            if alpha != 0.0 || dropout != 0.0 || target_names != ALL_LINEAR {
+                return reject(
                     "lora_alpha, lora_dropout or lora_targets is set, but lora_rank = 0: set lora_rank, \
                      or leave them out to train all weights"
                         .into(),
@@ -89,63 +91,68 @@ impl Lora {
             }
             return Ok(None);
         }
-        let adapter = Adapter {
+
+        let adapter = LoraConfig {
             rank: rank as usize,
             alpha: if alpha == 0.0 { 2.0 * rank } else { alpha },
-            rslora: model.chosen_adapter().is_some_and(|(_, own)| own.rslora),
-            targets: targets(&words, &model.architecture)?,
+            rslora: model
+                .default_adapter_entry()
+                .is_some_and(|(_, existing_adapter)| existing_adapter.rslora),
+            targets: parse_targets(&target_names, &model.architecture)?,
         };
-        let name = match model.chosen_adapter() {
-            Some((name, own)) if *own != adapter => {
-                return refuse(format!(
+
+        let name = match model.default_adapter_entry() {
+            Some((name, existing_adapter)) if *existing_adapter != adapter => {
+                return reject(format!(
                     "the job trains the model's adapter `{name}` further, which has lora_rank = {}, \
                      lora_alpha = {} and lora_targets = \"{}\": leave these out, or start from the result \
                      of `cluster adapt MODEL --merge {name}`",
-                    own.rank,
-                    own.alpha,
-                    Target::list(&own.targets)
+                    existing_adapter.rank,
+                    existing_adapter.alpha,
+                    LoraTarget::join_names(&existing_adapter.targets)
                 ));
             }
             Some((name, _)) => name,
-            None if model.adapters.contains_key(NEW) => {
-                return refuse(format!(
-                    "a new adapter is called `{NEW}`, but the model to start from has one of that name: \
-                     start from the result of `cluster adapt MODEL --default {NEW}` or `--remove {NEW}`"
+            None if model.adapters.contains_key(NEW_ADAPTER_NAME) => {
+                return reject(format!(
+                    "a new adapter is called `{NEW_ADAPTER_NAME}`, but the model to start from has one of that name: \
+                     start from the result of `cluster adapt MODEL --default {NEW_ADAPTER_NAME}` or `--remove {NEW_ADAPTER_NAME}`"
                 ));
             }
-            None => NEW,
+            None => NEW_ADAPTER_NAME,
         };
+
         Ok(Some(Self { name: name.into(), adapter, dropout: dropout as f32 }))
     }
 
-    /// Gives a job the hyperparameters of the default adapter of the model that it starts from.
-    pub(super) fn adopt(
-        model: &Parameters,
-        given: &mut BTreeMap<String, Value>,
+    /// Fills in a job's LoRA hyperparameters from the base model's default adapter.
+    pub(super) fn inherit_hyperparameters(
+        model: &TransformerConfig,
+        settings: &mut BTreeMap<String, HyperparameterValue>,
     ) -> Result<(), AlgorithmError> {
-        if let Some((_, Adapter { rank, alpha, targets, .. })) = model.chosen_adapter() {
+        if let Some((_, LoraConfig { rank, alpha, targets, .. })) = model.default_adapter_entry() {
             for (name, value) in [
-                ("lora_rank", Value::Integer(*rank as i64)),
-                ("lora_alpha", Value::Float(*alpha)),
-                ("lora_targets", Value::Text(Target::list(targets))),
+                ("lora_rank", HyperparameterValue::Integer(*rank as i64)),
+                ("lora_alpha", HyperparameterValue::Float(*alpha)),
+                ("lora_targets", HyperparameterValue::Text(LoraTarget::join_names(targets))),
             ] {
-                given.entry(name.into()).or_insert(value);
+                settings.entry(name.into()).or_insert(value);
             }
         }
-        Self::read(given, model).map(drop)
+        Self::from_hyperparameters(settings, model).map(drop)
     }
 
-    /// What a job trains that starts from this model.
-    pub(super) fn describe(&self, model: &Parameters) -> String {
-        let which = if model.adapters.contains_key(&self.name) { "model's" } else { "new" };
-        format!("only the {which} adapter `{}`, of rank {}", self.name, self.adapter.rank)
+    /// Describes, for the user, what the job trains.
+    pub(super) fn describe(&self, model: &TransformerConfig) -> String {
+        let origin = if model.adapters.contains_key(&self.name) { "model's" } else { "new" };
+        format!("only the {origin} adapter `{}`, of rank {}", self.name, self.adapter.rank)
     }
 
-    /// The model with frozen weights.
-    pub(super) fn model(&self, architecture: Architecture, dropout: f32) -> Model {
+    /// Builds the model with frozen base weights and a trainable adapter.
+    pub(super) fn build_model(&self, architecture: Architecture, dropout: f32) -> Model {
         let mut blocks = vec![embedding(architecture, dropout).freeze(Vec::new())];
         blocks.extend((0..architecture.layers).map(|index| {
-            let adapter = self.adapter.layer(&self.name, &architecture, index, self.dropout);
+            let adapter = self.adapter.for_layer(&self.name, &architecture, index, self.dropout);
             let params = adapter.params();
             layer(architecture, index, dropout, Some(adapter)).freeze(params)
         }));
@@ -153,56 +160,74 @@ impl Lora {
         Model { blocks }
     }
 
-    /// Makes it the default adapter of the job's result, which is otherwise the model to start from.
+    /// Adds this adapter as the default of the job's output model, which is otherwise a copy of the
+    /// base model.
     pub(super) fn add_to(
         &self,
-        model: &mut Parameters,
+        model: &mut TransformerConfig,
         base: Option<&BaseModel>,
     ) -> Result<(), AlgorithmError> {
         let Some(base) = base else {
             let message = "lora_rank is set, but there is no model to adapt: set `[model] from`";
             return Err(AlgorithmError::Hyperparameters(message.into()));
         };
-        // The result gets copies of them.
-        model.adapter_params().iter().try_for_each(|spec| base.weights.values(spec).map(drop))?;
+
+        // Check that the existing adapters are readable, because they are copied to the output
+        // model.
+        model
+            .adapter_params()
+            .iter()
+            .try_for_each(|spec| base.weights.read_values(spec).map(drop))?;
         model.adapters.insert(self.name.clone(), self.adapter.clone());
         model.default_adapter = Some(self.name.clone());
         model.check_adapters().map_err(AlgorithmError::Hyperparameters)
     }
 
-    /// Its parameters in each layer.
-    pub(super) fn layer_size(&self, architecture: &Architecture) -> usize {
+    /// Returns the number of adapter parameters in each layer.
+    pub(super) fn params_per_layer(&self, architecture: &Architecture) -> usize {
         let pairs = self.adapter.pairs(&self.name, architecture, 0);
-        pairs.iter().map(|pair| pair.a.elements() + pair.b.elements()).sum()
+        pairs.iter().map(|pair| pair.a.element_count() + pair.b.element_count()).sum()
     }
 }
 
-/// As in PEFT, a word names the layers whose path ends with it.
-fn targets(words: &str, architecture: &Architecture) -> Result<BTreeSet<Target>, AlgorithmError> {
-    let all = Target::all(architecture.family);
-    let whole =
-        Adapter { rank: 1, alpha: 1.0, rslora: false, targets: all.iter().copied().collect() };
-    let pairs = whole.pairs(NEW, architecture, 0);
-    let mut found = BTreeSet::new();
-    // Lists as Python or JSON writes them are read, too.
-    let words = words.split(|c: char| ",[]\"'".contains(c) || c.is_whitespace());
-    for word in words.filter(|word| !word.is_empty()) {
-        let ending = format!(".{word}");
-        let named = pairs.iter().filter(|pair| word == ALL || pair.module.ends_with(&ending));
-        let named: Vec<Target> = named.map(|pair| pair.target).collect();
-        // A number would name a single layer.
-        if named.is_empty() || word.contains(|c: char| c.is_ascii_digit()) {
+/// Parses `lora_targets`. As in PEFT, each name matches the modules whose path ends with it.
+fn parse_targets(
+    target_names: &str,
+    architecture: &Architecture,
+) -> Result<BTreeSet<LoraTarget>, AlgorithmError> {
+    let supported_targets = LoraTarget::for_family(architecture.family);
+    let full_adapter = LoraConfig {
+        rank: 1,
+        alpha: 1.0,
+        rslora: false,
+        targets: supported_targets.iter().copied().collect(),
+    };
+    let pairs = full_adapter.pairs(NEW_ADAPTER_NAME, architecture, 0);
+
+    let mut selected_targets = BTreeSet::new();
+    // Python and JSON list syntax is accepted too.
+    let target_names = target_names.split(|c: char| ",[]\"'".contains(c) || c.is_whitespace());
+    for target_name in target_names.filter(|target_name| !target_name.is_empty()) {
+        let suffix = format!(".{target_name}");
+        let matches =
+            pairs.iter().filter(|pair| target_name == ALL_LINEAR || pair.module.ends_with(&suffix));
+        let matches: Vec<LoraTarget> = matches.map(|pair| pair.target).collect();
+        // A name with digits would select a single layer, which is not supported.
+        if matches.is_empty() || target_name.contains(|c: char| c.is_ascii_digit()) {
             return Err(AlgorithmError::Hyperparameters(format!(
-                "lora_targets names `{word}`, expected {ALL} or some of {}",
-                Target::list(all)
+                "lora_targets names `{target_name}`, expected {ALL_LINEAR} or some of {}",
+                LoraTarget::join_names(supported_targets)
             )));
         }
-        found.extend(named);
+        selected_targets.extend(matches);
     }
-    if found.is_empty() {
-        let message =
-            format!("lora_targets is empty, expected {ALL} or some of {}", Target::list(all));
+
+    if selected_targets.is_empty() {
+        let message = format!(
+            "lora_targets is empty, expected {ALL_LINEAR} or some of {}",
+            LoraTarget::join_names(supported_targets)
+        );
         return Err(AlgorithmError::Hyperparameters(message));
     }
-    Ok(found)
+    Ok(selected_targets)
 }

@@ -1,10 +1,10 @@
-//! `transformer`: a decoder-only language model in the manner of GPT-2 or Llama, trained on bytes or on
-//! the tokens of a `tokenizer.json`.
+//! The `transformer` algorithm: a decoder-only language model like GPT-2 or Llama, trained on raw
+//! bytes or with a `tokenizer.json`.
 
 mod adapter;
-mod adapting;
+mod adapter_editor;
+mod adapter_warnings;
 mod architecture;
-mod beside;
 mod blocks;
 pub(crate) mod chat;
 mod examples;
@@ -18,48 +18,50 @@ mod lora;
 mod parameters;
 mod peft;
 mod settings;
-mod special;
+mod special_tokens;
 mod tuning;
-mod untrained;
+mod untrained_tokens;
 pub(crate) mod writer;
 
-#[cfg(test)]
-mod division_tests;
 #[cfg(test)]
 mod gpu_tests;
 #[cfg(test)]
 mod load_tests;
+#[cfg(test)]
+mod tensor_parallel_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 
 use api_job::JobSpec;
-use api_job::schema::{AlgorithmSchema, Value};
+use api_job::schema::{AlgorithmSchema, HyperparameterValue};
 use ops::Device;
 
-use crate::algorithm::{Algorithm, Predictor, Problem, Training};
+use crate::algorithm::{Algorithm, NetworkProblem, Predictor, TrainingTask};
 use crate::base::{BASE_CHANNEL, BaseModel};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
-use crate::schema::setting;
+use crate::schema::read_hyperparameter;
 use crate::sizes::TransformerSizes;
 use crate::weights::WeightFile;
-pub use adapting::{Adapting, Loose};
-use chat::Purpose;
-pub use chat::{CallForm, Preview, Thought};
+pub use adapter_editor::{AdapterEditor, DetachedAdapter};
+use chat::RenderPurpose;
+pub use chat::{PromptPreview, ReasoningFormat, ToolCallFormat};
 use data::{
-    Channel, Conversation, DataError, Dataset, LocalChannels, Marks, Part, Render, TextLayout,
-    TextTokenizer, TokenDataset, open_text,
+    Channel, ChatRenderer, Conversation, DataError, Dataset, LocalChannels, RenderScope,
+    SpecialTokens, TextLayout, TextTokenizer, TokenDataset, open_text,
 };
 pub use import::check_config;
 pub(crate) use import::convert;
-use lora::Lora;
-use parameters::NAME;
+use lora::LoraTraining;
+use parameters::ALGORITHM_NAME;
 pub use peft::is_peft_folder;
-use settings::Setup;
-pub use writer::{Draft, Event, GenerateInputError, Reader, Writer};
+use settings::TransformerSetup;
+pub use writer::{
+    GenerateInputError, GenerationEvent, RequestPreprocessor, SequenceState, TextGenerator,
+};
 
 /// The algorithm `transformer`.
 pub(crate) struct Transformer;
@@ -69,88 +71,120 @@ impl Algorithm for Transformer {
         settings::schema()
     }
 
-    fn adopt(
+    fn inherit_hyperparameters(
         &self,
         model: &ModelDescriptor,
-        given: &mut BTreeMap<String, Value>,
+        hyperparameters: &mut BTreeMap<String, HyperparameterValue>,
     ) -> Result<(), AlgorithmError> {
-        tuning::adopt(model, given)
+        tuning::inherit_hyperparameters(model, hyperparameters)
     }
 
-    fn open(&self, spec: &JobSpec, channels: &LocalChannels) -> Result<Training, AlgorithmError> {
+    fn open(
+        &self,
+        spec: &JobSpec,
+        channels: &LocalChannels,
+    ) -> Result<TrainingTask, AlgorithmError> {
         let base = channels.get(BASE_CHANNEL).map(|folder| BaseModel::open(folder)).transpose()?;
         let setup = match &base {
-            Some(base) => Setup::of_model(spec, &base.descriptor)?,
-            None => Setup::read(spec)?,
+            Some(base) => TransformerSetup::from_base_model(spec, &base.descriptor)?,
+            None => TransformerSetup::from_spec(spec)?,
         };
-        let Setup { mut parameters, tokenizer, sequence_length, dropout, validation_fraction } =
-            setup;
+        let TransformerSetup {
+            mut parameters,
+            tokenizer,
+            sequence_length,
+            dropout,
+            validation_fraction,
+        } = setup;
         let architecture = parameters.architecture;
-        let lora = Lora::read(&spec.hyperparameters, &parameters)?;
-        let trained = lora.as_ref().map_or("all weights".into(), |lora| lora.describe(&parameters));
+
+        let lora = LoraTraining::from_hyperparameters(&spec.hyperparameters, &parameters)?;
+        let training_scope =
+            lora.as_ref().map_or("all weights".into(), |lora| lora.describe(&parameters));
         if let Some(lora) = &lora {
             lora.add_to(&mut parameters, base.as_ref())?;
         }
+
         let ranks = spec.parallel.tensor.get() as usize;
         let sizes = TransformerSizes::from(architecture);
         sizes
-            .check_division(ranks)
+            .check_tensor_parallel(ranks)
             .map_err(|error| AlgorithmError::Hyperparameters(error.to_string()))?;
-        // Jobs of releases without this hyperparameter must find the tokens of their checkpoints.
-        let is_joined = setting::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
-        // A model without special tokens has learnt from joined texts.
-        let is_marked = !is_joined
+
+        // Jobs that predate this hyperparameter use joined text, so that their tokens still match
+        // their checkpoints.
+        let joins_plain_text =
+            read_hyperparameter::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
+        // A model without special tokens was trained on joined text.
+        let uses_special_tokens = !joins_plain_text
             && tokenizer.json().is_some()
-            && (parameters.has_start || !parameters.end_tokens.is_empty());
-        if !is_marked || parameters.end_tokens.is_empty() {
-            parameters.stop_at(tokenizer.end_of_text());
+            && (parameters.adds_start_token || !parameters.end_tokens.is_empty());
+        if !uses_special_tokens || parameters.end_tokens.is_empty() {
+            parameters.add_end_token(tokenizer.end_of_text());
         }
-        let template = parameters.chat(&tokenizer, Purpose::Training);
+
+        let template = parameters.compile_chat_template(&tokenizer, RenderPurpose::Training);
         let render = template.map(|template| {
-            move |talk: &Conversation, part| match part {
-                Part::Whole => template.render(talk),
-                Part::First(count) => template.render_first(talk, count, false),
-                Part::Prompt(count) => template.render_first(talk, count, true),
+            move |conversation: &Conversation, part| match part {
+                RenderScope::Whole => template.render(conversation),
+                RenderScope::First(count) => template.render_prefix(conversation, count, false),
+                RenderScope::Prompt(count) => template.render_prefix(conversation, count, true),
             }
         });
-        let marks = Marks { start: parameters.start(), ends: &parameters.end_tokens };
+        let special_tokens =
+            SpecialTokens { start: parameters.prompt_start_token(), ends: &parameters.end_tokens };
         let layout = TextLayout {
-            texts_only: is_joined,
-            marks: is_marked.then_some(marks),
-            render: render.as_ref().map(|render| render as Render<'_>),
-            tuning: examples::tuning(spec, &tokenizer, marks, architecture.sequence_length)?,
+            texts_only: joins_plain_text,
+            special_tokens: uses_special_tokens.then_some(special_tokens),
+            render: render.as_ref().map(|render| render as ChatRenderer<'_>),
+            tuning: examples::fine_tuning_options(
+                spec,
+                &tokenizer,
+                special_tokens,
+                architecture.sequence_length,
+            )?,
         };
-        let open = |channel: Channel<'_>| {
+
+        let open_channel = |channel: Channel<'_>| {
             let data =
                 open_text(&channel, sequence_length, architecture.vocabulary, &tokenizer, layout)?;
             check_tokenizer(channel.name, &data, &tokenizer)?;
             Ok::<_, DataError>(data)
         };
-        let train = open(Channel::require(spec, channels, "train")?)?;
+        let train = open_channel(Channel::require(spec, channels, "train")?)?;
         let (mut train, validation) = match Channel::find(spec, channels, "validation") {
-            Some(channel) => (train, Some(open(channel)?)),
+            Some(channel) => (train, Some(open_channel(channel)?)),
             None => train.split(validation_fraction),
         };
+
         if base.is_some() {
-            train.note(format!("the job trains {trained}"));
-            tuning::doubts(spec, train.len())?.into_iter().for_each(|text| train.warn(text));
+            train.note(format!("the job trains {training_scope}"));
+            tuning::small_dataset_warnings(spec, train.len())?
+                .into_iter()
+                .for_each(|warning| train.warn(warning));
         }
         if let Some(base) = base.as_ref().filter(|_| lora.is_some()) {
-            let doubts = untrained::doubts(&parameters, &base.weights, &tokenizer, &train)?;
-            doubts.into_iter().for_each(|text| train.warn(text));
+            let warnings = untrained_tokens::untrained_token_warnings(
+                &parameters,
+                &base.weights,
+                &tokenizer,
+                &train,
+            )?;
+            warnings.into_iter().for_each(|warning| train.warn(warning));
         }
-        parameters.stop_at(train.separating_byte().filter(|_| !is_joined));
-        Ok(Training::Network(Problem {
+
+        parameters.add_end_token(train.separator_token().filter(|_| !joins_plain_text));
+        Ok(TrainingTask::Network(NetworkProblem {
             model: match &lora {
-                Some(lora) => lora.model(architecture, dropout),
-                None => architecture.model(dropout),
+                Some(lora) => lora.build_model(architecture, dropout),
+                None => architecture.build_model(dropout),
             },
             train: Box::new(train),
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
             descriptor: ModelDescriptor {
-                // The weights are still those that were published.
+                // A LoRA job leaves the published weights unchanged, so the source still applies.
                 source: lora.and(base.as_ref()).and_then(|base| base.descriptor.source.clone()),
-                ..ModelDescriptor::new(NAME, &parameters)
+                ..ModelDescriptor::new(ALGORITHM_NAME, &parameters)
             },
             base,
         }))
@@ -160,10 +194,13 @@ impl Algorithm for Transformer {
         &self,
         spec: &JobSpec,
     ) -> Result<Option<TransformerSizes>, AlgorithmError> {
-        let parameters = Setup::read(spec)?.parameters;
-        let lora = Lora::read(&spec.hyperparameters, &parameters)?;
-        let adapter = lora.map_or(0, |lora| lora.layer_size(&parameters.architecture));
-        Ok(Some(TransformerSizes { adapter, ..parameters.architecture.into() }))
+        let parameters = TransformerSetup::from_spec(spec)?.parameters;
+        let lora = LoraTraining::from_hyperparameters(&spec.hyperparameters, &parameters)?;
+        let adapter_params = lora.map_or(0, |lora| lora.params_per_layer(&parameters.architecture));
+        Ok(Some(TransformerSizes {
+            adapter_params_per_layer: adapter_params,
+            ..parameters.architecture.into()
+        }))
     }
 
     fn predictor(
@@ -172,7 +209,7 @@ impl Algorithm for Transformer {
         weights: &WeightFile,
         device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError> {
-        Ok(Box::new(Writer::load(descriptor, weights, device)?))
+        Ok(Box::new(TextGenerator::load(descriptor, weights, device)?))
     }
 
     fn export(
@@ -184,25 +221,26 @@ impl Algorithm for Transformer {
     }
 }
 
-/// Refuses a pack whose tokens come from another tokenizer than the job's: the same numbers would
-/// stand for other texts.
+/// Rejects a pre-tokenized dataset that was built with a different tokenizer, in which the same IDs
+/// would mean different text.
 fn check_tokenizer(
     channel: &str,
     data: &TokenDataset,
     expected: &TextTokenizer,
 ) -> Result<(), DataError> {
-    let found = data.tokenizer();
-    if found == expected.json().map(str::as_bytes) {
+    let actual = data.tokenizer();
+    if actual == expected.json().map(str::as_bytes) {
         return Ok(());
     }
-    let name = |json: Option<&[u8]>| match json {
+
+    let describe_tokenizer = |json: Option<&[u8]>| match json {
         Some(json) => format!("tokenizer.json {}", &blake3::hash(json).to_hex()[..12]),
         None => "bytes".to_owned(),
     };
     Err(DataError::Mismatch(format!(
         "channel `{channel}`: its tokens are {}, the job's are {}: set hyperparameters.tokenizer to \
          the file the pack was made with, or pack the text again with it",
-        name(found),
-        name(expected.json().map(str::as_bytes))
+        describe_tokenizer(actual),
+        describe_tokenizer(expected.json().map(str::as_bytes))
     )))
 }

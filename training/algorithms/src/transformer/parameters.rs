@@ -1,74 +1,78 @@
-//! What `model.json` says of a language model.
+//! A language model's configuration, as stored in `model.json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use data::TextTokenizer;
 use serde::{Deserialize, Serialize};
 
-use super::adapter::Adapter;
+use super::adapter::LoraConfig;
 use super::architecture::Architecture;
-use super::chat::{ChatTemplate, Purpose};
+use super::chat::{ChatTemplate, RenderPurpose};
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::shaping::Shaping;
+use crate::sampling_options::SamplingOptions;
 
 /// The value of `algorithm` in job.toml.
-pub(super) const NAME: &str = "transformer";
+pub(super) const ALGORITHM_NAME: &str = "transformer";
 
-/// What `model.json` holds under `parameters`.
+/// The `parameters` section of `model.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Parameters {
+pub(super) struct TransformerConfig {
     pub(super) architecture: Architecture,
-    /// The text of the tokenizer.json; absent: bytes.
+    /// The contents of `tokenizer.json`, or `None` for a byte-level model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tokenizer: Option<String>,
-    /// The Jinja template that makes a prompt of a conversation.
+    /// The Jinja template that turns a conversation into a prompt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) chat_template: Option<String>,
-    /// The one for conversations with tools, if that is another one.
+    /// The separate template for conversations with tools, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tool_template: Option<String>,
     /// The token that begins a text; templates call it `bos_token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) start_token: Option<u32>,
-    /// Whether every prompt begins with it.
+    /// Whether `start_token` is prepended to every prompt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) has_start: bool,
-    /// Tokens after which there is nothing more to say.
+    #[serde(rename = "has_start")]
+    pub(super) adds_start_token: bool,
+    /// The tokens that end generation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) end_tokens: Vec<u32>,
-    /// The token with which other software fills up a batch.
+    /// The token that other frameworks use to pad batches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) pad_token: Option<u32>,
-    /// The special tokens as the tokenizer's settings name them, such as `unk_token`; empty: it has none.
+    /// The special tokens by their names in the tokenizer config, such as `unk_token`. Empty if
+    /// there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) named_tokens: BTreeMap<String, String>,
-    /// For requests without one.
+    /// The default temperature for requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) temperature: Option<f32>,
-    /// For requests without one.
+    /// The default `top_k` for requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) top_k: Option<u32>,
-    /// For requests without them.
-    #[serde(default, skip_serializing_if = "Shaping::is_empty")]
-    pub(super) shaping: Shaping,
-    /// Whether other software has trained it first.
+    /// The default penalties and nucleus sampling settings for requests.
+    #[serde(default, skip_serializing_if = "SamplingOptions::is_empty")]
+    #[serde(rename = "shaping")]
+    pub(super) sampling_options: SamplingOptions,
+    /// Whether the model was originally trained in another framework.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_imported: bool,
-    /// Its adapters by name.
+    /// The model's adapters by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) adapters: BTreeMap<String, Adapter>,
-    /// The one for requests that name none.
+    pub(super) adapters: BTreeMap<String, LoraConfig>,
+    /// The adapter for requests that do not select one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) default_adapter: Option<String>,
-    /// Names of adapters that earlier versions had. A request with one must not get the answer of another adapter.
+    /// The adapters that earlier versions had. A request for one of them must not be served by a
+    /// different adapter.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) removed_adapters: BTreeSet<String>,
 }
 
-impl Parameters {
-    /// Of a model without special tokens.
+impl TransformerConfig {
+    /// Creates the configuration for a model without special tokens.
     pub(super) fn new(architecture: Architecture, tokenizer: &TextTokenizer) -> Self {
         Self {
             architecture,
@@ -76,13 +80,13 @@ impl Parameters {
             chat_template: None,
             tool_template: None,
             start_token: None,
-            has_start: false,
+            adds_start_token: false,
             end_tokens: Vec::new(),
             pad_token: None,
             named_tokens: BTreeMap::new(),
             temperature: None,
             top_k: None,
-            shaping: Shaping::default(),
+            sampling_options: SamplingOptions::default(),
             is_imported: false,
             adapters: BTreeMap::new(),
             default_adapter: None,
@@ -90,67 +94,87 @@ impl Parameters {
         }
     }
 
-    /// The token before every prompt that is a text.
-    pub(super) fn start(&self) -> Option<u32> {
-        self.start_token.filter(|_| self.has_start)
+    /// Returns the token prepended to every text prompt, if any.
+    pub(super) fn prompt_start_token(&self) -> Option<u32> {
+        self.start_token.filter(|_| self.adds_start_token)
     }
 
     /// Makes generation stop at this token, too.
-    pub(super) fn stop_at(&mut self, token: Option<u32>) {
-        let new = token.filter(|token| !self.end_tokens.contains(token));
-        self.end_tokens.extend(new);
+    pub(super) fn add_end_token(&mut self, token: Option<u32>) {
+        let new_token = token.filter(|token| !self.end_tokens.contains(token));
+        self.end_tokens.extend(new_token);
     }
 
-    /// The special tokens by the names that templates and `transformers` have for them.
-    pub(super) fn names(&self, tokenizer: &TextTokenizer) -> BTreeMap<String, String> {
+    /// Returns the special tokens, keyed by the names that templates and `transformers` use.
+    pub(super) fn special_token_names(
+        &self,
+        tokenizer: &TextTokenizer,
+    ) -> BTreeMap<String, String> {
         let mut names = self.named_tokens.clone();
-        let end = self.end_tokens.first().copied();
-        for (name, id) in [("bos_token", self.start_token), ("eos_token", end)] {
-            let token = id.and_then(|id| tokenizer.token(id));
+        let end_token = self.end_tokens.first().copied();
+        for (name, id) in [("bos_token", self.start_token), ("eos_token", end_token)] {
+            let token = id.and_then(|id| tokenizer.id_to_token(id));
             names.entry(name.into()).or_insert(token.unwrap_or_default());
         }
         names
     }
 
-    /// Its chat template, if it has one.
-    pub(super) fn chat(&self, tokenizer: &TextTokenizer, purpose: Purpose) -> Option<ChatTemplate> {
-        let read = |source: &String| ChatTemplate::new(source, self.names(tokenizer), purpose);
-        Some(read(self.chat_template.as_ref()?).with_tools(self.tool_template.as_ref().map(read)))
+    /// Compiles the chat template, if the model has one.
+    pub(super) fn compile_chat_template(
+        &self,
+        tokenizer: &TextTokenizer,
+        purpose: RenderPurpose,
+    ) -> Option<ChatTemplate> {
+        let compile = |source: &String| {
+            ChatTemplate::new(source, self.special_token_names(tokenizer), purpose)
+        };
+        Some(
+            compile(self.chat_template.as_ref()?)
+                .with_tool_template(self.tool_template.as_ref().map(compile)),
+        )
     }
 
-    /// The special token with which the template ends an answer. Often no setting names it.
+    /// Returns the special token with which the template ends an assistant turn. Config files often
+    /// omit it.
     fn end_of_turn(&self, tokenizer: &TextTokenizer) -> Option<u32> {
-        let after = self.chat(tokenizer, Purpose::Training)?.after_answer()?;
-        let after = after.trim_start();
+        let suffix =
+            self.compile_chat_template(tokenizer, RenderPurpose::Training)?.assistant_suffix()?;
+        let suffix = suffix.trim_start();
         let tokens =
-            tokenizer.added().into_iter().filter(|token| after.starts_with(token.as_str()));
-        tokenizer.id(&tokens.max_by_key(String::len)?).filter(|&id| tokenizer.is_special(id))
+            tokenizer.added_tokens().into_iter().filter(|token| suffix.starts_with(token.as_str()));
+        tokenizer
+            .token_to_id(&tokens.max_by_key(String::len)?)
+            .filter(|&id| tokenizer.is_special(id))
     }
 
     /// Reads and checks `model.json`.
-    pub(super) fn read(
+    pub(super) fn from_descriptor(
         descriptor: &ModelDescriptor,
     ) -> Result<(Self, TextTokenizer), AlgorithmError> {
-        let mut parameters: Self = descriptor.read(NAME)?;
+        let mut parameters: Self = descriptor.parse_parameters(ALGORITHM_NAME)?;
         let architecture = parameters.architecture;
-        architecture.checked().map_err(AlgorithmError::descriptor)?;
+        architecture.validate().map_err(AlgorithmError::descriptor)?;
         parameters.check_adapters().map_err(AlgorithmError::descriptor)?;
+
         let tokenizer = match &parameters.tokenizer {
-            None => TextTokenizer::bytes(),
+            None => TextTokenizer::byte_level(),
             Some(json) => TextTokenizer::from_json(json).map_err(AlgorithmError::descriptor)?,
         };
-        let (least, given) = (tokenizer.vocabulary(), architecture.vocabulary);
-        if given < least {
+        let tokenizer_size = tokenizer.vocabulary_size();
+        let model_vocabulary = architecture.vocabulary;
+        if model_vocabulary < tokenizer_size {
             return Err(AlgorithmError::descriptor(format!(
-                "vocabulary {given} is less than the tokenizer's {least}"
+                "vocabulary {model_vocabulary} is less than the tokenizer's {tokenizer_size}"
             )));
         }
-        // Small models often keep the default of their class, which is no token of theirs.
-        let exists = |token: &u32| (*token as usize) < least;
+
+        // Drop out-of-range IDs. Small models often keep their model class's default IDs, which are
+        // outside their vocabulary.
+        let exists = |token: &u32| (*token as usize) < tokenizer_size;
         parameters.end_tokens.retain(exists);
         parameters.pad_token = parameters.pad_token.filter(exists);
         parameters.start_token = parameters.start_token.filter(exists);
-        parameters.stop_at(parameters.end_of_turn(&tokenizer));
+        parameters.add_end_token(parameters.end_of_turn(&tokenizer));
         Ok((parameters, tokenizer))
     }
 }

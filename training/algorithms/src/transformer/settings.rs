@@ -1,4 +1,4 @@
-//! The transformer's schema, and a job's hyperparameters as sizes.
+//! Defines the transformer's hyperparameter schema and parses a job's hyperparameters.
 
 use api_job::JobSpec;
 use api_job::schema::{AlgorithmSchema, ChannelSchema};
@@ -7,24 +7,24 @@ use crate::base::BASE_CHANNEL;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::schema::{
-    boolean, channels, choice, classification_metrics, float, integer, optimizer_hyperparameters,
-    setting, text, validation_fraction,
+    boolean, choice, classification_metrics, float, integer, optimizer_hyperparameters,
+    read_hyperparameter, text, train_and_validation_channels, validation_fraction,
 };
 use crate::transformer::architecture::Architecture;
-use crate::transformer::family::{Family, Llama};
+use crate::transformer::family::{Llama, ModelFamily};
 use crate::transformer::lora;
-use crate::transformer::parameters::{NAME, Parameters};
-use crate::transformer::tuning::adopt;
+use crate::transformer::parameters::{ALGORITHM_NAME, TransformerConfig};
+use crate::transformer::tuning::inherit_hyperparameters;
 use data::{TextTokenizer, open_tokenizer};
 
-/// Largest vocabulary: larger than that of every published tokenizer, and its table still fits into
-/// the memory of a laptop.
-const VOCABULARY_MAX: i64 = 1 << 20;
+/// Larger than the vocabulary of any published tokenizer, yet the embedding table still fits in a
+/// laptop's memory.
+const MAX_VOCABULARY_SIZE: i64 = 1 << 20;
 
-/// The schema.
+/// Returns the transformer's hyperparameters, channels and metrics.
 pub(super) fn schema() -> AlgorithmSchema {
     let mut hyperparameters = vec![
-        integer("layers", 4, (1, Architecture::LAYERS_MAX as i64), "Transformer layers."),
+        integer("layers", 4, (1, Architecture::MAX_LAYERS as i64), "Transformer layers."),
         integer("width", 128, (1, 65_536), "Features per position; a multiple of heads."),
         integer("heads", 4, (1, 1024), "Attention heads per layer."),
         integer("sequence_length", 128, (2, 1 << 20), "Tokens of context."),
@@ -32,8 +32,8 @@ pub(super) fn schema() -> AlgorithmSchema {
         integer(
             "vocabulary",
             0,
-            (0, VOCABULARY_MAX),
-            "Different tokens; 0: 256 for bytes, else the tokenizer's number.",
+            (0, MAX_VOCABULARY_SIZE),
+            "Vocabulary size; 0: 256 for bytes, else the tokenizer's size.",
         ),
         choice(
             "family",
@@ -50,14 +50,14 @@ pub(super) fn schema() -> AlgorithmSchema {
         integer(
             "head_size",
             0,
-            (0, Architecture::HEAD_SIZE_MAX as i64),
+            (0, Architecture::MAX_HEAD_SIZE as i64),
             "llama and qwen3: features of each attention head; 0: width / heads.",
         ),
         integer(
             "mlp_width",
             0,
             (0, 1 << 20),
-            "Features inside the perceptron; 0: 4 · width, with llama 8/3 · width.",
+            "Hidden size of the MLP; 0: 4 · width, with llama 8/3 · width.",
         ),
         boolean("tied", false, "Whether the token embeddings are also the weights of the output."),
         text("tokenizer", "", "Path of a tokenizer.json; empty: every byte is a token."),
@@ -84,7 +84,8 @@ pub(super) fn schema() -> AlgorithmSchema {
     ];
     hyperparameters.extend(lora::hyperparameters());
     hyperparameters.extend(optimizer_hyperparameters());
-    let mut channels = channels(
+
+    let mut channels = train_and_validation_channels(
         &["application/x-cohort-tokens", "text/plain"],
         "A pack made by `cluster data pack`, or text files.",
     );
@@ -94,8 +95,9 @@ pub(super) fn schema() -> AlgorithmSchema {
         content_types: vec!["application/x-cohort-model".into()],
         description: "The model that training starts from; `[model] from` sets it.".into(),
     });
+
     AlgorithmSchema {
-        name: NAME.into(),
+        name: ALGORITHM_NAME.into(),
         engine: api_job::schema::Engine::Network,
         description:
             "A decoder-only language model (the architecture of GPT-2 or Llama), byte-level or \
@@ -112,77 +114,82 @@ pub(super) fn schema() -> AlgorithmSchema {
     }
 }
 
-/// A job's hyperparameters, checked against each other.
-pub(super) struct Setup {
-    /// Of the model that the job makes.
-    pub(super) parameters: Parameters,
-    /// Tokens of a training sample, at most those of the model's context.
+/// A job's hyperparameters, validated for consistency.
+pub(super) struct TransformerSetup {
+    /// Describes the model that the job produces.
+    pub(super) parameters: TransformerConfig,
+    /// Tokens per training sample, at most the model's context length.
     pub(super) sequence_length: usize,
     pub(super) dropout: f32,
     pub(super) validation_fraction: f32,
-    /// What turns text into the job's tokens.
     pub(super) tokenizer: TextTokenizer,
 }
 
-impl Setup {
-    pub(super) fn read(spec: &JobSpec) -> Result<Self, AlgorithmError> {
-        let path: String = setting(spec, "tokenizer")?;
+impl TransformerSetup {
+    pub(super) fn from_spec(spec: &JobSpec) -> Result<Self, AlgorithmError> {
+        let path: String = read_hyperparameter(spec, "tokenizer")?;
         let tokenizer = match path.as_str() {
-            "" => TextTokenizer::bytes(),
+            "" => TextTokenizer::byte_level(),
             path => open_tokenizer(path.as_ref())?,
         };
-        let least = tokenizer.vocabulary();
-        let vocabulary = match setting::<usize>(spec, "vocabulary")? {
-            0 => least,
-            given if given >= least => given,
-            given => {
-                let origin = if path.is_empty() { "bytes" } else { &path };
+
+        let tokenizer_size = tokenizer.vocabulary_size();
+        let vocabulary = match read_hyperparameter::<usize>(spec, "vocabulary")? {
+            0 => tokenizer_size,
+            requested if requested >= tokenizer_size => requested,
+            requested => {
+                let tokenizer_name = if path.is_empty() { "bytes" } else { &path };
                 return Err(AlgorithmError::Hyperparameters(format!(
-                    "vocabulary = {given} is less than the {least} tokens of `{origin}`: leave it 0"
+                    "vocabulary = {requested} is less than the {tokenizer_size} tokens of `{tokenizer_name}`: leave it 0"
                 )));
             }
         };
-        let (width, heads): (usize, usize) = (setting(spec, "width")?, setting(spec, "heads")?);
-        let head_size = setting::<Option<usize>>(spec, "head_size")?;
+
+        let width: usize = read_hyperparameter(spec, "width")?;
+        let heads: usize = read_hyperparameter(spec, "heads")?;
+        let head_size = read_hyperparameter::<Option<usize>>(spec, "head_size")?;
         let architecture = Architecture {
-            layers: setting(spec, "layers")?,
+            layers: read_hyperparameter(spec, "layers")?,
             width,
             heads,
             head_size: head_size.filter(|size| size * heads != width).unwrap_or(0),
-            sequence_length: setting(spec, "sequence_length")?,
+            sequence_length: read_hyperparameter(spec, "sequence_length")?,
             vocabulary,
-            key_value_heads: setting(spec, "key_value_heads")?,
-            mlp_width: setting(spec, "mlp_width")?,
-            tied: setting(spec, "tied")?,
-            family: match setting::<String>(spec, "family")?.as_str() {
-                "llama" => Family::Llama(Llama::default()),
-                "qwen3" => Family::Llama(Llama { qk_norm: true, ..Llama::default() }),
-                _ => Family::Gpt2,
+            key_value_heads: read_hyperparameter(spec, "key_value_heads")?,
+            mlp_width: read_hyperparameter(spec, "mlp_width")?,
+            tied: read_hyperparameter(spec, "tied")?,
+            family: match read_hyperparameter::<String>(spec, "family")?.as_str() {
+                "llama" => ModelFamily::Llama(Llama::default()),
+                "qwen3" => ModelFamily::Llama(Llama { qk_norm: true, ..Llama::default() }),
+                _ => ModelFamily::Gpt2,
             },
         };
-        architecture.checked().map_err(AlgorithmError::Hyperparameters)?;
+        architecture.validate().map_err(AlgorithmError::Hyperparameters)?;
+
         Ok(Self {
             sequence_length: architecture.sequence_length,
-            parameters: Parameters::new(architecture, &tokenizer),
-            dropout: setting(spec, "dropout")?,
-            validation_fraction: setting(spec, "validation_fraction")?,
+            parameters: TransformerConfig::new(architecture, &tokenizer),
+            dropout: read_hyperparameter(spec, "dropout")?,
+            validation_fraction: read_hyperparameter(spec, "validation_fraction")?,
             tokenizer,
         })
     }
 
-    /// The setup of a job that starts from a model.
-    pub(super) fn of_model(
+    /// Builds the config of a job that fine-tunes `model`.
+    pub(super) fn from_base_model(
         spec: &JobSpec,
         model: &ModelDescriptor,
     ) -> Result<Self, AlgorithmError> {
-        // The folder may hold another model than when the job was submitted.
-        adopt(model, &mut spec.hyperparameters.clone())?;
-        let (parameters, tokenizer) = Parameters::read(model)?;
+        // Validate again, because the model in the folder may have changed since the job was
+        // submitted.
+        inherit_hyperparameters(model, &mut spec.hyperparameters.clone())?;
+
+        let (parameters, tokenizer) = TransformerConfig::from_descriptor(model)?;
         Ok(Self {
             parameters,
-            sequence_length: setting(spec, "sequence_length")?,
-            dropout: setting(spec, "dropout")?,
-            validation_fraction: setting(spec, "validation_fraction")?,
+            sequence_length: read_hyperparameter(spec, "sequence_length")?,
+            dropout: read_hyperparameter(spec, "dropout")?,
+            validation_fraction: read_hyperparameter(spec, "validation_fraction")?,
             tokenizer,
         })
     }

@@ -1,101 +1,121 @@
-//! Training that starts from a trained model: it has that model's sizes and tokenizer.
+//! Fine-tuning: a job that starts from a trained model inherits its architecture and tokenizer.
 
 use std::collections::BTreeMap;
 
 use api_job::JobSpec;
-use api_job::schema::Value;
+use api_job::schema::HyperparameterValue;
 
 use super::architecture::Architecture;
-use super::family::Family;
-use super::lora::Lora;
+use super::family::ModelFamily;
+use super::lora::LoraTraining;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::length::last_step;
-use crate::schema::setting;
-use crate::transformer::parameters::Parameters;
+use crate::schema::read_hyperparameter;
+use crate::transformer::parameters::TransformerConfig;
 
-/// Tokens of a training sample, unless the job says otherwise. The memory of a step grows with them, and
-/// models with a long context learn from short samples, too.
-const SEQUENCE_LENGTH: i64 = 128;
-/// Most tokens of an example, unless samples are longer. Only the steps that have a long one need its memory.
-const EXAMPLE_LENGTH: i64 = 2048;
+/// Default tokens per training sample. Memory per step grows with this length, and long-context
+/// models also learn from short samples.
+const DEFAULT_SEQUENCE_LENGTH: i64 = 128;
+/// Default token limit for one example, unless `sequence_length` is larger. Only steps that contain
+/// a long example need the extra memory.
+const DEFAULT_EXAMPLE_LENGTH: i64 = 2048;
 
-/// Gives a job the hyperparameters that describe the model it starts from. One that says otherwise is an
-/// error.
-pub(super) fn adopt(
+/// Fills in the hyperparameters that the base model determines. Fails if the job sets a conflicting
+/// value.
+pub(super) fn inherit_hyperparameters(
     model: &ModelDescriptor,
-    given: &mut BTreeMap<String, Value>,
+    job_hyperparameters: &mut BTreeMap<String, HyperparameterValue>,
 ) -> Result<(), AlgorithmError> {
-    let parameters = Parameters::read(model)?.0;
-    Lora::adopt(&parameters, given)?;
+    let parameters = TransformerConfig::from_descriptor(model)?.0;
+    LoraTraining::inherit_hyperparameters(&parameters, job_hyperparameters)?;
+
     let architecture = parameters.architecture;
-    for (name, own) in hyperparameters(architecture) {
-        // A job that repeats one of an earlier release has got this default.
-        match given.get(name).filter(|found| (name, *found) != ("head_size", &Value::Integer(0))) {
-            Some(found) if *found != own => {
+    for (name, model_value) in architecture_hyperparameters(architecture) {
+        // A rerun of a job from an earlier release carries the default `head_size = 0`.
+        match job_hyperparameters.get(name).filter(|job_value| {
+            (name, *job_value) != ("head_size", &HyperparameterValue::Integer(0))
+        }) {
+            Some(job_value) if *job_value != model_value => {
                 return Err(AlgorithmError::Hyperparameters(format!(
-                    "hyperparameters.{name} = {found}, but the model to start from has {own}: leave it out"
+                    "hyperparameters.{name} = {job_value}, but the model to start from has {model_value}: leave it out"
                 )));
             }
-            _ => given.insert(name.into(), own),
+            _ => job_hyperparameters.insert(name.into(), model_value),
         };
     }
-    let context = architecture.sequence_length as i64;
-    let longest = match given.get("sequence_length") {
-        Some(Value::Integer(length)) => EXAMPLE_LENGTH.max(*length),
-        _ => EXAMPLE_LENGTH,
+
+    let context_length = architecture.sequence_length as i64;
+    let example_length = match job_hyperparameters.get("sequence_length") {
+        Some(HyperparameterValue::Integer(length)) => DEFAULT_EXAMPLE_LENGTH.max(*length),
+        _ => DEFAULT_EXAMPLE_LENGTH,
     };
-    given.entry("example_length".into()).or_insert(Value::Integer(longest.min(context)));
-    let length = Value::Integer(SEQUENCE_LENGTH.min(context));
-    match given.entry("sequence_length".into()).or_insert(length) {
-        Value::Integer(length) if *length > context => {
+    job_hyperparameters
+        .entry("example_length".into())
+        .or_insert(HyperparameterValue::Integer(example_length.min(context_length)));
+
+    let default_length = HyperparameterValue::Integer(DEFAULT_SEQUENCE_LENGTH.min(context_length));
+    match job_hyperparameters.entry("sequence_length".into()).or_insert(default_length) {
+        HyperparameterValue::Integer(length) if *length > context_length => {
             Err(AlgorithmError::Hyperparameters(format!(
                 "hyperparameters.sequence_length = {length}, but the model to start from has a context \
-                 of {context} tokens"
+                 of {context_length} tokens"
             )))
         }
         _ => Ok(()),
     }
 }
 
-/// Warnings for a job with so many samples. Sets for fine-tuning are often too small for the defaults.
-pub(super) fn doubts(spec: &JobSpec, samples: u64) -> Result<Vec<String>, AlgorithmError> {
-    let (batch, steps) = (spec.batch.global.get(), last_step(spec, samples));
-    let (warmup, mut found) = (setting::<u64>(spec, "warmup_steps")?, Vec::new());
+/// Returns warnings if the dataset is too small for the batch size or warmup, as fine-tuning
+/// datasets often are with the defaults.
+pub(super) fn small_dataset_warnings(
+    spec: &JobSpec,
+    samples: u64,
+) -> Result<Vec<String>, AlgorithmError> {
+    let batch = spec.batch.global.get();
+    let steps = last_step(spec, samples);
+    let warmup = read_hyperparameter::<u64>(spec, "warmup_steps")?;
+    let mut warnings = Vec::new();
+
     if u64::from(batch) > samples {
-        found.push(format!(
+        warnings.push(format!(
             "batch.global = {batch} is more than the {samples} samples, so a step repeats them: \
              lower batch.global and batch.lanes"
         ));
     }
+
     if spec.stop.max_epochs.is_some() && steps < warmup {
-        found.push(format!(
+        warnings.push(format!(
             "the job ends at step {steps}, before its warmup of {warmup} steps reaches the learning \
              rate: lower batch.global or hyperparameters.warmup_steps"
         ));
     }
-    Ok(found)
+
+    Ok(warnings)
 }
 
-fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 10] {
-    let number = |size: usize| Value::Integer(size as i64);
+fn architecture_hyperparameters(
+    architecture: Architecture,
+) -> [(&'static str, HyperparameterValue); 10] {
+    let number = |size: usize| HyperparameterValue::Integer(size as i64);
     let family = match architecture.family {
-        Family::Gpt2 => "gpt2",
-        Family::Llama(llama) if llama.qk_norm => "qwen3",
-        Family::Llama(_) => "llama",
+        ModelFamily::Gpt2 => "gpt2",
+        ModelFamily::Llama(llama) if llama.qk_norm => "qwen3",
+        ModelFamily::Llama(_) => "llama",
     };
+
     [
         ("layers", number(architecture.layers)),
         ("width", number(architecture.width)),
         ("heads", number(architecture.heads)),
-        ("key_value_heads", number(architecture.attention().keys)),
-        ("head_size", number(architecture.attention().size)),
+        ("key_value_heads", number(architecture.attention_heads().kv_heads)),
+        ("head_size", number(architecture.attention_heads().head_dim)),
         ("mlp_width", number(architecture.mlp_width())),
         ("vocabulary", number(architecture.vocabulary)),
-        ("tied", Value::Bool(architecture.tied)),
-        ("family", Value::Text(family.into())),
-        // The model brings its own.
-        ("tokenizer", Value::Text(String::new())),
+        ("tied", HyperparameterValue::Bool(architecture.tied)),
+        ("family", HyperparameterValue::Text(family.into())),
+        // The base model includes its tokenizer.
+        ("tokenizer", HyperparameterValue::Text(String::new())),
     ]
 }
 
@@ -104,10 +124,10 @@ mod tests {
     use super::*;
     use crate::algorithm::Algorithm;
     use crate::base::BASE_CHANNEL;
-    use crate::parameters::Table;
-    use crate::testing::{job, perturbed, safetensors};
+    use crate::parameters::ParamTable;
+    use crate::testing::{perturbed_params, resolved_job, to_weight_file};
     use crate::transformer::Transformer;
-    use crate::transformer::parameters::NAME;
+    use crate::transformer::parameters::ALGORITHM_NAME;
     use crate::transformer::tests::TINY_LLAMA;
     use data::{LocalChannels, TextTokenizer, byte_level_json};
 
@@ -116,56 +136,73 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let architecture = Architecture { vocabulary: 257, ..TINY_LLAMA };
         let tokenizer = TextTokenizer::from_json(&byte_level_json()).expect("valid");
-        let parameters = Parameters {
+        let parameters = TransformerConfig {
             chat_template: Some("{{ messages }}".into()),
             end_tokens: vec![5],
-            ..Parameters::new(architecture, &tokenizer)
+            ..TransformerConfig::new(architecture, &tokenizer)
         };
-        let descriptor = ModelDescriptor::new(NAME, &parameters);
-        let model = architecture.model(0.0);
-        let values = perturbed(&model, 0.1);
+        let descriptor = ModelDescriptor::new(ALGORITHM_NAME, &parameters);
+        let model = architecture.build_model(0.0);
+        let values = perturbed_params(&model, 0.1);
+
         let write = |name: &str, bytes: &[u8]| {
             std::fs::write(folder.path().join(name), bytes).expect("written");
         };
         write("model.json", &serde_json::to_vec(&descriptor).expect("JSON"));
-        write("model.safetensors", &safetensors(&model, &values));
+        write("model.safetensors", &to_weight_file(&model, &values));
         write("text.txt", "he said: the hen is here\n".repeat(9).as_bytes());
 
-        let text = folder.path().join("text.txt");
-        let mut given = BTreeMap::from([("width".to_owned(), Value::Integer(12))]);
-        given.insert("head_size".into(), Value::Integer(0));
-        adopt(&descriptor, &mut given).expect("it agrees");
-        let mut spec = job(&Transformer, &text, "");
-        spec.hyperparameters = Transformer.schema().resolve(&given).expect("legal");
+        let text_path = folder.path().join("text.txt");
+        let mut job_hyperparameters =
+            BTreeMap::from([("width".to_owned(), HyperparameterValue::Integer(12))]);
+        job_hyperparameters.insert("head_size".into(), HyperparameterValue::Integer(0));
+        inherit_hyperparameters(&descriptor, &mut job_hyperparameters).expect("it agrees");
+        let mut spec = resolved_job(&Transformer, &text_path, "");
+        spec.hyperparameters = Transformer.schema().resolve(&job_hyperparameters).expect("legal");
         let channels = LocalChannels::from([
-            ("train".to_owned(), text),
+            ("train".to_owned(), text_path),
             (BASE_CHANNEL.to_owned(), folder.path().to_owned()),
         ]);
-        let opened = Transformer.open(&spec, &channels).expect("opens");
-        let problem = opened.network().expect("a network");
-        let table = Table::of(&problem.model);
-        let initial = |entry| problem.initial(entry, 7, 0).expect("read");
-        assert_eq!(table.entries.iter().flat_map(initial).collect::<Vec<f32>>(), values);
+
+        let training = Transformer.open(&spec, &channels).expect("opens");
+        let problem = training.network().expect("a network");
+        let table = ParamTable::from_model(&problem.model);
+        let initial_values = |entry| problem.initial_values(entry, 7, 0).expect("read");
+        assert_eq!(table.entries.iter().flat_map(initial_values).collect::<Vec<f32>>(), values);
         assert_eq!(problem.descriptor, descriptor, "with its chat template");
-        let mut short = spec.clone();
-        short.stop.max_epochs = Some(1);
-        let found =
-            Transformer.open(&short, &channels).expect("opens").reports().remove(0).warnings;
+
+        let mut one_epoch_spec = spec.clone();
+        one_epoch_spec.stop.max_epochs = Some(1);
+        let warnings = Transformer
+            .open(&one_epoch_spec, &channels)
+            .expect("opens")
+            .reports()
+            .remove(0)
+            .warnings;
         assert!(
-            found[0].contains("than the 31 samples") && found[1].contains("ends at step 1,"),
-            "{found:?}"
+            warnings[0].contains("than the 31 samples") && warnings[1].contains("ends at step 1,"),
+            "{warnings:?}"
         );
-        let tokens = |spec| Transformer.open(spec, &channels).expect("opens").reports()[0].tokens;
-        let mut released = spec.clone();
-        released.hyperparameters.remove("text_layout");
-        assert_eq!(tokens(&spec), tokens(&released).map(|count| count + 1), "the end token");
+
+        let count_tokens =
+            |spec| Transformer.open(spec, &channels).expect("opens").reports()[0].tokens;
+        let mut legacy_spec = spec.clone();
+        legacy_spec.hyperparameters.remove("text_layout");
+        assert_eq!(
+            count_tokens(&spec),
+            count_tokens(&legacy_spec).map(|count| count + 1),
+            "the end token"
+        );
 
         for (name, value, message) in [
             ("layers", 3, "hyperparameters.layers = 3, but the model to start from has 2"),
             ("sequence_length", 7, "a context of 6 tokens"),
         ] {
-            let mut given = BTreeMap::from([(name.to_owned(), Value::Integer(value))]);
-            let error = adopt(&descriptor, &mut given).expect_err("refused").to_string();
+            let mut job_hyperparameters =
+                BTreeMap::from([(name.to_owned(), HyperparameterValue::Integer(value))]);
+            let error = inherit_hyperparameters(&descriptor, &mut job_hyperparameters)
+                .expect_err("refused")
+                .to_string();
             assert!(error.contains(message), "{error}");
         }
     }

@@ -1,8 +1,10 @@
-//! A language model that writes many texts at once, a step at a time. The scheduler of `inference`
-//! works with tokens and pages; requests, text and answers are here.
+//! Generates many sequences at once with continuous batching. The `inference` scheduler deals with
+//! tokens and KV cache pages; this module deals with requests, text and responses.
+//!
+//! A *job* here is the group of sequences from one request body.
 
-mod draft;
-mod reader;
+mod preprocessor;
+mod sequence;
 mod splitter;
 mod stops;
 
@@ -12,243 +14,291 @@ use std::time::Instant;
 
 use api_job::serve::ServeSection;
 use api_job::units::ByteSize;
-use inference::{Backend, Id, Limits, Load, PAGE_TOKENS, Scheduler};
+use inference::{Backend, PAGE_TOKENS, Scheduler, SchedulerLimits, SchedulerLoad, SequenceId};
 use ops::Device;
 
 use crate::algorithm::Predictor;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::generation::{Part, Written};
-use crate::request::{Request, RequestError, Response};
-use crate::transformer::parameters::Parameters;
+use crate::generation::{Completion, CompletionDelta};
+use crate::request::{InferenceRequest, InferenceResponse, RequestError};
+use crate::transformer::parameters::TransformerConfig;
 use crate::transformer::settings;
 use crate::weights::WeightFile;
-pub use draft::Draft;
-use draft::Next;
-pub use reader::{GenerateInputError, Reader};
+pub use preprocessor::{GenerateInputError, RequestPreprocessor};
+use sequence::NextAction;
+pub use sequence::SequenceState;
 
-/// The cache unless `serve.cache_size` says otherwise, or a GPU has more to spare.
-const CACHE_BYTES: usize = 1 << 30;
+/// KV cache size, unless `serve.cache_size` is set or the GPU has more memory to spare.
+const DEFAULT_CACHE_BYTES: usize = 1 << 30;
 
-/// What has happened to a text in a step.
+/// The progress of one sequence during a step.
 #[derive(Debug)]
-pub enum Event {
-    /// Its prompt has been read.
-    Begun,
-    /// It has grown.
-    Part(Part),
-    /// It is complete.
-    End(Box<Written>),
-    /// It cannot be written, and all texts of its job have been cancelled.
+pub enum GenerationEvent {
+    /// The prompt has been processed.
+    Started,
+    /// The sequence produced more output.
+    Part(CompletionDelta),
+    /// The sequence is complete.
+    End(Box<Completion>),
+    /// Generation failed, and all sequences of the job have been cancelled.
     Failed(RequestError),
 }
 
-/// A language model and the texts that it is writing. The caller names each job: the texts of one body.
-pub struct Writer {
-    reader: Arc<Reader>,
+/// A language model and its in-flight sequences. The caller chooses the job IDs.
+pub struct TextGenerator {
+    preprocessor: Arc<RequestPreprocessor>,
     backend: Box<dyn Backend>,
-    /// Absent until it is configured.
+    /// `None` until `configure` is called.
     scheduler: Option<Scheduler>,
     /// Whether `serve.cache_size` is set.
-    is_sized: bool,
-    drafts: BTreeMap<Id, Draft>,
+    has_explicit_cache_size: bool,
+    sequences: BTreeMap<SequenceId, SequenceState>,
 }
 
-impl Writer {
+impl TextGenerator {
     pub(super) fn load(
         descriptor: &ModelDescriptor,
         weights: &WeightFile,
         device: &Device,
     ) -> Result<Self, AlgorithmError> {
-        Self::with(descriptor, |parameters| super::load::load(parameters, weights, device))
+        Self::build(descriptor, |parameters| super::load::load_backend(parameters, weights, device))
     }
 
-    /// With the tokenizer and settings of `descriptor`, and a network from elsewhere.
+    /// Creates a generator that runs on `backend`, with the tokenizer and settings of `descriptor`.
     ///
     /// # Errors
-    /// If it describes no language model.
-    pub fn around(
+    /// Fails if `descriptor` does not describe a language model.
+    pub fn with_backend(
         descriptor: &ModelDescriptor,
         backend: Box<dyn Backend>,
     ) -> Result<Self, AlgorithmError> {
-        Self::with(descriptor, |_| Ok(backend))
+        Self::build(descriptor, |_| Ok(backend))
     }
 
-    fn with(
+    fn build(
         descriptor: &ModelDescriptor,
-        backend: impl FnOnce(&Parameters) -> Result<Box<dyn Backend>, AlgorithmError>,
+        create_backend: impl FnOnce(&TransformerConfig) -> Result<Box<dyn Backend>, AlgorithmError>,
     ) -> Result<Self, AlgorithmError> {
-        let (parameters, tokenizer) = Parameters::read(descriptor)?;
-        let backend = backend(&parameters)?;
-        let reader = Arc::new(Reader::new(parameters, tokenizer));
-        Ok(Self { reader, backend, scheduler: None, is_sized: false, drafts: BTreeMap::new() })
+        let (parameters, tokenizer) = TransformerConfig::from_descriptor(descriptor)?;
+        let backend = create_backend(&parameters)?;
+        let preprocessor = Arc::new(RequestPreprocessor::new(parameters, tokenizer));
+        Ok(Self {
+            preprocessor,
+            backend,
+            scheduler: None,
+            has_explicit_cache_size: false,
+            sequences: BTreeMap::new(),
+        })
     }
 
-    /// What prepares its requests.
-    pub fn reader(&self) -> &Arc<Reader> {
-        &self.reader
+    /// Returns the preprocessor that validates and tokenizes requests.
+    pub fn preprocessor(&self) -> &Arc<RequestPreprocessor> {
+        &self.preprocessor
     }
 
-    /// Sets the size of the cache, of the batch and of the pool of threads, before the first job.
-    /// Returns a warning if a GPU has too little memory for that cache.
+    /// Sets the cache, batch and thread pool sizes. Call this before adding the first job. Returns
+    /// a warning if the GPU has too little memory for the cache.
     pub fn configure(&mut self, section: &ServeSection) -> Option<String> {
         let page_bytes = self.backend.page_bytes();
-        let sequences = section.batch_max.max(1) as usize;
-        let context = self.backend.window().div_ceil(PAGE_TOKENS);
+        let max_sequences = section.batch_max.max(1) as usize;
+        let context_pages = self.backend.context_length().div_ceil(PAGE_TOKENS);
         let bytes = match section.cache_size.0 as usize {
-            0 => (sequences * (context + 1)).saturating_mul(page_bytes),
+            0 => (max_sequences * (context_pages + 1)).saturating_mul(page_bytes),
             bytes => bytes.max(page_bytes),
         };
-        self.is_sized = section.cache_size.0 > 0;
-        self.backend.reserve(bytes, section.threads as usize);
-        let (wanted, pages) = self.budget();
-        self.scheduler = Some(Scheduler::new(Limits { sequences, pages }));
-        let [wanted_tokens, tokens] = [wanted, pages].map(|pages| pages * PAGE_TOKENS);
-        (pages < wanted).then(|| {
+
+        self.has_explicit_cache_size = section.cache_size.0 > 0;
+        self.backend.reserve_cache(bytes, section.threads as usize);
+        let (desired_pages, pages) = self.page_budget();
+        self.scheduler = Some(Scheduler::new(SchedulerLimits { max_sequences, max_pages: pages }));
+
+        let [desired_tokens, tokens] = [desired_pages, pages].map(|pages| pages * PAGE_TOKENS);
+        (pages < desired_pages).then(|| {
             format!(
-                "the GPU has room for a cache of {tokens} tokens, not {wanted_tokens}, so fewer texts run at \
+                "the GPU has room for a cache of {tokens} tokens, not {desired_tokens}, so fewer texts run at \
                  once until more is free: use a GPU with more memory, or smaller weights"
             )
         })
     }
 
-    /// The pages that running texts should share, and those of them that the device has.
-    fn budget(&mut self) -> (usize, usize) {
-        let (room, all) = (self.backend.room(), self.backend.pages());
-        let pages = |bytes: usize| (bytes / self.backend.page_bytes()).min(all).max(1);
-        let usual = room.map_or(0, |room| room.share).max(CACHE_BYTES);
-        let wanted = if self.is_sized { all } else { pages(usual) };
-        (wanted, room.map_or(wanted, |room| pages(room.most).min(wanted)))
+    /// Returns how many cache pages running sequences should share, and how many of those fit on
+    /// the device.
+    fn page_budget(&mut self) -> (usize, usize) {
+        let memory = self.backend.cache_budget();
+        let total_pages = self.backend.page_count();
+        let bytes_to_pages =
+            |bytes: usize| (bytes / self.backend.page_bytes()).min(total_pages).max(1);
+        let default_bytes =
+            memory.map_or(0, |memory| memory.recommended_bytes).max(DEFAULT_CACHE_BYTES);
+        let desired_pages =
+            if self.has_explicit_cache_size { total_pages } else { bytes_to_pages(default_bytes) };
+        (
+            desired_pages,
+            memory.map_or(desired_pages, |memory| {
+                bytes_to_pages(memory.max_bytes).min(desired_pages)
+            }),
+        )
     }
 
-    /// Queues the texts of a job.
+    /// Queues the sequences of a job.
     ///
     /// # Errors
-    /// The place of a text that does not fit into the cache even alone. Then none is queued.
-    pub fn add(
+    /// Returns the index of a sequence that does not fit in the cache even on its own. In that case
+    /// nothing is queued.
+    pub fn add_job(
         &mut self,
         job: u64,
-        mut drafts: Vec<Draft>,
+        mut sequences: Vec<SequenceState>,
         now: Instant,
     ) -> Result<(), (usize, RequestError)> {
         if self.scheduler.is_none() {
             self.configure(&ServeSection::default());
         }
-        if self.drafts.is_empty() {
-            // The replica that this one replaces may have left the GPU.
-            let (_, pages) = self.budget();
-            self.scheduler.iter_mut().for_each(|scheduler| scheduler.widen(pages));
+        if self.sequences.is_empty() {
+            // The previous replica may have released its GPU memory by now.
+            let (_, pages) = self.page_budget();
+            self.scheduler.iter_mut().for_each(|scheduler| scheduler.raise_page_limit(pages));
         }
-        let room = self.backend.pages() * PAGE_TOKENS;
-        drafts.iter_mut().for_each(|draft| draft.fit(room));
-        let needs = drafts.iter().map(|draft| draft.length_max().min(self.backend.window()));
-        if let Some((at, needed)) = needs.enumerate().find(|(_, needed)| *needed > room) {
-            let bytes = needed.div_ceil(PAGE_TOKENS) * self.backend.page_bytes();
-            let [what, them] = match drafts[at].input.is_unlimited {
+
+        let cache_tokens = self.backend.page_count() * PAGE_TOKENS;
+        sequences.iter_mut().for_each(|sequence| sequence.limit_to_capacity(cache_tokens));
+        let max_lengths = sequences
+            .iter()
+            .map(|sequence| sequence.max_length().min(self.backend.context_length()));
+        if let Some((index, required_tokens)) =
+            max_lengths.enumerate().find(|(_, required_tokens)| *required_tokens > cache_tokens)
+        {
+            let bytes = required_tokens.div_ceil(PAGE_TOKENS) * self.backend.page_bytes();
+            let [subject, pronoun] = match sequences[index].input.is_unlimited {
                 true => ["the prompt needs", "it"],
                 false => ["the prompt and `max_tokens` need", "them"],
             };
             let message = format!(
-                "{what} a cache for {needed} tokens, but this server's \
-                 holds {room}: shorten {them}, or raise serve.cache_size to {}",
+                "{subject} a cache for {required_tokens} tokens, but this server's \
+                 holds {cache_tokens}: shorten {pronoun}, or raise serve.cache_size to {}",
                 ByteSize(bytes.next_multiple_of(1 << 20) as u64)
             );
-            return Err((at, RequestError::Invalid(message)));
+            return Err((index, RequestError::Invalid(message)));
         }
+
         if let Some(scheduler) = &mut self.scheduler {
-            scheduler.add(job, drafts.iter().map(Draft::start).collect(), now);
+            scheduler.enqueue(
+                job,
+                sequences.iter().map(SequenceState::scheduler_input).collect(),
+                now,
+            );
         }
-        self.drafts.extend(drafts.into_iter().enumerate().map(|(at, it)| (Id { job, at }, it)));
+        self.sequences.extend(
+            sequences.into_iter().enumerate().map(|(index, it)| (SequenceId { job, index }, it)),
+        );
         Ok(())
     }
 
-    /// Ends the texts of a job.
+    /// Cancels all sequences of a job.
     pub fn cancel(&mut self, job: u64) {
-        self.drafts.retain(|id, _| id.job != job);
+        self.sequences.retain(|id, _| id.job != job);
         if let Some(scheduler) = &mut self.scheduler {
             scheduler.cancel(job);
         }
     }
 
-    /// Cancels and returns the jobs that came by `time` and have not begun.
-    pub fn expire(&mut self, time: Instant) -> Vec<u64> {
-        let jobs = self.scheduler.as_mut().map(|it| it.expire(time)).unwrap_or_default();
+    /// Cancels and returns the jobs that arrived by `cutoff` and have not started.
+    pub fn expire_queued_jobs(&mut self, cutoff: Instant) -> Vec<u64> {
+        let jobs = self.scheduler.as_mut().map(|it| it.expire(cutoff)).unwrap_or_default();
         jobs.iter().for_each(|job| self.cancel(*job));
         jobs
     }
 
-    /// Goes on with fewer texts after a step that unwound for lack of memory. If a text ran alone,
-    /// its job is cancelled and returned.
-    pub fn retreat(&mut self) -> Option<u64> {
-        let job = self.scheduler.as_mut()?.retreat()?;
+    /// Continues with fewer sequences after a step unwound because memory ran out. If only one
+    /// sequence was running, cancels and returns its job.
+    pub fn recover_from_oom(&mut self) -> Option<u64> {
+        let job = self.scheduler.as_mut()?.recover_from_oom()?;
         self.cancel(job);
         Some(job)
     }
 
-    /// Its pages and texts.
-    pub fn state(&self) -> Load {
+    /// Returns the scheduler's page and sequence counts.
+    pub fn scheduler_load(&self) -> SchedulerLoad {
         self.scheduler.as_ref().map(Scheduler::load).unwrap_or_default()
     }
 
-    /// Computes one step, and returns for how many texts.
-    pub fn step(&mut self, emit: &mut dyn FnMut(Id, Event)) -> usize {
+    /// Runs one step and returns the number of sequences in the batch.
+    pub fn step(&mut self, emit: &mut dyn FnMut(SequenceId, GenerationEvent)) -> usize {
         let Some(scheduler) = &mut self.scheduler else { return 0 };
-        let (mut failed, mut rewound) = (Vec::new(), Vec::new());
-        let size = scheduler.step(&mut *self.backend, &mut |row| {
+
+        let mut failed_jobs = Vec::new();
+        let mut rewound_sequences = Vec::new();
+        let batch_size = scheduler.step(&mut *self.backend, &mut |row| {
             let id = row.id;
-            let draft = self.drafts.get_mut(&id).filter(|_| !failed.contains(&id.job))?;
-            if row.given.is_none() && draft.is_new() {
-                emit(id, Event::Begun);
+            let sequence =
+                self.sequences.get_mut(&id).filter(|_| !failed_jobs.contains(&id.job))?;
+            if row.next_prompt_token.is_none() && sequence.is_new() {
+                emit(id, GenerationEvent::Started);
             }
-            match draft.advance(&self.reader, row, &mut |part| emit(id, Event::Part(part))) {
-                Ok(Next::Token(token)) => return Some(token),
-                Ok(Next::Rewind) => rewound.push((id, draft.start())),
-                Ok(Next::End) => emit(id, Event::End(Box::new(self.drafts.remove(&id)?.written))),
+            match sequence
+                .advance(&self.preprocessor, row, &mut |part| emit(id, GenerationEvent::Part(part)))
+            {
+                Ok(NextAction::Token(token)) => return Some(token),
+                Ok(NextAction::Rewind) => rewound_sequences.push((id, sequence.scheduler_input())),
+                Ok(NextAction::End) => {
+                    emit(id, GenerationEvent::End(Box::new(self.sequences.remove(&id)?.output)))
+                }
                 Err(message) => {
-                    failed.push(id.job);
-                    emit(id, Event::Failed(RequestError::Invalid(message)));
+                    failed_jobs.push(id.job);
+                    emit(id, GenerationEvent::Failed(RequestError::Invalid(message)));
                 }
             }
             None
         });
-        rewound.into_iter().for_each(|(id, start)| scheduler.resume(id, start));
-        failed.into_iter().for_each(|job| self.cancel(job));
-        size
+
+        rewound_sequences.into_iter().for_each(|(id, start)| scheduler.resume(id, start));
+        failed_jobs.into_iter().for_each(|job| self.cancel(job));
+        batch_size
     }
 
-    /// Answers requests together, while it has no others. `emit` gets the parts of all of them.
-    pub fn write(
+    /// Runs `requests` to completion as one batch, streaming all their chunks to `emit`. No other
+    /// requests may be in flight.
+    pub fn generate(
         &mut self,
-        requests: Vec<Request>,
-        emit: &mut dyn FnMut(Part),
-    ) -> Vec<Result<Response, RequestError>> {
-        let mut answers = BTreeMap::new();
+        requests: Vec<InferenceRequest>,
+        emit: &mut dyn FnMut(CompletionDelta),
+    ) -> Vec<Result<InferenceResponse, RequestError>> {
+        let mut responses = BTreeMap::new();
         for (job, request) in (0..).zip(requests) {
-            let added = request.into_text().and_then(|input| {
-                let drafts = self.reader.read(vec![input]);
-                let added = drafts.and_then(|drafts| self.add(job, drafts, Instant::now()));
-                added.map_err(|(_, error)| error)
+            let queue_result = request.into_generate_input().and_then(|input| {
+                let sequences = self.preprocessor.prepare_requests(vec![input]);
+                let queue_result =
+                    sequences.and_then(|sequences| self.add_job(job, sequences, Instant::now()));
+                queue_result.map_err(|(_, error)| error)
             });
-            answers.extend(added.err().map(|error| (job, Err(error))));
+            responses.extend(queue_result.err().map(|error| (job, Err(error))));
         }
-        while !self.drafts.is_empty() {
+
+        while !self.sequences.is_empty() {
             self.step(&mut |id, event| match event {
-                Event::Begun => {}
-                Event::Part(part) => emit(part),
-                Event::End(written) => answers.extend([(id.job, Ok(Response::Text(*written)))]),
-                Event::Failed(error) => answers.extend([(id.job, Err(error))]),
+                GenerationEvent::Started => {}
+                GenerationEvent::Part(part) => emit(part),
+                GenerationEvent::End(output) => {
+                    responses.extend([(id.job, Ok(InferenceResponse::Text(*output)))])
+                }
+                GenerationEvent::Failed(error) => responses.extend([(id.job, Err(error))]),
             });
         }
-        answers.into_values().collect()
+
+        responses.into_values().collect()
     }
 }
 
-impl Predictor for Writer {
-    fn predict(&mut self, requests: Vec<Request>) -> Vec<Result<Response, RequestError>> {
-        self.write(requests, &mut drop)
+impl Predictor for TextGenerator {
+    fn predict(
+        &mut self,
+        requests: Vec<InferenceRequest>,
+    ) -> Vec<Result<InferenceResponse, RequestError>> {
+        self.generate(requests, &mut drop)
     }
 
-    fn writer(&mut self) -> Option<&mut Writer> {
+    fn text_generator(&mut self) -> Option<&mut TextGenerator> {
         Some(self)
     }
 
@@ -256,7 +306,9 @@ impl Predictor for Writer {
         settings::schema().request_types
     }
 
-    fn check(&self, request: &Request) -> Result<(), RequestError> {
-        self.reader.check(&request.clone().into_text()?).map_err(RequestError::Invalid)
+    fn check(&self, request: &InferenceRequest) -> Result<(), RequestError> {
+        self.preprocessor
+            .check(&request.clone().into_generate_input()?)
+            .map_err(RequestError::Invalid)
     }
 }

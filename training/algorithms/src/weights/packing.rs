@@ -1,94 +1,109 @@
-//! A matrix that is stored in its own type: a tensor of bytes with the panels of its parts.
+//! Describes a packed matrix: a byte tensor that holds each of the matrix's parts in its original
+//! number format, laid out in the panels (groups of rows) that the `inference` kernels read.
 
-use inference::{Bytes, Format, Matrix, MatrixError, Pool, multiply};
+use inference::{Matrix, MatrixError, SharedBytes, ThreadPool, WeightFormat, multiply};
 use serde::{Deserialize, Serialize};
 
-/// Each part starts at a line of the processor's cache.
+/// Each part is aligned to a CPU cache line.
 pub(super) const ALIGNMENT: usize = 64;
 
-/// What the bytes of a tensor are.
+/// The layout of a packed matrix's bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Packing {
+pub(crate) struct MatrixPacking {
     inputs: usize,
-    /// Type and outputs of each. The parts of a fused layer can have different types.
+    /// The format name and output count of each part. The parts of a fused layer can differ in
+    /// format.
     parts: Vec<(String, usize)>,
-    /// Whether the parameter's shape is `[outputs, inputs]`, as that of embeddings, and not the reverse.
+    /// Whether the shape is `[outputs, inputs]`, as in an embedding table, instead of
+    /// `[inputs, outputs]`.
     pub(super) is_table: bool,
 }
 
-impl Packing {
-    pub(crate) fn new(inputs: usize, parts: &[(Format, usize)], is_table: bool) -> Self {
+impl MatrixPacking {
+    pub(crate) fn new(inputs: usize, parts: &[(WeightFormat, usize)], is_table: bool) -> Self {
         let parts = parts.iter().map(|(format, outputs)| (format.name().into(), *outputs));
         Self { inputs, parts: parts.collect(), is_table }
     }
 
-    /// That of the parameter.
+    /// Returns the parameter's logical shape.
     pub(super) fn shape(&self) -> [usize; 2] {
         let outputs = self.parts.iter().fold(0, |sum: usize, part| sum.saturating_add(part.1));
         if self.is_table { [outputs, self.inputs] } else { [self.inputs, outputs] }
     }
 
-    /// How many of its numbers have this type.
-    pub(super) fn numbers(&self, format: Format) -> u128 {
+    /// Returns the number of elements stored in `format`.
+    pub(super) fn element_count(&self, format: WeightFormat) -> u128 {
         let parts = self.parts.iter().filter(|(name, _)| name == format.name());
         parts.map(|(_, outputs)| *outputs as u128 * self.inputs as u128).sum()
     }
 
-    /// Type, shape and bytes of each part.
-    fn sizes(&self) -> Result<Vec<(Format, [usize; 2], usize)>, String> {
-        let size = |(name, outputs): &(String, usize)| {
-            let unknown = || format!("has the type `{name}`, which this release does not know");
-            let (format, shape) =
-                (Format::named(name).ok_or_else(unknown)?, [*outputs, self.inputs]);
-            Ok((format, shape, Matrix::size(format, shape).map_err(damaged)?))
+    /// Returns the format, shape and byte size of each part.
+    fn part_layouts(&self) -> Result<Vec<(WeightFormat, [usize; 2], usize)>, String> {
+        let part_layout = |(name, outputs): &(String, usize)| {
+            let unknown_format =
+                || format!("has the type `{name}`, which this release does not know");
+            let format = WeightFormat::from_name(name).ok_or_else(unknown_format)?;
+            let shape = [*outputs, self.inputs];
+            Ok((format, shape, Matrix::packed_size(format, shape).map_err(corruption_message)?))
         };
-        self.parts.iter().map(size).collect()
+        self.parts.iter().map(part_layout).collect()
     }
 
-    /// The length of the tensor.
-    pub(super) fn bytes(&self) -> Result<usize, String> {
-        let add = |sum: usize, (_, _, bytes): &(_, _, usize)| {
+    /// Returns the tensor's size, including alignment padding.
+    pub(super) fn byte_length(&self) -> Result<usize, String> {
+        let add_padded_size = |sum: usize, (_, _, bytes): &(_, _, usize)| {
             sum.checked_add(bytes.checked_next_multiple_of(ALIGNMENT)?)
         };
-        self.sizes()?.iter().try_fold(0, add).ok_or_else(|| "is too large".into())
+        self.part_layouts()?
+            .iter()
+            .try_fold(0, add_padded_size)
+            .ok_or_else(|| "is too large".into())
     }
 
-    /// Its parts, which share the bytes.
-    pub(super) fn matrices(&self, bytes: &Bytes) -> Result<Vec<Matrix>, String> {
-        let expected = self.bytes()?;
+    /// Returns the parts as matrices that share `bytes` without copying.
+    pub(super) fn matrices(&self, bytes: &SharedBytes) -> Result<Vec<Matrix>, String> {
+        let expected = self.byte_length()?;
         if bytes.len() != expected {
             return Err(format!("has {} bytes, expected {expected}", bytes.len()));
         }
+
         let mut start = 0;
-        let part = |(format, shape, size): (Format, [usize; 2], usize)| {
+        let part = |(format, shape, size): (WeightFormat, [usize; 2], usize)| {
             let panels = bytes.slice(start..start + size);
             start += size.next_multiple_of(ALIGNMENT);
-            Matrix::new(format, shape, panels).map_err(damaged)
+            Matrix::new(format, shape, panels).map_err(corruption_message)
         };
-        self.sizes()?.into_iter().map(part).collect()
+        self.part_layouts()?.into_iter().map(part).collect()
     }
 
-    /// The elements of the parameter.
-    pub(super) fn values(&self, bytes: &Bytes) -> Result<Vec<f32>, String> {
-        let (parts, [height, width]) = (self.matrices(bytes)?, self.shape());
-        let rows = parts.iter().flat_map(|part| (0..part.outputs()).map(move |at| (part, at)));
-        let (rows, mut values) = (Vec::from_iter(rows), vec![0.0; height * width]);
+    /// Decodes the parameter to row-major f32.
+    pub(super) fn decode_values(&self, bytes: &SharedBytes) -> Result<Vec<f32>, String> {
+        let parts = self.matrices(bytes)?;
+        let [height, width] = self.shape();
+        let rows =
+            parts.iter().flat_map(|part| (0..part.outputs()).map(move |index| (part, index)));
+        let rows = Vec::from_iter(rows);
+        let mut values = vec![0.0; height * width];
+
         if self.is_table {
             rows.iter()
                 .zip(values.chunks_mut(width))
-                .for_each(|((part, at), to)| part.row(*at, to));
+                .for_each(|((part, index), destination)| part.read_row(*index, destination));
             return Ok(values);
         }
-        // Several rows at a time, so that the transposition writes whole lines of the cache.
-        let mut band = vec![0.0; Matrix::PANEL * self.inputs];
-        for (first, rows) in (0..).step_by(Matrix::PANEL).zip(rows.chunks(Matrix::PANEL)) {
+
+        // Transpose several rows at a time, so that the writes fill whole cache lines.
+        let mut panel_rows = vec![0.0; Matrix::PANEL_WIDTH * self.inputs];
+        for (first_row, rows) in
+            (0..).step_by(Matrix::PANEL_WIDTH).zip(rows.chunks(Matrix::PANEL_WIDTH))
+        {
             rows.iter()
-                .zip(band.chunks_mut(self.inputs))
-                .for_each(|((part, at), to)| part.row(*at, to));
-            for (input, to) in values.chunks_mut(width).enumerate() {
+                .zip(panel_rows.chunks_mut(self.inputs))
+                .for_each(|((part, index), destination)| part.read_row(*index, destination));
+            for (input, destination) in values.chunks_mut(width).enumerate() {
                 for row in 0..rows.len() {
-                    to[first + row] = band[row * self.inputs + input];
+                    destination[first_row + row] = panel_rows[row * self.inputs + input];
                 }
             }
         }
@@ -96,16 +111,17 @@ impl Packing {
     }
 }
 
-fn damaged(problem: MatrixError) -> String {
+fn corruption_message(problem: MatrixError) -> String {
     format!("is damaged: {problem}")
 }
 
-/// Refuses a matrix with a weight that is NaN or infinite. Only those give NaN in a product with zeros,
-/// which is much faster than reading each number.
+/// Rejects a matrix that contains NaN or infinity. Only such weights give NaN when multiplied by
+/// zeros, and that product is much faster than decoding every element.
 pub(crate) fn check_finite(matrix: &Matrix) -> Result<(), String> {
-    let (mut row, mut sums) = (vec![0.0; matrix.inputs()], vec![0.0; matrix.outputs()]);
-    multiply(&Pool::new(1), &row, std::slice::from_ref(matrix), &mut sums);
+    let mut row = vec![0.0; matrix.inputs()];
+    let mut sums = vec![0.0; matrix.outputs()];
+    multiply(&ThreadPool::new(1), &row, std::slice::from_ref(matrix), &mut sums);
     let Some(output) = sums.iter().position(|sum| !sum.is_finite()) else { return Ok(()) };
-    matrix.row(output, &mut row);
+    matrix.read_row(output, &mut row);
     Err(format!("holds {}", row.into_iter().find(|it| !it.is_finite()).unwrap_or(f32::NAN)))
 }

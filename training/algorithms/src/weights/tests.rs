@@ -1,92 +1,119 @@
-//! Files with matrices of several types.
+//! Tests for weight files that mix several number formats.
 
 use super::*;
 use crate::block::Init;
 
-fn spec(name: &str, shape: &[usize]) -> ParamSpec {
+fn param_spec(name: &str, shape: &[usize]) -> ParamSpec {
     ParamSpec { shape: shape.to_vec(), ..ParamSpec::vector(name.into(), 0, Init::Zeros) }
 }
 
-/// Every type holds these numbers exactly.
-fn matrix(format: Format, outputs: usize) -> Matrix {
-    let number = |at: usize| match (format, at % 32) {
-        (Format::Q8_0, 0) => 127.0,
+/// Builds a matrix whose values every format represents exactly.
+fn test_matrix(format: WeightFormat, outputs: usize) -> Matrix {
+    let value_at = |index: usize| match (format, index % 32) {
+        (WeightFormat::Q8_0, 0) => 127.0,
         (_, 0) => -8.0,
-        _ => (at * 5 % 13) as f32 - 6.0,
+        _ => (index * 5 % 13) as f32 - 6.0,
     };
-    let rows = format.encode(&Vec::from_iter((0..32 * outputs).map(number))).expect("fits");
+    let rows = format.encode(&Vec::from_iter((0..32 * outputs).map(value_at))).expect("fits");
     Matrix::from_rows(format, [outputs, 32], &rows).expect("whole")
 }
 
-const PARTS: [(Format, usize); 3] = [(Format::Q4_0, 3), (Format::Bf16, 17), (Format::Q8_0, 12)];
+const FUSED_PARTS: [(WeightFormat, usize); 3] =
+    [(WeightFormat::Q4_0, 3), (WeightFormat::Bf16, 17), (WeightFormat::Q8_0, 12)];
 
-/// A square fused layer, a square table and a vector.
-fn file() -> ([ParamSpec; 3], WeightFile) {
-    let specs = [spec("fused", &[32, 32]), spec("table", &[32, 32]), spec("bias", &[3])];
-    let table = Packing::new(32, &[(Format::F16, 32)], true);
-    let packings = [Some(Packing::new(32, &PARTS, false)), Some(table), None];
+/// Builds a file with a square fused layer, a square embedding table and a vector.
+fn mixed_format_file() -> ([ParamSpec; 3], WeightFile) {
+    let specs =
+        [param_spec("fused", &[32, 32]), param_spec("table", &[32, 32]), param_spec("bias", &[3])];
+    let table = MatrixPacking::new(32, &[(WeightFormat::F16, 32)], true);
+    let packings = [Some(MatrixPacking::new(32, &FUSED_PARTS, false)), Some(table), None];
+
     let mut bytes = Vec::new();
-    let written = write_packed(None, specs.iter().zip(packings).collect(), &mut bytes, |spec| {
-        Ok(match &*spec.name {
-            "fused" => Content::Matrices(PARTS.map(|(format, rows)| matrix(format, rows)).into()),
-            "table" => Content::Matrices(vec![matrix(Format::F16, 32)]),
-            _ => Content::Values(vec![1.0, 2.0, 3.0]),
-        })
-    });
-    written.expect("written");
+    let write_result =
+        write_packed(None, specs.iter().zip(packings).collect(), &mut bytes, |spec| {
+            Ok(match &*spec.name {
+                "fused" => TensorContent::Matrices(
+                    FUSED_PARTS.map(|(format, rows)| test_matrix(format, rows)).into(),
+                ),
+                "table" => TensorContent::Matrices(vec![test_matrix(WeightFormat::F16, 32)]),
+                _ => TensorContent::Values(vec![1.0, 2.0, 3.0]),
+            })
+        });
+    write_result.expect("written");
     (specs, WeightFile::new(bytes.into()).expect("valid"))
 }
 
 #[test]
-fn matrices_keep_their_types_also_beside_an_adapter() {
-    let ([fused, table, bias], first) = file();
-    let (added, mut bytes) = (spec("adapters.a", &[1]), Vec::new());
-    write_weights(Some((&first, &|_| true)), &[&added], &mut bytes, |_| Ok(vec![7.0]))
+fn adding_an_adapter_preserves_matrix_formats() {
+    let ([fused, table, bias], base_file) = mixed_format_file();
+    let adapter_spec = param_spec("adapters.a", &[1]);
+    let mut bytes = Vec::new();
+    write_weights(Some((&base_file, &|_| true)), &[&adapter_spec], &mut bytes, |_| Ok(vec![7.0]))
         .expect("written");
     let file = WeightFile::new(bytes.into()).expect("valid");
-    assert_eq!(file.base_digest(), first.base_digest());
-    assert_eq!(file.values(&added).expect("there"), [7.0]);
-    assert_eq!(file.formats(), [Format::F16, Format::Bf16, Format::Q8_0, Format::Q4_0]);
-    let rows = PARTS.map(|(format, rows)| matrix(format, rows).values()).concat();
-    let transposed = Vec::from_iter((0..32 * 32).map(|at| rows[at % 32 * 32 + at / 32]));
-    assert_eq!(file.values(&fused).expect("there"), transposed);
-    assert_eq!(file.values(&table).expect("there"), matrix(Format::F16, 32).values());
-    for part in file.matrices(&fused).expect("there") {
+
+    assert_eq!(file.base_digest(), base_file.base_digest());
+    assert_eq!(file.read_values(&adapter_spec).expect("there"), [7.0]);
+    assert_eq!(
+        file.formats(),
+        [WeightFormat::F16, WeightFormat::Bf16, WeightFormat::Q8_0, WeightFormat::Q4_0]
+    );
+
+    let rows = FUSED_PARTS.map(|(format, rows)| test_matrix(format, rows).to_f32_vec()).concat();
+    let transposed = Vec::from_iter((0..32 * 32).map(|index| rows[index % 32 * 32 + index / 32]));
+    assert_eq!(file.read_values(&fused).expect("there"), transposed);
+    assert_eq!(
+        file.read_values(&table).expect("there"),
+        test_matrix(WeightFormat::F16, 32).to_f32_vec()
+    );
+
+    for part in file.read_matrices(&fused).expect("there") {
         let start = part.panels().as_ptr() as usize - file.as_ptr() as usize;
         assert!(start < file.len() && start.is_multiple_of(64), "not copied, and aligned");
     }
-    assert!(file.table(&fused).is_err() && file.matrices(&table).is_err());
-    assert!(file.only([&fused, &table, &bias]).is_ok() && file.only([&fused, &table]).is_err());
+
+    assert!(file.read_embedding_table(&fused).is_err() && file.read_matrices(&table).is_err());
+    assert!(
+        file.reject_unknown_tensors([&fused, &table, &bias]).is_ok()
+            && file.reject_unknown_tensors([&fused, &table]).is_err()
+    );
 }
 
 #[test]
-fn a_damaged_file_is_an_error() {
-    let ([fused, table, bias], whole) = file();
-    for place in 0..whole.len() - whole.tensors.values().map(|it| it.bytes.len()).sum::<usize>() {
-        let mut bytes = whole.to_vec();
-        bytes[place] ^= 1;
+fn corrupt_file_is_rejected() {
+    let ([fused, table, bias], intact_file) = mixed_format_file();
+    for offset in
+        0..intact_file.len() - intact_file.tensors.values().map(|it| it.bytes.len()).sum::<usize>()
+    {
+        let mut bytes = intact_file.to_vec();
+        bytes[offset] ^= 1;
         let Ok(file) = WeightFile::new(bytes.into()) else { continue };
-        let is_same = |spec| file.values(spec).is_ok_and(|it| Some(it) == whole.values(spec).ok());
-        let is_read = file.matrices(&fused).is_ok() && file.table(&table).is_ok();
-        // Q4_0 and Q4_1 can need the same room. Only the hash of the file tells them apart.
+        let is_same = |spec| {
+            file.read_values(spec).is_ok_and(|it| Some(it) == intact_file.read_values(spec).ok())
+        };
+        let is_readable =
+            file.read_matrices(&fused).is_ok() && file.read_embedding_table(&table).is_ok();
+        // Q4_0 and Q4_1 can take up the same space, so only the file's hash distinguishes them.
         assert!(
-            !is_read
-                || file.formats() != whole.formats()
-                || file.values(&bias).is_err()
+            !is_readable
+                || file.formats() != intact_file.formats()
+                || file.read_values(&bias).is_err()
                 || [&fused, &table, &bias].into_iter().all(is_same),
-            "{place}"
+            "{offset}"
         );
     }
-    // Every scale and every float of these bytes is NaN.
-    for format in Format::ALL {
-        let (numbers, size) = format.block();
-        let mut rows = vec![0; 20 * 256 / numbers * size];
+
+    // In every format, 0xff bytes decode to a NaN scale or value.
+    for format in WeightFormat::ALL {
+        let (block_elements, block_bytes) = format.block_layout();
+        let mut rows = vec![0; 20 * 256 / block_elements * block_bytes];
         assert_eq!(
             check_finite(&Matrix::from_rows(format, [20, 256], &rows).expect("whole")),
             Ok(())
         );
-        let last = rows.len() - size;
-        rows[last..].fill(0xff);
+
+        let last_block = rows.len() - block_bytes;
+        rows[last_block..].fill(0xff);
         let matrix = Matrix::from_rows(format, [20, 256], &rows).expect("whole");
         assert_eq!(check_finite(&matrix), Err("holds NaN".into()), "{format}");
     }

@@ -3,121 +3,138 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io::Write;
 
-use inference::{Bytes, Matrix};
+use inference::{Matrix, SharedBytes};
 use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 
 use super::packing::ALIGNMENT;
-use super::{Header, PACKINGS, Packing, WeightFile, of_tensor, pieces};
+use super::{MatrixPacking, PACKINGS_KEY, TensorHeader, WeightFile, stream_chunks, tensor_error};
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 
-/// A parameter as it is written.
-pub(crate) enum Content {
+/// The data to write for one parameter.
+pub(crate) enum TensorContent {
     Values(Vec<f32>),
-    /// The parts that its [`Packing`] describes.
+    /// The parts described by the parameter's [`MatrixPacking`].
     Matrices(Vec<Matrix>),
 }
 
-/// A file, and which of its tensors are copied as they are.
-type Kept<'a> = Option<(&'a WeightFile, &'a dyn Fn(&str) -> bool)>;
+/// An existing file, and a predicate that selects by name the tensors to copy unchanged.
+type RetainedTensors<'a> = Option<(&'a WeightFile, &'a dyn Fn(&str) -> bool)>;
 
-enum Origin<'a> {
-    Copied(&'a Bytes),
+enum TensorSource<'a> {
+    Copied(&'a SharedBytes),
     Read(&'a ParamSpec),
 }
 
-/// Writes the tensors that are `kept`, and those `added` with the values that `read` gives.
+/// Writes the `retained` tensors, plus `new_params` with the values that `read_param` returns.
 pub(crate) fn write_weights(
-    kept: Kept<'_>,
-    added: &[&ParamSpec],
+    retained: RetainedTensors<'_>,
+    new_params: &[&ParamSpec],
     output: &mut dyn Write,
-    mut read: impl FnMut(&ParamSpec) -> Result<Vec<f32>, AlgorithmError>,
+    mut read_param: impl FnMut(&ParamSpec) -> Result<Vec<f32>, AlgorithmError>,
 ) -> Result<(), AlgorithmError> {
-    let added = added.iter().map(|spec| (*spec, None)).collect();
-    write_packed(kept, added, output, |spec| read(spec).map(Content::Values))
+    let new_params = new_params.iter().map(|spec| (*spec, None)).collect();
+    write_packed(retained, new_params, output, |spec| read_param(spec).map(TensorContent::Values))
 }
 
-/// The same, but `read` gives matrices for the parameters that have a packing.
+/// Works like `write_weights`, but `read_param` returns matrices for parameters that have a
+/// packing.
 pub(crate) fn write_packed(
-    kept: Kept<'_>,
-    added: Vec<(&ParamSpec, Option<Packing>)>,
+    retained: RetainedTensors<'_>,
+    new_params: Vec<(&ParamSpec, Option<MatrixPacking>)>,
     output: &mut dyn Write,
-    mut read: impl FnMut(&ParamSpec) -> Result<Content, AlgorithmError>,
+    mut read_param: impl FnMut(&ParamSpec) -> Result<TensorContent, AlgorithmError>,
 ) -> Result<(), AlgorithmError> {
-    // By whether they are plain, and by name: the matrices come first, where they are aligned.
+    // Sort by (is unpacked, name), so that packed matrices come first and stay aligned.
     let mut tensors = BTreeMap::new();
-    if let Some((file, is_kept)) = kept {
-        for (name, stored) in file.tensors.iter().filter(|(name, _)| is_kept(name)) {
-            if added.iter().all(|(spec, _)| spec.name != *name) {
-                let entry = (stored.header.clone(), Origin::Copied(&stored.bytes));
-                tensors.insert((stored.header.packing.is_none(), name.as_str()), entry);
+    if let Some((file, should_retain)) = retained {
+        for (name, tensor) in file.tensors.iter().filter(|(name, _)| should_retain(name)) {
+            if new_params.iter().all(|(spec, _)| spec.name != *name) {
+                let entry = (tensor.header.clone(), TensorSource::Copied(&tensor.bytes));
+                tensors.insert((tensor.header.packing.is_none(), name.as_str()), entry);
             }
         }
     }
-    for (spec, packing) in added {
+
+    for (spec, packing) in new_params {
         let (dtype, shape) = match &packing {
-            Some(packing) => (Dtype::U8, vec![packing.bytes().map_err(of_tensor(spec))?]),
+            Some(packing) => (Dtype::U8, vec![packing.byte_length().map_err(tensor_error(spec))?]),
             None => (Dtype::F32, spec.shape.clone()),
         };
         let key = (packing.is_none(), spec.name.as_str());
-        tensors.insert(key, (Header { dtype, shape, packing }, Origin::Read(spec)));
+        tensors.insert(key, (TensorHeader { dtype, shape, packing }, TensorSource::Read(spec)));
     }
+
     let mut write = |bytes: &[u8]| {
-        let written = output.write_all(bytes);
-        written.map_err(|error| AlgorithmError::weights(format!("cannot be written: {error}")))
+        let result = output.write_all(bytes);
+        result.map_err(|error| AlgorithmError::weights(format!("cannot be written: {error}")))
     };
-    write(&header(tensors.iter().map(|((_, name), (header, _))| (*name, header)))?)?;
-    for (header, origin) in tensors.values() {
-        let spec = match origin {
-            Origin::Read(spec) => spec,
-            Origin::Copied(bytes) => {
-                pieces(bytes).try_for_each(|piece| write(&piece))?;
+    write(&encode_file_header(tensors.iter().map(|((_, name), (header, _))| (*name, header)))?)?;
+
+    for (header, source) in tensors.values() {
+        let spec = match source {
+            TensorSource::Read(spec) => spec,
+            TensorSource::Copied(bytes) => {
+                stream_chunks(bytes).try_for_each(|chunk| write(&chunk))?;
                 continue;
             }
         };
-        let mut written = 0;
-        match read(spec)? {
-            Content::Values(values) => {
+
+        let mut bytes_written = 0;
+        match read_param(spec)? {
+            TensorContent::Values(values) => {
                 let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
                 write(&bytes)?;
-                written += bytes.len();
+                bytes_written += bytes.len();
             }
-            Content::Matrices(parts) => {
+            TensorContent::Matrices(parts) => {
                 for panels in parts.iter().map(Matrix::panels) {
-                    let padded = panels.len().next_multiple_of(ALIGNMENT);
+                    let padded_length = panels.len().next_multiple_of(ALIGNMENT);
                     write(panels)?;
-                    write(&[0; ALIGNMENT][..padded - panels.len()])?;
-                    written += padded;
+                    write(&[0; ALIGNMENT][..padded_length - panels.len()])?;
+                    bytes_written += padded_length;
                 }
             }
         }
-        assert_eq!(written, size(header), "`{}` has the size that the header says", spec.name);
+        assert_eq!(
+            bytes_written,
+            tensor_bytes(header),
+            "`{}` has the size that the header says",
+            spec.name
+        );
     }
     Ok(())
 }
 
-fn size(header: &Header) -> usize {
+fn tensor_bytes(header: &TensorHeader) -> usize {
     header.shape.iter().product::<usize>() * header.dtype.bitsize() / 8
 }
 
-/// Everything before the first tensor.
-fn header<'a>(
-    tensors: impl Iterator<Item = (&'a str, &'a Header)>,
+/// Encodes the length prefix and padded JSON header that precede the first tensor.
+fn encode_file_header<'a>(
+    tensors: impl Iterator<Item = (&'a str, &'a TensorHeader)>,
 ) -> Result<Vec<u8>, AlgorithmError> {
-    let (mut end, mut infos, mut packings) = (0, Vec::new(), BTreeMap::new());
+    let mut end = 0;
+    let mut infos = Vec::new();
+    let mut packings = BTreeMap::new();
     for (name, header) in tensors {
-        let (dtype, shape, start) = (header.dtype, header.shape.clone(), end);
-        end += size(header);
+        let dtype = header.dtype;
+        let shape = header.shape.clone();
+        let start = end;
+        end += tensor_bytes(header);
         infos.push((name.to_owned(), TensorInfo { dtype, shape, data_offsets: (start, end) }));
         packings.extend(header.packing.as_ref().map(|packing| (name, packing)));
     }
-    // One key, because the library writes several in a random order.
-    let keys = (!packings.is_empty())
-        .then(|| HashMap::from([(PACKINGS.to_owned(), serde_json::json!(packings).to_string())]));
-    let alignment = if keys.is_some() { ALIGNMENT } else { size_of::<u64>() };
-    let metadata =
-        Metadata::new(keys, infos).map_err(|error| AlgorithmError::weights(error.to_string()))?;
+
+    // Use a single key, because `safetensors` writes multiple keys in random order.
+    let custom_metadata = (!packings.is_empty()).then(|| {
+        HashMap::from([(PACKINGS_KEY.to_owned(), serde_json::json!(packings).to_string())])
+    });
+    let alignment = if custom_metadata.is_some() { ALIGNMENT } else { size_of::<u64>() };
+    let metadata = Metadata::new(custom_metadata, infos)
+        .map_err(|error| AlgorithmError::weights(error.to_string()))?;
+
     let mut json = serde_json::to_vec(&metadata).expect("plain numbers and text");
     let start = (size_of::<u64>() + json.len()).next_multiple_of(alignment);
     json.resize(start - size_of::<u64>(), b' ');

@@ -1,52 +1,51 @@
-//! Bounds on what is read, because a header, an archive or a folder may claim any size.
+//! Size limits on input data, because a header, an archive or a folder can claim any size.
 
-/// Most bytes of decoded pixels or tokens in one channel. Every rank holds its data in memory, so a
-/// larger set would take the host down before it trained.
-pub(crate) const CHANNEL_BYTES_MAX: u64 = 4 << 30;
+/// Limit on decoded pixels or tokens per channel. Every rank holds its data in memory, so a larger
+/// dataset would crash the host before training starts.
+pub(crate) const MAX_CHANNEL_BYTES: u64 = 4 << 30;
 
-/// Most values in one image (1024 × 1365 in colour). The activations of a network on a larger image
-/// would not fit into memory.
-pub(crate) const IMAGE_VALUES_MAX: usize = 4 << 20;
+/// Limit on values per image (1024 × 1365 in colour). The activations for a larger image would not
+/// fit in memory.
+pub(crate) const MAX_IMAGE_VALUES: usize = 4 << 20;
 
-/// Longest side of the images made of pictures that differ in size, unless the job sets another
-/// one.
-pub(crate) const MIXED_SIDE_MAX: usize = 256;
+/// Longest side that images of mixed sizes are scaled to, unless the job sets a size.
+pub(crate) const MAX_AUTO_RESIZE_SIDE: usize = 256;
 
 /// Longest side of an image file before it is scaled; larger than any camera's.
-pub(crate) const PICTURE_SIDE_MAX: u32 = 16_384;
+pub(crate) const MAX_IMAGE_SIDE: u32 = 16_384;
 
-/// Most bytes the decoder of one image file may allocate: 8-bit RGBA of 8192 × 8192.
-pub(crate) const PICTURE_ALLOCATION_MAX: u64 = 256 << 20;
+/// Bytes that decoding one image may allocate: enough for 8192 × 8192 in 8-bit RGBA.
+pub(crate) const MAX_DECODER_ALLOCATION: u64 = 256 << 20;
 
 /// Largest image file.
-pub(crate) const PICTURE_FILE_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const MAX_IMAGE_FILE_BYTES: u64 = 64 << 20;
 
-/// Longest line of a CSV file: the most values of an image at 16 characters each.
-pub(crate) const LINE_BYTES_MAX: usize = IMAGE_VALUES_MAX * 16;
+/// Longest CSV line: enough for the largest image at 16 characters per value.
+pub(crate) const MAX_LINE_BYTES: usize = MAX_IMAGE_VALUES * 16;
 
-/// Most bytes of JSON lines in one file, decompressed: four characters per byte of the channel.
-pub(crate) const TABLE_BYTES_MAX: u64 = 4 * CHANNEL_BYTES_MAX;
+/// Limit on a decompressed JSON Lines file: four characters per byte of channel data.
+pub(crate) const MAX_TABLE_BYTES: u64 = 4 * MAX_CHANNEL_BYTES;
 
-/// Most classes, far more than any labelled set has. It refuses a table whose label column is wrong
-/// before that makes a layer as wide as the table is long.
-pub(crate) const LABELS_MAX: usize = 1 << 16;
+/// Limit on classes, far above any real dataset. This catches a wrong label column before it
+/// creates a layer with one output per table row.
+pub(crate) const MAX_LABELS: usize = 1 << 16;
 
 /// Longest label in bytes.
-pub(crate) const LABEL_BYTES_MAX: usize = 256;
+pub(crate) const MAX_LABEL_BYTES: usize = 256;
 
-/// Most files in a folder; one with more is probably the wrong one.
-pub(crate) const FILES_MAX: usize = 4_000_000;
+/// Limit on files per folder. A folder with more was probably chosen by mistake.
+pub(crate) const MAX_FILES: usize = 4_000_000;
 
-/// Most folders inside one another. This also ends the walk through a mount that contains itself.
-pub(crate) const FOLDER_DEPTH_MAX: usize = 64;
+/// Limit on folder nesting. This also stops the walk through a mount that contains itself.
+pub(crate) const MAX_FOLDER_DEPTH: usize = 64;
 
 /// Largest vocabulary; the largest published ones have about 2^18 entries.
-pub(crate) const VOCABULARY_MAX: u32 = 1 << 22;
+pub(crate) const MAX_VOCABULARY_SIZE: u32 = 1 << 22;
 
-/// Largest of the small documents: a list of crates, a recipe, a Cargo.lock.
-pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
+/// Size limit for small documents, such as a crate list, a recipe or a Cargo.lock.
+pub(crate) const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
 
 // Samples are numbered in u32, and an image has at least one byte.
-const _: () = assert!(CHANNEL_BYTES_MAX <= u32::MAX as u64 + 1);
-// An image that is allowed fits into a line and into a channel.
-const _: () = assert!(LINE_BYTES_MAX as u64 <= CHANNEL_BYTES_MAX);
+const _: () = assert!(MAX_CHANNEL_BYTES <= u32::MAX as u64 + 1);
+// The largest allowed image must fit in a line and in a channel.
+const _: () = assert!(MAX_LINE_BYTES as u64 <= MAX_CHANNEL_BYTES);

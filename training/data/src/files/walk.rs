@@ -1,67 +1,72 @@
-//! All files below a folder, in an order that is the same on every machine. Every entry is returned
-//! or listed in the findings.
+//! Lists files recursively, in the same order on every machine. Every entry is either returned or
+//! recorded as skipped.
 
 use std::path::{Path, PathBuf};
 
 use crate::error::DataError;
-use crate::files::limits::{FILES_MAX, FOLDER_DEPTH_MAX};
-use crate::files::source::Source;
-use crate::findings::Findings;
+use crate::files::limits::{MAX_FILES, MAX_FOLDER_DEPTH};
+use crate::files::source::DataSource;
+use crate::findings::ChannelFindings;
 
-/// The files below the folder, folders and files in order of names. Links are followed.
-pub(crate) fn walk(
-    source: &Source<'_>,
-    findings: &mut Findings,
+/// Lists the files under `source` in name order, following symlinks.
+pub(crate) fn walk_files(
+    source: &DataSource<'_>,
+    findings: &mut ChannelFindings,
 ) -> Result<Vec<PathBuf>, DataError> {
     let mut files = Vec::new();
-    below(source, source.path, 0, findings, &mut files)?;
+    collect_files(source, source.path, 0, findings, &mut files)?;
     Ok(files)
 }
 
-fn below(
-    source: &Source<'_>,
+fn collect_files(
+    source: &DataSource<'_>,
     folder: &Path,
     depth: usize,
-    findings: &mut Findings,
+    findings: &mut ChannelFindings,
     files: &mut Vec<PathBuf>,
 ) -> Result<(), DataError> {
-    let here = source.at(folder);
-    if depth > FOLDER_DEPTH_MAX {
-        return Err(here.malformed(format!("lies more than {FOLDER_DEPTH_MAX} folders deep")));
+    let folder_source = source.with_path(folder);
+    if depth > MAX_FOLDER_DEPTH {
+        return Err(
+            folder_source.malformed(format!("lies more than {MAX_FOLDER_DEPTH} folders deep"))
+        );
     }
-    for path in here.entries()? {
-        if files.len() == FILES_MAX {
-            return Err(source.malformed(format!("holds more than {FILES_MAX} files")));
+
+    for path in folder_source.entries()? {
+        if files.len() == MAX_FILES {
+            return Err(source.malformed(format!("holds more than {MAX_FILES} files")));
         }
         if is_hidden(&path) {
-            findings.not_data("hidden", source.name_of(&path));
+            findings.record_skipped_file("hidden", source.relative_name(&path));
             continue;
         }
-        let Ok(kind) = std::fs::metadata(&path) else {
-            findings.unusable_file("a broken link", source.name_of(&path));
+
+        let Ok(metadata) = std::fs::metadata(&path) else {
+            findings.record_unusable_file("a broken link", source.relative_name(&path));
             continue;
         };
-        if kind.is_file() {
+        if metadata.is_file() {
             files.push(path);
-        } else if kind.is_dir() && !contains_itself(&path, folder) {
-            below(source, &path, depth + 1, findings, files)?;
+        } else if metadata.is_dir() && !is_symlink_cycle(&path, folder) {
+            collect_files(source, &path, depth + 1, findings, files)?;
         } else {
-            findings.not_data("not a file", source.name_of(&path));
+            findings.record_skipped_file("not a file", source.relative_name(&path));
         }
     }
     Ok(())
 }
 
-/// Whether file managers, version control or notebooks left it behind, such as `.DS_Store`, `.git`
-/// or `__MACOSX`.
+/// Returns whether `path` is clutter from a file manager, version control or a notebook, such as
+/// `.DS_Store`, `.git` or `__MACOSX`.
 pub(crate) fn is_hidden(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default();
     name.as_encoded_bytes().starts_with(b".") || name == "__MACOSX"
 }
 
-/// Whether a folder is a link to one that it lies in: following it would never end.
-fn contains_itself(path: &Path, parent: &Path) -> bool {
-    let is_link = std::fs::symlink_metadata(path).is_ok_and(|kind| kind.is_symlink());
+/// Returns whether `path` is a symlink to one of its own ancestors, which would make the walk
+/// endless.
+fn is_symlink_cycle(path: &Path, parent: &Path) -> bool {
+    let is_link = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_symlink());
     is_link
         && match (path.canonicalize(), parent.canonicalize()) {
             (Ok(target), Ok(parent)) => parent.starts_with(target),
@@ -82,6 +87,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().expect("in the folder")).expect("creates");
             std::fs::write(path, "x").expect("writes");
         }
+
         let link = std::os::unix::fs::symlink::<&Path, PathBuf>;
         link(&root, root.join("b/loop")).expect("links");
         link(Path::new("c.txt"), root.join("d.txt")).expect("links");
@@ -90,20 +96,22 @@ mod tests {
         std::fs::write(folder.path().join("other/1.txt"), "x").expect("writes");
         link(&folder.path().join("other"), root.join("f")).expect("links");
 
-        let source = Source::channel("train", &root);
-        let mut findings = Findings::new(&source);
-        let files = walk(&source, &mut findings).expect("walks");
-        let names: Vec<String> = files.iter().map(|path| source.name_of(path)).collect();
+        let source = DataSource::channel("train", &root);
+        let mut findings = ChannelFindings::new(&source);
+        let files = walk_files(&source, &mut findings).expect("walks");
+        let names: Vec<String> = files.iter().map(|path| source.relative_name(path)).collect();
         // Folders and files are sorted together.
         assert_eq!(
             names,
             ["a.rs", "b/a.rs", "b/z.rs", "b-c/y.rs", "b.rs", "c.txt", "d.txt", "f/1.txt"]
         );
-        let error = findings.check(&source, 8, false).expect_err("a broken link");
+
+        let error = findings.check_skipped(&source, 8, false).expect_err("a broken link");
         assert!(error.to_string().contains("`e.txt`: a broken link"), "{error}");
-        let report = findings.of_text(1, 1);
-        let passed: Vec<&str> =
+
+        let report = findings.into_text_report(1, 1);
+        let skipped_names: Vec<&str> =
             report.left_out.iter().flat_map(|l| &l.names).map(|n| &**n).collect();
-        assert_eq!(passed, [".git", "b/loop", "`e.txt`: a broken link"]);
+        assert_eq!(skipped_names, [".git", "b/loop", "`e.txt`: a broken link"]);
     }
 }

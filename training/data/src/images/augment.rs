@@ -1,29 +1,29 @@
-//! Training-time changes to images, as a pure function of (seed, step, microbatch, position): the
-//! same sample in the same place is changed the same way on any rank, after any restart.
+//! Image augmentation as a pure function of (seed, step, microbatch, position), so that a sample
+//! gets the same transform on any rank and after any restart.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use ops::StepKey;
 
-/// Which changes are made.
+/// The augmentations to apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AugmentOptions {
-    /// Images move by up to this many pixels in each direction; the uncovered border becomes 0, the
-    /// mean of the normalised data.
+    /// Maximum random shift in pixels, in each direction. The uncovered border is filled with 0,
+    /// the mean of the normalised data.
     pub shift: u32,
-    /// Every second image is mirrored left to right.
+    /// Whether to flip images horizontally with probability 0.5.
     pub flip: bool,
 }
 
 impl AugmentOptions {
-    /// Whether nothing is changed.
-    pub fn is_none(&self) -> bool {
+    /// Returns whether all augmentations are off.
+    pub fn is_disabled(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Changes one normalised image of `planes` planes of `height` × `width`. `scratch` keeps its
-    /// memory from call to call.
+    /// Augments one normalised `planes` × `height` × `width` image in place. `scratch` is a buffer
+    /// that is reused between calls.
     pub fn apply(
         &self,
         key: StepKey,
@@ -33,29 +33,32 @@ impl AugmentOptions {
         scratch: &mut Vec<f32>,
     ) {
         assert_eq!(image.len(), planes * height * width, "the image has its shape");
-        let mut random = generator(key, position);
-        let reach = 2 * self.shift + 1;
-        // All three are drawn even if unused, so that one option does not change the effect of
+
+        let mut rng = sample_rng(key, position);
+        let offset_count = 2 * self.shift + 1;
+        // Always draw all three random numbers, so that one option does not change the effect of
         // another.
-        let down = below(&mut random, reach) as isize - self.shift as isize;
-        let right = below(&mut random, reach) as isize - self.shift as isize;
-        let mirror = below(&mut random, 2) == 1 && self.flip;
-        if (down, right, mirror) == (0, 0, false) {
+        let shift_down = random_below(&mut rng, offset_count) as isize - self.shift as isize;
+        let shift_right = random_below(&mut rng, offset_count) as isize - self.shift as isize;
+        let is_mirrored = random_below(&mut rng, 2) == 1 && self.flip;
+        if (shift_down, shift_right, is_mirrored) == (0, 0, false) {
             return;
         }
+
         scratch.clear();
         scratch.extend_from_slice(image);
         for plane in 0..planes {
             for row in 0..height {
                 for column in 0..width {
-                    let from_row = row as isize - down;
-                    let from_column = column as isize - right;
-                    let is_inside = (0..height as isize).contains(&from_row)
-                        && (0..width as isize).contains(&from_column);
-                    let at = (plane * height + row) * width + column;
-                    image[at] = if is_inside {
-                        let (row, column) = (from_row as usize, from_column as usize);
-                        let column = if mirror { width - 1 - column } else { column };
+                    let source_row = row as isize - shift_down;
+                    let source_column = column as isize - shift_right;
+                    let is_inside = (0..height as isize).contains(&source_row)
+                        && (0..width as isize).contains(&source_column);
+                    let index = (plane * height + row) * width + column;
+                    image[index] = if is_inside {
+                        let row = source_row as usize;
+                        let column = source_column as usize;
+                        let column = if is_mirrored { width - 1 - column } else { column };
                         scratch[(plane * height + row) * width + column]
                     } else {
                         0.0
@@ -66,8 +69,8 @@ impl AugmentOptions {
     }
 }
 
-/// The generator of one place in training.
-fn generator(key: StepKey, position: u64) -> ChaCha8Rng {
+/// Seeds the RNG for one position in one microbatch.
+fn sample_rng(key: StepKey, position: u64) -> ChaCha8Rng {
     let mut hasher = blake3::Hasher::new_derive_key("cohort image augmentation 1");
     for number in [key.seed, key.step, key.microbatch, position] {
         hasher.update(&number.to_le_bytes());
@@ -75,9 +78,9 @@ fn generator(key: StepKey, position: u64) -> ChaCha8Rng {
     ChaCha8Rng::from_seed(*hasher.finalize().as_bytes())
 }
 
-/// A number below `bound`; its bias, at most bound / 2^32, does not matter in training.
-fn below(random: &mut ChaCha8Rng, bound: u32) -> u32 {
-    ((u64::from(random.next_u32()) * u64::from(bound)) >> 32) as u32
+/// Draws a number below `bound`. The bias of at most bound / 2^32 does not matter for training.
+fn random_below(rng: &mut ChaCha8Rng, bound: u32) -> u32 {
+    ((u64::from(rng.next_u32()) * u64::from(bound)) >> 32) as u32
 }
 
 #[cfg(test)]
@@ -86,60 +89,73 @@ mod tests {
 
     const SHAPE: (usize, usize, usize) = (2, 3, 4);
 
-    fn image() -> Vec<f32> {
+    fn test_image() -> Vec<f32> {
         (1..=24).map(|v| v as f32).collect()
     }
 
-    fn augmented(options: AugmentOptions, key: StepKey, position: u64) -> Vec<f32> {
-        let mut image = image();
+    fn augment_test_image(options: AugmentOptions, key: StepKey, position: u64) -> Vec<f32> {
+        let mut image = test_image();
         options.apply(key, position, SHAPE, &mut image, &mut vec![9.0; 3]);
         image
     }
 
     #[test]
-    fn every_part_of_the_key_counts_and_nothing_else() {
+    fn augmentation_is_determined_by_the_whole_key_and_position() {
         let options = AugmentOptions { shift: 2, flip: true };
         let key = StepKey { seed: 1, step: 2, microbatch: 3 };
-        let others = [
+        let other_keys = [
             StepKey { seed: 9, ..key },
             StepKey { step: 9, ..key },
             StepKey { microbatch: 9, ..key },
         ];
-        let series = |key| (0..32).map(|p| augmented(options, key, p)).collect::<Vec<_>>();
-        assert_eq!(series(key), series(key));
-        for other in others {
-            assert_ne!(series(key), series(other));
+
+        let augment_batch =
+            |key| (0..32).map(|p| augment_test_image(options, key, p)).collect::<Vec<_>>();
+        assert_eq!(augment_batch(key), augment_batch(key));
+        for other in other_keys {
+            assert_ne!(augment_batch(key), augment_batch(other));
         }
+
         let distinct: std::collections::BTreeSet<String> =
-            series(key).iter().map(|image| format!("{image:?}")).collect();
+            augment_batch(key).iter().map(|image| format!("{image:?}")).collect();
         assert!(distinct.len() > 16, "32 positions gave {} images", distinct.len());
     }
 
     #[test]
     fn all_shifts_and_both_mirrors_occur_and_move_whole_planes() {
         let options = AugmentOptions { shift: 1, flip: true };
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen_transforms = std::collections::BTreeSet::new();
         for step in 0..400 {
-            let changed = augmented(options, StepKey { seed: 0, step, microbatch: 0 }, 0);
-            let found = (-1..=1).flat_map(|d| (-1..=1).map(move |r| (d, r)));
-            let found = found.flat_map(|(d, r)| [(d, r, false), (d, r, true)]);
-            let matches: Vec<_> = found.filter(|&change| reference(change) == changed).collect();
-            assert_eq!(matches.len(), 1, "step {step} gave {changed:?}");
-            seen.insert(matches[0]);
+            let augmented_image =
+                augment_test_image(options, StepKey { seed: 0, step, microbatch: 0 }, 0);
+            let transforms = (-1..=1).flat_map(|d| (-1..=1).map(move |r| (d, r)));
+            let transforms = transforms.flat_map(|(d, r)| [(d, r, false), (d, r, true)]);
+            let matches: Vec<_> = transforms
+                .filter(|&transform| reference_transform(transform) == augmented_image)
+                .collect();
+            assert_eq!(matches.len(), 1, "step {step} gave {augmented_image:?}");
+            seen_transforms.insert(matches[0]);
         }
-        assert_eq!(seen.len(), 18, "only {seen:?} occurred");
-        let still =
-            augmented(AugmentOptions::default(), StepKey { seed: 0, step: 0, microbatch: 0 }, 0);
-        assert_eq!(still, image());
+        assert_eq!(seen_transforms.len(), 18, "only {seen_transforms:?} occurred");
+
+        let unchanged_image = augment_test_image(
+            AugmentOptions::default(),
+            StepKey { seed: 0, step: 0, microbatch: 0 },
+            0,
+        );
+        assert_eq!(unchanged_image, test_image());
     }
 
-    /// The change written the other way round: every source pixel is sent to its place.
-    fn reference((down, right, mirror): (i32, i32, bool)) -> Vec<f32> {
+    /// Applies a transform by scattering source pixels, whereas `apply` gathers them.
+    fn reference_transform((shift_down, shift_right, is_mirrored): (i32, i32, bool)) -> Vec<f32> {
         let mut out = vec![0.0; 24];
-        for (at, value) in image().into_iter().enumerate() {
-            let (plane, row, column) = (at / 12, at / 4 % 3, at % 4);
-            let column = if mirror { 3 - column } else { column };
-            let (row, column) = (row as i32 + down, column as i32 + right);
+        for (index, value) in test_image().into_iter().enumerate() {
+            let plane = index / 12;
+            let row = index / 4 % 3;
+            let column = index % 4;
+            let column = if is_mirrored { 3 - column } else { column };
+            let row = row as i32 + shift_down;
+            let column = column as i32 + shift_right;
             if (0..3).contains(&row) && (0..4).contains(&column) {
                 out[plane * 12 + row as usize * 4 + column as usize] = value;
             }

@@ -1,43 +1,43 @@
-//! The shape, labels and scale of a model's images. They are found in training; validation and
-//! serving use the same.
+//! The shape, labels and scale of a model's images. Training determines them, and validation and
+//! serving reuse them.
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::limits::IMAGE_VALUES_MAX;
-use crate::images::picture::{self, Form};
+use crate::files::limits::MAX_IMAGE_VALUES;
+use crate::images::decoding::{self, TargetFormat};
 
 /// Height, width and channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct ImageShape {
     /// Rows of pixels.
     pub height: usize,
     /// Pixels in a row.
     pub width: usize,
-    /// Values of a pixel.
+    /// Values per pixel.
     pub channels: usize,
 }
 
-impl Shape {
-    /// A shape within the bounds, or what is wrong with it.
+impl ImageShape {
+    /// Creates a shape. Fails if it is empty or exceeds the size limit.
     pub(crate) fn new(height: usize, width: usize, channels: usize) -> Result<Self, String> {
-        let values = height.checked_mul(width).and_then(|v| v.checked_mul(channels));
-        match values {
-            Some(1..=IMAGE_VALUES_MAX) => Ok(Self { height, width, channels }),
+        let total_values = height.checked_mul(width).and_then(|v| v.checked_mul(channels));
+        match total_values {
+            Some(1..=MAX_IMAGE_VALUES) => Ok(Self { height, width, channels }),
             _ => Err(format!(
-                "images of {height}x{width}x{channels} values, expected 1 to {IMAGE_VALUES_MAX} \
+                "images of {height}x{width}x{channels} values, expected 1 to {MAX_IMAGE_VALUES} \
                  values each"
             )),
         }
     }
 
-    /// The shape of nested lists of these lengths; none for a flat list.
-    pub(crate) fn of_lists(lengths: &[usize]) -> Result<Option<Self>, String> {
+    /// Infers the shape from the lengths of nested lists. Returns `None` for a flat list.
+    pub(crate) fn from_nested_lengths(lengths: &[usize]) -> Result<Option<Self>, String> {
         match *lengths {
             [] | [_] => Ok(None),
-            // One channel in front, as PyTorch has it, changes nothing.
+            // A single leading channel, as in PyTorch, has the same memory layout.
             [height, width] | [1, height, width] => Self::new(height, width, 1).map(Some),
-            [first @ 2..=4, height, width] if width > 4 => Err(format!(
-                "lists of {first}x{height}x{width}: expected height x width x channels, the channels \
+            [leading_size @ 2..=4, height, width] if width > 4 => Err(format!(
+                "lists of {leading_size}x{height}x{width}: expected height x width x channels, the channels \
                  last"
             )),
             [height, width, channels] => Self::new(height, width, channels).map(Some),
@@ -45,32 +45,34 @@ impl Shape {
         }
     }
 
-    /// Indices of the corners of all channels among an image's values.
-    pub(crate) fn corners(&self) -> Vec<usize> {
-        let plane = self.pixels();
-        let corners = [0, self.width - 1, plane - self.width, plane - 1];
-        (0..self.channels).flat_map(|channel| corners.map(|at| channel * plane + at)).collect()
+    /// Returns the indices of each channel's four corners in a planar image.
+    pub(crate) fn corner_indices(&self) -> Vec<usize> {
+        let plane_size = self.pixel_count();
+        let corners = [0, self.width - 1, plane_size - self.width, plane_size - 1];
+        (0..self.channels)
+            .flat_map(|channel| corners.map(|index| channel * plane_size + index))
+            .collect()
     }
 
-    /// Pixels per image.
-    pub fn pixels(&self) -> usize {
+    /// Returns the number of pixels per image.
+    pub fn pixel_count(&self) -> usize {
         self.height * self.width
     }
 
-    /// Values per image.
-    pub fn values(&self) -> usize {
-        self.pixels() * self.channels
+    /// Returns the number of values per image, across all channels.
+    pub fn value_count(&self) -> usize {
+        self.pixel_count() * self.channels
     }
 }
 
-impl From<&ImageGeometry> for Shape {
+impl From<&ImageGeometry> for ImageShape {
     fn from(geometry: &ImageGeometry) -> Self {
         let ImageGeometry { height, width, channels, .. } = *geometry;
         Self { height, width, channels }
     }
 }
 
-impl std::fmt::Display for Shape {
+impl std::fmt::Display for ImageShape {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}x{}x{}", self.height, self.width, self.channels)
     }
@@ -80,9 +82,9 @@ impl std::fmt::Display for Shape {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImageGeometry {
-    /// Rows.
+    /// Height in pixels.
     pub height: usize,
-    /// Columns.
+    /// Width in pixels.
     pub width: usize,
     /// 1 for grey, 3 for colour.
     pub channels: usize,
@@ -94,80 +96,83 @@ pub struct ImageGeometry {
     pub std: f32,
     /// The value of a white pixel: 255 in image files, in other data the largest value seen. A
     /// served model scales encoded images to it.
-    #[serde(default = "white")]
-    pub maximum: f32,
-    /// The grey background, 0 to 255, behind transparent pixels and beside pictures of another
-    /// aspect ratio. If no training image had such areas, it is the average grey of their corners.
-    #[serde(default = "white_ground")]
-    pub ground: u8,
-    /// Names of the columns with the values, in their order, if the images came from a table with a
-    /// header.
+    #[serde(default = "default_white_level")]
+    #[serde(rename = "maximum")]
+    pub white_level: f32,
+    /// The grey level, 0 to 255, behind transparent pixels and in the padding of images with a
+    /// different aspect ratio. If no training image had such areas, this is the mean grey level of
+    /// their corners.
+    #[serde(default = "default_background")]
+    #[serde(rename = "ground")]
+    pub background: u8,
+    /// The pixel columns' names in order, if the images came from a table with a header.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub columns: Vec<String>,
 }
 
-fn white() -> f32 {
+fn default_white_level() -> f32 {
     255.0
 }
 
-fn white_ground() -> u8 {
+fn default_background() -> u8 {
     u8::MAX
 }
 
 impl ImageGeometry {
-    /// Values per image.
-    pub fn features(&self) -> usize {
-        Shape::from(self).values()
+    /// Returns the number of values per image.
+    pub fn feature_count(&self) -> usize {
+        ImageShape::from(self).value_count()
     }
 
-    /// Whether these are the pixel values of one image.
+    /// Validates the pixel values of one image.
     ///
     /// # Errors
-    /// Says what was found and expected when their number is wrong or one is not finite.
+    /// Fails if the number of values is wrong or a value is not finite.
     pub fn check_pixels(&self, pixels: &[f32]) -> Result<(), ImageInputError> {
-        let (found, expected) = (pixels.len(), self.features());
-        if found != expected {
-            return Err(ImageInputError::PixelCount { found, expected, shape: self.to_string() });
+        let actual = pixels.len();
+        let expected = self.feature_count();
+        if actual != expected {
+            return Err(ImageInputError::PixelCount { actual, expected, shape: self.to_string() });
         }
+
         match pixels.iter().position(|value| !value.is_finite()) {
-            Some(at) => Err(ImageInputError::NonFinitePixel { index: at, value: pixels[at] }),
+            Some(index) => Err(ImageInputError::NonFinitePixel { index, value: pixels[index] }),
             None => Ok(()),
         }
     }
 
-    /// A model's input from the pixel values of an image in the scale of the training data, row by
-    /// row, channel last. The result is channel by channel (`[channels × height × width]`) and
-    /// normalised.
+    /// Converts row-major, channels-last pixels, in the scale of the training data, to a normalised
+    /// `[channels × height × width]` model input.
     ///
     /// # Errors
     /// See [`ImageGeometry::check_pixels`].
-    pub fn input_of_pixels(&self, pixels: &[f32]) -> Result<Vec<f32>, ImageInputError> {
+    pub fn preprocess_pixels(&self, pixels: &[f32]) -> Result<Vec<f32>, ImageInputError> {
         self.check_pixels(pixels)?;
-        let normalised = |value| (value - self.mean) / self.std;
-        Ok(planar(pixels, self.channels).into_iter().map(normalised).collect())
+        let normalise = |value| (value - self.mean) / self.std;
+        Ok(to_planar(pixels, self.channels).into_iter().map(normalise).collect())
     }
 
-    /// A model's input from the bytes of an encoded picture, which gets the form of the training
-    /// images.
+    /// Decodes an image, fits it to the training images' shape, and converts it to a model input.
     ///
     /// # Errors
-    /// Says what is wrong when the bytes are not a picture, or when it is too large.
-    pub fn input_of_picture(&self, bytes: &[u8]) -> Result<Vec<f32>, ImageInputError> {
-        let form = Form { shape: self.into(), ground: self.ground };
-        let image = picture::decode(bytes).map_err(ImageInputError::Decode)?;
-        let pixels = picture::values(image, form).map_err(ImageInputError::Convert)?;
-        self.input_of_pixels(&pixels.scaled(self.maximum / 255.0))
+    /// Fails if the bytes are not an image, or the image is too large.
+    pub fn preprocess_encoded_image(&self, bytes: &[u8]) -> Result<Vec<f32>, ImageInputError> {
+        let target = TargetFormat { shape: self.into(), background: self.background };
+        let image = decoding::decode(bytes).map_err(ImageInputError::Decode)?;
+        let pixels =
+            decoding::convert_to_pixels(image, target).map_err(ImageInputError::Convert)?;
+        self.preprocess_pixels(&pixels.to_scaled_f32(self.white_level / 255.0))
     }
 }
 
 impl std::fmt::Display for ImageGeometry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", Shape::from(self))
+        write!(f, "{}", ImageShape::from(self))
     }
 }
 
-/// Turns channel-last values into one channel after another.
-pub(crate) fn planar<T: Copy>(interleaved: &[T], channels: usize) -> Vec<T> {
+/// Converts channels-last values to channels-first.
+pub(crate) fn to_planar<T: Copy>(interleaved: &[T], channels: usize) -> Vec<T> {
     (0..channels)
         .flat_map(|channel| interleaved.iter().skip(channel).step_by(channels).copied())
         .collect()
@@ -177,10 +182,10 @@ pub(crate) fn planar<T: Copy>(interleaved: &[T], channels: usize) -> Vec<T> {
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum ImageInputError {
     /// The number of pixel values does not match the geometry.
-    #[error("found {found} pixel values, expected {expected} ({shape})")]
+    #[error("found {actual} pixel values, expected {expected} ({shape})")]
     PixelCount {
         /// The given number of values.
-        found: usize,
+        actual: usize,
         /// The required number of values.
         expected: usize,
         /// The formatted shape of the model's input.
@@ -207,8 +212,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_move_channel_by_channel() {
-        assert_eq!(planar(&[1, 2, 3, 4, 5, 6], 3), [1, 4, 2, 5, 3, 6]);
+    fn pixels_are_converted_to_planar_layout() {
+        assert_eq!(to_planar(&[1, 2, 3, 4, 5, 6], 3), [1, 4, 2, 5, 3, 6]);
         let geometry = ImageGeometry {
             height: 1,
             width: 2,
@@ -216,14 +221,15 @@ mod tests {
             labels: vec!["a".into()],
             mean: 1.0,
             std: 2.0,
-            maximum: 255.0,
-            ground: 255,
+            white_level: 255.0,
+            background: 255,
             columns: vec![],
         };
-        let features = geometry.input_of_pixels(&[1.0, 3.0, 5.0, 7.0, 9.0, 11.0]).expect("fits");
+
+        let features = geometry.preprocess_pixels(&[1.0, 3.0, 5.0, 7.0, 9.0, 11.0]).expect("fits");
         assert_eq!(features, [0.0, 3.0, 1.0, 4.0, 2.0, 5.0]);
-        let text = geometry.input_of_pixels(&[1.0]).expect_err("too few").to_string();
-        assert_eq!(text, "found 1 pixel values, expected 6 (1x2x3)");
-        assert!(geometry.input_of_pixels(&[f32::NAN; 6]).is_err());
+        let message = geometry.preprocess_pixels(&[1.0]).expect_err("too few").to_string();
+        assert_eq!(message, "found 1 pixel values, expected 6 (1x2x3)");
+        assert!(geometry.preprocess_pixels(&[f32::NAN; 6]).is_err());
     }
 }

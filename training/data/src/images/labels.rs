@@ -1,158 +1,172 @@
-//! The labels of a data set and their class numbers. Labels are sorted, as numbers if all of them
-//! are numbers, so that class `i` does not depend on the order of the samples.
+//! Maps a dataset's labels to class IDs. Labels are sorted, numerically if all are numbers, so that
+//! the IDs do not depend on sample order.
 //!
-//! Labels are compared in Unicode's composed form (NFC). A label keeps its spelling unless it has several.
+//! Labels are compared in Unicode NFC. A label retains its original form unless it occurs in
+//! several.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-pub use sniff::excerpt;
+pub use table_reader::excerpt;
 use unicode_normalization::UnicodeNormalization;
 
-use crate::files::limits::{LABEL_BYTES_MAX, LABELS_MAX};
+use crate::files::limits::{MAX_LABEL_BYTES, MAX_LABELS};
 
-/// Numbers the labels while samples are read.
+/// Assigns class IDs to labels while samples are read.
 #[derive(Debug)]
 pub(crate) struct LabelTable {
     names: Vec<String>,
-    /// By the composed form, and by the spelling in the training channel.
-    numbers: HashMap<String, u32>,
+    /// Keyed by both the NFC form and the training channel's original form.
+    class_ids: HashMap<String, u32>,
     is_fixed: bool,
 }
 
 impl LabelTable {
-    /// Collects all labels or, with `expect`, accepts only those.
-    pub(crate) fn new(expect: Option<&[String]>) -> Self {
-        let names = expect.map(<[String]>::to_vec).unwrap_or_default();
-        let composed = names.iter().map(|name| name.nfc().collect()).zip(0..);
-        let numbers = composed.chain(names.iter().cloned().zip(0..)).collect();
-        Self { names, numbers, is_fixed: expect.is_some() }
+    /// Creates a table that accepts only `expected_labels`, or any label if that is `None`.
+    pub(crate) fn new(expected_labels: Option<&[String]>) -> Self {
+        let names = expected_labels.map(<[String]>::to_vec).unwrap_or_default();
+        let nfc_entries = names.iter().map(|name| name.nfc().collect()).zip(0..);
+        let class_ids = nfc_entries.chain(names.iter().cloned().zip(0..)).collect();
+        Self { names, class_ids, is_fixed: expected_labels.is_some() }
     }
 
-    /// The number of a label, or what is wrong with it.
-    pub(crate) fn number(&mut self, label: &str) -> Result<u32, String> {
-        let composed: String = label.nfc().collect();
-        if let Some(&number) = self.numbers.get(label).or_else(|| self.numbers.get(&composed)) {
-            let name = &mut self.names[number as usize];
+    /// Returns the class ID of `label`, assigning a new one if the table allows it.
+    pub(crate) fn get_or_insert(&mut self, label: &str) -> Result<u32, String> {
+        let nfc_label: String = label.nfc().collect();
+        if let Some(&class_id) =
+            self.class_ids.get(label).or_else(|| self.class_ids.get(&nfc_label))
+        {
+            let name = &mut self.names[class_id as usize];
             if !self.is_fixed && name != label {
-                *name = composed;
+                *name = nfc_label;
             }
-            return Ok(number);
+            return Ok(class_id);
         }
+
         if label.is_empty() {
             return Err("the label is empty".into());
         }
         if self.is_fixed {
-            const SHOWN: usize = 12;
-            let shown: Vec<&str> = self.names.iter().take(SHOWN).map(String::as_str).collect();
-            let more = if self.names.len() > SHOWN { ", …" } else { "" };
+            const MAX_LISTED_LABELS: usize = 12;
+            let listed_labels: Vec<&str> =
+                self.names.iter().take(MAX_LISTED_LABELS).map(String::as_str).collect();
+            let ellipsis = if self.names.len() > MAX_LISTED_LABELS { ", …" } else { "" };
             return Err(format!(
-                "label `{}` is not among the {} of the training channel ({}{more})",
+                "label `{}` is not among the {} of the training channel ({}{ellipsis})",
                 excerpt(label),
                 self.names.len(),
-                shown.join(", ")
+                listed_labels.join(", ")
             ));
         }
-        if label.len() > LABEL_BYTES_MAX {
+        if label.len() > MAX_LABEL_BYTES {
             return Err(format!(
-                "label `{}` has {} bytes, expected at most {LABEL_BYTES_MAX}",
+                "label `{}` has {} bytes, expected at most {MAX_LABEL_BYTES}",
                 excerpt(label),
                 label.len()
             ));
         }
-        if self.names.len() == LABELS_MAX {
+        if self.names.len() == MAX_LABELS {
             return Err(format!(
-                "there are more than {LABELS_MAX} labels, the next is `{}`: is this column the \
+                "there are more than {MAX_LABELS} labels, the next is `{}`: is this column the \
                  label?",
                 excerpt(label)
             ));
         }
-        let number = self.names.len() as u32;
+
+        let class_id = self.names.len() as u32;
         self.names.push(label.to_owned());
-        self.numbers.insert(composed, number);
-        Ok(number)
+        self.class_ids.insert(nfc_label, class_id);
+        Ok(class_id)
     }
 
-    /// The groups of labels that differ only in case, punctuation, blanks or invisible characters.
-    pub(crate) fn similar(&self) -> Vec<Vec<&str>> {
+    /// Groups labels that differ only in case, punctuation, whitespace or invisible characters.
+    pub(crate) fn similar_label_groups(&self) -> Vec<Vec<&str>> {
         let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        // The signs and points of numbers matter.
+        // Skip numbers, whose signs and decimal points are significant.
         for name in self.names.iter().filter(|name| !self.is_fixed && name.parse::<f64>().is_err())
         {
             let letters = name.nfkc().filter(|letter| letter.is_alphanumeric());
-            let folded = letters.flat_map(char::to_uppercase).collect();
-            groups.entry(folded).or_default().push(name);
+            let folded_name = letters.flat_map(char::to_uppercase).collect();
+            groups.entry(folded_name).or_default().push(name);
         }
+
         groups.remove("");
         groups.values_mut().for_each(|group| group.sort_unstable());
         groups.into_values().filter(|group| group.len() > 1).collect()
     }
 
-    /// The label, when all samples have the same.
-    pub(crate) fn only_one(&self, classes: &[u32]) -> Option<&str> {
+    /// Returns the label if all samples share it.
+    pub(crate) fn sole_label(&self, classes: &[u32]) -> Option<&str> {
         let first = classes.first()?;
-        let is_only = classes.iter().all(|class| class == first);
-        self.names.get(*first as usize).filter(|_| is_only).map(String::as_str)
+        let is_single_class = classes.iter().all(|class| class == first);
+        self.names.get(*first as usize).filter(|_| is_single_class).map(String::as_str)
     }
 
-    /// How many classes the samples have.
-    pub(crate) fn count(&self, classes: &[u32]) -> usize {
+    /// Returns the number of distinct classes among the samples.
+    pub(crate) fn class_count(&self, classes: &[u32]) -> usize {
         classes.iter().collect::<HashSet<_>>().len().min(self.names.len())
     }
 
-    /// The labels that only one sample has, if classes are much larger on average.
-    pub(crate) fn lonely(&self, classes: &[u32]) -> Vec<&str> {
-        /// Fewest samples per class, on average, among which a single one stands out.
-        const MEAN_MIN: usize = 8;
-        if self.is_fixed || classes.len() < MEAN_MIN * self.names.len() {
+    /// Returns the labels with only one sample, provided that the average class is much larger.
+    pub(crate) fn singleton_labels(&self, classes: &[u32]) -> Vec<&str> {
+        /// Below this mean class size, a class with one sample is not suspicious.
+        const MIN_MEAN_CLASS_SIZE: usize = 8;
+        if self.is_fixed || classes.len() < MIN_MEAN_CLASS_SIZE * self.names.len() {
             return Vec::new();
         }
+
         let mut counts = vec![0usize; self.names.len()];
         classes.iter().for_each(|class| counts[*class as usize] += 1);
         let names = self.names.iter().zip(counts);
         names.filter(|(_, count)| *count == 1).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Whether any sample has this label.
+    /// Returns whether any sample has `label`.
     pub(crate) fn has_samples(&self, label: &str, classes: &[u32]) -> bool {
-        let number = self.numbers.get(&label.nfc().collect::<String>());
-        number.is_some_and(|number| classes.contains(number))
+        let class_id = self.class_ids.get(&label.nfc().collect::<String>());
+        class_id.is_some_and(|class_id| classes.contains(class_id))
     }
 
-    /// Whether the labels are 0, 1, 2 … in the order of the samples: row numbers, not classes.
-    pub(crate) fn count_rows(&self, classes: &[u32]) -> bool {
-        /// With fewer samples, one per class may be right.
-        const ROWS_MIN: usize = 12;
+    /// Returns whether the labels count up from 0 or 1 in sample order, which suggests row numbers
+    /// instead of classes.
+    pub(crate) fn are_row_numbers(&self, classes: &[u32]) -> bool {
+        /// In smaller datasets, one sample per class may be intended.
+        const MIN_ROWS: usize = 12;
         let first: u64 = match self.names.first().and_then(|name| name.parse().ok()) {
             Some(first @ 0..=1) => first,
             _ => return false,
         };
-        let counts = |(name, number): (&String, u64)| name.parse() == Ok(number);
-        classes.len() >= ROWS_MIN
+
+        let equals_row_number = |(name, row_number): (&String, u64)| name.parse() == Ok(row_number);
+        classes.len() >= MIN_ROWS
             && self.names.len() == classes.len()
-            && self.names.iter().zip(first..).all(counts)
+            && self.names.iter().zip(first..).all(equals_row_number)
     }
 
-    /// The labels in class order; `classes` are rewritten to it.
+    /// Returns the labels in their final order, and renumbers `classes` to match.
     pub(crate) fn finish(self, classes: &mut [u32]) -> Vec<String> {
         if self.is_fixed {
             return self.names;
         }
+
         let mut order: Vec<u32> = (0..self.names.len() as u32).collect();
-        let values: Option<Vec<f64>> =
+        let numeric_labels: Option<Vec<f64>> =
             self.names.iter().map(|n| n.parse().ok().filter(|v: &f64| v.is_finite())).collect();
         order.sort_by(|&a, &b| {
-            let (a, b) = (a as usize, b as usize);
+            let a = a as usize;
+            let b = b as usize;
             let by_name = self.names[a].cmp(&self.names[b]);
-            values.as_ref().map_or(by_name, |v| v[a].total_cmp(&v[b]).then(by_name))
+            numeric_labels.as_ref().map_or(by_name, |v| v[a].total_cmp(&v[b]).then(by_name))
         });
-        let mut number_of = vec![0; order.len()];
-        for (new, &old) in (0..).zip(&order) {
-            number_of[old as usize] = new;
+
+        let mut new_ids = vec![0; order.len()];
+        for (new_id, &old_id) in (0..).zip(&order) {
+            new_ids[old_id as usize] = new_id;
         }
         for class in classes {
-            *class = number_of[*class as usize];
+            *class = new_ids[*class as usize];
         }
-        order.iter().map(|&old| self.names[old as usize].clone()).collect()
+
+        order.iter().map(|&old_id| self.names[old_id as usize].clone()).collect()
     }
 }
 
@@ -160,33 +174,34 @@ impl LabelTable {
 mod tests {
     use super::*;
 
-    fn order(labels: &[&str]) -> (Vec<String>, Vec<u32>) {
+    fn assign_classes(labels: &[&str]) -> (Vec<String>, Vec<u32>) {
         let mut table = LabelTable::new(None);
         let mut classes: Vec<u32> =
-            labels.iter().map(|l| table.number(l).expect("a label")).collect();
+            labels.iter().map(|l| table.get_or_insert(l).expect("a label")).collect();
         let names = table.finish(&mut classes);
         (names, classes)
     }
 
     #[test]
     fn numbers_sort_as_numbers_and_words_as_words() {
-        let (names, classes) = order(&["10", "9", "-1", "10"]);
+        let (names, classes) = assign_classes(&["10", "9", "-1", "10"]);
         assert_eq!(
             (names, classes),
             (vec!["-1".into(), "9".into(), "10".into()], vec![2, 1, 0, 2])
         );
-        let (names, classes) = order(&["10", "9", "cat"]);
+        let (names, classes) = assign_classes(&["10", "9", "cat"]);
         assert_eq!((names, classes), (vec!["10".into(), "9".into(), "cat".into()], vec![0, 1, 2]));
     }
 
     #[test]
-    fn the_unicode_form_makes_no_other_class() {
-        let (composed, decomposed) = ("caf\u{e9}", "cafe\u{301}");
+    fn unicode_normalization_forms_share_a_class() {
+        let composed = "caf\u{e9}";
+        let decomposed = "cafe\u{301}";
         for labels in [[decomposed, composed], [composed, decomposed]] {
-            assert_eq!(order(&labels), (vec![composed.into()], vec![0, 0]));
-            assert_eq!(LabelTable::new(Some(&[labels[0].into()])).number(labels[1]), Ok(0));
+            assert_eq!(assign_classes(&labels), (vec![composed.into()], vec![0, 0]));
+            assert_eq!(LabelTable::new(Some(&[labels[0].into()])).get_or_insert(labels[1]), Ok(0));
         }
-        assert_eq!(order(&[decomposed, decomposed]).0, [decomposed]);
+        assert_eq!(assign_classes(&[decomposed, decomposed]).0, [decomposed]);
     }
 
     #[test]
@@ -195,18 +210,19 @@ mod tests {
         for label in
             ["cat", "CAT", "T-shirt", "t shirt.", "dog", "dog\u{200b}", "1", "-1", "+", "-"]
         {
-            table.number(label).expect("a label");
+            table.get_or_insert(label).expect("a label");
         }
+
         let expected = [["CAT", "cat"], ["dog", "dog\u{200b}"], ["T-shirt", "t shirt."]];
-        assert_eq!(table.similar(), expected);
-        assert_eq!(table.lonely(&[&[0; 99][..], &[4]].concat()), ["dog"]);
+        assert_eq!(table.similar_label_groups(), expected);
+        assert_eq!(table.singleton_labels(&[&[0; 99][..], &[4]].concat()), ["dog"]);
     }
 
     #[test]
-    fn labels_that_training_never_saw_are_refused() {
+    fn labels_unseen_in_training_are_rejected() {
         let mut table = LabelTable::new(Some(&["cat".into(), "dog".into()]));
-        assert_eq!(table.number("dog"), Ok(1));
-        let text = table.number("d\u{7}oge").expect_err("unknown");
-        assert!(text.contains("`d\\u{7}oge`") && text.contains("(cat, dog)"), "{text}");
+        assert_eq!(table.get_or_insert("dog"), Ok(1));
+        let message = table.get_or_insert("d\u{7}oge").expect_err("unknown");
+        assert!(message.contains("`d\\u{7}oge`") && message.contains("(cat, dog)"), "{message}");
     }
 }

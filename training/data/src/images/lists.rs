@@ -1,40 +1,47 @@
-//! `.lst` files, which name the pictures of a channel with their classes, as SageMaker's image classification reads them.
+//! Reads `.lst` files, which list image paths and classes in the format of SageMaker's image
+//! classification algorithm.
 
 use std::path::{Component, Path};
 
 use crate::error::DataError;
-use crate::files::source::Source;
-use crate::files::walk::walk;
-use crate::findings::Findings;
-use crate::images::pictures::{Content, Picture};
+use crate::files::source::DataSource;
+use crate::files::walk::walk_files;
+use crate::findings::ChannelFindings;
+use crate::images::encoded_images::{EncodedImage, ImageContent};
 
-/// Largest list: about ten million pictures.
-const BYTES_MAX: u64 = 512 << 20;
+/// Enough for about ten million images.
+const MAX_LIST_BYTES: u64 = 512 << 20;
 
-/// The pictures of `source` that the files of `lists` name. They are in the same order as in folders of their classes.
-pub(crate) fn read(source: &Source<'_>, lists: &Source<'_>) -> Result<Vec<Picture>, DataError> {
+/// Returns the images in `source` that `lists` refers to, sorted by label as if they were read from
+/// class folders.
+pub(crate) fn read(
+    source: &DataSource<'_>,
+    lists: &DataSource<'_>,
+) -> Result<Vec<EncodedImage>, DataError> {
     let files = match lists.is_folder()? {
-        true => walk(lists, &mut Findings::new(lists))?,
+        true => walk_files(lists, &mut ChannelFindings::new(lists))?,
         false => vec![lists.path.to_owned()],
     };
-    let mut pictures = Vec::new();
+
+    let mut images = Vec::new();
     for path in &files {
-        let list = lists.at(path);
-        for (line, number) in list.text(BYTES_MAX)?.lines().zip(1..) {
+        let list = lists.with_path(path);
+        for (line, line_number) in list.read_text(MAX_LIST_BYTES)?.lines().zip(1..) {
             if !line.trim().is_empty() {
-                let wrong = |problem| list.malformed(format!("line {number}: {problem}"));
-                pictures.push(picture(source.path, line).map_err(wrong)?);
+                let line_error = |problem| list.malformed(format!("line {line_number}: {problem}"));
+                images.push(parse_line(source.path, line).map_err(line_error)?);
             }
         }
     }
-    if pictures.is_empty() {
+
+    if images.is_empty() {
         return Err(lists.malformed("names no picture"));
     }
-    pictures.sort_by(|a, b| a.label.cmp(&b.label));
-    Ok(pictures)
+    images.sort_by(|a, b| a.label.cmp(&b.label));
+    Ok(images)
 }
 
-fn picture(folder: &Path, line: &str) -> Result<Picture, String> {
+fn parse_line(folder: &Path, line: &str) -> Result<EncodedImage, String> {
     let cells: Vec<&str> = line.split('\t').map(str::trim).collect();
     let class = cells.get(1).and_then(|label| label.parse::<f64>().ok());
     let class = class.filter(|class| *class >= 0.0 && class.fract() == 0.0);
@@ -44,8 +51,9 @@ fn picture(folder: &Path, line: &str) -> Result<Picture, String> {
             format!("{line:.80}")
         ));
     };
-    let mut parts = Path::new(name).components();
-    let is_inside = parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+
+    let mut components = Path::new(name).components();
+    let is_inside = components.all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     let path = folder.join(name);
     if !is_inside || !path.is_file() {
         return Err(format!(
@@ -53,27 +61,36 @@ fn picture(folder: &Path, line: &str) -> Result<Picture, String> {
             format!("{name:.200}")
         ));
     }
+
     let label = (class as u64).to_string();
-    Ok(Picture { label, name: (*name).to_owned(), content: Content::File(path) })
+    Ok(EncodedImage { label, name: (*name).to_owned(), content: ImageContent::File(path) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Folder;
+    use crate::testing::TestFolder;
 
     #[test]
-    fn a_list_names_pictures_of_its_channel() {
-        let read = |list: &str| {
-            let folder =
-                Folder::of(&[("in/a.png", b"x"), ("out.png", b"x"), ("l", list.as_bytes())]);
-            let (pictures, list) = (folder.path("in"), folder.path("l"));
-            match read(&Source::channel("train", &pictures), &Source::channel("train_lst", &list)) {
-                Ok(all) => Vec::from_iter(all.into_iter().map(|it| it.label)).join(" "),
+    fn list_refers_only_to_images_in_its_channel() {
+        let read_labels = |list: &str| {
+            let folder = TestFolder::with_files(&[
+                ("in/a.png", b"x"),
+                ("out.png", b"x"),
+                ("l", list.as_bytes()),
+            ]);
+            let image_folder = folder.path("in");
+            let list = folder.path("l");
+            match read(
+                &DataSource::channel("train", &image_folder),
+                &DataSource::channel("train_lst", &list),
+            ) {
+                Ok(images) => Vec::from_iter(images.into_iter().map(|it| it.label)).join(" "),
                 Err(error) => error.to_string(),
             }
         };
-        assert_eq!(read("7\t1.000\ta.png\r\n\n8\t0\t./a.png"), "0 1");
+
+        assert_eq!(read_labels("7\t1.000\ta.png\r\n\n8\t0\t./a.png"), "0 1");
         for (list, expected) in [
             ("1\t0\ta.png\n2 0 a.png", "line 2: expected a number"),
             ("1\t0\t1\ta.png", "one class"),
@@ -82,7 +99,7 @@ mod tests {
             ("1\t0\t../out.png", "has no file"),
             ("\n", "names no picture"),
         ] {
-            assert!(read(list).contains(expected), "{}", read(list));
+            assert!(read_labels(list).contains(expected), "{}", read_labels(list));
         }
     }
 }

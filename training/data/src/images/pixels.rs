@@ -1,16 +1,16 @@
-//! Pixel values of a whole channel in memory: a byte each while all of them are whole numbers
-//! 0–255, four bytes each from the first one that is not.
+//! In-memory storage for a dataset's pixels. Values are stored as bytes while all are integers from
+//! 0 to 255, and are widened to f32 once one is not.
 
 use std::ops::Range;
 
-use crate::images::geometry::planar;
+use crate::images::geometry::to_planar;
 
-/// Values in sample order; within a sample channel by channel, row by row.
+/// Pixel values in `[sample, channel, row, column]` order.
 #[derive(Debug)]
 pub(crate) enum PixelBuffer {
-    /// All values are whole numbers 0–255.
+    /// All values are integers from 0 to 255.
     Bytes(Vec<u8>),
-    /// At least one value is not.
+    /// At least one value does not fit in a byte.
     Floats(Vec<f32>),
 }
 
@@ -21,7 +21,7 @@ impl Default for PixelBuffer {
 }
 
 impl PixelBuffer {
-    /// Values held.
+    /// Returns the number of values.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Bytes(values) => values.len(),
@@ -29,25 +29,26 @@ impl PixelBuffer {
         }
     }
 
-    /// Bytes of memory held.
-    pub(crate) fn bytes(&self) -> u64 {
-        let width = match self {
+    /// Returns the memory that the values occupy.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let bytes_per_value = match self {
             Self::Bytes(_) => 1,
             Self::Floats(_) => 4,
         };
-        self.len() as u64 * width
+        self.len() as u64 * bytes_per_value
     }
 
     /// Appends one sample.
     pub(crate) fn extend(&mut self, sample: &[f32]) {
-        let fits = |v: &f32| *v >= 0.0 && *v <= 255.0 && v.fract() == 0.0;
+        let fits_in_byte = |v: &f32| *v >= 0.0 && *v <= 255.0 && v.fract() == 0.0;
         if let Self::Bytes(values) = self {
-            if sample.iter().all(fits) {
+            if sample.iter().all(fits_in_byte) {
                 values.extend(sample.iter().map(|&v| v as u8));
                 return;
             }
             *self = Self::Floats(values.iter().map(|&v| f32::from(v)).collect());
         }
+
         if let Self::Floats(values) = self {
             values.extend_from_slice(sample);
         }
@@ -69,7 +70,7 @@ impl PixelBuffer {
         }
     }
 
-    /// The values in a range.
+    /// Copies the values in `range`.
     pub(crate) fn slice(&self, range: Range<usize>) -> Self {
         match self {
             Self::Bytes(values) => Self::Bytes(values[range].to_vec()),
@@ -77,98 +78,106 @@ impl PixelBuffer {
         }
     }
 
-    /// The values of one sample, channel last, channel by channel.
-    pub(crate) fn planar(self, channels: usize) -> Self {
+    /// Converts a single sample from channels-last to channels-first.
+    pub(crate) fn into_planar(self, channels: usize) -> Self {
         match self {
             _ if channels == 1 => self,
-            Self::Bytes(values) => Self::Bytes(planar(&values, channels)),
-            Self::Floats(values) => Self::Floats(planar(&values, channels)),
+            Self::Bytes(values) => Self::Bytes(to_planar(&values, channels)),
+            Self::Floats(values) => Self::Floats(to_planar(&values, channels)),
         }
     }
 
-    /// Which of `size` values are the same in all samples.
-    pub(crate) fn constant(&self, size: usize) -> Vec<usize> {
-        fn of<T: PartialEq>(values: &[T], size: usize) -> Vec<usize> {
-            let mut samples = values.chunks_exact(size);
+    /// Returns the positions whose value is the same in every sample.
+    pub(crate) fn constant_positions(&self, sample_size: usize) -> Vec<usize> {
+        fn normalise<T: PartialEq>(values: &[T], sample_size: usize) -> Vec<usize> {
+            let mut samples = values.chunks_exact(sample_size);
             let Some(first) = samples.next() else { return Vec::new() };
-            let mut left: Vec<usize> = (0..size).collect();
+
+            let mut candidates: Vec<usize> = (0..sample_size).collect();
             for sample in samples {
-                left.retain(|&at| sample[at] == first[at]);
-                if left.is_empty() {
+                candidates.retain(|&index| sample[index] == first[index]);
+                if candidates.is_empty() {
                     break;
                 }
             }
-            left
+            candidates
         }
+
         match self {
-            Self::Bytes(values) => of(values, size),
-            Self::Floats(values) => of(values, size),
+            Self::Bytes(values) => normalise(values, sample_size),
+            Self::Floats(values) => normalise(values, sample_size),
         }
     }
 
-    /// Writes `(value - mean) / std` of the values at `from` into `out`.
-    pub(crate) fn normalised(&self, from: usize, mean: f32, std: f32, out: &mut [f32]) {
-        fn of<T: Copy + Into<f32>>(values: &[T], mean: f32, std: f32, out: &mut [f32]) {
+    /// Fills `out` with `(value - mean) / std` for the values starting at `offset`.
+    pub(crate) fn write_normalised(&self, offset: usize, mean: f32, std: f32, out: &mut [f32]) {
+        fn normalise<T: Copy + Into<f32>>(values: &[T], mean: f32, std: f32, out: &mut [f32]) {
             for (out, value) in out.iter_mut().zip(values) {
                 *out = ((*value).into() - mean) / std;
             }
         }
+
         match self {
-            Self::Bytes(values) => of(&values[from..], mean, std, out),
-            Self::Floats(values) => of(&values[from..], mean, std, out),
+            Self::Bytes(values) => normalise(&values[offset..], mean, std, out),
+            Self::Floats(values) => normalise(&values[offset..], mean, std, out),
         }
     }
 
-    /// All values times a factor.
-    pub(crate) fn scaled(&self, factor: f32) -> Vec<f32> {
+    /// Returns all values multiplied by `factor`.
+    pub(crate) fn to_scaled_f32(&self, factor: f32) -> Vec<f32> {
         match self {
             Self::Bytes(values) => values.iter().map(|&v| f32::from(v) * factor).collect(),
             Self::Floats(values) => values.iter().map(|v| v * factor).collect(),
         }
     }
 
-    /// Mean and standard deviation over the samples `rows` of `size` values each; a deviation of 0
-    /// is given as 1, so that constant data stay finite. The order of the sums is that of `rows`.
-    pub(crate) fn moments(&self, rows: &[u32], size: usize) -> (f32, f32) {
-        let count = (rows.len() * size) as f64;
-        let sample = |row: u32| row as usize * size..(row as usize + 1) * size;
+    /// Returns the mean and standard deviation of the samples in `rows`, summed in that order. A
+    /// deviation of 0 is returned as 1, so that constant data stays finite after normalisation.
+    pub(crate) fn mean_and_std(&self, rows: &[u32], sample_size: usize) -> (f32, f32) {
+        let count = (rows.len() * sample_size) as f64;
+        let sample_range = |row: u32| row as usize * sample_size..(row as usize + 1) * sample_size;
         let (mean, variance) = match self {
-            // Exact in whole numbers: 2^33 values of at most 255^2 stay below 2^64.
+            // Integer sums are exact: 2^33 values of at most 255^2 stay below 2^64.
             Self::Bytes(values) => {
-                let (mut sum, mut squares) = (0u64, 0u64);
-                for value in rows.iter().flat_map(|&row| &values[sample(row)]) {
+                let mut sum = 0u64;
+                let mut sum_of_squares = 0u64;
+                for value in rows.iter().flat_map(|&row| &values[sample_range(row)]) {
                     sum += u64::from(*value);
-                    squares += u64::from(*value) * u64::from(*value);
+                    sum_of_squares += u64::from(*value) * u64::from(*value);
                 }
                 let mean = sum as f64 / count;
-                (mean, squares as f64 / count - mean * mean)
+                (mean, sum_of_squares as f64 / count - mean * mean)
             }
             // Two passes: the difference of squares would cancel where mean ≫ deviation.
             Self::Floats(values) => {
-                let all = || rows.iter().flat_map(|&row| &values[sample(row)]);
-                let mean = all().map(|v| f64::from(*v)).sum::<f64>() / count;
-                let variance = all().map(|v| (f64::from(*v) - mean).powi(2)).sum::<f64>() / count;
+                let selected_values = || rows.iter().flat_map(|&row| &values[sample_range(row)]);
+                let mean = selected_values().map(|v| f64::from(*v)).sum::<f64>() / count;
+                let variance =
+                    selected_values().map(|v| (f64::from(*v) - mean).powi(2)).sum::<f64>() / count;
                 (mean, variance)
             }
         };
+
         let std = variance.max(0.0).sqrt() as f32;
         (mean as f32, if std > 0.0 && std.is_finite() { std } else { 1.0 })
     }
 
-    /// The mean of the values at some places of all samples of `size` values.
-    pub(crate) fn mean_of(&self, size: usize, places: &[usize]) -> f32 {
-        let at = |from: usize| match self {
-            Self::Bytes(values) => f64::from(values[from]),
-            Self::Floats(values) => f64::from(values[from]),
+    /// Returns the mean of the values at `positions`, over all samples.
+    pub(crate) fn mean_at_positions(&self, sample_size: usize, positions: &[usize]) -> f32 {
+        let value_at = |offset: usize| match self {
+            Self::Bytes(values) => f64::from(values[offset]),
+            Self::Floats(values) => f64::from(values[offset]),
         };
-        let samples = self.len() / size;
-        let places = (0..samples).flat_map(|s| places.iter().map(move |place| s * size + place));
+
+        let samples = self.len() / sample_size;
+        let offsets = (0..samples)
+            .flat_map(|s| positions.iter().map(move |position| s * sample_size + position));
         let (count, sum) =
-            places.fold((0u64, 0.0), |(count, sum), from| (count + 1, sum + at(from)));
+            offsets.fold((0u64, 0.0), |(count, sum), offset| (count + 1, sum + value_at(offset)));
         (sum / count.max(1) as f64) as f32
     }
 
-    /// The largest value; 0 when there is none.
+    /// Returns the largest value, or 0 if the buffer is empty.
     pub(crate) fn maximum(&self) -> f32 {
         match self {
             Self::Bytes(values) => values.iter().copied().max().map_or(0.0, f32::from),
@@ -200,23 +209,27 @@ mod tests {
     fn bytes_widen_at_the_first_fraction_and_keep_their_values() {
         let mut buffer = PixelBuffer::default();
         buffer.extend(&[0.0, 255.0]);
-        assert_eq!(buffer.bytes(), 2);
+        assert_eq!(buffer.size_bytes(), 2);
+
         buffer.extend(&[0.5, -1.0]);
-        assert_eq!(buffer.bytes(), 16);
+        assert_eq!(buffer.size_bytes(), 16);
+
         let mut out = [0.0; 4];
-        buffer.normalised(0, 0.0, 1.0, &mut out);
+        buffer.write_normalised(0, 0.0, 1.0, &mut out);
         assert_eq!(out, [0.0, 255.0, 0.5, -1.0]);
     }
 
     #[test]
-    fn moments_of_both_forms_agree() {
-        let (mut bytes, mut floats) = (PixelBuffer::default(), PixelBuffer::default());
+    fn mean_and_std_agree_for_bytes_and_floats() {
+        let mut bytes = PixelBuffer::default();
+        let mut floats = PixelBuffer::default();
         let values: Vec<f32> = (0..24).map(|i| (i * 37 % 101) as f32).collect();
         bytes.extend(&values);
         floats.extend(&[0.5, 0.5, 0.5, 0.5]);
         floats.extend(&values);
-        let (mean, std) = bytes.moments(&[0, 1, 5], 4);
-        assert_eq!(floats.moments(&[1, 2, 6], 4), (mean, std));
-        assert_eq!(bytes.moments(&[0], 1), (0.0, 1.0));
+
+        let (mean, std) = bytes.mean_and_std(&[0, 1, 5], 4);
+        assert_eq!(floats.mean_and_std(&[1, 2, 6], 4), (mean, std));
+        assert_eq!(bytes.mean_and_std(&[0], 1), (0.0, 1.0));
     }
 }

@@ -1,101 +1,128 @@
-//! The images that a reader has collected so far, and the warnings about them.
+//! Accumulates decoded images while a dataset is read, and warns about suspicious data.
 
-use crate::files::limits::CHANNEL_BYTES_MAX;
-use crate::findings::Findings;
-use crate::images::geometry::{ImageGeometry, Shape};
+use crate::files::limits::MAX_CHANNEL_BYTES;
+use crate::findings::ChannelFindings;
+use crate::images::geometry::{ImageGeometry, ImageShape};
 use crate::images::labels::{self, LabelTable};
 use crate::images::pixels::PixelBuffer;
-use crate::rows::columns::Columns;
+use crate::rows::columns::ImageColumns;
 
-/// The images that a reader collects.
+/// The pixels and labels of the images read so far.
 #[derive(Debug)]
 pub(crate) struct ImageStore {
-    pub(crate) shape: Shape,
+    pub(crate) shape: ImageShape,
     pub(crate) pixels: PixelBuffer,
     pub(crate) classes: Vec<u32>,
     pub(crate) labels: LabelTable,
     /// The value of white, if the format defines it.
-    pub(crate) white: Option<f32>,
-    /// See [`ImageGeometry::ground`]; absent if no image of the set has such areas.
-    pub(crate) ground: Option<u8>,
-    /// A table's columns, if each pixel has one.
-    pub(crate) columns: Option<Columns>,
+    pub(crate) white_level: Option<f32>,
+    /// See [`ImageGeometry::background`]. `None` if no image has transparency or padding.
+    pub(crate) background: Option<u8>,
+    /// The source table's columns, if it has one column per pixel.
+    pub(crate) columns: Option<ImageColumns>,
 }
 
 impl ImageStore {
-    /// A store without images.
-    pub(crate) fn new(shape: Shape, expect: Option<&ImageGeometry>) -> Self {
-        let labels = LabelTable::new(expect.map(|g| g.labels.as_slice()));
+    /// Creates an empty store.
+    pub(crate) fn new(shape: ImageShape, expected_geometry: Option<&ImageGeometry>) -> Self {
+        let labels = LabelTable::new(expected_geometry.map(|g| g.labels.as_slice()));
         Self {
             shape,
             pixels: PixelBuffer::default(),
             classes: Vec::new(),
             labels,
-            white: None,
-            ground: None,
+            white_level: None,
+            background: None,
             columns: None,
         }
     }
 
-    /// Warns about data that teach nothing, and about likely mistakes.
-    pub(crate) fn warn(&self, findings: &mut Findings) {
-        /// Most columns or labels that a warning names.
-        const SHOWN: usize = 5;
-        /// With fewer images, one or two per class may be right.
-        const MANY: usize = 40;
-        if let Some(label) = self.labels.only_one(&self.classes) {
+    /// Warns about data that a model cannot learn from, and about likely mistakes.
+    pub(crate) fn report_warnings(&self, findings: &mut ChannelFindings) {
+        /// Limits the columns or labels listed in one warning.
+        const MAX_LISTED_NAMES: usize = 5;
+        /// In smaller datasets, one or two images per class may be intended.
+        const MIN_IMAGES_FOR_CLASS_WARNING: usize = 40;
+
+        if let Some(label) = self.labels.sole_label(&self.classes) {
             findings.warn(format!("all images are of one class, `{label}`"));
         }
-        let similar = self.labels.similar();
-        for group in similar.iter().take(SHOWN) {
-            let names: Vec<String> = group.iter().take(SHOWN).map(|n| labels::excerpt(n)).collect();
-            let is_case = group.iter().all(|name| name.to_uppercase() == group[0].to_uppercase());
-            let what = if is_case { "case" } else { "case, punctuation or blanks" };
+
+        let similar_groups = self.labels.similar_label_groups();
+        for group in similar_groups.iter().take(MAX_LISTED_NAMES) {
+            let names: Vec<String> =
+                group.iter().take(MAX_LISTED_NAMES).map(|n| labels::excerpt(n)).collect();
+            let differs_only_in_case =
+                group.iter().all(|name| name.to_uppercase() == group[0].to_uppercase());
+            let difference =
+                if differs_only_in_case { "case" } else { "case, punctuation or blanks" };
             findings.warn(format!(
-                "the labels `{}` differ only in {what}, and are different classes: use one \
+                "the labels `{}` differ only in {difference}, and are different classes: use one \
                  spelling if they mean the same",
                 names.join("` and `")
             ));
         }
-        if similar.len() > SHOWN {
-            findings.warn(format!("{} more groups of labels look alike", similar.len() - SHOWN));
-        }
-        let lonely = self.labels.lonely(&self.classes);
-        if !lonely.is_empty() {
-            let names: Vec<String> =
-                lonely.iter().take(SHOWN).map(|n| labels::excerpt(n)).collect();
-            let more = if lonely.len() > SHOWN { ", …" } else { "" };
-            let names = names.join("`, `");
-            findings
-                .warn(format!("only one image has the label `{names}`{more}: is it a mistake?"));
-        }
-        let (count, classes) = (self.classes.len(), self.labels.count(&self.classes));
-        if count >= MANY && classes * 2 > count {
-            findings
-                .warn(format!("{classes} classes for {count} images: is this column the label?"));
-        }
-        let values = self.shape.values();
-        let constant = if count > 1 { self.pixels.constant(values) } else { vec![] };
-        if constant.len() == values {
-            findings.warn("all images are equal");
-        } else if let (Some(columns), false) = (&self.columns, constant.is_empty()) {
-            // In colour images the values have another order than the columns.
-            let shown = constant.iter().take(if self.shape.channels == 1 { SHOWN } else { 0 });
-            let names: Vec<String> = shown.map(|at| columns.name(*at)).collect();
-            let more = if constant.len() > SHOWN { ", …" } else { "" };
-            let (constant, names) = (constant.len(), names.join(", "));
+        if similar_groups.len() > MAX_LISTED_NAMES {
             findings.warn(format!(
-                "{constant} of {values} columns hold one value in all rows: {names}{more}"
+                "{} more groups of labels look alike",
+                similar_groups.len() - MAX_LISTED_NAMES
+            ));
+        }
+
+        let singleton_labels = self.labels.singleton_labels(&self.classes);
+        if !singleton_labels.is_empty() {
+            let names: Vec<String> = singleton_labels
+                .iter()
+                .take(MAX_LISTED_NAMES)
+                .map(|n| labels::excerpt(n))
+                .collect();
+            let ellipsis = if singleton_labels.len() > MAX_LISTED_NAMES { ", …" } else { "" };
+            let names = names.join("`, `");
+            findings.warn(format!(
+                "only one image has the label `{names}`{ellipsis}: is it a mistake?"
+            ));
+        }
+
+        let image_count = self.classes.len();
+        let class_count = self.labels.class_count(&self.classes);
+        if image_count >= MIN_IMAGES_FOR_CLASS_WARNING && class_count * 2 > image_count {
+            findings.warn(format!(
+                "{class_count} classes for {image_count} images: is this column the label?"
+            ));
+        }
+
+        let value_count = self.shape.value_count();
+        let constant_positions =
+            if image_count > 1 { self.pixels.constant_positions(value_count) } else { vec![] };
+        if constant_positions.len() == value_count {
+            findings.warn("all images are equal");
+        } else if let (Some(columns), false) = (&self.columns, constant_positions.is_empty()) {
+            // For colour images, the stored values are not in column order, so no names are listed.
+            let listed_positions = constant_positions.iter().take(if self.shape.channels == 1 {
+                MAX_LISTED_NAMES
+            } else {
+                0
+            });
+            let names: Vec<String> =
+                listed_positions.map(|position| columns.pixel_column_name(*position)).collect();
+            let ellipsis = if constant_positions.len() > MAX_LISTED_NAMES { ", …" } else { "" };
+            let constant_count = constant_positions.len();
+            let names = names.join(", ");
+            findings.warn(format!(
+                "{constant_count} of {value_count} columns hold one value in all rows: {names}{ellipsis}"
             ));
         }
     }
 
-    /// An error if there would be no room for an image after `ahead` more, which take at least a byte per value.
-    pub(crate) fn check_room(&self, ahead: usize) -> Result<(), String> {
-        let next = self.pixels.bytes() + (ahead as u64 + 4) * self.shape.values() as u64;
-        if next > CHANNEL_BYTES_MAX {
+    /// Fails if one more image would not fit after `pending_images`, which need at least one byte
+    /// per value.
+    pub(crate) fn check_capacity(&self, pending_images: usize) -> Result<(), String> {
+        // The extra image may need four bytes per value.
+        let projected_bytes = self.pixels.size_bytes()
+            + (pending_images as u64 + 4) * self.shape.value_count() as u64;
+        if projected_bytes > MAX_CHANNEL_BYTES {
             return Err(format!(
-                "the images decode to more than {CHANNEL_BYTES_MAX} bytes, the most that a rank \
+                "the images decode to more than {MAX_CHANNEL_BYTES} bytes, the most that a rank \
                  holds in memory"
             ));
         }
@@ -103,9 +130,12 @@ impl ImageStore {
     }
 }
 
-/// An error if the shape is not that of the training images.
-pub(crate) fn check_shape(shape: Shape, expect: Option<&ImageGeometry>) -> Result<(), String> {
-    match expect.map(Shape::from) {
+/// Fails if `shape` differs from the training images' shape.
+pub(crate) fn check_shape(
+    shape: ImageShape,
+    expected_geometry: Option<&ImageGeometry>,
+) -> Result<(), String> {
+    match expected_geometry.map(ImageShape::from) {
         Some(expected) if expected != shape => Err(format!(
             "images of {shape} (height x width x channels), expected {expected} as in the \
              training channel"

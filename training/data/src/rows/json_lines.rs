@@ -1,155 +1,182 @@
-//! Images in JSON lines: an object per line with a label and its pixels, either one number per key or
-//! a (nested) list under one key.
+//! Reads images from JSON Lines. Each line is an object with a label and pixels, given either as
+//! one number per key or as a (nested) list under one key.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
 
 use rayon::prelude::*;
 use serde_json::Value;
-use sniff::Decoded;
+use table_reader::Utf8Reader;
 
-use crate::error::{DataError, Flaw};
-use crate::files::limits::{LINE_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::files::source::Source;
-use crate::findings::Findings;
-use crate::images::geometry::Shape;
+use crate::error::{ContentError, DataError};
+use crate::files::limits::{MAX_LINE_BYTES, MAX_TABLE_BYTES};
+use crate::files::source::DataSource;
+use crate::findings::ChannelFindings;
+use crate::images::geometry::ImageShape;
 use crate::images::labels::excerpt;
-use crate::rows::columns::Columns;
-use crate::rows::{Piece, Rows};
+use crate::rows::columns::ImageColumns;
+use crate::rows::{RowBatch, RowCollector};
 
 /// Bytes that are parsed at once.
 const BATCH_BYTES: u64 = 16 << 20;
 
-type Row<'a> = sniff::JsonObject<'a, Value>;
-/// A line that is not blank, after its number.
-type Line = (u64, Vec<u8>);
+type JsonRow<'a> = table_reader::JsonObject<'a, Value>;
+/// A line number and the content of that non-blank line.
+type NumberedLine = (u64, Vec<u8>);
 
-/// How the objects of a file are read.
-struct Form {
+/// The structure that all objects in a file must have.
+struct RowSchema {
     /// The keys of the first line; `columns` holds indices into them.
     keys: Vec<String>,
-    columns: Columns,
-    /// Lengths of the nested lists, and values of an image.
-    lengths: Vec<usize>,
-    size: usize,
+    columns: ImageColumns,
+    /// Lengths of the nested lists, outermost first.
+    list_lengths: Vec<usize>,
+    value_count: usize,
 }
 
-/// Adds the images of one file.
+/// Appends the images in one file to `rows`.
 pub(crate) fn read(
-    source: &Source<'_>,
-    rows: &mut Rows<'_>,
-    findings: &mut Findings,
+    source: &DataSource<'_>,
+    rows: &mut RowCollector<'_>,
+    findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
-    let (mut text, mut done, mut form) = (Decoded::new(source.reader()?), (0, 0), None);
+    let mut text = Utf8Reader::new(source.reader()?);
+    let mut progress = (0, 0);
+    let mut schema = None;
     loop {
-        let lines = next_lines(&mut text, &mut done).map_err(|e| source.unreadable(e))?;
-        let Some((line, first)) = lines.first() else { break };
-        if form.is_none() {
-            let found = begin(first, rows, findings);
-            form = Some(found.map_err(|flaw| source.malformed(flaw.in_line(*line)))?);
+        let lines = read_line_batch(&mut text, &mut progress).map_err(|e| source.unreadable(e))?;
+        let Some((line, first_line)) = lines.first() else { break };
+        if schema.is_none() {
+            let inferred_schema = infer_schema(first_line, rows, findings);
+            schema = Some(inferred_schema.map_err(|error| source.malformed(error.at_line(*line)))?);
         }
-        let Some(form) = &form else { continue };
-        let pieces = lines.par_chunks(lines.len().div_ceil(rayon::current_num_threads()));
-        let parsed: Vec<Piece> = pieces.map(|lines| form.images(lines)).collect();
-        for piece in parsed {
-            rows.append(source, "line", piece, findings)?;
+
+        let Some(schema) = &schema else { continue };
+        let chunks = lines.par_chunks(lines.len().div_ceil(rayon::current_num_threads()));
+        let batches: Vec<RowBatch> = chunks.map(|lines| schema.parse_lines(lines)).collect();
+        for batch in batches {
+            rows.append(source, "line", batch, findings)?;
         }
     }
-    if form.is_none() {
+
+    if schema.is_none() {
         return Err(source.malformed("is empty"));
     }
     if let Some(encoding) = text.converted_from() {
         let note = format!("the text is not UTF-8, and is converted from {encoding}");
         findings.note_file(&note, &source.path.display().to_string());
     }
-    findings.used_file();
+    findings.count_used_file();
     Ok(())
 }
 
-/// None at the end of the text. `done`: the lines and bytes so far.
-fn next_lines(text: &mut impl BufRead, done: &mut (u64, u64)) -> io::Result<Vec<Line>> {
-    let (mut lines, end) = (Vec::new(), done.1 + BATCH_BYTES);
-    while done.1 < end || lines.is_empty() {
+/// Reads the next batch of non-blank lines, which is empty at the end of the input. `progress`
+/// counts the (lines, bytes) read so far.
+fn read_line_batch(
+    text: &mut impl BufRead,
+    progress: &mut (u64, u64),
+) -> io::Result<Vec<NumberedLine>> {
+    let (lines_read, bytes_read) = progress;
+    let batch_end = *bytes_read + BATCH_BYTES;
+    let mut lines = Vec::new();
+
+    while *bytes_read < batch_end || lines.is_empty() {
         let mut line = Vec::new();
-        let length = text.by_ref().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)?;
-        *done = (done.0 + 1, done.1 + length as u64);
+        let length = text.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+        *lines_read += 1;
+        *bytes_read += length as u64;
+
         if length == 0 {
             break;
-        } else if length > LINE_BYTES_MAX {
-            return Err(io::Error::other(format!("a line is longer than {LINE_BYTES_MAX} bytes")));
-        } else if done.1 > TABLE_BYTES_MAX {
+        } else if length > MAX_LINE_BYTES {
+            return Err(io::Error::other(format!("a line is longer than {MAX_LINE_BYTES} bytes")));
+        } else if *bytes_read > MAX_TABLE_BYTES {
             return Err(io::Error::other(format!(
-                "its text is longer than {TABLE_BYTES_MAX} bytes"
+                "its text is longer than {MAX_TABLE_BYTES} bytes"
             )));
         }
+
         line.truncate(line.trim_ascii_end().len());
-        lines.extend((!line.is_empty()).then_some((done.0, line)));
+        lines.extend((!line.is_empty()).then_some((*lines_read, line)));
     }
     Ok(lines)
 }
 
-fn parse(text: &[u8]) -> Result<Row<'_>, String> {
+fn parse_object(text: &[u8]) -> Result<JsonRow<'_>, String> {
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
     serde_json::from_slice(text).map_err(|error| format!("is not a JSON object: {error}"))
 }
 
-/// The form of a file by its first line.
-fn begin(text: &[u8], rows: &mut Rows<'_>, findings: &mut Findings) -> Result<Form, Flaw> {
-    let row = parse(text)?;
+/// Infers a file's schema from its first line, and starts the table in `rows`.
+fn infer_schema(
+    text: &[u8],
+    rows: &mut RowCollector<'_>,
+    findings: &mut ChannelFindings,
+) -> Result<RowSchema, ContentError> {
+    let row = parse_object(text)?;
     let keys: Vec<String> = row.keys.iter().map(|key| key.to_string()).collect();
-    let columns = Columns::named(&keys.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let columns = ImageColumns::from_header(&keys.iter().map(String::as_str).collect::<Vec<_>>())?;
+
     let mut values = Vec::new();
-    let lengths = pixels(&row, &columns, &mut values)?;
-    let size = values.len();
-    let columns = rows.begin(columns, size, Shape::of_lists(&lengths)?, findings)?;
-    Ok(Form { keys, columns, lengths, size })
+    let lengths = append_pixels(&row, &columns, &mut values)?;
+    let value_count = values.len();
+    let columns = rows.start_table(
+        columns,
+        value_count,
+        ImageShape::from_nested_lengths(&lengths)?,
+        findings,
+    )?;
+    Ok(RowSchema { keys, columns, list_lengths: lengths, value_count })
 }
 
-impl Form {
-    fn images(&self, lines: &[Line]) -> Piece {
-        let mut piece = Piece::default();
+impl RowSchema {
+    fn parse_lines(&self, lines: &[NumberedLine]) -> RowBatch {
+        let mut batch = RowBatch::default();
         let mut values = Vec::new();
         for &(line, ref text) in lines {
-            let row = match self.row(text) {
+            let row = match self.parse_row(text) {
                 Ok(row) => row,
                 Err(reason) => {
-                    piece.fault(line, reason);
+                    batch.push_invalid(line, reason);
                     continue;
                 }
             };
+
             values.clear();
-            let image = match pixels(&row, &self.columns, &mut values) {
-                Ok(lengths) if lengths != self.lengths || values.len() != self.size => {
+            let image = match append_pixels(&row, &self.columns, &mut values) {
+                Ok(lengths) if lengths != self.list_lengths || values.len() != self.value_count => {
                     Err("its lists have other lengths than those of the first line".into())
                 }
                 other => other.map(|_| values.as_slice()),
             };
-            piece.push(line, &label(&row.values[self.columns.label]), image);
+            batch.push(line, &label_text(&row.values[self.columns.label]), image);
         }
-        piece
+        batch
     }
 
-    /// The object of a line with its keys in the order of the first.
-    fn row<'a>(&'a self, text: &'a [u8]) -> Result<Row<'a>, String> {
-        let row = parse(text)?;
+    /// Parses a line and reorders its keys to match the first line.
+    fn parse_row<'a>(&'a self, text: &'a [u8]) -> Result<JsonRow<'a>, String> {
+        let row = parse_object(text)?;
         if row.keys == self.keys {
             return Ok(row);
         }
+
         let mut pairs: HashMap<_, _> = row.keys.into_iter().zip(row.values).collect();
-        let take =
+        let take_value =
             |key: &String| pairs.remove(&**key).ok_or_else(|| format!("lacks `{}`", excerpt(key)));
-        let values = self.keys.iter().map(take).collect::<Result<_, _>>()?;
+        let values = self.keys.iter().map(take_value).collect::<Result<_, _>>()?;
         match pairs.keys().next() {
             Some(key) => Err(format!("has `{}`, which the first line lacks", excerpt(key))),
-            None => {
-                Ok(Row { keys: self.keys.iter().map(|key| key.as_str().into()).collect(), values })
-            }
+            None => Ok(JsonRow {
+                keys: self.keys.iter().map(|key| key.as_str().into()).collect(),
+                values,
+            }),
         }
     }
 }
 
-/// The label as text; empty if the value cannot be a label.
-fn label(value: &Value) -> String {
+/// Converts a label to a string, which is empty if the value cannot be a label.
+fn label_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Number(_) | Value::Bool(_) => value.to_string(),
@@ -158,17 +185,23 @@ fn label(value: &Value) -> String {
 }
 
 /// Appends the pixels of a row, and returns the lengths of their lists.
-fn pixels(row: &Row<'_>, columns: &Columns, out: &mut Vec<f32>) -> Result<Vec<usize>, String> {
+fn append_pixels(
+    row: &JsonRow<'_>,
+    columns: &ImageColumns,
+    out: &mut Vec<f32>,
+) -> Result<Vec<usize>, String> {
     let mut lengths = Vec::new();
-    for &at in &columns.pixels {
-        let (key, value) = (&row.keys[at], &row.values[at]);
+    for &column in &columns.pixels {
+        let key = &row.keys[column];
+        let value = &row.values[column];
         lengths.clear();
         flatten(value, 0, &mut lengths, out).map_err(|m| format!("`{}`: {m}", excerpt(key)))?;
     }
     Ok(lengths)
 }
 
-/// Numbers of nested lists in their order; `lengths` are those of the first list of each depth.
+/// Appends the numbers in nested lists to `out`. `lengths` records the length of the first list at
+/// each depth.
 fn flatten(
     value: &Value,
     depth: usize,
@@ -184,6 +217,7 @@ fn flatten(
         }
         return items.iter().try_for_each(|item| flatten(item, depth + 1, lengths, out));
     }
+
     let number = value.as_f64().map(|v| v as f32).filter(|v| v.is_finite());
     out.push(number.ok_or_else(|| format!("`{}` is not a number", excerpt(&value.to_string())))?);
     Ok(())
@@ -195,13 +229,19 @@ mod tests {
 
     #[test]
     fn lines_stay_whole_and_keep_their_numbers() {
-        let long = b"x".repeat(BATCH_BYTES as usize);
-        let (all, mut done) = ([b"1\r\n \n", &long[..], b"\n\n3"].concat(), (0, 0));
-        let mut text = &all[..];
-        for expected in [vec![(1, b"1".to_vec()), (3, long)], vec![(5, b"3".to_vec())], vec![]] {
-            assert!(next_lines(&mut text, &mut done).expect("in memory") == expected);
+        let long_line = b"x".repeat(BATCH_BYTES as usize);
+        let content = [b"1\r\n \n", &long_line[..], b"\n\n3"].concat();
+        let mut progress = (0, 0);
+        let mut text = &content[..];
+        for expected in [vec![(1, b"1".to_vec()), (3, long_line)], vec![(5, b"3".to_vec())], vec![]]
+        {
+            assert!(read_line_batch(&mut text, &mut progress).expect("in memory") == expected);
         }
-        let endless = next_lines(&mut io::BufReader::new(io::repeat(b'1')), &mut done);
-        assert!(endless.is_err_and(|error| error.to_string().contains("a line is longer")));
+
+        let endless_line_result =
+            read_line_batch(&mut io::BufReader::new(io::repeat(b'1')), &mut progress);
+        assert!(
+            endless_line_result.is_err_and(|error| error.to_string().contains("a line is longer"))
+        );
     }
 }

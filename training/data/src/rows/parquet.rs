@@ -1,5 +1,5 @@
-//! Images in Parquet files: a column per pixel, a column of (nested) lists, or encoded pictures in a
-//! column, as Hugging Face data sets have them.
+//! Reads images from Parquet files. Supports one column per pixel, a column of (nested) lists, and
+//! a column of encoded images as in Hugging Face datasets.
 
 use std::fs::File;
 
@@ -8,137 +8,144 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
 use parquet::record::Field;
 use parquet::schema::types::SchemaDescriptor;
-use sniff::{ParquetColumn as Column, ParquetFile};
+use table_reader::{ParquetColumn as ColumnCursor, ParquetFile};
 
 use crate::error::DataError;
-use crate::files::source::Source;
-use crate::findings::Findings;
-use crate::images::geometry::Shape;
+use crate::files::source::DataSource;
+use crate::findings::ChannelFindings;
+use crate::images::encoded_images::{EncodedImage, ImageContent};
+use crate::images::geometry::ImageShape;
 use crate::images::labels::excerpt;
-use crate::images::pictures::{Content, Picture};
-use crate::rows::columns::{Columns, canonical_label};
-use crate::rows::{Piece, Rows};
+use crate::rows::columns::{ImageColumns, canonical_label};
+use crate::rows::{RowBatch, RowCollector};
 
 /// Rows decoded at once. Each may hold a large image.
 const BATCH_ROWS: usize = 256;
 
-/// Adds the images of one file: to `rows`, or to `pictures` where they are encoded.
+/// Reads one file, appending raw pixels to `rows` and encoded images to `encoded_images`.
 pub(crate) fn read(
-    source: &Source<'_>,
-    rows: &mut Rows<'_>,
-    pictures: &mut Vec<Picture>,
-    findings: &mut Findings,
+    source: &DataSource<'_>,
+    rows: &mut RowCollector<'_>,
+    encoded_images: &mut Vec<EncodedImage>,
+    findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
     let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
-    let file = ParquetFile::new(file).map_err(|e| unreadable(source, &e))?;
+    let file = ParquetFile::new(file).map_err(|e| parquet_error(source, &e))?;
     let metadata = file.metadata.file_metadata();
     let schema = metadata.schema_descr();
+
     let names: Vec<&str> = schema.root_schema().get_fields().iter().map(|f| f.name()).collect();
-    let columns = Columns::named(&names).map_err(|m| source.malformed(m))?;
+    let columns = ImageColumns::from_header(&names).map_err(|m| source.malformed(m))?;
     if metadata.num_rows() == 0 {
-        findings.not_data("holds no rows", source.path.display().to_string());
+        findings.record_skipped_file("holds no rows", source.path.display().to_string());
         return Ok(());
     }
 
-    // A struct has a column in the file for each of its fields.
-    let mut places = vec![Vec::new(); names.len()];
-    (0..schema.num_columns()).for_each(|at| places[schema.get_column_root_idx(at)].push(at));
-    let column = |at: usize| match places[at][..] {
-        [place] => Ok(file.column(place)),
-        _ => Err(source.malformed(format!("column `{}` is a struct", excerpt(names[at])))),
+    // A struct is stored as one leaf column per member.
+    let mut leaves_by_field = vec![Vec::new(); names.len()];
+    (0..schema.num_columns())
+        .for_each(|index| leaves_by_field[schema.get_column_root_idx(index)].push(index));
+    let open_column = |index: usize| match leaves_by_field[index][..] {
+        [leaf] => Ok(file.column(leaf)),
+        _ => Err(source.malformed(format!("column `{}` is a struct", excerpt(names[index])))),
     };
+
     let classes = metadata.key_value_metadata().map_or(&[][..], Vec::as_slice);
     let classes = class_names(classes, names[columns.label]);
-    let labels = Labels { column: column(columns.label)?, classes };
-    if labels.column.depth() > 0 {
+    let labels = LabelColumn { column: open_column(columns.label)?, classes };
+    if labels.column.list_depth() > 0 {
         let name = excerpt(names[columns.label]);
         return Err(source.malformed(format!("column `{name}` holds lists, expected one label")));
     }
 
-    let encoded = encoded_column(schema, &names, &places, &columns);
-    if let Some(place) = encoded.map_err(|m| source.malformed(m))? {
-        add_pictures(source, labels, file.column(place), pictures, findings)?;
+    let image_leaf = find_encoded_image_column(schema, &names, &leaves_by_field, &columns);
+    if let Some(leaf) = image_leaf.map_err(|m| source.malformed(m))? {
+        read_encoded_images(source, labels, file.column(leaf), encoded_images, findings)?;
     } else {
-        let first = column(columns.pixels[0])?;
-        let depth = first.depth();
-        let form = first_form(source, first)?;
-        let size = columns.pixels.len() * form.len();
-        let columns = lengths_of(&form, depth)
-            .and_then(|lengths| Shape::of_lists(&lengths))
+        let first_column = open_column(columns.pixels[0])?;
+        let depth = first_column.list_depth();
+        let expected_levels = first_image_levels(source, first_column)?;
+        let image_size = columns.pixels.len() * expected_levels.len();
+        let columns = list_lengths(&expected_levels, depth)
+            .and_then(|lengths| ImageShape::from_nested_lengths(&lengths))
             .map_err(Into::into)
-            .and_then(|shape| rows.begin(columns, size, shape, findings))
+            .and_then(|shape| rows.start_table(columns, image_size, shape, findings))
             .map_err(|m| source.malformed(m))?;
-        let pixels = columns.pixels.iter().map(|at| Ok((names[*at], column(*at)?)));
+
+        let pixels = columns.pixels.iter().map(|index| Ok((names[*index], open_column(*index)?)));
         let pixels = pixels.collect::<Result<_, DataError>>()?;
-        add_images(source, labels, pixels, &form, rows, findings)?;
+        read_pixel_rows(source, labels, pixels, &expected_levels, rows, findings)?;
     }
-    findings.used_file();
+    findings.count_used_file();
     Ok(())
 }
 
-pub(super) fn unreadable(source: &Source<'_>, error: &ParquetError) -> DataError {
-    source.malformed(sniff::parquet::damaged(error))
+pub(super) fn parquet_error(source: &DataSource<'_>, error: &ParquetError) -> DataError {
+    source.malformed(table_reader::parquet::corruption_message(error))
 }
 
-/// The names of the classes, which Hugging Face's `datasets` writes into the metadata of a file.
+/// Reads the class names that Hugging Face's `datasets` stores in the file's metadata.
 fn class_names(metadata: &[KeyValue], label: &str) -> Vec<String> {
-    let written = metadata.iter().find(|pair| pair.key == "huggingface");
-    let document = written.and_then(|pair| pair.value.as_deref()).unwrap_or("null");
+    let entry = metadata.iter().find(|pair| pair.key == "huggingface");
+    let document = entry.and_then(|pair| pair.value.as_deref()).unwrap_or("null");
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     let names = &document["info"]["features"][label]["names"];
     serde_json::from_value(names.clone()).unwrap_or_default()
 }
 
-/// The column with the labels.
-struct Labels<'a> {
-    column: Column<'a>,
-    /// Names of the classes, where the column has their numbers.
+/// A reader for the label column.
+struct LabelColumn<'a> {
+    column: ColumnCursor<'a>,
+    /// The class names, if the column holds class IDs.
     classes: Vec<String>,
 }
 
-impl Labels<'_> {
-    /// The labels of the next rows, empty where they are missing. None after the last row.
+impl LabelColumn<'_> {
+    /// Reads the next batch of labels, with empty strings for missing ones. The batch is empty
+    /// after the last row.
     fn read(&mut self) -> Result<Vec<String>, ParquetError> {
         let classes = &self.classes;
         let cells = self.column.read(BATCH_ROWS, |field| {
-            let label = text(field);
+            let label = field_to_string(field);
             if classes.is_empty() {
                 return label;
             }
             // Hugging Face writes -1 for a missing label.
-            let number = label.parse::<usize>().ok();
-            number.and_then(|number| classes.get(number)).cloned().unwrap_or_default()
+            let class_id = label.parse::<usize>().ok();
+            class_id.and_then(|class_id| classes.get(class_id)).cloned().unwrap_or_default()
         })?;
         Ok(cells.values)
     }
 }
 
-/// Where the encoded pictures stand in the file, if the table has any. In a struct it is the field
-/// `bytes`.
-fn encoded_column(
+/// Returns the leaf column that holds encoded images, if any. Within a struct, the `bytes` field is
+/// preferred.
+fn find_encoded_image_column(
     schema: &SchemaDescriptor,
     names: &[&str],
-    places: &[Vec<usize>],
-    columns: &Columns,
+    leaves_by_field: &[Vec<usize>],
+    columns: &ImageColumns,
 ) -> Result<Option<usize>, String> {
-    let is_binary = |place: &usize| {
-        let kind = &schema.columns()[*place];
-        kind.physical_type() == Type::BYTE_ARRAY
-            && kind.converted_type() == ConvertedType::NONE
-            && kind.max_rep_level() == 0
+    let is_binary = |leaf: &usize| {
+        let descriptor = &schema.columns()[*leaf];
+        descriptor.physical_type() == Type::BYTE_ARRAY
+            && descriptor.converted_type() == ConvertedType::NONE
+            && descriptor.max_rep_level() == 0
     };
-    let mut found = Vec::new();
-    for at in &columns.pixels {
-        let binary = places[*at].iter().copied().filter(is_binary);
-        let place = binary.min_by_key(|place| schema.columns()[*place].name() != "bytes");
-        found.extend(place.map(|place| (names[*at], place)));
+
+    let mut candidates = Vec::new();
+    for index in &columns.pixels {
+        let binary_leaves = leaves_by_field[*index].iter().copied().filter(is_binary);
+        let leaf = binary_leaves.min_by_key(|leaf| schema.columns()[*leaf].name() != "bytes");
+        candidates.extend(leaf.map(|leaf| (names[*index], leaf)));
     }
-    match found[..] {
+
+    match candidates[..] {
         [] => Ok(None),
-        [(_, only)] => Ok(Some(only)),
+        [(_, only_leaf)] => Ok(Some(only_leaf)),
         [(first, _), (second, _), ..] => {
-            match found.iter().find(|(name, _)| ["image", "img", "picture"].contains(name)) {
-                Some((_, place)) => Ok(Some(*place)),
+            match candidates.iter().find(|(name, _)| ["image", "img", "picture"].contains(name)) {
+                Some((_, leaf)) => Ok(Some(*leaf)),
                 None => Err(format!(
                     "has several columns with pictures (`{first}`, `{second}`): name the right one \
                      `image`"
@@ -148,123 +155,141 @@ fn encoded_column(
     }
 }
 
-fn add_pictures(
-    source: &Source<'_>,
-    mut labels: Labels<'_>,
-    mut column: Column<'_>,
-    pictures: &mut Vec<Picture>,
-    findings: &mut Findings,
+fn read_encoded_images(
+    source: &DataSource<'_>,
+    mut labels: LabelColumn<'_>,
+    mut column: ColumnCursor<'_>,
+    encoded_images: &mut Vec<EncodedImage>,
+    findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
-    let file = source.path.file_name().unwrap_or_default().to_string_lossy();
-    let mut rows = 1u64..;
+    let file_name = source.path.file_name().unwrap_or_default().to_string_lossy();
+    let mut row_numbers = 1u64..;
     loop {
-        let labels = labels.read().map_err(|e| unreadable(source, &e))?;
+        let labels = labels.read().map_err(|e| parquet_error(source, &e))?;
         if labels.is_empty() {
             return Ok(());
         }
+
         let contents = column.read(BATCH_ROWS, |field| match field {
             Field::Bytes(bytes) => Some(bytes.data().to_vec()),
             _ => None,
         });
-        let contents = contents.map_err(|e| unreadable(source, &e))?.values;
-        for ((label, content), row) in labels.iter().zip(contents).zip(&mut rows) {
-            let name = format!("{file} row {row}");
+        let contents = contents.map_err(|e| parquet_error(source, &e))?.values;
+
+        for ((label, content), row) in labels.iter().zip(contents).zip(&mut row_numbers) {
+            let name = format!("{file_name} row {row}");
             match (canonical_label(label), content) {
-                (None, _) => findings.unusable_sample("the label is missing", name),
-                (_, None) => findings.unusable_sample("has no picture", name),
+                (None, _) => findings.record_unusable_sample("the label is missing", name),
+                (_, None) => findings.record_unusable_sample("has no picture", name),
                 (Some(label), Some(content)) => {
-                    let (label, content) = (label.into_owned(), Content::Bytes(content));
-                    pictures.push(Picture { label, name, content });
+                    let label = label.into_owned();
+                    let content = ImageContent::Bytes(content);
+                    encoded_images.push(EncodedImage { label, name, content });
                 }
             }
         }
     }
 }
 
-/// Adds images whose values stand in `pixels`: numbers, or lists of this form.
-fn add_images(
-    source: &Source<'_>,
-    mut labels: Labels<'_>,
-    mut pixels: Vec<(&str, Column<'_>)>,
-    form: &[i16],
-    rows: &mut Rows<'_>,
-    findings: &mut Findings,
+/// Appends the images in the `pixels` columns, which hold numbers or lists with the repetition
+/// levels `expected_levels`.
+fn read_pixel_rows(
+    source: &DataSource<'_>,
+    mut labels: LabelColumn<'_>,
+    mut pixels: Vec<(&str, ColumnCursor<'_>)>,
+    expected_levels: &[i16],
+    rows: &mut RowCollector<'_>,
+    findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
-    let size = pixels.len() * form.len();
-    let mut places = 1u64..;
+    let image_size = pixels.len() * expected_levels.len();
+    let mut row_numbers = 1u64..;
     loop {
-        let labels = labels.read().map_err(|e| unreadable(source, &e))?;
+        let labels = labels.read().map_err(|e| parquet_error(source, &e))?;
         if labels.is_empty() {
             return Ok(());
         }
-        let mut faults = vec![None; labels.len()];
-        let mut images = vec![0.0; labels.len() * size];
-        for (at, (name, column)) in pixels.iter_mut().enumerate() {
-            let cells = column.read(BATCH_ROWS, number).map_err(|e| unreadable(source, &e))?;
+
+        let mut row_errors = vec![None; labels.len()];
+        let mut images = vec![0.0; labels.len() * image_size];
+        for (index, (name, column)) in pixels.iter_mut().enumerate() {
+            let cells =
+                column.read(BATCH_ROWS, field_to_f32).map_err(|e| parquet_error(source, &e))?;
             let mut values = &cells.values[..];
-            let images = images.chunks_exact_mut(size).zip(&mut faults);
-            let found = cells.continued.chunk_by(|_, next| *next > 0);
-            for ((image, fault), continued) in images.zip(found) {
-                let (part, rest) = values.split_at(continued.len());
+            let images = images.chunks_exact_mut(image_size).zip(&mut row_errors);
+            let levels_by_row = cells.repetition_levels.chunk_by(|_, next| *next > 0);
+            for ((image, row_error), repetition_levels) in images.zip(levels_by_row) {
+                let (row_values, rest) = values.split_at(repetition_levels.len());
                 values = rest;
-                match fault_of(part, continued, form) {
-                    None => image[at * form.len()..][..form.len()].copy_from_slice(part),
+                match find_row_error(row_values, repetition_levels, expected_levels) {
+                    None => image[index * expected_levels.len()..][..expected_levels.len()]
+                        .copy_from_slice(row_values),
                     Some(reason) => {
-                        *fault = Some(format!("column `{}`{reason}", excerpt(name)));
+                        *row_error = Some(format!("column `{}`{reason}", excerpt(name)));
                     }
                 }
             }
         }
-        let mut piece = Piece::default();
-        let images = images.chunks_exact(size).zip(faults).zip(&labels);
-        for (((image, fault), label), place) in images.zip(&mut places) {
-            piece.push(place, label, fault.map_or(Ok(image), Err));
+
+        let mut batch = RowBatch::default();
+        let images = images.chunks_exact(image_size).zip(row_errors).zip(&labels);
+        for (((image, row_error), label), row_number) in images.zip(&mut row_numbers) {
+            batch.push(row_number, label, row_error.map_or(Ok(image), Err));
         }
-        rows.append(source, "row", piece, findings)?;
+        rows.append(source, "row", batch, findings)?;
     }
 }
 
-/// What is wrong with the values that a row has in a column; `continued` is as in `Cells`, and
-/// `form` is that of the first image.
-fn fault_of(values: &[f32], continued: &[i16], form: &[i16]) -> Option<String> {
+/// Describes what is wrong with one row's values in a column, if anything. `expected_levels` are
+/// the first image's repetition levels.
+fn find_row_error(
+    values: &[f32],
+    repetition_levels: &[i16],
+    expected_levels: &[i16],
+) -> Option<String> {
     if values.iter().any(|value| !value.is_finite()) {
-        return Some(match (form, values) {
+        return Some(match (expected_levels, values) {
             ([_], _) => " is empty or not a number".into(),
             (_, [_]) => ": is empty".into(),
             _ => ": holds an empty list or what is not a number".into(),
         });
     }
-    if continued == form {
+    if repetition_levels == expected_levels {
         return None;
     }
-    let depth = continued.iter().max().map_or(0, |depth| usize::from(depth.unsigned_abs()));
-    let reason = lengths_of(continued, depth).err();
+
+    let depth = repetition_levels.iter().max().map_or(0, |depth| usize::from(depth.unsigned_abs()));
+    let reason = list_lengths(repetition_levels, depth).err();
     Some(format!(": {}", reason.unwrap_or_else(|| "its lists have other lengths".into())))
 }
 
-/// The form of the first image: `continued` of `Cells`.
-fn first_form(source: &Source<'_>, mut column: Column<'_>) -> Result<Vec<i16>, DataError> {
-    if column.depth() == 0 {
+/// Returns the first image's Parquet repetition levels, which encode its shape.
+fn first_image_levels(
+    source: &DataSource<'_>,
+    mut column: ColumnCursor<'_>,
+) -> Result<Vec<i16>, DataError> {
+    if column.list_depth() == 0 {
         return Ok(vec![0]);
     }
+
     loop {
-        let row = column.read(1, number).map_err(|e| unreadable(source, &e))?;
+        let row = column.read(1, field_to_f32).map_err(|e| parquet_error(source, &e))?;
         match row.values[..] {
             [] => return Err(source.malformed("holds no image")),
             // The list is empty or missing.
             [value] if value.is_nan() => {}
-            _ => return Ok(row.continued),
+            _ => return Ok(row.repetition_levels),
         }
     }
 }
 
-/// The lengths of the nested lists in a row, the outermost first; `continued` is as in `Cells`.
-fn lengths_of(continued: &[i16], depth: usize) -> Result<Vec<usize>, String> {
-    let (mut lengths, mut counts) = (vec![0; depth], vec![1; depth]);
+/// Computes the lengths of a row's nested lists from its repetition levels, outermost first.
+fn list_lengths(repetition_levels: &[i16], depth: usize) -> Result<Vec<usize>, String> {
+    let mut lengths = vec![0; depth];
+    let mut counts = vec![1; depth];
     // The end of the row ends all lists.
-    for continued in continued.iter().skip(1).chain([&0]) {
-        let continued = usize::try_from(*continued).unwrap_or(0);
-        for (length, count) in lengths.iter_mut().zip(&mut counts).skip(continued) {
+    for level in repetition_levels.iter().skip(1).chain([&0]) {
+        let level = usize::try_from(*level).unwrap_or(0);
+        for (length, count) in lengths.iter_mut().zip(&mut counts).skip(level) {
             if *length == 0 {
                 *length = *count;
             }
@@ -273,15 +298,15 @@ fn lengths_of(continued: &[i16], depth: usize) -> Result<Vec<usize>, String> {
             }
             *count = 1;
         }
-        if let Some(count) = counts[..continued.min(depth)].last_mut() {
+        if let Some(count) = counts[..level.min(depth)].last_mut() {
             *count += 1;
         }
     }
     Ok(lengths)
 }
 
-/// A label as text; empty where it is missing.
-pub fn text(field: Field) -> String {
+/// Converts a field to a string, which is empty for a missing value.
+pub fn field_to_string(field: Field) -> String {
     match field {
         Field::Null => String::new(),
         Field::Str(text) => text,
@@ -290,7 +315,7 @@ pub fn text(field: Field) -> String {
         | Field::TimeMicros(_)
         | Field::TimestampMillis(_)
         | Field::TimestampMicros(_) => {
-            // As in ISO 8601, without a time zone and without a fraction of 0.
+            // Format as ISO 8601, omitting the time zone and a zero fraction.
             let text = field.to_string().replace(" +00:00", "").replace(' ', "T");
             text.trim_end_matches("000").trim_end_matches('.').to_owned()
         }
@@ -298,8 +323,8 @@ pub fn text(field: Field) -> String {
     }
 }
 
-/// A number; NaN for any other value. Converted to f64 first, as numbers in text are, so that the
-/// same table gives the same data.
-pub fn number(field: Field) -> f32 {
-    sniff::parquet::number(field) as f32
+/// Converts a field to f32, or to NaN if it is not a number. Goes through f64, as the text formats
+/// do, so that all formats give the same value.
+pub fn field_to_f32(field: Field) -> f32 {
+    table_reader::parquet::field_to_f64(field) as f32
 }

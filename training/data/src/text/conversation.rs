@@ -1,5 +1,5 @@
-//! Conversations in JSON, as requests and training data have them. What a chat template could not
-//! pass on to the model is an error.
+//! Parses the JSON conversations in requests and training data. Anything that a chat template could
+//! not pass to the model is rejected.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::text::tools::{Tool, ToolCall, read_calls};
+use crate::text::tools::{Tool, ToolCall, read_tool_calls};
 
-/// What a chat template is given.
+/// The input to a chat template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conversation {
-    /// What was said so far.
+    /// The messages so far, in order.
     pub messages: Vec<Message>,
-    /// What the assistant may call.
+    /// The tools that the assistant may call.
     pub tools: Vec<Tool>,
-    /// Further variables of the template, such as `enable_thinking`, each in JSON.
+    /// Extra template variables, such as `enable_thinking`, with JSON-encoded values.
     pub variables: BTreeMap<String, String>,
 }
 
@@ -27,11 +27,13 @@ impl From<Vec<Message>> for Conversation {
 }
 
 impl Conversation {
-    /// Bytes of text.
-    pub fn bytes(&self) -> usize {
+    /// Returns the total size of all strings in the conversation.
+    pub fn text_bytes(&self) -> usize {
         let calls = self.messages.iter().flat_map(|message| &message.tool_calls);
-        let said = self.messages.iter().flat_map(|it| [&it.role, &it.content, &it.reasoning]);
-        said.chain(calls.flat_map(|call| [&call.id, &call.name, &call.arguments]))
+        let message_texts =
+            self.messages.iter().flat_map(|it| [&it.role, &it.content, &it.reasoning]);
+        message_texts
+            .chain(calls.flat_map(|call| [&call.id, &call.name, &call.arguments]))
             .chain(self.messages.iter().flat_map(|it| it.tool_call_id.iter().chain(&it.name)))
             .chain(self.tools.iter().map(|tool| &tool.function))
             .chain(self.variables.values())
@@ -39,7 +41,7 @@ impl Conversation {
             .sum()
     }
 
-    /// Whether it offers or calls tools.
+    /// Returns whether the conversation defines or calls any tools.
     pub fn uses_tools(&self) -> bool {
         !self.tools.is_empty() || self.messages.iter().any(|it| !it.tool_calls.is_empty())
     }
@@ -48,44 +50,48 @@ impl Conversation {
 /// A message of a conversation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
-    /// `system`, `user`, `assistant` or `tool`, or what else the model's chat template knows.
+    /// `system`, `user`, `assistant`, `tool`, or any other role that the chat template supports.
     pub role: String,
-    /// What was said.
+    /// The message text.
     pub content: String,
-    /// What the assistant has thought before.
+    /// The assistant's reasoning, which precedes the content.
     pub reasoning: String,
-    /// What the assistant calls.
+    /// The tool calls that the assistant makes.
     pub tool_calls: Vec<ToolCall>,
-    /// The call whose result this is.
+    /// For a tool result, the ID of the corresponding call.
     pub tool_call_id: Option<String>,
-    /// The tool whose result this is, or who speaks.
+    /// The name of the speaker, or of the tool that produced this result.
     pub name: Option<String>,
 }
 
 impl Message {
-    /// A message of only a text.
+    /// Creates a text-only message.
     pub fn new(role: &str, content: impl Into<String>) -> Self {
         Self { role: role.into(), content: content.into(), ..Self::default() }
     }
 }
 
-/// In OpenAI's form, which [`read_messages`] reads.
+/// Serializes in OpenAI's format, which [`read_messages`] parses.
 impl Serialize for Message {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let call = |ToolCall { id, name, arguments }: &ToolCall| json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } });
-        let more = [
+        let call_to_json = |ToolCall { id, name, arguments }: &ToolCall| json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } });
+        let optional_fields = [
             ("reasoning_content", json!(self.reasoning)),
-            ("tool_calls", self.tool_calls.iter().map(call).collect()),
+            ("tool_calls", self.tool_calls.iter().map(call_to_json).collect()),
             ("tool_call_id", json!(self.tool_call_id)),
             ("name", json!(self.name)),
         ];
-        let always = [("role", json!(self.role)), ("content", json!(self.content))];
-        serializer
-            .collect_map(always.into_iter().chain(more.into_iter().filter(|it| !is_blank(&it.1))))
+
+        let required_fields = [("role", json!(self.role)), ("content", json!(self.content))];
+        serializer.collect_map(
+            required_fields
+                .into_iter()
+                .chain(optional_fields.into_iter().filter(|it| !is_blank(&it.1))),
+        )
     }
 }
 
-/// Whether a value is `null`, or a text, list or object with nothing in it.
+/// Returns whether `value` is `null`, or an empty string, array or object.
 pub fn is_blank(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -96,69 +102,76 @@ pub fn is_blank(value: &Value) -> bool {
     }
 }
 
-/// Reads a list of messages in OpenAI's form, or in ShareGPT's, from JSON. `key` is its name in
-/// errors.
+/// Parses a JSON list of messages in OpenAI's or ShareGPT's format. `key` names the list in errors.
 ///
 /// # Errors
-/// Names the message and what is wrong with it.
+/// The error identifies the invalid message and the reason.
 pub fn read_messages(key: &str, json: &str) -> Result<Vec<Message>, MessagesError> {
     let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(json) else {
         return Err(MessagesError::NotAList { key: key.to_owned() });
     };
-    let read = |(at, element): (usize, &RawValue)| {
-        message(element.get()).map_err(|error| MessagesError::InvalidMessage {
+
+    let parse_element = |(index, element): (usize, &RawValue)| {
+        parse_message(element.get()).map_err(|error| MessagesError::InvalidMessage {
             key: key.to_owned(),
-            index: at,
+            index,
             problem: error,
         })
     };
-    list.into_iter().enumerate().map(read).collect()
+    list.into_iter().enumerate().map(parse_element).collect()
 }
 
-/// The calls of a message as they were written.
+/// A message's tool calls as unparsed JSON.
 #[derive(Deserialize)]
-struct Calls<'a> {
+struct RawToolCalls<'a> {
     #[serde(borrow)]
     tool_calls: &'a RawValue,
 }
 
-fn message(json: &str) -> Result<Message, String> {
-    let Ok(mut keys) = serde_json::from_str::<Map<String, Value>>(json) else {
+fn parse_message(json: &str) -> Result<Message, String> {
+    let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(json) else {
         return Err("must be an object with `role` and `content`".into());
     };
-    let is_share_gpt = keys.contains_key("from") && !keys.contains_key("role");
+
+    let is_share_gpt = fields.contains_key("from") && !fields.contains_key("role");
     let names = if is_share_gpt { ["from", "value"] } else { ["role", "content"] };
-    let [role, content] = names.map(|name| keys.remove(name));
+    let [role, content] = names.map(|name| fields.remove(name));
     let role = match role.as_ref().and_then(Value::as_str) {
         None | Some("") => return Err("has no `role`".into()),
         Some("human") if is_share_gpt => "user",
         Some("gpt") if is_share_gpt => "assistant",
         Some(role) => role,
     };
+
     let mut message = Message::new(role, "");
-    // Agents sign their messages, whatever their role.
-    message.name = take_text(&mut keys, "name")?;
+    // Agents set `name` on messages of any role.
+    message.name = take_string(&mut fields, "name")?;
     if !["assistant", "tool"].contains(&role) {
         message.name.take_if(|name| name.is_empty());
     }
+
     if role == "tool" {
-        message.tool_call_id = take_text(&mut keys, "tool_call_id")?;
+        message.tool_call_id = take_string(&mut fields, "tool_call_id")?;
     } else if role == "assistant" {
-        message.reasoning = take_text(&mut keys, "reasoning_content")?.unwrap_or_default();
-        if keys.remove("tool_calls").is_some() {
-            let calls: Calls<'_> =
+        message.reasoning = take_string(&mut fields, "reasoning_content")?.unwrap_or_default();
+        if fields.remove("tool_calls").is_some() {
+            let calls: RawToolCalls<'_> =
                 serde_json::from_str(json).map_err(|_| "has `tool_calls` twice")?;
-            message.tool_calls = read_calls(calls.tool_calls.get())?;
+            message.tool_calls = read_tool_calls(calls.tool_calls.get())?;
         }
-        // OpenAI's client adds this copy of the content to an answer.
-        keys.remove("parsed");
+        // OpenAI's client adds this copy of the content to a response.
+        fields.remove("parsed");
     }
-    // In training data, it says that the message is to be learnt, as all are.
-    keys.retain(|key, value| key != "weight" || value.as_f64() != Some(1.0));
-    refuse_rest(&keys)?;
+
+    // In training data, `"weight": 1` means "train on this message", which is the default.
+    fields.retain(|key, value| key != "weight" || value.as_f64() != Some(1.0));
+    reject_remaining_fields(&fields)?;
+
     message.content = match content {
         Some(Value::String(text)) => text,
-        Some(Value::Array(parts)) => parts.into_iter().map(part).collect::<Result<_, _>>()?,
+        Some(Value::Array(parts)) => {
+            parts.into_iter().map(parse_content_part).collect::<Result<_, _>>()?
+        }
         None | Some(Value::Null) if !message.tool_calls.is_empty() => String::new(),
         Some(other) if !other.is_null() => {
             return Err(
@@ -171,32 +184,33 @@ fn message(json: &str) -> Result<Message, String> {
     Ok(message)
 }
 
-fn take_text(keys: &mut Map<String, Value>, key: &str) -> Result<Option<String>, String> {
-    match keys.remove(key) {
+fn take_string(fields: &mut Map<String, Value>, key: &str) -> Result<Option<String>, String> {
+    match fields.remove(key) {
         Some(Value::String(text)) => Ok(Some(text)),
         Some(other) if !is_blank(&other) => Err(format!("has a `{key}` that is not a text")),
         _ => Ok(None),
     }
 }
 
-fn part(value: Value) -> Result<String, String> {
+fn parse_content_part(value: Value) -> Result<String, String> {
     let expected = "expected `{\"type\": \"text\", \"text\": …}`";
-    let Value::Object(mut keys) = value else {
+    let Value::Object(mut fields) = value else {
         return Err(format!("has a part that is not an object, {expected}"));
     };
-    if let Some(kind) = keys.remove("type").filter(|kind| kind != "text") {
+    if let Some(kind) = fields.remove("type").filter(|kind| kind != "text") {
         return Err(format!("has a part of the type {kind}, but the model reads only text"));
     }
-    let Some(Value::String(text)) = keys.remove("text") else {
+    let Some(Value::String(text)) = fields.remove("text") else {
         return Err(format!("has a part without text, {expected}"));
     };
-    // A hint for other servers, which changes no answer.
-    keys.remove("cache_control");
-    refuse_rest(&keys).map(|()| text)
+
+    // This hint is meant for other servers and does not affect the response.
+    fields.remove("cache_control");
+    reject_remaining_fields(&fields).map(|()| text)
 }
 
-fn refuse_rest(keys: &Map<String, Value>) -> Result<(), String> {
-    match keys.iter().find(|(_, value)| !is_blank(value)) {
+fn reject_remaining_fields(fields: &Map<String, Value>) -> Result<(), String> {
+    match fields.iter().find(|(_, value)| !is_blank(value)) {
         Some((key, _)) => {
             Err(format!("has `{key}`, which is not supported there: it would not reach the model"))
         }
@@ -231,12 +245,12 @@ api_job::error_into_message!(MessagesError);
 mod tests {
     use super::*;
 
-    fn read(message: &Value) -> Result<Vec<Message>, String> {
+    fn parse_one(message: &Value) -> Result<Vec<Message>, String> {
         read_messages("messages", &format!("[{message}]")).map_err(String::from)
     }
 
     #[test]
-    fn calls_and_results_are_written_as_they_are_read() {
+    fn tool_calls_and_results_round_trip() {
         let call =
             json!({"id": "1", "type": "function", "function": {"name": "f", "arguments": "{}"}});
         for message in [
@@ -245,12 +259,12 @@ mod tests {
             json!({"role": "user", "content": "a", "name": "Ann"}),
             json!({"role": "tool", "content": "b", "tool_call_id": "1", "name": "f"}),
         ] {
-            assert_eq!(json!(read(&message).expect("a message")), json!([message]));
+            assert_eq!(json!(parse_one(&message).expect("a message")), json!([message]));
         }
     }
 
     #[test]
-    fn a_message_is_read_whole_or_refused() {
+    fn message_is_fully_parsed_or_rejected() {
         let text = |text: &str| json!({"type": "text", "text": text});
         for message in [
             json!({"role": "user", "content": "ab"}),
@@ -258,9 +272,10 @@ mod tests {
             json!({"role": "user", "content": "ab", "tool_calls": [], "weight": 1}),
             json!({"from": "human", "value": "ab"}),
         ] {
-            assert_eq!(read(&message), Ok(vec![Message::new("user", "ab")]));
+            assert_eq!(parse_one(&message), Ok(vec![Message::new("user", "ab")]));
         }
-        let picture = json!({"type": "image_url", "image_url": {"url": "a"}, "text": "b"});
+
+        let image_part = json!({"type": "image_url", "image_url": {"url": "a"}, "text": "b"});
         for (message, expected) in [
             (json!("ab"), "must be an object"),
             (json!({"content": "ab"}), "has no `role`"),
@@ -271,10 +286,10 @@ mod tests {
             (json!({"role": "user", "content": "", "tool_calls": [{}]}), "has `tool_calls`"),
             (json!({"role": "assistant", "tool_calls": [{"name": "f", "arguments": "{"}]}), "JSON"),
             (json!({"role": "assistant", "content": "ab", "weight": 0}), "has `weight`"),
-            (json!({"role": "user", "content": [text("a"), picture]}), "type \"image_url\""),
+            (json!({"role": "user", "content": [text("a"), image_part]}), "type \"image_url\""),
             (json!({"role": "user", "content": [{"text": "a", "file": "b"}]}), "has `file`"),
         ] {
-            let error = read(&message).expect_err(expected);
+            let error = parse_one(&message).expect_err(expected);
             assert!(error.starts_with("`messages[0]` ") && error.contains(expected), "{error}");
         }
     }

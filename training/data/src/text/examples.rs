@@ -1,6 +1,7 @@
-//! Whole examples, packed into samples of about the same number of tokens.
+//! Packs whole fine-tuning examples into samples of about the same number of tokens.
 //!
-//! Nothing is padded: a microbatch has just the tokens of its examples. An example that is longer than a sample is one by itself.
+//! Nothing is padded: a microbatch contains only its examples' tokens. An example longer than the
+//! sample length gets a sample of its own.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -9,204 +10,239 @@ use std::sync::Arc;
 use burn::tensor::{Device, Int, Tensor, TensorData};
 use ops::Sequences;
 
-use crate::dataset::{BlockInput, Microbatch, Packing};
+use crate::dataset::{BlockInput, Microbatch, SequencePacking};
 use crate::error::DataError;
-use crate::files::limits::CHANNEL_BYTES_MAX;
-use crate::files::source::Source;
-use crate::findings::Findings;
-use crate::text::answers::{Passage, Tuning};
-use crate::text::layout::Text;
+use crate::files::limits::MAX_CHANNEL_BYTES;
+use crate::files::source::DataSource;
+use crate::findings::ChannelFindings;
+use crate::text::layout::TextDocument;
+use crate::text::loss_masking::{FineTuningOptions, TrainingSequence};
 
-/// Bytes of text in which unknown characters are looked for together.
+/// Text is checked for unknown characters in batches of this size.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The passages of one row.
-type Example = Vec<Arc<Passage>>;
+/// The training sequences built from one data row.
+type Example = Vec<Arc<TrainingSequence>>;
 
 /// Collects the examples of a channel.
-pub(crate) struct Collector<'a> {
-    source: &'a Source<'a>,
-    tuning: Option<Tuning<'a>>,
+pub(crate) struct ExampleCollector<'a> {
+    source: &'a DataSource<'a>,
+    tuning: Option<FineTuningOptions<'a>>,
     examples: Vec<Example>,
-    tokens: u64,
-    /// Text that was not searched for unknown characters yet, and the first of those.
-    unchecked: String,
-    unknown: Option<char>,
+    token_count: u64,
+    /// Text not yet checked for characters that the tokenizer cannot encode.
+    unchecked_text: String,
+    first_unknown_char: Option<char>,
 }
 
-impl<'a> Collector<'a> {
-    pub(crate) fn new(source: &'a Source<'a>, tuning: Option<Tuning<'a>>) -> Self {
-        let (examples, unchecked) = Default::default();
-        Self { source, tuning, examples, tokens: 0, unchecked, unknown: None }
+impl<'a> ExampleCollector<'a> {
+    pub(crate) fn new(source: &'a DataSource<'a>, tuning: Option<FineTuningOptions<'a>>) -> Self {
+        let (examples, unchecked_text) = Default::default();
+        Self { source, tuning, examples, token_count: 0, unchecked_text, first_unknown_char: None }
     }
 
     pub(crate) fn count(&self) -> u64 {
         self.examples.len() as u64
     }
 
-    /// Keeps an example, and gives back any other text.
-    pub(crate) fn take(&mut self, text: Text) -> Result<Option<Text>, DataError> {
-        if text.passages.is_empty() {
+    /// Stores `text` if it is a tokenized example. Returns it if it is plain text.
+    pub(crate) fn add_if_example(
+        &mut self,
+        text: TextDocument,
+    ) -> Result<Option<TextDocument>, DataError> {
+        if text.sequences.is_empty() {
             return Ok(Some(text));
         }
-        self.tokens += text.passages.iter().map(|one| one.tokens.len() as u64).sum::<u64>();
-        if self.tokens * size_of::<u32>() as u64 > CHANNEL_BYTES_MAX {
+
+        self.token_count +=
+            text.sequences.iter().map(|sequence| sequence.tokens.len() as u64).sum::<u64>();
+        if self.token_count * size_of::<u32>() as u64 > MAX_CHANNEL_BYTES {
             return Err(self.source.malformed(format!(
-                "holds more than {CHANNEL_BYTES_MAX} bytes of tokens, the most that a rank holds in memory"
+                "holds more than {MAX_CHANNEL_BYTES} bytes of tokens, the most that a rank holds in memory"
             )));
         }
-        self.examples.push(text.passages.into_iter().map(Arc::new).collect());
-        self.unchecked += &text.content;
-        if self.unchecked.len() >= BATCH_BYTES {
+
+        self.examples.push(text.sequences.into_iter().map(Arc::new).collect());
+        self.unchecked_text += &text.content;
+        if self.unchecked_text.len() >= BATCH_BYTES {
             self.check_characters();
         }
         Ok(None)
     }
 
     fn check_characters(&mut self) {
-        let text = std::mem::take(&mut self.unchecked);
-        self.unknown = self.unknown.or_else(|| self.tuning?.tokenizer.unknown_character(&text));
+        let text = std::mem::take(&mut self.unchecked_text);
+        self.first_unknown_char = self
+            .first_unknown_char
+            .or_else(|| self.tuning?.tokenizer.find_unknown_character(&text));
     }
 
-    /// The examples, if there are any. `texts` are the tokens of the channel's plain texts, which are cut into further ones.
+    /// Packs the examples, or returns `None` if there are none. `plain_tokens`, the channel's plain
+    /// text, is split into windows that become extra examples.
     pub(crate) fn finish(
         mut self,
-        texts: impl Iterator<Item = u32>,
+        plain_tokens: impl Iterator<Item = u32>,
         sample_length: usize,
-        findings: &mut Findings,
-    ) -> Option<Examples> {
+        findings: &mut ChannelFindings,
+    ) -> Option<PackedExamples> {
         let tuning = self.tuning.filter(|_| self.count() > 0)?;
         self.check_characters();
-        findings.unknown_character(self.unknown);
-        if tuning.marks.ends.is_empty() {
+        findings.warn_unknown_character(self.first_unknown_char);
+        if tuning.special_tokens.ends.is_empty() {
             findings.warn("nothing ends the answers: the tokenizer has no known end token");
         }
-        let passages = || self.examples.iter().flatten();
-        let longest = passages().map(|passage| passage.tokens.len()).max().unwrap_or(0);
-        let counted: usize = passages().flat_map(|one| &one.answers).map(|one| one.len()).sum();
+
+        let token_sequences = || self.examples.iter().flatten();
+        let max_length = token_sequences().map(|sequence| sequence.tokens.len()).max().unwrap_or(0);
+        let loss_token_count: usize =
+            token_sequences().flat_map(|item| &item.loss_spans).map(|item| item.len()).sum();
         findings.note(format!(
-            "whole examples: {}, the longest has {longest} tokens; the loss counts {counted} tokens{}",
+            "whole examples: {}, the longest has {max_length} tokens; the loss counts {loss_token_count} tokens{}",
             self.count(),
-            if tuning.counts_all { "" } else { ", those of the answers" }
+            if tuning.loss_on_prompts { "" } else { ", those of the answers" }
         ));
-        let divided = self.examples.iter().filter(|example| example.len() > 1).count();
-        if divided > 0 {
+
+        let multi_sequence_count = self.examples.iter().filter(|example| example.len() > 1).count();
+        if multi_sequence_count > 0 {
             findings.note(format!(
-                "conversations in several parts, as later prompts show their answers in another way: {divided}"
+                "conversations in several parts, as later prompts show their answers in another way: {multi_sequence_count}"
             ));
         }
-        let texts: Vec<u32> = texts.collect();
+
+        let plain_tokens: Vec<u32> = plain_tokens.collect();
         let windows =
-            (0..texts.len().saturating_sub(1)).step_by(sample_length).filter_map(|first| {
-                let window = &texts[first..texts.len().min(first + sample_length + 1)];
-                Some(vec![Arc::new(Passage::new(window.to_vec(), 0).ok()?)])
+            (0..plain_tokens.len().saturating_sub(1)).step_by(sample_length).filter_map(|start| {
+                let window =
+                    &plain_tokens[start..plain_tokens.len().min(start + sample_length + 1)];
+                Some(vec![Arc::new(TrainingSequence::new(window.to_vec(), 0).ok()?)])
             });
         self.examples.extend(windows);
-        if !texts.is_empty() {
-            findings.note(format!("the loss also counts {} tokens of plain text", texts.len() - 1));
+        if !plain_tokens.is_empty() {
+            findings.note(format!(
+                "the loss also counts {} tokens of plain text",
+                plain_tokens.len() - 1
+            ));
         }
-        Some(Examples::packed(self.examples, sample_length))
+
+        Some(PackedExamples::pack(self.examples, sample_length))
     }
 }
 
 /// Examples, and the samples that they are packed into.
 #[derive(Clone, Debug)]
-pub(crate) struct Examples {
-    all: Vec<Example>,
-    samples: Vec<Vec<Arc<Passage>>>,
+pub(crate) struct PackedExamples {
+    examples: Vec<Example>,
+    samples: Vec<Vec<Arc<TrainingSequence>>>,
     sample_length: usize,
 }
 
-/// The last token is only a target.
-fn inputs(passage: &Passage) -> &[u32] {
-    &passage.tokens[..passage.tokens.len() - 1]
+/// Returns all tokens but the last, which is only a target.
+fn input_tokens(sequence: &TrainingSequence) -> &[u32] {
+    &sequence.tokens[..sequence.tokens.len() - 1]
 }
 
-impl Examples {
-    /// Best fit decreasing: the longest passage goes into the fullest sample that has room for it.
-    fn packed(all: Vec<Example>, sample_length: usize) -> Self {
-        let mut passages: Vec<&Arc<Passage>> = all.iter().flatten().collect();
-        passages.sort_by_key(|passage| Reverse(passage.tokens.len()));
-        let mut samples: Vec<Vec<Arc<Passage>>> = Vec::new();
-        let mut rooms = BTreeSet::<(usize, usize)>::new();
-        for passage in passages {
-            let length = inputs(passage).len();
-            let best = rooms.range((length, 0)..).next().copied();
-            let (room, sample) = best.and_then(|best| rooms.take(&best)).unwrap_or_else(|| {
-                samples.push(Vec::new());
-                (sample_length, samples.len() - 1)
-            });
-            samples[sample].push(Arc::clone(passage));
-            rooms.insert((room.saturating_sub(length), sample));
+impl PackedExamples {
+    /// Packs by best-fit decreasing: the longest sequence goes into the fullest sample that still
+    /// fits it.
+    fn pack(examples: Vec<Example>, sample_length: usize) -> Self {
+        let mut token_sequences: Vec<&Arc<TrainingSequence>> = examples.iter().flatten().collect();
+        token_sequences.sort_by_key(|sequence| Reverse(sequence.tokens.len()));
+
+        let mut samples: Vec<Vec<Arc<TrainingSequence>>> = Vec::new();
+        let mut samples_by_free_space = BTreeSet::<(usize, usize)>::new();
+        for sequence in token_sequences {
+            let length = input_tokens(sequence).len();
+            let best_fit = samples_by_free_space.range((length, 0)..).next().copied();
+            let (free_tokens, sample) = best_fit
+                .and_then(|best_fit| samples_by_free_space.take(&best_fit))
+                .unwrap_or_else(|| {
+                    samples.push(Vec::new());
+                    (sample_length, samples.len() - 1)
+                });
+            samples[sample].push(Arc::clone(sequence));
+            samples_by_free_space.insert((free_tokens.saturating_sub(length), sample));
         }
-        Self { all, samples, sample_length }
+
+        Self { examples, samples, sample_length }
     }
 
-    pub(crate) fn samples(&self) -> u64 {
+    pub(crate) fn sample_count(&self) -> u64 {
         self.samples.len() as u64
     }
 
-    pub(crate) fn tokens(&self) -> u64 {
-        self.all.iter().flatten().map(|passage| passage.tokens.len() as u64).sum()
+    pub(crate) fn token_count(&self) -> u64 {
+        self.examples.iter().flatten().map(|sequence| sequence.tokens.len() as u64).sum()
     }
 
-    /// The tokens that the loss counts.
-    pub(crate) fn targets(&self) -> BTreeSet<u32> {
+    /// Returns the distinct tokens that contribute to the loss.
+    pub(crate) fn target_tokens(&self) -> BTreeSet<u32> {
         let mut targets = BTreeSet::new();
-        for Passage { tokens, answers } in self.all.iter().flatten().map(Arc::as_ref) {
-            answers.iter().for_each(|answer| targets.extend(&tokens[answer.clone()]));
+        for TrainingSequence { tokens, loss_spans: answers } in
+            self.examples.iter().flatten().map(Arc::as_ref)
+        {
+            answers.iter().for_each(|span| targets.extend(&tokens[span.clone()]));
         }
         targets
     }
 
     pub(crate) fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
-        for example in &self.all {
+        for example in &self.examples {
             let mut numbers = vec![example.len() as u32];
-            for Passage { tokens, answers } in example.iter().map(Arc::as_ref) {
+            for TrainingSequence { tokens, loss_spans: answers } in example.iter().map(Arc::as_ref)
+            {
                 numbers.extend([tokens.len() as u32, answers.len() as u32]);
                 numbers.extend(tokens);
-                numbers.extend(answers.iter().flat_map(|one| [one.start as u32, one.end as u32]));
+                numbers
+                    .extend(answers.iter().flat_map(|span| [span.start as u32, span.end as u32]));
             }
             hasher.update(&numbers.into_iter().flat_map(u32::to_le_bytes).collect::<Vec<u8>>());
         }
+
         hasher.finalize().to_hex().to_string()
     }
 
-    /// The others, and a `fraction` of the examples, unless either would be empty. Files are often sorted, so they are evenly spread.
+    /// Splits into `[train, validation]`, holding out `fraction` of the examples. Returns `None` if
+    /// either would be empty. Held-out examples are evenly spaced, because files are often sorted.
     pub(crate) fn split(&self, fraction: f64) -> Option<[Self; 2]> {
-        let count = self.all.len();
-        let held_out = (fraction * count as f64).round() as usize;
+        let count = self.examples.len();
+        let held_out_count = (fraction * count as f64).round() as usize;
         let mut parts = [Vec::new(), Vec::new()];
-        for (at, example) in self.all.iter().enumerate() {
-            let is_held_out = (at + 1) * held_out / count > at * held_out / count;
+        for (position, example) in self.examples.iter().enumerate() {
+            let is_held_out =
+                (position + 1) * held_out_count / count > position * held_out_count / count;
             parts[usize::from(is_held_out)].push(example.clone());
         }
+
         (1..count)
-            .contains(&held_out)
-            .then(|| parts.map(|all| Self::packed(all, self.sample_length)))
+            .contains(&held_out_count)
+            .then(|| parts.map(|examples| Self::pack(examples, self.sample_length)))
     }
 
-    /// Each index must be that of a sample.
+    /// Builds a packed microbatch. Every index must be below the sample count.
     pub(crate) fn microbatch(&self, indices: &[u64]) -> Microbatch {
-        let passages = || indices.iter().flat_map(|&index| &self.samples[index as usize]);
-        let (mut tokens, mut targets, mut counted) = (Vec::new(), Vec::new(), Vec::new());
-        for passage in passages() {
-            for at in passage.answers.iter().cloned().flatten() {
-                targets.push(passage.tokens[at] as i32);
-                counted.push(tokens.len() + at - 1);
+        let token_sequences = || indices.iter().flat_map(|&index| &self.samples[index as usize]);
+        let mut tokens = Vec::new();
+        let mut targets = Vec::new();
+        let mut loss_positions = Vec::new();
+        for sequence in token_sequences() {
+            for position in sequence.loss_spans.iter().cloned().flatten() {
+                targets.push(sequence.tokens[position] as i32);
+                loss_positions.push(tokens.len() + position - 1);
             }
-            tokens.extend(inputs(passage).iter().map(|&token| token as i32));
+            tokens.extend(input_tokens(sequence).iter().map(|&token| token as i32));
         }
-        let sequences = Sequences::of_lengths(passages().map(|passage| inputs(passage).len()));
-        let tokens = TensorData::new(tokens, [1, sequences.rows()]);
-        let targets = TensorData::new(targets, [counted.len()]);
+
+        let sequences =
+            Sequences::from_lengths(token_sequences().map(|sequence| input_tokens(sequence).len()));
+        let tokens = TensorData::new(tokens, [1, sequences.total_rows()]);
+        let targets = TensorData::new(targets, [loss_positions.len()]);
         Microbatch {
             input: BlockInput::Tokens(Tensor::<2, Int>::from_data(tokens, &Device::flex())),
             targets: Tensor::<1, Int>::from_data(targets, &Device::flex()),
             samples: indices.len() as u64,
-            tokens: sequences.rows() as u64,
-            packing: Some(Packing { sequences, counted: counted.into() }),
+            tokens: sequences.total_rows() as u64,
+            packing: Some(SequencePacking { sequences, loss_positions: loss_positions.into() }),
         }
     }
 }
@@ -221,19 +257,30 @@ mod tests {
             let length = 2
                 + (number.wrapping_mul(0x9e37_79b9) >> 8) as usize
                     % if number < 5 { 300 } else { 60 };
-            vec![Arc::new(Passage::new(vec![number; length], 1).expect("an answer"))]
+            vec![Arc::new(TrainingSequence::new(vec![number; length], 1).expect("an answer"))]
         };
-        let whole = Examples::packed((0..500).map(example).collect(), 128);
-        let [train, validation] = whole.split(0.1).expect("both have examples");
-        assert_eq!(validation.all.len(), 50);
-        assert!(whole.split(0.0).is_none() && whole.split(1.0).is_none());
+
+        let packed_examples = PackedExamples::pack((0..500).map(example).collect(), 128);
+        let [train, validation] = packed_examples.split(0.1).expect("both have examples");
+        assert_eq!(validation.examples.len(), 50);
+        assert!(packed_examples.split(0.0).is_none() && packed_examples.split(1.0).is_none());
+
         let samples = || train.samples.iter().chain(&validation.samples);
-        let mut found: Vec<u32> = samples().flatten().map(|passage| passage.tokens[0]).collect();
-        found.sort_unstable();
-        assert_eq!(found, (0..500).collect::<Vec<_>>());
-        let length = |sample: &Vec<Arc<Passage>>| sample.iter().map(|one| inputs(one).len()).sum();
+        let mut example_ids: Vec<u32> =
+            samples().flatten().map(|sequence| sequence.tokens[0]).collect();
+        example_ids.sort_unstable();
+        assert_eq!(example_ids, (0..500).collect::<Vec<_>>());
+
+        let length = |sample: &Vec<Arc<TrainingSequence>>| {
+            sample.iter().map(|sequence| input_tokens(sequence).len()).sum()
+        };
         assert!(samples().all(|sample| sample.len() == 1 || (..=128).contains(&length(sample))));
-        let used: usize = whole.samples.iter().map(|sample| 128.min(length(sample))).sum();
-        assert!(used * 100 >= 98 * 128 * whole.samples.len(), "{used} in {}", whole.samples.len());
+        let filled_tokens: usize =
+            packed_examples.samples.iter().map(|sample| 128.min(length(sample))).sum();
+        assert!(
+            filled_tokens * 100 >= 98 * 128 * packed_examples.samples.len(),
+            "{filled_tokens} in {}",
+            packed_examples.samples.len()
+        );
     }
 }

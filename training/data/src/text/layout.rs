@@ -1,81 +1,86 @@
-//! How texts and conversations become one sequence of tokens.
+//! Options for turning documents and conversations into a token sequence.
 
 use std::collections::BTreeSet;
 
-use crate::text::answers::{Passage, Tuning};
 use crate::text::conversation::Conversation;
+use crate::text::loss_masking::{FineTuningOptions, TrainingSequence};
 use crate::tokenizer::TextTokenizer;
 
-/// Tokens of white space that a chat template may put after its end token.
-const BLANKS_MAX: usize = 2;
+/// Number of whitespace tokens that a chat template may put after its end token.
+const MAX_TRAILING_BLANK_TOKENS: usize = 2;
 
-/// Makes a text of a conversation, or says why it cannot.
-pub type Render<'a> = &'a (dyn Fn(&Conversation, Part) -> Result<String, String> + Sync);
+/// A function that renders a conversation with a chat template.
+pub type ChatRenderer<'a> =
+    &'a (dyn Fn(&Conversation, RenderScope) -> Result<String, String> + Sync);
 
 /// Which messages of a conversation are rendered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// All. It is an error if the template leaves one out.
+pub enum RenderScope {
+    /// All messages. Rendering fails if the template omits one.
     Whole,
-    /// So many.
+    /// The first `n` messages.
     First(usize),
-    /// So many, and what begins the assistant's next message.
+    /// The first `n` messages, followed by the assistant's generation prompt.
     Prompt(usize),
 }
 
-/// What a model needs of its training data. The default is the layout of a pack.
+/// The formatting that a model requires of its training data. The default matches a pack (a
+/// pre-tokenized corpus file).
 #[derive(Clone, Copy, Default)]
 pub struct TextLayout<'a> {
-    /// JSON that is not lines with a `text` or `content` is plain text, whatever it holds.
+    /// If set, any JSON other than lines with a `text` or `content` key is read as plain text.
     pub texts_only: bool,
-    /// The tokens around every text; none: the tokenizer's end of text is between texts.
-    pub marks: Option<Marks<'a>>,
-    /// None: conversations are refused.
-    pub render: Option<Render<'a>>,
-    /// None: rows with answers are joined and cut like other texts.
-    pub tuning: Option<Tuning<'a>>,
+    /// The tokens that wrap each document. If `None`, the tokenizer's end-of-text token separates
+    /// documents.
+    pub special_tokens: Option<SpecialTokens<'a>>,
+    /// Renders conversations. If `None`, they are rejected.
+    pub render: Option<ChatRenderer<'a>>,
+    /// If `None`, conversations and completions are concatenated and windowed like plain text.
+    pub tuning: Option<FineTuningOptions<'a>>,
 }
 
-/// The tokens with which a model's texts begin and end.
+/// The tokens that start and end a model's documents.
 #[derive(Clone, Copy, Debug)]
-pub struct Marks<'a> {
+pub struct SpecialTokens<'a> {
     /// The token before every prompt.
     pub start: Option<u32>,
-    /// The tokens at which generation stops. The first ends a text that has none of them.
+    /// The tokens that stop generation. The first is appended to a document that ends with none of
+    /// them.
     pub ends: &'a [u32],
 }
 
-/// A text of the data.
+/// A document or example from the training data.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Text {
+pub(crate) struct TextDocument {
     pub(crate) content: String,
-    /// A chat template has made it, and so has decided how it begins.
+    /// Whether a chat template produced the content, and so already decided on the start token.
     pub(crate) is_rendered: bool,
-    /// Its tokens, if it is a whole example.
-    pub(crate) passages: Vec<Passage>,
-    /// What its row has and the model will not learn, as warnings.
-    pub(crate) lost: BTreeSet<&'static str>,
+    /// The tokenized sequences of a fine-tuning example. Empty for plain text.
+    pub(crate) sequences: Vec<TrainingSequence>,
+    /// Warnings about parts of the row that the model will not learn.
+    pub(crate) warnings: BTreeSet<&'static str>,
 }
 
-impl From<String> for Text {
+impl From<String> for TextDocument {
     fn from(content: String) -> Self {
-        Self { content, is_rendered: false, passages: Vec::new(), lost: BTreeSet::new() }
+        Self { content, is_rendered: false, sequences: Vec::new(), warnings: BTreeSet::new() }
     }
 }
 
-impl Marks<'_> {
-    /// The start and the end that a text lacks.
-    pub(crate) fn missing(
+impl SpecialTokens<'_> {
+    /// Returns the start and end tokens that must be added to `tokens`.
+    pub(crate) fn missing_from(
         self,
         tokens: &[u32],
         is_rendered: bool,
         tokenizer: &TextTokenizer,
     ) -> (Option<u32>, Option<u32>) {
         let start = self.start.filter(|start| !is_rendered && tokens.first() != Some(start));
-        let mut last = tokens.iter().rev().take(BLANKS_MAX + 1);
-        let is_ended = last
-            .position(|token| self.ends.contains(token))
-            .is_some_and(|after| tokenizer.is_blank(&tokens[tokens.len() - after..]));
-        (start, self.ends.first().copied().filter(|_| !is_ended))
+        let mut trailing_tokens = tokens.iter().rev().take(MAX_TRAILING_BLANK_TOKENS + 1);
+        let has_end_token =
+            trailing_tokens.position(|token| self.ends.contains(token)).is_some_and(
+                |trailing_count| tokenizer.is_blank(&tokens[tokens.len() - trailing_count..]),
+            );
+        (start, self.ends.first().copied().filter(|_| !has_end_token))
     }
 }

@@ -1,10 +1,10 @@
-//! Between text and tokens: plain bytes, or a Hugging Face `tokenizer.json`.
+//! Converts between text and tokens, using raw bytes or a Hugging Face `tokenizer.json`.
 
-mod pieces;
+mod chunked;
 mod stream;
 mod text_tokenizer;
 
-pub use stream::TextStream;
-pub use text_tokenizer::TOKENIZER_BYTES_MAX;
+pub use stream::StreamingDecoder;
+pub use text_tokenizer::MAX_TOKENIZER_BYTES;
 pub use text_tokenizer::{TextTokenizer, TokenizerError};
-pub use text_tokenizer::{byte_level_json, json_with_start};
+pub use text_tokenizer::{byte_level_json, json_with_start_token};

@@ -1,102 +1,125 @@
-//! Text from tokens that come one by one.
+//! Incremental detokenization.
 
 use std::ops::Deref;
 
 use tokenizers::Tokenizer;
 
-use super::text_tokenizer::{Kind, TextTokenizer};
+use super::text_tokenizer::{TextTokenizer, TokenizerKind};
 
-/// Most tokens that wait for the end of a character. They are all decoded again for each new one.
-const WAITING_MAX: usize = 256;
+/// Limits the tokens buffered for an incomplete character, since each new token decodes them all
+/// again.
+const MAX_PENDING_TOKENS: usize = 256;
 
-/// Text from a stream of tokens. A piece never ends inside a character: an incomplete one waits for
-/// the next token, and becomes U+FFFD if there is none.
-pub struct TextStream<T> {
+/// Decodes tokens to text one at a time. The output never ends inside a character: an incomplete
+/// character waits for the next token, and becomes U+FFFD if there is none.
+pub struct StreamingDecoder<T> {
     tokenizer: T,
-    /// Bytes of a character that is not complete.
-    bytes: Vec<u8>,
+    /// The bytes of an incomplete character (byte-level tokenizers only).
+    pending_bytes: Vec<u8>,
     /// All tokens so far (tokenizer.json only).
     ids: Vec<u32>,
     /// Number of tokens whose text has been returned.
-    shown: usize,
-    /// First token decoded again together with new ones, since a token's text may depend on the one
-    /// before it (a leading space, for example).
-    context: usize,
+    emitted_tokens: usize,
+    /// The first token that is decoded again along with new ones. A token's text can depend on the
+    /// previous token, for example for a leading space.
+    context_start: usize,
 }
 
-impl<T: Deref<Target = TextTokenizer> + Clone> TextStream<T> {
-    /// After the tokens of a prompt. Some tokenizers drop the first blank of a text.
+impl<T: Deref<Target = TextTokenizer> + Clone> StreamingDecoder<T> {
+    /// Creates a decoder that continues after `prompt`. The prompt is needed because some
+    /// tokenizers drop a leading space.
     pub fn new(tokenizer: T, prompt: &[u32]) -> Self {
-        Self { tokenizer, bytes: Vec::new(), ids: prompt.to_vec(), shown: prompt.len(), context: 0 }
+        Self {
+            tokenizer,
+            pending_bytes: Vec::new(),
+            ids: prompt.to_vec(),
+            emitted_tokens: prompt.len(),
+            context_start: 0,
+        }
     }
 
-    /// The text that `token` completes; empty while a character is incomplete.
+    /// Returns the text that `token` completes, which is empty while a character is incomplete.
     pub fn push(&mut self, token: u32) -> String {
         match &self.tokenizer.clone().kind {
-            // A vocabulary padded beyond 256 has tokens without a meaning.
-            Kind::Bytes => match u8::try_from(token) {
+            // A vocabulary padded beyond 256 has tokens that decode to nothing.
+            TokenizerKind::Bytes => match u8::try_from(token) {
                 Ok(byte) => {
-                    self.bytes.push(byte);
-                    take_characters(&mut self.bytes)
+                    self.pending_bytes.push(byte);
+                    drain_complete_characters(&mut self.pending_bytes)
                 }
                 Err(_) => String::new(),
             },
-            Kind::Json { tokenizer, .. } => {
-                let added = tokenizer.get_added_vocabulary();
-                if tokenizer.id_to_token(token).is_none_or(|name| added.is_special_token(&name)) {
+            TokenizerKind::Json { tokenizer, .. } => {
+                let added_vocabulary = tokenizer.get_added_vocabulary();
+                if tokenizer
+                    .id_to_token(token)
+                    .is_none_or(|name| added_vocabulary.is_special_token(&name))
+                {
                     return String::new();
                 }
+
                 self.ids.push(token);
-                self.piece(tokenizer, self.ids.len() - self.shown >= WAITING_MAX)
+                self.decode_pending(
+                    tokenizer,
+                    self.ids.len() - self.emitted_tokens >= MAX_PENDING_TOKENS,
+                )
             }
         }
     }
 
-    /// The rest of the text: an incomplete character as U+FFFD.
+    /// Flushes the remaining text, replacing an incomplete character with U+FFFD.
     pub fn finish(&mut self) -> String {
         match &self.tokenizer.clone().kind {
-            Kind::Bytes => String::from_utf8_lossy(&std::mem::take(&mut self.bytes)).into_owned(),
-            Kind::Json { tokenizer, .. } => self.piece(tokenizer, true),
+            TokenizerKind::Bytes => {
+                String::from_utf8_lossy(&std::mem::take(&mut self.pending_bytes)).into_owned()
+            }
+            TokenizerKind::Json { tokenizer, .. } => self.decode_pending(tokenizer, true),
         }
     }
 
-    fn piece(&mut self, tokenizer: &Tokenizer, last: bool) -> String {
+    fn decode_pending(&mut self, tokenizer: &Tokenizer, force_flush: bool) -> String {
         let decode = |ids: &[u32]| tokenizer.decode(ids, true).unwrap_or_default();
-        let before = decode(&self.ids[self.context..self.shown]);
-        let now = decode(&self.ids[self.context..]);
-        // A byte that fits no character can change the text of the bytes before it.
-        let alone = || decode(&self.ids[self.shown..]);
-        let new = now.strip_prefix(before.as_str()).map_or_else(alone, str::to_owned);
-        if new.is_empty() || (!last && new.ends_with(char::REPLACEMENT_CHARACTER)) {
+        let context_text = decode(&self.ids[self.context_start..self.emitted_tokens]);
+        let full_text = decode(&self.ids[self.context_start..]);
+
+        // An invalid byte can change how the preceding bytes decode.
+        let decode_without_context = || decode(&self.ids[self.emitted_tokens..]);
+        let new_text = full_text
+            .strip_prefix(context_text.as_str())
+            .map_or_else(decode_without_context, str::to_owned);
+        if new_text.is_empty() || (!force_flush && new_text.ends_with(char::REPLACEMENT_CHARACTER))
+        {
             return String::new();
         }
-        self.context = self.shown;
-        self.shown = self.ids.len();
-        new
+
+        self.context_start = self.emitted_tokens;
+        self.emitted_tokens = self.ids.len();
+        new_text
     }
 }
 
-/// Takes every complete character off the front; bytes that can never become one are U+FFFD.
-fn take_characters(bytes: &mut Vec<u8>) -> String {
+/// Removes and returns all complete characters at the front of `bytes`. Invalid sequences become
+/// U+FFFD.
+fn drain_complete_characters(bytes: &mut Vec<u8>) -> String {
     let mut text = String::new();
     loop {
         match std::str::from_utf8(bytes) {
-            Ok(valid) => {
-                text.push_str(valid);
+            Ok(valid_text) => {
+                text.push_str(valid_text);
                 bytes.clear();
                 return text;
             }
             Err(error) => {
-                let valid = error.valid_up_to();
-                text.push_str(std::str::from_utf8(&bytes[..valid]).unwrap_or_default());
+                let valid_length = error.valid_up_to();
+                text.push_str(std::str::from_utf8(&bytes[..valid_length]).unwrap_or_default());
                 match error.error_len() {
                     None => {
-                        bytes.drain(..valid);
+                        bytes.drain(..valid_length);
                         return text;
                     }
                     Some(length) => {
                         text.push(char::REPLACEMENT_CHARACTER);
-                        bytes.drain(..valid + length);
+                        bytes.drain(..valid_length + length);
                     }
                 }
             }

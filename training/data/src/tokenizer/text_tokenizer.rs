@@ -1,4 +1,4 @@
-//! Turns text into tokens, for packs, jobs and endpoints.
+//! The tokenizer shared by data preparation, training and serving.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,273 +6,310 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use tokenizers::{PostProcessor, PostProcessorWrapper, Tokenizer};
 
-use super::pieces::{self, Cut};
-use super::stream::TextStream;
+use super::chunked::{self, ChunkSizes};
+use super::stream::StreamingDecoder;
 
-/// Tokens of a byte-level model.
-const BYTES: usize = 256;
-/// Largest tokenizer.json: the largest published ones have about 35 MB.
-pub const TOKENIZER_BYTES_MAX: u64 = 128 << 20;
-/// Tokens that end a text in common tokenizers; the first that one knows is its own.
+const BYTE_VOCABULARY_SIZE: usize = 256;
+/// Size limit for a `tokenizer.json`. The largest published ones are about 35 MB.
+pub const MAX_TOKENIZER_BYTES: u64 = 128 << 20;
+/// Common end-of-text tokens. The first one in a tokenizer's vocabulary is used.
 const END_TOKENS: [&str; 5] = ["<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]"];
 
 /// Turns text into tokens and back.
 pub struct TextTokenizer {
-    pub(super) kind: Kind,
+    pub(super) kind: TokenizerKind,
 }
 
-pub(super) enum Kind {
+pub(super) enum TokenizerKind {
     Bytes,
     Json {
         tokenizer: Box<Tokenizer>,
         text: String,
         vocabulary: usize,
         start: Option<u32>,
-        adds_more: bool,
+        adds_other_special_tokens: bool,
     },
 }
 
 impl std::fmt::Debug for TextTokenizer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TextTokenizer").field("vocabulary", &self.vocabulary()).finish()
+        f.debug_struct("TextTokenizer").field("vocabulary", &self.vocabulary_size()).finish()
     }
 }
 
 impl TextTokenizer {
-    /// Every byte of the UTF-8 text is a token.
-    pub fn bytes() -> Self {
-        Self { kind: Kind::Bytes }
+    /// Creates a tokenizer in which every UTF-8 byte is a token.
+    pub fn byte_level() -> Self {
+        Self { kind: TokenizerKind::Bytes }
     }
 
-    /// The text of a tokenizer.json.
+    /// Parses the contents of a `tokenizer.json`.
     ///
     /// # Errors
-    /// Says what is wrong with it.
+    /// Fails if the file is invalid or its vocabulary is empty.
     pub fn from_json(text: &str) -> Result<Self, TokenizerError> {
         let mut tokenizer = Tokenizer::from_bytes(text).map_err(TokenizerError::Parse)?;
-        // Both are for batches of short texts: a corpus must be neither cut nor filled up.
+
+        // Truncation and padding are meant for batches of short inputs, and must not apply to a
+        // corpus.
         tokenizer.with_truncation(None).map_err(TokenizerError::Truncation)?;
         tokenizer.with_padding(None);
-        let start = added_start(&tokenizer);
-        let around = tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
-        let adds_more = around > usize::from(start.is_some());
-        // It adds special tokens around a text, which are not wanted, and moves the places of tokens,
-        // which are needed to join the pieces of a long text.
+
+        let start = detect_start_token(&tokenizer);
+        let added_token_count =
+            tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
+        let adds_other_special_tokens = added_token_count > usize::from(start.is_some());
+
+        // Remove the post-processor. It adds unwanted special tokens, and shifts the token offsets
+        // that chunked encoding relies on.
         tokenizer.with_post_processor(None::<PostProcessorWrapper>);
-        // Ids may have gaps, so the table must reach the largest id, not only hold their number.
-        let largest = tokenizer.get_vocab(true).into_values().max();
-        let largest = largest.ok_or(TokenizerError::EmptyVocabulary)?;
-        let vocabulary = largest as usize + 1;
+
+        // IDs may have gaps, so size the vocabulary by the largest ID instead of the token count.
+        let max_id = tokenizer.get_vocab(true).into_values().max();
+        let max_id = max_id.ok_or(TokenizerError::EmptyVocabulary)?;
+        let vocabulary = max_id as usize + 1;
         let tokenizer = Box::new(tokenizer);
         Ok(Self {
-            kind: Kind::Json { tokenizer, text: text.to_owned(), vocabulary, start, adds_more },
+            kind: TokenizerKind::Json {
+                tokenizer,
+                text: text.to_owned(),
+                vocabulary,
+                start,
+                adds_other_special_tokens,
+            },
         })
     }
 
-    /// One more than the largest token.
-    pub fn vocabulary(&self) -> usize {
+    /// Returns the largest token ID plus one.
+    pub fn vocabulary_size(&self) -> usize {
         match &self.kind {
-            Kind::Bytes => BYTES,
-            Kind::Json { vocabulary, .. } => *vocabulary,
+            TokenizerKind::Bytes => BYTE_VOCABULARY_SIZE,
+            TokenizerKind::Json { vocabulary, .. } => *vocabulary,
         }
     }
 
-    /// The tokenizer.json, unless tokens are bytes.
+    /// Returns the `tokenizer.json`, or `None` for a byte-level tokenizer.
     pub fn json(&self) -> Option<&str> {
         match &self.kind {
-            Kind::Bytes => None,
-            Kind::Json { text, .. } => Some(text),
+            TokenizerKind::Bytes => None,
+            TokenizerKind::Json { text, .. } => Some(text),
         }
     }
 
-    /// The token that other software puts before every text, if the tokenizer.json says so.
-    pub fn added_start(&self) -> Option<u32> {
+    /// Returns the start token that the `tokenizer.json`'s post-processor would prepend, if any.
+    pub fn added_start_token(&self) -> Option<u32> {
         match &self.kind {
-            Kind::Bytes => None,
-            Kind::Json { start, .. } => *start,
+            TokenizerKind::Bytes => None,
+            TokenizerKind::Json { start, .. } => *start,
         }
     }
 
-    /// Whether other software puts further tokens around every text, such as an end token.
-    pub fn adds_more(&self) -> bool {
-        matches!(self.kind, Kind::Json { adds_more: true, .. })
+    /// Returns whether the post-processor would add anything besides a start token, such as an end
+    /// token.
+    pub fn adds_other_special_tokens(&self) -> bool {
+        matches!(self.kind, TokenizerKind::Json { adds_other_special_tokens: true, .. })
     }
 
-    /// The token that ends a text, if the tokenizer.json has one.
+    /// Returns the end-of-text token, if the vocabulary has a known one.
     pub fn end_of_text(&self) -> Option<u32> {
-        END_TOKENS.iter().find_map(|token| self.id(token))
+        END_TOKENS.iter().find_map(|token| self.token_to_id(token))
     }
 
-    /// The text that stands for a token, also for a special one.
-    pub fn token(&self, id: u32) -> Option<String> {
-        self.library()?.id_to_token(id)
+    /// Returns the vocabulary entry for `id`, including for special tokens.
+    pub fn id_to_token(&self, id: u32) -> Option<String> {
+        self.hf_tokenizer()?.id_to_token(id)
     }
 
-    /// The token for which a text stands.
-    pub fn id(&self, token: &str) -> Option<u32> {
-        self.library()?.token_to_id(token)
+    /// Returns the ID of a vocabulary entry.
+    pub fn token_to_id(&self, token: &str) -> Option<u32> {
+        self.hf_tokenizer()?.token_to_id(token)
     }
 
-    /// The texts that are one token wherever they occur.
-    pub fn added(&self) -> BTreeSet<String> {
-        let added = self.library().map(|tokenizer| tokenizer.get_added_vocabulary().get_vocab());
-        added.into_iter().flat_map(|added| added.keys().cloned()).collect()
+    /// Returns the added tokens, which are never split wherever they occur.
+    pub fn added_tokens(&self) -> BTreeSet<String> {
+        let added_vocabulary =
+            self.hf_tokenizer().map(|tokenizer| tokenizer.get_added_vocabulary().get_vocab());
+        added_vocabulary.into_iter().flat_map(|entries| entries.keys().cloned()).collect()
     }
 
-    /// Whether a token controls the model, and is no part of a text.
+    /// Returns whether `id` is a control token instead of ordinary text.
     pub fn is_special(&self, id: u32) -> bool {
-        let found = self.library().zip(self.token(id));
-        found.is_some_and(|(tokenizer, token)| {
+        let tokenizer_and_token = self.hf_tokenizer().zip(self.id_to_token(id));
+        tokenizer_and_token.is_some_and(|(tokenizer, token)| {
             tokenizer.get_added_vocabulary().is_special_token(&token)
         })
     }
 
-    /// For every token: the bytes that it adds to a text, and whether it is special. A special token
-    /// has its name.
-    pub fn spelling(&self) -> Vec<(Vec<u8>, bool)> {
-        let Some(tokenizer) = self.library() else {
+    /// Returns, for every token, the bytes it decodes to and whether it is special. A special
+    /// token's bytes are its name.
+    pub fn token_bytes(&self) -> Vec<(Vec<u8>, bool)> {
+        let Some(tokenizer) = self.hf_tokenizer() else {
             return (0..=u8::MAX).map(|byte| (vec![byte], false)).collect();
         };
+
         let decode = |ids: &[u32]| tokenizer.decode(ids, false).unwrap_or_default();
-        // After another token, because some tokenizers drop the first blank of a text.
-        let is_whole = |id: &u32| {
+        // Decode each token after an anchor token, because some tokenizers drop a leading space.
+        let is_alphanumeric_token = |id: &u32| {
             let text = decode(&[*id]);
             !self.is_special(*id) && !text.is_empty() && text.chars().all(char::is_alphanumeric)
         };
-        let first = Vec::from_iter((0..self.vocabulary() as u32).find(is_whole));
-        let before = decode(&first);
-        let bytes: BTreeMap<char, u8> = byte_letters().zip(0..=u8::MAX).collect();
-        // A part of a character is written `<0xC3>`, or with a letter for each byte.
-        let raw = |id| {
-            let name = self.token(id)?;
+        let anchor_tokens =
+            Vec::from_iter((0..self.vocabulary_size() as u32).find(is_alphanumeric_token));
+        let anchor_text = decode(&anchor_tokens);
+
+        let byte_by_char: BTreeMap<char, u8> = byte_alphabet().zip(0..=u8::MAX).collect();
+        // A partial character is written as `<0xC3>`, or in GPT-2's byte alphabet.
+        let decode_raw_bytes = |id| {
+            let name = self.id_to_token(id)?;
             match name.strip_prefix("<0x").and_then(|rest| rest.strip_suffix('>')) {
                 Some(digits) => u8::from_str_radix(digits, 16).ok().map(|byte| vec![byte]),
-                None => name.chars().map(|letter| bytes.get(&letter).copied()).collect(),
+                None => {
+                    name.chars().map(|character| byte_by_char.get(&character).copied()).collect()
+                }
             }
         };
-        let spell = |id| {
+
+        let bytes_of = |id| {
             if self.is_special(id) {
-                return (self.token(id).unwrap_or_default().into_bytes(), true);
+                return (self.id_to_token(id).unwrap_or_default().into_bytes(), true);
             }
-            let text = decode(&[&first[..], &[id]].concat());
-            let raw = text.contains(char::REPLACEMENT_CHARACTER).then(|| raw(id)).flatten();
-            (raw.unwrap_or_else(|| text.strip_prefix(&before).unwrap_or(&text).into()), false)
+            let text = decode(&[&anchor_tokens[..], &[id]].concat());
+            let raw_bytes =
+                text.contains(char::REPLACEMENT_CHARACTER).then(|| decode_raw_bytes(id)).flatten();
+            (
+                raw_bytes
+                    .unwrap_or_else(|| text.strip_prefix(&anchor_text).unwrap_or(&text).into()),
+                false,
+            )
         };
-        (0..self.vocabulary() as u32).map(spell).collect()
+        (0..self.vocabulary_size() as u32).map(bytes_of).collect()
     }
 
-    /// Whether tokens are at most white space.
+    /// Returns whether `tokens` decode to nothing but whitespace.
     pub(crate) fn is_blank(&self, tokens: &[u32]) -> bool {
         let mut stream = self.stream(&[]);
         tokens.iter().all(|&token| stream.push(token).trim().is_empty())
             && stream.finish().is_empty()
     }
 
-    /// A character of the text that has no token, and so would vanish.
-    pub fn unknown_character(&self, text: &str) -> Option<char> {
-        let tokenizer = self.library()?;
-        let letters: BTreeSet<char> = text.chars().filter(|c| !c.is_whitespace()).collect();
-        let mut unknown = letters.into_iter().filter(|letter| {
-            tokenizer.encode_fast(letter.to_string(), false).is_ok_and(|tokens| tokens.is_empty())
+    /// Returns a character in `text` that has no token and would be silently dropped.
+    pub fn find_unknown_character(&self, text: &str) -> Option<char> {
+        let tokenizer = self.hf_tokenizer()?;
+        let characters: BTreeSet<char> = text.chars().filter(|c| !c.is_whitespace()).collect();
+        let mut unknown_characters = characters.into_iter().filter(|character| {
+            tokenizer
+                .encode_fast(character.to_string(), false)
+                .is_ok_and(|tokens| tokens.is_empty())
         });
+
         // Inside an added token, a character needs no token of its own.
-        let rest = LazyCell::new(|| {
-            self.added().iter().rev().fold(text.to_owned(), |rest, added| rest.replace(added, ""))
+        let without_added_tokens = LazyCell::new(|| {
+            self.added_tokens()
+                .iter()
+                .rev()
+                .fold(text.to_owned(), |rest, added_token| rest.replace(added_token, ""))
         });
-        unknown.find(|letter| rest.contains(*letter))
+        unknown_characters.find(|character| without_added_tokens.contains(*character))
     }
 
-    fn library(&self) -> Option<&Tokenizer> {
+    fn hf_tokenizer(&self) -> Option<&Tokenizer> {
         match &self.kind {
-            Kind::Bytes => None,
-            Kind::Json { tokenizer, .. } => Some(tokenizer),
+            TokenizerKind::Bytes => None,
+            TokenizerKind::Json { tokenizer, .. } => Some(tokenizer),
         }
     }
 
-    /// The tokens of a text of any length, without special tokens around it.
+    /// Tokenizes text of any length, without adding special tokens.
     ///
     /// # Errors
-    /// Says why when the tokenizer cannot express it.
+    /// Fails if the tokenizer cannot encode the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, TokenizerError> {
         match &self.kind {
-            Kind::Bytes => Ok(text.bytes().map(u32::from).collect()),
-            Kind::Json { tokenizer, .. } => {
-                pieces::encode(tokenizer, text, Cut::DEFAULT).map_err(TokenizerError::Encode)
+            TokenizerKind::Bytes => Ok(text.bytes().map(u32::from).collect()),
+            TokenizerKind::Json { tokenizer, .. } => {
+                chunked::encode(tokenizer, text, ChunkSizes::DEFAULT)
+                    .map_err(TokenizerError::Encode)
             }
         }
     }
 
-    /// A tokenizer.json that gives other software the same tokens, also for bytes: without what would
-    /// cut a text or fill it up, or put special tokens around it unless the model `has_start`.
+    /// Returns a `tokenizer.json` with which other libraries produce the same tokens, even for a
+    /// byte-level tokenizer. Truncation and padding are removed, and so is the post-processor
+    /// unless `has_start` is set.
     pub fn portable_json(&self, has_start: bool) -> String {
         let mut document = match &self.kind {
-            Kind::Bytes => bytes_json(),
-            Kind::Json { text, .. } => {
+            TokenizerKind::Bytes => byte_tokenizer_json(),
+            TokenizerKind::Json { text, .. } => {
                 serde_json::from_str(text).expect("it was read as JSON before")
             }
         };
+
         for step in ["post_processor", "truncation", "padding"] {
             if step != "post_processor" || !has_start {
                 document[step] = Value::Null;
             }
         }
-        // `transformers` wants a list, even an empty one.
+
+        // `transformers` requires a list, even if it is empty.
         if document["added_tokens"].is_null() {
             document["added_tokens"] = json!([]);
         }
         document.to_string()
     }
 
-    /// Begins to turn the tokens that follow a prompt into text, piece by piece.
-    pub fn stream(&self, prompt: &[u32]) -> TextStream<&Self> {
-        TextStream::new(self, prompt)
+    /// Creates a streaming decoder for the tokens that follow `prompt`.
+    pub fn stream(&self, prompt: &[u32]) -> StreamingDecoder<&Self> {
+        StreamingDecoder::new(self, prompt)
     }
 }
 
-/// The special token that the post-processor puts before a text.
-fn added_start(tokenizer: &Tokenizer) -> Option<u32> {
+/// Returns the special token that the post-processor prepends, if any.
+fn detect_start_token(tokenizer: &Tokenizer) -> Option<u32> {
     let encoding = tokenizer.encode("a", true).ok()?;
     let is_special = *encoding.get_special_tokens_mask().first()? == 1;
     is_special.then(|| encoding.get_ids().first().copied())?
 }
 
-/// The letters for all bytes. A tokenizer.json holds characters, not bytes: as GPT-2 did, those that
-/// print stand for themselves, and the others for one each from U+0100 on.
-fn byte_letters() -> impl Iterator<Item = char> {
-    let mut others = '\u{100}'..;
-    let letter = move |byte: u8| match byte {
+/// Returns the character that represents each byte in a `tokenizer.json`. As in GPT-2, printable
+/// bytes map to themselves, and the rest to consecutive characters from U+0100.
+fn byte_alphabet() -> impl Iterator<Item = char> {
+    let mut substitutes = '\u{100}'..;
+    let byte_to_char = move |byte: u8| match byte {
         b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff => Some(char::from(byte)),
-        _ => others.next(),
+        _ => substitutes.next(),
     };
-    (0..=u8::MAX).filter_map(letter)
+    (0..=u8::MAX).filter_map(byte_to_char)
 }
 
-/// A tokenizer.json in which every byte is its own token.
-fn bytes_json() -> Value {
-    let letters = byte_letters();
-    let vocabulary: serde_json::Map<_, _> =
-        letters.enumerate().map(|(byte, letter)| (letter.to_string(), byte.into())).collect();
-    let bytes = json!({
+/// Builds a `tokenizer.json` in which every byte is its own token.
+fn byte_tokenizer_json() -> Value {
+    let characters = byte_alphabet();
+    let vocabulary: serde_json::Map<_, _> = characters
+        .enumerate()
+        .map(|(byte, character)| (character.to_string(), byte.into()))
+        .collect();
+    let byte_level_step = json!({
         "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": false
     });
     json!({
         "version": "1.0",
-        "pre_tokenizer": bytes,
-        "decoder": bytes,
+        "pre_tokenizer": byte_level_step,
+        "decoder": byte_level_step,
         "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
     })
 }
 
-/// A byte-level BPE as GPT-2's, with every byte and one merge.
+/// Builds a GPT-2-style byte-level BPE tokenizer with one merge, for tests.
 pub fn byte_level_json() -> String {
     let mut vocabulary = serde_json::Map::new();
-    let mut letters: Vec<char> =
+    let mut characters: Vec<char> =
         tokenizers::pre_tokenizers::byte_level::ByteLevel::alphabet().into_iter().collect();
-    letters.sort_unstable();
-    for (id, letter) in letters.iter().enumerate() {
-        vocabulary.insert(letter.to_string(), id.into());
+    characters.sort_unstable();
+    for (id, character) in characters.iter().enumerate() {
+        vocabulary.insert(character.to_string(), id.into());
     }
     vocabulary.insert("he".into(), 256.into());
+
     serde_json::json!({
         "version": "1.0",
         "pre_tokenizer": {"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": true},
@@ -282,8 +319,8 @@ pub fn byte_level_json() -> String {
     .to_string()
 }
 
-/// The same, with the token 256 before every text.
-pub fn json_with_start() -> String {
+/// Builds the `byte_level_json` tokenizer with a post-processor that prepends token 256.
+pub fn json_with_start_token() -> String {
     let mut document: Value = serde_json::from_str(&byte_level_json()).expect("JSON");
     let text = |id: &str| json!({"Sequence": {"id": id, "type_id": 0}});
     document["post_processor"] = json!({
@@ -318,23 +355,24 @@ api_job::error_into_message!(TokenizerError);
 mod tests {
     use super::*;
 
-    fn pieces(tokenizer: &TextTokenizer, tokens: &[u32]) -> Vec<String> {
+    fn decode_chunks(tokenizer: &TextTokenizer, tokens: &[u32]) -> Vec<String> {
         let mut stream = tokenizer.stream(&[]);
-        let mut pieces: Vec<String> = tokens.iter().map(|&token| stream.push(token)).collect();
-        pieces.push(stream.finish());
-        pieces
+        let mut chunks: Vec<String> = tokens.iter().map(|&token| stream.push(token)).collect();
+        chunks.push(stream.finish());
+        chunks
     }
 
     #[test]
     fn bytes_wait_for_whole_characters() {
-        let tokenizer = TextTokenizer::bytes();
+        let tokenizer = TextTokenizer::byte_level();
         let tokens = tokenizer.encode("aé€").expect("bytes");
         assert_eq!(tokens.len(), 6);
-        assert_eq!(pieces(&tokenizer, &tokens), ["a", "", "é", "", "", "€", ""]);
-        // Cut short, then nonsense, then text again; 300 is beyond the bytes.
-        assert_eq!(pieces(&tokenizer, &[0xe2, 0x82]), ["", "", "\u{fffd}"]);
+        assert_eq!(decode_chunks(&tokenizer, &tokens), ["a", "", "é", "", "", "€", ""]);
+
+        // Check a truncated character, then invalid bytes mixed with text. Token 300 is not a byte.
+        assert_eq!(decode_chunks(&tokenizer, &[0xe2, 0x82]), ["", "", "\u{fffd}"]);
         assert_eq!(
-            pieces(&tokenizer, &[0xe2, 0x41, 0xff, 300]),
+            decode_chunks(&tokenizer, &[0xe2, 0x41, 0xff, 300]),
             ["", "\u{fffd}A", "\u{fffd}", "", ""]
         );
     }
@@ -342,25 +380,28 @@ mod tests {
     #[test]
     fn a_tokenizer_json_round_trips_and_streams_whole_characters() {
         let tokenizer = TextTokenizer::from_json(&byte_level_json()).expect("valid");
-        assert_eq!(tokenizer.vocabulary(), 257);
+        assert_eq!(tokenizer.vocabulary_size(), 257);
         let text = "he said: héhe €";
         let tokens = tokenizer.encode(text).expect("encodes");
         assert!(tokens.contains(&256) && tokens.len() < text.len());
-        let given = pieces(&tokenizer, &tokens);
-        assert_eq!(given.concat(), text);
-        let spelling = tokenizer.spelling();
-        let spelled = tokens.iter().flat_map(|token| spelling[*token as usize].0.clone());
-        assert_eq!(Vec::from_iter(spelled), text.as_bytes());
-        assert!(given.iter().all(|piece| !piece.contains(char::REPLACEMENT_CHARACTER)));
-        let cut = pieces(&tokenizer, &tokens[..tokens.len() - 1]);
+
+        let chunks = decode_chunks(&tokenizer, &tokens);
+        assert_eq!(chunks.concat(), text);
+
+        let token_bytes = tokenizer.token_bytes();
+        let decoded_bytes = tokens.iter().flat_map(|token| token_bytes[*token as usize].0.clone());
+        assert_eq!(Vec::from_iter(decoded_bytes), text.as_bytes());
+        assert!(chunks.iter().all(|chunk| !chunk.contains(char::REPLACEMENT_CHARACTER)));
+
+        let truncated_chunks = decode_chunks(&tokenizer, &tokens[..tokens.len() - 1]);
         assert!(
-            cut.last().is_some_and(|last| last.contains(char::REPLACEMENT_CHARACTER)),
-            "{cut:?}"
+            truncated_chunks.last().is_some_and(|last| last.contains(char::REPLACEMENT_CHARACTER)),
+            "{truncated_chunks:?}"
         );
     }
 
     #[test]
-    fn a_continuation_keeps_its_first_blank_and_survives_a_stray_byte() {
+    fn continuation_keeps_its_leading_space_and_survives_an_invalid_byte() {
         let steps = json!([
             {"type": "Replace", "pattern": {"String": "▁"}, "content": " "},
             {"type": "ByteFallback"}, {"type": "Fuse"},
@@ -376,55 +417,65 @@ mod tests {
             "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
         });
         let tokenizer = TextTokenizer::from_json(&document.to_string()).expect("valid");
+
         let mut stream = tokenizer.stream(&[0]);
-        let pieces = [0, 1, 2, 2, 0].map(|token| stream.push(token));
-        assert_eq!(pieces, [" a", "", "ö", "", "\u{fffd} a"]);
-        // Neither special tokens nor stray bytes pile up.
+        let chunks = [0, 1, 2, 2, 0].map(|token| stream.push(token));
+        assert_eq!(chunks, [" a", "", "ö", "", "\u{fffd} a"]);
+
+        // Neither special tokens nor invalid bytes accumulate in the buffer.
         let text: String =
             [[4; 300], [2; 300]].concat().iter().map(|id| stream.push(*id)).collect();
         assert_eq!(text, "\u{fffd}".repeat(256));
-        assert_eq!(tokenizer.unknown_character("<a>b c"), Some('c'));
-        let spelling = tokenizer.spelling();
-        assert_eq!(spelling[..2], [(b" a".into(), false), (vec![0xc3], false)]);
-        assert_eq!(spelling[4], (b"<a>".into(), true));
+
+        assert_eq!(tokenizer.find_unknown_character("<a>b c"), Some('c'));
+        let token_bytes = tokenizer.token_bytes();
+        assert_eq!(token_bytes[..2], [(b" a".into(), false), (vec![0xc3], false)]);
+        assert_eq!(token_bytes[4], (b"<a>".into(), true));
     }
 
     #[test]
-    fn the_start_that_other_software_adds_is_known() {
-        let added = |json: &str| TextTokenizer::from_json(json).expect("valid").added_start();
-        assert_eq!(added(&byte_level_json()), None);
-        let tokenizer = TextTokenizer::from_json(&json_with_start()).expect("valid");
-        assert_eq!(tokenizer.added_start(), Some(256));
+    fn post_processor_start_token_is_detected() {
+        let start_token_of =
+            |json: &str| TextTokenizer::from_json(json).expect("valid").added_start_token();
+        assert_eq!(start_token_of(&byte_level_json()), None);
+
+        let tokenizer = TextTokenizer::from_json(&json_with_start_token()).expect("valid");
+        assert_eq!(tokenizer.added_start_token(), Some(256));
         assert_eq!(tokenizer.encode("a").expect("encodes").len(), 1);
-        let theirs = |json: &str| {
+
+        let hf_token_count = |json: &str| {
             let tokenizer = Tokenizer::from_bytes(json).expect("valid");
             tokenizer.encode("a", true).expect("encodes").get_ids().len()
         };
-        assert_eq!(theirs(&tokenizer.portable_json(true)), 2);
-        assert_eq!(theirs(&tokenizer.portable_json(false)), 1);
+        assert_eq!(hf_token_count(&tokenizer.portable_json(true)), 2);
+        assert_eq!(hf_token_count(&tokenizer.portable_json(false)), 1);
     }
 
     #[test]
-    fn a_file_that_is_no_tokenizer_is_named() {
+    fn invalid_tokenizer_json_is_rejected() {
         let error = TextTokenizer::from_json("{}").expect_err("refused").to_string();
         assert!(error.contains("not a tokenizer.json"), "{error}");
     }
 
     #[test]
-    fn other_software_gets_the_same_tokens() {
+    fn portable_json_produces_the_same_tokens() {
         let text: String = (0..0x900).filter_map(char::from_u32).chain("€ 😀".chars()).collect();
-        let bytes = TextTokenizer::bytes();
+        let bytes = TextTokenizer::byte_level();
         let portable = TextTokenizer::from_json(&bytes.portable_json(false)).expect("valid");
-        assert_eq!(portable.vocabulary(), 256);
+        assert_eq!(portable.vocabulary_size(), 256);
         assert_eq!(portable.encode(&text).expect("tokens"), bytes.encode(&text).expect("tokens"));
-        assert_eq!(pieces(&portable, &portable.encode(&text).expect("encodes")).concat(), text);
-        let mut cutting: Value = serde_json::from_str(&byte_level_json()).expect("JSON");
-        cutting["truncation"] = json!({
+        assert_eq!(
+            decode_chunks(&portable, &portable.encode(&text).expect("encodes")).concat(),
+            text
+        );
+
+        let mut truncating_config: Value = serde_json::from_str(&byte_level_json()).expect("JSON");
+        truncating_config["truncation"] = json!({
             "direction": "Right", "max_length": 2, "strategy": "LongestFirst", "stride": 0
         });
-        let own = TextTokenizer::from_json(&cutting.to_string()).expect("valid");
-        let portable = Tokenizer::from_bytes(own.portable_json(false)).expect("valid");
+        let tokenizer = TextTokenizer::from_json(&truncating_config.to_string()).expect("valid");
+        let portable = Tokenizer::from_bytes(tokenizer.portable_json(false)).expect("valid");
         let tokens = portable.encode("he says he", true).expect("encodes").get_ids().to_vec();
-        assert_eq!(own.encode("he says he").ok(), Some(tokens));
+        assert_eq!(tokenizer.encode("he says he").ok(), Some(tokens));
     }
 }

@@ -1,118 +1,149 @@
-//! Trains the classifier: the scores of the labels are a matrix times the mean of the vectors of a sentence's features.
+//! Trains fastText's classifier. The label scores are a matrix times the mean of the sentence's
+//! feature vectors.
 //!
-//! fastText's threads update shared vectors without locks. Here the lanes compute the gradients of a batch, and every rank
-//! applies all of them. Each row has its own AdaGrad sum, so frequent features take small steps and rare ones large steps.
+//! fastText's threads update shared vectors without locks. Here each lane (a fixed share of a
+//! step's work, independent of the number of ranks) computes its gradients, and every rank applies
+//! all of them. Each row has its own AdaGrad accumulator, so frequent features take small steps and
+//! rare ones take large steps.
 
 use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
-use data::Findings;
+use data::ChannelFindings;
 use ops::{Matrix, dot, prefetch, product, softmax_in_place, vectorized};
 
-use super::corpus::{Census, Counted, digest};
-use super::dictionary::{Dictionary, Grams, LABEL, Rows};
-use super::model::{Parameters, TextModel};
-use super::scatter::{AHEAD, BLOCK, add_blocks, check_size, scatter, unpadded};
-use super::sentences::{Sentences, short};
-use super::{Mode, Settings};
-use crate::measures::{Confusion, measure};
-use crate::{Job, Lanes, Layout, LearnError, Learner, Metrics, Random, Shuffle, Step, Trained};
+use super::corpus::{CorpusStats, WordCounts, combined_digest};
+use super::dictionary::{Dictionary, FeatureRows, LABEL_PREFIX, NgramConfig};
+use super::model::{TextModel, TextModelConfig};
+use super::scatter::{
+    PREFETCH_DISTANCE, SIMD_WIDTH, add_scaled_blocks, check_table_size, scatter_updates,
+    strip_padding,
+};
+use super::sentences::{LabelledSentences, display_label};
+use super::{BlazingTextSettings, TrainingMode};
+use crate::metrics::{ConfusionMatrix, accumulate_over_rows};
+use crate::{
+    JobContext, LaneExecutor, LearnError, Learner, Metrics, RandomPermutation, SeededRng,
+    StateLayout, StepOutcome, TrainedModel,
+};
 
-const LABELS_MAX: usize = 100_000;
-/// Most sentences of a step.
-const BATCH_MAX: u64 = 512;
-/// Features learn this much faster than labels, because a sentence divides each by their number.
-const FEATURE_RATE: f32 = 100.0;
-/// Most that large batches speed up the labels.
-const PACE_MAX: u64 = 30;
-/// Sentences on which `train:accuracy` is measured.
-const TRAIN_SAMPLE: u64 = 5000;
-/// The validation after an epoch reads about this many bytes of vectors or does as many multiplications, at most.
-const VALIDATION_WORK: u64 = 20_000_000_000;
+const MAX_LABELS: usize = 100_000;
+/// In sentences per step.
+const MAX_BATCH_SIZE: u64 = 512;
+/// Features learn this much faster than labels, because each is divided by its sentence's feature
+/// count.
+const FEATURE_RATE_MULTIPLIER: f32 = 100.0;
+/// Limits how much large batches raise the labels' learning rate.
+const MAX_LABEL_RATE_MULTIPLIER: u64 = 30;
+/// Number of sentences used to measure `train:accuracy`.
+const TRAIN_ACCURACY_SAMPLES: u64 = 5000;
+/// Approximate limit on the vector bytes read, or multiplications done, by one epoch's validation.
+const VALIDATION_WORK_BUDGET: u64 = 20_000_000_000;
 
-pub(super) struct Classifier {
-    settings: Settings,
+pub(super) struct ClassifierLearner {
+    settings: BlazingTextSettings,
     seed: u64,
     dictionary: Dictionary,
-    parameters: Parameters,
-    counts: Vec<u64>,
-    labels: Counted,
-    rows: Rows,
-    train: Sentences,
-    validation: Option<Sentences>,
-    /// Numbers of a vector. The model is linear, so more than one for each label would add nothing.
+    parameters: TextModelConfig,
+    word_counts: Vec<u64>,
+    labels: WordCounts,
+    feature_rows: FeatureRows,
+    train: LabelledSentences,
+    validation: Option<LabelledSentences>,
+    /// The vector length. The model is linear, so more dimensions than labels would add nothing.
     width: usize,
-    /// Numbers of a row: the vector, zeros, and last the sum of its squared gradients.
+    /// The row length. A row holds the vector, zero padding, and finally its AdaGrad accumulator.
     stride: usize,
-    batch: u64,
-    layout: Layout,
-    /// The rows of the features, and then those of the labels.
+    batch_size: u64,
+    layout: StateLayout,
+    /// The state range with the feature rows, followed by the label rows.
     weights: Range<usize>,
-    /// With early stopping: the weights after the best epoch.
-    best: Range<usize>,
-    /// The best accuracy, its epoch counted from 1, and the last epoch that was validated.
-    progress: Range<usize>,
+    /// The weights after the best epoch. Empty without early stopping.
+    best_weights: Range<usize>,
+    /// The best accuracy, its 1-based epoch, and the last validated epoch. Empty without early
+    /// stopping.
+    stopping_state: Range<usize>,
 }
 
-/// Some sentences and their scores.
+/// The activations and label scores for a batch of sentences.
 #[derive(Default)]
-struct Forward {
+struct ForwardPass {
     labels: Vec<u32>,
     rows: Vec<u32>,
-    /// For each sentence: its part of `labels`, its part of `rows`, and 1 / the number of its features.
+    /// For each sentence: its range in `labels`, its range in `rows`, and 1 / its feature count.
     sentences: Vec<(Range<usize>, Range<usize>, f32)>,
     means: Vec<f32>,
     scores: Vec<f32>,
 }
 
-impl Classifier {
+impl ClassifierLearner {
     pub fn open(
-        job: &Job<'_>,
-        settings: Settings,
-        mut census: Census,
-        mut findings: Findings,
+        job: &JobContext<'_>,
+        settings: BlazingTextSettings,
+        mut corpus_stats: CorpusStats,
+        mut findings: ChannelFindings,
     ) -> Result<Self, LearnError> {
-        let (channel, held_out) = (job.train()?, job.channel("validation"));
-        if settings.early_stopping && held_out.is_none() {
+        let channel = job.train_channel()?;
+        let validation_channel = job.channel("validation");
+        if settings.early_stopping && validation_channel.is_none() {
             return Err("early_stopping needs the channel `validation`".to_owned().into());
         }
-        let labels = census.labels.frequent(1);
+
+        let labels = corpus_stats.labels.filter_by_count(1);
         let classes = labels.counts.len();
-        if !(2..=LABELS_MAX).contains(&classes) {
+        if !(2..=MAX_LABELS).contains(&classes) {
             let problem = format!(
-                "has {classes} different labels, expected 2 to {LABELS_MAX}, in lines such as `{LABEL}spam win a prize`"
+                "has {classes} different labels, expected 2 to {MAX_LABELS}, in lines such as `{LABEL_PREFIX}spam win a prize`"
             );
             return Err(channel.source().malformed(problem).into());
         }
+
         let min_count = settings.min_count.unwrap_or(1);
-        let Counted { words, counts } = census.vocabulary((min_count, true), &mut findings)?;
-        let dictionary = Dictionary { words, grams: Grams::new(&settings, settings.word_ngrams) };
-        let (mut used, known) = (dictionary.no_buckets(), (&dictionary, &labels.words));
-        let train = Sentences::read(&channel, known, findings, |it| used.add(it.iter().copied()))?;
-        let validation =
-            held_out.map(|it| Sentences::read(&it, known, Findings::new(&it.source()), |_| ()));
-        let (rows, width) = (used.numbered(), settings.vector_dim.min(classes));
-        let (all, stride) = (rows.len() + classes, (width + 1).next_multiple_of(BLOCK));
-        check_size(all, stride)?;
-        let (mut layout, stops) = (Layout::default(), usize::from(settings.early_stopping));
-        let parameters = Parameters {
+        let WordCounts { words, counts: word_counts } =
+            corpus_stats.build_vocabulary((min_count, true), &mut findings)?;
+        let dictionary =
+            Dictionary { words, grams: NgramConfig::new(&settings, settings.word_ngrams) };
+
+        let mut used_features = dictionary.word_feature_set();
+        let vocabularies = (&dictionary, &labels.words);
+        let train = LabelledSentences::read(&channel, vocabularies, findings, |it| {
+            used_features.add(it.iter().copied())
+        })?;
+        let validation = validation_channel.map(|it| {
+            LabelledSentences::read(&it, vocabularies, ChannelFindings::new(&it.source()), |_| ())
+        });
+
+        let feature_rows = used_features.assign_rows();
+        let width = settings.vector_dim.min(classes);
+        let total_rows = feature_rows.len() + classes;
+        let stride = (width + 1).next_multiple_of(SIMD_WIDTH);
+        check_table_size(total_rows, stride)?;
+
+        let mut layout = StateLayout::default();
+        let stopping_slots = usize::from(settings.early_stopping);
+        let parameters = TextModelConfig {
             width,
             labels: labels.words.iter().map(String::from).zip(labels.counts.clone()).collect(),
-            ..Parameters::new((&settings, Mode::Supervised), &dictionary, min_count, census.tokens)
+            ..TextModelConfig::new(
+                (&settings, TrainingMode::Supervised),
+                &dictionary,
+                min_count,
+                corpus_stats.tokens,
+            )
         };
         Ok(Self {
-            weights: layout.add("weights", &[all, stride]),
-            best: layout.add("best_weights", &[stops * all, stride]),
-            progress: layout.add("progress", &[stops * 3]),
-            batch: (train.len() / 128).clamp(1, BATCH_MAX),
+            weights: layout.add("weights", &[total_rows, stride]),
+            best_weights: layout.add("best_weights", &[stopping_slots * total_rows, stride]),
+            stopping_state: layout.add("progress", &[stopping_slots * 3]),
+            batch_size: (train.len() / 128).clamp(1, MAX_BATCH_SIZE),
             validation: validation.transpose()?,
             seed: job.seed(),
             settings,
             dictionary,
             parameters,
-            counts,
+            word_counts,
             labels,
-            rows,
+            feature_rows,
             train,
             width,
             stride,
@@ -120,211 +151,244 @@ impl Classifier {
         })
     }
 
-    fn classes(&self) -> usize {
+    fn class_count(&self) -> usize {
         self.labels.counts.len()
     }
 
-    /// Steps of an epoch that train, and all of its steps.
+    /// Returns the training steps per epoch, and the total including validation.
     fn steps_per_epoch(&self) -> (u64, u64) {
-        let batches = self.train.len().div_ceil(self.batch);
+        let batches = self.train.len().div_ceil(self.batch_size);
         (batches, batches + u64::from(self.validation.is_some()))
     }
 
-    /// The vectors in some rows.
-    fn matrix<'a>(&self, rows: &'a [f32]) -> Matrix<'a> {
+    /// Views padded rows as a matrix of their vectors.
+    fn as_matrix<'a>(&self, rows: &'a [f32]) -> Matrix<'a> {
         Matrix::strided(rows, [rows.len() / self.stride, self.width], [self.stride, 1])
     }
 
     fn forward(
         &self,
         weights: &[f32],
-        sentences: &Sentences,
-        numbers: impl Iterator<Item = u64>,
-    ) -> Result<Forward, LearnError> {
-        let (mut all, mut buffer, stride) = (Forward::default(), Vec::new(), self.stride);
-        for number in numbers {
-            let (labels, features) = sentences.get(number, &mut buffer)?;
-            let starts = (all.labels.len(), all.rows.len());
-            all.labels.extend_from_slice(labels);
+        sentences: &LabelledSentences,
+        indices: impl Iterator<Item = u64>,
+    ) -> Result<ForwardPass, LearnError> {
+        let mut pass = ForwardPass::default();
+        let mut buffer = Vec::new();
+        let stride = self.stride;
+        for index in indices {
+            let (labels, features) = sentences.get(index, &mut buffer)?;
+            let starts = (pass.labels.len(), pass.rows.len());
+            pass.labels.extend_from_slice(labels);
             vectorized!(for &feature in features {
-                if let Some(row) = self.rows.of(feature) {
-                    all.rows.push(row);
+                if let Some(row) = self.feature_rows.row_of(feature) {
+                    pass.rows.push(row);
                 }
             });
-            let share = 1.0 / features.len() as f32;
-            all.sentences.push((starts.0..all.labels.len(), starts.1..all.rows.len(), share));
+            let feature_weight = 1.0 / features.len() as f32;
+            pass.sentences.push((
+                starts.0..pass.labels.len(),
+                starts.1..pass.rows.len(),
+                feature_weight,
+            ));
         }
-        all.means = vec![0.0; all.sentences.len() * stride];
+
+        pass.means = vec![0.0; pass.sentences.len() * stride];
         let row = |row: u32| &weights[row as usize * stride..][..stride];
-        let means = all.means.chunks_exact_mut(stride).zip(&all.sentences);
-        vectorized!(for (mean, (_, rows, share)) in means {
-            for at in rows.clone() {
-                if let Some(&later) = all.rows.get(at + AHEAD) {
-                    prefetch(row(later));
+        let means = pass.means.chunks_exact_mut(stride).zip(&pass.sentences);
+        vectorized!(for (mean, (_, rows, feature_weight)) in means {
+            for position in rows.clone() {
+                if let Some(&upcoming_row) = pass.rows.get(position + PREFETCH_DISTANCE) {
+                    prefetch(row(upcoming_row));
                 }
-                add_blocks(mean, *share, row(all.rows[at]));
+                add_scaled_blocks(mean, *feature_weight, row(pass.rows[position]));
             }
         });
-        let output = self.matrix(&weights[self.rows.len() * stride..]);
-        all.scores = product(&self.matrix(&all.means), &output.transposed(), None);
-        Ok(all)
+
+        let output = self.as_matrix(&weights[self.feature_rows.len() * stride..]);
+        pass.scores = product(&self.as_matrix(&pass.means), &output.transposed(), None);
+        Ok(pass)
     }
 
-    /// What some sentences contribute to a step: their loss, the changes of the labels' vectors, and for each sentence the
-    /// change of its rows, their number, and the rows. Whole numbers travel as their bits.
-    fn backward(&self, weights: &[f32], mut all: Forward) -> Vec<f32> {
-        let (classes, mut loss) = (self.classes(), 0.0);
-        let scores = all.scores.chunks_exact_mut(classes).zip(&all.sentences);
+    /// Computes one lane's update as a flat buffer: the loss, the label vector deltas, and for each
+    /// sentence its delta, row count and row indices. Integers are bit-cast to f32.
+    fn backward(&self, weights: &[f32], mut pass: ForwardPass) -> Vec<f32> {
+        let classes = self.class_count();
+        let mut loss = 0.0;
+        let scores = pass.scores.chunks_exact_mut(classes).zip(&pass.sentences);
         vectorized!(for (errors, (labels, ..)) in scores {
             softmax_in_place(errors, 1.0);
             // Tiny probabilities would lead to subnormal numbers, which are slow.
             errors.iter_mut().for_each(|it| *it = if *it < 1e-9 { 0.0 } else { -*it });
-            let share = 1.0 / labels.len() as f32;
-            for &label in &all.labels[labels.clone()] {
-                loss -= share * libm::logf(1e-9 - errors[label as usize]);
-                errors[label as usize] += share;
+            let label_weight = 1.0 / labels.len() as f32;
+            for &label in &pass.labels[labels.clone()] {
+                loss -= label_weight * libm::logf(1e-9 - errors[label as usize]);
+                errors[label as usize] += label_weight;
             }
         });
-        let errors = Matrix::dense(&all.scores, classes);
-        let output = self.matrix(&weights[self.rows.len() * self.stride..]);
-        let changes = product(&errors, &output, None);
-        let mut list =
-            Vec::with_capacity(1 + classes * self.width + 2 * all.means.len() + all.rows.len());
-        list.push(loss);
-        list.extend(product(&errors.transposed(), &self.matrix(&all.means), None));
-        vectorized!(for (change, (_, rows, _)) in changes.chunks(self.width).zip(all.sentences) {
-            list.extend_from_slice(change);
-            list.extend(std::iter::repeat_n(0.0, self.stride - self.width - 1));
-            list.extend([dot(change, change), f32::from_bits(rows.len() as u32)]);
-            list.extend(all.rows[rows].iter().map(|&row| f32::from_bits(row)));
+
+        let errors = Matrix::dense(&pass.scores, classes);
+        let output = self.as_matrix(&weights[self.feature_rows.len() * self.stride..]);
+        let deltas = product(&errors, &output, None);
+
+        let mut lane_update =
+            Vec::with_capacity(1 + classes * self.width + 2 * pass.means.len() + pass.rows.len());
+        lane_update.push(loss);
+        lane_update.extend(product(&errors.transposed(), &self.as_matrix(&pass.means), None));
+        vectorized!(for (delta, (_, rows, _)) in deltas.chunks(self.width).zip(pass.sentences) {
+            lane_update.extend_from_slice(delta);
+            lane_update.extend(std::iter::repeat_n(0.0, self.stride - self.width - 1));
+            lane_update.extend([dot(delta, delta), f32::from_bits(rows.len() as u32)]);
+            lane_update.extend(pass.rows[rows].iter().map(|&row| f32::from_bits(row)));
         });
-        list
+        lane_update
     }
 
-    /// Applies what [`Self::backward`] has made in all lanes.
-    fn update(&self, weights: &mut [f32], lists: &[Vec<f32>], rate: f32) {
-        let (stride, width) = (self.stride, self.width);
-        let (input, output) = weights.split_at_mut(self.rows.len() * stride);
-        // Fast labels find what they have in common, so rare features need to learn less by heart. Small batches are
-        // too noisy for that. The numbers were found by trial, on parts of training sets.
-        let pace = (self.batch / 4).clamp(1, PACE_MAX) as f32;
-        let (feature_rate, prior) = (rate * FEATURE_RATE / libm::cbrtf(pace), 0.01 * pace * pace);
-        let mut change = vec![0.0; stride];
+    /// Applies the output of [`Self::backward`] from every lane.
+    fn apply_updates(&self, weights: &mut [f32], lane_updates: &[Vec<f32>], rate: f32) {
+        let stride = self.stride;
+        let width = self.width;
+        let (input, output) = weights.split_at_mut(self.feature_rows.len() * stride);
+
+        // Faster label vectors learn what labels have in common, so rare features memorize less.
+        // Small batches are too noisy for that. The constants were tuned empirically on subsets of
+        // training sets.
+        let label_rate_multiplier =
+            (self.batch_size / 4).clamp(1, MAX_LABEL_RATE_MULTIPLIER) as f32;
+        let feature_rate = rate * FEATURE_RATE_MULTIPLIER / libm::cbrtf(label_rate_multiplier);
+        let initial_accumulator = 0.01 * label_rate_multiplier * label_rate_multiplier;
+
+        let mut delta = vec![0.0; stride];
         vectorized!(for (label, row) in output.chunks_exact_mut(stride).enumerate() {
-            change.fill(0.0);
-            for list in lists {
-                ops::add_scaled(&mut change, 1.0, &list[1 + label * width..][..width]);
+            delta.fill(0.0);
+            for lane_update in lane_updates {
+                ops::add_scaled(&mut delta, 1.0, &lane_update[1 + label * width..][..width]);
             }
-            change[stride - 1] = dot(&change, &change);
-            adagrad(row, &change, rate * pace, 1.0);
+            delta[stride - 1] = dot(&delta, &delta);
+            adagrad(row, &delta, rate * label_rate_multiplier, 1.0);
         });
-        let sentences = lists.iter().flat_map(|list| {
-            let mut rest = &list[1 + self.classes() * width..];
+
+        let sentences = lane_updates.iter().flat_map(|lane_update| {
+            let mut rest = &lane_update[1 + self.class_count() * width..];
             std::iter::from_fn(move || {
-                let change = rest.split_off(..stride)?;
+                let delta = rest.split_off(..stride)?;
                 let count = rest.split_off_first()?.to_bits() as usize;
-                Some(rest.split_off(..count)?.iter().map(move |row| (row.to_bits(), change)))
+                Some(rest.split_off(..count)?.iter().map(move |row| (row.to_bits(), delta)))
             })
         });
-        scatter(
+        scatter_updates(
             (input, stride),
             sentences.flatten(),
             #[inline(always)]
-            |_, row, change| adagrad(row, change, feature_rate, prior),
+            |_, row, delta| adagrad(row, delta, feature_rate, initial_accumulator),
         );
     }
 
-    /// Classifies at most `most` sentences, evenly spread. A sentence counts for the predicted label if it has that.
-    fn confusion(
+    /// Classifies up to `max_sentences` evenly spaced sentences. A prediction is correct if it is
+    /// any of the sentence's labels.
+    fn evaluate(
         &self,
-        (weights, lanes): (&[f32], &mut Lanes<'_>),
-        sentences: &Sentences,
-        most: u64,
-    ) -> Result<Confusion, LearnError> {
-        let (count, classes) = (sentences.len().min(most), self.classes());
-        let spread =
-            |at: u64| (u128::from(at) * u128::from(sentences.len()) / u128::from(count)) as u64;
-        let empty = Confusion::new(classes + usize::from(sentences.has_unknown_labels));
-        measure(lanes, (count, 128), empty, |range, confusion| {
-            let all = self.forward(weights, sentences, range.map(spread))?;
-            for (scores, (labels, ..)) in all.scores.chunks(classes).zip(all.sentences) {
-                let higher =
-                    |best: usize, at: usize| if scores[at] > scores[best] { at } else { best };
-                let (best, labels) = ((0..classes).fold(0, higher), &all.labels[labels]);
-                let is_right = labels.contains(&(best as u32));
-                confusion.add(best, if is_right { best } else { labels[0] as usize });
+        weights: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+        sentences: &LabelledSentences,
+        max_sentences: u64,
+    ) -> Result<ConfusionMatrix, LearnError> {
+        let count = sentences.len().min(max_sentences);
+        let classes = self.class_count();
+        let to_sentence_index = |position: u64| {
+            (u128::from(position) * u128::from(sentences.len()) / u128::from(count)) as u64
+        };
+        let empty_confusion =
+            ConfusionMatrix::new(classes + usize::from(sentences.has_unknown_labels));
+
+        accumulate_over_rows(lanes, (count, 128), empty_confusion, |range, confusion| {
+            let pass = self.forward(weights, sentences, range.map(to_sentence_index))?;
+            for (scores, (labels, ..)) in pass.scores.chunks(classes).zip(pass.sentences) {
+                let higher_scoring = |best: usize, position: usize| {
+                    if scores[position] > scores[best] { position } else { best }
+                };
+                let predicted = (0..classes).fold(0, higher_scoring);
+                let labels = &pass.labels[labels];
+                let is_correct = labels.contains(&(predicted as u32));
+                confusion.add(predicted, if is_correct { predicted } else { labels[0] as usize });
             }
             Ok(())
         })
     }
 
-    /// The step that ends an epoch, counted from 1.
+    /// Runs the validation step that ends `epoch` (1-based).
     fn validate(
         &self,
-        (state, lanes): (&[f32], &mut Lanes<'_>),
-        sentences: &Sentences,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+        sentences: &LabelledSentences,
         epoch: u64,
-    ) -> Result<Step<'_>, LearnError> {
-        let most = VALIDATION_WORK / (self.width * self.classes().max(2000)) as u64;
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let max_sentences =
+            VALIDATION_WORK_BUDGET / (self.width * self.class_count().max(2000)) as u64;
         let weights = &state[self.weights.clone()];
-        let accuracy = self.confusion((weights, lanes), sentences, most.max(1000))?.accuracy();
-        let step = Step::new(0, epoch as f64, move |state: &mut [f32]| {
-            let [best, best_epoch, last] = &mut state[self.progress.clone()] else { return };
-            *last = epoch as f32;
-            if accuracy as f32 > *best {
-                (*best, *best_epoch) = (accuracy as f32, epoch as f32);
-                state.copy_within(self.weights.clone(), self.best.start);
+        let accuracy =
+            self.evaluate(weights, lanes, sentences, max_sentences.max(1000))?.accuracy();
+
+        let step = StepOutcome::new(0, epoch as f64, move |state: &mut [f32]| {
+            let [best_accuracy, best_epoch, last_epoch] = &mut state[self.stopping_state.clone()]
+            else {
+                return;
+            };
+            *last_epoch = epoch as f32;
+            if accuracy as f32 > *best_accuracy {
+                *best_accuracy = accuracy as f32;
+                *best_epoch = epoch as f32;
+                state.copy_within(self.weights.clone(), self.best_weights.start);
             }
         });
-        Ok(Step { metrics: [("validation:accuracy".into(), accuracy)].into(), ..step })
+        Ok(StepOutcome { metrics: [("validation:accuracy".into(), accuracy)].into(), ..step })
     }
 }
 
-/// Adds a change, divided by the root of the sum of the squares of all changes so far and of `prior`. The last number of
-/// `row` is that sum, and the last number of `change` is its square.
+/// Adds `rate * delta / sqrt(accumulator + initial_accumulator)` to `row`. The last element of
+/// `row` is the accumulator, and the last element of `delta` is its squared norm.
 #[inline(always)]
-fn adagrad(row: &mut [f32], change: &[f32], rate: f32, prior: f32) {
+fn adagrad(row: &mut [f32], delta: &[f32], rate: f32, initial_accumulator: f32) {
     let last = row.len() - 1;
-    let squares = row[last] + change[last];
-    add_blocks(row, rate / (squares + prior).sqrt(), change);
-    row[last] = squares;
+    let accumulator = row[last] + delta[last];
+    add_scaled_blocks(row, rate / (accumulator + initial_accumulator).sqrt(), delta);
+    row[last] = accumulator;
 }
 
-impl Learner for Classifier {
+impl Learner for ClassifierLearner {
     fn reports(&self) -> Vec<ChannelReport> {
         [&self.train].into_iter().chain(&self.validation).map(|it| it.report.clone()).collect()
     }
 
     fn digest(&self) -> String {
-        let stopping = self.validation.as_ref().filter(|_| self.settings.early_stopping);
-        digest(&[
+        let stopping_set = self.validation.as_ref().filter(|_| self.settings.early_stopping);
+        combined_digest(&[
             self.train.digest.as_bytes(),
-            stopping.map_or(&[], |it| it.digest.as_bytes()),
+            stopping_set.map_or(&[], |it| it.digest.as_bytes()),
             &self.steps_per_epoch().1.to_le_bytes(),
             self.dictionary.words.text().as_bytes(),
             self.labels.words.text().as_bytes(),
         ])
     }
 
-    fn layout(&self) -> &Layout {
+    fn layout(&self) -> &StateLayout {
         &self.layout
     }
 
-    fn begin(&self, state: &mut [f32]) -> Result<(), LearnError> {
-        let output = &mut state[self.weights.clone()][self.rows.len() * self.stride..];
-        let mut random = Random::new(self.seed, "labels", &[]);
+    fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
+        let output = &mut state[self.weights.clone()][self.feature_rows.len() * self.stride..];
+        let mut rng = SeededRng::new(self.seed, "labels", &[]);
         for (label, row) in output.chunks_exact_mut(self.stride).enumerate() {
             if label < self.width {
                 row[label] = 1.0;
             } else {
-                row[..self.width]
-                    .fill_with(|| (random.normal() / (self.width as f64).sqrt()) as f32);
+                row[..self.width].fill_with(|| (rng.normal() / (self.width as f64).sqrt()) as f32);
             }
         }
         Ok(())
     }
 
-    fn steps(&self) -> u64 {
+    fn total_steps(&self) -> u64 {
         self.settings.epochs * self.steps_per_epoch().1
     }
 
@@ -332,62 +396,90 @@ impl Learner for Classifier {
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let ((batches, steps), count) = (self.steps_per_epoch(), self.train.len());
-        let (epoch, batch) = (step / steps, step % steps);
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let (batches, steps) = self.steps_per_epoch();
+        let count = self.train.len();
+        let epoch = step / steps;
+        let batch = step % steps;
         if let Some(validation) = self.validation.as_ref().filter(|_| batch == batches) {
-            return self.validate((state, lanes), validation, epoch + 1);
+            return self.validate(state, lanes, validation, epoch + 1);
         }
-        let (weights, order) =
-            (&state[self.weights.clone()], Shuffle::new(self.seed, epoch, count));
-        let positions = batch * self.batch..count.min((batch + 1) * self.batch);
-        let mut lists = lanes.gather(|lane| {
-            let share = lane.share(positions.clone());
-            if share.is_empty() {
+
+        let weights = &state[self.weights.clone()];
+        let order = RandomPermutation::new(self.seed, epoch, count);
+        let positions = batch * self.batch_size..count.min((batch + 1) * self.batch_size);
+        let mut lane_updates = lanes.gather(|lane| {
+            let lane_positions = lane.share(positions.clone());
+            if lane_positions.is_empty() {
                 return Ok(Vec::new());
             }
-            let all = self.forward(weights, &self.train, share.map(|at| order.at(at)))?;
-            Ok(self.backward(weights, all))
+            let pass = self.forward(
+                weights,
+                &self.train,
+                lane_positions.map(|position| order.item_at(position)),
+            )?;
+            Ok(self.backward(weights, pass))
         })?;
-        lists.retain(|list| !list.is_empty());
+        lane_updates.retain(|lane_update| !lane_update.is_empty());
+
         let samples = positions.end - positions.start;
-        let loss = lists.iter().map(|list| f64::from(list[0])).sum::<f64>() / samples as f64;
-        let epochs = |position: u64| epoch as f64 + position as f64 / count as f64;
-        let left = 1.0 - epochs(positions.start) / self.settings.epochs as f64;
-        let rate = self.settings.learning_rate * left as f32;
-        let update =
-            move |state: &mut [f32]| self.update(&mut state[self.weights.clone()], &lists, rate);
-        Ok(Step { loss: Some(loss), ..Step::new(samples, epochs(positions.end), update) })
+        let loss = lane_updates.iter().map(|lane_update| f64::from(lane_update[0])).sum::<f64>()
+            / samples as f64;
+        let epochs_at = |position: u64| epoch as f64 + position as f64 / count as f64;
+        let remaining_fraction = 1.0 - epochs_at(positions.start) / self.settings.epochs as f64;
+        let rate = self.settings.learning_rate * remaining_fraction as f32;
+        let update = move |state: &mut [f32]| {
+            self.apply_updates(&mut state[self.weights.clone()], &lane_updates, rate)
+        };
+        Ok(StepOutcome {
+            loss: Some(loss),
+            ..StepOutcome::new(samples, epochs_at(positions.end), update)
+        })
     }
 
     fn is_done(&self, state: &[f32]) -> bool {
-        let [_, best_epoch, last] = state[self.progress.clone()] else { return false };
-        last as u64 >= self.settings.min_epochs.max(best_epoch as u64 + self.settings.patience)
+        let [_, best_epoch, last_epoch] = state[self.stopping_state.clone()] else { return false };
+        last_epoch as u64
+            >= self.settings.min_epochs.max(best_epoch as u64 + self.settings.patience)
     }
 
-    fn finish(&self, state: &[f32], lanes: &mut Lanes<'_>) -> Result<Trained, LearnError> {
-        let has_best = state[self.progress.clone()].first().is_some_and(|best| *best > 0.0);
-        let weights = &state[if has_best { &self.best } else { &self.weights }.clone()];
-        let mut shown = ("train", self.confusion((weights, lanes), &self.train, TRAIN_SAMPLE)?);
-        let mut metrics = Metrics::from([("train:accuracy".into(), shown.1.accuracy())]);
+    fn finish(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError> {
+        let has_best = state[self.stopping_state.clone()].first().is_some_and(|best| *best > 0.0);
+        let weights = &state[if has_best { &self.best_weights } else { &self.weights }.clone()];
+
+        let mut plotted_channel = "train";
+        let mut plotted_confusion =
+            self.evaluate(weights, lanes, &self.train, TRAIN_ACCURACY_SAMPLES)?;
+        let mut metrics = Metrics::from([("train:accuracy".into(), plotted_confusion.accuracy())]);
         if let Some(validation) = &self.validation {
-            shown = ("validation", self.confusion((weights, lanes), validation, u64::MAX)?);
-            metrics.insert("validation:accuracy".into(), shown.1.accuracy());
+            plotted_channel = "validation";
+            plotted_confusion = self.evaluate(weights, lanes, validation, u64::MAX)?;
+            metrics.insert("validation:accuracy".into(), plotted_confusion.accuracy());
         }
-        let name = |label| match label < self.classes() {
-            true => short(self.labels.words.get(label)),
+
+        let label_name = |label| match label < self.class_count() {
+            true => display_label(self.labels.words.get(label)),
             false => "unknown".into(),
         };
-        let (input, output) = weights.split_at(self.rows.len() * self.stride);
+
+        let (input, output) = weights.split_at(self.feature_rows.len() * self.stride);
         let model = TextModel {
             parameters: self.parameters.clone(),
             dictionary: self.dictionary.clone(),
-            rows: self.rows.clone(),
-            counts: self.counts.iter().map(|&count| count as f32).collect(),
-            input: unpadded(input, self.stride, self.width),
-            output: unpadded(output, self.stride, self.width),
+            feature_rows: self.feature_rows.clone(),
+            word_counts: self.word_counts.iter().map(|&count| count as f32).collect(),
+            input: strip_padding(input, self.stride, self.width),
+            output: strip_padding(output, self.stride, self.width),
         };
-        Ok(Trained { metrics, pictures: vec![shown.1.picture(shown.0, name)], ..model.stored() })
+        Ok(TrainedModel {
+            metrics,
+            charts: vec![plotted_confusion.chart(plotted_channel, label_name)],
+            ..model.into_trained()
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the text of a channel, counts its words, and keeps it as numbers.
+//! Reads a channel's text, counts its words, and stores the tokenized corpus.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -6,60 +6,71 @@ use std::io::{self, BufRead, Read};
 use std::ops::Range;
 
 use bytemuck::Pod;
-use data::{Channel, Findings, Manifest};
+use data::{Channel, ChannelFindings, ManifestReader};
 use serde_json::Value;
 use tables::Spool;
 
-use super::dictionary::{END, LABEL, Words, is_space, tokens};
+use super::dictionary::{END_OF_SENTENCE, LABEL_PREFIX, WordTable, is_space, split_tokens};
 use crate::LearnError;
 
-/// A longer line comes in pieces.
-pub(super) const LINE_BYTES_MAX: usize = 4 << 20;
-/// With more different words than this, the rarest so far are forgotten.
-const COUNTED_MAX: usize = 10_000_000;
-/// The words are in `model.json`, which has at most 64 MiB.
-const VOCABULARY_BYTES_MAX: usize = 48 << 20;
+/// Longer lines are read in chunks.
+pub(super) const MAX_LINE_BYTES: usize = 4 << 20;
+/// Above this many distinct words, the rarest so far are pruned.
+const MAX_COUNTED_WORDS: usize = 10_000_000;
+/// The vocabulary is stored in `model.json`, which is limited to 64 MiB.
+const MAX_VOCABULARY_BYTES: usize = 48 << 20;
 
-/// A line that is not blank, or a piece of it that ends between two words.
+/// A non-blank line, or a chunk of a long line that ends at a word boundary.
 #[derive(Clone, Copy)]
-pub(super) struct Piece<'a> {
+pub(super) struct LineChunk<'a> {
     pub text: &'a str,
     pub starts_line: bool,
     pub ends_line: bool,
 }
 
-/// Whether a line can be used, or why not.
-pub(super) type Verdict = Result<(), String>;
+/// `Err` holds the reason why a line is unusable.
+pub(super) type LineResult = Result<(), String>;
 
-/// Shows all text of a channel. The line of a manifest comes as its labels and its text.
-pub(super) fn read(
+/// Calls `on_chunk` with all text in a channel. A manifest record is passed as its labels followed
+/// by its text.
+pub(super) fn for_each_line(
     channel: &Channel<'_>,
-    findings: &mut Findings,
-    mut each: impl FnMut(Piece<'_>) -> Result<Verdict, LearnError>,
+    findings: &mut ChannelFindings,
+    mut on_chunk: impl FnMut(LineChunk<'_>) -> Result<LineResult, LearnError>,
 ) -> Result<(), LearnError> {
-    let (source, kind) = (channel.source(), channel.content_type.unwrap_or_default());
-    let manifest = Manifest::open(channel)?;
+    let source = channel.source();
+    let content_type = channel.content_type.unwrap_or_default();
+    let manifest = ManifestReader::open(channel)?;
     let paths = match manifest.path() {
         Some(path) => vec![path],
-        None => channel.files(findings)?,
+        None => channel.list_files(findings)?,
     };
+
     for path in paths {
-        let (file, name) = (source.at(&path), source.name_of(&path));
+        let file = source.with_path(&path);
+        let name = source.relative_name(&path);
         if file.is_parquet() {
             return Err(file.malformed("is Parquet, expected a sentence on each line").into());
         }
-        let mut reader = file.decoded()?;
-        let is_named = path.extension().is_some_and(|it| it == "manifest");
-        let mut is_manifest =
-            (is_named || kind.starts_with("application/jsonlines")).then_some(true);
-        let (mut bytes, mut line, mut starts_line, mut damaged) = (Vec::new(), 1_u64, true, None);
+
+        let mut reader = file.utf8_reader()?;
+        let has_manifest_extension = path.extension().is_some_and(|it| it == "manifest");
+        let mut is_manifest = (has_manifest_extension
+            || content_type.starts_with("application/jsonlines"))
+        .then_some(true);
+        let mut bytes = Vec::new();
+        let mut line = 1_u64;
+        let mut starts_line = true;
+        let mut first_invalid_line = None;
+
         loop {
-            let mut limited = reader.by_ref().take((LINE_BYTES_MAX - bytes.len()) as u64);
-            limited.read_until(b'\n', &mut bytes).map_err(|error| file.unreadable(error))?;
+            let mut limited_reader = reader.by_ref().take((MAX_LINE_BYTES - bytes.len()) as u64);
+            limited_reader.read_until(b'\n', &mut bytes).map_err(|error| file.unreadable(error))?;
             if bytes.is_empty() {
                 break;
             }
-            let ends_line = bytes.len() < LINE_BYTES_MAX || bytes.ends_with(b"\n");
+
+            let ends_line = bytes.len() < MAX_LINE_BYTES || bytes.ends_with(b"\n");
             let end = match bytes.iter().rposition(|byte| ends_line || is_space(*byte)) {
                 Some(last) => last + 1,
                 None => {
@@ -67,71 +78,82 @@ pub(super) fn read(
                     return Err(file.malformed(problem).into());
                 }
             };
+
             let text = str::from_utf8(&bytes[..end]).map(Cow::from).unwrap_or_else(|_| {
-                damaged.get_or_insert(line);
+                first_invalid_line.get_or_insert(line);
                 String::from_utf8_lossy(&bytes[..end])
             });
+
             if !starts_line || !text.bytes().all(is_space) {
                 let is_record =
                     || serde_json::from_str(&text).is_ok_and(|it: Value| it.is_object());
                 let text = match *is_manifest.get_or_insert_with(is_record) {
-                    true => of_manifest(&text, &manifest).map(Cow::from),
+                    true => manifest_record_to_line(&text, &manifest).map(Cow::from),
                     false => Ok(text),
                 };
-                let verdict = match text {
-                    Ok(text) => each(Piece { text: &text, starts_line, ends_line })?,
+                let line_result = match text {
+                    Ok(text) => on_chunk(LineChunk { text: &text, starts_line, ends_line })?,
                     Err(reason) => Err(reason),
                 };
-                if let (Err(reason), true) = (verdict, starts_line) {
-                    findings.unusable_sample(&reason, format!("`{name}` line {line}"));
+                if let (Err(reason), true) = (line_result, starts_line) {
+                    findings.record_unusable_sample(&reason, format!("`{name}` line {line}"));
                 }
             }
+
             bytes.drain(..end);
-            (line, starts_line) = (line + u64::from(ends_line), ends_line);
+            line += u64::from(ends_line);
+            starts_line = ends_line;
         }
-        if let Some(line) = damaged {
+
+        if let Some(line) = first_invalid_line {
             findings.warn(format!("`{name}` has bytes that are not UTF-8, first in line {line}"));
         }
-        findings.used_file();
+        findings.count_used_file();
     }
     Ok(())
 }
 
-/// A record of an augmented manifest as a line of text.
-fn of_manifest(line: &str, manifest: &Manifest<'_>) -> Result<String, String> {
-    let record = Manifest::parse(line)?;
+/// Converts an augmented manifest record to a line in fastText's format.
+fn manifest_record_to_line(line: &str, manifest: &ManifestReader<'_>) -> Result<String, String> {
+    let record = ManifestReader::parse_line(line)?;
     let labels: &[Value] = match manifest.label(&record)? {
         None => &[],
         Some(Value::Array(labels)) => labels.as_slice(),
         Some(label) => std::slice::from_ref(label),
     };
-    let text = manifest.text(&record)?;
+    let text = manifest.read_text(&record)?;
+
     let mut line = String::new();
     for label in labels {
         let name = match label {
-            Value::String(name) => tokens(name).collect::<Vec<_>>().join("_"),
+            Value::String(name) => split_tokens(name).collect::<Vec<_>>().join("_"),
             Value::Number(_) | Value::Bool(_) => label.to_string(),
             _ => return Err("the label must be a number, a text or a list of them".into()),
         };
         if !name.is_empty() {
-            line.extend([LABEL, name.strip_prefix(LABEL).unwrap_or(&name), " "]);
+            line.extend([LABEL_PREFIX, name.strip_prefix(LABEL_PREFIX).unwrap_or(&name), " "]);
         }
     }
-    line.extend(tokens(&text).filter(|word| !word.starts_with(LABEL)).flat_map(|word| [word, " "]));
+
+    line.extend(
+        split_tokens(&text)
+            .filter(|word| !word.starts_with(LABEL_PREFIX))
+            .flat_map(|word| [word, " "]),
+    );
     Ok(line)
 }
 
 /// Words or labels, and how often each occurs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Counted {
-    pub words: Words,
+pub(super) struct WordCounts {
+    pub words: WordTable,
     pub counts: Vec<u64>,
 }
 
-impl Counted {
+impl WordCounts {
     fn add(&mut self, word: &str, count: u64) {
         match self.words.find(word) {
-            Some(number) => self.counts[number as usize] += count,
+            Some(id) => self.counts[id as usize] += count,
             None => {
                 self.words.push(word);
                 self.counts.push(count);
@@ -139,103 +161,115 @@ impl Counted {
         }
     }
 
-    /// Those that occur at least `least` times, the most frequent first.
-    pub fn frequent(&self, least: u64) -> Self {
-        let all = self.words.iter().zip(self.counts.iter().copied());
-        let mut kept: Vec<_> = all.filter(|&(word, count)| count >= least || word == END).collect();
-        kept.sort_by_key(|&(_, count)| Reverse(count));
-        let counts = kept.iter().map(|&(_, count)| count).collect();
-        Self { words: kept.into_iter().map(|(word, _)| word).collect(), counts }
+    /// Returns the words that occur at least `min_count` times, most frequent first.
+    pub fn filter_by_count(&self, min_count: u64) -> Self {
+        let all_words = self.words.iter().zip(self.counts.iter().copied());
+        let mut frequent_words: Vec<_> = all_words
+            .filter(|&(word, count)| count >= min_count || word == END_OF_SENTENCE)
+            .collect();
+        frequent_words.sort_by_key(|&(_, count)| Reverse(count));
+        let counts = frequent_words.iter().map(|&(_, count)| count).collect();
+        Self { words: frequent_words.into_iter().map(|(word, _)| word).collect(), counts }
     }
 }
 
-/// What a first pass over the training text finds.
+/// Word and label statistics from a first pass over the training text.
 #[derive(Debug, Default)]
-pub(super) struct Census {
-    words: Counted,
-    /// Words with fewer occurrences at some point were forgotten.
-    forgotten_below: u64,
-    pub labels: Counted,
+pub(super) struct CorpusStats {
+    words: WordCounts,
+    /// Words below this count were pruned at some point. 0 if none were.
+    prune_threshold: u64,
+    pub labels: WordCounts,
     pub lines: u64,
     pub tokens: u64,
 }
 
-impl Census {
-    pub fn take(channel: &Channel<'_>) -> Result<Self, LearnError> {
-        let mut census = Self::default();
-        // The second pass reports what is wrong.
-        read(channel, &mut Findings::new(&channel.source()), |piece| {
-            census.lines += u64::from(piece.starts_line);
-            for token in tokens(piece.text).filter(|token| *token != END) {
-                match token.starts_with(LABEL) {
-                    true => census.labels.add(token, 1),
-                    false => census.words.add(token, 1),
+impl CorpusStats {
+    pub fn scan(channel: &Channel<'_>) -> Result<Self, LearnError> {
+        let mut stats = Self::default();
+        // Discard the findings, because the second pass reports any problems.
+        for_each_line(channel, &mut ChannelFindings::new(&channel.source()), |chunk| {
+            stats.lines += u64::from(chunk.starts_line);
+            for token in split_tokens(chunk.text).filter(|token| *token != END_OF_SENTENCE) {
+                match token.starts_with(LABEL_PREFIX) {
+                    true => stats.labels.add(token, 1),
+                    false => stats.words.add(token, 1),
                 }
-                census.tokens += 1;
+                stats.tokens += 1;
             }
-            while census.words.counts.len() > COUNTED_MAX {
-                census.forgotten_below = census.forgotten_below.max(1) + 1;
-                census.words = census.words.frequent(census.forgotten_below);
+
+            while stats.words.counts.len() > MAX_COUNTED_WORDS {
+                stats.prune_threshold = stats.prune_threshold.max(1) + 1;
+                stats.words = stats.words.filter_by_count(stats.prune_threshold);
             }
             Ok(Ok(()))
         })?;
-        Ok(census)
+        Ok(stats)
     }
 
-    /// Whether the text is meant for a classifier. It is refused later if only some lines have labels.
+    /// Returns whether the text looks like classification data. It is rejected later if only some
+    /// lines have labels.
     pub fn has_labels(&self) -> bool {
         self.labels.counts.iter().sum::<u64>() * 100 > self.lines
     }
 
-    /// The words that get a vector. `with_end`: the end of a sentence is one of them.
-    pub fn vocabulary(
+    /// Returns the words that get a vector, optionally including the end-of-sentence token.
+    pub fn build_vocabulary(
         &mut self,
-        (min_count, with_end): (u64, bool),
-        findings: &mut Findings,
-    ) -> Result<Counted, LearnError> {
-        let mut all = std::mem::take(&mut self.words);
-        if with_end {
-            all.add(END, self.lines);
+        (min_count, include_end_token): (u64, bool),
+        findings: &mut ChannelFindings,
+    ) -> Result<WordCounts, LearnError> {
+        let mut all_words = std::mem::take(&mut self.words);
+        if include_end_token {
+            all_words.add(END_OF_SENTENCE, self.lines);
         }
-        let kept = all.frequent(min_count);
-        let count = kept.counts.len();
-        check_vocabulary(&kept.words).map_err(|problem| format!("{problem}: raise min_count"))?;
-        findings.note(match all.counts.len() - count {
+
+        let frequent_words = all_words.filter_by_count(min_count);
+        let count = frequent_words.counts.len();
+        check_vocabulary_size(&frequent_words.words)
+            .map_err(|problem| format!("{problem}: raise min_count"))?;
+
+        findings.note(match all_words.counts.len() - count {
             0 => format!("{count} different words"),
-            rare => format!("{count} different words, and {rare} below min_count = {min_count}"),
+            rare_count => {
+                format!("{count} different words, and {rare_count} below min_count = {min_count}")
+            }
         });
-        if self.forgotten_below > 0 {
+        if self.prune_threshold > 0 {
             findings.note(format!(
-                "with over {COUNTED_MAX} different words, rare ones were dropped while counting"
+                "with over {MAX_COUNTED_WORDS} different words, rare ones were dropped while counting"
             ));
         }
-        Ok(kept)
+        Ok(frequent_words)
     }
 }
 
-/// Refuses words that do not fit into a model.
-pub(super) fn check_vocabulary(words: &Words) -> Result<(), String> {
-    let in_json = |byte: u8| if byte < b' ' { 6 } else { 1 + usize::from(b"\"\\".contains(&byte)) };
-    match words.text().bytes().map(in_json).sum::<usize>() {
-        0..=VOCABULARY_BYTES_MAX => Ok(()),
+/// Rejects a vocabulary that is too large for `model.json`.
+pub(super) fn check_vocabulary_size(words: &WordTable) -> Result<(), String> {
+    let escaped_length =
+        |byte: u8| if byte < b' ' { 6 } else { 1 + usize::from(b"\"\\".contains(&byte)) };
+    match words.text().bytes().map(escaped_length).sum::<usize>() {
+        0..=MAX_VOCABULARY_BYTES => Ok(()),
         bytes => {
-            let (count, found, most) = (words.len(), bytes >> 20, VOCABULARY_BYTES_MAX >> 20);
-            Err(format!("the {count} words have {found} MiB, expected at most {most}"))
+            let count = words.len();
+            let size_mib = bytes >> 20;
+            let limit_mib = MAX_VOCABULARY_BYTES >> 20;
+            Err(format!("the {count} words have {size_mib} MiB, expected at most {limit_mib}"))
         }
     }
 }
 
-/// Numbers that may not fit into memory.
+/// An append-only array that can spill to a temporary file.
 #[derive(Default)]
-pub(super) struct Tape<T> {
+pub(super) struct SpooledVec<T> {
     spool: Spool,
-    /// Not yet in the spool.
+    /// Values not yet written to the spool.
     pending: Vec<T>,
     hasher: blake3::Hasher,
     len: u64,
 }
 
-impl<T: Pod> Tape<T> {
+impl<T: Pod> SpooledVec<T> {
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -246,35 +280,35 @@ impl<T: Pod> Tape<T> {
         if self.pending.len() < 1 << 16 { Ok(()) } else { self.flush().map(drop) }
     }
 
-    /// Makes all numbers readable, and returns their digest.
+    /// Makes all appended values readable, and returns their digest.
     pub fn flush(&mut self) -> Result<blake3::Hash, LearnError> {
         let bytes = bytemuck::cast_slice(&self.pending);
         self.hasher.update(bytes);
-        self.spool.append(bytes).map_err(failed)?;
+        self.spool.append(bytes).map_err(spool_error)?;
         self.pending.clear();
         Ok(self.hasher.finalize())
     }
 
-    /// Fills `into` with the numbers from `start` on.
-    pub fn read(&self, start: u64, into: &mut [T]) -> Result<(), LearnError> {
+    /// Fills `buffer` with the values from index `start` onward.
+    pub fn read(&self, start: u64, buffer: &mut [T]) -> Result<(), LearnError> {
         self.spool
-            .read(start * size_of::<T>() as u64, bytemuck::cast_slice_mut(into))
-            .map_err(failed)
+            .read(start * size_of::<T>() as u64, bytemuck::cast_slice_mut(buffer))
+            .map_err(spool_error)
     }
 
-    /// Replaces the content of `into` by some numbers.
-    pub fn load(&self, range: Range<u64>, into: &mut Vec<T>) -> Result<(), LearnError> {
-        into.resize((range.end - range.start) as usize, T::zeroed());
-        self.read(range.start, into)
+    /// Replaces the contents of `buffer` with the values in `range`.
+    pub fn read_range(&self, range: Range<u64>, buffer: &mut Vec<T>) -> Result<(), LearnError> {
+        buffer.resize((range.end - range.start) as usize, T::zeroed());
+        self.read(range.start, buffer)
     }
 }
 
-fn failed(error: io::Error) -> LearnError {
+fn spool_error(error: io::Error) -> LearnError {
     format!("cannot keep the text in a temporary file: {error}; TMPDIR chooses its folder").into()
 }
 
-/// One digest of several parts.
-pub(super) fn digest(parts: &[&[u8]]) -> String {
+/// Hashes several byte strings into one digest.
+pub(super) fn combined_digest(parts: &[&[u8]]) -> String {
     let parts: Vec<[u8; 32]> = parts.iter().map(|part| blake3::hash(part).into()).collect();
     blake3::hash(parts.as_flattened()).to_string()
 }

@@ -16,29 +16,30 @@ mod windows;
 
 use std::path::Path;
 
-use api_job::schema::Direction::{Maximize, Minimize};
+use api_job::schema::MetricDirection::{Maximize, Minimize};
 use api_job::schema::{AlgorithmSchema, Engine, boolean, channel, choice, float, integer, metric};
-use data::Findings;
+use data::ChannelFindings;
 use serde::{Deserialize, Serialize};
 
-use self::classifier::Classifier;
-use self::corpus::Census;
-use self::dictionary::{BUCKETS_MAX, GRAM_MAX};
-use self::model::{DIMENSIONS_MAX, TextModel};
-use self::vectors::Vectors;
-use crate::{Job, LearnError, Learner, Method, Model, Saved, Trained};
+use self::classifier::ClassifierLearner;
+use self::corpus::CorpusStats;
+use self::dictionary::{MAX_BUCKETS, MAX_NGRAM_LENGTH};
+use self::model::{MAX_DIMENSIONS, TextModel};
+use self::vectors::WordVectorLearner;
+use crate::{JobContext, LearnError, Learner, LearningAlgorithm, Model, SavedModel, TrainedModel};
 
 const CONTENT_TYPES: &[&str] = &["text/plain", "application/jsonlines"];
-const ONLY_SUPERVISED: &[&str] = &["word_ngrams", "early_stopping", "min_epochs", "patience"];
-const ONLY_VECTORS: &[&str] =
+const SUPERVISED_ONLY_SETTINGS: &[&str] =
+    &["word_ngrams", "early_stopping", "min_epochs", "patience"];
+const WORD_VECTOR_ONLY_SETTINGS: &[&str] =
     &["window_size", "negative_samples", "sampling_threshold", "evaluation", "batch_size"];
 
-/// The algorithm `blazingtext`.
+/// The `blazingtext` algorithm.
 pub(crate) struct BlazingText;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Mode {
+enum TrainingMode {
     Supervised,
     #[serde(alias = "batch_skipgram")]
     Skipgram,
@@ -46,8 +47,8 @@ enum Mode {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Settings {
-    mode: Option<Mode>,
+struct BlazingTextSettings {
+    mode: Option<TrainingMode>,
     epochs: u64,
     learning_rate: f32,
     vector_dim: usize,
@@ -67,28 +68,29 @@ struct Settings {
     evaluation: bool,
 }
 
-impl Method for BlazingText {
+impl LearningAlgorithm for BlazingText {
     #[rustfmt::skip]
     fn schema(&self) -> AlgorithmSchema {
-        let (gram, many) = ((1, GRAM_MAX as i64), (1, 1_000_000));
+        let ngram_range = (1, MAX_NGRAM_LENGTH as i64);
+        let epoch_range = (1, 1_000_000);
         let modes = ["supervised", "skipgram", "batch_skipgram", "cbow"];
         AlgorithmSchema {
             name: "blazingtext".into(),
             description: "Classifies sentences, or learns word vectors, as fastText does.".into(),
             hyperparameters: vec![
                 choice("mode", &modes, "`supervised` classifies; the others learn word vectors. `auto`: `supervised` if the sentences have labels, else `skipgram`.").auto(),
-                integer("epochs", 5, many, "Passes over the data."),
+                integer("epochs", 5, epoch_range, "Passes over the data."),
                 float("learning_rate", 0.05, (1e-6, 10.0), true, "The size of the first updates. It falls to 0."),
-                integer("vector_dim", 100, (1, DIMENSIONS_MAX as i64), "The length of a word's vector."),
+                integer("vector_dim", 100, (1, MAX_DIMENSIONS as i64), "The length of a word's vector."),
                 integer("min_count", 5, (0, 1_000_000_000), "Rarer words get no vector. `auto`: 5 for word vectors, and 1 for `supervised` (SageMaker: 5).").auto(),
-                integer("buckets", 2_000_000, (1, BUCKETS_MAX.into()), "The number of vectors to which word n-grams and subwords are hashed."),
+                integer("buckets", 2_000_000, (1, MAX_BUCKETS.into()), "The number of vectors to which word n-grams and subwords are hashed."),
                 boolean("subwords", false, "Also learns vectors of the character n-grams of words, so that unknown words have vectors."),
-                integer("min_char", 3, gram, "Characters of the shortest subword."),
-                integer("max_char", 6, gram, "Characters of the longest subword."),
-                integer("word_ngrams", 2, gram, "`supervised`: up to this many consecutive words are a feature."),
+                integer("min_char", 3, ngram_range, "Characters of the shortest subword."),
+                integer("max_char", 6, ngram_range, "Characters of the longest subword."),
+                integer("word_ngrams", 2, ngram_range, "`supervised`: up to this many consecutive words are a feature."),
                 boolean("early_stopping", false, "`supervised`: stops when `validation:accuracy` no longer rises, and keeps the best epoch."),
-                integer("min_epochs", 5, many, "Early stopping waits for this many epochs."),
-                integer("patience", 4, many, "Early stopping allows this many epochs without a better accuracy."),
+                integer("min_epochs", 5, epoch_range, "Early stopping waits for this many epochs."),
+                integer("patience", 4, epoch_range, "Early stopping allows this many epochs without a better accuracy."),
                 integer("window_size", 5, (1, 100), "Word vectors: the context is up to this many words on each side."),
                 integer("negative_samples", 5, (1, 100), "Word vectors: random words against which each true word is scored."),
                 float("sampling_threshold", 1e-4, (1e-9, 1.0), true, "Word vectors: words with a larger share of the text are skipped at random."),
@@ -105,76 +107,86 @@ impl Method for BlazingText {
                 metric("validation:accuracy", Maximize, "The same share in `validation`."),
                 metric("train:mean_rho", Maximize, "Spearman's correlation between the similarities in `validation` and those of the vectors."),
             ],
-            request_types: requests::TYPES.map(String::from).into(),
+            request_types: requests::REQUEST_TYPES.map(String::from).into(),
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        let settings: Settings = job.settings()?;
-        let Settings { subwords, min_char, max_char, .. } = settings;
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        let settings: BlazingTextSettings = job.settings()?;
+        let BlazingTextSettings { subwords, min_char, max_char, .. } = settings;
         if subwords && min_char > max_char {
             return Err(
                 format!("min_char = {min_char}, expected at most max_char = {max_char}").into()
             );
         }
-        let train = job.train()?;
-        let census = Census::take(&train)?;
-        let mut findings = Findings::new(&train.source());
+
+        let train = job.train_channel()?;
+        let corpus_stats = CorpusStats::scan(&train)?;
+        let mut findings = ChannelFindings::new(&train.source());
+
         let mode = settings.mode.unwrap_or_else(|| {
-            let (mode, note) = match census.has_labels() {
-                true => {
-                    (Mode::Supervised, "the sentences have labels, so the mode is `supervised`")
-                }
-                false => {
-                    (Mode::Skipgram, "the sentences have no labels, so the mode is `skipgram`")
-                }
+            let (mode, note) = match corpus_stats.has_labels() {
+                true => (
+                    TrainingMode::Supervised,
+                    "the sentences have labels, so the mode is `supervised`",
+                ),
+                false => (
+                    TrainingMode::Skipgram,
+                    "the sentences have no labels, so the mode is `skipgram`",
+                ),
             };
             findings.note(note);
             mode
         });
-        self.note_unused(job, (&settings, mode), &mut findings)?;
+        self.note_ignored_settings(job, &settings, mode, &mut findings)?;
+
         Ok(match mode {
-            Mode::Supervised => Box::new(Classifier::open(job, settings, census, findings)?),
-            _ => Box::new(Vectors::open(job, (settings, mode), census, findings)?),
+            TrainingMode::Supervised => {
+                Box::new(ClassifierLearner::open(job, settings, corpus_stats, findings)?)
+            }
+            _ => Box::new(WordVectorLearner::open(job, (settings, mode), corpus_stats, findings)?),
         })
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
         Ok(Box::new(TextModel::load(saved)?))
     }
 
-    fn import(&self, folder: &Path) -> Result<Option<Trained>, LearnError> {
+    fn import(&self, folder: &Path) -> Result<Option<TrainedModel>, LearnError> {
         fasttext::import(folder)
     }
 }
 
 impl BlazingText {
-    /// Names the hyperparameters that the job has changed, and that its other settings leave without effect.
-    fn note_unused(
+    /// Reports non-default hyperparameters that have no effect given the job's other settings.
+    fn note_ignored_settings(
         &self,
-        job: &Job<'_>,
-        (settings, mode): (&Settings, Mode),
-        findings: &mut Findings,
+        job: &JobContext<'_>,
+        settings: &BlazingTextSettings,
+        mode: TrainingMode,
+        findings: &mut ChannelFindings,
     ) -> Result<(), LearnError> {
-        let is_supervised = mode == Mode::Supervised;
-        let has_grams = settings.subwords || is_supervised && settings.word_ngrams > 1;
-        let unused: [(bool, &[&str], &str); 6] = [
-            (is_supervised, ONLY_VECTORS, "in this mode"),
-            (!is_supervised, ONLY_SUPERVISED, "in this mode"),
-            (mode == Mode::Cbow, &["batch_size"], "in this mode"),
+        let is_supervised = mode == TrainingMode::Supervised;
+        let has_ngrams = settings.subwords || is_supervised && settings.word_ngrams > 1;
+        let ignore_rules: [(bool, &[&str], &str); 6] = [
+            (is_supervised, WORD_VECTOR_ONLY_SETTINGS, "in this mode"),
+            (!is_supervised, SUPERVISED_ONLY_SETTINGS, "in this mode"),
+            (mode == TrainingMode::Cbow, &["batch_size"], "in this mode"),
             (!settings.subwords, &["min_char", "max_char"], "without `subwords`"),
-            (!has_grams, &["buckets"], "without subwords or word n-grams"),
+            (!has_ngrams, &["buckets"], "without subwords or word n-grams"),
             (!settings.early_stopping, &["min_epochs", "patience"], "without `early_stopping`"),
         ];
-        let given: serde_json::Value = job.settings()?;
+
+        let job_settings: serde_json::Value = job.settings()?;
         for parameter in self.schema().hyperparameters {
             let name = parameter.name.as_str();
-            let found = unused.iter().find(|(applies, names, _)| *applies && names.contains(&name));
-            if let Some((_, _, why)) = found
-                && given[name] != serde_json::json!(parameter.default)
+            let matching_rule =
+                ignore_rules.iter().find(|(applies, names, _)| *applies && names.contains(&name));
+            if let Some((_, _, condition)) = matching_rule
+                && job_settings[name] != serde_json::json!(parameter.default)
             {
-                findings.note(format!("hyperparameter `{name}` has no effect {why}"));
+                findings.note(format!("hyperparameter `{name}` has no effect {condition}"));
             }
         }
         Ok(())

@@ -1,41 +1,41 @@
-//! A trained model: its stored form, the vector of a word, and the probabilities of a sentence's labels.
+//! A trained BlazingText model: saving and loading, word vectors and label probabilities.
 
 use std::io::{self, Write};
 
 use ops::{add_scaled, dot, exp, softmax_in_place, vectorized};
 use serde::{Deserialize, Serialize};
 
-use super::dictionary::{BUCKETS_MAX, Dictionary, GRAM_MAX, Grams, Rows};
-use super::similarity::Evaluation;
-use super::{Mode, Settings};
-use crate::{LearnError, Saved, Tensor, Trained};
+use super::dictionary::{Dictionary, FeatureRows, MAX_BUCKETS, MAX_NGRAM_LENGTH, NgramConfig};
+use super::similarity::SimilarityEvaluation;
+use super::{BlazingTextSettings, TrainingMode};
+use crate::{LearnError, SavedModel, Tensor, TrainedModel};
 
-pub(super) const DIMENSIONS_MAX: usize = 2048;
+pub(super) const MAX_DIMENSIONS: usize = 2048;
 
-/// How scores become probabilities. Classifiers that were trained here use `Softmax`.
+/// Determines how scores become probabilities. Classifiers trained in Cohort use `Softmax`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Loss {
+pub(super) enum LossKind {
     HierarchicalSoftmax,
     NegativeSampling,
     Softmax,
     OneVersusAll,
 }
 
-/// The content of `model.json`, without the words.
+/// The contents of `model.json`, except for the vocabulary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Parameters {
-    pub mode: Mode,
-    pub loss: Loss,
+pub(super) struct TextModelConfig {
+    pub mode: TrainingMode,
+    pub loss: LossKind,
     pub vector_dim: usize,
-    /// The numbers of a vector that are stored. The others are zeros.
+    /// Number of dimensions actually stored. The rest, up to `vector_dim`, are zero.
     pub width: usize,
     #[serde(flatten)]
-    pub grams: Grams,
-    /// Each with its count.
+    pub grams: NgramConfig,
+    /// Each label and its frequency.
     pub labels: Vec<(String, u64)>,
-    pub evaluation: Option<Evaluation>,
-    // The rest only goes into fastText's files.
+    pub evaluation: Option<SimilarityEvaluation>,
+    // The remaining fields are only needed to export fastText files.
     pub tokens: u64,
     pub window_size: u32,
     pub epochs: u32,
@@ -44,17 +44,21 @@ pub(super) struct Parameters {
     pub sampling_threshold: f64,
 }
 
-impl Parameters {
-    /// Without labels.
+impl TextModelConfig {
+    /// Creates a config with no labels.
     pub fn new(
-        (settings, mode): (&Settings, Mode),
+        (settings, mode): (&BlazingTextSettings, TrainingMode),
         dictionary: &Dictionary,
         min_count: u64,
         tokens: u64,
     ) -> Self {
         Self {
             mode,
-            loss: if mode == Mode::Supervised { Loss::Softmax } else { Loss::NegativeSampling },
+            loss: if mode == TrainingMode::Supervised {
+                LossKind::Softmax
+            } else {
+                LossKind::NegativeSampling
+            },
             vector_dim: settings.vector_dim,
             width: settings.vector_dim,
             grams: dictionary.grams,
@@ -69,80 +73,91 @@ impl Parameters {
         }
     }
 
-    /// Refuses sizes that no model can have.
+    /// Rejects sizes that are out of range.
     pub fn check(&self) -> Result<(), String> {
-        let Grams { word_ngrams, max_char, buckets, .. } = self.grams;
-        let has_grams = max_char > 0 || self.mode == Mode::Supervised && word_ngrams > 1;
-        let labels = if self.mode == Mode::Supervised { 1..=1 << 20 } else { 0..=0 };
+        let NgramConfig { word_ngrams, max_char, buckets, .. } = self.grams;
+        let has_ngrams = max_char > 0 || self.mode == TrainingMode::Supervised && word_ngrams > 1;
+        let label_range = if self.mode == TrainingMode::Supervised { 1..=1 << 20 } else { 0..=0 };
         let sizes = [
-            ("vector_dim", self.vector_dim, 1..=DIMENSIONS_MAX),
+            ("vector_dim", self.vector_dim, 1..=MAX_DIMENSIONS),
             ("width", self.width, 1..=self.vector_dim),
-            ("word_ngrams", word_ngrams, 0..=GRAM_MAX),
-            ("max_char", max_char, 0..=GRAM_MAX),
-            ("buckets", buckets as usize, usize::from(has_grams)..=BUCKETS_MAX as usize),
-            ("the number of labels", self.labels.len(), labels),
+            ("word_ngrams", word_ngrams, 0..=MAX_NGRAM_LENGTH),
+            ("max_char", max_char, 0..=MAX_NGRAM_LENGTH),
+            ("buckets", buckets as usize, usize::from(has_ngrams)..=MAX_BUCKETS as usize),
+            ("the number of labels", self.labels.len(), label_range),
         ];
-        match sizes.into_iter().find(|(_, found, range)| !range.contains(found)) {
-            Some((name, found, range)) => {
-                Err(format!("{name} is {found}, expected {} to {}", range.start(), range.end()))
+
+        match sizes.into_iter().find(|(_, value, range)| !range.contains(value)) {
+            Some((name, value, range)) => {
+                Err(format!("{name} is {value}, expected {} to {}", range.start(), range.end()))
             }
             None => Ok(()),
         }
     }
 
-    /// Rows of the output matrix.
-    pub fn outputs(&self, words: usize) -> usize {
-        if self.mode == Mode::Supervised { self.labels.len() } else { words }
+    /// Returns the number of rows in the output matrix.
+    pub fn output_rows(&self, word_count: usize) -> usize {
+        if self.mode == TrainingMode::Supervised { self.labels.len() } else { word_count }
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredMetadata {
     #[serde(flatten)]
-    parameters: Parameters,
+    parameters: TextModelConfig,
     used_buckets: usize,
-    /// Each followed by a space.
+    /// The vocabulary, with a space after each word.
     words: String,
 }
 
 pub(super) struct TextModel {
-    pub parameters: Parameters,
+    pub parameters: TextModelConfig,
     pub dictionary: Dictionary,
-    pub rows: Rows,
-    /// Of each word.
-    pub counts: Vec<f32>,
-    /// A vector for each row.
+    pub feature_rows: FeatureRows,
+    /// Each word's frequency in the training text.
+    pub word_counts: Vec<f32>,
+    /// The input matrix, with one vector per feature row.
     pub input: Vec<f32>,
-    /// A vector for each label, or for each word.
+    /// The output matrix, with one vector per label for a classifier, and otherwise per word.
     pub output: Vec<f32>,
 }
 
 impl TextModel {
-    /// Without metrics and pictures.
-    pub fn stored(self) -> Trained {
-        let (words, width) = (self.counts.len(), self.parameters.width);
-        let buckets = self.rows.features().skip(words).map(|it| (it as usize - words) as f32);
-        let used_buckets = self.rows.len() - words;
+    /// Converts the model to its stored form, with no metrics or charts.
+    pub fn into_trained(self) -> TrainedModel {
+        let word_count = self.word_counts.len();
+        let width = self.parameters.width;
+        let buckets = self
+            .feature_rows
+            .features()
+            .skip(word_count)
+            .map(|it| (it as usize - word_count) as f32);
+        let used_buckets = self.feature_rows.len() - word_count;
+
         let mut tensors = vec![
-            Tensor::new("counts", &[words], self.counts),
-            Tensor::new("input", &[self.rows.len(), width], self.input),
-            Tensor::new("output", &[self.parameters.outputs(words), width], self.output),
+            Tensor::new("counts", &[word_count], self.word_counts),
+            Tensor::new("input", &[self.feature_rows.len(), width], self.input),
+            Tensor::new("output", &[self.parameters.output_rows(word_count), width], self.output),
         ];
         if used_buckets > 0 {
             tensors.push(Tensor::new("buckets", &[used_buckets], Vec::from_iter(buckets)));
         }
+
         let words = self.dictionary.words.text().into();
-        let stored = Stored { parameters: self.parameters, used_buckets, words };
-        Trained { tensors, parameters: serde_json::json!(stored), ..Trained::default() }
+        let metadata = StoredMetadata { parameters: self.parameters, used_buckets, words };
+        TrainedModel { tensors, parameters: serde_json::json!(metadata), ..TrainedModel::default() }
     }
 
-    pub fn load(saved: &Saved<'_>) -> Result<Self, LearnError> {
-        let Stored { parameters, used_buckets, words } = saved.parameters()?;
+    pub fn load(saved: &SavedModel<'_>) -> Result<Self, LearnError> {
+        let StoredMetadata { parameters, used_buckets, words } = saved.parameters()?;
         parameters.check().map_err(|problem| format!("model.json: {problem}"))?;
+
         let dictionary =
             Dictionary { words: words.split_terminator(' ').collect(), grams: parameters.grams };
-        let (words, width) = (dictionary.words.len(), parameters.width);
-        let mut used = dictionary.no_buckets();
+        let word_count = dictionary.words.len();
+        let width = parameters.width;
+
+        let mut used_features = dictionary.word_feature_set();
         if used_buckets > 0 {
             let buckets = saved.tensor("buckets", &[used_buckets])?;
             let is_bucket =
@@ -152,97 +167,111 @@ impl TextModel {
                     "model.safetensors: tensor `buckets` must list buckets in rising order";
                 return Err(problem.to_owned().into());
             }
-            used.add(buckets.iter().map(|&bucket| words as u32 + bucket as u32));
+            used_features.add(buckets.iter().map(|&bucket| word_count as u32 + bucket as u32));
         }
+
         Ok(Self {
-            counts: saved.tensor("counts", &[words])?,
-            input: saved.tensor("input", &[words + used_buckets, width])?,
-            output: saved.tensor("output", &[parameters.outputs(words), width])?,
-            rows: used.numbered(),
+            word_counts: saved.tensor("counts", &[word_count])?,
+            input: saved.tensor("input", &[word_count + used_buckets, width])?,
+            output: saved.tensor("output", &[parameters.output_rows(word_count), width])?,
+            feature_rows: used_features.assign_rows(),
             parameters,
             dictionary,
         })
     }
 
-    /// The stored numbers of a feature's vector.
-    pub fn row(&self, feature: u32) -> Option<&[f32]> {
+    /// Returns a feature's stored vector, if it has one.
+    pub fn feature_vector(&self, feature: u32) -> Option<&[f32]> {
         let width = self.parameters.width;
-        Some(&self.input[self.rows.of(feature)? as usize * width..][..width])
+        Some(&self.input[self.feature_rows.row_of(feature)? as usize * width..][..width])
     }
 
-    fn mean(&self, features: &[u32]) -> Vec<f32> {
+    fn mean_vector(&self, features: &[u32]) -> Vec<f32> {
         let mut mean = vec![0.0; self.parameters.width];
-        vectorized!(for row in features.iter().filter_map(|&feature| self.row(feature)) {
-            add_scaled(&mut mean, 1.0 / features.len() as f32, row);
-        });
+        vectorized!(
+            for row in features.iter().filter_map(|&feature| self.feature_vector(feature)) {
+                add_scaled(&mut mean, 1.0 / features.len() as f32, row);
+            }
+        );
         mean
     }
 
-    /// Zeros for an unknown word without subwords.
-    pub fn vector(&self, word: &str) -> Vec<f32> {
+    /// Returns a word's vector, which is zero for an unknown word without subwords.
+    pub fn word_vector(&self, word: &str) -> Vec<f32> {
         let mut features = Vec::new();
-        self.dictionary.add_word(word, &mut features);
-        self.mean(&features)
+        self.dictionary.append_word_features(word, &mut features);
+        self.mean_vector(&features)
     }
 
-    /// The probability of each label. `tree` is [`Self::tree`].
-    pub fn probabilities(&self, sentence: &str, tree: &[[usize; 2]]) -> Vec<f32> {
+    /// Returns each label's probability. `tree` must come from [`Self::huffman_tree`].
+    pub fn label_probabilities(&self, sentence: &str, tree: &[[usize; 2]]) -> Vec<f32> {
         let mut features = Vec::new();
-        self.dictionary.add_sentence(sentence, &mut features);
-        let mean = self.mean(&features);
+        self.dictionary.append_sentence_features(sentence, &mut features);
+        let mean = self.mean_vector(&features);
+
         let mut scores = vec![0.0; self.parameters.labels.len()];
         vectorized!(for (score, row) in scores.iter_mut().zip(self.output.chunks(mean.len())) {
             *score = dot(row, &mean);
         });
+
         let sigmoid = |score: f32| 1.0 / (1.0 + exp(-score));
         match self.parameters.loss {
-            Loss::Softmax => softmax_in_place(&mut scores, 1.0),
-            Loss::NegativeSampling | Loss::OneVersusAll => {
+            LossKind::Softmax => softmax_in_place(&mut scores, 1.0),
+            LossKind::NegativeSampling | LossKind::OneVersusAll => {
                 scores.iter_mut().for_each(|score| *score = sigmoid(*score));
             }
-            Loss::HierarchicalSoftmax => {
-                let mut reached = vec![1.0; scores.len() + tree.len()];
+            LossKind::HierarchicalSoftmax => {
+                let mut node_probabilities = vec![1.0; scores.len() + tree.len()];
                 for (node, &[left, right]) in tree.iter().enumerate().rev() {
-                    let (own, score) = (reached[scores.len() + node], scores[node]);
-                    (reached[left], reached[right]) = (own * sigmoid(-score), own * sigmoid(score));
+                    let probability = node_probabilities[scores.len() + node];
+                    let score = scores[node];
+                    (node_probabilities[left], node_probabilities[right]) =
+                        (probability * sigmoid(-score), probability * sigmoid(score));
                 }
-                reached.truncate(scores.len());
-                return reached;
+                node_probabilities.truncate(scores.len());
+                return node_probabilities;
             }
         }
         scores
     }
 
-    /// For the hierarchical softmax: the children of the inner nodes of the labels' Huffman tree, with ties broken as in
-    /// fastText. The inner nodes are numbered after the labels.
-    pub fn tree(&self) -> Vec<[usize; 2]> {
-        if self.parameters.loss != Loss::HierarchicalSoftmax {
+    /// Builds the labels' Huffman tree for hierarchical softmax, breaking ties as fastText does.
+    /// Returns the children of each inner node. Inner nodes are numbered after the labels.
+    pub fn huffman_tree(&self) -> Vec<[usize; 2]> {
+        if self.parameters.loss != LossKind::HierarchicalSoftmax {
             return Vec::new();
         }
+
         let mut counts: Vec<u64> = self.parameters.labels.iter().map(|it| it.1).collect();
-        // The labels below `leaves` and the nodes from `inner` on have no parent yet.
-        let (mut leaves, mut inner) = (counts.len(), counts.len());
-        let join = |_| {
+        // Labels below `remaining_leaves` and nodes from `next_inner` onward have no parent yet.
+        let mut remaining_leaves = counts.len();
+        let mut next_inner = counts.len();
+        let merge_two_smallest = |_| {
             let children = [(); 2].map(|()| {
-                if leaves > 0 && counts.get(inner).is_none_or(|count| counts[leaves - 1] < *count) {
-                    leaves -= 1;
-                    return leaves;
+                if remaining_leaves > 0
+                    && counts
+                        .get(next_inner)
+                        .is_none_or(|count| counts[remaining_leaves - 1] < *count)
+                {
+                    remaining_leaves -= 1;
+                    return remaining_leaves;
                 }
-                inner += 1;
-                inner - 1
+                next_inner += 1;
+                next_inner - 1
             });
             counts.push(counts[children[0]].saturating_add(counts[children[1]]));
             children
         };
-        (1..self.parameters.labels.len()).map(join).collect()
+
+        (1..self.parameters.labels.len()).map(merge_two_smallest).collect()
     }
 
-    /// The text format of word2vec.
+    /// Writes all word vectors in word2vec's text format.
     pub(super) fn write_vectors(&self, output: &mut dyn Write) -> io::Result<()> {
-        writeln!(output, "{} {}", self.counts.len(), self.parameters.width)?;
+        writeln!(output, "{} {}", self.word_counts.len(), self.parameters.width)?;
         for word in self.dictionary.words.iter() {
             write!(output, "{word}")?;
-            self.vector(word).iter().try_for_each(|value| write!(output, " {value}"))?;
+            self.word_vector(word).iter().try_for_each(|value| write!(output, " {value}"))?;
             writeln!(output)?;
         }
         Ok(())

@@ -1,6 +1,8 @@
-//! One lane's training of word vectors, on private copies of the rows that its piece of the text touches.
+//! The inner loop of word vector training. One lane (a fixed share of a step's work) trains on
+//! private copies of the rows that its chunk of text uses.
 //!
-//! The words of a context share their negative samples (Ji et al., 2016), so few rows serve many products.
+//! The words in a context share their negative samples (Ji et al., 2016), so a few rows serve many
+//! dot products.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -8,188 +10,230 @@ use std::ops::Range;
 
 use ops::{exp, prefetch, vectorized};
 
-use super::scatter::{BLOCK, add_blocks, fused};
+use super::scatter::{SIMD_WIDTH, add_scaled_blocks, fused_multiply_add};
 
 /// The loss is measured on one window in this many, because logarithms are slow.
-const MEASURE_EVERY: usize = 16;
+const LOSS_SAMPLE_INTERVAL: usize = 16;
 
 #[derive(Default)]
-struct Spread(u64);
+struct WordIdHasher(u64);
 
-impl Hasher for Spread {
+impl Hasher for WordIdHasher {
     fn finish(&self) -> u64 {
         self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26)
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.iter().rev().fold(self.0, |all, &byte| all << 8 | u64::from(byte));
+        self.0 = bytes.iter().rev().fold(self.0, |state, &byte| state << 8 | u64::from(byte));
     }
 }
 
-/// The words of which a lane has copies.
-pub(super) struct Touched {
-    /// In the order of their first use.
+/// Assigns each word that a lane uses a slot in the lane's private vectors.
+pub(super) struct WordSlots {
+    /// The word in each slot, in order of first use.
     pub words: Vec<u32>,
-    places: HashMap<u32, u32, BuildHasherDefault<Spread>>,
+    slots: HashMap<u32, u32, BuildHasherDefault<WordIdHasher>>,
 }
 
-impl Touched {
-    pub fn new(expected: usize) -> Self {
-        let places = HashMap::with_capacity_and_hasher(expected, BuildHasherDefault::default());
-        Self { words: Vec::with_capacity(expected), places }
+impl WordSlots {
+    pub fn new(capacity: usize) -> Self {
+        let slots = HashMap::with_capacity_and_hasher(capacity, BuildHasherDefault::default());
+        Self { words: Vec::with_capacity(capacity), slots }
     }
 
-    /// The place of a word's copy.
-    pub fn place(&mut self, word: u32) -> u32 {
-        *self.places.entry(word).or_insert_with(|| {
+    /// Returns the slot of `word`, assigning one if needed.
+    pub fn slot_of(&mut self, word: u32) -> u32 {
+        *self.slots.entry(word).or_insert_with(|| {
             self.words.push(word);
             self.words.len() as u32 - 1
         })
     }
 }
 
-/// What a lane trains on. All numbers are places of copies.
+/// A lane's training windows. Words are given as slots in the lane's private vectors.
 #[derive(Default)]
-pub(super) struct Windows {
+pub(super) struct ContextWindows {
     pub inputs: Vec<u32>,
-    /// The part of `inputs` that is each window's context.
+    /// Each window's context, as a range of `inputs`.
     pub contexts: Vec<Range<usize>>,
-    /// For each window the true word, and then the negative samples.
+    /// For each window, the true word followed by its negative samples.
     pub outputs: Vec<u32>,
 }
 
-impl Windows {
-    /// Trains the copies with one window after another. `averages`: the mean of a context predicts, instead of each of its
-    /// words. Returns the sum of some losses, and their number.
+impl ContextWindows {
+    /// Runs SGD over the windows in order. If `averages_context` is set (CBOW), the context's mean
+    /// predicts the target instead of each word separately. Returns the sum and count of the
+    /// sampled losses.
     pub fn train(
         &self,
-        [inputs, outputs]: [&mut [f32]; 2],
+        inputs: &mut [f32],
+        outputs: &mut [f32],
         stride: usize,
-        (rate, averages): (f32, bool),
+        rate: f32,
+        averages_context: bool,
     ) -> [f32; 2] {
-        let targets = self.outputs.len().checked_div(self.contexts.len()).unwrap_or(1);
-        let row = |place: u32| place as usize * stride..(place as usize + 1) * stride;
-        let (mut hidden, mut scored, mut change) = (Vec::new(), Vec::new(), vec![0.0; stride]);
-        let (mut sums, mut errors, mut loss) = (Vec::new(), Vec::new(), [0.0; 2]);
-        let windows = self.contexts.iter().zip(self.outputs.chunks_exact(targets));
-        vectorized!(for (at, (context, words)) in windows.enumerate() {
+        let target_count = self.outputs.len().checked_div(self.contexts.len()).unwrap_or(1);
+        let row_range = |slot: u32| slot as usize * stride..(slot as usize + 1) * stride;
+        let mut hidden = Vec::new();
+        let mut target_vectors = Vec::new();
+        let mut delta = vec![0.0; stride];
+        let mut sums = Vec::new();
+        let mut errors = Vec::new();
+        let mut loss = [0.0; 2];
+
+        let windows = self.contexts.iter().zip(self.outputs.chunks_exact(target_count));
+        vectorized!(for (index, (context, words)) in windows.enumerate() {
             let context = &self.inputs[context.clone()];
-            for &later in self.outputs[(at + 1) * targets..].iter().take(targets) {
-                prefetch(&outputs[row(later)]);
+            for &upcoming_slot in
+                self.outputs[(index + 1) * target_count..].iter().take(target_count)
+            {
+                prefetch(&outputs[row_range(upcoming_slot)]);
             }
             hidden.clear();
-            scored.clear();
-            if averages {
+            target_vectors.clear();
+            if averages_context {
                 hidden.resize(stride, 0.0);
                 for &word in context {
-                    add_blocks(&mut hidden, 1.0 / context.len() as f32, &inputs[row(word)]);
+                    add_scaled_blocks(
+                        &mut hidden,
+                        1.0 / context.len() as f32,
+                        &inputs[row_range(word)],
+                    );
                 }
             } else {
-                context.iter().for_each(|&word| hidden.extend_from_slice(&inputs[row(word)]));
+                context.iter().for_each(|&word| hidden.extend_from_slice(&inputs[row_range(word)]));
             }
-            words.iter().for_each(|&word| scored.extend_from_slice(&outputs[row(word)]));
-            let count = if averages { 1 } else { context.len() };
+            words
+                .iter()
+                .for_each(|&word| target_vectors.extend_from_slice(&outputs[row_range(word)]));
+            let hidden_count = if averages_context { 1 } else { context.len() };
 
-            // One row for each target, so the true word's scores come first.
-            sums.resize((targets * count).next_multiple_of(BLOCK), [0.0; BLOCK]);
-            for target in 0..targets {
-                let vector = &scored[row(target as u32)];
-                products(&mut sums[target * count..][..count], vector, &hidden);
+            // The scores have one row per target, so the true word's come first.
+            sums.resize(
+                (target_count * hidden_count).next_multiple_of(SIMD_WIDTH),
+                [0.0; SIMD_WIDTH],
+            );
+            for target in 0..target_count {
+                let vector = &target_vectors[row_range(target as u32)];
+                partial_dot_products(
+                    &mut sums[target * hidden_count..][..hidden_count],
+                    vector,
+                    &hidden,
+                );
             }
             errors.resize(sums.len(), 0.0);
-            for at in 0..sums.len() {
-                let [a, b, c, d, e, f, g, h] = sums[at];
-                errors[at] = ((a + b) + (c + d)) + ((e + f) + (g + h));
+            for index in 0..sums.len() {
+                let [a, b, c, d, e, f, g, h] = sums[index];
+                errors[index] = ((a + b) + (c + d)) + ((e + f) + (g + h));
             }
             for error in &mut errors {
-                // The limit keeps subnormal numbers away, which are slow.
+                // Clamp the score to avoid subnormal numbers, which are slow.
                 *error = -rate / (1.0 + exp(if *error < -20.0 { 20.0 } else { -*error }));
             }
-            errors[..count].iter_mut().for_each(|error| *error += rate);
-            if at.is_multiple_of(MEASURE_EVERY) {
-                for error in errors[..targets * count].iter().step_by(count) {
+            errors[..hidden_count].iter_mut().for_each(|error| *error += rate);
+
+            if index.is_multiple_of(LOSS_SAMPLE_INTERVAL) {
+                for error in errors[..target_count * hidden_count].iter().step_by(hidden_count) {
                     loss[0] -= libm::logf(1.000_001 - (error / rate).abs());
                 }
                 loss[1] += 1.0;
             }
 
-            if averages {
-                change.fill(0.0);
-                combine(&mut change, (&errors, 1), &scored);
+            if averages_context {
+                delta.fill(0.0);
+                add_weighted_rows(&mut delta, (&errors, 1), &target_vectors);
                 for &word in context {
-                    add_blocks(&mut inputs[row(word)], 1.0, &change);
+                    add_scaled_blocks(&mut inputs[row_range(word)], 1.0, &delta);
                 }
             } else {
                 for (source, &word) in context.iter().enumerate() {
-                    combine(&mut inputs[row(word)], (&errors[source..], count), &scored);
+                    add_weighted_rows(
+                        &mut inputs[row_range(word)],
+                        (&errors[source..], hidden_count),
+                        &target_vectors,
+                    );
                 }
             }
             for (target, &word) in words.iter().enumerate() {
-                combine(&mut outputs[row(word)], (&errors[target * count..], 1), &hidden);
+                add_weighted_rows(
+                    &mut outputs[row_range(word)],
+                    (&errors[target * hidden_count..], 1),
+                    &hidden,
+                );
             }
         });
         loss
     }
 }
 
-/// The scalar product of `vector` with each of `rows`, as partial sums.
+/// Computes the dot product of `vector` with each of `rows`, as partial sums.
 #[inline(always)]
-fn products(sums: &mut [[f32; BLOCK]], vector: &[f32], rows: &[f32]) {
-    let (vector, mut rows) = (vector.as_chunks::<BLOCK>().0, rows.as_chunks::<BLOCK>().0);
-    // Several rows at once, because each addition waits for the one before.
+fn partial_dot_products(sums: &mut [[f32; SIMD_WIDTH]], vector: &[f32], rows: &[f32]) {
+    let vector = vector.as_chunks::<SIMD_WIDTH>().0;
+    let mut rows = rows.as_chunks::<SIMD_WIDTH>().0;
+    // Process several rows at once, to hide the latency of dependent additions.
     let (triples, rest) = sums.as_chunks_mut();
     for sums in triples {
-        *sums = next_products::<3>(vector, &mut rows);
+        *sums = next_dot_products::<3>(vector, &mut rows);
     }
     for sums in rest {
-        [*sums] = next_products(vector, &mut rows);
+        [*sums] = next_dot_products(vector, &mut rows);
     }
 }
 
 #[inline(always)]
-fn next_products<const N: usize>(
-    vector: &[[f32; BLOCK]],
-    rows: &mut &[[f32; BLOCK]],
-) -> [[f32; BLOCK]; N] {
-    let (mut sums, mut own) = ([[0.0; BLOCK]; N], [vector; N]);
-    for row in &mut own {
+fn next_dot_products<const N: usize>(
+    vector: &[[f32; SIMD_WIDTH]],
+    rows: &mut &[[f32; SIMD_WIDTH]],
+) -> [[f32; SIMD_WIDTH]; N] {
+    let mut sums = [[0.0; SIMD_WIDTH]; N];
+    let mut current_rows = [vector; N];
+    for row in &mut current_rows {
         (*row, *rows) = rows.split_at(vector.len());
     }
+
     for block in 0..vector.len() {
         for row in 0..N {
-            for at in 0..BLOCK {
-                sums[row][at] = vector[block][at].mul_add(own[row][block][at], sums[row][at]);
+            for index in 0..SIMD_WIDTH {
+                sums[row][index] =
+                    vector[block][index].mul_add(current_rows[row][block][index], sums[row][index]);
             }
         }
     }
     sums
 }
 
-/// Adds each of `rows` to `target`, times every `step`th of `factors`.
+/// Adds a weighted sum of `rows` to `target`. `factors` holds the weights and the stride between
+/// them.
 #[inline(always)]
-fn combine(target: &mut [f32], factors: (&[f32], usize), rows: &[f32]) {
-    // Wide parts stay in registers while all rows are added.
-    let done = combine_parts::<{ 6 * BLOCK }>(target, 0, factors, rows);
-    let done = combine_parts::<{ 2 * BLOCK }>(target, done, factors, rows);
-    combine_parts::<BLOCK>(target, done, factors, rows);
+fn add_weighted_rows(target: &mut [f32], factors: (&[f32], usize), rows: &[f32]) {
+    // Wide segments stay in registers while all rows are added.
+    let offset = add_weighted_segments::<{ 6 * SIMD_WIDTH }>(target, 0, factors, rows);
+    let offset = add_weighted_segments::<{ 2 * SIMD_WIDTH }>(target, offset, factors, rows);
+    add_weighted_segments::<SIMD_WIDTH>(target, offset, factors, rows);
 }
 
-/// [`combine`] for parts of `N` numbers from `start` on. Returns where the last one ends.
+/// Runs [`add_weighted_rows`] on segments of `N` values from `start` onward. Returns the end of the
+/// last segment.
 #[inline(always)]
-fn combine_parts<const N: usize>(
+fn add_weighted_segments<const N: usize>(
     target: &mut [f32],
     mut start: usize,
     (factors, step): (&[f32], usize),
     rows: &[f32],
 ) -> usize {
     let stride = target.len();
-    for part in target[start..].as_chunks_mut::<N>().0 {
-        let (mut sums, mut at, mut factor) = (*part, start, 0);
-        while let Some(values) = rows.get(at..).and_then(<[f32]>::first_chunk::<N>) {
-            sums = fused(factors[factor], *values, sums);
-            (at, factor) = (at + stride, factor + step);
+    for segment in target[start..].as_chunks_mut::<N>().0 {
+        let mut sums = *segment;
+        let mut index = start;
+        let mut factor_index = 0;
+        while let Some(values) = rows.get(index..).and_then(<[f32]>::first_chunk::<N>) {
+            sums = fused_multiply_add(factors[factor_index], *values, sums);
+            index += stride;
+            factor_index += step;
         }
-        (*part, start) = (sums, start + N);
+        *segment = sums;
+        start += N;
     }
     start
 }

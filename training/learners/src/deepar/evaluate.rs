@@ -1,54 +1,61 @@
-//! Forecasts the end of each series of a channel from the values before it.
+//! Backtests DeepAR by forecasting the end of each series from the preceding values.
 
-use api_job::picture::{Figure, POINTS_MAX, Picture};
+use api_job::chart::{Figure, MAX_CHART_POINTS, ModelChart};
 
+use super::dataset::SeriesDataset;
 use super::forecast::Forecaster;
-use super::panel::Panel;
-use super::window::Shape;
+use super::window::DeepArConfig;
 use crate::error::LearnError;
-use crate::lanes::Lanes;
+use crate::lanes::LaneExecutor;
 use crate::learner::Metrics;
 
-const PICTURES: usize = 3;
+const MAX_PLOTS: usize = 3;
 
-/// Twice the pinball loss, so that it is the absolute error for the median.
+/// Returns twice the pinball loss, which equals the absolute error for the median.
 fn quantile_loss(level: f64, error: f64) -> f64 {
     2.0 * error * if error > 0.0 { level } else { level - 1.0 }
 }
 
+/// Computes the RMSE and weighted quantile losses, and a seasonal naive baseline.
 pub(super) fn evaluate(
-    shape: &Shape,
+    shape: &DeepArConfig,
     forecaster: &Forecaster<'_>,
-    test: &Panel,
+    test: &SeriesDataset,
     (levels, samples): (&[f64], usize),
-    lanes: &mut Lanes<'_>,
+    lanes: &mut LaneExecutor<'_>,
 ) -> Result<Metrics, LearnError> {
-    let (season, mean_level) =
-        (shape.frequency.season() as i64, levels.iter().sum::<f64>() / levels.len() as f64);
+    let season = shape.frequency.season_length() as i64;
+    let mean_level = levels.iter().sum::<f64>() / levels.len() as f64;
+    // The first four sums are the entries of `totals` below. The rest are one loss per quantile
+    // level.
     let sums = lanes.sum(4 + levels.len(), |lane, sums: &mut [f64]| {
         for index in lane.share(0..test.series.len() as u64).map(|index| index as usize) {
             let split = test.series[index].0.length - shape.horizon;
-            let times = shape.times(split);
-            let series = test.stretch(index, times.start - season..times.end)?;
-            let (forecast, split) = (forecaster.forecast(&series, split, samples), split as i64);
+            let times = shape.window_range(split);
+            let series = test.read_range(index, times.start - season..times.end)?;
+            let forecast = forecaster.forecast(&series, split, samples);
+            let split = split as i64;
             let quantiles: Vec<_> = levels.iter().map(|level| forecast.quantile(*level)).collect();
-            let last = (series.first as i64..split)
+            let last_observed = (series.first_index as i64..split)
                 .rev()
-                .map(|at| series.target(at))
+                .map(|step| series.target(step))
                 .find(|it| !it.is_nan());
+
             for (time, mean) in forecast.mean().into_iter().enumerate() {
-                let truth = f64::from(series.target(split + time as i64));
-                if truth.is_nan() {
+                let actual = f64::from(series.target(split + time as i64));
+                if actual.is_nan() {
                     continue;
                 }
-                let naive = Some(series.target(split - season + time as i64 % season));
-                let naive = naive.filter(|it| !it.is_nan()).or(last).unwrap_or(0.0);
-                let error = |predicted: f32| truth - f64::from(predicted);
+
+                let naive_forecast = Some(series.target(split - season + time as i64 % season));
+                let naive_forecast =
+                    naive_forecast.filter(|it| !it.is_nan()).or(last_observed).unwrap_or(0.0);
+                let error = |predicted: f32| actual - f64::from(predicted);
                 let totals = [
                     1.0,
-                    truth.abs(),
+                    actual.abs(),
                     error(mean) * error(mean),
-                    quantile_loss(mean_level, error(naive)),
+                    quantile_loss(mean_level, error(naive_forecast)),
                 ];
                 let losses = levels
                     .iter()
@@ -61,48 +68,56 @@ pub(super) fn evaluate(
         }
         Ok(())
     })?;
-    let ([count, size, squares, naive], losses) = (std::array::from_fn(|at| sums[at]), &sums[4..]);
-    let mean = losses.iter().sum::<f64>() / levels.len() as f64;
+
+    let [count, absolute_sum, squared_error, naive_loss] = std::array::from_fn(|slot| sums[slot]);
+    let losses = &sums[4..];
+    let mean_loss = losses.iter().sum::<f64>() / levels.len() as f64;
     let metrics = [
-        ("test:RMSE", (squares / count).sqrt()),
-        ("test:mean_wQuantileLoss", mean / size),
-        ("test:seasonal_naive_wQuantileLoss", naive / size),
+        ("test:RMSE", (squared_error / count).sqrt()),
+        ("test:mean_wQuantileLoss", mean_loss / absolute_sum),
+        ("test:seasonal_naive_wQuantileLoss", naive_loss / absolute_sum),
     ];
-    let each = levels
+    let quantile_metrics = levels
         .iter()
         .zip(losses)
-        .map(|(level, loss)| (super::quantile_metric(*level), loss / size));
-    let metrics = metrics.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(each);
-    // If all true values are missing or 0, there is nothing to divide by.
+        .map(|(level, loss)| (super::quantile_metric_name(*level), loss / absolute_sum));
+    let metrics =
+        metrics.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(quantile_metrics);
+    // Drop the metrics that are undefined because all true values are missing or 0.
     Ok(metrics.filter(|(_, value)| value.is_finite()).collect())
 }
 
-/// The forecasts of a few series that are spread over the channel.
-pub(super) fn pictures(
-    shape: &Shape,
+/// Plots the forecasts of a few evenly spaced series.
+pub(super) fn plot_forecasts(
+    shape: &DeepArConfig,
     forecaster: &Forecaster<'_>,
-    panel: &Panel,
-) -> Result<Vec<Picture>, LearnError> {
-    let long =
+    panel: &SeriesDataset,
+) -> Result<Vec<ModelChart>, LearnError> {
+    let long_series =
         (0..panel.series.len()).filter(|index| panel.series[*index].0.length > shape.horizon);
-    let every = long.clone().count().div_ceil(PICTURES).max(1);
-    let picture = |index: usize| {
+    let stride = long_series.clone().count().div_ceil(MAX_PLOTS).max(1);
+
+    let plot_series = |index: usize| {
         let split = panel.series[index].0.length - shape.horizon;
-        let (times, ahead) = (shape.times(split), shape.horizon.min(POINTS_MAX / 5));
-        let start = split.min((4 * ahead).max(50));
-        let first = (split - start) as i64;
-        let series = panel.stretch(index, times.start.min(first)..times.end)?;
+        let times = shape.window_range(split);
+        let plotted_horizon = shape.horizon.min(MAX_CHART_POINTS / 5);
+        let start = split.min((4 * plotted_horizon).max(50));
+        let first_time = (split - start) as i64;
+        let series = panel.read_range(index, times.start.min(first_time)..times.end)?;
         let forecast = forecaster.forecast(&series, split, 100);
-        let values = (first..(split + ahead) as i64)
-            .map(|at| Some(series.target(at)).filter(|it| !it.is_nan()));
+
+        let values = (first_time..(split + plotted_horizon) as i64)
+            .map(|step| Some(series.target(step)).filter(|it| !it.is_nan()));
         let levels = [0.1, 0.25, 0.5, 0.75, 0.9];
-        let quantiles =
-            levels.map(|level| (level as f32, forecast.quantile(level)[..ahead].to_vec())).into();
+        let quantiles = levels
+            .map(|level| (level as f32, forecast.quantile(level)[..plotted_horizon].to_vec()))
+            .into();
         let title = format!("Forecast of series {} of {}", index + 1, panel.report.channel);
-        Ok(Picture {
+        Ok(ModelChart {
             title,
             figure: Figure::Forecast { values: values.collect(), start, quantiles },
         })
     };
-    long.step_by(every).map(picture).collect()
+
+    long_series.step_by(stride).map(plot_series).collect()
 }

@@ -1,28 +1,30 @@
-//! DeepAR (Salinas, Flunkert and Gasthaus, 2017): one LSTM that forecasts the distribution of many series.
+//! DeepAR (Salinas, Flunkert and Gasthaus, 2017): probabilistic forecasts for many time series from
+//! a single LSTM.
 
 mod calendar;
+mod dataset;
 mod evaluate;
 mod forecast;
 mod likelihood;
 mod model;
 mod network;
-mod open;
-mod panel;
 mod series;
+mod setup;
 #[cfg(test)]
 mod tests;
 mod train;
 mod window;
 
 use api_job::schema::{
-    AUTO, AlgorithmSchema, Direction, Engine, channel, choice, float, integer, metric, text,
+    AUTO, AlgorithmSchema, Engine, MetricDirection, channel, choice, float, integer, metric, text,
 };
 
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::learner::{Learner, Method, Model, Saved};
+use crate::job::JobContext;
+use crate::learner::{Learner, LearningAlgorithm, Model, SavedModel};
 
-/// The files tell their format by their content. `json`, `json.gz` and `parquet` are SageMaker's names.
+/// The format is detected from each file's content. `json`, `json.gz` and `parquet` are SageMaker's
+/// names.
 const CONTENT_TYPES: &[&str] = &[
     "application/jsonlines",
     "application/json",
@@ -32,13 +34,13 @@ const CONTENT_TYPES: &[&str] = &[
     "parquet",
 ];
 
-fn quantile_metric(level: f64) -> String {
+fn quantile_metric_name(level: f64) -> String {
     format!("test:wQuantileLoss[{level}]")
 }
 
 pub(crate) struct DeepAr;
 
-impl Method for DeepAr {
+impl LearningAlgorithm for DeepAr {
     fn schema(&self) -> AlgorithmSchema {
         let likelihoods =
             ["student-T", "gaussian", "negative-binomial", "beta", "deterministic-L1"];
@@ -58,9 +60,10 @@ impl Method for DeepAr {
             text("cardinality", AUTO, "Categories of each entry of `cat`, such as `[2, 30]`; `auto`: as in the data; `ignore`: `cat` is not used."),
             integer("embedding_dimension", 10, (1, 1000), "Numbers that are learned for each category."),
             text("num_dynamic_feat", AUTO, "Lists in `dynamic_feat`; `auto`: as in the data; `ignore`: they are not used."),
-            integer("num_eval_samples", 100, (1, model::SAMPLES_MAX as i64), "Paths that are drawn for each series of `test`."),
+            integer("num_eval_samples", 100, (1, model::MAX_SAMPLES as i64), "Paths that are drawn for each series of `test`."),
             text("test_quantiles", "[0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9]", "Quantiles whose loss is measured."),
         ];
+
         let metrics = [
             (
                 "test:mean_wQuantileLoss",
@@ -77,12 +80,13 @@ impl Method for DeepAr {
             ),
             ("train:final_loss", "That of the epoch that gave the model."),
         ];
-        let each = (1..10).map(|tenth| {
+        let quantile_metrics = (1..10).map(|tenth| {
             let description = "Twice the pinball loss of this quantile, over the sum of the absolute true values.";
-            metric(&quantile_metric(f64::from(tenth) / 10.0), Direction::Minimize, description)
+            metric(&quantile_metric_name(f64::from(tenth) / 10.0), MetricDirection::Minimize, description)
         });
         let metrics =
-            metrics.map(|(name, description)| metric(name, Direction::Minimize, description));
+            metrics.map(|(name, description)| metric(name, MetricDirection::Minimize, description));
+
         AlgorithmSchema {
             name: "forecasting-deepar".into(),
             description: "Forecasts many related time series, with quantiles.".into(),
@@ -99,17 +103,17 @@ impl Method for DeepAr {
                     "Series whose last `prediction_length` values are forecast and measured.",
                 ),
             ],
-            metrics: metrics.into_iter().chain(each).collect(),
+            metrics: metrics.into_iter().chain(quantile_metrics).collect(),
             request_types: vec!["application/json".into(), "application/jsonlines".into()],
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(train::Training::open(job)?))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(train::DeepArLearner::open(job)?))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        Ok(Box::new(model::Forecasts::load(saved)?))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        Ok(Box::new(model::DeepArModel::load(saved)?))
     }
 }

@@ -1,359 +1,481 @@
-//! A stack of LSTM layers and a linear head, with the gradient.
+//! A stack of LSTM layers and a linear head, with an explicit backward pass.
 //!
-//! Each is one matrix. The input of an LSTM layer is a row of its own last output, the values from below, and a 1 for the bias.
-//! Its outputs are the input, forget and output gates, and the candidate. The head has no last output.
+//! Each layer is one matrix. An LSTM layer's input row is its previous hidden state, the output of
+//! the layer below, and a 1 for the bias. Its outputs are the input, forget and output gates and
+//! the cell candidate. The head has no hidden state.
 
 use std::ops::Range;
 
-use ops::{Factor, Matrix, Plus, exp, vectorized};
+use ops::{Addend, Matrix, RightOperand, exp, vectorized};
 
-use super::likelihood::OUTPUTS;
-use crate::adam::flushed;
-use crate::random::Random;
+use super::likelihood::OUTPUT_COUNT;
+use crate::adam::flush_to_zero;
+use crate::random::SeededRng;
 
-/// One matrix.
-pub(super) struct Layer {
-    pub place: Range<usize>,
+/// The shape and location of one layer's weight matrix.
+pub(super) struct LayerLayout {
+    pub weight_range: Range<usize>,
     pub inputs: usize,
     pub outputs: usize,
-    /// The values from below, among the inputs.
-    below: Range<usize>,
+    /// The input columns that come from the layer below, or from the features.
+    input_columns: Range<usize>,
 }
 
-/// Where the matrices lie among the weights.
-pub(super) struct Network {
+/// The layout of all layers in the flat weight vector.
+pub(super) struct LstmNetwork {
     cells: usize,
-    /// The head is the last.
-    pub layers: Vec<Layer>,
+    /// The LSTM layers, followed by the head.
+    pub layers: Vec<LayerLayout>,
 }
 
-impl Network {
+impl LstmNetwork {
     pub fn new(features: usize, cells: usize, depth: usize) -> Self {
         let mut end = 0;
         let layer = |index| {
-            let (own, outputs) = if index < depth { (cells, 4 * cells) } else { (0, OUTPUTS) };
-            let below = own..own + if index == 0 { features } else { cells };
-            let (inputs, start) = (below.end + 1, end);
+            let (recurrent_size, outputs) =
+                if index < depth { (cells, 4 * cells) } else { (0, OUTPUT_COUNT) };
+            let input_columns =
+                recurrent_size..recurrent_size + if index == 0 { features } else { cells };
+            let inputs = input_columns.end + 1;
+            let start = end;
             end += inputs * outputs;
-            Layer { place: start..end, inputs, outputs, below }
+            LayerLayout { weight_range: start..end, inputs, outputs, input_columns }
         };
         Self { cells, layers: (0..=depth).map(layer).collect() }
     }
 
-    pub fn weights(&self) -> usize {
-        self.layers[self.layers.len() - 1].place.end
+    pub fn weight_count(&self) -> usize {
+        self.layers[self.layers.len() - 1].weight_range.end
     }
 
-    pub fn initialize(&self, weights: &mut [f32], random: &mut Random) {
+    pub fn initialize(&self, weights: &mut [f32], rng: &mut SeededRng) {
         let bound = 1.0 / (self.cells as f32).sqrt();
-        weights[..self.weights()].fill_with(|| bound * (2.0 * random.unit() as f32 - 1.0));
-        // At first a cell remembers.
+        weights[..self.weight_count()].fill_with(|| bound * (2.0 * rng.uniform() as f32 - 1.0));
+
+        // Initialize the forget gate's bias to 1, so that cells start out retaining their state.
         for layer in &self.layers[..self.layers.len() - 1] {
-            weights[layer.place.end - 3 * self.cells..][..self.cells].fill(1.0);
+            weights[layer.weight_range.end - 3 * self.cells..][..self.cells].fill(1.0);
         }
     }
 
-    /// The matrices, ready for [`Tape::forward`].
-    pub fn pack<'a>(&self, weights: &'a [f32]) -> Vec<Factor<'a>> {
-        self.layers.iter().map(|layer| Factor::kept(layer.matrix(weights))).collect()
+    /// Packs the weight matrices for [`ActivationTape::forward`].
+    pub fn pack<'a>(&self, weights: &'a [f32]) -> Vec<RightOperand<'a>> {
+        self.layers.iter().map(|layer| RightOperand::prepacked(layer.matrix(weights))).collect()
     }
 
-    /// The matrices, ready for [`Tape::backward`].
-    pub fn pack_transposed<'a>(&self, weights: &'a [f32]) -> Vec<Factor<'a>> {
-        self.layers.iter().map(|layer| Factor::kept(layer.matrix(weights).transposed())).collect()
+    /// Packs the transposed weight matrices for [`ActivationTape::backward`].
+    pub fn pack_transposed<'a>(&self, weights: &'a [f32]) -> Vec<RightOperand<'a>> {
+        self.layers
+            .iter()
+            .map(|layer| RightOperand::prepacked(layer.matrix(weights).transposed()))
+            .collect()
     }
 }
 
-impl Layer {
+impl LayerLayout {
     fn matrix<'a>(&self, weights: &'a [f32]) -> Matrix<'a> {
-        Matrix::dense(&weights[self.place.clone()], self.outputs)
+        Matrix::dense(&weights[self.weight_range.clone()], self.outputs)
     }
 }
 
-/// The values of one layer, for each time and row.
+/// One layer's activations, for each time step and batch row.
 #[derive(Clone)]
-struct Track {
+struct LayerActivations {
     inputs: Vec<f32>,
-    /// After the activation. The backward pass replaces them by the gradient before it.
+    /// Post-activation outputs. The backward pass overwrites them with the pre-activation gradient.
     outputs: Vec<f32>,
-    /// The memory before each time, and after the last.
-    memory: Vec<f32>,
-    /// The tanh of the memory after each time.
-    squashed: Vec<f32>,
-    /// What dropout has multiplied the layer's output by; empty without dropout.
-    kept: Vec<f32>,
+    /// The cell state before each time step, and after the last.
+    cell_state: Vec<f32>,
+    /// The tanh of the cell state after each time step.
+    cell_tanh: Vec<f32>,
+    /// The factors that dropout applies to the layer's output. Empty without dropout.
+    dropout_mask: Vec<f32>,
 }
 
-/// Some rows on their way through time. Only the last `slots` times are remembered.
-pub(super) struct Tape<'a> {
-    network: &'a Network,
+/// Records the activations of a batch of rows for the last `slots` time steps.
+pub(super) struct ActivationTape<'a> {
+    network: &'a LstmNetwork,
     rows: usize,
     slots: usize,
-    tracks: Vec<Track>,
-    /// 1 for each gate, and 2 for each candidate and then for each memory, since tanh(x) = 2 sigmoid(2x) - 1.
+    layer_activations: Vec<LayerActivations>,
+    /// 1 for each gate, and 2 for each candidate and then each cell state, since tanh(x) = 2
+    /// sigmoid(2x) - 1.
     gains: Vec<f32>,
 }
 
-impl<'a> Tape<'a> {
-    pub fn new(network: &'a Network, rows: usize, slots: usize) -> Self {
-        let track = |layer: &Layer| {
-            let (mut inputs, own) =
-                (vec![0.0; slots * rows * layer.inputs], rows * layer.below.start);
-            inputs.chunks_exact_mut(layer.inputs).for_each(|row| row[layer.below.end] = 1.0);
+impl<'a> ActivationTape<'a> {
+    pub fn new(network: &'a LstmNetwork, rows: usize, slots: usize) -> Self {
+        let allocate_layer = |layer: &LayerLayout| {
+            let mut inputs = vec![0.0; slots * rows * layer.inputs];
+            let state_size = rows * layer.input_columns.start;
+            inputs
+                .chunks_exact_mut(layer.inputs)
+                .for_each(|row| row[layer.input_columns.end] = 1.0);
             let outputs = vec![0.0; slots * rows * layer.outputs];
-            let [memory, squashed] = [slots + 1, slots].map(|slots| vec![0.0; slots * own]);
-            Track { inputs, outputs, memory, squashed, kept: Vec::new() }
+            let [cell_state, cell_tanh] =
+                [slots + 1, slots].map(|slots| vec![0.0; slots * state_size]);
+            LayerActivations { inputs, outputs, cell_state, cell_tanh, dropout_mask: Vec::new() }
         };
+
         let mut gains =
             [vec![1.0; 3 * network.cells], vec![2.0; network.cells]].concat().repeat(rows);
         gains.resize(5 * network.cells * rows, 2.0);
-        Self { network, rows, slots, tracks: network.layers.iter().map(track).collect(), gains }
+        Self {
+            network,
+            rows,
+            slots,
+            layer_activations: network.layers.iter().map(allocate_layer).collect(),
+            gains,
+        }
     }
 
-    /// Drops this share of the values between two LSTM layers.
-    pub fn drop_out(&mut self, rate: f32, random: &mut Random) {
-        let (limit, depth) = ((rate * 65_536.0) as u16, self.tracks.len() - 1);
-        for track in self.tracks[..depth - 1].iter_mut().filter(|_| rate > 0.0) {
-            let words: Vec<u64> =
-                (0..track.squashed.len().div_ceil(4)).map(|_| random.word()).collect();
-            let (draws, factor) = (bytemuck::cast_slice::<_, u16>(&words), 1.0 / (1.0 - rate));
-            track.kept =
+    /// Samples the dropout masks that apply between LSTM layers.
+    pub fn sample_dropout(&mut self, rate: f32, rng: &mut SeededRng) {
+        let limit = (rate * 65_536.0) as u16;
+        let depth = self.layer_activations.len() - 1;
+        for activations in self.layer_activations[..depth - 1].iter_mut().filter(|_| rate > 0.0) {
+            let random_bits: Vec<u64> =
+                (0..activations.cell_tanh.len().div_ceil(4)).map(|_| rng.next_u64()).collect();
+            let draws = bytemuck::cast_slice::<_, u16>(&random_bits);
+            let factor = 1.0 / (1.0 - rate);
+            activations.dropout_mask =
                 draws.iter().map(|draw| if *draw < limit { 0.0 } else { factor }).collect();
         }
     }
 
-    /// Copies of a tape of one row and one slot.
-    pub fn repeated(&self, rows: usize) -> Self {
+    /// Copies a single-row, single-slot tape to `rows` rows.
+    pub fn broadcast(&self, rows: usize) -> Self {
         let mut tape = Self::new(self.network, rows, 1);
-        for (track, one) in tape.tracks.iter_mut().zip(&self.tracks) {
-            track.inputs = one.inputs.repeat(rows);
-            track.memory = one.memory[..one.squashed.len()].repeat(2 * rows);
+        for (activations, source) in tape.layer_activations.iter_mut().zip(&self.layer_activations)
+        {
+            activations.inputs = source.inputs.repeat(rows);
+            activations.cell_state = source.cell_state[..source.cell_tanh.len()].repeat(2 * rows);
         }
         tape
     }
 
-    /// Where the caller writes the features of a row.
-    pub fn features(&mut self, time: usize, row: usize) -> &mut [f32] {
-        let (layer, at) = (&self.network.layers[0], time % self.slots * self.rows + row);
-        &mut self.tracks[0].inputs[at * layer.inputs..][layer.below.clone()]
+    /// Returns the buffer that the caller fills with a row's features.
+    pub fn features_mut(&mut self, time: usize, row: usize) -> &mut [f32] {
+        let layer = &self.network.layers[0];
+        let position = time % self.slots * self.rows + row;
+        &mut self.layer_activations[0].inputs[position * layer.inputs..]
+            [layer.input_columns.clone()]
     }
 
-    /// The outputs of the head. Before the backward pass, the caller replaces them by their gradient.
-    pub fn outputs(&mut self, time: usize, row: usize) -> &mut [f32] {
-        let (head, at) = (self.tracks.len() - 1, time % self.slots * self.rows + row);
-        &mut self.tracks[head].outputs[at * OUTPUTS..][..OUTPUTS]
+    /// Returns the head's outputs. The caller overwrites them with their gradient before the
+    /// backward pass.
+    pub fn outputs_mut(&mut self, time: usize, row: usize) -> &mut [f32] {
+        let head = self.layer_activations.len() - 1;
+        let position = time % self.slots * self.rows + row;
+        &mut self.layer_activations[head].outputs[position * OUTPUT_COUNT..][..OUTPUT_COUNT]
     }
 
-    pub fn forward(&mut self, factors: &[Factor<'_>], time: usize) {
-        let (rows, slots, Network { cells, layers }) = (self.rows, self.slots, self.network);
-        let (slot, next, size) = (time % slots, (time + 1) % slots, rows * cells);
+    pub fn forward(&mut self, packed_weights: &[RightOperand<'_>], time: usize) {
+        let rows = self.rows;
+        let slots = self.slots;
+        let LstmNetwork { cells, layers } = self.network;
+        let slot = time % slots;
+        let next_slot = (time + 1) % slots;
+        let size = rows * cells;
         for (index, layer) in layers.iter().enumerate() {
-            let (track, above) = self.tracks[index..].split_at_mut(1);
-            let Track { inputs, outputs, memory, squashed, kept } = &mut track[0];
-            let outputs = part(outputs, slot, rows * layer.outputs);
-            let left = Matrix::dense(part(inputs, slot, rows * layer.inputs), layer.inputs);
-            multiply(&left, &factors[index], outputs, layer.outputs);
-            let Some((above, upper)) = above.first_mut().zip(layers.get(index + 1)) else { break };
-            let (before, after) = memory[slot * size..][..2 * size].split_at_mut(size);
-            let (squashed, mut result) = (part(squashed, slot, size), vec![0.0; size]);
-            vectorized!(cell(*cells, outputs, &self.gains, before, after, squashed, &mut result));
+            let (activations, upper_activations) = self.layer_activations[index..].split_at_mut(1);
+            let LayerActivations { inputs, outputs, cell_state, cell_tanh, dropout_mask } =
+                &mut activations[0];
+            let outputs = nth_chunk_mut(outputs, slot, rows * layer.outputs);
+            let left =
+                Matrix::dense(nth_chunk_mut(inputs, slot, rows * layer.inputs), layer.inputs);
+            multiply(&left, &packed_weights[index], outputs, layer.outputs);
+
+            let Some((upper_activations, upper_layer)) =
+                upper_activations.first_mut().zip(layers.get(index + 1))
+            else {
+                break;
+            };
+            let (previous_state, next_state) =
+                cell_state[slot * size..][..2 * size].split_at_mut(size);
+            let cell_tanh = nth_chunk_mut(cell_tanh, slot, size);
+            let mut hidden = vec![0.0; size];
+            vectorized!(lstm_cell_forward(
+                *cells,
+                outputs,
+                &self.gains,
+                previous_state,
+                next_state,
+                cell_tanh,
+                &mut hidden
+            ));
+
             if slots == 1 {
-                before.copy_from_slice(after);
+                previous_state.copy_from_slice(next_state);
             }
-            if slots == 1 || next > 0 {
-                place(&result, part(inputs, next, rows * layer.inputs), layer.inputs, 0..*cells);
+            if slots == 1 || next_slot > 0 {
+                copy_into_columns(
+                    &hidden,
+                    nth_chunk_mut(inputs, next_slot, rows * layer.inputs),
+                    layer.inputs,
+                    0..*cells,
+                );
             }
-            if !kept.is_empty() {
-                result
+
+            if !dropout_mask.is_empty() {
+                hidden
                     .iter_mut()
-                    .zip(part(kept, slot, size))
-                    .for_each(|(value, kept)| *value *= *kept);
+                    .zip(nth_chunk_mut(dropout_mask, slot, size))
+                    .for_each(|(value, scale)| *value *= *scale);
             }
-            let target = part(&mut above.inputs, slot, rows * upper.inputs);
-            place(&result, target, upper.inputs, upper.below.clone());
+            let target =
+                nth_chunk_mut(&mut upper_activations.inputs, slot, rows * upper_layer.inputs);
+            copy_into_columns(
+                &hidden,
+                target,
+                upper_layer.inputs,
+                upper_layer.input_columns.clone(),
+            );
         }
     }
 
-    /// Goes back through all slots, and adds the gradient of the weights. Returns that of the first `learned` features of each
-    /// row, summed over time.
+    /// Backpropagates through time and accumulates the weight gradient in `gradient`. Returns the
+    /// gradient of each row's first `embedding_features` features, summed over time.
     pub fn backward(
         mut self,
-        transposed: &[Factor<'_>],
-        learned: usize,
+        transposed_weights: &[RightOperand<'_>],
+        embedding_features: usize,
         gradient: &mut [f32],
     ) -> Vec<f32> {
-        let (rows, Network { cells, layers }) = (self.rows, self.network);
+        let rows = self.rows;
+        let LstmNetwork { cells, layers } = self.network;
         let size = rows * cells;
-        // For each layer, the gradients of its inputs as far as they are needed, and of its memory.
-        let mut widths: Vec<usize> = layers.iter().map(|layer| layer.below.end).collect();
-        widths[0] = cells + learned;
-        let mut by_inputs: Vec<_> = widths.iter().map(|width| vec![0.0; rows * width]).collect();
-        let mut by_memory = vec![vec![0.0; size]; layers.len()];
-        let (mut by_result, mut by_features) = (vec![0.0; size], vec![0.0; rows * learned]);
+
+        // Each layer needs the gradients of its first `widths[layer]` inputs and of its cell state.
+        let mut widths: Vec<usize> = layers.iter().map(|layer| layer.input_columns.end).collect();
+        widths[0] = cells + embedding_features;
+        let mut input_gradients: Vec<_> =
+            widths.iter().map(|width| vec![0.0; rows * width]).collect();
+        let mut state_gradients = vec![vec![0.0; size]; layers.len()];
+        let mut hidden_gradient = vec![0.0; size];
+        let mut feature_gradient = vec![0.0; rows * embedding_features];
+
         for slot in (0..self.slots).rev() {
-            for (index, (layer, track)) in layers.iter().zip(&mut self.tracks).enumerate().rev() {
-                let outputs = part(&mut track.outputs, slot, rows * layer.outputs);
-                if let Some(upper) = layers.get(index + 1) {
-                    by_result.fill(0.0);
-                    add(
-                        &by_inputs[index + 1],
+            for (index, (layer, activations)) in
+                layers.iter().zip(&mut self.layer_activations).enumerate().rev()
+            {
+                let outputs = nth_chunk_mut(&mut activations.outputs, slot, rows * layer.outputs);
+                if let Some(upper_layer) = layers.get(index + 1) {
+                    hidden_gradient.fill(0.0);
+                    add_from_columns(
+                        &input_gradients[index + 1],
                         widths[index + 1],
-                        upper.below.clone(),
-                        &mut by_result,
+                        upper_layer.input_columns.clone(),
+                        &mut hidden_gradient,
                     );
-                    if !track.kept.is_empty() {
-                        let kept = part(&mut track.kept, slot, size);
-                        by_result.iter_mut().zip(kept).for_each(|(value, kept)| *value *= *kept);
+                    if !activations.dropout_mask.is_empty() {
+                        let dropout_mask = nth_chunk_mut(&mut activations.dropout_mask, slot, size);
+                        hidden_gradient
+                            .iter_mut()
+                            .zip(dropout_mask)
+                            .for_each(|(value, scale)| *value *= *scale);
                     }
-                    add(&by_inputs[index], widths[index], 0..*cells, &mut by_result);
-                    let (before, squashed) =
-                        (&track.memory[slot * size..], &track.squashed[slot * size..]);
-                    let by_memory = &mut by_memory[index];
-                    vectorized!(cell_backward(
-                        *cells, outputs, before, squashed, &by_result, by_memory
+                    add_from_columns(
+                        &input_gradients[index],
+                        widths[index],
+                        0..*cells,
+                        &mut hidden_gradient,
+                    );
+                    let previous_state = &activations.cell_state[slot * size..];
+                    let cell_tanh = &activations.cell_tanh[slot * size..];
+                    let state_gradient = &mut state_gradients[index];
+                    vectorized!(lstm_cell_backward(
+                        *cells,
+                        outputs,
+                        previous_state,
+                        cell_tanh,
+                        &hidden_gradient,
+                        state_gradient
                     ));
                 }
+
                 let left = Matrix::dense(outputs, layer.outputs);
-                multiply(&left, &transposed[index], &mut by_inputs[index], widths[index]);
+                multiply(
+                    &left,
+                    &transposed_weights[index],
+                    &mut input_gradients[index],
+                    widths[index],
+                );
             }
-            if learned > 0 {
-                add(&by_inputs[0], widths[0], *cells..widths[0], &mut by_features);
+            if embedding_features > 0 {
+                add_from_columns(
+                    &input_gradients[0],
+                    widths[0],
+                    *cells..widths[0],
+                    &mut feature_gradient,
+                );
             }
         }
-        for (layer, track) in layers.iter().zip(&self.tracks) {
-            let left = Matrix::dense(&track.inputs, layer.inputs).transposed();
+
+        for (layer, activations) in layers.iter().zip(&self.layer_activations) {
+            let left = Matrix::dense(&activations.inputs, layer.inputs).transposed();
             let mut rows: Vec<_> =
-                gradient[layer.place.clone()].chunks_mut(layer.outputs).collect();
-            Factor::new(Matrix::dense(&track.outputs, layer.outputs)).multiply(
+                gradient[layer.weight_range.clone()].chunks_mut(layer.outputs).collect();
+            RightOperand::new(Matrix::dense(&activations.outputs, layer.outputs)).multiply(
                 &left,
-                Plus::Output,
+                Addend::ExistingOutput,
                 &mut rows,
             );
         }
-        by_features
+        feature_gradient
     }
 }
 
-fn part(values: &mut [f32], index: usize, size: usize) -> &mut [f32] {
+fn nth_chunk_mut(values: &mut [f32], index: usize, size: usize) -> &mut [f32] {
     &mut values[index * size..][..size]
 }
 
-/// The first `width` columns of a product.
-fn multiply(left: &Matrix<'_>, right: &Factor<'_>, out: &mut [f32], width: usize) {
-    right.multiply(left, Plus::Nothing, &mut out.chunks_mut(width).collect::<Vec<_>>());
+/// Writes the first `width` columns of `left * right` to `out`.
+fn multiply(left: &Matrix<'_>, right: &RightOperand<'_>, out: &mut [f32], width: usize) {
+    right.multiply(left, Addend::Zero, &mut out.chunks_mut(width).collect::<Vec<_>>());
 }
 
-/// Copies rows into some columns of wider rows.
-fn place(rows: &[f32], wide: &mut [f32], width: usize, columns: Range<usize>) {
+/// Copies `rows` into the given columns of `wide`.
+fn copy_into_columns(rows: &[f32], wide: &mut [f32], width: usize, columns: Range<usize>) {
     for (row, wide) in rows.chunks_exact(columns.len()).zip(wide.chunks_exact_mut(width)) {
         wide[columns.clone()].copy_from_slice(row);
     }
 }
 
-/// Adds some columns of wide rows to narrow ones.
-fn add(wide: &[f32], width: usize, columns: Range<usize>, rows: &mut [f32]) {
+/// Adds the given columns of `wide` to `rows`.
+fn add_from_columns(wide: &[f32], width: usize, columns: Range<usize>, rows: &mut [f32]) {
     let rows = rows.chunks_exact_mut(columns.len()).zip(wide.chunks_exact(width));
     vectorized!(for (row, wide) in rows {
         row.iter_mut().zip(&wide[columns.clone()]).for_each(|(sum, value)| *sum += value);
     });
 }
 
-/// Sigmoid or tanh, with the widest registers. Element by element, so the bits do not depend on them.
-fn squash(values: &mut [f32], gains: &[f32]) {
+/// Applies sigmoid (gain 1) or tanh (gain 2) with the widest SIMD registers. The operation is
+/// elementwise, so results do not depend on register width.
+fn apply_activations(values: &mut [f32], gains: &[f32]) {
     pulp::Arch::new().dispatch(
         #[inline(always)]
         || {
             for (value, gain) in values.iter_mut().zip(gains) {
-                // Without the limit, a closed gate would be a subnormal number.
-                let limited = if *value < -30.0 { -30.0 } else { *value };
-                *value = gain / (1.0 + exp(-gain * limited)) + (1.0 - gain);
+                // Without clamping, a closed gate would be a subnormal number.
+                let clamped = if *value < -30.0 { -30.0 } else { *value };
+                *value = gain / (1.0 + exp(-gain * clamped)) + (1.0 - gain);
             }
         },
     );
 }
 
-/// Activates the gates, and computes the new memory and the output.
+/// Activates the gates, and computes the new cell state and hidden state.
 #[inline(always)]
-fn cell(
+fn lstm_cell_forward(
     cells: usize,
     gates: &mut [f32],
     gains: &[f32],
-    before: &[f32],
-    after: &mut [f32],
-    squashed: &mut [f32],
-    result: &mut [f32],
+    previous_state: &[f32],
+    next_state: &mut [f32],
+    cell_tanh: &mut [f32],
+    hidden: &mut [f32],
 ) {
-    squash(gates, gains);
-    let rows = before.chunks_exact(cells).zip(after.chunks_exact_mut(cells));
-    for (gates, (before, after)) in gates.chunks_exact(4 * cells).zip(rows) {
+    apply_activations(gates, gains);
+    let rows = previous_state.chunks_exact(cells).zip(next_state.chunks_exact_mut(cells));
+    for (gates, (previous_state, next_state)) in gates.chunks_exact(4 * cells).zip(rows) {
         let [input, forget, candidate] = [0, 1, 3].map(|gate| &gates[gate * cells..][..cells]);
-        for at in 0..cells {
-            after[at] = forget[at] * before[at] + input[at] * candidate[at];
+        for position in 0..cells {
+            next_state[position] =
+                forget[position] * previous_state[position] + input[position] * candidate[position];
         }
     }
-    squashed.copy_from_slice(after);
-    squash(squashed, &gains[gates.len()..]);
-    let rows = squashed.chunks_exact(cells).zip(result.chunks_exact_mut(cells));
-    for (gates, (squashed, result)) in gates.chunks_exact(4 * cells).zip(rows) {
-        for ((result, gate), squashed) in result.iter_mut().zip(&gates[2 * cells..]).zip(squashed) {
-            *result = gate * squashed;
+
+    cell_tanh.copy_from_slice(next_state);
+    apply_activations(cell_tanh, &gains[gates.len()..]);
+    let rows = cell_tanh.chunks_exact(cells).zip(hidden.chunks_exact_mut(cells));
+    for (gates, (cell_tanh, hidden)) in gates.chunks_exact(4 * cells).zip(rows) {
+        for ((hidden, gate), cell_tanh) in hidden.iter_mut().zip(&gates[2 * cells..]).zip(cell_tanh)
+        {
+            *hidden = gate * cell_tanh;
         }
     }
 }
 
-/// Replaces the gates by their gradient before the activation, and takes `by_memory` one time back.
+/// Overwrites the gates with their pre-activation gradient, and propagates `state_gradient` back
+/// one step.
 #[inline(always)]
-fn cell_backward(
+fn lstm_cell_backward(
     cells: usize,
     gates: &mut [f32],
-    before: &[f32],
-    squashed: &[f32],
-    by_result: &[f32],
-    by_memory: &mut [f32],
+    previous_state: &[f32],
+    cell_tanh: &[f32],
+    hidden_gradient: &[f32],
+    state_gradient: &mut [f32],
 ) {
     for (row, gates) in gates.chunks_exact_mut(4 * cells).enumerate() {
-        let (known, whole) = ([before, squashed, by_result], cells / 8 * 8);
-        for at in (0..whole).step_by(8) {
-            gates_backward::<8>(&mut gates[at..], cells, known, by_memory, row * cells + at);
+        let saved_values = [previous_state, cell_tanh, hidden_gradient];
+        let vectorized_cells = cells / 8 * 8;
+        for position in (0..vectorized_cells).step_by(8) {
+            gates_backward::<8>(
+                &mut gates[position..],
+                cells,
+                saved_values,
+                state_gradient,
+                row * cells + position,
+            );
         }
-        for at in whole..cells {
-            gates_backward::<1>(&mut gates[at..], cells, known, by_memory, row * cells + at);
+        for position in vectorized_cells..cells {
+            gates_backward::<1>(
+                &mut gates[position..],
+                cells,
+                saved_values,
+                state_gradient,
+                row * cells + position,
+            );
         }
     }
 }
 
-/// For `N` cells from `first` on. They are copied, because the compiler would not vectorise a loop over so many slices.
+/// Runs the backward pass for `N` cells starting at `first`. Works on copies, because the compiler
+/// does not vectorize a loop over this many slices.
 #[inline(always)]
 fn gates_backward<const N: usize>(
     gates: &mut [f32],
     cells: usize,
-    [before, squashed, by_result]: [&[f32]; 3],
-    by_memory: &mut [f32],
+    [previous_state, cell_tanh, hidden_gradient]: [&[f32]; 3],
+    state_gradient: &mut [f32],
     first: usize,
 ) {
-    let (before, squashed) = (copied::<N>(before, first), copied::<N>(squashed, first));
-    let (by_result, mut memory) = (copied::<N>(by_result, first), copied::<N>(by_memory, first));
-    let (mut input, mut forget) = (copied::<N>(gates, 0), copied::<N>(gates, cells));
-    let (mut output, mut candidate) =
-        (copied::<N>(gates, 2 * cells), copied::<N>(gates, 3 * cells));
-    for at in 0..N {
-        let (i, f, o, g) = (input[at], forget[at], output[at], candidate[at]);
-        let total = flushed(memory[at] + by_result[at] * o * (1.0 - squashed[at] * squashed[at]));
-        input[at] = total * g * i * (1.0 - i);
-        forget[at] = total * before[at] * f * (1.0 - f);
-        output[at] = by_result[at] * squashed[at] * o * (1.0 - o);
-        candidate[at] = total * i * (1.0 - g * g);
-        memory[at] = total * f;
+    let previous_state = load_array::<N>(previous_state, first);
+    let cell_tanh = load_array::<N>(cell_tanh, first);
+    let hidden_gradient = load_array::<N>(hidden_gradient, first);
+    let mut carried_gradient = load_array::<N>(state_gradient, first);
+    let mut input = load_array::<N>(gates, 0);
+    let mut forget = load_array::<N>(gates, cells);
+    let mut output = load_array::<N>(gates, 2 * cells);
+    let mut candidate = load_array::<N>(gates, 3 * cells);
+
+    for position in 0..N {
+        let i = input[position];
+        let f = forget[position];
+        let o = output[position];
+        let g = candidate[position];
+        let total_gradient = flush_to_zero(
+            carried_gradient[position]
+                + hidden_gradient[position] * o * (1.0 - cell_tanh[position] * cell_tanh[position]),
+        );
+        input[position] = total_gradient * g * i * (1.0 - i);
+        forget[position] = total_gradient * previous_state[position] * f * (1.0 - f);
+        output[position] = hidden_gradient[position] * cell_tanh[position] * o * (1.0 - o);
+        candidate[position] = total_gradient * i * (1.0 - g * g);
+        carried_gradient[position] = total_gradient * f;
     }
+
     gates[..N].copy_from_slice(&input);
     gates[cells..][..N].copy_from_slice(&forget);
     gates[2 * cells..][..N].copy_from_slice(&output);
     gates[3 * cells..][..N].copy_from_slice(&candidate);
-    by_memory[first..][..N].copy_from_slice(&memory);
+    state_gradient[first..][..N].copy_from_slice(&carried_gradient);
 }
 
 #[inline(always)]
-fn copied<const N: usize>(values: &[f32], first: usize) -> [f32; N] {
+fn load_array<const N: usize>(values: &[f32], first: usize) -> [f32; N] {
     let mut copy = [0.0; N];
     copy.copy_from_slice(&values[first..][..N]);
     copy

@@ -11,35 +11,36 @@ mod update;
 
 use api_job::schema::AlgorithmSchema;
 use serde::{Deserialize, Serialize};
-use tables::{Answer, Refusal, Request, Sparse};
+use tables::{EncodedResponse, InferenceError, InferenceRequest, SparseRows};
 
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::learner::{Learner, Method, Model, Saved};
-use crate::supervised::Head;
+use crate::job::JobContext;
+use crate::learner::{Learner, LearningAlgorithm, Model, SavedModel};
+use crate::supervised::PredictionHead;
 
-/// `factorization-machines`.
+/// The `factorization-machines` algorithm.
 pub(crate) struct FactorizationMachines;
 
-impl Method for FactorizationMachines {
+impl LearningAlgorithm for FactorizationMachines {
     fn schema(&self) -> AlgorithmSchema {
         settings::schema()
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(training::Training::open(job)?))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(training::FactorizationLearner::open(job)?))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        let parameters: Parameters = saved.parameters()?;
-        parameters.head.check()?;
-        if parameters.head.outputs() > 1 {
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        let parameters: FactorizationConfig = saved.parameters()?;
+        parameters.head.validate()?;
+        if parameters.head.output_count() > 1 {
             return Err("model.json: a factorization machine has at most two classes"
                 .to_owned()
                 .into());
         }
+
         let features = parameters.head.preparation.features();
-        Ok(Box::new(Factorized {
+        Ok(Box::new(FactorizationModel {
             bias: saved.tensor("bias", &[1])?[0],
             linear: saved.tensor("linear", &[features])?,
             factors: saved.tensor("factors", &[features, parameters.num_factors])?,
@@ -49,50 +50,56 @@ impl Method for FactorizationMachines {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Parameters {
+struct FactorizationConfig {
     #[serde(flatten)]
-    head: Head,
+    head: PredictionHead,
     num_factors: usize,
 }
 
-struct Factorized {
-    parameters: Parameters,
+struct FactorizationModel {
+    parameters: FactorizationConfig,
     bias: f32,
     linear: Vec<f32>,
     factors: Vec<f32>,
 }
 
-impl Model for Factorized {
+impl Model for FactorizationModel {
     fn layout(&self) -> Option<serde_json::Value> {
         Some(self.parameters.head.layout())
     }
 
-    fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
-        let Parameters { head, num_factors } = &self.parameters;
-        let weights = |at: usize| (1.0, self.linear[at], &self.factors[at * num_factors..]);
-        head.answer(
+    fn handle_request(
+        &mut self,
+        request: &InferenceRequest<'_>,
+    ) -> Result<EncodedResponse, InferenceError> {
+        let FactorizationConfig { head, num_factors } = &self.parameters;
+        let weights =
+            |feature: usize| (1.0, self.linear[feature], &self.factors[feature * num_factors..]);
+        head.build_response(
             request,
-            scores(&head.preparation.sparse(request)?, self.bias, *num_factors, weights),
+            score_rows(&head.preparation.parse_sparse(request)?, self.bias, *num_factors, weights),
         )
     }
 }
 
-/// The scores of rows. `weights` gives a feature's scale, its linear weight, and a slice that begins with its factors.
-fn scores<'a>(
-    rows: &Sparse,
+/// Scores each row. `weights` returns a feature's scale, its linear weight, and a slice that starts
+/// with its factors.
+fn score_rows<'a>(
+    rows: &SparseRows,
     bias: f32,
     factors: usize,
     weights: impl Fn(usize) -> (f32, f32, &'a [f32]),
 ) -> Vec<f32> {
-    let (mut scores, mut total) = (vec![bias; rows.rows], vec![0.0; factors]);
-    ops::vectorized!(for (at, score) in scores.iter_mut().enumerate() {
-        let (keys, values) = rows.row(at);
-        total.fill(0.0);
+    let mut scores = vec![bias; rows.rows];
+    let mut factor_sum = vec![0.0; factors];
+    ops::vectorized!(for (row, score) in scores.iter_mut().enumerate() {
+        let (keys, values) = rows.row(row);
+        factor_sum.fill(0.0);
         for (&key, &value) in keys.iter().zip(values) {
-            // Each feature pairs with those before it.
-            let (scale, linear, own) = weights(key as usize);
-            *score += value * scale * (linear + ops::dot(&total, &own[..factors]));
-            ops::add_scaled(&mut total, value * scale, own);
+            // Pair each feature with the sum of those before it.
+            let (scale, linear, feature_factors) = weights(key as usize);
+            *score += value * scale * (linear + ops::dot(&factor_sum, &feature_factors[..factors]));
+            ops::add_scaled(&mut factor_sum, value * scale, feature_factors);
         }
     });
     scores

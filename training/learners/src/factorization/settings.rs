@@ -4,15 +4,15 @@ use api_job::schema::{AlgorithmSchema, Engine, choice, float, integer};
 use serde::Deserialize;
 
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::random::Random;
-use crate::supervised::{Data, Task, metrics};
+use crate::job::JobContext;
+use crate::random::SeededRng;
+use crate::supervised::{PredictionTask, SupervisedData, metric_schemas};
 
 pub(super) const CROSS_ENTROPY: &str = "binary_classification_cross_entropy";
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Settings {
-    pub predictor_type: Task,
+pub(super) struct FactorizationSettings {
+    pub predictor_type: PredictionTask,
     pub num_factors: usize,
     pub epochs: Option<u64>,
     pub mini_batch_size: u64,
@@ -21,12 +21,12 @@ pub(super) struct Settings {
     pub eps: f32,
 }
 
-/// The hyperparameters of the bias, of the linear weights or of the factors.
+/// The hyperparameters for one group of weights: the bias, the linear weights or the factors.
 #[derive(Debug, Deserialize)]
-pub(super) struct Group {
+pub(super) struct WeightGroupSettings {
     pub lr: Option<f32>,
     pub wd: Option<f32>,
-    init_method: Option<Initial>,
+    init_method: Option<InitMethod>,
     init_scale: Option<f64>,
     init_sigma: Option<f64>,
     init_value: Option<f64>,
@@ -34,81 +34,86 @@ pub(super) struct Group {
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Initial {
+enum InitMethod {
     Normal,
     Uniform,
     Constant,
 }
 
-impl Group {
+impl WeightGroupSettings {
     /// Reads the hyperparameters whose names begin with `prefix`.
-    pub fn of(job: &Job<'_>, prefix: &str) -> Result<Self, LearnError> {
-        let all: serde_json::Map<String, serde_json::Value> = job.settings()?;
-        let own = all
+    pub fn from_job(job: &JobContext<'_>, prefix: &str) -> Result<Self, LearnError> {
+        let all_settings: serde_json::Map<String, serde_json::Value> = job.settings()?;
+        let group_settings = all_settings
             .into_iter()
             .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.to_owned(), value)));
         let group: Self =
-            serde_json::from_value(own.collect()).map_err(|error| error.to_string())?;
-        let missing = match group.init_method {
-            Some(Initial::Uniform) if group.init_scale.is_none() => "init_scale",
-            Some(Initial::Constant) if group.init_value.is_none() => "init_value",
+            serde_json::from_value(group_settings.collect()).map_err(|error| error.to_string())?;
+
+        let missing_setting = match group.init_method {
+            Some(InitMethod::Uniform) if group.init_scale.is_none() => "init_scale",
+            Some(InitMethod::Constant) if group.init_value.is_none() => "init_value",
             _ => return Ok(group),
         };
         Err(format!(
-            "this `{prefix}init_method` needs the hyperparameter `{prefix}{missing}`: set it"
+            "this `{prefix}init_method` needs the hyperparameter `{prefix}{missing_setting}`: set it"
         )
         .into())
     }
 
-    /// A first value, unless the job leaves that to the algorithm.
-    pub fn initial(&self, random: &mut Random) -> Option<f32> {
-        let method = self.init_method.or(self.init_sigma.map(|_| Initial::Normal));
-        let method = method.or(self.init_scale.map(|_| Initial::Uniform));
-        Some(match method.unwrap_or(Initial::Constant) {
-            Initial::Normal => self.init_sigma.unwrap_or(0.01) * random.normal(),
-            Initial::Uniform => self.init_scale? * (2.0 * random.unit() - 1.0),
-            Initial::Constant => self.init_value?,
+    /// Draws an initial weight, or returns `None` if the job leaves initialization to the
+    /// algorithm.
+    pub fn sample_initial_value(&self, rng: &mut SeededRng) -> Option<f32> {
+        let method = self.init_method.or(self.init_sigma.map(|_| InitMethod::Normal));
+        let method = method.or(self.init_scale.map(|_| InitMethod::Uniform));
+        Some(match method.unwrap_or(InitMethod::Constant) {
+            InitMethod::Normal => self.init_sigma.unwrap_or(0.01) * rng.normal(),
+            InitMethod::Uniform => self.init_scale? * (2.0 * rng.uniform() - 1.0),
+            InitMethod::Constant => self.init_value?,
         } as f32)
     }
 }
 
 #[rustfmt::skip]
 pub(super) fn schema() -> AlgorithmSchema {
-    const SIZE: (f64, f64) = (0.0, 1e6);
+    const NON_NEGATIVE: (f64, f64) = (0.0, 1e6);
     let mut hyperparameters = vec![
         choice("predictor_type", &["binary_classifier", "regressor"], "What the label is.").required(),
         integer("num_factors", 16, (1, 4096), "The length of each feature's vector."),
         integer("epochs", 0, (1, 1_000_000), "Passes over `train`. `auto`: 60, down to 5 for a large table; a table with few batches gets more.").auto(),
         integer("mini_batch_size", 1000, (1, 1_000_000_000), "Most rows of an update."),
     ];
-    for (group, what, penalty, first) in [
+
+    for (group, group_description, penalty, default_init) in [
         ("bias", "the bias", "none", "the best constant prediction"),
         ("linear", "the linear weights", "it is learned from the data", "zeros"),
         ("factors", "the factors", "it is learned from the data, for each factor", "small normal values"),
     ] {
-        let name = |end: &str| format!("{group}_{end}");
+        let name = |suffix: &str| format!("{group}_{suffix}");
         hyperparameters.extend([
-            float(&name("lr"), 0.0, SIZE, true, &format!("The first learning rate of {what}. `auto`: it follows from the length of the rows.")).auto(),
-            float(&name("wd"), 0.0, SIZE, true, &format!("The L2 penalty on {what}, in each update that changes them. `auto`: {penalty}.")).auto(),
-            choice(&name("init_method"), &["normal", "uniform", "constant"], &format!("The first values of {what}. `auto`: the method whose parameter is set, or else {first}.")).auto(),
-            float(&name("init_sigma"), 0.0, SIZE, true, "The standard deviation of `normal`. `auto`: 0.01.").auto(),
-            float(&name("init_scale"), 0.0, SIZE, true, "The bound of `uniform`.").auto(),
+            float(&name("lr"), 0.0, NON_NEGATIVE, true, &format!("The first learning rate of {group_description}. `auto`: it follows from the length of the rows.")).auto(),
+            float(&name("wd"), 0.0, NON_NEGATIVE, true, &format!("The L2 penalty on {group_description}, in each update that changes them. `auto`: {penalty}.")).auto(),
+            choice(&name("init_method"), &["normal", "uniform", "constant"], &format!("The first values of {group_description}. `auto`: the method whose parameter is set, or else {default_init}.")).auto(),
+            float(&name("init_sigma"), 0.0, NON_NEGATIVE, true, "The standard deviation of `normal`. `auto`: 0.01.").auto(),
+            float(&name("init_scale"), 0.0, NON_NEGATIVE, true, "The bound of `uniform`.").auto(),
             float(&name("init_value"), 0.0, (-1e6, 1e6), false, "The value of `constant`.").auto(),
         ]);
     }
+
     hyperparameters.extend([
         float("rescale_grad", 0.0, (1e-12, 1e6), true, "What the summed gradient of a batch is multiplied by. `auto`: 1 / its rows.").auto(),
         float("clip_gradient", 0.0, (-1e9, 1e9), false, "The bound of each element of that gradient. `auto`, 0 or less: none.").auto(),
         float("eps", 1e-8, (1e-30, 1.0), true, "Added to the size of recent gradients, which divides an update."),
     ]);
     hyperparameters.extend(tables::hyperparameters());
+
     AlgorithmSchema {
         name: "factorization-machines".into(),
         description: "Regression and two classes with all pairs of sparse features, as for ratings and clicks.".into(),
         hyperparameters,
-        channels: Data::channels("Rows on which the model is measured after each epoch."),
-        metrics: metrics(&[Task::Regression, Task::Binary], (CROSS_ENTROPY, "Two classes: the mean logistic loss")),
-        request_types: tables::request_types(),
+        channels: SupervisedData::channel_schemas("Rows on which the model is measured after each epoch."),
+        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary], (CROSS_ENTROPY, "Two classes: the mean logistic loss")),
+        request_types: tables::request_content_types(),
         engine: Engine::Learner,
     }
 }

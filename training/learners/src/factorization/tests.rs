@@ -1,26 +1,33 @@
-use super::gradient::{BLOCK, LINEAR, Machine, SCALE, parts_mut, width};
-use crate::random::Random;
-use crate::supervised::{Task, Touched};
+use super::gradient::{
+    INPUT_SCALE, LINEAR_MEAN, ModelView, SIMD_WIDTH, record_width, split_record_mut,
+};
+use crate::random::SeededRng;
+use crate::supervised::{PredictionTask, SparseSums};
 
 #[test]
-fn gradients_and_curvatures_are_the_finite_differences_of_the_expected_loss() {
-    let (mut random, width) = (Random::new(1, "test", &[]), width(11));
-    for task in [Task::Regression, Task::Binary] {
+fn gradients_and_curvatures_match_finite_differences() {
+    let mut rng = SeededRng::new(1, "test", &[]);
+    let width = record_width(11);
+    for task in [PredictionTask::Regression, PredictionTask::Binary] {
         let mut records = vec![0.0; 3 * width];
-        for (means, variances, own) in records.chunks_mut(width).map(parts_mut) {
-            means.as_flattened_mut()[..11].fill_with(|| 0.3 * random.normal() as f32);
-            // The curvature of the logistic loss counts as a constant, which is exact only without variance.
-            if task == Task::Regression {
-                variances.as_flattened_mut()[..11].fill_with(|| 0.2 * random.unit() as f32);
+        for (means, variances, feature_scalars) in records.chunks_mut(width).map(split_record_mut) {
+            means.as_flattened_mut()[..11].fill_with(|| 0.3 * rng.normal() as f32);
+            // The logistic loss's curvature is treated as constant, which is exact only with zero
+            // variance.
+            if task == PredictionTask::Regression {
+                variances.as_flattened_mut()[..11].fill_with(|| 0.2 * rng.uniform() as f32);
             }
-            [own[LINEAR], own[SCALE]] = [random.normal() as f32, 0.5];
+            [feature_scalars[LINEAR_MEAN], feature_scalars[INPUT_SCALE]] =
+                [rng.normal() as f32, 0.5];
         }
-        let expected = |records: &[f32]| {
-            let (machine, mut sums) =
-                (Machine { task, bias: 0.2, records, width }, Touched::new(width));
-            let row = machine.add_row(
-                ((&[0, 1, 2], &[2.0, -1.0, 3.0]), 1.0),
-                &mut [[[0.0; BLOCK]; 3]; 2],
+
+        let loss_and_sums = |records: &[f32]| {
+            let model = ModelView { task, bias: 0.2, records, width };
+            let mut sums = SparseSums::new(width);
+            let row = model.accumulate_row(
+                (&[0, 1, 2], &[2.0, -1.0, 3.0]),
+                1.0,
+                &mut [[[0.0; SIMD_WIDTH]; 3]; 2],
                 &mut sums,
             );
             (
@@ -28,20 +35,23 @@ fn gradients_and_curvatures_are_the_finite_differences_of_the_expected_loss() {
                 sums.iter().flat_map(|it| it.1.to_vec()).collect::<Vec<_>>(),
             )
         };
-        // The slope of the loss for a variance is half the curvature.
-        let (means, variances) =
-            ((0..11).chain([32]).map(|at| (at, 1.0)), (16..27).chain([33]).map(|at| (at, 0.5)));
-        let checked: Vec<_> = means.chain(variances.filter(|_| task == Task::Regression)).collect();
-        for (feature, &(at, share)) in
-            (0..3).flat_map(|feature| checked.iter().map(move |it| (feature, it)))
+
+        // The loss's derivative with respect to a variance is half the curvature.
+        let means = (0..11).chain([32]).map(|index| (index, 1.0));
+        let variances = (16..27).chain([33]).map(|index| (index, 0.5));
+        let checked_indices: Vec<_> =
+            means.chain(variances.filter(|_| task == PredictionTask::Regression)).collect();
+
+        for (feature, &(index, factor)) in
+            (0..3).flat_map(|feature| checked_indices.iter().map(move |it| (feature, it)))
         {
-            let [low, high] = [-0.01, 0.01].map(|change| {
+            let [low, high] = [-0.01, 0.01].map(|delta| {
                 let mut records = records.clone();
-                records[feature * width + at] += change;
-                expected(&records).0
+                records[feature * width + index] += delta;
+                loss_and_sums(&records).0
             });
-            let found = share * expected(&records).1[feature * width + at];
-            assert!(((high - low) / 0.02 - found).abs() < 1e-3, "{task:?} {feature} {at}");
+            let analytic = factor * loss_and_sums(&records).1[feature * width + index];
+            assert!(((high - low) / 0.02 - analytic).abs() < 1e-3, "{task:?} {feature} {index}");
         }
     }
 }

@@ -1,172 +1,207 @@
-//! One update: it reads and changes only the features of its rows.
+//! The sparse update step, which reads and writes only the features that occur in the batch.
 
-use tables::Sparse;
+use tables::SparseRows;
 
 use super::gradient::{
-    BLOCK, FACTOR_SQUARES, LINEAR, LINEAR_SQUARES, LINEAR_VARIANCE, Machine, ROWS, UPDATES, parts,
-    parts_mut,
+    FACTOR_MEAN_SQUARE, LINEAR_MEAN, LINEAR_MEAN_SQUARE, LINEAR_VARIANCE, ModelView, ROW_COUNT,
+    SIMD_WIDTH, UPDATE_COUNT, split_record, split_record_mut,
 };
-use super::training::{BIAS, ERRORS, LENGTH, NOISE, Training};
-use crate::adam::flushed;
+use super::training::{BIAS, ERROR_SUM, FactorizationLearner, MEAN_ROW_LENGTH, NOISE_VARIANCE};
+use crate::adam::flush_to_zero;
 use crate::error::LearnError;
-use crate::lanes::Lanes;
-use crate::learner::Step;
-use crate::supervised::{Batch, Task, Touched};
+use crate::lanes::LaneExecutor;
+use crate::learner::StepOutcome;
+use crate::supervised::{MiniBatch, PredictionTask, SparseSums};
 
-/// The size of gradients is a mean over about this many updates of a feature.
-const MEMORY: f32 = 100.0;
+/// The mean squared gradient averages over about this many updates of a feature.
+const RMS_WINDOW: f32 = 100.0;
 
-/// RMSProp with one divisor for a group of weights, so that a feature's factors need no moments of their own.
-struct Rule {
-    rate: f32,
-    /// The job's own penalty. Without it, the prior is the penalty.
-    wd: Option<f32>,
+/// RMSProp with one shared divisor per group of weights, so that each factor needs no moment of its
+/// own.
+struct RmsPropUpdate {
+    learning_rate: f32,
+    /// An explicit L2 penalty. If `None`, the prior acts as the penalty.
+    weight_decay: Option<f32>,
     rescale: f32,
     clip: f32,
     eps: f32,
     /// The variance of the label's noise.
-    noise: f32,
+    noise_variance: f32,
 }
 
-impl Rule {
-    /// Updates a group's means and variances. `share` is the part of the feature's rows that this batch has.
+impl RmsPropUpdate {
+    /// Updates a group's means and variances. `row_fraction` is the fraction of the feature's rows
+    /// that are in this batch.
     #[inline(always)]
     fn apply(
         &self,
-        (means, variances, squares): (&mut [f32], &mut [f32], &mut f32),
+        (means, variances, mean_square): (&mut [f32], &mut [f32], &mut f32),
         [gradients, curvatures, precisions]: [&[f32]; 3],
-        [share, updates]: [f32; 2],
+        [row_fraction, updates]: [f32; 2],
         scratch: &mut [f32],
     ) {
-        let (prior, wd) = self.wd.map_or((share * self.noise * self.rescale, 0.0), |wd| (0.0, wd));
+        let (prior, weight_decay) = self
+            .weight_decay
+            .map_or((row_fraction * self.noise_variance * self.rescale, 0.0), |weight_decay| {
+                (0.0, weight_decay)
+            });
         let scratch = &mut scratch[..precisions.len()];
-        for (((all, gradient), precision), mean) in
+        for (((total_gradient, gradient), precision), mean) in
             scratch.iter_mut().zip(gradients).zip(precisions).zip(&*means)
         {
-            *all = (gradient * self.rescale).clamp(-self.clip, self.clip)
-                + (prior * precision + wd) * mean;
+            *total_gradient = (gradient * self.rescale).clamp(-self.clip, self.clip)
+                + (prior * precision + weight_decay) * mean;
         }
-        *squares += (ops::dot(scratch, scratch) / scratch.len() as f32 - *squares) / updates;
-        let rate = self.rate / (squares.sqrt() + self.eps);
+
+        *mean_square +=
+            (ops::dot(scratch, scratch) / scratch.len() as f32 - *mean_square) / updates;
+        let rate = self.learning_rate / (mean_square.sqrt() + self.eps);
         for (mean, gradient) in means.iter_mut().zip(&*scratch) {
-            let moved = *mean - rate * gradient;
+            let updated = *mean - rate * gradient;
             // The products of an unused factor would become subnormal numbers.
-            *mean = if moved.abs() < 1e-12 { 0.0 } else { moved };
+            *mean = if updated.abs() < 1e-12 { 0.0 } else { updated };
         }
-        *squares = flushed(*squares);
-        if self.wd.is_none() {
-            // A precision is the prior's plus the curvatures of all rows. This batch replaces its share.
-            let trust = 1.0 / self.noise;
+        *mean_square = flush_to_zero(*mean_square);
+
+        if self.weight_decay.is_none() {
+            // The posterior precision is the prior's plus the curvatures of all rows. This batch
+            // replaces its fraction of that.
+            let noise_precision = 1.0 / self.noise_variance;
             for ((variance, curvature), precision) in
                 variances.iter_mut().zip(curvatures).zip(precisions)
             {
-                *variance /=
-                    1.0 - share + *variance * (share * precision + trust * curvature.max(0.0));
+                *variance /= 1.0 - row_fraction
+                    + *variance * (row_fraction * precision + noise_precision * curvature.max(0.0));
             }
         }
     }
 }
 
-impl Training {
+impl FactorizationLearner {
     pub(super) fn update(
         &self,
         state: &[f32],
-        batch: &Batch,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let (width, factors, scalars) =
-            (self.width(), self.settings.num_factors, &state[self.scalars.clone()]);
+        batch: &MiniBatch,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let width = self.width();
+        let factors = self.settings.num_factors;
+        let scalars = &state[self.scalars.clone()];
         let records = &state[self.records.clone()];
-        let machine = Machine { task: self.data.task, bias: scalars[BIAS], records, width };
-        // The key after the last feature has the sums of the rows' outcomes.
-        let (last, [centre, spread]) = (self.data.train.features() as u32, self.label(state));
-        let lists = lanes.gather(|lane| {
-            let (mut sums, mut rows, mut total) =
-                (Touched::new(width), Sparse::default(), [0.0; 3]);
-            let mut scratch = vec![[[0.0; BLOCK]; 3]; factors.div_ceil(BLOCK)];
-            for piece in batch.pieces(lane, 128) {
-                self.data.train.sparse_into(&piece[..], &mut rows)?;
-                ops::vectorized!(for (at, label) in rows.labels.iter().enumerate() {
-                    let row = machine.add_row(
-                        (rows.row(at), (label - centre) / spread),
+        let model = ModelView { task: self.data.task, bias: scalars[BIAS], records, width };
+
+        // An extra key after the last feature carries the summed loss, bias gradient and variance.
+        let totals_key = self.data.train.features() as u32;
+        let [label_mean, label_std] = self.label_normalization(state);
+        let lane_sums = lanes.gather(|lane| {
+            let mut sums = SparseSums::new(width);
+            let mut rows = SparseRows::default();
+            let mut total = [0.0; 3];
+            let mut scratch = vec![[[0.0; SIMD_WIDTH]; 3]; factors.div_ceil(SIMD_WIDTH)];
+            for row_indices in batch.row_chunks(lane, 128) {
+                self.data.train.read_sparse_into(&row_indices[..], &mut rows)?;
+                ops::vectorized!(for (index, label) in rows.labels.iter().enumerate() {
+                    let row = model.accumulate_row(
+                        rows.row(index),
+                        (label - label_mean) / label_std,
                         &mut scratch,
                         &mut sums,
                     );
-                    total = [total[0] + row.loss, total[1] + row.slope, total[2] + row.variance];
+                    total = [
+                        total[0] + row.loss,
+                        total[1] + row.score_gradient,
+                        total[2] + row.variance,
+                    ];
                 });
             }
-            sums.at(last)[..3].copy_from_slice(&total);
+            sums.sums_mut(totals_key)[..3].copy_from_slice(&total);
             Ok(sums.into_list())
         })?;
-        let (mut sums, rows) = (Touched::merged(width, lists), batch.rows() as f32);
-        let [loss, slope, variance] = [0, 1, 2].map(|at| sums.at(last)[at]);
 
-        // Long rows move the score by the sum of many small changes.
-        let rate = 0.015 * libm::powf(2.0 / scalars[LENGTH].max(2.0), 0.75);
+        let mut sums = SparseSums::merge(width, lane_sums);
+        let rows = batch.rows() as f32;
+        let [loss, bias_gradient, variance] =
+            [0, 1, 2].map(|index| sums.sums_mut(totals_key)[index]);
+
+        // Use smaller rates for long rows, whose score moves by the sum of many small changes.
+        let rate = 0.015 * libm::powf(2.0 / scalars[MEAN_ROW_LENGTH].max(2.0), 0.75);
         let rates = [0.015, rate, rate * (16.0 / factors as f32).sqrt().sqrt()];
-        let [bias_rule, linear_rule, factor_rule] = [0, 1, 2].map(|at| Rule {
-            rate: self.groups[at].lr.unwrap_or(rates[at]) * batch.left,
-            wd: self.groups[at].wd.or((at == 0).then_some(0.0)),
+        let [bias_rule, linear_rule, factor_rule] = [0, 1, 2].map(|index| RmsPropUpdate {
+            learning_rate: self.weight_groups[index].lr.unwrap_or(rates[index])
+                * batch.remaining_fraction,
+            weight_decay: self.weight_groups[index].wd.or((index == 0).then_some(0.0)),
             rescale: self.settings.rescale_grad.unwrap_or(1.0 / rows),
             clip: self.settings.clip_gradient.filter(|clip| *clip > 0.0).unwrap_or(f32::MAX),
             eps: self.settings.eps,
-            noise: scalars[NOISE],
+            noise_variance: scalars[NOISE_VARIANCE],
         });
-        let updates = MEMORY.min(batch.updates as f32 + 1.0);
-        let step = Step::new(batch.rows(), batch.epoch, move |state| {
+
+        let updates = RMS_WINDOW.min(batch.completed_updates as f32 + 1.0);
+        let step = StepOutcome::new(batch.rows(), batch.epoch, move |state| {
             let ranges = [&self.records, &self.precisions, &self.scalars].map(Clone::clone);
             let [records, precisions, scalars] =
                 state.get_disjoint_mut(ranges).expect("parts are apart");
-            let (mut scratch, (precisions, linear_precision)) =
-                (vec![0.0; factors], precisions.split_at(factors));
-            ops::vectorized!(for (key, sums) in sums.iter().filter(|(key, _)| *key < last) {
-                let (means, variances, own) =
-                    parts_mut(&mut records[key as usize * width..][..width]);
-                let (gradients, curvatures, counts) = parts(sums);
-                // Its values are too small to be scaled, so it has no variances to update.
-                if own[ROWS] == 0.0 {
+            let mut scratch = vec![0.0; factors];
+            let (precisions, linear_precision) = precisions.split_at(factors);
+            ops::vectorized!(for (key, sums) in sums.iter().filter(|(key, _)| *key < totals_key) {
+                let (means, variances, feature_scalars) =
+                    split_record_mut(&mut records[key as usize * width..][..width]);
+                let (gradients, curvatures, scalar_sums) = split_record(sums);
+                // This feature's values were too small to scale, so it has no variances to update.
+                if feature_scalars[ROW_COUNT] == 0.0 {
                     continue;
                 }
-                own[UPDATES] = MEMORY.min(own[UPDATES] + 1.0);
-                let pace = [(counts[ROWS] / own[ROWS]).min(1.0), own[UPDATES]];
+                feature_scalars[UPDATE_COUNT] = RMS_WINDOW.min(feature_scalars[UPDATE_COUNT] + 1.0);
+                let fraction_and_updates = [
+                    (scalar_sums[ROW_COUNT] / feature_scalars[ROW_COUNT]).min(1.0),
+                    feature_scalars[UPDATE_COUNT],
+                ];
                 let group = (
                     means.as_flattened_mut(),
                     variances.as_flattened_mut(),
-                    &mut own[FACTOR_SQUARES],
+                    &mut feature_scalars[FACTOR_MEAN_SQUARE],
                 );
                 factor_rule.apply(
                     group,
                     [gradients.as_flattened(), curvatures.as_flattened(), precisions],
-                    pace,
+                    fraction_and_updates,
                     &mut scratch,
                 );
-                let (mut mean, mut variance) = ([own[LINEAR]], [own[LINEAR_VARIANCE]]);
-                let sums: [&[f32]; 3] =
-                    [&[counts[LINEAR]], &[counts[LINEAR_VARIANCE]], &[linear_precision[0]]];
+
+                let (mut mean, mut variance) =
+                    ([feature_scalars[LINEAR_MEAN]], [feature_scalars[LINEAR_VARIANCE]]);
+                let sums: [&[f32]; 3] = [
+                    &[scalar_sums[LINEAR_MEAN]],
+                    &[scalar_sums[LINEAR_VARIANCE]],
+                    &[linear_precision[0]],
+                ];
                 linear_rule.apply(
-                    (&mut mean, &mut variance, &mut own[LINEAR_SQUARES]),
+                    (&mut mean, &mut variance, &mut feature_scalars[LINEAR_MEAN_SQUARE]),
                     sums,
-                    pace,
+                    fraction_and_updates,
                     &mut scratch,
                 );
-                [own[LINEAR], own[LINEAR_VARIANCE]] = [mean[0], variance[0]];
+                [feature_scalars[LINEAR_MEAN], feature_scalars[LINEAR_VARIANCE]] =
+                    [mean[0], variance[0]];
             });
-            let (bias, squares) = scalars[BIAS..].split_at_mut(1);
+
+            let (bias, mean_square) = scalars[BIAS..].split_at_mut(1);
             bias_rule.apply(
-                (bias, &mut [], &mut squares[0]),
-                [&[slope], &[], &[0.0]],
+                (bias, &mut [], &mut mean_square[0]),
+                [&[bias_gradient], &[], &[0.0]],
                 [1.0, updates],
                 &mut scratch,
             );
-            scalars[ERRORS] += (2.0 * loss + variance) / rows;
-            scalars[ERRORS + 1] += 1.0;
+            scalars[ERROR_SUM] += (2.0 * loss + variance) / rows;
+            scalars[ERROR_SUM + 1] += 1.0;
         });
-        // For regression, the mean squared error in the label's units.
-        let unit = if self.data.task == Task::Binary {
+
+        // For regression, report the mean squared error in the label's units.
+        let loss_scale = if self.data.task == PredictionTask::Binary {
             1.0
         } else {
-            2.0 * f64::from(spread) * f64::from(spread)
+            2.0 * f64::from(label_std) * f64::from(label_std)
         };
-        Ok(Step { loss: Some(unit * f64::from(loss / rows)), ..step })
+        Ok(StepOutcome { loss: Some(loss_scale * f64::from(loss / rows)), ..step })
     }
 }

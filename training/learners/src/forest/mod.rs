@@ -1,20 +1,21 @@
-//! Random Cut Forest: anomaly scores of rows, of shingles of a series, and of a stream of requests.
+//! Random Cut Forest: anomaly scores for rows, for shingles (sliding windows) of a series, and for
+//! a stream of requests.
 
 mod model;
-mod registers;
 mod score;
+mod simd;
 #[cfg(test)]
 mod tests;
 mod train;
 mod tree;
 
 use api_job::schema::{
-    AlgorithmSchema, Direction, Engine, boolean, channel, ignored, integer, metric,
+    AlgorithmSchema, Engine, MetricDirection, boolean, channel, ignored, integer, metric,
 };
 
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::learner::{Learner, Method, Model, Saved};
+use crate::job::JobContext;
+use crate::learner::{Learner, LearningAlgorithm, Model, SavedModel};
 
 const METRICS: [(&str, &str); 6] = [
     (
@@ -30,9 +31,9 @@ const METRICS: [(&str, &str); 6] = [
 
 pub(crate) struct RandomCutForest;
 
-impl Method for RandomCutForest {
+impl LearningAlgorithm for RandomCutForest {
     fn schema(&self) -> AlgorithmSchema {
-        let own = [
+        let forest_hyperparameters = [
             integer("num_trees", 100, (1, 1000), "Number of trees. More give steadier scores."),
             integer("num_samples_per_tree", 256, (1, 2048), "Random rows that each tree gets."),
             integer(
@@ -55,10 +56,14 @@ impl Method for RandomCutForest {
             ignored("eval_metrics", "All metrics are computed."),
             ignored("mini_batch_size", "The trees are grown from samples, not from batches."),
         ];
+
         AlgorithmSchema {
             name: "randomcutforest".into(),
             description: "Scores how unusual rows, or stretches of a series, are.".into(),
-            hyperparameters: own.into_iter().chain(tables::hyperparameters()).collect(),
+            hyperparameters: forest_hyperparameters
+                .into_iter()
+                .chain(tables::hyperparameters())
+                .collect(),
             channels: vec![
                 channel("train", tables::CONTENT_TYPES, "Rows without labels."),
                 channel(
@@ -67,17 +72,19 @@ impl Method for RandomCutForest {
                     "Rows with the label 1 for an anomaly, or 0.",
                 ),
             ],
-            metrics: METRICS.map(|(name, text)| metric(name, Direction::Maximize, text)).into(),
-            request_types: tables::request_types(),
+            metrics: METRICS
+                .map(|(name, text)| metric(name, MetricDirection::Maximize, text))
+                .into(),
+            request_types: tables::request_content_types(),
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(train::Growing::open(job)?))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(train::ForestLearner::open(job)?))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        Ok(Box::new(model::Forest::load(saved)?))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        Ok(Box::new(model::ForestModel::load(saved)?))
     }
 }

@@ -1,4 +1,4 @@
-//! What K-Means, PCA and k-NN share: their tables, and arithmetic on rows as points.
+//! Table access and vector arithmetic shared by K-Means, PCA and k-NN.
 
 mod block;
 
@@ -7,157 +7,172 @@ use std::ops::Range;
 use api_job::data_report::ChannelReport;
 use api_job::schema::{ChannelSchema, channel};
 use ops::{add_scaled, dot, vectorized};
-use tables::{Table, Target};
+use tables::{Table, TargetKind};
 
-pub(crate) use self::block::{Block, Map, Origin};
+pub(crate) use self::block::{LinearMap, Origin, RowBlock};
 use crate::error::LearnError;
-use crate::job::Job;
+use crate::job::JobContext;
 use crate::plane::normalize;
-use crate::random::{Random, Shuffle};
+use crate::random::{RandomPermutation, SeededRng};
 
-/// Most numbers in centres, components or a projection: 256 MiB. Every lane has a copy.
-pub(crate) const MATRIX_MAX: usize = 1 << 26;
+/// Limits centres, components and projections to 256 MiB, because every lane (parallel share of a
+/// step) has a copy.
+pub(crate) const MAX_MATRIX_ELEMENTS: usize = 1 << 26;
 
-/// The channels `train` and `test`.
-pub(crate) fn channels(rows: &str) -> Vec<ChannelSchema> {
+/// Returns the schemas of the `train` and `test` channels.
+pub(crate) fn train_and_test_channels(train_description: &str) -> Vec<ChannelSchema> {
     vec![
-        channel("train", tables::CONTENT_TYPES, rows),
+        channel("train", tables::CONTENT_TYPES, train_description),
         channel("test", tables::CONTENT_TYPES, "Rows on which the model is measured."),
     ]
 }
 
-/// The tables of a job.
-pub(crate) struct Tables {
+/// A job's training table and optional test table.
+pub(crate) struct JobTables {
     pub train: Table,
     pub test: Option<Table>,
 }
 
-impl Tables {
-    pub fn open(job: &Job<'_>, target: Target) -> Result<Self, LearnError> {
-        let train = Table::open(&job.train()?, &job.settings()?, target)?;
-        let test = job.channel("test").map(|it| Table::open_like(&it, train.preparation()));
+impl JobTables {
+    pub fn open(job: &JobContext<'_>, target: TargetKind) -> Result<Self, LearnError> {
+        let train = Table::open(&job.train_channel()?, &job.settings()?, target)?;
+        let test = job.channel("test").map(|it| Table::open_held_out(&it, train.preprocessor()));
         Ok(Self { test: test.transpose()?, train })
     }
 
-    /// Each with the name of its channel.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, &Table)> {
+    /// Returns each table with its channel name.
+    pub fn by_channel(&self) -> impl Iterator<Item = (&'static str, &Table)> {
         [("train", &self.train)].into_iter().chain(self.test.iter().map(|test| ("test", test)))
     }
 
     pub fn reports(&self) -> Vec<ChannelReport> {
-        self.all().map(|(_, table)| table.report()).collect()
+        self.by_channel().map(|(_, table)| table.report()).collect()
     }
 
-    /// The table that pictures show, and its name.
-    pub fn shown(&self) -> (&'static str, &Table) {
+    /// Returns the test table if there is one, or else the training table, with its channel name.
+    pub fn table_to_plot(&self) -> (&'static str, &Table) {
         self.test.as_ref().map_or(("train", &self.train), |test| ("test", test))
     }
 }
 
-/// At most `most` random rows of a table, in ascending order.
-pub(crate) fn sample(table: &Table, most: usize, seed: u64) -> Vec<u64> {
-    if most as u64 >= table.rows() {
+/// Returns up to `max_rows` random row indices, in ascending order.
+pub(crate) fn sample_rows(table: &Table, max_rows: usize, seed: u64) -> Vec<u64> {
+    if max_rows as u64 >= table.rows() {
         return (0..table.rows()).collect();
     }
-    let mut rows = Shuffle::new(seed, u64::MAX, table.rows()).items(0..most as u64);
+
+    let mut rows = RandomPermutation::new(seed, u64::MAX, table.rows()).items(0..max_rows as u64);
     rows.sort_unstable();
     rows
 }
 
-/// Cuts a range into parts of at most `size`.
-pub(crate) fn pieces(all: Range<u64>, size: usize) -> impl Iterator<Item = Range<u64>> {
-    all.clone().step_by(size).map(move |start| start..all.end.min(start + size as u64))
+/// Splits `range` into chunks of at most `size`.
+pub(crate) fn split_range(range: Range<u64>, size: usize) -> impl Iterator<Item = Range<u64>> {
+    range.clone().step_by(size).map(move |start| start..range.end.min(start + size as u64))
 }
 
-/// Refuses a matrix of more than [`MATRIX_MAX`] numbers. `setting` determines its `count` of rows.
-pub(crate) fn check_size(setting: &str, count: usize, features: usize) -> Result<(), LearnError> {
-    let most = MATRIX_MAX / features.max(1);
-    if (1..=most).contains(&count) {
+/// Rejects a matrix with more than [`MAX_MATRIX_ELEMENTS`] elements. `setting` names the setting
+/// that determines its row `count`.
+pub(crate) fn check_matrix_size(
+    setting: &str,
+    count: usize,
+    features: usize,
+) -> Result<(), LearnError> {
+    let max_count = MAX_MATRIX_ELEMENTS / features.max(1);
+    if (1..=max_count).contains(&count) {
         return Ok(());
     }
-    Err(format!("{setting} is {count}, expected 1 to {most} for {features} features").into())
+    Err(format!("{setting} is {count}, expected 1 to {max_count} for {features} features").into())
 }
 
-/// The message for squares that f32 cannot hold.
-pub(crate) fn too_large() -> String {
+/// Returns the error message for values whose squares overflow f32.
+pub(crate) fn overflow_message() -> String {
     "the values are too large: their squares exceed 3e38; scale the features down".into()
 }
 
-/// The squared Euclidean distance, from the differences, so without cancellation.
+/// Returns the squared Euclidean distance. Computing it from differences avoids cancellation.
 #[inline(always)]
-pub(crate) fn distance(a: &[f32], b: &[f32]) -> f32 {
+pub(crate) fn squared_distance(a: &[f32], b: &[f32]) -> f32 {
     let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<32>(), b[..a.len()].as_chunks::<32>());
     let mut sum = 0.0;
     if !a.is_empty() {
         let mut sums = [0.0_f32; 32];
         for (a, b) in a.iter().zip(b) {
-            for at in 0..32 {
-                sums[at] += (a[at] - b[at]) * (a[at] - b[at]);
+            for index in 0..32 {
+                sums[index] += (a[index] - b[index]) * (a[index] - b[index]);
             }
         }
-        // Without this store, the compiler keeps the loop above scalar for the sake of the one below.
+        // Without this store, the compiler leaves the loop above scalar because of the reduction
+        // below.
         let sums = std::hint::black_box(sums);
-        for at in 0..8 {
-            sum += (sums[at] + sums[at + 8]) + (sums[at + 16] + sums[at + 24]);
+        for index in 0..8 {
+            sum += (sums[index] + sums[index + 8]) + (sums[index + 16] + sums[index + 24]);
         }
     }
+
     for (a, b) in a_rest.iter().zip(b_rest) {
         sum += (a - b) * (a - b);
     }
     sum
 }
 
-/// Bounds the rounding error of `|a|² + |b|² − 2 a·b` by a matrix product, as a share of `|a|² + |b|²`.
-pub(crate) fn rounding(width: usize) -> f32 {
-    // The product adds at most 384 terms before it begins a new sum.
+/// Bounds the rounding error of computing `|a|² + |b|² − 2 a·b` with a matrix product, relative to
+/// `|a|² + |b|²`.
+pub(crate) fn rounding_error_bound(width: usize) -> f32 {
+    // The product accumulates at most 384 terms before it starts a new partial sum.
     (width.min(384) + width / 384 + 16) as f32 * 2.0 * f32::EPSILON
 }
 
-/// The smallest value that is not NaN, or infinity.
+/// Returns the smallest non-NaN value, or infinity if there is none.
 #[inline(always)]
 pub(crate) fn minimum(values: &[f32]) -> f32 {
-    let smaller = |least: f32, value: f32| if value < least { value } else { least };
-    let ((chunks, rest), mut least) = (values.as_chunks::<8>(), [f32::INFINITY; 8]);
+    let smaller = |min: f32, value: f32| if value < min { value } else { min };
+    let (chunks, rest) = values.as_chunks::<8>();
+    let mut minima = [f32::INFINITY; 8];
     for chunk in chunks {
-        for at in 0..8 {
-            least[at] = smaller(least[at], chunk[at]);
+        for index in 0..8 {
+            minima[index] = smaller(minima[index], chunk[index]);
         }
     }
-    least.iter().chain(rest).copied().fold(f32::INFINITY, smaller)
+    minima.iter().chain(rest).copied().fold(f32::INFINITY, smaller)
 }
 
-/// The columns of rows of `width` values, one after another.
-pub(crate) fn transposed(rows: &[f32], width: usize) -> Vec<f32> {
-    let (count, mut columns) = (rows.len() / width, vec![0.0; rows.len()]);
+/// Transposes a row-major matrix with `width` columns.
+pub(crate) fn transpose(rows: &[f32], width: usize) -> Vec<f32> {
+    let count = rows.len() / width;
+    let mut columns = vec![0.0; rows.len()];
     for (band, rows) in rows.chunks(16 * width).enumerate() {
-        for (at, column) in columns.chunks_exact_mut(count).enumerate() {
+        for (index, column) in columns.chunks_exact_mut(count).enumerate() {
             let pairs = column[16 * band..].iter_mut().zip(rows.chunks_exact(width));
-            pairs.for_each(|(value, row)| *value = row[at]);
+            pairs.for_each(|(value, row)| *value = row[index]);
         }
     }
     columns
 }
 
-/// Makes the rows `which` orthonormal to each other and to all before them, by Gram–Schmidt. A row that depends on earlier
-/// ones is replaced by a random one. There must be no more rows than `width`.
-pub(crate) fn orthonormalize(rows: &mut [f32], width: usize, which: Range<usize>) {
-    for at in which {
-        let (earlier, rest) = rows.split_at_mut(at * width);
-        let (row, mut random) = (&mut rest[..width], Random::new(0, "basis", &[at as u64]));
-        let largest = row.iter().fold(f32::MIN_POSITIVE, |most, value| most.max(value.abs()));
-        row.iter_mut().for_each(|value| *value /= largest);
+/// Makes the rows in `row_range` orthonormal to each other and to all earlier rows, using
+/// Gram–Schmidt. A linearly dependent row is replaced by a random one. There must be at most
+/// `width` rows.
+pub(crate) fn orthonormalize(rows: &mut [f32], width: usize, row_range: Range<usize>) {
+    for index in row_range {
+        let (earlier_rows, rest) = rows.split_at_mut(index * width);
+        let row = &mut rest[..width];
+        let mut rng = SeededRng::new(0, "basis", &[index as u64]);
+        let max_magnitude = row.iter().fold(f32::MIN_POSITIVE, |max, value| max.max(value.abs()));
+        row.iter_mut().for_each(|value| *value /= max_magnitude);
+
         vectorized!(for round in 0..32 {
             normalize(row);
-            for other in earlier.chunks_exact(width) {
+            for other in earlier_rows.chunks_exact(width) {
                 add_scaled(row, -dot(row, other), other);
             }
-            let left = dot(row, row);
-            // If little was removed, rounding has left no part along the earlier rows.
-            if left > 0.25 {
+            let residual = dot(row, row);
+            // If little was projected out, rounding has left no component along the earlier rows.
+            if residual > 0.25 {
                 break;
-            } else if round % 2 == 1 || left < 1e-30 {
-                // What was left the first time was only rounding.
-                row.fill_with(|| random.unit() as f32 - 0.5);
+            } else if round % 2 == 1 || residual < 1e-30 {
+                // The residual was only rounding noise, so the row is linearly dependent.
+                row.fill_with(|| rng.uniform() as f32 - 0.5);
             }
         });
         normalize(row);
@@ -169,13 +184,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_become_orthonormal_also_if_they_depend_on_each_other() {
+    fn orthonormalize_handles_linearly_dependent_rows() {
         for seed in 0..200 {
-            let (mut random, width) = (Random::new(seed, "test", &[]), 1 + seed as usize % 9);
+            let mut rng = SeededRng::new(seed, "test", &[]);
+            let width = 1 + seed as usize % 9;
             let scale = [1.0, 1e30, 1e-30, 0.0][seed as usize % 4];
             let mut rows: Vec<f32> =
-                (0..width * width).map(|_| scale * random.below(2) as f32).collect();
+                (0..width * width).map(|_| scale * rng.below(2) as f32).collect();
             orthonormalize(&mut rows, width, 0..width);
+
             for (i, a) in rows.chunks(width).enumerate() {
                 for (j, b) in rows.chunks(width).enumerate() {
                     assert!((dot(a, b) - f32::from(i == j)).abs() < 1e-6, "{seed}: {rows:?}");

@@ -1,78 +1,96 @@
-//! Finds the nearest centre of rows.
+//! Finds each row's nearest K-Means centre.
 
 use ops::vectorized;
 
-use crate::geometry::{Block, Map, Origin, minimum, rounding, transposed};
+use crate::geometry::{LinearMap, Origin, RowBlock, minimum, rounding_error_bound, transpose};
 
-/// Points relative to the origin, in the forms that a search needs.
+/// The centres, relative to the data's origin (a point near its mean), with precomputed values for
+/// searching.
 pub(super) struct Centres {
     pub rows: Vec<f32>,
     features: usize,
     /// −2 times the centres, as columns.
     columns: Vec<f32>,
-    squares: Vec<f64>,
+    squared_norms: Vec<f64>,
 }
 
 impl Centres {
     pub fn new(rows: Vec<f32>, features: usize) -> Self {
-        let mut columns = transposed(&rows, features);
+        let mut columns = transpose(&rows, features);
         columns.iter_mut().for_each(|value| *value *= -2.0);
-        let square = |row: &[f32]| row.iter().map(|&it| f64::from(it) * f64::from(it)).sum();
-        Self { squares: rows.chunks(features).map(square).collect(), rows, features, columns }
+        let squared_norm = |row: &[f32]| row.iter().map(|&it| f64::from(it) * f64::from(it)).sum();
+        Self {
+            squared_norms: rows.chunks(features).map(squared_norm).collect(),
+            rows,
+            features,
+            columns,
+        }
     }
 
-    /// For the blocks of an origin.
-    pub fn search(&self, origin: &Origin) -> Search<'_> {
-        let bias: Vec<f32> = self.squares.iter().map(|&square| square as f32).collect();
-        let (map, error) = (Map::new(&self.columns, bias.len(), origin), rounding(self.features));
-        Search { centres: self, map, bias, error }
+    /// Prepares a search over row blocks that are centred on `origin`.
+    pub fn search(&self, origin: &Origin) -> CentreSearch<'_> {
+        let bias: Vec<f32> =
+            self.squared_norms.iter().map(|&squared_norm| squared_norm as f32).collect();
+        let map = LinearMap::new(&self.columns, bias.len(), origin);
+        let relative_error = rounding_error_bound(self.features);
+        CentreSearch { centres: self, map, bias, relative_error }
     }
 }
 
-/// A matrix product estimates all squared distances. Those that its rounding leaves in doubt are computed again.
-pub(super) struct Search<'a> {
+/// Estimates all squared distances with one matrix product, and recomputes exactly those that
+/// rounding leaves in doubt.
+pub(super) struct CentreSearch<'a> {
     centres: &'a Centres,
-    map: Map<'a>,
+    map: LinearMap<'a>,
     bias: Vec<f32>,
-    error: f32,
+    relative_error: f32,
 }
 
-impl Search<'_> {
+impl CentreSearch<'_> {
     #[inline(always)]
-    fn exact(&self, block: &Block, row: usize, centre: usize) -> f32 {
-        let Centres { rows, features, squares, .. } = self.centres;
-        block.distance(row, &rows[centre * features..][..*features], squares[centre])
+    fn exact_distance(&self, block: &RowBlock, row: usize, centre: usize) -> f32 {
+        let Centres { rows, features, squared_norms, .. } = self.centres;
+        block.squared_distance_to(
+            row,
+            &rows[centre * features..][..*features],
+            squared_norms[centre],
+        )
     }
 
-    /// For each row, the first of its nearest centres and the squared distance. This is not finite if values are too large.
-    pub fn nearest(&self, block: &Block) -> Vec<(usize, f32)> {
-        let (scores, mut found) = (self.map.of(block, &self.bias), Vec::new());
+    /// Returns each row's nearest centre (the first, on ties) and squared distance. The distance is
+    /// not finite on overflow.
+    pub fn nearest(&self, block: &RowBlock) -> Vec<(usize, f32)> {
+        let scores = self.map.apply(block, &self.bias);
+        let mut assignments = Vec::new();
         vectorized!(for (row, scores) in scores.chunks(self.bias.len()).enumerate() {
-            let least = minimum(scores);
-            let first = scores.iter().position(|&score| score == least).unwrap_or(0);
-            let mut best = (self.exact(block, row, first), first);
-            // The row and every centre that may be nearer are about this long, or shorter.
-            let limit = least + 4.0 * self.error * (self.bias[first] + 2.0 * best.0);
+            let min_score = minimum(scores);
+            let best_guess = scores.iter().position(|&score| score == min_score).unwrap_or(0);
+            let mut best = (self.exact_distance(block, row, best_guess), best_guess);
+
+            // The term in parentheses roughly bounds the squared norms of the row and of any nearer
+            // centre.
+            let limit =
+                min_score + 4.0 * self.relative_error * (self.bias[best_guess] + 2.0 * best.0);
             for (centre, &score) in scores.iter().enumerate() {
-                if score <= limit && centre != first {
-                    let other = (self.exact(block, row, centre), centre);
-                    best = if other < best { other } else { best };
+                if score <= limit && centre != best_guess {
+                    let candidate = (self.exact_distance(block, row, centre), centre);
+                    best = if candidate < best { candidate } else { best };
                 }
             }
-            found.push((best.1, if least.is_finite() { best.0 } else { f32::INFINITY }));
+            assignments.push((best.1, if min_score.is_finite() { best.0 } else { f32::INFINITY }));
         });
-        found
+        assignments
     }
 
-    /// For each row, its squared distances from all centres, within a few per cent.
-    pub fn distances(&self, block: &Block) -> Vec<f32> {
-        let mut scores = self.map.of(block, &self.bias);
+    /// Returns each row's squared distances to all centres, accurate to a few percent.
+    pub fn distances(&self, block: &RowBlock) -> Vec<f32> {
+        let mut scores = self.map.apply(block, &self.bias);
         vectorized!(for (row, scores) in scores.chunks_mut(self.bias.len()).enumerate() {
-            let square = block.square(row);
+            let squared_norm = block.squared_norm(row);
             for (centre, score) in scores.iter_mut().enumerate() {
-                *score += square;
-                if *score <= 16.0 * self.error * square {
-                    *score = self.exact(block, row, centre);
+                *score += squared_norm;
+                if *score <= 16.0 * self.relative_error * squared_norm {
+                    *score = self.exact_distance(block, row, centre);
                 }
             }
         });

@@ -1,4 +1,4 @@
-//! K-Means: `k` centres, such that rows lie close to their nearest one.
+//! K-Means clustering: finds `k` centres that minimize each row's distance to its nearest one.
 
 mod centres;
 mod model;
@@ -7,18 +7,18 @@ mod seeding;
 mod training;
 
 use api_job::schema::{
-    AlgorithmSchema, Direction, Engine, choice, float, ignored, integer, metric,
+    AlgorithmSchema, Engine, MetricDirection, choice, float, ignored, integer, metric,
 };
 use serde::Deserialize;
 
-use crate::geometry::channels;
-use crate::{Job, LearnError, Learner, Method, Model, Saved};
+use crate::geometry::train_and_test_channels;
+use crate::{JobContext, LearnError, Learner, LearningAlgorithm, Model, SavedModel};
 
-/// The algorithm `kmeans`.
+/// The `kmeans` algorithm.
 pub(crate) struct KMeans;
 
 #[derive(Deserialize)]
-struct Settings {
+struct KMeansSettings {
     k: usize,
     init_method: String,
     epochs: Option<u64>,
@@ -29,9 +29,9 @@ struct Settings {
     local_lloyd_num_trials: Option<u64>,
 }
 
-impl Method for KMeans {
+impl LearningAlgorithm for KMeans {
     fn schema(&self) -> AlgorithmSchema {
-        let own = [
+        let kmeans_hyperparameters = [
             integer("k", 2, (1, 1_000_000), "The number of clusters.").required(),
             choice(
                 "init_method",
@@ -51,14 +51,14 @@ impl Method for KMeans {
                 "half_life_time_size",
                 0,
                 (0, i64::from(i32::MAX)),
-                "A row's weight in its centre halves after so many further rows; 0: the half-life \
+                "A row's weight in its centre halves after this many more rows; 0: the half-life \
                  grows with the rows seen.",
             ),
             integer(
                 "local_lloyd_max_iter",
                 300,
                 (1, 100_000),
-                "Most iterations of Lloyd's algorithm on the sample.",
+                "Maximum iterations of Lloyd's algorithm on the sample.",
             ),
             float(
                 "local_lloyd_tol",
@@ -71,7 +71,7 @@ impl Method for KMeans {
                 "local_lloyd_num_trials",
                 1,
                 (1, 100),
-                "Starts on the sample, of which the best is kept; auto: 10 for small problems, \
+                "Restarts on the sample, of which the best is kept; auto: 10 for small problems, \
                  down to 1 for large ones.",
             )
             .auto(),
@@ -79,28 +79,34 @@ impl Method for KMeans {
             ignored("extra_center_factor", "Training keeps exactly `k` centres."),
             ignored("eval_metrics", "Both msd and ssd are always reported."),
         ];
+
         let metrics = ["train", "test"].into_iter().flat_map(|channel| {
-            [("msd", "mean"), ("ssd", "sum")].map(|(name, what)| {
-                let description = format!("The {what} of the squared distances to the centres.");
-                metric(&format!("{channel}:{name}"), Direction::Minimize, &description)
+            [("msd", "mean"), ("ssd", "sum")].map(|(name, aggregate)| {
+                let description =
+                    format!("The {aggregate} of the squared distances to the centres.");
+                metric(&format!("{channel}:{name}"), MetricDirection::Minimize, &description)
             })
         });
+
         AlgorithmSchema {
             name: "kmeans".into(),
             description: "Divides rows into clusters of similar ones.".into(),
-            hyperparameters: own.into_iter().chain(tables::hyperparameters()).collect(),
-            channels: channels("Rows without labels."),
+            hyperparameters: kmeans_hyperparameters
+                .into_iter()
+                .chain(tables::hyperparameters())
+                .collect(),
+            channels: train_and_test_channels("Rows without labels."),
             metrics: metrics.collect(),
-            request_types: tables::request_types(),
+            request_types: tables::request_content_types(),
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(training::Clustering::new(plan::Plan::new(job)?)))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(training::KMeansLearner::new(plan::KMeansPlan::new(job)?)))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        Ok(Box::new(model::Clusters::load(saved)?))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        Ok(Box::new(model::KMeansModel::load(saved)?))
     }
 }

@@ -1,74 +1,93 @@
-//! The first centres, by greedy k-means++ (Arthur and Vassilvitskii, 2007) on the sample.
+//! Chooses initial centres with greedy k-means++ (Arthur and Vassilvitskii, 2007) on the sample.
 //!
-//! Candidates are drawn in proportion to their squared distance from the centres so far, and the one that lowers the loss
-//! most becomes a centre. A round takes several centres from one matrix product.
+//! Candidates are drawn in proportion to their squared distance from the existing centres, and the
+//! one that lowers the loss most becomes a centre. Each round picks several centres from one matrix
+//! product.
 
-use ops::{sum_of_pairs, vectorized};
+use ops::{sum_pairs_by, vectorized};
 use rayon::prelude::*;
 
 use super::centres::Centres;
-use super::plan::{Plan, Rows};
-use crate::geometry::{too_large, transposed};
-use crate::{Lanes, LearnError, Random};
+use super::plan::{KMeansPlan, RowSelection};
+use crate::geometry::{overflow_message, transpose};
+use crate::{LaneExecutor, LearnError, SeededRng};
 
-/// The number of centres that the next round adds to `chosen` ones.
-fn picks(chosen: usize, k: usize) -> usize {
-    (1 + chosen / 6).min(32).min(k - chosen)
+/// Returns how many centres the next round adds.
+fn centres_per_round(chosen_count: usize, k: usize) -> usize {
+    (1 + chosen_count / 6).min(32).min(k - chosen_count)
 }
 
-/// The number of rounds for `k` centres.
-pub(super) fn rounds(k: usize) -> u64 {
-    let next = |&chosen: &usize| Some(chosen + picks(chosen, k)).filter(|&chosen| chosen < k);
+/// Returns the number of rounds needed to choose `k` centres.
+pub(super) fn round_count(k: usize) -> u64 {
+    let next = |&chosen_count: &usize| {
+        Some(chosen_count + centres_per_round(chosen_count, k))
+            .filter(|&chosen_count| chosen_count < k)
+    };
     std::iter::successors(Some(0), next).count() as u64
 }
 
-/// Returns further centres. `gaps` are the squared distances of the sample from its nearest centres, and are updated.
-pub(super) fn round(
-    plan: &Plan,
-    (trial, chosen): (u64, usize),
-    gaps: &mut [f32],
-    lanes: &mut Lanes<'_>,
+/// Chooses the next centres, and updates each sample row's squared distance to its nearest centre.
+pub(super) fn run_round(
+    plan: &KMeansPlan,
+    trial: u64,
+    chosen_count: usize,
+    nearest_distances: &mut [f32],
+    lanes: &mut LaneExecutor<'_>,
 ) -> Result<Vec<f32>, LearnError> {
-    let mut random = Random::new(plan.seed, "seeding", &[trial, chosen as u64]);
-    let picks = picks(chosen, plan.settings.k);
-    if chosen == 0 {
-        gaps.fill(f32::MAX);
+    let mut rng = SeededRng::new(plan.seed, "seeding", &[trial, chosen_count as u64]);
+    let new_centres = centres_per_round(chosen_count, plan.settings.k);
+    if chosen_count == 0 {
+        nearest_distances.fill(f32::MAX);
     }
+
     let mut total = 0.0;
-    let running = gaps.iter().map(|&gap| {
-        total += f64::from(gap);
+    let cumulative = nearest_distances.iter().map(|&nearest| {
+        total += f64::from(nearest);
         total
     });
-    let running: Vec<f64> = running.collect();
-    let draw = |_| {
-        let point = random.unit() * total;
-        running.partition_point(|&sum| sum <= point).min(gaps.len() - 1)
-    };
-    // The best first centre would be the same in every trial.
-    let drawn: Vec<usize> = (0..if chosen == 0 { 1 } else { 4 * picks + 4 }).map(draw).collect();
+    let cumulative: Vec<f64> = cumulative.collect();
 
-    let candidates = Centres::new(plan.points(Rows::Sample, &drawn)?, plan.features());
+    let draw = |_| {
+        let threshold = rng.uniform() * total;
+        cumulative.partition_point(|&sum| sum <= threshold).min(nearest_distances.len() - 1)
+    };
+    // Draw only one candidate for the first centre, since the best one would be the same in every
+    // trial.
+    let candidate_rows: Vec<usize> =
+        (0..if chosen_count == 0 { 1 } else { 4 * new_centres + 4 }).map(draw).collect();
+
+    let candidates =
+        Centres::new(plan.dense_points(RowSelection::Sample, &candidate_rows)?, plan.features());
     let search = candidates.search(&plan.origin);
     let distances = lanes.gather(|lane| {
         let mut distances = Vec::new();
-        plan.visit(Rows::Sample, lane, |block| distances.extend(search.distances(block)))?;
+        plan.for_each_block(RowSelection::Sample, lane, |block| {
+            distances.extend(search.distances(block))
+        })?;
         Ok(distances)
     })?;
-    let distances = transposed(&distances.concat(), drawn.len());
+    let distances = transpose(&distances.concat(), candidate_rows.len());
     if !distances.iter().all(|distance| distance.is_finite()) {
-        return Err(too_large().into());
+        return Err(overflow_message().into());
     }
 
-    let mut left: Vec<(&[f32], usize)> = distances.chunks(gaps.len()).zip(drawn).collect();
-    let mut taken = Vec::new();
+    let mut remaining_candidates: Vec<(&[f32], usize)> =
+        distances.chunks(nearest_distances.len()).zip(candidate_rows).collect();
+    let mut selected_rows = Vec::new();
     let smaller = |a: f32, b: f32| if b < a { b } else { a };
-    for _ in 0..picks {
-        let loss = |(own, _): &(&[f32], _)| vectorized!(sum_of_pairs(gaps, own, smaller));
-        let losses: Vec<f32> = left.par_iter().with_min_len(16).map(loss).collect();
-        let best = (0..left.len()).min_by(|&a, &b| losses[a].total_cmp(&losses[b]));
-        let (own, row) = left.remove(best.expect("more candidates than centres"));
-        gaps.iter_mut().zip(own).for_each(|(gap, &own)| *gap = smaller(*gap, own));
-        taken.push(row);
+    for _ in 0..new_centres {
+        let loss = |(candidate_distances, _): &(&[f32], _)| {
+            vectorized!(sum_pairs_by(nearest_distances, candidate_distances, smaller))
+        };
+        let losses: Vec<f32> = remaining_candidates.par_iter().with_min_len(16).map(loss).collect();
+        let best = (0..remaining_candidates.len()).min_by(|&a, &b| losses[a].total_cmp(&losses[b]));
+        let (candidate_distances, row) =
+            remaining_candidates.remove(best.expect("more candidates than centres"));
+        nearest_distances
+            .iter_mut()
+            .zip(candidate_distances)
+            .for_each(|(nearest, &distance)| *nearest = smaller(*nearest, distance));
+        selected_rows.push(row);
     }
-    plan.points(Rows::Sample, &taken)
+    plan.dense_points(RowSelection::Sample, &selected_rows)
 }

@@ -1,188 +1,213 @@
-//! The steps of K-Means.
+//! The K-Means training loop.
 //!
-//! Each trial seeds centres on a sample and runs Lloyd's algorithm on it. Mini-batches of all rows then move the centres of
-//! the best trial (Sculley, 2010): a centre is a mean of the rows it has won, in which recent ones weigh more.
+//! Each trial seeds centres on a sample and runs Lloyd's algorithm on it. Mini-batches from the
+//! whole table then refine the best trial's centres (Sculley, 2010). A centre is a weighted mean of
+//! its assigned rows, in which recent rows count more.
 
 use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
 use ops::vectorized;
 
-use super::centres::{Centres, Search};
-use super::plan::{Plan, Rows};
+use super::centres::{CentreSearch, Centres};
+use super::plan::{KMeansPlan, RowSelection};
 use super::{model, seeding};
-use crate::geometry::too_large;
-use crate::{Lanes, Layout, LearnError, Learner, Shuffle, Step, Trained};
+use crate::geometry::overflow_message;
+use crate::{
+    LaneExecutor, LearnError, Learner, RandomPermutation, StateLayout, StepOutcome, TrainedModel,
+};
 
-/// The weight of a mini-batch grows with this power of its number.
-const FORGETTING: f64 = 4.0;
+/// A mini-batch's weight grows with this power of its number.
+const RECENCY_EXPONENT: f64 = 4.0;
 
-// The places in `Clustering::progress`.
-/// Trials that have ended.
-const TRIAL: usize = 0;
-/// Centres that this trial has seeded.
-const CHOSEN: usize = 1;
-/// Iterations of this trial.
+// Indices into `KMeansLearner::progress`.
+const COMPLETED_TRIALS: usize = 0;
+/// Centres seeded so far in the current trial.
+const SEEDED_CENTRES: usize = 1;
+/// Lloyd iterations so far in the current trial.
 const ITERATION: usize = 2;
 /// The loss of the last iteration.
 const LOSS: usize = 3;
 /// The loss of the best trial.
 const BEST_LOSS: usize = 4;
-/// Steps that all trials took.
+/// Total steps taken by the completed trials.
 const TRIAL_STEPS: usize = 5;
 /// 1 after the last mini-batch.
 const IS_DONE: usize = 6;
 
-pub(super) struct Clustering {
-    plan: Plan,
-    layout: Layout,
-    /// Comes first in the state.
+pub(super) struct KMeansLearner {
+    plan: KMeansPlan,
+    layout: StateLayout,
+    /// The progress counters, which come first in the state.
     progress: Range<usize>,
     /// The centres relative to the origin, followed by `weights`.
     centres: Range<usize>,
-    /// The weight of the rows that each centre stands for.
+    /// The total weight of the rows assigned to each centre.
     weights: Range<usize>,
     /// `centres` and `weights` of the best trial, if there are several.
-    best: Range<usize>,
-    /// 1 for a centre that has won a row in this epoch.
-    has_won: Range<usize>,
-    /// See [`seeding::round`].
-    gaps: Range<usize>,
+    best_trial: Range<usize>,
+    /// 1 for each centre that has been assigned a row in this epoch.
+    has_rows: Range<usize>,
+    /// See [`seeding::run_round`].
+    nearest_distances: Range<usize>,
 }
 
-/// What the centres have won of some rows.
-struct Won {
-    /// The sum of the rows of each centre.
+/// The result of assigning rows to their nearest centres.
+struct Assignments {
+    /// The sum of the rows assigned to each centre.
     sums: Vec<f32>,
     counts: Vec<f32>,
     rows: u64,
     /// The mean squared distance.
     loss: f32,
-    /// New places for centres without rows.
-    moved: (Vec<usize>, Vec<f32>),
+    /// Centres that got no rows, and move to `relocation_targets`.
+    relocated_centres: Vec<usize>,
+    relocation_targets: Vec<f32>,
 }
 
-impl Clustering {
-    pub fn new(plan: Plan) -> Self {
-        let (k, features, mut layout) = (plan.settings.k, plan.features(), Layout::default());
+impl KMeansLearner {
+    pub fn new(plan: KMeansPlan) -> Self {
+        let k = plan.settings.k;
+        let features = plan.features();
+        let mut layout = StateLayout::default();
         Self {
             progress: layout.add("progress", &[IS_DONE + 1]),
             centres: layout.add("centres", &[k, features]),
             weights: layout.add("weights", &[k]),
-            best: layout.add("best", &[usize::from(plan.trials > 1) * k * (features + 1)]),
-            has_won: layout.add("has_won", &[k]),
-            gaps: layout.add("gaps", &[plan.sample_rows]),
+            best_trial: layout.add("best", &[usize::from(plan.trials > 1) * k * (features + 1)]),
+            has_rows: layout.add("has_won", &[k]),
+            nearest_distances: layout.add("gaps", &[plan.sample_rows]),
             layout,
             plan,
         }
     }
 
     fn random_centres(&self, trial: u64) -> Result<Vec<f32>, LearnError> {
-        let order = Shuffle::new(!self.plan.seed, trial, self.plan.sample_rows as u64);
-        let rows = (0..self.plan.settings.k as u64).map(|at| order.at(at) as usize);
-        self.plan.points(Rows::Sample, &rows.collect::<Vec<_>>())
+        let order = RandomPermutation::new(!self.plan.seed, trial, self.plan.sample_rows as u64);
+        let rows = (0..self.plan.settings.k as u64).map(|index| order.item_at(index) as usize);
+        self.plan.dense_points(RowSelection::Sample, &rows.collect::<Vec<_>>())
     }
 
-    fn seed(
+    fn seeding_step(
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let (plan, trial, chosen) = (&self.plan, state[TRIAL] as u64, state[CHOSEN] as usize);
-        let mut gaps = state[self.gaps.clone()].to_vec();
-        let new = match plan.settings.init_method.as_str() {
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let plan = &self.plan;
+        let trial = state[COMPLETED_TRIALS] as u64;
+        let seeded_count = state[SEEDED_CENTRES] as usize;
+        let mut nearest_distances = state[self.nearest_distances.clone()].to_vec();
+        let new_centres = match plan.settings.init_method.as_str() {
             "random" => self.random_centres(trial)?,
-            _ => seeding::round(plan, (trial, chosen), &mut gaps, lanes)?,
+            _ => seeding::run_round(plan, trial, seeded_count, &mut nearest_distances, lanes)?,
         };
-        Ok(Step::new(plan.sample_rows as u64, 0.0, move |state| {
-            state[self.centres.start + chosen * plan.features()..][..new.len()]
-                .copy_from_slice(&new);
-            state[self.gaps.clone()].copy_from_slice(&gaps);
-            state[CHOSEN] += (new.len() / plan.features()) as f32;
-            if plan.iterations == 0 && state[CHOSEN] as usize == plan.settings.k {
+
+        Ok(StepOutcome::new(plan.sample_rows as u64, 0.0, move |state| {
+            state[self.centres.start + seeded_count * plan.features()..][..new_centres.len()]
+                .copy_from_slice(&new_centres);
+            state[self.nearest_distances.clone()].copy_from_slice(&nearest_distances);
+            state[SEEDED_CENTRES] += (new_centres.len() / plan.features()) as f32;
+            if plan.max_iterations == 0 && state[SEEDED_CENTRES] as usize == plan.settings.k {
                 state[self.weights.clone()].fill(1.0);
-                self.end_trial(state, step);
+                self.finish_trial(state, step);
             }
         }))
     }
 
-    fn iterate(
+    fn lloyd_step(
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let won = self.assign(state, Rows::Sample, |_| true, lanes)?;
-        let gain = state[LOSS] - won.loss;
-        let is_still = state[ITERATION] > 0.0
-            && won.moved.0.is_empty()
-            && gain <= self.plan.settings.local_lloyd_tol * won.loss;
-        let (rows, loss) = (won.rows, Some(won.loss.into()));
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let assignments = self.assign(state, RowSelection::Sample, |_| true, lanes)?;
+        let improvement = state[LOSS] - assignments.loss;
+        let has_converged = state[ITERATION] > 0.0
+            && assignments.relocated_centres.is_empty()
+            && improvement <= self.plan.settings.local_lloyd_tol * assignments.loss;
+
+        let rows = assignments.rows;
+        let loss = Some(assignments.loss.into());
         let apply = move |state: &mut [f32]| {
-            self.update(state, &won, 0.0);
-            (state[ITERATION], state[LOSS]) = (state[ITERATION] + 1.0, won.loss);
-            if is_still || state[ITERATION] as u64 == self.plan.iterations {
-                self.end_trial(state, step);
+            self.update_centres(state, &assignments, 0.0);
+            (state[ITERATION], state[LOSS]) = (state[ITERATION] + 1.0, assignments.loss);
+            if has_converged || state[ITERATION] as u64 == self.plan.max_iterations {
+                self.finish_trial(state, step);
             }
         };
-        Ok(Step { loss, ..Step::new(rows, 0.0, apply) })
+        Ok(StepOutcome { loss, ..StepOutcome::new(rows, 0.0, apply) })
     }
 
-    fn end_trial(&self, state: &mut [f32], step: u64) {
-        if self.plan.trials > 1 && (state[TRIAL] == 0.0 || state[LOSS] < state[BEST_LOSS]) {
+    fn finish_trial(&self, state: &mut [f32], step: u64) {
+        if self.plan.trials > 1
+            && (state[COMPLETED_TRIALS] == 0.0 || state[LOSS] < state[BEST_LOSS])
+        {
             state[BEST_LOSS] = state[LOSS];
-            state.copy_within(self.centres.start..self.weights.end, self.best.start);
+            state.copy_within(self.centres.start..self.weights.end, self.best_trial.start);
         }
-        state.copy_within(self.best.clone(), self.centres.start);
-        state[self.has_won.clone()].fill(0.0);
-        (state[TRIAL], state[CHOSEN], state[ITERATION]) = (state[TRIAL] + 1.0, 0.0, 0.0);
+
+        state.copy_within(self.best_trial.clone(), self.centres.start);
+        state[self.has_rows.clone()].fill(0.0);
+        (state[COMPLETED_TRIALS], state[SEEDED_CENTRES], state[ITERATION]) =
+            (state[COMPLETED_TRIALS] + 1.0, 0.0, 0.0);
         state[TRIAL_STEPS] = (step + 1) as f32;
     }
 
-    fn batch(
+    fn minibatch_step(
         &self,
         state: &[f32],
         batch: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let Plan { batches, epochs, .. } = self.plan;
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let KMeansPlan { batches_per_epoch: batches, epochs, .. } = self.plan;
         let ends_epoch = (batch + 1).is_multiple_of(batches);
-        // The centre of a small cluster can miss many batches.
+        // A small cluster can be absent from many batches, so wait for the end of the epoch before
+        // moving its centre.
         let is_unused = |centre: usize| {
             state[self.weights.start + centre] == 0.0
-                || ends_epoch && state[self.has_won.start + centre] == 0.0
+                || ends_epoch && state[self.has_rows.start + centre] == 0.0
         };
-        let won = self.assign(state, Rows::Batch(batch), is_unused, lanes)?;
-        let kept = match self.plan.settings.half_life_time_size {
-            0 => (batch + 1) as f64 / ((batch + 1) as f64 + FORGETTING),
-            half_life => libm::exp2(-(won.rows as f64) / half_life as f64),
+        let assignments = self.assign(state, RowSelection::Batch(batch), is_unused, lanes)?;
+
+        let decay = match self.plan.settings.half_life_time_size {
+            0 => (batch + 1) as f64 / ((batch + 1) as f64 + RECENCY_EXPONENT),
+            half_life => libm::exp2(-(assignments.rows as f64) / half_life as f64),
         };
-        let (rows, loss) = (won.rows, Some(won.loss.into()));
+
+        let rows = assignments.rows;
+        let loss = Some(assignments.loss.into());
         let apply = move |state: &mut [f32]| {
-            self.update(state, &won, kept as f32);
+            self.update_centres(state, &assignments, decay as f32);
             if ends_epoch {
-                state[self.has_won.clone()].fill(0.0);
+                state[self.has_rows.clone()].fill(0.0);
             }
             state[IS_DONE] = f32::from(batch + 1 == epochs * batches);
         };
-        Ok(Step { loss, ..Step::new(rows, (batch + 1) as f64 / batches as f64, apply) })
+        Ok(StepOutcome {
+            loss,
+            ..StepOutcome::new(rows, (batch + 1) as f64 / batches as f64, apply)
+        })
     }
 
-    /// Gives each row to its nearest centre. A centre that wins none moves if it `is_unused`.
+    /// Assigns each row to its nearest centre. A centre without rows is relocated if `is_unused`
+    /// returns true for it.
     fn assign(
         &self,
         state: &[f32],
-        rows: Rows,
+        rows: RowSelection,
         is_unused: impl Fn(usize) -> bool,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Won, LearnError> {
-        let (k, features) = (self.plan.settings.k, self.plan.features());
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<Assignments, LearnError> {
+        let k = self.plan.settings.k;
+        let features = self.plan.features();
         let centres = Centres::new(state[self.centres.clone()].to_vec(), features);
         let search = centres.search(&self.plan.origin);
-        let mut sums = lanes.sum(k * features + k + 1, |lane, all: &mut [f32]| {
-            let ((sums, counts), mut loss) = (all.split_at_mut(k * features), 0.0);
-            self.plan.visit(rows, lane, |block| {
+
+        let mut sums = lanes.sum(k * features + k + 1, |lane, buffer: &mut [f32]| {
+            let (sums, counts) = buffer.split_at_mut(k * features);
+            let mut loss = 0.0;
+            self.plan.for_each_block(rows, lane, |block| {
                 let nearest = search.nearest(block);
                 vectorized!(for (row, &(centre, distance)) in nearest.iter().enumerate() {
                     block.add_row(row, &mut sums[centre * features..][..features]);
@@ -193,64 +218,91 @@ impl Clustering {
             counts[k] = loss as f32;
             Ok(())
         })?;
+
         let mut counts = sums.split_off(k * features);
-        let loss = counts.pop().filter(|loss| loss.is_finite()).ok_or_else(too_large)?;
+        let loss = counts.pop().filter(|loss| loss.is_finite()).ok_or_else(overflow_message)?;
         let count: f32 = counts.iter().sum();
-        let mut empty: Vec<usize> =
-            (0..k).filter(|&at| counts[at] == 0.0 && is_unused(at)).collect();
-        let mut places = Vec::new();
-        if !empty.is_empty() {
-            places = self.farthest(&search, rows, empty.len(), lanes)?;
-            empty.truncate(places.len() / features);
+
+        let mut empty_centres: Vec<usize> =
+            (0..k).filter(|&index| counts[index] == 0.0 && is_unused(index)).collect();
+        let mut new_positions = Vec::new();
+        if !empty_centres.is_empty() {
+            new_positions = self.farthest_rows(&search, rows, empty_centres.len(), lanes)?;
+            empty_centres.truncate(new_positions.len() / features);
         }
-        Ok(Won { sums, counts, rows: count as u64, loss: loss / count, moved: (empty, places) })
+        Ok(Assignments {
+            sums,
+            counts,
+            rows: count as u64,
+            loss: loss / count,
+            relocated_centres: empty_centres,
+            relocation_targets: new_positions,
+        })
     }
 
-    /// At most `most` different rows that are farthest from their centres.
-    fn farthest(
+    /// Returns up to `max_rows` distinct rows that are farthest from their centres.
+    fn farthest_rows(
         &self,
-        search: &Search<'_>,
-        rows: Rows,
-        most: usize,
-        lanes: &mut Lanes<'_>,
+        search: &CentreSearch<'_>,
+        rows: RowSelection,
+        max_rows: usize,
+        lanes: &mut LaneExecutor<'_>,
     ) -> Result<Vec<f32>, LearnError> {
-        let gaps = lanes.gather(|lane| {
-            let mut gaps = Vec::new();
-            let add = |block: &_| gaps.extend(search.nearest(block).iter().map(|it| it.1));
-            self.plan.visit(rows, lane, add).map(|()| gaps)
+        let nearest_distances = lanes.gather(|lane| {
+            let mut nearest_distances = Vec::new();
+            let add =
+                |block: &_| nearest_distances.extend(search.nearest(block).iter().map(|it| it.1));
+            self.plan.for_each_block(rows, lane, add).map(|()| nearest_distances)
         })?;
-        let gaps = gaps.concat();
-        let mut order: Vec<usize> = (0..gaps.len()).filter(|&at| gaps[at] > 0.0).collect();
-        order.sort_by(|&a, &b| gaps[b].total_cmp(&gaps[a]));
-        order.dedup_by_key(|at| gaps[*at]);
-        self.plan.points(rows, &order[..most.min(order.len())])
+        let nearest_distances = nearest_distances.concat();
+
+        let mut order: Vec<usize> =
+            (0..nearest_distances.len()).filter(|&index| nearest_distances[index] > 0.0).collect();
+        order.sort_by(|&a, &b| nearest_distances[b].total_cmp(&nearest_distances[a]));
+        order.dedup_by_key(|index| nearest_distances[*index]);
+        self.plan.dense_points(rows, &order[..max_rows.min(order.len())])
     }
 
-    /// Moves the centres. Earlier rows keep the share `kept` of their weight.
-    fn update(&self, state: &mut [f32], won: &Won, kept: f32) {
+    /// Moves the centres toward their assigned rows. The weight of earlier rows is multiplied by
+    /// `decay`.
+    fn update_centres(&self, state: &mut [f32], assignments: &Assignments, decay: f32) {
         let features = self.plan.features();
-        let place = |centre: usize| {
+        let centre_range = |centre: usize| {
             self.centres.start + centre * features..self.centres.start + (centre + 1) * features
         };
-        for (centre, (sum, &count)) in won.sums.chunks(features).zip(&won.counts).enumerate() {
-            let before = state[self.weights.start + centre];
-            // Only a centre that has never won a row has the weight 0.
-            let old = if kept > 0.0 { (before * kept).max(before.min(1e-20)) } else { 0.0 };
-            state[self.weights.start + centre] = old + count;
+
+        for (centre, (sum, &count)) in
+            assignments.sums.chunks(features).zip(&assignments.counts).enumerate()
+        {
+            let previous_weight = state[self.weights.start + centre];
+            // Prevent underflow, because a weight of 0 marks a centre that has never had a row.
+            let decayed_weight = if decay > 0.0 {
+                (previous_weight * decay).max(previous_weight.min(1e-20))
+            } else {
+                0.0
+            };
+            state[self.weights.start + centre] = decayed_weight + count;
             if count > 0.0 {
-                state[self.has_won.start + centre] = 1.0;
-                let pairs = state[place(centre)].iter_mut().zip(sum);
-                pairs.for_each(|(value, sum)| *value = (old * *value + sum) / (old + count));
+                state[self.has_rows.start + centre] = 1.0;
+                let pairs = state[centre_range(centre)].iter_mut().zip(sum);
+                pairs.for_each(|(value, sum)| {
+                    *value = (decayed_weight * *value + sum) / (decayed_weight + count)
+                });
             }
         }
-        for (&centre, row) in won.moved.0.iter().zip(won.moved.1.chunks(features)) {
-            state[place(centre)].copy_from_slice(row);
-            (state[self.weights.start + centre], state[self.has_won.start + centre]) = (1.0, 1.0);
+
+        for (&centre, row) in assignments
+            .relocated_centres
+            .iter()
+            .zip(assignments.relocation_targets.chunks(features))
+        {
+            state[centre_range(centre)].copy_from_slice(row);
+            (state[self.weights.start + centre], state[self.has_rows.start + centre]) = (1.0, 1.0);
         }
     }
 }
 
-impl Learner for Clustering {
+impl Learner for KMeansLearner {
     fn reports(&self) -> Vec<ChannelReport> {
         self.plan.tables.reports()
     }
@@ -259,47 +311,57 @@ impl Learner for Clustering {
         self.plan.tables.train.digest().into()
     }
 
-    fn layout(&self) -> &Layout {
+    fn layout(&self) -> &StateLayout {
         &self.layout
     }
 
-    /// So that a job that is stopped during the seeding has `k` centres, too.
-    fn begin(&self, state: &mut [f32]) -> Result<(), LearnError> {
+    /// Starts with random centres, so that a job stopped during seeding still has `k` of them.
+    fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
         state[self.centres.clone()].copy_from_slice(&self.random_centres(0)?);
         Ok(())
     }
 
-    fn steps(&self) -> u64 {
-        let Plan { trials, iterations, epochs, batches, .. } = self.plan;
-        trials * (seeding::rounds(self.plan.settings.k) + iterations) + epochs * batches
+    fn total_steps(&self) -> u64 {
+        let KMeansPlan {
+            trials,
+            max_iterations: iterations,
+            epochs,
+            batches_per_epoch: batches,
+            ..
+        } = self.plan;
+        trials * (seeding::round_count(self.plan.settings.k) + iterations) + epochs * batches
     }
 
     fn step(
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        if state[TRIAL] as u64 == self.plan.trials {
-            self.batch(state, step - state[TRIAL_STEPS] as u64, lanes)
-        } else if (state[CHOSEN] as usize) < self.plan.settings.k {
-            self.seed(state, step, lanes)
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        if state[COMPLETED_TRIALS] as u64 == self.plan.trials {
+            self.minibatch_step(state, step - state[TRIAL_STEPS] as u64, lanes)
+        } else if (state[SEEDED_CENTRES] as usize) < self.plan.settings.k {
+            self.seeding_step(state, step, lanes)
         } else {
-            self.iterate(state, step, lanes)
+            self.lloyd_step(state, step, lanes)
         }
     }
 
     fn is_done(&self, state: &[f32]) -> bool {
         let progress = &state[self.progress.clone()];
         progress[IS_DONE] > 0.0
-            || self.plan.epochs == 0 && progress[TRIAL] as u64 == self.plan.trials
+            || self.plan.epochs == 0 && progress[COMPLETED_TRIALS] as u64 == self.plan.trials
     }
 
-    fn finish(&self, state: &[f32], lanes: &mut Lanes<'_>) -> Result<Trained, LearnError> {
-        // A trial that was cut short is worse than the best that has ended.
-        let is_cut = (1..self.plan.trials).contains(&(state[TRIAL] as u64));
-        let start = if is_cut { self.best.start } else { self.centres.start };
+    fn finish(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError> {
+        // An interrupted trial is worse than the best completed one.
+        let is_interrupted = (1..self.plan.trials).contains(&(state[COMPLETED_TRIALS] as u64));
+        let start = if is_interrupted { self.best_trial.start } else { self.centres.start };
         let centres = &state[start..][..self.centres.len()];
-        model::conclude(centres, &self.plan.origin, &self.plan.tables, lanes)
+        model::build_trained_model(centres, &self.plan.origin, &self.plan.tables, lanes)
     }
 }

@@ -1,33 +1,34 @@
-//! k nearest neighbours: a row gets the label of the most similar rows in a sample.
+//! k-nearest neighbours: predicts a row's label from the most similar rows in a sample of the
+//! training data.
 
 mod index;
 mod model;
 mod sketch;
 mod training;
 
-use api_job::schema::{AlgorithmSchema, Direction, Engine, choice, ignored, integer, metric};
+use api_job::schema::{AlgorithmSchema, Engine, MetricDirection, choice, ignored, integer, metric};
 use serde::Deserialize;
 
-use crate::geometry::channels;
-use crate::{Job, LearnError, Learner, Method, Model, Saved};
+use crate::geometry::train_and_test_channels;
+use crate::{JobContext, LearnError, Learner, LearningAlgorithm, Model, SavedModel};
 
-/// The algorithm `knn`.
+/// The `knn` algorithm.
 pub(crate) struct Knn;
 
 #[derive(Deserialize)]
-struct Settings {
+struct KnnSettings {
     k: usize,
     predictor_type: String,
     sample_size: Option<usize>,
-    index_metric: model::Metric,
+    index_metric: model::IndexMetric,
     dimension_reduction_type: String,
     dimension_reduction_target: Option<usize>,
 }
 
-impl Method for Knn {
+impl LearningAlgorithm for Knn {
     fn schema(&self) -> AlgorithmSchema {
-        const EXACT: &str = "The search is always exact.";
-        let own = [
+        const EXACT_SEARCH_NOTE: &str = "The search is always exact.";
+        let knn_hyperparameters = [
             choice(
                 "predictor_type",
                 &["classifier", "regressor"],
@@ -60,34 +61,42 @@ impl Method for Knn {
                 "The length of shortened rows. A reduction needs it.",
             )
             .auto(),
-            ignored("index_type", EXACT),
-            ignored("faiss_index_ivf_nlists", EXACT),
-            ignored("faiss_index_pq_m", EXACT),
+            ignored("index_type", EXACT_SEARCH_NOTE),
+            ignored("faiss_index_ivf_nlists", EXACT_SEARCH_NOTE),
+            ignored("faiss_index_pq_m", EXACT_SEARCH_NOTE),
             ignored("mini_batch_size", "The sample does not depend on batches."),
         ];
-        const OWN: &str = "Without `test`: the same for up to 1,000 rows of the sample, each \
+
+        const LEAVE_ONE_OUT_NOTE: &str = "Without `test`: the same for up to 1,000 rows of the sample, each \
                            predicted from the others.";
         AlgorithmSchema {
             name: "knn".into(),
             description: "Predicts a class or a number from the most similar training rows.".into(),
-            hyperparameters: own.into_iter().chain(tables::hyperparameters()).collect(),
-            channels: channels("Rows with labels."),
+            hyperparameters: knn_hyperparameters
+                .into_iter()
+                .chain(tables::hyperparameters())
+                .collect(),
+            channels: train_and_test_channels("Rows with labels."),
             metrics: vec![
-                metric("test:accuracy", Direction::Maximize, "The share of right classes."),
-                metric("train:accuracy", Direction::Maximize, OWN),
-                metric("test:mse", Direction::Minimize, "The mean squared error of a regressor."),
-                metric("train:mse", Direction::Minimize, OWN),
+                metric("test:accuracy", MetricDirection::Maximize, "The share of right classes."),
+                metric("train:accuracy", MetricDirection::Maximize, LEAVE_ONE_OUT_NOTE),
+                metric(
+                    "test:mse",
+                    MetricDirection::Minimize,
+                    "The mean squared error of a regressor.",
+                ),
+                metric("train:mse", MetricDirection::Minimize, LEAVE_ONE_OUT_NOTE),
             ],
-            request_types: tables::request_types(),
+            request_types: tables::request_content_types(),
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(training::Sampling::new(job)?))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(training::KnnLearner::new(job)?))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        Ok(Box::new(model::Neighbours::load(saved)?))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        Ok(Box::new(model::KnnModel::load(saved)?))
     }
 }

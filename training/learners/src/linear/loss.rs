@@ -1,14 +1,15 @@
-//! The losses and their slopes, for the scores of all candidates at once.
+//! Loss functions and their gradients, computed for all candidates (hyperparameter variants) at
+//! once.
 
 use serde::Deserialize;
 
 use super::candidates::Candidate;
-use super::settings::Settings;
-use crate::adam::flushed;
-use crate::supervised::{Task, logistic};
+use super::settings::LinearSettings;
+use crate::adam::flush_to_zero;
+use crate::supervised::{PredictionTask, logistic_loss};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub(super) enum Loss {
+pub(super) enum LossFunction {
     #[serde(rename = "logistic")]
     Logistic,
     #[serde(rename = "hinge_loss")]
@@ -29,54 +30,61 @@ pub(super) enum Loss {
     InsensitiveAbsolute,
 }
 
-impl Loss {
-    /// The loss of a job, which must fit its task.
-    pub fn of(settings: &Settings) -> Result<Self, String> {
+impl LossFunction {
+    /// Returns the job's loss function. Fails if it does not suit the task.
+    pub fn from_settings(settings: &LinearSettings) -> Result<Self, String> {
         let expected = match (settings.predictor_type, settings.loss) {
-            (Task::Binary, None | Some(Self::Logistic)) => return Ok(Self::Logistic),
-            (Task::Binary, Some(Self::Hinge)) => return Ok(Self::Hinge),
-            (Task::Binary, _) => "`logistic` or `hinge_loss` for a `binary_classifier`",
-            (Task::Multiclass, None | Some(Self::Softmax)) => return Ok(Self::Softmax),
-            (Task::Multiclass, _) => "`softmax_loss` for a `multiclass_classifier`",
-            (Task::Regression, Some(Self::Logistic | Self::Hinge | Self::Softmax)) => {
+            (PredictionTask::Binary, None | Some(Self::Logistic)) => return Ok(Self::Logistic),
+            (PredictionTask::Binary, Some(Self::Hinge)) => return Ok(Self::Hinge),
+            (PredictionTask::Binary, _) => "`logistic` or `hinge_loss` for a `binary_classifier`",
+            (PredictionTask::Multiclass, None | Some(Self::Softmax)) => return Ok(Self::Softmax),
+            (PredictionTask::Multiclass, _) => "`softmax_loss` for a `multiclass_classifier`",
+            (PredictionTask::Regression, Some(Self::Logistic | Self::Hinge | Self::Softmax)) => {
                 "a loss of regression, such as `squared_loss`, for a `regressor`"
             }
-            (Task::Regression, loss) => return Ok(loss.unwrap_or(Self::Squared)),
+            (PredictionTask::Regression, loss) => return Ok(loss.unwrap_or(Self::Squared)),
         };
         Err(format!("hyperparameter `loss` does not fit `predictor_type`: expected {expected}"))
     }
 }
 
-/// A loss with its constants.
+/// A loss function with its parameter and class weights.
 #[derive(Clone, Debug)]
 pub(super) struct Objective {
-    pub loss: Loss,
+    pub loss: LossFunction,
     /// The margin, the quantile, the delta or the insensitivity.
-    pub constant: f32,
-    pub candidates: usize,
-    /// For each class, its weight for each candidate. The mean weight of the training rows is 1. Empty for regression.
-    pub weights: Vec<f32>,
+    pub loss_parameter: f32,
+    pub candidate_count: usize,
+    /// A `[classes, candidates]` matrix, normalized to a mean weight of 1 over the training rows.
+    /// Empty for regression.
+    pub class_weights: Vec<f32>,
 }
 
 impl Objective {
     pub fn new(
-        loss: Loss,
-        settings: &Settings,
+        loss: LossFunction,
+        settings: &LinearSettings,
         class_rows: &[u64],
         candidates: &[Candidate],
     ) -> Self {
-        let constant = match loss {
-            Loss::Hinge => settings.margin,
-            Loss::Quantile => settings.quantile,
-            Loss::Huber => settings.huber_delta,
-            Loss::InsensitiveSquared | Loss::InsensitiveAbsolute => settings.loss_insensitivity,
-            Loss::Logistic | Loss::Softmax | Loss::Squared | Loss::Absolute => 0.0,
+        let loss_parameter = match loss {
+            LossFunction::Hinge => settings.margin,
+            LossFunction::Quantile => settings.quantile,
+            LossFunction::Huber => settings.huber_delta,
+            LossFunction::InsensitiveSquared | LossFunction::InsensitiveAbsolute => {
+                settings.loss_insensitivity
+            }
+            LossFunction::Logistic
+            | LossFunction::Softmax
+            | LossFunction::Squared
+            | LossFunction::Absolute => 0.0,
         };
+
         let rows = class_rows.iter().sum::<u64>() as f64;
-        let mut weights = vec![0.0; class_rows.len() * candidates.len()];
-        for (at, candidate) in candidates.iter().enumerate() {
+        let mut class_weights = vec![0.0; class_rows.len() * candidates.len()];
+        for (index, candidate) in candidates.iter().enumerate() {
             let weight = |class: usize| match loss {
-                Loss::Softmax if settings.balance_multiclass_weights => {
+                LossFunction::Softmax if settings.balance_multiclass_weights => {
                     1.0 / class_rows[class].max(1) as f64
                 }
                 _ if class == 1 => f64::from(candidate.positive_example_weight_mult),
@@ -85,46 +93,53 @@ impl Objective {
             let total: f64 =
                 class_rows.iter().enumerate().map(|(class, &n)| weight(class) * n as f64).sum();
             for class in 0..class_rows.len() {
-                weights[class * candidates.len() + at] = (weight(class) * rows / total) as f32;
+                class_weights[class * candidates.len() + index] =
+                    (weight(class) * rows / total) as f32;
             }
         }
-        Self { loss, constant, candidates: candidates.len(), weights }
+
+        Self { loss, loss_parameter, candidate_count: candidates.len(), class_weights }
     }
 
-    /// Replaces the scores of some rows by the slopes of the loss, and adds to the sum of each candidate's losses.
-    pub fn slopes(&self, scores: &mut [f32], labels: &[f32], sums: &mut [f32]) {
-        if self.loss == Loss::Softmax {
-            return ops::vectorized!(self.softmax(scores, labels, sums));
+    /// Overwrites `scores` with the loss gradients, and adds each candidate's loss to `loss_sums`.
+    pub fn compute_gradients(&self, scores: &mut [f32], labels: &[f32], loss_sums: &mut [f32]) {
+        if self.loss == LossFunction::Softmax {
+            return ops::vectorized!(self.apply_softmax_loss(scores, labels, loss_sums));
         }
-        // One long loop over rows and candidates fills the vector registers, however few the candidates are.
+
+        // A single flat loop over rows and candidates fills the vector registers, even with few
+        // candidates.
         let mut losses = vec![0.0; scores.len()];
         losses
-            .chunks_exact_mut(self.candidates)
+            .chunks_exact_mut(self.candidate_count)
             .zip(labels)
             .for_each(|(row, &label)| row.fill(label));
-        ops::vectorized!(self.elementwise(scores, &mut losses));
-        let rows =
-            scores.chunks_exact_mut(self.candidates).zip(losses.chunks_exact(self.candidates));
-        let ones = vec![1.0; self.candidates];
-        for ((slopes, losses), &label) in rows.zip(labels) {
-            let weights = if self.weights.is_empty() { &ones } else { self.weights_of(label) };
-            for (((slope, loss), sum), weight) in
-                slopes.iter_mut().zip(losses).zip(&mut *sums).zip(weights)
+        ops::vectorized!(self.apply_elementwise_loss(scores, &mut losses));
+
+        let rows = scores
+            .chunks_exact_mut(self.candidate_count)
+            .zip(losses.chunks_exact(self.candidate_count));
+        let ones = vec![1.0; self.candidate_count];
+        for ((gradients, losses), &label) in rows.zip(labels) {
+            let class_weights =
+                if self.class_weights.is_empty() { &ones } else { self.weights_for_label(label) };
+            for (((gradient, loss), sum), weight) in
+                gradients.iter_mut().zip(losses).zip(&mut *loss_sums).zip(class_weights)
             {
-                *slope *= weight;
+                *gradient *= weight;
                 *sum += weight * loss;
             }
         }
     }
 
     #[inline(always)]
-    fn weights_of(&self, label: f32) -> &[f32] {
-        &self.weights[label as usize * self.candidates..][..self.candidates]
+    fn weights_for_label(&self, label: f32) -> &[f32] {
+        &self.class_weights[label as usize * self.candidate_count..][..self.candidate_count]
     }
 
-    /// Replaces scores by slopes, and labels by losses. A score that is NaN has that loss.
+    /// Overwrites `scores` with gradients and `labels` with losses. A NaN score gives a NaN loss.
     #[inline(always)]
-    fn elementwise(&self, scores: &mut [f32], labels: &mut [f32]) {
+    fn apply_elementwise_loss(&self, scores: &mut [f32], labels: &mut [f32]) {
         macro_rules! each {
             (|$score:ident, $label:ident| $pair:expr) => {
                 for (score, label) in scores.iter_mut().zip(labels) {
@@ -133,60 +148,69 @@ impl Objective {
                 }
             };
         }
-        let constant = self.constant;
-        // What is left of an error outside an interval around 0.
-        let beyond = |error: f32, bound: f32| error - error.max(-bound).min(bound);
+
+        let loss_parameter = self.loss_parameter;
+        // Returns the part of `error` that lies outside `[-bound, bound]`.
+        let soft_threshold = |error: f32, bound: f32| error - error.max(-bound).min(bound);
         let sign = |value: f32| if value == 0.0 { 0.0 } else { 1.0_f32.copysign(value) };
+
         match self.loss {
-            Loss::Logistic | Loss::Softmax => each!(|score, label| logistic(score, label)),
-            Loss::Hinge => each!(|score, label| {
-                let side = 2.0 * label - 1.0;
-                let short = constant - side * score;
-                if short < 0.0 { (0.0, 0.0) } else { (short, -side) }
+            LossFunction::Logistic | LossFunction::Softmax => {
+                each!(|score, label| logistic_loss(score, label))
+            }
+            LossFunction::Hinge => each!(|score, label| {
+                let label_sign = 2.0 * label - 1.0;
+                let margin_violation = loss_parameter - label_sign * score;
+                if margin_violation < 0.0 { (0.0, 0.0) } else { (margin_violation, -label_sign) }
             }),
-            Loss::Squared | Loss::InsensitiveSquared => each!(|score, label| {
-                let error = beyond(score - label, constant);
+            LossFunction::Squared | LossFunction::InsensitiveSquared => each!(|score, label| {
+                let error = soft_threshold(score - label, loss_parameter);
                 (error * error, 2.0 * error)
             }),
-            Loss::Absolute | Loss::InsensitiveAbsolute => each!(|score, label| {
-                let error = beyond(score - label, constant);
+            LossFunction::Absolute | LossFunction::InsensitiveAbsolute => each!(|score, label| {
+                let error = soft_threshold(score - label, loss_parameter);
                 (error.abs(), sign(error))
             }),
-            Loss::Huber => each!(|score, label| {
-                let slope = (score - label).max(-constant).min(constant);
-                (slope * (score - label - 0.5 * slope), slope)
+            LossFunction::Huber => each!(|score, label| {
+                let gradient = (score - label).max(-loss_parameter).min(loss_parameter);
+                (gradient * (score - label - 0.5 * gradient), gradient)
             }),
-            Loss::Quantile => each!(|score, label| {
-                let slope = if score > label { 1.0 - constant } else { -constant };
-                (slope * (score - label), slope)
+            LossFunction::Quantile => each!(|score, label| {
+                let gradient = if score > label { 1.0 - loss_parameter } else { -loss_parameter };
+                (gradient * (score - label), gradient)
             }),
         }
     }
 
     #[inline(always)]
-    fn softmax(&self, scores: &mut [f32], labels: &[f32], sums: &mut [f32]) {
-        let classes = self.weights.len() / self.candidates;
-        for (row, &label) in scores.chunks_exact_mut(self.weights.len()).zip(labels) {
-            let weights = self.weights_of(label);
+    fn apply_softmax_loss(&self, scores: &mut [f32], labels: &[f32], loss_sums: &mut [f32]) {
+        let classes = self.class_weights.len() / self.candidate_count;
+        for (row, &label) in scores.chunks_exact_mut(self.class_weights.len()).zip(labels) {
+            let class_weights = self.weights_for_label(label);
             for ((scores, sum), weight) in
-                row.chunks_exact_mut(classes).zip(&mut *sums).zip(weights)
+                row.chunks_exact_mut(classes).zip(&mut *loss_sums).zip(class_weights)
             {
-                let most =
-                    scores.iter().fold(f32::MIN, |most, &it| if it > most { it } else { most });
-                scores.iter_mut().for_each(|score| *score -= most);
+                let max_score = scores
+                    .iter()
+                    .fold(f32::MIN, |max_score, &it| if it > max_score { it } else { max_score });
+                scores.iter_mut().for_each(|score| *score -= max_score);
                 *sum -= weight * scores[label as usize];
             }
-            // Tiny slopes would become subnormal numbers in the product.
+
+            // Clamp the scores, because tiny gradients would become subnormal in the matrix
+            // product.
             row.iter_mut()
                 .for_each(|score| *score = ops::exp(if *score < -40.0 { -40.0 } else { *score }));
-            for ((powers, sum), weight) in
-                row.chunks_exact_mut(classes).zip(&mut *sums).zip(weights)
+            for ((exponentials, sum), weight) in
+                row.chunks_exact_mut(classes).zip(&mut *loss_sums).zip(class_weights)
             {
-                let total: f32 = powers.iter().sum();
+                let total: f32 = exponentials.iter().sum();
                 *sum += weight * libm::logf(total);
                 let factor = weight / total;
-                powers.iter_mut().for_each(|power| *power = flushed(*power * factor));
-                powers[label as usize] -= weight;
+                exponentials
+                    .iter_mut()
+                    .for_each(|exponential| *exponential = flush_to_zero(*exponential * factor));
+                exponentials[label as usize] -= weight;
             }
         }
     }

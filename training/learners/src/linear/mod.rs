@@ -3,9 +3,9 @@
 //! Several candidates with different hyperparameters are columns of one matrix, so each batch is read once for all.
 
 mod candidates;
-mod choice;
 mod loss;
 mod scorer;
+mod selection;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -13,54 +13,65 @@ mod training;
 mod update;
 
 use api_job::schema::AlgorithmSchema;
-use tables::{Answer, Refusal, Request};
+use tables::{EncodedResponse, InferenceError, InferenceRequest};
 
-use self::scorer::Scorer;
+use self::scorer::LinearScorer;
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::learner::{Learner, Method, Model, Saved};
-use crate::supervised::Head;
+use crate::job::JobContext;
+use crate::learner::{Learner, LearningAlgorithm, Model, SavedModel};
+use crate::supervised::PredictionHead;
 
-/// `linear-learner`.
+/// The `linear-learner` algorithm.
 pub(crate) struct LinearLearner;
 
-impl Method for LinearLearner {
+impl LearningAlgorithm for LinearLearner {
     fn schema(&self) -> AlgorithmSchema {
         settings::schema()
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        Ok(Box::new(training::Training::open(job)?))
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        Ok(Box::new(training::LinearTrainer::open(job)?))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        let head: Head = saved.parameters()?;
-        head.check()?;
-        let weights = saved.tensor("weights", &[head.preparation.features(), head.outputs()])?;
-        let bias = saved.tensor("bias", &[head.outputs()])?;
-        Ok(Box::new(Linear { head, weights, bias }))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        let head: PredictionHead = saved.parameters()?;
+        head.validate()?;
+        let weights =
+            saved.tensor("weights", &[head.preparation.features(), head.output_count()])?;
+        let bias = saved.tensor("bias", &[head.output_count()])?;
+        Ok(Box::new(LinearModel { head, weights, bias }))
     }
 }
 
-struct Linear {
-    head: Head,
+struct LinearModel {
+    head: PredictionHead,
     weights: Vec<f32>,
     bias: Vec<f32>,
 }
 
-impl Model for Linear {
+impl Model for LinearModel {
     fn layout(&self) -> Option<serde_json::Value> {
         Some(self.head.layout())
     }
 
-    fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
-        let rows = self.head.preparation.sparse(request)?;
-        let (most, outputs) = (1 << 26, self.bias.len());
-        if rows.rows.saturating_mul(outputs) > most {
-            let found = format!("{} rows with {outputs} scores each are too many", rows.rows);
-            return Err(format!("{found}, expected at most {most} scores: send fewer rows").into());
+    fn handle_request(
+        &mut self,
+        request: &InferenceRequest<'_>,
+    ) -> Result<EncodedResponse, InferenceError> {
+        let rows = self.head.preparation.parse_sparse(request)?;
+        let max_scores = 1 << 26;
+        let outputs = self.bias.len();
+        if rows.rows.saturating_mul(outputs) > max_scores {
+            let problem = format!("{} rows with {outputs} scores each are too many", rows.rows);
+            return Err(format!(
+                "{problem}, expected at most {max_scores} scores: send fewer rows"
+            )
+            .into());
         }
-        self.head
-            .answer(request, Scorer::new(&self.weights, self.bias.clone(), false).sparse(&rows))
+
+        self.head.build_response(
+            request,
+            LinearScorer::new(&self.weights, self.bias.clone(), false).score_sparse(&rows),
+        )
     }
 }

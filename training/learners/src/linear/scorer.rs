@@ -1,103 +1,121 @@
-//! The products of rows and weights. Weights have a row for each feature, and a column for each output of each candidate.
+//! Multiplies rows by the weight matrix, which has one row per feature and one column per output of
+//! each candidate model.
 
-use ops::{Factor, Matrix, Plus};
-use tables::{Sparse, Table};
+use ops::{Addend, Matrix, RightOperand};
+use tables::{SparseRows, Table};
 
 use crate::error::LearnError;
-use crate::geometry::Block;
+use crate::geometry::RowBlock;
 
-impl Block {
-    /// Adds the gradient of the weights, from the slopes of the scores.
-    pub fn add_gradient(&self, slopes: &[f32], columns: usize, gradient: &mut [f32]) {
-        let Self::Sparse(rows) = self else { return self.add_product(slopes, gradient) };
-        ops::vectorized!(for (at, slopes) in slopes.chunks(columns).enumerate() {
-            let (mut done, row) = (0, rows.row(at));
-            scatter::<16>(row, slopes, gradient, &mut done);
-            scatter::<4>(row, slopes, gradient, &mut done);
-            scatter::<1>(row, slopes, gradient, &mut done);
+impl RowBlock {
+    /// Accumulates the weight gradient, given the gradients of the scores.
+    pub fn add_gradient(&self, score_gradients: &[f32], columns: usize, gradient: &mut [f32]) {
+        let Self::Sparse(rows) = self else {
+            return self.add_transposed_product(score_gradients, gradient);
+        };
+        ops::vectorized!(for (row_index, score_gradients) in
+            score_gradients.chunks(columns).enumerate()
+        {
+            let (mut column_offset, row) = (0, rows.row(row_index));
+            scatter_gradient::<16>(row, score_gradients, gradient, &mut column_offset);
+            scatter_gradient::<4>(row, score_gradients, gradient, &mut column_offset);
+            scatter_gradient::<1>(row, score_gradients, gradient, &mut column_offset);
         });
     }
 }
 
-/// Weights and intercepts for raw rows.
-pub(super) struct Scorer<'a> {
+/// Scores unnormalized rows with a weight matrix and intercepts.
+pub(super) struct LinearScorer<'a> {
     weights: &'a [f32],
     pub bias: Vec<f32>,
-    /// Present for dense rows.
-    packed: Option<Factor<'a>>,
+    /// The weights packed for dense products. `None` for sparse rows.
+    packed: Option<RightOperand<'a>>,
 }
 
-impl<'a> Scorer<'a> {
+impl<'a> LinearScorer<'a> {
     pub fn new(weights: &'a [f32], bias: Vec<f32>, is_dense: bool) -> Self {
-        let packed = is_dense.then(|| Factor::kept(Matrix::dense(weights, bias.len())));
+        let packed = is_dense.then(|| RightOperand::prepacked(Matrix::dense(weights, bias.len())));
         Self { weights, bias, packed }
     }
 
     /// Reads some rows, and returns them with their scores.
-    pub fn read(&self, table: &Table, rows: &[u64]) -> Result<(Block, Vec<f32>), LearnError> {
+    pub fn read_and_score(
+        &self,
+        table: &Table,
+        rows: &[u64],
+    ) -> Result<(RowBlock, Vec<f32>), LearnError> {
         let Some(packed) = &self.packed else {
-            let rows = table.sparse(rows)?;
-            let scores = self.sparse(&rows);
-            return Ok((Block::Sparse(rows), scores));
+            let rows = table.read_sparse(rows)?;
+            let scores = self.score_sparse(&rows);
+            return Ok((RowBlock::Sparse(rows), scores));
         };
-        let rows = table.dense(rows)?;
+
+        let rows = table.read_dense(rows)?;
         let mut scores = vec![0.0; rows.rows * self.bias.len()];
         let mut out: Vec<_> = scores.chunks_mut(self.bias.len()).collect();
         packed.multiply(
             &Matrix::dense(&rows.values, rows.features),
-            Plus::Bias(&self.bias),
+            Addend::Bias(&self.bias),
             &mut out,
         );
-        Ok((Block::Dense(rows), scores))
+        Ok((RowBlock::Dense(rows), scores))
     }
 
-    /// The scores of sparse rows.
-    pub fn sparse(&self, rows: &Sparse) -> Vec<f32> {
+    /// Returns the scores of sparse rows.
+    pub fn score_sparse(&self, rows: &SparseRows) -> Vec<f32> {
         let mut scores = self.bias.repeat(rows.rows);
-        ops::vectorized!(for (at, scores) in scores.chunks_mut(self.bias.len()).enumerate() {
-            let (mut done, row) = (0, rows.row(at));
-            collect::<16>(row, self.weights, scores, &mut done);
-            collect::<4>(row, self.weights, scores, &mut done);
-            collect::<1>(row, self.weights, scores, &mut done);
-        });
+        ops::vectorized!(
+            for (row_index, scores) in scores.chunks_mut(self.bias.len()).enumerate() {
+                let (mut column_offset, row) = (0, rows.row(row_index));
+                accumulate_scores::<16>(row, self.weights, scores, &mut column_offset);
+                accumulate_scores::<4>(row, self.weights, scores, &mut column_offset);
+                accumulate_scores::<1>(row, self.weights, scores, &mut column_offset);
+            }
+        );
         scores
     }
 }
 
-/// Adds to the scores after the first `done`, in blocks of `N` that stay in registers.
+/// Adds a sparse row's products to the scores from `column_offset` onward, in blocks of `N` that
+/// stay in registers.
 #[inline(always)]
-fn collect<const N: usize>(
+fn accumulate_scores<const N: usize>(
     (keys, values): (&[u32], &[f32]),
     weights: &[f32],
     scores: &mut [f32],
-    done: &mut usize,
+    column_offset: &mut usize,
 ) {
     let columns = scores.len();
-    for block in scores[*done..].as_chunks_mut::<N>().0 {
+    for block in scores[*column_offset..].as_chunks_mut::<N>().0 {
         let mut sums = *block;
         for (&key, &value) in keys.iter().zip(values) {
-            ops::add_scaled(&mut sums, value, &weights[key as usize * columns + *done..][..N]);
+            ops::add_scaled(
+                &mut sums,
+                value,
+                &weights[key as usize * columns + *column_offset..][..N],
+            );
         }
-        (*block, *done) = (sums, *done + N);
+        *block = sums;
+        *column_offset += N;
     }
 }
 
-/// The gradient of [`collect`].
+/// Runs the backward pass of [`accumulate_scores`].
 #[inline(always)]
-fn scatter<const N: usize>(
+fn scatter_gradient<const N: usize>(
     (keys, values): (&[u32], &[f32]),
-    slopes: &[f32],
+    score_gradients: &[f32],
     gradient: &mut [f32],
-    done: &mut usize,
+    column_offset: &mut usize,
 ) {
-    for &block in slopes[*done..].as_chunks::<N>().0 {
+    for &block in score_gradients[*column_offset..].as_chunks::<N>().0 {
         for (&key, &value) in keys.iter().zip(values) {
             ops::add_scaled(
-                &mut gradient[key as usize * slopes.len() + *done..][..N],
+                &mut gradient[key as usize * score_gradients.len() + *column_offset..][..N],
                 value,
                 &block,
             );
         }
-        *done += N;
+        *column_offset += N;
     }
 }

@@ -1,18 +1,19 @@
 //! The hyperparameters, channels and metrics of Linear Learner.
 
 use api_job::schema::{
-    AlgorithmSchema, Engine, Hyperparameter, Value, boolean, choice, float, integer, text,
+    AlgorithmSchema, Engine, Hyperparameter, HyperparameterValue, boolean, choice, float, integer,
+    text,
 };
 use serde::Deserialize;
 
-use super::loss::Loss;
-use crate::supervised::{Data, Task, metrics};
+use super::loss::LossFunction;
+use crate::supervised::{PredictionTask, SupervisedData, metric_schemas};
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Settings {
-    pub predictor_type: Task,
+pub(super) struct LinearSettings {
+    pub predictor_type: PredictionTask,
     pub num_classes: Option<usize>,
-    pub loss: Option<Loss>,
+    pub loss: Option<LossFunction>,
     pub epochs: Option<u64>,
     pub mini_batch_size: u64,
     pub num_models: Option<usize>,
@@ -32,7 +33,7 @@ pub(super) struct Settings {
     pub use_bias: bool,
     pub bias_lr_mult: f32,
     pub bias_wd_mult: f32,
-    pub init_method: Option<Initial>,
+    pub init_method: Option<InitMethod>,
     pub init_scale: Option<f64>,
     pub init_sigma: Option<f64>,
     pub init_bias: Option<f32>,
@@ -41,9 +42,9 @@ pub(super) struct Settings {
     pub unbias_data: Option<bool>,
     pub unbias_label: Option<bool>,
     pub num_point_for_scaler: Option<u64>,
-    pub positive_example_weight_mult: Option<Value>,
+    pub positive_example_weight_mult: Option<HyperparameterValue>,
     pub balance_multiclass_weights: bool,
-    pub binary_classifier_model_selection_criteria: Criterion,
+    pub binary_classifier_model_selection_criteria: SelectionCriterion,
     pub target_precision: f64,
     pub target_recall: f64,
     pub num_calibration_samples: u64,
@@ -65,15 +66,15 @@ pub(super) enum Optimizer {
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Initial {
+pub(super) enum InitMethod {
     Uniform,
     Normal,
 }
 
-/// What chooses the candidate and the threshold of a binary classifier.
+/// The metric that selects a binary classifier's best candidate and threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Criterion {
+pub(super) enum SelectionCriterion {
     Accuracy,
     F1,
     FBeta,
@@ -87,8 +88,9 @@ pub(super) const LOSS_METRIC: &str = "objective_loss";
 
 #[rustfmt::skip]
 pub(super) fn schema() -> AlgorithmSchema {
-    const MANY: (i64, i64) = (1, 1_000_000_000);
-    const DECAY: (f64, f64) = (0.0, 0.999_999);
+    const COUNT_RANGE: (i64, i64) = (1, 1_000_000_000);
+    const DECAY_RANGE: (f64, f64) = (0.0, 0.999_999);
+
     let tasks = ["binary_classifier", "multiclass_classifier", "regressor"];
     let losses = [
         "logistic", "hinge_loss", "softmax_loss", "squared_loss", "absolute_loss", "huber_loss", "quantile_loss",
@@ -98,24 +100,25 @@ pub(super) fn schema() -> AlgorithmSchema {
         "accuracy", "f1", "f_beta", "precision_at_target_recall", "recall_at_target_precision", "loss_function",
         "cross_entropy_loss",
     ];
-    let weight = text("positive_example_weight_mult", "1", "Two classes: the weight of a positive row. A number, `balanced`, or `auto`, with which the candidates try several.");
+
+    let positive_weight = text("positive_example_weight_mult", "1", "Two classes: the weight of a positive row. A number, `balanced`, or `auto`, with which the candidates try several.");
     let mut hyperparameters = vec![
         choice("predictor_type", &tasks, "What the label is.").required(),
-        integer("num_classes", 0, (1, 1_000_000), "Many classes: their number. `auto`: as many as `train` has.").auto(),
+        integer("num_classes", 0, (1, 1_000_000), "Multiclass: the number of classes. `auto`: as many as `train` has.").auto(),
         choice("loss", &losses, "`auto`: `logistic` for two classes, `softmax_loss` for many, `squared_loss` for regression.").auto(),
         integer("epochs", 0, (1, 1_000_000), "Most passes over `train`. `auto`: 15, and for a small table as many as make about 600 updates.").auto(),
-        integer("mini_batch_size", 1000, MANY, "Most rows of an update."),
+        integer("mini_batch_size", 1000, COUNT_RANGE, "Most rows of an update."),
         integer("num_models", 0, (1, 256), "Candidates that are trained at once. `auto`: up to 16, fewer without `validation` and for large models.").auto(),
         choice("optimizer", &["adam", "sgd", "rmsprop"], "The update rule."),
         float("learning_rate", 0.0, (1e-9, 1000.0), true, "The first learning rate. `auto`: it follows from the length of the rows, and the candidates try several.").auto(),
         float("wd", 0.0, (0.0, 1e6), true, "The L2 penalty on the weights of normalised features. `auto`: 1 / rows (a hundredth of it for regression); with `validation`, the candidates try several.").auto(),
         float("l1", 0.0, (0.0, 1e6), true, "The L1 penalty. It makes weights exactly 0."),
-        float("momentum", 0.9, DECAY, false, "The momentum of `sgd`."),
-        float("beta_1", 0.9, DECAY, false, "The decay of the first moment of `adam`."),
-        float("beta_2", 0.99, DECAY, false, "The decay of the second moment of `adam` and `rmsprop`."),
+        float("momentum", 0.9, DECAY_RANGE, false, "The momentum of `sgd`."),
+        float("beta_1", 0.9, DECAY_RANGE, false, "The decay of the first moment of `adam`."),
+        float("beta_2", 0.99, DECAY_RANGE, false, "The decay of the second moment of `adam` and `rmsprop`."),
         boolean("use_lr_scheduler", true, "Whether the learning rate falls: to 0 at the last epoch, unless `lr_scheduler_step` or `lr_scheduler_factor` is set."),
-        integer("lr_scheduler_step", 0, MANY, "Updates between two reductions of the learning rate; 100 if only the factor is set.").auto(),
-        float("lr_scheduler_factor", 0.0, (1e-9, 1.0), false, "What a reduction multiplies the learning rate by; 0.99 if only the step is set.").auto(),
+        integer("lr_scheduler_step", 0, COUNT_RANGE, "Updates between two reductions of the learning rate; 100 if only the factor is set.").auto(),
+        float("lr_scheduler_factor", 0.0, (1e-9, 1.0), false, "Multiplier for the learning rate at each reduction; 0.99 if only the step is set.").auto(),
         float("lr_scheduler_minimum_lr", 0.0, (0.0, 1000.0), true, "The learning rate does not fall below it."),
         integer("early_stopping_patience", 3, (1, 1_000_000), "Training ends after this many epochs without a better loss."),
         float("early_stopping_tolerance", 0.001, (0.0, 1.0), true, "The fraction by which a loss must fall to be better."),
@@ -130,13 +133,13 @@ pub(super) fn schema() -> AlgorithmSchema {
         boolean("normalize_label", true, "Regression: whether the label is divided by its standard deviation."),
         boolean("unbias_data", true, "Whether the mean of each feature is subtracted. `auto`: as `use_bias`.").auto(),
         boolean("unbias_label", true, "Regression: whether the mean of the label is subtracted. `auto`: as `use_bias`.").auto(),
-        integer("num_point_for_scaler", 0, MANY, "The rows from which means and standard deviations come. `auto`: all.").auto(),
-        Hyperparameter { tunable: true, ..weight },
-        boolean("balance_multiclass_weights", false, "Many classes: whether each has the same weight in the loss."),
-        choice("binary_classifier_model_selection_criteria", &criteria, "Two classes: what chooses the candidate and its threshold."),
+        integer("num_point_for_scaler", 0, COUNT_RANGE, "The rows from which means and standard deviations come. `auto`: all.").auto(),
+        Hyperparameter { tunable: true, ..positive_weight },
+        boolean("balance_multiclass_weights", false, "Multiclass: whether each class has the same weight in the loss."),
+        choice("binary_classifier_model_selection_criteria", &criteria, "Two classes: the metric that selects the candidate and its threshold."),
         float("target_precision", 0.8, (0.0, 1.0), false, "The precision of `recall_at_target_precision`."),
         float("target_recall", 0.8, (0.0, 1.0), false, "The recall of `precision_at_target_recall`."),
-        integer("num_calibration_samples", 100_000, MANY, "Most rows on which the threshold is chosen."),
+        integer("num_calibration_samples", 100_000, COUNT_RANGE, "Most rows on which the threshold is chosen."),
         float("f_beta", 1.0, (1e-6, 1e6), false, "The weight of recall in F scores."),
         integer("accuracy_top_k", 3, (1, 1_000_000), "The k of `multiclass_top_k_accuracy`."),
         float("margin", 1.0, (0.0, 1e6), false, "The margin of `hinge_loss`."),
@@ -145,13 +148,14 @@ pub(super) fn schema() -> AlgorithmSchema {
         float("loss_insensitivity", 0.01, (0.0, 1e9), true, "The error of the normalised label that the `eps_insensitive` losses ignore."),
     ];
     hyperparameters.extend(tables::hyperparameters());
+
     AlgorithmSchema {
         name: "linear-learner".into(),
         description: "Linear regression and classification of tables, dense or sparse.".into(),
         hyperparameters,
-        channels: Data::channels("Rows that choose the epoch, the candidate and the threshold."),
-        metrics: metrics(&[Task::Regression, Task::Binary, Task::Multiclass], (LOSS_METRIC, "The mean of `loss` without penalties")),
-        request_types: tables::request_types(),
+        channels: SupervisedData::channel_schemas("Rows that choose the epoch, the candidate and the threshold."),
+        metrics: metric_schemas(&[PredictionTask::Regression, PredictionTask::Binary, PredictionTask::Multiclass], (LOSS_METRIC, "The mean of `loss` without penalties")),
+        request_types: tables::request_content_types(),
         engine: Engine::Learner,
     }
 }

@@ -1,99 +1,117 @@
-//! The state of Linear Learner, and its steps.
+//! Linear Learner's training state and steps. It trains several *candidates* (hyperparameter
+//! variants) at once, as columns of one weight matrix.
 
 use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
 
-use super::candidates::{Candidate, candidates};
-use super::loss::{Loss, Objective};
-use super::scorer::Scorer;
-use super::settings::{Initial, Settings};
+use super::candidates::{Candidate, build_candidates};
+use super::loss::{LossFunction, Objective};
+use super::scorer::LinearScorer;
+use super::settings::{InitMethod, LinearSettings};
 use crate::error::LearnError;
-use crate::job::Job;
-use crate::lanes::Lanes;
-use crate::learner::{Learner, Step, Trained};
-use crate::random::Random;
-use crate::state::Layout;
-use crate::supervised::{Data, Head, Phase, Plan, Statistics, Task};
+use crate::job::JobContext;
+use crate::lanes::LaneExecutor;
+use crate::learner::{Learner, StepOutcome, TrainedModel};
+use crate::random::SeededRng;
+use crate::state::StateLayout;
+use crate::supervised::{
+    FeatureStatistics, PredictionHead, PredictionTask, StepPhase, StepSchedule, SupervisedData,
+};
 
-/// A feature that fewer rows have is not centred, and is scaled as if this share had it. Else its few values would be huge.
-const RARE: f64 = 1.0 / 16.0;
-/// With lazy updates, only the first features can be centred. The columns of numbers come first in a table.
-const CENTRED_LAZILY: usize = 4096;
+/// A feature present in a smaller fraction of rows is not centred, and is scaled as if it had this
+/// frequency. Otherwise its few values would become huge.
+const RARE_FEATURE_FRACTION: f64 = 1.0 / 16.0;
+/// With lazy updates, only this many leading features can be centred. A table's numeric columns
+/// come first.
+const MAX_LAZY_CENTRED_FEATURES: usize = 4096;
 
-/// Where things are in the state.
-pub(super) struct Parts {
-    /// The weights of each feature, and last the intercepts of centred rows.
+/// The location of each part of the flat training state.
+pub(super) struct StateRanges {
+    /// One row of weights per feature, and a final row of intercepts for centred inputs.
     pub weights: Range<usize>,
-    /// Their moments.
-    pub first: Range<usize>,
-    pub second: Range<usize>,
-    /// The weights with which each candidate had its lowest loss, and that loss.
-    pub kept: Range<usize>,
-    pub losses: Range<usize>,
-    /// For each feature: what is subtracted, what it is multiplied by, and its last update.
+    /// The optimizer's moments, in the same layout as `weights`.
+    pub first_moments: Range<usize>,
+    pub second_moments: Range<usize>,
+    /// Each candidate's weights at its lowest loss so far.
+    pub best_weights: Range<usize>,
+    pub best_losses: Range<usize>,
+    /// For each feature: its centre, its scale factor, and the number of its last update.
     pub scaler: Range<usize>,
-    /// What is subtracted from the label, and what it is divided by.
-    pub label: Range<usize>,
-    /// The number of reviews in a row without a better loss.
-    pub stale: usize,
+    /// The label's centre and divisor.
+    pub label_scaler: Range<usize>,
+    /// The index of the count of consecutive evaluations without improvement.
+    pub stale_epochs: usize,
 }
 
-pub(super) struct Training {
-    pub settings: Settings,
-    pub data: Data,
-    pub head: Head,
+pub(super) struct LinearTrainer {
+    pub settings: LinearSettings,
+    pub data: SupervisedData,
+    pub head: PredictionHead,
     pub candidates: Vec<Candidate>,
     pub objective: Objective,
-    pub parts: Parts,
-    /// Whether the rows are multiplied as a matrix.
+    pub ranges: StateRanges,
+    /// Whether batches use dense matrix products.
     pub is_dense: bool,
-    /// Whether an update changes only the features of its rows.
+    /// Whether an update touches only the features that occur in its batch.
     pub is_lazy: bool,
     seed: u64,
-    plan: Plan,
-    statistics: Statistics,
-    layout: Layout,
+    plan: StepSchedule,
+    statistics: FeatureStatistics,
+    layout: StateLayout,
 }
 
-impl Training {
-    pub fn open(job: &Job<'_>) -> Result<Self, LearnError> {
-        let settings: Settings = job.settings()?;
-        let loss = Loss::of(&settings)?;
-        let data = Data::open(job, settings.predictor_type, settings.num_classes)?;
-        let head = Head { raw_scores: loss == Loss::Hinge, ..Head::new(&data) };
-        let candidates = candidates(&settings, &data, head.outputs())?;
-        let (features, columns) = (data.train.features(), candidates.len() * head.outputs());
-        data.check_size(columns, "lower `num_models`, or use fewer features or classes")?;
-        let mut layout = Layout::default();
-        let [weights, first, second, kept] = ["weights", "first", "second", "kept"]
-            .map(|name| layout.add(name, &[features + 1, columns]));
-        let parts = Parts {
-            weights,
-            first,
-            second,
-            kept,
-            losses: layout.add("losses", &[candidates.len()]),
-            scaler: layout.add("scaler", &[features, 3]),
-            label: layout.add("label", &[2]),
-            stale: layout.add("stale", &[1]).start,
+impl LinearTrainer {
+    pub fn open(job: &JobContext<'_>) -> Result<Self, LearnError> {
+        let settings: LinearSettings = job.settings()?;
+        let loss = LossFunction::from_settings(&settings)?;
+        let data = SupervisedData::open(job, settings.predictor_type, settings.num_classes)?;
+        let head = PredictionHead {
+            raw_scores: loss == LossFunction::Hinge,
+            ..PredictionHead::new(&data)
         };
-        let batch = settings.mini_batch_size.min(data.train.rows());
+        let candidates = build_candidates(&settings, &data, head.output_count())?;
+        let features = data.train.features();
+        let columns = candidates.len() * head.output_count();
+        data.check_model_size(columns, "lower `num_models`, or use fewer features or classes")?;
+
+        let mut layout = StateLayout::default();
+        let [weights, first_moments, second_moments, best_weights] =
+            ["weights", "first", "second", "kept"]
+                .map(|name| layout.add(name, &[features + 1, columns]));
+        let ranges = StateRanges {
+            weights,
+            first_moments,
+            second_moments,
+            best_weights,
+            best_losses: layout.add("losses", &[candidates.len()]),
+            scaler: layout.add("scaler", &[features, 3]),
+            label_scaler: layout.add("label", &[2]),
+            stale_epochs: layout.add("stale", &[1]).start,
+        };
+
+        let batch_size = settings.mini_batch_size.min(data.train.rows());
         let is_dense = data.is_dense();
-        let scanned = settings.num_point_for_scaler.unwrap_or(u64::MAX);
+        let scaler_rows = settings.num_point_for_scaler.unwrap_or(u64::MAX);
         Ok(Self {
             is_dense,
             is_lazy: !is_dense
-                && features as f64 > (data.row_length() * batch as f64 / 2.0).max(2048.0),
+                && features as f64
+                    > (data.mean_nonzeros_per_row() * batch_size as f64 / 2.0).max(2048.0),
             seed: job.seed(),
-            plan: Plan::new(&data, job.seed(), [batch, scanned], (settings.epochs, 15)),
+            plan: StepSchedule::new(
+                &data,
+                job.seed(),
+                [batch_size, scaler_rows],
+                (settings.epochs, 15),
+            ),
             objective: Objective::new(loss, &settings, data.train.class_rows(), &candidates),
-            statistics: Statistics::new(&mut layout, features),
+            statistics: FeatureStatistics::new(&mut layout, features),
             settings,
             data,
             head,
             candidates,
-            parts,
+            ranges,
             layout,
         })
     }
@@ -103,110 +121,124 @@ impl Training {
     }
 
     pub fn columns(&self) -> usize {
-        self.candidates.len() * self.head.outputs()
+        self.candidates.len() * self.head.output_count()
     }
 
-    /// The rows that are read at once. They and their scores should stay in the cache.
-    pub fn piece(&self) -> u64 {
+    /// Returns how many rows to read at once, so that they and their scores stay in cache.
+    pub fn rows_per_read(&self) -> u64 {
         let width = self.columns() + if self.is_dense { self.features() } else { 0 };
         ((1 << 20) / width as u64).clamp(1, 128)
     }
 
-    fn centred(&self) -> usize {
-        if self.is_lazy { self.features().min(CENTRED_LAZILY) } else { self.features() }
+    fn centred_feature_limit(&self) -> usize {
+        if self.is_lazy { self.features().min(MAX_LAZY_CENTRED_FEATURES) } else { self.features() }
     }
 
-    /// The features from which something is subtracted.
+    /// Returns each feature that has a nonzero centre, with that centre.
     pub fn centres<'a>(&self, state: &'a [f32]) -> impl Iterator<Item = (usize, f32)> + use<'a> {
-        let scaler = state[self.parts.scaler.clone()].chunks(3).take(self.centred());
+        let scaler = state[self.ranges.scaler.clone()].chunks(3).take(self.centred_feature_limit());
         scaler.map(|it| it[0]).enumerate().filter(|(_, centre)| *centre != 0.0)
     }
 
-    /// Scores with the current or the kept weights.
-    pub fn scorer<'a>(&self, state: &[f32], weights: &'a [f32]) -> Scorer<'a> {
+    /// Builds a scorer from the current or best `weights`, folding the centring into the bias.
+    pub fn scorer<'a>(&self, state: &[f32], weights: &'a [f32]) -> LinearScorer<'a> {
         let (weights, bias) = weights.split_at(self.features() * self.columns());
         let mut offsets = vec![0.0; bias.len()];
         ops::vectorized!(for (feature, centre) in self.centres(state) {
             ops::add_scaled(&mut offsets, -centre, &weights[feature * bias.len()..][..bias.len()]);
         });
         ops::add_scaled(&mut offsets, 1.0, bias);
-        Scorer::new(weights, offsets, self.is_dense)
+        LinearScorer::new(weights, offsets, self.is_dense)
     }
 
     /// Normalises labels in place.
-    pub fn normalized<'a>(&self, state: &[f32], labels: &'a mut [f32]) -> &'a [f32] {
-        let label = &state[self.parts.label.clone()];
-        labels.iter_mut().for_each(|value| *value = (*value - label[0]) / label[1]);
+    pub fn normalize_labels<'a>(&self, state: &[f32], labels: &'a mut [f32]) -> &'a [f32] {
+        let label_scaler = &state[self.ranges.label_scaler.clone()];
+        labels.iter_mut().for_each(|value| *value = (*value - label_scaler[0]) / label_scaler[1]);
         labels
     }
 
-    /// Sets the scaler and the first weights, once the statistics are complete.
-    fn prepare(&self, state: &mut [f32]) {
-        let (settings, rows, columns) = (&self.settings, self.plan.scanned.rows, self.columns());
-        if self.data.task == Task::Regression {
-            let label = self.statistics.label(state);
-            let centre =
-                if settings.unbias_label.unwrap_or(settings.use_bias) { label.mean } else { 0.0 };
-            let spread =
-                Some(label.spread(centre)).filter(|it| settings.normalize_label && *it > 0.0);
-            state[self.parts.label.clone()]
+    /// Sets the scaler and the initial weights, once the statistics are complete.
+    fn initialize_weights(&self, state: &mut [f32]) {
+        let settings = &self.settings;
+        let rows = self.plan.statistics_sample.rows;
+        let columns = self.columns();
+        if self.data.task == PredictionTask::Regression {
+            let label_stats = self.statistics.label_moments(state);
+            let centre = if settings.unbias_label.unwrap_or(settings.use_bias) {
+                label_stats.mean
+            } else {
+                0.0
+            };
+            let spread = Some(label_stats.rms_distance(centre))
+                .filter(|it| settings.normalize_label && *it > 0.0);
+            state[self.ranges.label_scaler.clone()]
                 .copy_from_slice(&[centre as f32, spread.unwrap_or(1.0) as f32]);
         }
-        let initial = settings.init_method.or(settings.init_scale.map(|_| Initial::Uniform));
-        let initial = initial.or(settings.init_sigma.map(|_| Initial::Normal));
-        let mut random = Random::new(self.seed, "weights", &[]);
+
+        let init_method = settings.init_method.or(settings.init_scale.map(|_| InitMethod::Uniform));
+        let init_method = init_method.or(settings.init_sigma.map(|_| InitMethod::Normal));
+        let mut rng = SeededRng::new(self.seed, "weights", &[]);
         for feature in 0..self.features() {
-            let present = self.statistics.feature(state, feature);
-            let (all, share) = (present.padded(rows), present.count / rows as f64);
+            let nonzero_stats = self.statistics.feature_moments(state, feature);
+            let all_row_stats = nonzero_stats.pad_with_zeros(rows);
+            let nonzero_fraction = nonzero_stats.count / rows as f64;
             let is_centred = settings.unbias_data.unwrap_or(settings.use_bias)
-                && share >= RARE
-                && feature < self.centred();
-            let centre = if is_centred { all.mean } else { 0.0 };
-            let scale = match all.spread(centre) {
-                // A constant tells nothing, so its weight stays 0. But a sample can miss the values that differ.
+                && nonzero_fraction >= RARE_FEATURE_FRACTION
+                && feature < self.centred_feature_limit();
+            let centre = if is_centred { all_row_stats.mean } else { 0.0 };
+            let scale = match all_row_stats.rms_distance(centre) {
+                // A constant feature carries no information, so its weight stays 0. But if only a
+                // sample was scanned, the feature may vary elsewhere.
                 0.0 => f64::from(u8::from(rows < self.data.train.rows())),
-                spread if settings.normalize_data => (share / RARE).min(1.0).sqrt() / spread,
+                spread if settings.normalize_data => {
+                    (nonzero_fraction / RARE_FEATURE_FRACTION).min(1.0).sqrt() / spread
+                }
                 _ => 1.0,
             };
-            state[self.parts.scaler.start + 3 * feature..][..2]
+            state[self.ranges.scaler.start + 3 * feature..][..2]
                 .copy_from_slice(&[centre as f32, scale as f32]);
-            let Some(initial) = initial else { continue };
-            state[self.parts.weights.start + feature * columns..][..columns].fill_with(|| {
-                let weight = match initial {
-                    Initial::Uniform => {
-                        (2.0 * random.unit() - 1.0) * settings.init_scale.unwrap_or(0.07)
+
+            let Some(init_method) = init_method else { continue };
+            state[self.ranges.weights.start + feature * columns..][..columns].fill_with(|| {
+                let weight = match init_method {
+                    InitMethod::Uniform => {
+                        (2.0 * rng.uniform() - 1.0) * settings.init_scale.unwrap_or(0.07)
                     }
-                    Initial::Normal => random.normal() * settings.init_sigma.unwrap_or(0.01),
+                    InitMethod::Normal => rng.normal() * settings.init_sigma.unwrap_or(0.01),
                 };
                 (scale * weight) as f32
             });
         }
+
         if settings.use_bias {
             for (column, bias) in
-                state[self.parts.weights.end - columns..][..columns].iter_mut().enumerate()
+                state[self.ranges.weights.end - columns..][..columns].iter_mut().enumerate()
             {
-                *bias = settings.init_bias.unwrap_or_else(|| self.prior(column));
+                *bias = settings.init_bias.unwrap_or_else(|| self.initial_bias(column));
             }
         }
     }
 
-    /// The best intercept of a model without weights.
-    fn prior(&self, column: usize) -> f32 {
-        let (candidate, output) = (column / self.head.outputs(), column % self.head.outputs());
-        let log_share = |class: usize| {
+    /// Returns the optimal intercept for a model whose weights are all zero.
+    fn initial_bias(&self, column: usize) -> f32 {
+        let candidate = column / self.head.output_count();
+        let output = column % self.head.output_count();
+        let log_frequency = |class: usize| {
             let rows = self.data.train.class_rows()[class] as f32;
-            let weight = self.objective.weights[class * self.candidates.len() + candidate];
+            let weight = self.objective.class_weights[class * self.candidates.len() + candidate];
             libm::logf((weight * rows + 0.5) / self.data.train.rows() as f32)
         };
+
         match self.objective.loss {
-            Loss::Logistic => log_share(1) - log_share(0),
-            Loss::Softmax => log_share(output),
+            LossFunction::Logistic => log_frequency(1) - log_frequency(0),
+            LossFunction::Softmax => log_frequency(output),
             _ => 0.0,
         }
     }
 }
 
-impl Learner for Training {
+impl Learner for LinearTrainer {
     fn reports(&self) -> Vec<ChannelReport> {
         self.data.reports()
     }
@@ -216,17 +248,17 @@ impl Learner for Training {
         tables.into_iter().flatten().map(|table| table.digest()).collect()
     }
 
-    fn layout(&self) -> &Layout {
+    fn layout(&self) -> &StateLayout {
         &self.layout
     }
 
-    fn begin(&self, state: &mut [f32]) -> Result<(), LearnError> {
-        state[self.parts.label.start + 1] = 1.0;
-        state[self.parts.losses.clone()].fill(f32::MAX);
+    fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
+        state[self.ranges.label_scaler.start + 1] = 1.0;
+        state[self.ranges.best_losses.clone()].fill(f32::MAX);
         Ok(())
     }
 
-    fn steps(&self) -> u64 {
+    fn total_steps(&self) -> u64 {
         self.plan.steps()
     }
 
@@ -234,23 +266,27 @@ impl Learner for Training {
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
         match self.plan.phase(step) {
-            Phase::Scan(positions) => {
-                let rows = (&self.data, &self.plan.scanned, positions);
-                self.statistics.scan(rows, lanes, |state| self.prepare(state))
+            StepPhase::Scan(positions) => {
+                let rows = (&self.data, &self.plan.statistics_sample, positions);
+                self.statistics.scan(rows, lanes, |state| self.initialize_weights(state))
             }
-            Phase::Update(batch) => self.update(state, &batch, lanes),
-            Phase::Review(epoch) => self.review(state, epoch, lanes),
+            StepPhase::Update(batch) => self.update(state, &batch, lanes),
+            StepPhase::Evaluate(epoch) => self.evaluate_epoch(state, epoch, lanes),
         }
     }
 
     fn is_done(&self, state: &[f32]) -> bool {
-        state[self.parts.stale] >= self.settings.early_stopping_patience as f32
+        state[self.ranges.stale_epochs] >= self.settings.early_stopping_patience as f32
     }
 
-    fn finish(&self, state: &[f32], lanes: &mut Lanes<'_>) -> Result<Trained, LearnError> {
-        self.conclude(state, lanes)
+    fn finish(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError> {
+        self.build_trained_model(state, lanes)
     }
 }

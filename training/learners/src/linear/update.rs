@@ -1,185 +1,250 @@
-//! One update of all candidates.
+//! One optimizer step for all of Linear Learner's candidates (hyperparameter variants).
 //!
-//! Rows are never normalised, so that sparse ones stay sparse. The state holds weights for raw values, and the update is
-//! the one that the weights of normalised features would get.
+//! Rows are never normalised, so that sparse rows stay sparse. The state holds weights for raw
+//! values, and each update is equivalent to the one that normalised features would get.
 
 use super::settings::Optimizer;
-use super::training::Training;
-use crate::adam::{Adam, flushed};
+use super::training::LinearTrainer;
+use crate::adam::{AdamStep, flush_to_zero};
 use crate::error::LearnError;
-use crate::geometry::Block;
-use crate::lanes::{Lane, Lanes};
-use crate::learner::Step;
-use crate::supervised::{Batch, Touched};
+use crate::geometry::RowBlock;
+use crate::lanes::{Lane, LaneExecutor};
+use crate::learner::StepOutcome;
+use crate::supervised::{MiniBatch, SparseSums};
 
-/// The state holds the number of a feature's last update modulo this, which a float can count.
-const CLOCK: u64 = 1 << 24;
+/// Each feature's last update number is stored modulo this, so that an f32 holds it exactly.
+const UPDATE_COUNTER_MODULUS: u64 = 1 << 24;
 
-/// The constants of an update, for the features or for the intercept.
-struct Rule {
-    adam: Adam,
-    /// Present for `sgd`.
+/// The constants for one update of either the feature weights or the intercept.
+struct UpdateRule {
+    adam: AdamStep,
+    /// Set only for the `sgd` optimizer.
     momentum: Option<f32>,
-    /// The learning rate and the L2 penalty of each column.
-    rates: Vec<f32>,
-    decays: Vec<f32>,
+    /// `learning_rates` and `weight_decays` have one entry per column.
+    learning_rates: Vec<f32>,
+    weight_decays: Vec<f32>,
     l1: f32,
-    /// 1 / the rows of the batch.
-    share: f32,
+    inverse_batch_size: f32,
 }
 
-impl Rule {
-    /// Updates the weights of one feature. Its penalties are those of `gap` updates.
+impl UpdateRule {
+    /// Updates one feature's weights, applying the penalties accrued over `elapsed_updates`.
     #[inline(always)]
     fn apply(
         &self,
-        [weights, first, second]: [&mut [f32]; 3],
+        [weights, first_moments, second_moments]: [&mut [f32]; 3],
         [gradient, bias_gradient]: [&[f32]; 2],
-        [centre, scale, gap]: [f32; 3],
+        [centre, scale, elapsed_updates]: [f32; 3],
     ) {
         let len = weights.len();
-        let (first, second, rates, decays) =
-            (&mut first[..len], &mut second[..len], &self.rates[..len], &self.decays[..len]);
-        let (gradient, bias_gradient) = (&gradient[..len], &bias_gradient[..len]);
-        for at in 0..len {
-            let gradient = scale * self.share * (gradient[at] - centre * bias_gradient[at]);
+        let first_moments = &mut first_moments[..len];
+        let second_moments = &mut second_moments[..len];
+        let learning_rates = &self.learning_rates[..len];
+        let weight_decays = &self.weight_decays[..len];
+        let gradient = &gradient[..len];
+        let bias_gradient = &bias_gradient[..len];
+
+        for index in 0..len {
+            let gradient =
+                scale * self.inverse_batch_size * (gradient[index] - centre * bias_gradient[index]);
             let (mean, factor) = match self.momentum {
-                None => self.adam.next(&mut first[at], &mut second[at], gradient),
+                None => self.adam.update_moments(
+                    &mut first_moments[index],
+                    &mut second_moments[index],
+                    gradient,
+                ),
                 Some(momentum) => {
-                    first[at] = flushed(momentum * first[at] + (1.0 - momentum) * gradient);
-                    (first[at], 1.0 / (1.0 - momentum))
+                    first_moments[index] = flush_to_zero(
+                        momentum * first_moments[index] + (1.0 - momentum) * gradient,
+                    );
+                    (first_moments[index], 1.0 / (1.0 - momentum))
                 }
             };
-            // Proximal steps for the penalties: they are stable at any size, and L1 reaches exactly 0.
-            let rate = rates[at] * factor;
-            let (moved, bound) = (weights[at] - scale * rate * mean, scale * rate * self.l1 * gap);
-            let shrunk = if moved.abs() <= bound { 0.0 } else { moved - bound.copysign(moved) };
-            weights[at] = flushed(shrunk / (1.0 + rate * decays[at] * gap));
+
+            // Apply the penalties as proximal steps, which are stable at any size and let L1 reach
+            // exactly 0.
+            let rate = learning_rates[index] * factor;
+            let stepped = weights[index] - scale * rate * mean;
+            let l1_threshold = scale * rate * self.l1 * elapsed_updates;
+            let thresholded = if stepped.abs() <= l1_threshold {
+                0.0
+            } else {
+                stepped - l1_threshold.copysign(stepped)
+            };
+            weights[index] =
+                flush_to_zero(thresholded / (1.0 + rate * weight_decays[index] * elapsed_updates));
         }
     }
 }
 
-impl Training {
+impl LinearTrainer {
     pub(super) fn update(
         &self,
         state: &[f32],
-        batch: &Batch,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let (columns, features, count) = (self.columns(), self.features(), self.candidates.len());
-        let scorer = self.scorer(state, &state[self.parts.weights.clone()]);
-        // `own` gets the gradient of the intercepts, and then the losses.
-        let each_piece = |lane: Lane, own: &mut [f32], add: &mut dyn FnMut(&Block, &[f32])| {
-            let (bias, losses) = own.split_at_mut(columns);
-            for piece in batch.pieces(lane, self.piece()) {
-                let (mut rows, mut slopes) = scorer.read(&self.data.train, &piece)?;
-                self.objective.slopes(&mut slopes, self.normalized(state, rows.labels()), losses);
-                slopes.chunks(columns).for_each(|slopes| ops::add_scaled(bias, 1.0, slopes));
-                add(&rows, &slopes);
-            }
-            Ok::<_, LearnError>(())
-        };
-        let (mut dense, mut touched) = (Vec::new(), Touched::new(columns));
-        let own = if self.is_lazy {
-            let lists = lanes.gather(|lane| {
-                let (mut touched, mut own) = (Touched::new(columns), vec![0.0; 2 * columns]);
-                each_piece(lane, &mut own, &mut |rows, slopes| {
-                    let Block::Sparse(rows) = rows else {
+        batch: &MiniBatch,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let columns = self.columns();
+        let features = self.features();
+        let count = self.candidates.len();
+        let scorer = self.scorer(state, &state[self.ranges.weights.clone()]);
+
+        // `bias_and_losses` receives the intercept gradient, followed by the losses.
+        let backpropagate =
+            |lane: Lane,
+             bias_and_losses: &mut [f32],
+             add_gradient: &mut dyn FnMut(&RowBlock, &[f32])| {
+                let (bias, losses) = bias_and_losses.split_at_mut(columns);
+                for row_indices in batch.row_chunks(lane, self.rows_per_read()) {
+                    let (mut rows, mut score_gradients) =
+                        scorer.read_and_score(&self.data.train, &row_indices)?;
+                    self.objective.compute_gradients(
+                        &mut score_gradients,
+                        self.normalize_labels(state, rows.labels()),
+                        losses,
+                    );
+                    score_gradients
+                        .chunks(columns)
+                        .for_each(|score_gradients| ops::add_scaled(bias, 1.0, score_gradients));
+                    add_gradient(&rows, &score_gradients);
+                }
+                Ok::<_, LearnError>(())
+            };
+
+        let mut dense_gradient = Vec::new();
+        let mut sparse_gradient = SparseSums::new(columns);
+        let bias_and_losses = if self.is_lazy {
+            let lane_gradients = lanes.gather(|lane| {
+                let mut sparse_gradient = SparseSums::new(columns);
+                let mut bias_and_losses = vec![0.0; 2 * columns];
+                backpropagate(lane, &mut bias_and_losses, &mut |rows, score_gradients| {
+                    let RowBlock::Sparse(rows) = rows else {
                         unreachable!("lazy updates are for sparse rows")
                     };
-                    ops::vectorized!(for (at, slopes) in slopes.chunks(columns).enumerate() {
-                        let (keys, values) = rows.row(at);
+                    ops::vectorized!(for (index, score_gradients) in
+                        score_gradients.chunks(columns).enumerate()
+                    {
+                        let (keys, values) = rows.row(index);
                         for (&key, &value) in keys.iter().zip(values) {
-                            ops::add_scaled(touched.at(key), value, slopes);
+                            ops::add_scaled(sparse_gradient.sums_mut(key), value, score_gradients);
                         }
                     });
                 })?;
-                (features as u32..)
-                    .zip(own.chunks(columns))
-                    .for_each(|(key, own)| touched.at(key).copy_from_slice(own));
-                Ok(touched.into_list())
+                (features as u32..).zip(bias_and_losses.chunks(columns)).for_each(
+                    |(key, bias_and_losses)| {
+                        sparse_gradient.sums_mut(key).copy_from_slice(bias_and_losses)
+                    },
+                );
+                Ok(sparse_gradient.into_list())
             })?;
-            touched = Touched::merged(columns, lists);
-            // A feature whose mean is subtracted is in every row.
-            self.centres(state).for_each(|(feature, _)| _ = touched.at(feature as u32));
-            [0, 1].map(|at| touched.at(features as u32 + at).to_vec()).concat()
+            sparse_gradient = SparseSums::merge(columns, lane_gradients);
+            // A centred feature is effectively present in every row.
+            self.centres(state)
+                .for_each(|(feature, _)| _ = sparse_gradient.sums_mut(feature as u32));
+            [0, 1].map(|index| sparse_gradient.sums_mut(features as u32 + index).to_vec()).concat()
         } else {
-            dense = lanes.sum((features + 2) * columns, |lane, sums| {
-                let (gradient, own) = sums.split_at_mut(features * columns);
-                each_piece(lane, own, &mut |rows, slopes| {
-                    rows.add_gradient(slopes, columns, gradient)
+            dense_gradient = lanes.sum((features + 2) * columns, |lane, sums| {
+                let (gradient, bias_and_losses) = sums.split_at_mut(features * columns);
+                backpropagate(lane, bias_and_losses, &mut |rows, score_gradients| {
+                    rows.add_gradient(score_gradients, columns, gradient)
                 })
             })?;
-            dense.split_off(features * columns)
+            dense_gradient.split_off(features * columns)
         };
-        // Training goes on as long as one candidate has not diverged.
-        let loss = own[columns..][..count].iter().fold(f32::NAN, |least, &loss| least.min(loss));
-        let (rules, updates) =
-            ([false, true].map(|is_bias| self.rule(batch, is_bias)), batch.updates);
-        let step = Step::new(batch.rows(), batch.epoch, move |state| {
-            let touched = touched.iter().map(|(key, gradient)| (key as usize, gradient));
-            let gradients =
-                dense.chunks(columns).enumerate().chain(touched.filter(|it| it.0 < features));
-            ops::vectorized!(self.apply(state, (&rules, updates), gradients, &own[..columns]));
+
+        // Report the lowest loss, so that training continues while any candidate has not diverged.
+        let loss =
+            bias_and_losses[columns..][..count].iter().fold(f32::NAN, |min, &loss| min.min(loss));
+        let rules = [false, true].map(|is_bias| self.update_rule(batch, is_bias));
+        let updates = batch.completed_updates;
+        let step = StepOutcome::new(batch.rows(), batch.epoch, move |state| {
+            let sparse_gradient =
+                sparse_gradient.iter().map(|(key, gradient)| (key as usize, gradient));
+            let gradients = dense_gradient
+                .chunks(columns)
+                .enumerate()
+                .chain(sparse_gradient.filter(|it| it.0 < features));
+            ops::vectorized!(self.apply_gradients(
+                state,
+                &rules,
+                updates,
+                gradients,
+                &bias_and_losses[..columns]
+            ));
         });
-        Ok(Step { loss: Some(f64::from(loss) / batch.rows() as f64), ..step })
+        Ok(StepOutcome { loss: Some(f64::from(loss) / batch.rows() as f64), ..step })
     }
 
     #[inline(always)]
-    fn apply<'a>(
+    fn apply_gradients<'a>(
         &self,
         state: &mut [f32],
-        ([rule, bias_rule], updates): (&[Rule; 2], u64),
+        [rule, bias_rule]: &[UpdateRule; 2],
+        updates: u64,
         gradients: impl Iterator<Item = (usize, &'a [f32])>,
         bias_gradient: &[f32],
     ) {
-        let (parts, columns, now) = (&self.parts, self.columns(), (updates + 1) % CLOCK);
-        let ranges = [&parts.weights, &parts.first, &parts.second, &parts.scaler].map(Clone::clone);
-        let [weights, first, second, scaler] =
+        let parts = &self.ranges;
+        let columns = self.columns();
+        let current_update = (updates + 1) % UPDATE_COUNTER_MODULUS;
+        let ranges = [&parts.weights, &parts.first_moments, &parts.second_moments, &parts.scaler]
+            .map(Clone::clone);
+        let [weights, first_moments, second_moments, scaler] =
             state.get_disjoint_mut(ranges).expect("parts are apart");
+
         for (feature, gradient) in gradients {
-            let [centre, scale, last] = &mut scaler.as_chunks_mut().0[feature];
-            let gap = ((now + CLOCK - *last as u64) % CLOCK) as f32;
-            *last = now as f32;
+            let [centre, scale, last_update] = &mut scaler.as_chunks_mut().0[feature];
+            let elapsed_updates = ((current_update + UPDATE_COUNTER_MODULUS - *last_update as u64)
+                % UPDATE_COUNTER_MODULUS) as f32;
+            *last_update = current_update as f32;
             let row = feature * columns..(feature + 1) * columns;
-            let row = [&mut weights[row.clone()], &mut first[row.clone()], &mut second[row]];
-            rule.apply(row, [gradient, bias_gradient], [*centre, *scale, gap]);
+            let row = [
+                &mut weights[row.clone()],
+                &mut first_moments[row.clone()],
+                &mut second_moments[row],
+            ];
+            rule.apply(row, [gradient, bias_gradient], [*centre, *scale, elapsed_updates]);
         }
+
         if self.settings.use_bias {
-            let row = [weights, first, second].map(|part| &mut part[self.features() * columns..]);
+            let row = [weights, first_moments, second_moments]
+                .map(|part| &mut part[self.features() * columns..]);
             bias_rule.apply(row, [bias_gradient; 2], [0.0, 1.0, 1.0]);
         }
     }
 
-    fn rule(&self, batch: &Batch, is_bias: bool) -> Rule {
+    fn update_rule(&self, batch: &MiniBatch, is_bias: bool) -> UpdateRule {
         let settings = &self.settings;
-        let fallen = match (settings.lr_scheduler_step, settings.lr_scheduler_factor) {
+        let schedule_factor = match (settings.lr_scheduler_step, settings.lr_scheduler_factor) {
             _ if !settings.use_lr_scheduler => 1.0,
-            (None, None) => batch.left * batch.left,
-            (step, factor) => {
-                libm::pow(factor.unwrap_or(0.99), (batch.updates / step.unwrap_or(100)) as f64)
-                    as f32
-            }
+            (None, None) => batch.remaining_fraction * batch.remaining_fraction,
+            (step, factor) => libm::pow(
+                factor.unwrap_or(0.99),
+                (batch.completed_updates / step.unwrap_or(100)) as f64,
+            ) as f32,
         };
         let [rate, decay, l1] = if is_bias {
             [settings.bias_lr_mult, settings.bias_wd_mult, 0.0]
         } else {
             [1.0, 1.0, settings.l1]
         };
+
         let columns =
-            self.candidates.iter().flat_map(|it| std::iter::repeat_n(it, self.head.outputs()));
-        let scheduled =
-            |first: f32| (first * fallen).max(settings.lr_scheduler_minimum_lr.min(first));
-        let (rates, decays) =
-            columns.map(|it| (rate * scheduled(it.learning_rate), decay * it.wd)).unzip();
-        let first_decay = if settings.optimizer == Optimizer::Adam { settings.beta_1 } else { 0.0 };
-        Rule {
-            adam: Adam::new([first_decay, settings.beta_2], batch.updates),
+            self.candidates.iter().flat_map(|it| std::iter::repeat_n(it, self.head.output_count()));
+        let scheduled_rate = |initial_rate: f32| {
+            (initial_rate * schedule_factor).max(settings.lr_scheduler_minimum_lr.min(initial_rate))
+        };
+        let (learning_rates, weight_decays) =
+            columns.map(|it| (rate * scheduled_rate(it.learning_rate), decay * it.wd)).unzip();
+
+        let beta_1 = if settings.optimizer == Optimizer::Adam { settings.beta_1 } else { 0.0 };
+        UpdateRule {
+            adam: AdamStep::new([beta_1, settings.beta_2], batch.completed_updates),
             momentum: (settings.optimizer == Optimizer::Sgd).then_some(settings.momentum),
-            rates,
-            decays,
+            learning_rates,
+            weight_decays,
             l1,
-            share: 1.0 / batch.rows() as f32,
+            inverse_batch_size: 1.0 / batch.rows() as f32,
         }
     }
 }

@@ -7,36 +7,40 @@ mod regular;
 
 use api_job::data_report::ChannelReport;
 use api_job::schema::{
-    AlgorithmSchema, Direction, Engine, boolean, choice, ignored, integer, metric,
+    AlgorithmSchema, Engine, MetricDirection, boolean, choice, ignored, integer, metric,
 };
 use serde::Deserialize;
-use tables::{Table, Target};
+use tables::{Table, TargetKind};
 
-use self::model::Projection;
-use self::randomized::Randomized;
-use self::regular::Regular;
-use crate::geometry::{Origin, Tables, channels, check_size};
-use crate::{Job, Lanes, Layout, LearnError, Learner, Method, Model, Saved, Step, Trained};
+use self::model::PcaModel;
+use self::randomized::RandomizedSolver;
+use self::regular::ExactSolver;
+use crate::geometry::{JobTables, Origin, check_matrix_size, train_and_test_channels};
+use crate::{
+    JobContext, LaneExecutor, LearnError, Learner, LearningAlgorithm, Model, SavedModel,
+    StateLayout, StepOutcome, TrainedModel,
+};
 
-/// Most rows and columns of a matrix whose eigenvectors are computed.
-const EIGEN_MAX: usize = 4096;
+/// The largest matrix dimension for which eigenvectors are computed.
+const MAX_EIGEN_SIZE: usize = 4096;
 
-/// The algorithm `pca`.
+/// The `pca` algorithm.
 pub(crate) struct Pca;
 
 #[derive(Deserialize)]
-struct Settings {
+struct PcaSettings {
     num_components: usize,
     algorithm_mode: String,
     extra_components: i64,
     subtract_mean: bool,
 }
 
-impl Method for Pca {
+impl LearningAlgorithm for Pca {
     fn schema(&self) -> AlgorithmSchema {
-        let most = EIGEN_MAX as i64;
-        let own = [
-            integer("num_components", 1, (1, most), "The number of components.").required(),
+        let max_components = MAX_EIGEN_SIZE as i64;
+        let pca_hyperparameters = [
+            integer("num_components", 1, (1, max_components), "The number of components.")
+                .required(),
             choice(
                 "algorithm_mode",
                 &["regular", "randomized"],
@@ -45,121 +49,136 @@ impl Method for Pca {
             integer(
                 "extra_components",
                 -1,
-                (-1, most),
+                (-1, max_components),
                 "More make `randomized` more exact and slower; -1: `num_components`, at least 10.",
             ),
             boolean("subtract_mean", true, "Whether the mean is subtracted from the rows."),
             ignored("mini_batch_size", "The components do not depend on batches."),
         ];
-        let explained = |channel: &str| {
+
+        let explained_variance_metric = |channel: &str| {
             let description = "The share of the variance that the components keep.";
-            metric(&format!("{channel}:explained_variance"), Direction::Maximize, description)
+            metric(&format!("{channel}:explained_variance"), MetricDirection::Maximize, description)
         };
         AlgorithmSchema {
             name: "pca".into(),
             description: "Projects rows to the few directions in which they vary most.".into(),
-            hyperparameters: own.into_iter().chain(tables::hyperparameters()).collect(),
-            channels: channels("Rows without labels."),
-            metrics: vec![explained("train"), explained("test")],
-            request_types: tables::request_types(),
+            hyperparameters: pca_hyperparameters
+                .into_iter()
+                .chain(tables::hyperparameters())
+                .collect(),
+            channels: train_and_test_channels("Rows without labels."),
+            metrics: vec![explained_variance_metric("train"), explained_variance_metric("test")],
+            request_types: tables::request_content_types(),
             engine: Engine::Learner,
         }
     }
 
-    fn open(&self, job: &Job<'_>) -> Result<Box<dyn Learner>, LearnError> {
-        let Settings { num_components: count, algorithm_mode, extra_components, subtract_mean } =
-            job.settings()?;
-        let tables = Tables::open(job, Target::None)?;
-        let (train, features) = (&tables.train, tables.train.features());
-        if count > features {
+    fn open(&self, job: &JobContext<'_>) -> Result<Box<dyn Learner>, LearnError> {
+        let PcaSettings {
+            num_components: component_count,
+            algorithm_mode,
+            extra_components,
+            subtract_mean,
+        } = job.settings()?;
+        let tables = JobTables::open(job, TargetKind::None)?;
+        let train = &tables.train;
+        let features = tables.train.features();
+        if component_count > features {
             return Err(format!(
-                "num_components is {count}, but the rows have only {features} features; \
+                "num_components is {component_count}, but the rows have only {features} features; \
                  set it to at most {features}"
             )
             .into());
         }
-        let (mut layout, mut reports) = (Layout::default(), tables.reports());
-        if count as u64 >= train.rows() + u64::from(!subtract_mean) {
+
+        let mut layout = StateLayout::default();
+        let mut reports = tables.reports();
+        if component_count as u64 >= train.rows() + u64::from(!subtract_mean) {
             reports[0].warnings.push(format!(
-                "{} rows vary in fewer than {count} directions, so some components are arbitrary",
+                "{} rows vary in fewer than {component_count} directions, so some components are arbitrary",
                 train.rows()
             ));
         }
-        let mode: Box<dyn Mode> = if algorithm_mode == "regular" && features <= EIGEN_MAX {
-            Box::new(Regular::new(train, subtract_mean, &mut layout)?)
-        } else {
-            let extra = usize::try_from(extra_components).unwrap_or(count.max(10));
-            let size = (count + extra).min(features).min(EIGEN_MAX);
-            check_size("num_components + extra_components", size, features)?;
-            let passes = if algorithm_mode == "regular" { 15 } else { 5 };
-            if algorithm_mode == "regular" {
-                reports[0].notes.push(format!(
-                    "with over {EIGEN_MAX} features, the components are approximated as in \
+
+        let solver: Box<dyn PcaSolver> =
+            if algorithm_mode == "regular" && features <= MAX_EIGEN_SIZE {
+                Box::new(ExactSolver::new(train, subtract_mean, &mut layout)?)
+            } else {
+                let extra = usize::try_from(extra_components).unwrap_or(component_count.max(10));
+                let subspace_size = (component_count + extra).min(features).min(MAX_EIGEN_SIZE);
+                check_matrix_size("num_components + extra_components", subspace_size, features)?;
+                let passes = if algorithm_mode == "regular" { 15 } else { 5 };
+                if algorithm_mode == "regular" {
+                    reports[0].notes.push(format!(
+                    "with over {MAX_EIGEN_SIZE} features, the components are approximated as in \
                      algorithm_mode `randomized`, with three times its passes"
                 ));
-            }
-            Box::new(Randomized::new(
-                train,
-                subtract_mean,
-                (size, passes),
-                job.seed(),
-                &mut layout,
-            )?)
-        };
-        Ok(Box::new(Analysis { tables, reports, layout, mode, count }))
+                }
+                Box::new(RandomizedSolver::new(
+                    train,
+                    subtract_mean,
+                    subspace_size,
+                    passes,
+                    job.seed(),
+                    &mut layout,
+                )?)
+            };
+
+        Ok(Box::new(PcaLearner { tables, reports, layout, solver, component_count }))
     }
 
-    fn load(&self, saved: &Saved<'_>) -> Result<Box<dyn Model>, LearnError> {
-        Ok(Box::new(Projection::load(saved)?))
+    fn load(&self, saved: &SavedModel<'_>) -> Result<Box<dyn Model>, LearnError> {
+        Ok(Box::new(PcaModel::load(saved)?))
     }
 }
 
-/// A way to find the components. The methods are those of [`Learner`].
-trait Mode: Send + Sync {
+/// An algorithm for finding the components. Its methods mirror those of [`Learner`].
+trait PcaSolver: Send + Sync {
     fn origin(&self) -> &Origin;
 
-    fn begin(&self, _state: &mut [f32]) {}
+    fn initialize_state(&self, _state: &mut [f32]) {}
 
-    fn steps(&self) -> u64;
+    fn total_steps(&self) -> u64;
 
     fn step(
         &self,
         table: &Table,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError>;
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError>;
 
     fn finish(
         &self,
         table: &Table,
         state: &[f32],
-        count: usize,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Found, LearnError>;
+        component_count: usize,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<PrincipalComponents, LearnError>;
 }
 
-/// The components, from the largest to the smallest.
-struct Found {
-    /// What is subtracted from rows; zeros without `subtract_mean`.
+/// The components, in descending order of variance.
+struct PrincipalComponents {
+    /// Subtracted from each row. All zeros without `subtract_mean`.
     mean: Vec<f32>,
-    /// One row for each.
+    /// One row per component.
     components: Vec<f32>,
-    /// The mean square of the rows along each.
+    /// The mean squared projection of the rows onto each component.
     variances: Vec<f64>,
-    /// The sum of that over all directions.
-    total: f64,
+    /// The same quantity, summed over all directions.
+    total_variance: f64,
 }
 
-struct Analysis {
-    tables: Tables,
+struct PcaLearner {
+    tables: JobTables,
     reports: Vec<ChannelReport>,
-    layout: Layout,
-    mode: Box<dyn Mode>,
-    count: usize,
+    layout: StateLayout,
+    solver: Box<dyn PcaSolver>,
+    component_count: usize,
 }
 
-impl Learner for Analysis {
+impl Learner for PcaLearner {
     fn reports(&self) -> Vec<ChannelReport> {
         self.reports.clone()
     }
@@ -168,30 +187,35 @@ impl Learner for Analysis {
         self.tables.train.digest().into()
     }
 
-    fn layout(&self) -> &Layout {
+    fn layout(&self) -> &StateLayout {
         &self.layout
     }
 
-    fn begin(&self, state: &mut [f32]) -> Result<(), LearnError> {
-        self.mode.begin(state);
+    fn initialize_state(&self, state: &mut [f32]) -> Result<(), LearnError> {
+        self.solver.initialize_state(state);
         Ok(())
     }
 
-    fn steps(&self) -> u64 {
-        self.mode.steps()
+    fn total_steps(&self) -> u64 {
+        self.solver.total_steps()
     }
 
     fn step(
         &self,
         state: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        self.mode.step(&self.tables.train, state, step, lanes)
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        self.solver.step(&self.tables.train, state, step, lanes)
     }
 
-    fn finish(&self, state: &[f32], lanes: &mut Lanes<'_>) -> Result<Trained, LearnError> {
-        let found = self.mode.finish(&self.tables.train, state, self.count, lanes)?;
-        model::conclude(found, self.mode.origin(), &self.tables, lanes)
+    fn finish(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError> {
+        let components =
+            self.solver.finish(&self.tables.train, state, self.component_count, lanes)?;
+        model::build_trained_model(components, self.solver.origin(), &self.tables, lanes)
     }
 }

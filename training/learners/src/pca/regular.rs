@@ -1,52 +1,55 @@
-//! Exact components: one pass sums the covariance matrix, and its eigenvectors are the components.
+//! Exact PCA: one pass accumulates the covariance matrix, whose eigenvectors are the components.
 
 use std::ops::Range;
 
 use ops::vectorized;
 use tables::Table;
 
-use super::{Found, Mode, eigen};
-use crate::geometry::{Origin, pieces, too_large};
-use crate::{Lanes, Layout, LearnError, Step};
+use super::{PcaSolver, PrincipalComponents, eigen};
+use crate::geometry::{Origin, overflow_message, split_range};
+use crate::{LaneExecutor, LearnError, StateLayout, StepOutcome};
 
-/// Multiplications in a step.
-const STEP_WORK: usize = 20_000_000_000;
-/// Lanes add in f32, which longer sums would make inexact.
-const STEP_ROWS_MAX: usize = 32_768;
+/// Multiplications per step.
+const STEP_WORK_BUDGET: usize = 20_000_000_000;
+/// Each step sums in f32, so longer sums would lose precision.
+const MAX_ROWS_PER_STEP: usize = 32_768;
 
-pub(super) struct Regular {
+pub(super) struct ExactSolver {
     origin: Origin,
     subtracts_mean: bool,
     rows: u64,
-    step_rows: u64,
-    /// The lower triangle of the sum of `row rowᵀ`, then the sum of the rows, then their number. Each is the sum of two f32.
+    rows_per_step: u64,
+    /// The lower triangle of the sum of `row rowᵀ`, then the sum of the rows, then the row count.
+    /// Each value is a (high, low) pair of f32, for extra precision.
     sums: Range<usize>,
 }
 
-impl Regular {
+impl ExactSolver {
     pub fn new(
         table: &Table,
         subtracts_mean: bool,
-        layout: &mut Layout,
+        layout: &mut StateLayout,
     ) -> Result<Self, LearnError> {
-        let (origin, features) = (Origin::near_mean(table)?, table.features());
-        let step_rows = (2 * STEP_WORK / origin.row_size(table).pow(2)).min(STEP_ROWS_MAX) as u64;
+        let origin = Origin::near_mean(table)?;
+        let features = table.features();
+        let rows_per_step =
+            (2 * STEP_WORK_BUDGET / origin.row_size(table).pow(2)).min(MAX_ROWS_PER_STEP) as u64;
         let sums = layout.add("sums", &[(features + 1) * (features + 2) / 2, 2]);
-        Ok(Self { origin, subtracts_mean, rows: table.rows(), step_rows, sums })
+        Ok(Self { origin, subtracts_mean, rows: table.rows(), rows_per_step, sums })
     }
 }
 
-fn joined([high, low]: [f32; 2]) -> f64 {
+fn pair_to_f64([high, low]: [f32; 2]) -> f64 {
     f64::from(high) + f64::from(low)
 }
 
-impl Mode for Regular {
+impl PcaSolver for ExactSolver {
     fn origin(&self) -> &Origin {
         &self.origin
     }
 
-    fn steps(&self) -> u64 {
-        self.rows.div_ceil(self.step_rows)
+    fn total_steps(&self) -> u64 {
+        self.rows.div_ceil(self.rows_per_step)
     }
 
     fn step(
@@ -54,25 +57,27 @@ impl Mode for Regular {
         table: &Table,
         _: &[f32],
         step: u64,
-        lanes: &mut Lanes<'_>,
-    ) -> Result<Step<'_>, LearnError> {
-        let rows = step * self.step_rows..self.rows.min((step + 1) * self.step_rows);
-        let (count, features) = (rows.end - rows.start, table.features());
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let rows = step * self.rows_per_step..self.rows.min((step + 1) * self.rows_per_step);
+        let count = rows.end - rows.start;
+        let features = table.features();
         let sums = lanes.sum((features + 1) * features, |lane, sums: &mut [f32]| {
-            let (scatter, sum) = sums.split_at_mut(features * features);
-            for piece in pieces(lane.share(rows.clone()), 192) {
-                let block = self.origin.read(table, piece)?;
-                vectorized!((0..block.rows()).for_each(|at| block.add_row(at, sum)));
-                block.add_scatter(scatter);
+            let (scatter, row_sum) = sums.split_at_mut(features * features);
+            for row_range in split_range(lane.share(rows.clone()), 192) {
+                let block = self.origin.read(table, row_range)?;
+                vectorized!((0..block.rows()).for_each(|index| block.add_row(index, row_sum)));
+                block.add_scatter_matrix(scatter);
             }
             Ok(())
         })?;
-        Ok(Step::new(count, rows.end as f64 / self.rows as f64, move |state| {
+
+        Ok(StepOutcome::new(count, rows.end as f64 / self.rows as f64, move |state| {
             let triangle = sums.chunks(features).zip(1..).flat_map(|(row, n)| row.iter().take(n));
             let mut pairs = state[self.sums.clone()].as_chunks_mut().0.iter_mut();
             triangle.chain(&[count as f32]).for_each(|&value| {
                 let pair = pairs.next().expect("a place for each sum");
-                let sum = joined(*pair) + f64::from(value);
+                let sum = pair_to_f64(*pair) + f64::from(value);
                 *pair = [sum as f32, (sum - f64::from(sum as f32)) as f32];
             });
         }))
@@ -83,29 +88,36 @@ impl Mode for Regular {
         table: &Table,
         state: &[f32],
         count: usize,
-        _: &mut Lanes<'_>,
-    ) -> Result<Found, LearnError> {
-        let (pairs, features) = (state[self.sums.clone()].as_chunks().0, table.features());
+        _: &mut LaneExecutor<'_>,
+    ) -> Result<PrincipalComponents, LearnError> {
+        let pairs = state[self.sums.clone()].as_chunks().0;
+        let features = table.features();
         if !pairs.as_flattened().iter().all(|value| value.is_finite()) {
-            return Err(too_large().into());
+            return Err(overflow_message().into());
         }
-        let rows = joined(pairs[pairs.len() - 1]).max(1.0);
-        let means = |row: usize| pairs[row * (row + 1) / 2..].iter().map(|it| joined(*it) / rows);
+
+        let rows = pair_to_f64(pairs[pairs.len() - 1]).max(1.0);
+        let means =
+            |row: usize| pairs[row * (row + 1) / 2..].iter().map(|it| pair_to_f64(*it) / rows);
         let offset: Vec<f64> = means(features).take(features).collect();
         let mean = offset.iter().zip(&self.origin.values).map(|(a, b)| a + f64::from(*b));
-        let (mut mean, mut kept): (Vec<f64>, _) = (mean.collect(), vec![0.0; features]);
+        let mut mean: Vec<f64> = mean.collect();
+        let mut unsubtracted_mean = vec![0.0; features];
         if !self.subtracts_mean {
-            std::mem::swap(&mut mean, &mut kept);
+            std::mem::swap(&mut mean, &mut unsubtracted_mean);
         }
-        let mut matrix = vec![0.0; features * features];
-        for (i, row) in matrix.chunks_mut(features).enumerate() {
+
+        let mut covariance = vec![0.0; features * features];
+        for (i, row) in covariance.chunks_mut(features).enumerate() {
             for (j, (value, product)) in row[..=i].iter_mut().zip(means(i)).enumerate() {
-                *value = product - offset[i] * offset[j] + kept[i] * kept[j];
+                *value =
+                    product - offset[i] * offset[j] + unsubtracted_mean[i] * unsubtracted_mean[j];
             }
         }
-        let total = matrix.iter().step_by(features + 1).sum();
-        let (variances, components) = eigen::largest(matrix, features, count);
+
+        let total_variance = covariance.iter().step_by(features + 1).sum();
+        let (variances, components) = eigen::top_eigenpairs(covariance, features, count);
         let mean = mean.into_iter().map(|value| value as f32).collect();
-        Ok(Found { mean, components, variances, total })
+        Ok(PrincipalComponents { mean, components, variances, total_variance })
     }
 }

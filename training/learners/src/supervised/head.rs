@@ -1,36 +1,39 @@
-//! What scores mean: the answers to requests, and the metrics.
+//! Turns a model's raw scores into prediction responses and evaluation metrics.
 
-use api_job::picture::Picture;
-use api_job::schema::Direction::{Maximize, Minimize};
-use api_job::schema::{Direction, MetricSchema, metric};
+use api_job::chart::ModelChart;
+use api_job::schema::MetricDirection::{Maximize, Minimize};
+use api_job::schema::{MetricDirection, MetricSchema, metric};
 use serde::{Deserialize, Serialize};
-use tables::{Answer, Field, Preparation, Refusal, Request, Table};
+use tables::{EncodedResponse, InferenceError, InferenceRequest, OutputField, Preprocessor, Table};
 
-use super::{Data, Sample, Task, logistic};
+use super::{PredictionTask, RowSample, SupervisedData, logistic_loss};
 use crate::error::LearnError;
-use crate::lanes::Lanes;
-use crate::learner::{Metrics, Trained};
-use crate::measures::{Class, Confusion, Errors, Ranking, measure};
+use crate::lanes::LaneExecutor;
+use crate::learner::{Metrics, TrainedModel};
+use crate::metrics::{
+    ClassCounts, ConfusionMatrix, RegressionErrors, ScoreHistogram, accumulate_over_rows,
+};
 
 /// The metrics `train:…` come from at most this many rows.
-const TRAINING_ROWS: u64 = 10_000;
+const MAX_TRAIN_METRIC_ROWS: u64 = 10_000;
 
-/// The metrics of a task, in the order in which [`Head::grade`] computes them.
-fn listed(task: Task) -> &'static [(&'static str, Direction, &'static str)] {
+/// Returns a task's metrics, in the order in which [`PredictionHead::evaluate_sample`] computes
+/// them.
+fn task_metrics(task: PredictionTask) -> &'static [(&'static str, MetricDirection, &'static str)] {
     match task {
-        Task::Regression => &[
+        PredictionTask::Regression => &[
             ("mse", Minimize, "Regression: the mean squared error"),
             ("rmse", Minimize, "Regression: the root of the mean squared error"),
             ("absolute_loss", Minimize, "Regression: the mean absolute error"),
         ],
-        Task::Binary => &[
+        PredictionTask::Binary => &[
             ("binary_classification_accuracy", Maximize, "Two classes: the accuracy"),
             ("binary_f_beta", Maximize, "Two classes: the F score of the positive class"),
             ("precision", Maximize, "Two classes: the precision"),
             ("recall", Maximize, "Two classes: the recall"),
             ("roc_auc_score", Maximize, "Two classes: the area under the ROC curve"),
         ],
-        Task::Multiclass => &[
+        PredictionTask::Multiclass => &[
             ("multiclass_accuracy", Maximize, "Many classes: the accuracy"),
             ("multiclass_top_k_accuracy", Maximize, "Many classes: the top-k accuracy"),
             ("dcg", Maximize, "Many classes: the discounted cumulative gain"),
@@ -41,83 +44,100 @@ fn listed(task: Task) -> &'static [(&'static str, Direction, &'static str)] {
     }
 }
 
-/// The metrics of some tasks and of a loss, for every channel.
-pub(crate) fn metrics(tasks: &[Task], (loss, meaning): (&str, &str)) -> Vec<MetricSchema> {
-    let mut all = vec![(loss, Minimize, meaning)];
-    all.extend(tasks.iter().flat_map(|&task| listed(task)));
-    let sample = format!("up to {TRAINING_ROWS} training rows");
+/// Returns the schemas of the loss metric and the tasks' metrics, for every channel.
+pub(crate) fn metric_schemas(
+    tasks: &[PredictionTask],
+    (loss, description): (&str, &str),
+) -> Vec<MetricSchema> {
+    let mut definitions = vec![(loss, Minimize, description)];
+    definitions.extend(tasks.iter().flat_map(|&task| task_metrics(task)));
+    let train_description = format!("up to {MAX_TRAIN_METRIC_ROWS} training rows");
+
     let mut metrics = Vec::new();
-    for (channel, rows) in [("validation", "`validation`"), ("test", "`test`"), ("train", &sample)]
+    for (channel, rows_description) in
+        [("validation", "`validation`"), ("test", "`test`"), ("train", &train_description)]
     {
-        metrics.extend(all.iter().map(|(name, direction, meaning)| {
-            metric(&format!("{channel}:{name}"), *direction, &format!("{meaning}, on {rows}."))
+        metrics.extend(definitions.iter().map(|(name, direction, description)| {
+            metric(
+                &format!("{channel}:{name}"),
+                *direction,
+                &format!("{description}, on {rows_description}."),
+            )
         }));
     }
     metrics
 }
 
-/// What a model makes of some rows.
-pub(crate) struct Scored {
-    /// [`Head::outputs`] for each row: predictions or logits.
+/// A model's output for a batch of rows.
+pub(crate) struct ScoredRows {
+    /// [`PredictionHead::output_count`] predictions or logits per row.
     pub scores: Vec<f32>,
     pub labels: Vec<f32>,
-    /// The sum of their losses.
-    pub loss: f64,
+    /// The loss, summed over the rows.
+    pub loss_sum: f64,
 }
 
-/// The settings of the metrics.
-pub(crate) struct Grading {
-    /// The name of the metric that is the mean of [`Scored::loss`].
-    pub loss: Option<&'static str>,
+/// Controls how metrics are computed.
+pub(crate) struct MetricSettings {
+    /// The metric name under which the mean of [`ScoredRows::loss_sum`] is reported.
+    pub loss_metric: Option<&'static str>,
     pub f_beta: f64,
     pub top_k: usize,
 }
 
-/// The part of `model.json` that both algorithms have.
+/// The part of `model.json` shared by Linear Learner and Factorization Machines.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Head {
-    pub preparation: Preparation,
-    pub predictor_type: Task,
-    /// With two classes, a row whose raw score is above it is positive.
+pub(crate) struct PredictionHead {
+    pub preparation: Preprocessor,
+    pub predictor_type: PredictionTask,
+    /// In binary classification, a row is positive if its raw score exceeds this value.
     pub threshold: f32,
-    /// Whether answers have raw scores instead of probabilities.
+    /// Whether responses contain raw scores instead of probabilities.
     pub raw_scores: bool,
 }
 
-impl Head {
-    /// Decides at a probability of one half.
-    pub fn new(data: &Data) -> Self {
-        let preparation = data.train.preparation().clone();
+impl PredictionHead {
+    /// Creates a head whose decision threshold is a probability of 0.5.
+    pub fn new(data: &SupervisedData) -> Self {
+        let preparation = data.train.preprocessor().clone();
         Self { preparation, predictor_type: data.task, threshold: 0.0, raw_scores: false }
     }
 
-    /// Refuses a `model.json` that contradicts itself.
-    pub fn check(&self) -> Result<(), LearnError> {
+    /// Rejects a `model.json` whose class count does not match its task.
+    pub fn validate(&self) -> Result<(), LearnError> {
         match (self.predictor_type, self.preparation.classes().len()) {
-            (Task::Regression, _) | (Task::Binary, 2) | (Task::Multiclass, 2..) => Ok(()),
-            (_, classes) => {
-                Err(format!("model.json: {classes} classes do not fit `predictor_type`").into())
+            (PredictionTask::Regression, _)
+            | (PredictionTask::Binary, 2)
+            | (PredictionTask::Multiclass, 2..) => Ok(()),
+            (_, class_count) => {
+                Err(format!("model.json: {class_count} classes do not fit `predictor_type`").into())
             }
         }
     }
 
-    /// The scores of a row.
-    pub fn outputs(&self) -> usize {
-        if self.predictor_type == Task::Multiclass { self.preparation.classes().len() } else { 1 }
-    }
-
-    fn class(&self, scores: &[f32]) -> usize {
-        match scores {
-            [score] => usize::from(*score > self.threshold),
-            _ => (0..scores.len())
-                .fold(0, |best, at| if scores[at] > scores[best] { at } else { best }),
+    /// Returns the number of scores per row.
+    pub fn output_count(&self) -> usize {
+        if self.predictor_type == PredictionTask::Multiclass {
+            self.preparation.classes().len()
+        } else {
+            1
         }
     }
 
-    /// How the model reads tables, and the fields of [`Head::answer`].
+    fn predict_class(&self, scores: &[f32]) -> usize {
+        match scores {
+            [score] => usize::from(*score > self.threshold),
+            _ => (0..scores.len())
+                .fold(0, |best, index| if scores[index] > scores[best] { index } else { best }),
+        }
+    }
+
+    /// Describes the model's input columns and the fields of [`PredictionHead::build_response`].
     pub fn layout(&self) -> serde_json::Value {
         self.preparation.layout(match self.predictor_type {
-            Task::Regression => serde_json::json!({ "kind": "regression", "score": "score" }),
+            PredictionTask::Regression => {
+                serde_json::json!({ "kind": "regression", "score": "score" })
+            }
             _ => serde_json::json!({
                 "kind": "classification", "class": "predicted_label", "score": "score",
                 "classes": self.preparation.classes(),
@@ -125,118 +145,148 @@ impl Head {
         })
     }
 
-    /// The answer for the raw scores of a request's rows.
-    pub fn answer(&self, request: &Request<'_>, mut scores: Vec<f32>) -> Result<Answer, Refusal> {
-        if self.predictor_type == Task::Regression {
-            return request.answer("predictions", &[("score", Field::Numbers(&scores))]);
+    /// Builds the response from the raw scores of the request's rows.
+    pub fn build_response(
+        &self,
+        request: &InferenceRequest<'_>,
+        mut scores: Vec<f32>,
+    ) -> Result<EncodedResponse, InferenceError> {
+        if self.predictor_type == PredictionTask::Regression {
+            return request
+                .build_response("predictions", &[("score", OutputField::Numbers(&scores))]);
         }
-        let (outputs, mut classes) = (self.outputs(), Vec::new());
+
+        let outputs = self.output_count();
+        let mut classes = Vec::new();
         for row in scores.chunks_mut(outputs) {
-            classes.push(self.class(row) as u32);
+            classes.push(self.predict_class(row) as u32);
             match row {
-                // The answer refuses scores that are not finite.
+                // Non-finite scores are rejected when the response is encoded.
                 _ if self.raw_scores || !row.iter().all(|score| score.is_finite()) => {}
-                [score] => *score = logistic(*score, 0.0).1,
+                [score] => *score = logistic_loss(*score, 0.0).1,
                 _ => ops::softmax_in_place(row, 1.0),
             }
         }
-        let scores =
-            if outputs == 1 { Field::Numbers(&scores) } else { Field::Vectors(&scores, outputs) };
-        let classes = Field::Classes(&classes, self.preparation.classes());
-        // In CSV, SageMaker has the label first.
-        request.answer("predictions", &[("predicted_label", classes), ("score", scores)])
+
+        let scores = if outputs == 1 {
+            OutputField::Numbers(&scores)
+        } else {
+            OutputField::Vectors(&scores, outputs)
+        };
+        let classes = OutputField::Classes(&classes, self.preparation.classes());
+        // SageMaker puts the label first in CSV responses.
+        request.build_response("predictions", &[("predicted_label", classes), ("score", scores)])
     }
 
-    /// The metrics of all channels, and the picture of the last one.
-    pub fn conclude(
+    /// Computes metrics for every channel, and a chart for the last one.
+    pub fn evaluate_all_channels(
         &self,
-        (data, grading): (&Data, &Grading),
-        lanes: &mut Lanes<'_>,
-        score: impl Fn(&Table, &[u64]) -> Result<Scored, LearnError> + Sync,
-    ) -> Result<Trained, LearnError> {
-        let mut trained = Trained::default();
-        for (name, table) in data.named() {
-            let sample =
-                Sample::new(table.rows(), if name == "train" { TRAINING_ROWS } else { u64::MAX });
-            let (metrics, picture) =
-                self.grade((name, &sample, grading), lanes, &|rows| score(table, rows))?;
+        (data, settings): (&SupervisedData, &MetricSettings),
+        lanes: &mut LaneExecutor<'_>,
+        score_rows: impl Fn(&Table, &[u64]) -> Result<ScoredRows, LearnError> + Sync,
+    ) -> Result<TrainedModel, LearnError> {
+        let mut trained = TrainedModel::default();
+        for (name, table) in data.named_tables() {
+            let sample = RowSample::new(
+                table.rows(),
+                if name == "train" { MAX_TRAIN_METRIC_ROWS } else { u64::MAX },
+            );
+            let (metrics, chart) =
+                self.evaluate_sample((name, &sample, settings), lanes, &|rows| {
+                    score_rows(table, rows)
+                })?;
             trained.metrics.extend(metrics);
-            trained.pictures = vec![picture];
+            trained.charts = vec![chart];
         }
         Ok(trained)
     }
 
-    /// The metrics and the picture of a sample of a channel.
-    pub fn grade(
+    /// Computes the metrics and the chart for a sample of a channel.
+    pub fn evaluate_sample(
         &self,
-        (channel, sample, grading): (&str, &Sample, &Grading),
-        lanes: &mut Lanes<'_>,
-        score: &(dyn Fn(&[u64]) -> Result<Scored, LearnError> + Sync),
-    ) -> Result<(Metrics, Picture), LearnError> {
-        let (task, outputs, classes) =
-            (self.predictor_type, self.outputs(), self.preparation.classes());
-        let rankings = Vec::from_iter((task == Task::Binary).then(Ranking::new));
-        let empty =
-            ((Errors::new(sample.rows), Confusion::new(classes.len())), (rankings, vec![0.0; 3]));
-        let pieces = (sample.rows, ((1 << 20) / outputs as u64).clamp(1, 128));
+        (channel, sample, settings): (&str, &RowSample, &MetricSettings),
+        lanes: &mut LaneExecutor<'_>,
+        score_rows: &(dyn Fn(&[u64]) -> Result<ScoredRows, LearnError> + Sync),
+    ) -> Result<(Metrics, ModelChart), LearnError> {
+        let task = self.predictor_type;
+        let outputs = self.output_count();
+        let classes = self.preparation.classes();
+        let rankings = Vec::from_iter((task == PredictionTask::Binary).then(ScoreHistogram::new));
+        // The three sums are the loss, the top-k hits and the discounted cumulative gain.
+        let empty_tally = (
+            (RegressionErrors::new(sample.rows), ConfusionMatrix::new(classes.len())),
+            (rankings, vec![0.0; 3]),
+        );
+        let chunking = (sample.rows, ((1 << 20) / outputs as u64).clamp(1, 128));
+
         let ((errors, confusion), (rankings, sums)) =
-            measure(lanes, pieces, empty, |positions, tally| {
+            accumulate_over_rows(lanes, chunking, empty_tally, |positions, tally| {
                 let ((errors, confusion), (rankings, sums)) = tally;
-                let Scored { scores, labels, loss } = score(&sample.at(positions.clone()))?;
-                if let Some(bad) = scores.iter().find(|score| !score.is_finite()) {
+                let ScoredRows { scores, labels, loss_sum } =
+                    score_rows(&sample.rows_at(positions.clone()))?;
+                if let Some(invalid_score) = scores.iter().find(|score| !score.is_finite()) {
                     let advice = "look for huge values in it, or lower the learning rate";
                     return Err(format!(
-                        "a row of channel `{channel}` has the score {bad}: {advice}"
+                        "a row of channel `{channel}` has the score {invalid_score}: {advice}"
                     )
                     .into());
                 }
-                sums[0] += loss;
+
+                sums[0] += loss_sum;
                 for ((position, scores), label) in positions.zip(scores.chunks(outputs)).zip(labels)
                 {
                     let class = label as usize;
                     match task {
-                        Task::Regression => errors.add(position, scores[0], label),
-                        Task::Binary => rankings[0].add(scores[0], class == 1),
-                        Task::Multiclass => {
-                            let before =
+                        PredictionTask::Regression => errors.add(position, scores[0], label),
+                        PredictionTask::Binary => rankings[0].add(scores[0], class == 1),
+                        PredictionTask::Multiclass => {
+                            let ahead_or_tied =
                                 scores[..class].iter().filter(|it| **it >= scores[class]).count();
-                            let rank = before
+                            let rank = ahead_or_tied
                                 + scores[class..].iter().filter(|it| **it > scores[class]).count();
-                            sums[1] += f64::from(u8::from(rank < grading.top_k));
+                            sums[1] += f64::from(u8::from(rank < settings.top_k));
                             sums[2] += 1.0 / libm::log2(rank as f64 + 2.0);
                         }
                     }
-                    if task != Task::Regression {
-                        confusion.add(self.class(scores), class);
+                    if task != PredictionTask::Regression {
+                        confusion.add(self.predict_class(scores), class);
                     }
                 }
                 Ok(())
             })?;
-        let (mean, f_beta) =
-            (|at: usize| sums[at] / sample.rows as f64, |it: Class| it.f_beta(grading.f_beta));
+
+        let mean = |index: usize| sums[index] / sample.rows as f64;
+        let f_beta = |it: ClassCounts| it.f_beta(settings.f_beta);
         let values = match task {
-            Task::Regression => vec![errors.mse(), errors.mse().sqrt(), errors.mae()],
-            Task::Binary => {
+            PredictionTask::Regression => vec![errors.mse(), errors.mse().sqrt(), errors.mae()],
+            PredictionTask::Binary => {
                 let class = confusion.class(1);
                 let values =
                     [confusion.accuracy(), f_beta(class), class.precision(), class.recall()];
                 values.into_iter().chain(rankings[0].auc()).collect()
             }
-            Task::Multiclass => vec![
+            PredictionTask::Multiclass => vec![
                 confusion.accuracy(),
                 mean(1),
                 mean(2),
                 confusion.macro_mean(f_beta),
-                confusion.macro_mean(Class::precision),
-                confusion.macro_mean(Class::recall),
+                confusion.macro_mean(ClassCounts::precision),
+                confusion.macro_mean(ClassCounts::recall),
             ],
         };
-        let named =
-            listed(task).iter().map(|it| it.0).zip(values).chain(grading.loss.zip(Some(mean(0))));
-        let picture = match task {
-            Task::Regression => errors.picture(channel),
-            _ => confusion.picture(channel, |class| classes[class].clone()),
+
+        let named_values = task_metrics(task)
+            .iter()
+            .map(|it| it.0)
+            .zip(values)
+            .chain(settings.loss_metric.zip(Some(mean(0))));
+        let chart = match task {
+            PredictionTask::Regression => errors.chart(channel),
+            _ => confusion.chart(channel, |class| classes[class].clone()),
         };
-        Ok((named.map(|(name, value)| (format!("{channel}:{name}"), value)).collect(), picture))
+        Ok((
+            named_values.map(|(name, value)| (format!("{channel}:{name}"), value)).collect(),
+            chart,
+        ))
     }
 }

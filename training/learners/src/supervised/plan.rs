@@ -1,158 +1,197 @@
-//! The order of the steps: a scan for statistics, then rounds of mini-batches, each followed by a review.
+//! Schedules the training steps: a scan that collects feature statistics, then rounds of
+//! mini-batches, each round followed by an evaluation.
+//!
+//! A lane is a fixed slice of each batch, independent of the number of ranks and threads.
 
 use std::ops::Range;
 
-use super::Data;
-use crate::geometry::pieces;
+use super::SupervisedData;
+use crate::geometry::split_range;
 use crate::lanes::Lane;
-use crate::random::Shuffle;
+use crate::random::RandomPermutation;
 
-/// A round of a small table has several epochs, unless the job sets `epochs`: it needs about this many updates.
-const ROUND_UPDATES: u64 = 40;
-/// The values that one step of the scan reads.
-const SCAN_VALUES: f64 = 4e6;
-/// A large table is in a file, where reading one row costs as much as reading many. So its rows are shuffled in runs of
-/// neighbours, as long as the table and a batch have this many runs.
-const TABLE_RUNS_MIN: u64 = 1 << 16;
-const BATCH_RUNS_MIN: u64 = 64;
-const RUN_MAX: u64 = 16;
+/// Unless the job sets `epochs`, a round over a small table repeats epochs to reach about this many
+/// updates.
+const TARGET_UPDATES_PER_ROUND: u64 = 40;
+/// The number of values read per step of the statistics scan.
+const VALUES_PER_SCAN_STEP: f64 = 4e6;
+/// Large tables are stored in a file, where reading one row costs as much as reading many. Rows are
+/// therefore shuffled in runs of consecutive rows, provided that the table and each batch still
+/// contain this many runs.
+const MIN_RUNS_PER_TABLE: u64 = 1 << 16;
+const MIN_RUNS_PER_BATCH: u64 = 64;
+const MAX_RUN_LENGTH: u64 = 16;
 
-/// Up to a number of random rows of a table.
+/// A random sample of a table's rows, of limited size.
 #[derive(Clone, Debug)]
-pub(crate) struct Sample {
+pub(crate) struct RowSample {
     pub rows: u64,
-    /// Absent if the sample is the whole table.
-    order: Option<Shuffle>,
-    /// The rows in each item of the order.
-    run: u64,
+    /// `None` if the sample is the whole table, unshuffled.
+    order: Option<RandomPermutation>,
+    /// The number of consecutive rows that are shuffled as one unit.
+    run_length: u64,
 }
 
-impl Sample {
-    pub fn new(rows: u64, most: u64) -> Self {
-        let order = (most < rows).then(|| Shuffle::new(0, 0, rows));
-        Self { rows: rows.min(most), order, run: 1 }
+impl RowSample {
+    pub fn new(rows: u64, max_rows: u64) -> Self {
+        let order = (max_rows < rows).then(|| RandomPermutation::new(0, 0, rows));
+        Self { rows: rows.min(max_rows), order, run_length: 1 }
     }
 
-    /// All rows, in the order of an epoch.
-    fn epoch(seed: u64, epoch: u64, [rows, batch]: [u64; 2]) -> Self {
-        let run = (rows / TABLE_RUNS_MIN).min(batch / BATCH_RUNS_MIN).clamp(1, RUN_MAX);
-        Self { rows, order: Some(Shuffle::new(seed, epoch, rows / run)), run }
+    /// Returns all rows, shuffled for the given epoch.
+    fn for_epoch(seed: u64, epoch: u64, [rows, batch_size]: [u64; 2]) -> Self {
+        let run_length = (rows / MIN_RUNS_PER_TABLE)
+            .min(batch_size / MIN_RUNS_PER_BATCH)
+            .clamp(1, MAX_RUN_LENGTH);
+        Self {
+            rows,
+            order: Some(RandomPermutation::new(seed, epoch, rows / run_length)),
+            run_length,
+        }
     }
 
-    /// The rows at some positions of the sample.
-    pub fn at(&self, positions: Range<u64>) -> Vec<u64> {
+    /// Returns the table row indices at the given sample positions.
+    pub fn rows_at(&self, positions: Range<u64>) -> Vec<u64> {
         match &self.order {
-            Some(order) if self.run == 1 => order.items(positions),
+            Some(order) if self.run_length == 1 => order.items(positions),
             Some(order) => {
-                let (run, runs) = (self.run, self.rows / self.run);
+                let run_length = self.run_length;
+                let run_count = self.rows / self.run_length;
                 // The rows after the last whole run stay at the end.
-                let moved = |at| if at < runs { order.at(at) } else { at };
-                positions.map(|at| moved(at / run) * run + at % run).collect()
+                let shuffled_run = |run_index| {
+                    if run_index < run_count { order.item_at(run_index) } else { run_index }
+                };
+                positions
+                    .map(|position| {
+                        shuffled_run(position / run_length) * run_length + position % run_length
+                    })
+                    .collect()
             }
             None => positions.collect(),
         }
     }
 
-    /// The same, in lists of at most `piece` rows.
-    pub fn pieces(&self, positions: Range<u64>, piece: u64) -> impl Iterator<Item = Vec<u64>> {
-        pieces(positions, piece as usize).map(|positions| self.at(positions))
+    /// Returns the row indices at `positions`, in chunks of at most `chunk_size`.
+    pub fn row_chunks(
+        &self,
+        positions: Range<u64>,
+        chunk_size: u64,
+    ) -> impl Iterator<Item = Vec<u64>> {
+        split_range(positions, chunk_size as usize).map(|positions| self.rows_at(positions))
     }
 }
 
 /// The rows of one update.
-pub(crate) struct Batch {
+pub(crate) struct MiniBatch {
     /// The number of earlier updates.
-    pub updates: u64,
-    /// The share of all updates that are still to come, with this one.
-    pub left: f32,
-    /// Epochs after it.
+    pub completed_updates: u64,
+    /// The fraction of all updates that remain, including this one.
+    pub remaining_fraction: f32,
+    /// The number of epochs completed after this batch.
     pub epoch: f64,
     positions: Range<u64>,
-    order: Sample,
+    order: RowSample,
 }
 
-impl Batch {
+impl MiniBatch {
     pub fn rows(&self) -> u64 {
         self.positions.end - self.positions.start
     }
 
-    /// The rows of a lane, in lists of at most `piece`.
-    pub fn pieces(&self, lane: Lane, piece: u64) -> impl Iterator<Item = Vec<u64>> {
-        self.order.pieces(lane.share(self.positions.clone()), piece)
+    /// Returns the lane's row indices, in chunks of at most `chunk_size`.
+    pub fn row_chunks(&self, lane: Lane, chunk_size: u64) -> impl Iterator<Item = Vec<u64>> {
+        self.order.row_chunks(lane.share(self.positions.clone()), chunk_size)
     }
 }
 
-/// What a step does.
-pub(crate) enum Phase {
-    /// Reads these positions of [`Plan::scanned`].
+/// The work that a step performs.
+pub(crate) enum StepPhase {
+    /// Reads these positions of [`StepSchedule::statistics_sample`].
     Scan(Range<u64>),
-    Update(Batch),
+    Update(MiniBatch),
     /// Ends a round, after this many epochs.
-    Review(f64),
+    Evaluate(f64),
 }
 
-pub(crate) struct Plan {
-    /// The rows from which the statistics come.
-    pub scanned: Sample,
+pub(crate) struct StepSchedule {
+    /// The rows used to compute feature statistics.
+    pub statistics_sample: RowSample,
     seed: u64,
     rows: u64,
-    scan_rows: u64,
-    /// The batches of an epoch. Their sizes differ by at most one row.
-    batches: u64,
-    round_epochs: u64,
+    rows_per_scan_step: u64,
+    /// Batch sizes differ by at most one row.
+    batches_per_epoch: u64,
+    epochs_per_round: u64,
     rounds: u64,
 }
 
-impl Plan {
-    /// Without `epochs`, there are `rounds` rounds.
+impl StepSchedule {
+    /// Creates a schedule with one round per epoch, or with `rounds` rounds if `epochs` is `None`.
     pub fn new(
-        data: &Data,
+        data: &SupervisedData,
         seed: u64,
-        [batch, scanned]: [u64; 2],
+        [batch_size, max_sample_rows]: [u64; 2],
         (epochs, rounds): (Option<u64>, u64),
     ) -> Self {
         let rows = data.train.rows();
-        let batches = rows.div_ceil(batch);
+        let batches_per_epoch = rows.div_ceil(batch_size);
         Self {
-            scanned: Sample::new(rows, scanned),
+            statistics_sample: RowSample::new(rows, max_sample_rows),
             seed,
             rows,
-            scan_rows: ((SCAN_VALUES / data.row_length()) as u64).max(64),
-            batches,
-            round_epochs: epochs.map_or(Self::round_rows(rows, batch) / rows, |_| 1),
+            rows_per_scan_step: ((VALUES_PER_SCAN_STEP / data.mean_nonzeros_per_row()) as u64)
+                .max(64),
+            batches_per_epoch,
+            epochs_per_round: epochs.map_or(Self::rows_per_round(rows, batch_size) / rows, |_| 1),
             rounds: epochs.unwrap_or(rounds),
         }
     }
 
-    /// The rows that a round reads, unless the job sets `epochs`.
-    pub fn round_rows(rows: u64, batch: u64) -> u64 {
-        rows * (ROUND_UPDATES / rows.div_ceil(batch)).max(1)
+    /// Returns the number of rows read per round when the job does not set `epochs`.
+    pub fn rows_per_round(rows: u64, batch_size: u64) -> u64 {
+        rows * (TARGET_UPDATES_PER_ROUND / rows.div_ceil(batch_size)).max(1)
     }
 
     pub fn steps(&self) -> u64 {
-        self.scanned.rows.div_ceil(self.scan_rows)
-            + self.rounds * (self.round_epochs * self.batches + 1)
+        self.statistics_sample.rows.div_ceil(self.rows_per_scan_step)
+            + self.rounds * (self.epochs_per_round * self.batches_per_epoch + 1)
     }
 
-    pub fn phase(&self, step: u64) -> Phase {
-        let Some(step) = step.checked_sub(self.scanned.rows.div_ceil(self.scan_rows)) else {
-            let start = step * self.scan_rows;
-            return Phase::Scan(start..self.scanned.rows.min(start + self.scan_rows));
+    pub fn phase(&self, step: u64) -> StepPhase {
+        let Some(step) =
+            step.checked_sub(self.statistics_sample.rows.div_ceil(self.rows_per_scan_step))
+        else {
+            let start = step * self.rows_per_scan_step;
+            return StepPhase::Scan(
+                start..self.statistics_sample.rows.min(start + self.rows_per_scan_step),
+            );
         };
-        let round_updates = self.round_epochs * self.batches;
-        let round = step / (round_updates + 1);
-        if step % (round_updates + 1) == round_updates {
-            return Phase::Review(((round + 1) * self.round_epochs) as f64);
+
+        let updates_per_round = self.epochs_per_round * self.batches_per_epoch;
+        let round = step / (updates_per_round + 1);
+        if step % (updates_per_round + 1) == updates_per_round {
+            return StepPhase::Evaluate(((round + 1) * self.epochs_per_round) as f64);
         }
-        let updates = step - round;
-        let (epoch, batch) = (updates / self.batches, updates % self.batches);
-        let edge = |at| (u128::from(at) * u128::from(self.rows) / u128::from(self.batches)) as u64;
-        Phase::Update(Batch {
-            updates,
-            left: (1.0 - updates as f64 / (self.rounds * round_updates) as f64) as f32,
-            epoch: (updates + 1) as f64 / self.batches as f64,
-            positions: edge(batch)..edge(batch + 1),
-            order: Sample::epoch(self.seed, epoch, [self.rows, self.rows / self.batches]),
+
+        let completed_updates = step - round;
+        let epoch = completed_updates / self.batches_per_epoch;
+        let batch = completed_updates % self.batches_per_epoch;
+        let batch_start = |batch_index| {
+            (u128::from(batch_index) * u128::from(self.rows) / u128::from(self.batches_per_epoch))
+                as u64
+        };
+        StepPhase::Update(MiniBatch {
+            completed_updates,
+            remaining_fraction: (1.0
+                - completed_updates as f64 / (self.rounds * updates_per_round) as f64)
+                as f32,
+            epoch: (completed_updates + 1) as f64 / self.batches_per_epoch as f64,
+            positions: batch_start(batch)..batch_start(batch + 1),
+            order: RowSample::for_epoch(
+                self.seed,
+                epoch,
+                [self.rows, self.rows / self.batches_per_epoch],
+            ),
         })
     }
 }
@@ -160,11 +199,12 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn an_epoch_in_runs_has_every_row_once() {
-        let (rows, order) = (200_003, super::Sample::epoch(1, 2, [200_003, 1000]));
-        let mut found = [order.at(0..1000), order.at(1000..rows)].concat();
-        assert_eq!((order.run, found.is_sorted()), (3, false));
-        found.sort_unstable();
-        assert!(found.into_iter().eq(0..rows));
+    fn epoch_shuffled_in_runs_visits_every_row_once() {
+        let rows = 200_003;
+        let order = super::RowSample::for_epoch(1, 2, [200_003, 1000]);
+        let mut visited_rows = [order.rows_at(0..1000), order.rows_at(1000..rows)].concat();
+        assert_eq!((order.run_length, visited_rows.is_sorted()), (3, false));
+        visited_rows.sort_unstable();
+        assert!(visited_rows.into_iter().eq(0..rows));
     }
 }

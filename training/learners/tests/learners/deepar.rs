@@ -1,102 +1,127 @@
-//! Forecasts of DeepAR.
+//! Tests DeepAR forecasting.
 
-use learners::{Random, Request};
+use learners::{InferenceRequest, SeededRng};
 use serde_json::{Value, json};
 
-use crate::{ask, load, train};
+use crate::{load, predict, train};
 
 const DEEPAR: &str = "forecasting-deepar";
 
-/// A weekly season whose sign depends on the category, with gaps, and promotions that nothing but their feature announces.
-fn shop(shop: u64, length: usize, features: usize) -> (Value, Vec<f64>) {
-    let (random, size) = (&mut Random::new(shop, "shop", &[]), 10_f64.powi(shop as i32 % 3));
-    let promotions: Vec<f64> = (0..200).map(|_| f64::from(random.unit() < 0.2)).collect();
-    let weekend =
-        |day: usize| f64::from(day % 7 > 4) * if shop.is_multiple_of(2) { 3.0 } else { -3.0 };
-    let clean: Vec<f64> =
-        (0..200).map(|day| size * (10.0 + weekend(day) + 6.0 * promotions[day])).collect();
-    let noisy =
-        |value: &f64| Some(value + 0.3 * size * random.normal()).filter(|_| random.unit() > 0.1);
-    let target: Vec<_> = clean[..length].iter().map(noisy).collect();
-    let record = json!({"start": "2024-01-01", "target": target, "cat": [shop % 2], "dynamic_feat": [promotions[..features]]});
-    (record, clean)
+/// Returns a shop's sales record and its noise-free values. The series has missing values, weekly
+/// seasonality whose sign depends on the category, and promotions that only the dynamic feature
+/// predicts.
+fn shop_series(shop_series: u64, length: usize, feature_length: usize) -> (Value, Vec<f64>) {
+    let rng = &mut SeededRng::new(shop_series, "shop", &[]);
+    let scale = 10_f64.powi(shop_series as i32 % 3);
+    let promotions: Vec<f64> = (0..200).map(|_| f64::from(rng.uniform() < 0.2)).collect();
+    let weekend_effect = |day: usize| {
+        f64::from(day % 7 > 4) * if shop_series.is_multiple_of(2) { 3.0 } else { -3.0 }
+    };
+    let true_values: Vec<f64> =
+        (0..200).map(|day| scale * (10.0 + weekend_effect(day) + 6.0 * promotions[day])).collect();
+
+    let add_noise =
+        |value: &f64| Some(value + 0.3 * scale * rng.normal()).filter(|_| rng.uniform() > 0.1);
+    let target: Vec<_> = true_values[..length].iter().map(add_noise).collect();
+    let record = json!({"start": "2024-01-01", "target": target, "cat": [shop_series % 2], "dynamic_feat": [promotions[..feature_length]]});
+    (record, true_values)
 }
 
-fn shops(length: usize) -> String {
-    (0..12).map(|index| format!("{}\n", shop(index, length, length).0)).collect()
+fn shops_jsonl(length: usize) -> String {
+    (0..12).map(|index| format!("{}\n", shop_series(index, length, length).0)).collect()
 }
 
-const SMALL: &str =
+const SMALL_MODEL_SETTINGS: &str =
     "time_freq = 'D'\nprediction_length = 7\nnum_cells = 16\nmini_batch_size = 16\n";
 
 #[test]
-fn it_learns_seasons_and_features_and_answers_the_same_each_time() {
-    let settings = format!("{SMALL}epochs = 12\nlearning_rate = 0.01");
-    let (learned, tested) = (shops(100), shops(107));
-    let channels = [("train.json", learned.as_bytes()), ("test.json", tested.as_bytes())];
+fn learns_seasonality_and_features_and_predicts_deterministically() {
+    let settings = format!("{SMALL_MODEL_SETTINGS}epochs = 12\nlearning_rate = 0.01");
+    let train_data = shops_jsonl(100);
+    let test_data = shops_jsonl(107);
+    let channels = [("train.json", train_data.as_bytes()), ("test.json", test_data.as_bytes())];
     let mut trained = train(DEEPAR, &settings, &channels).unwrap();
     let metrics = &trained.metrics;
     assert!(
         metrics["test:mean_wQuantileLoss"] < 0.25 * metrics["test:seasonal_naive_wQuantileLoss"],
         "{metrics:?}"
     );
-    let (mut model, (record, clean)) = (load(DEEPAR, &trained), shop(20, 100, 107));
+
+    let mut model = load(DEEPAR, &trained);
+    let (record, true_values) = shop_series(20, 100, 107);
     let configuration = json!({"num_samples": 130, "output_types": ["quantiles", "samples"], "quantiles": ["0.10", 0.9]});
-    let request =
-        json!({"instances": [record, shop(1, 0, 7).0, record], "configuration": configuration});
-    let answer = ask(&mut *model, "application/json", &request.to_string()).unwrap();
-    let first = &answer["predictions"][0];
-    assert!(*first == answer["predictions"][2] && first.get("mean").is_none());
-    assert_eq!(first["samples"].as_array().unwrap().len(), 130);
-    for (day, truth) in clean[100..107].iter().enumerate() {
+    let request = json!({"instances": [record, shop_series(1, 0, 7).0, record], "configuration": configuration});
+    let response = predict(&mut *model, "application/json", &request.to_string()).unwrap();
+    let first_forecast = &response["predictions"][0];
+    assert!(*first_forecast == response["predictions"][2] && first_forecast.get("mean").is_none());
+    assert_eq!(first_forecast["samples"].as_array().unwrap().len(), 130);
+    for (day, truth) in true_values[100..107].iter().enumerate() {
         let [low, high] =
-            ["0.10", "0.9"].map(|level| first["quantiles"][level][day].as_f64().unwrap());
+            ["0.10", "0.9"].map(|level| first_forecast["quantiles"][level][day].as_f64().unwrap());
         assert!(0.8 * truth < low && low < high && high < 1.2 * truth, "{low} {truth} {high}");
     }
 
-    let mut refusal =
-        |request: Value| ask(&mut *model, "application/json", &request.to_string()).unwrap_err();
-    assert!(refusal(json!({"instances": [shop(0, 50, 50).0]})).contains("50 values, expected 57"));
+    let mut error_for = |request: Value| {
+        predict(&mut *model, "application/json", &request.to_string()).unwrap_err()
+    };
     assert!(
-        refusal(json!({"instances": [record], "configuration": {"quantile": []}}))
+        error_for(json!({"instances": [shop_series(0, 50, 50).0]}))
+            .contains("50 values, expected 57")
+    );
+    assert!(
+        error_for(json!({"instances": [record], "configuration": {"quantile": []}}))
             .contains("unknown field")
     );
-    let mut unknown = record.clone();
-    unknown["cat"] = json!([2]);
-    assert!(refusal(json!({"instances": [record, unknown]})).contains("instance 2: `cat` holds 2"));
-    let with = |key: &str| json!({"instances": [{"start": "2024-01-01", "target": [1], key: []}]});
-    assert!(refusal(with("dynamic_feats")).contains("did you mean `dynamic_feat`?"));
-    assert!(refusal(with("quantile")).contains("belong in `configuration`"));
+
+    let mut unknown_category = record.clone();
+    unknown_category["cat"] = json!([2]);
     assert!(
-        refusal(json!({"instances": [record], "quantile": []})).contains("request: `quantile`")
+        error_for(json!({"instances": [record, unknown_category]}))
+            .contains("instance 2: `cat` holds 2")
     );
-    let mut named = request.clone();
-    named["instances"][0]["item_id"] = "shop 20".into();
-    let body: Vec<u8> = named.to_string().encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let same = model.answer(&Request::new("", "", &body)).unwrap();
-    assert_eq!(serde_json::from_slice::<Value>(&same.body).unwrap(), answer);
+
+    let request_with_key =
+        |key: &str| json!({"instances": [{"start": "2024-01-01", "target": [1], key: []}]});
+    assert!(error_for(request_with_key("dynamic_feats")).contains("did you mean `dynamic_feat`?"));
+    assert!(error_for(request_with_key("quantile")).contains("belong in `configuration`"));
+    assert!(
+        error_for(json!({"instances": [record], "quantile": []})).contains("request: `quantile`")
+    );
+
+    let mut request_with_id = request.clone();
+    request_with_id["instances"][0]["item_id"] = "shop 20".into();
+    let body: Vec<u8> =
+        request_with_id.to_string().encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16_response = model.handle_request(&InferenceRequest::new("", "", &body)).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&utf16_response.body).unwrap(), response);
 
     trained.parameters["environment"] =
         json!({"DEEPAR_INFERENCE_CONFIG": configuration.to_string()});
     let body = format!("{record}\r\n\n{record}\n");
-    let request = Request::new("application/jsonlines", "", body.as_bytes());
-    let lines = load(DEEPAR, &trained).answer(&request).unwrap().body;
+    let request = InferenceRequest::new("application/jsonlines", "", body.as_bytes());
+    let lines = load(DEEPAR, &trained).handle_request(&request).unwrap().body;
     let lines: Vec<Value> =
         serde_json::Deserializer::from_slice(&lines).into_iter().map(Result::unwrap).collect();
-    assert_eq!(lines, [first.clone(), first.clone()]);
+    assert_eq!(lines, [first_forecast.clone(), first_forecast.clone()]);
 }
 
-/// The test channel has the true future, which the forecast must not see.
+/// The test channel contains the true future values, which must not leak into the forecast.
 #[test]
-fn the_test_error_is_that_of_a_request_without_the_future() {
-    let (learned, (whole, _)) = (shops(60), shop(3, 67, 67));
-    let tested = whole.to_string();
-    let channels = [("train.json", learned.as_bytes()), ("test.json", tested.as_bytes())];
-    let trained = train(DEEPAR, &format!("{SMALL}epochs = 1"), &channels).unwrap();
-    let request = json!({"instances": [shop(3, 60, 67).0]}).to_string();
-    let answer = ask(&mut *load(DEEPAR, &trained), "", &request).unwrap();
+fn test_rmse_matches_a_request_without_future_values() {
+    let train_data = shops_jsonl(60);
+    let (full_series, _) = shop_series(3, 67, 67);
+    let test_data = full_series.to_string();
+    let channels = [("train.json", train_data.as_bytes()), ("test.json", test_data.as_bytes())];
+    let trained = train(DEEPAR, &format!("{SMALL_MODEL_SETTINGS}epochs = 1"), &channels).unwrap();
+
+    let request = json!({"instances": [shop_series(3, 60, 67).0]}).to_string();
+    let response = predict(&mut *load(DEEPAR, &trained), "", &request).unwrap();
+
     let error = |day: usize| {
-        Some(whole["target"][60 + day].as_f64()? - answer["predictions"][0]["mean"][day].as_f64()?)
+        Some(
+            full_series["target"][60 + day].as_f64()?
+                - response["predictions"][0]["mean"][day].as_f64()?,
+        )
     };
     let squares: Vec<f64> = (0..7).filter_map(error).map(|error| error * error).collect();
     let expected = (squares.iter().sum::<f64>() / squares.len() as f64).sqrt();
@@ -105,34 +130,46 @@ fn the_test_error_is_that_of_a_request_without_the_future() {
 
 #[test]
 fn early_stopping_keeps_the_best_epoch() {
-    let (series, settings) = (shops(40), format!("{SMALL}num_batches_per_epoch = 1\n"));
-    let run = |more: &str| {
-        train(DEEPAR, &format!("{settings}{more}"), &[("train.json", series.as_bytes())]).unwrap()
+    let series = shops_jsonl(40);
+    let settings = format!("{SMALL_MODEL_SETTINGS}num_batches_per_epoch = 1\n");
+    let run = |extra_settings: &str| {
+        train(DEEPAR, &format!("{settings}{extra_settings}"), &[("train.json", series.as_bytes())])
+            .unwrap()
     };
-    let stopped = run("epochs = 100000\nearly_stopping_patience = 2");
-    let best = (1..40)
+
+    let early_stopped_run = run("epochs = 100000\nearly_stopping_patience = 2");
+    let matching_run = (1..40)
         .map(|epochs| run(&format!("epochs = {epochs}")))
-        .find(|it| it.metrics == stopped.metrics);
-    assert!(best.unwrap().tensors == stopped.tensors);
+        .find(|it| it.metrics == early_stopped_run.metrics);
+    assert!(matching_run.unwrap().tensors == early_stopped_run.tensors);
 }
 
 #[test]
-fn mistakes_in_the_job_and_the_data_are_named() {
-    let (good, short) = (shops(30), shops(7));
-    let mixed = format!("{good}{}", json!({"start": "2024-01-01", "target": [1, 2]}));
+fn invalid_settings_and_data_give_specific_errors() {
+    let valid_series = shops_jsonl(30);
+    let short_series = shops_jsonl(7);
+    let inconsistent_series =
+        format!("{valid_series}{}", json!({"start": "2024-01-01", "target": [1, 2]}));
     for (settings, series, expected) in [
-        ("likelihood = 'negative-binomial'", &*good, "needs whole numbers from 0"),
-        ("likelihood = 'beta'", &good, "needs numbers from 0 to 1"),
-        ("cardinality = '[1]'", &good, "`cardinality` is [1], but `cat` needs [2]"),
-        ("num_dynamic_feat = '3'", &good, "is 3, but `dynamic_feat` has 1 lists"),
-        ("test_quantiles = '[50]'", &good, "`test_quantiles` is `[50]`"),
-        ("", &short, "the longest series has only 7 values"),
-        ("", &mixed, "line 13: `cat` has 0 entries, expected 1 as in the first series"),
+        ("likelihood = 'negative-binomial'", &*valid_series, "needs whole numbers from 0"),
+        ("likelihood = 'beta'", &valid_series, "needs numbers from 0 to 1"),
+        ("cardinality = '[1]'", &valid_series, "`cardinality` is [1], but `cat` needs [2]"),
+        ("num_dynamic_feat = '3'", &valid_series, "is 3, but `dynamic_feat` has 1 lists"),
+        ("test_quantiles = '[50]'", &valid_series, "`test_quantiles` is `[50]`"),
+        ("", &short_series, "the longest series has only 7 values"),
+        (
+            "",
+            &inconsistent_series,
+            "line 13: `cat` has 0 entries, expected 1 as in the first series",
+        ),
         ("", "day,sales\n1,2\n", "expected one series on each line"),
     ] {
-        let error =
-            train(DEEPAR, &format!("{SMALL}{settings}"), &[("train.json", series.as_bytes())])
-                .unwrap_err();
+        let error = train(
+            DEEPAR,
+            &format!("{SMALL_MODEL_SETTINGS}{settings}"),
+            &[("train.json", series.as_bytes())],
+        )
+        .unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 }

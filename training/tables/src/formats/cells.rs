@@ -1,169 +1,228 @@
-//! Tables of cells, in any format that `sniff` reads. It decides how they were saved; this file gives each cell its role.
+//! Reads tables with one scalar per column, in any format that `table_reader` supports. `table_reader` detects
+//! the file's dialect; this module routes each cell to the label, a number or a category.
+//!
+//! A column's *slot* is its index among the numeric columns or among the categorical columns.
 
 use std::ops::Range;
 
 use data::excerpt;
-use sniff::split::{Cells, Ends, short_numbers};
-use sniff::{Block, Format, Part, Place, Source, Table, Type};
+use table_reader::split::{CellParser, DelimiterScanner, parse_short_integers};
+use table_reader::{
+    ColumnSource, ColumnType, RowBlock, Table, TableFormat, TablePart, TableSource,
+};
 
-use super::collect;
-use crate::cell::{Cell, decimal, short_number};
-use crate::collected::Collected;
-use crate::columns::{Kind, Role, label_among};
-use crate::inputs::Form;
-use crate::options::items;
-use crate::piece::{Parsed, Piece};
-use crate::plan::{Plan, Purpose};
+use super::parse_in_parallel;
+use crate::cell::{NumericCell, parse_decimal, parse_short_integer};
+use crate::chunk::{ChunkBuilder, ParsedChunk};
+use crate::collector::RowCollector;
+use crate::columns::{CellRole, ColumnKind, find_label_column};
+use crate::inputs::InputSchema;
+use crate::options::parse_column_list;
+use crate::plan::{ParsePlan, ReadPurpose};
 
-/// Adds the rows of some files. An error names its file.
+/// Reads the rows of `sources` into the collector. Errors include the file name.
 pub(crate) fn read(
-    sources: Vec<Source>,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+    sources: Vec<TableSource>,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
-    let mut options = sniff::Options { names: plan.label_names(), ..plan.told.clone() };
-    let form = plan.columns.is_some().then(|| plan.form()).transpose()?;
-    match &form {
-        Some(form) => options.like = Some(form.inputs.clone()),
-        None => declare(&sources, plan, &mut options)?,
+    let mut options = table_reader::ReadOptions {
+        header_names: plan.label_names(),
+        ..plan.reader_options.clone()
+    };
+    let schema = plan.columns.is_some().then(|| plan.input_schema()).transpose()?;
+    match &schema {
+        Some(schema) => options.model = Some(schema.inputs.clone()),
+        None => declare_string_columns(&sources, plan, &mut options)?,
     }
-    options.is_request = plan.purpose == Purpose::Request;
-    // Other rows that do not fit are listed and left out.
-    options.drops_misfits = !options.is_request;
-    options.merges = form.is_none();
-    // Each cell is checked below, and nothing in a clean text is guessed.
+
+    options.is_request = plan.purpose == ReadPurpose::Request;
+    // Outside requests, malformed rows are reported and skipped.
+    options.drops_invalid_cells = !options.is_request;
+    options.merges_spellings = schema.is_none();
+    // One row suffices: exact input needs no inference, and every cell is validated below.
     options.limit = (options.is_exact && options.is_request).then_some(1);
+
     let names: Vec<String> = sources.iter().map(|source| source.name.clone()).collect();
-    let table = open(sources, &options, plan.is_thorough || options.is_request)?;
+    let table = open_table(sources, &options, plan.needs_full_scan || options.is_request)?;
     if table.parts.is_empty() || table.layout.columns.is_empty() {
-        names.into_iter().for_each(|name| found.findings.not_data("holds no rows", name));
+        names
+            .into_iter()
+            .for_each(|name| collector.findings.record_skipped_file("holds no rows", name));
         return Ok(());
     }
-    let roles = match &form {
-        Some(form) => roles_like(&table, form, plan),
-        None => plan.begin(&table),
+
+    let roles = match &schema {
+        Some(schema) => roles_from_schema(&table, schema, plan),
+        None => plan.init_from_table(&table),
     };
     let roles = roles.map_err(|message| format!("{}: {message}", table.parts[0].name))?;
-    found.guessed = plan.guessed();
-    // The cells of such a column are not read as text here: those that do not fit are listed.
-    let mixed = table.layout.columns.iter().filter(|column| column.usual.is_some());
-    let mixed: Vec<String> = mixed.map(|column| format!("it is text: {}", column.doubt)).collect();
-    let notes = table.notes.iter().filter(|note| !mixed.iter().any(|it| note.ends_with(it)));
-    notes.for_each(|note| found.findings.note(note));
+    collector.is_inferred_category = plan.inferred_category_flags();
+
+    // Mixed-type columns are not read as strings here, so drop the note that says so. Their invalid
+    // cells are reported instead.
+    let mixed_columns = table.layout.columns.iter().filter(|column| column.majority_type.is_some());
+    let suppressed_notes: Vec<String> =
+        mixed_columns.map(|column| format!("it is text: {}", column.text_reason)).collect();
+    let notes =
+        table.notes.iter().filter(|note| !suppressed_notes.iter().any(|it| note.ends_with(it)));
+    notes.for_each(|note| collector.findings.note(note));
+
     let plan = &*plan;
     for name in names.into_iter().filter(|name| table.parts.iter().all(|it| it.name != *name)) {
-        found.findings.not_data("holds no rows", name);
+        collector.findings.record_skipped_file("holds no rows", name);
     }
+
     for part in &table.parts {
-        let (mut reader, before) = (Reader::of(&table, part, &roles), found.seen);
-        found.begin(&part.name, if part.format == Format::Csv { "line" } else { "row" }, 0);
-        found.is_wary = !table.is_sure;
-        let wanted = reader.take_numbers(plan);
-        part.with_blocks(&wanted, |blocks| {
-            collect(blocks, plan, found, |it| reader.parse(it, plan))
+        let mut parser = BlockParser::new(&table, part, &roles);
+        let rows_before = collector.rows_seen;
+        collector.start_file(
+            &part.name,
+            if part.format == TableFormat::Csv { "line" } else { "row" },
+            0,
+        );
+        collector.is_layout_tentative = !table.is_fully_scanned;
+        let requested_types = parser.select_column_types(plan);
+        part.with_blocks(&requested_types, |blocks| {
+            parse_in_parallel(blocks, plan, collector, |it| parser.parse(it, plan))
         })?;
-        found.is_wary = false;
-        found.end(before);
+        collector.is_layout_tentative = false;
+        collector.finish_file(rows_before);
     }
     Ok(())
 }
 
-/// Adds the rows of a request that has nothing but plain numbers, known categories and commas, and returns whether it has.
-/// Nothing about such a text is left to decide, and callers wait for each microsecond.
-pub(crate) fn read_plain(
+/// Reads a request that contains only plain numbers, known categories and commas. Returns `false`
+/// for any other request. This fast path skips format detection, because inference latency matters.
+pub(crate) fn try_read_plain_csv(
     body: &[u8],
-    plan: &Plan<'_>,
-    found: &mut Collected,
+    plan: &ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<bool, String> {
-    let first = body.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
-    let width = first.iter().filter(|byte| **byte == b',').count() + 1;
-    let fits = width > 1
-        && first.last() != Some(&b',')
-        // Data frames number their columns.
-        && !first.starts_with(b"0,1,2")
-        && plan.takes_plain_numbers();
-    let Some(Ok(roles)) = fits.then(|| plan.by_place(width, plan.label_size)) else {
+    let first_line = body.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
+    let width = first_line.iter().filter(|byte| **byte == b',').count() + 1;
+    let is_eligible = width > 1
+        && first_line.last() != Some(&b',')
+        // This may be the header of a data frame with numbered columns.
+        && !first_line.starts_with(b"0,1,2")
+        && plan.accepts_plain_csv();
+    let Some(Ok(roles)) = is_eligible.then(|| plan.roles_by_position(width, plan.label_size))
+    else {
         return Ok(false);
     };
+
     let is_plain = |byte: &u8| byte.is_ascii_digit() | matches!(byte, b',' | b'.' | b'-' | b'\n');
     let has_only_numbers =
         plan.categories.is_empty() && body.iter().fold(true, |all, byte| all & is_plain(byte));
-    if !(has_only_numbers || str::from_utf8(body).is_ok_and(|text| is_known(text, &roles, plan))) {
+    if !(has_only_numbers
+        || str::from_utf8(body).is_ok_and(|text| matches_training_values(text, &roles, plan)))
+    {
         return Ok(false);
     }
-    let of = |role| Use { role, is_text: matches!(role, Role::Category(_)), ..Use::default() };
-    let uses = roles.into_iter().map(of).collect();
-    let reader =
-        Reader { part: None, uses, others: Vec::new(), numbers: Vec::new(), is_sure: true };
-    found.begin("request", "line", 0);
-    let block = Block { text: [body, b"\n"].concat(), line: 1, numbers: Vec::new() };
-    found.add(plan, reader.parse(&block, plan)).map(|()| true)
+
+    let spec_for_role = |role| CellSpec {
+        role,
+        is_text: matches!(role, CellRole::Category(_)),
+        ..CellSpec::default()
+    };
+    let cell_specs = roles.into_iter().map(spec_for_role).collect();
+    let parser = BlockParser {
+        part: None,
+        cell_specs,
+        constant_columns: Vec::new(),
+        binary_columns: Vec::new(),
+        is_layout_certain: true,
+    };
+    collector.start_file("request", "line", 0);
+    let block = RowBlock { text: [body, b"\n"].concat(), line: 1, numbers: Vec::new() };
+    collector.add_chunk(plan, parser.parse(&block, plan)).map(|()| true)
 }
 
-/// Whether each line has cells as the model has learnt them, and a number, so that it is no header.
-fn is_known(text: &str, roles: &[Role], plan: &Plan<'_>) -> bool {
-    let fits = |(cell, role): (&str, &Role)| match role {
+/// Returns whether every line has cells of the kind seen in training, including a number, which
+/// rules out a header.
+fn matches_training_values(text: &str, roles: &[CellRole], plan: &ParsePlan<'_>) -> bool {
+    let is_valid_cell = |(cell, role): (&str, &CellRole)| match role {
         _ if cell.is_empty() => true,
-        Role::Number(_) => decimal(cell.as_bytes(), cell.len()).is_some(),
-        Role::Category(slot) => plan.categories.get(*slot as usize).is_some_and(|it| it.has(cell)),
+        CellRole::Number(_) => parse_decimal(cell.as_bytes(), cell.len()).is_some(),
+        CellRole::Category(slot) => {
+            plan.categories.get(*slot as usize).is_some_and(|it| it.contains_exact(cell))
+        }
         _ => cell.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)),
     };
     let is_number =
-        |(cell, role): (&str, &Role)| matches!(role, Role::Number(_)) && !cell.is_empty();
+        |(cell, role): (&str, &CellRole)| matches!(role, CellRole::Number(_)) && !cell.is_empty();
     !text.contains('"')
         && text.lines().all(|line| {
             let cells = || line.split(',').zip(roles);
             let commas = line.bytes().filter(|byte| *byte == b',').count();
-            commas + 1 == roles.len() && cells().any(is_number) && cells().all(fits)
+            commas + 1 == roles.len() && cells().any(is_number) && cells().all(is_valid_cell)
         })
 }
 
-fn open(sources: Vec<Source>, options: &sniff::Options, is_whole: bool) -> Result<Table, String> {
+fn open_table(
+    sources: Vec<TableSource>,
+    options: &table_reader::ReadOptions,
+    scan_all_rows: bool,
+) -> Result<Table, String> {
     // Later rows can have another unit, or fill a column that seems to be padding.
-    let is_settled = |table: &Table| {
+    let is_layout_reliable = |table: &Table| {
         let columns = &table.layout.columns;
-        let is_padded = |it: &Part| it.format == Format::Csv && it.width > columns.len();
-        table.is_sure
+        let is_padded = |it: &TablePart| it.format == TableFormat::Csv && it.width > columns.len();
+        table.is_fully_scanned
             || !(columns.iter().any(|it| it.unit.is_some()) || table.parts.iter().any(is_padded))
     };
-    let first = (!is_whole).then(|| Table::glance(sources.clone(), options)).transpose()?;
-    first.filter(is_settled).map_or_else(|| Table::open(sources, options), Ok)
+
+    let sampled_table =
+        (!scan_all_rows).then(|| Table::open_sampled(sources.clone(), options)).transpose()?;
+    sampled_table.filter(is_layout_reliable).map_or_else(|| Table::open(sources, options), Ok)
 }
 
-/// Declares the columns that the job names as text, so that `007` and `7` stay apart, and unused cells are never wrong.
-fn declare(
-    sources: &[Source],
-    plan: &Plan<'_>,
-    options: &mut sniff::Options,
+/// Forces categorical and ignored columns to be read as strings, so that `007` and `7` stay
+/// distinct and ignored cells never cause errors.
+fn declare_string_columns(
+    sources: &[TableSource],
+    plan: &ParsePlan<'_>,
+    options: &mut table_reader::ReadOptions,
 ) -> Result<(), String> {
-    let named = [&plan.options.categorical_columns, &plan.options.ignored_columns];
-    let named: Vec<String> = named.into_iter().flat_map(|list| items(list)).collect();
-    if named.is_empty() {
+    let listed_columns = [&plan.options.categorical_columns, &plan.options.ignored_columns];
+    let listed_columns: Vec<String> =
+        listed_columns.into_iter().flat_map(|list| parse_column_list(list)).collect();
+    if listed_columns.is_empty() {
         return Ok(());
     }
-    options.names.extend(named.iter().cloned());
-    let first = sniff::Options { limit: Some(100), ..options.clone() };
-    let first = Table::open(sources.to_vec(), &first)?;
-    let columns = crate::columns::Columns::of(&first);
-    for at in named.iter().filter_map(|name| columns.find("", name).ok()) {
-        options.types.insert(first.layout.columns[at].name.clone(), Type::Text);
+
+    options.header_names.extend(listed_columns.iter().cloned());
+    let sample_options = table_reader::ReadOptions { limit: Some(100), ..options.clone() };
+    let sampled_table = Table::open(sources.to_vec(), &sample_options)?;
+    let columns = crate::columns::ColumnSchema::from_table(&sampled_table);
+    for index in listed_columns.iter().filter_map(|name| columns.find_column("", name).ok()) {
+        options.types.insert(sampled_table.layout.columns[index].name.clone(), ColumnType::Text);
     }
     Ok(())
 }
 
-/// The role of each column of a table that was read like that of training.
-fn roles_like(table: &Table, form: &Form, plan: &Plan<'_>) -> Result<Vec<Role>, String> {
-    let (columns, known) = (&table.layout.columns, &form.inputs.layout);
-    let fields = table.parts.iter().filter(|part| part.format == Format::Json && !known.has_header);
-    if let Some(names) = fields.filter_map(|part| part.header.as_ref()).next() {
+/// Returns the column roles of a table that was read with the training schema.
+fn roles_from_schema(
+    table: &Table,
+    schema: &InputSchema,
+    plan: &ParsePlan<'_>,
+) -> Result<Vec<CellRole>, String> {
+    let columns = &table.layout.columns;
+    let training_layout = &schema.inputs.layout;
+    let json_parts = table
+        .parts
+        .iter()
+        .filter(|part| part.format == TableFormat::Json && !training_layout.has_header);
+    if let Some(names) = json_parts.filter_map(|part| part.header.as_ref()).next() {
         return Err(format!(
             "has the fields {}, but the training data had no names: write `{{\"features\": [1, 2, …]}}`",
-            crate::columns::listed(names)
+            crate::columns::format_name_list(names)
         ));
     }
-    let mut roles = form.roles_of(columns.iter().map(|column| column.name.as_str()));
-    let is_amount = |(column, role): &(&sniff::Column, &Role)| {
-        plan.is_earlier && column.unit.is_some() && matches!(role, Role::Number(_))
+
+    let mut roles = schema.roles_of(columns.iter().map(|column| column.name.as_str()));
+    let is_amount = |(column, role): &(&table_reader::Column, &CellRole)| {
+        plan.is_legacy_model && column.unit.is_some() && matches!(role, CellRole::Number(_))
     };
     if let Some((column, _)) = columns.iter().zip(&roles).find(is_amount) {
         return Err(format!(
@@ -172,267 +231,343 @@ fn roles_like(table: &Table, form: &Form, plan: &Plan<'_>) -> Result<Vec<Role>, 
             excerpt(&column.name)
         ));
     }
-    // Only the channel `test` of anomalies has labels.
+
+    // In anomaly detection, only the `test` channel has labels.
     let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
-    let label = label_among(&names, plan.target).filter(|at| roles[*at] == Role::Skip);
-    if let Some(at) =
-        label.filter(|_| plan.count(Kind::Label) == 0 && !roles.contains(&Role::Label))
+    let label =
+        find_label_column(&names, plan.target).filter(|index| roles[*index] == CellRole::Skip);
+    if let Some(index) = label
+        .filter(|_| plan.count_columns(ColumnKind::Label) == 0 && !roles.contains(&CellRole::Label))
     {
-        roles[at] = Role::Label;
+        roles[index] = CellRole::Label;
     }
     Ok(roles)
 }
 
-/// Whether a text begins with a 0 and more digits.
+/// Returns whether `text` starts with a 0 followed by a digit, as identifiers such as `007` do.
 #[inline(always)]
-fn may_be_code(text: &[u8]) -> bool {
+fn has_leading_zero(text: &[u8]) -> bool {
     text.first_chunk().is_some_and(|[first, next]| (*first == b'0') & next.is_ascii_digit())
 }
 
-/// The number that the first `length` bytes are, if it is short and needs no cleaning.
+/// Parses the first `length` bytes if they are a short number that needs no normalization.
 #[inline(always)]
-fn plain_number(text: &[u8], length: usize, is_formatted: bool) -> Option<f32> {
-    if (length > 2) & may_be_code(text) {
+fn parse_plain_number(text: &[u8], length: usize, has_custom_decimals: bool) -> Option<f32> {
+    if (length > 2) & has_leading_zero(text) {
         return None;
     }
-    match text.first_chunk().and_then(|bytes| short_number(*bytes, length)) {
-        None if !(is_formatted && text[..length].contains(&b'.')) => decimal(text, length),
-        short => short,
+    match text.first_chunk().and_then(|bytes| parse_short_integer(*bytes, length)) {
+        None if !(has_custom_decimals && text[..length].contains(&b'.')) => {
+            parse_decimal(text, length)
+        }
+        parsed => parsed,
     }
 }
 
-/// What becomes of one cell of each row.
+/// How to parse the cell at one position of each row.
 #[derive(Clone, Copy, Default)]
-struct Use {
-    role: Role,
-    /// Its column in the table.
+struct CellSpec {
+    role: CellRole,
+    /// The column index in the table.
     column: usize,
-    /// Whether a number with a point must be cleaned, too.
-    is_formatted: bool,
-    /// Whether it is text, in which `1.0` is not `1`, and `NA` is not missing.
+    /// Whether even numbers with a decimal point need normalization.
+    has_custom_decimals: bool,
+    /// Whether the column holds strings, where `1.0` differs from `1` and `NA` is not a missing
+    /// value.
     is_text: bool,
-    /// Whether its column has nothing but numbers.
+    /// Whether the column holds only numbers.
     is_numeric: bool,
 }
 
 /// Parses the blocks of one file.
-struct Reader<'a> {
-    /// Absent for a plain request.
-    part: Option<&'a Part>,
-    /// One for each cell.
-    uses: Vec<Use>,
-    /// The columns that no cell has, with their text.
-    others: Vec<(Use, &'a str)>,
-    /// One for each column of a block's `numbers`.
-    numbers: Vec<Use>,
-    is_sure: bool,
+struct BlockParser<'a> {
+    /// `None` on the plain CSV fast path.
+    part: Option<&'a TablePart>,
+    /// The spec for each cell of a row.
+    cell_specs: Vec<CellSpec>,
+    /// Partition columns and absent columns, with their fixed values.
+    constant_columns: Vec<(CellSpec, &'a str)>,
+    /// The spec for each column that a block delivers as binary numbers.
+    binary_columns: Vec<CellSpec>,
+    is_layout_certain: bool,
 }
 
-impl<'a> Reader<'a> {
-    fn of(table: &Table, part: &'a Part, roles: &[Role]) -> Self {
-        let (mut uses, mut others) = (vec![Use::default(); part.width], Vec::new());
-        for (column, (place, role)) in part.places.iter().zip(roles).enumerate() {
-            let (mut clean, read) = (String::new(), &table.layout.columns[column]);
-            let is_formatted =
-                part.clean(column, "1.250", true, &mut clean).is_err() || clean != "1.250";
-            let is_text = read.usual.unwrap_or(read.kind) == Type::Text;
-            let is_numeric = matches!(read.kind, Type::Integer | Type::Number);
-            let it = Use { role: *role, column, is_formatted, is_text, is_numeric };
-            match place {
-                Place::Cell(at) => uses[*at] = it,
-                Place::Partition(text) => others.push((it, text.as_str())),
-                Place::Absent => others.push((it, "")),
+impl<'a> BlockParser<'a> {
+    fn new(table: &Table, part: &'a TablePart, roles: &[CellRole]) -> Self {
+        let mut cell_specs = vec![CellSpec::default(); part.width];
+        let mut constant_columns = Vec::new();
+        for (column, (cell_source, role)) in part.column_sources.iter().zip(roles).enumerate() {
+            let mut normalized = String::new();
+            let column_layout = &table.layout.columns[column];
+            let has_custom_decimals =
+                part.normalize_cell(column, "1.250", true, &mut normalized).is_err()
+                    || normalized != "1.250";
+            let is_text =
+                column_layout.majority_type.unwrap_or(column_layout.kind) == ColumnType::Text;
+            let is_numeric = matches!(column_layout.kind, ColumnType::Integer | ColumnType::Number);
+            let spec = CellSpec { role: *role, column, has_custom_decimals, is_text, is_numeric };
+
+            match cell_source {
+                ColumnSource::Cell(index) => cell_specs[*index] = spec,
+                ColumnSource::Partition(text) => constant_columns.push((spec, text.as_str())),
+                ColumnSource::Absent => constant_columns.push((spec, "")),
             }
         }
-        Self { part: Some(part), uses, others, numbers: Vec::new(), is_sure: table.is_sure }
+        Self {
+            part: Some(part),
+            cell_specs,
+            constant_columns,
+            binary_columns: Vec::new(),
+            is_layout_certain: table.is_fully_scanned,
+        }
     }
 
-    /// What is wanted of each cell. Numbers that the file has stored as such are taken without a text.
-    fn take_numbers(&mut self, plan: &Plan<'_>) -> Vec<Option<Type>> {
-        let wanted = |it: &mut Use| match it.role {
-            Role::Skip => None,
-            Role::Label if plan.purpose == Purpose::Request => None,
-            Role::Label if plan.has_classes() => Some(Type::Text),
-            Role::Number(_) | Role::Label
-                if self.part.is_some_and(|part| part.has_numbers(it.column)) =>
+    /// Returns the type to request for each cell. Numbers that the file stores in binary are read
+    /// directly, without formatting.
+    fn select_column_types(&mut self, plan: &ParsePlan<'_>) -> Vec<Option<ColumnType>> {
+        let requested_type = |spec: &mut CellSpec| match spec.role {
+            CellRole::Skip => None,
+            CellRole::Label if plan.purpose == ReadPurpose::Request => None,
+            CellRole::Label if plan.has_classes() => Some(ColumnType::Text),
+            CellRole::Number(_) | CellRole::Label
+                if self.part.is_some_and(|part| part.stores_numbers(spec.column)) =>
             {
-                self.numbers.push(std::mem::take(it));
-                Some(Type::Number)
+                self.binary_columns.push(std::mem::take(spec));
+                Some(ColumnType::Number)
             }
-            _ => Some(Type::Text),
+            _ => Some(ColumnType::Text),
         };
-        self.uses.iter_mut().map(wanted).collect()
+        self.cell_specs.iter_mut().map(requested_type).collect()
     }
 
-    /// The first of many cells that fill consecutive slots of numbers, and these slots. It is never the first of a row.
-    fn longest_run(&self) -> (usize, Range<usize>) {
-        let follows = |a: &Use, b: &Use| matches!((a.role, b.role), (Role::Number(a), Role::Number(b)) if a + 1 == b);
-        let run = self.uses[1..].chunk_by(follows).max_by_key(|run| run.len());
+    /// Finds the longest run of at least 16 cells that fill consecutive numeric slots. Returns its
+    /// first cell, which is never the row's first, and its slots.
+    fn longest_numeric_run(&self) -> (usize, Range<usize>) {
+        let is_consecutive = |a: &CellSpec, b: &CellSpec| matches!((a.role, b.role), (CellRole::Number(a), CellRole::Number(b)) if a + 1 == b);
+        let run = self.cell_specs[1..].chunk_by(is_consecutive).max_by_key(|run| run.len());
         match run.filter(|run| run.len() >= 16) {
-            Some(run @ [Use { role: role @ Role::Number(slot), .. }, ..]) => {
-                let at = self.uses.iter().position(|it| it.role == *role).expect("one of them");
-                (at, *slot as usize..*slot as usize + run.len())
+            Some(run @ [CellSpec { role: role @ CellRole::Number(slot), .. }, ..]) => {
+                let index =
+                    self.cell_specs.iter().position(|it| it.role == *role).expect("one of them");
+                (index, *slot as usize..*slot as usize + run.len())
             }
             _ => (usize::MAX, 0..0),
         }
     }
 
     #[inline(always)]
-    fn cell(&self, it: Use, cell: &[u8], is_quoted: bool, piece: &mut Piece<'_>) {
-        match it.role {
-            Role::Skip => {}
-            Role::Label if piece.plan.purpose == Purpose::Request => {}
-            Role::Category(_) | Role::Label if it.is_text && piece.recall(it.role, cell) => {}
-            _ if Self::plain_cell(it, cell.trim_ascii(), piece) => {}
-            _ => self.other_cell(it, cell, is_quoted, piece),
+    fn parse_cell(
+        &self,
+        spec: CellSpec,
+        cell: &[u8],
+        is_quoted: bool,
+        chunk: &mut ChunkBuilder<'_>,
+    ) {
+        match spec.role {
+            CellRole::Skip => {}
+            CellRole::Label if chunk.plan.purpose == ReadPurpose::Request => {}
+            CellRole::Category(_) | CellRole::Label
+                if spec.is_text && chunk.try_set_known_category(spec.role, cell) => {}
+            _ if Self::try_parse_plain_cell(spec, cell.trim_ascii(), chunk) => {}
+            _ => self.normalize_and_parse_cell(spec, cell, is_quoted, chunk),
         }
     }
 
-    /// Takes a number that cleaning would not change, and returns whether the cell is one.
-    fn plain_cell(it: Use, cell: &[u8], piece: &mut Piece<'_>) -> bool {
-        let is_short = || decimal(cell, cell.len()).is_some();
-        match it.role {
-            _ if may_be_code(cell) || (it.is_formatted && cell.contains(&b'.')) => return false,
-            Role::Number(_) if cell.is_empty() => piece.value(it.role, f32::NAN),
-            Role::Number(slot) => match Cell::of(cell) {
-                Cell::Number(value) if (!it.is_formatted && cell.contains(&b'.')) || is_short() => {
-                    piece.values[slot as usize] = value;
+    /// Stores the cell if it is a number that normalization would not change. Returns whether it
+    /// was stored.
+    fn try_parse_plain_cell(spec: CellSpec, cell: &[u8], chunk: &mut ChunkBuilder<'_>) -> bool {
+        let is_short = || parse_decimal(cell, cell.len()).is_some();
+        match spec.role {
+            _ if has_leading_zero(cell) || (spec.has_custom_decimals && cell.contains(&b'.')) => {
+                return false;
+            }
+            CellRole::Number(_) if cell.is_empty() => chunk.set_number(spec.role, f32::NAN),
+            CellRole::Number(slot) => match NumericCell::parse(cell) {
+                NumericCell::Number(value)
+                    if (!spec.has_custom_decimals && cell.contains(&b'.')) || is_short() =>
+                {
+                    chunk.values[slot as usize] = value;
                 }
                 _ => return false,
             },
-            _ if it.is_numeric && !cell.starts_with(b"-0") && is_short() => {
-                piece.cell(it.role, cell)
+            _ if spec.is_numeric && !cell.starts_with(b"-0") && is_short() => {
+                chunk.set_cell(spec.role, cell)
             }
             _ => return false,
         }
         true
     }
 
-    fn other_cell(&self, it: Use, cell: &[u8], is_quoted: bool, piece: &mut Piece<'_>) {
+    fn normalize_and_parse_cell(
+        &self,
+        spec: CellSpec,
+        cell: &[u8],
+        is_quoted: bool,
+        chunk: &mut ChunkBuilder<'_>,
+    ) {
         let Ok(text) = str::from_utf8(cell) else {
-            return piece.refuse(|| "is not UTF-8, unlike the rest: save the file as UTF-8".into());
+            return chunk
+                .reject_row(|| "is not UTF-8, unlike the rest: save the file as UTF-8".into());
         };
         let part = match self.part {
             Some(part) => part,
-            None if it.is_text => return piece.text(it.role, cell, text),
-            None => return piece.cell(it.role, cell),
+            None if spec.is_text => return chunk.set_new_category(spec.role, cell, text),
+            None => return chunk.set_cell(spec.role, cell),
         };
-        let mut clean = std::mem::take(&mut piece.scratch);
-        clean.clear();
-        let is_number = match it.role {
-            Role::Label => !piece.plan.has_classes(),
-            role => matches!(role, Role::Number(_)),
+
+        let mut normalized = std::mem::take(&mut chunk.scratch);
+        normalized.clear();
+        let is_number = match spec.role {
+            CellRole::Label => !chunk.plan.has_classes(),
+            role => matches!(role, CellRole::Number(_)),
         };
         let is_amount = || {
-            let is_sign = |it: char| !(it.is_ascii_digit() || ".,+-eE \r".contains(it));
-            text.contains(is_sign) && text.contains(|it: char| it.is_ascii_digit())
+            let is_unit_char = |it: char| !(it.is_ascii_digit() || ".,+-eE \r".contains(it));
+            text.contains(is_unit_char) && text.contains(|it: char| it.is_ascii_digit())
         };
-        match part.clean(it.column, text, is_quoted, &mut clean) {
-            // All rows must tell whether the column has one unit.
-            Ok(()) if !self.is_sure && is_number && !clean.is_empty() && is_amount() => {
-                piece.refuse(String::new);
+
+        match part.normalize_cell(spec.column, text, is_quoted, &mut normalized) {
+            // Force a full scan, which is needed to check that the column has a single unit.
+            Ok(())
+                if !self.is_layout_certain
+                    && is_number
+                    && !normalized.is_empty()
+                    && is_amount() =>
+            {
+                chunk.reject_row(String::new);
             }
-            Ok(()) if it.is_text && !is_number => piece.text(it.role, cell, &clean),
-            Ok(()) => piece.cell(it.role, clean.as_bytes()),
-            Err(_) if self.is_sure && !is_number => piece.cell(it.role, cell),
-            Err(_) if it.role == Role::Label && !piece.plan.needs_label() => piece.label(cell),
+            Ok(()) if spec.is_text && !is_number => {
+                chunk.set_new_category(spec.role, cell, &normalized)
+            }
+            Ok(()) => chunk.set_cell(spec.role, normalized.as_bytes()),
+            Err(_) if self.is_layout_certain && !is_number => chunk.set_cell(spec.role, cell),
+            Err(_) if spec.role == CellRole::Label && !chunk.plan.needs_label() => {
+                chunk.set_label(cell)
+            }
             Err(reason) => {
-                let advice = piece.advice();
-                piece.refuse(|| reason + if it.role == Role::Label { "" } else { advice });
+                let advice = chunk.non_numeric_hint();
+                chunk
+                    .reject_row(|| reason + if spec.role == CellRole::Label { "" } else { advice });
             }
         }
-        piece.scratch = clean;
+        chunk.scratch = normalized;
     }
 
-    fn parse(&self, block: &Block, plan: &Plan<'_>) -> Parsed {
-        ops::vectorized!(self.rows(block, plan))
+    fn parse(&self, block: &RowBlock, plan: &ParsePlan<'_>) -> ParsedChunk {
+        ops::vectorized!(self.parse_rows(block, plan))
     }
 
     #[inline(always)]
-    fn rows(&self, block: &Block, plan: &Plan<'_>) -> Parsed {
-        let (text, mut line, mut row) = (&block.text[..], block.line, 0);
-        let (mut piece, width) = (Piece::new(plan), self.uses.len());
-        piece.begin_cells();
-        let (separator, quote, least, format) = match self.part {
-            Some(part) => (part.separator, part.quote, part.least, part.format),
-            None => (b',', b'"', width, Format::Csv),
+    fn parse_rows(&self, block: &RowBlock, plan: &ParsePlan<'_>) -> ParsedChunk {
+        let text = &block.text[..];
+        let mut line = block.line;
+        let mut row = 0;
+        let mut chunk = ChunkBuilder::new(plan);
+        let width = self.cell_specs.len();
+        chunk.start_cell_row();
+        let (separator, quote, min_cells, format) = match self.part {
+            Some(part) => (part.separator, part.quote, part.min_width, part.format),
+            None => (b',', b'"', width, TableFormat::Csv),
         };
-        let (mut cells, mut ends) =
-            (Cells::new(text, separator, quote), Ends::new(text, separator));
-        let has_records = width == 1 || matches!(format, Format::Json | Format::Parquet);
+        let mut cells = CellParser::new(text, separator, quote);
+        let mut ends = DelimiterScanner::new(text, separator);
+        let blank_line_is_row =
+            width == 1 || matches!(format, TableFormat::Json | TableFormat::Parquet);
         let is_blank = |byte: &&u8| **byte == separator || b" \r\t\"".contains(byte);
-        let (mut start, (run_start, run)) = (0, self.longest_run());
+        let mut start = 0;
+        let (run_start, run) = self.longest_numeric_run();
+
         while start < text.len() {
             let blanks = &text[start..start + text[start..].iter().take_while(is_blank).count()];
             if text[start + blanks.len()] == b'\n' {
                 let has_cells = blanks.contains(&separator);
-                if width == 1 && format == Format::Csv && !blanks.contains(&b'"') {
-                    piece.parsed.notes.push(("a blank line is read as a missing value", line));
+                if width == 1 && format == TableFormat::Csv && !blanks.contains(&b'"') {
+                    chunk.parsed.notes.push(("a blank line is read as a missing value", line));
                 }
-                // A row of empty cells in a request needs an answer.
-                if !(has_records || (has_cells && plan.purpose == Purpose::Request)) {
+                // In a request, a row of empty cells still needs a prediction.
+                if !(blank_line_is_row || (has_cells && plan.purpose == ReadPurpose::Request)) {
                     let note = ("rows with only empty cells are skipped", line);
-                    piece.parsed.notes.extend(has_cells.then_some(note));
-                    (start, line) = (start + blanks.len() + 1, line + 1);
+                    chunk.parsed.notes.extend(has_cells.then_some(note));
+                    start = start + blanks.len() + 1;
+                    line += 1;
                     ends.seek(start);
                     continue;
                 }
             }
-            let (mut column, mut has_more) = (0, false);
+
+            let mut column = 0;
+            let mut has_extra_cells = false;
             loop {
                 if column == run_start {
-                    let values = &mut piece.values[run.clone()];
-                    column += short_numbers(text, &mut start, separator, values);
+                    let values = &mut chunk.values[run.clone()];
+                    column += parse_short_integers(text, &mut start, separator, values);
                     ends.seek(start);
                 }
-                let (mut end, it) = (ends.next(), self.uses.get(column));
-                let (rest, length) = (&text[start..], end - start);
-                match it {
-                    Some(Use { role: Role::Skip, .. }) if length == 0 => {}
-                    Some(Use { role: Role::Number(slot), is_formatted, .. })
-                        if let Some(value) = plain_number(rest, length, *is_formatted) =>
+                let mut end = ends.next();
+                let spec = self.cell_specs.get(column);
+                let rest = &text[start..];
+                let length = end - start;
+                match spec {
+                    Some(CellSpec { role: CellRole::Skip, .. }) if length == 0 => {}
+                    Some(CellSpec {
+                        role: CellRole::Number(slot), has_custom_decimals, ..
+                    }) if let Some(value) =
+                        parse_plain_number(rest, length, *has_custom_decimals) =>
                     {
-                        piece.values[*slot as usize] = value;
+                        chunk.values[*slot as usize] = value;
                     }
                     _ => {
-                        let Some((cell, after)) = cells.at(start, end) else {
-                            piece.fail(line, "a quote is not closed".into());
-                            return piece.finish(0);
+                        let Some((cell, cell_end)) = cells.parse_cell(start, end) else {
+                            chunk.reject_file(line, "a quote is not closed".into());
+                            return chunk.finish(0);
                         };
-                        match it {
-                            Some(it) => self.cell(*it, cell, text[start] == quote, &mut piece),
-                            None => has_more |= !cell.trim_ascii().is_empty(),
+                        match spec {
+                            Some(spec) => {
+                                self.parse_cell(*spec, cell, text[start] == quote, &mut chunk)
+                            }
+                            None => has_extra_cells |= !cell.trim_ascii().is_empty(),
                         }
-                        if after != end {
-                            end = after;
+                        if cell_end != end {
+                            end = cell_end;
                             ends.seek(end + 1);
                         }
                     }
                 }
-                (start, column) = (end + 1, column + 1);
+                start = end + 1;
+                column += 1;
                 if text[end] == b'\n' {
                     break;
                 }
             }
-            let lacking = self.uses.iter().skip(column).map(|it| (it, ""));
-            for (it, text) in lacking.chain(self.others.iter().map(|(it, text)| (it, *text))) {
-                self.cell(*it, text.as_bytes(), false, &mut piece);
+
+            let missing_cells = self.cell_specs.iter().skip(column).map(|spec| (spec, ""));
+            for (spec, text) in
+                missing_cells.chain(self.constant_columns.iter().map(|(spec, text)| (spec, *text)))
+            {
+                self.parse_cell(*spec, text.as_bytes(), false, &mut chunk);
             }
-            for (it, values) in self.numbers.iter().zip(&block.numbers) {
+            for (spec, values) in self.binary_columns.iter().zip(&block.numbers) {
                 match values[row] {
-                    // The rules for texts know what such a number is.
+                    // Let the string parser decide what such a large number means.
                     huge if huge.abs() > i64::MAX as f64 => {
-                        self.other_cell(*it, format!("{huge:?}").as_bytes(), false, &mut piece);
+                        self.normalize_and_parse_cell(
+                            *spec,
+                            format!("{huge:?}").as_bytes(),
+                            false,
+                            &mut chunk,
+                        );
                     }
-                    value => piece.value(it.role, value as f32),
+                    value => chunk.set_number(spec.role, value as f32),
                 }
             }
-            if column < least || has_more {
-                piece.refuse_row(format!("{column} cells, expected {width}"));
+
+            if column < min_cells || has_extra_cells {
+                chunk.override_row_error(format!("{column} cells, expected {width}"));
             }
-            piece.end_row(line);
-            (line, row) = (line + 1 + std::mem::take(&mut cells.line_breaks), row + 1);
+            chunk.finish_row(line);
+            line = line + 1 + std::mem::take(&mut cells.line_breaks);
+            row += 1;
         }
-        piece.finish(0)
+        chunk.finish(0)
     }
 }

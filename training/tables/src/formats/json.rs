@@ -1,5 +1,5 @@
-//! Vectors in JSON: SageMaker's instances, and lists of numbers. Each line has one, or
-//! a document has a list of them, alone or under `instances`.
+//! Reads feature vectors from JSON, as SageMaker instances or plain arrays. The input has one row
+//! per line, or is a document with an array of rows at the top level or under `instances`.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -8,29 +8,38 @@ use data::excerpt;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{Pieces, RECORD_BYTES_MAX, whole_lines};
-use crate::collected::Collected;
-use crate::piece::{Parsed, Piece};
-use crate::plan::Plan;
+use super::{ChunkReader, MAX_RECORD_BYTES, last_line_end};
+use crate::chunk::{ChunkBuilder, ParsedChunk};
+use crate::collector::RowCollector;
+use crate::plan::ParsePlan;
 
-/// Its values are not parsed.
-type Object<'a> = sniff::JsonObject<'a, &'a RawValue>;
+/// A JSON object whose values are left unparsed.
+type RawObject<'a> = table_reader::JsonObject<'a, &'a RawValue>;
 
-/// The field that holds the vector of a row, if it has one.
-fn vector_in<'a>(object: &Object<'a>, plan: &Plan<'_>) -> Option<&'a str> {
-    let told = plan.attributes.first().map(String::as_str);
-    let known = told.into_iter().chain(["features", "data"]).filter_map(|key| object.get(key));
-    let label = plan.label_among(&object.keys);
-    let mut others = (0..object.keys.len()).filter(|at| Some(*at) != label);
-    let only = others.next().filter(|_| others.next().is_none()).map(|at| object.values[at].get());
-    known.chain(only.filter(|only| only.starts_with('['))).find(|value| is_vector(value))
+/// Returns the field that holds the row's feature vector, if any.
+fn find_vector_field<'a>(object: &RawObject<'a>, plan: &ParsePlan<'_>) -> Option<&'a str> {
+    let declared_attribute = plan.attributes.first().map(String::as_str);
+    let candidates = declared_attribute
+        .into_iter()
+        .chain(["features", "data"])
+        .filter_map(|key| object.get(key));
+    let label = plan.find_label_field(&object.keys);
+    let mut non_label_fields = (0..object.keys.len()).filter(|index| Some(*index) != label);
+    let sole_field = non_label_fields
+        .next()
+        .filter(|_| non_label_fields.next().is_none())
+        .map(|index| object.values[index].get());
+    candidates
+        .chain(sole_field.filter(|sole_field| sole_field.starts_with('[')))
+        .find(|value| is_vector(value))
 }
 
 fn is_nested(value: &str) -> bool {
     value.starts_with(['[', '{'])
 }
 
-/// Whether a value is a list of single values, or a tensor. Lists of lists, and the objects of pandas, are whole tables.
+/// Returns whether a value is an array of scalars or a tensor. Nested arrays and pandas objects are
+/// whole tables.
 fn is_vector(value: &str) -> bool {
     match value.strip_prefix('[') {
         Some(rest) => !is_nested(rest.trim_start()),
@@ -41,177 +50,203 @@ fn is_vector(value: &str) -> bool {
     }
 }
 
-fn parsed<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
+fn parse_json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| format!("is not valid JSON for a row: {error}"))
 }
 
-fn items(list: &str) -> Result<Vec<&str>, String> {
-    Ok(parsed::<Vec<&RawValue>>(list)?.into_iter().map(RawValue::get).collect())
+fn array_items(list: &str) -> Result<Vec<&str>, String> {
+    Ok(parse_json::<Vec<&RawValue>>(list)?.into_iter().map(RawValue::get).collect())
 }
 
-/// A value as the text of a cell.
-fn cell(value: &str) -> Result<Cow<'_, [u8]>, String> {
+/// Converts a JSON scalar to the contents of a cell.
+fn cell_bytes(value: &str) -> Result<Cow<'_, [u8]>, String> {
     match value.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
         Some(text) if !text.contains('\\') => Ok(text.as_bytes().into()),
-        Some(_) => Ok(parsed::<String>(value)?.into_bytes().into()),
+        Some(_) => Ok(parse_json::<String>(value)?.into_bytes().into()),
         None if is_nested(value) => Err(format!("`{}` is not a number or a text", excerpt(value))),
         None if value == "null" => Ok(Cow::default()),
         None => Ok(value.as_bytes().into()),
     }
 }
 
-/// The lines of a text. Comments are empty.
-fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Iterates over lines, yielding comment lines as empty.
+fn lines_without_comments(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_comment = |line: &[u8]| line.starts_with(b"#") || line.starts_with(b"//");
-    super::lines(text).map(move |line| if is_comment(line) { &[] } else { line })
+    super::trimmed_lines(text).map(move |line| if is_comment(line) { &[] } else { line })
 }
 
-/// The rows in a line or a document, if it has a list of them.
-fn listed(text: &str) -> Result<Option<Vec<&str>>, String> {
+/// Returns the rows of a line or document, or `None` if it is not a list of rows.
+fn parse_row_list(text: &str) -> Result<Option<Vec<&str>>, String> {
     if text.strip_prefix('[').is_some_and(|rest| is_nested(rest.trim_start()) || rest.trim() == "]")
     {
-        return items(text).map(Some);
+        return array_items(text).map(Some);
     }
     if !text.starts_with('{') || !text.contains("\"instances\"") {
         return Ok(None);
     }
-    parsed::<Object<'_>>(text)?.get("instances").map(items).transpose()
+    parse_json::<RawObject<'_>>(text)?.get("instances").map(array_items).transpose()
 }
 
-/// The first piece of a text, and whether it is one document of several lines. Then the piece is all of it.
-fn begin(pieces: &mut Pieces<impl Read + Send>) -> Result<(Vec<u8>, bool), String> {
-    let mut first = pieces.next(whole_lines)?;
-    let line = lines(&first).find(|line| !line.is_empty()).unwrap_or_default();
+/// Returns the first chunk, and whether the input is a single multi-line document. If so, the chunk
+/// holds the whole document.
+fn read_first_chunk(chunks: &mut ChunkReader<impl Read + Send>) -> Result<(Vec<u8>, bool), String> {
+    let mut first_chunk = chunks.next_chunk(last_line_end)?;
+    let line =
+        lines_without_comments(&first_chunk).find(|line| !line.is_empty()).unwrap_or_default();
     let is_document = serde_json::from_slice::<&RawValue>(line).is_err_and(|error| error.is_eof());
-    while is_document && let more @ [_, ..] = &pieces.next(whole_lines)?[..] {
-        first.extend(more);
-        if first.len() > RECORD_BYTES_MAX {
+
+    while is_document && let next_chunk @ [_, ..] = &chunks.next_chunk(last_line_end)?[..] {
+        first_chunk.extend(next_chunk);
+        if first_chunk.len() > MAX_RECORD_BYTES {
             return Err(format!(
                 "is a JSON document of more than {} MB: write a row in each line",
-                RECORD_BYTES_MAX >> 20
+                MAX_RECORD_BYTES >> 20
             ));
         }
     }
-    Ok((first, is_document))
+    Ok((first_chunk, is_document))
 }
 
-/// Whether the first row of a text is a vector.
-pub(super) fn has_vectors(text: impl Read + Send, plan: &Plan<'_>) -> bool {
-    let Ok((first, is_document)) = begin(&mut Pieces::of_text(text)) else { return false };
-    let line = if is_document { Some(&first[..]) } else { lines(&first).find(|it| !it.is_empty()) };
+/// Returns whether the first row is a vector.
+pub(super) fn has_vectors(text: impl Read + Send, plan: &ParsePlan<'_>) -> bool {
+    let Ok((first_chunk, is_document)) = read_first_chunk(&mut ChunkReader::for_text(text)) else {
+        return false;
+    };
+    let line = if is_document {
+        Some(&first_chunk[..])
+    } else {
+        lines_without_comments(&first_chunk).find(|it| !it.is_empty())
+    };
     let Some(Ok(line)) = line.map(|line| str::from_utf8(line.trim_ascii())) else { return false };
-    let Ok(rows) = listed(line) else { return false };
+    let Ok(rows) = parse_row_list(line) else { return false };
     let Some(row) = rows.map_or(Some(line), |rows| rows.first().copied()) else { return false };
+
     match row.starts_with('{') {
-        true => parsed::<Object<'_>>(row).is_ok_and(|object| vector_in(&object, plan).is_some()),
-        // The texts of a plain list may need the layout of training.
+        true => parse_json::<RawObject<'_>>(row)
+            .is_ok_and(|object| find_vector_field(&object, plan).is_some()),
+        // Strings in a plain array may need the training layout to be parsed.
         false => !row.contains('"') || plan.is_training(),
     }
 }
 
 pub(super) fn read(
     text: impl Read + Send,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
-    plan.begin_vectors()?;
-    let (mut pieces, plan) = (Pieces::of_text(text), &*plan);
-    let (first, is_document) = begin(&mut pieces)?;
+    plan.init_for_vectors()?;
+    let mut chunks = ChunkReader::for_text(text);
+    let plan = &*plan;
+    let (first_chunk, is_document) = read_first_chunk(&mut chunks)?;
     if !is_document {
-        return pieces.parse(first, plan, found, whole_lines, |text| parse(text, plan));
+        return chunks.parse_all(first_chunk, plan, collector, last_line_end, |text| {
+            parse_chunk(text, plan)
+        });
     }
-    let text = str::from_utf8(&first).map_err(|_| "is not UTF-8")?.trim();
-    parsed::<&RawValue>(text)?;
-    let (rows, mut piece) = (listed(text)?.unwrap_or_else(|| vec![text]), Piece::new(plan));
-    (0..).zip(&rows).for_each(|(place, row)| add(row, place, &mut piece));
-    found.unit = "row";
-    found.add(plan, piece.finish(rows.len() as u64))
+
+    let text = str::from_utf8(&first_chunk).map_err(|_| "is not UTF-8")?.trim();
+    parse_json::<&RawValue>(text)?;
+    let rows = parse_row_list(text)?.unwrap_or_else(|| vec![text]);
+    let mut chunk = ChunkBuilder::new(plan);
+    (0..).zip(&rows).for_each(|(position, row)| add_row(row, position, &mut chunk));
+    collector.position_unit = "row";
+    collector.add_chunk(plan, chunk.finish(rows.len() as u64))
 }
 
-fn parse(text: &[u8], plan: &Plan<'_>) -> Parsed {
-    let (mut piece, mut place) = (Piece::new(plan), 0);
-    for line in lines(text) {
+fn parse_chunk(text: &[u8], plan: &ParsePlan<'_>) -> ParsedChunk {
+    let mut chunk = ChunkBuilder::new(plan);
+    let mut position = 0;
+    for line in lines_without_comments(text) {
         let line = str::from_utf8(line).map_err(|_| "is not UTF-8".to_owned());
-        match line.and_then(|line| Ok((line, listed(line)?))) {
+        match line.and_then(|line| Ok((line, parse_row_list(line)?))) {
             Ok(("", _)) => {}
-            Ok((line, None)) => add(line, place, &mut piece),
+            Ok((line, None)) => add_row(line, position, &mut chunk),
             Ok((_, Some(rows))) => {
                 for (number, row) in (1..).zip(rows) {
-                    let known = piece.parsed.faults.len();
-                    add(row, place, &mut piece);
-                    if let Some((_, reason)) = piece.parsed.faults.get_mut(known) {
+                    let earlier_errors = chunk.parsed.row_errors.len();
+                    add_row(row, position, &mut chunk);
+                    if let Some((_, reason)) = chunk.parsed.row_errors.get_mut(earlier_errors) {
                         *reason = format!("row {number}: {reason}");
                     }
                 }
             }
             Err(reason) => {
-                piece.refuse_row(reason);
-                piece.end_row(place);
+                chunk.override_row_error(reason);
+                chunk.finish_row(position);
             }
         }
-        place += 1;
+        position += 1;
     }
-    piece.finish(place)
+    chunk.finish(position)
 }
 
-fn add(row: &str, place: u64, piece: &mut Piece<'_>) {
-    let added = match row.starts_with('{') {
-        true => parsed::<Object<'_>>(row).and_then(|object| {
-            let features = vector_in(&object, piece.plan).ok_or("has no list `features`")?;
-            label(&object, piece)?;
-            vector(features, place, piece)
+fn add_row(row: &str, position: u64, chunk: &mut ChunkBuilder<'_>) {
+    let result = match row.starts_with('{') {
+        true => parse_json::<RawObject<'_>>(row).and_then(|object| {
+            let features =
+                find_vector_field(&object, chunk.plan).ok_or("has no list `features`")?;
+            read_label(&object, chunk)?;
+            add_vector(features, position, chunk)
         }),
-        false if row.starts_with('[') => vector(row, place, piece),
-        false => parsed::<&RawValue>(row).and_then(|_| vector(&format!("[{row}]"), place, piece)),
+        false if row.starts_with('[') => add_vector(row, position, chunk),
+        false => parse_json::<&RawValue>(row)
+            .and_then(|_| add_vector(&format!("[{row}]"), position, chunk)),
     };
-    if let Err(reason) = added {
-        piece.refuse_row(reason);
-        piece.end_row(place);
+
+    if let Err(reason) = result {
+        chunk.override_row_error(reason);
+        chunk.finish_row(position);
     }
 }
 
-/// Reads the label of an instance: a value, a list that begins with it, or a tensor.
-fn label(object: &Object<'_>, piece: &mut Piece<'_>) -> Result<(), String> {
-    let Some(at) = piece.plan.label_among(&object.keys) else { return Ok(()) };
-    let mut value = object.values[at].get();
+/// Reads an instance's label, which is a scalar, the first element of an array, or a tensor.
+fn read_label(object: &RawObject<'_>, chunk: &mut ChunkBuilder<'_>) -> Result<(), String> {
+    let Some(index) = chunk.plan.find_label_field(&object.keys) else { return Ok(()) };
+    let mut value = object.values[index].get();
     if value.starts_with('{') {
-        value = parsed::<Object<'_>>(value)?.get("values").unwrap_or_default();
+        value = parse_json::<RawObject<'_>>(value)?.get("values").unwrap_or_default();
     }
     if value.starts_with('[') {
-        value = items(value)?.first().copied().unwrap_or_default();
+        value = array_items(value)?.first().copied().unwrap_or_default();
     }
-    cell(value).map(|text| piece.label(&text))
+    cell_bytes(value).map(|text| chunk.set_label(&text))
 }
 
-/// Adds a row that is a list, or a tensor, which SageMaker puts under `features`.
-fn vector(mut value: &str, place: u64, piece: &mut Piece<'_>) -> Result<(), String> {
-    let mut tensor = Object { keys: Vec::new(), values: Vec::new() };
+/// Adds a row given as an array or as a tensor, which SageMaker nests under `features`.
+fn add_vector(mut value: &str, position: u64, chunk: &mut ChunkBuilder<'_>) -> Result<(), String> {
+    let mut tensor = RawObject { keys: Vec::new(), values: Vec::new() };
     for key in ["features", "values"] {
         if value.starts_with('{') {
-            tensor = parsed(value)?;
-            label(&tensor, piece)?;
+            tensor = parse_json(value)?;
+            read_label(&tensor, chunk)?;
             value = tensor.get(key).or(tensor.get("values")).ok_or("has no list `values`")?;
         }
     }
-    let cells = items(value)?.into_iter().map(cell).collect::<Result<Vec<_>, _>>()?;
-    let numbers = |key| tensor.get(key).map(parsed::<Vec<u64>>).transpose();
-    let (keys, shape) = (numbers("keys")?.unwrap_or_default(), numbers("shape")?);
+
+    let cells = array_items(value)?.into_iter().map(cell_bytes).collect::<Result<Vec<_>, _>>()?;
+    let integer_list = |key| tensor.get(key).map(parse_json::<Vec<u64>>).transpose();
+    let keys = integer_list("keys")?.unwrap_or_default();
+    let shape = integer_list("shape")?;
     let is_dense = keys.is_empty() && (shape.is_none() || !cells.is_empty());
-    if is_dense && piece.wants_cells(cells.len()) {
-        piece.end_cells(place, &cells);
+    if is_dense && chunk.needs_cell_parsing(cells.len()) {
+        chunk.finish_row_from_cells(position, &cells);
         return Ok(());
     }
-    piece.begin_vector();
-    piece.keys = keys.into_iter().map(|key| piece.key(key)).collect();
-    for (at, text) in cells.iter().enumerate() {
-        let value = piece.number(piece.keys.get(at).copied().unwrap_or(at as u32), text);
-        piece.values.push(value);
+
+    chunk.start_vector_row();
+    chunk.keys = keys.into_iter().map(|key| chunk.check_key(key)).collect();
+    for (index, text) in cells.iter().enumerate() {
+        let value =
+            chunk.parse_number(chunk.keys.get(index).copied().unwrap_or(index as u32), text);
+        chunk.values.push(value);
     }
+
     match is_dense {
-        true => piece.end_dense(place),
-        false => {
-            piece.end_sparse(place, shape.map(|it| it.into_iter().fold(1, u64::saturating_mul)))
-        }
+        true => chunk.finish_dense_row(position),
+        false => chunk.finish_sparse_row(
+            position,
+            shape.map(|it| it.into_iter().fold(1, u64::saturating_mul)),
+        ),
     }
     Ok(())
 }

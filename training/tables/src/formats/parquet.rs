@@ -1,67 +1,85 @@
-//! Vectors in Parquet files: one column of lists beside the label.
+//! Reads Parquet files whose features are a single list column, optionally with a label column.
 
-use data::{is_index, parquet_number};
+use data::{is_index_column, parquet_number};
 use parquet::record::Field;
-use sniff::parquet::{damaged, open};
-use sniff::{ParquetFile, Source};
+use table_reader::parquet::{corruption_message, open};
+use table_reader::{ParquetFile, TableSource};
 
-use crate::collected::Collected;
-use crate::piece::Piece;
-use crate::plan::Plan;
+use crate::chunk::ChunkBuilder;
+use crate::collector::RowCollector;
+use crate::plan::ParsePlan;
 
-/// Values that are decoded at once.
+/// The number of values to decode per batch.
 const BATCH_VALUES: usize = 1 << 17;
 
-/// The columns with the vectors and with their labels, if the file has vectors.
-fn places(file: &ParquetFile, plan: &Plan<'_>) -> Option<(usize, Option<usize>)> {
+/// Returns the indices of the vector and label columns, or `None` if the file does not hold
+/// vectors.
+fn find_vector_columns(file: &ParquetFile, plan: &ParsePlan<'_>) -> Option<(usize, Option<usize>)> {
     let (names, columns): (Vec<&str>, Vec<_>) = file.columns().into_iter().unzip();
-    let is_list = |at: usize| columns[at].as_ref().is_some_and(|column| column.depth() > 0);
-    let label = plan.label_among(&names).filter(|at| !is_list(*at));
-    let mut others = (0..names.len()).filter(|at| Some(*at) != label && !is_index(names[*at]));
-    Some((others.next().filter(|at| is_list(*at) && others.next().is_none())?, label))
+    let is_list =
+        |index: usize| columns[index].as_ref().is_some_and(|column| column.list_depth() > 0);
+    let label = plan.find_label_field(&names).filter(|index| !is_list(*index));
+    let mut feature_columns =
+        (0..names.len()).filter(|index| Some(*index) != label && !is_index_column(names[*index]));
+    Some((
+        feature_columns
+            .next()
+            .filter(|index| is_list(*index) && feature_columns.next().is_none())?,
+        label,
+    ))
 }
 
-pub(super) fn has_vectors(source: &Source, plan: &Plan<'_>) -> Result<bool, String> {
-    Ok(places(&open(source)?, plan).is_some())
+pub(super) fn has_vectors(source: &TableSource, plan: &ParsePlan<'_>) -> Result<bool, String> {
+    Ok(find_vector_columns(&open(source)?, plan).is_some())
 }
 
 pub(super) fn read(
-    source: &Source,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+    source: &TableSource,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
     let file = open(source)?;
-    let (list, label) = places(&file, plan).ok_or("has changed while it was read")?;
-    plan.begin_vectors()?;
+    let (vector_column, label) =
+        find_vector_columns(&file, plan).ok_or("has changed while it was read")?;
+    plan.init_for_vectors()?;
+
     let mut columns = file.columns();
-    let mut labels = label.and_then(|at| columns[at].1.take());
-    let mut lists = columns[list].1.take().expect("a column of lists");
-    let value = |field: Field| match parquet_number(field.clone()) {
+    let mut labels = label.and_then(|index| columns[index].1.take());
+    let mut vector_reader = columns[vector_column].1.take().expect("a column of lists");
+    let parse_value = |field: Field| match parquet_number(field.clone()) {
         number if number.is_finite() => Ok(number + 0.0),
         _ => Err(data::parquet_text(field)),
     };
-    found.unit = "row";
-    let mut rows = 64;
+
+    collector.position_unit = "row";
+    let mut batch_rows = 64;
     loop {
-        let batch = lists.read(rows, value).map_err(damaged)?;
+        let batch = vector_reader.read(batch_rows, parse_value).map_err(corruption_message)?;
         if batch.values.is_empty() {
             return Ok(());
         }
-        let labels = labels.as_mut().map(|column| column.read(rows, data::parquet_text));
-        let labels = labels.transpose().map_err(damaged)?.map(|it| it.values).unwrap_or_default();
-        let (mut piece, mut values, mut count) = (Piece::new(plan), batch.values.iter(), 0);
-        for list in batch.continued.chunk_by(|_, next| *next > 0) {
-            piece.label(labels.get(count).map_or(&[][..], String::as_bytes));
-            piece.begin_vector();
+
+        let labels = labels.as_mut().map(|column| column.read(batch_rows, data::parquet_text));
+        let labels =
+            labels.transpose().map_err(corruption_message)?.map(|it| it.values).unwrap_or_default();
+
+        let mut chunk = ChunkBuilder::new(plan);
+        let mut values = batch.values.iter();
+        let mut row_count = 0;
+        for list in batch.repetition_levels.chunk_by(|_, next| *next > 0) {
+            chunk.set_label(labels.get(row_count).map_or(&[][..], String::as_bytes));
+            chunk.start_vector_row();
             for (slot, value) in (0..).zip(values.by_ref().take(list.len())) {
-                let value =
-                    value.as_ref().map_or_else(|it| piece.number(slot, it.as_bytes()), |it| *it);
-                piece.values.push(value);
+                let value = value
+                    .as_ref()
+                    .map_or_else(|it| chunk.parse_number(slot, it.as_bytes()), |it| *it);
+                chunk.values.push(value);
             }
-            piece.end_dense(count as u64);
-            count += 1;
+            chunk.finish_dense_row(row_count as u64);
+            row_count += 1;
         }
-        found.add(plan, piece.finish(count as u64))?;
-        rows = (BATCH_VALUES * count / batch.values.len()).max(1);
+
+        collector.add_chunk(plan, chunk.finish(row_count as u64))?;
+        batch_rows = (BATCH_VALUES * row_count / batch.values.len()).max(1);
     }
 }

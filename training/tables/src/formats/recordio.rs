@@ -5,75 +5,85 @@
 
 use std::io::Read;
 
-use super::{Pieces, RECORD_BYTES_MAX};
-use crate::collected::Collected;
-use crate::piece::{Parsed, Piece};
-use crate::plan::Plan;
+use super::{ChunkReader, MAX_RECORD_BYTES};
+use crate::chunk::{ChunkBuilder, ParsedChunk};
+use crate::collector::RowCollector;
+use crate::plan::ParsePlan;
 
 pub(super) const MAGIC: [u8; 4] = 0xced7_230a_u32.to_le_bytes();
-const LABEL: u64 = 2;
-const FLOATS: u64 = 2;
-const DOUBLES: u64 = 3;
-const INTEGERS: u64 = 7;
-const BYTES: u64 = 9;
+const LABEL_FIELD: u64 = 2;
+const F32_TENSOR: u64 = 2;
+const F64_TENSOR: u64 = 3;
+const I32_TENSOR: u64 = 7;
+const BYTES_VALUE: u64 = 9;
 
 pub(super) fn read(
     reader: impl Read + Send,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
+    plan: &mut ParsePlan<'_>,
+    collector: &mut RowCollector,
 ) -> Result<(), String> {
-    plan.begin_vectors()?;
-    found.unit = "record";
-    let mut pieces =
-        Pieces { is_text: false, endless: "a record is too long", ..Pieces::of_text(reader) };
-    let (first, plan) = (pieces.next(whole)?, &*plan);
-    pieces.parse(first, plan, found, whole, |bytes| parse(bytes, plan))
+    plan.init_for_vectors()?;
+    collector.position_unit = "record";
+    let mut chunks = ChunkReader {
+        is_text: false,
+        overflow_hint: "a record is too long",
+        ..ChunkReader::for_text(reader)
+    };
+    let first_chunk = chunks.next_chunk(last_frame_end)?;
+    let plan = &*plan;
+    chunks.parse_all(first_chunk, plan, collector, last_frame_end, |bytes| parse_chunk(bytes, plan))
 }
 
-/// Takes a frame. Its message is None if it is cut off.
-fn frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, String> {
+/// Consumes one frame and returns its message, or `None` if the frame is truncated.
+fn take_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, String> {
     let [magic, length, ..] = bytes.as_chunks::<4>().0 else { return Ok(None) };
     if *magic != MAGIC {
         return Err("does not begin with RecordIO's magic number: the file is damaged".into());
     }
+
     let length = u32::from_le_bytes(*length) as usize;
-    if length > RECORD_BYTES_MAX {
-        return Err(format!("declares {length} bytes, expected at most {RECORD_BYTES_MAX}"));
+    if length > MAX_RECORD_BYTES {
+        return Err(format!("declares {length} bytes, expected at most {MAX_RECORD_BYTES}"));
     }
+
     let Some(message) = bytes.get(8..8 + length) else { return Ok(None) };
     *bytes = bytes.get(8 + length.next_multiple_of(4)..).unwrap_or_default();
     Ok(Some(message))
 }
 
-/// Where the whole frames end. A damaged one is left to the parser.
-fn whole(bytes: &[u8]) -> usize {
-    let (all, mut rest) = (bytes.len() / 4 * 4, &bytes[..bytes.len() / 4 * 4]);
+/// Returns the end of the last complete frame. Corrupt frames are left for the parser to report.
+fn last_frame_end(bytes: &[u8]) -> usize {
+    let aligned_length = bytes.len() / 4 * 4;
+    let mut rest = &bytes[..bytes.len() / 4 * 4];
     loop {
-        match frame(&mut rest) {
+        match take_frame(&mut rest) {
             Ok(Some(_)) => {}
-            Ok(None) => return all - rest.len(),
-            Err(_) => return all,
+            Ok(None) => return aligned_length - rest.len(),
+            Err(_) => return aligned_length,
         }
     }
 }
 
-fn parse(mut bytes: &[u8], plan: &Plan<'_>) -> Parsed {
-    let (mut piece, mut place) = (Piece::new(plan), 0);
-    while !bytes.is_empty() && piece.parsed.failure.is_none() {
-        let cut = || "is cut off: the end of the file is missing; copy it again".to_owned();
-        let damaged = || "is no protobuf `Record` with `features[\"values\"]`".to_owned();
-        let message = frame(&mut bytes).and_then(|message| message.ok_or_else(cut));
-        if let Err(reason) =
-            message.and_then(|it| record(it, place, &mut piece).ok_or_else(damaged))
+fn parse_chunk(mut bytes: &[u8], plan: &ParsePlan<'_>) -> ParsedChunk {
+    let mut chunk = ChunkBuilder::new(plan);
+    let mut position = 0;
+    while !bytes.is_empty() && chunk.parsed.file_error.is_none() {
+        let truncated_error =
+            || "is cut off: the end of the file is missing; copy it again".to_owned();
+        let malformed_error = || "is no protobuf `Record` with `features[\"values\"]`".to_owned();
+        let message =
+            take_frame(&mut bytes).and_then(|message| message.ok_or_else(truncated_error));
+        if let Err(reason) = message
+            .and_then(|it| parse_record(it, position, &mut chunk).ok_or_else(malformed_error))
         {
-            piece.fail(place, reason);
+            chunk.reject_file(position, reason);
         }
-        place += 1;
+        position += 1;
     }
-    piece.finish(place)
+    chunk.finish(position)
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let byte = bytes.split_off_first()?;
@@ -85,120 +95,144 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Calls `each` with the number and the bytes of every field. A repeated field looks the same packed or not.
-fn fields<'a>(
+/// Calls `visit` with each field's number and bytes. Packed and unpacked repeated fields can be
+/// handled alike.
+fn for_each_field<'a>(
     mut message: &'a [u8],
-    mut each: impl FnMut(u64, &'a [u8]) -> Option<()>,
+    mut visit: impl FnMut(u64, &'a [u8]) -> Option<()>,
 ) -> Option<()> {
     while !message.is_empty() {
-        let tag = varint(&mut message)?;
+        let tag = read_varint(&mut message)?;
         let length = match tag & 7 {
             0 => message.iter().position(|byte| byte & 128 == 0)? + 1,
             1 => 8,
-            2 => usize::try_from(varint(&mut message)?).ok()?,
+            2 => usize::try_from(read_varint(&mut message)?).ok()?,
             5 => 4,
             _ => return None,
         };
-        each(tag >> 3, message.split_off(..length)?)?;
+        visit(tag >> 3, message.split_off(..length)?)?;
     }
     Some(())
 }
 
-fn varints(mut bytes: &[u8], mut each: impl FnMut(u64)) -> Option<()> {
+fn for_each_varint(mut bytes: &[u8], mut visit: impl FnMut(u64)) -> Option<()> {
     while !bytes.is_empty() {
-        each(varint(&mut bytes)?);
+        visit(read_varint(&mut bytes)?);
     }
     Some(())
 }
 
-fn record(message: &[u8], place: u64, piece: &mut Piece<'_>) -> Option<()> {
+fn parse_record(message: &[u8], position: u64, chunk: &mut ChunkBuilder<'_>) -> Option<()> {
     // The type and the tensor of the features and of the label.
     let mut tensors = [None; 2];
-    fields(message, |map, entry| {
+    for_each_field(message, |map, entry| {
         let Some(tensor) = tensors.get_mut((map as usize).wrapping_sub(1)) else { return Some(()) };
-        let (mut name, mut value) = (&[][..], &[][..]);
-        fields(entry, |field, bytes| {
+        let mut name = &[][..];
+        let mut value = &[][..];
+        for_each_field(entry, |field, bytes| {
             *(if field == 1 { &mut name } else { &mut value }) = bytes;
             Some(())
         })?;
-        fields(value, |kind, bytes| {
+        for_each_field(value, |kind, bytes| {
             *tensor = Some((kind, bytes)).filter(|_| name == b"values").or(*tensor);
             Some(())
         })
     })?;
+
     if let Some((kind, label)) = tensors[1] {
-        fields(label, |field, mut bytes| {
+        for_each_field(label, |field, mut bytes| {
             let text = match (field, kind) {
-                (1, FLOATS) => bytes.first_chunk().map(|it| f32::from_le_bytes(*it).to_string()),
-                (1, DOUBLES) => bytes.first_chunk().map(|it| f64::from_le_bytes(*it).to_string()),
-                (1, INTEGERS) => varint(&mut bytes).map(|it| (it as i32).to_string()),
-                (1, BYTES) => Some(String::from_utf8_lossy(bytes).into_owned()),
+                (1, F32_TENSOR) => {
+                    bytes.first_chunk().map(|it| f32::from_le_bytes(*it).to_string())
+                }
+                (1, F64_TENSOR) => {
+                    bytes.first_chunk().map(|it| f64::from_le_bytes(*it).to_string())
+                }
+                (1, I32_TENSOR) => read_varint(&mut bytes).map(|it| (it as i32).to_string()),
+                (1, BYTES_VALUE) => Some(String::from_utf8_lossy(bytes).into_owned()),
                 _ => None,
             };
-            if let Some(text) = text.filter(|_| !piece.has_label()) {
-                piece.label(text.as_bytes());
+            if let Some(text) = text.filter(|_| !chunk.has_label()) {
+                chunk.set_label(text.as_bytes());
             }
             Some(())
         })?;
     }
-    let ((kind, features), mut shape) = (tensors[0]?, None);
-    piece.begin_vector();
-    fields(features, |field, bytes| match (field, kind) {
-        (1, FLOATS) => {
+
+    let (kind, features) = tensors[0]?;
+    let mut shape = None;
+    chunk.start_vector_row();
+    for_each_field(features, |field, bytes| match (field, kind) {
+        (1, F32_TENSOR) => {
             let (values, rest) = bytes.as_chunks();
-            piece.values.extend(values.iter().map(|it| f32::from_le_bytes(*it) + 0.0));
+            chunk.values.extend(values.iter().map(|it| f32::from_le_bytes(*it) + 0.0));
             rest.is_empty().then_some(())
         }
-        (1, DOUBLES) => {
+        (1, F64_TENSOR) => {
             let (values, rest) = bytes.as_chunks();
-            piece.values.extend(values.iter().map(|it| f64::from_le_bytes(*it) as f32 + 0.0));
+            chunk.values.extend(values.iter().map(|it| f64::from_le_bytes(*it) as f32 + 0.0));
             rest.is_empty().then_some(())
         }
-        (1, INTEGERS) => varints(bytes, |value| piece.values.push(value as i32 as f32)),
+        (1, I32_TENSOR) => for_each_varint(bytes, |value| chunk.values.push(value as i32 as f32)),
         (1, _) => None,
-        (2, _) => varints(bytes, |key| {
-            let key = piece.key(key);
-            piece.keys.push(key);
+        (2, _) => for_each_varint(bytes, |key| {
+            let key = chunk.check_key(key);
+            chunk.keys.push(key);
         }),
-        (3, _) => varints(bytes, |extent| shape = Some(extent.saturating_mul(shape.unwrap_or(1)))),
+        (3, _) => {
+            for_each_varint(bytes, |extent| shape = Some(extent.saturating_mul(shape.unwrap_or(1))))
+        }
         _ => Some(()),
     })?;
-    piece.check_values();
-    match piece.keys.is_empty() && (shape.is_none() || !piece.values.is_empty()) {
-        true => piece.end_dense(place),
-        false => piece.end_sparse(place, shape),
+
+    chunk.check_values();
+    match chunk.keys.is_empty() && (shape.is_none() || !chunk.values.is_empty()) {
+        true => chunk.finish_dense_row(position),
+        false => chunk.finish_sparse_row(position, shape),
     }
     Some(())
 }
 
-/// Appends a field of bytes.
-fn put(into: &mut Vec<u8>, field: u64, bytes: &[u8]) {
+/// Appends a length-delimited field.
+fn write_bytes_field(output: &mut Vec<u8>, field: u64, bytes: &[u8]) {
     for mut value in [field << 3 | 2, bytes.len() as u64] {
         while value >= 128 {
-            into.push(value as u8 | 128);
+            output.push(value as u8 | 128);
             value >>= 7;
         }
-        into.push(value as u8);
+        output.push(value as u8);
     }
-    into.extend(bytes);
+    output.extend(bytes);
 }
 
-/// Appends an entry of the map `label` to a record: numbers, or texts if there are any.
-pub(crate) fn put_label(record: &mut Vec<u8>, name: &str, numbers: &[f32], texts: &[&str]) {
-    let (mut tensor, mut value, mut entry) = (Vec::new(), Vec::new(), Vec::new());
-    texts.iter().for_each(|text| put(&mut tensor, 1, text.as_bytes()));
-    if texts.is_empty() {
-        put(&mut tensor, 1, &numbers.iter().flat_map(|it| it.to_le_bytes()).collect::<Vec<_>>());
+/// Appends an entry to a record's `label` map. Writes `strings` if there are any, otherwise
+/// `numbers`.
+pub(crate) fn write_label(record: &mut Vec<u8>, name: &str, numbers: &[f32], strings: &[&str]) {
+    let mut tensor = Vec::new();
+    let mut value = Vec::new();
+    let mut entry = Vec::new();
+    strings.iter().for_each(|text| write_bytes_field(&mut tensor, 1, text.as_bytes()));
+    if strings.is_empty() {
+        write_bytes_field(
+            &mut tensor,
+            1,
+            &numbers.iter().flat_map(|it| it.to_le_bytes()).collect::<Vec<_>>(),
+        );
     }
-    put(&mut value, if texts.is_empty() { FLOATS } else { BYTES }, &tensor);
-    put(&mut entry, 1, name.as_bytes());
-    put(&mut entry, 2, &value);
-    put(record, LABEL, &entry);
+
+    write_bytes_field(
+        &mut value,
+        if strings.is_empty() { F32_TENSOR } else { BYTES_VALUE },
+        &tensor,
+    );
+    write_bytes_field(&mut entry, 1, name.as_bytes());
+    write_bytes_field(&mut entry, 2, &value);
+    write_bytes_field(record, LABEL_FIELD, &entry);
 }
 
 /// Appends a record in its frame.
-pub(crate) fn put_frame(into: &mut Vec<u8>, record: &[u8]) {
-    into.extend(MAGIC.into_iter().chain((record.len() as u32).to_le_bytes()));
-    into.extend(record);
-    into.resize(into.len().next_multiple_of(4), 0);
+pub(crate) fn write_frame(output: &mut Vec<u8>, record: &[u8]) {
+    output.extend(MAGIC.into_iter().chain((record.len() as u32).to_le_bytes()));
+    output.extend(record);
+    output.resize(output.len().next_multiple_of(4), 0);
 }

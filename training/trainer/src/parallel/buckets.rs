@@ -1,120 +1,131 @@
-//! Gradients in buckets, each reduced over the ranks as soon as the backward pass has filled it.
+//! Groups gradients into buckets, and reduces each across the ranks as soon as the backward pass
+//! has filled it.
 //!
-//! A bucket is a run of whole blocks of the model. The backward pass goes from the last block to
-//! the first, so the last bucket is full first, and its reduction runs while the blocks before it
-//! are still computed. Every element is summed by itself, so buckets change no bit of the result.
+//! A bucket is a range of whole model blocks. The backward pass runs from the last block to the
+//! first, so the last bucket fills first and its reduction overlaps with the computation of earlier
+//! blocks. Elements are summed independently, so bucketing does not change the result. A *lane* is
+//! a fixed group of microbatches (see `data.rs`).
 
 use std::ops::Range;
 use std::time::Duration;
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use collective::{CollectiveError, LaneFold};
 use planner::BUCKET_BYTES;
 
-use super::data::{Lanes, OwnLane};
-use super::gradients::Gradients;
-use super::peers::{Begun, Exchange, Peers};
-use super::pieces::Pieces;
+use super::data::{AssignedLane, LanePlan};
+use super::gradients::GradientReducer;
+use super::peers::{Exchange, PeerGroup, PendingExchange};
+use super::pieces::FlatSegments;
 
-/// A gradient of at least this many elements is reduced by itself. Joining it to others would copy it.
-const LARGE: usize = 1 << 18;
+/// A gradient with at least this many elements is reduced on its own, because concatenating it
+/// would copy it.
+const MIN_STANDALONE_LEN: usize = 1 << 18;
 
-/// One bucket.
 struct Bucket {
-    /// Its first block: when this block's gradients are there, the bucket is full.
+    /// The bucket is full once this block's gradients arrive.
     first_block: usize,
-    fold: LaneFold<Pieces>,
+    fold: LaneFold<FlatSegments>,
     /// The gradients of the lane that is being computed.
-    lane: Pieces,
-    work: Vec<Reduction>,
+    lane_gradients: FlatSegments,
+    reductions: Vec<PendingReduction>,
 }
 
-/// A reduction that has begun: its ranges of the flat buffer, and their sums.
-type Reduction = (Vec<Range<usize>>, Begun);
+/// A reduction in flight: its ranges in the flat buffer, and the exchange that yields their sums.
+type PendingReduction = (Vec<Range<usize>>, PendingExchange);
 
 /// The gradients of a step.
-pub struct Buckets {
+pub struct GradientBuckets {
     buckets: Vec<Bucket>,
     /// The bucket of each block.
-    of_block: Vec<usize>,
+    bucket_of_block: Vec<usize>,
 }
 
-impl Buckets {
-    /// Buckets for runs of blocks of a model.
-    pub fn new(table: &Table, runs: &[Range<usize>], lanes: &Lanes) -> Self {
+impl GradientBuckets {
+    /// Creates the buckets for `chunks`, the block ranges that this rank computes.
+    pub fn new(table: &ParamTable, chunks: &[Range<usize>], lanes: &LanePlan) -> Self {
         let mut buckets: Vec<Bucket> = Vec::new();
-        let mut of_block = vec![0; table.blocks.len()];
-        for blocks in runs {
-            let mut last = blocks.end;
+        let mut bucket_of_block = vec![0; table.blocks.len()];
+        for blocks in chunks {
+            let mut bucket_end = blocks.end;
             let mut bytes = 0;
             for block in blocks.clone().rev() {
-                bytes += table.range_of(block).len() * size_of::<f32>();
+                bytes += table.block_range(block).len() * size_of::<f32>();
                 if bytes < BUCKET_BYTES && block > blocks.start {
                     continue;
                 }
-                of_block[block..last].fill(buckets.len());
+
+                bucket_of_block[block..bucket_end].fill(buckets.len());
                 buckets.push(Bucket {
                     first_block: block,
-                    fold: LaneFold::new(*lanes.tree(), Pieces::accumulate),
-                    lane: Pieces::default(),
-                    work: Vec::new(),
+                    fold: LaneFold::new(*lanes.tree(), FlatSegments::accumulate),
+                    lane_gradients: FlatSegments::default(),
+                    reductions: Vec::new(),
                 });
-                (last, bytes) = (block, 0);
+                bucket_end = block;
+                bytes = 0;
             }
         }
-        Self { buckets, of_block }
+        Self { buckets, bucket_of_block }
     }
 }
 
-impl Gradients for Buckets {
-    /// If this completes the bucket, it is added to those of the lanes before; after the rank's last lane,
-    /// the reduction begins.
+impl GradientReducer for GradientBuckets {
+    /// Adds a full bucket to the sums of the earlier lanes. After the rank's last lane, starts the
+    /// reduction.
     fn push(
         &mut self,
-        (block, gradient): (usize, Pieces),
-        turn: OwnLane,
-        lanes: &Lanes,
-        peers: &Peers,
+        (block, gradient): (usize, FlatSegments),
+        assigned_lane: AssignedLane,
+        lanes: &LanePlan,
+        peers: &PeerGroup,
     ) -> Result<(), CollectiveError> {
-        let bucket = &mut self.buckets[self.of_block[block]];
-        bucket.lane.extend(gradient);
+        let bucket = &mut self.buckets[self.bucket_of_block[block]];
+        bucket.lane_gradients.extend(gradient);
         if bucket.first_block != block {
             return Ok(());
         }
-        let mut lane = std::mem::take(&mut bucket.lane);
+
+        let mut lane_gradients = std::mem::take(&mut bucket.lane_gradients);
         if peers.device.gpu().is_some() && lanes.tree().lanes() > 1 {
-            // Then each sum of lanes is one launch, and the exchange needs no copy.
-            lane = lane.joined();
+            // With one contiguous buffer, each lane sum is a single kernel launch and the exchange
+            // needs no copy.
+            lane_gradients = lane_gradients.into_contiguous();
         }
-        bucket.fold.push(turn.lane, lane);
-        let has_all = lanes.turns().len() == lanes.tree().lanes() as usize;
-        if lanes.turns().last() == Some(&turn) && !has_all {
+        bucket.fold.push(assigned_lane.lane, lane_gradients);
+
+        let has_all_lanes = lanes.assigned_lanes().len() == lanes.tree().lanes() as usize;
+        if lanes.assigned_lanes().last() == Some(&assigned_lane) && !has_all_lanes {
             let (subtrees, sums): (Vec<_>, Vec<_>) = bucket.fold.finish().into_iter().unzip();
-            // The sums of all subtrees have the same pieces.
-            let mut sums: Vec<_> =
-                sums.into_iter().map(|sum| sum.grouped(LARGE).into_iter()).collect();
+            // The sums of all subtrees have the same segments.
+            let mut sums: Vec<_> = sums
+                .into_iter()
+                .map(|sum| sum.into_groups(MIN_STANDALONE_LEN).into_iter())
+                .collect();
             while let Some((ranges, first)) = sums[0].next() {
                 let others = sums[1..].iter_mut().filter_map(|sum| sum.next().map(|group| group.1));
                 let exchange = Exchange::SumLanes(*lanes.tree(), subtrees.clone());
-                let work = peers.begin(exchange, [first].into_iter().chain(others).collect())?;
-                bucket.work.push((ranges, work));
+                let pending =
+                    peers.start_exchange(exchange, [first].into_iter().chain(others).collect())?;
+                bucket.reductions.push((ranges, pending));
             }
         }
         Ok(())
     }
 
-    fn collect(&mut self) -> Result<(Pieces, Duration), CollectiveError> {
-        let (mut all, mut ran) = (Pieces::default(), Duration::ZERO);
+    fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError> {
+        let mut gradients = FlatSegments::default();
+        let mut total_time = Duration::ZERO;
         for bucket in &mut self.buckets {
-            // What is still there needed no other rank.
-            bucket.fold.finish().into_iter().for_each(|(_, sums)| all.extend(sums));
-            for (ranges, work) in bucket.work.drain(..) {
-                let (sums, time) = work.wait()?;
-                all.extend(Pieces::ungrouped(&ranges, &sums[0]));
-                ran += time;
+            // Sums that remain in the fold needed no other rank.
+            bucket.fold.finish().into_iter().for_each(|(_, sums)| gradients.extend(sums));
+            for (ranges, pending) in bucket.reductions.drain(..) {
+                let (sums, time) = pending.wait()?;
+                gradients.extend(FlatSegments::from_group(&ranges, &sums[0]));
+                total_time += time;
             }
         }
-        Ok((all, ran))
+        Ok((gradients, total_time))
     }
 }
 
@@ -127,16 +138,16 @@ mod tests {
     use super::*;
     use crate::parallel::Mesh;
 
-    fn table(lengths: &[&[usize]]) -> Table {
+    fn table(lengths: &[&[usize]]) -> ParamTable {
         let param = |length: &usize| ParamSpec::vector(format!("{length}"), *length, Init::Zeros);
-        Table::new(lengths.iter().map(|lengths| lengths.iter().map(param).collect()))
+        ParamTable::new(lengths.iter().map(|lengths| lengths.iter().map(param).collect()))
     }
 
     #[test]
-    fn buckets_tile_the_parameters_from_the_back_in_runs_of_blocks() {
+    fn buckets_cover_consecutive_blocks_from_the_back() {
         let one = NonZeroU32::MIN;
-        let batch = api::job::Batch { global: one, lanes: one, ..Default::default() };
-        let lanes = Lanes::new(&batch, &Mesh::of_data(1, 0), 0);
+        let batch = api::job::BatchConfig { global: one, lanes: one, ..Default::default() };
+        let lanes = LanePlan::new(&batch, &Mesh::data_parallel(1, 0), 0);
         for (lengths, expected) in [
             (vec![&[10][..]], vec![0]),
             (vec![&[3 << 20, 5][..], &[7], &[], &[2 << 20], &[9]], vec![1, 1, 1, 0, 0]),
@@ -146,11 +157,14 @@ mod tests {
             (vec![&[][..], &[10]], vec![0, 0]),
         ] {
             let table = table(&lengths);
-            let all = 0..table.blocks.len();
-            let buckets = Buckets::new(&table, std::slice::from_ref(&all), &lanes);
-            assert_eq!(buckets.of_block, expected);
+            let all_blocks = 0..table.blocks.len();
+            let buckets = GradientBuckets::new(&table, std::slice::from_ref(&all_blocks), &lanes);
+            assert_eq!(buckets.bucket_of_block, expected);
             for (index, bucket) in buckets.buckets.iter().enumerate() {
-                assert_eq!(expected.iter().position(|&of| of == index), Some(bucket.first_block));
+                assert_eq!(
+                    expected.iter().position(|&bucket_index| bucket_index == index),
+                    Some(bucket.first_block)
+                );
             }
         }
     }

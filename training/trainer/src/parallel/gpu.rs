@@ -1,107 +1,114 @@
 //! Exchanges between GPUs, over NCCL.
 //!
-//! The computing thread enqueues them all on one stream, in the order of its program (see [`super::order`]). Events order
-//! them against the computation, so the host does not wait, and does not know whether they have succeeded. If any rank
-//! aborts, exchanges end with arbitrary numbers, also on ranks that have not heard of the abort yet. So results count only
-//! after every rank has waited for its GPU, has passed [`Nccl::check`], and has told the others.
+//! The compute thread enqueues all exchanges on one stream, in program order (see
+//! [`super::sample_order`]). CUDA events synchronize them with the computation, so the host neither waits
+//! nor knows whether they succeeded. If any rank aborts, exchanges return garbage, even on ranks
+//! that have not learned of the abort. Results are therefore valid only after every rank has
+//! synchronized its GPU, passed [`NcclContext::check`], and notified the others.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::job::Determinism;
 use api::lock;
-use collective::nccl::{self, Exchanges, NcclGroup, Pending};
+use collective::nccl::{self, Exchanges, NcclGroup, PendingExchange};
 use collective::{CollectiveError, Communicator};
 use cuda::{Event, Gpu};
-use ops::Flat;
+use ops::FlatBuffer;
 
 use super::peers::Exchange;
 
-/// The longest time in which no exchange may end. Another rank may be compiling, or reading from a slow store.
-const DEADLINE: Duration = Duration::from_secs(30 * 60);
+/// The longest time allowed without a completed exchange. Another rank may be compiling, or reading
+/// from a slow store.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// NCCL for one rank and generation.
-pub struct Nccl {
+/// The NCCL state of one rank in one generation.
+pub struct NcclContext {
     exchanges: Exchanges,
     gpu: Gpu,
     determinism: Determinism,
 }
 
 /// A rank's connection to the other GPUs of a group.
-pub struct Connection {
+pub struct NcclConnection {
     group: NcclGroup,
     gpu: Gpu,
-    /// Whether sums have the order of the tree. If not, NCCL chooses the fastest one.
+    /// Whether sums follow the lane tree's order. Otherwise NCCL picks the fastest order.
     is_ordered: bool,
-    /// The begin and the end of each exchange of gradients in this step.
-    timed: Mutex<Vec<(Event, Arc<Event>)>>,
+    /// The start and end events of each gradient exchange in this step.
+    timing_events: Mutex<Vec<(Event, Arc<Event>)>>,
 }
 
 /// An exchange on the GPU's stream. When this is dropped, the computation waits for it.
-pub struct Enqueued {
-    pending: Pending,
+pub struct EnqueuedExchange {
+    pending: PendingExchange,
     gpu: Gpu,
-    /// Of the results, which follow one another in one buffer.
+    /// The lengths of the results, which are contiguous in one buffer.
     lengths: Vec<usize>,
-    /// If it is timed.
-    end: Option<Arc<Event>>,
+    /// Set if the exchange is timed.
+    end_event: Option<Arc<Event>>,
 }
 
-impl Nccl {
+impl NcclContext {
     /// # Errors
-    /// If its thread cannot be started.
+    /// Fails if the background thread cannot be started.
     pub fn new(
         library: &nccl::Nccl,
         gpu: Gpu,
         determinism: Determinism,
     ) -> Result<Self, CollectiveError> {
-        Ok(Self { exchanges: Exchanges::new(library, gpu, DEADLINE)?, gpu, determinism })
+        Ok(Self { exchanges: Exchanges::new(library, gpu, STALL_TIMEOUT)?, gpu, determinism })
     }
 
-    /// Connects the GPUs of a group. All of its ranks call this.
+    /// Connects a group's GPUs. Every rank in the group must call this.
     ///
     /// # Errors
     /// If NCCL cannot connect them.
-    pub fn connect(&self, group: &mut dyn Communicator) -> Result<Connection, CollectiveError> {
-        Ok(Connection {
+    pub fn connect(&self, group: &mut dyn Communicator) -> Result<NcclConnection, CollectiveError> {
+        Ok(NcclConnection {
             group: self.exchanges.connect(group)?,
             gpu: self.gpu,
             is_ordered: self.determinism == Determinism::Strict,
-            timed: Mutex::default(),
+            timing_events: Mutex::default(),
         })
     }
 
-    /// An error if an exchange of this rank has failed or was aborted.
+    /// Returns an error if any of this rank's exchanges failed or was aborted.
     pub fn check(&self) -> Result<(), CollectiveError> {
         self.exchanges.check()
     }
 }
 
-impl Connection {
-    /// Enqueues an exchange whose results have these lengths. Inputs in the memory of the host are uploaded.
+impl NcclConnection {
+    /// Enqueues an exchange whose results have the given `lengths`. Inputs in host memory are
+    /// uploaded.
     ///
     /// # Errors
     /// If the group has broken.
-    pub fn begin(
+    pub fn enqueue(
         &self,
         exchange: Exchange,
-        mut inputs: Vec<Flat>,
+        mut inputs: Vec<FlatBuffer>,
         lengths: Vec<usize>,
-    ) -> Result<Enqueued, CollectiveError> {
+    ) -> Result<EnqueuedExchange, CollectiveError> {
         let Self { group, gpu, is_ordered, .. } = self;
         match exchange {
             Exchange::SumLanes(..) if !is_ordered => {
                 inputs.split_off(1).into_iter().for_each(|other| inputs[0].accumulate(other));
             }
-            // One message, so that NCCL has nothing to divide among several kernels.
-            Exchange::Swap { .. } => inputs = vec![Flat::joined(inputs)],
+            // Send a single message, so that NCCL does not split the exchange across kernels.
+            Exchange::Swap { .. } => inputs = vec![FlatBuffer::concat(inputs)],
             _ => {}
         }
-        let mut inputs: Vec<_> = inputs.into_iter().map(|input| input.into_buffer(*gpu)).collect();
-        let begin = matches!(exchange, Exchange::SumLanes(..) | Exchange::AllToAll).then(|| {
-            gpu.exchanges().after(&gpu.compute().record());
-            gpu.exchanges().record_time()
-        });
+        let mut inputs: Vec<_> =
+            inputs.into_iter().map(|input| input.into_gpu_buffer(*gpu)).collect();
+
+        let start_event =
+            matches!(exchange, Exchange::SumLanes(..) | Exchange::AllToAll).then(|| {
+                gpu.communication_stream().wait_for_event(&gpu.compute_stream().record_event());
+                gpu.communication_stream().record_timed_event()
+            });
+
         let pending = match exchange {
             Exchange::Sum | Exchange::SumLanes(..) if !is_ordered => {
                 group.all_reduce(inputs.remove(0))
@@ -116,30 +123,37 @@ impl Connection {
                 group.send_receive(sends.map(|input| (to, input)).collect(), receive.as_slice())
             }
         }?;
-        let end = begin.map(|begin| {
-            let end = Arc::new(gpu.exchanges().record_time());
-            let mut timed = lock(&self.timed);
-            timed.push((begin, Arc::clone(&end)));
-            end
+
+        let end_event = start_event.map(|start_event| {
+            let end_event = Arc::new(gpu.communication_stream().record_timed_event());
+            let mut timing_events = lock(&self.timing_events);
+            timing_events.push((start_event, Arc::clone(&end_event)));
+            end_event
         });
-        Ok(Enqueued { pending, gpu: *gpu, lengths, end })
+        Ok(EnqueuedExchange { pending, gpu: *gpu, lengths, end_event })
     }
 
-    /// How long the exchanges of gradients took since the last call. The host must have waited for their results.
+    /// Returns the time spent on gradient exchanges since the last call. The host must have waited
+    /// for their results.
     pub fn gradient_time(&self) -> Duration {
-        let mut timed = lock(&self.timed);
-        timed.drain(..).map(|(begin, end)| end.since(&begin)).sum()
+        let mut timing_events = lock(&self.timing_events);
+        timing_events
+            .drain(..)
+            .map(|(start_event, end_event)| end_event.elapsed_since(&start_event))
+            .sum()
     }
 }
 
-impl Enqueued {
-    /// Its results. What is computed from now on runs after it; the host does not wait.
-    pub fn results(self) -> Vec<Flat> {
-        self.end.inspect(|end| self.gpu.compute().after(end));
-        let (all, mut end) = (Flat::joined(self.pending.take().into_iter().map(Flat::from)), 0);
+impl EnqueuedExchange {
+    /// Returns the results without blocking the host. Later computation is ordered after the
+    /// exchange.
+    pub fn results(self) -> Vec<FlatBuffer> {
+        self.end_event.inspect(|end_event| self.gpu.compute_stream().wait_for_event(end_event));
+        let combined = FlatBuffer::concat(self.pending.take().into_iter().map(FlatBuffer::from));
+        let mut offset = 0;
         let view = |length: usize| {
-            end += length;
-            all.view(end - length..end)
+            offset += length;
+            combined.view(offset - length..offset)
         };
         self.lengths.into_iter().map(view).collect()
     }

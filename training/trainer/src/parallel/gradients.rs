@@ -1,45 +1,50 @@
-//! The gradients of a step, whole or in shards.
+//! The interface for summing a step's gradients across ranks, either whole or sharded.
 
 use std::time::Duration;
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use collective::CollectiveError;
 
-use super::buckets::Buckets;
-use super::data::{Lanes, OwnLane};
+use super::buckets::GradientBuckets;
+use super::data::{AssignedLane, LanePlan};
 use super::mesh::Mesh;
-use super::peers::Peers;
-use super::pieces::Pieces;
-use super::scatter::Scatter;
+use super::peers::PeerGroup;
+use super::pieces::FlatSegments;
+use super::scatter::ShardedGradients;
 
-/// The gradients of a step.
-pub trait Gradients {
-    /// Takes a lane's complete gradients of a block. If possible, the sum over all ranks begins.
+/// Sums one step's gradients across a data-parallel group.
+pub trait GradientReducer {
+    /// Takes one lane's complete gradients for a block, and starts the reduction if possible.
     ///
     /// # Errors
     /// If the group breaks.
     fn push(
         &mut self,
-        block: (usize, Pieces),
-        turn: OwnLane,
-        lanes: &Lanes,
-        peers: &Peers,
+        block: (usize, FlatSegments),
+        assigned_lane: AssignedLane,
+        lanes: &LanePlan,
+        peers: &PeerGroup,
     ) -> Result<(), CollectiveError>;
 
-    /// Waits for the sums. Returns them, and how long the exchanges took in all.
+    /// Waits for the sums. Returns them with the total exchange time.
     ///
     /// # Errors
     /// If the group breaks.
-    fn collect(&mut self) -> Result<(Pieces, Duration), CollectiveError>;
+    fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError>;
 }
 
-/// The gradients of a rank's blocks: every rank of the data-parallel group gets the sums of all, or of its
-/// shard.
-pub fn gradients(table: &Table, lanes: &Lanes, mesh: &Mesh, rank: u32) -> Box<dyn Gradients> {
-    let (place, stage) = mesh.place(rank);
-    if mesh.zero < 2 {
-        Box::new(Buckets::new(table, &mesh.runs_of(stage), lanes))
+/// Creates the reducer for a rank's blocks. Below ZeRO stage 2 every rank gets all sums; otherwise
+/// it gets only its shard.
+pub fn create_gradient_reducer(
+    table: &ParamTable,
+    lanes: &LanePlan,
+    mesh: &Mesh,
+    rank: u32,
+) -> Box<dyn GradientReducer> {
+    let (data_rank, stage) = mesh.data_rank_and_stage(rank);
+    if mesh.zero_stage < 2 {
+        Box::new(GradientBuckets::new(table, &mesh.chunks_of(stage), lanes))
     } else {
-        Box::new(Scatter::new(table, *lanes.tree(), place, mesh.shards()))
+        Box::new(ShardedGradients::new(table, *lanes.tree(), data_rank, mesh.shards()))
     }
 }

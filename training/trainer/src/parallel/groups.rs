@@ -1,104 +1,123 @@
-//! A rank's connections in the mesh.
+//! Creates a rank's process groups along each axis of the mesh.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use algorithms::Table;
-use collective::{AbortHandle, CollectiveError, Communicator, Group};
+use algorithms::ParamTable;
+use collective::{AbortHandle, CollectiveError, Communicator, SubgroupSpec};
 use ops::Device;
 
-use super::gpu::Nccl;
+use super::gpu::NcclContext;
 use super::mesh::Mesh;
-use super::peers::Peers;
-use super::stages::Stages;
-use super::tensor::Matrices;
+use super::peers::PeerGroup;
+use super::stages::StageLinks;
+use super::tensor::TensorParallelGroup;
 
 /// The groups that a rank belongs to.
-pub struct Groups {
+pub struct ProcessGroups {
     /// All ranks of the job.
-    pub world: Peers,
-    /// The ranks with the same weights; absent if these are all.
-    data: Option<Peers>,
-    /// The other stages for the same samples; absent if there is one stage.
-    stages: Option<Stages>,
-    matrices: Matrices,
-    nccl: Option<Nccl>,
+    pub world: PeerGroup,
+    /// The data-parallel group. `None` if it equals `world`.
+    data: Option<PeerGroup>,
+    /// The links to the other pipeline stages. `None` if there is only one stage.
+    stages: Option<StageLinks>,
+    tensor_group: TensorParallelGroup,
+    nccl: Option<NcclContext>,
 }
 
-impl Groups {
-    /// Forms the groups. `on_abort` gets what ends the blocked calls of all groups so far.
+impl ProcessGroups {
+    /// Forms the groups. After each one, `on_abort` receives the abort handles of all groups formed
+    /// so far.
     ///
     /// # Errors
     /// If a rank cannot be reached.
     pub fn new(
         mut world: impl Communicator + 'static,
         mesh: &Mesh,
-        (table, device, nccl): (&Table, &Device, Option<Nccl>),
+        (table, device, nccl): (&ParamTable, &Device, Option<NcclContext>),
         on_abort: impl Fn(Vec<AbortHandle>),
     ) -> Result<Self, CollectiveError> {
         let mut handles = vec![world.abort_handle()];
-        let axes = |rank: u32| [mesh.place(rank).0, mesh.place(rank).1, mesh.tensor_place(rank)];
-        let own = axes(world.rank().0);
+        let coordinates_of = |rank: u32| {
+            [
+                mesh.data_rank_and_stage(rank).0,
+                mesh.data_rank_and_stage(rank).1,
+                mesh.tensor_rank(rank),
+            ]
+        };
+        let coordinates = coordinates_of(world.rank().0);
+
         // The ranks that differ from this one along one axis of the mesh only.
-        let mut along = |name: &str, axis: usize, takes_part: &dyn Fn(u32) -> bool| {
+        let mut create_axis_group = |name: &str, axis: usize, includes: &dyn Fn(u32) -> bool| {
             let is_member = |rank: &u32| {
-                let other = axes(*rank);
-                (0..3).all(|i| if i == axis { takes_part(other[i]) } else { other[i] == own[i] })
+                let other = coordinates_of(*rank);
+                (0..3).all(
+                    |i| if i == axis { includes(other[i]) } else { other[i] == coordinates[i] },
+                )
             };
             let ranks = (0..mesh.ranks()).filter(is_member).collect();
-            let group = world.subgroup(&Group { name: name.to_owned(), ranks })?;
+            let group = world.subgroup(&SubgroupSpec { name: name.to_owned(), ranks })?;
             handles.push(group.abort_handle());
             on_abort(handles.clone());
-            Peers::new(group, device, nccl.as_ref())
+            PeerGroup::new(group, device, nccl.as_ref())
         };
-        let (mut data, mut stages, mut tensor) = (None, None, None);
-        if mesh.ranks() > mesh.data {
-            data = Some(along("data", 0, &|_| true)?);
+
+        let mut data = None;
+        let mut stages = None;
+        let mut tensor = None;
+        if mesh.ranks() > mesh.data_size {
+            data = Some(create_axis_group("data", 0, &|_| true)?);
         }
-        if mesh.tensor > 1 {
-            tensor = Some(along("tensor", 2, &|_| true)?);
+        if mesh.tensor_size > 1 {
+            tensor = Some(create_axis_group("tensor", 2, &|_| true)?);
         }
+
         if mesh.stages > 1 {
-            let (mut links, mut own_handles) = (HashMap::new(), Vec::new());
-            for round in rounds(mesh.links(table)) {
-                let link = round.iter().find(|(from, to)| [from, to].contains(&&own[1]));
+            let mut links = HashMap::new();
+            let mut link_handles = Vec::new();
+            for round in schedule_link_rounds(mesh.stage_links(table)) {
+                let link = round.iter().find(|(from, to)| [from, to].contains(&&coordinates[1]));
                 // A rank without a link in this round is alone in its group.
-                let (from, to) = link.copied().unwrap_or((own[1], own[1]));
+                let (from, to) = link.copied().unwrap_or((coordinates[1], coordinates[1]));
                 let name = format!("stages {from} to {to}");
-                let group = along(&name, 1, &|stage| stage == from || stage == to)?;
+                let group = create_axis_group(&name, 1, &|stage| stage == from || stage == to)?;
                 if from != to {
-                    own_handles.push(group.turn().abort_handle());
+                    link_handles.push(group.lock().abort_handle());
                     links.insert((from, to), group);
                 }
             }
-            stages = Some(Stages::new((own[1], mesh.stages), links, own_handles));
+            stages = Some(StageLinks::new((coordinates[1], mesh.stages), links, link_handles));
         }
+
         on_abort(handles);
-        let matrices = Matrices::new(tensor, (own[2] as usize, mesh.tensor as usize));
-        let world = Peers::new(Box::new(world), device, nccl.as_ref())?;
-        Ok(Self { world, data, stages, matrices, nccl })
+        let tensor_group =
+            TensorParallelGroup::new(tensor, (coordinates[2] as usize, mesh.tensor_size as usize));
+        let world = PeerGroup::new(Box::new(world), device, nccl.as_ref())?;
+        Ok(Self { world, data, stages, tensor_group, nccl })
     }
 
-    /// An error if an exchange between GPUs has failed on this rank. It follows the wait for the GPU. What was computed
-    /// counts only once all ranks have passed it, which the next collective of [`Groups::world`] shows.
+    /// Returns an error if a GPU exchange failed on this rank. Call this after synchronizing the
+    /// GPU. Results are valid only once all ranks have passed the check, which the next collective
+    /// on [`ProcessGroups::world`] proves.
     pub fn check(&self) -> Result<(), CollectiveError> {
-        self.nccl.as_ref().map_or(Ok(()), Nccl::check)
+        self.nccl.as_ref().map_or(Ok(()), NcclContext::check)
     }
 
-    /// How long GPUs took to exchange the gradients since the last call. It follows [`Groups::check`].
+    /// Returns the GPU time spent on gradient exchanges since the last call. Call this after
+    /// [`ProcessGroups::check`].
     pub fn gradient_time(&self) -> Duration {
         self.data.as_ref().unwrap_or(&self.world).gradient_time()
     }
 
-    /// The calls of the ranks with the same weights, and the connections to the other stages and to the
-    /// tensor group.
-    pub fn parts(&mut self) -> (&Peers, Option<&mut Stages>, &Matrices) {
-        (self.data.as_ref().unwrap_or(&self.world), self.stages.as_mut(), &self.matrices)
+    /// Borrows the data-parallel group, the pipeline links and the tensor group at once.
+    pub fn split_mut(&mut self) -> (&PeerGroup, Option<&mut StageLinks>, &TensorParallelGroup) {
+        (self.data.as_ref().unwrap_or(&self.world), self.stages.as_mut(), &self.tensor_group)
     }
 }
 
-/// Divides links so that every stage has at most one in each round. Groups are formed by all ranks at once.
-fn rounds(links: Vec<(u32, u32)>) -> Vec<Vec<(u32, u32)>> {
+/// Splits links into rounds in which each stage has at most one, because all ranks form groups
+/// simultaneously.
+fn schedule_link_rounds(links: Vec<(u32, u32)>) -> Vec<Vec<(u32, u32)>> {
     let mut rounds: Vec<Vec<(u32, u32)>> = Vec::new();
     for (from, to) in links {
         let is_free = |round: &&mut Vec<(u32, u32)>| {

@@ -1,46 +1,48 @@
-//! Which elements of the job's state a rank holds.
+//! Describes which elements of the training state a rank holds.
 //!
-//! All parameters of a model lie one after another in one flat buffer ([`Table`]). A rank holds some
-//! ranges of it, and keeps only these, one after another. Everything that a rank does with its state
-//! (update, norm, save, restore, send to others) is a pass over [`Part`]s, so no pass needs to know
-//! why a rank holds what it holds.
+//! A model's parameters are laid out contiguously in one flat buffer ([`ParamTable`]). A rank stores
+//! only some ranges of it, packed together. Every operation on the state (update, norm, save,
+//! restore, transfer) iterates over [`ParamSlice`]s, so none needs to know how the state is
+//! sharded.
 
 use std::ops::Range;
 
-use algorithms::{Entry, Table};
+use algorithms::{ParamEntry, ParamTable};
 use serde::{Deserialize, Serialize};
 
-/// Some elements of the job's state.
+/// A subset of the elements of the training state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layout {
-    /// Whose flat buffers: a place in the tensor group. Ranks that divide matrices have tables with the
-    /// same ranges, but other elements in them.
-    pub tensor: u32,
-    /// Ranges of the flat buffers, ascending and apart.
+pub struct StateLayout {
+    /// The holder's index in its tensor group. Tensor-parallel ranks have the same ranges but
+    /// different elements in them.
+    #[serde(rename = "tensor")]
+    pub tensor_rank: u32,
+    /// Ascending, non-adjacent ranges of the flat buffer.
     ranges: Vec<Range<usize>>,
 }
 
-/// A run of elements of one parameter.
+/// A contiguous range of one parameter's elements.
 #[derive(Clone, Debug)]
-pub struct Part<'a> {
+pub struct ParamSlice<'a> {
     /// The parameter.
-    pub entry: &'a Entry,
-    /// Its elements, counted from the parameter's first.
-    pub inside: Range<usize>,
-    /// Where the rank's own buffers hold them.
-    pub local: Range<usize>,
+    pub entry: &'a ParamEntry,
+    /// The range relative to the parameter's first element.
+    pub param_range: Range<usize>,
+    /// The range in the rank's own buffers.
+    pub local_range: Range<usize>,
 }
 
-impl Part<'_> {
-    /// Its elements in the model's flat buffer.
-    pub fn range(&self) -> Range<usize> {
-        self.entry.range.start + self.inside.start..self.entry.range.start + self.inside.end
+impl ParamSlice<'_> {
+    /// Returns the range in the model's flat buffer.
+    pub fn global_range(&self) -> Range<usize> {
+        self.entry.range.start + self.param_range.start
+            ..self.entry.range.start + self.param_range.end
     }
 }
 
-impl Layout {
-    /// A layout of ranges that are ascending and do not overlap. Adjacent ones become one.
-    pub fn new(tensor: u32, ranges: impl IntoIterator<Item = Range<usize>>) -> Self {
+impl StateLayout {
+    /// Creates a layout from ascending, non-overlapping ranges, merging adjacent ones.
+    pub fn new(tensor_rank: u32, ranges: impl IntoIterator<Item = Range<usize>>) -> Self {
         let mut merged: Vec<Range<usize>> = Vec::new();
         for range in ranges.into_iter().filter(|range| !range.is_empty()) {
             match merged.last_mut() {
@@ -48,51 +50,59 @@ impl Layout {
                 _ => merged.push(range),
             }
         }
-        Self { tensor, ranges: merged }
+        Self { tensor_rank, ranges: merged }
     }
 
-    /// Whether this rank is the first of its tensor group that has these elements of a parameter.
-    pub fn is_first(&self, entry: &Entry) -> bool {
-        self.tensor == 0 || entry.ranks > 1
+    /// Returns whether this rank is the first in its tensor group to hold these elements of a
+    /// parameter.
+    pub fn is_first_holder(&self, entry: &ParamEntry) -> bool {
+        self.tensor_rank == 0 || entry.ranks > 1
     }
 
-    /// Number of elements.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.ranges.iter().map(Range::len).sum()
     }
 
-    /// The ranges of the flat buffers.
+    /// Returns the held ranges of the flat buffer.
     pub fn ranges(&self) -> &[Range<usize>] {
         &self.ranges
     }
 
-    /// Where the rank's buffers hold a range; none if it does not hold all of it.
-    pub fn local(&self, range: &Range<usize>) -> Option<Range<usize>> {
-        self.within(range.clone()).find(|(held, _)| held == range).map(|(_, local)| local)
+    /// Maps a global range to the rank's buffers. Returns `None` unless the rank holds all of it.
+    pub fn local_range(&self, range: &Range<usize>) -> Option<Range<usize>> {
+        self.intersect(range.clone())
+            .find(|(held_range, _)| held_range == range)
+            .map(|(_, local_range)| local_range)
     }
 
-    /// The held parts of a range, each with its place in the rank's buffers.
-    pub fn within(
+    /// Returns the held parts of `range`, each as a global and a local range.
+    pub fn intersect(
         &self,
         range: Range<usize>,
     ) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
-        let starts = self.ranges.iter().scan(0, |start, held| {
-            *start += held.len();
-            Some((held, *start - held.len()))
+        let starts = self.ranges.iter().scan(0, |start, held_range| {
+            *start += held_range.len();
+            Some((held_range, *start - held_range.len()))
         });
-        starts.filter_map(move |(held, start)| {
-            let common = held.start.max(range.start)..held.end.min(range.end);
-            let first = start + common.start.saturating_sub(held.start);
-            (!common.is_empty()).then(|| (common.clone(), first..first + common.len()))
+        starts.filter_map(move |(held_range, start)| {
+            let overlap = held_range.start.max(range.start)..held_range.end.min(range.end);
+            let local_start = start + overlap.start.saturating_sub(held_range.start);
+            (!overlap.is_empty())
+                .then(|| (overlap.clone(), local_start..local_start + overlap.len()))
         })
     }
 
-    /// Its elements by parameter, in order.
-    pub fn parts<'a>(&'a self, table: &'a Table) -> impl Iterator<Item = Part<'a>> {
+    /// Returns the held elements of each parameter, in order.
+    pub fn param_slices<'a>(
+        &'a self,
+        table: &'a ParamTable,
+    ) -> impl Iterator<Item = ParamSlice<'a>> {
         table.entries.iter().flat_map(|entry| {
-            self.within(entry.range.clone()).map(move |(held, local)| {
-                let inside = held.start - entry.range.start..held.end - entry.range.start;
-                Part { entry, inside, local }
+            self.intersect(entry.range.clone()).map(move |(held_range, local_range)| {
+                let param_range =
+                    held_range.start - entry.range.start..held_range.end - entry.range.start;
+                ParamSlice { entry, param_range, local_range }
             })
         })
     }
@@ -104,25 +114,29 @@ mod tests {
 
     use super::*;
 
-    impl Layout {
-        /// A layout of one range.
-        pub fn of(range: Range<usize>) -> Self {
+    impl StateLayout {
+        /// Creates a layout with a single range.
+        pub fn from_range(range: Range<usize>) -> Self {
             Self::new(0, [range])
         }
     }
 
     #[test]
-    fn parts_are_the_held_elements_of_each_parameter() {
+    fn param_slices_cover_the_held_elements() {
         let spec = |name: &str, length| ParamSpec::vector(name.into(), length, Init::Zeros);
-        let table = Table::new([vec![spec("a", 10), spec("b", 5)], vec![spec("c", 20)]]);
-        let layout = Layout::new(0, [3..8, 8..12, 15..15, 20..22]);
+        let table = ParamTable::new([vec![spec("a", 10), spec("b", 5)], vec![spec("c", 20)]]);
+        let layout = StateLayout::new(0, [3..8, 8..12, 15..15, 20..22]);
         assert_eq!((layout.ranges(), layout.len()), (&[3..12, 20..22][..], 11));
-        let parts: Vec<String> = layout
-            .parts(&table)
-            .map(|part| format!("{} {:?} {:?}", part.entry.spec.name, part.inside, part.local))
+
+        let param_slices: Vec<String> = layout
+            .param_slices(&table)
+            .map(|slice| {
+                format!("{} {:?} {:?}", slice.entry.spec.name, slice.param_range, slice.local_range)
+            })
             .collect();
-        assert_eq!(parts, ["a 3..10 0..7", "b 0..2 7..9", "c 5..7 9..11"]);
-        assert_eq!(layout.local(&(20..21)), Some(9..10));
-        assert_eq!(layout.local(&(11..13)), None);
+        assert_eq!(param_slices, ["a 3..10 0..7", "b 0..2 7..9", "c 5..7 9..11"]);
+
+        assert_eq!(layout.local_range(&(20..21)), Some(9..10));
+        assert_eq!(layout.local_range(&(11..13)), None);
     }
 }

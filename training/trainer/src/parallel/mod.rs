@@ -1,4 +1,4 @@
-//! How the work and the state of a job are divided over ranks: one idea, one file.
+//! Splits a job's work and state across its ranks.
 
 mod buckets;
 mod data;
@@ -15,16 +15,16 @@ mod stages;
 mod tensor;
 mod weights;
 
-pub use data::{Lanes, OwnLane};
-pub use gpu::Nccl;
-pub use gradients::{Gradients, gradients};
-pub use groups::Groups;
-pub use layout::{Layout, Part};
-pub use mesh::{Loan, Mesh};
-pub use order::{Task, tasks};
+pub use data::{AssignedLane, LanePlan};
+pub use gpu::NcclContext;
+pub use gradients::{GradientReducer, create_gradient_reducer};
+pub use groups::ProcessGroups;
+pub use layout::{ParamSlice, StateLayout};
+pub use mesh::{Mesh, TiedParams};
+pub use order::{PipelineTask, stage_tasks};
 pub use peers::Exchange;
-pub use pieces::Pieces;
-pub use planner::{Pass, Pipeline};
-pub use stages::{Cargo, Label, Matrix, Stages};
-pub use tensor::Matrices;
-pub use weights::{Source, Weights};
+pub use pieces::FlatSegments;
+pub use planner::{PassKind, PipelineLayout};
+pub use stages::{StageLinks, StageMessageId, StageMessageKind, StagePayload};
+pub use tensor::TensorParallelGroup;
+pub use weights::{BlockWeights, WeightSource};

@@ -1,81 +1,111 @@
 //! The order in which a pipeline's stages compute, send and receive.
 //!
-//! On a GPU all exchanges of a rank share one stream, and each one, even a send, may block that stream and the host until
-//! its peers have reached it. So there must be one order of all exchanges of the job that every rank follows.
+//! On a GPU, all of a rank's exchanges share one stream. Each exchange, even a send, may block that
+//! stream and the host until its peers reach it. All ranks must therefore follow one global order
+//! of exchanges.
 //!
-//! A simulation of the schedule gives that order. A message has the time at which its pass ends, for the sender and for the
-//! receiver. The exchanges inside a pass have the time at which it begins, on all ranks of the stage. Ranks with fewer
-//! lanes follow another simulation, but they meet the others only in the passes of their first and their last microbatch,
-//! whose order is that of the blocks in every schedule.
+//! Simulating the schedule yields that order. A message is timestamped with the end of its pass,
+//! for both sender and receiver. Exchanges inside a pass are timestamped with its start, on all
+//! ranks of the stage. Ranks with fewer microbatches follow a different simulation, but they
+//! synchronize with the others only during their first and last microbatch, whose passes are in
+//! block order in every schedule.
+//!
+//! A *chunk* is a range of consecutive model blocks.
 
-use super::mesh::Loan;
-use super::stages::{Cargo, Label};
-use planner::{Action, Pass, Pipeline, Times, simulate};
+use super::mesh::TiedParams;
+use super::stages::{StageMessageId, StageMessageKind};
+use planner::{PassDurations, PassKind, PipelineLayout, StageAction, simulate};
 
-/// Any times give a safe order. With these, neighbours mostly exchange when both have just ended a pass.
-const TIMES: Times =
-    Times { forward: 1.0, backward_input: 1.0, backward_weights: 1.0, communication: 0.0 };
+/// Any durations give a safe order. With these, neighbours usually communicate when both have just
+/// finished a pass.
+const SIMULATED_TIMES: PassDurations =
+    PassDurations { forward: 1.0, backward_input: 1.0, backward_weights: 1.0, communication: 0.0 };
 
-/// What a stage does next.
+/// A single action of a pipeline stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Task {
-    Compute(Action),
-    /// Sends what an earlier pass has left, or weights.
-    Send(Label),
-    /// Begins to receive from the stage of this run of blocks.
-    Receive(Label, usize),
+pub enum PipelineTask {
+    Compute(StageAction),
+    /// Sends the output of an earlier pass, or tied weights.
+    Send(StageMessageId),
+    /// Starts receiving from the stage that runs the given chunk.
+    Receive(StageMessageId, usize),
 }
 
-/// What a stage does in a step, in this order. Unless it `trains`, there are only forward passes.
-pub fn tasks(pipeline: &Pipeline, loans: &[Loan], trains: bool, own: usize) -> Vec<Task> {
-    let list = |stage| {
+/// Returns a stage's tasks for one step, in order. Outside training, there are only forward passes.
+pub fn stage_tasks(
+    pipeline: &PipelineLayout,
+    tied_params: &[TiedParams],
+    is_training: bool,
+    own_stage: usize,
+) -> Vec<PipelineTask> {
+    let actions_of = |stage| {
         let mut actions = pipeline.actions(stage);
-        actions.retain(|action| trains || action.pass == Pass::Forward);
+        actions.retain(|action| is_training || action.pass == PassKind::Forward);
         actions
     };
-    let lists: Vec<_> = (0..pipeline.stages).map(list).collect();
-    let timeline = simulate(pipeline, &lists, &TIMES).expect("the schedules have no circles");
-    let lend = |&Loan { block, from, to }: &Loan| {
-        (0.0, from, Label { cargo: Cargo::Weights(block), run: to, microbatch: 0 })
-    };
-    let mut messages: Vec<_> = loans.iter().map(lend).collect();
+    let actions_by_stage: Vec<_> = (0..pipeline.stages).map(actions_of).collect();
+    let timeline = simulate(pipeline, &actions_by_stage, &SIMULATED_TIMES)
+        .expect("the schedules have no circles");
+
+    let weights_message =
+        |&TiedParams { block, owner_chunk: from, user_chunk: to }: &TiedParams| {
+            (
+                0.0,
+                from,
+                StageMessageId { kind: StageMessageKind::Weights(block), chunk: to, microbatch: 0 },
+            )
+        };
+    let mut messages: Vec<_> = tied_params.iter().map(weights_message).collect();
     for (stage, actions) in timeline.stages.iter().enumerate() {
         for &(action, _, end) in actions {
-            let run = pipeline.position(stage, action.run);
-            let left = left_by(pipeline, loans, action, run);
-            messages.extend(left.into_iter().map(|label| (end, run, label)));
+            let chunk = pipeline.position(stage, action.run);
+            let outgoing = outgoing_messages(pipeline, tied_params, action, chunk);
+            messages.extend(outgoing.into_iter().map(|label| (end, chunk, label)));
         }
     }
 
-    // Of one time: the messages between stages 0 and 1, 2 and 3 …, then the others, then the pass. So no message waits for
-    // a chain of others through all stages. The sort is stable, so the rest of the order is the same on all stages too.
-    let mut timed = Vec::new();
-    for (time, run, label) in messages {
-        let (from, to) = (run % pipeline.stages, label.run % pipeline.stages);
+    // At equal times, messages between stages 0 and 1, 2 and 3, etc. come first, then the other
+    // messages, then the pass. This keeps a message from waiting on a chain through all stages. The
+    // stable sort breaks remaining ties identically on all stages.
+    let mut timed_tasks = Vec::new();
+    for (time, chunk, label) in messages {
+        let from = chunk % pipeline.stages;
+        let to = label.chunk % pipeline.stages;
         let key = (time as u64, from.min(to) % 2);
-        timed.extend((from == own).then_some((key, Task::Send(label))));
-        timed.extend((to == own).then_some((key, Task::Receive(label, run))));
+        timed_tasks.extend((from == own_stage).then_some((key, PipelineTask::Send(label))));
+        timed_tasks.extend((to == own_stage).then_some((key, PipelineTask::Receive(label, chunk))));
     }
-    let passes = timeline.stages[own].iter();
-    timed.extend(passes.map(|&(action, begin, _)| ((begin as u64, 2), Task::Compute(action))));
-    timed.sort_by_key(|(key, _)| *key);
-    timed.into_iter().map(|(_, task)| task).collect()
+
+    let passes = timeline.stages[own_stage].iter();
+    timed_tasks.extend(
+        passes.map(|&(action, start, _)| ((start as u64, 2), PipelineTask::Compute(action))),
+    );
+    timed_tasks.sort_by_key(|(key, _)| *key);
+    timed_tasks.into_iter().map(|(_, task)| task).collect()
 }
 
-/// What a pass through a run of blocks leaves for other stages.
-fn left_by(pipeline: &Pipeline, loans: &[Loan], action: Action, run: usize) -> Vec<Label> {
-    let label = |cargo, run| Label { cargo, run, microbatch: action.microbatch };
+/// Returns the messages that a pass through `chunk` produces for other stages.
+fn outgoing_messages(
+    pipeline: &PipelineLayout,
+    tied_params: &[TiedParams],
+    action: StageAction,
+    chunk: usize,
+) -> Vec<StageMessageId> {
+    let label = |kind, chunk| StageMessageId { kind, chunk, microbatch: action.microbatch };
     match action.pass {
-        Pass::Forward if run + 1 < pipeline.stages * pipeline.runs => {
-            vec![label(Cargo::Output, run + 1)]
+        PassKind::Forward if chunk + 1 < pipeline.stages * pipeline.runs => {
+            vec![label(StageMessageKind::Output, chunk + 1)]
         }
-        Pass::Backward | Pass::BackwardInput => {
-            let shared = loans.iter().filter(|loan| loan.to == run);
-            let shared = shared.map(|loan| label(Cargo::SharedGradient(loan.block), loan.from));
-            let input = run.checked_sub(1).map(|before| label(Cargo::Gradient, before));
-            input.into_iter().chain(shared).collect()
+        PassKind::Backward | PassKind::BackwardInput => {
+            let tied_gradients = tied_params.iter().filter(|tie| tie.user_chunk == chunk);
+            let tied_gradients = tied_gradients
+                .map(|tie| label(StageMessageKind::SharedGradient(tie.block), tie.owner_chunk));
+            let input_gradient = chunk
+                .checked_sub(1)
+                .map(|previous_chunk| label(StageMessageKind::Gradient, previous_chunk));
+            input_gradient.into_iter().chain(tied_gradients).collect()
         }
-        Pass::Forward | Pass::BackwardWeights => Vec::new(),
+        PassKind::Forward | PassKind::BackwardWeights => Vec::new(),
     }
 }
 

@@ -1,32 +1,34 @@
-//! The ranks of one group, and the exchanges of flat buffers among them.
+//! Exchanges flat buffers among the ranks of one group.
 //!
-//! Processors exchange them through shared memory or TCP, GPUs through NCCL. Both add in the same order, unless a job on
-//! GPUs needs no equal bits.
+//! CPU ranks use shared memory or TCP, and GPU ranks use NCCL. Both sum in the same order, unless a
+//! GPU job has opted out of bitwise determinism.
 
 use std::time::Duration;
 
 use api::Rank;
 use collective::{
-    CollectiveError, Communicator, LaneTree, Partial, Queue, ReduceOp, Subtree, Turn, Work,
+    CollectiveError, CollectiveQueue, Communicator, CommunicatorGuard, LaneTree, PartialSum,
+    ReduceOp, Subtree, WorkHandle,
 };
-use ops::{Device, Flat};
+use ops::{Device, FlatBuffer};
 
-use super::gpu::{Connection, Enqueued, Nccl};
+use super::gpu::{EnqueuedExchange, NcclConnection, NcclContext};
 
-/// Elements of one message. Two ranks can send each other more than this at the same time without waiting.
-const MESSAGE: usize = 1 << 20;
+/// The maximum number of elements per message. Two ranks can send each other more than this
+/// simultaneously without blocking.
+const MAX_MESSAGE_LEN: usize = 1 << 20;
 
 /// The buffers that an exchange has filled.
-type Outcome = Result<Vec<Flat>, CollectiveError>;
+type ExchangeResult = Result<Vec<FlatBuffer>, CollectiveError>;
 
-/// What all ranks of a group do together. Unless it says otherwise, it takes one buffer and returns one.
+/// A collective operation. Unless noted otherwise, it takes one buffer and returns one.
 #[derive(Debug)]
 pub enum Exchange {
     /// Adds up the buffers of all ranks.
     Sum,
-    /// Adds up all lanes. Takes one buffer for each of these subtrees, which are those of this rank.
+    /// Sums all lanes (see `data.rs`). Takes one buffer for each of this rank's subtrees.
     SumLanes(LaneTree, Vec<Subtree>),
-    /// Puts the equally long buffers of all ranks one after another.
+    /// Concatenates the equal-length buffers of all ranks.
     Gather,
     /// Sends the i-th part to rank i, and receives the i-th part from it.
     AllToAll,
@@ -34,19 +36,19 @@ pub enum Exchange {
     Swap { to: Rank, from: Rank, lengths: Vec<usize> },
 }
 
-/// An exchange that has begun.
-pub enum Begun {
-    OnThread(Work<Vec<Flat>>),
-    OnGpu(Enqueued),
+/// An exchange in flight.
+pub enum PendingExchange {
+    OnThread(WorkHandle<Vec<FlatBuffer>>),
+    OnGpu(EnqueuedExchange),
 }
 
-impl Begun {
-    /// The buffers that it has filled, and how long it ran. On a GPU only the computation waits for it, and nothing is
-    /// known about its time or its success yet.
+impl PendingExchange {
+    /// Returns the result buffers and the exchange's duration. On a GPU only the compute stream
+    /// waits, so neither the duration nor success is known yet.
     ///
     /// # Errors
     /// If the group has broken.
-    pub fn wait(self) -> Result<(Vec<Flat>, Duration), CollectiveError> {
+    pub fn wait(self) -> Result<(Vec<FlatBuffer>, Duration), CollectiveError> {
         match self {
             Self::OnThread(work) => work.wait(),
             Self::OnGpu(enqueued) => Ok((enqueued.results(), Duration::ZERO)),
@@ -55,74 +57,81 @@ impl Begun {
 }
 
 /// The ranks of one group.
-pub struct Peers {
-    queue: Queue,
+pub struct PeerGroup {
+    queue: CollectiveQueue,
     ranks: usize,
-    /// If several ranks compute on GPUs. All buffers then go through it, wherever they are, so that the ranks agree.
-    connection: Option<Connection>,
-    /// Where this rank computes.
+    /// Set if several ranks use GPUs. All buffers then go through NCCL, even host ones, so that all
+    /// ranks take the same path.
+    connection: Option<NcclConnection>,
+    /// This rank's compute device.
     pub device: Device,
 }
 
-impl Peers {
-    /// Takes over a group. Ranks that have `nccl` also connect their GPUs.
+impl PeerGroup {
+    /// Wraps a communicator. With `nccl`, also connects the ranks' GPUs.
     ///
     /// # Errors
     /// If NCCL cannot connect them.
     pub fn new(
         mut group: Box<dyn Communicator>,
         device: &Device,
-        nccl: Option<&Nccl>,
+        nccl: Option<&NcclContext>,
     ) -> Result<Self, CollectiveError> {
         let ranks = group.world_size() as usize;
         let connection =
             nccl.filter(|_| ranks > 1).map(|nccl| nccl.connect(&mut *group)).transpose()?;
-        Ok(Self { queue: Queue::start(group)?, ranks, connection, device: *device })
+        Ok(Self { queue: CollectiveQueue::start(group)?, ranks, connection, device: *device })
     }
 
-    /// The queue of the exchanges, for small data of the host.
-    pub fn queue(&self) -> &Queue {
+    /// Returns the exchange queue, for submitting small host-side collectives.
+    pub fn queue(&self) -> &CollectiveQueue {
         &self.queue
     }
 
-    /// Waits for all exchanges, and then gives access to the group for small data of the host.
-    pub fn turn(&self) -> Turn<'_> {
-        self.queue.turn()
+    /// Waits for all exchanges, then gives exclusive access to the communicator for small host-side
+    /// collectives.
+    pub fn lock(&self) -> CommunicatorGuard<'_> {
+        self.queue.lock_when_idle()
     }
 
-    /// Begins an exchange beside the computation, after those that were begun before.
+    /// Starts an exchange that overlaps with computation and runs after all earlier ones.
     ///
     /// # Errors
     /// If the group has broken.
-    pub fn begin(&self, exchange: Exchange, inputs: Vec<Flat>) -> Result<Begun, CollectiveError> {
-        let lengths = self.lengths(&exchange, &inputs);
+    pub fn start_exchange(
+        &self,
+        exchange: Exchange,
+        inputs: Vec<FlatBuffer>,
+    ) -> Result<PendingExchange, CollectiveError> {
+        let lengths = self.result_lengths(&exchange, &inputs);
         Ok(match &self.connection {
-            Some(connection) => Begun::OnGpu(connection.begin(exchange, inputs, lengths)?),
-            None => Begun::OnThread(
-                self.queue.submit(move |group| exchange.on_host(group, inputs, &lengths)),
+            Some(connection) => {
+                PendingExchange::OnGpu(connection.enqueue(exchange, inputs, lengths)?)
+            }
+            None => PendingExchange::OnThread(
+                self.queue.submit(move |group| exchange.run_on_host(group, inputs, &lengths)),
             ),
         })
     }
 
-    /// Runs an exchange that the computation needs at once.
+    /// Runs an exchange whose result is needed immediately.
     ///
     /// # Errors
     /// If the group breaks.
-    pub fn run(&self, exchange: Exchange, inputs: Vec<Flat>) -> Outcome {
-        let lengths = self.lengths(&exchange, &inputs);
+    pub fn run(&self, exchange: Exchange, inputs: Vec<FlatBuffer>) -> ExchangeResult {
+        let lengths = self.result_lengths(&exchange, &inputs);
         match &self.connection {
-            Some(connection) => Ok(connection.begin(exchange, inputs, lengths)?.results()),
-            None => exchange.on_host(&mut *self.turn(), inputs, &lengths),
+            Some(connection) => Ok(connection.enqueue(exchange, inputs, lengths)?.results()),
+            None => exchange.run_on_host(&mut *self.lock(), inputs, &lengths),
         }
     }
 
-    /// See [`Connection::gradient_time`].
+    /// See [`NcclConnection::gradient_time`].
     pub fn gradient_time(&self) -> Duration {
-        self.connection.as_ref().map_or(Duration::ZERO, Connection::gradient_time)
+        self.connection.as_ref().map_or(Duration::ZERO, NcclConnection::gradient_time)
     }
 
-    /// Those of an exchange's results.
-    fn lengths(&self, exchange: &Exchange, inputs: &[Flat]) -> Vec<usize> {
+    fn result_lengths(&self, exchange: &Exchange, inputs: &[FlatBuffer]) -> Vec<usize> {
         match exchange {
             Exchange::Swap { lengths, .. } => lengths.clone(),
             Exchange::Gather => vec![inputs[0].len() * self.ranks],
@@ -131,43 +140,46 @@ impl Peers {
     }
 }
 
-/// Whether an all-reduce adds in the order of `tree`. It is then the faster way, because it works in place.
-fn adds_like_ranks(tree: &LaneTree, ranks: u32) -> bool {
+/// Returns whether a plain all-reduce sums in the same order as `tree`. If so it is faster, because
+/// it works in place.
+fn all_reduce_matches_tree(tree: &LaneTree, ranks: u32) -> bool {
     tree.lanes().is_multiple_of(ranks) && (tree.lanes() / ranks).is_power_of_two()
 }
 
 impl Exchange {
-    fn on_host(
+    fn run_on_host(
         self,
         group: &mut dyn Communicator,
-        mut inputs: Vec<Flat>,
+        mut inputs: Vec<FlatBuffer>,
         lengths: &[usize],
-    ) -> Outcome {
+    ) -> ExchangeResult {
         if group.world_size() == 1 {
             return Ok(inputs);
         }
-        let blank = || lengths.iter().map(|len| vec![0f32; *len]).collect::<Vec<_>>();
+
+        let zeroed_outputs = || lengths.iter().map(|len| vec![0f32; *len]).collect::<Vec<_>>();
         let mut outputs =
-            if let Self::Sum | Self::SumLanes(..) = self { Vec::new() } else { blank() };
+            if let Self::Sum | Self::SumLanes(..) = self { Vec::new() } else { zeroed_outputs() };
+
         match self {
             Self::Sum => {
-                group.all_reduce(inputs[0].on_host().into(), ReduceOp::Sum)?;
+                group.all_reduce(inputs[0].host_slice_mut().into(), ReduceOp::Sum)?;
                 return Ok(inputs);
             }
-            Self::SumLanes(tree, _) if adds_like_ranks(&tree, group.world_size()) => {
-                // In messages, because a group keeps memory for its longest call.
-                for message in inputs[0].on_host().chunks_mut(MESSAGE) {
+            Self::SumLanes(tree, _) if all_reduce_matches_tree(&tree, group.world_size()) => {
+                // Reduce in chunks, because a group retains memory for its largest call.
+                for message in inputs[0].host_slice_mut().chunks_mut(MAX_MESSAGE_LEN) {
                     group.all_reduce(message.into(), ReduceOp::Sum)?;
                 }
                 return Ok(inputs);
             }
             // The sum replaces the first input piece by piece, so that the gradients are in memory only once.
             Self::SumLanes(tree, subtrees) => {
-                let mut parts: Vec<_> = inputs.iter_mut().map(Flat::on_host).collect();
+                let mut parts: Vec<_> = inputs.iter_mut().map(FlatBuffer::host_slice_mut).collect();
                 let mut sum = Vec::new();
-                for start in (0..lengths[0]).step_by(MESSAGE) {
-                    let range = start..lengths[0].min(start + MESSAGE);
-                    let partials = subtrees.iter().zip(&parts).map(|(&subtree, part)| Partial {
+                for start in (0..lengths[0]).step_by(MAX_MESSAGE_LEN) {
+                    let range = start..lengths[0].min(start + MAX_MESSAGE_LEN);
+                    let partials = subtrees.iter().zip(&parts).map(|(&subtree, part)| PartialSum {
                         subtree,
                         data: part[range.clone()].into(),
                     });
@@ -185,16 +197,18 @@ impl Exchange {
                 group.all_to_all((&*inputs[0].read()).into(), (&mut outputs[0]).into())?
             }
             Self::Swap { to, from, .. } => {
-                let inputs: Vec<_> = inputs.iter().map(Flat::read).collect();
-                let mut incoming = outputs.iter_mut().flat_map(|output| output.chunks_mut(MESSAGE));
-                for message in inputs.iter().flat_map(|input| input.chunks(MESSAGE)) {
+                let inputs: Vec<_> = inputs.iter().map(FlatBuffer::read).collect();
+                let mut incoming =
+                    outputs.iter_mut().flat_map(|output| output.chunks_mut(MAX_MESSAGE_LEN));
+                for message in inputs.iter().flat_map(|input| input.chunks(MAX_MESSAGE_LEN)) {
                     group.send(message.into(), to)?;
-                    incoming.next().map_or(Ok(()), |place| group.recv(place.into(), from))?;
+                    incoming.next().map_or(Ok(()), |buffer| group.recv(buffer.into(), from))?;
                 }
-                incoming.try_for_each(|place| group.recv(place.into(), from))?;
+                incoming.try_for_each(|buffer| group.recv(buffer.into(), from))?;
             }
         }
-        Ok(outputs.into_iter().map(Flat::from).collect())
+
+        Ok(outputs.into_iter().map(FlatBuffer::from).collect())
     }
 }
 
@@ -202,23 +216,27 @@ impl Exchange {
 mod tests {
     use super::*;
 
-    /// Writes a node's sum as a formula of the ranks that own the `leaves`, with all brackets.
-    fn sum(node: Subtree, leaves: &[Vec<Subtree>]) -> String {
-        match (leaves.iter().position(|own| own.contains(&node)), node.children()) {
-            (None, Some((a, b))) => format!("({} + {})", sum(a, leaves), sum(b, leaves)),
+    /// Formats a node's sum as a fully parenthesized expression over the ranks that own the
+    /// `leaves`.
+    fn format_sum(node: Subtree, leaves: &[Vec<Subtree>]) -> String {
+        match (leaves.iter().position(|subtrees| subtrees.contains(&node)), node.children()) {
+            (None, Some((a, b))) => {
+                format!("({} + {})", format_sum(a, leaves), format_sum(b, leaves))
+            }
             (rank, _) => format!("{rank:?}"),
         }
     }
 
     #[test]
     fn an_all_reduce_is_used_only_if_it_adds_in_the_same_order() {
-        assert!(adds_like_ranks(&LaneTree::new(12), 3));
+        assert!(all_reduce_matches_tree(&LaneTree::new(12), 3));
         for ranks in 2..=16 {
             let order = |tree: LaneTree| {
-                let own = |rank| tree.owned_subtrees(tree.lanes_of(rank, ranks));
-                sum(tree.root(), &(0..ranks).map(own).collect::<Vec<_>>())
+                let subtrees_of = |rank| tree.owned_subtrees(tree.lanes_of(rank, ranks));
+                format_sum(tree.root(), &(0..ranks).map(subtrees_of).collect::<Vec<_>>())
             };
-            for tree in (ranks..=64).map(LaneTree::new).filter(|tree| adds_like_ranks(tree, ranks))
+            for tree in
+                (ranks..=64).map(LaneTree::new).filter(|tree| all_reduce_matches_tree(tree, ranks))
             {
                 assert_eq!(order(tree), order(LaneTree::new(ranks)), "{tree:?}");
             }

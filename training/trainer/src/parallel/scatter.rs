@@ -1,98 +1,114 @@
-//! Gradients of which each rank of a data-parallel group keeps only its shard.
+//! Reduces gradients so that each rank in a data-parallel group gets only its shard (ZeRO stage 2
+//! and above).
 //!
-//! The lanes are dealt to the ranks in turn. When a lane's gradient of a block is complete, every rank
-//! sends each shard of it to the rank that keeps it. That rank adds the lanes in the order of the
-//! tree, so the sum has the same bits as if one rank had computed all lanes.
+//! Lanes (fixed groups of microbatches) are assigned to the ranks round-robin. When a lane's
+//! gradient for a block is complete, each shard is sent to its owner. The owner sums the lanes in
+//! tree order, so the result is bitwise identical to that of a single rank.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use collective::{CollectiveError, LaneFold, LaneTree};
-use ops::Flat;
+use ops::FlatBuffer;
 
-use super::data::{Lanes, OwnLane};
-use super::gradients::Gradients;
+use super::data::{AssignedLane, LanePlan};
+use super::gradients::GradientReducer;
 use super::mesh::shard_edges;
-use super::peers::{Begun, Exchange, Peers};
-use super::pieces::{Pieces, part_length};
+use super::peers::{Exchange, PeerGroup, PendingExchange};
+use super::pieces::{FlatSegments, padded_shard_len};
 
-/// Exchanges that may run behind the backward pass. Each holds the whole gradient of a block.
-const EXCHANGES_MAX: usize = 2;
+/// Limits the exchanges that overlap with the backward pass, because each holds a block's whole
+/// gradient.
+const MAX_IN_FLIGHT: usize = 2;
 
-/// The gradients of a step.
-pub struct Scatter {
-    /// This rank's place in the group.
-    place: usize,
-    /// Of each block: the edges of its shards, and the sums of the own shard.
-    blocks: Vec<(Vec<usize>, LaneFold<Flat>)>,
-    /// Oldest first, each with its block and the lanes that it brings.
-    exchanges: VecDeque<(usize, Range<u32>, Begun)>,
-    /// How long the finished ones took.
-    ran: Duration,
+/// Accumulates this rank's shard of one step's gradients.
+pub struct ShardedGradients {
+    /// This rank's index in the data-parallel group.
+    data_rank: usize,
+    /// For each block, its shard boundaries and the partial sums of this rank's shard.
+    blocks: Vec<(Vec<usize>, LaneFold<FlatBuffer>)>,
+    /// The exchanges in flight, oldest first, each with its block and the lanes that it delivers.
+    exchanges: VecDeque<(usize, Range<u32>, PendingExchange)>,
+    /// The total duration of the finished exchanges.
+    exchange_time: Duration,
 }
 
-impl Scatter {
-    pub fn new(table: &Table, tree: LaneTree, place: u32, shards: u32) -> Self {
-        let block =
-            |block| (shard_edges(table, block, shards), LaneFold::new(tree, Flat::accumulate));
+impl ShardedGradients {
+    pub fn new(table: &ParamTable, tree: LaneTree, data_rank: u32, shards: u32) -> Self {
+        let block = |block| {
+            (shard_edges(table, block, shards), LaneFold::new(tree, FlatBuffer::accumulate))
+        };
         let blocks = (0..table.blocks.len()).map(block).collect();
-        Self { place: place as usize, blocks, exchanges: VecDeque::new(), ran: Duration::ZERO }
+        Self {
+            data_rank: data_rank as usize,
+            blocks,
+            exchanges: VecDeque::new(),
+            exchange_time: Duration::ZERO,
+        }
     }
 
-    /// Adds what the oldest exchanges bring, until only so many are left.
-    fn receive(&mut self, left: usize) -> Result<(), CollectiveError> {
-        for (block, lanes, work) in
-            self.exchanges.drain(..self.exchanges.len().saturating_sub(left))
+    /// Accumulates the results of the oldest exchanges until at most `max_in_flight` remain.
+    fn drain_exchanges(&mut self, max_in_flight: usize) -> Result<(), CollectiveError> {
+        for (block, lanes, pending) in
+            self.exchanges.drain(..self.exchanges.len().saturating_sub(max_in_flight))
         {
-            let ((incoming, ran), (edges, fold)) = (work.wait()?, &mut self.blocks[block]);
-            self.ran += ran;
-            let own = edges[self.place + 1] - edges[self.place];
+            let (incoming, exchange_time) = pending.wait()?;
+            let (edges, fold) = &mut self.blocks[block];
+            self.exchange_time += exchange_time;
+
+            let shard_len = edges[self.data_rank + 1] - edges[self.data_rank];
             let end = lanes.end;
-            for (lane, start) in lanes.zip((0..).step_by(part_length(edges))) {
-                let shard = incoming[0].view(start..start + own);
-                // An even lane waits for the next one, and must not keep the memory of all. If that one is here
-                // too, a GPU adds both into new memory.
-                let waits = lane % 2 == 0 && (lane + 1 == end || !shard.is_on_device());
-                fold.push(lane, if waits { shard.copied() } else { shard });
+            for (lane, start) in lanes.zip((0..).step_by(padded_shard_len(edges))) {
+                let shard = incoming[0].view(start..start + shard_len);
+                // An even lane is held until the next one arrives, so copy it to avoid pinning the
+                // whole buffer. If the next lane is in this buffer too, a GPU sums both into new
+                // memory and needs no copy.
+                let needs_copy = lane % 2 == 0 && (lane + 1 == end || !shard.is_on_device());
+                fold.push(lane, if needs_copy { shard.deep_copy() } else { shard });
             }
         }
         Ok(())
     }
 }
 
-impl Gradients for Scatter {
-    /// Sends the lane's gradients to the ranks that keep them. Every rank of the group has one lane per
-    /// round; lanes beyond the last do not count.
+impl GradientReducer for ShardedGradients {
+    /// Sends each shard of the lane's gradients to its owner. Every rank has one lane per round;
+    /// lanes past the last are ignored.
     fn push(
         &mut self,
-        (block, gradient): (usize, Pieces),
-        turn: OwnLane,
-        lanes: &Lanes,
-        peers: &Peers,
+        (block, gradient): (usize, FlatSegments),
+        assigned_lane: AssignedLane,
+        lanes: &LanePlan,
+        peers: &PeerGroup,
     ) -> Result<(), CollectiveError> {
         let (edges, _) = &self.blocks[block];
-        let (outgoing, shards) =
-            (gradient.padded(edges, part_length(edges), &peers.device), edges.len() as u32 - 1);
+        let outgoing = gradient.pad_shards(edges, padded_shard_len(edges), &peers.device);
+        let shards = edges.len() as u32 - 1;
         drop(gradient);
+
         if !outgoing.is_empty() {
-            let lanes = turn.round * shards..lanes.tree().lanes().min((turn.round + 1) * shards);
+            let lanes = assigned_lane.round * shards
+                ..lanes.tree().lanes().min((assigned_lane.round + 1) * shards);
             self.exchanges.push_back((
                 block,
                 lanes,
-                peers.begin(Exchange::AllToAll, vec![outgoing])?,
+                peers.start_exchange(Exchange::AllToAll, vec![outgoing])?,
             ));
         }
-        self.receive(EXCHANGES_MAX)
+        self.drain_exchanges(MAX_IN_FLIGHT)
     }
 
-    fn collect(&mut self) -> Result<(Pieces, Duration), CollectiveError> {
-        self.receive(0)?;
-        let mut all = Pieces::default();
+    fn collect(&mut self) -> Result<(FlatSegments, Duration), CollectiveError> {
+        self.drain_exchanges(0)?;
+        let mut gradients = FlatSegments::default();
         for (edges, fold) in &mut self.blocks {
-            all.extend(Pieces::new(edges[self.place], fold.finish().pop().map(|(_, sums)| sums)));
+            gradients.extend(FlatSegments::new(
+                edges[self.data_rank],
+                fold.finish().pop().map(|(_, sums)| sums),
+            ));
         }
-        Ok((all, std::mem::take(&mut self.ran)))
+        Ok((gradients, std::mem::take(&mut self.exchange_time)))
     }
 }

@@ -1,48 +1,51 @@
-//! What the stages of a pipeline send each other: outputs forward, gradients of outputs back, and the
-//! weights that blocks of different stages share, with their gradients.
+//! Passes messages between pipeline stages: activations forward, their gradients backward, and tied
+//! weights with their gradients. Messages are addressed to a *chunk*, a range of consecutive model
+//! blocks.
 //!
-//! Each direction between two stages is a group of its own. On the processor, its calls run on a thread of their own. So a
-//! stage never waits until another one takes what it sends. It waits only for what it needs, and since the schedules have
-//! no circles, neither can the stages. On a GPU a send blocks all later exchanges, so both sides must follow
-//! [`super::order`]. There the head of a message goes from host to host, and waits for no GPU.
+//! Each direction between two stages is a separate group. On the CPU, each group has its own
+//! thread, so a stage never waits for a send to be received. It waits only for its inputs, and
+//! since the schedules are acyclic, stages cannot deadlock. On a GPU, a send blocks all later
+//! exchanges, so both sides must follow [`super::sample_order`]. Message headers travel between hosts and
+//! never wait for a GPU.
 
 use std::collections::HashMap;
 
 use api::Rank;
 use collective::{AbortHandle, CollectiveError};
-use ops::Flat;
+use ops::FlatBuffer;
 
-use super::peers::{Begun, Exchange, Peers};
+use super::peers::{Exchange, PeerGroup, PendingExchange};
 
-/// Sends that a GPU's computation does not wait for: those of the last pass. Each keeps its memory until then.
-const GPU_SENDS_MAX: usize = 2;
+/// How many sends (those of the last pass) a GPU leaves in flight. Each holds its memory until it
+/// is awaited.
+const MAX_GPU_SENDS: usize = 2;
 
-/// A matrix on its way: its shape and elements.
-pub type Matrix = ([usize; 2], Flat);
+/// A matrix in transit: its shape and elements.
+pub type StagePayload = ([usize; 2], FlatBuffer);
 
-/// What a matrix is.
+/// The content of a message between stages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Cargo {
-    /// The output of the blocks before.
+pub enum StageMessageKind {
+    /// The output of the preceding blocks.
     Output,
-    /// The gradient of the own output.
+    /// The gradient of the receiver's output.
     Gradient,
-    /// The own parameters of a block, given by its number.
+    /// The parameters owned by the given block.
     Weights(usize),
-    /// What a microbatch adds to the gradients of a block's own parameters in another stage.
+    /// One microbatch's gradient for tied parameters that the given block owns.
     SharedGradient(usize),
 }
 
-/// Which matrix: what it is, the run of blocks that it is for, and the microbatch.
+/// Identifies a message by its kind, destination chunk and microbatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Label {
-    pub cargo: Cargo,
-    pub run: usize,
+pub struct StageMessageId {
+    pub kind: StageMessageKind,
+    pub chunk: usize,
     pub microbatch: usize,
 }
 
-impl Cargo {
-    fn code(self) -> [usize; 2] {
+impl StageMessageKind {
+    fn to_code(self) -> [usize; 2] {
         match self {
             Self::Output => [0, 0],
             Self::Gradient => [1, 0],
@@ -62,157 +65,197 @@ impl Cargo {
 }
 
 /// A stage's connections to the others.
-pub struct Stages {
-    own: u32,
-    count: u32,
-    /// By sending and receiving stage, one of which is this one.
-    links: HashMap<(u32, u32), Peers>,
-    handles: Vec<AbortHandle>,
-    /// What the passes have left to be sent.
-    outgoing: HashMap<Label, Matrix>,
-    sending: Vec<Begun>,
-    /// Receives that a GPU has begun, with their shapes.
-    receiving: HashMap<Label, ([usize; 2], Begun)>,
-    /// What has arrived before it was needed. A stage may send in another order than the next one
-    /// computes.
-    early: HashMap<Label, Matrix>,
+pub struct StageLinks {
+    own_stage: u32,
+    stage_count: u32,
+    /// Keyed by (sending stage, receiving stage), one of which is this stage.
+    links: HashMap<(u32, u32), PeerGroup>,
+    abort_handles: Vec<AbortHandle>,
+    /// Pass outputs waiting to be sent.
+    outgoing: HashMap<StageMessageId, StagePayload>,
+    pending_sends: Vec<PendingExchange>,
+    /// GPU receives in flight, with their shapes.
+    pending_receives: HashMap<StageMessageId, ([usize; 2], PendingExchange)>,
+    /// Messages that arrived before they were needed. A stage may send in a different order than
+    /// its receiver computes.
+    early_arrivals: HashMap<StageMessageId, StagePayload>,
 }
 
-impl Stages {
-    /// The connections of stage `own` of so many. `handles` end the blocked calls of all links.
+impl StageLinks {
+    /// Creates one stage's links. `abort_handles` interrupt the blocked calls of all links.
     pub fn new(
-        (own, count): (u32, u32),
-        links: HashMap<(u32, u32), Peers>,
-        handles: Vec<AbortHandle>,
+        (own_stage, stage_count): (u32, u32),
+        links: HashMap<(u32, u32), PeerGroup>,
+        abort_handles: Vec<AbortHandle>,
     ) -> Self {
-        let (outgoing, receiving, early) = Default::default();
-        Self { own, count, links, handles, outgoing, sending: Vec::new(), receiving, early }
+        let (outgoing, pending_receives, early_arrivals) = Default::default();
+        Self {
+            own_stage,
+            stage_count,
+            links,
+            abort_handles,
+            outgoing,
+            pending_sends: Vec::new(),
+            pending_receives,
+            early_arrivals,
+        }
     }
 
-    /// Keeps a matrix for [`Stages::send`].
-    pub fn leave(&mut self, label: Label, matrix: Matrix) {
-        self.outgoing.insert(label, matrix);
+    /// Stores a payload for [`StageLinks::send`].
+    pub fn queue_outgoing(&mut self, message_id: StageMessageId, payload: StagePayload) {
+        self.outgoing.insert(message_id, payload);
     }
 
-    /// Begins to send a matrix to the stage of the run that needs it.
+    /// Starts sending a queued payload to the stage that runs its destination chunk.
     ///
     /// # Errors
     /// If a connection has broken.
-    pub fn send(&mut self, label: Label, trains: bool) -> Result<(), CollectiveError> {
-        let (shape, values) = self.outgoing.remove(&label).ok_or_else(|| unplanned(label))?;
-        let link = self.link(label, (self.own, self.stage_of(label.run)))?;
-        let ([kind, block], [rows, columns]) = (label.cargo.code(), shape);
-        let head = [kind, block, label.run, label.microbatch, rows, columns];
-        let to = self.rank_in_link(label.run);
+    pub fn send(
+        &mut self,
+        message_id: StageMessageId,
+        is_training: bool,
+    ) -> Result<(), CollectiveError> {
+        let (shape, values) =
+            self.outgoing.remove(&message_id).ok_or_else(|| unexpected_message(message_id))?;
+        let link = self.link(message_id, (self.own_stage, self.stage_of(message_id.chunk)))?;
+
+        let [kind_code, block] = message_id.kind.to_code();
+        let [rows, columns] = shape;
+        let header = [kind_code, block, message_id.chunk, message_id.microbatch, rows, columns];
+        let to = self.rank_in_link(message_id.chunk);
         // If this fails, so does the next call.
         drop(
             link.queue()
-                .submit(move |link| link.send((&head.map(|number| number as i64)).into(), to)),
+                .submit(move |link| link.send((&header.map(|number| number as i64)).into(), to)),
         );
-        let sent =
-            link.begin(Exchange::Swap { to, from: to, lengths: Vec::new() }, vec![values])?;
-        let most = match link.device.gpu() {
-            Some(_) => GPU_SENDS_MAX,
-            None if trains => usize::MAX,
-            // Without backward passes, nothing else holds a fast stage back.
-            None => 2 * self.count as usize,
+        let pending_send = link
+            .start_exchange(Exchange::Swap { to, from: to, lengths: Vec::new() }, vec![values])?;
+
+        let max_in_flight = match link.device.gpu() {
+            Some(_) => MAX_GPU_SENDS,
+            None if is_training => usize::MAX,
+            // Without backward passes, nothing else throttles a fast stage.
+            None => 2 * self.stage_count as usize,
         };
-        self.sending.push(sent);
-        while self.sending.len() > most {
-            self.sending.remove(0).wait()?;
+        self.pending_sends.push(pending_send);
+        while self.pending_sends.len() > max_in_flight {
+            self.pending_sends.remove(0).wait()?;
         }
         Ok(())
     }
 
-    /// On a GPU, begins to receive a matrix from the stage of run `from`. The processor receives it when it needs it.
+    /// On a GPU, starts receiving a message from `from_chunk`'s stage. The CPU instead receives on
+    /// demand.
     ///
     /// # Errors
     /// If the connection breaks.
-    pub fn expect(&mut self, label: Label, from: usize) -> Result<(), CollectiveError> {
-        let link = self.link(label, (self.stage_of(from), self.own))?;
+    pub fn start_receive(
+        &mut self,
+        message_id: StageMessageId,
+        from_chunk: usize,
+    ) -> Result<(), CollectiveError> {
+        let link = self.link(message_id, (self.stage_of(from_chunk), self.own_stage))?;
         if link.device.gpu().is_some() {
-            let (found, shape, receive) = self.next(link, from)?;
-            if found != label {
-                return Err(unplanned(found));
+            let (received_id, shape, receive) = self.read_header(link, from_chunk)?;
+            if received_id != message_id {
+                return Err(unexpected_message(received_id));
             }
-            let begun = link.begin(receive, Vec::new())?;
-            self.receiving.insert(label, (shape, begun));
+            let pending = link.start_exchange(receive, Vec::new())?;
+            self.pending_receives.insert(message_id, (shape, pending));
         }
         Ok(())
     }
 
-    /// Waits for an expected matrix from the stage of run `from`.
+    /// Waits for a message from `from_chunk`'s stage.
     ///
     /// # Errors
     /// If the connection breaks.
-    pub fn receive(&mut self, label: Label, from: usize) -> Result<Matrix, CollectiveError> {
-        if let Some((shape, begun)) = self.receiving.remove(&label) {
-            return Ok((shape, Flat::joined(begun.wait()?.0)));
+    pub fn receive(
+        &mut self,
+        message_id: StageMessageId,
+        from_chunk: usize,
+    ) -> Result<StagePayload, CollectiveError> {
+        if let Some((shape, pending)) = self.pending_receives.remove(&message_id) {
+            return Ok((shape, FlatBuffer::concat(pending.wait()?.0)));
         }
+
         loop {
-            if let Some(matrix) = self.early.remove(&label) {
-                return Ok(matrix);
+            if let Some(payload) = self.early_arrivals.remove(&message_id) {
+                return Ok(payload);
             }
-            let link = self.link(label, (self.stage_of(from), self.own))?;
+
+            let link = self.link(message_id, (self.stage_of(from_chunk), self.own_stage))?;
             if link.device.gpu().is_some() {
-                return Err(unplanned(label));
+                return Err(unexpected_message(message_id));
             }
-            let (found, shape, receive) = self.next(link, from)?;
-            let values = Flat::joined(link.run(receive, Vec::new())?);
-            self.early.insert(found, (shape, values));
+            let (received_id, shape, receive) = self.read_header(link, from_chunk)?;
+            let values = FlatBuffer::concat(link.run(receive, Vec::new())?);
+            self.early_arrivals.insert(received_id, (shape, values));
         }
     }
 
-    /// Waits until the others have taken everything.
+    /// Waits until all sends have completed.
     ///
     /// # Errors
     /// If a connection has broken.
     pub fn finish(&mut self) -> Result<(), CollectiveError> {
-        self.sending.drain(..).try_for_each(|sent| sent.wait().map(drop))
+        self.pending_sends.drain(..).try_for_each(|pending_send| pending_send.wait().map(drop))
     }
 
-    /// Waits for the head of a link's next message. Returns its label, its shape, and what receives its elements.
-    fn next(
+    /// Waits for a link's next header. Returns the message's ID and shape, and the exchange that
+    /// receives its payload.
+    fn read_header(
         &self,
-        link: &Peers,
-        from: usize,
-    ) -> Result<(Label, [usize; 2], Exchange), CollectiveError> {
-        let (from, mut head) = (self.rank_in_link(from), [0i64; 6]);
-        link.turn().recv((&mut head).into(), from)?;
-        let [kind, block, run, microbatch, rows, columns] = head.map(|number| number as usize);
-        let label = Label { cargo: Cargo::from_code([kind, block]), run, microbatch };
+        link: &PeerGroup,
+        from_chunk: usize,
+    ) -> Result<(StageMessageId, [usize; 2], Exchange), CollectiveError> {
+        let peer = self.rank_in_link(from_chunk);
+        let mut header = [0i64; 6];
+        link.lock().recv((&mut header).into(), peer)?;
+
+        let [kind_code, block, chunk, microbatch, rows, columns] =
+            header.map(|number| number as usize);
+        let message_id = StageMessageId {
+            kind: StageMessageKind::from_code([kind_code, block]),
+            chunk,
+            microbatch,
+        };
         Ok((
-            label,
+            message_id,
             [rows, columns],
-            Exchange::Swap { to: from, from, lengths: vec![rows * columns] },
+            Exchange::Swap { to: peer, from: peer, lengths: vec![rows * columns] },
         ))
     }
 
-    fn link(&self, label: Label, stages: (u32, u32)) -> Result<&Peers, CollectiveError> {
-        self.links.get(&stages).ok_or_else(|| unplanned(label))
+    fn link(
+        &self,
+        message_id: StageMessageId,
+        stages: (u32, u32),
+    ) -> Result<&PeerGroup, CollectiveError> {
+        self.links.get(&stages).ok_or_else(|| unexpected_message(message_id))
     }
 
-    /// The rank of a run's stage in the group of two that it forms with this one.
-    fn rank_in_link(&self, run: usize) -> Rank {
-        Rank(u32::from(self.stage_of(run) > self.own))
+    /// Returns the rank of `chunk`'s stage in the two-rank group that it forms with this stage.
+    fn rank_in_link(&self, chunk: usize) -> Rank {
+        Rank(u32::from(self.stage_of(chunk) > self.own_stage))
     }
 
-    fn stage_of(&self, run: usize) -> u32 {
-        run as u32 % self.count
+    fn stage_of(&self, chunk: usize) -> u32 {
+        chunk as u32 % self.stage_count
     }
 }
 
-fn unplanned(label: Label) -> CollectiveError {
+fn unexpected_message(message_id: StageMessageId) -> CollectiveError {
     CollectiveError::Aborted {
-        reason: format!("the pipeline's order has no place for {label:?} here"),
+        reason: format!("the pipeline's order has no place for {message_id:?} here"),
     }
 }
 
-impl Drop for Stages {
+impl Drop for StageLinks {
     fn drop(&mut self) {
-        // If the group breaks, two stages may wait for each other to take what nobody needs any more.
-        if !self.sending.is_empty() {
-            self.handles.iter().for_each(|handle| handle.abort("the step was abandoned"));
+        // If the group breaks, two stages could otherwise wait forever for each other to receive.
+        if !self.pending_sends.is_empty() {
+            self.abort_handles.iter().for_each(|handle| handle.abort("the step was abandoned"));
         }
     }
 }

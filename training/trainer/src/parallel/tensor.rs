@@ -1,43 +1,45 @@
-//! Tensor parallelism: the connection between ranks that divide each matrix of a layer.
+//! Tensor parallelism: connects the ranks that shard each matrix of a layer.
 //!
-//! Every rank computes its heads and its features of the perceptrons. The blocks themselves say what
-//! has to be added up over the ranks, see [`TensorGroup`].
+//! Each rank computes its share of the attention heads and MLP features. The blocks themselves
+//! specify what must be summed across ranks; see [`TensorGroup`].
 
 use std::sync::{Arc, Mutex};
 
 use api::lock;
 use collective::CollectiveError;
-use ops::{Flat, TensorGroup};
+use ops::{FlatBuffer, TensorGroup};
 
-use super::peers::{Exchange, Peers};
+use super::peers::{Exchange, PeerGroup};
 
 /// A rank's tensor group, which may consist of this rank only.
-pub struct Matrices {
-    /// For the blocks.
+pub struct TensorParallelGroup {
+    /// The handle that model blocks use.
     pub group: TensorGroup,
-    /// Why a tensor could not be added up. The pass then goes on with wrong numbers until it is checked.
+    /// The first all-reduce error. The pass continues with invalid values until this is checked.
     failure: Arc<Mutex<Option<CollectiveError>>>,
 }
 
-impl Matrices {
-    /// The group of a rank with this place among so many.
-    pub fn new(peers: Option<Peers>, rank: (usize, usize)) -> Self {
+impl TensorParallelGroup {
+    /// Creates the group from this rank's index and the group size.
+    pub fn new(peers: Option<PeerGroup>, rank_and_size: (usize, usize)) -> Self {
         let failure: Arc<Mutex<Option<CollectiveError>>> = Arc::default();
         let Some(peers) = peers else {
-            return Self { group: TensorGroup::alone(), failure };
+            return Self { group: TensorGroup::single_rank(), failure };
         };
-        let first = Arc::clone(&failure);
-        let group = TensorGroup::new(rank, move |values| {
+
+        let first_failure = Arc::clone(&failure);
+        let group = TensorGroup::new(rank_and_size, move |values| {
             let len = values.len();
-            peers.run(Exchange::Sum, vec![values]).map(Flat::joined).unwrap_or_else(|error| {
-                lock(&first).get_or_insert(error);
-                Flat::zeros(len, &peers.device)
+            peers.run(Exchange::Sum, vec![values]).map(FlatBuffer::concat).unwrap_or_else(|error| {
+                lock(&first_failure).get_or_insert(error);
+                FlatBuffer::zeros(len, &peers.device)
             })
         });
         Self { group, failure }
     }
 
-    /// An error if what was computed since the last check is wrong because the group broke.
+    /// Returns an error if the group broke since the last check, which invalidates everything
+    /// computed since.
     pub fn check(&self) -> Result<(), CollectiveError> {
         let failure = lock(&self.failure).take();
         failure.map_or(Ok(()), Err)

@@ -1,137 +1,162 @@
-//! The weights of the blocks, as tensors for a pass. They are views of the state if possible.
+//! Provides each block's weights as tensors, as views of the training state where possible.
 //!
-//! If the ranks of a data-parallel group divide the weights among them, they gather a block when a
-//! pass needs it. Meanwhile they gather the block that came next in the step before. All ranks of the
-//! group ask for the same blocks in the same order.
+//! If the weights are sharded across a data-parallel group, a block is gathered when a pass needs
+//! it, and the block that followed it in the previous step is prefetched. All ranks in the group
+//! request the same blocks in the same order.
 
 use std::collections::{BTreeSet, HashMap};
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use burn::tensor::Tensor;
 use collective::CollectiveError;
-use ops::Flat;
+use ops::FlatBuffer;
 
 use super::mesh::{Mesh, shard_edges};
-use super::peers::{Begun, Exchange, Peers};
-use super::pieces::{Pieces, part_length, unpadded};
+use super::peers::{Exchange, PeerGroup, PendingExchange};
+use super::pieces::{FlatSegments, padded_shard_len, strip_padding};
 use crate::state::TrainState;
 
-/// The weights, while a step needs them.
-pub struct Weights {
+/// Gathers and caches weights during a step.
+pub struct BlockWeights {
     /// The edges of each block's shards.
     edges: Vec<Vec<usize>>,
     /// Which shard this rank holds.
     shard: usize,
     /// Whether gathered weights stay until the step ends.
-    keeps: bool,
-    /// The tensors of blocks.
-    kept: HashMap<usize, Vec<Tensor<1>>>,
-    /// The own parameters of blocks that have come from other ranks.
-    received: HashMap<usize, Flat>,
+    caches_gathered: bool,
+    /// Keyed by block.
+    cached_tensors: HashMap<usize, Vec<Tensor<1>>>,
+    /// The parameters received from other ranks, keyed by owning block.
+    received_params: HashMap<usize, FlatBuffer>,
     /// A block that is being gathered before it is needed.
-    ahead: Option<(usize, Begun)>,
+    prefetch: Option<(usize, PendingExchange)>,
     /// The blocks that were gathered in this step, in order.
-    asked: Vec<usize>,
-    /// Those of the step before.
-    before: Vec<usize>,
+    gather_order: Vec<usize>,
+    /// The previous step's order, which predicts what to prefetch.
+    previous_gather_order: Vec<usize>,
 }
 
-/// What weights are made of.
-pub struct Source<'a> {
-    pub table: &'a Table,
+/// The inputs from which weights are assembled.
+pub struct WeightSource<'a> {
+    pub table: &'a ParamTable,
     pub state: &'a TrainState,
     /// The data-parallel group.
-    pub peers: &'a Peers,
+    pub peers: &'a PeerGroup,
 }
 
-impl Weights {
-    pub fn new(mesh: &Mesh, table: &Table, rank: u32) -> Self {
+impl BlockWeights {
+    pub fn new(mesh: &Mesh, table: &ParamTable, rank: u32) -> Self {
         let edges = |block| shard_edges(table, block, mesh.shards());
         Self {
             edges: (0..table.blocks.len()).map(edges).collect(),
-            shard: (mesh.place(rank).0 % mesh.shards()) as usize,
-            keeps: mesh.zero < 3,
-            kept: HashMap::new(),
-            received: HashMap::new(),
-            ahead: None,
-            asked: Vec::new(),
-            before: Vec::new(),
+            shard: (mesh.data_rank_and_stage(rank).0 % mesh.shards()) as usize,
+            caches_gathered: mesh.zero_stage < 3,
+            cached_tensors: HashMap::new(),
+            received_params: HashMap::new(),
+            prefetch: None,
+            gather_order: Vec::new(),
+            previous_gather_order: Vec::new(),
         }
     }
 
-    /// Ends a step: the weights are about to change.
+    /// Drops all cached weights at the end of a step, because they are about to change.
     pub fn clear(&mut self) {
-        self.kept.clear();
-        self.received.clear();
-        self.ahead = None;
-        self.before = std::mem::take(&mut self.asked);
+        self.cached_tensors.clear();
+        self.received_params.clear();
+        self.prefetch = None;
+        self.previous_gather_order = std::mem::take(&mut self.gather_order);
     }
 
-    /// Takes the own parameters of a block of another stage, with which blocks of this one share them.
-    pub fn borrow(&mut self, block: usize, values: Flat) {
-        self.received.insert(block, values);
+    /// Stores tied parameters received from the stage that owns `block`.
+    pub fn insert_tied(&mut self, block: usize, values: FlatBuffer) {
+        self.received_params.insert(block, values);
     }
 
-    /// A block's own parameters, flat.
+    /// Returns the parameters that a block owns, as one flat buffer.
     ///
     /// # Errors
     /// If the group breaks.
-    pub fn flat(&mut self, block: usize, source: &Source<'_>) -> Result<Flat, CollectiveError> {
-        if let Some(received) = self.received.get(&block) {
-            return Ok(received.clone());
+    pub fn flat_params(
+        &mut self,
+        block: usize,
+        source: &WeightSource<'_>,
+    ) -> Result<FlatBuffer, CollectiveError> {
+        if let Some(received_params) = self.received_params.get(&block) {
+            return Ok(received_params.clone());
         }
         if self.edges[block].len() == 2 {
-            return Ok(self.own(block, source.state));
+            return Ok(self.local_shard(block, source.state));
         }
+
         let gathered = self.gather(block, source)?;
-        self.received.extend(self.keeps.then(|| (block, gathered.clone())));
+        self.received_params.extend(self.caches_gathered.then(|| (block, gathered.clone())));
         Ok(gathered)
     }
 
-    /// The tensors of a block's parameters.
+    /// Returns a block's parameter tensors.
     ///
     /// # Errors
     /// If the group breaks.
-    pub fn block(
+    pub fn block_tensors(
         &mut self,
         block: usize,
-        source: &Source<'_>,
+        source: &WeightSource<'_>,
     ) -> Result<Vec<Tensor<1>>, CollectiveError> {
-        if let Some(kept) = self.kept.get(&block) {
-            return Ok(kept.clone());
+        if let Some(cached_tensors) = self.cached_tensors.get(&block) {
+            return Ok(cached_tensors.clone());
         }
+
         let entries = source.table.blocks[block].iter().map(|entry| &source.table.entries[*entry]);
-        let mut pieces = Pieces::default();
+        let mut segments = FlatSegments::default();
         for owner in entries.clone().map(|entry| entry.block).collect::<BTreeSet<_>>() {
-            pieces.extend(Pieces::new(self.edges[owner][0], [self.flat(owner, source)?]));
+            segments.extend(FlatSegments::new(
+                self.edges[owner][0],
+                [self.flat_params(owner, source)?],
+            ));
         }
+
         let tensors: Vec<_> =
-            entries.map(|entry| entry.tensor(pieces.get(entry.range.clone()))).collect();
-        self.kept.extend(self.keeps.then(|| (block, tensors.clone())));
+            entries.map(|entry| entry.to_tensor(segments.get(entry.range.clone()))).collect();
+        self.cached_tensors.extend(self.caches_gathered.then(|| (block, tensors.clone())));
         Ok(tensors)
     }
 
-    /// This rank's shard of a block, which may be empty.
-    fn own(&self, block: usize, state: &TrainState) -> Flat {
+    /// Returns this rank's shard of a block, which may be empty.
+    fn local_shard(&self, block: usize, state: &TrainState) -> FlatBuffer {
         let edges = &self.edges[block][self.shard..];
-        state.values.view(state.layout.local(&(edges[0]..edges[1])).unwrap_or_default())
+        state.values.view(state.layout.local_range(&(edges[0]..edges[1])).unwrap_or_default())
     }
 
-    fn gather(&mut self, block: usize, source: &Source<'_>) -> Result<Flat, CollectiveError> {
-        let now = match self.ahead.take() {
-            Some((begun, work)) if begun == block => work,
-            _ => self.begin(block, source)?,
+    fn gather(
+        &mut self,
+        block: usize,
+        source: &WeightSource<'_>,
+    ) -> Result<FlatBuffer, CollectiveError> {
+        let current = match self.prefetch.take() {
+            Some((prefetched_block, pending)) if prefetched_block == block => pending,
+            _ => self.start_gather(block, source)?,
         };
-        self.asked.push(block);
-        if let Some(next) = self.before.get(self.asked.len()).copied() {
-            self.ahead = Some((next, self.begin(next, source)?));
+
+        self.gather_order.push(block);
+        if let Some(next) = self.previous_gather_order.get(self.gather_order.len()).copied() {
+            self.prefetch = Some((next, self.start_gather(next, source)?));
         }
-        Ok(unpadded(Flat::joined(now.wait()?.0), &self.edges[block]))
+
+        Ok(strip_padding(FlatBuffer::concat(current.wait()?.0), &self.edges[block]))
     }
 
-    fn begin(&self, block: usize, source: &Source<'_>) -> Result<Begun, CollectiveError> {
-        let own = self.own(block, source.state);
-        let zeros = Flat::zeros(part_length(&self.edges[block]) - own.len(), &source.peers.device);
-        source.peers.begin(Exchange::Gather, vec![Flat::joined([own, zeros])])
+    fn start_gather(
+        &self,
+        block: usize,
+        source: &WeightSource<'_>,
+    ) -> Result<PendingExchange, CollectiveError> {
+        let local_shard = self.local_shard(block, source.state);
+        let zeros = FlatBuffer::zeros(
+            padded_shard_len(&self.edges[block]) - local_shard.len(),
+            &source.peers.device,
+        );
+        source
+            .peers
+            .start_exchange(Exchange::Gather, vec![FlatBuffer::concat([local_shard, zeros])])
     }
 }

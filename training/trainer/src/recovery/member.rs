@@ -1,6 +1,6 @@
-//! A process in its gang, from generation to generation: it listens, connects to the others, agrees
-//! with them on the newest state, and trains. When the group breaks or pauses, it keeps the state
-//! and waits for the next generation.
+//! Runs a process as a member of its *gang* (the job's ranks) across generations. In each
+//! generation it listens, connects to the others, agrees with them on the newest state, and trains.
+//! When the group breaks or pauses, it retains its state and waits for the next generation.
 //!
 //! The state in memory is always complete: a step changes it only after all of its reductions have
 //! succeeded. When a group breaks, some members may have finished the current step and others not,
@@ -9,46 +9,46 @@
 use std::time::{Duration, Instant};
 
 use api::Rank;
-use api::protocol::control::{Control, ControlError, Orders};
+use api::protocol::control::{ControlError, ControlSocket, OrderReceiver};
 use api::protocol::data_plane::DataPlane;
-use api::protocol::session::{FLIGHT_LAST, RankOrder, RankReport};
+use api::protocol::session::{FINAL_FLIGHT_LOG_REQUEST, RankOrder, RankReport};
 use checkpoint::ManifestInfo;
 use collective::{
     CollectiveError, FlightRecorder, GroupOptions, Listener, ProcessGroup, TcpOptions,
 };
 use store::Store;
 
-use crate::checkpoints::Checkpoints;
+use crate::checkpoints::Checkpointer;
 use crate::data_plane::transport;
 use crate::error::TrainError;
-use crate::parallel::{Groups, Mesh, Nccl};
-use crate::recovery::Origin;
-use crate::recovery::agreement::{Disagreement, agree};
-use crate::recovery::held::Held;
-use crate::recovery::place::Place;
-use crate::recovery::settle::{Settled, settle};
-use crate::train::{End, Trainer};
+use crate::parallel::{Mesh, NcclContext, ProcessGroups};
+use crate::recovery::StateSource;
+use crate::recovery::agreement::{Disagreement, check_agreement};
+use crate::recovery::membership::Membership;
+use crate::recovery::rank_state::RankState;
+use crate::recovery::sync_state::{SyncedState, synchronize_state};
+use crate::train::{TrainOutcome, Trainer};
 
-/// Every peer listens when the addresses are known, so connecting is quick.
+/// Every peer is already listening once the addresses are known, so connecting is quick.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Long, because others may still read large data sets, and without a control plane no orders come
-/// for a while. This process may hold the job's only state. The leader and the worker end processes
-/// that must end.
-const ORDERS_DEADLINE: Duration = Duration::from_secs(24 * 3600);
+/// This timeout is long because other ranks may still be reading large datasets, the control plane
+/// may be down, and this process may hold the job's only state. The leader and the worker kill
+/// processes when necessary.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// One process of a job.
-pub struct Member {
-    /// To the worker.
-    pub control: Control,
-    /// From the worker.
-    pub orders: Orders,
+pub struct GangMember {
+    /// Sends reports to the worker.
+    pub control: ControlSocket,
+    /// Receives orders from the worker.
+    pub orders: OrderReceiver,
     /// The store, opened once for all generations.
     pub store: Store,
     /// How to reach the other ranks.
-    pub data: DataPlane,
-    /// Options of connections to them.
+    pub data_plane: DataPlane,
+    /// The options for connections to other ranks.
     pub tcp: TcpOptions,
-    /// What manifests say about the job.
+    /// The job metadata written to checkpoint manifests.
     pub info: ManifestInfo,
     /// The numeric fingerprint of this process.
     pub fingerprint: String,
@@ -57,16 +57,16 @@ pub struct Member {
 }
 
 /// Why a generation ended before the work was done.
-enum Interrupted {
-    /// A newer generation begins.
-    By(Box<Place>),
+enum Interruption {
+    /// A newer generation is starting.
+    Superseded(Box<Membership>),
     /// The group broke. The state is still good.
     Broken(CollectiveError),
     /// This process cannot continue.
     Failed(Box<TrainError>),
 }
 
-impl From<TrainError> for Interrupted {
+impl From<TrainError> for Interruption {
     fn from(error: TrainError) -> Self {
         match error {
             TrainError::Collective(error) => error.into(),
@@ -75,240 +75,288 @@ impl From<TrainError> for Interrupted {
     }
 }
 
-impl From<CollectiveError> for Interrupted {
+impl From<CollectiveError> for Interruption {
     fn from(error: CollectiveError) -> Self {
         match error {
-            // The state is in its memory, so it is lost too.
+            // The state is in the failed GPU's memory, so it is lost too.
             CollectiveError::Gpu(error) => Self::Failed(Box::new(error.into())),
             error => Self::Broken(error),
         }
     }
 }
 
-impl From<ControlError> for Interrupted {
+impl From<ControlError> for Interruption {
     fn from(error: ControlError) -> Self {
         Self::Failed(Box::new(error.into()))
     }
 }
 
-impl Member {
-    /// Works as a rank in one generation after another until the job ends for this process. `place`
-    /// is none for a spare, which waits for its first place.
-    pub fn run(&mut self, mut held: Held, place: Option<Place>) -> Result<End, TrainError> {
-        let mut next = match place {
-            Some(place) => place,
+impl GangMember {
+    /// Trains in successive generations until the job is over for this process. `membership` is
+    /// `None` for a spare, which first waits to be assigned a rank.
+    pub fn run(
+        &mut self,
+        mut rank_state: RankState,
+        membership: Option<Membership>,
+    ) -> Result<TrainOutcome, TrainError> {
+        let mut next = match membership {
+            Some(membership) => membership,
             None => {
                 let fingerprint = self.fingerprint.clone();
                 self.recorder.set_tag("spare, waiting for a place");
                 self.control.report(&RankReport::Ready { fingerprint })?;
-                self.next_place(None)?
+                self.wait_for_membership(None)?
             }
         };
+
         loop {
             let mut trainer = None;
-            let outcome = self.generation(&mut held, &mut trainer, &next);
-            let is_paused = matches!(outcome, Ok(End::Paused));
-            // The group is closed before anything is reported, because the next one may begin at
-            // once.
+            let outcome = self.run_generation(&mut rank_state, &mut trainer, &next);
+            let is_paused = matches!(outcome, Ok(TrainOutcome::Paused));
+            // Close the group before reporting anything, because the next generation may start
+            // immediately.
             drop(trainer);
+
             next = match outcome {
-                Ok(End::Paused) => {
-                    self.control.report(&RankReport::Paused { step: held.step() })?;
-                    self.next_place(Some(&next))?
+                Ok(TrainOutcome::Paused) => {
+                    self.control.report(&RankReport::Paused { step: rank_state.step() })?;
+                    self.wait_for_membership(Some(&next))?
                 }
                 Ok(end) => return Ok(end),
-                Err(Interrupted::By(place)) => *place,
-                Err(Interrupted::Failed(error)) => return Err(*error),
-                Err(Interrupted::Broken(error)) => self.broken(&held, &next, &error)?,
+                Err(Interruption::Superseded(membership)) => *membership,
+                Err(Interruption::Failed(error)) => return Err(*error),
+                Err(Interruption::Broken(error)) => {
+                    self.handle_broken_group(&rank_state, &next, &error)?
+                }
             };
-            let how = if is_paused { "paused" } else { "broken off" };
-            // Not on standard error, whose last line is taken for the reason why a process ended.
+
+            let status = if is_paused { "paused" } else { "broken off" };
+            // Avoid stderr, whose last line is treated as the reason why the process exited.
             println!(
-                "generation {} is {how}; this process continues as {} of {} in generation {}{}",
+                "generation {} is {status}; this process continues as {} of {} in generation {}{}",
                 self.recorder.snapshot().generation,
                 next.rank,
                 next.world_size,
                 next.generation,
-                held.state.as_ref().map_or(String::new(), |s| format!(", from step {}", s.step.0)),
+                rank_state
+                    .state
+                    .as_ref()
+                    .map_or(String::new(), |s| format!(", from step {}", s.step.0)),
             );
         }
     }
 
-    /// Reports the flight log and that the group broke, and waits for the next place.
-    fn broken(
+    /// Reports the flight log and the broken group, then waits for the next assignment.
+    fn handle_broken_group(
         &mut self,
-        held: &Held,
-        place: &Place,
+        rank_state: &RankState,
+        membership: &Membership,
         error: &CollectiveError,
-    ) -> Result<Place, TrainError> {
-        // The log is kept, whichever rank broke the group.
-        self.control.report(&flight_log(&self.recorder, error))?;
+    ) -> Result<Membership, TrainError> {
+        // Save the log regardless of which rank broke the group.
+        self.control.report(&final_flight_log(&self.recorder, error))?;
+
         // If an order to regroup broke the group, there is nothing to report.
-        if let Some(next) = self.newer_place(place) {
+        if let Some(next) = self.poll_newer_membership(membership) {
             return Ok(next);
         }
+
         println!("the group broke: {error}");
         self.control.report(&RankReport::Broken {
-            step: held.state.as_ref().map(|state| state.step),
+            step: rank_state.state.as_ref().map(|state| state.step),
             message: error.to_string(),
-            blames: error.peer(),
+            culprit_rank: error.peer(),
         })?;
         self.recorder.set_tag("waiting for the next generation");
-        self.next_place(Some(place))
+        self.wait_for_membership(Some(membership))
     }
 
-    /// One generation, from the first socket to its end.
-    fn generation(
+    /// Runs one generation, from connecting until training stops.
+    fn run_generation(
         &mut self,
-        held: &mut Held,
+        rank_state: &mut RankState,
         trainer: &mut Option<Trainer>,
-        place: &Place,
-    ) -> Result<End, Interrupted> {
-        let began = Instant::now();
-        self.enter(place);
-        let mut communicator = self.join(held, place)?;
-        let formed = began.elapsed();
-        let mut mesh = Mesh::new(&held.spec.parallel, &held.table, place.world_size)?;
+        membership: &Membership,
+    ) -> Result<TrainOutcome, Interruption> {
+        let started_at = Instant::now();
+        self.enter_generation(membership);
+        let mut communicator = self.join_group(rank_state, membership)?;
+        let connect_time = started_at.elapsed();
+
+        let mut mesh =
+            Mesh::new(&rank_state.spec.parallel, &rank_state.table, membership.world_size)?;
         self.recorder.set_tag("agreeing on the state");
-        let Settled { origin, base } =
-            settle(held, &mut mesh, &mut communicator, place, (&self.store, &self.info))?;
-        held.load_frozen(&mesh, place.rank.0)?;
-        let step = held.step();
-        if matches!(origin, Origin::Members { .. }) && place.rank == Rank(0) {
+        let SyncedState { state_source: origin, base } = synchronize_state(
+            rank_state,
+            &mut mesh,
+            &mut communicator,
+            membership,
+            (&self.store, &self.info),
+        )?;
+        rank_state.load_frozen(&mesh, membership.rank.0)?;
+        let step = rank_state.step();
+        if matches!(origin, StateSource::Members { .. }) && membership.rank == Rank(0) {
             println!(
                 "regrouped at step {} with {} ranks: connected in {:.0} ms, state ready in {:.0} ms",
                 step.0,
-                place.world_size,
-                formed.as_secs_f64() * 1e3,
-                (began.elapsed() - formed).as_secs_f64() * 1e3,
+                membership.world_size,
+                connect_time.as_secs_f64() * 1e3,
+                (started_at.elapsed() - connect_time).as_secs_f64() * 1e3,
             );
         }
+
         let mut info = self.info.clone();
         info.metrics.clear();
         let store = self.store.clone();
-        let mut checkpoints = Checkpoints::start(
-            &held.spec,
-            (place, &mesh),
+        let mut checkpoints = Checkpointer::start(
+            &rank_state.spec,
+            (membership, &mesh),
             store,
             info,
             base.as_ref(),
             &self.control,
         )?;
-        if held.spec.checkpoint.every_steps > 0
-            && let Some(state) = &held.state
+        if rank_state.spec.checkpoint.every_steps > 0
+            && let Some(state) = &rank_state.state
         {
-            checkpoints.reserve(&held.table, state)?;
+            checkpoints.reserve(&rank_state.table, state)?;
         }
         self.control.report(&RankReport::Running { step })?;
+
         let control = self.control.clone();
-        let library = held.gpu.as_ref().zip(held.device.gpu()).filter(|_| place.world_size > 1);
-        if library.is_some() && place.rank == Rank(0) {
-            // NCCL can take minutes, up to the end of the first step. That is no hang, and no usual pause between steps.
-            self.control.report(&RankReport::Busy { what: "the GPUs to connect".into() })?;
+        let library = rank_state
+            .nccl
+            .as_ref()
+            .zip(rank_state.device.gpu())
+            .filter(|_| membership.world_size > 1);
+        if library.is_some() && membership.rank == Rank(0) {
+            // NCCL setup can take minutes, lasting into the first step. It must not count as a hang
+            // or as normal step time.
+            self.control.report(&RankReport::Busy { activity: "the GPUs to connect".into() })?;
         }
-        let nccl = |(library, gpu)| Nccl::new(library, gpu, held.spec.parallel.determinism);
-        let groups = Groups::new(
+        let create_nccl =
+            |(library, gpu)| NcclContext::new(library, gpu, rank_state.spec.parallel.determinism);
+        let groups = ProcessGroups::new(
             communicator,
             &mesh,
-            (&held.table, &held.device, library.map(nccl).transpose()?),
+            (&rank_state.table, &rank_state.device, library.map(create_nccl).transpose()?),
             |handles| {
                 control
                     .on_abort(move |reason| handles.iter().for_each(|handle| handle.abort(reason)));
             },
         );
         let groups = groups.map_err(|error| match error {
-            // Two versions of NCCL, for example. The next generation would have them, too.
-            CollectiveError::Unavailable { .. } if held.gpu.is_some() => {
+            // This is a permanent error, such as mismatched NCCL versions, which the next
+            // generation would hit too.
+            CollectiveError::Unavailable { .. } if rank_state.nccl.is_some() => {
                 TrainError::Job(error.to_string())
             }
             error => error.into(),
         })?;
-        if held.gpu.is_some() && place.rank == Rank(0) && place.world_size > 1 {
+        if rank_state.nccl.is_some() && membership.rank == Rank(0) && membership.world_size > 1 {
             println!("the GPUs exchange tensors over NCCL");
         }
+
         let recorder = self.recorder.clone();
-        let new = Trainer::new(held, place, mesh, groups, checkpoints, control, recorder);
-        Ok(trainer.insert(new).run(held)?)
+        let new_trainer =
+            Trainer::new(rank_state, membership, mesh, groups, checkpoints, control, recorder);
+        Ok(trainer.insert(new_trainer).run(rank_state)?)
     }
 
-    /// From here on, everything that this process sends carries the generation.
-    fn enter(&mut self, place: &Place) {
-        self.control.enter(place.generation);
-        self.recorder = FlightRecorder::new(place.generation, place.rank, place.world_size);
+    /// Tags everything that this process sends from now on with the new generation.
+    fn enter_generation(&mut self, membership: &Membership) {
+        self.control.enter_generation(membership.generation);
+        self.recorder =
+            FlightRecorder::new(membership.generation, membership.rank, membership.world_size);
         let recorder = self.recorder.clone();
-        self.control.on_flight(move |entries| recorder.last(entries));
+        self.control.on_flight(move |entries| recorder.snapshot_recent(entries));
     }
 
     /// Listens, waits for the addresses of the others, and connects to them.
-    fn join(&mut self, held: &Held, place: &Place) -> Result<ProcessGroup, Interrupted> {
+    fn join_group(
+        &mut self,
+        rank_state: &RankState,
+        membership: &Membership,
+    ) -> Result<ProcessGroup, Interruption> {
         self.recorder.set_tag("waiting for the other ranks");
-        let listener = Listener::bind(self.data.address)?.with_tcp(self.tcp.clone());
+        let listener = Listener::bind(self.data_plane.address)?.with_tcp(self.tcp.clone());
         let abort = listener.abort_handle();
         self.control.on_abort(move |reason| abort.abort(reason));
-        // This order came before there was anything to abort.
-        if let Some(next) = self.newer_place(place) {
-            return Err(Interrupted::By(Box::new(next)));
+        // A regroup order may have arrived before the abort handler was installed.
+        if let Some(next) = self.poll_newer_membership(membership) {
+            return Err(Interruption::Superseded(Box::new(next)));
         }
-        let (listened, fingerprint) = (listener.address(), self.fingerprint.clone());
-        self.control.report(&RankReport::Listening { address: listened, fingerprint })?;
+
+        let listen_address = listener.address();
+        let fingerprint = self.fingerprint.clone();
+        self.control.report(&RankReport::Listening { address: listen_address, fingerprint })?;
         let addresses = loop {
-            match self.orders.next(ORDERS_DEADLINE)? {
-                RankOrder::Peers { generation, addresses } if generation == place.generation => {
+            match self.orders.next(ORDER_TIMEOUT)? {
+                RankOrder::Peers { generation, addresses }
+                    if generation == membership.generation =>
+                {
                     break addresses;
                 }
-                RankOrder::Regroup(order) if order.generation > place.generation => {
-                    return Err(Interrupted::By(Box::new((*order).into())));
+                RankOrder::Regroup(order) if order.generation > membership.generation => {
+                    return Err(Interruption::Superseded(Box::new((*order).into())));
                 }
-                // An order for an earlier generation.
+                // Ignore orders for earlier generations.
                 _ => {}
             }
         };
+
         let options = GroupOptions {
-            job: held.spec.name.clone(),
+            job: rank_state.spec.name.clone(),
             group: "data".into(),
-            generation: place.generation,
-            rank: place.rank,
-            world_size: place.world_size,
-            secret: place.secret.clone(),
+            generation: membership.generation,
+            rank: membership.rank,
+            world_size: membership.world_size,
+            secret: membership.secret.clone(),
             connect_timeout: CONNECT_TIMEOUT,
-            transport: transport(&self.data),
+            transport: transport(&self.data_plane),
             host: None,
         };
         self.recorder.set_tag("forming the group");
-        let encrypts = self.tcp.tls.is_some();
+        let is_encrypted = self.tcp.tls.is_some();
         let mut communicator = listener.connect(options, &addresses)?;
         communicator.set_recorder(self.recorder.clone());
-        if place.rank == Rank(0) && place.world_size > 1 {
-            let kind = if encrypts { "encrypted connections" } else { "plaintext connections" };
+        if membership.rank == Rank(0) && membership.world_size > 1 {
+            let kind = if is_encrypted { "encrypted connections" } else { "plaintext connections" };
             println!("ranks reduce over {}, with {kind}", communicator.transport());
         }
+
         self.recorder.set_tag("comparing data and settings");
-        let validation = held.training.network().and_then(|problem| problem.validation.as_ref());
+        let validation =
+            rank_state.training.network().and_then(|problem| problem.validation.as_ref());
         let validation = validation.map_or("none", |data| data.digest());
         let inputs = [
             ("training data", self.info.data_digest.as_str()),
             ("validation data", validation),
             ("settings", self.info.spec_digest.as_str()),
-            ("number of steps", &Held::planned_end(&held.spec, &held.training).to_string()),
+            (
+                "number of steps",
+                &RankState::planned_last_step(&rank_state.spec, &rank_state.training).to_string(),
+            ),
         ];
-        match agree(&mut communicator, &inputs, held.state.is_some())? {
+        match check_agreement(&mut communicator, &inputs, rank_state.state.is_some())? {
             Ok(()) => Ok(communicator),
-            // The others keep their state and go on without this rank.
-            Err(Disagreement { rank, is_joining: true, message }) if rank != place.rank => {
-                let address = addresses.get(rank.0 as usize).copied().unwrap_or(listened);
+            // The other ranks retain their state and continue without the mismatched one.
+            Err(Disagreement { rank, is_joining: true, message }) if rank != membership.rank => {
+                let address = addresses.get(rank.0 as usize).copied().unwrap_or(listen_address);
                 let culprit = None;
                 Err(CollectiveError::PeerFailed { rank, address, culprit, message }.into())
             }
-            Err(found) => Err(TrainError::Job(found.message).into()),
+            Err(disagreement) => Err(TrainError::Job(disagreement.message).into()),
         }
     }
 
-    /// The newest order for a generation after that of `place`, if one waits.
-    fn newer_place(&self, place: &Place) -> Option<Place> {
-        let mut newest: Option<Place> = None;
+    /// Returns the newest queued assignment for a generation after `membership`'s, if any.
+    fn poll_newer_membership(&self, membership: &Membership) -> Option<Membership> {
+        let mut newest: Option<Membership> = None;
         while let Some(order) = self.orders.try_next() {
             if let RankOrder::Regroup(order) = order
-                && order.generation > newest.as_ref().map_or(place.generation, |p| p.generation)
+                && order.generation
+                    > newest.as_ref().map_or(membership.generation, |p| p.generation)
             {
                 newest = Some((*order).into());
             }
@@ -316,22 +364,25 @@ impl Member {
         newest
     }
 
-    /// Waits for an order to be part of a generation after that of `place`.
-    fn next_place(&self, place: Option<&Place>) -> Result<Place, TrainError> {
+    /// Waits for an assignment in a generation after `membership`'s.
+    fn wait_for_membership(
+        &self,
+        membership: Option<&Membership>,
+    ) -> Result<Membership, TrainError> {
         loop {
-            if let RankOrder::Regroup(order) = self.orders.next(ORDERS_DEADLINE)?
-                && place.is_none_or(|place| order.generation > place.generation)
+            if let RankOrder::Regroup(order) = self.orders.next(ORDER_TIMEOUT)?
+                && membership.is_none_or(|membership| order.generation > membership.generation)
             {
-                let next: Place = (*order).into();
-                return Ok(self.newer_place(&next).unwrap_or(next));
+                let next: Membership = (*order).into();
+                return Ok(self.poll_newer_membership(&next).unwrap_or(next));
             }
         }
     }
 }
 
-/// What this rank was doing when an error ended its group, for the worker to keep.
-pub fn flight_log(recorder: &FlightRecorder, error: &dyn std::fmt::Display) -> RankReport {
+/// Builds the report of this rank's last operations before `error`, for the worker to store.
+pub fn final_flight_log(recorder: &FlightRecorder, error: &dyn std::fmt::Display) -> RankReport {
     let mut log = recorder.snapshot();
-    log.ending = Some(error.to_string());
-    RankReport::Flight { request: FLIGHT_LAST, log: Some(Box::new(log)) }
+    log.exit_reason = Some(error.to_string());
+    RankReport::Flight { request: FINAL_FLIGHT_LOG_REQUEST, log: Some(Box::new(log)) }
 }

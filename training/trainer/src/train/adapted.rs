@@ -1,36 +1,42 @@
-//! The model of a job with frozen weights: the file that it started from, with the tensors that it has trained.
+//! Writes the model of a job with frozen weights: the base model's file, combined with the trained
+//! tensors.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 
 use api::Generation;
-use api::protocol::events::ModelFact;
-use checkpoint::{SaveError, Saver};
+use api::protocol::events::ModelArtifact;
+use checkpoint::{CheckpointSaver, SaveError};
 use store::keys::{self, MODEL_WEIGHTS};
 use store::{StoreError, import_weights};
 
-use crate::channels::scratch;
+use crate::channels::scratch_dir;
 use crate::error::TrainError;
-use crate::recovery::held::Held;
+use crate::recovery::rank_state::RankState;
 
-/// Stores the model of a generation. Returns its key, hash and size, as [`Saver::put_model`] does.
+/// Stores the model of a generation. Returns its key, hash and size, as [`CheckpointSaver::put_model`] does.
 pub(super) fn write(
-    (held, generation): (&Held, Generation),
-    saver: &Saver,
+    rank_state: &RankState,
+    generation: Generation,
+    saver: &CheckpointSaver,
     values: Vec<Vec<f32>>,
-    json: &[u8],
+    descriptor_json: &[u8],
 ) -> Result<(String, String, u64), TrainError> {
-    let ((store, runtime), scratch) = (saver.access(), scratch());
-    let failed = |error| SaveError::from(StoreError::host(&scratch, &error));
+    let (store, runtime) = saver.store_and_runtime();
+    let scratch = scratch_dir();
+    let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
     let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
-    let folder = folder.map_err(failed)?;
+    let folder = folder.map_err(io_error)?;
+
     let path = folder.path().join(MODEL_WEIGHTS);
-    let mut file = BufWriter::new(File::create(&path).map_err(failed)?);
-    held.problem().write_over_base(&held.table, values, &mut file)?;
-    file.flush().map_err(failed)?;
-    let name = &held.spec.name;
+    let mut file = BufWriter::new(File::create(&path).map_err(io_error)?);
+    rank_state.problem().write_over_base(&rank_state.table, values, &mut file)?;
+    file.flush().map_err(io_error)?;
+
+    let name = &rank_state.spec.name;
     let key = Some(keys::model(name, generation));
-    let sent = import_weights(store, name, key, json.to_vec().into(), &path, &|_| ());
-    let ModelFact { key, sha256, bytes, .. } = runtime.block_on(sent).map_err(SaveError::from)?;
+    let upload = import_weights(store, name, key, descriptor_json.to_vec().into(), &path, &|_| ());
+    let ModelArtifact { key, sha256, bytes, .. } =
+        runtime.block_on(upload).map_err(SaveError::from)?;
     Ok((key, sha256, bytes))
 }

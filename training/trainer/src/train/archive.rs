@@ -1,31 +1,42 @@
-//! `model.tar.gz` of a job that publishes its model. A rank packs it, so that no coordinator has to load a model.
+//! Builds `model.tar.gz` for a job that publishes its model. A rank does this so that no
+//! coordinator has to load a model.
 
 use std::fs;
 
-use checkpoint::{SaveError, Saver};
+use checkpoint::{CheckpointSaver, SaveError};
 use store::keys::{MODEL_ARCHIVE, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{StoreError, copy_file_to_store, retry};
+use store::{StoreError, copy_file_to_store, retry_for};
 
-use crate::channels::scratch;
+use crate::channels::scratch_dir;
 use crate::error::TrainError;
 
-/// Adds the archive to the folder `key` of a model. `json`: its descriptor.
-pub(super) fn write(saver: &Saver, key: &str, json: &[u8]) -> Result<(), TrainError> {
-    let ((store, runtime), scratch) = (saver.access(), scratch());
-    let failed = |error| SaveError::from(StoreError::host(&scratch, &error));
+/// Packs the model stored under `key`, and uploads the archive next to it.
+pub(super) fn write(
+    saver: &CheckpointSaver,
+    key: &str,
+    descriptor_json: &[u8],
+) -> Result<(), TrainError> {
+    let (store, runtime) = saver.store_and_runtime();
+    let scratch = scratch_dir();
+    let io_error = |error| SaveError::from(StoreError::from_local_io(&scratch, &error));
     let folder = fs::create_dir_all(&scratch).and_then(|()| tempfile::tempdir_in(&scratch));
-    let folder = folder.map_err(failed)?;
-    let (files, archive) = (folder.path().join("files"), folder.path().join(MODEL_ARCHIVE));
-    let weights = format!("{key}/{MODEL_WEIGHTS}");
-    let weights =
-        runtime.block_on(retry(store.patience, || store.get(&weights))).map_err(SaveError::from)?;
-    fs::create_dir(&files).map_err(failed)?;
-    fs::write(files.join(MODEL_WEIGHTS), &weights).map_err(failed)?;
-    fs::write(files.join(MODEL_DESCRIPTOR), json).map_err(failed)?;
-    let descriptor = serde_json::from_slice(json).map_err(|error| failed(error.into()))?;
+    let folder = folder.map_err(io_error)?;
+    let files = folder.path().join("files");
+    let archive = folder.path().join(MODEL_ARCHIVE);
+
+    let weights_key = format!("{key}/{MODEL_WEIGHTS}");
+    let weights = runtime
+        .block_on(retry_for(store.retry_window, || store.get(&weights_key)))
+        .map_err(SaveError::from)?;
+    fs::create_dir(&files).map_err(io_error)?;
+    fs::write(files.join(MODEL_WEIGHTS), &weights).map_err(io_error)?;
+    fs::write(files.join(MODEL_DESCRIPTOR), descriptor_json).map_err(io_error)?;
+    let descriptor =
+        serde_json::from_slice(descriptor_json).map_err(|error| io_error(error.into()))?;
     algorithms::write_exports(&descriptor, &weights, &files)?;
-    store::archive::pack(&files, &archive).map_err(failed)?;
+
+    store::archive::pack(&files, &archive).map_err(io_error)?;
     let key = format!("{key}/{MODEL_ARCHIVE}");
-    let sent = runtime.block_on(copy_file_to_store(store, &key, &archive, &|_| ()));
-    Ok(sent.map_err(SaveError::from)?)
+    let upload_result = runtime.block_on(copy_file_to_store(store, &key, &archive, &|_| ()));
+    Ok(upload_result.map_err(SaveError::from)?)
 }

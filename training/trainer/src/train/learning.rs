@@ -1,168 +1,200 @@
-//! The steps and the end of a learner, which brings its own loss and update.
+//! Trains a *learner*: a classical algorithm that supplies its own loss and update rule.
 
 use std::time::{Duration, Instant};
 
-use algorithms::{ModelDescriptor, Training};
+use algorithms::{ModelDescriptor, TrainingTask};
 use api::job::CheckpointPolicy;
 use api::protocol::events::{Evaluation, StepMetrics, StepTime};
 use api::protocol::session::RankReport;
 use api::{Rank, Step};
-use learners::{Lanes, Metrics, Tensor};
+use learners::{LaneExecutor, Metrics, Tensor};
 
-use super::step::peak_bytes;
-use super::{Trainer, stateless};
+use super::step::peak_memory_bytes;
+use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
-use crate::recovery::held::Held;
+use crate::recovery::rank_state::RankState;
 
-/// A step can take less time than its report, so only one in this time is reported.
-const REPORT_EVERY: Duration = Duration::from_millis(100);
+/// A step can take less time than reporting it, so at most one step per interval is reported.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between checkpoints, unless the job has changed `checkpoint.every_steps`.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
+const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When a learner last reported and saved, and what it has done since the report.
-pub(super) struct Pace {
-    reported: Instant,
-    saved: Instant,
+/// When a learner last reported and saved, and its progress since that report.
+pub(super) struct LearnerPacing {
+    last_reported_at: Instant,
+    last_saved_at: Instant,
     steps: u64,
     samples: u64,
 }
 
-impl Pace {
+impl LearnerPacing {
     pub(super) fn new() -> Self {
-        Self { reported: Instant::now(), saved: Instant::now(), steps: 0, samples: 0 }
+        Self {
+            last_reported_at: Instant::now(),
+            last_saved_at: Instant::now(),
+            steps: 0,
+            samples: 0,
+        }
     }
 }
 
 impl Trainer {
-    /// One step, and a checkpoint after it when one is due. Returns what to report, if it is time.
-    pub(super) fn learn(&mut self, held: &mut Held) -> Result<Option<StepMetrics>, TrainError> {
-        let (Training::Learner(learner), Some(state)) = (&held.training, &mut held.state) else {
-            return Err(stateless());
+    /// Runs one step, then a checkpoint if due. Returns the step metrics when it is time to report.
+    pub(super) fn learner_step(
+        &mut self,
+        rank_state: &mut RankState,
+    ) -> Result<Option<StepMetrics>, TrainError> {
+        let (TrainingTask::Learner(learner), Some(state)) =
+            (&rank_state.training, &mut rank_state.state)
+        else {
+            return Err(missing_state_error());
         };
+
         self.recorder.set_tag(format_args!("step {}", state.step.0));
-        let (values, step) = (state.values.on_host(), Step(state.step.0 + 1));
-        let mut turn = self.groups.world.turn();
-        let mut lanes = Lanes::new(held.spec.batch.lanes.get(), &mut *turn);
-        let learners::Step { samples, epoch, loss, metrics, apply } =
+        let values = state.values.host_slice_mut();
+        let step = Step(state.step.0 + 1);
+        let mut communicator = self.groups.world.lock();
+        let mut lanes = LaneExecutor::new(rank_state.spec.batch.lanes.get(), &mut *communicator);
+        let learners::StepOutcome { samples, epoch, loss, metrics, apply } =
             learner.step(values, state.step.0, &mut lanes)?;
-        drop(turn);
+        drop(communicator);
+
         if let Some(loss) = loss.filter(|loss| !loss.is_finite()) {
-            return Err(diverged(&format!("the loss is {loss} at step {}", step.0)));
+            return Err(divergence_error(&format!("the loss is {loss} at step {}", step.0)));
         }
+
         apply(values);
         state.step = step;
-        held.end_if_done();
-        held.progress.metrics.extend(loss.map(|loss| ("train:loss".to_owned(), loss)));
-        self.measured(held, metrics)?;
-        let checkpoint = self.checkpoint_if_due(held)?;
+        rank_state.stop_if_learner_done();
+        rank_state.progress.metrics.extend(loss.map(|loss| ("train:loss".to_owned(), loss)));
+        self.record_metrics(rank_state, metrics)?;
+        let checkpoint = self.checkpoint_if_due(rank_state)?;
 
-        let pace = &mut self.pace;
-        (pace.steps, pace.samples) = (pace.steps + 1, pace.samples + samples);
-        let spent = pace.reported.elapsed();
-        if spent < REPORT_EVERY && step.0 < held.last_step {
+        let pacing = &mut self.learner_pacing;
+        (pacing.steps, pacing.samples) = (pacing.steps + 1, pacing.samples + samples);
+        let elapsed = pacing.last_reported_at.elapsed();
+        if elapsed < MIN_REPORT_INTERVAL && step.0 < rank_state.last_step {
             return Ok(None);
         }
+
         let [total, checkpoint] =
-            [spent.as_secs_f64(), checkpoint].map(|all| all / pace.steps as f64);
+            [elapsed.as_secs_f64(), checkpoint].map(|seconds| seconds / pacing.steps as f64);
         let metrics = StepMetrics {
             step,
-            last_step: Step(held.last_step),
+            last_step: Step(rank_state.last_step),
             epoch,
             loss,
-            samples_per_second: pace.samples as f64 / spent.as_secs_f64(),
+            samples_per_second: pacing.samples as f64 / elapsed.as_secs_f64(),
             time: StepTime {
                 total,
                 checkpoint,
                 compute: total - checkpoint,
                 ..StepTime::default()
             },
-            memory_bytes: peak_bytes(),
+            memory_bytes: peak_memory_bytes(),
             ..StepMetrics::default()
         };
-        *pace = Pace { saved: pace.saved, ..Pace::new() };
+        *pacing = LearnerPacing { last_saved_at: pacing.last_saved_at, ..LearnerPacing::new() };
         Ok(Some(metrics))
     }
 
-    /// Whether a due checkpoint is left out, because a learner's last one is recent. Rank 0's clock decides.
-    pub(super) fn saved_recently(&mut self, held: &Held) -> Result<bool, TrainError> {
+    /// Returns whether to skip a due checkpoint because the learner's last one is recent. Rank 0's
+    /// clock decides.
+    pub(super) fn saved_recently(&mut self, rank_state: &RankState) -> Result<bool, TrainError> {
         let is_default =
-            held.spec.checkpoint.every_steps == CheckpointPolicy::default().every_steps;
-        if held.learner().is_none() || !is_default {
+            rank_state.spec.checkpoint.every_steps == CheckpointPolicy::default().every_steps;
+        if rank_state.learner().is_none() || !is_default {
             return Ok(false);
         }
-        let mut is_recent = [i64::from(self.pace.saved.elapsed() < CHECKPOINT_EVERY)];
-        self.groups.world.turn().broadcast((&mut is_recent).into(), Rank(0))?;
+
+        let mut is_recent =
+            [i64::from(self.learner_pacing.last_saved_at.elapsed() < MIN_CHECKPOINT_INTERVAL)];
+        self.groups.world.lock().broadcast((&mut is_recent).into(), Rank(0))?;
         if is_recent == [0] {
-            self.pace.saved = Instant::now();
+            self.learner_pacing.last_saved_at = Instant::now();
         }
         Ok(is_recent == [1])
     }
 
-    /// Makes and measures the model.
-    pub(super) fn conclude(
+    /// Builds and evaluates a learner's final model. Returns `None` for a neural network.
+    pub(super) fn finalize_learner(
         &mut self,
-        held: &mut Held,
+        rank_state: &mut RankState,
     ) -> Result<Option<(Vec<Tensor>, ModelDescriptor)>, TrainError> {
-        let (Some(learner), Some(state)) = (held.learner(), &held.state) else { return Ok(None) };
+        let (Some(learner), Some(state)) = (rank_state.learner(), &rank_state.state) else {
+            return Ok(None);
+        };
         self.recorder.set_tag("making the model");
-        self.busy("making the model")?;
-        let mut turn = self.groups.world.turn();
-        let lanes = held.spec.batch.lanes.get();
-        let trained = learner.finish(&state.values.read(), &mut Lanes::new(lanes, &mut *turn))?;
-        drop(turn);
-        let is_broken = |tensor: &&Tensor| !tensor.values.iter().all(|value| value.is_finite());
-        if let Some(Tensor { name, .. }) = trained.tensors.iter().find(is_broken) {
-            return Err(diverged(&format!("the model's `{name}` are not all finite")));
+        self.report_busy("making the model")?;
+        let mut communicator = self.groups.world.lock();
+        let lanes = rank_state.spec.batch.lanes.get();
+        let trained = learner
+            .finish(&state.values.read(), &mut LaneExecutor::new(lanes, &mut *communicator))?;
+        drop(communicator);
+
+        let has_non_finite =
+            |tensor: &&Tensor| !tensor.values.iter().all(|value| value.is_finite());
+        if let Some(Tensor { name, .. }) = trained.tensors.iter().find(has_non_finite) {
+            return Err(divergence_error(&format!("the model's `{name}` are not all finite")));
         }
-        self.measured(held, trained.metrics)?;
+
+        self.record_metrics(rank_state, trained.metrics)?;
         let descriptor = ModelDescriptor {
-            pictures: trained.pictures,
-            ..ModelDescriptor::new(&held.spec.algorithm, &trained.parameters)
+            visualizations: trained.charts,
+            ..ModelDescriptor::new(&rank_state.spec.algorithm, &trained.parameters)
         };
         Ok(Some((trained.tensors, descriptor)))
     }
 
-    fn measured(&mut self, held: &mut Held, metrics: Metrics) -> Result<(), TrainError> {
+    fn record_metrics(
+        &mut self,
+        rank_state: &mut RankState,
+        metrics: Metrics,
+    ) -> Result<(), TrainError> {
         if metrics.is_empty() {
             return Ok(());
         }
-        held.progress.metrics.extend(metrics.clone());
-        // They become part of the model's report, whose JSON has no other numbers.
-        held.progress.metrics.retain(|_, value| value.is_finite());
-        held.progress.evaluated = Some(held.step());
-        self.report_evaluation(held, Evaluation { step: held.step(), metrics })
+        rank_state.progress.metrics.extend(metrics.clone());
+        // The metrics go into the model's report, and JSON supports only finite numbers.
+        rank_state.progress.metrics.retain(|_, value| value.is_finite());
+        rank_state.progress.last_evaluated_step = Some(rank_state.step());
+        self.report_evaluation(rank_state, Evaluation { step: rank_state.step(), metrics })
     }
 
     /// Prints and reports metrics.
     pub(super) fn report_evaluation(
         &self,
-        held: &Held,
-        found: Evaluation,
+        rank_state: &RankState,
+        evaluation: Evaluation,
     ) -> Result<(), TrainError> {
-        if self.is_first() {
-            let listed: Vec<String> =
-                found.metrics.iter().map(|(name, value)| format!("{name} {value:.4}")).collect();
-            println!("step {}/{} {}", found.step.0, held.last_step, listed.join(" "));
-            if held.spec.requested.is_some() && held.learner().is_none() {
-                print_as_sagemaker(&found, held.spec.evaluate.every_steps);
+        if self.is_rank_zero() {
+            let formatted: Vec<String> = evaluation
+                .metrics
+                .iter()
+                .map(|(name, value)| format!("{name} {value:.4}"))
+                .collect();
+            println!("step {}/{} {}", evaluation.step.0, rank_state.last_step, formatted.join(" "));
+            if rank_state.spec.requested.is_some() && rank_state.learner().is_none() {
+                print_as_sagemaker(&evaluation, rank_state.spec.evaluate.every_steps);
             }
-            self.control.report(&RankReport::Evaluation(found))?;
+            self.control.report(&RankReport::Evaluation(evaluation))?;
         }
         Ok(())
     }
 }
 
-/// Notebooks draw their curves from lines such as `Epoch[0] Validation-accuracy=0.500000`.
-fn print_as_sagemaker(found: &Evaluation, epoch_steps: u64) {
-    let epoch = found.step.0.saturating_sub(1) / epoch_steps.max(1);
-    for (name, value) in &found.metrics {
+/// Prints lines such as `Epoch[0] Validation-accuracy=0.500000`, from which SageMaker notebooks
+/// plot their curves.
+fn print_as_sagemaker(evaluation: &Evaluation, epoch_steps: u64) {
+    let epoch = evaluation.step.0.saturating_sub(1) / epoch_steps.max(1);
+    for (name, value) in &evaluation.metrics {
         let (first, rest) = name.split_at_checked(1).unwrap_or_default();
         println!("Epoch[{epoch}] {}{}={value:.6}", first.to_uppercase(), rest.replace(':', "-"));
     }
 }
 
-fn diverged(what: &str) -> TrainError {
+fn divergence_error(symptom: &str) -> TrainError {
     TrainError::Job(format!(
-        "{what}: training diverged; lower the learning rate, or look for huge values in the data"
+        "{symptom}: training diverged; lower the learning rate, or look for huge values in the data"
     ))
 }

@@ -1,92 +1,99 @@
-//! The settings and the state of AdamW and SGD, and the constants of each step.
+//! The AdamW and SGD optimisers: their settings, state and per-step constants.
 
 use std::collections::BTreeMap;
 
-use algorithms::Table;
+use algorithms::ParamTable;
 use api::Step;
-use api::schema::Value;
-use ops::{Flat, Formula};
-use planner::Rule;
+use api::schema::HyperparameterValue;
+use ops::{FlatBuffer, UpdateFormula};
+use planner::UpdateRule;
 
-use crate::parallel::Part;
+use crate::parallel::ParamSlice;
 use crate::state::TrainState;
-use crate::train::schedule::{Schedule, Shape};
+use crate::train::schedule::{DecayShape, LearningRateSchedule};
 
 /// An optimiser with its settings; [`OptimizerState`] holds its state.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Optimizer {
-    /// Which rule.
-    pub rule: Rule,
-    /// Weight decay, for parameters that ask for it.
+    /// The update rule.
+    pub rule: UpdateRule,
+    /// The weight decay, applied to the parameters that enable it.
     pub weight_decay: f32,
     /// Largest gradient norm; larger ones are scaled down. 0: no limit.
     pub clip_norm: f64,
     /// Learning rate over steps.
-    pub schedule: Schedule,
+    pub schedule: LearningRateSchedule,
 }
 
-/// Moments, one buffer each of the parameters' length; empty where the rule has none.
+/// The optimiser's moments, each as long as the parameters. A moment that the rule does not use is
+/// empty.
 #[derive(Clone, Debug, Default)]
 pub struct OptimizerState {
     /// First moment, or momentum.
-    pub m: Flat,
+    pub m: FlatBuffer,
     /// Second moment.
-    pub v: Flat,
+    pub v: FlatBuffer,
 }
 
 impl Optimizer {
     /// Reads the common hyperparameters that every algorithm's schema has; they are resolved, so
     /// each is present and in range.
-    pub fn from_hyperparameters(values: &BTreeMap<String, Value>, total_steps: u64) -> Self {
-        let float = |name: &str| match values.get(name) {
-            Some(Value::Float(v)) => *v,
-            Some(Value::Integer(v)) => *v as f64,
+    pub fn from_hyperparameters(
+        values: &BTreeMap<String, HyperparameterValue>,
+        total_steps: u64,
+    ) -> Self {
+        let get_float = |name: &str| match values.get(name) {
+            Some(HyperparameterValue::Float(v)) => *v,
+            Some(HyperparameterValue::Integer(v)) => *v as f64,
             _ => 0.0,
         };
-        let text = |name: &str| match values.get(name) {
-            Some(Value::Text(v)) => v.as_str(),
+        let get_string = |name: &str| match values.get(name) {
+            Some(HyperparameterValue::Text(v)) => v.as_str(),
             _ => "",
         };
-        let rule = Rule::from_hyperparameters(values);
-        let shape = match text("schedule") {
-            "linear" => Shape::Linear,
-            "cosine" => Shape::Cosine,
-            _ => Shape::Constant,
+
+        let rule = UpdateRule::from_hyperparameters(values);
+        let shape = match get_string("schedule") {
+            "linear" => DecayShape::Linear,
+            "cosine" => DecayShape::Cosine,
+            _ => DecayShape::Constant,
         };
-        let schedule = Schedule {
+        let schedule = LearningRateSchedule {
             shape,
-            peak: float("learning_rate"),
-            min_ratio: float("min_learning_rate_ratio"),
-            warmup: float("warmup_steps") as u64,
-            total: total_steps,
+            peak: get_float("learning_rate"),
+            min_ratio: get_float("min_learning_rate_ratio"),
+            warmup_steps: get_float("warmup_steps") as u64,
+            total_steps,
         };
+
         Self {
             rule,
-            weight_decay: float("weight_decay") as f32,
-            clip_norm: float("clip_norm"),
+            weight_decay: get_float("weight_decay") as f32,
+            clip_norm: get_float("clip_norm"),
             schedule,
         }
     }
 
-    /// For a learner, which has its moments in its own state and updates it by itself.
+    /// Returns a placeholder for a learner (a classical algorithm), which stores its own moments
+    /// and applies its own updates.
     pub fn without_moments() -> Self {
         Self {
-            rule: Rule::Sgd { momentum: 0.0 },
+            rule: UpdateRule::Sgd { momentum: 0.0 },
             ..Self::from_hyperparameters(&BTreeMap::new(), 1)
         }
     }
 
-    /// Moments for `len` parameters, all 0.
+    /// Creates zeroed moments for `len` parameters.
     pub fn initial_state(&self, len: usize) -> OptimizerState {
-        let zeros = || Flat::from(vec![0.0; len]);
+        let zeros = || FlatBuffer::from(vec![0.0; len]);
         match self.rule.moment_count() {
             0 => OptimizerState::default(),
-            1 => OptimizerState { m: zeros(), v: Flat::default() },
+            1 => OptimizerState { m: zeros(), v: FlatBuffer::default() },
             _ => OptimizerState { m: zeros(), v: zeros() },
         }
     }
 
-    /// Factor that brings a gradient of this norm within the limit.
+    /// Returns the factor that scales a gradient with this norm down to the limit.
     pub fn clip_factor(&self, norm: f64) -> f32 {
         if self.clip_norm > 0.0 && norm > self.clip_norm {
             (self.clip_norm / norm) as f32
@@ -95,26 +102,47 @@ impl Optimizer {
         }
     }
 
-    /// Applies the step that follows. `gradient` has a buffer for each part of the state; it is multiplied by `scale`
-    /// (for the mean, and for clipping) on the way.
-    pub fn apply(&self, table: &Table, state: &mut TrainState, gradient: &[Flat], scale: f32) {
-        assert_eq!(state.layout.parts(table).count(), gradient.len(), "a gradient for each part");
+    /// Applies the next step. `gradient` has one buffer per parameter slice, and is multiplied by
+    /// `scale` for averaging and clipping.
+    pub fn apply(
+        &self,
+        table: &ParamTable,
+        state: &mut TrainState,
+        gradient: &[FlatBuffer],
+        scale: f32,
+    ) {
+        assert_eq!(
+            state.layout.param_slices(table).count(),
+            gradient.len(),
+            "a gradient for each part"
+        );
         let rate = self.schedule.rate(state.step.0);
         state.step = Step(state.step.0 + 1);
-        let correction = |beta: f32| 1.0 - libm::pow(f64::from(beta), state.step.0 as f64);
+
+        let bias_correction = |beta: f32| 1.0 - libm::pow(f64::from(beta), state.step.0 as f64);
         let formula = match self.rule {
-            Rule::AdamW { beta1, beta2, epsilon } => {
-                let rate = (rate / correction(beta1)) as f32;
-                let inverse_root = (1.0 / correction(beta2).sqrt()) as f32;
-                Formula::AdamW { rate, beta1, beta2, inverse_root, epsilon }
+            UpdateRule::AdamW { beta1, beta2, epsilon } => {
+                let rate = (rate / bias_correction(beta1)) as f32;
+                let inverse_root = (1.0 / bias_correction(beta2).sqrt()) as f32;
+                UpdateFormula::AdamW {
+                    step_size: rate,
+                    beta1,
+                    beta2,
+                    inverse_sqrt_correction: inverse_root,
+                    epsilon,
+                }
             }
-            Rule::Sgd { momentum } => Formula::Sgd { rate: rate as f32, momentum },
+            UpdateRule::Sgd { momentum } => {
+                UpdateFormula::Sgd { learning_rate: rate as f32, momentum }
+            }
         };
-        let with_decay = |(part, gradient): (Part<'_>, &Flat)| {
+
+        let with_decay = |(part, gradient): (ParamSlice<'_>, &FlatBuffer)| {
             let decay = if part.entry.spec.decay { self.weight_decay } else { 0.0 };
             (gradient.clone(), (1.0 - rate * f64::from(decay)) as f32)
         };
-        let parts: Vec<_> = state.layout.parts(table).zip(gradient).map(with_decay).collect();
+        let parts: Vec<_> =
+            state.layout.param_slices(table).zip(gradient).map(with_decay).collect();
         formula.apply(state.buffers_mut(), &parts, scale);
     }
 }
@@ -124,31 +152,39 @@ mod tests {
     use algorithms::{Init, ParamSpec};
 
     use super::*;
-    use crate::parallel::Layout;
+    use crate::parallel::StateLayout;
 
-    fn table(len: usize) -> Table {
+    fn table(len: usize) -> ParamTable {
         let spec = ParamSpec { decay: true, ..ParamSpec::vector("w".into(), len, Init::Zeros) };
-        Table::new([vec![spec]])
+        ParamTable::new([vec![spec]])
     }
 
-    fn optimizer(rule: Rule) -> Optimizer {
-        let schedule =
-            Schedule { shape: Shape::Constant, peak: 0.1, min_ratio: 0.0, warmup: 0, total: 10 };
+    fn optimizer(rule: UpdateRule) -> Optimizer {
+        let schedule = LearningRateSchedule {
+            shape: DecayShape::Constant,
+            peak: 0.1,
+            min_ratio: 0.0,
+            warmup_steps: 0,
+            total_steps: 10,
+        };
         Optimizer { rule, weight_decay: 0.1, clip_norm: 1.0, schedule }
     }
 
     fn state(optimizer: &Optimizer, values: &[f32]) -> TrainState {
-        let mut state = TrainState::blank(Layout::of(0..values.len()), optimizer);
+        let mut state = TrainState::zeroed(StateLayout::from_range(0..values.len()), optimizer);
         state.values = values.to_vec().into();
         state
     }
 
     #[test]
     fn adamw_follows_its_definition() {
-        let rule = Rule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 };
+        let rule = UpdateRule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 };
         let adam = optimizer(rule);
         let mut state = state(&adam, &[1.0, -2.0]);
-        let (mut m, mut v, mut expected) = ([0f64; 2], [0f64; 2], [1.0f64, -2.0]);
+        let mut m = [0f64; 2];
+        let mut v = [0f64; 2];
+        let mut expected = [1.0f64, -2.0];
+
         for step in 0..5u16 {
             let g = [0.5 - f32::from(step) * 0.2, 0.3];
             adam.apply(&table(2), &mut state, &[g.to_vec().into()], 1.0);
@@ -163,6 +199,7 @@ mod tests {
                 expected[i] -= 0.1 * m_hat / (v_hat.sqrt() + 1e-8);
             }
         }
+
         for i in 0..2 {
             assert!((f64::from(state.values.read()[i]) - expected[i]).abs() < 1e-5, "{expected:?}");
         }
@@ -170,7 +207,7 @@ mod tests {
 
     #[test]
     fn sgd_with_momentum_follows_its_definition() {
-        let sgd = optimizer(Rule::Sgd { momentum: 0.5 });
+        let sgd = optimizer(UpdateRule::Sgd { momentum: 0.5 });
         let mut state = state(&sgd, &[1.0]);
         sgd.apply(&table(1), &mut state, &[vec![1.0].into()], 0.5);
         assert!((state.values.read()[0] - (0.99 - 0.05)).abs() < 1e-6);

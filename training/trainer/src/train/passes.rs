@@ -1,232 +1,274 @@
-//! The forward and backward passes of a rank: its blocks, for the microbatches of its lanes, in the order
-//! of the pipeline's schedule. With one stage that is one microbatch after another.
+//! Runs a rank's forward and backward passes over its blocks, for the microbatches in its *lanes*
+//! (fixed groups of microbatches), in pipeline schedule order. With a single stage, microbatches
+//! run one after another.
 
 use std::time::Instant;
 
-use algorithms::{PendingSums, SUMS, Sums};
-use api::job::Schedule;
-use ops::{Device, Flat, Mode, StepKey};
+use algorithms::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
+use api::job::PipelineSchedule;
+use ops::{Device, FlatBuffer, Mode, StepKey};
 
-use super::stage::{Host, StagePasses};
-use super::{Trainer, stateless};
+use super::stage::{StageHost, StagePasses};
+use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
-use crate::parallel::{OwnLane, Pass, Pipeline, Source, Task, Weights, tasks};
-use crate::recovery::held::Held;
-use crate::train::moment::Moment;
+use crate::parallel::{
+    AssignedLane, BlockWeights, PassKind, PipelineLayout, PipelineTask, WeightSource, stage_tasks,
+};
+use crate::recovery::rank_state::RankState;
+use crate::train::device_time::DeviceInstant;
 use crate::train::samples::StepSamples;
 
-/// A microbatch that this rank's data-parallel place computes.
-pub(super) struct Unit {
-    turn: OwnLane,
+/// A microbatch assigned to this data-parallel rank.
+pub(super) struct MicrobatchWork {
+    assigned_lane: AssignedLane,
     /// Numbered over the whole step, or over the validation data.
     microbatch: u64,
-    /// Samples of the step before it.
+    /// The number of the step's samples that precede this microbatch.
     offset: u64,
-    /// Its samples.
+    /// The sample indices.
     indices: Vec<u64>,
-    /// Whether it completes the gradients of its lane.
+    /// Whether this is the last microbatch of its lane.
     ends_lane: bool,
 }
 
-/// Units, and the sums of those whose loss this rank computes.
-pub(super) struct Pending(Vec<Unit>, Vec<Option<PendingSums>>);
+/// The microbatches, with the not yet downloaded sums of those whose loss this rank computes.
+pub(super) struct PendingLosses(Vec<MicrobatchWork>, Vec<Option<PendingLossSums>>);
 
-/// The units that count and whose loss this rank has computed, with their sums.
-pub(super) type Found = Vec<(Unit, Sums)>;
+/// The contributing microbatches whose loss this rank computed, with their sums.
+pub(super) type MicrobatchSums = Vec<(MicrobatchWork, LossSums)>;
 
 impl Trainer {
-    /// Forward and backward pass of this rank's lanes. Sums over ranks begin as soon as gradients are
-    /// complete. Adds the time for which the device waited for samples to `data`.
+    /// Runs the forward and backward passes for this rank's lanes. Reductions start as soon as
+    /// gradients are complete. Adds the time that the device waited for samples to
+    /// `data_wait_seconds`.
     pub(super) fn compute_lanes(
         &mut self,
-        held: &Held,
-        (step, drawn): (u64, StepSamples),
-        data: &mut f64,
-    ) -> Result<Pending, TrainError> {
-        let mut units = Vec::new();
-        for turn in self.lanes.turns().to_vec() {
-            let microbatches = self.lanes.microbatches(turn.lane);
+        rank_state: &RankState,
+        step: u64,
+        step_samples: StepSamples,
+        data_wait_seconds: &mut f64,
+    ) -> Result<PendingLosses, TrainError> {
+        let mut work_items = Vec::new();
+        for assigned_lane in self.lanes.assigned_lanes().to_vec() {
+            let microbatches = self.lanes.microbatches(assigned_lane.lane);
             for microbatch in microbatches.clone() {
-                let (offset, indices) = self.draw(&drawn, microbatch);
+                let (offset, indices) = self.draw_samples(&step_samples, microbatch);
                 let ends_lane = microbatch + 1 == microbatches.end;
-                units.push(Unit { turn, microbatch, offset, indices, ends_lane });
+                work_items.push(MicrobatchWork {
+                    assigned_lane,
+                    microbatch,
+                    offset,
+                    indices,
+                    ends_lane,
+                });
             }
         }
+
         self.recorder.set_tag(format_args!("step {step} forward and backward"));
-        let found = self.run_units(held, &units, Some(step), data);
+        let microbatch_sums =
+            self.run_passes(rank_state, &work_items, Some(step), data_wait_seconds);
         self.weights.clear();
-        Ok(Pending(units, found?))
+        Ok(PendingLosses(work_items, microbatch_sums?))
     }
 
-    /// Waits for the device, and reads the sums and the elements of `also` in one download. They can still be wrong, if the
-    /// exchange of another rank has failed. So nothing may use them before the next sum over all ranks has succeeded.
+    /// Waits for the device, then downloads the sums and `extra` together. The values may be
+    /// invalid if another rank's exchange failed, so they must not be used until the next
+    /// all-reduce succeeds.
     pub(super) fn download(
         &mut self,
         device: Device,
-        Pending(units, sums): Pending,
-        also: Flat,
-    ) -> Result<(Found, Vec<f32>), TrainError> {
-        let counted = |(unit, sums): (Unit, Option<_>)| {
-            sums.filter(|_| unit.turn.counts).map(|sums| (unit, sums))
+        PendingLosses(work_items, sums): PendingLosses,
+        extra: FlatBuffer,
+    ) -> Result<(MicrobatchSums, Vec<f32>), TrainError> {
+        let contributing = |(work, sums): (MicrobatchWork, Option<_>)| {
+            sums.filter(|_| work.assigned_lane.contributes).map(|sums| (work, sums))
         };
-        let (units, sums): (Vec<_>, Vec<_>) =
-            units.into_iter().zip(sums).filter_map(counted).unzip();
-        let (sums, also) = PendingSums::read(&sums, also);
-        if sums.is_empty() && also.is_empty() {
+        let (work_items, sums): (Vec<_>, Vec<_>) =
+            work_items.into_iter().zip(sums).filter_map(contributing).unzip();
+
+        let (sums, extra) = PendingLossSums::read(&sums, extra);
+        if sums.is_empty() && extra.is_empty() {
             device.gpu().inspect(|gpu| gpu.wait());
         }
         self.groups.check()?;
-        Ok((units.into_iter().zip(sums).collect(), also))
+        Ok((work_items.into_iter().zip(sums).collect(), extra))
     }
 
-    /// The sums of a step over all ranks, followed by those of its samples.
-    pub(super) fn sums_of_step(
+    /// Returns the step's loss sums across all ranks, followed by the sample ledger's sums.
+    pub(super) fn reduce_step_sums(
         &mut self,
-        found: &Found,
-        drawn: &StepSamples,
+        microbatch_sums: &MicrobatchSums,
+        step_samples: &StepSamples,
     ) -> Result<Vec<f64>, TrainError> {
-        let width = SUMS + drawn.sums();
+        let width = LOSS_SUMS_LEN + step_samples.sum_count();
         self.losses = Default::default();
-        let lanes = sum_lanes(found, width, |unit, found, sums| {
-            self.losses.note(unit.microbatch, found[0]);
-            drawn.add(&mut sums[SUMS..], unit.offset, &unit.indices);
+        let lanes = sum_lanes(microbatch_sums, width, |work, microbatch_sums, sums| {
+            self.losses.record(work.microbatch, microbatch_sums[0]);
+            step_samples.add(&mut sums[LOSS_SUMS_LEN..], work.offset, &work.indices);
         });
-        Ok(self.lanes.reduce(&mut *self.groups.world.turn(), &lanes, width)?)
+        Ok(self.lanes.reduce(&mut *self.groups.world.lock(), &lanes, width)?)
     }
 
-    /// The sums over the validation data. The lanes share them, so that the result has the same bits for
-    /// any number of ranks.
-    pub(super) fn validate(&mut self, held: &Held) -> Result<Vec<f64>, TrainError> {
-        let Some(data) = &held.problem().validation else { return Ok(vec![0.0; SUMS]) };
-        let size = u64::from(held.spec.batch.microbatch_size());
-        let total = data.len().div_ceil(size);
+    /// Returns the loss sums over the validation set. It is split by lane, so the result is bitwise
+    /// identical for any number of ranks.
+    pub(super) fn validate(&mut self, rank_state: &RankState) -> Result<Vec<f64>, TrainError> {
+        let Some(validation_set) = &rank_state.problem().validation else {
+            return Ok(vec![0.0; LOSS_SUMS_LEN]);
+        };
+        let size = u64::from(rank_state.spec.batch.microbatch_size());
+        let total = validation_set.len().div_ceil(size);
+
         // Ranks that gather weights from each other must all run the same number of passes.
-        let longest = total.div_ceil(u64::from(held.spec.batch.lanes.get()));
-        let mut units = Vec::new();
-        for turn in self.lanes.turns() {
-            let own = self.lanes.deal(turn.lane, total);
-            let passes = if self.mesh.shards() > 1 { longest } else { own.end - own.start };
-            for microbatch in own.start..own.start + passes {
-                let turn = OwnLane { counts: turn.counts && microbatch < own.end, ..*turn };
+        let max_passes = total.div_ceil(u64::from(rank_state.spec.batch.lanes.get()));
+        let mut work_items = Vec::new();
+        for assigned_lane in self.lanes.assigned_lanes() {
+            let lane_range = self.lanes.item_range(assigned_lane.lane, total);
+            let passes =
+                if self.mesh.shards() > 1 { max_passes } else { lane_range.end - lane_range.start };
+            for microbatch in lane_range.start..lane_range.start + passes {
+                let assigned_lane = AssignedLane {
+                    contributes: assigned_lane.contributes && microbatch < lane_range.end,
+                    ..*assigned_lane
+                };
                 let microbatch = microbatch.min(total - 1);
                 let first = microbatch * size;
-                let indices = (first..data.len().min(first + size)).collect();
-                units.push(Unit { turn, microbatch, offset: 0, indices, ends_lane: false });
+                let indices = (first..validation_set.len().min(first + size)).collect();
+                work_items.push(MicrobatchWork {
+                    assigned_lane,
+                    microbatch,
+                    offset: 0,
+                    indices,
+                    ends_lane: false,
+                });
             }
         }
-        let mut weights = Weights::new(&self.mesh, &held.table, self.place.rank.0);
+
+        let mut weights = BlockWeights::new(&self.mesh, &rank_state.table, self.membership.rank.0);
         std::mem::swap(&mut weights, &mut self.weights);
-        let found = self.run_units(held, &units, None, &mut 0.0);
+        let microbatch_sums = self.run_passes(rank_state, &work_items, None, &mut 0.0);
         self.weights = weights;
-        let (found, _) = self.download(held.device, Pending(units, found?), Flat::default())?;
-        let lanes = sum_lanes(&found, SUMS, |_, _, _| {});
-        Ok(self.lanes.reduce(&mut *self.groups.world.turn(), &lanes, SUMS)?)
+
+        let (microbatch_sums, _) = self.download(
+            rank_state.device,
+            PendingLosses(work_items, microbatch_sums?),
+            FlatBuffer::default(),
+        )?;
+        let lanes = sum_lanes(&microbatch_sums, LOSS_SUMS_LEN, |_, _, _| {});
+        Ok(self.lanes.reduce(&mut *self.groups.world.lock(), &lanes, LOSS_SUMS_LEN)?)
     }
 
-    /// Runs the passes of all units: for training if there is a `step`, else only forward. Returns the
-    /// sums of each unit whose loss this rank has computed.
-    fn run_units(
+    /// Runs the passes for all microbatches: training passes if `step` is set, otherwise forward
+    /// only. Returns the sums of each microbatch whose loss this rank computed.
+    fn run_passes(
         &mut self,
-        held: &Held,
-        units: &[Unit],
+        rank_state: &RankState,
+        work_items: &[MicrobatchWork],
         step: Option<u64>,
-        data: &mut f64,
-    ) -> Result<Vec<Option<PendingSums>>, TrainError> {
-        let (Held { spec, table, state, .. }, problem) = (held, held.problem());
-        let Some(state) = state else { return Err(stateless()) };
-        let rank = self.place.rank.0;
-        let pipeline = Pipeline {
+        data_wait_seconds: &mut f64,
+    ) -> Result<Vec<Option<PendingLossSums>>, TrainError> {
+        let RankState { spec, table, state, .. } = rank_state;
+        let problem = rank_state.problem();
+        let Some(state) = state else { return Err(missing_state_error()) };
+        let rank = self.membership.rank.0;
+
+        let pipeline = PipelineLayout {
             schedule: match step {
-                None => Schedule::Gpipe,
-                // Nothing waits, so no more than one microbatch need be in memory.
-                Some(_) if self.mesh.stages == 1 => Schedule::OneForwardOneBackward,
+                None => PipelineSchedule::Gpipe,
+                // A single stage never waits, so only one microbatch needs to be in memory.
+                Some(_) if self.mesh.stages == 1 => PipelineSchedule::OneForwardOneBackward,
                 Some(_) => spec.parallel.schedule,
             },
             stages: self.mesh.stages as usize,
-            microbatches: units.len(),
-            runs: self.mesh.runs.len() / self.mesh.stages as usize,
+            microbatches: work_items.len(),
+            runs: self.mesh.chunks.len() / self.mesh.stages as usize,
         };
-        let stage = self.mesh.place(rank).1 as usize;
-        let (peers, stages, matrices) = self.groups.parts();
-        let host = Host {
+
+        let stage = self.mesh.data_rank_and_stage(rank).1 as usize;
+        let (peers, stages, tensor_group) = self.groups.split_mut();
+        let host = StageHost {
             weights: &mut self.weights,
-            frozen: &held.frozen,
+            frozen: &rank_state.frozen_weights,
             gradients: &mut *self.gradients,
-            source: Source { table, state, peers },
+            source: WeightSource { table, state, peers },
             lanes: &self.lanes,
-            matrices,
+            tensor_group,
             control: &self.control,
-            turn: None,
-            lane: vec![Flat::default(); table.entries.len()],
+            completed_lane: None,
+            lane_gradients: vec![FlatBuffer::default(); table.entries.len()],
             error: None,
         };
         let mut passes =
-            StagePasses::new(held, (&self.mesh, stage), (host, stages), step.is_some())?;
-        for task in tasks(&pipeline, &self.mesh.loans(table), step.is_some(), stage) {
+            StagePasses::new(rank_state, &self.mesh, stage, host, stages, step.is_some())?;
+
+        for task in stage_tasks(&pipeline, &self.mesh.tied_params(table), step.is_some(), stage) {
             let action = match task {
-                Task::Compute(action) => action,
-                Task::Send(label) => {
-                    passes.send(label)?;
+                PipelineTask::Compute(action) => action,
+                PipelineTask::Send(message_id) => {
+                    passes.send(message_id)?;
                     continue;
                 }
-                Task::Receive(label, from) => {
-                    passes.expect(label, from)?;
+                PipelineTask::Receive(message_id, from) => {
+                    passes.start_receive(message_id, from)?;
                     continue;
                 }
             };
-            let (microbatch, unit) = (action.microbatch, &units[action.microbatch]);
-            let at = (pipeline.position(stage, action.run), microbatch);
+
+            let microbatch = action.microbatch;
+            let work = &work_items[action.microbatch];
+            let pass_id = (pipeline.position(stage, action.run), microbatch);
             match action.pass {
-                Pass::Forward => {
+                PassKind::Forward => {
                     let key = step.map(|step| StepKey {
                         seed: spec.seed,
                         step,
-                        microbatch: unit.microbatch,
+                        microbatch: work.microbatch,
                     });
                     let mut batch = None;
                     let samples = match &problem.validation {
                         Some(validation) if step.is_none() => validation,
                         _ => &problem.train,
                     };
-                    if passes.needs_data(at.0) || samples.is_packed() {
-                        let (fetching, idle) = (Instant::now(), Moment::now(held.device));
-                        batch = Some(samples.microbatch(&unit.indices, key)?);
-                        // If a GPU is still busy with earlier passes, it has lost no time.
-                        if idle.is_past() {
-                            *data += fetching.elapsed().as_secs_f64();
+                    if passes.needs_data(pass_id.0) || samples.is_packed() {
+                        let fetch_started_at = Instant::now();
+                        let device_idle_at = DeviceInstant::now(rank_state.device);
+                        batch = Some(samples.microbatch(&work.indices, key)?);
+                        // The fetch cost no time if the GPU is still busy with earlier passes.
+                        if device_idle_at.is_reached() {
+                            *data_wait_seconds += fetch_started_at.elapsed().as_secs_f64();
                         }
                     }
-                    passes.forward(at, key.map_or(Mode::Evaluate, Mode::Train), batch)?;
+                    passes.forward(pass_id, key.map_or(Mode::Evaluate, Mode::Train), batch)?;
                 }
-                pass @ (Pass::Backward | Pass::BackwardInput) => {
-                    let turn = unit.ends_lane.then_some(unit.turn);
-                    passes.backward(at, turn, pass == Pass::BackwardInput)?;
+                pass @ (PassKind::Backward | PassKind::BackwardInput) => {
+                    let assigned_lane = work.ends_lane.then_some(work.assigned_lane);
+                    passes.backward(pass_id, assigned_lane, pass == PassKind::BackwardInput)?;
                 }
-                Pass::BackwardWeights => passes.add_later(at)?,
+                PassKind::BackwardWeights => passes.add_deferred_gradients(pass_id)?,
             }
         }
-        let mut found = passes.finish()?;
+
+        let mut microbatch_sums = passes.finish()?;
         // All ranks of a tensor group have the same loss.
-        found.retain(|_, _| self.mesh.tensor_place(rank) == 0);
-        Ok((0..units.len()).map(|unit| found.remove(&unit)).collect())
+        microbatch_sums.retain(|_, _| self.mesh.tensor_rank(rank) == 0);
+        Ok((0..work_items.len()).map(|work| microbatch_sums.remove(&work)).collect())
     }
 }
 
-/// Adds what was found for units within their lanes, in order. `add` gets each of them, and
-/// the sums of its lane, to add more after the first ones.
+/// Adds up the microbatch sums within each lane, in order. `add_extra` is called for each
+/// microbatch, to fill the lane's slots after the loss sums.
 fn sum_lanes(
-    found: &Found,
+    microbatch_sums: &MicrobatchSums,
     width: usize,
-    mut add: impl FnMut(&Unit, &Sums, &mut [f64]),
+    mut add_extra: impl FnMut(&MicrobatchWork, &LossSums, &mut [f64]),
 ) -> Vec<(u32, Vec<f64>)> {
     let mut lanes: Vec<(u32, Vec<f64>)> = Vec::new();
-    for (unit, found) in found {
-        if lanes.last().is_none_or(|(lane, _)| *lane != unit.turn.lane) {
-            lanes.push((unit.turn.lane, vec![0.0; width]));
+    for (work, microbatch_sums) in microbatch_sums {
+        if lanes.last().is_none_or(|(lane, _)| *lane != work.assigned_lane.lane) {
+            lanes.push((work.assigned_lane.lane, vec![0.0; width]));
         }
         if let Some((_, sums)) = lanes.last_mut() {
-            sums.iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
-            add(unit, found, sums);
+            sums.iter_mut().zip(microbatch_sums).for_each(|(sum, value)| *sum += value);
+            add_extra(work, microbatch_sums, sums);
         }
     }
     lanes

@@ -1,100 +1,107 @@
-//! The sample ledger: proof that each pass over the data sees every sample exactly once, however
-//! often ranks died or were replaced.
+//! The sample ledger verifies that each epoch sees every sample exactly once, however often ranks
+//! fail or are replaced.
 //!
-//! Every rank counts and hashes the samples that it feeds to the model, where it feeds them; the
-//! sums go through the same reduction as the step's loss, so the samples of a step that is thrown
-//! away do not count. Hashes are added up, so neither order nor ranks matter; they have 32 bits, so
-//! that the sum of a step's hashes is exact in an `f64`. When a pass is complete, its sum must be
-//! that over all samples: if one sample is missing and another one came twice, this fails to notice
-//! it once in 2³² cases.
+//! Each rank counts and hashes samples at the point where it feeds them to the model. The sums go
+//! through the same reduction as the loss, so samples from a discarded step do not count. Hashes
+//! are added, so neither order nor rank matters, and they have 32 bits, so a step's sum is exact in
+//! an `f64`. A complete epoch's sum must equal the sum over all samples. If one sample is missing
+//! and another is duplicated, the check misses it with probability 2⁻³².
 
 use std::ops::RangeInclusive;
 
 use api::samples::SampleTally;
 
-/// Sums per pass: how many samples, and their hashes.
-const SUMS: usize = 2;
+/// Each epoch has a sample count and a sum of hashes.
+const SUMS_PER_EPOCH: usize = 2;
 
-/// The place of a step's samples in the passes over the data.
+/// The position of a step's samples in the stream of epochs.
 #[derive(Clone, Copy, Debug)]
 pub struct StepSamples {
-    /// Samples of the data set, at least 1.
-    pub len: u64,
+    /// The number of samples in the dataset. At least 1.
+    pub dataset_len: u64,
     /// Samples drawn before the step.
     pub first: u64,
-    /// Samples of the step.
+    /// The number of samples in the step.
     pub count: u64,
 }
 
 impl StepSamples {
-    /// The passes that the step has samples of.
+    /// Returns the epochs that the step's samples come from.
     fn epochs(&self) -> RangeInclusive<u64> {
-        self.first / self.len..=(self.first + self.count.max(1) - 1) / self.len
+        self.first / self.dataset_len..=(self.first + self.count.max(1) - 1) / self.dataset_len
     }
 
-    /// How many sums the step needs: the same on every rank.
-    pub fn sums(&self) -> usize {
-        SUMS * self.epochs().count()
+    /// Returns how many sums the step needs, which is the same on every rank.
+    pub fn sum_count(&self) -> usize {
+        SUMS_PER_EPOCH * self.epochs().count()
     }
 
-    /// Adds the samples `indices`, which are fed to the model, drawn `offset` after the step's first.
+    /// Adds the samples `indices`, which start `offset` samples into the step, to `sums`.
     pub fn add(&self, sums: &mut [f64], offset: u64, indices: &[u64]) {
         for (position, index) in (self.first + offset..).zip(indices) {
-            let epoch = position / self.len;
-            let at = SUMS * (epoch - self.first / self.len) as usize;
-            sums[at] += 1.0;
-            sums[at + 1] += hash(epoch, *index) as f64;
+            let epoch = position / self.dataset_len;
+            let slot = SUMS_PER_EPOCH * (epoch - self.first / self.dataset_len) as usize;
+            sums[slot] += 1.0;
+            sums[slot + 1] += hash(epoch, *index) as f64;
         }
     }
 
-    /// Notes the sums over all ranks of a step that is about to be applied.
+    /// Records the all-reduced sums of a step that is about to be applied.
     ///
     /// # Errors
-    /// When a pass has ended that did not see every sample exactly once.
-    pub fn account(&self, tally: &mut SampleTally, sums: &[f64]) -> Result<(), String> {
-        let mut next = *tally;
-        for (epoch, sums) in self.epochs().zip(sums.chunks_exact(SUMS)) {
-            if epoch != next.epoch {
+    /// Fails if a completed epoch did not see every sample exactly once.
+    pub fn update_tally(&self, tally: &mut SampleTally, sums: &[f64]) -> Result<(), String> {
+        let mut updated = *tally;
+        for (epoch, sums) in self.epochs().zip(sums.chunks_exact(SUMS_PER_EPOCH)) {
+            if epoch != updated.epoch {
                 return Err(format!(
                     "step at sample {} has samples of epoch {epoch}, the ledger is in epoch {}",
-                    self.first, next.epoch
+                    self.first, updated.epoch
                 ));
             }
-            next.count += sums[0] as u64;
-            next.digest = next.digest.wrapping_add(sums[1] as u64);
-            if self.first + self.count >= (epoch + 1) * self.len {
-                self.close(&mut next)?;
+
+            updated.count += sums[0] as u64;
+            updated.digest = updated.digest.wrapping_add(sums[1] as u64);
+            if self.first + self.count >= (epoch + 1) * self.dataset_len {
+                self.finish_epoch(&mut updated)?;
             }
         }
-        *tally = next;
+
+        *tally = updated;
         Ok(())
     }
 
-    fn close(&self, tally: &mut SampleTally) -> Result<(), String> {
+    fn finish_epoch(&self, tally: &mut SampleTally) -> Result<(), String> {
         let epoch = tally.epoch;
         let mut verified = tally.epochs_verified;
         if !tally.is_partial {
-            let expected = (0..self.len).fold(0u64, |sum, i| sum.wrapping_add(hash(epoch, i)));
-            if (tally.count, tally.digest) != (self.len, expected) {
+            let expected =
+                (0..self.dataset_len).fold(0u64, |sum, i| sum.wrapping_add(hash(epoch, i)));
+            if (tally.count, tally.digest) != (self.dataset_len, expected) {
                 return Err(format!(
                     "epoch {epoch} fed {} samples to the model, with digest {:x}; the {} samples of \
                      the data, each once, have {expected:x}: this is a defect, please report it",
-                    tally.count, tally.digest, self.len
+                    tally.count, tally.digest, self.dataset_len
                 ));
             }
             verified += 1;
         }
+
         *tally = SampleTally { epochs_verified: verified, epoch: epoch + 1, ..Default::default() };
         Ok(())
     }
 }
 
-/// A ledger that begins after `drawn` samples, which it has not seen.
-pub fn beginning_at(drawn: u64, len: u64) -> SampleTally {
-    SampleTally { epoch: drawn / len, is_partial: !drawn.is_multiple_of(len), ..Default::default() }
+/// Returns a tally that starts after `samples_drawn` unverified samples.
+pub fn tally_starting_at(samples_drawn: u64, dataset_len: u64) -> SampleTally {
+    SampleTally {
+        epoch: samples_drawn / dataset_len,
+        is_partial: !samples_drawn.is_multiple_of(dataset_len),
+        ..Default::default()
+    }
 }
 
-/// 32 bits of a sample in a pass: the finaliser of MurmurHash3 (Appleby, 2011) over both numbers.
+/// Hashes an epoch and a sample to 32 bits, using the MurmurHash3 finaliser (Appleby, 2011).
 fn hash(epoch: u64, sample: u64) -> u64 {
     let mut x = sample ^ epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
@@ -107,72 +114,86 @@ mod tests {
     use super::*;
     use crate::train::order::SampleOrder;
 
-    /// Steps of `global` samples over `len`, the samples of each drawn by `ranks` in turn, changed by
-    /// `tamper`; the tally at the end.
-    fn tally(
-        len: u64,
-        global: u64,
+    /// Simulates `steps` steps split across `ranks`, lets `tamper` modify rank 0's samples, and
+    /// returns the final tally.
+    fn simulate_tally(
+        dataset_len: u64,
+        global_batch: u64,
         steps: u64,
         ranks: u64,
         mut tamper: impl FnMut(u64, &mut Vec<u64>),
     ) -> Result<SampleTally, String> {
-        let mut order = SampleOrder::new(3, len);
+        let mut order = SampleOrder::new(3, dataset_len);
         let mut tally = SampleTally::default();
         for step in 0..steps {
-            let samples = StepSamples { len, first: step * global, count: global };
-            let mut sums = vec![0.0; samples.sums()];
+            let samples =
+                StepSamples { dataset_len, first: step * global_batch, count: global_batch };
+            let mut sums = vec![0.0; samples.sum_count()];
             for rank in 0..ranks {
-                let (from, to) = (global * rank / ranks, global * (rank + 1) / ranks);
+                let from = global_batch * rank / ranks;
+                let to = global_batch * (rank + 1) / ranks;
                 let mut indices = order.samples(samples.first + from, to - from);
                 if rank == 0 {
                     tamper(step, &mut indices);
                 }
                 samples.add(&mut sums, from, &indices);
             }
-            samples.account(&mut tally, &sums)?;
+            samples.update_tally(&mut tally, &sums)?;
         }
         Ok(tally)
     }
 
     #[test]
     fn whole_passes_are_verified_for_any_batch_and_ranks() {
-        for (len, global, steps) in [(100, 10, 25), (101, 8, 50), (7, 64, 9), (1, 1, 4), (5, 5, 3)]
+        for (dataset_len, global_batch, steps) in
+            [(100, 10, 25), (101, 8, 50), (7, 64, 9), (1, 1, 4), (5, 5, 3)]
         {
-            let one = tally(len, global, steps, 1, |_, _| {}).expect("each once");
-            assert_eq!(one.epochs_verified, steps * global / len, "{len} {global}");
-            assert_eq!(one.count, steps * global % len);
-            assert_eq!(tally(len, global, steps, 3, |_, _| {}), Ok(one));
+            let single_rank =
+                simulate_tally(dataset_len, global_batch, steps, 1, |_, _| {}).expect("each once");
+            assert_eq!(
+                single_rank.epochs_verified,
+                steps * global_batch / dataset_len,
+                "{dataset_len} {global_batch}"
+            );
+            assert_eq!(single_rank.count, steps * global_batch % dataset_len);
+            assert_eq!(
+                simulate_tally(dataset_len, global_batch, steps, 3, |_, _| {}),
+                Ok(single_rank)
+            );
         }
     }
 
     #[test]
-    fn a_sample_in_place_of_another_or_one_too_few_is_found() {
+    fn duplicated_or_missing_sample_is_detected() {
         let swapped = |step: u64, indices: &mut Vec<u64>| {
             if step == 4 {
                 indices[0] = (indices[0] + 1) % 101;
             }
         };
-        let error = tally(101, 8, 50, 2, swapped).expect_err("one came twice");
+        let error = simulate_tally(101, 8, 50, 2, swapped).expect_err("one came twice");
         assert!(error.starts_with("epoch 0 fed 101 samples"), "{error}");
+
         let dropped = |step: u64, indices: &mut Vec<u64>| {
             if step == 20 {
                 indices.pop();
             }
         };
-        let error = tally(101, 8, 50, 2, dropped).expect_err("one is missing");
+        let error = simulate_tally(101, 8, 50, 2, dropped).expect_err("one is missing");
         assert!(error.starts_with("epoch 1 fed 100 samples"), "{error}");
     }
 
     #[test]
     fn an_incomplete_pass_is_not_verified() {
-        let (len, global) = (10, 4);
-        let mut tally = beginning_at(8, len);
-        let mut order = SampleOrder::new(3, len);
+        let dataset_len = 10;
+        let global_batch = 4;
+        let mut tally = tally_starting_at(8, dataset_len);
+        let mut order = SampleOrder::new(3, dataset_len);
         for step in 2..8 {
-            let samples = StepSamples { len, first: step * global, count: global };
-            let mut sums = vec![0.0; samples.sums()];
-            samples.add(&mut sums, 0, &order.samples(samples.first, global));
-            samples.account(&mut tally, &sums).expect("each once");
+            let samples =
+                StepSamples { dataset_len, first: step * global_batch, count: global_batch };
+            let mut sums = vec![0.0; samples.sum_count()];
+            samples.add(&mut sums, 0, &order.samples(samples.first, global_batch));
+            samples.update_tally(&mut tally, &sums).expect("each once");
         }
         assert_eq!((tally.epochs_verified, tally.epoch, tally.count), (2, 3, 2));
     }

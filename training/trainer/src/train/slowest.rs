@@ -1,17 +1,17 @@
 //! Finds the rank that the others wait for.
 
 use api::Rank;
-use api::protocol::events::Slowest;
+use api::protocol::events::SlowestRank;
 
-/// The rank with the longest time, and the ratio of that time to the median. Ranks with a time of 0
-/// did not compute and do not count.
-pub fn slowest(times: &[i64]) -> Option<Slowest> {
+/// Returns the rank with the longest time, and that time's ratio to the median. Ignores ranks with
+/// a time of 0, which did not compute.
+pub fn find_slowest_rank(times: &[i64]) -> Option<SlowestRank> {
     let mut sorted: Vec<i64> = times.iter().copied().filter(|time| *time > 0).collect();
     sorted.sort_unstable();
     let median = *sorted.get((sorted.len().max(1) - 1) / 2)?;
     let (rank, time) = (0..).zip(times).max_by_key(|(_, time)| **time)?;
-    let is_known = sorted.len() > 1;
-    is_known.then(|| Slowest { rank: Rank(rank), ratio: *time as f64 / median as f64 })
+    let is_comparable = sorted.len() > 1;
+    is_comparable.then(|| SlowestRank { rank: Rank(rank), ratio: *time as f64 / median as f64 })
 }
 
 #[cfg(test)]
@@ -29,8 +29,8 @@ mod tests {
             (&[0, 10, 20, 10], Some((2, 2.0))),
             (&[0, 0, 20, 10], Some((2, 2.0))),
         ] {
-            let found = slowest(times).map(|slowest| (slowest.rank.0, slowest.ratio));
-            assert_eq!(found, expected, "{times:?}");
+            let actual = find_slowest_rank(times).map(|slowest| (slowest.rank.0, slowest.ratio));
+            assert_eq!(actual, expected, "{times:?}");
         }
     }
 }

@@ -1,273 +1,320 @@
-//! The passes of one pipeline stage: what it needs from other stages, and what it sends them.
+//! Runs one pipeline stage's passes, and exchanges activations and gradients with the other stages.
+//! A *chunk* is a range of consecutive model blocks, and a *lane* is a fixed group of microbatches.
 
 use std::collections::HashMap;
 
 use algorithms::{
-    Abandoned, Activations, BlockHost, Context, Frozen, Keep, Later, PendingSums, Upstream,
+    Activations, BackwardSeed, BlockHost, DeferredGradients, ForwardContext, FrozenWeights,
+    PassAbandoned, PendingLossSums, RetentionPolicy,
 };
-use api::protocol::control::Control;
+use api::protocol::control::ControlSocket;
 use burn::tensor::Tensor;
 use collective::CollectiveError;
 use data::{BlockInput, Microbatch};
-use ops::{Flat, Mode};
+use ops::{FlatBuffer, Mode};
 
-use super::{interrupted, stateless};
+use super::{interrupted_error, missing_state_error};
 use crate::error::TrainError;
 use crate::parallel::{
-    Cargo, Gradients, Label, Lanes, Loan, Matrices, Matrix, Mesh, OwnLane, Pieces, Source, Stages,
-    Weights,
+    AssignedLane, BlockWeights, FlatSegments, GradientReducer, LanePlan, Mesh, StageLinks,
+    StageMessageId, StageMessageKind, StagePayload, TensorParallelGroup, TiedParams, WeightSource,
 };
-use crate::recovery::held::Held;
+use crate::recovery::rank_state::RankState;
 
-/// A pass: the number of a run of blocks, and the microbatch.
-type At = (usize, usize);
+/// Identifies a pass by chunk and microbatch.
+type PassId = (usize, usize);
 
 /// The passes of one stage in a step.
 pub(super) struct StagePasses<'a> {
-    held: &'a Held,
+    rank_state: &'a RankState,
     mesh: &'a Mesh,
-    host: Host<'a>,
-    stages: Option<&'a mut Stages>,
-    loans: Vec<Loan>,
-    /// None if there are no backward passes.
-    keep: Option<Keep>,
-    /// Forward passes that wait for their backward pass, with the right answers if they end with the loss.
-    open: HashMap<At, (Activations, Option<Microbatch>)>,
+    host: StageHost<'a>,
+    stages: Option<&'a mut StageLinks>,
+    tied_params: Vec<TiedParams>,
+    /// Selects what forward passes save for the backward pass. `None` outside training.
+    retention: Option<RetentionPolicy>,
+    /// Forward passes awaiting their backward pass, with the targets if the chunk computes the
+    /// loss.
+    saved_activations: HashMap<PassId, (Activations, Option<Microbatch>)>,
     /// The sums of each microbatch whose loss this stage has computed.
-    sums: HashMap<usize, PendingSums>,
-    /// What backward passes have left, with the lanes that they complete.
-    left: HashMap<At, (Option<OwnLane>, Later)>,
+    sums: HashMap<usize, PendingLossSums>,
+    /// Weight gradients deferred by backward passes, with the lanes that they complete.
+    deferred_gradients: HashMap<PassId, (Option<AssignedLane>, DeferredGradients)>,
 }
 
 impl<'a> StagePasses<'a> {
-    /// Leaves the weights that other stages share with this one to be sent.
+    /// Prepares the step, and queues this stage's tied weights for the stages that use them.
     pub(super) fn new(
-        held: &'a Held,
-        (mesh, stage): (&'a Mesh, usize),
-        (host, stages): (Host<'a>, Option<&'a mut Stages>),
-        trains: bool,
+        rank_state: &'a RankState,
+        mesh: &'a Mesh,
+        stage: usize,
+        host: StageHost<'a>,
+        stages: Option<&'a mut StageLinks>,
+        is_training: bool,
     ) -> Result<Self, TrainError> {
-        let matrices = mesh.zero < 3;
-        let recompute = held.spec.parallel.recompute;
-        let keep = trains.then_some(Keep { recompute, matrices });
-        let loans = mesh.loans(&held.table);
+        let keeps_matrices = mesh.zero_stage < 3;
+        let recompute = rank_state.spec.parallel.recompute;
+        let retention =
+            is_training.then_some(RetentionPolicy { recompute, retain_matrices: keeps_matrices });
+        let tied_params = mesh.tied_params(&rank_state.table);
         let mut passes = Self {
-            held,
+            rank_state,
             mesh,
             host,
             stages,
-            loans,
-            keep,
-            open: HashMap::new(),
+            tied_params,
+            retention,
+            saved_activations: HashMap::new(),
             sums: HashMap::new(),
-            left: HashMap::new(),
+            deferred_gradients: HashMap::new(),
         };
-        for Loan { block, from, to } in passes.loans.clone() {
-            let label = Label { cargo: Cargo::Weights(block), run: to, microbatch: 0 };
+
+        for TiedParams { block, owner_chunk: from, user_chunk: to } in passes.tied_params.clone() {
+            let message_id =
+                StageMessageId { kind: StageMessageKind::Weights(block), chunk: to, microbatch: 0 };
             if from % mesh.stages as usize == stage {
-                let own = passes.host.weights.flat(block, &passes.host.source)?;
-                passes.connected()?.leave(label, ([1, own.len()], own));
+                let tied_weights = passes.host.weights.flat_params(block, &passes.host.source)?;
+                passes
+                    .stage_links()?
+                    .queue_outgoing(message_id, ([1, tied_weights.len()], tied_weights));
             }
         }
         Ok(passes)
     }
 
-    /// Begins to send what a pass has left for another stage.
-    pub(super) fn send(&mut self, label: Label) -> Result<(), TrainError> {
-        let trains = self.keep.is_some();
-        Ok(self.connected()?.send(label, trains)?)
+    /// Starts sending a pass's output to another stage.
+    pub(super) fn send(&mut self, message_id: StageMessageId) -> Result<(), TrainError> {
+        let is_training = self.retention.is_some();
+        Ok(self.stage_links()?.send(message_id, is_training)?)
     }
 
-    /// Begins to receive from the stage of run `from`.
-    pub(super) fn expect(&mut self, label: Label, from: usize) -> Result<(), TrainError> {
-        self.connected()?.expect(label, from)?;
-        if let Cargo::Weights(block) = label.cargo {
-            let (_, lent) = self.connected()?.receive(label, from)?;
-            self.host.weights.borrow(block, lent);
+    /// Starts receiving from the stage that runs `from_chunk`.
+    pub(super) fn start_receive(
+        &mut self,
+        message_id: StageMessageId,
+        from_chunk: usize,
+    ) -> Result<(), TrainError> {
+        self.stage_links()?.start_receive(message_id, from_chunk)?;
+        if let StageMessageKind::Weights(block) = message_id.kind {
+            let (_, tied_weights) = self.stage_links()?.receive(message_id, from_chunk)?;
+            self.host.weights.insert_tied(block, tied_weights);
         }
         Ok(())
     }
 
-    /// Whether a run of blocks needs the data: as its input, or to compare its output with.
-    pub(super) fn needs_data(&self, run: usize) -> bool {
-        run == 0 || self.is_last(run)
+    /// Returns whether a chunk needs the batch, either as input or as targets.
+    pub(super) fn needs_data(&self, chunk: usize) -> bool {
+        chunk == 0 || self.is_last(chunk)
     }
 
-    /// A forward pass.
+    /// Runs a forward pass.
     pub(super) fn forward(
         &mut self,
-        (run, microbatch): At,
+        (chunk, microbatch): PassId,
         mode: Mode,
         batch: Option<Microbatch>,
     ) -> Result<(), TrainError> {
         let input = match &batch {
-            Some(batch) if run == 0 => batch.input.clone(),
+            Some(batch) if chunk == 0 => batch.input.clone(),
             _ => {
-                let label = Label { cargo: Cargo::Output, run, microbatch };
-                BlockInput::Features(self.receive(label, run - 1)?)
+                let message_id =
+                    StageMessageId { kind: StageMessageKind::Output, chunk, microbatch };
+                BlockInput::Features(self.receive(message_id, chunk - 1)?)
             }
         };
+
         let sequences = batch.as_ref().and_then(Microbatch::sequences);
-        let context = Context { mode, group: self.host.matrices.group.clone(), sequences };
-        let (model, blocks) = (&self.held.problem().model, self.mesh.runs[run].clone());
-        let pass = Activations::forward(model, blocks, input, (context, self.keep), &mut self.host);
-        let pass = pass.map_err(|Abandoned| self.host.why())?;
-        let batch = batch.filter(|_| self.is_last(run));
+        let context =
+            ForwardContext { mode, group: self.host.tensor_group.group.clone(), sequences };
+        let model = &self.rank_state.problem().model;
+        let blocks = self.mesh.chunks[chunk].clone();
+        let activations =
+            Activations::forward(model, blocks, input, (context, self.retention), &mut self.host);
+        let activations = activations.map_err(|PassAbandoned| self.host.take_error())?;
+
+        let batch = batch.filter(|_| self.is_last(chunk));
         if batch.is_none() {
-            let label = Label { cargo: Cargo::Output, run: run + 1, microbatch };
-            self.connected()?.leave(label, matrix(pass.output()));
+            let message_id =
+                StageMessageId { kind: StageMessageKind::Output, chunk: chunk + 1, microbatch };
+            self.stage_links()?.queue_outgoing(message_id, to_payload(activations.output()));
         }
-        if self.keep.is_some() {
-            self.open.insert((run, microbatch), (pass, batch));
+        if self.retention.is_some() {
+            self.saved_activations.insert((chunk, microbatch), (activations, batch));
         } else if let Some(batch) = batch {
-            let sums = pass.evaluate(model, &batch, &mut self.host);
-            self.sums.insert(microbatch, sums.map_err(|Abandoned| self.host.why())?);
+            let sums = activations.evaluate(model, &batch, &mut self.host);
+            self.sums.insert(microbatch, sums.map_err(|PassAbandoned| self.host.take_error())?);
         }
         Ok(())
     }
 
-    /// The backward pass of an earlier forward pass, if it was one of training. `turn` is the lane whose
-    /// gradients it completes. If it `splits`, the gradients of the weights are left for
-    /// [`StagePasses::add_later`], unless other stages need them.
+    /// Runs the backward pass for an earlier training forward pass. `completed_lane` is the lane
+    /// whose gradients it completes. With `defers_weight_gradients`, those are left for
+    /// [`StagePasses::add_deferred_gradients`], unless other stages need them.
     pub(super) fn backward(
         &mut self,
-        (run, microbatch): At,
-        turn: Option<OwnLane>,
-        splits: bool,
+        (chunk, microbatch): PassId,
+        completed_lane: Option<AssignedLane>,
+        defers_weight_gradients: bool,
     ) -> Result<(), TrainError> {
-        let Some((pass, batch)) = self.open.remove(&(run, microbatch)) else { return Ok(()) };
-        let label = |cargo, run| Label { cargo, run, microbatch };
-        let upstream = match &batch {
-            Some(batch) => Upstream::Targets(batch),
-            None => Upstream::Gradient(self.receive(label(Cargo::Gradient, run), run + 1)?),
+        let Some((activations, batch)) = self.saved_activations.remove(&(chunk, microbatch)) else {
+            return Ok(());
         };
-        let (model, table) = (&self.held.problem().model, &self.held.table);
-        let loans = self.loans.clone();
-        // First the gradient from the later block, as if one rank had all blocks.
-        for Loan { block, to, .. } in loans.iter().copied().filter(|loan| loan.from == run) {
-            let label = label(Cargo::SharedGradient(block), run);
-            let (_, shared) = self.connected()?.receive(label, to)?;
-            let shared = Pieces::new(table.range_of(block).start, [shared]);
-            for entry in table.entries_of(block) {
-                self.host.add(entry, shared.get(table.entries[entry].range.clone()));
+        let message_id = |kind, chunk| StageMessageId { kind, chunk, microbatch };
+        let upstream = match &batch {
+            Some(batch) => BackwardSeed::Targets(batch),
+            None => BackwardSeed::Gradient(
+                self.receive(message_id(StageMessageKind::Gradient, chunk), chunk + 1)?,
+            ),
+        };
+
+        let model = &self.rank_state.problem().model;
+        let table = &self.rank_state.table;
+        let tied_params = self.tied_params.clone();
+        // Add the later block's gradient first, matching the order on a single rank.
+        for TiedParams { block, user_chunk: to, .. } in
+            tied_params.iter().copied().filter(|tie| tie.owner_chunk == chunk)
+        {
+            let message_id = message_id(StageMessageKind::SharedGradient(block), chunk);
+            let (_, tied_gradient) = self.stage_links()?.receive(message_id, to)?;
+            let tied_gradient = FlatSegments::new(table.block_range(block).start, [tied_gradient]);
+            for entry in table.block_entries(block) {
+                self.host
+                    .add_gradient(entry, tied_gradient.get(table.entries[entry].range.clone()));
             }
         }
-        self.host.turn = turn;
-        let splits = splits && !loans.iter().any(|loan| loan.from == run || loan.to == run);
-        let mut later = Later::default();
-        let left = splits.then_some(&mut later);
-        let found = pass.backward(model, table, upstream, &mut self.host, left);
-        let (gradient, sums) = found.map_err(|Abandoned| self.host.why())?;
+
+        self.host.completed_lane = completed_lane;
+        let defers_weight_gradients = defers_weight_gradients
+            && !tied_params.iter().any(|tie| tie.owner_chunk == chunk || tie.user_chunk == chunk);
+        let mut deferred = DeferredGradients::default();
+        let deferral = defers_weight_gradients.then_some(&mut deferred);
+        let result = activations.backward(model, table, upstream, &mut self.host, deferral);
+        let (gradient, sums) = result.map_err(|PassAbandoned| self.host.take_error())?;
         self.sums.extend(sums.map(|sums| (microbatch, sums)));
-        if run > 0 {
-            let gradient = matrix(gradient.ok_or_else(stateless)?);
-            self.connected()?.leave(label(Cargo::Gradient, run - 1), gradient);
+
+        if chunk > 0 {
+            let gradient = to_payload(gradient.ok_or_else(missing_state_error)?);
+            self.stage_links()?
+                .queue_outgoing(message_id(StageMessageKind::Gradient, chunk - 1), gradient);
         }
-        for Loan { block, from, .. } in loans.iter().copied().filter(|loan| loan.to == run) {
-            let shared = self.host.take(block).get(table.range_of(block));
-            let label = label(Cargo::SharedGradient(block), from);
-            self.connected()?.leave(label, ([1, shared.len()], shared));
+        for TiedParams { block, owner_chunk: from, .. } in
+            tied_params.iter().copied().filter(|tie| tie.user_chunk == chunk)
+        {
+            let tied_gradient = self.host.take_gradients(block).get(table.block_range(block));
+            let message_id = message_id(StageMessageKind::SharedGradient(block), from);
+            self.stage_links()?
+                .queue_outgoing(message_id, ([1, tied_gradient.len()], tied_gradient));
         }
-        if splits {
-            self.left.insert((run, microbatch), (turn, later));
+        if defers_weight_gradients {
+            self.deferred_gradients.insert((chunk, microbatch), (completed_lane, deferred));
         }
         Ok(())
     }
 
-    /// Adds the gradients of the weights that a backward pass has left.
-    pub(super) fn add_later(&mut self, at: At) -> Result<(), TrainError> {
-        let Some((turn, later)) = self.left.remove(&at) else { return Ok(()) };
-        self.host.turn = turn;
-        let added = later.add(&self.held.table, &mut self.host);
-        added.map_err(|Abandoned| self.host.why())
+    /// Adds the weight gradients that a backward pass deferred.
+    pub(super) fn add_deferred_gradients(&mut self, pass_id: PassId) -> Result<(), TrainError> {
+        let Some((completed_lane, deferred)) = self.deferred_gradients.remove(&pass_id) else {
+            return Ok(());
+        };
+        self.host.completed_lane = completed_lane;
+        let result = deferred.flush(&self.rank_state.table, &mut self.host);
+        result.map_err(|PassAbandoned| self.host.take_error())
     }
 
-    /// Waits until the other stages have taken everything. Returns the sums by microbatch.
-    pub(super) fn finish(mut self) -> Result<HashMap<usize, PendingSums>, TrainError> {
-        self.host.check().map_err(|Abandoned| self.host.why())?;
-        self.stages.map_or(Ok(()), Stages::finish)?;
+    /// Waits for all sends to complete. Returns the sums by microbatch.
+    pub(super) fn finish(mut self) -> Result<HashMap<usize, PendingLossSums>, TrainError> {
+        self.host.check().map_err(|PassAbandoned| self.host.take_error())?;
+        self.stages.map_or(Ok(()), StageLinks::finish)?;
         Ok(self.sums)
     }
 
-    fn is_last(&self, run: usize) -> bool {
-        run + 1 == self.mesh.runs.len()
+    fn is_last(&self, chunk: usize) -> bool {
+        chunk + 1 == self.mesh.chunks.len()
     }
 
-    fn receive(&mut self, label: Label, from: usize) -> Result<Tensor<2>, TrainError> {
-        let (shape, values) = self.connected()?.receive(label, from)?;
-        Ok(values.tensor().reshape(shape))
+    fn receive(
+        &mut self,
+        message_id: StageMessageId,
+        from_chunk: usize,
+    ) -> Result<Tensor<2>, TrainError> {
+        let (shape, values) = self.stage_links()?.receive(message_id, from_chunk)?;
+        Ok(values.into_tensor().reshape(shape))
     }
 
-    fn connected(&mut self) -> Result<&mut Stages, TrainError> {
-        self.stages.as_deref_mut().ok_or_else(stateless)
+    fn stage_links(&mut self) -> Result<&mut StageLinks, TrainError> {
+        self.stages.as_deref_mut().ok_or_else(missing_state_error)
     }
 }
 
-fn matrix(tensor: Tensor<2>) -> Matrix {
+fn to_payload(tensor: Tensor<2>) -> StagePayload {
     (tensor.dims(), tensor.into())
 }
 
-/// Brings weights to the passes and takes their gradients.
-pub(super) struct Host<'a> {
-    pub(super) weights: &'a mut Weights,
-    pub(super) frozen: &'a Frozen,
-    pub(super) gradients: &'a mut dyn Gradients,
-    pub(super) source: Source<'a>,
-    pub(super) lanes: &'a Lanes,
-    pub(super) matrices: &'a Matrices,
-    pub(super) control: &'a Control,
-    /// The lane whose gradients this backward pass completes, if it does.
-    pub(super) turn: Option<OwnLane>,
-    /// The gradient of each parameter in the lane that is being computed; empty before the first.
-    pub(super) lane: Vec<Flat>,
+/// Supplies weights to the passes and collects their gradients.
+pub(super) struct StageHost<'a> {
+    pub(super) weights: &'a mut BlockWeights,
+    pub(super) frozen: &'a FrozenWeights,
+    pub(super) gradients: &'a mut dyn GradientReducer,
+    pub(super) source: WeightSource<'a>,
+    pub(super) lanes: &'a LanePlan,
+    pub(super) tensor_group: &'a TensorParallelGroup,
+    pub(super) control: &'a ControlSocket,
+    /// The lane whose gradients the current backward pass completes, if any.
+    pub(super) completed_lane: Option<AssignedLane>,
+    /// Each parameter's accumulated gradient in the current lane. Empty until the first one is
+    /// added.
+    pub(super) lane_gradients: Vec<FlatBuffer>,
     pub(super) error: Option<TrainError>,
 }
 
-impl Host<'_> {
-    /// Why a pass was abandoned.
-    fn why(&mut self) -> TrainError {
-        self.error.take().unwrap_or_else(interrupted)
+impl StageHost<'_> {
+    /// Returns the reason why a pass was abandoned.
+    fn take_error(&mut self) -> TrainError {
+        self.error.take().unwrap_or_else(interrupted_error)
     }
 
-    fn abandon(&mut self, error: CollectiveError) -> Abandoned {
+    fn abandon(&mut self, error: CollectiveError) -> PassAbandoned {
         self.error = Some(error.into());
-        Abandoned
+        PassAbandoned
     }
 
-    fn check(&mut self) -> Result<(), Abandoned> {
-        self.matrices.check().map_err(|error| self.abandon(error))?;
-        if self.control.is_interrupted() { Err(Abandoned) } else { Ok(()) }
+    fn check(&mut self) -> Result<(), PassAbandoned> {
+        self.tensor_group.check().map_err(|error| self.abandon(error))?;
+        if self.control.is_interrupted() { Err(PassAbandoned) } else { Ok(()) }
     }
 
     /// Takes the gradients of a block's own parameters out of the lane.
-    fn take(&mut self, block: usize) -> Pieces {
-        let Source { table, peers, .. } = self.source;
-        let gradient = |entry: usize| match std::mem::take(&mut self.lane[entry]) {
-            none if none.is_empty() => Flat::zeros(table.entries[entry].range.len(), &peers.device),
+    fn take_gradients(&mut self, block: usize) -> FlatSegments {
+        let WeightSource { table, peers, .. } = self.source;
+        let gradient = |entry: usize| match std::mem::take(&mut self.lane_gradients[entry]) {
+            unset if unset.is_empty() => {
+                FlatBuffer::zeros(table.entries[entry].range.len(), &peers.device)
+            }
             gradient => gradient,
         };
-        Pieces::new(table.range_of(block).start, table.entries_of(block).map(gradient))
+        FlatSegments::new(table.block_range(block).start, table.block_entries(block).map(gradient))
     }
 }
 
-impl BlockHost for Host<'_> {
-    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, Abandoned> {
+impl BlockHost for StageHost<'_> {
+    fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, PassAbandoned> {
         self.check()?;
         let trained =
-            self.weights.block(block, &self.source).map_err(|error| self.abandon(error))?;
-        Ok(self.frozen.with(self.source.table, block, trained))
+            self.weights.block_tensors(block, &self.source).map_err(|error| self.abandon(error))?;
+        Ok(self.frozen.prepend_to(self.source.table, block, trained))
     }
 
-    fn add(&mut self, entry: usize, gradient: Flat) {
-        self.lane[entry].accumulate(gradient);
+    fn add_gradient(&mut self, entry: usize, gradient: FlatBuffer) {
+        self.lane_gradients[entry].accumulate(gradient);
     }
 
-    fn done(&mut self, block: usize) -> Result<(), Abandoned> {
-        // First, so that no other rank gets what was computed in a broken tensor group.
+    fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned> {
+        // Check first, so that values computed in a broken tensor group never reach other ranks.
         self.check()?;
-        let Some(turn) = self.turn else { return Ok(()) };
-        let gradient = self.take(block);
-        let pushed = self.gradients.push((block, gradient), turn, self.lanes, self.source.peers);
-        pushed.map_err(|error| self.abandon(error))
+        let Some(completed_lane) = self.completed_lane else { return Ok(()) };
+        let gradient = self.take_gradients(block);
+        let result =
+            self.gradients.push((block, gradient), completed_lane, self.lanes, self.source.peers);
+        result.map_err(|error| self.abandon(error))
     }
 }

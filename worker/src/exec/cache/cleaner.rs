@@ -13,15 +13,15 @@ use nix::unistd::{setfsgid, setfsuid};
 use tracing::warn;
 
 use super::HostCache;
-use super::room::{CacheRoot, DiskSpace, KINDS};
-use crate::paths::descriptor;
+use super::eviction::{CACHE_KINDS, CacheRoot, DiskSpace};
+use crate::paths::fd_path;
 
-const DISK_INTERVAL: Duration = Duration::from_secs(2);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The size limit is rechecked periodically, because entries that were in use may have kept the
 /// caches above it.
-const LIMIT_INTERVAL: Duration = Duration::from_secs(600);
+const LIMIT_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Slightly more than the worker's health check requires for its folder.
-const WORKER_FREE_BYTES_MIN: u64 = 80 << 20;
+const MIN_WORKER_FREE_BYTES: u64 = 80 << 20;
 
 /// The cleaner's thread ends when this is dropped.
 pub(crate) struct CacheCleaner {
@@ -36,45 +36,46 @@ impl CacheCleaner {
         worker_folder: &Path,
         limit: Option<ByteSize>,
     ) -> io::Result<Self> {
-        let host = CacheRoot(cache.0.with_file_name(""));
+        let cache_root = CacheRoot(cache.0.with_file_name(""));
         let worker_folder = worker_folder.to_owned();
-        let (stop, stopped) = mpsc::channel();
+        let (stop_tx, stop_rx) = mpsc::channel();
 
         thread::Builder::new().name("cache-cleaner".into()).spawn(move || {
             // Apply a configured limit immediately, in case it was lowered.
             let mut is_limit_due = limit.is_some();
-            let mut limited_at = Instant::now();
+            let mut last_enforced_at = Instant::now();
             loop {
-                relieve_full_disks(&host, &worker_folder);
+                evict_from_full_disks(&cache_root, &worker_folder);
                 if is_limit_due {
-                    host.enforce_limits(limit);
-                    limited_at = Instant::now();
+                    cache_root.enforce_limits(limit);
+                    last_enforced_at = Instant::now();
                 }
-                if stopped.recv_timeout(DISK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                if stop_rx.recv_timeout(DISK_CHECK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
-                is_limit_due = limited_at.elapsed() >= LIMIT_INTERVAL;
+                is_limit_due = last_enforced_at.elapsed() >= LIMIT_CHECK_INTERVAL;
             }
         })?;
-        Ok(Self { _stop: stop })
+        Ok(Self { _stop: stop_tx })
     }
 }
 
-fn relieve_full_disks(host: &CacheRoot, worker_folder: &Path) {
+fn evict_from_full_disks(cache_root: &CacheRoot, worker_folder: &Path) {
     let mut has_evicted = false;
-    for cache in KINDS.map(|kind| host.0.join(kind)) {
-        let space = DiskSpace::of(&cache);
-        has_evicted |= space.is_critical() && host.evict_until_free(&cache, space.reserve());
+    for cache in CACHE_KINDS.map(|kind| cache_root.0.join(kind)) {
+        let space = DiskSpace::measure(&cache);
+        has_evicted |= space.is_critical() && cache_root.evict_until_free(&cache, space.reserve());
     }
 
-    let space = DiskSpace::of(worker_folder);
-    if space.is_critical() || space.free < WORKER_FREE_BYTES_MIN {
-        let wanted = space.reserve().max(WORKER_FREE_BYTES_MIN);
-        has_evicted |= host.evict_until_free(worker_folder, wanted);
+    let space = DiskSpace::measure(worker_folder);
+    if space.is_critical() || space.free < MIN_WORKER_FREE_BYTES {
+        let target_free_bytes = space.reserve().max(MIN_WORKER_FREE_BYTES);
+        has_evicted |= cache_root.evict_until_free(worker_folder, target_free_bytes);
         for project in project_folders(worker_folder) {
-            has_evicted |= free_in_home(&project.join("home"), wanted).unwrap_or(false);
+            has_evicted |=
+                evict_from_home(&project.join("home"), target_free_bytes).unwrap_or(false);
             // The project's cached models are owned by the worker, so no user switch is needed.
-            has_evicted |= CacheRoot(project).evict_until_free(worker_folder, wanted);
+            has_evicted |= CacheRoot(project).evict_until_free(worker_folder, target_free_bytes);
         }
     }
 
@@ -90,19 +91,19 @@ fn project_folders(worker_folder: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Evicts from a project's home folder as the project's user, because that user can put symlinks
 /// anywhere in it.
-fn free_in_home(home: &Path, bytes: u64) -> io::Result<bool> {
+fn evict_from_home(home: &Path, bytes: u64) -> io::Result<bool> {
     // Open the folder first, because the user cannot enter its parents.
-    let opened = File::open(home)?;
-    let owner = opened.metadata()?;
+    let home_handle = File::open(home)?;
+    let owner = home_handle.metadata()?;
 
-    let evicting = thread::Builder::new().spawn(move || {
+    let eviction_thread = thread::Builder::new().spawn(move || {
         // These calls affect only this thread. They report no error, so a second one reads the result.
         setfsgid(owner.gid().into());
         setfsuid(owner.uid().into());
-        let is_user = setfsuid(owner.uid().into()).as_raw() == owner.uid();
+        let has_switched_user = setfsuid(owner.uid().into()).as_raw() == owner.uid();
 
-        let home = descriptor(&opened);
-        is_user && CacheRoot(home.join(".cache/cohort")).evict_until_free(&home, bytes)
+        let home = fd_path(&home_handle);
+        has_switched_user && CacheRoot(home.join(".cache/cohort")).evict_until_free(&home, bytes)
     })?;
-    Ok(evicting.join().unwrap_or(false))
+    Ok(eviction_thread.join().unwrap_or(false))
 }

@@ -13,15 +13,15 @@ use std::time::SystemTime;
 
 use nix::unistd::syncfs;
 
-use super::LOCK_INTERVAL;
+use super::LOCK_POLL_INTERVAL;
 use super::entry::{create_lock_file, lock_if_unused};
-use crate::exec::container::deletion::delete_changes;
+use crate::exec::container::deletion::force_remove_dir;
 
 /// The cache folders' names, inside the environments folder.
 pub(in crate::exec) const UV_DOWNLOADS: &str = "uv";
 pub(in crate::exec) const PIP_DOWNLOADS: &str = "pip";
 /// Shared by all installers. uv takes this lock itself, too.
-const LOCK: &str = ".lock";
+const LOCK_FILE: &str = ".lock";
 const MARKER_PREFIX: &str = ".unflushed-";
 
 /// The cache of one installer.
@@ -37,25 +37,25 @@ impl DownloadCache {
     /// Prepares the folder for an installer.
     pub(in crate::exec) fn lease(&self) -> io::Result<DownloadLease> {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let marker = self.marker(boot_id.trim());
+        let marker = self.marker_path(boot_id.trim());
         let lock = create_lock_file(&self.lock_path())?;
 
-        let announce = Once::new();
+        let wait_notice = Once::new();
         lock.lock_shared()?;
         while self.has_other_marker(&marker)? {
             lock.unlock()?;
             // With a shared home folder, the marker may belong to another host that is still
             // installing.
             if lock.try_lock().is_err() {
-                announce.call_once(|| {
+                wait_notice.call_once(|| {
                     eprintln!(
                         "cluster: waiting for another installation that uses `{}`",
                         self.0.display()
                     )
                 });
-                std::thread::sleep(LOCK_INTERVAL);
+                std::thread::sleep(LOCK_POLL_INTERVAL);
             } else if self.has_other_marker(&marker)? {
-                self.empty()?;
+                self.clear()?;
             }
             lock.unlock()?;
             lock.lock_shared()?;
@@ -68,11 +68,11 @@ impl DownloadCache {
 
     /// Makes the next lease begin with an empty folder.
     pub(in crate::exec) fn mark_damaged(&self) -> io::Result<()> {
-        self.write_marker(&self.marker("damaged"))
+        self.write_marker(&self.marker_path("damaged"))
     }
 
     pub(super) fn lock_path(&self) -> PathBuf {
-        self.0.join(LOCK)
+        self.0.join(LOCK_FILE)
     }
 
     /// Empties the folder unless it is in use. Returns whether anything was deleted.
@@ -80,17 +80,17 @@ impl DownloadCache {
         // Earlier releases had no lock in pip's folder.
         let _ = create_lock_file(&self.lock_path());
         let Some(_lock) = lock_if_unused(&self.lock_path()) else { return false };
-        self.contents().is_ok_and(|paths| !paths.is_empty()) && self.empty().is_ok()
+        self.contents().is_ok_and(|paths| !paths.is_empty()) && self.clear().is_ok()
     }
 
     /// Deletes the contents but keeps the folder, which containers have mounted. The caller must
     /// hold the exclusive lock.
-    fn empty(&self) -> io::Result<()> {
+    fn clear(&self) -> io::Result<()> {
         // Mark the cache first, since a half-deleted package would look complete. If the disk is
         // too full for the marker, delete anyway.
         let _ = self.mark_damaged();
         for path in self.contents()?.iter().filter(|path| !is_marker(path)) {
-            fs::remove_file(path).or_else(|_| delete_changes(path))?;
+            fs::remove_file(path).or_else(|_| force_remove_dir(path))?;
         }
 
         syncfs(File::open(&self.0)?)?;
@@ -100,10 +100,12 @@ impl DownloadCache {
     /// Lists everything except the lock file and the tag by which uv recognises its cache.
     fn contents(&self) -> io::Result<Vec<PathBuf>> {
         let paths = fs::read_dir(&self.0)?.flatten().map(|child| child.path());
-        Ok(paths.filter(|path| !path.ends_with(LOCK) && !path.ends_with("CACHEDIR.TAG")).collect())
+        Ok(paths
+            .filter(|path| !path.ends_with(LOCK_FILE) && !path.ends_with("CACHEDIR.TAG"))
+            .collect())
     }
 
-    fn marker(&self, suffix: &str) -> PathBuf {
+    fn marker_path(&self, suffix: &str) -> PathBuf {
         self.0.join(format!("{MARKER_PREFIX}{suffix}"))
     }
 
@@ -112,8 +114,8 @@ impl DownloadCache {
         File::open(&self.0)?.sync_all()
     }
 
-    fn has_other_marker(&self, own: &Path) -> io::Result<bool> {
-        Ok(self.contents()?.iter().any(|path| is_marker(path) && path != own))
+    fn has_other_marker(&self, current_marker: &Path) -> io::Result<bool> {
+        Ok(self.contents()?.iter().any(|path| is_marker(path) && path != current_marker))
     }
 }
 

@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 
-use super::Recipe;
-use crate::exec::container::deletion::delete_changes;
+use super::EntryRecipe;
+use crate::exec::container::deletion::force_remove_dir;
 use crate::host::folder::write_durably;
 
-const SEAL: &str = "complete";
+const SEAL_FILE: &str = "complete";
 
-pub(super) struct Entry {
+pub(super) struct CacheEntry {
     pub(super) folder: PathBuf,
     pub(super) lock_path: PathBuf,
 }
@@ -47,26 +47,29 @@ pub(super) struct FolderSize {
 }
 
 impl FolderSize {
-    pub(super) fn of(folder: &Path) -> Self {
-        Self::without(folder, &mut HashSet::new())
+    pub(super) fn measure(folder: &Path) -> Self {
+        Self::measure_deduplicated(folder, &mut HashSet::new())
     }
 
-    /// Measures a folder, skipping the blocks of hard-linked files already in `counted`. Adds this
-    /// folder's hard-linked files to `counted`.
-    pub(super) fn without(folder: &Path, counted: &mut HashSet<(u64, u64)>) -> Self {
+    /// Measures a folder, skipping the blocks of hard-linked files already in `counted_inodes`.
+    /// Adds this folder's hard-linked files to that set.
+    pub(super) fn measure_deduplicated(
+        folder: &Path,
+        counted_inodes: &mut HashSet<(u64, u64)>,
+    ) -> Self {
         let mut size = Self::default();
-        let seal = folder.join(SEAL);
-        let mut pending = vec![folder.to_owned()];
+        let seal = folder.join(SEAL_FILE);
+        let mut pending_folders = vec![folder.to_owned()];
 
-        while let Some(folder) = pending.pop() {
+        while let Some(folder) = pending_folders.pop() {
             for child in fs::read_dir(folder).into_iter().flatten().flatten() {
                 let Ok(metadata) = child.metadata() else { continue };
                 if metadata.is_dir() {
-                    pending.push(child.path());
+                    pending_folders.push(child.path());
                 } else if child.path() != seal {
                     size.content_bytes = size.content_bytes.saturating_add(metadata.len());
                 }
-                if metadata.nlink() == 1 || counted.insert(file_id(&metadata)) {
+                if metadata.nlink() == 1 || counted_inodes.insert(file_id(&metadata)) {
                     size.disk_bytes += metadata.blocks() * 512;
                 }
             }
@@ -75,22 +78,22 @@ impl FolderSize {
     }
 }
 
-impl Entry {
+impl CacheEntry {
     pub(super) fn new(cache: &Path, name: &str) -> Self {
         Self { folder: cache.join(name), lock_path: cache.join(format!("{name}.lock")) }
     }
 
-    pub(super) fn backup(&self) -> PathBuf {
+    pub(super) fn backup_path(&self) -> PathBuf {
         self.lock_path.with_extension("old")
     }
 
     /// Restores the old copy if a process was killed while replacing it.
     pub(super) fn restore_backup(&self) -> io::Result<()> {
-        if self.folder.join(SEAL).exists() || !self.backup().join(SEAL).exists() {
+        if self.folder.join(SEAL_FILE).exists() || !self.backup_path().join(SEAL_FILE).exists() {
             return Ok(());
         }
         self.delete_files()?;
-        fs::rename(self.backup(), &self.folder)
+        fs::rename(self.backup_path(), &self.folder)
     }
 
     pub(super) fn open_lock(&self) -> io::Result<File> {
@@ -99,20 +102,23 @@ impl Entry {
 
     /// Returns whether `lock` is still the file at the lock path. After an eviction, other
     /// processes lock a new file.
-    pub(super) fn has_lock_file(&self, lock: &File) -> bool {
+    pub(super) fn is_current_lock(&self, lock: &File) -> bool {
         match (lock.metadata(), self.lock_path.metadata()) {
-            (Ok(opened), Ok(named)) => file_id(&opened) == file_id(&named),
+            (Ok(open_metadata), Ok(path_metadata)) => {
+                file_id(&open_metadata) == file_id(&path_metadata)
+            }
             _ => false,
         }
     }
 
-    pub(super) fn state(&self, recipe: &Recipe) -> EntryState {
-        if !self.folder.join(SEAL).exists() || !(recipe.is_usable)(&self.folder) {
+    pub(super) fn state(&self, recipe: &EntryRecipe) -> EntryState {
+        if !self.folder.join(SEAL_FILE).exists() || !(recipe.is_usable)(&self.folder) {
             return EntryState::Missing;
         }
 
-        let Some(sealed) = self.sealed_size() else { return EntryState::Unflushed };
-        if recipe.verifies_size && FolderSize::of(&self.folder).content_bytes < sealed.content_bytes
+        let Some(sealed_size) = self.sealed_size() else { return EntryState::Unflushed };
+        if recipe.verifies_size
+            && FolderSize::measure(&self.folder).content_bytes < sealed_size.content_bytes
         {
             return EntryState::Shrunk;
         }
@@ -120,31 +126,31 @@ impl Entry {
     }
 
     pub(super) fn sealed_size(&self) -> Option<FolderSize> {
-        serde_json::from_slice(&fs::read(self.folder.join(SEAL)).ok()?).ok()
+        serde_json::from_slice(&fs::read(self.folder.join(SEAL_FILE)).ok()?).ok()
     }
 
     /// Flushes the files to the disk, and only then marks the entry as complete.
     pub(super) fn seal(&self) -> io::Result<()> {
         // One call is much quicker than an fsync for each of some 10,000 files.
         syncfs(File::open(&self.folder)?)?;
-        let size = FolderSize::of(&self.folder);
-        write_durably(&self.folder.join(SEAL), &serde_json::to_vec(&size)?)
+        let size = FolderSize::measure(&self.folder);
+        write_durably(&self.folder.join(SEAL_FILE), &serde_json::to_vec(&size)?)
     }
 
     /// Deletes the seal first, so that an interrupted deletion leaves nothing that looks complete.
     pub(super) fn delete_files(&self) -> io::Result<()> {
-        if !self.folder.is_symlink() && fs::remove_file(self.folder.join(SEAL)).is_ok() {
+        if !self.folder.is_symlink() && fs::remove_file(self.folder.join(SEAL_FILE)).is_ok() {
             File::open(&self.folder)?.sync_all()?;
         }
-        delete_changes(&self.folder)
+        force_remove_dir(&self.folder)
     }
 
     /// Deletes the entry unless it is in use. Returns whether it was deleted.
     pub(super) fn evict(&self) -> bool {
         let Some(lock) = lock_if_unused(&self.lock_path) else { return false };
-        self.has_lock_file(&lock)
+        self.is_current_lock(&lock)
             && self.delete_files().is_ok()
-            && delete_changes(&self.backup()).is_ok()
+            && force_remove_dir(&self.backup_path()).is_ok()
             && fs::remove_file(&self.lock_path).is_ok()
     }
 }

@@ -5,41 +5,42 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-fn write(folder: &Path, content: &[u8]) -> Result<(), ExecError> {
+fn write_entry(folder: &Path, content: &[u8]) -> Result<(), ExecError> {
     fs::create_dir_all(folder).map_err(file_error(folder))?;
     fs::write(folder.join("file"), content).map_err(file_error(folder))
 }
 
 /// Adds a 1 MiB entry and returns its lock.
-fn add(root: &Path, kind: &str, name: &str, second: u64) -> File {
+fn add_entry(root: &Path, kind: &str, name: &str, last_use_secs: u64) -> File {
     let content = Vec::from_iter((0..MIB).map(|at| (at * at % 65_521) as u8));
-    let make = |folder: &Path| write(folder, &content);
-    let (_, lock) = HostCache(root.join(kind)).ensure(name, &Recipe::new(&make)).expect("made");
-    lock.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).expect("set");
+    let build = |folder: &Path| write_entry(folder, &content);
+    let (_, lock) =
+        HostCache(root.join(kind)).ensure(name, &EntryRecipe::new(&build)).expect("made");
+    lock.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(last_use_secs)).expect("set");
     lock
 }
 
 #[test]
-fn the_oldest_unused_entry_of_any_kind_goes_first() {
+fn evicts_the_oldest_unused_entry_of_any_kind_first() {
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path();
-    let _running = add(root, "images", "running", 1);
-    add(root, "models", "old", 2).unlock().expect("unlocked");
-    add(root, "environments", "new", 3).unlock().expect("unlocked");
-    write(&root.join("images/foreign"), b"not an entry").expect("written");
+    let _running = add_entry(root, "images", "running", 1);
+    add_entry(root, "models", "old", 2).unlock().expect("unlocked");
+    add_entry(root, "environments", "new", 3).unlock().expect("unlocked");
+    write_entry(&root.join("images/foreign"), b"not an entry").expect("written");
     // A file shared with uv's cache counts only once.
     fs::create_dir(root.join("environments/uv")).expect("created");
     fs::hard_link(root.join("environments/new/file"), root.join("environments/uv/file"))
         .expect("linked");
 
-    let kept_with = |limit: usize| {
+    let survivors_at_limit = |limit: usize| {
         CacheRoot(root.to_owned()).enforce_limits(Some(ByteSize(limit as u64)));
         ["images/running", "images/foreign", "environments/new", "models/old", "environments/uv"]
             .map(|entry| root.join(entry).join("file").exists())
     };
-    assert_eq!(kept_with(3 * MIB + MIB / 2), [true; 5]);
-    assert_eq!(kept_with(2 * MIB + MIB / 2), [true, true, true, false, false]);
-    assert_eq!(kept_with(0), [true, true, false, false, false]);
+    assert_eq!(survivors_at_limit(3 * MIB + MIB / 2), [true; 5]);
+    assert_eq!(survivors_at_limit(2 * MIB + MIB / 2), [true, true, true, false, false]);
+    assert_eq!(survivors_at_limit(0), [true, true, false, false, false]);
 }
 
 #[test]
@@ -53,16 +54,17 @@ fn an_entry_of_an_earlier_release_is_verified_or_replaced() {
     ] {
         let root = tempfile::tempdir().expect("a folder");
         let cache = HostCache(root.path().join("images"));
-        write(&cache.0.join("a"), b"old").expect("written");
+        write_entry(&cache.0.join("a"), b"old").expect("written");
         fs::write(cache.0.join("a/complete"), "").expect("written");
 
-        let make = |folder: &Path| match has_source {
-            true => write(folder, b"new"),
+        let build = |folder: &Path| match has_source {
+            true => write_entry(folder, b"new"),
             false => Err(ExecError::NoUv("offline".into())),
         };
-        let ensured = cache.ensure("a", &Recipe { inspect: &|_| integrity, ..Recipe::new(&make) });
+        let result =
+            cache.ensure("a", &EntryRecipe { inspect: &|_| integrity, ..EntryRecipe::new(&build) });
         let content =
-            ensured.map(|(folder, _)| fs::read_to_string(folder.join("file")).expect("read"));
+            result.map(|(folder, _)| fs::read_to_string(folder.join("file")).expect("read"));
         assert_eq!(content.ok().as_deref(), expected, "{integrity:?}, {has_source}");
         assert!(!cache.0.join("a.old").exists());
     }
@@ -75,7 +77,7 @@ fn downloads_survive_unless_another_boot_left_them_unflushed() {
     let package = folder.path().join("package");
 
     let lease = downloads.lease().expect("leased");
-    write(&package, b"x").expect("written");
+    write_entry(&package, b"x").expect("written");
     drop(downloads.lease().expect("leased twice"));
     assert!(!downloads.evict() && package.exists());
     drop(lease);

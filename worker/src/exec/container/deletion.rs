@@ -6,11 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Deletes a folder tree, fixing permissions if necessary. A missing folder is not an error.
-pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(changes) {
+pub(crate) fn force_remove_dir(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            allow(changes);
-            fs::remove_dir_all(changes)
+            grant_owner_access(folder);
+            fs::remove_dir_all(folder)
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -19,11 +19,11 @@ pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
 
 /// Gives the owner full access to every folder in a tree. Programs create read-only folders, and
 /// the kernel leaves one behind that even its owner cannot read.
-fn allow(folder: &Path) {
+fn grant_owner_access(folder: &Path) {
     let _ = fs::set_permissions(folder, Permissions::from_mode(0o700));
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            allow(&entry.path());
+            grant_owner_access(&entry.path());
         }
     }
 }

@@ -1,18 +1,18 @@
-//! The JSON files in `/opt/ml`.
+//! Builds the JSON config files in `/opt/ml`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
-use super::OptMl;
+use super::OptMlSpec;
 use crate::host::network::interface_of;
 
-/// SageMaker's name for the instances of a job that has only one kind.
-const GROUP: &str = "homogeneousCluster";
+/// SageMaker's instance group name for a job with a single instance type.
+const INSTANCE_GROUP: &str = "homogeneousCluster";
 
-impl OptMl {
-    /// The paths of the files below `/opt/ml`, and their content.
+impl OptMlSpec {
+    /// Returns each file's path relative to `/opt/ml`, with its contents.
     pub(super) fn config_files(
         &self,
         hyperparameters: &BTreeMap<String, String>,
@@ -20,60 +20,69 @@ impl OptMl {
     ) -> Vec<(&'static str, Value)> {
         let mut files = vec![
             ("input/config/hyperparameters.json", json!(hyperparameters)),
-            ("input/config/inputdataconfig.json", self.input_data(channels)),
-            ("input/config/resourceconfig.json", self.resources()),
+            ("input/config/inputdataconfig.json", self.input_data_config(channels)),
+            ("input/config/resourceconfig.json", self.resource_config()),
         ];
+
         if let Some(uri) = self.request["CheckpointConfig"]["S3Uri"].as_str() {
             let config = json!({ "LocalPath": "/opt/ml/checkpoints", "S3Uri": uri });
             files.push(("input/config/checkpointconfig.json", config));
         }
         if self.processing.is_some() {
             files.push(("config/processingjobconfig.json", self.request.clone()));
-            files.push(("config/resourceconfig.json", self.resources()));
+            files.push(("config/resourceconfig.json", self.resource_config()));
         }
         files
     }
 
-    /// What `resourceconfig.json` contains.
-    pub(super) fn resources(&self) -> Value {
-        // SageMaker sorts them as texts.
+    /// Returns the contents of `resourceconfig.json`.
+    pub(super) fn resource_config(&self) -> Value {
+        // SageMaker sorts host names as strings, not by number.
         let hosts: BTreeSet<_> =
-            (1..=self.addresses.len()).map(|at| format!("algo-{at}")).collect();
-        let kind = &self.instance_type;
+            (1..=self.addresses.len()).map(|host_number| format!("algo-{host_number}")).collect();
+        let instance_type = &self.instance_type;
+
         json!({
             "current_host": format!("algo-{}", self.rank + 1),
-            "current_instance_type": kind,
-            "current_group_name": GROUP,
+            "current_instance_type": instance_type,
+            "current_group_name": INSTANCE_GROUP,
             "hosts": hosts,
-            "instance_groups": [{ "instance_group_name": GROUP, "instance_type": kind, "hosts": hosts }],
-            "network_interface_name": self.interface(),
+            "instance_groups": [{ "instance_group_name": INSTANCE_GROUP, "instance_type": instance_type, "hosts": hosts }],
+            "network_interface_name": self.interface_name(),
         })
     }
 
-    /// The network interface with the address of this process.
-    fn interface(&self) -> String {
-        let own = self.addresses.get(self.rank as usize);
-        let found = self.interface.clone().or_else(|| interface_of(*own?));
-        found.unwrap_or_else(|| "lo".to_owned())
+    /// Returns the name of the network interface that has this process's address.
+    fn interface_name(&self) -> String {
+        let address = self.addresses.get(self.rank as usize);
+        let name = self.interface.clone().or_else(|| interface_of(*address?));
+        name.unwrap_or_else(|| "lo".to_owned())
     }
 
-    /// What `inputdataconfig.json` contains.
-    pub(super) fn input_data(&self, channels: &BTreeMap<String, PathBuf>) -> Value {
-        let config = |name: &String| {
-            let choose =
-                |set: &BTreeSet<String>, yes, no| if set.contains(name) { yes } else { no };
+    /// Returns the contents of `inputdataconfig.json`.
+    pub(super) fn input_data_config(&self, channels: &BTreeMap<String, PathBuf>) -> Value {
+        let channel_config = |name: &String| {
+            let choose = |set: &BTreeSet<String>, if_present, if_absent| {
+                if set.contains(name) { if_present } else { if_absent }
+            };
             let mut config = json!({
-                "TrainingInputMode": choose(&self.pipes, "Pipe", "File"),
-                "S3DistributionType": choose(&self.sharded, "ShardedByS3Key", "FullyReplicated"),
+                "TrainingInputMode": choose(&self.pipe_channels, "Pipe", "File"),
+                "S3DistributionType": choose(&self.sharded_channels, "ShardedByS3Key", "FullyReplicated"),
                 "RecordWrapperType": "None",
             });
-            let mut asked = self.request["InputDataConfig"].as_array().into_iter().flatten();
-            let asked = asked.find(|channel| channel["ChannelName"] == **name);
-            if let Some(kind) = asked.and_then(|channel| channel["ContentType"].as_str()) {
-                config["ContentType"] = kind.into();
+
+            let mut requested_channels =
+                self.request["InputDataConfig"].as_array().into_iter().flatten();
+            let requested_channel =
+                requested_channels.find(|channel| channel["ChannelName"] == **name);
+            if let Some(content_type) =
+                requested_channel.and_then(|channel| channel["ContentType"].as_str())
+            {
+                config["ContentType"] = content_type.into();
             }
             (name.clone(), config)
         };
-        channels.keys().map(config).collect::<Map<String, Value>>().into()
+
+        channels.keys().map(channel_config).collect::<Map<String, Value>>().into()
     }
 }

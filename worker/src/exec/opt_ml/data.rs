@@ -1,5 +1,6 @@
-//! The data channels in `/opt/ml`. On SageMaker, each instance has a copy. Here, small data are copied, too, and large data
-//! are mounted, so that a job starts at once and needs no room for them.
+//! Provides the data channels in `/opt/ml`. SageMaker copies them to each instance. Cohort copies
+//! small channels and mounts large ones, so that a job starts immediately and needs no extra disk
+//! space.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
@@ -11,18 +12,22 @@ use std::process::{Command, Stdio};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use super::mounts::Layer;
+use super::mounts::OverlayMount;
 
-/// Data up to both limits are copied, which takes a fraction of a second.
-const COPIED_BYTES_MAX: u64 = 64 << 20;
-const COPIED_FILES_MAX: usize = 2_000;
-/// Data that consist of links, as those of git-annex or Hugging Face's cache do, have one among so many files.
-const FILES_BEFORE_LINK_MAX: usize = 10_000;
+/// A channel within both limits is copied, which takes a fraction of a second.
+const MAX_COPIED_BYTES: u64 = 64 << 20;
+const MAX_COPIED_FILES: usize = 2_000;
+/// The search for symlinks gives up after this many files without one. Datasets made of symlinks
+/// (git-annex, the Hugging Face cache) have one sooner.
+const MAX_FILES_BEFORE_SYMLINK: usize = 10_000;
 
-/// Writes all files that $0 lists to the pipe $1_0, then to $1_1 and so on. $1_0 is there already, and a pipe ends only when
-/// the next one is there. If a file cannot be read, the program ($PPID) is ended, because it would take the rest for
-/// everything; $2 says why. Stopping the program does not end this, because the program may still read then.
-const FEED: &str = r#"
+/// Writes all files listed in $0 to the pipe $1_0, then to $1_1 and so on. $1_0 already exists, and
+/// each pipe is closed only after the next has been created.
+///
+/// If a file is unreadable, the script writes the reason to $2 and aborts the job ($PPID), which
+/// would otherwise treat partial data as complete. Stop signals are ignored because the job may
+/// still read while it shuts down.
+const PIPE_WRITER_SCRIPT: &str = r#"
 trap "" TERM INT
 n=0
 while mkfifo "$1_$((n + 1))"; do
@@ -38,162 +43,206 @@ while mkfifo "$1_$((n + 1))"; do
     n=$((n + 1))
 done"#;
 
-/// A channel of one process.
-pub(super) struct Channel<'a> {
+/// An input channel as provided to one process.
+pub(super) struct DataChannel<'a> {
     /// A file or a folder.
-    pub(super) from: &'a Path,
-    /// The folder in which the process finds it.
-    pub(super) to: PathBuf,
-    /// For what only this process needs of it.
-    pub(super) changes: PathBuf,
-    /// Absent: it gets all files.
-    pub(super) share: Option<Share>,
+    pub(super) source: &'a Path,
+    /// The folder where the process sees the data.
+    pub(super) destination: PathBuf,
+    /// Holds this process's private files for the channel.
+    pub(super) changes_dir: PathBuf,
+    /// If `None`, the process gets all files.
+    pub(super) shard: Option<FileShard>,
 }
 
-/// A process gets file number `own`, and from there one of every `all`.
+/// Selects every `count`-th file, starting at `index`.
 #[derive(Clone, Copy)]
-pub(super) struct Share {
-    pub(super) own: usize,
-    pub(super) all: usize,
+pub(super) struct FileShard {
+    pub(super) index: usize,
+    pub(super) count: usize,
 }
 
 /// Files and folders, by their relative paths. Links are followed.
 type Entries = Vec<(PathBuf, Metadata)>;
 
-impl Channel<'_> {
-    /// The folder that contains the data.
+impl DataChannel<'_> {
+    /// Returns the folder that contains the data.
     fn root(&self) -> &Path {
-        self.from.parent().filter(|_| !self.from.is_dir()).unwrap_or(self.from)
+        self.source.parent().filter(|_| !self.source.is_dir()).unwrap_or(self.source)
     }
 
-    /// Everything in the channel, in order. Fails if there is more than `limit`.
-    fn entries(&self, limit: usize) -> io::Result<Entries> {
-        let (root, mut entries) = (self.root(), Entries::new());
-        let mut todo = vec![self.from.to_owned()];
-        while let Some(path) = todo.pop() {
-            let named = |error: io::Error| {
+    /// Lists the channel recursively in sorted order. Fails if it has more than `limit` entries.
+    fn list_entries(&self, limit: usize) -> io::Result<Entries> {
+        let root = self.root();
+        let mut entries = Entries::new();
+        let mut pending = vec![self.source.to_owned()];
+        while let Some(path) = pending.pop() {
+            let add_path_to_error = |error: io::Error| {
                 io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
             };
-            let found = fs::metadata(&path).map_err(named)?;
-            if found.is_dir() {
-                let inside = fs::read_dir(&path).map_err(named)?.take(limit);
-                let inside = inside.map(|entry| entry.map(|entry| entry.path()));
-                todo.extend(inside.collect::<io::Result<BTreeSet<_>>>()?.into_iter().rev());
+            let metadata = fs::metadata(&path).map_err(add_path_to_error)?;
+            if metadata.is_dir() {
+                let children = fs::read_dir(&path).map_err(add_path_to_error)?.take(limit);
+                let children = children.map(|entry| entry.map(|entry| entry.path()));
+                pending.extend(children.collect::<io::Result<BTreeSet<_>>>()?.into_iter().rev());
             }
-            entries.push((path.strip_prefix(root).unwrap_or(&path).to_owned(), found));
-            if entries.len() + todo.len() > limit {
+
+            entries.push((path.strip_prefix(root).unwrap_or(&path).to_owned(), metadata));
+            if entries.len() + pending.len() > limit {
                 return Err(io::Error::other("too many files"));
             }
         }
         Ok(entries)
     }
 
-    /// What this process gets, and the files of the others.
-    fn divide(&self, mut entries: Entries) -> (Entries, Entries) {
-        let Some(Share { own, all }) = self.share else { return (entries, Entries::new()) };
-        entries.retain(|(_, found)| !found.is_dir());
-        let mut numbers = 0..;
-        entries.into_iter().partition(|_| numbers.next().is_some_and(|at| at % all == own))
+    /// Splits entries into this process's shard and the rest.
+    fn split_by_shard(&self, mut entries: Entries) -> (Entries, Entries) {
+        let Some(FileShard { index, count }) = self.shard else { return (entries, Entries::new()) };
+        entries.retain(|(_, metadata)| !metadata.is_dir());
+        let mut positions = 0..;
+        entries
+            .into_iter()
+            .partition(|_| positions.next().is_some_and(|position| position % count == index))
     }
 
-    /// Begins to write the data to named pipes. `failure`: the file that says why this has failed.
-    pub(super) fn feed(&self, failure: &Path) -> io::Result<()> {
-        let (root, (own, _)) = (self.root(), self.divide(self.entries(usize::MAX)?));
-        let files = own.iter().filter(|(_, found)| !found.is_dir());
+    /// Starts streaming the data to named pipes. A read failure is reported in `failure_file`.
+    pub(super) fn start_pipe_writer(&self, failure_file: &Path) -> io::Result<()> {
+        let root = self.root();
+        let (shard_entries, _) = self.split_by_shard(self.list_entries(usize::MAX)?);
+        let files = shard_entries.iter().filter(|(_, metadata)| !metadata.is_dir());
         let files: Vec<_> =
             files.map(|(path, _)| root.join(path).into_os_string().into_vec()).collect();
-        let list = self.changes.join("list");
-        fs::create_dir_all(&self.changes)?;
-        fs::write(&list, files.join(&0))?;
-        let mut first = self.to.clone().into_os_string();
-        first.push("_0");
-        mkfifo(first.as_os_str(), Mode::S_IRUSR | Mode::S_IWUSR)?;
-        let mut feed = Command::new("sh");
-        feed.args(["-c", FEED]).arg(list).arg(&self.to).arg(failure);
-        feed.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
+
+        let list_file = self.changes_dir.join("list");
+        fs::create_dir_all(&self.changes_dir)?;
+        fs::write(&list_file, files.join(&0))?;
+
+        let mut first_pipe = self.destination.clone().into_os_string();
+        first_pipe.push("_0");
+        mkfifo(first_pipe.as_os_str(), Mode::S_IRUSR | Mode::S_IWUSR)?;
+
+        let mut writer = Command::new("sh");
+        writer
+            .args(["-c", PIPE_WRITER_SCRIPT])
+            .arg(list_file)
+            .arg(&self.destination)
+            .arg(failure_file);
+        writer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
     }
 
-    /// Copies the data, or returns what must be mounted.
-    pub(super) fn provide(self, must_copy: bool) -> io::Result<Option<Layer>> {
-        fs::create_dir_all(&self.to)?;
-        let (root, is_folder) = (self.root(), self.from.is_dir());
-        let layer = |from: &Path| Layer::new(from, self.to.clone(), self.changes.clone());
-        let whole = || Ok(Some(Layer { links: outer_links(root), ..layer(root) }));
-        let is_whole = is_folder && self.share.is_none() && !must_copy;
-        let (own, others) = match self.entries(if is_whole { COPIED_FILES_MAX } else { usize::MAX })
-        {
-            // The program may not need what cannot be read.
-            Err(_) if is_whole => return whole(),
-            entries => self.divide(entries?),
+    /// Copies the data, or returns the overlay to mount instead.
+    pub(super) fn copy_or_plan_mount(self, must_copy: bool) -> io::Result<Option<OverlayMount>> {
+        fs::create_dir_all(&self.destination)?;
+        let root = self.root();
+        let is_folder = self.source.is_dir();
+        let layer = |source: &Path| {
+            OverlayMount::new(source, self.destination.clone(), self.changes_dir.clone())
         };
-        let bytes = own.iter().filter(|(_, found)| found.is_file()).map(|(_, found)| found.len());
-        let is_small = own.len() <= COPIED_FILES_MAX && bytes.sum::<u64>() <= COPIED_BYTES_MAX;
-        let is_plain = own.iter().all(|(_, found)| found.is_file() || found.is_dir());
-        let is_readable = || own.iter().all(|(path, _)| File::open(root.join(path)).is_ok());
-        let paths = |all: &Entries| all.iter().map(|(path, _)| path.clone()).collect::<Vec<_>>();
-        let files = paths(&own);
-        if must_copy || is_small && is_plain && is_readable() {
-            return copy(root, &files, &self.to).map(|()| None);
+        let whole_folder_layer = || {
+            Ok(Some(OverlayMount { retargeted_links: find_escaping_links(root), ..layer(root) }))
+        };
+
+        let can_mount_whole = is_folder && self.shard.is_none() && !must_copy;
+        let (shard_entries, other_entries) =
+            match self.list_entries(if can_mount_whole { MAX_COPIED_FILES } else { usize::MAX }) {
+                // Unreadable files are not fatal, since the job may not need them.
+                Err(_) if can_mount_whole => return whole_folder_layer(),
+                entries => self.split_by_shard(entries?),
+            };
+
+        let file_sizes = shard_entries
+            .iter()
+            .filter(|(_, metadata)| metadata.is_file())
+            .map(|(_, metadata)| metadata.len());
+        let is_small =
+            shard_entries.len() <= MAX_COPIED_FILES && file_sizes.sum::<u64>() <= MAX_COPIED_BYTES;
+        let has_no_special_files =
+            shard_entries.iter().all(|(_, metadata)| metadata.is_file() || metadata.is_dir());
+        let is_readable =
+            || shard_entries.iter().all(|(path, _)| File::open(root.join(path)).is_ok());
+        let to_paths = |entry_list: &Entries| {
+            entry_list.iter().map(|(path, _)| path.clone()).collect::<Vec<_>>()
+        };
+        let files = to_paths(&shard_entries);
+
+        if must_copy || is_small && has_no_special_files && is_readable() {
+            return copy_entries(root, &files, &self.destination).map(|()| None);
         }
-        if is_whole {
-            return whole();
+        if can_mount_whole {
+            return whole_folder_layer();
         }
         if is_folder {
-            let hidden = hidden(&files, &paths(&others));
-            return Ok(Some(Layer { hidden, files: Some(files), ..layer(root) }));
+            let hidden_paths = paths_to_hide(&files, &to_paths(&other_entries));
+            return Ok(Some(OverlayMount {
+                hidden_paths,
+                visible_files: Some(files),
+                ..layer(root)
+            }));
         }
+
         // A mount needs a folder with only this file.
-        let folder = self.changes.join("lower");
+        let folder = self.changes_dir.join("lower");
         fs::create_dir_all(&folder)?;
-        let name = self.from.file_name().unwrap_or_default();
-        match fs::hard_link(self.from.canonicalize()?, folder.join(name)) {
+        let name = self.source.file_name().unwrap_or_default();
+        match fs::hard_link(self.source.canonicalize()?, folder.join(name)) {
             Ok(()) => Ok(Some(layer(&folder))),
-            Err(_) => copy(root, &files, &self.to).map(|()| None),
+            Err(_) => copy_entries(root, &files, &self.destination).map(|()| None),
         }
     }
 }
 
-/// Copies some files and folders of `root`.
-pub(super) fn copy(root: &Path, paths: &[PathBuf], to: &Path) -> io::Result<()> {
+/// Copies `paths`, which are relative to `root`, into `destination`.
+pub(super) fn copy_entries(root: &Path, paths: &[PathBuf], destination: &Path) -> io::Result<()> {
     for path in paths {
-        let (from, to) = (root.join(path), to.join(path));
-        let found = fs::metadata(&from)?;
-        if found.is_dir() {
-            fs::create_dir_all(to)?;
+        let source = root.join(path);
+        let destination = destination.join(path);
+        let metadata = fs::metadata(&source)?;
+        if metadata.is_dir() {
+            fs::create_dir_all(destination)?;
             continue;
         }
-        fs::create_dir_all(to.parent().unwrap_or(&to))?;
-        // It may be there if the folder is an output, too.
-        let _ = fs::remove_file(&to);
-        fs::copy(from, &to)?;
-        // Caches of data sets depend on the time.
-        let _ = File::open(to).and_then(|file| file.set_modified(found.modified()?));
+
+        fs::create_dir_all(destination.parent().unwrap_or(&destination))?;
+        // The file may already exist if the folder is also an output.
+        let _ = fs::remove_file(&destination);
+        fs::copy(source, &destination)?;
+        // Dataset caches depend on the modification time.
+        let _ = File::open(destination).and_then(|file| file.set_modified(metadata.modified()?));
     }
     Ok(())
 }
 
-/// The files of others, or the folders that contain nothing else.
-fn hidden(own: &[PathBuf], others: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let needed: BTreeSet<&Path> = own.iter().flat_map(|path| path.ancestors()).collect();
-    let top = |path: &PathBuf| {
-        path.ancestors().take_while(|above| !needed.contains(above)).last().map(Path::to_owned)
+/// Returns the files of other shards. A folder that holds only such files is returned instead of
+/// its contents.
+fn paths_to_hide(shard_files: &[PathBuf], other_files: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let needed_paths: BTreeSet<&Path> =
+        shard_files.iter().flat_map(|path| path.ancestors()).collect();
+    let topmost_unneeded = |path: &PathBuf| {
+        path.ancestors()
+            .take_while(|ancestor| !needed_paths.contains(ancestor))
+            .last()
+            .map(Path::to_owned)
     };
-    others.iter().filter_map(top).collect()
+    other_files.iter().filter_map(topmost_unneeded).collect()
 }
 
-/// The links that lead out of a folder by `..`, with absolute targets. They would not find them from another place.
-fn outer_links(root: &Path) -> Vec<(PathBuf, PathBuf)> {
+/// Returns the symlinks that leave `root` through `..`, with their absolute targets. Such links
+/// would break when the folder is mounted elsewhere.
+fn find_escaping_links(root: &Path) -> Vec<(PathBuf, PathBuf)> {
     let Ok(root) = root.canonicalize() else { return Vec::new() };
-    let (mut links, mut todo, mut left) = (Vec::new(), vec![root.clone()], FILES_BEFORE_LINK_MAX);
-    while let Some(folder) = todo.pop() {
+
+    let mut links = Vec::new();
+    let mut pending = vec![root.clone()];
+    let mut remaining_files = MAX_FILES_BEFORE_SYMLINK;
+    while let Some(folder) = pending.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-            let (path, Ok(kind)) = (entry.path(), entry.file_type()) else { continue };
-            left = if kind.is_symlink() { usize::MAX } else { left - 1 };
-            if left == 0 {
+            let (path, Ok(file_type)) = (entry.path(), entry.file_type()) else { continue };
+            remaining_files = if file_type.is_symlink() { usize::MAX } else { remaining_files - 1 };
+            if remaining_files == 0 {
                 return links;
-            } else if kind.is_dir() {
-                todo.push(path);
-            } else if kind.is_symlink()
+            } else if file_type.is_dir() {
+                pending.push(path);
+            } else if file_type.is_symlink()
                 && fs::read_link(&path).is_ok_and(|target| target.starts_with(".."))
                 && let Ok(target) = path.canonicalize()
                 && !target.starts_with(&root)
@@ -211,9 +260,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_has_no_folders_of_others() {
+    fn shard_hides_files_and_folders_of_other_shards() {
         let paths = |text: &str| text.split(' ').map(PathBuf::from).collect::<Vec<_>>();
-        let found = hidden(&paths("a/1 c"), &paths("a/2 a/x/3 b/4 b/5 d"));
-        assert_eq!(Vec::from_iter(found), paths("a/2 a/x b d"));
+        let hidden_paths = paths_to_hide(&paths("a/1 c"), &paths("a/2 a/x/3 b/4 b/5 d"));
+        assert_eq!(Vec::from_iter(hidden_paths), paths("a/2 a/x b d"));
     }
 }

@@ -1,4 +1,5 @@
-//! The mounts in `/opt/ml`. They are made in the folder of the process, which is then shown at `/opt/ml` with all of them.
+//! Creates the mounts in `/opt/ml`. They are set up in the process's folder, which is then
+//! bind-mounted recursively at `/opt/ml`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,111 +11,138 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
-use super::{OPT_ML, OptMl, data};
-use crate::exec::namespace::{self, bind, errno};
-use crate::paths::descriptor;
+use super::{OPT_ML, OptMlSpec, data};
+use crate::exec::namespace::{self, bind_mount, to_errno};
+use crate::paths::fd_path;
 
-/// A folder of others that a process can change without changing it for them.
-pub(super) struct Layer {
-    pub(super) from: PathBuf,
+/// A copy-on-write view of a shared folder.
+pub(super) struct OverlayMount {
+    pub(super) source: PathBuf,
     /// An empty folder.
-    pub(super) to: PathBuf,
-    pub(super) changes: PathBuf,
-    /// What the process does not get, by relative paths.
-    pub(super) hidden: BTreeSet<PathBuf>,
-    /// If something is hidden, the files that it gets.
-    pub(super) files: Option<Vec<PathBuf>>,
-    /// Links that get other targets.
-    pub(super) links: Vec<(PathBuf, PathBuf)>,
+    pub(super) destination: PathBuf,
+    pub(super) changes_dir: PathBuf,
+    /// Relative paths that the process must not see.
+    pub(super) hidden_paths: BTreeSet<PathBuf>,
+    /// The files that the process gets. Set only if others are hidden.
+    pub(super) visible_files: Option<Vec<PathBuf>>,
+    /// Symlinks to replace, with their new targets.
+    pub(super) retargeted_links: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Layer {
-    pub(super) fn new(from: &Path, to: PathBuf, changes: PathBuf) -> Self {
-        let from = from.to_owned();
-        Self { from, to, changes, hidden: BTreeSet::new(), files: None, links: Vec::new() }
-    }
-
-    /// Mounts it, or comes as close to that as the host allows.
-    pub(super) fn show(&self, of: &OptMl, can_mount: bool) -> io::Result<()> {
-        let overlay = can_mount.then(|| self.overlay(of));
-        match (overlay, &self.files) {
-            (Some(Ok(())), _) => Ok(()),
-            (_, Some(files)) => data::copy(&self.from, files, &self.to),
-            (Some(Err(error)), None) => {
-                let path =
-                    Path::new(OPT_ML).join(self.to.strip_prefix(&of.folder).unwrap_or(&self.to));
-                eprintln!("cluster: {} is read-only: no overlay here ({error})", path.display());
-                bind(&self.from, &self.to)?;
-                Ok(namespace::protect(&self.to)?)
-            }
-            (None, None) => fs::remove_dir(&self.to).and_then(|()| symlink(&self.from, &self.to)),
+impl OverlayMount {
+    pub(super) fn new(source: &Path, destination: PathBuf, changes_dir: PathBuf) -> Self {
+        let source = source.to_owned();
+        Self {
+            source,
+            destination,
+            changes_dir,
+            hidden_paths: BTreeSet::new(),
+            visible_files: None,
+            retargeted_links: Vec::new(),
         }
     }
 
-    fn overlay(&self, of: &OptMl) -> io::Result<()> {
-        let upper = |path: &Path| {
-            let path = namespace::upper(&self.changes).join(path);
+    /// Mounts the overlay. If the host does not allow that, falls back to a copy, a read-only mount
+    /// or a symlink.
+    pub(super) fn mount_or_fall_back(&self, spec: &OptMlSpec, can_mount: bool) -> io::Result<()> {
+        let overlay_result = can_mount.then(|| self.mount_overlay(spec));
+        match (overlay_result, &self.visible_files) {
+            (Some(Ok(())), _) => Ok(()),
+            (_, Some(visible_files)) => {
+                data::copy_entries(&self.source, visible_files, &self.destination)
+            }
+            (Some(Err(error)), None) => {
+                let path = Path::new(OPT_ML)
+                    .join(self.destination.strip_prefix(&spec.folder).unwrap_or(&self.destination));
+                eprintln!("cluster: {} is read-only: no overlay here ({error})", path.display());
+                bind_mount(&self.source, &self.destination)?;
+                Ok(namespace::make_read_only(&self.destination)?)
+            }
+            (None, None) => fs::remove_dir(&self.destination)
+                .and_then(|()| symlink(&self.source, &self.destination)),
+        }
+    }
+
+    fn mount_overlay(&self, spec: &OptMlSpec) -> io::Result<()> {
+        let prepare_upper_path = |path: &Path| {
+            let path = namespace::upper_dir(&self.changes_dir).join(path);
             fs::create_dir_all(path.parent().unwrap_or(&path)).map(|()| path)
         };
-        // The user's folder may contain that of the cluster. Whoever walks it would find this mount again.
-        let (from, folder) = (self.from.canonicalize()?, of.folder.canonicalize()?);
-        let command = folder.parent().and_then(|command| command.strip_prefix(from).ok());
-        // All of `.cohort`, which has the store and the keys.
-        let is_hidden = |path: &&Path| path.file_name().is_some_and(|name| name == ".cohort");
-        let command = command.map(|path| path.ancestors().find(is_hidden).unwrap_or(path));
-        for path in self.hidden.iter().map(PathBuf::as_path).chain(command) {
-            // This is how an overlay marks what is deleted.
-            mknod(&upper(path)?, SFlag::S_IFCHR, Mode::empty(), 0)?;
+
+        // The user's folder may contain the cluster's. Hide it, or a directory walk would reach
+        // this mount again.
+        let source = self.source.canonicalize()?;
+        let folder = spec.folder.canonicalize()?;
+        let cluster_dir =
+            folder.parent().and_then(|cluster_dir| cluster_dir.strip_prefix(source).ok());
+        // Hide all of `.cohort`, which holds the store and the keys.
+        let is_cohort_dir = |path: &&Path| path.file_name().is_some_and(|name| name == ".cohort");
+        let cluster_dir =
+            cluster_dir.map(|path| path.ancestors().find(is_cohort_dir).unwrap_or(path));
+
+        for path in self.hidden_paths.iter().map(PathBuf::as_path).chain(cluster_dir) {
+            // A whiteout: overlayfs marks deleted files with a 0/0 character device.
+            mknod(&prepare_upper_path(path)?, SFlag::S_IFCHR, Mode::empty(), 0)?;
         }
-        for (path, target) in &self.links {
-            if !command.is_some_and(|command| path.starts_with(command)) {
-                symlink(target, upper(path)?)?;
+        for (path, target) in &self.retargeted_links {
+            if !cluster_dir.is_some_and(|cluster_dir| path.starts_with(cluster_dir)) {
+                symlink(target, prepare_upper_path(path)?)?;
             }
         }
-        Ok(namespace::overlay(&self.from, &self.changes, &self.to)?)
+
+        Ok(namespace::overlay(&self.source, &self.changes_dir, &self.destination)?)
     }
 }
 
-/// Shows a folder as `/opt/ml`, to this process and its children only.
-pub(super) fn show(folder: &Path, is_in_container: bool) -> Result<(), Errno> {
+/// Mounts a folder at `/opt/ml` for this process and its children only.
+pub(super) fn mount_opt_ml(folder: &Path, is_in_container: bool) -> Result<(), Errno> {
     if !is_in_container && !Path::new(OPT_ML).is_dir() {
-        make_opt_ml()?;
+        create_opt_ml()?;
     }
-    bind(folder, Path::new(OPT_ML))
+    bind_mount(folder, Path::new(OPT_ML))
 }
 
-/// Makes what is in `from` appear in `to`, too, unless that has its own. Nothing is added to the folders `closed`.
-pub(super) fn add(from: &Path, to: &Path, closed: &[PathBuf]) -> io::Result<()> {
-    for entry in fs::read_dir(from)? {
+/// Bind-mounts the entries of `source` that `destination` lacks, recursively. Adds nothing to
+/// `excluded_dirs`.
+pub(super) fn merge_missing_entries(
+    source: &Path,
+    destination: &Path,
+    excluded_dirs: &[PathBuf],
+) -> io::Result<()> {
+    for entry in fs::read_dir(source)? {
         let entry = entry?;
-        let (from, to, kind) = (entry.path(), to.join(entry.file_name()), entry.file_type()?);
-        if let Ok(own) = to.symlink_metadata() {
-            if own.is_dir() && kind.is_dir() && !closed.contains(&to) {
-                add(&from, &to, closed)?;
+        let source = entry.path();
+        let destination = destination.join(entry.file_name());
+        let file_type = entry.file_type()?;
+        if let Ok(existing) = destination.symlink_metadata() {
+            if existing.is_dir() && file_type.is_dir() && !excluded_dirs.contains(&destination) {
+                merge_missing_entries(&source, &destination, excluded_dirs)?;
             }
-        } else if kind.is_symlink() {
-            symlink(fs::read_link(from)?, to)?;
+        } else if file_type.is_symlink() {
+            symlink(fs::read_link(source)?, destination)?;
         } else {
-            match kind.is_dir() {
-                true => fs::create_dir(&to)?,
-                false => drop(File::create(&to)?),
+            match file_type.is_dir() {
+                true => fs::create_dir(&destination)?,
+                false => drop(File::create(&destination)?),
             }
-            bind(&from, &to)?;
+            bind_mount(&source, &destination)?;
         }
     }
     Ok(())
 }
 
-/// Adds an empty `/opt/ml` without writing to the disk: `/opt` is covered with a folder in memory, in which everything
-/// appears that it contained.
-fn make_opt_ml() -> Result<(), Errno> {
+/// Creates an empty `/opt/ml` without writing to disk, by mounting a tmpfs over `/opt` and binding
+/// the original entries into it.
+fn create_opt_ml() -> Result<(), Errno> {
     let opt = Path::new("/opt");
-    let former = File::open(opt).map_err(errno)?;
+    let original_opt = File::open(opt).map_err(to_errno)?;
     mount(Some("tmpfs"), opt, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
-    let covered = descriptor(&former);
-    let filled = fs::create_dir(OPT_ML).and_then(|()| add(&covered, opt, &[]));
-    // Better none than an incomplete one.
-    filled.map_err(errno).inspect_err(|_| {
+
+    let original_path = fd_path(&original_opt);
+    let merge_result =
+        fs::create_dir(OPT_ML).and_then(|()| merge_missing_entries(&original_path, opt, &[]));
+    // Undo the mount rather than leave `/opt` incomplete.
+    merge_result.map_err(to_errno).inspect_err(|_| {
         let _ = umount2(opt, MntFlags::MNT_DETACH);
     })
 }

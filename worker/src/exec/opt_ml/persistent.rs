@@ -1,5 +1,5 @@
-//! The host's folders in which the files of a SageMaker job persist: mounted disks, data folders, and those that its request
-//! names. `scratch.rs` covers the others.
+//! Selects the host folders where a SageMaker job's writes persist: mounted disks, data folders,
+//! and folders named in the request. `scratch.rs` puts private overlays on the rest.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use super::OPT_ML;
 use crate::exec::namespace::mounts_in;
 
 /// The folders that package managers change. A job that installs something must not install it for the host.
-const SOFTWARE: [&str; 13] = [
+const SOFTWARE_DIRS: [&str; 13] = [
     "/",
     "/bin",
     "/boot",
@@ -27,49 +27,60 @@ const SOFTWARE: [&str; 13] = [
     "/var",
     "/var/lib",
 ];
-/// The members of a request whose values reach the program.
+/// JSON pointers to the request fields whose values are passed to the user's program.
 const PROGRAM_INPUTS: [&str; 4] =
     ["/Environment", "/HyperParameters", "/AlgorithmSpecification", "/AppSpecification"];
 
-/// `private`: the temporary folders and the home.
-fn may_persist(folder: &Path, private: &BTreeSet<PathBuf>) -> bool {
-    !private.contains(folder)
+/// Returns whether writes to `folder` may reach the host. `private_dirs` holds the temporary and
+/// home folders.
+fn may_persist(folder: &Path, private_dirs: &BTreeSet<PathBuf>) -> bool {
+    !private_dirs.contains(folder)
         && !folder.starts_with(OPT_ML)
-        && !SOFTWARE.iter().any(|it| folder == Path::new(it))
+        && !SOFTWARE_DIRS.iter().any(|it| folder == Path::new(it))
 }
 
-/// The mounted disks, and folders such as `/srv`, `/data` and `/opt/results`.
-pub(super) fn host_folders(private: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
+/// Returns the mounted disks, and folders such as `/srv`, `/data` and `/opt/results`.
+pub(super) fn host_folders(private_dirs: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
     let subfolders = |folder: &str| {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir())).map(|it| it.path())
+        entries
+            .filter(|it| it.file_type().is_ok_and(|file_type| file_type.is_dir()))
+            .map(|it| it.path())
     };
+
     let mut folders = mounts_in(Path::new("/"));
-    folders.retain(|disk| !is_system(disk) || disk.is_dir() && !disk.join("bin").exists());
+    folders.retain(|mount_point| {
+        !is_system_dir(mount_point) || mount_point.is_dir() && !mount_point.join("bin").exists()
+    });
     folders.extend(subfolders("/"));
     folders.extend(subfolders("/opt").filter(|folder| !folder.join("bin").exists()));
-    folders.retain(|folder| may_persist(folder, private));
+    folders.retain(|folder| may_persist(folder, private_dirs));
     folders
 }
 
-/// The writable Python environments on the `PATH` that lie in `host_folders`, but not in the cluster's `own` folders.
-pub(super) fn python_environments(host_folders: &[PathBuf], own: &[PathBuf]) -> Vec<PathBuf> {
-    let is_in = |root: &Path, folders: &[PathBuf]| folders.iter().any(|it| root.starts_with(it));
+/// Returns the writable Python environments on `PATH` that are inside `host_folders` but outside
+/// `cluster_dirs`.
+pub(super) fn python_environments(
+    host_folders: &[PathBuf],
+    cluster_dirs: &[PathBuf],
+) -> Vec<PathBuf> {
+    let is_inside_any =
+        |root: &Path, folders: &[PathBuf]| folders.iter().any(|it| root.starts_with(it));
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
-        .filter_map(|programs| programs.parent()?.canonicalize().ok())
+        .filter_map(|bin_dir| bin_dir.parent()?.canonicalize().ok())
         .filter(|root| ["pyvenv.cfg", "conda-meta"].iter().any(|it| root.join(it).exists()))
-        .filter(|root| is_in(root, host_folders) && !is_in(root, own))
+        .filter(|root| is_inside_any(root, host_folders) && !is_inside_any(root, cluster_dirs))
         .filter(|root| access(root, AccessFlags::W_OK).is_ok())
         .collect()
 }
 
-fn is_system(folder: &Path) -> bool {
+fn is_system_dir(folder: &Path) -> bool {
     ["/usr", "/etc", "/proc", "/sys"].iter().any(|it| folder.starts_with(it))
 }
 
-/// The variables, hyperparameters and arguments that are absolute paths.
-pub(super) fn named_paths(request: &Value) -> Vec<&Path> {
+/// Returns the environment variables, hyperparameters and arguments that are absolute paths.
+pub(super) fn paths_in_request(request: &Value) -> Vec<&Path> {
     let mut paths = Vec::new();
     for input in PROGRAM_INPUTS.iter().filter_map(|pointer| request.pointer(pointer)) {
         collect_paths(input, &mut paths);
@@ -77,15 +88,20 @@ pub(super) fn named_paths(request: &Value) -> Vec<&Path> {
     paths
 }
 
-/// For each of the [`named_paths`], the nearest folder that the host has.
-pub(super) fn named_folders(request: &Value, private: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-    let is_program = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
-    named_paths(request)
+/// Returns the nearest existing host folder for each of [`paths_in_request`].
+pub(super) fn folders_in_request(
+    request: &Value,
+    private_dirs: &BTreeSet<PathBuf>,
+) -> BTreeSet<PathBuf> {
+    let is_executable = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+    paths_in_request(request)
         .into_iter()
-        .filter(|path| !is_program(path))
+        .filter(|path| !is_executable(path))
         .filter_map(|path| path.ancestors().find(|it| it.is_dir())?.canonicalize().ok())
         .filter(|folder| {
-            may_persist(folder, private) && !is_system(folder) && folder != Path::new("/dev")
+            may_persist(folder, private_dirs)
+                && !is_system_dir(folder)
+                && folder != Path::new("/dev")
         })
         .collect()
 }
@@ -100,8 +116,8 @@ fn collect_paths<'a>(value: &'a Value, paths: &mut Vec<&'a Path>) {
             let path = Path::new(text.strip_prefix("file://").unwrap_or(text));
             paths.extend(path.is_absolute().then_some(path));
         }
-        Value::Array(all) => all.iter().for_each(|it| collect_paths(it, paths)),
-        Value::Object(members) => members.values().for_each(|it| collect_paths(it, paths)),
+        Value::Array(items) => items.iter().for_each(|it| collect_paths(it, paths)),
+        Value::Object(fields) => fields.values().for_each(|it| collect_paths(it, paths)),
         _ => {}
     }
 }

@@ -1,31 +1,36 @@
-//! Finds the processing scripts that work only if they start in `/`, as they do in AWS's image of XGBoost.
+//! Detects processing scripts that only work when started in `/`, as they are in AWS's XGBoost
+//! image.
 //!
-//! The others start in `/opt/ml/code`, which is empty: in the host's `/`, a name such as `data` may be taken.
+//! Other scripts start in the empty `/opt/ml/code`, because a name such as `data` may already exist
+//! in the host's `/`.
 
 use std::fs;
 use std::path::Path;
 
 use super::OPT_ML;
 
-const SCRIPT_BYTES_MAX: u64 = 1 << 20;
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
-/// Whether a script on the command line needs it. `folder` becomes `/opt/ml`.
-pub(super) fn is_needed(argv: &[String], folder: &Path) -> bool {
-    let is_small = |it: fs::Metadata| it.is_file() && it.len() <= SCRIPT_BYTES_MAX;
-    let files = argv.iter().filter_map(|word| Path::new(word).strip_prefix(OPT_ML).ok());
+/// Returns whether a script on the command line must start in `/`. `folder` is the folder that
+/// becomes `/opt/ml`.
+pub(super) fn must_start_in_root(argv: &[String], folder: &Path) -> bool {
+    let is_small =
+        |metadata: fs::Metadata| metadata.is_file() && metadata.len() <= MAX_SCRIPT_BYTES;
+    let files = argv.iter().filter_map(|argument| Path::new(argument).strip_prefix(OPT_ML).ok());
     let scripts = files.filter(|path| path.extension().is_some_and(|it| it == "py"));
     let scripts = scripts.map(|it| folder.join(it)).filter(|it| it.metadata().is_ok_and(is_small));
     scripts.filter_map(|path| fs::read_to_string(path).ok()).any(|text| expects_root(&text))
 }
 
-/// AWS's examples unpack a model to `..`, and read it from `.`. Only in `/` is that the same folder.
+/// Detects a pattern from AWS's examples: unpacking a model to `..` and reading it from `.`, which
+/// only works in `/`.
 fn expects_root(script: &str) -> bool {
     let lines = script.lines().filter_map(|line| line.split('#').next());
     let code = String::from_iter(lines.flat_map(str::split_whitespace));
     let code = code.replace('\'', "\"").replace("(path=", "(");
-    let has = |parts: &[&str]| parts.iter().any(|part| code.contains(part));
-    has(&["extractall(\"..\"", "extractall(\"../\""])
-        && !has(&["../processing", "\"..\",\"processing", "/opt/ml/code"])
+    let contains_any = |patterns: &[&str]| patterns.iter().any(|pattern| code.contains(pattern));
+    contains_any(&["extractall(\"..\"", "extractall(\"../\""])
+        && !contains_any(&["../processing", "\"..\",\"processing", "/opt/ml/code"])
 }
 
 #[cfg(test)]

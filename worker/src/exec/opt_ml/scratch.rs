@@ -1,14 +1,16 @@
-//! The host's files as a job of SageMaker's API sees them. There, each job has a machine of its own, so scripts use fixed
-//! paths such as `/tmp/data`, and take what they find there for their own.
+//! Gives a SageMaker job a private view of the host's files. On SageMaker each job has its own
+//! machine, so scripts use fixed paths such as `/tmp/data` and assume that any files there are
+//! theirs.
 //!
-//! So the temporary folders, the home and the installed software are *covered*: a job reads what the host has, and what it
-//! writes there is its own. `persistent.rs` chooses the folders that stay the host's.
+//! The temporary folders, the home folder and installed software are therefore *isolated*: the job
+//! reads the host's files, but its writes stay private. `persistent.rs` selects the folders that
+//! stay shared. Each isolated folder gets a numbered directory:
 //!
 //! ```text
-//! NUMBER/upper   what it has written to an overlay
-//! NUMBER/own     without one, the folder that it sees, with each of the host's entries mounted in it
-//! NUMBER/root    where the cover of `/` is put together
-//! NUMBER/path    a link to the covered folder; `temporary` if it is one
+//! NUMBER/upper   the job's writes to the overlay
+//! NUMBER/own     without an overlay: a private folder with each host entry mounted in it
+//! NUMBER/root    where the private `/` is assembled
+//! NUMBER/path    a symlink to the isolated folder; named `temporary` for a temporary folder
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,306 +27,397 @@ use nix::unistd::{AccessFlags, access, getgid, getuid, pivot_root};
 use serde_json::Value;
 
 use super::{OPT_ML, persistent};
-use crate::exec::container::delete_changes;
-use crate::exec::namespace::{self, bind};
-use crate::paths::{descriptor, first_names};
+use crate::exec::container::force_remove_dir;
+use crate::exec::namespace::{self, bind_mount};
+use crate::paths::{fd_path, summarize_paths};
 
-/// The file beside the covers that lists the paths in the job's request.
-pub(super) const NAMED_PATHS: &str = "named.json";
-const IN_MEMORY: &str = "/dev/shm";
-const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", IN_MEMORY];
-const TEMPORARY_VARIABLE: &str = "TMPDIR";
-/// The variables with the folders in which libraries keep what they have fetched.
-const HOMES: [&str; 2] = ["HOME", "XDG_CACHE_HOME"];
+/// The file, next to the numbered directories, that lists the paths in the job's request.
+pub(super) const REQUEST_PATHS_FILE: &str = "named.json";
+const SHARED_MEMORY_DIR: &str = "/dev/shm";
+const TEMP_DIRS: [&str; 3] = ["/tmp", "/var/tmp", SHARED_MEMORY_DIR];
+const TEMP_DIR_VARIABLE: &str = "TMPDIR";
+/// The environment variables that name the folders where libraries cache downloads.
+const HOME_VARIABLES: [&str; 2] = ["HOME", "XDG_CACHE_HOME"];
 /// The folders of the kernel and of the host's services.
-const SYSTEM: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
-/// So many levels of others' folders are searched for those that an ordinary user can write to.
-const DEPTH: u32 = 3;
-/// A folder with more entries holds data, and is searched only in part.
-const ENTRIES_MAX: usize = 1_000;
+const SYSTEM_DIRS: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
+/// How many levels of other users' folders to search for writable subfolders.
+const SEARCH_DEPTH: u32 = 3;
+/// A folder with more entries is assumed to hold data, and is only partly searched.
+const MAX_SEARCHED_ENTRIES: usize = 1_000;
 /// Without an overlay, files up to this size are copied.
-const COPIED_BYTES_MAX: u64 = 1 << 20;
+const MAX_COPIED_BYTES: u64 = 1 << 20;
 
-struct Covers<'a> {
-    changes: &'a Path,
-    /// How many have been tried.
-    count: usize,
-    /// What stays as it is. No path here has links.
-    kept: BTreeSet<PathBuf>,
-    /// The folders that need no other try.
-    done: BTreeSet<PathBuf>,
-    temporary: BTreeSet<PathBuf>,
-    /// The request and the variables of the job.
-    named: String,
-    /// What it can still change for others.
-    shared: BTreeSet<PathBuf>,
+struct FolderIsolator<'a> {
+    changes_dir: &'a Path,
+    /// The number of isolation attempts so far.
+    attempt_count: usize,
+    /// Canonical paths that are deliberately not isolated.
+    passthrough_paths: BTreeSet<PathBuf>,
+    /// The folders for which isolation was already attempted.
+    visited_dirs: BTreeSet<PathBuf>,
+    temp_dirs: BTreeSet<PathBuf>,
+    /// The job's request and environment values as one string, searched for file paths.
+    request_and_env: String,
+    /// Paths that could not be isolated, so other jobs see this job's changes.
+    shared_paths: BTreeSet<PathBuf>,
 }
 
-/// Covers the host's folders for this process, except those `kept`. `can_mount`: whether it has a mount namespace.
-/// Returns whether it `needs_root` and has got a `/` of its own to write to.
-pub(super) fn provide(
-    changes: &Path,
+/// Isolates the host's folders for this process, except `passthrough_paths`. `can_mount` says
+/// whether the process has a mount namespace.
+///
+/// Returns true if `needs_root` is set and the process got a private, writable `/`.
+pub(super) fn isolate_host_folders(
+    changes_dir: &Path,
     can_mount: bool,
     needs_root: bool,
-    kept: &[PathBuf],
+    passthrough_paths: &[PathBuf],
     request: &Value,
     environment: &mut BTreeMap<String, OsString>,
 ) -> io::Result<bool> {
-    let folder = |name: &str| {
+    let dir_from_variable = |name: &str| {
         let path = PathBuf::from(std::env::var_os(name)?).canonicalize().ok()?;
         Some(path)
             .filter(|path| path.is_dir() && path.parent().is_some() && !path.starts_with(OPT_ML))
     };
-    delete_changes(changes)?;
-    let homes = Vec::from_iter(HOMES.iter().filter_map(|name| Some((*name, folder(name)?))));
+
+    force_remove_dir(changes_dir)?;
+    let homes = Vec::from_iter(
+        HOME_VARIABLES.iter().filter_map(|name| Some((*name, dir_from_variable(name)?))),
+    );
     if !can_mount {
-        // At another path, so that absolute paths, such as those of the cluster, lead where they did.
+        // Mirror each home at a new path, so that absolute paths such as the cluster's still
+        // resolve as before.
         for (name, home) in homes {
-            let own = changes.join(name);
-            fs::create_dir_all(&own)?;
-            for entry in entries(&home) {
-                symlink(entry.path(), own.join(entry.file_name()))?;
+            let private_dir = changes_dir.join(name);
+            fs::create_dir_all(&private_dir)?;
+            for entry in read_entries(&home) {
+                symlink(entry.path(), private_dir.join(entry.file_name()))?;
             }
-            environment.insert(name.to_owned(), own.into());
+            environment.insert(name.to_owned(), private_dir.into());
         }
-        fs::create_dir_all(changes.join("tmp"))?;
-        environment.insert(TEMPORARY_VARIABLE.to_owned(), changes.join("tmp").into());
+
+        fs::create_dir_all(changes_dir.join("tmp"))?;
+        environment.insert(TEMP_DIR_VARIABLE.to_owned(), changes_dir.join("tmp").into());
         eprintln!(
             "cluster: this host allows no mounts, so later jobs find what this one writes to /tmp, to other absolute \
              paths, and to what its home contains already"
         );
         return Ok(false);
     }
-    let usual = TEMPORARY.iter().filter_map(|path| Path::new(path).canonicalize().ok());
-    let temporary: BTreeSet<PathBuf> = usual.chain(folder(TEMPORARY_VARIABLE)).collect();
-    let mut kept = kept.to_vec();
-    kept.extend(SYSTEM.map(PathBuf::from));
-    kept.extend(sockets(&temporary));
-    kept.extend(private_folders(&temporary));
 
-    fs::create_dir_all(changes)?;
-    fs::write(changes.join(NAMED_PATHS), serde_json::to_vec(&persistent::named_paths(request))?)?;
-    let mut private = temporary.clone();
-    private.extend(homes.into_iter().map(|(_, home)| home));
-    let host_folders = persistent::host_folders(&private);
-    let environments = persistent::python_environments(&host_folders, &kept);
-    let named = persistent::named_folders(request, &private);
-    if let Some(names) = first_names(&named) {
+    let standard_temp_dirs =
+        TEMP_DIRS.iter().filter_map(|path| Path::new(path).canonicalize().ok());
+    let temp_dirs: BTreeSet<PathBuf> =
+        standard_temp_dirs.chain(dir_from_variable(TEMP_DIR_VARIABLE)).collect();
+    let mut passthrough_paths = passthrough_paths.to_vec();
+    passthrough_paths.extend(SYSTEM_DIRS.map(PathBuf::from));
+    passthrough_paths.extend(find_sockets_and_pipes(&temp_dirs));
+    passthrough_paths.extend(find_mkdtemp_dirs(&temp_dirs));
+
+    fs::create_dir_all(changes_dir)?;
+    fs::write(
+        changes_dir.join(REQUEST_PATHS_FILE),
+        serde_json::to_vec(&persistent::paths_in_request(request))?,
+    )?;
+    let mut private_dirs = temp_dirs.clone();
+    private_dirs.extend(homes.into_iter().map(|(_, home)| home));
+    let host_folders = persistent::host_folders(&private_dirs);
+    let environments = persistent::python_environments(&host_folders, &passthrough_paths);
+    let request_dirs = persistent::folders_in_request(request, &private_dirs);
+    if let Some(names) = summarize_paths(&request_dirs) {
         eprintln!(
             "cluster: the request names {names}, so what this job writes there stays on the host, and later jobs find it"
         );
     }
-    kept.extend(host_folders);
-    kept.extend(named);
+    passthrough_paths.extend(host_folders);
+    passthrough_paths.extend(request_dirs);
 
     let variables = std::env::vars_os().map(|(_, value)| value.to_string_lossy().into_owned());
-    let mut covers = Covers {
-        changes,
-        count: 0,
-        kept: kept.iter().filter_map(|path| path.canonicalize().ok()).collect(),
-        done: BTreeSet::new(),
-        temporary,
-        named: Vec::from_iter(variables.chain([request.to_string()])).join(" "),
-        shared: BTreeSet::new(),
+    let mut isolator = FolderIsolator {
+        changes_dir,
+        attempt_count: 0,
+        passthrough_paths: passthrough_paths
+            .iter()
+            .filter_map(|path| path.canonicalize().ok())
+            .collect(),
+        visited_dirs: BTreeSet::new(),
+        temp_dirs,
+        request_and_env: Vec::from_iter(variables.chain([request.to_string()])).join(" "),
+        shared_paths: BTreeSet::new(),
     };
+
     let root = PathBuf::from("/");
-    let mut first = private;
-    let disks = BTreeSet::from_iter(namespace::mounts_in(&root).into_iter().chain([root]));
-    first.extend(environments);
-    first.extend(needs_root.then(|| PathBuf::from("/")));
-    // What is inside of a folder comes first, so that no overlay lies on another one.
-    first.iter().rev().for_each(|folder| covers.cover(folder, true));
-    disks.iter().for_each(|disk| covers.search(disk, DEPTH));
-    if let Some(names) = first_names(&covers.shared) {
+    let mut required_dirs = private_dirs;
+    let mount_points = BTreeSet::from_iter(namespace::mounts_in(&root).into_iter().chain([root]));
+    required_dirs.extend(environments);
+    required_dirs.extend(needs_root.then(|| PathBuf::from("/")));
+    // Isolate children before their parents, so that overlays are never stacked.
+    required_dirs.iter().rev().for_each(|folder| isolator.isolate(folder, true));
+    mount_points
+        .iter()
+        .for_each(|mount_point| isolator.isolate_writable(mount_point, SEARCH_DEPTH));
+
+    if let Some(names) = summarize_paths(&isolator.shared_paths) {
         eprintln!(
             "cluster: this host allows no overlay of {names}, so later jobs find what this one writes there"
         );
     }
-    Ok(needs_root && !covers.shared.contains(Path::new("/")))
+    Ok(needs_root && !isolator.shared_paths.contains(Path::new("/")))
 }
 
-impl Covers<'_> {
-    /// Covers a folder, or those inside of it to which the job can write.
-    fn search(&mut self, folder: &Path, depth: u32) {
-        let mut above = folder.ancestors().take_while(|above| !self.done.contains(*above));
-        if self.done.contains(folder) || above.any(|above| self.kept.contains(above)) {
+impl FolderIsolator<'_> {
+    /// Isolates `folder` if the job can write to it, and otherwise its writable subfolders.
+    fn isolate_writable(&mut self, folder: &Path, depth: u32) {
+        let mut ancestors =
+            folder.ancestors().take_while(|ancestor| !self.visited_dirs.contains(*ancestor));
+        if self.visited_dirs.contains(folder)
+            || ancestors.any(|ancestor| self.passthrough_paths.contains(ancestor))
+        {
             return;
         }
-        let Ok(opened) = open(folder) else { return };
-        // A look inside would mount it, and an overlay would keep it from that.
-        if fstatfs(&opened).is_ok_and(|disk| disk.filesystem_type() == AUTOFS_SUPER_MAGIC) {
-            self.shared.insert(folder.to_owned());
+
+        let Ok(handle) = open_path_handle(folder) else { return };
+        // Skip autofs: listing it would trigger the automount, and an overlay would block it.
+        if fstatfs(&handle)
+            .is_ok_and(|filesystem| filesystem.filesystem_type() == AUTOFS_SUPER_MAGIC)
+        {
+            self.shared_paths.insert(folder.to_owned());
             return;
         }
+
         match access(folder, AccessFlags::W_OK) {
-            Ok(()) if folder.is_dir() => self.cover(folder, false),
+            Ok(()) if folder.is_dir() => self.isolate(folder, false),
             Err(Errno::EACCES) if depth > 0 => {
-                subfolders(folder).iter().for_each(|inner| self.search(inner, depth - 1));
+                subfolders(folder)
+                    .iter()
+                    .for_each(|subfolder| self.isolate_writable(subfolder, depth - 1));
             }
             _ => {}
         }
     }
 
-    /// `is_needed`: even a cover of its first level is worth it.
-    fn cover(&mut self, folder: &Path, is_needed: bool) {
-        self.done.insert(folder.to_owned());
-        self.count += 1;
-        let changes = self.changes.join(self.count.to_string());
-        let to = folder.parent().map_or_else(|| changes.join("root"), |_| folder.to_owned());
-        // It is only for the log.
-        let link = changes.join(if self.temporary.contains(folder) { "temporary" } else { "path" });
-        let _ = fs::create_dir_all(&changes).and_then(|()| symlink(folder, link));
-        if folder != Path::new(IN_MEMORY) && self.overlay(folder, &changes, &to).is_ok() {
+    /// Isolates one folder. With `is_required`, a failed overlay always falls back to isolating
+    /// just the top level.
+    fn isolate(&mut self, folder: &Path, is_required: bool) {
+        self.visited_dirs.insert(folder.to_owned());
+        self.attempt_count += 1;
+        let changes_dir = self.changes_dir.join(self.attempt_count.to_string());
+        let target =
+            folder.parent().map_or_else(|| changes_dir.join("root"), |_| folder.to_owned());
+
+        // The symlink is only used for reporting, so errors are ignored.
+        let link =
+            changes_dir.join(if self.temp_dirs.contains(folder) { "temporary" } else { "path" });
+        let _ = fs::create_dir_all(&changes_dir).and_then(|()| symlink(folder, link));
+
+        if folder != Path::new(SHARED_MEMORY_DIR)
+            && self.mount_overlay(folder, &changes_dir, &target).is_ok()
+        {
             return;
         }
-        // A user namespace gets no overlay of a folder in which the host has mounted something.
-        let is_worth = is_needed || !namespace::mounts_in(folder).is_empty();
-        match is_worth.then(|| self.rebuild(folder, &changes.join("own"), &to)) {
-            Some(Ok(inside)) => inside.iter().for_each(|inner| self.search(inner, DEPTH - 1)),
-            _ => drop(self.shared.insert(folder.to_owned())),
+
+        // In a user namespace, a folder that contains host mounts cannot be overlaid.
+        let should_rebuild = is_required || !namespace::mounts_in(folder).is_empty();
+        match should_rebuild
+            .then(|| self.rebuild_with_binds(folder, &changes_dir.join("own"), &target))
+        {
+            Some(Ok(child_dirs)) => child_dirs
+                .iter()
+                .for_each(|subfolder| self.isolate_writable(subfolder, SEARCH_DEPTH - 1)),
+            _ => drop(self.shared_paths.insert(folder.to_owned())),
         }
     }
 
-    fn overlay(&self, folder: &Path, changes: &Path, to: &Path) -> io::Result<()> {
-        let (upper, found) = (namespace::upper(changes), folder.metadata()?);
+    fn mount_overlay(&self, folder: &Path, changes_dir: &Path, target: &Path) -> io::Result<()> {
+        let upper = namespace::upper_dir(changes_dir);
+        let metadata = folder.metadata()?;
         fs::create_dir_all(&upper)?;
-        fs::create_dir_all(to)?;
-        fs::set_permissions(&upper, Permissions::from_mode(found.mode() | 0o700))?;
-        // Only root can do that.
-        let _ = chown(&upper, Some(found.uid()), Some(found.gid()));
+        fs::create_dir_all(target)?;
+        fs::set_permissions(&upper, Permissions::from_mode(metadata.mode() | 0o700))?;
+        // Only root can change the owner.
+        let _ = chown(&upper, Some(metadata.uid()), Some(metadata.gid()));
         if !namespace::is_real_root() {
-            adopt(folder, &upper, DEPTH);
+            precreate_foreign_dirs(folder, &upper, SEARCH_DEPTH);
         }
-        // An overlay hides what is mounted in its folder, and its sockets would be other ones.
-        let kept = self.kept.iter().filter(|it| it.starts_with(folder) && *it != folder).cloned();
-        let inside = BTreeSet::from_iter(kept.chain(namespace::mounts_in(folder)));
-        let highest =
-            inside.iter().filter(|it| !it.ancestors().skip(1).any(|it| inside.contains(it)));
-        let opened = Vec::from_iter(highest.filter_map(|path| Some((open(path).ok()?, path))));
-        for entry in entries(folder).filter(|_| self.temporary.contains(folder)) {
-            if self.is_left_over(folder, &entry) && !inside.contains(&entry.path()) {
-                namespace::hide(&upper.join(entry.file_name()))?;
+
+        // An overlay hides nested mounts and disconnects sockets, so open them now and bind them
+        // back afterwards.
+        let passthrough_paths = self
+            .passthrough_paths
+            .iter()
+            .filter(|it| it.starts_with(folder) && *it != folder)
+            .cloned();
+        let nested_paths =
+            BTreeSet::from_iter(passthrough_paths.chain(namespace::mounts_in(folder)));
+        let outermost_paths = nested_paths
+            .iter()
+            .filter(|path| !path.ancestors().skip(1).any(|parent| nested_paths.contains(parent)));
+        let open_handles = Vec::from_iter(
+            outermost_paths.filter_map(|path| Some((open_path_handle(path).ok()?, path))),
+        );
+
+        for entry in read_entries(folder).filter(|_| self.temp_dirs.contains(folder)) {
+            if self.is_unrelated_file(folder, &entry) && !nested_paths.contains(&entry.path()) {
+                namespace::create_whiteout(&upper.join(entry.file_name()))?;
             }
         }
-        namespace::passing_overlay(folder, changes, to)?;
-        let shown = opened.iter().try_for_each(|(file, path)| {
-            match bind(&descriptor(file), &to.join(path.strip_prefix(folder).unwrap_or(path))) {
-                // Other programs delete their files at any time.
+
+        namespace::volatile_overlay(folder, changes_dir, target)?;
+        let bind_result = open_handles.iter().try_for_each(|(file, path)| {
+            match bind_mount(
+                &fd_path(file),
+                &target.join(path.strip_prefix(folder).unwrap_or(path)),
+            ) {
+                // Other processes may delete their files at any time.
                 Err(Errno::ENOENT) => Ok(()),
-                shown => shown,
+                bind_result => bind_result,
             }
         });
-        finish(shown, folder, to)
+        activate_mount(bind_result, folder, target)
     }
 
-    /// Shows `own` at `to`, and in it what the folder contains. Returns its subfolders, which are still the host's.
-    fn rebuild(&mut self, folder: &Path, own: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
-        let (former, mounts) = (File::open(folder)?, namespace::mounts_in(folder));
-        let all = fs::read_dir(descriptor(&former))?;
-        fs::create_dir_all(own)?;
-        fs::set_permissions(own, Permissions::from_mode(former.metadata()?.mode() | 0o700))?;
-        match folder == Path::new(IN_MEMORY) {
-            true => mount(Some("tmpfs"), to, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))?,
-            false => bind(own, to)?,
+    /// Mounts `private_dir` at `target` and fills it with the entries of `folder`. Returns the
+    /// subfolders, which are still shared with the host.
+    fn rebuild_with_binds(
+        &mut self,
+        folder: &Path,
+        private_dir: &Path,
+        target: &Path,
+    ) -> io::Result<Vec<PathBuf>> {
+        let original_dir = File::open(folder)?;
+        let mounts = namespace::mounts_in(folder);
+        let host_entries = fs::read_dir(fd_path(&original_dir))?;
+        fs::create_dir_all(private_dir)?;
+        fs::set_permissions(
+            private_dir,
+            Permissions::from_mode(original_dir.metadata()?.mode() | 0o700),
+        )?;
+        match folder == Path::new(SHARED_MEMORY_DIR) {
+            true => {
+                mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))?
+            }
+            false => bind_mount(private_dir, target)?,
         }
-        let mut inside = Vec::new();
-        for entry in all.flatten() {
-            let (from, path) = (entry.path(), folder.join(entry.file_name()));
-            let (to, is_mounted) = (to.join(entry.file_name()), mounts.contains(&path));
-            if self.temporary.contains(folder) && self.is_left_over(folder, &entry) && !is_mounted {
+
+        let mut child_dirs = Vec::new();
+        for entry in host_entries.flatten() {
+            let source = entry.path();
+            let path = folder.join(entry.file_name());
+            let target = target.join(entry.file_name());
+            let is_mounted = mounts.contains(&path);
+            if self.temp_dirs.contains(folder)
+                && self.is_unrelated_file(folder, &entry)
+                && !is_mounted
+            {
                 continue;
             }
-            let mut show = || -> io::Result<()> {
-                let found = entry.metadata()?;
-                if found.is_symlink() {
-                    return symlink(fs::read_link(&from)?, &to);
-                } else if found.is_dir() {
-                    inside.push(path.clone());
-                    fs::create_dir(&to)?;
-                } else if found.is_file() && access(&from, AccessFlags::W_OK).is_ok() {
-                    if found.len() <= COPIED_BYTES_MAX && !is_mounted {
-                        return fs::copy(&from, &to).map(drop);
+
+            let mut expose_entry = || -> io::Result<()> {
+                let metadata = entry.metadata()?;
+                if metadata.is_symlink() {
+                    return symlink(fs::read_link(&source)?, &target);
+                } else if metadata.is_dir() {
+                    child_dirs.push(path.clone());
+                    fs::create_dir(&target)?;
+                } else if metadata.is_file() && access(&source, AccessFlags::W_OK).is_ok() {
+                    if metadata.len() <= MAX_COPIED_BYTES && !is_mounted {
+                        return fs::copy(&source, &target).map(drop);
                     }
-                    self.shared.insert(path.clone());
-                    File::create(&to)?;
+                    self.shared_paths.insert(path.clone());
+                    File::create(&target)?;
                 } else {
-                    File::create(&to)?;
+                    File::create(&target)?;
                 }
-                Ok(bind(&from, &to)?)
+                Ok(bind_mount(&source, &target)?)
             };
-            // Other programs delete their files at any time.
-            let _ = show();
+            // Other processes may delete their files at any time.
+            let _ = expose_entry();
         }
-        finish(Ok(()), folder, to).map(|()| inside)
+
+        activate_mount(Ok(()), folder, target).map(|()| child_dirs)
     }
 
-    /// Whether an entry of a temporary folder is a file of another program, which the job could take for its own.
-    fn is_left_over(&self, folder: &Path, entry: &fs::DirEntry) -> bool {
-        entry.file_type().is_ok_and(|kind| kind.is_file())
-            && !self.named.contains(&*folder.join(entry.file_name()).to_string_lossy())
+    /// Returns whether an entry of a temporary folder is another process's file, which the job
+    /// could mistake for its own.
+    fn is_unrelated_file(&self, folder: &Path, entry: &fs::DirEntry) -> bool {
+        entry.file_type().is_ok_and(|file_type| file_type.is_file())
+            && !self.request_and_env.contains(&*folder.join(entry.file_name()).to_string_lossy())
     }
 }
 
-/// Puts the cover at `to` into effect, or removes it if it is not complete. A mount at `/` would not be seen.
-fn finish(shown: Result<(), Errno>, folder: &Path, to: &Path) -> io::Result<()> {
+/// Activates the mount at `target`, or removes it if it is incomplete. The root needs `pivot_root`,
+/// because a mount over `/` would not be visible.
+fn activate_mount(bind_result: Result<(), Errno>, folder: &Path, target: &Path) -> io::Result<()> {
     let become_root = || {
-        nix::unistd::chdir(to)?;
-        // This puts the former root on top of the new one.
+        nix::unistd::chdir(target)?;
+        // This stacks the old root on top of the new one.
         pivot_root(".", ".")
     };
-    let entered = shown.and_then(|()| if to == folder { Ok(()) } else { become_root() });
-    entered.inspect_err(|_| namespace::unmount(to))?;
-    if to != folder {
+    let activation_result =
+        bind_result.and_then(|()| if target == folder { Ok(()) } else { become_root() });
+    activation_result.inspect_err(|_| namespace::unmount(target))?;
+
+    if target != folder {
         umount2(".", MntFlags::MNT_DETACH)?;
         std::env::set_current_dir("/")?;
     }
     Ok(())
 }
 
-/// Makes the folders of other users to which this one may write in `upper`. Its overlay could not do that.
-fn adopt(folder: &Path, upper: &Path, depth: u32) {
-    let is_foreign =
-        |it: fs::Metadata| (it.uid(), it.gid()) != (getuid().as_raw(), getgid().as_raw());
-    for inner in subfolders(folder).into_iter().filter(|it| it.metadata().is_ok_and(is_foreign)) {
-        let own = upper.join(inner.file_name().unwrap_or_default());
-        if access(&inner, AccessFlags::W_OK).is_ok() {
-            // Then writing there fails, too.
-            let _ = fs::create_dir_all(&own);
+/// Creates, in `upper`, the writable folders owned by other users, since the overlay cannot copy
+/// them up.
+fn precreate_foreign_dirs(folder: &Path, upper: &Path, depth: u32) {
+    let is_foreign = |metadata: fs::Metadata| {
+        (metadata.uid(), metadata.gid()) != (getuid().as_raw(), getgid().as_raw())
+    };
+    for subfolder in subfolders(folder).into_iter().filter(|it| it.metadata().is_ok_and(is_foreign))
+    {
+        let private_dir = upper.join(subfolder.file_name().unwrap_or_default());
+        if access(&subfolder, AccessFlags::W_OK).is_ok() {
+            // If this fails, the job's writes to the folder fail too.
+            let _ = fs::create_dir_all(&private_dir);
         }
         if depth > 1 {
-            adopt(&inner, &own, depth - 1);
+            precreate_foreign_dirs(&subfolder, &private_dir, depth - 1);
         }
     }
 }
 
-/// The folders in these that `mkdtemp` has made for a program of the host. A job knows such a name only if it is meant to
-/// exchange files there.
-fn private_folders(temporary: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
-    let is_private = |it: fs::Metadata| it.is_dir() && it.mode() & 0o777 == 0o700;
-    let all = temporary.iter().flat_map(|it| entries(it));
-    all.filter(|it| it.metadata().is_ok_and(is_private)).map(|it| it.path()).collect()
+/// Returns the folders that host processes created with `mkdtemp`. A job only knows such a name if
+/// it is meant to exchange files there.
+fn find_mkdtemp_dirs(temp_dirs: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
+    let is_private = |metadata: fs::Metadata| metadata.is_dir() && metadata.mode() & 0o777 == 0o700;
+    let candidates = temp_dirs.iter().flat_map(|it| read_entries(it));
+    candidates.filter(|it| it.metadata().is_ok_and(is_private)).map(|it| it.path()).collect()
 }
 
-/// The sockets at which programs of this host listen, and the sockets and pipes in these folders.
-fn sockets(temporary: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
-    let list = fs::read("/proc/net/unix").unwrap_or_default();
-    let list = String::from_utf8_lossy(&list);
-    let bound = list.lines().filter_map(|line| Some(PathBuf::from(&line[line.find(" /")? + 1..])));
-    let all = bound.chain(temporary.iter().flat_map(|it| entries(it)).map(|it| it.path()));
-    let is_special = |it: fs::Metadata| it.file_type().is_socket() || it.file_type().is_fifo();
-    all.filter(|path| path.symlink_metadata().is_ok_and(is_special)).collect()
+/// Returns the host's bound Unix sockets, plus the sockets and pipes in `temp_dirs`.
+fn find_sockets_and_pipes(temp_dirs: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
+    let socket_table = fs::read("/proc/net/unix").unwrap_or_default();
+    let socket_table = String::from_utf8_lossy(&socket_table);
+    let bound_sockets =
+        socket_table.lines().filter_map(|line| Some(PathBuf::from(&line[line.find(" /")? + 1..])));
+
+    let candidates =
+        bound_sockets.chain(temp_dirs.iter().flat_map(|it| read_entries(it)).map(|it| it.path()));
+    let is_special =
+        |metadata: fs::Metadata| metadata.file_type().is_socket() || metadata.file_type().is_fifo();
+    candidates.filter(|path| path.symlink_metadata().is_ok_and(is_special)).collect()
 }
 
-pub(super) fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+pub(super) fn read_entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
 fn subfolders(folder: &Path) -> Vec<PathBuf> {
-    let all = entries(folder).take(ENTRIES_MAX);
-    all.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir())).map(|it| it.path()).collect()
+    let candidates = read_entries(folder).take(MAX_SEARCHED_ENTRIES);
+    candidates
+        .filter(|it| it.file_type().is_ok_and(|file_type| file_type.is_dir()))
+        .map(|it| it.path())
+        .collect()
 }
 
-/// Opens a file of any kind only to find it again.
-fn open(path: &Path) -> io::Result<File> {
+/// Opens a file of any type with `O_PATH`, so that it stays reachable after a mount hides it.
+fn open_path_handle(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_PATH).open(path)
 }

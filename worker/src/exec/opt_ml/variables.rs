@@ -1,17 +1,17 @@
-//! The variables that the toolkit `sagemaker-training` gives a script. Source: `environment.py` and `mapping.py` of its
-//! version 5.1.
+//! Builds the environment variables that the `sagemaker-training` toolkit sets for a script.
+//! Source: `environment.py` and `mapping.py` in version 5.1.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
-use crate::exec::variable;
+use crate::exec::variable_suffix;
 
 /// Hyperparameters with this prefix are not for the script.
-const PREFIX: &str = "sagemaker_";
+const RESERVED_PREFIX: &str = "sagemaker_";
 /// The hyperparameters that the toolkit uses itself. Others with the prefix are for the framework.
-const OF_TOOLKIT: [&str; 9] = [
+const TOOLKIT_HYPERPARAMETERS: [&str; 9] = [
     "_tuning_objective_metric",
     "default_user_module_name",
     "sagemaker_container_log_level",
@@ -22,7 +22,7 @@ const OF_TOOLKIT: [&str; 9] = [
     "sagemaker_s3_output",
     "sagemaker_submit_directory",
 ];
-/// Each is switched on by `sagemaker_NAME_enabled`.
+/// The distribution strategies, each enabled by `sagemaker_NAME_enabled`.
 const DISTRIBUTIONS: [&str; 7] = [
     "distributed_dataparallel",
     "mpi",
@@ -32,8 +32,8 @@ const DISTRIBUTIONS: [&str; 7] = [
     "pytorch_xla_multi_worker",
     "torch_distributed",
 ];
-/// The members of `SM_TRAINING_ENV` that are variables of the same name, too.
-const REPEATED: [&str; 26] = [
+/// The fields of `SM_TRAINING_ENV` that are also exported as separate `SM_*` variables.
+const EXPORTED_FIELDS: [&str; 26] = [
     "current_host",
     "current_instance_group",
     "current_instance_group_hosts",
@@ -61,20 +61,20 @@ const REPEATED: [&str; 26] = [
     "resource_config",
     "user_entry_point",
 ];
-/// Linux starts no program with a longer variable (`MAX_ARG_STRLEN`).
-const VARIABLE_BYTES_MAX: usize = (128 << 10) - 2;
+/// Linux rejects `exec` with a longer variable (`MAX_ARG_STRLEN`).
+const MAX_VARIABLE_BYTES: usize = (128 << 10) - 2;
 
-/// What the variables are made of.
-pub(super) struct Facts<'a> {
-    /// `/opt/ml`, or what takes its place.
-    pub(super) base: &'a Path,
+/// The job properties from which the variables are derived.
+pub(super) struct VariableInputs<'a> {
+    /// `/opt/ml`, or its fallback folder.
+    pub(super) base_dir: &'a Path,
     pub(super) argv: &'a [String],
-    pub(super) job: &'a str,
-    /// The content of the three files in `input/config`.
+    pub(super) job_name: &'a str,
+    /// This field and the next two hold the contents of the files in `input/config`.
     pub(super) hyperparameters: &'a BTreeMap<String, String>,
-    pub(super) resources: Value,
-    pub(super) input_data: Value,
-    /// Their paths below `base`.
+    pub(super) resource_config: Value,
+    pub(super) input_data_config: Value,
+    /// Each channel's path relative to `base_dir`.
     pub(super) channels: BTreeMap<&'a str, PathBuf>,
     pub(super) framework_module: Option<String>,
     pub(super) region: Option<String>,
@@ -82,36 +82,46 @@ pub(super) struct Facts<'a> {
     pub(super) cpus: u32,
 }
 
-pub(super) fn of(facts: &Facts<'_>) -> BTreeMap<String, String> {
-    let [toolkit, framework, script] = split(facts.hyperparameters);
-    let (entry, arguments) = entry_point(facts.argv, toolkit["sagemaker_program"].as_str());
-    let all = training_env(facts, entry, [&toolkit, &framework, &script]);
-    let region = toolkit["sagemaker_region"].as_str().or(facts.region.as_deref());
-    let own = [
-        ("SAGEMAKER_BASE_DIR", json!(facts.base.to_string_lossy())),
+pub(super) fn build_variables(inputs: &VariableInputs<'_>) -> BTreeMap<String, String> {
+    let [toolkit, framework, script] = split_hyperparameters(inputs.hyperparameters);
+    let (entry_script, arguments) =
+        find_entry_point(inputs.argv, toolkit["sagemaker_program"].as_str());
+    let env_json = build_training_env(inputs, entry_script, [&toolkit, &framework, &script]);
+    let region = toolkit["sagemaker_region"].as_str().or(inputs.region.as_deref());
+
+    let fixed_variables = [
+        ("SAGEMAKER_BASE_DIR", json!(inputs.base_dir.to_string_lossy())),
         ("SAGEMAKER_JOB_NAME", toolkit["sagemaker_job_name"].clone()),
         ("SAGEMAKER_REGION", json!(region)),
-        ("CURRENT_HOST", all["current_host"].clone()),
-        ("TRAINING_JOB_NAME", json!(facts.job)),
-        ("SM_CHANNELS", json!(facts.channels.keys().collect::<Vec<_>>())),
+        ("CURRENT_HOST", env_json["current_host"].clone()),
+        ("TRAINING_JOB_NAME", json!(inputs.job_name)),
+        ("SM_CHANNELS", json!(inputs.channels.keys().collect::<Vec<_>>())),
         ("SM_FRAMEWORK_PARAMS", framework),
         ("SM_HPS", script),
         ("SM_USER_ARGS", json!(arguments)),
-        ("SM_TRAINING_ENV", all.clone()),
+        ("SM_TRAINING_ENV", env_json.clone()),
     ];
-    let own = own.iter().filter(|(_, value)| !value.is_null());
+    let fixed_variables = fixed_variables.iter().filter(|(_, value)| !value.is_null());
     let mut variables: BTreeMap<String, String> =
-        own.map(|(name, value)| ((*name).to_owned(), text(value))).collect();
-    variables.extend(REPEATED.map(|name| (format!("SM_{}", variable(name)), text(&all[name]))));
-    for (prefix, member) in [("SM_CHANNEL", "channel_input_dirs"), ("SM_HP", "hyperparameters")] {
-        for (name, value) in all[member].as_object().into_iter().flatten() {
-            variables.entry(format!("{prefix}_{}", variable(name))).or_insert_with(|| text(value));
-            // The toolkit keeps hyphens, with which shells cannot use a variable.
-            variables.insert(format!("{prefix}_{}", name.to_uppercase()), text(value));
+        fixed_variables.map(|(name, value)| ((*name).to_owned(), format_value(value))).collect();
+
+    variables.extend(
+        EXPORTED_FIELDS
+            .map(|name| (format!("SM_{}", variable_suffix(name)), format_value(&env_json[name]))),
+    );
+    for (prefix, field) in [("SM_CHANNEL", "channel_input_dirs"), ("SM_HP", "hyperparameters")] {
+        for (name, value) in env_json[field].as_object().into_iter().flatten() {
+            variables
+                .entry(format!("{prefix}_{}", variable_suffix(name)))
+                .or_insert_with(|| format_value(value));
+            // The toolkit's spelling keeps hyphens, which shells cannot use, so both spellings are
+            // set.
+            variables.insert(format!("{prefix}_{}", name.to_uppercase()), format_value(value));
         }
     }
+
     variables.retain(|name, value| {
-        let fits = name.len() + value.len() <= VARIABLE_BYTES_MAX && !value.contains('\0');
+        let fits = name.len() + value.len() <= MAX_VARIABLE_BYTES && !value.contains('\0');
         if !fits {
             eprintln!("cluster: {name} is not set: it is longer than 128 KiB, or contains a NUL");
         }
@@ -120,14 +130,15 @@ pub(super) fn of(facts: &Facts<'_>) -> BTreeMap<String, String> {
     variables
 }
 
-/// The hyperparameters for the toolkit, for the framework and for the script. Values are read as JSON where that works.
-fn split(hyperparameters: &BTreeMap<String, String>) -> [Value; 3] {
+/// Splits the hyperparameters into those for the toolkit, the framework and the script. Values are
+/// parsed as JSON where possible.
+fn split_hyperparameters(hyperparameters: &BTreeMap<String, String>) -> [Value; 3] {
     let [mut toolkit, mut framework, mut script] = [Map::new(), Map::new(), Map::new()];
     for (name, value) in hyperparameters {
         let value = serde_json::from_str(value).unwrap_or_else(|_| json!(value));
         match name {
-            _ if OF_TOOLKIT.contains(&name.as_str()) => &mut toolkit,
-            _ if name.starts_with(PREFIX) => &mut framework,
+            _ if TOOLKIT_HYPERPARAMETERS.contains(&name.as_str()) => &mut toolkit,
+            _ if name.starts_with(RESERVED_PREFIX) => &mut framework,
             _ => &mut script,
         }
         .insert(name.clone(), value);
@@ -135,71 +146,89 @@ fn split(hyperparameters: &BTreeMap<String, String>) -> [Value; 3] {
     [toolkit, framework, script].map(Value::from)
 }
 
-/// The script and its arguments. `named`: the script that the job names. It may run as a module.
-fn entry_point<'a>(argv: &'a [String], named: Option<&'a str>) -> (&'a str, &'a [String]) {
-    let found = argv.iter().find(|word| word.ends_with(".py")).or(argv.first());
-    let entry = named.or(found.map(String::as_str)).unwrap_or_default();
-    let module = entry.trim_end_matches(".py").replace('/', ".");
-    let at = argv.iter().position(|word| Path::new(word).ends_with(entry) || *word == module);
-    (entry, at.map_or(&[][..], |at| &argv[at + 1..]))
+/// Returns the script and its arguments. `declared_script` is the script named by the job, which
+/// `argv` may run as a module.
+fn find_entry_point<'a>(
+    argv: &'a [String],
+    declared_script: Option<&'a str>,
+) -> (&'a str, &'a [String]) {
+    let detected_script = argv.iter().find(|argument| argument.ends_with(".py")).or(argv.first());
+    let entry_script = declared_script.or(detected_script.map(String::as_str)).unwrap_or_default();
+    let module = entry_script.trim_end_matches(".py").replace('/', ".");
+    let script_index = argv
+        .iter()
+        .position(|argument| Path::new(argument).ends_with(entry_script) || *argument == module);
+    (entry_script, script_index.map_or(&[][..], |index| &argv[index + 1..]))
 }
 
-/// What `SM_TRAINING_ENV` contains.
-fn training_env(facts: &Facts<'_>, entry: &str, hyperparameters: [&Value; 3]) -> Value {
-    let ([toolkit, framework, script], resources) = (hyperparameters, &facts.resources);
-    let at = |path: &str| json!(facts.base.join(path).to_string_lossy());
-    let or = |name: &str, default: Value| toolkit.get(name).cloned().unwrap_or(default);
-    let (hosts, group) = (&resources["hosts"], &resources["current_group_name"]);
-    let is_distributed =
-        DISTRIBUTIONS.iter().any(|name| framework[format!("{PREFIX}{name}_enabled")] == true);
-    let distributed = |value: Value| if is_distributed { value } else { json!([]) };
-    let channels = facts.channels.iter();
-    let channels = channels.map(|(name, path)| ((*name).to_owned(), at(&path.to_string_lossy())));
-    let groups = [(text(group), resources["instance_groups"][0].clone())];
-    let members = [
+/// Returns the contents of `SM_TRAINING_ENV`.
+fn build_training_env(
+    inputs: &VariableInputs<'_>,
+    entry_script: &str,
+    hyperparameters: [&Value; 3],
+) -> Value {
+    let [toolkit, framework, script] = hyperparameters;
+    let resource_config = &inputs.resource_config;
+    let absolute_path = |path: &str| json!(inputs.base_dir.join(path).to_string_lossy());
+    let toolkit_value_or =
+        |name: &str, default: Value| toolkit.get(name).cloned().unwrap_or(default);
+
+    let hosts = &resource_config["hosts"];
+    let group = &resource_config["current_group_name"];
+    let is_distributed = DISTRIBUTIONS
+        .iter()
+        .any(|name| framework[format!("{RESERVED_PREFIX}{name}_enabled")] == true);
+    let if_distributed = |value: Value| if is_distributed { value } else { json!([]) };
+    let channels = inputs.channels.iter();
+    let channels =
+        channels.map(|(name, path)| ((*name).to_owned(), absolute_path(&path.to_string_lossy())));
+    let groups = [(format_value(group), resource_config["instance_groups"][0].clone())];
+
+    let fields = [
         ("additional_framework_parameters", framework.clone()),
         ("channel_input_dirs", channels.collect()),
-        ("current_host", resources["current_host"].clone()),
+        ("current_host", resource_config["current_host"].clone()),
         ("current_instance_group", group.clone()),
         ("current_instance_group_hosts", hosts.clone()),
-        ("current_instance_type", resources["current_instance_type"].clone()),
-        ("distribution_hosts", distributed(hosts.clone())),
-        ("distribution_instance_groups", distributed(json!([group]))),
-        ("framework_module", json!(facts.framework_module)),
+        ("current_instance_type", resource_config["current_instance_type"].clone()),
+        ("distribution_hosts", if_distributed(hosts.clone())),
+        ("distribution_instance_groups", if_distributed(json!([group]))),
+        ("framework_module", json!(inputs.framework_module)),
         ("hosts", hosts.clone()),
         ("hyperparameters", script.clone()),
-        ("input_config_dir", at("input/config")),
-        ("input_data_config", facts.input_data.clone()),
-        ("input_dir", at("input")),
+        ("input_config_dir", absolute_path("input/config")),
+        ("input_data_config", inputs.input_data_config.clone()),
+        ("input_dir", absolute_path("input")),
         ("instance_groups", json!([group])),
         ("instance_groups_dict", groups.into_iter().collect()),
         ("is_hetero", false.into()),
-        ("is_master", (resources["current_host"] == hosts[0]).into()),
+        ("is_master", (resource_config["current_host"] == hosts[0]).into()),
         ("is_modelparallel_enabled", Value::Null),
         ("is_smddpmprun_installed", false.into()),
         ("is_smddprun_installed", false.into()),
-        ("job_name", facts.job.into()),
-        ("log_level", or("sagemaker_container_log_level", 20.into())),
+        ("job_name", inputs.job_name.into()),
+        ("log_level", toolkit_value_or("sagemaker_container_log_level", 20.into())),
         ("master_hostname", hosts[0].clone()),
-        ("model_dir", at("model")),
-        ("module_dir", or("sagemaker_submit_directory", at("code"))),
-        ("module_name", entry.strip_suffix(".py").unwrap_or(entry).into()),
-        ("network_interface_name", resources["network_interface_name"].clone()),
-        ("num_cpus", facts.cpus.into()),
-        ("num_gpus", facts.gpus.into()),
+        ("model_dir", absolute_path("model")),
+        ("module_dir", toolkit_value_or("sagemaker_submit_directory", absolute_path("code"))),
+        ("module_name", entry_script.strip_suffix(".py").unwrap_or(entry_script).into()),
+        ("network_interface_name", resource_config["network_interface_name"].clone()),
+        ("num_cpus", inputs.cpus.into()),
+        ("num_gpus", inputs.gpus.into()),
         ("num_neurons", 0.into()),
-        ("output_data_dir", at("output/data")),
-        ("output_dir", at("output")),
-        ("output_intermediate_dir", at("output/intermediate")),
-        ("resource_config", resources.clone()),
+        ("output_data_dir", absolute_path("output/data")),
+        ("output_dir", absolute_path("output")),
+        ("output_intermediate_dir", absolute_path("output/intermediate")),
+        ("resource_config", resource_config.clone()),
         ("topology", json!([])),
-        ("user_entry_point", entry.into()),
+        ("user_entry_point", entry_script.into()),
     ];
-    members.into_iter().collect()
+    fields.into_iter().collect()
 }
 
-/// The value of a variable: a text stays as it is, and everything else is JSON in ASCII.
-fn text(value: &Value) -> String {
+/// Formats a variable's value: null is empty, a string is unchanged, and anything else becomes
+/// ASCII-only JSON.
+fn format_value(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
@@ -218,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_gets_the_variables_of_the_toolkit() {
+    fn script_gets_toolkit_variables() {
         let hyperparameters = [
             ("_tuning_objective_metric", "loss"),
             ("a-b", r#"["ü", 2]"#),
@@ -228,19 +257,21 @@ mod tests {
             ("sagemaker_submit_directory", r#""s3://b/s.tar.gz""#),
         ];
         let hosts = ["algo-1", "algo-2"];
-        let found = of(&Facts {
-            base: Path::new("/opt/ml"),
+
+        let variables = build_variables(&VariableInputs {
+            base_dir: Path::new("/opt/ml"),
             argv: &["python", "-m", "src.train", "--none", ""].map(String::from),
-            job: "MyJob",
+            job_name: "MyJob",
             hyperparameters: &hyperparameters.map(|(k, v)| (k.into(), v.into())).into(),
-            resources: json!({ "current_host": "algo-2", "hosts": hosts, "current_group_name": "g" }),
-            input_data: json!({}),
+            resource_config: json!({ "current_host": "algo-2", "hosts": hosts, "current_group_name": "g" }),
+            input_data_config: json!({}),
             channels: [("train", "input/data/train".into())].into(),
             framework_module: None,
             region: None,
             gpus: 0,
             cpus: 2,
         });
+
         for (name, value) in [
             ("SM_HPS", r#"{"a-b":["\u00fc",2],"none":null}"#),
             ("SM_HP_A-B", r#"["\u00fc",2]"#),
@@ -255,9 +286,13 @@ mod tests {
             ("SM_IS_HETERO", "false"),
             ("TRAINING_JOB_NAME", "MyJob"),
         ] {
-            assert_eq!(found[name], value, "{name}");
+            assert_eq!(variables[name], value, "{name}");
         }
-        let all: Value = serde_json::from_str(&found["SM_TRAINING_ENV"]).expect("JSON");
-        assert_eq!((&all["is_master"], &all["master_hostname"]), (&json!(false), &json!("algo-1")));
+
+        let env_json: Value = serde_json::from_str(&variables["SM_TRAINING_ENV"]).expect("JSON");
+        assert_eq!(
+            (&env_json["is_master"], &env_json["master_hostname"]),
+            (&json!(false), &json!("algo-1"))
+        );
     }
 }

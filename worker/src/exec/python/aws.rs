@@ -1,16 +1,18 @@
-//! The environment that takes the place of an image of AWS. A coordinator describes it in a folder beside the user's files:
+//! Builds a Python environment that substitutes for an AWS image. The coordinator describes the
+//! image in a folder next to the user's files:
 //!
 //! ```text
-//! requirements.txt  the packages of the image
-//! user              the user's folder, and in further lines what to install from it: `requirements.txt`, `setup.py`
+//! requirements.txt  the image's packages
+//! user              line 1: the user's folder; then what to install from it: `requirements.txt`, `setup.py`
 //! toolkits.txt      AWS's toolkits, which are installed without their dependencies
-//! site/             modules that take the place of further libraries of AWS
-//! bin/              programs
-//! imports.py        only from earlier releases; it is a part of the environment's name, so stored models keep theirs
+//! site/             modules that replace other AWS libraries
+//! bin/              executables
+//! imports.py        legacy; still hashed, so that the environments of stored models keep their names
 //! ```
 //!
-//! Only the first file is always there. Its comments can name the Pythons with which the image has the versions of its name
-//! (`preferred-python`), and the packages of which other Pythons get other versions (`preferred-for`).
+//! Only requirements.txt is required. Its comments can list the Python versions that support the
+//! package versions in the image's name (`preferred-python`), and the packages whose versions
+//! differ on other Pythons (`preferred-for`).
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -18,177 +20,237 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use api::provenance::Packages;
+use api::provenance::PackageVersions;
 
-use super::list::{Line, List, Places};
-use super::uv::{Uv, arguments};
-use super::versions::{Python, Pythons, setting};
+use super::list::{PathContext, RequirementLine, RequirementsList};
+use super::uv::{Uv, write_install_args};
+use super::versions::{PythonVersion, PythonVersionSet, find_setting};
 use crate::exec::subprocess::run;
 
-/// The name of the folder.
-pub(super) const OWN_FOLDER: &str = ".cluster";
-const SITE: &str = "site";
-pub(super) const IMPORTS: &str = "imports.py";
-/// Lets Python find the folder $1 after all packages, and load its module for the SageMaker SDK.
-const ADD_SITE: &str = "import pathlib, shutil, sys, sysconfig
+/// The folder that describes the image.
+pub(super) const IMAGE_SPEC_DIR: &str = ".cluster";
+const SITE_DIR: &str = "site";
+pub(super) const LEGACY_IMPORTS_FILE: &str = "imports.py";
+/// Adds the folder $1 to Python's search path after all packages, and imports its SageMaker SDK
+/// module at startup.
+const ADD_SITE_SCRIPT: &str = "import pathlib, shutil, sys, sysconfig
 packages = pathlib.Path(sysconfig.get_path('purelib'))
 shutil.copytree(sys.argv[1], packages / 'cohort-site')
 has_module = (packages / 'cohort-site/cohort_sdk.py').exists()
 (packages / 'cohort-site.pth').write_text('cohort-site' + '\\nimport cohort_sdk' * has_module)";
 
-/// What the folder says.
+/// The parsed description of an AWS image.
 #[derive(Clone)]
 pub(super) struct AwsImage {
     folder: PathBuf,
-    packages: List,
-    pub(super) toolkits: List,
-    /// What the user adds.
-    pub(super) user: List,
+    packages: RequirementsList,
+    pub(super) toolkits: RequirementsList,
+    /// The packages that the user adds to the image.
+    pub(super) user_packages: RequirementsList,
     /// The other files on which the environment depends.
     pub(super) files: Vec<(PathBuf, String)>,
 }
 
 impl AwsImage {
-    /// `packages`: the requirements.txt in `folder`.
-    pub(super) fn read(folder: &Path, packages: List, places: &Places) -> io::Result<Self> {
+    /// Reads the description in `folder`. `packages` is its already parsed requirements.txt.
+    pub(super) fn read(
+        folder: &Path,
+        packages: RequirementsList,
+        path_context: &PathContext,
+    ) -> io::Result<Self> {
         let toolkits = Some(folder.join("toolkits.txt")).filter(|path| path.exists());
-        let toolkits = toolkits.map(|path| List::read(&path, places)).transpose()?;
+        let toolkits =
+            toolkits.map(|path| RequirementsList::read(&path, path_context)).transpose()?;
         let toolkits = toolkits.unwrap_or_default();
+
         let mut files = toolkits.files.clone();
-        for name in [IMPORTS, SITE] {
-            add_files(&folder.join(name), &mut files)?;
+        for name in [LEGACY_IMPORTS_FILE, SITE_DIR] {
+            collect_files(&folder.join(name), &mut files)?;
         }
-        let mut user = read_user(folder, places)?;
-        // The image has these, so pip would not install them.
-        let is_provided = |name: String| folder.join(SITE).join(name.replace('-', "_")).is_dir();
-        user.requirements.retain(|line| !line.name().is_some_and(is_provided));
-        Ok(Self { folder: folder.to_owned(), packages, toolkits, user, files })
+
+        let mut user_packages = read_user_packages(folder, path_context)?;
+        // The real image already has these packages, so pip would skip them.
+        let is_provided =
+            |name: String| folder.join(SITE_DIR).join(name.replace('-', "_")).is_dir();
+        user_packages.requirements.retain(|line| !line.package_name().is_some_and(is_provided));
+        Ok(Self { folder: folder.to_owned(), packages, toolkits, user_packages, files })
     }
 
-    /// `scratch`: a folder for the lists that uv reads.
-    pub(super) fn install(&self, uv: &Uv, environment: &Path, scratch: &Path) -> io::Result<()> {
-        self.install_packages(uv, environment, scratch)?;
-        let toolkits = self.without_those_of_user(&self.toolkits);
+    /// Installs the packages, toolkits and replacement modules. Writes the lists for uv to
+    /// `scratch_dir`.
+    pub(super) fn install(
+        &self,
+        uv: &Uv,
+        environment: &Path,
+        scratch_dir: &Path,
+    ) -> io::Result<()> {
+        self.install_packages(uv, environment, scratch_dir)?;
+
+        let toolkits = self.without_user_packages(&self.toolkits);
         if !toolkits.requirements.is_empty() {
-            let mut install = uv.install(environment, &arguments(&toolkits, &scratch.join("aws"))?);
-            // Their only C code changes the host name for MPI. Without it, the host needs no compiler.
+            let mut install = uv.install_command(
+                environment,
+                &write_install_args(&toolkits, &scratch_dir.join("aws"))?,
+            );
+            // The toolkits' only C code changes the host name for MPI. Skip it, so that no compiler
+            // is needed.
             install.arg("--no-deps").env("CC", "true").env("LDSHARED", "true");
-            // uv keeps what it builds with a setting apart from what it builds for others.
+            // uv caches builds per config setting, so this build is not reused for other
+            // environments.
             install.arg("--config-setting=cohort=no-compiler");
             if let Err(problem) = run(install) {
                 eprintln!("cluster: scripts cannot import the toolkits of AWS: {problem}");
             }
         }
-        if self.folder.join(SITE).is_dir() {
-            let mut add = Command::new(environment.join("bin/python"));
-            add.args(["-I", "-c", ADD_SITE]).arg(self.folder.join(SITE));
-            run(add).map_err(io::Error::other)?;
+
+        if self.folder.join(SITE_DIR).is_dir() {
+            let mut add_site = Command::new(environment.join("bin/python"));
+            add_site.args(["-I", "-c", ADD_SITE_SCRIPT]).arg(self.folder.join(SITE_DIR));
+            run(add_site).map_err(io::Error::other)?;
         }
         Ok(())
     }
 
-    /// The packages whose versions depend on the Python, except those that the user chooses.
-    fn changing(&self) -> impl Iterator<Item = &str> {
-        let names = setting(self.text(), "preferred-for").into_iter().flat_map(|it| it.split(", "));
-        names.filter(|name| self.user.lines().all(|it| it.name().as_deref() != Some(*name)))
+    /// Returns the packages whose versions depend on the Python version, except those that the user
+    /// lists.
+    fn python_dependent_packages(&self) -> impl Iterator<Item = &str> {
+        let names = find_setting(self.requirements_text(), "preferred-for")
+            .into_iter()
+            .flat_map(|it| it.split(", "));
+        names.filter(|name| {
+            self.user_packages.lines().all(|it| it.package_name().as_deref() != Some(*name))
+        })
     }
 
-    /// The Pythons with which the image has the versions of its name.
-    pub(super) fn preferred(&self) -> Pythons {
-        let named =
-            self.changing().next().and_then(|_| Pythons::named(self.text(), "preferred-python"));
-        named.unwrap_or(Pythons::ANY)
+    /// Returns the Python versions that support the package versions in the image's name.
+    pub(super) fn preferred_pythons(&self) -> PythonVersionSet {
+        let declared_range = self.python_dependent_packages().next().and_then(|_| {
+            PythonVersionSet::from_setting(self.requirements_text(), "preferred-python")
+        });
+        declared_range.unwrap_or(PythonVersionSet::ANY)
     }
 
-    /// What the log says about an environment that has other versions.
-    pub(super) fn note(&self, python: Python, installed: &Packages) -> Option<String> {
-        let used =
-            self.changing().filter_map(|name| Some(format!("{name} {}", installed.get(name)?)));
-        let (used, preferred) = (Vec::from_iter(used).join(", "), self.preferred());
-        (!used.is_empty() && !preferred.contains(python)).then(|| {
-            let preferred = preferred.and(Pythons::OF_COHORT);
+    /// Returns a log message if the environment's versions differ from the image's.
+    pub(super) fn version_note(
+        &self,
+        python: PythonVersion,
+        installed_packages: &PackageVersions,
+    ) -> Option<String> {
+        let actual_versions = self
+            .python_dependent_packages()
+            .filter_map(|name| Some(format!("{name} {}", installed_packages.get(name)?)));
+        let actual_versions = Vec::from_iter(actual_versions).join(", ");
+        let preferred_range = self.preferred_pythons();
+        (!actual_versions.is_empty() && !preferred_range.contains(python)).then(|| {
+            let preferred_range = preferred_range.intersection(PythonVersionSet::SUPPORTED_BY_COHORT);
             format!(
-                "the versions of this image need Python {preferred}; with {python}, it has {used}"
+                "the versions of this image need Python {preferred_range}; with {python}, it has {actual_versions}"
             )
         })
     }
 
-    fn text(&self) -> &str {
+    fn requirements_text(&self) -> &str {
         self.packages.files.first().map_or("", |(_, text)| text.as_str())
     }
 
-    /// The arguments of uv for the image and the user's packages together: with all versions of the image, or with those
-    /// that the user does not name. The last ones are for the user's alone.
-    pub(super) fn alternatives(&self, scratch: &Path) -> io::Result<Vec<Vec<OsString>>> {
-        let image = arguments(&self.packages, &scratch.join("image"))?;
-        if self.user.lines().next().is_none() {
-            return Ok(vec![image]);
+    /// Returns uv argument lists in order of preference: the image's and the user's packages
+    /// together, the same with the user's versions overriding the image's, and finally the user's
+    /// packages alone.
+    pub(super) fn alternatives(&self, scratch_dir: &Path) -> io::Result<Vec<Vec<OsString>>> {
+        let image_args = write_install_args(&self.packages, &scratch_dir.join("image"))?;
+        if self.user_packages.lines().next().is_none() {
+            return Ok(vec![image_args]);
         }
-        let user = arguments(&self.user, &scratch.join("user"))?;
-        let rest = arguments(&self.without_those_of_user(&self.packages), &scratch.join("rest"))?;
-        Ok(vec![[&image[..], &user].concat(), [&rest[..], &user].concat(), user])
+
+        let user_args = write_install_args(&self.user_packages, &scratch_dir.join("user"))?;
+        let remaining_args = write_install_args(
+            &self.without_user_packages(&self.packages),
+            &scratch_dir.join("rest"),
+        )?;
+        Ok(vec![
+            [&image_args[..], &user_args].concat(),
+            [&remaining_args[..], &user_args].concat(),
+            user_args,
+        ])
     }
 
-    /// On SageMaker, pip installs the user's packages in the finished image. That is the last resort here, because it
-    /// can download large packages twice, and leave versions that do not fit together.
-    fn install_packages(&self, uv: &Uv, environment: &Path, scratch: &Path) -> io::Result<()> {
-        let install = |what: &[OsString]| uv.run(uv.install(environment, what));
-        let image = arguments(&self.packages, &scratch.join("image"))?;
-        let alternatives = self.alternatives(scratch)?;
-        let Some((user, together)) = alternatives.split_last().filter(|it| !it.1.is_empty()) else {
-            return install(&image);
+    /// Installs the image's and the user's packages, together if possible. SageMaker installs them
+    /// one after the other, which is the last resort here because it can download large packages
+    /// twice and leave incompatible versions.
+    fn install_packages(&self, uv: &Uv, environment: &Path, scratch_dir: &Path) -> io::Result<()> {
+        let install = |args: &[OsString]| uv.run(uv.install_command(environment, args));
+        let image_args = write_install_args(&self.packages, &scratch_dir.join("image"))?;
+        let alternatives = self.alternatives(scratch_dir)?;
+        let Some((user_args, combined_alternatives)) =
+            alternatives.split_last().filter(|it| !it.1.is_empty())
+        else {
+            return install(&image_args);
         };
-        if let Some(all) = together.iter().find(|all| uv.can_install(environment, all)) {
-            return install(all);
+
+        if let Some(combined_args) = combined_alternatives
+            .iter()
+            .find(|combined_args| uv.can_install(environment, combined_args))
+        {
+            return install(combined_args);
         }
-        install(&image)?;
-        // The `setup.py` of a package may import packages of the image.
-        let in_image = [&user[..], &["--no-build-isolation".into()]].concat();
-        let needs_image =
-            !uv.can_install(environment, user) && uv.can_install(environment, &in_image);
-        install(if needs_image { &in_image } else { user })
+
+        install(&image_args)?;
+        // A package's `setup.py` may import packages from the image.
+        let unisolated_args = [&user_args[..], &["--no-build-isolation".into()]].concat();
+        let needs_image = !uv.can_install(environment, user_args)
+            && uv.can_install(environment, &unisolated_args);
+        install(if needs_image { &unisolated_args } else { user_args })
     }
 
-    fn without_those_of_user(&self, list: &List) -> List {
-        let named: BTreeSet<String> = self.user.lines().filter_map(Line::name).collect();
+    fn without_user_packages(&self, list: &RequirementsList) -> RequirementsList {
+        let user_names: BTreeSet<String> =
+            self.user_packages.lines().filter_map(RequirementLine::package_name).collect();
         let mut list = list.clone();
-        list.requirements.retain(|line| !line.name().is_some_and(|name| named.contains(&name)));
+        list.requirements
+            .retain(|line| !line.package_name().is_some_and(|name| user_names.contains(&name)));
         list
     }
 }
 
-/// What SageMaker installs from the user's folder.
-fn read_user(folder: &Path, places: &Places) -> io::Result<List> {
+/// Returns the requirements that SageMaker would install from the user's folder.
+fn read_user_packages(folder: &Path, path_context: &PathContext) -> io::Result<RequirementsList> {
     let description = fs::read_to_string(folder.join("user")).unwrap_or_default();
     let root = folder.parent().unwrap_or(folder);
     let mut names = description.lines();
-    let code = root.join(names.next().unwrap_or_default());
-    let mut places = Places { folder: code.components().collect(), ..places.clone() };
-    places.mounts.push(("/opt/ml/code".into(), code.clone()));
-    let mut list = List::default();
+    let code_dir = root.join(names.next().unwrap_or_default());
+    let mut path_context =
+        PathContext { working_dir: code_dir.components().collect(), ..path_context.clone() };
+    path_context.mounts.push(("/opt/ml/code".into(), code_dir.clone()));
+
+    let mut list = RequirementsList::default();
     for name in names {
-        let path = code.join(name);
-        let is_inside = |found: PathBuf| root.canonicalize().is_ok_and(|it| found.starts_with(it));
+        let path = code_dir.join(name);
+        let is_inside =
+            |canonical: PathBuf| root.canonicalize().is_ok_and(|it| canonical.starts_with(it));
         if !path.canonicalize().is_ok_and(is_inside) {
             eprintln!("cluster: {name} is ignored: it links to a file that is not in the archive");
         } else if name != "setup.py" {
-            list = List::read(&path, &places)?;
-        } else if list.lines().all(|line| line.path() != Some(&places.folder)) {
+            list = RequirementsList::read(&path, &path_context)?;
+        } else if list.lines().all(|line| line.path() != Some(&path_context.working_dir)) {
             let (before, after) = Default::default();
-            list.requirements.push(Line::Local { before, path: places.folder.clone(), after });
+            list.requirements.push(RequirementLine::Local {
+                prefix: before,
+                path: path_context.working_dir.clone(),
+                suffix: after,
+            });
         }
     }
     Ok(list)
 }
 
-/// Adds a file, or all files of a folder.
-fn add_files(path: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
+/// Reads a file, or all files under a folder, into `files`.
+fn collect_files(path: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
     if path.is_file() {
         files.push((path.to_owned(), fs::read_to_string(path)?));
     } else if path.is_dir() {
         let paths = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
         for path in paths.collect::<io::Result<BTreeSet<_>>>()? {
-            add_files(&path, files)?;
+            collect_files(&path, files)?;
         }
     }
     Ok(())

@@ -5,12 +5,13 @@ use std::process::Command;
 
 use super::indexes;
 
-/// Programs cannot write to a shared environment, so each of them would compile the modules that it imports.
+/// Compiles bytecode ahead of time. Shared environments are read-only, so every process would
+/// otherwise recompile its imports.
 pub(super) fn compile_bytecode(environment: &Path) {
-    if indexes::variable("UV_COMPILE_BYTECODE").is_none() {
+    if indexes::non_empty_env("UV_COMPILE_BYTECODE").is_none() {
         let mut compile = Command::new(environment.join("bin/python"));
         compile.args(["-I", "-S", "-c", python::file("bytecode.py").unwrap_or_default()]);
-        // Programs also run without it.
+        // Bytecode is only an optimization, so errors are ignored.
         let _ = compile.arg(environment).output();
     }
 }

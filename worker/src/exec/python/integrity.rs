@@ -1,4 +1,4 @@
-//! Finds installed packages that a power cut has damaged, by comparing their files with the `RECORD` of each package.
+//! Detects packages damaged by a power loss, by comparing their files with each package's `RECORD`.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use super::bytecode::compile_bytecode;
 use crate::exec::cache::Integrity;
 use crate::exec::cache::downloads::{DownloadCache, UV_DOWNLOADS};
-use crate::exec::container::deletion::delete_changes;
+use crate::exec::container::deletion::force_remove_dir;
 use crate::exec::{ExecError, HostCache, file_error};
 
 /// A file system loses whole blocks.
 const BLOCK_BYTES: u64 = 4096;
 
 /// Runs `install` for a folder. If uv's cache turns out to be damaged, runs it once more with an empty one.
-pub(super) fn install_intact(
+pub(super) fn install_and_verify(
     environments: &HostCache,
     folder: &Path,
     install: impl Fn(&Path) -> Result<(), ExecError>,
@@ -23,7 +23,7 @@ pub(super) fn install_intact(
     let downloads = DownloadCache(environments.0.join(UV_DOWNLOADS));
     let result = install(folder);
     let is_damaged = match result {
-        Ok(()) => inspect(folder) == Integrity::Damaged,
+        Ok(()) => inspect_entry(folder) == Integrity::Damaged,
         Err(_) => has_damaged_wheel(&downloads.0),
     };
     if !is_damaged || downloads.mark_damaged().is_err() {
@@ -31,9 +31,9 @@ pub(super) fn install_intact(
     }
 
     eprintln!("cluster: this host's package cache is damaged: downloading the packages again");
-    delete_changes(folder).map_err(file_error(folder))?;
+    force_remove_dir(folder).map_err(file_error(folder))?;
     install(folder)?;
-    if inspect(folder) == Integrity::Damaged {
+    if inspect_entry(folder) == Integrity::Damaged {
         eprintln!(
             "cluster: warning: installed files are shorter than their packages record; if uv is offline, fill its cache again"
         );
@@ -41,9 +41,10 @@ pub(super) fn install_intact(
     Ok(())
 }
 
-/// Checks an environment. No record describes its bytecode, so an intact one is compiled again.
+/// Checks an environment, and recompiles it if it is intact, since `RECORD` does not cover
+/// bytecode.
 pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
-    let integrity = inspect(environment);
+    let integrity = inspect_entry(environment);
     if integrity == Integrity::Intact {
         compile_bytecode(environment);
     }
@@ -51,9 +52,9 @@ pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
 }
 
 /// Checks an environment, or a cache entry with added packages.
-fn inspect(entry: &Path) -> Integrity {
-    let settings = entry.join("pyvenv.cfg");
-    if settings.exists() && is_blank(&settings) {
+fn inspect_entry(entry: &Path) -> Integrity {
+    let venv_config = entry.join("pyvenv.cfg");
+    if venv_config.exists() && is_blank(&venv_config) {
         return Integrity::Damaged;
     }
 
@@ -90,9 +91,9 @@ fn inspect_file(path: &Path, recorded_sizes: &[u64]) -> Integrity {
     let length = metadata.len();
 
     let is_short = recorded_sizes.iter().min().is_some_and(|size| length < *size);
-    let is_cut_off = is_short && length.is_multiple_of(BLOCK_BYTES);
+    let is_truncated = is_short && length.is_multiple_of(BLOCK_BYTES);
     let is_code = path.extension().is_some_and(|suffix| suffix == "py" || suffix == "so");
-    if is_cut_off || (is_code && length > 0 && is_blank(path)) {
+    if is_truncated || (is_code && length > 0 && is_blank(path)) {
         Integrity::Damaged
     } else if recorded_sizes.contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
         Integrity::Intact
@@ -102,7 +103,8 @@ fn inspect_file(path: &Path, recorded_sizes: &[u64]) -> Integrity {
     }
 }
 
-/// Whether uv has unpacked a wheel whose description is lost. It then calls the wheel invalid.
+/// Returns whether uv's cache has an unpacked wheel with lost metadata, which uv reports as an
+/// invalid wheel.
 fn has_damaged_wheel(uv_cache: &Path) -> bool {
     let is_archive = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("archive-"))
@@ -112,12 +114,13 @@ fn has_damaged_wheel(uv_cache: &Path) -> bool {
     packages.any(|package| ["METADATA", "WHEEL"].iter().any(|name| is_blank(&package.join(name))))
 }
 
-/// Whether a file is empty or begins with a zero, as one does whose data never reached the disk.
+/// Returns whether a file is empty or starts with a zero byte, a sign that its data never reached
+/// the disk.
 fn is_blank(path: &Path) -> bool {
-    let mut first = [0];
+    let mut first_byte = [0];
     File::open(path)
-        .and_then(|mut file| file.read(&mut first))
-        .is_ok_and(|read| read == 0 || first == [0])
+        .and_then(|mut file| file.read(&mut first_byte))
+        .is_ok_and(|bytes_read| bytes_read == 0 || first_byte == [0])
 }
 
 fn dist_infos(site: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -149,7 +152,7 @@ mod tests {
         ] {
             fs::write(site.join("a-1.dist-info/RECORD"), record).expect("written");
             fs::write(site.join("a.py"), content).expect("written");
-            assert_eq!(inspect(entry.path()), expected, "{record:?}, {content:?}");
+            assert_eq!(inspect_entry(entry.path()), expected, "{record:?}, {content:?}");
         }
     }
 }

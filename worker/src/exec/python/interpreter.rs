@@ -1,7 +1,8 @@
-//! Chooses the Python of an environment: one for which its packages have wheels.
+//! Chooses an interpreter for which an environment's packages have wheels.
 //!
-//! The host's usual Python comes first, then its others, and then one that uv downloads. Only if there is none, a list of the
-//! user is built from source code. So is a package that has no wheel for any Python.
+//! Tries the host's default Python, then its other Pythons, then one that uv downloads. The user's
+//! requirements are built from source only if none of these works, or if a package has no wheel for
+//! any Python.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,35 +10,36 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::{fs, io, thread};
 
-use super::list::{Line, List};
-use super::uv::{Package, Unresolved, Uv, arguments};
-use super::versions::{Python, Pythons};
+use super::list::{RequirementLine, RequirementsList};
+use super::uv::{ResolveError, ResolvedPackage, Uv, write_install_args};
+use super::versions::{PythonVersion, PythonVersionSet};
 use super::{indexes, installed};
 use crate::exec::start::find_program;
 use crate::exec::subprocess::run;
 
-/// `1` is [`Compiling::Asked`], and `0` is [`Compiling::Never`].
+/// `1` selects [`CompilePolicy::Always`], and `0` selects [`CompilePolicy::Never`].
 pub(crate) const COMPILE_VARIABLE: &str = "COHORT_COMPILE_PACKAGES";
 
-/// When a package without a wheel for the host's usual Python is compiled.
+/// When to compile a package that has no wheel for the host's default Python.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Compiling {
-    /// Always.
-    Asked,
-    /// If no other Python has a wheel.
+pub(super) enum CompilePolicy {
+    /// Compile without looking for another Python.
+    Always,
+    /// Compile only if no other Python has a wheel.
     LastResort,
-    /// The last resort was tried.
-    Failed,
+    /// Compiling was tried as a last resort and failed.
+    AlreadyFailed,
     Never,
 }
 
-impl Compiling {
-    /// `is_of_cohort`: whether Cohort has chosen the packages, and not the user.
-    pub(super) fn of(is_of_cohort: bool) -> Self {
-        match indexes::variable(COMPILE_VARIABLE).as_deref() {
-            Some("1") => Self::Asked,
+impl CompilePolicy {
+    /// Reads the policy from the environment. By default, packages that Cohort chose are never
+    /// compiled.
+    pub(super) fn from_env(is_pinned_by_cohort: bool) -> Self {
+        match indexes::non_empty_env(COMPILE_VARIABLE).as_deref() {
+            Some("1") => Self::Always,
             Some("0") => Self::Never,
-            _ if is_of_cohort => Self::Never,
+            _ if is_pinned_by_cohort => Self::Never,
             _ => Self::LastResort,
         }
     }
@@ -45,256 +47,367 @@ impl Compiling {
 
 pub(super) fn has_compiler() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    indexes::variable("CC").is_some()
+    indexes::non_empty_env("CC").is_some()
         || ["cc", "gcc", "clang"].iter().any(|name| find_program(&path, name).is_some())
 }
 
-/// What has been chosen for an environment.
+/// The outcome of choosing an interpreter.
 #[derive(Default)]
-pub(super) struct Choice {
-    /// Those that it will get, as far as uv can tell.
-    pub(super) packages: Vec<Package>,
-    /// Whether some are built only because no Python with wheels can be had.
+pub(super) struct InterpreterChoice {
+    /// The packages that will be installed, if uv could resolve them.
+    pub(super) packages: Vec<ResolvedPackage>,
+    /// Whether some packages are built from source only because no Python with wheels is available.
     pub(super) is_last_resort: bool,
-    /// What the log of each job says about its Python.
+    /// A note about the interpreter, printed in each job's log.
     pub(super) note: Option<String>,
 }
 
-/// What the Python of an environment must fit.
-pub(super) struct Needs {
-    /// Those that the list names.
-    pub(super) pythons: Pythons,
-    /// Whether the list is refused without one of them. Installers do not heed those of a `pyproject.toml`.
-    pub(super) is_binding: bool,
-    /// Those with which an image has the versions of its name.
-    pub(super) preferred: Pythons,
-    /// The text of a `.python-version`. No other Python is used then.
-    pub(super) pinned: Option<String>,
-    /// Arguments of uv with the packages. The first that can be resolved count.
+/// The constraints on an environment's interpreter.
+pub(super) struct InterpreterConstraints {
+    /// The versions that the requirements allow.
+    pub(super) allowed_pythons: PythonVersionSet,
+    /// Whether other versions are rejected. Installers do not enforce the range of a
+    /// `pyproject.toml`.
+    pub(super) is_range_enforced: bool,
+    /// The versions that support the package versions in an AWS image's name.
+    pub(super) preferred_pythons: PythonVersionSet,
+    /// The contents of `.python-version`. If set, no other Python is used.
+    pub(super) pinned_version: Option<String>,
+    /// Alternative uv arguments that specify the packages. The first that resolves is used.
     pub(super) alternatives: Vec<Vec<OsString>>,
-    /// The options of the lists, such as their indexes.
-    pub(super) options: List,
-    pub(super) compiling: Compiling,
+    /// The option lines of the requirements, such as their indexes.
+    pub(super) options: RequirementsList,
+    pub(super) compile_policy: CompilePolicy,
 }
 
-/// What installing with one Python would mean.
-pub(super) struct Trial {
-    pub(super) packages: Vec<Package>,
-    /// Those that would be compiled, although other Pythons have wheels, as `name==version`.
-    pub(super) avoidable: Vec<String>,
+/// The packages that would be installed for one Python version.
+pub(super) struct Resolution {
+    pub(super) packages: Vec<ResolvedPackage>,
+    /// The packages, as `name==version`, that would be compiled although other Pythons have wheels.
+    pub(super) avoidable_builds: Vec<String>,
 }
 
-/// Asks uv what the packages would be for any version of Python. It needs only one interpreter for that.
-pub(super) struct Trials<'a> {
+/// Resolves the packages for any Python version with uv, using a single installed interpreter.
+pub(super) struct PackageResolver<'a> {
     uv: &'a Uv<'a>,
     environment: &'a Path,
-    needs: &'a Needs,
-    scratch: &'a Path,
+    constraints: &'a InterpreterConstraints,
+    scratch_dir: &'a Path,
     /// Whether `name==version` has a wheel for some Python.
-    has_wheel: BTreeMap<String, bool>,
+    wheel_cache: BTreeMap<String, bool>,
 }
 
-impl<'a> Trials<'a> {
+impl<'a> PackageResolver<'a> {
     pub(super) fn new(
         uv: &'a Uv<'a>,
         environment: &'a Path,
-        needs: &'a Needs,
-        scratch: &'a Path,
+        constraints: &'a InterpreterConstraints,
+        scratch_dir: &'a Path,
     ) -> Self {
-        Self { uv, environment, needs, scratch, has_wheel: BTreeMap::new() }
+        Self { uv, environment, constraints, scratch_dir, wheel_cache: BTreeMap::new() }
     }
 
-    /// `None` is the Python of the environment.
-    pub(super) fn with(&mut self, python: Option<Python>) -> Result<Trial, Unresolved> {
-        let mut resolved = Err(Unresolved::Failed(String::new()));
-        for what in &self.needs.alternatives {
-            resolved = self.uv.resolve(self.environment, python, what);
-            if !matches!(resolved, Err(Unresolved::Conflict(_))) {
+    /// Resolves for `python`, or for the environment's interpreter if `None`.
+    pub(super) fn resolve_for(
+        &mut self,
+        python: Option<PythonVersion>,
+    ) -> Result<Resolution, ResolveError> {
+        let mut result = Err(ResolveError::Failed(String::new()));
+        for uv_args in &self.constraints.alternatives {
+            result = self.uv.resolve(self.environment, python, uv_args);
+            if !matches!(result, Err(ResolveError::Conflict(_))) {
                 break;
             }
         }
-        let packages = resolved?;
-        let is_asked = self.needs.compiling == Compiling::Asked;
-        let built = packages.iter().filter(|it| it.is_built() && !is_asked).map(Package::pin);
-        let avoidable = built.filter(|pin| self.has_some_wheel(pin)).collect();
-        Ok(Trial { packages, avoidable })
+
+        let packages = result?;
+        let always_compiles = self.constraints.compile_policy == CompilePolicy::Always;
+        let source_builds = packages
+            .iter()
+            .filter(|it| it.needs_build() && !always_compiles)
+            .map(ResolvedPackage::pin);
+        let avoidable_builds =
+            source_builds.filter(|pin| self.has_wheel_for_any_python(pin)).collect();
+        Ok(Resolution { packages, avoidable_builds })
     }
 
-    fn has_some_wheel(&mut self, pin: &str) -> bool {
-        let (uv, environment, scratch) = (self.uv, self.environment, self.scratch);
-        let mut list = self.needs.options.clone();
-        *self.has_wheel.entry(pin.to_owned()).or_insert_with(|| {
-            list.requirements.push(Line::Text(pin.to_owned()));
-            let Ok(mut what) = arguments(&list, &scratch.join("one")) else { return false };
-            what.push("--no-deps".into());
-            let has_wheel = |python: Python| {
-                let found = uv.resolve(environment, Some(python), &what);
-                found.is_ok_and(|found| !found.iter().any(Package::is_built))
+    fn has_wheel_for_any_python(&mut self, pin: &str) -> bool {
+        let uv = self.uv;
+        let environment = self.environment;
+        let scratch_dir = self.scratch_dir;
+        let mut list = self.constraints.options.clone();
+        *self.wheel_cache.entry(pin.to_owned()).or_insert_with(|| {
+            list.requirements.push(RequirementLine::Text(pin.to_owned()));
+            let Ok(mut uv_args) = write_install_args(&list, &scratch_dir.join("one")) else {
+                return false;
             };
-            // Each waits for the index.
+            uv_args.push("--no-deps".into());
+            let has_wheel = |python: PythonVersion| {
+                let result = uv.resolve(environment, Some(python), &uv_args);
+                result.is_ok_and(|packages| !packages.iter().any(ResolvedPackage::needs_build))
+            };
+
+            // Run the checks in parallel, since each one waits for the index.
             thread::scope(|scope| {
-                let ask = |python| scope.spawn(move || has_wheel(python));
-                let asked = Vec::from_iter(Pythons::ANY.known().into_iter().map(ask));
-                asked.into_iter().any(|one| one.join().unwrap_or(false))
+                let spawn_check = |python| scope.spawn(move || has_wheel(python));
+                let checks =
+                    Vec::from_iter(PythonVersionSet::ANY.candidates().into_iter().map(spawn_check));
+                checks.into_iter().any(|check| check.join().unwrap_or(false))
             })
         })
     }
 }
 
-/// Makes an empty environment with a Python of this host, and returns its version. `request`: as for `uv venv --python`.
-pub(super) fn create_with(uv: &Uv, environment: &Path, request: Option<&str>) -> Option<Python> {
+/// Creates an empty environment with an installed Python and returns its version. `request` is
+/// passed to `uv venv --python`.
+pub(super) fn create_venv(
+    uv: &Uv,
+    environment: &Path,
+    request: Option<&str>,
+) -> Option<PythonVersion> {
     let _ = fs::remove_dir_all(environment);
     let mut venv = uv.command(&["venv", "--quiet", "--no-python-downloads"]);
     venv.arg(environment).args(request.iter().flat_map(|it| ["--python", *it]));
     venv.output().ok().filter(|output| output.status.success())?;
-    installed::python_of(environment)
+    installed::python_version(environment)
 }
 
-/// The same with a Python that uv downloads, if it may.
-fn fetch(uv: &Uv, environment: &Path, request: Option<&str>) -> Option<Python> {
+/// Creates an empty environment with a Python that uv downloads, if downloads are allowed.
+fn create_venv_with_download(
+    uv: &Uv,
+    environment: &Path,
+    request: Option<&str>,
+) -> Option<PythonVersion> {
     if !indexes::may_fetch_python() {
         return None;
     }
+
     eprintln!(
         "cluster: no Python of this host fits, so uv downloads Python {}; {}=never prevents that",
         request.unwrap_or("3"),
-        indexes::DOWNLOADS
+        indexes::PYTHON_DOWNLOADS_VARIABLE
     );
+
     let _ = fs::remove_dir_all(environment);
     let mut venv = uv.command(&["venv", "--quiet"]);
     venv.arg(environment).args(request.iter().flat_map(|it| ["--python", *it]));
     run(venv).ok()?;
-    installed::python_of(environment)
+    installed::python_version(environment)
 }
 
-/// Makes an empty environment whose Python fits.
-pub(super) fn create(
+/// Creates an empty environment with a Python that satisfies `constraints`.
+pub(super) fn create_compatible_venv(
     uv: &Uv,
     environment: &Path,
-    needs: &Needs,
-    scratch: &Path,
-) -> io::Result<Choice> {
-    let own = create_first(uv, environment, needs)?;
-    let allowed = if needs.pinned.is_some() { Pythons::from_iter([own]) } else { needs.pythons };
-    let mut trials = Trials::new(uv, environment, needs, scratch);
-    let mut fitting = BTreeMap::<Python, Vec<Package>>::new();
-    let (mut usual, mut avoidable) = (Vec::new(), Vec::new());
-    match allowed.contains(own).then(|| trials.with(None)) {
-        Some(Ok(trial)) if !trial.avoidable.is_empty() => {
-            (usual, avoidable) = (trial.packages, trial.avoidable);
-        }
-        Some(Ok(trial)) if needs.preferred.contains(own) => {
-            return Ok(Choice { packages: trial.packages, ..Choice::default() });
-        }
-        Some(Ok(trial)) => fitting.extend([(own, trial.packages)]),
-        // The installation says why.
-        Some(Err(Unresolved::Failed(_))) => return Ok(Choice::default()),
-        Some(Err(Unresolved::Conflict(_))) | None => {}
-    }
-    let is_last_resort = !avoidable.is_empty() && needs.compiling == Compiling::LastResort;
-    let others = if fitting.is_empty() { allowed } else { allowed.and(needs.preferred) };
-    // A program that is written for today's Pythons may not run with an old one.
-    let has_other_way = is_last_resort || !fitting.is_empty();
-    let is_too_old = |it: Python| has_other_way && it < own && !Pythons::OF_COHORT.contains(it);
-    for python in others.known().into_iter().filter(|it| *it != own && !is_too_old(*it)) {
-        let trial = trials.with(Some(python)).ok().filter(|trial| trial.avoidable.is_empty());
-        fitting.extend(trial.map(|trial| (python, trial.packages)));
-    }
-    if fitting.is_empty() && avoidable.is_empty() {
-        // The fault is not Python's.
-        match allowed.contains(own) {
-            true => return Ok(Choice::default()),
-            false => fitting.extend(allowed.known().into_iter().map(|it| (it, Vec::new()))),
-        }
-    }
-    let order = in_order(fitting.keys().copied().collect(), own, needs.preferred);
-    let is_on_host = |python: &&Python| {
-        let with = |request: Option<&str>| create_with(uv, environment, request) == Some(**python);
-        // A host can have one version twice, and the usual one may not be the first with that number.
-        **python == own && with(needs.pinned.as_deref()) || with(Some(&python.to_string()))
+    constraints: &InterpreterConstraints,
+    scratch_dir: &Path,
+) -> io::Result<InterpreterChoice> {
+    let default_python = create_default_venv(uv, environment, constraints)?;
+    let allowed_range = if constraints.pinned_version.is_some() {
+        PythonVersionSet::from_iter([default_python])
+    } else {
+        constraints.allowed_pythons
     };
-    let chosen = order.iter().find(is_on_host).copied();
-    let chosen = chosen.or_else(|| fetch(uv, environment, Some(&order.first()?.to_string())));
-    if let Some(chosen) = chosen {
-        let note = format!("using Python {chosen}, which fits these packages better than {own}");
-        let packages = fitting.remove(&chosen).unwrap_or_default();
-        return Ok(Choice {
+    let mut resolver = PackageResolver::new(uv, environment, constraints, scratch_dir);
+    let mut candidates = BTreeMap::<PythonVersion, Vec<ResolvedPackage>>::new();
+    let mut default_packages = Vec::new();
+    let mut avoidable_builds = Vec::new();
+
+    match allowed_range.contains(default_python).then(|| resolver.resolve_for(None)) {
+        Some(Ok(resolution)) if !resolution.avoidable_builds.is_empty() => {
+            default_packages = resolution.packages;
+            avoidable_builds = resolution.avoidable_builds;
+        }
+        Some(Ok(resolution)) if constraints.preferred_pythons.contains(default_python) => {
+            return Ok(InterpreterChoice {
+                packages: resolution.packages,
+                ..InterpreterChoice::default()
+            });
+        }
+        Some(Ok(resolution)) => candidates.extend([(default_python, resolution.packages)]),
+        // The install step will report the error.
+        Some(Err(ResolveError::Failed(_))) => return Ok(InterpreterChoice::default()),
+        Some(Err(ResolveError::Conflict(_))) | None => {}
+    }
+
+    let is_last_resort =
+        !avoidable_builds.is_empty() && constraints.compile_policy == CompilePolicy::LastResort;
+    let search_range = if candidates.is_empty() {
+        allowed_range
+    } else {
+        allowed_range.intersection(constraints.preferred_pythons)
+    };
+    // Code written for current Pythons may not run on an old one.
+    let has_fallback = is_last_resort || !candidates.is_empty();
+    let is_too_old = |it: PythonVersion| {
+        has_fallback && it < default_python && !PythonVersionSet::SUPPORTED_BY_COHORT.contains(it)
+    };
+    for python in
+        search_range.candidates().into_iter().filter(|it| *it != default_python && !is_too_old(*it))
+    {
+        let resolution = resolver
+            .resolve_for(Some(python))
+            .ok()
+            .filter(|resolution| resolution.avoidable_builds.is_empty());
+        candidates.extend(resolution.map(|resolution| (python, resolution.packages)));
+    }
+
+    if candidates.is_empty() && avoidable_builds.is_empty() {
+        // Resolution failed for a reason unrelated to the Python version.
+        match allowed_range.contains(default_python) {
+            true => return Ok(InterpreterChoice::default()),
+            false => {
+                candidates.extend(allowed_range.candidates().into_iter().map(|it| (it, Vec::new())))
+            }
+        }
+    }
+
+    let ranked_candidates = rank_candidates(
+        candidates.keys().copied().collect(),
+        default_python,
+        constraints.preferred_pythons,
+    );
+    let is_on_host = |python: &&PythonVersion| {
+        let try_create =
+            |request: Option<&str>| create_venv(uv, environment, request) == Some(**python);
+        // A host can have two interpreters with the same version, and the default may not be the
+        // one that uv finds first.
+        **python == default_python && try_create(constraints.pinned_version.as_deref())
+            || try_create(Some(&python.to_string()))
+    };
+    let chosen_python = ranked_candidates.iter().find(is_on_host).copied();
+    let chosen_python = chosen_python.or_else(|| {
+        create_venv_with_download(uv, environment, Some(&ranked_candidates.first()?.to_string()))
+    });
+
+    if let Some(chosen_python) = chosen_python {
+        let note = format!(
+            "using Python {chosen_python}, which fits these packages better than {default_python}"
+        );
+        let packages = candidates.remove(&chosen_python).unwrap_or_default();
+        return Ok(InterpreterChoice {
             packages,
             is_last_resort: false,
-            note: (chosen != own).then_some(note),
+            note: (chosen_python != default_python).then_some(note),
         });
     }
-    let folder =
-        indexes::package_folder().filter(|_| allowed.contains(own) && avoidable.is_empty());
+
+    let folder = indexes::package_folder()
+        .filter(|_| allowed_range.contains(default_python) && avoidable_builds.is_empty());
     if let Some(folder) = folder {
-        let all = Pythons::from_iter(order);
+        let supported_range = PythonVersionSet::from_iter(ranked_candidates);
         return Err(io::Error::other(format!(
-            "`{}` has its packages for Python {all}, but this host has {own}: add them with `cluster packages --python {own}`",
+            "`{}` has its packages for Python {supported_range}, but this host has {default_python}: add them with `cluster packages --python {default_python}`",
             folder.display()
         )));
     }
-    let is_ignored = !needs.is_binding && !allowed.contains(own);
-    if !is_last_resort && !is_ignored {
-        let obstacle = (needs.compiling == Compiling::Failed).then(|| match has_compiler() {
-            true => "compiling has failed",
-            false => "this host has no compiler",
-        });
-        return Err(io::Error::other(refusal(&order, own, &avoidable, obstacle)));
+
+    let is_range_ignored =
+        !constraints.is_range_enforced && !allowed_range.contains(default_python);
+    if !is_last_resort && !is_range_ignored {
+        let obstacle =
+            (constraints.compile_policy == CompilePolicy::AlreadyFailed).then(
+                || match has_compiler() {
+                    true => "compiling has failed",
+                    false => "this host has no compiler",
+                },
+            );
+        return Err(io::Error::other(no_interpreter_message(
+            &ranked_candidates,
+            default_python,
+            &avoidable_builds,
+            obstacle,
+        )));
     }
-    // The search has replaced it.
-    create_first(uv, environment, needs)?;
-    let note = format!("warning: the project is for Python {allowed}, but it runs with {own}");
-    Ok(Choice { packages: usual, is_last_resort, note: is_ignored.then_some(note) })
+
+    // The search above overwrote the environment, so recreate it.
+    create_default_venv(uv, environment, constraints)?;
+    let note = format!(
+        "warning: the project is for Python {allowed_range}, but it runs with {default_python}"
+    );
+    Ok(InterpreterChoice {
+        packages: default_packages,
+        is_last_resort,
+        note: is_range_ignored.then_some(note),
+    })
 }
 
-/// The same with the Python that uv would choose, or else any that the list allows.
-fn create_first(uv: &Uv, environment: &Path, needs: &Needs) -> io::Result<Python> {
-    let pinned = needs.pinned.as_deref();
-    let mut named = needs.pythons.known();
-    named.retain(|_| pinned.is_none() && needs.pythons != Pythons::ANY);
-    let named =
-        Vec::from_iter(in_order(named, Python(0), needs.preferred).iter().map(Python::to_string));
-    let best = pinned.or(named.first().map(String::as_str));
-    let found = create_with(uv, environment, pinned)
-        .or_else(|| named.iter().find_map(|it| create_with(uv, environment, Some(it))))
-        .or_else(|| fetch(uv, environment, best));
-    found.ok_or_else(|| {
-        let best = best.unwrap_or("3");
-        let other = pinned.map_or("", |_| ", or change the `.python-version` beside the list");
+/// Creates an empty environment with uv's default Python, falling back to any that the requirements
+/// allow.
+fn create_default_venv(
+    uv: &Uv,
+    environment: &Path,
+    constraints: &InterpreterConstraints,
+) -> io::Result<PythonVersion> {
+    let pinned_version = constraints.pinned_version.as_deref();
+    let mut declared_versions = constraints.allowed_pythons.candidates();
+    declared_versions.retain(|_| {
+        pinned_version.is_none() && constraints.allowed_pythons != PythonVersionSet::ANY
+    });
+    let declared_versions = Vec::from_iter(
+        rank_candidates(declared_versions, PythonVersion(0), constraints.preferred_pythons)
+            .iter()
+            .map(PythonVersion::to_string),
+    );
+    let best_version = pinned_version.or(declared_versions.first().map(String::as_str));
+
+    let version = create_venv(uv, environment, pinned_version)
+        .or_else(|| declared_versions.iter().find_map(|it| create_venv(uv, environment, Some(it))))
+        .or_else(|| create_venv_with_download(uv, environment, best_version));
+    version.ok_or_else(|| {
+        let best_version = best_version.unwrap_or("3");
+        let extra_advice = pinned_version.map_or("", |_| ", or change the `.python-version` beside the list");
         io::Error::other(format!(
-            "uv finds no Python {best} on this host: install Python {best}{other}"
+            "uv finds no Python {best_version} on this host: install Python {best_version}{extra_advice}"
         ))
     })
 }
 
-/// The order in which the Pythons that fit are looked for.
-fn in_order(mut fitting: Vec<Python>, own: Python, preferred: Pythons) -> Vec<Python> {
-    fitting.sort_by_key(|it| {
-        let is_recent = *it == own || Pythons::OF_COHORT.contains(*it);
-        let fits_all = Pythons::OF_ALL_LISTS.contains(*it);
-        Reverse((is_recent, preferred.contains(*it), *it == own, fits_all, *it))
+/// Sorts compatible Pythons from most to least preferred.
+fn rank_candidates(
+    mut candidates: Vec<PythonVersion>,
+    default_python: PythonVersion,
+    preferred_pythons: PythonVersionSet,
+) -> Vec<PythonVersion> {
+    candidates.sort_by_key(|python| {
+        let is_recent =
+            *python == default_python || PythonVersionSet::SUPPORTED_BY_COHORT.contains(*python);
+        let supports_all_lists = PythonVersionSet::SUPPORTED_BY_ALL_LISTS.contains(*python);
+        Reverse((
+            is_recent,
+            preferred_pythons.contains(*python),
+            *python == default_python,
+            supports_all_lists,
+            *python,
+        ))
     });
-    fitting
+    candidates
 }
 
-/// The one line that says what to do. `fitting`: the best first. `obstacle`: why compiling does not help.
-fn refusal(
-    fitting: &[Python],
-    own: Python,
-    avoidable: &[String],
+/// Formats a one-line error with advice. `candidates` is sorted best first, and `obstacle` says why
+/// compiling does not help.
+fn no_interpreter_message(
+    candidates: &[PythonVersion],
+    default_python: PythonVersion,
+    avoidable_builds: &[String],
     obstacle: Option<&str>,
 ) -> String {
-    let advice = fitting.first().map_or("choose other versions or another Python".into(), |best| {
-        format!("install Python {best}")
-    });
-    let lacking = format!("there is no wheel of {} for Python {own}", avoidable.join(", "));
+    let advice = candidates
+        .first()
+        .map_or("choose other versions or another Python".into(), |best_version| {
+            format!("install Python {best_version}")
+        });
+    let missing_wheels =
+        format!("there is no wheel of {} for Python {default_python}", avoidable_builds.join(", "));
     match obstacle {
-        _ if avoidable.is_empty() => {
-            let all = Pythons::from_iter(fitting.iter().copied());
-            format!("it needs Python {all}, but this host has {own}: {advice}")
+        _ if avoidable_builds.is_empty() => {
+            let supported_range = PythonVersionSet::from_iter(candidates.iter().copied());
+            format!(
+                "it needs Python {supported_range}, but this host has {default_python}: {advice}"
+            )
         }
-        Some(obstacle) => format!("{lacking}, and {obstacle}: {advice}"),
-        None => format!("{lacking}: {advice}, or set {COMPILE_VARIABLE}=1 to compile"),
+        Some(obstacle) => format!("{missing_wheels}, and {obstacle}: {advice}"),
+        None => format!("{missing_wheels}: {advice}, or set {COMPILE_VARIABLE}=1 to compile"),
     }
 }
 
@@ -303,30 +416,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_versions_of_an_image_come_first_and_then_the_usual_python() {
-        let order =
-            |preferred| in_order([10, 11, 12, 13].map(Python).into(), Python(12), preferred);
-        assert_eq!(order(Pythons::ANY), [12, 13, 11, 10].map(Python));
-        assert_eq!(order(Pythons::from_iter([10, 11].map(Python))), [11, 10, 12, 13].map(Python));
-        let for_old_host = in_order([13, 14, 15].map(Python).into(), Python(9), Pythons::ANY);
-        assert_eq!(for_old_host, [13, 15, 14].map(Python));
+    fn image_pythons_rank_before_host_default() {
+        let order = |preferred_pythons| {
+            rank_candidates(
+                [10, 11, 12, 13].map(PythonVersion).into(),
+                PythonVersion(12),
+                preferred_pythons,
+            )
+        };
+        assert_eq!(order(PythonVersionSet::ANY), [12, 13, 11, 10].map(PythonVersion));
+        assert_eq!(
+            order(PythonVersionSet::from_iter([10, 11].map(PythonVersion))),
+            [11, 10, 12, 13].map(PythonVersion)
+        );
+        let for_old_host = rank_candidates(
+            [13, 14, 15].map(PythonVersion).into(),
+            PythonVersion(9),
+            PythonVersionSet::ANY,
+        );
+        assert_eq!(for_old_host, [13, 15, 14].map(PythonVersion));
     }
 
     #[test]
-    fn a_refusal_names_one_python() {
-        let (fitting, lacking) = ([11, 10, 9].map(Python), ["a==1".to_owned()]);
+    fn error_recommends_one_python() {
+        let candidates = [11, 10, 9].map(PythonVersion);
+        let missing_wheels = ["a==1".to_owned()];
         assert_eq!(
-            refusal(&fitting, Python(13), &[], None),
+            no_interpreter_message(&candidates, PythonVersion(13), &[], None),
             "it needs Python 3.9 to 3.11, but this host has 3.13: install Python 3.11"
         );
         assert_eq!(
-            refusal(&fitting, Python(13), &lacking, None),
+            no_interpreter_message(&candidates, PythonVersion(13), &missing_wheels, None),
             "there is no wheel of a==1 for Python 3.13: install Python 3.11, or set COHORT_COMPILE_PACKAGES=1 to compile"
         );
         assert_eq!(
-            refusal(&fitting, Python(13), &lacking, Some("compiling has failed")),
+            no_interpreter_message(
+                &candidates,
+                PythonVersion(13),
+                &missing_wheels,
+                Some("compiling has failed")
+            ),
             "there is no wheel of a==1 for Python 3.13, and compiling has failed: install Python 3.11"
         );
-        assert!(refusal(&[], Python(13), &lacking, None).contains("choose other versions"));
+        assert!(
+            no_interpreter_message(&[], PythonVersion(13), &missing_wheels, None)
+                .contains("choose other versions")
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Reads a requirements.txt and the files that it includes as pip does, and writes them as one list that uv reads in the
-//! same way, from any folder.
+//! Parses a requirements.txt and its includes the way pip does, and flattens them into one list
+//! that uv interprets identically from any working directory.
 //!
 //! Source: "Requirements File Format" in pip's reference.
 
@@ -14,15 +14,17 @@ use std::sync::LazyLock;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use regex::{Captures, Regex};
 
-/// Largest file. The lock files of large projects have a few megabytes.
-const FILE_BYTES_MAX: u64 = 32 << 20;
-/// Most files in one list.
-const FILES_MAX: usize = 200;
-/// What is escaped in a `file:` address.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
-/// pip takes a word with one of these endings for a file.
-const ARCHIVES: [&str; 7] = [".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz"];
-/// The options that have a line of their own: the long name, another name, and whether a value follows.
+/// The lock files of large projects are only a few megabytes.
+const MAX_FILE_BYTES: u64 = 32 << 20;
+/// The limit on files in one list, counting includes.
+const MAX_FILES: usize = 200;
+/// The characters to escape in a `file:` URL.
+const URL_ESCAPED_CHARS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
+/// pip treats a requirement with one of these extensions as a file.
+const ARCHIVE_EXTENSIONS: [&str; 7] =
+    [".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz"];
+/// The options that appear on their own line, as (long name, alias, takes a value).
 const OPTIONS: [(&str, &str, bool); 14] = [
     ("--requirement", "-r", true),
     ("--constraint", "-c", true),
@@ -40,30 +42,30 @@ const OPTIONS: [(&str, &str, bool); 14] = [
     ("--pre", "", false),
 ];
 
-static VARIABLE: LazyLock<Regex> = LazyLock::new(|| pattern(r"\$\{([A-Z0-9_]+)\}"));
-static COMMENT: LazyLock<Regex> = LazyLock::new(|| pattern(r"(^|\s)#.*"));
-/// The parts of `name[extra] @ place[extra] ; marker --hash=…`.
-static PACKAGE: LazyLock<Regex> = LazyLock::new(|| {
-    pattern(r"^([\w.-]+\s*(?:\[[^\]]*\])?\s*@\s*)?(.*?)(\[[^\]]*\])?\s*(;.*|\s--.*)?$")
+static VARIABLE_PATTERN: LazyLock<Regex> = LazyLock::new(|| compile_regex(r"\$\{([A-Z0-9_]+)\}"));
+static COMMENT_PATTERN: LazyLock<Regex> = LazyLock::new(|| compile_regex(r"(^|\s)#.*"));
+/// Captures the parts of `name[extra] @ location[extra] ; marker --hash=…`.
+static PACKAGE_PATTERN: LazyLock<Regex> = LazyLock::new(|| {
+    compile_regex(r"^([\w.-]+\s*(?:\[[^\]]*\])?\s*@\s*)?(.*?)(\[[^\]]*\])?\s*(;.*|\s--.*)?$")
 });
 
-fn pattern(text: &str) -> Regex {
+fn compile_regex(text: &str) -> Regex {
     Regex::new(text).expect("the tests use every pattern")
 }
 
-/// Where the paths of a list lead.
+/// The context for resolving paths in a requirements file.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Places {
+pub(super) struct PathContext {
     /// The folder in which pip would run.
-    pub(super) folder: PathBuf,
-    /// Folders that are not mounted yet, and where their files are.
+    pub(super) working_dir: PathBuf,
+    /// Mounts that do not exist yet, as (mount point, source).
     pub(super) mounts: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Places {
-    /// `name`: a path, or a `file:` address.
-    fn find(&self, folder: &Path, name: &str) -> PathBuf {
-        let name = name.replace("${PROJECT_ROOT}", &self.folder.to_string_lossy());
+impl PathContext {
+    /// Resolves `name`, a path or `file:` URL, against `folder` and the pending mounts.
+    fn resolve(&self, folder: &Path, name: &str) -> PathBuf {
+        let name = name.replace("${PROJECT_ROOT}", &self.working_dir.to_string_lossy());
         let path = match name.strip_prefix("file:") {
             Some(rest) => {
                 let hosts = ["//localhost", "//"];
@@ -72,40 +74,41 @@ impl Places {
             }
             None => folder.join(name),
         };
-        let mounted = |(at, files): &(PathBuf, PathBuf)| {
-            let rest = path.strip_prefix(at).ok()?;
-            // A channel that is one file appears in a folder.
-            Some(files.parent().filter(|_| files.is_file()).unwrap_or(files).join(rest))
+
+        let through_mount = |(mount_point, source): &(PathBuf, PathBuf)| {
+            let rest = path.strip_prefix(mount_point).ok()?;
+            // A single-file channel is mounted as a folder that contains the file.
+            Some(source.parent().filter(|_| source.is_file()).unwrap_or(source).join(rest))
         };
-        self.mounts.iter().find_map(mounted).unwrap_or(path).components().collect()
+        self.mounts.iter().find_map(through_mount).unwrap_or(path).components().collect()
     }
 }
 
 /// A package, or one option.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Line {
-    /// As the user wrote it. Its variables are not replaced, because they may be secrets.
+pub(super) enum RequirementLine {
+    /// The line as the user wrote it. Variables stay unexpanded because they may be secrets.
     Text(String),
-    /// It names a file or folder of this host.
-    Local { before: String, path: PathBuf, after: String },
+    /// A line that refers to a local file or folder.
+    Local { prefix: String, path: PathBuf, suffix: String },
 }
 
-impl Line {
-    /// The line for uv.
+impl RequirementLine {
+    /// Returns the line as passed to uv.
     pub(super) fn text(&self) -> String {
         match self {
-            Self::Text(text) => expand(text),
-            Self::Local { before, path, after } => format!("{before}{}{after}", address(path)),
+            Self::Text(text) => expand_variables(text),
+            Self::Local { prefix, path, suffix } => format!("{prefix}{}{suffix}", file_url(path)),
         }
     }
 
-    /// The name of its package.
-    pub(super) fn name(&self) -> Option<String> {
+    /// Returns the normalized package name, if the line has one.
+    pub(super) fn package_name(&self) -> Option<String> {
         match self {
-            Self::Text(text) => name(text),
-            Self::Local { before, path, .. } => name(before).or_else(|| {
+            Self::Text(text) => parse_package_name(text),
+            Self::Local { prefix, path, .. } => parse_package_name(prefix).or_else(|| {
                 let wheel = path.file_name()?.to_str()?.strip_suffix(".whl")?;
-                name(wheel.split('-').next()?)
+                parse_package_name(wheel.split('-').next()?)
             }),
         }
     }
@@ -118,104 +121,127 @@ impl Line {
     }
 }
 
-/// A path as a `file:` address, which has no spaces and no commas.
-pub(super) fn address(path: &Path) -> String {
-    format!("file://{}", percent_encode(path.as_os_str().as_bytes(), ESCAPED))
+/// Converts a path to a `file:` URL, which contains no spaces or commas.
+pub(super) fn file_url(path: &Path) -> String {
+    format!("file://{}", percent_encode(path.as_os_str().as_bytes(), URL_ESCAPED_CHARS))
 }
 
-/// The name at the start of a text, in the form in which names are compared.
-fn name(text: &str) -> Option<String> {
+/// Returns the normalized package name at the start of `text`.
+fn parse_package_name(text: &str) -> Option<String> {
     let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
     let name = text[..end.unwrap_or(text.len())].to_lowercase().replace(['_', '.'], "-");
     name.starts_with(|c: char| c.is_ascii_alphanumeric()).then_some(name)
 }
 
-/// What some files ask for.
+/// The contents of a requirements file and its includes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct List {
-    /// The files and their texts.
+pub(super) struct RequirementsList {
+    /// The path and contents of each file.
     pub(super) files: Vec<(PathBuf, String)>,
     /// Packages and options.
-    pub(super) requirements: Vec<Line>,
-    pub(super) constraints: Vec<Line>,
-    /// The files that were read, and whether as constraints.
-    seen: BTreeSet<(PathBuf, bool)>,
+    pub(super) requirements: Vec<RequirementLine>,
+    pub(super) constraints: Vec<RequirementLine>,
+    /// The files already read, as (path, read as constraints).
+    visited_files: BTreeSet<(PathBuf, bool)>,
 }
 
-impl List {
-    pub(super) fn read(file: &Path, places: &Places) -> io::Result<Self> {
+impl RequirementsList {
+    pub(super) fn read(file: &Path, path_context: &PathContext) -> io::Result<Self> {
         let mut list = Self::default();
-        list.include(file, false, places)?;
+        list.include(file, false, path_context)?;
         Ok(list)
     }
 
-    /// All lines.
-    pub(super) fn lines(&self) -> impl Iterator<Item = &Line> {
+    /// Returns the requirements, followed by the constraints.
+    pub(super) fn lines(&self) -> impl Iterator<Item = &RequirementLine> {
         self.requirements.iter().chain(&self.constraints)
     }
 
-    fn include(&mut self, file: &Path, is_constraint: bool, places: &Places) -> io::Result<()> {
-        let text = read(file)?;
-        if !self.seen.insert((file.canonicalize()?, is_constraint)) {
+    fn include(
+        &mut self,
+        file: &Path,
+        is_constraint: bool,
+        path_context: &PathContext,
+    ) -> io::Result<()> {
+        let text = read_text(file)?;
+        if !self.visited_files.insert((file.canonicalize()?, is_constraint)) {
             return Ok(());
         }
-        if self.seen.len() > FILES_MAX {
-            return Err(io::Error::other(format!("it includes more than {FILES_MAX} files")));
+        if self.visited_files.len() > MAX_FILES {
+            return Err(io::Error::other(format!("it includes more than {MAX_FILES} files")));
         }
+
         self.files.push((file.to_owned(), text.clone()));
-        for (number, line) in join(&text) {
+        for (number, line) in logical_lines(&text) {
             if line.starts_with('-') {
-                self.add_options(&line, file, places).map_err(|error| {
+                self.add_options(&line, file, path_context).map_err(|error| {
                     let name = file.file_name().unwrap_or_default().display();
                     io::Error::new(error.kind(), format!("line {number} of {name}: {error}"))
                 })?;
             } else if is_constraint {
-                self.constraints.push(package(&line, places));
+                self.constraints.push(parse_package(&line, path_context));
             } else {
-                self.requirements.push(package(&line, places));
+                self.requirements.push(parse_package(&line, path_context));
             }
         }
         Ok(())
     }
 
-    fn add_options(&mut self, line: &str, file: &Path, places: &Places) -> io::Result<()> {
+    fn add_options(
+        &mut self,
+        line: &str,
+        file: &Path,
+        path_context: &PathContext,
+    ) -> io::Result<()> {
         let words = shlex::split(line).ok_or_else(|| io::Error::other("a quote is not closed"))?;
-        let beside = file.parent().unwrap_or(Path::new(""));
+        let parent_dir = file.parent().unwrap_or(Path::new(""));
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
-            let Some((option, has_value, attached)) = option(&word) else {
-                // uv has options of its own, and reports the unknown ones.
+            let Some((option, has_value, inline_value)) = parse_option(&word) else {
+                // Pass unknown options on: uv supports some that pip lacks, and reports the rest.
                 let rest: Vec<String> = [word].into_iter().chain(words).collect();
-                self.requirements.push(Line::Text(rest.join(" ")));
+                self.requirements.push(RequirementLine::Text(rest.join(" ")));
                 break;
             };
             if !has_value {
-                self.requirements.push(Line::Text(option.into()));
+                self.requirements.push(RequirementLine::Text(option.into()));
                 continue;
             }
-            let value = attached.or_else(|| words.next());
+
+            let value = inline_value.or_else(|| words.next());
             let value = value.ok_or_else(|| io::Error::other(format!("{word} needs a value")))?;
-            let place = expand(&value);
+            let location = expand_variables(&value);
             let line = match option {
-                "--requirement" | "--constraint" if !is_remote(&place) => {
-                    self.include(&places.find(beside, &place), option == "--constraint", places)?;
+                "--requirement" | "--constraint" if !is_remote(&location) => {
+                    self.include(
+                        &path_context.resolve(parent_dir, &location),
+                        option == "--constraint",
+                        path_context,
+                    )?;
                     continue;
                 }
                 "--editable" => {
                     let rest: Vec<String> = [value].into_iter().chain(words.by_ref()).collect();
-                    editable(&rest.join(" "), places)
+                    parse_editable(&rest.join(" "), path_context)
                 }
-                "--find-links" if !is_remote(&place) => {
-                    let path = Some(places.find(beside, &place)).filter(|path| path.exists());
-                    let path = path.unwrap_or_else(|| places.find(&places.folder, &place));
-                    Line::Local { before: format!("{option} "), path, after: String::new() }
+                "--find-links" if !is_remote(&location) => {
+                    let path = Some(path_context.resolve(parent_dir, &location))
+                        .filter(|path| path.exists());
+                    let path = path.unwrap_or_else(|| {
+                        path_context.resolve(&path_context.working_dir, &location)
+                    });
+                    RequirementLine::Local {
+                        prefix: format!("{option} "),
+                        path,
+                        suffix: String::new(),
+                    }
                 }
-                _ => Line::Text(format!("{option} {value}")),
+                _ => RequirementLine::Text(format!("{option} {value}")),
             };
+
             if option == "--index-url" {
-                // The last one counts.
-                let is_index =
-                    |old: &Line| matches!(old, Line::Text(old) if old.starts_with(option));
+                // The last `--index-url` wins.
+                let is_index = |old: &RequirementLine| matches!(old, RequirementLine::Text(old) if old.starts_with(option));
                 self.requirements.retain(|old| !is_index(old));
             }
             self.requirements.push(line);
@@ -224,115 +250,131 @@ impl List {
     }
 }
 
-/// The long name of an option, whether it has a value, and the value if it is a part of the word.
-fn option(word: &str) -> Option<(&'static str, bool, Option<String>)> {
+/// Returns an option's long name, whether it takes a value, and the value if it is inline.
+fn parse_option(word: &str) -> Option<(&'static str, bool, Option<String>)> {
     let (name, value) = match word.starts_with("--") {
         true => word.split_once('=').unwrap_or((word, "")),
         false => word.split_at_checked(2)?,
     };
-    let exact = OPTIONS.iter().find(|(long, other, _)| *long == name || *other == name);
-    // A long name can be shortened.
-    let mut longer = OPTIONS.iter().filter(|(long, ..)| name.len() > 3 && long.starts_with(name));
-    let (long, _, has_value) = exact.or_else(|| longer.next())?;
+
+    let exact_match = OPTIONS.iter().find(|(long, alias, _)| *long == name || *alias == name);
+    // pip accepts abbreviated long names.
+    let mut prefix_matches =
+        OPTIONS.iter().filter(|(long, ..)| name.len() > 3 && long.starts_with(name));
+    let (long, _, has_value) = exact_match.or_else(|| prefix_matches.next())?;
     Some((*long, *has_value, (!value.is_empty()).then(|| value.to_owned())))
 }
 
 pub(super) fn is_archive(name: &str) -> bool {
-    ARCHIVES.iter().any(|ending| name.ends_with(ending))
+    ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
 }
 
-fn is_remote(place: &str) -> bool {
-    place.contains("://") && !place.starts_with("file:")
+fn is_remote(location: &str) -> bool {
+    location.contains("://") && !location.starts_with("file:")
 }
 
-fn package(line: &str, places: &Places) -> Line {
-    let is_path = |place: &str| place.starts_with('.') || place.contains('/') || is_archive(place);
-    local(line, places, is_path).unwrap_or_else(|| Line::Text(line.to_owned()))
+fn parse_package(line: &str, path_context: &PathContext) -> RequirementLine {
+    let is_path = |location: &str| {
+        location.starts_with('.') || location.contains('/') || is_archive(location)
+    };
+    parse_local(line, path_context, is_path)
+        .unwrap_or_else(|| RequirementLine::Text(line.to_owned()))
 }
 
-fn editable(line: &str, places: &Places) -> Line {
-    match local(line, places, |_| true) {
-        Some(Line::Local { before, path, after }) => {
-            Line::Local { before: format!("-e {before}"), path, after }
+fn parse_editable(line: &str, path_context: &PathContext) -> RequirementLine {
+    match parse_local(line, path_context, |_| true) {
+        Some(RequirementLine::Local { prefix, path, suffix }) => {
+            RequirementLine::Local { prefix: format!("-e {prefix}"), path, suffix }
         }
-        // uv cannot edit a repository elsewhere, and no job does.
-        _ => Line::Text(line.to_owned()),
+        // Drop `-e`: uv cannot install a remote repository as editable, and no job needs that.
+        _ => RequirementLine::Text(line.to_owned()),
     }
 }
 
-fn local(line: &str, places: &Places, is_path: impl Fn(&str) -> bool) -> Option<Line> {
-    let line = expand(line);
-    let parts = PACKAGE.captures(&line)?;
-    let part = |number| parts.get(number).map_or("", |found| found.as_str());
-    // After it is the name of the package, or a hash.
-    let (place, fragment) = part(2).split_once('#').unwrap_or((part(2), ""));
-    if is_remote(place) || !(is_path(place) || place.starts_with("file:")) {
+fn parse_local(
+    line: &str,
+    path_context: &PathContext,
+    is_path: impl Fn(&str) -> bool,
+) -> Option<RequirementLine> {
+    let line = expand_variables(line);
+    let parts = PACKAGE_PATTERN.captures(&line)?;
+    let part = |number| parts.get(number).map_or("", |capture| capture.as_str());
+    // The fragment may hold the package name or a hash.
+    let (location, fragment) = part(2).split_once('#').unwrap_or((part(2), ""));
+    if is_remote(location) || !(is_path(location) || location.starts_with("file:")) {
         return None;
     }
-    let mut path = places.find(&places.folder, place);
+
+    let mut path = path_context.resolve(&path_context.working_dir, location);
     path.extend(fragment.split('&').find_map(|pair| pair.strip_prefix("subdirectory=")));
-    let after = format!("{} {}", part(3), part(4).trim()).trim_end().to_owned();
-    Some(Line::Local { before: part(1).to_owned(), path, after })
+    let suffix = format!("{} {}", part(3), part(4).trim()).trim_end().to_owned();
+    Some(RequirementLine::Local { prefix: part(1).to_owned(), path, suffix })
 }
 
-/// Replaces each `${NAME}` that is a variable of this process.
-pub(super) fn expand(text: &str) -> String {
-    let value = |found: &Captures| std::env::var(&found[1]).unwrap_or_else(|_| found[0].to_owned());
-    VARIABLE.replace_all(text, value).into_owned()
+/// Replaces each `${NAME}` that is set in this process's environment.
+pub(super) fn expand_variables(text: &str) -> String {
+    let value = |captures: &Captures| {
+        std::env::var(&captures[1]).unwrap_or_else(|_| captures[0].to_owned())
+    };
+    VARIABLE_PATTERN.replace_all(text, value).into_owned()
 }
 
-/// The lines with their numbers, without comments, and joined where they end with a backslash.
-fn join(text: &str) -> Vec<(usize, String)> {
+/// Returns the numbered lines, with comments removed and backslash continuations joined.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let text = text.replace("\r\n", "\n");
-    let (mut lines, mut begun) = (Vec::new(), None::<(usize, String)>);
+    let mut lines = Vec::new();
+    let mut pending_line = None::<(usize, String)>;
     for (line, number) in text.split(['\n', '\r']).chain([""]).zip(1..) {
         let is_comment = line.trim_start().starts_with('#');
-        let (number, mut whole) = begun.take().unwrap_or((number, String::new()));
-        whole.push_str(if is_comment { "" } else { line.trim_end_matches('\\') });
+        let (number, mut joined_line) = pending_line.take().unwrap_or((number, String::new()));
+        joined_line.push_str(if is_comment { "" } else { line.trim_end_matches('\\') });
         if line.ends_with('\\') && !is_comment {
-            begun = Some((number, whole));
+            pending_line = Some((number, joined_line));
         } else {
-            lines.push((number, COMMENT.replace(&whole, "").trim().to_owned()));
+            lines.push((number, COMMENT_PATTERN.replace(&joined_line, "").trim().to_owned()));
         }
     }
+
     lines.retain(|(_, line)| !line.is_empty());
     lines
 }
 
-/// The text of a file. An error names the file.
-pub(super) fn read(file: &Path) -> io::Result<String> {
-    let bytes = || {
-        // Opening a pipe would wait.
+/// Reads and decodes a file. Errors include the file's path.
+pub(super) fn read_text(file: &Path) -> io::Result<String> {
+    let read_bytes = || {
+        // Opening a pipe would block.
         if !file.metadata()?.is_file() {
             return Err(io::Error::other("it is not a file"));
         }
         let mut bytes = Vec::new();
-        match File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
-            0..=FILE_BYTES_MAX => Ok(bytes),
-            _ => Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes"))),
+        match File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 {
+            0..=MAX_FILE_BYTES => Ok(bytes),
+            _ => Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes"))),
         }
     };
-    let named =
+
+    let add_path_to_error =
         |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", file.display()));
-    bytes().map(|bytes| decode(&bytes)).map_err(named)
+    read_bytes().map(|bytes| decode(&bytes)).map_err(add_path_to_error)
 }
 
-/// A byte order mark says how a text is encoded. Without one it is UTF-8, or else Latin-1: the encodings that a file can
-/// declare differ only in letters that no package has in its name.
+/// Decodes by byte order mark, or else as UTF-8 with a fallback to Latin-1. A declared encoding is
+/// ignored, since the candidates differ only in characters that package names never contain.
 fn decode(bytes: &[u8]) -> String {
-    let of_16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+    let decode_utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16_lossy(&units)
     };
-    let of_32 = |rest: &[u8], unit: fn([u8; 4]) -> u32| {
+    let decode_utf32 = |rest: &[u8], unit: fn([u8; 4]) -> u32| {
         let units = rest.as_chunks().0.iter().copied().map(unit);
         units.map(|unit| char::from_u32(unit).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
     };
+
     match bytes {
-        [0xFF, 0xFE, 0, 0, rest @ ..] => of_32(rest, u32::from_le_bytes),
-        [0, 0, 0xFE, 0xFF, rest @ ..] => of_32(rest, u32::from_be_bytes),
-        [0xFF, 0xFE, rest @ ..] => of_16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => of_16(rest, u16::from_be_bytes),
+        [0xFF, 0xFE, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes),
+        [0, 0, 0xFE, 0xFF, rest @ ..] => decode_utf32(rest, u32::from_be_bytes),
+        [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xEF, 0xBB, 0xBF, rest @ ..] | rest => match str::from_utf8(rest) {
             Ok(text) => text.to_owned(),
             Err(_) => rest.iter().copied().map(char::from).collect(),
@@ -346,23 +388,28 @@ mod tests {
 
     use super::*;
 
-    /// The requirements and the constraints of the first file. `@` is the folder of the files.
-    fn lines(files: &[(&str, &str)]) -> io::Result<[Vec<String>; 2]> {
+    /// Returns the requirements and constraints of the first file, with the folder's URL shortened
+    /// to `@`.
+    fn parse_files(files: &[(&str, &str)]) -> io::Result<[Vec<String>; 2]> {
         let folder = tempfile::tempdir()?;
         let folder = folder.path();
         fs::create_dir(folder.join("sub"))?;
         for (name, text) in files {
             fs::write(folder.join(name), text)?;
         }
+
         let mounts = vec![("/opt/ml/code".into(), folder.into())];
-        let list = List::read(&folder.join(files[0].0), &Places { folder: folder.into(), mounts })?;
-        let address = format!("file://{}", folder.display());
-        let text = |line: &Line| line.text().replace(&address, "@");
+        let list = RequirementsList::read(
+            &folder.join(files[0].0),
+            &PathContext { working_dir: folder.into(), mounts },
+        )?;
+        let folder_url = format!("file://{}", folder.display());
+        let text = |line: &RequirementLine| line.text().replace(&folder_url, "@");
         Ok([list.requirements, list.constraints].map(|lines| lines.iter().map(text).collect()))
     }
 
     #[test]
-    fn lines_mean_what_they_mean_to_pip() {
+    fn lines_are_parsed_like_pip() {
         for (text, expected) in [
             ("a # one\r\n\tb\t#two\rc", &["a", "b", "c"][..]),
             ("a==1 \\\n  --hash=x \\\n  # via b \\\nc\\", &["a==1   --hash=x", "c"]),
@@ -378,26 +425,31 @@ mod tests {
             ("--extra-index https://a", &["--extra-index-url https://a"]),
             ("${CARGO_PKG_NAME_NOT_SET}\n--new x", &["${CARGO_PKG_NAME_NOT_SET}", "--new x"]),
         ] {
-            assert_eq!(lines(&[("r.txt", text)]).expect("valid")[0], expected, "{text}");
+            assert_eq!(parse_files(&[("r.txt", text)]).expect("valid")[0], expected, "{text}");
         }
-        assert_eq!(expand("a${PATH}"), format!("a{}", std::env::var("PATH").expect("set")));
+
+        assert_eq!(
+            expand_variables("a${PATH}"),
+            format!("a{}", std::env::var("PATH").expect("set"))
+        );
     }
 
     #[test]
-    fn files_are_relative_to_their_file_and_packages_to_the_folder() {
-        let found = lines(&[
+    fn includes_are_relative_to_file_and_packages_to_working_dir() {
+        let result = parse_files(&[
             ("sub/r.txt", "-r ../base.txt\n-cpins.txt\n./a"),
             ("base.txt", "b\n--requirement=sub/r.txt"),
             ("sub/pins.txt", "b<2"),
         ]);
-        assert_eq!(found.expect("valid"), [vec!["b", "@/a"], vec!["b<2"]]);
+        assert_eq!(result.expect("valid"), [vec!["b", "@/a"], vec!["b<2"]]);
+
         for (text, expected) in [
             ("a\n-r none.txt", "none.txt`: No such file"),
             ("a\n-r", "line 2 of r.txt: -r needs a value"),
             ("-r /dev/zero", "it is not a file"),
             ("-r 'a", "a quote is not closed"),
         ] {
-            let error = lines(&[("r.txt", text)]).expect_err("refused").to_string();
+            let error = parse_files(&[("r.txt", text)]).expect_err("refused").to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -405,45 +457,48 @@ mod tests {
     #[test]
     fn every_encoding_gives_the_same_text() {
         let text = "\u{FEFF}a # é\r\n";
-        let of_16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
-        let of_32 = |unit: fn(u32) -> [u8; 4]| text.chars().map(u32::from).flat_map(unit).collect();
-        let all: [Vec<u8>; 6] = [
+        let encode_utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
+        let encode_utf32 =
+            |unit: fn(u32) -> [u8; 4]| text.chars().map(u32::from).flat_map(unit).collect();
+        let encodings: [Vec<u8>; 6] = [
             text.into(),
             b"a # \xE9\r\n".into(),
-            of_16(u16::to_le_bytes),
-            of_16(u16::to_be_bytes),
-            of_32(u32::to_le_bytes),
-            of_32(u32::to_be_bytes),
+            encode_utf16(u16::to_le_bytes),
+            encode_utf16(u16::to_be_bytes),
+            encode_utf32(u32::to_le_bytes),
+            encode_utf32(u32::to_be_bytes),
         ];
-        for bytes in all {
+        for bytes in encodings {
             assert_eq!(decode(&bytes), "a # é\r\n");
         }
     }
 
     #[test]
-    fn a_list_that_was_written_is_read_unchanged() {
+    fn local_lines_round_trip() {
         let pieces = ["a", "é", "./b", "/", "-e ", "-f ", "[x]", " ", "\n", "\r", "#", "%", "==1"];
-        let mut state = 1_u64;
-        let mut piece = || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            pieces[(state >> 33) as usize % pieces.len()]
+        let mut rng_state = 1_u64;
+        let mut random_piece = || {
+            rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            pieces[(rng_state >> 33) as usize % pieces.len()]
         };
-        let places = Places { folder: "/my folder".into(), mounts: Vec::new() };
-        let paths = |text: &str| {
-            let mut list = List::default();
-            for (_, line) in join(text) {
+
+        let path_context = PathContext { working_dir: "/my folder".into(), mounts: Vec::new() };
+        let local_lines = |text: &str| {
+            let mut list = RequirementsList::default();
+            for (_, line) in logical_lines(text) {
                 match line.starts_with('-') {
-                    true => list.add_options(&line, Path::new("/r.txt"), &places).ok()?,
-                    false => list.requirements.push(package(&line, &places)),
+                    true => list.add_options(&line, Path::new("/r.txt"), &path_context).ok()?,
+                    false => list.requirements.push(parse_package(&line, &path_context)),
                 }
             }
             list.requirements.retain(|line| line.path().is_some());
             Some(list.requirements)
         };
+
         for _ in 0..1000 {
-            let text: String = (0..6).map(|_| piece()).collect();
-            for line in paths(&text).unwrap_or_default() {
-                assert_eq!(paths(&line.text()), Some(vec![line]), "{text:?}");
+            let text: String = (0..6).map(|_| random_piece()).collect();
+            for line in local_lines(&text).unwrap_or_default() {
+                assert_eq!(local_lines(&line.text()), Some(vec![line]), "{text:?}");
             }
         }
     }

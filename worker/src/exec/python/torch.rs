@@ -1,61 +1,70 @@
-//! Chooses the build of PyTorch that fits the host. PyPI has only one, for the newest CUDA; the others are in PyTorch's own
-//! index, which uv knows as `--torch-backend`.
+//! Chooses the PyTorch build for this host. PyPI only has the build for the newest CUDA. The others
+//! are in PyTorch's own index, which uv selects with `--torch-backend`.
 
 use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-use api::outside::is_offline;
+use api::offline::is_offline;
 
 use super::indexes;
-use crate::host::gpu_use::{driver_cuda, has_driver, has_other_accelerators};
+use crate::host::gpu_use::{driver_cuda_version, has_driver, has_other_accelerators};
 
-/// The variable with which uv, and the user, choose a build.
-pub(super) const BACKEND: &str = "UV_TORCH_BACKEND";
-/// Builds after those for CUDA 12.6 have no kernels for older GPUs, such as the V100.
-const OLDEST_CAPABILITY: f32 = 7.5;
+/// The environment variable that selects uv's PyTorch build. Users can set it too.
+pub(super) const BACKEND_VARIABLE: &str = "UV_TORCH_BACKEND";
+/// Builds newer than CUDA 12.6 have no kernels for GPUs below this, such as the V100.
+const MIN_COMPUTE_CAPABILITY: f32 = 7.5;
 
-/// The file of an environment that says for which [`kind_of_host`] its build was chosen.
-const CHOSEN_FOR: &str = "cohort-torch.txt";
+/// The file in an environment that records the [`host_kind`] its build was chosen for.
+const HOST_KIND_FILE: &str = "cohort-torch.txt";
 
-/// The newest generation of CUDA that NVIDIA's driver runs, if the host has one.
-pub(super) fn cuda() -> Option<u32> {
-    has_driver().then(|| driver_cuda().unwrap_or(13))
+/// Returns the newest major CUDA version that the NVIDIA driver supports, or `None` without a
+/// driver.
+pub(super) fn cuda_major_version() -> Option<u32> {
+    has_driver().then(|| driver_cuda_version().unwrap_or(13))
 }
 
-pub(super) fn kind_of_host() -> String {
-    cuda().map_or("cpu".into(), |cuda| format!("cuda{cuda}"))
+pub(super) fn host_kind() -> String {
+    cuda_major_version().map_or("cpu".into(), |cuda| format!("cuda{cuda}"))
 }
 
 /// Records that an environment has the build for this host.
-pub(super) fn mark(environment: &Path) -> io::Result<()> {
-    fs::write(environment.join(CHOSEN_FOR), kind_of_host())
+pub(super) fn record_host_kind(environment: &Path) -> io::Result<()> {
+    fs::write(environment.join(HOST_KIND_FILE), host_kind())
 }
 
-/// Hosts can share a home folder, and get another driver.
+/// Returns whether the build was chosen for another kind of host. Hosts can share a home folder,
+/// and drivers can change.
 pub(super) fn is_for_other_host(environment: &Path) -> bool {
-    fs::read_to_string(environment.join(CHOSEN_FOR)).is_ok_and(|kind| kind != kind_of_host())
+    fs::read_to_string(environment.join(HOST_KIND_FILE)).is_ok_and(|kind| kind != host_kind())
 }
 
-/// Whether PyTorch's index may be asked. Who has named an index or a build gets that.
-pub(super) fn may_choose() -> bool {
-    let is_named = [BACKEND, "UV_INDEX", "UV_EXTRA_INDEX_URL"].map(indexes::variable);
-    let is_closed = is_offline() || indexes::package_folder().is_some();
-    !is_closed && is_named.iter().all(Option::is_none) && indexes::named().is_none()
+/// Returns whether PyTorch's index may be used. An index or build that the user configured takes
+/// precedence.
+pub(super) fn can_choose_backend() -> bool {
+    let user_overrides =
+        [BACKEND_VARIABLE, "UV_INDEX", "UV_EXTRA_INDEX_URL"].map(indexes::non_empty_env);
+    let is_restricted = is_offline() || indexes::package_folder().is_some();
+    !is_restricted
+        && user_overrides.iter().all(Option::is_none)
+        && indexes::configured_index().is_none()
 }
 
-/// The build for this host.
-pub(super) fn backend() -> &'static str {
+/// Returns the `--torch-backend` value for this host.
+pub(super) fn detect_backend() -> &'static str {
     let mut query = Command::new("nvidia-smi");
     query.args(["--query-gpu=compute_cap", "--format=csv,noheader"]);
-    let told = has_driver().then(|| query.output().ok()).flatten();
-    let told = told.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    choose(has_driver() || has_other_accelerators(), &told.unwrap_or_default())
+    let query_output = has_driver().then(|| query.output().ok()).flatten();
+    let capabilities =
+        query_output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    choose_backend(has_driver() || has_other_accelerators(), &capabilities.unwrap_or_default())
 }
 
-/// `capabilities`: that of each GPU of NVIDIA, one in a line. With `auto`, uv looks at the driver.
-fn choose(has_accelerator: bool, capabilities: &str) -> &'static str {
-    let is_old = |line: &str| line.trim().parse::<f32>().is_ok_and(|it| it < OLDEST_CAPABILITY);
+/// Picks a backend from `capabilities`, which has one NVIDIA compute capability per line. With
+/// `auto`, uv inspects the driver.
+fn choose_backend(has_accelerator: bool, capabilities: &str) -> &'static str {
+    let is_old =
+        |line: &str| line.trim().parse::<f32>().is_ok_and(|it| it < MIN_COMPUTE_CAPABILITY);
     match has_accelerator {
         false => "cpu",
         true if capabilities.lines().any(is_old) => "cu126",
@@ -68,11 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_build_fits_the_oldest_gpu_or_the_processor() {
-        assert_eq!(choose(false, ""), "cpu");
-        assert_eq!(choose(true, "9.0\n7.0\n"), "cu126");
+    fn backend_matches_oldest_gpu_or_cpu() {
+        assert_eq!(choose_backend(false, ""), "cpu");
+        assert_eq!(choose_backend(true, "9.0\n7.0\n"), "cu126");
         for capabilities in ["7.5\n12.0\n", "", "[N/A]\n"] {
-            assert_eq!(choose(true, capabilities), "auto", "{capabilities}");
+            assert_eq!(choose_backend(true, capabilities), "auto", "{capabilities}");
         }
     }
 }

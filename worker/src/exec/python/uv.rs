@@ -1,4 +1,4 @@
-//! Calls uv, which makes environments and installs packages.
+//! Runs uv to create environments and install packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -8,45 +8,46 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::{fs, io};
 
-use api::spec::command::GIT_SECRET;
+use api::spec::command::GIT_SECRET_PREFIX;
 use serde::Deserialize;
 
 use super::indexes;
-use super::list::{Line, List, address};
-use super::versions::Python;
-use crate::exec::cache::Recipe;
+use super::list::{RequirementLine, RequirementsList, file_url};
+use super::versions::PythonVersion;
+use crate::exec::cache::EntryRecipe;
 use crate::exec::cache::downloads::{DownloadCache, DownloadLease, UV_DOWNLOADS};
 use crate::exec::subprocess::run;
 use crate::exec::{ExecError, HostCache, file_error};
 
 const UV: &str = "uv";
-/// What a host without uv gets.
-pub(super) const PINNED: &str = "uv==0.13.15";
-/// Earlier versions do not say which packages lack a wheel for a Python.
-const OLDEST: [u32; 2] = [0, 11];
-const INDEX_STRATEGY: &str = "UV_INDEX_STRATEGY";
-const LINK_MODE: &str = "UV_LINK_MODE";
-/// Writes the program in the last wheel of uv in the folder $1 to $2. Unlike pip, this needs no python3-venv.
-const UNPACK: &str = "import pathlib, sys, zipfile
+/// The version installed on hosts without a recent uv.
+pub(super) const PINNED_UV: &str = "uv==0.13.15";
+/// Earlier versions do not report which packages lack a wheel for a Python.
+const MIN_VERSION: [u32; 2] = [0, 11];
+const INDEX_STRATEGY_VARIABLE: &str = "UV_INDEX_STRATEGY";
+const LINK_MODE_VARIABLE: &str = "UV_LINK_MODE";
+/// Extracts the uv binary from the newest uv wheel in folder $1 to $2. Unlike pip, this does not
+/// need python3-venv.
+const UNPACK_SCRIPT: &str = "import pathlib, sys, zipfile
 wheels = list(pathlib.Path(sys.argv[1]).glob('uv-*.whl')) or sys.exit('the folder has no wheel of uv')
 wheel = zipfile.ZipFile(max(wheels, key=lambda it: it.stat().st_mtime))
 name = next(it for it in wheel.namelist() if it.endswith('/scripts/uv'))
 pathlib.Path(sys.argv[2]).write_bytes(wheel.read(name))";
 
-/// The program, and where it finds packages.
+/// A uv binary and its package sources.
 #[derive(Clone)]
 pub(super) struct Uv<'a> {
-    program: PathBuf,
+    binary: PathBuf,
     /// The credentials for private packages.
-    git: &'a [(String, String)],
-    /// The only source of packages.
-    folder: Option<PathBuf>,
-    /// What it gets besides the variables of this process.
+    git_credentials: &'a [(String, String)],
+    /// If set, the only source of packages.
+    package_folder: Option<PathBuf>,
+    /// Environment variables for uv, in addition to the inherited ones.
     pub(super) variables: BTreeMap<&'static str, OsString>,
     /// Whether [`run`](Self::run) keeps its output out of the log.
     pub(super) is_quiet: bool,
-    /// These two keep the program and its downloads from being evicted.
-    _program_lock: Option<Arc<fs::File>>,
+    /// This lock and `_lease` keep the binary and its downloads from being evicted.
+    _binary_lock: Option<Arc<fs::File>>,
     _lease: Option<Arc<DownloadLease>>,
 }
 
@@ -55,50 +56,50 @@ pub(super) struct Uv<'a> {
 /// Source: "pylock.toml Specification" in the specifications of Python packaging.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Package {
+pub(super) struct ResolvedPackage {
     pub(super) name: String,
     version: String,
-    sdist: Option<Download>,
-    /// Only those that fit the Python and the host.
-    wheels: Vec<Download>,
+    sdist: Option<PackageFile>,
+    /// Only the wheels that match the Python version and platform.
+    wheels: Vec<PackageFile>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Download {
+struct PackageFile {
     url: Option<String>,
     path: Option<String>,
     hashes: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
-struct Lock {
+struct LockFile {
     #[serde(default)]
-    packages: Vec<Package>,
+    packages: Vec<ResolvedPackage>,
 }
 
-impl Package {
+impl ResolvedPackage {
     pub(super) fn pin(&self) -> String {
         format!("{}=={}", self.name, self.version)
     }
 
-    /// Whether it comes from an index, but as source code.
-    pub(super) fn is_built(&self) -> bool {
+    /// Returns whether the index has the package only as a source distribution.
+    pub(super) fn needs_build(&self) -> bool {
         self.sdist.is_some() && self.wheels.is_empty()
     }
 
-    /// Its file as pip names it, if it comes from an index.
+    /// Returns the URL or path to pass to pip, if the package comes from an index.
     pub(super) fn location(&self) -> Option<String> {
-        let Download { url, path, hashes } = self.wheels.last().or(self.sdist.as_ref())?;
+        let PackageFile { url, path, hashes } = self.wheels.last().or(self.sdist.as_ref())?;
         let hash = hashes.get("sha256").map(|hash| format!("#sha256={hash}")).unwrap_or_default();
         url.as_ref().map(|url| format!("{url}{hash}")).or_else(|| path.clone())
     }
 }
 
-/// Why a list has no packages, in the words of uv.
+/// A failed resolution, with uv's message.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unresolved {
-    /// No versions fit each other and the Python.
+pub(super) enum ResolveError {
+    /// No set of versions satisfies both the requirements and the Python version.
     #[error("{0}")]
     Conflict(String),
     #[error("{0}")]
@@ -107,8 +108,11 @@ pub(super) enum Unresolved {
 
 impl<'a> Uv<'a> {
     /// Finds uv, and gives it a folder for downloads in `cache`.
-    pub(super) fn find(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
-        let mut uv = Self::find_program(cache, git)?;
+    pub(super) fn find(
+        cache: &HostCache,
+        git_credentials: &'a [(String, String)],
+    ) -> Result<Self, ExecError> {
+        let mut uv = Self::find_binary(cache, git_credentials)?;
         // In uv's offline mode, the cache that the user has filled is the source of the packages.
         if !cache.is_persistent() || indexes::is_uv_offline() {
             return Ok(uv);
@@ -118,44 +122,53 @@ impl<'a> Uv<'a> {
         let lease = downloads.lease().map_err(file_error(&downloads.0))?;
         uv.variables.insert("UV_CACHE_DIR", downloads.0.into());
         // An environment of symbolic links would break when the downloads are evicted.
-        if indexes::variable(LINK_MODE).is_none_or(|mode| mode == "symlink") {
-            uv.variables.insert(LINK_MODE, "hardlink".into());
+        if indexes::non_empty_env(LINK_MODE_VARIABLE).is_none_or(|mode| mode == "symlink") {
+            uv.variables.insert(LINK_MODE_VARIABLE, "hardlink".into());
         }
         Ok(Self { _lease: Some(Arc::new(lease)), ..uv })
     }
 
-    /// The host's uv, or else the [`PINNED`] one.
-    fn find_program(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
-        let (folder, variables) = (indexes::package_folder(), indexes::installer_variables());
+    /// Finds the host's uv, or installs [`PINNED_UV`].
+    fn find_binary(
+        cache: &HostCache,
+        git_credentials: &'a [(String, String)],
+    ) -> Result<Self, ExecError> {
+        let folder = indexes::package_folder();
+        let variables = indexes::installer_variables();
         let variables = variables.into_iter().collect();
         let mut uv = Self {
-            program: UV.into(),
-            git,
-            folder,
+            binary: UV.into(),
+            git_credentials,
+            package_folder: folder,
             variables,
             is_quiet: false,
-            _program_lock: None,
+            _binary_lock: None,
             _lease: None,
         };
-        let own = Command::new(UV).arg("--version").output().ok().map(|output| {
+
+        let host_version = Command::new(UV).arg("--version").output().ok().map(|output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             Vec::from_iter(text.split([' ', '.']).filter_map(|it| it.parse::<u32>().ok()).take(2))
         });
-        if own.as_ref().is_some_and(|version| version[..] >= OLDEST[..]) {
+        if host_version.as_ref().is_some_and(|version| version[..] >= MIN_VERSION[..]) {
             return Ok(uv);
         }
-        let program = |folder: &Path| folder.join("bin").join(UV);
-        let get = |folder: &Path| {
-            eprintln!("cluster: this host has no recent uv: getting {PINNED}");
-            uv.get(folder).map_err(|problem| ExecError::NoUv(indexes::explained(problem)))
+
+        let binary_path = |folder: &Path| folder.join("bin").join(UV);
+        let install_into = |folder: &Path| {
+            eprintln!("cluster: this host has no recent uv: getting {PINNED_UV}");
+            uv.install_binary(folder)
+                .map_err(|problem| ExecError::NoUv(indexes::add_source_hint(problem)))
         };
-        let has_program = |folder: &Path| program(folder).exists();
-        let recipe = Recipe { is_usable: &has_program, ..Recipe::new(&get) };
-        match cache.ensure(&PINNED.replace("==", "-"), &recipe) {
+        let has_binary = |folder: &Path| binary_path(folder).exists();
+        let recipe = EntryRecipe { is_usable: &has_binary, ..EntryRecipe::new(&install_into) };
+
+        match cache.ensure(&PINNED_UV.replace("==", "-"), &recipe) {
             Ok((folder, lock)) => {
-                uv = Self { program: program(&folder), _program_lock: Some(Arc::new(lock)), ..uv };
+                uv =
+                    Self { binary: binary_path(&folder), _binary_lock: Some(Arc::new(lock)), ..uv };
             }
-            Err(error) if own.is_some() => {
+            Err(error) if host_version.is_some() => {
                 eprintln!("cluster: {error}; the old uv may compile packages that have no wheel");
             }
             Err(error) => return Err(error),
@@ -163,84 +176,102 @@ impl<'a> Uv<'a> {
         Ok(uv)
     }
 
-    /// Puts the program at `bin/uv` in a folder.
-    fn get(&self, to: &Path) -> Result<(), String> {
+    /// Installs uv as `bin/uv` under `destination`.
+    fn install_binary(&self, destination: &Path) -> Result<(), String> {
         let mut python = Command::new("python3");
-        if let Some(folder) = &self.folder {
-            let program = to.join("bin").join(UV);
-            fs::create_dir_all(to.join("bin")).map_err(|error| error.to_string())?;
-            python.args(["-I", "-c", UNPACK]).arg(folder).arg(&program);
+        if let Some(folder) = &self.package_folder {
+            let binary = destination.join("bin").join(UV);
+            fs::create_dir_all(destination.join("bin")).map_err(|error| error.to_string())?;
+            python.args(["-I", "-c", UNPACK_SCRIPT]).arg(folder).arg(&binary);
             run(python)?;
             let executable = fs::Permissions::from_mode(0o755);
-            return fs::set_permissions(program, executable).map_err(|error| error.to_string());
+            return fs::set_permissions(binary, executable).map_err(|error| error.to_string());
         }
-        python.args(["-m", "venv"]).arg(to);
-        let mut install = Command::new(to.join("bin/python"));
+
+        python.args(["-m", "venv"]).arg(destination);
+        let mut install = Command::new(destination.join("bin/python"));
         install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
-        install.args(["--only-binary=:all:", PINNED]).envs(&self.variables);
+        install.args(["--only-binary=:all:", PINNED_UV]).envs(&self.variables);
         run(python).and_then(|()| run(install))
     }
 
-    /// The same with a folder as the only source of packages.
-    pub(super) fn with_folder(&self, folder: &Path) -> Self {
-        Self { folder: Some(folder.to_owned()), ..self.clone() }
+    /// Returns a copy that uses `folder` as its only package source.
+    pub(super) fn with_package_folder(&self, folder: &Path) -> Self {
+        Self { package_folder: Some(folder.to_owned()), ..self.clone() }
     }
 
-    /// `words`: a command, and then options.
-    pub(super) fn command(&self, words: &[&str]) -> Command {
-        let own = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
-        let mut command = Command::new(&self.program);
-        let (name, options) =
-            words.split_at(words.iter().take_while(|it| !it.starts_with('-')).count());
-        command.args(name).envs(git_settings(self.git, own.unwrap_or(0))).envs(&self.variables);
-        let needs_packages = !matches!(name, ["venv"] | ["pip", "uninstall"]);
-        if let Some(folder) = self.folder.as_ref().filter(|_| needs_packages) {
-            command.args(["--no-index", "--find-links"]).arg(address(folder));
-            command.env_remove(super::torch::BACKEND);
+    /// Builds a uv command. `args` is a subcommand followed by options.
+    pub(super) fn command(&self, args: &[&str]) -> Command {
+        let existing_count =
+            std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
+        let mut command = Command::new(&self.binary);
+        let (subcommand, options) =
+            args.split_at(args.iter().take_while(|it| !it.starts_with('-')).count());
+        command
+            .args(subcommand)
+            .envs(git_credential_env(self.git_credentials, existing_count.unwrap_or(0)))
+            .envs(&self.variables);
+
+        let needs_packages = !matches!(subcommand, ["venv"] | ["pip", "uninstall"]);
+        if let Some(folder) = self.package_folder.as_ref().filter(|_| needs_packages) {
+            command.args(["--no-index", "--find-links"]).arg(file_url(folder));
+            command.env_remove(super::torch::BACKEND_VARIABLE);
         }
-        // Certificates of companies are in the system's store.
+
+        // Corporate certificates are in the system store.
         command.args(options).env("UV_SYSTEM_CERTS", "true");
-        if std::env::var_os(INDEX_STRATEGY).is_none() {
-            // Like pip, it looks in the other indexes if the first one lacks the version.
-            command.env(INDEX_STRATEGY, "unsafe-first-match");
+        if std::env::var_os(INDEX_STRATEGY_VARIABLE).is_none() {
+            // Like pip, fall back to the other indexes if the first lacks the version.
+            command.env(INDEX_STRATEGY_VARIABLE, "unsafe-first-match");
         }
         command
     }
 
-    /// The packages that [`install`](Self::install) would choose, with the Python of the environment or with another one.
+    /// Returns the packages that [`install_command`](Self::install_command) would install, for
+    /// `python` or else the environment's interpreter.
     pub(super) fn resolve(
         &self,
         environment: &Path,
-        python: Option<Python>,
+        python: Option<PythonVersion>,
         arguments: &[OsString],
-    ) -> Result<Vec<Package>, Unresolved> {
+    ) -> Result<Vec<ResolvedPackage>, ResolveError> {
         let mut command = self.command(&["pip", "compile", "--format=pylock.toml", "--no-header"]);
-        // As if it were the last patch release.
+        // `.99` stands for the latest patch release.
         command.args(python.map(|python| format!("--python-version={python}.99")));
-        let only_to_install = ["--requirement", "--require-hashes", "--refresh"];
-        command.args(arguments.iter().filter(|word| !only_to_install.iter().any(|it| *word == it)));
+        let install_only_flags = ["--requirement", "--require-hashes", "--refresh"];
+        command.args(
+            arguments
+                .iter()
+                .filter(|argument| !install_only_flags.iter().any(|it| *argument == it)),
+        );
         command.arg("--python").arg(environment).env("NO_COLOR", "1").stdin(Stdio::null());
-        let output = command.output().map_err(|error| Unresolved::Failed(error.to_string()))?;
+
+        let output = command.output().map_err(|error| ResolveError::Failed(error.to_string()))?;
         if output.status.success() {
-            let lock = toml::from_str::<Lock>(&String::from_utf8_lossy(&output.stdout));
-            return lock.map(|it| it.packages).map_err(|it| Unresolved::Failed(it.to_string()));
+            let lock = toml::from_str::<LockFile>(&String::from_utf8_lossy(&output.stdout));
+            return lock.map(|it| it.packages).map_err(|it| ResolveError::Failed(it.to_string()));
         }
+
         let text = String::from_utf8_lossy(&output.stderr);
         let text = Vec::from_iter(text.split_whitespace()).join(" ");
         match text.find("No solution found") {
-            Some(start) => Err(Unresolved::Conflict(text[start..].to_owned())),
-            None => Err(Unresolved::Failed(text)),
+            Some(start) => Err(ResolveError::Conflict(text[start..].to_owned())),
+            None => Err(ResolveError::Failed(text)),
         }
     }
 
-    /// Installs what `arguments` name in an environment.
-    pub(super) fn install(&self, environment: &Path, arguments: &[impl AsRef<OsStr>]) -> Command {
+    /// Builds the command that installs the packages in `arguments` into an environment.
+    pub(super) fn install_command(
+        &self,
+        environment: &Path,
+        arguments: &[impl AsRef<OsStr>],
+    ) -> Command {
         let mut command = self.command(&["pip", "install", "--python"]);
         command.arg(environment).args(arguments);
         command
     }
 
-    /// Runs one of its commands.
+    /// Runs a uv command to completion.
     pub(super) fn run(&self, mut command: Command) -> io::Result<()> {
         if !self.is_quiet {
             return run(command).map_err(io::Error::other);
@@ -249,19 +280,22 @@ impl<'a> Uv<'a> {
         status.success().then_some(()).ok_or_else(|| io::Error::other(format!("uv: {status}")))
     }
 
-    /// Whether these packages can be installed together.
+    /// Returns whether these packages can be installed together.
     pub(super) fn can_install(&self, environment: &Path, arguments: &[OsString]) -> bool {
-        let mut command = self.install(environment, arguments);
+        let mut command = self.install_command(environment, arguments);
         command.arg("--dry-run").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     }
 }
 
 /// Writes a list to `folder`, and returns the arguments with which uv installs it.
-pub(super) fn arguments(list: &List, folder: &Path) -> io::Result<Vec<OsString>> {
+pub(super) fn write_install_args(
+    list: &RequirementsList,
+    folder: &Path,
+) -> io::Result<Vec<OsString>> {
     let mut options = BTreeSet::<String>::new();
     let mut requirements = Vec::new();
-    for text in list.requirements.iter().map(Line::text) {
+    for text in list.requirements.iter().map(RequirementLine::text) {
         // uv ignores these options in a file.
         match text.split_once(' ').unwrap_or((&text, "")) {
             ("--pre", _) => options.extend(["--prerelease=allow".into()]),
@@ -271,13 +305,15 @@ pub(super) fn arguments(list: &List, folder: &Path) -> io::Result<Vec<OsString>>
             _ => requirements.push(text.clone()),
         }
     }
+
     if list.lines().any(|line| line.path().is_some()) {
-        // uv would use the wheel that it has built before, unless the package's metadata have changed.
+        // Otherwise uv reuses a previously built wheel unless the package's metadata has changed.
         options.insert("--refresh".into());
     }
+
     let mut arguments: Vec<OsString> = options.into_iter().map(Into::into).collect();
     fs::create_dir_all(folder)?;
-    let constraints = list.constraints.iter().map(Line::text).collect();
+    let constraints = list.constraints.iter().map(RequirementLine::text).collect();
     for (name, lines) in [("requirements", requirements), ("constraints", constraints)] {
         if name == "requirements" || !lines.is_empty() {
             let file = folder.join(name).with_extension("txt");
@@ -288,16 +324,22 @@ pub(super) fn arguments(list: &List, folder: &Path) -> io::Result<Vec<OsString>>
     Ok(arguments)
 }
 
-/// The variables with which git replaces addresses by those with credentials. It stores neither. `own`: the number of
-/// settings that are there already.
-pub(super) fn git_settings(git: &[(String, String)], own: usize) -> BTreeMap<String, String> {
-    let count = ("GIT_CONFIG_COUNT".to_owned(), (own + git.len()).to_string());
-    let settings = git.iter().zip(own..).flat_map(|((name, address), number)| {
-        let plain = name.trim_start_matches(GIT_SECRET).to_owned();
-        [
-            (format!("GIT_CONFIG_KEY_{number}"), format!("url.{address}.insteadOf")),
-            (format!("GIT_CONFIG_VALUE_{number}"), plain),
-        ]
-    });
+/// Returns variables that make git rewrite URLs to include credentials, without storing them.
+/// `existing_count` is the number of `GIT_CONFIG_*` entries already set.
+pub(super) fn git_credential_env(
+    git_credentials: &[(String, String)],
+    existing_count: usize,
+) -> BTreeMap<String, String> {
+    let count =
+        ("GIT_CONFIG_COUNT".to_owned(), (existing_count + git_credentials.len()).to_string());
+    let settings = git_credentials.iter().zip(existing_count..).flat_map(
+        |((name, credential_url), number)| {
+            let plain_url = name.trim_start_matches(GIT_SECRET_PREFIX).to_owned();
+            [
+                (format!("GIT_CONFIG_KEY_{number}"), format!("url.{credential_url}.insteadOf")),
+                (format!("GIT_CONFIG_VALUE_{number}"), plain_url),
+            ]
+        },
+    );
     settings.chain([count]).collect()
 }

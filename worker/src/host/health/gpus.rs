@@ -1,9 +1,10 @@
-//! Tests the GPUs: `cluster self-test --gpu`, in a process for each, all at once.
+//! Tests the GPUs by running one `cluster self-test --gpu` process per GPU, concurrently.
 //!
-//! The driver starts them one after another, so on a large host this can take longer than a check may. Then the test goes
-//! on, and the next check takes its result.
+//! The driver initializes GPUs one at a time, so on a large host this can exceed the health check's
+//! timeout. The test then continues, and the next check picks up its result.
 //!
-//! A worker that serves only one command has nobody to repair its host. It tests a GPU at its [`FirstUse`] instead.
+//! A worker that serves a single command has no operator to repair its host, so it tests each GPU
+//! on first use instead ([`LazyGpuTest`]).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,99 +21,104 @@ use super::self_test::{self, SelfTestError};
 use crate::host::resources::device_environment;
 use crate::tasks::ledger::Ledger;
 
-/// Why a check fails that has found nothing wrong so far.
-const GPU_TEST_GOES_ON: &str = "the self-test of the GPUs has not ended yet";
-/// If it is `1`, no GPU is tested. One that fails would otherwise keep all work from its host.
+/// The failure reported while the test is still running.
+const STILL_RUNNING_MESSAGE: &str = "the self-test of the GPUs has not ended yet";
+/// Set to `1` to skip the GPU tests. Otherwise one failing GPU keeps all work off its host.
 pub(super) const SKIP_VARIABLE: &str = "COHORT_SKIP_GPU_TEST";
-/// After this time, the test of a GPU hangs.
+/// A GPU test that takes longer is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct GpuTest {
-    program: PathBuf,
+    binary: PathBuf,
     host: HostResources,
     ledger: Arc<Ledger>,
-    running: Mutex<Option<AbortOnDropHandle<Vec<String>>>>,
+    running_test: Mutex<Option<AbortOnDropHandle<Vec<String>>>>,
 }
 
 impl GpuTest {
-    pub(crate) fn new(program: PathBuf, host: HostResources, ledger: Arc<Ledger>) -> Self {
-        Self { program, host, ledger, running: Mutex::default() }
+    pub(crate) fn new(binary: PathBuf, host: HostResources, ledger: Arc<Ledger>) -> Self {
+        Self { binary, host, ledger, running_test: Mutex::default() }
     }
 
-    /// What is wrong with the GPUs, within `limit`.
-    pub(super) async fn run(&self, limit: Duration) -> Vec<String> {
-        let mut running = self.running.lock().await;
-        let Ok(ended) = timeout(limit, running.get_or_insert_with(|| self.begin())).await else {
-            return vec![GPU_TEST_GOES_ON.into()];
+    /// Returns the GPU problems, waiting at most `time_limit`.
+    pub(super) async fn run(&self, time_limit: Duration) -> Vec<String> {
+        let mut running_test = self.running_test.lock().await;
+        let Ok(result) =
+            timeout(time_limit, running_test.get_or_insert_with(|| self.spawn_tests())).await
+        else {
+            return vec![STILL_RUNNING_MESSAGE.into()];
         };
-        *running = None;
-        ended.unwrap_or_else(|_| vec!["the self-test of the GPUs crashed".into()])
+        *running_test = None;
+        result.unwrap_or_else(|_| vec!["the self-test of the GPUs crashed".into()])
     }
 
-    fn begin(&self) -> AbortOnDropHandle<Vec<String>> {
-        // A test takes some hundred MiB of its GPU, which a task may need.
-        let used = self.ledger.overview().gpus;
-        let free = self.host.gpus.iter().map(|gpu| gpu.id).filter(|id| !used.contains(id));
+    fn spawn_tests(&self) -> AbortOnDropHandle<Vec<String>> {
+        // Skip GPUs in use: a test takes a few hundred MiB, which the task may need.
+        let busy_gpus = self.ledger.overview().gpus;
+        let idle_gpus =
+            self.host.gpus.iter().map(|gpu| gpu.id).filter(|id| !busy_gpus.contains(id));
         let test = |id: u32| {
-            let (program, host) = (self.program.clone(), self.host.clone());
-            async move { test_one(&program, &host, id).await }
+            let binary = self.binary.clone();
+            let host = self.host.clone();
+            async move { test_gpu(&binary, &host, id).await }
         };
-        let all = futures::future::join_all(free.map(test));
-        AbortOnDropHandle::new(tokio::spawn(async { all.await.into_iter().flatten().collect() }))
+
+        let all_tests = futures::future::join_all(idle_gpus.map(test));
+        AbortOnDropHandle::new(tokio::spawn(async {
+            all_tests.await.into_iter().flatten().collect()
+        }))
     }
 }
 
 /// Tests each GPU once, before the first task that gets it. The default tests none.
 #[derive(Default)]
-pub(crate) struct FirstUse {
-    program: PathBuf,
+pub(crate) struct LazyGpuTest {
+    binary: PathBuf,
     host: HostResources,
     results: BTreeMap<u32, OnceCell<Option<String>>>,
 }
 
-impl FirstUse {
-    pub(crate) fn new(program: PathBuf, host: HostResources) -> Self {
+impl LazyGpuTest {
+    pub(crate) fn new(binary: PathBuf, host: HostResources) -> Self {
         let results = host.gpus.iter().map(|gpu| (gpu.id, OnceCell::new())).collect();
-        Self { program, host, results }
+        Self { binary, host, results }
     }
 
-    /// Why a task must not use these GPUs, and what to do.
-    pub(crate) async fn refusal(&self, gpus: &[u32]) -> Option<String> {
+    /// Tests these GPUs if necessary, and returns the first failure with advice.
+    pub(crate) async fn find_problem(&self, gpus: &[u32]) -> Option<String> {
         let test = |&id: &u32| {
-            Some(
-                self.results.get(&id)?.get_or_init(move || test_one(&self.program, &self.host, id)),
-            )
+            Some(self.results.get(&id)?.get_or_init(move || test_gpu(&self.binary, &self.host, id)))
         };
-        let all = futures::future::join_all(gpus.iter().filter_map(test)).await;
-        all.into_iter().flatten().next().map(|wrong| advised(wrong))
+        let problems = futures::future::join_all(gpus.iter().filter_map(test)).await;
+        problems.into_iter().flatten().next().map(|problem| with_advice(problem))
     }
 }
 
-/// Tests the first GPU that this process sees. `program` is the `cluster` binary.
+/// Tests the first GPU visible to this process. `binary` is the path of `cluster`.
 ///
 /// # Errors
-/// What is wrong, and what to do.
-pub async fn test_first_gpu(program: &Path) -> Result<(), GpuTestError> {
-    let tested = test(program, Vec::new()).await;
-    tested.map_err(|source| GpuTestError::SelfTest { source })
+/// Returns the failure, with advice.
+pub async fn test_first_gpu(binary: &Path) -> Result<(), GpuTestError> {
+    let result = run_self_test(binary, Vec::new()).await;
+    result.map_err(|source| GpuTestError::SelfTest { source })
 }
 
-fn advised(wrong: &str) -> String {
-    format!("{wrong}; leave this GPU out of CUDA_VISIBLE_DEVICES, and run `cluster check gpu`")
+fn with_advice(problem: &str) -> String {
+    format!("{problem}; leave this GPU out of CUDA_VISIBLE_DEVICES, and run `cluster check gpu`")
 }
 
-/// What is wrong with one GPU of a worker.
-async fn test_one(program: &Path, host: &HostResources, id: u32) -> Option<String> {
-    let wrong = test(program, device_environment(host, &[id])).await.err()?;
-    Some(format!("the self-test of GPU {id}: {wrong}"))
+/// Tests one GPU and returns its problem, if any.
+async fn test_gpu(binary: &Path, host: &HostResources, id: u32) -> Option<String> {
+    let problem = run_self_test(binary, device_environment(host, &[id])).await.err()?;
+    Some(format!("the self-test of GPU {id}: {problem}"))
 }
 
-async fn test(program: &Path, variables: Vec<(&str, String)>) -> Result<(), SelfTestError> {
+async fn run_self_test(binary: &Path, variables: Vec<(&str, String)>) -> Result<(), SelfTestError> {
     if std::env::var_os(SKIP_VARIABLE).is_some_and(|value| value == "1") {
         return Ok(());
     }
-    let mut command = Command::new(program);
-    command.args([self_test::COMMAND, "--gpu"]).envs(variables);
+    let mut command = Command::new(binary);
+    command.args([self_test::SUBCOMMAND, "--gpu"]).envs(variables);
     self_test::run_command(command, HANG_TIMEOUT).await
 }
 
@@ -120,7 +126,7 @@ async fn test(program: &Path, variables: Vec<(&str, String)>) -> Result<(), Self
 #[derive(Debug, thiserror::Error)]
 pub enum GpuTestError {
     /// The GPU's self-test did not succeed.
-    #[error("{}", advised(&format!("the self-test of the GPU: {source}")))]
+    #[error("{}", with_advice(&format!("the self-test of the GPU: {source}")))]
     SelfTest {
         /// The way in which the test failed.
         source: SelfTestError,
@@ -138,19 +144,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_test_goes_on_and_the_next_check_takes_its_result() {
+    async fn slow_test_continues_and_next_check_gets_result() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (program, at) = (folder.path().join("cluster"), folder.path().display());
+        let binary = folder.path().join("cluster");
+        let dir = folder.path().display();
         let script = format!(
-            "#!/bin/sh\necho >> {at}/starts\nuntil [ -e {at}/go ]; do sleep 0.01; done\n\
+            "#!/bin/sh\necho >> {dir}/starts\nuntil [ -e {dir}/go ]; do sleep 0.01; done\n\
              echo wrong\n[ $CUDA_VISIBLE_DEVICES != 1 ]\n"
         );
-        std::fs::write(&program, script).expect("writes");
-        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))
+        std::fs::write(&binary, script).expect("writes");
+        std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755))
             .expect("executable");
+
         let host = HostResources { gpus: GpuList::Count(3).gpus(), ..HostResources::default() };
-        let test = GpuTest::new(program, host, Arc::new(Ledger::new()));
-        assert_eq!(test.run(Duration::from_millis(20)).await, [GPU_TEST_GOES_ON]);
+        let test = GpuTest::new(binary, host, Arc::new(Ledger::new()));
+        assert_eq!(test.run(Duration::from_millis(20)).await, [STILL_RUNNING_MESSAGE]);
+
         std::fs::write(folder.path().join("go"), "").expect("writes");
         assert_eq!(test.run(HANG_TIMEOUT).await, ["the self-test of GPU 1: wrong"]);
         assert_eq!(std::fs::read(folder.path().join("starts")).expect("reads").len(), 3);

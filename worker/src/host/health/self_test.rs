@@ -9,52 +9,54 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// The hidden command.
-pub(super) const COMMAND: &str = "self-test";
-/// Largest number of bytes that are read from its output.
-const WORDS_BYTES_MAX: u64 = 2 << 10;
+/// The hidden `cluster` subcommand.
+pub(super) const SUBCOMMAND: &str = "self-test";
+/// The limit on output read from the test.
+const MAX_OUTPUT_BYTES: u64 = 2 << 10;
 
-/// Runs it, and kills it after `limit`. The error says what failed.
-pub(super) async fn run(program: &Path, limit: Duration) -> Result<(), String> {
-    let mut command = Command::new(program);
-    command.arg(COMMAND);
-    Ok(run_command(command, limit).await?)
+/// Runs the self-test, killing it after `time_limit`. The error says what failed.
+pub(super) async fn run(binary: &Path, time_limit: Duration) -> Result<(), String> {
+    let mut command = Command::new(binary);
+    command.arg(SUBCOMMAND);
+    Ok(run_command(command, time_limit).await?)
 }
 
-/// The same with arguments and variables.
+/// Runs a self-test command that already has its arguments and environment.
 pub(super) async fn run_command(
     mut command: Command,
-    limit: Duration,
+    time_limit: Duration,
 ) -> Result<(), SelfTestError> {
-    let shown = command.as_std().get_program().display().to_string();
+    let binary_name = command.as_std().get_program().display().to_string();
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| SelfTestError::Spawn { program: shown, source: error })?;
+        .map_err(|error| SelfTestError::Spawn { binary: binary_name, source: error })?;
+
     let stdout = child.stdout.take();
-    let ends = async {
-        let mut words = Vec::new();
+    let completion = async {
+        let mut output = Vec::new();
         if let Some(stdout) = stdout {
-            stdout.take(WORDS_BYTES_MAX).read_to_end(&mut words).await?;
+            stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
         }
         let status = child.wait().await?;
-        Ok::<_, std::io::Error>((status, words))
+        Ok::<_, std::io::Error>((status, output))
     };
-    match timeout(limit, ends).await {
+
+    match timeout(time_limit, completion).await {
         Ok(Ok((status, _))) if status.success() => Ok(()),
-        Ok(Ok((status, words))) => {
-            let words = String::from_utf8_lossy(&words);
-            let lines: Vec<&str> = words.lines().filter(|line| !line.trim().is_empty()).collect();
+        Ok(Ok((status, output))) => {
+            let output = String::from_utf8_lossy(&output);
+            let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
             if lines.is_empty() {
                 return Err(SelfTestError::Exited { status });
             }
             Err(SelfTestError::Failed { output: lines.join("; ") })
         }
         Ok(Err(error)) => Err(SelfTestError::Wait { source: error }),
-        Err(_) => Err(SelfTestError::TimedOut { limit }),
+        Err(_) => Err(SelfTestError::TimedOut { time_limit }),
     }
 }
 
@@ -62,10 +64,10 @@ pub(super) async fn run_command(
 #[derive(Debug, thiserror::Error)]
 pub enum SelfTestError {
     /// The process cannot be started.
-    #[error("cannot start `{program}`: {source}")]
+    #[error("cannot start `{binary}`: {source}")]
     Spawn {
         /// The program's path.
-        program: String,
+        binary: String,
         /// The underlying error.
         source: std::io::Error,
     },
@@ -88,10 +90,10 @@ pub enum SelfTestError {
         source: std::io::Error,
     },
     /// The process exceeded its time limit.
-    #[error("it did not end within {} s", limit.as_secs())]
+    #[error("it did not end within {} s", time_limit.as_secs())]
     TimedOut {
         /// The time limit.
-        limit: Duration,
+        time_limit: Duration,
     },
 }
 
@@ -103,10 +105,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_test_that_fails_or_cannot_start_is_reported() {
-        let limit = Duration::from_secs(60);
-        assert_eq!(run(Path::new("/bin/true"), limit).await, Ok(()));
-        assert_eq!(run(Path::new("/bin/false"), limit).await, Err("exit status: 1".into()));
-        let found = run(Path::new("/no/such/program"), limit).await.expect_err("not there");
-        assert!(found.starts_with("cannot start `/no/such/program`: No such file"), "{found}");
+        let time_limit = Duration::from_secs(60);
+        assert_eq!(run(Path::new("/bin/true"), time_limit).await, Ok(()));
+        assert_eq!(run(Path::new("/bin/false"), time_limit).await, Err("exit status: 1".into()));
+        let error = run(Path::new("/no/such/program"), time_limit).await.expect_err("not there");
+        assert!(error.starts_with("cannot start `/no/such/program`: No such file"), "{error}");
     }
 }

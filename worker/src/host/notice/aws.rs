@@ -1,90 +1,100 @@
 //! Amazon EC2: spot interruptions, up to two minutes in advance, and rebalance recommendations.
 //!
-//! Instance metadata version 2 needs a token, and answers 404 while there is no notice. (See "Spot
-//! Instance interruption notices" and "EC2 instance rebalance recommendations" in the EC2 user
-//! guide.)
+//! Instance metadata version 2 requires a token, and returns 404 while there is no notice. See
+//! "Spot Instance interruption notices" and "EC2 instance rebalance recommendations" in the EC2
+//! user guide.
 
 use chrono::DateTime;
 use hyper::Method;
 use serde::Deserialize;
 
-use super::metadata::{Answer, MetadataServer, Question, Trouble};
-use super::{Notice, Pace, Source, Urgency, clock};
+use super::metadata::{MetadataError, MetadataRequest, MetadataResponse, MetadataServer};
+use super::{NoticePoller, PollTiming, ReclaimNotice, Urgency, format_time};
 
-const OWN: &str = "169.254.169.254";
+const DEFAULT_HOST: &str = "169.254.169.254";
 const TOKEN_PATH: &str = "/latest/api/token";
 const ACTION_PATH: &str = "/latest/meta-data/spot/instance-action";
 const REBALANCE_PATH: &str = "/latest/meta-data/events/recommendations/rebalance";
-/// The longest time that AWS allows. A token that expires earlier is answered with 401 and
-/// replaced.
-const TOKEN_SECONDS: &str = "21600";
+/// The longest lifetime that AWS allows. An expired token gets a 401 and is replaced.
+const TOKEN_TTL_SECONDS: &str = "21600";
 const TOKEN_HEADER: &str = "x-aws-ec2-metadata-token";
 
-/// The source "aws".
-pub(crate) struct Aws {
+/// The `aws` notice source.
+pub(crate) struct AwsPoller {
     server: MetadataServer,
-    pace: Pace,
+    timing: PollTiming,
     act_on_rebalance: bool,
     token: Option<String>,
 }
 
-impl Aws {
-    pub(crate) fn new(endpoint: &str, pace: Pace, act_on_rebalance: bool) -> Self {
-        Self { server: MetadataServer::new(endpoint, OWN), pace, act_on_rebalance, token: None }
+impl AwsPoller {
+    pub(crate) fn new(endpoint: &str, timing: PollTiming, act_on_rebalance: bool) -> Self {
+        Self {
+            server: MetadataServer::new(endpoint, DEFAULT_HOST),
+            timing,
+            act_on_rebalance,
+            token: None,
+        }
     }
 
-    /// An item; `None` if it does not exist.
-    async fn item(&mut self, path: &'static str) -> Result<Option<String>, Trouble> {
-        let mut answer = self.ask(path).await?;
-        if answer.status == 401 {
+    /// Fetches a metadata item. Returns `None` if it does not exist.
+    async fn fetch_item(&mut self, path: &'static str) -> Result<Option<String>, MetadataError> {
+        let mut response = self.get_with_token(path).await?;
+        if response.status == 401 {
             self.token = None;
-            answer = self.ask(path).await?;
+            response = self.get_with_token(path).await?;
         }
-        match answer.status {
+
+        match response.status {
             404 => Ok(None),
-            _ => Ok(Some(answer.success(path)?.body)),
+            _ => Ok(Some(response.error_for_status(path)?.body)),
         }
     }
 
-    async fn ask(&mut self, path: &str) -> Result<Answer, Trouble> {
+    async fn get_with_token(&mut self, path: &str) -> Result<MetadataResponse, MetadataError> {
         let token = match self.token.take() {
             Some(token) => token,
-            None => self.new_token().await?,
+            None => self.fetch_token().await?,
         };
+
         let headers = [(TOKEN_HEADER, token.as_str())];
-        let answer = self.server.ask(Question::get(path, &headers, self.pace.answer)).await;
+        let response = self
+            .server
+            .send(MetadataRequest::get(path, &headers, self.timing.response_timeout))
+            .await;
         self.token = Some(token);
-        answer
+        response
     }
 
-    async fn new_token(&self) -> Result<String, Trouble> {
-        let answer = self.server.ask(Question {
+    async fn fetch_token(&self) -> Result<String, MetadataError> {
+        let response = self.server.send(MetadataRequest {
             method: Method::PUT,
             path: TOKEN_PATH,
-            headers: &[("x-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS)],
+            headers: &[("x-aws-ec2-metadata-token-ttl-seconds", TOKEN_TTL_SECONDS)],
             body: String::new(),
-            limit: self.pace.answer,
+            time_limit: self.timing.response_timeout,
         });
-        let token = answer.await?.success(TOKEN_PATH)?.body;
+
+        let token = response.await?.error_for_status(TOKEN_PATH)?.body;
         match !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic()) {
             true => Ok(token),
-            false => Err(Trouble::unexpected(TOKEN_PATH, &token, "a token")),
+            false => Err(MetadataError::unexpected(TOKEN_PATH, &token, "a token")),
         }
     }
 }
 
-impl Source for Aws {
+impl NoticePoller for AwsPoller {
     fn name(&self) -> &'static str {
         "aws"
     }
 
-    async fn look(&mut self) -> Result<Option<Notice>, Trouble> {
-        if let Some(body) = self.item(ACTION_PATH).await? {
-            return interruption(&body).map(Some);
+    async fn poll(&mut self) -> Result<Option<ReclaimNotice>, MetadataError> {
+        if let Some(body) = self.fetch_item(ACTION_PATH).await? {
+            return parse_interruption(&body).map(Some);
         }
-        let recommendation = self.item(REBALANCE_PATH).await?;
+        let recommendation = self.fetch_item(REBALANCE_PATH).await?;
         let urgency = if self.act_on_rebalance { Urgency::Leave } else { Urgency::Avoid };
-        recommendation.map(|body| rebalance(&body, urgency)).transpose()
+        recommendation.map(|body| parse_rebalance(&body, urgency)).transpose()
     }
 }
 
@@ -94,21 +104,22 @@ struct InstanceAction {
     time: String,
 }
 
-/// `{"action": "terminate", "time": "2017-09-18T08:22:00Z"}`.
-fn interruption(body: &str) -> Result<Notice, Trouble> {
-    let garbage = || {
+/// Parses `{"action": "terminate", "time": "2017-09-18T08:22:00Z"}`.
+fn parse_interruption(body: &str) -> Result<ReclaimNotice, MetadataError> {
+    let parse_error = || {
         let expected = r#"{"action": "terminate", "time": "2017-09-18T08:22:00Z"}"#;
-        Trouble::unexpected(ACTION_PATH, body, expected)
+        MetadataError::unexpected(ACTION_PATH, body, expected)
     };
-    let found: InstanceAction = serde_json::from_str(body).map_err(|_| garbage())?;
-    let at = DateTime::parse_from_rfc3339(&found.time).map_err(|_| garbage())?.into();
-    let does = match found.action.as_str() {
+    let parsed: InstanceAction = serde_json::from_str(body).map_err(|_| parse_error())?;
+    let time = DateTime::parse_from_rfc3339(&parsed.time).map_err(|_| parse_error())?.into();
+
+    let verb = match parsed.action.as_str() {
         "stop" => "stops",
         "hibernate" => "hibernates",
         _ => "reclaims",
     };
-    let cause = format!("AWS {does} it at {}", clock(at));
-    Ok(Notice { cause, deadline: Some(at), urgency: Urgency::Leave, acknowledge: None })
+    let cause = format!("AWS {verb} it at {}", format_time(time));
+    Ok(ReclaimNotice { cause, deadline: Some(time), urgency: Urgency::Leave, azure_event_id: None })
 }
 
 #[derive(Deserialize)]
@@ -117,17 +128,18 @@ struct Rebalance {
     notice_time: String,
 }
 
-/// `{"noticeTime": "2020-10-27T08:22:00Z"}` is when the recommendation was made, not when anything
-/// happens.
-fn rebalance(body: &str, urgency: Urgency) -> Result<Notice, Trouble> {
-    let garbage = || {
+/// Parses `{"noticeTime": "2020-10-27T08:22:00Z"}`. The time is when the recommendation was made,
+/// not a deadline.
+fn parse_rebalance(body: &str, urgency: Urgency) -> Result<ReclaimNotice, MetadataError> {
+    let parse_error = || {
         let expected = r#"{"noticeTime": "2020-10-27T08:22:00Z"}"#;
-        Trouble::unexpected(REBALANCE_PATH, body, expected)
+        MetadataError::unexpected(REBALANCE_PATH, body, expected)
     };
-    let found: Rebalance = serde_json::from_str(body).map_err(|_| garbage())?;
-    let at = DateTime::parse_from_rfc3339(&found.notice_time).map_err(|_| garbage())?.into();
-    let cause = format!("AWS recommends since {} to rebalance", clock(at));
-    Ok(Notice { cause, deadline: None, urgency, acknowledge: None })
+    let parsed: Rebalance = serde_json::from_str(body).map_err(|_| parse_error())?;
+    let time = DateTime::parse_from_rfc3339(&parsed.notice_time).map_err(|_| parse_error())?.into();
+
+    let cause = format!("AWS recommends since {} to rebalance", format_time(time));
+    Ok(ReclaimNotice { cause, deadline: None, urgency, azure_event_id: None })
 }
 
 #[cfg(test)]
@@ -135,30 +147,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interruptions_say_what_happens_and_when() {
+    fn interruption_has_action_and_deadline() {
         for (action, expected) in [
             ("terminate", "AWS reclaims it at 08:22:00Z"),
             ("stop", "AWS stops it at 08:22:00Z"),
             ("hibernate", "AWS hibernates it at 08:22:00Z"),
         ] {
             let body = format!(r#"{{"action": "{action}", "time": "2017-09-18T08:22:00Z"}}"#);
-            let notice = interruption(&body).expect("a notice");
+            let notice = parse_interruption(&body).expect("a notice");
             assert_eq!(notice.cause, expected);
-            let at = notice.deadline.expect("a time").duration_since(std::time::UNIX_EPOCH);
-            assert_eq!(at.expect("after 1970").as_secs(), 1_505_722_920);
+            let time = notice.deadline.expect("a time").duration_since(std::time::UNIX_EPOCH);
+            assert_eq!(time.expect("after 1970").as_secs(), 1_505_722_920);
         }
-        for garbage in ["", "[]", r#"{"action": "stop"}"#, r#"{"action":"stop","time":"soon"}"#] {
-            let trouble = interruption(garbage).expect_err("garbage").to_string();
-            assert!(trouble.contains("expected {\"action\""), "{trouble}");
+
+        for invalid_body in
+            ["", "[]", r#"{"action": "stop"}"#, r#"{"action":"stop","time":"soon"}"#]
+        {
+            let error = parse_interruption(invalid_body).expect_err("garbage").to_string();
+            assert!(error.contains("expected {\"action\""), "{error}");
         }
     }
 
     #[test]
     fn a_recommendation_has_no_deadline() {
         let body = r#"{"noticeTime": "2020-10-27T08:22:00Z"}"#;
-        let notice = rebalance(body, Urgency::Avoid).expect("a notice");
+        let notice = parse_rebalance(body, Urgency::Avoid).expect("a notice");
         assert_eq!(notice.cause, "AWS recommends since 08:22:00Z to rebalance");
         assert_eq!((notice.deadline, notice.urgency), (None, Urgency::Avoid));
-        rebalance("{}", Urgency::Avoid).expect_err("garbage");
+        parse_rebalance("{}", Urgency::Avoid).expect_err("garbage");
     }
 }

@@ -1,5 +1,5 @@
-//! Metadata servers of three providers in one, for tests: they speak the real protocols and refuse what
-//! the real ones refuse. Also used by the tests of the whole worker.
+//! A mock metadata server for AWS, GCP and Azure. It speaks the real protocols and rejects the same
+//! requests as the real servers. The worker's integration tests use it too.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -16,26 +16,26 @@ use tokio::task::JoinHandle;
 
 /// How the server behaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mood {
+pub enum ServerBehavior {
     #[default]
     Normal,
-    /// Answers with what no metadata server says.
+    /// Responds with an invalid body.
     Garbage,
-    /// Takes the question and never answers.
+    /// Accepts the request and never responds.
     Hangs,
-    /// Status 500.
-    Broken,
+    /// Responds with status 500.
+    InternalError,
 }
 
-/// What the server tells.
+/// The metadata that the server reports.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
-    pub mood: Mood,
-    /// AWS: the token in force, by its number.
+pub struct MetadataState {
+    pub behavior: ServerBehavior,
+    /// AWS: the number of the currently valid token.
     pub token: u32,
     /// AWS: spot/instance-action.
     pub action: Option<String>,
-    /// AWS: the recommendation to rebalance.
+    /// AWS: the rebalance recommendation.
     pub rebalance: Option<String>,
     /// GCP: instance/preempted.
     pub preempted: bool,
@@ -46,52 +46,54 @@ pub struct Told {
 }
 
 /// A running server.
-pub struct Fake {
+pub struct MockMetadataServer {
     pub endpoint: String,
-    told: watch::Sender<Told>,
-    /// Every question, as "GET /path" with its body.
-    questions: mpsc::UnboundedReceiver<String>,
+    state: watch::Sender<MetadataState>,
+    /// Every request, as "GET /path" followed by its body.
+    requests: mpsc::UnboundedReceiver<String>,
     server: JoinHandle<()>,
 }
 
-impl Fake {
+impl MockMetadataServer {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
-        let (told, receiver) = watch::channel(Told::default());
-        let (sender, questions) = mpsc::unbounded_channel();
+        let (state, receiver) = watch::channel(MetadataState::default());
+        let (sender, requests) = mpsc::unbounded_channel();
+
         let server = tokio::spawn(async move {
             let connections = Arc::new(Mutex::new(Vec::new()));
             loop {
                 let (stream, _) = listener.accept().await.expect("accepts");
-                let served = tokio::spawn(serve(stream, receiver.clone(), sender.clone()));
-                let guard = tokio_util::task::AbortOnDropHandle::new(served);
+                let connection_task = tokio::spawn(serve(stream, receiver.clone(), sender.clone()));
+                let guard = tokio_util::task::AbortOnDropHandle::new(connection_task);
                 connections.lock().expect("no panic").push(guard);
             }
         });
-        Self { endpoint, told, questions, server }
+        Self { endpoint, state, requests, server }
     }
 
-    pub fn tell(&self, change: impl FnOnce(&mut Told)) {
-        self.told.send_modify(change);
+    pub fn update_state(&self, change: impl FnOnce(&mut MetadataState)) {
+        self.state.send_modify(change);
     }
 
-    /// Waits for the next question that begins like this; the question.
-    pub async fn asked(&mut self, begin: &str) -> String {
+    /// Waits for the next request that starts with `prefix`, and returns it.
+    pub async fn wait_for_request(&mut self, prefix: &str) -> String {
         let wait = async {
             loop {
-                let question = self.questions.recv().await.expect("the server runs");
-                if question.starts_with(begin) {
-                    return question;
+                let request_line = self.requests.recv().await.expect("the server runs");
+                if request_line.starts_with(prefix) {
+                    return request_line;
                 }
             }
         };
-        let waited = tokio::time::timeout(Duration::from_secs(60), wait).await;
-        waited.unwrap_or_else(|_| panic!("nobody asks `{begin}`"))
+
+        let result = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        result.unwrap_or_else(|_| panic!("nobody asks `{prefix}`"))
     }
 }
 
-impl Drop for Fake {
+impl Drop for MockMetadataServer {
     fn drop(&mut self) {
         self.server.abort();
     }
@@ -99,37 +101,43 @@ impl Drop for Fake {
 
 async fn serve(
     stream: TcpStream,
-    told: watch::Receiver<Told>,
-    questions: mpsc::UnboundedSender<String>,
+    state: watch::Receiver<MetadataState>,
+    requests: mpsc::UnboundedSender<String>,
 ) {
-    let answer = service_fn(move |request: Request<Incoming>| {
-        let (told, questions) = (told.clone(), questions.clone());
+    let service = service_fn(move |request: Request<Incoming>| {
+        let state = state.clone();
+        let requests = requests.clone();
         async move {
             let (head, body) = request.into_parts();
-            let body = read(body).await;
+            let body = read_body(body).await;
             let header = |name: &str| {
                 head.headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned()
             };
             let path = head.uri.path_and_query().map(ToString::to_string).unwrap_or_default();
-            let _ = questions.send(format!("{} {path} {body}", head.method));
-            let mood = told.borrow().mood;
-            let (status, etag, text) = match mood {
-                Mood::Hangs => std::future::pending().await,
-                Mood::Broken => (500, None, "oh".to_owned()),
-                Mood::Garbage => (200, None, "<html>not what you look for</html>".to_owned()),
-                Mood::Normal if path.starts_with("/latest/") => {
-                    let (status, text) = aws(&head.method, &path, header, &told.borrow());
+            let _ = requests.send(format!("{} {path} {body}", head.method));
+
+            let behavior = state.borrow().behavior;
+            let (status, etag, text) = match behavior {
+                ServerBehavior::Hangs => std::future::pending().await,
+                ServerBehavior::InternalError => (500, None, "oh".to_owned()),
+                ServerBehavior::Garbage => {
+                    (200, None, "<html>not what you look for</html>".to_owned())
+                }
+                ServerBehavior::Normal if path.starts_with("/latest/") => {
+                    let (status, text) = aws_response(&head.method, &path, header, &state.borrow());
                     (status, None, text)
                 }
-                Mood::Normal if path.starts_with("/computeMetadata/") => {
-                    gcp(&path, &header("metadata-flavor"), told).await
+                ServerBehavior::Normal if path.starts_with("/computeMetadata/") => {
+                    gcp_response(&path, &header("metadata-flavor"), state).await
                 }
-                Mood::Normal => {
-                    let told = told.borrow();
-                    let (status, text) = azure(&head.method, &path, &header("metadata"), &told);
+                ServerBehavior::Normal => {
+                    let state = state.borrow();
+                    let (status, text) =
+                        azure_response(&head.method, &path, &header("metadata"), &state);
                     (status, None, text)
                 }
             };
+
             let mut response = Response::builder().status(status);
             if let Some(etag) = etag {
                 response = response.header("etag", etag);
@@ -137,13 +145,14 @@ async fn serve(
             Ok::<_, Infallible>(response.body(text).expect("a response"))
         }
     });
-    // A client that goes away is no matter of the server's.
+
+    // Client disconnects are ignored.
     let _ = hyper::server::conn::http1::Builder::new()
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), service)
         .await;
 }
 
-async fn read(mut body: Incoming) -> String {
+async fn read_body(mut body: Incoming) -> String {
     let mut bytes = Vec::new();
     while let Some(Ok(frame)) =
         std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
@@ -155,60 +164,76 @@ async fn read(mut body: Incoming) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn aws(method: &Method, path: &str, header: impl Fn(&str) -> String, told: &Told) -> (u16, String) {
+fn aws_response(
+    method: &Method,
+    path: &str,
+    header: impl Fn(&str) -> String,
+    state: &MetadataState,
+) -> (u16, String) {
     if path == "/latest/api/token" {
         let seconds = header("x-aws-ec2-metadata-token-ttl-seconds").parse::<u32>();
         return match (method, seconds) {
-            (&Method::PUT, Ok(1..=21_600)) => (200, format!("token-{}==", told.token)),
+            (&Method::PUT, Ok(1..=21_600)) => (200, format!("token-{}==", state.token)),
             _ => (400, String::new()),
         };
     }
-    if header("x-aws-ec2-metadata-token") != format!("token-{}==", told.token) {
+
+    if header("x-aws-ec2-metadata-token") != format!("token-{}==", state.token) {
         return (401, "Unauthorized".into());
     }
+
     let item = match path {
-        "/latest/meta-data/spot/instance-action" => &told.action,
-        "/latest/meta-data/events/recommendations/rebalance" => &told.rebalance,
+        "/latest/meta-data/spot/instance-action" => &state.action,
+        "/latest/meta-data/events/recommendations/rebalance" => &state.rebalance,
         _ => &None,
     };
     item.clone().map_or_else(|| (404, "Not Found".into()), |text| (200, text))
 }
 
-async fn gcp(
+async fn gcp_response(
     path: &str,
     flavor: &str,
-    mut told: watch::Receiver<Told>,
+    mut state: watch::Receiver<MetadataState>,
 ) -> (u16, Option<String>, String) {
     if flavor != "Google" {
         return (403, None, "Missing Metadata-Flavor:Google header.".into());
     }
+
     let (item, query) = path.split_once('?').unwrap_or((path, ""));
-    let value = |told: &Told| match item {
+    let value = |state: &MetadataState| match item {
         "/computeMetadata/v1/instance/preempted" => {
-            Some(if told.preempted { "TRUE" } else { "FALSE" }.to_owned())
+            Some(if state.preempted { "TRUE" } else { "FALSE" }.to_owned())
         }
         "/computeMetadata/v1/instance/maintenance-event" => {
-            Some(told.maintenance.clone().unwrap_or_else(|| "NONE".into()))
+            Some(state.maintenance.clone().unwrap_or_else(|| "NONE".into()))
         }
         _ => None,
     };
-    // The tag is the value in hex digits, so that it changes with it.
+
+    // The ETag is the hex-encoded value, so it changes whenever the value does.
     let tag = |value: &str| value.bytes().map(|b| format!("{b:02x}")).collect::<String>();
-    let known = query.split('&').find_map(|pair| pair.strip_prefix("last_etag="));
+    let last_etag = query.split('&').find_map(|pair| pair.strip_prefix("last_etag="));
     if query.contains("wait_for_change=true") {
-        let has_changed = |told: &Told| {
-            told.mood != Mood::Normal || value(told).is_none_or(|v| Some(&*tag(&v)) != known)
+        let has_changed = |state: &MetadataState| {
+            state.behavior != ServerBehavior::Normal
+                || value(state).is_none_or(|v| Some(&*tag(&v)) != last_etag)
         };
-        let _ = told.wait_for(has_changed).await;
+        let _ = state.wait_for(has_changed).await;
     }
-    let found = value(&told.borrow());
-    match found {
-        Some(found) => (200, Some(tag(&found)), found),
+
+    let current_value = value(&state.borrow());
+    match current_value {
+        Some(current_value) => (200, Some(tag(&current_value)), current_value),
         None => (404, None, String::new()),
     }
 }
 
-fn azure(method: &Method, path: &str, metadata: &str, told: &Told) -> (u16, String) {
+fn azure_response(
+    method: &Method,
+    path: &str,
+    metadata: &str,
+    state: &MetadataState,
+) -> (u16, String) {
     if metadata != "true" {
         return (400, "Bad request. Required metadata header not specified".into());
     }
@@ -217,14 +242,14 @@ fn azure(method: &Method, path: &str, metadata: &str, told: &Told) -> (u16, Stri
             (200, "vm_1".into())
         }
         (&Method::GET, "/metadata/scheduledevents?api-version=2020-07-01") => {
-            (200, format!(r#"{{"DocumentIncarnation": 1, "Events": [{}]}}"#, told.events))
+            (200, format!(r#"{{"DocumentIncarnation": 1, "Events": [{}]}}"#, state.events))
         }
         (&Method::POST, "/metadata/scheduledevents?api-version=2020-07-01") => (200, String::new()),
         _ => (404, String::new()),
     }
 }
 
-/// An event of Azure's.
+/// Returns the JSON of an Azure scheduled event.
 pub fn azure_event(id: &str, kind: &str, resources: &str, not_before: &str) -> String {
     format!(
         r#"{{"EventId": "{id}", "EventType": "{kind}", "ResourceType": "VirtualMachine",

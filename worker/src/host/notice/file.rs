@@ -1,4 +1,4 @@
-//! A file that a script, a scheduler or a person writes on this host.
+//! Reads notices from a file that a script, a scheduler or an operator writes on this host.
 
 use std::fs::File;
 use std::io::Read;
@@ -7,88 +7,91 @@ use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 
-use super::metadata::Trouble;
-use super::{Notice, Source, Urgency};
+use super::metadata::MetadataError;
+use super::{NoticePoller, ReclaimNotice, Urgency};
 
 /// Number of bytes that are read.
-const FILE_BYTES_MAX: u64 = 4 << 10;
+const MAX_FILE_BYTES: u64 = 4 << 10;
 
-/// The source "file".
+/// The `file` notice source.
 pub(crate) struct NoticeFile {
     path: PathBuf,
-    /// The last content, if that was not JSON.
-    unsettled: Option<String>,
+    /// The contents at the previous poll, if they were not valid JSON.
+    last_unparsed: Option<String>,
 }
 
 impl NoticeFile {
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path, unsettled: None }
+        Self { path, last_unparsed: None }
     }
 }
 
-impl Source for NoticeFile {
+impl NoticePoller for NoticeFile {
     fn name(&self) -> &'static str {
         "file"
     }
 
-    async fn look(&mut self) -> Result<Option<Notice>, Trouble> {
+    async fn poll(&mut self) -> Result<Option<ReclaimNotice>, MetadataError> {
         let path = self.path.clone();
-        let read = tokio::task::spawn_blocking(move || read(&path)).await;
-        let read = read.map_err(std::io::Error::other).and_then(|read| read);
+        let result = tokio::task::spawn_blocking(move || read_with_mtime(&path)).await;
+        let result = result.map_err(std::io::Error::other).and_then(|result| result);
         let cannot_read = |error| format!("cannot read `{}`: {error}", self.path.display());
-        let found = read.map_err(|error| Trouble(cannot_read(error)))?;
-        let Some((text, written)) = found else {
-            self.unsettled = None;
+        let contents = result.map_err(|error| MetadataError(cannot_read(error)))?;
+        let Some((text, modified_at)) = contents else {
+            self.last_unparsed = None;
             return Ok(None);
         };
-        if let Some(notice) = parse(&text, &self.path, written) {
+
+        if let Some(notice) = parse(&text, &self.path, modified_at) {
             return Ok(Some(notice));
         }
-        // The file may be incomplete: it counts when its content is the same the next time.
-        let is_settled = self.unsettled.as_ref() == Some(&text);
-        self.unsettled = Some(text);
-        Ok(is_settled.then(|| plain(&self.path)))
+
+        // The file may be half written, so wait until two polls see the same contents.
+        let is_unchanged = self.last_unparsed.as_ref() == Some(&text);
+        self.last_unparsed = Some(text);
+        Ok(is_unchanged.then(|| default_notice(&self.path)))
     }
 }
 
-/// Its content and when it was written; `None` if it does not exist.
-fn read(path: &Path) -> std::io::Result<Option<(String, SystemTime)>> {
+/// Returns a file's contents and modification time, or `None` if it does not exist.
+fn read_with_mtime(path: &Path) -> std::io::Result<Option<(String, SystemTime)>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let written = file.metadata()?.modified()?;
+
+    let modified_at = file.metadata()?.modified()?;
     let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(Some((String::from_utf8_lossy(&bytes).into_owned(), written)))
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(Some((String::from_utf8_lossy(&bytes).into_owned(), modified_at)))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Content {
+struct NoticeJson {
     #[serde(default)]
     deadline_seconds: Option<u64>,
     #[serde(default)]
     reason: String,
 }
 
-/// The notice in a complete JSON document. Its deadline counts from when the file was written.
-fn parse(text: &str, path: &Path, written: SystemTime) -> Option<Notice> {
-    let content: Content = serde_json::from_str(text).ok()?;
-    let in_time = |seconds| written.checked_add(Duration::from_secs(seconds));
-    let deadline = content.deadline_seconds.and_then(in_time);
+/// Parses a JSON notice. Its deadline counts from the file's modification time.
+fn parse(text: &str, path: &Path, modified_at: SystemTime) -> Option<ReclaimNotice> {
+    let content: NoticeJson = serde_json::from_str(text).ok()?;
+    let deadline_after = |seconds| modified_at.checked_add(Duration::from_secs(seconds));
+    let deadline = content.deadline_seconds.and_then(deadline_after);
     let cause = match content.reason.trim() {
-        "" => plain(path).cause,
+        "" => default_notice(path).cause,
         reason => reason.to_owned(),
     };
-    Some(Notice { cause, deadline, urgency: Urgency::Leave, acknowledge: None })
+    Some(ReclaimNotice { cause, deadline, urgency: Urgency::Leave, azure_event_id: None })
 }
 
-/// A file without a document is a notice, too.
-fn plain(path: &Path) -> Notice {
+/// Returns the notice for a file without valid JSON.
+fn default_notice(path: &Path) -> ReclaimNotice {
     let cause = format!("the file `{}` asks for it", path.display());
-    Notice { cause, deadline: None, urgency: Urgency::Leave, acknowledge: None }
+    ReclaimNotice { cause, deadline: None, urgency: Urgency::Leave, azure_event_id: None }
 }
 
 #[cfg(test)]
@@ -96,35 +99,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_counts_from_the_writing() {
-        let written = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
+    fn deadline_counts_from_modification_time() {
+        let modified_at = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
         let path = Path::new("/run/leave");
         let text = r#"{"deadline_seconds": 20, "reason": "the rack is moved"}"#;
-        let notice = parse(text, path, written).expect("a notice");
+        let notice = parse(text, path, modified_at).expect("a notice");
         assert_eq!(notice.cause, "the rack is moved");
-        assert_eq!(notice.deadline, Some(written + Duration::from_secs(20)));
-        let notice = parse("{}", path, written).expect("a notice");
+        assert_eq!(notice.deadline, Some(modified_at + Duration::from_secs(20)));
+
+        let notice = parse("{}", path, modified_at).expect("a notice");
         assert_eq!((&*notice.cause, notice.deadline), ("the file `/run/leave` asks for it", None));
-        assert_eq!(parse(r#"{"deadline": 20}"#, path, written), None, "a mistyped key");
+        assert_eq!(parse(r#"{"deadline": 20}"#, path, modified_at), None, "a mistyped key");
     }
 
     #[tokio::test]
-    async fn a_file_that_is_no_json_counts_once_it_is_settled() {
+    async fn non_json_file_counts_once_unchanged() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("leave");
         let mut source = NoticeFile::new(path.clone());
-        assert_eq!(source.look().await.expect("looks"), None);
-        // Made by `> leave`, filled later.
+        assert_eq!(source.poll().await.expect("looks"), None);
+
+        // As if created with `> leave` and filled later.
         std::fs::write(&path, "").expect("writes");
-        assert_eq!(source.look().await.expect("looks"), None);
+        assert_eq!(source.poll().await.expect("looks"), None);
         std::fs::write(&path, r#"{"reason": "x"}"#).expect("writes");
-        assert_eq!(source.look().await.expect("looks").map(|n| n.cause).as_deref(), Some("x"));
+        assert_eq!(source.poll().await.expect("looks").map(|n| n.cause).as_deref(), Some("x"));
+
         std::fs::write(&path, "bye").expect("writes");
-        assert_eq!(source.look().await.expect("looks"), None);
-        assert_eq!(source.look().await.expect("looks"), Some(plain(&path)));
+        assert_eq!(source.poll().await.expect("looks"), None);
+        assert_eq!(source.poll().await.expect("looks"), Some(default_notice(&path)));
+
         std::fs::remove_file(&path).expect("removes");
-        assert_eq!(source.look().await.expect("looks"), None);
+        assert_eq!(source.poll().await.expect("looks"), None);
+
         let mut source = NoticeFile::new(folder.path().to_owned());
-        assert!(source.look().await.is_err(), "a folder cannot be read");
+        assert!(source.poll().await.is_err(), "a folder cannot be read");
     }
 }

@@ -1,5 +1,5 @@
-//! Google Compute Engine: preemption, about 30 seconds in advance, and maintenance that ends the
-//! machine.
+//! Google Compute Engine: preemption, about 30 seconds in advance, and maintenance that terminates
+//! the VM.
 //!
 //! With `wait_for_change` the server answers when an item changes. The ETag in the next request
 //! makes sure that no change between two requests is missed. (See "About VM metadata" and "Query
@@ -7,23 +7,23 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::metadata::{MetadataServer, Question, Trouble};
-use super::{Notice, Pace, Source, Urgency};
+use super::metadata::{MetadataError, MetadataRequest, MetadataServer};
+use super::{NoticePoller, PollTiming, ReclaimNotice, Urgency};
 
-const OWN: &str = "metadata.google.internal";
-/// Time between the signal and the end of a spot machine.
-const PREEMPTION: Duration = Duration::from_secs(30);
-/// An ETag that no value has, so that the first answer comes at once.
+const DEFAULT_HOST: &str = "metadata.google.internal";
+/// The time between a spot VM's preemption notice and its shutdown.
+const PREEMPTION_LEAD_TIME: Duration = Duration::from_secs(30);
+/// An ETag that matches no value, so that the first response is immediate.
 const NO_ETAG: &str = "0";
 
-/// An item of the metadata.
+/// A metadata key to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Item {
+pub(crate) enum MetadataItem {
     Preempted,
     MaintenanceEvent,
 }
 
-impl Item {
+impl MetadataItem {
     fn key(self) -> &'static str {
         match self {
             Self::Preempted => "preempted",
@@ -31,72 +31,78 @@ impl Item {
         }
     }
 
-    /// The meaning of a value.
-    fn notice(self, value: &str, now: SystemTime) -> Result<Option<Notice>, Trouble> {
+    /// Converts this item's value to a notice.
+    fn parse_notice(
+        self,
+        value: &str,
+        now: SystemTime,
+    ) -> Result<Option<ReclaimNotice>, MetadataError> {
         let (cause, deadline) = match (self, value) {
-            (Self::Preempted, "TRUE") => ("GCP preempts it", Some(now + PREEMPTION)),
+            (Self::Preempted, "TRUE") => ("GCP preempts it", Some(now + PREEMPTION_LEAD_TIME)),
             (Self::Preempted, "FALSE") | (Self::MaintenanceEvent, "NONE") => return Ok(None),
-            // The machine moves to another host while it runs.
+            // Live migration does not stop the VM.
             (Self::MaintenanceEvent, "MIGRATE_ON_HOST_MAINTENANCE") => return Ok(None),
             (Self::MaintenanceEvent, "TERMINATE_ON_HOST_MAINTENANCE") => {
                 ("GCP ends it for maintenance of its host", None)
             }
             (Self::Preempted, _) => {
-                return Err(Trouble::unexpected(self.key(), value, "TRUE or FALSE"));
+                return Err(MetadataError::unexpected(self.key(), value, "TRUE or FALSE"));
             }
             (Self::MaintenanceEvent, _) => {
                 let expected = "NONE, MIGRATE_ON_HOST_MAINTENANCE or TERMINATE_ON_HOST_MAINTENANCE";
-                return Err(Trouble::unexpected(self.key(), value, expected));
+                return Err(MetadataError::unexpected(self.key(), value, expected));
             }
         };
         let cause = cause.to_owned();
-        Ok(Some(Notice { cause, deadline, urgency: Urgency::Leave, acknowledge: None }))
+        Ok(Some(ReclaimNotice { cause, deadline, urgency: Urgency::Leave, azure_event_id: None }))
     }
 }
 
-/// One item of the source "gcp".
-pub(crate) struct Gcp {
+/// Watches one item of the `gcp` notice source.
+pub(crate) struct GcpPoller {
     server: MetadataServer,
-    pace: Pace,
-    item: Item,
+    timing: PollTiming,
+    item: MetadataItem,
     etag: Option<String>,
     /// The last value.
-    value: String,
-    notice: Option<Notice>,
+    last_value: String,
+    notice: Option<ReclaimNotice>,
 }
 
-impl Gcp {
-    pub(crate) fn new(endpoint: &str, pace: Pace, item: Item) -> Self {
-        let server = MetadataServer::new(endpoint, OWN);
-        Self { server, pace, item, etag: None, value: String::new(), notice: None }
+impl GcpPoller {
+    pub(crate) fn new(endpoint: &str, timing: PollTiming, item: MetadataItem) -> Self {
+        let server = MetadataServer::new(endpoint, DEFAULT_HOST);
+        Self { server, timing, item, etag: None, last_value: String::new(), notice: None }
     }
 }
 
-impl Source for Gcp {
+impl NoticePoller for GcpPoller {
     fn name(&self) -> &'static str {
         "gcp"
     }
 
-    async fn look(&mut self) -> Result<Option<Notice>, Trouble> {
-        // Taken, so that the next answer comes at once if anything fails here.
+    async fn poll(&mut self) -> Result<Option<ReclaimNotice>, MetadataError> {
+        // Take the ETag, so that after a failure the next request returns immediately.
         let etag = self.etag.take();
         let path = format!(
             "/computeMetadata/v1/instance/{}?wait_for_change=true&timeout_sec={}&last_etag={}",
             self.item.key(),
-            self.pace.wait.as_secs().max(1),
+            self.timing.long_poll_timeout.as_secs().max(1),
             etag.as_deref().unwrap_or(NO_ETAG)
         );
-        let limit = self.pace.wait + self.pace.answer;
+        let time_limit = self.timing.long_poll_timeout + self.timing.response_timeout;
         let headers = [("Metadata-Flavor", "Google")];
-        let answer = self.server.ask(Question::get(&path, &headers, limit)).await?;
-        let answer = answer.success(self.item.key())?;
-        if answer.body != self.value {
-            // The time until a preemption counts from the first answer that announces it.
-            self.notice = self.item.notice(&answer.body, SystemTime::now())?;
-            self.value = answer.body;
+        let response = self.server.send(MetadataRequest::get(&path, &headers, time_limit)).await?;
+        let response = response.error_for_status(self.item.key())?;
+
+        if response.body != self.last_value {
+            // The preemption deadline counts from the first response that announces it.
+            self.notice = self.item.parse_notice(&response.body, SystemTime::now())?;
+            self.last_value = response.body;
         }
-        let is_tag = |tag: &String| tag.bytes().all(|b| b.is_ascii_alphanumeric());
-        self.etag = answer.etag.filter(is_tag);
+
+        let is_valid_etag = |tag: &String| tag.bytes().all(|b| b.is_ascii_alphanumeric());
+        self.etag = response.etag.filter(is_valid_etag);
         Ok(self.notice.clone())
     }
 }
@@ -106,23 +112,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_values_mean() {
+    fn values_map_to_notices() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
-        let preempted = Item::Preempted.notice("TRUE", now).expect("known").expect("a notice");
+        let preempted =
+            MetadataItem::Preempted.parse_notice("TRUE", now).expect("known").expect("a notice");
         assert_eq!(preempted.deadline, Some(now + Duration::from_secs(30)));
-        let ends = Item::MaintenanceEvent.notice("TERMINATE_ON_HOST_MAINTENANCE", now);
-        let ends = ends.expect("known").expect("a notice");
-        assert_eq!((ends.deadline, ends.urgency), (None, Urgency::Leave));
+
+        let termination =
+            MetadataItem::MaintenanceEvent.parse_notice("TERMINATE_ON_HOST_MAINTENANCE", now);
+        let termination = termination.expect("known").expect("a notice");
+        assert_eq!((termination.deadline, termination.urgency), (None, Urgency::Leave));
+
         for (item, value) in [
-            (Item::Preempted, "FALSE"),
-            (Item::MaintenanceEvent, "NONE"),
-            (Item::MaintenanceEvent, "MIGRATE_ON_HOST_MAINTENANCE"),
+            (MetadataItem::Preempted, "FALSE"),
+            (MetadataItem::MaintenanceEvent, "NONE"),
+            (MetadataItem::MaintenanceEvent, "MIGRATE_ON_HOST_MAINTENANCE"),
         ] {
-            assert_eq!(item.notice(value, now).expect("known"), None, "{value}");
+            assert_eq!(item.parse_notice(value, now).expect("known"), None, "{value}");
         }
-        for item in [Item::Preempted, Item::MaintenanceEvent] {
-            let trouble = item.notice("<html>", now).expect_err("garbage").to_string();
-            assert!(trouble.contains("answers `<html>`, expected"), "{trouble}");
+
+        for item in [MetadataItem::Preempted, MetadataItem::MaintenanceEvent] {
+            let error = item.parse_notice("<html>", now).expect_err("garbage").to_string();
+            assert!(error.contains("answers `<html>`, expected"), "{error}");
         }
     }
 }

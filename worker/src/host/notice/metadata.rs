@@ -1,5 +1,6 @@
-//! Requests to a metadata server: plain HTTP/1.1 on a new connection each time, limited in time and
-//! size. No proxy, redirect or TLS: the answer must come from the hypervisor of this host.
+//! A minimal client for metadata servers: plain HTTP/1.1, a new connection per request, and limits
+//! on time and size. It supports no proxies, redirects or TLS, because the response must come from
+//! this host's hypervisor.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -12,57 +13,59 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Largest answer.
-const BODY_BYTES_MAX: usize = 64 << 10;
-/// Number of characters of an unexpected answer that are shown.
-const FOUND_CHARS_MAX: usize = 80;
+/// The size limit for a response body.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// How many characters of an unexpected response appear in the error.
+const MAX_EXCERPT_CHARS: usize = 80;
 
-/// Why a source of notices cannot be read now.
+/// A failure to read a notice source.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Trouble(pub(crate) String);
+pub(crate) struct MetadataError(pub(crate) String);
 
-impl Trouble {
-    pub(crate) fn unexpected(path: &str, found: &str, expected: &str) -> Self {
-        let found: String = found.chars().take(FOUND_CHARS_MAX).collect();
-        Self(format!("`{path}` answers `{found}`, expected {expected}"))
+impl MetadataError {
+    pub(crate) fn unexpected(path: &str, actual: &str, expected: &str) -> Self {
+        let actual: String = actual.chars().take(MAX_EXCERPT_CHARS).collect();
+        Self(format!("`{path}` answers `{actual}`, expected {expected}"))
     }
 }
 
-/// A request.
-pub(crate) struct Question<'a> {
+/// A request to a metadata server.
+pub(crate) struct MetadataRequest<'a> {
     pub(crate) method: Method,
     pub(crate) path: &'a str,
     pub(crate) headers: &'a [(&'static str, &'a str)],
     pub(crate) body: String,
-    /// Time for the whole answer.
-    pub(crate) limit: Duration,
+    /// The timeout for the whole response.
+    pub(crate) time_limit: Duration,
 }
 
-impl<'a> Question<'a> {
+impl<'a> MetadataRequest<'a> {
     pub(crate) fn get(
         path: &'a str,
         headers: &'a [(&'static str, &'a str)],
-        limit: Duration,
+        time_limit: Duration,
     ) -> Self {
-        Self { method: Method::GET, path, headers, body: String::new(), limit }
+        Self { method: Method::GET, path, headers, body: String::new(), time_limit }
     }
 }
 
-/// An answer.
+/// A response from a metadata server.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct MetadataResponse {
     pub(crate) status: u16,
     pub(crate) etag: Option<String>,
     pub(crate) body: String,
 }
 
-impl Answer {
-    /// The body, if the request to `path` succeeded.
-    pub(crate) fn success(self, path: &str) -> Result<Self, Trouble> {
+impl MetadataResponse {
+    /// Returns the response if its status is 2xx, and otherwise an error that names `path`.
+    pub(crate) fn error_for_status(self, path: &str) -> Result<Self, MetadataError> {
         match self.status {
             200..300 => Ok(self),
-            status => Err(Trouble::unexpected(path, &format!("status {status}"), "status 200")),
+            status => {
+                Err(MetadataError::unexpected(path, &format!("status {status}"), "status 200"))
+            }
         }
     }
 }
@@ -75,49 +78,67 @@ pub(crate) struct MetadataServer {
 }
 
 impl MetadataServer {
-    /// The configured endpoint, or the provider's own.
-    pub(crate) fn new(configured: &str, own: &str) -> Self {
-        let endpoint = if configured.is_empty() { own } else { configured };
+    /// Uses the configured endpoint, or the provider's `default_host` if it is empty.
+    pub(crate) fn new(configured_endpoint: &str, default_host: &str) -> Self {
+        let endpoint =
+            if configured_endpoint.is_empty() { default_host } else { configured_endpoint };
         let host = endpoint.trim_start_matches("http://").trim_end_matches('/');
-        let behind_address = host.rsplit_once(']').map_or(host, |(_, port)| port);
-        let has_port = behind_address.contains(':');
+        let after_ipv6_literal = host.rsplit_once(']').map_or(host, |(_, port)| port);
+        let has_port = after_ipv6_literal.contains(':');
         Self { host: if has_port { host.to_owned() } else { format!("{host}:80") } }
     }
 
-    pub(crate) async fn ask(&self, question: Question<'_>) -> Result<Answer, Trouble> {
-        let limit = question.limit;
-        let late = |_| Trouble(format!("no answer from {} within {limit:?}", self.host));
-        timeout(limit, self.exchange(question)).await.map_err(late)?
+    pub(crate) async fn send(
+        &self,
+        metadata_request: MetadataRequest<'_>,
+    ) -> Result<MetadataResponse, MetadataError> {
+        let time_limit = metadata_request.time_limit;
+        let timeout_error =
+            |_| MetadataError(format!("no answer from {} within {time_limit:?}", self.host));
+        timeout(time_limit, self.exchange(metadata_request)).await.map_err(timeout_error)?
     }
 
-    async fn exchange(&self, question: Question<'_>) -> Result<Answer, Trouble> {
+    async fn exchange(
+        &self,
+        metadata_request: MetadataRequest<'_>,
+    ) -> Result<MetadataResponse, MetadataError> {
         let host = &self.host;
-        let unreachable = |error| Trouble(format!("cannot reach {host}: {error}"));
-        let protocol = |error| Trouble(format!("{host} does not answer in HTTP: {error}"));
-        let stream = TcpStream::connect(host).await.map_err(unreachable)?;
+        let connect_error = |error| MetadataError(format!("cannot reach {host}: {error}"));
+        let protocol_error =
+            |error| MetadataError(format!("{host} does not answer in HTTP: {error}"));
+
+        let stream = TcpStream::connect(host).await.map_err(connect_error)?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(protocol)?;
+        let (mut sender, connection) = handshake.await.map_err(protocol_error)?;
         // Closes the connection at the end of this request.
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let mut request =
-            Request::builder().method(question.method).uri(question.path).header(HOST, host);
-        for (name, value) in question.headers {
+
+        let mut request = Request::builder()
+            .method(metadata_request.method)
+            .uri(metadata_request.path)
+            .header(HOST, host);
+        for (name, value) in metadata_request.headers {
             request = request.header(*name, *value);
         }
-        let request = request.body(question.body).map_err(|error| Trouble(error.to_string()))?;
+        let request = request
+            .body(metadata_request.body)
+            .map_err(|error| MetadataError(error.to_string()))?;
+
         let response = sender.send_request(request).await;
-        let (head, body) = response.map_err(protocol)?.into_parts();
-        let bytes = read(body).await.map_err(protocol)?;
-        let too_long = || format!("`{}` answers more than {BODY_BYTES_MAX} bytes", question.path);
-        let bytes = bytes.ok_or_else(|| Trouble(too_long()))?;
+        let (head, body) = response.map_err(protocol_error)?.into_parts();
+        let bytes = read_body(body).await.map_err(protocol_error)?;
+        let too_long =
+            || format!("`{}` answers more than {MAX_BODY_BYTES} bytes", metadata_request.path);
+        let bytes = bytes.ok_or_else(|| MetadataError(too_long()))?;
+
         let etag = head.headers.get(ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
         let body = String::from_utf8_lossy(&bytes).trim().to_owned();
-        Ok(Answer { status: head.status.as_u16(), etag, body })
+        Ok(MetadataResponse { status: head.status.as_u16(), etag, body })
     }
 }
 
-/// The whole body; `None` if it is too long.
-async fn read(mut body: Incoming) -> Result<Option<Vec<u8>>, hyper::Error> {
+/// Reads the whole body. Returns `None` if it is too long.
+async fn read_body(mut body: Incoming) -> Result<Option<Vec<u8>>, hyper::Error> {
     let mut bytes = Vec::new();
     while let Some(frame) =
         std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
@@ -125,7 +146,7 @@ async fn read(mut body: Incoming) -> Result<Option<Vec<u8>>, hyper::Error> {
         if let Ok(data) = frame?.into_data() {
             bytes.extend_from_slice(&data);
         }
-        if bytes.len() > BODY_BYTES_MAX {
+        if bytes.len() > MAX_BODY_BYTES {
             return Ok(None);
         }
     }
@@ -137,15 +158,15 @@ mod tests {
     use super::MetadataServer;
 
     #[test]
-    fn an_endpoint_has_a_port() {
-        for (configured, expected) in [
+    fn endpoint_defaults_to_port_80() {
+        for (configured_endpoint, expected) in [
             ("", "169.254.169.254:80"),
             ("http://127.0.0.1:8099/", "127.0.0.1:8099"),
             ("http://metadata", "metadata:80"),
             ("http://[fd00:ec2::254]", "[fd00:ec2::254]:80"),
             ("http://[::1]:9", "[::1]:9"),
         ] {
-            assert_eq!(MetadataServer::new(configured, "169.254.169.254").host, expected);
+            assert_eq!(MetadataServer::new(configured_endpoint, "169.254.169.254").host, expected);
         }
     }
 }

@@ -12,8 +12,8 @@ use prost::Message;
 
 const HEADER_BYTES: u64 = 12;
 const CHECKSUM_BYTES: u64 = 4;
-/// A larger record is a picture or a graph, and is skipped.
-const RECORD_BYTES_MAX: u64 = 64 << 20;
+/// Larger records are images or graphs, and are skipped.
+const MAX_RECORD_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Event {
@@ -36,7 +36,7 @@ pub(super) struct Value {
     #[prost(string, tag = "1")]
     pub(super) tag: String,
     #[prost(float, optional, tag = "2")]
-    pub(super) simple: Option<f32>,
+    pub(super) simple_value: Option<f32>,
     #[prost(message, optional, tag = "8")]
     pub(super) tensor: Option<Tensor>,
     #[prost(message, optional, tag = "9")]
@@ -74,25 +74,28 @@ pub(super) struct Tensor {
 }
 
 impl Tensor {
-    /// Its value, if it is one number: in the list of its type, or as bytes.
+    /// Returns the value of a single-element tensor, stored either in its typed list or as raw
+    /// bytes.
     fn scalar(&self) -> Option<f64> {
-        fn one<T: Copy, const N: usize>(
+        fn single_value<T: Copy, const N: usize>(
             list: &[T],
             bytes: &[u8],
-            of: fn([u8; N]) -> T,
+            from_bytes: fn([u8; N]) -> T,
         ) -> Option<T> {
-            if let [value] = list { Some(*value) } else { bytes.try_into().ok().map(of) }
+            if let [value] = list { Some(*value) } else { bytes.try_into().ok().map(from_bytes) }
         }
+
         let bytes = &self.content;
-        let half = || one(&self.halves, bytes, |two| u16::from_le_bytes(two).into());
-        // The numbers are those of `types.proto`.
+        let half_bits =
+            || single_value(&self.halves, bytes, |pair| u16::from_le_bytes(pair).into());
+        // The type codes come from `types.proto`.
         match self.data_type {
-            1 => one(&self.floats, bytes, f32::from_le_bytes).map(f64::from),
-            2 => one(&self.doubles, bytes, f64::from_le_bytes),
-            3 => one(&self.integers, bytes, i32::from_le_bytes).map(f64::from),
-            9 => one(&self.longs, bytes, i64::from_le_bytes).map(|long| long as f64),
-            14 => half().map(|bits| bf16::from_bits(bits as u16).to_f64()),
-            19 => half().map(|bits| f16::from_bits(bits as u16).to_f64()),
+            1 => single_value(&self.floats, bytes, f32::from_le_bytes).map(f64::from),
+            2 => single_value(&self.doubles, bytes, f64::from_le_bytes),
+            3 => single_value(&self.integers, bytes, i32::from_le_bytes).map(f64::from),
+            9 => single_value(&self.longs, bytes, i64::from_le_bytes).map(|long| long as f64),
+            14 => half_bits().map(|bits| bf16::from_bits(bits as u16).to_f64()),
+            19 => half_bits().map(|bits| f16::from_bits(bits as u16).to_f64()),
             _ => None,
         }
     }
@@ -103,7 +106,9 @@ impl Value {
         // Some writers name the plugin only in the first value of a tag.
         let plugin = self.metadata.as_ref().and_then(|metadata| metadata.plugin.as_ref());
         let is_scalar = plugin.is_none_or(|plugin| matches!(&*plugin.name, "" | "scalars"));
-        self.simple.map(f64::from).or_else(|| self.tensor.as_ref().filter(|_| is_scalar)?.scalar())
+        self.simple_value
+            .map(f64::from)
+            .or_else(|| self.tensor.as_ref().filter(|_| is_scalar)?.scalar())
     }
 }
 
@@ -111,73 +116,84 @@ pub(super) fn checksum(bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
-/// How far a file has been read.
+/// The read position in an event file.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Position {
+pub(super) struct EventCursor {
     pub(super) offset: u64,
-    /// The first byte that is no part of a record. The next record is searched from there.
-    pub(super) damage: Option<u64>,
+    /// The offset of the first byte outside any valid record. Reading resumes at the next valid
+    /// record.
+    pub(super) first_corrupt_offset: Option<u64>,
 }
 
-impl Position {
-    /// Passes on the scalars of the new records in the first `length` bytes. An incomplete record is left for the next
-    /// call, unless this `is_last`. Returns false if time ran out.
+impl EventCursor {
+    /// Calls `on_scalar` for the new records in the first `length` bytes. An incomplete record is
+    /// left for the next call unless `is_final`. Returns false if the deadline passed.
     pub(super) fn read(
         &mut self,
         (file, length): (impl Read + Seek, u64),
-        until: Instant,
-        is_last: bool,
-        mut scalar: impl FnMut(&str, Point),
+        deadline: Instant,
+        is_final: bool,
+        mut on_scalar: impl FnMut(&str, Point),
     ) -> io::Result<bool> {
         let mut file = BufReader::new(file);
-        // The file may have been cut.
+        // The file may have been truncated.
         self.offset = file.seek(SeekFrom::Start(self.offset.min(length)))?;
+
         let mut record = Vec::new();
-        while let Some(left) = (length - self.offset).checked_sub(HEADER_BYTES) {
-            if Instant::now() > until {
+        while let Some(remaining) = (length - self.offset).checked_sub(HEADER_BYTES) {
+            if Instant::now() > deadline {
                 return Ok(false);
             }
-            let (mut size, mut check) = ([0; 8], [0; 4]);
-            file.read_exact(&mut size).and_then(|()| file.read_exact(&mut check))?;
-            let is_header = check == checksum(&size);
-            let (size, mut read) = (u64::from_le_bytes(size), HEADER_BYTES);
-            let is_whole = size.saturating_add(CHECKSUM_BYTES) <= left;
-            if is_header && !is_whole && !is_last {
+
+            let mut size = [0; 8];
+            let mut stored_checksum = [0; 4];
+            file.read_exact(&mut size).and_then(|()| file.read_exact(&mut stored_checksum))?;
+            let has_valid_header = stored_checksum == checksum(&size);
+            let size = u64::from_le_bytes(size);
+            let mut bytes_read = HEADER_BYTES;
+            let is_complete = size.saturating_add(CHECKSUM_BYTES) <= remaining;
+            if has_valid_header && !is_complete && !is_final {
                 return Ok(true);
             }
-            let mut is_record = is_header && is_whole;
-            if is_record && size <= RECORD_BYTES_MAX {
+
+            let mut is_valid = has_valid_header && is_complete;
+            if is_valid && size <= MAX_RECORD_BYTES {
                 record.resize(size as usize, 0);
-                file.read_exact(&mut record).and_then(|()| file.read_exact(&mut check))?;
-                read += size + CHECKSUM_BYTES;
-                is_record = check == checksum(&record);
-                if is_record {
-                    scalars(&record, &mut scalar);
+                file.read_exact(&mut record)
+                    .and_then(|()| file.read_exact(&mut stored_checksum))?;
+                bytes_read += size + CHECKSUM_BYTES;
+                is_valid = stored_checksum == checksum(&record);
+                if is_valid {
+                    decode_scalars(&record, &mut on_scalar);
                 }
             }
-            if !is_record {
-                self.damage.get_or_insert(self.offset);
+
+            if !is_valid {
+                self.first_corrupt_offset.get_or_insert(self.offset);
             }
-            let next = if is_record { HEADER_BYTES + size + CHECKSUM_BYTES } else { 1 };
-            file.seek_relative(next.cast_signed() - read.cast_signed())?;
-            self.offset += next;
+            let advance = if is_valid { HEADER_BYTES + size + CHECKSUM_BYTES } else { 1 };
+            file.seek_relative(advance.cast_signed() - bytes_read.cast_signed())?;
+            self.offset += advance;
         }
-        if is_last && self.offset < length {
-            self.damage.get_or_insert(self.offset);
+
+        if is_final && self.offset < length {
+            self.first_corrupt_offset.get_or_insert(self.offset);
         }
         Ok(true)
     }
 }
 
-fn scalars(record: &[u8], scalar: &mut impl FnMut(&str, Point)) {
+fn decode_scalars(record: &[u8], on_scalar: &mut impl FnMut(&str, Point)) {
     let Ok(Event { wall_time, step, summary: Some(summary) }) = Event::decode(record) else {
         return;
     };
+
     let time_ms = Some((wall_time * 1e3) as u64).filter(|time| (1..1 << 48).contains(time));
-    let (step, time_ms) = (step.max(0).cast_unsigned(), time_ms.unwrap_or_else(api::now_ms));
-    for found in summary.values {
-        if let Some(value) = found.scalar() {
-            scalar(&found.tag, Point { step, time_ms, value });
+    let step = step.max(0).cast_unsigned();
+    let time_ms = time_ms.unwrap_or_else(api::now_ms);
+    for entry in summary.values {
+        if let Some(value) = entry.scalar() {
+            on_scalar(&entry.tag, Point { step, time_ms, value });
         }
     }
 }

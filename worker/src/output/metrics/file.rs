@@ -12,29 +12,29 @@ use regex::{Captures, Regex};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
-use super::patterns::NOT_FINITE;
-use super::recorder::{Recorder, Source, shown};
+use super::patterns::NON_FINITE_PATTERN;
+use super::recorder::{MetricsRecorder, PointSource, quote_excerpt};
 
-const LINE_BYTES_MAX: usize = 1 << 20;
+const MAX_LINE_BYTES: usize = 1 << 20;
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 64 << 10;
-/// Bytes that are read again, to notice a file that was replaced.
-const COMPARED_BYTES: usize = 1 << 10;
+/// How many bytes are reread to detect that the file was replaced.
+const TAIL_BYTES: usize = 1 << 10;
 
-static STRING_OR_WORD: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(&format!(r#""(?:[^"\\]|\\.)*"|({NOT_FINITE})"#)).expect("it is valid")
+static STRING_OR_NON_FINITE: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!(r#""(?:[^"\\]|\\.)*"|({NON_FINITE_PATTERN})"#)).expect("it is valid")
 });
 
 #[derive(Default)]
 pub(super) struct MetricsFile {
     path: PathBuf,
-    /// Number of its bytes that have been read, and the last of them.
-    read: u64,
-    compared: Vec<u8>,
-    /// The incomplete line. It ends after the first byte that is too many.
-    line: Vec<u8>,
+    /// The number of bytes read so far. `last_bytes` holds the end of them.
+    offset: u64,
+    last_bytes: Vec<u8>,
+    /// The incomplete line, capped at one byte over the limit.
+    partial_line: Vec<u8>,
     /// Number of complete lines.
-    lines: u64,
+    line_count: u64,
     step: Option<u64>,
 }
 
@@ -43,100 +43,118 @@ impl MetricsFile {
         Self { path, ..Self::default() }
     }
 
-    /// Records what is new, with `is_last` also an incomplete last line. Returns false if time ran out.
-    pub(super) fn read(&mut self, recorder: &Recorder, until: Instant, is_last: bool) -> bool {
+    /// Records the new lines, including an incomplete last line if `is_final`. Returns false if the
+    /// deadline passed.
+    pub(super) fn read(
+        &mut self,
+        recorder: &MetricsRecorder,
+        deadline: Instant,
+        is_final: bool,
+    ) -> bool {
         let Some(file) = open_regular(&self.path) else { return true };
         let mut buffer = vec![0; READ_BYTES];
-        let before = &mut buffer[..self.compared.len()];
-        let at = self.read - before.len() as u64;
-        if file.read_exact_at(before, at).is_err() || *before != self.compared {
-            // The program has begun it again.
-            self.end_line(recorder);
-            (self.read, self.lines) = (0, 0);
-            self.compared.clear();
+        let current_tail = &mut buffer[..self.last_bytes.len()];
+        let tail_offset = self.offset - current_tail.len() as u64;
+        if file.read_exact_at(current_tail, tail_offset).is_err()
+            || *current_tail != self.last_bytes
+        {
+            // The file was rewritten, so start over.
+            self.finish_line(recorder);
+            self.offset = 0;
+            self.line_count = 0;
+            self.last_bytes.clear();
         }
-        while let Ok(count @ 1..) = file.read_at(&mut buffer, self.read) {
-            if Instant::now() > until {
+
+        while let Ok(count @ 1..) = file.read_at(&mut buffer, self.offset) {
+            if Instant::now() > deadline {
                 return false;
             }
+
             let bytes = &buffer[..count];
-            self.read += count as u64;
-            self.compared.extend_from_slice(bytes);
-            self.compared.drain(..self.compared.len().saturating_sub(COMPARED_BYTES));
+            self.offset += count as u64;
+            self.last_bytes.extend_from_slice(bytes);
+            self.last_bytes.drain(..self.last_bytes.len().saturating_sub(TAIL_BYTES));
+
             for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-                let room = LINE_BYTES_MAX + 1 - self.line.len();
-                self.line.extend_from_slice(&part[..part.len().min(room)]);
+                let capacity_left = MAX_LINE_BYTES + 1 - self.partial_line.len();
+                self.partial_line.extend_from_slice(&part[..part.len().min(capacity_left)]);
                 if part.ends_with(b"\n") {
-                    self.end_line(recorder);
+                    self.finish_line(recorder);
                 }
             }
         }
-        if is_last {
-            self.end_line(recorder);
+
+        if is_final {
+            self.finish_line(recorder);
         }
         true
     }
 
-    fn end_line(&mut self, recorder: &Recorder) {
-        self.lines += 1;
-        let (bytes, number) = (std::mem::take(&mut self.line), self.lines);
-        if bytes.len() > LINE_BYTES_MAX {
-            return recorder.warn("long line", || {
-                format!("line {number} of the metrics file is not read: it has more than 1 MiB; write fewer names")
+    fn finish_line(&mut self, recorder: &MetricsRecorder) {
+        self.line_count += 1;
+        let bytes = std::mem::take(&mut self.partial_line);
+        let line_number = self.line_count;
+        if bytes.len() > MAX_LINE_BYTES {
+            return recorder.warn_once("long line", || {
+                format!("line {line_number} of the metrics file is not read: it has more than 1 MiB; write fewer names")
             });
         }
+
         let text = String::from_utf8_lossy(&bytes);
         let text = text.trim_start_matches('\u{feff}').trim();
-        // Python writes NaN and Infinity, which are no JSON.
-        let quote = |found: &Captures<'_>| match found.get(1) {
+        // Python writes NaN and Infinity, which are not valid JSON.
+        let quote = |captures: &Captures<'_>| match captures.get(1) {
             Some(word) => format!("\"{}\"", word.as_str()),
-            None => found[0].to_owned(),
+            None => captures[0].to_owned(),
         };
+
         let quoted;
-        let mut parsed = objects(text);
+        let mut parsed = parse_objects(text);
         if parsed.is_none() {
-            quoted = STRING_OR_WORD.replace_all(text, quote);
-            parsed = objects(&quoted);
+            quoted = STRING_OR_NON_FINITE.replace_all(text, quote);
+            parsed = parse_objects(&quoted);
         }
         let Some(parsed) = parsed else {
-            return recorder.note("line", || {
+            return recorder.note_once("line", || {
                 format!(
-                    r#"line {number} of the metrics file is not read, nor are others like it: expected one JSON object such as {{"step": 10, "loss": 0.5}}, found {}"#,
-                    shown(text)
+                    r#"line {line_number} of the metrics file is not read, nor are others like it: expected one JSON object such as {{"step": 10, "loss": 0.5}}, found {}"#,
+                    quote_excerpt(text)
                 )
             });
         };
+
         for object in parsed {
-            let number_of = |(name, value): (String, &RawValue)| {
+            let parse_metric = |(name, value): (String, &RawValue)| {
                 let text = value.get();
                 let value = text.trim_matches('"').trim().parse::<f64>().ok();
-                // Others than Python write values that are not finite as texts.
-                let kept = value.filter(|value| !text.starts_with('"') || !value.is_finite());
-                if kept.is_none() && (value.is_some() || text.starts_with(['{', '['])) {
-                    recorder.note("value", || {
+                // Other languages write non-finite values as strings.
+                let accepted_value =
+                    value.filter(|value| !text.starts_with('"') || !value.is_finite());
+                if accepted_value.is_none() && (value.is_some() || text.starts_with(['{', '['])) {
+                    recorder.note_once("value", || {
                         format!(
-                            "{} in line {number} of the metrics file is not kept: expected a number without quotes or \
+                            "{} in line {line_number} of the metrics file is not kept: expected a number without quotes or \
                              brackets, found {}",
-                            shown(&name),
-                            shown(text)
+                            quote_excerpt(&name),
+                            quote_excerpt(text)
                         )
                     });
                 }
-                Some((name, kept?))
+                Some((name, accepted_value?))
             };
-            let values = object.into_iter().filter_map(number_of).collect();
-            recorder.record_line(Source::File, &mut self.step, values);
+            let values = object.into_iter().filter_map(parse_metric).collect();
+            recorder.record_line(PointSource::File, &mut self.step, values);
         }
     }
 }
 
-/// There are several if the program has forgotten the line ends.
-fn objects(line: &str) -> Option<Vec<BTreeMap<String, &RawValue>>> {
+/// Parses the JSON objects in a line. There can be several if the program omitted newlines.
+fn parse_objects(line: &str) -> Option<Vec<BTreeMap<String, &RawValue>>> {
     Deserializer::from_str(line).into_iter().collect::<Result<_, _>>().ok()
 }
 
-/// Opens a file of a user's program, unless it is a pipe or a device, from which nothing may ever come.
+/// Opens a user's file unless it is a pipe or a device, which could block forever.
 pub(crate) fn open_regular(path: &Path) -> Option<File> {
     let file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path).ok()?;
-    Some(file).filter(|file| file.metadata().is_ok_and(|found| found.is_file()))
+    Some(file).filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()))
 }

@@ -5,26 +5,28 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::recorder::{Recorder, Source, shown};
+use super::recorder::{MetricsRecorder, PointSource, quote_excerpt};
 
-/// How programs print values that are not finite.
-pub(super) const NOT_FINITE: &str = r"[-+]?(?-u:\b)(?i-u:nan|inf(?:inity)?)(?-u:\b)";
-static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(NOT_FINITE).expect("it is valid"));
+/// Matches the ways in which programs print non-finite values.
+pub(super) const NON_FINITE_PATTERN: &str = r"[-+]?(?-u:\b)(?i-u:nan|inf(?:inity)?)(?-u:\b)";
+static NON_FINITE_WORD: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(NON_FINITE_PATTERN).expect("it is valid"));
 static EXPONENT: LazyLock<Regex> =
     LazyLock::new(|| Regex::new("^[eE][-+]?[0-9]+").expect("it is valid"));
-/// Numbers of the forms that patterns expect.
-const SAMPLES: [&str; 3] = ["0.0000", "0", "0.0000e-00"];
-/// So many such words of a line are tried.
-const WORDS_MAX: usize = 64;
+/// Sample numbers in the formats that patterns typically expect.
+const SAMPLE_NUMBERS: [&str; 3] = ["0.0000", "0", "0.0000e-00"];
+/// The limit on `nan` and `inf` words tried per line.
+const MAX_NON_FINITE_WORDS: usize = 64;
 
 /// The patterns of one process, by name. The first group of a pattern is the value.
-pub(crate) struct Patterns {
+pub(crate) struct MetricPatterns {
     patterns: Vec<(String, Regex)>,
     step: Option<u64>,
 }
 
-impl Patterns {
-    /// Patterns that are invalid are ignored: the client has checked them.
+impl MetricPatterns {
+    /// Compiles the patterns. Invalid ones are ignored, since the client has already validated
+    /// them.
     pub(crate) fn new(patterns: &BTreeMap<String, String>) -> Self {
         let compiled = patterns
             .iter()
@@ -37,45 +39,46 @@ impl Patterns {
     }
 
     /// Records the values in a line of output.
-    pub(crate) fn read(&mut self, recorder: &Recorder, line: &str) {
-        let value = |(name, pattern): &(String, Regex)| {
-            let value = number(pattern, line).or_else(|| not_finite(pattern, line));
+    pub(crate) fn scan_line(&mut self, recorder: &MetricsRecorder, line: &str) {
+        let extract_metric = |(name, pattern): &(String, Regex)| {
+            let value = match_number(pattern, line).or_else(|| match_non_finite(pattern, line));
             if value.is_none() && pattern.captures_len() == 1 && pattern.is_match(line) {
-                recorder.warn("group", || {
+                recorder.warn_once("group", || {
                     format!(
                         "the pattern of the metric {} has no group, and its match is not a number; put the number in \
                          parentheses, as in `loss: ([0-9.]+)`",
-                        shown(name)
+                        quote_excerpt(name)
                     )
                 });
             }
             Some((name.clone(), value?))
         };
-        let values: BTreeMap<_, _> = self.patterns.iter().filter_map(value).collect();
+
+        let values: BTreeMap<_, _> = self.patterns.iter().filter_map(extract_metric).collect();
         if !values.is_empty() {
-            recorder.record_line(Source::Output, &mut self.step, values);
+            recorder.record_line(PointSource::Output, &mut self.step, values);
         }
     }
 }
 
-/// The number that a pattern finds in a line.
-fn number(pattern: &Regex, line: &str) -> Option<f64> {
-    let found = pattern.captures(line)?;
-    let value = found.get(1).or(found.get(0))?;
+/// Returns the number that `pattern` captures in `line`.
+fn match_number(pattern: &Regex, line: &str) -> Option<f64> {
+    let captures = pattern.captures(line)?;
+    let value = captures.get(1).or(captures.get(0))?;
     // Most patterns accept only digits, and would read 3.2e-05 as 3.2.
     let exponent = EXPONENT.find(&line[value.end()..]).map_or(0, |exponent| exponent.end());
     let parse = |text: &str| text.trim().parse().ok();
     parse(&line[value.start()..value.end() + exponent]).or_else(|| parse(value.as_str()))
 }
 
-/// The `nan` or `inf` in whose place the pattern would find a number. Most patterns accept only digits, and the last
-/// finite value would remain.
-fn not_finite(pattern: &Regex, line: &str) -> Option<f64> {
-    let word = WORD.find_iter(line).take(WORDS_MAX).find(|word| {
-        SAMPLES.iter().any(|sample| {
-            let changed = [&line[..word.start()], sample, &line[word.end()..]].concat();
-            let found = pattern.captures(&changed).and_then(|found| found.get(1));
-            found.is_some_and(|found| found.start() == word.start())
+/// Returns a `nan` or `inf` that stands where the pattern expects a number. Most patterns accept
+/// only digits, so the metric would otherwise keep its last finite value.
+fn match_non_finite(pattern: &Regex, line: &str) -> Option<f64> {
+    let word = NON_FINITE_WORD.find_iter(line).take(MAX_NON_FINITE_WORDS).find(|word| {
+        SAMPLE_NUMBERS.iter().any(|sample| {
+            let substituted = [&line[..word.start()], sample, &line[word.end()..]].concat();
+            let capture = pattern.captures(&substituted).and_then(|capture| capture.get(1));
+            capture.is_some_and(|capture| capture.start() == word.start())
         })
     });
     word?.as_str().parse().ok()

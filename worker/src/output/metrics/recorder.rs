@@ -1,4 +1,5 @@
-//! Numbers the points of one task, enforces the limits, and passes the points on to the disk.
+//! Assigns sequence numbers to a task's metric points, enforces the limits, and spools the points
+//! to disk. Also tracks each metric's last value, which the leader stores in the command's record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -6,51 +7,54 @@ use std::time::{Duration, Instant};
 
 use api::lock;
 use api::protocol::events::{Evaluation, StepMetrics};
-use api::protocol::session::{RankLine, RankReport};
+use api::protocol::session::{RankMessage, RankReport};
 use api::rules::RuleState;
 use api::{Generation, Rank, Step, TaskId, now_ms};
-use history::metrics::{Gap, Label, NAME_BYTES_MAX, Point, Segment, Series};
+use history::metrics::{Gap, MAX_NAME_BYTES, Point, Segment, Series, SeriesLabel};
 
 use crate::output::spool::Spooler;
-use crate::rules::Watcher;
+use crate::rules::RuleWatcher;
 use crate::tasks::ledger::Ledger;
-use crate::tasks::run_folder::Notes;
+use crate::tasks::run_folder::LogNotes;
 
-/// Names that one process of a user may have.
-pub(super) const NAMES_MAX: usize = 1_000;
-/// Points that it may write per second in the long run, and at once.
-const RATE_MAX: f64 = 20_000.0;
-const BURST_MAX: f64 = 1_000_000.0;
-/// Points that go to the disk together.
-const BATCH_POINTS_MAX: u64 = 16 << 10;
-/// Last values for the record of a command, and how many of them may be TensorBoard's.
-const LAST_VALUES_MAX: usize = 256;
-const LAST_SCALARS_MAX: usize = 64;
-/// Each report of the last values rewrites the command's record. The pause is a quarter of its age, within these bounds.
-const REPORT_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
+/// The limit on distinct metric names per user process.
+pub(super) const MAX_METRIC_NAMES: usize = 1_000;
+/// The sustained rate limit and the burst size for a user process.
+const MAX_POINTS_PER_SECOND: f64 = 20_000.0;
+const MAX_BURST_POINTS: f64 = 1_000_000.0;
+/// A batch is written to disk once it has this many points.
+const MAX_BATCH_POINTS: u64 = 16 << 10;
+/// How many last values a command's record holds, and how many of those may come from TensorBoard.
+const MAX_LAST_VALUES: usize = 256;
+const MAX_LAST_SCALARS: usize = 64;
+/// Each report rewrites the command's record, so the interval grows: a quarter of the task's age,
+/// within these bounds.
+const REPORT_INTERVAL_RANGE: (Duration, Duration) =
+    (Duration::from_secs(10), Duration::from_secs(60));
 
-/// How long the points of an idle replica stay on the disk, unless somebody reads them. They need less than 1 KiB a second.
-const IDLE_WAIT: Duration = Duration::from_secs(1_800);
+/// How long an idle replica's points may wait on disk if nobody reads them. They take less than 1
+/// KiB per second.
+const MAX_IDLE_HOLD: Duration = Duration::from_secs(1_800);
 
-/// The name of the value that is the number of completed steps.
-const STEP: &str = "step";
+/// The key that holds the number of completed steps.
+const STEP_KEY: &str = "step";
 
 /// Where a point comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
-    /// This program. Its points have no limits.
-    Own,
+pub(super) enum PointSource {
+    /// Measured by Cohort itself, and exempt from the limits.
+    BuiltIn,
     Output,
     File,
     TensorBoard,
-    /// The reports of a user's program that is a rank.
+    /// Reported by a user's program that runs as a rank.
     Reports,
 }
 
-impl Source {
+impl PointSource {
     fn name(self) -> &'static str {
         match self {
-            Self::Own => "the cluster",
+            Self::BuiltIn => "the cluster",
             Self::Output => "a pattern",
             Self::File => "the metrics file",
             Self::TensorBoard => "TensorBoard's files",
@@ -59,259 +63,294 @@ impl Source {
     }
 }
 
-/// Takes the points of one task, from any thread.
+/// Records a task's metric points. Can be used from any thread.
 #[derive(Clone)]
-pub(crate) struct Recorder {
-    inner: Arc<Mutex<Inner>>,
+pub(crate) struct MetricsRecorder {
+    inner: Arc<Mutex<RecorderState>>,
     /// Lines for the log of the task.
-    pub(crate) notes: Notes,
+    pub(crate) notes: LogNotes,
 }
 
 struct Metric {
-    source: Source,
+    source: PointSource,
     count: u64,
-    /// What is not on the disk yet.
+    /// Points not yet written to disk.
     series: Vec<Series>,
 }
 
-struct Inner {
+struct RecorderState {
     task: TaskId,
-    /// The generation and rank that a user's program has now.
-    place: (Generation, Rank),
+    /// The current generation and rank of a user's program.
+    generation_and_rank: (Generation, Rank),
     spooler: Spooler,
     ledger: Arc<Ledger>,
-    notes: Notes,
+    notes: LogNotes,
     metrics: BTreeMap<String, Metric>,
-    /// How many of them are the user's.
-    names: usize,
-    /// The range and the gaps of what is not on the disk yet.
+    /// How many of `metrics` come from the user.
+    user_metric_count: usize,
+    /// The sequence range and gaps of the points not yet written to disk.
     batch: Segment,
     /// Points that the user may still write, and when that was computed.
-    allowance: (f64, Instant),
-    /// The problems that the log has named.
-    named: BTreeSet<&'static str>,
+    token_bucket: (f64, Instant),
+    /// The kinds of problem that have already been logged.
+    logged_problems: BTreeSet<&'static str>,
     /// Number of lines with values.
-    lines: u64,
-    /// The last values of lines, and those of TensorBoard.
-    last: [BTreeMap<String, f64>; 2],
-    started: Instant,
+    line_count: u64,
+    /// The last value of each metric: index 0 for explicitly logged values, 1 for TensorBoard's.
+    latest_values: [BTreeMap<String, f64>; 2],
+    started_at: Instant,
     /// When the last values were reported, and whether they have changed since.
-    reported: (Option<Instant>, bool),
-    /// Given if its workload has rules or marks.
-    watcher: Option<Watcher>,
-    /// The generation in which it trains now, if it is a rank.
-    trains: Option<Generation>,
-    /// Since when it has reported no requests, if it is a replica.
+    last_report: (Option<Instant>, bool),
+    /// Set if the workload has rules or marks to evaluate.
+    watcher: Option<RuleWatcher>,
+    /// For a rank, the generation in which it is currently training.
+    training_generation: Option<Generation>,
+    /// For a replica, when it started reporting zero requests.
     idle_since: Option<Instant>,
 }
 
-impl Recorder {
+impl MetricsRecorder {
     pub(crate) fn new(task: TaskId, spooler: Spooler, ledger: Arc<Ledger>) -> Self {
-        let notes = Notes::default();
-        let inner = Inner {
-            place: (task.generation, task.rank),
+        let notes = LogNotes::default();
+        let inner = RecorderState {
+            generation_and_rank: (task.generation, task.rank),
             task,
             spooler,
             ledger,
             notes: notes.clone(),
             metrics: BTreeMap::new(),
-            names: 0,
+            user_metric_count: 0,
             batch: Segment::default(),
-            allowance: (BURST_MAX, Instant::now()),
-            named: BTreeSet::new(),
-            lines: 0,
-            last: Default::default(),
-            started: Instant::now(),
-            reported: (None, false),
+            token_bucket: (MAX_BURST_POINTS, Instant::now()),
+            logged_problems: BTreeSet::new(),
+            line_count: 0,
+            latest_values: Default::default(),
+            started_at: Instant::now(),
+            last_report: (None, false),
             watcher: None,
-            trains: None,
+            training_generation: None,
             idle_since: None,
         };
         Self { inner: Arc::new(Mutex::new(inner)), notes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, RecorderState> {
         lock(&self.inner)
     }
 
-    /// A user's program gets another place. Whichever is rank 0 speaks for the command.
-    pub(crate) fn joins(&self, generation: Generation, rank: Rank) {
+    /// Moves a user's program to a new generation and rank. Only rank 0 reports the command's last
+    /// values.
+    pub(crate) fn set_rank(&self, generation: Generation, rank: Rank) {
         let mut inner = self.lock();
-        inner.place = (generation, rank);
+        inner.generation_and_rank = (generation, rank);
         if rank != Rank(0) {
-            (inner.last, inner.reported.1) = (Default::default(), false);
+            inner.latest_values = Default::default();
+            inner.last_report.1 = false;
         }
     }
 
-    /// Judges the points from now on.
-    pub(crate) fn watch(&self, watcher: Watcher) {
+    /// Checks all later points against the workload's rules.
+    pub(crate) fn set_rule_watcher(&self, watcher: RuleWatcher) {
         self.lock().watcher = Some(watcher);
     }
 
-    /// Judges a point that the leader stores.
-    pub(crate) fn saw_logged(&self, name: &str, step: Option<u64>, value: f64) {
-        self.lock().judge(name, step, value);
+    /// Checks the rules against a point that the leader stores.
+    pub(crate) fn check_logged_point(&self, name: &str, step: Option<u64>, value: f64) {
+        self.lock().check_rules(name, step, value);
     }
 
-    /// The process has written to its output.
-    pub(crate) fn saw_output(&self) {
-        self.lock().watcher.iter_mut().for_each(|watcher| watcher.progress(None));
+    /// Notifies the rules that the process has produced output.
+    pub(crate) fn notify_output(&self) {
+        self.lock().watcher.iter_mut().for_each(|watcher| watcher.observe_progress(None));
     }
 
-    /// Tells the rules the time. `has_begun`: it is a user's program, and all that it needs is prepared.
-    pub(super) fn tick(&self, (generation, rank): (Generation, Rank), has_begun: bool) {
+    /// Advances the rules' clock. `has_started` is true once a user's program has finished its
+    /// setup.
+    pub(super) fn tick(&self, (generation, rank): (Generation, Rank), has_started: bool) {
         let mut inner = self.lock();
-        let now_ms = inner.started.elapsed().as_millis() as u64;
-        let is_running = has_begun || inner.trains == Some(generation);
+        let now_ms = inner.started_at.elapsed().as_millis() as u64;
+        let is_running = has_started || inner.training_generation == Some(generation);
         inner.watcher.iter_mut().for_each(|it| it.tick(now_ms, is_running, rank == Rank(0)));
-        inner.report_judged(false);
+        inner.report_verdicts(false);
     }
 
-    /// Keeps the values in a report of a rank or replica.
-    pub(crate) fn record_report(&self, RankLine { generation, report }: &RankLine) {
-        // Only this rank reports steps, whichever task it is.
-        let first = (*generation, Rank(0));
+    /// Records the values in a report from a rank or replica.
+    pub(crate) fn record_report(&self, RankMessage { generation, report }: &RankMessage) {
+        // Only rank 0 reports steps, whichever task currently has that rank.
+        let rank_zero = (*generation, Rank(0));
         match report {
-            RankReport::Step(step) => self.record_own(first, Some(step.step.0), values_of(step)),
+            RankReport::Step(step) => {
+                self.record_builtin(rank_zero, Some(step.step.0), step_values(step))
+            }
             RankReport::Points(Evaluation { step, metrics }) => {
-                self.record_own(first, Some(step.0), metrics.clone());
+                self.record_builtin(rank_zero, Some(step.0), metrics.clone());
             }
             RankReport::Evaluation(Evaluation { step, metrics }) => {
-                // It repeats those of the last step.
+                // An evaluation repeats the last step's loss and accuracy.
                 let is_new = |name: &str| !matches!(name, "train:loss" | "train:accuracy");
                 let values = metrics.clone().into_iter().filter(|(name, _)| is_new(name));
-                self.record_own(first, Some(step.0), values);
+                self.record_builtin(rank_zero, Some(step.0), values);
             }
             RankReport::Measured { metrics } => {
                 let rank = self.lock().task.rank;
-                self.record_own((*generation, rank), None, metrics.clone());
-                let (mut inner, is_idle) = (self.lock(), metrics.get("requests") == Some(&0.0));
+                self.record_builtin((*generation, rank), None, metrics.clone());
+                let mut inner = self.lock();
+                let is_idle = metrics.get("requests") == Some(&0.0);
                 inner.idle_since = is_idle.then(|| inner.idle_since.unwrap_or_else(Instant::now));
             }
-            RankReport::Running { .. } => self.lock().trains = Some(*generation),
-            RankReport::Broken { .. } | RankReport::Paused { .. } => self.lock().trains = None,
+            RankReport::Running { .. } => self.lock().training_generation = Some(*generation),
+            RankReport::Broken { .. } | RankReport::Paused { .. } => {
+                self.lock().training_generation = None
+            }
             _ => {}
         }
     }
 
-    /// The same for a user's program, whose points have limits. Returns whether the leader needs the report.
-    pub(crate) fn record_of_program(&self, line: &mut RankLine) -> bool {
+    /// Records a report from a user's program, subject to the limits. Returns whether to forward it
+    /// to the leader.
+    pub(crate) fn record_user_report(&self, line: &mut RankMessage) -> bool {
         if let RankReport::Points(points) | RankReport::Evaluation(points) = &mut line.report {
-            let (mut inner, step, time_ms) = (self.lock(), Some(points.step.0), now_ms());
+            let mut inner = self.lock();
+            let step = Some(points.step.0);
+            let time_ms = now_ms();
             points.metrics.retain(|name, value| {
-                inner.remember(Source::Reports, name, *value);
-                inner.push_limited(Source::Reports, name, step, time_ms, *value)
+                inner.update_last_value(PointSource::Reports, name, *value);
+                inner.push_limited(PointSource::Reports, name, step, time_ms, *value)
             });
             points.metrics =
-                std::mem::take(&mut points.metrics).into_iter().take(LAST_VALUES_MAX).collect();
-            return inner.place.1 == Rank(0);
+                std::mem::take(&mut points.metrics).into_iter().take(MAX_LAST_VALUES).collect();
+            return inner.generation_and_rank.1 == Rank(0);
         }
+
         if let RankReport::Step(StepMetrics { loss: Some(loss), .. }) = &line.report {
-            self.lock().remember(Source::Reports, "train:loss", *loss);
+            self.lock().update_last_value(PointSource::Reports, "train:loss", *loss);
         }
         self.record_report(line);
         true
     }
 
-    /// Whether the leader could read the task's lines after a merge.
+    /// Returns whether the leader is recent enough to read merged logs.
     pub(crate) fn can_merge(&self) -> bool {
         self.lock().ledger.leader_is_current()
     }
 
-    /// Whether the points since the upload at this time can stay on the disk, because they are those of an idle replica.
-    pub(crate) fn can_wait(&self, uploaded: Instant) -> bool {
+    /// Returns whether the points since `uploaded_at` may stay on disk because the replica is idle.
+    pub(crate) fn can_defer_upload(&self, uploaded_at: Instant) -> bool {
         let inner = self.lock();
-        let room = Duration::from_secs(inner.spooler.bytes_max >> 10);
+        let disk_capacity_time = Duration::from_secs(inner.spooler.max_bytes >> 10);
         inner.ledger.leader_is_current()
-            && inner.idle_since.is_some_and(|since| since <= uploaded)
-            && uploaded.elapsed() < IDLE_WAIT.min(room)
+            && inner.idle_since.is_some_and(|since| since <= uploaded_at)
+            && uploaded_at.elapsed() < MAX_IDLE_HOLD.min(disk_capacity_time)
     }
 
-    /// Keeps values that this program has measured.
-    pub(super) fn record_own(
+    /// Records values that Cohort measured.
+    pub(super) fn record_builtin(
         &self,
-        place: (Generation, Rank),
+        generation_and_rank: (Generation, Rank),
         step: Option<u64>,
         values: impl IntoIterator<Item = (impl AsRef<str>, f64)>,
     ) {
-        let (mut inner, time_ms) = (self.lock(), now_ms());
+        let mut inner = self.lock();
+        let time_ms = now_ms();
         for (name, value) in values {
-            inner.push(Source::Own, name.as_ref(), place, step, time_ms, value);
+            inner.push(
+                PointSource::BuiltIn,
+                name.as_ref(),
+                generation_and_rank,
+                step,
+                time_ms,
+                value,
+            );
         }
     }
 
-    /// Keeps the values of a line that a user's program has written. `step`: the last one that this source has named.
+    /// Records the values from one line of a user's program. `step` tracks the last step that this
+    /// source specified.
     pub(super) fn record_line(
         &self,
-        source: Source,
+        source: PointSource,
         step: &mut Option<u64>,
         mut values: BTreeMap<String, f64>,
     ) {
-        if let Some(named) = values.remove(STEP).filter(|step| step.is_finite()) {
-            *step = Some(named as u64);
+        if let Some(explicit_step) = values.remove(STEP_KEY).filter(|step| step.is_finite()) {
+            *step = Some(explicit_step as u64);
         }
-        let (mut inner, time_ms) = (self.lock(), now_ms());
+
+        let mut inner = self.lock();
+        let time_ms = now_ms();
         values.retain(|name, value| {
-            inner.remember(source, name, *value);
+            inner.update_last_value(source, name, *value);
             inner.push_limited(source, name, *step, time_ms, *value)
         });
-        if !values.is_empty() && inner.place.1 == Rank(0) {
-            inner.lines += 1;
-            let step = Step(step.unwrap_or(inner.lines));
+
+        if !values.is_empty() && inner.generation_and_rank.1 == Rank(0) {
+            inner.line_count += 1;
+            let step = Step(step.unwrap_or(inner.line_count));
             inner.report(RankReport::Evaluation(Evaluation { step, metrics: values }));
         }
     }
 
-    /// Keeps a scalar of TensorBoard. With `is_result` it can be among the last values of the command.
+    /// Records a TensorBoard scalar. With `is_result`, it can become one of the command's last
+    /// values.
     pub(super) fn record_scalar(&self, name: &str, point: Point, is_result: bool) {
         let mut inner = self.lock();
         if is_result {
-            inner.remember(Source::TensorBoard, name, point.value);
+            inner.update_last_value(PointSource::TensorBoard, name, point.value);
         }
-        inner.push_limited(Source::TensorBoard, name, Some(point.step), point.time_ms, point.value);
+        inner.push_limited(
+            PointSource::TensorBoard,
+            name,
+            Some(point.step),
+            point.time_ms,
+            point.value,
+        );
     }
 
-    /// Whether a metric has this name.
-    pub(super) fn knows(&self, name: &str) -> bool {
+    /// Returns whether a metric has this name.
+    pub(super) fn has_metric(&self, name: &str) -> bool {
         self.lock().metrics.contains_key(name)
     }
 
     /// Writes a line to the log, once for each kind of problem.
-    pub(super) fn note(&self, problem: &'static str, text: impl FnOnce() -> String) {
-        self.lock().note(problem, text);
+    pub(super) fn note_once(&self, problem: &'static str, text: impl FnOnce() -> String) {
+        self.lock().note_once(problem, text);
     }
 
-    /// The same, and the status of the workload has the line, too.
-    pub(super) fn warn(&self, problem: &'static str, text: impl FnOnce() -> String) {
-        self.lock().warn(problem, text);
+    /// Like `note_once`, but also shows the message in the workload's status.
+    pub(super) fn warn_once(&self, problem: &'static str, text: impl FnOnce() -> String) {
+        self.lock().warn_once(problem, text);
     }
 
-    /// The last values for the record of a command. Only process 0 has any.
+    /// Returns the last values for the command's record. Empty except on rank 0.
     pub(crate) fn last_values(&self) -> BTreeMap<String, f64> {
         self.lock().last_values()
     }
 
-    /// Sends the last values to the leader if it is time.
+    /// Sends the last values to the leader if a report is due.
     pub(super) fn report_last_values(&self, now: Instant) {
         let mut inner = self.lock();
-        let pause = (now.duration_since(inner.started) / 4).clamp(REPORT_PAUSE.0, REPORT_PAUSE.1);
-        let (then, has_changed) = inner.reported;
-        if has_changed && then.is_none_or(|then| now.duration_since(then) >= pause) {
-            inner.reported = (Some(now), false);
+        let interval = (now.duration_since(inner.started_at) / 4)
+            .clamp(REPORT_INTERVAL_RANGE.0, REPORT_INTERVAL_RANGE.1);
+        let (previous_time, has_changed) = inner.last_report;
+        if has_changed
+            && previous_time
+                .is_none_or(|previous_time| now.duration_since(previous_time) >= interval)
+        {
+            inner.last_report = (Some(now), false);
             inner.report(RankReport::Measured { metrics: inner.last_values() });
         }
     }
 
-    /// Passes the new points on to the disk.
+    /// Queues the new points for writing to disk.
     pub(crate) fn flush(&self) {
         self.lock().flush();
     }
 
-    /// Ends the stream, also one without points: readers take a process without a stream for a gap.
+    /// Closes the stream, even an empty one, because readers treat a missing stream as a gap.
     pub(crate) async fn finish(&self) {
-        self.lock().report_judged(true);
+        self.lock().report_verdicts(true);
         let spooler = self.lock().spooler.clone();
-        spooler.ready().await;
+        spooler.wait_for_capacity().await;
         let mut inner = self.lock();
         inner.batch.end += 1;
         inner.batch.is_last = true;
@@ -319,165 +358,201 @@ impl Recorder {
     }
 }
 
-impl Inner {
+impl RecorderState {
     fn report(&self, report: RankReport) {
-        self.ledger.report(&self.task, RankLine { generation: self.place.0, report });
+        self.ledger
+            .report(&self.task, RankMessage { generation: self.generation_and_rank.0, report });
     }
 
-    fn judge(&mut self, name: &str, step: Option<u64>, value: f64) {
-        self.watcher.iter_mut().for_each(|watcher| watcher.point(name, step, value));
-        self.report_judged(false);
+    fn check_rules(&mut self, name: &str, step: Option<u64>, value: f64) {
+        self.watcher.iter_mut().for_each(|watcher| watcher.observe_point(name, step, value));
+        self.report_verdicts(false);
     }
 
-    fn report_judged(&mut self, is_last: bool) {
+    fn report_verdicts(&mut self, is_last: bool) {
         let Some(watcher) = &mut self.watcher else { return };
-        let now_ms = self.started.elapsed().as_millis() as u64;
-        let Some(report) = watcher.report(now_ms, is_last) else { return };
-        if let RankReport::Judged { verdicts, .. } = &report {
+        let now_ms = self.started_at.elapsed().as_millis() as u64;
+        let Some(report) = watcher.take_report(now_ms, is_last) else { return };
+
+        if let RankReport::RulesEvaluated { verdicts, .. } = &report {
             let findings = verdicts.iter().filter(|verdict| verdict.state == RuleState::Found);
             findings.for_each(|finding| self.notes.add(finding.to_string()));
         }
         self.report(report);
     }
 
-    fn note(&mut self, problem: &'static str, text: impl FnOnce() -> String) -> Option<String> {
-        let text = self.named.insert(problem).then(text)?;
+    fn note_once(
+        &mut self,
+        problem: &'static str,
+        text: impl FnOnce() -> String,
+    ) -> Option<String> {
+        let text = self.logged_problems.insert(problem).then(text)?;
         self.notes.add(text.clone());
         Some(text)
     }
 
-    fn warn(&mut self, problem: &'static str, text: impl FnOnce() -> String) {
-        if let Some(text) = self.note(problem, text) {
+    fn warn_once(&mut self, problem: &'static str, text: impl FnOnce() -> String) {
+        if let Some(text) = self.note_once(problem, text) {
             self.report(RankReport::Warning { text });
         }
     }
 
-    /// What a program has told this cluster comes before what it has written for TensorBoard.
+    /// Merges the last values. Explicitly logged values take precedence over TensorBoard's.
     fn last_values(&self) -> BTreeMap<String, f64> {
-        let [told, scalars] = &self.last;
-        let scalars = scalars.iter().filter(|(name, _)| !told.contains_key(*name));
-        let all = told.iter().chain(scalars).take(LAST_VALUES_MAX);
-        all.map(|(name, value)| (name.clone(), *value)).collect()
+        let [explicit_values, scalars] = &self.latest_values;
+        let scalars = scalars.iter().filter(|(name, _)| !explicit_values.contains_key(*name));
+        let merged = explicit_values.iter().chain(scalars).take(MAX_LAST_VALUES);
+        merged.map(|(name, value)| (name.clone(), *value)).collect()
     }
 
-    fn remember(&mut self, source: Source, name: &str, value: f64) {
-        let (values, values_max) = match source {
-            Source::TensorBoard => (&mut self.last[1], LAST_SCALARS_MAX),
-            _ => (&mut self.last[0], LAST_VALUES_MAX),
+    fn update_last_value(&mut self, source: PointSource, name: &str, value: f64) {
+        let (values, capacity) = match source {
+            PointSource::TensorBoard => (&mut self.latest_values[1], MAX_LAST_SCALARS),
+            _ => (&mut self.latest_values[0], MAX_LAST_VALUES),
         };
-        if let Some(last) = values.get_mut(name) {
-            *last = value;
-        } else if self.place.1 == Rank(0) && values.len() < values_max && is_name(name) {
+
+        if let Some(latest) = values.get_mut(name) {
+            *latest = value;
+        } else if self.generation_and_rank.1 == Rank(0)
+            && values.len() < capacity
+            && is_valid_name(name)
+        {
             values.insert(name.to_owned(), value);
         } else {
             return;
         }
-        self.reported.1 = true;
+        self.last_report.1 = true;
     }
 
-    /// Keeps a point of the user's program. Returns false if it is over a limit, and becomes part of a gap.
+    /// Records a user's point. Returns false if it exceeds a limit, in which case it is counted in
+    /// a gap.
     fn push_limited(
         &mut self,
-        source: Source,
+        source: PointSource,
         name: &str,
         step: Option<u64>,
         time_ms: u64,
         value: f64,
     ) -> bool {
-        let Some(reason) = self.refusal(name) else {
-            self.push(source, name, self.place, step, time_ms, value);
+        let Some(reason) = self.rejection_reason(name) else {
+            self.push(source, name, self.generation_and_rank, step, time_ms, value);
             return true;
         };
+
         self.batch.end += 1;
         match self.batch.gaps.iter_mut().find(|gap| gap.reason == reason) {
-            Some(gap) => (gap.points, gap.to_ms) = (gap.points + 1, gap.to_ms.max(time_ms)),
+            Some(gap) => {
+                (gap.point_count, gap.to_ms) = (gap.point_count + 1, gap.to_ms.max(time_ms))
+            }
             None => {
-                let (from_ms, to_ms, reason) = (time_ms, time_ms, reason.to_owned());
-                self.batch.gaps.push(Gap { points: 1, from_ms, to_ms, reason });
+                let from_ms = time_ms;
+                let to_ms = time_ms;
+                let reason = reason.to_owned();
+                self.batch.gaps.push(Gap { point_count: 1, from_ms, to_ms, reason });
             }
         }
         false
     }
 
-    /// Why the next point of a metric is not kept, if it is not.
-    fn refusal(&mut self, name: &str) -> Option<&'static str> {
+    /// Returns why the next point of `name` must be dropped. Otherwise takes a token from the rate
+    /// limit.
+    fn rejection_reason(&mut self, name: &str) -> Option<&'static str> {
         let is_new = !self.metrics.contains_key(name);
-        if is_new && !is_name(name) {
-            self.warn("name", || {
+        if is_new && !is_valid_name(name) {
+            self.warn_once("name", || {
                 format!(
-                    "the metric {} is not kept: expected a name of 1 to {NAME_BYTES_MAX} bytes without control characters",
-                    shown(name)
+                    "the metric {} is not kept: expected a name of 1 to {MAX_NAME_BYTES} bytes without control characters",
+                    quote_excerpt(name)
                 )
             });
             return Some("their names are empty, too long or have control characters");
         }
-        if is_new && self.names >= NAMES_MAX {
-            self.warn("names", || {
+
+        if is_new && self.user_metric_count >= MAX_METRIC_NAMES {
+            self.warn_once("names", || {
                 format!(
-                    "a process can have {NAMES_MAX} names of metrics, so {} and later new names are not kept; put numbers \
+                    "a process can have {MAX_METRIC_NAMES} names of metrics, so {} and later new names are not kept; put numbers \
                      that change into the step, not into the name",
-                    shown(name)
+                    quote_excerpt(name)
                 )
             });
             return Some("the process has too many names of metrics");
         }
-        let ((left, then), now) = (self.allowance, Instant::now());
-        let left = (left + now.duration_since(then).as_secs_f64() * RATE_MAX).min(BURST_MAX);
-        if left < 1.0 {
-            self.warn("rate", || {
+
+        let (tokens, previous_time) = self.token_bucket;
+        let now = Instant::now();
+        let tokens = (tokens
+            + now.duration_since(previous_time).as_secs_f64() * MAX_POINTS_PER_SECOND)
+            .min(MAX_BURST_POINTS);
+        if tokens < 1.0 {
+            self.warn_once("rate", || {
                 format!(
-                    "some points of metrics are not kept: a process can write {BURST_MAX} at once and then {RATE_MAX} a \
+                    "some points of metrics are not kept: a process can write {MAX_BURST_POINTS} at once and then {MAX_POINTS_PER_SECOND} a \
                      second; write them less often"
                 )
             });
             return Some("the process wrote points too fast");
         }
-        self.allowance = (left - 1.0, now);
+
+        self.token_bucket = (tokens - 1.0, now);
         None
     }
 
     fn push(
         &mut self,
-        source: Source,
+        source: PointSource,
         name: &str,
         (generation, rank): (Generation, Rank),
         step: Option<u64>,
         time_ms: u64,
         value: f64,
     ) {
-        self.judge(name, step, value);
+        self.check_rules(name, step, value);
+
         let metric = match self.metrics.get_mut(name) {
             Some(metric) => metric,
             None => {
-                self.names += usize::from(source != Source::Own);
+                self.user_metric_count += usize::from(source != PointSource::BuiltIn);
                 let metric = Metric { source, count: 0, series: Vec::new() };
                 self.metrics.entry(name.to_owned()).or_insert(metric)
             }
         };
+
         let is_counted = step.is_none();
         metric.count += u64::from(is_counted);
         let point = Point { step: step.unwrap_or(metric.count), time_ms, value };
         let is_same = |Series { label, .. }: &&mut Series| {
-            label.generation == generation && label.rank == rank && label.is_counted == is_counted
+            label.generation == generation
+                && label.rank == rank
+                && label.has_implicit_steps == is_counted
         };
         match metric.series.iter_mut().find(is_same) {
             Some(series) => series.push(point),
             None => {
                 let name = name.to_owned();
-                let mut series = Series::new(Label { name, generation, rank, is_counted });
+                let mut series = Series::new(SeriesLabel {
+                    name,
+                    generation,
+                    rank,
+                    has_implicit_steps: is_counted,
+                });
                 series.push(point);
                 metric.series.push(series);
             }
         }
-        let other = metric.source;
-        if other != source {
-            self.note("mixed", || {
-                let (name, first, second) = (shown(name), other.name(), source.name());
+
+        let first_source = metric.source;
+        if first_source != source {
+            self.note_once("mixed", || {
+                let name = quote_excerpt(name);
+                let first = first_source.name();
+                let second = source.name();
                 format!("the metric {name} has points from {first} and from {second}; give them different names")
             });
         }
+
         self.batch.end += 1;
-        if self.batch.end - self.batch.first >= BATCH_POINTS_MAX {
+        if self.batch.end - self.batch.first >= MAX_BATCH_POINTS {
             self.flush();
         }
     }
@@ -487,24 +562,25 @@ impl Inner {
         if end == self.batch.first {
             return;
         }
-        let next = Segment { first: end, end, ..Segment::default() };
-        let mut batch = std::mem::replace(&mut self.batch, next);
+
+        let next_batch = Segment { first: end, end, ..Segment::default() };
+        let mut batch = std::mem::replace(&mut self.batch, next_batch);
         batch.series = self.metrics.values_mut().flat_map(|it| it.series.drain(..)).collect();
-        self.spooler.offer_points(&self.task, batch);
+        self.spooler.try_queue_points(&self.task, batch);
     }
 }
 
-fn is_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// The beginning of a user's text, for a message.
-pub(super) fn shown(text: &str) -> String {
+/// Quotes the start of a user's string for a message.
+pub(super) fn quote_excerpt(text: &str) -> String {
     let start = &text[..text.floor_char_boundary(80)];
     format!("`{}{}`", start.escape_debug(), if start.len() < text.len() { "…" } else { "" })
 }
 
-fn values_of(step: &StepMetrics) -> impl Iterator<Item = (&'static str, f64)> {
+fn step_values(step: &StepMetrics) -> impl Iterator<Item = (&'static str, f64)> {
     let optional = [
         ("train:loss", step.loss),
         ("train:accuracy", step.accuracy),
@@ -512,7 +588,8 @@ fn values_of(step: &StepMetrics) -> impl Iterator<Item = (&'static str, f64)> {
         ("train:gradient_norm", step.gradient_norm),
     ];
     let optional = optional.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    let always = [
+
+    let required = [
         ("train:epoch", step.epoch),
         ("train:samples_per_second", step.samples_per_second),
         ("train:step_seconds", step.time.total),
@@ -521,6 +598,7 @@ fn values_of(step: &StepMetrics) -> impl Iterator<Item = (&'static str, f64)> {
         ("train:communication_seconds", step.time.communication),
         ("train:checkpoint_seconds", step.time.checkpoint),
     ];
+
     let tokens = ("train:tokens_per_second", step.tokens_per_second);
-    optional.chain(always).chain(Some(tokens).filter(|(_, value)| *value > 0.0))
+    optional.chain(required).chain(Some(tokens).filter(|(_, value)| *value > 0.0))
 }

@@ -1,7 +1,8 @@
-//! Finds the event files that a program writes for TensorBoard, and names their scalars.
+//! Finds the TensorBoard event files that a task writes, and maps their scalars to metric names.
 //!
-//! A folder may also have the files of earlier runs, of other ranks and of other jobs. Writers put the time, the host and
-//! mostly their process id into the name of a file, and the others keep the file open.
+//! A folder may also hold files from earlier runs, other ranks and other jobs. Writers put the
+//! time, the host and usually their PID in the file name. Writers that omit the PID are recognized
+//! by the file they hold open.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -13,242 +14,277 @@ use std::time::{Duration, Instant};
 use api::now_ms;
 use sha2::{Digest, Sha256};
 
-use super::events::Position;
+use super::events::EventCursor;
 use super::file::open_regular;
-use super::occupancy::Occupancy;
-use super::recorder::{NAMES_MAX, Recorder, shown};
-use crate::host::procfs::{OpenFiles, Stat};
-use crate::tasks::run_folder::View;
+use super::occupancy::FolderOccupancy;
+use super::recorder::{MAX_METRIC_NAMES, MetricsRecorder, quote_excerpt};
+use crate::host::procfs::{OpenFiles, ProcessStat};
+use crate::tasks::run_folder::ProcessView;
 
-/// What the name of every event file contains.
-const MARK: &str = "tfevents";
+/// Every event file's name contains this.
+const EVENT_FILE_MARKER: &str = "tfevents";
 /// Subfolders of a working folder that are searched completely.
-const USUAL: [&str; 6] = ["runs", "lightning_logs", "logs", "tb_logs", "tensorboard", "outputs"];
-const SKIPPED: [&str; 3] = ["site-packages", "node_modules", "__pycache__"];
+const COMMON_LOG_DIRS: [&str; 6] =
+    ["runs", "lightning_logs", "logs", "tb_logs", "tensorboard", "outputs"];
+const SKIPPED_DIRS: [&str; 3] = ["site-packages", "node_modules", "__pycache__"];
 /// Folders whose name is always a part of the names of their metrics.
-const SPLITS: [&str; 8] =
+const SPLIT_DIRS: [&str; 8] =
     ["train", "training", "val", "valid", "validation", "eval", "evaluation", "test"];
-/// Entries that a search looks at, in all and in one folder: where event files are expected, and elsewhere.
-const THOROUGH: (usize, usize) = (100_000, 100_000);
-const QUICK: (usize, usize) = (5_000, 500);
+/// Limits on the entries visited, as (total, per folder). The thorough search applies where event
+/// files are expected.
+const THOROUGH_SEARCH_LIMITS: (usize, usize) = (100_000, 100_000);
+const QUICK_SEARCH_LIMITS: (usize, usize) = (5_000, 500);
 /// The pause after a search is 50 times its duration, within these bounds.
-const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_millis(1_500), Duration::from_secs(60));
-const FILES_MAX: usize = 1_000;
-const WORKING_MAX: usize = 8;
-/// How long a process that has ended is remembered.
-const REMEMBERED_SECONDS: u64 = 600;
-/// In a shared folder, a file without a known writer must have been begun this shortly before the end of the task.
-const UNSEEN_SECONDS: u64 = 30;
-/// The first bytes of a file. They include the time at which it was begun.
+const SEARCH_INTERVAL_RANGE: (Duration, Duration) =
+    (Duration::from_millis(1_500), Duration::from_secs(60));
+const MAX_FILES: usize = 1_000;
+const MAX_WORKING_DIRS: usize = 8;
+/// How long an exited process is remembered.
+const PROCESS_RETENTION_SECONDS: u64 = 600;
+/// In a shared folder, a file without a known writer counts only if it was created this shortly
+/// before the task exited.
+const MAX_ANONYMOUS_AGE_SECONDS: u64 = 30;
+/// The length of the prefix that identifies a file. It includes the creation time.
 const HEAD_BYTES: usize = 24;
 
 /// Where a program may write event files.
 #[derive(Default)]
 pub(crate) struct EventFolders {
     /// No other process writes here.
-    pub(crate) own: Vec<PathBuf>,
-    /// Only the processes of its command on this host write here.
-    pub(crate) of_command: Vec<PathBuf>,
-    /// Where it is started, as the process sees it.
-    pub(crate) working: Vec<PathBuf>,
-    /// These are copies that only its command has.
+    pub(crate) task_dirs: Vec<PathBuf>,
+    /// Only the command's processes on this host write here.
+    pub(crate) command_dirs: Vec<PathBuf>,
+    /// The initial working directories, as the process sees them.
+    pub(crate) working_dirs: Vec<PathBuf>,
+    /// Whether `working_dirs` are copies private to the command.
     pub(crate) is_working_private: bool,
-    /// Otherwise: where tasks note that they use them.
-    pub(crate) locks: Option<PathBuf>,
-    /// If the command has several processes on this host: a folder in which they mark the files that they read.
-    pub(crate) claims: Option<PathBuf>,
-    /// It reads the files of its command whose writer is unknown.
+    /// For shared working directories, where tasks register that they use them.
+    pub(crate) locks_dir: Option<PathBuf>,
+    /// If the command has several processes on this host, where they claim the files that they
+    /// read.
+    pub(crate) claims_dir: Option<PathBuf>,
+    /// The first process also reads the command's files whose writer is unknown.
     pub(crate) is_first_on_host: bool,
-    /// Scalars can be among the last values of the command.
+    /// Whether scalars can become the command's last values.
     pub(crate) are_results: bool,
 }
 
 /// Who may have written a file.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Writers {
+enum PossibleWriters {
     Task,
     Command,
     Anybody,
 }
 
 struct EventFile {
-    /// Where it was found first, which names its metrics.
+    /// The folder where the file was first found, which determines its metric names.
     folder: PathBuf,
     head: Option<[u8; HEAD_BYTES]>,
     /// `None` for a copy of another file, and for one that another process reads.
-    position: Option<Position>,
+    position: Option<EventCursor>,
 }
 
 /// The event files of one task.
-pub(super) struct TensorBoard {
+pub(super) struct TensorBoardReader {
     folders: EventFolders,
-    occupancy: Option<Occupancy>,
+    occupancy: Option<FolderOccupancy>,
     host: String,
     started_ms: u64,
-    first_process: i32,
-    /// In which second each of its processes was seen first and last.
-    processes: BTreeMap<i32, (u64, u64)>,
-    working: BTreeSet<PathBuf>,
+    root_pid: i32,
+    /// When each of the task's processes was first and last seen, in Unix seconds.
+    process_lifetimes: BTreeMap<i32, (u64, u64)>,
+    working_dirs: BTreeSet<PathBuf>,
     files: BTreeMap<PathBuf, EventFile>,
-    /// Their devices and inodes. The view of the process and the host have different paths for the same file.
+    /// The tracked files by device and inode, since the process and the host can have different
+    /// paths for one file.
     inodes: BTreeMap<(u64, u64), PathBuf>,
-    names: Names,
+    names: MetricNamer,
     next_search: Instant,
 }
 
-impl TensorBoard {
-    /// `reserved`: names of other metrics. `process` was started after `started_ms`.
+impl TensorBoardReader {
+    /// Creates a reader for process `pid`, which started after `started_ms`. `reserved_names`
+    /// belong to other metrics.
     pub(super) fn new(
         folders: EventFolders,
-        reserved: BTreeSet<String>,
-        process: i32,
+        reserved_names: BTreeSet<String>,
+        pid: i32,
         started_ms: u64,
     ) -> Self {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let shared = folders.locks.as_ref().zip(folders.working.first());
+        let shared_dir = folders.locks_dir.as_ref().zip(folders.working_dirs.first());
         Self {
-            occupancy: shared.and_then(|(locks, folder)| Occupancy::enter(locks, folder).ok()),
-            working: folders.working.iter().cloned().collect(),
+            occupancy: shared_dir
+                .and_then(|(locks_dir, folder)| FolderOccupancy::enter(locks_dir, folder).ok()),
+            working_dirs: folders.working_dirs.iter().cloned().collect(),
             folders,
             host: host.trim().to_owned(),
             started_ms,
-            first_process: process,
-            processes: BTreeMap::new(),
+            root_pid: pid,
+            process_lifetimes: BTreeMap::new(),
             files: BTreeMap::new(),
             inodes: BTreeMap::new(),
-            names: Names { given: BTreeMap::new(), taken: reserved },
+            names: MetricNamer { assigned_names: BTreeMap::new(), used_names: reserved_names },
             next_search: Instant::now(),
         }
     }
 
-    /// Records the new scalars. `processes`: those that the task has now. Returns false if time ran out.
+    /// Records the new scalars, given the task's current `processes`. Returns false if the deadline
+    /// passed.
     pub(super) fn read(
         &mut self,
-        recorder: &Recorder,
-        processes: &[(i32, Stat)],
-        view: Option<&View>,
-        until: Instant,
-        is_last: bool,
+        recorder: &MetricsRecorder,
+        processes: &[(i32, ProcessStat)],
+        view: Option<&ProcessView>,
+        deadline: Instant,
+        is_final: bool,
     ) -> bool {
         let now = now_ms() / 1000;
-        self.processes.retain(|_, (_, last)| now <= *last + REMEMBERED_SECONDS);
+        self.process_lifetimes
+            .retain(|_, (_, last_seen)| now <= *last_seen + PROCESS_RETENTION_SECONDS);
         for (pid, _) in processes {
-            self.processes.entry(*pid).or_insert((now, now)).1 = now;
+            self.process_lifetimes.entry(*pid).or_insert((now, now)).1 = now;
         }
+
         let locate = |path: &Path| view.map_or_else(|| path.to_owned(), |view| view.locate(path));
-        for path in processes.iter().flat_map(|(pid, _)| written_by(*pid)) {
-            self.consider(recorder, locate(&path), Writers::Task, is_last);
+        for path in processes.iter().flat_map(|(pid, _)| open_event_files(*pid)) {
+            self.track_if_ours(recorder, locate(&path), PossibleWriters::Task, is_final);
         }
-        let begun = Instant::now();
-        if is_last || begun >= self.next_search {
+
+        let search_started = Instant::now();
+        if is_final || search_started >= self.next_search {
             for (path, writers) in self.search(processes, locate) {
-                self.consider(recorder, path, writers, is_last);
+                self.track_if_ours(recorder, path, writers, is_final);
             }
-            let pause = (begun.elapsed() * 50).clamp(SEARCH_PAUSE.0, SEARCH_PAUSE.1);
+            let pause = (search_started.elapsed() * 50)
+                .clamp(SEARCH_INTERVAL_RANGE.0, SEARCH_INTERVAL_RANGE.1);
             self.next_search = Instant::now() + pause;
         }
-        let until = until + begun.elapsed();
+
+        let deadline = deadline + search_started.elapsed();
         // The oldest first, so that names do not depend on when files were found.
         let mut paths: Vec<PathBuf> = self.files.keys().cloned().collect();
         paths.sort_by_cached_key(|path| file_name(path).to_owned());
-        paths.iter().all(|path| self.read_file(recorder, path, until, is_last))
+        paths.iter().all(|path| self.read_file(recorder, path, deadline, is_final))
     }
 
-    /// `locate`: where the worker finds a path of the task's processes.
+    /// Searches for event files. `locate` maps a path in the task's view to the worker's.
     fn search(
         &mut self,
-        processes: &[(i32, Stat)],
+        processes: &[(i32, ProcessStat)],
         locate: impl Fn(&Path) -> PathBuf,
-    ) -> Vec<(PathBuf, Writers)> {
-        let mut found = Vec::new();
+    ) -> Vec<(PathBuf, PossibleWriters)> {
+        let mut event_files = Vec::new();
         let mut add = |paths: Vec<PathBuf>, writers| {
-            found.extend(paths.into_iter().map(|path| (path, writers)));
+            event_files.extend(paths.into_iter().map(|path| (path, writers)));
         };
-        self.folders.own.iter().for_each(|folder| add(find(folder, THOROUGH), Writers::Task));
-        for folder in &self.folders.of_command {
-            add(find(folder, THOROUGH), Writers::Command);
+        self.folders.task_dirs.iter().for_each(|folder| {
+            add(find_event_files(folder, THOROUGH_SEARCH_LIMITS), PossibleWriters::Task)
+        });
+        for folder in &self.folders.command_dirs {
+            add(find_event_files(folder, THOROUGH_SEARCH_LIMITS), PossibleWriters::Command);
         }
+
         for (pid, _) in processes {
             let folder = fs::read_link(format!("/proc/{pid}/cwd"));
-            self.working.extend(folder.ok().filter(|_| self.working.len() < WORKING_MAX));
+            self.working_dirs
+                .extend(folder.ok().filter(|_| self.working_dirs.len() < MAX_WORKING_DIRS));
         }
-        for folder in self.working.iter().filter(|folder| folder.parent().is_some()) {
+
+        for folder in self.working_dirs.iter().filter(|folder| folder.parent().is_some()) {
             let is_private = self.folders.is_working_private
-                && self.folders.working.iter().any(|start| folder.starts_with(start));
-            let writers = if is_private { Writers::Command } else { Writers::Anybody };
+                && self.folders.working_dirs.iter().any(|start| folder.starts_with(start));
+            let writers =
+                if is_private { PossibleWriters::Command } else { PossibleWriters::Anybody };
             let folder = locate(folder);
-            for usual in USUAL.map(|name| folder.join(name)) {
-                let writers = if usual.is_symlink() { Writers::Anybody } else { writers };
-                add(find(&usual, THOROUGH), writers);
+            for log_dir in COMMON_LOG_DIRS.map(|name| folder.join(name)) {
+                let writers = if log_dir.is_symlink() { PossibleWriters::Anybody } else { writers };
+                add(find_event_files(&log_dir, THOROUGH_SEARCH_LIMITS), writers);
             }
-            add(find(&folder, QUICK), writers);
+            add(find_event_files(&folder, QUICK_SEARCH_LIMITS), writers);
         }
-        found
+        event_files
     }
 
-    /// Begins to read a file if this task has written it.
-    fn consider(&mut self, recorder: &Recorder, path: PathBuf, writers: Writers, is_last: bool) {
+    /// Starts tracking a file if this task wrote it.
+    fn track_if_ours(
+        &mut self,
+        recorder: &MetricsRecorder,
+        path: PathBuf,
+        writers: PossibleWriters,
+        is_final: bool,
+    ) {
         // events.out.tfevents.TIME.HOST.PROCESS.NUMBER
-        let (_, rest) = file_name(&path).split_once(MARK).unwrap_or_default();
-        let (begun, host) = rest.trim_start_matches('.').split_once('.').unwrap_or_default();
-        let begun = begun.parse::<u64>().ok();
-        if self.files.contains_key(&path) || begun.is_some_and(|it| it < self.started_ms / 1000) {
+        let (_, rest) = file_name(&path).split_once(EVENT_FILE_MARKER).unwrap_or_default();
+        let (created_at, host) = rest.trim_start_matches('.').split_once('.').unwrap_or_default();
+        let created_at = created_at.parse::<u64>().ok();
+        if self.files.contains_key(&path)
+            || created_at.is_some_and(|it| it < self.started_ms / 1000)
+        {
             return;
         }
+
         let Ok(file) = fs::metadata(&path) else { return };
         let inode = (file.dev(), file.ino());
         let is_same =
             |other: &PathBuf| fs::metadata(other).is_ok_and(|it| (it.dev(), it.ino()) == inode);
+
         let after_host = host.strip_prefix(&self.host);
-        let process =
+        let writer_pid =
             after_host.and_then(|rest| rest.strip_prefix('.')?.split('.').next()?.parse().ok());
-        let is_ours = process.zip(begun).is_some_and(|(pid, begun): (i32, u64)| {
-            let seen = self.processes.get(&pid);
-            pid == self.first_process
-                || seen.is_some_and(|it| it.0 <= begun + 2 && begun <= it.1 + 2)
+        let is_ours = writer_pid.zip(created_at).is_some_and(|(pid, created_at): (i32, u64)| {
+            let lifetime = self.process_lifetimes.get(&pid);
+            pid == self.root_pid
+                || lifetime.is_some_and(|&(first_seen, last_seen)| {
+                    first_seen <= created_at + 2 && created_at <= last_seen + 2
+                })
         });
-        // Otherwise it was restored or copied for the start.
-        let changed_ms = file.mtime() * 1000 + file.mtime_nsec() / 1_000_000;
-        let is_new = changed_ms > self.started_ms.cast_signed();
+
+        // An older file was restored or copied before the task started.
+        let modified_ms = file.mtime() * 1000 + file.mtime_nsec() / 1_000_000;
+        let is_new = modified_ms > self.started_ms.cast_signed();
         if !is_ours && !is_new || self.inodes.get(&inode).is_some_and(is_same) {
             return;
         }
+
         let is_closed = || {
-            let open = OpenFiles::of(|_, _| true);
-            !open.appended.contains(&inode) && !open.rewritten.contains(&inode)
+            let open_files = OpenFiles::collect(|_, _| true);
+            !open_files.appended.contains(&inode) && !open_files.rewritten.contains(&inode)
         };
-        let is_anonymous = after_host.is_some() && process.is_none();
+        let is_anonymous = after_host.is_some() && writer_pid.is_none();
         let is_ours = is_ours
             || match writers {
-                Writers::Task => true,
-                Writers::Command if self.folders.claims.is_none() => true,
-                Writers::Command => {
-                    self.folders.is_first_on_host && process.is_none() && is_last && is_closed()
+                PossibleWriters::Task => true,
+                PossibleWriters::Command if self.folders.claims_dir.is_none() => true,
+                PossibleWriters::Command => {
+                    self.folders.is_first_on_host && writer_pid.is_none() && is_final && is_closed()
                 }
-                // Such as that of a short script.
-                Writers::Anybody => {
-                    is_last
+                // A short script may close its file before any poll sees it open.
+                PossibleWriters::Anybody => {
+                    is_final
                         && is_anonymous
-                        && begun.is_some_and(|begun| {
-                            now_ms() / 1000 <= begun.saturating_add(UNSEEN_SECONDS)
+                        && created_at.is_some_and(|created_at| {
+                            now_ms() / 1000 <= created_at.saturating_add(MAX_ANONYMOUS_AGE_SECONDS)
                         })
-                        && self.occupancy.as_ref().is_some_and(Occupancy::was_alone)
+                        && self.occupancy.as_ref().is_some_and(FolderOccupancy::was_alone)
                         && is_closed()
                 }
             };
-        if is_ours && self.files.len() >= FILES_MAX {
-            recorder.warn("files", || {
-                format!("only {FILES_MAX} event files of TensorBoard are read; use fewer writers")
+
+        if is_ours && self.files.len() >= MAX_FILES {
+            recorder.warn_once("files", || {
+                format!("only {MAX_FILES} event files of TensorBoard are read; use fewer writers")
             });
         } else if is_ours {
             let folder = path.parent().unwrap_or(&path).to_owned();
             self.inodes.insert(inode, path.clone());
             self.files.insert(path, EventFile { folder, head: None, position: None });
-        } else if is_last && writers == Writers::Anybody && is_anonymous {
-            recorder.note("writer", || {
+        } else if is_final && writers == PossibleWriters::Anybody && is_anonymous {
+            recorder.note_once("writer", || {
                 format!(
                     "the event file {} is not read, because another job may have written it; use $CLUSTER_TENSORBOARD_DIR",
-                    shown(file_name(&path))
+                    quote_excerpt(file_name(&path))
                 )
             });
         }
@@ -256,95 +292,113 @@ impl TensorBoard {
 
     fn read_file(
         &mut self,
-        recorder: &Recorder,
+        recorder: &MetricsRecorder,
         path: &Path,
-        until: Instant,
-        is_last: bool,
+        deadline: Instant,
+        is_final: bool,
     ) -> bool {
         let mut head = [0; HEAD_BYTES];
         let file = open_regular(path).filter(|file| file.read_exact_at(&mut head, 0).is_ok());
         let Some(file) = file else { return true };
-        if self.files.get(path).is_some_and(|known| known.head != Some(head)) {
+
+        if self.files.get(path).is_some_and(|tracked| tracked.head != Some(head)) {
             self.identify(path, head);
         }
         let Some(EventFile { folder, position: Some(position), .. }) = self.files.get_mut(path)
         else {
             return true;
         };
-        let is_read = file.metadata().and_then(|found| {
-            position.read((file, found.len()), until, is_last, |tag, point| {
-                let name = self.names.of(recorder, folder, tag);
+
+        let read_result = file.metadata().and_then(|metadata| {
+            position.read((file, metadata.len()), deadline, is_final, |tag, point| {
+                let name = self.names.name_for(recorder, folder, tag);
                 recorder.record_scalar(&name, point, self.folders.are_results);
             })
         });
-        if let Some(offset) = position.damage {
-            recorder.note("damage", || {
-                let name = shown(file_name(path));
+
+        if let Some(offset) = position.first_corrupt_offset {
+            recorder.note_once("damage", || {
+                let name = quote_excerpt(file_name(path));
                 format!("the event file {name} is damaged or cut off at byte {offset}; its intact records are read")
             });
         }
         // After an error, the next call continues.
-        is_read.unwrap_or(true)
+        read_result.unwrap_or(true)
     }
 
     /// Finds out whether a file with new content is a known one that was moved or copied.
     fn identify(&mut self, path: &Path, head: [u8; HEAD_BYTES]) {
-        let is_same = |(other, known): &(&PathBuf, &mut EventFile)| {
-            known.head == Some(head)
-                && known.position.is_some()
+        let is_same = |(other, tracked): &(&PathBuf, &mut EventFile)| {
+            tracked.head == Some(head)
+                && tracked.position.is_some()
                 && file_name(other) == file_name(path)
         };
         let (folder, position) = match self.files.iter_mut().find(is_same) {
             Some((other, _)) if other.exists() => (None, None),
             Some((_, moved)) => (Some(moved.folder.clone()), moved.position.take()),
-            None => (None, self.claim(path, head).then(Position::default)),
+            None => (None, self.claim(path, head).then(EventCursor::default)),
         };
-        if let Some(known) = self.files.get_mut(path) {
-            let folder = folder.unwrap_or_else(|| known.folder.clone());
-            *known = EventFile { folder, head: Some(head), position };
+
+        if let Some(tracked) = self.files.get_mut(path) {
+            let folder = folder.unwrap_or_else(|| tracked.folder.clone());
+            *tracked = EventFile { folder, head: Some(head), position };
         }
     }
 
-    /// Whether no other process of the command reads a file.
+    /// Claims a file. Returns false if another of the command's processes already has.
     fn claim(&self, path: &Path, head: [u8; HEAD_BYTES]) -> bool {
-        let Some(claims) = &self.folders.claims else { return true };
-        let mark =
+        let Some(claims_dir) = &self.folders.claims_dir else { return true };
+        let claim_name =
             api::hex(Sha256::new().chain_update(file_name(path)).chain_update(head).finalize());
-        let made = fs::create_dir_all(claims).and_then(|()| File::create_new(claims.join(mark)));
-        !made.is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
+        let create_result = fs::create_dir_all(claims_dir)
+            .and_then(|()| File::create_new(claims_dir.join(claim_name)));
+        !create_result.is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
     }
 }
 
-/// The names of the metrics. Tags of different folders never get the same one.
-struct Names {
+/// Assigns metric names, keeping tags from different folders distinct.
+struct MetricNamer {
     /// By tag and folder.
-    given: BTreeMap<String, Vec<(PathBuf, String)>>,
-    taken: BTreeSet<String>,
+    assigned_names: BTreeMap<String, Vec<(PathBuf, String)>>,
+    used_names: BTreeSet<String>,
 }
 
-impl Names {
-    fn of(&mut self, recorder: &Recorder, folder: &Path, tag: &str) -> String {
-        let mut given = self.given.get(tag).into_iter().flatten();
-        if let Some((_, name)) = given.find(|(known, _)| known.as_os_str() == folder.as_os_str()) {
+impl MetricNamer {
+    fn name_for(&mut self, recorder: &MetricsRecorder, folder: &Path, tag: &str) -> String {
+        let mut assigned_names = self.assigned_names.get(tag).into_iter().flatten();
+        if let Some((_, name)) =
+            assigned_names.find(|(known_folder, _)| known_folder.as_os_str() == folder.as_os_str())
+        {
             return name.clone();
         }
-        let last = file_name(folder);
+
+        let folder_name = file_name(folder);
         // `add_scalars` writes each of its curves to a folder that is named after the tag.
-        let is_curve = last.starts_with(&format!("{}_", tag.replace('/', "_")))
+        let is_curve = folder_name.starts_with(&format!("{}_", tag.replace('/', "_")))
             || folder.parent().is_some_and(|parent| parent.ends_with(tag));
-        let needs_folder = is_curve || SPLITS.iter().any(|split| last.eq_ignore_ascii_case(split));
+        let needs_folder =
+            is_curve || SPLIT_DIRS.iter().any(|split| folder_name.eq_ignore_ascii_case(split));
+
         let mut name = tag.to_owned();
         for (depth, part) in folder.iter().rev().enumerate() {
-            if (depth > 0 || !needs_folder) && !self.taken.contains(&name) && !recorder.knows(&name)
+            if (depth > 0 || !needs_folder)
+                && !self.used_names.contains(&name)
+                && !recorder.has_metric(&name)
             {
                 break;
             }
             name = format!("{}/{name}", part.to_string_lossy());
         }
-        // The recorder refuses those beyond its limits.
-        if self.taken.len() < 2 * NAMES_MAX && tag.len() <= history::metrics::NAME_BYTES_MAX {
-            self.taken.insert(name.clone());
-            self.given.entry(tag.to_owned()).or_default().push((folder.to_owned(), name.clone()));
+
+        // Bound the cache. The recorder rejects names beyond its limits anyway.
+        if self.used_names.len() < 2 * MAX_METRIC_NAMES
+            && tag.len() <= history::metrics::MAX_NAME_BYTES
+        {
+            self.used_names.insert(name.clone());
+            self.assigned_names
+                .entry(tag.to_owned())
+                .or_default()
+                .push((folder.to_owned(), name.clone()));
         }
         name
     }
@@ -354,33 +408,38 @@ fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// The event files below a folder, the nearest first. Links below it are not followed.
-fn find(root: &Path, (mut left, per_folder): (usize, usize)) -> Vec<PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), VecDeque::from([root.to_owned()]));
-    while let Some(folder) = folders.pop_front().filter(|_| left > 0) {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(per_folder.min(left))
+/// Returns the event files under `root`, breadth first, without following symlinks.
+fn find_event_files(root: &Path, (mut remaining, per_folder): (usize, usize)) -> Vec<PathBuf> {
+    let mut event_files = Vec::new();
+    let mut folders = VecDeque::from([root.to_owned()]);
+    while let Some(folder) = folders.pop_front().filter(|_| remaining > 0) {
+        for entry in
+            fs::read_dir(folder).into_iter().flatten().flatten().take(per_folder.min(remaining))
         {
-            left -= 1;
-            let (name, Ok(kind)) = (entry.file_name(), entry.file_type()) else { continue };
+            remaining -= 1;
+            let (name, Ok(file_type)) = (entry.file_name(), entry.file_type()) else { continue };
             let name = name.to_string_lossy();
-            if kind.is_file() && name.contains(MARK) && !name.starts_with('.') {
-                found.push(entry.path());
-            } else if kind.is_dir() && !name.starts_with('.') && !SKIPPED.contains(&&*name) {
+            if file_type.is_file() && name.contains(EVENT_FILE_MARKER) && !name.starts_with('.') {
+                event_files.push(entry.path());
+            } else if file_type.is_dir()
+                && !name.starts_with('.')
+                && !SKIPPED_DIRS.contains(&&*name)
+            {
                 folders.push_back(entry.path());
             }
         }
     }
-    found
+    event_files
 }
 
-/// The event files that a process has open for writing.
-fn written_by(pid: i32) -> Vec<PathBuf> {
+/// Returns the event files that a process has open for writing.
+fn open_event_files(pid: i32) -> Vec<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let written = |descriptor: fs::DirEntry| {
+    let writable_event_file = |descriptor: fs::DirEntry| {
         let path = fs::read_link(descriptor.path()).ok()?;
         // The link has the access mode of the descriptor.
-        let is_written = || descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0);
-        (file_name(&path).contains(MARK) && is_written()).then_some(path)
+        let is_writable = || descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0);
+        (file_name(&path).contains(EVENT_FILE_MARKER) && is_writable()).then_some(path)
     };
-    descriptors.filter_map(written).collect()
+    descriptors.filter_map(writable_event_file).collect()
 }

@@ -1,4 +1,5 @@
-//! A user's program: it needs to know nothing of this cluster but its environment.
+//! Builds the exec plan and environment for a user's command. The user's program needs no
+//! Cohort-specific code, since it gets everything through its environment.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,168 +8,215 @@ use std::sync::Arc;
 
 use api::config::StoreSection;
 use api::protocol::app::SECRET_VARIABLE;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::TaskResources;
 use api::spec::command::{
-    Apart, BUILD_MODULE, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
-    RANK_SOCKET_VARIABLE,
+    BUILD_MODULE, CommandAssignment, CommandSpec, FolderIsolation, ImageSpec, PythonSpec,
+    RANK_HOST_VARIABLE, RANK_SOCKET_VARIABLE,
 };
 use api::{Rank, TaskId};
-use python::Library;
+use python::LibraryAlgorithm;
 use python::flow::MODULE as FLOW;
-use store::Identity;
+use store::TrackingIdentity;
 
-use super::machine::Machine;
+use super::machine::HostShare;
 use super::ranks::{self, Launcher};
-use super::{Control, LAUNCHED, Offer, Program, Serving, mlflow, shell};
+use super::{
+    ControlChannel, RankOffer, STARTED_BY_LAUNCHER, ServingSetup, TaskProgram, mlflow, shell,
+};
 use crate::exec::{
-    Added, Client, Container, ExecPlan, FOLDER_VARIABLE, HostCache, Image, Kept, Module, Mpi,
-    Network, Notebook, OPT_ML, OptMl, OwnRegistry, PythonEnvironment, Start, StoredData,
+    BuiltinModule, ClientConfig, ClusterRegistryAccess, Container, ExecPlan, ExtraPackages,
+    HostCache, Image, IsolatedNetwork, MpiGroup, NotebookRunner, OPT_ML, OptMlSpec,
+    PACKAGE_FOLDER_VARIABLE, PythonEnvironment, RequirementsToKeep, StartMode, StoredData,
     StoredModel, is_mpi, package_folder,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
-use crate::host::network::nccl_for_driver;
-use crate::host::resources::{SLURM_CPUS, inherited_gpus};
-use crate::output::metrics::{EventFolders, Patterns, Sources};
-use crate::provenance::Inquiry;
-use crate::tasks::app::App;
-use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders, STORED};
-use crate::tasks::surroundings::Surroundings;
+use crate::host::network::nccl_driver_workaround;
+use crate::host::resources::{SLURM_CPUS, inherited_gpu_count};
+use crate::output::metrics::{EventFolders, MetricPatterns, MetricSources};
+use crate::provenance::ProvenanceCollector;
+use crate::tasks::app::AppFolder;
+use crate::tasks::context::WorkerContext;
+use crate::tasks::run_folder::{ENVIRONMENT_DIR, FolderLayout, RunFolders, STORED_DATA_DIR};
 use crate::tenant::jail::Jail;
-use crate::tenant::{Tenancy, is_replaced, use_tunnel};
-use crate::working::Working;
+use crate::tenant::{TaskTenancy, is_replaced_by_task_credentials, redirect_endpoint_to_tunnel};
+use crate::working::WorkingFolder;
 
-const ISOLATED_GPUS: &str = "warning: with network isolation, the GPUs of different processes exchange data through a slow \
+const ISOLATED_GPUS_WARNING: &str = "warning: with network isolation, the GPUs of different processes exchange data through a slow \
     tunnel instead of NVLink, shared memory or InfiniBand; turn isolation off, or give one process all GPUs and let a launcher \
     such as torchrun start the others";
 
-/// `replica`: its assignment as a replica, if it serves a model.
-pub(super) fn program(
+/// Builds the program for a command. `replica` is set if the command serves a model.
+pub(super) fn build_program(
     task: &TaskId,
     mut assignment: CommandAssignment,
     replica: Option<&ServeAssignment>,
-    tenancy: Option<&Arc<Tenancy>>,
+    tenancy: Option<&Arc<TaskTenancy>>,
     secrets: &TaskSecrets,
-    shared: &Surroundings,
-) -> Program {
-    let folders = &shared.folders;
-    let site = Site { task, replica, tenancy: tenancy.map(|it| &**it), shared };
-    let given = assignment.spec.model.as_ref().map(|given| given.fact.clone());
-    let model = replica.map(|replica| &replica.model).or(given.as_ref());
-    let machine = machine(&assignment, replica, shared);
-    let mut notes = machine.notes(&assignment.spec);
+    context: &WorkerContext,
+) -> TaskProgram {
+    let folders = &context.folders;
+    let command_context =
+        CommandContext { task, replica, tenancy: tenancy.map(|it| &**it), context };
+    let input_model =
+        assignment.spec.model.as_ref().map(|input_model| input_model.artifact.clone());
+    let model = replica.map(|replica| &replica.model).or(input_model.as_ref());
+    let machine = host_share(&assignment, replica, context);
+    let mut notes = machine.shortfall_notes(&assignment.spec);
+
     let network = assignment
         .spec
         .network_isolation
-        .then(|| Network { rank: assignment.rank.0, peers: assignment.peers.clone() });
+        .then(|| IsolatedNetwork { rank: assignment.rank.0, peers: assignment.peers.clone() });
     if let Some(network) = &network {
-        assignment.peers = network.inner_peers();
+        assignment.peers = network.private_addresses();
         if machine.gpus > 0 && network.peers.len() > 1 && network.rank == 0 {
-            notes.push(ISOLATED_GPUS.into());
+            notes.push(ISOLATED_GPUS_WARNING.into());
         }
     }
-    let only_cleans = tenancy.is_some_and(|it| it.only_cleans);
-    if only_cleans {
-        // With the paths of the user's shell, `rm` could be any program.
+
+    let is_cleanup_task = tenancy.is_some_and(|it| it.is_cleanup_only);
+    if is_cleanup_task {
+        // With the user's `PATH`, `rm` could be any binary.
         assignment.spec.shell.clear();
     }
-    let argv = ranks::argv(&assignment, &machine);
-    let mut environment = shell::variables(&assignment.spec.shell, |name| std::env::var(name).ok());
-    environment.extend(ranks::variables(task, &assignment, &machine));
+
+    let argv = ranks::build_argv(&assignment, &machine);
+    let mut environment =
+        shell::merge_variables(&assignment.spec.shell, |name| std::env::var(name).ok());
+    environment.extend(ranks::rank_variables(task, &assignment, &machine));
     environment.extend(network.iter().flat_map(|it| it.variables(task.workload.as_str())));
-    let offer = replica.is_none().then(|| site.offer(&assignment));
-    let (is_spare, is_joining) = (assignment.spare, assignment.is_joining);
-    let is_alone = assignment.local_world_size <= 1 && !is_joining;
-    let is_only = is_alone && assignment.group_world_size <= 1;
+
+    let offer = replica.is_none().then(|| command_context.rank_offer(&assignment));
+    let is_spare = assignment.spare;
+    let is_joining = assignment.is_joining;
+    let is_alone_on_host = assignment.local_world_size <= 1 && !is_joining;
+    let is_only_process = is_alone_on_host && assignment.group_world_size <= 1;
     let is_first_on_host = assignment.local_rank == 0 && !is_joining;
-    let CommandAssignment { spec, generation, rank, watch, apart, parent, outputs, .. } =
-        assignment;
-    let own = Some(TaskId { generation, rank, ..task.clone() });
-    let identity = Identity { user: assignment.user, task: own, worker: String::new() };
-    let run = replica.is_none().then_some((&identity, &secrets.tracking));
-    let mlflow = mlflow::variables(run, &spec, shared);
-    let launcher = Launcher::of(&argv);
+    let CommandAssignment {
+        spec,
+        generation,
+        rank,
+        watch,
+        folder_isolation: isolation,
+        parent,
+        outputs,
+        ..
+    } = assignment;
+
+    let current_task = Some(TaskId { generation, rank, ..task.clone() });
+    let identity =
+        TrackingIdentity { user: assignment.user, task: current_task, worker: String::new() };
+    let tracking_run = replica.is_none().then_some((&identity, &secrets.tracking));
+    let mlflow = mlflow::mlflow_variables(tracking_run, &spec, context);
+
+    let launcher = Launcher::detect(&argv);
     // SageMaker passes hyperparameters on as they are.
     let expands_arguments = spec.request.is_none() && replica.is_none();
-    let (peers, gpus) = (assignment.peers, assignment.local_gpus);
-    let layout =
-        (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec, is_joining));
+    let peers = assignment.peers;
+    let gpus = assignment.local_gpus;
+    let layout = (spec.sagemaker && model.is_none())
+        .then(|| folders.instance_layout_for(task, &spec, is_joining));
     environment.extend(folders.environment(task, layout.as_ref()));
+
     let per_instance = ranks::mpi_processes(&spec, &machine);
     let mpi = (is_mpi(&spec.argv) && peers.len() > 1 || per_instance.is_some()).then(|| {
         let secret = secrets.mpi.reveal().to_owned();
         let folder = folders.folder(&task.workload).join("mpi");
-        Mpi { rank: rank.0, peers: peers.clone(), secret, folder, per_instance }
+        MpiGroup {
+            rank: rank.0,
+            peers: peers.clone(),
+            secret,
+            folder,
+            slots_per_instance: per_instance,
+        }
     });
-    // SageMaker's image classification trains with it.
-    environment.insert("COHORT_PROGRAM".into(), shared.program.to_string_lossy().into_owned());
-    // Python holds lines back if its output is no terminal.
+
+    // The SageMaker image classification algorithm trains with the `cluster` binary.
+    environment.insert("COHORT_PROGRAM".into(), context.binary_path.to_string_lossy().into_owned());
+    // Python buffers its output when it is not writing to a terminal.
     environment.insert("PYTHONUNBUFFERED".into(), "1".into());
-    let own_folder = folders.changes(task).join("app");
-    let client = tenancy.map(|it| it.client(own_folder.clone(), shared));
+
+    let app_folder = folders.changes_dir(task).join("app");
+    let client = tenancy.map(|it| it.client_config(app_folder.clone(), context));
     if client.is_some() {
-        environment.insert("COHORT_DIR".into(), own_folder.to_string_lossy().into_owned());
+        environment.insert("COHORT_DIR".into(), app_folder.to_string_lossy().into_owned());
     }
+
     environment.extend(spec.environment.clone());
-    environment.extend(shared.fences.settings.media_hosts_variable());
-    if let Some(Offer { path, host, .. }) = &offer {
+    environment.extend(context.fences.settings.media_hosts_variable());
+    if let Some(RankOffer { socket_path: path, host, .. }) = &offer {
         environment.insert(RANK_SOCKET_VARIABLE.into(), path.to_string_lossy().into_owned());
         environment.insert(RANK_HOST_VARIABLE.into(), host.to_string());
     }
-    let packages = package_folder();
-    environment
-        .extend(packages.iter().map(|it| (FOLDER_VARIABLE.into(), it.display().to_string())));
-    let app = spec.app.then_some(App(own_folder));
+    let package_dir = package_folder();
+    environment.extend(
+        package_dir.iter().map(|it| (PACKAGE_FOLDER_VARIABLE.into(), it.display().to_string())),
+    );
+
+    let app = spec.app.then_some(AppFolder(app_folder));
     if let Some(app) = &app {
-        app.describe(&spec.name, &identity.user, &mut environment);
+        app.add_variables(&spec.name, &identity.user, &mut environment);
     }
-    let (folder, missing) = site.folder(&spec);
-    let registry = shared.access.tunnel.as_ref().map(|tunnel| OwnRegistry {
+
+    let (folder, folder_warning) = command_context.folder(&spec);
+    let registry = context.app_access.tunnel.as_ref().map(|tunnel| ClusterRegistryAccess {
         url: tunnel.url.clone(),
         key: format!("{}.{}", secrets.credential_id, secrets.credential.reveal()),
     });
-    let secrets = site.secrets(&spec, secrets, client.as_ref());
-    let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
-    let working =
-        working.and_then(|(apart, folder)| site.working(folder, apart, parent.as_deref(), is_only));
-    let working = working.map(|own| if is_joining { own.joining() } else { own });
-    let stored = site.stored(&spec, parent.is_some(), outputs.as_deref());
+    let secrets = command_context.secrets(&spec, secrets, client.as_ref());
+
+    let private_workdir = isolation.filter(|_| spec.source.is_none()).zip(folder.as_deref());
+    let private_workdir = private_workdir.and_then(|(isolation, folder)| {
+        command_context.private_workdir(folder, isolation, parent.as_deref(), is_only_process)
+    });
+    let private_workdir = private_workdir
+        .map(|workdir| if is_joining { workdir.for_joining_process() } else { workdir });
+    let stored_data = command_context.stored_data(&spec, parent.is_some(), outputs.as_deref());
+
     let mut events = EventFolders {
-        claims: (!is_alone).then(|| folders.events(task).join("claims")),
+        claims_dir: (!is_alone_on_host).then(|| folders.events_dir(task).join("claims")),
         is_first_on_host,
         ..event_folders(task, &spec, folders, layout.as_ref(), folder.clone())
     };
-    events.working.extend(working.as_ref().map(Working::copy));
-    let metrics =
-        Sources { patterns: Patterns::new(&spec.metrics), file: folders.metrics(task), events };
-    let start = Start::of(&spec);
+    events.working_dirs.extend(private_workdir.as_ref().map(WorkingFolder::copy_dir));
+    let metrics = MetricSources {
+        patterns: MetricPatterns::new(&spec.metrics),
+        file: folders.metrics_file(task),
+        events,
+    };
+
+    let start_mode = StartMode::from_spec(&spec);
     let is_first = rank == Rank(0) && replica.is_none() && !is_joining;
-    let prepared = is_first.then(|| folders.changes(task).join("prepared.json"));
-    let project = tenancy.map(|it| it.reach.project.as_str());
-    let inquiry = prepared
-        .clone()
-        .map(|file| Inquiry::of_command(&spec, folder.as_deref(), file, is_only, project));
-    let repeats = spec.origin.repeats.as_ref().filter(|_| spec.python.is_some());
-    let former_packages = repeats.and_then(|repeats| repeats.packages.clone());
-    let is_kept = tenancy.is_some() || network.is_some();
-    let serving = serving(&spec, folder.as_deref(), is_kept);
-    let kept = serving
-        .as_ref()
-        .filter(|_| is_kept && replica.is_none())
-        .and_then(|it| it.requirements.clone());
-    let kept = kept.map(|requirements| Kept {
-        requirements,
-        to: folders.changes(task).join(ENVIRONMENT),
-        cache: site.cache("environments"),
+    let setup_file = is_first.then(|| folders.changes_dir(task).join("prepared.json"));
+    let project = tenancy.map(|it| it.access_scope.project.as_str());
+    let provenance = setup_file.clone().map(|file| {
+        ProvenanceCollector::for_command(&spec, folder.as_deref(), file, is_only_process, project)
     });
-    let has_own_packages = python::hub::is_module(spec.module());
-    let module = spec.module().map(|name| site.module(name));
-    let notebook = spec
-        .notebook()
-        .map(|_| Notebook { module: site.module(Notebook::MODULE), added: site.added() });
+    let original_run = spec.origin.repeats.as_ref().filter(|_| spec.python.is_some());
+    let original_packages = original_run.and_then(|original_run| original_run.packages.clone());
+
+    let is_bundled_by_exec = tenancy.is_some() || network.is_some();
+    let serving = serving_setup(&spec, folder.as_deref(), is_bundled_by_exec);
+    let bundled_requirements = serving
+        .as_ref()
+        .filter(|_| is_bundled_by_exec && replica.is_none())
+        .and_then(|it| it.requirements.clone());
+    let bundle = bundled_requirements.map(|requirements| RequirementsToKeep {
+        requirements,
+        destination: folders.changes_dir(task).join(ENVIRONMENT_DIR),
+        cache: command_context.cache("environments"),
+    });
+
+    let has_own_packages = python::hub::is_hub_module(spec.module());
+    let module = spec.module().map(|name| command_context.module(name));
+    let notebook = spec.notebook().map(|_| NotebookRunner {
+        module: command_context.module(NotebookRunner::MODULE),
+        extra_packages: command_context.extra_packages(),
+    });
     let opt_ml = spec.sagemaker.then(|| {
-        site.opt_ml(
+        command_context.opt_ml(
             &spec,
             layout.as_ref(),
             &machine,
@@ -177,43 +225,62 @@ pub(super) fn program(
             network.as_ref(),
         )
     });
-    let notes = notes.into_iter().chain(spec.note).chain(missing);
-    let note =
-        notes.reduce(|all, one| format!("{all}; {one}")).map(|all| format!("cluster: {all}"));
-    let python = spec.python.map(|PythonSpec { requirements, is_fresh }| PythonEnvironment {
-        cache: site.cache("environments"),
-        requirements,
-        command: task.workload.to_string(),
-        is_fresh,
+
+    let notes = notes.into_iter().chain(spec.note).chain(folder_warning);
+    let note = notes
+        .reduce(|joined, next_note| format!("{joined}; {next_note}"))
+        .map(|joined| format!("cluster: {joined}"));
+
+    let python = spec.python.map(|PythonSpec { requirements, force_reinstall: is_fresh }| {
+        PythonEnvironment {
+            cache: command_context.cache("environments"),
+            requirements,
+            command: task.workload.to_string(),
+            is_fresh,
+        }
     });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
-    let (model, models) = (model.map(|model| site.model(model)), site.models());
-    let added = (model.is_some() && !has_own_packages).then(|| site.added());
-    let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
+
+    let model = model.map(|model| command_context.model(model));
+    let models = command_context.multi_model_dir();
+    let extra_packages =
+        (model.is_some() && !has_own_packages).then(|| command_context.extra_packages());
+    let store = match spec.channels.is_empty() && model.is_none() && original_packages.is_none() {
         true => StoreSection::default(),
-        false => Tenancy::store_for(site.tenancy, shared),
+        false => TaskTenancy::store_config_for(command_context.tenancy, context),
     };
+
     // The replica chooses between this image and the packages. A project must not use the worker's podman.
-    let replaced = spec.environment.get(python::triton::REPLACED_VARIABLE);
-    let replaced = replaced.filter(|_| replica.is_some() && tenancy.is_none()).map(|name| {
-        ImageSpec { name: name.clone(), is_fresh: false, is_read_only: false, digest: None }
-    });
-    let container =
-        spec.image.or(replaced).map(|ImageSpec { name, is_fresh, is_read_only, digest }| {
-            Container {
-                is_read_only,
-                start,
-                image: Image { cache: site.cache("images"), name, is_fresh, digest, registry },
-                changes: folders.changes(task).join("image"),
-                folders: [folders.folder(&task.workload)]
-                    .into_iter()
-                    .chain(python.as_ref().map(PythonEnvironment::pip_cache))
-                    .chain(packages.filter(|_| python.is_some()))
-                    .chain(working.iter().flat_map(Working::folders))
-                    .collect(),
-                environment: environment.clone(),
-            }
+    let replaced_image = spec.environment.get(python::triton::REPLACED_IMAGE_VARIABLE);
+    let replaced_image =
+        replaced_image.filter(|_| replica.is_some() && tenancy.is_none()).map(|name| ImageSpec {
+            name: name.clone(),
+            always_pull: false,
+            is_read_only: false,
+            digest: None,
         });
+    let container = spec.image.or(replaced_image).map(
+        |ImageSpec { name, always_pull: is_fresh, is_read_only, digest }| Container {
+            is_read_only,
+            start_mode,
+            image: Image {
+                cache: command_context.cache("images"),
+                name,
+                should_refresh: is_fresh,
+                digest,
+                registry,
+            },
+            overlay_folder: folders.changes_dir(task).join("image"),
+            folders: [folders.folder(&task.workload)]
+                .into_iter()
+                .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+                .chain(package_dir.filter(|_| python.is_some()))
+                .chain(private_workdir.iter().flat_map(WorkingFolder::container_mounts))
+                .collect(),
+            environment: environment.clone(),
+        },
+    );
+
     let channels = spec.channels;
     let plan = ExecPlan {
         secrets,
@@ -225,52 +292,54 @@ pub(super) fn program(
         store,
         python,
         module,
-        added,
+        extra_packages,
         notebook,
         opt_ml,
         model,
         container,
         mpi,
         replica: None,
-        former_packages,
-        prepared,
+        previous_packages: original_packages,
+        prepared_file: setup_file,
         setup_token: crate::setup::token().map(str::to_owned),
-        site: Some(folders.changes(task).join("site")),
+        site_dir: Some(folders.changes_dir(task).join("site")),
         needs_site: false,
-        cache_size: shared.fences.settings.cache_size,
-        package: (!only_cleans).then(|| site.cache("modules")),
-        confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
+        cache_size: context.fences.settings.cache_size,
+        package: (!is_cleanup_task).then(|| command_context.cache("modules")),
+        confinement: tenancy.map(|it| it.confinement(folder.clone(), context)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
         client,
-        kept,
+        saved_requirements: bundle,
         models,
         network,
-        working: working.clone(),
-        stored,
-        fetched: None,
+        working_overlay: private_workdir.clone(),
+        protected_data: stored_data,
+        fetched_inputs: None,
         label: None,
         note: None,
         is_standalone: false,
     };
-    // After the plan, where it would replace the value of an image.
-    if let Some((name, value)) = nccl_for_driver() {
+
+    // Added after building the plan, so that it does not override a value set by the image.
+    if let Some((name, value)) = nccl_driver_workaround() {
         environment.entry(name.into()).or_insert(value);
     }
-    Program {
-        path: shared.program.clone(),
+
+    TaskProgram {
+        path: context.binary_path.clone(),
         arguments: vec!["exec".into()],
-        // Cannot fail: all keys are texts.
+        // Cannot fail, because all map keys are strings.
         input: serde_json::to_vec(&plan).unwrap_or_default(),
         folder,
-        working,
+        private_workdir,
         source: spec.source,
         checkpoints: spec.checkpoints,
         layout,
         metrics: Some(metrics),
         watch,
-        inquiry,
+        provenance,
         note,
-        failure,
+        failure_file: failure,
         serving,
         app,
         tenancy: tenancy.cloned(),
@@ -282,44 +351,47 @@ pub(super) fn program(
         needs_gpu: machine.gpus > 0
             && machine.has_driver
             && (launcher != Some(Launcher::Mpi) || rank == Rank(0)),
-        control: Control::Signals,
+        control: ControlChannel::Signals,
         generation,
         rank,
         is_spare,
-        offer,
+        rank_offer: offer,
     }
 }
 
 /// Where a task runs, and for which project.
-struct Site<'a> {
+struct CommandContext<'a> {
     task: &'a TaskId,
     replica: Option<&'a ServeAssignment>,
-    tenancy: Option<&'a Tenancy>,
-    shared: &'a Surroundings,
+    tenancy: Option<&'a TaskTenancy>,
+    context: &'a WorkerContext,
 }
 
-impl Site<'_> {
+impl CommandContext<'_> {
     fn cache(&self, kind: &str) -> HostCache {
-        let own = self.tenancy.and_then(|it| it.cache(kind));
-        own.unwrap_or_else(|| self.shared.folders.cache(kind))
+        let project_cache = self.tenancy.and_then(|it| it.cache(kind));
+        project_cache.unwrap_or_else(|| self.context.folders.cache(kind))
     }
 
-    fn offer(&self, assignment: &CommandAssignment) -> Offer {
+    fn rank_offer(&self, assignment: &CommandAssignment) -> RankOffer {
         let spec = &assignment.spec;
-        let refusals = [
-            (Launcher::of(&spec.argv).is_some(), LAUNCHED),
+        let rejections = [
+            (Launcher::detect(&spec.argv).is_some(), STARTED_BY_LAUNCHER),
             (spec.network_isolation, "an isolated network cannot change its members"),
             (spec.app, "it is an app"),
         ];
-        Offer {
-            // The program sees this folder in an image, too, and as the user of its project.
-            path: self.shared.folders.changes(self.task).join("socket"),
-            host: self.shared.data.address,
-            place: assignment.place(),
+
+        RankOffer {
+            // This folder is also accessible in a container and to a project's user.
+            socket_path: self.context.folders.changes_dir(self.task).join("socket"),
+            host: self.context.data_plane.address,
+            initial_placement: assignment.rank_placement(),
             restore: assignment.restore.clone(),
             is_joining: assignment.is_joining,
-            is_understood: assignment.secret.is_some(),
-            refusal: refusals.into_iter().find_map(|(applies, why)| applies.then_some(why)),
+            is_supported_by_leader: assignment.secret.is_some(),
+            rejection_reason: rejections
+                .into_iter()
+                .find_map(|(applies, reason)| applies.then_some(reason)),
         }
     }
 
@@ -327,22 +399,28 @@ impl Site<'_> {
         self.tenancy?.jail.as_ref()
     }
 
-    fn module(&self, name: &str) -> Module {
-        let (copies, environments) = (self.cache("modules"), self.cache("environments"));
-        Module { name: name.to_owned(), copies, environments }
+    fn module(&self, name: &str) -> BuiltinModule {
+        let copies = self.cache("modules");
+        let environments = self.cache("environments");
+        BuiltinModule {
+            name: name.to_owned(),
+            package_cache: copies,
+            environment_cache: environments,
+        }
     }
 
-    fn added(&self) -> Added {
-        Added { cache: self.cache("added"), environments: self.cache("environments") }
+    fn extra_packages(&self) -> ExtraPackages {
+        ExtraPackages { cache: self.cache("added"), environments: self.cache("environments") }
     }
 
-    /// The folder in which the command runs, or a note on why it cannot have the one that it asks for.
+    /// Returns the command's working directory, or a warning if the requested one is unavailable.
     fn folder(&self, spec: &CommandSpec) -> (Option<PathBuf>, Option<String>) {
         if spec.source.is_some() {
-            return (Some(self.shared.folders.source(&self.task.workload)), None);
+            return (Some(self.context.folders.source_dir(&self.task.workload)), None);
         }
-        let why = match &spec.folder {
-            Some(folder) if self.tenancy.is_some_and(|it| !it.has_folder(folder)) => {
+
+        let reason = match &spec.folder {
+            Some(folder) if self.tenancy.is_some_and(|it| !it.allows_folder(folder)) => {
                 format!("{} is not a folder of the project", folder.display())
             }
             Some(folder) if !folder.is_dir() => {
@@ -350,48 +428,58 @@ impl Site<'_> {
             }
             folder => return (folder.clone(), None),
         };
-        let instead = if self.jail().is_some() { "project's home" } else { "worker's" };
-        (None, Some(format!("the folder {why}; the command runs in the {instead} folder")))
+
+        let fallback = if self.jail().is_some() { "project's home" } else { "worker's" };
+        (None, Some(format!("the folder {reason}; the command runs in the {fallback} folder")))
     }
 
-    /// Its own view of the user's folder. A project's user cannot write to that, and needs none.
-    fn working(
+    /// Returns a private view of the user's folder. A project's user cannot write to that folder,
+    /// and so needs none.
+    fn private_workdir(
         &self,
         folder: &Path,
-        apart: Apart,
+        isolation: FolderIsolation,
         parent: Option<&str>,
         is_one_process: bool,
-    ) -> Option<Working> {
-        let runs = self.shared.folders.root();
-        let cluster = runs.ancestors().nth(2)?;
-        let (run, passed) = ((self.task, parent, apart), self.passed());
-        self.jail().is_none().then(|| Working::new(folder, cluster, run, is_one_process, passed))
+    ) -> Option<WorkingFolder> {
+        let runs_dir = self.context.folders.root();
+        let cluster_dir = runs_dir.ancestors().nth(2)?;
+        let run = (self.task, parent, isolation);
+        let passthrough_dirs = self.passthrough_dirs();
+        self.jail()
+            .is_none()
+            .then(|| WorkingFolder::new(folder, cluster_dir, run, is_one_process, passthrough_dirs))
     }
 
-    /// The folders of the cluster, which no overlay may cover.
-    fn passed(&self) -> Vec<PathBuf> {
-        let Surroundings { folders, scratch, .. } = self.shared;
-        let (runs, caches) = (folders.root(), self.cache("environments").0);
-        let own = [runs.parent(), Some(runs.as_path()), Some(scratch.as_path()), caches.parent()];
-        own.into_iter()
-            .chain([folders.stores.own().folder()])
+    /// Returns the cluster's folders, which must not be overlaid.
+    fn passthrough_dirs(&self) -> Vec<PathBuf> {
+        let WorkerContext { folders, scratch_dir: scratch, .. } = self.context;
+        let runs_dir = folders.root();
+        let caches = self.cache("environments").0;
+        let worker_dirs =
+            [runs_dir.parent(), Some(runs_dir.as_path()), Some(scratch.as_path()), caches.parent()];
+        worker_dirs
+            .into_iter()
+            .chain([folders.stores.worker_store().folder()])
             .flatten()
             .map(Path::to_owned)
             .collect()
     }
 
-    /// The data that other runs read, too. `outputs`: where its pipeline keeps those of the steps.
-    fn stored(
+    /// Returns the data shared with other runs. `outputs` is where the pipeline stores its step
+    /// outputs.
+    fn stored_data(
         &self,
         spec: &CommandSpec,
         has_parent: bool,
         outputs: Option<&str>,
     ) -> Option<StoredData> {
-        // An instance of SageMaker has all its data for itself, and our own programs do not change theirs.
+        // A SageMaker instance already has private data, and built-in modules never modify theirs.
         if spec.sagemaker || spec.module().is_some() || spec.app || self.replica.is_some() {
             return None;
         }
-        let store = self.shared.store.uri.trim_end_matches('/');
+
+        let store = self.context.store.uri.trim_end_matches('/');
         let roots = ["pipelines", "jobs", "imported"].map(|name| format!("{store}/{name}"));
         let roots = roots.iter().map(String::as_str).chain(outputs);
         let roots: Vec<&str> = roots.filter_map(|root| root.strip_prefix("file://")).collect();
@@ -399,82 +487,99 @@ impl Site<'_> {
             Some(path) => roots.iter().any(|root| Path::new(path).starts_with(root)),
             None => has_parent,
         };
+
         let channels = spec.channels.iter().filter(|(_, uri)| is_stored(uri));
-        let is_named = |root: &&&str| {
-            let inside = format!("{root}/");
+        let is_referenced = |root: &&&str| {
+            let root_prefix = format!("{root}/");
             has_parent
-                && spec.argv.iter().chain(spec.environment.values()).any(|it| it.contains(&inside))
+                && spec
+                    .argv
+                    .iter()
+                    .chain(spec.environment.values())
+                    .any(|it| it.contains(&root_prefix))
         };
-        // The folder of the cluster or the user must stay writable, even if the outputs are in it.
-        let own = self.shared.folders.root();
-        let is_apart =
-            |root: &PathBuf| !spec.folder.iter().chain([&own]).any(|it| it.starts_with(root));
+        // The cluster's and the user's folders must stay writable, so roots that contain them are
+        // skipped.
+        let runs_dir = self.context.folders.root();
+        let can_overlay =
+            |root: &PathBuf| !spec.folder.iter().chain([&runs_dir]).any(|it| it.starts_with(root));
+
         Some(StoredData {
             channels: channels.map(|(name, _)| name.clone()).collect(),
-            named: roots.iter().filter(is_named).map(PathBuf::from).filter(is_apart).collect(),
-            changes: self.shared.folders.changes(self.task).join(STORED),
+            referenced_dirs: roots
+                .iter()
+                .filter(is_referenced)
+                .map(PathBuf::from)
+                .filter(can_overlay)
+                .collect(),
+            changes_dir: self.context.folders.changes_dir(self.task).join(STORED_DATA_DIR),
         })
     }
 
-    /// The secrets in plain text. The error is the name of one that cannot be opened.
+    /// Decrypts the secrets. The error is the name of a secret that cannot be decrypted.
     fn secrets(
         &self,
         spec: &CommandSpec,
-        given: &TaskSecrets,
-        client: Option<&Client>,
+        task_secrets: &TaskSecrets,
+        client: Option<&ClientConfig>,
     ) -> Result<BTreeMap<String, String>, String> {
-        let Self { tenancy, shared, .. } = *self;
+        let Self { tenancy, context, .. } = *self;
         let mut secrets = BTreeMap::new();
-        for (name, sealed) in
-            spec.secrets.iter().filter(|it| tenancy.is_none() || !is_replaced(spec, it.0))
+        for (name, encrypted) in spec
+            .secrets
+            .iter()
+            .filter(|it| tenancy.is_none() || !is_replaced_by_task_credentials(spec, it.0))
         {
-            let value = given.variable(name, sealed).ok_or(name)?;
+            let value = task_secrets.variable(name, encrypted).ok_or(name)?;
             secrets.insert(name.clone(), value.reveal().to_owned());
         }
+
         if spec.app {
-            secrets.insert(SECRET_VARIABLE.to_owned(), given.app.reveal().to_owned());
+            secrets.insert(SECRET_VARIABLE.to_owned(), task_secrets.app.reveal().to_owned());
         }
+
         if spec.module() == Some(BUILD_MODULE) {
-            let project = tenancy.map_or("default", |it| it.reach.project.as_str());
-            let url = shared.access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
+            let project = tenancy.map_or("default", |it| it.access_scope.project.as_str());
+            let url = context.app_access.tunnel.as_ref().map_or("", |tunnel| &tunnel.url);
             secrets.extend(crate::exec::build::variables(
                 &self.cache("builds").0.join(project),
-                &shared.folders.changes(self.task),
+                &context.folders.changes_dir(self.task),
                 url,
-                format!("{}.{}", given.credential_id, given.credential.reveal()),
+                format!("{}.{}", task_secrets.credential_id, task_secrets.credential.reveal()),
             ));
         }
+
         match tenancy.zip(client) {
-            Some((tenancy, client)) => tenancy.add_credentials(spec, client, shared, &mut secrets),
-            None => use_tunnel(spec, shared, &mut secrets),
+            Some((tenancy, client)) => tenancy.add_credentials(spec, client, context, &mut secrets),
+            None => redirect_endpoint_to_tunnel(spec, context, &mut secrets),
         }
         Ok(secrets)
     }
 
-    /// What a program finds below `/opt/ml`. `code`: the folder in which it runs.
+    /// Describes the process's `/opt/ml`. `code_dir` is its working directory.
     fn opt_ml(
         &self,
         spec: &CommandSpec,
-        layout: Option<&Layout>,
-        machine: &Machine<'_>,
-        code: Option<PathBuf>,
+        layout: Option<&FolderLayout>,
+        machine: &HostShare<'_>,
+        code_dir: Option<PathBuf>,
         (rank, peers): (Rank, &[SocketAddr]),
-        network: Option<&Network>,
-    ) -> OptMl {
-        let changes = self.shared.folders.changes(self.task);
-        OptMl {
-            job: spec.name.to_string(),
+        network: Option<&IsolatedNetwork>,
+    ) -> OptMlSpec {
+        let changes = self.context.folders.changes_dir(self.task);
+        OptMlSpec {
+            job_name: spec.name.to_string(),
             request: spec.request.clone().unwrap_or_default(),
             hyperparameters: spec.hyperparameters.clone(),
             processing: spec.processing.clone(),
             is_replica: self.replica.is_some() || spec.model.is_some(),
-            folder: layout.map_or_else(|| changes.join("opt-ml"), |own| own.root.clone()),
-            pipes: spec.pipes.clone(),
-            sharded: spec.sharded.clone(),
-            code,
+            folder: layout.map_or_else(|| changes.join("opt-ml"), |layout| layout.root.clone()),
+            pipe_channels: spec.pipes.clone(),
+            sharded_channels: spec.sharded_channels.clone(),
+            code_dir,
             is_code_copied: spec.source.is_some(),
-            changes: changes.join(OptMl::CHANGES),
-            passed: self.passed(),
+            changes_dir: changes.join(OptMlSpec::CHANGES_DIR),
+            passthrough_dirs: self.passthrough_dirs(),
             instance_type: spec.instance.as_ref().map_or("local", |it| &it.name).to_owned(),
             rank: rank.0,
             addresses: peers.iter().map(SocketAddr::ip).collect(),
@@ -484,112 +589,130 @@ impl Site<'_> {
         }
     }
 
-    fn model(&self, model: &ModelFact) -> StoredModel {
-        let of_host = || self.shared.folders.cache("models");
+    fn model(&self, model: &ModelArtifact) -> StoredModel {
+        let host_cache = || self.context.folders.cache("models");
         StoredModel {
-            cache: self.jail().map_or_else(of_host, |jail| HostCache(jail.models())),
+            cache: self.jail().map_or_else(host_cache, |jail| HostCache(jail.models_dir())),
             key: model.key.clone(),
             sha256: model.sha256.clone(),
             is_built_in: model.program.is_none(),
         }
     }
 
-    /// Where a confined replica finds its many models.
-    fn models(&self) -> Option<PathBuf> {
-        self.replica?.model.many.as_ref()?;
-        Some(self.jail()?.many(self.task).join("models"))
+    /// Returns the model folder of a sandboxed multi-model replica.
+    fn multi_model_dir(&self) -> Option<PathBuf> {
+        self.replica?.model.multi_model_uri.as_ref()?;
+        Some(self.jail()?.task_temp_dir(self.task).join("models"))
     }
 }
 
-/// Where TensorBoard's event files are searched. `instance`: its own folders, if it has any. `working`: where it runs.
+/// Returns where to search for TensorBoard event files. `instance` is set if the process has its
+/// own folders.
 fn event_folders(
     task: &TaskId,
     spec: &CommandSpec,
     folders: &RunFolders,
-    instance: Option<&Layout>,
-    working: Option<PathBuf>,
+    instance: Option<&FolderLayout>,
+    working_dir: Option<PathBuf>,
 ) -> EventFolders {
-    let mut found = EventFolders {
-        own: vec![folders.tensorboard(task)],
-        working: working.into_iter().collect(),
+    let mut event_dirs = EventFolders {
+        task_dirs: vec![folders.tensorboard_dir(task)],
+        working_dirs: working_dir.into_iter().collect(),
         is_working_private: spec.source.is_some(),
-        locks: spec.source.is_none().then(|| folders.cache("folders").0),
-        // Programs read SageMaker's final metrics by their position.
+        locks_dir: spec.source.is_none().then(|| folders.cache("folders").0),
+        // Clients read SageMaker's final metrics by position, so no others may be added.
         are_results: spec.request.is_none(),
         ..EventFolders::default()
     };
+
     match instance {
-        Some(own) => {
-            found.own.extend([own.root.join("output"), own.checkpoints(), own.model()]);
-            found.working.push(Path::new(OPT_ML).join("code"));
+        Some(layout) => {
+            event_dirs.task_dirs.extend([
+                layout.root.join("output"),
+                layout.checkpoints(),
+                layout.model(),
+            ]);
+            event_dirs.working_dirs.push(Path::new(OPT_ML).join("code"));
         }
         None => {
-            let host = folders.of_host(task);
-            found.of_command = vec![host.output(), host.checkpoints(), host.model()];
+            let host = folders.host_layout_for(task);
+            event_dirs.command_dirs = vec![host.output(), host.checkpoints(), host.model()];
         }
     }
-    found
+    event_dirs
 }
 
-/// What a process has of this host.
-fn machine<'a>(
+/// Returns the process's share of this host.
+fn host_share<'a>(
     assignment: &CommandAssignment,
     replica: Option<&ServeAssignment>,
-    shared: &'a Surroundings,
-) -> Machine<'a> {
-    // Several workers may share the processors of a host, unless Slurm has given each its own.
-    let own = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
-    let own = own.or(assignment.spare.then_some(shared.data.address));
-    let ranks = assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32;
-    // A spare is none of the peers. It replaces one of them, unless the command can still grow.
-    let is_added = assignment.spare && assignment.world_size < assignment.spec.ranks.max();
-    let here = match std::env::var_os(SLURM_CPUS) {
+    context: &'a WorkerContext,
+) -> HostShare<'a> {
+    // Several workers may share a host's CPUs, unless Slurm has allocated CPUs to each.
+    let host_ip = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
+    let host_ip = host_ip.or(assignment.spare.then_some(context.data_plane.address));
+    let ranks = assignment.peers.iter().filter(|peer| Some(peer.ip()) == host_ip).count() as u32;
+    // A spare is not among the peers. It will replace one, unless the command can still grow.
+    let adds_process = assignment.spare && assignment.world_size < assignment.spec.ranks.max();
+    let processes_on_host = match std::env::var_os(SLURM_CPUS) {
         Some(_) => assignment.local_world_size,
-        None if is_added => (ranks + 1).max(assignment.local_world_size),
+        None if adds_process => (ranks + 1).max(assignment.local_world_size),
         None => ranks,
     };
-    let host = &shared.resources;
+
+    let host = &context.resources;
     // A worker without GPUs of its own passes on those that it was given, for example by Slurm.
-    let passed_on = if host.gpus.is_empty() { inherited_gpus() } else { 0 };
-    // A coordinator of an earlier release does not send the number.
-    let granted = match assignment.group_world_size {
+    let inherited_count = if host.gpus.is_empty() { inherited_gpu_count() } else { 0 };
+    // An older coordinator does not send the GPU count.
+    let granted_count = match assignment.group_world_size {
         0 => assignment.spec.resources.gpus,
         _ => assignment.gpus,
     };
-    Machine {
+
+    HostShare {
         host,
-        processes: replica.map_or(here, |replica| replica.per_host),
-        gpus: granted.max(passed_on),
+        processes: replica.map_or(processes_on_host, |replica| replica.replicas_per_host),
+        gpus: granted_count.max(inherited_count),
         has_driver: has_driver(),
-        has_others: has_other_accelerators() || host.gpus.is_empty() && has_driver(),
+        has_other_accelerators: has_other_accelerators() || host.gpus.is_empty() && has_driver(),
     }
 }
 
-/// How the model of a command is served: with the same packages. `folder`: where the command runs.
-fn serving(spec: &CommandSpec, folder: Option<&Path>, is_kept: bool) -> Option<Serving> {
+/// Returns how to serve a command's model with the same packages. `folder` is the command's working
+/// directory.
+fn serving_setup(
+    spec: &CommandSpec,
+    folder: Option<&Path>,
+    is_bundled_by_exec: bool,
+) -> Option<ServingSetup> {
     // SageMaker's API describes this itself, and the program of an image may be anything.
     if spec.request.is_some() || spec.image.is_some() || spec.model.is_some() {
         return None;
     }
+
     let requirements = spec.python.as_ref().map(|python| &python.requirements);
     let name = requirements.and_then(|path| path.file_name());
     let python = name.map(|name| PythonSpec {
-        requirements: Path::new(ENVIRONMENT).join(name),
-        is_fresh: false,
+        requirements: Path::new(ENVIRONMENT_DIR).join(name),
+        force_reinstall: false,
     });
-    // An algorithm and a flow write their own list.
-    let has_own = Library::of_command(spec).is_some() || spec.module() == Some(FLOW);
-    let own = PythonSpec { requirements: "requirements.txt".into(), is_fresh: false };
+
+    // Built-in algorithms and flows write their own requirements file.
+    let writes_requirements =
+        LibraryAlgorithm::from_command(spec).is_some() || spec.module() == Some(FLOW);
+    let generated_requirements =
+        PythonSpec { requirements: "requirements.txt".into(), force_reinstall: false };
     let program = CommandSpec {
-        python: python.or(has_own.then_some(own)),
+        python: python.or(writes_requirements.then_some(generated_requirements)),
         sagemaker: true,
         resources: TaskResources { gpus: spec.resources.gpus, ..TaskResources::default() },
         environment: spec.environment.clone(),
         shell: shell::for_serving(spec),
         ..CommandSpec::new(spec.name.clone(), Vec::new())
     };
+
     // As for rsync, `/./` marks the folder in which the command runs: local packages are relative to it.
     let requirements =
         requirements.map(|path| folder.unwrap_or(Path::new(".")).join(".").join(path));
-    Some(Serving { program, requirements, is_kept })
+    Some(ServingSetup { program, requirements, is_bundled_by_exec })
 }

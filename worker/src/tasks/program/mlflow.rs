@@ -1,72 +1,80 @@
-//! The variables with which MLflow's clients log to the run of their command.
+//! Builds the environment variables that make MLflow clients log to their command's run.
 
 use std::collections::BTreeMap;
 
 use api::Secret;
 use api::spec::command::CommandSpec;
-use store::Identity;
+use store::TrackingIdentity;
 
-use crate::tasks::surroundings::Surroundings;
-use crate::tracking::enclose;
+use crate::tasks::context::WorkerContext;
+use crate::tracking::build_program_credentials;
 
-/// Who sets one of these uses another server.
-const CHOICES: [&str; 3] =
-    [Identity::URI_VARIABLE, Identity::TOKEN_VARIABLE, "MLFLOW_TRACKING_USERNAME"];
+/// Setting any of these selects an external server.
+const SERVER_OVERRIDE_VARIABLES: [&str; 3] =
+    [TrackingIdentity::URI_VARIABLE, TrackingIdentity::TOKEN_VARIABLE, "MLFLOW_TRACKING_USERNAME"];
 
-/// In the ARN of a tracking server of SageMaker's API, which is another name for the cluster's.
-const OWN_ARN: &str = ":000000000000:mlflow-tracking-server/";
-/// Tells `sdk.py` where such an ARN leads.
+/// Appears in the ARN of a SageMaker tracking server that is an alias for the cluster's own.
+const CLUSTER_ARN_MARKER: &str = ":000000000000:mlflow-tracking-server/";
+/// Gives `sdk.py` the URL for such an ARN.
 const URL_VARIABLE: &str = "COHORT_MLFLOW_URL";
 
-/// They contain a secret, unless the user, or whoever has started the worker, has chosen another server. A replica is no
-/// run, and has no identity with the cluster's credentials for it.
-pub(super) fn variables(
-    run: Option<(&Identity, &Secret)>,
+/// Returns the MLflow variables, which contain a secret unless the user or the worker's operator
+/// chose an external server. `run` is `None` for a replica, which has no run to log to.
+pub(super) fn mlflow_variables(
+    run: Option<(&TrackingIdentity, &Secret)>,
     spec: &CommandSpec,
-    shared: &Surroundings,
+    context: &WorkerContext,
 ) -> BTreeMap<String, String> {
-    let own = |name: &str| std::env::var(name).ok();
-    if is_elsewhere(spec, own) {
-        return withheld(spec, own);
+    let worker_env = |name: &str| std::env::var(name).ok();
+    if uses_external_server(spec, worker_env) {
+        return mask_inherited_token(spec, worker_env);
     }
+
     let Some((identity, credentials)) = run else { return BTreeMap::new() };
-    let mut variables = identity.variables(&shared.tracking_secret, &shared.tracking_url);
-    for (_, own) in variables.iter_mut().filter(|it| it.0 == Identity::TOKEN_VARIABLE) {
-        *own = enclose(&shared.tracking_secret, own, credentials);
+    let mut variables = identity.env_vars(&context.tracking_secret, &context.tracking_url);
+    for (_, token) in variables.iter_mut().filter(|it| it.0 == TrackingIdentity::TOKEN_VARIABLE) {
+        *token = build_program_credentials(&context.tracking_secret, token, credentials);
     }
-    // MLflow would print links to pages at that port, which has none.
-    let quiet = ("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true".to_owned());
-    let url = (URL_VARIABLE, shared.tracking_url.clone());
-    let arn = own_arn(spec).map(|arn| (Identity::URI_VARIABLE, arn.clone()));
-    let all = variables.into_iter().chain([quiet, url]).chain(arn);
-    all.map(|(name, value)| (name.to_owned(), value)).collect()
+
+    // MLflow would print links to a web UI that this port does not serve.
+    let suppress_links = ("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true".to_owned());
+    let url = (URL_VARIABLE, context.tracking_url.clone());
+    let arn = cluster_arn(spec).map(|arn| (TrackingIdentity::URI_VARIABLE, arn.clone()));
+    let entries = variables.into_iter().chain([suppress_links, url]).chain(arn);
+    entries.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn own_arn(spec: &CommandSpec) -> Option<&String> {
-    let uri = spec.environment.get(Identity::URI_VARIABLE);
-    uri.filter(|it| it.starts_with("arn:") && it.contains(OWN_ARN))
+fn cluster_arn(spec: &CommandSpec) -> Option<&String> {
+    let uri = spec.environment.get(TrackingIdentity::URI_VARIABLE);
+    uri.filter(|it| it.starts_with("arn:") && it.contains(CLUSTER_ARN_MARKER))
 }
 
-/// Whether the worker was started in a shell with the variables of `cluster env`. `own` reads its variables.
-fn has_credentials(own: impl Fn(&str) -> Option<String>) -> bool {
-    own(Identity::TOKEN_VARIABLE).is_some_and(|it| it.starts_with(Identity::PREFIX))
+/// Returns whether the worker was started in a shell with the variables from `cluster env`.
+fn has_credentials(worker_env: impl Fn(&str) -> Option<String>) -> bool {
+    worker_env(TrackingIdentity::TOKEN_VARIABLE)
+        .is_some_and(|it| it.starts_with(TrackingIdentity::PREFIX))
 }
 
-/// Empties the credentials that a program would inherit and send to its server. Its secrets are set later.
-fn withheld(spec: &CommandSpec, own: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
-    let name = Identity::TOKEN_VARIABLE;
+/// Blanks the worker's token, which the process would otherwise inherit and send to the external
+/// server. The command's secrets are applied later.
+fn mask_inherited_token(
+    spec: &CommandSpec,
+    worker_env: impl Fn(&str) -> Option<String>,
+) -> BTreeMap<String, String> {
+    let name = TrackingIdentity::TOKEN_VARIABLE;
     let inherits =
-        spec.image.is_none() && !spec.environment.contains_key(name) && has_credentials(own);
+        spec.image.is_none() && !spec.environment.contains_key(name) && has_credentials(worker_env);
     inherits.then(|| (name.to_owned(), String::new())).into_iter().collect()
 }
 
-fn is_elsewhere(spec: &CommandSpec, own: impl Fn(&str) -> Option<String>) -> bool {
-    let inherits = spec.image.is_none() && !has_credentials(&own);
-    let is_choice = |name: &&str| *name != Identity::URI_VARIABLE || own_arn(spec).is_none();
-    CHOICES.into_iter().filter(is_choice).any(|name| {
+fn uses_external_server(spec: &CommandSpec, worker_env: impl Fn(&str) -> Option<String>) -> bool {
+    let inherits = spec.image.is_none() && !has_credentials(&worker_env);
+    let is_override =
+        |name: &&str| *name != TrackingIdentity::URI_VARIABLE || cluster_arn(spec).is_none();
+    SERVER_OVERRIDE_VARIABLES.into_iter().filter(is_override).any(|name| {
         spec.environment.contains_key(name)
             || spec.secrets.contains_key(name)
-            || inherits && own(name).is_some()
+            || inherits && worker_env(name).is_some()
     })
 }
 
@@ -75,9 +83,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_choice_of_another_server_is_kept() {
-        let (uri, token) = (Identity::URI_VARIABLE, Identity::TOKEN_VARIABLE);
-        for (of_job, of_worker, expected) in [
+    fn external_server_choice_is_respected() {
+        let uri = TrackingIdentity::URI_VARIABLE;
+        let token = TrackingIdentity::TOKEN_VARIABLE;
+        for (job_variable, worker_variables, expected) in [
             (None, vec![], false),
             (Some(uri), vec![], true),
             (Some(token), vec![], true),
@@ -86,23 +95,29 @@ mod tests {
             (Some(uri), vec![(uri, "http://former"), (token, "cohort-1")], true),
         ] {
             let mut spec = CommandSpec::new("a".parse().expect("a name"), Vec::new());
-            spec.environment.extend(of_job.map(|name| (name.to_owned(), String::new())));
-            let own = BTreeMap::from_iter(of_worker);
-            let found = is_elsewhere(&spec, |name| own.get(name).map(ToString::to_string));
-            assert_eq!(found, expected, "{of_job:?} {own:?}");
+            spec.environment.extend(job_variable.map(|name| (name.to_owned(), String::new())));
+            let worker_env = BTreeMap::from_iter(worker_variables);
+            let actual =
+                uses_external_server(&spec, |name| worker_env.get(name).map(ToString::to_string));
+            assert_eq!(actual, expected, "{job_variable:?} {worker_env:?}");
         }
     }
 
     #[test]
     fn another_server_does_not_get_the_credentials_of_the_worker() {
-        let (uri, token) = (Identity::URI_VARIABLE, Identity::TOKEN_VARIABLE);
-        for (of_job, of_worker, expected) in
+        let uri = TrackingIdentity::URI_VARIABLE;
+        let token = TrackingIdentity::TOKEN_VARIABLE;
+        for (job_variable, worker_token, expected) in
             [(uri, "cohort-1", Some("")), (uri, "of-another", None), (token, "cohort-1", None)]
         {
             let mut spec = CommandSpec::new("a".parse().expect("a name"), Vec::new());
-            spec.environment.insert(of_job.to_owned(), "own".to_owned());
-            let found = withheld(&spec, |_| Some(of_worker.to_owned()));
-            assert_eq!(found.get(token).map(String::as_str), expected, "{of_job} {of_worker}");
+            spec.environment.insert(job_variable.to_owned(), "own".to_owned());
+            let actual = mask_inherited_token(&spec, |_| Some(worker_token.to_owned()));
+            assert_eq!(
+                actual.get(token).map(String::as_str),
+                expected,
+                "{job_variable} {worker_token}"
+            );
         }
     }
 }

@@ -1,26 +1,26 @@
-//! How a process of a user's program learns its place among the others: from the variables of torchrun, or, if it is a
-//! launcher that reads no variables, from its arguments.
+//! Passes a user's process its rank and peers, through torchrun's environment variables, or through
+//! arguments for launchers that read no variables.
 
 use std::collections::BTreeMap;
 
 use api::TaskId;
-use api::protocol::environment::{TaskPlace, rendezvous_environment, task_environment};
+use api::protocol::environment::{TaskPlacement, rendezvous_environment, task_environment};
 use api::spec::command::{CommandAssignment, CommandSpec};
 
-use super::machine::Machine;
-use crate::exec::{Start, is_mpi};
+use super::machine::HostShare;
+use crate::exec::{StartMode, is_mpi};
 
-const RUN_ID: &str = "TORCHELASTIC_RUN_ID";
-const NCCL_ERRORS: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
+const RUN_ID_VARIABLE: &str = "TORCHELASTIC_RUN_ID";
+const NCCL_ERRORS_VARIABLE: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
 /// Tells `local_rank.py` to hide `LOCAL_RANK` from frameworks while `WORLD_SIZE` has this value.
-pub(super) const UNLAUNCHED: &str = "COHORT_UNLAUNCHED";
+pub(super) const UNLAUNCHED_VARIABLE: &str = "COHORT_UNLAUNCHED";
 /// The number of Python processes of a replica.
-pub(super) const SERVER_PROCESSES: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
+pub(super) const SERVER_PROCESSES_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
 /// The hyperparameters with which SageMaker starts a script once for each GPU.
 const DISTRIBUTIONS: [&str; 2] =
     ["sagemaker_torch_distributed_enabled", "sagemaker_pytorch_ddp_enabled"];
 
-/// A program that starts the processes that compute.
+/// A tool that spawns the actual training processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Launcher {
     Mpi,
@@ -30,7 +30,7 @@ pub(super) enum Launcher {
 }
 
 impl Launcher {
-    pub(super) fn of(argv: &[String]) -> Option<Self> {
+    pub(super) fn detect(argv: &[String]) -> Option<Self> {
         let names: Vec<&str> = argv.iter().map(|word| file_name(word)).collect();
         let accelerate = (1..=names.len()).find(|end| {
             matches!(
@@ -39,12 +39,13 @@ impl Launcher {
                     | [.., "accelerate-launch" | "accelerate.commands.launch"]
             )
         });
-        // Also in the script of `sh -c`.
+
+        // Split the arguments, to also find torchrun inside an `sh -c` script.
         let mut words = argv.iter().flat_map(|text| text.split_whitespace()).map(file_name);
         let torchrun = ["torchrun", "torch.distributed.run", "torch.distributed.launch"];
         match accelerate {
             _ if is_mpi(argv) => Some(Self::Mpi),
-            Some(at) => Some(Self::Accelerate(at)),
+            Some(options_index) => Some(Self::Accelerate(options_index)),
             None => words.any(|word| torchrun.contains(&word)).then_some(Self::Torchrun),
         }
     }
@@ -54,34 +55,39 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Whether it is a script of SageMaker's API that expects torchrun.
-fn is_distributed(spec: &CommandSpec) -> bool {
+/// Returns whether this is a SageMaker script that expects torchrun.
+fn expects_torchrun(spec: &CommandSpec) -> bool {
     let mut values =
         DISTRIBUTIONS.iter().filter_map(|name| spec.hyperparameters.as_ref()?.get(*name));
-    Start::of(spec) == Start::Script && values.any(|value| value.eq_ignore_ascii_case("true"))
+    StartMode::from_spec(spec) == StartMode::Script
+        && values.any(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// The number of processes on each instance, if it is a script of SageMaker's API with the distribution `mpi`.
-pub(super) fn mpi_processes(spec: &CommandSpec, machine: &Machine<'_>) -> Option<u32> {
-    let given = || {
-        let given =
+/// Returns the processes per instance for a SageMaker script with the `mpi` distribution.
+pub(super) fn mpi_processes(spec: &CommandSpec, machine: &HostShare<'_>) -> Option<u32> {
+    let configured = || {
+        let value =
             spec.hyperparameters.as_ref()?.get("sagemaker_mpi_num_of_processes_per_host")?;
-        given.trim_matches('"').parse::<u32>().ok()
+        value.trim_matches('"').parse::<u32>().ok()
     };
-    (Start::of(spec) == Start::Script && is_mpi(&spec.argv))
-        .then(|| given().unwrap_or(machine.gpus).max(1))
+    (StartMode::from_spec(spec) == StartMode::Script && is_mpi(&spec.argv))
+        .then(|| configured().unwrap_or(machine.gpus).max(1))
 }
 
-/// The variables with the ranks, addresses and threads of a process.
-pub(super) fn variables(
+/// Returns the variables that give a process its rank, peer addresses and thread count.
+pub(super) fn rank_variables(
     task: &TaskId,
     assignment: &CommandAssignment,
-    machine: &Machine<'_>,
+    machine: &HostShare<'_>,
 ) -> BTreeMap<String, String> {
     let CommandAssignment { spec, generation, rank, peers, .. } = assignment;
-    let (launcher, world_size) = (Launcher::of(&spec.argv), (peers.len() as u32).max(1));
-    let (is_instance, has_gpus) = (spec.request.is_some(), machine.gpus > 0);
-    // It sees only its own GPUs, and would select one by its local rank.
+    let launcher = Launcher::detect(&spec.argv);
+    let world_size = (peers.len() as u32).max(1);
+    let is_instance = spec.request.is_some();
+    let has_gpus = machine.gpus > 0;
+
+    // Such a process sees only its own GPUs and would index them by local rank, so treat it as a
+    // separate node.
     let is_node = is_instance || has_gpus && matches!(launcher, Some(Launcher::Accelerate(_)));
     let (local_rank, local_world_size) =
         if is_node { (0, 1) } else { (assignment.local_rank, assignment.local_world_size) };
@@ -89,101 +95,119 @@ pub(super) fn variables(
         true => (rank.0, world_size),
         false => (assignment.group_rank, assignment.group_world_size.max(1)),
     };
-    let threads = threads(assignment, launcher, machine);
-    let place = TaskPlace { task, world_size, local_rank, local_world_size, threads };
-    let mut all = task_environment(&place);
-    all.extend(rendezvous_environment(peers, *rank));
-    all.extend([
+
+    let threads = threads_per_process(assignment, launcher, machine);
+    let place = TaskPlacement { task, world_size, local_rank, local_world_size, threads };
+    let mut env = task_environment(&place);
+    env.extend(rendezvous_environment(peers, *rank));
+    env.extend([
         ("GROUP_RANK", node.to_string()),
         ("GROUP_WORLD_SIZE", nodes.to_string()),
         ("NODE_RANK", node.to_string()),
         ("ROLE_NAME", "default".to_owned()),
         ("ROLE_RANK", rank.0.to_string()),
         ("ROLE_WORLD_SIZE", world_size.to_string()),
-        (RUN_ID, task.workload.to_string()),
+        (RUN_ID_VARIABLE, task.workload.to_string()),
         ("TORCHELASTIC_RESTART_COUNT", generation.0.saturating_sub(1).to_string()),
         ("TORCHELASTIC_MAX_RESTARTS", spec.retries.to_string()),
         // Process 0 serves PyTorch's store, since there is no agent.
         ("TORCHELASTIC_USE_AGENT_STORE", "False".to_owned()),
-        (NCCL_ERRORS, std::env::var(NCCL_ERRORS).unwrap_or_else(|_| "1".to_owned())),
+        (
+            NCCL_ERRORS_VARIABLE,
+            std::env::var(NCCL_ERRORS_VARIABLE).unwrap_or_else(|_| "1".to_owned()),
+        ),
     ]);
-    if world_size > 1 && !has_gpus && !machine.has_others {
+
+    if world_size > 1 && !has_gpus && !machine.has_other_accelerators {
         // Otherwise each process of accelerate and Hugging Face's Trainer would train alone.
-        all.insert("ACCELERATE_USE_CPU", "true".to_owned());
+        env.insert("ACCELERATE_USE_CPU", "true".to_owned());
     }
-    if (spec.ranks.max() == 1 || is_instance && machine.gpus > 1) && !is_distributed(spec) {
+
+    if (spec.ranks.max() == 1 || is_instance && machine.gpus > 1) && !expects_torchrun(spec) {
         // Lightning starts no processes of its own if it finds this or `LOCAL_RANK`, which scripts need.
-        all.remove(RUN_ID);
+        env.remove(RUN_ID_VARIABLE);
         if !spec.environment.contains_key("LOCAL_RANK") {
-            all.insert(UNLAUNCHED, world_size.to_string());
+            env.insert(UNLAUNCHED_VARIABLE, world_size.to_string());
         }
     }
+
     if launcher == Some(Launcher::Mpi) && world_size > 1 || mpi_processes(spec, machine).is_some() {
-        // They describe the processes that `mpirun` starts, which it numbers itself.
+        // Remove the rank variables, since `mpirun` numbers its own processes.
         let is_rank = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
-        all.retain(|name, _| name.starts_with("PET_") || *name != RUN_ID && !is_rank(name));
+        env.retain(|name, _| {
+            name.starts_with("PET_") || *name != RUN_ID_VARIABLE && !is_rank(name)
+        });
     }
+
     if launcher == Some(Launcher::Torchrun)
         && spec.resources.cpus.is_none()
         && machine.processes <= 1
     {
-        // It decides by the number of its processes.
-        all.retain(|name, _| !name.ends_with("_NUM_THREADS"));
+        // torchrun chooses the thread count from its number of processes.
+        env.retain(|name, _| !name.ends_with("_NUM_THREADS"));
     }
-    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+
+    env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// The threads of each process that computes.
-fn threads(
+/// Returns the thread count of each training process.
+fn threads_per_process(
     assignment: &CommandAssignment,
     launcher: Option<Launcher>,
-    machine: &Machine<'_>,
+    machine: &HostShare<'_>,
 ) -> u32 {
     let spec = &assignment.spec;
     let is_replica = assignment.peers.is_empty();
     if let Some(processes) = mpi_processes(spec, machine) {
         return (machine.threads(spec) / processes).max(1);
     }
+
     let processes = match launcher {
         _ if spec.resources.cpus.is_some() => 1,
         Some(Launcher::Mpi) => return 1,
         Some(Launcher::Accelerate(_)) => machine.gpus,
-        _ if is_distributed(spec) => machine.gpus,
-        _ if is_replica => {
-            spec.environment.get(SERVER_PROCESSES).and_then(|count| count.parse().ok()).unwrap_or(1)
-        }
+        _ if expects_torchrun(spec) => machine.gpus,
+        _ if is_replica => spec
+            .environment
+            .get(SERVER_PROCESSES_VARIABLE)
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(1),
         _ => 1,
     };
     (machine.threads(spec) / processes.max(1)).max(1)
 }
 
-/// The program and its arguments. Several `accelerate launch` are told of each other, unless the user has done that.
-pub(super) fn argv(assignment: &CommandAssignment, machine: &Machine<'_>) -> Vec<String> {
+/// Returns the command line. Adds multi-node options to `accelerate launch`, unless the user has
+/// set them.
+pub(super) fn build_argv(assignment: &CommandAssignment, machine: &HostShare<'_>) -> Vec<String> {
     let CommandAssignment { spec, rank, peers, .. } = assignment;
     let mut argv = spec.argv.clone();
-    if is_distributed(spec)
+    if expects_torchrun(spec)
         && machine.gpus > 1
         && argv.first().is_some_and(|program| program.starts_with("python"))
     {
-        // It reads its other arguments from `PET_*`.
-        let each = format!("--nproc_per_node={}", machine.gpus);
-        argv.splice(1..1, ["-m".to_owned(), "torch.distributed.run".to_owned(), each]);
+        // torchrun reads its other options from `PET_*`.
+        let nproc_option = format!("--nproc_per_node={}", machine.gpus);
+        argv.splice(1..1, ["-m".to_owned(), "torch.distributed.run".to_owned(), nproc_option]);
     }
-    let is_told = argv.iter().any(|word| word.replace('-', "_").starts_with("__machine_rank"));
-    if let (Some(Launcher::Accelerate(at)), [first, _, ..], false) =
-        (Launcher::of(&argv), peers.as_slice(), is_told)
+
+    let has_machine_rank =
+        argv.iter().any(|word| word.replace('-', "_").starts_with("__machine_rank"));
+    if let (Some(Launcher::Accelerate(options_index)), [main_peer, _, ..], false) =
+        (Launcher::detect(&argv), peers.as_slice(), has_machine_rank)
     {
         let options = [
             format!("--num_machines={}", peers.len()),
             format!("--num_processes={}", peers.len() * machine.gpus.max(1) as usize),
             format!("--machine_rank={}", rank.0),
-            format!("--main_process_ip={}", first.ip()),
-            format!("--main_process_port={}", first.port()),
+            format!("--main_process_ip={}", main_peer.ip()),
+            format!("--main_process_port={}", main_peer.port()),
             "--same_network".to_owned(),
         ];
-        let cpu = (machine.gpus == 0 && !machine.has_others).then(|| "--cpu".to_owned());
+        let cpu =
+            (machine.gpus == 0 && !machine.has_other_accelerators).then(|| "--cpu".to_owned());
         // The user's options follow, and replace these.
-        argv.splice(at..at, options.into_iter().chain(cpu));
+        argv.splice(options_index..options_index, options.into_iter().chain(cpu));
     }
     argv
 }
@@ -195,8 +219,14 @@ mod tests {
 
     use super::*;
 
-    /// The arguments and some variables of the last process, which is alone on the last host or the second one there.
-    fn started(command: &str, ranks: u32, gpus: u32, request: Value) -> (String, String) {
+    /// Returns the arguments and selected variables of the last rank, with at most two processes
+    /// per host.
+    fn argv_and_variables(
+        command: &str,
+        ranks: u32,
+        gpus: u32,
+        request: Value,
+    ) -> (String, String) {
         let processes = ranks.min(2);
         let words: Vec<&str> = command.split(' ').collect();
         let assignment: CommandAssignment = serde_json::from_value(json!({
@@ -209,21 +239,29 @@ mod tests {
             "peers": vec!["10.0.0.1:20000"; ranks as usize],
         }))
         .expect("an assignment");
+
         let host = HostResources { cpus: 8, ..HostResources::default() };
-        let machine = Machine { host: &host, processes, gpus, has_driver: true, has_others: false };
+        let machine = HostShare {
+            host: &host,
+            processes,
+            gpus,
+            has_driver: true,
+            has_other_accelerators: false,
+        };
         let workload = assignment.spec.name.clone();
         let task = TaskId { workload, generation: assignment.generation, rank: assignment.rank };
-        let all = variables(&task, &assignment, &machine);
+
+        let env = rank_variables(&task, &assignment, &machine);
         let names = [
             "LOCAL_RANK",
             "GROUP_RANK",
-            RUN_ID,
+            RUN_ID_VARIABLE,
             "OMP_NUM_THREADS",
             "ACCELERATE_USE_CPU",
-            UNLAUNCHED,
+            UNLAUNCHED_VARIABLE,
         ];
-        let values = names.map(|name| all.get(name).map_or("-", String::as_str));
-        (argv(&assignment, &machine).join(" "), values.join(" "))
+        let values = names.map(|name| env.get(name).map_or("-", String::as_str));
+        (build_argv(&assignment, &machine).join(" "), values.join(" "))
     }
 
     #[test]
@@ -240,16 +278,24 @@ mod tests {
             ("accelerate launch a.py", 1, 4, Value::Null, "0 0 - 2 - 1"),
             ("accelerate launch a.py", 4, 1, Value::Null, "0 3 a 1 - -"),
         ] {
-            assert_eq!(started(command, ranks, gpus, request).1, expected, "{ranks} × {command}");
+            assert_eq!(
+                argv_and_variables(command, ranks, gpus, request).1,
+                expected,
+                "{ranks} × {command}"
+            );
         }
     }
 
     #[test]
-    fn a_distribution_of_pytorch_gets_a_process_for_each_gpu() {
+    fn pytorch_distribution_starts_one_process_per_gpu() {
         for name in DISTRIBUTIONS {
             let start = |gpus| {
-                let (argv, variables) =
-                    started("python a.py", 1, gpus, json!({ "HyperParameters": { name: "true" } }));
+                let (argv, variables) = argv_and_variables(
+                    "python a.py",
+                    1,
+                    gpus,
+                    json!({ "HyperParameters": { name: "true" } }),
+                );
                 format!("{argv}: {variables}")
             };
             assert_eq!(start(0), "python a.py: 0 0 a 8 - -");
@@ -259,14 +305,17 @@ mod tests {
     }
 
     #[test]
-    fn launchers_of_accelerate_are_told_of_each_other() {
+    fn accelerate_launchers_get_multi_node_options() {
         let expected = "uv run accelerate launch --num_machines=2 --num_processes=8 --machine_rank=1 \
                         --main_process_ip=10.0.0.1 --main_process_port=20000 --same_network a.py";
-        assert_eq!(started("uv run accelerate launch a.py", 2, 4, Value::Null).0, expected);
+        assert_eq!(
+            argv_and_variables("uv run accelerate launch a.py", 2, 4, Value::Null).0,
+            expected
+        );
         for (command, ranks) in
             [("accelerate launch a.py", 1), ("accelerate launch --machine-rank 0 a.py", 2)]
         {
-            assert_eq!(started(command, ranks, 0, Value::Null).0, command);
+            assert_eq!(argv_and_variables(command, ranks, 0, Value::Null).0, command);
         }
     }
 }

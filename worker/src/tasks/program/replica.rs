@@ -1,89 +1,96 @@
-//! The programs that a replica starts for its model.
+//! Builds the programs that a replica starts to serve its model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::exec::{ExecPlan, ModelPlans};
 use api::protocol::session::{ServeAssignment, TaskSecrets};
-use api::rules::Watch;
+use api::rules::MetricWatch;
 use api::spec::command::{CommandAssignment, CommandSpec};
-use api::spec::model::Member;
+use api::spec::model::ChainContainer;
 use api::units::ByteSize;
 use api::{Rank, TaskId};
 
-use super::ranks::SERVER_PROCESSES;
-use super::{Program, command};
-use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Tenancy;
+use super::ranks::SERVER_PROCESSES_VARIABLE;
+use super::{TaskProgram, command};
+use crate::tasks::context::WorkerContext;
+use crate::tenant::TaskTenancy;
 
 /// The variables in which BLAS, OpenMP, PyTorch, TensorFlow and our own code find their number of threads.
-const THREADS: [&str; 5] = [
+const THREAD_VARIABLES: [&str; 5] = [
     "OMP_NUM_THREADS",
     "MKL_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "TF_NUM_INTRAOP_THREADS",
     "RAYON_NUM_THREADS",
 ];
-/// Tells Python handlers how many requests they may join.
-const BATCH_MAX: &str = "COHORT_BATCH_MAX";
+/// Tells Python handlers how many requests they may batch.
+const MAX_BATCH_VARIABLE: &str = "COHORT_BATCH_MAX";
 
-/// What a replica needs to start the programs of its model.
-pub(super) struct Programs {
-    /// That of the replica, which its programs inherit.
+/// Everything that a replica needs to start its model's programs.
+pub(super) struct ReplicaPrograms {
+    /// The replica's environment, which its programs inherit.
     pub(super) environment: BTreeMap<String, String>,
     pub(super) note: Option<String>,
-    /// The input of `cluster exec`. For several containers a list, with null for a built-in model.
+    /// The input for `cluster exec`. A multi-container model has a list, with null for each
+    /// built-in model.
     pub(super) exec: ModelPlans,
 }
 
-/// The memory for many models. While an endpoint changes, a host has each replica twice.
-pub(super) fn model_memory(serve: &ServeAssignment, shared: &Surroundings) -> Option<ByteSize> {
+/// Returns a multi-model replica's memory budget. The host's share is halved because old and new
+/// replicas overlap during an update.
+pub(super) fn model_memory(serve: &ServeAssignment, context: &WorkerContext) -> Option<ByteSize> {
     let program = serve.model.program.as_ref()?;
-    let share = shared.resources.memory.0 / 2 / u64::from(serve.per_host.max(1));
+    let share = context.resources.memory.0 / 2 / u64::from(serve.replicas_per_host.max(1));
     let instance = program.instance.as_ref().map(|instance| instance.size.memory);
     let limits = instance.into_iter().chain([ByteSize(share)]).filter(|size| size.0 > 0);
     serve.serving.model_memory.or(limits.min())
 }
 
-/// `None`: the model is a built-in one.
-pub(super) fn programs(
+/// Builds the programs, or returns `None` for a built-in model.
+pub(super) fn build_programs(
     task: &TaskId,
     serve: &ServeAssignment,
-    tenancy: Option<&Arc<Tenancy>>,
+    tenancy: Option<&Arc<TaskTenancy>>,
     secrets: &TaskSecrets,
-    shared: &Surroundings,
-) -> Option<Programs> {
-    let whole = serve.model.program.as_deref()?;
-    let program = program(task, whole.clone(), serve, tenancy, secrets, shared);
+    context: &WorkerContext,
+) -> Option<ReplicaPrograms> {
+    let shared_spec = serve.model.program.as_deref()?;
+    let program = server_program(task, shared_spec.clone(), serve, tenancy, secrets, context);
     let exec = match &serve.model.chain {
         Some(chain) => {
             let members = chain.containers.iter().enumerate();
             let plans = members
-                .map(|member| container(task, member, whole, serve, tenancy, secrets, shared))
+                .map(|member| {
+                    container_plan(task, member, shared_spec, serve, tenancy, secrets, context)
+                })
                 .collect();
             ModelPlans::Chain(plans)
         }
         None => ModelPlans::Single(serde_json::from_slice(&program.input).ok()?),
     };
-    Some(Programs { environment: program.environment, note: program.note, exec })
+
+    Some(ReplicaPrograms { environment: program.environment, note: program.note, exec })
 }
 
-/// The input of `cluster exec` for one of several containers. `whole`: what they all share.
-fn container(
+/// Returns the `cluster exec` input for one container of a multi-container model.
+fn container_plan(
     task: &TaskId,
-    (index, member): (usize, &Member),
-    whole: &CommandSpec,
+    (index, member): (usize, &ChainContainer),
+    shared_spec: &CommandSpec,
     serve: &ServeAssignment,
-    tenancy: Option<&Arc<Tenancy>>,
+    tenancy: Option<&Arc<TaskTenancy>>,
     secrets: &TaskSecrets,
-    shared: &Surroundings,
+    context: &WorkerContext,
 ) -> Option<ExecPlan> {
-    let mut spec = member.fact.program.as_deref().cloned()?;
-    spec.environment.extend(whole.environment.clone());
-    (spec.instance, spec.resources) = (whole.instance.clone(), whole.resources.clone());
-    let own = ServeAssignment { model: member.fact.clone(), ..serve.clone() };
+    let mut spec = member.artifact.program.as_deref().cloned()?;
+    spec.environment.extend(shared_spec.environment.clone());
+    spec.instance = shared_spec.instance.clone();
+    spec.resources = shared_spec.resources.clone();
+
+    let member_assignment = ServeAssignment { model: member.artifact.clone(), ..serve.clone() };
     let note = spec.note.clone();
-    let program = program(task, spec, &own, tenancy, secrets, shared);
+    let program = server_program(task, spec, &member_assignment, tenancy, secrets, context);
     let mut exec: ExecPlan = serde_json::from_slice(&program.input).ok()?;
 
     // The containers must not share these folders.
@@ -105,22 +112,26 @@ fn container(
     Some(exec)
 }
 
-fn program(
+fn server_program(
     task: &TaskId,
     mut spec: CommandSpec,
     serve: &ServeAssignment,
-    tenancy: Option<&Arc<Tenancy>>,
+    tenancy: Option<&Arc<TaskTenancy>>,
     secrets: &TaskSecrets,
-    shared: &Surroundings,
-) -> Program {
+    context: &WorkerContext,
+) -> TaskProgram {
     if let Some(threads) = serve.serving.threads {
-        let processes = spec.environment.get(SERVER_PROCESSES).and_then(|it| it.parse().ok());
-        let each = (threads / processes.unwrap_or(1_u32).max(1)).max(1);
-        spec.environment.extend(THREADS.map(|name| (name.to_owned(), each.to_string())));
+        let processes =
+            spec.environment.get(SERVER_PROCESSES_VARIABLE).and_then(|it| it.parse().ok());
+        let threads_per_process = (threads / processes.unwrap_or(1_u32).max(1)).max(1);
+        spec.environment.extend(
+            THREAD_VARIABLES.map(|name| (name.to_owned(), threads_per_process.to_string())),
+        );
     }
-    if let Some(most) = serve.serving.batch_max {
-        spec.environment.insert(BATCH_MAX.to_owned(), most.to_string());
+    if let Some(max_batch) = serve.serving.batch_max {
+        spec.environment.insert(MAX_BATCH_VARIABLE.to_owned(), max_batch.to_string());
     }
+
     let command = CommandAssignment {
         spec,
         generation: serve.generation,
@@ -133,8 +144,8 @@ fn program(
         local_gpus: Vec::new(),
         peers: Vec::new(),
         user: String::new(),
-        watch: Watch::default(),
-        apart: None,
+        watch: MetricWatch::default(),
+        folder_isolation: None,
         parent: None,
         outputs: None,
         world_size: 1,
@@ -143,5 +154,5 @@ fn program(
         spare: false,
         is_joining: false,
     };
-    command::program(task, command, Some(serve), tenancy, secrets, shared)
+    command::build_program(task, command, Some(serve), tenancy, secrets, context)
 }

@@ -1,4 +1,5 @@
-//! The programs of a model for `cluster serve` and `cluster predict`. They get the same plan as in a replica, but no worker runs.
+//! Builds a model's exec plans for `cluster serve` and `cluster predict`. The plans are the same as
+//! a replica's, but no worker runs.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -9,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::config::{ClusterConfig, StoreSection};
-use api::exec::{Fetched, ModelPlans};
+use api::exec::{FetchedInputs, ModelPlans};
 use api::protocol::data_plane::DataPlane;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::resources::HostResources;
 use api::{Generation, Name, Rank, Secret, TaskId};
@@ -20,131 +21,145 @@ use tempfile::TempDir;
 
 use super::replica;
 use crate::error::WorkerError;
-use crate::exec::container::delete_changes;
+use crate::exec::container::force_remove_dir;
 use crate::host::cgroup::ControlGroups;
-use crate::host::health::FirstUse;
-use crate::host::resources::{self, Sources};
+use crate::host::health::LazyGpuTest;
+use crate::host::resources::{self, ResourceSources};
 use crate::host::usage::GpuMeter;
-use crate::output::archive::Archive;
-use crate::output::flight::FlightKeeper;
+use crate::output::archive::OutputArchiver;
+use crate::output::flight::DiagnosticsWriter;
 use crate::output::spool::Spooler;
+use crate::tasks::context::WorkerContext;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
 use crate::tasks::run_folder::RunFolders;
-use crate::tasks::surroundings::Surroundings;
 
-/// A private folder that stands for that of a worker. It is deleted when this is dropped.
+/// A private temporary folder that takes the place of a worker's folder, deleted on drop.
 #[derive(Debug)]
-pub struct Standalone(TempDir);
+pub struct StandaloneWorkspace(TempDir);
 
-impl Standalone {
+impl StandaloneWorkspace {
+    /// Creates the workspace.
+    ///
     /// # Errors
-    /// If the folder cannot be created.
+    /// Fails if the folder cannot be created.
     pub fn new() -> Result<Self, WorkerError> {
-        let private = Permissions::from_mode(0o700);
-        let folder = tempfile::Builder::new().prefix("cohort-").permissions(private).tempdir();
-        let failed = |source| WorkerError::io("create a folder in", std::env::temp_dir(), source);
-        folder.map(Self).map_err(failed)
+        let owner_only = Permissions::from_mode(0o700);
+        let folder = tempfile::Builder::new().prefix("cohort-").permissions(owner_only).tempdir();
+        let create_error =
+            |source| WorkerError::io("create a folder in", std::env::temp_dir(), source);
+        folder.map(Self).map_err(create_error)
     }
 
-    /// Where the caller can put the files of a model.
-    pub fn files(&self) -> PathBuf {
+    /// Returns the folder where the caller can put a model's files.
+    pub fn files_dir(&self) -> PathBuf {
         self.0.path().join("files")
     }
 
-    /// What `cluster exec` reads, or a list of that for several containers. `program`: this one. `folders`: the files of the
-    /// model and of its containers, by their keys.
+    /// Returns the `cluster exec` input for each of the model's containers. `binary` is the
+    /// `cluster` executable, and `folders` maps model keys to their local files.
     ///
     /// # Errors
-    /// If the folder cannot be used.
-    pub async fn plan(
+    /// Fails if the workspace folder cannot be used.
+    pub async fn build_plans(
         &self,
-        program: PathBuf,
-        (name, model): (Name, ModelFact),
+        binary: PathBuf,
+        (name, model): (Name, ModelArtifact),
         folders: &BTreeMap<String, PathBuf>,
         has_gpu: bool,
     ) -> Result<ModelPlans, WorkerError> {
-        let shared = surroundings(self.0.path(), program, name.clone()).await?;
+        let context = standalone_context(self.0.path(), binary, name.clone()).await?;
         let task = TaskId { workload: name.clone(), generation: Generation(1), rank: Rank(0) };
         let serve = ServeAssignment {
             endpoint: name,
             generation: task.generation,
             model,
             listen: (Ipv4Addr::LOCALHOST, 0).into(),
-            former: Vec::new(),
+            previous_replicas: Vec::new(),
             gpus: has_gpu.into(),
-            per_host: 1,
-            share: None,
-            queue: None,
+            replicas_per_host: 1,
+            transform_shard: None,
+            queue_key: None,
             serving: Default::default(),
         };
+
         let Some(mut programs) =
-            replica::programs(&task, &serve, None, &TaskSecrets::default(), &shared)
+            replica::build_programs(&task, &serve, None, &TaskSecrets::default(), &context)
         else {
             return Ok(ModelPlans::Chain(Vec::new()));
         };
-        let all = match &mut programs.exec {
-            ModelPlans::Chain(all) => all.iter_mut().flatten().collect(),
-            ModelPlans::Single(only) => {
-                only.environment = programs.environment;
-                vec![&mut **only]
+
+        let plans = match &mut programs.exec {
+            ModelPlans::Chain(plans) => plans.iter_mut().flatten().collect(),
+            ModelPlans::Single(single_plan) => {
+                single_plan.environment = programs.environment;
+                vec![&mut **single_plan]
             }
         };
-        for exec in all {
+        for exec in plans {
             let folder = exec.model.as_ref().and_then(|model| folders.get(&model.key));
-            exec.fetched =
-                Some(Fetched { channels: BTreeMap::new(), model: folder.cloned(), former: None });
+            exec.fetched_inputs = Some(FetchedInputs {
+                channels: BTreeMap::new(),
+                model: folder.cloned(),
+                previous_packages: None,
+            });
             exec.is_standalone = true;
             exec.setup_token = None;
             if !has_gpu {
                 exec.environment.insert("CUDA_VISIBLE_DEVICES".into(), String::new());
             }
         }
+
         Ok(programs.exec)
     }
 }
 
-impl Drop for Standalone {
+impl Drop for StandaloneWorkspace {
     fn drop(&mut self) {
-        // It is only a temporary folder.
-        let _ = delete_changes(self.0.path());
+        // Errors are ignored, since the folder is temporary.
+        let _ = force_remove_dir(self.0.path());
     }
 }
 
-/// Those of a worker in `dir` that knows no cluster.
-async fn surroundings(
+/// Creates the context of a worker in `dir` that belongs to no cluster.
+async fn standalone_context(
     dir: &Path,
-    program: PathBuf,
+    binary: PathBuf,
     name: Name,
-) -> Result<Surroundings, WorkerError> {
+) -> Result<WorkerContext, WorkerError> {
     let config = ClusterConfig::default();
     let store = Store::open(&config.store, &format!("file://{}", dir.join("store").display()))?;
-    let thread = |source| WorkerError::io("start a thread for", dir, source);
-    let spooler = Spooler::start(dir.join("logs"), 0).map_err(thread)?;
-    Ok(Surroundings {
+    let thread_error = |source| WorkerError::io("start a thread for", dir, source);
+    let spooler = Spooler::start(dir.join("logs"), 0).map_err(thread_error)?;
+
+    Ok(WorkerContext {
         version: String::new(),
-        resources: resources::detect(&Sources::of_host(), None).await,
-        first_use: FirstUse::new(program.clone(), HostResources::default()),
-        program,
+        resources: resources::detect(&ResourceSources::from_host(), None).await,
+        first_use_check: LazyGpuTest::new(binary.clone(), HostResources::default()),
+        binary_path: binary,
         control_groups: ControlGroups::open("standalone"),
         fences: Default::default(),
         stop_timeout: Duration::ZERO,
-        stopped_timeout: Duration::ZERO,
-        scratch: dir.join("scratch"),
-        data: DataPlane::of(&config),
+        suspension_timeout: Duration::ZERO,
+        scratch_dir: dir.join("scratch"),
+        data_plane: DataPlane::from_config(&config),
         store: StoreSection::default(),
         serve: config.serve,
-        access: Default::default(),
+        app_access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new(""),
-        watched: Default::default(),
-        warm: Arc::default(),
-        spawner: Spawner::start().map_err(thread)?,
+        watched_tasks: Default::default(),
+        fork_servers: Arc::default(),
+        spawner: Spawner::start().map_err(thread_error)?,
         ledger: Arc::new(Ledger::new()),
-        archive: Archive::start(store.clone(), dir.join("logs"), spooler.grown.clone()),
+        archive: OutputArchiver::start(
+            store.clone(),
+            dir.join("logs"),
+            spooler.upload_ready.clone(),
+        ),
         spooler,
-        gpu_meter: GpuMeter::new(Sources::of_host().nvidia_smi),
-        flights: FlightKeeper::new(store.clone()),
+        gpu_meter: GpuMeter::new(ResourceSources::from_host().nvidia_smi),
+        flight_logs: DiagnosticsWriter::new(store.clone()),
         folders: Arc::new(RunFolders::new(dir.join("runs"), store, name)),
     })
 }

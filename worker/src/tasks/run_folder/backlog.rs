@@ -1,5 +1,6 @@
-//! Tracks what a running command has not stored yet. If a save takes long, the files are synced to this host's disk and get
-//! a record (`pending.rs`). A quick save costs neither.
+//! Tracks the results that a running command has not stored yet. If a save is slow, the files are
+//! synced to this host's disk and recorded as a pending upload (`pending.rs`). A quick save avoids
+//! both costs.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -8,150 +9,168 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::lock;
-use store::{Locate, StoreError};
+use store::{FileLocator, StoreError};
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 
 use super::finished::{self, FinishedRank};
-use super::layout::{Layout, Part};
-use super::listing::Listing;
-use super::pending::{PendingUpload, Snapshot};
-use super::{ENVIRONMENT, FolderUse, Notes, Outcome, blocking};
+use super::layout::{FolderLayout, LayoutPart};
+use super::listing::FolderListing;
+use super::pending::{FolderSnapshot, PendingUpload};
+use super::{ENVIRONMENT_DIR, ExitOutcome, LogNotes, RunFolderLease, run_blocking};
 use crate::host::procfs::OpenFiles;
-use crate::tasks::saved_files::Ends;
+use crate::tasks::saved_files::ProcessExits;
 
-/// The state of the saves of one host or instance.
+/// The save state of one host or instance.
 #[derive(Default)]
-pub(super) struct Backlog {
-    /// When the first save began that has not succeeded.
+pub(super) struct SaveBacklog {
+    /// When the oldest save that has not succeeded started.
     pub(super) unsaved_since: Mutex<Option<Instant>>,
-    /// The last save has succeeded, so the folders may be tidied at any moment.
+    /// The final save succeeded, so the folders may be cleaned up at any moment.
     pub(super) is_stored: AtomicBool,
     /// The store has failed while the folders were prepared.
     pub(super) is_restore_delayed: AtomicBool,
-    /// An earlier generation has run the program to its end.
+    /// An earlier generation already ran the program to completion.
     pub(super) was_finished: AtomicBool,
-    /// Set when the model of an earlier generation is kept, or need not be (`unclaimed.rs`).
-    pub(super) former_model_checked: OnceCell<()>,
-    /// How the processes have ended, once the last save has taken that over.
-    pub(super) last_ends: Mutex<Arc<Ends>>,
+    /// Set once an earlier generation's model has been preserved, or found not to need it
+    /// (`unclaimed.rs`).
+    pub(super) previous_model_checked: OnceCell<()>,
+    /// The process exits, once the final save has taken them over.
+    pub(super) final_exits: Mutex<Arc<ProcessExits>>,
     finished_ranks: Mutex<Vec<FinishedRank>>,
     pub(super) record: AsyncMutex<Option<PendingUpload>>,
 }
 
-impl FolderUse {
-    /// Whether an earlier generation has run the program to its end. The prepared folders then contain its results.
+impl RunFolderLease {
+    /// Returns whether an earlier generation ran the program to completion. If so, the prepared
+    /// folders contain its results.
     pub(crate) fn was_finished(&self) -> bool {
         self.run.backlog.was_finished.load(Ordering::Relaxed)
     }
 
-    /// Whether [`Self::prepare`] is held up by the store.
+    /// Returns whether [`Self::prepare`] is waiting for the store.
     pub(crate) fn is_restore_delayed(&self) -> bool {
         self.run.backlog.is_restore_delayed.load(Ordering::Relaxed)
     }
 
-    /// For how long a save has been under way or failing.
-    pub(crate) fn unsaved_for(&self) -> Option<Duration> {
+    /// Returns how long a save has been in progress or failing.
+    pub(crate) fn unsaved_duration(&self) -> Option<Duration> {
         lock(&self.run.backlog.unsaved_since).map(|since| since.elapsed())
     }
 
-    /// The process has exited with code 0.
-    pub(crate) fn note_success(&self, rank: FinishedRank) {
+    /// Records that the process exited with code 0.
+    pub(crate) fn record_success(&self, rank: FinishedRank) {
         // Many programs exit with 0 after SIGTERM, with their work half done.
         // Slurm and systemd send it to the worker and the program at once.
         let was_interrupted = self.stop_requested.load(Ordering::Relaxed)
-            || lock(&self.run.ends).was_signalled(self.task.rank);
+            || lock(&self.run.exits).was_signalled(self.task.rank);
         if !self.is_app && !was_interrupted {
             lock(&self.run.backlog.finished_ranks).push(rank);
         }
     }
 
-    fn is_working(&self) -> bool {
-        lock(&self.folders.runs).get(&self.key).is_some_and(|counted| counted.is_working())
+    fn has_active_process(&self) -> bool {
+        lock(&self.folders.runs).get(&self.key).is_some_and(|entry| entry.has_active_process())
     }
 
-    /// The saved folders, with the entries of `finished.rs` if all processes here have succeeded.
-    pub(super) fn layout_with_finished(&self) -> Layout {
+    /// Returns the layout to save, plus the completion markers of `finished.rs` if all processes
+    /// here succeeded.
+    pub(super) fn layout_with_finished(&self) -> FolderLayout {
         let mut layout = self.run.layout.clone();
-        let outcome = *lock(&self.run.outcome);
-        let Some((generation, Outcome::Succeeded)) = outcome else { return layout };
+        let outcome = *lock(&self.run.worst_outcome);
+        let Some((generation, ExitOutcome::Succeeded)) = outcome else { return layout };
         let mut ranks = lock(&self.run.backlog.finished_ranks).clone();
         ranks.retain(|rank| rank.generation == generation);
-        if ranks.is_empty() || self.is_working() {
+        if ranks.is_empty() || self.has_active_process() {
             return layout;
         }
 
         // A part that is not on the disk is saved as an empty folder.
-        layout.parts.extend(ranks.iter().map(|rank| Part::new(rank.entry(), rank.entry())));
+        layout.parts.extend(ranks.iter().map(|rank| LayoutPart::new(rank.entry(), rank.entry())));
         if layout.has_model() {
             let model = finished::model_entry(generation);
-            let packages = self.folders.changes(&self.task).join(ENVIRONMENT);
-            if self.is_kept && packages.exists() {
-                layout.parts.push(Part::new(format!("{model}/{ENVIRONMENT}"), packages));
+            let packages = self.folders.changes_dir(&self.task).join(ENVIRONMENT_DIR);
+            if self.is_bundled_by_exec && packages.exists() {
+                layout.parts.push(LayoutPart::new(format!("{model}/{ENVIRONMENT_DIR}"), packages));
             }
-            layout.parts.push(Part::new(model, layout.model()));
+            layout.parts.push(LayoutPart::new(model, layout.model()));
         }
         layout
     }
 
     /// Writes or updates the record of what the folders contain.
     pub(crate) async fn record_unsaved(&self) -> Result<(), StoreError> {
-        // An app's files are recovered beside the stored ones instead (`unsaved.rs`).
+        // An app's files are instead recovered next to the stored ones (`unsaved.rs`).
         if self.is_app || !self.run.is_ready.initialized() {
             return Ok(());
         }
-        let mut record = self.run.backlog.record.lock().await;
-        let former = record.as_ref().map(|record| record.snapshot.clone()).unwrap_or_default();
-        let (layout, snapshot) = self.acting.run(self.clone().take_snapshot(former)).await?;
 
-        let is_known = record.as_ref().is_some_and(|record| record.snapshot == snapshot);
-        if is_known || self.run.backlog.is_stored.load(Ordering::SeqCst) {
+        let mut record = self.run.backlog.record.lock().await;
+        let previous = record.as_ref().map(|record| record.snapshot.clone()).unwrap_or_default();
+        let (layout, snapshot) = self.run_as.run(self.clone().take_snapshot(previous)).await?;
+
+        let is_unchanged = record.as_ref().is_some_and(|record| record.snapshot == snapshot);
+        if is_unchanged || self.run.backlog.is_stored.load(Ordering::SeqCst) {
             return Ok(());
         }
+
         let upload = PendingUpload {
             task: self.task.clone(),
             generation: self.run.generation,
             writer: self.writer(),
             layout,
             snapshot,
-            jail: self.acting.jail(),
-            store_mark: self.folders.stores.mark(),
+            jail: self.run_as.jail(),
+            store_mark: self.folders.stores.marker(),
             recorded_ms: api::now_ms(),
-            refusal: None,
+            permanent_error: None,
         };
         *record = Some(upload.clone());
 
         let folders = Arc::clone(&self.folders);
-        let written = blocking(move || folders.pending.write(&upload)).await;
-        written.map_err(|error| StoreError::host(&self.folders.root, &error))
+        let write_result = run_blocking(move || folders.pending.write(&upload)).await;
+        write_result.map_err(|error| StoreError::from_local_io(&self.folders.root, &error))
     }
 
     /// Lists the files, and syncs those that are complete.
-    async fn take_snapshot(self, former: Snapshot) -> Result<(Layout, Snapshot), StoreError> {
+    async fn take_snapshot(
+        self,
+        previous: FolderSnapshot,
+    ) -> Result<(FolderLayout, FolderSnapshot), StoreError> {
         let layout = self.layout_with_finished();
-        let is_working = self.is_working();
+        let has_active_process = self.has_active_process();
 
         // The mounts of the processes will be gone after a restart, so no link is followed.
-        let omissions = Notes::default();
-        let Listing { tree, places, .. } = Listing::of(&layout, None, &omissions).await?;
+        let omissions = LogNotes::default();
+        let FolderListing { tree, locations: places, .. } =
+            FolderListing::scan(&layout, None, &omissions).await?;
         let has_omissions = !omissions.take().is_empty();
 
-        let snapshot = blocking(move || {
-            let open = if is_working { OpenFiles::of(|_, _| true) } else { OpenFiles::default() };
-            let last_ends = Arc::clone(&lock(&self.run.backlog.last_ends));
-            let has_failed = lock(&self.run.outcome).is_some_and(|(_, it)| it > Outcome::Stopped);
+        let snapshot = run_blocking(move || {
+            let open_files = if has_active_process {
+                OpenFiles::collect(|_, _| true)
+            } else {
+                OpenFiles::default()
+            };
+            let final_exits = Arc::clone(&lock(&self.run.backlog.final_exits));
+            let has_failed =
+                lock(&self.run.worst_outcome).is_some_and(|(_, it)| it > ExitOutcome::Stopped);
 
             let mut incomplete = Vec::new();
             for (name, file) in tree.files() {
                 let path = places.locate(name);
-                let id =
-                    fs::metadata(&path).map(|found| (found.dev(), found.ino())).unwrap_or_default();
-                let was_open = former.incomplete.contains(name);
-                let is_cut_off =
-                    |ends: &Ends| ends.may_be_incomplete(id, file.modified(), was_open);
-                let is_suspect = open.rewritten.contains(&id)
-                    || has_failed && (is_cut_off(&last_ends) || is_cut_off(&lock(&self.run.ends)));
+                let inode = fs::metadata(&path)
+                    .map(|metadata| (metadata.dev(), metadata.ino()))
+                    .unwrap_or_default();
+                let was_open = previous.incomplete.contains(name);
+                let may_be_truncated = |exits: &ProcessExits| {
+                    exits.may_be_incomplete(inode, file.modified(), was_open)
+                };
+                let is_suspect = open_files.rewritten.contains(&inode)
+                    || has_failed
+                        && (may_be_truncated(&final_exits)
+                            || may_be_truncated(&lock(&self.run.exits)));
                 let is_synced =
-                    !was_open && former.tree.entries.get(name) == tree.entries.get(name);
+                    !was_open && previous.tree.entries.get(name) == tree.entries.get(name);
 
                 if is_suspect
                     || !is_synced && File::open(path).and_then(|it| it.sync_all()).is_err()
@@ -159,23 +178,25 @@ impl FolderUse {
                     incomplete.push(name.clone());
                 }
             }
-            Ok(Snapshot { tree, incomplete, has_omissions })
+            Ok(FolderSnapshot { tree, incomplete, has_omissions })
         });
-        let snapshot = snapshot.await.map_err(|error| StoreError::host(&layout.root, &error))?;
+        let snapshot =
+            snapshot.await.map_err(|error| StoreError::from_local_io(&layout.root, &error))?;
         Ok((layout, snapshot))
     }
 
     /// Deletes the record if the store has caught up.
-    pub(crate) async fn forget_if_saved(&self) {
+    pub(crate) async fn clear_record_if_saved(&self) {
         let mut record = self.run.backlog.record.lock().await;
         let is_saved = self.run.backlog.is_stored.load(Ordering::SeqCst)
-            || self.is_working() && self.unsaved_for().is_none();
+            || self.has_active_process() && self.unsaved_duration().is_none();
         if let Some(upload) = record.take_if(|_| is_saved) {
             self.folders.pending.remove(&upload);
         }
     }
 
-    /// A later generation has begun elsewhere. Returns whether there are finished results, which the uploader then keeps.
+    /// Hands any finished results to the uploader after a later generation has started elsewhere.
+    /// Returns whether there were any.
     pub(super) async fn queue_superseded(&self) -> bool {
         let mut record = self.run.backlog.record.lock().await;
         let upload = record.take_if(|upload| finished::has_entries(&upload.snapshot.tree));
@@ -184,13 +205,14 @@ impl FolderUse {
         true
     }
 
-    /// The last save has failed. Returns whether the worker keeps the results and goes on trying.
+    /// Handles a failed final save. Returns whether the results were queued for further attempts.
     pub(crate) async fn queue_unsaved(&self, error: &StoreError) -> bool {
         let is_queued = is_store_error(error);
         if is_queued {
             // If this host's disk is full, too, the record is at least in memory.
             let _ = self.record_unsaved().await;
         }
+
         let Some(upload) = self.run.backlog.record.lock().await.take() else { return false };
         match is_queued {
             true => lock(&self.folders.pending.queue).push(upload),
@@ -200,7 +222,8 @@ impl FolderUse {
     }
 }
 
-/// Whether a repair of the store or its settings can help, as opposed to a fault of the files.
+/// Returns whether fixing the store or its settings could help, as opposed to a problem with the
+/// files.
 pub(super) fn is_store_error(error: &StoreError) -> bool {
     !matches!(
         error,

@@ -11,12 +11,12 @@
 use std::path::Path;
 
 use api::{Generation, Rank};
-use store::{Entry, Tree};
+use store::{FileTree, TreeEntry};
 
-const FOLDER: &str = ".finished";
-const INCOMPLETE: &str = ".finished/incomplete";
+const FINISHED_DIR: &str = ".finished";
+const INCOMPLETE_MARKER: &str = ".finished/incomplete";
 
-/// A process that has run to its end, without having been asked to stop.
+/// A process that ran to completion without being asked to stop.
 #[derive(Clone, Copy)]
 pub(crate) struct FinishedRank {
     pub(crate) generation: Generation,
@@ -26,38 +26,41 @@ pub(crate) struct FinishedRank {
 
 impl FinishedRank {
     pub(super) fn entry(&self) -> String {
-        format!("{FOLDER}/{}/ranks/{}-of-{}", self.generation, self.rank.0, self.world_size)
+        format!("{FINISHED_DIR}/{}/ranks/{}-of-{}", self.generation, self.rank.0, self.world_size)
     }
 }
 
 pub(super) fn model_entry(generation: Generation) -> String {
-    format!("{FOLDER}/{generation}/model")
+    format!("{FINISHED_DIR}/{generation}/model")
 }
 
-/// Leaves only the program's own files.
-pub(crate) fn remove_entries(saved: &mut Tree) {
-    saved.entries.retain(|path, _| !Path::new(path).starts_with(FOLDER));
+/// Removes the completion markers, leaving only the program's own files.
+pub(crate) fn remove_entries(tree: &mut FileTree) {
+    tree.entries.retain(|path, _| !Path::new(path).starts_with(FINISHED_DIR));
 }
 
-/// Whether a process had run to its end when these files were listed.
-pub(crate) fn has_entries(saved: &Tree) -> bool {
-    saved.entries.contains_key(FOLDER)
+/// Returns whether any process had completed when these files were listed.
+pub(crate) fn has_entries(tree: &FileTree) -> bool {
+    tree.entries.contains_key(FINISHED_DIR)
 }
 
 /// Records that the results of a finished program cannot be used.
-pub(crate) fn mark_incomplete(saved: &mut Tree) {
-    if has_entries(saved) {
-        remove_entries(saved);
-        saved.entries.extend([FOLDER, INCOMPLETE].map(|path| (path.to_owned(), Entry::Folder)));
+pub(crate) fn mark_incomplete(tree: &mut FileTree) {
+    if has_entries(tree) {
+        remove_entries(tree);
+        tree.entries.extend(
+            [FINISHED_DIR, INCOMPLETE_MARKER].map(|path| (path.to_owned(), TreeEntry::Folder)),
+        );
     }
 }
 
-/// Why the program runs again although some or all of its processes had finished.
-pub(crate) fn reason_to_run_again(saved: &Tree) -> Option<&'static str> {
-    if !has_entries(saved) || model(saved).is_some() {
+/// Returns why the program must run again although some or all of its processes had finished.
+pub(crate) fn reason_to_run_again(tree: &FileTree) -> Option<&'static str> {
+    if !has_entries(tree) || finished_model(tree).is_some() {
         return None;
     }
-    Some(match saved.entries.contains_key(INCOMPLETE) {
+
+    Some(match tree.entries.contains_key(INCOMPLETE_MARKER) {
         true => {
             "a restarted worker could not upload all results, such as a link that leads out of their \
              folder, and keeps them in its folder `unclaimed`"
@@ -66,17 +69,18 @@ pub(crate) fn reason_to_run_again(saved: &Tree) -> Option<&'static str> {
     })
 }
 
-/// The model, which may be empty, if all processes of a generation have finished.
-pub(crate) fn model(saved: &Tree) -> Option<Tree> {
-    let all = saved.folder(FOLDER);
-    let is_complete = |generation: &Tree| {
-        let ranks = generation.folder("ranks").entries;
+/// Returns the model, which may be empty, if all processes of a generation finished.
+pub(crate) fn finished_model(tree: &FileTree) -> Option<FileTree> {
+    let generations = tree.subtree(FINISHED_DIR);
+    let is_complete = |generation: &FileTree| {
+        let ranks = generation.subtree("ranks").entries;
         let count = ranks.len();
         count > 0 && (0..count).all(|rank| ranks.contains_key(&format!("{rank}-of-{count}")))
     };
-    let names = all.entries.keys().filter(|path| !path.contains('/'));
-    let generation = names.map(|name| all.folder(name)).find(is_complete)?;
-    Some(generation.folder("model"))
+
+    let names = generations.entries.keys().filter(|path| !path.contains('/'));
+    let generation = names.map(|name| generations.subtree(name)).find(is_complete)?;
+    Some(generation.subtree("model"))
 }
 
 #[cfg(test)]
@@ -84,20 +88,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_finished_only_if_all_ranks_of_one_generation_have() {
+    fn finished_requires_all_ranks_of_one_generation() {
         // Every subset of three ranks in two generations.
         for subset in 0..64_u32 {
-            let mut saved = Tree::default();
+            let mut tree = FileTree::default();
             for bit in (0..6_u32).filter(|bit| subset & (1 << bit) != 0) {
                 let generation = Generation(u64::from(1 + bit / 3));
                 let entry = FinishedRank { generation, rank: Rank(bit % 3), world_size: 3 }.entry();
                 for folder in Path::new(&entry).ancestors() {
-                    saved.entries.insert(folder.display().to_string(), Entry::Folder);
+                    tree.entries.insert(folder.display().to_string(), TreeEntry::Folder);
                 }
             }
-            assert_eq!(model(&saved).is_some(), subset % 8 == 7 || subset / 8 == 7, "{subset:06b}");
-            let is_partial = subset != 0 && model(&saved).is_none();
-            assert_eq!(reason_to_run_again(&saved).is_some(), is_partial, "{subset:06b}");
+
+            assert_eq!(
+                finished_model(&tree).is_some(),
+                subset % 8 == 7 || subset / 8 == 7,
+                "{subset:06b}"
+            );
+            let is_partial = subset != 0 && finished_model(&tree).is_none();
+            assert_eq!(reason_to_run_again(&tree).is_some(), is_partial, "{subset:06b}");
         }
     }
 }

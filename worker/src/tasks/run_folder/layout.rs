@@ -1,4 +1,5 @@
-//! Where processes leave their results on this host, and which names these have in the store.
+//! Defines where processes write their results on this host, and the names of those results in the
+//! store.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -7,187 +8,206 @@ use std::path::{Path, PathBuf};
 
 use api::spec::command::CommandSpec;
 use serde::{Deserialize, Serialize};
-use store::{EXIT_MESSAGE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
+use store::{EXIT_MESSAGE_FILE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 
-use crate::exec::container::delete_changes;
+use crate::exec::container::force_remove_dir;
 
-/// The folder with what the processes of a host save together.
-const SAVED: &str = "saved";
-const MODEL: &str = "model";
+/// The folder that a host's processes save together.
+const SAVED_DIR: &str = "saved";
+const MODEL_DIR: &str = "model";
 /// The output of an instance.
 const OUTPUT_DATA: &str = "output/data";
 
-/// The folders of all processes of a command on this host, or those of one instance of SageMaker.
+/// The folders of all of a command's processes on this host, or of one SageMaker instance.
 ///
-/// They are ordinary folders and no mount points, so a program can delete, rename and replace them.
+/// These are ordinary folders rather than mount points, so a program can delete, rename and replace
+/// them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Layout {
-    /// Contains all of them. An instance sees it as `/opt/ml`.
+pub(crate) struct FolderLayout {
+    /// The parent of all the folders. An instance sees it as `/opt/ml`.
     pub(crate) root: PathBuf,
-    /// What is saved while the processes run.
-    pub(crate) parts: Vec<Part>,
-    pub(crate) owner: Owner,
+    /// The paths that are saved while the processes run.
+    pub(crate) parts: Vec<LayoutPart>,
+    pub(crate) owner: LayoutOwner,
 }
 
-/// Whose folders they are.
+/// The processes that a layout belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Owner {
+pub(crate) enum LayoutOwner {
     /// All processes of a command on this host.
     Host,
     /// One process of `cluster run --sagemaker`.
     Instance,
-    /// The same for the algorithm of a library. If SIGTERM ends it, it leaves a whole model or none.
+    /// One process of a built-in library algorithm. After SIGTERM it leaves either a complete model
+    /// or none.
     Library,
-    /// One instance of a job of SageMaker's API. Its results go to S3, and its model is no version in the registry.
+    /// One instance of a SageMaker API job. Its results go to S3, and its model is not added to the
+    /// registry.
     JobInstance,
 }
 
 /// A folder that is saved, or the file with the exit message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Part {
-    /// Its path in the tree. Empty: it is the whole tree.
+pub(crate) struct LayoutPart {
+    /// The path in the stored tree. Empty for the whole tree.
     pub(crate) name: String,
-    /// Its path below the root, or an absolute one.
+    /// The local path, either absolute or relative to the root.
     pub(crate) path: PathBuf,
-    /// Whether a link that leads out of it is stored as its content. One that leads out of the output always is.
-    pub(crate) follows: bool,
+    /// Whether symlinks that point outside the part are stored as their contents. In the output
+    /// folder they always are.
+    #[serde(rename = "follows")]
+    pub(crate) follows_links: bool,
 }
 
-impl Part {
-    /// A part whose links are followed.
+impl LayoutPart {
+    /// Creates a part whose symlinks are followed.
     pub(crate) fn new(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
-        Self { name: name.into(), path: path.into(), follows: true }
+        Self { name: name.into(), path: path.into(), follows_links: true }
     }
 
     pub(crate) fn is_folder(&self) -> bool {
-        self.name != EXIT_MESSAGE
+        self.name != EXIT_MESSAGE_FILE
     }
 }
 
-impl Layout {
-    pub(crate) fn of_host(root: PathBuf) -> Self {
-        let parts = vec![Part { follows: false, ..Part::new("", SAVED) }];
-        Self { root, parts, owner: Owner::Host }
+impl FolderLayout {
+    pub(crate) fn for_host(root: PathBuf) -> Self {
+        let parts = vec![LayoutPart { follows_links: false, ..LayoutPart::new("", SAVED_DIR) }];
+        Self { root, parts, owner: LayoutOwner::Host }
     }
 
-    pub(crate) fn of_instance(root: PathBuf, spec: &CommandSpec) -> Self {
+    pub(crate) fn for_instance(root: PathBuf, spec: &CommandSpec) -> Self {
         let mut parts = vec![
-            Part::new(SAVED_CHECKPOINTS, SAVED_CHECKPOINTS),
-            Part::new(EXIT_MESSAGE, "output/message"),
+            LayoutPart::new(SAVED_CHECKPOINTS, SAVED_CHECKPOINTS),
+            LayoutPart::new(EXIT_MESSAGE_FILE, "output/message"),
         ];
         match &spec.processing {
             Some(paths) => {
                 let outputs = paths.outputs.iter().map(|(name, path)| (&**name, &**path));
                 let outputs = outputs.chain([("data", Path::new(OUTPUT_DATA))]);
-                let part = |(name, path)| Part::new(format!("{SAVED_OUTPUT}/{name}"), path);
+                let part = |(name, path)| LayoutPart::new(format!("{SAVED_OUTPUT}/{name}"), path);
                 parts.extend(outputs.map(part));
             }
-            None => parts.push(Part::new(SAVED_OUTPUT, OUTPUT_DATA)),
+            None => parts.push(LayoutPart::new(SAVED_OUTPUT, OUTPUT_DATA)),
         }
+
         if spec.request.is_none() {
-            let owner =
-                python::Library::of_command(spec).map_or(Owner::Instance, |_| Owner::Library);
+            let owner = python::LibraryAlgorithm::from_command(spec)
+                .map_or(LayoutOwner::Instance, |_| LayoutOwner::Library);
             return Self { root, parts, owner };
         }
-        // A job that is stopped has a model, too.
-        parts.push(Part::new(SAVED_MODEL, MODEL));
-        Self { root, parts, owner: Owner::JobInstance }
+
+        // Save the model continuously, because a stopped job has a model too.
+        parts.push(LayoutPart::new(SAVED_MODEL, MODEL_DIR));
+        Self { root, parts, owner: LayoutOwner::JobInstance }
     }
 
     pub(crate) fn checkpoints(&self) -> PathBuf {
         match self.owner {
-            Owner::Host => self.root.join(SAVED).join(SAVED_CHECKPOINTS),
+            LayoutOwner::Host => self.root.join(SAVED_DIR).join(SAVED_CHECKPOINTS),
             _ => self.root.join(SAVED_CHECKPOINTS),
         }
     }
 
     pub(crate) fn output(&self) -> PathBuf {
         match self.owner {
-            Owner::Host => self.root.join(SAVED).join(SAVED_OUTPUT),
+            LayoutOwner::Host => self.root.join(SAVED_DIR).join(SAVED_OUTPUT),
             _ => self.root.join(OUTPUT_DATA),
         }
     }
 
     pub(crate) fn model(&self) -> PathBuf {
-        self.root.join(MODEL)
+        self.root.join(MODEL_DIR)
     }
 
-    /// The entries of the command's folder that contain the results.
+    /// Returns the entries of the command's folder that contain results.
     pub(super) fn result_folders(&self) -> Vec<PathBuf> {
         match self.owner {
-            Owner::Host => vec![self.root.join(SAVED), self.model()],
+            LayoutOwner::Host => vec![self.root.join(SAVED_DIR), self.model()],
             _ => vec![self.root.clone()],
         }
     }
 
-    /// What becomes a version of the model, unless that is saved with the rest.
-    pub(crate) fn of_model(&self) -> Option<Self> {
-        let parts = vec![Part::new("", MODEL)];
-        (self.owner != Owner::JobInstance).then(|| Self { parts, ..self.clone() })
+    /// Returns the layout that becomes a model version, or `None` if the model is saved with the
+    /// other files.
+    pub(crate) fn model_layout(&self) -> Option<Self> {
+        let parts = vec![LayoutPart::new("", MODEL_DIR)];
+        (self.owner != LayoutOwner::JobInstance).then(|| Self { parts, ..self.clone() })
     }
 
-    /// Whether the folder of the model has something that only a success would save.
+    /// Returns whether the model folder has files that are saved only on success.
     pub(crate) fn has_model(&self) -> bool {
-        let has_files = fs::read_dir(self.model()).is_ok_and(|mut all| all.next().is_some());
-        has_files && self.of_model().is_some()
+        let has_files =
+            fs::read_dir(self.model()).is_ok_and(|mut children| children.next().is_some());
+        has_files && self.model_layout().is_some()
     }
 
-    /// What an instance has written beside the folder for its output, by paths below the root.
-    pub(crate) fn misplaced(&self) -> Vec<PathBuf> {
+    /// Returns the paths, relative to the root, that an instance wrote next to its output folder
+    /// instead of into it.
+    pub(crate) fn misplaced_outputs(&self) -> Vec<PathBuf> {
         let output = Path::new(SAVED_OUTPUT);
         let entries = fs::read_dir(self.root.join(output)).into_iter().flatten().flatten();
-        let is_empty = |path: PathBuf| fs::read_dir(path).is_ok_and(|mut all| all.next().is_none());
+        let is_empty =
+            |path: PathBuf| fs::read_dir(path).is_ok_and(|mut children| children.next().is_none());
         let names = entries.filter(|entry| !is_empty(entry.path())).map(|entry| entry.file_name());
-        let known = ["data", "failure", "success", EXIT_MESSAGE];
+
+        let expected_names = ["data", "failure", "success", EXIT_MESSAGE_FILE];
         names
-            .filter(|name| !known.iter().any(|known| name == known))
+            .filter(|name| !expected_names.iter().any(|expected| name == expected))
             .map(|name| output.join(name))
             .collect()
     }
 
-    /// Deletes what an earlier process has left besides the saved folders. These stay, so that a restart need not fetch
-    /// everything.
+    /// Deletes an earlier process's leftovers. The saved folders stay, so that a restart need not
+    /// fetch everything.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        let kept = self.parts.iter().filter(|part| part.is_folder());
-        let kept: Vec<PathBuf> = kept.map(|part| self.root.join(&part.path)).collect();
+        let retained = self.parts.iter().filter(|part| part.is_folder());
+        let retained: Vec<PathBuf> = retained.map(|part| self.root.join(&part.path)).collect();
         match self.owner {
-            Owner::Host => {
-                kept.iter().chain([&self.model()]).try_for_each(|path| clear(path, &kept))
-            }
-            _ => clear(&self.root, &kept),
+            LayoutOwner::Host => retained
+                .iter()
+                .chain([&self.model()])
+                .try_for_each(|path| delete_except(path, &retained)),
+            _ => delete_except(&self.root, &retained),
         }
     }
 
     /// Moves the results of an instance to the folders of its host, where the user of `cluster run --local` finds them.
-    pub(crate) fn hand_over(&self, host: &Self) -> io::Result<()> {
+    pub(crate) fn move_results_to(&self, host: &Self) -> io::Result<()> {
         let folders = [Self::checkpoints, Self::output, Self::model];
-        // What is behind a link, such as one in the place of `output`, belongs to the user.
-        let is_own = |path: &Path| {
-            !path.ancestors().take_while(|above| *above != self.root).any(Path::is_symlink)
+        // Files behind a symlink, such as one that replaces `output`, belong to the user.
+        let has_no_symlinks = |path: &Path| {
+            !path.ancestors().take_while(|ancestor| *ancestor != self.root).any(Path::is_symlink)
         };
+
         folders.iter().try_for_each(|folder| {
-            let (from, to) = (folder(self), folder(host));
+            let from = folder(self);
+            let to = folder(host);
             fs::create_dir_all(&to)?;
-            if is_own(&from) { move_into(&from, &to) } else { Ok(()) }
+            if has_no_symlinks(&from) { move_into(&from, &to) } else { Ok(()) }
         })
     }
 }
 
-/// Deletes `path`, except the folders `kept`. These are made writable. Links are never followed.
-fn clear(path: &Path, kept: &[PathBuf]) -> io::Result<()> {
-    let Ok(found) = path.symlink_metadata() else { return Ok(()) };
-    let is_on_the_way = kept.iter().any(|kept| kept.starts_with(path));
-    let is_inside = !is_on_the_way && kept.iter().any(|kept| path.starts_with(kept));
-    if !found.is_dir() {
-        // A socket or a pipe would be in the way of a program that makes it again.
-        let is_saved = is_inside && (found.is_file() || found.is_symlink());
+/// Deletes `path` except for the `retained` folders, which are made writable. Never follows
+/// symlinks.
+fn delete_except(path: &Path, retained: &[PathBuf]) -> io::Result<()> {
+    let Ok(metadata) = path.symlink_metadata() else { return Ok(()) };
+    let contains_retained = retained.iter().any(|retained_dir| retained_dir.starts_with(path));
+    let is_inside =
+        !contains_retained && retained.iter().any(|retained_dir| path.starts_with(retained_dir));
+
+    if !metadata.is_dir() {
+        // A leftover socket or pipe would keep the program from creating it again.
+        let is_saved = is_inside && (metadata.is_file() || metadata.is_symlink());
         return if is_saved { Ok(()) } else { fs::remove_file(path) };
     }
-    if !is_inside && !is_on_the_way {
-        return delete_changes(path);
+    if !is_inside && !contains_retained {
+        return force_remove_dir(path);
     }
+
     make_writable(path)?;
-    fs::read_dir(path)?.try_for_each(|entry| clear(&entry?.path(), kept))
+    fs::read_dir(path)?.try_for_each(|entry| delete_except(&entry?.path(), retained))
 }
 
 fn make_writable(folder: &Path) -> io::Result<()> {
@@ -198,18 +218,20 @@ fn make_writable(folder: &Path) -> io::Result<()> {
 }
 
 fn move_into(from: &Path, to: &Path) -> io::Result<()> {
-    let is_folder = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
+    let is_folder = |path: &Path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
     fs::create_dir_all(to)?;
     if !is_folder(from) {
         return Ok(());
     }
+
     make_writable(from)?;
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         match fs::rename(&from, &to) {
             Err(_) if is_folder(&from) && !to.is_symlink() => move_into(&from, &to)?,
-            moved => moved?,
+            result => result?,
         }
     }
     Ok(())
@@ -222,15 +244,20 @@ mod tests {
     #[test]
     fn files_behind_a_link_are_neither_moved_nor_deleted() {
         let folder = tempfile::tempdir().expect("a folder");
-        let at = |path: &str| folder.path().join(path);
+        let path_in = |path: &str| folder.path().join(path);
         for path in ["scratch/data", "run/algo-1/model"] {
-            fs::create_dir_all(at(path)).expect("created");
-            fs::write(at(path).join("x"), "").expect("written");
+            fs::create_dir_all(path_in(path)).expect("created");
+            fs::write(path_in(path).join("x"), "").expect("written");
         }
-        std::os::unix::fs::symlink(at("scratch"), at("run/algo-1/output")).expect("linked");
+        std::os::unix::fs::symlink(path_in("scratch"), path_in("run/algo-1/output"))
+            .expect("linked");
+
         let spec = CommandSpec::new("a".parse().expect("a name"), Vec::new());
-        let own = Layout::of_instance(at("run/algo-1"), &spec);
-        own.hand_over(&Layout::of_host(at("run"))).and_then(|()| own.clear()).expect("moved");
-        assert!(at("scratch/data/x").exists() && at("run/model/x").exists());
+        let layout = FolderLayout::for_instance(path_in("run/algo-1"), &spec);
+        layout
+            .move_results_to(&FolderLayout::for_host(path_in("run")))
+            .and_then(|()| layout.clear())
+            .expect("moved");
+        assert!(path_in("scratch/data/x").exists() && path_in("run/model/x").exists());
     }
 }

@@ -1,7 +1,9 @@
-//! Lists what a program has left in its folders. Whatever cannot be saved gets a line in the log.
+//! Lists the files that a program has written to its folders, and logs a line for anything that
+//! cannot be saved.
 //!
-//! A link to something in the same folder stays a link, with a relative target. One that leads out of the folder is stored
-//! as its content if the [`Part`] says so or it is in the output, and else as it is.
+//! A symlink within the same folder stays a symlink, with a relative target. A symlink that points
+//! outside is stored as its contents if the [`LayoutPart`] says so or it is in the output folder,
+//! and is otherwise stored unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,37 +15,37 @@ use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
-use store::{Entry, Locate, SAVED_OUTPUT, StoreError, StoredFile, Tree};
+use store::{FileLocator, FileTree, SAVED_OUTPUT, StoreError, StoredFile, TreeEntry};
 
-use super::layout::{Layout, Part};
-use super::notes::Notes;
-use super::view::View;
+use super::layout::{FolderLayout, LayoutPart};
+use super::notes::LogNotes;
+use super::view::ProcessView;
 use crate::exec::OPT_ML;
-use crate::paths::normal;
+use crate::paths::normalize;
 
-/// Files and folders that links may add. A tree has room for about twice as many.
-const FOLLOWED_MAX: usize = 500_000;
-/// What is in these folders has no content that could be saved.
+/// The limit on entries reached through symlinks. A tree can hold about twice as many.
+const MAX_FOLLOWED_ENTRIES: usize = 500_000;
+/// Virtual filesystems, whose entries cannot be saved.
 const KERNEL_FOLDERS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
-/// What the folders contain.
+/// The contents of a command's folders.
 #[derive(Default)]
-pub(crate) struct Listing {
-    pub(crate) tree: Tree,
-    pub(crate) places: Places,
-    /// Files and folders that are there, but cannot be read.
-    pub(crate) unread: Vec<String>,
+pub(crate) struct FolderListing {
+    pub(crate) tree: FileTree,
+    pub(crate) locations: FileLocations,
+    /// Files and folders that exist but cannot be read.
+    pub(crate) unreadable: Vec<String>,
 }
 
-/// Where the worker finds the files of a listing.
+/// Maps a listing's files to the paths at which the worker can read them.
 #[derive(Default)]
-pub(crate) struct Places {
+pub(crate) struct FileLocations {
     paths: BTreeMap<String, PathBuf>,
-    /// Some of the paths are valid only while it is open.
-    _view: Option<Arc<View>>,
+    /// Some of the paths are valid only while this view is open.
+    _view: Option<Arc<ProcessView>>,
 }
 
-impl Places {
+impl FileLocations {
     pub(crate) fn set(&mut self, name: String, path: PathBuf) {
         self.paths.insert(name, path);
     }
@@ -53,7 +55,7 @@ impl Places {
     }
 }
 
-impl Locate for Places {
+impl FileLocator for FileLocations {
     fn locate(&self, name: &str) -> PathBuf {
         self.get(name).cloned().unwrap_or_default()
     }
@@ -61,226 +63,284 @@ impl Locate for Places {
 
 /// A file, folder or link that is yet to be listed.
 #[derive(Clone)]
-struct Found {
-    /// Its path in the tree.
+struct PendingEntry {
+    /// The path in the tree.
     name: String,
-    /// Its path for the program.
-    seen: PathBuf,
-    /// Its path for the worker.
-    at: PathBuf,
-    /// The links that have led to it, as the program sees them.
-    through: Vec<PathBuf>,
+    /// The path as the program sees it.
+    process_path: PathBuf,
+    /// The path as the worker sees it.
+    worker_path: PathBuf,
+    /// The symlinks followed to get here, as the program sees them.
+    via_links: Vec<PathBuf>,
 }
 
-struct Walk<'a> {
-    part: &'a Part,
-    /// The paths by which a program may know the part. The first is the usual one.
-    paths: Vec<PathBuf>,
-    view: Option<&'a View>,
-    notes: &'a Notes,
-    listing: &'a mut Listing,
-    todo: Vec<Found>,
-    followed: usize,
+struct PartWalker<'a> {
+    part: &'a LayoutPart,
+    /// The paths by which the program may refer to the part, with the primary one first.
+    root_aliases: Vec<PathBuf>,
+    view: Option<&'a ProcessView>,
+    notes: &'a LogNotes,
+    listing: &'a mut FolderListing,
+    pending: Vec<PendingEntry>,
+    followed_count: usize,
 }
 
-impl Listing {
-    /// `view`: absent if the program has not started.
-    pub(crate) async fn of(
-        layout: &Layout,
-        view: Option<Arc<View>>,
-        notes: &Notes,
+impl FolderListing {
+    /// Lists the folders of `layout`. `view` is `None` if the program has not started.
+    pub(crate) async fn scan(
+        layout: &FolderLayout,
+        view: Option<Arc<ProcessView>>,
+        notes: &LogNotes,
     ) -> Result<Self, StoreError> {
-        let (own, notes) = (layout.clone(), notes.clone());
-        let listed = tokio::task::spawn_blocking(move || Self::read(&own, view, &notes)).await;
-        listed.map_err(|error| StoreError::host(&layout.root, &io::Error::other(error)))?
+        let layout_copy = layout.clone();
+        let notes = notes.clone();
+        let scan_result =
+            tokio::task::spawn_blocking(move || Self::scan_blocking(&layout_copy, view, &notes))
+                .await;
+        scan_result
+            .map_err(|error| StoreError::from_local_io(&layout.root, &io::Error::other(error)))?
     }
 
-    fn read(layout: &Layout, view: Option<Arc<View>>, notes: &Notes) -> Result<Self, StoreError> {
-        let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
-        let is_mounted = |view: &View| id(&view.locate(Path::new(OPT_ML))) == id(&layout.root);
+    fn scan_blocking(
+        layout: &FolderLayout,
+        view: Option<Arc<ProcessView>>,
+        notes: &LogNotes,
+    ) -> Result<Self, StoreError> {
+        let inode_of =
+            |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+        let is_mounted = |view: &ProcessView| {
+            inode_of(&view.locate(Path::new(OPT_ML))) == inode_of(&layout.root)
+        };
         let roots = [
             view.as_deref().is_some_and(is_mounted).then(|| PathBuf::from(OPT_ML)),
             Some(layout.root.clone()),
             layout.root.canonicalize().ok(),
         ];
+
         let mut listing = Self::default();
         for part in &layout.parts {
-            let paths = roots.iter().flatten().map(|root| root.join(&part.path)).collect();
-            let (view, listing) = (view.as_deref(), &mut listing);
-            Walk { part, paths, view, notes, listing, todo: Vec::new(), followed: 0 }
-                .run(&layout.root)?;
+            let root_aliases = roots.iter().flatten().map(|root| root.join(&part.path)).collect();
+            let view = view.as_deref();
+            let listing = &mut listing;
+            PartWalker {
+                part,
+                root_aliases,
+                view,
+                notes,
+                listing,
+                pending: Vec::new(),
+                followed_count: 0,
+            }
+            .run(&layout.root)?;
         }
+
         listing.tree.entries.remove("");
-        listing.places._view = view;
+        listing.locations._view = view;
         Ok(listing)
     }
 }
 
-impl Walk<'_> {
+impl PartWalker<'_> {
     fn run(mut self, root: &Path) -> Result<(), StoreError> {
-        self.begin(root);
-        while let Some(found) = self.todo.pop() {
-            let Err(error) = self.add(&found) else { continue };
+        self.push_root(root);
+        while let Some(item) = self.pending.pop() {
+            let Err(error) = self.add_entry(&item) else { continue };
             match error.kind() {
-                // It was deleted or replaced since its folder was listed.
+                // The entry was deleted or replaced after its folder was read.
                 ErrorKind::NotFound | ErrorKind::NotADirectory => {}
                 ErrorKind::PermissionDenied | ErrorKind::InvalidFilename => {
-                    self.leave_out(&found.seen, &error.to_string());
-                    self.listing.unread.push(found.name);
+                    self.note_skipped(&item.process_path, &error.to_string());
+                    self.listing.unreadable.push(item.name);
                 }
-                _ => return Err(StoreError::host(&found.seen, &error)),
+                _ => return Err(StoreError::from_local_io(&item.process_path, &error)),
             }
         }
         Ok(())
     }
 
-    /// The program may have replaced the folder of the part by a link, or by a file.
-    fn begin(&mut self, root: &Path) {
-        let Part { name, path, .. } = self.part;
-        let (seen, at) = (self.paths[0].clone(), root.join(path));
-        let mut top = Found { name: name.clone(), seen, at, through: Vec::new() };
+    /// Queues the part's root, which the program may have replaced with a symlink or a file.
+    fn push_root(&mut self, root: &Path) {
+        let LayoutPart { name, path, .. } = self.part;
+        let process_path = self.root_aliases[0].clone();
+        let worker_path = root.join(path);
+        let mut root_entry =
+            PendingEntry { name: name.clone(), process_path, worker_path, via_links: Vec::new() };
         if self.part.is_folder() {
             for folder in Path::new(name).ancestors() {
-                self.listing.tree.entries.insert(folder.to_string_lossy().into(), Entry::Folder);
+                self.listing
+                    .tree
+                    .entries
+                    .insert(folder.to_string_lossy().into(), TreeEntry::Folder);
             }
         }
-        let mut above = path.ancestors().filter(|path| path.file_name().is_some());
-        if path.is_relative() && above.any(|path| root.join(path).is_symlink()) {
-            match self.follow(&top) {
-                Ok(Some(target)) => top = target,
-                Ok(None) => return self.leave_out(&top.seen, "it is a link to nothing"),
-                Err(why) => {
-                    self.listing.unread.push(top.name);
-                    return self.leave_out(&top.seen, &format!("it is a link, and {why}"));
+
+        let mut ancestors = path.ancestors().filter(|path| path.file_name().is_some());
+        if path.is_relative() && ancestors.any(|path| root.join(path).is_symlink()) {
+            match self.follow_link(&root_entry) {
+                Ok(Some(target)) => root_entry = target,
+                Ok(None) => {
+                    return self.note_skipped(&root_entry.process_path, "it is a link to nothing");
+                }
+                Err(reason) => {
+                    self.listing.unreadable.push(root_entry.name);
+                    return self.note_skipped(
+                        &root_entry.process_path,
+                        &format!("it is a link, and {reason}"),
+                    );
                 }
             }
         }
-        if self.part.is_folder() && top.at.is_file() {
-            let own = path.file_name().unwrap_or_default().to_string_lossy();
-            top.name = inside(name, &own);
-            let path = self.paths[0].display();
-            self.notes
-                .add(format!("`{path}` is a file, not a folder: it is saved as `{own}/{own}`"));
+
+        if self.part.is_folder() && root_entry.worker_path.is_file() {
+            let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+            root_entry.name = join_name(name, &file_name);
+            let path = self.root_aliases[0].display();
+            self.notes.add(format!(
+                "`{path}` is a file, not a folder: it is saved as `{file_name}/{file_name}`"
+            ));
         }
-        self.todo.push(top);
+
+        self.pending.push(root_entry);
     }
 
-    fn leave_out(&self, seen: &Path, why: &str) {
-        self.notes.add(format!("`{}` is not saved: {why}", seen.display()));
+    fn note_skipped(&self, process_path: &Path, reason: &str) {
+        self.notes.add(format!("`{}` is not saved: {reason}", process_path.display()));
     }
 
-    fn add(&mut self, found: &Found) -> io::Result<()> {
-        if let Some(link) = found.through.first() {
-            self.followed += 1;
-            if self.followed > FOLLOWED_MAX {
-                let why = format!("links lead to more than {FOLLOWED_MAX} files");
-                self.notes.add(format!("`{}` is saved only in part: {why}", link.display()));
+    fn add_entry(&mut self, item: &PendingEntry) -> io::Result<()> {
+        if let Some(link) = item.via_links.first() {
+            self.followed_count += 1;
+            if self.followed_count > MAX_FOLLOWED_ENTRIES {
+                let reason = format!("links lead to more than {MAX_FOLLOWED_ENTRIES} files");
+                self.notes.add(format!("`{}` is saved only in part: {reason}", link.display()));
                 return Ok(());
             }
         }
-        let metadata = found.at.symlink_metadata()?;
+
+        let metadata = item.worker_path.symlink_metadata()?;
         let entry = if metadata.is_file() {
-            check_readable(&found.at, &metadata)?;
-            self.listing.places.paths.insert(found.name.clone(), found.at.clone());
-            Some(Entry::File(StoredFile::of(&metadata)))
+            check_readable(&item.worker_path, &metadata)?;
+            self.listing.locations.paths.insert(item.name.clone(), item.worker_path.clone());
+            Some(TreeEntry::File(StoredFile::from_metadata(&metadata)))
         } else if metadata.is_dir() {
-            self.open(found)?;
-            Some(Entry::Folder)
+            self.push_children(item)?;
+            Some(TreeEntry::Folder)
         } else if metadata.is_symlink() {
-            self.link(found)?
+            self.link_entry(item)?
         } else {
-            self.leave_out(&found.seen, "it is a socket, a named pipe or a device");
+            self.note_skipped(&item.process_path, "it is a socket, a named pipe or a device");
             None
         };
-        self.listing.tree.entries.extend(entry.map(|entry| (found.name.clone(), entry)));
+
+        self.listing.tree.entries.extend(entry.map(|entry| (item.name.clone(), entry)));
         Ok(())
     }
 
-    fn open(&mut self, folder: &Found) -> io::Result<()> {
-        for entry in fs::read_dir(&folder.at)? {
+    fn push_children(&mut self, folder: &PendingEntry) -> io::Result<()> {
+        for entry in fs::read_dir(&folder.worker_path)? {
             let name = entry?.file_name();
-            let (seen, at) = (folder.seen.join(&name), folder.at.join(&name));
+            let process_path = folder.process_path.join(&name);
+            let worker_path = folder.worker_path.join(&name);
             match name.to_str() {
                 Some(name) => {
-                    let (name, through) = (inside(&folder.name, name), folder.through.clone());
-                    self.todo.push(Found { name, seen, at, through });
+                    let name = join_name(&folder.name, name);
+                    let via_links = folder.via_links.clone();
+                    self.pending.push(PendingEntry { name, process_path, worker_path, via_links });
                 }
-                None => self.leave_out(&seen, "its name is not UTF-8"),
+                None => self.note_skipped(&process_path, "its name is not UTF-8"),
             }
         }
         Ok(())
     }
 
-    /// What the tree gets for a link. `None`: its content follows, or it is left out.
-    fn link(&mut self, link: &Found) -> io::Result<Option<Entry>> {
-        let mut target = fs::read_link(&link.at)?;
-        let note = |how: &str| {
-            let (path, target) = (link.seen.display(), target.display());
-            self.notes.add(format!("`{path}` links to `{target}`, and is saved as {how}"));
+    /// Returns the tree entry for a symlink, or `None` if its contents were queued instead or it is
+    /// skipped.
+    fn link_entry(&mut self, link: &PendingEntry) -> io::Result<Option<TreeEntry>> {
+        let mut target = fs::read_link(&link.worker_path)?;
+        let note = |saved_as: &str| {
+            let path = link.process_path.display();
+            let target = target.display();
+            self.notes.add(format!("`{path}` links to `{target}`, and is saved as {saved_as}"));
         };
-        // The output is passed on without the checkpoints beside it.
-        let is_output = !self.part.follows && Path::new(&link.name).starts_with(SAVED_OUTPUT);
-        let stays = |relative: &PathBuf| {
+
+        // The output is passed on without the checkpoints, so its symlinks must not leave it.
+        let is_output = !self.part.follows_links && Path::new(&link.name).starts_with(SAVED_OUTPUT);
+        let stays_inside = |relative: &PathBuf| {
             let folder =
                 Path::new(&link.name).strip_prefix(SAVED_OUTPUT).ok().and_then(Path::parent);
-            !is_output || folder.is_some_and(|folder| normal(&folder.join(relative)).is_some())
+            !is_output || folder.is_some_and(|folder| normalize(&folder.join(relative)).is_some())
         };
-        if let Some(relative) = self.inner(link, &target).filter(stays) {
+
+        if let Some(relative) = self.internal_target(link, &target).filter(stays_inside) {
             target = relative;
-        } else if !self.part.follows && !is_output {
+        } else if !self.part.follows_links && !is_output {
             note("a link, without that content");
         } else {
-            match self.follow(link) {
+            match self.follow_link(link) {
                 Ok(Some(content)) => {
                     note("a copy of that");
-                    self.todo.push(content);
+                    self.pending.push(content);
                     return Ok(None);
                 }
                 Ok(None) if is_output => note("a link, because there is nothing"),
                 Ok(None) => {}
-                Err(why) => note(&format!("a link, because {why}")),
+                Err(reason) => note(&format!("a link, because {reason}")),
             }
         }
-        let target = target.to_str().map(|target| Entry::Link { target: target.to_owned() });
+
+        let target = target.to_str().map(|target| TreeEntry::Link { target: target.to_owned() });
         if target.is_none() {
-            self.leave_out(&link.seen, "the name of its target is not UTF-8");
+            self.note_skipped(&link.process_path, "the name of its target is not UTF-8");
         }
         Ok(target)
     }
 
-    /// The relative target of a link that stays in the part, which may be elsewhere the next time.
-    fn inner(&self, link: &Found, target: &Path) -> Option<PathBuf> {
-        let folder = link.seen.parent().filter(|_| link.through.is_empty())?;
-        let below = folder.strip_prefix(&self.paths[0]).ok()?;
-        if target.is_relative() && normal(&below.join(target)).is_some() {
+    /// Returns the target as a relative path if it is inside the part, which may be restored at
+    /// another location.
+    fn internal_target(&self, link: &PendingEntry, target: &Path) -> Option<PathBuf> {
+        let folder = link.process_path.parent().filter(|_| link.via_links.is_empty())?;
+        let link_dir = folder.strip_prefix(&self.root_aliases[0]).ok()?;
+        if target.is_relative() && normalize(&link_dir.join(target)).is_some() {
             return Some(target.to_owned());
         }
-        let absolute = normal(&folder.join(target))?;
-        let inside = self.paths.iter().find_map(|path| absolute.strip_prefix(path).ok())?;
-        let shared = below.iter().zip(inside).take_while(|(one, other)| one == other).count();
-        let up = below.iter().skip(shared).map(|_| OsStr::new(".."));
-        let relative: PathBuf = up.chain(inside.iter().skip(shared)).collect();
+
+        let absolute = normalize(&folder.join(target))?;
+        let target_in_part =
+            self.root_aliases.iter().find_map(|path| absolute.strip_prefix(path).ok())?;
+        let common_depth =
+            link_dir.iter().zip(target_in_part).take_while(|(left, right)| left == right).count();
+        let parent_steps = link_dir.iter().skip(common_depth).map(|_| OsStr::new(".."));
+        let relative: PathBuf =
+            parent_steps.chain(target_in_part.iter().skip(common_depth)).collect();
         Some(if relative.as_os_str().is_empty() { ".".into() } else { relative })
     }
 
-    /// What a link leads to, if there is something. The error says why it cannot be saved.
-    fn follow(&self, link: &Found) -> Result<Option<Found>, String> {
+    /// Resolves a symlink. Returns `None` if it dangles, and an error if its target cannot be
+    /// saved.
+    fn follow_link(&self, link: &PendingEntry) -> Result<Option<PendingEntry>, String> {
         let view = self.view.ok_or("the worker cannot see the files of the program")?;
-        let seen = match view.resolve(&link.seen) {
-            Ok(seen) => seen,
+        let process_path = match view.resolve(&link.process_path) {
+            Ok(process_path) => process_path,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(format!("its target cannot be read: {error}")),
         };
-        let through = [&link.through[..], std::slice::from_ref(&link.seen)].concat();
-        if through.iter().any(|link| link.starts_with(&seen)) {
+
+        let via_links = [&link.via_links[..], std::slice::from_ref(&link.process_path)].concat();
+        if via_links.iter().any(|link| link.starts_with(&process_path)) {
             return Err("its target contains the link itself".into());
         }
-        if KERNEL_FOLDERS.iter().any(|folder| seen.starts_with(folder))
-            && !seen.starts_with("/dev/shm")
+        if KERNEL_FOLDERS.iter().any(|folder| process_path.starts_with(folder))
+            && !process_path.starts_with("/dev/shm")
         {
             return Err("its target is no ordinary file".into());
         }
-        Ok(Some(Found { name: link.name.clone(), at: view.locate(&seen), seen, through }))
+
+        Ok(Some(PendingEntry {
+            name: link.name.clone(),
+            worker_path: view.locate(&process_path),
+            process_path,
+            via_links,
+        }))
     }
 }
 
@@ -291,7 +351,7 @@ fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {
     }
 }
 
-fn inside(folder: &str, name: &str) -> String {
+fn join_name(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
 }
 
@@ -299,39 +359,51 @@ fn inside(folder: &str, name: &str) -> String {
 mod tests {
     use std::process::Command;
 
-    use super::super::layout::Owner;
+    use super::super::layout::LayoutOwner;
     use super::*;
 
     /// Runs a script in the model folder of a process that has `/etc/name` in its image. Returns the tree and the notes.
-    fn list(script: &str) -> (String, Vec<String>) {
+    fn list_after_script(script: &str) -> (String, Vec<String>) {
         let image = tempfile::tempdir().expect("a folder");
         let script = format!(
             "mkdir -p etc opt/ml/model; echo image > etc/name; ln -s /etc/name etc/alias; cd opt/ml/model; {script}"
         );
-        let ran = Command::new("sh").args(["-ec", &script]).current_dir(&image).status();
-        assert!(ran.expect("runs").success());
-        let (root, parts) = (image.path().join("opt/ml"), vec![Part::new("", "model")]);
-        let (view, notes) = (Arc::new(View::of_folder(image.path())), Notes::default());
-        let layout = Layout { root, parts, owner: Owner::Instance };
-        let Listing { tree, places, .. } =
-            Listing::read(&layout, Some(view), &notes).expect("read");
+        let status = Command::new("sh").args(["-ec", &script]).current_dir(&image).status();
+        assert!(status.expect("runs").success());
+
+        let root = image.path().join("opt/ml");
+        let parts = vec![LayoutPart::new("", "model")];
+        let view = Arc::new(ProcessView::from_root(image.path()));
+        let notes = LogNotes::default();
+        let layout = FolderLayout { root, parts, owner: LayoutOwner::Instance };
+        let FolderListing { tree, locations, .. } =
+            FolderListing::scan_blocking(&layout, Some(view), &notes).expect("read");
+
         let entries = tree.entries.iter().map(|(path, entry)| match entry {
-            Entry::Folder => format!("{path}/"),
-            Entry::Link { target } => format!("{path}>{target}"),
-            Entry::File(_) => {
-                format!("{path}={}", fs::read_to_string(places.locate(path)).expect("read").trim())
+            TreeEntry::Folder => format!("{path}/"),
+            TreeEntry::Link { target } => format!("{path}>{target}"),
+            TreeEntry::File(_) => {
+                format!(
+                    "{path}={}",
+                    fs::read_to_string(locations.locate(path)).expect("read").trim()
+                )
             }
         });
         (entries.collect::<Vec<_>>().join(" "), notes.take())
     }
 
     #[test]
-    fn a_folder_behind_a_link_that_cannot_be_followed_is_not_deleted() {
+    fn unfollowable_link_is_unreadable_not_deleted() {
         let root = tempfile::tempdir().expect("a folder");
         std::os::unix::fs::symlink("/elsewhere", root.path().join("kept")).expect("linked");
-        let parts = vec![Part::new("kept", "kept")];
-        let layout = Layout { root: root.path().into(), parts, owner: Owner::Instance };
-        assert_eq!(Listing::read(&layout, None, &Notes::default()).expect("read").unread, ["kept"]);
+        let parts = vec![LayoutPart::new("kept", "kept")];
+        let layout = FolderLayout { root: root.path().into(), parts, owner: LayoutOwner::Instance };
+        assert_eq!(
+            FolderListing::scan_blocking(&layout, None, &LogNotes::default())
+                .expect("read")
+                .unreadable,
+            ["kept"]
+        );
     }
 
     #[test]
@@ -341,7 +413,7 @@ mod tests {
             ("mkdir d; ln -s /opt/ml/model/d/x d/y; ln -s ../model/d e", "d/ d/y>x e>d", ""),
             ("ln -s /etc/alias a", "a=image", "`/etc/alias`, and is saved as a copy"),
             ("ln -s ../../../etc d", "d/ d/alias=image d/name=image", "a copy"),
-            // The host has this file, and the image has not.
+            // This file exists on the host but not in the image.
             ("ln -s /etc/passwd a; ln -s ../../../../../etc/name b", "a>/etc/passwd b=image", "`"),
             ("ln -s /opt up", "up>/opt", "contains the link itself"),
             ("cd ..; rmdir model; ln -s /etc model", "alias=image name=image", "a copy"),
@@ -349,8 +421,8 @@ mod tests {
             ("mkfifo pipe", "", "`/opt/ml/model/pipe` is not saved: it is a socket, a named pipe"),
             (r#"touch "$(printf 'a\377')""#, "", "is not saved: its name is not UTF-8"),
         ] {
-            let (found, notes) = list(script);
-            assert_eq!(found, tree, "{script}");
+            let (actual_tree, notes) = list_after_script(script);
+            assert_eq!(actual_tree, tree, "{script}");
             assert_eq!(notes.is_empty(), note.is_empty(), "{script}: {notes:?}");
             assert!(notes.concat().contains(note), "{script}: {notes:?}");
         }

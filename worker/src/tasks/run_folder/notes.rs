@@ -1,67 +1,72 @@
-//! Lines about the files of a command, which wait until the log of one of its processes takes them.
+//! Buffers messages about a command's files until one of its processes logs them.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use api::Name;
-use store::{Entry, Store, Tree};
+use store::{FileTree, Store, TreeEntry};
 
 use super::lock;
 
 /// More lines would hide the output of the program.
-const NOTES_MAX: usize = 1_000;
-/// So many trees of others are searched for files with the same names.
-const COMPARED_MAX: usize = 16;
+const MAX_NOTES: usize = 1_000;
+/// The limit on other writers' trees that are checked for conflicting files.
+const MAX_COMPARED_TREES: usize = 16;
 
-/// Each line is written once, however often the files are saved.
+/// A queue of log messages. Each is logged once, however often the files are saved.
 #[derive(Clone, Default)]
-pub(crate) struct Notes(Arc<Mutex<Lines>>);
+pub(crate) struct LogNotes(Arc<Mutex<NoteState>>);
 
 #[derive(Default)]
-struct Lines {
-    known: BTreeSet<String>,
-    waiting: Vec<String>,
+struct NoteState {
+    seen: BTreeSet<String>,
+    pending: Vec<String>,
 }
 
-impl Notes {
+impl LogNotes {
     pub(crate) fn add(&self, text: String) {
         let mut lines = lock(&self.0);
-        let text = match lines.known.len() < NOTES_MAX || lines.known.contains(&text) {
+        let text = match lines.seen.len() < MAX_NOTES || lines.seen.contains(&text) {
             true => text,
-            false => format!("more files have such problems; only {NOTES_MAX} are named"),
+            false => format!("more files have such problems; only {MAX_NOTES} are named"),
         };
-        if lines.known.insert(text.clone()) {
-            lines.waiting.push(format!("cluster: {}", text.replace('\n', "\\n")));
+        if lines.seen.insert(text.clone()) {
+            lines.pending.push(format!("cluster: {}", text.replace('\n', "\\n")));
         }
     }
 
-    /// Names the files of `own` that another host or instance has written, too. Of two that end together, at least one
-    /// finds the tree of the other. The trees are in `folder`, with the keys `key_of`, and all began as `base`.
+    /// Warns about files in `current` that another host or instance also wrote. If two finish at
+    /// the same time, at least one sees the other's tree.
+    ///
+    /// The trees are stored in `folder` under the keys from `key_of`, and all started from `base`.
     pub(crate) async fn add_conflicts(
         &self,
         store: &Store,
         folder: &str,
         key_of: &(dyn Fn(&Name) -> String + Sync),
         writer: &Name,
-        base: &Tree,
-        own: &Tree,
+        base: &FileTree,
+        current: &FileTree,
     ) {
-        let own = own.since(base);
-        if own.files().next().is_none() {
+        let changes = current.changes_since(base);
+        if changes.files().next().is_none() {
             return;
         }
+
         // The files are saved even if this fails.
         let objects = store.list(folder).await.unwrap_or_default();
-        let others = objects.iter().filter_map(|object| {
+        let other_writers = objects.iter().filter_map(|object| {
             let stem = object.key.rsplit('/').next()?.strip_suffix(".json")?;
             let names = [Some(stem), stem.strip_prefix("files-")].into_iter().flatten();
             let mut names = names.filter_map(|name| name.parse::<Name>().ok());
             names.find(|name| name != writer && key_of(name) == object.key)
         });
-        for name in others.take(COMPARED_MAX).collect::<Vec<_>>() {
-            let other = Tree::read(store, &key_of(&name)).await.unwrap_or_default().since(base);
-            for (path, file) in own.files() {
-                if let Some(Entry::File(other)) = other.entries.get(path)
+
+        for name in other_writers.take(MAX_COMPARED_TREES).collect::<Vec<_>>() {
+            let other =
+                FileTree::read(store, &key_of(&name)).await.unwrap_or_default().changes_since(base);
+            for (path, file) in changes.files() {
+                if let Some(TreeEntry::File(other)) = other.entries.get(path)
                     && other.hash() != file.hash()
                 {
                     self.add(format!(
@@ -72,8 +77,8 @@ impl Notes {
         }
     }
 
-    /// The lines that are not in a log yet.
+    /// Removes and returns the messages not yet logged.
     pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.0).waiting)
+        std::mem::take(&mut lock(&self.0).pending)
     }
 }

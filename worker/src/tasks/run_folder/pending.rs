@@ -1,5 +1,6 @@
-//! Records of results that the store lacks, in `pending/ID/WRITER.json` of the worker's folder. While a command has one, its
-//! folder is not evicted, and a restarted worker uploads the results.
+//! Records results that are not yet in the store, in `pending/ID/WRITER.json` under the worker's
+//! folder. While a command has a record, its folder is not evicted, and a restarted worker uploads
+//! the results.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -7,47 +8,48 @@ use std::{fs, io};
 
 use api::{Generation, Name, TaskId, lock};
 use serde::{Deserialize, Serialize};
-use store::{StoreError, Tree};
+use store::{FileTree, StoreError};
 use tracing::warn;
 
-use super::layout::Layout;
+use super::layout::FolderLayout;
 use crate::host::folder::write_durably;
 use crate::tenant::jail::Jail;
 
-/// What the folders of a command contained at one moment.
+/// The contents of a command's folders at one moment.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
-    /// Its files have sizes and times, but no keys.
-    pub(crate) tree: Tree,
-    /// The files that a process may not have written to their end.
+pub(crate) struct FolderSnapshot {
+    /// The files, with sizes and times but no object keys.
+    pub(crate) tree: FileTree,
+    /// The files that may be only partly written.
     pub(crate) incomplete: Vec<String>,
     /// Whether something could not be listed, such as the target of a link.
     pub(crate) has_omissions: bool,
 }
 
-/// All that is needed to upload the results of one host or instance without their task.
+/// Everything needed to upload a host's or instance's results after their task is gone.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct PendingUpload {
     pub(crate) task: TaskId,
     /// The generation and the name under which the files are stored.
     pub(crate) generation: Generation,
     pub(crate) writer: Name,
-    pub(crate) layout: Layout,
-    pub(crate) snapshot: Snapshot,
+    pub(crate) layout: FolderLayout,
+    pub(crate) snapshot: FolderSnapshot,
     /// The user who may read the files, unless that is the worker's own.
     pub(super) jail: Option<Jail>,
-    /// These tell the command from a later one with the same id, in another cluster or in this one.
+    /// With `recorded_ms`, distinguishes the command from a later one with the same ID, in this
+    /// cluster or another.
     pub(super) store_mark: Option<String>,
     pub(super) recorded_ms: u64,
-    /// The error of the last attempt, unless that may pass by itself.
+    /// The last attempt's error, if it is not retryable.
     #[serde(skip)]
-    pub(super) refusal: Option<StoreError>,
+    pub(super) permanent_error: Option<StoreError>,
 }
 
-/// The records of one worker. They are outside the folders that programs can write.
+/// A worker's records, stored outside the folders that programs can write to.
 pub(super) struct PendingUploads {
     root: PathBuf,
-    /// Those that no task takes care of.
+    /// The uploads that no task is responsible for.
     pub(super) queue: Mutex<Vec<PendingUpload>>,
 }
 
@@ -72,17 +74,17 @@ impl PendingUploads {
         lock(&self.queue).iter().any(|upload| upload.task.workload == *command)
     }
 
-    pub(super) fn refusal(&self, command: &Name) -> Option<StoreError> {
+    pub(super) fn permanent_error(&self, command: &Name) -> Option<StoreError> {
         let queue = lock(&self.queue);
         queue
             .iter()
             .filter(|upload| upload.task.workload == *command)
-            .find_map(|upload| upload.refusal.clone())
+            .find_map(|upload| upload.permanent_error.clone())
     }
 
-    pub(super) fn note_failure(&self, task: &TaskId, error: StoreError) {
+    pub(super) fn record_failure(&self, task: &TaskId, error: StoreError) {
         if let Some(upload) = lock(&self.queue).iter_mut().find(|upload| upload.task == *task) {
-            upload.refusal = Some(error).filter(|error| !error.is_retryable());
+            upload.permanent_error = Some(error).filter(|error| !error.is_retryable());
         }
     }
 
@@ -98,7 +100,7 @@ impl PendingUploads {
         lock(&self.queue).retain(|queued| queued.task != upload.task);
     }
 
-    /// Reads the records of a former run of this worker, and deletes what it has left unfinished.
+    /// Reads the records left by this worker's previous run, and deletes half-written ones.
     pub(super) fn read_all(&self) -> Vec<PendingUpload> {
         let mut uploads = Vec::new();
         for folder in fs::read_dir(&self.root).into_iter().flatten().flatten() {
@@ -117,7 +119,7 @@ impl PendingUploads {
                     }
                 }
             }
-            // Fails unless it is empty.
+            // Removes the folder only if it is empty.
             let _ = fs::remove_dir(folder.path());
         }
         uploads

@@ -1,48 +1,56 @@
-//! Keeps the files of an app that the store has never got. Restoring its folder on the same host would delete them.
+//! Recovers an app's files that never reached the store. Restoring its folder on the same host
+//! would otherwise delete them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::TaskId;
-use store::{Entry, SAVED_CHECKPOINTS, Store, StoreError, Tree};
+use store::{FileTree, SAVED_CHECKPOINTS, Store, StoreError, TreeEntry};
 
-use super::{Layout, Notes};
+use super::{FolderLayout, LogNotes};
 
-/// Exists from the start of an app until its last save has succeeded. `root`: the folder of its command.
-pub(super) fn marker(root: &Path) -> PathBuf {
+/// Returns the path of a marker in the command's folder, which exists from an app's start until its
+/// final save succeeds.
+pub(super) fn marker_path(root: &Path) -> PathBuf {
     root.join("unsaved")
 }
 
-fn aside(layout: &Layout) -> PathBuf {
+fn recovery_dir(layout: &FolderLayout) -> PathBuf {
     layout.root.join("recovered")
 }
 
-/// Before the folder is restored: moves away what that would delete or replace.
+/// Moves away the files that a restore would delete or replace. Called before the restore.
 pub(super) async fn set_aside(
     store: &Store,
     task: &TaskId,
-    layout: &Layout,
+    layout: &FolderLayout,
 ) -> Result<(), StoreError> {
-    let stored = Tree::of_saved(store, &task.workload).await?.folder(SAVED_CHECKPOINTS);
+    let stored_tree = FileTree::load_saved(store, &task.workload).await?.subtree(SAVED_CHECKPOINTS);
     let folder = layout.checkpoints();
-    for (path, file) in Tree::of_folder(&folder)?.files() {
-        if !matches!(stored.entries.get(path), Some(Entry::File(known)) if known.is_same(file)) {
-            let to = aside(layout).join(path);
-            fs::create_dir_all(to.with_file_name(""))
-                .and_then(|()| fs::rename(folder.join(path), &to))
-                .map_err(|error| StoreError::host(&to, &error))?;
+    for (path, file) in FileTree::scan_folder(&folder)?.files() {
+        if !matches!(stored_tree.entries.get(path), Some(TreeEntry::File(stored_file)) if stored_file.has_same_size_and_mtime(file))
+        {
+            let destination = recovery_dir(layout).join(path);
+            fs::create_dir_all(destination.with_file_name(""))
+                .and_then(|()| fs::rename(folder.join(path), &destination))
+                .map_err(|error| StoreError::from_local_io(&destination, &error))?;
         }
     }
     Ok(())
 }
 
-/// After it: puts these files where the user finds them, and marks the folder.
-pub(super) fn begin(task: &TaskId, layout: &Layout, notes: &Notes) -> Result<(), StoreError> {
-    let failed = |error| StoreError::host(&layout.root, &error);
-    if aside(layout).exists() {
+/// Moves the set-aside files to where the user will find them, and creates the marker. Called after
+/// the restore.
+pub(super) fn recover_and_mark(
+    task: &TaskId,
+    layout: &FolderLayout,
+    notes: &LogNotes,
+) -> Result<(), StoreError> {
+    let host_error = |error| StoreError::from_local_io(&layout.root, &error);
+    if recovery_dir(layout).exists() {
         let name = format!("recovered-{}", task.generation);
-        fs::rename(aside(layout), layout.checkpoints().join(&name)).map_err(failed)?;
+        fs::rename(recovery_dir(layout), layout.checkpoints().join(&name)).map_err(host_error)?;
         notes.add(format!("this host had files that are not in the store: they are in `{name}`"));
     }
-    fs::write(marker(&layout.root), "").map_err(failed)
+    fs::write(marker_path(&layout.root), "").map_err(host_error)
 }

@@ -1,4 +1,5 @@
-//! Uploads the results whose task is gone: the worker was restarted, or the store has refused them for too long.
+//! Uploads results whose task is gone, because the worker was restarted or the store rejected them
+//! for too long.
 
 use std::fs;
 use std::sync::Arc;
@@ -13,28 +14,29 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::backlog::is_store_error;
-use super::deleted::{Lookup, look_up};
+use super::deleted::{WorkloadLookup, look_up_workload};
 use super::pending::PendingUpload;
 use super::{RunFolders, finished};
 use crate::tasks::ledger::Ledger;
-use crate::tasks::saved_files::{SavedFiles, Uploaded};
-use crate::tenant::acting::Acting;
+use crate::tasks::saved_files::{SavedFiles, UploadOutcome};
+use crate::tenant::acting::FileIdentity;
 
 /// Pause between two rounds of attempts.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// Failures are logged once in so many rounds.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Failures are logged once in this many rounds.
 const WARNING_ROUNDS: u64 = 30;
 
-/// Queues what a former run of this worker has recorded. The leader holds these commands back until that is uploaded.
+/// Queues the uploads recorded by this worker's previous run. The leader holds those commands back
+/// until they are uploaded.
 pub(crate) fn queue_inherited(folders: &RunFolders, ledger: &Ledger) {
     for upload in folders.pending.read_all() {
         let reason = format!("`{}` was restarted", folders.worker);
-        ledger.ended(&upload.task, ExitCause::WorkerLost { reason }, true);
+        ledger.record_exit_with_saving(&upload.task, ExitCause::WorkerLost { reason }, true);
         lock(&folders.pending.queue).push(upload);
     }
 }
 
-/// Runs for as long as the worker is connected to this leader.
+/// Retries the queued uploads for as long as the worker is connected to this leader.
 pub(crate) async fn upload_queued(
     folders: Arc<RunFolders>,
     ledger: Arc<Ledger>,
@@ -46,68 +48,77 @@ pub(crate) async fn upload_queued(
         let queue = lock(&folders.pending.queue).clone();
         for pending in queue {
             let task = &pending.task;
-            let is_same_cluster = match (&pending.store_mark, folders.stores.mark()) {
+            let is_same_cluster = match (&pending.store_mark, folders.stores.marker()) {
                 // The leader's `store.uri` is wrong.
                 (Some(_), None) => continue,
-                (recorded, present) => recorded.is_none() || *recorded == present,
+                (recorded, current) => recorded.is_none() || *recorded == current,
             };
-            let lookup = look_up(&mut leader, &token, &task.workload).await;
-            let is_deleted = matches!(lookup, Lookup::Deleted);
-            let (is_wanted, is_foreign) = match lookup {
-                Lookup::Unanswered => continue,
+
+            let lookup = look_up_workload(&mut leader, &token, &task.workload).await;
+            let is_deleted = matches!(lookup, WorkloadLookup::Deleted);
+            let (should_upload, is_foreign) = match lookup {
+                WorkloadLookup::NoResponse => continue,
                 _ if !is_same_cluster => (false, true),
-                Lookup::Deleted => (false, false),
-                Lookup::Found(status) if status.submitted_ms > pending.recorded_ms => (false, true),
-                Lookup::Found(status) => (status.phase != Phase::Succeeded, false),
+                WorkloadLookup::Deleted => (false, false),
+                WorkloadLookup::Found(status) if status.submitted_ms > pending.recorded_ms => {
+                    (false, true)
+                }
+                WorkloadLookup::Found(status) => (status.phase != Phase::Succeeded, false),
             };
             if is_foreign {
-                set_aside(&folders, &pending);
+                preserve_foreign_results(&folders, &pending);
             }
 
             let folder = pending.layout.root.display().to_string();
-            let uploaded = if is_wanted {
-                upload(&folders, pending.clone()).await
+            let upload_result = if should_upload {
+                try_upload(&folders, pending.clone()).await
             } else {
-                Ok(Uploaded::Nothing)
+                Ok(UploadOutcome::Nothing)
             };
-            let must_keep =
+            let must_preserve =
                 finished::has_entries(&pending.snapshot.tree) && !is_foreign && !is_deleted;
-            let keep = |reason: &str| drop(folders.keep_results(task, &pending.layout, reason));
-            match uploaded {
-                Ok(Uploaded::Part) if must_keep => keep("some results cannot be uploaded"),
-                Ok(Uploaded::Nothing) if must_keep => keep("the command has continued elsewhere"),
-                Ok(Uploaded::All | Uploaded::Part) => {
+            let preserve =
+                |reason: &str| drop(folders.move_to_unclaimed(task, &pending.layout, reason));
+            match upload_result {
+                Ok(UploadOutcome::Partial) if must_preserve => {
+                    preserve("some results cannot be uploaded")
+                }
+                Ok(UploadOutcome::Nothing) if must_preserve => {
+                    preserve("the command has continued elsewhere")
+                }
+                Ok(UploadOutcome::All | UploadOutcome::Partial) => {
                     info!(%task, "uploaded the results of an ended task")
                 }
-                Ok(Uploaded::Nothing) => {
+                Ok(UploadOutcome::Nothing) => {
                     warn!(%task, folder, "results are not uploaded: their command is gone, or has continued elsewhere")
                 }
                 Err(error) if is_store_error(&error) => {
                     if round % WARNING_ROUNDS == 0 {
                         warn!(%task, folder, %error, "waiting for the store to take the results of an ended task");
                     }
-                    folders.pending.note_failure(task, error);
+                    folders.pending.record_failure(task, error);
                     continue;
                 }
-                Err(error) if must_keep => keep(&error.to_string()),
+                Err(error) if must_preserve => preserve(&error.to_string()),
                 Err(error) => {
                     warn!(%task, folder, %error, "cannot upload the results of an ended task")
                 }
             }
 
             folders.pending.remove(&pending);
-            if ledger.saving().contains(task) {
-                ledger.saved(task, None);
+            if ledger.saving_tasks().contains(task) {
+                ledger.record_saved(task, None);
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Keeps the results of another cluster, or of an earlier command with the same id, where nothing deletes them.
-fn set_aside(folders: &RunFolders, pending: &PendingUpload) {
+/// Moves the results of another cluster, or of an earlier command with the same ID, to a folder
+/// that is never cleaned up.
+fn preserve_foreign_results(folders: &RunFolders, pending: &PendingUpload) {
     let PendingUpload { task, writer, recorded_ms, layout, .. } = pending;
-    let unclaimed = folders.unclaimed();
+    let unclaimed = folders.unclaimed_dir();
     let target = unclaimed.join(format!("{}-{writer}-{recorded_ms}", task.workload));
     match fs::create_dir_all(&unclaimed).and_then(|()| fs::rename(&layout.root, &target)) {
         Ok(()) => {
@@ -119,23 +130,29 @@ fn set_aside(folders: &RunFolders, pending: &PendingUpload) {
     }
 }
 
-/// Makes one attempt.
-async fn upload(folders: &RunFolders, pending: PendingUpload) -> Result<Uploaded, StoreError> {
-    let mut store = folders.stores.of(&pending.task);
-    // The command may be deleted during a long wait.
-    store.patience = Duration::ZERO;
-    // A bucket that is not the cluster's would take the only copy.
-    if let Some(mark) = folders.stores.mark() {
-        match folders.stores.own().size(&mark).await {
-            Ok(_) | Err(StoreError::Denied { .. }) => folders.stores.own().check_key().await?,
+/// Makes one upload attempt.
+async fn try_upload(
+    folders: &RunFolders,
+    pending: PendingUpload,
+) -> Result<UploadOutcome, StoreError> {
+    let mut store = folders.stores.for_task(&pending.task);
+    // Do not wait for the store, since the command could be deleted in the meantime.
+    store.retry_window = Duration::ZERO;
+
+    // Check the marker, so that the only copy does not go to a bucket that is not the cluster's.
+    if let Some(marker) = folders.stores.marker() {
+        match folders.stores.worker_store().size(&marker).await {
+            Ok(_) | Err(StoreError::Denied { .. }) => {
+                folders.stores.worker_store().check_encryption_key().await?
+            }
             Err(error) => return Err(error),
         }
     }
 
-    let acting = match pending.jail.clone() {
-        Some(jail) => Acting::start(jail.without_temporary()).await,
-        None => Ok(Acting::default()),
+    let run_as = match pending.jail.clone() {
+        Some(jail) => FileIdentity::start(jail.without_temp_dirs()).await,
+        None => Ok(FileIdentity::default()),
     };
-    let acting = acting.map_err(|error| StoreError::host(&pending.layout.root, &error))?;
-    acting.run(SavedFiles::save_pending(acting.store(&store), pending)).await
+    let run_as = run_as.map_err(|error| StoreError::from_local_io(&pending.layout.root, &error))?;
+    run_as.run(SavedFiles::save_pending(run_as.store(&store), pending)).await
 }

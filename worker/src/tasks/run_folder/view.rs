@@ -1,5 +1,6 @@
-//! The files as a process sees them, with its mounts and its image. The worker follows the links that a program saves in
-//! this view, so that they lead to what the program has meant, and never out of its image.
+//! Gives the worker a process's *view* of the filesystem, including its mounts and image. Saved
+//! symlinks are resolved in this view, so that they point where the program intended and never
+//! escape its image.
 //!
 //! When `cluster exec` has mounted everything, it connects to a socket and waits. The worker opens its root folder and its
 //! mount namespace, which then outlive the process.
@@ -18,96 +19,103 @@ use nix::errno::Errno;
 use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 
-/// The variable with the path of the metrics. It is different for each process.
-pub(crate) const METRICS_FILE: &str = "CLUSTER_METRICS_FILE";
-/// Links on the way to one file, as in Linux.
-const LINKS_MAX: u32 = 40;
+/// The environment variable with the metrics file's path, which is unique per process.
+pub(crate) const METRICS_FILE_VARIABLE: &str = "CLUSTER_METRICS_FILE";
+/// The limit on symlinks followed for one path, as in Linux.
+const MAX_SYMLINKS: u32 = 40;
 /// How long a process waits for a busy worker.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The files of one process.
+/// The filesystem as one process sees it.
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct ProcessView {
     root: File,
     _mounts: Option<File>,
 }
 
-/// `metrics`: the file of a process, which no other one on this host has.
-fn address(metrics: &Path, generation: &str) -> io::Result<SocketAddr> {
-    let hash = Sha256::new().chain_update(metrics.as_os_str().as_bytes()).chain_update(generation);
+/// Derives the socket's address from the process's metrics file, which is unique on this host.
+fn socket_address(metrics_file: &Path, generation: &str) -> io::Result<SocketAddr> {
+    let hash =
+        Sha256::new().chain_update(metrics_file.as_os_str().as_bytes()).chain_update(generation);
     SocketAddr::from_abstract_name(format!("cohort-view-{}", api::hex(hash.finalize())))
 }
 
-/// Lets the worker open the view of this process. Nobody listens for a replica, which saves nothing.
+/// Lets the worker open this process's view. For a replica, which saves nothing, no worker listens.
 pub(crate) fn offer_view() {
-    let metrics = PathBuf::from(std::env::var_os(METRICS_FILE).unwrap_or_default());
+    let metrics_file = PathBuf::from(std::env::var_os(METRICS_FILE_VARIABLE).unwrap_or_default());
     let generation = std::env::var("COHORT_GENERATION").unwrap_or_default();
-    // Without the view, the worker names the links that it cannot follow.
-    let _ = address(&metrics, &generation).and_then(|address| {
+    // Errors are ignored: without the view, the worker logs the symlinks that it cannot follow.
+    let _ = socket_address(&metrics_file, &generation).and_then(|address| {
         let mut worker = UnixStream::connect_addr(&address)?;
-        worker.set_read_timeout(Some(PATIENCE))?;
+        worker.set_read_timeout(Some(WORKER_TIMEOUT))?;
         worker.read(&mut [0])
     });
 }
 
-impl View {
-    /// Begins to listen. The result waits for the offer of the process, which goes on when its connection is dropped.
-    /// `user`: that of the process, unless it is the worker's.
-    pub(super) fn expect(
-        metrics: &Path,
+impl ProcessView {
+    /// Starts listening, and returns a future that yields the view and the connection. The process
+    /// resumes when the connection is dropped. `user` is the process's UID, if it differs from the
+    /// worker's.
+    pub(super) fn listen(
+        metrics_file: &Path,
         generation: Generation,
         user: Option<u32>,
     ) -> io::Result<impl Future<Output = io::Result<(Self, tokio::net::UnixStream)>> + use<>> {
-        let listener = UnixListener::bind_addr(&address(metrics, &generation.0.to_string())?)?;
+        let listener =
+            UnixListener::bind_addr(&socket_address(metrics_file, &generation.0.to_string())?)?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
         let user = user.unwrap_or(geteuid().as_raw());
+
         Ok(async move {
             loop {
-                let (process, _) = listener.accept().await?;
-                let peer = process.peer_cred()?;
+                let (connection, _) = listener.accept().await?;
+                let peer = connection.peer_cred()?;
                 if let Some(pid) = peer.pid().filter(|_| peer.uid() == user) {
                     let mounts = File::open(format!("/proc/{pid}/ns/mnt")).ok();
                     let root = File::open(format!("/proc/{pid}/root"))?;
-                    return Ok((Self { root, _mounts: mounts }, process));
+                    return Ok((Self { root, _mounts: mounts }, connection));
                 }
             }
         })
     }
 
-    /// The view of a process whose root folder is `root`.
+    /// Returns the view of a process whose root folder is `root`.
     #[cfg(test)]
-    pub(crate) fn of_folder(root: &Path) -> Self {
+    pub(crate) fn from_root(root: &Path) -> Self {
         Self { root: File::open(root).expect("a folder"), _mounts: None }
     }
 
-    /// Where the worker finds a path of the process that contains no links.
+    /// Maps a symlink-free path in the view to a path that the worker can open.
     pub(crate) fn locate(&self, path: &Path) -> PathBuf {
-        let root = crate::paths::descriptor(&self.root);
+        let root = crate::paths::fd_path(&self.root);
         root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The path that remains when the process follows all links in an absolute path.
+    /// Resolves all symlinks in an absolute path, as the process would.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-        let (mut done, mut todo, mut links) = (PathBuf::from("/"), parts(path), 0);
-        while let Some(part) = todo.pop() {
-            if part == ".." {
-                done.pop();
-            } else if part == "/" {
-                done = part.into();
-            } else if part != "." {
-                done.push(part);
-                if self.locate(&done).symlink_metadata()?.is_symlink() {
-                    links += 1;
-                    if links > LINKS_MAX {
+        let reversed_components =
+            |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+        let mut resolved = PathBuf::from("/");
+        let mut remaining = reversed_components(path);
+        let mut link_count = 0;
+        while let Some(component) = remaining.pop() {
+            if component == ".." {
+                resolved.pop();
+            } else if component == "/" {
+                resolved = component.into();
+            } else if component != "." {
+                resolved.push(component);
+                if self.locate(&resolved).symlink_metadata()?.is_symlink() {
+                    link_count += 1;
+                    if link_count > MAX_SYMLINKS {
                         return Err(Errno::ELOOP.into());
                     }
-                    todo.extend(parts(&fs::read_link(self.locate(&done))?));
-                    done.pop();
+                    remaining.extend(reversed_components(&fs::read_link(self.locate(&resolved))?));
+                    resolved.pop();
                 }
             }
         }
-        Ok(done)
+        Ok(resolved)
     }
 }

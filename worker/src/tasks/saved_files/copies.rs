@@ -5,51 +5,53 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use store::{Entry, Locate, StoredFile, Tree};
+use store::{FileLocator, FileTree, StoredFile, TreeEntry};
 use tempfile::TempDir;
 
-use super::{SETTLED, SavedFiles};
+use super::{SETTLE_TIME, SavedFiles};
 use crate::host::procfs::OpenFiles;
-use crate::tasks::run_folder::{Places, blocking};
+use crate::tasks::run_folder::{FileLocations, run_blocking};
 
 /// Attempts at a copy in one save.
 const COPY_ATTEMPTS: u32 = 3;
-/// The log names a file that so many saves in a row have missed.
-const MISSES_WORTH_TELLING: u32 = 5;
+/// A warning is logged after this many consecutive saves fail to copy a file.
+const MISSES_BEFORE_WARNING: u32 = 5;
 
 impl SavedFiles {
-    /// Replaces the files that have changed during an earlier upload by copies, in the listing. Returns the folder with
-    /// the copies.
+    /// Points the listing at local copies of the files that changed during an earlier upload.
+    /// Returns the folder with the copies.
     pub(super) async fn copy_rewritten(
         &mut self,
-        tree: &mut Tree,
-        places: &mut Places,
+        tree: &mut FileTree,
+        locations: &mut FileLocations,
     ) -> Option<TempDir> {
-        self.rewritten.retain(|name, _| {
-            match (tree.entries.get(name), self.last.entries.get(name)) {
-                (Some(Entry::File(file)), Some(Entry::File(stored))) => !file.is_same(stored),
-                (entry, _) => matches!(entry, Some(Entry::File(_))),
+        self.unstable_files.retain(|name, _| {
+            match (tree.entries.get(name), self.stored.entries.get(name)) {
+                (Some(TreeEntry::File(file)), Some(TreeEntry::File(stored))) => {
+                    !file.has_same_size_and_mtime(stored)
+                }
+                (entry, _) => matches!(entry, Some(TreeEntry::File(_))),
             }
         });
-        if self.rewritten.is_empty() {
+        if self.unstable_files.is_empty() {
             return None;
         }
         let folder =
             tempfile::Builder::new().prefix(".copies").tempdir_in(&self.layout.root).ok()?;
 
-        for (index, (name, misses)) in self.rewritten.iter_mut().enumerate() {
-            let original = places.locate(name);
+        for (index, (name, misses)) in self.unstable_files.iter_mut().enumerate() {
+            let original = locations.locate(name);
             let copy = folder.path().join(index.to_string());
             let target = copy.clone();
-            match blocking(move || copy_complete(&original, &target)).await {
+            match run_blocking(move || copy_complete(&original, &target)).await {
                 Ok(file) => {
                     *misses = 0;
-                    tree.entries.insert(name.clone(), Entry::File(file));
-                    places.set(name.clone(), copy);
+                    tree.entries.insert(name.clone(), TreeEntry::File(file));
+                    locations.set(name.clone(), copy);
                 }
                 Err(error) => {
                     *misses += 1;
-                    if *misses == MISSES_WORTH_TELLING {
+                    if *misses == MISSES_BEFORE_WARNING {
                         self.notes.add(format!("the newest `{name}` is not saved yet: {error}"));
                     }
                 }
@@ -64,16 +66,19 @@ fn copy_complete(original: &Path, copy: &Path) -> io::Result<StoredFile> {
     for _ in 0..COPY_ATTEMPTS {
         // An open file stays as it is if the program renames a new one over it.
         let mut source = File::open(original)?;
-        let before = source.metadata()?;
-        // Any write after this pause changes its time.
-        std::thread::sleep(SETTLED);
+        let initial_metadata = source.metadata()?;
+        // After this pause, any write changes the modification time.
+        std::thread::sleep(SETTLE_TIME);
 
         let mut target = File::create(copy)?;
         io::copy(&mut source, &mut target)?;
-        let is_open = OpenFiles::of(|_, _| true).rewritten.contains(&(before.dev(), before.ino()));
+        let is_open = OpenFiles::collect(|_, _| true)
+            .rewritten
+            .contains(&(initial_metadata.dev(), initial_metadata.ino()));
 
-        let file = StoredFile::of(&before);
-        if !is_open && file.is_same(&StoredFile::of(&source.metadata()?)) {
+        let file = StoredFile::from_metadata(&initial_metadata);
+        if !is_open && file.has_same_size_and_mtime(&StoredFile::from_metadata(&source.metadata()?))
+        {
             target.set_modified(file.modified())?;
             return Ok(file);
         }

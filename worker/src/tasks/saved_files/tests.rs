@@ -1,12 +1,12 @@
 use super::*;
 
-/// A store, and one host after the other.
-struct Hosts {
+/// A store shared by a succession of hosts.
+struct TestCluster {
     folder: tempfile::TempDir,
     store: Store,
 }
 
-impl Hosts {
+impl TestCluster {
     fn new() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let uri = format!("file://{}", folder.path().join("store").display());
@@ -18,16 +18,17 @@ impl Hosts {
         "a".parse().expect("a name")
     }
 
-    /// The folder of a generation, on a host of its own.
+    /// Restores a generation's folder on a new host.
     async fn restore(&self, generation: u64) -> SavedFiles {
         let worker = format!("w{generation}").parse().expect("a name");
         let folder = self.folder.path().join(generation.to_string());
         let generation = Generation(generation);
         let task = TaskId { workload: Self::command(), generation, rank: Rank(0) };
-        let (layout, notes) = (Layout::of_host(folder), Notes::default());
-        let restored =
+        let layout = FolderLayout::for_host(folder);
+        let notes = LogNotes::default();
+        let restore_future =
             SavedFiles::restore(&self.store, &task, &worker, &layout, None, &notes, false);
-        restored.await.expect("restored")
+        restore_future.await.expect("restored")
     }
 }
 
@@ -41,145 +42,163 @@ impl SavedFiles {
         std::os::unix::fs::symlink(target, self.path(name)).expect("linked");
     }
 
-    fn put(&self, name: &str, text: &str) {
+    fn write_file(&self, name: &str, text: &str) {
         fs::write(self.path(name), text).expect("written");
     }
 
-    fn get(&self, name: &str) -> Option<String> {
+    fn read_file(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.path(name)).ok()
     }
 
-    async fn end(&mut self, ends: Ends) {
-        self.save(None, Some(&ends)).await.expect("saved");
+    async fn save_after_exit(&mut self, exits: ProcessExits) {
+        self.save(None, Some(&exits)).await.expect("saved");
     }
 }
 
-fn killed() -> Ends {
-    let mut ends = Ends { has_failed: true, ..Ends::default() };
-    ends.died(Rank(0), Some(true));
-    ends
+fn killed_externally() -> ProcessExits {
+    let mut exits = ProcessExits { has_failed: true, ..ProcessExits::default() };
+    exits.record_failure(Rank(0), Some(true));
+    exits
 }
 
 #[tokio::test]
-async fn a_killed_program_finds_its_former_checkpoint() {
-    let hosts = Hosts::new();
-    let mut first = hosts.restore(1).await;
-    first.put("step-1", "1");
-    first.put("latest", "old");
+async fn killed_program_finds_previous_checkpoint() {
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    first.write_file("step-1", "1");
+    first.write_file("latest", "old");
     first.link("last", "step-1");
-    first.end(Ends::default()).await;
-    // It is killed just after it has replaced one checkpoint by another.
-    first.put("step-2", "2");
+    first.save_after_exit(ProcessExits::default()).await;
+
+    // The program is killed just after replacing one checkpoint with another.
+    first.write_file("step-2", "2");
     fs::remove_file(first.path("step-1")).expect("removed");
-    first.put("latest", "hal");
+    first.write_file("latest", "hal");
     first.link("last", "step-2");
-    first.end(killed()).await;
-    let second = hosts.restore(2).await;
-    let found = ["step-1", "step-2", "latest"].map(|name| second.get(name));
-    assert_eq!(found, [Some("1".into()), None, Some("old".into())]);
-    assert_eq!(second.get("last"), Some("1".into()));
+    first.save_after_exit(killed_externally()).await;
+
+    let second = cluster.restore(2).await;
+    let contents = ["step-1", "step-2", "latest"].map(|name| second.read_file(name));
+    assert_eq!(contents, [Some("1".into()), None, Some("old".into())]);
+    assert_eq!(second.read_file("last"), Some("1".into()));
     assert!(first.notes.take().concat().contains("the last change of `step-2` is not saved"));
-    assert_eq!(second.last, second.base);
+    assert_eq!(second.stored, second.base);
 }
 
 #[tokio::test]
-async fn a_whole_checkpoint_in_one_file_is_kept_after_a_kill() {
+async fn complete_single_file_checkpoint_survives_kill() {
     let archive = |step: &str| format!("PK a/data.pkl{step:400}PK\x05\x06{}", "\0".repeat(18));
-    let (old, new) = (archive("1"), archive("2"));
-    for (others, written, kept) in
+    let old = archive("1");
+    let new = archive("2");
+    for (other_files, written_content, expected) in
         [(0, &new[..], &new), (0, &new[..410], &old), (1, &new[..], &old)]
     {
-        let hosts = Hosts::new();
-        let mut first = hosts.restore(1).await;
+        let cluster = TestCluster::new();
+        let mut first = cluster.restore(1).await;
         fs::create_dir_all(first.path("checkpoints")).expect("created");
-        first.put("checkpoints/last.pt", &old);
-        (0..others).for_each(|_| first.put("checkpoints/optimizer.pt", &old));
-        first.end(Ends::default()).await;
-        // Files of one size differ only in their time.
-        tokio::time::sleep(SETTLED * 2).await;
-        first.put("checkpoints/last.pt", written);
-        first.put("checkpoints/last.tmp", "PK");
-        first.end(killed()).await;
-        let second = hosts.restore(2).await;
-        assert_eq!(second.get("checkpoints/last.pt").as_ref(), Some(kept));
-        assert_eq!(second.get("checkpoints/last.tmp"), None);
+        first.write_file("checkpoints/last.pt", &old);
+        (0..other_files).for_each(|_| first.write_file("checkpoints/optimizer.pt", &old));
+        first.save_after_exit(ProcessExits::default()).await;
+
+        // Files of equal size are distinguished only by modification time.
+        tokio::time::sleep(SETTLE_TIME * 2).await;
+        first.write_file("checkpoints/last.pt", written_content);
+        first.write_file("checkpoints/last.tmp", "PK");
+        first.save_after_exit(killed_externally()).await;
+
+        let second = cluster.restore(2).await;
+        assert_eq!(second.read_file("checkpoints/last.pt").as_ref(), Some(expected));
+        assert_eq!(second.read_file("checkpoints/last.tmp"), None);
     }
 }
 
 #[tokio::test]
-async fn what_a_program_deletes_before_it_fails_stays_deleted() {
-    let hosts = Hosts::new();
-    let mut first = hosts.restore(1).await;
-    first.put("damaged", "1");
-    first.end(Ends::default()).await;
+async fn file_deleted_before_failure_stays_deleted() {
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    first.write_file("damaged", "1");
+    first.save_after_exit(ProcessExits::default()).await;
+
     fs::remove_file(first.path("damaged")).expect("removed");
-    first.end(Ends { has_failed: true, ..Ends::default() }).await;
-    assert_eq!(hosts.restore(2).await.get("damaged"), None);
+    first.save_after_exit(ProcessExits { has_failed: true, ..ProcessExits::default() }).await;
+    assert_eq!(cluster.restore(2).await.read_file("damaged"), None);
 }
 
 #[tokio::test]
-async fn what_a_process_writes_when_it_is_told_to_end_is_kept() {
-    let hosts = Hosts::new();
-    let mut first = hosts.restore(1).await;
-    let half = fs::File::create(first.path("half")).expect("created");
-    let found = half.metadata().expect("there");
-    let mut ends = Ends { has_failed: true, ..Ends::default() };
-    let rewritten = [(found.dev(), found.ino())].into();
-    let open = OpenFiles { rewritten, ..OpenFiles::default() };
-    ends.signalled(Rank(0), open, false);
-    ends.signalled(Rank(1), OpenFiles::default(), false);
-    first.put("last", "1");
-    // Rank 0 ends at once, and rank 1 after it has written a checkpoint.
-    ends.died(Rank(0), Some(false));
-    first.end(ends).await;
-    let second = hosts.restore(2).await;
-    assert_eq!((second.get("half"), second.get("last")), (None, Some("1".into())));
+async fn file_written_after_sigterm_is_saved() {
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    let partial_file = fs::File::create(first.path("half")).expect("created");
+    let metadata = partial_file.metadata().expect("there");
+
+    let mut exits = ProcessExits { has_failed: true, ..ProcessExits::default() };
+    let rewritten = [(metadata.dev(), metadata.ino())].into();
+    let open_files = OpenFiles { rewritten, ..OpenFiles::default() };
+    exits.record_signal(Rank(0), open_files, false);
+    exits.record_signal(Rank(1), OpenFiles::default(), false);
+    first.write_file("last", "1");
+
+    // Rank 0 exits immediately, and rank 1 after writing a checkpoint.
+    exits.record_failure(Rank(0), Some(false));
+    first.save_after_exit(exits).await;
+
+    let second = cluster.restore(2).await;
+    assert_eq!((second.read_file("half"), second.read_file("last")), (None, Some("1".into())));
 }
 
 #[tokio::test]
 async fn a_file_that_is_emptied_while_it_is_saved_can_be_restored() {
-    let hosts = Hosts::new();
-    let mut first = hosts.restore(1).await;
-    first.put("empty", "");
-    first.end(Ends::default()).await;
-    let clock = first.path("clock");
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    first.write_file("empty", "");
+    first.save_after_exit(ProcessExits::default()).await;
+
+    let churning_file = first.path("clock");
     let writer = std::thread::spawn(move || {
-        (0..4_000).for_each(|at| fs::write(&clock, ["", "1"][at % 2]).expect("written"));
+        (0..4_000)
+            .for_each(|round| fs::write(&churning_file, ["", "1"][round % 2]).expect("written"));
     });
     while !writer.is_finished() {
-        first.end(Ends::default()).await;
-        let empty = first.last.files().find(|(path, _)| *path == "empty").expect("saved").1;
-        assert!(first.last.files().all(|(_, it)| (it.key == empty.key) == (it.bytes == 0)));
+        first.save_after_exit(ProcessExits::default()).await;
+        let empty = first.stored.files().find(|(path, _)| *path == "empty").expect("saved").1;
+        assert!(first.stored.files().all(|(_, it)| (it.key == empty.key) == (it.bytes == 0)));
     }
-    hosts.restore(2).await;
+
+    cluster.restore(2).await;
 }
 
 #[tokio::test]
-async fn a_host_that_was_cut_off_changes_nothing_any_more() {
-    let hosts = Hosts::new();
-    let mut first = hosts.restore(1).await;
-    first.put("state", "1");
-    first.end(Ends::default()).await;
-    let mut second = hosts.restore(2).await;
-    first.put("state", "late");
-    first.end(Ends::default()).await;
-    second.put("new", "2");
-    second.end(Ends::default()).await;
-    let third = hosts.restore(3).await;
-    assert_eq!((third.get("state"), third.get("new")), (Some("1".into()), Some("2".into())));
+async fn superseded_host_cannot_change_files() {
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    first.write_file("state", "1");
+    first.save_after_exit(ProcessExits::default()).await;
+
+    let mut second = cluster.restore(2).await;
+    first.write_file("state", "late");
+    first.save_after_exit(ProcessExits::default()).await;
+    second.write_file("new", "2");
+    second.save_after_exit(ProcessExits::default()).await;
+
+    let third = cluster.restore(3).await;
+    assert_eq!(
+        (third.read_file("state"), third.read_file("new")),
+        (Some("1".into()), Some("2".into()))
+    );
 }
 
 #[tokio::test]
-async fn the_store_keeps_only_what_is_needed() {
-    let hosts = Hosts::new();
+async fn unreferenced_objects_are_deleted() {
+    let cluster = TestCluster::new();
     for generation in 1..=5 {
-        let mut files = hosts.restore(generation).await;
+        let mut files = cluster.restore(generation).await;
         for version in 0..3 {
-            files.put("checkpoint", &format!("{generation}{}", "x".repeat(version)));
-            files.end(Ends::default()).await;
+            files.write_file("checkpoint", &format!("{generation}{}", "x".repeat(version)));
+            files.save_after_exit(ProcessExits::default()).await;
         }
     }
-    let contents = hosts.store.list(&keys::files_content(&Hosts::command())).await;
-    // The newest one, and that with which the generation began.
+
+    let contents = cluster.store.list(&keys::files_content(&TestCluster::command())).await;
+    // Only the newest version and the one that the generation started from remain.
     assert_eq!(contents.expect("listed").len(), 2);
 }

@@ -1,155 +1,173 @@
-//! Answers the requests of one checkpoint connection, one after another.
+//! Handles the requests on one checkpoint connection, in order.
 
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
 
+use api::display::format_bytes as shown;
 use api::job::Compression;
-use api::shown::bytes as shown;
 use api::{Generation, Rank, Step, lock};
 use bytes::Bytes;
-use checkpoint::{Manifest, PlacedShard, SaverOptions, read_placed};
+use checkpoint::{Manifest, SaverOptions, SharedMemoryShard, read_into_shared_memory};
 use serde_json::{Value, json};
-use store::{nonce, off_runtime};
+use store::{nonce, run_off_runtime};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
-use super::mapping::Mapping;
-use super::request::{Ask, Received, Request, receive};
-use super::{Refusal, Shared};
-use crate::host::cgroup::{TaskGroup, memory_left};
-use crate::host::resources::kilobytes;
+use super::mapping::SharedMemoryMapping;
+use super::request::{CheckpointRequest, ReceivedRequest, RequestKind, receive_request};
+use super::{RequestError, StagingContext};
+use crate::host::cgroup::{TaskGroup, available_memory};
+use crate::host::resources::parse_kilobytes;
 use crate::tasks::memory;
 
-/// Memory that a buffer must leave free, for its page tables and for the program's next lines.
-const SPARE_BYTES: u64 = 32 << 20;
-/// An answer of this length does not count against the task's budget.
-const FREE_ANSWER_BYTES: usize = 1 << 20;
-/// The metrics of a checkpoint become part of its record, which takes no more.
-const METRICS_MAX: usize = 256;
-const METRIC_NAME_BYTES_MAX: usize = 256;
+/// Memory that a buffer must leave free, for its page tables and the program's next allocations.
+const HEADROOM_BYTES: u64 = 32 << 20;
+/// Responses up to this size do not count against the task's byte budget.
+const UNBUDGETED_RESPONSE_BYTES: usize = 1 << 20;
+/// A checkpoint's metrics are stored in its record, which holds at most this many.
+const MAX_METRICS: usize = 256;
+const MAX_METRIC_NAME_BYTES: usize = 256;
 
 /// A buffer that the program has handed over.
-struct Upload {
+struct QueuedUpload {
     step: Step,
-    /// Absent if the step has a checkpoint already. The buffers are still returned in order.
-    shard: Option<PlacedShard>,
+    /// `None` if the step already has a checkpoint. The entry is still queued, so that buffers are
+    /// released in order.
+    shard: Option<SharedMemoryShard>,
     _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Clone, Default)]
-struct Progress {
+struct UploadProgress {
     pending: usize,
-    /// Why the last upload has failed.
-    failed: Option<String>,
+    /// The error from the last upload, if it failed.
+    last_error: Option<String>,
 }
 
-struct Connection {
-    task: Arc<Shared>,
-    uploads: mpsc::UnboundedSender<Upload>,
-    progress: watch::Sender<Progress>,
-    /// The newest checkpoint that it has handed over.
-    newest: Option<(Generation, Step)>,
-    opened: Option<Arc<Manifest>>,
+struct CheckpointConnection {
+    task: Arc<StagingContext>,
+    uploads: mpsc::UnboundedSender<QueuedUpload>,
+    progress: watch::Sender<UploadProgress>,
+    /// The newest checkpoint submitted on this connection.
+    latest_submitted: Option<(Generation, Step)>,
+    open_manifest: Option<Arc<Manifest>>,
 }
 
-pub(super) async fn serve(task: Arc<Shared>, mut stream: UnixStream) {
-    // The budget of requests bounds the queue.
+pub(super) async fn serve(task: Arc<StagingContext>, mut stream: UnixStream) {
+    // The task's byte budget bounds the queue.
     let (uploads, queue) = mpsc::unbounded_channel();
-    let progress = watch::Sender::new(Progress::default());
+    let progress = watch::Sender::new(UploadProgress::default());
     tokio::spawn(upload_in_order(task.clone(), queue, progress.clone()));
-    let budget = task.budget.clone();
-    let mut connection = Connection { task, uploads, progress, newest: None, opened: None };
+
+    let budget = task.byte_budget.clone();
+    let mut connection = CheckpointConnection {
+        task,
+        uploads,
+        progress,
+        latest_submitted: None,
+        open_manifest: None,
+    };
     loop {
-        let (answer, is_last) = match receive(&stream, &budget).await {
+        let (response, should_close) = match receive_request(&stream, &budget).await {
             Ok(None) => return,
-            Ok(Some(received)) => (connection.answer(received).await, false),
-            Err(problem) => (Err(problem.into()), true),
+            Ok(Some(received)) => (connection.handle_request(received).await, false),
+            Err(reason) => (Err(reason.into()), true),
         };
-        let answer = answer.unwrap_or_else(
-            |refusal| json!({ "error": refusal.message, "retryable": refusal.is_retryable }),
+        let response = response.unwrap_or_else(
+            |error| json!({ "error": error.message, "retryable": error.is_retryable }),
         );
-        let mut line = format!("{answer}\n");
-        drop(answer);
-        // The program may never read it.
-        let long = line.len().saturating_sub(FREE_ANSWER_BYTES);
-        let permit = budget.try_acquire_many(u32::try_from(long).unwrap_or(u32::MAX));
+        let mut line = format!("{response}\n");
+        drop(response);
+
+        // Charge large responses to the budget, because the program may never read them.
+        let budgeted_bytes = line.len().saturating_sub(UNBUDGETED_RESPONSE_BYTES);
+        let permit = budget.try_acquire_many(u32::try_from(budgeted_bytes).unwrap_or(u32::MAX));
         if permit.is_err() {
             let error = "too many lists of tensors wait for the program to read them";
             line = format!("{}\n", json!({ "error": error, "retryable": false }));
         }
-        if stream.write_all(line.as_bytes()).await.is_err() || is_last {
+
+        if stream.write_all(line.as_bytes()).await.is_err() || should_close {
             return;
         }
     }
 }
 
-/// Continues after the end of the connection, until nothing is left.
+/// Uploads the queued shards in order, and drains the queue even after the connection closes.
 async fn upload_in_order(
-    task: Arc<Shared>,
-    mut queue: mpsc::UnboundedReceiver<Upload>,
-    progress: watch::Sender<Progress>,
+    task: Arc<StagingContext>,
+    mut queue: mpsc::UnboundedReceiver<QueuedUpload>,
+    progress: watch::Sender<UploadProgress>,
 ) {
-    while let Some(Upload { step, shard, _permit }) = queue.recv().await {
+    while let Some(QueuedUpload { step, shard, _permit }) = queue.recv().await {
         if let Some(shard) = shard {
-            // In a task of its own, so that a panic becomes an error and nobody waits forever.
-            let own = task.clone();
-            let done = tokio::spawn(async move { own.upload(step, shard).await }).await;
-            let failed = done.unwrap_or_else(|error| Err(error.to_string())).err();
-            progress.send_modify(|progress| progress.failed = failed);
+            // Spawn the upload, so that a panic becomes an error instead of blocking waiters
+            // forever.
+            let task_context = task.clone();
+            let result = tokio::spawn(async move { task_context.upload(step, shard).await }).await;
+            let last_error = result.unwrap_or_else(|error| Err(error.to_string())).err();
+            progress.send_modify(|progress| progress.last_error = last_error);
         }
         progress.send_modify(|progress| progress.pending -= 1);
-        task.pending.send_modify(|pending| *pending -= 1);
+        task.pending_uploads.send_modify(|pending| *pending -= 1);
     }
 }
 
-impl Connection {
-    async fn answer(&mut self, received: Received) -> Result<Value, Refusal> {
-        let Received { request, buffer, permit } = received;
-        match request.ask {
-            Ask::Room => {
-                let (pid, limits) = (self.task.pid, self.task.limits.clone());
-                Ok(off_runtime(move || async move { room(pid, &limits) }).await)
+impl CheckpointConnection {
+    async fn handle_request(&mut self, received: ReceivedRequest) -> Result<Value, RequestError> {
+        let ReceivedRequest { request, buffer, permit } = received;
+        match request.kind {
+            RequestKind::AvailableMemory => {
+                let pid = self.task.pid;
+                let cgroup = self.task.cgroup.clone();
+                Ok(run_off_runtime(move || async move { available_memory_response(pid, &cgroup) })
+                    .await)
             }
-            Ask::Save => self.save(request, buffer, permit).await,
-            Ask::Wait => {
-                let Progress { pending, failed } = self.wait(request.pending).await;
-                Ok(json!({ "pending": pending, "failed": failed }))
+            RequestKind::Save => self.queue_upload(request, buffer, permit).await,
+            RequestKind::Wait => {
+                let UploadProgress { pending, last_error } =
+                    self.wait_for_uploads(request.pending).await;
+                Ok(json!({ "pending": pending, "failed": last_error }))
             }
-            Ask::Open => {
-                self.opened = self.task.open().await?;
-                let Some(manifest) = &self.opened else { return Ok(json!({ "step": null })) };
+            RequestKind::Open => {
+                self.open_manifest = self.task.open_latest_manifest().await?;
+                let Some(manifest) = &self.open_manifest else {
+                    return Ok(json!({ "step": null }));
+                };
                 let tensors: Vec<Value> =
                     manifest.tensors().map(|it| json!([it.name, it.dtype, it.shape])).collect();
                 Ok(json!({ "step": manifest.step, "tensors": tensors }))
             }
-            Ask::Read => self.read(request, buffer).await,
+            RequestKind::Read => self.read_pieces(request, buffer).await,
         }
     }
 
-    async fn wait(&self, most: usize) -> Progress {
+    async fn wait_for_uploads(&self, max_pending: usize) -> UploadProgress {
         let mut changes = self.progress.subscribe();
-        // Cannot fail: the sender is here.
-        let found = changes.wait_for(|progress| progress.pending <= most).await;
-        found.map(|progress| progress.clone()).unwrap_or_default()
+        // Cannot fail, because `self` holds the sender.
+        let result = changes.wait_for(|progress| progress.pending <= max_pending).await;
+        result.map(|progress| progress.clone()).unwrap_or_default()
     }
 
-    async fn save(
+    async fn queue_upload(
         &mut self,
-        request: Request,
+        request: CheckpointRequest,
         buffer: Option<File>,
         _permit: OwnedSemaphorePermit,
-    ) -> Result<Value, Refusal> {
-        let Request { pieces, step, metrics, shard, shards, writer, .. } = request;
-        let refused = move |problem: String| format!("cannot save step {}: {problem}", step.0);
+    ) -> Result<Value, RequestError> {
+        let CheckpointRequest { pieces, step, metrics, shard, shards, writer, .. } = request;
+        let save_error = move |reason: String| format!("cannot save step {}: {reason}", step.0);
         let world_size = shards.unwrap_or(1);
         if shard >= world_size {
-            return Err(refused(format!("found shard {shard} of {world_size}")).into());
+            return Err(save_error(format!("found shard {shard} of {world_size}")).into());
         }
-        let short = metrics.into_iter().filter(|(name, _)| name.len() <= METRIC_NAME_BYTES_MAX);
-        let metrics = short.take(METRICS_MAX).collect();
-        let (generation, restored) = {
+
+        let valid_metrics =
+            metrics.into_iter().filter(|(name, _)| name.len() <= MAX_METRIC_NAME_BYTES);
+        let metrics = valid_metrics.take(MAX_METRICS).collect();
+        let (generation, restored_step) = {
             let state = lock(&self.task.state);
             (state.generation, state.restore.as_ref().map(|fact| fact.step))
         };
@@ -161,82 +179,111 @@ impl Connection {
             compression: Compression::None,
             incremental: false,
         };
-        let placed = off_runtime(move || async move {
-            let memory = Bytes::from_owner(map(buffer, false)?);
+
+        let shard_future = run_off_runtime(move || async move {
+            let memory = Bytes::from_owner(map_buffer(buffer, false)?);
             let writer = writer.unwrap_or_else(nonce);
-            PlacedShard::new((&pieces[..], memory), options, step, &writer, metrics)
+            SharedMemoryShard::new((&pieces[..], memory), options, step, &writer, metrics)
                 .map_err(|error| error.to_string())
         });
-        let mut shard = Some(placed.await.map_err(refused)?);
+        let mut shard = Some(shard_future.await.map_err(save_error)?);
 
-        let own = self.newest.filter(|(of, _)| *of == generation).map(|(_, step)| step);
-        // After a failure, the program may try the same step again. Of several shards, another one may have failed.
-        let may_repeat = shards.is_some() || self.progress.borrow().failed.is_some();
-        let own = own.filter(|own| *own != step || !may_repeat);
-        match own.max(restored).filter(|newest| step <= *newest) {
-            // `Run` saves at its end, whether or not that step has a regular checkpoint.
-            Some(newest) if newest == step && shards.is_none() => shard = None,
-            Some(newest) if newest == step => {
+        let submitted_step = self
+            .latest_submitted
+            .filter(|(submitted_generation, _)| *submitted_generation == generation)
+            .map(|(_, step)| step);
+        // The program may retry a step after a failure. With several shards, the failure may have
+        // been in another shard.
+        let may_repeat = shards.is_some() || self.progress.borrow().last_error.is_some();
+        let submitted_step =
+            submitted_step.filter(|submitted_step| *submitted_step != step || !may_repeat);
+        match submitted_step.max(restored_step).filter(|latest_step| step <= *latest_step) {
+            // Python's `Run` saves when it finishes, even if that step already has a periodic
+            // checkpoint.
+            Some(latest_step) if latest_step == step && shards.is_none() => shard = None,
+            Some(latest_step) if latest_step == step => {
                 shard = None;
-                self.task.kept(step.0);
+                self.task.warn_duplicate_step(step.0);
             }
-            Some(newest) => {
+            Some(latest_step) => {
                 shard = None;
-                self.task.lost(format!(
+                self.task.warn_not_saved(format!(
                     "step {} is not saved, because step {} has a checkpoint already: steps must increase",
-                    step.0, newest.0
+                    step.0, latest_step.0
                 ));
             }
-            None => self.newest = Some((generation, step)),
+            None => self.latest_submitted = Some((generation, step)),
         }
-        // With the lock, so that the end of the process either counts this upload or prevents it.
+
+        // Hold the lock, so that a process exit either counts this upload or prevents it.
         let state = lock(&self.task.state);
-        if state.has_ended {
-            return Err(refused("the command's process has ended".into()).into());
+        if state.has_exited {
+            return Err(save_error("the command's process has ended".into()).into());
         }
-        self.task.pending.send_modify(|pending| *pending += 1);
+
+        self.task.pending_uploads.send_modify(|pending| *pending += 1);
         self.progress.send_modify(|progress| progress.pending += 1);
         // Cannot fail: the receiver outlives this sender.
-        let _ = self.uploads.send(Upload { step, shard, _permit });
+        let _ = self.uploads.send(QueuedUpload { step, shard, _permit });
         Ok(json!({}))
     }
 
-    async fn read(&self, request: Request, buffer: Option<File>) -> Result<Value, Refusal> {
-        let manifest = self.opened.clone().ok_or_else(|| "no checkpoint is open".to_owned())?;
-        let (store, step) = (self.task.store.clone(), manifest.step);
-        let _turn = self.task.reads.acquire().await;
-        let read = off_runtime(move || async move {
-            let mut memory = map(buffer, true)?;
-            let read = read_placed(&store, &manifest, &request.pieces, memory.writable()).await;
+    async fn read_pieces(
+        &self,
+        request: CheckpointRequest,
+        buffer: Option<File>,
+    ) -> Result<Value, RequestError> {
+        let manifest =
+            self.open_manifest.clone().ok_or_else(|| "no checkpoint is open".to_owned())?;
+        let store = self.task.store.clone();
+        let step = manifest.step;
+        let _read_permit = self.task.read_permits.acquire().await;
+
+        let read = run_off_runtime(move || async move {
+            let mut memory = map_buffer(buffer, true)?;
+            let read =
+                read_into_shared_memory(&store, &manifest, &request.pieces, memory.as_mut_slice())
+                    .await;
             Ok::<_, String>(read)
         });
-        read.await?.map_err(|error| self.task.unread(Some(step), &error))?;
+        read.await?.map_err(|error| self.task.handle_restore_error(Some(step), &error))?;
         Ok(json!({}))
     }
 }
 
-fn map(buffer: Option<File>, is_writable: bool) -> Result<Mapping, String> {
+fn map_buffer(buffer: Option<File>, is_writable: bool) -> Result<SharedMemoryMapping, String> {
     let buffer = buffer.ok_or("the request has no buffer")?;
-    Mapping::of(&buffer, is_writable).map_err(|error| format!("cannot use the buffer: {error}"))
+    SharedMemoryMapping::from_memfd(&buffer, is_writable)
+        .map_err(|error| format!("cannot use the buffer: {error}"))
 }
 
-/// The memory that a task can still take, what limits it, and how to get more.
-fn room(pid: u32, limits: &TaskGroup) -> Value {
+/// Returns how much more memory a task can allocate, which limit applies, and advice on getting
+/// more.
+fn available_memory_response(pid: u32, cgroup: &TaskGroup) -> Value {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let free = kilobytes(&meminfo, "MemAvailable:").map_or(u64::MAX, |size| size.0);
-    let more_ranks = "or shard the state over more hosts";
-    let mut least = (free, "on this host".to_owned(), format!("free memory, {more_ranks}"));
-    if let Some(left) = memory_left(Path::new("/")).filter(|left| *left < least.0) {
-        let place = "within the limit of the worker's container or service".to_owned();
-        least = (left, place, format!("raise that limit, {more_ranks}"));
-    }
-    let own = limits.memory_used().or_else(|| Some((limits.watched?, memory::used(pid))));
-    if let Some((limit, used)) = own
-        && limit.0.saturating_sub(used) < least.0
+    let host_free_bytes =
+        parse_kilobytes(&meminfo, "MemAvailable:").map_or(u64::MAX, |size| size.0);
+    let sharding_advice = "or shard the state over more hosts";
+    let mut tightest_limit =
+        (host_free_bytes, "on this host".to_owned(), format!("free memory, {sharding_advice}"));
+
+    if let Some(remaining_bytes) = available_memory(Path::new("/"))
+        .filter(|remaining_bytes| *remaining_bytes < tightest_limit.0)
     {
-        let place = format!("within the memory limit of {}", shown(limit.0));
-        least = (limit.0.saturating_sub(used), place, "raise --memory".to_owned());
+        let scope = "within the limit of the worker's container or service".to_owned();
+        tightest_limit = (remaining_bytes, scope, format!("raise that limit, {sharding_advice}"));
     }
-    let (bytes, place, advice) = least;
-    json!({ "bytes": bytes.saturating_sub(SPARE_BYTES), "place": place, "advice": advice })
+
+    let task_memory = cgroup
+        .memory_used()
+        .or_else(|| Some((cgroup.polled_memory_limit?, memory::group_usage(pid))));
+    if let Some((limit, used)) = task_memory
+        && limit.0.saturating_sub(used) < tightest_limit.0
+    {
+        let scope = format!("within the memory limit of {}", shown(limit.0));
+        tightest_limit = (limit.0.saturating_sub(used), scope, "raise --memory".to_owned());
+    }
+
+    let (bytes, scope, advice) = tightest_limit;
+    json!({ "bytes": bytes.saturating_sub(HEADROOM_BYTES), "place": scope, "advice": advice })
 }

@@ -1,11 +1,12 @@
-//! Reads a request of a checkpoint connection: a line of JSON, perhaps with the descriptor of a buffer.
+//! Reads a request from a checkpoint connection: one JSON line, optionally with a buffer's file
+//! descriptor.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
 use api::Step;
-use checkpoint::PlacedPiece;
+use checkpoint::SharedMemoryPiece;
 use nix::fcntl::{FcntlArg, fcntl};
 use serde::Deserialize;
 use tokio::io::Interest;
@@ -14,29 +15,32 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::descriptors;
 
-/// Bytes that are read at once. Each request counts as at least so many.
+/// The size of each socket read, and the minimum that a request is charged against the budget.
 const CHUNK_BYTES: u32 = 32 << 10;
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Ask {
-    /// How much memory the program may still take.
-    Room,
-    /// Upload the `pieces` in the buffer, as number `shard` of the `shards` of `step`. The answer comes at once.
+pub(super) enum RequestKind {
+    /// Returns how much more memory the program may allocate.
+    #[serde(rename = "room")]
+    AvailableMemory,
+    /// Uploads the buffer's `pieces` as shard `shard` out of `shards` for `step`. Responds
+    /// immediately.
     Save,
-    /// Answer when at most `pending` uploads of this connection are left.
+    /// Responds once this connection has at most `pending` unfinished uploads.
     Wait,
-    /// The step and the tensors of the checkpoint from which the program continues.
+    /// Returns the step and tensors of the checkpoint to resume from.
     Open,
-    /// Fill the buffer with these `pieces` of that checkpoint.
+    /// Fills the buffer with `pieces` from the open checkpoint.
     Read,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Request {
-    pub(super) ask: Ask,
+pub(super) struct CheckpointRequest {
+    #[serde(rename = "ask")]
+    pub(super) kind: RequestKind,
     #[serde(default)]
-    pub(super) pieces: Vec<PlacedPiece>,
+    pub(super) pieces: Vec<SharedMemoryPiece>,
     #[serde(default)]
     pub(super) step: Step,
     #[serde(default)]
@@ -44,49 +48,58 @@ pub(super) struct Request {
     #[serde(default)]
     pub(super) shard: u32,
     pub(super) shards: Option<u32>,
-    /// What the shards of one checkpoint have in common.
+    /// An ID shared by all shards of one checkpoint.
     pub(super) writer: Option<String>,
     #[serde(default)]
     pub(super) pending: usize,
 }
 
-pub(super) struct Received {
-    pub(super) request: Request,
+pub(super) struct ReceivedRequest {
+    pub(super) request: CheckpointRequest,
     pub(super) buffer: Option<File>,
-    /// Its share of the task's budget, for as long as the worker keeps what it says.
+    /// The request's share of the task's byte budget, held as long as the worker retains its
+    /// contents.
     pub(super) permit: OwnedSemaphorePermit,
 }
 
-/// `None` at the end of the connection, also in the middle of a line: the program was killed.
-pub(super) async fn receive(
+/// Reads the next request. Returns `None` when the connection closes, even mid-line (the program
+/// was killed).
+pub(super) async fn receive_request(
     stream: &UnixStream,
     budget: &Arc<Semaphore>,
-) -> Result<Option<Received>, String> {
-    let take = || {
-        let taken = budget.clone().try_acquire_many_owned(CHUNK_BYTES);
-        taken.map_err(|_| "the checkpoints that wait for their upload have too many tensors")
+) -> Result<Option<ReceivedRequest>, String> {
+    let reserve_chunk = || {
+        let reservation = budget.clone().try_acquire_many_owned(CHUNK_BYTES);
+        reservation.map_err(|_| "the checkpoints that wait for their upload have too many tensors")
     };
-    let (mut line, mut buffer, mut permit) = (Vec::new(), None, take()?);
+
+    let mut line = Vec::new();
+    let mut buffer = None;
+    let mut permit = reserve_chunk()?;
     let mut chunk = vec![0; CHUNK_BYTES as usize];
     while line.last() != Some(&b'\n') {
-        let read =
+        let read_result =
             stream.async_io(Interest::READABLE, || descriptors::receive(stream, &mut chunk)).await;
-        let Ok((bytes @ 1.., mut files)) = read else { return Ok(None) };
+        let Ok((bytes_read @ 1.., mut files)) = read_result else { return Ok(None) };
+
         if buffer.is_none() {
             buffer = files.pop_if(|file| fcntl(&*file, FcntlArg::F_GET_SEALS).is_ok());
         }
         if !files.is_empty() {
-            // To close another kind of file can take any time.
+            // Closing a file other than a memfd can block indefinitely.
             tokio::task::spawn_blocking(move || drop(files));
             return Err("expected at most one descriptor, of a memfd".into());
         }
-        if line.len() + bytes > permit.num_permits() {
-            permit.merge(take()?);
+
+        if line.len() + bytes_read > permit.num_permits() {
+            permit.merge(reserve_chunk()?);
         }
-        line.extend_from_slice(&chunk[..bytes]);
+        line.extend_from_slice(&chunk[..bytes_read]);
     }
-    let parse = move || serde_json::from_slice::<Request>(&line).map_err(|it| it.to_string());
+
+    let parse =
+        move || serde_json::from_slice::<CheckpointRequest>(&line).map_err(|it| it.to_string());
     let request = tokio::task::spawn_blocking(parse).await.map_err(|error| error.to_string())?;
     let request = request.map_err(|error| format!("this is no request: {error:.300}"))?;
-    Ok(Some(Received { request, buffer, permit }))
+    Ok(Some(ReceivedRequest { request, buffer, permit }))
 }

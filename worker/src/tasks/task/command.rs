@@ -1,90 +1,111 @@
-//! The life of a process of a command: its folders are filled before it, and what it leaves is saved after it.
+//! Runs a user command: prepares its folders, runs its process, and then saves its outputs.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use api::protocol::events::ModelFact;
-use api::protocol::session::{ExitCause, RankLine, RankReport};
+use api::protocol::events::ModelArtifact;
+use api::protocol::session::{ExitCause, RankMessage, RankReport};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::Task;
-use super::exit::{clip, not_started};
-use super::handle::Now;
-use super::link::Link;
-use super::store_wait::StoreWait;
-use crate::output::capture::Capture;
-use crate::output::metrics::Recorder;
-use crate::tasks::program::Program;
+use super::exit::{start_failure_cause, truncate_message};
+use super::handle::LiveTaskState;
+use super::link::ProgramLink;
+use super::store_wait::StoreWaitMonitor;
+use crate::output::capture::OutputCapture;
+use crate::output::metrics::MetricsRecorder;
+use crate::tasks::program::TaskProgram;
 use crate::tasks::run_folder::finished::FinishedRank;
-use crate::tasks::run_folder::{Ending, Outcome, Role, blocking};
+use crate::tasks::run_folder::{ExitOutcome, FolderRole, ProcessExit, run_blocking};
 
 impl Task {
-    pub(super) async fn live_as_command(
+    pub(super) async fn run_as_command(
         mut self,
-        log: &mut Option<Capture>,
+        log: &mut Option<OutputCapture>,
     ) -> io::Result<ExitCause> {
-        let (id, shared, mut kill) = (self.id.clone(), self.shared.clone(), self.kill.clone());
-        let (now, link) = (self.now.clone(), self.link.clone());
-        let killed = async {
+        let id = self.id.clone();
+        let context = self.context.clone();
+        let mut kill_request = self.kill_request.clone();
+        let live_state = self.live_state.clone();
+        let link = self.link.clone();
+        let kill_future = async {
             let reason =
-                kill.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+                kill_request.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
             match reason {
-                Some(reason) => ExitCause::Killed { reason: clip(&reason) },
-                // Nobody can kill it any more.
+                Some(reason) => ExitCause::Killed { reason: truncate_message(&reason) },
+                // The sender was dropped, so no kill request can arrive.
                 None => std::future::pending().await,
             }
         };
-        let mut killed = std::pin::pin!(killed);
+        let mut kill_future = std::pin::pin!(kill_future);
+
         let serving = self.program.serving.take();
         let requirements = serving.as_ref().and_then(|serving| serving.requirements.clone());
         let role = match link.as_ref().is_some_and(|link| link.offer.is_joining) {
             true => tokio::select! {
-                files = shared.folders.generation_of_files(&id) => {
-                    Role::Joining { files: files.map_err(io::Error::other)?, is_spare: now.is_spare.clone() }
+                files = context.folders.generation_of_files(&id) => {
+                    FolderRole::Joining { files_generation: files.map_err(io::Error::other)?, is_spare: live_state.is_spare.clone() }
                 }
-                cause = &mut killed => return Ok(cause),
+                cause = &mut kill_future => return Ok(cause),
             },
-            false => Role::First,
+            false => FolderRole::Initial,
         };
-        let mut folders =
-            shared.folders.enter(&id, role, self.program.layout.as_ref(), self.acting.clone());
-        folders.is_kept = serving.as_ref().is_some_and(|serving| serving.is_kept);
+
+        let mut folders = context.folders.enter(
+            &id,
+            role,
+            self.program.layout.as_ref(),
+            self.file_identity.clone(),
+        );
+        folders.is_bundled_by_exec =
+            serving.as_ref().is_some_and(|serving| serving.is_bundled_by_exec);
         folders.is_app = self.program.app.is_some();
-        folders.stop_requested = now.stop_requested.clone();
-        let store_wait = StoreWait {
+        folders.stop_requested = live_state.stop_requested.clone();
+        let store_wait = StoreWaitMonitor {
             task: id.clone(),
-            now: now.clone(),
-            shared: shared.clone(),
+            live_state: live_state.clone(),
+            context: context.clone(),
             folders: folders.clone(),
         };
+
         let progress = folders.progress();
-        let _following = link.clone().map(|link| {
+        let _progress_task = link.clone().map(|link| {
             let mut progress = progress.clone();
             AbortOnDropHandle::new(tokio::spawn(async move {
                 while progress.changed().await.is_ok() {
-                    link.progressed();
+                    link.report_progress();
                 }
             }))
         });
-        let Program { source, checkpoints, .. } = &self.program;
-        let prepared = tokio::select! {
-            prepared = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepared.map(|()| None),
-            cause = &mut killed => Ok(Some(cause)),
-            never = store_wait.while_preparing() => match never {},
+
+        let TaskProgram { source, checkpoints, .. } = &self.program;
+        let prepare_result = tokio::select! {
+            prepare_result = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepare_result.map(|()| None),
+            cause = &mut kill_future => Ok(Some(cause)),
+            never = store_wait.monitor_preparation() => match never {},
         };
-        let (notes, own, mut working) = (folders.notes(), self.program.working.take(), None);
-        let ended = match prepared {
+
+        let notes = folders.notes();
+        let working_dir_plan = self.program.private_workdir.take();
+        let mut working_dir = None;
+        let exit_result = match prepare_result {
             Ok(None) => {
                 let notes = notes.clone();
-                match blocking(move || own.map(|own| own.begin(&notes)).transpose()).await {
-                    Ok(begun) => {
-                        working = begun;
+                match run_blocking(move || {
+                    working_dir_plan
+                        .map(|working_dir_plan| working_dir_plan.acquire(&notes))
+                        .transpose()
+                })
+                .await
+                {
+                    Ok(created_dir) => {
+                        working_dir = created_dir;
                         match folders.was_finished() {
                             true => Ok(self.skip_process(log).await),
                             false => {
-                                store_wait.while_running(Box::pin(self.run_process(log))).await
+                                store_wait.monitor_process(Box::pin(self.run_process(log))).await
                             }
                         }
                     }
@@ -94,65 +115,81 @@ impl Task {
             Ok(Some(cause)) => Ok(cause),
             Err(error) => Err(io::Error::other(error)),
         };
-        let cause = ended.unwrap_or_else(not_started);
-        let ending = ending(&cause, &now, link.as_ref());
-        if ending.is_some_and(|ending| ending.outcome == Outcome::Succeeded) {
-            folders.note_success(FinishedRank {
-                generation: now.generation(),
-                rank: now.subject().rank,
-                world_size: now.world_size(),
+
+        let cause = exit_result.unwrap_or_else(start_failure_cause);
+        let exit_info = classify_exit(&cause, &live_state, link.as_ref());
+        if exit_info.is_some_and(|exit_info| exit_info.outcome == ExitOutcome::Succeeded) {
+            folders.record_success(FinishedRank {
+                generation: live_state.generation(),
+                rank: live_state.process_identity().rank,
+                world_size: live_state.world_size(),
             });
         }
 
-        // The metrics come first, because the worker may end while the files wait for the store.
+        // Report the metrics first, because the worker may exit while the files are waiting for the
+        // store.
         let metrics = log.as_ref().map(|log| log.recorder.last_values()).unwrap_or_default();
         let report = |report| {
-            if !now.has_left() {
-                shared.ledger.report(&id, RankLine { generation: now.generation(), report });
+            if !live_state.is_exit_reported() {
+                context
+                    .ledger
+                    .report(&id, RankMessage { generation: live_state.generation(), report });
             }
         };
         if !metrics.is_empty() {
             report(RankReport::Measured { metrics: metrics.clone() });
         }
 
-        let last_save = Box::pin(folders.leave(ending, requirements.as_deref()));
-        let left = store_wait.while_saving(last_save, log).await;
-        let is_queued = match &left {
+        let final_save = Box::pin(folders.leave(exit_info, requirements.as_deref()));
+        let save_result = store_wait.monitor_final_save(final_save, log).await;
+        let is_queued = match &save_result {
             Ok(_) => false,
             Err(error) => store_wait.folders.queue_unsaved(error).await,
         };
-        // The leader must know of the last checkpoint before the exit.
+
+        // The leader must learn of the last checkpoint before the exit event.
         if let Some(link) = link.filter(|_| progress.has_changed().unwrap_or(false)) {
-            link.progressed();
+            link.report_progress();
         }
-        if let Some(working) = &mut working {
-            working.set_result(metrics.clone(), cause == ExitCause::Completed);
+
+        if let Some(working_dir) = &mut working_dir {
+            working_dir.set_result(metrics.clone(), cause == ExitCause::Completed);
         }
-        // Only now, because what it has saved may link to its working folder.
-        let merged = blocking(move || working.map_or(Ok(()), |working| working.end(&notes))).await;
-        if let (Err(error), ExitCause::Completed) = (merged, &cause) {
-            let message = clip(&error.to_string());
-            return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
+        // Release the working directory only after saving, because the outputs may link into it.
+        let merge_result = run_blocking(move || {
+            working_dir.map_or(Ok(()), |working_dir| working_dir.release(&notes))
+        })
+        .await;
+        if let (Err(error), ExitCause::Completed) = (merge_result, &cause) {
+            let message = truncate_message(&error.to_string());
+            return Ok(ExitCause::Code {
+                code: 1,
+                message,
+                retryable: false,
+                damaged_checkpoint: None,
+            });
         }
-        match left {
+
+        match save_result {
             Ok(None) => {}
             Ok(Some(model)) => {
                 let program = serving.map(|serving| Box::new(serving.program));
-                let (metrics, _) = api::metrics::split(metrics);
-                report(RankReport::Finished(ModelFact { metrics, program, ..model }));
+                let (metrics, _) = api::metrics::split_non_finite(metrics);
+                report(RankReport::Finished(ModelArtifact { metrics, program, ..model }));
             }
             Err(error) if cause == ExitCause::Completed => {
                 let advice = match is_queued {
                     true => "; its worker keeps them: repair the store, then use `cluster resume`",
                     false => "",
                 };
-                let message = clip(&format!("cannot save its results: {error}{advice}"));
-                // A retry on another host would supersede the results that this one keeps.
+                let message =
+                    truncate_message(&format!("cannot save its results: {error}{advice}"));
+                // A retry on another host would supersede the results retained on this one.
                 return Ok(ExitCause::Code {
                     code: 1,
                     message,
                     retryable: !is_queued,
-                    damaged: None,
+                    damaged_checkpoint: None,
                 });
             }
             Err(error) => {
@@ -162,16 +199,23 @@ impl Task {
         Ok(cause)
     }
 
-    /// Takes the place of a program that an earlier generation has run to its end.
-    async fn skip_process(self, log: &mut Option<Capture>) -> ExitCause {
-        let Self { id, shared, .. } = self;
-        let recorder = Recorder::new(id.clone(), shared.spooler.clone(), shared.ledger.clone());
-        shared.archive.follow(&id, recorder.clone()).await;
+    /// Completes the task without running the program, which already finished in an earlier
+    /// generation.
+    async fn skip_process(self, log: &mut Option<OutputCapture>) -> ExitCause {
+        let Self { id, context, .. } = self;
+        let recorder =
+            MetricsRecorder::new(id.clone(), context.spooler.clone(), context.ledger.clone());
+        context.archive.follow(&id, recorder.clone()).await;
 
-        let mut capture =
-            Capture::new(id.clone(), shared.ledger.clone(), shared.spooler.clone(), None, recorder);
-        capture.notes = shared.folders.notes(&id);
-        capture.note(
+        let mut capture = OutputCapture::new(
+            id.clone(),
+            context.ledger.clone(),
+            context.spooler.clone(),
+            None,
+            recorder,
+        );
+        capture.notes = context.folders.notes(&id);
+        capture.add_note(
             "cluster: the program had finished, so its results are used and it does not run again"
                 .into(),
         );
@@ -180,35 +224,43 @@ impl Task {
         ExitCause::Completed
     }
 
-    /// The process has ended. If it has failed, the other ranks must not wait until its files, its output and its checkpoint
-    /// are in the store. So its exit is reported now, and the end of the uploads later.
-    pub(super) fn leave_early(&self, cause: &ExitCause, recorder: &Recorder) {
+    /// Reports a failed process's exit immediately, so that the other ranks do not wait for its
+    /// files, output and checkpoint to reach the store. The completion of the uploads is reported
+    /// later.
+    pub(super) fn report_exit_early(&self, cause: &ExitCause, recorder: &MetricsRecorder) {
         let Some(link) = &self.link else { return };
-        let is_saving = link.staged.get().is_some_and(|staged| staged.end());
+        let is_saving = link.staged_checkpoints.get().is_some_and(|staged| staged.mark_exited());
         if *cause == ExitCause::Completed || !is_saving && !link.is_replaceable() {
             return;
         }
+
         let metrics = recorder.last_values();
         if !metrics.is_empty() {
             link.report(RankReport::Measured { metrics });
         }
-        self.now.has_left.store(true, Ordering::Relaxed);
-        self.shared.ledger.ended(&self.id, cause.clone(), true);
+
+        self.live_state.is_exit_reported.store(true, Ordering::Relaxed);
+        self.context.ledger.record_exit_with_saving(&self.id, cause.clone(), true);
     }
 }
 
-/// What the end of a process means for its folders. `None`: it is a spare.
-fn ending(cause: &ExitCause, now: &Now, link: Option<&Arc<Link>>) -> Option<Ending> {
+/// Classifies a process exit for the run folders. Returns `None` for a spare (standby) process.
+fn classify_exit(
+    cause: &ExitCause,
+    live_state: &LiveTaskState,
+    link: Option<&Arc<ProgramLink>>,
+) -> Option<ProcessExit> {
     let is_stopped = link.is_some_and(|link| link.has_stopped_early());
     let outcome = match cause {
-        ExitCause::Completed if is_stopped => Outcome::Stopped,
-        ExitCause::Completed => Outcome::Succeeded,
+        ExitCause::Completed if is_stopped => ExitOutcome::Stopped,
+        ExitCause::Completed => ExitOutcome::Succeeded,
         ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. } => {
-            Outcome::Terminated
+            ExitOutcome::Terminated
         }
-        _ => Outcome::Failed,
+        _ => ExitOutcome::Failed,
     };
+
     let is_replaceable = link.is_some_and(|link| link.is_replaceable());
-    let ending = Ending { generation: now.generation(), outcome, is_replaceable };
-    (!now.is_spare.load(Ordering::Relaxed)).then_some(ending)
+    let exit_info = ProcessExit { generation: live_state.generation(), outcome, is_replaceable };
+    (!live_state.is_spare.load(Ordering::Relaxed)).then_some(exit_info)
 }

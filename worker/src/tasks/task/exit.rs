@@ -1,4 +1,4 @@
-//! How a task's process ended, from its status and what it reported.
+//! Determines why a task's process exited, from its exit status and its reports.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -7,39 +7,45 @@ use std::process::ExitStatus;
 use api::protocol::session::ExitCause;
 use nix::sys::signal::Signal;
 
-use super::MESSAGE_CHARS_MAX;
-use super::reports::Failed;
-use crate::plain;
+use super::MAX_MESSAGE_CHARS;
+use super::reports::ReportedFailure;
+use crate::strip_escapes;
 
-pub(super) fn not_started(error: io::Error) -> ExitCause {
-    ExitCause::NotStarted { reason: clip(&error.to_string()) }
+pub(super) fn start_failure_cause(error: io::Error) -> ExitCause {
+    ExitCause::NotStarted { reason: truncate_message(&error.to_string()) }
 }
 
-pub(super) fn clip(text: &str) -> String {
-    plain(text).chars().take(MESSAGE_CHARS_MAX).collect()
+pub(super) fn truncate_message(text: &str) -> String {
+    strip_escapes(text).chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 pub(super) fn exit_cause(
     status: ExitStatus,
-    ordered: Option<String>,
-    failed: Option<Failed>,
+    kill_reason: Option<String>,
+    reported_failure: Option<ReportedFailure>,
     last_error: &str,
 ) -> ExitCause {
-    match (status.code(), status.signal(), ordered) {
+    match (status.code(), status.signal(), kill_reason) {
         (_, Some(signal), Some(reason)) if signal == Signal::SIGKILL as i32 => {
-            ExitCause::Killed { reason: clip(&reason) }
+            ExitCause::Killed { reason: truncate_message(&reason) }
         }
         (Some(0), ..) => ExitCause::Completed,
         (Some(code), ..) => {
-            let (message, retryable, damaged) = failed
-                .map_or((last_error.to_owned(), true, None), |f| {
-                    (f.message, f.retryable, f.damaged)
+            let (message, retryable, damaged) = reported_failure
+                .map_or((last_error.to_owned(), true, None), |failure| {
+                    (failure.message, failure.retryable, failure.damaged_step)
                 });
-            ExitCause::Code { code, message: clip(&message), retryable, damaged }
+            ExitCause::Code {
+                code,
+                message: truncate_message(&message),
+                retryable,
+                damaged_checkpoint: damaged,
+            }
         }
         (None, signal, _) => {
-            let message = failed.map_or_else(|| last_error.to_owned(), |failed| failed.message);
-            ExitCause::Signal { signal: signal.unwrap_or(0), message: clip(&message) }
+            let message = reported_failure
+                .map_or_else(|| last_error.to_owned(), |reported_failure| reported_failure.message);
+            ExitCause::Signal { signal: signal.unwrap_or(0), message: truncate_message(&message) }
         }
     }
 }

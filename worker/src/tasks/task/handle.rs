@@ -1,4 +1,5 @@
-//! How the agent gives orders to a running task, stops it and kills it.
+//! The handle through which the worker's agent sends orders (control messages) to a task, stops it
+//! or kills it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -10,43 +11,45 @@ use api::{Generation, Name, Rank};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 
-use crate::output::flight::FlightKeeper;
-use crate::tasks::program::Program;
-use crate::tasks::stacks::{self, Answer, Subject};
+use crate::output::flight::DiagnosticsWriter;
+use crate::tasks::program::TaskProgram;
+use crate::tasks::stacks::{self, RankProcess, StacksResponseSlot};
 use crate::tasks::strays::is_stopped;
 
-/// Number of orders that can wait for a rank. A rank that reads none of them hangs.
-pub(super) const ORDER_QUEUE: usize = 1_024;
-/// When a rank has to leave, how long the leader can take to hand its work over before the rank is
-/// asked to save a checkpoint.
-const HAND_OVER_MAX: Duration = Duration::from_secs(15);
+/// How many orders can be queued for a rank. A rank that lets the queue fill up is considered hung.
+pub(super) const ORDER_QUEUE_CAPACITY: usize = 1_024;
+/// How long the leader may take to hand over an evicted rank's work before the rank is told to save
+/// a checkpoint.
+const MAX_HANDOVER_TIME: Duration = Duration::from_secs(15);
 /// The reason for killing a task that did not stop.
-pub(crate) const OVERSTAYED: &str = "it did not stop in time";
+pub(crate) const STOP_TIMEOUT_REASON: &str = "it did not stop in time";
 
-/// What is known about a task's process. Its generation and rank are those that it was last given,
-/// which may differ from those that it was started with.
-pub(super) struct Now {
-    /// 0 until the process runs.
+/// The current state of a task's process. The generation and rank are the most recently assigned
+/// ones, and may differ from those at startup.
+pub(super) struct LiveTaskState {
+    /// Zero until the process starts.
     pid: AtomicU32,
     generation: AtomicU64,
     rank: AtomicU32,
     /// Only known for a user's program.
     world_size: AtomicU32,
-    /// It waits for a place among the ranks, in any generation.
+    /// Whether the process is a standby, waiting to be assigned a rank in any generation.
     pub(super) is_spare: Arc<AtomicBool>,
-    /// It answers questions, and its work can be handed over. For a user's program this changes.
+    /// Whether the process responds to requests and supports handover. Can change over a user
+    /// program's lifetime.
     pub(super) is_rank: AtomicBool,
-    /// The process has ended and the leader was told, but what it has left is still being saved.
-    pub(super) has_left: AtomicBool,
-    /// It has been ordered to stop or was killed, perhaps after the end of its process.
+    /// Whether the exit was already reported to the leader, while the outputs are still being
+    /// saved.
+    pub(super) is_exit_reported: AtomicBool,
+    /// Whether a stop or kill was requested, possibly after the process exited.
     pub(super) stop_requested: Arc<AtomicBool>,
-    /// Notified whenever its process reports that it waits for the store.
-    pub(super) waits_for_store: Notify,
-    /// Where it sends its stacks.
-    pub(super) stacks: Answer,
+    /// Notified whenever the process reports that it is waiting for the store.
+    pub(super) store_wait_reported: Notify,
+    /// Receives the process's stack traces.
+    pub(super) stack_response: StacksResponseSlot,
 }
 
-impl Now {
+impl LiveTaskState {
     pub(super) fn set_pid(&self, pid: u32) {
         self.pid.store(pid, Ordering::Relaxed);
     }
@@ -59,12 +62,12 @@ impl Now {
         self.is_rank.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_left(&self) -> bool {
-        self.has_left.load(Ordering::Relaxed)
+    pub(super) fn is_exit_reported(&self) -> bool {
+        self.is_exit_reported.load(Ordering::Relaxed)
     }
 
-    pub(super) fn subject(&self) -> Subject {
-        Subject {
+    pub(super) fn process_identity(&self) -> RankProcess {
+        RankProcess {
             pid: self.pid.load(Ordering::Relaxed),
             generation: self.generation(),
             rank: Rank(self.rank.load(Ordering::Relaxed)),
@@ -75,186 +78,221 @@ impl Now {
         Generation(self.generation.load(Ordering::Relaxed))
     }
 
-    /// The id of its process, if that is suspended and can do nothing.
-    pub(super) fn stopped(&self) -> Option<u32> {
+    /// Returns the process ID if the process is suspended.
+    pub(super) fn suspended_pid(&self) -> Option<u32> {
         let pid = self.pid.load(Ordering::Relaxed);
         (pid > 0 && is_stopped(pid)).then_some(pid)
     }
 }
 
-/// How the agent controls a running task.
+/// Lets the agent control a running task.
 pub(crate) struct TaskHandle {
     orders: mpsc::Sender<RankOrder>,
-    kill: watch::Sender<Option<String>>,
+    kill_sender: watch::Sender<Option<String>>,
     stop_timeout: Duration,
-    now: Arc<Now>,
-    /// Why this worker has asked it to stop, if it has. This remains valid in later generations.
-    sent_away: Arc<OnceLock<String>>,
+    live_state: Arc<LiveTaskState>,
+    /// The reason, if this worker has told the task to stop. Carries over to later generations.
+    eviction_reason: Arc<OnceLock<String>>,
 }
 
 impl TaskHandle {
     pub(super) fn new(
-        program: &Program,
+        program: &TaskProgram,
         orders: mpsc::Sender<RankOrder>,
-        kill: watch::Sender<Option<String>>,
+        kill_sender: watch::Sender<Option<String>>,
         stop_timeout: Duration,
-    ) -> (Self, Arc<Now>) {
-        let place = program.offer.as_ref().and_then(|offer| offer.place.as_ref());
-        let now = Arc::new(Now {
-            world_size: AtomicU32::new(place.map_or(0, |place| place.world_size)),
+    ) -> (Self, Arc<LiveTaskState>) {
+        let assignment =
+            program.rank_offer.as_ref().and_then(|offer| offer.initial_placement.as_ref());
+        let live_state = Arc::new(LiveTaskState {
+            world_size: AtomicU32::new(assignment.map_or(0, |assignment| assignment.world_size)),
             is_spare: Arc::new(AtomicBool::new(program.is_spare)),
             is_rank: AtomicBool::new(program.control.is_rank()),
-            has_left: AtomicBool::new(false),
+            is_exit_reported: AtomicBool::new(false),
             stop_requested: Arc::default(),
-            waits_for_store: Notify::new(),
+            store_wait_reported: Notify::new(),
             pid: AtomicU32::new(0),
             generation: AtomicU64::new(program.generation.0),
             rank: AtomicU32::new(program.rank.0),
-            stacks: Answer::default(),
+            stack_response: StacksResponseSlot::default(),
         });
-        let handle =
-            Self { orders, kill, stop_timeout, now: Arc::clone(&now), sent_away: Arc::default() };
-        (handle, now)
+
+        let handle = Self {
+            orders,
+            kill_sender,
+            stop_timeout,
+            live_state: Arc::clone(&live_state),
+            eviction_reason: Arc::default(),
+        };
+        (handle, live_state)
     }
 
-    /// Its current generation, which may be later than the one that it was started in.
+    /// Returns the task's current generation, which may be later than the one it started in.
     pub(crate) fn generation(&self) -> Generation {
-        self.now.generation()
+        self.live_state.generation()
     }
 
-    /// It gets a place in another generation, perhaps with another rank.
-    pub(crate) fn joins(&self, place: &Regroup) {
-        self.now.generation.store(place.generation.0, Ordering::Relaxed);
-        self.now.rank.store(place.rank.0, Ordering::Relaxed);
-        self.now.world_size.store(place.world_size, Ordering::Relaxed);
-        self.now.is_spare.store(false, Ordering::Relaxed);
-        self.now
-            .stop_requested
-            .store(self.is_dying() || self.sent_away.get().is_some(), Ordering::Relaxed);
+    /// Records the task's assignment in a new generation, possibly with a different rank.
+    pub(crate) fn join_generation(&self, assignment: &Regroup) {
+        self.live_state.generation.store(assignment.generation.0, Ordering::Relaxed);
+        self.live_state.rank.store(assignment.rank.0, Ordering::Relaxed);
+        self.live_state.world_size.store(assignment.world_size, Ordering::Relaxed);
+        self.live_state.is_spare.store(false, Ordering::Relaxed);
+        self.live_state.stop_requested.store(
+            self.is_kill_requested() || self.eviction_reason.get().is_some(),
+            Ordering::Relaxed,
+        );
     }
 
-    /// Whether it belongs to an earlier generation than this one.
-    pub(crate) fn is_older(&self, generation: Generation) -> bool {
-        self.generation() < generation && !self.now.is_spare.load(Ordering::Relaxed)
+    /// Returns whether the task belongs to a generation before `generation`. Spares never do.
+    pub(crate) fn is_older_than(&self, generation: Generation) -> bool {
+        self.generation() < generation && !self.live_state.is_spare.load(Ordering::Relaxed)
     }
 
-    /// Passes an order on. A rank that does not read its orders, or does not stop in time when
-    /// asked to, is killed. An order to stop is valid in the current generation only: a place in
-    /// the next one cancels it.
+    /// Forwards an order. A rank is killed if it does not read its orders or does not stop in time.
+    /// A stop order applies to the current generation only: an assignment in the next generation
+    /// cancels it.
     pub(crate) fn deliver(&self, order: RankOrder) {
         if matches!(order, RankOrder::Stop { .. }) {
-            self.kill_later(self.stop_timeout, Some(self.generation()));
+            self.schedule_kill(self.stop_timeout, Some(self.generation()));
         }
-        let joins = matches!(order, RankOrder::Regroup(_));
+
+        let is_regroup = matches!(order, RankOrder::Regroup(_));
         self.send(order);
-        if let Some(reason) = self.sent_away.get().filter(|_| joins) {
+        if let Some(reason) = self.eviction_reason.get().filter(|_| is_regroup) {
             self.send(RankOrder::stop(reason.clone()));
         }
     }
 
-    /// Makes it stop, and kills it if it still runs after `limit`. A rank continues at first,
-    /// because the leader may hand its work over without a pause. If that has not happened after a
-    /// part of the time, the rank is asked to save a checkpoint and stop.
-    pub(crate) fn stop(&self, reason: &str, limit: Duration) {
-        self.kill_later(limit, None);
+    /// Stops the task, and kills it if it is still running after `grace_period`.
+    ///
+    /// A rank keeps running at first, because the leader may hand over its work without pausing. If
+    /// that does not happen within part of the grace period, the rank is told to save a checkpoint
+    /// and stop.
+    pub(crate) fn stop(&self, reason: &str, grace_period: Duration) {
+        self.schedule_kill(grace_period, None);
         let order = RankOrder::stop(reason);
-        if !self.now.is_rank() {
+        if !self.live_state.is_rank() {
             return self.send(order);
         }
-        let (kill, orders) = (self.kill.clone(), self.orders.clone());
-        let (sent_away, reason) = (Arc::clone(&self.sent_away), reason.to_owned());
-        let patience = (limit / 2).min(HAND_OVER_MAX);
+
+        let kill_sender = self.kill_sender.clone();
+        let orders = self.orders.clone();
+        let eviction_reason = Arc::clone(&self.eviction_reason);
+        let reason = reason.to_owned();
+        let handover_timeout = (grace_period / 2).min(MAX_HANDOVER_TIME);
         tokio::spawn(async move {
-            if timeout(patience, kill.closed()).await.is_err() {
-                // Set first: if a new generation cancels this order, it is sent again.
-                sent_away.get_or_init(|| reason);
-                // Fails if the rank reads no orders. It is killed when its time is over.
+            if timeout(handover_timeout, kill_sender.closed()).await.is_err() {
+                // Set the reason first, so that the order is resent if a new generation cancels it.
+                eviction_reason.get_or_init(|| reason);
+                // This fails if the rank is not reading orders. It is then killed after the grace
+                // period.
                 let _ = orders.try_send(order);
             }
         });
     }
 
-    /// Passes the stacks of its threads to `told`, without blocking. With `keep` they are also
-    /// saved, under this job's name.
-    pub(crate) fn tell_stacks(
+    /// Collects the task's thread stacks in the background and passes them to `on_result`. With
+    /// `save_to`, also saves them under that job's name.
+    pub(crate) fn request_stacks(
         &self,
-        keep: Option<(FlightKeeper, Name)>,
-        told: impl FnOnce(Result<StackDump, String>) + Send + 'static,
+        save_to: Option<(DiagnosticsWriter, Name)>,
+        on_result: impl FnOnce(Result<StackDump, String>) + Send + 'static,
     ) {
-        let (now, subject) = (self.now.clone(), self.now.subject());
-        let (orders, is_rank) = (self.orders.clone(), self.now.is_rank());
+        let live_state = self.live_state.clone();
+        let process_identity = self.live_state.process_identity();
+        let orders = self.orders.clone();
+        let is_rank = self.live_state.is_rank();
+
         tokio::spawn(async move {
-            let ask = || is_rank && orders.try_send(RankOrder::Stacks).is_ok();
-            let dump = match subject.pid {
+            let send_request = || is_rank && orders.try_send(RankOrder::Stacks).is_ok();
+            let dump = match process_identity.pid {
                 0 => Err("it is being started".to_owned()),
-                _ => stacks::dump(subject, &now.stacks, ask).await,
+                _ => {
+                    stacks::collect_stacks(
+                        process_identity,
+                        &live_state.stack_response,
+                        send_request,
+                    )
+                    .await
+                }
             };
-            if let (Some((keeper, job)), Ok(dump)) = (&keep, &dump) {
-                keeper.keep_stacks(job, dump);
+            if let (Some((flight_logs, job)), Ok(dump)) = (&save_to, &dump) {
+                flight_logs.save_stacks(job, dump);
             }
-            told(dump);
+            on_result(dump);
         });
     }
 
     fn send(&self, order: RankOrder) {
-        // Questions must not fill the queue, because a rank with a full queue is killed.
-        if matches!(order, RankOrder::Flight { .. }) && self.orders.capacity() < ORDER_QUEUE / 2 {
+        // Diagnostic requests must not fill the queue, because a rank with a full queue is killed.
+        if matches!(order, RankOrder::Flight { .. })
+            && self.orders.capacity() < ORDER_QUEUE_CAPACITY / 2
+        {
             return;
         }
         if let Err(mpsc::error::TrySendError::Full(_)) = self.orders.try_send(order) {
-            self.kill(&format!("it has not read its last {ORDER_QUEUE} orders"));
+            self.kill(&format!("it has not read its last {ORDER_QUEUE_CAPACITY} orders"));
         }
     }
 
-    /// Kills it. The first reason counts.
+    /// Kills the task. Only the first reason is recorded.
     pub(crate) fn kill(&self, reason: &str) {
-        self.now.stop_requested.store(true, Ordering::Relaxed);
-        kill(&self.kill, reason);
+        self.live_state.stop_requested.store(true, Ordering::Relaxed);
+        request_kill(&self.kill_sender, reason);
     }
 
-    /// Kills it if it still runs after `limit` and, if given, still belongs to generation `of`.
+    /// Kills the task if it is still running after `grace_period` and is still in `only_generation`
+    /// (if set).
     ///
-    /// With `of`, the host stays, so the time starts again while the process waits for the store.
-    fn kill_later(&self, limit: Duration, of: Option<Generation>) {
-        self.now.stop_requested.store(true, Ordering::Relaxed);
-        let (sender, now) = (self.kill.clone(), Arc::clone(&self.now));
+    /// With `only_generation`, the host is not going away, so the timer restarts while the process
+    /// waits for the store.
+    fn schedule_kill(&self, grace_period: Duration, only_generation: Option<Generation>) {
+        self.live_state.stop_requested.store(true, Ordering::Relaxed);
+        let sender = self.kill_sender.clone();
+        let live_state = Arc::clone(&self.live_state);
         tokio::spawn(async move {
-            let stays = loop {
+            let is_still_running = loop {
                 tokio::select! {
-                    ended = timeout(limit, sender.closed()) => break ended.is_err(),
-                    () = now.waits_for_store.notified(), if of.is_some() => {}
+                    result = timeout(grace_period, sender.closed()) => break result.is_err(),
+                    () = live_state.store_wait_reported.notified(), if only_generation.is_some() => {}
                 }
             };
-            if stays && of.is_none_or(|of| now.generation() == of) {
-                kill(&sender, OVERSTAYED);
+
+            if is_still_running
+                && only_generation
+                    .is_none_or(|only_generation| live_state.generation() == only_generation)
+            {
+                request_kill(&sender, STOP_TIMEOUT_REASON);
             }
         });
     }
 
-    /// The id of its process, if that is suspended and can do nothing.
-    pub(crate) fn stopped(&self) -> Option<u32> {
-        self.now.stopped()
+    /// Returns the process ID if the process is suspended.
+    pub(crate) fn suspended_pid(&self) -> Option<u32> {
+        self.live_state.suspended_pid()
     }
 
-    /// Whether the task has ended.
-    pub(crate) fn is_gone(&self) -> bool {
-        self.kill.is_closed()
+    /// Returns whether the task has finished.
+    pub(crate) fn has_finished(&self) -> bool {
+        self.kill_sender.is_closed()
     }
 
-    /// Whether its exit is reported. It needs no slot while what it has left is being saved.
-    pub(crate) fn has_left(&self) -> bool {
-        self.now.has_left()
+    /// Returns whether the exit was already reported. The task then needs no slot while its outputs
+    /// are saved.
+    pub(crate) fn is_exit_reported(&self) -> bool {
+        self.live_state.is_exit_reported()
     }
 
-    pub(crate) fn is_dying(&self) -> bool {
-        self.kill.borrow().is_some()
+    pub(crate) fn is_kill_requested(&self) -> bool {
+        self.kill_sender.borrow().is_some()
     }
 }
 
-fn kill(sender: &watch::Sender<Option<String>>, reason: &str) {
-    sender.send_if_modified(|held| {
-        let is_first = held.is_none();
-        held.get_or_insert_with(|| reason.to_owned());
+fn request_kill(sender: &watch::Sender<Option<String>>, reason: &str) {
+    sender.send_if_modified(|current_reason| {
+        let is_first = current_reason.is_none();
+        current_reason.get_or_insert_with(|| reason.to_owned());
         is_first
     });
 }

@@ -1,106 +1,118 @@
-//! What a user's program has become through its socket. Most never connect, and stay ordinary processes.
+//! Tracks a user program's connection to its worker. A program that connects can act as a training
+//! rank. Most programs never connect and remain ordinary processes.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use api::protocol::events::CheckpointFact;
-use api::protocol::session::{RankLine, RankReport};
+use api::protocol::events::CheckpointInfo;
+use api::protocol::session::{RankMessage, RankReport};
 use api::{Generation, TaskId, lock};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::handle::Now;
-use crate::output::capture::Capture;
+use super::handle::LiveTaskState;
+use crate::output::capture::OutputCapture;
 use crate::tasks::ledger::Ledger;
-use crate::tasks::program::Offer;
-use crate::tasks::staged::Staged;
+use crate::tasks::program::RankOffer;
+use crate::tasks::staged::StagedCheckpoints;
 
-/// How often the log of an ended process gets the lines about its upload.
-const NOTES_INTERVAL: Duration = Duration::from_secs(1);
+/// How often upload messages are written to the log of a process that has exited.
+const LOG_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shared by the code that accepts connections, passes orders on and reads reports.
-pub(super) struct Link {
+/// Connection state shared by the tasks that accept connections, forward orders and read reports.
+pub(super) struct ProgramLink {
     pub(super) id: TaskId,
-    pub(super) offer: Offer,
-    pub(super) now: Arc<Now>,
+    pub(super) offer: RankOffer,
+    pub(super) live_state: Arc<LiveTaskState>,
     pub(super) ledger: Arc<Ledger>,
-    /// Set when the process runs.
-    pub(super) staged: OnceLock<Staged>,
-    /// Whether it has ever been a rank.
+    /// Set once the process has started.
+    pub(super) staged_checkpoints: OnceLock<StagedCheckpoints>,
+    /// Whether the program has ever been a rank.
     was_rank: AtomicBool,
-    /// Cancelled when it is no rank any more.
-    pub(super) is_over: CancellationToken,
-    /// As a rank, it has been ordered to stop, or has stopped.
+    /// Cancelled when the program stops being a rank.
+    pub(super) rank_finished: CancellationToken,
+    /// Whether the rank has stopped or was ordered to stop.
     pub(super) is_stopped: AtomicBool,
-    /// Its training has reached its end.
+    /// Whether the program's training loop has finished.
     pub(super) is_released: AtomicBool,
-    /// Number of flight logs that it was asked for and has not sent.
-    pub(super) questions: AtomicU32,
-    /// The last generation in which its progress was reported.
-    progressed: Mutex<Option<Generation>>,
+    /// The number of flight log requests that the program has not responded to.
+    pub(super) pending_flight_requests: AtomicU32,
+    /// The last generation in which progress was reported.
+    last_progress_generation: Mutex<Option<Generation>>,
 }
 
-impl Link {
-    pub(super) fn new(id: TaskId, offer: Offer, now: Arc<Now>, ledger: Arc<Ledger>) -> Self {
+impl ProgramLink {
+    pub(super) fn new(
+        id: TaskId,
+        offer: RankOffer,
+        live_state: Arc<LiveTaskState>,
+        ledger: Arc<Ledger>,
+    ) -> Self {
         Self {
             id,
             offer,
-            now,
+            live_state,
             ledger,
-            staged: OnceLock::new(),
+            staged_checkpoints: OnceLock::new(),
             was_rank: AtomicBool::new(false),
-            is_over: CancellationToken::new(),
+            rank_finished: CancellationToken::new(),
             is_stopped: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
-            questions: AtomicU32::new(0),
-            progressed: Mutex::default(),
+            pending_flight_requests: AtomicU32::new(0),
+            last_progress_generation: Mutex::default(),
         }
     }
 
-    /// It follows the orders of a rank from now on.
-    pub(super) fn begin(&self) {
+    /// Marks the program as a rank, which follows orders.
+    pub(super) fn enter_rank_mode(&self) {
         self.was_rank.store(true, Ordering::Relaxed);
-        self.now.is_rank.store(true, Ordering::Relaxed);
+        self.live_state.is_rank.store(true, Ordering::Relaxed);
     }
 
-    /// It is an ordinary process again.
-    pub(super) fn end(&self) {
-        self.now.is_rank.store(false, Ordering::Relaxed);
-        self.is_over.cancel();
+    /// Marks the program as an ordinary process again.
+    pub(super) fn leave_rank_mode(&self) {
+        self.live_state.is_rank.store(false, Ordering::Relaxed);
+        self.rank_finished.cancel();
     }
 
-    /// Whether the other processes may go on without it.
+    /// Returns whether the other processes can continue without this one.
     pub(super) fn is_replaceable(&self) -> bool {
         self.offer.is_joining || self.was_rank.load(Ordering::Relaxed)
     }
 
-    /// Whether it has not finished its work, even if it exits with 0.
+    /// Returns whether the program stopped before finishing its work, even if it exits with code 0.
     pub(super) fn has_stopped_early(&self) -> bool {
         self.is_stopped.load(Ordering::Relaxed) && !self.is_released.load(Ordering::Relaxed)
     }
 
-    /// It has saved a checkpoint. The leader hears of that once in a generation.
-    pub(super) fn progressed(&self) {
-        let generation = self.now.generation();
-        if lock(&self.progressed).replace(generation) != Some(generation) {
+    /// Notifies the leader that the program saved a checkpoint, at most once per generation.
+    pub(super) fn report_progress(&self) {
+        let generation = self.live_state.generation();
+        if lock(&self.last_progress_generation).replace(generation) != Some(generation) {
             self.report(RankReport::Progressed);
         }
     }
 
-    /// A report of the worker about it, which an older leader would not understand.
+    /// Sends a report on the program's behalf, unless the leader is too old to understand it or the
+    /// exit was already reported.
     pub(super) fn report(&self, report: RankReport) {
-        if self.offer.is_understood && !self.now.has_left() {
-            self.ledger.report(&self.id, RankLine { generation: self.now.generation(), report });
+        if self.offer.is_supported_by_leader && !self.live_state.is_exit_reported() {
+            self.ledger
+                .report(&self.id, RankMessage { generation: self.live_state.generation(), report });
         }
     }
 
-    /// Waits for the upload of the checkpoint that the ended process has left. Its troubles go to the `log`.
-    pub(super) async fn saved(&self, mut log: Option<&mut Capture>) -> Option<CheckpointFact> {
-        let mut saved = std::pin::pin!(self.staged.get()?.saved());
+    /// Waits for the exited process's last checkpoint to upload. Upload problems are written to
+    /// `log`.
+    pub(super) async fn wait_for_final_checkpoint(
+        &self,
+        mut log: Option<&mut OutputCapture>,
+    ) -> Option<CheckpointInfo> {
+        let mut upload = std::pin::pin!(self.staged_checkpoints.get()?.wait_for_final_checkpoint());
         loop {
-            if let Ok(fact) = timeout(NOTES_INTERVAL, &mut saved).await {
-                return fact;
+            if let Ok(checkpoint) = timeout(LOG_FLUSH_INTERVAL, &mut upload).await {
+                return checkpoint;
             }
             if let Some(log) = &mut log {
                 log.write_notes();

@@ -1,4 +1,5 @@
-//! Passes orders to a process: through its socket, or as a signal if it does not read them.
+//! Delivers orders (control messages) to a process through its socket, or as a signal if it does
+//! not read orders.
 
 use std::io;
 use std::mem::discriminant;
@@ -6,145 +7,168 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use api::TaskId;
-use api::protocol::session::{FLIGHT_LAST, RankOrder, WorkerMessage};
+use api::protocol::session::{FINAL_FLIGHT_LOG_REQUEST, RankOrder, WorkerMessage};
 use serde::Serialize;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
 
-use super::link::Link;
-use crate::output::metrics::Recorder;
-use crate::tasks::process::Group;
+use super::link::ProgramLink;
+use crate::output::metrics::MetricsRecorder;
+use crate::tasks::process::ProcessGroup;
 use crate::tasks::run_folder::RunFolders;
 
 /// Writes orders until the rank closes its end of the socket.
 pub(super) async fn write_orders(
     mut socket: OwnedWriteHalf,
-    first: RankOrder,
+    first_order: RankOrder,
     mut orders: mpsc::Receiver<RankOrder>,
 ) {
-    let mut next = Some(first);
-    while let Some(order) = next {
-        if write(&mut socket, &order).await.is_err() {
+    let mut next_order = Some(first_order);
+    while let Some(order) = next_order {
+        if write_json_line(&mut socket, &order).await.is_err() {
             break;
         }
-        next = orders.recv().await;
+        next_order = orders.recv().await;
     }
+
     // Discards further orders, so that the queue does not fill up.
     while orders.recv().await.is_some() {}
     drop(socket);
 }
 
-async fn write(socket: &mut OwnedWriteHalf, order: &impl Serialize) -> io::Result<()> {
+async fn write_json_line(socket: &mut OwnedWriteHalf, order: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(order)?;
     line.push(b'\n');
     socket.write_all(&line).await
 }
 
-/// A user's program. While it is a rank, it reads its orders. Before and after that it only gets the order to stop, as a
-/// signal, and only once: many programs end at once after a second one.
-pub(super) struct ProgramOrders {
+/// Forwards orders to a user program.
+///
+/// The program reads orders only while it is a rank. Otherwise it receives only the stop order, as
+/// a signal. The signal is sent once, because many programs exit immediately on a second one.
+pub(super) struct OrderForwarder {
     pub(super) task: TaskId,
     pub(super) folders: Arc<RunFolders>,
-    pub(super) group: Group,
-    pub(super) recorder: Recorder,
-    /// Absent: it has no socket.
-    pub(super) link: Option<Arc<Link>>,
+    pub(super) group: ProcessGroup,
+    pub(super) recorder: MetricsRecorder,
+    /// `None` if the program has no socket.
+    pub(super) link: Option<Arc<ProgramLink>>,
 }
 
-impl ProgramOrders {
-    /// `connected`: gives the connection when the program becomes a rank.
+impl OrderForwarder {
+    /// Forwards orders until the channel closes. `socket_receiver` yields the connection once the
+    /// program becomes a rank.
     pub(super) async fn run(
         self,
         mut orders: mpsc::Receiver<RankOrder>,
-        mut connected: mpsc::Receiver<OwnedWriteHalf>,
+        mut socket_receiver: mpsc::Receiver<OwnedWriteHalf>,
     ) {
-        let place = self.link.as_ref().and_then(|link| link.offer.place.clone());
-        // What it gets after its hello: its place, unless it is a spare, and the last order of each kind since then.
-        let mut missed = Vec::from_iter(place.map(|place| RankOrder::Regroup(Box::new(place))));
-        // It stays open to the end: the program takes the end of the stream for that of its worker.
+        let assignment = self.link.as_ref().and_then(|link| link.offer.initial_placement.clone());
+        // Replayed after the handshake: the assignment (unless the program is a spare), then the
+        // latest order of each kind.
+        let mut missed_orders =
+            Vec::from_iter(assignment.map(|assignment| RankOrder::Regroup(Box::new(assignment))));
+        // Keep the socket open, because the program interprets EOF as its worker exiting.
         let mut socket = None;
         let mut was_signalled = false;
+
         loop {
             let order = tokio::select! {
                 biased;
-                Some(mut own) = connected.recv() => {
-                    if !matches!(missed.first(), Some(RankOrder::Regroup(_))) {
-                        // If this fails, the program has ended.
-                        let _ = write(&mut own, &json!({ "order": "spare" })).await;
+                Some(mut new_socket) = socket_receiver.recv() => {
+                    if !matches!(missed_orders.first(), Some(RankOrder::Regroup(_))) {
+                        // A failed write means that the program has exited.
+                        let _ = write_json_line(&mut new_socket, &json!({ "order": "spare" })).await;
                     }
-                    for order in &missed {
-                        self.tell(&mut own, order).await;
+                    for order in &missed_orders {
+                        self.send_order(&mut new_socket, order).await;
                     }
-                    socket = Some(own);
+                    socket = Some(new_socket);
                     continue;
                 }
                 order = orders.recv() => order,
             };
             let Some(order) = order else { return };
-            if let (RankOrder::Regroup(place), Some(link)) = (&order, &self.link) {
-                self.recorder.joins(place.generation, place.rank);
-                if let Some(staged) = link.staged.get() {
-                    staged.joins(place.generation, place.restore.clone());
+
+            if let (RankOrder::Regroup(assignment), Some(link)) = (&order, &self.link) {
+                self.recorder.set_rank(assignment.generation, assignment.rank);
+                if let Some(staged) = link.staged_checkpoints.get() {
+                    staged.join_generation(assignment.generation, assignment.restore.clone());
                 }
-                missed.clear();
+                missed_orders.clear();
             }
+
             if let Some(socket) = &mut socket
-                && self.tell(socket, &order).await
+                && self.send_order(socket, &order).await
             {
                 continue;
             }
+
             match order {
-                RankOrder::Flight { request, .. } => self.has_no_flight(request),
+                RankOrder::Flight { request, .. } => self.respond_without_flight_log(request),
                 RankOrder::Stacks => {}
                 order => {
                     if matches!(order, RankOrder::Stop { .. }) && !was_signalled {
                         was_signalled = true;
-                        before_signal(&self.folders, &self.task, &self.group, false).await;
+                        record_open_files(&self.folders, &self.task, &self.group, false).await;
                         self.group.terminate();
                     }
-                    missed.retain(|other| discriminant(other) != discriminant(&order));
-                    missed.push(order);
+                    missed_orders.retain(|other| discriminant(other) != discriminant(&order));
+                    missed_orders.push(order);
                 }
             }
         }
     }
 
-    /// Writes an order. Returns false if the program is no rank any more.
-    async fn tell(&self, socket: &mut OwnedWriteHalf, order: &RankOrder) -> bool {
-        let Some(link) = self.link.as_ref().filter(|link| !link.is_over.is_cancelled()) else {
+    /// Writes an order. Returns false if the program is no longer a rank.
+    async fn send_order(&self, socket: &mut OwnedWriteHalf, order: &RankOrder) -> bool {
+        let Some(link) = self.link.as_ref().filter(|link| !link.rank_finished.is_cancelled())
+        else {
             return false;
         };
+
         match order {
             RankOrder::Stop { .. } => link.is_stopped.store(true, Ordering::Relaxed),
             RankOrder::Regroup(_) => link.is_stopped.store(false, Ordering::Relaxed),
-            RankOrder::Flight { request, .. } if *request != FLIGHT_LAST => {
-                link.questions.fetch_add(1, Ordering::Relaxed);
+            RankOrder::Flight { request, .. } if *request != FINAL_FLIGHT_LOG_REQUEST => {
+                link.pending_flight_requests.fetch_add(1, Ordering::Relaxed);
             }
             _ => {}
         }
-        matches!(link.is_over.run_until_cancelled(write(socket, order)).await, Some(Ok(())))
+
+        matches!(
+            link.rank_finished.run_until_cancelled(write_json_line(socket, order)).await,
+            Some(Ok(()))
+        )
     }
 
-    fn has_no_flight(&self, request: u64) {
-        if let Some(link) = self.link.as_ref().filter(|_| request != FLIGHT_LAST) {
-            let (task, why) = (self.task.clone(), "its program is not in a training loop".into());
-            link.ledger.answer(&WorkerMessage::Flight { request, task, log: None, why });
+    fn respond_without_flight_log(&self, request: u64) {
+        if let Some(link) = self.link.as_ref().filter(|_| request != FINAL_FLIGHT_LOG_REQUEST) {
+            let task = self.task.clone();
+            let why = "its program is not in a training loop".into();
+            link.ledger.queue_response(&WorkerMessage::Flight {
+                request,
+                task,
+                log: None,
+                missing_reason: why,
+            });
         }
     }
 }
 
-/// Notes which files the process has open. This takes some milliseconds.
-pub(super) async fn before_signal(
+/// Records which files the process has open, before it is signalled. Takes a few milliseconds.
+pub(super) async fn record_open_files(
     folders: &Arc<RunFolders>,
     task: &TaskId,
-    group: &Group,
+    group: &ProcessGroup,
     is_kill: bool,
 ) {
-    let (folders, task) = (Arc::clone(folders), task.clone());
+    let folders = Arc::clone(folders);
+    let task = task.clone();
     let descendants = group.descendants.clone();
-    let noted =
+    let recording =
         tokio::task::spawn_blocking(move || folders.before_signal(&task, &descendants, is_kill));
-    drop(noted.await);
+    drop(recording.await);
 }

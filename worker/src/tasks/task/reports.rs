@@ -1,101 +1,118 @@
-//! Reads what a rank reports on its control socket.
+//! Reads a rank's reports from its control socket.
 
 use std::sync::{Arc, Mutex};
 
 use api::diagnosis::flight::FlightLog;
 use api::lock;
-use api::protocol::session::{FLIGHT_LAST, RankLine, RankReport, WorkerMessage};
+use api::protocol::session::{FINAL_FLIGHT_LOG_REQUEST, RankMessage, RankReport, WorkerMessage};
 use api::{Step, TaskId};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::{Notify, watch};
 
-use super::screen::{LINE_BYTES_MAX, Screen};
-use super::{Now, REPORT_BYTES_MAX};
-use crate::output::flight::FlightKeeper;
-use crate::output::metrics::Recorder;
+use super::report_validator::{MAX_LINE_BYTES, ReportValidator};
+use super::{LiveTaskState, MAX_REPORT_BYTES};
+use crate::output::flight::DiagnosticsWriter;
+use crate::output::metrics::MetricsRecorder;
 use crate::tasks::ledger::Ledger;
 
-/// What a rank reports before it exits with a code.
-pub(super) struct Failed {
+/// The failure that a rank reports before exiting with an error code.
+pub(super) struct ReportedFailure {
     pub(super) message: String,
     pub(super) retryable: bool,
-    pub(super) damaged: Option<Step>,
+    pub(super) damaged_step: Option<Step>,
 }
 
-/// Reads the reports of a rank into the ledger.
-pub(super) struct Reader {
+/// Reads a rank's reports into the ledger, which queues them for the leader.
+pub(super) struct ReportReader {
     pub(super) id: TaskId,
     pub(super) ledger: Arc<Ledger>,
-    pub(super) recorder: Recorder,
-    pub(super) flights: FlightKeeper,
-    /// Why the task will be killed, if it will.
-    pub(super) kill: watch::Receiver<Option<String>>,
-    pub(super) failed: Arc<Mutex<Option<Failed>>>,
-    /// Notified when the last flight log has arrived.
-    pub(super) said_last: Arc<Notify>,
-    pub(super) now: Arc<Now>,
+    pub(super) recorder: MetricsRecorder,
+    pub(super) flight_logs: DiagnosticsWriter,
+    /// Holds the reason once a kill has been requested.
+    pub(super) kill_request: watch::Receiver<Option<String>>,
+    pub(super) reported_failure: Arc<Mutex<Option<ReportedFailure>>>,
+    /// Notified when the final flight log (the rank's most recent operations) arrives.
+    pub(super) final_flight_log: Arc<Notify>,
+    pub(super) live_state: Arc<LiveTaskState>,
 }
 
-impl Reader {
-    /// Reads until the rank closes its end of the socket. Fails if a report cannot be read. `screen` is given for a
-    /// user's program.
+impl ReportReader {
+    /// Reads until the rank closes the socket. Fails on a malformed report. `validator` is set for
+    /// user programs.
     pub(super) async fn run(
         self,
         socket: OwnedReadHalf,
-        mut screen: Option<Screen>,
+        mut validator: Option<ReportValidator>,
     ) -> Result<(), String> {
-        let bytes_max = if screen.is_some() { LINE_BYTES_MAX } else { REPORT_BYTES_MAX };
+        let max_bytes = if validator.is_some() { MAX_LINE_BYTES } else { MAX_REPORT_BYTES };
         let mut socket = BufReader::new(socket);
         let mut line = Vec::new();
+
         loop {
             line.clear();
-            let mut bounded = (&mut socket).take(bytes_max as u64 + 1);
-            let read = bounded.read_until(b'\n', &mut line).await;
+            let mut limited_socket = (&mut socket).take(max_bytes as u64 + 1);
+            let read_result = limited_socket.read_until(b'\n', &mut line).await;
             if line.last() != Some(&b'\n') {
-                if line.len() > bytes_max {
-                    return Err(format!("it sent a report of more than {bytes_max} bytes"));
+                if line.len() > max_bytes {
+                    return Err(format!("it sent a report of more than {max_bytes} bytes"));
                 }
                 // The socket is closed, perhaps in the middle of a line because the rank was
                 // killed.
-                drop(read);
+                drop(read_result);
                 return Ok(());
             }
-            if let Some(screen) = &mut screen {
-                screen.pace(line.len()).await;
+
+            if let Some(validator) = &mut validator {
+                validator.throttle(line.len()).await;
             }
-            let mut line: RankLine = serde_json::from_slice(&line)
+            let mut line: RankMessage = serde_json::from_slice(&line)
                 .map_err(|error| format!("it sent something that is not a report: {error}"))?;
-            if let Some(screen) = &mut screen {
-                if !screen.check(&mut line)? || !self.recorder.record_of_program(&mut line) {
+            if let Some(validator) = &mut validator {
+                if !validator.validate(&mut line)? || !self.recorder.record_user_report(&mut line) {
                     continue;
                 }
             } else {
                 self.recorder.record_report(&line);
             }
+
             match line {
-                RankLine { report: RankReport::Flight { request, log }, .. } => {
-                    self.flight(request, log);
+                RankMessage { report: RankReport::Flight { request, log }, .. } => {
+                    self.handle_flight_log(request, log);
                 }
-                RankLine { report: RankReport::Stacks { threads, absent }, .. } => {
-                    self.now.stacks.give((threads, absent));
+                RankMessage {
+                    report: RankReport::Stacks { threads, missing_reason: absent },
+                    ..
+                } => {
+                    self.live_state.stack_response.deliver((threads, absent));
                 }
-                RankLine { report: RankReport::Points(_), .. } => {}
-                RankLine { report: RankReport::Answered(progress), .. } if !progress.is_last => {
+                RankMessage { report: RankReport::Points(_), .. } => {}
+                RankMessage { report: RankReport::TransformProgress(progress), .. }
+                    if !progress.is_finished =>
+                {
                     self.ledger.report_once(&self.id, line);
                 }
-                // A new leader would take the requests of a long time for those of one interval.
-                RankLine { report: RankReport::Measured { .. }, .. } => {
+                // Never resend these: a new leader would count a long period's requests as a single
+                // interval.
+                RankMessage { report: RankReport::Measured { .. }, .. } => {
                     self.ledger.report_once(&self.id, line);
                 }
                 line => {
                     if line.report == RankReport::waiting_for_store() {
-                        self.now.waits_for_store.notify_waiters();
+                        self.live_state.store_wait_reported.notify_waiters();
                     }
-                    if let RankReport::Failed { message, retryable, damaged, .. } = &line.report {
-                        let (message, retryable) = (message.clone(), *retryable);
-                        let failed = Failed { message, retryable, damaged: *damaged };
-                        *lock(&self.failed) = Some(failed);
+                    if let RankReport::Failed {
+                        message,
+                        retryable,
+                        damaged_checkpoint: damaged,
+                        ..
+                    } = &line.report
+                    {
+                        let message = message.clone();
+                        let retryable = *retryable;
+                        let failure =
+                            ReportedFailure { message, retryable, damaged_step: *damaged };
+                        *lock(&self.reported_failure) = Some(failure);
                     }
                     self.ledger.report(&self.id, line);
                 }
@@ -103,21 +120,28 @@ impl Reader {
         }
     }
 
-    /// A flight log goes to whoever asked for it, and the last one to the store.
-    fn flight(&self, request: u64, log: Option<Box<FlightLog>>) {
-        if request != FLIGHT_LAST {
+    /// Returns a flight log to its requester, or saves it to the store if it is the final one.
+    fn handle_flight_log(&self, request: u64, log: Option<Box<FlightLog>>) {
+        if request != FINAL_FLIGHT_LOG_REQUEST {
             let task = self.id.clone();
             let why = match log {
                 Some(_) => String::new(),
                 None => "it has just been started".to_owned(),
             };
-            return self.ledger.answer(&WorkerMessage::Flight { request, task, log, why });
+            return self.ledger.queue_response(&WorkerMessage::Flight {
+                request,
+                task,
+                log,
+                missing_reason: why,
+            });
         }
+
         if let Some(mut log) = log {
-            let killed = || self.kill.borrow().as_ref().map(|why| format!("killed: {why}"));
-            log.ending = log.ending.take().or_else(killed);
-            self.flights.keep(&self.id, &log);
+            let kill_message =
+                || self.kill_request.borrow().as_ref().map(|why| format!("killed: {why}"));
+            log.exit_reason = log.exit_reason.take().or_else(kill_message);
+            self.flight_logs.save_flight_log(&self.id, &log);
         }
-        self.said_last.notify_one();
+        self.final_flight_log.notify_one();
     }
 }

@@ -1,14 +1,15 @@
 //! The socket through which a user's program talks to its worker. The first line of a connection says what it is for:
 //!
-//! - `{"hello":"rank"}`: the program gets the orders of a rank, and sends its reports (`orders.rs`, `screen.rs`).
-//! - `{"hello":"checkpoints"}`: it saves and loads checkpoints (`staged.rs`).
-//! - `{"hello":"progress"}`: it has saved a checkpoint in a place that the worker does not see.
+//! - `{"hello":"rank"}`: the program acts as a rank, receiving orders and sending reports (`orders.rs`,
+//!   `report_validator.rs`).
+//! - `{"hello":"checkpoints"}`: the program saves and loads checkpoints (`staged.rs`).
+//! - `{"hello":"progress"}`: the program saved a checkpoint somewhere that the worker cannot see.
 //!
 //! Anything else is answered with `{"order":"refused","reason":…}`.
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::net::UnixListener as Bound;
+use std::os::unix::net::UnixListener as StdUnixListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,20 +24,20 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::link::Link;
-use crate::host::procfs::variable;
-use crate::paths::descriptor;
-use crate::tasks::program::LAUNCHED;
-use crate::tenant::acting::Acting;
+use super::link::ProgramLink;
+use crate::host::procfs::read_env_var;
+use crate::paths::fd_path;
+use crate::tasks::program::STARTED_BY_LAUNCHER;
+use crate::tenant::acting::FileIdentity;
 
-/// Longest first line.
-const HELLO_BYTES_MAX: usize = 256;
-/// Time for it.
+/// The maximum length of a connection's first line.
+const MAX_HELLO_BYTES: usize = 256;
+/// How long a connection may take to send its first line.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(60);
-/// Connections that have not said hello yet. Further ones wait.
-const GREETINGS_MAX: usize = 64;
-/// Pause after the worker could not accept a connection, for example because it has too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Limits the connections that have not sent their first line yet. Further connections wait.
+const MAX_PENDING_HANDSHAKES: usize = 64;
+/// The delay after a failed `accept`, caused for example by too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Only the children of torchrun and mpirun have one of these. A script may have started the launcher.
 const LAUNCHER_VARIABLES: [&str; 3] =
     ["TORCHELASTIC_ERROR_FILE", "OMPI_COMM_WORLD_RANK", "MPI_LOCALRANKID"];
@@ -49,80 +50,92 @@ enum Hello {
     Progress,
 }
 
-/// Takes the one connection of a rank.
+/// Receives the rank's connection. Can be used only once.
 type RankSlot = Arc<Mutex<Option<oneshot::Sender<UnixStream>>>>;
 
-/// Creates the socket, with the rights of the program. Most programs need none, so a failure does not stop them.
-pub(super) async fn open(link: &Link, acting: &Acting) -> Option<UnixListener> {
-    let path = link.offer.path.clone();
-    let bound = acting.run(async move { bind(&path) }).await.and_then(UnixListener::from_std);
-    bound.inspect_err(|error| warn!(task = %link.id, %error, "cannot create its socket")).ok()
+/// Creates the socket with the program's permissions. A failure is not fatal, because most programs
+/// never use it.
+pub(super) async fn open_listener(
+    link: &ProgramLink,
+    file_identity: &FileIdentity,
+) -> Option<UnixListener> {
+    let path = link.offer.socket_path.clone();
+    let listener =
+        file_identity.run(async move { bind(&path) }).await.and_then(UnixListener::from_std);
+    listener.inspect_err(|error| warn!(task = %link.id, %error, "cannot create its socket")).ok()
 }
 
-fn bind(path: &Path) -> io::Result<Bound> {
+fn bind(path: &Path) -> io::Result<StdUnixListener> {
     let (folder, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
-    // A worker that was killed may have left one.
+    // A killed worker may have left a stale socket.
     let _ = fs::remove_file(path);
-    // The path of a socket can have only 108 bytes.
+
+    // Bind through the directory's descriptor, because socket paths are limited to 108 bytes.
     let folder = File::open(folder)?;
-    let bound = Bound::bind(descriptor(&folder).join(name))?;
-    bound.set_nonblocking(true).map(|()| bound)
+    let listener = StdUnixListener::bind(fd_path(&folder).join(name))?;
+    listener.set_nonblocking(true).map(|()| listener)
 }
 
-/// Accepts connections until it is dropped. That of the rank goes to `rank`.
-pub(super) async fn accept(
+/// Accepts connections until the future is dropped. The rank's connection is sent to `rank_sender`.
+pub(super) async fn accept_connections(
     listener: UnixListener,
-    link: Arc<Link>,
-    rank: oneshot::Sender<UnixStream>,
+    link: Arc<ProgramLink>,
+    rank_sender: oneshot::Sender<UnixStream>,
 ) {
-    let (rank, mut greetings) = (Arc::new(Mutex::new(Some(rank))), JoinSet::new());
+    let rank_slot = Arc::new(Mutex::new(Some(rank_sender)));
+    let mut handshakes = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if greetings.len() < GREETINGS_MAX => match accepted {
-                Ok((stream, _)) => drop(greetings.spawn(greet(stream, link.clone(), rank.clone()))),
-                Err(_) => sleep(ACCEPT_PAUSE).await,
+            accepted = listener.accept(), if handshakes.len() < MAX_PENDING_HANDSHAKES => match accepted {
+                Ok((stream, _)) => drop(handshakes.spawn(handle_handshake(stream, link.clone(), rank_slot.clone()))),
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
-            Some(_) = greetings.join_next() => {}
+            Some(_) = handshakes.join_next() => {}
         }
     }
 }
 
-async fn greet(mut stream: UnixStream, link: Arc<Link>, rank: RankSlot) {
+async fn handle_handshake(mut stream: UnixStream, link: Arc<ProgramLink>, rank_slot: RankSlot) {
     let hello = timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await.ok().flatten();
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0);
-    let is_launched = |pid| LAUNCHER_VARIABLES.iter().any(|name| variable(pid, name).is_some());
-    let reason = match (hello, link.offer.refusal) {
+    let is_launcher_child =
+        |pid| LAUNCHER_VARIABLES.iter().any(|name| read_env_var(pid, name).is_some());
+
+    let reason = match (hello, link.offer.rejection_reason) {
         (None, _) => r#"expected a first line such as {"hello":"rank"}"#,
-        (Some(Hello::Progress), _) => return link.progressed(),
-        _ if !link.offer.is_understood => "the coordinators have an earlier release; upgrade them",
+        (Some(Hello::Progress), _) => return link.report_progress(),
+        _ if !link.offer.is_supported_by_leader => {
+            "the coordinators have an earlier release; upgrade them"
+        }
         (Some(Hello::Checkpoints), _) => {
-            if let Some(staged) = link.staged.get() {
+            if let Some(staged) = link.staged_checkpoints.get() {
                 staged.serve(stream);
             }
             return;
         }
-        (Some(Hello::Rank), Some(refusal)) => refusal,
-        (Some(Hello::Rank), None) if pid.is_some_and(is_launched) => LAUNCHED,
+        (Some(Hello::Rank), Some(rejection)) => rejection,
+        (Some(Hello::Rank), None) if pid.is_some_and(is_launcher_child) => STARTED_BY_LAUNCHER,
         (Some(Hello::Rank), None) => {
-            let slot = lock(&rank).take();
-            if let Some(slot) = slot {
-                // Its stacks are those of this process, also if a shell has started it.
-                pid.into_iter().for_each(|pid| link.now.set_pid(pid.unsigned_abs()));
-                return drop(slot.send(stream));
+            let sender = lock(&rank_slot).take();
+            if let Some(sender) = sender {
+                // Take stack traces from the connecting process, even if a shell started it.
+                pid.into_iter().for_each(|pid| link.live_state.set_pid(pid.unsigned_abs()));
+                return drop(sender.send(stream));
             }
             "a process of a command can become a rank only once"
         }
     };
+
     let line = format!("{}\n", json!({ "order": "refused", "reason": reason }));
-    // It fits into the buffer of the socket, unless the program has closed that.
+    // The line fits in the socket buffer, so this fails only if the program closed the socket.
     let _ = stream.write_all(line.as_bytes()).await;
 }
 
-/// Reads nothing after the first line: the next bytes may come with file descriptors.
+/// Reads the first line and nothing more, because the following bytes may carry file descriptors.
 async fn read_hello(stream: &mut UnixStream) -> Option<Hello> {
     let mut line = Vec::new();
-    while line.len() < HELLO_BYTES_MAX {
+    while line.len() < MAX_HELLO_BYTES {
         match stream.read_u8().await.ok()? {
             b'\n' => return serde_json::from_slice(&line).ok(),
             byte => line.push(byte),

@@ -1,7 +1,9 @@
-//! The server of each command on this host: when it starts, is replaced and ends.
+//! Starts, replaces and stops the fork server of each command on this host.
 //!
-//! It is started like a process of the command, but without its limits. The worker sends it `ADDRESS SECRET`, and then a
-//! line with all records and bans whenever they change. It answers `busy`, `ready`, `ban HEX` or `impossible REASON`.
+//! A server starts like one of the command's processes, but without their resource limits. The
+//! worker sends it `ADDRESS SECRET`, then a line with all *records* (imports to preload) and *bans*
+//! (imports never to preload) whenever they change. The server responds with `busy`, `ready`,
+//! `ban HEX` or `impossible REASON`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,301 +18,347 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::{Peer, bind, tell};
+use super::{PeerConnection, bind_abstract_socket, set_warm_variable};
 use crate::exec::ExecPlan;
-use crate::host::procfs::Stat;
-use crate::tasks::process::{Launch, Spawner};
-use crate::tasks::run_folder::view::METRICS_FILE;
+use crate::host::procfs::ProcessStat;
+use crate::tasks::process::{LaunchSpec, Spawner};
+use crate::tasks::run_folder::view::METRICS_FILE_VARIABLE;
 
-/// Time from the first import of a large library to the start of the server. Shorter programs pay nothing.
-const DELAY: Duration = Duration::from_secs(5);
-/// How long a server stays without a process of its command, which may have moved to other hosts. Longer than any back-off.
-const IDLE_MAX: Duration = Duration::from_secs(90);
-/// Records that are kept, one for each process.
-const RECORDS_MAX: usize = 16;
-/// Each ban costs a new server.
-const BANS_MAX: usize = 8;
+/// The delay between the first large import and the server's start, so that short programs incur no
+/// cost.
+const START_DELAY: Duration = Duration::from_secs(5);
+/// How long a server outlives its command's processes, which may have moved to other hosts. Exceeds
+/// any restart backoff.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(90);
+/// How many import records are retained. Each process has one.
+const MAX_RECORDS: usize = 16;
+/// Each ban requires a server restart.
+const MAX_BANS: usize = 8;
 
-const NOT_READY: &str = "its libraries are not imported yet on this host";
-const ENDED: &str = "the process with its imported libraries has ended";
+const NOT_READY_REASON: &str = "its libraries are not imported yet on this host";
+const SERVER_EXITED_REASON: &str = "the process with its imported libraries has ended";
 
-/// The servers of a worker.
+/// All fork servers on a worker.
 #[derive(Default)]
-pub(crate) struct Servers(Mutex<BTreeMap<Key, Arc<Mutex<Server>>>>);
+pub(crate) struct ForkServers(Mutex<BTreeMap<ServerKey, Arc<Mutex<ForkServer>>>>);
 
-/// A command, and the user of its project. A server sees the secrets of the processes, and another project may use a name again.
-type Key = (Name, Option<u32>);
+/// The command name and its project's user ID. The user matters because a server sees its
+/// processes' secrets, and another project may reuse the name.
+type ServerKey = (Name, Option<u32>);
 
-struct Server {
-    state: State,
-    /// Owns the process.
-    keeper: Option<AbortOnDropHandle<()>>,
-    known: watch::Sender<Known>,
-    /// Running processes of the command.
-    processes: u32,
-    /// When the last one ended.
-    left: Option<Instant>,
+struct ForkServer {
+    state: ServerState,
+    /// The task that owns the server process.
+    supervisor: Option<AbortOnDropHandle<()>>,
+    imports: watch::Sender<ImportRecords>,
+    /// The number of the command's running processes.
+    process_count: u32,
+    /// When a process of the command last exited.
+    last_exit_at: Option<Instant>,
 }
 
-enum State {
-    /// The next record starts one. Says why there is none.
-    Absent(&'static str),
+enum ServerState {
+    /// No server is running, for the given reason. The next import record starts one.
+    NotRunning(&'static str),
     Importing,
-    Ready(Ready),
-    /// There will be none.
-    Impossible(String),
+    Ready(ServerEndpoint),
+    /// The command cannot use a server, for the given reason.
+    Unsupported(String),
 }
 
-/// How a process reaches the server.
+/// The connection details of a ready server.
 #[derive(Clone)]
-pub(super) struct Ready {
+pub(super) struct ServerEndpoint {
     pub(super) address: String,
     pub(super) pid: u32,
-    /// Tells it from a later process with this id.
+    /// Distinguishes the server from a later process with the same PID.
     pub(super) start_ticks: u64,
     /// Keeps other commands of the same user out.
     pub(super) secret: String,
 }
 
-/// What the processes have said about their imports. Only Python reads these texts.
+/// The imports reported by the processes. The strings are opaque to the worker; only Python parses
+/// them.
 #[derive(Default)]
-struct Known {
+struct ImportRecords {
     records: Vec<(TaskId, String)>,
     bans: Vec<String>,
 }
 
-/// How to start a server.
+/// Everything needed to start a server.
 #[derive(Clone)]
-pub(super) struct Recipe {
+pub(super) struct ServerLaunchSpec {
     spawner: Spawner,
-    launch: Launch,
+    launch: LaunchSpec,
     plan: ExecPlan,
 }
 
-/// One process of the command.
-pub(super) struct ServerUse {
-    server: Arc<Mutex<Server>>,
+/// Held by each of the command's processes to keep the server alive.
+pub(super) struct ServerLease {
+    server: Arc<Mutex<ForkServer>>,
     task: TaskId,
-    recipe: Recipe,
+    launch_spec: ServerLaunchSpec,
 }
 
-impl Servers {
-    pub(super) fn enter(&self, task: &TaskId, recipe: Recipe) -> ServerUse {
-        let mut all = lock(&self.0);
-        all.retain(|_, server| lock(server).idle().is_none_or(|idle| idle < IDLE_MAX));
-        let user = recipe.plan.confinement.as_ref().and_then(|it| Some(it.jail.as_ref()?.user.id));
-        let server = all.entry((task.workload.clone(), user)).or_insert_with(|| {
-            let (state, known) = (State::Absent(NOT_READY), watch::Sender::new(Known::default()));
-            Arc::new(Mutex::new(Server { state, keeper: None, known, processes: 0, left: None }))
+impl ForkServers {
+    pub(super) fn acquire(&self, task: &TaskId, launch_spec: ServerLaunchSpec) -> ServerLease {
+        let mut servers = lock(&self.0);
+        servers.retain(|_, server| {
+            lock(server).idle_time().is_none_or(|idle_time| idle_time < MAX_IDLE_TIME)
         });
-        lock(server).processes += 1;
-        ServerUse { server: Arc::clone(server), task: task.clone(), recipe }
+
+        let user =
+            launch_spec.plan.confinement.as_ref().and_then(|it| Some(it.jail.as_ref()?.user.id));
+        let server = servers.entry((task.workload.clone(), user)).or_insert_with(|| {
+            let state = ServerState::NotRunning(NOT_READY_REASON);
+            let imports = watch::Sender::new(ImportRecords::default());
+            Arc::new(Mutex::new(ForkServer {
+                state,
+                supervisor: None,
+                imports,
+                process_count: 0,
+                last_exit_at: None,
+            }))
+        });
+
+        lock(server).process_count += 1;
+        ServerLease { server: Arc::clone(server), task: task.clone(), launch_spec }
     }
 
-    /// Ends the server of a command that has ended.
-    pub(crate) fn end(&self, command: &Name) {
-        // It may have been resumed since the leader was asked.
-        lock(&self.0).retain(|(name, _), server| name != command || lock(server).processes > 0);
+    /// Stops the server of a finished command.
+    pub(crate) fn stop_server(&self, command: &Name) {
+        // The command may have been resumed since the leader was queried.
+        lock(&self.0).retain(|(name, _), server| name != command || lock(server).process_count > 0);
     }
 }
 
-impl Server {
-    fn idle(&self) -> Option<Duration> {
-        self.left.filter(|_| self.processes == 0).map(|left| left.elapsed())
+impl ForkServer {
+    fn idle_time(&self) -> Option<Duration> {
+        self.last_exit_at
+            .filter(|_| self.process_count == 0)
+            .map(|last_exit_at| last_exit_at.elapsed())
     }
 
-    /// Ends the process. Another one starts with the next record.
-    fn forget(&mut self, why: &'static str) {
-        (self.state, self.keeper) = (State::Absent(why), None);
-        self.known.send_modify(|known| known.records.clear());
+    /// Kills the server process. The next import record starts a new one.
+    fn reset(&mut self, reason: &'static str) {
+        self.state = ServerState::NotRunning(reason);
+        self.supervisor = None;
+        self.imports.send_modify(|imports| imports.records.clear());
     }
 
-    /// Returns whether a server is still worth a try.
+    /// Bans an import. Returns whether starting another server is still worthwhile.
     fn ban(&mut self, ban: String) -> bool {
-        self.known.send_modify(|known| {
-            known.bans.retain(|other| *other != ban);
-            known.bans.push(ban);
+        self.imports.send_modify(|imports| {
+            imports.bans.retain(|other| *other != ban);
+            imports.bans.push(ban);
         });
-        let is_hopeful = self.known.borrow().bans.len() <= BANS_MAX;
-        if !is_hopeful {
-            self.state = State::Impossible("its imports differ from start to start".into());
+
+        let can_retry = self.imports.borrow().bans.len() <= MAX_BANS;
+        if !can_retry {
+            self.state = ServerState::Unsupported("its imports differ from start to start".into());
         }
-        is_hopeful
+        can_retry
     }
 }
 
-impl Recipe {
-    /// `folder`: for the files of the server.
-    pub(super) fn new(spawner: Spawner, launch: &Launch, plan: ExecPlan, folder: &Path) -> Self {
-        let mut launch = Launch { limits: launch.limits.without_limits(), ..launch.clone() };
+impl ServerLaunchSpec {
+    /// Derives the server's launch settings from a process's. The server stores its files in
+    /// `folder`.
+    pub(super) fn new(
+        spawner: Spawner,
+        launch: &LaunchSpec,
+        plan: ExecPlan,
+        folder: &Path,
+    ) -> Self {
+        let mut launch = LaunchSpec { cgroup: launch.cgroup.without_limits(), ..launch.clone() };
         let site = Some(folder.join("site"));
         let mut plan = ExecPlan {
-            site,
+            site_dir: site,
             needs_site: true,
-            prepared: None,
+            prepared_file: None,
             setup_token: None,
             client: None,
-            kept: None,
-            stored: None,
+            saved_requirements: None,
+            protected_data: None,
             ..plan
         };
-        // By this variable, the worker finds and kills what a process has left behind.
+
+        // Override this variable, because the worker uses it to find and kill a process's leftover
+        // descendants.
         for variables in [&mut launch.environment, &mut plan.environment] {
-            if let Some(file) = variables.get_mut(METRICS_FILE) {
+            if let Some(file) = variables.get_mut(METRICS_FILE_VARIABLE) {
                 *file = folder.join("unused").to_string_lossy().into_owned();
             }
         }
-        // A copy overwrites the variables that the kernel shows, and its own may be longer.
+
+        // Reserve space: a fork overwrites the environment shown by the kernel, and its own may be
+        // longer.
         launch.environment.insert("COHORT_WARM_ROOM".into(), " ".repeat(16 << 10));
         Self { spawner, launch, plan }
     }
 }
 
-impl ServerUse {
-    pub(super) fn ready(&self) -> Option<Ready> {
+impl ServerLease {
+    pub(super) fn ready_endpoint(&self) -> Option<ServerEndpoint> {
         match &lock(&self.server).state {
-            State::Ready(ready) => Some(ready.clone()),
+            ServerState::Ready(endpoint) => Some(endpoint.clone()),
             _ => None,
         }
     }
 
-    /// Empty for a first start.
-    pub(super) fn why_cold(&self) -> String {
+    /// Returns why the process starts cold, or an empty string on the command's first start.
+    pub(super) fn cold_start_reason(&self) -> String {
         match &lock(&self.server).state {
             _ if self.task.generation.0 <= 1 => String::new(),
-            State::Absent(why) => (*why).to_owned(),
-            State::Importing | State::Ready(_) => NOT_READY.to_owned(),
-            State::Impossible(why) => why.clone(),
+            ServerState::NotRunning(reason) => (*reason).to_owned(),
+            ServerState::Importing | ServerState::Ready(_) => NOT_READY_REASON.to_owned(),
+            ServerState::Unsupported(reason) => reason.clone(),
         }
     }
 
-    /// The server does not fit the processes any more.
-    pub(super) fn replace(&self, stale: &Ready) {
+    /// Discards a server that no longer matches the command's processes.
+    pub(super) fn invalidate(&self, stale_endpoint: &ServerEndpoint) {
         let mut server = lock(&self.server);
-        if matches!(&server.state, State::Ready(ready) if ready.address == stale.address) {
-            server.forget(NOT_READY);
+        if matches!(&server.state, ServerState::Ready(endpoint) if endpoint.address == stale_endpoint.address)
+        {
+            server.reset(NOT_READY_REASON);
         }
     }
 
     pub(super) fn ban(&self, ban: String) {
         let mut server = lock(&self.server);
-        if !matches!(server.state, State::Impossible(_)) {
-            server.forget(NOT_READY);
+        if !matches!(server.state, ServerState::Unsupported(_)) {
+            server.reset(NOT_READY_REASON);
             server.ban(ban);
         }
     }
 
-    /// The process has imported a large library.
+    /// Records that the process imported a large library, and starts a server if there is none.
     pub(super) fn record(&self, record: String) {
         let mut server = lock(&self.server);
-        server.known.send_modify(|Known { records, .. }| {
+        server.imports.send_modify(|ImportRecords { records, .. }| {
             records.retain(|(task, _)| *task != self.task);
             records.push((self.task.clone(), record));
-            if records.len() > RECORDS_MAX {
+            if records.len() > MAX_RECORDS {
                 records.remove(0);
             }
         });
-        if matches!(server.state, State::Absent(_)) {
-            let (own, known) = (Arc::downgrade(&self.server), server.known.subscribe());
-            let keeper = tokio::spawn(keep(own, self.recipe.clone(), known));
-            (server.state, server.keeper) =
-                (State::Importing, Some(AbortOnDropHandle::new(keeper)));
+
+        if matches!(server.state, ServerState::NotRunning(_)) {
+            let weak_server = Arc::downgrade(&self.server);
+            let imports = server.imports.subscribe();
+            let supervisor =
+                tokio::spawn(supervise_server(weak_server, self.launch_spec.clone(), imports));
+            server.state = ServerState::Importing;
+            server.supervisor = Some(AbortOnDropHandle::new(supervisor));
         }
     }
 }
 
-impl Drop for ServerUse {
+impl Drop for ServerLease {
     fn drop(&mut self) {
         let mut server = lock(&self.server);
-        server.processes -= 1;
-        server.left = Some(Instant::now());
+        server.process_count -= 1;
+        server.last_exit_at = Some(Instant::now());
     }
 }
 
-/// Runs servers until none is needed or possible.
-async fn keep(server: Weak<Mutex<Server>>, recipe: Recipe, mut known: watch::Receiver<Known>) {
-    sleep(DELAY).await;
+/// Runs and restarts the server until it is no longer needed or usable.
+async fn supervise_server(
+    server: Weak<Mutex<ForkServer>>,
+    launch_spec: ServerLaunchSpec,
+    mut imports: watch::Receiver<ImportRecords>,
+) {
+    sleep(START_DELAY).await;
     loop {
-        let is_idle = |it: Arc<Mutex<Server>>| lock(&it).idle().is_some_and(|it| it > IDLE_MAX);
-        let unused = async {
+        let is_idle =
+            |it: Arc<Mutex<ForkServer>>| lock(&it).idle_time().is_some_and(|it| it > MAX_IDLE_TIME);
+        let idle_timeout = async {
             while !server.upgrade().is_none_or(is_idle) {
-                sleep(DELAY).await;
+                sleep(START_DELAY).await;
             }
         };
-        let last = tokio::select! {
-            last = serve(&server, recipe.clone(), &mut known) => last.ok(),
-            () = unused => None,
+        let last_message = tokio::select! {
+            last_message = run_server(&server, launch_spec.clone(), &mut imports) => last_message.ok(),
+            () = idle_timeout => None,
         };
+
         let Some(server) = server.upgrade() else { return };
         let mut server = lock(&server);
-        match last {
+        match last_message {
             Some((word, ban)) if word == "ban" => {
-                server.state = State::Importing;
+                server.state = ServerState::Importing;
                 if server.ban(ban) {
                     continue;
                 }
             }
-            Some((_, why)) => server.state = State::Impossible(why.chars().take(500).collect()),
-            None => server.forget(ENDED),
+            Some((_, reason)) => {
+                server.state = ServerState::Unsupported(reason.chars().take(500).collect())
+            }
+            None => server.reset(SERVER_EXITED_REASON),
         }
         return;
     }
 }
 
 /// Runs one server, and returns its last line.
-async fn serve(
-    server: &Weak<Mutex<Server>>,
-    Recipe { spawner, mut launch, mut plan }: Recipe,
-    known: &mut watch::Receiver<Known>,
+async fn run_server(
+    server: &Weak<Mutex<ForkServer>>,
+    ServerLaunchSpec { spawner, mut launch, mut plan }: ServerLaunchSpec,
+    imports: &mut watch::Receiver<ImportRecords>,
 ) -> io::Result<(String, String)> {
-    let (listener, own) = bind()?;
-    tell(&mut launch, &mut plan, format!("serve {own}"));
+    let (listener, worker_address) = bind_abstract_socket()?;
+    set_warm_variable(&mut launch, &mut plan, format!("serve {worker_address}"));
     let command = launch.task.workload.clone();
-    // Dropping this kills it.
-    let mut started = spawner.spawn(launch).await?;
-    let pid = started.pid;
-    let start_ticks = Stat::of(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?.start_ticks;
+
+    // Dropping this handle kills the server.
+    let mut process = spawner.spawn(launch).await?;
+    let pid = process.pid;
+    let start_ticks =
+        ProcessStat::read(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?.start_ticks;
     let mut peer = tokio::select! {
-        peer = Peer::accept(&listener, pid) => peer?,
-        _ = &mut started.ended => return Err(io::ErrorKind::UnexpectedEof.into()),
+        peer = PeerConnection::accept(&listener, pid) => peer?,
+        _ = &mut process.exit_status => return Err(io::ErrorKind::UnexpectedEof.into()),
     };
-    let random = || random_hex::<16>().map_err(io::Error::other);
-    let ready = Ready {
-        address: format!("cohort-warm-{}", random()?),
+
+    let random_token = || random_hex::<16>().map_err(io::Error::other);
+    let endpoint = ServerEndpoint {
+        address: format!("cohort-warm-{}", random_token()?),
         pid,
         start_ticks,
-        secret: random()?,
+        secret: random_token()?,
     };
-    peer.say(&format!("{} {}", ready.address, ready.secret)).await?;
-    known.mark_changed();
+    peer.send_line(&format!("{} {}", endpoint.address, endpoint.secret)).await?;
+
+    imports.mark_changed();
     loop {
         tokio::select! {
             biased;
-            heard = peer.hear() => {
-                let heard = heard?;
-                let state = match heard.0.as_str() {
-                    "busy" => State::Importing,
-                    "ready" => State::Ready(ready.clone()),
-                    _ => return Ok(heard),
+            message = peer.read_message() => {
+                let message = message?;
+                let state = match message.0.as_str() {
+                    "busy" => ServerState::Importing,
+                    "ready" => ServerState::Ready(endpoint.clone()),
+                    _ => return Ok(message),
                 };
-                debug!(%command, pid, state = heard.0.as_str(), "server of warm restarts");
+                debug!(%command, pid, state = message.0.as_str(), "server of warm restarts");
                 if let Some(server) = server.upgrade() {
                     lock(&server).state = state;
                 }
             }
-            changed = known.changed() => {
+            changed = imports.changed() => {
                 changed.map_err(io::Error::other)?;
-                let line = known.borrow_and_update().line();
-                // If it has ended, its last line says why.
-                let _ = peer.say(&line).await;
+                let line = imports.borrow_and_update().to_line();
+                // If the server has exited, its last line gives the reason.
+                let _ = peer.send_line(&line).await;
             }
         }
     }
 }
 
-impl Known {
-    fn line(&self) -> String {
-        let all = self.records.iter().map(|(_, record)| record).chain(&self.bans);
-        Vec::from_iter(all.map(String::as_str)).join(" ")
+impl ImportRecords {
+    fn to_line(&self) -> String {
+        let entries = self.records.iter().map(|(_, record)| record).chain(&self.bans);
+        Vec::from_iter(entries.map(String::as_str)).join(" ")
     }
 }

@@ -1,4 +1,4 @@
-//! Counts what each project has on the worker's disk.
+//! Measures each project's usage of the worker's disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -10,112 +10,129 @@ use std::path::{Path, PathBuf};
 use api::Name;
 use nix::sys::statvfs::statvfs;
 
-use crate::paths::descriptor;
+use crate::paths::fd_path;
 use crate::tenant::private::open_folder;
 
 /// Each level keeps two files open. A deeper tree could hide anything, so it counts as the whole disk.
-const DEPTH_MAX: u32 = 200;
+const MAX_DEPTH: u32 = 200;
 
-/// A file system. It is also full without inodes, so each stands for its share of the bytes.
+/// A file system's size and free space. Running out of inodes also fills it, so each inode counts
+/// as its share of the bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Space {
+pub(super) struct DiskSpace {
     pub(super) size: u64,
     pub(super) free: u64,
-    per_inode: u64,
+    bytes_per_inode: u64,
 }
 
-impl Space {
-    pub(super) fn of(folder: &Path) -> io::Result<Self> {
-        let found = statvfs(folder)?;
-        let size = found.blocks().saturating_mul(found.fragment_size());
-        let free = found.blocks_available().saturating_mul(found.fragment_size());
-        // Some file systems have no number of inodes.
-        let per_inode = size.checked_div(found.files()).unwrap_or(0);
-        let by_inodes = (per_inode > 0).then(|| found.files_available().saturating_mul(per_inode));
-        Ok(Self { size, free: free.min(by_inodes.unwrap_or(free)), per_inode })
+impl DiskSpace {
+    pub(super) fn for_folder(folder: &Path) -> io::Result<Self> {
+        let stats = statvfs(folder)?;
+        let size = stats.blocks().saturating_mul(stats.fragment_size());
+        let free = stats.blocks_available().saturating_mul(stats.fragment_size());
+
+        // Some file systems report no inode count.
+        let bytes_per_inode = size.checked_div(stats.files()).unwrap_or(0);
+        let free_by_inodes =
+            (bytes_per_inode > 0).then(|| stats.files_available().saturating_mul(bytes_per_inode));
+        Ok(Self { size, free: free.min(free_by_inodes.unwrap_or(free)), bytes_per_inode })
     }
 
-    /// The bytes below a folder of `user`. No link is followed.
-    pub(super) fn used_in(&self, folder: &Path, user: u32) -> u64 {
-        let mut tally = Tally { user, ..Tally::default() };
-        match tally.add_folder(folder, 0) {
-            true => tally.bytes.max(tally.files.saturating_mul(self.per_inode)),
+    /// Returns the bytes used under a folder that belongs to `uid`. Does not follow symlinks.
+    pub(super) fn measure_folder(&self, folder: &Path, uid: u32) -> u64 {
+        let mut counter = UsageCounter { uid, ..UsageCounter::default() };
+        match counter.add_folder(folder, 0) {
+            true => counter.bytes.max(counter.files.saturating_mul(self.bytes_per_inode)),
             false => self.size,
         }
     }
 }
 
-/// The bytes of one project.
+/// A project's disk usage.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Used {
-    pub(super) user: u32,
-    /// Its home and its models, and the deleted files that it keeps open.
-    pub(super) own: u64,
-    /// The folders of its commands and endpoints.
-    pub(super) runs: BTreeMap<Name, u64>,
+pub(super) struct ProjectUsage {
+    pub(super) uid: u32,
+    /// The size of the project's home and models, plus deleted files that its processes hold open.
+    pub(super) home_bytes: u64,
+    /// The folder size of each command and endpoint.
+    pub(super) run_bytes: BTreeMap<Name, u64>,
 }
 
-impl Used {
+impl ProjectUsage {
     pub(super) fn total(&self) -> u64 {
-        self.own + self.runs.values().sum::<u64>()
+        self.home_bytes + self.run_bytes.values().sum::<u64>()
     }
 }
 
-/// By the folder of each project. `runs`: the folder that contains those of all commands.
-pub(super) fn count(runs: &Path, space: &Space) -> BTreeMap<PathBuf, Used> {
-    let projects = runs.with_file_name("projects");
+/// Returns each project's usage, keyed by project folder. `runs_dir` contains all commands'
+/// folders.
+pub(super) fn count_usage(runs_dir: &Path, space: &DiskSpace) -> BTreeMap<PathBuf, ProjectUsage> {
+    let projects = runs_dir.with_file_name("projects");
     let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
-    let of_project = |folder: PathBuf| {
-        let user = owner(&folder.join("home")).filter(|user| *user != 0)?;
-        let own = space.used_in(&folder, user) + deleted(user, &folder);
-        let of_run = |run: PathBuf| {
+    let measure_project = |folder: PathBuf| {
+        let uid = owner(&folder.join("home")).filter(|uid| *uid != 0)?;
+        let home_bytes = space.measure_folder(&folder, uid) + deleted_open_bytes(uid, &folder);
+        let measure_run = |run: PathBuf| {
             let name: Name = run.file_name()?.to_str()?.parse().ok()?;
-            (owner(&run) == Some(user)).then(|| (name, space.used_in(&run, user)))
+            (owner(&run) == Some(uid)).then(|| (name, space.measure_folder(&run, uid)))
         };
-        Some((folder, Used { user, own, runs: entries(runs).filter_map(of_run).collect() }))
+        Some((
+            folder,
+            ProjectUsage {
+                uid,
+                home_bytes,
+                run_bytes: list_folder(runs_dir).filter_map(measure_run).collect(),
+            },
+        ))
     };
-    entries(&projects).filter_map(of_project).collect()
+
+    list_folder(&projects).filter_map(measure_project).collect()
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn list_folder(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// The bytes of the files without a name that the processes of a user have open on the disk of `folder`.
-fn deleted(user: u32, folder: &Path) -> u64 {
+/// Returns the size of the deleted files that a user's processes hold open on the disk containing
+/// `folder`.
+fn deleted_open_bytes(uid: u32, folder: &Path) -> u64 {
     let device = folder.metadata().map(|it| it.dev()).ok();
     let processes =
-        entries(Path::new("/proc")).filter(|it| it.metadata().is_ok_and(|it| it.uid() == user));
-    // Asking another file system could hang.
-    let is_deleted = |open: &PathBuf| {
-        fs::read_link(open).is_ok_and(|it| it.as_os_str().as_bytes().ends_with(b" (deleted)"))
+        list_folder(Path::new("/proc")).filter(|it| it.metadata().is_ok_and(|it| it.uid() == uid));
+
+    // Check the link text first, because a `stat` on another file system could hang.
+    let is_deleted = |fd_path: &PathBuf| {
+        fs::read_link(fd_path).is_ok_and(|it| it.as_os_str().as_bytes().ends_with(b" (deleted)"))
     };
-    let files = processes.flat_map(|process| entries(&process.join("fd"))).filter(is_deleted);
-    let files = files.filter_map(|open| open.metadata().ok());
-    let here = files.filter(|it| it.nlink() == 0 && it.uid() == user && Some(it.dev()) == device);
-    BTreeMap::from_iter(here.map(|it| (it.ino(), it.blocks() * 512))).into_values().sum()
+    let files = processes.flat_map(|process| list_folder(&process.join("fd"))).filter(is_deleted);
+    let files = files.filter_map(|fd_path| fd_path.metadata().ok());
+    let unlinked_files =
+        files.filter(|it| it.nlink() == 0 && it.uid() == uid && Some(it.dev()) == device);
+    BTreeMap::from_iter(unlinked_files.map(|it| (it.ino(), it.blocks() * 512))).into_values().sum()
 }
 
 #[derive(Default)]
-struct Tally {
-    user: u32,
+struct UsageCounter {
+    uid: u32,
     bytes: u64,
     files: u64,
-    /// The files with several names.
-    seen: BTreeSet<u64>,
+    /// The hard-linked files counted so far.
+    seen_inodes: BTreeSet<u64>,
 }
 
-impl Tally {
-    /// False if it is too deep.
+impl UsageCounter {
+    /// Counts a folder recursively. Returns false if the tree is too deep.
     fn add_folder(&mut self, path: &Path, depth: u32) -> bool {
-        // It may just have been deleted.
+        // The folder may just have been deleted.
         let Ok(folder) = open_folder(path) else {
             return true;
         };
-        for entry in fs::read_dir(descriptor(&folder)).into_iter().flatten().flatten() {
-            let Ok(found) = entry.metadata() else { continue };
-            self.add(&found);
-            if found.is_dir() && (depth == DEPTH_MAX || !self.add_folder(&entry.path(), depth + 1))
+
+        for entry in fs::read_dir(fd_path(&folder)).into_iter().flatten().flatten() {
+            let Ok(metadata) = entry.metadata() else { continue };
+            self.add(&metadata);
+            if metadata.is_dir()
+                && (depth == MAX_DEPTH || !self.add_folder(&entry.path(), depth + 1))
             {
                 return false;
             }
@@ -123,11 +140,13 @@ impl Tally {
         true
     }
 
-    fn add(&mut self, found: &Metadata) {
-        let is_shared = !found.is_dir() && found.nlink() > 1;
-        // A link to the worker's copy of some data takes no space.
-        if !is_shared || (found.uid() == self.user && self.seen.insert(found.ino())) {
-            self.bytes += found.blocks() * 512;
+    fn add(&mut self, metadata: &Metadata) {
+        let is_hard_linked = !metadata.is_dir() && metadata.nlink() > 1;
+        // A hard link to the worker's copy of a file takes no extra space.
+        if !is_hard_linked
+            || (metadata.uid() == self.uid && self.seen_inodes.insert(metadata.ino()))
+        {
+            self.bytes += metadata.blocks() * 512;
             self.files += 1;
         }
     }
@@ -140,16 +159,22 @@ mod tests {
     #[test]
     fn a_file_counts_once_and_no_link_is_followed() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (inside, user) = (folder.path().join("in"), nix::unistd::geteuid().as_raw());
+        let inside = folder.path().join("in");
+        let uid = nix::unistd::geteuid().as_raw();
         fs::create_dir(&inside).expect("a folder");
         fs::write(inside.join("file"), vec![1; 1 << 20]).expect("written");
         fs::write(folder.path().join("outside"), vec![1; 1 << 20]).expect("written");
         fs::hard_link(inside.join("file"), inside.join("same")).expect("a link");
         std::os::unix::fs::symlink(folder.path(), inside.join("up")).expect("a link");
-        let space = Space { size: 1 << 40, ..Space::default() };
-        assert_eq!(space.used_in(&inside, user) >> 20, 1);
-        assert_eq!(Space { per_inode: 1 << 30, ..space }.used_in(&inside, user), 2 << 30);
-        fs::create_dir_all(inside.join("a/".repeat(DEPTH_MAX as usize + 1))).expect("folders");
-        assert_eq!(space.used_in(&inside, user), space.size);
+
+        let space = DiskSpace { size: 1 << 40, ..DiskSpace::default() };
+        assert_eq!(space.measure_folder(&inside, uid) >> 20, 1);
+        assert_eq!(
+            DiskSpace { bytes_per_inode: 1 << 30, ..space }.measure_folder(&inside, uid),
+            2 << 30
+        );
+
+        fs::create_dir_all(inside.join("a/".repeat(MAX_DEPTH as usize + 1))).expect("folders");
+        assert_eq!(space.measure_folder(&inside, uid), space.size);
     }
 }

@@ -11,21 +11,21 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 pub use self::error::MetricError;
-use crate::decision::{Millis, Task};
+use crate::decision::{BackgroundTask, Millis};
 use crate::kinds::task::TaskType;
 use crate::text::quoted;
 
 /// Reads a metric's statistic for each period, oldest first.
-pub static READ: TaskType<ProjectReading, Vec<Option<Datapoint>>> =
+pub static READ_METRIC: TaskType<ProjectMetricQuery, Vec<Option<Datapoint>>> =
     TaskType::light("read a metric");
 
 /// This limit and the next two are CloudWatch's.
-const DIMENSIONS_MAX: usize = 30;
-const NAME_CHARS_MAX: usize = 255;
-const VALUE_CHARS_MAX: usize = 1_024;
+const MAX_DIMENSIONS: usize = 30;
+const MAX_NAME_CHARS: usize = 255;
+const MAX_VALUE_CHARS: usize = 1_024;
 /// Points from workers and gateways reach the store within this time. A more recent period would
 /// look quieter than it was.
-const LAG_MS: u64 = 8_000;
+const INGESTION_LAG_MS: u64 = 8_000;
 
 /// A metric of the cluster, or one that a user sends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub struct Metric {
 
 /// The resource that a metric's dimensions identify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner<'a> {
+pub enum MetricOwner<'a> {
     /// A job, a command or another run.
     Job(&'a str),
     /// A process of a job, as `JOB/algo-1`.
@@ -58,30 +58,31 @@ pub enum Owner<'a> {
 
 impl Metric {
     /// The namespace of endpoint request metrics.
-    pub const REQUESTS: &str = "AWS/SageMaker";
+    pub const REQUESTS_NAMESPACE: &str = "AWS/SageMaker";
     /// The namespace of endpoint replica metrics.
-    pub const INSTANCES: &str = "/aws/sagemaker/Endpoints";
+    pub const INSTANCES_NAMESPACE: &str = "/aws/sagemaker/Endpoints";
     /// The namespace of training jobs and other runs.
-    pub const TRAINING: &str = "/aws/sagemaker/TrainingJobs";
+    pub const TRAINING_NAMESPACE: &str = "/aws/sagemaker/TrainingJobs";
     /// The namespace of processing jobs.
-    pub const PROCESSING: &str = "/aws/sagemaker/ProcessingJobs";
+    pub const PROCESSING_NAMESPACE: &str = "/aws/sagemaker/ProcessingJobs";
     /// The dimension that names a run.
-    pub const JOB: &str = "TrainingJobName";
+    pub const JOB_DIMENSION: &str = "TrainingJobName";
     /// The dimension that names one process of a run.
-    pub const HOST: &str = "Host";
+    pub const HOST_DIMENSION: &str = "Host";
     /// The dimension that names an endpoint.
-    pub const ENDPOINT: &str = "EndpointName";
+    pub const ENDPOINT_DIMENSION: &str = "EndpointName";
     /// The dimension that names an inference component, which is also an endpoint.
-    pub const COMPONENT: &str = "InferenceComponentName";
+    pub const COMPONENT_DIMENSION: &str = "InferenceComponentName";
     /// The dimension that names an endpoint variant.
-    pub const VARIANT: &str = "VariantName";
+    pub const VARIANT_DIMENSION: &str = "VariantName";
     /// The dimension that selects the replicas of one endpoint configuration.
-    pub const CONFIG: &str = "EndpointConfigName";
+    pub const CONFIG_DIMENSION: &str = "EndpointConfigName";
 
     /// Creates a metric that matches values in any unit.
     pub fn new(namespace: &str, name: &str, dimensions: &[(&str, &str)]) -> Self {
         let dimensions = dimensions.iter().map(|&(name, value)| (name.into(), value.into()));
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
         Self { namespace, name, dimensions: dimensions.collect(), unit: None }
     }
 
@@ -91,48 +92,63 @@ impl Metric {
     }
 
     /// Returns the resource that the metric belongs to.
-    pub fn owner(&self) -> Owner<'_> {
+    pub fn owner(&self) -> MetricOwner<'_> {
         let namespace = self.namespace.to_lowercase();
-        let own = self.dimension(Self::JOB).map(Owner::Job);
-        let own = own.or_else(|| self.dimension(Self::HOST).map(Owner::Host));
-        let endpoint = self.dimension(Self::COMPONENT).or(self.dimension(Self::ENDPOINT));
-        let own = own.or(endpoint.map(Owner::Endpoint));
-        own.filter(|_| namespace.trim_start_matches('/').starts_with("aws/sagemaker"))
-            .unwrap_or(Owner::User)
+        let owner = self.dimension(Self::JOB_DIMENSION).map(MetricOwner::Job);
+        let owner = owner.or_else(|| self.dimension(Self::HOST_DIMENSION).map(MetricOwner::Host));
+        let endpoint =
+            self.dimension(Self::COMPONENT_DIMENSION).or(self.dimension(Self::ENDPOINT_DIMENSION));
+        let owner = owner.or(endpoint.map(MetricOwner::Endpoint));
+        owner
+            .filter(|_| namespace.trim_start_matches('/').starts_with("aws/sagemaker"))
+            .unwrap_or(MetricOwner::User)
     }
 
     /// Validates the metric's names and dimensions. The error is a message for the user.
-    pub fn check(&self) -> Result<(), MetricError> {
-        if self.dimensions.len() > DIMENSIONS_MAX {
-            let found = self.dimensions.len();
-            return Err(MetricError::TooManyDimensions { count: found });
+    pub fn validate(&self) -> Result<(), MetricError> {
+        if self.dimensions.len() > MAX_DIMENSIONS {
+            let dimension_count = self.dimensions.len();
+            return Err(MetricError::TooManyDimensions { count: dimension_count });
         }
 
         let names = [("namespace", &self.namespace), ("name of a metric", &self.name)].into_iter();
         let names = names.chain(self.unit.iter().map(|unit| ("unit", unit)));
         let names = names.chain(self.dimensions.keys().map(|name| ("name of a dimension", name)));
         let values = self.dimensions.values().map(|it| ("value of a dimension", it));
-        let values = values.map(|text| (text, VALUE_CHARS_MAX));
-        for ((what, text), most) in names.map(|text| (text, NAME_CHARS_MAX)).chain(values) {
-            if !(1..=most).contains(&text.chars().count()) || text.contains(char::is_control) {
-                let found = quoted(text);
-                return Err(MetricError::InvalidText { text: found, part: what, max_chars: most });
+        let values = values.map(|text| (text, MAX_VALUE_CHARS));
+        for ((label, text), max_chars) in names.map(|text| (text, MAX_NAME_CHARS)).chain(values) {
+            if !(1..=max_chars).contains(&text.chars().count()) || text.contains(char::is_control) {
+                let quoted_text = quoted(text);
+                return Err(MetricError::InvalidText { text: quoted_text, part: label, max_chars });
             }
         }
 
         // With an unknown dimension, the whole endpoint's values would be mistaken for those of a
         // subset.
-        let known = [Self::ENDPOINT, Self::VARIANT, Self::CONFIG];
-        let is_known = |name: &str| known.contains(&name) || name == Self::COMPONENT;
-        let other = self.dimensions.keys().find(|name| !is_known(name));
-        if let (Owner::Endpoint(_), Some(other)) = (self.owner(), other) {
-            let (found, known) = (quoted(other), known.join(", "));
-            return Err(MetricError::UnknownEndpointDimension { dimension: found, known });
+        let known_dimensions =
+            [Self::ENDPOINT_DIMENSION, Self::VARIANT_DIMENSION, Self::CONFIG_DIMENSION];
+        let is_known =
+            |name: &str| known_dimensions.contains(&name) || name == Self::COMPONENT_DIMENSION;
+        let unknown_dimension = self.dimensions.keys().find(|name| !is_known(name));
+        if let (MetricOwner::Endpoint(_), Some(unknown_dimension)) =
+            (self.owner(), unknown_dimension)
+        {
+            let quoted_text = quoted(unknown_dimension);
+            let known_dimensions = known_dimensions.join(", ");
+            return Err(MetricError::UnknownEndpointDimension {
+                dimension: quoted_text,
+                known: known_dimensions,
+            });
         }
 
-        let is_own = [Self::REQUESTS, Self::INSTANCES, Self::TRAINING, Self::PROCESSING]
-            .contains(&self.namespace.as_str());
-        match is_own && self.owner() == Owner::User {
+        let is_builtin_namespace = [
+            Self::REQUESTS_NAMESPACE,
+            Self::INSTANCES_NAMESPACE,
+            Self::TRAINING_NAMESPACE,
+            Self::PROCESSING_NAMESPACE,
+        ]
+        .contains(&self.namespace.as_str());
+        match is_builtin_namespace && self.owner() == MetricOwner::User {
             true => Err(MetricError::MissingOwnerDimension),
             false => Ok(()),
         }
@@ -140,29 +156,29 @@ impl Metric {
 
     /// Formats a value for display. Durations, which SageMaker measures in microseconds, are shown
     /// in milliseconds.
-    pub fn shown(&self, value: f64) -> String {
-        let is_time = self.namespace == Self::REQUESTS
+    pub fn format_value(&self, value: f64) -> String {
+        let is_time = self.namespace == Self::REQUESTS_NAMESPACE
             && (self.name.ends_with("Latency") || self.name.ends_with("Time"));
         let (value, unit) = if is_time { (value / 1e3, " ms") } else { (value, "") };
 
-        let text = api::shown::metric(value);
-        let has_zeros = text.contains('.') && !text.contains('e');
+        let text = api::display::format_metric(value);
+        let has_decimals = text.contains('.') && !text.contains('e');
         format!(
             "{}{unit}",
-            if has_zeros { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
+            if has_decimals { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
         )
     }
 
     /// Returns the id of the run that stores the custom values that a project sends to this
     /// namespace.
     pub fn run_id(&self, project: &str) -> String {
-        let name = api::records::place(project, &format!("metrics of {}", self.namespace));
+        let name = api::records::project_folder(project, &format!("metrics of {}", self.namespace));
         api::hex(&Sha256::digest(name)[..16])
     }
 
     /// Returns the time up to which the metric's values are complete.
-    pub fn known_until(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(if self.owner() == Owner::User { 0 } else { LAG_MS })
+    pub fn complete_until(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(if self.owner() == MetricOwner::User { 0 } else { INGESTION_LAG_MS })
     }
 }
 
@@ -195,9 +211,9 @@ impl FromStr for Statistic {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let plain = name.to_lowercase();
-        let percent = plain.strip_prefix('p').and_then(|percent| percent.parse().ok());
-        Ok(match (plain.as_str(), percent) {
+        let lowercase = name.to_lowercase();
+        let percent = lowercase.strip_prefix('p').and_then(|percent| percent.parse().ok());
+        Ok(match (lowercase.as_str(), percent) {
             ("minimum", _) => Self::Minimum,
             ("maximum", _) => Self::Maximum,
             ("sum", _) => Self::Sum,
@@ -219,16 +235,16 @@ impl fmt::Display for Statistic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Percentile(percent) => write!(f, "p{percent}"),
-            plain => write!(f, "{plain:?}"),
+            statistic => write!(f, "{statistic:?}"),
         }
     }
 }
 
-api::written_as_text!(Statistic);
+api::impl_string_conversions!(Statistic);
 
 /// A query for a metric's statistic over consecutive periods.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Reading {
+pub struct MetricQuery {
     /// The metric.
     pub metric: Metric,
     /// The statistic.
@@ -250,25 +266,25 @@ pub struct Datapoint {
     pub samples: f64,
 }
 
-impl Reading {
+impl MetricQuery {
     /// Builds a query for the newest period whose values are complete.
     pub fn latest(metric: Metric, statistic: Statistic, period_seconds: u64, now: Millis) -> Self {
-        let end_ms = metric.known_until(now.0);
+        let end_ms = metric.complete_until(now.0);
         Self { metric, statistic, period_seconds, periods: 1, end_ms }
     }
 
     /// Returns the task that runs this query.
-    pub fn task(self, name: String) -> Task {
-        READ.task(name, &ProjectReading { reading: self, project: String::new() })
+    pub fn into_task(self, name: String) -> BackgroundTask {
+        READ_METRIC.task(name, &ProjectMetricQuery { query: self, project: String::new() })
     }
 }
 
 /// The input of [`READ_METRIC`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ProjectReading {
+pub struct ProjectMetricQuery {
     /// The query to run.
     #[serde(flatten)]
-    pub reading: Reading,
+    pub query: MetricQuery,
     /// The project whose permissions apply. Filled in by the leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,

@@ -4,20 +4,20 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::metric::{Datapoint, Metric, Reading, Statistic};
-use super::{State, Verdict};
-use crate::text::count;
+use super::metric::{Datapoint, Metric, MetricQuery, Statistic};
+use super::{AlarmState, AlarmVerdict};
+use crate::text::format_count;
 
 /// Number of extra, earlier periods that can substitute for newer ones without data.
 const SPARE_PERIODS: u32 = 2;
 /// An alarm looks back for at most a week, as in CloudWatch.
-const SECONDS_MAX: u64 = 7 * 86_400;
-const PERIODS_MAX: u32 = 10_000;
+const MAX_LOOKBACK_SECONDS: u64 = 7 * 86_400;
+const MAX_PERIODS: u32 = 10_000;
 
 /// A threshold for a metric.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rule {
+pub struct AlarmRule {
     /// The metric.
     pub metric: Metric,
     /// The aggregate computed for each period.
@@ -35,7 +35,7 @@ pub struct Rule {
     pub threshold: f64,
     /// How a period without data is treated.
     #[serde(default)]
-    pub missing: Missing,
+    pub missing: MissingDataPolicy,
     /// Whether the state stays unchanged if a period has too few samples for the percentile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_few_samples: bool,
@@ -44,7 +44,7 @@ pub struct Rule {
 /// Which side of a threshold counts as a breach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Comparison {
     Above,
     AtLeast,
@@ -66,7 +66,7 @@ impl fmt::Display for Comparison {
 /// How a period without data is treated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Missing {
+pub enum MissingDataPolicy {
     /// The period does not count. If no period has data, the state is "insufficient data".
     #[default]
     Missing,
@@ -78,30 +78,32 @@ pub enum Missing {
     NotBreaching,
 }
 
-impl Rule {
+impl AlarmRule {
     /// Returns how many periods must breach the threshold.
-    pub fn needed(&self) -> u32 {
+    pub fn required_breaches(&self) -> u32 {
         self.breaches.unwrap_or(self.periods)
     }
 
     /// Validates the rule. The error is a message for the user.
-    pub(super) fn check(&self) -> Result<(), String> {
-        self.metric.check()?;
+    pub(super) fn validate(&self) -> Result<(), String> {
+        self.metric.validate()?;
 
-        let (seconds, periods, needed) = (self.period_seconds, self.periods, self.needed());
-        if !(1..=PERIODS_MAX).contains(&periods) {
-            return Err(format!("found {periods} periods, expected 1 to {PERIODS_MAX}"));
+        let seconds = self.period_seconds;
+        let periods = self.periods;
+        let required_breaches = self.required_breaches();
+        if !(1..=MAX_PERIODS).contains(&periods) {
+            return Err(format!("found {periods} periods, expected 1 to {MAX_PERIODS}"));
         }
-        if !(1..=SECONDS_MAX).contains(&seconds.saturating_mul(periods.into())) {
+        if !(1..=MAX_LOOKBACK_SECONDS).contains(&seconds.saturating_mul(periods.into())) {
             return Err(format!(
                 "found {} of {seconds} s, expected 1 second to 7 days in all",
-                count(periods, "period")
+                format_count(periods, "period")
             ));
         }
-        if !(1..=periods).contains(&needed) {
+        if !(1..=periods).contains(&required_breaches) {
             return Err(format!(
-                "{needed} of {} cannot breach the threshold: expected 1 to {periods}",
-                count(periods, "period")
+                "{required_breaches} of {} cannot breach the threshold: expected 1 to {periods}",
+                format_count(periods, "period")
             ));
         }
         Ok(())
@@ -115,13 +117,13 @@ impl Rule {
 
     /// Returns the query whose result [`AlarmRule::evaluate`] needs. The periods slide with
     /// `now_ms`.
-    pub fn reading(&self, now_ms: u64) -> Reading {
-        Reading {
+    pub fn query(&self, now_ms: u64) -> MetricQuery {
+        MetricQuery {
             metric: self.metric.clone(),
             statistic: self.statistic,
             period_seconds: self.period_seconds,
             periods: self.periods + SPARE_PERIODS,
-            end_ms: self.metric.known_until(now_ms),
+            end_ms: self.metric.complete_until(now_ms),
         }
     }
 
@@ -142,60 +144,66 @@ impl Rule {
 
     /// Returns the state for these periods, given oldest first, or `None` to keep the current
     /// state.
-    pub fn judge(&self, periods: &[Option<Datapoint>]) -> Option<Verdict> {
-        let (all, needed) = (self.periods as usize, self.needed() as usize);
-        let aged = periods.iter().rev().zip(1_usize..).filter_map(|(it, age)| Some(((*it)?, age)));
-        let known: Vec<(Datapoint, usize)> = aged.take(all).collect();
-        if known.iter().any(|(point, _)| self.has_few_samples(point)) {
+    pub fn evaluate(&self, periods: &[Option<Datapoint>]) -> Option<AlarmVerdict> {
+        let period_count = self.periods as usize;
+        let required_breaches = self.required_breaches() as usize;
+        let points_with_age =
+            periods.iter().rev().zip(1_usize..).filter_map(|(it, age)| Some(((*it)?, age)));
+        let known_points: Vec<(Datapoint, usize)> = points_with_age.take(period_count).collect();
+        if known_points.iter().any(|(point, _)| self.has_few_samples(point)) {
             return None;
         }
 
-        let breaching = known.iter().filter(|(point, _)| self.is_breach(point.value)).count();
-        let absent = all - known.len();
+        let breach_count =
+            known_points.iter().filter(|(point, _)| self.is_breach(point.value)).count();
+        let missing_count = period_count - known_points.len();
         // Every known point breaches, and enough time has passed for more data to have arrived.
-        let is_overdue = breaching == known.len() && known.last().is_some_and(|(_, age)| *age >= needed);
-        let is_undecided = absent > 0 && breaching == known.len();
+        let is_overdue = breach_count == known_points.len()
+            && known_points.last().is_some_and(|(_, age)| *age >= required_breaches);
+        let is_undecided = missing_count > 0 && breach_count == known_points.len();
 
         let state = match self.missing {
-            _ if breaching >= needed => State::Alarm,
-            Missing::Breaching if breaching + absent >= needed => State::Alarm,
-            Missing::Missing if known.is_empty() => State::InsufficientData,
-            Missing::Missing if is_overdue => State::Alarm,
-            Missing::Missing | Missing::Ignore if is_undecided => return None,
-            _ => State::Ok,
+            _ if breach_count >= required_breaches => AlarmState::Alarm,
+            MissingDataPolicy::Breaching if breach_count + missing_count >= required_breaches => {
+                AlarmState::Alarm
+            }
+            MissingDataPolicy::Missing if known_points.is_empty() => AlarmState::InsufficientData,
+            MissingDataPolicy::Missing if is_overdue => AlarmState::Alarm,
+            MissingDataPolicy::Missing | MissingDataPolicy::Ignore if is_undecided => return None,
+            _ => AlarmState::Ok,
         };
 
-        let value = known.first().map(|(point, _)| point.value);
+        let value = known_points.first().map(|(point, _)| point.value);
         let Self { statistic, metric, comparison, .. } = self;
-        let threshold = metric.shown(self.threshold);
-        let mut reason = match value.map(|last| metric.shown(last)) {
+        let threshold = metric.format_value(self.threshold);
+        let mut reason = match value.map(|last_value| metric.format_value(last_value)) {
             None => format!("{metric} has no data"),
-            Some(last) if all == 1 => {
-                let not = if breaching == 0 { "not " } else { "" };
+            Some(last_value) if period_count == 1 => {
+                let negation = if breach_count == 0 { "not " } else { "" };
                 format!(
-                    "{statistic} of {metric} was {last}, which is {not}{comparison} {threshold}"
+                    "{statistic} of {metric} was {last_value}, which is {negation}{comparison} {threshold}"
                 )
             }
-            Some(last) => format!(
-                "{statistic} of {metric} was {comparison} {threshold} in {breaching} of {all} periods; the last value \
-                 was {last}"
+            Some(last_value) => format!(
+                "{statistic} of {metric} was {comparison} {threshold} in {breach_count} of {period_count} periods; the last value \
+                 was {last_value}"
             ),
         };
 
-        if value.is_some() && absent > 0 {
-            reason += &format!(", and {} had no data", count(absent, "period"));
+        if value.is_some() && missing_count > 0 {
+            reason += &format!(", and {} had no data", format_count(missing_count, "period"));
         }
-        Some(Verdict { state, reason, value })
+        Some(AlarmVerdict { state, reason, value })
     }
 }
 
 /// Formats the rule like "p99 of ModelLatency of digits above 50 ms in 2 of 3 periods of 60 s".
-impl fmt::Display for Rule {
+impl fmt::Display for AlarmRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { statistic, metric, comparison, threshold, period_seconds, periods, .. } = self;
-        write!(f, "{statistic} of {metric} {comparison} {} in ", metric.shown(*threshold))?;
+        write!(f, "{statistic} of {metric} {comparison} {} in ", metric.format_value(*threshold))?;
         if *periods > 1 {
-            write!(f, "{} of {periods} periods of ", self.needed())?;
+            write!(f, "{} of {periods} periods of ", self.required_breaches())?;
         }
         write!(f, "{period_seconds} s")
     }
@@ -205,8 +213,8 @@ impl fmt::Display for Rule {
 mod tests {
     use super::*;
 
-    fn rule(breaches: u32, missing: Missing) -> Rule {
-        Rule {
+    fn make_rule(breaches: u32, missing: MissingDataPolicy) -> AlarmRule {
+        AlarmRule {
             metric: Metric::new("shop", "errors", &[]),
             statistic: Statistic::Percentile(90.0),
             period_seconds: 60,
@@ -221,17 +229,23 @@ mod tests {
 
     /// Evaluates a pattern in which `X` breaches, `0` does not, and `-` has no data. Returns `A`
     /// (alarm), `O` (ok), `I` (insufficient data) or `=` (no change).
-    fn judge(rule: &Rule, periods: &str) -> char {
-        let point = |sign| Datapoint { value: if sign == 'X' { 2.0 } else { 1.0 }, samples: 99.0 };
+    fn evaluate_pattern(rule: &AlarmRule, periods: &str) -> char {
+        let point =
+            |symbol| Datapoint { value: if symbol == 'X' { 2.0 } else { 1.0 }, samples: 99.0 };
         let periods: Vec<_> = periods.chars().map(|it| (it != '-').then(|| point(it))).collect();
-        let verdict = rule.judge(&periods);
+        let verdict = rule.evaluate(&periods);
         verdict.and_then(|it| it.state.to_string().chars().next()).unwrap_or('=')
     }
 
     #[test]
-    fn missing_data_count_as_in_cloudwatch() {
-        let all = [Missing::Missing, Missing::Ignore, Missing::Breaching, Missing::NotBreaching];
-        for (needed, periods, expected) in [
+    fn missing_data_is_treated_as_in_cloudwatch() {
+        let policies = [
+            MissingDataPolicy::Missing,
+            MissingDataPolicy::Ignore,
+            MissingDataPolicy::Breaching,
+            MissingDataPolicy::NotBreaching,
+        ];
+        for (required_breaches, periods, expected) in [
             (3, "0-X-X", "OOOO"),
             (3, "----0", "OOOO"),
             (3, "-----", "I=AO"),
@@ -245,17 +259,26 @@ mod tests {
             (2, "---X-", "A=AO"),
             (1, "XX000", "OOOO"),
         ] {
-            let found = all.map(|missing| judge(&rule(needed, missing), periods));
-            assert_eq!(String::from_iter(found), expected, "{needed} of 3 in {periods}");
+            let actual = policies
+                .map(|missing| evaluate_pattern(&make_rule(required_breaches, missing), periods));
+            assert_eq!(
+                String::from_iter(actual),
+                expected,
+                "{required_breaches} of 3 in {periods}"
+            );
         }
     }
 
     #[test]
     fn a_percentile_of_few_samples_can_be_ignored() {
-        let careful = Rule { ignores_few_samples: true, ..rule(1, Missing::Missing) };
-        assert_eq!(judge(&careful, "XXXXX"), '=');
+        let ignoring_rule =
+            AlarmRule { ignores_few_samples: true, ..make_rule(1, MissingDataPolicy::Missing) };
+        assert_eq!(evaluate_pattern(&ignoring_rule, "XXXXX"), '=');
         assert_eq!(
-            judge(&Rule { statistic: Statistic::Percentile(80.0), ..careful }, "XXXXX"),
+            evaluate_pattern(
+                &AlarmRule { statistic: Statistic::Percentile(80.0), ..ignoring_rule },
+                "XXXXX"
+            ),
             'A'
         );
     }

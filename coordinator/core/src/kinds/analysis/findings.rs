@@ -8,18 +8,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::kinds::alarm::Metric;
 use crate::kinds::task::TaskType;
-use crate::text::{count, list};
+use crate::text::{format_count, format_name_list};
 
 /// Reads the findings that an analysis's command has saved.
-pub static READ_FINDINGS: TaskType<Read, Findings> = TaskType::light("read the findings");
+pub static READ_FINDINGS: TaskType<ReadFindingsInput, Findings> =
+    TaskType::light("read the findings");
 /// Maximum number of violations stored in a record. The saved files have all of them.
-pub const VIOLATIONS_MAX: usize = 20;
+pub const MAX_VIOLATIONS: usize = 20;
 /// Maximum number of untested columns named in a summary.
-const UNTESTED_NAMED: usize = 5;
+const MAX_UNTESTED_IN_SUMMARY: usize = 5;
 
 /// The input of [`READ_FINDINGS`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Read {
+pub struct ReadFindingsInput {
     /// The command's id.
     pub command: Name,
     /// For a monitor execution, the metric to publish the results under, and their timestamp.
@@ -32,7 +33,7 @@ pub struct Read {
 /// How an analysis has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum AnalysisOutcome {
     /// There was no baseline, so the data was only described.
     Described,
     /// The data conforms to the baseline.
@@ -46,14 +47,14 @@ pub enum Outcome {
     Failed,
 }
 
-impl Outcome {
+impl AnalysisOutcome {
     /// Returns whether the data was actually checked against a baseline.
     pub fn is_verdict(self) -> bool {
         matches!(self, Self::Passed | Self::Violations)
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for AnalysisOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Described => "described",
@@ -70,15 +71,17 @@ impl fmt::Display for Outcome {
 #[serde(default)]
 pub struct Findings {
     /// The overall outcome.
-    pub outcome: Outcome,
+    pub outcome: AnalysisOutcome,
     /// The program's own message.
     pub message: String,
     /// Number of rows analysed, if the program reports it.
     pub rows: Option<u64>,
     /// Number of rows that could not be read.
-    pub unreadable: u64,
+    #[serde(rename = "unreadable")]
+    pub unreadable_rows: u64,
     /// The number of violations.
-    pub count: u64,
+    #[serde(rename = "count")]
+    pub violation_count: u64,
     /// The first violations.
     pub violations: Vec<Violation>,
     /// Changes that raise no alarm.
@@ -86,7 +89,7 @@ pub struct Findings {
     pub warnings: Vec<Violation>,
     /// The first columns that could not be tested for drift.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub untested: Vec<Untested>,
+    pub untested: Vec<UntestedColumn>,
     /// Number of untested columns beyond those listed.
     #[serde(skip_serializing_if = "is_zero")]
     pub more_untested: usize,
@@ -108,7 +111,7 @@ fn is_zero(number: &usize) -> bool {
 /// A column that cannot be tested, and so could drift without a violation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Untested {
+pub struct UntestedColumn {
     /// The column's name.
     pub name: String,
     /// Why it cannot be tested.
@@ -131,64 +134,67 @@ pub struct Violation {
 
 impl Findings {
     /// Lists the columns or metrics with violations: "age, income".
-    pub fn names(&self) -> String {
-        names_of(&self.violations)
+    pub fn violation_names(&self) -> String {
+        format_unique_names(&self.violations)
     }
 
     /// Lists the columns that were not tested: "id, comment".
     pub fn untested_names(&self) -> String {
-        let names = Vec::from_iter(self.untested.iter().take(UNTESTED_NAMED).map(|it| &*it.name));
+        let names =
+            Vec::from_iter(self.untested.iter().take(MAX_UNTESTED_IN_SUMMARY).map(|it| &*it.name));
         match self.untested.len() + self.more_untested - names.len() {
             0 => names.join(", "),
-            more => format!("{} and {more} more", names.join(", ")),
+            remaining => format!("{} and {remaining} more", names.join(", ")),
         }
     }
 }
 
-fn names_of(violations: &[Violation]) -> String {
+fn format_unique_names(violations: &[Violation]) -> String {
     let mut names = Vec::new();
     for Violation { name, .. } in violations {
         if !name.is_empty() && !names.contains(&name.as_str()) {
             names.push(name.as_str());
         }
     }
-    list(&names)
+    format_name_list(&names)
 }
 
 /// Formats a summary like "2 violations in 500 rows: age, income; not tested: id".
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rows = self.rows.map(|rows| count(rows, "row"));
+        let rows = self.rows.map(|rows| format_count(rows, "row"));
         match self.outcome {
-            Outcome::Described => write!(f, "analysed {}", rows.as_deref().unwrap_or("the data"))?,
-            Outcome::NoData | Outcome::Failed => {
+            AnalysisOutcome::Described => {
+                write!(f, "analysed {}", rows.as_deref().unwrap_or("the data"))?
+            }
+            AnalysisOutcome::NoData | AnalysisOutcome::Failed => {
                 // Drop SageMaker's wording for "no data", which would repeat the outcome.
                 match self.message.strip_prefix("Job inputs had no data") {
-                    Some(why) => write!(f, "{}{why}", self.outcome)?,
+                    Some(detail) => write!(f, "{}{detail}", self.outcome)?,
                     None => write!(f, "{}: {}", self.outcome, self.message)?,
                 }
             }
-            Outcome::Passed | Outcome::Violations => {
-                match (self.outcome, self.count) {
-                    (Outcome::Passed, _) => f.write_str("no violations")?,
+            AnalysisOutcome::Passed | AnalysisOutcome::Violations => {
+                match (self.outcome, self.violation_count) {
+                    (AnalysisOutcome::Passed, _) => f.write_str("no violations")?,
                     (_, 0) => f.write_str("violations")?,
-                    (_, found) => f.write_str(&count(found, "violation"))?,
+                    (_, total) => f.write_str(&format_count(total, "violation"))?,
                 }
                 rows.map_or(Ok(()), |rows| write!(f, " in {rows}"))?;
-                let names = Some(self.names()).filter(|names| !names.is_empty());
+                let names = Some(self.violation_names()).filter(|names| !names.is_empty());
                 names.map_or(Ok(()), |names| write!(f, ": {names}"))?;
             }
         }
 
         if !self.warnings.is_empty() {
-            write!(f, "; changed without an alarm: {}", names_of(&self.warnings))?;
+            write!(f, "; changed without an alarm: {}", format_unique_names(&self.warnings))?;
         }
         if !self.untested.is_empty() {
             write!(f, "; not tested: {}", self.untested_names())?;
         }
-        match self.unreadable {
+        match self.unreadable_rows {
             0 => Ok(()),
-            rows => write!(f, "; {} could not be read", count(rows, "row")),
+            rows => write!(f, "; {} could not be read", format_count(rows, "row")),
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
-use api::spec::buckets::Selection;
+use api::spec::buckets::ObjectSelection;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -15,20 +15,21 @@ use crate::kinds::alarm::Metric;
 use crate::kinds::task::TaskType;
 
 /// Finds the files and the keys that the command of an analysis needs.
-pub static GATHER: TaskType<Gather, Gathered> = TaskType::light("gather the inputs");
+pub static GATHER_INPUTS: TaskType<GatherRequest, GatheredInputs> =
+    TaskType::light("gather the inputs");
 /// The channel with the requests of a window.
-pub const DATA: &str = "data";
+pub const DATA_CHANNEL: &str = "data";
 /// The channel with their labels.
-pub const LABELS: &str = "labels";
+pub const LABELS_CHANNEL: &str = "labels";
 /// One hour, the period by which captured files are grouped into folders.
 pub const HOUR_MS: u64 = 3_600_000;
 /// Replicas write what they have captured within this time.
-pub const SETTLE_MS: u64 = 6_000;
+pub const CAPTURE_FLUSH_MS: u64 = 6_000;
 
 /// The files of one execution.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Window {
+pub struct CaptureWindow {
     /// The monitor that the execution belongs to.
     pub monitor: Name,
     /// When the execution was due.
@@ -38,13 +39,14 @@ pub struct Window {
     /// The end of that period.
     pub end_ms: u64,
     /// Where the requests are.
-    pub source: Source,
+    pub source: CaptureSource,
     /// The folder with the requests' labels, which has a subfolder per year.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
     /// How the window's files are selected.
-    pub selects: Selects,
+    #[serde(rename = "selects")]
+    pub selection: FileSelection,
     /// The bucket folder for the manifests that list the files.
     #[serde(serialize_with = "api::spec::address::written")]
     pub manifests: String,
@@ -56,7 +58,7 @@ pub struct Window {
 /// Where captured requests are.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Source {
+pub struct CaptureSource {
     /// The root folder, as `s3://BUCKET/PREFIX`.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
@@ -71,13 +73,13 @@ pub struct Source {
 /// How a window's files are selected.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Selects {
+pub enum FileSelection {
     /// The files of the hours between the window's start and end, and all labels since its start.
     Hours,
     /// The files that no earlier window had. If there are labels, this applies to the label files.
     New {
         /// Where the last window has ended.
-        cursor: Cursor,
+        cursor: WindowCursor,
         /// The folder in the store for the lists of files that were seen.
         #[serde(serialize_with = "api::spec::address::subfolder")]
         folder: String,
@@ -89,24 +91,26 @@ pub enum Selects {
 /// Tracks the files that earlier windows have covered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cursor {
+pub struct WindowCursor {
     /// When the last window ended.
     pub time_ms: u64,
     /// All files from before this hour are covered.
     pub hour_ms: u64,
     /// The store key of the list of later files that are also covered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seen: Option<String>,
+    #[serde(rename = "seen")]
+    pub seen_list_key: Option<String>,
 }
 
 /// The input of [`GATHER_INPUTS`]: everything a command needs from outside the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Gather {
+pub struct GatherRequest {
     /// The window whose files to find.
-    pub window: Option<Window>,
+    pub window: Option<CaptureWindow>,
     /// The cluster's marker, if the window excludes files captured by other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mark: Option<String>,
+    #[serde(rename = "mark")]
+    pub cluster_marker: Option<String>,
     /// The user on whose behalf the command calls its model.
     pub user: Option<String>,
     /// Whether the command can run without that user's keys.
@@ -124,15 +128,16 @@ pub struct Gather {
 /// The gathered inputs to add to the command.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Gathered {
+pub struct GatheredInputs {
     /// Number of files in the window.
     pub files: u64,
     /// The manifest URI and selection of each channel.
-    pub channels: BTreeMap<String, (String, Selection)>,
+    pub channels: BTreeMap<String, (String, ObjectSelection)>,
     /// Explains the missing data, if the window has too little to check.
-    pub lacks: Option<String>,
+    #[serde(rename = "lacks")]
+    pub missing_data_reason: Option<String>,
     /// Where the next window begins.
-    pub cursor: Option<Cursor>,
+    pub cursor: Option<WindowCursor>,
     /// Encrypted variables.
     pub secrets: BTreeMap<String, String>,
 }

@@ -1,102 +1,128 @@
-//! SageMaker's inference components. Each is an endpoint of its own that names its *host*: an endpoint whose variants have no model.
+//! SageMaker's inference components. Each component is a separate endpoint that refers to its
+//! *host*: an endpoint whose variants have no model.
 //!
 //! Invariant: a component stops with its host, and the record of the host stays until its last component is gone.
 
-use api::records::{Desired, KIND_ENDPOINT, Phase};
+use api::records::{DesiredState, KIND_ENDPOINT, Phase};
 
 use super::record::{EndpointRecord, EndpointSpec};
-use crate::decision::Refusal;
-use crate::kinds::kind::Plan;
-use crate::kinds::view::View;
-use crate::text::{clip, quoted};
+use crate::decision::Rejection;
+use crate::kinds::kind::ReconcilePlan;
+use crate::kinds::view::ReconcileView;
+use crate::text::{quoted, truncate_for_record};
 
 impl EndpointSpec {
-    /// Whether it has components instead of models.
+    /// Returns whether the endpoint hosts inference components instead of models.
     pub fn is_host(&self) -> bool {
         !self.deployment.pools.is_empty()
     }
 
-    /// The id of its host, if it is a component.
-    pub fn host(&self) -> Option<&str> {
+    /// Returns the id of the host endpoint, if this endpoint is a component.
+    pub fn host_id(&self) -> Option<&str> {
         self.component.as_ref().map(|it| it.host.as_str())
     }
 }
 
-fn components(host: &EndpointRecord, view: &View<'_>) -> Vec<EndpointRecord> {
-    let mut all: Vec<EndpointRecord> = view.live(KIND_ENDPOINT);
-    all.retain(|it| it.project == host.project && it.spec.host() == Some(host.id.as_str()));
-    all
+fn list_components(host: &EndpointRecord, view: &ReconcileView<'_>) -> Vec<EndpointRecord> {
+    let mut endpoints: Vec<EndpointRecord> = view.list_live(KIND_ENDPOINT);
+    endpoints
+        .retain(|it| it.project == host.project && it.spec.host_id() == Some(host.id.as_str()));
+    endpoints
 }
 
-/// Whether it is a component whose host stops or is gone.
-pub(super) fn has_lost_host(record: &EndpointRecord, view: &View<'_>) -> bool {
-    record.spec.host().is_some_and(|id| {
+/// Returns whether the endpoint is a component whose host is stopping or gone.
+pub(super) fn has_lost_host(record: &EndpointRecord, view: &ReconcileView<'_>) -> bool {
+    record.spec.host_id().is_some_and(|id| {
         let host = view.get::<EndpointRecord>(KIND_ENDPOINT, id);
-        host.is_none_or(|it| {
-            (it.id.as_str(), &it.project, it.desired) != (id, &record.project, Desired::Running)
-                || !it.spec.is_host()
+        host.is_none_or(|host| {
+            (host.id.as_str(), &host.project, host.desired_state)
+                != (id, &record.project, DesiredState::Running)
+                || !host.spec.is_host()
         })
     })
 }
 
-/// Checks what concerns hosts and components. `Ok(true)`: it is a host, so there is nothing to start.
+/// Validates the rules for hosts and components. Returns `Ok(true)` for a host, which has no
+/// replicas to start.
 pub(super) fn admit(
     record: &mut EndpointRecord,
-    former: Option<&EndpointRecord>,
-    view: &View<'_>,
-) -> Result<bool, Refusal> {
-    let refuse = |why: String| Err(Refusal::Invalid(format!("endpoint `{}` {why}", record.name)));
-    let (spec, wanted) = (&record.spec, &record.spec.deployment);
-    let was_host = former.map_or(spec.is_host(), |it| it.spec.is_host());
-    let has_models = !wanted.variants.is_empty() || wanted.shadow.is_some();
+    previous: Option<&EndpointRecord>,
+    view: &ReconcileView<'_>,
+) -> Result<bool, Rejection> {
+    let reject =
+        |reason: String| Err(Rejection::Invalid(format!("endpoint `{}` {reason}", record.name)));
+    let spec = &record.spec;
+    let deployment = &record.spec.deployment;
+    let was_host = previous.map_or(spec.is_host(), |it| it.spec.is_host());
+    let has_models = !deployment.variants.is_empty() || deployment.shadow.is_some();
+
     if was_host && (has_models || !spec.is_host() || spec.component.is_some()) {
-        return refuse("is for inference components, so it cannot have a model of its own: create a component, or choose another name".into());
+        return reject("is for inference components, so it cannot have a model of its own: create a component, or choose another name".into());
     }
     if spec.is_host() && !was_host {
-        return refuse("serves models, so it cannot get variants for inference components: create another endpoint".into());
+        return reject("serves models, so it cannot get variants for inference components: create another endpoint".into());
     }
-    if former.is_some_and(|it| it.spec.host() != spec.host()) {
-        return refuse(
+    if previous.is_some_and(|it| it.spec.host_id() != spec.host_id()) {
+        return reject(
             "cannot become a component, or move to another endpoint: choose another name".into(),
         );
     }
-    if let Some(host) = spec.host().filter(|_| has_lost_host(record, view)) {
+    if let Some(host) = spec.host_id().filter(|_| has_lost_host(record, view)) {
         let host = quoted(host);
-        return refuse(format!(
+        return reject(format!(
             "is a component of {host}, which is no running endpoint for components"
         ));
     }
+
     if !was_host {
         return Ok(false);
     }
-    for component in components(record, view) {
-        let mut used = component.spec.deployment.variants.iter().take(1).map(|it| &it.name);
-        if let Some(name) = used.find(|name| wanted.pools.iter().all(|it| it.name != **name)) {
-            return refuse(format!(
+
+    for component in list_components(record, view) {
+        let mut used_variants =
+            component.spec.deployment.variants.iter().take(1).map(|it| &it.name);
+        if let Some(name) =
+            used_variants.find(|name| deployment.pools.iter().all(|it| it.name != **name))
+        {
+            return reject(format!(
                 "needs its variant {name} for the component `{}`: keep it, or delete the component",
                 component.id
             ));
         }
     }
+
     record.status.modified_ms = view.now.0;
     Ok(true)
 }
 
-/// One look at a host.
-pub(super) fn reconcile(host: &mut EndpointRecord, view: &View<'_>) -> Plan {
-    let names = Vec::from_iter(components(host, view).iter().map(|it| format!("`{}`", it.id)));
-    let (status, holds) = (&mut host.status, !names.is_empty());
-    if host.desired != Desired::Running {
-        // As for any endpoint, the user who stops it gets the record as the answer.
-        let is_over = host.desired == Desired::Stopped && status.phase == Phase::Stopping && !holds;
-        (status.phase, status.reason) = (Phase::Stopping, "stopping its components".into());
-        return Plan { is_over, holds, ..Plan::default() };
+/// Updates a host endpoint's status from its components.
+pub(super) fn reconcile(host: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
+    let names = Vec::from_iter(list_components(host, view).iter().map(|it| format!("`{}`", it.id)));
+    let status = &mut host.status;
+    let has_components = !names.is_empty();
+    if host.desired_state != DesiredState::Running {
+        // Pass through `Stopping` first, so that the stop request can still return the record, as
+        // for any endpoint.
+        let is_over = host.desired_state == DesiredState::Stopped
+            && status.phase == Phase::Stopping
+            && !has_components;
+        status.phase = Phase::Stopping;
+        status.reason = "stopping its components".into();
+        return ReconcilePlan {
+            remove_record: is_over,
+            blocks_deletion: has_components,
+            ..ReconcilePlan::default()
+        };
     }
-    status.reason = match holds {
-        true => clip(&format!("requests must name an inference component: {}", names.join(", "))),
+
+    status.reason = match has_components {
+        true => truncate_for_record(&format!(
+            "requests must name an inference component: {}",
+            names.join(", ")
+        )),
         false => "it has no inference component yet".into(),
     };
     status.phase = Phase::Running;
     status.config.clone_from(&host.spec.deployment.config);
-    Plan::default()
+    ReconcilePlan::default()
 }

@@ -1,32 +1,35 @@
-//! Changes of an endpoint whose sender need not have read it, such as a step of a pipeline.
+//! Endpoint edits that the sender, such as a pipeline step, can make without reading the endpoint
+//! first.
 
 use api::ids::Name;
-use api::protocol::command::Apply;
-use api::records::{Desired, KIND_ENDPOINT};
-use api::spec::serving::{Serverless, Serving};
+use api::protocol::command::ApplyRequest;
+use api::records::{DesiredState, KIND_ENDPOINT};
+use api::spec::serving::{ServerlessConfig, ServingOptions};
 use serde_json::{Value, json};
 
-use super::record::{Caution, Edit, EndpointRecord, EndpointSpec, Variant, VariantSpec};
-use super::scaling::{self, Metric, Policy};
+use super::record::{EndpointEdit, EndpointRecord, EndpointSpec, TrialMode, Variant, VariantSpec};
+use super::scaling::{self, TargetPolicy, TrackedMetric};
 use super::shadow;
-use crate::decision::Refusal;
-use crate::kinds::model::{self, State};
+use crate::decision::Rejection;
+use crate::kinds::model::{self, ModelState};
 use crate::records::Records;
 
-impl Edit {
-    /// The request for the endpoint with this name.
-    pub fn of(self, endpoint: Name) -> Apply {
+impl EndpointEdit {
+    /// Builds the request that applies this edit to the named endpoint.
+    pub fn into_request(self, endpoint: Name) -> ApplyRequest {
         let spec = EndpointSpec { edit: Some(self), ..EndpointSpec::default() };
-        Apply::new(KIND_ENDPOINT, endpoint, json!(spec))
+        ApplyRequest::new(KIND_ENDPOINT, endpoint, json!(spec))
     }
 
-    /// Changes the specification. Returns the place in `status.earlier` to which the endpoint returns.
-    pub(super) fn make(
+    /// Applies the edit to the spec. For a rollback, returns the index of the target in the
+    /// endpoint's deployment history.
+    pub(super) fn apply(
         self,
         endpoint: &mut EndpointRecord,
         records: &Records,
-    ) -> Result<Option<usize>, Refusal> {
-        let (spec, status) = (&mut endpoint.spec, &endpoint.status);
+    ) -> Result<Option<usize>, Rejection> {
+        let spec = &mut endpoint.spec;
+        let status = &endpoint.status;
         match self {
             Self::Deploy {
                 model,
@@ -36,58 +39,74 @@ impl Edit {
                 mut targets,
                 gpus,
                 mut serving,
-                caution,
+                trial_mode: caution,
             } => {
-                if matches!(caution, Some(Caution::Shadow(_))) {
-                    shadow::check_settled(&endpoint.name, status)?;
+                if matches!(caution, Some(TrialMode::Shadow(_))) {
+                    shadow::check_no_change_in_progress(&endpoint.name, status)?;
                 }
-                let before = spec.clone();
+
+                let previous_spec = spec.clone();
                 let model = model::id(&model::find(records, &model)?);
                 spec.deploy(status, model, listen, replicas);
-                let first = &mut spec.deployment.variants[0];
-                first.gpus = gpus.or(first.gpus);
-                let was_serverless = first.serving.serverless.is_some();
+
+                let primary = &mut spec.deployment.variants[0];
+                primary.gpus = gpus.or(primary.gpus);
+                let was_serverless = primary.serving.serverless.is_some();
                 if replicas.is_some() {
-                    first.serving.serverless = None;
+                    primary.serving.serverless = None;
                 }
+
                 let [sets_idle, sets_capture] =
                     ["idle", "capture"].map(|it| serving.contains_key(it));
                 if let Some(Value::Object(capture)) = serving.get_mut("capture")
                     && let Some(uri) = capture.remove("first_uri")
-                    && first.serving.capture.is_none()
+                    && primary.serving.capture.is_none()
                 {
                     capture.entry("uri").or_insert(uri);
                 }
-                let mut settings = json!(first.serving);
-                merge(&mut settings, serving.into());
-                first.serving = api::json::convert(&settings)
-                    .map_err(|error| Refusal::Invalid(error.to_string()))?;
-                targets.extend(target_requests.map(|it| Policy::new(Metric::Requests, it.into())));
-                scaling::deploy(spec, was_serverless, replicas, targets, sets_idle)
-                    .map_err(Refusal::Invalid)?;
-                let next = &mut spec.deployment;
-                // As in SageMaker, it is a setting of the whole endpoint. A new shadow changes nothing else.
-                if sets_capture && !matches!(caution, Some(Caution::Shadow(_))) {
-                    let capture = next.variants[0].serving.capture.clone();
-                    let all = next.variants.iter_mut().chain(&mut next.shadow);
-                    all.for_each(|variant| variant.serving.capture.clone_from(&capture));
+
+                let mut settings = json!(primary.serving);
+                merge_patch(&mut settings, serving.into());
+                primary.serving = api::json::convert(&settings)
+                    .map_err(|error| Rejection::Invalid(error.to_string()))?;
+
+                targets.extend(
+                    target_requests.map(|it| TargetPolicy::new(TrackedMetric::Requests, it.into())),
+                );
+                scaling::apply_deploy_options(spec, was_serverless, replicas, targets, sets_idle)
+                    .map_err(Rejection::Invalid)?;
+
+                let deployment = &mut spec.deployment;
+                // As in SageMaker, data capture applies to the whole endpoint. Adding a shadow
+                // leaves the other variants unchanged.
+                if sets_capture && !matches!(caution, Some(TrialMode::Shadow(_))) {
+                    let capture = deployment.variants[0].serving.capture.clone();
+                    let all_variants = deployment.variants.iter_mut().chain(&mut deployment.shadow);
+                    all_variants.for_each(|variant| variant.serving.capture.clone_from(&capture));
                 }
+
                 // Deploying the model of the shadow promotes it.
-                next.shadow.take_if(|shadow| shadow.model == next.variants[0].model);
+                deployment.shadow.take_if(|shadow| shadow.model == deployment.variants[0].model);
                 match caution {
-                    Some(Caution::Rollout(strategy)) => next.strategy = Some(strategy),
-                    Some(Caution::Shadow(percent)) => {
-                        shadow::split_off(spec, &before, status, percent, replicas.is_some())?;
+                    Some(TrialMode::Rollout(strategy)) => deployment.strategy = Some(strategy),
+                    Some(TrialMode::Shadow(percent)) => {
+                        shadow::convert_to_shadow(
+                            spec,
+                            &previous_spec,
+                            status,
+                            percent,
+                            replicas.is_some(),
+                        )?;
                     }
                     None => {}
                 }
             }
             Self::EndShadow => {
-                shadow::check_settled(&endpoint.name, status)?;
+                shadow::check_no_change_in_progress(&endpoint.name, status)?;
                 spec.next_deployment(status).shadow = None;
             }
-            Self::Replace(wanted) => {
-                spec.replace(status, wanted);
+            Self::Replace(deployment) => {
+                spec.replace(status, deployment);
             }
             Self::Rollback => return roll_back(endpoint, records),
         }
@@ -95,79 +114,105 @@ impl Edit {
     }
 }
 
-fn merge(target: &mut Value, patch: Value) {
+/// Applies a JSON merge patch, in which `null` removes a field.
+fn merge_patch(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else { return *target = patch };
-    let mut members = target.as_object_mut().map(std::mem::take).unwrap_or_default();
+    let mut fields = target.as_object_mut().map(std::mem::take).unwrap_or_default();
     for (name, value) in patch {
         match value {
-            Value::Null => drop(members.remove(&name)),
-            value => merge(members.entry(name).or_insert(Value::Null), value),
+            Value::Null => drop(fields.remove(&name)),
+            value => merge_patch(fields.entry(name).or_insert(Value::Null), value),
         }
     }
-    *target = members.into();
+    *target = fields.into();
 }
 
-/// Only the model returns, with what it needs to compute. The load, the callers and the capture are those of today.
-fn keep_settings(earlier: &mut VariantSpec, present: &[VariantSpec]) {
-    let same = present.iter().find(|it| it.name == earlier.name);
-    (earlier.replicas, earlier.listen) =
-        same.map_or((earlier.replicas.max(1), earlier.listen), |it| (it.replicas, it.listen));
-    let Some(today) = same.or(present.first()) else { return };
-    let Serving { serverless, idle, asynchronous, capture, .. } = today.serving.clone();
-    let memory = earlier.serving.serverless.as_ref().and_then(|it| it.memory);
-    let serverless = serverless.map(|it| Serverless { memory, ..it });
-    earlier.serving =
-        Serving { serverless, idle, asynchronous, capture, ..earlier.serving.clone() };
+/// Copies the current scaling, request and capture settings to a restored variant. A rollback
+/// restores only the model and its compute settings.
+fn carry_over_settings(restored: &mut VariantSpec, current_variants: &[VariantSpec]) {
+    let same_name = current_variants.iter().find(|it| it.name == restored.name);
+    (restored.replicas, restored.listen) = same_name
+        .map_or((restored.replicas.max(1), restored.listen), |it| (it.replicas, it.listen));
+
+    let Some(current) = same_name.or(current_variants.first()) else { return };
+    let ServingOptions { serverless, idle_timeout: idle, asynchronous, capture, .. } =
+        current.serving.clone();
+    let memory = restored.serving.serverless.as_ref().and_then(|it| it.memory);
+    let serverless = serverless.map(|it| ServerlessConfig { memory, ..it });
+    restored.serving = ServingOptions {
+        serverless,
+        idle_timeout: idle,
+        asynchronous,
+        capture,
+        ..restored.serving.clone()
+    };
 }
 
-fn roll_back(endpoint: &mut EndpointRecord, records: &Records) -> Result<Option<usize>, Refusal> {
-    let (name, spec, status) = (&endpoint.name, &mut endpoint.spec, &endpoint.status);
-    // A change needs a replica, also if the variant is idle.
-    let awake = |it: &Variant| VariantSpec { replicas: it.spec.replicas.max(1), ..it.spec.clone() };
-    let present: Vec<_> = status.variants.iter().map(awake).collect();
-    let wanted: Vec<_> = status.newest_variants().iter().map(awake).collect();
-    let next = spec.next_deployment(status);
-    // Asking twice must not bring back the model from which it returns.
-    let is_returning = status.change.as_ref().is_some_and(|change| change.returns_to.is_some());
+fn roll_back(endpoint: &mut EndpointRecord, records: &Records) -> Result<Option<usize>, Rejection> {
+    let name = &endpoint.name;
+    let spec = &mut endpoint.spec;
+    let status = &endpoint.status;
+    // A change needs at least one replica, even if the variant has scaled to zero.
+    let with_a_replica =
+        |it: &Variant| VariantSpec { replicas: it.spec.replicas.max(1), ..it.spec.clone() };
+    let current_variants: Vec<_> = status.variants.iter().map(with_a_replica).collect();
+    let desired_variants: Vec<_> = status.newest_variants().iter().map(with_a_replica).collect();
+    let deployment = spec.next_deployment(status);
+
+    // A repeated rollback request must not restore the model that is being rolled back.
+    let is_rolling_back =
+        status.change.as_ref().is_some_and(|change| change.rollback_index.is_some());
     let shadow = status.change.as_ref().and_then(|change| change.shadow.as_ref());
     let has_shadow =
         |new: &Variant| status.shadow.as_ref().is_some_and(|it| it.workload == new.workload);
-    let is_same = status.rollout().is_none()
+    let models_unchanged = status.rollout().is_none()
         && shadow.is_none_or(has_shadow)
-        && VariantSpec::have_same_models(&present, &wanted);
-    if !(present.is_empty() || is_returning || is_same) {
-        (next.variants, next.config) = (present, status.config.clone());
+        && VariantSpec::have_same_models(&current_variants, &desired_variants);
+    if !(current_variants.is_empty() || is_rolling_back || models_unchanged) {
+        deployment.variants = current_variants;
+        deployment.config = status.config.clone();
         return Ok(None);
     }
-    let check = |variant: &VariantSpec| {
-        let found = model::find(records, &variant.model.to_string())?;
-        match model::state(&found) {
-            State::Ready(_) if found.desired != Desired::Deleted => {
-                model::check_approved(records, &found)
+
+    let check_deployable = |variant: &VariantSpec| {
+        let model_record = model::find(records, &variant.model.to_string())?;
+        match model::state(&model_record) {
+            ModelState::Ready(_) if model_record.desired_state != DesiredState::Deleted => {
+                model::check_approved(records, &model_record)
             }
-            _ => Err(Refusal::NotFound(String::new())),
+            _ => Err(Rejection::NotFound(String::new())),
         }
     };
-    let mut obstacle = None;
-    for (place, earlier) in status.earlier.iter().enumerate().rev() {
-        if VariantSpec::have_same_models(&earlier.variants, &present) {
+
+    let mut first_error = None;
+    for (index, past_deployment) in status.history.iter().enumerate().rev() {
+        if VariantSpec::have_same_models(&past_deployment.variants, &current_variants) {
             continue;
         }
-        let refused = earlier.variants.iter().find_map(|it| Some((&it.model, check(it).err()?)));
-        let why = match refused {
-            Some((model, Refusal::NotFound(_))) => format!("model `{model}` was deleted"),
-            Some((_, Refusal::Invalid(why))) => why,
+
+        let rejected_model = past_deployment
+            .variants
+            .iter()
+            .find_map(|it| Some((&it.model, check_deployable(it).err()?)));
+        let reason = match rejected_model {
+            Some((model, Rejection::NotFound(_))) => format!("model `{model}` was deleted"),
+            Some((_, Rejection::Invalid(reason))) => reason,
             Some((_, refusal)) => return Err(refusal),
             None => {
-                (next.variants, next.config) = (earlier.variants.clone(), earlier.config.clone());
-                next.variants.iter_mut().for_each(|variant| keep_settings(variant, &present));
-                return Ok(Some(place));
+                deployment.variants = past_deployment.variants.clone();
+                deployment.config = past_deployment.config.clone();
+                deployment
+                    .variants
+                    .iter_mut()
+                    .for_each(|variant| carry_over_settings(variant, &current_variants));
+                return Ok(Some(index));
             }
         };
-        obstacle.get_or_insert(why);
+        first_error.get_or_insert(reason);
     }
-    let why = obstacle.unwrap_or_else(|| {
+
+    let reason = first_error.unwrap_or_else(|| {
         format!("it has no earlier model; `cluster deploy MODEL --name {name}` deploys any")
     });
-    Err(Refusal::Invalid(format!("endpoint `{name}` cannot be rolled back: {why}")))
+    Err(Rejection::Invalid(format!("endpoint `{name}` cannot be rolled back: {reason}")))
 }

@@ -1,72 +1,90 @@
-//! The endpoints of the releases up to 2e51e9c. The workloads had the kind `endpoint` there, and SageMaker's endpoints were
-//! records of the kind `resource`. Workloads keep their ids and places, so no replica is restarted.
+//! Migrates endpoint records from releases up to 2e51e9c, in which replica workloads had the kind
+//! `endpoint` and SageMaker endpoints had the kind `resource`. Workloads keep their ids and
+//! placements, so no replica is restarted.
 
 use std::collections::BTreeMap;
 
 use api::ids::{ModelId, Name};
 use api::records::{
-    Desired, KIND_ENDPOINT, KIND_NAME, KIND_REPLICAS, Phase, Record, Reference, ReplicasRecord,
-    ReplicasSpec,
+    DesiredState, KIND_ENDPOINT, KIND_NAME, KIND_REPLICAS, Phase, Record, RecordRef,
+    ReplicasRecord, ReplicasSpec,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Result, Value, from_slice, json};
 
 use super::admit::live_replicas;
-use super::record::{Change, EndpointRecord, EndpointSpec, Variant, VariantSpec, VariantState};
-use super::scaling::{Policy, Scaling};
+use super::record::{
+    DeploymentChange, EndpointRecord, EndpointSpec, Variant, VariantSpec, VariantState,
+};
+use super::scaling::{ScalingConfig, TargetPolicy};
 use crate::records::Records;
-use crate::transaction::{RecordKey, Write};
+use crate::transaction::{RecordKey, RecordWrite};
 
-/// The time limit of SageMaker's changes.
-const LIMIT_SECONDS: u64 = 30 * 60;
+/// The timeout of a change made through the SageMaker API.
+const CHANGE_TIMEOUT_SECONDS: u64 = 30 * 60;
 
-fn put(kind: &str, id: &str, record: &impl Serialize) -> Result<Write> {
-    Ok(Write::Put { key: RecordKey::new(kind, id), json: serde_json::to_vec(record)? })
+fn put_record(kind: &str, id: &str, record: &impl Serialize) -> Result<RecordWrite> {
+    Ok(RecordWrite::Put { key: RecordKey::new(kind, id), json: serde_json::to_vec(record)? })
 }
 
-/// A workload gets its new kind.
-pub(crate) fn workload(_: &Records, key: &RecordKey, json: &[u8]) -> Result<Vec<Write>> {
+/// Moves a workload from the kind `endpoint` to the kind `replicas`.
+pub(crate) fn migrate_workload(
+    _: &Records,
+    key: &RecordKey,
+    json: &[u8],
+) -> Result<Vec<RecordWrite>> {
     if from_slice::<Value>(json)?["spec"]["deployment"].is_object() {
         return from_slice::<EndpointRecord>(json).map(|_| Vec::new());
     }
+
     from_slice::<ReplicasRecord>(json)?;
-    let moved = Write::Put { key: RecordKey::new(KIND_REPLICAS, &key.id), json: json.to_vec() };
-    Ok(vec![Write::Delete { key: key.clone() }, moved])
+    let put_replicas =
+        RecordWrite::Put { key: RecordKey::new(KIND_REPLICAS, &key.id), json: json.to_vec() };
+    Ok(vec![RecordWrite::Delete { key: key.clone() }, put_replicas])
 }
 
-/// So does the record of its name.
-pub(crate) fn name(_: &Records, key: &RecordKey, json: &[u8]) -> Result<Vec<Write>> {
-    let moved = RecordKey::new(KIND_NAME, key.id.replacen(KIND_ENDPOINT, KIND_REPLICAS, 1));
-    Ok(vec![Write::Delete { key: key.clone() }, Write::Put { key: moved, json: json.to_vec() }])
+/// Moves a workload's name record to the kind `replicas`.
+pub(crate) fn migrate_name_record(
+    _: &Records,
+    key: &RecordKey,
+    json: &[u8],
+) -> Result<Vec<RecordWrite>> {
+    let new_key = RecordKey::new(KIND_NAME, key.id.replacen(KIND_ENDPOINT, KIND_REPLICAS, 1));
+    Ok(vec![
+        RecordWrite::Delete { key: key.clone() },
+        RecordWrite::Put { key: new_key, json: json.to_vec() },
+    ])
 }
 
 #[derive(Deserialize)]
-struct Resource {
+struct LegacyResource {
     request: Value,
     created_ms: u64,
     modified_ms: u64,
-    state: State,
+    state: LegacyState,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct State {
+struct LegacyState {
     status: String,
     config: String,
     /// The configuration before the change.
-    former: Option<String>,
+    #[serde(rename = "former")]
+    previous_config: Option<String>,
     failure: Option<String>,
     earlier_failure: Option<String>,
-    variants: Vec<FormerVariant>,
-    wanted: Option<Vec<FormerVariant>>,
-    replaced: Option<Vec<FormerVariant>>,
+    variants: Vec<LegacyVariant>,
+    #[serde(rename = "wanted")]
+    desired_variants: Option<Vec<LegacyVariant>>,
+    replaced: Option<Vec<LegacyVariant>>,
     is_deployed: bool,
     skips_check: bool,
     scaling: BTreeMap<String, Value>,
 }
 
 #[derive(Deserialize)]
-struct FormerVariant {
+struct LegacyVariant {
     name: String,
     endpoint: Name,
     model: ModelId,
@@ -74,62 +92,78 @@ struct FormerVariant {
     replicas: u32,
 }
 
-impl FormerVariant {
-    fn upgraded(&self, state: VariantState) -> Variant {
-        let (weight, replicas) = (self.weight, self.replicas);
+impl LegacyVariant {
+    fn to_variant(&self, state: VariantState) -> Variant {
+        let weight = self.weight;
+        let replicas = self.replicas;
         let spec =
             VariantSpec { weight, replicas, ..VariantSpec::new(&self.name, self.model.clone()) };
         Variant::new(spec, self.endpoint.clone(), state)
     }
 }
 
-/// An endpoint of SageMaker's API, also in the middle of a change. Its workloads become its children.
-pub(crate) fn resource(records: &Records, key: &RecordKey, json: &[u8]) -> Result<Vec<Write>> {
-    let Resource { request, created_ms, modified_ms, state } = from_slice(json)?;
+/// Converts a SageMaker API endpoint, even in the middle of a change, and makes its workloads its
+/// children.
+pub(crate) fn migrate_sagemaker_endpoint(
+    records: &Records,
+    key: &RecordKey,
+    json: &[u8],
+) -> Result<Vec<RecordWrite>> {
+    let LegacyResource { request, created_ms, modified_ms, state } = from_slice(json)?;
     let title = String::deserialize(&request["EndpointName"])?;
     let name = Name::deserialize(json!(title.to_lowercase()))?;
     let spec = EndpointSpec { title: Some(title), ..EndpointSpec::default() };
-    let mut record = Record::of(name.to_string(), name, spec, Default::default());
+    let mut record = Record::from_parts(name.to_string(), name, spec, Default::default());
+
     for tag in request["Tags"].as_array().into_iter().flatten() {
         record.tags.insert(String::deserialize(&tag["Key"])?, String::deserialize(&tag["Value"])?);
     }
     for (variant, target) in &state.scaling {
-        record.spec.scaling.insert(variant.clone(), scaling(target)?);
+        record.spec.scaling.insert(variant.clone(), migrate_scaling(target)?);
     }
+
     let EndpointRecord { spec, status, .. } = &mut record;
-    let all = |variants: &[FormerVariant], state| -> Vec<Variant> {
-        variants.iter().map(|variant| variant.upgraded(state)).collect()
+    let convert_variants = |variants: &[LegacyVariant], state| -> Vec<Variant> {
+        variants.iter().map(|variant| variant.to_variant(state)).collect()
     };
-    (spec.deployment.config, spec.deployment.limit_seconds) =
-        (Some(state.config.clone()), Some(LIMIT_SECONDS));
-    status.config = state.former.clone().or(Some(state.config.clone()));
-    status.variants = all(&state.variants, VariantState::Submitted);
+    spec.deployment.config = Some(state.config.clone());
+    spec.deployment.limit_seconds = Some(CHANGE_TIMEOUT_SECONDS);
+    status.config = state.previous_config.clone().or(Some(state.config.clone()));
+    status.variants = convert_variants(&state.variants, VariantState::Submitted);
     status.failure = state.failure.clone().or(state.earlier_failure.clone());
     status.modified_ms = modified_ms;
-    match (state.status.as_str(), &state.wanted, &state.replaced) {
-        ("Deleting", ..) => record.desired = Desired::Stopped,
+
+    match (state.status.as_str(), &state.desired_variants, &state.replaced) {
+        ("Deleting", ..) => record.desired_state = DesiredState::Stopped,
         ("InService" | "Failed", ..) => {
             // `cluster deploy` may have changed a workload.
             for variant in &mut status.variants {
-                if let Some(live) = live_replicas(records, &variant.workload) {
-                    take_over(&mut variant.spec, &live.spec);
+                if let Some(live_workload) = live_replicas(records, &variant.workload) {
+                    copy_workload_settings(&mut variant.spec, &live_workload.spec);
                 }
             }
         }
         _ if state.failure.is_some() => {
-            status.variants = all(&state.variants, VariantState::Wanted)
+            status.variants = convert_variants(&state.variants, VariantState::Pending)
         }
         (_, _, Some(replaced)) => {
-            (status.config, status.switched_ms) = (Some(state.config.clone()), Some(modified_ms));
-            status.replaced = replaced.iter().map(|old| old.endpoint.clone()).collect();
+            status.config = Some(state.config.clone());
+            status.switched_ms = Some(modified_ms);
+            status.replaced_workloads = replaced.iter().map(|old| old.endpoint.clone()).collect();
         }
-        (_, Some(wanted), _) => {
-            let state_of_all =
-                if state.is_deployed { VariantState::Submitted } else { VariantState::Wanted };
-            let (variants, is_checked) = (all(wanted, state_of_all), !state.skips_check);
-            status.change = Some(Change { variants, is_checked, ..Change::default() });
+        (_, Some(desired_variants), _) => {
+            let variant_state =
+                if state.is_deployed { VariantState::Submitted } else { VariantState::Pending };
+            let variants = convert_variants(desired_variants, variant_state);
+            let is_checked = !state.skips_check;
+            status.change = Some(DeploymentChange {
+                variants,
+                waits_for_replicas: is_checked,
+                ..DeploymentChange::default()
+            });
         }
-        // Only the API can look for the data in S3. An earlier import may be stale.
+        // Only the API frontend can locate the model data in S3, and an earlier import may be
+        // stale.
         _ => {
             status.failure = Some(
                 "the cluster was upgraded before the models were read: update the endpoint again"
@@ -137,21 +171,24 @@ pub(crate) fn resource(records: &Records, key: &RecordKey, json: &[u8]) -> Resul
             )
         }
     }
-    let parts = [Some(&state.variants), state.wanted.as_ref(), state.replaced.as_ref()];
-    let names = parts.into_iter().flatten().flatten().map(|variant| &variant.endpoint);
+
+    let variant_lists =
+        [Some(&state.variants), state.desired_variants.as_ref(), state.replaced.as_ref()];
+    let names = variant_lists.into_iter().flatten().flatten().map(|variant| &variant.endpoint);
     let children = names.filter_map(|name| live_replicas(records, name));
     let children: BTreeMap<_, _> = children.map(|child| (child.id.clone(), child)).collect();
-    let mut writes = adopt(Record { created_ms, ..record }, children.into_values())?;
-    writes.push(Write::Delete { key: key.clone() });
+
+    let mut writes = adopt_workloads(Record { created_ms, ..record }, children.into_values())?;
+    writes.push(RecordWrite::Delete { key: key.clone() });
     Ok(writes)
 }
 
-fn scaling(target: &Value) -> Result<Scaling> {
+fn migrate_scaling(target: &Value) -> Result<ScalingConfig> {
     let mut limits = target.clone();
     let policy = limits.as_object_mut().and_then(|limits| limits.remove("policy"));
     let policy = policy.filter(Value::is_object).map(|policy| {
         let tracking = &policy["tracking"];
-        api::json::convert::<Policy>(&json!({
+        api::json::convert::<TargetPolicy>(&json!({
             "name": policy["name"],
             "created_ms": policy["created_ms"],
             "target": tracking["TargetValue"],
@@ -160,59 +197,81 @@ fn scaling(target: &Value) -> Result<Scaling> {
             "only_grows": tracking["DisableScaleIn"],
         }))
     });
-    Ok(Scaling {
+
+    Ok(ScalingConfig {
         policies: Vec::from_iter(policy.transpose()?),
-        ..api::json::convert::<Scaling>(&limits)?
+        ..api::json::convert::<ScalingConfig>(&limits)?
     })
 }
 
-/// A workload of `cluster deploy` that has not ended gets an endpoint.
-pub(crate) fn deployed(records: &Records, _: &RecordKey, json: &[u8]) -> Result<Vec<Write>> {
+/// Creates an endpoint for a live workload that `cluster deploy` started.
+pub(crate) fn migrate_deployed_workload(
+    records: &Records,
+    _: &RecordKey,
+    json: &[u8],
+) -> Result<Vec<RecordWrite>> {
     let child: ReplicasRecord = from_slice(json)?;
     if child.parent.is_some() || child.status.phase.is_terminal() {
         return Ok(Vec::new());
     }
-    // One of SageMaker can have the same name. If it has no variant, it has failed for this reason.
-    let other = records.get_live(KIND_ENDPOINT, child.name.as_str());
-    let other = other.map(|other| from_slice::<EndpointRecord>(&other.json)).transpose()?;
-    if other.is_some_and(|other| !other.status.variants.is_empty()) {
+
+    // A SageMaker endpoint can have the same name. If it has no variants, it failed because of this
+    // name conflict.
+    let existing_endpoint = records.get_live(KIND_ENDPOINT, child.name.as_str());
+    let existing_endpoint = existing_endpoint
+        .map(|existing_endpoint| from_slice::<EndpointRecord>(&existing_endpoint.json))
+        .transpose()?;
+    if existing_endpoint
+        .is_some_and(|existing_endpoint| !existing_endpoint.status.variants.is_empty())
+    {
         return Ok(Vec::new());
     }
+
     let name = child.name.clone();
     let mut record: EndpointRecord =
-        Record::of(name.to_string(), name.clone(), Default::default(), Default::default());
-    (record.owner, record.created_ms) = (child.owner.clone(), child.status.submitted_ms);
+        Record::from_parts(name.to_string(), name.clone(), Default::default(), Default::default());
+    record.owner = child.owner.clone();
+    record.created_ms = child.status.submitted_ms;
     record.status.modified_ms = record.created_ms;
     record.spec.deploy(&record.status, child.spec.model.clone(), Some(child.spec.listen), None);
+
     let mut spec = record.spec.deployment.variants.remove(0);
-    take_over(&mut spec, &child.spec);
+    copy_workload_settings(&mut spec, &child.spec);
     let mut variant = Variant::new(spec, name, VariantState::Submitted);
-    // The model to which the workload would have returned.
-    let former = from_slice::<Value>(json)?.pointer("/status/former/0").map(ModelId::deserialize);
-    if former.is_some() || child.status.started_ms.is_none() {
+
+    // The model that the workload would have rolled back to.
+    let previous_model =
+        from_slice::<Value>(json)?.pointer("/status/former/0").map(ModelId::deserialize);
+    if previous_model.is_some() || child.status.started_ms.is_none() {
         let variants = vec![variant.clone()];
-        record.status.change = Some(Change { variants, is_checked: true, ..Change::default() });
+        record.status.change = Some(DeploymentChange {
+            variants,
+            waits_for_replicas: true,
+            ..DeploymentChange::default()
+        });
     }
     if child.status.started_ms.is_some() {
-        variant.spec.model = former.transpose()?.unwrap_or(variant.spec.model);
+        variant.spec.model = previous_model.transpose()?.unwrap_or(variant.spec.model);
         record.status.variants.push(variant);
     }
     if child.status.phase == Phase::Stopping {
-        record.desired = Desired::Stopped;
+        record.desired_state = DesiredState::Stopped;
     }
-    adopt(record, [child])
+
+    adopt_workloads(record, [child])
 }
 
-fn take_over(variant: &mut VariantSpec, workload: &ReplicasSpec) {
-    (variant.model, variant.listen) = (workload.model.clone(), workload.listen);
+fn copy_workload_settings(variant: &mut VariantSpec, workload: &ReplicasSpec) {
+    variant.model = workload.model.clone();
+    variant.listen = workload.listen;
     variant.replicas = workload.replicas();
 }
 
 /// Records an endpoint as the parent of these workloads.
-fn adopt(
+fn adopt_workloads(
     mut record: EndpointRecord,
     children: impl IntoIterator<Item = ReplicasRecord>,
-) -> Result<Vec<Write>> {
+) -> Result<Vec<RecordWrite>> {
     let status = &mut record.status;
     let variants = status.newest_variants().iter();
     record.spec.deployment.variants = variants.map(|variant| variant.spec.clone()).collect();
@@ -221,14 +280,15 @@ fn adopt(
         (true, true) => Phase::Starting,
         (true, false) => Phase::Failed,
     };
-    let parent = Some(Reference { kind: KIND_ENDPOINT.into(), id: record.id.clone() });
+
+    let parent = Some(RecordRef { kind: KIND_ENDPOINT.into(), id: record.id.clone() });
     let children = children.into_iter().map(|mut child| {
         let variant = record.status.all_variants().find(|variant| variant.workload == child.name);
         child.spec.variant = variant.map(|variant| variant.spec.name.clone());
         child.parent.clone_from(&parent);
-        put(KIND_REPLICAS, child.id.as_str(), &child)
+        put_record(KIND_REPLICAS, child.id.as_str(), &child)
     });
-    children.chain([put(KIND_ENDPOINT, &record.id, &record)]).collect()
+    children.chain([put_record(KIND_ENDPOINT, &record.id, &record)]).collect()
 }
 
 #[cfg(test)]

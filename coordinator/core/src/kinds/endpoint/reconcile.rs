@@ -1,121 +1,156 @@
-//! Brings an endpoint to the variants that were asked for, and keeps them running. The engine starts, checks and exchanges
-//! the replicas of each variant (`leader/replicas.rs`).
+//! Moves an endpoint to its requested variants, and keeps them running. The workload engine starts,
+//! checks and replaces the replicas of each variant (`leader/replicas.rs`).
 //!
 //! Invariants:
-//! - the variants in the status are replaced only by ones that were ready, so a change that fails returns to them;
+//! - the variants in the status are replaced only by ready ones, so a failed change can roll back
+//!   to them;
 //! - a workload is stopped only when no coordinator sends requests to it any more.
 
 use api::ids::Name;
-use api::records::{Desired, KIND_MODEL, KIND_REPLICAS, Phase, ReplicasRecord};
+use api::records::{DesiredState, KIND_MODEL, KIND_REPLICAS, Phase, ReplicasRecord};
 
 use super::record::{
-    Change, Earlier, EndpointRecord, EndpointSpec, EndpointStatus, Variant, VariantSpec,
-    VariantState,
+    DeploymentChange, EndpointRecord, EndpointSpec, EndpointStatus, PastDeployment, Variant,
+    VariantSpec, VariantState,
 };
 use super::{components, scaling};
-use crate::decision::{Millis, Refusal};
-use crate::kinds::kind::{Action, Plan, RecordOf};
-use crate::kinds::model::{self, Approval, Model, State};
-use crate::kinds::view::View;
-use crate::text::clip;
+use crate::decision::{Millis, Rejection};
+use crate::kinds::kind::{ChildAction, ReconcilePlan, RecordOf};
+use crate::kinds::model::{self, Approval, Model, ModelState};
+use crate::kinds::view::ReconcileView;
+use crate::text::truncate_for_record;
 use crate::transaction::RecordKey;
 
-/// So many failures of new replicas end a change that has a time limit.
-const FAILURES_MAX: u32 = 3;
-/// After this time, every coordinator knows the present variants.
-const KNOWN_MS: u64 = 2_000;
-/// How often a refused workload is submitted again.
-const INTERVAL_MS: u64 = 5_000;
+/// A change with a timeout fails after this many failures of its new replicas.
+const MAX_REPLICA_FAILURES: u32 = 3;
+/// The time after which every coordinator routes to the current variants.
+const ROUTE_PROPAGATION_MS: u64 = 2_000;
+/// How often a rejected workload is resubmitted.
+const RESUBMIT_INTERVAL_MS: u64 = 5_000;
 
-/// So many rollbacks can follow each other.
-const EARLIER_MAX: usize = 20;
+/// Number of past deployments retained, which limits consecutive rollbacks.
+const MAX_HISTORY_LEN: usize = 20;
 
-/// One look at an endpoint.
-pub(super) struct Step<'a> {
+/// The state of one reconciliation pass over an endpoint.
+pub(super) struct EndpointReconciler<'a> {
     pub(super) spec: &'a EndpointSpec,
-    pub(super) view: &'a View<'a>,
+    pub(super) view: &'a ReconcileView<'a>,
     children: &'a [ReplicasRecord],
-    plan: Plan,
+    plan: ReconcilePlan,
 }
 
-pub(super) fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {
+pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
     let children: Vec<ReplicasRecord> = view.children(KIND_REPLICAS);
-    let live = || children.iter().filter(|child| !child.status.phase.is_terminal());
+    let live_children = || children.iter().filter(|child| !child.status.phase.is_terminal());
     let has_lost_host = components::has_lost_host(record, view);
     let status = &mut record.status;
-    if record.desired != Desired::Running {
-        // The user who stops it gets the record as the answer, so it is not removed at once.
-        let is_over = record.desired == Desired::Stopped
+
+    if record.desired_state != DesiredState::Running {
+        // The stop request returns the record, so the record is not removed immediately.
+        let is_over = record.desired_state == DesiredState::Stopped
             && status.phase == Phase::Stopping
-            && live().next().is_none();
-        (status.phase, status.reason) = (Phase::Stopping, "finishing open requests".into());
-        return Plan { is_over, ..Plan::default() };
+            && live_children().next().is_none();
+        status.phase = Phase::Stopping;
+        status.reason = "finishing open requests".into();
+        return ReconcilePlan { remove_record: is_over, ..ReconcilePlan::default() };
     }
+
     if has_lost_host {
-        // The leader only stops the children of what a user has stopped.
-        let running = live().filter(|child| child.status.phase != Phase::Stopping);
+        // The leader stops children automatically only when a user has stopped their parent.
+        let running_children =
+            live_children().filter(|child| child.status.phase != Phase::Stopping);
         let stop =
-            |it: &ReplicasRecord| Action::Stop(RecordKey::new(KIND_REPLICAS, it.id.as_str()));
-        let is_over = status.phase == Phase::Stopping && live().next().is_none();
-        (status.phase, status.reason) = (Phase::Stopping, "its endpoint is stopping".into());
-        (status.variants, status.change, status.shadow) = (Vec::new(), None, None);
-        return Plan { actions: running.map(stop).collect(), is_over, ..Plan::default() };
+            |it: &ReplicasRecord| ChildAction::Stop(RecordKey::new(KIND_REPLICAS, it.id.as_str()));
+        let is_over = status.phase == Phase::Stopping && live_children().next().is_none();
+        status.phase = Phase::Stopping;
+        status.reason = "its endpoint is stopping".into();
+        status.variants = Vec::new();
+        status.change = None;
+        status.shadow = None;
+        return ReconcilePlan {
+            actions: running_children.map(stop).collect(),
+            remove_record: is_over,
+            ..ReconcilePlan::default()
+        };
     }
-    let mut step = Step { spec: &record.spec, view, children: &children, plan: Plan::default() };
+
+    let mut reconciler = EndpointReconciler {
+        spec: &record.spec,
+        view,
+        children: &children,
+        plan: ReconcilePlan::default(),
+    };
     if let Some(mut change) = status.change.take() {
-        match step.check_approval(status, &change).and_then(|()| step.change(status, &mut change)) {
+        match reconciler
+            .check_approval(status, &change)
+            .and_then(|()| reconciler.advance_change(status, &mut change))
+        {
             Ok(Some(reason)) => {
                 status.phase =
                     if status.variants.is_empty() { Phase::Starting } else { Phase::Running };
-                (status.change, status.reason) = (Some(change), reason);
+                status.change = Some(change);
+                status.reason = reason;
             }
-            Ok(None) => step.switch(status, change),
+            Ok(None) => reconciler.switch_traffic(status, change),
             Err(failure) => {
-                step.plan.actions.clear();
-                status.give_up(&change, view.now.0);
+                reconciler.plan.actions.clear();
+                status.abandon_change(&change, view.now.0);
                 let shadow = status.shadow.iter_mut().filter(|it| it.state != VariantState::Failed);
-                shadow.for_each(|former| former.state = VariantState::Wanted);
-                status.variants.iter_mut().for_each(|former| former.state = VariantState::Wanted);
-                (status.failure, status.modified_ms) = (Some(clip(&failure)), view.now.0);
+                shadow.for_each(|variant| variant.state = VariantState::Pending);
+                status
+                    .variants
+                    .iter_mut()
+                    .for_each(|variant| variant.state = VariantState::Pending);
+                status.failure = Some(truncate_for_record(&failure));
+                status.modified_ms = view.now.0;
             }
         }
     }
+
     if status.change.is_none() {
-        step.serve(status);
+        reconciler.maintain_variants(status);
     }
-    scaling::wake(&record.spec, view, status, &mut step.plan);
-    status.note_roles(&record.spec.deployment);
-    if let Some(switched) = status.switched_ms {
+    scaling::wake_idle_variants(&record.spec, view, status, &mut reconciler.plan);
+    status.record_roles(&record.spec.deployment);
+
+    if let Some(switched_ms) = status.switched_ms {
         // Coordinators may have missed the commit until this leader was elected.
-        let known = Millis(switched).max(view.since).plus(KNOWN_MS);
-        match view.now < known {
-            true => step.wake(known),
-            false => (status.switched_ms, status.replaced) = (None, Vec::new()),
+        let propagated_at = Millis(switched_ms).max(view.leader_since).plus(ROUTE_PROPAGATION_MS);
+        match view.now < propagated_at {
+            true => reconciler.wake_at(propagated_at),
+            false => (status.switched_ms, status.replaced_workloads) = (None, Vec::new()),
         }
     }
-    for child in live().filter(|child| child.status.phase != Phase::Stopping) {
-        let mut needed = status.all_variants().map(|one| &one.workload).chain(&status.replaced);
-        if !needed.any(|name| *name == child.name) {
-            step.plan.actions.push(Action::Stop(RecordKey::new(KIND_REPLICAS, child.id.as_str())));
+
+    for child in live_children().filter(|child| child.status.phase != Phase::Stopping) {
+        let mut needed_workloads = status
+            .all_variants()
+            .map(|variant| &variant.workload)
+            .chain(&status.replaced_workloads);
+        if !needed_workloads.any(|name| *name == child.name) {
+            reconciler
+                .plan
+                .actions
+                .push(ChildAction::Stop(RecordKey::new(KIND_REPLICAS, child.id.as_str())));
         }
     }
-    step.plan
+    reconciler.plan
 }
 
-impl<'a> Step<'a> {
-    pub(super) fn wake(&mut self, time: Millis) {
-        self.plan.wake = Some(self.plan.wake.map_or(time, |other| other.min(time)));
+impl<'a> EndpointReconciler<'a> {
+    pub(super) fn wake_at(&mut self, time: Millis) {
+        self.plan.wake_at = Some(self.plan.wake_at.map_or(time, |other| other.min(time)));
     }
 
-    /// The newest workload with this name. One that has ended may be gone.
-    pub(super) fn child(&self, name: &Name) -> Option<&'a ReplicasRecord> {
-        let named = self.children.iter().filter(|child| child.name == *name);
-        named.max_by_key(|child| (!child.status.phase.is_terminal(), child.status.submitted_ms))
+    /// Returns the newest child workload with this name. An ended workload may already be gone.
+    pub(super) fn find_child(&self, name: &Name) -> Option<&'a ReplicasRecord> {
+        let same_name = self.children.iter().filter(|child| child.name == *name);
+        same_name.max_by_key(|child| (!child.status.phase.is_terminal(), child.status.submitted_ms))
     }
 
-    /// The workload of a variant that was submitted, or why it has ended.
-    fn running(&self, variant: &Variant) -> Result<&'a ReplicasRecord, String> {
-        match self.child(&variant.workload) {
+    /// Returns the workload of a submitted variant, or the reason why it ended.
+    fn live_workload(&self, variant: &Variant) -> Result<&'a ReplicasRecord, String> {
+        match self.find_child(&variant.workload) {
             Some(child) if child.status.phase.is_terminal() => Err(child.status.reason.clone()),
             Some(child) => Ok(child),
             None => {
@@ -126,211 +161,262 @@ impl<'a> Step<'a> {
 
     pub(super) fn submit(&mut self, variant: &mut Variant) {
         // A workload that is stopping cannot be changed, and still has the name.
-        let child = self.child(&variant.workload);
+        let child = self.find_child(&variant.workload);
         if child.is_none_or(|child| child.status.phase != Phase::Stopping) {
-            self.plan.actions.push(Action::Submit(variant.replicas().into()));
+            self.plan.actions.push(ChildAction::Submit(variant.replicas_spec().into()));
             variant.state = VariantState::Submitted;
         }
     }
 
-    fn model(&self, variant: &VariantSpec) -> Option<RecordOf<Model>> {
+    fn find_model(&self, variant: &VariantSpec) -> Option<RecordOf<Model>> {
         self.view.get(KIND_MODEL, &variant.model.to_string())
     }
 
     /// A change fails if a new model loses its approval before it gets requests.
-    fn check_approval(&self, status: &EndpointStatus, change: &Change) -> Result<(), String> {
+    fn check_approval(
+        &self,
+        status: &EndpointStatus,
+        change: &DeploymentChange,
+    ) -> Result<(), String> {
         let shadow = change.shadow.as_ref().map(|it| &it.spec);
-        let new = status.newcomers(change.variants.iter().map(|it| &it.spec), shadow);
-        // With faults of its own: the change does not wait for the archive.
+        let new_variants =
+            status.variants_needing_approval(change.variants.iter().map(|it| &it.spec), shadow);
+        // Cloning the records discards archive read errors, so that the change does not wait for
+        // the archive.
         let check = |model| match model::check_approved(&self.view.records().clone(), &model) {
-            Err(Refusal::Invalid(why)) => Err(why),
+            Err(Rejection::Invalid(reason)) => Err(reason),
             _ => Ok(()),
         };
-        new.into_iter().filter_map(|it| self.model(it)).try_for_each(check)
+        new_variants.into_iter().filter_map(|it| self.find_model(it)).try_for_each(check)
     }
 
-    /// One step of a change. Returns what it waits for, or nothing if it is complete, or why it has failed.
-    fn change(
+    /// Advances a change. Returns what it is waiting for, `None` if it is complete, or an error if
+    /// it failed.
+    fn advance_change(
         &mut self,
         status: &mut EndpointStatus,
-        change: &mut Change,
+        change: &mut DeploymentChange,
     ) -> Result<Option<String>, String> {
-        self.view.refusal.clone().map_or(Ok(()), Err)?;
-        let begun = Millis(*change.begun_ms.get_or_insert(self.view.now.0));
+        self.view.rejection.clone().map_or(Ok(()), Err)?;
+        let started_at = Millis(*change.started_ms.get_or_insert(self.view.now.0));
         let Some(mut rollout) = change.rollout.take() else {
-            let limit = self.spec.deployment.limit_seconds.map(|seconds| (begun, seconds));
-            return self.advance(change, limit, false);
+            let timeout = self.spec.deployment.limit_seconds.map(|seconds| (started_at, seconds));
+            return self.start_replicas(change, timeout, false);
         };
-        let outcome = self.roll(&mut status.variants, change, &mut rollout);
+
+        let outcome = self.advance_rollout(&mut status.variants, change, &mut rollout);
         change.rollout = Some(rollout);
         outcome
     }
 
-    /// Starts the replicas of a change, with the same result. `limit`: from when they have how many seconds. `needs_all`: also
-    /// those that the autoscaler has asked for.
-    pub(super) fn advance(
+    /// Starts the replicas of a change, and returns the same as `advance_change`. `timeout` is a
+    /// start time and a number of seconds. With `needs_all`, the replicas that the autoscaler
+    /// requested must be ready too.
+    pub(super) fn start_replicas(
         &mut self,
-        change: &mut Change,
-        limit: Option<(Millis, u64)>,
+        change: &mut DeploymentChange,
+        timeout: Option<(Millis, u64)>,
         needs_all: bool,
     ) -> Result<Option<String>, String> {
-        let begun = Millis(change.begun_ms.unwrap_or_default());
-        let mut all: Vec<&mut Variant> =
+        let started_at = Millis(change.started_ms.unwrap_or_default());
+        let mut variants: Vec<&mut Variant> =
             change.variants.iter_mut().chain(&mut change.shadow).collect();
-        let mut importing = None;
-        for variant in all.iter().filter(|one| one.state == VariantState::Wanted) {
-            importing = importing.or(self.import(variant)?);
+
+        let mut import_wait = None;
+        for variant in variants.iter().filter(|variant| variant.state == VariantState::Pending) {
+            import_wait = import_wait.or(self.import_wait_reason(variant)?);
         }
-        let mut obstacle = importing.clone();
-        for variant in all.iter_mut().filter(|_| importing.is_none()) {
-            if variant.state == VariantState::Wanted {
+
+        let mut wait_reason = import_wait.clone();
+        for variant in variants.iter_mut().filter(|_| import_wait.is_none()) {
+            if variant.state == VariantState::Pending {
                 self.submit(variant);
-                obstacle = Some("its replicas have not started".to_owned());
-            } else if change.is_checked {
-                obstacle = obstacle.or(self.check(variant, begun, limit.is_some(), needs_all)?);
+                wait_reason = Some("its replicas have not started".to_owned());
+            } else if change.waits_for_replicas {
+                wait_reason = wait_reason.or(self.not_ready_reason(
+                    variant,
+                    started_at,
+                    timeout.is_some(),
+                    needs_all,
+                )?);
             }
         }
-        let Some(obstacle) = obstacle else { return Ok(None) };
-        if let Some((since, seconds)) = limit {
+
+        let Some(wait_reason) = wait_reason else { return Ok(None) };
+        if let Some((since, seconds)) = timeout {
             let deadline = since.plus(seconds.saturating_mul(1000));
             if self.view.now >= deadline {
-                return Err(format!("not ready after {} minutes: {obstacle}", seconds / 60));
+                return Err(format!("not ready after {} minutes: {wait_reason}", seconds / 60));
             }
-            self.wake(deadline);
+            self.wake_at(deadline);
         }
-        let shadow = shadow(change.shadow.as_ref());
-        Ok(importing.or_else(|| Some(format!("starting {}{shadow}", models(&change.variants)))))
+
+        let shadow = describe_shadow(change.shadow.as_ref());
+        Ok(import_wait
+            .or_else(|| Some(format!("starting {}{shadow}", describe_variants(&change.variants)))))
     }
 
-    /// Returns a text while the model of a variant is being imported.
-    fn import(&self, variant: &Variant) -> Result<Option<String>, String> {
+    /// Returns a status message while a variant's model is being imported.
+    fn import_wait_reason(&self, variant: &Variant) -> Result<Option<String>, String> {
         let model = &variant.spec.model;
-        match self.model(&variant.spec).as_ref().map(model::state) {
-            Some(State::Failed(reason)) => Err(format!("model `{model}` has no files: {reason}")),
-            Some(State::Importing) => Ok(Some(format!("waiting for the import of `{model}`"))),
-            // Submitting a missing one is refused.
-            Some(State::Ready(_)) | None => Ok(None),
+        match self.find_model(&variant.spec).as_ref().map(model::state) {
+            Some(ModelState::Failed(reason)) => {
+                Err(format!("model `{model}` has no files: {reason}"))
+            }
+            Some(ModelState::Importing) => Ok(Some(format!("waiting for the import of `{model}`"))),
+            // A missing model is reported when the workload is submitted.
+            Some(ModelState::Ready(_)) | None => Ok(None),
         }
     }
 
-    /// Why a new variant is not ready, if it is not.
-    fn check(
+    /// Returns why a new variant is not ready, or `None` if it is ready.
+    fn not_ready_reason(
         &self,
         variant: &Variant,
-        begun: Millis,
-        is_limited: bool,
+        started_at: Millis,
+        has_timeout: bool,
         needs_all: bool,
     ) -> Result<Option<String>, String> {
-        let ReplicasRecord { spec, status, .. } = self.running(variant)?;
-        if let Some(last) = &status.first_cause
+        let ReplicasRecord { spec, status, .. } = self.live_workload(variant)?;
+        if let Some(last_failure) = &status.first_cause
             && status.failures > 0
-            && last.time_ms >= begun.0
-            && (!last.cause.is_retryable() || (is_limited && status.failures >= FAILURES_MAX))
+            && last_failure.time_ms >= started_at.0
+            && (!last_failure.cause.is_retryable()
+                || (has_timeout && status.failures >= MAX_REPLICA_FAILURES))
         {
-            return Err(last.cause.to_string());
+            return Err(last_failure.cause.to_string());
         }
+
         // The autoscaler may have asked for more replicas than there are slots.
         let needs_all = needs_all
-            || is_limited
+            || has_timeout
                 && !self.spec.scaling.contains_key(&variant.spec.name)
                 && variant.spec.serving.serverless.is_none();
-        let (placed, wanted) = (status.gang.len(), spec.replicas() as usize);
-        let is_ready = (if needs_all { wanted } else { 1 }..=wanted).contains(&placed)
-            && status.gang.iter().all(|place| spec.is_for(place))
-            && status.ready_replicas().count() == placed;
+
+        let placed_count = status.gang.len();
+        let desired_count = spec.replicas() as usize;
+        let is_ready = (if needs_all { desired_count } else { 1 }..=desired_count)
+            .contains(&placed_count)
+            && status.gang.iter().all(|placement| spec.matches_placement(placement))
+            && status.ready_replicas().count() == placed_count;
         Ok((!is_ready).then(|| status.reason.clone()))
     }
 
-    /// Sends the requests to the variants of a change that is complete.
-    fn switch(&self, status: &mut EndpointStatus, change: Change) {
-        let former = std::mem::replace(&mut status.variants, change.variants);
-        let specs = |all: &[Variant]| all.iter().map(|one| one.spec.clone()).collect::<Vec<_>>();
-        let variants = specs(&former);
-        if let Some(place) = change.returns_to {
-            status.earlier.truncate(place);
-        } else if !(former.is_empty()
+    /// Routes requests to the variants of a completed change.
+    fn switch_traffic(&self, status: &mut EndpointStatus, change: DeploymentChange) {
+        let previous_variants = std::mem::replace(&mut status.variants, change.variants);
+        let specs = |variants: &[Variant]| {
+            variants.iter().map(|variant| variant.spec.clone()).collect::<Vec<_>>()
+        };
+        let variants = specs(&previous_variants);
+        if let Some(history_index) = change.rollback_index {
+            status.history.truncate(history_index);
+        } else if !(previous_variants.is_empty()
             || VariantSpec::have_same_models(&variants, &specs(&status.variants)))
         {
-            let (config, until_ms) = (status.config.clone(), self.view.now.0);
-            status.earlier.push(Earlier { variants, config, until_ms });
-            status.earlier.drain(..status.earlier.len().saturating_sub(EARLIER_MAX));
+            let config = status.config.clone();
+            let until_ms = self.view.now.0;
+            status.history.push(PastDeployment { variants, config, until_ms });
+            status.history.drain(..status.history.len().saturating_sub(MAX_HISTORY_LEN));
         }
+
         let workload = |shadow: &Option<Variant>| shadow.as_ref().map(|it| it.workload.clone());
         if workload(&change.shadow) != workload(&status.shadow)
-            || !VariantSpec::have_same_models(&specs(&former), &specs(&status.variants))
+            || !VariantSpec::have_same_models(&specs(&previous_variants), &specs(&status.variants))
         {
-            status.compared_ms = change.shadow.as_ref().map(|_| self.view.now.0);
+            status.shadow_since_ms = change.shadow.as_ref().map(|_| self.view.now.0);
         }
         status.shadow = change.shadow;
-        let is_same =
-            former.iter().map(Variant::route).eq(status.variants.iter().map(Variant::route));
-        if !former.is_empty() && !is_same {
+
+        let routes_unchanged = previous_variants
+            .iter()
+            .map(Variant::route)
+            .eq(status.variants.iter().map(Variant::route));
+        if !previous_variants.is_empty() && !routes_unchanged {
             status.switched_ms = Some(self.view.now.0);
-            status.replaced.extend(former.into_iter().map(|variant| variant.workload));
+            status
+                .replaced_workloads
+                .extend(previous_variants.into_iter().map(|variant| variant.workload));
         }
+
         status.config.clone_from(&self.spec.deployment.config);
         status.modified_ms = self.view.now.0;
     }
 
-    /// Keeps the present variants running, and scales them.
-    fn serve(&mut self, status: &mut EndpointStatus) {
+    /// Keeps the current variants running, and scales them.
+    fn maintain_variants(&mut self, status: &mut EndpointStatus) {
         for variant in &mut status.variants {
             if variant.state == VariantState::Submitted {
-                match self.running(variant) {
+                match self.live_workload(variant) {
                     Ok(child) => {
                         scaling::scale(self.spec, self.view, variant, child, &mut self.plan)
                     }
                     Err(failure) => {
-                        (variant.state, status.failure) = (VariantState::Failed, Some(failure));
+                        variant.state = VariantState::Failed;
+                        status.failure = Some(failure);
                     }
                 }
             }
-            if variant.state == VariantState::Wanted {
-                match self.view.refusal {
-                    Some(_) => self.wake(self.view.now.plus(INTERVAL_MS)),
+            if variant.state == VariantState::Pending {
+                match self.view.rejection {
+                    Some(_) => self.wake_at(self.view.now.plus(RESUBMIT_INTERVAL_MS)),
                     None => self.submit(variant),
                 }
             }
         }
+
         if let Some(shadow) = status.shadow.as_mut().filter(|it| it.state != VariantState::Failed) {
-            if shadow.state == VariantState::Wanted {
-                match self.view.refusal {
-                    Some(_) => self.wake(self.view.now.plus(INTERVAL_MS)),
+            if shadow.state == VariantState::Pending {
+                match self.view.rejection {
+                    Some(_) => self.wake_at(self.view.now.plus(RESUBMIT_INTERVAL_MS)),
                     None => self.submit(shadow),
                 }
-            } else if let Err(why) = self.running(shadow) {
+            } else if let Err(reason) = self.live_workload(shadow) {
                 shadow.state = VariantState::Failed;
-                status.failure = Some(format!("the shadow has ended: {why}"));
+                status.failure = Some(format!("the shadow has ended: {reason}"));
             }
         }
-        let problem = self.view.refusal.as_ref().or(status.failure.as_ref());
+
+        let problem = self.view.rejection.as_ref().or(status.failure.as_ref());
         if status.variants.iter().all(|variant| variant.state == VariantState::Failed) {
             status.reason = status.failure.clone().unwrap_or_default();
-            (status.phase, status.variants, status.shadow) = (Phase::Failed, Vec::new(), None);
+            status.phase = Phase::Failed;
+            status.variants = Vec::new();
+            status.shadow = None;
         } else {
             let problem =
                 problem.map(|text| format!(" after a failure: {text}")).unwrap_or_default();
-            let running = status.variants.iter().filter(|it| it.state == VariantState::Submitted);
-            let mut served = running.filter_map(|variant| self.model(&variant.spec));
-            let rejected = served.find(|model| model::approval(model) == Approval::Rejected);
-            let rejected =
-                rejected.map(|it| format!("; `{}` was rejected", it.id)).unwrap_or_default();
-            let (models, shadow) = (models(&status.variants), shadow(status.shadow.as_ref()));
-            status.reason = format!("serving {models}{shadow}{problem}{rejected}");
+            let running_variants =
+                status.variants.iter().filter(|it| it.state == VariantState::Submitted);
+            let mut served_models =
+                running_variants.filter_map(|variant| self.find_model(&variant.spec));
+            let rejected_model =
+                served_models.find(|model| model::approval(model) == Approval::Rejected);
+            let rejection_note =
+                rejected_model.map(|it| format!("; `{}` was rejected", it.id)).unwrap_or_default();
+            let models = describe_variants(&status.variants);
+            let shadow = describe_shadow(status.shadow.as_ref());
+            status.reason = format!("serving {models}{shadow}{problem}{rejection_note}");
             status.phase = Phase::Running;
         }
     }
 }
 
-/// "`digits:1` with 2 replicas and `digits:2` with 1 replica".
-fn models(variants: &[Variant]) -> String {
-    let each = variants.iter().map(|Variant { spec, .. }| {
-        format!("`{}` with {}", spec.model, crate::text::count(spec.replicas as usize, "replica"))
+/// Formats variants like "`digits:1` with 2 replicas and `digits:2` with 1 replica".
+fn describe_variants(variants: &[Variant]) -> String {
+    let descriptions = variants.iter().map(|Variant { spec, .. }| {
+        format!(
+            "`{}` with {}",
+            spec.model,
+            crate::text::format_count(spec.replicas as usize, "replica")
+        )
     });
-    each.collect::<Vec<_>>().join(" and ")
+    descriptions.collect::<Vec<_>>().join(" and ")
 }
 
-fn shadow(shadow: Option<&Variant>) -> String {
-    let running = shadow.filter(|shadow| shadow.state != VariantState::Failed);
-    running.map(|shadow| format!(", and `{}` as a shadow", shadow.spec.model)).unwrap_or_default()
+fn describe_shadow(shadow: Option<&Variant>) -> String {
+    let live_shadow = shadow.filter(|shadow| shadow.state != VariantState::Failed);
+    live_shadow
+        .map(|shadow| format!(", and `{}` as a shadow", shadow.spec.model))
+        .unwrap_or_default()
 }

@@ -1,94 +1,96 @@
-//! What the record of an endpoint contains.
+//! The spec and status of an endpoint. A *change* is an update of its variants that is in progress,
+//! and a *shadow* is a variant that only receives copies of requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use api::ids::{ModelId, Name};
 use api::records::{Phase, Record, ReplicasSpec};
-use api::resources::Instance;
-use api::spec::serving::Serving;
+use api::resources::InstanceType;
+use api::spec::serving::ServingOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::errors::Tally;
-use super::scaling::{Count, Policy, Scaling, Trend};
-use super::strategy::Strategy;
+use super::errors::RequestCounts;
+use super::scaling::{ReplicaCount, ScalingConfig, ScalingState, TargetPolicy};
+use super::strategy::RolloutStrategy;
 
-/// The name of the variant of a new endpoint of `cluster deploy`. SageMaker's SDK uses the same.
-const FIRST_VARIANT: &str = "AllTraffic";
+/// The variant name that `cluster deploy` uses for a new endpoint, as SageMaker's SDK does.
+const DEFAULT_VARIANT_NAME: &str = "AllTraffic";
 
 /// An endpoint. Its id is its name.
 pub type EndpointRecord = Record<EndpointSpec, EndpointStatus>;
 
-/// What users ask of an endpoint.
+/// The requested configuration of an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointSpec {
-    /// Its name as SageMaker's API shows it, which can have capitals.
+    /// The endpoint's name in the SageMaker API, which may contain capitals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// What it is to serve. Each other value begins a change.
+    /// The variants to serve. Modifying this field starts a change.
     #[serde(default)]
     pub deployment: Deployment,
-    /// How variants are scaled, by their names.
+    /// The autoscaling settings, keyed by variant name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub scaling: BTreeMap<String, Scaling>,
-    /// If it is an inference component.
+    pub scaling: BTreeMap<String, ScalingConfig>,
+    /// Set if the endpoint is an inference component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub component: Option<Component>,
-    /// Only in a request: it keeps the specification, and changes this.
+    pub component: Option<ComponentSpec>,
+    /// An edit to apply to the existing spec. Appears only in requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub edit: Option<Edit>,
+    pub edit: Option<EndpointEdit>,
 }
 
 /// The variants that a user has asked for.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Deployment {
-    /// With another number, the same variants are tried again.
+    /// A counter. Changing it retries the same variants.
     pub number: u64,
-    /// The endpoint configuration that they come from.
+    /// The endpoint configuration that the variants come from.
     pub config: Option<String>,
     /// The variants.
     pub variants: Vec<VariantSpec>,
-    /// Instead of them: variants for inference components.
+    /// Variants for inference components, used instead of `variants`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub pools: Vec<Pool>,
-    /// The change fails unless all replicas are ready within this time. Without it, the change waits for as long as it
-    /// takes, and is complete when the replicas that have found a slot are ready.
+    pub pools: Vec<ComponentPool>,
+    /// The change fails unless all replicas are ready within this time. With `None`, the change
+    /// waits indefinitely, and completes when the replicas that have a slot are ready.
     pub limit_seconds: Option<u64>,
     /// A variant that gets copies of requests. Its share is its weight divided by the sum of the others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shadow: Option<VariantSpec>,
-    /// How the requests move to the variants; absent: the replicas are exchanged one by one.
+    /// How traffic shifts to the new variants. With `None`, the replicas are replaced one by one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub strategy: Option<Strategy>,
-    /// Only in a request: the fewest and most replicas of variants that follow their load, by their names.
+    pub strategy: Option<RolloutStrategy>,
+    /// The minimum and maximum replicas of autoscaled variants, keyed by variant name. Appears only
+    /// in requests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, (u32, u32)>,
 }
 
-/// A variant without a model. It starts nothing.
+/// A variant for inference components, which has no model and starts no replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Pool {
-    /// Components choose it by this name.
+pub struct ComponentPool {
+    /// The name by which components select the pool.
     pub name: String,
-    /// The number of instances that was asked for.
+    /// The requested number of instances.
     pub instances: u32,
-    /// A copy of a component can ask for at most this machine.
-    pub instance: Option<Instance>,
+    /// The instance type, which bounds the resources that one copy of a component can request.
+    pub instance: Option<InstanceType>,
     /// The time within which a copy must be ready, unless its component sets one.
     pub ping_seconds: Option<u64>,
 }
 
-/// What makes an endpoint a component.
+/// The settings of an endpoint that is an inference component.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Component {
-    /// The id of its host.
+pub struct ComponentSpec {
+    /// The id of the host endpoint.
     pub host: String,
-    /// The request `CreateInferenceComponent`, with the last `Specification` that was asked for.
+    /// The `CreateInferenceComponent` request, updated with the latest `Specification`.
     pub request: Value,
 }
 
@@ -96,31 +98,32 @@ pub struct Component {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VariantSpec {
-    /// Callers can choose it by this name.
+    /// The name by which callers can select the variant.
     pub name: String,
-    /// The model; without a version: the newest one.
+    /// The model. Without a version, the newest is used.
     pub model: ModelId,
     /// Number of replicas.
     #[serde(default = "one")]
     pub replicas: u32,
-    /// Its share is its weight divided by the sum of all.
+    /// The traffic weight. The variant's share is its weight divided by the sum of all weights.
     #[serde(default = "one")]
     pub weight: f64,
-    /// Address on which a replica listens; port 0: any free port.
+    /// The address on which a replica listens. Port 0 picks any free port.
     #[serde(default = "any_address")]
     pub listen: SocketAddr,
-    /// The machine that each replica would like.
+    /// The preferred instance type of each replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<Instance>,
+    pub instance: Option<InstanceType>,
     /// The time within which the program of a replica must be ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ping_seconds: Option<u64>,
-    /// The GPUs that each replica needs; absent: as the instance type or the model's program says.
+    /// The GPUs that each replica needs. By default, the instance type or the model's program
+    /// decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<u32>,
-    /// How its replicas serve.
-    #[serde(default, skip_serializing_if = "Serving::is_plain")]
-    pub serving: Serving,
+    /// The serving options.
+    #[serde(default, skip_serializing_if = "ServingOptions::is_default")]
+    pub serving: ServingOptions,
 }
 
 fn one<T: From<u8>>() -> T {
@@ -132,9 +135,10 @@ fn any_address() -> SocketAddr {
 }
 
 impl VariantSpec {
-    /// One replica on any machine.
+    /// Creates a variant with one replica on any machine.
     pub fn new(name: &str, model: ModelId) -> Self {
-        let (name, listen) = (name.to_owned(), any_address());
+        let name = name.to_owned();
+        let listen = any_address();
         let (instance, ping_seconds, gpus, serving) = Default::default();
         Self {
             name,
@@ -149,19 +153,25 @@ impl VariantSpec {
         }
     }
 
-    /// Whether the same models get requests.
-    pub(super) fn have_same_models(these: &[Self], those: &[Self]) -> bool {
-        fn models(all: &[VariantSpec]) -> BTreeSet<&ModelId> {
-            all.iter().filter(|one| one.weight > 0.0).map(|one| &one.model).collect()
+    /// Returns whether both lists send requests to the same set of models.
+    pub(super) fn have_same_models(left: &[Self], right: &[Self]) -> bool {
+        fn models(variants: &[VariantSpec]) -> BTreeSet<&ModelId> {
+            variants
+                .iter()
+                .filter(|variant| variant.weight > 0.0)
+                .map(|variant| &variant.model)
+                .collect()
         }
-        models(these) == models(those)
+        models(left) == models(right)
     }
 
-    /// The specification of a workload that serves it.
-    pub fn workload(&self, name: &Name) -> ReplicasSpec {
+    /// Builds the spec of the workload that serves this variant.
+    pub fn to_replicas_spec(&self, name: &Name) -> ReplicasSpec {
         let Self { name: variant, model, replicas, listen, instance, ping_seconds, gpus, .. } =
             self.clone();
-        let (name, variant, replicas) = (name.clone(), Some(variant), Some(replicas));
+        let name = name.clone();
+        let variant = Some(variant);
+        let replicas = Some(replicas);
         let serving = self.serving.clone();
         ReplicasSpec {
             name,
@@ -177,48 +187,52 @@ impl VariantSpec {
     }
 }
 
-/// What has become of an endpoint.
+/// The observed state of an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointStatus {
-    /// Starting, running (also while it changes), stopping or failed.
+    /// The phase: starting, running (including during a change), stopping or failed.
     pub phase: Phase,
-    /// Why.
+    /// The reason for the phase.
     pub reason: String,
-    /// The variants that get the requests, and to which it returns if a change fails.
+    /// The variants that receive requests. A failed change rolls back to them.
     pub variants: Vec<Variant>,
-    /// The endpoint configuration that they come from.
+    /// The endpoint configuration that the variants come from.
     pub config: Option<String>,
-    /// The change that is under way.
-    pub change: Option<Change>,
-    /// When the shares of the variants have changed, while some coordinators may not know that yet.
+    /// The change in progress.
+    pub change: Option<DeploymentChange>,
+    /// When the traffic split last changed. Set only while some coordinators may still use the old
+    /// routes.
     pub switched_ms: Option<u64>,
-    /// The workloads that those coordinators still send requests to.
-    pub replaced: Vec<Name>,
+    /// The replaced workloads that coordinators with old routes still send requests to.
+    #[serde(rename = "replaced")]
+    pub replaced_workloads: Vec<Name>,
     /// Why the last change or a variant has failed.
     pub failure: Option<String>,
     /// When a change last began or ended.
     pub modified_ms: u64,
-    /// What it has served with other models, the oldest first. A rollback takes the last one away.
+    /// Past deployments with other models, oldest first. A rollback removes the last one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub earlier: Vec<Earlier>,
+    #[serde(rename = "earlier")]
+    pub history: Vec<PastDeployment>,
     /// The variant that gets copies of requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shadow: Option<Variant>,
-    /// Since when its answers are compared with those of the present models.
+    /// Since when the shadow's responses have been compared with those of the current models.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub compared_ms: Option<u64>,
-    /// The last strategy that was asked for.
+    #[serde(rename = "compared_ms")]
+    pub shadow_since_ms: Option<u64>,
+    /// The most recently requested rollout strategy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub strategy: Option<Strategy>,
-    /// What its workloads stood for, the oldest first.
+    pub strategy: Option<RolloutStrategy>,
+    /// The roles that the endpoint's workloads have had, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub roles: Vec<Role>,
+    pub roles: Vec<WorkloadRole>,
 }
 
 /// Variants that were replaced.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Earlier {
+pub struct PastDeployment {
     /// The variants.
     pub variants: Vec<VariantSpec>,
     /// The endpoint configuration that they came from.
@@ -227,22 +241,25 @@ pub struct Earlier {
     pub until_ms: u64,
 }
 
-/// A change of the variants.
+/// An update of the variants that is in progress.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Change {
-    /// The variants that will replace the present ones.
+pub struct DeploymentChange {
+    /// The variants that will replace the current ones.
     pub variants: Vec<Variant>,
-    /// When it began; absent: before the upgrade from an earlier release.
-    pub begun_ms: Option<u64>,
-    /// False if only the weights change, so that it need not wait for replicas.
-    pub is_checked: bool,
-    /// For a rollback: its place among the earlier variants.
+    /// When the change started. `None` if it was migrated from an earlier release.
+    #[serde(rename = "begun_ms")]
+    pub started_ms: Option<u64>,
+    /// Whether the change waits for ready replicas. False if only the weights change.
+    #[serde(rename = "is_checked")]
+    pub waits_for_replicas: bool,
+    /// For a rollback, the index of its target in the endpoint's `history`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub returns_to: Option<usize>,
-    /// The shadow that it will have.
+    #[serde(rename = "returns_to")]
+    pub rollback_index: Option<usize>,
+    /// The shadow that the endpoint will have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shadow: Option<Variant>,
-    /// If the new variants have workloads of their own, and get the requests step by step.
+    /// Set if the new variants have their own workloads, and traffic shifts to them gradually.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
 }
@@ -250,185 +267,213 @@ pub struct Change {
 /// A variant and its replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Variant {
-    /// With the version of its model, and the number of replicas that the autoscaler has chosen.
+    /// The spec, with the resolved model version and the replica count that the autoscaler chose.
     pub spec: VariantSpec,
-    /// The name of the workload with its replicas: that of the endpoint, or `NAME--2` and so on.
+    /// The name of the replicas' workload: the endpoint's name, or `NAME--2` and so on.
     pub workload: Name,
-    /// What has become of this workload.
+    /// The state of that workload.
     pub state: VariantState,
-    /// What the autoscaler remembers.
+    /// The autoscaler's state.
     #[serde(default)]
-    pub trend: Trend,
-    /// During a rollout, it has only so many of its replicas.
+    #[serde(rename = "trend")]
+    pub scaling_state: ScalingState,
+    /// The reduced replica count during a rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub part: Option<u32>,
+    #[serde(rename = "part")]
+    pub rollout_replicas: Option<u32>,
 }
 
-/// What has become of the workload of a variant.
+/// The state of a variant's workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VariantState {
-    /// It is to be submitted.
-    Wanted,
-    /// It has the specification of the variant.
+    /// The workload has yet to be submitted.
+    #[serde(rename = "wanted")]
+    Pending,
+    /// The workload has the variant's spec.
     Submitted,
-    /// It has failed for good. Only the next change starts it again.
+    /// The workload has failed permanently. Only the next change restarts it.
     Failed,
 }
 
 impl Variant {
     pub(super) fn new(spec: VariantSpec, workload: Name, state: VariantState) -> Self {
-        Self { spec, workload, state, trend: Trend::default(), part: None }
+        Self {
+            spec,
+            workload,
+            state,
+            scaling_state: ScalingState::default(),
+            rollout_replicas: None,
+        }
     }
 
-    /// The number of replicas that it is to have now.
-    pub fn count(&self) -> u32 {
-        self.part.unwrap_or(self.spec.replicas)
+    /// Returns the number of replicas that the variant should have now.
+    pub fn target_replicas(&self) -> u32 {
+        self.rollout_replicas.unwrap_or(self.spec.replicas)
     }
 
-    /// The specification of its workload.
-    pub fn replicas(&self) -> ReplicasSpec {
-        ReplicasSpec { replicas: Some(self.count()), ..self.spec.workload(&self.workload) }
+    /// Returns the spec of the variant's workload.
+    pub fn replicas_spec(&self) -> ReplicasSpec {
+        ReplicasSpec {
+            replicas: Some(self.target_replicas()),
+            ..self.spec.to_replicas_spec(&self.workload)
+        }
     }
 
-    /// What a coordinator must know to send requests to it.
+    /// Returns what a coordinator needs for routing: the variant's name, workload and weight.
     pub(super) fn route(&self) -> (&str, &Name, f64) {
         (&self.spec.name, &self.workload, self.spec.weight)
     }
 }
 
 impl EndpointStatus {
-    /// Whether a change is under way.
+    /// Returns whether a change is in progress.
     pub fn is_changing(&self) -> bool {
         self.change.is_some() || self.switched_ms.is_some()
     }
 
-    /// The present variants, then those of the change, and then the shadows of both.
+    /// Returns the current variants, then the change's variants, and then both shadows.
     pub fn all_variants(&self) -> impl Iterator<Item = &Variant> {
-        let next = self.change.iter().flat_map(|change| &change.variants);
+        let next_variants = self.change.iter().flat_map(|change| &change.variants);
         let shadows = self.shadow.iter().chain(self.change.iter().flat_map(|it| &it.shadow));
-        self.variants.iter().chain(next).chain(shadows)
+        self.variants.iter().chain(next_variants).chain(shadows)
     }
 
-    /// The variants that it will have if nothing fails.
+    /// Returns the variants that the endpoint will have if nothing fails.
     pub fn newest_variants(&self) -> &[Variant] {
         self.change.as_ref().map_or(&self.variants, |change| &change.variants)
     }
 
-    /// Those that need an approval. A model that gets requests or copies already may go on, with other replicas or weights.
-    pub(super) fn newcomers<'a>(
+    /// Returns the variants whose models need approval. A model that already receives requests or
+    /// copies may continue, even with different replicas or weights.
+    pub(super) fn variants_needing_approval<'a>(
         &self,
         variants: impl Iterator<Item = &'a VariantSpec>,
         shadow: Option<&'a VariantSpec>,
     ) -> Vec<&'a VariantSpec> {
-        let known = self.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
-        let shadow = shadow.filter(|it| known.is_none_or(|known| known.spec.model != it.model));
-        variants.chain(shadow).filter(|it| self.is_new(it)).collect()
+        let existing = self.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
+        let shadow =
+            shadow.filter(|it| existing.is_none_or(|existing| existing.spec.model != it.model));
+        variants.chain(shadow).filter(|it| self.introduces_model(it)).collect()
     }
 
-    /// Whether a variant would give requests to a model that gets none so far.
-    fn is_new(&self, variant: &VariantSpec) -> bool {
-        let mut serving = self.variants.iter().filter(|it| it.state != VariantState::Failed);
-        !serving.any(|Variant { spec, .. }| {
+    /// Returns whether a variant would send requests to a model that receives none so far.
+    fn introduces_model(&self, variant: &VariantSpec) -> bool {
+        let mut serving_variants =
+            self.variants.iter().filter(|it| it.state != VariantState::Failed);
+        !serving_variants.any(|Variant { spec, .. }| {
             spec.model == variant.model && (spec.weight > 0.0 || variant.weight <= 0.0)
         })
     }
 
-    /// Whether it serves a version of a model, waits for it, or may return to it.
-    pub fn uses(&self, model: &ModelId) -> bool {
+    /// Returns whether the endpoint serves this model version, waits for it, or may fall back to
+    /// it.
+    pub fn uses_model(&self, model: &ModelId) -> bool {
         self.all_variants().any(|variant| variant.spec.model == *model)
     }
 
-    /// The present variant with this name.
+    /// Returns the current variant with this name.
     pub fn variant(&self, name: &str) -> Option<&Variant> {
         self.variants.iter().find(|variant| variant.spec.name == name)
     }
 
-    /// The variants that requests go to. Those of a new endpoint wait for its first replicas.
-    pub fn routes(&self) -> &[Variant] {
+    /// Returns the variants that requests are routed to. Requests to a new endpoint wait for its
+    /// first replicas.
+    pub fn routed_variants(&self) -> &[Variant] {
         if self.variants.is_empty() { self.newest_variants() } else { &self.variants }
     }
 }
 
 impl EndpointSpec {
-    /// Asks for a change, which is at first one to the variants that the endpoint has.
+    /// Starts a new deployment, initialized with the endpoint's existing variants, and returns it
+    /// for editing.
     pub fn next_deployment(&mut self, status: &EndpointStatus) -> &mut Deployment {
-        // A later variant of the same name must not inherit it.
-        self.scaling.retain(|name, _| status.all_variants().any(|known| known.spec.name == *name));
+        // Drop the scaling settings of removed variants, so that a later variant with the same name
+        // does not inherit them.
+        self.scaling
+            .retain(|name, _| status.all_variants().any(|existing| existing.spec.name == *name));
+
         let next = &mut self.deployment;
-        (next.number, next.strategy) = (next.number + 1, None);
-        // One that has failed must not make the next change fail.
+        next.number += 1;
+        next.strategy = None;
+        // A failed shadow must not make the next change fail.
         let shadow = status.shadow.as_ref().filter(|it| it.state != VariantState::Failed);
         next.shadow = shadow.map(|shadow| shadow.spec.clone());
-        // Variants that are on trial must not get all requests as a side effect.
-        let is_settled = status.change.is_none() || status.rollout().is_some();
-        let known = if is_settled { &status.variants } else { status.newest_variants() };
-        if !known.is_empty() {
-            next.variants = known.iter().map(|variant| variant.spec.clone()).collect();
+
+        // Variants that are still being rolled out must not get all requests as a side effect.
+        let keeps_current = status.change.is_none() || status.rollout().is_some();
+        let base_variants = if keeps_current { &status.variants } else { status.newest_variants() };
+        if !base_variants.is_empty() {
+            next.variants = base_variants.iter().map(|variant| variant.spec.clone()).collect();
         }
-        if is_settled {
+        if keeps_current {
             next.config.clone_from(&status.config);
         }
         next
     }
 
-    /// Asks for other variants. One that becomes serverless or ceases to be loses its rules, which were about something else.
-    pub fn replace(&mut self, status: &EndpointStatus, wanted: Deployment) -> &mut Deployment {
+    /// Replaces the deployment. A variant that switches to or from serverless loses its scaling
+    /// rules, whose meaning would change.
+    pub fn replace(&mut self, status: &EndpointStatus, deployment: Deployment) -> &mut Deployment {
         let is_serverless = |it: &VariantSpec| it.serving.serverless.is_some();
-        for new in &wanted.variants {
-            let known = status.variant(&new.name);
-            if known.is_some_and(|it| is_serverless(&it.spec) != is_serverless(new)) {
-                self.scaling.remove(&new.name);
+        for variant in &deployment.variants {
+            let existing = status.variant(&variant.name);
+            if existing.is_some_and(|it| is_serverless(&it.spec) != is_serverless(variant)) {
+                self.scaling.remove(&variant.name);
             }
         }
+
         let next = self.next_deployment(status);
-        *next = Deployment { number: next.number, ..wanted };
+        *next = Deployment { number: next.number, ..deployment };
         next
     }
 
-    /// Asks for another model in the first variant, as `cluster deploy` does. A fixed number of `replicas` ends its scaling.
+    /// Sets the model of the first variant, as `cluster deploy` does. A fixed number of `replicas`
+    /// disables its autoscaling.
     pub fn deploy(
         &mut self,
         status: &EndpointStatus,
         model: ModelId,
         listen: Option<SocketAddr>,
-        replicas: Option<Count>,
+        replicas: Option<ReplicaCount>,
     ) {
         let next = self.next_deployment(status);
         next.limit_seconds = None;
         if next.variants.is_empty() {
-            next.variants.push(VariantSpec::new(FIRST_VARIANT, model.clone()));
+            next.variants.push(VariantSpec::new(DEFAULT_VARIANT_NAME, model.clone()));
         }
-        let first = &mut next.variants[0];
-        (first.model, first.listen) = (model, listen.unwrap_or(first.listen));
-        if let Some(Count::Fixed(count)) = replicas {
-            (first.replicas, first.serving.serverless) = (count.get(), None);
-            let name = first.name.clone();
+
+        let primary = &mut next.variants[0];
+        (primary.model, primary.listen) = (model, listen.unwrap_or(primary.listen));
+        if let Some(ReplicaCount::Fixed(count)) = replicas {
+            primary.replicas = count.get();
+            primary.serving.serverless = None;
+            let name = primary.name.clone();
             self.scaling.remove(&name);
         }
     }
 }
 
-/// What a workload stands for from some time on. Metrics are selected by it.
+/// The role of a workload from a given time onwards, used to select metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Role {
-    /// Its name.
+pub struct WorkloadRole {
+    /// The workload's name.
     pub workload: Name,
-    /// The time.
+    /// When the workload took this role.
     pub from_ms: u64,
-    /// The endpoint configuration that it serves.
+    /// The endpoint configuration that the workload serves.
     pub config: Option<String>,
-    /// It only gets copies.
+    /// Whether the workload only receives copies of requests.
     pub is_shadow: bool,
 }
 
-/// How far the requests have moved.
+/// The progress of a gradual traffic shift.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rollout {
-    /// What was asked for.
-    pub strategy: Strategy,
-    /// The step that is under way, from 1.
+    /// The requested strategy.
+    pub strategy: RolloutStrategy,
+    /// The current step, starting at 1.
     pub step: u32,
     /// The number of steps.
     pub steps: u32,
@@ -436,47 +481,53 @@ pub struct Rollout {
     pub share: f64,
     /// When the step began.
     pub since_ms: u64,
-    /// When it ends; absent: its replicas are starting.
-    pub baked_ms: Option<u64>,
-    /// The requests of the present variants.
-    pub old: Tally,
-    /// Those of the new ones.
-    pub new: Tally,
-    /// Both are counted up to this time.
-    pub counted_ms: u64,
+    /// When the step's bake time ends. `None` while its replicas are starting.
+    #[serde(rename = "baked_ms")]
+    pub bake_until_ms: Option<u64>,
+    /// The request counts of the current variants.
+    #[serde(rename = "old")]
+    pub old_counts: RequestCounts,
+    /// The request counts of the new variants.
+    #[serde(rename = "new")]
+    pub new_counts: RequestCounts,
+    /// The time up to which requests have been counted.
+    #[serde(rename = "counted_ms")]
+    pub counted_until_ms: u64,
 }
 
-/// What is asked. All but a rollback create the endpoint if there is none.
+/// An edit of an endpoint. `Deploy` and `Replace` create the endpoint if it does not exist.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Edit {
-    /// Another model in the first variant.
+pub enum EndpointEdit {
+    /// Deploys a model as the first variant.
     Deploy {
         /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`.
         model: String,
-        /// Where replicas listen; absent: unchanged.
+        /// The address on which replicas listen. `None` leaves it unchanged.
         listen: Option<SocketAddr>,
-        /// A range scales it automatically; absent: unchanged.
-        replicas: Option<Count>,
-        /// With a range: the requests per minute for each replica.
+        /// The replica count, where a range enables autoscaling. `None` leaves it unchanged.
+        replicas: Option<ReplicaCount>,
+        /// With a replica range, the target requests per minute for each replica.
         target_requests: Option<u32>,
-        /// With a range: targets for other metrics.
+        /// With a replica range, the targets for other metrics.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        targets: Vec<Policy>,
-        /// The GPUs that each replica needs; absent: unchanged.
+        targets: Vec<TargetPolicy>,
+        /// The GPUs that each replica needs. `None` leaves them unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpus: Option<u32>,
-        /// Changes of its settings, as a merge patch of JSON (RFC 7396). `capture.first_uri` is the `uri` if nothing is
-        /// captured so far.
+        /// A JSON merge patch (RFC 7396) for the serving options. `capture.first_uri` becomes the
+        /// `uri` if capture is not enabled yet.
         #[serde(default, skip_serializing_if = "Map::is_empty")]
         serving: Map<String, Value>,
-        /// Absent: the replicas are exchanged one by one.
+        /// How the model is tried first. With `None`, the replicas are replaced one by one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        caution: Option<Caution>,
+        #[serde(rename = "caution")]
+        trial_mode: Option<TrialMode>,
     },
-    /// Other variants.
+    /// Replaces all variants.
     Replace(Deployment),
-    /// Gives up an update that is under way, or else returns to the last earlier models that can be deployed.
+    /// Cancels an update in progress, or else restores the most recent past models that can still
+    /// be deployed.
     Rollback,
     /// Removes the shadow.
     EndShadow,
@@ -485,9 +536,9 @@ pub enum Edit {
 /// How a model is tried before it gets all requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Caution {
-    /// It gets them step by step.
-    Rollout(Strategy),
-    /// It becomes the shadow, which gets copies of so many of a hundred.
+pub enum TrialMode {
+    /// Traffic shifts to the model step by step.
+    Rollout(RolloutStrategy),
+    /// The model becomes the shadow, and receives copies of this percentage of requests.
     Shadow(u32),
 }

@@ -1,4 +1,5 @@
-//! The autoscaler: its settings, and what it remembers. `scaling/decide.rs` chooses the number of replicas.
+//! The settings and state of the endpoint autoscaler. `scaling/decide.rs` chooses the number of
+//! replicas.
 
 mod check;
 mod decide;
@@ -11,70 +12,79 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-use api::spec::serving::Serving;
+use api::spec::serving::ServingOptions;
 use serde::{Deserialize, Deserializer, Serialize};
 
-pub(super) use self::check::{admit, begin, check, deploy};
-pub(super) use self::decide::{scale, wake};
-pub use self::scheduled::Scheduled;
+pub(super) use self::check::{admit, apply_deploy_options, prepare_variant, validate_variant};
+pub(super) use self::decide::{scale, wake_idle_variants};
+pub use self::scheduled::ScheduledAction;
 pub use self::signals::CustomMetric;
-pub use self::steps::{Adjustment, Step, StepPolicy};
-pub use self::tracking::{Metric, Policy};
+pub use self::steps::{AdjustmentType, StepAdjustment, StepPolicy};
+pub use self::tracking::{TargetPolicy, TrackedMetric};
 use super::record::{EndpointSpec, Variant};
 
-/// So many changes of a variant are remembered.
-const ACTIVITIES_MAX: usize = 20;
+/// Number of scaling activities retained per variant.
+const MAX_ACTIVITIES: usize = 20;
 
-/// The limits and the policies of a variant. Those of a serverless one are about its provisioned replicas.
+/// The scaling limits and policies of a variant. For a serverless variant, they apply to the
+/// provisioned replicas.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Scaling {
-    /// Fewest replicas. With 0, the last one stops when it is idle.
+pub struct ScalingConfig {
+    /// Minimum number of replicas. With 0, the last replica stops when it is idle.
     pub min: u32,
-    /// Most replicas.
+    /// Maximum number of replicas.
     pub max: u32,
     /// When a user has last set the limits. The leader fills it in.
-    pub limited_ms: Option<u64>,
+    #[serde(rename = "limited_ms")]
+    pub limits_set_ms: Option<u64>,
     /// The policies may not remove replicas for now.
-    pub in_suspended: bool,
+    #[serde(rename = "in_suspended")]
+    pub scale_in_suspended: bool,
     /// The policies may not add replicas for now.
-    pub out_suspended: bool,
+    #[serde(rename = "out_suspended")]
+    pub scale_out_suspended: bool,
     /// The scheduled actions are skipped for now.
     pub schedule_suspended: bool,
-    /// The targets. The one that needs the most replicas counts.
+    /// The target tracking policies. The one that needs the most replicas wins.
     #[serde(alias = "policy", deserialize_with = "one_or_many")]
-    pub policies: Vec<Policy>,
-    /// What alarms do.
+    pub policies: Vec<TargetPolicy>,
+    /// The step policies, which alarms trigger.
     pub steps: Vec<StepPolicy>,
-    /// Other limits at certain times.
-    pub schedule: Vec<Scheduled>,
-    /// The leader fills it in.
+    /// The scheduled actions, which change the limits at certain times.
+    pub schedule: Vec<ScheduledAction>,
+    /// When these settings were created. The leader fills it in.
     pub created_ms: Option<u64>,
 }
 
-/// Earlier records have one policy, or none.
-fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Policy>, D::Error> {
+/// Deserializes a list of policies, or the single optional policy of older records.
+fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TargetPolicy>, D::Error> {
     let policies = match serde_json::Value::deserialize(deserializer)? {
-        many @ serde_json::Value::Array(_) => api::json::convert(&many),
-        one => api::json::convert::<Option<_>>(&one).map(Vec::from_iter),
+        array @ serde_json::Value::Array(_) => api::json::convert(&array),
+        single => api::json::convert::<Option<_>>(&single).map(Vec::from_iter),
     };
     policies.map_err(serde::de::Error::custom)
 }
 
-/// What the autoscaler remembers about a variant. It changes with decisions, not with each request.
+/// The autoscaler's state for a variant, which changes on scaling decisions rather than on each
+/// request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Trend {
-    /// When a target has last added replicas.
-    pub(super) grown_ms: Option<u64>,
+pub struct ScalingState {
+    /// When a target tracking policy last added replicas.
+    #[serde(rename = "grown_ms")]
+    pub(super) scaled_out_ms: Option<u64>,
     /// Since when fewer replicas would be enough, and the most that were needed since then.
-    pub(super) low: Option<(u64, u32)>,
+    #[serde(rename = "low")]
+    pub(super) low_load: Option<(u64, u32)>,
     /// When an alarm has last changed the number of replicas, and their number before.
     #[serde(skip_serializing_if = "Option::is_none")]
-    stepped: Option<(u64, u32)>,
-    /// The time of the last scheduled action, and the fewest and most replicas since then.
+    #[serde(rename = "stepped")]
+    last_alarm_step: Option<(u64, u32)>,
+    /// The time of the last scheduled action, and the minimum and maximum replicas that it set.
     #[serde(skip_serializing_if = "Option::is_none")]
-    scheduled: Option<(u64, u32, u32)>,
+    #[serde(rename = "scheduled")]
+    scheduled_limits: Option<(u64, u32, u32)>,
     /// The provisioned replicas that the policies have chosen for a serverless variant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provisioned: Option<u32>,
@@ -83,71 +93,74 @@ pub struct Trend {
     pub problem: Option<String>,
     /// The latest changes, the oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub activities: Vec<Activity>,
+    pub activities: Vec<ScalingActivity>,
 }
 
 /// A change of the number of replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Activity {
-    /// When.
+pub struct ScalingActivity {
+    /// When the replica count changed.
     pub time_ms: u64,
-    /// Their number before.
+    /// The previous replica count.
     pub from: u32,
-    /// Their number since then.
+    /// The new replica count.
     pub to: u32,
-    /// Why.
+    /// The reason for the change.
     pub cause: String,
 }
 
-impl Trend {
-    fn note(&mut self, activity: Activity) {
+impl ScalingState {
+    fn record_activity(&mut self, activity: ScalingActivity) {
         self.activities.push(activity);
-        self.activities.drain(..self.activities.len().saturating_sub(ACTIVITIES_MAX));
+        self.activities.drain(..self.activities.len().saturating_sub(MAX_ACTIVITIES));
     }
 }
 
-impl Scaling {
-    /// Fewest and most replicas now: as a user or a scheduled action has set them, whichever came last.
-    pub fn limits(&self, trend: &Trend) -> (u32, u32) {
-        match trend.scheduled {
-            Some((time, min, max)) if Some(time) >= self.limited_ms => (min, max),
+impl ScalingConfig {
+    /// Returns the minimum and maximum replicas, as set by a user or a scheduled action, whichever
+    /// came last.
+    pub fn limits(&self, state: &ScalingState) -> (u32, u32) {
+        match state.scheduled_limits {
+            Some((time, min, max)) if Some(time) >= self.limits_set_ms => (min, max),
             _ => (self.min, self.max),
         }
     }
 
-    /// A user sets the limits.
+    /// Sets the limits on behalf of a user.
     pub fn set_limits(&mut self, min: u32, max: u32) {
-        (self.min, self.max, self.limited_ms) = (min, max, None);
+        self.min = min;
+        self.max = max;
+        self.limits_set_ms = None;
     }
 
-    /// Adds the usual target for such a variant, unless it has a policy.
-    pub fn follow_load(&mut self, serving: &Serving) {
+    /// Adds the default target for this type of variant, unless it already has a policy.
+    pub fn ensure_default_policy(&mut self, serving: &ServingOptions) {
         if self.policies.is_empty() && self.steps.is_empty() {
             self.policies.push(match (&serving.asynchronous, &serving.serverless) {
-                (Some(_), _) => Policy::new(Metric::Backlog, 10.0),
-                (_, Some(_)) => Policy::new(Metric::Utilization, 0.7),
-                _ => Policy::default(),
+                (Some(_), _) => TargetPolicy::new(TrackedMetric::Backlog, 10.0),
+                (_, Some(_)) => TargetPolicy::new(TrackedMetric::Utilization, 0.7),
+                _ => TargetPolicy::default(),
             });
         }
     }
 
-    /// Adds a target, in the place of one with the same name or metric.
-    pub fn track(&mut self, policy: Policy) {
+    /// Adds a target tracking policy, replacing any with the same name or metric.
+    pub fn set_target_policy(&mut self, policy: TargetPolicy) {
         self.steps.retain(|other| other.name != policy.name);
         self.policies.retain(|other| other.name != policy.name && other.metric != policy.metric);
         self.policies.push(policy);
     }
 
-    /// Removes the policy with this name. False if there is none.
+    /// Removes the policy with this name, and returns whether it existed.
     pub fn remove_policy(&mut self, name: &str) -> bool {
-        let before = self.policies.len() + self.steps.len();
+        let previous_count = self.policies.len() + self.steps.len();
         self.policies.retain(|policy| policy.name != name);
         self.steps.retain(|policy| policy.name != name);
-        self.policies.len() + self.steps.len() < before
+        self.policies.len() + self.steps.len() < previous_count
     }
 
-    /// The names of its policies and scheduled actions, and what each does.
-    pub fn rules(&self) -> Vec<(&str, String)> {
+    /// Returns the name and description of each policy and scheduled action.
+    pub fn describe_rules(&self) -> Vec<(&str, String)> {
         let targets = self.policies.iter().map(|it| (it.name.as_str(), it.to_string()));
         let steps = self.steps.iter().map(|it| (it.name.as_str(), it.to_string()));
         let schedule = self.schedule.iter().map(|it| (it.name.as_str(), it.to_string()));
@@ -156,87 +169,105 @@ impl Scaling {
 }
 
 impl Variant {
-    /// Whether it gets no replica even for a request, because its maximum is 0.
-    pub fn is_off(&self, spec: &EndpointSpec) -> bool {
+    /// Returns whether the variant's maximum is 0, so that not even a request starts a replica.
+    pub fn is_disabled(&self, spec: &EndpointSpec) -> bool {
         let scaling = spec.scaling.get(&self.spec.name);
         self.spec.serving.serverless.is_none()
-            && scaling.is_some_and(|scaling| scaling.limits(&self.trend).1 == 0)
+            && scaling.is_some_and(|scaling| scaling.limits(&self.scaling_state).1 == 0)
     }
 
-    /// How it is scaled, in a few words; `None`: it is not.
-    pub fn range(&self, spec: &EndpointSpec) -> Option<String> {
-        let limits = spec.scaling.get(&self.spec.name).map(|it| it.limits(&self.trend));
+    /// Summarizes how the variant is scaled. Returns `None` if its replica count is fixed.
+    pub fn scaling_summary(&self, spec: &EndpointSpec) -> Option<String> {
+        let limits = spec.scaling.get(&self.spec.name).map(|it| it.limits(&self.scaling_state));
         match self.spec.serving.serverless {
             Some(_) => Some("serverless".into()),
             None => limits.map(|(min, max)| format!("{min}..{max}")),
         }
     }
 
-    /// The same in full, as pairs of a name and a text.
-    pub fn scaling_facts(&self, spec: &EndpointSpec) -> Vec<(&'static str, String)> {
-        let (serving, mut facts) = (&self.spec.serving, Vec::new());
-        let limits = spec.scaling.get(&self.spec.name).map(|it| it.limits(&self.trend));
+    /// Describes the variant's scaling in full, as label and value pairs.
+    pub fn scaling_details(&self, spec: &EndpointSpec) -> Vec<(&'static str, String)> {
+        let serving = &self.spec.serving;
+        let mut details = Vec::new();
+        let limits = spec.scaling.get(&self.spec.name).map(|it| it.limits(&self.scaling_state));
         let range = limits.map(|(min, max)| format!("{min} to {max}"));
-        let fewest = if let Some(it) = &serving.serverless {
-            let provisioned = self.trend.provisioned.unwrap_or(it.provisioned);
+
+        let min_replicas = if let Some(serverless) = &serving.serverless {
+            let provisioned = self.scaling_state.provisioned.unwrap_or(serverless.provisioned);
             let range = range.map(|range| format!(", within {range}")).unwrap_or_default();
-            facts.extend([
+            details.extend([
                 (
                     "Replicas",
                     format!(
                         "serverless, one for {} at a time",
-                        api::count(it.per_replica, "request")
+                        api::format_count(serverless.per_replica, "request")
                     ),
                 ),
                 ("Provisioned", format!("{provisioned}{range}")),
-                ("Limit", format!("{} at a time", api::count(it.max_concurrency, "request"))),
+                (
+                    "Limit",
+                    format!(
+                        "{} at a time",
+                        api::format_count(serverless.max_concurrency, "request")
+                    ),
+                ),
             ]);
-            facts.extend(it.memory.map(|memory| ("Memory", format!("{memory} for each replica"))));
+            details.extend(
+                serverless.memory.map(|memory| ("Memory", format!("{memory} for each replica"))),
+            );
             provisioned
         } else {
-            facts.push((
+            details.push((
                 "Replicas",
                 range.unwrap_or_else(|| format!("always {}", self.spec.replicas)),
             ));
             limits.map_or(1, |(min, _)| min)
         };
-        if fewest == 0 {
-            facts.push(("Idle", format!("no replica after {} without a request", serving.idle())));
+
+        if min_replicas == 0 {
+            details.push((
+                "Idle",
+                format!("no replica after {} without a request", serving.idle_timeout()),
+            ));
         }
-        if let Some(it) = spec.scaling.get(&self.spec.name) {
-            let all = [
-                (it.out_suspended, "adding"),
-                (it.in_suspended, "removing"),
-                (it.schedule_suspended, "scheduled actions"),
+
+        if let Some(scaling) = spec.scaling.get(&self.spec.name) {
+            let flags = [
+                (scaling.scale_out_suspended, "adding"),
+                (scaling.scale_in_suspended, "removing"),
+                (scaling.schedule_suspended, "scheduled actions"),
             ];
-            let all: Vec<&str> =
-                all.into_iter().filter_map(|(is, what)| is.then_some(what)).collect();
-            facts.extend((!all.is_empty()).then(|| ("Suspended", all.join(", "))));
+            let suspended: Vec<&str> = flags
+                .into_iter()
+                .filter_map(|(is_suspended, label)| is_suspended.then_some(label))
+                .collect();
+            details.extend((!suspended.is_empty()).then(|| ("Suspended", suspended.join(", "))));
         }
-        facts.extend(self.trend.problem.clone().map(|problem| ("Problem", problem)));
-        facts
+
+        details.extend(self.scaling_state.problem.clone().map(|problem| ("Problem", problem)));
+        details
     }
 }
 
 /// The number of replicas that a user asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a number of at least 1, or { min = 0, max = 4 }")]
-pub enum Count {
+pub enum ReplicaCount {
     /// Always this number.
     Fixed(NonZeroU32),
     /// As many as the load needs.
     Range {
-        /// The fewest.
+        /// The minimum number of replicas.
         min: u32,
-        /// The most.
+        /// The maximum number of replicas.
         max: u32,
     },
 }
 
-impl FromStr for Count {
+impl FromStr for ReplicaCount {
     type Err = String;
 
-    /// "4" or "0..4".
+    /// Parses "4" or "0..4".
     fn from_str(text: &str) -> Result<Self, String> {
         let count = match text.split_once("..") {
             None => text.parse().ok().map(Self::Fixed),
@@ -247,7 +278,7 @@ impl FromStr for Count {
     }
 }
 
-impl fmt::Display for Count {
+impl fmt::Display for ReplicaCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fixed(count) => write!(f, "{count}"),

@@ -1,32 +1,33 @@
 //! Validates the serving settings of an endpoint variant.
 
-use api::spec::serving::Capture;
+use api::spec::serving::DataCaptureConfig;
 
 use super::record::VariantSpec;
 
 /// Upper limit for both threads per replica and requests per batch.
-const COUNT_MAX: u32 = 4_096;
+const MAX_COUNT: u32 = 4_096;
 /// Maximum number of feature groups looked up for one request.
-const LOOKUPS_MAX: usize = 20;
+const MAX_FEATURE_LOOKUPS: usize = 20;
 
 /// Validates a variant's serving settings and derives its capture folder from the endpoint and
 /// variant names.
 pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), String> {
-    let (name, serving) = (&variant.name, &mut variant.serving);
-    for (what, count) in [("threads", serving.threads), ("requests in a batch", serving.batch_max)]
+    let name = &variant.name;
+    let serving = &mut variant.serving;
+    for (label, count) in [("threads", serving.threads), ("requests in a batch", serving.batch_max)]
     {
-        if let Some(count) = count.filter(|count| !(1..=COUNT_MAX).contains(count)) {
-            return Err(format!("variant {name} has {count} {what}: expected 1 to {COUNT_MAX}"));
+        if let Some(count) = count.filter(|count| !(1..=MAX_COUNT).contains(count)) {
+            return Err(format!("variant {name} has {count} {label}: expected 1 to {MAX_COUNT}"));
         }
     }
 
-    super::asynchronous::check(serving)?;
+    super::asynchronous::validate(serving)?;
     serving.hosts.check()?;
 
-    if serving.features.len() > LOOKUPS_MAX {
+    if serving.features.len() > MAX_FEATURE_LOOKUPS {
         let count = serving.features.len();
         return Err(format!(
-            "variant {name} looks up {count} groups: expected at most {LOOKUPS_MAX}"
+            "variant {name} looks up {count} groups: expected at most {MAX_FEATURE_LOOKUPS}"
         ));
     }
     if !serving.features.is_empty() && serving.asynchronous.is_some() {
@@ -42,7 +43,9 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
     Ok(())
 }
 
-fn check_capture(Capture { uri, percent, input, output, .. }: &Capture) -> Result<(), String> {
+fn check_capture(
+    DataCaptureConfig { uri, percent, input, output, .. }: &DataCaptureConfig,
+) -> Result<(), String> {
     if *percent > 100 {
         return Err(format!("cannot capture {percent} % of the requests: expected 0 to 100"));
     }
@@ -52,7 +55,7 @@ fn check_capture(Capture { uri, percent, input, output, .. }: &Capture) -> Resul
         );
     }
 
-    match super::asynchronous::is_folder(uri) {
+    match super::asynchronous::is_valid_folder_uri(uri) {
         true => Ok(()),
         false => Err(format!("cannot capture to `{uri:.200}`: expected s3://BUCKET/PREFIX")),
     }

@@ -3,103 +3,122 @@
 
 use api::ids::Name;
 
-use super::record::{Deployment, EndpointSpec, EndpointStatus, Role, Variant, VariantSpec};
-use crate::decision::Refusal;
+use super::record::{Deployment, EndpointSpec, EndpointStatus, Variant, VariantSpec, WorkloadRole};
+use crate::decision::Rejection;
 
 /// The name of a shadow variant created by `cluster deploy`.
-const NAME: &str = "Shadow";
+const DEFAULT_SHADOW_NAME: &str = "Shadow";
 /// Maximum length of an endpoint's role history.
-const ROLES_MAX: usize = 40;
+const MAX_ROLE_HISTORY: usize = 40;
 
 impl EndpointStatus {
     /// Returns the shadow variant and the fraction of requests copied to it, from 0 to 1.
-    pub fn mirrored(&self) -> Option<(&Variant, f64)> {
-        let (shadow, weights) =
-            (self.shadow.as_ref()?, self.variants.iter().map(|it| it.spec.weight));
+    pub fn shadow_share(&self) -> Option<(&Variant, f64)> {
+        let shadow = self.shadow.as_ref()?;
+        let weights = self.variants.iter().map(|it| it.spec.weight);
         Some((shadow, (shadow.spec.weight / weights.sum::<f64>()).min(1.0)))
     }
 
     /// Returns the configuration that `workload` served at `time_ms`, and whether it was a shadow.
-    pub fn role(&self, workload: &Name, time_ms: u64) -> (Option<&str>, bool) {
+    pub fn role_at(&self, workload: &Name, time_ms: u64) -> (Option<&str>, bool) {
         let role = self.roles.iter().rfind(|it| it.workload == *workload && it.from_ms <= time_ms);
         role.map_or((None, false), |role| (role.config.as_deref(), role.is_shadow))
     }
 
     /// Appends changed roles to the history. A workload that is updated in place keeps its role
     /// until the update completes.
-    pub(super) fn note_roles(&mut self, wanted: &Deployment) {
-        let mut now: Vec<Role> = Vec::new();
-        let present = (&self.variants, &self.shadow, &self.config);
-        let next = self.change.iter().map(|it| (&it.variants, &it.shadow, &wanted.config));
+    pub(super) fn record_roles(&mut self, deployment: &Deployment) {
+        let mut new_roles: Vec<WorkloadRole> = Vec::new();
+        let current = (&self.variants, &self.shadow, &self.config);
+        let next = self.change.iter().map(|it| (&it.variants, &it.shadow, &deployment.config));
 
-        for (variants, shadow, config) in [present].into_iter().chain(next) {
-            let all =
+        for (variants, shadow, config) in [current].into_iter().chain(next) {
+            let all_variants =
                 variants.iter().map(|it| (it, false)).chain(shadow.iter().map(|it| (it, true)));
-            for (Variant { workload, .. }, is_shadow) in all {
-                if now.iter().all(|role| role.workload != *workload) {
-                    let (workload, config) = (workload.clone(), config.clone());
-                    now.push(Role { workload, from_ms: self.modified_ms, config, is_shadow });
+            for (Variant { workload, .. }, is_shadow) in all_variants {
+                if new_roles.iter().all(|role| role.workload != *workload) {
+                    let workload = workload.clone();
+                    let config = config.clone();
+                    new_roles.push(WorkloadRole {
+                        workload,
+                        from_ms: self.modified_ms,
+                        config,
+                        is_shadow,
+                    });
                 }
             }
         }
 
-        now.retain(|it| self.role(&it.workload, u64::MAX) != (it.config.as_deref(), it.is_shadow));
-        self.roles.extend(now);
-        self.roles.drain(..self.roles.len().saturating_sub(ROLES_MAX));
+        new_roles.retain(|it| {
+            self.role_at(&it.workload, u64::MAX) != (it.config.as_deref(), it.is_shadow)
+        });
+        self.roles.extend(new_roles);
+        self.roles.drain(..self.roles.len().saturating_sub(MAX_ROLE_HISTORY));
     }
 }
 
 /// Checks that a shadow can be added or removed now. Doing so during a rollout would complete that
 /// rollout without its guards.
-pub(super) fn check_settled(name: &Name, status: &EndpointStatus) -> Result<(), Refusal> {
-    let why = match status.change {
+pub(super) fn check_no_change_in_progress(
+    name: &Name,
+    status: &EndpointStatus,
+) -> Result<(), Rejection> {
+    let reason = match status.change {
         _ if status.variants.is_empty() => "serves no model yet: deploy one first",
         Some(_) => "is being changed: wait until that has ended, or roll it back",
         None => return Ok(()),
     };
-    Err(Refusal::Conflict(format!("a shadow needs an endpoint that runs, and `{name}` {why}")))
+    Err(Rejection::Conflict(format!("a shadow needs an endpoint that runs, and `{name}` {reason}")))
 }
 
 /// Turns the newly deployed first variant into the shadow, and restores the previous first variant
 /// and scaling.
-pub(super) fn split_off(
+pub(super) fn convert_to_shadow(
     spec: &mut EndpointSpec,
-    before: &EndpointSpec,
+    previous_spec: &EndpointSpec,
     status: &EndpointStatus,
     percent: u32,
     has_replicas: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if !(1..=100).contains(&percent) {
-        return Err(Refusal::Invalid(format!(
+        return Err(Rejection::Invalid(format!(
             "a shadow cannot get {percent} % of the requests: expected 1 to 100"
         )));
     }
-    if spec.scaling.iter().any(|(name, scaling)| before.scaling.get(name) != Some(scaling)) {
-        return Err(Refusal::Invalid(
+    if spec.scaling.iter().any(|(name, scaling)| previous_spec.scaling.get(name) != Some(scaling)) {
+        return Err(Rejection::Invalid(
             "a shadow is not scaled automatically: give it one number of replicas".into(),
         ));
     }
 
-    spec.scaling.clone_from(&before.scaling);
-    let (next, share) = (&mut spec.deployment, f64::from(percent) / 100.0);
-    let mut shadow = std::mem::replace(&mut next.variants[0], status.variants[0].spec.clone());
-    shadow.name = status.shadow.as_ref().map_or(NAME, |known| &known.spec.name).to_owned();
-    shadow.weight = share * next.variants.iter().map(|variant| variant.weight).sum::<f64>();
+    spec.scaling.clone_from(&previous_spec.scaling);
+    let deployment = &mut spec.deployment;
+    let share = f64::from(percent) / 100.0;
+    let mut shadow =
+        std::mem::replace(&mut deployment.variants[0], status.variants[0].spec.clone());
+    shadow.name = status
+        .shadow
+        .as_ref()
+        .map_or(DEFAULT_SHADOW_NAME, |existing| &existing.spec.name)
+        .to_owned();
+    shadow.weight = share * deployment.variants.iter().map(|variant| variant.weight).sum::<f64>();
     if !has_replicas {
         shadow.replicas = shadow.replicas.saturating_mul(percent).div_ceil(100).max(1);
     }
 
-    next.shadow = Some(shadow);
+    deployment.shadow = Some(shadow);
     Ok(())
 }
 
 /// Validates the deployment's shadow variant, if any. The error is a message for the user.
-pub(super) fn check(Deployment { shadow, variants, .. }: &Deployment) -> Result<(), String> {
+pub(super) fn validate(Deployment { shadow, variants, .. }: &Deployment) -> Result<(), String> {
     let Some(VariantSpec { name, weight, .. }) = shadow else { return Ok(()) };
 
-    let mut all = variants.iter().chain(shadow);
-    if let Some((name, what)) = all.find_map(|it| Some((&it.name, it.obstacle()?))) {
-        return Err(format!("variant {name} {what}, so the endpoint cannot have a shadow"));
+    let mut all_variants = variants.iter().chain(shadow);
+    if let Some((name, reason)) =
+        all_variants.find_map(|it| Some((&it.name, it.side_by_side_blocker()?)))
+    {
+        return Err(format!("variant {name} {reason}, so the endpoint cannot have a shadow"));
     }
 
     let total: f64 = variants.iter().map(|variant| variant.weight).sum();

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use api::count;
+use api::display::{format_metric, format_money};
+use api::format_count;
 use api::records::JobStatus;
-use api::shown::{amount, metric};
 use serde::Serialize;
 
 /// Totals for a variant's replicas as of the last write of their workload record, including startup
 /// and idle time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Usage {
+pub struct VariantUsage {
     /// The number of requests reported by the replicas.
     pub requests: u64,
     /// The total time that the replicas held slots.
@@ -25,43 +25,44 @@ pub struct Usage {
     pub paid_per_request: Option<f64>,
 }
 
-impl Usage {
+impl VariantUsage {
     /// Computes the usage from a workload's status.
-    pub fn of(status: &JobStatus) -> Self {
-        let (total, requests) = (status.cost.total(), status.requests.unwrap_or(0));
+    pub fn from_status(status: &JobStatus) -> Self {
+        let total = status.cost.total();
+        let requests = status.requests.unwrap_or(0);
         let replica_seconds = total.rank_ms as f64 / 1e3;
         let paid = (total.priced_ms > 0).then_some(total.paid);
-        let each = |all: f64| (requests > 0).then(|| all / requests as f64);
+        let per_request = |sum: f64| (requests > 0).then(|| sum / requests as f64);
 
         Self {
             requests,
             replica_seconds,
             unpriced_replica_seconds: status.cost.unpriced_ms() as f64 / 1e3,
             paid,
-            replica_seconds_per_request: each(replica_seconds),
-            paid_per_request: paid.and_then(each),
+            replica_seconds_per_request: per_request(replica_seconds),
+            paid_per_request: paid.and_then(per_request),
         }
     }
 }
 
 /// Formats as "40 requests in 12.0 replica-seconds, 0.3 for each; paid 0.02, 0.50 for 1,000
 /// requests".
-impl fmt::Display for Usage {
+impl fmt::Display for VariantUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{} in {:.1} replica-seconds",
-            count(self.requests, "request"),
+            format_count(self.requests, "request"),
             self.replica_seconds
         )?;
-        if let Some(each) = self.replica_seconds_per_request {
-            write!(f, ", {} for each", metric(each))?;
+        if let Some(per_request) = self.replica_seconds_per_request {
+            write!(f, ", {} for each", format_metric(per_request))?;
         }
 
         let Some(paid) = self.paid else { return Ok(()) };
-        write!(f, "; paid {}", amount(paid))?;
-        if let Some(each) = self.paid_per_request {
-            write!(f, ", {} for 1,000 requests", amount(each * 1e3))?;
+        write!(f, "; paid {}", format_money(paid))?;
+        if let Some(per_request) = self.paid_per_request {
+            write!(f, ", {} for 1,000 requests", format_money(per_request * 1e3))?;
         }
 
         match self.unpriced_replica_seconds {

@@ -5,19 +5,19 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 /// Maximum JSON size of a request, chosen to fit in one message between coordinators.
-pub const WRITES_BYTES_MAX: usize = 3 << 20;
+pub const MAX_WRITE_BYTES: usize = 3 << 20;
 /// Maximum number of ids in one read or one list page.
-pub const READ_IDS_MAX: usize = 1_000;
+pub const MAX_READ_IDS: usize = 1_000;
 
 /// A record's values, keyed by feature name.
-pub type Values = Map<String, Value>;
+pub type FeatureValues = Map<String, Value>;
 
 /// A request for one group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Request {
+pub enum FeatureStoreRequest {
     /// Writes records. The response is a [`WriteSummary`].
-    Write(Writes),
+    Write(WriteBatch),
     /// Reads records. The response has an [`OnlineRecord`] or `null` for each id.
     Read {
         /// The ids of the records to read.
@@ -46,21 +46,23 @@ pub enum Request {
 /// Changes that are applied atomically: first `put`, then `update`, then `delete`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Writes {
+pub struct WriteBatch {
     /// Whole records, as [`FeatureValues`] that only the leader parses. Numbers may be given as
     /// strings.
     pub put: Vec<Box<RawValue>>,
     /// Partial records: an identifier plus the changed features. `null` removes a value.
-    pub update: Vec<Values>,
+    pub update: Vec<FeatureValues>,
     /// The records to delete.
-    pub delete: Vec<Deletion>,
+    pub delete: Vec<RecordDeletion>,
     /// The only store to write to. `None` writes to all of the group's stores.
-    pub only: Option<Target>,
+    #[serde(rename = "only")]
+    pub target_store: Option<TargetStore>,
     /// Overrides the group's time to live.
     pub ttl_seconds: Option<u64>,
     /// An idempotency key. Repeating a request with the same key and content only repeats the
     /// response.
-    pub key: Option<String>,
+    #[serde(rename = "key")]
+    pub idempotency_key: Option<String>,
     /// The number of the first record in the user's table, for messages.
     pub first_row: Option<u64>,
     /// Whether to validate the values without writing them.
@@ -70,7 +72,7 @@ pub struct Writes {
 /// A request to delete one record.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Deletion {
+pub struct RecordDeletion {
     /// The record's id.
     pub id: String,
     /// The deletion's event time, which must be later than the record's.
@@ -83,7 +85,7 @@ pub struct Deletion {
 /// One of the two stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Target {
+pub enum TargetStore {
     /// The newest record of each id.
     Online,
     /// All records.
@@ -92,25 +94,26 @@ pub enum Target {
 
 /// The response to a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
+pub struct WriteSummary {
     /// The number of records in the request.
     pub records: u64,
     /// How many records the online store skipped because it has a newer event.
-    pub historic: u64,
+    #[serde(rename = "historic")]
+    pub superseded_records: u64,
 }
 
 /// A record of the online store.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Found {
+pub struct OnlineRecord {
     /// Features without a value are left out.
-    pub values: Values,
+    pub values: FeatureValues,
     /// When the record expires from the online store.
     pub expires_ms: Option<i64>,
 }
 
 /// A page of the ids in the online store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ids {
+pub struct IdPage {
     /// The ids on this page. May be empty even if more pages follow.
     pub ids: Vec<String>,
     /// The cursor for the next page. `None` on the last page.
@@ -119,7 +122,7 @@ pub struct Ids {
 
 /// The response to a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Flushed {
+pub struct FlushProgress {
     /// Set if the flush outlasts one request: repeat the request with this value. `None` once the
     /// files are written.
     pub through: Option<u64>,
@@ -127,7 +130,7 @@ pub struct Flushed {
 
 /// The rows not yet written to the offline store's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backlog {
+pub struct OfflineBacklog {
     /// The number of rows.
     pub rows: u64,
     /// Why the rows cannot be written.

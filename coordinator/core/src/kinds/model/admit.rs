@@ -2,114 +2,130 @@
 //! to it.
 
 use api::ids::Name;
-use api::records::{Desired, KIND_MODEL};
+use api::records::{DesiredState, KIND_MODEL};
 
-use super::approval::{approval, obstacle};
-use super::entry::{About, Approval, Edit, Review};
+use super::approval::{approval, explain_unapproved};
+use super::entry::{Approval, ModelAnnotations, ModelEdit, Review};
 use super::{
-    Model, ModelSpec, Source, State, check_approved, find, fingerprint, of_sagemaker, state,
+    Model, ModelSpec, ModelState, SageMakerSource, check_approved, find, fingerprint,
+    sagemaker_version, state,
 };
-use crate::decision::Refusal;
-use crate::kinds::model_group::{self, ALIASES_MAX};
-use crate::kinds::{RecordOf, View};
+use crate::decision::Rejection;
+use crate::kinds::model_group::{self, MAX_ALIASES};
+use crate::kinds::{ReconcileView, RecordOf};
 use crate::names;
 
 /// How many recent reviews a version keeps.
-const REVIEWS_MAX: usize = 100;
+const MAX_REVIEWS: usize = 100;
 /// Maximum length of a review's reason, as in SageMaker.
-const REASON_CHARS_MAX: usize = 1_024;
+const MAX_REASON_CHARS: usize = 1_024;
 
-pub(super) fn id(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Result<String, Refusal> {
+pub(super) fn resolve_version_id(
+    name: &Name,
+    spec: &ModelSpec,
+    view: &ReconcileView<'_>,
+) -> Result<String, Rejection> {
     if let Some(version) = spec.edit.as_ref().and_then(|edit| edit.version.as_ref()) {
-        return Ok(names::find(view.records(), KIND_MODEL, version)?.id);
+        return Ok(names::find_record(view.records(), KIND_MODEL, version)?.id);
     }
 
     let versions = || {
-        let mut all = view.list::<RecordOf<Model>>(KIND_MODEL, &format!("{name}:"));
-        all.retain(|known| known.desired != Desired::Deleted);
-        all
+        let mut live_versions = view.list::<RecordOf<Model>>(KIND_MODEL, &format!("{name}:"));
+        live_versions.retain(|existing| existing.desired_state != DesiredState::Deleted);
+        live_versions
     };
-    let known = match &spec.source {
+    let existing_id = match &spec.source {
         _ if spec.is_unversioned && versions().iter().any(|it| it.spec.is_unversioned) => {
-            return Err(taken(name));
+            return Err(name_taken_error(name));
         }
-        _ if spec.is_registered => registered_already(name, spec, view),
+        _ if spec.is_registered => find_identical_registration(name, spec, view),
         None if spec.job.is_some() => None,
         // Every pipeline run repeats the request, so reuse an identical version.
-        None if let Some(models) = &spec.combines => {
-            let (asked, newest) =
-                (models.resolved(view)?, find(view.records(), name.as_str()).ok());
+        None if let Some(models) = &spec.combination => {
+            let requested = models.pin_versions(view)?;
+            let newest = find(view.records(), name.as_str()).ok();
             let newest = newest.filter(|it| {
-                it.desired != Desired::Deleted && !matches!(state(it), State::Failed(_))
+                it.desired_state != DesiredState::Deleted
+                    && !matches!(state(it), ModelState::Failed(_))
             });
-            newest.filter(|it| it.spec.combines.as_ref() == Some(&asked)).map(|it| it.id)
+            newest.filter(|it| it.spec.combination.as_ref() == Some(&requested)).map(|it| it.id)
         }
         None => {
-            let is_same = |known: &RecordOf<Model>| {
-                ModelSpec { about: spec.about.clone(), ..known.spec.clone() } == *spec
+            let is_same = |existing: &RecordOf<Model>| {
+                ModelSpec { annotations: spec.annotations.clone(), ..existing.spec.clone() }
+                    == *spec
             };
-            versions().into_iter().find(is_same).map(|known| known.id)
+            versions().into_iter().find(is_same).map(|existing| existing.id)
         }
-        Some(source) => repeated(name, source, of_sagemaker(&versions()))?,
+        Some(source) => find_version_for_source(name, source, sagemaker_version(&versions()))?,
     };
 
-    Ok(known.unwrap_or_else(|| names::next_version(view.records(), name).to_string()))
+    Ok(existing_id.unwrap_or_else(|| names::next_version(view.records(), name).to_string()))
 }
 
 /// Returns the id of the group's newest version if a pipeline step is registering exactly that
 /// version again.
-fn registered_already(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Option<String> {
+fn find_identical_registration(
+    name: &Name,
+    spec: &ModelSpec,
+    view: &ReconcileView<'_>,
+) -> Option<String> {
     let edit = spec.edit.as_ref().filter(|edit| edit.is_automatic)?;
     let original = find(view.records(), spec.from.as_ref()?).ok()?;
     let newest = find(view.records(), name.as_str()).ok()?;
 
-    let mut asked = About { metrics: original.spec.about.metrics, ..About::default() };
-    asked.change(edit).ok()?;
+    let mut requested = ModelAnnotations {
+        metrics: original.spec.annotations.metrics,
+        ..ModelAnnotations::default()
+    };
+    requested.apply_edit(edit).ok()?;
 
-    let About { description, metrics, metadata, .. } = newest.spec.about;
+    let ModelAnnotations { description, metrics, metadata, .. } = newest.spec.annotations;
     let is_same = newest.spec.is_registered
         && newest.spec.from == Some(original.id)
-        && (description, metrics, metadata) == (asked.description, asked.metrics, asked.metadata);
+        && (description, metrics, metadata)
+            == (requested.description, requested.metrics, requested.metadata);
     is_same.then_some(newest.id)
 }
 
-fn taken(name: &Name) -> Refusal {
-    Refusal::Exists(format!("model `{name}` already exists: choose another name"))
+fn name_taken_error(name: &Name) -> Rejection {
+    Rejection::Exists(format!("model `{name}` already exists: choose another name"))
 }
 
 /// Returns the existing version for `source`, or `None` if a new one is needed. `current` is the
 /// version that SageMaker's API shows.
-fn repeated(
+fn find_version_for_source(
     name: &Name,
-    source: &Source,
-    present: Option<&RecordOf<Model>>,
-) -> Result<Option<String>, Refusal> {
-    match present.and_then(|model| Some((model, model.spec.source.as_ref()?))) {
+    source: &SageMakerSource,
+    current: Option<&RecordOf<Model>>,
+) -> Result<Option<String>, Rejection> {
+    match current.and_then(|model| Some((model, model.spec.source.as_ref()?))) {
         None if source.created_ms == 0 => Ok(None),
-        Some(_) if source.created_ms == 0 => Err(taken(name)),
-        Some((model, known)) if known.created_ms == source.created_ms => {
-            let is_stale = matches!(state(model), State::Ready(_))
+        Some(_) if source.created_ms == 0 => Err(name_taken_error(name)),
+        Some((model, existing)) if existing.created_ms == source.created_ms => {
+            let is_stale = matches!(state(model), ModelState::Ready(_))
                 && fingerprint(model) != source.fingerprint.as_ref();
             Ok((!is_stale).then(|| model.id.clone()))
         }
-        _ => Err(Refusal::NotFound(format!("model `{name}` was deleted meanwhile"))),
+        _ => Err(Rejection::NotFound(format!("model `{name}` was deleted meanwhile"))),
     }
 }
 
 pub(super) fn admit(
     model: &mut RecordOf<Model>,
-    former: Option<&RecordOf<Model>>,
-    view: &View<'_>,
-) -> Result<(), Refusal> {
+    previous: Option<&RecordOf<Model>>,
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
     let edit = model.spec.edit.take();
-    match former {
-        None => take_files(model, view)?,
-        Some(former) => {
-            let asked = std::mem::replace(&mut model.spec, former.spec.clone());
-            let source = edit.as_ref().map_or(asked.source, |edit| edit.source.clone());
-            if source.is_some() && !matches!(state(former), State::Ready(_)) {
+    match previous {
+        None => resolve_files(model, view)?,
+        Some(previous) => {
+            let requested = std::mem::replace(&mut model.spec, previous.spec.clone());
+            let source = edit.as_ref().map_or(requested.source, |edit| edit.source.clone());
+            if source.is_some() && !matches!(state(previous), ModelState::Ready(_)) {
                 model.spec.source = source;
-                (model.status.failure, model.status.ended_ms) = (None, None);
+                model.status.failure = None;
+                model.status.ended_ms = None;
             }
         }
     }
@@ -121,10 +137,10 @@ pub(super) fn admit(
     let Some(edit) = edit else { return Ok(()) };
     let group = model_group::read(view.records(), model.name.as_str())?;
     if group.is_none() && !model.spec.is_unversioned {
-        match model_group::checked(view.records(), &model.name, edit.group.clone(), None) {
+        match model_group::validate_spec(view.records(), &model.name, edit.group.clone(), None) {
             // The title of the group is taken, not the name of the model.
-            Err(Refusal::Exists(text)) => return Err(Refusal::Conflict(text)),
-            checked => checked?,
+            Err(Rejection::Exists(text)) => return Err(Rejection::Conflict(text)),
+            result => result?,
         };
     }
 
@@ -133,32 +149,38 @@ pub(super) fn admit(
     let moves_alias = edit.aliases.keys().any(|alias| aliases.get(alias).copied() != version);
     let promotes = moves_alias || edit.approval == Some(Approval::Approved);
     if edit.is_automatic && promotes && approval(model) == Approval::Rejected {
-        return Err(Refusal::Invalid(format!(
+        return Err(Rejection::Invalid(format!(
             "a step cannot approve model `{}` or give it an alias, because it {}",
             model.id,
-            obstacle(model)
+            explain_unapproved(model)
         )));
     }
 
-    let added = edit.aliases.iter().filter(|(it, is_set)| **is_set && !aliases.contains_key(*it));
-    let added: Vec<&String> = added.map(|(alias, _)| alias).collect();
-    let checked = match aliases.len() + added.len() {
-        ..=ALIASES_MAX => added.into_iter().try_for_each(|it| Ok(model_group::check_alias(it)?)),
-        all => Err(format!("its group would have {all} aliases, expected at most {ALIASES_MAX}")),
+    let new_aliases =
+        edit.aliases.iter().filter(|(alias, is_set)| **is_set && !aliases.contains_key(*alias));
+    let new_aliases: Vec<&String> = new_aliases.map(|(alias, _)| alias).collect();
+    let alias_check = match aliases.len() + new_aliases.len() {
+        ..=MAX_ALIASES => {
+            new_aliases.into_iter().try_for_each(|it| Ok(model_group::check_alias(it)?))
+        }
+        alias_count => Err(format!(
+            "its group would have {alias_count} aliases, expected at most {MAX_ALIASES}"
+        )),
     };
 
-    let changed = checked.and_then(|()| change(model, &edit, view));
-    changed.map_err(|problem| Refusal::Invalid(format!("model `{}`: {problem}", model.id)))
+    let result = alias_check.and_then(|()| apply_edit(model, &edit, view));
+    result.map_err(|problem| Rejection::Invalid(format!("model `{}`: {problem}", model.id)))
 }
 
 /// Validates where a new version's files come from. Files from another version are shared, not
 /// copied.
-fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusal> {
-    let (name, spec) = (&model.name, &mut model.spec);
+fn resolve_files(model: &mut RecordOf<Model>, view: &ReconcileView<'_>) -> Result<(), Rejection> {
+    let name = &model.name;
+    let spec = &mut model.spec;
     if let (Some(models), None, None, None) =
-        (&spec.combines, &spec.files, &spec.source, &spec.from)
+        (&spec.combination, &spec.files, &spec.source, &spec.from)
     {
-        spec.combines = Some(models.resolved(view)?);
+        spec.combination = Some(models.pin_versions(view)?);
         return Ok(());
     }
 
@@ -166,21 +188,23 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
         return match (&spec.files, &spec.source) {
             (None, None) if spec.is_registered => Ok(()),
             (Some(_), None) | (None, Some(_)) => Ok(()),
-            _ => {
-                Err(Refusal::Invalid(format!("model `{name}` needs either `files` or a `source`")))
-            }
+            _ => Err(Rejection::Invalid(format!(
+                "model `{name}` needs either `files` or a `source`"
+            ))),
         };
     };
 
     let original = find(view.records(), from)?;
-    let refuse = |why: &str| {
-        Err(Refusal::Invalid(format!("model `{}` cannot be registered: {why}", original.id)))
+    let reject = |reason: &str| {
+        Err(Rejection::Invalid(format!("model `{}` cannot be registered: {reason}", original.id)))
     };
     let files = match state(&original) {
-        _ if original.desired == Desired::Deleted => return refuse("it was deleted"),
-        State::Importing => return refuse("its data are still being imported; try again later"),
-        State::Failed(why) => return refuse(why),
-        State::Ready(files) => files,
+        _ if original.desired_state == DesiredState::Deleted => return reject("it was deleted"),
+        ModelState::Importing => {
+            return reject("its data are still being imported; try again later");
+        }
+        ModelState::Failed(reason) => return reject(reason),
+        ModelState::Ready(files) => files,
     };
 
     if spec.source.is_some() {
@@ -188,44 +212,49 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
     }
     // The request may carry its own `files`, because SageMaker's `CreateModel` can add environment
     // variables to the program.
-    if spec.files.get_or_insert_with(|| files.clone()).fact.key != files.fact.key {
-        return refuse("the request names other files");
+    if spec.files.get_or_insert_with(|| files.clone()).artifact.key != files.artifact.key {
+        return reject("the request names other files");
     }
 
     (spec.from, spec.job) = (Some(original.id.clone()), original.spec.job.clone());
-    for (name, value) in &original.spec.about.metrics {
-        spec.about.metrics.entry(name.clone()).or_insert(*value);
+    for (name, value) in &original.spec.annotations.metrics {
+        spec.annotations.metrics.entry(name.clone()).or_insert(*value);
     }
 
     // This tag is the only record of which library trained the model.
-    let is_copy = spec.source.is_none() && files.fact.program.is_some();
+    let is_copy = spec.source.is_none() && files.artifact.program.is_some();
     if let Some(algorithm) = original.tags.get("algorithm").filter(|_| is_copy) {
         model.tags.entry("algorithm".into()).or_insert_with(|| algorithm.clone());
     }
     Ok(())
 }
 
-fn change(model: &mut RecordOf<Model>, edit: &Edit, view: &View<'_>) -> Result<(), String> {
-    model.spec.about.change(edit)?;
+fn apply_edit(
+    model: &mut RecordOf<Model>,
+    edit: &ModelEdit,
+    view: &ReconcileView<'_>,
+) -> Result<(), String> {
+    model.spec.annotations.apply_edit(edit)?;
     model.status.updated_ms = view.now.0;
 
-    let is_new = |asked: &Approval| !edit.is_automatic || *asked != approval(model);
+    let is_new = |requested: &Approval| !edit.is_automatic || *requested != approval(model);
     let Some(approval) = edit.approval.filter(is_new) else { return Ok(()) };
     let chars = edit.reason.chars().count();
-    if chars > REASON_CHARS_MAX {
+    if chars > MAX_REASON_CHARS {
         return Err(format!(
-            "the reason has {chars} characters, expected at most {REASON_CHARS_MAX}"
+            "the reason has {chars} characters, expected at most {MAX_REASON_CHARS}"
         ));
     }
 
-    let (user, reason) = (view.user.clone(), edit.reason.clone());
+    let user = view.user.clone();
+    let reason = edit.reason.clone();
     let review = Review { approval, user, time_ms: view.now.0, reason };
     let reviews = &mut model.status.reviews;
     // A repeated request does not add a review.
     if reviews.last().is_none_or(|last| Review { time_ms: last.time_ms, ..review.clone() } != *last)
     {
         reviews.push(review);
-        reviews.drain(..reviews.len().saturating_sub(REVIEWS_MAX));
+        reviews.drain(..reviews.len().saturating_sub(MAX_REVIEWS));
     }
     Ok(())
 }

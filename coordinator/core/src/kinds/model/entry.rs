@@ -4,22 +4,22 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use api::records::KIND_MODEL;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{ModelSpec, Source};
+use super::{ModelSpec, SageMakerSource};
 use crate::kinds::model_group::ModelGroupSpec;
 use crate::text::quoted;
 
 /// Maximum JSON size of a [`ModelAnnotations`].
-const ABOUT_BYTES_MAX: usize = 256 << 10;
+const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 
 /// User-provided information about a model version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct About {
+pub struct ModelAnnotations {
     /// A free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -57,7 +57,7 @@ pub enum Approval {
     Rejected,
 }
 
-api::displayed_as_written!(Approval);
+api::impl_display_via_serde!(Approval);
 
 /// One approval decision about a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ pub struct Review {
 
 /// A period during which an endpoint served a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServingPeriod {
     /// The endpoint.
     pub endpoint: Name,
     /// When the rollout of the version completed.
@@ -87,7 +87,7 @@ pub struct Served {
 /// the record first. Applying an edit creates the model's group if it has none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Edit {
+pub struct ModelEdit {
     /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`. `None` means the version that the same request
     /// creates.
     pub version: Option<String>,
@@ -113,39 +113,39 @@ pub struct Edit {
     /// The group to create if none exists yet.
     pub group: ModelGroupSpec,
     /// Data to import, unless the version already has files.
-    pub source: Option<Source>,
+    pub source: Option<SageMakerSource>,
     /// Whether the edit comes from a pipeline step, which repeats it on every run. Such an edit
     /// neither duplicates the newest version nor overturns a decision.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic: bool,
 }
 
-impl Edit {
+impl ModelEdit {
     /// Creates an edit that approves or rejects a version.
     pub fn review(approval: Approval, reason: &str) -> Self {
         Self { approval: Some(approval), reason: reason.to_owned(), ..Self::default() }
     }
 
     /// Builds the request that applies this edit to a version of `group`.
-    pub fn of(self, group: Name, version: &str) -> Apply {
+    pub fn into_request(self, group: Name, version: &str) -> ApplyRequest {
         let edit = Some(Self { version: Some(version.to_owned()), ..self });
-        Apply::new(KIND_MODEL, group, json!(ModelSpec { edit, ..ModelSpec::default() }))
+        ApplyRequest::new(KIND_MODEL, group, json!(ModelSpec { edit, ..ModelSpec::default() }))
     }
 
     /// Builds the request that registers the next version of `group` with this edit. `spec` locates
     /// the files, if there are any.
-    pub fn register(self, group: Name, spec: ModelSpec) -> Apply {
+    pub fn into_register_request(self, group: Name, spec: ModelSpec) -> ApplyRequest {
         let spec = ModelSpec { is_registered: true, edit: Some(self), ..spec };
-        Apply::new(KIND_MODEL, group, json!(spec))
+        ApplyRequest::new(KIND_MODEL, group, json!(spec))
     }
 }
 
-impl About {
+impl ModelAnnotations {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    pub(super) fn change(&mut self, edit: &Edit) -> Result<(), String> {
+    pub(super) fn apply_edit(&mut self, edit: &ModelEdit) -> Result<(), String> {
         if let Some(description) = &edit.description {
             self.description.clone_from(description);
         }
@@ -157,32 +157,33 @@ impl About {
             let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
             let number = number.filter(|number: &f64| number.is_finite());
             if number.is_none() && !value.is_null() {
-                let (name, found) = (quoted(name), value.to_string());
-                return Err(format!("its metric {name} is {found:.80}, expected a finite number"));
+                let name = quoted(name);
+                let actual = value.to_string();
+                return Err(format!("its metric {name} is {actual:.80}, expected a finite number"));
             }
-            set(&mut self.metrics, name, number);
+            set_or_remove(&mut self.metrics, name, number);
         }
 
         for (key, value) in &edit.metadata {
-            set(&mut self.metadata, key, value.clone());
+            set_or_remove(&mut self.metadata, key, value.clone());
         }
         for (key, value) in &edit.details {
-            set(&mut self.details, key, Some(value.clone()).filter(|it| !it.is_null()));
+            set_or_remove(&mut self.details, key, Some(value.clone()).filter(|it| !it.is_null()));
         }
 
         if self.metrics.contains_key("") || self.metadata.contains_key("") {
             return Err("a metric or a key of its metadata has no name".into());
         }
         match json!(self).to_string().len() {
-            ..=ABOUT_BYTES_MAX => Ok(()),
+            ..=MAX_ANNOTATION_BYTES => Ok(()),
             bytes => Err(format!(
-                "its description, metrics and metadata have {bytes} bytes, expected at most {ABOUT_BYTES_MAX}"
+                "its description, metrics and metadata have {bytes} bytes, expected at most {MAX_ANNOTATION_BYTES}"
             )),
         }
     }
 }
 
-fn set<T>(map: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
+fn set_or_remove<T>(map: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
     match value {
         Some(value) => map.insert(key.to_owned(), value),
         None => map.remove(key),

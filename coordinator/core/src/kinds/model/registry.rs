@@ -2,10 +2,10 @@
 
 use api::json::convert;
 
-use super::{Edit, Model, shared};
-use crate::decision::Refusal;
-use crate::draft::Draft;
-use crate::kinds::Applied;
+use super::{Model, ModelEdit, shared};
+use crate::decision::Rejection;
+use crate::draft::DecisionBuilder;
+use crate::kinds::AdmittedRequest;
 use crate::kinds::model_group::{self, ModelGroup, ModelGroupStatus};
 use crate::kinds::{Kind, RecordOf};
 use crate::records::Records;
@@ -13,31 +13,35 @@ use crate::transaction::RecordKey;
 
 /// Creates or updates the group of a version that was just admitted, and records whether the
 /// version shares files.
-pub(super) fn note(
-    draft: &mut Draft,
+pub(super) fn update_group(
+    draft: &mut DecisionBuilder,
     records: &Records,
-    applied: Applied<'_>,
-) -> Result<(), Refusal> {
-    let Applied { record, edit, user, now } = applied;
-    let edit: Option<Edit> = edit.and_then(|edit| convert(&edit).ok());
-    let version: RecordOf<Model> = convert(record).map_err(|e| Refusal::Invalid(e.to_string()))?;
-    let (name, number) = (&version.name, super::id(&version).version.unwrap_or_default());
+    request: AdmittedRequest<'_>,
+) -> Result<(), Rejection> {
+    let AdmittedRequest { record, edit, user, now } = request;
+    let edit: Option<ModelEdit> = edit.and_then(|edit| convert(&edit).ok());
+    let version: RecordOf<Model> =
+        convert(record).map_err(|e| Rejection::Invalid(e.to_string()))?;
+    let name = &version.name;
+    let version_number = super::id(&version).version.unwrap_or_default();
 
     if let Some(edit) = edit.filter(|_| !version.spec.is_unversioned) {
         let key = RecordKey::new(ModelGroup::NAME, name.as_str());
-        let mut group = match draft.written(&key).or(model_group::read(records, &key.id)?) {
+        let mut group = match draft.pending_value(&key).or(model_group::read(records, &key.id)?) {
             Some(group) => group,
             None => {
-                let spec = model_group::checked(
-                    &records.of_project(version.project()),
+                let spec = model_group::validate_spec(
+                    &records.scoped_to_project(version.project()),
                     name,
                     edit.group,
                     None,
                 )?;
                 let status = ModelGroupStatus::default();
-                let new = RecordOf::<ModelGroup>::of(key.id.clone(), name.clone(), spec, status);
-                let (owner, project) = (user.to_owned(), version.project.clone());
-                RecordOf::<ModelGroup> { owner, project, created_ms: now.0, ..new }
+                let new_group =
+                    RecordOf::<ModelGroup>::from_parts(key.id.clone(), name.clone(), spec, status);
+                let owner = user.to_owned();
+                let project = version.project.clone();
+                RecordOf::<ModelGroup> { owner, project, created_ms: now.0, ..new_group }
             }
         };
 
@@ -50,8 +54,8 @@ pub(super) fn note(
 
         for (alias, is_set) in edit.aliases {
             if is_set {
-                group.status.aliases.insert(alias, number);
-            } else if group.status.aliases.get(&alias) == Some(&number) {
+                group.status.aliases.insert(alias, version_number);
+            } else if group.status.aliases.get(&alias) == Some(&version_number) {
                 group.status.aliases.remove(&alias);
             }
         }
@@ -61,7 +65,7 @@ pub(super) fn note(
     }
 
     if version.revision == 1 {
-        shared::note(draft, &version);
+        shared::record_shared_files(draft, &version);
     }
     Ok(())
 }

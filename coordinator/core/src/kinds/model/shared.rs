@@ -6,28 +6,31 @@
 
 use api::records::{KIND_NAME, NameRecord};
 
-use super::{Model, flat};
-use crate::draft::Draft;
+use super::{Model, to_flat_record};
+use crate::draft::DecisionBuilder;
 use crate::kinds::RecordOf;
 use crate::names;
 use crate::records::Records;
 
-const FILES: &str = "files";
+const FILES_NAMESPACE: &str = "files";
 
 /// Records that a new version shares its original's files.
-pub(crate) fn note(draft: &mut Draft, model: &RecordOf<Model>) {
+pub(crate) fn record_shared_files(draft: &mut DecisionBuilder, model: &RecordOf<Model>) {
     let Some(original) = &model.spec.from else { return };
     for id in [original, &model.id] {
-        let key = names::key(FILES, &format!("{}#{id}", flat(model).fact.key));
-        draft.put(key, &NameRecord { newest: id.clone(), versions: 0 });
+        let key = names::name_record_key(
+            FILES_NAMESPACE,
+            &format!("{}#{id}", to_flat_record(model).fact.key),
+        );
+        draft.put(key, &NameRecord { newest_id: id.clone(), versions: 0 });
     }
 }
 
 /// Returns `(folder, version id)` for the shared folders that start with `prefix`. The version may
 /// have been deleted.
 pub(crate) fn folders(records: &Records, prefix: &str) -> Vec<(String, String)> {
-    let all = records.list(KIND_NAME, &names::key(FILES, prefix).id);
-    let pairs = all.filter_map(|(key, _)| {
+    let entries = records.list(KIND_NAME, &names::name_record_key(FILES_NAMESPACE, prefix).id);
+    let pairs = entries.filter_map(|(key, _)| {
         let (folder, id) = key.id.split_once('/')?.1.rsplit_once('#')?;
         Some((folder.to_owned(), id.to_owned()))
     });

@@ -3,41 +3,42 @@
 use api::ids::Name;
 use api::records::Phase;
 use api::spec::command::CommandSpec;
-use api::units::Span;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::kinds::alarm::State;
-use crate::kinds::analysis::{Cursor, HOUR_MS, Outcome, Source};
-use crate::kinds::child::Child;
-use crate::kinds::schedule::{Times, Timing, TimingError};
+use crate::kinds::alarm::AlarmState;
+use crate::kinds::analysis::{AnalysisOutcome, CaptureSource, HOUR_MS, WindowCursor};
+use crate::kinds::child::ChildSpec;
+use crate::kinds::schedule::{ScheduleTimes, ScheduleTiming, TimingError};
 
 /// The channel through which a run receives the baseline that its monitor computed.
-pub const BASELINE: &str = "baseline";
+pub const BASELINE_CHANNEL: &str = "baseline";
 
 /// The specification of a monitor: what to check, and when.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MonitorSpec {
     /// The aspect of the model to check.
-    pub subject: Subject,
+    pub subject: MonitorSubject,
     /// Where the monitored requests come from.
-    pub input: Input,
+    pub input: MonitorInput,
     /// The folder to which labels are sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "api::spec::address::read")]
     pub labels: Option<String>,
     /// How long after a request its label may arrive.
     #[serde(default = "week")]
-    pub labels_within: Span,
+    pub labels_within: TimeSpan,
     /// How to compute the baseline. `None` if the command brings its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub baseline: Option<Baseline>,
+    pub baseline: Option<BaselineSpec>,
     /// The command template for each run.
     pub command: CommandSpec,
     /// Whether runs query the model that the endpoint serves at the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub asks_model: bool,
+    #[serde(rename = "asks_model")]
+    pub queries_model: bool,
     /// The root folder for results. Each monitor writes to `ENDPOINT/MONITOR` below it.
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
@@ -47,19 +48,19 @@ pub struct MonitorSpec {
     /// The interval between runs, as an alternative to `cron`. With neither, the monitor runs only
     /// on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub every: Option<Span>,
+    pub every: Option<TimeSpan>,
     /// The time zone of the cron expression. `None` means UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
     /// A fixed window relative to each run. `None` checks whatever is new since the last run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub offsets: Option<Offsets>,
+    pub offsets: Option<WindowOffsets>,
     /// When the monitor's alarm is raised.
     #[serde(default)]
-    pub alert: Alert,
+    pub alert: AlertThreshold,
     /// The child to start when the alarm is raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on_violation: Option<Child>,
+    pub on_violation: Option<ChildSpec>,
     /// Whether scheduled runs are skipped.
     #[serde(default)]
     pub paused: bool,
@@ -75,13 +76,18 @@ pub struct MonitorSpec {
     pub renews_baseline: bool,
 }
 
-fn week() -> Span {
-    Span::seconds(7 * 86_400)
+fn week() -> TimeSpan {
+    TimeSpan::seconds(7 * 86_400)
 }
 
 impl MonitorSpec {
     /// Creates a specification with no schedule, labels or baseline.
-    pub fn new(subject: Subject, input: Input, command: CommandSpec, output: String) -> Self {
+    pub fn new(
+        subject: MonitorSubject,
+        input: MonitorInput,
+        command: CommandSpec,
+        output: String,
+    ) -> Self {
         Self {
             subject,
             input,
@@ -89,13 +95,13 @@ impl MonitorSpec {
             labels_within: week(),
             baseline: None,
             command,
-            asks_model: false,
+            queries_model: false,
             output,
             cron: None,
             every: None,
             time_zone: None,
             offsets: None,
-            alert: Alert::default(),
+            alert: AlertThreshold::default(),
             on_violation: None,
             paused: false,
             request: None,
@@ -105,20 +111,25 @@ impl MonitorSpec {
     }
 
     /// Returns the schedule settings.
-    pub fn timing(&self) -> Timing<'_> {
+    pub fn timing(&self) -> ScheduleTiming<'_> {
         let zone = self.time_zone.as_deref().unwrap_or("UTC");
-        Timing { cron: self.cron.as_deref(), every: self.every, zone, ..Timing::default() }
+        ScheduleTiming {
+            cron: self.cron.as_deref(),
+            every: self.every,
+            zone,
+            ..ScheduleTiming::default()
+        }
     }
 
     /// Parses the schedule, if there is one. The error is a message for the user.
-    pub fn times(&self) -> Result<Option<Times>, TimingError> {
-        let has_times = self.cron.is_some() || self.every.is_some();
-        has_times.then(|| Times::parse(self.timing())).transpose()
+    pub fn parse_schedule(&self) -> Result<Option<ScheduleTimes>, TimingError> {
+        let has_schedule = self.cron.is_some() || self.every.is_some();
+        has_schedule.then(|| ScheduleTimes::parse(self.timing())).transpose()
     }
 
     /// Describes the schedule, such as "every 1h".
-    pub fn when(&self) -> String {
-        match self.times() {
+    pub fn describe_schedule(&self) -> String {
+        match self.parse_schedule() {
             Ok(None) => "on request".into(),
             _ => self.timing().to_string(),
         }
@@ -128,7 +139,7 @@ impl MonitorSpec {
 /// The aspect of a model that a monitor checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Subject {
+pub enum MonitorSubject {
     /// The types, the completeness and the distributions of the columns.
     #[default]
     Data,
@@ -140,7 +151,7 @@ pub enum Subject {
     Attributions,
 }
 
-impl Subject {
+impl MonitorSubject {
     /// Returns the name used in options and records.
     pub fn name(self) -> &'static str {
         ["data", "quality", "bias", "attributions"][self as usize]
@@ -155,14 +166,14 @@ impl Subject {
 /// Where a monitor's requests come from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Input {
+pub enum MonitorInput {
     /// The requests that an endpoint captures.
     Endpoint(Name),
     /// The files of the batch transforms that capture to this folder.
     Batches(String),
 }
 
-impl Input {
+impl MonitorInput {
     /// Returns the endpoint name, if the input is an endpoint.
     pub fn endpoint(&self) -> Option<&Name> {
         match self {
@@ -175,21 +186,22 @@ impl Input {
 /// How a monitor computes its baseline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Baseline {
+pub struct BaselineSpec {
     /// The command that computes the baseline.
     pub command: CommandSpec,
     /// Whether the command queries the endpoint's model.
     #[serde(default)]
-    pub asks_model: bool,
+    #[serde(rename = "asks_model")]
+    pub queries_model: bool,
 }
 
 /// How long before the time of a run its window begins and ends.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs, reason = "the names say it")]
-pub struct Offsets {
-    pub start: Span,
-    pub end: Span,
+#[allow(missing_docs, reason = "the names are self-explanatory")]
+pub struct WindowOffsets {
+    pub start: TimeSpan,
+    pub end: TimeSpan,
 }
 
 /// Raises the alarm while at least `violations` of the last `of_last` runs with data found
@@ -197,12 +209,12 @@ pub struct Offsets {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "see above")]
-pub struct Alert {
+pub struct AlertThreshold {
     pub violations: usize,
     pub of_last: usize,
 }
 
-impl Default for Alert {
+impl Default for AlertThreshold {
     fn default() -> Self {
         Self { violations: 1, of_last: 1 }
     }
@@ -218,19 +230,23 @@ pub struct MonitorStatus {
     /// A one-sentence description of what the monitor is doing.
     pub reason: String,
     /// The state that the monitor sets on its alarm.
-    pub alarm: State,
+    pub alarm: AlarmState,
     /// The columns or metrics with violations in the last run that had data.
-    pub drifting: String,
+    #[serde(rename = "drifting")]
+    pub drifting_columns: String,
     /// The last run.
-    pub last: Option<Last>,
+    #[serde(rename = "last")]
+    pub last_run: Option<RunResult>,
     /// Whether each of the last runs with data has found violations, the oldest first.
-    pub recent: Vec<bool>,
+    #[serde(rename = "recent")]
+    pub recent_violations: Vec<bool>,
     /// The number of runs that have ended.
     pub runs: u64,
     /// The next scheduled run time.
     pub next_ms: Option<u64>,
     /// The id of the analysis that has not ended.
-    pub running: Option<String>,
+    #[serde(rename = "running")]
+    pub running_analysis: Option<String>,
     /// Whether the running analysis uses a baseline, program or input that has since changed.
     pub is_outdated: bool,
     /// The id of the analysis that computed the baseline, and the folder with its files.
@@ -244,19 +260,24 @@ pub struct MonitorStatus {
     /// Why the baseline could not be computed.
     pub failure: Option<String>,
     /// Where the captured requests are, including those of variants that were removed.
-    pub source: Option<Source>,
+    pub source: Option<CaptureSource>,
     /// Where the last window ended.
-    pub cursor: Cursor,
+    pub cursor: WindowCursor,
     /// How many runs users have requested.
-    pub asked: u64,
+    #[serde(rename = "asked")]
+    pub runs_requested: u64,
     /// The value of `runs_requested` when the last run started.
-    pub taken: u64,
+    #[serde(rename = "taken")]
+    pub requests_started: u64,
     /// The value of `requests_started` for the last run that ended.
-    pub answered: u64,
+    #[serde(rename = "answered")]
+    pub requests_completed: u64,
     /// Whether the alarm still has to be updated with the current state.
-    pub owes_alarm: bool,
+    #[serde(rename = "owes_alarm")]
+    pub alarm_needs_update: bool,
     /// Whether the trigger still has to be updated.
-    pub owes_trigger: bool,
+    #[serde(rename = "owes_trigger")]
+    pub trigger_needs_update: bool,
     /// Why the alarm or trigger could not be updated.
     pub problem: Option<String>,
     /// When a user last changed the monitor.
@@ -267,11 +288,11 @@ pub struct MonitorStatus {
 
 /// The result of a monitor run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Last {
+pub struct RunResult {
     /// The id of the run's analysis. `None` if it could not be started.
     pub analysis: Option<String>,
     /// How the run ended.
-    pub outcome: Outcome,
+    pub outcome: AnalysisOutcome,
     /// A one-sentence explanation of the outcome.
     pub reason: String,
     /// When the run ended.
@@ -280,17 +301,18 @@ pub struct Last {
 
 impl MonitorStatus {
     /// Returns the initial cursor, which is at the start of the previous hour.
-    pub(super) fn first_cursor(now_ms: u64) -> Cursor {
+    pub(super) fn first_cursor(now_ms: u64) -> WindowCursor {
         let hour_ms = (now_ms / HOUR_MS).saturating_sub(1) * HOUR_MS;
-        Cursor { time_ms: hour_ms, hour_ms, seen: None }
+        WindowCursor { time_ms: hour_ms, hour_ms, seen_list_key: None }
     }
 
     /// Clears past results, which mean nothing once the baseline changes.
-    pub(super) fn forget_results(&mut self, now_ms: u64) {
-        self.recent.clear();
-        self.drifting.clear();
-        self.last = None;
+    pub(super) fn clear_results(&mut self, now_ms: u64) {
+        self.recent_violations.clear();
+        self.drifting_columns.clear();
+        self.last_run = None;
         self.reference = None;
-        (self.baseline_ms, self.owes_alarm) = (now_ms, true);
+        self.baseline_ms = now_ms;
+        self.alarm_needs_update = true;
     }
 }

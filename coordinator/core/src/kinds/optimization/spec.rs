@@ -5,27 +5,27 @@ mod error;
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::resources::TaskResources;
-use api::spec::buckets::{Form, Output, SAVED_OUTPUT, Selection, When};
-use api::spec::command::{CommandSpec, GivenModel, NETWORK_MODULE};
-use api::spec::limit::Limit;
-use api::units::Span;
+use api::spec::buckets::{ObjectSelection, OutputFormat, OutputSpec, PublishTime, SAVED_OUTPUT};
+use api::spec::command::{CommandSpec, InputModel, NETWORK_MODULE};
+use api::spec::limit::TimeLimit;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::error::OptimizationSpecError;
-use crate::kinds::model::{Files, Source};
-use crate::text::clip;
+use crate::kinds::model::{ModelFiles, SageMakerSource};
+use crate::text::truncate_for_record;
 
 /// The only built-in algorithm whose models can be optimised.
-const IMAGES: &str = "image-classification";
+const IMAGE_CLASSIFICATION: &str = "image-classification";
 /// The channel that holds the verification data.
-const DATA: &str = "data";
+const DATA_CHANNEL: &str = "data";
 /// The minimum and maximum number of requests used to verify a model.
-const ROWS: (u32, u32) = (20, 100_000);
+const ROW_RANGE: (u32, u32) = (20, 100_000);
 /// Maximum number of elements in a random input.
-const NUMBERS_MAX: u64 = 1 << 26;
+const MAX_INPUT_ELEMENTS: u64 = 1 << 26;
 
 /// The specification of a model optimisation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -60,13 +60,14 @@ pub struct OptimizationSpec {
     /// Whether to quantize to int8.
     pub int8: bool,
     /// The criteria that the result must meet.
-    pub demands: Demands,
+    #[serde(rename = "demands")]
+    pub criteria: AcceptanceCriteria,
     /// The command's resources. `None` uses those of one replica of the model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<TaskResources>,
     /// Time limits. The command is stopped when it reaches any of them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub limits: BTreeMap<Limit, Span>,
+    pub limits: BTreeMap<TimeLimit, TimeSpan>,
 }
 
 /// A SageMaker compilation job, which reads and writes model archives instead of registry versions.
@@ -76,12 +77,12 @@ pub struct Compilation {
     /// The original `CreateCompilationJob` request.
     pub request: Value,
     /// The input archive, described as a model container.
-    pub source: Source,
+    pub source: SageMakerSource,
     /// The shapes of the random inputs used for verification when there is no data.
     pub shapes: Vec<Vec<u64>>,
     /// How the data URI selects objects.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub selection: Option<Selection>,
+    pub selection: Option<ObjectSelection>,
     /// The URI of the output archive.
     #[serde(serialize_with = "api::spec::address::written")]
     pub output: String,
@@ -90,7 +91,7 @@ pub struct Compilation {
 /// The criteria that an optimised model must meet. In a stored record, all fields are set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Demands {
+pub struct AcceptanceCriteria {
     /// Maximum number of requests taken from the data.
     pub rows: Option<u32>,
     /// How much a number in a response may differ, as a fraction of its range.
@@ -103,9 +104,9 @@ pub struct Demands {
     pub speedup: Option<f64>,
 }
 
-impl Demands {
+impl AcceptanceCriteria {
     /// Fills unset criteria with their defaults.
-    pub(super) fn filled(self, is_int8: bool) -> Self {
+    pub(super) fn with_defaults(self, is_int8: bool) -> Self {
         let (tolerance, agreement, loss) =
             if is_int8 { (0.1, 0.98, 0.01) } else { (1e-3, 1.0, 0.0) };
         Self {
@@ -119,14 +120,14 @@ impl Demands {
 
     /// Returns `(option name, value, allowed range)` for each criterion that is set.
     fn options(self) -> impl Iterator<Item = (&'static str, f64, (f64, f64))> {
-        let all = [
-            ("rows", self.rows.map(f64::from), (ROWS.0.into(), ROWS.1.into())),
+        let criteria = [
+            ("rows", self.rows.map(f64::from), (ROW_RANGE.0.into(), ROW_RANGE.1.into())),
             ("tolerance", self.tolerance, (0.0, 1.0)),
             ("agreement", self.agreement, (0.0, 1.0)),
             ("accuracy-loss", self.accuracy_loss, (0.0, 1.0)),
             ("speedup", self.speedup, (0.0, 1e6)),
         ];
-        all.into_iter().filter_map(|(name, value, range)| Some((name, value?, range)))
+        criteria.into_iter().filter_map(|(name, value, range)| Some((name, value?, range)))
     }
 }
 
@@ -135,39 +136,40 @@ impl OptimizationSpec {
     ///
     /// # Errors
     /// Returns a message with the invalid value and what was expected.
-    pub fn check(&self) -> Result<(), OptimizationSpecError> {
-        for (name, found, (least, most)) in self.demands.options() {
-            if !(least..=most).contains(&found) {
-                return Err(OptimizationSpecError::OptionOutOfRange {
-                    name,
-                    value: found,
-                    min: least,
-                    max: most,
-                });
+    pub fn validate(&self) -> Result<(), OptimizationSpecError> {
+        for (name, value, (min, max)) in self.criteria.options() {
+            if !(min..=max).contains(&value) {
+                return Err(OptimizationSpecError::OptionOutOfRange { name, value, min, max });
             }
         }
 
         let shapes = self.compilation.as_ref().map_or(&[][..], |it| &it.shapes);
-        let numbers =
-            |shape: &Vec<u64>| shape.iter().fold(1_u64, |all, it| all.saturating_mul(*it));
-        if let Some(shape) = shapes.iter().find(|it| !(1..=NUMBERS_MAX).contains(&numbers(it))) {
-            let shape = clip(&format!("{shape:?}"));
+        let element_count =
+            |shape: &Vec<u64>| shape.iter().fold(1_u64, |product, it| product.saturating_mul(*it));
+        if let Some(shape) =
+            shapes.iter().find(|it| !(1..=MAX_INPUT_ELEMENTS).contains(&element_count(it)))
+        {
+            let shape = truncate_for_record(&format!("{shape:?}"));
             return Err(OptimizationSpecError::InvalidShape { shape });
         }
 
         let types = [&self.content_type, &self.accept].into_iter().flatten();
-        let is_plain = |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        let is_printable_ascii =
+            |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         let problems = [
             (self.data.is_empty() && shapes.is_empty(), OptimizationSpecError::MissingData),
             (self.data.is_empty() && self.int8, OptimizationSpecError::Int8WithoutData),
             (self.data.is_empty() && self.label.is_some(), OptimizationSpecError::LabelWithoutData),
             (
-                self.label.is_none() && self.demands.accuracy_loss.is_some(),
+                self.label.is_none() && self.criteria.accuracy_loss.is_some(),
                 OptimizationSpecError::AccuracyLossWithoutLabel,
             ),
-            (!types.into_iter().all(is_plain), OptimizationSpecError::NonAsciiContentType),
+            (
+                !types.into_iter().all(is_printable_ascii),
+                OptimizationSpecError::NonAsciiContentType,
+            ),
         ];
-        if let Some((_, problem)) = problems.into_iter().find(|(is_there, _)| *is_there) {
+        if let Some((_, problem)) = problems.into_iter().find(|(applies, _)| *applies) {
             return Err(problem);
         }
 
@@ -176,79 +178,93 @@ impl OptimizationSpec {
 
     /// Builds the command that runs `python/cohort/optimize` with the same setup as a replica of
     /// the model.
-    pub(super) fn command(&self, name: &Name, files: &Files) -> CommandSpec {
-        let archive = self.compilation.as_ref();
-        let texts = [
+    pub(super) fn build_command(&self, name: &Name, files: &ModelFiles) -> CommandSpec {
+        let compilation = self.compilation.as_ref();
+        let string_options = [
             ("to", Some("$CLUSTER_MODEL_DIR".to_owned())),
-            ("archive", archive.map(|_| "$CLUSTER_OUTPUT_DIR".to_owned())),
+            ("archive", compilation.map(|_| "$CLUSTER_OUTPUT_DIR".to_owned())),
             ("data", (!self.data.is_empty()).then(|| "$CLUSTER_DATA_DATA".to_owned())),
-            ("shapes", archive.map(|it| json!(it.shapes).to_string())),
+            ("shapes", compilation.map(|it| json!(it.shapes).to_string())),
             ("label", self.label.clone()),
-            ("header", self.header.map(|has| if has { "yes" } else { "no" }.to_owned())),
+            (
+                "header",
+                self.header.map(|has_header| if has_header { "yes" } else { "no" }.to_owned()),
+            ),
             ("content-type", self.content_type.clone()),
             ("accept", self.accept.clone()),
         ];
-        let texts =
-            texts.into_iter().filter_map(|(name, text)| Some(format!("--{name}={}", text?)));
+        let string_options = string_options
+            .into_iter()
+            .filter_map(|(name, text)| Some(format!("--{name}={}", text?)));
 
-        let demands = self.demands.filled(self.int8).options();
-        let demands = demands.map(|(name, value, _)| format!("--{name}={value}"));
-        let is_built_in = files.fact.program.is_none();
+        let criteria = self.criteria.with_defaults(self.int8).options();
+        let criteria = criteria.map(|(name, value, _)| format!("--{name}={value}"));
+        let is_built_in = files.artifact.program.is_none();
         let flags = [("--int8", self.int8), ("--built-in", is_built_in)];
         let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(it, _)| it.to_owned());
 
-        let own =
-            CommandSpec::of_module(name.clone(), "optimize", texts.chain(demands).chain(flags));
-        let served = files.fact.program.as_deref().unwrap_or(&own).clone();
+        let optimize_command = CommandSpec::from_module(
+            name.clone(),
+            "optimize",
+            string_options.chain(criteria).chain(flags),
+        );
+        let serving_command =
+            files.artifact.program.as_deref().unwrap_or(&optimize_command).clone();
 
-        let output = archive.map(|it| Output {
+        let output = compilation.map(|it| OutputSpec {
             folder: SAVED_OUTPUT.to_owned(),
             uri: it.output.clone(),
-            form: Form::Archive,
-            when: When::AtEnd,
+            form: OutputFormat::Archive,
+            when: PublishTime::AtEnd,
         });
-        let data = (!self.data.is_empty()).then(|| (DATA.to_owned(), self.data.clone()));
-        let selection = archive.and_then(|it| Some((DATA.to_owned(), it.selection.clone()?)));
+        let data = (!self.data.is_empty()).then(|| (DATA_CHANNEL.to_owned(), self.data.clone()));
+        let selection =
+            compilation.and_then(|it| Some((DATA_CHANNEL.to_owned(), it.selection.clone()?)));
         let id = Some(self.model.clone()).filter(|id| !id.is_empty());
 
         CommandSpec {
-            name: own.name,
-            argv: own.argv,
+            name: optimize_command.name,
+            argv: optimize_command.argv,
             channels: data.into_iter().collect(),
             selections: selection.into_iter().collect(),
             outputs: output.into_iter().collect(),
             limits: self.limits.clone(),
-            resources: self.resources.clone().unwrap_or(served.resources.clone()),
-            model: Some(Box::new(GivenModel { id, fact: files.fact.clone() })),
-            ..served
+            resources: self.resources.clone().unwrap_or(serving_command.resources.clone()),
+            model: Some(Box::new(InputModel { id, artifact: files.artifact.clone() })),
+            ..serving_command
         }
     }
 }
 
 /// Returns why a model cannot be optimised, if that is known without reading its files.
-pub(super) fn obstacle(Files { algorithm, fact }: &Files) -> Option<String> {
+pub(super) fn unsupported_reason(
+    ModelFiles { algorithm, artifact: fact }: &ModelFiles,
+) -> Option<String> {
     let Some(program) = &fact.program else {
-        let text =
-            format!("it is a model of `{algorithm}`, expected one of `{IMAGES}` or of a program");
-        return (algorithm != IMAGES).then_some(text);
+        let text = format!(
+            "it is a model of `{algorithm}`, expected one of `{IMAGE_CLASSIFICATION}` or of a program"
+        );
+        return (algorithm != IMAGE_CLASSIFICATION).then_some(text);
     };
 
-    let all = [
+    let problems = [
         (fact.chain.is_some(), "it has several containers: optimise each of their models"),
-        (fact.many.is_some(), "it stands for many models: optimise each of them"),
+        (fact.multi_model_uri.is_some(), "it stands for many models: optimise each of them"),
         (program.module().is_some(), "it is optimised already"),
         (
             program.image.is_some() || !program.argv.is_empty(),
             "a server of its own answers for it, expected Python functions such as model_fn",
         ),
     ];
-    all.into_iter().find(|(is_there, _)| *is_there).map(|(_, text)| text.to_owned())
+    problems.into_iter().find(|(applies, _)| *applies).map(|(_, text)| text.to_owned())
 }
 
 /// Pairs the files that the command saved with the program that serves them.
-pub(super) fn result(command: &CommandSpec, saved: ModelFact) -> Files {
-    let own = || CommandSpec::of_module(command.name.clone(), NETWORK_MODULE, [""; 0]);
-    let former = command.model.as_ref().and_then(|given| given.fact.program.clone());
-    let program = Some(former.unwrap_or_else(|| Box::new(own())));
-    Files { algorithm: String::new(), fact: ModelFact { program, ..saved } }
+pub(super) fn result_files(command: &CommandSpec, saved_model: ModelArtifact) -> ModelFiles {
+    let default_program =
+        || CommandSpec::from_module(command.name.clone(), NETWORK_MODULE, [""; 0]);
+    let original_program =
+        command.model.as_ref().and_then(|input_model| input_model.artifact.program.clone());
+    let program = Some(original_program.unwrap_or_else(|| Box::new(default_program())));
+    ModelFiles { algorithm: String::new(), artifact: ModelArtifact { program, ..saved_model } }
 }

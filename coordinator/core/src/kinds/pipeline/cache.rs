@@ -4,24 +4,26 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::records::Reference;
-use api::spec::buckets::Rule;
+use api::records::RecordRef;
+use api::spec::buckets::SelectionRule;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::definition::{Cache, StepAction};
-use super::expression::Context;
-use super::record::{Data, Inputs, StepStatus};
+use super::definition::{CachePolicy, StepAction};
+use super::expression::RunContext;
+use super::record::{DataLocation, StepInputs, StepStatus};
 use crate::kinds::task::TaskType;
 
 /// The task that finds cached step results.
-pub static LOOK_UP: TaskType<Lookup, Vec<Found>> = TaskType::light("look into the cache");
+pub static CACHE_LOOKUP_TASK: TaskType<CacheLookup, Vec<LookupResult>> =
+    TaskType::light("look into the cache");
 /// The task that caches a step result. If the result is not stored, the output says why.
-pub static KEEP: TaskType<Keep, Option<String>> = TaskType::light("cache the result of a step");
+pub static CACHE_STORE_TASK: TaskType<CacheStoreRequest, Option<String>> =
+    TaskType::light("cache the result of a step");
 /// The task that reads a value from a JSON property file.
-pub static READ: TaskType<super::expression::InFile, Value> =
+pub static READ_PROPERTY_FILE_TASK: TaskType<super::expression::FileValueRef, Value> =
     TaskType::light("read a property file");
 
 /// Returns the store folder for a pipeline's cache.
@@ -40,87 +42,94 @@ pub fn digest(value: &Value) -> String {
 }
 
 /// Returns the locations that a step with these properties wrote to. Digests are not filled in.
-pub(super) fn outputs(properties: &Value) -> Vec<Data> {
-    let at = |pointer: &str| properties.pointer(pointer).and_then(Value::as_str);
-    let processed =
+pub(super) fn output_locations(properties: &Value) -> Vec<DataLocation> {
+    let string_at = |pointer: &str| properties.pointer(pointer).and_then(Value::as_str);
+    let processing_outputs =
         properties["ProcessingOutputConfig"]["Outputs"].as_array().into_iter().flatten();
-    let processed = processed.map(|output| output["S3Output"]["S3Uri"].as_str());
+    let processing_outputs = processing_outputs.map(|output| output["S3Output"]["S3Uri"].as_str());
 
     // The checkpoint location counts too, because a job resumes from the checkpoints that it finds
     // there.
-    let others = [
+    let other_outputs = [
         "/ModelArtifacts/S3ModelArtifacts",
         "/BestCandidate/InferenceContainers/0/ModelDataUrl",
         "/TransformOutput/S3OutputPath",
         "/CheckpointConfig/S3Uri",
     ]
-    .map(at);
-    let tuned = at("/TrainingJobDefinition/OutputDataConfig/S3OutputPath")
-        .zip(at("/BestTrainingJob/TrainingJobName"))
+    .map(string_at);
+    let tuning_output = string_at("/TrainingJobDefinition/OutputDataConfig/S3OutputPath")
+        .zip(string_at("/BestTrainingJob/TrainingJobName"))
         .map(|(folder, job)| format!("{}/{job}/output/", folder.trim_end_matches('/')));
 
-    let in_buckets = processed.chain(others).flatten().map(str::to_owned).chain(tuned);
-    let all = in_buckets.map(|uri| (uri, Some(Rule::Prefix)));
-    let all = all.chain(at("/output").map(|uri| (uri.to_owned(), None)));
-    all.map(|(uri, rule)| Data { uri, rule, ..Data::default() }).collect()
+    let bucket_uris =
+        processing_outputs.chain(other_outputs).flatten().map(str::to_owned).chain(tuning_output);
+    let locations = bucket_uris.map(|uri| (uri, Some(SelectionRule::Prefix)));
+    let locations = locations.chain(string_at("/output").map(|uri| (uri.to_owned(), None)));
+    locations.map(|(uri, rule)| DataLocation { uri, rule, ..DataLocation::default() }).collect()
 }
 
 /// A request for the cached results of several steps. After a hit, the task continues with that
 /// step's dependents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Lookup {
+pub struct CacheLookup {
     /// The pipeline that owns the cache.
     pub pipeline: Name,
     /// The project's cache subfolder, including a slash, or empty for the default project. Set by
     /// the leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub part: String,
+    #[serde(rename = "part")]
+    pub project_prefix: String,
     /// The id of the run.
     pub run: String,
     /// The run's values, for resolving expressions.
-    pub context: Context,
+    pub context: RunContext,
     /// The dependencies of `steps` that have already succeeded.
-    pub before: BTreeMap<String, StepStatus>,
+    #[serde(rename = "before")]
+    pub dependencies: BTreeMap<String, StepStatus>,
     /// The steps to look up, in dependency order.
-    pub steps: Vec<Candidate>,
+    pub steps: Vec<CacheCandidate>,
     /// See [`PipelineDefinition`](super::PipelineDefinition).
-    pub not_code: Vec<String>,
+    #[serde(rename = "not_code")]
+    pub non_code_paths: Vec<String>,
     /// The pipeline definition's `shell` variables.
     pub shell: BTreeMap<String, String>,
     /// The pipeline definition's output URI.
     pub outputs: Option<String>,
     /// Whether to treat every lookup as a miss.
-    pub is_fresh: bool,
+    #[serde(rename = "is_fresh")]
+    pub bypass_cache: bool,
     /// The current time, used to expire old results.
     pub now_ms: u64,
 }
 
 /// A step whose result may be cached.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Candidate {
+pub struct CacheCandidate {
     /// The name of the step, or of one element of an `each` step.
     pub name: String,
     /// The steps that must have succeeded.
     pub after: Vec<String>,
     /// The steps in `after` that no expression refers to.
-    pub only_after: Vec<String>,
+    #[serde(rename = "only_after")]
+    pub ordering_only: Vec<String>,
     /// The [`StepAction`], with expressions still unresolved.
     pub action: Value,
     /// The resolved model and group names of a request, or why they could not be resolved.
-    pub meant: Result<Vec<Value>, String>,
+    #[serde(rename = "meant")]
+    pub resolved_names: Result<Vec<Value>, String>,
     /// The list element, for an `each` step.
     pub item: Option<Value>,
     /// The step's cache policy.
-    pub cache: Cache,
+    pub cache: CachePolicy,
 }
 
 /// The outcome of a cache lookup for one step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Found {
+pub struct LookupResult {
     /// The step's name.
     pub name: String,
     /// The step's inputs. `None` if they are unknown, in which case the result will not be cached.
-    pub inputs: Option<Inputs>,
+    pub inputs: Option<StepInputs>,
     /// The cached result, or the reason for the miss.
     pub entry: Result<CacheEntry, String>,
 }
@@ -133,23 +142,24 @@ pub struct CacheEntry {
     /// When the result was produced.
     pub time_ms: u64,
     /// The record of the step.
-    pub record: Reference,
+    pub record: RecordRef,
     /// The inputs that the result depends on.
-    pub inputs: Inputs,
+    pub inputs: StepInputs,
     /// The data that the step wrote.
-    pub outputs: Vec<Data>,
+    pub outputs: Vec<DataLocation>,
     /// The properties that later steps read.
     pub properties: Value,
 }
 
 /// A request to cache a step result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Keep {
+pub struct CacheStoreRequest {
     /// The pipeline that owns the cache.
     pub pipeline: Name,
     /// See [`CacheLookup`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub part: String,
+    #[serde(rename = "part")]
+    pub project_prefix: String,
     /// The name of the step, or of one element of an `each` step.
     pub step: String,
     /// The entry to store, without its output digests yet.
@@ -167,7 +177,7 @@ impl StepAction {
 
     /// Returns whether a JSON action is `Start` or `Request`. Only the tag is decoded, because
     /// thousands of steps may be waiting to start.
-    pub(super) fn has_record(json: &RawValue) -> bool {
+    pub(super) fn creates_record(json: &RawValue) -> bool {
         #[derive(Deserialize)]
         #[serde(rename_all = "kebab-case")]
         enum WithRecord {

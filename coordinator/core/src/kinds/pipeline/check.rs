@@ -4,22 +4,26 @@ mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::json_path::Step as Part;
+use api::json_path::PathStep as Part;
 use serde_json::{Value, json};
 
 pub use self::error::PipelineError;
-use super::definition::{Condition, Definition, Operator, Parameter, Step, StepAction, Type};
-use super::expression::{
-    Expression, Get, OWN_NAME, OWN_OUTPUT, Root, VARIABLES, number, references, shown,
+use super::definition::{
+    Condition, Operator, ParameterType, PipelineDefinition, PipelineParameter, PipelineStep,
+    StepAction,
 };
-use super::properties::{self, FILES};
+use super::expression::{
+    Expression, GetExpression, PathRoot, RECORD_NAME_VARIABLES, RUN_VARIABLES,
+    STEP_OUTPUT_VARIABLE, as_number, references, truncated_json,
+};
+use super::properties::{self, FILES_PROPERTY};
 use super::record::PipelineSpec;
 use crate::text::quoted;
 
 /// Maximum number of steps in a run. Each element of an `each` step counts.
-pub const STEPS_MAX: usize = 2_000;
+pub const MAX_STEPS: usize = 2_000;
 /// Maximum JSON size of a pipeline. A run must be able to copy it in one transaction.
-const BYTES_MAX: usize = 900 << 10;
+const MAX_PIPELINE_BYTES: usize = 900 << 10;
 
 /// Validates a pipeline, adds each step's implicit dependencies, and sorts the steps topologically.
 ///
@@ -28,24 +32,25 @@ const BYTES_MAX: usize = 900 << 10;
 pub fn check(spec: &mut PipelineSpec) -> Result<(), PipelineError> {
     let definition = &mut spec.definition;
     let count = definition.steps.len();
-    if count > STEPS_MAX {
+    if count > MAX_STEPS {
         return Err(PipelineError::TooManySteps { count });
     }
     check_parallel(definition.parallel)?;
-    declare(&mut definition.parameters, "parameter")?;
+    normalize_parameters(&mut definition.parameters, "parameter")?;
     check_names(definition.steps.iter().map(|step| step.name.as_str()), "step")?;
 
     let steps = definition.steps.iter().map(|step| (step.name.as_str(), step)).collect();
-    let known = Known { steps, parameters: &definition.parameters, variables: &spec.variables };
-    let completed = definition.steps.iter().map(|step| {
-        known
-            .complete(step)
+    let validator =
+        StepValidator { steps, parameters: &definition.parameters, variables: &spec.variables };
+    let validated_steps = definition.steps.iter().map(|step| {
+        validator
+            .validate_step(step)
             .map_err(|problem| PipelineError::InvalidStep { name: step.name.clone(), problem })
     });
-    definition.steps = sorted(completed.collect::<Result<_, _>>()?)?;
+    definition.steps = sort_topologically(validated_steps.collect::<Result<_, _>>()?)?;
 
     match json!(spec).to_string().len() {
-        ..=BYTES_MAX => Ok(()),
+        ..=MAX_PIPELINE_BYTES => Ok(()),
         bytes => Err(PipelineError::TooLarge { bytes }),
     }
 }
@@ -59,39 +64,43 @@ pub(super) fn check_parallel(limit: Option<u32>) -> Result<(), PipelineError> {
 
 fn check_names<'a>(
     names: impl Iterator<Item = &'a str>,
-    what: &'static str,
+    noun: &'static str,
 ) -> Result<(), PipelineError> {
     let mut seen = BTreeSet::new();
     for name in names {
-        let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
-        let longest = if what == "step" { 64 } else { 256 };
-        if !is_plain || !(1..=longest).contains(&name.len()) {
+        let has_valid_chars =
+            name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+        let max_length = if noun == "step" { 64 } else { 256 };
+        if !has_valid_chars || !(1..=max_length).contains(&name.len()) {
             return Err(PipelineError::InvalidName {
-                role: what,
+                role: noun,
                 name: quoted(name),
-                max_bytes: longest,
+                max_bytes: max_length,
             });
         }
         if !seen.insert(name) {
-            return Err(PipelineError::DuplicateName { role: what, name: name.to_owned() });
+            return Err(PipelineError::DuplicateName { role: noun, name: name.to_owned() });
         }
     }
     Ok(())
 }
 
 /// Validates parameter names, and coerces defaults and choices to the declared types.
-fn declare(all: &mut [Parameter], what: &'static str) -> Result<(), PipelineError> {
-    check_names(all.iter().map(|it| it.name.as_str()), what)?;
-    for parameter in all {
-        let wrong = |problem| PipelineError::InvalidValue {
-            role: what,
+fn normalize_parameters(
+    parameters: &mut [PipelineParameter],
+    noun: &'static str,
+) -> Result<(), PipelineError> {
+    check_names(parameters.iter().map(|it| it.name.as_str()), noun)?;
+    for parameter in parameters {
+        let error_message = |problem| PipelineError::InvalidValue {
+            role: noun,
             name: parameter.name.clone(),
             problem,
         };
-        let choices = parameter.choices.iter().map(|choice| parameter.of.read(choice));
-        parameter.choices = choices.collect::<Result<_, _>>().map_err(wrong)?;
-        let default = parameter.default.as_ref().map(|default| parameter.read(default));
-        parameter.default = default.transpose().map_err(wrong)?;
+        let choices = parameter.choices.iter().map(|choice| parameter.value_type.coerce(choice));
+        parameter.choices = choices.collect::<Result<_, _>>().map_err(error_message)?;
+        let default = parameter.default.as_ref().map(|default| parameter.coerce(default));
+        parameter.default = default.transpose().map_err(error_message)?;
     }
     Ok(())
 }
@@ -101,36 +110,39 @@ fn declare(all: &mut [Parameter], what: &'static str) -> Result<(), PipelineErro
 ///
 /// # Errors
 /// Fails if a parameter is unknown, missing, or of the wrong type.
-pub fn parameters(
-    declared: &[Parameter],
-    given: &BTreeMap<String, Value>,
+pub fn resolve_parameters(
+    declared: &[PipelineParameter],
+    provided: &BTreeMap<String, Value>,
 ) -> Result<BTreeMap<String, Value>, PipelineError> {
-    values(declared, given, "parameter")
+    resolve_values(declared, provided, "parameter")
 }
 
-pub(super) fn values(
-    declared: &[Parameter],
-    given: &BTreeMap<String, Value>,
-    what: &'static str,
+pub(super) fn resolve_values(
+    declared: &[PipelineParameter],
+    provided: &BTreeMap<String, Value>,
+    noun: &'static str,
 ) -> Result<BTreeMap<String, Value>, PipelineError> {
     let names: Vec<&str> = declared.iter().map(|it| it.name.as_str()).collect();
-    if let Some(name) = given.keys().find(|name| !names.contains(&name.as_str())) {
+    if let Some(name) = provided.keys().find(|name| !names.contains(&name.as_str())) {
         return Err(PipelineError::UndeclaredName {
-            role: what,
+            role: noun,
             name: name.clone(),
             declared: names.iter().copied().map(str::to_owned).collect(),
         });
     }
 
-    let value = |parameter: &Parameter| {
-        let Parameter { name, default, of, .. } = parameter;
-        let missing =
-            || PipelineError::MissingValue { role: what, name: name.clone(), expected: of.noun() };
-        let value = parameter.read(given.get(name).or(default.as_ref()).ok_or_else(missing)?);
+    let value = |parameter: &PipelineParameter| {
+        let PipelineParameter { name, default, value_type: of, .. } = parameter;
+        let missing = || PipelineError::MissingValue {
+            role: noun,
+            name: name.clone(),
+            expected: of.description(),
+        };
+        let value = parameter.coerce(provided.get(name).or(default.as_ref()).ok_or_else(missing)?);
         Ok((
             name.clone(),
             value.map_err(|problem| PipelineError::InvalidValue {
-                role: what,
+                role: noun,
                 name: name.clone(),
                 problem,
             })?,
@@ -139,28 +151,36 @@ pub(super) fn values(
     declared.iter().map(value).collect()
 }
 
-pub(super) fn not_among(what: &str, name: &str, known: &[&str]) -> String {
-    match api::document::nearest(name, known) {
-        Some(near) => format!("there is no {what} {}: did you mean `{near}`?", quoted(name)),
-        None if known.is_empty() => format!("there is no {what} {}, nor any other", quoted(name)),
-        None => format!("there is no {what} {}, only {}", quoted(name), crate::text::list(known)),
+pub(super) fn unknown_name_error(noun: &str, name: &str, known_names: &[&str]) -> String {
+    match api::document::closest_name(name, known_names) {
+        Some(suggestion) => {
+            format!("there is no {noun} {}: did you mean `{suggestion}`?", quoted(name))
+        }
+        None if known_names.is_empty() => {
+            format!("there is no {noun} {}, nor any other", quoted(name))
+        }
+        None => format!(
+            "there is no {noun} {}, only {}",
+            quoted(name),
+            crate::text::format_name_list(known_names)
+        ),
     }
 }
 
-impl Parameter {
-    fn read(&self, value: &Value) -> Result<Value, String> {
-        let value = self.of.read(value)?;
+impl PipelineParameter {
+    fn coerce(&self, value: &Value) -> Result<Value, String> {
+        let value = self.value_type.coerce(value)?;
         if !self.choices.is_empty() && !self.choices.contains(&value) {
-            let choices = shown(&json!(self.choices));
-            return Err(format!("found {}, expected one of {choices}", shown(&value)));
+            let choices = truncated_json(&json!(self.choices));
+            return Err(format!("found {}, expected one of {choices}", truncated_json(&value)));
         }
         Ok(value)
     }
 }
 
-impl Type {
+impl ParameterType {
     /// Returns the type of a JSON value, or `None` if a parameter cannot hold it.
-    pub fn of(value: &Value) -> Option<Self> {
+    pub fn of_value(value: &Value) -> Option<Self> {
         Some(match value {
             Value::String(_) => Self::String,
             Value::Number(number) if number.is_f64() => Self::Float,
@@ -171,7 +191,7 @@ impl Type {
         })
     }
 
-    fn noun(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Self::String => "a text",
             Self::Integer => "an integer",
@@ -181,10 +201,10 @@ impl Type {
         }
     }
 
-    fn read(self, value: &Value) -> Result<Value, String> {
-        let read = match (self, value) {
-            (Self::Float, _) => number(value).map(Value::from),
-            _ if Self::of(value) == Some(self) => Some(value.clone()),
+    fn coerce(self, value: &Value) -> Result<Value, String> {
+        let coerced = match (self, value) {
+            (Self::Float, _) => as_number(value).map(Value::from),
+            _ if Self::of_value(value) == Some(self) => Some(value.clone()),
             (Self::Integer, Value::String(text)) => text.trim().parse::<i64>().ok().map(Into::into),
             (Self::Boolean, Value::String(text)) => {
                 text.to_lowercase().parse::<bool>().ok().map(Into::into)
@@ -195,35 +215,40 @@ impl Type {
             (Self::List, Value::String(text)) => Some(text.split_terminator(',').collect()),
             _ => None,
         };
-        read.ok_or_else(|| format!("found {}, expected {}", shown(value), self.noun()))
+        coerced.ok_or_else(|| {
+            format!("found {}, expected {}", truncated_json(value), self.description())
+        })
     }
 }
 
 /// Validates steps against the names that their pipeline declares.
-struct Known<'a> {
-    steps: BTreeMap<&'a str, &'a Step>,
-    parameters: &'a [Parameter],
+struct StepValidator<'a> {
+    steps: BTreeMap<&'a str, &'a PipelineStep>,
+    parameters: &'a [PipelineParameter],
     variables: &'a BTreeMap<String, String>,
 }
 
-impl Known<'_> {
-    fn step(&self, name: &str) -> Result<&Step, String> {
-        let missing = || not_among("step", name, &self.steps.keys().copied().collect::<Vec<_>>());
+impl StepValidator<'_> {
+    fn step(&self, name: &str) -> Result<&PipelineStep, String> {
+        let missing =
+            || unknown_name_error("step", name, &self.steps.keys().copied().collect::<Vec<_>>());
         self.steps.get(name).copied().ok_or_else(missing)
     }
 
     /// Validates a step, and returns it with all dependencies listed and property files replaced by
     /// their URIs.
-    fn complete(&self, step: &Step) -> Result<Step, String> {
-        let (mut action, mut each) = (json!(step.action), json!(step.each));
+    fn validate_step(&self, step: &PipelineStep) -> Result<PipelineStep, String> {
+        let mut action = json!(step.action);
+        let mut each = json!(step.each);
         let mut after: BTreeSet<String> = step.after.iter().cloned().collect();
         for (value, has_item) in [(&mut action, step.each.is_some()), (&mut each, false)] {
-            for _ in ["as it is written", "with the addresses of files"] {
-                for get in references(value)? {
-                    self.check_get(&get, has_item)?;
-                    after.extend((get.root == Root::Steps).then_some(get.name));
+            // Check twice: as written, and again with property files replaced by their URIs.
+            for _ in 0..2 {
+                for reference in references(value)? {
+                    self.check_reference(&reference, has_item)?;
+                    after.extend((reference.root == PathRoot::Steps).then_some(reference.name));
                 }
-                self.insert_files(value);
+                self.expand_property_files(value);
             }
         }
 
@@ -244,9 +269,11 @@ impl Known<'_> {
             StepAction::Condition(_) if step.each.is_some() => {
                 return Err("a condition cannot run for each element of a list".into());
             }
-            StepAction::Condition(all) => all.iter().try_for_each(|it| self.check_types(it))?,
-            StepAction::Callback { outputs, .. } => declare(outputs, "output")?,
-            StepAction::Start { kind, .. } if crate::kinds::named(kind).is_none() => {
+            StepAction::Condition(conditions) => {
+                conditions.iter().try_for_each(|it| self.check_types(it))?
+            }
+            StepAction::Callback { outputs, .. } => normalize_parameters(outputs, "output")?,
+            StepAction::Start { kind, .. } if crate::kinds::by_name(kind).is_none() => {
                 return Err(format!("there is no kind {}", quoted(kind)));
             }
             _ => {}
@@ -255,8 +282,10 @@ impl Known<'_> {
         if step.each.is_some() && !step.files.is_empty() {
             return Err("a step with `each` cannot have files: let a later step read them".into());
         }
-        if let Some(found) = self.type_of(&each).filter(|found| *found != Type::List) {
-            return Err(format!("`each` is {}, expected a list", found.noun()));
+        if let Some(actual_type) =
+            self.type_of(&each).filter(|actual_type| *actual_type != ParameterType::List)
+        {
+            return Err(format!("`each` is {}, expected a list", actual_type.description()));
         }
         if let Some(retry) = &step.retry
             && !(retry.attempts > 0 && retry.backoff >= 0.0)
@@ -265,58 +294,77 @@ impl Known<'_> {
         }
 
         let cache = step.cache.clone().filter(|_| action.can_be_cached());
-        let (after, each) = (after.into_iter().collect(), step.each.as_ref().map(|_| each));
-        Ok(Step { action, after, each, cache, ..step.clone() })
+        let after = after.into_iter().collect();
+        let each = step.each.as_ref().map(|_| each);
+        Ok(PipelineStep { action, after, each, cache, ..step.clone() })
     }
 
-    fn check_get(&self, Get { root, name, path }: &Get, has_item: bool) -> Result<(), String> {
-        let among = |what, known: Vec<&str>| match known.contains(&name.as_str()) {
+    fn check_reference(
+        &self,
+        GetExpression { root, name, path }: &GetExpression,
+        has_item: bool,
+    ) -> Result<(), String> {
+        let check_known = |noun, known_names: Vec<&str>| match known_names.contains(&name.as_str())
+        {
             true => Ok(()),
-            false => Err(not_among(what, name, &known)),
+            false => Err(unknown_name_error(noun, name, &known_names)),
         };
         match root {
-            Root::Item if has_item => Ok(()),
-            Root::Item => Err("there is no item here: only a step with `each` has one".into()),
-            Root::Parameters => {
-                among("parameter", self.parameters.iter().map(|it| it.name.as_str()).collect())
+            PathRoot::Item if has_item => Ok(()),
+            PathRoot::Item => Err("there is no item here: only a step with `each` has one".into()),
+            PathRoot::Parameters => check_known(
+                "parameter",
+                self.parameters.iter().map(|it| it.name.as_str()).collect(),
+            ),
+            PathRoot::Execution => {
+                let extra_variables =
+                    self.variables.keys().map(String::as_str).chain([STEP_OUTPUT_VARIABLE]);
+                check_known(
+                    "variable",
+                    RUN_VARIABLES
+                        .into_iter()
+                        .chain(RECORD_NAME_VARIABLES)
+                        .chain(extra_variables)
+                        .collect(),
+                )
             }
-            Root::Execution => {
-                let more = self.variables.keys().map(String::as_str).chain([OWN_OUTPUT]);
-                among("variable", VARIABLES.into_iter().chain(OWN_NAME).chain(more).collect())
-            }
-            Root::Steps => properties::check(self.step(name)?, path),
+            PathRoot::Steps => properties::check_path(self.step(name)?, path),
         }
     }
 
     /// Replaces `Steps.S.PropertyFiles.NAME` with the expression for that file's URI.
-    fn insert_files(&self, value: &mut Value) {
-        if let Ok(Some(Expression::Get(Get { root: Root::Steps, name, path }))) =
-            Expression::of(value)
+    fn expand_property_files(&self, value: &mut Value) {
+        if let Ok(Some(Expression::Get(GetExpression { root: PathRoot::Steps, name, path }))) =
+            Expression::parse(value)
             && let [Part::Name(first), Part::Name(file)] = path.as_slice()
-            && let Some(address) = self.steps.get(&*name).and_then(|step| step.files.get(file))
-            && first == FILES
+            && let Some(uri) = self.steps.get(&*name).and_then(|step| step.files.get(file))
+            && first == FILES_PROPERTY
         {
-            return value.clone_from(address);
+            return value.clone_from(uri);
         }
 
         match value {
-            Value::Object(members) => members.values_mut().for_each(|it| self.insert_files(it)),
-            Value::Array(elements) => elements.iter_mut().for_each(|it| self.insert_files(it)),
+            Value::Object(fields) => {
+                fields.values_mut().for_each(|it| self.expand_property_files(it))
+            }
+            Value::Array(elements) => {
+                elements.iter_mut().for_each(|it| self.expand_property_files(it))
+            }
             _ => {}
         }
     }
 
     /// Returns the static type of a value or expression, or `None` if it is only known at run time.
-    fn type_of(&self, value: &Value) -> Option<Type> {
-        match Expression::of(value).ok()? {
-            None => Type::of(value),
-            Some(Expression::Join(..)) => Some(Type::String),
-            Some(Expression::Get(Get { root: Root::Parameters, name, path }))
+    fn type_of(&self, value: &Value) -> Option<ParameterType> {
+        match Expression::parse(value).ok()? {
+            None => ParameterType::of_value(value),
+            Some(Expression::Join(..)) => Some(ParameterType::String),
+            Some(Expression::Get(GetExpression { root: PathRoot::Parameters, name, path }))
                 if path.is_empty() =>
             {
-                Some(self.parameters.iter().find(|it| it.name == name)?.of)
+                Some(self.parameters.iter().find(|it| it.name == name)?.value_type)
             }
-            Some(Expression::Get(Get { root: Root::Steps, name, path })) => {
+            Some(Expression::Get(GetExpression { root: PathRoot::Steps, name, path })) => {
                 properties::type_of(self.steps.get(&*name)?, &path)
             }
             Some(_) => None,
@@ -327,12 +375,16 @@ impl Known<'_> {
         let (left, operator, right) = match condition {
             Condition::Compare(left, operator, right) => (left, *operator, right),
             Condition::Not(inner) => return self.check_types(inner),
-            Condition::Or(any) => return any.iter().try_for_each(|it| self.check_types(it)),
+            Condition::Or(alternatives) => {
+                return alternatives.iter().try_for_each(|it| self.check_types(it));
+            }
             Condition::In(_, list) => {
-                let found = self.type_of(list).filter(|found| *found != Type::List);
-                let wrong =
-                    |it: Type| Err(format!("found {} after `in`, expected a list", it.noun()));
-                return found.map_or(Ok(()), wrong);
+                let actual_type =
+                    self.type_of(list).filter(|actual_type| *actual_type != ParameterType::List);
+                let error_message = |it: ParameterType| {
+                    Err(format!("found {} after `in`, expected a list", it.description()))
+                };
+                return actual_type.map_or(Ok(()), error_message);
             }
         };
 
@@ -340,10 +392,10 @@ impl Known<'_> {
         // could hold anything.
         let example = |value: &Value| match self.type_of(value)? {
             _ if !value.is_object() => Some(value.clone()),
-            Type::String => None,
-            Type::Integer | Type::Float => Some(json!(1)),
-            Type::Boolean => Some(json!(true)),
-            Type::List => Some(json!([])),
+            ParameterType::String => None,
+            ParameterType::Integer | ParameterType::Float => Some(json!(1)),
+            ParameterType::Boolean => Some(json!(true)),
+            ParameterType::List => Some(json!([])),
         };
         let (left_example, right_example) = match (example(left), example(right)) {
             (Some(left), Some(right)) => (left, right),
@@ -351,61 +403,75 @@ impl Known<'_> {
             (None, None) => return Ok(()),
         };
 
-        operator.holds(&left_example, &right_example).map(drop).map_err(|_| {
-            let side = |value: &Value| match self.type_of(value) {
-                Some(found) if value.is_object() => found.noun().split(',').take(1).collect(),
+        operator.compare(&left_example, &right_example).map(drop).map_err(|_| {
+            let describe_operand = |value: &Value| match self.type_of(value) {
+                Some(actual_type) if value.is_object() => {
+                    actual_type.description().split(',').take(1).collect()
+                }
                 None if value.is_object() => "a value".to_owned(),
-                _ => shown(value),
+                _ => truncated_json(value),
             };
             let expected = if operator == Operator::Equal { "the same type" } else { "numbers" };
-            format!("it compares {} with {}, expected {expected}", side(left), side(right))
+            format!(
+                "it compares {} with {}, expected {expected}",
+                describe_operand(left),
+                describe_operand(right)
+            )
         })
     }
 }
 
 /// Sorts steps so that each follows its dependencies, otherwise keeping their order. Fails on a
 /// cycle.
-fn sorted(steps: Vec<Step>) -> Result<Vec<Step>, PipelineError> {
-    let place: BTreeMap<&str, usize> =
-        steps.iter().enumerate().map(|(at, step)| (step.name.as_str(), at)).collect();
-    let before = |at: usize| steps[at].after.iter().map(|name| place[name.as_str()]);
-    let mut waits: Vec<usize> = steps.iter().map(|step| step.after.len()).collect();
-    let mut followers = vec![Vec::new(); steps.len()];
-    (0..steps.len()).for_each(|at| before(at).for_each(|first| followers[first].push(at)));
+fn sort_topologically(steps: Vec<PipelineStep>) -> Result<Vec<PipelineStep>, PipelineError> {
+    let index_by_name: BTreeMap<&str, usize> =
+        steps.iter().enumerate().map(|(index, step)| (step.name.as_str(), index)).collect();
+    let dependencies_of =
+        |index: usize| steps[index].after.iter().map(|name| index_by_name[name.as_str()]);
+    let mut unmet_dependencies: Vec<usize> = steps.iter().map(|step| step.after.len()).collect();
+    let mut dependents = vec![Vec::new(); steps.len()];
+    (0..steps.len()).for_each(|index| {
+        dependencies_of(index).for_each(|dependency| dependents[dependency].push(index))
+    });
 
-    let mut ready: BTreeSet<usize> = (0..steps.len()).filter(|at| waits[*at] == 0).collect();
+    let mut ready: BTreeSet<usize> =
+        (0..steps.len()).filter(|index| unmet_dependencies[*index] == 0).collect();
     let mut order = Vec::new();
-    while let Some(at) = ready.pop_first() {
-        order.push(steps[at].clone());
-        for follower in &followers[at] {
-            waits[*follower] -= 1;
-            ready.extend((waits[*follower] == 0).then_some(*follower));
+    while let Some(index) = ready.pop_first() {
+        order.push(steps[index].clone());
+        for dependent in &dependents[index] {
+            unmet_dependencies[*dependent] -= 1;
+            ready.extend((unmet_dependencies[*dependent] == 0).then_some(*dependent));
         }
     }
 
     // Every remaining step depends on another remaining step, so following them leads to a cycle.
-    let (mut way, mut next) = (Vec::new(), waits.iter().position(|waits| *waits > 0));
-    while let Some(at) = next {
-        if let Some(first) = way.iter().position(|seen| *seen == at) {
-            let names = way[first..].iter().skip(1).take(20).chain([&at]);
-            let names: Vec<_> = names.map(|at| format!("`{}`", steps[*at].name)).collect();
-            return Err(PipelineError::Cycle { step: steps[at].name.clone(), dependencies: names });
+    let mut path = Vec::new();
+    let mut next = unmet_dependencies.iter().position(|unmet_dependencies| *unmet_dependencies > 0);
+    while let Some(index) = next {
+        if let Some(cycle_start) = path.iter().position(|seen| *seen == index) {
+            let names = path[cycle_start..].iter().skip(1).take(20).chain([&index]);
+            let names: Vec<_> = names.map(|index| format!("`{}`", steps[*index].name)).collect();
+            return Err(PipelineError::Cycle {
+                step: steps[index].name.clone(),
+                dependencies: names,
+            });
         }
-        way.push(at);
-        next = before(at).find(|first| waits[*first] > 0);
+        path.push(index);
+        next = dependencies_of(index).find(|dependency| unmet_dependencies[*dependency] > 0);
     }
     Ok(order)
 }
 
-impl<A> Definition<A> {
+impl<A> PipelineDefinition<A> {
     /// Returns the direct and indirect dependencies of `steps`.
-    pub fn before<'a>(&'a self, steps: &[String]) -> BTreeSet<&'a str> {
-        let mut found = BTreeSet::new();
+    pub fn transitive_dependencies<'a>(&'a self, steps: &[String]) -> BTreeSet<&'a str> {
+        let mut dependencies = BTreeSet::new();
         for step in self.steps.iter().rev() {
-            if steps.contains(&step.name) || found.contains(step.name.as_str()) {
-                found.extend(step.after.iter().map(String::as_str));
+            if steps.contains(&step.name) || dependencies.contains(step.name.as_str()) {
+                dependencies.extend(step.after.iter().map(String::as_str));
             }
         }
-        found
+        dependencies
     }
 }

@@ -14,12 +14,12 @@ use serde_json::Value;
 /// actions that it needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Definition<A = StepAction> {
+pub struct PipelineDefinition<A = StepAction> {
     /// The values that each run can choose.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub parameters: Vec<Parameter>,
+    pub parameters: Vec<PipelineParameter>,
     /// The steps, in any order. The leader sorts them so that each follows its dependencies.
-    pub steps: Vec<Step<A>>,
+    pub steps: Vec<PipelineStep<A>>,
     /// Maximum number of steps that run at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parallel: Option<u32>,
@@ -32,13 +32,15 @@ pub struct Definition<A = StepAction> {
     /// Paths in the source folders that the cache does not count as code, such as the pipeline file
     /// itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub not_code: Vec<String>,
-    /// [`shell`](api::spec::command::CommandSpec::shell) of all commands without an environment of their own.
+    #[serde(rename = "not_code")]
+    pub non_code_paths: Vec<String>,
+    /// The [`shell`](api::spec::command::CommandSpec::shell) variables for all commands that have
+    /// no environment of their own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shell: BTreeMap<String, String>,
 }
 
-impl<A> Default for Definition<A> {
+impl<A> Default for PipelineDefinition<A> {
     fn default() -> Self {
         Self {
             parameters: Vec::new(),
@@ -46,7 +48,7 @@ impl<A> Default for Definition<A> {
             parallel: None,
             outputs: None,
             sources: Vec::new(),
-            not_code: Vec::new(),
+            non_code_paths: Vec::new(),
             shell: BTreeMap::new(),
         }
     }
@@ -55,12 +57,12 @@ impl<A> Default for Definition<A> {
 /// A value that each run can choose.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Parameter {
+pub struct PipelineParameter {
     /// The parameter's name.
     pub name: String,
     /// The parameter's type.
     #[serde(rename = "type")]
-    pub of: Type,
+    pub value_type: ParameterType,
     /// The default value. `None` if every run must provide one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
@@ -73,7 +75,7 @@ pub struct Parameter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "as in JSON")]
-pub enum Type {
+pub enum ParameterType {
     String,
     Integer,
     Float,
@@ -84,7 +86,7 @@ pub enum Type {
 /// One step of a pipeline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Step<A = StepAction> {
+pub struct PipelineStep<A = StepAction> {
     /// 1 to 64 letters, digits, `-` and `_`.
     pub name: String,
     /// The action that the step performs.
@@ -106,10 +108,10 @@ pub struct Step<A = StepAction> {
     /// The cache policy. `None` if the step always runs. Applies only to steps whose records the
     /// run owns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cache: Option<Cache>,
+    pub cache: Option<CachePolicy>,
     /// The retry policy. `None` means a single attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// A display name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub title: String,
@@ -118,7 +120,7 @@ pub struct Step<A = StepAction> {
     pub description: String,
 }
 
-impl Step {
+impl PipelineStep {
     /// Creates a step that depends only on the steps that its expressions name.
     pub fn new(name: String, action: StepAction) -> Self {
         Self {
@@ -144,7 +146,8 @@ pub enum StepAction {
     Start {
         /// The record's kind.
         kind: String,
-        /// A [`Child`](crate::kinds::child::Child). The run gives it a name of its own, unless it is unowned.
+        /// A [`ChildSpec`](crate::kinds::child::ChildSpec). The run generates its name, unless it
+        /// is unowned.
         child: Value,
         /// Whether the record outlives the run, as models and endpoints do.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -160,7 +163,8 @@ pub enum StepAction {
         /// The field that receives a generated name, such as `TrainingJobName`. An existing value
         /// becomes the prefix.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        name_member: Option<String>,
+        #[serde(rename = "name_member")]
+        name_field: Option<String>,
         /// Whether the record outlives the run.
         #[serde(default, skip_serializing_if = "is_default")]
         is_unowned: bool,
@@ -177,7 +181,7 @@ pub enum StepAction {
         arguments: Value,
         /// The values that the response must contain.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        outputs: Vec<Parameter>,
+        outputs: Vec<PipelineParameter>,
         /// The step fails if no response arrives within this time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         timeout_ms: Option<u64>,
@@ -200,7 +204,7 @@ pub enum Condition {
 
 /// How two values are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "their names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Operator {
     #[serde(rename = "==")]
     Equal,
@@ -227,7 +231,7 @@ pub struct Branch {
 /// When a step's earlier result can be reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Cache {
+pub struct CachePolicy {
     /// Older results are not used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expire_ms: Option<u64>,
@@ -239,7 +243,7 @@ pub struct Cache {
 /// When a failed step is retried.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Retry {
+pub struct RetryPolicy {
     /// Maximum number of attempts, including the first.
     pub attempts: u32,
     /// The delay before the second attempt.
@@ -249,8 +253,9 @@ pub struct Retry {
     /// No attempt begins later than this after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_ms: Option<u64>,
-    /// Whether to skip retries when the program exited with a code or the request was refused, as
+    /// Whether to skip retries when the program exited with a code or the request was rejected, as
     /// SageMaker's policies do.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub only_faults: bool,
+    #[serde(rename = "only_faults")]
+    pub only_infrastructure_errors: bool,
 }

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use super::definition::{Branch, Definition, Step, StepAction};
-use super::record::{RunStatus, StepStatus};
+use super::definition::{Branch, PipelineDefinition, PipelineStep, StepAction};
+use super::record::{PipelineRunStatus, StepStatus};
 
 /// A step as it is displayed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Node {
+pub struct StepNode {
     /// The step's name, or `NAME[INDEX]` for an element.
     pub name: String,
     /// The type of step, such as `command`, `tuning`, `training` or `condition`.
@@ -21,20 +21,23 @@ pub struct Node {
     /// The step's status, which is pending if there is no run.
     pub status: StepStatus,
     /// The elements of an `each` step, once its list is known.
-    pub elements: Vec<Node>,
+    pub elements: Vec<StepNode>,
 }
 
 /// Returns the steps of a saved definition in dependency order.
-pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
+pub fn build_graph(
+    definition: &PipelineDefinition,
+    run: Option<&PipelineRunStatus>,
+) -> Vec<StepNode> {
     let status = |name: &str| run.and_then(|run| run.steps.get(name)).cloned().unwrap_or_default();
     let mut depths = std::collections::BTreeMap::new();
-    let nodes = definition.steps.iter().map(|step: &Step| {
-        let before = step.after.iter().filter_map(|name| depths.get(name));
-        let depth = before.max().map_or(0, |depth| depth + 1);
+    let nodes = definition.steps.iter().map(|step: &PipelineStep| {
+        let dependency_depths = step.after.iter().filter_map(|name| depths.get(name));
+        let depth = dependency_depths.max().map_or(0, |depth| depth + 1);
         depths.insert(&step.name, depth);
 
-        let node = |name: String| Node {
-            kind: kind(&step.action),
+        let node = |name: String| StepNode {
+            kind: step_kind(&step.action),
             after: step.after.clone(),
             branch: step.branch.clone(),
             depth,
@@ -43,26 +46,26 @@ pub fn graph(definition: &Definition, run: Option<&RunStatus>) -> Vec<Node> {
             name,
         };
 
-        let whole = node(step.name.clone());
-        let elements =
-            (0..whole.status.list().map_or(0, <[_]>::len)).map(|at| node(element(&step.name, at)));
-        Node { elements: elements.collect(), ..whole }
+        let step_node = node(step.name.clone());
+        let elements = (0..step_node.status.each_items().map_or(0, <[_]>::len))
+            .map(|index| node(element_name(&step.name, index)));
+        StepNode { elements: elements.collect(), ..step_node }
     });
     nodes.collect()
 }
 
 /// Returns the name of one element of an `each` step.
-pub fn element(step: &str, index: usize) -> String {
+pub fn element_name(step: &str, index: usize) -> String {
     format!("{step}[{index}]")
 }
 
-fn kind(action: &StepAction) -> String {
+fn step_kind(action: &StepAction) -> String {
     match action {
         StepAction::Start { kind, .. } => kind.clone(),
         StepAction::Request { operation, .. } => match operation.trim_start_matches("Create") {
             "HyperParameterTuningJob" => "tuning".into(),
             "ModelPackage" => "registration".into(),
-            crate::kinds::function::INVOKE => "function".into(),
+            crate::kinds::function::INVOKE_OPERATION => "function".into(),
             "EndpointConfig" => "endpoint-config".into(),
             other => other.trim_end_matches("Job").to_lowercase(),
         },

@@ -2,17 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::records::{Desired, KIND_MODEL};
+use api::records::{DesiredState, KIND_MODEL};
 use api::spec::transform::KIND_TRANSFORM;
 use serde_json::{Value, json};
 
-use super::cache::{CacheEntry, Candidate, Found, LOOK_UP, Lookup, digest};
-use super::engine::{Engine, RawStep, Unit};
-use super::expression::{Root, Scope, references, text};
-use super::graph::element;
-use super::inputs::{KEPT, MODELS, members_in};
-use super::record::{Inputs, StepState, StepStatus};
-use super::step::short;
+use super::cache::{
+    CACHE_LOOKUP_TASK, CacheCandidate, CacheEntry, CacheLookup, LookupResult, digest,
+};
+use super::engine::{PipelineEngine, RawStep, StepInstance};
+use super::expression::{PathRoot, StepScope, references, to_plain_string};
+use super::graph::element_name;
+use super::inputs::{HOSTED_IMAGE_KEY, MODEL_FIELDS, find_fields};
+use super::record::{StepInputs, StepState, StepStatus};
+use super::step::truncate_reason;
 use crate::kinds::analysis::Analysis;
 use crate::kinds::function::{self, Function};
 use crate::kinds::model::{self, Approval, Model};
@@ -20,68 +22,77 @@ use crate::kinds::{Kind, RecordOf, image};
 
 /// Request fields whose names stand for files that can change: a model, a group's baselines, and a
 /// function.
-const NAMES: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
+const INDIRECT_FIELDS: [&str; 3] = ["ModelName", "ModelPackageGroupName", "FunctionName"];
 /// Fields that hold an image name, or an object with a `name`.
-const IMAGES: [&str; 4] = ["image", "Image", "ImageUri", "TrainingImage"];
+const IMAGE_FIELDS: [&str; 4] = ["image", "Image", "ImageUri", "TrainingImage"];
 /// A lookup task's name is this prefix followed by its step names. No step name can start this way.
-const TASK: &str = "(cache) ";
+const LOOKUP_TASK_PREFIX: &str = "(cache) ";
 
-impl<'a> Engine<'a> {
+impl<'a> PipelineEngine<'a> {
     /// Applies the results of finished lookups. Returns the steps whose lookups are still running.
-    pub(super) fn take_lookups(&mut self) -> BTreeSet<&'a str> {
-        let (view, mut covered) = (self.view, BTreeSet::new());
-        for task in view.tasks().filter(|_| !self.is_stopping).collect::<Vec<_>>() {
-            let Some(names) = task.strip_prefix(TASK) else { continue };
-            let Some(found) = LOOK_UP.result(view, task) else {
-                covered.extend(names.split(' '));
-                self.tasks.borrow_mut().push(LOOK_UP.started(task));
+    pub(super) fn apply_lookup_results(&mut self) -> BTreeSet<&'a str> {
+        let view = self.view;
+        let mut pending_lookups = BTreeSet::new();
+        for task in view.task_names().filter(|_| !self.is_stopping).collect::<Vec<_>>() {
+            let Some(names) = task.strip_prefix(LOOKUP_TASK_PREFIX) else { continue };
+            let Some(results) = CACHE_LOOKUP_TASK.result(view, task) else {
+                pending_lookups.extend(names.split(' '));
+                self.tasks.borrow_mut().push(CACHE_LOOKUP_TASK.keep_alive(task));
                 continue;
             };
 
-            let failed = |why: String| {
-                let miss =
-                    |name: &str| Found { name: name.into(), inputs: None, entry: Err(why.clone()) };
+            let all_misses = |reason: String| {
+                let miss = |name: &str| LookupResult {
+                    name: name.into(),
+                    inputs: None,
+                    entry: Err(reason.clone()),
+                };
                 names.split(' ').map(miss).collect()
             };
 
             let steps: BTreeMap<_, _> =
-                self.copy.definition.steps.iter().map(|it| (&*it.name, it)).collect();
-            for found in found.unwrap_or_else(failed) {
-                let step = steps.get(found.name.split('[').next().unwrap_or_default());
+                self.snapshot.definition.steps.iter().map(|it| (&*it.name, it)).collect();
+            for result in results.unwrap_or_else(all_misses) {
+                let step = steps.get(result.name.split('[').next().unwrap_or_default());
                 // A dependency may not have succeeded, if the leader rejected its cache hit.
-                if step.is_some_and(|step| step.after.iter().all(|it| self.state(it).is_success()))
-                    && self.state(&found.name) == StepState::Pending
+                if step.is_some_and(|step| {
+                    step.after.iter().all(|it| self.step_state(it).is_success())
+                }) && self.step_state(&result.name) == StepState::Pending
                 {
-                    self.take(found);
+                    self.apply_result(result);
                 }
             }
         }
-        covered
+        pending_lookups
     }
 
-    fn take(&mut self, Found { name, inputs, entry }: Found) {
-        let (now, entry) = (self.view.now.0, entry.and_then(|entry| self.accept(entry)));
-        let status = self.step(&name);
+    fn apply_result(&mut self, LookupResult { name, inputs, entry }: LookupResult) {
+        let now = self.view.now.0;
+        let entry = entry.and_then(|entry| self.validate_hit(entry));
+        let status = self.step_status_mut(&name);
         match entry {
             Ok(CacheEntry { run, record, properties, inputs, .. }) => {
                 let unchecked = match inputs.unchecked.join(", ") {
-                    all if all.is_empty() => all,
-                    all => format!("; not checked: {all}"),
+                    list if list.is_empty() => list,
+                    list => format!("; not checked: {list}"),
                 };
-                status.cache =
-                    short(&format!("same code, data and settings as in run `{run}`{unchecked}"));
-                (status.record, status.from_run) = (Some(record), Some(run));
-                (status.properties, status.started_ms) = (properties, Some(now));
-                self.end(&name, StepState::Cached, "");
+                status.cache_note = truncate_reason(&format!(
+                    "same code, data and settings as in run `{run}`{unchecked}"
+                ));
+                status.record = Some(record);
+                status.from_run = Some(run);
+                status.properties = properties;
+                status.started_ms = Some(now);
+                self.finish_step(&name, StepState::Cached, "");
             }
-            Err(why) => (status.cache, status.inputs) = (short(&why), inputs),
+            Err(reason) => (status.cache_note, status.inputs) = (truncate_reason(&reason), inputs),
         }
     }
 
     /// Validates a cache hit against the model records, which only the leader can read.
-    fn accept(&self, entry: CacheEntry) -> Result<CacheEntry, String> {
-        let made = entry.properties["model"].as_str();
-        if let Some(model) = made.filter(|model| self.version_of(model).is_empty()) {
+    fn validate_hit(&self, entry: CacheEntry) -> Result<CacheEntry, String> {
+        let produced_model = entry.properties["model"].as_str();
+        if let Some(model) = produced_model.filter(|model| self.version_of(model).is_empty()) {
             return Err(format!("its model `{model}` was deleted"));
         }
 
@@ -90,15 +101,15 @@ impl<'a> Engine<'a> {
             if self.version_of(name) != *version {
                 return Err(format!("`{name}` means another model than in run `{}`", entry.run));
             }
-            if let Some(found) = self.model(name).filter(|_| needs_approval) {
-                model::check_approved(self.view.records(), &found).map_err(|it| it.to_string())?;
+            if let Some(record) = self.find_model(name).filter(|_| needs_approval) {
+                model::check_approved(self.view.records(), &record).map_err(|it| it.to_string())?;
             }
         }
 
         self.check_size(&entry.properties).map(|()| entry)
     }
 
-    fn model(&self, name: &str) -> Option<RecordOf<Model>> {
+    fn find_model(&self, name: &str) -> Option<RecordOf<Model>> {
         // SageMaker's names can have capitals, and so can aliases.
         let (name, alias) = name.split_at(name.find('@').unwrap_or(name.len()));
         model::find(self.view.records(), &(name.to_lowercase() + alias)).ok()
@@ -108,34 +119,41 @@ impl<'a> Engine<'a> {
     /// the creation time, because ids can be reused after a deletion.
     pub(super) fn version_of(&self, name: &str) -> String {
         let is_usable = |it: &RecordOf<Model>| {
-            it.desired != Desired::Deleted && !matches!(model::state(it), model::State::Failed(_))
+            it.desired_state != DesiredState::Deleted
+                && !matches!(model::state(it), model::ModelState::Failed(_))
         };
-        let found = self.model(name).filter(is_usable);
-        found.map(|it| format!("{} {}", it.id, it.created_ms)).unwrap_or_default()
+        let record = self.find_model(name).filter(is_usable);
+        record.map(|it| format!("{} {}", it.id, it.created_ms)).unwrap_or_default()
     }
 
     /// Resolves the [`INDIRECT_FIELDS`] of a request. The cache reads the files at the URIs in the
     /// result.
-    fn meant(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
-        let (steps, item) = (&self.status.steps, unit.item.as_ref());
-        let scope = Scope { steps, item, ..self.context.scope() };
-        let meant = |(key, name): (&str, &Value)| {
-            let unknown = |_| format!("its {key} is not known before it begins");
-            let name = text(&scope.resolve(name).map_err(unknown)?);
+    fn resolve_names(
+        &self,
+        instance: &StepInstance<'_>,
+        action: &Value,
+    ) -> Result<Vec<Value>, String> {
+        let steps = &self.status.steps;
+        let item = instance.item.as_ref();
+        let scope = StepScope { steps, item, ..self.context.scope() };
+        let resolve_name = |(key, name): (&str, &Value)| {
+            let unresolved_error = |_| format!("its {key} is not known before it begins");
+            let name = to_plain_string(&scope.resolve(name).map_err(unresolved_error)?);
             if key == "FunctionName" {
-                let id = function::name_of(&name);
-                let found = self.view.get::<RecordOf<Function>>(Function::NAME, id.as_str());
-                return Ok(json!(found.map(|it| it.spec.request)));
+                let id = function::record_name(&name);
+                let record = self.view.get::<RecordOf<Function>>(Function::NAME, id.as_str());
+                return Ok(json!(record.map(|it| it.spec.request)));
             }
 
             let name = name.to_lowercase();
-            let own =
-                |name: api::Name| crate::names::claim_own(self.view.records(), KIND_MODEL, &name);
-            let name = name.parse().map(own).map_or(name.clone(), String::from);
+            let qualify = |name: api::Name| {
+                crate::names::stored_name_in_scope(self.view.records(), KIND_MODEL, &name)
+            };
+            let name = name.parse().map(qualify).map_or(name.clone(), String::from);
             let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
             if key == "ModelName" {
                 // A model with a source gets a new version when its data have changed.
-                let spec = model::of_sagemaker(&versions).map(|it| &it.spec);
+                let spec = model::sagemaker_version(&versions).map(|it| &it.spec);
                 let source = spec.and_then(|spec| spec.source.as_ref());
                 let request = source.map(|source| &source.request);
                 return Ok(json!([request, spec.map(|it| &it.from)]));
@@ -143,129 +161,161 @@ impl<'a> Engine<'a> {
 
             let approved = versions.iter().filter(|it| model::approval(it) == Approval::Approved);
             let newest = approved.max_by_key(|it| model::id(it).version);
-            let details = newest.iter().flat_map(|it| &it.spec.about.details);
+            let details = newest.iter().flat_map(|it| &it.spec.annotations.details);
             let baselines = details.filter(|(name, _)| name.ends_with("DriftCheckBaselines"));
             Ok(baselines.map(|(_, it)| it.clone()).collect::<Value>())
         };
 
-        members_in(&action["request"], &NAMES).into_iter().map(meant).collect()
+        find_fields(&action["request"], &INDIRECT_FIELDS).into_iter().map(resolve_name).collect()
     }
 
     /// Like `resolve_names`, plus the digests of the cluster-hosted images in which the step and
     /// its models run.
-    fn meant_with_images(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
-        let mut meant = self.meant(unit, action)?;
+    fn resolve_names_and_images(
+        &self,
+        instance: &StepInstance<'_>,
+        action: &Value,
+    ) -> Result<Vec<Value>, String> {
+        let mut resolved_names = self.resolve_names(instance, action)?;
         let records = self.view.records();
-        if records.live(image::Image::NAME, "").next().is_none() {
-            return Ok(meant);
+        if records.list_live(image::Image::NAME, "").next().is_none() {
+            return Ok(resolved_names);
         }
 
-        let scope =
-            Scope { steps: &self.status.steps, item: unit.item.as_ref(), ..self.context.scope() };
-        let resolved = |name: &Value| {
-            let unknown = |_| "its image is not known before it begins".to_owned();
-            scope.resolve(name).map(|it| text(&it)).map_err(unknown)
+        let scope = StepScope {
+            steps: &self.status.steps,
+            item: instance.item.as_ref(),
+            ..self.context.scope()
+        };
+        let resolve_string = |name: &Value| {
+            let unresolved_error = |_| "its image is not known before it begins".to_owned();
+            scope.resolve(name).map(|it| to_plain_string(&it)).map_err(unresolved_error)
         };
 
         // A model of an earlier step does not exist yet. That step has the image in its own key.
+        let models = find_fields(action, &MODEL_FIELDS)
+            .into_iter()
+            .filter_map(|(_, it)| resolve_string(it).ok());
         let models =
-            members_in(action, &MODELS).into_iter().filter_map(|(_, it)| resolved(it).ok());
-        let models = Vec::from_iter(models.filter_map(|name| self.model(&name)).map(|it| it.spec));
+            Vec::from_iter(models.filter_map(|name| self.find_model(&name)).map(|it| it.spec));
 
-        let all = json!([action, meant, models]);
-        for (_, field) in members_in(&all, &IMAGES).into_iter().filter(|(_, field)| !field.is_null()) {
-            let name = resolved(field.get("name").unwrap_or(field))?;
-            meant.extend(image::resolve(records, &name).map(|it| json!({ KEPT: [name, it] })));
+        let searched = json!([action, resolved_names, models]);
+        for (_, field) in
+            find_fields(&searched, &IMAGE_FIELDS).into_iter().filter(|(_, field)| !field.is_null())
+        {
+            let name = resolve_string(field.get("name").unwrap_or(field))?;
+            resolved_names.extend(
+                image::resolve(records, &name).map(|it| json!({ HOSTED_IMAGE_KEY: [name, it] })),
+            );
         }
-        Ok(meant)
+        Ok(resolved_names)
     }
 
     /// Returns whether the names in a request still resolve as they did at lookup time.
-    pub(super) fn means_the_same(&self, unit: &Unit<'_>, inputs: &Inputs) -> bool {
-        inputs.meant.is_empty()
+    pub(super) fn names_resolve_unchanged(
+        &self,
+        instance: &StepInstance<'_>,
+        inputs: &StepInputs,
+    ) -> bool {
+        inputs.resolved_names.is_empty()
             || self
-                .meant_with_images(unit, &action_of(unit.step))
-                .is_ok_and(|it| digest(&json!(it)) == inputs.meant)
+                .resolve_names_and_images(instance, &parse_action(instance.step))
+                .is_ok_and(|it| digest(&json!(it)) == inputs.resolved_names)
     }
 
-    fn candidate(&self, unit: Unit<'_>) -> Candidate {
-        let (step, action) = (unit.step, action_of(unit.step));
-        let read = [&action].into_iter().chain(&step.each).flat_map(references).flatten();
-        let read = BTreeSet::from_iter(read.filter(|it| it.root == Root::Steps).map(|it| it.name));
+    fn build_candidate(&self, instance: StepInstance<'_>) -> CacheCandidate {
+        let step = instance.step;
+        let action = parse_action(instance.step);
+        let all_references = [&action].into_iter().chain(&step.each).flat_map(references).flatten();
+        let referenced_steps = BTreeSet::from_iter(
+            all_references.filter(|it| it.root == PathRoot::Steps).map(|it| it.name),
+        );
 
-        Candidate {
+        CacheCandidate {
             after: step.after.clone(),
-            only_after: step.after.iter().filter(|it| !read.contains(*it)).cloned().collect(),
-            meant: self.meant_with_images(&unit, &action),
+            ordering_only: step
+                .after
+                .iter()
+                .filter(|it| !referenced_steps.contains(*it))
+                .cloned()
+                .collect(),
+            resolved_names: self.resolve_names_and_images(&instance, &action),
             action,
-            name: unit.name,
-            item: unit.item,
+            name: instance.name,
+            item: instance.item,
             cache: step.cache.clone().unwrap_or_default(),
         }
     }
 
     /// Starts one lookup task for these steps and for dependents that may also be hits.
-    pub(super) fn look_up(&mut self, mut units: Vec<Unit<'a>>) {
-        if units.is_empty() {
+    pub(super) fn start_lookup(&mut self, mut instances: Vec<StepInstance<'a>>) {
+        if instances.is_empty() {
             return;
         }
 
-        let names: Vec<&str> = units.iter().map(|unit| unit.name.as_str()).collect();
-        let name = format!("{TASK}{}", names.join(" "));
+        let names: Vec<&str> = instances.iter().map(|instance| instance.name.as_str()).collect();
+        let name = format!("{LOOKUP_TASK_PREFIX}{}", names.join(" "));
 
         // A hit is unlikely right after a step that actually ran, so such a step's dependents are
         // not included.
-        let has_run = |name: &String| self.state(name) == StepState::Succeeded;
-        let hopeful = units.iter().filter(|unit| !unit.step.after.iter().any(has_run));
-        let mut reached: BTreeSet<&str> = hopeful.map(|unit| unit.step.name.as_str()).collect();
-        let definition = &self.copy.definition;
-        for step in definition.steps.iter().filter(|_| !self.spec.is_fresh) {
-            if self.may_follow(step, &reached) {
-                reached.insert(&step.name);
-                units.push(Unit { step, name: step.name.clone(), item: None });
+        let has_run = |name: &String| self.step_state(name) == StepState::Succeeded;
+        let likely_hits =
+            instances.iter().filter(|instance| !instance.step.after.iter().any(has_run));
+        let mut assumed_hits: BTreeSet<&str> =
+            likely_hits.map(|instance| instance.step.name.as_str()).collect();
+        let definition = &self.snapshot.definition;
+        for step in definition.steps.iter().filter(|_| !self.spec.bypass_cache) {
+            if self.can_look_up_after(step, &assumed_hits) {
+                assumed_hits.insert(&step.name);
+                instances.push(StepInstance { step, name: step.name.clone(), item: None });
             }
         }
 
-        let needed: BTreeSet<&String> = units.iter().flat_map(|unit| &unit.step.after).collect();
-        let mut before = BTreeMap::new();
+        let dependency_names: BTreeSet<&String> =
+            instances.iter().flat_map(|instance| &instance.step.after).collect();
+        let mut dependencies = BTreeMap::new();
         for (name, status) in
-            needed.into_iter().filter_map(|it| self.status.steps.get_key_value(it))
+            dependency_names.into_iter().filter_map(|it| self.status.steps.get_key_value(it))
         {
-            let elements = (0..status.list().map_or(0, <[_]>::len)).map(|at| element(name, at));
+            let elements = (0..status.each_items().map_or(0, <[_]>::len))
+                .map(|index| element_name(name, index));
             let with_status =
                 |name: String| Some((name.clone(), self.status.steps.get(&name)?.clone()));
-            before.extend(elements.chain([name.clone()]).filter_map(with_status));
+            dependencies.extend(elements.chain([name.clone()]).filter_map(with_status));
         }
-        before.retain(|_, status: &mut StepStatus| status.state.is_success());
+        dependencies.retain(|_, status: &mut StepStatus| status.state.is_success());
 
-        let lookup = Lookup {
+        let lookup = CacheLookup {
             pipeline: self.spec.pipeline.clone(),
-            part: String::new(),
+            project_prefix: String::new(),
             run: self.id.to_owned(),
             context: self.context.clone(),
-            before,
-            steps: units.into_iter().map(|unit| self.candidate(unit)).collect(),
-            not_code: definition.not_code.clone(),
+            dependencies,
+            steps: instances.into_iter().map(|instance| self.build_candidate(instance)).collect(),
+            non_code_paths: definition.non_code_paths.clone(),
             shell: definition.shell.clone(),
             outputs: definition.outputs.clone(),
-            is_fresh: self.spec.is_fresh,
+            bypass_cache: self.spec.bypass_cache,
             now_ms: self.view.now.0,
         };
-        self.tasks.borrow_mut().push(LOOK_UP.task(name, &lookup));
+        self.tasks.borrow_mut().push(CACHE_LOOKUP_TASK.task(name, &lookup));
     }
 
     /// Returns whether a step can be looked up once the steps in `assumed_hits` are hits.
-    fn may_follow(&self, step: &RawStep, reached: &BTreeSet<&str>) -> bool {
-        let is_reached = |name: &String| reached.contains(name.as_str());
+    fn can_look_up_after(&self, step: &RawStep, assumed_hits: &BTreeSet<&str>) -> bool {
+        let is_assumed_hit = |name: &String| assumed_hits.contains(name.as_str());
         let is_plain = step.cache.is_some() && step.each.is_none() && step.branch.is_none();
         is_plain
-            && step.after.iter().any(is_reached)
-            && step.after.iter().all(|name| is_reached(name) || self.state(name).is_success())
-            && self.state(&step.name) == StepState::Pending
-            && members_in(&action_of(step)["request"], &NAMES).is_empty()
+            && step.after.iter().any(is_assumed_hit)
+            && step
+                .after
+                .iter()
+                .all(|name| is_assumed_hit(name) || self.step_state(name).is_success())
+            && self.step_state(&step.name) == StepState::Pending
+            && find_fields(&parse_action(step)["request"], &INDIRECT_FIELDS).is_empty()
     }
 }
 
-fn action_of(step: &RawStep) -> Value {
+fn parse_action(step: &RawStep) -> Value {
     serde_json::from_str(step.action.get()).unwrap_or_default()
 }

@@ -3,37 +3,37 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::json_path::Step as Part;
+use api::json_path::PathStep as Part;
 use api::protocol::session::ExitCause;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Phase, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::check::not_among;
-use super::definition::{Condition, Step, StepAction, Type};
-use super::expression::{Root, references};
-use super::graph::element;
+use super::check::unknown_name_error;
+use super::definition::{Condition, ParameterType, PipelineStep, StepAction};
+use super::expression::{PathRoot, references};
+use super::graph::element_name;
 use super::record::StepStatus;
 use crate::kinds::optimization::KIND_OPTIMIZATION;
-use crate::kinds::{Row, View, publish, run};
+use crate::kinds::{ListRow, ReconcileView, publish, run};
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
 /// The property that holds the URIs of a step's files.
-pub const FILES: &str = "PropertyFiles";
+pub const FILES_PROPERTY: &str = "PropertyFiles";
 /// The property that holds a condition's result.
-pub const OUTCOME: &str = "Outcome";
+pub const OUTCOME_PROPERTY: &str = "Outcome";
 /// The property that holds the values from a callback response.
-pub const ANSWERED: &str = "OutputParameters";
+pub const CALLBACK_OUTPUTS_PROPERTY: &str = "OutputParameters";
 const KIND_TUNING: &str = "tuning";
 const KIND_TRANSFORM: &str = "transform";
 const KIND_ANALYSIS: &str = "analysis";
 const KIND_MONITOR: &str = "monitor";
 
 /// Returns the property names for a record of this kind.
-pub fn of_kind(kind: &str) -> &'static [&'static str] {
+pub fn names_for_kind(kind: &str) -> &'static [&'static str] {
     match kind {
         KIND_COMMAND => &["id", "output", "model", "metrics"],
         KIND_JOB => &["id", "model", "metrics"],
@@ -49,33 +49,45 @@ pub fn of_kind(kind: &str) -> &'static [&'static str] {
 
 /// Rejects a property path that the step cannot have. The SageMaker frontend checks the paths of
 /// request steps.
-pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
-    let among = |what: &str, at: usize, known: &[&str]| {
-        let name = match path.get(at) {
+pub(super) fn check_path(step: &PipelineStep, path: &[Part]) -> Result<(), String> {
+    let check_segment = |noun: &str, index: usize, known_names: &[&str]| {
+        let name = match path.get(index) {
             Some(Part::Name(name)) => name,
             _ => "",
         };
-        match known.contains(&name) {
+        match known_names.contains(&name) {
             true => Ok(()),
-            false => Err(format!("in step `{}`, {}", step.name, not_among(what, name, known))),
+            false => Err(format!(
+                "in step `{}`, {}",
+                step.name,
+                unknown_name_error(noun, name, known_names)
+            )),
         }
     };
 
-    if path.first() == Some(&Part::Name(FILES.into())) {
-        return among("file", 1, &step.files.keys().map(String::as_str).collect::<Vec<_>>());
+    if path.first() == Some(&Part::Name(FILES_PROPERTY.into())) {
+        return check_segment(
+            "file",
+            1,
+            &step.files.keys().map(String::as_str).collect::<Vec<_>>(),
+        );
     }
     match &step.action {
         StepAction::Request { .. } => return Ok(()),
-        StepAction::Start { kind, .. } => among("property", 0, of_kind(kind))?,
-        StepAction::Condition(_) => among("property", 0, &[OUTCOME])?,
-        StepAction::Fail(_) => among("property", 0, &[])?,
+        StepAction::Start { kind, .. } => check_segment("property", 0, names_for_kind(kind))?,
+        StepAction::Condition(_) => check_segment("property", 0, &[OUTCOME_PROPERTY])?,
+        StepAction::Fail(_) => check_segment("property", 0, &[])?,
         StepAction::Callback { outputs, .. } => {
-            among("property", 0, &[ANSWERED])?;
-            among("output", 1, &outputs.iter().map(|it| it.name.as_str()).collect::<Vec<_>>())?;
+            check_segment("property", 0, &[CALLBACK_OUTPUTS_PROPERTY])?;
+            check_segment(
+                "output",
+                1,
+                &outputs.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(),
+            )?;
         }
     }
 
-    match (path, own_type(step, &path[..1])) {
+    match (path, element_type(step, &path[..1])) {
         ([Part::Name(name), _, ..], Some(_)) => {
             Err(format!("the property `{name}` of step `{}` has no parts", step.name))
         }
@@ -84,37 +96,39 @@ pub(super) fn check(step: &Step, path: &[Part]) -> Result<(), String> {
 }
 
 /// Returns a property's type, if it is known before a run.
-pub(super) fn type_of(step: &Step, path: &[Part]) -> Option<Type> {
-    if step.each.is_some() { Some(Type::List) } else { own_type(step, path) }
+pub(super) fn type_of(step: &PipelineStep, path: &[Part]) -> Option<ParameterType> {
+    if step.each.is_some() { Some(ParameterType::List) } else { element_type(step, path) }
 }
 
-fn own_type(step: &Step, path: &[Part]) -> Option<Type> {
+fn element_type(step: &PipelineStep, path: &[Part]) -> Option<ParameterType> {
     match (&step.action, path) {
-        (StepAction::Condition(_), _) => Some(Type::Boolean),
+        (StepAction::Condition(_), _) => Some(ParameterType::Boolean),
         (StepAction::Callback { outputs, .. }, [_, Part::Name(name)]) => {
-            Some(outputs.iter().find(|it| it.name == *name)?.of)
+            Some(outputs.iter().find(|it| it.name == *name)?.value_type)
         }
         (StepAction::Start { .. }, [Part::Name(name)]) => match name.as_str() {
             "metrics" | "parameters" => None,
-            "best" | "version" | "violations" => Some(Type::Float),
-            _ => Some(Type::String),
+            "best" | "version" | "violations" => Some(ParameterType::Float),
+            _ => Some(ParameterType::String),
         },
-        (StepAction::Start { .. }, [Part::Name(name), _]) if name == "metrics" => Some(Type::Float),
+        (StepAction::Start { .. }, [Part::Name(name), _]) if name == "metrics" => {
+            Some(ParameterType::Float)
+        }
         _ => None,
     }
 }
 
 /// Returns the terminal phase and reason for a step's record, or `None` if the step must keep
 /// waiting.
-pub(super) fn end(kind: &str, row: &Row) -> Option<(Phase, String)> {
+pub(super) fn terminal_state(kind: &str, row: &ListRow) -> Option<(Phase, String)> {
     if kind == KIND_ENDPOINT {
-        let end = match row.columns.get("failure") {
-            Some(failure) => (Phase::Failed, super::text(failure)),
+        let outcome = match row.columns.get("failure") {
+            Some(failure) => (Phase::Failed, super::to_plain_string(failure)),
             None if row.phase == Phase::Running => (Phase::Succeeded, String::new()),
             None if row.phase.is_terminal() => (Phase::Failed, row.reason.clone()),
             None => return None,
         };
-        return (!row.columns.contains_key("changing")).then_some(end);
+        return (!row.columns.contains_key("changing")).then_some(outcome);
     }
 
     // A monitor is running once it has its baseline.
@@ -130,10 +144,10 @@ pub(super) fn end(kind: &str, row: &Row) -> Option<(Phase, String)> {
 }
 
 /// Returns whether a workload failed because of the cluster, not its own program.
-pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
-    let is_workload = Spec::KINDS.contains(&key.kind.as_str());
-    let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&key.kind, &key.id));
-    found.flatten().is_some_and(|Workload { status, .. }| {
+pub(super) fn is_infrastructure_error(view: &ReconcileView<'_>, key: &RecordKey) -> bool {
+    let is_workload = WorkloadSpec::KINDS.contains(&key.kind.as_str());
+    let workload = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&key.kind, &key.id));
+    workload.flatten().is_some_and(|Workload { status, .. }| {
         let cause = status.first_cause.as_ref().map(|failure| &failure.cause);
         let is_lost = matches!(
             cause,
@@ -146,75 +160,86 @@ pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
 }
 
 /// Returns the suffix for a condition step's reason, which names the runs whose metrics it read.
-pub(super) fn runs_read(
-    view: &View<'_>,
+pub(super) fn describe_metric_sources(
+    view: &ReconcileView<'_>,
     steps: &BTreeMap<String, StepStatus>,
     conditions: &[Condition],
 ) -> String {
     const METRICS: [&str; 4] = ["metrics", "best", "FinalMetricDataList", "BestTrainingJob"];
-    let all = references(&json!(conditions)).unwrap_or_default().into_iter().filter(|get| {
-        get.root == Root::Steps
-            && matches!(get.path.first(), Some(Part::Name(name)) if METRICS.contains(&name.as_str()))
+    let metric_references = references(&json!(conditions)).unwrap_or_default().into_iter().filter(|reference| {
+        reference.root == PathRoot::Steps
+            && matches!(reference.path.first(), Some(Part::Name(name)) if METRICS.contains(&name.as_str()))
     });
-    let names = BTreeSet::from_iter(all.map(|get| get.name)).into_iter().flat_map(|name| {
-        let count = steps.get(&name).and_then(StepStatus::list).map_or(0, <[_]>::len);
-        Vec::from_iter((0..count).map(|at| element(&name, at)).chain([name.clone()]))
-    });
+    let names = BTreeSet::from_iter(metric_references.map(|reference| reference.name))
+        .into_iter()
+        .flat_map(|name| {
+            let count = steps.get(&name).and_then(StepStatus::each_items).map_or(0, <[_]>::len);
+            Vec::from_iter((0..count).map(|index| element_name(&name, index)).chain([name.clone()]))
+        });
 
-    let told = |StepStatus { record, properties, .. }: &StepStatus| {
-        let (record, best) = (record.as_ref()?, &properties["BestTrainingJob"]["TrainingJobName"]);
+    let describe_run = |StepStatus { record, properties, .. }: &StepStatus| {
+        let record = record.as_ref()?;
+        let best = &properties["BestTrainingJob"]["TrainingJobName"];
         if let Some(trial) = properties["trial"].as_str().or(best.as_str()) {
             return Some(format!("`{trial}`, the best trial"));
         }
 
-        let is_workload = Spec::KINDS.contains(&record.kind.as_str());
-        let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&record.kind, &record.id));
-        let tracking = found.flatten().map(|it| it.status.tracking).unwrap_or_default();
+        let is_workload = WorkloadSpec::KINDS.contains(&record.kind.as_str());
+        let workload =
+            is_workload.then(|| view.get::<Workload<IgnoredAny>>(&record.kind, &record.id));
+        let tracking = workload.flatten().map(|it| it.status.tracking).unwrap_or_default();
         let title =
             tracking.title.as_ref().map(|it| format!(" ({})", quoted(it))).unwrap_or_default();
-        let note =
-            match tracking.details.get(run::ADOPTION).is_some_and(|it| it["has_others"] == true) {
-                true => ", the first of several runs that its script has started with MLflow",
-                false => "",
-            };
+        let note = match tracking
+            .details
+            .get(run::ADOPTION_DETAIL_KEY)
+            .is_some_and(|it| it["has_others"] == true)
+        {
+            true => ", the first of several runs that its script has started with MLflow",
+            false => "",
+        };
         Some(format!("`{}`{title}{note}", record.id))
     };
 
-    match Vec::from_iter(names.filter_map(|name| told(steps.get(&name)?))).join(" and ") {
-        none if none.is_empty() => none,
+    match Vec::from_iter(names.filter_map(|name| describe_run(steps.get(&name)?))).join(" and ") {
+        empty if empty.is_empty() => empty,
         runs => format!("; read from {runs}"),
     }
 }
 
 /// Returns the properties of a record that succeeded. A command's final metrics are available once
 /// its results are published.
-pub(super) fn of_record(view: &View<'_>, key: &RecordKey, row: &Row) -> Value {
+pub(super) fn for_record(view: &ReconcileView<'_>, key: &RecordKey, row: &ListRow) -> Value {
     let record: Value = view.get(&key.kind, &key.id).unwrap_or_default();
     let column = |name: &str| row.columns.get(name).cloned().unwrap_or_default();
-    let value = |name: &str| match (name, key.kind.as_str()) {
-        ("id", _) | ("model", KIND_MODEL) => json!(key.id),
-        ("name", _) => record["name"].clone(),
-        ("model", KIND_OPTIMIZATION) => column("result"),
-        ("model", KIND_COMMAND | KIND_JOB) => {
-            let version = record["status"]["model_version"].as_u64();
-            json!(version.map(|version| format!("{}:{version}", super::text(&record["name"]))))
-        }
-        ("output", KIND_COMMAND) => record["spec"]["outputs"][0]["uri"].clone(),
-        ("output", KIND_ANALYSIS) => record["spec"]["output"].clone(),
-        ("drifting", _) => json!(column(name).as_str().unwrap_or_default()),
-        ("output", _) => record["spec"]["batch"]["output"].clone(),
-        ("parameters", _) => record["status"]["best"]["parameters"].clone(),
-        ("trial", _) => record["status"]["best"]["run"]["id"].clone(),
-        ("metrics", _) => {
-            let metric = |(name, value): (&String, &Value)| {
-                Some((name.strip_prefix("metrics.")?.to_owned(), value.clone()))
-            };
-            let all: Map<_, _> = row.columns.iter().filter_map(metric).collect();
-            json!(Some(all).filter(|all| !all.is_empty()))
-        }
-        _ => column(name),
-    };
+    let value =
+        |name: &str| match (name, key.kind.as_str()) {
+            ("id", _) | ("model", KIND_MODEL) => json!(key.id),
+            ("name", _) => record["name"].clone(),
+            ("model", KIND_OPTIMIZATION) => column("result"),
+            ("model", KIND_COMMAND | KIND_JOB) => {
+                let version = record["status"]["model_version"].as_u64();
+                json!(version.map(|version| format!(
+                    "{}:{version}",
+                    super::to_plain_string(&record["name"])
+                )))
+            }
+            ("output", KIND_COMMAND) => record["spec"]["outputs"][0]["uri"].clone(),
+            ("output", KIND_ANALYSIS) => record["spec"]["output"].clone(),
+            ("drifting", _) => json!(column(name).as_str().unwrap_or_default()),
+            ("output", _) => record["spec"]["batch"]["output"].clone(),
+            ("parameters", _) => record["status"]["best"]["parameters"].clone(),
+            ("trial", _) => record["status"]["best"]["run"]["id"].clone(),
+            ("metrics", _) => {
+                let metric = |(name, value): (&String, &Value)| {
+                    Some((name.strip_prefix("metrics.")?.to_owned(), value.clone()))
+                };
+                let metrics: Map<_, _> = row.columns.iter().filter_map(metric).collect();
+                json!(Some(metrics).filter(|metrics| !metrics.is_empty()))
+            }
+            _ => column(name),
+        };
 
-    let all = of_kind(&key.kind).iter().map(|name| ((*name).to_owned(), value(name)));
-    Value::Object(all.filter(|(_, value)| !value.is_null()).collect())
+    let properties = names_for_kind(&key.kind).iter().map(|name| ((*name).to_owned(), value(name)));
+    Value::Object(properties.filter(|(_, value)| !value.is_null()).collect())
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::is_default;
-use api::protocol::command::{Apply, Expected};
-use api::records::{Phase, Reference};
-use api::spec::buckets::Rule;
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::records::{Phase, RecordRef};
+use api::spec::buckets::SelectionRule;
 use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::definition::Definition;
-use crate::kinds::child::Sender;
+use super::definition::PipelineDefinition;
+use crate::kinds::child::RequestSender;
 use crate::kinds::task::TaskType;
 
 /// Kind of the records with a [`PipelineSpec`]; the id is the name.
@@ -22,14 +22,14 @@ pub const KIND_PIPELINE_RUN: &str = "pipeline-run";
 /// Kind of a run's own copy of the [`PipelineSpec`]. It has the id of the run.
 pub const KIND_PIPELINE_COPY: &str = "pipeline-copy";
 /// The tags on a step's record that name its pipeline, run and step.
-pub const TAGS: [&str; 3] = ["pipeline", "pipeline-run", "pipeline-step"];
+pub const STEP_TAGS: [&str; 3] = ["pipeline", "pipeline-run", "pipeline-step"];
 
 /// The specification of a pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PipelineSpec {
     /// The steps and parameters.
-    pub definition: Definition,
+    pub definition: PipelineDefinition,
     /// A free-form description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -39,7 +39,7 @@ pub struct PipelineSpec {
     pub variables: BTreeMap<String, String>,
     /// On whose behalf the steps make requests, unless a run overrides this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sender: Option<Sender>,
+    pub sender: Option<RequestSender>,
     /// Data that the SageMaker frontend keeps for its responses. The engine does not read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
@@ -56,10 +56,10 @@ pub struct PipelineStatus {
 /// The specification of a pipeline run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RunSpec {
+pub struct PipelineRunSpec {
     /// The pipeline to run. The run copies its definition at creation.
     pub pipeline: Name,
-    /// The expected pipeline revision; the run is refused on a mismatch. The leader fills this in
+    /// The expected pipeline revision; the run is rejected on a mismatch. The leader fills this in
     /// if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -71,25 +71,28 @@ pub struct RunSpec {
     pub parallel: Option<u32>,
     /// The steps to run. Empty means all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub only: Vec<String>,
-    /// The id of the run that supplies results for the dependencies of `only`.
+    #[serde(rename = "only")]
+    pub selected_steps: Vec<String>,
+    /// The id of the run that supplies results for the dependencies of `selected_steps`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reuse: Option<String>,
+    #[serde(rename = "reuse")]
+    pub source_run: Option<String>,
     /// Every step runs, even if the cache has its result.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_fresh: bool,
+    #[serde(rename = "is_fresh")]
+    pub bypass_cache: bool,
     /// How many times a user has resumed the run after a failure or stop.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retries: u32,
     /// On whose behalf the steps make requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sender: Option<Sender>,
+    pub sender: Option<RequestSender>,
     /// Data that the SageMaker frontend keeps for its responses. It can be changed at any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
 }
 
-impl RunSpec {
+impl PipelineRunSpec {
     /// Creates a run of all steps with the default parameters.
     pub fn new(pipeline: Name) -> Self {
         Self {
@@ -97,9 +100,9 @@ impl RunSpec {
             revision: None,
             parameters: BTreeMap::new(),
             parallel: None,
-            only: Vec::new(),
-            reuse: None,
-            is_fresh: false,
+            selected_steps: Vec::new(),
+            source_run: None,
+            bypass_cache: false,
             retries: 0,
             sender: None,
             request: None,
@@ -108,23 +111,23 @@ impl RunSpec {
 
     /// Builds the request that starts this run. A request named after the pipeline creates a new
     /// run with the id `PIPELINE-NUMBER`; any other name becomes the id.
-    pub fn start(&self) -> Apply {
-        let apply = Apply::new(KIND_PIPELINE_RUN, self.pipeline.clone(), json!(self));
-        Apply { expected: Expected::Absent, ..apply }
+    pub fn start_request(&self) -> ApplyRequest {
+        let apply = ApplyRequest::new(KIND_PIPELINE_RUN, self.pipeline.clone(), json!(self));
+        ApplyRequest { expected: Precondition::Absent, ..apply }
     }
 
     /// Builds the request that retries the unsuccessful steps of the run with this id and revision.
-    pub fn retry(mut self, id: Name, revision: u64) -> Apply {
+    pub fn retry_request(mut self, id: Name, revision: u64) -> ApplyRequest {
         self.retries += 1;
-        let apply = Apply::new(KIND_PIPELINE_RUN, id, json!(self));
-        Apply { expected: Expected::Revision(revision), ..apply }
+        let apply = ApplyRequest::new(KIND_PIPELINE_RUN, id, json!(self));
+        ApplyRequest { expected: Precondition::Revision(revision), ..apply }
     }
 }
 
 /// The status of a pipeline run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RunStatus {
+pub struct PipelineRunStatus {
     /// Running, stopping, or a terminal phase.
     pub phase: Phase,
     /// One sentence on what the run is doing or why it ended.
@@ -136,9 +139,11 @@ pub struct RunStatus {
     pub done: usize,
     /// The number of steps and elements known so far.
     pub total: usize,
-    /// The leader has refused one of several new records. To learn which, the run creates one at a time.
+    /// Set after the leader has rejected one of several new records. To find out which, the run
+    /// creates one at a time.
     #[serde(skip_serializing_if = "is_default")]
-    pub starts_singly: bool,
+    #[serde(rename = "starts_singly")]
+    pub starts_one_at_a_time: bool,
     /// When the run ended.
     pub ended_ms: Option<u64>,
 }
@@ -157,7 +162,8 @@ pub struct StepStatus {
     pub attempts: u32,
     /// The number of attempts made before a user last retried the run.
     #[serde(skip_serializing_if = "is_default")]
-    pub former_attempts: u32,
+    #[serde(rename = "former_attempts")]
+    pub previous_attempts: u32,
     /// When the first attempt since that retry started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
@@ -169,19 +175,21 @@ pub struct StepStatus {
     pub due_ms: Option<u64>,
     /// The record of the last attempt, or the record that produced the result in another run.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub record: Option<Reference>,
+    pub record: Option<RecordRef>,
     /// The run that produced the result, if it is cached or reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_run: Option<String>,
     /// Explains the cache hit or miss. Ends with `not_cached_reason`.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub cache: String,
+    #[serde(rename = "cache")]
+    pub cache_note: String,
     /// Why the result was not stored in the cache.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub unkept: String,
+    #[serde(rename = "unkept")]
+    pub not_cached_reason: String,
     /// The inputs found by the cache lookup. Kept only until the step ends.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub inputs: Option<Inputs>,
+    pub inputs: Option<StepInputs>,
     /// The token of a callback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -195,7 +203,7 @@ pub struct StepStatus {
 
 impl StepStatus {
     /// Returns the resolved list of an `each` step.
-    pub fn list(&self) -> Option<&[Value]> {
+    pub fn each_items(&self) -> Option<&[Value]> {
         self.arguments.as_array().filter(|_| self.token.is_none()).map(Vec::as_slice)
     }
 }
@@ -234,33 +242,33 @@ impl StepState {
     }
 
     /// Returns whether the step has ended.
-    pub fn is_over(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         self.is_success() || matches!(self, Self::Skipped | Self::Failed | Self::Stopped)
     }
 }
 
-api::displayed_as_written!(StepState);
+api::impl_display_via_serde!(StepState);
 
 /// The task that validates a job against its algorithm's schema.
-pub static CHECK_JOB: TaskType<api::JobSpec, ()> = TaskType::light("check a job");
+pub static CHECK_JOB_TASK: TaskType<api::JobSpec, ()> = TaskType::light("check a job");
 /// The task that returns SageMaker's `Describe…` response for a step's record.
-pub static DESCRIBE: TaskType<Describe, Value> = TaskType::light("describe a step");
+pub static DESCRIBE_TASK: TaskType<DescribeRequest, Value> = TaskType::light("describe a step");
 
 /// A request for the properties of a SageMaker step that succeeded.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Describe {
+pub struct DescribeRequest {
     /// The operation that has created the record.
     pub operation: String,
     /// The record to describe.
-    pub record: Reference,
+    pub record: RecordRef,
     /// On whose behalf the request is made.
-    pub sender: Sender,
+    pub sender: RequestSender,
 }
 
 /// Everything that a step's result depends on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Inputs {
+pub struct StepInputs {
     /// The digest of the step's settings.
     pub settings: String,
     /// The digest of the secrets, shell and packages.
@@ -268,10 +276,12 @@ pub struct Inputs {
     pub environment: String,
     /// The digest of what the request's model and group names resolve to.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub meant: String,
+    #[serde(rename = "meant")]
+    pub resolved_names: String,
     /// The digest of the records of dependencies whose outputs the step does not read.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub waited: String,
+    #[serde(rename = "waited")]
+    pub side_effects: String,
     /// The digest of the code.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub code: String,
@@ -280,10 +290,11 @@ pub struct Inputs {
     pub source: Option<SourceId>,
     /// The input data, in the order in which the settings name it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub data: Vec<Data>,
+    pub data: Vec<DataLocation>,
     /// The files mentioned in the step's arguments and variables.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub named: Vec<Data>,
+    #[serde(rename = "named")]
+    pub mentioned: Vec<DataLocation>,
     /// Other possible inputs, which the cache cannot check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unchecked: Vec<String>,
@@ -294,13 +305,13 @@ pub struct Inputs {
 
 /// Files that a step reads or has written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Data {
+pub struct DataLocation {
     /// The URI of the files.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
     /// How SageMaker interprets the URI.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rule: Option<Rule>,
+    pub rule: Option<SelectionRule>,
     /// The content digest. Empty if nothing exists at the URI.
     pub digest: String,
     /// The URI without the parts that differ between runs.

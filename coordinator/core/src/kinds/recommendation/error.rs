@@ -1,8 +1,8 @@
 //! The errors of recommendation specifications.
 
-use api::units::Span;
+use api::units::TimeSpan;
 
-use super::{DURATION_MAX, RATE_MAX};
+use super::{MAX_DURATION, MAX_RATE};
 
 /// The specification of an inference recommendation is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -21,16 +21,16 @@ pub enum RecommendationSpecError {
     #[error("found 0 replicas, threads or requests in a batch, expected at least 1")]
     ZeroSetting,
     /// The request rate is outside the allowed range.
-    #[error("found {rate} requests per second, expected more than 0 and at most {RATE_MAX}")]
+    #[error("found {rate} requests per second, expected more than 0 and at most {MAX_RATE}")]
     RateOutOfRange {
         /// The requests per second.
         rate: f64,
     },
     /// The load tests are too short or too long.
-    #[error("found tests of {duration}, expected 100ms to {DURATION_MAX}")]
+    #[error("found tests of {duration}, expected 100ms to {MAX_DURATION}")]
     DurationOutOfRange {
         /// The duration of each test.
-        duration: Span,
+        duration: TimeSpan,
     },
 }
 

@@ -5,13 +5,13 @@ use std::fmt;
 use api::records::{JobStatus, Phase};
 use serde::{Deserialize, Serialize};
 
-use super::{RecommendationSpec, Setting};
-use crate::text::count;
+use super::{DeploymentSetting, RecommendationSpec};
+use crate::text::format_count;
 
 /// The measurements of one load test. Latencies count from when a request was due to be sent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Measured {
+pub struct LoadTestMetrics {
     /// Maximum throughput in responses per second, with callers that never pause.
     pub capacity: f64,
     /// The requests per second at which the latencies were measured.
@@ -31,22 +31,25 @@ pub struct Measured {
 /// A setting and its result.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Test {
+pub struct LoadTestResult {
     /// The setting that was tested.
-    pub setting: Setting,
+    pub setting: DeploymentSetting,
     /// The replicas' hourly price, if their workers have prices. Each thread counts as a slot.
     pub price: Option<f64>,
     /// The measurements. `None` if the test failed.
-    pub measured: Option<Measured>,
+    #[serde(rename = "measured")]
+    pub metrics: Option<LoadTestMetrics>,
     /// Whether the setting served all requests, kept up with the rate, and met the latency limits.
-    pub is_good: bool,
+    #[serde(rename = "is_good")]
+    pub meets_targets: bool,
     /// Why nothing was measured.
     pub failure: Option<String>,
     /// Whether the replicas could not get enough slots.
-    pub lacks_room: bool,
+    #[serde(rename = "lacks_room")]
+    pub lacks_slots: bool,
 }
 
-impl Setting {
+impl DeploymentSetting {
     /// Returns the number of CPU cores that the setting uses.
     pub fn cores(&self) -> u32 {
         self.replicas.saturating_mul(self.threads)
@@ -58,27 +61,33 @@ impl Setting {
     }
 
     /// Returns the `cluster deploy` options for this setting.
-    pub fn options(&self) -> String {
-        let batch = self.batch_max.map(|most| format!(" --batch-max {most}")).unwrap_or_default();
+    pub fn deploy_options(&self) -> String {
+        let batch = self
+            .batch_max
+            .map(|batch_size| format!(" --batch-max {batch_size}"))
+            .unwrap_or_default();
         format!("--replicas {} --threads {}{batch}", self.replicas, self.threads)
     }
 }
 
-impl fmt::Display for Setting {
+impl fmt::Display for DeploymentSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} with ", count(self.replicas as usize, "replica"))?;
-        f.write_str(&count(self.threads as usize, "thread"))?;
+        write!(f, "{} with ", format_count(self.replicas as usize, "replica"))?;
+        f.write_str(&format_count(self.threads as usize, "thread"))?;
         self.instance.iter().try_for_each(|instance| write!(f, " on {}", instance.name))?;
-        self.batch_max.iter().try_for_each(|most| write!(f, ", batches of {most}"))
+        self.batch_max.iter().try_for_each(|batch_size| write!(f, ", batches of {batch_size}"))
     }
 }
 
-impl Test {
-    pub(super) fn new(setting: Setting, replicas: &JobStatus) -> Self {
-        let slots =
-            replicas.gang.iter().map(|place| Some(replicas.rates.get(&place.worker)?.prices?.paid));
-        let price =
-            slots.sum::<Option<f64>>().filter(|_| replicas.gang.len() == setting.replicas as usize);
+impl LoadTestResult {
+    pub(super) fn new(setting: DeploymentSetting, replicas: &JobStatus) -> Self {
+        let slot_prices = replicas
+            .gang
+            .iter()
+            .map(|placement| Some(replicas.rates.get(&placement.worker)?.prices?.paid));
+        let price = slot_prices
+            .sum::<Option<f64>>()
+            .filter(|_| replicas.gang.len() == setting.replicas as usize);
         Self {
             price: price.map(|price| price * f64::from(setting.threads)),
             setting,
@@ -86,27 +95,31 @@ impl Test {
         }
     }
 
-    pub(super) fn judge(&mut self, measured: Measured, spec: &RecommendationSpec) {
-        let limits = [(spec.p99, measured.p99_ms), (spec.p95, measured.p95_ms)];
+    pub(super) fn record_metrics(&mut self, metrics: LoadTestMetrics, spec: &RecommendationSpec) {
+        let limits = [(spec.p99, metrics.p99_ms), (spec.p95, metrics.p95_ms)];
         // In a short test, a queue that grows for ever may not show in the latency yet.
-        self.is_good = measured.errors == 0
-            && measured.capacity >= measured.rate
+        self.meets_targets = metrics.errors == 0
+            && metrics.capacity >= metrics.rate
             && limits
                 .iter()
                 .all(|(limit, ms)| limit.is_none_or(|it| *ms <= it.0.as_secs_f64() * 1e3));
-        self.measured = Some(measured);
+        self.metrics = Some(metrics);
     }
 
     /// Returns `(index, cost, metrics)` for each measured test, and the name of the cost unit.
-    pub fn costs(tests: &[Self]) -> (Vec<(usize, f64, &Measured)>, &'static str) {
-        let measured = || {
-            tests.iter().enumerate().filter_map(|(at, it)| Some((at, it, it.measured.as_ref()?)))
+    pub fn costs(tests: &[Self]) -> (Vec<(usize, f64, &LoadTestMetrics)>, &'static str) {
+        let measured_tests = || {
+            tests
+                .iter()
+                .enumerate()
+                .filter_map(|(index, it)| Some((index, it, it.metrics.as_ref()?)))
         };
-        let is_priced = measured().all(|(_, test, _)| test.price.is_some());
+        let is_priced = measured_tests().all(|(_, test, _)| test.price.is_some());
         let cost =
             |test: &Self| test.price.filter(|_| is_priced).unwrap_or(test.setting.cores().into());
 
-        let costs = measured().map(|(at, test, found)| (at, cost(test), found)).collect();
+        let costs =
+            measured_tests().map(|(index, test, metrics)| (index, cost(test), metrics)).collect();
         (costs, if is_priced { "price per hour" } else { "processor cores" })
     }
 
@@ -125,16 +138,17 @@ impl Test {
 
     /// Formats the result as a table row.
     pub fn cells(&self, is_best: bool) -> Vec<String> {
-        let Setting { replicas, threads, batch_max, instance } = &self.setting;
-        let shown = |show: fn(&Measured) -> String| self.measured.as_ref().map(show);
-        let result = match &self.measured {
+        let DeploymentSetting { replicas, threads, batch_max, instance } = &self.setting;
+        let format_metric =
+            |format: fn(&LoadTestMetrics) -> String| self.metrics.as_ref().map(format);
+        let result = match &self.metrics {
             None => self.failure.clone().unwrap_or_default(),
             Some(_) if is_best => "recommended".into(),
-            Some(_) if self.is_good => "good enough".into(),
-            Some(found) if found.errors > 0 => {
-                format!("{} of {} requests failed", found.errors, found.requests)
+            Some(_) if self.meets_targets => "good enough".into(),
+            Some(metrics) if metrics.errors > 0 => {
+                format!("{} of {} requests failed", metrics.errors, metrics.requests)
             }
-            Some(found) if found.capacity < found.rate => "cannot keep up".into(),
+            Some(metrics) if metrics.capacity < metrics.rate => "cannot keep up".into(),
             Some(_) => "too slow".into(),
         };
 
@@ -142,12 +156,12 @@ impl Test {
         let cells = [
             Some(format!("{replicas}{machine}")),
             Some(threads.to_string()),
-            batch_max.map(|most| most.to_string()),
+            batch_max.map(|batch_size| batch_size.to_string()),
             Some(self.setting.cores().to_string()),
-            self.price.map(api::shown::metric),
-            shown(|it| format!("{:.1} ms", it.p50_ms)),
-            shown(|it| format!("{:.1} ms", it.p99_ms)),
-            shown(|it| format!("{:.0}", it.capacity)),
+            self.price.map(api::display::format_metric),
+            format_metric(|it| format!("{:.1} ms", it.p50_ms)),
+            format_metric(|it| format!("{:.1} ms", it.p99_ms)),
+            format_metric(|it| format!("{:.0}", it.capacity)),
             Some(result),
         ];
         cells.map(|cell| cell.unwrap_or("-".into())).into()
@@ -155,9 +169,9 @@ impl Test {
 }
 
 /// Returns the index of the cheapest setting that meets the targets, breaking ties by p99 latency.
-pub(super) fn best(tests: &[Test]) -> Option<usize> {
-    let (costs, _) = Test::costs(tests);
-    let passing = costs.into_iter().filter(|(index, ..)| tests[*index].is_good);
+pub(super) fn best_index(tests: &[LoadTestResult]) -> Option<usize> {
+    let (costs, _) = LoadTestResult::costs(tests);
+    let passing = costs.into_iter().filter(|(index, ..)| tests[*index].meets_targets);
     let cheapest = passing.min_by(|(_, left_cost, left), (_, right_cost, right)| {
         left_cost.total_cmp(right_cost).then(left.p99_ms.total_cmp(&right.p99_ms))
     });
@@ -165,16 +179,16 @@ pub(super) fn best(tests: &[Test]) -> Option<usize> {
 }
 
 /// Returns the recommendation's terminal phase and reason after these tests.
-pub(super) fn conclusion(tests: &[Test]) -> (Phase, String) {
-    let (costs, _) = Test::costs(tests);
+pub(super) fn final_state(tests: &[LoadTestResult]) -> (Phase, String) {
+    let (costs, _) = LoadTestResult::costs(tests);
     let highest_throughput =
         costs.iter().max_by(|(.., left), (.., right)| left.capacity.total_cmp(&right.capacity));
 
-    let reason = match (best(tests), highest_throughput) {
+    let reason = match (best_index(tests), highest_throughput) {
         (Some(best), _) => format!("recommends {}", tests[best].setting),
-        (None, Some((at, _, found))) => format!(
+        (None, Some((index, _, metrics))) => format!(
             "no setting is good enough; the strongest is {}: at most {:.0} requests per second, and {:.1} ms for the 99th percentile",
-            tests[*at].setting, found.capacity, found.p99_ms
+            tests[*index].setting, metrics.capacity, metrics.p99_ms
         ),
         (None, None) => {
             return (

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::provenance::PackageLists;
 use serde::Serialize;
 
-use super::{Fact, Run, Section};
+use super::{AttributeSection, Run, RunAttribute};
 
 /// One attribute compared across several runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Line {
+pub struct ComparisonRow {
     /// The section that the attribute belongs to.
-    pub section: Section,
+    pub section: AttributeSection,
     /// The attribute's name, unique within its section.
     pub name: String,
     /// One value per run. `None` if that run lacks the attribute.
@@ -20,61 +20,68 @@ pub struct Line {
     pub differs: bool,
 }
 
-impl Line {
+impl ComparisonRow {
     /// Formats the values for display: metrics are rounded and digests are shortened.
-    pub fn shown(&self) -> Vec<Option<String>> {
-        self.shortened(|shown| shown)
+    pub fn display_values(&self) -> Vec<Option<String>> {
+        self.shortened_values(|value| value)
     }
 
     /// Formats the values and then applies `shorten`. Returns the full values if different ones
     /// would look equal.
-    pub fn shortened(&self, shorten: impl Fn(String) -> String) -> Vec<Option<String>> {
-        let short = |value: &Option<String>| Some(shorten(self.section.show(value.as_ref()?)));
-        let short: Vec<_> = self.values.iter().map(short).collect();
-        let count = |values: &[Option<String>]| BTreeSet::from_iter(values).len();
-        if count(&short) < count(&self.values) { self.values.clone() } else { short }
+    pub fn shortened_values(&self, shorten: impl Fn(String) -> String) -> Vec<Option<String>> {
+        let shorten_value =
+            |value: &Option<String>| Some(shorten(self.section.format_value(value.as_ref()?)));
+        let short_values: Vec<_> = self.values.iter().map(shorten_value).collect();
+        let distinct_count = |values: &[Option<String>]| BTreeSet::from_iter(values).len();
+        if distinct_count(&short_values) < distinct_count(&self.values) {
+            self.values.clone()
+        } else {
+            short_values
+        }
     }
 }
 
 /// Returns a row for every attribute that any of the runs has, sorted by section and name.
-pub fn compare(runs: &[Run], lists: &PackageLists) -> Vec<Line> {
+pub fn compare(runs: &[Run], package_lists: &PackageLists) -> Vec<ComparisonRow> {
     let mut table = BTreeMap::new();
-    for (at, run) in runs.iter().enumerate() {
-        for Fact { section, name, value } in run.facts(lists) {
-            table.entry((section, name)).or_insert_with(|| vec![None; runs.len()])[at] =
+    for (index, run) in runs.iter().enumerate() {
+        for RunAttribute { section, name, value } in run.attributes(package_lists) {
+            table.entry((section, name)).or_insert_with(|| vec![None; runs.len()])[index] =
                 Some(value);
         }
     }
 
-    let line = |((section, name), values): ((Section, String), Vec<Option<String>>)| {
+    let to_row = |((section, name), values): ((AttributeSection, String), Vec<Option<String>>)| {
         // The versions 1.1 and 1.10 of a package are not the same.
-        let has_numbers = matches!(section, Section::Parameters | Section::Settings);
+        let has_numbers =
+            matches!(section, AttributeSection::Parameters | AttributeSection::Settings);
         let differs = values.windows(2).any(|pair| match pair {
-            [Some(one), Some(other)] if has_numbers => !is_same_value(one, other),
+            [Some(left), Some(right)] if has_numbers => !is_same_value(left, right),
             _ => pair[0] != pair[1],
         });
-        Line { section, name, values, differs }
+        ComparisonRow { section, name, values, differs }
     };
-    table.into_iter().map(line).collect()
+    table.into_iter().map(to_row).collect()
 }
 
 /// Returns whether two parameter values are equivalent, like `1e-3` and `0.001`, or `True` and
 /// `true`.
-pub fn is_same_value(one: &str, other: &str) -> bool {
-    let is_both = |word| [one, other].iter().all(|text| text.eq_ignore_ascii_case(word));
-    one == other
+pub fn is_same_value(left: &str, right: &str) -> bool {
+    let is_both = |word| [left, right].iter().all(|text| text.eq_ignore_ascii_case(word));
+    left == right
         || is_both("true")
         || is_both("false")
-        || decimal(one).is_some_and(|one| Some(one) == decimal(other))
+        || parse_decimal(left).is_some_and(|left| Some(left) == parse_decimal(right))
 }
 
 /// Parses a number into `(is_negative, digits, exponent)`. Parsing as a float would make different
 /// large seeds compare equal.
-fn decimal(text: &str) -> Option<(bool, String, i64)> {
+fn parse_decimal(text: &str) -> Option<(bool, String, i64)> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let (digits, exponent) = (format!("{whole}{fraction}"), exponent.parse::<i32>().ok()?);
+    let digits = format!("{whole}{fraction}");
+    let exponent = exponent.parse::<i32>().ok()?;
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
@@ -97,17 +104,17 @@ mod tests {
 
     #[test]
     fn numbers_are_compared_by_their_values() {
-        let same =
+        let equal_pairs =
             [("1e-3", "0.001"), ("100", "1E+2"), ("-0", "0.0"), (".5", "+0.50"), ("True", "true")];
-        for (one, other) in same {
-            assert!(is_same_value(one, other), "{one} {other}");
+        for (left, right) in equal_pairs {
+            assert!(is_same_value(left, right), "{left} {right}");
         }
 
         let large = ("123456789012345678904", "123456789012345678905");
-        for (one, other) in
+        for (left, right) in
             [large, ("1", "-1"), ("10", "1"), ("", "0"), ("e", "."), ("Adam", "adam")]
         {
-            assert!(!is_same_value(one, other), "{one} {other}");
+            assert!(!is_same_value(left, right), "{left} {right}");
         }
 
         for step in 1..2_000_u32 {
@@ -120,13 +127,13 @@ mod tests {
         }
     }
 
-    fn command(id: &str, line: &str, status: &Value) -> Run {
+    fn command(id: &str, command_line: &str, status: &Value) -> Run {
         let spec = json!({
-            "name": id, "argv": Vec::from_iter(line.split(' ')), "ranks": 1,
+            "name": id, "argv": Vec::from_iter(command_line.split(' ')), "ranks": 1,
             "secrets": { "PASS": format!("sealed-{id}") }, "environment": { "HF_TOKEN": format!("hf-{id}") },
         });
         let record = json!({ "id": id, "name": id, "spec": spec, "status": status });
-        Run::read(KIND_COMMAND, record.to_string().as_bytes()).expect("a record")
+        Run::from_json(KIND_COMMAND, record.to_string().as_bytes()).expect("a record")
     }
 
     #[test]
@@ -135,7 +142,7 @@ mod tests {
             json!({
                 "metrics": { "loss": loss },
                 "provenance": { "packages": { "digest": digest, "count": 2 } },
-                "tracking": { "datasets": [Dataset::of_channel("train", "s3://a/b", None)] },
+                "tracking": { "datasets": [Dataset::from_channel("train", "s3://a/b", None)] },
             })
         };
         let runs = [
@@ -151,14 +158,14 @@ mod tests {
             ),
         ];
         let list = |version: &str| [("six".into(), "1".into()), ("numpy".into(), version.into())];
-        let lists = PackageLists::from([
+        let package_lists = PackageLists::from([
             ("1".into(), list("1.1").into()),
             ("2".into(), list("1.10").into()),
         ]);
 
-        let lines = compare(&runs, &lists);
-        let different =
-            lines.iter().filter(|line| line.differs).map(|line| (&line.name, line.shown()));
+        let rows = compare(&runs, &package_lists);
+        let differences =
+            rows.iter().filter(|row| row.differs).map(|row| (&row.name, row.display_values()));
         let expected = json!([
             ["depth", ["2", "3"]],
             ["fast", [null, "true"]],
@@ -166,10 +173,13 @@ mod tests {
             ["numpy", ["1.1", "1.10"]],
             ["loss", ["0.500001", "0.500002"]],
         ]);
-        assert_eq!(json!(Vec::from_iter(different)), expected);
+        assert_eq!(json!(Vec::from_iter(differences)), expected);
 
-        let all = json!(lines).to_string();
-        assert!(all.contains("python t.py -v") && all.contains("secrets.PASS"), "{all}");
-        assert!(!all.contains("sealed-") && !all.contains("hf-"), "{all}");
+        let json_text = json!(rows).to_string();
+        assert!(
+            json_text.contains("python t.py -v") && json_text.contains("secrets.PASS"),
+            "{json_text}"
+        );
+        assert!(!json_text.contains("sealed-") && !json_text.contains("hf-"), "{json_text}");
     }
 }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use api::records::{JobStatus, KIND_JOB, Phase, Record};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
-use api::tracking::{DEFAULT_EXPERIMENT, Tracking};
+use api::tracking::{DEFAULT_EXPERIMENT, RunTracking};
 use serde_json::Value;
 
-use super::Outside;
+use super::ExternalRun;
 use crate::kinds::command::Command;
 use crate::kinds::workload::{self, Job};
-use crate::kinds::{Kind, RecordOf, Row};
+use crate::kinds::{Kind, ListRow, RecordOf};
 
 /// A run of any kind.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,10 +42,10 @@ pub struct Run {
     pub tags: BTreeMap<String, String>,
     /// The logged data. In runs returned by a client, `is_discarded` is also true if the experiment
     /// is discarded.
-    pub tracking: Tracking,
+    pub tracking: RunTracking,
     /// The specification and status, or `None` for an external run. The status's own `tracking` is
     /// empty.
-    pub workload: Option<(Spec, JobStatus)>,
+    pub workload: Option<(WorkloadSpec, JobStatus)>,
 }
 
 impl Run {
@@ -53,33 +53,43 @@ impl Run {
     ///
     /// # Errors
     /// Fails if `json` is not a record of this kind.
-    pub fn read(kind: &str, json: &[u8]) -> serde_json::Result<Self> {
+    pub fn from_json(kind: &str, json: &[u8]) -> serde_json::Result<Self> {
         match kind {
-            KIND_JOB => Self::of_workload::<Job>(json),
-            KIND_COMMAND => Self::of_workload::<Command>(json),
+            KIND_JOB => Self::from_workload::<Job>(json),
+            KIND_COMMAND => Self::from_workload::<Command>(json),
             _ => {
-                let mut record: RecordOf<Outside> = serde_json::from_slice(json)?;
+                let mut record: RecordOf<ExternalRun> = serde_json::from_slice(json)?;
                 let tracking = std::mem::take(&mut record.status.tracking);
-                Ok(Self::of(Outside::NAME, &record, Outside::row(&record), tracking))
+                Ok(Self::from_record(
+                    ExternalRun::NAME,
+                    &record,
+                    ExternalRun::row(&record),
+                    tracking,
+                ))
             }
         }
     }
 
-    fn of_workload<K: Kind<Status = JobStatus, Spec: Into<Spec>>>(
+    fn from_workload<K: Kind<Status = JobStatus, Spec: Into<WorkloadSpec>>>(
         json: &[u8],
     ) -> serde_json::Result<Self> {
         let mut record: RecordOf<K> = serde_json::from_slice(json)?;
         // Take the tracking data first, so that `row` does not build columns from it.
         let tracking = std::mem::take(&mut record.status.tracking);
-        let mut run = Self::of(K::NAME, &record, K::row(&record), tracking);
+        let mut run = Self::from_record(K::NAME, &record, K::row(&record), tracking);
 
-        for (name, value) in workload::metrics(&record.status) {
+        for (name, value) in workload::latest_metrics(&record.status) {
             run.metrics.entry(name).or_insert(value);
         }
         Ok(Self { workload: Some((record.spec.into(), record.status)), ..run })
     }
 
-    fn of<S, T>(kind: &'static str, record: &Record<S, T>, row: Row, tracking: Tracking) -> Self {
+    fn from_record<S, T>(
+        kind: &'static str,
+        record: &Record<S, T>,
+        row: ListRow,
+        tracking: RunTracking,
+    ) -> Self {
         let parameter = |(column, value): (&String, &Value)| {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             Some((column.strip_prefix("hyperparameters.")?.to_owned(), text))

@@ -6,13 +6,13 @@ use jiff::ZonedDateTime;
 
 use super::TimingError;
 
-const BYTES_MAX: usize = 1_000;
+const MAX_EXPRESSION_BYTES: usize = 1_000;
 const MONTHS: [&str; 12] =
     ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"];
 /// The minimum and maximum of the minute, hour, day and month fields.
-const LIMITS: [(u32, u32); 4] = [(0, 59), (0, 23), (1, 31), (1, 12)];
-const DAY: usize = 2;
-const WEEKDAY: usize = 4;
+const FIELD_RANGES: [(u32, u32); 4] = [(0, 59), (0, 23), (1, 31), (1, 12)];
+const DAY_FIELD: usize = 2;
+const WEEKDAY_FIELD: usize = 4;
 
 /// A parsed cron expression.
 #[derive(Debug)]
@@ -20,18 +20,18 @@ pub(super) struct Cron {
     pattern: croner::Cron,
     /// The `N` in a day field `L-N`. The pattern then matches every day that this could be in any
     /// month.
-    before_last: Option<i8>,
+    last_day_offset: Option<i8>,
 }
 
 impl Cron {
     /// Parses five crontab fields, or AWS's `cron(…)`, which adds a year and counts Sunday as
-    /// day 1. Six bare fields are refused, because tools disagree on whether they begin with
+    /// day 1. Six bare fields are rejected, because tools disagree on whether they begin with
     /// seconds or end with a year.
     pub(super) fn parse(text: &str) -> Result<Self, TimingError> {
-        let aws = text.trim().strip_prefix("cron(").and_then(|rest| rest.strip_suffix(')'));
-        let fields: Vec<&str> = aws.unwrap_or(text).split_whitespace().collect();
-        let wrong = |problem: String| {
-            let expected = match aws {
+        let aws_body = text.trim().strip_prefix("cron(").and_then(|rest| rest.strip_suffix(')'));
+        let fields: Vec<&str> = aws_body.unwrap_or(text).split_whitespace().collect();
+        let syntax_error = |problem: String| {
+            let expected = match aws_body {
                 Some(_) => {
                     "cron(MINUTE HOUR DAY MONTH WEEKDAY YEAR), such as `cron(30 2 ? * MON-FRI *)`"
                 }
@@ -46,27 +46,35 @@ impl Cron {
             TimingError::InvalidCron { expression: text.to_owned(), problem, expected }
         };
 
-        let rewritten = |at: usize| match aws {
-            Some(_) => of_aws(at, &fields[at].to_uppercase()),
-            None => fields[at].to_owned(),
+        let rewrite_field = |index: usize| match aws_body {
+            Some(_) => rewrite_aws_field(index, &fields[index].to_uppercase()),
+            None => fields[index].to_owned(),
         };
-        let pattern = match (aws, fields.as_slice()) {
-            _ if text.len() > BYTES_MAX => return Err(wrong("is too long".into())),
+        let pattern = match (aws_body, fields.as_slice()) {
+            _ if text.len() > MAX_EXPRESSION_BYTES => {
+                return Err(syntax_error("is too long".into()));
+            }
             (None, [name]) if name.starts_with('@') => (*name).to_owned(),
             (None, [_, _, _, _, _]) | (Some(_), [_, _, _, _, _, _]) => {
-                format!("0 {}", Vec::from_iter((0..fields.len()).map(rewritten)).join(" "))
+                format!("0 {}", Vec::from_iter((0..fields.len()).map(rewrite_field)).join(" "))
             }
-            _ => return Err(wrong(format!("has {}", crate::text::count(fields.len(), "field")))),
+            _ => {
+                return Err(syntax_error(format!(
+                    "has {}",
+                    crate::text::format_count(fields.len(), "field")
+                )));
+            }
         };
 
         let parser = CronParser::builder()
             .seconds(Seconds::Optional)
             .year(Year::Optional)
-            .alternative_weekdays(aws.is_some())
+            .alternative_weekdays(aws_body.is_some())
             .sloppy_ranges(true)
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build();
-        let weekdays = if aws.is_some() { "1 to 7 or SUN to SAT" } else { "0 to 7 or sun to sat" };
+        let weekdays =
+            if aws_body.is_some() { "1 to 7 or SUN to SAT" } else { "0 to 7 or sun to sat" };
         let ranges = [
             ("minute", "0 to 59", 60),
             ("hour", "0 to 23", 24),
@@ -77,56 +85,57 @@ impl Cron {
         ];
 
         // Parse each field separately, so that the error can name it.
-        let each = fields.iter().zip(ranges).enumerate().filter(|_| fields.len() > 1);
-        for (at, (field, (name, range, step_max))) in each {
-            let mut alone = vec!["*".to_owned(); fields.len()];
-            alone[at] = rewritten(at);
-            let problem = |what| TimingError::InvalidCronField {
+        let indexed_fields = fields.iter().zip(ranges).enumerate().filter(|_| fields.len() > 1);
+        for (index, (field, (name, range, max_step))) in indexed_fields {
+            let mut isolated_fields = vec!["*".to_owned(); fields.len()];
+            isolated_fields[index] = rewrite_field(index);
+            let problem = |detail| TimingError::InvalidCronField {
                 expression: text.to_owned(),
                 name,
                 value: field.to_string(),
-                problem: what,
+                problem: detail,
             };
-            if parser.parse(&format!("0 {}", alone.join(" "))).is_err() {
+            if parser.parse(&format!("0 {}", isolated_fields.join(" "))).is_err() {
                 return Err(problem(format!("is not {range}, or a list, range or step of these")));
             }
 
             let steps =
                 field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
-            if steps.max().is_some_and(|step| step > step_max) {
+            if steps.max().is_some_and(|step| step > max_step) {
                 return Err(problem(format!("has a step beyond {range}: use a rate, such as 90m")));
             }
         }
 
-        let before_last = aws.and_then(|_| days_before_last(fields[DAY]));
-        if before_last.is_some() && !matches!(fields[WEEKDAY], "?" | "*") {
-            return Err(wrong("names both a day before the last one and a weekday".into()));
+        let last_day_offset = aws_body.and_then(|_| days_before_last(fields[DAY_FIELD]));
+        if last_day_offset.is_some() && !matches!(fields[WEEKDAY_FIELD], "?" | "*") {
+            return Err(syntax_error("names both a day before the last one and a weekday".into()));
         }
-        let pattern = parser.parse(&pattern).map_err(|_| wrong("is invalid".into()))?;
-        Ok(Self { pattern, before_last })
+        let pattern = parser.parse(&pattern).map_err(|_| syntax_error("is invalid".into()))?;
+        Ok(Self { pattern, last_day_offset })
     }
 
     /// Returns the first occurrence after `time`.
-    pub(super) fn after(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
-        let mut found = self.pattern.find_next_occurrence(time, false).ok()?;
-        while !self.has_day(&found) {
-            found = self.pattern.find_next_occurrence(&found.end_of_day().ok()?, false).ok()?;
+    pub(super) fn next_after(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
+        let mut occurrence = self.pattern.find_next_occurrence(time, false).ok()?;
+        while !self.matches_day(&occurrence) {
+            occurrence =
+                self.pattern.find_next_occurrence(&occurrence.end_of_day().ok()?, false).ok()?;
         }
-        Some(found)
+        Some(occurrence)
     }
 
     /// Returns the last occurrence at or before `time`.
     pub(super) fn at_or_before(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
-        let mut found = self.pattern.find_previous_occurrence(time, true).ok()?;
-        while !self.has_day(&found) {
-            let midnight = found.start_of_day().ok()?;
-            found = self.pattern.find_previous_occurrence(&midnight, false).ok()?;
+        let mut occurrence = self.pattern.find_previous_occurrence(time, true).ok()?;
+        while !self.matches_day(&occurrence) {
+            let midnight = occurrence.start_of_day().ok()?;
+            occurrence = self.pattern.find_previous_occurrence(&midnight, false).ok()?;
         }
-        Some(found)
+        Some(occurrence)
     }
 
-    fn has_day(&self, time: &ZonedDateTime) -> bool {
-        self.before_last.is_none_or(|days| time.days_in_month() - time.day() == days)
+    fn matches_day(&self, time: &ZonedDateTime) -> bool {
+        self.last_day_offset.is_none_or(|days| time.days_in_month() - time.day() == days)
     }
 }
 
@@ -136,22 +145,22 @@ fn days_before_last(day: &str) -> Option<i8> {
 }
 
 /// Rewrites the AWS field at `index` into a form that `croner` supports.
-fn of_aws(at: usize, field: &str) -> String {
-    if let Some(days) = days_before_last(field).filter(|_| at == DAY) {
+fn rewrite_aws_field(index: usize, field: &str) -> String {
+    if let Some(days) = days_before_last(field).filter(|_| index == DAY_FIELD) {
         return format!("{}-{}", (28 - days).max(1), 31 - days);
     }
 
-    let part = |part: &str| match (at, part) {
+    let part = |part: &str| match (index, part) {
         // The last day of the week.
-        (WEEKDAY, "L") => "SAT".to_owned(),
-        _ => split_range(at, part).unwrap_or_else(|| part.to_owned()),
+        (WEEKDAY_FIELD, "L") => "SAT".to_owned(),
+        _ => split_range(index, part).unwrap_or_else(|| part.to_owned()),
     };
     Vec::from_iter(field.split(',').map(part)).join(",")
 }
 
 /// Splits a range that wraps around into two: the hours `22-5/3` become `22-23/3,1-5/3`.
-fn split_range(at: usize, part: &str) -> Option<String> {
-    let (low, high) = *LIMITS.get(at)?;
+fn split_range(index: usize, part: &str) -> Option<String> {
+    let (low, high) = *FIELD_RANGES.get(index)?;
     let value = |text: &str| {
         let month = (1..).zip(MONTHS).find(|(_, name)| high == 12 && *name == text);
         let number = month.map_or_else(|| text.parse::<u32>().ok(), |(number, _)| Some(number));
@@ -160,12 +169,13 @@ fn split_range(at: usize, part: &str) -> Option<String> {
 
     let (range, step) = part.split_once('/').unwrap_or((part, "1"));
     let (first, last) = range.split_once('-')?;
-    let (first, last) = (value(first)?, value(last)?);
+    let first = value(first)?;
+    let last = value(last)?;
     let step = step.parse::<u32>().ok().filter(|step| *step > 0 && first > last)?;
 
-    let again = low + (step - 1 - (high - first) % step);
-    let second = (again <= last).then(|| format!(",{again}-{last}/{step}"));
-    Some(format!("{first}-{high}/{step}{}", second.unwrap_or_default()))
+    let wrapped_start = low + (step - 1 - (high - first) % step);
+    let second_range = (wrapped_start <= last).then(|| format!(",{wrapped_start}-{last}/{step}"));
+    Some(format!("{first}-{high}/{step}{}", second_range.unwrap_or_default()))
 }
 
 #[cfg(test)]
@@ -173,24 +183,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_range_that_wraps_has_the_values_of_a_walk_around_the_clock() {
+    fn wrapping_hour_ranges_continue_past_midnight() {
         for (first, last) in (0..24).flat_map(|first| (0..first).map(move |last| (first, last))) {
             for step in [1, 2, 5, 7, 24] {
                 let text = format!("cron(0 {first}-{last}/{step} * * ? *)");
                 let cron = Cron::parse(&text).expect("valid").pattern;
-                let found = (0..24).filter(|hour| cron.pattern.hour_match(*hour).expect("an hour"));
+                let matching_hours =
+                    (0..24).filter(|hour| cron.pattern.hour_match(*hour).expect("an hour"));
 
                 let mut expected: Vec<u32> =
                     (first..=last + 24).step_by(step).map(|hour| hour % 24).collect();
                 expected.sort_unstable();
-                assert_eq!(Vec::from_iter(found), expected, "{text}");
+                assert_eq!(Vec::from_iter(matching_hours), expected, "{text}");
             }
         }
     }
 
     #[test]
-    fn a_wrong_field_is_named_as_it_was_written() {
-        for (text, told) in [
+    fn errors_quote_the_invalid_field() {
+        for (text, expected) in [
             ("cron(0 25-2 * * ? *)", "the hour `25-2` is not 0 to 23"),
             ("cron(0 20-2/0 * * ? *)", "the hour `20-2/0`"),
             ("cron(0 20-2/4294967295 * * ? *)", "the hour `20-2/4294967295`"),
@@ -202,8 +213,8 @@ mod tests {
             ("0 12 * * ? *", "inside cron(…)"),
             ("rate(5 minutes)", "--every"),
         ] {
-            let found = Cron::parse(text).expect_err("invalid").to_string();
-            assert!(found.contains(told), "{found}");
+            let error = Cron::parse(text).expect_err("invalid").to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -4,9 +4,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{are_on, read, row};
-use crate::decision::{Millis, Refusal};
-use crate::kinds::{Hooks, Kind, Plan, RecordOf, Row, View};
+use super::{read, resident_row, roles_enabled};
+use crate::decision::{Millis, Rejection};
+use crate::kinds::{Kind, KindHooks, ListRow, ReconcilePlan, ReconcileView, RecordOf};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
@@ -17,7 +17,7 @@ pub struct WorkerIdentity;
 /// The hashes of the credentials that a worker presents.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Hashes {
+pub struct CredentialHashes {
     /// The hash of the worker's key.
     pub key: String,
     /// The hash of the worker's certificate. Empty if the cluster has no TLS.
@@ -29,10 +29,12 @@ pub struct Hashes {
 #[serde(deny_unknown_fields)]
 pub struct IdentitySpec {
     /// The newest key and certificate.
-    pub present: Hashes,
+    #[serde(rename = "present")]
+    pub current: CredentialHashes,
     /// The credentials from before a renewal, valid until the worker connects with the new ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub former: Option<Hashes>,
+    #[serde(rename = "former")]
+    pub previous: Option<CredentialHashes>,
     /// The only project that the worker may serve, because that project's jobs can read its key.
     /// Never changes once set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,17 +48,18 @@ pub struct IdentitySpec {
 impl IdentitySpec {
     /// Returns whether these credentials are valid. The key and certificate files are replaced one
     /// at a time, so either may still be the previous one.
-    pub fn accepts(&self, shown: &Hashes) -> bool {
-        self.has_key(&shown.key) && self.both().any(|it| it.certificate == shown.certificate)
+    pub fn accepts(&self, presented: &CredentialHashes) -> bool {
+        self.has_key(&presented.key)
+            && self.valid_credentials().any(|it| it.certificate == presented.certificate)
     }
 
     /// Returns whether `hash` matches the current or previous key.
     pub fn has_key(&self, hash: &str) -> bool {
-        self.both().any(|it| it.key == hash)
+        self.valid_credentials().any(|it| it.key == hash)
     }
 
-    fn both(&self) -> impl Iterator<Item = &Hashes> {
-        self.former.iter().chain([&self.present])
+    fn valid_credentials(&self) -> impl Iterator<Item = &CredentialHashes> {
+        self.previous.iter().chain([&self.current])
     }
 }
 
@@ -68,65 +71,69 @@ impl WorkerIdentity {
     }
 
     /// Returns whether the identity with this label still exists.
-    pub(crate) fn holds(records: &Records, label: &str) -> bool {
+    pub(crate) fn label_exists(records: &Records, label: &str) -> bool {
         let name = label.split('_').next().unwrap_or_default();
-        read::<Self>(records, name).is_some_and(|found| Self::label(&found) == label)
+        read::<Self>(records, name).is_some_and(|identity| Self::label(&identity) == label)
     }
 }
 
 impl Kind for WorkerIdentity {
     const NAME: &'static str = "worker-identity";
-    const IS_ACTIVE: bool = false;
+    const IS_RECONCILED: bool = false;
     const IS_FOR_ADMINISTRATORS: bool = true;
     const PLURAL: Option<&'static str> = Some("worker identities");
-    const FIRST: [&'static str; 2] = [
+    const EMPTY_LIST_HELP: [&'static str; 2] = [
         "While roles are on, each worker can have its own certificate and key.",
         "cluster invite --uses 1",
     ];
-    const HOOKS: &'static Hooks = &Hooks {
-        is_of_rights: true,
-        deleting: |draft, records, key| {
-            let own = read::<Self>(records, &key.id).and_then(|it| it.spec.invitation);
-            if let Some(id) = own.filter(|id| read::<Invitation>(records, id).is_some()) {
+    const HOOKS: &'static KindHooks = &KindHooks {
+        defines_permissions: true,
+        on_delete: |draft, records, key| {
+            let invitation_id = read::<Self>(records, &key.id).and_then(|it| it.spec.invitation);
+            if let Some(id) = invitation_id.filter(|id| read::<Invitation>(records, id).is_some()) {
                 draft.delete(RecordKey::new(Invitation::NAME, id));
             }
             Ok(())
         },
-        ..Hooks::NONE
+        ..KindHooks::NONE
     };
     type Spec = IdentitySpec;
     type Status = ();
 
     fn admit(
         record: &mut RecordOf<Self>,
-        old: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        if let Some(project) = old.and_then(|old| old.spec.project.clone()) {
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        if let Some(project) = previous.and_then(|previous| previous.spec.project.clone()) {
             record.spec.project = Some(project);
         }
 
         let has_ended = |id: &String| read::<Invitation>(view.records(), id).is_none();
-        match old {
-            Some(old) => record.spec.invitation.clone_from(&old.spec.invitation),
+        match previous {
+            Some(previous) => record.spec.invitation.clone_from(&previous.spec.invitation),
             // The invitation ended while the host was joining.
             None if record.spec.invitation.as_ref().is_some_and(has_ended) => {
-                let text = "the invitation has ended: `cluster invite` creates another one";
-                return Err(Refusal::Conflict(text.into()));
+                let message = "the invitation has ended: `cluster invite` creates another one";
+                return Err(Rejection::Conflict(message.into()));
             }
             None => {}
         }
 
-        let text = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
-        if are_on(view.records()) { Ok(()) } else { Err(Refusal::Conflict(text.into())) }
+        let message = "a worker can have its own identity only while roles are on: first run `cluster roles on --strict`";
+        if roles_enabled(view.records()) {
+            Ok(())
+        } else {
+            Err(Rejection::Conflict(message.into()))
+        }
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let reason = match record.spec.former {
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let reason = match record.spec.previous {
             Some(_) => "renewed: the worker has not connected with its new files yet",
             None => "valid",
         };
-        row::<Self>(record, reason, Vec::new())
+        resident_row::<Self>(record, reason, Vec::new())
     }
 }
 
@@ -139,11 +146,12 @@ pub struct Invitation;
 /// because they lack the authority's key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate's hash, as in [`CredentialHashes`].
     pub hash: String,
     /// The certificate and its key, encrypted with the invitation's secret.
-    pub sealed: String,
+    #[serde(rename = "sealed")]
+    pub encrypted_bundle: String,
 }
 
 /// The limits and usage of an invitation.
@@ -153,32 +161,42 @@ pub struct InvitationSpec {
     /// When the invitation expires.
     pub expires_ms: u64,
     /// How many hosts can join.
-    pub uses: u32,
+    #[serde(rename = "uses")]
+    pub max_uses: u32,
     /// How many hosts have joined.
-    pub used: u32,
+    #[serde(rename = "used")]
+    pub use_count: u32,
     /// Whether hosts get their own identity instead of the cluster's token.
     pub gives_identity: bool,
     /// One certificate per use, if hosts get identities and the cluster has TLS.
-    pub certificates: Vec<Issued>,
+    pub certificates: Vec<IssuedCertificate>,
 }
 
 impl Kind for Invitation {
     const NAME: &'static str = "invitation";
     const COLUMNS: &'static [&'static str] = &["expires"];
     const IS_FOR_ADMINISTRATORS: bool = true;
-    const FIRST: [&'static str; 2] =
+    const EMPTY_LIST_HELP: [&'static str; 2] =
         ["An invitation lets a number of hosts join as workers.", "cluster invite --uses 1"];
-    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
+    const HOOKS: &'static KindHooks = &KindHooks { defines_permissions: true, ..KindHooks::NONE };
     type Spec = InvitationSpec;
     type Status = ();
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        let InvitationSpec { expires_ms, uses, used, .. } = &record.spec;
-        row::<Self>(record, &format!("used {used} of {uses} times"), vec![json!(expires_ms)])
+    fn row(record: &RecordOf<Self>) -> ListRow {
+        let InvitationSpec { expires_ms, max_uses, use_count, .. } = &record.spec;
+        resident_row::<Self>(
+            record,
+            &format!("used {use_count} of {max_uses} times"),
+            vec![json!(expires_ms)],
+        )
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let expires = Millis(record.spec.expires_ms);
-        Plan { wake: Some(expires), is_over: expires <= view.now, ..Plan::default() }
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let expires_at = Millis(record.spec.expires_ms);
+        ReconcilePlan {
+            wake_at: Some(expires_at),
+            remove_record: expires_at <= view.now,
+            ..ReconcilePlan::default()
+        }
     }
 }

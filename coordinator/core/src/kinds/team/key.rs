@@ -2,32 +2,33 @@
 //! token. Deleting the record revokes the key.
 
 use api::ids::Name;
-use api::records::{AnyRecord, Reference};
+use api::records::{AnyRecord, RecordRef};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{User, all, read, row};
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
-use crate::kinds::Hooks;
-use crate::kinds::{Kind, Plan, RecordOf, Row, View};
+use super::{User, read, read_all, resident_row};
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
+use crate::kinds::KindHooks;
+use crate::kinds::{Kind, ListRow, ReconcilePlan, ReconcileView, RecordOf};
 use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
 /// Maximum number of keys per user.
-const KEYS_MAX: usize = 200;
-/// How long an expired key's record is kept, so that its user can be told why it is refused.
-const KEPT_MS: u64 = 30 * 86_400_000;
+const MAX_KEYS_PER_USER: usize = 200;
+/// How long an expired key's record is retained, so that its user can be told why the key is
+/// rejected.
+const EXPIRED_RETENTION_MS: u64 = 30 * 86_400_000;
 
 /// The record kind for API keys. A key's name is only a label.
 #[derive(Debug)]
-pub struct Key;
+pub struct ApiKey;
 
 /// A key's user and restrictions. Requests cannot change them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct KeySpec {
+pub struct ApiKeySpec {
     /// The key's user. In a request, empty means the caller.
     pub user: String,
     /// When the key expires. `None` means never.
@@ -44,46 +45,46 @@ pub struct KeySpec {
 
 /// Binds a removed endpoint's keys to its project, so that they do not work for another project
 /// that reuses the name.
-pub(crate) fn bind_keys(draft: &mut Draft, records: &Records, endpoint: &AnyRecord) {
-    for mut key in all::<Key>(records) {
+pub(crate) fn bind_keys(draft: &mut DecisionBuilder, records: &Records, endpoint: &AnyRecord) {
+    for mut key in read_all::<ApiKey>(records) {
         if key.spec.endpoint.as_ref() == Some(&endpoint.name) && key.spec.project.is_none() {
             key.spec.project = Some(endpoint.project().to_owned());
-            draft.put(RecordKey::new(Key::NAME, &key.id), &key);
+            draft.put(RecordKey::new(ApiKey::NAME, &key.id), &key);
         }
     }
 }
 
 /// Revokes the keys for a removed project's endpoints.
-pub(super) fn revoke_keys(draft: &mut Draft, records: &Records, project: &str) {
-    for key in all::<Key>(records) {
+pub(super) fn revoke_keys(draft: &mut DecisionBuilder, records: &Records, project: &str) {
+    for key in read_all::<ApiKey>(records) {
         if key.spec.project.as_deref() == Some(project) {
-            draft.delete(RecordKey::new(Key::NAME, key.id));
+            draft.delete(RecordKey::new(ApiKey::NAME, key.id));
         }
     }
 }
 
-impl Kind for Key {
+impl Kind for ApiKey {
     const NAME: &'static str = "key";
     const COLUMNS: &'static [&'static str] = &["expires", "endpoint", "rate"];
-    const FIRST: [&'static str; 2] = super::Roles::FIRST;
-    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
-    type Spec = KeySpec;
+    const EMPTY_LIST_HELP: [&'static str; 2] = super::Roles::EMPTY_LIST_HELP;
+    const HOOKS: &'static KindHooks = &KindHooks { defines_permissions: true, ..KindHooks::NONE };
+    type Spec = ApiKeySpec;
     /// Whether the key has expired, for display in lists.
     type Status = bool;
 
-    fn id(_: &Name, _: &KeySpec, view: &View<'_>) -> Result<String, Refusal> {
+    fn id(_: &Name, _: &ApiKeySpec, view: &ReconcileView<'_>) -> Result<String, Rejection> {
         // The id includes the time, because a cluster restored from a backup reuses transaction
         // numbers.
-        Ok(format!("key-{:x}{:x}", view.now.0, view.records().applied()))
+        Ok(format!("key-{:x}{:x}", view.now.0, view.records().applied_index()))
     }
 
     fn admit(
         key: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        if former.is_some() {
-            return Err(Refusal::Conflict("a key cannot be changed: create another one".into()));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        if previous.is_some() {
+            return Err(Rejection::Conflict("a key cannot be changed: create another one".into()));
         }
 
         if key.spec.user.is_empty() {
@@ -91,10 +92,10 @@ impl Kind for Key {
         }
         let user = &key.spec.user;
         if user.is_empty() {
-            return Err(Refusal::Invalid("a key needs a user: name one with --user".into()));
+            return Err(Rejection::Invalid("a key needs a user: name one with --user".into()));
         }
         if read::<User>(view.records(), user).is_none() {
-            return Err(Refusal::NotFound(format!(
+            return Err(Rejection::NotFound(format!(
                 "no user {}: name one with --user, or add one with `cluster user add`",
                 quoted(user)
             )));
@@ -104,30 +105,38 @@ impl Kind for Key {
             super::check_exists(view.records(), project)?;
         }
         if key.spec.rate == Some(0) {
-            return Err(Refusal::Invalid("found the rate 0, expected at least 1".into()));
+            return Err(Rejection::Invalid("found the rate 0, expected at least 1".into()));
         }
-        if all::<Self>(view.records()).iter().filter(|it| it.owner == *user).count() >= KEYS_MAX {
-            return Err(Refusal::Conflict(format!(
-                "user `{user}` has {KEYS_MAX} keys already: revoke some with `cluster key revoke`"
+        if read_all::<Self>(view.records()).iter().filter(|it| it.owner == *user).count()
+            >= MAX_KEYS_PER_USER
+        {
+            return Err(Rejection::Conflict(format!(
+                "user `{user}` has {MAX_KEYS_PER_USER} keys already: revoke some with `cluster key revoke`"
             )));
         }
 
         key.owner.clone_from(user);
-        key.parent = Some(Reference { kind: User::NAME.to_owned(), id: user.clone() });
+        key.parent = Some(RecordRef { kind: User::NAME.to_owned(), id: user.clone() });
         Ok(())
     }
 
-    fn row(key: &RecordOf<Self>) -> Row {
-        let KeySpec { expires_ms, endpoint, rate, .. } = &key.spec;
+    fn row(key: &RecordOf<Self>) -> ListRow {
+        let ApiKeySpec { expires_ms, endpoint, rate, .. } = &key.spec;
         let values = vec![json!(expires_ms), json!(endpoint), json!(rate)];
-        row::<Self>(key, if key.status { "expired" } else { "valid" }, values)
+        resident_row::<Self>(key, if key.status { "expired" } else { "valid" }, values)
     }
 
-    fn reconcile(key: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        let Some(expires) = key.spec.expires_ms.map(Millis) else { return Plan::default() };
-        key.status = expires <= view.now;
-        let removed = expires.max(Millis(key.created_ms)).plus(KEPT_MS);
-        let wake = Some(if key.status { removed } else { expires });
-        Plan { wake, is_over: removed <= view.now, ..Plan::default() }
+    fn reconcile(key: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        let Some(expires_at) = key.spec.expires_ms.map(Millis) else {
+            return ReconcilePlan::default();
+        };
+        key.status = expires_at <= view.now;
+        let remove_at = expires_at.max(Millis(key.created_ms)).plus(EXPIRED_RETENTION_MS);
+        let wake = Some(if key.status { remove_at } else { expires_at });
+        ReconcilePlan {
+            wake_at: wake,
+            remove_record: remove_at <= view.now,
+            ..ReconcilePlan::default()
+        }
     }
 }

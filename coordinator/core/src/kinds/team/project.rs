@@ -4,32 +4,33 @@ mod error;
 
 use std::path::{Component, PathBuf};
 
-use api::budget::{Budget, Standing};
-use api::cleanup::Rules;
+use api::budget::{Budget, BudgetStatus};
+use api::cleanup::CleanupRules;
 use api::queue::Quota;
-use api::records::{DEFAULT_PROJECT, Desired, stored_project};
+use api::records::{DEFAULT_PROJECT, DesiredState, stored_project_name};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::error::ProjectSpecError;
-use super::{SHARED, User, all, key, read, removed, row};
-use crate::decision::Refusal;
-use crate::kinds::Hooks;
+use super::{CLUSTER_WIDE_KINDS, User, key, read, read_all, resident_row, tombstones};
+use crate::decision::Rejection;
+use crate::kinds::KindHooks;
 use crate::kinds::task::TaskType;
-use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
-use crate::ownership::Ownership;
-use crate::records::{Belongs, Records};
-use crate::text::{clip, quoted};
+use crate::kinds::{KINDS, Kind, ListRow, ReconcilePlan, ReconcileView, RecordOf};
+use crate::ownership::StoreOwnership;
+use crate::records::{RecordOwner, Records};
+use crate::text::{quoted, truncate_for_record};
 
 /// The task that moves a removed project's files out of the reach of all projects.
-pub static SET_ASIDE: TaskType<Leftovers, ()> = TaskType::light("set its files aside");
+pub static SET_ASIDE_TASK: TaskType<RemovedProjectFiles, ()> =
+    TaskType::light("set its files aside");
 /// The delay before that task is retried.
-const SET_ASIDE_PAUSE_MS: u64 = 10_000;
+const SET_ASIDE_RETRY_MS: u64 = 10_000;
 /// How often the spending of a project is compared with its budget.
-const BUDGET_MS: u64 = 2_000;
-const PROJECTS_MAX: usize = 1_000;
+const BUDGET_CHECK_INTERVAL_MS: u64 = 2_000;
+const MAX_PROJECTS: usize = 1_000;
 /// Maximum JSON size of a specification.
-const SPEC_BYTES_MAX: usize = 64 << 10;
+const MAX_SPEC_BYTES: usize = 64 << 10;
 
 /// The record kind for projects. A project's record belongs to that same project.
 #[derive(Debug)]
@@ -52,24 +53,24 @@ pub struct ProjectSpec {
     #[serde(skip_serializing_if = "Budget::is_empty")]
     pub budget: Budget,
     /// The cleanup rules for old runs and models.
-    #[serde(skip_serializing_if = "Rules::is_empty")]
-    pub cleanup: Rules,
+    #[serde(skip_serializing_if = "CleanupRules::is_empty")]
+    pub cleanup: CleanupRules,
 }
 
 impl ProjectSpec {
     /// Validates the settings for a cluster with this store.
-    pub fn check(&self, store: &str) -> Result<(), ProjectSpecError> {
+    pub fn validate(&self, store: &str) -> Result<(), ProjectSpecError> {
         let bytes = json!(self).to_string().len();
-        if bytes > SPEC_BYTES_MAX {
+        if bytes > MAX_SPEC_BYTES {
             return Err(ProjectSpecError::TooLarge { bytes });
         }
 
-        let is_unfit = |folder: &&PathBuf| {
+        let is_invalid = |folder: &&PathBuf| {
             folder.is_relative() || folder.components().any(|part| part == Component::ParentDir)
         };
-        if let Some(folder) = self.folders.iter().find(is_unfit) {
-            let found = quoted(&folder.to_string_lossy());
-            return Err(ProjectSpecError::InvalidFolder { folder: found });
+        if let Some(folder) = self.folders.iter().find(is_invalid) {
+            let quoted_folder = quoted(&folder.to_string_lossy());
+            return Err(ProjectSpecError::InvalidFolder { folder: quoted_folder });
         }
 
         self.queue.check()?;
@@ -80,40 +81,41 @@ impl ProjectSpec {
 
 /// The input of [`SET_ASIDE_TASK`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Leftovers {
+pub struct RemovedProjectFiles {
     /// The name of the project.
     pub project: String,
     /// The new name for the project's folder. It is not a valid project name.
     pub folder: String,
-    /// The cluster's place in its store, where other clusters may have a project of this name.
+    /// Identifies this cluster's part of the store, in which other clusters may have a project with
+    /// the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ownership: Option<Ownership>,
+    pub ownership: Option<StoreOwnership>,
 }
 
-impl Leftovers {
+impl RemovedProjectFiles {
     /// Describes the files of the project with this record.
-    pub fn of(record: &RecordOf<Project>) -> Self {
+    pub fn from_record(record: &RecordOf<Project>) -> Self {
         let folder = format!("{}.removed-{}", record.id, record.created_ms);
         Self { project: record.id.clone(), folder, ownership: None }
     }
 }
 
 /// Returns a project's specification, or the defaults if it has no record.
-pub fn project(records: &Records, name: &str) -> ProjectSpec {
-    read::<Project>(records, name).map(|found| found.spec).unwrap_or_default()
+pub fn project_spec(records: &Records, name: &str) -> ProjectSpec {
+    read::<Project>(records, name).map(|record| record.spec).unwrap_or_default()
 }
 
 /// Returns the projects that have a record.
 pub fn projects(records: &Records) -> Vec<RecordOf<Project>> {
-    all::<Project>(records)
+    read_all::<Project>(records)
 }
 
 /// Checks that a project with this name exists.
-pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT_PROJECT || read::<Project>(records, name).is_some() {
         return Ok(());
     }
-    Err(Refusal::NotFound(format!(
+    Err(Rejection::NotFound(format!(
         "no project {}: `cluster project list` lists them",
         quoted(name)
     )))
@@ -121,50 +123,59 @@ pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal>
 
 /// Returns whether a record at `version` was written for an earlier, removed project with the same
 /// name.
-pub(crate) fn is_of_earlier(records: &Records, name: &str, version: u64) -> bool {
+pub(crate) fn is_from_removed_project(records: &Records, name: &str, version: u64) -> bool {
     records.get_live(Project::NAME, name).is_some()
-        && removed::read(records, Project::NAME, name).is_some_and(|it| version <= it.version)
+        && tombstones::read(records, Project::NAME, name).is_some_and(|it| version <= it.version)
 }
 
 /// Keeps a deleted project's name taken until its files are moved aside. A failure is reported as a
 /// warning without a level.
-fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
+fn set_aside(record: &mut RecordOf<Project>, view: &ReconcileView<'_>) -> ReconcilePlan {
     if record.status.level.is_some() {
-        record.status = Standing::default();
+        record.status = BudgetStatus::default();
     }
 
-    let held = Plan { holds: true, ..Plan::default() };
-    match SET_ASIDE.result(view, SET_ASIDE.work) {
-        Some(Ok(())) => Plan::default(),
-        Some(Err(why)) => {
-            record.status.warning = Some(clip(&format!("cannot {SET_ASIDE}: {why}")));
-            Plan { wake: Some(view.now.plus(SET_ASIDE_PAUSE_MS)), ..held }
+    let hold_plan = ReconcilePlan { blocks_deletion: true, ..ReconcilePlan::default() };
+    match SET_ASIDE_TASK.result(view, SET_ASIDE_TASK.description) {
+        Some(Ok(())) => ReconcilePlan::default(),
+        Some(Err(reason)) => {
+            record.status.warning =
+                Some(truncate_for_record(&format!("cannot {SET_ASIDE_TASK}: {reason}")));
+            ReconcilePlan { wake_at: Some(view.now.plus(SET_ASIDE_RETRY_MS)), ..hold_plan }
         }
         None => {
-            let ownership = Ownership::of(view.records());
-            let leftovers = Leftovers { ownership, ..Leftovers::of(record) };
-            Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &leftovers)], ..held }
+            let ownership = StoreOwnership::from_records(view.records());
+            let files =
+                RemovedProjectFiles { ownership, ..RemovedProjectFiles::from_record(record) };
+            ReconcilePlan {
+                tasks: vec![SET_ASIDE_TASK.task(SET_ASIDE_TASK.description, &files)],
+                ..hold_plan
+            }
         }
     }
 }
 
 /// Checks that nothing refers to the project, so that a later one with the same name inherits
 /// nothing. Archived records are checked outside the decision core.
-fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
+fn check_empty(records: &Records, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT_PROJECT {
-        return Err(Refusal::Conflict("the default project cannot be removed".into()));
+        return Err(Rejection::Conflict("the default project cannot be removed".into()));
     }
-    if let Some(user) = all::<User>(records).iter().find(|it| it.spec.roles.contains_key(name)) {
-        return Err(Refusal::Conflict(format!(
+    if let Some(user) = read_all::<User>(records).iter().find(|it| it.spec.roles.contains_key(name))
+    {
+        return Err(Rejection::Conflict(format!(
             "user `{0}` has a role in project `{name}`: first run `cluster user set {0} --role {name}=none`",
             user.id
         )));
     }
 
-    let kinds = KINDS.iter().map(|kind| kind.name()).filter(|kind| !SHARED.contains(kind));
-    let mut live = kinds.flat_map(|kind| records.live(kind, ""));
-    match live.find(|(_, found)| Belongs::of(&found.json).is_some_and(|it| it.project() == name)) {
-        Some((key, _)) => Err(Project::not_empty(name, &key.kind, &key.id)),
+    let kinds =
+        KINDS.iter().map(|kind| kind.name()).filter(|kind| !CLUSTER_WIDE_KINDS.contains(kind));
+    let mut live_records = kinds.flat_map(|kind| records.list_live(kind, ""));
+    match live_records.find(|(_, record)| {
+        RecordOwner::from_json(&record.json).is_some_and(|it| it.project() == name)
+    }) {
+        Some((key, _)) => Err(Project::not_empty_error(name, &key.kind, &key.id)),
         None => Ok(()),
     }
 }
@@ -173,12 +184,12 @@ impl Project {
     /// Returns whether a project with this name was removed and not created again.
     pub fn is_removed(records: &Records, name: &str) -> bool {
         records.get_live(Self::NAME, name).is_none()
-            && removed::read(records, Self::NAME, name).is_some()
+            && tombstones::read(records, Self::NAME, name).is_some()
     }
 
     /// Builds the error for removing a project that still has this record.
-    pub fn not_empty(name: &str, kind: &str, id: &str) -> Refusal {
-        Refusal::Conflict(format!(
+    pub fn not_empty_error(name: &str, kind: &str, id: &str) -> Rejection {
+        Rejection::Conflict(format!(
             "project `{name}` is not empty, it has the {kind} `{id}`: delete what belongs to it first"
         ))
     }
@@ -188,49 +199,58 @@ impl Kind for Project {
     const NAME: &'static str = "project";
     const COLUMNS: &'static [&'static str] = &["description", "budget"];
     const IS_FOR_ADMINISTRATORS: bool = true;
-    const FIRST: [&'static str; 2] = super::Roles::FIRST;
-    const HOOKS: &'static Hooks = &Hooks {
-        is_of_rights: true,
+    const EMPTY_LIST_HELP: [&'static str; 2] = super::Roles::EMPTY_LIST_HELP;
+    const HOOKS: &'static KindHooks = &KindHooks {
+        defines_permissions: true,
         sees_spending: true,
-        deleting: |_, records, key| check_empty(records, &key.id),
-        removed: |draft, records, project, now| {
+        on_delete: |_, records, key| check_empty(records, &key.id),
+        on_removed: |draft, records, project, now| {
             key::revoke_keys(draft, records, &project.id);
-            removed::note(draft, Self::NAME, &project.id, now);
+            tombstones::write(draft, Self::NAME, &project.id, now);
         },
-        ..Hooks::NONE
+        ..KindHooks::NONE
     };
     type Spec = ProjectSpec;
-    type Status = Standing;
+    type Status = BudgetStatus;
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (name, spec) = (&record.id, &record.spec);
-        let invalid = |why: String| Refusal::Invalid(format!("project `{name}`: {why}"));
-        if former.is_none() && view.records().count(Self::NAME) >= PROJECTS_MAX {
-            return Err(invalid(format!("there are {PROJECTS_MAX} projects already")));
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let name = &record.id;
+        let spec = &record.spec;
+        let invalid = |reason: String| Rejection::Invalid(format!("project `{name}`: {reason}"));
+        if previous.is_none() && view.records().count(Self::NAME) >= MAX_PROJECTS {
+            return Err(invalid(format!("there are {MAX_PROJECTS} projects already")));
         }
-        spec.check(view.store).map_err(|error| invalid(error.to_string()))?;
+        spec.validate(view.store_uri).map_err(|error| invalid(error.to_string()))?;
 
-        record.project = stored_project(&record.id);
+        record.project = stored_project_name(&record.id);
         Ok(())
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
+    fn row(record: &RecordOf<Self>) -> ListRow {
         let values = [json!(record.spec.description)].into_iter();
         let values = values.chain(record.status.level.map(|level| json!(level)));
-        row::<Self>(record, record.status.warning.as_deref().unwrap_or("created"), values.collect())
+        resident_row::<Self>(
+            record,
+            record.status.warning.as_deref().unwrap_or("created"),
+            values.collect(),
+        )
     }
 
-    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
-        if record.desired == Desired::Deleted {
+    fn reconcile(record: &mut RecordOf<Self>, view: &ReconcileView<'_>) -> ReconcilePlan {
+        if record.desired_state == DesiredState::Deleted {
             return set_aside(record, view);
         }
 
         let budget = record.spec.budget;
-        record.status = budget.standing(&record.id, view.spent.within(budget.period, view.now));
-        Plan { wake: budget.amount.map(|_| view.now.plus(BUDGET_MS)), ..Plan::default() }
+        record.status =
+            budget.status(&record.id, view.spending.total_in_period(budget.period, view.now));
+        ReconcilePlan {
+            wake_at: budget.amount.map(|_| view.now.plus(BUDGET_CHECK_INTERVAL_MS)),
+            ..ReconcilePlan::default()
+        }
     }
 }

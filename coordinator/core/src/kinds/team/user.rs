@@ -6,15 +6,15 @@ use api::caller::Role;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{all, project, row};
-use crate::decision::Refusal;
-use crate::kinds::{Hooks, Kind, RecordOf, Row, View, team};
+use super::{project, read_all, resident_row};
+use crate::decision::Rejection;
+use crate::kinds::{Kind, KindHooks, ListRow, ReconcileView, RecordOf, team};
 use crate::records::Records;
 
 /// Longest title and subject.
-const TEXT_CHARS_MAX: usize = 1_000;
+const MAX_TEXT_CHARS: usize = 1_000;
 /// Maximum number of projects in which one user has a role.
-const ROLES_MAX: usize = 1_000;
+const MAX_ROLES: usize = 1_000;
 
 /// The record kind for users, who are people or programs. A user's keys are child records.
 #[derive(Debug)]
@@ -40,22 +40,24 @@ impl UserSpec {
     /// Summarizes the roles, such as `member of vision, viewer of speech`.
     pub fn summary(&self) -> String {
         let roles = self.roles.iter().map(|(project, role)| format!("{role} of {project}"));
-        let first = self.is_administrator.then(|| Role::Administrator.to_string());
-        match Vec::from_iter(first.into_iter().chain(roles)).join(", ") {
-            none if none.is_empty() => "no role".to_owned(),
-            all => all,
+        let admin_role = self.is_administrator.then(|| Role::Administrator.to_string());
+        match Vec::from_iter(admin_role.into_iter().chain(roles)).join(", ") {
+            empty if empty.is_empty() => "no role".to_owned(),
+            summary => summary,
         }
     }
 }
 
 /// Refuses to demote or delete the last administrator while roles are enabled.
-fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal> {
-    let mut users = all::<User>(records);
+fn check_not_last_administrator(records: &Records, name: &str) -> Result<(), Rejection> {
+    let mut users = read_all::<User>(records);
     users.retain(|user| user.spec.is_administrator);
     match &users[..] {
-        [last] if last.id == name && team::are_on(records) => Err(Refusal::Conflict(format!(
-            "`{name}` is the last administrator: first make another one with `cluster user set NAME --administrator`"
-        ))),
+        [last] if last.id == name && team::roles_enabled(records) => {
+            Err(Rejection::Conflict(format!(
+                "`{name}` is the last administrator: first make another one with `cluster user set NAME --administrator`"
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -64,56 +66,61 @@ impl Kind for User {
     const NAME: &'static str = "user";
     const COLUMNS: &'static [&'static str] = &["title", "subject"];
     const IS_FOR_ADMINISTRATORS: bool = true;
-    const FIRST: [&'static str; 2] = super::Roles::FIRST;
-    const HOOKS: &'static Hooks = &Hooks {
-        is_of_rights: true,
-        deleting: |_, records, key| check_others_administer(records, &key.id),
-        ..Hooks::NONE
+    const EMPTY_LIST_HELP: [&'static str; 2] = super::Roles::EMPTY_LIST_HELP;
+    const HOOKS: &'static KindHooks = &KindHooks {
+        defines_permissions: true,
+        on_delete: |_, records, key| check_not_last_administrator(records, &key.id),
+        ..KindHooks::NONE
     };
     type Spec = UserSpec;
     type Status = ();
 
     fn admit(
         user: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
-        view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let (name, spec, records) = (&user.id, &user.spec, view.records());
-        let is_long = |text: &String| text.chars().count() > TEXT_CHARS_MAX;
-        if is_long(&spec.title) || is_long(&spec.subject) || spec.roles.len() > ROLES_MAX {
-            return Err(Refusal::Invalid(format!(
-                "user `{name}` can have a title and a subject of {TEXT_CHARS_MAX} characters, and {ROLES_MAX} roles"
+        previous: Option<&RecordOf<Self>>,
+        view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let name = &user.id;
+        let spec = &user.spec;
+        let records = view.records();
+        let is_too_long = |text: &String| text.chars().count() > MAX_TEXT_CHARS;
+        if is_too_long(&spec.title) || is_too_long(&spec.subject) || spec.roles.len() > MAX_ROLES {
+            return Err(Rejection::Invalid(format!(
+                "user `{name}` can have a title and a subject of {MAX_TEXT_CHARS} characters, and {MAX_ROLES} roles"
             )));
         }
 
-        for (own, role) in &spec.roles {
-            project::check_exists(records, own)?;
+        for (project_name, role) in &spec.roles {
+            project::check_exists(records, project_name)?;
             if *role == Role::Administrator {
-                return Err(Refusal::Invalid(format!(
-                    "an administrator is one of the whole cluster, not of project `{own}`: use --administrator"
+                return Err(Rejection::Invalid(format!(
+                    "an administrator is one of the whole cluster, not of project `{project_name}`: use --administrator"
                 )));
             }
         }
 
-        let is_new = former.is_none_or(|former| former.spec.subject != spec.subject);
-        if is_new
+        let subject_changed = previous.is_none_or(|previous| previous.spec.subject != spec.subject);
+        if subject_changed
             && !spec.subject.is_empty()
             && let Some(other) =
-                all::<Self>(records).iter().find(|it| it.spec.subject == spec.subject)
+                read_all::<Self>(records).iter().find(|it| it.spec.subject == spec.subject)
         {
-            return Err(Refusal::Conflict(format!("user `{}` already has this subject", other.id)));
+            return Err(Rejection::Conflict(format!(
+                "user `{}` already has this subject",
+                other.id
+            )));
         }
 
-        match former {
-            Some(former) if former.spec.is_administrator && !spec.is_administrator => {
-                check_others_administer(records, name)
+        match previous {
+            Some(previous) if previous.spec.is_administrator && !spec.is_administrator => {
+                check_not_last_administrator(records, name)
             }
             _ => Ok(()),
         }
     }
 
-    fn row(user: &RecordOf<Self>) -> Row {
-        row::<Self>(
+    fn row(user: &RecordOf<Self>) -> ListRow {
+        resident_row::<Self>(
             user,
             &user.spec.summary(),
             vec![json!(user.spec.title), json!(user.spec.subject)],

@@ -3,13 +3,13 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::{Places, is_strict, read};
+use super::{ClosedLocations, is_strict, read};
 use crate::records::Records;
 use crate::text::quoted;
 
-const RULES_MAX: usize = 1_000;
+const MAX_RULES: usize = 1_000;
 /// Non-public IPv4 networks: RFC 6890, multicast, and Azure's VM host address.
-const PRIVATE: [&str; 11] = [
+const PRIVATE_NETWORKS: [&str; 11] = [
     "168.63.129.16/32",
     "0.0.0.0/8",
     "10.0.0.0/8",
@@ -23,28 +23,28 @@ const PRIVATE: [&str; 11] = [
     "224.0.0.0/3",
 ];
 /// IPv6 networks that embed an IPv4 address: Teredo and 6to4.
-const TUNNELS: [&str; 2] = ["2001::/32", "2002::/16"];
+const TUNNEL_NETWORKS: [&str; 2] = ["2001::/32", "2002::/16"];
 
-enum Hosts<'a> {
+enum HostPattern<'a> {
     /// A host name, which may begin with `*.` or be just `*`.
     Name(&'a str),
     /// A network address mapped to IPv6, and its prefix length.
     Network(Ipv6Addr, u32),
 }
 
-struct Rule<'a> {
-    hosts: Hosts<'a>,
+struct AllowRule<'a> {
+    hosts: HostPattern<'a>,
     port: Option<u16>,
 }
 
-fn wide(address: IpAddr) -> Ipv6Addr {
+fn to_ipv6(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
         IpAddr::V6(address) => address,
     }
 }
 
-impl<'a> Rule<'a> {
+impl<'a> AllowRule<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let split = text.rsplit_once(':');
         let (hosts, port) = match split.filter(|(it, _)| !it.contains(':') || it.ends_with(']')) {
@@ -53,11 +53,17 @@ impl<'a> Rule<'a> {
         };
 
         let hosts = hosts.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(hosts);
-        let (first, bits) = hosts.split_once('/').map_or((hosts, None), |(a, b)| (a, Some(b)));
-        if let Ok(first) = first.parse::<IpAddr>() {
-            let all = if first.is_ipv4() { 32 } else { 128 };
-            let bits = bits.map_or(Some(all), |it| it.parse().ok().filter(|it| *it <= all))?;
-            return Some(Self { hosts: Hosts::Network(wide(first), 128 - all + bits), port });
+        let (network, prefix_length) =
+            hosts.split_once('/').map_or((hosts, None), |(a, b)| (a, Some(b)));
+        if let Ok(network) = network.parse::<IpAddr>() {
+            let address_bits = if network.is_ipv4() { 32 } else { 128 };
+            let prefix_length = prefix_length.map_or(Some(address_bits), |it| {
+                it.parse().ok().filter(|it| *it <= address_bits)
+            })?;
+            return Some(Self {
+                hosts: HostPattern::Network(to_ipv6(network), 128 - address_bits + prefix_length),
+                port,
+            });
         }
 
         let is_label = |label: &str| {
@@ -65,62 +71,70 @@ impl<'a> Rule<'a> {
         };
         let is_name = hosts.strip_prefix("*.").unwrap_or(hosts).split('.').all(is_label)
             && hosts.bytes().any(|it| it.is_ascii_alphabetic());
-        (hosts == "*" || is_name).then_some(Self { hosts: Hosts::Name(hosts), port })
+        (hosts == "*" || is_name).then_some(Self { hosts: HostPattern::Name(hosts), port })
     }
 
-    fn has(&self, address: IpAddr) -> bool {
-        matches!(self.hosts, Hosts::Network(first, bits)
-            if (first.to_bits() ^ wide(address).to_bits()).leading_zeros() >= bits)
+    fn contains_address(&self, address: IpAddr) -> bool {
+        matches!(self.hosts, HostPattern::Network(network, prefix_length)
+            if (network.to_bits() ^ to_ipv6(address).to_bits()).leading_zeros() >= prefix_length)
     }
 
-    fn names(&self, host: &str) -> bool {
-        let Hosts::Name(name) = self.hosts else { return false };
-        let (name, host) = (name.to_ascii_lowercase(), host.to_ascii_lowercase());
+    fn matches_name(&self, host: &str) -> bool {
+        let HostPattern::Name(name) = self.hosts else { return false };
+        let name = name.to_ascii_lowercase();
+        let host = host.to_ascii_lowercase();
         let host = host.trim_end_matches('.');
-        name.strip_prefix('*').map_or(name == host, |end| host.ends_with(end))
+        name.strip_prefix('*').map_or(name == host, |suffix| host.ends_with(suffix))
     }
 }
 
 fn is_public(address: IpAddr) -> bool {
     let is_in = |networks: &[&str]| {
-        let mut rules = networks.iter().filter_map(|cidr| Rule::parse(cidr));
-        rules.any(|rule| rule.has(address))
+        let mut rules = networks.iter().filter_map(|cidr| AllowRule::parse(cidr));
+        rules.any(|rule| rule.contains_address(address))
     };
     match address.to_canonical() {
-        IpAddr::V4(_) => !is_in(&PRIVATE),
-        IpAddr::V6(_) => is_in(&["2000::/3"]) && !is_in(&TUNNELS),
+        IpAddr::V4(_) => !is_in(&PRIVATE_NETWORKS),
+        IpAddr::V6(_) => is_in(&["2000::/3"]) && !is_in(&TUNNEL_NETWORKS),
     }
 }
 
 /// Returns the allowlist, or `None` if strict mode is off and webhooks may go anywhere.
-pub fn rules(records: &Records) -> Option<Vec<String>> {
-    let read_rules = || read::<Places>(records, Places::ID).map(|record| record.spec.webhooks);
+pub fn allowlist(records: &Records) -> Option<Vec<String>> {
+    let read_rules =
+        || read::<ClosedLocations>(records, ClosedLocations::ID).map(|record| record.spec.webhooks);
     is_strict(records).then(|| read_rules().unwrap_or_default())
 }
 
 /// Returns whether a webhook may go to this resolved address of `host`. A host name rule only
 /// allows public addresses.
 pub fn allows(rules: &[String], host: &str, address: IpAddr, port: u16) -> bool {
-    (rules.iter().filter_map(|it| Rule::parse(it)))
-        .filter(|rule| rule.port.is_none_or(|own| own == port))
-        .any(|rule| rule.has(address) || (rule.names(host) && is_public(address)))
+    (rules.iter().filter_map(|it| AllowRule::parse(it)))
+        .filter(|rule| rule.port.is_none_or(|allowed_port| allowed_port == port))
+        .any(|rule| {
+            rule.contains_address(address) || (rule.matches_name(host) && is_public(address))
+        })
 }
 
-/// Refuses a host, with or without its port, that no rule could allow. The error is a message for the user.
+/// Rejects a host, with or without its port, that no rule could allow. The error is a message for
+/// the user.
 pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
-    let Some((rules, own)) = rules(records).zip(Rule::parse(host)) else { return Ok(()) };
-    let could_fit = |rule: Rule<'_>| {
-        own.port.zip(rule.port).is_none_or(|(own, allowed)| own == allowed)
-            && match (&own.hosts, &rule.hosts) {
-                (Hosts::Name(name), Hosts::Name(_)) => rule.names(name),
-                (Hosts::Name(_), Hosts::Network(..)) => true,
-                (Hosts::Network(address, _), _) => {
-                    rule.has((*address).into()) || (rule.names("") && is_public((*address).into()))
+    let Some((rules, target)) = allowlist(records).zip(AllowRule::parse(host)) else {
+        return Ok(());
+    };
+    let could_allow = |rule: AllowRule<'_>| {
+        target.port.zip(rule.port).is_none_or(|(target_port, allowed)| target_port == allowed)
+            && match (&target.hosts, &rule.hosts) {
+                (HostPattern::Name(name), HostPattern::Name(_)) => rule.matches_name(name),
+                (HostPattern::Name(_), HostPattern::Network(..)) => true,
+                (HostPattern::Network(address, _), _) => {
+                    rule.contains_address((*address).into())
+                        || (rule.matches_name("") && is_public((*address).into()))
                 }
             }
     };
 
-    match rules.iter().filter_map(|it| Rule::parse(it)).any(could_fit) {
+    match rules.iter().filter_map(|it| AllowRule::parse(it)).any(could_allow) {
         true => Ok(()),
         false => Err(format!(
             "webhooks may not go to {}: an administrator can allow that with `cluster roles allow-webhooks`",
@@ -130,14 +144,14 @@ pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
 }
 
 /// Validates an allowlist. The error is a message for the user.
-pub(super) fn check(rules: &[String]) -> Result<(), String> {
-    if rules.len() > RULES_MAX {
+pub(super) fn validate_allowlist(rules: &[String]) -> Result<(), String> {
+    if rules.len() > MAX_RULES {
         return Err(format!(
-            "{RULES_MAX} places take webhooks already: name a domain or a network"
+            "{MAX_RULES} places take webhooks already: name a domain or a network"
         ));
     }
 
-    rules.iter().find(|rule| Rule::parse(rule).is_none()).map_or(Ok(()), |rule| {
+    rules.iter().find(|rule| AllowRule::parse(rule).is_none()).map_or(Ok(()), |rule| {
         Err(format!(
             "cannot allow webhooks to {}: expected a host such as hooks.example.com, *.example.com or 10.1.0.0/16, \
              perhaps with :PORT",
@@ -151,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_allows_only_public_addresses_and_a_network_its_own() {
+    fn name_rules_allow_public_addresses_and_network_rules_their_range() {
         for (rule, host, address, port, expected) in [
             ("a.example", "A.example.", "203.0.113.1", 443, true),
             ("a.example", "ba.example", "203.0.113.1", 443, false),
@@ -172,13 +186,15 @@ mod tests {
             ("[::1]:81", "a", "::1", 81, true),
             ("fd00::/8", "a", "fd00::9", 81, true),
         ] {
-            let found = allows(&[rule.into()], host, address.parse().expect("an address"), port);
-            assert_eq!(found, expected, "{rule} {host} {address}");
+            let is_allowed =
+                allows(&[rule.into()], host, address.parse().expect("an address"), port);
+            assert_eq!(is_allowed, expected, "{rule} {host} {address}");
         }
 
-        for wrong in ["", "https://a.example", "a.example/path", "10.1", "10.0.0.0/33", "a*", "a:b"]
+        for invalid_rule in
+            ["", "https://a.example", "a.example/path", "10.1", "10.0.0.0/33", "a*", "a:b"]
         {
-            assert!(check(&[wrong.into()]).is_err(), "{wrong}");
+            assert!(validate_allowlist(&[invalid_rule.into()]).is_err(), "{invalid_rule}");
         }
     }
 }

@@ -3,8 +3,8 @@
 use api::resources::ResourcesError;
 use api::units::ByteSize;
 
-use super::PAYLOAD_BYTES_MAX;
-use crate::text::count;
+use super::MAX_PAYLOAD_BYTES;
+use crate::text::format_count;
 
 /// The specification of a batch transform is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -22,8 +22,8 @@ pub enum TransformSpecError {
     /// The concurrent requests together exceed the payload limit.
     #[error(
         "found {} of {payload} at once, expected at most {} in all",
-        count(*concurrency as usize, "request"),
-        ByteSize(PAYLOAD_BYTES_MAX)
+        format_count(*concurrency as usize, "request"),
+        ByteSize(MAX_PAYLOAD_BYTES)
     )]
     PayloadTooLarge {
         /// The number of concurrent requests.

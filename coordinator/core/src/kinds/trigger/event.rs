@@ -2,26 +2,26 @@
 //! transaction that caused it.
 
 use api::ids::Name;
-use api::records::{Desired, Phase};
+use api::records::{DesiredState, Phase};
 use serde::{Deserialize, Serialize};
 
-use crate::decision::Refusal;
-use crate::kinds::kind::{Kind, Plan, RecordOf, Row};
-use crate::kinds::schedule::in_utc;
-use crate::kinds::starter::Facts;
-use crate::kinds::view::View;
+use crate::decision::Rejection;
+use crate::kinds::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
+use crate::kinds::schedule::format_utc;
+use crate::kinds::starter::EventFields;
+use crate::kinds::view::ReconcileView;
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
 /// Maximum number of queued events per trigger.
-pub const WAITING_MAX: usize = 10_000;
+pub const MAX_QUEUED_EVENTS: usize = 10_000;
 /// The fields that all events have.
-pub(super) const FACTS: [&str; 3] = ["event", "time", "trigger"];
+pub(super) const COMMON_FIELDS: [&str; 3] = ["event", "time", "trigger"];
 
 /// The record kind for trigger events. An event has its trigger's name, and the id
 /// `TRIGGER.NUMBER`.
 #[derive(Debug)]
-pub struct Event;
+pub struct TriggerEvent;
 
 /// The content of an event.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,28 +31,30 @@ pub struct EventSpec {
     pub number: String,
     /// The event type, such as `model.changed` or `objects.arrived`.
     #[serde(rename = "type")]
-    pub of: String,
+    pub event_type: String,
     /// The record or first object that the event is about.
     pub subject: String,
-    /// The details.
-    pub facts: Facts,
-    /// The triggers that have led to it.
+    /// The event's details, keyed by field name.
+    #[serde(rename = "facts")]
+    pub fields: EventFields,
+    /// The triggers that led to this event.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chain: Vec<String>,
     /// If set, this record only counts the events dropped from a full queue, and its `number` is
     /// `lost`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub lost: Option<u64>,
+    #[serde(rename = "lost")]
+    pub dropped_count: Option<u64>,
 }
 
-impl Event {
+impl TriggerEvent {
     /// The `number` of the record that counts dropped events.
-    pub(crate) const LOST: &str = "lost";
+    pub(crate) const DROPPED_NUMBER: &str = "lost";
 
     /// Returns the sequence number for the event at `index` in the next transaction. It is unique,
     /// and sorts after all earlier ones.
-    pub(crate) fn number(records: &Records, index: usize) -> String {
-        format!("{:015}-{index:05}", records.applied() + 1)
+    pub(crate) fn next_number(records: &Records, index: usize) -> String {
+        format!("{:015}-{index:05}", records.applied_index() + 1)
     }
 
     pub(crate) fn key(trigger: &str, number: &str) -> RecordKey {
@@ -60,49 +62,59 @@ impl Event {
     }
 
     /// Returns the keys of a trigger's queued events, oldest first.
-    pub(crate) fn waiting<'a>(records: &'a Records, trigger: &str) -> Vec<&'a RecordKey> {
-        records.live(Self::NAME, &format!("{trigger}.0")).map(|(key, _)| key).collect::<Vec<_>>()
+    pub(crate) fn queued_keys<'a>(records: &'a Records, trigger: &str) -> Vec<&'a RecordKey> {
+        records
+            .list_live(Self::NAME, &format!("{trigger}.0"))
+            .map(|(key, _)| key)
+            .collect::<Vec<_>>()
     }
 
     /// Returns all fields that are passed to a run or webhook.
-    pub(super) fn facts(event: &RecordOf<Self>) -> Facts {
-        let time = in_utc(event.created_ms).unwrap_or_default();
-        let own = [event.id.clone(), time, event.name.to_string()];
-        let own = FACTS.into_iter().zip(own).map(|(name, text)| (name.to_owned(), text.into()));
-        event.spec.facts.clone().into_iter().chain(own).collect()
+    pub(super) fn fields(event: &RecordOf<Self>) -> EventFields {
+        let time = format_utc(event.created_ms).unwrap_or_default();
+        let common_values = [event.id.clone(), time, event.name.to_string()];
+        let common_fields = COMMON_FIELDS
+            .into_iter()
+            .zip(common_values)
+            .map(|(name, text)| (name.to_owned(), text.into()));
+        event.spec.fields.clone().into_iter().chain(common_fields).collect()
     }
 }
 
-impl Kind for Event {
+impl Kind for TriggerEvent {
     const NAME: &'static str = "event";
-    const FIRST: [&'static str; 2] =
+    const EMPTY_LIST_HELP: [&'static str; 2] =
         ["Events are here while they wait for their trigger.", "cluster trigger list"];
     type Spec = EventSpec;
-    type Status = Empty;
+    type Status = EventStatus;
 
-    fn id(name: &Name, spec: &EventSpec, _view: &View<'_>) -> Result<String, Refusal> {
+    fn id(name: &Name, spec: &EventSpec, _view: &ReconcileView<'_>) -> Result<String, Rejection> {
         Ok(Self::key(name.as_str(), &spec.number).id)
     }
 
     fn admit(
         event: &mut RecordOf<Self>,
-        _former: Option<&RecordOf<Self>>,
-        _view: &View<'_>,
-    ) -> Result<(), Refusal> {
-        let refusal = || Refusal::Invalid("only a trigger can create an event".into());
-        event.parent.as_ref().map(drop).ok_or_else(refusal)
+        _previous: Option<&RecordOf<Self>>,
+        _view: &ReconcileView<'_>,
+    ) -> Result<(), Rejection> {
+        let rejection = || Rejection::Invalid("only a trigger can create an event".into());
+        event.parent.as_ref().map(drop).ok_or_else(rejection)
     }
 
-    fn row(event: &RecordOf<Self>) -> Row {
-        let (reason, created_ms) = (event.spec.subject.clone(), event.created_ms);
-        Row { phase: Phase::Queued, reason, created_ms, ..Row::default() }
+    fn row(event: &RecordOf<Self>) -> ListRow {
+        let reason = event.spec.subject.clone();
+        let created_ms = event.created_ms;
+        ListRow { phase: Phase::Queued, reason, created_ms, ..ListRow::default() }
     }
 
-    fn reconcile(event: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {
-        Plan { is_over: event.desired != Desired::Running, ..Plan::default() }
+    fn reconcile(event: &mut RecordOf<Self>, _view: &ReconcileView<'_>) -> ReconcilePlan {
+        ReconcilePlan {
+            remove_record: event.desired_state != DesiredState::Running,
+            ..ReconcilePlan::default()
+        }
     }
 }
 
 /// An event's status is empty, because its trigger tracks the attempts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Empty {}
+pub struct EventStatus {}

@@ -2,33 +2,33 @@
 //! store, and writes a new listing. That listing's key is committed together with the events, so a
 //! repeated or lost task changes nothing.
 
-use api::protocol::command::Apply;
+use api::protocol::command::ApplyRequest;
 use api::spec::buckets::object_path;
-use api::units::Span;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::event::{Event, EventSpec};
-use super::{Source, Target, Trigger};
+use super::event::{EventSpec, TriggerEvent};
+use super::{Trigger, TriggerSource, TriggerTarget};
 use crate::decision::Millis;
-use crate::kinds::kind::{Action, Kind, Plan, RecordOf};
-use crate::kinds::starter::{Facts, Overlap};
+use crate::kinds::kind::{ChildAction, Kind, ReconcilePlan, RecordOf};
+use crate::kinds::starter::{EventFields, OverlapPolicy};
 use crate::kinds::task::TaskType;
-use crate::kinds::view::View;
-use crate::text::{clip, quoted};
+use crate::kinds::view::ReconcileView;
+use crate::text::{quoted, truncate_for_record};
 
 /// The task that lists the objects and compares them with those already seen.
-pub static LOOK: TaskType<Look, Looked> = TaskType::light("look for new objects");
+pub static SCAN_TASK: TaskType<ScanRequest, ScanResult> = TaskType::light("look for new objects");
 /// Maximum number of objects in one event.
-pub const OBJECTS_MAX: u32 = 1_000;
-const EVERY_MIN_MS: u64 = 100;
-const SPAN_MAX: Span = Span::seconds(86_400);
-const URI_BYTES_MAX: usize = 2_000;
+pub const MAX_OBJECTS_PER_EVENT: u32 = 1_000;
+const MIN_SCAN_INTERVAL_MS: u64 = 100;
+const MAX_DURATION: TimeSpan = TimeSpan::seconds(86_400);
+const MAX_URI_BYTES: usize = 2_000;
 
 /// The objects that a trigger waits for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Objects {
+pub struct ObjectWatch {
     /// `file:///folder`, or `s3://bucket/prefix`.
     #[serde(serialize_with = "api::spec::address::read")]
     pub uri: String,
@@ -36,48 +36,58 @@ pub struct Objects {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub suffix: String,
     /// The time between two scans.
-    pub every: Span,
+    #[serde(rename = "every")]
+    pub scan_interval: TimeSpan,
     /// How long an object must be unchanged before it counts.
-    pub settle: Span,
+    #[serde(rename = "settle")]
+    pub settle_time: TimeSpan,
     /// Maximum number of objects in one event.
-    pub batch: u32,
+    #[serde(rename = "batch")]
+    pub batch_size: u32,
     /// Whether objects that exist at the first scan count as new.
     #[serde(default)]
-    pub existing: bool,
+    #[serde(rename = "existing")]
+    pub include_existing: bool,
 }
 
 /// The input of [`SCAN_TASK`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Look {
+pub struct ScanRequest {
     /// The objects to scan for.
-    pub objects: Objects,
+    pub objects: ObjectWatch,
     /// The store folder that holds the listings.
     pub folder: String,
     /// The key of the current listing. `None` for the first scan.
-    pub seen: Option<String>,
+    #[serde(rename = "seen")]
+    pub listing_key: Option<String>,
     /// The current listing's number. Listings with lower numbers are no longer needed.
-    pub number: u64,
+    #[serde(rename = "number")]
+    pub listing_number: u64,
 }
 
 /// The result of [`SCAN_TASK`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Looked {
+pub struct ScanResult {
     /// The key of the new listing. `None` if nothing changed.
-    pub seen: Option<String>,
+    #[serde(rename = "seen")]
+    pub listing_key: Option<String>,
     /// The new events. Each has a `uris` field.
-    pub events: Vec<Facts>,
+    pub events: Vec<EventFields>,
     /// When to scan again.
-    pub next_ms: u64,
+    #[serde(rename = "next_ms")]
+    pub next_scan_ms: u64,
 }
 
-impl Objects {
+impl ObjectWatch {
     /// Validates the settings. The error is a message for the user.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let Self { uri, every, settle, batch, .. } = self;
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let Self { uri, scan_interval, settle_time, batch_size, .. } = self;
         let bucket = object_path(uri).and_then(|rest| rest.split('/').next());
-        let is_known = uri.starts_with("file:///") || bucket.is_some_and(|it| !it.is_empty());
-        if !is_known || uri.split('/').any(|part| part == "..") || uri.len() > URI_BYTES_MAX {
+        let is_supported_uri =
+            uri.starts_with("file:///") || bucket.is_some_and(|it| !it.is_empty());
+        if !is_supported_uri || uri.split('/').any(|part| part == "..") || uri.len() > MAX_URI_BYTES
+        {
             return Err(format!(
                 "the objects are at {}: expected `file:///folder` or `s3://bucket/prefix`, without `..`",
                 quoted(uri)
@@ -91,27 +101,31 @@ impl Objects {
             ));
         }
 
-        if every.as_millis() < EVERY_MIN_MS || every.max(settle) > &SPAN_MAX {
+        if scan_interval.as_millis() < MIN_SCAN_INTERVAL_MS
+            || scan_interval.max(settle_time) > &MAX_DURATION
+        {
             return Err(format!(
-                "it looks every {every}, and objects settle for {settle}: expected {EVERY_MIN_MS}ms to {SPAN_MAX}, and \
-                 at most {SPAN_MAX}"
+                "it looks every {scan_interval}, and objects settle for {settle_time}: expected {MIN_SCAN_INTERVAL_MS}ms to {MAX_DURATION}, and \
+                 at most {MAX_DURATION}"
             ));
         }
 
-        match batch {
-            1..=OBJECTS_MAX => Ok(()),
-            _ => Err(format!("a batch has {batch} objects, expected 1 to {OBJECTS_MAX}")),
+        match batch_size {
+            1..=MAX_OBJECTS_PER_EVENT => Ok(()),
+            _ => Err(format!(
+                "a batch has {batch_size} objects, expected 1 to {MAX_OBJECTS_PER_EVENT}"
+            )),
         }
     }
 
-    pub(super) fn is_same_place(&self, other: &Self) -> bool {
+    pub(super) fn watches_same_objects(&self, other: &Self) -> bool {
         (&self.uri, &self.suffix) == (&other.uri, &other.suffix)
     }
 
-    pub(super) fn has_fact(&self, fact: &str) -> Result<(), String> {
-        match fact {
+    pub(super) fn check_event_field(&self, field: &str) -> Result<(), String> {
+        match field {
             "uris" | "count" | "bytes" | "prefix" => Ok(()),
-            "uri" | "key" | "path" if self.batch == 1 => Ok(()),
+            "uri" | "key" | "path" if self.batch_size == 1 => Ok(()),
             "uri" | "key" | "path" => {
                 Err("it names one object: set the batch to 1, or pass `uris`".into())
             }
@@ -123,63 +137,79 @@ impl Objects {
 
 /// Returns the store folder for a trigger's listings. A later trigger with the same name gets a
 /// different folder.
-pub(super) fn folder(trigger: &RecordOf<Trigger>) -> String {
+pub(super) fn listing_folder(trigger: &RecordOf<Trigger>) -> String {
     format!("triggers/{}-{}", trigger.id, trigger.created_ms)
 }
 
 /// Scans for new objects, unless their events would only queue up. Objects that arrive during a run
 /// thus share the next run.
-pub(super) fn look(trigger: &mut RecordOf<Trigger>, view: &View<'_>, plan: &mut Plan) {
-    let folder = folder(trigger);
-    let (spec, status, now) = (&trigger.spec, &mut trigger.status, view.now.0);
-    let Source::Objects(objects) = &spec.source else { return };
+pub(super) fn scan_for_new_objects(
+    trigger: &mut RecordOf<Trigger>,
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) {
+    let folder = listing_folder(trigger);
+    let spec = &trigger.spec;
+    let status = &mut trigger.status;
+    let now = view.now.0;
+    let TriggerSource::Objects(objects) = &spec.source else { return };
 
-    let would_wait = matches!(spec.target, Target::Start { overlap: Overlap::Wait, .. })
-        && !status.runs.has_room(Overlap::Wait);
-    let is_busy = spec.paused || would_wait || status.waiting > 0;
-    // Any action causes another reconcile. Waiting for it keeps a refusal from being blamed on the
-    // wrong action.
-    if is_busy && status.seen.is_some() || !plan.actions.is_empty() {
+    let would_wait =
+        matches!(spec.target, TriggerTarget::Start { overlap: OverlapPolicy::Wait, .. })
+            && !status.runs.can_start(OverlapPolicy::Wait);
+    let is_busy = spec.paused || would_wait || status.queued_events > 0;
+    // Any action causes another reconcile. Waiting for it keeps a rejection from being attributed
+    // to the wrong action.
+    if is_busy && status.seen_list_key.is_some() || !plan.actions.is_empty() {
         return;
     }
 
-    let mut wake = |time: u64| plan.wake = plan.wake.into_iter().chain([Millis(time)]).min();
-    if now < status.look_ms {
-        return wake(status.look_ms);
+    let mut wake_at =
+        |time: u64| plan.wake_at = plan.wake_at.into_iter().chain([Millis(time)]).min();
+    if now < status.next_scan_ms {
+        return wake_at(status.next_scan_ms);
     }
 
-    let (seen, number) = (status.seen.clone(), status.lists);
-    let input = Look { objects: objects.clone(), folder, seen, number };
-    let task = LOOK.task(format!("look {} {number}", trigger.revision), &input);
-    let Some(result) = LOOK.result(view, &task.name) else { return plan.tasks.push(task) };
+    let listing_key = status.seen_list_key.clone();
+    let listing_number = status.listings_written;
+    let input = ScanRequest { objects: objects.clone(), folder, listing_key, listing_number };
+    let task = SCAN_TASK.task(format!("look {} {listing_number}", trigger.revision), &input);
+    let Some(result) = SCAN_TASK.result(view, &task.name) else { return plan.tasks.push(task) };
 
-    match view.refusal.clone().map_or(result, Err) {
-        Err(why) => {
-            status.problem = Some(clip(&format!("cannot look for new objects: {why}")));
-            status.look_ms = now + objects.every.as_millis();
-            wake(status.look_ms);
+    match view.rejection.clone().map_or(result, Err) {
+        Err(error) => {
+            status.scan_error =
+                Some(truncate_for_record(&format!("cannot look for new objects: {error}")));
+            status.next_scan_ms = now + objects.scan_interval.as_millis();
+            wake_at(status.next_scan_ms);
         }
         // The task result holds the next scan time, so a scan that finds nothing commits nothing.
-        Ok(Looked { seen: None, next_ms, .. }) => {
-            status.problem = None;
-            wake(next_ms);
-            plan.tasks.extend((now < next_ms).then_some(task));
+        Ok(ScanResult { listing_key: None, next_scan_ms, .. }) => {
+            status.scan_error = None;
+            wake_at(next_scan_ms);
+            plan.tasks.extend((now < next_scan_ms).then_some(task));
         }
-        Ok(Looked { seen, events, next_ms }) => {
-            (status.seen, status.problem, status.look_ms) = (seen, None, next_ms);
-            (status.lists, status.waiting) = (number + 1, status.waiting + events.len());
-            for (index, facts) in events.into_iter().enumerate() {
-                let uris = facts.get("uris").and_then(|it| it.as_array()).map_or(&[][..], |it| it);
-                let first = uris.first().and_then(|it| it.as_str()).unwrap_or_default();
+        Ok(ScanResult { listing_key, events, next_scan_ms }) => {
+            status.seen_list_key = listing_key;
+            status.scan_error = None;
+            status.next_scan_ms = next_scan_ms;
+            (status.listings_written, status.queued_events) =
+                (listing_number + 1, status.queued_events + events.len());
+            for (index, fields) in events.into_iter().enumerate() {
+                let uris = fields.get("uris").and_then(|it| it.as_array()).map_or(&[][..], |it| it);
+                let first_uri = uris.first().and_then(|it| it.as_str()).unwrap_or_default();
                 let subject = match uris.len() {
-                    ..=1 => first.to_owned(),
-                    all => format!("{first} and {} more", all - 1),
+                    ..=1 => first_uri.to_owned(),
+                    uri_count => format!("{first_uri} and {} more", uri_count - 1),
                 };
 
-                let (of, number) = ("objects.arrived".into(), Event::number(view.records(), index));
-                let event = EventSpec { number, of, subject, facts, ..EventSpec::default() };
-                let apply = Apply::new(Event::NAME, trigger.name.clone(), json!(event));
-                plan.actions.push(Action::Apply(apply));
+                let event_type = "objects.arrived".into();
+                let number = TriggerEvent::next_number(view.records(), index);
+                let event =
+                    EventSpec { number, event_type, subject, fields, ..EventSpec::default() };
+                let apply =
+                    ApplyRequest::new(TriggerEvent::NAME, trigger.name.clone(), json!(event));
+                plan.actions.push(ChildAction::Apply(apply));
             }
         }
     }

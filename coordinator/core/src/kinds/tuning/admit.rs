@@ -7,34 +7,34 @@ use std::collections::BTreeSet;
 use api::records::Phase;
 
 pub use self::error::TuningSpecError;
-use super::spec::{DEFINITIONS_MAX, PARALLEL_MAX, PARENTS_MAX, TRIALS_MAX};
-use super::{Definition, Resource, Strategy, Tuning, TuningSpec, template};
-use crate::decision::Refusal;
-use crate::kinds::{Kind, RecordOf, View};
+use super::spec::{MAX_DEFINITIONS, MAX_PARALLEL_TRIALS, MAX_TRIALS, MAX_WARM_START_PARENTS};
+use super::{HyperbandResource, SearchStrategy, TrialDefinition, Tuning, TuningSpec, template};
+use crate::decision::Rejection;
+use crate::kinds::{Kind, ReconcileView, RecordOf};
 use crate::names;
 use crate::text::quoted;
 
 /// Maximum size of one trial's parameter names and values. A record holds up to 270 trials.
-const POINT_BYTES_MAX: usize = 8 << 10;
+const MAX_TRIAL_PARAMETER_BYTES: usize = 8 << 10;
 
 pub(super) fn admit(
     record: &mut RecordOf<Tuning>,
-    former: Option<&RecordOf<Tuning>>,
-    view: &View<'_>,
-) -> Result<(), Refusal> {
-    if former.is_some() {
-        return Err(Refusal::Exists(format!(
+    previous: Option<&RecordOf<Tuning>>,
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
+    if previous.is_some() {
+        return Err(Rejection::Exists(format!(
             "tuning `{}` already exists: choose another name; a warm start continues a search",
             record.id
         )));
     }
 
-    check(&record.spec).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    learn_from_parents(record, view)?;
+    validate_spec(&record.spec).map_err(|error| Rejection::Invalid(error.to_string()))?;
+    apply_warm_start(record, view)?;
 
     // The default seed is short, so that a user can type it to repeat the search.
-    let any = || template::hash(&record.id, record.created_ms, 0).into();
-    record.status.seed = record.spec.seed.unwrap_or_else(any);
+    let default_seed = || template::trial_hash(&record.id, record.created_ms, 0).into();
+    record.status.seed = record.spec.seed.unwrap_or_else(default_seed);
     record.status.phase = Phase::Running;
     Ok(())
 }
@@ -43,25 +43,27 @@ pub(super) fn admit(
 ///
 /// # Errors
 /// A message that names the key.
-pub fn check(spec: &TuningSpec) -> Result<(), TuningSpecError> {
-    let within = |key: &'static str, found: usize, most: usize| match (1..=most).contains(&found) {
+pub fn validate_spec(spec: &TuningSpec) -> Result<(), TuningSpecError> {
+    let check_count = |key: &'static str, count: usize, max_count: usize| match (1..=max_count)
+        .contains(&count)
+    {
         true => Ok(()),
-        false => Err(TuningSpecError::CountOutOfRange { key, count: found, max: most }),
+        false => Err(TuningSpecError::CountOutOfRange { key, count, max: max_count }),
     };
 
-    within("trials", spec.trials as usize, TRIALS_MAX as usize)?;
-    within("parallel", spec.parallel as usize, PARALLEL_MAX as usize)?;
-    within("job definitions", spec.definitions.len(), DEFINITIONS_MAX)?;
+    check_count("trials", spec.trials as usize, MAX_TRIALS as usize)?;
+    check_count("parallel", spec.parallel as usize, MAX_PARALLEL_TRIALS as usize)?;
+    check_count("job definitions", spec.definitions.len(), MAX_DEFINITIONS)?;
     if let Some(patience) = spec.completion.patience {
-        within("patience", patience as usize, TRIALS_MAX as usize)?;
+        check_count("patience", patience as usize, MAX_TRIALS as usize)?;
     }
     if let Some(warm_start) = &spec.warm_start {
-        within("searches of a warm start", warm_start.parents.len(), PARENTS_MAX)?;
+        check_count("searches of a warm start", warm_start.parents.len(), MAX_WARM_START_PARENTS)?;
     }
     if spec.completion.target.is_some_and(|target| !target.is_finite()) {
         return Err(TuningSpecError::NonFiniteTarget);
     }
-    check_resource(spec)?;
+    check_hyperband_resource(spec)?;
 
     let mut names = BTreeSet::new();
     for definition in &spec.definitions {
@@ -76,9 +78,9 @@ pub fn check(spec: &TuningSpec) -> Result<(), TuningSpecError> {
     Ok(())
 }
 
-fn check_resource(spec: &TuningSpec) -> Result<(), TuningSpecError> {
-    let Resource { min, max } = spec.resource;
-    let is_hyperband = spec.strategy == Strategy::Hyperband;
+fn check_hyperband_resource(spec: &TuningSpec) -> Result<(), TuningSpecError> {
+    let HyperbandResource { min, max } = spec.resource;
+    let is_hyperband = spec.strategy == SearchStrategy::Hyperband;
     match (min.unwrap_or(1), max.unwrap_or(u64::MAX)) {
         _ if is_hyperband && spec.early_stopping => {
             Err(TuningSpecError::EarlyStoppingWithHyperband)
@@ -92,8 +94,9 @@ fn check_resource(spec: &TuningSpec) -> Result<(), TuningSpecError> {
     }
 }
 
-fn check_definition(spec: &TuningSpec, definition: &Definition) -> Result<(), String> {
-    let (objective, ranges) = (&definition.objective, definition.space.ranges());
+fn check_definition(spec: &TuningSpec, definition: &TrialDefinition) -> Result<(), String> {
+    let objective = &definition.objective;
+    let ranges = definition.space.ranges();
     if !(1..=256).contains(&objective.len()) || objective.contains(char::is_control) {
         return Err(format!(
             "objective: found {}, expected the name of a metric",
@@ -103,23 +106,25 @@ fn check_definition(spec: &TuningSpec, definition: &Definition) -> Result<(), St
     if ranges.is_empty() {
         return Err("there is no parameter to search: add one, such as lr=log:1e-5..1".into());
     }
-    if let (Strategy::Grid, Err(name)) = (spec.strategy, definition.space.count()) {
+    if let (SearchStrategy::Grid, Err(name)) = (spec.strategy, definition.space.point_count()) {
         return Err(format!(
             "parameter {}: a grid cannot search a continuous range; list the values, as in 0.1,0.01, or use int:",
             quoted(name)
         ));
     }
 
-    let longest = |range| template::examples(range).iter().map(|it| json_len(it)).max();
-    let size = |(name, range): (&String, _)| json_len(name) + longest(range).unwrap_or(0);
-    let bytes: usize = ranges.iter().map(size).sum();
-    if bytes > POINT_BYTES_MAX {
+    let longest_value_len =
+        |range| template::sample_values(range).iter().map(|it| json_len(it)).max();
+    let parameter_bytes =
+        |(name, range): (&String, _)| json_len(name) + longest_value_len(range).unwrap_or(0);
+    let total_bytes: usize = ranges.iter().map(parameter_bytes).sum();
+    if total_bytes > MAX_TRIAL_PARAMETER_BYTES {
         return Err(format!(
-            "the names and values of a trial's parameters can have {bytes} bytes, expected at most {POINT_BYTES_MAX}"
+            "the names and values of a trial's parameters can have {total_bytes} bytes, expected at most {MAX_TRIAL_PARAMETER_BYTES}"
         ));
     }
 
-    template::check(definition)
+    template::validate_template(definition)
 }
 
 fn json_len(text: &str) -> usize {
@@ -127,39 +132,45 @@ fn json_len(text: &str) -> usize {
 }
 
 /// Validates the parents of a warm start, and records their best trial.
-fn learn_from_parents(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Result<(), Refusal> {
-    let (spec, mut seen) = (&record.spec, BTreeSet::new());
+fn apply_warm_start(
+    record: &mut RecordOf<Tuning>,
+    view: &ReconcileView<'_>,
+) -> Result<(), Rejection> {
+    let spec = &record.spec;
+    let mut seen_ids = BTreeSet::new();
     let Some(warm_start) = &spec.warm_start else { return Ok(()) };
     for id in &warm_start.parents {
-        names::find(view.records(), Tuning::NAME, id)?;
-        let refuse = |why: String| Refusal::Invalid(format!("warm start from `{id}`: {why}"));
+        names::find_record(view.records(), Tuning::NAME, id)?;
+        let reject =
+            |reason: String| Rejection::Invalid(format!("warm start from `{id}`: {reason}"));
         let parent: RecordOf<Tuning> =
-            view.get(Tuning::NAME, id).ok_or_else(|| refuse("it cannot be read".into()))?;
-        let goal = |of: &TuningSpec| {
-            let verb = if of.loss(1.0) > 0.0 { "minimizes" } else { "maximizes" };
-            format!("{verb} {}", quoted(&of.objective()))
+            view.get(Tuning::NAME, id).ok_or_else(|| reject("it cannot be read".into()))?;
+        let describe_goal = |search_spec: &TuningSpec| {
+            let verb = if search_spec.to_loss(1.0) > 0.0 { "minimizes" } else { "maximizes" };
+            format!("{verb} {}", quoted(&search_spec.objective_name()))
         };
 
-        if !seen.insert(id) {
-            return Err(refuse("it is named twice".into()));
+        if !seen_ids.insert(id) {
+            return Err(reject("it is named twice".into()));
         }
         if parent.status.ended_ms.is_none() {
-            return Err(refuse("it has not ended; wait for it, or stop it".into()));
+            return Err(reject("it has not ended; wait for it, or stop it".into()));
         }
-        if goal(&parent.spec) != goal(spec) {
-            let (theirs, ours) = (goal(&parent.spec), goal(spec));
-            return Err(refuse(format!("it {theirs}, but this search {ours}")));
+        if describe_goal(&parent.spec) != describe_goal(spec) {
+            let parent_goal = describe_goal(&parent.spec);
+            let new_goal = describe_goal(spec);
+            return Err(reject(format!("it {parent_goal}, but this search {new_goal}")));
         }
-        let matches = super::propose::matching(&parent.spec, spec);
-        if matches.iter().all(Option::is_none) {
-            return Err(refuse("it has no job definition with the name of one of this search, and a parameter in common".into()));
+        let matched_definitions = super::propose::match_definitions(&parent.spec, spec);
+        if matched_definitions.iter().all(Option::is_none) {
+            return Err(reject("it has no job definition with the name of one of this search, and a parameter in common".into()));
         }
 
         let best = parent.status.best.filter(|_| !warm_start.is_transfer);
         let best_so_far = record.status.best_of_parents.take();
         let candidates = best_so_far.into_iter().chain(best.map(|best| (id.clone(), best)));
         record.status.best_of_parents =
-            candidates.min_by(|(_, left), (_, right)| spec.order(left, right));
+            candidates.min_by(|(_, left), (_, right)| spec.compare_trials(left, right));
     }
     Ok(())
 }

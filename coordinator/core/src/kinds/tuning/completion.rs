@@ -1,23 +1,23 @@
 //! Decides when a hyperparameter search ends, and sets its phase and reason.
 
-use api::records::{Desired, Phase};
-use api::shown;
+use api::display;
+use api::records::{DesiredState, Phase};
 
-use super::observe::conclude;
-use super::{End, Strategy, Trial, Tuning, TuningSpec, TuningStatus};
+use super::observe::finish_trial;
+use super::{SearchEndReason, SearchStrategy, Trial, Tuning, TuningSpec, TuningStatus};
 use crate::decision::Millis;
-use crate::kinds::{Action, Plan, RecordOf};
-use crate::text::{clip, count, list, quoted};
+use crate::kinds::{ChildAction, ReconcilePlan, RecordOf};
+use crate::text::{format_count, format_name_list, quoted, truncate_for_record};
 
 /// If no trial has reported the objective, the search fails after this many have succeeded.
-const SILENT_SUCCESSES: u32 = 3;
+const MAX_SUCCESSES_WITHOUT_OBJECTIVE: u32 = 3;
 /// Such a search also fails once this many of its first trials have ended in any way.
-const SILENT_TRIALS: u32 = 10;
+const MAX_TRIALS_WITHOUT_OBJECTIVE: u32 = 10;
 /// A search has converged if its best value improved by at most this fraction over the convergence
 /// window.
-const CONVERGED_GAIN: f64 = 0.01;
+const CONVERGENCE_THRESHOLD: f64 = 0.01;
 /// The convergence window has this many trials per parameter, counting at least two parameters.
-const CONVERGED_TRIALS: u32 = 5;
+const CONVERGENCE_TRIALS_PER_PARAMETER: u32 = 5;
 
 /// Returns when the search reaches its time limit.
 pub(super) fn deadline(record: &RecordOf<Tuning>) -> Option<u64> {
@@ -25,125 +25,170 @@ pub(super) fn deadline(record: &RecordOf<Tuning>) -> Option<u64> {
 }
 
 /// Decides whether the search should start more trials, and stops those that are no longer needed.
-pub(super) fn decide(record: &mut RecordOf<Tuning>, now: Millis, plan: &mut Plan) {
-    let end = match record.status.end.clone() {
-        Some(end) if why_trials_stop(&end).is_some() => Some(end),
-        end => sudden_end(record, now).or(end).or_else(|| calm_end(&record.spec, &record.status)),
+pub(super) fn apply_completion_criteria(
+    record: &mut RecordOf<Tuning>,
+    now: Millis,
+    plan: &mut ReconcilePlan,
+) {
+    let end_reason = match record.status.end_reason.clone() {
+        Some(end_reason) if trial_stop_reason(&end_reason).is_some() => Some(end_reason),
+        end_reason => immediate_end_reason(record, now)
+            .or(end_reason)
+            .or_else(|| graceful_end_reason(&record.spec, &record.status)),
     };
 
-    let (spec, status) = (&record.spec, &mut record.status);
-    status.end = end;
+    let spec = &record.spec;
+    let status = &mut record.status;
+    status.end_reason = end_reason;
 
-    let Some(why) = status.end.as_ref().and_then(why_trials_stop) else { return };
-    for at in 0..status.trials.len() {
-        let trial = &mut status.trials[at];
+    let Some(stop_reason) = status.end_reason.as_ref().and_then(trial_stop_reason) else { return };
+    for trial_index in 0..status.trials.len() {
+        let trial = &mut status.trials[trial_index];
         if trial.ended_ms.is_some() || !trial.reason.is_empty() {
             continue;
         }
 
-        (trial.reason, trial.is_cut_short) = (why.into(), true);
+        trial.reason = stop_reason.into();
+        trial.was_stopped_early = true;
         match &trial.run {
-            Some(run) => plan.actions.push(Action::Stop(run.into())),
-            None => conclude(spec, status, at, Phase::Stopped, now.0),
+            Some(run) => plan.actions.push(ChildAction::Stop(run.into())),
+            None => finish_trial(spec, status, trial_index, Phase::Stopped, now.0),
         }
     }
 }
 
-pub(super) fn why_trials_stop(end: &End) -> Option<&'static str> {
-    match end {
-        End::Trials | End::Exhausted | End::Patience | End::Convergence => None,
-        End::Target => Some("another trial reached the target"),
-        End::Time => Some("the search reached its time limit"),
-        End::Stopped => Some("the search was stopped"),
-        End::Error(_) => Some("the search failed"),
+pub(super) fn trial_stop_reason(end_reason: &SearchEndReason) -> Option<&'static str> {
+    match end_reason {
+        SearchEndReason::Trials
+        | SearchEndReason::Exhausted
+        | SearchEndReason::Patience
+        | SearchEndReason::Convergence => None,
+        SearchEndReason::Target => Some("another trial reached the target"),
+        SearchEndReason::Time => Some("the search reached its time limit"),
+        SearchEndReason::Stopped => Some("the search was stopped"),
+        SearchEndReason::Error(_) => Some("the search failed"),
     }
 }
 
 /// Returns a reason to end the search without waiting for running trials.
-fn sudden_end(record: &RecordOf<Tuning>, now: Millis) -> Option<End> {
-    let (spec, status) = (&record.spec, &record.status);
-    if record.desired != Desired::Running {
-        return Some(End::Stopped);
+fn immediate_end_reason(record: &RecordOf<Tuning>, now: Millis) -> Option<SearchEndReason> {
+    let spec = &record.spec;
+    let status = &record.status;
+    if record.desired_state != DesiredState::Running {
+        return Some(SearchEndReason::Stopped);
     }
 
     // Crashing trials end first, so count only the trials before the earliest unfinished one.
-    let unfinished = status.trials.iter().filter(|trial| trial.ended_ms.is_none());
-    let settled = unfinished.map(|trial| trial.number - 1).min().unwrap_or(status.counts.created);
+    let unfinished_trials = status.trials.iter().filter(|trial| trial.ended_ms.is_none());
+    let finished_prefix_len =
+        unfinished_trials.map(|trial| trial.number - 1).min().unwrap_or(status.counts.created);
     // The first trials of a grid share values, so their failures say nothing about the others.
-    let has_tried = settled >= SILENT_TRIALS && spec.strategy != Strategy::Grid;
-    let is_enough = has_tried || settled.min(status.counts.succeeded) >= SILENT_SUCCESSES;
-    if status.counts.reported == 0 && is_enough {
-        return Some(End::Error(why_no_value(spec, status)));
+    let has_enough_trials = finished_prefix_len >= MAX_TRIALS_WITHOUT_OBJECTIVE
+        && spec.strategy != SearchStrategy::Grid;
+    let has_enough_evidence = has_enough_trials
+        || finished_prefix_len.min(status.counts.succeeded) >= MAX_SUCCESSES_WITHOUT_OBJECTIVE;
+    if status.counts.with_objective == 0 && has_enough_evidence {
+        return Some(SearchEndReason::Error(explain_missing_objective(spec, status)));
     }
 
-    let best = status.best.as_ref().filter(|best| !best.is_cut_short).and_then(Trial::value);
-    if best.zip(spec.completion.target).is_some_and(|(it, goal)| spec.loss(it) <= spec.loss(goal)) {
-        return Some(End::Target);
+    let best = status.best.as_ref().filter(|best| !best.was_stopped_early).and_then(Trial::value);
+    if best
+        .zip(spec.completion.target)
+        .is_some_and(|(value, target)| spec.to_loss(value) <= spec.to_loss(target))
+    {
+        return Some(SearchEndReason::Target);
     }
-    deadline(record).filter(|time| *time <= now.0).map(|_| End::Time)
+    deadline(record).filter(|time| *time <= now.0).map(|_| SearchEndReason::Time)
 }
 
 /// Returns a reason to start no more trials, while letting running ones finish.
-fn calm_end(spec: &TuningSpec, status: &TuningStatus) -> Option<End> {
+fn graceful_end_reason(spec: &TuningSpec, status: &TuningStatus) -> Option<SearchEndReason> {
     match status.counts.created {
-        created if created >= spec.trials => Some(End::Trials),
-        created if created >= spec.total() => Some(End::Exhausted),
-        _ if spec.completion.patience.is_some_and(|most| status.not_improving() >= most) => {
-            Some(End::Patience)
+        created if created >= spec.trials => Some(SearchEndReason::Trials),
+        created if created >= spec.planned_trials() => Some(SearchEndReason::Exhausted),
+        _ if spec
+            .completion
+            .patience
+            .is_some_and(|patience| status.trials_since_improvement() >= patience) =>
+        {
+            Some(SearchEndReason::Patience)
         }
-        _ => {
-            (spec.completion.convergence && has_converged(spec, status)).then_some(End::Convergence)
-        }
+        _ => (spec.completion.convergence && has_converged(spec, status))
+            .then_some(SearchEndReason::Convergence),
     }
 }
 
 /// Returns the number of trials over which convergence is judged.
-fn window(spec: &TuningSpec) -> u32 {
-    let parameters: usize = spec.definitions.iter().map(|it| it.space.ranges().len()).sum();
-    CONVERGED_TRIALS * parameters.max(2) as u32
+fn convergence_window(spec: &TuningSpec) -> u32 {
+    let parameter_count: usize = spec.definitions.iter().map(|it| it.space.ranges().len()).sum();
+    CONVERGENCE_TRIALS_PER_PARAMETER * parameter_count.max(2) as u32
 }
 
 fn has_converged(spec: &TuningSpec, status: &TuningStatus) -> bool {
-    let (ended, window) = (status.counts.ended(), window(spec));
-    let before = status.improvements.iter().rfind(|(then, _)| then + window <= ended);
-    let both = before.zip(status.improvements.last()).filter(|_| ended >= 2 * window);
-    both.is_some_and(|((_, then), (_, now))| (now - then).abs() <= CONVERGED_GAIN * then.abs())
+    let finished_count = status.counts.finished_count();
+    let window = convergence_window(spec);
+    let before_window = status
+        .improvements
+        .iter()
+        .rfind(|(finished_at_improvement, _)| finished_at_improvement + window <= finished_count);
+    let endpoints =
+        before_window.zip(status.improvements.last()).filter(|_| finished_count >= 2 * window);
+    endpoints.is_some_and(|((_, earlier_best), (_, current_best))| {
+        (current_best - earlier_best).abs() <= CONVERGENCE_THRESHOLD * earlier_best.abs()
+    })
 }
 
 /// Sets the search's phase and reason.
-pub(super) fn describe(record: &mut RecordOf<Tuning>, now: Millis) {
-    let (spec, status) = (&record.spec, &mut record.status);
-    let (counts, running) = (status.counts, status.counts.running());
-    status.decided_ms = status.decided_ms.or(status.end.as_ref().map(|_| now.0));
+pub(super) fn update_phase_and_reason(record: &mut RecordOf<Tuning>, now: Millis) {
+    let spec = &record.spec;
+    let status = &mut record.status;
+    let counts = status.counts;
+    let running_count = status.counts.running_count();
+    status.decided_ms = status.decided_ms.or(status.end_reason.as_ref().map(|_| now.0));
 
     let best = status.best.as_ref().and_then(|best| {
-        let (name, value) = (&spec.definitions.get(best.definition)?.objective, best.value()?);
-        Some(format!("; best {name} {} in trial {}", shown::metric(value), best.number))
+        let name = &spec.definitions.get(best.definition)?.objective;
+        let value = best.value()?;
+        Some(format!("; best {name} {} in trial {}", display::format_metric(value), best.number))
     });
-    let failed = (counts.failed > 0).then(|| format!(", {} failed", counts.failed));
-    let (has_best, best, failed) =
-        (best.is_some(), best.unwrap_or_default(), failed.unwrap_or_default());
-    let after = format!("after {}{failed}{best}", count(counts.ended(), "trial"));
+    let failed_suffix = (counts.failed > 0).then(|| format!(", {} failed", counts.failed));
+    let has_best = best.is_some();
+    let best_suffix = best.unwrap_or_default();
+    let failed_suffix = failed_suffix.unwrap_or_default();
+    let summary = format!(
+        "after {}{failed_suffix}{best_suffix}",
+        format_count(counts.finished_count(), "trial")
+    );
 
-    (status.phase, status.reason) = match &status.end {
-        Some(end) if running > 0 && why_trials_stop(end).is_some() => {
-            (Phase::Stopping, format!("stopping {}{best}", count(running, "trial")))
-        }
-        end if running > 0 || end.is_none() => {
-            let total = if end.is_some() { counts.created } else { spec.total() };
+    (status.phase, status.reason) = match &status.end_reason {
+        Some(end_reason) if running_count > 0 && trial_stop_reason(end_reason).is_some() => (
+            Phase::Stopping,
+            format!("stopping {}{best_suffix}", format_count(running_count, "trial")),
+        ),
+        end_reason if running_count > 0 || end_reason.is_none() => {
+            let total = if end_reason.is_some() { counts.created } else { spec.planned_trials() };
             let warning = status.warning.iter().map(|it| format!("; {it}")).collect::<String>();
-            let ended = format!("{} of {} ended", counts.ended(), count(total, "trial"));
-            (Phase::Running, format!("{ended}{failed}{best}{warning}"))
+            let progress =
+                format!("{} of {} ended", counts.finished_count(), format_count(total, "trial"));
+            (Phase::Running, format!("{progress}{failed_suffix}{best_suffix}{warning}"))
         }
-        Some(End::Stopped) => (Phase::Stopped, format!("stopped {after}")),
-        Some(End::Error(reason)) => (Phase::Failed, reason.clone()),
-        _ if !has_best => (Phase::Failed, why_no_value(spec, status)),
-        Some(End::Exhausted) => (Phase::Succeeded, format!("no combination is left {after}")),
-        Some(End::Target) => (Phase::Succeeded, format!("reached the target {after}")),
-        Some(End::Time) => (Phase::Succeeded, format!("reached its time limit {after}")),
-        Some(End::Patience) => (Phase::Succeeded, format!("no longer improved {after}")),
-        Some(End::Convergence) => (Phase::Succeeded, format!("converged {after}")),
-        Some(End::Trials) | None => (Phase::Succeeded, format!("finished {after}")),
+        Some(SearchEndReason::Stopped) => (Phase::Stopped, format!("stopped {summary}")),
+        Some(SearchEndReason::Error(reason)) => (Phase::Failed, reason.clone()),
+        _ if !has_best => (Phase::Failed, explain_missing_objective(spec, status)),
+        Some(SearchEndReason::Exhausted) => {
+            (Phase::Succeeded, format!("no combination is left {summary}"))
+        }
+        Some(SearchEndReason::Target) => {
+            (Phase::Succeeded, format!("reached the target {summary}"))
+        }
+        Some(SearchEndReason::Time) => {
+            (Phase::Succeeded, format!("reached its time limit {summary}"))
+        }
+        Some(SearchEndReason::Patience) => {
+            (Phase::Succeeded, format!("no longer improved {summary}"))
+        }
+        Some(SearchEndReason::Convergence) => (Phase::Succeeded, format!("converged {summary}")),
+        Some(SearchEndReason::Trials) | None => (Phase::Succeeded, format!("finished {summary}")),
     };
 
     if status.phase.is_terminal() {
@@ -152,30 +197,36 @@ pub(super) fn describe(record: &mut RecordOf<Tuning>, now: Millis) {
     }
 }
 
-fn why_no_value(spec: &TuningSpec, status: &TuningStatus) -> String {
-    let (objective, counts) = (quoted(&spec.objective()), status.counts);
-    let explained = status.trials.iter().rfind(|it| it.ended_ms.is_some() && !it.reason.is_empty());
-    let last = explained.map(|it| format!("; trial {}: {}", it.number, it.reason));
-    let (last, trials) = (last.unwrap_or_default(), count(counts.ended(), "trial"));
+fn explain_missing_objective(spec: &TuningSpec, status: &TuningStatus) -> String {
+    let objective = quoted(&spec.objective_name());
+    let counts = status.counts;
+    let last_with_reason =
+        status.trials.iter().rfind(|it| it.ended_ms.is_some() && !it.reason.is_empty());
+    let last_reason = last_with_reason.map(|it| format!("; trial {}: {}", it.number, it.reason));
+    let last_reason = last_reason.unwrap_or_default();
+    let trials = format_count(counts.finished_count(), "trial");
 
-    clip(&match counts {
-        _ if counts.created == 0 && status.end == Some(End::Exhausted) => {
+    truncate_for_record(&match counts {
+        _ if counts.created == 0 && status.end_reason == Some(SearchEndReason::Exhausted) => {
             "the searches of its warm start have tried every combination".into()
         }
-        _ if counts.reported > 0 || counts.succeeded == 0 => {
-            format!("no value of {objective} after {trials}{last}")
+        _ if counts.with_objective > 0 || counts.succeeded == 0 => {
+            format!("no value of {objective} after {trials}{last_reason}")
         }
-        _ => format!("no trial reported the objective {objective}: {}", what_was_found(status)),
+        _ => format!(
+            "no trial reported the objective {objective}: {}",
+            describe_reported_metrics(status)
+        ),
     })
 }
 
 /// Describes the metrics that the trials reported instead of the objective.
-pub(super) fn what_was_found(status: &TuningStatus) -> String {
+pub(super) fn describe_reported_metrics(status: &TuningStatus) -> String {
     let names: Vec<String> = status.other_metrics.iter().map(|name| quoted(name)).collect();
     match names.is_empty() {
         true => "no metric was found; print it and give its pattern, write it to $CLUSTER_METRICS_FILE, or log it \
                  with MLflow"
             .into(),
-        false => format!("found only {}", list(&Vec::from_iter(names.iter().map(String::as_str)))),
+        false => format!("found only {}", format_name_list(&Vec::from_iter(names.iter().map(String::as_str)))),
     }
 }

@@ -1,59 +1,79 @@
 //! Requests the next trial's hyperparameters from the sampler.
 
 use api::records::Phase;
-use api::space::{self, Method, Outcome, Proposal, Search};
+use api::space::{self, Proposal, SamplingMethod, SearchState, TrialOutcome};
 use serde::{Deserialize, Serialize};
 
-use super::{End, Trial, Tuning, TuningSpec, completion, is_started, page, template};
+use super::{
+    SearchEndReason, Trial, Tuning, TuningSpec, completion, is_task_started, page, template,
+};
 use crate::kinds::task::TaskType;
-use crate::kinds::{Kind, Plan, RecordOf, View};
+use crate::kinds::{Kind, ReconcilePlan, ReconcileView, RecordOf};
 
 /// The task that runs the sampler.
-pub static PROPOSE: TaskType<Question, Vec<Proposal>> = TaskType::light("propose trials");
+pub static PROPOSE_TASK: TaskType<ProposalRequest, Vec<Proposal>> =
+    TaskType::light("propose trials");
 /// How many proposals are requested at once when they do not depend on results.
-const BATCH: u32 = 64;
+const PROPOSAL_BATCH_SIZE: u32 = 64;
 
 /// The sampler's input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Question {
+pub struct ProposalRequest {
     /// The search spaces and the trials so far.
-    pub search: Search,
+    pub search: SearchState,
     /// The number of proposals. Getting fewer means that the space is exhausted.
     pub count: u32,
 }
 
 /// Adds a trial if another may run and the sampler has responded.
-pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Plan) {
-    let (spec, counts) = (&record.spec, record.status.counts);
-    let is_adaptive = spec.strategy.method() == Method::Bayesian;
+pub(super) fn propose_next_trial(
+    record: &mut RecordOf<Tuning>,
+    view: &ReconcileView<'_>,
+    plan: &mut ReconcilePlan,
+) {
+    let spec = &record.spec;
+    let counts = record.status.counts;
+    let is_adaptive = spec.strategy.sampling_method() == SamplingMethod::Bayesian;
     // Which trials have ended depends on timing. For reproducibility, a seeded proposal uses
     // exactly the trials up to this number.
     let horizon = (is_adaptive && spec.seed.is_some())
         .then(|| (counts.created + 1).saturating_sub(spec.parallel));
-    let is_awaited = |trial: &Trial| trial.ended_ms.is_none() && Some(trial.number) <= horizon;
-    let has_room = counts.running() < spec.parallel && !record.status.trials.iter().any(is_awaited);
-    if is_adaptive && !has_room {
+    let blocks_proposal = |trial: &Trial| trial.ended_ms.is_none() && Some(trial.number) <= horizon;
+    let can_start_trial =
+        counts.running_count() < spec.parallel && !record.status.trials.iter().any(blocks_proposal);
+    if is_adaptive && !can_start_trial {
         return;
     }
 
-    let count = if is_adaptive { 1 } else { BATCH };
-    let known = counts.created - counts.created % count;
-    let name = format!("propose {}", known + 1);
-    plan.tasks.push(match is_started(view, &name) {
-        true => PROPOSE.started(&name),
+    let count = if is_adaptive { 1 } else { PROPOSAL_BATCH_SIZE };
+    let batch_start = counts.created - counts.created % count;
+    let task_name = format!("propose {}", batch_start + 1);
+    plan.tasks.push(match is_task_started(view, &task_name) {
+        true => PROPOSE_TASK.keep_alive(&task_name),
         false => {
-            let count = count.min(spec.trials - known);
-            PROPOSE.task(&name, &Question { search: search(record, view, known, horizon), count })
+            let count = count.min(spec.trials - batch_start);
+            PROPOSE_TASK.task(
+                &task_name,
+                &ProposalRequest {
+                    search: build_search_history(record, view, batch_start, horizon),
+                    count,
+                },
+            )
         }
     });
 
-    let Some(answer) = has_room.then(|| PROPOSE.result(view, &name)).flatten() else { return };
-    match answer.map(|all| all.into_iter().nth((counts.created - known) as usize)) {
+    let Some(response) = can_start_trial.then(|| PROPOSE_TASK.result(view, &task_name)).flatten()
+    else {
+        return;
+    };
+    match response
+        .map(|proposals| proposals.into_iter().nth((counts.created - batch_start) as usize))
+    {
         Ok(Some(Proposal { space, values })) => {
             let number = counts.created + 1;
             let trial = Trial {
                 number,
-                name: template::name(record, space, number),
+                name: template::trial_run_name(record, space, number),
                 definition: space,
                 parameters: values,
                 phase: Phase::Queued,
@@ -63,48 +83,63 @@ pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
             record.status.trials.push(trial);
             record.status.counts.created = number;
         }
-        Ok(None) => record.status.end = Some(End::Exhausted),
-        Err(error) => record.status.end = Some(End::Error(format!("cannot {PROPOSE}: {error}"))),
+        Ok(None) => record.status.end_reason = Some(SearchEndReason::Exhausted),
+        Err(error) => {
+            record.status.end_reason =
+                Some(SearchEndReason::Error(format!("cannot {PROPOSE_TASK}: {error}")))
+        }
     }
 }
 
 /// Builds the sampler's history from the warm start and this search's first `trial_count` trials.
 /// Trials after `horizon` count as running.
-fn search(
+fn build_search_history(
     record: &mut RecordOf<Tuning>,
-    view: &View<'_>,
-    known: u32,
+    view: &ReconcileView<'_>,
+    trial_count: u32,
     horizon: Option<u32>,
-) -> Search {
-    let mut trials = inherited(record, view);
+) -> SearchState {
+    let mut trials = warm_start_trials(record, view);
     let spec = &record.spec;
-    for trial in page::trials(record, view).iter().filter(|trial| trial.number <= known) {
-        let sampled = trial.sampled(spec);
-        let is_hidden = horizon.is_some_and(|last| trial.number > last);
-        let outcome = if is_hidden { Outcome::Pending } else { sampled.outcome };
-        trials.push(space::Trial { outcome, ..sampled });
+    for trial in
+        page::read_all_trials(record, view).iter().filter(|trial| trial.number <= trial_count)
+    {
+        let sampler_trial = trial.to_sampler_trial(spec);
+        let is_after_horizon = horizon.is_some_and(|last| trial.number > last);
+        let outcome = if is_after_horizon { TrialOutcome::Pending } else { sampler_trial.outcome };
+        trials.push(space::SampledTrial { outcome, ..sampler_trial });
     }
 
     let spaces = spec.definitions.iter().map(|definition| definition.space.clone()).collect();
-    Search { method: spec.strategy.method(), seed: record.status.seed, spaces, trials }
+    SearchState {
+        method: spec.strategy.sampling_method(),
+        seed: record.status.seed,
+        spaces,
+        trials,
+    }
 }
 
 /// Returns, for each parent definition, the index of the new search's definition that learns from
 /// it.
-pub(super) fn matching(parent: &TuningSpec, new: &TuningSpec) -> Vec<Option<usize>> {
-    let is_single = parent.definitions.len() == 1 && new.definitions.len() == 1;
-    let heir = |old: &super::Definition| {
-        new.definitions.iter().position(|it| {
-            let is_shared = |name| old.space.ranges().contains_key(name);
-            (is_single || it.name == old.name) && it.space.ranges().keys().any(is_shared)
+pub(super) fn match_definitions(parent: &TuningSpec, new_spec: &TuningSpec) -> Vec<Option<usize>> {
+    let is_single = parent.definitions.len() == 1 && new_spec.definitions.len() == 1;
+    let find_match = |parent_definition: &super::TrialDefinition| {
+        new_spec.definitions.iter().position(|definition| {
+            let is_shared = |name| parent_definition.space.ranges().contains_key(name);
+            (is_single || definition.name == parent_definition.name)
+                && definition.space.ranges().keys().any(is_shared)
         })
     };
-    parent.definitions.iter().map(heir).collect()
+    parent.definitions.iter().map(find_match).collect()
 }
 
-fn inherited(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Vec<space::Trial> {
-    let (spec, mut all) = (&record.spec, Vec::new());
-    let Some(warm_start) = &spec.warm_start else { return all };
+fn warm_start_trials(
+    record: &mut RecordOf<Tuning>,
+    view: &ReconcileView<'_>,
+) -> Vec<space::SampledTrial> {
+    let spec = &record.spec;
+    let mut trials = Vec::new();
+    let Some(warm_start) = &spec.warm_start else { return trials };
     for id in &warm_start.parents {
         let parent = view.get::<RecordOf<Tuning>>(Tuning::NAME, id);
         // A newer search may have reused the name.
@@ -113,27 +148,39 @@ fn inherited(record: &mut RecordOf<Tuning>, view: &View<'_>) -> Vec<space::Trial
             continue;
         };
 
-        let heirs = matching(&parent.spec, spec);
-        let fixed = Vec::from_iter(parent.spec.definitions.iter().map(template::fixed));
+        let matched_definitions = match_definitions(&parent.spec, spec);
+        let fixed_parameters =
+            Vec::from_iter(parent.spec.definitions.iter().map(template::fixed_parameters));
         // A trial that was stopped before it had a value, or only because its search ended, says nothing about its point.
-        let ended = parent.status.end.as_ref().and_then(completion::why_trials_stop);
-        let says = |trial: &Trial| {
-            !trial.is_cut_short || trial.objective.is_some() && Some(trial.reason.as_str()) != ended
+        let search_stop_reason =
+            parent.status.end_reason.as_ref().and_then(completion::trial_stop_reason);
+        let is_informative = |trial: &Trial| {
+            !trial.was_stopped_early
+                || trial.objective.is_some() && Some(trial.reason.as_str()) != search_stop_reason
         };
 
-        for trial in page::trials(&parent, view).into_iter().filter(says) {
-            let Some(Some(heir)) = heirs.get(trial.definition).copied() else { continue };
-            let value = |name: &String| {
-                let value = trial.parameters.get(name).or(fixed[trial.definition].get(name))?;
+        for trial in page::read_all_trials(&parent, view).into_iter().filter(is_informative) {
+            let Some(Some(definition_index)) = matched_definitions.get(trial.definition).copied()
+            else {
+                continue;
+            };
+            let parameter_entry = |name: &String| {
+                let value =
+                    trial.parameters.get(name).or(fixed_parameters[trial.definition].get(name))?;
                 Some((name.clone(), value.clone()))
             };
-            all.push(space::Trial {
-                space: heir,
-                values: spec.definitions[heir].space.ranges().keys().filter_map(value).collect(),
-                outcome: trial.sampled(spec).outcome,
+            trials.push(space::SampledTrial {
+                space: definition_index,
+                values: spec.definitions[definition_index]
+                    .space
+                    .ranges()
+                    .keys()
+                    .filter_map(parameter_entry)
+                    .collect(),
+                outcome: trial.to_sampler_trial(spec).outcome,
                 is_transferred: warm_start.is_transfer,
             });
         }
     }
-    all
+    trials
 }

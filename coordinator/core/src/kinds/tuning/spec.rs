@@ -2,36 +2,36 @@
 
 use std::cmp::Ordering;
 
-use api::schema::Direction;
-use api::space::{Method, Space};
-use api::spec::Spec;
-use api::units::Span;
+use api::schema::MetricDirection;
+use api::space::{SamplingMethod, SearchSpace};
+use api::spec::WorkloadSpec;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Trial;
-use crate::kinds::child::Request;
+use crate::kinds::child::SageMakerRequest;
 
 /// Maximum number of trials in one search.
-pub const TRIALS_MAX: u32 = 10_000;
+pub const MAX_TRIALS: u32 = 10_000;
 /// Maximum number of trials that run at the same time.
-pub const PARALLEL_MAX: u32 = 200;
+pub const MAX_PARALLEL_TRIALS: u32 = 200;
 /// Maximum number of job definitions.
-pub const DEFINITIONS_MAX: usize = 10;
+pub const MAX_DEFINITIONS: usize = 10;
 /// Maximum number of searches that a warm start learns from.
-pub const PARENTS_MAX: usize = 5;
+pub const MAX_WARM_START_PARENTS: usize = 5;
 
 /// The specification of a search, which cannot change after creation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TuningSpec {
     /// The jobs or commands that the trials run.
-    pub definitions: Vec<Definition>,
+    pub definitions: Vec<TrialDefinition>,
     /// Whether small or large values of the objective are better.
-    pub direction: Direction,
+    pub direction: MetricDirection,
     /// How trials are chosen.
     #[serde(default)]
-    pub strategy: Strategy,
+    pub strategy: SearchStrategy,
     /// Maximum number of trials. A finite space can end the search earlier.
     pub trials: u32,
     /// Maximum number of trials that run at the same time.
@@ -44,10 +44,10 @@ pub struct TuningSpec {
     pub early_stopping: bool,
     /// Hyperband's resource range.
     #[serde(default)]
-    pub resource: Resource,
+    pub resource: HyperbandResource,
     /// The criteria for ending the search early.
     #[serde(default)]
-    pub completion: Completion,
+    pub completion: CompletionCriteria,
     /// Earlier searches to learn from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStart>,
@@ -58,44 +58,47 @@ pub struct TuningSpec {
 
 impl TuningSpec {
     /// Creates a Bayesian search that runs one trial at a time.
-    pub fn new(definitions: Vec<Definition>, direction: Direction, trials: u32) -> Self {
+    pub fn new(definitions: Vec<TrialDefinition>, direction: MetricDirection, trials: u32) -> Self {
         Self {
             definitions,
             direction,
-            strategy: Strategy::default(),
+            strategy: SearchStrategy::default(),
             trials,
             parallel: 1,
             seed: None,
             early_stopping: false,
-            resource: Resource::default(),
-            completion: Completion::default(),
+            resource: HyperbandResource::default(),
+            completion: CompletionCriteria::default(),
             warm_start: None,
             request: None,
         }
     }
 
     /// Converts an objective value to a loss, for which smaller is better.
-    pub fn loss(&self, objective: f64) -> f64 {
-        if self.direction == Direction::Maximize { -objective } else { objective }
+    pub fn to_loss(&self, objective: f64) -> f64 {
+        if self.direction == MetricDirection::Maximize { -objective } else { objective }
     }
 
-    /// Orders trials best first. Trials that were cut short come after the others, and those
+    /// Orders trials best first. Trials that were stopped early come after the others, and those
     /// without a value come last.
-    pub fn order(&self, one: &Trial, other: &Trial) -> Ordering {
-        let class = |it: &Trial| (it.value().is_none(), it.value().is_some() && it.is_cut_short);
-        let loss = |it: &Trial| it.value().map_or(0.0, |value| self.loss(value) + 0.0);
-        let by_class = class(one).cmp(&class(other));
-        by_class.then(loss(one).total_cmp(&loss(other))).then(one.number.cmp(&other.number))
+    pub fn compare_trials(&self, left: &Trial, right: &Trial) -> Ordering {
+        let tier = |trial: &Trial| {
+            (trial.value().is_none(), trial.value().is_some() && trial.was_stopped_early)
+        };
+        let loss = |trial: &Trial| trial.value().map_or(0.0, |value| self.to_loss(value) + 0.0);
+        let by_tier = tier(left).cmp(&tier(right));
+        by_tier.then(loss(left).total_cmp(&loss(right))).then(left.number.cmp(&right.number))
     }
 
     /// Returns the number of trials that the search runs unless it ends early.
-    pub fn total(&self) -> u32 {
-        let points = self.definitions.iter().map(|it| it.space.count().unwrap_or(u64::MAX));
-        points.fold(0, u64::saturating_add).min(self.trials.into()) as u32
+    pub fn planned_trials(&self) -> u32 {
+        let space_sizes =
+            self.definitions.iter().map(|it| it.space.point_count().unwrap_or(u64::MAX));
+        space_sizes.fold(0, u64::saturating_add).min(self.trials.into()) as u32
     }
 
     /// Returns the objective's name, or all names if the definitions differ.
-    pub fn objective(&self) -> String {
+    pub fn objective_name(&self) -> String {
         let mut names: Vec<_> = self.definitions.iter().map(|it| it.objective.as_str()).collect();
         names.sort_unstable();
         names.dedup();
@@ -106,34 +109,34 @@ impl TuningSpec {
 /// A program or algorithm, and the hyperparameters to search for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Definition {
+pub struct TrialDefinition {
     /// A name that distinguishes this definition. May be empty if it is the only one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The metric whose last value is the result of a trial.
     pub objective: String,
     /// The hyperparameter ranges.
-    pub space: Space,
+    pub space: SearchSpace,
     /// The job, command or request that each trial runs.
-    pub template: Template,
+    pub template: TrialTemplate,
 }
 
 /// A trial without the values of its parameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Template {
+pub enum TrialTemplate {
     /// A job, whose hyperparameters or keys such as `batch.global` are set, or a command with `{name}` in its arguments
     /// or variables. Its name is replaced.
-    Workload(Box<Spec>),
+    Workload(Box<WorkloadSpec>),
     /// A `CreateTrainingJob`, whose `HyperParameters` are set. `-001-` and eight digits are added to its
     /// `TrainingJobName`.
-    Request(Request),
+    Request(SageMakerRequest),
 }
 
 /// How trials are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Strategy {
+pub enum SearchStrategy {
     /// Chooses points with a model of the results so far.
     #[default]
     Bayesian,
@@ -145,15 +148,15 @@ pub enum Strategy {
     Hyperband,
 }
 
-api::displayed_as_written!(Strategy);
+api::impl_display_via_serde!(SearchStrategy);
 
-impl Strategy {
+impl SearchStrategy {
     /// Returns the sampling method for this strategy.
-    pub fn method(self) -> Method {
+    pub fn sampling_method(self) -> SamplingMethod {
         match self {
-            Self::Bayesian => Method::Bayesian,
-            Self::Random | Self::Hyperband => Method::Random,
-            Self::Grid => Method::Grid,
+            Self::Bayesian => SamplingMethod::Bayesian,
+            Self::Random | Self::Hyperband => SamplingMethod::Random,
+            Self::Grid => SamplingMethod::Grid,
         }
     }
 }
@@ -161,7 +164,7 @@ impl Strategy {
 /// Hyperband's resource: how often a trial has reported the objective, which is usually once per epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Resource {
+pub struct HyperbandResource {
     /// The first rung. `None` means 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min: Option<u64>,
@@ -174,7 +177,7 @@ pub struct Resource {
 /// The criteria that end a search before its last trial.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Completion {
+pub struct CompletionCriteria {
     /// Ends the search when a trial reaches this value. Running trials are stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<f64>,
@@ -186,7 +189,7 @@ pub struct Completion {
     pub convergence: bool,
     /// Ends the search this long after its creation. Running trials are stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_time: Option<Span>,
+    pub max_time: Option<TimeSpan>,
 }
 
 /// Earlier searches to learn from.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use api::ids::ModelId;
-use api::records::{Phase, Reference};
-use api::space::{self, Point};
+use api::records::{Phase, RecordRef};
+use api::space::{self, ParameterValues};
 use api::tracking::Number;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub struct TuningStatus {
     /// The phase. A search succeeds if it ends by itself with a best trial.
     pub phase: Phase,
-    /// One sentence on what the search is doing or why it ended.
+    /// A sentence on what the search is doing or why it ended.
     pub reason: String,
     /// A problem that does not stop the search.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -22,8 +22,8 @@ pub struct TuningStatus {
     /// The seed in use.
     pub seed: u64,
     /// The number of trials in each state.
-    pub counts: Counts,
-    /// The best of the trials that were not cut short. If there is none, the best of the stopped ones.
+    pub counts: TrialCounts,
+    /// The best trial that was not stopped early. If there is none, the best stopped trial.
     pub best: Option<Trial>,
     /// The id and best trial of the best warm-start parent, if the parents had the same data and
     /// code.
@@ -31,12 +31,14 @@ pub struct TuningStatus {
     pub best_of_parents: Option<(String, Trial)>,
     /// The recent and unfinished trials. The others are in [`super::TrialPage`] records.
     pub trials: Vec<Trial>,
-    /// The number of these pages.
-    pub pages: u32,
+    /// The number of trial pages.
+    #[serde(rename = "pages")]
+    pub page_count: u32,
     /// Why the search starts no more trials.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub end: Option<End>,
-    /// When `end` was set.
+    #[serde(rename = "end")]
+    pub end_reason: Option<SearchEndReason>,
+    /// When `end_reason` was set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decided_ms: Option<u64>,
     /// When the search ended.
@@ -55,15 +57,17 @@ pub struct TuningStatus {
 
 impl TuningStatus {
     /// Returns the number of trials that have ended since the best value last improved.
-    pub fn not_improving(&self) -> u32 {
-        self.improvements.last().map_or(0, |(ended, _)| self.counts.ended() - ended)
+    pub fn trials_since_improvement(&self) -> u32 {
+        self.improvements.last().map_or(0, |(finished_at_improvement, _)| {
+            self.counts.finished_count() - finished_at_improvement
+        })
     }
 }
 
 /// The number of trials in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Counts {
+pub struct TrialCounts {
     /// All trials so far.
     pub created: u32,
     /// Trials whose program succeeded.
@@ -73,27 +77,29 @@ pub struct Counts {
     /// Trials that were stopped for any reason.
     pub stopped: u32,
     /// Ended trials that reported the objective, even as NaN or before a failure.
-    pub reported: u32,
+    #[serde(rename = "reported")]
+    pub with_objective: u32,
     /// Trials that have a [`Trial::value`].
-    pub measured: u32,
+    #[serde(rename = "measured")]
+    pub with_usable_value: u32,
 }
 
-impl Counts {
+impl TrialCounts {
     /// Returns the number of trials that have ended.
-    pub fn ended(&self) -> u32 {
+    pub fn finished_count(&self) -> u32 {
         self.succeeded + self.failed + self.stopped
     }
 
     /// Returns the number of trials that have not ended.
-    pub fn running(&self) -> u32 {
-        self.created - self.ended()
+    pub fn running_count(&self) -> u32 {
+        self.created - self.finished_count()
     }
 }
 
 /// Why a search starts no more trials.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum End {
+pub enum SearchEndReason {
     /// The maximum number of trials was started.
     Trials,
     /// Every combination was tried.
@@ -112,7 +118,7 @@ pub enum End {
     Error(String),
 }
 
-/// One run with one set of hyperparameter values.
+/// A run with a single set of hyperparameter values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trial {
@@ -123,10 +129,10 @@ pub struct Trial {
     /// The index of the trial's definition.
     pub definition: usize,
     /// The hyperparameter values, as passed to the program.
-    pub parameters: Point,
-    /// The trial's job or command. `None` if it does not exist yet or was refused.
+    pub parameters: ParameterValues,
+    /// The trial's job or command. `None` if it does not exist yet or was rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub run: Option<Reference>,
+    pub run: Option<RecordRef>,
     /// Queued, running, or a terminal phase.
     pub phase: Phase,
     /// Why the trial failed, was stopped, or has no value.
@@ -152,7 +158,8 @@ pub struct Trial {
     /// Whether the search, a rule or a user stopped the trial early. Reaching its own limit does
     /// not count.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_cut_short: bool,
+    #[serde(rename = "is_cut_short")]
+    pub was_stopped_early: bool,
     /// The last Hyperband rung that the trial reached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rung: Option<u64>,
@@ -166,13 +173,13 @@ impl Trial {
     }
 
     /// Converts the trial to the sampler's representation.
-    pub fn sampled(&self, spec: &super::TuningSpec) -> space::Trial {
+    pub fn to_sampler_trial(&self, spec: &super::TuningSpec) -> space::SampledTrial {
         let outcome = match self.value() {
-            _ if self.ended_ms.is_none() => space::Outcome::Pending,
-            Some(value) => space::Outcome::Loss(spec.loss(value)),
-            None => space::Outcome::Failed,
+            _ if self.ended_ms.is_none() => space::TrialOutcome::Pending,
+            Some(value) => space::TrialOutcome::Loss(spec.to_loss(value)),
+            None => space::TrialOutcome::Failed,
         };
         let values = self.parameters.clone();
-        space::Trial { space: self.definition, values, outcome, is_transferred: false }
+        space::SampledTrial { space: self.definition, values, outcome, is_transferred: false }
     }
 }

@@ -4,80 +4,88 @@
 //! and never pauses them. So it works for any program, and does not disturb a learning rate
 //! schedule.
 
+use api::display::format_metric;
 use api::records::{JobStatus, Phase};
-use api::rules::{Mark, Marks};
-use api::shown::metric;
+use api::rules::{Milestone, MilestoneSchedule};
 
-use super::{Strategy, TuningSpec, TuningStatus};
-use crate::text::{count, quoted};
+use super::{SearchStrategy, TuningSpec, TuningStatus};
+use crate::text::{format_count, quoted};
 
-/// One in this many trials passes a rung, and each rung is this many times the previous one.
-const REDUCTION: u64 = 3;
+/// The best 1 in this many trials pass a rung, and each rung is this many times the previous one.
+const REDUCTION_FACTOR: u64 = 3;
 /// The upper bound for rungs. They are stored in a trial's job, and TOML integers have at most 63
 /// bits.
-const RUNG_MAX: u64 = 1 << 40;
+const MAX_RUNG: u64 = 1 << 40;
 /// How many recent trials Hyperband compares against.
-const RUNG_TRIALS_MAX: usize = 150;
+const MAX_TRIALS_PER_RUNG: usize = 150;
 /// How many earlier trials the median rule needs, and how many it uses at most.
-const MEDIAN_TRIALS_MIN: usize = 3;
-const MEDIAN_TRIALS_MAX: usize = 25;
+const MIN_MEDIAN_TRIALS: usize = 3;
+const MAX_MEDIAN_TRIALS: usize = 25;
 
 fn rungs(spec: &TuningSpec) -> impl Iterator<Item = u64> {
-    let all = std::iter::successors(spec.resource.min.or(Some(1)), |it| it.checked_mul(REDUCTION));
-    all.take_while(|rung| *rung < spec.resource.max.unwrap_or(RUNG_MAX))
+    let all_rungs =
+        std::iter::successors(spec.resource.min.or(Some(1)), |it| it.checked_mul(REDUCTION_FACTOR));
+    all_rungs.take_while(|rung| *rung < spec.resource.max.unwrap_or(MAX_RUNG))
 }
 
 /// Returns the points at which a running trial must report its objective to the search.
-pub(super) fn marks(spec: &TuningSpec, objective: &str) -> Option<Marks> {
-    if spec.strategy == Strategy::Hyperband {
-        let beyond = spec.resource.max.map(|max| max.saturating_add(1));
-        return Some(Marks { metric: objective.into(), at: rungs(spec).chain(beyond).collect() });
+pub(super) fn report_points(spec: &TuningSpec, objective: &str) -> Option<MilestoneSchedule> {
+    if spec.strategy == SearchStrategy::Hyperband {
+        let past_max_resource = spec.resource.max.map(|max| max.saturating_add(1));
+        return Some(MilestoneSchedule {
+            metric: objective.into(),
+            positions: rungs(spec).chain(past_max_resource).collect(),
+        });
     }
-    spec.early_stopping.then(|| Marks::dense(objective))
+    spec.early_stopping.then(|| MilestoneSchedule::dense(objective))
 }
 
-/// If the trial should be stopped, returns the reason and whether that cuts the trial short.
-pub(super) fn judge(
+/// If the trial should be stopped, returns the reason and whether it counts as stopped early.
+pub(super) fn check_early_stopping(
     spec: &TuningSpec,
     status: &mut TuningStatus,
-    at: usize,
+    trial_index: usize,
     run: &JobStatus,
 ) -> Option<(String, bool)> {
-    if !status.trials[at].reason.is_empty() {
+    if !status.trials[trial_index].reason.is_empty() {
         return None;
     }
-    if spec.strategy == Strategy::Hyperband {
-        return halve(spec, status, at, run);
+    if spec.strategy == SearchStrategy::Hyperband {
+        return apply_successive_halving(spec, status, trial_index, run);
     }
 
-    let why = below_median(spec, status, run.marks.last().filter(|_| spec.early_stopping)?)?;
-    Some((why, true))
+    let reason =
+        apply_median_rule(spec, status, run.milestones.last().filter(|_| spec.early_stopping)?)?;
+    Some((reason, true))
 }
 
-fn halve(
+fn apply_successive_halving(
     spec: &TuningSpec,
     status: &mut TuningStatus,
-    at: usize,
+    trial_index: usize,
     run: &JobStatus,
 ) -> Option<(String, bool)> {
-    let reached = status.trials[at].rung;
-    for mark in run.marks.iter().filter(|mark| Some(mark.count) > reached) {
-        if let Some(max) = spec.resource.max.filter(|max| mark.count > *max) {
+    let last_rung = status.trials[trial_index].rung;
+    for report in run.milestones.iter().filter(|report| Some(report.count) > last_rung) {
+        if let Some(max) = spec.resource.max.filter(|max| report.count > *max) {
             return Some((format!("it used max-resource = {max}"), false));
         }
 
-        status.trials[at].rung = Some(mark.count);
-        let place = format!("at rung {}", mark.count);
-        let Some(value) = mark.value else {
-            return Some((format!("the objective is not finite {place}"), true));
+        status.trials[trial_index].rung = Some(report.count);
+        let rung_suffix = format!("at rung {}", report.count);
+        let Some(value) = report.value else {
+            return Some((format!("the objective is not finite {rung_suffix}"), true));
         };
 
-        let (losses, loss) = (status.rungs.entry(mark.count).or_default(), spec.loss(value));
-        remember(losses, loss, RUNG_TRIALS_MAX);
-        let (better, all) = (losses.iter().filter(|other| **other < loss).count(), losses.len());
-        if better >= (all / REDUCTION as usize).max(1) {
-            let rank = format!("{} is number {} of {all}", metric(value), better + 1);
-            return Some((format!("{rank} {place}"), true));
+        let losses = status.rungs.entry(report.count).or_default();
+        let loss = spec.to_loss(value);
+        push_bounded(losses, loss, MAX_TRIALS_PER_RUNG);
+        let better_count = losses.iter().filter(|other| **other < loss).count();
+        let trial_count = losses.len();
+        if better_count >= (trial_count / REDUCTION_FACTOR as usize).max(1) {
+            let rank =
+                format!("{} is number {} of {trial_count}", format_metric(value), better_count + 1);
+            return Some((format!("{rank} {rung_suffix}"), true));
         }
     }
     None
@@ -85,50 +93,70 @@ fn halve(
 
 /// Applies the median rule: a trial stops if even its best value is worse than the median of
 /// earlier trials' running means.
-fn below_median(spec: &TuningSpec, status: &TuningStatus, mark: &Mark) -> Option<String> {
-    let mut means = status.rungs.get(&mark.count).filter(|means| means.len() >= MEDIAN_TRIALS_MIN)?.clone();
+fn apply_median_rule(
+    spec: &TuningSpec,
+    status: &TuningStatus,
+    report: &Milestone,
+) -> Option<String> {
+    let mut means =
+        status.rungs.get(&report.count).filter(|means| means.len() >= MIN_MEDIAN_TRIALS)?.clone();
     // If no earlier trial went further, this one has probably finished and is saving its model.
-    status.rungs.keys().next_back().filter(|last| **last > mark.count)?;
+    status.rungs.keys().next_back().filter(|last| **last > report.count)?;
 
     means.sort_by(f64::total_cmp);
     let median = f64::midpoint(means[(means.len() - 1) / 2], means[means.len() / 2]);
-    let after = format!("after {}", count(mark.count, "value"));
-    let ends = mark.least.into_iter().chain(mark.most);
-    let Some(best) = ends.map(|value| spec.loss(value)).min_by(f64::total_cmp) else {
-        return Some(format!("the objective is not finite {after}"));
+    let count_suffix = format!("after {}", format_count(report.count, "value"));
+    let extremes = report.min.into_iter().chain(report.max);
+    let Some(best) = extremes.map(|value| spec.to_loss(value)).min_by(f64::total_cmp) else {
+        return Some(format!("the objective is not finite {count_suffix}"));
     };
 
-    let [own, others] = [best, median].map(|loss| metric(spec.loss(loss)));
-    (best > median).then(|| format!("{own} is worse than the median {others} {after}"))
+    let [best_label, median_label] = [best, median].map(|loss| format_metric(spec.to_loss(loss)));
+    (best > median)
+        .then(|| format!("{best_label} is worse than the median {median_label} {count_suffix}"))
 }
 
 /// Records a finished trial's values for comparison with later trials, and warns if it reported too
 /// few.
-pub(super) fn learn(spec: &TuningSpec, status: &mut TuningStatus, at: usize, run: &JobStatus) {
+pub(super) fn record_finished_trial(
+    spec: &TuningSpec,
+    status: &mut TuningStatus,
+    trial_index: usize,
+    run: &JobStatus,
+) {
     if spec.early_stopping && run.phase != Phase::Failed {
-        for (count, mean) in run.marks.iter().filter_map(|mark| Some((mark.count, mark.mean?))) {
-            remember(status.rungs.entry(count).or_default(), spec.loss(mean), MEDIAN_TRIALS_MAX);
+        for (count, mean) in
+            run.milestones.iter().filter_map(|report| Some((report.count, report.mean?)))
+        {
+            push_bounded(
+                status.rungs.entry(count).or_default(),
+                spec.to_loss(mean),
+                MAX_MEDIAN_TRIALS,
+            );
         }
     }
 
-    let needed = match spec.strategy {
-        Strategy::Hyperband => 1,
+    let min_reports = match spec.strategy {
+        SearchStrategy::Hyperband => 1,
         _ if spec.early_stopping => 2,
         _ => return,
     };
-    let trial = &status.trials[at];
-    if run.phase == Phase::Succeeded && trial.objective.is_some() && run.marks.len() < needed {
+    let trial = &status.trials[trial_index];
+    if run.phase == Phase::Succeeded
+        && trial.objective.is_some()
+        && run.milestones.len() < min_reports
+    {
         status.warning.get_or_insert_with(|| {
             format!(
                 "early stopping saw too few values of {} from trial {}: report it regularly, such as after each epoch",
-                quoted(&spec.objective()),
+                quoted(&spec.objective_name()),
                 trial.number
             )
         });
     }
 }
 
-fn remember(losses: &mut Vec<f64>, loss: f64, most: usize) {
+fn push_bounded(losses: &mut Vec<f64>, loss: f64, max_len: usize) {
     losses.push(loss);
-    losses.drain(..losses.len().saturating_sub(most));
+    losses.drain(..losses.len().saturating_sub(max_len));
 }

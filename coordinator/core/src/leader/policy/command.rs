@@ -1,333 +1,413 @@
-//! Commands: all processes start together. If one is lost or fails, the others are asked to end, and have time to
-//! save what they hold. When the last one has ended, all of them start again, or the command has failed.
+//! The lifecycle of commands, which are workloads that run a user's program.
 //!
-//! While the processes are ranks, `program.rs` applies instead.
+//! All processes start together, and each such start is a generation. If one process fails or is
+//! lost, the others are asked to exit and given time to save their state. Once the last has exited,
+//! they all restart or the command fails.
+//!
+//! While the processes act as training ranks, `program.rs` applies instead.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::session::{Assignment, ExitCause};
-use api::records::{Failure, Phase, Placement, SetupAttempts};
-use api::spec::Spec;
+use api::records::{GenerationFailure, Phase, Placement, SetupAttempts};
+use api::spec::WorkloadSpec;
 use api::spec::command::{CommandAssignment, CommandSpec};
 
 use super::super::Leader;
-use super::super::engine::leave_gang;
+use super::super::engine::finish_generation;
 use super::super::index::Workload;
-use super::super::presence::{SAVING, ended_unseen};
-use super::super::workers::Stage;
-use super::failures_within;
-use crate::decision::Refusal;
-use crate::draft::Draft;
+use super::super::presence::{PENDING_UPLOAD_REASON, unobserved_exit_cause};
+use super::super::workers::TaskStage;
+use super::count_early_failures;
+use crate::decision::Rejection;
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
-use crate::text::count;
+use crate::text::format_count;
 
-/// The first port for processes of commands. Linux uses none of them for outgoing connections.
-const PORT_MIN: u16 = 20_000;
-/// How many there are.
-const PORTS: u16 = 10_000;
-/// How long the other processes may take to end after one has failed, if they do not start again.
-const FAILED_WAIT_MS: u64 = 10_000;
-/// A process that is killed within this time may have been killed because the host was short of memory …
-const SOON_MS: u64 = 60_000;
-/// … and would be killed again. The command starts again so many times at least.
-const SOON_KILLS_MAX: u32 = 5;
+/// Start of the port range for command processes. The range is below Linux's ephemeral ports.
+const FIRST_PORT: u16 = 20_000;
+/// Size of the port range.
+const PORT_COUNT: u16 = 10_000;
+/// How long the remaining processes get to exit after one has failed, if the command will not
+/// restart.
+const EXIT_GRACE_MS: u64 = 10_000;
+/// A process killed this soon after starting may have been killed because the host ran out of
+/// memory, which would happen again.
+const EARLY_KILL_WINDOW_MS: u64 = 60_000;
+/// How many early kills are retried, unless the command allows more retries.
+const EARLY_KILL_RETRIES: u32 = 5;
 
-pub(super) fn check(spec: &CommandSpec) -> Result<(), Refusal> {
+pub(super) fn validate_spec(spec: &CommandSpec) -> Result<(), Rejection> {
     if spec.argv.is_empty() && spec.image.is_none() {
-        return Err(Refusal::Invalid("no program is given".into()));
+        return Err(Rejection::Invalid("no program is given".into()));
     }
     if spec.app && spec.ranks.max() > 1 {
-        return Err(Refusal::Invalid(format!(
+        return Err(Rejection::Invalid(format!(
             "an app has one process, found {}",
             spec.ranks.max()
         )));
     }
-    spec.watch().validate().map_err(|error| Refusal::Invalid(error.to_string()))?;
-    spec.queue.check().map_err(|error| Refusal::Invalid(error.to_string()))?;
-    spec.resources.validate().map_err(|error| Refusal::Invalid(error.to_string()))
+    spec.metric_watch().validate().map_err(|error| Rejection::Invalid(error.to_string()))?;
+    spec.queue.check().map_err(|error| Rejection::Invalid(error.to_string()))?;
+    spec.resources.validate().map_err(|error| Rejection::Invalid(error.to_string()))
 }
 
-pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placement) -> Assignment {
-    let here = workload.gang().iter().filter(|other| other.worker == place.worker);
-    let mut here: Vec<&Placement> = here.collect();
-    here.sort_by_key(|other| other.local_rank);
+pub(super) fn build_assignment(
+    workload: &Workload,
+    spec: &CommandSpec,
+    placement: &Placement,
+) -> Assignment {
+    let local_placements = workload.gang().iter().filter(|other| other.worker == placement.worker);
+    let mut local_placements: Vec<&Placement> = local_placements.collect();
+    local_placements.sort_by_key(|other| other.local_rank);
     let local_gpus = match spec.resources.gpus {
-        1 => here.iter().flat_map(|other| other.gpus.iter().copied()).collect(),
+        1 => local_placements.iter().flat_map(|other| other.gpus.iter().copied()).collect(),
         _ => Vec::new(),
     };
+
     // Ranks are numbered in the order of the workers' names.
     let workers: BTreeSet<_> = workload.gang().iter().map(|other| &other.worker).collect();
-    // Only a rerun needs it, for its packages.
+    // Workers need the origin only to install a rerun's packages, so omit the Git details.
     let origin = api::provenance::Origin { git: None, ..spec.origin.clone() };
     let parent = workload.parent.as_ref().map(|parent| parent.id.clone());
-    // The output of a step is `OUTPUTS/RUN/STEP`.
-    let outputs = spec.outputs.first().zip(parent.as_ref()).and_then(|(own, run)| {
-        own.uri.rsplit_once(&format!("/{run}/")).map(|(outputs, _)| outputs.to_owned())
+    // A pipeline step writes to `OUTPUTS/RUN/STEP`. Extract the `OUTPUTS` root.
+    let outputs = spec.outputs.first().zip(parent.as_ref()).and_then(|(output, run)| {
+        output.uri.rsplit_once(&format!("/{run}/")).map(|(outputs, _)| outputs.to_owned())
     });
+
     Assignment::Command(CommandAssignment {
-        // These are the leader's business, and workers of the release 2e51e9c would refuse them.
+        // Clear the fields that only the leader uses. Workers of release 2e51e9c would reject them.
         spec: CommandSpec {
             limits: Default::default(),
             outputs: Vec::new(),
             rules: Default::default(),
-            marks: None,
+            milestones: None,
             recovery: None,
-            keep: None,
-            apart: None,
+            checkpoint_retention: None,
+            folder_isolation: None,
             queue: Default::default(),
             origin,
             ..spec.clone()
         },
         generation: workload.generation(),
-        rank: place.rank,
-        local_rank: place.local_rank,
-        local_world_size: here.len() as u32,
-        group_rank: workers.iter().filter(|worker| ***worker < place.worker).count() as u32,
+        rank: placement.rank,
+        local_rank: placement.local_rank,
+        local_world_size: local_placements.len() as u32,
+        group_rank: workers.iter().filter(|worker| ***worker < placement.worker).count() as u32,
         group_world_size: workers.len() as u32,
-        gpus: place.gpus.len() as u32,
+        gpus: placement.gpus.len() as u32,
         local_gpus,
-        peers: workload.gang().iter().filter_map(|place| place.address).collect(),
+        peers: workload.gang().iter().filter_map(|placement| placement.address).collect(),
         user: workload.owner.clone(),
-        watch: spec.watch(),
-        apart: spec.apart,
+        watch: spec.metric_watch(),
+        folder_isolation: spec.folder_isolation,
         parent,
         outputs,
         world_size: workload.gang().len() as u32,
         restore: workload.status.checkpoint.clone(),
         secret: None,
         spare: false,
-        is_joining: workload.is_group(),
+        is_joining: workload.is_process_group(),
     })
 }
 
 impl Leader {
-    /// Gives each new process of a command an address at which it may listen for the others. The port is one that no
-    /// other command uses. Which one is tried first depends on the time and the generation, so that processes
-    /// of an earlier one are not met by mistake.
-    pub(in super::super) fn lease_addresses(&self, workload: &Workload, gang: &mut [Placement]) {
-        let Spec::Command(_) = workload.spec else { return };
-        let placed = self.index.placed().flat_map(|other| other.gang());
-        let taken: BTreeSet<u16> = placed.filter_map(|place| Some(place.address?.port())).collect();
-        let started = workload.generation().0.saturating_mul(gang.len() as u64);
-        let first = workload.status.submitted_ms.saturating_add(started);
-        let ports =
-            (0..u64::from(PORTS)).map(|at| PORT_MIN + ((first + at) % u64::from(PORTS)) as u16);
-        let new = gang.iter_mut().filter(|place| place.address.is_none());
-        for (place, port) in new.zip(ports.filter(|port| !taken.contains(port))) {
-            let host = self.workers.get(&place.worker).and_then(|worker| worker.resources.address);
+    /// Gives each new process of a command an address on which to listen for its peers, with a port
+    /// that no other command uses. The first port tried depends on the submission time and the
+    /// generation, so processes do not accidentally connect to an earlier generation.
+    pub(in super::super) fn assign_addresses(&self, workload: &Workload, gang: &mut [Placement]) {
+        let WorkloadSpec::Command(_) = workload.spec else { return };
+        let all_placements = self.index.placed().flat_map(|other| other.gang());
+        let used_ports: BTreeSet<u16> =
+            all_placements.filter_map(|placement| Some(placement.address?.port())).collect();
+
+        let generation_offset = workload.generation().0.saturating_mul(gang.len() as u64);
+        let first_offset = workload.status.submitted_ms.saturating_add(generation_offset);
+        let ports = (0..u64::from(PORT_COUNT))
+            .map(|offset| FIRST_PORT + ((first_offset + offset) % u64::from(PORT_COUNT)) as u16);
+
+        let unassigned = gang.iter_mut().filter(|placement| placement.address.is_none());
+        for (placement, port) in unassigned.zip(ports.filter(|port| !used_ports.contains(port))) {
+            let host =
+                self.workers.get(&placement.worker).and_then(|worker| worker.resources.address);
             let host = host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-            place.address = Some(SocketAddr::new(host, port));
+            placement.address = Some(SocketAddr::new(host, port));
         }
     }
 
-    /// Moves a command whose processes start or run one step further.
+    /// Advances a starting or running command by one step.
     pub(super) fn advance_command(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         command: &Workload,
         spec: &CommandSpec,
     ) {
-        let (now, is_saving) = (self.now, self.workers.is_saving(&command.id));
-        let mut presence = self.presence(command, now);
-        let is_inherited = self.gangs.get(&command.id).is_some_and(|gang| !gang.is_mine());
+        let now = self.now;
+        let is_saving = self.workers.is_saving(&command.id);
+        let mut presence = self.locate_tasks(command, now);
+        let is_inherited =
+            self.gangs.get(&command.id).is_some_and(|gang| !gang.is_placed_by_this_leader());
         if is_inherited && command.phase() == Phase::Starting {
-            // The former leader's orders may be lost. Processes that have finished are on record. If it has given a place
-            // to another workload, it knew that the process was lost.
-            let is_kept = |place: &mut Placement| self.is_still_free(command, place);
-            presence.unstarted.extend(presence.missing.extract_if(.., is_kept));
+            // The previous leader's start orders may have been lost, and completed processes are
+            // recorded, so treat missing ones as unstarted. The exception is a slot that was given
+            // to another workload: that leader knew the process was lost.
+            let is_still_available =
+                |placement: &mut Placement| self.is_still_free(command, placement);
+            presence.unstarted.extend(presence.missing.extract_if(.., is_still_available));
         }
+
         let Some(gang) = self.gangs.get_mut(&command.id) else { return };
-        presence.note_ends(gang, &ended_unseen(), now);
-        let runs = |place: &&Placement| !command.status.completed.contains(&place.rank);
-        let leaves = command.gang().iter().filter(runs).find(|place| gang.is_leaving(place.rank));
-        let leaves = leaves.map(|place| place.worker.clone());
-        gang.is_preempted = command.status.preempted.is_some();
-        let failures: Vec<Failure> = gang.failures().collect();
+        presence.record_exits(gang, &unobserved_exit_cause(), now);
+        let is_unfinished =
+            |placement: &&Placement| !command.status.completed_ranks.contains(&placement.rank);
+        let leaving_placement = command
+            .gang()
+            .iter()
+            .filter(is_unfinished)
+            .find(|placement| gang.is_leaving(placement.rank));
+        let leaving_worker = leaving_placement.map(|placement| placement.worker.clone());
+
+        gang.is_preempted = command.status.preemption_reason.is_some();
+        let failures: Vec<GenerationFailure> = gang.failures().collect();
         // A rank that has stopped exits with code 0, but has not finished.
-        let stopped = gang.stopped.map(|_| "the ranks were stopped".to_owned());
-        let damage = gang.damage();
-        let leaves = leaves.map(|worker| self.workers.how_it_leaves(&worker));
-        let leaves = command.status.preempted.clone().or(leaves).or(stopped);
-        if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
+        let stop_reason = gang.stop_cause.map(|_| "the ranks were stopped".to_owned());
+        let checkpoint_failure = gang.damaged_checkpoint_failure();
+        let leave_reason = leaving_worker.map(|worker| self.workers.describe_departure(&worker));
+        let interruption =
+            command.status.preemption_reason.clone().or(leave_reason).or(stop_reason);
+
+        if let Some(outcome) =
+            GenerationOutcome::from_failures(command, spec, &failures, interruption.is_some())
+        {
             let relocation = self.decide_relocation(command);
-            let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
-            let what = leaves.or_else(failed).unwrap_or_default();
-            let still = presence.present.len() + presence.away.len();
-            if still == 0 {
+            let describe_cause =
+                || outcome.cause.as_ref().map(|failure| command.describe_failure(failure));
+            let description = interruption.or_else(describe_cause).unwrap_or_default();
+            let running_count = presence.present.len() + presence.disconnected.len();
+            if running_count == 0 {
                 if let Some(relocation) = relocation {
                     return self.requeue_elsewhere(draft, command, &relocation);
                 }
-                // One that starts again waits in the queue.
-                if is_saving && !end.restarts {
-                    return draft.waits(&command.id, &format!("{what}; waiting for {SAVING}"));
+                // A command that will restart waits for the upload in the queue instead.
+                if is_saving && !outcome.should_restart {
+                    return draft.explain_wait(
+                        &command.id,
+                        &format!("{description}; waiting for {PENDING_UPLOAD_REASON}"),
+                    );
                 }
-                if damage.is_some_and(|it| self.go_back(draft, records, command, it).is_none()) {
+                if checkpoint_failure.is_some_and(|it| {
+                    self.fall_back_to_older_checkpoint(draft, records, command, it).is_none()
+                }) {
                     return;
                 }
             }
-            return self.end_processes(draft, command, spec, end, &what, still);
+            return self.stop_generation(
+                draft,
+                command,
+                spec,
+                outcome,
+                &description,
+                running_count,
+            );
         }
-        for place in &presence.unstarted {
-            self.start(draft, command, place);
+
+        for placement in &presence.unstarted {
+            self.start_placed_task(draft, command, placement);
         }
-        let processes = count(command.gang().len(), "process");
+
+        let process_count_text = format_count(command.gang().len(), "process");
         if presence.is_empty() && !is_saving {
             let model = command.status.model.clone();
             let metrics = command.status.metrics.clone();
-            let model = model.map(|model| ModelFact { metrics, ..model });
-            // What a command makes of a model is registered by its parent.
-            let is_given = matches!(&command.spec, Spec::Command(it) if it.model.is_some());
-            let own = model.clone().filter(|_| !is_given);
-            let version = own.and_then(|model| self.register(draft, records, command, model));
-            return self.change(draft, command, |status| {
-                leave_gang(status, Phase::Succeeded, format!("{processes} finished"), now);
+            let model = model.map(|model| ModelArtifact { metrics, ..model });
+            // A model derived from an input model is registered by the command's parent.
+            let has_input_model =
+                matches!(&command.spec, WorkloadSpec::Command(it) if it.model.is_some());
+            let model_to_register = model.clone().filter(|_| !has_input_model);
+            let version = model_to_register
+                .and_then(|model| self.register_model_version(draft, records, command, model));
+            return self.update_status(draft, command, |status| {
+                finish_generation(
+                    status,
+                    Phase::Succeeded,
+                    format!("{process_count_text} finished"),
+                    now,
+                );
                 status.gang.clear();
-                (status.model, status.model_version) = (model, version);
+                status.model = model;
+                status.model_version = version;
             });
         }
-        if self.record_completed(draft, command) {
+
+        if self.record_completed_ranks(draft, command) {
             return;
         }
-        let has_started = |place: &Placement| {
-            self.workers.task(command, place).is_some_and(|task| task.stage >= Stage::Started)
+
+        let has_started = |placement: &Placement| {
+            self.workers
+                .task(command, placement)
+                .is_some_and(|task| task.stage >= TaskStage::Started)
         };
-        let app = presence.present.first().filter(|_| spec.app);
-        let app = app.and_then(|place| self.workers.task(command, place)?.address);
+        let app_placement = presence.present.first().filter(|_| spec.app);
+        let app_address =
+            app_placement.and_then(|placement| self.workers.task(command, placement)?.address);
         if command.phase() == Phase::Starting
-            && presence.away.is_empty()
+            && presence.disconnected.is_empty()
             && presence.present.iter().all(has_started)
         {
-            self.change(draft, command, |status| {
+            self.update_status(draft, command, |status| {
                 status.phase = Phase::Running;
-                status.reason = processes;
+                status.reason = process_count_text;
                 status.started_ms.get_or_insert(now.0);
-                if let Some(resumed) = &mut status.resumed {
+                if let Some(resumed) = &mut status.last_resume {
                     resumed.started_ms.get_or_insert(now.0);
                 }
                 status.running_since_ms = Some(now.0);
-                status.app = app;
+                status.app = app_address;
             });
-        } else if app.is_some() && app != command.status.app {
-            self.change(draft, command, |status| status.app = app);
+        } else if app_address.is_some() && app_address != command.status.app {
+            self.update_status(draft, command, |status| status.app = app_address);
         }
     }
 
-    /// Ends a generation: asks the processes that `still` run to end, and waits for them.
-    fn end_processes(
+    /// Asks any running processes to exit. Once none is left, requeues or fails the command.
+    fn stop_generation(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         command: &Workload,
         spec: &CommandSpec,
-        end: End,
-        what: &str,
-        still: usize,
+        outcome: GenerationOutcome,
+        description: &str,
+        running_count: usize,
     ) {
         let now = self.now;
-        if still > 0 {
+        if running_count > 0 {
             let Some(gang) = self.gangs.get_mut(&command.id) else { return };
-            let since = *gang.ending_since.get_or_insert(now);
-            gang.must_be_killed |= !end.restarts && now.since(since) >= FAILED_WAIT_MS;
-            // A rank that waits for its next group does not end by itself.
-            gang.must_be_killed |= gang.has_waiting();
-            self.order_stop(draft, command, what);
-            let reason = format!("{what}; waiting for the remaining processes to end");
+            let started_at = *gang.ending_since.get_or_insert(now);
+            gang.must_be_killed |=
+                !outcome.should_restart && now.since(started_at) >= EXIT_GRACE_MS;
+            // A rank that is waiting for its next process group never exits on its own.
+            gang.must_be_killed |= gang.has_waiting_rank();
+            self.send_stop_with_reason(draft, command, description);
+            let reason = format!("{description}; waiting for the remaining processes to end");
             if command.status.reason != reason {
-                self.change(draft, command, |status| status.reason = reason);
+                self.update_status(draft, command, |status| status.reason = reason);
             }
             return;
         }
-        let mut after = command.status.clone();
-        end.cause.iter().for_each(|failure| after.add_failure(failure));
-        let soon = failures_within(&after, SOON_MS);
-        let was_killed = |it: &Failure| matches!(it.cause, ExitCause::Signal { signal: 9, .. });
-        let (phase, mut reason) = match (end.restarts, end.failures) {
-            // Its saved files keep it from failing.
-            (true, _) if soon > SOON_KILLS_MAX && end.cause.as_ref().is_some_and(was_killed) => {
-                let often = format!("{what}; {soon} failures in a row came soon after a start");
+
+        let mut updated_status = command.status.clone();
+        outcome.cause.iter().for_each(|failure| updated_status.add_failure(failure));
+        let early_failures = count_early_failures(&updated_status, EARLY_KILL_WINDOW_MS);
+        let was_killed =
+            |it: &GenerationFailure| matches!(it.cause, ExitCause::Signal { signal: 9, .. });
+        let (phase, mut reason) = match (outcome.should_restart, outcome.failure_count) {
+            // Saved files count as progress, so the command keeps restarting despite the early
+            // kills.
+            (true, _)
+                if early_failures > EARLY_KILL_RETRIES
+                    && outcome.cause.as_ref().is_some_and(was_killed) =>
+            {
+                let summary = format!(
+                    "{description}; {early_failures} failures in a row came soon after a start"
+                );
                 (
                     Phase::Queued,
-                    format!("{often}: the host may have too little memory; starting again"),
+                    format!("{summary}: the host may have too little memory; starting again"),
                 )
             }
-            (true, _) => (Phase::Queued, format!("{what}; starting again")),
-            (false, failures) if end.cause.as_ref().is_some_and(|cause| is_loss(&cause.cause)) => {
-                let often =
-                    format!("{what}; {failures} processes were killed soon after their start");
-                (Phase::Failed, format!("{often}: the host may have too little memory for them"))
+            (true, _) => (Phase::Queued, format!("{description}; starting again")),
+            (false, failure_count)
+                if outcome.cause.as_ref().is_some_and(|cause| is_external_cause(&cause.cause)) =>
+            {
+                let summary = format!(
+                    "{description}; {failure_count} processes were killed soon after their start"
+                );
+                (Phase::Failed, format!("{summary}: the host may have too little memory for them"))
             }
-            (false, _) if spec.retries > 0 && end.retried > spec.retries => {
-                (Phase::Failed, format!("{what}; no retries are left of {}", spec.retries))
+            (false, _) if spec.retries > 0 && outcome.error_count > spec.retries => {
+                (Phase::Failed, format!("{description}; no retries are left of {}", spec.retries))
             }
-            (false, _) => (Phase::Failed, what.to_owned()),
+            (false, _) => (Phase::Failed, description.to_owned()),
         };
+
         let has_failed_setup = self.has_failed_setup(command);
-        if let Some(failure) = end.cause.as_ref().filter(|_| has_failed_setup) {
+        if let Some(failure) = outcome.cause.as_ref().filter(|_| has_failed_setup) {
             reason += &command.describe_other_cause(&failure.cause);
         }
-        draft.note(&command.id, command.generation(), None, reason.clone());
-        self.change(draft, command, |status| {
-            leave_gang(status, phase, reason, now);
-            (status.failures, status.retried) = (end.failures, end.retried);
+
+        draft.publish_note(&command.id, command.generation(), None, reason.clone());
+        self.update_status(draft, command, |status| {
+            finish_generation(status, phase, reason, now);
+            status.failures = outcome.failure_count;
+            status.retries_used = outcome.error_count;
             status.model = None;
             if has_failed_setup {
                 status.setup = SetupAttempts::default();
             }
-            end.cause.iter().for_each(|failure| status.add_failure(failure));
-            status.first_cause = end.cause.or(status.first_cause.take());
+            outcome.cause.iter().for_each(|failure| status.add_failure(failure));
+            status.first_cause = outcome.cause.or(status.first_cause.take());
         });
     }
 }
 
-/// Why a generation of processes ends, and what follows.
+/// Why a generation is stopping, and whether another follows.
 #[derive(Debug, PartialEq)]
-struct End {
-    /// Absent: a worker leaves, or the command is preempted.
-    cause: Option<Failure>,
-    /// The failures of the command since its last progress, including this one.
-    failures: u32,
-    /// The errors of its program, including this one.
-    retried: u32,
+struct GenerationOutcome {
+    /// `None` if a worker is leaving or the command is preempted.
+    cause: Option<GenerationFailure>,
+    /// Failures since the command last made progress, including this one.
+    failure_count: u32,
+    /// Errors caused by the program itself, including this one.
+    error_count: u32,
     /// Whether the processes start again.
-    restarts: bool,
+    should_restart: bool,
 }
 
-impl End {
-    /// `failures`: those of the present generation, in the order in which the leader heard of them. `None`: the
-    /// processes can continue.
+impl GenerationOutcome {
+    /// Returns the outcome, or `None` if the processes can continue. `failures` lists the current
+    /// generation's failures in the order the leader learned of them.
     ///
-    /// When a process is lost, others often fail because of that, and the leader may hear of their failures first.
-    fn of(
+    /// An external failure is preferred as the cause: losing one process often makes others fail,
+    /// and their reports may arrive first.
+    fn from_failures(
         command: &Workload,
         spec: &CommandSpec,
-        failures: &[Failure],
-        leaves: bool,
+        failures: &[GenerationFailure],
+        is_interrupted: bool,
     ) -> Option<Self> {
-        let loss = failures.iter().find(|failure| is_loss(&failure.cause));
-        let cause = loss.or(failures.first());
-        if cause.is_none() && !leaves {
+        let external_failure = failures.iter().find(|failure| is_external_cause(&failure.cause));
+        let cause = external_failure.or(failures.first());
+        if cause.is_none() && !is_interrupted {
             return None;
         }
-        let is_soon = |failure: &&Failure| {
-            let since = command.status.running_since_ms.unwrap_or(failure.time_ms);
-            failure.time_ms.saturating_sub(since) < SOON_MS
+
+        let is_early = |failure: &&GenerationFailure| {
+            let started_at = command.status.running_since_ms.unwrap_or(failure.time_ms);
+            failure.time_ms.saturating_sub(started_at) < EARLY_KILL_WINDOW_MS
         };
-        let is_error = !leaves && loss.is_none();
-        let was_killed = |loss: &&Failure| matches!(loss.cause, ExitCause::Signal { .. });
-        let is_soon_kill = !leaves && loss.filter(was_killed).filter(is_soon).is_some();
-        let failures = command.status.failures.saturating_add(u32::from(is_error || is_soon_kill));
-        let retried = command.status.retried.saturating_add(u32::from(is_error));
-        let restarts = match is_error {
-            true => retried <= spec.retries && cause.is_some_and(|it| it.cause.is_retryable()),
-            false => !is_soon_kill || failures <= spec.retries.max(SOON_KILLS_MAX),
+        let is_program_error = !is_interrupted && external_failure.is_none();
+        let was_killed = |external_failure: &&GenerationFailure| {
+            matches!(external_failure.cause, ExitCause::Signal { .. })
         };
-        Some(Self { cause: cause.cloned(), failures, retried, restarts })
+        let is_early_kill =
+            !is_interrupted && external_failure.filter(was_killed).filter(is_early).is_some();
+
+        let failure_count =
+            command.status.failures.saturating_add(u32::from(is_program_error || is_early_kill));
+        let error_count = command.status.retries_used.saturating_add(u32::from(is_program_error));
+        let should_restart = match is_program_error {
+            true => error_count <= spec.retries && cause.is_some_and(|it| it.cause.is_retryable()),
+            false => !is_early_kill || failure_count <= spec.retries.max(EARLY_KILL_RETRIES),
+        };
+        Some(Self { cause: cause.cloned(), failure_count, error_count, should_restart })
     }
 }
 
-/// Whether the process ended for a reason outside of it.
-fn is_loss(cause: &ExitCause) -> bool {
+/// Returns whether the process died from an outside cause: a lost worker or SIGKILL.
+fn is_external_cause(cause: &ExitCause) -> bool {
     matches!(cause, ExitCause::WorkerLost { .. } | ExitCause::Signal { signal: 9, .. })
 }

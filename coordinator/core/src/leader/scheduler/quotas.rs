@@ -1,144 +1,170 @@
-//! The quotas and budgets of projects, and the checks of a single workload against them.
+//! Loads the projects' quotas and budgets, and checks individual workloads against them.
 
 use std::collections::BTreeMap;
 
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::queue::Quota;
 use api::records::{JobStatus, Record};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use serde_json::Value;
 
 use super::Scheduler;
-use crate::decision::Refusal;
+use crate::decision::Rejection;
 use crate::kinds::Kind;
 use crate::kinds::team::Project;
 use crate::leader::index::Workload;
-use crate::leader::shares::Amount;
+use crate::leader::shares::ResourceAmount;
 use crate::records::Records;
-use crate::text::count;
+use crate::text::format_count;
 
-/// What the record of a project means for its workloads.
+/// A project's quota and budget status.
 #[derive(Clone, Debug)]
-pub(super) struct Terms {
+pub(super) struct ProjectQuota {
     quota: Quota,
-    /// Why its budget lets no new work start.
-    held: Option<String>,
-    /// What is said about its budget when work starts.
-    warning: Option<String>,
+    /// Why the budget blocks new work, if it does.
+    budget_hold: Option<String>,
+    /// The budget warning shown when work starts.
+    budget_warning: Option<String>,
 }
 
-/// The terms of the projects that have some.
-pub(super) fn terms(records: &Records) -> BTreeMap<String, Terms> {
-    let all = records.live(Project::NAME, "").filter_map(|(key, found)| {
-        let record: Value = serde_json::from_slice(&found.json).ok()?;
+/// Reads every project that has a quota, a budget hold or a budget warning.
+pub(super) fn load_project_quotas(records: &Records) -> BTreeMap<String, ProjectQuota> {
+    let projects = records.list_live(Project::NAME, "").filter_map(|(key, entry)| {
+        let record: Value = serde_json::from_slice(&entry.json).ok()?;
         let quota = serde_json::from_value(record["spec"]["queue"].clone()).unwrap_or_default();
-        let held = record["status"]["held"].as_str().map(str::to_owned);
-        let warning = record["status"]["warning"].as_str().map(str::to_owned);
-        Some((key.id.clone(), Terms { quota, held, warning }))
+        let budget_hold = record["status"]["held"].as_str().map(str::to_owned);
+        let budget_warning = record["status"]["warning"].as_str().map(str::to_owned);
+        Some((key.id.clone(), ProjectQuota { quota, budget_hold, budget_warning }))
     });
-    let says = |it: &Terms| !it.quota.is_empty() || it.held.is_some() || it.warning.is_some();
-    all.filter(|(_, terms)| says(terms)).collect()
+
+    let has_limits = |it: &ProjectQuota| {
+        !it.quota.is_empty() || it.budget_hold.is_some() || it.budget_warning.is_some()
+    };
+    projects.filter(|(_, limits)| has_limits(limits)).collect()
 }
 
 impl Scheduler {
-    /// The projects that have a quota, or whose budget is nearly or fully spent.
-    pub(in crate::leader) fn projects_with_terms(&self) -> impl Iterator<Item = &str> {
-        self.terms.keys().map(String::as_str)
+    /// Returns the projects that have a quota, or whose budget is nearly or fully spent.
+    pub(in crate::leader) fn projects_with_limits(&self) -> impl Iterator<Item = &str> {
+        self.project_quotas.keys().map(String::as_str)
     }
 
-    /// Why the project's budget lets no new work start, if that is so.
+    /// Returns why the project's budget blocks new work, if it does.
     pub(in crate::leader) fn budget_hold(&self, project: &str) -> Option<&str> {
-        self.terms.get(project)?.held.as_deref()
+        self.project_quotas.get(project)?.budget_hold.as_deref()
     }
 
-    /// The warning about the project's budget that users see when work starts.
+    /// Returns the budget warning that users see when work starts.
     pub(in crate::leader) fn budget_warning(&self, project: &str) -> Option<&str> {
-        self.terms.get(project)?.warning.as_deref()
+        self.project_quotas.get(project)?.budget_warning.as_deref()
     }
 
     pub(in crate::leader) fn quota(&self, project: &str) -> Quota {
-        self.terms.get(project).map(|terms| terms.quota).unwrap_or_default()
+        self.project_quotas.get(project).map(|limits| limits.quota).unwrap_or_default()
     }
 
-    /// Whether an administrator has divided the cluster. Until then nothing overtakes on the same hosts, so that nothing is
-    /// preempted unless users set priorities.
+    /// Returns whether any project has a quota. Without quotas no workload overtakes another on the
+    /// same hosts, so nothing is preempted unless users set priorities.
     pub(in crate::leader) fn has_quotas(&self) -> bool {
-        self.terms.values().any(|terms| !terms.quota.is_empty())
+        self.project_quotas.values().any(|limits| !limits.quota.is_empty())
     }
 
-    /// Whether the quota is a limit for a workload that runs, and its project uses more than that.
+    /// Returns whether the quota is a hard limit for this running workload and its project exceeds
+    /// it.
     pub(in crate::leader) fn exceeds_quota(&self, workload: &Workload) -> bool {
         let quota = self.quota(workload.project());
-        let used = || self.usage().limited(workload, quota);
-        !quota.is_empty() && used().is_some_and(|used| used.fits(quota, Amount::default()) == 0)
+        let limited_usage = || self.usage().usage_against_limit(workload, quota);
+        !quota.is_empty()
+            && limited_usage()
+                .is_some_and(|used| used.count_fitting(quota, ResourceAmount::default()) == 0)
     }
 
-    /// Refuses larger replicas for an endpoint if they would exceed the quota: they replace the others without asking it.
-    pub(in crate::leader) fn check_growth(
+    /// Rejects larger replicas for an endpoint if they would exceed the quota. The rollout itself
+    /// does not check the quota.
+    pub(in crate::leader) fn check_replica_growth(
         &self,
-        live: &Workload,
-        spec: &Spec,
-        model: Option<&ModelFact>,
-    ) -> Result<(), Refusal> {
-        let (project, new) = (live.project(), planned(spec, model));
-        let (quota, more) = (self.quota(project), new.each() - live.each());
-        // A failed update may always return.
-        let returns =
-            matches!(spec, Spec::Replicas(it) if live.gang().iter().any(|place| it.is_for(place)));
-        let Some(used) = self.usage().limited(live, quota).filter(|_| !returns) else {
+        endpoint: &Workload,
+        spec: &WorkloadSpec,
+        model: Option<&ModelArtifact>,
+    ) -> Result<(), Rejection> {
+        let project = endpoint.project();
+        let updated_endpoint = workload_from_spec(spec, model);
+        let quota = self.quota(project);
+        let growth_per_replica = updated_endpoint.demand_per_task() - endpoint.demand_per_task();
+
+        // A failed update may always be rolled back.
+        let is_rollback = matches!(spec, WorkloadSpec::Replicas(it) if endpoint.gang().iter().any(|placement| it.matches_placement(placement)));
+        let Some(used) = self.usage().usage_against_limit(endpoint, quota).filter(|_| !is_rollback)
+        else {
             return Ok(());
         };
-        let replicas = new.tasks().1.min(live.gang().len() as u32);
-        let fit = new.each().fits(quota, used - live.uses());
-        if fit >= replicas || more.fits(quota, Amount::of(quota)) > 0 {
+
+        let replicas = updated_endpoint.task_count_range().1.min(endpoint.gang().len() as u32);
+        let fitting_replicas = updated_endpoint
+            .demand_per_task()
+            .count_fitting(quota, used - endpoint.resource_usage());
+        if fitting_replicas >= replicas
+            || growth_per_replica.count_fitting(quota, ResourceAmount::from_quota(quota)) > 0
+        {
             return Ok(());
         }
-        Err(Refusal::Invalid(format!(
-            "`{}` has {}, but the quota of project `{project}` has room for {fit} of the new size: ask for fewer or smaller \
+
+        Err(Rejection::Invalid(format!(
+            "`{}` has {}, but the quota of project `{project}` has room for {fitting_replicas} of the new size: ask for fewer or smaller \
              ones, or ask an administrator for a larger quota",
-            live.name,
-            count(replicas, "replica")
+            endpoint.name,
+            format_count(replicas, "replica")
         )))
     }
 
-    /// Refuses a workload that the quota could never guarantee: it might wait for ever. `model`: what it serves.
+    /// Rejects a workload that the quota could never guarantee, because it might wait forever.
+    /// `model` is the model that it serves, if any.
     pub(in crate::leader) fn check_quota(
         &self,
         project: &str,
-        spec: &Spec,
-        model: Option<&ModelFact>,
-    ) -> Result<(), Refusal> {
-        let (quota, name) = (self.quota(project), spec.name());
+        spec: &WorkloadSpec,
+        model: Option<&ModelArtifact>,
+    ) -> Result<(), Rejection> {
+        let quota = self.quota(project);
+        let name = spec.name();
         if quota.is_empty() {
             return Ok(());
         }
-        let workload = planned(spec, model);
-        let (needs, priority) = (workload.needs(), workload.priority());
+
+        let workload = workload_from_spec(spec, model);
+        let demand = workload.min_demand();
+        let priority = workload.priority();
         let has_priority = workload.queueing().is_some();
-        let (found, limit, flag) = match quota {
-            Quota { gpus: Some(gpus), .. } if needs.gpus > u64::from(gpus) => {
-                let found = format!("needs {}", count(needs.gpus, "GPU"));
-                (found, format!("a quota of {gpus}"), "gpus")
+        let (violation, limit, flag) = match quota {
+            Quota { gpus: Some(gpus), .. } if demand.gpus > u64::from(gpus) => {
+                let violation = format!("needs {}", format_count(demand.gpus, "GPU"));
+                (violation, format!("a quota of {gpus}"), "gpus")
             }
-            Quota { cpus: Some(cpus), .. } if needs.cpus > Amount::of(quota).cpus => {
-                let found = format!("needs {}", count(needs.cores(), "processor"));
-                (found, format!("a quota of {cpus}"), "cpus")
+            Quota { cpus: Some(cpus), .. }
+                if demand.cpus > ResourceAmount::from_quota(quota).cpus =>
+            {
+                let violation = format!("needs {}", format_count(demand.cores(), "processor"));
+                (violation, format!("a quota of {cpus}"), "cpus")
             }
-            Quota { priority_max: Some(most), .. } if has_priority && priority > most => {
-                let found = format!("has priority {priority}");
-                (found, format!("a highest priority of {most}"), "priority-max")
+            Quota { priority_max: Some(max_priority), .. }
+                if has_priority && priority > max_priority =>
+            {
+                let violation = format!("has priority {priority}");
+                (violation, format!("a highest priority of {max_priority}"), "priority-max")
             }
             _ => return Ok(()),
         };
-        Err(Refusal::Invalid(format!(
-            "`{name}` {found}, but project `{project}` has {limit}: ask for less, or ask an administrator for \
+
+        Err(Rejection::Invalid(format!(
+            "`{name}` {violation}, but project `{project}` has {limit}: ask for less, or ask an administrator for \
              `cluster project set {project} --{flag} N`"
         )))
     }
 }
 
-/// The workload that a specification would give.
-fn planned(spec: &Spec, model: Option<&ModelFact>) -> Workload {
-    let (name, status) = (spec.name(), JobStatus { model: model.cloned(), ..JobStatus::default() });
-    Workload::from(Record::of(name.clone(), name.clone(), spec.clone(), status))
+/// Builds the workload that `spec` would create.
+fn workload_from_spec(spec: &WorkloadSpec, model: Option<&ModelArtifact>) -> Workload {
+    let name = spec.name();
+    let status = JobStatus { model: model.cloned(), ..JobStatus::default() };
+    Workload::from(Record::from_parts(name.clone(), name.clone(), spec.clone(), status))
 }

@@ -1,156 +1,160 @@
-//! Workers that leave, drain or are avoided.
+//! Tracks workers that are shutting down, draining or avoided. An avoided worker keeps its tasks
+//! but gets no new ones.
 //!
-//! What a worker reports is not recorded: it repeats it in each session. What a user asked for is recorded until
-//! the worker confirms it, and sent again when the worker reconnects, so that neither a broken session nor a
-//! change of leader loses it.
+//! A worker's own notice is not persisted, because the worker repeats it in each session. A user's
+//! request is persisted until the worker confirms it, and is resent on reconnect, so that it
+//! survives both a broken session and a leader change.
 
 use api::ids::Name;
 use api::protocol::session::{CoordinatorMessage, LeaveScope};
 use api::records::{DrainRecord, KIND_DRAIN, KIND_WORKER, WorkerState};
-use api::units::Span;
+use api::units::TimeSpan;
 
-use super::{WORKERS_MAX, Worker, WorkerRegistry};
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
+use super::{MAX_WORKERS, Worker, WorkerRegistry};
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
-use crate::text::{clip, count, list};
+use crate::text::{format_count, format_name_list, truncate_for_record};
 use crate::transaction::RecordKey;
 
-/// The reason that tasks are given.
+/// The reason sent to the tasks of a drained worker.
 const DRAIN_REASON: &str = "drained by a user";
 
-/// Whether a worker leaves, and what a user asked for.
+/// A worker's leave notice and pending drain request.
 #[derive(Clone, Debug, Default)]
-pub(in crate::leader) struct Leave {
-    /// What the worker reported.
-    said: Option<Said>,
-    /// What a user asked for and the worker has not confirmed. It is recorded.
-    asked: Option<Asked>,
+pub(in crate::leader) struct LeaveState {
+    /// The worker's latest notice.
+    notice: Option<LeaveNotice>,
+    /// A user's request that the worker has not confirmed yet. Also persisted.
+    pending_request: Option<DrainRequest>,
 }
 
 #[derive(Clone, Debug)]
-struct Said {
+struct LeaveNotice {
     scope: LeaveScope,
     cause: String,
 }
 
-/// What a user asked for.
+/// A user's request to drain or undrain a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked {
+enum DrainRequest {
     Drain { until: Option<Millis> },
     Undrain,
 }
 
-impl Asked {
-    fn message(self, now: Millis) -> CoordinatorMessage {
+impl DrainRequest {
+    fn to_message(self, now: Millis) -> CoordinatorMessage {
         match self {
             Self::Drain { until } => CoordinatorMessage::Drain {
-                deadline: until.map(|until| Span::millis(until.since(now))),
+                deadline: until.map(|until| TimeSpan::millis(until.since(now))),
                 reason: DRAIN_REASON.into(),
             },
             Self::Undrain => CoordinatorMessage::Undrain,
         }
     }
 
-    fn record(self, incarnation: u64) -> DrainRecord {
+    fn to_record(self, incarnation: u64) -> DrainRecord {
         let (drains, until_ms) = match self {
             Self::Drain { until } => (true, until.map(|until| until.0)),
             Self::Undrain => (false, None),
         };
-        DrainRecord { incarnation, drains, until_ms }
+        DrainRecord { incarnation, should_drain: drains, until_ms }
     }
 
-    fn of(record: DrainRecord) -> Self {
-        match record.drains {
+    fn from_record(record: DrainRecord) -> Self {
+        match record.should_drain {
             true => Self::Drain { until: record.until_ms.map(Millis) },
             false => Self::Undrain,
         }
     }
 }
 
-/// The record of what a user asked of a worker.
-fn key(worker: &Name) -> RecordKey {
+/// Returns the key of a worker's drain record.
+fn drain_key(worker: &Name) -> RecordKey {
     RecordKey::new(KIND_DRAIN, worker.as_str())
 }
 
-impl Leave {
-    /// Whether the worker ends, rather than drains or is only avoided.
-    pub(super) fn is_end(&self) -> bool {
-        self.said.as_ref().is_some_and(|said| said.scope == LeaveScope::Ends)
+impl LeaveState {
+    /// Returns whether the worker is shutting down, as opposed to draining or being avoided.
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.notice.as_ref().is_some_and(|notice| notice.scope == LeaveScope::Exit)
     }
 
-    /// Whether the worker has said that it ends or drains, so that its absence is no surprise.
+    /// Returns whether the worker announced a shutdown or drain, so that its absence is expected.
     pub(super) fn is_announced(&self) -> bool {
-        self.said.as_ref().is_some_and(|said| said.scope != LeaveScope::Avoided)
+        self.notice.as_ref().is_some_and(|notice| notice.scope != LeaveScope::Cordon)
     }
 
-    /// The reason that the worker gave, or "".
+    /// Returns the reason that the worker gave, or an empty string.
     pub(in crate::leader) fn cause(&self) -> &str {
-        self.said.as_ref().map_or("", |said| &said.cause)
+        self.notice.as_ref().map_or("", |notice| &notice.cause)
     }
 
-    /// Whether a user asked for something that the worker has not confirmed.
-    pub(super) fn is_asked(&self) -> bool {
-        self.asked.is_some()
+    /// Returns whether the worker has yet to confirm a user's request.
+    pub(super) fn has_pending_request(&self) -> bool {
+        self.pending_request.is_some()
     }
 
-    /// Notes what the worker reported. True when that confirms what it was asked for.
-    fn hear(&mut self, scope: LeaveScope, cause: &str) -> bool {
-        self.said = Some(Said { scope, cause: clip(cause) });
-        let is_done = match self.asked {
-            Some(Asked::Drain { .. }) => scope != LeaveScope::Avoided,
-            Some(Asked::Undrain) => scope != LeaveScope::Drains,
+    /// Stores the worker's notice. Returns true if it confirms the pending request.
+    fn record_notice(&mut self, scope: LeaveScope, cause: &str) -> bool {
+        self.notice = Some(LeaveNotice { scope, cause: truncate_for_record(cause) });
+        let confirms_request = match self.pending_request {
+            Some(DrainRequest::Drain { .. }) => scope != LeaveScope::Cordon,
+            Some(DrainRequest::Undrain) => scope != LeaveScope::Drain,
             None => false,
         };
-        if is_done {
-            self.asked = None;
+
+        if confirms_request {
+            self.pending_request = None;
         }
-        is_done
+        confirms_request
     }
 
-    /// The state of an attached worker.
+    /// Returns the state to show for an attached worker.
     fn state(&self, has_tasks: bool) -> WorkerState {
-        let drains = if has_tasks { WorkerState::Draining } else { WorkerState::Drained };
-        match (self.said.as_ref().map(|said| said.scope), self.asked) {
-            (Some(LeaveScope::Ends), _) => WorkerState::Leaving,
-            (Some(LeaveScope::Drains), _) | (_, Some(Asked::Drain { .. })) => drains,
-            (Some(LeaveScope::Avoided), _) => WorkerState::Avoided,
+        let drain_state = if has_tasks { WorkerState::Draining } else { WorkerState::Drained };
+        match (self.notice.as_ref().map(|notice| notice.scope), self.pending_request) {
+            (Some(LeaveScope::Exit), _) => WorkerState::Leaving,
+            (Some(LeaveScope::Drain), _) | (_, Some(DrainRequest::Drain { .. })) => drain_state,
+            (Some(LeaveScope::Cordon), _) => WorkerState::Avoided,
             (None, _) => WorkerState::Attached,
         }
     }
 }
 
 impl Worker {
-    /// Its state and the reason, for `cluster workers`.
+    /// Returns the state and reason for `cluster workers`.
     pub(super) fn state(&self) -> (WorkerState, String) {
         let state = match self.session {
-            Some(_) => self.leave.state(!self.tasks.is_empty()),
+            Some(_) => self.leave_state.state(!self.tasks.is_empty()),
             None => WorkerState::Away,
         };
-        if let (WorkerState::Attached | WorkerState::Avoided, Some(unfit)) =
+
+        if let (WorkerState::Attached | WorkerState::Avoided, Some(health_state)) =
             (state, self.health.state())
         {
-            return unfit;
+            return health_state;
         }
-        (state, self.leave.cause().to_owned())
+        (state, self.leave_state.cause().to_owned())
     }
 
-    /// Notes that it leaves. Returns whether that is new, and whether it was asked to.
-    fn hear_leaving(&mut self, scope: LeaveScope, cause: &str) -> (bool, bool) {
-        let former = self.leave.said.as_ref().map(|said| said.scope);
-        let is_new = !self.is_leaving || former != Some(scope);
+    /// Marks the worker as leaving. Returns whether the notice is new, and whether it confirms a
+    /// user's request.
+    fn record_leave_notice(&mut self, scope: LeaveScope, cause: &str) -> (bool, bool) {
+        let previous_scope = self.leave_state.notice.as_ref().map(|notice| notice.scope);
+        let is_new = !self.is_leaving || previous_scope != Some(scope);
         self.is_leaving = true;
-        (is_new, self.leave.hear(scope, cause))
+        (is_new, self.leave_state.record_notice(scope, cause))
     }
 
-    /// "is leaving", with its cause where it said one.
-    pub(super) fn leaves(&self) -> String {
-        let verb = match self.leave.said.as_ref().map(|said| said.scope) {
-            Some(LeaveScope::Drains) => "is draining",
-            Some(LeaveScope::Avoided) => "is avoided",
-            Some(LeaveScope::Ends) | None => "is leaving",
+    /// Returns a phrase such as "is leaving", followed by the cause if the worker gave one.
+    pub(super) fn departure_phrase(&self) -> String {
+        let verb = match self.leave_state.notice.as_ref().map(|notice| notice.scope) {
+            Some(LeaveScope::Drain) => "is draining",
+            Some(LeaveScope::Cordon) => "is avoided",
+            Some(LeaveScope::Exit) | None => "is leaving",
         };
-        match self.leave.cause() {
+        match self.leave_state.cause() {
             "" => verb.to_owned(),
             cause => format!("{verb}: {cause}"),
         }
@@ -158,138 +162,161 @@ impl Worker {
 }
 
 impl WorkerRegistry {
-    /// "`w1` is leaving: AWS reclaims it at 12:00:31Z".
-    pub(in crate::leader) fn how_it_leaves(&self, worker: &Name) -> String {
-        let how = self.workers.get(worker).filter(|worker| worker.is_leaving).map(Worker::leaves);
-        format!("`{worker}` {}", how.as_deref().unwrap_or("is leaving"))
+    /// Returns a message such as "`w1` is leaving: AWS reclaims it at 12:00:31Z".
+    pub(in crate::leader) fn describe_departure(&self, worker: &Name) -> String {
+        let departure = self
+            .workers
+            .get(worker)
+            .filter(|worker| worker.is_leaving)
+            .map(Worker::departure_phrase);
+        format!("`{worker}` {}", departure.as_deref().unwrap_or("is leaving"))
     }
 
     /// Stops giving tasks to a worker that says it is leaving. Returns a phrase such as "is draining".
     pub(in crate::leader) fn mark_leaving(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         scope: LeaveScope,
         cause: &str,
     ) -> Option<String> {
         let state = self.workers.get_mut(worker)?;
-        let (is_new, is_done) = state.hear_leaving(scope, cause);
-        let leaves = state.leaves();
+        let (is_new, confirms_request) = state.record_leave_notice(scope, cause);
+        let departure = state.departure_phrase();
 
-        if is_done {
-            draft.delete(key(worker));
+        if confirms_request {
+            draft.delete(drain_key(worker));
         }
         if is_new {
-            let tasks = count(state.tasks.len(), "task");
-            draft.because(format!("worker `{worker}` with {tasks} {leaves}"));
+            let tasks = format_count(state.tasks.len(), "task");
+            draft.explain_inaction(format!("worker `{worker}` with {tasks} {departure}"));
         }
-        Some(leaves)
+        Some(departure)
     }
 
-    /// A worker says that it stays.
-    pub(in crate::leader) fn staying(&mut self, draft: &mut Draft, worker: &Name) {
+    /// Handles a worker's notice that it is not leaving.
+    pub(in crate::leader) fn mark_staying(&mut self, draft: &mut DecisionBuilder, worker: &Name) {
         let Some(state) = self.workers.get_mut(worker) else { return };
-        state.leave.said = None;
-        match state.leave.asked {
-            // It said so before it received the order to drain.
-            Some(Asked::Drain { .. }) => return,
-            Some(Asked::Undrain) => {
-                state.leave.asked = None;
-                draft.delete(key(worker));
+        state.leave_state.notice = None;
+        match state.leave_state.pending_request {
+            // The notice was sent before the worker received the drain order.
+            Some(DrainRequest::Drain { .. }) => return,
+            Some(DrainRequest::Undrain) => {
+                state.leave_state.pending_request = None;
+                draft.delete(drain_key(worker));
             }
             None => {}
         }
+
         if std::mem::take(&mut state.is_leaving) {
-            draft.because(format!("worker `{worker}` accepts tasks again"));
+            draft.explain_inaction(format!("worker `{worker}` accepts tasks again"));
         }
     }
 
-    /// What a user asked of a worker before it was known to this leader.
-    pub(super) fn recall(
-        draft: &mut Draft,
+    /// Loads the drain request that a user made before this leader knew the worker.
+    pub(super) fn restore_leave_state(
+        draft: &mut DecisionBuilder,
         records: &Records,
         worker: &Name,
         incarnation: u64,
-    ) -> Leave {
+    ) -> LeaveState {
         // A record that cannot be read is ignored.
-        let found = records.read::<DrainRecord>(KIND_DRAIN, worker.as_str()).ok().flatten();
-        let Some((_, record)) = found else { return Leave::default() };
+        let stored_request =
+            records.read::<DrainRecord>(KIND_DRAIN, worker.as_str()).ok().flatten();
+        let Some((_, record)) = stored_request else { return LeaveState::default() };
         if record.incarnation != incarnation {
-            draft.delete(key(worker));
-            return Leave::default();
+            draft.delete(drain_key(worker));
+            return LeaveState::default();
         }
-        Leave { said: None, asked: Some(Asked::of(record)) }
+
+        LeaveState { notice: None, pending_request: Some(DrainRequest::from_record(record)) }
     }
 
-    /// Records what a user asked of a worker.
-    fn put_asked(&self, draft: &mut Draft, records: &Records, worker: &Name, record: DrainRecord) {
-        // If there are too many, one of a worker that never came back is deleted.
+    /// Persists a user's drain or undrain request.
+    fn persist_drain_request(
+        &self,
+        draft: &mut DecisionBuilder,
+        records: &Records,
+        worker: &Name,
+        record: DrainRecord,
+    ) {
+        // At the record limit, evict the request of a worker that never returned.
         let is_known = |key: &RecordKey| self.workers.keys().any(|name| name.as_str() == key.id);
-        if records.count(KIND_DRAIN) >= WORKERS_MAX
-            && let Some((key, _)) = records.live(KIND_DRAIN, "").find(|(key, _)| !is_known(key))
+        if records.count(KIND_DRAIN) >= MAX_WORKERS
+            && let Some((key, _)) =
+                records.list_live(KIND_DRAIN, "").find(|(key, _)| !is_known(key))
         {
             draft.delete(key.clone());
         }
-        draft.put(key(worker), &record);
+
+        draft.put(drain_key(worker), &record);
     }
 
-    /// Repeats what a user asked of a worker that has just reconnected.
-    pub(in crate::leader) fn repeat_asked(&self, draft: &mut Draft, worker: &Name, now: Millis) {
+    /// Resends the pending request to a worker that has just reconnected.
+    pub(in crate::leader) fn resend_drain_request(
+        &self,
+        draft: &mut DecisionBuilder,
+        worker: &Name,
+        now: Millis,
+    ) {
         if let Some(state) = self.workers.get(worker)
-            && let (Some(session), Some(asked)) = (state.session, state.leave.asked)
+            && let (Some(session), Some(request)) =
+                (state.session, state.leave_state.pending_request)
         {
-            draft.send(session, asked.message(now));
+            draft.send(session, request.to_message(now));
         }
     }
 
-    /// A user drains a worker: its tasks are to continue elsewhere.
+    /// Drains a worker at a user's request, so that its tasks continue elsewhere.
     pub(in crate::leader) fn drain(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         name: &Name,
-        deadline: Option<Span>,
+        deadline: Option<TimeSpan>,
         now: Millis,
-    ) -> Result<RecordKey, Refusal> {
+    ) -> Result<RecordKey, Rejection> {
         let worker = self.attached_worker(name)?;
-        if worker.leave.is_end() {
-            let leaves = worker.leaves();
-            let text = format!("worker `{name}` {leaves}: it need not be drained");
-            return Err(Refusal::Conflict(text));
+        if worker.leave_state.is_shutting_down() {
+            let departure = worker.departure_phrase();
+            let text = format!("worker `{name}` {departure}: it need not be drained");
+            return Err(Rejection::Conflict(text));
         }
-        // It gets no more tasks from now on. Its ranks leave once it confirms that it drains.
+
+        // The worker gets no more tasks from now on. Its ranks leave once it confirms the drain.
         worker.is_leaving = true;
         let until = deadline.map(|span| now.plus(span.as_millis()));
-        let asked = Asked::Drain { until };
-        worker.leave.asked = Some(asked);
+        let request = DrainRequest::Drain { until };
+        worker.leave_state.pending_request = Some(request);
         if let Some(session) = worker.session {
-            draft.send(session, asked.message(now));
+            draft.send(session, request.to_message(now));
         }
-        let tasks = count(worker.tasks.len(), "task");
-        let record = asked.record(worker.incarnation);
-        draft.decided(format!("a user drains worker `{name}` with {tasks}"));
-        self.put_asked(draft, records, name, record);
+
+        let tasks = format_count(worker.tasks.len(), "task");
+        let record = request.to_record(worker.incarnation);
+        draft.explain_decision(format!("a user drains worker `{name}` with {tasks}"));
+        self.persist_drain_request(draft, records, name, record);
         Ok(RecordKey::new(KIND_WORKER, name.as_str()))
     }
 
-    /// A user lets a drained worker accept tasks again.
+    /// Lets a drained worker accept tasks again, at a user's request.
     pub(in crate::leader) fn undrain(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         records: &Records,
         name: &Name,
         now: Millis,
-    ) -> Result<RecordKey, Refusal> {
+    ) -> Result<RecordKey, Rejection> {
         let worker = self.attached_worker(name)?;
-        match worker.leave.state(!worker.tasks.is_empty()) {
+        match worker.leave_state.state(!worker.tasks.is_empty()) {
             WorkerState::Draining | WorkerState::Drained => {
-                worker.leave.asked = Some(Asked::Undrain);
+                worker.leave_state.pending_request = Some(DrainRequest::Undrain);
                 if let Some(session) = worker.session {
-                    draft.send(session, Asked::Undrain.message(now));
+                    draft.send(session, DrainRequest::Undrain.to_message(now));
                 }
-                let record = Asked::Undrain.record(worker.incarnation);
-                draft.decided(format!("a user lets worker `{name}` accept tasks again"));
-                self.put_asked(draft, records, name, record);
+                let record = DrainRequest::Undrain.to_record(worker.incarnation);
+                draft.explain_decision(format!("a user lets worker `{name}` accept tasks again"));
+                self.persist_drain_request(draft, records, name, record);
             }
             WorkerState::Attached
             | WorkerState::Away
@@ -297,33 +324,35 @@ impl WorkerRegistry {
             | WorkerState::Left
             | WorkerState::Checking
             | WorkerState::Unhealthy => {
-                draft.because(format!("worker `{name}` is not drained"));
+                draft.explain_inaction(format!("worker `{name}` is not drained"));
             }
             WorkerState::Leaving | WorkerState::Avoided => {
                 let text = format!(
                     "worker `{name}` {}: only a drain by a user can be undone",
-                    worker.leaves()
+                    worker.departure_phrase()
                 );
-                return Err(Refusal::Conflict(text));
+                return Err(Rejection::Conflict(text));
             }
         }
+
         Ok(RecordKey::new(KIND_WORKER, name.as_str()))
     }
 
-    /// The worker, if it is connected.
-    fn attached_worker(&mut self, name: &Name) -> Result<&mut Worker, Refusal> {
-        let known: Vec<&str> = self.workers.keys().map(Name::as_str).collect();
-        let there = match known.is_empty() {
+    /// Returns the worker, or an error if it is unknown or disconnected.
+    fn attached_worker(&mut self, name: &Name) -> Result<&mut Worker, Rejection> {
+        let worker_names: Vec<&str> = self.workers.keys().map(Name::as_str).collect();
+        let hint = match worker_names.is_empty() {
             true => "no worker is attached".to_owned(),
-            false => format!("there are {}", list(&known)),
+            false => format!("there are {}", format_name_list(&worker_names)),
         };
-        let unknown = || Refusal::NotFound(format!("no worker `{name}`: {there}"));
-        let worker = self.workers.get_mut(name).ok_or_else(unknown)?;
+        let not_found = || Rejection::NotFound(format!("no worker `{name}`: {hint}"));
+
+        let worker = self.workers.get_mut(name).ok_or_else(not_found)?;
         if worker.session.is_none() {
             let text = format!(
                 "worker `{name}` is not connected: try again when `cluster workers` shows it as attached"
             );
-            return Err(Refusal::Conflict(text));
+            return Err(Rejection::Conflict(text));
         }
         Ok(worker)
     }

@@ -1,47 +1,54 @@
-//! The roster: one record for each worker, so that a lost worker stays known, also if the leader was lost with it.
+//! Maintains the roster: one persisted record per worker, so that a lost worker stays listed even
+//! if the leader was lost with it.
 //!
-//! A record is written when its worker attaches, is lost or leaves, never for a heartbeat. Decisions only
-//! ask it whether more workers are expected.
+//! A record is written when its worker attaches, is lost or leaves, never for a heartbeat. The
+//! leader's decisions use the roster only to learn whether more workers are expected.
 
 use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::records::{KIND_WORKER, WorkerState, WorkerView};
 
-use super::{WORKERS_MAX, WorkerRegistry};
-use crate::decision::{Millis, Refusal};
-use crate::draft::Draft;
+use super::{MAX_WORKERS, WorkerRegistry};
+use crate::decision::{Millis, Rejection};
+use crate::draft::DecisionBuilder;
 use crate::records::Records;
 use crate::transaction::{RecordKey, Transaction};
 
-const KIND: &str = "roster";
+const KIND_ROSTER: &str = "roster";
 /// How long a worker that is gone stays listed.
-const KEPT_MS: u64 = 7 * 86_400_000;
-/// Records that one transaction changes.
-const CHANGES_MAX: usize = 100;
+const ABSENT_RETENTION_MS: u64 = 7 * 86_400_000;
+/// Limit on the roster records changed in one transaction.
+const MAX_CHANGES_PER_TRANSACTION: usize = 100;
 
-/// The records. Their states are `Attached`, `Lost` and `Left`.
+/// The roster records by worker name. Each is in state `Attached`, `Lost` or `Left`.
 pub(super) type Roster = BTreeMap<Name, WorkerView>;
 
-/// A record that cannot be read is left out, and replaced when its worker attaches.
-pub(super) fn read(records: &Records) -> Roster {
-    let all = records.live(KIND, "");
-    let all = all.filter_map(|(_, found)| serde_json::from_slice::<WorkerView>(&found.json).ok());
-    all.map(|view| (view.name.clone(), view)).collect()
+/// Reads the roster. An unreadable record is skipped, and replaced when its worker attaches.
+pub(super) fn load_roster(records: &Records) -> Roster {
+    let entries = records.list_live(KIND_ROSTER, "");
+    let views =
+        entries.filter_map(|(_, entry)| serde_json::from_slice::<WorkerView>(&entry.json).ok());
+    views.map(|view| (view.name.clone(), view)).collect()
 }
 
-fn key(name: &Name) -> RecordKey {
-    RecordKey::new(KIND, name.as_str())
+fn roster_key(name: &Name) -> RecordKey {
+    RecordKey::new(KIND_ROSTER, name.as_str())
 }
 
-/// Without what changes while a worker runs.
-fn recorded(view: WorkerView, state: WorkerState, seen: Option<Millis>, why: &str) -> WorkerView {
+/// Builds a roster record from `view`, clearing the fields that change while a worker runs.
+fn to_roster_entry(
+    view: WorkerView,
+    state: WorkerState,
+    last_seen: Option<Millis>,
+    reason: &str,
+) -> WorkerView {
     WorkerView {
         state,
-        reason: why.to_owned(),
-        last_seen_ms: seen.map(|seen| seen.0),
-        attached: false,
-        used: 0,
+        reason: reason.to_owned(),
+        last_seen_ms: last_seen.map(|last_seen| last_seen.0),
+        is_connected: false,
+        used_slots: 0,
         lease_ms: 0,
         tasks: Vec::new(),
         ..view
@@ -55,85 +62,106 @@ impl WorkerRegistry {
         leader_since: Millis,
         now: Millis,
     ) -> Option<Transaction> {
-        let mut draft = Draft::default();
-        for view in self.changes_of_roster(leader_since, now) {
-            draft.put(key(&view.name), &view);
+        let mut draft = DecisionBuilder::default();
+        for view in self.roster_changes(leader_since, now) {
+            draft.put(roster_key(&view.name), &view);
             self.roster.insert(view.name.clone(), view);
         }
+
         if !draft.has_writes() {
-            for name in self.overdue_in_roster(now) {
-                draft.delete(key(&name));
+            for name in self.entries_to_evict(now) {
+                draft.delete(roster_key(&name));
                 self.roster.remove(&name);
             }
         }
+
         draft.finish().transaction
     }
 
-    fn changes_of_roster(&self, leader_since: Millis, now: Millis) -> Vec<WorkerView> {
-        let is_here = |view: &WorkerView| view.state == WorkerState::Attached;
+    fn roster_changes(&self, leader_since: Millis, now: Millis) -> Vec<WorkerView> {
+        let is_attached = |view: &WorkerView| view.state == WorkerState::Attached;
         let mut changes = Vec::new();
         for (name, worker) in &self.workers {
-            let entry = self.roster.get(name).filter(|it| is_here(it));
-            let is_known =
+            let entry = self.roster.get(name).filter(|it| is_attached(it));
+            let is_unchanged =
                 entry.is_some_and(|it| it.host == worker.host && it.slots == worker.slots);
-            // The cluster may be stopped before the session has ended.
-            let is_gone = worker.is_lost || worker.leave.is_end();
-            let (state, why) = match is_gone {
+
+            // Record a shutdown at once, because the cluster may stop before the session closes.
+            let is_gone = worker.is_lost || worker.leave_state.is_shutting_down();
+            let (state, reason) = match is_gone {
                 true if entry.is_none() => continue,
-                true if worker.leave.is_announced() => (WorkerState::Left, worker.leave.cause()),
+                true if worker.leave_state.is_announced() => {
+                    (WorkerState::Left, worker.leave_state.cause())
+                }
                 true => (WorkerState::Lost, "it has stopped answering"),
-                false if is_known => continue,
+                false if is_unchanged => continue,
                 false => (WorkerState::Attached, ""),
             };
-            let seen = is_gone.then_some(worker.heard);
-            changes.push(recorded(self.view_of(name, worker, 0, now), state, seen, why));
+            let last_seen = is_gone.then_some(worker.last_heard_at);
+            changes.push(to_roster_entry(
+                self.build_view(name, worker, 0, now),
+                state,
+                last_seen,
+                reason,
+            ));
         }
+
         if self.is_past_grace(now) {
-            let why = "it did not connect to a new leader, so it may have been lost earlier";
-            let missing = self
+            let reason = "it did not connect to a new leader, so it may have been lost earlier";
+            let missing_workers = self
                 .roster
                 .values()
-                .filter(|it| is_here(it) && !self.workers.contains_key(&it.name));
-            changes.extend(
-                missing.map(|it| recorded(it.clone(), WorkerState::Lost, Some(leader_since), why)),
-            );
+                .filter(|it| is_attached(it) && !self.workers.contains_key(&it.name));
+            changes.extend(missing_workers.map(|it| {
+                to_roster_entry(it.clone(), WorkerState::Lost, Some(leader_since), reason)
+            }));
         }
-        changes.truncate(CHANGES_MAX);
+
+        changes.truncate(MAX_CHANGES_PER_TRANSACTION);
         changes
     }
 
-    /// Those that have been gone for too long, or are too many. Those that have left make room first.
-    fn overdue_in_roster(&self, now: Millis) -> Vec<Name> {
-        let is_old = |seen: u64| now.since(Millis(seen)) > KEPT_MS;
-        let excess = self.roster.len().saturating_sub(WORKERS_MAX);
-        let gone = self.roster.values().filter_map(|it| {
-            let seen = it.last_seen_ms.filter(|seen| excess > 0 || is_old(*seen))?;
-            Some((!is_old(seen), it.state == WorkerState::Lost, seen, &it.name))
+    /// Returns the absent workers that have expired or exceed the roster's size limit. Workers that
+    /// left are evicted before lost ones.
+    fn entries_to_evict(&self, now: Millis) -> Vec<Name> {
+        let is_expired = |last_seen: u64| now.since(Millis(last_seen)) > ABSENT_RETENTION_MS;
+        let excess = self.roster.len().saturating_sub(MAX_WORKERS);
+        let absent_workers = self.roster.values().filter_map(|view| {
+            let last_seen =
+                view.last_seen_ms.filter(|last_seen| excess > 0 || is_expired(*last_seen))?;
+            Some((!is_expired(last_seen), view.state == WorkerState::Lost, last_seen, &view.name))
         });
-        let mut gone = Vec::from_iter(gone);
-        gone.sort();
-        let old = gone.iter().filter(|(is_recent, ..)| !is_recent).count();
-        gone.into_iter().take(old.max(excess).min(CHANGES_MAX)).map(|it| it.3.clone()).collect()
+        let mut absent_workers = Vec::from_iter(absent_workers);
+        absent_workers.sort();
+
+        let expired_count = absent_workers.iter().filter(|(is_recent, ..)| !is_recent).count();
+        let eviction_count = expired_count.max(excess).min(MAX_CHANGES_PER_TRANSACTION);
+        absent_workers
+            .into_iter()
+            .take(eviction_count)
+            .map(|(_, _, _, name)| name.clone())
+            .collect()
     }
 
     /// Completes the views of the known workers with the absent workers of the roster.
     pub(in crate::leader) fn merge_with_roster(&self, views: Vec<WorkerView>) -> Vec<WorkerView> {
-        let mut all = self.roster.clone();
-        for view in all.values_mut().filter(|it| it.state == WorkerState::Attached) {
+        let mut merged_views = self.roster.clone();
+        for view in merged_views.values_mut().filter(|it| it.state == WorkerState::Attached) {
             view.state = WorkerState::Away;
         }
+
         for view in views {
             if let Some(worker) = self.workers.get(&view.name).filter(|it| !it.is_lost) {
-                all.insert(
+                merged_views.insert(
                     view.name.clone(),
-                    WorkerView { last_seen_ms: Some(worker.heard.0), ..view },
+                    WorkerView { last_seen_ms: Some(worker.last_heard_at.0), ..view },
                 );
             }
         }
-        all.into_values().collect()
+        merged_views.into_values().collect()
     }
 
-    /// Whether a worker of the former leader may still connect.
+    /// Returns whether a worker of the previous leader may still connect.
     pub(in crate::leader) fn awaits_workers(&self, now: Millis) -> bool {
         let is_awaited = |view: &WorkerView| {
             view.state == WorkerState::Attached && !self.workers.contains_key(&view.name)
@@ -141,23 +169,25 @@ impl WorkerRegistry {
         !self.is_past_grace(now) && self.roster.values().any(is_awaited)
     }
 
-    /// A user takes a worker that is gone off the roster.
+    /// Removes an absent worker from the roster, at a user's request.
     pub(in crate::leader) fn forget_worker(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         name: &Name,
-    ) -> Result<RecordKey, Refusal> {
-        let is_here = self.workers.get(name).is_some_and(|it| !it.is_lost);
-        if is_here {
+    ) -> Result<RecordKey, Rejection> {
+        let is_present = self.workers.get(name).is_some_and(|it| !it.is_lost);
+        if is_present {
             let text = format!("worker `{name}` is not lost and has not left: stop it first");
-            return Err(Refusal::Conflict(text));
+            return Err(Rejection::Conflict(text));
         }
+
         if self.roster.remove(name).is_none() {
             let text = format!("no worker `{name}`: `cluster workers --all` lists them");
-            return Err(Refusal::NotFound(text));
+            return Err(Rejection::NotFound(text));
         }
-        draft.delete(key(name));
-        draft.decided(format!("a user removes worker `{name}` from the list"));
+
+        draft.delete(roster_key(name));
+        draft.explain_decision(format!("a user removes worker `{name}` from the list"));
         Ok(RecordKey::new(KIND_WORKER, name.as_str()))
     }
 }

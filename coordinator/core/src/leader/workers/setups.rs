@@ -1,10 +1,11 @@
-//! Counts the failed and successful setups of each host, and cordons hosts by the rules in `cordon.rs`.
+//! Counts the failed and successful task setups on each host, and cordons hosts (closes them to new
+//! tasks) by the rules in `cordon.rs`.
 
 use api::ids::{Name, TaskId};
 
 use super::WorkerRegistry;
 use crate::decision::Millis;
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 use crate::leader::cordon::HostFailure;
 use crate::leader::index::Workload;
 
@@ -12,28 +13,28 @@ impl WorkerRegistry {
     /// Notes a failed setup. It counts against the host once the same setup has succeeded elsewhere.
     pub(in crate::leader) fn record_setup_failure(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         workload: &Workload,
         reason: String,
         now: Millis,
     ) {
         let key = workload.setup_key();
-        let others = self.workers.iter().filter(|(name, _)| *name != worker);
-        let works_elsewhere = others
-            .flat_map(|(_, other)| other.tasks.values())
-            .any(|other| other.completed_setup == Some(key));
+        let other_workers = self.workers.iter().filter(|(name, _)| *name != worker);
+        let works_elsewhere = other_workers
+            .flat_map(|(_, other_worker)| other_worker.tasks.values())
+            .any(|task| task.completed_setup == Some(key));
         let failure = HostFailure { workload: workload.id.clone(), key, reason, works_elsewhere };
 
         let Some(host) = self.workers.get_mut(worker) else { return };
-        host.health.cordon.failed(failure);
+        host.health.cordon.record_failure(failure);
         self.impose_cordons(draft, now);
     }
 
     /// Notes a task's successful setup. A repeated report changes nothing.
     pub(in crate::leader) fn record_setup_success(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         task: &TaskId,
         workload: &Workload,
@@ -46,9 +47,9 @@ impl WorkerRegistry {
         for (name, host) in &mut self.workers {
             let cordon = &mut host.health.cordon;
             if name == worker {
-                cordon.succeeded();
+                cordon.record_success();
             } else {
-                cordon.succeeded_elsewhere(key);
+                cordon.record_success_elsewhere(key);
             }
         }
         self.impose_cordons(draft, now);
@@ -57,22 +58,24 @@ impl WorkerRegistry {
     /// Stops blaming hosts for a workload that has failed on all of them.
     pub(in crate::leader) fn forget_setup_failures(&mut self, workload: &Name) {
         for worker in self.workers.values_mut() {
-            worker.health.cordon.forget(workload);
+            worker.health.cordon.forget_workload(workload);
         }
     }
 
-    /// Cordons the hosts that keep failing, but at most half of all: data that only one host has must not stop the cluster.
-    fn impose_cordons(&mut self, draft: &mut Draft, now: Millis) {
-        let present = || self.workers.values().filter(|worker| !worker.is_lost);
-        let limit = present().count().div_ceil(2);
-        let mut cordoned =
-            present().filter(|worker| worker.health.cordon.reason().is_some()).count();
+    /// Cordons the hosts that keep failing, up to half of all hosts. The cap stops a workload whose
+    /// data is on only one host from closing the rest of the cluster.
+    fn impose_cordons(&mut self, draft: &mut DecisionBuilder, now: Millis) {
+        let live_workers = || self.workers.values().filter(|worker| !worker.is_lost);
+        let limit = live_workers().count().div_ceil(2);
+        let mut cordoned_count =
+            live_workers().filter(|worker| worker.health.cordon.reason().is_some()).count();
+
         for (name, worker) in &mut self.workers {
-            if cordoned < limit
+            if cordoned_count < limit
                 && let Some(reason) = worker.health.cordon.impose_if_due(now)
             {
-                draft.because(format!("worker `{name}` is {reason}"));
-                cordoned += 1;
+                draft.explain_inaction(format!("worker `{name}` is {reason}"));
+                cordoned_count += 1;
             }
         }
     }
@@ -81,17 +84,19 @@ impl WorkerRegistry {
         self.workers.values().any(|worker| worker.health.cordon.reason().is_some())
     }
 
-    /// Opens the cordoned workers that the workload has not tried: its data may be only there, and a mistake should not wait.
-    /// Returns whether any worker was opened.
+    /// Suspends the cordons of the workers that the workload has not tried, because its data may
+    /// exist only there, and a user error should fail fast. Returns whether any cordon was
+    /// suspended.
     pub(in crate::leader) fn suspend_cordons(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         workload: &Workload,
     ) -> bool {
         let mut has_opened_hosts = false;
         for (name, worker) in &mut self.workers {
-            if !workload.status.setup.failed.contains_key(name) && worker.health.cordon.suspend() {
-                draft.because(format!(
+            if !workload.status.setup.failures.contains_key(name) && worker.health.cordon.suspend()
+            {
+                draft.explain_inaction(format!(
                     "worker `{name}` is probed early: `{}` has no other host left",
                     workload.id
                 ));

@@ -9,91 +9,101 @@ use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder, Regroup}
 use api::records::Placement;
 use api::resources::GrantedResources;
 
-use super::{Stage, Task, WorkerRegistry};
+use super::{TaskStage, TaskState, WorkerRegistry};
 use crate::decision::{Millis, SessionId};
-use crate::draft::Draft;
+use crate::draft::DecisionBuilder;
 use crate::leader::index::{Job, Workload};
 
 /// Reports from tasks.
 impl WorkerRegistry {
-    pub(in crate::leader) fn task_started(&mut self, worker: &Name, task: &TaskId) {
-        self.reached(worker, task, Stage::Started);
+    pub(in crate::leader) fn mark_task_started(&mut self, worker: &Name, task: &TaskId) {
+        self.advance_stage(worker, task, TaskStage::Started);
     }
 
-    pub(in crate::leader) fn spare_ready(
+    pub(in crate::leader) fn mark_spare_ready(
         &mut self,
         worker: &Name,
         task: &TaskId,
         fingerprint: String,
     ) {
-        if let Some(state) = self.reached(worker, task, Stage::Started) {
+        if let Some(state) = self.advance_stage(worker, task, TaskStage::Started) {
             state.fingerprint = Some(fingerprint);
         }
     }
 
-    pub(in crate::leader) fn task_listening(
+    pub(in crate::leader) fn mark_task_listening(
         &mut self,
         worker: &Name,
         task: &TaskId,
         address: SocketAddr,
         fingerprint: String,
     ) {
-        if let Some(state) = self.reached(worker, task, Stage::Listening) {
+        if let Some(state) = self.advance_stage(worker, task, TaskStage::Listening) {
             state.address = Some(address);
             state.fingerprint = Some(fingerprint);
         }
     }
 
-    pub(in crate::leader) fn task_running(&mut self, worker: &Name, task: &TaskId, step: Step) {
-        if let Some(state) = self.reached(worker, task, Stage::Running) {
+    pub(in crate::leader) fn mark_task_running(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        step: Step,
+    ) {
+        if let Some(state) = self.advance_stage(worker, task, TaskStage::Running) {
             state.holds_state = true;
             state.step = Some(step);
         }
     }
 
     /// Notes that the task has training state in memory, from which its job can continue.
-    pub(in crate::leader) fn task_holds_state(&mut self, worker: &Name, task: &TaskId) {
+    pub(in crate::leader) fn mark_task_holds_state(&mut self, worker: &Name, task: &TaskId) {
         if let Some(state) = self.task_mut(worker, task) {
             state.holds_state = true;
         }
     }
 
-    pub(in crate::leader) fn task_paused(&mut self, worker: &Name, task: &TaskId) {
+    pub(in crate::leader) fn mark_task_paused(&mut self, worker: &Name, task: &TaskId) {
         if let Some(state) = self.task_mut(worker, task) {
             state.is_paused = true;
         }
     }
 
     /// Frees the task's slot and returns its last state. With `is_saving`, the worker still uploads its files.
-    pub(in crate::leader) fn task_exited(
+    pub(in crate::leader) fn remove_exited_task(
         &mut self,
         worker: &Name,
         task: &TaskId,
         is_saving: bool,
         now: Millis,
-    ) -> Option<Task> {
+    ) -> Option<TaskState> {
         let worker = self.workers.get_mut(worker)?;
         if is_saving {
-            worker.saving.insert(task.clone(), now);
+            worker.pending_uploads.insert(task.clone(), now);
         }
         worker.tasks.remove(task)
     }
 
     /// Notes that the worker has finished the uploads of an exited task.
-    pub(in crate::leader) fn task_saved(&mut self, worker: &Name, task: &TaskId) {
+    pub(in crate::leader) fn mark_uploads_finished(&mut self, worker: &Name, task: &TaskId) {
         if let Some(worker) = self.workers.get_mut(worker) {
-            worker.saving.remove(task);
+            worker.pending_uploads.remove(task);
         }
     }
 
-    /// Notes how far a task has come.
-    fn reached(&mut self, worker: &Name, task: &TaskId, stage: Stage) -> Option<&mut Task> {
+    /// Advances a task to `stage` unless it is already further, and returns its state.
+    fn advance_stage(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        stage: TaskStage,
+    ) -> Option<&mut TaskState> {
         let state = self.task_mut(worker, task)?;
         state.stage = state.stage.max(stage);
         Some(state)
     }
 
-    pub(super) fn task_mut(&mut self, worker: &Name, task: &TaskId) -> Option<&mut Task> {
+    pub(super) fn task_mut(&mut self, worker: &Name, task: &TaskId) -> Option<&mut TaskState> {
         self.workers.get_mut(worker)?.tasks.get_mut(task)
     }
 }
@@ -103,7 +113,7 @@ impl WorkerRegistry {
     /// Orders a worker to start a task, which occupies a slot from now on.
     pub(in crate::leader) fn start_task(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         task: TaskId,
         resources: GrantedResources,
@@ -113,7 +123,8 @@ impl WorkerRegistry {
         let Some(worker) = self.workers.get_mut(worker) else { return };
         let Some(session) = worker.session else { return };
 
-        let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
+        let state =
+            TaskState::new(TaskStage::StartRequested, assignment.generation(), resources.clone());
         worker.tasks.insert(task.clone(), state);
 
         let order = CoordinatorMessage::Start {
@@ -130,20 +141,21 @@ impl WorkerRegistry {
     /// Sends the addresses of all ranks to those that lack them.
     pub(in crate::leader) fn send_peers(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         job: Job<'_>,
-        places: &[Placement],
+        placements: &[Placement],
         addresses: &[SocketAddr],
     ) {
-        for place in places {
-            let task = job.task(place);
-            if let Some(worker) = self.workers.get_mut(&place.worker)
+        for placement in placements {
+            let task = job.task_id(placement);
+            if let Some(worker) = self.workers.get_mut(&placement.worker)
                 && let Some(session) = worker.session
                 && let Some(state) = worker.tasks.get_mut(&task)
                 && !state.has_peers
             {
                 state.has_peers = true;
-                let (generation, addresses) = (job.generation(), addresses.to_vec());
+                let generation = job.generation();
+                let addresses = addresses.to_vec();
                 draft.deliver(session, &task, RankOrder::Peers { generation, addresses });
             }
         }
@@ -152,43 +164,43 @@ impl WorkerRegistry {
     /// Orders a live task to join another generation.
     pub(in crate::leader) fn regroup_task(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         task: &TaskId,
         order: Regroup,
     ) {
         let Some((session, state)) = self.connected_task(worker, task) else { return };
 
-        state.joins(order.generation);
+        state.join_generation(order.generation);
         draft.deliver(session, task, RankOrder::Regroup(Box::new(order)));
     }
 
-    /// Asks the running ranks to pause, once per session. True when all have paused.
+    /// Orders the running ranks to pause, once per session. Returns true when all have paused.
     pub(in crate::leader) fn pause_ranks(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         job: Job<'_>,
         reason: &str,
     ) -> bool {
-        let mut all = true;
-        for place in job.gang() {
-            let task = job.task(place);
-            let Some(worker) = self.workers.get_mut(&place.worker) else { return false };
+        let mut all_paused = true;
+        for placement in job.gang() {
+            let task = job.task_id(placement);
+            let Some(worker) = self.workers.get_mut(&placement.worker) else { return false };
             let Some(state) = worker.tasks.get_mut(&task) else { return false };
-            all &= state.is_paused;
+            all_paused &= state.is_paused;
             if let Some(session) = worker.session.filter(|_| !state.is_paused && !state.pause_sent)
             {
                 state.pause_sent = true;
                 draft.deliver(session, &task, RankOrder::Pause { reason: reason.to_owned() });
             }
         }
-        all
+        all_paused
     }
 
     /// Asks one task to stop. Returns whether the order was sent.
     pub(in crate::leader) fn stop_task(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         worker: &Name,
         task: &TaskId,
         reason: &str,
@@ -203,7 +215,7 @@ impl WorkerRegistry {
     /// Sends a stop order to each task of the workload's current generation, once per session.
     pub(in crate::leader) fn stop_workload(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         workload: &Workload,
         order: &RankOrder,
     ) {
@@ -212,7 +224,8 @@ impl WorkerRegistry {
             let Some(session) = worker.session else { continue };
             for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| !state.stop_sent) {
                 let is_member = task.workload == workload.id
-                    && (state.generation == generation || workload.place_of(name, task).is_some());
+                    && (state.generation == generation
+                        || workload.placement_of(name, task).is_some());
                 if is_member {
                     state.stop_sent = true;
                     draft.deliver(session, task, order.clone());
@@ -224,7 +237,7 @@ impl WorkerRegistry {
     /// Kills each task for which `kill_reason(worker, task)` returns a reason, once per session.
     pub(in crate::leader) fn kill_tasks(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DecisionBuilder,
         kill_reason: impl Fn(&Name, &TaskId) -> Option<String>,
     ) {
         for (name, worker) in &mut self.workers {
@@ -240,20 +253,30 @@ impl WorkerRegistry {
         }
     }
 
-    /// Kills a task that is not on its worker's list, in case it exists after all. Those on the list are
-    /// killed when they are not needed.
-    pub(in crate::leader) fn kill_unknown(&self, draft: &mut Draft, worker: &Name, task: &TaskId) {
+    /// Kills a task that is missing from its worker's list, in case it exists anyway. Listed tasks
+    /// are handled by `kill_tasks`.
+    pub(in crate::leader) fn kill_unknown_task(
+        &self,
+        draft: &mut DecisionBuilder,
+        worker: &Name,
+        task: &TaskId,
+    ) {
         let Some(host) = self.workers.get(worker) else { return };
         if let Some(session) = host.session
             && !host.tasks.contains_key(task)
-            && !host.saving.contains_key(task)
+            && !host.pending_uploads.contains_key(task)
         {
-            let (task, reason) = (task.clone(), "it is not needed".to_owned());
+            let task = task.clone();
+            let reason = "it is not needed".to_owned();
             draft.send(session, CoordinatorMessage::Kill { task, reason });
         }
     }
 
-    fn connected_task(&mut self, worker: &Name, task: &TaskId) -> Option<(SessionId, &mut Task)> {
+    fn connected_task(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+    ) -> Option<(SessionId, &mut TaskState)> {
         let worker = self.workers.get_mut(worker)?;
         Some((worker.session?, worker.tasks.get_mut(task)?))
     }

@@ -5,7 +5,7 @@ mod clients;
 mod commits;
 mod processes;
 mod ranks;
-mod rest;
+mod settle;
 mod store;
 mod tasks;
 mod workers;
@@ -13,137 +13,144 @@ mod workers;
 use std::collections::BTreeMap;
 
 use api::protocol::command::Command;
-use coordinator_core::{Input, Millis};
+use coordinator_core::{LeaderInput, Millis};
 
-use self::clients::Clients;
-use self::commits::Commits;
-use self::store::Store;
-use self::tasks::Tasks;
-use self::workers::Worker;
+use self::clients::SimulatedClients;
+use self::commits::CommitQueue;
+use self::store::SimulatedStore;
+use self::tasks::SimulatedTasks;
+use self::workers::SimulatedWorker;
 use super::audit::{Audit, HOSTS};
-use super::dice::Dice;
-use super::plan::Step;
-use super::reach::Reach;
-use crate::support::Shell;
+use super::coverage::Coverage;
+use super::plan::SimulationStep;
+use super::rng::SimulationRng;
+use crate::support::LeaderHarness;
 
 /// The simulation begins shortly before midnight, because costs are recorded per day.
 const START_MS: u64 = 86_400_000 - 20_000;
 
 /// The delay before the leader retries a record whose archive read failed.
-const RETRY_MS: u64 = 1_000;
+const ARCHIVE_RETRY_MS: u64 = 1_000;
 
 pub struct World {
-    pub shell: Shell,
-    pub reach: Reach,
+    pub harness: LeaderHarness,
+    pub coverage: Coverage,
     /// How many steps have begun.
-    pub steps: usize,
+    pub steps_started: usize,
     /// The steps and the leader's reasons. `None` unless a transcript was requested.
-    pub story: Option<Vec<String>>,
+    pub transcript: Option<Vec<String>>,
     /// The current step's random generator.
-    dice: Dice,
+    rng: SimulationRng,
     audit: Audit,
-    commits: Commits,
-    clients: Clients,
-    tasks: Tasks,
-    store: Store,
-    workers: BTreeMap<&'static str, Worker>,
-    sessions: u64,
+    commits: CommitQueue,
+    clients: SimulatedClients,
+    tasks: SimulatedTasks,
+    store: SimulatedStore,
+    workers: BTreeMap<&'static str, SimulatedWorker>,
+    session_count: u64,
     /// Whether the ranks on `w3` have different numerics from the others.
-    is_mixed: bool,
+    has_mixed_numerics: bool,
     /// The time by which the leader has retried everything that needed the archive index.
-    caught_up: Millis,
+    caught_up_at: Millis,
     /// Whether fault injection has ended.
-    is_resting: bool,
+    is_settling: bool,
 }
 
 impl World {
-    pub fn new(tells: bool) -> Self {
+    pub fn new(with_transcript: bool) -> Self {
         Self {
-            shell: Shell::new(),
-            reach: Reach::default(),
-            steps: 0,
-            story: tells.then(Vec::new),
-            dice: Dice::new(0),
+            harness: LeaderHarness::new(),
+            coverage: Coverage::default(),
+            steps_started: 0,
+            transcript: with_transcript.then(Vec::new),
+            rng: SimulationRng::new(0),
             audit: Audit::default(),
-            commits: Commits::default(),
-            clients: Clients::default(),
-            tasks: Tasks::default(),
-            store: Store::default(),
+            commits: CommitQueue::default(),
+            clients: SimulatedClients::default(),
+            tasks: SimulatedTasks::default(),
+            store: SimulatedStore::default(),
             workers: BTreeMap::new(),
-            sessions: 0,
-            is_mixed: false,
-            caught_up: Millis(0),
-            is_resting: false,
+            session_count: 0,
+            has_mixed_numerics: false,
+            caught_up_at: Millis(0),
+            is_settling: false,
         }
     }
 
-    pub fn play(&mut self, steps: &[Step]) {
+    pub fn run_steps(&mut self, steps: &[SimulationStep]) {
         HOSTS[..3].iter().for_each(|host| self.add_worker(host.name));
-        self.shell.now = self.shell.now.plus(START_MS);
-        self.begin_term();
+        self.harness.now = self.harness.now.plus(START_MS);
+        self.start_term();
 
         for step in steps {
-            self.story.iter_mut().for_each(|story| story.push(step.to_string()));
-            (self.steps, self.dice) = (self.steps + 1, Dice::new(step.dice));
-            self.step(&step.text);
+            self.transcript.iter_mut().for_each(|transcript| transcript.push(step.to_string()));
+            self.steps_started += 1;
+            self.rng = SimulationRng::new(step.seed);
+            self.run_step(&step.text);
         }
 
-        self.dice = Dice::new(0);
-        self.rest();
-        self.check_log();
-        self.reach.merge(&self.audit.reach);
+        self.rng = SimulationRng::new(0);
+        self.settle_and_clean_up();
+        self.check_log_replay();
+        self.coverage.merge(&self.audit.coverage);
     }
 
-    fn step(&mut self, text: &str) {
-        let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let number = || rest.parse::<u64>().expect("a number");
-        let worker = || HOSTS.iter().find(|host| host.name == rest).expect("a worker").name;
-        let name = || rest.parse().expect("a name");
+    fn run_step(&mut self, text: &str) {
+        let (verb, argument) = text.split_once(' ').unwrap_or((text, ""));
+        let number = || argument.parse::<u64>().expect("a number");
+        let worker = || HOSTS.iter().find(|host| host.name == argument).expect("a worker").name;
+        let name = || argument.parse().expect("a name");
 
         match verb {
             // Clients. Some verbs take the kinds from which they pick a record.
-            "as" => self.clients.change_caller(rest),
-            "submit" => self.submit(rest),
-            "apply" => self.apply(rest),
-            "request" => self.request(rest),
-            "stop" | "delete" | "tag" | "resume" | "again" => self.edit_any(verb, rest),
-            "retry" => self.retry_run(),
-            "answer" => self.answer_callback(),
+            "as" => self.clients.change_caller(argument),
+            "submit" => self.send_submit(argument),
+            "apply" => self.send_apply(argument),
+            "request" => self.send_json_command(argument),
+            "stop" | "delete" | "tag" | "resume" | "again" => {
+                self.edit_random_record(verb, argument)
+            }
+            "retry" => self.retry_pipeline_run(),
+            "answer" => self.respond_to_callback(),
             "repeat" => self.repeat_request(),
-            "drain" => self.ask(Command::Drain { worker: name(), deadline: None, if_idle: false }),
-            "undrain" => self.ask(Command::Undrain { worker: name() }),
-            "demand" => self.demand(number()),
-            "object" => self.tasks.objects += 1,
-            "report" => self.check_report(),
+            "drain" => {
+                self.send_command(Command::Drain { worker: name(), deadline: None, if_idle: false })
+            }
+            "undrain" => self.send_command(Command::Undrain { worker: name() }),
+            "demand" => self.report_demand(number()),
+            "object" => self.tasks.object_count += 1,
+            "report" => self.check_cost_report(),
             // Time.
-            "pass" => self.pass(number()),
-            "round" => self.round(1_000),
+            "pass" => self.advance_time(number()),
+            "round" => self.run_round(1_000),
             // Workers.
-            "mixed" => self.is_mixed = true,
+            "mixed" => self.has_mixed_numerics = true,
             "join" => self.add_worker(worker()),
-            "attach" => self.attach(worker()),
-            "detach" => self.detach(worker()),
-            "cut" => _ = self.cut(worker()),
-            "die" => self.die(worker()),
-            "restart" => self.restart(worker()),
-            "leave" => self.leave(worker()),
+            "attach" => self.attach_worker(worker()),
+            "detach" => self.detach_worker(worker()),
+            "cut" => _ = self.drop_connection(worker()),
+            "die" => self.kill_worker(worker()),
+            "restart" => self.restart_worker(worker()),
+            "leave" => self.shut_down_worker(worker()),
             "freeze" => self.worker(worker()).is_frozen = true,
-            "thaw" => self.thaw(worker()),
-            "deliver" => self.deliver(worker(), 1),
-            "exchange" => self.exchange(1),
+            "thaw" => self.thaw_worker(worker()),
+            "deliver" => self.deliver_events(worker(), 1),
+            "exchange" => self.deliver_from_all_workers(1),
             // Processes.
-            "progress" => self.progress_any(),
-            "accident" => self.accident(),
+            "progress" => self.advance_random_process(),
+            "accident" => self.inject_process_failure(),
             // The leader's background work.
-            "task" | "task-fails" | "task-is-lost" | "task-is-late" => self.end_any_task(verb),
-            "adopt" => self.adopt(),
-            "diagnose" => self.diagnose(),
+            "task" | "task-fails" | "task-is-lost" | "task-is-late" => {
+                self.finish_random_task(verb)
+            }
+            "adopt" => self.run_checkpoint_search(),
+            "diagnose" => self.run_pending_diagnosis(),
             "collect" => self.collect_garbage(),
-            "archive" => self.archive(),
-            "index" => self.set_index(rest == "behind"),
-            "retention" => self.keep_for(number()),
+            "archive" => self.run_archiver_step(),
+            "index" => self.set_index_behind(argument == "behind"),
+            "retention" => self.set_retention(number()),
             // Raft.
-            "slow" => self.slow_down(),
+            "slow" => self.delay_commits(),
             "commit" => self.commit_all(),
             "new-leader" => self.change_leader(0),
             "outage" => self.change_leader(number()),
@@ -153,61 +160,64 @@ impl World {
     }
 
     /// Advances every healthy component by one step.
-    fn round(&mut self, milliseconds: u64) {
-        self.exchange(usize::MAX);
-        self.end_all_tasks();
-        self.adopt();
-        self.diagnose();
+    fn run_round(&mut self, milliseconds: u64) {
+        self.deliver_from_all_workers(usize::MAX);
+        self.finish_all_tasks();
+        self.run_checkpoint_search();
+        self.run_pending_diagnosis();
         self.collect_garbage();
-        self.progress_all();
-        self.exchange(usize::MAX);
-        self.pass(milliseconds);
+        self.advance_all_processes();
+        self.deliver_from_all_workers(usize::MAX);
+        self.advance_time(milliseconds);
     }
 
     /// Advances the clock. Every worker that is able to sends a heartbeat.
-    fn pass(&mut self, milliseconds: u64) {
-        self.shell.now = self.shell.now.plus(milliseconds);
+    fn advance_time(&mut self, milliseconds: u64) {
+        self.harness.now = self.harness.now.plus(milliseconds);
         self.send_heartbeats();
-        self.feed(Input::Tick);
-        if self.commits.are_done() && !self.shell.is_behind && self.shell.now >= self.caught_up {
-            self.audit.check_after_tick(self.shell.now);
+        self.feed(LeaderInput::Tick);
+        if self.commits.is_immediate()
+            && !self.harness.is_index_behind
+            && self.harness.now >= self.caught_up_at
+        {
+            self.audit.check_after_tick(self.harness.now);
         }
     }
 
     fn pause_leader(&mut self, milliseconds: u64) {
-        self.shell.now = self.shell.now.plus(milliseconds);
-        self.feed(Input::WasAway { milliseconds });
+        self.harness.now = self.harness.now.plus(milliseconds);
+        self.feed(LeaderInput::WasPaused { milliseconds });
     }
 
     /// Runs one archiver step. Records can leave Raft at any moment and be needed again; the test
     /// harness checks that readers see no difference.
-    fn archive(&mut self) {
+    fn run_archiver_step(&mut self) {
         self.commit_all();
-        self.shell.archive().into_iter().for_each(|input| self.feed(input));
+        self.harness.step_archiver().into_iter().for_each(|input| self.feed(input));
     }
 
-    fn set_index(&mut self, is_behind: bool) {
-        if std::mem::replace(&mut self.shell.is_behind, is_behind) {
-            self.caught_up = self.shell.now.plus(RETRY_MS);
+    fn set_index_behind(&mut self, is_behind: bool) {
+        if std::mem::replace(&mut self.harness.is_index_behind, is_behind) {
+            self.caught_up_at = self.harness.now.plus(ARCHIVE_RETRY_MS);
         }
     }
 
-    fn keep_for(&mut self, milliseconds: u64) {
-        self.shell.retention_ms = Some(milliseconds);
+    fn set_retention(&mut self, milliseconds: u64) {
+        self.harness.retention_ms = Some(milliseconds);
         self.change_leader(0);
         self.audit.retention_ms = Some(milliseconds);
     }
 
-    fn check_report(&mut self) {
+    fn check_cost_report(&mut self) {
         self.commit_all();
-        self.audit.check_report(&self.shell.records, self.shell.now);
+        self.audit.check_report(&self.harness.records, self.harness.now);
     }
 
-    fn tell(&mut self, line: impl FnOnce() -> String) {
-        let Some(story) = &mut self.story else { return };
+    fn append_to_transcript(&mut self, line: impl FnOnce() -> String) {
+        let Some(transcript) = &mut self.transcript else { return };
         let line = format!("    # {}", line());
-        if story.last() != Some(&line) {
-            story.push(line);
+        if transcript.last() != Some(&line) {
+            transcript.push(line);
         }
     }
 }

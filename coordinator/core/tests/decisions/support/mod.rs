@@ -9,146 +9,162 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use api::ids::{Generation, NodeId, Secret, Step as TrainStep};
-use api::protocol::events::{CheckpointFact, StepMetrics};
+use api::protocol::events::{CheckpointInfo, StepMetrics};
 use api::protocol::session::WorkerHello;
 use api::records::{KIND_REPLICAS, ReplicasRecord};
 use api::spec::command::CommandSpec;
-use api::units::Span;
+use api::units::TimeSpan;
 use coordinator_core::kinds::experiment;
 use coordinator_core::{
-    Decision, Input, Leader, LeaderOptions, Millis, Outcome, Records, Transaction,
+    Decision, Leader, LeaderInput, LeaderOptions, Millis, Records, Transaction, TransactionOutcome,
 };
 
-pub use self::workloads::Decoded;
-use self::workloads::Workloads;
+pub use self::workloads::DecodedWorkload;
+use self::workloads::WorkloadChecker;
 
 pub const LEASE_MS: u64 = 5_000;
 const GRACE_MS: u64 = 10_000;
 
-/// The most ticks that may follow one input before the decisions count as never settling.
-const TICKS_MAX: usize = 200;
+/// Maximum number of ticks after one input before the decisions count as never settling.
+const MAX_TICKS_PER_INPUT: usize = 200;
 
-/// One decision and its result.
+/// A leader decision and its result.
 #[derive(Default)]
-pub struct Step {
+pub struct DecisionStep {
     /// Whether the input was the tick that follows a commit.
     pub is_tick: bool,
     pub decision: Decision,
     /// Set when the transaction was applied, or a retry was answered without deciding.
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<TransactionOutcome>,
     /// The workloads that the transaction has written.
-    pub workloads: Vec<Decoded>,
+    pub workloads: Vec<DecodedWorkload>,
 }
 
 /// A coordinator without sockets.
-pub struct Shell {
+pub struct LeaderHarness {
     pub records: Records,
     pub leader: Leader,
     pub now: Millis,
     pub log: Vec<Transaction>,
     /// Whether the leader cannot read the archive.
-    pub is_behind: bool,
+    pub is_index_behind: bool,
     /// The retention period that the next leader will use.
     pub retention_ms: Option<u64>,
-    index: Arc<archive::Index>,
-    archiver: archive::Archiver,
+    index: Arc<archive::MockArchiveIndex>,
+    archiver: archive::MockArchiver,
     /// A copy of the records that is never archived, for comparison.
     unarchived: Records,
-    workloads: Workloads,
-    node: u64,
-    requests: u64,
+    workloads: WorkloadChecker,
+    node_id: u64,
+    request_count: u64,
 }
 
 /// The records at one position of the log.
-pub struct Saved {
+pub struct RollbackPoint {
     records: Records,
     unarchived: Records,
-    workloads: Workloads,
-    position: usize,
+    workloads: WorkloadChecker,
+    log_position: usize,
 }
 
-fn leader(node: u64, records: &Records, now: Millis, retention_ms: Option<u64>) -> Leader {
+fn create_leader(
+    node_id: u64,
+    records: &Records,
+    now: Millis,
+    retention_ms: Option<u64>,
+) -> Leader {
     let options = LeaderOptions {
         lease_ms: LEASE_MS,
         grace_ms: GRACE_MS,
         cluster_id: "cohort".into(),
-        heartbeat: Span::seconds(1),
+        heartbeat: TimeSpan::seconds(1),
         retention_ms,
-        reconciles: true,
+        should_reconcile: true,
         store_uri: "file:///store".into(),
     };
-    Leader::new(options, NodeId(node), records, now)
+    Leader::new(options, NodeId(node_id), records, now)
 }
 
-impl Shell {
+impl LeaderHarness {
     pub fn new() -> Self {
-        let (records, now) = (Records::default(), Millis(1_767_225_600_000));
-        let leader = leader(1, &records, now, None);
-        let index = Arc::<archive::Index>::default();
+        let records = Records::default();
+        let now = Millis(1_767_225_600_000);
+        let leader = create_leader(1, &records, now, None);
+        let index = Arc::<archive::MockArchiveIndex>::default();
 
         Self {
             records: records.with_archive(index.clone()),
             leader,
             now,
             log: Vec::new(),
-            is_behind: false,
+            is_index_behind: false,
             retention_ms: None,
             index,
             archiver: Default::default(),
             unarchived: Records::default(),
-            workloads: Workloads::default(),
-            node: 1,
-            requests: 0,
+            workloads: WorkloadChecker::default(),
+            node_id: 1,
+            request_count: 0,
         }
     }
 
     /// Fails over to a new leader, which discards all volatile state.
-    pub fn new_leader(&mut self) {
-        self.node += 1;
-        self.leader = leader(self.node, &self.records, self.now, self.retention_ms);
+    pub fn fail_over(&mut self) {
+        self.node_id += 1;
+        self.leader = create_leader(self.node_id, &self.records, self.now, self.retention_ms);
         self.archiver = Default::default();
     }
 
-    pub fn save(&self) -> Saved {
-        let (records, unarchived) = (self.records.clone(), self.unarchived.clone());
-        Saved { records, unarchived, workloads: self.workloads.clone(), position: self.log.len() }
+    pub fn save_rollback_point(&self) -> RollbackPoint {
+        let records = self.records.clone();
+        let unarchived = self.unarchived.clone();
+        RollbackPoint {
+            records,
+            unarchived,
+            workloads: self.workloads.clone(),
+            log_position: self.log.len(),
+        }
     }
 
     /// Keeps only the first `committed` transactions after `rollback_point`. The caller must then
     /// start a new leader.
-    pub fn truncate(&mut self, saved: Saved, committed: usize) {
-        let later = self.log.split_off(saved.position);
-        (self.records, self.unarchived) = (saved.records, saved.unarchived);
-        self.workloads = saved.workloads;
-        for transaction in &later[..committed] {
+    pub fn truncate_log(&mut self, rollback_point: RollbackPoint, committed: usize) {
+        let later_transactions = self.log.split_off(rollback_point.log_position);
+        self.records = rollback_point.records;
+        self.unarchived = rollback_point.unarchived;
+        self.workloads = rollback_point.workloads;
+        for transaction in &later_transactions[..committed] {
             self.apply(transaction);
         }
     }
 
     /// Commits a leader's first transaction, which creates the default experiment, unless that was
     /// done before.
-    pub fn create_default(&mut self) -> Option<Step> {
+    pub fn create_default_experiment(&mut self) -> Option<DecisionStep> {
         experiment::create_default(&self.records, self.now).map(|it| self.commit(it))
     }
 
     /// Records the set of workers, if it has changed.
-    pub fn call_roll(&mut self) -> Option<Step> {
-        self.leader.call_roll(self.now).map(|it| self.commit(it))
+    pub fn record_worker_set(&mut self) -> Option<DecisionStep> {
+        self.leader.update_roster(self.now).map(|it| self.commit(it))
     }
 
     /// Runs the archiver's next step: writing a segment, recording it, or evicting its records.
-    pub fn archive(&mut self) -> Option<Input> {
+    pub fn step_archiver(&mut self) -> Option<LeaderInput> {
         self.archiver.step(&self.records, &self.index)
     }
 
     /// Processes one input and the ticks that follow it, and returns their decisions.
-    pub fn feed(&mut self, input: Input, request_id: Option<&str>) -> Vec<Step> {
-        if let Some(outcome) = request_id.and_then(|id| self.records.outcome(id)) {
-            return vec![Step { outcome: Some(outcome.clone()), ..Step::default() }];
+    pub fn feed(&mut self, input: LeaderInput, request_id: Option<&str>) -> Vec<DecisionStep> {
+        if let Some(outcome) = request_id.and_then(|id| self.records.request_outcome(id)) {
+            return vec![DecisionStep {
+                outcome: Some(outcome.clone()),
+                ..DecisionStep::default()
+            }];
         }
 
-        let is_metric = is_metric(&input);
-        let is_request = matches!(input, Input::Command { .. });
+        let is_metric = is_metric_or_heartbeat(&input);
+        let is_request = matches!(input, LeaderInput::Command { .. });
         let mut steps = vec![self.decide(input, request_id)];
         assert!(
             !(is_metric && steps[0].decision.transaction.is_some()),
@@ -157,16 +173,19 @@ impl Shell {
 
         let reply = &steps[0].decision.reply;
         assert_eq!(reply.is_some(), is_request, "who asks is answered, and nobody else");
-        if let Some(Err(refusal)) = reply {
-            let text = refusal.to_string();
-            assert!(!text.ends_with('.') && !text.is_empty(), "a refusal is a fragment: {text}");
-            assert!(steps[0].decision.transaction.is_none(), "refused and written: {text}");
+        if let Some(Err(rejection)) = reply {
+            let message = rejection.to_string();
+            assert!(
+                !message.ends_with('.') && !message.is_empty(),
+                "a refusal is a fragment: {message}"
+            );
+            assert!(steps[0].decision.transaction.is_none(), "refused and written: {message}");
         }
 
         let ticks_before = steps.len();
         while steps.last().is_some_and(|step| step.decision.transaction.is_some()) {
-            assert!(steps.len() - ticks_before < TICKS_MAX, "the decisions never settle");
-            let mut step = self.decide(Input::Committed, None);
+            assert!(steps.len() - ticks_before < MAX_TICKS_PER_INPUT, "the decisions never settle");
+            let mut step = self.decide(LeaderInput::Committed, None);
             step.is_tick = true;
             steps.push(step);
         }
@@ -177,39 +196,53 @@ impl Shell {
         steps
     }
 
-    fn decide(&mut self, input: Input, request_id: Option<&str>) -> Step {
-        self.index.is_down.store(self.is_behind, Ordering::Relaxed);
+    fn decide(&mut self, input: LeaderInput, request_id: Option<&str>) -> DecisionStep {
+        self.index.is_down.store(self.is_index_behind, Ordering::Relaxed);
         let mut decision = self.leader.decide(&self.records, self.now, input);
         self.index.is_down.store(false, Ordering::Relaxed);
-        assert_eq!(self.leader.misled(), None, "a lagging index must not end a term");
+        assert_eq!(self.leader.archive_error(), None, "a lagging index must not end a term");
 
         let Some(transaction) = &mut decision.transaction else {
-            return Step { decision, ..Step::default() };
+            return DecisionStep { decision, ..DecisionStep::default() };
         };
 
-        self.requests += 1;
-        let own = || format!("own-{}", self.requests);
-        transaction.request_id = request_id.map_or_else(own, str::to_owned);
+        self.request_count += 1;
+        let generated_id = || format!("own-{}", self.request_count);
+        transaction.request_id = request_id.map_or_else(generated_id, str::to_owned);
         let workloads = self.apply(transaction);
-        Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }
+        DecisionStep {
+            is_tick: false,
+            decision,
+            outcome: Some(TransactionOutcome::Committed),
+            workloads,
+        }
     }
 
-    pub fn commit(&mut self, transaction: Transaction) -> Step {
+    pub fn commit(&mut self, transaction: Transaction) -> DecisionStep {
         let workloads = self.apply(&transaction);
         let decision = Decision { transaction: Some(transaction), ..Decision::default() };
-        Step { is_tick: false, decision, outcome: Some(Outcome::Committed), workloads }
+        DecisionStep {
+            is_tick: false,
+            decision,
+            outcome: Some(TransactionOutcome::Committed),
+            workloads,
+        }
     }
 
-    fn apply(&mut self, transaction: &Transaction) -> Vec<Decoded> {
+    fn apply(&mut self, transaction: &Transaction) -> Vec<DecodedWorkload> {
         let decoded = Transaction::decode(&transaction.encode()).expect("decodes");
         assert_eq!(decoded, *transaction);
 
-        let outcome = self.records.apply(self.records.applied() + 1, transaction);
-        assert_eq!(outcome, Outcome::Committed, "the leader is the only writer: {transaction:?}");
-        archive::check_same(&self.records, &mut self.unarchived, transaction);
+        let outcome = self.records.apply(self.records.applied_index() + 1, transaction);
+        assert_eq!(
+            outcome,
+            TransactionOutcome::Committed,
+            "the leader is the only writer: {transaction:?}"
+        );
+        archive::assert_archiving_is_transparent(&self.records, &mut self.unarchived, transaction);
 
         self.log.push(decoded);
-        self.workloads.follow(&self.records, transaction)
+        self.workloads.check_transaction(&self.records, transaction)
     }
 
     pub fn endpoint(&self, name: &str) -> Option<ReplicasRecord> {
@@ -218,15 +251,15 @@ impl Shell {
 
     pub fn endpoints(&self) -> Vec<ReplicasRecord> {
         let list = self.records.list(KIND_REPLICAS, "");
-        let ids: Vec<String> = list.map(|(k, _)| k.id.clone()).collect();
+        let ids: Vec<String> = list.map(|(key, _)| key.id.clone()).collect();
         ids.iter().filter_map(|id| self.endpoint(id)).collect()
     }
 }
 
-fn is_metric(input: &Input) -> bool {
+fn is_metric_or_heartbeat(input: &LeaderInput) -> bool {
     use api::protocol::session::{RankReport, TaskEvent, WorkerMessage};
     match input {
-        Input::WorkerMessage { message, .. } => matches!(
+        LeaderInput::WorkerMessage { message, .. } => matches!(
             message,
             WorkerMessage::Heartbeat
                 | WorkerMessage::Task {
@@ -244,14 +277,20 @@ fn is_metric(input: &Input) -> bool {
 }
 
 /// Returns placeholder metrics for a training step.
-pub fn metrics(step: TrainStep) -> StepMetrics {
-    let (loss, accuracy) = (Some(0.0), Some(0.0));
+pub fn step_metrics(step: TrainStep) -> StepMetrics {
+    let loss = Some(0.0);
+    let accuracy = Some(0.0);
     StepMetrics { step, last_step: TrainStep(1000), loss, accuracy, ..StepMetrics::default() }
 }
 
 /// Returns a checkpoint without metrics.
-pub fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> CheckpointFact {
-    CheckpointFact {
+pub fn test_checkpoint(
+    job: &str,
+    generation: Generation,
+    step: u64,
+    digest: &str,
+) -> CheckpointInfo {
+    CheckpointInfo {
         step: TrainStep(step),
         generation,
         manifest_key: format!("{job}/{step:012}-{generation}.json"),
@@ -262,15 +301,18 @@ pub fn fact(job: &str, generation: Generation, step: u64, digest: &str) -> Check
 }
 
 /// Returns the first message of a worker that has no tasks.
-pub fn hello(name: &str, slots: u32) -> WorkerHello {
+pub fn worker_hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
-        takes_offloads: true,
-        holds_points: true,
-        takes_secrets: true,
+        supports_offloads: true,
+        buffers_metric_points: true,
+        accepts_task_secrets: true,
         has_rank_sockets: true,
         level: CommandSpec::LEVEL,
-        isolation: api::protocol::tenant::Isolation { can_confine: true, ..Default::default() },
-        saving: Vec::new(),
+        isolation: api::protocol::tenant::IsolationSupport {
+            can_confine: true,
+            ..Default::default()
+        },
+        uploading_tasks: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(""),
         name: name.parse().expect("a name"),
@@ -278,7 +320,7 @@ pub fn hello(name: &str, slots: u32) -> WorkerHello {
         slots,
         resources: Default::default(),
         price: Default::default(),
-        unhealthy: None,
+        unhealthy_reason: None,
         incarnation: 1,
         version: "0.1.0".into(),
         tasks: Vec::new(),

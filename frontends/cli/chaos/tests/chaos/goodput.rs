@@ -3,103 +3,125 @@
 
 use std::time::Duration;
 
-use chaos::{Keeps, Outcome, Policy, Trace, classes, samples, simulate};
+use chaos::{
+    RecoveryPolicy, SimulationOutcome, StateSource, Trace, generate_samples, reference_policies,
+    simulate,
+};
 
-fn trace(seconds: u64, counts: &[u32]) -> Trace {
-    let gap = format!("{{\"metadata\": {{\"gap_seconds\": {seconds}}}, \"data\": {counts:?}}}");
-    Trace::parse(&gap).expect("a trace")
+fn build_trace(gap_seconds: u64, counts: &[u32]) -> Trace {
+    let json =
+        format!("{{\"metadata\": {{\"gap_seconds\": {gap_seconds}}}, \"data\": {counts:?}}}");
+    Trace::parse(&json).expect("a trace")
 }
 
-fn policy(keeps: Keeps) -> Policy {
-    Policy {
+fn test_policy(state_source: StateSource) -> RecoveryPolicy {
+    RecoveryPolicy {
         name: "by hand".into(),
-        detect: Duration::from_secs(1),
-        shrink: Duration::from_secs(9),
-        grow: Duration::from_secs(3),
-        noticed: None,
-        restart: Duration::from_secs(20),
-        step: Duration::from_secs(5),
-        checkpoint: Duration::from_secs(60),
-        save: Duration::ZERO,
-        keeps,
+        detection_time: Duration::from_secs(1),
+        shrink_time: Duration::from_secs(9),
+        grow_time: Duration::from_secs(3),
+        stall_with_notice: None,
+        restart_time: Duration::from_secs(20),
+        step_time: Duration::from_secs(5),
+        checkpoint_interval: Duration::from_secs(60),
+        save_time: Duration::ZERO,
+        state_source,
     }
 }
 
 #[test]
-fn in_memory_only_the_step_under_way_is_lost() {
-    let outcome = simulate(&trace(100, &[4, 3, 4]), &policy(Keeps::Memory));
-    let expected = Outcome {
-        available: 1_100.0,
+fn in_memory_recovery_loses_only_the_current_step() {
+    let outcome = simulate(&build_trace(100, &[4, 3, 4]), &test_policy(StateSource::Memory));
+    let expected = SimulationOutcome {
+        available_node_seconds: 1_100.0,
         // 20 s to start, 10 s to shrink, 3 s to grow.
-        stalled: 20.0 * 4.0 + 10.0 * 3.0 + 3.0 * 4.0,
-        lost: 5.0 * 4.0,
-        useful: 1_100.0 - 122.0 - 20.0,
-        changes: 3,
+        stalled_node_seconds: 20.0 * 4.0 + 10.0 * 3.0 + 3.0 * 4.0,
+        lost_node_seconds: 5.0 * 4.0,
+        useful_node_seconds: 1_100.0 - 122.0 - 20.0,
+        resize_count: 3,
     };
 
     assert_eq!(outcome, expected);
 }
 
 #[test]
-fn from_a_checkpoint_all_work_since_is_lost() {
-    let outcome = simulate(&trace(100, &[4, 3]), &policy(Keeps::Checkpoint));
+fn checkpoint_recovery_loses_all_unsaved_work() {
+    let outcome = simulate(&build_trace(100, &[4, 3]), &test_policy(StateSource::Checkpoint));
     // 80 s of work on 4 nodes, then 90 s on 3 nodes. In both cases, 60 s are checkpointed.
-    assert_eq!(outcome.useful, 60.0 * 4.0 + 60.0 * 3.0);
-    assert_eq!(outcome.lost, 20.0 * 4.0 + 30.0 * 3.0);
+    assert_eq!(outcome.useful_node_seconds, 60.0 * 4.0 + 60.0 * 3.0);
+    assert_eq!(outcome.lost_node_seconds, 20.0 * 4.0 + 30.0 * 3.0);
 }
 
 #[test]
-fn nobody_left_loses_memory_too_unless_it_was_announced() {
-    let counts = trace(100, &[2, 0, 2]);
-    let outcome = simulate(&counts, &policy(Keeps::Memory));
-    assert_eq!(outcome.available, 400.0, "time without nodes is left out");
-    assert_eq!(outcome.useful, 60.0 * 2.0 + 80.0 * 2.0);
+fn losing_all_nodes_without_notice_loses_unsaved_work() {
+    let outage_trace = build_trace(100, &[2, 0, 2]);
+    let outcome = simulate(&outage_trace, &test_policy(StateSource::Memory));
+    assert_eq!(outcome.available_node_seconds, 400.0, "time without nodes is left out");
+    assert_eq!(outcome.useful_node_seconds, 60.0 * 2.0 + 80.0 * 2.0);
 
-    let noticed = Policy { noticed: Some(Duration::from_secs(1)), ..policy(Keeps::Memory) };
-    assert_eq!(simulate(&counts, &noticed).lost, 0.0);
+    let policy_with_notices = RecoveryPolicy {
+        stall_with_notice: Some(Duration::from_secs(1)),
+        ..test_policy(StateSource::Memory)
+    };
+    assert_eq!(simulate(&outage_trace, &policy_with_notices).lost_node_seconds, 0.0);
 }
 
 #[test]
-fn a_change_during_a_stall_begins_it_anew_and_never_counts_twice() {
-    let slow = Policy { shrink: Duration::from_secs(300), ..policy(Keeps::Memory) };
-    let outcome = simulate(&trace(100, &[4, 3, 2]), &slow);
-    assert_eq!(outcome.stalled, 20.0 * 4.0 + 100.0 * 3.0 + 100.0 * 2.0);
+fn resize_during_stall_restarts_it_without_double_counting() {
+    let slow_shrink_policy = RecoveryPolicy {
+        shrink_time: Duration::from_secs(300),
+        ..test_policy(StateSource::Memory)
+    };
+    let outcome = simulate(&build_trace(100, &[4, 3, 2]), &slow_shrink_policy);
+    assert_eq!(outcome.stalled_node_seconds, 20.0 * 4.0 + 100.0 * 3.0 + 100.0 * 2.0);
     // Only the first of the two losses interrupted a step.
-    assert_eq!(outcome.lost, 5.0 * 4.0);
-    let sum = outcome.useful + outcome.lost + outcome.stalled;
-    assert!((outcome.available - sum).abs() < 1e-9, "{outcome:?}");
+    assert_eq!(outcome.lost_node_seconds, 5.0 * 4.0);
+    let sum =
+        outcome.useful_node_seconds + outcome.lost_node_seconds + outcome.stalled_node_seconds;
+    assert!((outcome.available_node_seconds - sum).abs() < 1e-9, "{outcome:?}");
 }
 
 #[test]
-fn a_cheap_change_during_a_dear_stall_forgives_nothing_of_it() {
-    let dear = Policy { restart: Duration::from_secs(60), ..policy(Keeps::Memory) };
+fn fast_resize_does_not_shorten_a_long_stall() {
+    let slow_restart_policy = RecoveryPolicy {
+        restart_time: Duration::from_secs(60),
+        ..test_policy(StateSource::Memory)
+    };
     // The restart stalls 1 node for 10 s and 2 nodes for 50 s, although growing costs only 3 s. The
     // last resize stalls 3 nodes for 3 s.
-    let outcome = simulate(&trace(10, &[1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3]), &dear);
-    assert_eq!(outcome.stalled, 10.0 + 50.0 * 2.0 + 3.0 * 3.0);
+    let outcome =
+        simulate(&build_trace(10, &[1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3]), &slow_restart_policy);
+    assert_eq!(outcome.stalled_node_seconds, 10.0 + 50.0 * 2.0 + 3.0 * 3.0);
 
     // All nodes are lost during a stall, so the next nodes start a new stall.
-    let outcome = simulate(&trace(10, &[1, 0, 2, 2, 2, 2, 2, 2, 2]), &dear);
-    assert_eq!(outcome.stalled, 10.0 + 60.0 * 2.0);
+    let outcome = simulate(&build_trace(10, &[1, 0, 2, 2, 2, 2, 2, 2, 2]), &slow_restart_policy);
+    assert_eq!(outcome.stalled_node_seconds, 10.0 + 60.0 * 2.0);
 }
 
 #[test]
-fn a_checkpoint_that_stops_the_steps_is_charged_each_time() {
-    let policy = Policy { save: Duration::from_secs(2), ..policy(Keeps::Memory) };
-    let outcome = simulate(&trace(200, &[4]), &policy);
+fn each_blocking_checkpoint_counts_as_a_stall() {
+    let policy =
+        RecoveryPolicy { save_time: Duration::from_secs(2), ..test_policy(StateSource::Memory) };
+    let outcome = simulate(&build_trace(200, &[4]), &policy);
     // Start for 20 s, then twice work for 60 s and save for 2 s. The last 56 s of work stay in
     // memory.
-    assert_eq!((outcome.stalled, outcome.useful), (24.0 * 4.0, 176.0 * 4.0));
+    assert_eq!(
+        (outcome.stalled_node_seconds, outcome.useful_node_seconds),
+        (24.0 * 4.0, 176.0 * 4.0)
+    );
 }
 
 #[test]
-fn no_nodes_no_goodput() {
-    assert_eq!(simulate(&trace(60, &[0, 0]), &policy(Keeps::Memory)).goodput(), None);
+fn goodput_is_undefined_without_nodes() {
+    assert_eq!(
+        simulate(&build_trace(60, &[0, 0]), &test_policy(StateSource::Memory)).goodput(),
+        None
+    );
 }
 
 /// Goodput on the published traces. Rows follow [`reference_policies`]. Columns follow
 /// [`generate_samples`]: the mean of SkyPilot's three zones, then Parcae's HH, HL, LH and LL.
-const PUBLISHED: [[f64; 5]; 6] = [
+const PUBLISHED_GOODPUT: [[f64; 5]; 6] = [
     [0.733, 0.0, 0.0, 0.0, 0.0],
     [0.871, 0.0, 0.089, 0.0, 0.610],
     [0.968, 0.598, 0.742, 0.482, 0.914],
@@ -109,12 +131,12 @@ const PUBLISHED: [[f64; 5]; 6] = [
 ];
 
 #[test]
-fn samples_give_the_order_and_about_the_figures_of_the_published_traces() {
+fn sample_goodput_approximates_published_traces() {
     // One tolerance per row. A result that depends on fewer events is noisier.
     let tolerances = [0.12, 0.12, 0.06, 0.02, 0.01, 0.005];
     let traces: Vec<Trace> =
-        samples(1).iter().map(|sample| sample.trace().expect("a trace")).collect();
-    let rows: Vec<Vec<f64>> = classes()
+        generate_samples(1).iter().map(|sample| sample.parse_trace().expect("a trace")).collect();
+    let rows: Vec<Vec<f64>> = reference_policies()
         .iter()
         .map(|policy| {
             let goodput = |trace| simulate(trace, policy).goodput().expect("nodes");
@@ -122,9 +144,9 @@ fn samples_give_the_order_and_about_the_figures_of_the_published_traces() {
         })
         .collect();
 
-    for (row, (expected, tolerance)) in rows.iter().zip(PUBLISHED.iter().zip(tolerances)) {
-        for (found, expected) in row.iter().zip(expected) {
-            assert!((found - expected).abs() <= tolerance, "{rows:#.3?}: {found} {expected}");
+    for (row, (expected, tolerance)) in rows.iter().zip(PUBLISHED_GOODPUT.iter().zip(tolerances)) {
+        for (actual, expected) in row.iter().zip(expected) {
+            assert!((actual - expected).abs() <= tolerance, "{rows:#.3?}: {actual} {expected}");
         }
     }
 

@@ -12,35 +12,47 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::folder::Sum;
-use crate::error::{Context, Result};
+use super::folder::ObjectChecksum;
+use crate::error::{ErrorContext, Result};
 use crate::output;
 
 /// The empty folders and modification times in the buckets, identified by store key.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Details {
-    empty: Vec<String>,
-    modified: BTreeMap<String, SystemTime>,
+pub(super) struct BucketMetadata {
+    #[serde(rename = "empty")]
+    empty_folders: Vec<String>,
+    #[serde(rename = "modified")]
+    modification_times: BTreeMap<String, SystemTime>,
 }
 
-impl Details {
-    /// Collects the metadata of the objects that were `copied` from the store in `root`.
-    pub(super) fn find(root: &Path, copied: &BTreeMap<String, Sum>) -> Result<Self> {
-        let (mut details, mut open) = (Self::default(), vec!["buckets".to_owned()]);
-        while let Some(key) = open.pop() {
+impl BucketMetadata {
+    /// Collects the metadata of `copied_objects` from the store in `root`.
+    pub(super) fn collect(
+        root: &Path,
+        copied_objects: &BTreeMap<String, ObjectChecksum>,
+    ) -> Result<Self> {
+        let mut metadata = Self::default();
+        let mut pending_keys = vec!["buckets".to_owned()];
+        while let Some(key) = pending_keys.pop() {
             let path = root.join(&key);
             let mut visit = || -> io::Result<()> {
-                let found = path.symlink_metadata()?;
-                if found.is_dir() {
-                    let before = open.len();
+                let file_metadata = path.symlink_metadata()?;
+                if file_metadata.is_dir() {
+                    let previous_len = pending_keys.len();
                     for entry in path.read_dir()? {
-                        open.push(format!("{key}/{}", entry?.file_name().to_string_lossy()));
+                        pending_keys
+                            .push(format!("{key}/{}", entry?.file_name().to_string_lossy()));
                     }
-                    details.empty.extend((open.len() == before).then(|| key.clone()));
-                } else if copied.contains_key(&key) {
-                    details.modified.insert(key.clone(), path.metadata()?.modified()?);
-                } else if key.rsplit_once('#').is_some_and(|(_, end)| end.parse::<u64>().is_ok()) {
-                    let key = output::cell(&key);
+                    metadata
+                        .empty_folders
+                        .extend((pending_keys.len() == previous_len).then(|| key.clone()));
+                } else if copied_objects.contains_key(&key) {
+                    metadata.modification_times.insert(key.clone(), path.metadata()?.modified()?);
+                } else if key
+                    .rsplit_once('#')
+                    .is_some_and(|(_, suffix)| suffix.parse::<u64>().is_ok())
+                {
+                    let key = output::sanitize(&key);
                     eprintln!(
                         "warning: `{key}` is not in the backup: it has the name of an unfinished file"
                     );
@@ -51,28 +63,30 @@ impl Details {
             match visit() {
                 // The path was deleted during the walk.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                visited => visited.or_usage(format!("cannot read `{}`", path.display()))?,
+                result => result.or_usage(format!("cannot read `{}`", path.display()))?,
             }
         }
 
-        Ok(details)
+        Ok(metadata)
     }
 
-    /// Applies the metadata to the store in `root`, except to the `kept` objects, which it already
-    /// had.
-    pub(super) fn restore(&self, root: &Path, kept: &BTreeSet<String>) -> Result<()> {
-        let is_inside =
+    /// Applies the metadata to the store in `root`, except to the objects in `existing_keys`, which
+    /// it already had.
+    pub(super) fn restore(&self, root: &Path, existing_keys: &BTreeSet<String>) -> Result<()> {
+        let is_inside_root =
             |key: &str| Path::new(key).components().all(|it| matches!(it, Component::Normal(_)));
 
-        for key in self.empty.iter().filter(|key| is_inside(key)) {
+        for key in self.empty_folders.iter().filter(|key| is_inside_root(key)) {
             fs::create_dir_all(root.join(key)).or_usage(format!("cannot create `{key}`"))?;
         }
 
-        for (key, time) in
-            self.modified.iter().filter(|(key, _)| is_inside(key) && !kept.contains(*key))
+        for (key, time) in self
+            .modification_times
+            .iter()
+            .filter(|(key, _)| is_inside_root(key) && !existing_keys.contains(*key))
         {
-            let set = File::open(root.join(key)).and_then(|file| file.set_modified(*time));
-            set.or_usage(format!("cannot set the time of `{key}`"))?;
+            let result = File::open(root.join(key)).and_then(|file| file.set_modified(*time));
+            result.or_usage(format!("cannot set the time of `{key}`"))?;
         }
         Ok(())
     }

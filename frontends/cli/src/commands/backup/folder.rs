@@ -11,27 +11,27 @@ use api::{Address, ExitClass};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
-use store::repository::Snapshot;
+use store::repository::BackupSnapshot;
 use store::{Store, StoreError};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
-pub(super) const RECORDS: &str = "records";
-pub(super) const MANIFEST: &str = "backup.json";
-pub(super) const OBJECTS: &str = "store";
+pub(super) const RECORDS_FILE: &str = "records";
+pub(super) const MANIFEST_FILE: &str = "backup.json";
+pub(super) const OBJECTS_FOLDER: &str = "store";
 /// The file in which a scheduled backup keeps the manifest's `buckets` field.
-pub(super) const BUCKETS: &str = "buckets.json";
+pub(super) const BUCKETS_FILE: &str = "buckets.json";
 /// Lists the store's encryption keys, which can be rotated during a backup.
-pub(super) const KEYS: &str = "encryption.json";
-const FORMAT: u32 = 1;
+pub(super) const ENCRYPTION_KEYS_FILE: &str = "encryption.json";
+const FORMAT_VERSION: u32 = 1;
 /// The number of objects that are copied or verified concurrently.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_COPIES: usize = 8;
 
 /// Describes a backup's origin and contents.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub(super) struct BackupManifest {
     pub(super) created_ms: u64,
     /// The Raft term at the time of the backup.
     pub(super) term: u64,
@@ -42,23 +42,23 @@ pub(super) struct Manifest {
     pub(super) token_id: String,
     /// If `false`, `objects` lists only the archived records.
     pub(super) has_store: bool,
-    pub(super) records: Sum,
-    pub(super) objects: BTreeMap<String, Sum>,
-    pub(super) buckets: super::buckets::Details,
+    pub(super) records: ObjectChecksum,
+    pub(super) objects: BTreeMap<String, ObjectChecksum>,
+    pub(super) buckets: super::buckets::BucketMetadata,
 }
 
-impl Manifest {
+impl BackupManifest {
     /// Returns the backup's id and the content of [`MANIFEST_FILE`].
-    pub(super) fn pack(&self) -> Result<(String, Vec<u8>)> {
-        let content = serde_json::value::to_raw_value(self).or_internal(MANIFEST)?;
-        let sha256 = Sum::of(content.get().as_bytes()).sha256;
-        let envelope = Envelope { format: FORMAT, sha256, content };
-        Ok((envelope.id(), serde_json::to_vec(&envelope).or_internal(MANIFEST)?))
+    pub(super) fn encode(&self) -> Result<(String, Vec<u8>)> {
+        let content = serde_json::value::to_raw_value(self).or_internal(MANIFEST_FILE)?;
+        let sha256 = ObjectChecksum::from_content(content.get().as_bytes()).sha256;
+        let envelope = ManifestEnvelope { format: FORMAT_VERSION, sha256, content };
+        Ok((envelope.id(), serde_json::to_vec(&envelope).or_internal(MANIFEST_FILE)?))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Envelope {
+struct ManifestEnvelope {
     format: u32,
     sha256: String,
     content: Box<RawValue>,
@@ -66,120 +66,137 @@ struct Envelope {
 
 /// The size and the checksum of an object.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Sum {
+pub(super) struct ObjectChecksum {
     pub(super) bytes: u64,
     pub(super) sha256: String,
 }
 
-impl Sum {
-    pub(super) fn of(content: &[u8]) -> Self {
+impl ObjectChecksum {
+    pub(super) fn from_content(content: &[u8]) -> Self {
         Self { bytes: content.len() as u64, sha256: api::hex(Sha256::digest(content)) }
     }
 }
 
 /// Opens a store without encryption, so that objects are read and written exactly as stored.
-pub(super) fn open_raw(section: &StoreSection, uri: &str) -> Result<Store> {
-    let section = StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
-    Ok(Store::open(&section, uri)?)
+pub(super) fn open_raw_store(store_config: &StoreSection, uri: &str) -> Result<Store> {
+    let store_config =
+        StoreSection { encryption: EncryptionSection::default(), ..store_config.clone() };
+    Ok(Store::open(&store_config, uri)?)
 }
 
 /// A backup in a folder or in S3.
-pub(super) struct Folder {
+pub(super) struct BackupFolder {
     /// The location as the user typed it.
     pub(super) name: String,
-    pub(super) top: Store,
+    pub(super) root: Store,
     uri: String,
     /// The repository snapshot with the files of a scheduled backup.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<BackupSnapshot>,
 }
 
-impl Folder {
+impl BackupFolder {
     /// Returns the path that `name` refers to, or `None` for a remote URI.
-    pub(super) fn path(name: &str) -> Option<&Path> {
-        let plain = || (!name.contains("://")).then_some(name);
-        name.strip_prefix("file://").or_else(plain).map(Path::new)
+    pub(super) fn local_path(name: &str) -> Option<&Path> {
+        let plain_path = || (!name.contains("://")).then_some(name);
+        name.strip_prefix("file://").or_else(plain_path).map(Path::new)
     }
 
-    pub(super) fn open(section: &StoreSection, name: &str) -> Result<Self> {
-        let uri = match Self::path(name) {
+    pub(super) fn open(store_config: &StoreSection, name: &str) -> Result<Self> {
+        let uri = match Self::local_path(name) {
             Some(path) => format!("file://{}", std::path::absolute(path).or_usage(name)?.display()),
             None => name.to_owned(),
         };
-        let (name, top) = (name.to_owned(), open_raw(section, &uri)?);
-        Ok(Self { name, top, uri, snapshot: None })
+        let name = name.to_owned();
+        let root = open_raw_store(store_config, &uri)?;
+        Ok(Self { name, root, uri, snapshot: None })
     }
 
     /// Selects one of the scheduled backups at this location.
-    pub(super) fn of_snapshot(self, snapshot: Snapshot) -> Self {
-        Self { top: snapshot.store(""), snapshot: Some(snapshot), ..self }
+    pub(super) fn with_snapshot(self, snapshot: BackupSnapshot) -> Self {
+        Self { root: snapshot.as_store(""), snapshot: Some(snapshot), ..self }
     }
 
     /// Opens `folder` in the backup's copy of the store, or the whole copy if `folder` is empty.
-    pub(super) fn objects(&self, section: &StoreSection, folder: &str) -> Result<Store> {
-        let folder = format!("{OBJECTS}/{folder}");
+    pub(super) fn open_objects(&self, store_config: &StoreSection, folder: &str) -> Result<Store> {
+        let folder = format!("{OBJECTS_FOLDER}/{folder}");
         let folder = folder.trim_end_matches('/');
         match &self.snapshot {
-            Some(snapshot) => Ok(snapshot.store(folder)),
-            None => open_raw(section, &format!("{}/{folder}", self.uri.trim_end_matches('/'))),
+            Some(snapshot) => Ok(snapshot.as_store(folder)),
+            None => open_raw_store(
+                store_config,
+                &format!("{}/{folder}", self.uri.trim_end_matches('/')),
+            ),
         }
     }
 
     /// Reads and verifies the manifest. Returns it with the backup's id.
-    pub(super) async fn read(&self) -> Result<(String, Manifest)> {
-        let json = self.get(MANIFEST).await?;
-        let unreadable = |error| self.damaged(&format!("`{MANIFEST}` cannot be read ({error})"));
-        let envelope: Envelope = serde_json::from_slice(&json).map_err(unreadable)?;
+    pub(super) async fn read_manifest(&self) -> Result<(String, BackupManifest)> {
+        let json = self.read_file(MANIFEST_FILE).await?;
+        let parse_error =
+            |error| self.corruption_error(&format!("`{MANIFEST_FILE}` cannot be read ({error})"));
+        let envelope: ManifestEnvelope = serde_json::from_slice(&json).map_err(parse_error)?;
 
-        if envelope.format != FORMAT {
+        if envelope.format != FORMAT_VERSION {
             return Err(CliError::usage(format!(
-                "backup `{}` has format {}, expected {FORMAT}: run the release of `cluster` that wrote it",
+                "backup `{}` has format {}, expected {FORMAT_VERSION}: run the release of `cluster` that wrote it",
                 self.name, envelope.format
             )));
         }
-        if Sum::of(envelope.content.get().as_bytes()).sha256 != envelope.sha256 {
-            return Err(self.damaged(&format!("`{MANIFEST}` has a wrong checksum")));
+        if ObjectChecksum::from_content(envelope.content.get().as_bytes()).sha256 != envelope.sha256
+        {
+            return Err(self.corruption_error(&format!("`{MANIFEST_FILE}` has a wrong checksum")));
         }
 
-        let mut manifest: Manifest =
-            serde_json::from_str(envelope.content.get()).map_err(unreadable)?;
+        let mut manifest: BackupManifest =
+            serde_json::from_str(envelope.content.get()).map_err(parse_error)?;
         if let Some(snapshot) = &self.snapshot {
-            let sums = snapshot.sums(OBJECTS).into_iter();
+            let sums = snapshot.checksums(OBJECTS_FOLDER).into_iter();
             manifest.objects =
-                sums.map(|(key, bytes, sha256)| (key, Sum { bytes, sha256 })).collect();
-            manifest.buckets =
-                serde_json::from_slice(&self.get(BUCKETS).await?).map_err(unreadable)?;
+                sums.map(|(key, bytes, sha256)| (key, ObjectChecksum { bytes, sha256 })).collect();
+            manifest.buckets = serde_json::from_slice(&self.read_file(BUCKETS_FILE).await?)
+                .map_err(parse_error)?;
         }
 
         Ok((envelope.id(), manifest))
     }
 
-    pub(super) async fn get(&self, key: &str) -> Result<Vec<u8>> {
-        match self.top.get(key).await {
-            Err(error) if error.is_not_found() => Err(self.damaged(&format!("`{key}` is missing"))),
-            read => Ok(read?.to_vec()),
+    pub(super) async fn read_file(&self, key: &str) -> Result<Vec<u8>> {
+        match self.root.get(key).await {
+            Err(error) if error.is_not_found() => {
+                Err(self.corruption_error(&format!("`{key}` is missing")))
+            }
+            result => Ok(result?.to_vec()),
         }
     }
 
     /// Fails unless an object's size and checksum match the manifest.
-    pub(super) fn compare(&self, key: &str, found: Option<&Sum>, expected: &Sum) -> Result<()> {
-        Err(self.damaged(&match found {
-            Some(found) if found == expected => return Ok(()),
-            Some(found) if found.bytes == expected.bytes => format!("`{key}` has a wrong checksum"),
-            Some(found) => {
-                format!("`{key}` has {} bytes, expected {}", found.bytes, expected.bytes)
+    pub(super) fn verify_checksum(
+        &self,
+        key: &str,
+        actual: Option<&ObjectChecksum>,
+        expected: &ObjectChecksum,
+    ) -> Result<()> {
+        Err(self.corruption_error(&match actual {
+            Some(actual) if actual == expected => return Ok(()),
+            Some(actual) if actual.bytes == expected.bytes => {
+                format!("`{key}` has a wrong checksum")
+            }
+            Some(actual) => {
+                format!("`{key}` has {} bytes, expected {}", actual.bytes, expected.bytes)
             }
             None => format!("`{key}` is missing"),
         }))
     }
 
-    fn damaged(&self, what: &str) -> CliError {
+    fn corruption_error(&self, problem: &str) -> CliError {
         let name = &self.name;
-        let text = format!("backup `{name}` is damaged or incomplete: {what}; use another copy");
-        CliError::new(ExitClass::Corrupt, text)
+        let message =
+            format!("backup `{name}` is damaged or incomplete: {problem}; use another copy");
+        CliError::new(ExitClass::Corrupt, message)
     }
 }
 
-impl Envelope {
+impl ManifestEnvelope {
     fn id(&self) -> String {
         self.sha256.chars().take(16).collect()
     }
@@ -188,53 +205,62 @@ impl Envelope {
 /// Reads objects, and writes them to `destination` if there is one. Returns each object's checksum,
 /// or `None` if it does not exist.
 pub(super) async fn copy_all(
-    from: &Store,
-    to: Option<&Store>,
+    source: &Store,
+    destination: Option<&Store>,
     keys: Vec<String>,
-) -> Result<BTreeMap<String, Option<Sum>>> {
-    let (mut keys, mut running, mut done) = (keys.into_iter(), JoinSet::new(), BTreeMap::new());
+) -> Result<BTreeMap<String, Option<ObjectChecksum>>> {
+    let mut keys = keys.into_iter();
+    let mut tasks = JoinSet::new();
+    let mut checksums = BTreeMap::new();
     loop {
-        while running.len() < AT_ONCE
+        while tasks.len() < MAX_CONCURRENT_COPIES
             && let Some(key) = keys.next()
         {
-            let (from, to) = (from.clone(), to.cloned());
-            running.spawn(async move {
-                let mut copied = copy(&from, to.as_ref(), &key).await;
+            let source = source.clone();
+            let destination = destination.cloned();
+            tasks.spawn(async move {
+                let mut result = copy_object(&source, destination.as_ref(), &key).await;
                 // Retry, because the object may have been replaced while it was read.
                 for _ in 0..2 {
-                    if copied.as_ref().is_err_and(|error| !error.is_not_found()) {
-                        copied = copy(&from, to.as_ref(), &key).await;
+                    if result.as_ref().is_err_and(|error| !error.is_not_found()) {
+                        result = copy_object(&source, destination.as_ref(), &key).await;
                     }
                 }
-                (key, copied)
+                (key, result)
             });
         }
 
-        let Some(ended) = running.join_next().await else { return Ok(done) };
-        match ended.or_internal("cannot copy an object")? {
-            (key, Err(error)) if error.is_not_found() => done.insert(key, None),
-            (key, Ok(sum)) => done.insert(key, Some(sum)),
+        let Some(task_result) = tasks.join_next().await else { return Ok(checksums) };
+        match task_result.or_internal("cannot copy an object")? {
+            (key, Err(error)) if error.is_not_found() => checksums.insert(key, None),
+            (key, Ok(checksum)) => checksums.insert(key, Some(checksum)),
             (_, Err(error)) => {
                 // Otherwise the other tasks would mistake the process exit for a store failure, and
                 // warn.
-                running.shutdown().await;
+                tasks.shutdown().await;
                 return Err(error.into());
             }
         };
     }
 }
 
-async fn copy(from: &Store, to: Option<&Store>, key: &str) -> Result<Sum, StoreError> {
-    let (opened, mut hash) = (from.open_object(key).await?, Sha256::new());
-    let (bytes, parts) = (opened.bytes, opened.read(0..opened.bytes));
+async fn copy_object(
+    source: &Store,
+    destination: Option<&Store>,
+    key: &str,
+) -> Result<ObjectChecksum, StoreError> {
+    let object = source.open_object(key).await?;
+    let mut hasher = Sha256::new();
+    let bytes = object.bytes;
+    let parts = object.read(0..object.bytes);
 
     {
-        let mut parts = parts.map(|part| part.inspect(|part| hash.update(part)));
-        match to {
-            Some(to) => to.put_stream(key, Some(bytes), parts).await?,
+        let mut parts = parts.map(|part| part.inspect(|part| hasher.update(part)));
+        match destination {
+            Some(destination) => destination.put_stream(key, Some(bytes), parts).await?,
             None => while parts.try_next().await?.is_some() {},
         }
     }
 
-    Ok(Sum { bytes, sha256: api::hex(hash.finalize()) })
+    Ok(ObjectChecksum { bytes, sha256: api::hex(hasher.finalize()) })
 }

@@ -6,58 +6,60 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::records::{AnyRecord, KIND_JOB};
 use api::spec::command::KIND_COMMAND;
 use client::{ClientError, ClusterClient};
-use coordinator_core::moved::Base;
+use coordinator_core::store_move::StoreBase;
 use store::StoreError;
-use store::repository::{Heads, Repository};
+use store::repository::{BackupList, BackupRepository};
 
-use super::folder::{OBJECTS, Sum};
+use super::folder::{OBJECTS_FOLDER, ObjectChecksum};
 use crate::error::Result;
 
 /// A summary of the last complete backup.
-pub(super) struct Former {
+pub(super) struct PreviousBackup {
     number: u64,
     created_ms: u64,
     /// The key of the marker object that identifies the cluster. If encrypted, the object may have
     /// a suffix.
-    mark: String,
+    marker_key: String,
     /// The marker's checksums. A leader that finds no marker writes a different one.
-    sums: BTreeSet<String>,
+    marker_checksums: BTreeSet<String>,
     /// The ids of the workloads with files.
-    runs: BTreeSet<String>,
+    workload_ids: BTreeSet<String>,
 }
 
-fn run_of(key: &str) -> Option<&str> {
+fn workload_id_of(key: &str) -> Option<&str> {
     Some(key.strip_prefix("jobs/")?.split_once('/')?.0)
 }
 
-impl Former {
+impl PreviousBackup {
     /// Reads the newest complete, uncorrupted backup. Returns `None` if there is nothing to compare
     /// with.
     pub(super) async fn read(
-        repository: &Repository,
-        heads: &Heads,
-        base: Option<&Base>,
+        repository: &BackupRepository,
+        heads: &BackupList,
+        base: Option<&StoreBase>,
     ) -> Result<Option<Self>> {
-        let Some(mark) = base.map(Base::mark_key) else { return Ok(None) };
+        let Some(marker_key) = base.map(StoreBase::marker_key) else { return Ok(None) };
         for head in heads.readable.iter().rev().filter(|it| it.missing.is_empty()) {
             let files = match repository.snapshot(head).await {
                 Err(StoreError::Corrupt { .. }) => continue,
-                found => found?.sums(OBJECTS),
+                result => result?.checksums(OBJECTS_FOLDER),
             };
 
-            let workload_ids =
-                files.iter().filter_map(|(key, _, _)| Some(run_of(key)?.to_owned())).collect();
+            let workload_ids = files
+                .iter()
+                .filter_map(|(key, _, _)| Some(workload_id_of(key)?.to_owned()))
+                .collect();
             let marker_checksums = files
                 .into_iter()
-                .filter(|(key, _, _)| key.starts_with(&mark))
+                .filter(|(key, _, _)| key.starts_with(&marker_key))
                 .map(|(_, _, sha256)| sha256)
                 .collect();
             return Ok(Some(Self {
                 number: head.number,
                 created_ms: head.created_ms,
-                mark,
-                sums: marker_checksums,
-                runs: workload_ids,
+                marker_key,
+                marker_checksums,
+                workload_ids,
             }));
         }
         Ok(None)
@@ -65,27 +67,30 @@ impl Former {
 
     /// Returns whether the backup included the store, and not just the records.
     pub(super) fn has_store(&self) -> bool {
-        !self.sums.is_empty()
+        !self.marker_checksums.is_empty()
     }
 
-    /// Describes data that `copied` lacks even though nobody deleted it through the cluster.
-    /// Returns `None` if nothing was lost.
-    pub(super) async fn lost(
+    /// Describes data that `copied_objects` lacks even though nobody deleted it through the
+    /// cluster. Returns `None` if nothing was lost.
+    pub(super) async fn describe_lost_data(
         &self,
         client: &ClusterClient,
-        copy: &BTreeMap<String, Sum>,
+        copied_objects: &BTreeMap<String, ObjectChecksum>,
     ) -> Result<Option<String>> {
-        let Self { number, mark, sums, .. } = self;
-        let mut marks = copy.iter().filter(|(key, _)| key.starts_with(mark));
-        if !marks.any(|(_, it)| sums.is_empty() || sums.contains(&it.sha256)) {
+        let Self { number, marker_key, marker_checksums, .. } = self;
+        let mut markers = copied_objects.iter().filter(|(key, _)| key.starts_with(marker_key));
+        if !markers.any(|(_, checksum)| {
+            marker_checksums.is_empty() || marker_checksums.contains(&checksum.sha256)
+        }) {
             return Ok(Some(format!(
                 "what the store had at backup {number}, because it was emptied, is not mounted or is another one (mount or \
                  restore it; to go on with what it has now, give the schedule a new place)"
             )));
         }
 
-        let present = BTreeSet::from_iter(copy.keys().filter_map(|key| run_of(key)));
-        for id in self.runs.iter().filter(|id| !present.contains(id.as_str())) {
+        let copied_ids =
+            BTreeSet::from_iter(copied_objects.keys().filter_map(|key| workload_id_of(key)));
+        for id in self.workload_ids.iter().filter(|id| !copied_ids.contains(id.as_str())) {
             for kind in [KIND_JOB, KIND_COMMAND] {
                 let record = match client.get::<AnyRecord>(kind, id).await {
                     // `Invalid` and `Conflict` concern records that have `id` as their name, not
@@ -95,12 +100,12 @@ impl Former {
                         | ClientError::Invalid(_)
                         | ClientError::Conflict(_),
                     ) => continue,
-                    found => found?.1,
+                    result => result?.1,
                 };
 
                 // A newer workload can reuse the id of a deleted one.
-                let ended = record.status["ended_ms"].as_u64();
-                if record.id == *id && ended.is_some_and(|ms| ms < self.created_ms) {
+                let ended_ms = record.status["ended_ms"].as_u64();
+                if record.id == *id && ended_ms.is_some_and(|ms| ms < self.created_ms) {
                     return Ok(Some(format!(
                         "the files of `{id}`, which backup {number} has (mount or restore `jobs/{id}` of the store, or run \
                          `cluster delete {id}`)"

@@ -7,44 +7,46 @@ use std::time::Duration;
 
 use api::config::{ClusterConfig, CoordinatorSection};
 use api::protocol::connect::read_token;
-use api::spec::buckets::is_object;
+use api::spec::buckets::is_object_uri;
 use api::{Address, ExitClass, NodeId};
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator::Coordinator;
 use coordinator_core::Records;
-use coordinator_core::kinds::backup::{self, Kept};
-use coordinator_core::kinds::team::{are_on, places};
-use coordinator_core::moved::{self, Base, Move};
-use coordinator_core::restored::Restored;
+use coordinator_core::kinds::backup::{self, BackupInfo};
+use coordinator_core::kinds::team::{closed_locations, roles_enabled};
+use coordinator_core::restored::RestoreMarker;
+use coordinator_core::store_move::{self, StoreBase, StoreMove};
 use serde::Serialize;
 use serde_json::json;
 use store::Store;
-use store::repository::{Head, Repository};
+use store::repository::{BackupHead, BackupRepository};
 use store::signing::token_id;
 use tokio::net::TcpStream;
 
-use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw};
-use super::{foreign, moving};
-use crate::args::Global;
-use crate::certificates::make_private_folder;
-use crate::commands::team::address_of;
-use crate::context::{DIR_DEFAULT, load_config};
-use crate::error::{CliError, Context, Result};
+use super::folder::{
+    BackupFolder, BackupManifest, ObjectChecksum, RECORDS_FILE, copy_all, open_raw_store,
+};
+use super::{foreign, relocate};
+use crate::args::GlobalArgs;
+use crate::certificates::create_private_folder;
+use crate::commands::team::location_uri;
+use crate::context::{DEFAULT_DIR, load_config};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// How long to wait for a coordinator of the original cluster to accept a connection.
-const CONNECT_WAIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `cluster restore`.
 #[derive(Debug, Args)]
-pub struct Restore {
+pub struct RestoreArgs {
     /// The folder or S3 URI that `cluster backup` or a backup schedule has written to.
     pub backup: String,
     /// The file with the encryption key of scheduled backups.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// The scheduled backup to use [default: the newest whole one; with --check, the newest].
+    /// The scheduled backup to use [default: the newest complete one; with --check, the newest].
     #[arg(long, requires = "key_file")]
     pub number: Option<u64>,
     /// Only list the scheduled backups.
@@ -63,115 +65,139 @@ pub struct Restore {
 }
 
 /// Restores one coordinator, and the objects that the store lacks.
-pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
-    let (config, start) = target(global, args)?;
-    let is_store = |uri: &&String| uri.starts_with("file:///") || is_object(uri);
-    if let Some(uri) = args.former_store.as_ref().filter(|uri| !is_store(uri)) {
-        let text = format!(
+pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
+    let (config, start_instructions) = resolve_restore_target(global, args)?;
+    let is_store_uri = |uri: &&String| uri.starts_with("file:///") || is_object_uri(uri);
+    if let Some(uri) = args.former_store.as_ref().filter(|uri| !is_store_uri(uri)) {
+        let message = format!(
             "--former-store: found `{uri}`, expected its store.uri, such as s3://bucket/prefix"
         );
-        return Err(CliError::usage(text));
+        return Err(CliError::usage(message));
     }
-    if Folder::path(&args.backup).is_some_and(|path| !path.is_dir()) {
-        let text = format!(
+    if BackupFolder::local_path(&args.backup).is_some_and(|path| !path.is_dir()) {
+        let message = format!(
             "no backup in `{}`: expected a folder that `cluster backup` has written",
             args.backup
         );
-        return Err(CliError::new(ExitClass::NotFound, text));
+        return Err(CliError::new(ExitClass::NotFound, message));
     }
 
-    let (node, dir) = (config.coordinator.node, &config.cluster.dir);
-    let own = dir.join(format!("raft/{node}"));
-    if !args.check && !args.list && own.exists() {
-        let text = format!("`{}` has the records of a cluster already", own.display());
-        return Err(CliError::new(ExitClass::Conflict, text).with_hint(
+    let node = config.coordinator.node;
+    let dir = &config.cluster.dir;
+    let raft_dir = dir.join(format!("raft/{node}"));
+    if !args.check && !args.list && raft_dir.exists() {
+        let message = format!("`{}` has the records of a cluster already", raft_dir.display());
+        return Err(CliError::new(ExitClass::Conflict, message).with_hint(
             "restore to an empty folder, or stop the coordinator and move this one away",
         ));
     }
 
-    let mut folder = Folder::open(&config.store, &args.backup)?;
-    let (mut missing, mut document) = (Vec::new(), json!({}));
+    let mut folder = BackupFolder::open(&config.store, &args.backup)?;
+    let mut missing = Vec::new();
+    let mut document = json!({});
     if let Some(repository) = open_repository(&folder, args).await? {
         if args.list {
-            return list(global, &repository, &config.cluster.token_file).await;
+            return list_backups(global, &repository, &config.cluster.token_file).await;
         }
-        let (head, skipped) = choose(global, &repository, &config, args).await?;
+        let (head, skipped_numbers) = choose_backup(global, &repository, &config, args).await?;
         document = json!({
-            "number": head.number, "is_whole": head.missing.is_empty(), "missing": head.missing, "skipped": skipped,
+            "number": head.number, "is_whole": head.missing.is_empty(), "missing": head.missing, "skipped": skipped_numbers,
         });
-        folder = folder.of_snapshot(repository.snapshot(&head).await?);
+        folder = folder.with_snapshot(repository.snapshot(&head).await?);
         missing = head.missing;
     }
 
-    let (id, manifest) = folder.read().await?;
-    let packed = folder.get(RECORDS).await?;
-    folder.compare(RECORDS, Some(&Sum::of(&packed)), &manifest.records)?;
-    let records = coordinator::unpack_records(&packed);
+    let (id, manifest) = folder.read_manifest().await?;
+    let packed_records = folder.read_file(RECORDS_FILE).await?;
+    folder.verify_checksum(
+        RECORDS_FILE,
+        Some(&ObjectChecksum::from_content(&packed_records)),
+        &manifest.records,
+    )?;
+    let records = coordinator::unpack_records(&packed_records);
     let mut records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
-    let objects = folder.objects(&config.store, "")?;
-    copy(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
+    let objects = folder.open_objects(&config.store, "")?;
+    copy_and_verify(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
 
     (document["id"], document["created_ms"]) = (json!(id), json!(manifest.created_ms));
     (document["objects"], document["bytes"]) =
-        (json!(manifest.objects.len()), json!(super::size(&manifest)));
+        (json!(manifest.objects.len()), json!(super::total_bytes(&manifest)));
     document["has_store"] = json!(manifest.has_store);
 
     if args.check && !missing.is_empty() {
-        let text = format!("backup {id} lacks {}", missing.join(", "));
+        let message = format!("backup {id} lacks {}", missing.join(", "));
         let hint = "the rest can be restored; --list shows the backups that are whole";
-        return Err(CliError::new(ExitClass::Corrupt, text).with_hint(hint));
+        return Err(CliError::new(ExitClass::Corrupt, message).with_hint(hint));
     }
     if args.check {
-        output::result(global, &document, &format!("backup {id} is intact"));
+        output::print_result(global, &document, &format!("backup {id} is intact"));
         return Ok(());
     }
 
-    check_former(&config, &manifest, &id).await?;
-    make_private_folder(dir)?;
-    let store = open_raw(&config.store, &config.store_uri())?;
-    let present: BTreeSet<String> = store.list("").await?.into_iter().map(|it| it.key).collect();
-    if !manifest.has_store && present.is_empty() {
+    check_original_cluster_stopped(&config, &manifest, &id).await?;
+    create_private_folder(dir)?;
+    let store = open_raw_store(&config.store, &config.store_uri())?;
+    let existing_keys: BTreeSet<String> =
+        store.list("").await?.into_iter().map(|it| it.key).collect();
+    if !manifest.has_store && existing_keys.is_empty() {
         eprintln!(
             "warning: the backup has only records, and the store is empty: checkpoints, models and logs were in `{}`",
             manifest.store_uri
         );
     }
 
-    let moved = Move::between(&manifest.store_uri, &config.store_uri());
-    let mut skipped = present.clone();
-    skipped.extend(foreign::keys_to_skip(&objects, &manifest, &records, &present).await?);
+    let relocation = StoreMove::between(&manifest.store_uri, &config.store_uri());
+    let mut skipped_keys = existing_keys.clone();
+    skipped_keys
+        .extend(foreign::keys_to_skip(&objects, &manifest, &records, &existing_keys).await?);
     // Always restore the marker that identifies the cluster. A leader may have written a new one to
     // the emptied store, and then no later backup would count as complete.
-    if let Some(mark) = Base::of(&records).map(|base| base.mark_key()) {
-        skipped.retain(|key| !key.starts_with(&mark));
+    if let Some(marker_key) = StoreBase::from_records(&records).map(|base| base.marker_key()) {
+        skipped_keys.retain(|key| !key.starts_with(&marker_key));
     }
-    if let Some(moved) = &moved {
-        skipped
-            .extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
+    if let Some(relocation) = &relocation {
+        skipped_keys.extend(
+            relocate::copy_project_files(
+                &config.store,
+                relocation,
+                &folder,
+                &manifest,
+                &existing_keys,
+            )
+            .await?,
+        );
     }
 
-    copy(&folder, &manifest, &objects, Some(&store), &skipped).await?;
+    copy_and_verify(&folder, &manifest, &objects, Some(&store), &skipped_keys).await?;
     if let Some(root) = store.folder() {
-        manifest.buckets.restore(root, &present)?;
+        manifest.buckets.restore(root, &existing_keys)?;
     }
 
     // The records may still refer to a store that the cluster moved away from before the backup.
-    let (uri, mut moves) = (config.store_uri(), Vec::from_iter(moved));
-    for former in Base::of(&records).map(|base| base.uri).iter().chain(&args.former_store) {
-        let earlier = Move::between(former, &uri).filter(|it| !moves.contains(it));
-        moves.extend(earlier);
+    let uri = config.store_uri();
+    let mut relocations = Vec::from_iter(relocation);
+    for previous_uri in
+        StoreBase::from_records(&records).map(|base| base.uri).iter().chain(&args.former_store)
+    {
+        let earlier_relocation =
+            StoreMove::between(previous_uri, &uri).filter(|it| !relocations.contains(it));
+        relocations.extend(earlier_relocation);
     }
-    for moved in &moves {
-        coordinator::rewrite_objects(moved, &records, &store, || Store::open(&config.store, &uri))
-            .await?;
+    for relocation in &relocations {
+        coordinator::rewrite_objects(relocation, &records, &store, || {
+            Store::open(&config.store, &uri)
+        })
+        .await?;
     }
 
-    let place = place_to_close(&config, &records, &args.backup)?;
-    for warning in moved::restore(&mut records, &uri, &moves, place.as_deref()) {
+    let location = location_to_restrict(&config, &records, &args.backup)?;
+    for warning in
+        store_move::apply_moves_to_backup(&mut records, &uri, &relocations, location.as_deref())
+    {
         eprintln!("warning: {warning}");
     }
 
-    let ruled = coordinator_core::cleanup::rules(&records);
+    let cleanup_rules = coordinator_core::cleanup::rules_by_project(&records);
     if !backup::stop_all(&records).is_empty() {
         eprintln!(
             "warning: the backup schedules are now stopped, so that a trial replaces no real backup: `cluster backup-schedule run` \
@@ -179,9 +205,9 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
         );
     }
 
-    let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
+    let origin = RestoreMarker { backup_id: id.clone(), created_ms: manifest.created_ms };
     Coordinator::restore(&config, records, manifest.term, &origin, &manifest.token_id)?;
-    for project in ruled.keys() {
+    for project in cleanup_rules.keys() {
         eprintln!(
             "warning: the rules for old runs and models of project `{project}` are now off, because they would delete \
              what was restored: tag that with `keep`, and set them again"
@@ -189,120 +215,135 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     }
 
     let token_file = &config.cluster.token_file;
-    let found = find_token(token_file, &manifest.token_id);
-    let has_token = found.as_ref() == Some(token_file);
+    let matching_token_file = find_token_file(token_file, &manifest.token_id);
+    let has_token = matching_token_file.as_ref() == Some(token_file);
     if !has_token {
         eprintln!(
             "warning: `{}` is not the token of the former cluster{}: copy {} there before you start it, or users' keys and \
              the secrets of commands do not work",
             token_file.display(),
             if token_file.exists() { "" } else { " (the file is missing)" },
-            found.map_or(format!("its token {}", manifest.token_id), |it| format!(
+            matching_token_file.map_or(format!("its token {}", manifest.token_id), |path| format!(
                 "`{}`",
-                it.display()
+                path.display()
             ))
         );
     }
 
     document["has_token"] = json!(has_token);
     document["node"] = json!(node);
-    let text = format!(
-        "restored backup {id} in `{}`; {start}\nusers, keys, the token and the signing keys are as they were then: revoke, renew and retire again what you have since",
+    let message = format!(
+        "restored backup {id} in `{}`; {start_instructions}\nusers, keys, the token and the signing keys are as they were then: revoke, renew and retire again what you have since",
         dir.display()
     );
-    output::result(global, &document, &text);
+    output::print_result(global, &document, &message);
     Ok(())
 }
 
 /// Opens the repository of scheduled backups. Returns `None` if the location holds a single backup
 /// from `cluster backup`.
-async fn open_repository(folder: &Folder, args: &Restore) -> Result<Option<Repository>> {
-    let place = &args.backup;
-    match (Repository::is_at(&folder.top).await?, &args.key_file) {
+async fn open_repository(
+    folder: &BackupFolder,
+    args: &RestoreArgs,
+) -> Result<Option<BackupRepository>> {
+    let location = &args.backup;
+    match (BackupRepository::exists_in(&folder.root).await?, &args.key_file) {
         (false, None) => Ok(None),
         (true, Some(file)) => {
             let key = store::repository::read_key(file)?;
             let advice = "give --key-file the file with which their schedule was set";
-            Ok(Some(Repository::open(folder.top.clone(), &key, advice).await?))
+            Ok(Some(BackupRepository::open(folder.root.clone(), &key, advice).await?))
         }
         (true, None) => Err(CliError::usage(format!(
-            "`{place}` has scheduled backups, which are encrypted: give their key with --key-file"
+            "`{location}` has scheduled backups, which are encrypted: give their key with --key-file"
         ))),
         (false, Some(_)) => Err(CliError::usage(format!(
-            "`{place}` has no scheduled backups: correct the place, or leave out --key-file for one of `cluster backup`"
+            "`{location}` has no scheduled backups: correct the place, or leave out --key-file for one of `cluster backup`"
         ))),
     }
 }
 
 /// Returns the file on this host that contains the token with this id.
-fn find_token(token_file: &Path, id: &str) -> Option<PathBuf> {
-    let files = [token_file.to_owned(), coordinator::former_token_file(token_file, id)];
+fn find_token_file(token_file: &Path, id: &str) -> Option<PathBuf> {
+    let files = [token_file.to_owned(), coordinator::previous_token_file(token_file, id)];
     files.into_iter().find(|file| read_token(file).is_ok_and(|token| token_id(&token) == id))
 }
 
 /// A row of `--list`.
 #[derive(Serialize)]
-struct Listed {
+struct BackupRow {
     #[serde(flatten)]
-    kept: Kept,
+    summary: BackupInfo,
     token_id: Option<String>,
     token_file: Option<String>,
 }
 
-async fn list(global: &Global, repository: &Repository, token_file: &Path) -> Result<()> {
-    let heads = repository.heads().await?;
-    let all = Vec::from_iter(super::task::kept(&heads).into_iter().map(|kept| {
-        let head = heads.readable.iter().find(|it| it.number == kept.number);
-        let token_id = head.map(|it| it.token_id.clone()).filter(|it| !it.is_empty());
-        let found = token_id.as_ref().and_then(|id| find_token(token_file, id));
-        Listed { kept, token_id, token_file: found.map(|it| it.display().to_string()) }
-    }));
+async fn list_backups(
+    global: &GlobalArgs,
+    repository: &BackupRepository,
+    token_file: &Path,
+) -> Result<()> {
+    let heads = repository.list_backups().await?;
+    let backups =
+        Vec::from_iter(super::task::summarize_backups(&heads).into_iter().map(|summary| {
+            let head = heads.readable.iter().find(|it| it.number == summary.number);
+            let token_id = head.map(|it| it.token_id.clone()).filter(|it| !it.is_empty());
+            let matching_file = token_id.as_ref().and_then(|id| find_token_file(token_file, id));
+            BackupRow {
+                summary,
+                token_id,
+                token_file: matching_file.map(|it| it.display().to_string()),
+            }
+        }));
 
-    let row = |Listed { kept, token_id, token_file }: &Listed| {
+    let format_row = |BackupRow { summary, token_id, token_file }: &BackupRow| {
         let time =
-            jiff::Timestamp::from_second((kept.created_ms / 1_000) as i64).unwrap_or_default();
-        let (time, size, state) = match (&kept.damage, kept.is_whole) {
+            jiff::Timestamp::from_second((summary.created_ms / 1_000) as i64).unwrap_or_default();
+        let (time, size, state) = match (&summary.damage, summary.is_complete) {
             (Some(_), _) => ("-".to_owned(), "-".to_owned(), "damaged"),
-            (None, true) => (time.to_string(), output::bytes(kept.bytes), "whole"),
-            (None, false) => (time.to_string(), output::bytes(kept.bytes), "incomplete"),
+            (None, true) => (time.to_string(), output::format_bytes(summary.bytes), "whole"),
+            (None, false) => (time.to_string(), output::format_bytes(summary.bytes), "incomplete"),
         };
         let [id, file] = [token_id, token_file].map(|it| it.as_deref().unwrap_or("-").to_owned());
-        vec![kept.number.to_string(), time, size, state.to_owned(), id, file]
+        vec![summary.number.to_string(), time, size, state.to_owned(), id, file]
     };
 
     let header = ["number", "time", "size", "state", "token", "token file"];
-    output::list(global, &all, &header, row, "no backups");
+    output::print_list(global, &backups, &header, format_row, "no backups");
     Ok(())
 }
 
 /// Returns the scheduled backup to restore, and the numbers of the newer backups that were skipped.
-async fn choose(
-    global: &Global,
-    repository: &Repository,
+async fn choose_backup(
+    global: &GlobalArgs,
+    repository: &BackupRepository,
     config: &ClusterConfig,
-    args: &Restore,
-) -> Result<(Head, Vec<u64>)> {
-    let (heads, place) = (repository.heads().await?, &args.backup);
-    let all = super::task::kept(&heads);
+    args: &RestoreArgs,
+) -> Result<(BackupHead, Vec<u64>)> {
+    let heads = repository.list_backups().await?;
+    let location = &args.backup;
+    let backups = super::task::summarize_backups(&heads);
 
     // --check takes the newest backup even if it is broken, so that the failure is not hidden.
-    let number = args.number.or(heads.newest().filter(|_| args.check));
+    let number = args.number.or(heads.newest_number().filter(|_| args.check));
     if let Some(error) = number.and_then(|it| heads.damaged.get(&it)) {
         return Err(CliError::from(error.clone())
             .with_hint("--list shows the other backups, and --check --number N tests one"));
     }
 
-    let is_meant = |it: &Head| number.map_or(it.missing.is_empty(), |number| it.number == number);
-    let Some(head) = heads.readable.into_iter().rfind(is_meant) else {
-        if number.is_none() && !all.is_empty() {
-            let text = format!(
-                "`{place}` has no whole backup: --list shows the others, and --number restores one"
+    let is_requested =
+        |it: &BackupHead| number.map_or(it.missing.is_empty(), |number| it.number == number);
+    let Some(head) = heads.readable.into_iter().rfind(is_requested) else {
+        if number.is_none() && !backups.is_empty() {
+            let message = format!(
+                "`{location}` has no whole backup: --list shows the others, and --number restores one"
             );
-            return Err(CliError::new(ExitClass::Corrupt, text));
+            return Err(CliError::new(ExitClass::Corrupt, message));
         }
-        let which = number.map(|it| format!(" {it}")).unwrap_or_default();
-        let text = format!("`{place}` has no backup{which}: --list shows those that it has");
-        return Err(CliError::new(ExitClass::NotFound, text));
+        let number_suffix = number.map(|it| format!(" {it}")).unwrap_or_default();
+        let message =
+            format!("`{location}` has no backup{number_suffix}: --list shows those that it has");
+        return Err(CliError::new(ExitClass::NotFound, message));
     };
 
     // The original cluster could make another backup between the restores of two coordinators.
@@ -313,18 +354,18 @@ async fn choose(
         )));
     }
 
-    let skipped =
-        Vec::from_iter(all.iter().filter(|it| number.is_none() && it.number > head.number));
-    for newer in &skipped {
-        let state = if newer.damage.is_some() { "damaged" } else { "incomplete" };
-        eprintln!("warning: skipping the newer backup {}, which is {state}", newer.number);
+    let skipped_backups =
+        Vec::from_iter(backups.iter().filter(|it| number.is_none() && it.number > head.number));
+    for newer_backup in &skipped_backups {
+        let state = if newer_backup.damage.is_some() { "damaged" } else { "incomplete" };
+        eprintln!("warning: skipping the newer backup {}, which is {state}", newer_backup.number);
     }
 
     if !global.json {
         eprintln!(
             "reading number {}, which was made {}",
             head.number,
-            output::ago(head.created_ms)
+            output::format_ago(head.created_ms)
         );
     }
     if !head.missing.is_empty() && !args.check {
@@ -334,30 +375,32 @@ async fn choose(
         );
     }
 
-    Ok((head, skipped.iter().map(|it| it.number).collect()))
+    Ok((head, skipped_backups.iter().map(|it| it.number).collect()))
 }
 
-/// Returns the backup's URI if it still has to be closed to project members. The records may not
-/// list it, because earlier releases did not record it or because this backup is a copy.
-fn place_to_close(
+/// Returns the backup's URI if project members still have to be blocked from reading it. The
+/// records may not list it, because earlier releases did not record it or because this backup is a
+/// copy.
+fn location_to_restrict(
     config: &ClusterConfig,
     records: &Records,
     backup: &str,
 ) -> Result<Option<String>> {
-    let (place, known) = (address_of(backup)?, places::all(records));
-    let mut closed = known.clone();
-    places::close(&mut closed, &place);
-    if closed == known {
+    let location = location_uri(backup)?;
+    let restricted_locations = closed_locations::list(records);
+    let mut updated_locations = restricted_locations.clone();
+    closed_locations::close(&mut updated_locations, &location);
+    if updated_locations == restricted_locations {
         return Ok(None);
     }
 
     // All coordinators must restore the same bytes, and each host may have the folder at another path.
-    if Folder::path(backup).is_none() || config.coordinator.members.len() <= 1 {
-        return Ok(Some(place));
+    if BackupFolder::local_path(backup).is_none() || config.coordinator.members.len() <= 1 {
+        return Ok(Some(location));
     }
-    if are_on(records) {
+    if roles_enabled(records) {
         eprintln!(
-            "warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {place}`"
+            "warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {location}`"
         );
     }
     Ok(None)
@@ -365,64 +408,78 @@ fn place_to_close(
 
 /// Returns the configuration of the coordinator to restore, and instructions for starting it. With
 /// --dir, or without --config, this is the coordinator of `cluster up`.
-fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, String)> {
+fn resolve_restore_target(
+    global: &GlobalArgs,
+    args: &RestoreArgs,
+) -> Result<(ClusterConfig, String)> {
     let mut config = load_config(global)?;
-    let mut start = match config.coordinator.members.len() {
+    let mut start_instructions = match config.coordinator.members.len() {
         0 | 1 => "start the coordinator",
         _ => "restore it for the other coordinators, too, and then start all of them",
     }
     .to_owned();
 
     if global.dir.is_some() || global.config.is_none() {
-        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+        let dir = global.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
         config.cluster.token_file = dir.join("token");
-        (config.cluster.dir, config.coordinator) = (dir, CoordinatorSection::default());
+        config.cluster.dir = dir;
+        config.coordinator = CoordinatorSection::default();
 
-        let mut line = "cluster up".to_owned();
+        let mut command_line = "cluster up".to_owned();
         for (flag, path) in [("--config", &global.config), ("--dir", &global.dir)] {
             if let Some(path) = path.as_ref().map(|it| it.to_string_lossy()) {
-                line += &format!(" {flag} {}", shlex::try_quote(&path).or_usage(flag)?);
+                command_line += &format!(" {flag} {}", shlex::try_quote(&path).or_usage(flag)?);
             }
         }
-        start = format!("start it with `{line}`");
+        start_instructions = format!("start it with `{command_line}`");
     }
 
     config.coordinator.node = args.node.map_or(config.coordinator.node, NodeId);
     config.coordinator.join = false;
     config.coordinator.validate()?;
-    config.coordinator.validate_first()?;
-    Ok((config, start))
+    config.coordinator.validate_bootstrap()?;
+    Ok((config, start_instructions))
 }
 
 /// Reads all objects except `skipped_keys`, verifies them against the manifest, and writes them to
 /// `destination` if there is one.
-async fn copy(
-    folder: &Folder,
-    manifest: &Manifest,
-    from: &Store,
-    to: Option<&Store>,
-    present: &BTreeSet<String>,
+async fn copy_and_verify(
+    folder: &BackupFolder,
+    manifest: &BackupManifest,
+    source: &Store,
+    destination: Option<&Store>,
+    skipped_keys: &BTreeSet<String>,
 ) -> Result<()> {
-    let keys = manifest.objects.keys().filter(|key| !present.contains(*key)).cloned().collect();
-    for (key, found) in copy_all(from, to, keys).await? {
-        folder.compare(&format!("store/{key}"), found.as_ref(), &manifest.objects[&key])?;
+    let keys =
+        manifest.objects.keys().filter(|key| !skipped_keys.contains(*key)).cloned().collect();
+    for (key, checksum) in copy_all(source, destination, keys).await? {
+        folder.verify_checksum(
+            &format!("store/{key}"),
+            checksum.as_ref(),
+            &manifest.objects[&key],
+        )?;
     }
     Ok(())
 }
 
 /// Fails if the original cluster still runs on the target store. Both clusters would own the same
 /// objects, so each would delete data that the other needs.
-async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> Result<()> {
+async fn check_original_cluster_stopped(
+    config: &ClusterConfig,
+    manifest: &BackupManifest,
+    id: &str,
+) -> Result<()> {
     if config.store_uri() != manifest.store_uri {
         return Ok(());
     }
 
     let token = read_token(&config.cluster.token_file).ok();
     // Without certificates, the token must not leave this host.
-    let mut former = manifest.coordinators.clone();
-    former.retain(|it| config.tls.is_enabled() || is_loopback(it));
-    let client = token.and_then(|token| ClusterClient::new(&former, &config.tls, &token).ok());
-    let answer = match client {
+    let mut original_coordinators = manifest.coordinators.clone();
+    original_coordinators.retain(|it| config.tls.is_enabled() || is_loopback(it));
+    let client = token
+        .and_then(|token| ClusterClient::new(&original_coordinators, &config.tls, &token).ok());
+    let status_result = match client {
         Some(client) => Some(client.status().await),
         None => None,
     };
@@ -431,26 +488,28 @@ async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> 
         &manifest.store_uri,
         "stop all of its coordinators, or give the new cluster another store.uri",
     );
-    let text = match answer {
-        Some(Ok(status)) if status.origin == id => return Ok(()),
+    let message = match status_result {
+        Some(Ok(status)) if status.restored_from == id => return Ok(()),
         Some(Ok(_)) => format!("the former cluster still runs with the store `{store}`"),
         Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
         // The status is not available with a different token or certificates, such as those of
         // `cluster up`. Probe the ports instead.
         _ => {
-            let Some(address) = listening(&manifest.coordinators).await else { return Ok(()) };
-            let text = format!(
+            let Some(address) = find_listening_address(&manifest.coordinators).await else {
+                return Ok(());
+            };
+            let message = format!(
                 "the former cluster may still run with the store `{store}`, because {address} is in use"
             );
             // On a remote host, another program may have taken over the address permanently.
             if !is_loopback(address) {
-                eprintln!("warning: {text}: {hint}");
+                eprintln!("warning: {message}: {hint}");
                 return Ok(());
             }
-            text
+            message
         }
     };
-    Err(CliError::new(ExitClass::Conflict, text).with_hint(hint))
+    Err(CliError::new(ExitClass::Conflict, message).with_hint(hint))
 }
 
 fn is_loopback(address: &Address) -> bool {
@@ -458,10 +517,11 @@ fn is_loopback(address: &Address) -> bool {
 }
 
 /// Returns the first address that accepts a connection.
-async fn listening(addresses: &[Address]) -> Option<&Address> {
+async fn find_listening_address(addresses: &[Address]) -> Option<&Address> {
     for address in addresses {
-        let connected = tokio::time::timeout(CONNECT_WAIT, TcpStream::connect(address.to_string()));
-        if connected.await.is_ok_and(|it| it.is_ok()) {
+        let connection =
+            tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address.to_string()));
+        if connection.await.is_ok_and(|it| it.is_ok()) {
             return Some(address);
         }
     }

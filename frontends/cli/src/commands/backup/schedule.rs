@@ -3,38 +3,40 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use api::protocol::command::Expected;
-use api::records::Desired;
-use api::units::Span;
+use api::protocol::command::Precondition;
+use api::records::DesiredState;
+use api::units::TimeSpan;
 use api::{ExitClass, Name};
 use clap::{Args, Subcommand};
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::backup::{BackupSchedule, BackupSpec, KEY_NAME, Keep, Kept};
+use coordinator_core::kinds::backup::{
+    BackupInfo, BackupRetention, BackupSchedule, BackupSpec, KEY_NAME,
+};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::json;
 use store::StoreError;
 use store::repository::read_key;
 
-use super::folder::Folder;
-use crate::args::Global;
+use super::folder::BackupFolder;
+use crate::args::GlobalArgs;
 use crate::context::connect;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
-const NAME: &str = "nightly";
+const DEFAULT_SCHEDULE_NAME: &str = "nightly";
 
 /// Subcommands of `cluster backup-schedule`.
 #[derive(Debug, Subcommand)]
-pub enum Schedule {
+pub enum BackupScheduleCommand {
     /// Create or change a schedule of encrypted, incremental backups, and make a backup now.
     ///
     /// Options that you omit keep their values. A change deletes no backups, but lists those that
     /// the next backup will delete.
-    Set(Set),
+    Set(SetScheduleArgs),
     /// Make a backup now. This also resumes a stopped schedule.
     Run {
         /// The schedule.
-        #[arg(default_value = NAME)]
+        #[arg(default_value = DEFAULT_SCHEDULE_NAME)]
         name: String,
         /// Do not wait for the backup.
         #[arg(long)]
@@ -44,21 +46,21 @@ pub enum Schedule {
 
 /// Arguments of `cluster backup-schedule set`.
 #[derive(Debug, Args)]
-pub struct Set {
+pub struct SetScheduleArgs {
     /// A folder that all coordinators share, or s3://BUCKET/PREFIX. It must be empty at first.
     place: Option<String>,
     /// A file with the key, from `openssl rand -hex 32`. Keep it outside the cluster: nothing can be restored without it.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// The name of the schedule. A cluster can have several.
-    #[arg(long, default_value = NAME)]
+    #[arg(long, default_value = DEFAULT_SCHEDULE_NAME)]
     name: Name,
     /// When to back up, as a cron expression [initially: "0 3 * * *"].
     #[arg(long, value_name = "EXPRESSION")]
     cron: Option<String>,
     /// The time between two backups, such as 6h. An alternative to --cron.
     #[arg(long, value_name = "TIME", conflicts_with = "cron")]
-    every: Option<Span>,
+    every: Option<TimeSpan>,
     /// The time zone for --cron and the --keep options [initially: UTC].
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
@@ -82,159 +84,183 @@ pub struct Set {
     detach: bool,
 }
 
-impl Set {
+impl SetScheduleArgs {
     /// Creates or updates the schedule. Returns it with the backups known to exist at its location.
-    async fn apply(self, client: &ClusterClient) -> Result<(RecordOf<BackupSchedule>, Vec<Kept>)> {
-        let former = match client.record::<BackupSchedule>(self.name.as_str()).await {
+    async fn apply(
+        self,
+        client: &ClusterClient,
+    ) -> Result<(RecordOf<BackupSchedule>, Vec<BackupInfo>)> {
+        let existing_schedule = match client.record::<BackupSchedule>(self.name.as_str()).await {
             Err(ClientError::NotFound(_)) => None,
-            found => Some(found?),
+            result => Some(result?),
         };
-        if former.is_none() && (self.place.is_none() || self.key_file.is_none()) {
+        if existing_schedule.is_none() && (self.place.is_none() || self.key_file.is_none()) {
             return Err(CliError::usage(format!(
                 "there is no backup schedule `{}` yet: give its place and --key-file",
                 self.name
             )));
         }
 
-        let first = || BackupSpec {
-            place: String::new(),
+        let default_spec = || BackupSpec {
+            destination: String::new(),
             key: String::new(),
             cron: Some("0 3 * * *".into()),
             every: None,
             time_zone: "UTC".into(),
-            keep: Keep { last: 3, daily: 7, weekly: 4, monthly: 6 },
+            keep: BackupRetention { last: 3, daily: 7, weekly: 4, monthly: 6 },
             without_store: false,
         };
-        let mut spec = former.as_ref().map_or_else(first, |it| it.spec.clone());
+        let mut spec = existing_schedule.as_ref().map_or_else(default_spec, |it| it.spec.clone());
         if let Some(place) = self.place {
-            let place = match Folder::path(&place) {
+            let place = match BackupFolder::local_path(&place) {
                 Some(path) => std::path::absolute(path).or_usage(&place)?.display().to_string(),
                 None => place,
             };
-            place.trim_end_matches('/').clone_into(&mut spec.place);
+            place.trim_end_matches('/').clone_into(&mut spec.destination);
         }
 
         if let Some(file) = &self.key_file {
-            let hint = |error: StoreError| {
+            let add_hint = |error: StoreError| {
                 CliError::from(error).with_hint("`openssl rand -hex 32` makes a new one")
             };
-            spec.key = client.seal(KEY_NAME, &read_key(file).map_err(hint)?).await?;
+            spec.key = client.encrypt_secret(KEY_NAME, &read_key(file).map_err(add_hint)?).await?;
         }
 
         if self.cron.is_some() || self.every.is_some() {
-            (spec.cron, spec.every) = (self.cron, self.every);
+            spec.cron = self.cron;
+            spec.every = self.every;
         }
         spec.time_zone = self.time_zone.unwrap_or(spec.time_zone);
         spec.without_store = self.without_store.unwrap_or(spec.without_store);
-        spec.keep = Keep {
+        spec.keep = BackupRetention {
             last: self.keep_last.unwrap_or(spec.keep.last),
             daily: self.keep_daily.unwrap_or(spec.keep.daily),
             weekly: self.keep_weekly.unwrap_or(spec.keep.weekly),
             monthly: self.keep_monthly.unwrap_or(spec.keep.monthly),
         };
 
-        let expected =
-            former.as_ref().map_or(Expected::Absent, |it| Expected::Revision(it.revision));
-        let applied = client.apply::<BackupSchedule>(self.name, &spec, BTreeMap::new(), expected);
-        let known = former.filter(|it| it.spec.place == spec.place).map(|it| it.status.kept);
-        Ok((applied.await?, known.unwrap_or_default()))
+        let precondition = existing_schedule
+            .as_ref()
+            .map_or(Precondition::Absent, |it| Precondition::Revision(it.revision));
+        let update =
+            client.apply::<BackupSchedule>(self.name, &spec, BTreeMap::new(), precondition);
+        let known_backups = existing_schedule
+            .filter(|it| it.spec.destination == spec.destination)
+            .map(|it| it.status.backups);
+        Ok((update.await?, known_backups.unwrap_or_default()))
     }
 }
 
 /// Warns about the `backups` that will be deleted once backups have run at the `upcoming_times`.
 /// Returns their numbers.
-fn warn_of_deletions(spec: &BackupSpec, all: &[Kept], coming: &[u64]) -> Vec<u64> {
-    let doomed = spec.doomed(all, coming);
-    if let (Ok(times), Some(next), false) = (spec.times(), coming.last(), doomed.is_empty()) {
-        let next = times.show(*next);
+fn warn_about_deletions(
+    spec: &BackupSpec,
+    backups: &[BackupInfo],
+    upcoming_times: &[u64],
+) -> Vec<u64> {
+    let expiring_backups = spec.backups_to_delete(backups, upcoming_times);
+    if let (Ok(times), Some(next_run), false) =
+        (spec.parse_schedule(), upcoming_times.last(), expiring_backups.is_empty())
+    {
+        let next_run = times.format_local(*next_run);
         eprintln!(
-            "warning: nothing is deleted now, but the next backup, at {next}, deletes these, unless you raise a --keep option before:"
+            "warning: nothing is deleted now, but the next backup, at {next_run}, deletes these, unless you raise a --keep option before:"
         );
-        doomed
-            .iter()
-            .for_each(|it| eprintln!("  backup {} of {}", it.number, times.show(it.created_ms)));
+        expiring_backups.iter().for_each(|it| {
+            eprintln!("  backup {} of {}", it.number, times.format_local(it.created_ms))
+        });
     }
 
-    doomed.iter().map(|it| it.number).collect()
+    expiring_backups.iter().map(|it| it.number).collect()
 }
 
 /// Runs a `cluster backup-schedule` subcommand.
-pub async fn execute(global: &Global, command: Schedule) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: BackupScheduleCommand) -> Result<()> {
     let client = connect(global).await?.in_project("");
     // `known_backups` is `Some` only if the schedule may have changed.
-    let (asked, known, is_detached) = match command {
-        Schedule::Run { name, detach } => {
+    let (schedule, known_backups, is_detached) = match command {
+        BackupScheduleCommand::Run { name, detach } => {
             (client.update::<BackupSchedule, CliError>(&name, |_| Ok(())).await?, None, detach)
         }
-        Schedule::Set(set) => {
-            let is_detached = set.detach;
-            let (asked, known) = set.apply(&client).await?;
-            let known = (!asked.status.is_settled).then_some(known);
-            (asked, known, is_detached)
+        BackupScheduleCommand::Set(args) => {
+            let is_detached = args.detach;
+            let (schedule, known_backups) = args.apply(&client).await?;
+            let known_backups = (!schedule.status.has_run_since_change).then_some(known_backups);
+            (schedule, known_backups, is_detached)
         }
     };
 
-    let RecordOf::<BackupSchedule> { id, revision, spec, .. } = asked;
-    let mut document = json!({ "name": id, "place": spec.place });
+    let RecordOf::<BackupSchedule> { id, revision, spec, .. } = schedule;
+    let mut document = json!({ "name": id, "place": spec.destination });
     // Warn before waiting for the backup, which can take a long time.
-    if let Some(known) = known.as_ref().filter(|it| !it.is_empty()) {
+    if let Some(known_backups) = known_backups.as_ref().filter(|it| !it.is_empty()) {
         let now = api::now_ms();
-        let next = spec.times().ok().and_then(|it| it.after(now)).unwrap_or(now);
-        document["next_deletes"] = json!(warn_of_deletions(&spec, known, &[now, next]));
+        let next_run = spec.parse_schedule().ok().and_then(|it| it.next_after(now)).unwrap_or(now);
+        document["next_deletes"] =
+            json!(warn_about_deletions(&spec, known_backups, &[now, next_run]));
     }
 
-    let begun = format!("making a backup in `{}`", output::cell(&spec.place));
+    let progress_message = format!("making a backup in `{}`", output::sanitize(&spec.destination));
     if is_detached {
-        let text = format!("{begun}; `cluster backup-schedule list` says how it goes");
-        output::result(global, &document, &text);
+        let message =
+            format!("{progress_message}; `cluster backup-schedule list` says how it goes");
+        output::print_result(global, &document, &message);
         return Ok(());
     }
 
     if !global.json {
-        eprintln!("{begun}; it goes on if you interrupt this command");
+        eprintln!("{progress_message}; it goes on if you interrupt this command");
     }
 
-    let has_ended = |it: &RecordOf<BackupSchedule>| {
-        it.status.answered >= revision || it.desired != Desired::Running
+    let has_finished = |record: &RecordOf<BackupSchedule>| {
+        record.status.completed_revision >= revision
+            || record.desired_state != DesiredState::Running
     };
-    let ended = client.wait_until(BackupSchedule::NAME, &id, has_ended).await?;
-    let Some(status) = ended.map(|it| it.status).filter(|it| it.answered >= revision) else {
-        let text = format!("backup schedule `{id}` was stopped or deleted meanwhile");
-        return Err(CliError::new(ExitClass::Conflict, text));
+    let final_record = client.wait_until(BackupSchedule::NAME, &id, has_finished).await?;
+    let Some(status) =
+        final_record.map(|it| it.status).filter(|it| it.completed_revision >= revision)
+    else {
+        let message = format!("backup schedule `{id}` was stopped or deleted meanwhile");
+        return Err(CliError::new(ExitClass::Conflict, message));
     };
 
-    if known.is_some_and(|it| it.is_empty()) {
-        let next = Vec::from_iter(status.next_ms);
-        document["next_deletes"] = json!(warn_of_deletions(&spec, &status.kept, &next));
+    if known_backups.is_some_and(|it| it.is_empty()) {
+        let next_run = Vec::from_iter(status.next_ms);
+        document["next_deletes"] = json!(warn_about_deletions(&spec, &status.backups, &next_run));
     }
-    if let Some((found, advice)) = status.damage() {
-        eprintln!("warning: {}; {advice}", output::cell(&found));
+    if let Some((damage, advice)) = status.damage_report() {
+        eprintln!("warning: {}; {advice}", output::sanitize(&damage));
     }
 
-    let Some(made) = status.newest().filter(|_| status.failure.is_none()) else {
+    let Some(newest_backup) = status.newest_complete().filter(|_| status.failure.is_none()) else {
         let hint = format!(
             "the schedule stays, and tries again; `cluster backup-schedule run {id}` does so at once"
         );
-        let why = status.failure.as_deref().unwrap_or_default();
-        return Err(CliError::new(ExitClass::Unavailable, output::cell(why)).with_hint(hint));
+        let reason = status.failure.as_deref().unwrap_or_default();
+        return Err(CliError::new(ExitClass::Unavailable, output::sanitize(reason)).with_hint(hint));
     };
 
-    let next = status.next_ms.zip(spec.times().ok()).map(|(next, times)| times.show(next));
-    let text = format!(
+    let next_run = status
+        .next_ms
+        .zip(spec.parse_schedule().ok())
+        .map(|(next_run, times)| times.format_local(next_run));
+    let message = format!(
         "backup {} has {}, and wrote {}; {} kept, and the next is at {}",
-        made.number,
-        output::bytes(made.bytes),
-        output::bytes(status.written),
-        status.kept.len(),
-        next.unwrap_or_else(|| "no time".into())
+        newest_backup.number,
+        output::format_bytes(newest_backup.bytes),
+        output::format_bytes(status.bytes_written),
+        status.backups.len(),
+        next_run.unwrap_or_else(|| "no time".into())
     );
-    let Keep { last, daily, weekly, monthly } = spec.keep;
-    let text = format!(
-        "{text}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
+    let BackupRetention { last, daily, weekly, monthly } = spec.keep;
+    let message = format!(
+        "{message}\nits rules: --keep-last {last} --keep-daily {daily} --keep-weekly {weekly} --keep-monthly {monthly}"
     );
 
-    (document["number"], document["bytes"]) = (json!(made.number), json!(made.bytes));
-    (document["written"], document["kept"]) = (json!(status.written), json!(status.kept.len()));
-    output::result(global, &document, &text);
+    (document["number"], document["bytes"]) =
+        (json!(newest_backup.number), json!(newest_backup.bytes));
+    (document["written"], document["kept"]) =
+        (json!(status.bytes_written), json!(status.backups.len()));
+    output::print_result(global, &document, &message);
     Ok(())
 }

@@ -7,173 +7,205 @@ use api::ExitClass;
 use api::protocol::offload::TaskError;
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::backup::{BackupSchedule, KEY_NAME, Kept, Made};
-use coordinator_core::kinds::team::places;
-use coordinator_core::moved::Base;
+use coordinator_core::kinds::backup::{BackupInfo, BackupResult, BackupSchedule, KEY_NAME};
+use coordinator_core::kinds::team::closed_locations;
+use coordinator_core::store_move::StoreBase;
 use sagemaker::ApiOptions;
-use store::repository::{Head, Heads, Repository, Writer};
+use store::repository::{BackupHead, BackupList, BackupRepository, BackupWriter};
 use store::signing::token_id;
 use store::{Store, StoreKey};
 
-use super::copy::{Target, copy};
-use super::folder::{BUCKETS, MANIFEST, Manifest, RECORDS, Sum, open_raw};
-use super::losses::Former;
-use super::{is_empty, open_place};
+use super::copy::{CopyDestination, copy_store};
+use super::folder::{
+    BUCKETS_FILE, BackupManifest, MANIFEST_FILE, ObjectChecksum, RECORDS_FILE, open_raw_store,
+};
+use super::losses::PreviousBackup;
+use super::{is_empty, open_destination};
 use crate::commands::team;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
 /// Handles the [`BACK_UP`](coordinator_core::kinds::backup::BACK_UP) task. After a failure, the
 /// schedule shows the error and retries the task.
 pub async fn back_up(
     (options, client): (ApiOptions, ClusterClient),
     id: String,
-) -> Result<Made, TaskError> {
-    let made = make(&options, &client, &id).await;
-    made.map_err(|error| TaskError::lasting(error.to_string().replace("\nhint: ", "; ")))
+) -> Result<BackupResult, TaskError> {
+    let result = create_backup(&options, &client, &id).await;
+    result.map_err(|error| TaskError::permanent(error.to_string().replace("\nhint: ", "; ")))
 }
 
-async fn make(options: &ApiOptions, client: &ClusterClient, id: &str) -> Result<Made> {
+async fn create_backup(
+    options: &ApiOptions,
+    client: &ClusterClient,
+    id: &str,
+) -> Result<BackupResult> {
     let schedule = client.record::<BackupSchedule>(id).await?;
-    let (spec, section) = (&schedule.spec, &options.store);
-    let from = open_raw(section, &section.uri)?;
-    let repository = open(options, &from, &schedule).await?;
+    let spec = &schedule.spec;
+    let store_config = &options.store;
+    let source = open_raw_store(store_config, &store_config.uri)?;
+    let repository = open_repository(options, &source, &schedule).await?;
 
     let records = client.backup().await?.records;
     let records = coordinator::unpack_records(&records).map_err(CliError::internal)?;
-    let base = Base::of(&records);
-    let cluster = base.as_ref().map(|base| base.mark.clone()).unwrap_or_default();
-    let mut heads = repository.heads().await?;
-    check(&schedule, &heads, &cluster)?;
+    let base = StoreBase::from_records(&records);
+    let cluster_marker = base.as_ref().map(|base| base.marker.clone()).unwrap_or_default();
+    let mut heads = repository.list_backups().await?;
+    check_location(&schedule, &heads, &cluster_marker)?;
 
-    let former = Former::read(&repository, &heads, base.as_ref()).await?;
-    if spec.without_store && former.as_ref().is_some_and(Former::has_store) {
-        let text = format!(
+    let previous_backup = PreviousBackup::read(&repository, &heads, base.as_ref()).await?;
+    if spec.without_store && previous_backup.as_ref().is_some_and(PreviousBackup::has_store) {
+        let message = format!(
             "`{}` has backups with the store, which those without it would replace: choose another place, or set \
              --without-store=false",
-            spec.place
+            spec.destination
         );
-        return Err(CliError::new(ExitClass::Conflict, text));
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
 
-    // Close the location to project members only if it is still open, because every change is
-    // written to the audit log.
-    let (uri, closed) = (team::address_of(&spec.place)?, places::all(&records));
-    let mut needed = closed.clone();
-    places::close(&mut needed, &uri);
-    if needed != closed {
-        team::close(client, &uri).await?;
+    // Block project members from the location only if they are not blocked yet, because every
+    // change is written to the audit log.
+    let uri = team::location_uri(&spec.destination)?;
+    let restricted_locations = closed_locations::list(&records);
+    let mut updated_locations = restricted_locations.clone();
+    closed_locations::close(&mut updated_locations, &uri);
+    if updated_locations != restricted_locations {
+        team::close_location(client, &uri).await?;
     }
 
-    let mut writer = Writer::begin(&repository, &heads).await?;
-    let (key, has_store) = (StoreKey::load(&section.encryption)?, !spec.without_store);
-    let mut copied = copy(client, (from, key), Target::Repository(&mut writer), has_store).await?;
-    if let Some(former) = former.filter(|_| has_store && copied.missing.is_empty()) {
-        copied.missing.extend(former.lost(client, &copied.objects).await?);
+    let mut writer = BackupWriter::start(&repository, &heads).await?;
+    let key = StoreKey::load(&store_config.encryption)?;
+    let include_store = !spec.without_store;
+    let mut copy_result =
+        copy_store(client, source, key, CopyDestination::Repository(&mut writer), include_store)
+            .await?;
+    if let Some(previous_backup) =
+        previous_backup.filter(|_| include_store && copy_result.missing.is_empty())
+    {
+        copy_result
+            .missing
+            .extend(previous_backup.describe_lost_data(client, &copy_result.objects).await?);
     }
 
-    let manifest = Manifest {
+    let manifest = BackupManifest {
         created_ms: api::now_ms(),
-        term: copied.reply.term,
+        term: copy_result.reply.term,
         coordinators: options.coordinators.clone(),
-        store_uri: section.uri.clone(),
-        token_id: token_id(&options.keys.token()),
-        has_store,
-        records: Sum::of(&copied.reply.records),
+        store_uri: store_config.uri.clone(),
+        token_id: token_id(&options.keys.current_token()),
+        has_store: include_store,
+        records: ObjectChecksum::from_content(&copy_result.reply.records),
         // The repository stores these two separately, so that it writes only what has changed.
         objects: BTreeMap::new(),
         buckets: Default::default(),
     };
 
-    writer.put(BUCKETS, &serde_json::to_vec(&copied.buckets).or_internal(BUCKETS)?).await?;
-    writer.put(RECORDS, &copied.reply.records).await?;
-    writer.put(MANIFEST, &manifest.pack()?.1).await?;
-    let (head, written) = writer.finish((cluster, manifest.token_id), copied.missing).await?;
+    writer
+        .put(BUCKETS_FILE, &serde_json::to_vec(&copy_result.buckets).or_internal(BUCKETS_FILE)?)
+        .await?;
+    writer.put(RECORDS_FILE, &copy_result.reply.records).await?;
+    writer.put(MANIFEST_FILE, &manifest.encode()?.1).await?;
+    let (head, bytes_written) =
+        writer.finish((cluster_marker, manifest.token_id), copy_result.missing).await?;
 
-    let (number, missing) = (head.number, head.missing.join(", "));
+    let number = head.number;
+    let missing = head.missing.join(", ");
     heads.readable.push(head);
     if !missing.is_empty() {
         let problem = Some(format!("backup {number} lacks {missing}"));
-        return Ok(Made { kept: kept(&heads), written, problem });
+        return Ok(BackupResult { backups: summarize_backups(&heads), bytes_written, problem });
     }
 
     // The retention rules may have changed during the backup.
-    let now = client.record::<BackupSchedule>(id).await?;
-    let may_delete = schedule.status.is_settled && now.spec == *spec;
-    let choose = |heads: &Heads| {
-        let all = if may_delete { kept(heads) } else { Vec::new() };
-        Vec::from_iter(spec.doomed(&all, &[]).iter().map(|it| it.number))
+    let current_schedule = client.record::<BackupSchedule>(id).await?;
+    let may_delete = schedule.status.has_run_since_change && current_schedule.spec == *spec;
+    let select_expired = |heads: &BackupList| {
+        let backups = if may_delete { summarize_backups(heads) } else { Vec::new() };
+        Vec::from_iter(spec.backups_to_delete(&backups, &[]).iter().map(|it| it.number))
     };
 
-    Ok(match repository.prune(number, choose).await {
-        Ok(left) => {
-            let unread = |error| format!("backup {number} cannot be read: {error}");
-            Made { kept: kept(&left), written, problem: left.damaged.get(&number).map(unread) }
+    Ok(match repository.prune(number, select_expired).await {
+        Ok(remaining_heads) => {
+            let read_error = |error| format!("backup {number} cannot be read: {error}");
+            BackupResult {
+                backups: summarize_backups(&remaining_heads),
+                bytes_written,
+                problem: remaining_heads.damaged.get(&number).map(read_error),
+            }
         }
         Err(error) => {
-            let text =
+            let message =
                 format!("backup {number} was made, but older ones cannot be deleted: {error}");
-            Made { kept: kept(&heads), written, problem: Some(text) }
+            BackupResult {
+                backups: summarize_backups(&heads),
+                bytes_written,
+                problem: Some(message),
+            }
         }
     })
 }
 
 /// Returns a summary of each backup for the schedule's status, oldest first.
-pub(super) fn kept(heads: &Heads) -> Vec<Kept> {
+pub(super) fn summarize_backups(heads: &BackupList) -> Vec<BackupInfo> {
     let readable = heads.readable.iter().map(|head| {
-        let Head { number, created_ms, bytes, .. } = *head;
-        Kept { number, created_ms, bytes, is_whole: head.missing.is_empty(), damage: None }
+        let BackupHead { number, created_ms, bytes, .. } = *head;
+        BackupInfo { number, created_ms, bytes, is_complete: head.missing.is_empty(), damage: None }
     });
-    let damaged = heads.damaged.iter().map(|(&number, error)| Kept {
+    let damaged = heads.damaged.iter().map(|(&number, error)| BackupInfo {
         number,
         damage: Some(error.to_string()),
-        ..Kept::default()
+        ..BackupInfo::default()
     });
 
-    let mut all = Vec::from_iter(readable.chain(damaged));
-    all.sort_by_key(|it| it.number);
-    all
+    let mut backups = Vec::from_iter(readable.chain(damaged));
+    backups.sort_by_key(|it| it.number);
+    backups
 }
 
 /// Opens the schedule's repository. The first backup creates it, and requires an empty location.
-async fn open(
+async fn open_repository(
     options: &ApiOptions,
     store: &Store,
     schedule: &RecordOf<BackupSchedule>,
-) -> Result<Repository> {
-    let place = schedule.spec.place.as_str();
-    let unreadable = || {
-        let text = "the key of the backups cannot be decrypted: give it again with `cluster backup-schedule set --key-file FILE`";
-        CliError::usage(text)
+) -> Result<BackupRepository> {
+    let location = schedule.spec.destination.as_str();
+    let decryption_error = || {
+        let message = "the key of the backups cannot be decrypted: give it again with `cluster backup-schedule set --key-file FILE`";
+        CliError::usage(message)
     };
-    let key = store::open_for(None, &options.keys, KEY_NAME, &schedule.spec.key);
-    let key = key.ok_or_else(unreadable)?;
+    let key = store::decrypt_for_project(None, &options.keys, KEY_NAME, &schedule.spec.key);
+    let key = key.ok_or_else(decryption_error)?;
 
-    let top = open_place(&options.store, store, &options.store.uri, place)?.top;
-    if Repository::is_at(&top).await? {
+    let root = open_destination(&options.store, store, &options.store.uri, location)?.root;
+    if BackupRepository::exists_in(&root).await? {
         let advice = "give their key; a new key needs a new place";
-        return Ok(Repository::open(top, &key, advice).await?);
+        return Ok(BackupRepository::open(root, &key, advice).await?);
     }
 
-    check(schedule, &Heads::default(), "")?;
-    if !is_empty(&top, place).await? {
-        let text = format!("`{place}` has other files: a schedule needs a place of its own");
-        return Err(CliError::new(ExitClass::Conflict, text));
+    check_location(schedule, &BackupList::default(), "")?;
+    if !is_empty(&root, location).await? {
+        let message = format!("`{location}` has other files: a schedule needs a place of its own");
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
-    Ok(Repository::create(top, &key).await?)
+    Ok(BackupRepository::create(root, &key).await?)
 }
 
 /// Fails if the location belongs to another cluster, or lacks the schedule's last backup.
-fn check(schedule: &RecordOf<BackupSchedule>, heads: &Heads, cluster: &str) -> Result<()> {
-    let (place, last) = (&schedule.spec.place, schedule.status.kept.last().map(|it| it.number));
-    let text = match last {
-        _ if heads.readable.last().is_some_and(|it| it.cluster != cluster) => {
-            format!("`{place}` has the backups of another cluster: choose another place")
+fn check_location(
+    schedule: &RecordOf<BackupSchedule>,
+    heads: &BackupList,
+    cluster_marker: &str,
+) -> Result<()> {
+    let location = &schedule.spec.destination;
+    let last_number = schedule.status.backups.last().map(|it| it.number);
+    let message = match last_number {
+        _ if heads.readable.last().is_some_and(|it| it.cluster != cluster_marker) => {
+            format!("`{location}` has the backups of another cluster: choose another place")
         }
-        Some(number) if heads.newest() < Some(number) => format!(
-            "`{place}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
+        Some(number) if heads.newest_number() < Some(number) => format!(
+            "`{location}` lacks backup {number}, which was made there: a folder must be mounted on all coordinators; if it was \
              deleted on purpose, run `cluster backup-schedule set --key-file FILE`"
         ),
         _ => return Ok(()),
     };
-    Err(CliError::new(ExitClass::Conflict, text))
+    Err(CliError::new(ExitClass::Conflict, message))
 }

@@ -11,29 +11,31 @@ use api::random::{SECRET_BYTES, random_hex};
 use api::{Generation, Rank, Secret};
 use collective::{
     Buffer, BufferMut, CollectiveError, Communicator, ElementType, GroupOptions, LaneTree,
-    Listener, Partial, ProcessGroup, ReduceOp, chunk_range,
+    Listener, PartialSum, ProcessGroup, ReduceOp, chunk_range,
 };
 use serde::Serialize;
 
-use crate::args::{BenchCollective, Calls, Carrier, Global, Operation, Pacing};
-use crate::error::{CliError, Context, Result};
+use crate::args::{
+    BenchCollectiveArgs, CollectiveOperation, GlobalArgs, MeasurementFlags, Pacing, TransportChoice,
+};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::{output, retired};
 
 /// Approximate duration of the measurement of one case.
 const CASE_TIME: Duration = Duration::from_millis(500);
 /// Bounds on the number of measured calls.
-const CALLS_MIN: f64 = 5.0;
-const CALLS_MAX: f64 = 20_000.0;
+const MIN_CALLS: f64 = 5.0;
+const MAX_CALLS: f64 = 20_000.0;
 /// The number of lanes (leaves of the deterministic reduction tree), unless there are more ranks.
 const LANES: u32 = 8;
 
-type Outcome<T> = Result<T, CollectiveError>;
+type CollectiveResult<T> = Result<T, CollectiveError>;
 
 /// The result for one operation, size and rank count. Times are in seconds, and each call is timed
 /// on its slowest rank.
 #[derive(Debug, Serialize)]
-struct Row {
-    op: Operation,
+struct CaseResult {
+    op: CollectiveOperation,
     /// Size of the whole buffer.
     bytes: usize,
     ranks: u32,
@@ -57,207 +59,233 @@ struct Row {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
-    args.retired.given().for_each(|(flag, why)| retired::warn(flag, why));
-    if args.calls.hosts.is_some() && !matches!(args.transport, Carrier::Auto) {
+pub fn run(global: &GlobalArgs, args: &BenchCollectiveArgs) -> Result<()> {
+    args.retired.passed_flags().for_each(|(flag, reason)| retired::warn(flag, reason));
+    if args.calls.hosts.is_some() && !matches!(args.transport, TransportChoice::Auto) {
         return Err(CliError::usage("--hosts needs --transport auto"));
     }
 
     let mut rows = Vec::new();
-    for world in &args.ranks {
-        rows.extend(measure(args, *world)?);
+    for world_size in &args.ranks {
+        rows.extend(measure_cases(args, *world_size)?);
     }
 
     if global.json {
-        output::json(&serde_json::json!({
+        output::print_json(&serde_json::json!({
             "dtype": args.calls.dtype.name(), "reduction": "deterministic",
             "loop": args.calls.pacing, "rows": rows,
         }));
         return Ok(());
     }
 
-    let time = |seconds: f64| format!("{:.1?}", Duration::from_secs_f64(seconds));
-    let cells = |row: &Row| {
+    let format_time = |seconds: f64| format!("{:.1?}", Duration::from_secs_f64(seconds));
+    let format_row = |row: &CaseResult| {
         vec![
             row.op.to_string(),
             api::units::ByteSize(row.bytes as u64).to_string(),
             row.ranks.to_string(),
             row.transport.to_owned(),
-            time(row.median),
-            format!("{}–{}", time(row.p10), time(row.p90)),
+            format_time(row.median),
+            format!("{}–{}", format_time(row.p10), format_time(row.p90)),
             format!("{:.2} GB/s", row.bytes as f64 / row.median / 1e9),
         ]
     };
     let header = ["operation", "bytes", "ranks", "transport", "median", "p10–p90", "bandwidth"];
-    output::table(&header, rows.iter().map(cells).collect(), "nothing measured");
+    output::print_table(&header, rows.iter().map(format_row).collect(), "nothing measured");
     Ok(())
 }
 
 /// Measures all cases with `world_size` ranks.
-fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
-    const FAILED: &str = "a rank failed";
-    let (calls, dtype) = (&args.calls, args.calls.dtype);
-    let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let listeners: Vec<Listener> =
-        (0..world).map(|_| Listener::bind(here)).collect::<Outcome<_>>().or_internal(FAILED)?;
+fn measure_cases(args: &BenchCollectiveArgs, world_size: u32) -> Result<Vec<CaseResult>> {
+    const RANK_FAILED: &str = "a rank failed";
+    let flags = &args.calls;
+    let dtype = args.calls.dtype;
+    let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    let listeners: Vec<Listener> = (0..world_size)
+        .map(|_| Listener::bind(localhost))
+        .collect::<CollectiveResult<_>>()
+        .or_internal(RANK_FAILED)?;
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
 
-    let cases: Vec<(Operation, usize)> = args
+    let cases: Vec<(CollectiveOperation, usize)> = args
         .ops
         .iter()
         .flat_map(|op| match op {
-            Operation::Barrier => vec![(*op, 0)],
-            _ => args.sizes.iter().map(|size| (*op, elements(size.0, dtype, world))).collect(),
+            CollectiveOperation::Barrier => vec![(*op, 0)],
+            _ => args
+                .sizes
+                .iter()
+                .map(|size| (*op, element_count(size.0, dtype, world_size)))
+                .collect(),
         })
         .collect();
 
     // The secret prevents other users of this machine from joining the group.
-    let secret = random_hex::<SECRET_BYTES>().or_internal(FAILED)?;
+    let secret = random_hex::<SECRET_BYTES>().or_internal(RANK_FAILED)?;
     let job: api::Name = "bench".parse()?;
-    let time = match dtype {
-        ElementType::F32 => time::<f32>,
-        ElementType::F64 => time::<f64>,
-        ElementType::I64 => time::<i64>,
-        ElementType::U8 => time::<u8>,
-        ElementType::Bf16 => time::<half::bf16>,
-        ElementType::F16 => time::<half::f16>,
-        ElementType::I32 => time::<i32>,
+    let time_case = match dtype {
+        ElementType::F32 => time_calls::<f32>,
+        ElementType::F64 => time_calls::<f64>,
+        ElementType::I64 => time_calls::<i64>,
+        ElementType::U8 => time_calls::<u8>,
+        ElementType::Bf16 => time_calls::<half::bf16>,
+        ElementType::F16 => time_calls::<half::f16>,
+        ElementType::I32 => time_calls::<i32>,
     };
 
     let times: Vec<(&str, Vec<Vec<f64>>)> = std::thread::scope(|scope| {
-        let begin = |(rank, listener): (u32, Listener)| {
+        let spawn_rank = |(rank, listener): (u32, Listener)| {
             let options = GroupOptions {
                 job: job.clone(),
                 group: "world".into(),
                 generation: Generation(1),
                 rank: Rank(rank),
-                world_size: world,
+                world_size,
                 secret: Secret::new(secret.clone()),
                 connect_timeout: Duration::from_secs(20),
                 transport: args.transport.into(),
-                host: calls.hosts.map(|hosts| format!("h{}", rank * hosts / world)),
+                host: flags.hosts.map(|hosts| format!("h{}", rank * hosts / world_size)),
             };
-            let (peers, cases) = (&peers, &cases);
-            scope.spawn(move || -> Outcome<_> {
+            let peers = &peers;
+            let cases = &cases;
+            scope.spawn(move || -> CollectiveResult<_> {
                 let mut group = listener.connect(options, peers)?;
-                let times = cases.iter().map(|(op, len)| time(&mut group, *op, *len, calls));
-                let times = times.collect::<Outcome<_>>()?;
+                let times = cases.iter().map(|(op, len)| time_case(&mut group, *op, *len, flags));
+                let times = times.collect::<CollectiveResult<_>>()?;
                 Ok((group.transport(), times))
             })
         };
 
-        let ranks: Vec<_> = (0..).zip(listeners).map(begin).collect();
-        let end = |rank: std::thread::ScopedJoinHandle<'_, Outcome<_>>| match rank.join() {
-            Ok(times) => times.or_internal(FAILED),
-            Err(_) => Err(CliError::internal("a rank panicked")),
-        };
-        ranks.into_iter().map(end).collect::<Result<_>>()
+        let ranks: Vec<_> = (0..).zip(listeners).map(spawn_rank).collect();
+        let join_rank =
+            |rank: std::thread::ScopedJoinHandle<'_, CollectiveResult<_>>| match rank.join() {
+                Ok(times) => times.or_internal(RANK_FAILED),
+                Err(_) => Err(CliError::internal("a rank panicked")),
+            };
+        ranks.into_iter().map(join_rank).collect::<Result<_>>()
     })?;
 
-    let row = |(case, (op, len)): (usize, &(Operation, usize))| {
+    let summarize_case = |(case, (op, len)): (usize, &(CollectiveOperation, usize))| {
         let (transport, rank0_times) = &times[0];
         let calls = rank0_times[case].len();
-        let slowest =
+        let slowest_rank_time =
             |call: usize| times.iter().map(|(_, rank)| rank[case][call]).fold(0.0, f64::max);
-        let mut slowest: Vec<f64> = (0..calls).map(slowest).collect();
-        slowest.sort_by(f64::total_cmp);
-        let at = |tenths: usize| slowest[(calls - 1) * tenths / 10];
-        let (median, p10, p90) = (at(5), at(1), at(9));
+        let mut call_times: Vec<f64> = (0..calls).map(slowest_rank_time).collect();
+        call_times.sort_by(f64::total_cmp);
+        let decile = |tenths: usize| call_times[(calls - 1) * tenths / 10];
+        let median = decile(5);
+        let p10 = decile(1);
+        let p90 = decile(9);
 
         let mut sorted_rank0 = rank0_times[case].clone();
         sorted_rank0.sort_by(f64::total_cmp);
 
         let bytes = len * dtype.bytes();
         let algorithm_bandwidth = bytes as f64 / median;
-        Row {
+        CaseResult {
             op: *op,
             bytes,
-            ranks: world,
+            ranks: world_size,
             transport,
             calls,
             iterations: calls,
             median,
             p10,
             p90,
-            latency: at(0),
+            latency: decile(0),
             median_rank0: sorted_rank0[(calls - 1) / 2],
             algorithm_bandwidth,
-            bus_bandwidth: algorithm_bandwidth * bus_factor(*op, world),
+            bus_bandwidth: algorithm_bandwidth * bus_factor(*op, world_size),
         }
     };
-    Ok(cases.iter().enumerate().map(row).collect())
+    Ok(cases.iter().enumerate().map(summarize_case).collect())
 }
 
 /// Returns the share of the buffer that each rank sends, as in NCCL's tests.
-pub fn bus_factor(op: Operation, world: u32) -> f64 {
-    let others = f64::from(world - 1) / f64::from(world);
+pub fn bus_factor(op: CollectiveOperation, world_size: u32) -> f64 {
+    let remote_fraction = f64::from(world_size - 1) / f64::from(world_size);
     match op {
-        Operation::AllReduce | Operation::ReduceLanes => 2.0 * others,
-        Operation::ReduceScatter | Operation::AllGather | Operation::AllToAll => others,
-        Operation::Broadcast => 1.0,
-        Operation::Barrier => 0.0,
+        CollectiveOperation::AllReduce | CollectiveOperation::ReduceLanes => 2.0 * remote_fraction,
+        CollectiveOperation::ReduceScatter
+        | CollectiveOperation::AllGather
+        | CollectiveOperation::AllToAll => remote_fraction,
+        CollectiveOperation::Broadcast => 1.0,
+        CollectiveOperation::Barrier => 0.0,
     }
 }
 
 /// Returns how many elements fit into `bytes`, rounded to a multiple of `world_size`.
-fn elements(bytes: u64, dtype: ElementType, world: u32) -> usize {
-    let world = world as usize;
-    (bytes as usize / dtype.bytes() / world).max(1) * world
+fn element_count(bytes: u64, dtype: ElementType, world_size: u32) -> usize {
+    let world_size = world_size as usize;
+    (bytes as usize / dtype.bytes() / world_size).max(1) * world_size
 }
 
 /// Measures the seconds of each call on this rank.
-fn time<T>(group: &mut ProcessGroup, op: Operation, len: usize, calls: &Calls) -> Outcome<Vec<f64>>
+fn time_calls<T>(
+    group: &mut ProcessGroup,
+    op: CollectiveOperation,
+    len: usize,
+    flags: &MeasurementFlags,
+) -> CollectiveResult<Vec<f64>>
 where
     T: Copy + Default,
     for<'a> Buffer<'a>: From<&'a [T]>,
     for<'a> BufferMut<'a>: From<&'a mut [T]>,
 {
-    let (rank, world) = (group.rank().0, group.world_size());
-    let tree = LaneTree::new(LANES.max(world));
-    let subtrees = tree.owned_subtrees(tree.lanes_of(rank, world));
+    let rank = group.rank().0;
+    let world_size = group.world_size();
+    let tree = LaneTree::new(LANES.max(world_size));
+    let subtrees = tree.owned_subtrees(tree.lanes_of(rank, world_size));
 
     // Use zeros, so that sums do not grow. Write them explicitly, so that every page is mapped.
-    let (mut input, mut output) = (vec![T::default(); len], vec![T::default(); len]);
+    let mut input = vec![T::default(); len];
+    let mut output = vec![T::default(); len];
     std::hint::black_box(&mut input).fill(T::default());
     std::hint::black_box(&mut output).fill(T::default());
-    let (input, output) = (&input[..], &mut output[..]);
-    let own = chunk_range(len, world, rank);
+    let input = &input[..];
+    let output = &mut output[..];
+    let local_chunk = chunk_range(len, world_size, rank);
 
-    let mut call = |group: &mut ProcessGroup| {
-        if calls.pacing == Pacing::Barrier {
+    let mut time_one_call = |group: &mut ProcessGroup| {
+        if flags.pacing == Pacing::Barrier {
             group.barrier()?;
         }
 
-        let begin = Instant::now();
+        let started_at = Instant::now();
         match op {
-            Operation::AllReduce => group.all_reduce((&mut *output).into(), ReduceOp::Sum),
-            Operation::ReduceScatter => {
-                group.reduce_scatter(input.into(), (&mut output[own.clone()]).into(), ReduceOp::Sum)
+            CollectiveOperation::AllReduce => {
+                group.all_reduce((&mut *output).into(), ReduceOp::Sum)
             }
-            Operation::AllGather => {
-                group.all_gather((&input[own.clone()]).into(), (&mut *output).into())
+            CollectiveOperation::ReduceScatter => group.reduce_scatter(
+                input.into(),
+                (&mut output[local_chunk.clone()]).into(),
+                ReduceOp::Sum,
+            ),
+            CollectiveOperation::AllGather => {
+                group.all_gather((&input[local_chunk.clone()]).into(), (&mut *output).into())
             }
-            Operation::AllToAll => group.all_to_all(input.into(), (&mut *output).into()),
-            Operation::Broadcast => group.broadcast((&mut *output).into(), Rank(0)),
-            Operation::Barrier => group.barrier(),
-            Operation::ReduceLanes => {
-                let partial = |subtree: &_| Partial { subtree: *subtree, data: input.into() };
-                let partials: Vec<Partial<'_>> = subtrees.iter().map(partial).collect();
+            CollectiveOperation::AllToAll => group.all_to_all(input.into(), (&mut *output).into()),
+            CollectiveOperation::Broadcast => group.broadcast((&mut *output).into(), Rank(0)),
+            CollectiveOperation::Barrier => group.barrier(),
+            CollectiveOperation::ReduceLanes => {
+                let partial = |subtree: &_| PartialSum { subtree: *subtree, data: input.into() };
+                let partials: Vec<PartialSum<'_>> = subtrees.iter().map(partial).collect();
                 group.reduce_lanes(&tree, &partials, (&mut *output).into())
             }
         }?;
-        Ok(begin.elapsed().as_secs_f64())
+        Ok(started_at.elapsed().as_secs_f64())
     };
 
-    let mut fastest = f64::INFINITY;
+    let mut fastest_seconds = f64::INFINITY;
     // Without --iterations, at least one call is needed to estimate their number.
-    for _ in 0..calls.warmup.max(u32::from(calls.iterations.is_none())) {
-        fastest = fastest.min(call(group)?);
+    for _ in 0..flags.warmup.max(u32::from(flags.iterations.is_none())) {
+        fastest_seconds = fastest_seconds.min(time_one_call(group)?);
     }
 
     // All ranks must make the same number of calls, so derive it from the slowest rank.
-    let mut each = [fastest];
-    group.all_reduce(BufferMut::F64(&mut each), ReduceOp::Max)?;
-    let fitting = (CASE_TIME.as_secs_f64() / each[0]).clamp(CALLS_MIN, CALLS_MAX) as u32;
-    (0..calls.iterations.unwrap_or(fitting)).map(|_| call(group)).collect()
+    let mut seconds_per_call = [fastest_seconds];
+    group.all_reduce(BufferMut::F64(&mut seconds_per_call), ReduceOp::Max)?;
+    let default_iterations =
+        (CASE_TIME.as_secs_f64() / seconds_per_call[0]).clamp(MIN_CALLS, MAX_CALLS) as u32;
+    (0..flags.iterations.unwrap_or(default_iterations)).map(|_| time_one_call(group)).collect()
 }

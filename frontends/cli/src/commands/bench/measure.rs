@@ -8,18 +8,18 @@ use client::ClusterClient;
 use serde::Serialize;
 use tokio_stream::StreamExt;
 
-use crate::args::{Global, JobFile};
-use crate::commands::check::needs;
+use crate::args::{GlobalArgs, JobFileArgs};
+use crate::commands::check::requirements;
 use crate::commands::job_file::load_job;
 use crate::error::Result;
-use crate::follow::outcome;
+use crate::follow::job_outcome;
 
 /// A finished step, and when it was reported.
 pub type TimedStep = (StepMetrics, Instant);
 
 /// The median and range of a series of measurements.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Spread {
+pub struct MedianRange {
     /// The middle value.
     pub median: f64,
     /// The smallest value.
@@ -28,28 +28,39 @@ pub struct Spread {
     pub max: f64,
 }
 
-impl Spread {
+impl MedianRange {
     /// Computes the median and the range. All are NaN if there are no values.
-    pub fn of(values: impl Iterator<Item = f64>) -> Self {
+    pub fn from_values(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
-        let at = |index: usize| values.get(index).copied().unwrap_or(f64::NAN);
-        Self { median: at(values.len() / 2), min: at(0), max: at(values.len().saturating_sub(1)) }
+        let value_at = |index: usize| values.get(index).copied().unwrap_or(f64::NAN);
+        Self {
+            median: value_at(values.len() / 2),
+            min: value_at(0),
+            max: value_at(values.len().saturating_sub(1)),
+        }
     }
 
     /// Formats the median and the range as two table cells.
-    pub fn show(&self, unit: impl Fn(f64) -> String) -> [String; 2] {
-        [unit(self.median), format!("{}–{}", unit(self.min), unit(self.max))]
+    pub fn format_cells(&self, format_value: impl Fn(f64) -> String) -> [String; 2] {
+        [
+            format_value(self.median),
+            format!("{}–{}", format_value(self.min), format_value(self.max)),
+        ]
     }
 }
 
 /// Formats a time such as "12 ms".
-pub fn milliseconds(seconds: f64) -> String {
+pub fn format_milliseconds(seconds: f64) -> String {
     format!("{:.0} ms", seconds * 1e3)
 }
 
 /// Loads a job with checkpoints and validation turned off, so that only its steps are measured.
-pub async fn steps_only(global: &Global, mut file: JobFile, max_steps: u64) -> Result<JobSpec> {
+pub async fn load_benchmark_job(
+    global: &GlobalArgs,
+    mut file: JobFileArgs,
+    max_steps: u64,
+) -> Result<JobSpec> {
     file.overrides.extend([
         format!("stop.max_steps={max_steps}"),
         "checkpoint.every_steps=0".into(),
@@ -57,16 +68,16 @@ pub async fn steps_only(global: &Global, mut file: JobFile, max_steps: u64) -> R
     ]);
 
     let mut spec = load_job(global, &file).await?;
-    needs::admit(&spec).await?;
+    requirements::check_gpu_requirements(&spec).await?;
     spec.channels.remove("validation");
     Ok(spec)
 }
 
 /// Runs a job to its end and returns its timed steps. Passes every event to `on_event`.
-pub async fn train(
+pub async fn run_timed_job(
     client: &ClusterClient,
     spec: &JobSpec,
-    mut other: impl FnMut(&JobEvent),
+    mut on_event: impl FnMut(&JobEvent),
 ) -> Result<Vec<TimedStep>> {
     client.submit(spec).await?;
     let mut events = client.watch(&spec.name).await?;
@@ -74,11 +85,11 @@ pub async fn train(
     let mut steps = Vec::new();
     while let Some(event) = events.next().await {
         let event = event?;
-        other(&event);
+        on_event(&event);
         match event {
             JobEvent::Step(metrics) => steps.push((metrics, Instant::now())),
             JobEvent::Status(status) if status.phase.is_terminal() => {
-                outcome(spec.name.as_str(), &status)?;
+                job_outcome(spec.name.as_str(), &status)?;
                 break;
             }
             _ => {}

@@ -6,20 +6,20 @@ mod checkpoint_store;
 mod checkpoint_training;
 mod collective;
 mod measure;
-mod on_cluster;
+mod observer;
 mod recovery;
+mod temporary_cluster;
 mod train;
-mod view;
 
 pub(super) use self::collective::bus_factor;
-pub(super) use self::measure::train;
-pub(super) use self::on_cluster::on_cluster;
-pub(super) use self::view::View;
-use crate::args::{BenchCommand, Global};
+pub(super) use self::measure::run_timed_job;
+pub(super) use self::observer::JobObserver;
+pub(super) use self::temporary_cluster::with_temporary_cluster;
+use crate::args::{BenchCommand, GlobalArgs};
 use crate::error::Result;
 
 /// Runs a benchmark.
-pub async fn run(global: &Global, command: BenchCommand) -> Result<()> {
+pub async fn run(global: &GlobalArgs, command: BenchCommand) -> Result<()> {
     match command {
         BenchCommand::Archive => archive::run(global).await,
         BenchCommand::Train(args) => train::run(global, args).await,

@@ -6,9 +6,9 @@ use api::config::ClusterConfig;
 use api::protocol::events::{JobEvent, StepMetrics};
 use serde::Serialize;
 
-use super::measure::{self, Spread, TimedStep};
-use super::on_cluster::on_cluster;
-use crate::args::{BenchTrain, Global};
+use super::measure::{self, MedianRange, TimedStep};
+use super::temporary_cluster::with_temporary_cluster;
+use crate::args::{BenchTrainArgs, GlobalArgs};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -39,59 +39,67 @@ struct TrainReport {
 }
 
 /// Runs the job for a few steps and prints their timings.
-pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
-    let BenchTrain { job, steps, warmup } = args;
+pub async fn run(global: &GlobalArgs, args: BenchTrainArgs) -> Result<()> {
+    let BenchTrainArgs { job, steps, warmup } = args;
     if steps == 0 {
         return Err(CliError::usage("--steps 0: expected at least 1"));
     }
 
     // The PyTorch benchmark in `benches` also measures the time from the start of the command.
-    let begin = Instant::now();
-    let spec = measure::steps_only(global, job, steps + warmup).await?;
+    let started_at = Instant::now();
+    let spec = measure::load_benchmark_job(global, job, steps + warmup).await?;
     let ranks = spec.resources.ranks.max();
 
     let mut fingerprint = None;
-    let seen = on_cluster(ClusterConfig::default(), 1, ranks, async |client| {
-        let note = |event: &JobEvent| {
+    let timed_steps = with_temporary_cluster(ClusterConfig::default(), 1, ranks, async |client| {
+        let record_fingerprint = |event: &JobEvent| {
             if let JobEvent::Status(status) = event {
                 fingerprint = status.fingerprint.clone().or(fingerprint.take());
             }
         };
-        measure::train(&client, &spec, note).await
+        measure::run_timed_job(&client, &spec, record_fingerprint).await
     })
     .await?;
 
-    let first = seen.first().map_or(0.0, |(_, at)| at.duration_since(begin).as_secs_f64());
-    let measured = &seen[seen.partition_point(|(metrics, _)| metrics.step.0 <= warmup)..];
-    if measured.is_empty() {
+    let start_to_first_step = timed_steps
+        .first()
+        .map_or(0.0, |(_, reported_at)| reported_at.duration_since(started_at).as_secs_f64());
+    let measured_steps =
+        &timed_steps[timed_steps.partition_point(|(metrics, _)| metrics.step.0 <= warmup)..];
+    if measured_steps.is_empty() {
         return Err(CliError::internal("the job ended before a step could be measured"));
     }
 
-    let spread =
-        |of: fn(&StepMetrics) -> f64| Spread::of(measured.iter().map(|(metrics, _)| of(metrics)));
-    let step = spread(|m| m.time.total);
+    let spread = |field: fn(&StepMetrics) -> f64| {
+        MedianRange::from_values(measured_steps.iter().map(|(metrics, _)| field(metrics)))
+    };
+    let step_time = spread(|metrics| metrics.time.total);
     let report = TrainReport {
         algorithm: spec.algorithm.clone(),
         ranks,
         threads_per_rank: spec.resources.threads_per_rank.get(),
         global_batch: spec.batch.global.get(),
-        steps: measured.len(),
-        step_median: step.median,
-        step_min: step.min,
-        step_max: step.max,
-        steps_per_second: 1.0 / step.median,
-        samples_per_second: spread(|m| m.samples_per_second).median,
-        tokens_per_second: spread(|m| m.tokens_per_second).median,
-        data: spread(|m| m.time.data).median,
-        compute: spread(|m| m.time.compute).median,
-        communication: spread(|m| m.time.communication).median,
-        between_steps: between(measured),
-        start_to_first_step: first,
-        memory_bytes_rank0: measured.iter().map(|(m, _)| m.memory_bytes).max().unwrap_or(0),
+        steps: measured_steps.len(),
+        step_median: step_time.median,
+        step_min: step_time.min,
+        step_max: step_time.max,
+        steps_per_second: 1.0 / step_time.median,
+        samples_per_second: spread(|metrics| metrics.samples_per_second).median,
+        tokens_per_second: spread(|metrics| metrics.tokens_per_second).median,
+        data: spread(|metrics| metrics.time.data).median,
+        compute: spread(|metrics| metrics.time.compute).median,
+        communication: spread(|metrics| metrics.time.communication).median,
+        between_steps: fraction_between_steps(measured_steps),
+        start_to_first_step,
+        memory_bytes_rank0: measured_steps
+            .iter()
+            .map(|(metrics, _)| metrics.memory_bytes)
+            .max()
+            .unwrap_or(0),
         fingerprint: fingerprint.unwrap_or_default(),
     };
 
-    let row = |report: &TrainReport| {
+    let format_row = |report: &TrainReport| {
         vec![
             format!("{} × {}", report.ranks, report.threads_per_rank),
             format!("{:.1} ms", report.step_median * 1e3),
@@ -101,7 +109,7 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
             format!("{:.1} ms", report.communication * 1e3),
             format!("{:.2} %", report.between_steps * 100.0),
             format!("{:.2} s", report.start_to_first_step),
-            output::bytes(report.memory_bytes_rank0),
+            output::format_bytes(report.memory_bytes_rank0),
         ]
     };
     let header = [
@@ -115,14 +123,16 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
         "first step after",
         "peak memory of rank 0",
     ];
-    output::list(global, &[report], &header, row, "");
+    output::print_list(global, &[report], &header, format_row, "");
     Ok(())
 }
 
 /// Returns the fraction of the time from the first to the last report that is spent outside steps.
-fn between(steps: &[TimedStep]) -> f64 {
-    let [(_, first), rest @ .., (end, last)] = steps else { return 0.0 };
-    let all = last.duration_since(*first).as_secs_f64();
-    let inside: f64 = rest.iter().map(|(metrics, _)| metrics.time.total).sum();
-    (1.0 - (inside + end.time.total) / all).max(0.0)
+fn fraction_between_steps(steps: &[TimedStep]) -> f64 {
+    let [(_, first_report_at), middle_steps @ .., (last_metrics, last_report_at)] = steps else {
+        return 0.0;
+    };
+    let total_seconds = last_report_at.duration_since(*first_report_at).as_secs_f64();
+    let step_seconds: f64 = middle_steps.iter().map(|(metrics, _)| metrics.time.total).sum();
+    (1.0 - (step_seconds + last_metrics.time.total) / total_seconds).max(0.0)
 }

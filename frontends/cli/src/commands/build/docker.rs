@@ -4,25 +4,27 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use api::spec::image::ACCOUNT;
+use api::spec::image::AWS_ACCOUNT_ID;
 use clap::{Args, Parser};
 
-use super::kept::Kept;
-use super::{Build, make};
-use crate::args::Global;
-use crate::certificates::{make_private_folder, write_private};
-use crate::commands::get::{Get, get};
-use crate::context::{Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder};
-use crate::error::{CliError, Context, Result};
+use super::registry::ImageRegistry;
+use super::{BuildArgs, build_image};
+use crate::args::GlobalArgs;
+use crate::certificates::{create_private_folder, write_private};
+use crate::commands::get::{GetArgs, get};
+use crate::context::{
+    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder,
+};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The variable that holds the access key that `cluster env` was called with. A separate variable
 /// lets `cluster` commands in the same shell keep their own user.
-const OWN_KEY: &str = "COHORT_DOCKER_KEY";
+const SHIM_KEY_VARIABLE: &str = "COHORT_DOCKER_KEY";
 
 /// The arguments that the `docker` shim was called with.
 #[derive(Debug, Args)]
-pub struct Words {
+pub struct DockerShimArgs {
     #[arg(last = true)]
     words: Vec<String>,
 }
@@ -30,11 +32,11 @@ pub struct Words {
 /// Builds and names images in a Cohort cluster, without a Docker daemon.
 #[derive(Parser)]
 #[command(name = "docker", version = concat!(env!("COHORT_VERSION"), " (Cohort)"))]
-enum Docker {
+enum DockerCommand {
     /// Build an image on a worker, and keep it in the cluster.
     Build {
         #[command(flatten)]
-        build: Box<Build>,
+        build: Box<BuildArgs>,
         /// A KEY=VALUE label for the image.
         #[arg(long)]
         label: Vec<String>,
@@ -65,76 +67,88 @@ enum Docker {
 }
 
 #[derive(Parser)]
-struct List {
+struct ListImagesArgs {
     #[command(flatten)]
-    get: Get,
+    get: GetArgs,
 }
 
 /// Writes the shim script to `bin_dir`, and returns the environment variables that a shell needs to
 /// use it.
-pub fn install(
-    global: &Global,
-    access: &Access,
-    bin: &Path,
+pub fn install_shim(
+    global: &GlobalArgs,
+    access: &ClusterAccess,
+    bin_dir: &Path,
 ) -> Result<[(&'static str, String); 2]> {
     let dir = cluster_dir(global);
-    let is_known = [CLIENT_FILE, LOGIN_FILE].iter().any(|file| dir.join(file).exists());
-    let dir = login_folder().filter(|_| !is_known && global.dir.is_none()).unwrap_or(dir);
+    let has_cluster_files = [CLIENT_FILE, LOGIN_FILE].iter().any(|file| dir.join(file).exists());
+    let dir = login_folder().filter(|_| !has_cluster_files && global.dir.is_none()).unwrap_or(dir);
 
-    let mut words = vec![std::env::current_exe().or_internal("cannot find this program")?];
+    let mut command_words = vec![std::env::current_exe().or_internal("cannot find this program")?];
     for (flag, path) in [("--dir", Some(&dir)), ("--config", global.config.as_ref())] {
         let path = path.map(std::path::absolute).transpose().or_usage(flag)?;
-        words.extend(path.into_iter().flat_map(|path| [flag.into(), path]));
+        command_words.extend(path.into_iter().flat_map(|path| [flag.into(), path]));
     }
-    words.extend(global.project.iter().map(|name| format!("--project={name}").into()));
-    let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
-    let start = shlex::try_join(words.iter().map(|word| &**word)).or_usage("--docker")?;
+    command_words.extend(global.project.iter().map(|name| format!("--project={name}").into()));
+    let command_words = Vec::from_iter(command_words.iter().map(|word| word.to_string_lossy()));
+    let command_line =
+        shlex::try_join(command_words.iter().map(|word| &**word)).or_usage("--docker")?;
 
-    let script = format!("#!/bin/sh\n{KEY_VARIABLE}=${OWN_KEY} exec {start} docker -- \"$@\"\n");
-    let file = bin.join("docker");
-    make_private_folder(bin)?;
-    write_private(&file, script.as_bytes())?;
-    std::fs::set_permissions(&file, PermissionsExt::from_mode(0o700)).or_usage("--docker")?;
+    let script = format!(
+        "#!/bin/sh\n{KEY_VARIABLE}=${SHIM_KEY_VARIABLE} exec {command_line} docker -- \"$@\"\n"
+    );
+    let script_path = bin_dir.join("docker");
+    create_private_folder(bin_dir)?;
+    write_private(&script_path, script.as_bytes())?;
+    std::fs::set_permissions(&script_path, PermissionsExt::from_mode(0o700))
+        .or_usage("--docker")?;
 
-    let former = std::env::var_os("PATH").unwrap_or_default();
-    let others = std::env::split_paths(&former).filter(|path| path != bin);
-    let paths =
-        std::env::join_paths([bin.to_owned()].into_iter().chain(others)).or_usage("PATH")?;
+    let current_path = std::env::var_os("PATH").unwrap_or_default();
+    let other_dirs = std::env::split_paths(&current_path).filter(|path| path != bin_dir);
+    let paths = std::env::join_paths([bin_dir.to_owned()].into_iter().chain(other_dirs))
+        .or_usage("PATH")?;
     let key = access.key.as_ref().map(|key| key.reveal().to_owned()).unwrap_or_default();
-    Ok([("PATH", paths.to_string_lossy().into_owned()), (OWN_KEY, key)])
+    Ok([("PATH", paths.to_string_lossy().into_owned()), (SHIM_KEY_VARIABLE, key)])
 }
 
-pub async fn run(global: &Global, Words { words }: Words) -> Result<()> {
+/// Parses the shim's arguments as a `docker` command line, and runs it.
+pub async fn run(global: &GlobalArgs, DockerShimArgs { words }: DockerShimArgs) -> Result<()> {
     // `docker image push` is `docker push`.
-    let skipped = usize::from(words.first().is_some_and(|it| it == "image" || it == "buildx"));
-    let words = ["docker".to_owned()].into_iter().chain(words.into_iter().skip(skipped));
+    let prefix_len = usize::from(words.first().is_some_and(|it| it == "image" || it == "buildx"));
+    let words = ["docker".to_owned()].into_iter().chain(words.into_iter().skip(prefix_len));
 
-    match Docker::parse_from(words) {
-        Docker::Build { build, label, platform, network, quiet, .. } => {
+    match DockerCommand::parse_from(words) {
+        DockerCommand::Build { build, label, platform, network, quiet, .. } => {
             let options = label.iter().map(|it| format!("--label={it}"));
             let options = options.chain(platform.map(|it| format!("--platform={it}")));
             let options = options.chain(network.map(|it| format!("--network={it}"))).collect();
-            let (image, digest) = make(global, &build, build.dockerfile()?, options).await?;
-            output::line(&if quiet { digest } else { format!("Successfully tagged {image}") });
+            let (image, digest) =
+                build_image(global, &build, build.read_dockerfile()?, options).await?;
+            output::print_line(&if quiet {
+                digest
+            } else {
+                format!("Successfully tagged {image}")
+            });
         }
-        Docker::Images => get(global, &List::parse_from(["get", "image"]).get).await?,
-        Docker::Other(words) => other(&words)?,
-        named => with_registry(global, named).await?,
+        DockerCommand::Images => {
+            get(global, &ListImagesArgs::parse_from(["get", "image"]).get).await?
+        }
+        DockerCommand::Other(words) => handle_unsupported_command(&words)?,
+        registry_command => run_registry_command(global, registry_command).await?,
     }
     Ok(())
 }
 
-fn other(words: &[String]) -> Result<()> {
+fn handle_unsupported_command(words: &[String]) -> Result<()> {
     let verb = words.first().map_or("", String::as_str);
     if verb == "login" {
         if words.iter().any(|it| it == "--password-stdin") {
             // Drain standard input, or the program that writes the password could fail.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         }
-        if !words.iter().any(|it| it.contains(ACCOUNT)) {
+        if !words.iter().any(|it| it.contains(AWS_ACCOUNT_ID)) {
             eprintln!("note: this password is not used: workers have their own logins");
         }
-        output::line("Login Succeeded");
+        output::print_line("Login Succeeded");
     } else if ["rmi", "logout"].contains(&verb) || words.iter().take(2).any(|it| it == "prune") {
         eprintln!("note: nothing to remove here; `cluster delete NAME --kind image` deletes one");
     } else {
@@ -146,32 +160,37 @@ fn other(words: &[String]) -> Result<()> {
     Ok(())
 }
 
-async fn with_registry(global: &Global, command: Docker) -> Result<()> {
-    let (access, _, client) = Access::connected(global).await?;
-    let kept = Kept::new(&access, &client).await?;
+async fn run_registry_command(global: &GlobalArgs, command: DockerCommand) -> Result<()> {
+    let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
+    let registry = ImageRegistry::new(&access, &client).await?;
 
     match command {
-        Docker::Tag { source, target } => match kept.own(&source)? {
+        DockerCommand::Tag { source, target } => match registry.parse_cluster_reference(&source)? {
             // Never fall back to Docker Hub's image of this name, which would hide a failed build.
-            Some(source) => kept.copy(&source, kept.tag(&target)?).await?,
+            Some(source) => registry.add_tag(&source, registry.parse_tag(&target)?).await?,
             // Use an external image as the base of an empty build, so that a worker fetches it.
             None => {
-                let empty = tempfile::tempdir().or_internal("cannot make a folder")?;
-                let folder = empty.path().to_owned();
-                let build = Build { folder, tag: vec![target], ..Build::default() };
-                make(global, &build, format!("FROM {source}\n"), Vec::new()).await?;
+                let empty_context = tempfile::tempdir().or_internal("cannot make a folder")?;
+                let folder = empty_context.path().to_owned();
+                let build = BuildArgs { folder, tag: vec![target], ..BuildArgs::default() };
+                build_image(global, &build, format!("FROM {source}\n"), Vec::new()).await?;
             }
         },
-        Docker::Push { name } => {
-            let name = kept.tag(&name)?;
-            let (digest, _) = kept.find(&name).await?;
-            output::line(&format!("{}: digest: {digest}", name.version()));
+        DockerCommand::Push { name } => {
+            let name = registry.parse_tag(&name)?;
+            let (digest, _) = registry.find_image(&name).await?;
+            output::print_line(&format!("{}: digest: {digest}", name.version()));
         }
-        Docker::Pull { name } => match kept.own(&name)?.filter(|_| name.starts_with(ACCOUNT)) {
-            Some(own) => output::line(&format!("Digest: {}", kept.find(&own).await?.0)),
+        DockerCommand::Pull { name } => match registry
+            .parse_cluster_reference(&name)?
+            .filter(|_| name.starts_with(AWS_ACCOUNT_ID))
+        {
+            Some(reference) => {
+                output::print_line(&format!("Digest: {}", registry.find_image(&reference).await?.0))
+            }
             None => eprintln!("note: a worker fetches `{name}` when it is used"),
         },
-        Docker::Build { .. } | Docker::Images | Docker::Other(_) => {}
+        DockerCommand::Build { .. } | DockerCommand::Images | DockerCommand::Other(_) => {}
     }
     Ok(())
 }

@@ -6,36 +6,36 @@ use std::path::{Path, PathBuf};
 
 use chaos::Random;
 
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
 /// Bytes per write. An interrupted run has to wait for the current write.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// A file that takes up space; deleted when dropped.
-pub struct Filling {
+pub struct FillerFile {
     file: File,
     path: PathBuf,
-    left: u64,
-    random: Random,
+    remaining_bytes: u64,
+    rng: Random,
 }
 
-impl Filling {
-    /// Creates the file, which can grow to `bytes_max`.
-    pub fn begin(folder: &Path, bytes_max: u64) -> Result<Self> {
+impl FillerFile {
+    /// Creates the file, which can grow to `max_bytes`.
+    pub fn create(folder: &Path, max_bytes: u64) -> Result<Self> {
         let pid = std::process::id();
         // Find an unused name, because several filler files may exist at the same time.
         for number in 0u32.. {
             let path = folder.join(format!("cohort-chaos-{pid}-{number}.fill"));
             match File::options().write(true).create_new(true).open(&path) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                opened => {
+                result => {
                     let cannot_create = format!("cannot create a file in `{}`", folder.display());
-                    let random = Random::new(u64::from(number));
+                    let rng = Random::new(u64::from(number));
                     return Ok(Self {
-                        file: opened.or_usage(cannot_create)?,
+                        file: result.or_usage(cannot_create)?,
                         path,
-                        left: bytes_max,
-                        random,
+                        remaining_bytes: max_bytes,
+                        rng,
                     });
                 }
             }
@@ -46,25 +46,25 @@ impl Filling {
     /// Writes until the file has its size or the disk is full. The bytes are random, because some
     /// file systems compress data. The file takes up space without a sync.
     pub async fn fill(&mut self) {
-        let mut chunk = vec![0; CHUNK];
-        while self.left > 0 {
-            chunk.chunks_exact_mut(8).for_each(|eight| {
-                eight.copy_from_slice(&self.random.bits().to_le_bytes());
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while self.remaining_bytes > 0 {
+            chunk.chunks_exact_mut(8).for_each(|word| {
+                word.copy_from_slice(&self.rng.next_u64().to_le_bytes());
             });
 
-            let length = (self.left).min(CHUNK as u64);
+            let length = (self.remaining_bytes).min(CHUNK_BYTES as u64);
             // A full disk is the goal. Any other error also just leaves the file as it is.
-            let Ok(written) = self.file.write(&chunk[..length as usize]) else { return };
-            if written == 0 {
+            let Ok(bytes_written) = self.file.write(&chunk[..length as usize]) else { return };
+            if bytes_written == 0 {
                 return;
             }
-            self.left -= written as u64;
+            self.remaining_bytes -= bytes_written as u64;
             tokio::task::yield_now().await;
         }
     }
 }
 
-impl Drop for Filling {
+impl Drop for FillerFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
             // This must not panic if the terminal has closed, because other faults must be undone
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_grows_to_its_bound_and_goes_when_dropped() {
+    async fn filler_file_grows_to_limit_and_is_deleted_on_drop() {
         let folder = tempfile::tempdir().expect("a folder");
-        let bytes = 3 * CHUNK as u64 + 5;
-        let mut first = Filling::begin(folder.path(), bytes).expect("writable");
-        let second = Filling::begin(folder.path(), bytes).expect("another name");
+        let bytes = 3 * CHUNK_BYTES as u64 + 5;
+        let mut first = FillerFile::create(folder.path(), bytes).expect("writable");
+        let second = FillerFile::create(folder.path(), bytes).expect("another name");
         assert_ne!(first.path, second.path);
 
         first.fill().await;

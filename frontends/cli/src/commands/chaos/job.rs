@@ -11,7 +11,7 @@ use client::{ClusterClient, EventStream};
 use tokio_stream::StreamExt;
 
 use crate::commands::cost;
-use crate::commands::jobs::{restarts, show_goodput};
+use crate::commands::jobs::{format_restarts, show_goodput};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -19,49 +19,49 @@ use crate::output;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the named job, or else the only unfinished job.
-pub async fn choose(client: &ClusterClient, name: Option<&str>) -> Result<JobRecord> {
+pub async fn select_job(client: &ClusterClient, name: Option<&str>) -> Result<JobRecord> {
     if let Some(name) = name {
         let (_, job) = client.job(name).await?;
         if job.status.phase.is_terminal() {
-            let text = format!("job `{name}` has ended already ({})", job.status.phase);
-            return Err(CliError::new(ExitClass::Conflict, text));
+            let message = format!("job `{name}` has ended already ({})", job.status.phase);
+            return Err(CliError::new(ExitClass::Conflict, message));
         }
         return Ok(job);
     }
 
     let filter = vec![Condition::new("ended", Operator::Equal, serde_json::Value::Null)];
-    let mut going: Vec<JobRecord> = client.records(api::records::KIND_JOB, filter).await?;
-    match (going.pop(), going.as_slice()) {
+    let mut running_jobs: Vec<JobRecord> = client.records(api::records::KIND_JOB, filter).await?;
+    match (running_jobs.pop(), running_jobs.as_slice()) {
         (Some(job), []) => Ok(job),
         (None, _) => Err(CliError::new(ExitClass::NotFound, "no job is running")
             .with_hint("submit one with `cluster submit JOB.toml`")),
         (Some(last), others) => {
             let names: Vec<&str> =
                 others.iter().chain([&last]).map(|job| job.spec.name.as_str()).collect();
-            let text = format!("{} jobs are running: {}", names.len(), names.join(", "));
-            Err(CliError::usage(text).with_hint("choose one with --job NAME"))
+            let message = format!("{} jobs are running: {}", names.len(), names.join(", "));
+            Err(CliError::usage(message).with_hint("choose one with --job NAME"))
         }
     }
 }
 
 /// Follows the status changes of a job.
-pub struct Watch {
+pub struct JobWatcher {
     client: ClusterClient,
     name: Name,
     events: Option<EventStream>,
     /// Phase, generation and number of ranks of the last returned status.
-    told: Option<(Phase, Generation, usize)>,
+    last_reported: Option<(Phase, Generation, usize)>,
 }
 
-impl Watch {
+impl JobWatcher {
     /// Creates a watcher for the job `name`.
     pub fn new(client: &ClusterClient, name: &Name) -> Self {
-        Self { client: client.clone(), name: name.clone(), events: None, told: None }
+        Self { client: client.clone(), name: name.clone(), events: None, last_reported: None }
     }
 
     /// Waits until the phase, the generation or the number of ranks has changed. While the cluster
     /// has no leader, it tries again. No change is lost if this future is dropped.
-    pub async fn status(&mut self) -> JobStatus {
+    pub async fn next_status(&mut self) -> JobStatus {
         loop {
             if self.events.is_none() {
                 self.events = self.client.watch(&self.name).await.ok();
@@ -73,8 +73,8 @@ impl Watch {
 
             match events.next().await {
                 Some(Ok(JobEvent::Status(status))) => {
-                    let shown = (status.phase, status.generation, status.gang.len());
-                    if self.told.replace(shown) != Some(shown) {
+                    let summary = (status.phase, status.generation, status.gang.len());
+                    if self.last_reported.replace(summary) != Some(summary) {
                         return *status;
                     }
                 }
@@ -88,17 +88,17 @@ impl Watch {
     }
 
     /// Waits until the job has ended.
-    pub async fn end(&mut self) -> Result<JobRecord> {
-        while !self.told.is_some_and(|(phase, ..)| phase.is_terminal()) {
-            self.status().await;
+    pub async fn wait_until_finished(&mut self) -> Result<JobRecord> {
+        while !self.last_reported.is_some_and(|(phase, ..)| phase.is_terminal()) {
+            self.next_status().await;
         }
         Ok(self.client.job(&self.name).await?.1)
     }
 }
 
 /// Formats a line such as "job is running, generation 2, 4 ranks".
-pub fn line(status: &JobStatus) -> String {
-    let ranks = output::count(status.gang.len(), "rank");
+pub fn format_status(status: &JobStatus) -> String {
+    let ranks = output::format_count(status.gang.len(), "rank");
     let reason = match status.phase {
         Phase::Running => String::new(),
         _ => format!(": {}", status.reason),
@@ -107,7 +107,7 @@ pub fn line(status: &JobStatus) -> String {
 }
 
 /// Returns the job's summary as JSON.
-pub fn document(job: &JobRecord) -> serde_json::Value {
+pub fn summary_json(job: &JobRecord) -> serde_json::Value {
     let status = &job.status;
     serde_json::json!({
         "job": job.spec.name,
@@ -118,15 +118,17 @@ pub fn document(job: &JobRecord) -> serde_json::Value {
         "failures": status.failures,
         "goodput": status.goodput.fraction(),
         "rank_time": status.goodput,
-        "cost": cost::document(status),
+        "cost": cost::cost_json(status),
     })
 }
 
 /// Prints the summary of the job.
-pub fn show(job: &JobRecord) {
+pub fn print_summary(job: &JobRecord) {
     let status = &job.status;
-    let (name, phase, restarts) = (&job.spec.name, status.phase, restarts(status));
-    output::line(&format!("job `{name}` is {phase}; restarts: {restarts}"));
+    let name = &job.spec.name;
+    let phase = status.phase;
+    let restarts = format_restarts(status);
+    output::print_line(&format!("job `{name}` is {phase}; restarts: {restarts}"));
     show_goodput(&status.goodput);
-    cost::show(status);
+    cost::print_cost(status);
 }

@@ -11,29 +11,29 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::processes::Process;
 
 /// How many times to try to bring a link back up.
-const UP_TRIES: u32 = 3;
+const LINK_UP_ATTEMPTS: u32 = 3;
 
 /// Runs `ip` in a namespace and returns its output.
-type Ip = Box<dyn Fn(&[&str]) -> Result<String> + Send>;
+type IpRunner = Box<dyn Fn(&[&str]) -> Result<String> + Send>;
 
 /// A network outage in progress. Dropping it brings the links back up.
-pub struct Cut {
-    ip: Ip,
-    links: Vec<Link>,
+pub struct NetworkOutage {
+    ip: IpRunner,
+    links: Vec<DisabledLink>,
 }
 
-struct Link {
+struct DisabledLink {
     name: String,
     /// The `ip` commands that restore the link's addresses and routes.
-    lost: Vec<String>,
+    restore_commands: Vec<String>,
 }
 
 /// Identifies the network namespace of a process. `None` if the process has ended.
-pub fn namespace(process: &Process) -> Option<PathBuf> {
+pub fn network_namespace(process: &Process) -> Option<PathBuf> {
     namespace_of(&process.pid.to_string())
 }
 
@@ -43,96 +43,105 @@ fn namespace_of(process: &str) -> Option<PathBuf> {
 
 /// Returns whether a process's network namespace differs from both ours and the host's. The second
 /// check protects the host when this process itself runs in a namespace.
-pub fn is_apart(process: &Process) -> bool {
-    let theirs = namespace(process);
-    theirs.is_some() && theirs != namespace_of("self") && theirs != namespace_of("1")
+pub fn has_own_namespace(process: &Process) -> bool {
+    let process_namespace = network_namespace(process);
+    process_namespace.is_some()
+        && process_namespace != namespace_of("self")
+        && process_namespace != namespace_of("1")
 }
 
 /// Returns the reason why this host cannot cut a network, if there is one.
-pub fn lacking() -> Option<&'static str> {
+pub fn missing_prerequisite() -> Option<&'static str> {
     if !nix::unistd::geteuid().is_root() {
         return Some("this needs root");
     }
 
-    let has = |program: &str| {
+    let is_installed = |program: &str| {
         let mut version = Command::new(program);
         version.arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
     };
-    (!has("nsenter") || !has("ip")).then_some("this needs the programs `nsenter` and `ip`")
+    (!is_installed("nsenter") || !is_installed("ip"))
+        .then_some("this needs the programs `nsenter` and `ip`")
 }
 
-impl Cut {
+impl NetworkOutage {
     /// Takes down all links of the process's namespace except loopback.
-    pub fn begin(process: &Process) -> Result<Self> {
-        let of = format!("/proc/{}", process.pid);
-        let failed = format!("cannot read the network of process {}", process.pid);
+    pub fn start(process: &Process) -> Result<Self> {
+        let proc_dir = format!("/proc/{}", process.pid);
+        let error_context = format!("cannot read the network of process {}", process.pid);
         // Keep the namespace open until the links are up again, or it could disappear with its
         // worker.
-        let namespace = File::open(format!("{of}/ns/net")).or_internal(&failed)?;
-        let table = fs::read_to_string(format!("{of}/net/dev")).or_internal(&failed)?;
+        let namespace = File::open(format!("{proc_dir}/ns/net")).or_internal(&error_context)?;
+        let table =
+            fs::read_to_string(format!("{proc_dir}/net/dev")).or_internal(&error_context)?;
 
         // The file has two header lines, followed by `name: counters` lines.
         let names = table.lines().skip(2).filter_map(|line| line.split(':').next());
         let names: Vec<&str> = names.map(str::trim).filter(|name| *name != "lo").collect();
         if names.is_empty() {
-            let text = format!("the network namespace of process {} has no link", process.pid);
-            return Err(CliError::internal(text));
+            let message = format!("the network namespace of process {} has no link", process.pid);
+            return Err(CliError::internal(message));
         }
 
-        let families: &[&str] = match fs::exists(format!("{of}/net/if_inet6")) {
+        let families: &[&str] = match fs::exists(format!("{proc_dir}/net/if_inet6")) {
             Ok(true) => &["-4", "-6"],
             _ => &["-4"],
         };
         Self::take_down(Box::new(move |arguments| run_ip(&namespace, arguments)), &names, families)
     }
 
-    fn take_down(ip: Ip, names: &[&str], families: &[&str]) -> Result<Self> {
-        let mut cut = Self { ip, links: Vec::new() };
+    fn take_down(ip: IpRunner, names: &[&str], families: &[&str]) -> Result<Self> {
+        let mut outage = Self { ip, links: Vec::new() };
         for name in names {
-            let lost = lost_with(&cut.ip, name, families)?;
+            let restore_commands = collect_restore_commands(&outage.ip, name, families)?;
             // Record the link first, because even a failing command may take it down.
-            cut.links.push(Link { name: (*name).to_owned(), lost });
-            (cut.ip)(&["link", "set", "dev", name, "down"])?;
+            outage.links.push(DisabledLink { name: (*name).to_owned(), restore_commands });
+            (outage.ip)(&["link", "set", "dev", name, "down"])?;
         }
-        Ok(cut)
+        Ok(outage)
     }
 }
 
 /// Returns the `ip` commands that restore the addresses and routes that a link permanently loses
 /// when it goes down.
-fn lost_with(ip: &Ip, name: &str, families: &[&str]) -> Result<Vec<String>> {
-    let mut lost = Vec::new();
+fn collect_restore_commands(ip: &IpRunner, name: &str, families: &[&str]) -> Result<Vec<String>> {
+    let mut restore_commands = Vec::new();
     for family in families {
         // Addresses come first, as routes may need them. IPv4 addresses are not lost.
         if *family == "-6" {
-            let show = ["-6", "-o", "address", "show", "dev", name, "scope", "global", "permanent"];
-            let shown = ip(&show)?;
-            let addresses = shown.lines().filter_map(|line| {
+            let show_addresses =
+                ["-6", "-o", "address", "show", "dev", name, "scope", "global", "permanent"];
+            let output = ip(&show_addresses)?;
+            let addresses = output.lines().filter_map(|line| {
                 line.split_whitespace().skip_while(|word| *word != "inet6").nth(1)
             });
-            lost.extend(
+            restore_commands.extend(
                 addresses.map(|address| format!("-6 address replace {address} dev {name} nodad")),
             );
         }
 
-        let shown = ip(&[family, "route", "show", "dev", name])?;
+        let output = ip(&[family, "route", "show", "dev", name])?;
         // The kernel restores its own routes, and routers announce theirs again.
-        let is_ours =
-            |route: &&str| !["proto kernel", "proto ra"].iter().any(|p| route.contains(p));
-        let routes = shown.lines().filter(is_ours).map(|route| {
+        let is_manual_route = |route: &&str| {
+            !["proto kernel", "proto ra"].iter().any(|protocol| route.contains(protocol))
+        };
+        let routes = output.lines().filter(is_manual_route).map(|route| {
             let words =
                 route.split_whitespace().filter(|word| !["linkdown", "dead"].contains(word));
             let route = words.collect::<Vec<_>>().join(" ");
             format!("{family} route replace {route} dev {name}")
         });
-        lost.extend(routes);
+        restore_commands.extend(routes);
     }
-    Ok(lost)
+    Ok(restore_commands)
 }
 
 fn run_ip(namespace: &File, arguments: &[&str]) -> Result<String> {
-    let failed = |why: String| {
-        CliError::internal(format!("`ip {}` failed in the namespace: {why}", arguments.join(" ")))
+    let ip_error = |reason: String| {
+        CliError::internal(format!(
+            "`ip {}` failed in the namespace: {reason}",
+            arguments.join(" ")
+        ))
     };
 
     let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
@@ -141,40 +150,42 @@ fn run_ip(namespace: &File, arguments: &[&str]) -> Result<String> {
     // Use a separate process group, so that Ctrl-C does not interrupt `ip` halfway.
     command.process_group(0);
 
-    let ended = command.output().map_err(|e| failed(e.to_string()))?;
-    if !ended.status.success() {
-        return Err(failed(String::from_utf8_lossy(&ended.stderr).trim().to_owned()));
+    let output = command.output().map_err(|e| ip_error(e.to_string()))?;
+    if !output.status.success() {
+        return Err(ip_error(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
-    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-impl Drop for Cut {
+impl Drop for NetworkOutage {
     fn drop(&mut self) {
         let mut errors = Vec::new();
-        for Link { name, .. } in &self.links {
-            let mut tries = (0..UP_TRIES).map(|_| (self.ip)(&["link", "set", "dev", name, "up"]));
+        for DisabledLink { name, .. } in &self.links {
+            let mut attempts =
+                (0..LINK_UP_ATTEMPTS).map(|_| (self.ip)(&["link", "set", "dev", name, "up"]));
             // Stop at the first success. If every attempt fails, keep the last error.
-            let failed = tries.try_fold(None, |_, tried| match tried {
+            let last_error = attempts.try_fold(None, |_, attempt| match attempt {
                 Ok(_) => Err(()),
                 Err(error) => Ok(Some(error)),
             });
-            errors.extend(failed.ok().flatten());
+            errors.extend(last_error.ok().flatten());
         }
 
         // A route may need another one that comes later, for example the one to its gateway. As
         // long as some commands succeed, the failed ones are tried again.
-        let mut left: Vec<&String> = self.links.iter().flat_map(|link| &link.lost).collect();
+        let mut pending_commands: Vec<&String> =
+            self.links.iter().flat_map(|link| &link.restore_commands).collect();
         loop {
-            let before = left.len();
-            let mut failed = Vec::new();
-            left.retain(|words| {
-                let done = (self.ip)(&words.split_whitespace().collect::<Vec<_>>());
-                let has_failed = done.is_err();
-                failed.extend(done.err());
+            let previous_count = pending_commands.len();
+            let mut round_errors = Vec::new();
+            pending_commands.retain(|words| {
+                let result = (self.ip)(&words.split_whitespace().collect::<Vec<_>>());
+                let has_failed = result.is_err();
+                round_errors.extend(result.err());
                 has_failed
             });
-            if left.is_empty() || left.len() == before {
-                errors.extend(failed);
+            if pending_commands.is_empty() || pending_commands.len() == previous_count {
+                errors.extend(round_errors);
                 break;
             }
         }
@@ -196,33 +207,34 @@ mod tests {
 
     /// A simulated namespace with one link.
     #[derive(Default)]
-    struct Network {
+    struct MockNetwork {
         is_down: bool,
         /// The link's addresses and routes, as the commands that set them.
-        has: BTreeSet<&'static str>,
+        settings: BTreeSet<&'static str>,
         /// A command that is interrupted once, after it has had its effect.
-        interrupted: Option<&'static str>,
+        interrupted_command: Option<&'static str>,
     }
 
     const ADDRESS: &str = "-6 address replace fd00::2/64 dev eth0 nodad";
     const GATEWAY: &str = "-4 route replace 10.0.0.1 scope link dev eth0";
-    const DEFAULT: &str = "-4 route replace default via 10.0.0.1 dev eth0";
-    const DEFAULT_6: &str = "-6 route replace default via fd00::1 metric 1024 pref medium dev eth0";
+    const DEFAULT_ROUTE_V4: &str = "-4 route replace default via 10.0.0.1 dev eth0";
+    const DEFAULT_ROUTE_V6: &str =
+        "-6 route replace default via fd00::1 metric 1024 pref medium dev eth0";
 
-    impl Network {
-        fn shared() -> Arc<Mutex<Self>> {
-            let has = BTreeSet::from([ADDRESS, GATEWAY, DEFAULT, DEFAULT_6]);
-            Arc::new(Mutex::new(Self { has, ..Self::default() }))
+    impl MockNetwork {
+        fn new_shared() -> Arc<Mutex<Self>> {
+            let settings = BTreeSet::from([ADDRESS, GATEWAY, DEFAULT_ROUTE_V4, DEFAULT_ROUTE_V6]);
+            Arc::new(Mutex::new(Self { settings, ..Self::default() }))
         }
 
         /// Works like the kernel: a link that goes down loses everything, and some routes need
         /// others.
-        fn call(&mut self, words: &str) -> Result<String> {
-            let refused = |why: &str| Err(CliError::internal(why));
-            let shown = match words {
+        fn execute(&mut self, words: &str) -> Result<String> {
+            let reject = |reason: &str| Err(CliError::internal(reason));
+            let output = match words {
                 "link set dev eth0 down" => {
                     self.is_down = true;
-                    self.has.clear();
+                    self.settings.clear();
                     ""
                 }
                 "link set dev eth0 up" => {
@@ -242,64 +254,74 @@ mod tests {
                      default via fe80::1 proto ra metric 100 expires 1700sec\n"
                 }
                 _ => {
-                    let known = [ADDRESS, GATEWAY, DEFAULT, DEFAULT_6];
-                    let Some(words) = known.into_iter().find(|known| *known == words) else {
-                        return refused(words);
+                    let known_commands = [ADDRESS, GATEWAY, DEFAULT_ROUTE_V4, DEFAULT_ROUTE_V6];
+                    let Some(words) =
+                        known_commands.into_iter().find(|candidate| *candidate == words)
+                    else {
+                        return reject(words);
                     };
-                    let needed = match words {
-                        DEFAULT => Some(GATEWAY),
-                        DEFAULT_6 => Some(ADDRESS),
+                    let prerequisite = match words {
+                        DEFAULT_ROUTE_V4 => Some(GATEWAY),
+                        DEFAULT_ROUTE_V6 => Some(ADDRESS),
                         _ => None,
                     };
-                    if self.is_down || needed.is_some_and(|needed| !self.has.contains(needed)) {
-                        return refused("Nexthop has invalid gateway");
+                    if self.is_down
+                        || prerequisite
+                            .is_some_and(|prerequisite| !self.settings.contains(prerequisite))
+                    {
+                        return reject("Nexthop has invalid gateway");
                     }
-                    self.has.insert(words);
+                    self.settings.insert(words);
                     ""
                 }
             };
 
-            if self.interrupted.take_if(|one| *one == words).is_some() {
-                return refused("ended by a signal");
+            if self.interrupted_command.take_if(|command| *command == words).is_some() {
+                return reject("ended by a signal");
             }
-            Ok(shown.to_owned())
+            Ok(output.to_owned())
         }
     }
 
     #[test]
-    fn a_link_gets_everything_back_even_if_a_command_is_interrupted() {
-        for interrupted in
+    fn link_is_fully_restored_even_if_a_command_is_interrupted() {
+        for interrupted_command in
             [None, Some("link set dev eth0 down"), Some("link set dev eth0 up"), Some(GATEWAY)]
         {
-            let network = Network::shared();
-            network.lock().expect("no panic").interrupted = interrupted;
-            let shared = network.clone();
-            let ip = move |words: &[&str]| shared.lock().expect("no panic").call(&words.join(" "));
+            let network = MockNetwork::new_shared();
+            network.lock().expect("no panic").interrupted_command = interrupted_command;
+            let shared_network = network.clone();
+            let ip = move |words: &[&str]| {
+                shared_network.lock().expect("no panic").execute(&words.join(" "))
+            };
 
-            let cut = Cut::take_down(Box::new(ip), &["eth0"], &["-4", "-6"]);
-            assert_eq!(cut.is_ok(), interrupted != Some("link set dev eth0 down"));
-            assert_eq!(network.lock().expect("no panic").is_down, cut.is_ok());
+            let outage = NetworkOutage::take_down(Box::new(ip), &["eth0"], &["-4", "-6"]);
+            assert_eq!(outage.is_ok(), interrupted_command != Some("link set dev eth0 down"));
+            assert_eq!(network.lock().expect("no panic").is_down, outage.is_ok());
 
-            drop(cut);
+            drop(outage);
             let network = network.lock().expect("no panic");
             assert!(!network.is_down);
-            assert_eq!(network.has, BTreeSet::from([ADDRESS, GATEWAY, DEFAULT, DEFAULT_6]));
+            assert_eq!(
+                network.settings,
+                BTreeSet::from([ADDRESS, GATEWAY, DEFAULT_ROUTE_V4, DEFAULT_ROUTE_V6])
+            );
         }
     }
 
     /// Spawns a process in a new network namespace. Returns `None` if this host cannot create one.
-    fn apart() -> Option<(Child, Process)> {
-        if let Some(why) = lacking() {
-            eprintln!("SKIPPED: {why}");
+    fn spawn_in_new_namespace() -> Option<(Child, Process)> {
+        if let Some(reason) = missing_prerequisite() {
+            eprintln!("SKIPPED: {reason}");
             return None;
         }
 
         let mut unshare = Command::new("unshare");
         unshare.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut child = unshare.spawn().ok()?;
-        let process = Process::of(nix::unistd::Pid::from_raw(child.id() as i32))?;
+        let process = Process::from_pid(nix::unistd::Pid::from_raw(child.id() as i32))?;
 
-        while !is_apart(&process) {
+        while !has_own_namespace(&process) {
             if child.try_wait().expect("a child").is_some() {
                 eprintln!("SKIPPED: no network namespace can be created here");
                 return None;
@@ -311,7 +333,7 @@ mod tests {
 
     #[test]
     fn a_real_network_is_restored() {
-        let Some((mut child, process)) = apart() else { return };
+        let Some((mut child, process)) = spawn_in_new_namespace() else { return };
         let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).expect("it runs");
         let ip = |words: &str| run_ip(&namespace, &words.split_whitespace().collect::<Vec<_>>());
 
@@ -330,19 +352,21 @@ mod tests {
                 ip(words).expect(words);
             }
 
-            let shown = || {
+            let snapshot = || {
                 ["-4 route show", "-6 route show default", "-o address show dev v0 scope global"]
                     .map(|words| ip(words).expect(words))
             };
-            let before = shown();
-            assert!(before[1].contains("fd00:9::1") && before[2].contains("fd00:9::2"));
+            let original_state = snapshot();
+            assert!(
+                original_state[1].contains("fd00:9::1") && original_state[2].contains("fd00:9::2")
+            );
 
-            let cut = Cut::begin(&process).expect("it goes down");
-            assert_eq!(shown()[0], "");
+            let outage = NetworkOutage::start(&process).expect("it goes down");
+            assert_eq!(snapshot()[0], "");
             assert!(ip("-o link show v0").expect("shown").contains("state DOWN"));
 
-            drop(cut);
-            assert_eq!(shown(), before);
+            drop(outage);
+            assert_eq!(snapshot(), original_state);
         }
 
         child.kill().expect("it runs");

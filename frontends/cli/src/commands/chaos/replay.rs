@@ -3,48 +3,51 @@
 use std::path::Path;
 use std::time::Duration;
 
-use chaos::{Policy, Trace, classes, simulate};
+use chaos::{RecoveryPolicy, Trace, reference_policies, simulate};
 
 use super::spot;
-use crate::args::{ChaosReplay, Costs, Global, Scale};
+use crate::args::{ChaosReplayArgs, GlobalArgs, RecoveryTimeFlags, ReplayMode};
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// The size limit for a trace file, which is above that of any published trace.
-const TRACE_BYTES_MAX: u64 = 64 << 20;
+const MAX_TRACE_BYTES: u64 = 64 << 20;
 /// By default, a trace up to this length is replayed with real processes instead of simulated.
-const TRUE_SCALE_MAX: Duration = Duration::from_secs(600);
+const MAX_DEFAULT_LIVE_REPLAY: Duration = Duration::from_secs(600);
 /// The default node limit for a replay with real processes, chosen to fit a small machine.
-const NODES_DEFAULT: u32 = 4;
+const DEFAULT_MAX_NODES: u32 = 4;
 
 /// Reads the trace, and either simulates it or replays it with real processes.
-pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
+pub async fn replay(global: &GlobalArgs, args: &ChaosReplayArgs) -> Result<()> {
     let speed = args.speed.unwrap_or(1.0);
     if !(speed.is_finite() && speed > 0.0) {
-        let text = format!("--speed {speed}: expected a number greater than 0");
-        return Err(CliError::usage(text));
+        let message = format!("--speed {speed}: expected a number greater than 0");
+        return Err(CliError::usage(message));
     }
     if let Some(span) = args.costs.checkpoint.filter(|span| span.0 < Duration::from_secs(1)) {
         return Err(CliError::usage(format!("--checkpoint {span}: expected at least 1s")));
     }
 
-    let trace = read(&args.trace)?;
-    let takes_ms = trace.end_ms() as f64 / speed;
-    let by_length =
-        if takes_ms <= TRUE_SCALE_MAX.as_millis() as f64 { Scale::True } else { Scale::Simulate };
-    let asked = args.scale.or(args.simulate.then_some(Scale::Simulate));
-    let scale = asked.unwrap_or(by_length);
-    refuse_unused(args, scale, asked.is_some())?;
+    let trace = read_trace(&args.trace)?;
+    let replay_ms = trace.end_ms() as f64 / speed;
+    let default_mode = if replay_ms <= MAX_DEFAULT_LIVE_REPLAY.as_millis() as f64 {
+        ReplayMode::True
+    } else {
+        ReplayMode::Simulate
+    };
+    let requested_mode = args.scale.or(args.simulate.then_some(ReplayMode::Simulate));
+    let mode = requested_mode.unwrap_or(default_mode);
+    reject_unused_flags(args, mode, requested_mode.is_some())?;
 
-    match scale {
-        Scale::Simulate => {
+    match mode {
+        ReplayMode::Simulate => {
             let trace = args.max_nodes.map_or_else(|| trace.clone(), |max| trace.scaled_to(max));
-            show(global, &args.trace, &trace, &policies(&args.costs));
+            print_simulation(global, &args.trace, &trace, &policies_with_overrides(&args.costs));
             Ok(())
         }
-        Scale::True => {
-            let trace = trace.scaled_to(args.max_nodes.unwrap_or(NODES_DEFAULT));
-            if trace.statistics().peak == 0 {
+        ReplayMode::True => {
+            let trace = trace.scaled_to(args.max_nodes.unwrap_or(DEFAULT_MAX_NODES));
+            if trace.statistics().peak_nodes == 0 {
                 return Err(CliError::usage("the trace has no nodes, so nothing would run"));
             }
             spot::replay(global, args, &trace).await
@@ -53,15 +56,15 @@ pub async fn replay(global: &Global, args: &ChaosReplay) -> Result<()> {
 }
 
 /// Rejects flags that would be silently ignored in this mode.
-fn refuse_unused(args: &ChaosReplay, scale: Scale, is_asked: bool) -> Result<()> {
+fn reject_unused_flags(args: &ChaosReplayArgs, mode: ReplayMode, is_explicit: bool) -> Result<()> {
     let costs = &args.costs;
-    let given = |options: &[(&'static str, bool)]| -> Vec<&'static str> {
-        options.iter().filter(|(_, given)| *given).map(|(name, _)| *name).collect()
+    let passed_flags = |options: &[(&'static str, bool)]| -> Vec<&'static str> {
+        options.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| *name).collect()
     };
 
-    let (idle, this, other) = match scale {
-        Scale::Simulate => (
-            given(&[
+    let (unused_flags, current_mode, other_mode) = match mode {
+        ReplayMode::Simulate => (
+            passed_flags(&[
                 ("--job", args.job.is_some()),
                 ("--speed", args.speed.is_some()),
                 ("--notice", args.notice.is_some()),
@@ -70,8 +73,8 @@ fn refuse_unused(args: &ChaosReplay, scale: Scale, is_asked: bool) -> Result<()>
             "simulate",
             "true",
         ),
-        Scale::True => (
-            given(&[
+        ReplayMode::True => (
+            passed_flags(&[
                 ("--detect", costs.detect.is_some()),
                 ("--shrink", costs.shrink.is_some()),
                 ("--grow", costs.grow.is_some()),
@@ -85,58 +88,60 @@ fn refuse_unused(args: &ChaosReplay, scale: Scale, is_asked: bool) -> Result<()>
         ),
     };
 
-    if idle.is_empty() {
+    if unused_flags.is_empty() {
         return Ok(());
     }
 
-    let why = if is_asked { "" } else { ", which a trace of this length gets by default" };
-    let text =
-        format!("{}: for --scale {other} only, and this is --scale {this}{why}", idle.join(", "));
-    Err(CliError::usage(text).with_hint(format!("remove it, or use --scale {other}")))
+    let reason = if is_explicit { "" } else { ", which a trace of this length gets by default" };
+    let message = format!(
+        "{}: for --scale {other_mode} only, and this is --scale {current_mode}{reason}",
+        unused_flags.join(", ")
+    );
+    Err(CliError::usage(message).with_hint(format!("remove it, or use --scale {other_mode}")))
 }
 
-fn read(path: &Path) -> Result<Trace> {
-    let unreadable =
-        |why: String| CliError::usage(format!("cannot read `{}`: {why}", path.display()));
-    let metadata = std::fs::metadata(path).map_err(|e| unreadable(e.to_string()))?;
-    if metadata.len() > TRACE_BYTES_MAX {
-        let limit = output::bytes(TRACE_BYTES_MAX);
-        return Err(unreadable(format!("it has {} bytes, at most {limit}", metadata.len())));
+fn read_trace(path: &Path) -> Result<Trace> {
+    let read_error =
+        |reason: String| CliError::usage(format!("cannot read `{}`: {reason}", path.display()));
+    let metadata = std::fs::metadata(path).map_err(|e| read_error(e.to_string()))?;
+    if metadata.len() > MAX_TRACE_BYTES {
+        let limit = output::format_bytes(MAX_TRACE_BYTES);
+        return Err(read_error(format!("it has {} bytes, at most {limit}", metadata.len())));
     }
 
-    let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
+    let text = std::fs::read_to_string(path).map_err(|e| read_error(e.to_string()))?;
     Trace::parse(&text).map_err(|e| CliError::usage(format!("`{}`: {e}", path.display())))
 }
 
 /// Returns the policies to compare, with the overrides from `costs` applied.
-fn policies(costs: &Costs) -> Vec<Policy> {
-    let mut policies = classes();
+fn policies_with_overrides(costs: &RecoveryTimeFlags) -> Vec<RecoveryPolicy> {
+    let mut policies = reference_policies();
     for policy in &mut policies {
-        let set = |field: &mut Duration, span: &Option<api::units::Span>| {
+        let apply_override = |field: &mut Duration, span: &Option<api::units::TimeSpan>| {
             if let Some(span) = span {
                 *field = span.0;
             }
         };
 
-        set(&mut policy.step, &costs.step);
+        apply_override(&mut policy.step_time, &costs.step);
         if !policy.name.starts_with("cohort") {
             continue;
         }
 
-        set(&mut policy.detect, &costs.detect);
-        set(&mut policy.shrink, &costs.shrink);
-        set(&mut policy.grow, &costs.grow);
-        set(&mut policy.restart, &costs.restart);
-        set(&mut policy.checkpoint, &costs.checkpoint);
-        if let Some(noticed) = &mut policy.noticed {
-            set(noticed, &costs.noticed);
+        apply_override(&mut policy.detection_time, &costs.detect);
+        apply_override(&mut policy.shrink_time, &costs.shrink);
+        apply_override(&mut policy.grow_time, &costs.grow);
+        apply_override(&mut policy.restart_time, &costs.restart);
+        apply_override(&mut policy.checkpoint_interval, &costs.checkpoint);
+        if let Some(notice_stall) = &mut policy.stall_with_notice {
+            apply_override(notice_stall, &costs.noticed);
         }
     }
     policies
 }
 
-fn show(global: &Global, path: &Path, trace: &Trace, policies: &[Policy]) {
-    let is = trace.statistics();
+fn print_simulation(global: &GlobalArgs, path: &Path, trace: &Trace, policies: &[RecoveryPolicy]) {
+    let stats = trace.statistics();
     let outcomes: Vec<_> =
         policies.iter().map(|policy| (policy, simulate(trace, policy))).collect();
 
@@ -149,28 +154,36 @@ fn show(global: &Global, path: &Path, trace: &Trace, policies: &[Policy]) {
                 })
             })
             .collect();
-        output::json(&serde_json::json!({ "trace": path, "statistics": is, "policies": rows }));
+        output::print_json(
+            &serde_json::json!({ "trace": path, "statistics": stats, "policies": rows }),
+        );
         return;
     }
 
-    output::line(&format!(
+    output::print_line(&format!(
         "{}: {:.1} h, {:.1} of {} nodes on average, {:.2} drops per hour, without nodes {:.0} % of \
          the time",
         path.display(),
-        is.hours,
-        is.mean,
-        is.peak,
-        is.drops as f64 / is.hours,
-        is.zero * 100.0
+        stats.hours,
+        stats.mean_nodes,
+        stats.peak_nodes,
+        stats.shrink_events as f64 / stats.hours,
+        stats.outage_fraction * 100.0
     ));
 
     let rows = outcomes.iter().map(|(policy, outcome)| {
-        let share = |seconds: f64| match outcome.available > 0.0 {
-            true => format!("{:.2} %", seconds / outcome.available * 100.0),
+        let format_share = |seconds: f64| match outcome.available_node_seconds > 0.0 {
+            true => format!("{:.2} %", seconds / outcome.available_node_seconds * 100.0),
             false => "-".into(),
         };
-        let goodput = outcome.goodput().map_or_else(|| "-".into(), |part| format!("{part:.3}"));
-        vec![policy.name.clone(), goodput, share(outcome.stalled), share(outcome.lost)]
+        let goodput =
+            outcome.goodput().map_or_else(|| "-".into(), |fraction| format!("{fraction:.3}"));
+        vec![
+            policy.name.clone(),
+            goodput,
+            format_share(outcome.stalled_node_seconds),
+            format_share(outcome.lost_node_seconds),
+        ]
     });
-    output::table(&["policy", "goodput", "stalled", "lost"], rows.collect(), "no policies");
+    output::print_table(&["policy", "goodput", "stalled", "lost"], rows.collect(), "no policies");
 }

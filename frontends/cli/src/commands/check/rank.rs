@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use trainer::check::{Finding, Host, Reduced};
+use trainer::check::{AllReduceResult, CheckEvent, HostInfo};
 use worker::LockedMemory;
 
-use super::measured::rank_part;
-use super::part::Process;
-use super::{CheckGpu, describe};
+use super::stages::all_reduce_task;
+use super::subprocess::CheckProcess;
+use super::{CheckGpuArgs, describe_host};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -20,48 +20,51 @@ pub const SECRET_VARIABLE: &str = "CHECK_SECRET";
 
 /// A JSON line that a rank writes to its standard output.
 #[derive(Serialize, Deserialize)]
-pub enum Told {
+pub enum RankMessage {
     /// The host's description, sent only by the first rank on each worker.
-    Host(Host, LockedMemory),
-    Sum(Reduced),
+    Host(HostInfo, LockedMemory),
+    #[serde(rename = "Sum")]
+    Measurement(AllReduceResult),
     /// The rank's last message, with the reason if it failed.
-    Ended(Option<String>),
+    #[serde(rename = "Ended")]
+    Finished(Option<String>),
 }
 
-fn tell(told: &Told) {
-    output::line(&json!(told).to_string());
+fn print_message(message: &RankMessage) {
+    output::print_line(&json!(message).to_string());
 }
 
 /// Runs the rank. Fails if the all-reduce does, so that the cluster stops the other ranks.
-pub async fn run(args: &CheckGpu) -> Result<()> {
+pub async fn run(args: &CheckGpuArgs) -> Result<()> {
     let outcome = measure(args).await;
-    tell(&Told::Ended(outcome.clone().err()));
+    print_message(&RankMessage::Finished(outcome.clone().err()));
     outcome.map_err(CliError::internal)
 }
 
-async fn measure(args: &CheckGpu) -> Result<(), String> {
-    let variable = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
-    let number =
-        |name: &str| variable(name)?.parse::<u32>().map_err(|error| format!("{name}: {error}"));
+async fn measure(args: &CheckGpuArgs) -> Result<(), String> {
+    let read_env = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
+    let read_env_number =
+        |name: &str| read_env(name)?.parse::<u32>().map_err(|error| format!("{name}: {error}"));
 
     // This process sees the GPUs of all ranks on its worker, ordered by local rank.
-    let (rank, gpu) = (number("RANK")?, number("LOCAL_RANK")?);
+    let rank = read_env_number("RANK")?;
+    let gpu = read_env_number("LOCAL_RANK")?;
     // TF_CONFIG is the only variable with the addresses of all ranks.
-    let peers: Value = serde_json::from_str(&variable("TF_CONFIG")?).unwrap_or_default();
+    let peers: Value = serde_json::from_str(&read_env("TF_CONFIG")?).unwrap_or_default();
     let peers = Vec::<SocketAddr>::deserialize(&peers["cluster"]["worker"]).unwrap_or_default();
     let address = *peers.get(rank as usize).ok_or("TF_CONFIG lacks the address of this process")?;
 
     if gpu == 0 {
-        tell(&Told::Host(describe().await?, LockedMemory::raise()));
+        print_message(&RankMessage::Host(describe_host().await?, LockedMemory::raise_limit()));
     }
 
-    let part = rank_part(args, (rank, peers.len()), address, &variable(SECRET_VARIABLE)?);
-    let mut process = Process::start(&part, Some(gpu), args.timeout.0).await?;
-    process.tell(&peers).await;
+    let task = all_reduce_task(args, rank, peers.len(), address, &read_env(SECRET_VARIABLE)?);
+    let mut process = CheckProcess::start(&task, Some(gpu), args.timeout.0).await?;
+    process.send(&peers).await;
 
-    while let Some(finding) = process.next().await? {
-        if let Finding::Reduced(sum) = finding {
-            tell(&Told::Sum(sum));
+    while let Some(finding) = process.next_finding().await? {
+        if let CheckEvent::Reduced(measurement) = finding {
+            print_message(&RankMessage::Measurement(measurement));
         }
     }
     Ok(())

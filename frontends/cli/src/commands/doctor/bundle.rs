@@ -9,19 +9,19 @@ use std::fs;
 use std::path::Path;
 
 use api::config::ClusterConfig;
-use api::diagnosis::settings::{HIDDEN, Settings};
+use api::diagnosis::settings::{REDACTED, RedactedSettings};
 use regex::Regex;
 use serde_json::{Value, json};
 
-use super::facts::Facts;
-use super::findings::judge;
+use super::facts::DoctorFacts;
+use super::findings::run_checks;
 use crate::certificates::write_private;
-use crate::commands::check::anonymous;
-use crate::error::{CliError, Context, Result};
+use crate::commands::check::redact_user;
+use crate::error::{CliError, ErrorContext, Result};
 
 /// Patterns for likely secrets, in order: URL credentials, a URL query, a user's access key, an AWS
 /// key id, a PEM line printed as bytes, and any very long word. The first capture group is kept.
-const PATTERNS: [&str; 6] = [
+const SECRET_PATTERNS: [&str; 6] = [
     r"(://)[^\s`]*@",
     r"(://[^\s`?]*\?)[^\s`]+",
     r"(\bkey-\w+\.)[\w.-]+",
@@ -32,66 +32,74 @@ const PATTERNS: [&str; 6] = [
 /// A variable with one of these in its name holds a secret.
 const SECRET_WORDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "PASSWORD", "CONNECTION_STRING"];
 /// The bundle lists the names of the environment variables that contain one of these.
-const LISTED_WORDS: [&str; 11] = [
+const REPORTED_VARIABLE_WORDS: [&str; 11] = [
     "COHORT_", "AWS_", "AZURE_", "GOOGLE_", "HF_", "UV_", "PIP_", "CUDA_", "NCCL_", "SSL_",
     "_PROXY",
 ];
 
 /// Removes secrets from strings.
-pub(super) struct Secrets {
-    settings: Settings,
+pub(super) struct Redactor {
+    settings: RedactedSettings,
     patterns: Vec<Regex>,
 }
 
-impl Secrets {
+impl Redactor {
     /// Collects the known secrets from the settings, the token file and the environment.
-    pub(super) fn of(config: &ClusterConfig) -> Result<Self> {
-        let mut settings = Settings::of(config);
+    pub(super) fn from_config(config: &ClusterConfig) -> Result<Self> {
+        let mut settings = RedactedSettings::from_config(config);
         let token = api::protocol::connect::read_token(&config.cluster.token_file);
         settings.secrets.extend(token.ok().map(|token| token.reveal().to_owned()));
-        settings.secrets.extend(variables(&SECRET_WORDS).into_iter().map(|(_, value)| value));
-        let patterns = PATTERNS.into_iter().map(Regex::new).collect::<Result<Vec<_>, _>>();
+        settings
+            .secrets
+            .extend(matching_variables(&SECRET_WORDS).into_iter().map(|(_, value)| value));
+        let patterns = SECRET_PATTERNS.into_iter().map(Regex::new).collect::<Result<Vec<_>, _>>();
         Ok(Self { settings, patterns: patterns.or_internal("cannot look for secrets")? })
     }
 
-    pub(super) fn hide(&self, text: &str) -> String {
-        let instead = format!("${{1}}{HIDDEN}");
-        let hide = |text: String, it: &Regex| it.replace_all(&text, instead.as_str()).into_owned();
-        self.patterns.iter().fold(self.settings.hide(text), hide)
+    pub(super) fn redact(&self, text: &str) -> String {
+        let replacement = format!("${{1}}{REDACTED}");
+        let apply_pattern = |text: String, pattern: &Regex| {
+            pattern.replace_all(&text, replacement.as_str()).into_owned()
+        };
+        self.patterns.iter().fold(self.settings.redact(text), apply_pattern)
     }
 
     /// Redacts every string in `value`, and also removes the user's name from paths.
-    fn hide_all(&self, value: &mut Value) {
+    fn redact_json(&self, value: &mut Value) {
         match value {
-            Value::String(text) => *text = anonymous(&self.hide(text)),
-            Value::Array(items) => items.iter_mut().for_each(|it| self.hide_all(it)),
-            Value::Object(members) => members.values_mut().for_each(|it| self.hide_all(it)),
+            Value::String(text) => *text = redact_user(&self.redact(text)),
+            Value::Array(items) => items.iter_mut().for_each(|it| self.redact_json(it)),
+            Value::Object(members) => members.values_mut().for_each(|it| self.redact_json(it)),
             _ => {}
         }
     }
 }
 
 /// Returns the name and value of each environment variable whose name contains one of `words`.
-fn variables(words: &[&str]) -> Vec<(String, String)> {
-    let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
-    let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-    all.filter(|(name, _)| words.iter().any(|word| name.to_uppercase().contains(word))).collect()
+fn matching_variables(words: &[&str]) -> Vec<(String, String)> {
+    let to_string = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
+    let variables = std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
+    variables
+        .filter(|(name, _)| words.iter().any(|word| name.to_uppercase().contains(word)))
+        .collect()
 }
 
 /// Writes the bundle to a file that only its owner can read.
-pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<()> {
+pub(super) fn write_bundle(path: &Path, mut facts: DoctorFacts, redactor: &Redactor) -> Result<()> {
     // The file is renamed into place, which would replace `/dev/stdout` itself.
-    if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
-        let text = format!("--bundle {}: found a folder, a link or a device", path.display());
-        return Err(CliError::usage(text).with_hint("name a file, such as cohort-doctor.json"));
+    if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+        let message = format!("--bundle {}: found a folder, a link or a device", path.display());
+        return Err(CliError::usage(message).with_hint("name a file, such as cohort-doctor.json"));
     }
 
     let is_bundle = |text: &[u8]| {
         serde_json::from_slice::<Value>(text).is_ok_and(|it| it["findings"].is_array())
     };
-    if fs::read(path).is_ok_and(|found| !found.is_empty() && !is_bundle(&found)) {
-        let text = format!("--bundle {}: this file exists, and is no bundle", path.display());
-        return Err(CliError::usage(text).with_hint("name a new file, such as cohort-doctor.json"));
+    if fs::read(path).is_ok_and(|contents| !contents.is_empty() && !is_bundle(&contents)) {
+        let message = format!("--bundle {}: this file exists, and is no bundle", path.display());
+        return Err(
+            CliError::usage(message).with_hint("name a new file, such as cohort-doctor.json")
+        );
     }
 
     // The error can quote any line of an unreadable file, whose secrets are unknown and so cannot
@@ -111,13 +119,13 @@ pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<
             "kernel": read("/proc/sys/kernel/osrelease").trim(),
             "architecture": std::env::consts::ARCH,
         },
-        "findings": judge(&facts),
+        "findings": run_checks(&facts),
         "facts": facts,
-        "settings": secrets.settings.shown,
-        "variables": Vec::from_iter(variables(&LISTED_WORDS).into_iter().map(|(name, _)| name)),
+        "settings": redactor.settings.visible,
+        "variables": Vec::from_iter(matching_variables(&REPORTED_VARIABLE_WORDS).into_iter().map(|(name, _)| name)),
     });
 
-    secrets.hide_all(&mut bundle);
+    redactor.redact_json(&mut bundle);
     write_private(path, format!("{bundle:#}\n").as_bytes())
 }
 
@@ -126,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_looks_like_a_secret_is_hidden_and_the_rest_stays() {
-        let secrets = Secrets::of(&ClusterConfig::default()).expect("patterns");
+    fn only_likely_secrets_are_redacted() {
+        let redactor = Redactor::from_config(&ClusterConfig::default()).expect("patterns");
         for (text, expected) in [
             ("at `https://ann:p/w@d@s3.lab/a`: 403", "at `https://(hidden)s3.lab/a`: 403"),
             ("GET https://a.lab/b?sv=1&sig=abc failed", "GET https://a.lab/b?(hidden) failed"),
@@ -136,11 +144,11 @@ mod tests {
             ("start: [45, 45, 45, 45, 45, 66, 69, 71, 73, 78]", "start: (hidden)"),
             ("got 00112233445566778899aabbccddeeff.", "got (hidden)."),
         ] {
-            assert_eq!(secrets.hide(text), expected);
+            assert_eq!(redactor.redact(text), expected);
         }
 
-        let plain =
+        let harmless_text =
             "`/var/lib/cohort/worker-gpu-host-17/host.key` at https://c1:7080; is it running?";
-        assert_eq!(secrets.hide(plain), plain);
+        assert_eq!(redactor.redact(harmless_text), harmless_text);
     }
 }

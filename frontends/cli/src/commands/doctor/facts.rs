@@ -2,7 +2,7 @@
 //! stored as messages for the user.
 
 use api::diagnosis::host::HostFacts;
-use api::protocol::renewal::State;
+use api::protocol::renewal::SecretState;
 use api::records::WorkerView;
 use client::ClusterStatus;
 use coordinator_core::kinds::backup::BackupStatus;
@@ -10,27 +10,31 @@ use serde::Serialize;
 
 /// Everything that was gathered about this host and the cluster.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Facts {
+pub(super) struct DoctorFacts {
     /// Why the settings, the login or the token cannot be used.
     pub(super) settings_error: Option<String>,
     /// True if the token file does not exist yet. `cluster up` creates it.
     pub(super) lacks_token: bool,
-    pub(super) scope: Scope,
+    pub(super) scope: CheckScope,
     /// The host on which `cluster doctor` runs.
-    pub(super) own: HostFacts,
-    pub(super) contacts: Vec<Contact>,
+    #[serde(rename = "own")]
+    pub(super) local_host: HostFacts,
+    #[serde(rename = "contacts")]
+    pub(super) coordinators: Vec<CoordinatorFacts>,
     /// `None` if no coordinator responded.
     pub(super) status: Option<ClusterStatus>,
     /// `None` if the leader did not respond.
-    pub(super) team: Option<Team>,
+    #[serde(rename = "team")]
+    pub(super) cluster: Option<ClusterFacts>,
     /// The error, if there is a leader but querying it failed.
-    pub(super) team_error: Option<String>,
+    #[serde(rename = "team_error")]
+    pub(super) cluster_error: Option<String>,
 }
 
 /// How much of the cluster was examined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Scope {
+pub(super) enum CheckScope {
     /// Only this host, because no cluster is configured.
     #[default]
     NoCluster,
@@ -43,7 +47,7 @@ pub(super) enum Scope {
 
 /// The result of contacting one coordinator address.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Contact {
+pub(super) struct CoordinatorFacts {
     pub(super) address: String,
     /// True unless the address is a loopback address.
     pub(super) is_public: bool,
@@ -55,9 +59,11 @@ pub(super) struct Contact {
     pub(super) node: u64,
     /// How far the coordinator's clock is ahead of this host's. `None` if it did not report its
     /// time.
-    pub(super) ahead_ms: Option<i64>,
+    #[serde(rename = "ahead_ms")]
+    pub(super) clock_offset_ms: Option<i64>,
     /// The URL of the coordinator's HTTP port, if it has one.
-    pub(super) http: Option<String>,
+    #[serde(rename = "http")]
+    pub(super) http_url: Option<String>,
     pub(super) http_error: Option<String>,
     /// The hosts of the coordinator and its workers. Only reported to administrators.
     pub(super) hosts: Vec<HostFacts>,
@@ -70,12 +76,13 @@ pub(super) struct Contact {
 
 /// Cluster-wide facts from the leader.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Team {
+pub(super) struct ClusterFacts {
     pub(super) is_administrator: bool,
     pub(super) are_roles_on: bool,
     pub(super) are_roles_strict: bool,
     /// The number of users.
-    pub(super) users: usize,
+    #[serde(rename = "users")]
+    pub(super) user_count: usize,
     pub(super) workers: Vec<WorkerView>,
     /// `(name, is_stopped, status)` for each backup schedule. Only reported to administrators.
     pub(super) backups: Vec<(String, bool, BackupStatus)>,
@@ -83,7 +90,8 @@ pub(super) struct Team {
     pub(super) now_ms: u64,
     /// The states of the cluster tokens and of the signing keys, each indexed by number. Only
     /// reported to administrators.
-    pub(super) renewed: [Vec<State>; 2],
+    #[serde(rename = "renewed")]
+    pub(super) rotation_states: [Vec<SecretState>; 2],
     /// The error, if the leader cannot read its tokens or signing keys.
     pub(super) keys_error: Option<String>,
 }

@@ -5,32 +5,32 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::ExitClass;
-use api::diagnosis::host::{Certificate, Disk, EXPIRY_DAYS, HostFacts};
-use api::protocol::renewal::{self, Subject};
+use api::diagnosis::host::{CertificateState, Disk, EXPIRY_WARNING_DAYS, HostFacts};
+use api::display::{format_bytes, format_duration};
+use api::protocol::renewal::{self, SecretKind};
 use api::records::{WorkerState, WorkerView};
-use api::shown::{bytes, span};
 use coordinator_core::Millis;
 use serde::Serialize;
 
-use self::State::{Failed, Passed, Skipped, Warning};
-use super::facts::{Contact, Facts, Scope, Team};
+use self::CheckStatus::{Failed, Passed, Skipped, Warning};
+use super::facts::{CheckScope, ClusterFacts, CoordinatorFacts, DoctorFacts};
 
 /// A disk with less free space counts as full.
-const FREE_BYTES_MIN: u64 = 64 << 20;
+const MIN_FREE_BYTES: u64 = 64 << 20;
 /// With less free space, a single Python environment may not fit.
-const FREE_BYTES_LOW: u64 = 5 << 30;
+const LOW_FREE_BYTES: u64 = 5 << 30;
 /// More clock skew than this puts logs and metrics out of order. Less could just be network delay.
-const SKEW_LOW_MS: u64 = 5_000;
-/// With more clock skew than this, new certificates and signed requests are refused.
-const SKEW_MAX_MS: u64 = 300_000;
+const WARNING_SKEW_MS: u64 = 5_000;
+/// With more clock skew than this, new certificates and signed requests are rejected.
+const MAX_SKEW_MS: u64 = 300_000;
 /// The maximum number of open buckets to name in a finding. The bundle lists all of them.
-const BUCKETS_MAX: usize = 50;
-const OWN: &str = "this host";
+const MAX_LISTED_BUCKETS: usize = 50;
+const THIS_HOST: &str = "this host";
 
 /// The subject of a finding. Likely causes are ordered before their effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Check {
+pub(super) enum CheckKind {
     Settings,
     Certificates,
     Secrets,
@@ -47,7 +47,7 @@ pub(super) enum Check {
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum State {
+pub(super) enum CheckStatus {
     Passed,
     Skipped,
     /// Things work for now, or for most uses.
@@ -55,10 +55,10 @@ pub(super) enum State {
     Failed,
 }
 
-api::displayed_as_written!(Check);
-api::displayed_as_written!(State);
+api::impl_display_via_serde!(CheckKind);
+api::impl_display_via_serde!(CheckStatus);
 
-impl Check {
+impl CheckKind {
     /// Returns the exit class to use if this is the first check that fails.
     pub(super) fn exit_class(self) -> ExitClass {
         match self {
@@ -73,8 +73,8 @@ impl Check {
 /// One line of the report.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
-    pub(super) check: Check,
-    pub(super) state: State,
+    pub(super) check: CheckKind,
+    pub(super) state: CheckStatus,
     /// The hosts that the finding applies to. Empty if it applies to the whole cluster.
     pub(super) hosts: Vec<String>,
     pub(super) detail: String,
@@ -83,72 +83,90 @@ pub(super) struct Finding {
 }
 
 /// Runs all checks, and returns the findings sorted by [`CheckKind`].
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let mut report = Report::default();
-    report.settings(facts);
+pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
+    let mut report = FindingCollector::default();
+    report.check_settings(facts);
 
-    let mut hosts = facts.contacts.iter().flat_map(|it| &it.hosts).chain([&facts.own]);
+    let mut hosts = facts.coordinators.iter().flat_map(|it| &it.hosts).chain([&facts.local_host]);
     let store_advice = match hosts.any(|it| !it.store_uri.is_empty() && it.store_error.is_none()) {
         true => {
             "give this host the store.uri, the credentials and the encryption key of those where it works; a folder must be shared by all"
         }
         false => "correct what this names, or [store] in cluster.toml; see docs/guides/storage.md",
     };
-    report.host(OWN, &facts.own, true, store_advice);
+    report.check_host(THIS_HOST, &facts.local_host, true, store_advice);
 
-    let mut seen = BTreeSet::new();
-    let answering = facts.contacts.iter().filter(|it| it.error.is_none() && seen.insert(it.node));
-    let answering = Vec::from_iter(answering);
-    for contact in &answering {
-        for host in &contact.hosts {
-            report.host(&name(contact, host), host, !host.worker.is_empty(), store_advice);
+    let mut seen_nodes = BTreeSet::new();
+    let reachable_nodes =
+        facts.coordinators.iter().filter(|it| it.error.is_none() && seen_nodes.insert(it.node));
+    let reachable_nodes = Vec::from_iter(reachable_nodes);
+    for node_facts in &reachable_nodes {
+        for host in &node_facts.hosts {
+            report.check_host(
+                &host_label(node_facts, host),
+                host,
+                !host.worker.is_empty(),
+                store_advice,
+            );
         }
-        report.http(contact);
+        report.check_http_port(node_facts);
     }
 
-    report.untested_store(facts);
-    report.coordinators(facts);
-    report.clocks(facts, &answering);
-    if let Some(team) = &facts.team {
-        report.workers(team, &answering);
-        report.tokens(team, &answering);
-        report.renewals(team);
-        report.buckets(team, &answering);
-        report.kernels(team, &answering);
-        report.backups(team);
+    report.check_store_was_tested(facts);
+    report.check_coordinators(facts);
+    report.check_clocks(facts, &reachable_nodes);
+    if let Some(cluster) = &facts.cluster {
+        report.check_workers(cluster, &reachable_nodes);
+        report.check_worker_tokens(cluster, &reachable_nodes);
+        report.check_key_rotation(cluster);
+        report.check_buckets(cluster, &reachable_nodes);
+        report.check_kernels(cluster, &reachable_nodes);
+        report.check_backups(cluster);
     }
 
-    let mut all = report.0;
-    all.sort_by_key(|one| one.check);
-    all
+    let mut findings = report.0;
+    findings.sort_by_key(|finding| finding.check);
+    findings
 }
 
-fn coordinator(contact: &Contact) -> String {
-    format!("coordinator {}", contact.node)
+fn coordinator_label(node_facts: &CoordinatorFacts) -> String {
+    format!("coordinator {}", node_facts.node)
 }
 
-fn name(contact: &Contact, host: &HostFacts) -> String {
-    if host.worker.is_empty() { coordinator(contact) } else { format!("worker {}", host.worker) }
+fn host_label(node_facts: &CoordinatorFacts, host: &HostFacts) -> String {
+    if host.worker.is_empty() {
+        coordinator_label(node_facts)
+    } else {
+        format!("worker {}", host.worker)
+    }
 }
 
 #[derive(Default)]
-struct Report(Vec<Finding>);
+struct FindingCollector(Vec<Finding>);
 
-impl Report {
+impl FindingCollector {
     /// Adds a finding, or adds `host` to an identical one. `host` is empty for cluster-wide
     /// findings.
-    fn add(&mut self, check: Check, state: State, host: &str, detail: &str, advice: &str) {
+    fn add(
+        &mut self,
+        check: CheckKind,
+        state: CheckStatus,
+        host: &str,
+        detail: &str,
+        advice: &str,
+    ) {
         let hosts = Vec::from_iter((!host.is_empty()).then(|| host.to_owned()));
         match self.0.iter_mut().find(|it| it.check == check && it.detail == detail) {
-            Some(same) => same.hosts.extend(hosts),
+            Some(existing) => existing.hosts.extend(hosts),
             None => {
-                let (detail, advice) = (detail.to_owned(), advice.to_owned());
+                let detail = detail.to_owned();
+                let advice = advice.to_owned();
                 self.0.push(Finding { check, state, hosts, detail, advice });
             }
         }
     }
 
-    fn settings(&mut self, facts: &Facts) {
+    fn check_settings(&mut self, facts: &DoctorFacts) {
         let (state, detail, advice) = match (&facts.settings_error, facts.scope) {
             (Some(error), _) => (
                 Failed,
@@ -160,29 +178,29 @@ impl Report {
                 "the file of cluster.token_file does not exist yet",
                 "`cluster up` creates it; for `cluster coordinator` and `cluster worker`, use `cluster certs`",
             ),
-            (None, Scope::NoCluster) => (
+            (None, CheckScope::NoCluster) => (
                 Skipped,
                 "no cluster is known here, so only this host is checked",
                 "start one with `cluster up`, or choose one with `cluster login`, --config FILE or --dir FOLDER",
             ),
-            (None, Scope::Stopped) => (
+            (None, CheckScope::Stopped) => (
                 Skipped,
                 "the cluster is stopped, so only this host is checked",
                 "start it with `cluster up`",
             ),
-            (None, Scope::Host | Scope::Cluster) => (Passed, "valid", ""),
+            (None, CheckScope::Host | CheckScope::Cluster) => (Passed, "valid", ""),
         };
-        self.add(Check::Settings, state, OWN, detail, advice);
+        self.add(CheckKind::Settings, state, THIS_HOST, detail, advice);
 
         if facts.settings_error.is_none()
-            && facts.scope == Scope::Host
-            && facts.own.store_uri.is_empty()
+            && facts.scope == CheckScope::Host
+            && facts.local_host.store_uri.is_empty()
         {
             let detail = "this host has no store of its own, or its folder does not exist yet";
             self.add(
-                Check::Store,
+                CheckKind::Store,
                 Skipped,
-                OWN,
+                THIS_HOST,
                 detail,
                 "check again without --host-only while the cluster runs",
             );
@@ -191,185 +209,201 @@ impl Report {
 
     /// Reports if no host tested the store. A `cluster login` client has no direct store access,
     /// and only administrators see the other hosts' results.
-    fn untested_store(&mut self, facts: &Facts) {
-        if facts.team.is_some() && self.0.iter().all(|one| one.check != Check::Store) {
+    fn check_store_was_tested(&mut self, facts: &DoctorFacts) {
+        if facts.cluster.is_some() && self.0.iter().all(|finding| finding.check != CheckKind::Store)
+        {
             let advice = "ask an administrator to run `cluster doctor`";
-            self.add(Check::Store, Skipped, "", "no host has tested it", advice);
+            self.add(CheckKind::Store, Skipped, "", "no host has tested it", advice);
         }
     }
 
-    fn host(&mut self, name: &str, host: &HostFacts, needs_python: bool, store_advice: &str) {
-        let renew =
+    fn check_host(&mut self, name: &str, host: &HostFacts, needs_python: bool, store_advice: &str) {
+        let renewal_advice =
             "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
         match &host.certificate {
             None => {}
-            Some(Certificate::Valid) => self.add(Check::Certificates, Passed, name, "valid", ""),
-            Some(Certificate::Expiring) => {
-                let detail = format!("its certificate expires within {EXPIRY_DAYS} days");
-                self.add(Check::Certificates, Warning, name, &detail, renew);
+            Some(CertificateState::Valid) => {
+                self.add(CheckKind::Certificates, Passed, name, "valid", "")
             }
-            Some(Certificate::Invalid(why)) => {
-                let advice = format!("check the paths in [tls] and the clock; or {renew}");
-                self.add(Check::Certificates, Failed, name, why, &advice);
+            Some(CertificateState::Expiring) => {
+                let detail = format!("its certificate expires within {EXPIRY_WARNING_DAYS} days");
+                self.add(CheckKind::Certificates, Warning, name, &detail, renewal_advice);
+            }
+            Some(CertificateState::Invalid(cause)) => {
+                let advice = format!("check the paths in [tls] and the clock; or {renewal_advice}");
+                self.add(CheckKind::Certificates, Failed, name, cause, &advice);
             }
         }
 
-        for file in &host.open_files {
+        for file in &host.world_readable_files {
             let detail = format!("every user of the host can read `{}`", file.display());
-            self.add(Check::Secrets, Warning, name, &detail, "run `chmod 600` on it");
+            self.add(CheckKind::Secrets, Warning, name, &detail, "run `chmod 600` on it");
         }
 
         let uri = &host.store_uri;
         match &host.store_error {
-            Some(why) => self.add(
-                Check::Store,
+            Some(cause) => self.add(
+                CheckKind::Store,
                 Failed,
                 name,
-                &format!("`{uri}` cannot be used: {why}"),
+                &format!("`{uri}` cannot be used: {cause}"),
                 store_advice,
             ),
             None if uri.is_empty() => {}
-            None => self.add(Check::Store, Passed, name, &format!("`{uri}` works"), ""),
+            None => self.add(CheckKind::Store, Passed, name, &format!("`{uri}` works"), ""),
         }
 
-        let is_low = |disk: &&Disk| disk.free_bytes < FREE_BYTES_LOW;
+        let is_low = |disk: &&Disk| disk.free_bytes < LOW_FREE_BYTES;
         for Disk { folder, free_bytes } in host.disks.iter().filter(is_low) {
-            let state = if *free_bytes < FREE_BYTES_MIN { Failed } else { Warning };
-            let detail = format!("`{}` has {} free", folder.display(), bytes(*free_bytes));
+            let state = if *free_bytes < MIN_FREE_BYTES { Failed } else { Warning };
+            let detail = format!("`{}` has {} free", folder.display(), format_bytes(*free_bytes));
             let advice = "free some space; `cluster cleanup` shows which old runs could be deleted";
-            self.add(Check::Disk, state, name, &detail, advice);
+            self.add(CheckKind::Disk, state, name, &detail, advice);
         }
         if !host.disks.is_empty() && !host.disks.iter().any(|disk| is_low(&disk)) {
-            let detail = format!("more than {} free", bytes(FREE_BYTES_LOW));
-            self.add(Check::Disk, Passed, name, &detail, "");
+            let detail = format!("more than {} free", format_bytes(LOW_FREE_BYTES));
+            self.add(CheckKind::Disk, Passed, name, &detail, "");
         }
 
         for problem in &host.python_problems {
             let advice = "do this if jobs are to use these packages; see docs/guides/python.md";
-            self.add(Check::Python, Warning, name, problem, advice);
+            self.add(CheckKind::Python, Warning, name, problem, advice);
         }
         if needs_python && host.python_problems.is_empty() {
-            self.add(Check::Python, Passed, name, "every feature has a Python that fits", "");
+            self.add(CheckKind::Python, Passed, name, "every feature has a Python that fits", "");
         }
     }
 
-    fn http(&mut self, contact: &Contact) {
-        let (state, detail, advice) = match (&contact.http, &contact.http_error) {
+    fn check_http_port(&mut self, node_facts: &CoordinatorFacts) {
+        let (state, detail, advice) = match (&node_facts.http_url, &node_facts.http_error) {
             (None, _) => (
                 Warning,
                 "it has no HTTP port for the console, the APIs and endpoints",
                 "its log says why; set http.listen to a free port",
             ),
-            (Some(url), _) if url.starts_with("http:") && contact.is_public => (
+            (Some(url), _) if url.starts_with("http:") && node_facts.is_public => (
                 Warning,
                 "its HTTP port is on loopback, so browsers on other hosts cannot open the console or notebooks",
                 "set http.listen = \"0.0.0.0:7080\", or forward the port with ssh",
             ),
-            (_, Some(why)) if why.contains("not valid for name") => (
+            (_, Some(cause)) if cause.contains("not valid for name") => (
                 Warning,
-                why.as_str(),
+                cause.as_str(),
                 "browsers and boto3 refuse it: add this name to its certificate with `cluster certs --names`",
             ),
-            (_, Some(why)) => {
-                (Warning, why.as_str(), "open this port in the firewall, or correct http.listen")
+            (_, Some(cause)) => {
+                (Warning, cause.as_str(), "open this port in the firewall, or correct http.listen")
             }
             (Some(_), None) => (Passed, "both ports answer", ""),
         };
-        self.add(Check::Addresses, state, &coordinator(contact), detail, advice);
+        self.add(CheckKind::Addresses, state, &coordinator_label(node_facts), detail, advice);
     }
 
-    fn coordinators(&mut self, facts: &Facts) {
-        let works = facts.status.as_ref().is_some_and(|it| it.has_majority());
-        for Contact { address, error, is_denied, .. } in &facts.contacts {
-            let Some(why) = error else { continue };
-            let (check, advice) = match *is_denied || why.contains("certificate") {
+    fn check_coordinators(&mut self, facts: &DoctorFacts) {
+        let has_majority = facts.status.as_ref().is_some_and(|it| it.has_majority());
+        for CoordinatorFacts { address, error, is_denied, .. } in &facts.coordinators {
+            let Some(cause) = error else { continue };
+            let (check, advice) = match *is_denied || cause.contains("certificate") {
                 true => (
-                    Check::Certificates,
+                    CheckKind::Certificates,
                     "use the ca.pem and the token of this cluster, or a key that has not expired",
                 ),
                 false => (
-                    Check::Addresses,
+                    CheckKind::Addresses,
                     "start it, and open its port in the firewall; if it is gone, use `cluster coordinator replace`",
                 ),
             };
-            self.add(check, if works { Warning } else { Failed }, address, why, advice);
+            self.add(check, if has_majority { Warning } else { Failed }, address, cause, advice);
         }
 
-        let has_answer = facts.contacts.iter().any(|it| it.error.is_none());
-        let why = match &facts.status {
-            Some(status) if !works => Some(status.to_string()),
-            None if has_answer => Some("the coordinators answer too slowly".to_owned()),
-            _ => facts.team_error.clone(),
+        let has_response = facts.coordinators.iter().any(|it| it.error.is_none());
+        let cause = match &facts.status {
+            Some(status) if !has_majority => Some(status.to_string()),
+            None if has_response => Some("the coordinators answer too slowly".to_owned()),
+            _ => facts.cluster_error.clone(),
         };
-        if let Some(why) = why {
+        if let Some(cause) = cause {
             let advice = "`cluster status` shows which coordinators are down; their logs say why";
-            self.add(Check::Addresses, Failed, "", &why, advice);
+            self.add(CheckKind::Addresses, Failed, "", &cause, advice);
         }
     }
 
     /// Compares all clocks with the leader's, because the leader timestamps the records.
-    fn clocks(&mut self, facts: &Facts, answering: &[&Contact]) {
+    fn check_clocks(&mut self, facts: &DoctorFacts, reachable_nodes: &[&CoordinatorFacts]) {
         let leader = facts.status.as_ref().and_then(|it| it.leader).map(|node| node.0);
-        let first = answering.iter().find(|it| Some(it.node) == leader).or(answering.first());
-        let Some((first, base)) = first.and_then(|it| Some((coordinator(it), it.ahead_ms?))) else {
+        let reference =
+            reachable_nodes.iter().find(|it| Some(it.node) == leader).or(reachable_nodes.first());
+        let Some((reference, reference_offset)) =
+            reference.and_then(|it| Some((coordinator_label(it), it.clock_offset_ms?)))
+        else {
             return;
         };
 
-        let mut all = vec![(OWN.to_owned(), 0)];
-        for contact in answering {
-            let Some(ahead) = contact.ahead_ms else { continue };
-            all.push((coordinator(contact), ahead));
-            let workers = contact.hosts.iter().filter(|host| !host.worker.is_empty());
-            all.extend(workers.map(|it| (name(contact, it), ahead.saturating_add(it.ahead_ms))));
+        let mut clock_offsets = vec![(THIS_HOST.to_owned(), 0)];
+        for node_facts in reachable_nodes {
+            let Some(offset_ms) = node_facts.clock_offset_ms else { continue };
+            clock_offsets.push((coordinator_label(node_facts), offset_ms));
+            let workers = node_facts.hosts.iter().filter(|host| !host.worker.is_empty());
+            clock_offsets.extend(workers.map(|it| {
+                (host_label(node_facts, it), offset_ms.saturating_add(it.clock_offset_ms))
+            }));
         }
 
-        for (host, ahead) in all {
-            let skew = ahead.abs_diff(base);
-            if skew <= SKEW_LOW_MS {
-                let detail = format!("within {} s of {first}", SKEW_LOW_MS / 1_000);
-                self.add(Check::Clocks, Passed, &host, &detail, "");
+        for (host, offset_ms) in clock_offsets {
+            let skew = offset_ms.abs_diff(reference_offset);
+            if skew <= WARNING_SKEW_MS {
+                let detail = format!("within {} s of {reference}", WARNING_SKEW_MS / 1_000);
+                self.add(CheckKind::Clocks, Passed, &host, &detail, "");
                 continue;
             }
 
-            let side = if ahead > base { "ahead of" } else { "behind" };
+            let direction = if offset_ms > reference_offset { "ahead of" } else { "behind" };
             let detail = format!(
-                "its clock is {} {side} that of {first}",
-                span(Duration::from_millis(skew))
+                "its clock is {} {direction} that of {reference}",
+                format_duration(Duration::from_millis(skew))
             );
-            let state = if skew > SKEW_MAX_MS { Failed } else { Warning };
+            let state = if skew > MAX_SKEW_MS { Failed } else { Warning };
             let advice = "synchronise both clocks, as with `timedatectl set-ntp true`";
-            self.add(Check::Clocks, state, &host, &detail, advice);
+            self.add(CheckKind::Clocks, state, &host, &detail, advice);
         }
     }
 
-    fn workers(&mut self, team: &Team, answering: &[&Contact]) {
-        if !team.is_administrator {
+    fn check_workers(&mut self, cluster: &ClusterFacts, reachable_nodes: &[&CoordinatorFacts]) {
+        if !cluster.is_administrator {
             let detail =
                 "the hosts of coordinators and workers are examined only for administrators";
-            self.add(Check::Workers, Skipped, "", detail, "ask one to run `cluster doctor`");
+            self.add(CheckKind::Workers, Skipped, "", detail, "ask one to run `cluster doctor`");
         }
-        if team.workers.is_empty() {
+        if cluster.workers.is_empty() {
             let advice = "start one with `cluster worker` or `cluster join`";
-            self.add(Check::Workers, Warning, "", "there is no worker, so nothing can run", advice);
+            self.add(
+                CheckKind::Workers,
+                Warning,
+                "",
+                "there is no worker, so nothing can run",
+                advice,
+            );
         }
 
-        let hosts = BTreeSet::from_iter(team.workers.iter().map(|it| &it.host));
-        for WorkerView { name, state, reason, resources, .. } in &team.workers {
-            let shown = format!("worker {name}");
+        let hosts = BTreeSet::from_iter(cluster.workers.iter().map(|it| &it.host));
+        for WorkerView { name, state, reason, resources, .. } in &cluster.workers {
+            let label = format!("worker {name}");
             if hosts.len() > 1 && resources.address.is_some_and(|it| it.is_loopback()) {
                 let detail =
                     "its ranks listen on loopback, where those on other hosts cannot reach them";
                 let advice = "set worker.data_address to an address that the other workers reach";
-                self.add(Check::Addresses, Warning, &shown, detail, advice);
+                self.add(CheckKind::Addresses, Warning, &label, detail, advice);
             }
 
-            let mut reported_hosts = answering.iter().flat_map(|node| &node.hosts);
+            let mut reported_hosts = reachable_nodes.iter().flat_map(|node| &node.hosts);
             let worker_host = reported_hosts.find(|host| host.worker == name.as_str());
-            let unhealthy = format!("it gets no work: {reason}");
+            let unhealthy_detail = format!("it gets no work: {reason}");
             let isolation = worker_host
                 .map(|host| &host.isolation)
-                .filter(|isolation| team.are_roles_on && !isolation.serves_all());
-            let limit = isolation.map(|isolation| format!("it {}", isolation.limit())).unwrap_or_default();
+                .filter(|isolation| cluster.are_roles_on && !isolation.serves_all_projects());
+            let limit = isolation
+                .map(|isolation| format!("it {}", isolation.describe_restriction()))
+                .unwrap_or_default();
             let is_dedicated = isolation.is_some_and(|isolation| isolation.project.is_some());
 
             let (state, detail, advice) = match (state, worker_host) {
@@ -380,153 +414,184 @@ impl Report {
                 ),
                 (WorkerState::Unhealthy, _) => (
                     Failed,
-                    unhealthy.as_str(),
-                    "mend this; the worker repeats its check by itself",
+                    unhealthy_detail.as_str(),
+                    "fix this; the worker repeats its check by itself",
                 ),
-                (_, None) if team.is_administrator => (
+                (_, None) if cluster.is_administrator => (
                     Warning,
                     "it has not reported on its host",
                     "try again, as it may be busy; else upgrade it and the coordinators, or run `cluster doctor --host-only` there",
                 ),
-                (_, Some(host)) if team.are_roles_strict && is_dedicated && !host.is_root => (
+                (_, Some(host)) if cluster.are_roles_strict && is_dedicated && !host.is_root => (
                     Warning,
                     "it serves one project and is not root, so the jobs of that project can read its keys and those of the store",
                     "run the worker as root, or give it an identity instead of the token, and no more of the store than that project may have",
                 ),
-                _ if team.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
-                (_, Some(host)) if team.are_roles_on && !host.is_root => (
+                _ if cluster.are_roles_strict && is_dedicated => (Passed, limit.as_str(), ""),
+                (_, Some(host)) if cluster.are_roles_on && !host.is_root => (
                     Failed,
                     "it is not root, so every job there can read the cluster's token and the files of other projects",
                     "run the worker as root, which gives each project a user of its own",
                 ),
                 _ if isolation.is_some() && !is_dedicated => (
-                    if team.are_roles_strict { Failed } else { Warning },
+                    if cluster.are_roles_strict { Failed } else { Warning },
                     limit.as_str(),
                     "with `--strict` it gets no work; see docs/reference/confinement.md",
                 ),
                 _ => (Passed, "connected", ""),
             };
-            self.add(Check::Workers, state, &shown, detail, advice);
+            self.add(CheckKind::Workers, state, &label, detail, advice);
         }
     }
 
     /// Warns about workers that hold the cluster token instead of their own identity.
     /// Single-machine clusters are exempt, because the coordinator's token is on the workers' host
     /// anyway.
-    fn tokens(&mut self, team: &Team, answering: &[&Contact]) {
-        if !team.are_roles_on || !answering.iter().any(|it| it.is_public) {
+    fn check_worker_tokens(
+        &mut self,
+        cluster: &ClusterFacts,
+        reachable_nodes: &[&CoordinatorFacts],
+    ) {
+        if !cluster.are_roles_on || !reachable_nodes.iter().any(|it| it.is_public) {
             return;
         }
 
-        for worker in team.workers.iter().filter(|it| it.attached && !it.has_identity) {
+        for worker in cluster.workers.iter().filter(|it| it.is_connected && !it.has_identity) {
             let detail =
                 "it has the cluster's token, so its host can do everything, and cannot be revoked";
             let advice = "give it its own identity with `cluster certs --workers`; see docs/guides/workers.md";
-            self.add(Check::Secrets, Warning, &format!("worker {}", worker.name), detail, advice);
-        }
-    }
-
-    fn renewals(&mut self, team: &Team) {
-        if let Some(error) = &team.keys_error {
-            let (detail, advice) =
-                error.split_once(": ").unwrap_or((error, "see the leader's log"));
-            self.add(Check::Secrets, Failed, "", detail, advice);
-        }
-
-        let [tokens, keys] = &team.renewed;
-        for (subject, states) in [(Subject::Token, tokens), (Subject::SigningKey, keys)] {
-            let (noun, command) = (subject.noun(), subject.command());
-            let mut former = states.iter().take_while(|it| **it != renewal::State::Current);
-            if former.any(|it| *it == renewal::State::Accepted) {
-                let advice = format!(
-                    "see what needs it with `cluster {command} list`, then run `cluster {command} retire`"
-                );
-                let detail = format!("a former {noun} is still accepted");
-                self.add(Check::Secrets, Warning, "", &detail, &advice);
-            }
-        }
-
-        if tokens.len() > 1 && keys.first() == Some(&renewal::State::Current) {
-            let detail = "the first token is also signing key 0, which is in use, so whoever has it can forge users' keys";
-            let advice = "run `cluster signing-key renew`, then `cluster signing-key retire`; see docs/guides/renewal.md";
-            self.add(Check::Secrets, Warning, "", detail, advice);
-        }
-    }
-
-    fn kernels(&mut self, team: &Team, answering: &[&Contact]) {
-        let lacks = |it: &&&Contact| it.hosts.iter().any(|host| host.lacks_landlock);
-        for contact in answering.iter().filter(lacks).filter(|_| team.are_roles_on) {
-            let detail = "its kernel has no Landlock, so the leader's tasks follow a link that appears while they run";
-            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people whom you trust with this host write to the folders of projects";
             self.add(
-                Check::Secrets,
+                CheckKind::Secrets,
                 Warning,
-                &format!("coordinator {}", contact.node),
+                &format!("worker {}", worker.name),
                 detail,
                 advice,
             );
         }
     }
 
-    fn backups(&mut self, team: &Team) {
-        for (name, is_stopped, status) in &team.backups {
-            let newest = status.newest().map_or("it has no backup yet".to_owned(), |it| {
-                let age = span(Duration::from_millis(team.now_ms.saturating_sub(it.created_ms)));
-                format!("its newest backup is {age} old")
-            });
-            let again = format!("`cluster backup-schedule run {name}`");
-            let (state, detail, advice) = match &status.failure {
-                _ if *is_stopped => (Warning, "is stopped".into(), format!("{again} continues it")),
-                Some(why) => {
-                    (Failed, format!("has failed: {why}"), format!("correct this, then {again}"))
-                }
-                None if status.is_overdue(Millis(team.now_ms)) => (
-                    Warning,
-                    "still makes a backup, although it is time for the next".into(),
-                    "see whether its place answers, or choose fewer times".into(),
-                ),
-                None => match status.damage() {
-                    Some((found, advice)) => (Warning, format!("runs, but {found}"), advice),
-                    None => (Passed, "runs".into(), String::new()),
-                },
-            };
-            self.add(Check::Backups, state, "", &format!("`{name}` {detail}; {newest}"), &advice);
+    fn check_key_rotation(&mut self, cluster: &ClusterFacts) {
+        if let Some(error) = &cluster.keys_error {
+            let (detail, advice) =
+                error.split_once(": ").unwrap_or((error, "see the leader's log"));
+            self.add(CheckKind::Secrets, Failed, "", detail, advice);
+        }
+
+        let [tokens, keys] = &cluster.rotation_states;
+        for (subject, states) in [(SecretKind::Token, tokens), (SecretKind::SigningKey, keys)] {
+            let noun = subject.display_name();
+            let command = subject.subcommand_name();
+            let mut previous_states =
+                states.iter().take_while(|it| **it != renewal::SecretState::Current);
+            if previous_states.any(|it| *it == renewal::SecretState::Accepted) {
+                let advice = format!(
+                    "see what needs it with `cluster {command} list`, then run `cluster {command} retire`"
+                );
+                let detail = format!("a former {noun} is still accepted");
+                self.add(CheckKind::Secrets, Warning, "", &detail, &advice);
+            }
+        }
+
+        if tokens.len() > 1 && keys.first() == Some(&renewal::SecretState::Current) {
+            let detail = "the first token is also signing key 0, which is in use, so whoever has it can forge users' keys";
+            let advice = "run `cluster signing-key renew`, then `cluster signing-key retire`; see docs/guides/renewal.md";
+            self.add(CheckKind::Secrets, Warning, "", detail, advice);
         }
     }
 
-    fn buckets(&mut self, team: &Team, answering: &[&Contact]) {
-        let open = BTreeSet::from_iter(answering.iter().flat_map(|it| &it.open_buckets));
-        let mut names = Vec::from_iter(open.iter().take(BUCKETS_MAX).map(|it| (*it).clone()));
+    fn check_kernels(&mut self, cluster: &ClusterFacts, reachable_nodes: &[&CoordinatorFacts]) {
+        let lacks_landlock =
+            |it: &&&CoordinatorFacts| it.hosts.iter().any(|host| host.lacks_landlock);
+        for node_facts in
+            reachable_nodes.iter().filter(lacks_landlock).filter(|_| cluster.are_roles_on)
+        {
+            let detail = "its kernel has no Landlock, so the leader's tasks follow a link that appears while they run";
+            let advice = "use Linux 5.13 or later with `landlock` in `lsm=`, or let only people whom you trust with this host write to the folders of projects";
+            self.add(
+                CheckKind::Secrets,
+                Warning,
+                &format!("coordinator {}", node_facts.node),
+                detail,
+                advice,
+            );
+        }
+    }
+
+    fn check_backups(&mut self, cluster: &ClusterFacts) {
+        for (name, is_stopped, status) in &cluster.backups {
+            let age_note =
+                status.newest_complete().map_or("it has no backup yet".to_owned(), |it| {
+                    let age = format_duration(Duration::from_millis(
+                        cluster.now_ms.saturating_sub(it.created_ms),
+                    ));
+                    format!("its newest backup is {age} old")
+                });
+            let run_command = format!("`cluster backup-schedule run {name}`");
+            let (state, detail, advice) = match &status.failure {
+                _ if *is_stopped => {
+                    (Warning, "is stopped".into(), format!("{run_command} continues it"))
+                }
+                Some(cause) => (
+                    Failed,
+                    format!("has failed: {cause}"),
+                    format!("correct this, then {run_command}"),
+                ),
+                None if status.is_overdue(Millis(cluster.now_ms)) => (
+                    Warning,
+                    "still makes a backup, although it is time for the next".into(),
+                    "check that its location is reachable, or back up less often".into(),
+                ),
+                None => match status.damage_report() {
+                    Some((damage, advice)) => (Warning, format!("runs, but {damage}"), advice),
+                    None => (Passed, "runs".into(), String::new()),
+                },
+            };
+            self.add(
+                CheckKind::Backups,
+                state,
+                "",
+                &format!("`{name}` {detail}; {age_note}"),
+                &advice,
+            );
+        }
+    }
+
+    fn check_buckets(&mut self, cluster: &ClusterFacts, reachable_nodes: &[&CoordinatorFacts]) {
+        let open_buckets =
+            BTreeSet::from_iter(reachable_nodes.iter().flat_map(|it| &it.open_buckets));
+        let mut names =
+            Vec::from_iter(open_buckets.iter().take(MAX_LISTED_BUCKETS).map(|it| (*it).clone()));
         names.extend(
-            (open.len() > BUCKETS_MAX).then(|| format!("{} more", open.len() - BUCKETS_MAX)),
+            (open_buckets.len() > MAX_LISTED_BUCKETS)
+                .then(|| format!("{} more", open_buckets.len() - MAX_LISTED_BUCKETS)),
         );
 
-        let mut found = match (team.is_administrator, names.is_empty()) {
+        let mut summary = match (cluster.is_administrator, names.is_empty()) {
             (false, _) => "an administrator's doctor names them".to_owned(),
             (true, true) => "found none".to_owned(),
             (true, false) => format!("found {}", names.join(", ")),
         };
-        if let Some(contact) = answering.iter().find(|it| !it.buckets_error.is_empty()) {
-            found += &format!(", but cannot list the others: {}", contact.buckets_error);
+        if let Some(node_facts) = reachable_nodes.iter().find(|it| !it.buckets_error.is_empty()) {
+            summary += &format!(", but cannot list the others: {}", node_facts.buckets_error);
         }
 
-        let (state, detail, advice) = match (team.are_roles_on, team.are_roles_strict) {
+        let (state, detail, advice) = match (cluster.are_roles_on, cluster.are_roles_strict) {
             (true, true) => {
                 (Passed, "a bucket that no project has claimed is closed".to_owned(), "")
             }
             (true, false) => (
                 Warning,
                 format!(
-                    "members of the project `default` can use every bucket that no project has claimed; {found}"
+                    "members of the project `default` can use every bucket that no project has claimed; {summary}"
                 ),
                 "claim those in use with `cluster project set NAME --bucket BUCKET`, close backups of earlier releases with \
                  `cluster roles close ADDRESS`, then run `cluster roles on --strict`, which also keeps jobs from the \
                  host's loopback and metadata service, and limits their disk and processes",
             ),
-            (false, _) if team.users > 0 => (
+            (false, _) if cluster.user_count > 0 => (
                 Warning,
                 format!(
-                    "there are users, but roles are off, so every job can use every bucket; {found}"
+                    "there are users, but roles are off, so every job can use every bucket; {summary}"
                 ),
                 "run `cluster roles on --strict`",
             ),
@@ -536,7 +601,7 @@ impl Report {
                 "for a team, run `cluster roles on --strict`",
             ),
         };
-        self.add(Check::Buckets, state, "", &detail, advice);
+        self.add(CheckKind::Buckets, state, "", &detail, advice);
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Asynchronous requests")]
-pub(super) struct Asynchronous {
+pub(super) struct AsyncInferenceFlags {
     /// Accept queued requests, with payloads of up to 1 GiB: see `cluster predict --async`. The
     /// options below imply this [default: unchanged].
     #[arg(long = "async")]
@@ -22,7 +22,7 @@ pub(super) struct Asynchronous {
     /// Maximum number of concurrent requests per replica [default: 4 at first, else unchanged].
     #[arg(long, value_name = "NUMBER")]
     async_concurrency: Option<u32>,
-    /// Refuse new requests once this many are queued [default: 100000 at first, else unchanged].
+    /// Reject new requests once this many are queued [default: 100000 at first, else unchanged].
     #[arg(long, value_name = "NUMBER")]
     async_backlog: Option<u32>,
     /// Announce each output to the triggers of this topic; "" turns this off [default: unchanged].
@@ -33,24 +33,26 @@ pub(super) struct Asynchronous {
     error_topic: Option<String>,
 }
 
-impl Asynchronous {
-    /// Returns a JSON patch for [`api::spec::serving::Asynchronous`], or `None` if no flag is set.
-    pub(super) fn patch(&self) -> Option<Value> {
-        let given = |members: &[(&str, Option<Value>)]| -> Map<String, Value> {
+impl AsyncInferenceFlags {
+    /// Returns a JSON patch for [`api::spec::serving::AsyncInferenceConfig`], or `None` if no flag is set.
+    pub(super) fn to_patch(&self) -> Option<Value> {
+        let present_fields = |members: &[(&str, Option<Value>)]| -> Map<String, Value> {
             members
                 .iter()
                 .filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?)))
                 .collect()
         };
-        let text = |flag: &Option<String>| {
+        let string_or_null = |flag: &Option<String>| {
             flag.as_ref().map(|value| json!(Some(value).filter(|value| !value.is_empty())))
         };
 
-        let topics =
-            given(&[("success", text(&self.success_topic)), ("error", text(&self.error_topic))]);
-        let changes = given(&[
-            ("output", text(&self.async_output)),
-            ("failures", text(&self.async_failures)),
+        let topics = present_fields(&[
+            ("success", string_or_null(&self.success_topic)),
+            ("error", string_or_null(&self.error_topic)),
+        ]);
+        let changes = present_fields(&[
+            ("output", string_or_null(&self.async_output)),
+            ("failures", string_or_null(&self.async_failures)),
             ("concurrency", self.async_concurrency.map(Value::from)),
             ("backlog_max", self.async_backlog.map(Value::from)),
             ("topics", (!topics.is_empty()).then(|| topics.into())),

@@ -1,12 +1,12 @@
 //! The serverless and autoscaling options of `cluster deploy`.
 
-use api::units::{ByteSize, Span};
+use api::units::{ByteSize, TimeSpan};
 use clap::{Args, value_parser};
-use coordinator_core::kinds::endpoint::{Metric, Policy};
+use coordinator_core::kinds::endpoint::{TargetPolicy, TrackedMetric};
 use serde_json::{Map, Value, json};
 
 #[derive(Debug, Args)]
-pub(super) struct Elasticity {
+pub(super) struct ScalingFlags {
     /// Run replicas only while there are requests; the first request waits for one. --replicas
     /// turns this off.
     #[arg(long, conflicts_with_all = ["replicas", "target_requests", "target_backlog"])]
@@ -25,7 +25,7 @@ pub(super) struct Elasticity {
     /// With --serverless or 0..MAX: the last replica stops after this time without a request [default: 5m at first,
     /// else unchanged].
     #[arg(long, value_name = "TIME")]
-    idle: Option<Span>,
+    idle: Option<TimeSpan>,
     /// With --serverless or MIN..MAX: the target number of concurrent requests per replica [default
     /// with --serverless: 4 at first, else unchanged].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..))]
@@ -36,9 +36,9 @@ pub(super) struct Elasticity {
     target_backlog: Option<u32>,
 }
 
-impl Elasticity {
-    /// Adds these flags to a JSON patch for [`api::spec::serving::Serving`].
-    pub(super) fn patch(&self, serving: &mut Map<String, Value>) {
+impl ScalingFlags {
+    /// Adds these flags to a JSON patch for [`api::spec::serving::ServingOptions`].
+    pub(super) fn extend_patch(&self, serving: &mut Map<String, Value>) {
         serving.extend(self.idle.map(|idle| ("idle".into(), json!(idle))));
 
         let changes = [
@@ -47,14 +47,20 @@ impl Elasticity {
             ("provisioned", self.provisioned.map(Value::from)),
             ("memory", self.memory.map(|size| json!((size.0 > 0).then_some(size)))),
         ];
-        let given = changes.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        serving.extend(self.serverless.then(|| ("serverless".into(), given.collect())));
+        let set_fields = changes.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        serving.extend(self.serverless.then(|| ("serverless".into(), set_fields.collect())));
     }
 
     /// Returns the target-tracking policies for `--replicas MIN..MAX`.
-    pub(super) fn targets(&self) -> Vec<Policy> {
+    pub(super) fn target_policies(&self) -> Vec<TargetPolicy> {
         let concurrency = self.target_concurrency.filter(|_| !self.serverless);
-        let all = [(Metric::Concurrency, concurrency), (Metric::Backlog, self.target_backlog)];
-        all.into_iter().filter_map(|(metric, it)| Some(Policy::new(metric, it?.into()))).collect()
+        let targets = [
+            (TrackedMetric::Concurrency, concurrency),
+            (TrackedMetric::Backlog, self.target_backlog),
+        ];
+        targets
+            .into_iter()
+            .filter_map(|(metric, target)| Some(TargetPolicy::new(metric, target?.into())))
+            .collect()
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::error::{CliError, Result};
 
 #[derive(Debug, Args)]
-pub(super) struct Settings {
+pub(super) struct ServingFlags {
     /// Capture this percentage of the requests and their responses, for monitors; 0 turns it off
     /// [default: unchanged].
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(..=100))]
@@ -32,19 +32,19 @@ pub(super) struct Settings {
     no_features: bool,
     /// Run replicas only on hosts with this label; KEY= removes the constraint [default:
     /// unchanged].
-    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::args::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::args::parse_label)]
     host_label: Vec<(String, String)>,
     /// Run replicas only on GPUs with these words in their name, such as H200; '' removes the
     /// constraint [default: unchanged].
     #[arg(long, value_name = "KIND")]
     gpu_kind: Option<String>,
     #[command(flatten)]
-    asynchronous: super::asynchronous::Asynchronous,
+    asynchronous: super::asynchronous::AsyncInferenceFlags,
 }
 
-impl Settings {
+impl ServingFlags {
     /// Fails if a feature group in `--features` has no online store.
-    pub(super) async fn check(&self, client: &ClusterClient) -> Result<()> {
+    pub(super) async fn check_feature_groups(&self, client: &ClusterClient) -> Result<()> {
         for name in self.features.iter().filter_map(|text| text.split('=').next()) {
             if !client.feature_group(name).await?.spec.online {
                 return Err(CliError::usage(format!("feature group `{name}` has no online store")));
@@ -53,31 +53,31 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns a JSON patch for [`api::spec::serving::Serving`], in which `null` removes a setting.
-    pub(super) fn patch(&self, files: &str) -> Map<String, Value> {
-        let unless_zero = |number: u32| json!((number > 0).then_some(number));
+    /// Returns a JSON patch for [`api::spec::serving::ServingOptions`], in which `null` removes a setting.
+    pub(super) fn to_patch(&self, files_uri: &str) -> Map<String, Value> {
+        let null_if_zero = |number: u32| json!((number > 0).then_some(number));
         let capture = self.capture.map(|percent| match (percent, &self.capture_to) {
             (0, _) => Value::Null,
             (_, Some(uri)) => json!({ "percent": percent, "uri": uri }),
-            (_, None) => requests::monitor::capture(percent, files),
+            (_, None) => requests::monitor::capture_setting(percent, files_uri),
         });
 
-        let unless_empty = |text: &String| json!((!text.is_empty()).then_some(text));
-        let labels = self.host_label.iter().map(|(key, value)| (key.clone(), unless_empty(value)));
+        let null_if_empty = |text: &String| json!((!text.is_empty()).then_some(text));
+        let labels = self.host_label.iter().map(|(key, value)| (key.clone(), null_if_empty(value)));
         let mut hosts = Map::new();
         hosts.extend((!self.host_label.is_empty()).then(|| ("labels".into(), labels.collect())));
-        hosts.extend(self.gpu_kind.as_ref().map(|kind| ("gpu_kind".into(), unless_empty(kind))));
+        hosts.extend(self.gpu_kind.as_ref().map(|kind| ("gpu_kind".into(), null_if_empty(kind))));
 
         let changes = [
             ("hosts", (!hosts.is_empty()).then_some(Value::Object(hosts))),
-            ("asynchronous", self.asynchronous.patch()),
+            ("asynchronous", self.asynchronous.to_patch()),
             ("capture", capture),
             (
                 "features",
                 (self.no_features || !self.features.is_empty()).then(|| json!(self.features)),
             ),
-            ("threads", self.threads.map(unless_zero)),
-            ("batch_max", self.batch_max.map(unless_zero)),
+            ("threads", self.threads.map(null_if_zero)),
+            ("batch_max", self.batch_max.map(null_if_zero)),
         ];
         changes.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect()
     }

@@ -9,25 +9,25 @@ use store::keys::MODEL_WEIGHTS;
 const PREFIX: &str = ".importing-";
 
 /// A locked temporary folder, which is removed on drop.
-pub(in crate::commands) struct Staging {
+pub(in crate::commands) struct StagingDir {
     folder: tempfile::TempDir,
     _lock: File,
 }
 
-impl Staging {
+impl StagingDir {
     /// Creates an empty folder in `parent_dir`. Also removes the folders left by interrupted
     /// commands, which can hold many gigabytes.
-    pub(super) fn new(place: &Path) -> io::Result<Self> {
-        for entry in fs::read_dir(place)?.flatten() {
+    pub(super) fn new(parent_dir: &Path) -> io::Result<Self> {
+        for entry in fs::read_dir(parent_dir)?.flatten() {
             // Skip folders without weights, which may be new and not yet locked.
-            let is_used = entry.file_name().to_string_lossy().starts_with(PREFIX)
+            let has_weights = entry.file_name().to_string_lossy().starts_with(PREFIX)
                 && entry.path().join(MODEL_WEIGHTS).exists();
-            if is_used && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
+            if has_weights && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
                 fs::remove_dir_all(entry.path()).ok();
             }
         }
 
-        let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(place)?;
+        let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent_dir)?;
         let lock = File::open(folder.path())?;
         // Locking may be unsupported. That is safe, because the cleanup above then removes nothing.
         lock.try_lock().ok();
@@ -45,16 +45,17 @@ mod tests {
 
     #[test]
     fn only_the_folder_of_an_interrupted_command_is_removed() {
-        let place = tempfile::tempdir().expect("a folder");
-        let running = Staging::new(place.path()).expect("created");
-        let [left, other] = [".importing-x", "model"].map(|name| place.path().join(name));
-        let all = [running.path(), &left, &other];
-        for folder in all {
+        let parent_dir = tempfile::tempdir().expect("a folder");
+        let active = StagingDir::new(parent_dir.path()).expect("created");
+        let [abandoned, unrelated] =
+            [".importing-x", "model"].map(|name| parent_dir.path().join(name));
+        let folders = [active.path(), &abandoned, &unrelated];
+        for folder in folders {
             fs::create_dir_all(folder).expect("created");
             fs::write(folder.join(MODEL_WEIGHTS), "").expect("written");
         }
 
-        Staging::new(place.path()).expect("created");
-        assert_eq!(all.map(Path::exists), [true, false, true]);
+        StagingDir::new(parent_dir.path()).expect("created");
+        assert_eq!(folders.map(Path::exists), [true, false, true]);
     }
 }

@@ -4,96 +4,104 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Workload};
-use api::spec::Spec;
+use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, retired};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::Envelope;
-use coordinator_core::kinds::command::LISTED;
+use coordinator_core::kinds::command::LISTED_COLUMN;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::commands::library;
-use crate::commands::listing::{Entry, IDS_MAX, Layout, Listing, title};
-use crate::error::{Context, Result};
+use crate::commands::listing::{
+    ListEntry, ListFlags, ListLayout, MAX_IDS_PER_CONDITION, column_title,
+};
+use crate::error::{ErrorContext, Result};
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
 const KINDS: [&str; 2] = [KIND_JOB, KIND_COMMAND];
 /// The maximum width of a command line in the table.
-const RUNS_CHARS_MAX: usize = 40;
+const MAX_PROGRAM_CHARS: usize = 40;
 /// The maximum width of one hyperparameter value.
-const VALUE_CHARS_MAX: usize = 24;
+const MAX_VALUE_CHARS: usize = 24;
 /// The maximum width of the whole hyperparameters column.
-const HYPERPARAMETERS_CHARS_MAX: usize = 120;
+const MAX_HYPERPARAMETERS_CHARS: usize = 120;
 
 /// Arguments of `cluster jobs`.
 #[derive(Debug, Args)]
-pub struct Jobs {
+pub struct JobsArgs {
     /// List only jobs whose name, program, algorithm or reason contains this text.
     text: Option<String>,
     /// Also list commands that have ended. Runs of algorithms such as XGBoost are always listed.
     #[arg(long, short)]
     all: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListFlags,
 }
 
-pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
-    let mut query = args.listing.query(&KINDS)?;
+pub async fn list(global: &GlobalArgs, args: &JobsArgs) -> Result<()> {
+    let mut query = args.listing.to_query(&KINDS)?;
     query
         .filter
         .extend(args.text.as_deref().map(|text| Condition::new("text", Operator::Contains, text)));
 
-    let client = Reader::find(global).await?;
-    let with_ended = args.all || !query.filter.is_empty() || !client.is_live();
-    let table = Table { with_ended };
-    if with_ended {
+    let client = RecordReader::find(global).await?;
+    let include_finished = args.all || !query.filter.is_empty() || !client.is_live();
+    let table = JobsLayout { include_finished };
+    if include_finished {
         return args.listing.print(global, &client, query, &table).await;
     }
 
-    let only = |field: &str, value: Value| {
-        let own = Condition::new(field, Operator::Equal, value);
-        let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..own }];
+    let filter_commands = |field: &str, value: Value| {
+        let condition = Condition::new(field, Operator::Equal, value);
+        let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..condition }];
         Query { filter, ..query.clone() }
     };
-    match args.listing.print(global, &client, only(LISTED, true.into()), &table).await {
+    match args
+        .listing
+        .print(global, &client, filter_commands(LISTED_COLUMN, true.into()), &table)
+        .await
+    {
         // A coordinator running an older release does not have the `LISTED` column.
         Err(error) if error.class() == ExitClass::Usage => {
-            args.listing.print(global, &client, only("ended", Value::Null), &table).await
+            args.listing.print(global, &client, filter_commands("ended", Value::Null), &table).await
         }
-        printed => printed,
+        result => result,
     }
 }
 
-struct Table {
-    with_ended: bool,
+struct JobsLayout {
+    include_finished: bool,
 }
 
-fn workload(entry: &Entry) -> Result<Workload<Spec>> {
-    let what = format!("cannot read {} `{}`", entry.kind, entry.envelope.id);
-    entry.record().or_internal(&what)
+fn parse_workload(entry: &ListEntry) -> Result<Workload<WorkloadSpec>> {
+    let error_context = format!("cannot read {} `{}`", entry.kind, entry.envelope.id);
+    entry.record().or_internal(&error_context)
 }
 
-impl Layout for Table {
-    fn json(&self, entry: &Entry) -> Result<Value> {
-        workload(entry).map(|one| retired::workload(&one))
+impl ListLayout for JobsLayout {
+    fn to_json(&self, entry: &ListEntry) -> Result<Value> {
+        parse_workload(entry).map(|record| retired::workload_with_legacy_fields(&record))
     }
 
-    async fn table(
+    async fn print_table(
         &self,
         client: &ClusterClient,
-        entries: &[Entry],
+        entries: &[ListEntry],
         fields: &[String],
     ) -> Result<()> {
         if entries.is_empty() {
-            let any =
+            let any_job_query =
                 Query { kinds: KINDS.map(String::from).into(), limit: Some(1), ..Query::default() };
-            output::line(
-                match (client.query::<IgnoredAny>(&any).await?.records.is_empty(), self.with_ended)
-                {
+            output::print_line(
+                match (
+                    client.query::<IgnoredAny>(&any_job_query).await?.records.is_empty(),
+                    self.include_finished,
+                ) {
                     (true, _) => "no jobs",
                     (false, false) => "no jobs; --all lists the commands that have ended",
                     (false, true) => "no jobs match",
@@ -102,47 +110,55 @@ impl Layout for Table {
             return Ok(());
         }
 
-        let (hidden, mut differing) = (hidden(client, entries).await?, differing(entries));
-        differing.retain(|name| !fields.iter().any(|field| field == name));
+        let shadowed_ids = find_shadowed_ids(client, entries).await?;
+        let mut differing_fields = differing_hyperparameters(entries);
+        differing_fields.retain(|name| !fields.iter().any(|field| field == name));
         let has_models = entries.iter().any(|entry| entry.row.columns.contains_key("model"));
 
         let mut header = vec!["name", "kind", "runs", "state"];
-        header.extend(fields.iter().map(|field| title(field)).chain(["ranks", "checkpoint"]));
+        header
+            .extend(fields.iter().map(|field| column_title(field)).chain(["ranks", "checkpoint"]));
         header.extend(has_models.then_some("model"));
-        header.extend((!differing.is_empty()).then_some("hyperparameters"));
+        header.extend((!differing_fields.is_empty()).then_some("hyperparameters"));
         header.extend(["submitted", "reason"]);
 
-        let row = |entry: &Entry| {
-            let (Entry { kind, envelope, row, .. }, one) = (entry, workload(entry)?);
-            let mark = if hidden.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
+        let format_row = |entry: &ListEntry| {
+            let ListEntry { kind, envelope, row, .. } = entry;
+            let record = parse_workload(entry)?;
+            let id_prefix =
+                if shadowed_ids.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
             let mut cells = vec![
-                format!("{mark}{}", envelope.id),
-                if library::algorithm(&one.spec).is_some() {
+                format!("{id_prefix}{}", envelope.id),
+                if library::algorithm_name(&record.spec).is_some() {
                     KIND_JOB.into()
                 } else {
                     kind.clone()
                 },
-                output::clip(&output::cell(runs(entry)), RUNS_CHARS_MAX),
+                output::truncate(&output::sanitize(algorithm_or_program(entry)), MAX_PROGRAM_CHARS),
                 row.phase.to_string(),
             ];
-            cells.extend(fields.iter().map(|field| entry.cell(field)));
-            cells.push(match &one.spec {
-                Spec::Job(job) => job.resources.ranks.to_string(),
-                Spec::Replicas(replicas) => replicas.replicas().to_string(),
-                Spec::Command(command) => command.ranks.to_string(),
+            cells.extend(fields.iter().map(|field| entry.format_field(field)));
+            cells.push(match &record.spec {
+                WorkloadSpec::Job(job) => job.resources.ranks.to_string(),
+                WorkloadSpec::Replicas(replicas) => replicas.replicas().to_string(),
+                WorkloadSpec::Command(command) => command.ranks.to_string(),
             });
 
-            let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-            cells.push(or_none(one.status.checkpoint.map(|it| format!("step {}", it.step.0))));
-            let model = one.status.model_version.map(|version| format!("{}:{version}", one.name));
-            cells.extend(has_models.then(|| or_none(model)));
-            cells.extend((!differing.is_empty()).then(|| or_none(values(entry, &differing))));
-            cells.extend([output::ago(row.created_ms), row.reason.clone()]);
+            let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+            cells.push(or_dash(record.status.checkpoint.map(|it| format!("step {}", it.step.0))));
+            let model =
+                record.status.model_version.map(|version| format!("{}:{version}", record.name));
+            cells.extend(has_models.then(|| or_dash(model)));
+            cells.extend(
+                (!differing_fields.is_empty())
+                    .then(|| or_dash(format_values(entry, &differing_fields))),
+            );
+            cells.extend([output::format_ago(row.created_ms), row.reason.clone()]);
             Ok(cells)
         };
 
-        let rows = entries.iter().map(row).collect::<Result<_>>()?;
-        output::table_of_projects(
+        let rows = entries.iter().map(format_row).collect::<Result<_>>()?;
+        output::print_table_with_projects(
             &header,
             rows,
             entries.iter().map(|it| it.envelope.project()),
@@ -152,65 +168,74 @@ impl Layout for Table {
     }
 }
 
-fn runs(entry: &Entry) -> &str {
+fn algorithm_or_program(entry: &ListEntry) -> &str {
     let columns = &entry.row.columns;
     columns.get("algorithm").or(columns.get("program")).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the hyperparameters that have several values, or that only some runs of the same
 /// algorithm or script set.
-pub fn differing(entries: &[Entry]) -> Vec<&str> {
-    let mut runs_of: BTreeMap<&str, usize> = BTreeMap::new();
+pub fn differing_hyperparameters(entries: &[ListEntry]) -> Vec<&str> {
+    let mut run_counts: BTreeMap<&str, usize> = BTreeMap::new();
     // For each hyperparameter: its distinct values, and how many runs of each script set it.
-    let mut found: BTreeMap<&str, (BTreeSet<String>, BTreeMap<&str, usize>)> = BTreeMap::new();
+    let mut hyperparameters: BTreeMap<&str, (BTreeSet<String>, BTreeMap<&str, usize>)> =
+        BTreeMap::new();
     for entry in entries {
-        let script = runs(entry).split(" --").next().unwrap_or_default();
-        *runs_of.entry(script).or_default() += 1;
+        let script = algorithm_or_program(entry).split(" --").next().unwrap_or_default();
+        *run_counts.entry(script).or_default() += 1;
 
         // Skip the hyperparameters that SageMaker's SDK adds, such as the job name.
-        let is_users = |field: &&String| {
-            field.starts_with("hyperparameters.") && !title(field).starts_with("sagemaker_")
+        let is_user_hyperparameter = |field: &&String| {
+            field.starts_with("hyperparameters.") && !column_title(field).starts_with("sagemaker_")
         };
-        for field in entry.row.columns.keys().filter(is_users) {
-            let ((values, having), text) = (found.entry(field).or_default(), entry.cell(field));
+        for field in entry.row.columns.keys().filter(is_user_hyperparameter) {
+            let (values, counts_by_script) = hyperparameters.entry(field).or_default();
+            let text = entry.format_field(field);
             values.insert(
                 text.parse::<f64>()
                     .ok()
                     .filter(|it| it.abs() < 1e15)
                     .map_or(text, |it| it.to_string()),
             );
-            *having.entry(script).or_default() += 1;
+            *counts_by_script.entry(script).or_default() += 1;
         }
     }
 
-    found.retain(|_, (values, having)| {
-        values.len() > 1 || having.iter().any(|(script, count)| *count < runs_of[script])
+    hyperparameters.retain(|_, (values, counts_by_script)| {
+        values.len() > 1
+            || counts_by_script.iter().any(|(script, count)| *count < run_counts[script])
     });
-    found.into_keys().collect()
+    hyperparameters.into_keys().collect()
 }
 
 /// Formats the entry's values for `fields`, such as "lr=0.01 width=64".
-pub fn values(entry: &Entry, fields: &[&str]) -> Option<String> {
-    let own = fields.iter().filter(|field| entry.row.columns.contains_key(**field));
+pub fn format_values(entry: &ListEntry, fields: &[&str]) -> Option<String> {
+    let present_fields = fields.iter().filter(|field| entry.row.columns.contains_key(**field));
     let pair = |field: &&str| {
-        format!("{}={}", title(field), output::clip(&entry.cell(field), VALUE_CHARS_MAX))
+        format!(
+            "{}={}",
+            column_title(field),
+            output::truncate(&entry.format_field(field), MAX_VALUE_CHARS)
+        )
     };
-    let pairs: Vec<String> = own.map(pair).collect();
-    (!pairs.is_empty()).then(|| output::clip(&pairs.join(" "), HYPERPARAMETERS_CHARS_MAX))
+    let pairs: Vec<String> = present_fields.map(pair).collect();
+    (!pairs.is_empty()).then(|| output::truncate(&pairs.join(" "), MAX_HYPERPARAMETERS_CHARS))
 }
 
 /// Returns the `(kind, id)` of the entries that must be shown as `@ID`. Their id equals their name,
 /// but a newer workload has reused that name, and a name always refers to the newest workload.
-pub async fn hidden(
+pub async fn find_shadowed_ids(
     client: &ClusterClient,
-    entries: &[Entry],
+    entries: &[ListEntry],
 ) -> Result<BTreeSet<(String, String)>> {
-    let mut hidden = BTreeSet::new();
+    let mut shadowed_ids = BTreeSet::new();
     for kind in KINDS {
-        let own = entries
+        let candidates = entries
             .iter()
             .filter(|it| it.kind == kind && it.envelope.id == it.envelope.name.as_str());
-        for names in Vec::from_iter(own.map(|it| it.envelope.id.clone())).chunks(IDS_MAX) {
+        for names in Vec::from_iter(candidates.map(|it| it.envelope.id.clone()))
+            .chunks(MAX_IDS_PER_CONDITION)
+        {
             let mut names = names.to_vec();
             while !names.is_empty() {
                 let filter = [("name", Operator::In), ("id", Operator::NotIn)];
@@ -224,16 +249,20 @@ pub async fn hidden(
                     ..Query::default()
                 };
 
-                let newer = client.query::<Envelope>(&query).await?;
-                hidden.extend(
-                    newer.records.into_iter().map(|it| (it.kind, it.record.name.to_string())),
+                let newer_workloads = client.query::<Envelope>(&query).await?;
+                shadowed_ids.extend(
+                    newer_workloads
+                        .records
+                        .into_iter()
+                        .map(|it| (it.kind, it.record.name.to_string())),
                 );
                 names.retain(|name| {
-                    newer.cursor.is_some() && !hidden.contains(&(kind.to_owned(), name.clone()))
+                    newer_workloads.cursor.is_some()
+                        && !shadowed_ids.contains(&(kind.to_owned(), name.clone()))
                 });
             }
         }
     }
 
-    Ok(hidden)
+    Ok(shadowed_ids)
 }

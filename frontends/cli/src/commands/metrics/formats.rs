@@ -1,48 +1,54 @@
-//! Curves as a table, as CSV and as JSON.
+//! Prints metric curves as a table, CSV or JSON.
 
 use std::fmt;
 
-use api::shown::csv_cell;
-use history::curves::{Curve, Point, Run};
+use api::display::escape_csv_cell;
+use history::curves::{Curve, CurvePoint, RunCurves};
 use serde_json::json;
 
 use crate::output;
 
 const CSV_HEADER: &str = "run,variant,metric,rank,generation,step,time_ms,value,replaced";
-/// Lines of CSV that are printed together.
-const CSV_LINES: usize = 4_096;
+/// The number of CSV lines to print at once.
+const CSV_LINES_PER_WRITE: usize = 4_096;
 
-/// Why a run has no curves.
-pub(super) fn note(run: &Run) -> Option<&'static str> {
-    (run.names.is_empty() && run.gaps.is_empty()).then_some(match run.state.is_terminal() {
+/// Explains why a run has no curves. Returns `None` if it has metrics or known gaps.
+pub(super) fn empty_run_note(run: &RunCurves) -> Option<&'static str> {
+    (run.metric_names.is_empty() && run.gaps.is_empty()).then_some(match run.state.is_terminal() {
         true if run.has_streams => "it has no points: it has reported none",
         true => "it has no points: it has not run, its hosts could not write to the store, or it ran with a release that did not keep them",
         false => "it has no points yet",
     })
 }
 
-/// "2026-12-26 07:10:33", in UTC.
-pub(super) fn clock(time_ms: u64) -> String {
-    let Ok(at) = time::OffsetDateTime::from_unix_timestamp((time_ms / 1_000) as i64) else {
+/// Formats a time in UTC, such as "2026-12-26 07:10:33".
+pub(super) fn format_timestamp(time_ms: u64) -> String {
+    let Ok(datetime) = time::OffsetDateTime::from_unix_timestamp((time_ms / 1_000) as i64) else {
         return format!("{time_ms} ms");
     };
-    format!("{} {:02}:{:02}:{:02}", at.date(), at.hour(), at.minute(), at.second())
+    format!(
+        "{} {:02}:{:02}:{:02}",
+        datetime.date(),
+        datetime.hour(),
+        datetime.minute(),
+        datetime.second()
+    )
 }
 
-/// A value with a few digits.
-pub(super) fn short(value: f64) -> String {
+/// Formats a whole number exactly, and rounds other values to a few digits.
+pub(super) fn format_value(value: f64) -> String {
     match value.fract() == 0.0 && value.abs() < 1e12 {
         true => value.to_string(),
-        false => output::metric(value),
+        false => output::format_metric(value),
     }
 }
 
-/// One row for each curve. Columns that would be empty are left out.
-pub(super) fn table(runs: &[Run]) {
+/// Prints one row for each curve, omitting empty columns.
+pub(super) fn print_table(runs: &[RunCurves]) {
     let header =
         ["run", "metric", "variant", "rank", "last", "step", "min", "max", "points", "nan/inf"];
-    let row = |run: &Run, curve: &Curve| {
-        let number = |value: Option<f64>| value.map_or("-".into(), short);
+    let row = |run: &RunCurves, curve: &Curve| {
+        let number = |value: Option<f64>| value.map_or("-".into(), format_value);
         let step = curve.last.filter(|_| curve.has_steps).map(|last| last.step.to_string());
         [
             if runs.len() > 1 { run.label.clone() } else { String::new() },
@@ -54,100 +60,133 @@ pub(super) fn table(runs: &[Run]) {
             number(curve.extremes.map(|(min, _)| min)),
             number(curve.extremes.map(|(_, max)| max)),
             curve.count.to_string(),
-            if curve.not_finite > 0 { curve.not_finite.to_string() } else { String::new() },
+            if curve.non_finite_count > 0 {
+                curve.non_finite_count.to_string()
+            } else {
+                String::new()
+            },
         ]
     };
+
     let mut rows: Vec<_> =
         runs.iter().flat_map(|run| run.curves.iter().map(move |curve| row(run, curve))).collect();
-    // Runs are compared metric by metric.
+    // Sort by metric, so that the runs can be compared in adjacent rows.
     rows.sort_by(|a, b| a[1].cmp(&b[1]));
+
     let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
-    let used: Vec<usize> = (0..header.len()).filter(is_used).collect();
-    let header: Vec<_> = used.iter().map(|column| header[*column]).collect();
-    let cells = |row: &[String; 10]| used.iter().map(|column| row[*column].clone()).collect();
-    output::table(&header, rows.iter().map(cells).collect(), "no points");
+    let used_columns: Vec<usize> = (0..header.len()).filter(is_used).collect();
+    let header: Vec<_> = used_columns.iter().map(|column| header[*column]).collect();
+    let cells =
+        |row: &[String; 10]| used_columns.iter().map(|column| row[*column].clone()).collect();
+    output::print_table(&header, rows.iter().map(cells).collect(), "no points");
 }
 
-/// Prints the header before the first line.
+/// Prints curves as CSV, with a single header line.
 #[derive(Default)]
-pub(super) struct Csv {
+pub(super) struct CsvPrinter {
     has_header: bool,
 }
 
-impl Csv {
-    pub(super) fn print(&mut self, run: &Run, curve: &Curve) {
-        self.finish();
-        let texts = [&run.label, &curve.variant, &curve.metric]
-            .map(|text| csv_cell(&output::cell(text)))
+impl CsvPrinter {
+    pub(super) fn print(&mut self, run: &RunCurves, curve: &Curve) {
+        self.ensure_header();
+        let labels = [&run.label, &curve.variant, &curve.metric]
+            .map(|text| escape_csv_cell(&output::sanitize(text)))
             .join(",");
-        let start = format!("\n{texts},{},", curve.rank);
-        for points in curve.points.chunks(CSV_LINES) {
+        let line_prefix = format!("\n{labels},{},", curve.rank);
+
+        for points in curve.points.chunks(CSV_LINES_PER_WRITE) {
             let mut lines = String::new();
-            for Point { step, time_ms, value, generation, is_replaced } in points {
+            for CurvePoint { step, time_ms, value, generation, is_replaced } in points {
                 let step: &dyn fmt::Display = if curve.has_steps { step } else { &"" };
                 // `{:?}` is exact, and short for huge and tiny values. `write!` would run unoptimised code.
-                lines += &format!("{start}{generation},{step},{time_ms},{value:?},{is_replaced}");
+                lines +=
+                    &format!("{line_prefix}{generation},{step},{time_ms},{value:?},{is_replaced}");
             }
-            output::line(&lines[1..]);
+            output::print_line(&lines[1..]);
         }
     }
 
-    /// Prints the header if there was no line.
-    pub(super) fn finish(&mut self) {
+    /// Prints the header unless it has already been printed.
+    pub(super) fn ensure_header(&mut self) {
         if !std::mem::replace(&mut self.has_header, true) {
-            output::line(CSV_HEADER);
+            output::print_line(CSV_HEADER);
         }
     }
 }
 
-/// A value in JSON: a number, or one of the texts `NaN`, `inf` and `-inf`.
-struct Number(f64);
+/// A float whose `Debug` output is JSON: a number, or one of the strings `NaN`, `inf` and `-inf`.
+struct JsonFloat(f64);
 
-impl fmt::Debug for Number {
+impl fmt::Debug for JsonFloat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_finite() { self.0.fmt(f) } else { write!(f, "\"{}\"", self.0) }
     }
 }
 
-/// Prints one document for a run. Numbers and their lists are written with `{:?}`, which is JSON for them, because
-/// this crate is not optimised, and the standard library is.
-pub(super) fn json(run: &Run, has_points: bool) {
+/// Prints one JSON document for a run.
+///
+/// Numbers and lists of numbers are formatted with `{:?}`, which produces valid JSON for them. This
+/// is faster than serde here, because this crate is compiled without optimisation, unlike the
+/// standard library.
+pub(super) fn print_json(run: &RunCurves, include_points: bool) {
     let curve = |curve: &Curve| {
-        let Curve { rank, count, not_finite, replaced, last, extremes, points, .. } = curve;
-        let (metric, variant) = (json!(curve.metric), json!(curve.variant));
+        let Curve {
+            rank,
+            count,
+            non_finite_count: not_finite,
+            replaced_count: replaced,
+            last,
+            extremes,
+            points,
+            ..
+        } = curve;
+        let metric = json!(curve.metric);
+        let variant = json!(curve.variant);
         let (min, max) = extremes.unzip();
-        let [min, max] = [min, max].map(or_null);
-        let step = or_null(last.filter(|_| curve.has_steps).map(|last| last.step));
-        let time_ms = or_null(last.map(|last| last.time_ms));
-        let last = or_null(last.map(|last| Number(last.value)));
+        let [min, max] = [min, max].map(json_or_null);
+        let step = json_or_null(last.filter(|_| curve.has_steps).map(|last| last.step));
+        let time_ms = json_or_null(last.map(|last| last.time_ms));
+        let last = json_or_null(last.map(|last| JsonFloat(last.value)));
+
         let mut text = format!(
             r#"{{"metric":{metric},"variant":{variant},"rank":{rank},"count":{count},"not_finite":{not_finite},"#
         );
         text += &format!(
             r#""replaced":{replaced},"min":{min},"max":{max},"last":{last},"last_step":{step},"last_time_ms":{time_ms}"#
         );
-        if has_points {
+
+        if include_points {
             if curve.has_steps {
-                column(&mut text, "steps", points, |point| point.step);
+                append_column(&mut text, "steps", points, |point| point.step);
             }
-            column(&mut text, "times_ms", points, |point| point.time_ms);
-            column(&mut text, "values", points, |point| Number(point.value));
-            column(&mut text, "generations", points, |point| point.generation);
+            append_column(&mut text, "times_ms", points, |point| point.time_ms);
+            append_column(&mut text, "values", points, |point| JsonFloat(point.value));
+            append_column(&mut text, "generations", points, |point| point.generation);
         }
         text + "}"
     };
+
     let curves = run.curves.iter().map(curve).collect::<Vec<_>>().join(",");
-    let head = json!({
-        "name": run.name, "id": run.id, "kind": run.kind, "state": run.state, "note": note(run), "gaps": run.gaps,
+    let run_fields = json!({
+        "name": run.name, "id": run.id, "kind": run.kind, "state": run.state, "note": empty_run_note(run), "gaps": run.gaps,
     });
-    let head = head.to_string();
-    output::line(&format!(r#"{},"curves":[{curves}]}}"#, &head[..head.len() - 1]));
+    let run_fields = run_fields.to_string();
+    output::print_line(&format!(
+        r#"{},"curves":[{curves}]}}"#,
+        &run_fields[..run_fields.len() - 1]
+    ));
 }
 
-fn or_null(number: Option<impl fmt::Debug>) -> String {
+fn json_or_null(number: Option<impl fmt::Debug>) -> String {
     number.map_or("null".into(), |number| format!("{number:?}"))
 }
 
-fn column<T: fmt::Debug>(text: &mut String, name: &str, points: &[Point], of: fn(&Point) -> T) {
-    *text += &format!(r#","{name}":{:?}"#, points.iter().map(of).collect::<Vec<_>>());
+fn append_column<T: fmt::Debug>(
+    text: &mut String,
+    name: &str,
+    points: &[CurvePoint],
+    field: fn(&CurvePoint) -> T,
+) {
+    *text += &format!(r#","{name}":{:?}"#, points.iter().map(field).collect::<Vec<_>>());
 }

@@ -1,294 +1,344 @@
-//! Finds the model that a user names, for every command: on the hub, in a folder or in the cluster.
+//! Resolves a user's model reference to a model on the Hugging Face hub, in a folder or in the
+//! cluster.
 //!
-//! Commands that work in the cluster get a version ([`ready`]), which is imported if there is none. Those that work on this
-//! machine get the files where they are ([`locate`]), and change nothing.
+//! Commands that run in the cluster need a registered version ([`resolve_ready_version`]), which is
+//! imported if necessary. Commands that run on this machine read the files in place
+//! ([`locate_model`]), and change nothing.
 
 use std::path::{Path, PathBuf};
 
 use algorithms::ModelDescriptor;
 use api::config::StoreSection;
 use api::job::ModelSection;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::records::{KIND_MODEL, ModelRecord};
-use api::spec::buckets::is_object;
+use api::spec::buckets::is_object_uri;
 use api::{ExitClass, ModelId, Name};
-use client::models::{Named, is_address, kind_of};
+use client::models::{ResolvedModel, describe_model_kind, is_mlflow_model_uri};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::logged_model::LoggedModel;
-use coordinator_core::kinds::model::{self, Model, State};
-use coordinator_core::kinds::model_group::name_for;
-use sagemaker::Buckets;
+use coordinator_core::kinds::model::{self, Model, ModelState};
+use coordinator_core::kinds::model_group::name_from_title;
+use sagemaker::BucketBackend;
 use serve::{DESCRIPTOR_FILE, ModelFiles};
-use store::{Store, Tree};
+use store::{FileTree, Store};
 
-use super::folder::{self, is_path, refuse_foreign};
-use super::store_address::StoreAddress;
-use crate::args::Global;
-use crate::commands::import::published;
-use crate::commands::{catalogue, named};
-use crate::context::{Access, connect};
-use crate::error::{CliError, Context, Result};
-use crate::hub::Address;
+use super::folder::{self, is_path, reject_unimported_model};
+use super::store_uri::StoredModelUri;
+use crate::args::GlobalArgs;
+use crate::commands::import::on_demand;
+use crate::commands::{catalogue, record_lookup};
+use crate::context::{ClusterAccess, connect};
+use crate::error::{CliError, ErrorContext, Result};
+use crate::hub::HubUri;
 use crate::output;
-use crate::reader::Reader;
+use crate::reader::RecordReader;
 
-const WAYS: &str =
+const MODEL_REFERENCE_HINT: &str =
     "name a model, a job or a run of the cluster, a folder with a model, or hf://ORG/NAME";
 
-/// What a text means.
-enum Found {
-    Published(Address),
+/// The source that a model reference resolves to.
+enum ModelSource {
+    Hub(HubUri),
     Folder(PathBuf),
-    InCluster(Named),
+    InCluster(ResolvedModel),
 }
 
-/// What a text means whatever the cluster has.
-fn outside(text: &str) -> Result<Option<Found>> {
-    if let Some(address) = Address::parse(text)? {
-        return Ok(Some(Found::Published(address)));
+/// Resolves the references that do not depend on the cluster: hub URIs and unambiguous paths.
+fn resolve_outside_cluster(reference: &str) -> Result<Option<ModelSource>> {
+    if let Some(address) = HubUri::parse(reference)? {
+        return Ok(Some(ModelSource::Hub(address)));
     }
-    if is_object(text) {
+    if is_object_uri(reference) {
         return Err(CliError::new(
             ExitClass::NotFound,
             format!(
-                "no model `{text}`: copy its files to a folder, and name that; `cluster deploy` also takes the addresses that `cluster store runs` shows"
+                "no model `{reference}`: copy its files to a folder, and name that; `cluster deploy` also takes the addresses that `cluster store runs` shows"
             ),
         ));
     }
-    let path = Path::new(text.strip_prefix("file://").unwrap_or(text));
-    if path.exists() && model::name_in(text).is_err() {
-        refuse_foreign(path)?;
-        return Ok(Some(Found::Folder(path.to_owned())));
+
+    let path = Path::new(reference.strip_prefix("file://").unwrap_or(reference));
+    if path.exists() && model::parse_name(reference).is_err() {
+        reject_unimported_model(path)?;
+        return Ok(Some(ModelSource::Folder(path.to_owned())));
     }
     Ok(None)
 }
 
-async fn find(client: &ClusterClient, text: &str) -> Result<Found> {
-    if let Some(found) = outside(text)? {
-        return Ok(found);
+async fn resolve_source(client: &ClusterClient, reference: &str) -> Result<ModelSource> {
+    if let Some(source) = resolve_outside_cluster(reference)? {
+        return Ok(source);
     }
-    match named::model(client, text).await {
+    match record_lookup::resolve_model(client, reference).await {
         Err(error) if matches!(error.class(), ExitClass::NotFound | ExitClass::Usage) => {
-            or_folder(text, error)
+            fall_back_to_folder(reference, error)
         }
-        found => found.map(Found::InCluster),
+        result => result.map(ModelSource::InCluster),
     }
 }
 
-/// A name that means nothing in the cluster may be that of a folder. It is often the folder of the project, so it must show
-/// that it is a model.
-fn or_folder(text: &str, missing: CliError) -> Result<Found> {
-    let path = Path::new(text);
-    refuse_foreign(path)?;
+/// Treats a name that the cluster does not know as a folder. A project's source folder often has
+/// the same name, so the folder must contain a file that marks it as a model.
+fn fall_back_to_folder(reference: &str, not_found: CliError) -> Result<ModelSource> {
+    let path = Path::new(reference);
+    reject_unimported_model(path)?;
     match path.is_dir() {
-        true if folder::is_marked(path) => {
-            eprintln!("note: `{text}` means the folder, as no model has this name");
-            Ok(Found::Folder(path.to_owned()))
+        true if folder::has_model_marker(path) => {
+            eprintln!("note: `{reference}` means the folder, as no model has this name");
+            Ok(ModelSource::Folder(path.to_owned()))
         }
         true if folder::has_model(path) => {
-            Err(missing.with_hint(format!("the folder is `./{text}`")))
+            Err(not_found.with_hint(format!("the folder is `./{reference}`")))
         }
-        _ => Err(missing),
+        _ => Err(not_found),
     }
 }
 
-/// A version that the registry has already.
-pub(in crate::commands) async fn registered(
+/// Returns a model version that is already in the registry.
+pub(in crate::commands) async fn find_registered_version(
     client: &ClusterClient,
-    text: &str,
+    reference: &str,
 ) -> Result<RecordOf<Model>> {
-    match named::model(client, text).await? {
-        Named::Version(version) => Ok(*version),
-        Named::Logged(logged) => Err(CliError::new(
+    match record_lookup::resolve_model(client, reference).await? {
+        ResolvedModel::Version(version) => Ok(*version),
+        ResolvedModel::Logged(logged_model) => Err(CliError::new(
             ExitClass::NotFound,
             format!(
-                "`{text}` is a logged model without a version: first run `cluster register {} --group NAME`",
-                logged.id
+                "`{reference}` is a logged model without a version: first run `cluster register {} --group NAME`",
+                logged_model.id
             ),
         )),
     }
 }
 
-/// The version that a user means, as soon as it is ready. `runs`: the cluster is not stopped, so it can import.
-pub(in crate::commands) async fn ready(
-    global: &Global,
+/// Resolves a reference to a model version, and waits until its files are ready. Only a running
+/// cluster can import a logged model.
+pub(in crate::commands) async fn resolve_ready_version(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    text: &str,
-    runs: bool,
+    reference: &str,
+    is_cluster_running: bool,
 ) -> Result<ModelRecord> {
-    if let Some((address, task)) = catalogue::model(global, text).await? {
-        return Ok(model::flat(&published::in_cluster(global, client, address, task).await?));
+    if let Some((address, task)) = catalogue::resolve_model(global, reference).await? {
+        return Ok(model::to_flat_record(
+            &on_demand::import_to_cluster(global, client, address, task).await?,
+        ));
     }
-    if let Some(address) = StoreAddress::parse(text) {
-        return Ok(model::flat(&Box::pin(address.import(global, client)).await?));
+    if let Some(address) = StoredModelUri::parse(reference) {
+        return Ok(model::to_flat_record(&Box::pin(address.import(global, client)).await?));
     }
-    let version = match find(client, text).await? {
-        Found::Published(address) => {
-            return Ok(model::flat(&published::in_cluster(global, client, address, None).await?));
+
+    let version = match resolve_source(client, reference).await? {
+        ModelSource::Hub(address) => {
+            return Ok(model::to_flat_record(
+                &on_demand::import_to_cluster(global, client, address, None).await?,
+            ));
         }
-        Found::Folder(path) => folder::import(global, client, &path).await?,
-        Found::InCluster(Named::Logged(logged)) if !runs => {
-            let text = format!("only a cluster that runs can import the model `{}`", logged.id);
-            return Err(
-                CliError::new(ExitClass::Unavailable, text).with_hint("start it with `cluster up`")
-            );
+        ModelSource::Folder(path) => folder::import_folder(global, client, &path).await?,
+        ModelSource::InCluster(ResolvedModel::Logged(logged_model)) if !is_cluster_running => {
+            let message =
+                format!("only a cluster that runs can import the model `{}`", logged_model.id);
+            return Err(CliError::new(ExitClass::Unavailable, message)
+                .with_hint("start it with `cluster up`"));
         }
-        Found::InCluster(named) => client.version_of(named).await?,
+        ModelSource::InCluster(cluster_model) => client.ensure_version(cluster_model).await?,
     };
-    Ok(model::flat(&imported(global, client, text, version, runs).await?))
+
+    Ok(model::to_flat_record(
+        &wait_for_import(global, client, reference, version, is_cluster_running).await?,
+    ))
 }
 
-/// The id of the same, for a cluster that runs.
-pub(in crate::commands) async fn deployable(
-    global: &Global,
+/// Like [`resolve_ready_version`] for a running cluster, but returns only the version's id.
+pub(in crate::commands) async fn resolve_deployable_id(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    text: &str,
+    reference: &str,
 ) -> Result<ModelId> {
-    Ok(ready(global, client, text, true).await?.id())
+    Ok(resolve_ready_version(global, client, reference, true).await?.id())
 }
 
-/// What a step of a pipeline names instead of an address of MLflow. An alias or `latest` is looked up when the step begins.
-pub(in crate::commands) async fn for_step(global: &Global, address: &str) -> Result<String> {
-    let is_open = |text: &str| text.contains('{');
+/// Translates an MLflow model URI into a reference for a pipeline step. An alias or `latest` is
+/// resolved later, when the step starts.
+pub(in crate::commands) async fn resolve_for_pipeline_step(
+    global: &GlobalArgs,
+    address: &str,
+) -> Result<String> {
+    let has_placeholder = |part: &str| part.contains('{');
     let path = address.strip_prefix("models:/").unwrap_or_default().trim_end_matches('/');
-    let Some((title, wanted)) = path.split_once('/').or(path.rsplit_once('@')) else {
-        if is_open(address) {
+    let Some((model_title, version_or_alias)) = path.split_once('/').or(path.rsplit_once('@'))
+    else {
+        if has_placeholder(address) {
             return Err(CliError::usage(format!(
                 "`{address}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and name that"
             )));
         }
-        return Ok(deployable(global, &connect(global).await?, address).await?.to_string());
+        return Ok(resolve_deployable_id(global, &connect(global).await?, address)
+            .await?
+            .to_string());
     };
-    // A file can be checked without a cluster, and an earlier step may create the group.
-    let mut name = if is_open(title) { title.to_owned() } else { name_for(title).to_string() };
-    if let (false, Ok((access, _))) = (is_open(title), Access::find(global)) {
-        let client = Reader::open(global, &access).await?;
-        match client.group(title).await? {
+
+    // The group lookup is optional: a pipeline file can be validated without a cluster, and an
+    // earlier step may create the group.
+    let mut name = if has_placeholder(model_title) {
+        model_title.to_owned()
+    } else {
+        name_from_title(model_title).to_string()
+    };
+    if let (false, Ok((access, _))) = (has_placeholder(model_title), ClusterAccess::find(global)) {
+        let client = RecordReader::open(global, &access).await?;
+        match client.model_group_by_title(model_title).await? {
             Some(group) => name = group.name.to_string(),
-            None if name != title && client.group_of(&name_for(title)).await?.is_some() => {
-                let text = format!("no model `{address}`: did you mean `{name}`?");
-                return Err(CliError::new(ExitClass::NotFound, text));
+            None if name != model_title
+                && client.model_group_by_name(&name_from_title(model_title)).await?.is_some() =>
+            {
+                let message = format!("no model `{address}`: did you mean `{name}`?");
+                return Err(CliError::new(ExitClass::NotFound, message));
             }
             None => {}
         }
     }
-    match wanted {
-        _ if wanted.eq_ignore_ascii_case("latest") => Ok(name),
-        _ if !path.contains('/') => Ok(format!("{name}@{wanted}")),
-        _ if is_open(wanted) || wanted.parse::<u32>().is_ok() => Ok(format!("{name}:{wanted}")),
+
+    match version_or_alias {
+        _ if version_or_alias.eq_ignore_ascii_case("latest") => Ok(name),
+        _ if !path.contains('/') => Ok(format!("{name}@{version_or_alias}")),
+        _ if has_placeholder(version_or_alias) || version_or_alias.parse::<u32>().is_ok() => {
+            Ok(format!("{name}:{version_or_alias}"))
+        }
         _ => Err(CliError::usage(format!(
             "a step cannot follow the stage in `{address}`: name a version, `latest`, or an alias as in `{name}@champion`"
         ))),
     }
 }
 
-/// Waits for the files of a version. For a model of SageMaker's API, NAME means the data that are in S3 now.
-async fn imported(
-    global: &Global,
+/// Waits until a version's files have been imported. For a model created through the SageMaker API,
+/// a bare name refers to the data that is currently in S3.
+async fn wait_for_import(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    text: &str,
-    mut found: RecordOf<Model>,
-    runs: bool,
+    reference: &str,
+    mut version: RecordOf<Model>,
+    is_cluster_running: bool,
 ) -> Result<RecordOf<Model>> {
-    if runs {
-        if text == found.name.as_str() || found.spec.is_registered {
-            let section = Access::find(global)?.1;
-            // Through a coordinator, unchanged data have another fingerprint than on its host.
-            if section.s3.coordinator.is_none() {
-                found = sagemaker::current_model(client, &Buckets::of(&section), found).await?;
-            } else if found.spec.source.is_some() && !found.spec.is_registered {
-                let id = &found.id;
+    if is_cluster_running {
+        if reference == version.name.as_str() || version.spec.is_registered {
+            let store_config = ClusterAccess::find(global)?.1;
+            // Skip the refresh if S3 is accessed through a coordinator, because even unchanged data
+            // then has a different fingerprint than on the coordinator's host.
+            if store_config.s3.coordinator.is_none() {
+                version = sagemaker::current_model(
+                    client,
+                    &BucketBackend::from_config(&store_config),
+                    version,
+                )
+                .await?;
+            } else if version.spec.source.is_some() && !version.spec.is_registered {
+                let id = &version.id;
                 eprintln!(
                     "note: using `{id}` as it was imported, even if its data in S3 have changed since"
                 );
             }
         }
-        let has_ended = |model: &RecordOf<Model>| model::state(model) != State::Importing;
-        if !has_ended(&found) {
-            eprintln!("waiting for the import of model `{}`", found.id);
-            let ended = client.wait_until(KIND_MODEL, &found.id, has_ended).await?;
-            found = ended.ok_or_else(|| {
-                CliError::new(ExitClass::NotFound, format!("model `{text}` was deleted"))
+
+        let is_import_finished =
+            |model: &RecordOf<Model>| model::state(model) != ModelState::Importing;
+        if !is_import_finished(&version) {
+            eprintln!("waiting for the import of model `{}`", version.id);
+            let final_record =
+                client.wait_until(KIND_MODEL, &version.id, is_import_finished).await?;
+            version = final_record.ok_or_else(|| {
+                CliError::new(ExitClass::NotFound, format!("model `{reference}` was deleted"))
             })?;
         }
     }
-    match model::state(&found) {
-        State::Ready(_) => Ok(found),
-        State::Importing => {
-            Err(CliError::usage(format!("model `{}` is still being imported", found.id)))
+
+    match model::state(&version) {
+        ModelState::Ready(_) => Ok(version),
+        ModelState::Importing => {
+            Err(CliError::usage(format!("model `{}` is still being imported", version.id)))
         }
-        State::Failed(why) => {
-            Err(CliError::usage(format!("model `{}` has no files: {why}", found.id)))
+        ModelState::Failed(reason) => {
+            Err(CliError::usage(format!("model `{}` has no files: {reason}", version.id)))
         }
     }
 }
 
 /// A model that this machine can read.
-pub(in crate::commands) struct Located {
-    /// How messages name it.
+pub(in crate::commands) struct LocatedModel {
+    /// The model's name in messages.
     pub(in crate::commands) id: String,
-    /// What it is, in a few words.
+    /// A short description of the model's type.
     pub(in crate::commands) kind: String,
-    /// Whether this program computes it without Python.
+    /// Whether this binary can run the model without Python.
     pub(in crate::commands) is_built_in: bool,
-    /// Its program or its containers.
-    pub(in crate::commands) fact: ModelFact,
-    /// Whose code it has, as a message says it, if roles are on and that is not only the user's own.
-    pub(super) stranger: Option<String>,
-    pub(super) place: Place,
-    /// Empty for a folder.
+    /// The model's metadata, including its serving program or its containers.
+    pub(in crate::commands) info: ModelArtifact,
+    /// Describes another user whose code the model contains, for messages. `None` if roles are off,
+    /// or if all of the code is the caller's.
+    pub(super) untrusted_author: Option<String>,
+    pub(super) location: ModelLocation,
+    /// The store settings, which are empty for a model in a folder.
     pub(super) store: StoreSection,
 }
 
-/// Where the files of a model are.
-pub(super) enum Place {
+/// The location of a model's files.
+pub(super) enum ModelLocation {
     Folder(PathBuf),
-    /// At its key.
+    /// In the object store, under the model's key.
     Store,
-    /// At this address of MLflow.
+    /// At this MLflow artifact URI.
     Artifacts(String),
 }
 
-impl Located {
-    fn of_folder(text: &str, path: PathBuf) -> Result<Self> {
-        let (kind, program) = folder::read(&path)?;
+impl LocatedModel {
+    fn from_folder(reference: &str, path: PathBuf) -> Result<Self> {
+        let (kind, program) = folder::detect_model(&path)?;
         Ok(Self {
-            id: text.to_owned(),
+            id: reference.to_owned(),
             kind,
             is_built_in: program.is_none(),
-            fact: ModelFact { program: program.map(Box::new), ..ModelFact::default() },
-            stranger: None,
-            place: Place::Folder(path),
+            info: ModelArtifact { program: program.map(Box::new), ..ModelArtifact::default() },
+            untrusted_author: None,
+            location: ModelLocation::Folder(path),
             store: StoreSection::default(),
         })
     }
 
-    /// Reads a model of a built-in algorithm.
-    pub(in crate::commands) async fn built_in(&self) -> Result<ModelFiles> {
+    /// Reads the files of a built-in algorithm's model.
+    pub(in crate::commands) async fn read_built_in_files(&self) -> Result<ModelFiles> {
         let Self { id, kind, .. } = self;
-        match &self.place {
+        match &self.location {
             _ if !self.is_built_in => Err(CliError::usage(format!(
                 "model `{id}` ({kind}) is not one of the built-in neural networks, which this command needs"
             ))),
-            Place::Folder(path) => Ok(ModelFiles::read(path)?),
-            _ => Ok(ModelFiles::fetch(&self.open()?, &self.fact).await?),
+            ModelLocation::Folder(path) => Ok(ModelFiles::read(path)?),
+            _ => Ok(ModelFiles::fetch(&self.open_store()?, &self.info).await?),
         }
     }
 
-    /// Writes the files of a program to a new folder. `fact`: that of the model, or of one of its containers.
-    pub(in crate::commands) async fn write(&self, fact: &ModelFact, to: &Path) -> Result<()> {
-        match &self.place {
-            Place::Folder(_) => {
+    /// Downloads the files of a program-served model to a new folder. `info` describes the model,
+    /// or one of its containers.
+    pub(in crate::commands) async fn download_files(
+        &self,
+        info: &ModelArtifact,
+        destination: &Path,
+    ) -> Result<()> {
+        match &self.location {
+            ModelLocation::Folder(_) => {
                 Err(CliError::usage(format!("`{}` is a folder with these files already", self.id)))
             }
-            Place::Store => {
-                let store = self.open()?;
-                Ok(Tree::of_model(&store, &fact.key).await?.restore(&store, to, false).await?)
+            ModelLocation::Store => {
+                let store = self.open_store()?;
+                Ok(FileTree::load_model(&store, &info.key)
+                    .await?
+                    .restore(&store, destination, false)
+                    .await?)
             }
-            Place::Artifacts(uri) => {
-                let copied = mlflow::download_logged(&self.open()?, uri, to).await;
-                copied.map_err(|error| match error.is_temporary {
+            ModelLocation::Artifacts(uri) => {
+                let result = mlflow::download_logged(&self.open_store()?, uri, destination).await;
+                result.map_err(|error| match error.is_temporary {
                     true => CliError::new(ExitClass::Unavailable, error.message),
                     false => CliError::usage(error.message),
                 })
@@ -296,216 +346,258 @@ impl Located {
         }
     }
 
-    fn open(&self) -> Result<Store> {
+    fn open_store(&self) -> Result<Store> {
         Ok(Store::open(&self.store, &self.store.uri)?)
     }
 }
 
-/// The model that a user means on this machine. The cluster may be stopped, and a folder needs none.
-pub(in crate::commands) async fn locate(global: &Global, text: &str) -> Result<Located> {
-    if let Some((address, task)) = catalogue::model(global, text).await? {
-        let mut found =
-            Located::of_folder(text, published::on_this_machine(address, true).await?.0)?;
-        if let Some((program, task)) = found.fact.program.as_mut().zip(task) {
-            **program = published::for_task(program.name.clone(), task);
+/// Resolves a reference to a model that this machine can read. The cluster may be stopped, and a
+/// folder needs no cluster at all.
+pub(in crate::commands) async fn locate_model(
+    global: &GlobalArgs,
+    reference: &str,
+) -> Result<LocatedModel> {
+    if let Some((address, task)) = catalogue::resolve_model(global, reference).await? {
+        let mut located_model = LocatedModel::from_folder(
+            reference,
+            on_demand::import_to_local_cache(address, true).await?.0,
+        )?;
+        if let Some((program, task)) = located_model.info.program.as_mut().zip(task) {
+            **program = on_demand::program_for_task(program.name.clone(), task);
         }
-        return Ok(found);
+        return Ok(located_model);
     }
-    let found = match is_path(text, Path::new(text)) {
-        true => refuse_foreign(Path::new(text)).map(|()| Some(Found::Folder(text.into())))?,
-        false => outside(text)?,
+
+    let source = match is_path(reference, Path::new(reference)) {
+        true => reject_unimported_model(Path::new(reference))
+            .map(|()| Some(ModelSource::Folder(reference.into())))?,
+        false => resolve_outside_cluster(reference)?,
     };
-    let missing = |why: &str| {
-        let found = match Path::new(text).is_dir() {
+
+    let not_found = |reason: &str| {
+        let problem = match Path::new(reference).is_dir() {
             true => "that folder has no model.json",
             false => "there is no such path",
         };
-        CliError::new(ExitClass::NotFound, format!("no model `{text}`: {found}{why}"))
-            .with_hint(WAYS)
+        CliError::new(ExitClass::NotFound, format!("no model `{reference}`: {problem}{reason}"))
+            .with_hint(MODEL_REFERENCE_HINT)
     };
-    let found = match (found, Access::find(global)) {
-        (Some(found), _) => found,
-        (None, _) if text.starts_with(['.', '/']) => return Err(missing("")),
-        (None, Err(error)) => or_folder(text, missing(&format!(", and {}", error.message())))?,
+
+    let source = match (source, ClusterAccess::find(global)) {
+        (Some(source), _) => source,
+        (None, _) if reference.starts_with(['.', '/']) => return Err(not_found("")),
+        (None, Err(error)) => {
+            fall_back_to_folder(reference, not_found(&format!(", and {}", error.message())))?
+        }
         (None, Ok((access, store))) => {
-            let client = Reader::open(global, &access).await?;
-            let is_name = model::name_in(text).is_ok() || is_address(text);
-            match find(&client, text).await {
-                Ok(Found::InCluster(named)) => {
-                    return stored(global, &client, text, named, store).await;
+            let client = RecordReader::open(global, &access).await?;
+            let is_name = model::parse_name(reference).is_ok() || is_mlflow_model_uri(reference);
+            match resolve_source(&client, reference).await {
+                Ok(ModelSource::InCluster(cluster_model)) => {
+                    return locate_in_cluster(global, &client, reference, cluster_model, store)
+                        .await;
                 }
                 Err(error) if error.class() == ExitClass::Usage && !is_name => {
-                    return Err(missing(""));
+                    return Err(not_found(""));
                 }
-                found => found?,
+                result => result?,
             }
         }
     };
-    match found {
-        Found::Published(address) => {
-            let path = published::on_this_machine(address, true).await?.0;
-            let mut found = Located::of_folder(text, path.clone())?;
-            // Whatever else the repository has, neither its scripts nor its packages are used.
-            if let Some(program) = &mut found.fact.program {
-                **program =
-                    python::hub::program(program.name.clone(), python::hub::writes_text(&path));
+
+    match source {
+        ModelSource::Hub(address) => {
+            let path = on_demand::import_to_local_cache(address, true).await?.0;
+            let mut located_model = LocatedModel::from_folder(reference, path.clone())?;
+            // Always use the built-in serving program, never the repository's own scripts or
+            // packages.
+            if let Some(program) = &mut located_model.info.program {
+                **program = python::hub::serving_command(
+                    program.name.clone(),
+                    python::hub::generates_text(&path),
+                );
             }
-            Ok(found)
+            Ok(located_model)
         }
-        Found::Folder(path) => Located::of_folder(text, path),
-        Found::InCluster(_) => Err(missing("")),
+        ModelSource::Folder(path) => LocatedModel::from_folder(reference, path),
+        ModelSource::InCluster(_) => Err(not_found("")),
     }
 }
 
-async fn stored(
-    global: &Global,
-    client: &Reader,
-    text: &str,
-    named: Named,
+async fn locate_in_cluster(
+    global: &GlobalArgs,
+    client: &RecordReader,
+    reference: &str,
+    cluster_model: ResolvedModel,
     store: StoreSection,
-) -> Result<Located> {
-    let rights = client.whoami().await?;
-    let user = rights.are_roles_on.then_some(rights.caller.user.as_str());
-    Ok(match named {
-        Named::Logged(logged) => {
-            let program = Some(mlflow::logged_program(logged.name()).into());
-            Located {
-                kind: kind_of(&logged.listed()),
-                id: logged.id,
+) -> Result<LocatedModel> {
+    let permissions = client.whoami().await?;
+    let user = permissions.are_roles_on.then_some(permissions.caller.user.as_str());
+
+    Ok(match cluster_model {
+        ResolvedModel::Logged(logged_model) => {
+            let program = Some(mlflow::logged_model_command(logged_model.version_name()).into());
+            LocatedModel {
+                kind: describe_model_kind(&logged_model.as_version_record()),
+                id: logged_model.id,
                 is_built_in: false,
-                fact: ModelFact { program, ..ModelFact::default() },
-                stranger: user.and_then(|user| other_than(user, &logged.owner)),
-                place: Place::Artifacts(logged.uri),
+                info: ModelArtifact { program, ..ModelArtifact::default() },
+                untrusted_author: user
+                    .and_then(|user| describe_if_other_user(user, &logged_model.owner)),
+                location: ModelLocation::Artifacts(logged_model.uri),
                 store,
             }
         }
-        Named::Version(version) => {
-            let version = imported(global, client, text, *version, client.is_live()).await?;
-            let ModelRecord { algorithm, fact, .. } = model::flat(&version);
-            let stranger = match user {
-                Some(user) => stranger(client, user, &version).await?,
+        ResolvedModel::Version(version) => {
+            let version =
+                wait_for_import(global, client, reference, *version, client.is_live()).await?;
+            let ModelRecord { algorithm, fact: info, .. } = model::to_flat_record(&version);
+            let untrusted_author = match user {
+                Some(user) => find_untrusted_author(client, user, &version).await?,
                 None => None,
             };
-            Located {
-                kind: kind_of(&version),
+            LocatedModel {
+                kind: describe_model_kind(&version),
                 id: version.id,
-                is_built_in: !algorithm.is_empty() && fact.chain.is_none(),
-                fact,
-                stranger,
-                place: Place::Store,
+                is_built_in: !algorithm.is_empty() && info.chain.is_none(),
+                info,
+                untrusted_author,
+                location: ModelLocation::Store,
                 store,
             }
         }
     })
 }
 
-fn other_than(user: &str, owner: &str) -> Option<String> {
-    (owner != user).then(|| format!("the user `{}`", output::cell(owner)))
+fn describe_if_other_user(user: &str, owner: &str) -> Option<String> {
+    (owner != user).then(|| format!("the user `{}`", output::sanitize(owner)))
 }
 
-/// Who else has made a version, or what it was registered or combined from. What can no longer be read may be anybody's.
-async fn stranger(
+/// Describes another user who created this version, or any model that it was registered or combined
+/// from. A source that can no longer be read counts as untrusted.
+async fn find_untrusted_author(
     client: &ClusterClient,
     user: &str,
     version: &RecordOf<Model>,
 ) -> Result<Option<String>> {
-    let unknown = |id: &str| Some(format!("the unknown owner of `{}`", output::cell(id)));
-    let (mut left, mut seen) = (vec![version.clone()], vec![version.id.clone()]);
-    while let Some(copy) = left.pop() {
-        if let Some(other) = other_than(user, &copy.owner) {
-            return Ok(Some(other));
+    let unknown_owner = |id: &str| Some(format!("the unknown owner of `{}`", output::sanitize(id)));
+    let mut pending_versions = vec![version.clone()];
+    let mut seen_ids = vec![version.id.clone()];
+
+    while let Some(current) = pending_versions.pop() {
+        if let Some(author) = describe_if_other_user(user, &current.owner) {
+            return Ok(Some(author));
         }
-        // The version of a logged model belongs to whoever has first used it.
-        let uri = copy.spec.about.uri.as_str();
+
+        // A logged model's version is owned by its first user, so also check who logged the model.
+        let uri = current.spec.annotations.uri.as_str();
         if let Some(path) = uri.strip_prefix("mlflow-artifacts:/") {
             let owner = match path.split('/').collect::<Vec<_>>()[..] {
                 [_, "models", id, ..] => {
-                    readable(client.record::<LoggedModel>(id).await)?.map(|it| it.owner)
+                    none_if_inaccessible(client.record::<LoggedModel>(id).await)?.map(|it| it.owner)
                 }
-                [_, id, ..] => readable(client.run(&format!("@{id}")).await)?.map(|it| it.user),
+                [_, id, ..] => {
+                    none_if_inaccessible(client.run(&format!("@{id}")).await)?.map(|it| it.user)
+                }
                 _ => None,
             };
-            if let Some(other) = owner.map_or_else(|| unknown(uri), |it| other_than(user, &it)) {
-                return Ok(Some(other));
+            if let Some(author) =
+                owner.map_or_else(|| unknown_owner(uri), |it| describe_if_other_user(user, &it))
+            {
+                return Ok(Some(author));
             }
         }
-        let members = model::flat(&copy).fact.chain.into_iter().flat_map(|it| it.containers);
-        let members = members.filter(|it| it.fact.program.is_some()).filter_map(|it| it.from);
-        let originals = Vec::from_iter(members.chain(copy.spec.from.clone()));
-        for id in originals {
-            if seen.contains(&id) {
+
+        let members =
+            model::to_flat_record(&current).fact.chain.into_iter().flat_map(|it| it.containers);
+        let members =
+            members.filter(|it| it.artifact.program.is_some()).filter_map(|it| it.source_version);
+        let source_ids = Vec::from_iter(members.chain(current.spec.from.clone()));
+        for id in source_ids {
+            if seen_ids.contains(&id) {
                 continue;
             }
-            // An id can be used again after a deletion.
-            let original = readable(client.record::<Model>(&id).await)?;
-            let Some(original) = original.filter(|it| it.created_ms <= copy.created_ms) else {
-                return Ok(unknown(&id));
+
+            // Compare the creation times, because an id can be reused after a deletion.
+            let original = none_if_inaccessible(client.record::<Model>(&id).await)?;
+            let Some(original) = original.filter(|it| it.created_ms <= current.created_ms) else {
+                return Ok(unknown_owner(&id));
             };
-            left.push(original);
-            seen.push(id);
+            pending_versions.push(original);
+            seen_ids.push(id);
         }
     }
     Ok(None)
 }
 
-/// Nothing if a record is gone, or of another project.
-fn readable<T>(found: std::result::Result<T, ClientError>) -> Result<Option<T>> {
-    match found {
+/// Returns `None` if the record was deleted or belongs to another project.
+fn none_if_inaccessible<T>(result: std::result::Result<T, ClientError>) -> Result<Option<T>> {
+    match result {
         Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Ok(None),
-        found => Ok(Some(found?)),
+        result => Ok(Some(result?)),
     }
 }
 
-/// The version that `cluster delete` deletes, by its own name only. Prints it if `text` has no number.
+/// Resolves the version for `cluster delete`, accepting only model names. Prints the version if
+/// `reference` has no version number.
 pub(in crate::commands) async fn version_to_delete(
     client: &ClusterClient,
-    text: &str,
+    reference: &str,
 ) -> Result<String> {
-    let RecordOf::<Model> { id, name, .. } = client.version(text).await?;
-    if id != text {
-        let all = client.models(Some(&name)).await?.into_iter().map(|model| model.id);
-        let others = Vec::from_iter(all.filter(|other| *other != id));
-        let kept = match others.is_empty() {
+    let RecordOf::<Model> { id, name, .. } = client.model_version(reference).await?;
+    if id != reference {
+        let version_ids = client.models(Some(&name)).await?.into_iter().map(|model| model.id);
+        let other_versions = Vec::from_iter(version_ids.filter(|other| *other != id));
+        let remaining_note = match other_versions.is_empty() {
             true => "the only version".to_owned(),
-            false if text.contains('@') => format!("keeping {}", others.join(", ")),
-            false => format!("the newest version; keeping {}", others.join(", ")),
+            false if reference.contains('@') => format!("keeping {}", other_versions.join(", ")),
+            false => format!("the newest version; keeping {}", other_versions.join(", ")),
         };
-        eprintln!("deleting `{id}`, {kept}");
+        eprintln!("deleting `{id}`, {remaining_note}");
     }
     Ok(id)
 }
 
-/// What `cluster register` adds to a group. The group may have the name of a job, which then means what the job has logged.
-pub(in crate::commands) async fn to_register(
-    global: &Global,
+/// Resolves the model that `cluster register` adds to a group. If the group shares its name with a
+/// job, that name refers to the model that the job has logged.
+pub(in crate::commands) async fn resolve_for_registration(
+    global: &GlobalArgs,
     client: &ClusterClient,
-    text: &str,
+    reference: &str,
     group: &Name,
 ) -> Result<ModelId> {
-    let newer = match text == group.as_str() {
-        true => client.logged_since(text, client.version(text).await.ok().as_ref()).await,
+    let newer_logged_model = match reference == group.as_str() {
+        true => {
+            client
+                .newer_logged_model(reference, client.model_version(reference).await.ok().as_ref())
+                .await
+        }
         false => None,
     };
-    let run = newer.map(|(run, _)| format!("@{run}"));
-    deployable(global, client, run.as_deref().unwrap_or(text)).await
+    let run = newer_logged_model.map(|(run, _)| format!("@{run}"));
+    resolve_deployable_id(global, client, run.as_deref().unwrap_or(reference)).await
 }
 
-/// The model that a job starts from: the folder with its files, and its description. A name without a
-/// version becomes that of the newest one. Paths start at `folder`.
-pub(in crate::commands) async fn base(
-    global: &Global,
+/// Resolves the base model that a job starts from. Returns the URI of its folder, and its
+/// descriptor.
+///
+/// A name without a version is pinned to the newest version. Paths are relative to `folder`.
+pub(in crate::commands) async fn resolve_base_model(
+    global: &GlobalArgs,
     folder: &Path,
     model: &mut ModelSection,
 ) -> Result<(String, ModelDescriptor)> {
     let mut path = folder.join(&model.from);
-    let address = Address::parse(&model.from)?;
-    let is_published = address.is_some();
+    let address = HubUri::parse(&model.from)?;
+    let is_hub_model = address.is_some();
     if let Some(address) = address.filter(|_| global.is_local || !has_running_cluster(global)) {
-        let (folder, exact) = published::on_this_machine(address, false).await?;
-        (path, model.from) = (folder, exact.to_string());
+        let (folder, pinned_uri) = on_demand::import_to_local_cache(address, false).await?;
+        path = folder;
+        model.from = pinned_uri.to_string();
     }
+
     if is_path(&model.from, &path) {
-        refuse_foreign(&path)?;
+        reject_unimported_model(&path)?;
     }
     if path.is_dir() && is_path(&model.from, &path) {
         let path = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
@@ -514,25 +606,32 @@ pub(in crate::commands) async fn base(
             json.or_usage(format!("model.from = `{}` has no {DESCRIPTOR_FILE}", model.from))?;
         return Ok((format!("file://{}", path.display()), serve::read_descriptor(&json)?));
     }
-    if !is_published && model::name_in(&model.from).is_err() {
-        let text = format!("model.from = `{}`: there is no such folder", model.from);
-        return Err(CliError::new(ExitClass::NotFound, text));
+
+    if !is_hub_model && model::parse_name(&model.from).is_err() {
+        let message = format!("model.from = `{}`: there is no such folder", model.from);
+        return Err(CliError::new(ExitClass::NotFound, message));
     }
-    let (access, section) = Access::find(global)?;
-    let (client, text) = (Reader::open(global, &access).await?, model.from.as_str());
-    let record = if is_published {
-        ready(global, &client, text, client.is_live()).await?
+
+    let (access, store_config) = ClusterAccess::find(global)?;
+    let client = RecordReader::open(global, &access).await?;
+    let reference = model.from.as_str();
+    let record = if is_hub_model {
+        resolve_ready_version(global, &client, reference, client.is_live()).await?
     } else {
-        let version = registered(&client, text).await;
-        let version = version.map_err(|error| refuse_foreign(&path).err().unwrap_or(error))?;
-        model::flat(&imported(global, &client, text, version, client.is_live()).await?)
+        let version = find_registered_version(&client, reference).await;
+        let version =
+            version.map_err(|error| reject_unimported_model(&path).err().unwrap_or(error))?;
+        model::to_flat_record(
+            &wait_for_import(global, &client, reference, version, client.is_live()).await?,
+        )
     };
     drop(client);
+
     model.from = record.id().to_string();
     let (store_uri, _) = crate::context::store_and_project(global).await;
-    Ok(requests::job::base(&record, &section, &store_uri).await?)
+    Ok(requests::job::load_base_model(&record, &store_config, &store_uri).await?)
 }
 
-fn has_running_cluster(global: &Global) -> bool {
-    Access::find(global).is_ok_and(|(access, _)| !access.is_stopped(global))
+fn has_running_cluster(global: &GlobalArgs) -> bool {
+    ClusterAccess::find(global).is_ok_and(|(access, _)| !access.is_stopped(global))
 }

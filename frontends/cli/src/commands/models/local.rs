@@ -1,137 +1,164 @@
-//! Runs a model on this machine; `cluster serve`.
+//! Runs a model on this machine, for `cluster serve` and for local predictions.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use api::ExitClass;
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use cuda::Gpu;
 use serde_json::json;
-use serve::{LoadedModel, ProgramServer, Server, ServerOptions};
+use serve::{LoadedModel, ModelServer, ProgramServer, ServerOptions};
 use tokio_util::sync::CancellationToken;
-use worker::Standalone;
+use worker::StandaloneWorkspace;
 
-use super::find::{Located, Place, locate};
-use crate::args::{Global, Serve};
+use super::find::{LocatedModel, ModelLocation, locate_model};
+use crate::args::{GlobalArgs, ServeArgs};
 use crate::context::load_config;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
-use crate::processes::own_program;
+use crate::processes::current_binary;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// `cluster serve MODEL`.
-pub async fn serve(global: &Global, args: &Serve) -> Result<()> {
+/// Runs `cluster serve MODEL`.
+pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
     let config = load_config(global)?;
     let listen = args.listen.unwrap_or(config.serve.listen);
     if !listen.ip().is_loopback() {
-        let text =
+        let message =
             format!("cannot listen on {listen}: without TLS, only loopback addresses are allowed");
-        return Err(CliError::usage(text)
+        return Err(CliError::usage(message)
             .with_hint("listen on 127.0.0.1 behind a proxy with TLS, or use `cluster deploy`"));
     }
-    let (mut signals, shutdown) = (Signals::new()?, CancellationToken::new());
-    let options = ServerOptions { listen, section: config.serve };
-    let model = locate(global, &args.model).await?;
+
+    let mut signals = Signals::new()?;
+    let shutdown = CancellationToken::new();
+    let options = ServerOptions { listen, config: config.serve };
+    let model = locate_model(global, &args.model).await?;
+
     let announce = |address: SocketAddr, gpu: Option<Gpu>| {
-        let place = gpu.map(|gpu| format!(" on the GPU ({})", gpu.properties().name));
-        let text = format!(
+        let device_note = gpu.map(|gpu| format!(" on the GPU ({})", gpu.properties().name));
+        let message = format!(
             "serving `{}`{} at http://{address} (POST /invocations, GET /ping, /metrics) until Ctrl-C",
             args.model,
-            place.unwrap_or_default()
+            device_note.unwrap_or_default()
         );
-        output::result(global, &json!({ "event": "serving", "address": address }), &text);
+        output::print_result(global, &json!({ "event": "serving", "address": address }), &message);
     };
-    let running = async {
+
+    let serving = async {
         if !model.is_built_in {
-            let started = start(&model, options, args.gpu, args.trust_code);
-            let Some(started) = shutdown.run_until_cancelled(started).await else { return Ok(()) };
-            let (server, _files) = started?;
+            let startup = start_program_server(&model, options, args.gpu, args.trust_code);
+            let Some(startup) = shutdown.run_until_cancelled(startup).await else { return Ok(()) };
+            let (server, _files) = startup?;
             announce(server.address(), None);
             return Ok(server.run(shutdown.clone()).await?);
         }
-        let mut model = load(&model, args.gpu).await?;
+
+        let mut model = load_built_in_model(&model, args.gpu).await?;
         if args.network_on_stdin {
             let socket = std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned();
-            model.use_network(socket.map_err(|it| CliError::usage(it.to_string()))?.into()).await?;
+            model
+                .use_onnx_process(
+                    socket.map_err(|error| CliError::usage(error.to_string()))?.into(),
+                )
+                .await?;
         }
+
         let gpu = model.gpu;
-        let server = Server::bind(options, model).await?;
+        let server = ModelServer::bind(options, model).await?;
         announce(server.address(), gpu);
         Ok::<_, CliError>(server.run(shutdown.clone()).await?)
     };
-    tokio::pin!(running);
+
+    tokio::pin!(serving);
     tokio::select! {
-        ended = &mut running => return ended,
+        result = &mut serving => return result,
         () = signals.wait() => shutdown.cancel(),
     }
     tokio::select! {
-        ended = &mut running => ended,
+        result = &mut serving => result,
         () = signals.wait() => std::process::exit(EXIT_INTERRUPTED),
     }
 }
 
-/// A model of a built-in algorithm in this process.
-pub(super) async fn load(model: &Located, on_gpu: bool) -> Result<LoadedModel> {
-    let files = model.built_in().await?;
-    Ok(files.load(gpu(on_gpu).await?)?)
+/// Loads a built-in algorithm's model into this process.
+pub(super) async fn load_built_in_model(model: &LocatedModel, on_gpu: bool) -> Result<LoadedModel> {
+    let files = model.read_built_in_files().await?;
+    Ok(files.load(open_requested_gpu(on_gpu).await?)?)
 }
 
-/// A GPU that was asked for must work.
-async fn gpu(is_asked: bool) -> Result<Option<Gpu>> {
-    if is_asked {
-        worker::test_first_gpu(&own_program()?).await.map_err(CliError::internal)?;
+/// Tests and opens the first GPU if the user requested one. Fails rather than falling back to the
+/// CPU.
+async fn open_requested_gpu(is_requested: bool) -> Result<Option<Gpu>> {
+    if is_requested {
+        worker::test_first_gpu(&current_binary()?).await.map_err(CliError::internal)?;
     }
-    Ok(is_asked.then(serve::open_gpu).transpose()?)
+    Ok(is_requested.then(serve::open_gpu).transpose()?)
 }
 
-/// Starts the programs of any other model. They need the second value for as long as they run.
-pub(super) async fn start(
-    model: &Located,
+/// Starts the serving processes of a model that is not built in. The caller must keep the returned
+/// `Standalone` alive for as long as they run.
+pub(super) async fn start_program_server(
+    model: &LocatedModel,
     options: ServerOptions,
     on_gpu: bool,
     is_trusted: bool,
-) -> Result<(ProgramServer, Standalone)> {
-    let Located { id, fact, .. } = model;
-    let parts: Vec<&ModelFact> = match &fact.chain {
-        Some(chain) => chain.containers.iter().map(|member| &member.fact).collect(),
-        None => vec![fact],
+) -> Result<(ProgramServer, StandaloneWorkspace)> {
+    let LocatedModel { id, info: model_info, .. } = model;
+    let containers: Vec<&ModelArtifact> = match &model_info.chain {
+        Some(chain) => chain.containers.iter().map(|member| &member.artifact).collect(),
+        None => vec![model_info],
     };
-    let programs = || parts.iter().filter_map(|part| Some((*part, part.program.as_deref()?)));
-    let Some(whole) = &fact.program else {
+    let programs = || {
+        containers.iter().filter_map(|container| Some((*container, container.program.as_deref()?)))
+    };
+
+    let Some(main_program) = &model_info.program else {
         return Err(CliError::usage(format!(
             "model `{id}` cannot be served, as it was made in a container image or by an older version: \
              `cluster export {id} --format files` writes its files"
         )));
     };
-    let is_server = programs().any(|(_, it)| {
-        it.image.is_some() || !(it.argv.is_empty() || python::hub::is_module(it.module()))
+
+    let has_own_server = programs().any(|(_, program)| {
+        program.image.is_some()
+            || !(program.argv.is_empty() || python::hub::is_hub_module(program.module()))
     });
-    if is_server || fact.places().next().is_some() {
-        let why = if is_server { "has a server of its own" } else { "stands for many models" };
-        let text = format!("model `{id}` {why}, so it needs an endpoint: `cluster deploy {id}`");
-        return Err(CliError::usage(text));
+    if has_own_server || model_info.multi_model_uris().next().is_some() {
+        let reason =
+            if has_own_server { "has a server of its own" } else { "stands for many models" };
+        let message =
+            format!("model `{id}` {reason}, so it needs an endpoint: `cluster deploy {id}`");
+        return Err(CliError::usage(message));
     }
-    if let Some(owner) = &model.stranger
+
+    if let Some(owner) = &model.untrusted_author
         && programs().next().is_some()
         && !is_trusted
     {
-        let text = format!(
+        let message = format!(
             "model `{id}` would run code of {owner} here, with your rights: add --trust-code, or use `cluster deploy`"
         );
-        return Err(CliError::new(ExitClass::Denied, text));
+        return Err(CliError::new(ExitClass::Denied, message));
     }
-    let (host, mut folders) = (Standalone::new()?, BTreeMap::new());
-    for (index, (part, _)) in programs().enumerate() {
-        let mut folder = host.files().join(index.to_string());
-        match &model.place {
-            Place::Folder(path) => folder.clone_from(path),
-            _ => model.write(part, &folder).await?,
+
+    let host = StandaloneWorkspace::new()?;
+    let mut folders = BTreeMap::new();
+    for (index, (container, _)) in programs().enumerate() {
+        let mut folder = host.files_dir().join(index.to_string());
+        match &model.location {
+            ModelLocation::Folder(path) => folder.clone_from(path),
+            _ => model.download_files(container, &folder).await?,
         }
-        folders.insert(part.key.clone(), folder.canonicalize().or_usage(format!("`{id}`"))?);
+        folders.insert(container.key.clone(), folder.canonicalize().or_usage(format!("`{id}`"))?);
     }
-    let mut named = (whole.name.clone(), fact.clone());
-    coordinator_core::hub_tokens::leave_out(&mut named.1);
-    let exec = host.plan(own_program()?, named, &folders, on_gpu).await?;
-    let gpu = gpu(on_gpu && programs().count() < parts.len()).await?;
-    Ok((ProgramServer::start(options, (fact, exec), model.store.clone(), gpu).await?, host))
+
+    let mut name_and_info = (main_program.name.clone(), model_info.clone());
+    coordinator_core::hub_tokens::remove_sealed_tokens(&mut name_and_info.1);
+    let exec_plan = host.build_plans(current_binary()?, name_and_info, &folders, on_gpu).await?;
+    let gpu = open_requested_gpu(on_gpu && programs().count() < containers.len()).await?;
+    Ok((
+        ProgramServer::start(options, (model_info, exec_plan), model.store.clone(), gpu).await?,
+        host,
+    ))
 }

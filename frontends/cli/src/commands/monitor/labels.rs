@@ -6,86 +6,89 @@ use coordinator::task_handlers::window;
 use coordinator_core::kinds::analysis::hour_folder;
 use coordinator_core::kinds::monitor::Monitor;
 use serde_json::json;
-use sniff::{Options, Source, Table, Type};
+use table_reader::{ColumnType, ReadOptions, Table, TableSource};
 
-use crate::args::Global;
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// The size limit for a label file, which is read into memory whole.
-const BYTES_MAX: u64 = 256 << 20;
+const MAX_FILE_BYTES: u64 = 256 << 20;
 
-pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()> {
-    let unreadable = format!("cannot read `{}`", file.display());
-    if file.metadata().or_usage(&unreadable)?.len() > BYTES_MAX {
-        return Err(CliError::usage(format!("{unreadable}: it has more than 256 MiB; split it")));
+pub(super) async fn upload_labels(global: &GlobalArgs, name: &str, file: &Path) -> Result<()> {
+    let read_error = format!("cannot read `{}`", file.display());
+    if file.metadata().or_usage(&read_error)?.len() > MAX_FILE_BYTES {
+        return Err(CliError::usage(format!("{read_error}: it has more than 256 MiB; split it")));
     }
-    let (lines, labels) = ground_truth(std::fs::read(file).or_usage(&unreadable)?)
+    let (lines, label_count) = to_ground_truth(std::fs::read(file).or_usage(&read_error)?)
         .map_err(|problem| CliError::usage(format!("`{}`: {problem}", file.display())))?;
 
-    let (access, store) = Access::find(global)?;
+    let (access, store) = ClusterAccess::find(global)?;
     let monitor = access.connect().await?.record::<Monitor>(name).await?;
     let Some(folder) = monitor.spec.labels else {
-        let text = format!(
+        let message = format!(
             "monitor `{name}` watches {}, and reads no labels",
             monitor.spec.subject.name()
         );
         return Err(
-            CliError::usage(text).with_hint("those with --watch quality or --watch bias do")
+            CliError::usage(message).with_hint("those with --watch quality or --watch bias do")
         );
     };
 
     let key = format!("{}/{}.jsonl", hour_folder(api::now_ms()), store::nonce());
-    window::put(&store, &folder, &key, lines).await?;
+    window::write_file(&store, &folder, &key, lines).await?;
 
     let uri = format!("{}/{key}", folder.trim_end_matches('/'));
-    let text = format!(
+    let message = format!(
         "sent {}; the next run joins them with their requests",
-        output::count(labels, "label")
+        output::format_count(label_count, "label")
     );
-    output::result(global, &json!({ "labels": labels, "uri": uri }), &text);
+    output::print_result(global, &json!({ "labels": label_count, "uri": uri }), &message);
     Ok(())
 }
 
 /// Converts a table of ids and labels to ground truth JSON Lines. Also returns the label count.
-fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
-    let types = [("_c0".to_owned(), Type::Text)].into();
-    let options = Options { header: Some(true), types, ..Options::default() };
-    let table = Table::open(vec![Source::bytes("the table", bytes)], &options)?;
+fn to_ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
+    let types = [("_c0".to_owned(), ColumnType::Text)].into();
+    let options = ReadOptions { header: Some(true), types, ..ReadOptions::default() };
+    let table = Table::open(vec![TableSource::from_bytes("the table", bytes)], &options)?;
 
     let [_, column] = &table.layout.columns[..] else {
-        let found = output::count(table.layout.columns.len(), "column");
-        return Err(format!("found {found}, expected 2: the id and the label"));
+        let column_count = output::format_count(table.layout.columns.len(), "column");
+        return Err(format!("found {column_count}, expected 2: the id and the label"));
     };
-    if !table.layout.has_header || sniff::number(&column.name, '.').is_some() {
+    if !table.layout.has_header || table_reader::parse_number(&column.name, '.').is_some() {
         return Err(
             "its first line is a label: begin with a line of names, such as `id,label`".into()
         );
     }
     table.notes.iter().for_each(|note| eprintln!("note: {note}"));
 
-    let (mut lines, mut labels) = (Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut label_count = 0;
     table.for_each_row(|row| {
-        let (id, clean) = (row.as_typed(0), row.cells().nth(1).unwrap_or_default());
-        if id.is_empty() || clean.is_empty() {
-            return Err(format!("row {} lacks its id or its label", labels + 1));
+        let id = row.raw_cell(0);
+        let normalized_label = row.cells().nth(1).unwrap_or_default();
+        if id.is_empty() || normalized_label.is_empty() {
+            return Err(format!("row {} lacks its id or its label", label_count + 1));
         }
 
         // Class labels keep their original spelling, such as `True`.
-        let is_number = matches!(column.kind, Type::Integer | Type::Number);
-        let label = sniff::quoted(if is_number { clean } else { row.as_typed(1) });
+        let is_number = matches!(column.kind, ColumnType::Integer | ColumnType::Number);
+        let label =
+            table_reader::quote_cell(if is_number { normalized_label } else { row.raw_cell(1) });
         let line = json!({
             "groundTruthData": { "data": label, "encoding": "CSV" },
             "eventMetadata": { "eventId": id },
             "eventVersion": "0",
         });
         lines.extend(format!("{line}\n").bytes());
-        labels += 1;
+        label_count += 1;
         Ok(())
     })?;
 
-    if labels == 0 { Err("it has no labels".into()) } else { Ok((lines, labels)) }
+    if label_count == 0 { Err("it has no labels".into()) } else { Ok((lines, label_count)) }
 }
 
 #[cfg(test)]
@@ -94,8 +97,8 @@ mod tests {
 
     #[test]
     fn ids_stay_text_and_labels_become_csv() {
-        let read = |table: &str| {
-            let lines = String::from_utf8(ground_truth(table.into())?.0).expect("UTF-8");
+        let convert = |table: &str| {
+            let lines = String::from_utf8(to_ground_truth(table.into())?.0).expect("UTF-8");
             let pair = |line: &str| {
                 let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
                 format!("{}={}", line["eventMetadata"]["eventId"], line["groundTruthData"]["data"])
@@ -103,8 +106,8 @@ mod tests {
             Ok::<_, String>(lines.lines().map(pair).collect::<Vec<_>>().join(" "))
         };
 
-        assert_eq!(read("id;price\n007;12,5\n"), Ok(r#""007"="12.5""#.into()));
-        assert_eq!(read("id,label\n1,NA\n2,\"a,b\"\n"), Ok(r#""1"="NA" "2"="\"a,b\"""#.into()));
-        assert!(read("a,1\nb,0\n").is_err_and(|error| error.contains("first line is a label")));
+        assert_eq!(convert("id;price\n007;12,5\n"), Ok(r#""007"="12.5""#.into()));
+        assert_eq!(convert("id,label\n1,NA\n2,\"a,b\"\n"), Ok(r#""1"="NA" "2"="\"a,b\"""#.into()));
+        assert!(convert("a,1\nb,0\n").is_err_and(|error| error.contains("first line is a label")));
     }
 }

@@ -4,28 +4,28 @@ use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use api::spec::command::SourceId;
-use store::Tree;
+use store::FileTree;
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::commands::source;
-use crate::context::{Access, DIR_DEFAULT};
-use crate::error::{CliError, Context, Result};
+use crate::context::{ClusterAccess, DEFAULT_DIR};
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// A larger folder is copied only with `--files`, because a notebook downloads all its files on
 /// each new host.
-const BYTES_MAX: u64 = 1 << 30;
-const FILES_MAX: usize = 20_000;
+const MAX_BYTES: u64 = 1 << 30;
+const MAX_FILES: usize = 20_000;
 
 /// Uploads `explicit_folder`, or else the current folder, to the store. Returns the copy's id and a
 /// description of it, or `None` if the notebook starts empty.
-pub(super) async fn send(
-    global: &Global,
-    named: Option<&Path>,
-    access: &Access,
-    section: &StoreSection,
+pub(super) async fn upload_initial_files(
+    global: &GlobalArgs,
+    explicit_folder: Option<&Path>,
+    access: &ClusterAccess,
+    store_config: &StoreSection,
 ) -> Result<Option<(SourceId, String)>> {
-    let (folder, tree) = match named {
+    let (folder, tree) = match explicit_folder {
         Some(folder) if !folder.is_dir() => {
             return Err(CliError::usage(format!(
                 "--files: `{}` is not a folder",
@@ -34,15 +34,15 @@ pub(super) async fn send(
         }
         Some(folder) => {
             let folder = folder.canonicalize().or_usage("--files")?;
-            let tree = source::list_for(&folder, access)?;
+            let tree = source::list_files_to_upload(&folder, access)?;
             (folder, tree)
         }
-        None => match current(access) {
-            Ok(found) => found,
+        None => match list_current_folder(access) {
+            Ok(listing) => listing,
             Err(error) => {
                 eprintln!(
                     "warning: the notebook starts without your files: {}; `cluster notebook NEW-NAME --files FOLDER` copies any folder",
-                    output::cell(error.message())
+                    output::sanitize(error.message())
                 );
                 return Ok(None);
             }
@@ -52,13 +52,15 @@ pub(super) async fn send(
         return Ok(None);
     }
 
-    let (files, bytes) = (output::count(tree.files().count(), "file"), output::bytes(tree.bytes()));
-    let what = format!("{files} ({bytes}) from `{}`", output::cell(&folder.to_string_lossy()));
-    Ok(Some((source::send_tree(global, &folder, tree, access, section).await?, what)))
+    let files = output::format_count(tree.files().count(), "file");
+    let bytes = output::format_bytes(tree.total_bytes());
+    let description =
+        format!("{files} ({bytes}) from `{}`", output::sanitize(&folder.to_string_lossy()));
+    Ok(Some((source::upload_tree(global, &folder, tree, access, store_config).await?, description)))
 }
 
 /// Returns the current folder and its files. Fails if it does not look like a project folder.
-fn current(access: &Access) -> Result<(PathBuf, Tree)> {
+fn list_current_folder(access: &ClusterAccess) -> Result<(PathBuf, FileTree)> {
     let folder = std::env::current_dir().or_usage("cannot find the current folder")?;
 
     // The home folder holds the user's keys, and all project members can open the notebook.
@@ -67,17 +69,17 @@ fn current(access: &Access) -> Result<(PathBuf, Tree)> {
         return Err(CliError::usage("this folder is your home, or contains it"));
     }
 
-    if worker::source_files(&folder, |it| it.file_name() != DIR_DEFAULT).nth(FILES_MAX).is_some() {
-        return Err(CliError::usage(format!("this folder has more than {FILES_MAX} files")));
+    if worker::source_files(&folder, |it| it.file_name() != DEFAULT_DIR).nth(MAX_FILES).is_some() {
+        return Err(CliError::usage(format!("this folder has more than {MAX_FILES} files")));
     }
 
-    let tree = source::list_for(&folder, access)?;
-    match tree.bytes() {
-        0..=BYTES_MAX => Ok((folder, tree)),
+    let tree = source::list_files_to_upload(&folder, access)?;
+    match tree.total_bytes() {
+        0..=MAX_BYTES => Ok((folder, tree)),
         bytes => Err(CliError::usage(format!(
             "this folder has {}, more than {}",
-            output::bytes(bytes),
-            output::bytes(BYTES_MAX)
+            output::format_bytes(bytes),
+            output::format_bytes(MAX_BYTES)
         ))),
     }
 }

@@ -5,28 +5,28 @@ use std::path::{Component, Path, PathBuf};
 
 use api::config::StoreSection;
 use api::records::WorkerView;
-use api::spec::buckets::is_object;
+use api::spec::buckets::is_object_uri;
 use api::spec::command::CommandSpec;
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{Name, document};
 use client::ClusterClient;
 use coordinator_core::kinds::pipeline::{
-    self, Branch, Cache, Definition, Parameter, PipelineSpec, Retry, Step, StepAction, Type, get,
-    join, runs_folder,
+    self, Branch, CachePolicy, ParameterType, PipelineDefinition, PipelineParameter, PipelineSpec,
+    PipelineStep, RetryPolicy, StepAction, get_expr, join_expr, runs_folder,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::placeholders;
-use super::tables::{self, Unsent};
-use crate::args::Global;
+use super::tables::{self, PendingCommand};
+use crate::args::GlobalArgs;
 use crate::commands::{run, source};
-use crate::context::{Access, cluster_dir};
-use crate::error::{CliError, Context, Result};
+use crate::context::{ClusterAccess, cluster_dir};
+use crate::error::{CliError, ErrorContext, Result};
 
 /// The keys that define a step's action. Each step has exactly one of them.
-const ACTIONS: [&str; 17] = [
+const ACTION_KEYS: [&str; 17] = [
     "run",
     "train",
     "flow",
@@ -46,7 +46,7 @@ const ACTIONS: [&str; 17] = [
     "callback",
 ];
 /// The optional keys of a step.
-const OPTIONS: [&str; 11] = [
+const OPTION_KEYS: [&str; 11] = [
     "after",
     "if",
     "unless",
@@ -62,13 +62,13 @@ const OPTIONS: [&str; 11] = [
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct PipelineFile {
     name: Option<Name>,
     #[serde(default)]
     description: String,
     parallel: Option<u32>,
     outputs: Option<String>,
-    cache: Option<Keeps>,
+    cache: Option<CacheSetting>,
     #[serde(default)]
     parameters: toml::Table,
     steps: BTreeMap<String, toml::Table>,
@@ -76,32 +76,32 @@ struct File {
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(untagged, expecting = "`cache`: expected true, false, or a time such as \"7d\"")]
-enum Keeps {
-    Always(bool),
-    For(Span),
+enum CacheSetting {
+    Enabled(bool),
+    MaxAge(TimeSpan),
 }
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a text or a list of texts")]
-enum Texts {
+enum StringOrList {
     One(String),
-    All(Vec<String>),
+    Many(Vec<String>),
 }
 
-impl Texts {
-    fn list(self) -> Vec<String> {
+impl StringOrList {
+    fn into_vec(self) -> Vec<String> {
         match self {
             Self::One(text) => vec![text],
-            Self::All(texts) => texts,
+            Self::Many(strings) => strings,
         }
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Declared {
+struct ParameterDeclaration {
     #[serde(rename = "type")]
-    of: Option<Type>,
+    value_type: Option<ParameterType>,
     default: Option<toml::Value>,
     #[serde(default)]
     choices: Vec<toml::Value>,
@@ -109,263 +109,308 @@ struct Declared {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Callback {
+struct CallbackTable {
     message: Option<toml::Value>,
     #[serde(default)]
     outputs: toml::Table,
-    timeout: Option<Span>,
+    timeout: Option<TimeSpan>,
 }
 
 /// A validated pipeline whose folder has not been uploaded yet.
 #[derive(Debug)]
-pub(super) struct Checked {
+pub(super) struct ValidatedPipeline {
     pub(super) name: Name,
     pub(super) spec: PipelineSpec,
     folder: PathBuf,
     /// The commands that still need their code and secrets, by step name.
-    commands: BTreeMap<String, Vec<Unsent>>,
+    commands: BTreeMap<String, Vec<PendingCommand>>,
     /// The names of the `train` steps, which use all workers.
-    trainings: Vec<String>,
+    training_steps: Vec<String>,
 }
 
-/// Reads and checks a file. Its paths start in its folder.
-pub(super) async fn read(global: &Global, path: &Path, overrides: &[String]) -> Result<Checked> {
+/// Reads and validates a pipeline file. Paths in the file are relative to its folder.
+pub(super) async fn read_pipeline(
+    global: &GlobalArgs,
+    path: &Path,
+    overrides: &[String],
+) -> Result<ValidatedPipeline> {
     #[derive(Deserialize)]
-    struct Order {
+    struct StepOrder {
         steps: BTreeMap<toml::Spanned<String>, IgnoredAny>,
     }
 
-    let (text, origin) = (document::read_text(path)?, path.display().to_string());
-    let mut file: File = document::parse(&text, &origin)?;
+    let text = document::read_text(path)?;
+    let origin = path.display().to_string();
+    let mut file: PipelineFile = document::parse(&text, &origin)?;
     if !overrides.is_empty() {
         let mut table = document::parse(&text, &origin)?;
-        api::job::apply(&mut table, overrides)?;
+        api::job::apply_overrides(&mut table, overrides)?;
         file = document::from_table(table, &format!("{origin} with --set"))?;
     }
 
-    let order = document::parse::<Order>(&text, &origin)?.steps.into_keys();
+    let order = document::parse::<StepOrder>(&text, &origin)?.steps.into_keys();
     let order: BTreeMap<_, _> =
         order.map(|key| (key.get_ref().clone(), key.span().start)).collect();
     let mut steps = Vec::from_iter(std::mem::take(&mut file.steps));
     steps.sort_by_key(|(name, _)| order.get(name).copied().unwrap_or(usize::MAX));
 
     let path = path.canonicalize().or_usage(format!("cannot read `{origin}`"))?;
-    let here = std::env::current_dir().or_usage("cannot find the current folder")?;
+    let current_dir = std::env::current_dir().or_usage("cannot find the current folder")?;
     let mut global = global.clone();
-    global.dir = Some(here.join(cluster_dir(&global)));
-    global.config = global.config.map(|config| here.join(config));
+    global.dir = Some(current_dir.join(cluster_dir(&global)));
+    global.config = global.config.map(|config| current_dir.join(config));
 
     // Command options resolve their paths against the current folder.
-    std::env::set_current_dir(path.parent().unwrap_or(&here)).or_usage(format!("`{origin}`"))?;
-    let checked = translate(&global, &path, file, steps).await;
-    std::env::set_current_dir(&here).or_usage("cannot return to the current folder")?;
-    checked.map_err(|error| error.reworded(|text| format!("`{origin}`: {text}")))
+    std::env::set_current_dir(path.parent().unwrap_or(&current_dir))
+        .or_usage(format!("`{origin}`"))?;
+    let validated = build_pipeline(&global, &path, file, steps).await;
+    std::env::set_current_dir(&current_dir).or_usage("cannot return to the current folder")?;
+    validated.map_err(|error| error.map_message(|text| format!("`{origin}`: {text}")))
 }
 
-async fn translate(
-    global: &Global,
+async fn build_pipeline(
+    global: &GlobalArgs,
     path: &Path,
-    file: File,
+    file: PipelineFile,
     steps: Vec<(String, toml::Table)>,
-) -> Result<Checked> {
-    if !(1..=pipeline::STEPS_MAX).contains(&steps.len()) {
-        let (found, most) = (steps.len(), pipeline::STEPS_MAX);
-        return Err(CliError::usage(format!("it has {found} steps, expected 1 to {most}")));
+) -> Result<ValidatedPipeline> {
+    if !(1..=pipeline::MAX_STEPS).contains(&steps.len()) {
+        let step_count = steps.len();
+        let max_steps = pipeline::MAX_STEPS;
+        return Err(CliError::usage(format!(
+            "it has {step_count} steps, expected 1 to {max_steps}"
+        )));
     }
 
     let folder = path.parent().unwrap_or(path);
-    let named = if path.ends_with("pipeline.toml") { folder.file_name() } else { path.file_stem() };
-    let usual =
-        named.unwrap_or_default().to_string_lossy().to_lowercase().replace(['_', ' ', '.'], "-");
-    let name = file.name.map_or_else(|| usual.parse().or_usage("add a `name`"), Ok)?;
+    let name_source =
+        if path.ends_with("pipeline.toml") { folder.file_name() } else { path.file_stem() };
+    let default_name = name_source
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase()
+        .replace(['_', ' ', '.'], "-");
+    let name = file.name.map_or_else(|| default_name.parse().or_usage("add a `name`"), Ok)?;
 
     if let Some(uri) =
-        file.outputs.as_ref().filter(|it| !is_object(it) && !it.starts_with("file:///"))
+        file.outputs.as_ref().filter(|it| !is_object_uri(it) && !it.starts_with("file:///"))
     {
         return Err(CliError::usage(format!(
             "`outputs` is `{uri}`, expected s3://bucket/key or file:///folder"
         )));
     }
 
-    let mut definition = Definition {
-        parameters: declared(file.parameters, "parameter")?,
+    let mut definition = PipelineDefinition {
+        parameters: parse_declarations(file.parameters, "parameter")?,
         parallel: file.parallel,
         outputs: file.outputs,
-        not_code: Vec::from_iter(path.file_name().map(|name| name.to_string_lossy().into_owned())),
-        ..Definition::default()
+        non_code_paths: Vec::from_iter(
+            path.file_name().map(|name| name.to_string_lossy().into_owned()),
+        ),
+        ..PipelineDefinition::default()
     };
 
-    let (mut commands, mut trainings) = (BTreeMap::new(), Vec::new());
+    let mut commands = BTreeMap::new();
+    let mut training_steps = Vec::new();
     for (name, keys) in steps {
-        trainings.extend(keys.contains_key("train").then(|| name.clone()));
-        let read = step(global, &name, keys, folder, file.cache, &definition.parameters).await;
-        let (step, unsent) =
-            read.map_err(|it| it.reworded(|text| format!("step `{name}`: {text}")))?;
-        for path in tables::missing_data(&step.action, &unsent) {
-            let path = crate::output::cell(path);
+        training_steps.extend(keys.contains_key("train").then(|| name.clone()));
+        let parsed_step =
+            parse_step(global, &name, keys, folder, file.cache, &definition.parameters).await;
+        let (step, pending_commands) =
+            parsed_step.map_err(|it| it.map_message(|text| format!("step `{name}`: {text}")))?;
+        for path in tables::missing_input_paths(&step.action, &pending_commands) {
+            let path = crate::output::sanitize(path);
             eprintln!("warning: step `{name}` reads `{path}`, which does not exist here yet");
         }
         definition.steps.push(step);
-        commands.insert(name, unsent);
+        commands.insert(name, pending_commands);
     }
 
     // Exclude the steps' outputs from the code, or writing them would count as a code change.
-    let written = definition.steps.iter().filter_map(|step| match &step.action {
+    let output_paths = definition.steps.iter().filter_map(|step| match &step.action {
         StepAction::Start { child, .. } => {
             child.pointer("/spec/batch/output").or(child.pointer("/spec/output"))?.as_str()
         }
         _ => None,
     });
-    let written = written.chain(definition.outputs.as_deref());
-    let written = written.filter_map(|uri| uri.strip_prefix("file://"));
-    let written = written.filter_map(|path| Path::new(path).strip_prefix(folder).ok()?.to_str());
-    let written = Vec::from_iter(written.filter(|path| !path.is_empty()).map(str::to_owned));
-    definition.not_code.extend(written);
+    let output_paths = output_paths.chain(definition.outputs.as_deref());
+    let output_paths = output_paths.filter_map(|uri| uri.strip_prefix("file://"));
+    let output_paths =
+        output_paths.filter_map(|path| Path::new(path).strip_prefix(folder).ok()?.to_str());
+    let output_paths =
+        Vec::from_iter(output_paths.filter(|path| !path.is_empty()).map(str::to_owned));
+    definition.non_code_paths.extend(output_paths);
 
     let mut spec = PipelineSpec { definition, description: file.description, ..Default::default() };
     pipeline::check(&mut spec).map_err(CliError::usage)?;
-    Ok(Checked { name, spec, folder: folder.to_owned(), commands, trainings })
+    Ok(ValidatedPipeline { name, spec, folder: folder.to_owned(), commands, training_steps })
 }
 
 /// Parses declarations of the form `NAME = DEFAULT` or
 /// `NAME = { type = …, default = …, choices = […] }`. Error messages call each one a `noun`.
-fn declared(table: toml::Table, what: &str) -> Result<Vec<Parameter>> {
-    let one = |(name, value): (String, toml::Value)| {
-        let Declared { of, default, choices } = match value {
-            toml::Value::Table(keys) => document::from_table(keys, &format!("{what} {name}"))?,
-            default => Declared { of: None, default: Some(default), choices: Vec::new() },
+fn parse_declarations(table: toml::Table, noun: &str) -> Result<Vec<PipelineParameter>> {
+    let parse_declaration = |(name, value): (String, toml::Value)| {
+        let ParameterDeclaration { value_type, default, choices } = match value {
+            toml::Value::Table(keys) => document::from_table(keys, &format!("{noun} {name}"))?,
+            default => ParameterDeclaration {
+                value_type: None,
+                default: Some(default),
+                choices: Vec::new(),
+            },
         };
-        let plain = |value: &toml::Value| {
+        let to_json = |value: &toml::Value| {
             value.as_datetime().map_or(json!(value), |it| json!(it.to_string()))
         };
-        let (default, choices) =
-            (default.as_ref().map(plain), Vec::from_iter(choices.iter().map(plain)));
+        let default = default.as_ref().map(to_json);
+        let choices = Vec::from_iter(choices.iter().map(to_json));
 
-        let of = of.or_else(|| Type::of(default.as_ref().or(choices.first())?));
-        let of = of.ok_or_else(|| {
-            CliError::usage(format!("{what} `{name}` needs a `type` or a `default`"))
+        let value_type =
+            value_type.or_else(|| ParameterType::of_value(default.as_ref().or(choices.first())?));
+        let value_type = value_type.ok_or_else(|| {
+            CliError::usage(format!("{noun} `{name}` needs a `type` or a `default`"))
         })?;
-        Ok(Parameter { name, of, default, choices })
+        Ok(PipelineParameter { name, value_type, default, choices })
     };
 
-    table.into_iter().map(one).collect()
+    table.into_iter().map(parse_declaration).collect()
 }
 
-async fn step(
-    global: &Global,
+async fn parse_step(
+    global: &GlobalArgs,
     name: &str,
     mut keys: toml::Table,
     folder: &Path,
-    usually_keeps: Option<Keeps>,
-    parameters: &[Parameter],
-) -> Result<(Step, Vec<Unsent>)> {
-    fn take<T: for<'a> Deserialize<'a>>(keys: &mut toml::Table, key: &str) -> Result<Option<T>> {
-        let wrong = |error: toml::de::Error| {
+    default_cache: Option<CacheSetting>,
+    parameters: &[PipelineParameter],
+) -> Result<(PipelineStep, Vec<PendingCommand>)> {
+    fn take_key<T: for<'a> Deserialize<'a>>(
+        keys: &mut toml::Table,
+        key: &str,
+    ) -> Result<Option<T>> {
+        let usage_error = |error: toml::de::Error| {
             let text = document::with_suggestion(error.message());
             CliError::usage(format!("`{key}`: {}", text.trim_start_matches("`cache`: ")))
         };
-        keys.remove(key).map(|value| value.try_into().map_err(wrong)).transpose()
+        keys.remove(key).map(|value| value.try_into().map_err(usage_error)).transpose()
     }
 
-    let known = [ACTIONS.as_slice(), &OPTIONS].concat();
-    if let Some(key) = keys.keys().find(|key| !known.contains(&key.as_str())) {
-        return Err(CliError::usage(document::unknown("key", key, &known)));
+    let known_keys = [ACTION_KEYS.as_slice(), &OPTION_KEYS].concat();
+    if let Some(key) = keys.keys().find(|key| !known_keys.contains(&key.as_str())) {
+        return Err(CliError::usage(document::unknown_name_message("key", key, &known_keys)));
     }
 
-    let kinds = Vec::from_iter(ACTIONS.into_iter().filter(|kind| keys.contains_key(*kind)));
+    let kinds = Vec::from_iter(ACTION_KEYS.into_iter().filter(|kind| keys.contains_key(*kind)));
     let [kind] = kinds[..] else {
-        let found = if kinds.is_empty() { "none".into() } else { kinds.join(" and ") };
+        let found_keys = if kinds.is_empty() { "none".into() } else { kinds.join(" and ") };
         return Err(CliError::usage(format!(
-            "expected one of {}; found {found}",
-            ACTIONS.join(", ")
+            "expected one of {}; found {found_keys}",
+            ACTION_KEYS.join(", ")
         )));
     };
 
-    let parse_value = |value: &toml::Value| placeholders::value(value).map_err(CliError::usage);
+    let parse_value =
+        |value: &toml::Value| placeholders::to_json_expression(value).map_err(CliError::usage);
     let each = keys.get("each").map(parse_value).transpose()?;
-    let (action, unsent) = match (kind, keys[kind].clone()) {
+    let (action, pending_commands) = match (kind, keys[kind].clone()) {
         ("condition", _) => {
-            let texts = take::<Texts>(&mut keys, kind)?.map_or_else(Vec::new, Texts::list);
-            let all: Result<Vec<_>, _> =
-                texts.iter().map(|it| placeholders::conditions(it)).collect();
-            (StepAction::Condition(all.map_err(CliError::usage)?.concat()), Vec::new())
+            let strings = take_key::<StringOrList>(&mut keys, kind)?
+                .map_or_else(Vec::new, StringOrList::into_vec);
+            let conditions: Result<Vec<_>, _> =
+                strings.iter().map(|it| placeholders::parse_conditions(it)).collect();
+            (StepAction::Condition(conditions.map_err(CliError::usage)?.concat()), Vec::new())
         }
         ("fail", message) => (StepAction::Fail(parse_value(&message)?), Vec::new()),
-        ("callback", given) => {
-            let Callback { message, outputs, timeout } = match given {
+        ("callback", action_value) => {
+            let CallbackTable { message, outputs, timeout } = match action_value {
                 toml::Value::Table(keys) => document::from_table(keys, kind)?,
-                message => {
-                    Callback { message: Some(message), outputs: toml::Table::new(), timeout: None }
-                }
+                message => CallbackTable {
+                    message: Some(message),
+                    outputs: toml::Table::new(),
+                    timeout: None,
+                },
             };
             let arguments = message.as_ref().map(parse_value).transpose()?.unwrap_or_default();
-            let (outputs, timeout_ms) =
-                (declared(outputs, "output")?, timeout.map(Span::as_millis));
+            let outputs = parse_declarations(outputs, "output")?;
+            let timeout_ms = timeout.map(TimeSpan::as_millis);
             (StepAction::Callback { arguments, outputs, timeout_ms }, Vec::new())
         }
-        (_, given) => {
-            let table = match (kind, given) {
+        (_, action_value) => {
+            let table = match (kind, action_value) {
                 (_, toml::Value::Table(table)) => table,
                 ("run", command) => toml::Table::from_iter([("command".to_owned(), command)]),
                 ("job" | "flow", file) => toml::Table::from_iter([("file".to_owned(), file)]),
                 _ => return Err(CliError::usage(format!("`{kind}` must be a table"))),
             };
-            let example = |expression: &Value| number_for(expression, each.as_ref(), parameters);
-            tables::action(global, kind, table, folder, example).await?
+            let example =
+                |expression: &Value| example_number(expression, each.as_ref(), parameters);
+            tables::build_action(global, kind, table, folder, example).await?
         }
     };
 
-    let mut step = Step { each, ..Step::new(name.to_owned(), action) };
-    step.after = take::<Texts>(&mut keys, "after")?.map_or_else(Vec::new, Texts::list);
-    step.description = take(&mut keys, "description")?.unwrap_or_default();
-    step.branch = match (take(&mut keys, "if")?, take(&mut keys, "unless")?) {
+    let mut step = PipelineStep { each, ..PipelineStep::new(name.to_owned(), action) };
+    step.after =
+        take_key::<StringOrList>(&mut keys, "after")?.map_or_else(Vec::new, StringOrList::into_vec);
+    step.description = take_key(&mut keys, "description")?.unwrap_or_default();
+    step.branch = match (take_key(&mut keys, "if")?, take_key(&mut keys, "unless")?) {
         (Some(_), Some(_)) => return Err(CliError::usage("expected `if` or `unless`, found both")),
         (Some(step), None) => Some(Branch { step, outcome: true }),
         (None, unless) => unless.map(|step| Branch { step, outcome: false }),
     };
 
-    let files: BTreeMap<String, String> = take(&mut keys, "files")?.unwrap_or_default();
+    let files: BTreeMap<String, String> = take_key(&mut keys, "files")?.unwrap_or_default();
     if !files.is_empty()
         && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "train" | "transform")
     {
         return Err(CliError::usage("only a step with an output folder can have `files`"));
     }
-    let address =
-        |path| join(vec![get(&format!("Steps.{name}.output")), json!(format!("/{path}"))]);
-    step.files = files.into_iter().map(|(name, path)| (name, address(path))).collect();
+    let file_uri = |path| {
+        join_expr(vec![get_expr(&format!("Steps.{name}.output")), json!(format!("/{path}"))])
+    };
+    step.files = files.into_iter().map(|(name, path)| (name, file_uri(path))).collect();
 
-    let interval = take(&mut keys, "retry-interval")?.unwrap_or(Span::seconds(1));
-    let backoff = take(&mut keys, "retry-backoff")?.unwrap_or(2.0);
-    step.retry = take::<u32>(&mut keys, "retries")?.map(|retries| Retry {
+    let interval = take_key(&mut keys, "retry-interval")?.unwrap_or(TimeSpan::seconds(1));
+    let backoff = take_key(&mut keys, "retry-backoff")?.unwrap_or(2.0);
+    step.retry = take_key::<u32>(&mut keys, "retries")?.map(|retries| RetryPolicy {
         attempts: retries.saturating_add(1),
         interval_ms: interval.as_millis(),
         backoff,
         expire_ms: None,
-        only_faults: false,
+        only_infrastructure_errors: false,
     });
 
-    let code = take::<Texts>(&mut keys, "code")?.map(|paths| code(&paths.list())).transpose()?;
-    step.cache = match take(&mut keys, "cache")?.or(usually_keeps) {
+    let code = take_key::<StringOrList>(&mut keys, "code")?
+        .map(|paths| normalize_code_paths(&paths.into_vec()))
+        .transpose()?;
+    step.cache = match take_key(&mut keys, "cache")?.or(default_cache) {
         // With a shared folder the code is not uploaded, so the cache cannot detect changes to it.
-        _ if unsent.iter().any(|command| command.args.shared_folder) => None,
-        Some(Keeps::Always(false)) => None,
-        Some(Keeps::For(age)) => Some(Cache { expire_ms: Some(age.as_millis()), code }),
-        Some(Keeps::Always(true)) | None => Some(Cache { expire_ms: None, code }),
+        _ if pending_commands.iter().any(|command| command.args.shared_folder) => None,
+        Some(CacheSetting::Enabled(false)) => None,
+        Some(CacheSetting::MaxAge(age)) => {
+            Some(CachePolicy { expire_ms: Some(age.as_millis()), code })
+        }
+        Some(CacheSetting::Enabled(true)) | None => Some(CachePolicy { expire_ms: None, code }),
     };
-    Ok((step, unsent))
+    Ok((step, pending_commands))
 }
 
 /// Returns an example value for a parameter or an `each` item, or `None` if it is not numeric.
-fn number_for(expression: &Value, each: Option<&Value>, parameters: &[Parameter]) -> Option<Value> {
+fn example_number(
+    expression: &Value,
+    each: Option<&Value>,
+    parameters: &[PipelineParameter],
+) -> Option<Value> {
     let parameter = |expression: &Value| {
         let name = expression["Get"].as_str()?.strip_prefix("Parameters.")?;
-        let found = parameters.iter().find(|parameter| parameter.name == name)?;
-        let usual = [(Type::Integer, json!(1)), (Type::Float, json!(0.5))].into_iter();
-        let usual = usual.filter(|(of, _)| *of == found.of).map(|(_, number)| number);
-        found.default.iter().chain(&found.choices).cloned().chain(usual).next()
+        let declaration = parameters.iter().find(|parameter| parameter.name == name)?;
+        let fallbacks =
+            [(ParameterType::Integer, json!(1)), (ParameterType::Float, json!(0.5))].into_iter();
+        let fallbacks = fallbacks
+            .filter(|(value_type, _)| *value_type == declaration.value_type)
+            .map(|(_, number)| number);
+        declaration.default.iter().chain(&declaration.choices).cloned().chain(fallbacks).next()
     };
 
-    let example = match *expression == get("Item") {
+    let example = match *expression == get_expr("Item") {
         true => each.map(|list| parameter(list).unwrap_or(list.clone()))?.get(0).cloned(),
         false => parameter(expression),
     };
@@ -374,49 +419,50 @@ fn number_for(expression: &Value, each: Option<&Value>, parameters: &[Parameter]
 
 /// Validates and normalizes the paths in a step's `code` key. The leader adds the paths that the
 /// commands mention.
-fn code(paths: &[String]) -> Result<Vec<String>> {
-    let plain = |path: &Path| {
+fn normalize_code_paths(paths: &[String]) -> Result<Vec<String>> {
+    let normalize = |path: &Path| {
         let parts = path.components().filter(|part| *part != Component::CurDir);
         let is_inside = parts.clone().all(|part| matches!(part, Component::Normal(_)));
         (is_inside && path.exists())
             .then(|| parts.collect::<PathBuf>().to_string_lossy().into_owned())
     };
-    let wrong =
+    let usage_error =
         |path| CliError::usage(format!("`code`: there is no `{path}` in the pipeline's folder"));
-    paths.iter().map(|path| plain(Path::new(path)).ok_or_else(|| wrong(path))).collect()
+    paths.iter().map(|path| normalize(Path::new(path)).ok_or_else(|| usage_error(path))).collect()
 }
 
 /// Sizes a command's processes and threads for `workers`. The command is JSON because it can
 /// contain expressions.
-fn spread(child: &mut Value, name: &Name, workers: &[WorkerView]) {
-    let mut sized = CommandSpec::new(name.clone(), Vec::new());
-    python::automl::spread(&mut sized, workers);
+fn size_for_workers(child: &mut Value, name: &Name, workers: &[WorkerView]) {
+    let mut sized_spec = CommandSpec::new(name.clone(), Vec::new());
+    python::automl::spread_across_workers(&mut sized_spec, workers);
 
-    child["ranks"] = json!(sized.ranks);
-    if let Some(instance) = sized.instance {
+    child["ranks"] = json!(sized_spec.ranks);
+    if let Some(instance) = sized_spec.instance {
         child["instance"] = json!(instance);
     }
-    for (variable, value) in sized.environment {
+    for (variable, value) in sized_spec.environment {
         child["environment"][variable] = value.into();
     }
 }
 
-impl Checked {
+impl ValidatedPipeline {
     /// Uploads the folder and returns the completed spec. This happens even for a cluster on this
     /// machine, so that a run keeps the code that it started with.
-    pub(super) async fn send(
+    pub(super) async fn upload(
         &self,
-        global: &Global,
-        access: &Access,
+        global: &GlobalArgs,
+        access: &ClusterAccess,
         store: &StoreSection,
         client: &ClusterClient,
     ) -> Result<PipelineSpec> {
         let mut spec = self.spec.clone();
-        let Definition { steps, outputs, sources, shell, .. } = &mut spec.definition;
+        let PipelineDefinition { steps, outputs, sources, shell, .. } = &mut spec.definition;
 
         // Only the cluster token gives direct access to the store.
         if outputs.is_none() && access.credential()?.is_some() {
-            *outputs = Some(crate::context::files(global).await + &runs_folder(&self.name));
+            *outputs =
+                Some(crate::context::default_files_uri(global).await + &runs_folder(&self.name));
         }
         if outputs.is_none() && store.encryption != Default::default() {
             return Err(CliError::usage(
@@ -427,14 +473,16 @@ impl Checked {
         outputs.get_or_insert_with(|| {
             format!("{}/{}", store.uri.trim_end_matches('/'), runs_folder(&self.name))
         });
-        let (git, mut sent) = (store::git_state(&self.folder).await, BTreeMap::new());
+
+        let git = store::git_state(&self.folder).await;
+        let mut uploaded_sources = BTreeMap::new();
         for step in steps {
             let StepAction::Start { child, .. } = &mut step.action else { continue };
-            if self.trainings.contains(&step.name) {
-                spread(child, &self.name, &client.workers().await?);
+            if self.training_steps.contains(&step.name) {
+                size_for_workers(child, &self.name, &client.workers().await?);
             }
 
-            for Unsent { pointer, args, secrets } in &self.commands[&step.name] {
+            for PendingCommand { pointer, args, secrets } in &self.commands[&step.name] {
                 // Trials defined by a job file need neither secrets nor code, even if they are
                 // commands.
                 let is_command = !args.command.is_empty() || args.image.is_some();
@@ -443,14 +491,16 @@ impl Checked {
                 };
 
                 if !secrets.is_empty() {
-                    command["secrets"] = json!(run::encrypt(access, secrets).await?);
+                    command["secrets"] = json!(run::encrypt_secrets(access, secrets).await?);
                 }
-                match Some(run::shell(args)).filter(|it| access.is_here() && !it.is_empty()) {
+                match Some(run::shell_variables(args))
+                    .filter(|it| access.is_local() && !it.is_empty())
+                {
                     // The definition stores the shell environment once for all steps.
-                    Some(own) if pointer.is_empty() => *shell = own,
-                    Some(own) => {
-                        command["shell"] = json!(own);
-                        *shell = own;
+                    Some(step_shell) if pointer.is_empty() => *shell = step_shell,
+                    Some(step_shell) => {
+                        command["shell"] = json!(step_shell);
+                        *shell = step_shell;
                     }
                     None => {}
                 }
@@ -461,20 +511,26 @@ impl Checked {
                 let image =
                     command["image"]["name"].as_str().and_then(|name| name.strip_prefix("./"));
                 let image = image.map(|path| self.folder.join(path));
-                if !sent.contains_key(&image) {
-                    let id =
-                        source::send(global, &self.folder, image.as_deref(), access, store).await?;
-                    sent.insert(image.clone(), id);
+                if !uploaded_sources.contains_key(&image) {
+                    let id = source::upload_folder(
+                        global,
+                        &self.folder,
+                        image.as_deref(),
+                        access,
+                        store,
+                    )
+                    .await?;
+                    uploaded_sources.insert(image.clone(), id);
                 }
 
-                command["source"] = json!(sent[&image]);
+                command["source"] = json!(uploaded_sources[&image]);
                 if git.is_some() {
                     command["origin"] = json!({ "git": git });
                 }
             }
         }
 
-        *sources = sent.into_values().collect();
+        *sources = uploaded_sources.into_values().collect();
         Ok(spec)
     }
 }

@@ -9,34 +9,34 @@ use api::records::{Phase, Record};
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{
-    KIND_PIPELINE_RUN, Node, PipelineCopy, PipelineRun, PipelineSpec, RunStatus, StepAction,
-    StepState, StepStatus, graph, text,
+    KIND_PIPELINE_RUN, PipelineCopy, PipelineRun, PipelineRunStatus, PipelineSpec, StepAction,
+    StepNode, StepState, StepStatus, build_graph, to_plain_string,
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::{follow, output, waiting};
 
 /// Reports each step as it starts or ends, then prints the result. Fails unless the run succeeds.
-pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<()> {
-    let (run, outcome) = follow(global, client, id, &bar(global)).await?;
+pub async fn watch(global: &GlobalArgs, client: &ClusterClient, id: &str) -> Result<()> {
+    let (run, outcome) = follow_run(global, client, id, &progress_bar(global)).await?;
     match (global.json, &outcome) {
         (true, _) => show_run(global, client, &run).await?,
-        (false, Ok(())) => output::line(&output::cell(&ending(&run))),
+        (false, Ok(())) => output::print_line(&output::sanitize(&describe_outcome(&run))),
         _ => {}
     }
-    outcome.map_err(CliError::told_by_result)
+    outcome.map_err(CliError::mark_reported_in_result)
 }
 
-fn ending(RecordOf::<PipelineRun> { id, status, .. }: &RecordOf<PipelineRun>) -> String {
-    format!("run `{id}` {}", follow::sentence(status.phase, &status.reason))
+fn describe_outcome(RecordOf::<PipelineRun> { id, status, .. }: &RecordOf<PipelineRun>) -> String {
+    format!("run `{id}` {}", follow::format_status(status.phase, &status.reason))
 }
 
 /// Creates the progress bar for a run.
-pub fn bar(global: &Global) -> ProgressBar {
+pub fn progress_bar(global: &GlobalArgs) -> ProgressBar {
     let bar = if global.json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     if let Ok(style) = ProgressStyle::with_template("  [{bar:24}] {elapsed} {wide_msg}") {
         bar.set_style(style.progress_chars("=> "));
@@ -47,42 +47,49 @@ pub fn bar(global: &Global) -> ProgressBar {
 
 /// Reports each step as it starts or ends. Returns the finished run and its outcome, which is an
 /// error unless it succeeded.
-pub async fn follow(
-    global: &Global,
+pub async fn follow_run(
+    global: &GlobalArgs,
     client: &ClusterClient,
     id: &str,
     bar: &ProgressBar,
 ) -> Result<(RecordOf<PipelineRun>, Result<()>)> {
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
-    let is_fresh = client.record::<PipelineRun>(id).await?.spec.is_fresh;
+    let is_fresh = client.record::<PipelineRun>(id).await?.spec.bypass_cache;
 
-    let mut told = BTreeMap::new();
-    let has_ended = |Record { status, .. }: &Record<IgnoredAny, RunStatus>| {
-        let mut news = Vec::from_iter(status.steps.iter().filter(|(name, step)| {
-            let has_begun = step.state != StepState::Running || step.record.is_some();
-            let now = (step.state, step.attempts);
+    let mut reported_states = BTreeMap::new();
+    let report_and_check_finished = |Record { status, .. }: &Record<
+        IgnoredAny,
+        PipelineRunStatus,
+    >| {
+        let mut changed_steps = Vec::from_iter(status.steps.iter().filter(|(name, step)| {
+            let has_started = step.state != StepState::Running || step.record.is_some();
+            let current_state = (step.state, step.attempts);
             step.state != StepState::Pending
-                && has_begun
-                && told.insert((*name).clone(), now) != Some(now)
+                && has_started
+                && reported_states.insert((*name).clone(), current_state) != Some(current_state)
         }));
-        news.sort_by_key(|(name, step)| {
-            (order.get(name.split('[').next().unwrap_or_default()), step.list().is_some())
+        changed_steps.sort_by_key(|(name, step)| {
+            (order.get(name.split('[').next().unwrap_or_default()), step.each_items().is_some())
         });
 
-        for (name, step) in news {
+        for (name, step) in changed_steps {
             let details = match is_fresh && !global.json {
                 // The user bypassed the cache, so cache misses need no explanation.
-                true => details(id, name, &StepStatus { cache: String::new(), ..step.clone() }),
-                false => details(id, name, step),
+                true => step_details(
+                    id,
+                    name,
+                    &StepStatus { cache_note: String::new(), ..step.clone() },
+                ),
+                false => step_details(id, name, step),
             };
             match global.json {
-                true => output::json(
+                true => output::print_json(
                     &json!({ "event": "step", "step": name, "state": step.state, "details": details }),
                 ),
                 false => {
                     let line =
-                        output::cell(format!("{name}: {}  {details}", step.state).trim_end());
+                        output::sanitize(format!("{name}: {}  {details}", step.state).trim_end());
                     bar.suspend(|| eprintln!("{line}"));
                 }
             }
@@ -90,13 +97,13 @@ pub async fn follow(
 
         bar.set_length(status.total.max(1) as u64);
         bar.set_position(status.done as u64);
-        bar.set_message(output::cell(&status.reason));
+        bar.set_message(output::sanitize(&status.reason));
         status.ended_ms.is_some()
     };
 
     tokio::select! {
-        ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
-        never = tell_waits(client, bar, id, global.json) => match never {},
+        result = client.wait_until(KIND_PIPELINE_RUN, id, report_and_check_finished) => drop(result?),
+        never = print_wait_reasons(client, bar, id, global.json) => match never {},
         never = waiting::print_setup_steps(client, bar, KIND_PIPELINE_RUN, id), if !global.json => match never {},
     }
     bar.finish_and_clear();
@@ -108,44 +115,52 @@ pub async fn follow(
         _ => ExitClass::JobFailed,
     };
 
-    let failed = run.status.steps.values().filter(|step| step.state == StepState::Failed);
-    let mut records = failed.filter_map(|step| step.record.as_ref());
-    let logs = records.find(|record| api::Spec::KINDS.contains(&record.kind.as_str()));
-    let logs = logs.map(|record| format!("`cluster logs @{}` shows its output; ", record.id));
+    let failed_steps = run.status.steps.values().filter(|step| step.state == StepState::Failed);
+    let mut records = failed_steps.filter_map(|step| step.record.as_ref());
+    let failed_workload =
+        records.find(|record| api::WorkloadSpec::KINDS.contains(&record.kind.as_str()));
+    let logs_hint =
+        failed_workload.map(|record| format!("`cluster logs @{}` shows its output; ", record.id));
     let has_failed =
         |name| run.status.steps.get(name).is_some_and(|it| it.state == StepState::Failed);
-    let next = match steps.iter().any(|it| matches!(it.action, StepAction::Fail(_)) && has_failed(&it.name)) {
+    let next_step = match steps.iter().any(|it| matches!(it.action, StepAction::Fail(_)) && has_failed(&it.name)) {
         true => "a retry would reach the same `fail` step: start a new run with other parameters, code or data".into(),
         false => format!("`cluster pipeline retry {id}` continues the run with the same files; after an edit, `cluster pipeline run FILE` starts a new one"),
     };
-    let hint = logs.unwrap_or_default() + &next;
-    let error = CliError::new(class, ending(&run)).with_hint(hint);
+    let hint = logs_hint.unwrap_or_default() + &next_step;
+    let error = CliError::new(class, describe_outcome(&run)).with_hint(hint);
     Ok((run, Err(error)))
 }
 
 /// Prints why steps wait, whenever that changes: as events with `json`, or else above the bar.
-async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: bool) -> Infallible {
-    let mut said = BTreeMap::new();
+async fn print_wait_reasons(
+    client: &ClusterClient,
+    bar: &ProgressBar,
+    id: &str,
+    json: bool,
+) -> Infallible {
+    let mut reported_reasons = BTreeMap::new();
     loop {
-        let Some(waits) = follow::next_waits(client).await else { continue };
+        let Some(wait_reasons) = follow::poll_wait_reasons(client).await else { continue };
         let Ok(mut run) = client.record::<PipelineRun>(id).await else { continue };
 
-        for name in waits.explain(&mut run.status) {
+        for name in wait_reasons.annotate_steps(&mut run.status) {
             let StepStatus { reason, record, .. } = &run.status.steps[&name];
-            if said.insert(name.clone(), reason.clone()).as_ref() == Some(reason) {
+            if reported_reasons.insert(name.clone(), reason.clone()).as_ref() == Some(reason) {
                 continue;
             }
 
-            let bare = record.as_ref().and_then(|it| waits.bare(&it.kind, &it.id));
+            let short_reason =
+                record.as_ref().and_then(|it| wait_reasons.queue_reason(&it.kind, &it.id));
             match json {
                 true => follow::print_waiting(
                     KIND_PIPELINE_RUN,
                     id,
-                    bare.unwrap_or(reason),
+                    short_reason.unwrap_or(reason),
                     Some(&name),
                 ),
                 false => {
-                    bar.suspend(|| eprintln!("{}", output::cell(&format!("{name}: {reason}"))))
+                    bar.suspend(|| eprintln!("{}", output::sanitize(&format!("{name}: {reason}"))))
                 }
             }
         }
@@ -153,43 +168,52 @@ async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: b
 }
 
 /// Formats the score of an `automl` training step, such as "test auc 0.9313, baseline 0.5000".
-fn score(step: &StepStatus) -> Option<String> {
+fn format_score(step: &StepStatus) -> Option<String> {
     // Skip the step that registers the model, which has the same metrics but no output.
     step.properties.get("output")?;
     let metrics = step.properties["metrics"].as_object()?;
     let name = metrics.keys().find_map(|name| name.strip_prefix("gain:"))?;
-    let of = |part: &str| metrics.get(&format!("{part}:{name}"))?.as_f64().map(output::metric);
-    Some(format!("test {name} {}, baseline {}", of("test")?, of("baseline")?))
+    let metric_for =
+        |part: &str| metrics.get(&format!("{part}:{name}"))?.as_f64().map(output::format_metric);
+    Some(format!("test {name} {}, baseline {}", metric_for("test")?, metric_for("baseline")?))
 }
 
 /// Formats the details that are shown next to a step's state.
-fn details(run: &str, name: &str, step: &StepStatus) -> String {
+fn step_details(run: &str, name: &str, step: &StepStatus) -> String {
     let record = step.record.iter().map(|record| format!("{} `{}`", record.kind, record.id));
     let result = |key: &'static str| {
-        let is_own = |it: &&Value| key != "model" || step.properties["id"] != **it;
-        step.properties.get(key).filter(is_own).map(|value| format!("{key} {}", text(value)))
+        let is_distinct = |it: &&Value| key != "model" || step.properties["id"] != **it;
+        step.properties
+            .get(key)
+            .filter(is_distinct)
+            .map(|value| format!("{key} {}", to_plain_string(value)))
     };
 
     let parts: Vec<String> = match step.state {
         StepState::Pending => Vec::new(),
         StepState::Running => {
             let attempt = (step.attempts > 1).then(|| format!("attempt {}", step.attempts));
-            let cache = (!step.cache.is_empty()).then(|| format!("not cached: {}", step.cache));
+            let cache =
+                (!step.cache_note.is_empty()).then(|| format!("not cached: {}", step.cache_note));
             record.chain(attempt).chain(cache).collect()
         }
         StepState::Waiting => {
-            let message = (!step.arguments.is_null()).then(|| text(&step.arguments));
+            let message = (!step.arguments.is_null()).then(|| to_plain_string(&step.arguments));
             let name = if name.contains('[') { format!("'{name}'") } else { name.to_owned() };
             message
                 .into_iter()
                 .chain([format!("`cluster pipeline answer {run} {name}` continues")])
                 .collect()
         }
-        StepState::Cached => vec![step.cache.clone(), score(step).unwrap_or_default()],
+        StepState::Cached => vec![step.cache_note.clone(), format_score(step).unwrap_or_default()],
         StepState::Reused => step.from_run.iter().map(|run| format!("from run `{run}`")).collect(),
         StepState::Succeeded => {
-            let last = [score(step).unwrap_or_default(), step.unkept.clone()];
-            record.chain(["best", "model"].into_iter().filter_map(result)).chain(last).collect()
+            let trailing_parts =
+                [format_score(step).unwrap_or_default(), step.not_cached_reason.clone()];
+            record
+                .chain(["best", "model"].into_iter().filter_map(result))
+                .chain(trailing_parts)
+                .collect()
         }
         _ => Vec::new(),
     };
@@ -199,65 +223,69 @@ fn details(run: &str, name: &str, step: &StepStatus) -> String {
 }
 
 /// Yields each step, followed by its `each` elements.
-fn flat(nodes: &[Node]) -> impl Iterator<Item = &Node> {
+fn flatten_nodes(nodes: &[StepNode]) -> impl Iterator<Item = &StepNode> {
     nodes.iter().flat_map(|node| std::iter::once(node).chain(&node.elements))
 }
 
 /// Prints a run with its steps.
 pub(super) async fn show_run(
-    global: &Global,
+    global: &GlobalArgs,
     client: &ClusterClient,
     run: &RecordOf<PipelineRun>,
 ) -> Result<()> {
     let mut status = run.status.clone();
     if status.ended_ms.is_none() {
         // A stopped cluster has records but no queue, so ignore errors.
-        client.waits().await.unwrap_or_default().explain(&mut status);
+        client.wait_reasons().await.unwrap_or_default().annotate_steps(&mut status);
     }
-    let (id, status) = (&run.id, &status);
-    let nodes = graph(&client.record::<PipelineCopy>(id).await?.spec.definition, Some(status));
+    let id = &run.id;
+    let status = &status;
+    let nodes =
+        build_graph(&client.record::<PipelineCopy>(id).await?.spec.definition, Some(status));
 
     if global.json {
-        let step = |Node { name, kind, after, status, .. }: &Node| {
+        let step = |StepNode { name, kind, after, status, .. }: &StepNode| {
             json!({
                 "name": name, "kind": kind, "after": after, "state": status.state, "reason": status.reason,
-                "cache": status.cache, "attempts": status.attempts, "record": status.record,
+                "cache": status.cache_note, "attempts": status.attempts, "record": status.record,
                 "from_run": status.from_run, "token": status.token, "arguments": status.arguments,
                 "properties": status.properties, "started_ms": status.started_ms, "ended_ms": status.ended_ms,
             })
         };
-        output::json(&json!({
+        output::print_json(&json!({
             "run": id, "pipeline": run.spec.pipeline, "state": status.phase, "reason": status.reason,
-            "parameters": run.spec.parameters, "steps": Vec::from_iter(flat(&nodes).map(step)),
+            "parameters": run.spec.parameters, "steps": Vec::from_iter(flatten_nodes(&nodes).map(step)),
         }));
         return Ok(());
     }
 
-    let say = |text: String| output::line(&output::cell(&text));
-    say(format!("run `{id}` {}", follow::sentence(status.phase, &status.reason)));
+    let print_line = |text: String| output::print_line(&output::sanitize(&text));
+    print_line(format!("run `{id}` {}", follow::format_status(status.phase, &status.reason)));
     if !run.spec.parameters.is_empty() {
-        let pairs = run.spec.parameters.iter().map(|(name, it)| format!("{name}={}", text(it)));
-        say(format!("parameters: {}", Vec::from_iter(pairs).join(" ")));
+        let pairs =
+            run.spec.parameters.iter().map(|(name, it)| format!("{name}={}", to_plain_string(it)));
+        print_line(format!("parameters: {}", Vec::from_iter(pairs).join(" ")));
     }
 
-    let row = |Node { name, kind, status, .. }: &Node| {
-        let end = status.ended_ms.unwrap_or_else(output::now_ms);
-        let took = status.started_ms.map(|start| Duration::from_millis(end.saturating_sub(start)));
-        let mut details = details(id, name, status);
-        if status.state == StepState::Succeeded && !status.cache.is_empty() {
-            details += &format!("; not cached: {}", status.cache);
+    let format_row = |StepNode { name, kind, status, .. }: &StepNode| {
+        let end_ms = status.ended_ms.unwrap_or_else(output::now_ms);
+        let duration =
+            status.started_ms.map(|start| Duration::from_millis(end_ms.saturating_sub(start)));
+        let mut details = step_details(id, name, status);
+        if status.state == StepState::Succeeded && !status.cache_note.is_empty() {
+            details += &format!("; not cached: {}", status.cache_note);
         }
-        let took = took.map(output::span).unwrap_or_default();
-        vec![name.clone(), kind.clone(), status.state.to_string(), took, details]
+        let duration = duration.map(output::format_duration).unwrap_or_default();
+        vec![name.clone(), kind.clone(), status.state.to_string(), duration, details]
     };
-    output::line("");
-    output::table(
+    output::print_line("");
+    output::print_table(
         &["step", "kind", "state", "time", "details"],
-        flat(&nodes).map(row).collect(),
+        flatten_nodes(&nodes).map(format_row).collect(),
         "no steps",
     );
 
-    let outputs = flat(&nodes)
+    let outputs = flatten_nodes(&nodes)
         .filter_map(|node| Some((&node.name, node.status.properties["output"].as_str()?)));
     let exists =
         |uri: &str| uri.strip_prefix("file://").is_none_or(|it| std::path::Path::new(it).exists());
@@ -266,49 +294,50 @@ pub(super) async fn show_run(
         outputs.map(|(name, uri)| vec![name.clone(), uri.trim_start_matches("file://").into()]),
     );
     if !outputs.is_empty() {
-        output::line("");
-        output::table(&["step", "output"], outputs, "");
+        output::print_line("");
+        output::print_table(&["step", "output"], outputs, "");
     }
     Ok(())
 }
 
 /// Prints the parameters and the steps of a pipeline.
-pub(super) fn show_pipeline(global: &Global, name: &str, spec: &PipelineSpec) {
-    let (parameters, nodes) = (&spec.definition.parameters, graph(&spec.definition, None));
+pub(super) fn show_pipeline(global: &GlobalArgs, name: &str, spec: &PipelineSpec) {
+    let parameters = &spec.definition.parameters;
+    let nodes = build_graph(&spec.definition, None);
     if global.json {
-        let step = |node: &Node| json!({ "name": node.name, "kind": node.kind, "after": node.after, "branch": node.branch });
+        let step = |node: &StepNode| json!({ "name": node.name, "kind": node.kind, "after": node.after, "branch": node.branch });
         let steps = Vec::from_iter(nodes.iter().map(step));
-        return output::json(&json!({
+        return output::print_json(&json!({
             "pipeline": name, "description": spec.description, "parameters": parameters, "steps": steps,
         }));
     }
 
-    let steps = output::count(nodes.len(), "step");
-    output::line(&output::cell(
+    let steps = output::format_count(nodes.len(), "step");
+    output::print_line(&output::sanitize(
         format!("pipeline `{name}` has {steps}. {}", spec.description).trim_end(),
     ));
 
-    let parameters = Vec::from_iter(parameters.iter().map(|it| {
+    let parameters = Vec::from_iter(parameters.iter().map(|parameter| {
         vec![
-            it.name.clone(),
-            text(&json!(it.of)),
-            it.default.as_ref().map(text).unwrap_or_default(),
+            parameter.name.clone(),
+            to_plain_string(&json!(parameter.value_type)),
+            parameter.default.as_ref().map(to_plain_string).unwrap_or_default(),
         ]
     }));
     if !parameters.is_empty() {
-        output::line("");
-        output::table(&["parameter", "type", "default"], parameters, "");
+        output::print_line("");
+        output::print_table(&["parameter", "type", "default"], parameters, "");
     }
 
-    let row = |Node { name, kind, after, branch, .. }: Node| {
-        let when =
+    let format_row = |StepNode { name, kind, after, branch, .. }: StepNode| {
+        let condition =
             branch.map(|it| format!("{} {}", if it.outcome { "if" } else { "unless" }, it.step));
-        vec![name, kind, output::clip(&after.join(", "), 80), when.unwrap_or_default()]
+        vec![name, kind, output::truncate(&after.join(", "), 80), condition.unwrap_or_default()]
     };
-    output::line("");
-    output::table(
+    output::print_line("");
+    output::print_table(
         &["step", "kind", "after", "when"],
-        nodes.into_iter().map(row).collect(),
+        nodes.into_iter().map(format_row).collect(),
         "no steps",
     );
 }

@@ -5,27 +5,27 @@
 use std::path::Path;
 
 use api::{JobSpec, Secret};
-use client::models::is_address;
-use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::model::{Approval, Edit};
-use coordinator_core::kinds::pipeline::{OWN_OUTPUT, StepAction, get, join};
+use client::models::is_mlflow_model_uri;
+use coordinator_core::kinds::child::ChildSpec;
+use coordinator_core::kinds::model::{Approval, ModelEdit};
+use coordinator_core::kinds::pipeline::{STEP_OUTPUT_VARIABLE, StepAction, get_expr, join_expr};
 use serde_json::{Value, json};
 
-use super::placeholders::Marks;
-use crate::args::{Global, Run};
-use crate::commands::job_file::CHECKED_BYTES_MAX;
+use super::placeholders::MarkerTable;
+use crate::args::{GlobalArgs, RunArgs};
+use crate::commands::job_file::MAX_CHECKED_BYTES;
 use crate::commands::monitor::{analysis, create};
 use crate::commands::{
     data, endpoints, flow, job_file, library, models, registry, run, table, transform, tune,
 };
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
 /// A record's temporary name, until the pipeline run names it.
-const UNNAMED: &str = "step";
+const TEMPORARY_NAME: &str = "step";
 /// Stands for the step's default output URI until an expression replaces it.
-const OWN_ADDRESS: &str = "s3://the-step/output";
+const DEFAULT_OUTPUT_MARKER: &str = "s3://the-step/output";
 /// The keys under which every value is a string, even if it looks like a number.
-const TEXTS: [&str; 18] = [
+const STRING_VALUED_KEYS: [&str; 18] = [
     "alias",
     "baseline",
     "command",
@@ -48,50 +48,67 @@ const TEXTS: [&str; 18] = [
 
 /// A command within a child whose code folder and secrets have not been attached yet.
 #[derive(Debug)]
-pub(super) struct Unsent {
+pub(super) struct PendingCommand {
     /// The JSON pointer to the command within the child.
     pub(super) pointer: String,
-    pub(super) args: Run,
+    pub(super) args: RunArgs,
     pub(super) secrets: Vec<(String, Secret)>,
 }
 
 /// Builds a step's action from its `kind` table. `example` returns a sample value for an expression
 /// that is known to be numeric.
-pub(super) async fn action(
-    global: &Global,
+pub(super) async fn build_action(
+    global: &GlobalArgs,
     kind: &str,
     mut keys: toml::Table,
     folder: &Path,
     example: impl Fn(&Value) -> Option<Value>,
-) -> Result<(StepAction, Vec<Unsent>)> {
-    name_models(global, &mut keys).await?;
+) -> Result<(StepAction, Vec<PendingCommand>)> {
+    resolve_model_uris(global, &mut keys).await?;
 
-    let (mut marks, mut numbers) = (Marks::default(), Vec::new());
+    let mut markers = MarkerTable::default();
+    let mut numeric_placeholders = Vec::new();
     for (key, value) in &mut keys {
-        mark(kind, folder, &mut vec![key.clone()], value, &mut marks, &mut numbers)
-            .map_err(CliError::usage)?;
+        insert_markers(
+            kind,
+            folder,
+            &mut vec![key.clone()],
+            value,
+            &mut markers,
+            &mut numeric_placeholders,
+        )
+        .map_err(CliError::usage)?;
     }
 
-    let numbers = numbers.into_iter().filter_map(|(path, it)| Some((path, example(&it)?, it)));
-    let numbers: Vec<_> = numbers.collect();
-    numbers.iter().for_each(|(path, example, _)| set(&mut keys, path, example));
+    let numeric_placeholders = numeric_placeholders
+        .into_iter()
+        .filter_map(|(path, expression)| Some((path, example(&expression)?, expression)));
+    let numeric_placeholders: Vec<_> = numeric_placeholders.collect();
+    numeric_placeholders.iter().for_each(|(path, example, _)| set_number(&mut keys, path, example));
 
-    let (child, unsent) = build(global, kind, keys.clone())
+    let (child, pending) = build_child(global, kind, keys.clone())
         .await
-        .map_err(|error| error.reworded(|text| marks.unmark(text)))?;
-    let (first, mut template) = (json!(child), json!(child));
-    marks.insert(&mut template).map_err(CliError::usage)?;
+        .map_err(|error| error.map_message(|text| markers.restore_placeholders(text)))?;
+    let baseline = json!(child);
+    let mut template = json!(child);
+    markers.expand_markers(&mut template).map_err(CliError::usage)?;
 
     // To find where a number ends up in the child, rebuild it with another number and compare.
-    for (path, example, expression) in &numbers {
+    for (path, example, expression) in &numeric_placeholders {
         let mut is_placed = false;
-        for other in others(example) {
+        for probe_value in probe_values(example) {
             let mut keys = keys.clone();
-            set(&mut keys, path, &other);
-            if let Ok((second, _)) = build(global, kind, keys).await {
-                let second = json!(second);
-                is_placed =
-                    first != second && place(&mut template, &first, &second, &other, expression);
+            set_number(&mut keys, path, &probe_value);
+            if let Ok((probed, _)) = build_child(global, kind, keys).await {
+                let probed = json!(probed);
+                is_placed = baseline != probed
+                    && place_expression(
+                        &mut template,
+                        &baseline,
+                        &probed,
+                        &probe_value,
+                        expression,
+                    );
                 break;
             }
         }
@@ -103,31 +120,34 @@ pub(super) async fn action(
         }
     }
 
-    for place in ["/spec/batch/output", "/spec/output"] {
-        if let Some(output) = template.pointer_mut(place).filter(|it| *it == OWN_ADDRESS) {
-            *output = get(&format!("Execution.{OWN_OUTPUT}"));
+    for pointer in ["/spec/batch/output", "/spec/output"] {
+        if let Some(output) =
+            template.pointer_mut(pointer).filter(|it| *it == DEFAULT_OUTPUT_MARKER)
+        {
+            *output = get_expr(&format!("Execution.{STEP_OUTPUT_VARIABLE}"));
         }
     }
 
     let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
-    Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, unsent))
+    Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, pending))
 }
 
 /// Replaces MLflow model URIs with names that the leader can resolve.
-async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
+async fn resolve_model_uris(global: &GlobalArgs, keys: &mut toml::Table) -> Result<()> {
     for (_, value) in keys.iter_mut().filter(|(key, _)| matches!(key.as_str(), "model" | "models"))
     {
-        let all = match value {
-            toml::Value::Array(all) => all.as_mut_slice(),
-            one => std::slice::from_mut(one),
+        let items = match value {
+            toml::Value::Array(items) => items.as_mut_slice(),
+            item => std::slice::from_mut(item),
         };
 
-        for one in all {
-            let toml::Value::String(text) = one else { continue };
+        for item in items {
+            let toml::Value::String(text) = item else { continue };
             // `combine` also takes CONTAINER=MODEL.
-            let start = text.find('=').filter(|_| !is_address(text)).map_or(0, |at| at + 1);
-            if is_address(&text[start..]) {
-                let name = models::for_step(global, &text[start..]).await?;
+            let start =
+                text.find('=').filter(|_| !is_mlflow_model_uri(text)).map_or(0, |index| index + 1);
+            if is_mlflow_model_uri(&text[start..]) {
+                let name = models::resolve_for_pipeline_step(global, &text[start..]).await?;
                 text.replace_range(start.., &name);
             }
         }
@@ -137,10 +157,13 @@ async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
 
 /// Returns the step's local input paths that have no placeholders and do not exist. An earlier step
 /// may still create them.
-pub(super) fn missing_data<'a>(action: &'a StepAction, commands: &[Unsent]) -> Vec<&'a str> {
+pub(super) fn missing_input_paths<'a>(
+    action: &'a StepAction,
+    commands: &[PendingCommand],
+) -> Vec<&'a str> {
     let StepAction::Start { child, .. } = action else { return Vec::new() };
-    let channels = |it: &Unsent| child.pointer(&it.pointer)?.get("channels")?.as_object();
-    let uris = commands.iter().filter_map(channels).flat_map(|all| all.values());
+    let channels = |it: &PendingCommand| child.pointer(&it.pointer)?.get("channels")?.as_object();
+    let uris = commands.iter().filter_map(channels).flat_map(|channel_map| channel_map.values());
     let uris = uris.chain(child.pointer("/spec/batch/data")).chain(child.pointer("/spec/data"));
     let paths = uris.filter_map(|uri| uri.as_str()?.strip_prefix("file://"));
     paths.filter(|path| !Path::new(path).exists()).collect()
@@ -148,13 +171,13 @@ pub(super) fn missing_data<'a>(action: &'a StepAction, commands: &[Unsent]) -> V
 
 /// Replaces the placeholders in `value` with markers, and collects those that may stand for a
 /// number.
-fn mark(
+fn insert_markers(
     kind: &str,
     folder: &Path,
     path: &mut Vec<String>,
     value: &mut toml::Value,
-    marks: &mut Marks,
-    numbers: &mut Vec<(Vec<String>, Value)>,
+    markers: &mut MarkerTable,
+    numeric_placeholders: &mut Vec<(Vec<String>, Value)>,
 ) -> Result<(), String> {
     match value {
         toml::Value::String(text) => {
@@ -164,27 +187,31 @@ fn mark(
                     "train" | "transform" | "optimize" | "monitor" | "compare" | "clarify"
                 );
             let (name, rest) =
-                text.split_at(text.find('=').filter(|_| is_pair).map_or(0, |at| at + 1));
-            let is_address = matches!(&*path[0], "baseline" | "data" | "output")
+                text.split_at(text.find('=').filter(|_| is_pair).map_or(0, |index| index + 1));
+            let is_uri = matches!(&*path[0], "baseline" | "data" | "output")
                 || (kind == "train" && matches!(&*path[0], "test" | "tables"))
                 || (path.iter().any(|key| key.starts_with("channels"))
                     && path.join(".").ends_with(".uri"))
                 || (path[0] == "set" && name.ends_with(".uri="));
-            *text = match is_address {
-                true => marks.mark(name)? + &marks.mark_address(rest, folder)?,
-                false => marks.mark(text)?,
+            *text = match is_uri {
+                true => markers.insert_markers(name)? + &markers.insert_uri_marker(rest, folder)?,
+                false => markers.insert_markers(text)?,
             };
 
-            let whole = marks.whole(text).filter(|_| !TEXTS.contains(&&*path[0]));
-            numbers.extend(whole.map(|expression| (path.clone(), expression.clone())));
+            let sole_expression =
+                markers.sole_expression(text).filter(|_| !STRING_VALUED_KEYS.contains(&&*path[0]));
+            numeric_placeholders
+                .extend(sole_expression.map(|expression| (path.clone(), expression.clone())));
         }
-        toml::Value::Array(all) => {
-            all.iter_mut().try_for_each(|item| mark(kind, folder, path, item, marks, &mut Vec::new()))?;
+        toml::Value::Array(items) => {
+            items.iter_mut().try_for_each(|item| {
+                insert_markers(kind, folder, path, item, markers, &mut Vec::new())
+            })?;
         }
         toml::Value::Table(table) => {
             for (key, inner) in table {
                 path.push(key.clone());
-                mark(kind, folder, path, inner, marks, numbers)?;
+                insert_markers(kind, folder, path, inner, markers, numeric_placeholders)?;
                 path.pop();
             }
         }
@@ -193,19 +220,19 @@ fn mark(
     Ok(())
 }
 
-fn set(keys: &mut toml::Table, path: &[String], number: &Value) {
-    let place = path[1..].iter().fold(keys.get_mut(&path[0]), |value, key| value?.get_mut(key));
-    if let Some((place, number)) = place.zip(toml::Value::try_from(number).ok()) {
-        *place = number;
+fn set_number(keys: &mut toml::Table, path: &[String], number: &Value) {
+    let slot = path[1..].iter().fold(keys.get_mut(&path[0]), |value, key| value?.get_mut(key));
+    if let Some((slot, number)) = slot.zip(toml::Value::try_from(number).ok()) {
+        *slot = number;
     }
 }
 
 /// Returns other numbers that are likely to be valid wherever `number` is.
-fn others(number: &Value) -> Vec<Value> {
+fn probe_values(number: &Value) -> Vec<Value> {
     match (number.as_i64(), number.as_f64().unwrap_or_default()) {
-        (Some(whole), _) => {
-            [whole.saturating_add(1), whole.saturating_mul(2), whole / 2].map(Value::from).into()
-        }
+        (Some(integer), _) => [integer.saturating_add(1), integer.saturating_mul(2), integer / 2]
+            .map(Value::from)
+            .into(),
         (None, 0.0) => vec![json!(0.5)],
         (None, real) => [real / 2.0, real * 2.0].map(Value::from).into(),
     }
@@ -213,30 +240,42 @@ fn others(number: &Value) -> Vec<Value> {
 
 /// Writes `expression` into `template` wherever `probed` differs from `baseline`. Returns whether
 /// every differing value equals `number`.
-fn place(
+fn place_expression(
     template: &mut Value,
-    first: &Value,
-    second: &Value,
+    baseline: &Value,
+    probed: &Value,
     number: &Value,
     expression: &Value,
 ) -> bool {
-    match (second, template) {
-        _ if first == second => true,
-        (Value::Number(found), template) => {
+    match (probed, template) {
+        _ if baseline == probed => true,
+        (Value::Number(actual), template) => {
             template.clone_from(expression);
-            found.as_f64() == number.as_f64()
+            actual.as_f64() == number.as_f64()
         }
         // A command's hyperparameters are strings.
-        (Value::String(found), template) if first.is_string() => {
-            *template = join(vec![expression.clone()]);
-            found.parse().ok() == number.as_f64()
+        (Value::String(actual), template) if baseline.is_string() => {
+            *template = join_expr(vec![expression.clone()]);
+            actual.parse().ok() == number.as_f64()
         }
-        (Value::Object(members), Value::Object(own)) => members.iter().all(|(name, second)| {
-            place(own.entry(name).or_insert(Value::Null), &first[name], second, number, expression)
-        }),
-        (Value::Array(all), Value::Array(own)) if all.len() == own.len() => {
-            let mut pairs = own.iter_mut().zip(all).enumerate();
-            pairs.all(|(at, (own, second))| place(own, &first[at], second, number, expression))
+        (Value::Object(members), Value::Object(template_part)) => {
+            members.iter().all(|(name, probed)| {
+                place_expression(
+                    template_part.entry(name).or_insert(Value::Null),
+                    &baseline[name],
+                    probed,
+                    number,
+                    expression,
+                )
+            })
+        }
+        (Value::Array(items), Value::Array(template_part))
+            if items.len() == template_part.len() =>
+        {
+            let mut pairs = template_part.iter_mut().zip(items).enumerate();
+            pairs.all(|(index, (template_part, probed))| {
+                place_expression(template_part, &baseline[index], probed, number, expression)
+            })
         }
         _ => false,
     }
@@ -244,7 +283,11 @@ fn place(
 
 /// Builds the child from a table without placeholders. A cluster is needed only if a job starts
 /// from a model.
-async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Child, Vec<Unsent>)> {
+async fn build_child(
+    global: &GlobalArgs,
+    kind: &str,
+    mut keys: toml::Table,
+) -> Result<(ChildSpec, Vec<PendingCommand>)> {
     const ORIGIN: &str = "its table";
     if matches!(
         kind,
@@ -257,7 +300,7 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             | "tune"
             | "transform"
             | "optimize"
-    ) && keys.insert("name".into(), UNNAMED.into()).is_some()
+    ) && keys.insert("name".into(), TEMPORARY_NAME.into()).is_some()
     {
         return Err(CliError::usage(
             "remove `name`: each run names the record after itself and the step",
@@ -266,20 +309,20 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
 
     let child = match kind {
         "run" => {
-            let args = run::of_table(ORIGIN, keys)?;
-            let (command, secrets) = run::read(&args)?;
+            let args = run::args_from_table(ORIGIN, keys)?;
+            let (command, secrets) = run::read_command(&args)?;
             if command.argv.is_empty() && command.image.is_none() {
                 return Err(CliError::usage("expected a `command`"));
             }
-            let unsent = Unsent { pointer: String::new(), args, secrets };
-            return Ok((Child::Workload(command.into()), vec![unsent]));
+            let pending = PendingCommand { pointer: String::new(), args, secrets };
+            return Ok((ChildSpec::Workload(command.into()), vec![pending]));
         }
         "flow" | "train" => {
-            let flow::Checked { command, secrets, reads_server } = match kind {
-                "flow" => flow::step(ORIGIN, keys)?,
-                _ => crate::commands::train::options::step(ORIGIN, &keys)?,
+            let flow::ValidatedFlow { command, secrets, reads_server } = match kind {
+                "flow" => flow::parse_step(ORIGIN, keys)?,
+                _ => crate::commands::train::options::build_step_command(ORIGIN, &keys)?,
             };
-            let mut args = run::of_table(
+            let mut args = run::args_from_table(
                 ORIGIN,
                 toml::Table::from_iter([("command".to_owned(), toml::Value::from(kind))]),
             )?;
@@ -288,70 +331,81 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             // the cache cannot see that server's rows.
             args.command.truncate(reads_server.into());
             args.shared_folder = reads_server;
-            let unsent = Unsent { pointer: String::new(), args, secrets };
-            return Ok((Child::Workload(command.into()), vec![unsent]));
+            let pending = PendingCommand { pointer: String::new(), args, secrets };
+            return Ok((ChildSpec::Workload(command.into()), vec![pending]));
         }
         "tune" => {
-            let (apply, runs) = tune::unsent(global, &tune::of_table(ORIGIN, keys)?).await?;
-            let unsent = runs.into_iter().enumerate().map(|(at, (args, secrets))| Unsent {
-                pointer: format!("/spec/definitions/{at}/template/workload"),
-                args,
-                secrets,
-            });
-            return Ok((Child::Record(apply), unsent.collect()));
+            let (request, runs) =
+                tune::build_without_upload(global, &tune::args_from_table(ORIGIN, keys)?).await?;
+            let pending =
+                runs.into_iter().enumerate().map(|(index, (args, secrets))| PendingCommand {
+                    pointer: format!("/spec/definitions/{index}/template/workload"),
+                    args,
+                    secrets,
+                });
+            return Ok((ChildSpec::Record(request), pending.collect()));
         }
-        "job" => Child::Workload(library::workload(job(global, keys).await?)?),
+        "job" => ChildSpec::Workload(library::to_workload(build_job_spec(global, keys).await?)?),
         "transform" => {
-            keys.entry("output").or_insert(OWN_ADDRESS.into());
-            transform::child(global, &transform::of_table(ORIGIN, &keys)?).await?
+            keys.entry("output").or_insert(DEFAULT_OUTPUT_MARKER.into());
+            transform::build_child(global, &transform::args_from_table(ORIGIN, &keys)?).await?
         }
-        "optimize" => crate::commands::optimize::step(ORIGIN, &keys)?,
-        "combine" => crate::commands::combine::step(ORIGIN, keys)?,
-        "monitor" => create::step(global, ORIGIN, keys).await?,
+        "optimize" => crate::commands::optimize::parse_step(ORIGIN, &keys)?,
+        "combine" => crate::commands::combine::parse_step(ORIGIN, keys)?,
+        "monitor" => create::parse_step(global, ORIGIN, keys).await?,
         "compare" | "clarify" => {
-            keys.entry("output").or_insert(OWN_ADDRESS.into());
-            analysis::step(ORIGIN, kind, keys)?
+            keys.entry("output").or_insert(DEFAULT_OUTPUT_MARKER.into());
+            analysis::parse_step(ORIGIN, kind, keys)?
         }
-        "register" => registry::step(&registry::of_table(ORIGIN, &keys)?),
+        "register" => registry::to_step(&registry::parse_table(ORIGIN, &keys)?),
         "approve" => {
-            let registry::Review { model, reason } = table::with_model(ORIGIN, "approve", &keys)?;
-            let edit = Edit::review(Approval::Approved, &reason.unwrap_or_default());
-            Child::Record(Edit { is_automatic: true, ..edit }.of(UNNAMED.parse()?, &model))
+            let registry::ReviewArgs { model, reason } =
+                table::parse_options_with_model(ORIGIN, "approve", &keys)?;
+            let edit = ModelEdit::review(Approval::Approved, &reason.unwrap_or_default());
+            ChildSpec::Record(
+                ModelEdit { is_automatic: true, ..edit }
+                    .into_request(TEMPORARY_NAME.parse()?, &model),
+            )
         }
         _ if !keys.contains_key("name") => {
             return Err(CliError::usage("expected the `name` of the endpoint"));
         }
-        _ => endpoints::child(global, &endpoints::of_table(ORIGIN, &keys)?).await?,
+        _ => endpoints::to_child_record(global, &endpoints::parse_table(ORIGIN, &keys)?).await?,
     };
     Ok((child, Vec::new()))
 }
 
 /// Builds a job spec from a table of job file keys, which override those in its `file`, if any.
-async fn job(global: &Global, mut keys: toml::Table) -> Result<JobSpec> {
-    fn merge(into: &mut toml::Table, keys: toml::Table) {
+async fn build_job_spec(global: &GlobalArgs, mut keys: toml::Table) -> Result<JobSpec> {
+    fn merge(base: &mut toml::Table, keys: toml::Table) {
         for (key, value) in keys {
-            match (into.get_mut(&key), value) {
-                (Some(toml::Value::Table(inner)), toml::Value::Table(more)) => merge(inner, more),
-                (_, value) => drop(into.insert(key, value)),
+            match (base.get_mut(&key), value) {
+                (Some(toml::Value::Table(inner)), toml::Value::Table(overrides)) => {
+                    merge(inner, overrides)
+                }
+                (_, value) => drop(base.insert(key, value)),
             }
         }
     }
 
-    let (mut all, file) = (toml::Table::new(), keys.remove("file"));
+    let mut merged_keys = toml::Table::new();
+    let file = keys.remove("file");
     let file = file.as_ref().map(|file| Path::new(file.as_str().unwrap_or_default()));
     if let Some(file) = file {
-        all = api::document::parse(&api::document::read_text(file)?, &file.to_string_lossy())?;
+        merged_keys =
+            api::document::parse(&api::document::read_text(file)?, &file.to_string_lossy())?;
     }
-    merge(&mut all, keys);
+    merge(&mut merged_keys, keys);
 
     let folder = Path::new(".").join(file.and_then(Path::parent).unwrap_or(Path::new("")));
     // Validate the table first: errors from the serialized text below would cite lines that match
     // no file.
-    api::document::from_table::<JobSpec>(all.clone(), "job")?;
-    let mut job = JobSpec::parse(&toml::to_string(&all).or_usage("job")?, "job", &folder, &[])?;
+    api::document::from_table::<JobSpec>(merged_keys.clone(), "job")?;
+    let mut job =
+        JobSpec::parse(&toml::to_string(&merged_keys).or_usage("job")?, "job", &folder, &[])?;
 
-    job_file::resolve(global, &mut job, Some(&folder)).await?;
-    let job = job_file::check(job)?;
-    data::read(&job, Some(CHECKED_BYTES_MAX))?;
+    job_file::apply_defaults(global, &mut job, Some(&folder)).await?;
+    let job = job_file::finalize_job(job)?;
+    data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
     Ok(job)
 }

@@ -1,41 +1,41 @@
 //! Parses the `[run]` section of a job file, which describes a command.
 
-use crate::args::{Run, Submit};
+use crate::args::{RunArgs, SubmitArgs};
 use crate::commands::table;
 use crate::error::{CliError, Result};
 
-/// The command of a job file with a section `[run]`, whose keys are the options of `cluster run`.
-pub fn of_file(args: &Submit, file: toml::Table) -> Result<Run> {
-    let (origin, mut run) = table::in_file(args, file, "run")?;
-    // Earlier releases have run such a file.
-    if let Some(problem) = needs_shell(&run) {
+/// Parses a job file's `[run]` section, whose keys are the options of `cluster run`.
+pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<RunArgs> {
+    let (origin, mut run) = table::take_command_table(args, file, "run")?;
+    // Only warn, so that job files written for earlier releases still run.
+    if let Some(problem) = shell_operator_error(&run) {
         eprintln!("warning: {origin}: {problem}");
     }
 
-    let command = words_in(&origin, &mut run)?;
-    let run: Run = table::options(&origin, "run", &run, command)?;
+    let command = take_command_words(&origin, &mut run)?;
+    let run: RunArgs = table::parse_options(&origin, "run", &run, command)?;
     let detach = !args.follow && !args.local;
     let experiment = args.experiment.clone().or(run.experiment);
-    Ok(Run { local: args.local, detach, experiment, ..run })
+    Ok(RunArgs { local: args.local, detach, experiment, ..run })
 }
 
 /// Parses a `[run]` table. `origin` locates the table in error messages.
-pub fn of_table(origin: &str, mut run: toml::Table) -> Result<Run> {
-    let command = command_in(origin, &mut run)?;
-    table::options(origin, "run", &run, command)
+pub fn args_from_table(origin: &str, mut run: toml::Table) -> Result<RunArgs> {
+    let command = take_command(origin, &mut run)?;
+    table::parse_options(origin, "run", &run, command)
 }
 
 /// Removes `command` from a table and returns its words. Rejects shell operators.
-pub fn command_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
-    match needs_shell(table) {
+pub fn take_command(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
+    match shell_operator_error(table) {
         Some(problem) => Err(CliError::usage(format!("{origin}: {problem}"))),
-        None => words_in(origin, table),
+        None => take_command_words(origin, table),
     }
 }
 
 /// Returns an error message if `command` contains a shell operator.
-fn needs_shell(table: &toml::Table) -> Option<String> {
-    let operator = shell_operator(table.get("command")?.as_str()?)?;
+fn shell_operator_error(table: &toml::Table) -> Option<String> {
+    let operator = find_shell_operator(table.get("command")?.as_str()?)?;
     Some(format!(
         "the command has `{operator}`, but no shell runs it: write sh -c '…', or a list of words if the program \
          should get `{operator}` as it is"
@@ -43,30 +43,33 @@ fn needs_shell(table: &toml::Table) -> Option<String> {
 }
 
 /// Returns the first shell operator outside quotes and comments.
-fn shell_operator(line: &str) -> Option<&'static str> {
+fn find_shell_operator(line: &str) -> Option<&'static str> {
     const OPERATORS: [&str; 7] = [">>", "&&", "||", ">", "<", "|", ";"];
-    let (mut letters, mut closing, mut begins_word) = (line.char_indices(), None, true);
+    let mut chars = line.char_indices();
+    let mut closing_delimiter = None;
+    let mut is_word_start = true;
 
-    while let Some((at, letter)) = letters.next() {
-        match (closing, letter) {
-            (None | Some('"'), '\\') => drop(letters.next()),
-            (Some(end), _) if end == letter => closing = None,
+    while let Some((offset, character)) = chars.next() {
+        match (closing_delimiter, character) {
+            (None | Some('"'), '\\') => drop(chars.next()),
+            (Some(end), _) if end == character => closing_delimiter = None,
             (Some(_), _) => {}
-            (None, '\'' | '"') => closing = Some(letter),
-            (None, '#') if begins_word => closing = Some('\n'),
+            (None, '\'' | '"') => closing_delimiter = Some(character),
+            (None, '#') if is_word_start => closing_delimiter = Some('\n'),
             (None, _) => {
-                if let Some(found) = OPERATORS.iter().find(|it| line[at..].starts_with(**it)) {
-                    return Some(found);
+                if let Some(operator) = OPERATORS.iter().find(|it| line[offset..].starts_with(**it))
+                {
+                    return Some(operator);
                 }
             }
         }
-        begins_word = letter.is_whitespace();
+        is_word_start = character.is_whitespace();
     }
     None
 }
 
-fn words_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
-    let wrong = |problem: String| CliError::usage(format!("{origin}: {problem}"));
+fn take_command_words(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
+    let usage_error = |problem: String| CliError::usage(format!("{origin}: {problem}"));
     let command = match table.remove("command") {
         Some(toml::Value::String(line)) => shlex::split(&line),
         Some(toml::Value::Array(words)) => {
@@ -77,16 +80,16 @@ fn words_in(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
     };
 
     command.ok_or_else(|| {
-        wrong("expected command = \"python3 train.py\", or a list of strings".to_owned())
+        usage_error("expected command = \"python3 train.py\", or a list of strings".to_owned())
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::shell_operator;
+    use super::find_shell_operator;
 
     #[test]
-    fn only_operators_that_a_shell_would_follow_are_found() {
+    fn finds_only_unquoted_shell_operators() {
         for (line, expected) in [
             ("echo hi > $OUT/x && echo ok", Some(">")),
             ("a 'b'>>c", Some(">>")),
@@ -96,7 +99,7 @@ mod tests {
             ("sh -c 'a > b; c'", None),
             (r#"a "b \" | c" \; http://host/?x=1&y=2 # > d"#, None),
         ] {
-            assert_eq!(shell_operator(line), expected, "{line}");
+            assert_eq!(find_shell_operator(line), expected, "{line}");
         }
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use api::protocol::command::Command;
 use api::protocol::stored::{AdoptProgress, AdoptRequest, StoredRun};
 use api::records::Workload;
-use api::spec::command::GIT_SECRET;
-use api::{Generation, Spec};
+use api::spec::command::GIT_SECRET_PREFIX;
+use api::{Generation, WorkloadSpec};
 use client::ClusterClient;
-use coordinator_core::ownership::tag_of_mark;
-use store::ownership::WATCH_TIME;
+use coordinator_core::ownership::tag_from_marker;
+use store::ownership::LIVENESS_TIMEOUT;
 
 use crate::error::{CliError, Result};
 use crate::output;
@@ -18,9 +18,9 @@ use crate::output;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A job or command that is now queued or running.
-pub struct Launched {
+pub struct LaunchedRun {
     /// The run's record.
-    pub record: Workload<Spec>,
+    pub record: Workload<WorkloadSpec>,
     /// Output from this generation (restart) and earlier ones predates the launch.
     pub last_old_generation: Generation,
     /// Whether this continues an earlier run.
@@ -28,7 +28,11 @@ pub struct Launched {
 }
 
 /// Continues a stored run with `spec`.
-pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Result<Launched> {
+pub async fn adopt_run(
+    client: &ClusterClient,
+    run: &StoredRun,
+    spec: WorkloadSpec,
+) -> Result<LaunchedRun> {
     check_secrets(run, &spec)?;
     let kind = spec.kind();
     let request =
@@ -36,14 +40,14 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
     let command = Command::Adopt(Box::new(request));
 
     let name = &run.name;
-    let owner = tag_of_mark(&run.cluster);
+    let owner = tag_from_marker(&run.cluster);
     let mut has_announced_watch = false;
     let mut progress_bar = None;
     loop {
         match client.execute(&command).await? {
             AdoptProgress::Watching if !has_announced_watch => {
                 has_announced_watch = true;
-                let seconds = WATCH_TIME.as_secs();
+                let seconds = LIVENESS_TIMEOUT.as_secs();
                 eprintln!(
                     "checking that cluster {owner} has stopped training `{name}`: watching its heartbeat for {seconds} s"
                 );
@@ -51,7 +55,10 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
             AdoptProgress::Reading | AdoptProgress::Watching => {}
             AdoptProgress::Copying { bytes, total } => {
                 let bar = progress_bar.get_or_insert_with(|| {
-                    eprintln!("copying {} of checkpoints and saved files", output::bytes(total));
+                    eprintln!(
+                        "copying {} of checkpoints and saved files",
+                        output::format_bytes(total)
+                    );
                     output::progress_bar("copying")
                 });
                 bar.set_length(total.max(bytes));
@@ -59,16 +66,24 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
             }
             AdoptProgress::Done { id, generation, step, warnings } => {
                 progress_bar.iter().for_each(|bar| bar.finish_and_clear());
-                warnings.iter().for_each(|warning| eprintln!("warning: {}", output::cell(warning)));
-                let start = match (step, &run.spec) {
+                warnings
+                    .iter()
+                    .for_each(|warning| eprintln!("warning: {}", output::sanitize(warning)));
+                let start_point = match (step, &run.spec) {
                     (Some(step), _) => format!("it continues at step {}", step.0),
-                    (None, Spec::Job(_)) => "it has no checkpoint, and starts at step 0".to_owned(),
+                    (None, WorkloadSpec::Job(_)) => {
+                        "it has no checkpoint, and starts at step 0".to_owned()
+                    }
                     (None, _) => "it starts again with any files that it has saved".to_owned(),
                 };
-                eprintln!("adopted `{name}` from cluster {owner} as `{id}`: {start}");
+                eprintln!("adopted `{name}` from cluster {owner} as `{id}`: {start_point}");
 
                 let record = client.workload(kind, &format!("@{id}")).await?;
-                return Ok(Launched { record, last_old_generation: generation, is_resumed: true });
+                return Ok(LaunchedRun {
+                    record,
+                    last_old_generation: generation,
+                    is_resumed: true,
+                });
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -76,31 +91,31 @@ pub async fn adopt(client: &ClusterClient, run: &StoredRun, spec: Spec) -> Resul
 }
 
 /// Fails if `spec` lacks secrets that the stored run had.
-fn check_secrets(run: &StoredRun, spec: &Spec) -> Result<()> {
-    let Spec::Command(command) = spec else { return Ok(()) };
-    let is_given = |name: &String| {
+fn check_secrets(run: &StoredRun, spec: &WorkloadSpec) -> Result<()> {
+    let WorkloadSpec::Command(command) = spec else { return Ok(()) };
+    let is_provided = |name: &String| {
         command.secrets.contains_key(name) || command.environment.contains_key(name)
     };
-    let missing = run.secrets.iter().filter(|name| !is_given(name));
+    let missing_secrets = run.secrets.iter().filter(|name| !is_provided(name));
 
-    if missing.clone().any(|name| name.starts_with(GIT_SECRET)) {
-        let text = format!(
+    if missing_secrets.clone().any(|name| name.starts_with(GIT_SECRET_PREFIX)) {
+        let message = format!(
             "`{}` needs git's credentials for its packages, which are never stored",
             run.name
         );
-        return Err(CliError::usage(text)
+        return Err(CliError::usage(message)
             .with_hint("repeat its `cluster run` with --resume where git has them"));
     }
 
-    let options: Vec<String> = missing
+    let secret_flags: Vec<String> = missing_secrets
         .map(|name| format!("--secret {}", shlex::try_quote(name).unwrap_or_default()))
         .collect();
-    if options.is_empty() {
+    if secret_flags.is_empty() {
         return Ok(());
     }
     Err(CliError::usage(format!(
         "`{}` needs secrets, which are never stored: give them again with {}",
         run.name,
-        output::cell(&options.join(" "))
+        output::sanitize(&secret_flags.join(" "))
     )))
 }

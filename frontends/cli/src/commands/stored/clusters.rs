@@ -5,32 +5,32 @@ use std::collections::BTreeSet;
 use api::protocol::stored::StoredRun;
 use api::records::{KIND_JOB, Phase, Workload};
 use api::spec::command::KIND_COMMAND;
-use api::{ExitClass, Spec};
+use api::{ExitClass, WorkloadSpec};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::model;
-use coordinator_core::ownership::{has_tag, tag_of_mark};
+use coordinator_core::ownership::{has_tag, tag_from_marker};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde_json::json;
 use store::ownership::{self, Heartbeat, IDLE_INTERVAL};
 use store::{Store, StoreError, keys};
 
-use crate::args::Global;
-use crate::context::Access;
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::waiting::announce;
+use crate::waiting::announce_if_slow;
 
 /// A cluster counts as gone after it has missed this many idle heartbeats.
 const MISSED_IDLE_HEARTBEATS: u32 = 3;
-const READS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_READS: usize = 32;
 /// The store folders that hold objects from several clusters.
-const SHARED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::RUNS];
+const SHARED_FOLDERS: [&str; 4] = ["jobs", "imported", "pipelines", keys::RUNS_FOLDER];
 
 /// Arguments of `cluster store delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteClusterArgs {
     /// The cluster, as `cluster store clusters` names it.
     cluster: String,
     /// Really delete. Without this, the command only prints what it would delete.
@@ -50,63 +50,65 @@ struct OtherCluster {
     heartbeat: Option<Heartbeat>,
 }
 
-async fn open(global: &Global) -> Result<(Store, ClusterClient)> {
-    let (access, section, client) = Access::connected(global).await?;
+async fn open_store(global: &GlobalArgs) -> Result<(Store, ClusterClient)> {
+    let (access, store_config, client) = ClusterAccess::find_and_connect(global).await?;
     access.cluster_token()?;
-    Ok((Store::open(&section, &section.uri)?, client))
+    Ok((Store::open(&store_config, &store_config.uri)?, client))
 }
 
 async fn other_clusters(store: &Store, client: &ClusterClient) -> Result<Vec<OtherCluster>> {
-    let own_mark = client
+    let this_cluster_mark = client
         .whoami()
         .await?
-        .cluster_mark
+        .cluster_marker
         .ok_or_else(|| CliError::usage("the leader runs an earlier release: upgrade it"))?;
 
     let mut others = Vec::new();
-    for mark in ownership::other_clusters(store, &own_mark).await? {
+    for mark in ownership::other_clusters(store, &this_cluster_mark).await? {
         let heartbeat = Heartbeat::read(store, &mark).await?;
-        others.push(OtherCluster { cluster: tag_of_mark(&mark).to_owned(), mark, heartbeat });
+        others.push(OtherCluster { cluster: tag_from_marker(&mark).to_owned(), mark, heartbeat });
     }
     Ok(others)
 }
 
-pub(super) async fn list(global: &Global) -> Result<()> {
-    let (store, client) = open(global).await?;
+pub(super) async fn list_clusters(global: &GlobalArgs) -> Result<()> {
+    let (store, client) = open_store(global).await?;
     let others = other_clusters(&store, &client).await?;
 
-    let row = |other: &OtherCluster| {
+    let format_row = |other: &OtherCluster| {
         let heartbeat = match &other.heartbeat {
             Some(beat) if beat.is_busy => {
-                format!("{}, with unfinished runs", output::ago(beat.time_ms))
+                format!("{}, with unfinished runs", output::format_ago(beat.time_ms))
             }
-            Some(beat) => format!("{}, idle", output::ago(beat.time_ms)),
+            Some(beat) => format!("{}, idle", output::format_ago(beat.time_ms)),
             None => "none (an earlier release)".to_owned(),
         };
         vec![other.cluster.clone(), heartbeat]
     };
 
-    output::list(
+    output::print_list(
         global,
         &others,
         &["cluster", "last heartbeat"],
-        row,
+        format_row,
         "no other cluster has used the store",
     );
     Ok(())
 }
 
-pub(super) async fn delete(global: &Global, args: &Delete) -> Result<()> {
-    let (store, client) = open(global).await?;
+pub(super) async fn delete_cluster(global: &GlobalArgs, args: &DeleteClusterArgs) -> Result<()> {
+    let (store, client) = open_store(global).await?;
     let others = other_clusters(&store, &client).await?;
-    let is_meant =
+    let matches_argument =
         |other: &&OtherCluster| args.cluster == other.cluster || args.cluster == other.mark;
-    let other = others.iter().find(is_meant).ok_or_else(|| {
-        let text = format!("no other cluster `{}` has used the store", output::cell(&args.cluster));
-        CliError::new(ExitClass::NotFound, text).with_hint("`cluster store clusters` lists them")
+    let other = others.iter().find(matches_argument).ok_or_else(|| {
+        let message =
+            format!("no other cluster `{}` has used the store", output::sanitize(&args.cluster));
+        CliError::new(ExitClass::NotFound, message).with_hint("`cluster store clusters` lists them")
     })?;
 
-    let objects = announce("the list of its runs", OwnedObjects::find(&store, other)).await?;
+    let objects =
+        announce_if_slow("the list of its runs", OwnedObjects::find(&store, other)).await?;
     check_unused(&client, &objects).await?;
     if other.heartbeat.is_none() {
         eprintln!(
@@ -115,46 +117,50 @@ pub(super) async fn delete(global: &Global, args: &Delete) -> Result<()> {
     }
     if args.yes {
         check_dead(&store, other, args.force).await?;
-        announce("the deletion", objects.delete(&store)).await?;
+        announce_if_slow("the deletion", objects.delete(&store)).await?;
         ownership::forget_cluster(&store, &other.mark).await?;
     }
 
     let document = json!({ "cluster": other.cluster, "ids": objects.ids, "deleted": args.yes });
     let ids: Vec<&str> = objects.ids.iter().map(String::as_str).collect();
-    let what = format!(
+    let description = format!(
         "the images and runs of cluster {}, with their models ({})",
         other.cluster,
         ids.join(", ")
     );
-    let text =
-        if args.yes { format!("deleted {what}") } else { format!("--yes would delete {what}") };
-    output::result(global, &document, &output::cell(&text));
+    let message = if args.yes {
+        format!("deleted {description}")
+    } else {
+        format!("--yes would delete {description}")
+    };
+    output::print_result(global, &document, &output::sanitize(&message));
     Ok(())
 }
 
 async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<()> {
-    let refuse = |why: String| {
-        Err(CliError::new(ExitClass::Conflict, format!("cluster {} {why}", other.cluster)))
+    let reject = |reason: String| {
+        Err(CliError::new(ExitClass::Conflict, format!("cluster {} {reason}", other.cluster)))
     };
-    let silence_ms = (IDLE_INTERVAL * MISSED_IDLE_HEARTBEATS).as_millis() as u64;
+    let max_silence_ms = (IDLE_INTERVAL * MISSED_IDLE_HEARTBEATS).as_millis() as u64;
     let advice = "so it may still be running: add --force if you know that it is gone";
 
     // The heartbeat may have changed while the runs were listed.
     let heartbeat = Heartbeat::read(store, &other.mark).await?;
     if !force {
         match &heartbeat {
-            Some(beat) if api::now_ms().saturating_sub(beat.time_ms) > silence_ms => {}
+            Some(beat) if api::now_ms().saturating_sub(beat.time_ms) > max_silence_ms => {}
             Some(beat) => {
-                return refuse(format!("was alive {}, {advice}", output::ago(beat.time_ms)));
+                return reject(format!("was alive {}, {advice}", output::format_ago(beat.time_ms)));
             }
-            None => return refuse(format!("writes no heartbeat, {advice}")),
+            None => return reject(format!("writes no heartbeat, {advice}")),
         }
     }
 
     if heartbeat.is_some_and(|beat| beat.is_busy)
-        && announce("a heartbeat of the cluster", Heartbeat::is_beating(store, &other.mark)).await?
+        && announce_if_slow("a heartbeat of the cluster", Heartbeat::is_alive(store, &other.mark))
+            .await?
     {
-        return refuse("is still running: shut it down first".to_owned());
+        return reject("is still running: shut it down first".to_owned());
     }
     Ok(())
 }
@@ -164,33 +170,36 @@ async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<
 async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<()> {
     let store_uri = client.whoami().await?.store_uri;
     let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
-    let is_deleted =
+    let would_be_deleted =
         |uri: &&String| uri.strip_prefix(&store_prefix).is_some_and(|key| objects.contains(key));
 
     for kind in [KIND_JOB, KIND_COMMAND] {
-        let runs: Vec<Workload<Spec>> = client.records(kind, Vec::new()).await?;
+        let runs: Vec<Workload<WorkloadSpec>> = client.records(kind, Vec::new()).await?;
         // Clusters on earlier releases could assign the same ids.
         if let Some(run) = runs.iter().find(|run| objects.ids.contains(run.id.as_str())) {
-            let text = format!(
+            let message = format!(
                 "both clusters have a run in `jobs/{}`: `cluster delete` it here first",
                 run.id
             );
-            return Err(CliError::new(ExitClass::Conflict, text));
+            return Err(CliError::new(ExitClass::Conflict, message));
         }
         for run in runs.iter().filter(|run| run.status.phase != Phase::Succeeded) {
-            if let Some(uri) = super::data::channels(&run.spec).values().find(is_deleted) {
-                let text =
+            if let Some(uri) = super::data::channel_uris(&run.spec).values().find(would_be_deleted)
+            {
+                let message =
                     format!("`{}` still needs `{uri}`: let it finish, or delete it first", run.id);
-                return Err(CliError::new(ExitClass::Conflict, output::cell(&text)));
+                return Err(CliError::new(ExitClass::Conflict, output::sanitize(&message)));
             }
         }
     }
 
     let versions = client.models(None).await?;
-    if let Some(version) = versions.iter().find(|it| objects.contains(&model::flat(it).fact.key)) {
-        let text =
+    if let Some(version) =
+        versions.iter().find(|it| objects.contains(&model::to_flat_record(it).fact.key))
+    {
+        let message =
             format!("model `{}` has its files among these objects: delete it first", version.id);
-        return Err(CliError::new(ExitClass::Conflict, text));
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
     Ok(())
 }
@@ -206,29 +215,32 @@ struct OwnedObjects {
 
 impl OwnedObjects {
     async fn find(store: &Store, owner: &OtherCluster) -> Result<Self> {
-        let own_claim = async |id: String| {
+        let id_if_owned = async |id: String| {
             let claimant = ownership::id_owner(store, &id).await?;
             Ok::<_, StoreError>((claimant.as_ref() == Some(&owner.mark)).then_some(id))
         };
-        let claims = stream::iter(ownership::claimed_ids(store).await?).map(own_claim);
-        let claimed: Vec<_> = claims.buffered(READS_AT_ONCE).try_collect().await?;
+        let claims = stream::iter(ownership::claimed_ids(store).await?).map(id_if_owned);
+        let claimed_ids: Vec<_> = claims.buffered(MAX_CONCURRENT_READS).try_collect().await?;
 
-        let own_run = async |object: store::ObjectInfo| {
+        let run_id_if_owned = async |object: store::ObjectInfo| {
             let run = serde_json::from_slice::<StoredRun>(&store.get(&object.key).await?).ok();
             Ok::<_, StoreError>(
                 run.filter(|run| run.cluster == owner.mark).map(|run| run.id.to_string()),
             )
         };
-        let runs = stream::iter(store.list(keys::RUNS).await?).map(own_run);
-        let described: Vec<_> = runs.buffered(READS_AT_ONCE).try_collect().await?;
+        let runs = stream::iter(store.list(keys::RUNS_FOLDER).await?).map(run_id_if_owned);
+        let described_ids: Vec<_> = runs.buffered(MAX_CONCURRENT_READS).try_collect().await?;
 
         // A damaged heartbeat must not name a folder that all clusters use.
         let is_private = |folder: &String| matches!(folder.split_once('/'), Some(("journal" | "queues" | "records", name)) if !name.is_empty());
-        let named = owner.heartbeat.iter().flat_map(|beat| beat.folders.clone());
+        let heartbeat_folders = owner.heartbeat.iter().flat_map(|beat| beat.folders.clone());
         Ok(Self {
             tag: owner.cluster.clone(),
-            ids: claimed.into_iter().chain(described).flatten().collect(),
-            folders: named.filter(is_private).chain([keys::images(&owner.mark)]).collect(),
+            ids: claimed_ids.into_iter().chain(described_ids).flatten().collect(),
+            folders: heartbeat_folders
+                .filter(is_private)
+                .chain([keys::images(&owner.mark)])
+                .collect(),
         })
     }
 
@@ -239,10 +251,10 @@ impl OwnedObjects {
     /// Deletes the objects. Run descriptions go last, so that a retry still finds the runs.
     async fn delete(&self, store: &Store) -> Result<()> {
         for folder in &self.folders {
-            store.delete_below(folder, |_| false).await?;
+            store.delete_prefix(folder, |_| false).await?;
         }
         for folder in SHARED_FOLDERS {
-            store.delete_below(folder, |key| !self.contains(key)).await?;
+            store.delete_prefix(folder, |key| !self.contains(key)).await?;
         }
         for id in self.ids.iter().filter_map(|id| id.parse().ok()) {
             store.remove_empty_folders(&keys::workload(&id));

@@ -2,38 +2,38 @@
 
 use std::collections::BTreeMap;
 
-use api::Spec;
+use api::WorkloadSpec;
 use api::config::StoreSection;
-use api::provenance::{DataDigest, DigestOf};
+use api::provenance::{DataDigest, DigestCoverage};
 use api::tracking::Dataset;
 
-use crate::waiting::announce;
+use crate::waiting::announce_if_slow;
 
 /// Returns the URI of each data channel.
-pub fn channels(spec: &Spec) -> BTreeMap<String, String> {
+pub fn channel_uris(spec: &WorkloadSpec) -> BTreeMap<String, String> {
     match spec {
-        Spec::Job(job) => job.channel_uris(),
-        Spec::Command(command) => command.channels.clone(),
-        Spec::Replicas(_) => BTreeMap::new(),
+        WorkloadSpec::Job(job) => job.channel_uris(),
+        WorkloadSpec::Command(command) => command.channels.clone(),
+        WorkloadSpec::Replicas(_) => BTreeMap::new(),
     }
 }
 
-/// Describes each channel that has changed. `recorded` holds the digests that the run's workers
+/// Describes each channel that has changed. `recorded_datasets` holds the digests that the run's workers
 /// computed.
-pub async fn changes(
-    before: &Spec,
-    recorded: &[Dataset],
-    now: &Spec,
-    section: &StoreSection,
+pub async fn describe_changes(
+    old_spec: &WorkloadSpec,
+    recorded_datasets: &[Dataset],
+    new_spec: &WorkloadSpec,
+    store_config: &StoreSection,
 ) -> Vec<String> {
-    let mut old_channels = channels(before);
+    let mut old_channels = channel_uris(old_spec);
     let mut changes = Vec::new();
-    for (name, uri) in channels(now) {
+    for (name, uri) in channel_uris(new_spec) {
         let Some(old_uri) = old_channels.remove(&name) else {
             changes.push(format!("the data channel `{name}` is new"));
             continue;
         };
-        match has_same_content(&name, &uri, recorded, now, section).await {
+        match has_same_content(&name, &uri, recorded_datasets, new_spec, store_config).await {
             Some(false) => {
                 changes.push(format!("the data of channel `{name}` (`{uri}`) have changed"))
             }
@@ -55,25 +55,29 @@ pub async fn changes(
 async fn has_same_content(
     name: &str,
     uri: &str,
-    recorded: &[Dataset],
-    spec: &Spec,
-    section: &StoreSection,
+    recorded_datasets: &[Dataset],
+    spec: &WorkloadSpec,
+    store_config: &StoreSection,
 ) -> Option<bool> {
-    let mut known = recorded.iter().filter(|dataset| {
-        dataset.name == name && dataset.digest_of().is_some() && !dataset.digest.is_empty()
+    let mut matching_datasets = recorded_datasets.iter().filter(|dataset| {
+        dataset.name == name && dataset.digest_coverage().is_some() && !dataset.digest.is_empty()
     });
     // A job's ranks accept only the data that they first read. A command may have been resumed with
     // new data on purpose.
-    let expected = if matches!(spec, Spec::Job(_)) { known.next() } else { known.next_back() }?;
+    let expected = if matches!(spec, WorkloadSpec::Job(_)) {
+        matching_datasets.next()
+    } else {
+        matching_datasets.next_back()
+    }?;
 
     let selection = match spec {
-        Spec::Job(job) => job.selections().remove(name),
-        Spec::Command(command) => command.selections.get(name).cloned(),
-        Spec::Replicas(_) => None,
+        WorkloadSpec::Job(job) => job.selections().remove(name),
+        WorkloadSpec::Command(command) => command.selections.get(name).cloned(),
+        WorkloadSpec::Replicas(_) => None,
     };
-    let digest = store::digest_channel(uri.to_owned(), selection, section.clone());
-    let found = match announce(&format!("the digest of channel `{name}`"), digest).await {
-        Ok(found) => found,
+    let digest = store::digest_channel(uri.to_owned(), selection, store_config.clone());
+    let actual = match announce_if_slow(&format!("the digest of channel `{name}`"), digest).await {
+        Ok(actual) => actual,
         Err(error) => {
             eprintln!(
                 "warning: cannot check from here whether the data of channel `{name}` have changed: {error}"
@@ -82,20 +86,21 @@ async fn has_same_content(
         }
     };
 
-    compare(expected, &found).or_else(|| {
+    digests_match(expected, &actual).or_else(|| {
         eprintln!("warning: the files of channel `{name}` have their former size, but were copied or rewritten since");
         Some(true)
     })
 }
 
-fn compare(expected: &Dataset, found: &DataDigest) -> Option<bool> {
-    if expected.digest == found.digest {
+fn digests_match(expected: &Dataset, actual: &DataDigest) -> Option<bool> {
+    if expected.digest == actual.digest {
         return Some(true);
     }
 
-    let has_same_size =
-        expected.figure("files") == found.files && expected.figure("bytes") == found.bytes;
+    let has_same_size = expected.profile_field("files") == actual.files
+        && expected.profile_field("bytes") == actual.bytes;
     // A copy on a new host has different modification times.
-    let is_comparable = expected.digest_of() == Some(found.of) && found.of != DigestOf::Times;
+    let is_comparable = expected.digest_coverage() == Some(actual.coverage)
+        && actual.coverage != DigestCoverage::Times;
     (is_comparable || !has_same_size).then_some(false)
 }

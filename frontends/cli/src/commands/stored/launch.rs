@@ -4,32 +4,32 @@
 
 use std::time::Duration;
 
-use api::protocol::events::ModelFact;
+use api::protocol::events::ModelArtifact;
 use api::protocol::stored::{RunFilter, StoredRun};
 use api::records::{Phase, Workload};
 use api::tracking::Dataset;
-use api::{ExitClass, Generation, JobSpec, Name, Spec};
+use api::{ExitClass, Generation, JobSpec, Name, WorkloadSpec};
 use client::{ClientError, ClusterClient};
 use coordinator_core::stored_run;
 use serde_json::json;
 use store::keys::MODEL_WEIGHTS;
 
-use super::adopt::{Launched, adopt};
+use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
-use crate::args::Global;
-use crate::context::Access;
+use crate::args::GlobalArgs;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::signals::Signals;
-use crate::waiting::announce;
+use crate::waiting::announce_if_slow;
 
 /// How long a submission may be delayed by looking for an unfinished run to mention.
-const HINT_WAIT: Duration = Duration::from_secs(3);
+const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection to the cluster on which runs are started.
 pub struct Launcher<'a> {
-    pub global: &'a Global,
-    pub access: &'a Access,
+    pub global: &'a GlobalArgs,
+    pub access: &'a ClusterAccess,
     pub client: &'a ClusterClient,
 }
 
@@ -41,100 +41,111 @@ impl Launcher<'_> {
     /// during a resume's long waits.
     pub async fn launch(
         &self,
-        spec: Spec,
+        spec: WorkloadSpec,
         resume: bool,
         signals: Option<&mut Signals>,
-    ) -> Result<Option<Launched>> {
+    ) -> Result<Option<LaunchedRun>> {
         if !resume {
-            let hint = tokio::time::timeout(HINT_WAIT, self.unfinished_run_hint(&spec)).await;
-            let launched = self.submit(&spec).await?;
+            let hint = tokio::time::timeout(HINT_TIMEOUT, self.unfinished_run_hint(&spec)).await;
+            let launched_run = self.submit(&spec).await?;
             if let Ok(Ok(Some(hint))) = hint {
                 eprintln!("{hint}");
             }
-            return Ok(Some(launched));
+            return Ok(Some(launched_run));
         }
 
-        let resuming = Box::pin(self.resume(spec));
+        let resume_future = Box::pin(self.resume(spec));
         match signals {
-            Some(signals) => signals.or_exit(resuming).await,
-            None => resuming.await,
+            Some(signals) => signals.or_exit(resume_future).await,
+            None => resume_future.await,
         }
     }
 
-    async fn resume(&self, spec: Spec) -> Result<Option<Launched>> {
-        if let Some(record) = self.own_run(&spec).await? {
-            if let Some(run) = self.continuation_of(&record).await? {
+    async fn resume(&self, spec: WorkloadSpec) -> Result<Option<LaunchedRun>> {
+        if let Some(record) = self.find_run_in_this_cluster(&spec).await? {
+            if let Some(run) = self.find_continuation(&record).await? {
                 return self.continue_stored(&run, spec).await;
             }
-            return self.continue_own(record, spec).await;
+            return self.continue_in_this_cluster(record, spec).await;
         }
 
-        match self.stored_run(&spec).await? {
+        match self.find_stored_run(&spec).await? {
             Some(run) => self.continue_stored(&run, spec).await,
             None => self.submit(&spec).await.map(Some),
         }
     }
 
     /// Submits a new run without resuming any earlier run of the same name.
-    pub async fn submit(&self, spec: &Spec) -> Result<Launched> {
+    pub async fn submit(&self, spec: &WorkloadSpec) -> Result<LaunchedRun> {
         let record = match self.client.submit(spec).await {
             Err(error @ ClientError::Exists(_)) => {
                 return Err(CliError::from(error)
                     .with_hint("--resume continues an unfinished run of this name"));
             }
-            submitted => submitted?,
+            result => result?,
         };
-        Ok(Launched { record, last_old_generation: Generation(0), is_resumed: false })
+        Ok(LaunchedRun { record, last_old_generation: Generation(0), is_resumed: false })
     }
 
-    async fn unfinished_run_hint(&self, spec: &Spec) -> Result<Option<String>> {
+    async fn unfinished_run_hint(&self, spec: &WorkloadSpec) -> Result<Option<String>> {
         let name = spec.name();
-        let unfinished = match self.own_run(spec).await? {
+        let unfinished_run = match self.find_run_in_this_cluster(spec).await? {
             Some(record) => {
                 let phase = record.status.phase;
                 (phase != Phase::Succeeded).then(|| format!("@{} ({phase})", record.id))
             }
             None => {
-                let runs = lookup::candidates(self.client, RunFilter::Name(name.clone())).await?;
+                let runs =
+                    lookup::find_candidates(self.client, RunFilter::Name(name.clone())).await?;
                 let run = runs.iter().find(|run| run.state != Phase::Succeeded);
-                run.map(|run| format!("@{} in the store ({})", run.id, lookup::summary(run)))
+                run.map(|run| {
+                    format!("@{} in the store ({})", run.id, lookup::format_progress(run))
+                })
             }
         };
 
-        Ok(unfinished.map(|run| {
+        Ok(unfinished_run.map(|run| {
             format!("note: this starts `{name}` from the beginning; with --resume, it would continue the run {run}")
         }))
     }
 
     /// Returns the newest run with this name in the caller's project.
-    async fn own_run(&self, spec: &Spec) -> Result<Option<Workload<Spec>>> {
-        let record = match self.client.probing().workload(spec.kind(), spec.name().as_str()).await {
-            Err(ClientError::NotFound(_) | ClientError::Denied(_)) => return Ok(None),
-            found => found?,
-        };
+    async fn find_run_in_this_cluster(
+        &self,
+        spec: &WorkloadSpec,
+    ) -> Result<Option<Workload<WorkloadSpec>>> {
+        let record =
+            match self.client.for_name_check().workload(spec.kind(), spec.name().as_str()).await {
+                Err(ClientError::NotFound(_) | ClientError::Denied(_)) => return Ok(None),
+                result => result?,
+            };
 
         // The name may also be the id of a run with another name.
-        let has_name = coordinator_core::full_name::same(&record.name, spec.name());
-        let is_meant = has_name && record.project() == self.client.project().await?;
-        Ok(is_meant.then_some(record))
+        let has_name = coordinator_core::full_name::is_same_name(&record.name, spec.name());
+        let is_match = has_name && record.project() == self.client.project().await?;
+        Ok(is_match.then_some(record))
     }
 
     /// Finds the stored run in which another cluster continued `record`, if `record` ended here
     /// without success.
-    async fn continuation_of(&self, record: &Workload<Spec>) -> Result<Option<StoredRun>> {
+    async fn find_continuation(
+        &self,
+        record: &Workload<WorkloadSpec>,
+    ) -> Result<Option<StoredRun>> {
         if record.status.phase == Phase::Succeeded {
             return Ok(None);
         }
 
-        let found =
-            lookup::search(self.client, RunFilter::Name(stored_run::stored_name(record))).await?;
-        match stored_run::continuation(found.runs, &record.id) {
+        let listing =
+            lookup::search_runs(self.client, RunFilter::Name(stored_run::stored_name(record)))
+                .await?;
+        match stored_run::latest_continuation(listing.runs, &record.id) {
             Some(run) if !record.status.phase.is_terminal() => {
                 eprintln!(
-                    "warning: another cluster has continued `{}` as @{} ({}); to go on from there, stop it here and repeat this command",
+                    "warning: another cluster has continued `{}` as @{} ({}); to continue from there, stop it here and repeat this command",
                     run.name,
                     run.id,
-                    lookup::summary(&run)
+                    lookup::format_progress(&run)
                 );
                 Ok(None)
             }
@@ -142,12 +153,12 @@ impl Launcher<'_> {
         }
     }
 
-    async fn stored_run(&self, spec: &Spec) -> Result<Option<StoredRun>> {
+    async fn find_stored_run(&self, spec: &WorkloadSpec) -> Result<Option<StoredRun>> {
         let mut runs =
-            lookup::candidates(self.client, RunFilter::Name(spec.name().clone())).await?;
+            lookup::find_candidates(self.client, RunFilter::Name(spec.name().clone())).await?;
         let project = self.client.project().await?;
         for other in runs.extract_if(.., |run| run.project != project) {
-            let other_project = output::cell(&other.project);
+            let other_project = output::sanitize(&other.project);
             eprintln!(
                 "note: --resume ignores the stored run @{} of project `{other_project}`",
                 other.id
@@ -165,20 +176,24 @@ impl Launcher<'_> {
         lookup::require_unique(runs)
     }
 
-    async fn continue_stored(&self, run: &StoredRun, spec: Spec) -> Result<Option<Launched>> {
+    async fn continue_stored(
+        &self,
+        run: &StoredRun,
+        spec: WorkloadSpec,
+    ) -> Result<Option<LaunchedRun>> {
         self.check_unchanged(&run.spec, &run.datasets, &spec).await?;
         if run.state == Phase::Succeeded {
             self.print_earlier_result(&spec, &run.id, run.model.as_ref()).await?;
             return Ok(None);
         }
-        adopt(self.client, run, spec).await.map(Some)
+        adopt_run(self.client, run, spec).await.map(Some)
     }
 
-    async fn continue_own(
+    async fn continue_in_this_cluster(
         &self,
-        mut record: Workload<Spec>,
-        spec: Spec,
-    ) -> Result<Option<Launched>> {
+        mut record: Workload<WorkloadSpec>,
+        spec: WorkloadSpec,
+    ) -> Result<Option<LaunchedRun>> {
         self.check_unchanged(&record.spec, &record.status.tracking.datasets, &spec).await?;
         let id = format!("@{}", record.id);
         let phase = record.status.phase;
@@ -188,12 +203,13 @@ impl Launcher<'_> {
         let must_restart = !phase.is_terminal() && !has_same_resources(&record.spec, &spec);
         if must_restart {
             eprintln!("stopping `{}` to continue it with the new resources", spec.name());
-            self.client.stop::<Spec>(spec.kind(), &id).await?;
+            self.client.stop::<WorkloadSpec>(spec.kind(), &id).await?;
         }
         if must_restart || phase == Phase::Stopping {
-            let has_ended = |record: &Workload<Spec>| record.status.phase.is_terminal();
-            let ended = self.client.wait_until(spec.kind(), record.id.as_str(), has_ended);
-            announce("the run to stop", ended).await?;
+            let has_finished = |record: &Workload<WorkloadSpec>| record.status.phase.is_terminal();
+            let wait_for_stop =
+                self.client.wait_until(spec.kind(), record.id.as_str(), has_finished);
+            announce_if_slow("the run to stop", wait_for_stop).await?;
             record = self.client.workload(spec.kind(), &id).await?;
         }
 
@@ -211,27 +227,37 @@ impl Launcher<'_> {
             }
             _ => Generation(generation.0.saturating_sub(1)),
         };
-        Ok(Some(Launched { record, last_old_generation, is_resumed: true }))
+        Ok(Some(LaunchedRun { record, last_old_generation, is_resumed: true }))
     }
 
-    async fn check_unchanged(&self, before: &Spec, datasets: &[Dataset], now: &Spec) -> Result<()> {
-        let mut changes = stored_run::changed_settings(before, now);
-        changes.extend(data::changes(before, datasets, now, &self.access.store()?).await);
+    async fn check_unchanged(
+        &self,
+        old_spec: &WorkloadSpec,
+        datasets: &[Dataset],
+        new_spec: &WorkloadSpec,
+    ) -> Result<()> {
+        let mut changes = stored_run::changed_settings(old_spec, new_spec);
+        changes.extend(
+            data::describe_changes(old_spec, datasets, new_spec, &self.access.store_config()?)
+                .await,
+        );
         if changes.is_empty() {
             return Ok(());
         }
 
-        let text = format!(
+        let message = format!(
             "cannot resume `{}`: {}; undo that, or leave out --resume to start from the beginning",
-            now.name(),
-            output::cell(&changes.join("; "))
+            new_spec.name(),
+            output::sanitize(&changes.join("; "))
         );
-        let error = CliError::new(ExitClass::Conflict, text);
-        Err(match (before, now) {
-            (Spec::Job(before), Spec::Job(now)) if before.stop != now.stop => {
+        let error = CliError::new(ExitClass::Conflict, message);
+        Err(match (old_spec, new_spec) {
+            (WorkloadSpec::Job(old_spec), WorkloadSpec::Job(new_spec))
+                if old_spec.stop != new_spec.stop =>
+            {
                 error.with_hint(format!(
                     "`cluster resume {} --set stop.max_steps=N` trains it to another end",
-                    now.name
+                    new_spec.name
                 ))
             }
             _ => error,
@@ -240,15 +266,16 @@ impl Launcher<'_> {
 
     async fn print_earlier_result(
         &self,
-        spec: &Spec,
+        spec: &WorkloadSpec,
         id: &Name,
-        model: Option<&ModelFact>,
+        model: Option<&ModelArtifact>,
     ) -> Result<()> {
         let store_uri = self.client.whoami().await?.store_uri;
-        let store = store_uri.strip_prefix("file://").unwrap_or(&store_uri).trim_end_matches('/');
-        let address = model.map(|model| match spec {
-            Spec::Job(_) => format!("{store}/{}/{MODEL_WEIGHTS}", model.key),
-            _ => format!("{store}/{}", model.key),
+        let store_root =
+            store_uri.strip_prefix("file://").unwrap_or(&store_uri).trim_end_matches('/');
+        let model_uri = model.map(|model| match spec {
+            WorkloadSpec::Job(_) => format!("{store_root}/{}/{MODEL_WEIGHTS}", model.key),
+            _ => format!("{store_root}/{}", model.key),
         });
 
         let name = spec.name();
@@ -256,18 +283,18 @@ impl Launcher<'_> {
             "job": name,
             "id": id,
             "state": Phase::Succeeded,
-            "model": address,
+            "model": model_uri,
             "sha256": model.map(|model| &model.sha256),
             "steps": model.map(|model| model.step),
             "metrics": model.map(|model| &model.metrics),
         });
 
-        let mut text = format!("`{name}` has already succeeded: nothing to do");
-        if let Some(address) = address {
-            text.push_str(&format!("\nmodel: {}", output::cell(&address)));
+        let mut message = format!("`{name}` has already succeeded: nothing to do");
+        if let Some(model_uri) = model_uri {
+            message.push_str(&format!("\nmodel: {}", output::sanitize(&model_uri)));
         }
-        output::result(self.global, &document, &text);
-        if matches!(spec, Spec::Command(_)) {
+        output::print_result(self.global, &document, &message);
+        if matches!(spec, WorkloadSpec::Command(_)) {
             eprintln!(
                 "note: --resume does not compare code; leave it out to run an edited program"
             );
@@ -276,13 +303,13 @@ impl Launcher<'_> {
     }
 }
 
-fn has_same_resources(before: &Spec, now: &Spec) -> bool {
-    match (before, now) {
-        (Spec::Job(before), Spec::Job(now)) => {
-            before.resources == now.resources && before.parallel == now.parallel
+fn has_same_resources(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {
+    match (old_spec, new_spec) {
+        (WorkloadSpec::Job(old_spec), WorkloadSpec::Job(new_spec)) => {
+            old_spec.resources == new_spec.resources && old_spec.parallel == new_spec.parallel
         }
-        (Spec::Command(before), Spec::Command(now)) => {
-            before.ranks == now.ranks && before.resources == now.resources
+        (WorkloadSpec::Command(old_spec), WorkloadSpec::Command(new_spec)) => {
+            old_spec.ranks == new_spec.ranks && old_spec.resources == new_spec.resources
         }
         _ => false,
     }
@@ -290,7 +317,9 @@ fn has_same_resources(before: &Spec, now: &Spec) -> bool {
 
 /// Returns whether the job file matches the recorded job. An unchanged spec is not resent, because
 /// the leader rejects a new spec for a job at its last step.
-fn is_same_job(before: &Spec, now: &Spec) -> bool {
-    let (Spec::Job(before), Spec::Job(now)) = (before, now) else { return false };
-    *before == JobSpec { experiment: None, origin: before.origin.clone(), ..now.clone() }
+fn is_same_job(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {
+    let (WorkloadSpec::Job(old_spec), WorkloadSpec::Job(new_spec)) = (old_spec, new_spec) else {
+        return false;
+    };
+    *old_spec == JobSpec { experiment: None, origin: old_spec.origin.clone(), ..new_spec.clone() }
 }

@@ -11,32 +11,32 @@ use crate::error::{CliError, Result};
 use crate::output;
 
 /// The maximum number of runs listed in an error message.
-const NAMED_MAX: usize = 5;
+const MAX_RUNS_IN_ERROR: usize = 5;
 
 /// Asks the leader for the runs of other clusters.
-pub async fn search(client: &ClusterClient, filter: RunFilter) -> Result<StoredRuns> {
+pub async fn search_runs(client: &ClusterClient, filter: RunFilter) -> Result<StoredRuns> {
     Ok(client.execute(&Command::StoredRuns { filter }).await?)
 }
 
 /// Returns the runs that a name or id could refer to. A damaged run description is an error,
 /// because it may belong to the requested run.
-pub async fn candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec<StoredRun>> {
-    let found = search(client, filter.clone()).await?;
-    if let Some(problem) = found.unreadable.first() {
-        return Err(CliError::new(ExitClass::Corrupt, output::cell(problem)).with_hint(
+pub async fn find_candidates(client: &ClusterClient, filter: RunFilter) -> Result<Vec<StoredRun>> {
+    let listing = search_runs(client, filter.clone()).await?;
+    if let Some(problem) = listing.read_errors.first() {
+        return Err(CliError::new(ExitClass::Corrupt, output::sanitize(problem)).with_hint(
             "restore or delete this object, or choose another run with `cluster resume @ID`",
         ));
     }
 
     if let RunFilter::Name(name) = filter
-        && found.has_undescribed_files
+        && listing.has_undescribed_files
     {
         eprintln!(
             "note: the store has `jobs/{name}` from an earlier release, which stays as it is; only its own cluster or \
              a backup can continue it"
         );
     }
-    Ok(stored_run::candidates(found.runs))
+    Ok(stored_run::adoption_candidates(listing.runs))
 }
 
 /// Returns the only candidate, if any. Fails if there are several.
@@ -44,16 +44,21 @@ pub fn require_unique(mut runs: Vec<StoredRun>) -> Result<Option<StoredRun>> {
     let [first, _, ..] = &runs[..] else { return Ok(runs.pop()) };
 
     let describe = |run: &StoredRun| {
-        format!("@{} ({}, submitted {})", run.id, summary(run), output::ago(run.submitted_ms))
+        format!(
+            "@{} ({}, submitted {})",
+            run.id,
+            format_progress(run),
+            output::format_ago(run.submitted_ms)
+        )
     };
-    let described: Vec<String> = runs.iter().take(NAMED_MAX).map(describe).collect();
-    let text = format!(
+    let descriptions: Vec<String> = runs.iter().take(MAX_RUNS_IN_ERROR).map(describe).collect();
+    let message = format!(
         "the store has {} runs named `{}`: {}; choose one with `cluster resume @ID`",
         runs.len(),
         first.name,
-        described.join(", ")
+        descriptions.join(", ")
     );
-    Err(CliError::new(ExitClass::Conflict, text))
+    Err(CliError::new(ExitClass::Conflict, message))
 }
 
 /// Returns the state to display. The store does not show whether an unfinished run is still
@@ -63,7 +68,7 @@ pub fn state_label(run: &StoredRun) -> String {
 }
 
 /// Formats a run's progress, such as "unfinished at step 200".
-pub fn summary(run: &StoredRun) -> String {
+pub fn format_progress(run: &StoredRun) -> String {
     match run.step() {
         Some(step) => format!("{} at step {}", state_label(run), step.0),
         None => state_label(run),
@@ -71,7 +76,7 @@ pub fn summary(run: &StoredRun) -> String {
 }
 
 /// Returns the finished model's URI, for `cluster deploy`.
-pub fn model_address(run: &StoredRun) -> Option<String> {
+pub fn model_uri(run: &StoredRun) -> Option<String> {
     let model = run.model.as_ref().filter(|_| run.state == Phase::Succeeded)?;
     Some(format!("{}/{}", run.store_uri, model.key))
 }

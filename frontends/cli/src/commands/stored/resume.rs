@@ -1,42 +1,44 @@
 //! `cluster resume` for a run that another cluster left in the store. This cluster *adopts* the
 //! run: it copies the saved state and continues from there.
 
-use api::job::Ranks;
+use api::job::RankCount;
 use api::protocol::stored::{RunFilter, StoredRun};
 use api::records::{DEFAULT_PROJECT, JobStatus, KIND_JOB, Phase};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
-use api::{ExitClass, Spec};
+use api::{ExitClass, WorkloadSpec};
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::team::Project;
 
-use super::adopt::{Launched, adopt};
+use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
-use crate::args::{Global, Resume};
+use crate::args::{GlobalArgs, ResumeArgs};
 use crate::commands::{run, source};
-use crate::context::Access;
+use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// Adopts the run that `args` names. Returns `None` if this cluster has that run itself, or the
 /// store does not have it.
-pub async fn from_store(
-    global: &Global,
-    access: &Access,
+pub async fn resume_from_store(
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
-    args: &Resume,
-) -> Result<Option<Launched>> {
+    args: &ResumeArgs,
+) -> Result<Option<LaunchedRun>> {
     if has_record(client, &args.name).await {
         if !args.secret.is_empty() || args.ranks.is_some() {
-            let text = format!(
+            let message = format!(
                 "--secret and --ranks are for runs of other clusters, and `{}` is one of this cluster",
                 args.name
             );
-            return Err(CliError::usage(text).with_hint("`cluster run --resume` can change both"));
+            return Err(
+                CliError::usage(message).with_hint("`cluster run --resume` can change both")
+            );
         }
         return Ok(None);
     }
 
-    let Some(run) = find(client, &args.name).await? else { return Ok(None) };
+    let Some(run) = find_stored_run(client, &args.name).await? else { return Ok(None) };
     check_resumable(&run, args)?;
 
     // Check the permission early. The leader would reject the request too, but only after the run's
@@ -44,18 +46,21 @@ pub async fn from_store(
     client
         .whoami()
         .await?
-        .allow_adoption()
+        .authorize_adoption()
         .map_err(|denied| CliError::new(ExitClass::Denied, denied.message))?;
 
-    let access = &in_project_of(&run, global, access, client).await?;
+    let access = &access_for_target_project(&run, global, access, client).await?;
     let client = &access.connect().await?;
     let spec = match &run.spec {
-        Spec::Job(job) if !args.overrides.is_empty() => job.changed(&args.overrides)?.into(),
-        Spec::Command(command) => {
+        WorkloadSpec::Job(job) if !args.overrides.is_empty() => {
+            job.with_overrides(&args.overrides)?.into()
+        }
+        WorkloadSpec::Command(command) => {
             let mut command = command.clone();
-            command.ranks = args.ranks.map_or(command.ranks, Ranks::Fixed);
-            let secrets = args.secret.iter().map(|text| run::secret(text));
-            command.secrets = run::encrypt(access, &secrets.collect::<Result<Vec<_>>>()?).await?;
+            command.ranks = args.ranks.map_or(command.ranks, RankCount::Fixed);
+            let secrets = args.secret.iter().map(|text| run::read_secret(text));
+            command.secrets =
+                run::encrypt_secrets(access, &secrets.collect::<Result<Vec<_>>>()?).await?;
             restore_code(global, access, client, &run, &mut command).await?;
             command.into()
         }
@@ -63,10 +68,12 @@ pub async fn from_store(
     };
 
     // Only warn here: a job's ranks reject changed training data themselves.
-    for change in data::changes(&run.spec, &run.datasets, &spec, &access.store()?).await {
-        eprintln!("warning: {}", output::cell(&change));
+    for change in
+        data::describe_changes(&run.spec, &run.datasets, &spec, &access.store_config()?).await
+    {
+        eprintln!("warning: {}", output::sanitize(&change));
     }
-    adopt(client, &run, spec).await.map(Some)
+    adopt_run(client, &run, spec).await.map(Some)
 }
 
 /// Returns `false` only if the leader reports "not found". Any other error surfaces when the record
@@ -80,16 +87,17 @@ async fn has_record(client: &ClusterClient, name: &str) -> bool {
     false
 }
 
-async fn find(client: &ClusterClient, text: &str) -> Result<Option<StoredRun>> {
-    let Ok(name) = text.trim_start_matches('@').parse::<api::Name>() else { return Ok(None) };
+async fn find_stored_run(client: &ClusterClient, name_or_id: &str) -> Result<Option<StoredRun>> {
+    let Ok(name) = name_or_id.trim_start_matches('@').parse::<api::Name>() else { return Ok(None) };
     let mut runs = Vec::new();
-    if !text.starts_with('@') {
-        runs = lookup::candidates(client, RunFilter::Name(name.clone())).await?;
+    if !name_or_id.starts_with('@') {
+        runs = lookup::find_candidates(client, RunFilter::Name(name.clone())).await?;
     }
 
-    let may_be_id = text.starts_with('@') || text.ends_with(|last: char| last.is_ascii_digit());
+    let may_be_id =
+        name_or_id.starts_with('@') || name_or_id.ends_with(|last: char| last.is_ascii_digit());
     if runs.is_empty() && may_be_id {
-        runs = lookup::candidates(client, RunFilter::Id(name)).await?;
+        runs = lookup::find_candidates(client, RunFilter::Id(name)).await?;
     }
 
     let chosen_project = &client.caller().project;
@@ -99,53 +107,55 @@ async fn find(client: &ClusterClient, text: &str) -> Result<Option<StoredRun>> {
     lookup::require_unique(runs)
 }
 
-fn check_resumable(run: &StoredRun, args: &Resume) -> Result<()> {
+fn check_resumable(run: &StoredRun, args: &ResumeArgs) -> Result<()> {
     let name = &run.name;
-    let is_job = matches!(run.spec, Spec::Job(_));
+    let is_job = matches!(run.spec, WorkloadSpec::Job(_));
     if is_job && (args.attach || args.ranks.is_some() || !args.secret.is_empty()) {
-        let text =
+        let message =
             format!("--attach, --ranks and --secret are for commands, and `{name}` is a job");
-        return Err(CliError::usage(text).with_hint("use --follow and --set resources.ranks=N"));
+        return Err(CliError::usage(message).with_hint("use --follow and --set resources.ranks=N"));
     }
     if !is_job && !args.overrides.is_empty() {
-        let text = format!("--set is for jobs, and `{name}` is a command");
-        return Err(CliError::usage(text).with_hint("--ranks changes the number of its processes"));
+        let message = format!("--set is for jobs, and `{name}` is a command");
+        return Err(
+            CliError::usage(message).with_hint("--ranks changes the number of its processes")
+        );
     }
 
     let trains_further = args.overrides.iter().any(|text| text.trim().starts_with("stop."));
     if run.state == Phase::Succeeded && !trains_further {
-        let mut text = format!("`{name}` has already succeeded on another cluster");
-        if let Some(address) = lookup::model_address(run) {
-            text.push_str(&format!(
+        let mut message = format!("`{name}` has already succeeded on another cluster");
+        if let Some(model_uri) = lookup::model_uri(run) {
+            message.push_str(&format!(
                 ": `cluster deploy {}` serves its model",
-                output::cell(&address)
+                output::sanitize(&model_uri)
             ));
         }
-        return Err(CliError::new(ExitClass::Conflict, text));
+        return Err(CliError::new(ExitClass::Conflict, message));
     }
     Ok(())
 }
 
 /// Returns access to the project that receives the run: the one given with --project, or else the
 /// run's original project.
-async fn in_project_of(
+async fn access_for_target_project(
     run: &StoredRun,
-    global: &Global,
-    access: &Access,
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
-) -> Result<Access> {
+) -> Result<ClusterAccess> {
     if global.project.is_some() || run.project == DEFAULT_PROJECT {
         return Ok(access.clone());
     }
     if client.record::<Project>(&run.project).await.optional()?.is_some() {
-        return Ok(Access { project: run.project.clone(), ..access.clone() });
+        return Ok(ClusterAccess { project: run.project.clone(), ..access.clone() });
     }
 
     if client.whoami().await?.are_roles_on {
         return Err(CliError::usage(format!(
             "`{}` belongs to project `{}`, which this cluster lacks: create it, or choose another one with --project",
             run.name,
-            output::cell(&run.project)
+            output::sanitize(&run.project)
         )));
     }
     Ok(access.clone())
@@ -153,34 +163,38 @@ async fn in_project_of(
 
 /// Restores the code that the command originally ran with, as a rerun does.
 async fn restore_code(
-    global: &Global,
-    access: &Access,
+    global: &GlobalArgs,
+    access: &ClusterAccess,
     client: &ClusterClient,
     run: &StoredRun,
     command: &mut CommandSpec,
 ) -> Result<()> {
-    let section = access.store()?;
+    let store_config = access.store_config()?;
     let status = JobStatus { provenance: run.provenance.clone(), ..JobStatus::default() };
     let mut git = run.provenance.git.clone();
     let id = run.id.as_str();
-    let restored = requests::rerun::restore_source(
+    let restored_source = requests::rerun::restore_source(
         client,
         command,
         id,
         &status,
         &mut git,
-        access.is_here(),
-        &section,
+        access.is_local(),
+        &store_config,
     )
     .await?;
-    restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", output::cell(warning)));
+    restored_source
+        .warnings
+        .iter()
+        .for_each(|warning| eprintln!("warning: {}", output::sanitize(warning)));
 
     // The command ran on the machine that submitted it. Other hosts have neither its folder nor its
     // search paths.
-    if !access.is_here() && !command.shell.is_empty() {
+    if !access.is_local() && !command.shell.is_empty() {
         command.shell.clear();
         if let Some(folder) = command.folder.as_ref().filter(|_| command.source.is_none()) {
-            command.source = Some(source::send(global, folder, None, access, &section).await?);
+            command.source =
+                Some(source::upload_folder(global, folder, None, access, &store_config).await?);
         }
     }
     Ok(())

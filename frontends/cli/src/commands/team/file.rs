@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use api::budget::Budget;
-use api::caller::{Proof, Role};
-use api::cleanup::Rules;
-use api::protocol::command::Expected;
+use api::caller::{AuthMethod, Role};
+use api::cleanup::CleanupRules;
+use api::protocol::command::Precondition;
 use api::queue::Quota;
 use api::records::DEFAULT_PROJECT;
 use api::{Name, document};
@@ -18,9 +18,9 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use super::{project, whole};
-use crate::args::Global;
-use crate::error::{CliError, Context, Result};
+use super::{connect_without_project, project};
+use crate::args::GlobalArgs;
+use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
 
 /// `cluster team …`.
@@ -43,7 +43,7 @@ pub enum TeamCommand {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Team {
+struct TeamFile {
     projects: BTreeMap<Name, ProjectEntry>,
     users: BTreeMap<Name, UserEntry>,
 }
@@ -63,8 +63,8 @@ struct ProjectEntry {
     quota: Quota,
     #[serde(skip_serializing_if = "Budget::is_empty")]
     budget: Budget,
-    #[serde(skip_serializing_if = "Rules::is_empty")]
-    cleanup: Rules,
+    #[serde(skip_serializing_if = "CleanupRules::is_empty")]
+    cleanup: CleanupRules,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -83,34 +83,40 @@ struct UserEntry {
 
 /// Deserializes project roles. Serde's own error would suggest `administrator`, which is not a
 /// project role.
-fn deserialize_roles<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Role>, D::Error> {
-    let all = BTreeMap::<String, String>::deserialize(from)?.into_iter();
-    all.map(|(project, role)| Ok((project, role.parse::<Role>().map_err(D::Error::custom)?)))
+fn deserialize_roles<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, Role>, D::Error> {
+    let role_names = BTreeMap::<String, String>::deserialize(deserializer)?.into_iter();
+    role_names
+        .map(|(project, role)| Ok((project, role.parse::<Role>().map_err(D::Error::custom)?)))
         .collect()
 }
 
 impl ProjectEntry {
-    fn of(spec: &ProjectSpec) -> Self {
+    fn from_spec(spec: &ProjectSpec) -> Self {
         let ProjectSpec { description, folders, queue, budget, cleanup } = spec.clone();
         Self { description, buckets: Vec::new(), folders, quota: queue, budget, cleanup }
     }
 
-    fn spec(&self) -> ProjectSpec {
-        let (description, folders) = (self.description.clone(), self.folders.clone());
-        let (queue, budget, cleanup) = (self.quota, self.budget, self.cleanup.clone());
+    fn to_spec(&self) -> ProjectSpec {
+        let description = self.description.clone();
+        let folders = self.folders.clone();
+        let queue = self.quota;
+        let budget = self.budget;
+        let cleanup = self.cleanup.clone();
         ProjectSpec { description, folders, queue, budget, cleanup }
     }
 }
 
 impl UserEntry {
-    fn of(spec: &UserSpec) -> Self {
+    fn from_spec(spec: &UserSpec) -> Self {
         let UserSpec { is_administrator, roles, subject, title } = spec.clone();
         let subject = (!subject.is_empty()).then_some(subject);
         Self { administrator: is_administrator, title, subject, roles }
     }
 
-    fn spec(&self, former: Option<&UserSpec>) -> UserSpec {
-        let subject = self.subject.as_ref().or(former.map(|it| &it.subject));
+    fn to_spec(&self, previous: Option<&UserSpec>) -> UserSpec {
+        let subject = self.subject.as_ref().or(previous.map(|it| &it.subject));
         UserSpec {
             is_administrator: self.administrator,
             roles: self.roles.clone(),
@@ -121,17 +127,18 @@ impl UserEntry {
 }
 
 /// The users, projects and buckets that the cluster currently has.
-struct Found {
+struct ClusterTeam {
     projects: BTreeMap<Name, RecordOf<Project>>,
     users: BTreeMap<Name, RecordOf<User>>,
     /// The project that owns each bucket, by bucket name.
     buckets: BTreeMap<String, String>,
 }
 
-impl Found {
+impl ClusterTeam {
     async fn read(client: &ClusterClient) -> Result<Self> {
-        let (projects, users) = (client.all::<Project>().await?, client.all::<User>().await?);
-        let buckets = client.all::<Bucket>().await?;
+        let projects = client.all_records::<Project>().await?;
+        let users = client.all_records::<User>().await?;
+        let buckets = client.all_records::<Bucket>().await?;
         Ok(Self {
             projects: projects.into_iter().map(|it| (it.name.clone(), it)).collect(),
             users: users.into_iter().map(|it| (it.name.clone(), it)).collect(),
@@ -141,7 +148,7 @@ impl Found {
 
     /// Returns the kind and name of each user and project that the file lacks. Users come first,
     /// because a project can be removed only once nobody has a role in it.
-    fn beyond(&self, team: &Team) -> Vec<(&'static str, &Name)> {
+    fn missing_from_file(&self, team: &TeamFile) -> Vec<(&'static str, &Name)> {
         let users = self.users.keys().filter(|name| !team.users.contains_key(*name));
         let is_extra =
             |name: &&Name| !team.projects.contains_key(*name) && name.as_str() != DEFAULT_PROJECT;
@@ -155,95 +162,110 @@ impl Found {
 
 /// One planned change, with the fields that describe it to the user.
 #[derive(Serialize)]
-struct Change {
+struct PlannedChange {
     action: &'static str,
     kind: &'static str,
     name: String,
     details: Vec<String>,
     #[serde(skip)]
-    step: Step,
+    operation: ChangeOperation,
 }
 
-enum Step {
-    Project(Name, Box<ProjectSpec>, Expected),
-    User(Name, UserSpec, Expected),
+enum ChangeOperation {
+    Project(Name, Box<ProjectSpec>, Precondition),
+    User(Name, UserSpec, Precondition),
     /// Gives a bucket to this project.
-    Claim(Name),
+    AssignBucket(Name),
     Remove,
 }
 
 /// Collects the leaf values of `value` under dotted paths, such as `quota.gpus`.
-fn flatten(path: &str, value: Value, into: &mut BTreeMap<String, String>) {
+fn flatten_json(path: &str, value: Value, leaves: &mut BTreeMap<String, String>) {
     match value {
         Value::Object(fields) => {
             for (name, field) in fields {
-                flatten(
+                flatten_json(
                     &if path.is_empty() { name } else { format!("{path}.{name}") },
                     field,
-                    into,
+                    leaves,
                 );
             }
         }
         Value::Null => {}
-        other => drop(into.insert(path.to_owned(), other.to_string())),
+        other => drop(leaves.insert(path.to_owned(), other.to_string())),
     }
 }
 
 /// Returns the change from `previous` (an entry and its revision) to `desired`, or `None` if they
 /// are equal.
-fn compare<T: Serialize>(
+fn diff_entry<T: Serialize>(
     kind: &'static str,
     name: &Name,
-    former: Option<(T, u64)>,
-    wanted: T,
-    step: impl FnOnce(Expected) -> Step,
-) -> Option<Change> {
-    let (mut old, mut new) = (BTreeMap::new(), BTreeMap::new());
-    flatten("", json!(former.as_ref().map(|(entry, _)| entry)), &mut old);
-    flatten("", json!(wanted), &mut new);
+    previous: Option<(T, u64)>,
+    desired: T,
+    build_operation: impl FnOnce(Precondition) -> ChangeOperation,
+) -> Option<PlannedChange> {
+    let mut old_values = BTreeMap::new();
+    let mut new_values = BTreeMap::new();
+    flatten_json("", json!(previous.as_ref().map(|(entry, _)| entry)), &mut old_values);
+    flatten_json("", json!(desired), &mut new_values);
 
-    let detail = |path: &String| match (old.get(path), new.get(path)) {
+    let describe_difference = |path: &String| match (old_values.get(path), new_values.get(path)) {
         (None, Some(new)) => Some(format!("{path} = {new}")),
         (Some(old), None) => Some(format!("no {path} (was {old})")),
         (Some(old), Some(new)) if old != new => Some(format!("{path} = {new} (was {old})")),
         _ => None,
     };
-    let paths = BTreeSet::from_iter(old.keys().chain(new.keys()));
-    let details = Vec::from_iter(paths.into_iter().filter_map(detail));
+    let paths = BTreeSet::from_iter(old_values.keys().chain(new_values.keys()));
+    let details = Vec::from_iter(paths.into_iter().filter_map(describe_difference));
 
-    let (action, expected) = match former {
-        None => ("add", Expected::Absent),
+    let (action, expected) = match previous {
+        None => ("add", Precondition::Absent),
         Some(_) if details.is_empty() => return None,
-        Some((_, revision)) => ("change", Expected::Revision(revision)),
+        Some((_, revision)) => ("change", Precondition::Revision(revision)),
     };
-    Some(Change { action, kind, name: name.to_string(), details, step: step(expected) })
+    Some(PlannedChange {
+        action,
+        kind,
+        name: name.to_string(),
+        details,
+        operation: build_operation(expected),
+    })
 }
 
 /// Returns the changes in an order that the cluster accepts.
-fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
+fn plan_changes(team: &TeamFile, current: &ClusterTeam, prune: bool) -> Vec<PlannedChange> {
     let mut changes = Vec::new();
     for (name, entry) in &team.projects {
-        let former = found.projects.get(name).map(|it| (ProjectEntry::of(&it.spec), it.revision));
-        let step = |expected| Step::Project(name.clone(), Box::new(entry.spec()), expected);
-        let change = compare(Project::NAME, name, former, ProjectEntry::of(&entry.spec()), step);
+        let previous =
+            current.projects.get(name).map(|it| (ProjectEntry::from_spec(&it.spec), it.revision));
+        let build_operation =
+            |expected| ChangeOperation::Project(name.clone(), Box::new(entry.to_spec()), expected);
+        let change = diff_entry(
+            Project::NAME,
+            name,
+            previous,
+            ProjectEntry::from_spec(&entry.to_spec()),
+            build_operation,
+        );
         // The default project exists without a record.
         changes
             .extend(change.filter(|it| name.as_str() != DEFAULT_PROJECT || !it.details.is_empty()));
 
         for bucket in &entry.buckets {
-            let (action, was) = match found.buckets.get(bucket) {
+            let (action, previous_owner_note) = match current.buckets.get(bucket) {
                 Some(owner) if owner == name.as_str() => continue,
                 Some(owner) => ("change", format!(" (was \"{owner}\")")),
                 None => ("add", String::new()),
             };
-            let (details, step) =
-                (vec![format!("project = \"{name}\"{was}")], Step::Claim(name.clone()));
-            changes.push(Change {
+            let details = vec![format!("project = \"{name}\"{previous_owner_note}")];
+            let operation = ChangeOperation::AssignBucket(name.clone());
+            changes.push(PlannedChange {
                 action,
                 kind: Bucket::NAME,
                 name: bucket.clone(),
                 details,
-                step,
+                operation,
             });
         }
     }
@@ -252,33 +274,46 @@ fn plan(team: &Team, found: &Found, prune: bool) -> Vec<Change> {
     let mut users = Vec::from_iter(&team.users);
     users.sort_by_key(|(_, entry)| !entry.administrator);
     for (name, entry) in users {
-        let record = found.users.get(name);
-        let (former, spec) = (
-            record.map(|it| (UserEntry::of(&it.spec), it.revision)),
-            entry.spec(record.map(|it| &it.spec)),
-        );
-        let wanted = UserEntry::of(&spec);
-        changes.extend(compare(User::NAME, name, former, wanted, |expected| {
-            Step::User(name.clone(), spec, expected)
+        let record = current.users.get(name);
+        let previous = record.map(|it| (UserEntry::from_spec(&it.spec), it.revision));
+        let spec = entry.to_spec(record.map(|it| &it.spec));
+        let desired = UserEntry::from_spec(&spec);
+        changes.extend(diff_entry(User::NAME, name, previous, desired, |expected| {
+            ChangeOperation::User(name.clone(), spec, expected)
         }));
     }
 
-    for (kind, name) in found.beyond(team).into_iter().filter(|_| prune) {
-        let (name, details) = (name.to_string(), Vec::new());
-        changes.push(Change { action: "remove", kind, name, details, step: Step::Remove });
+    for (kind, name) in current.missing_from_file(team).into_iter().filter(|_| prune) {
+        let name = name.to_string();
+        let details = Vec::new();
+        changes.push(PlannedChange {
+            action: "remove",
+            kind,
+            name,
+            details,
+            operation: ChangeOperation::Remove,
+        });
     }
     changes
 }
 
 /// Validates the file before anything is changed.
-fn check(team: &Team, found: &Found, prune: bool, store: &str) -> Result<(), String> {
+fn validate_team_file(
+    team: &TeamFile,
+    current: &ClusterTeam,
+    prune: bool,
+    store_uri: &str,
+) -> Result<(), String> {
     if prune && team.users.is_empty() && team.projects.is_empty() {
         return Err("it has no users and no projects, so --prune would remove all".into());
     }
 
     let mut owners = BTreeMap::new();
     for (name, entry) in &team.projects {
-        entry.spec().check(store).map_err(|why| format!("projects.{name}: {why}"))?;
+        entry
+            .to_spec()
+            .validate(store_uri)
+            .map_err(|reason| format!("projects.{name}: {reason}"))?;
         for bucket in &entry.buckets {
             if bucket.is_empty() || bucket.contains('/') {
                 return Err(format!(
@@ -293,9 +328,10 @@ fn check(team: &Team, found: &Found, prune: bool, store: &str) -> Result<(), Str
         }
     }
 
-    let kept = found.projects.keys().filter(|_| !prune);
-    let projects =
-        Vec::from_iter(team.projects.keys().chain(kept).map(Name::as_str).chain([DEFAULT_PROJECT]));
+    let retained_projects = current.projects.keys().filter(|_| !prune);
+    let projects = Vec::from_iter(
+        team.projects.keys().chain(retained_projects).map(Name::as_str).chain([DEFAULT_PROJECT]),
+    );
     for (name, entry) in &team.users {
         for (project, role) in &entry.roles {
             if !projects.contains(&project.as_str()) {
@@ -313,87 +349,105 @@ fn check(team: &Team, found: &Found, prune: bool, store: &str) -> Result<(), Str
     Ok(())
 }
 
-async fn carry_out(client: &ClusterClient, change: &Change) -> Result<()> {
+async fn apply_change(client: &ClusterClient, change: &PlannedChange) -> Result<()> {
     let tags = BTreeMap::new();
-    match &change.step {
-        Step::Project(name, spec, expected) => {
+    match &change.operation {
+        ChangeOperation::Project(name, spec, expected) => {
             drop(client.apply::<Project>(name.clone(), spec, tags, *expected).await?)
         }
-        Step::User(name, spec, expected) => {
+        ChangeOperation::User(name, spec, expected) => {
             drop(client.apply::<User>(name.clone(), spec, tags, *expected).await?)
         }
-        Step::Claim(name) => project::take_bucket(client, name, &change.name).await?,
-        Step::Remove => drop(client.delete(change.kind, &change.name).await?),
+        ChangeOperation::AssignBucket(name) => {
+            project::assign_bucket(client, name, &change.name).await?
+        }
+        ChangeOperation::Remove => drop(client.delete(change.kind, &change.name).await?),
     }
     Ok(())
 }
 
-async fn apply(global: &Global, file: &Path, dry_run: bool, prune: bool) -> Result<()> {
+async fn apply_team_file(
+    global: &GlobalArgs,
+    file: &Path,
+    dry_run: bool,
+    prune: bool,
+) -> Result<()> {
     let origin = file.display().to_string();
-    let team: Team = document::parse(&document::read_text(file)?, &origin)?;
-    let client = whole(global).await?;
-    let (found, rights) = (Found::read(&client).await?, client.whoami().await?);
-    check(&team, &found, prune, &rights.store_uri).or_usage(&origin)?;
+    let team: TeamFile = document::parse(&document::read_text(file)?, &origin)?;
+    let client = connect_without_project(global).await?;
+    let current = ClusterTeam::read(&client).await?;
+    let permissions = client.whoami().await?;
+    validate_team_file(&team, &current, prune, &permissions.store_uri).or_usage(&origin)?;
 
-    let own = team.users.iter().find(|(name, _)| name.as_str() == rights.caller.user);
-    let stays = own.map_or(!prune, |(_, entry)| entry.administrator);
-    if rights.is_administrator && matches!(rights.caller.proof, Proof::Key(_)) && !stays {
-        let text =
-            format!("{origin}: you, `{}`, would no longer be an administrator", rights.caller.user);
+    let caller_entry = team.users.iter().find(|(name, _)| name.as_str() == permissions.caller.user);
+    let remains_administrator = caller_entry.map_or(!prune, |(_, entry)| entry.administrator);
+    if permissions.is_administrator
+        && matches!(permissions.caller.auth_method, AuthMethod::Key(_))
+        && !remains_administrator
+    {
+        let text = format!(
+            "{origin}: you, `{}`, would no longer be an administrator",
+            permissions.caller.user
+        );
         return Err(CliError::usage(text)
             .with_hint("let another administrator apply it, or use the cluster's token"));
     }
 
-    warn_of_partial_view(rights.is_administrator || !dry_run);
-    let changes = plan(&team, &found, prune);
+    warn_of_partial_view(permissions.is_administrator || !dry_run);
+    let changes = plan_changes(&team, &current, prune);
     for change in &changes {
-        let Change { action, kind, name, details, .. } = change;
+        let PlannedChange { action, kind, name, details, .. } = change;
         if !dry_run {
-            let what = |why: &str| format!("cannot {action} {kind} `{name}`: {why}");
-            carry_out(&client, change).await.map_err(|error| error.reworded(what))?;
+            let add_context = |reason: &str| format!("cannot {action} {kind} `{name}`: {reason}");
+            apply_change(&client, change).await.map_err(|error| error.map_message(add_context))?;
         }
         let colon = if details.is_empty() { "" } else { ": " };
         let text = format!("{action} {kind} `{name}`{colon}{}", details.join(", "));
-        output::result(global, change, &output::cell(&text));
+        output::print_result(global, change, &output::sanitize(&text));
     }
 
     if !global.json {
-        let done = if dry_run { "would make" } else { "made" };
-        output::line(&format!("{done} {}", output::count(changes.len(), "change")));
+        let verb = if dry_run { "would make" } else { "made" };
+        output::print_line(&format!("{verb} {}", output::format_count(changes.len(), "change")));
     }
-    for (kind, name) in found.beyond(&team).into_iter().filter(|_| !prune) {
+    for (kind, name) in current.missing_from_file(&team).into_iter().filter(|_| !prune) {
         eprintln!("note: {kind} `{name}` is not in the file, and stays; --prune removes it");
     }
     Ok(())
 }
 
-fn warn_of_partial_view(is_whole: bool) {
-    if !is_whole {
+fn warn_of_partial_view(is_complete: bool) {
+    if !is_complete {
         eprintln!("warning: you are not an administrator, so this covers only what you may see");
     }
 }
 
-async fn export(global: &Global) -> Result<()> {
-    let client = whole(global).await?;
-    let (found, mut team) = (Found::read(&client).await?, Team::default());
+async fn export_team_file(global: &GlobalArgs) -> Result<()> {
+    let client = connect_without_project(global).await?;
+    let current = ClusterTeam::read(&client).await?;
+    let mut team = TeamFile::default();
     warn_of_partial_view(client.whoami().await?.is_administrator);
 
-    team.users.extend(found.users.into_iter().map(|(name, it)| (name, UserEntry::of(&it.spec))));
-    team.projects
-        .extend(found.projects.into_iter().map(|(name, it)| (name, ProjectEntry::of(&it.spec))));
-    for (bucket, project) in found.buckets {
+    team.users
+        .extend(current.users.into_iter().map(|(name, it)| (name, UserEntry::from_spec(&it.spec))));
+    team.projects.extend(
+        current.projects.into_iter().map(|(name, it)| (name, ProjectEntry::from_spec(&it.spec))),
+    );
+    for (bucket, project) in current.buckets {
         team.projects.entry(project.parse()?).or_default().buckets.push(bucket);
     }
 
     let text = toml::to_string(&team).or_internal("cannot write the file")?;
-    output::result(global, &team, text.trim_end());
+    output::print_result(global, &team, text.trim_end());
     Ok(())
 }
 
 /// Runs a `cluster team` subcommand.
-pub async fn execute(global: &Global, command: TeamCommand) -> Result<()> {
+pub async fn execute(global: &GlobalArgs, command: TeamCommand) -> Result<()> {
     match command {
-        TeamCommand::Apply { file, dry_run, prune } => apply(global, &file, dry_run, prune).await,
-        TeamCommand::Export => export(global).await,
+        TeamCommand::Apply { file, dry_run, prune } => {
+            apply_team_file(global, &file, dry_run, prune).await
+        }
+        TeamCommand::Export => export_team_file(global).await,
     }
 }

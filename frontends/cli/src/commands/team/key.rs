@@ -4,27 +4,27 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use api::Name;
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::{Args, Subcommand};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::endpoint::Endpoint;
-use coordinator_core::kinds::team::{Key, KeySpec};
+use coordinator_core::kinds::team::{ApiKey, ApiKeySpec};
 use serde_json::{Value, json};
 
-use super::{or_dash, remove, whole};
-use crate::args::Global;
+use super::{connect_without_project, dash_if_empty, delete_record};
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
 
 /// How long a key is valid by default.
-const LIFE: Span = Span::seconds(90 * 86_400);
+const DEFAULT_KEY_LIFETIME: TimeSpan = TimeSpan::seconds(90 * 86_400);
 
 /// `cluster key …`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Create a key and print it. It cannot be shown again.
-    Create(Create),
+    Create(CreateKeyArgs),
     /// List your keys, or all users' keys if you are an administrator.
     List,
     /// Revoke a key at once.
@@ -36,7 +36,7 @@ pub enum KeyCommand {
 
 /// Arguments of `cluster key create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateKeyArgs {
     /// A label for the key, such as `laptop`.
     #[arg(default_value = "key")]
     label: Name,
@@ -56,16 +56,18 @@ pub struct Create {
 }
 
 /// Formats an expiry time, such as "expires in 89 d 23 h".
-pub fn expiry(expires_ms: Option<u64>) -> String {
+pub fn format_expiry(expires_ms: Option<u64>) -> String {
     match expires_ms.map(|time| (time, time.saturating_sub(output::now_ms()))) {
         None => "never expires".to_owned(),
-        Some((time, 0)) => format!("expired {}", output::ago(time)),
-        Some((_, left)) => format!("expires in {}", output::span(Duration::from_millis(left))),
+        Some((time, 0)) => format!("expired {}", output::format_ago(time)),
+        Some((_, remaining_ms)) => {
+            format!("expires in {}", output::format_duration(Duration::from_millis(remaining_ms)))
+        }
     }
 }
 
-fn document(key: &RecordOf<Key>) -> Value {
-    let KeySpec { user, expires_ms, endpoint, rate, .. } = &key.spec;
+fn key_to_json(key: &RecordOf<ApiKey>) -> Value {
+    let ApiKeySpec { user, expires_ms, endpoint, rate, .. } = &key.spec;
     json!({
         "id": key.id, "label": key.name, "user": user, "expires_ms": expires_ms, "endpoint": endpoint, "rate": rate,
         "created_ms": key.created_ms,
@@ -73,30 +75,30 @@ fn document(key: &RecordOf<Key>) -> Value {
 }
 
 /// Runs a `cluster key` subcommand.
-pub async fn execute(global: &Global, command: KeyCommand) -> Result<()> {
-    let client = whole(global).await?;
+pub async fn execute(global: &GlobalArgs, command: KeyCommand) -> Result<()> {
+    let client = connect_without_project(global).await?;
     match command {
-        KeyCommand::Create(args) => create(global, &client, args).await,
+        KeyCommand::Create(args) => create_key(global, &client, args).await,
         KeyCommand::Revoke { id } => {
             // If the user passed a whole key, keep its secret out of messages and the audit log.
             let id = id.split(['.', '_']).next().unwrap_or_default();
-            remove::<Key>(global, &client, id, "revoked").await
+            delete_record::<ApiKey>(global, &client, id, "revoked").await
         }
         KeyCommand::List => {
-            let keys = client.all::<Key>().await?;
-            let row = |key: &RecordOf<Key>| {
-                let KeySpec { user, expires_ms, endpoint, rate, .. } = key.spec.clone();
+            let keys = client.all_records::<ApiKey>().await?;
+            let format_row = |key: &RecordOf<ApiKey>| {
+                let ApiKeySpec { user, expires_ms, endpoint, rate, .. } = key.spec.clone();
                 let endpoint = endpoint.map(|name| format!("only endpoint {name}"));
                 let limits =
                     endpoint.into_iter().chain(rate.map(|rate| format!("{rate} requests/s")));
-                let limits = or_dash(Vec::from_iter(limits).join(", "));
-                vec![key.id.clone(), user, key.name.to_string(), expiry(expires_ms), limits]
+                let limits = dash_if_empty(Vec::from_iter(limits).join(", "));
+                vec![key.id.clone(), user, key.name.to_string(), format_expiry(expires_ms), limits]
             };
             match global.json {
-                true => keys.iter().for_each(|key| output::json(&document(key))),
-                false => output::table(
+                true => keys.iter().for_each(|key| output::print_json(&key_to_json(key))),
+                false => output::print_table(
                     &["id", "user", "label", "expiry", "limits"],
-                    keys.iter().map(row).collect(),
+                    keys.iter().map(format_row).collect(),
                     "no keys yet: `cluster key create` makes one",
                 ),
             }
@@ -105,54 +107,70 @@ pub async fn execute(global: &Global, command: KeyCommand) -> Result<()> {
     }
 }
 
-async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result<()> {
-    let after = |span: Span| output::now_ms().saturating_add(span.as_millis());
+async fn create_key(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    args: CreateKeyArgs,
+) -> Result<()> {
+    let time_after = |span: TimeSpan| output::now_ms().saturating_add(span.as_millis());
     let expires_ms = match args.expires.as_deref() {
         Some("never") => None,
         Some(text) => {
-            let wrong = |error| CliError::usage(format!("--expires: {error}; or write `never`"));
-            Some(after(text.parse::<Span>().map_err(wrong)?))
+            let usage_error =
+                |error| CliError::usage(format!("--expires: {error}; or write `never`"));
+            Some(time_after(text.parse::<TimeSpan>().map_err(usage_error)?))
         }
         None => {
-            let own = client.whoami().await?;
-            let last = own.expires_ms.filter(|_| !own.is_administrator);
-            Some(after(LIFE).min(last.unwrap_or(u64::MAX)))
+            let caller = client.whoami().await?;
+            let latest_expiry_ms = caller.expires_ms.filter(|_| !caller.is_administrator);
+            Some(time_after(DEFAULT_KEY_LIFETIME).min(latest_expiry_ms.unwrap_or(u64::MAX)))
         }
     };
 
     let user = args.user.map(String::from).unwrap_or_default();
-    let chosen = global.project.as_ref().map_or("", Name::as_str);
-    let found = match &args.endpoint {
-        Some(name) => {
-            Some(client.in_project(chosen).probing().record::<Endpoint>(name.as_str()).await)
-        }
+    let selected_project = global.project.as_ref().map_or("", Name::as_str);
+    let endpoint_lookup = match &args.endpoint {
+        Some(name) => Some(
+            client
+                .in_project(selected_project)
+                .for_name_check()
+                .record::<Endpoint>(name.as_str())
+                .await,
+        ),
         None => None,
     };
-    let is_missing = matches!(found, Some(Err(ClientError::NotFound(_))));
-    let is_chosen = matches!(&found, Some(Ok(it)) if it.project() == chosen);
+    let is_missing = matches!(endpoint_lookup, Some(Err(ClientError::NotFound(_))));
+    let is_in_selected_project =
+        matches!(&endpoint_lookup, Some(Ok(it)) if it.project() == selected_project);
     // Without a project, the key is for the first project that deploys an endpoint of this name.
-    let project = global.project.as_ref().filter(|_| is_missing || is_chosen).map(Name::to_string);
+    let project = global
+        .project
+        .as_ref()
+        .filter(|_| is_missing || is_in_selected_project)
+        .map(Name::to_string);
 
-    let (endpoint, rate) = (args.endpoint, args.rate.map(NonZeroU32::get));
-    let spec = KeySpec { user, expires_ms, endpoint, rate, project };
-    let (key, text) = client.create_key(args.label, &spec).await?;
+    let endpoint = args.endpoint;
+    let rate = args.rate.map(NonZeroU32::get);
+    let spec = ApiKeySpec { user, expires_ms, endpoint, rate, project };
+    let (key, secret) = client.create_key(args.label, &spec).await?;
 
-    let mut document = document(&key);
-    document["key"] = text.reveal().into();
-    output::keep_private();
-    output::result(global, &document, text.reveal());
+    let mut document = key_to_json(&key);
+    document["key"] = secret.reveal().into();
+    output::make_stdout_private();
+    output::print_result(global, &document, secret.reveal());
 
     if !global.json {
-        let (user, expiry) = (&key.spec.user, expiry(expires_ms));
+        let user = &key.spec.user;
+        let expiry = format_expiry(expires_ms);
         eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
         if let Some(name) = spec.endpoint.as_ref().filter(|_| is_missing) {
-            let whose = match &spec.project {
+            let target = match &spec.project {
                 Some(project) => format!("that of project `{project}`"),
                 None => {
                     "the first one of this name, unless you choose a project with --project".into()
                 }
             };
-            eprintln!("warning: there is no endpoint `{name}` yet: the key will call {whose}");
+            eprintln!("warning: there is no endpoint `{name}` yet: the key will call {target}");
         }
     }
     Ok(())

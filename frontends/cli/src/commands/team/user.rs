@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use api::Name;
 use api::caller::Role;
-use api::protocol::command::Expected;
+use api::protocol::command::Precondition;
 use clap::{Args, Subcommand};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::team::{User, UserSpec};
 use serde_json::{Value, json};
 
-use super::{or_dash, remove, whole};
-use crate::args::Global;
+use super::{connect_without_project, dash_if_empty, delete_record};
+use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -19,9 +19,9 @@ use crate::output;
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Add a user. `cluster key create --user NAME` then creates their first key.
-    Add(Settings),
+    Add(UserArgs),
     /// Change the roles of a user.
-    Set(Settings),
+    Set(UserArgs),
     /// List the users.
     List,
     /// Remove a user with their keys and sessions. Everything they created is kept.
@@ -33,14 +33,14 @@ pub enum UserCommand {
 
 /// Arguments of `cluster user add` and `cluster user set`.
 #[derive(Debug, Args)]
-pub struct Settings {
+pub struct UserArgs {
     /// The user's name.
     name: Name,
     /// Whether the user may do everything, in all projects.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     administrator: Option<bool>,
     /// The user's role in a project: viewer, member, approver or none. May be repeated.
-    #[arg(long, value_name = "PROJECT=ROLE", value_parser = role)]
+    #[arg(long, value_name = "PROJECT=ROLE", value_parser = parse_project_role)]
     role: Vec<(Name, Option<Role>)>,
     /// The user's full name or e-mail address.
     #[arg(long, value_name = "TEXT")]
@@ -50,22 +50,23 @@ pub struct Settings {
     subject: Option<String>,
 }
 
-fn role(text: &str) -> Result<(Name, Option<Role>), String> {
+fn parse_project_role(text: &str) -> Result<(Name, Option<Role>), String> {
     let (project, role) =
         text.split_once('=').ok_or("expected PROJECT=ROLE, such as vision=member")?;
     let role = if role == "none" { None } else { Some(role.parse()?) };
     Ok((project.parse::<Name>().map_err(|error| error.to_string())?, role))
 }
 
-impl Settings {
-    fn change(&self, spec: &mut UserSpec) -> Result<()> {
+impl UserArgs {
+    fn apply_to(&self, spec: &mut UserSpec) -> Result<()> {
         spec.is_administrator = self.administrator.unwrap_or(spec.is_administrator);
         for (project, role) in &self.role {
             match role {
                 Some(role) => drop(spec.roles.insert(project.to_string(), *role)),
                 // Fail, or a misspelt project would silently leave the role in place.
                 None if spec.roles.remove(project.as_str()).is_none() => {
-                    let (name, roles) = (&self.name, spec.summary());
+                    let name = &self.name;
+                    let roles = spec.summary();
                     return Err(CliError::usage(format!(
                         "user `{name}` has no role in project `{project}` (found: {roles})"
                     )));
@@ -80,7 +81,7 @@ impl Settings {
     }
 }
 
-fn document(user: &RecordOf<User>) -> Value {
+fn user_to_json(user: &RecordOf<User>) -> Value {
     let UserSpec { is_administrator, roles, subject, title, .. } = &user.spec;
     json!({
         "name": user.id, "administrator": is_administrator, "roles": roles, "title": title, "subject": subject,
@@ -89,32 +90,32 @@ fn document(user: &RecordOf<User>) -> Value {
 }
 
 /// Runs a `cluster user` subcommand.
-pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
-    let client = whole(global).await?;
+pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
+    let client = connect_without_project(global).await?;
     let user = match command {
         UserCommand::Add(args) => {
             let mut spec = UserSpec::default();
-            args.change(&mut spec)?;
-            client.apply::<User>(args.name, &spec, BTreeMap::new(), Expected::Absent).await?
+            args.apply_to(&mut spec)?;
+            client.apply::<User>(args.name, &spec, BTreeMap::new(), Precondition::Absent).await?
         }
         UserCommand::Set(args) => {
             client
-                .update::<User, CliError>(args.name.as_str(), |user| args.change(&mut user.spec))
+                .update::<User, CliError>(args.name.as_str(), |user| args.apply_to(&mut user.spec))
                 .await?
         }
         UserCommand::Remove { name } => {
-            return remove::<User>(global, &client, &name, "removed").await;
+            return delete_record::<User>(global, &client, &name, "removed").await;
         }
         UserCommand::List => {
-            let users = client.all::<User>().await?;
-            let row = |user: &RecordOf<User>| {
-                vec![user.id.clone(), user.spec.summary(), or_dash(user.spec.title.clone())]
+            let users = client.all_records::<User>().await?;
+            let format_row = |user: &RecordOf<User>| {
+                vec![user.id.clone(), user.spec.summary(), dash_if_empty(user.spec.title.clone())]
             };
             match global.json {
-                true => users.iter().for_each(|user| output::json(&document(user))),
-                false => output::table(
+                true => users.iter().for_each(|user| output::print_json(&user_to_json(user))),
+                false => output::print_table(
                     &["user", "roles", "title"],
-                    users.iter().map(row).collect(),
+                    users.iter().map(format_row).collect(),
                     "no users yet: `cluster user add NAME --administrator` adds the first one",
                 ),
             }
@@ -122,9 +123,9 @@ pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
         }
     };
 
-    output::result(
+    output::print_result(
         global,
-        &document(&user),
+        &user_to_json(&user),
         &format!("user `{}`: {}", user.id, user.spec.summary()),
     );
     Ok(())

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use api::units::Span;
+use api::units::TimeSpan;
 use api::{JobSpec, Name};
 use clap::Args;
-use python::automl::{METRICS, PROBLEMS, Training};
+use python::automl::{AutoMlRequest, METRICS, PROBLEM_TYPES};
 
 use crate::commands::{flow, table};
 use crate::error::{CliError, Result};
@@ -13,18 +13,18 @@ use crate::error::{CliError, Result};
 /// Options that choose the target and control the model search.
 #[derive(Clone, Debug, Args)]
 #[group(skip)]
-pub struct Options {
+pub struct TrainOptions {
     /// The column to predict.
     #[arg(long, value_name = "COLUMN")]
     pub target: Option<String>,
     /// The time limit, such as 90s or 1h [default: 5m; with --trials, no limit].
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub time: Option<u64>,
     /// Try at most this many models. Without --time, the same table always gives the same result.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub trials: Option<u32>,
     /// The problem type [default: inferred from the target's values].
-    #[arg(long, value_parser = PROBLEMS)]
+    #[arg(long, value_parser = PROBLEM_TYPES)]
     pub problem: Option<String>,
     /// The metric to optimise [default: auc for two classes, accuracy for more, r2 for regression].
     #[arg(long, value_parser = METRICS)]
@@ -70,48 +70,50 @@ pub struct Options {
 
 /// Parses a duration into seconds. A plain number is accepted, so that a pipeline parameter can
 /// supply it.
-fn seconds(text: &str) -> Result<u64, String> {
-    let span = || text.parse::<Span>().map(|parsed| parsed.0.as_secs()).map_err(|error| error.to_string());
-    match text.parse().or_else(|_| span())? {
+fn parse_seconds(text: &str) -> Result<u64, String> {
+    let parse_span = || {
+        text.parse::<TimeSpan>().map(|parsed| parsed.0.as_secs()).map_err(|error| error.to_string())
+    };
+    match text.parse().or_else(|_| parse_span())? {
         0 => Err("expected at least a second".into()),
         seconds => Ok(seconds),
     }
 }
 
 /// Converts a path to an absolute URI, even if it begins like a placeholder.
-pub(super) fn address(name: &str, text: &str) -> Result<String> {
-    Ok(JobSpec::of_channel(name, text)?.channel_uris().into_values().collect())
+pub(super) fn absolute_uri(name: &str, text: &str) -> Result<String> {
+    Ok(JobSpec::from_channel(name, text)?.channel_uris().into_values().collect())
 }
 
-impl Options {
+impl TrainOptions {
     /// Converts the options to a training that has no table or flow yet.
-    pub(super) fn training(&self) -> Result<Training> {
-        let own = self.clone();
-        Ok(Training {
-            test: own.test.map(|text| address("test", &text)).transpose()?,
-            target: own.target,
-            seconds: own.time,
-            trials: own.trials,
-            problem: own.problem,
-            metric: own.metric,
-            seed: own.seed.unwrap_or_default(),
-            test_fraction: own.test_fraction,
-            split_time: own.split_time,
-            split_group: own.split_group,
-            ignore: own.ignore,
-            keep: own.keep,
-            horizon: own.horizon,
-            time_column: own.time_column,
-            series: own.series,
-            frequency: own.frequency,
-            ..Training::default()
+    pub(super) fn to_training(&self) -> Result<AutoMlRequest> {
+        let options = self.clone();
+        Ok(AutoMlRequest {
+            test_uri: options.test.map(|text| absolute_uri("test", &text)).transpose()?,
+            target: options.target,
+            time_limit_seconds: options.time,
+            max_trials: options.trials,
+            problem: options.problem,
+            metric: options.metric,
+            seed: options.seed.unwrap_or_default(),
+            test_fraction: options.test_fraction,
+            split_time: options.split_time,
+            split_group: options.split_group,
+            ignore_columns: options.ignore,
+            keep_columns: options.keep,
+            horizon: options.horizon,
+            time_column: options.time_column,
+            series_columns: options.series,
+            frequency: options.frequency,
+            ..AutoMlRequest::default()
         })
     }
 }
 
 /// The keys of a pipeline step's `train` table.
 #[derive(Debug, Args)]
-struct Step {
+struct TrainStepArgs {
     #[arg(long)]
     flow: Option<PathBuf>,
     #[arg(long)]
@@ -122,26 +124,31 @@ struct Step {
     #[arg(long)]
     name: Name,
     #[command(flatten)]
-    options: Options,
+    options: TrainOptions,
 }
 
 /// Builds the command for a pipeline step's `train` table.
-pub fn step(origin: &str, keys: &toml::Table) -> Result<flow::Checked> {
-    let Step { flow, data, tables, name, options } = table::options(origin, "train", keys, vec![])?;
+pub fn build_step_command(origin: &str, keys: &toml::Table) -> Result<flow::ValidatedFlow> {
+    let TrainStepArgs { flow, data, tables, name, options } =
+        table::parse_options(origin, "train", keys, vec![])?;
     if flow.is_none() && (data.is_none() || options.target.is_none()) {
         return Err(CliError::usage("expected `data` and `target`, or flow = \"flow.toml\""));
     }
 
-    let flow = flow.map(|file| flow::located(file, tables)).transpose()?;
-    let data = data.map(|text| address("data", &text)).transpose()?;
-    let training = Training { flow, data, ..options.training()? };
-    let command = training.command(name).map_err(CliError::usage)?;
+    let flow = flow.map(|file| flow::load_resolved_flow(file, tables)).transpose()?;
+    let data = data.map(|text| absolute_uri("data", &text)).transpose()?;
+    let training = AutoMlRequest { flow, data_uri: data, ..options.to_training()? };
+    let command = training.build_command(name).map_err(CliError::usage)?;
 
     let flow = training.flow.unwrap_or_default();
-    let has_server = |keys: &python::flow::Keys| {
-        keys.get("uri").and_then(|it| it.as_str()).is_some_and(python::flow::is_server)
+    let has_server = |keys: &python::flow::FlowSection| {
+        keys.get("uri").and_then(|it| it.as_str()).is_some_and(python::flow::is_database_uri)
     };
     let reads_server = flow.tables.values().any(has_server)
-        || (training.data.is_none() && has_server(&flow.source));
-    Ok(flow::Checked { command, secrets: flow::secrets(&flow, &options.secret)?, reads_server })
+        || (training.data_uri.is_none() && has_server(&flow.source));
+    Ok(flow::ValidatedFlow {
+        command,
+        secrets: flow::resolve_secrets(&flow, &options.secret)?,
+        reads_server,
+    })
 }

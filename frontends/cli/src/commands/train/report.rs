@@ -4,194 +4,224 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use client::ClusterClient;
-use coordinator_core::kinds::pipeline::{PipelineRun, StepState, text};
-use history::curves::Selection;
+use coordinator_core::kinds::pipeline::{PipelineRun, StepState, to_plain_string};
+use history::curves::CurveSelection;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use crate::output;
 
 /// The name of the pipeline's training step.
-pub(super) const STEP: &str = "train";
-const COLUMNS_SHOWN: usize = 10;
+pub(super) const TRAIN_STEP: &str = "train";
+const MAX_COLUMNS_SHOWN: usize = 10;
 /// With fewer trials than this, some model families are not tried at all.
-const TRIALS_MIN: u32 = 4;
-const CLASSES_SHOWN: usize = 6;
+const MIN_TRIALS: u32 = 4;
+const MAX_CLASSES_SHOWN: usize = 6;
 const BAR_CHARS: f64 = 30.0;
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often progress is printed while the best score stays the same.
-const QUIET_MAX: Duration = Duration::from_secs(30);
+const MAX_SILENCE: Duration = Duration::from_secs(30);
 
 /// A table whose first row is the header.
-type Rows = Vec<Vec<String>>;
+type TableRows = Vec<Vec<String>>;
 
-fn list(value: &Value) -> &[Value] {
+fn array_items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn score(value: &Value) -> String {
-    value.as_f64().map_or_else(|| "-".to_owned(), output::metric)
+fn format_score(value: &Value) -> String {
+    value.as_f64().map_or_else(|| "-".to_owned(), output::format_metric)
 }
 
 /// Describes the target, such as "`churn`: 2 classes (no, yes)".
-pub(super) fn problem(report: &Value) -> String {
-    let classes = list(&report["classes"]);
-    let what = match report["problem"].as_str().unwrap_or_default() {
+pub(super) fn describe_target(report: &Value) -> String {
+    let classes = array_items(&report["classes"]);
+    let description = match report["problem"].as_str().unwrap_or_default() {
         "forecast" => "a forecast".to_owned(),
         "regression" => "a number".to_owned(),
         _ => {
-            let first = classes.iter().take(CLASSES_SHOWN).map(|it| output::clip(&text(it), 30));
-            let more = if classes.len() > CLASSES_SHOWN { ", …" } else { "" };
-            format!("{} classes ({}{more})", classes.len(), Vec::from_iter(first).join(", "))
+            let class_names = classes
+                .iter()
+                .take(MAX_CLASSES_SHOWN)
+                .map(|it| output::truncate(&to_plain_string(it), 30));
+            let ellipsis = if classes.len() > MAX_CLASSES_SHOWN { ", …" } else { "" };
+            format!(
+                "{} classes ({}{ellipsis})",
+                classes.len(),
+                Vec::from_iter(class_names).join(", ")
+            )
         }
     };
-    format!("`{}`: {what}", text(&report["target"]))
+    format!("`{}`: {description}", to_plain_string(&report["target"]))
 }
 
 /// Describes the split, such as "4025 rows: 3200 for training, 800 for the test".
-pub(super) fn rows(report: &Value) -> String {
+pub(super) fn describe_split(report: &Value) -> String {
     let rows = &report["rows"];
-    let part = |(key, what): (&str, &str)| Some(format!("{} for {what}", rows[key].as_u64()?));
-    let parts = [("train", "training"), ("test", "the test")].into_iter().filter_map(part);
-    let all = output::count(text(&rows["source"]), "row");
-    format!("{all}: {}", Vec::from_iter(parts).join(", ")).trim_end_matches([':', ' ']).to_owned()
+    let format_part =
+        |(key, purpose): (&str, &str)| Some(format!("{} for {purpose}", rows[key].as_u64()?));
+    let parts = [("train", "training"), ("test", "the test")].into_iter().filter_map(format_part);
+    let total = output::format_count(to_plain_string(&rows["source"]), "row");
+    format!("{total}: {}", Vec::from_iter(parts).join(", ")).trim_end_matches([':', ' ']).to_owned()
 }
 
 pub(super) fn warnings(report: &Value) -> Vec<String> {
-    list(&report["warnings"]).iter().map(|it| text(&it["message"])).collect()
+    array_items(&report["warnings"]).iter().map(|it| to_plain_string(&it["message"])).collect()
 }
 
 /// Takes the column warnings and notes from the draft run, which saw the columns before the flow
 /// dropped or changed them.
-pub(super) fn merge(report: &mut Value, draft: &Value) {
+pub(super) fn merge_draft_findings(report: &mut Value, draft: &Value) {
     for key in ["warnings", "notes"] {
         let is_general = |it: &&Value| it["column"].as_str().is_none_or(str::is_empty);
-        let new = list(&report[key]).iter().filter(is_general);
-        let new = new.filter(|it| !list(&draft[key]).contains(it));
-        let all: Value = list(&draft[key]).iter().chain(new).cloned().collect();
-        report[key] = all;
+        let new_findings = array_items(&report[key]).iter().filter(is_general);
+        let new_findings = new_findings.filter(|it| !array_items(&draft[key]).contains(it));
+        let findings: Value =
+            array_items(&draft[key]).iter().chain(new_findings).cloned().collect();
+        report[key] = findings;
     }
 }
 
 /// Adds a warning to the report if the search ended after very few trials. `max_trials` is the
 /// user's limit.
-pub(super) fn warn_of_short_search(report: &mut Value, most: Option<u32>) {
-    let wanted = u64::from(most.unwrap_or(TRIALS_MIN).min(TRIALS_MIN));
-    let trials = report["trials"].as_u64().filter(|trials| *trials < wanted);
+pub(super) fn warn_of_short_search(report: &mut Value, max_trials: Option<u32>) {
+    let expected_trials = u64::from(max_trials.unwrap_or(MIN_TRIALS).min(MIN_TRIALS));
+    let trials = report["trials"].as_u64().filter(|trials| *trials < expected_trials);
     if let Some((trials, warnings)) = trials.zip(report["warnings"].as_array_mut()) {
-        let trials = output::count(trials, "trial");
-        let text = format!(
+        let trials = output::format_count(trials, "trial");
+        let message = format!(
             "the search has ended after {trials}: a longer --time may give a much better model"
         );
-        warnings.push(json!({ "column": "", "kind": "time", "message": text }));
+        warnings.push(json!({ "column": "", "kind": "time", "message": message }));
     }
 }
 
 /// Returns the report's opening lines.
-fn summary(report: &Value) -> Vec<String> {
-    let took = Duration::try_from_secs_f64(report["seconds"].as_f64().unwrap_or_default());
-    let (trials, took) =
-        (output::count(text(&report["trials"]), "trial"), took.unwrap_or_default());
+fn summary_lines(report: &Value) -> Vec<String> {
+    let duration = Duration::try_from_secs_f64(report["seconds"].as_f64().unwrap_or_default());
+    let trials = output::format_count(to_plain_string(&report["trials"]), "trial");
+    let duration = duration.unwrap_or_default();
     vec![
-        format!("model `{}` predicts {}", text(&report["model"]), problem(report)),
-        format!("{}; {trials} in {}", rows(report), output::span(took)),
+        format!(
+            "model `{}` predicts {}",
+            to_plain_string(&report["model"]),
+            describe_target(report)
+        ),
+        format!("{}; {trials} in {}", describe_split(report), output::format_duration(duration)),
     ]
 }
 
 /// Builds the table of scores, starting with the metric that the search optimised.
-fn scores(report: &Value) -> Rows {
-    let (main, baseline) = (text(&report["metric"]), &report["baseline"]);
-    let measured =
+fn scores_table(report: &Value) -> TableRows {
+    let main_metric = to_plain_string(&report["metric"]);
+    let baseline = &report["baseline"];
+    let scores_by_split =
         ["test", "validation"].map(|key| report[key].as_object().filter(|it| !it.is_empty()));
-    let others = measured.into_iter().flatten().take(1).flat_map(|all| all.keys());
-    let names = std::iter::once(&main).chain(others.filter(|name| **name != main));
+    let other_metrics =
+        scores_by_split.into_iter().flatten().take(1).flat_map(|scores| scores.keys());
+    let names =
+        std::iter::once(&main_metric).chain(other_metrics.filter(|name| **name != main_metric));
 
-    let row = |name: &String| {
+    let format_row = |name: &String| {
         let values = [&report["test"], &report["validation"], &baseline["test"]];
-        std::iter::once(name.clone()).chain(values.map(|all| score(&all[name]))).collect()
+        std::iter::once(name.clone())
+            .chain(values.map(|scores| format_score(&scores[name])))
+            .collect()
     };
 
-    let trivial = format!("baseline ({})", text(&baseline["name"]));
-    let header = vec!["metric".into(), "test".into(), "validation".into(), trivial];
-    std::iter::once(header).chain(names.map(row)).collect()
+    let baseline_heading = format!("baseline ({})", to_plain_string(&baseline["name"]));
+    let header = vec!["metric".into(), "test".into(), "validation".into(), baseline_heading];
+    std::iter::once(header).chain(names.map(format_row)).collect()
 }
 
-fn members(report: &Value) -> Rows {
-    let metric = text(&report["metric"]);
-    let row = |it: &Value| {
-        let weight = it["weight"].as_f64().filter(|weight| *weight > 0.0)?;
+fn ensemble_table(report: &Value) -> TableRows {
+    let metric = to_plain_string(&report["metric"]);
+    let format_row = |candidate: &Value| {
+        let weight = candidate["weight"].as_f64().filter(|weight| *weight > 0.0)?;
         let weight = format!("{:.0} %", weight * 100.0);
-        Some(vec![text(&it["name"]), weight, score(&it["validation"][&metric])])
+        Some(vec![
+            to_plain_string(&candidate["name"]),
+            weight,
+            format_score(&candidate["validation"][&metric]),
+        ])
     };
     let header = vec!["member".into(), "weight".into(), format!("validation {metric}")];
-    std::iter::once(header).chain(list(&report["candidates"]).iter().filter_map(row)).collect()
+    std::iter::once(header)
+        .chain(array_items(&report["candidates"]).iter().filter_map(format_row))
+        .collect()
 }
 
-fn importances(report: &Value) -> Rows {
-    let all = list(&report["importances"]);
+fn importance_table(report: &Value) -> TableRows {
+    let pairs = array_items(&report["importances"]);
     let share = |pair: &Value| pair[1].as_f64().unwrap_or_default().max(0.0);
-    let largest = all.iter().map(share).fold(f64::MIN_POSITIVE, f64::max);
-    let row = |pair: &Value| {
+    let largest = pairs.iter().map(share).fold(f64::MIN_POSITIVE, f64::max);
+    let format_row = |pair: &Value| {
         let bar = "█".repeat((share(pair) / largest * BAR_CHARS).round() as usize);
-        vec![output::clip(&text(&pair[0]), 40), format!("{:3.0} % {bar}", share(pair) * 100.0)]
+        vec![
+            output::truncate(&to_plain_string(&pair[0]), 40),
+            format!("{:3.0} % {bar}", share(pair) * 100.0),
+        ]
     };
 
     let header = vec!["column".into(), "importance".into()];
-    std::iter::once(header).chain(all.iter().take(COLUMNS_SHOWN).map(row)).collect()
+    std::iter::once(header).chain(pairs.iter().take(MAX_COLUMNS_SHOWN).map(format_row)).collect()
 }
 
 /// Returns a reminder to check for target leakage, because not every leak is detected. Returns
 /// `None` for forecasts, or if a warning already raises the point.
-fn question(report: &Value) -> Option<&'static str> {
-    let is_asked = warnings(report).iter().any(|it| it.contains("almost perfect"));
-    (!is_asked && report["problem"] != "forecast").then_some(
+fn leakage_reminder(report: &Value) -> Option<&'static str> {
+    let already_warned = warnings(report).iter().any(|it| it.contains("almost perfect"));
+    (!already_warned && report["problem"] != "forecast").then_some(
         "Are the most important columns known when you predict? If not, use --ignore, or drop them in the flow.",
     )
 }
 
 /// Prints the report to the terminal.
-pub(super) fn show(report: &Value) {
-    let table = |mut rows: Rows| {
+pub(super) fn print_report(report: &Value) {
+    let print_table = |mut rows: TableRows| {
         let header = rows.remove(0);
         if !rows.is_empty() {
-            output::line("");
-            output::table(&Vec::from_iter(header.iter().map(String::as_str)), rows, "");
+            output::print_line("");
+            output::print_table(&Vec::from_iter(header.iter().map(String::as_str)), rows, "");
         }
     };
 
-    output::line("");
-    summary(report).iter().for_each(|line| output::line(&output::cell(line)));
-    table(scores(report));
-    for (at, warning) in warnings(report).iter().enumerate() {
-        let gap = if at == 0 { "\n" } else { "" };
-        output::line(&format!("{gap}warning: {}", output::cell(warning)));
+    output::print_line("");
+    summary_lines(report).iter().for_each(|line| output::print_line(&output::sanitize(line)));
+    print_table(scores_table(report));
+    for (index, warning) in warnings(report).iter().enumerate() {
+        let gap = if index == 0 { "\n" } else { "" };
+        output::print_line(&format!("{gap}warning: {}", output::sanitize(warning)));
     }
 
-    table(importances(report));
-    if let Some(question) = question(report) {
-        output::line(&format!("\n{question}"));
+    print_table(importance_table(report));
+    if let Some(reminder) = leakage_reminder(report) {
+        output::print_line(&format!("\n{reminder}"));
     }
-    table(members(report));
+    print_table(ensemble_table(report));
 }
 
 /// Renders report.html. `charts_json` is the content of the model's pictures.json.
-pub(super) fn page(report: &Value, pictures: &str) -> String {
-    let page = console::Report {
-        title: text(&report["model"]),
-        summary: summary(report),
+pub(super) fn render_html(report: &Value, charts_json: &str) -> String {
+    let page = console::ModelReport {
+        title: to_plain_string(&report["model"]),
+        summary: summary_lines(report),
         warnings: warnings(report),
-        tables: vec![("Scores", scores(report)), ("Members of the model", members(report))],
-        notes: list(&report["notes"])
+        tables: vec![
+            ("Scores", scores_table(report)),
+            ("Members of the model", ensemble_table(report)),
+        ],
+        notes: array_items(&report["notes"])
             .iter()
-            .map(text)
-            .chain(question(report).map(String::from))
+            .map(to_plain_string)
+            .chain(leakage_reminder(report).map(String::from))
             .collect(),
     };
-    page.html(pictures)
+    page.render_html(charts_json)
 }
 
 /// Prints the search's progress above the progress bar.
-pub(super) async fn tell_trials(
+pub(super) async fn report_trial_progress(
     client: &ClusterClient,
     bar: &ProgressBar,
     run: &str,
@@ -201,11 +231,11 @@ pub(super) async fn tell_trials(
     let mut printed_at = Instant::now();
 
     loop {
-        tokio::time::sleep(POLL).await;
-        let Some((trials, best)) = progress(client, run).await else { continue };
-        if trials > printed_trials && (best != printed_best || printed_at.elapsed() > QUIET_MAX) {
-            let count = output::count(trials, "trial");
-            bar.suspend(|| eprintln!("{STEP}: {count}, best {best}"));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some((trials, best)) = search_progress(client, run).await else { continue };
+        if trials > printed_trials && (best != printed_best || printed_at.elapsed() > MAX_SILENCE) {
+            let count = output::format_count(trials, "trial");
+            bar.suspend(|| eprintln!("{TRAIN_STEP}: {count}, best {best}"));
             printed_trials = trials;
             printed_best = best;
             printed_at = Instant::now();
@@ -214,14 +244,19 @@ pub(super) async fn tell_trials(
 }
 
 /// Returns the number of trials so far, and the best score formatted with its metric name.
-async fn progress(client: &ClusterClient, run: &str) -> Option<(i64, String)> {
-    let step = client.record::<PipelineRun>(run).await.ok()?.status.steps.remove(STEP)?;
+async fn search_progress(client: &ClusterClient, run: &str) -> Option<(i64, String)> {
+    let step = client.record::<PipelineRun>(run).await.ok()?.status.steps.remove(TRAIN_STEP)?;
     let record = step.record.filter(|_| step.state == StepState::Running)?;
-    let (runs, metrics) = (vec![format!("@{}", record.id)], vec!["validation:*".to_owned()]);
-    let found = client.metrics(&Selection { runs, metrics, ..Selection::default() }).await.ok()?;
+    let runs = vec![format!("@{}", record.id)];
+    let metrics = vec!["validation:*".to_owned()];
+    let run_curves = client
+        .metrics(&CurveSelection { runs, metrics, ..CurveSelection::default() })
+        .await
+        .ok()?;
 
     // There is only one curve during the search. The other metrics are logged when it ends.
-    let [curve] = &found.first()?.curves[..] else { return None };
-    let (last, name) = (curve.last?, output::cell(&curve.metric.replace(':', " ")));
-    Some((last.step, format!("{name} {}", output::metric(last.value))))
+    let [curve] = &run_curves.first()?.curves[..] else { return None };
+    let last_point = curve.last?;
+    let name = output::sanitize(&curve.metric.replace(':', " "));
+    Some((last_point.step, format!("{name} {}", output::format_metric(last_point.value))))
 }

@@ -3,12 +3,12 @@
 use std::fmt::Debug;
 use std::path::PathBuf;
 
-use api::units::Span;
+use api::units::TimeSpan;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, Args};
-use coordinator_core::kinds::tuning::Strategy;
+use coordinator_core::kinds::tuning::SearchStrategy;
 
-use crate::args::Run;
+use crate::args::RunArgs;
 
 /// Arguments of `cluster tune`.
 #[derive(Clone, Debug, Args)]
@@ -16,7 +16,7 @@ use crate::args::Run;
 #[command(mut_arg("name", |it| it.help("Name of the search [default: that of the job or program, and a number]")))]
 #[command(mut_arg("detach", |it| it.help("Do not wait for the search")))]
 #[command(mut_arg("local", |it| it.help("Run the search on this machine without a cluster")))]
-pub struct Tune {
+pub struct TuneArgs {
     /// A job file, or a file with [run]. Its [tune] table takes the options below as keys. With
     /// several files, one search compares their algorithms or programs.
     #[arg(value_name = "JOB.toml")]
@@ -38,28 +38,29 @@ pub struct Tune {
     #[arg(long, value_name = "METRIC")]
     pub minimize: Option<String>,
     #[command(flatten)]
-    pub settings: Settings,
+    pub settings: SearchSettings,
     #[command(
         flatten,
         next_help_heading = "Options of `cluster run`, for each trial of a command"
     )]
-    pub run: Run,
+    pub run: RunArgs,
 }
 
 /// Defines the COMMAND argument. Unlike in `cluster run`, it must follow `--`.
 fn command_arg() -> Arg {
     let help = "The program and its arguments, with {NAME} for the value of each parameter";
-    let words = Arg::new("command").value_name("COMMAND").num_args(1..).action(ArgAction::Append);
-    words.last(true).help(help)
+    let argument =
+        Arg::new("command").value_name("COMMAND").num_args(1..).action(ArgAction::Append);
+    argument.last(true).help(help)
 }
 
 /// Options that apply to the whole search.
 #[derive(Clone, Debug, Args)]
-pub struct Settings {
+pub struct SearchSettings {
     /// How trials are chosen. Hyperband samples at random and repeatedly stops all but the best
     /// third [default: bayesian].
-    #[arg(long, value_parser = strategy())]
-    pub strategy: Option<Strategy>,
+    #[arg(long, value_parser = strategy_parser())]
+    pub strategy: Option<SearchStrategy>,
     /// The maximum number of trials [default: 20, or the whole grid].
     #[arg(long, value_name = "N")]
     pub trials: Option<u32>,
@@ -91,7 +92,7 @@ pub struct Settings {
     pub until_converged: bool,
     /// End the search after this time, such as 8h.
     #[arg(long, value_name = "TIME")]
-    pub max_search_time: Option<Span>,
+    pub max_search_time: Option<TimeSpan>,
     /// Continue from the trials of a search that has ended. May be repeated.
     #[arg(long, value_name = "NAME")]
     pub warm_start: Vec<String>,
@@ -101,24 +102,24 @@ pub struct Settings {
     pub transfer: bool,
 }
 
-fn strategy() -> impl TypedValueParser<Value = Strategy> {
+fn strategy_parser() -> impl TypedValueParser<Value = SearchStrategy> {
     let names = PossibleValuesParser::new(["bayesian", "random", "grid", "hyperband"]);
-    names.try_map(|name| serde_json::from_value::<Strategy>(name.into()))
+    names.try_map(|name| serde_json::from_value::<SearchStrategy>(name.into()))
 }
 
 /// Returns an option's value from the command line, or else from the files. In that case the files
 /// must agree.
-pub fn agreed<T: PartialEq + Debug>(
+pub fn resolve_option<T: PartialEq + Debug>(
     key: &str,
-    given: &Tune,
-    files: &[&Tune],
-    of: impl Fn(&Tune) -> Option<T>,
+    cli_args: &TuneArgs,
+    files: &[&TuneArgs],
+    get_value: impl Fn(&TuneArgs) -> Option<T>,
 ) -> Result<Option<T>, String> {
-    let mut values = files.iter().filter_map(|file| of(file));
-    match (of(given), values.next()) {
+    let mut values = files.iter().filter_map(|file| get_value(file));
+    match (get_value(cli_args), values.next()) {
         (None, Some(first)) if values.any(|other| other != first) => {
             Err(format!("the files differ in `{key}`: set it in only one of them, or with --{key}"))
         }
-        (own, first) => Ok(own.or(first)),
+        (cli_value, first) => Ok(cli_value.or(first)),
     }
 }

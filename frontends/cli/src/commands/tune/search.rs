@@ -4,76 +4,81 @@
 use std::collections::BTreeMap;
 
 use api::config::StoreSection;
-use api::protocol::command::{Apply, Expected};
-use api::schema::Direction;
-use api::space::Space;
-use api::spec::Spec;
-use api::spec::command::{Apart, CommandSpec};
+use api::protocol::command::{ApplyRequest, Precondition};
+use api::schema::MetricDirection;
+use api::space::SearchSpace;
+use api::spec::WorkloadSpec;
+use api::spec::command::{CommandSpec, FolderIsolation};
 use api::{Name, Secret};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::tuning::{
-    self, Completion, Definition, Resource, Template, Tuning, TuningSpec, WarmStart,
+    self, CompletionCriteria, HyperbandResource, TrialDefinition, TrialTemplate, Tuning,
+    TuningSpec, WarmStart,
 };
-use requests::search::{JOB_OBJECTIVE, default_trials};
+use requests::search::{DEFAULT_OBJECTIVE, default_trials};
 use serde_json::{Value, json};
 
-use super::options::agreed;
-use super::{Tune, file};
-use crate::args::{Global, Run};
-use crate::commands::check::needs;
+use super::options::resolve_option;
+use super::{TuneArgs, file};
+use crate::args::{GlobalArgs, RunArgs};
+use crate::commands::check::requirements;
 use crate::commands::{library, run};
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
 
 /// The options of a command, and its secrets.
-pub type RunOptions = (Run, Vec<(String, Secret)>);
+pub type RunOptions = (RunArgs, Vec<(String, Secret)>);
 
 /// A validated search whose code has not been uploaded yet.
-pub(super) struct Search {
+pub(super) struct SearchPlan {
     pub(super) name: Name,
     tags: BTreeMap<String, String>,
     spec: TuningSpec,
     /// The options and the secrets of each definition.
-    runs: Vec<RunOptions>,
+    run_options: Vec<RunOptions>,
 }
 
-impl Search {
-    pub(super) async fn read(global: &Global, args: &Tune) -> Result<Self> {
+impl SearchPlan {
+    pub(super) async fn read(global: &GlobalArgs, args: &TuneArgs) -> Result<Self> {
         let has_command = !args.run.command.is_empty() || args.run.image.is_some();
         if has_command != args.files.is_empty() {
-            let found = if has_command { "both" } else { "neither" };
+            let provided = if has_command { "both" } else { "neither" };
             return Err(CliError::usage(format!(
-                "expected a job file or a command, found {found}"
+                "expected a job file or a command, found {provided}"
             ))
             .with_hint(
                 "cluster tune --minimize loss --param lr=log:1e-5..1 -- python3 train.py --lr {lr}",
             ));
         }
 
-        let mut parts = Vec::from_iter(has_command.then(|| (args.clone(), None)));
+        let mut sources = Vec::from_iter(has_command.then(|| (args.clone(), None)));
         for path in &args.files {
-            parts.push(file::read(global, path, &args.overrides).await?);
+            sources.push(file::read_search_file(global, path, &args.overrides).await?);
         }
-        let files = Vec::from_iter(parts.iter().map(|(tune, _)| tune));
-        let mut spec = settings(args, &files).map_err(CliError::usage)?;
+        let files = Vec::from_iter(sources.iter().map(|(tune, _)| tune));
+        let mut spec = search_wide_spec(args, &files).map_err(CliError::usage)?;
 
-        let (mut runs, mut directions) = (Vec::new(), Vec::new());
-        let mut tags = if has_command { BTreeMap::new() } else { only_tags(&args.run)? };
-        for (at, (own, job)) in parts.iter().enumerate() {
-            let (template, secrets): (Spec, _) = match job {
+        let mut run_options = Vec::new();
+        let mut directions = Vec::new();
+        let mut tags =
+            if has_command { BTreeMap::new() } else { tags_from_run_options(&args.run)? };
+        for (index, (source_args, job)) in sources.iter().enumerate() {
+            let (template, secrets): (WorkloadSpec, _) = match job {
                 Some(job) => {
-                    tags = only_tags(&own.run)?.into_iter().chain(tags).collect();
+                    tags =
+                        tags_from_run_options(&source_args.run)?.into_iter().chain(tags).collect();
                     (job.clone().into(), Vec::new())
                 }
-                None => run::read(&own.run).map(|(command, secrets)| (command.into(), secrets))?,
+                None => run::read_command(&source_args.run)
+                    .map(|(command, secrets)| (command.into(), secrets))?,
             };
-            let (mut definition, direction) = definition(args, own, template)?;
-            if let Some(path) = args.files.get(at).filter(|_| parts.len() > 1) {
+            let (mut definition, direction) = build_definition(args, source_args, template)?;
+            if let Some(path) = args.files.get(index).filter(|_| sources.len() > 1) {
                 definition.name = path.with_extension("").display().to_string();
             }
             spec.definitions.push(definition);
             directions.push(direction);
-            runs.push((own.run.clone(), secrets));
+            run_options.push((source_args.run.clone(), secrets));
         }
 
         if directions.iter().any(|direction| *direction != directions[0]) {
@@ -86,95 +91,108 @@ impl Search {
             spec.trials = default_trials(&spec)?;
         }
 
-        for (at, (_, job)) in parts.iter().enumerate() {
+        for (index, (_, job)) in sources.iter().enumerate() {
             let Some(job) = job else { continue };
-            requests::search::define(&mut spec, at, job, library::workload(job.clone())?)?;
+            requests::search::set_trial_template(
+                &mut spec,
+                index,
+                job,
+                library::to_workload(job.clone())?,
+            )?;
         }
-        tuning::check(&spec).map_err(CliError::usage)?;
+        tuning::validate_spec(&spec).map_err(CliError::usage)?;
 
-        let named = agreed("name", args, &files, |it| it.run.name.clone());
-        let name = match (named.map_err(CliError::usage)?, workload(&spec.definitions[0])) {
+        let explicit_name = resolve_option("name", args, &files, |it| it.run.name.clone());
+        let name = match (
+            explicit_name.map_err(CliError::usage)?,
+            workload_template(&spec.definitions[0]),
+        ) {
             (Some(name), _) => name.parse()?,
             // A search's record outlives it, so each new search needs a different name.
-            (None, job) if parts[0].1.is_some() => {
-                let number = api::random::random_hex::<4>().or_internal("cannot choose a name")?;
-                format!("{:.40}-{number}", job.name().as_str()).parse()?
+            (None, job) if sources[0].1.is_some() => {
+                let suffix = api::random::random_hex::<4>().or_internal("cannot choose a name")?;
+                format!("{:.40}-{suffix}", job.name().as_str()).parse()?
             }
             (None, command) => command.name().clone(),
         };
-        Ok(Self { name, tags, spec, runs })
+        Ok(Self { name, tags, spec, run_options })
     }
 
     /// Returns the request that creates the search, and each definition's options and secrets.
-    pub(super) fn into_parts(self) -> (Apply, Vec<RunOptions>) {
+    pub(super) fn into_parts(self) -> (ApplyRequest, Vec<RunOptions>) {
         (
-            Apply { tags: self.tags, ..Apply::new(Tuning::NAME, self.name, json!(self.spec)) },
-            self.runs,
+            ApplyRequest {
+                tags: self.tags,
+                ..ApplyRequest::new(Tuning::NAME, self.name, json!(self.spec))
+            },
+            self.run_options,
         )
     }
 
     /// Returns the most slots that the trials can use at once.
-    pub(super) fn slots(&self) -> u32 {
-        let ranks = |definition| match workload(definition) {
-            Spec::Job(job) => job.resources.ranks.max(),
-            Spec::Command(command) => command.ranks.max(),
-            Spec::Replicas(_) => 1,
+    pub(super) fn max_slots(&self) -> u32 {
+        let ranks = |definition| match workload_template(definition) {
+            WorkloadSpec::Job(job) => job.resources.ranks.max(),
+            WorkloadSpec::Command(command) => command.ranks.max(),
+            WorkloadSpec::Replicas(_) => 1,
         };
-        let most = self.spec.definitions.iter().map(ranks).max().unwrap_or(1);
-        most.saturating_mul(self.spec.parallel)
+        let max_ranks = self.spec.definitions.iter().map(ranks).max().unwrap_or(1);
+        max_ranks.saturating_mul(self.spec.parallel)
     }
 
-    /// Refuses jobs that need GPUs which this host lacks.
-    pub(super) async fn admit(&self) -> Result<()> {
-        needs::admit(&self.spec).await
+    /// Rejects jobs that need GPUs which this host lacks.
+    pub(super) async fn check_local_gpus(&self) -> Result<()> {
+        requirements::check_gpu_requirements(&self.spec).await
     }
 
     /// Encrypts the commands' secrets, uploads their folder if the cluster is remote, and returns
     /// the request that creates the search.
-    pub(super) async fn for_cluster(
+    pub(super) async fn prepare_for_cluster(
         &self,
-        global: &Global,
-        access: &Access,
+        global: &GlobalArgs,
+        access: &ClusterAccess,
         store: &StoreSection,
-    ) -> Result<Apply> {
+    ) -> Result<ApplyRequest> {
         let mut spec = self.spec.clone();
-        for (definition, (args, secrets)) in spec.definitions.iter_mut().zip(&self.runs) {
-            if let Template::Workload(template) = &mut definition.template
-                && let Spec::Command(command) = &mut **template
+        for (definition, (args, secrets)) in spec.definitions.iter_mut().zip(&self.run_options) {
+            if let TrialTemplate::Workload(template) = &mut definition.template
+                && let WorkloadSpec::Command(command) = &mut **template
                 && command.module().is_none()
             {
-                let unsealed = (command.clone(), secrets.clone());
-                *command = run::for_cluster(global, args, unsealed, access, store).await?;
+                let command_with_secrets = (command.clone(), secrets.clone());
+                *command =
+                    run::prepare_for_cluster(global, args, command_with_secrets, access, store)
+                        .await?;
                 let is_in_folder = command.source.is_none() && !args.shared_folder;
-                command.apart = is_in_folder.then_some(Apart::Trial);
+                command.folder_isolation = is_in_folder.then_some(FolderIsolation::Trial);
             }
         }
 
-        let apply = Apply::new(Tuning::NAME, self.name.clone(), json!(spec));
-        Ok(Apply { expected: Expected::Absent, tags: self.tags.clone(), ..apply })
+        let apply = ApplyRequest::new(Tuning::NAME, self.name.clone(), json!(spec));
+        Ok(ApplyRequest { expected: Precondition::Absent, tags: self.tags.clone(), ..apply })
     }
 }
 
-fn workload(definition: &Definition) -> &Spec {
+fn workload_template(definition: &TrialDefinition) -> &WorkloadSpec {
     match &definition.template {
-        Template::Workload(spec) => spec,
-        Template::Request(_) => unreachable!("only SageMaker's API makes requests"),
+        TrialTemplate::Workload(spec) => spec,
+        TrialTemplate::Request(_) => unreachable!("only SageMaker's API makes requests"),
     }
 }
 
 /// Builds a spec with the search-wide settings and no definitions. `trials` is 0 if it was not set.
-fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
+fn search_wide_spec(args: &TuneArgs, files: &[&TuneArgs]) -> Result<TuningSpec, String> {
     macro_rules! value {
         ($key:literal, $field:ident) => {
-            agreed($key, args, files, |options| options.settings.$field)?
+            resolve_option($key, args, files, |options| options.settings.$field)?
         };
     }
 
-    let all = || files.iter().copied().chain([args]).map(|it| &it.settings);
-    let parents = agreed("warm-start", args, files, |it| {
+    let all_settings = || files.iter().copied().chain([args]).map(|it| &it.settings);
+    let parents = resolve_option("warm-start", args, files, |it| {
         Some(it.settings.warm_start.clone()).filter(|parents| !parents.is_empty())
     })?;
-    let is_transfer = all().any(|it| it.transfer);
+    let is_transfer = all_settings().any(|it| it.transfer);
     if is_transfer && parents.is_none() {
         return Err("--transfer needs --warm-start NAME".into());
     }
@@ -183,79 +201,94 @@ fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
         strategy: value!("strategy", strategy).unwrap_or_default(),
         parallel: value!("parallel", parallel).unwrap_or(1),
         seed: value!("seed", seed),
-        early_stopping: all().any(|it| it.early_stopping),
-        resource: Resource {
+        early_stopping: all_settings().any(|it| it.early_stopping),
+        resource: HyperbandResource {
             min: value!("min-resource", min_resource),
             max: value!("max-resource", max_resource),
         },
-        completion: Completion {
+        completion: CompletionCriteria {
             target: value!("target", target),
             patience: value!("patience", patience),
-            convergence: all().any(|it| it.until_converged),
+            convergence: all_settings().any(|it| it.until_converged),
             max_time: value!("max-search-time", max_search_time),
         },
         warm_start: parents.map(|parents| WarmStart { parents, is_transfer }),
-        ..TuningSpec::new(Vec::new(), Direction::Minimize, value!("trials", trials).unwrap_or(0))
+        ..TuningSpec::new(
+            Vec::new(),
+            MetricDirection::Minimize,
+            value!("trials", trials).unwrap_or(0),
+        )
     })
 }
 
 /// Returns the tags among the `cluster run` options. Rejects options that describe a process, which
 /// cannot be combined with a job file.
-fn only_tags(args: &Run) -> Result<BTreeMap<String, String>> {
-    let (found, secrets) = run::read(args)?;
-    let plain = CommandSpec {
-        experiment: found.experiment.clone(),
-        folder: found.folder.clone(),
-        tags: found.tags.clone(),
-        ..CommandSpec::new(found.name.clone(), Vec::new())
+fn tags_from_run_options(args: &RunArgs) -> Result<BTreeMap<String, String>> {
+    let (command, secrets) = run::read_command(args)?;
+    let default_command = CommandSpec {
+        experiment: command.experiment.clone(),
+        folder: command.folder.clone(),
+        tags: command.tags.clone(),
+        ..CommandSpec::new(command.name.clone(), Vec::new())
     };
-    if found != plain || !secrets.is_empty() || args.shared_folder {
+    if command != default_command || !secrets.is_empty() || args.shared_folder {
         let text =
             "of the options of `cluster run`, a job file takes only name, experiment and tag";
         return Err(CliError::usage(text).with_hint(
             "--set changes the file, as in `--set resources.ranks=2` or `--set run.gpus=1`",
         ));
     }
-    Ok(found.tags)
+    Ok(command.tags)
 }
 
 /// Builds one definition from a file's `source_args`, which the command-line `args` override.
-fn definition(args: &Tune, own: &Tune, mut template: Spec) -> Result<(Definition, Direction)> {
-    let goal = |of: &Tune| {
-        let most = of.maximize.clone().map(|metric| (metric, Direction::Maximize));
-        most.or(of.minimize.clone().map(|metric| (metric, Direction::Minimize)))
+fn build_definition(
+    args: &TuneArgs,
+    source_args: &TuneArgs,
+    mut template: WorkloadSpec,
+) -> Result<(TrialDefinition, MetricDirection)> {
+    let objective_of = |options: &TuneArgs| {
+        let maximized = options.maximize.clone().map(|metric| (metric, MetricDirection::Maximize));
+        maximized.or(options.minimize.clone().map(|metric| (metric, MetricDirection::Minimize)))
     };
-    let usual =
-        matches!(template, Spec::Job(_)).then(|| (JOB_OBJECTIVE.into(), Direction::Minimize));
-    let (objective, direction) = goal(args).or(goal(own)).or(usual).ok_or_else(|| {
-        CliError::usage("the search has no objective: add --minimize METRIC or --maximize METRIC")
-    })?;
+    let default_objective = matches!(template, WorkloadSpec::Job(_))
+        .then(|| (DEFAULT_OBJECTIVE.into(), MetricDirection::Minimize));
+    let (objective, direction) = objective_of(args)
+        .or(objective_of(source_args))
+        .or(default_objective)
+        .ok_or_else(|| {
+            CliError::usage(
+                "the search has no objective: add --minimize METRIC or --maximize METRIC",
+            )
+        })?;
 
-    if let Some(title) = args.run.experiment.as_ref().or(own.run.experiment.as_ref()) {
+    if let Some(title) = args.run.experiment.as_ref().or(source_args.run.experiment.as_ref()) {
         match &mut template {
-            Spec::Job(job) => job.experiment = Some(title.clone()),
-            Spec::Command(command) => command.experiment = Some(title.clone()),
-            Spec::Replicas(_) => {}
+            WorkloadSpec::Job(job) => job.experiment = Some(title.clone()),
+            WorkloadSpec::Command(command) => command.experiment = Some(title.clone()),
+            WorkloadSpec::Replicas(_) => {}
         }
     }
 
-    let (mut space, theirs) = (space(&args.param)?, space(&own.param)?);
-    for (name, range) in theirs.ranges() {
+    let mut space = parse_space(&args.param)?;
+    let file_space = parse_space(&source_args.param)?;
+    for (name, range) in file_space.ranges() {
         if !space.ranges().contains_key(name) {
             space.add(name, Ok(range.clone())).map_err(CliError::usage)?;
         }
     }
 
-    let template = Template::Workload(Box::new(template));
-    Ok((Definition { name: String::new(), objective, space, template }, direction))
+    let template = TrialTemplate::Workload(Box::new(template));
+    Ok((TrialDefinition { name: String::new(), objective, space, template }, direction))
 }
 
 /// Parses `NAME=RANGE` parameters. A range from a file can also be TOML: a list, or the table
 /// created by a dotted key such as `batch.global`.
-fn space(parameters: &[String]) -> Result<Space> {
-    fn add(space: &mut Space, name: &str, range: Value) -> Result<(), String> {
+fn parse_space(parameters: &[String]) -> Result<SearchSpace> {
+    fn add_range(space: &mut SearchSpace, name: &str, range: Value) -> Result<(), String> {
         let Value::Object(keys) = range else { return Ok(space.add(name, range.try_into())?) };
-        keys.into_iter().try_for_each(|(key, range)| add(space, &format!("{name}.{key}"), range))
+        keys.into_iter()
+            .try_for_each(|(key, range)| add_range(space, &format!("{name}.{key}"), range))
     }
 
     let as_toml = |text: &String| {
@@ -264,10 +297,10 @@ fn space(parameters: &[String]) -> Result<Space> {
         Some((name.to_owned(), json!(parsed.remove("range")?)))
     };
 
-    let plain = Vec::from_iter(parameters.iter().filter(|text| as_toml(text).is_none()));
-    let mut space = Space::parse(&plain).map_err(CliError::usage)?;
+    let text_ranges = Vec::from_iter(parameters.iter().filter(|text| as_toml(text).is_none()));
+    let mut space = SearchSpace::parse(&text_ranges).map_err(CliError::usage)?;
     for (name, range) in parameters.iter().filter_map(as_toml) {
-        add(&mut space, &name, range).map_err(CliError::usage)?;
+        add_range(&mut space, &name, range).map_err(CliError::usage)?;
     }
     Ok(space)
 }

@@ -1,5 +1,5 @@
-"""Forecasts, by one model for all series and all steps ahead.
+"""Time series forecasting with a single global model for all series and all horizon steps.
 
-`series.py` puts rows on the regular times of `frequency.py`. `lags.py` turns the past of a series
-into features, and `rows.py` chooses those for the search. `forecaster.py` is what is saved and served.
+`series.py` aligns rows to the regular time grid from `frequency.py`. `lags.py` turns a series' history into
+features, and `rows.py` selects the rows for the search. `forecaster.py` defines the saved model.
 """

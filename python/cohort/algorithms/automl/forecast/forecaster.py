@@ -1,4 +1,7 @@
-"""What stands around the ensemble: from series to its features, and from its outputs to forecasts."""
+"""Wraps the ensemble for forecasting: converts series into features, and its outputs into forecasts.
+
+The ensemble works in normalized units: the distance from a series' level, divided by its spread (see `lags.py`).
+"""
 
 from __future__ import annotations
 
@@ -11,124 +14,167 @@ from typing import Any
 import numpy
 
 from .frequency import Frequency
-from .lags import Lagged, Lags, either
-from .series import Key, Series
+from .lags import LagFeatures, LagFeaturizer, fill_nan
+from .series import Series, SeriesKey
 
-FILE, HISTORY = "forecast.json", "history.npz"
-# The quantiles of a step come from at least so many errors, if need be from those of nearby steps.
-POOLED = 400
+FORECASTER_FILE = "forecast.json"
+HISTORY_FILE = "history.npz"
+# Each step's quantiles use at least this many errors, borrowed from nearby steps if necessary.
+MIN_POOLED_ERRORS = 400
 
 
-def softened(values: Any, bend: float) -> Any:
-    """About the same up to `bend`, and logarithmic beyond it."""
+def soft_log(values: numpy.ndarray, bend: float) -> Any:
+    """Compresses large values: roughly linear up to `bend`, and logarithmic beyond it."""
     return bend * numpy.arcsinh(values / bend)
 
 
-def margins_of(
-    errors: Any, steps: Any, horizon: int, levels: Sequence[float], is_median: bool
+def compute_quantile_margins(
+    errors: numpy.ndarray,
+    steps: numpy.ndarray,
+    horizon: int,
+    levels: Sequence[float],
+    is_median: bool,
 ) -> list[list[float]]:
-    """For each step, how far its quantiles are from the forecast. `is_median`: that aims at the median."""
+    """Returns each step's quantile offsets from the point forecast.
+
+    `is_median` says whether the point forecast targets the median rather than the mean.
+    """
     counts = numpy.bincount(steps)
-    seen = numpy.flatnonzero(counts)
-    sizes = numpy.bincount(steps, abs(softened(errors, 1)))[seen] / counts[seen]
-    # Errors grow like a power of the step. Without that, those of different steps can be pooled.
+    observed_steps = numpy.flatnonzero(counts)
+    mean_errors = (
+        numpy.bincount(steps, abs(soft_log(errors, 1)))[observed_steps] / counts[observed_steps]
+    )
+
+    # Errors grow as a power of the step. Dividing that out allows pooling across steps.
     power = 0.0
-    if len(seen) > 1 and sizes.all():
-        line = numpy.polyfit(numpy.log(seen), numpy.log(sizes), 1, w=counts[seen] ** 0.5)
-        power = float(numpy.clip(line[0], 0, 1))
+    if len(observed_steps) > 1 and mean_errors.all():
+        coefficients = numpy.polyfit(
+            numpy.log(observed_steps), numpy.log(mean_errors), 1, w=counts[observed_steps] ** 0.5
+        )
+        power = float(numpy.clip(coefficients[0], 0, 1))
+
     order = steps.argsort(kind="stable")
-    steps, errors, found = steps[order], (errors / steps**power)[order], []
+    steps, errors, margins_by_step = steps[order], (errors / steps**power)[order], []
     for step in range(1, horizon + 1):
         low, high = steps.searchsorted([step / 1.3, step * 1.3])
-        more = max(0, POOLED - (high - low) + 1) // 2
-        low, high = low - more - max(0, high + more - len(steps)), high + more + max(0, more - low)
-        own = errors[max(0, low) : high]
-        # The model is fitted again afterwards, so its bias can as well have the other sign.
-        own = numpy.hstack([own, own - 2 * (numpy.median(own) if is_median else own.mean())])
-        margins = numpy.quantile(own, [*levels, 0.5], method="weibull")
-        found.append(((margins[:-1] - is_median * margins[-1]) * step**power).tolist())
-    return found
+        padding = max(0, MIN_POOLED_ERRORS - (high - low) + 1) // 2
+        low, high = (
+            low - padding - max(0, high + padding - len(steps)),
+            high + padding + max(0, padding - low),
+        )
+        pooled_errors = errors[max(0, low) : high]
+
+        # The model is refitted later and its bias may flip sign, so include both signs.
+        pooled_errors = numpy.hstack(
+            [
+                pooled_errors,
+                pooled_errors
+                - 2 * (numpy.median(pooled_errors) if is_median else pooled_errors.mean()),
+            ]
+        )
+        margins = numpy.quantile(pooled_errors, [*levels, 0.5], method="weibull")
+        margins_by_step.append(((margins[:-1] - is_median * margins[-1]) * step**power).tolist())
+    return margins_by_step
 
 
 @dataclass
 class Forecaster:
-    # The columns that the flow gives: those of the series, the time and the target.
+    # The prepared table's columns: the series keys, the time and the target.
     columns: list[str]
-    # The type of the times: `date`, `timestamp`, or `integer` for years.
+    # The time column's type: `date`, `timestamp`, or `integer` for years.
     kind: str
     frequency: Frequency
-    lags: Lags
+    lags: LagFeaturizer
     levels: list[float]
-    # Whether training has no negative value.
+    # True if the training data has no negative values.
     is_positive: bool
-    # The ensemble corrects a mix of the simple forecasts with these weights. It gives the softened
-    # correction, which stays in the range that training has had.
+    # The base forecast blends the naive forecasts with these weights. The ensemble predicts a correction in
+    # `soft_log` space, which is clipped to `limits`, the range seen in training.
     weights: list[float] = field(default_factory=list)
     bend: float = 1.0
     limits: list[float] = field(default_factory=list)
-    # For each step and level, in units of the spread.
+    # Quantile offsets for each step and quantile level, in units of the spread.
     margins: list[list[float]] = field(default_factory=list)
 
     @property
     def names(self) -> list[str]:
         return [f"p{100 * it:g}" for it in self.levels]
 
-    def start(self, lagged: Lagged) -> Any:
-        """The forecast without the ensemble, in units of the spread."""
+    def start(self, lagged: LagFeatures) -> Any:
+        """Returns the forecast before the ensemble's correction, in units of the spread."""
         return (lagged.guesses * self.weights).sum(axis=1)
 
-    def features(self, lagged: Lagged, codes: Any) -> Any:
-        """`codes`: the category of each row's series. The first column is the softened `start`."""
-        start = self.start(lagged)[:, None]
-        past = softened(numpy.hstack([start, lagged.guesses - start, lagged.past]), 2)
+    def features(self, lagged: LagFeatures, codes: numpy.ndarray) -> Any:
+        """Builds the feature matrix, whose first column is the compressed base forecast.
+
+        `codes` holds the category of each row's series.
+        """
+        base = self.start(lagged)[:, None]
+        past = soft_log(numpy.hstack([base, lagged.guesses - base, lagged.past]), 2)
         return numpy.column_stack([past, lagged.future, codes]).astype("float32")
 
-    def correction(self, outputs: Any) -> Any:
+    def correction(self, outputs: numpy.ndarray) -> Any:
         return self.bend * numpy.sinh(numpy.clip(outputs, *self.limits) / self.bend)
 
-    def scores(self, lagged: Lagged, outputs: Any) -> Any:
-        """A series that is too short keeps its level."""
-        moved = either(lagged.spread, 0) * (self.start(lagged) + self.correction(outputs))
-        return self.allowed(lagged.level + moved, lagged.has_negative)
+    def scores(self, lagged: LagFeatures, outputs: numpy.ndarray) -> Any:
+        """Returns the point forecasts. A series that is too short is forecast at its current level."""
+        change = fill_nan(lagged.spread, 0) * (self.start(lagged) + self.correction(outputs))
+        return self.clip_negative(lagged.level + change, lagged.has_negative)
 
-    def quantiles(self, lagged: Lagged, scores: Any) -> Any:
-        """A column for each level; NaN for a series that is too short."""
+    def quantiles(self, lagged: LagFeatures, scores: numpy.ndarray) -> Any:
+        """Returns one column per quantile level, with NaN for series that are too short."""
         margins = numpy.array(self.margins)[lagged.future[:, 0].astype(int) - 1]
-        found = scores[:, None] + lagged.spread[:, None] * margins
-        return self.allowed(found, lagged.has_negative[:, None])
+        values = scores[:, None] + lagged.spread[:, None] * margins
+        return self.clip_negative(values, lagged.has_negative[:, None])
 
-    def allowed(self, values: Any, has_negative: Any) -> Any:
+    def clip_negative(self, values: numpy.ndarray, has_negative: numpy.ndarray) -> Any:
         return numpy.where(self.is_positive & ~has_negative & (values < 0), 0.0, values)
 
     def save(self, folder: Path, series: Sequence[Series]) -> None:
-        """With the ends of the series, which complete a short request."""
-        cuts = [max(0, len(it.values) - self.lags.lookback) for it in series]
-        ends = [it.values[cut:] for it, cut in zip(series, cuts, strict=True)]
-        known = [
-            [it.key, it.anchor, it.anchored - cut, len(it.values) - cut]
-            for it, cut in zip(series, cuts, strict=True)
+        """Saves the forecaster with the tail of each series, to extend requests that have too little history."""
+        tail_starts = [max(0, len(it.values) - self.lags.lookback) for it in series]
+        tails = [it.values[tail_start:] for it, tail_start in zip(series, tail_starts, strict=True)]
+        series_index = [
+            [item.key, item.anchor, item.anchored - tail_start, len(item.values) - tail_start]
+            for item, tail_start in zip(series, tail_starts, strict=True)
         ]
-        (folder / FILE).write_text(json.dumps(asdict(self) | {"series": known}))
-        numpy.savez_compressed(folder / HISTORY, values=numpy.hstack(ends))
+
+        (folder / FORECASTER_FILE).write_text(json.dumps(asdict(self) | {"series": series_index}))
+        numpy.savez_compressed(folder / HISTORY_FILE, values=numpy.hstack(tails))
 
     @classmethod
-    def read(cls, folder: Path) -> tuple[Forecaster, dict[Key, Series]]:
-        keys, known, at = json.loads((folder / FILE).read_text()), {}, 0
-        with numpy.load(folder / HISTORY) as arrays:
+    def read(cls, folder: Path) -> tuple[Forecaster, dict[SeriesKey, Series]]:
+        fields = json.loads((folder / FORECASTER_FILE).read_text())
+        history = {}
+        offset = 0
+        with numpy.load(folder / HISTORY_FILE) as arrays:
             values = arrays["values"]
-        for key, anchor, anchored, size in keys.pop("series"):
-            known[tuple(key)] = Series(tuple(key), values[at : (at := at + size)], anchor, anchored)
-        keys |= {"frequency": Frequency(**keys["frequency"]), "lags": Lags(**keys["lags"])}
-        return cls(**keys), known
+        for key, anchor, anchored, size in fields.pop("series"):
+            history[tuple(key)] = Series(
+                tuple(key), values[offset : (offset := offset + size)], anchor, anchored
+            )
 
-    def completed(self, series: Series, known: Series) -> Series:
-        """With the values of training that lie before its first one, as far as they are used."""
-        room = self.lags.lookback - len(series.values)
-        (step,), (is_off,) = self.frequency.steps(series.anchor, numpy.array([known.anchor]))
-        places = numpy.arange(len(known.values)) - known.anchored + step + series.anchored + room
-        is_used = (places >= 0) & (places < room) & ~numpy.isnan(known.values)
-        if is_off or not is_used.any():
+        fields |= {
+            "frequency": Frequency(**fields["frequency"]),
+            "lags": LagFeaturizer(**fields["lags"]),
+        }
+        return cls(**fields), history
+
+    def completed(self, series: Series, history: Series) -> Series:
+        """Extends `series` backwards with values from training, up to the lookback length."""
+        missing_steps = self.lags.lookback - len(series.values)
+        (step,), (is_off_grid,) = self.frequency.steps(series.anchor, numpy.array([history.anchor]))
+        positions = (
+            numpy.arange(len(history.values))
+            - history.anchored
+            + step
+            + series.anchored
+            + missing_steps
+        )
+        is_used = (positions >= 0) & (positions < missing_steps) & ~numpy.isnan(history.values)
+        if is_off_grid or not is_used.any():
             return series
-        values = numpy.hstack([numpy.full(room, numpy.nan), series.values])
-        values[places[is_used]] = known.values[is_used]
-        return replace(series, values=values, anchored=series.anchored + room)
+
+        values = numpy.hstack([numpy.full(missing_steps, numpy.nan), series.values])
+        values[positions[is_used]] = history.values[is_used]
+        return replace(series, values=values, anchored=series.anchored + missing_steps)

@@ -1,117 +1,126 @@
-"""Turns the past of a series into features. Nothing here gets a value from after the origin.
+"""Turns a series' history into lag features, using no value after the forecast origin.
 
-Values are measured from the recent level, in units of the recent spread. So series of any size share
-a model, and a level that training has never seen is nothing new to it.
+Values are centered on the recent level (mean) and divided by the recent spread (mean absolute deviation). Series of
+any scale can therefore share one model, which also generalizes to levels unseen in training.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 
-from .frequency import DAY, HOUR, Frequency, dates, day_in
+from .frequency import DAY, HOUR, Frequency, day_within, to_datetime64
 from .series import Series
 
-# With fewer recent values, a series has no spread.
-VALUES_MIN, RECENT = 3, 6
-# So many values of the past are held at a time.
-CELLS = 2_000_000
-# For each part of the calendar: the longest step and the shortest history for which it is used.
-# With less history, a model would use it to recall single days.
-CALENDAR: dict[str, tuple[float, float, Callable[[Any], Any]]] = {
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+
+# The spread is undefined for a series with fewer recent values.
+MIN_RECENT_VALUES = 3
+RECENT_LAGS = 6
+# Limits the number of history values held in memory at once.
+MAX_BATCH_CELLS = 2_000_000
+# Maps each calendar feature to (longest step, shortest history, extractor). With less history, a model would use
+# the feature to memorize individual days.
+CALENDAR_FEATURES: dict[str, tuple[float, float, Callable[[Any], Any]]] = {
     "minute": (HOUR / 2, 6 * HOUR, lambda it: it % HOUR / 60),
     "hour": (DAY / 2, 3 * DAY, lambda it: it % DAY / HOUR),
     "weekday": (1.5 * DAY, 21 * DAY, lambda it: (it // DAY + 3) % 7),
-    "day": (14 * DAY, 365 * DAY, lambda it: day_in(it, "M")),
-    "month": (190 * DAY, 700 * DAY, lambda it: dates(it, "M").astype("int64") % 12),
-    "day_of_year": (14 * DAY, 700 * DAY, lambda it: day_in(it, "Y")),
+    "day": (14 * DAY, 365 * DAY, lambda it: day_within(it, "M")),
+    "month": (190 * DAY, 700 * DAY, lambda it: to_datetime64(it, "M").astype("int64") % 12),
+    "day_of_year": (14 * DAY, 700 * DAY, lambda it: day_within(it, "Y")),
 }
 
 
-def mean(values: Any) -> Any:
-    """Of the known values of each row; NaN if it has none. Likewise `median` and `first`."""
+def mean(values: numpy.ndarray) -> Any:
+    """Returns each row's mean over its non-NaN values, or NaN if there are none."""
     is_known = ~numpy.isnan(values)
     with numpy.errstate(invalid="ignore"):
         return numpy.where(is_known, values, 0).sum(axis=1) / is_known.sum(axis=1)
 
 
-def median(values: Any) -> Any:
-    ordered, rows = numpy.sort(values, axis=1), numpy.arange(len(values))
+def median(values: numpy.ndarray) -> Any:
+    sorted_values = numpy.sort(values, axis=1)
+    rows = numpy.arange(len(values))
     count = (~numpy.isnan(values)).sum(axis=1)
-    return (ordered[rows, (count - 1) // 2] + ordered[rows, count // 2]) / 2
+    return (sorted_values[rows, (count - 1) // 2] + sorted_values[rows, count // 2]) / 2
 
 
-def first(values: Any) -> Any:
+def first(values: numpy.ndarray) -> Any:
     return values[numpy.arange(len(values)), numpy.isnan(values).argmin(axis=1)]
 
 
-def either(values: Any, others: Any) -> Any:
-    return numpy.where(numpy.isnan(values), others, values)
+def fill_nan(values: numpy.ndarray, fallback: ArrayLike) -> Any:
+    return numpy.where(numpy.isnan(values), fallback, values)
 
 
 @dataclass
-class Questions:
-    """What is forecast. An origin is the last step that may be known."""
+class ForecastQueries:
+    """The (origin, step) pairs to forecast. An origin is the last step whose value may be used."""
 
-    # For each origin: the index of its series, and its index in the values of that.
+    # Per origin: the index of its series, and its position within that series.
     owners: Any
     origins: Any
-    # For each row, in rising order: the index of its origin. And its steps after that, from 1.
+    # Per row: the index of its origin (ascending), and the number of steps ahead (from 1).
     which: Any
     steps: Any
 
     @classmethod
-    def every(cls, owners: Sequence[int], origins: Sequence[int], horizon: int) -> Questions:
-        which, steps = numpy.divmod(numpy.arange(len(owners) * horizon), horizon)
-        return cls(numpy.array(owners), numpy.array(origins), which, steps + 1)
+    def every(
+        cls, series_indices: Sequence[int], origins: Sequence[int], horizon: int
+    ) -> ForecastQueries:
+        origin_indices, steps = numpy.divmod(numpy.arange(len(series_indices) * horizon), horizon)
+        return cls(numpy.array(series_indices), numpy.array(origins), origin_indices, steps + 1)
 
 
 @dataclass
-class Lagged:
-    """All have one row for each question."""
+class LagFeatures:
+    """Feature arrays with one row per query."""
 
     # In the target's units. The spread is NaN if the series is too short.
     level: Any
     spread: Any
     naive: Any
     has_negative: Any
-    # In units of the spread: some simple forecasts, and what else describes the past.
+    # In units of the spread: several simple forecasts, and other features of the history.
     guesses: Any
     past: Any
-    # The step, and the calendar at it.
+    # The number of steps ahead, and the calendar features of the forecast time.
     future: Any
 
 
 @dataclass
-class Lags:
+class LagFeaturizer:
     horizon: int
     seasons: list[int]
-    # Keys of `CALENDAR`.
+    # Keys of `CALENDAR_FEATURES`.
     parts: list[str]
 
     @classmethod
-    def of(cls, frequency: Frequency, horizon: int, longest: int) -> Lags:
-        """`longest`: the most steps that a series has for training."""
+    def of(cls, frequency: Frequency, horizon: int, max_series_length: int) -> LagFeaturizer:
+        """Selects the seasons and calendar features that the longest training series can support."""
         parts = [
             name
-            for name, (step, history, _) in CALENDAR.items()
-            if frequency.length <= step and longest * frequency.length >= history
+            for name, (step, history, _) in CALENDAR_FEATURES.items()
+            if frequency.length <= step and max_series_length * frequency.length >= history
         ]
         return cls(
-            horizon, [it for it in frequency.seasons() if it + horizon // 2 < longest], parts
+            horizon,
+            [it for it in frequency.seasons() if it + horizon // 2 < max_series_length],
+            parts,
         )
 
     @property
     def short(self) -> int:
-        """The steps that give the level."""
+        """The number of recent steps that the level is averaged over."""
         return self.seasons[0] if self.seasons else 4
 
     @property
     def window(self) -> int:
-        """Those that give the spread and the trend."""
+        """The number of recent steps used for the spread and the trend."""
         return self.short * int(numpy.clip(max(24, 2 * self.horizon) // self.short + 1, 3, 12))
 
     def repeats(self, season: int) -> int:
@@ -121,82 +130,119 @@ class Lags:
     def lookback(self) -> int:
         return max([self.window, *(it * self.repeats(it) + self.short for it in self.seasons)])
 
-    def __call__(self, frequency: Frequency, series: Sequence[Series], asked: Questions) -> Lagged:
-        flat = numpy.hstack([it.values for it in series])
+    def __call__(
+        self, frequency: Frequency, series: Sequence[Series], asked: ForecastQueries
+    ) -> LagFeatures:
+        all_values = numpy.hstack([it.values for it in series])
         starts = numpy.cumsum([0] + [len(it.values) for it in series])[asked.owners]
-        size, back, pieces = max(1, CELLS // self.lookback), numpy.arange(self.lookback), []
-        for at in range(0, len(asked.origins), size):
-            places = asked.origins[at : at + size, None] - back
-            past = flat[starts[at : at + size, None] + places.clip(0)]
-            past[places < 0] = numpy.nan
-            rows = slice(*asked.which.searchsorted([at, at + size]))
-            pieces.append(self.of_past(past, asked.which[rows] - at, asked.steps[rows]))
-        owners = asked.owners[asked.which]
-        anchors, anchored = numpy.array([(it.anchor, it.anchored) for it in series])[owners].T
-        times = frequency.times(anchors, asked.origins[asked.which] + asked.steps - anchored)
-        future = numpy.column_stack([asked.steps, *(CALENDAR[it][2](times) for it in self.parts)])
-        level, spread, naive, has_negative, guesses, past = map(
-            numpy.concatenate, zip(*pieces, strict=True)
-        )
-        return Lagged(level, spread, naive, has_negative, guesses, past, future)
 
-    def of_past(self, past: Any, which: Any, steps: Any) -> tuple[Any, ...]:
-        """`past`: for each origin, its values from the latest to the earliest."""
-        short, recent = self.short, past[:, : self.window]
+        batch_size = max(1, MAX_BATCH_CELLS // self.lookback)
+        lag_offsets = numpy.arange(self.lookback)
+        batches = []
+        for offset in range(0, len(asked.origins), batch_size):
+            positions = asked.origins[offset : offset + batch_size, None] - lag_offsets
+            past = all_values[starts[offset : offset + batch_size, None] + positions.clip(0)]
+            past[positions < 0] = numpy.nan
+            rows = slice(*asked.which.searchsorted([offset, offset + batch_size]))
+            batches.append(
+                self.featurize_history(past, asked.which[rows] - offset, asked.steps[rows])
+            )
+
+        series_indices = asked.owners[asked.which]
+        anchors, anchor_indices = numpy.array([(it.anchor, it.anchored) for it in series])[
+            series_indices
+        ].T
+        times = frequency.times(anchors, asked.origins[asked.which] + asked.steps - anchor_indices)
+        future = numpy.column_stack(
+            [asked.steps, *(CALENDAR_FEATURES[it][2](times) for it in self.parts)]
+        )
+
+        level, spread, naive, has_negative, simple_forecasts, past = map(
+            numpy.concatenate, zip(*batches, strict=True)
+        )
+        return LagFeatures(level, spread, naive, has_negative, simple_forecasts, past, future)
+
+    def featurize_history(
+        self, past: numpy.ndarray, which: numpy.ndarray, steps: numpy.ndarray
+    ) -> tuple[Any, ...]:
+        """Computes the features from `past`, which holds each origin's values, newest first."""
+        level_window = self.short
+        recent = past[:, : self.window]
         latest = first(past)
-        level = either(mean(recent[:, :short]), latest)
+        level = fill_nan(mean(recent[:, :level_window]), latest)
         spread = mean(abs(recent - mean(recent)[:, None]))
-        # Rounding is no spread.
+        # Treat a spread at the level of rounding error as zero.
         spread[spread <= 1e-9 * abs(level)] = 0
-        spread[(~numpy.isnan(recent)).sum(axis=1) < VALUES_MIN] = numpy.nan
+        spread[(~numpy.isnan(recent)).sum(axis=1) < MIN_RECENT_VALUES] = numpy.nan
+
         unit = numpy.where(spread > 0, spread, 1)
         scaled = (past - level[:, None]) / unit[:, None]
-        recent, last = scaled[:, : self.window], first(scaled)
-        changes = recent[:, :-short] - recent[:, short:]
-        slope = either(mean(changes), 0)[which] / short
+        recent = scaled[:, : self.window]
+        last = first(scaled)
+        changes = recent[:, :-level_window] - recent[:, level_window:]
+        slope = fill_nan(mean(changes), 0)[which] / level_window
+
         levels = [
             last,
             mean(recent[:, :3]),
-            median(recent[:, :short]),
+            median(recent[:, :level_window]),
             mean(recent),
             median(recent),
         ]
-        guesses = [numpy.zeros(len(which)), *(it[which] for it in levels)]
-        guesses += [last[which] + slope * steps, slope * (steps + (short - 1) / 2)]
-        roughness = mean(abs(numpy.diff(recent[:, : max(short, RECENT)])))
-        others = [*recent.T[1:RECENT], mean(changes[:, :short]), mean(scaled), roughness]
-        others += [mean(abs(changes)), level / unit]
-        described, naive = [it[which] for it in others], latest[which]
+        simple_forecasts = [numpy.zeros(len(which)), *(it[which] for it in levels)]
+        simple_forecasts += [last[which] + slope * steps, slope * (steps + (level_window - 1) / 2)]
+
+        roughness = mean(abs(numpy.diff(recent[:, : max(level_window, RECENT_LAGS)])))
+        origin_features = [
+            *recent.T[1:RECENT_LAGS],
+            mean(changes[:, :level_window]),
+            mean(scaled),
+            roughness,
+        ]
+        origin_features += [mean(abs(changes)), level / unit]
+        history_features = [it[which] for it in origin_features]
+        naive = latest[which]
+
         for season in self.seasons:
             cycles = season * numpy.arange(self.repeats(season))
-            places = (which[:, None], (-steps % season)[:, None] + cycles)
-            same = scaled[places]
-            if season == short:
-                naive = either(first(past[places]), naive)
-            growth = either(mean(scaled[:, :short] - scaled[:, season : season + short]), 0)[which]
-            # What followed this point of the earlier seasons, from their level and from their last value.
-            before = numpy.column_stack(
-                [mean(scaled[:, it : it + short]) for it in cycles + season]
+            positions = (which[:, None], (-steps % season)[:, None] + cycles)
+            same_phase = scaled[positions]
+            if season == level_window:
+                naive = fill_nan(first(past[positions]), naive)
+            growth = fill_nan(
+                mean(scaled[:, :level_window] - scaled[:, season : season + level_window]), 0
+            )[which]
+
+            # How the series moved from this point in earlier seasons, relative to their level and their last value.
+            past_levels = numpy.column_stack(
+                [mean(scaled[:, it : it + level_window]) for it in cycles + season]
             )
-            after_level, after_last = same - before[which], same - scaled[:, cycles + season][which]
+            change_from_level = same_phase - past_levels[which]
+            change_from_last = same_phase - scaled[:, cycles + season][which]
             seasons_ahead = -(-steps // season)
-            guesses += [first(same), median(same), first(same) + growth * seasons_ahead]
-            guesses += [
-                mean(after_level),
-                median(after_level[:, :3]),
-                last[which] + mean(after_last),
+            simple_forecasts += [
+                first(same_phase),
+                median(same_phase),
+                first(same_phase) + growth * seasons_ahead,
             ]
-            around = (places[1][:, :1] + [-1, 1]).clip(0)
-            described += [same[:, 1], *scaled[places[0], around].T]
-            # A deviation from the season fades.
-            surprise = (mean(after_last) - mean(after_level)) + last[which]
-            described += [surprise * 0.8**steps, surprise * 0.97**steps]
-        simple = either(numpy.column_stack(guesses), 0).astype("float32")
+            simple_forecasts += [
+                mean(change_from_level),
+                median(change_from_level[:, :3]),
+                last[which] + mean(change_from_last),
+            ]
+
+            neighbors = (positions[1][:, :1] + [-1, 1]).clip(0)
+            history_features += [same_phase[:, 1], *scaled[positions[0], neighbors].T]
+            # A deviation from the seasonal pattern decays over the horizon.
+            surprise = (mean(change_from_last) - mean(change_from_level)) + last[which]
+            history_features += [surprise * 0.8**steps, surprise * 0.97**steps]
+
+        forecast_matrix = fill_nan(numpy.column_stack(simple_forecasts), 0).astype("float32")
         return (
             level[which],
             spread[which],
             naive,
             (past < 0).any(axis=1)[which],
-            simple,
-            numpy.column_stack(described).astype("float32"),
+            forecast_matrix,
+            numpy.column_stack(history_features).astype("float32"),
         )

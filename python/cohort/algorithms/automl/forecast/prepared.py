@@ -1,4 +1,6 @@
-"""Runs the flow of a forecast, drafted or given, and makes the rows of the search from its series."""
+"""Runs a forecast's data preparation flow, generated or user-supplied, and builds the search's rows from its
+series.
+"""
 
 from __future__ import annotations
 
@@ -11,324 +13,407 @@ from typing import Any
 
 import numpy
 
-from ....files import Refusal, counted, listed, shown
+from ....files import InputError, format_count, format_list, format_value
 from ....flows import model
-from ....flows.engine import SOURCE, Steps, blamed, read_source, start
-from ....flows.settings import Keys
-from ....flows.table import Table
+from ....flows.engine import SOURCE, StepRunner, attribute_errors, read_source, start
+from ....flows.settings import Settings
+from ....flows.table import FlowTable
 from ....monitor.tables import literal
 from ....reading import Frame, zones
-from ....reading.database import NUMBERS, quoted
-from ..draft import Draft, written
-from ..features import CATEGORIES_MAX, Features
-from ..mixing import mix
-from ..prepared import Prepared, Rows, opened
-from ..target import OF_CLASSES, Target
+from ....reading.database import NUMERIC_TYPES, quoted
+from ..draft import FlowDrafter, format_flow
+from ..features import MAX_CATEGORIES, FeatureEncoder
+from ..mixing import select_greedily
+from ..prepared import LabeledRows, PreparedData, open_sources
+from ..target import CLASSIFICATION_METRICS, Target
 from . import columns, frequency
-from .columns import Columns
-from .forecaster import Forecaster, softened
-from .frequency import DAY, Frequency, text_of
-from .lags import VALUES_MIN, Lagged, Lags, Questions
-from .rows import divide, steps_needed, truth
-from .series import Series, title
+from .columns import ForecastColumns
+from .forecaster import Forecaster, soft_log
+from .frequency import DAY, Frequency, format_time
+from .lags import MIN_RECENT_VALUES, ForecastQueries, LagFeatures, LagFeaturizer
+from .rows import min_series_length, split_series, true_values
+from .series import Series, describe_series
 
-# The rows for each second of the job, their range, and their number without a limit of time.
-ROWS_EACH_SECOND, ROWS, ROWS_UNTIMED = 1000, (8000, 400_000), 40_000
-LEVELS_MAX = 20
-# The reader of tables takes `2024-01` for text.
-MONTH = r"[12]\d{3}-(0[1-9]|1[0-2])"
+# The number of training rows scales with the job's time limit, within a fixed range.
+ROWS_PER_SECOND = 1000
+ROW_COUNT_RANGE = (8000, 400_000)
+ROWS_WITHOUT_TIME_LIMIT = 40_000
+MAX_QUANTILES = 20
+# The table reader treats `2024-01` as a string.
+MONTH_PATTERN = r"[12]\d{3}-(0[1-9]|1[0-2])"
 
 
 @dataclass
-class Part:
-    asked: Questions
-    lagged: Lagged
+class ForecastSplit:
+    asked: ForecastQueries
+    lagged: LagFeatures
     # In the target's units.
     truth: Any
 
     @property
-    def scaled(self) -> Any:
+    def normalized_truth(self) -> Any:
         return (self.truth - self.lagged.level) / self.lagged.spread
 
-    def where(self, is_kept: Any) -> Part:
-        asked = replace(
-            self.asked, which=self.asked.which[is_kept], steps=self.asked.steps[is_kept]
-        )
-        lagged = Lagged(**{name: it[is_kept] for name, it in vars(self.lagged).items()})
-        return Part(asked, lagged, self.truth[is_kept])
+    def where(self, mask: numpy.ndarray) -> ForecastSplit:
+        queries = replace(self.asked, which=self.asked.which[mask], steps=self.asked.steps[mask])
+        lagged = LagFeatures(**{name: it[mask] for name, it in vars(self.lagged).items()})
+        return ForecastSplit(queries, lagged, self.truth[mask])
 
 
 @dataclass(kw_only=True)
-class PreparedSeries(Prepared):
-    """The labels are corrections of a simple forecast; `validation` and `tested` have the true values."""
+class PreparedSeries(PreparedData):
+    """Search data whose labels are corrections to a base forecast. The validation and test splits also hold the
+    true values.
+    """
 
     forecaster: Forecaster
     series: list[Series]
-    validation: Part
-    tested: Part
+    validation: ForecastSplit
+    tested: ForecastSplit
 
 
-def levels_of(text: str) -> list[float]:
+def parse_quantiles(text: str) -> list[float]:
     try:
-        found = sorted({round(float(it), 6) for it in text.strip("[]").split(",")})
+        levels = sorted({round(float(it), 6) for it in text.strip("[]").split(",")})
     except ValueError:
-        found = []
-    if not 0 < len(found) <= LEVELS_MAX or not all(0 < it < 1 for it in found):
-        raise Refusal(
-            f"the quantiles are {shown(text)}, expected up to {LEVELS_MAX} numbers between 0 and 1, "
+        levels = []
+
+    if not 0 < len(levels) <= MAX_QUANTILES or not all(0 < it < 1 for it in levels):
+        raise InputError(
+            f"the quantiles are {format_value(text)}, expected up to {MAX_QUANTILES} numbers between 0 and 1, "
             "such as 0.1,0.5,0.9"
         )
-    return found
+    return levels
 
 
-def check(settings: Mapping[str, Any], paths: Mapping[str, Path], flow: Keys) -> None:
-    unfit = [f"`{it}`" for it in ("split_time", "split_group") if settings[it]]
-    unfit += ["a test table"] * ("test" in paths)
-    unfit += [
+def check(settings: Mapping[str, Any], paths: Mapping[str, Path], flow: Settings) -> None:
+    unsupported_options = [f"`{it}`" for it in ("split_time", "split_group") if settings[it]]
+    unsupported_options += ["a test table"] * ("test" in paths)
+    unsupported_options += [
         "the flow's step `split`" for it in flow.get("steps") or () if it.get("type") == "split"
     ]
-    if unfit:
-        raise Refusal(
-            f"a forecast is tested on the last steps of each series: leave out {unfit[0]}"
+
+    if unsupported_options:
+        raise InputError(
+            f"a forecast is tested on the last steps of each series: leave out {unsupported_options[0]}"
         )
-    if settings["problem"] not in (None, "regression") or settings["metric"] in OF_CLASSES:
-        raise Refusal("a forecast gives numbers, not classes: its metric is mae, rmse, mse or r2")
+    if (
+        settings["problem"] not in (None, "regression")
+        or settings["metric"] in CLASSIFICATION_METRICS
+    ):
+        raise InputError(
+            "a forecast gives numbers, not classes: its metric is mae, rmse, mse or r2"
+        )
 
 
-def drafted(table: Table, settings: Mapping[str, Any]) -> Draft:
-    draft = Draft(table, settings)
+def draft_forecast_flow(table: FlowTable, settings: Mapping[str, Any]) -> FlowDrafter:
+    draft = FlowDrafter(table, settings)
     for column in table.source.layout["columns"]:
-        name, usual = column["name"], column.get("usual")
-        is_time = usual in columns.TIMES and settings["time_column"] in ("", name)
-        if column.get("doubt") and (usual in NUMBERS if name == table.target else is_time):
-            kind = usual if is_time else "number"
-            why = "A few cells do not fit the others."
-            draft.add(why, "convert", columns=[name], to=kind, invalid="missing")
+        name = column["name"]
+        majority_type = column.get("usual")
+        is_time = majority_type in columns.TIME_TYPES and settings["time_column"] in ("", name)
+        if column.get("doubt") and (
+            majority_type in NUMERIC_TYPES if name == table.target else is_time
+        ):
+            kind = majority_type if is_time else "number"
+            reason = "A few cells do not fit the others."
+            draft.add(reason, "convert", columns=[name], to=kind, invalid="missing")
             draft.warn(name, "type", f"has cells that count as missing: {column['doubt']}")
-    texts = [it for it in draft.features("text") if settings["time_column"] in ("", it)]
-    if settings["time_column"] or not draft.features(*columns.TIMES):
-        are_months = draft.each(lambda it: f"bool_and(regexp_full_match({it}, '{MONTH}'))", texts)
-        for name in filter(are_months.__getitem__, texts):
+
+    text_columns = [it for it in draft.features("text") if settings["time_column"] in ("", it)]
+    if settings["time_column"] or not draft.features(*columns.TIME_TYPES):
+        are_months = draft.aggregate_sample(
+            lambda it: f"bool_and(regexp_full_match({it}, '{MONTH_PATTERN}'))", text_columns
+        )
+        for name in filter(are_months.__getitem__, text_columns):
             day = f"CAST(left({quoted(name)}, 7) || '-01' AS DATE)"
             draft.add("A month counts as its first day.", "formula", name=name, expression=day)
-    draft.add("Left out as you have asked.", "drop", columns=draft.ignored)
+
+    draft.add("Left out as you have asked.", "drop", columns=draft.ignored_columns)
     return draft
 
 
-def for_requests(table: Table, used: Columns, notes: list[str]) -> Table:
-    """The table with only the columns of the forecast, all of which a request needs."""
-    table.show({name: table.column(name) for name in used.names})
-    if table.unserved:
+def serving_table(
+    table: FlowTable, forecast_columns: ForecastColumns, notes: list[str]
+) -> FlowTable:
+    """Restricts the table to the forecast's columns, all of which a request must supply."""
+    table.show({name: table.column(name) for name in forecast_columns.names})
+    if table.unservable_reason:
         notes.append(
-            f"the flow cannot prepare a request ({table.unserved}), so requests must be like its "
-            f"result, with the columns {listed(used.names)}"
+            f"the flow cannot prepare a request ({table.unservable_reason}), so requests must be like its "
+            f"result, with the columns {format_list(forecast_columns.names)}"
         )
-        texts = {name: replace(it, sql=zones.written(it)) for name, it in table.columns.items()}
+        text_columns = {
+            name: replace(it, sql=zones.text_output_sql(it)) for name, it in table.columns.items()
+        }
         path = table.db.new_file("csv")
         table.db.all(
-            f"COPY ({Frame(table.sql, texts, 0).named()}) TO {literal(str(path))} (HEADER)"
+            f"COPY ({Frame(table.sql, text_columns, 0).named()}) TO {literal(str(path))} (HEADER)"
         )
-        keys = {"header": True, "types": {name: it.type for name, it in table.columns.items()}}
-        frame = read_source(table.db, {SOURCE: keys}, SOURCE, path)
+        source_options = {
+            "header": True,
+            "types": {name: it.type for name, it in table.columns.items()},
+        }
+        frame = read_source(table.db, {SOURCE: source_options}, SOURCE, path)
         table = start(table.db, {}, {SOURCE: frame}, False)
+
     table.target = None
     return table
 
 
-def read(table: Table, used: Columns, given: str) -> tuple[Frequency, list[Series], list[str]]:
-    """Also says what was done with rows that do not fit."""
+def read(
+    table: FlowTable, used: ForecastColumns, given: str
+) -> tuple[Frequency, list[Series], list[str]]:
+    """Returns the frequency, the series, and warnings about rows that were merged, moved or dropped."""
 
-    def attempt(is_local: bool) -> tuple[Frequency, Any]:
+    def read_with_frequency(is_local: bool) -> tuple[Frequency, Any]:
         points = columns.read(table, used, is_local)
-        if conflict := points.conflict():
-            raise Refusal(f"{conflict}: {columns.advice(table, used)}")
+        if conflict := points.describe_conflict():
+            raise InputError(f"{conflict}: {columns.suggest_series_columns(table, used)}")
         times = [numpy.unique(it) for it in points.split(points.times)]
-        return frequency.find(times, given, used.time), points
+        return frequency.infer_frequency(times, given, used.time), points
 
-    found, points = attempt(True)
-    # Hours are equally long, but days are those of the clocks.
-    if table.column(used.time).offset and found.length < DAY:
-        found, points = attempt(False)
-    series, said = points.series(found)
+    step, points = read_with_frequency(True)
+    # Sub-daily steps are regular in UTC, whereas days follow the local clock.
+    if table.column(used.time).offset and step.length < DAY:
+        step, points = read_with_frequency(False)
+
+    series, messages = points.series(step)
     if missing := table.rows - len(points.times):
-        said.append(
-            f"the time or the target is missing in {counted(missing, 'row')}: such rows are left out"
+        messages.append(
+            f"the time or the target is missing in {format_count(missing, 'row')}: such rows are left out"
         )
     if gaps := sum(int(numpy.isnan(it.values).sum()) for it in series):
         steps = sum(len(it.values) for it in series)
-        said.append(
+        messages.append(
             f"{gaps:,} of {steps:,} steps have no value, and count as unknown: if they mean 0, add rows with 0"
         )
-    return found, series, said
+    return step, series, messages
 
 
-def tabulate(
+def build_search_data(
     forecaster: Forecaster, series: list[Series], target: Target, rows: int, seed: int
 ) -> PreparedSeries:
-    lags, (*names, time, _) = forecaster.lags, forecaster.columns
-    parts = divide(series, lags, rows, seed)
+    lags = forecaster.lags
+    (*names, time, _) = forecaster.columns
+    splits = split_series(series, lags, rows, seed)
 
-    if not len(parts.test.owners):
-        own = max(series, key=lambda it: len(it.values))
-        known = numpy.flatnonzero(~numpy.isnan(own.values))
-        at = len(known) - 2 - numpy.diff(known)[::-1][: lags.horizon + VALUES_MIN].argmax()
-        before, after = map(text_of, own.times(forecaster.frequency, known[at : at + 2]))
-        raise Refusal(
-            f"{title(own.key)} has no value between {before} and {after}, so its end cannot be "
+    if not len(splits.test.owners):
+        longest_series = max(series, key=lambda it: len(it.values))
+        known_indices = numpy.flatnonzero(~numpy.isnan(longest_series.values))
+        gap_index = (
+            len(known_indices)
+            - 2
+            - numpy.diff(known_indices)[::-1][: lags.horizon + MIN_RECENT_VALUES].argmax()
+        )
+        before, after = map(
+            format_time,
+            longest_series.times(forecaster.frequency, known_indices[gap_index : gap_index + 2]),
+        )
+        raise InputError(
+            f"{describe_series(longest_series.key)} has no value between {before} and {after}, so its end cannot be "
             "tested: correct these times, or leave out the rows after the gap"
         )
 
-    def part(asked: Questions, is_test: bool = False) -> Part:
-        if len(asked.which):
-            found = Part(asked, lags(forecaster.frequency, series, asked), truth(series, asked))
-            # A series that has stood still keeps its value, so the model has no use for it.
-            is_kept = ~numpy.isnan(found.truth) & (is_test | (found.lagged.spread > 0))
-            if is_kept.any():
-                return found.where(is_kept)
-        raise Refusal(
-            f"{shown(target.name)} has too few different values in a row for training, validation "
+    def build_split(queries: ForecastQueries, is_test: bool = False) -> ForecastSplit:
+        if len(queries.which):
+            split = ForecastSplit(
+                queries, lags(forecaster.frequency, series, queries), true_values(series, queries)
+            )
+            # A constant series is always forecast at its level, so it is useless for training.
+            mask = ~numpy.isnan(split.truth) & (is_test | (split.lagged.spread > 0))
+            if mask.any():
+                return split.where(mask)
+        raise InputError(
+            f"{format_value(target.name)} has too few different values in a row for training, validation "
             "and a test: add earlier rows, or lower --horizon"
         )
 
-    train, validation, tested = part(parts.train), part(parts.validation), part(parts.test, True)
+    train = build_split(splits.train)
+    validation = build_split(splits.validation)
+    test_split = build_split(splits.test, True)
+
     forecaster.bend = bend = 1.0 if target.metric == "mae" else 10.0
-    errors = (train.lagged.guesses - train.scaled[:, None])[:: 1 + len(train.truth) // 10_000]
-    loss = numpy.log1p if target.metric == "mae" else lambda it: softened(it, 3) ** 2
-    forecaster.weights = mix(errors.T.copy(), lambda it: loss(abs(it)).mean(), 12).tolist()
-    longest = sorted(range(len(series)), key=lambda at: -parts.ends[at])[:CATEGORIES_MAX]
+    errors = (train.lagged.guesses - train.normalized_truth[:, None])[
+        :: 1 + len(train.truth) // 10_000
+    ]
+    loss = numpy.log1p if target.metric == "mae" else lambda it: soft_log(it, 3) ** 2
+    forecaster.weights = select_greedily(
+        errors.T.copy(), lambda it: loss(abs(it)).mean(), 12
+    ).tolist()
+
+    longest = sorted(range(len(series)), key=lambda index: -splits.ends[index])[:MAX_CATEGORIES]
     codes = numpy.full(len(series), numpy.nan)
     codes[longest] = range(len(longest))
     matrices = [
         forecaster.features(it.lagged, codes[it.asked.owners[it.asked.which]])
-        for it in (train, validation, tested)
+        for it in (train, validation, test_split)
     ]
+
     labels = numpy.hstack(
-        [softened(it.scaled - forecaster.start(it.lagged), bend) for it in (train, validation)]
+        [
+            soft_log(it.normalized_truth - forecaster.start(it.lagged), bend)
+            for it in (train, validation)
+        ]
     )
-    # A series that wakes up is millions of its spreads away.
+    # Clip outliers: a nearly constant series that starts moving can be millions of spreads from its level.
     forecaster.limits = numpy.quantile(labels, [0.001, 0.999]).clip(-5 * bend, 5 * bend).tolist()
-    last = matrices[0].shape[1] - 1
-    past = last - train.lagged.future.shape[1]
-    origins = {target.name: [*range(past)], time: [*range(past, last)]}
-    values = sum(
+
+    series_column = matrices[0].shape[1] - 1
+    history_width = series_column - train.lagged.future.shape[1]
+    origins = {target.name: [*range(history_width)], time: [*range(history_width, series_column)]}
+
+    train_value_count = sum(
         int((~numpy.isnan(it.values[:end])).sum())
-        for it, end in zip(series, parts.ends, strict=True)
+        for it, end in zip(series, splits.ends, strict=True)
     )
-    report: Keys = {"rows": {"train": values, "test": len(tested.truth)}, "notes": []}
-    if len(parts.test.owners) < len(series):
-        is_short = [end == len(it.values) for it, end in zip(series, parts.ends, strict=True)]
-        why = (
+    report: Settings = {
+        "rows": {"train": train_value_count, "test": len(test_split.truth)},
+        "notes": [],
+    }
+    if len(splits.test.owners) < len(series):
+        is_short = [end == len(it.values) for it, end in zip(series, splits.ends, strict=True)]
+        reason = (
             "the others are too short"
-            if sum(is_short) + len(parts.test.owners) == len(series)
+            if sum(is_short) + len(splits.test.owners) == len(series)
             else "a sample"
         )
         report["notes"].append(
-            f"the test has {len(parts.test.owners):,} of the {len(series):,} series ({why})"
+            f"the test has {len(splits.test.owners):,} of the {len(series):,} series ({reason})"
         )
+
     return PreparedSeries(
         target,
         "",
         report,
-        Features([*[None] * last, [json.dumps(series[at].key) for at in longest]]),
+        FeatureEncoder(
+            [*[None] * series_column, [json.dumps(series[index].key) for index in longest]]
+        ),
         None,
-        Rows(numpy.vstack(matrices[:2]), labels.clip(*forecaster.limits)),
-        Rows(matrices[2], numpy.zeros(len(tested.truth))),
+        LabeledRows(numpy.vstack(matrices[:2]), labels.clip(*forecaster.limits)),
+        LabeledRows(matrices[2], numpy.zeros(len(test_split.truth))),
         "time",
         numpy.repeat([0, 1], [len(train.truth), len(validation.truth)]),
-        origins | ({", ".join(names): [last]} if len(series) > 1 else {}),
+        origins | ({", ".join(names): [series_column]} if len(series) > 1 else {}),
         forecaster=forecaster,
         series=series,
         validation=validation,
-        tested=tested,
+        tested=test_split,
     )
 
 
 def check_length(series: Sequence[Series], step: Frequency, horizon: int) -> int:
-    """Returns the steps of the longest series."""
+    """Checks that the longest series is long enough for the horizon, and returns its length."""
     longest = max(series, key=lambda it: len(it.values))
-    if (steps := len(longest.values)) < steps_needed(horizon):
-        most = min(steps // 3, (steps - 12) // 2)
-        which = f"{title(longest.key)}, the longest," if len(series) > 1 else "the series"
-        raise Refusal(
-            f"{which} has {counted(steps, 'step')} of {step}, expected at least "
-            f"{steps_needed(horizon):,} for a horizon of {horizon:,}: add earlier rows"
-            + f", or lower --horizon to {most:,}"
-            * (most > 0)
+    if (steps := len(longest.values)) < min_series_length(horizon):
+        max_horizon = min(steps // 3, (steps - 12) // 2)
+        subject = (
+            f"{describe_series(longest.key)}, the longest," if len(series) > 1 else "the series"
+        )
+        raise InputError(
+            f"{subject} has {format_count(steps, 'step')} of {step}, expected at least "
+            f"{min_series_length(horizon):,} for a horizon of {horizon:,}: add earlier rows"
+            + f", or lower --horizon to {max_horizon:,}"
+            * (max_horizon > 0)
         )
     return steps
 
 
-def example(table: Table, used: Columns, needed: list[str]) -> Keys:
-    """The latest row. The model completes it with the history that it has stored."""
-    source = (table.source.columns[it] for it in needed)
+def example_request(
+    table: FlowTable, forecast_columns: ForecastColumns, required_columns: list[str]
+) -> Settings:
+    """Returns the latest row as an example request. The model extends it with its stored history."""
+    source = (table.source.columns[it] for it in required_columns)
     cells = ", ".join(
-        it.sql if it.type in NUMBERS else f"{zones.written(it)}::VARCHAR" for it in source
+        it.sql if it.type in NUMERIC_TYPES else f"{zones.text_output_sql(it)}::VARCHAR"
+        for it in source
     )
-    time, value = (table.column(it).sql for it in (used.time, used.target))
+    time, value = (table.column(it).sql for it in (forecast_columns.time, forecast_columns.target))
     rows = f"{table.sql} WHERE {value} NOT NULL ORDER BY {time} DESC NULLS LAST, place LIMIT 1"
     query = f"SELECT {cells} FROM {table.source.sql} WHERE place = (SELECT place FROM {rows})"
-    return dict(zip(needed, table.db.one(query), strict=True))
+    return dict(zip(required_columns, table.db.one(query), strict=True))
 
 
-def attempt(
+def prepare_forecast(
     settings: Mapping[str, Any],
     paths: Mapping[str, Path],
     folder: Path,
-    flow: Keys,
+    flow: Settings,
     is_strict: bool,
     notes: list[str],
-) -> Prepared:
+) -> PreparedData:
     check(settings, paths, flow)
-    horizon, levels = settings["horizon"], levels_of(settings["quantiles"])
-    reasons, warnings = list[str](), list[Keys]()
-    with opened(flow, paths, folder, notes) as (db, frames):
+    horizon = settings["horizon"]
+    levels = parse_quantiles(settings["quantiles"])
+    reasons = list[str]()
+    warnings = list[Settings]()
+
+    with open_sources(flow, paths, folder, notes) as (db, frames):
         table = start(db, flow, frames, is_strict)
         if settings["flow"]:
-            for number, own in Steps(table, list(flow.get("steps") or ())):
-                notes += [f"step {number}: {it}" for it in own]
+            for number, step_notes in StepRunner(table, list(flow.get("steps") or ())):
+                notes += [f"step {number}: {it}" for it in step_notes]
         else:
-            draft = drafted(table, settings)
-            flow, reasons, warnings = flow | {"steps": draft.steps}, draft.reasons, draft.warnings
-        used = columns.find(table, settings)
-        step, series, said = read(table, used, settings["frequency"])
-        steps, kind = check_length(series, step, horizon), table.column(used.time).type
+            draft = draft_forecast_flow(table, settings)
+            flow = flow | {"steps": draft.steps}
+            reasons = draft.reasons
+            warnings = draft.warnings
+
+        forecast_columns = columns.find_columns(table, settings)
+        step, series, messages = read(table, forecast_columns, settings["frequency"])
+        steps = check_length(series, step, horizon)
+        time_type = table.column(forecast_columns.time).type
         notes.append(
-            f"the forecast has {counted(horizon, 'step')} of {step}, for {len(series):,} series"
+            f"the forecast has {format_count(horizon, 'step')} of {step}, for {len(series):,} series"
         )
-        if unused := [it for it in table.columns if it not in used.names]:
-            notes.append(f"a forecast uses only the past of its target, and not {listed(unused)}")
-        with blamed(len(flow.get("steps") or ()), "the result"):
-            served = for_requests(table, used, notes)
-            needed = model.save(served, folder)
-            shown_row = example(served, used, needed)
+        if unused_columns := [it for it in table.columns if it not in forecast_columns.names]:
+            notes.append(
+                f"a forecast uses only the past of its target, and not {format_list(unused_columns)}"
+            )
+
+        with attribute_errors(len(flow.get("steps") or ()), "the result"):
+            request_table = serving_table(table, forecast_columns, notes)
+            required_columns = model.save(request_table, folder)
+            example_row = example_request(request_table, forecast_columns, required_columns)
+
     is_positive = all(numpy.nanmin(it.values) >= 0 for it in series)
-    lags = Lags.of(step, horizon, steps - horizon)
-    forecaster = Forecaster(used.names, kind, step, lags, levels, is_positive)
-    target = Target(used.target, "regression", settings["metric"] or "mae")
-    # The first seconds go into loading the libraries.
-    rows = ROWS_EACH_SECOND * math.floor(settings["time"] - 3) if settings["time"] else ROWS_UNTIMED
-    rows = ROWS[0] if settings["draft_only"] else int(numpy.clip(rows, *ROWS))
-    found = tabulate(forecaster, series, target, rows, int(flow.get("seed") or 0))
-    found.file = written(flow, reasons)
-    found.report["rows"]["source"] = table.source.rows
-    found.report |= {
+    lags = LagFeaturizer.of(step, horizon, steps - horizon)
+    forecaster = Forecaster(forecast_columns.names, time_type, step, lags, levels, is_positive)
+    target = Target(forecast_columns.target, "regression", settings["metric"] or "mae")
+
+    # Allow a few seconds for loading the libraries.
+    row_budget = (
+        ROWS_PER_SECOND * math.floor(settings["time"] - 3)
+        if settings["time"]
+        else ROWS_WITHOUT_TIME_LIMIT
+    )
+    row_budget = (
+        ROW_COUNT_RANGE[0]
+        if settings["draft_only"]
+        else int(numpy.clip(row_budget, *ROW_COUNT_RANGE))
+    )
+    data = build_search_data(forecaster, series, target, row_budget, int(flow.get("seed") or 0))
+
+    data.file = format_flow(flow, reasons)
+    data.report["rows"]["source"] = table.source.rows
+    data.report |= {
         "problem": "forecast",
         "target": target.name,
         "metric": target.metric,
         "classes": None,
         "warnings": warnings
-        + [{"column": used.time, "kind": "times", "message": it} for it in said],
-        "notes": notes + found.report["notes"],
-        "needed": needed,
-        "example": shown_row,
+        + [{"column": forecast_columns.time, "kind": "times", "message": it} for it in messages],
+        "notes": notes + data.report["notes"],
+        "needed": required_columns,
+        "example": example_row,
         "forecast": {
             "horizon": horizon,
             "frequency": str(step),
-            "time_column": used.time,
-            "series_columns": used.series,
+            "time_column": forecast_columns.time,
+            "series_columns": forecast_columns.series,
             "series": len(series),
             "history": lags.lookback,
             "quantiles": levels,
         },
     }
-    return found
+    return data

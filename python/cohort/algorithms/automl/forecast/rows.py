@@ -1,4 +1,4 @@
-"""Chooses the rows of the search. Each series is cut into training, validation and test, in this order."""
+"""Samples the rows for the search. Each series is split chronologically into training, validation and test."""
 
 from __future__ import annotations
 
@@ -8,64 +8,88 @@ from typing import Any
 
 import numpy
 
-from .lags import VALUES_MIN, Lags, Questions
+from .lags import MIN_RECENT_VALUES, ForecastQueries, LagFeaturizer
 from .series import Series
 
-# The values of the past that are read for one part, and the most rows of the test.
-CELLS_MAX, TESTED_MAX = 20_000_000, 50_000
-# If not all rows fit, each origin gets at least so many steps.
-STEPS_MIN = 3
+# Limits on the history values read for one split, and on the number of test rows.
+MAX_HISTORY_CELLS = 20_000_000
+MAX_TEST_ROWS = 50_000
+# When rows are subsampled, each origin still gets at least this many steps.
+MIN_STEPS_PER_ORIGIN = 3
 
 
-def steps_needed(horizon: int) -> int:
+def min_series_length(horizon: int) -> int:
     return max(3 * horizon, 2 * horizon + 12)
 
 
 @dataclass
-class Parts:
-    train: Questions
-    validation: Questions
-    test: Questions
-    # For each series, the steps before its test. A series without a test keeps all.
+class SplitQueries:
+    train: ForecastQueries
+    validation: ForecastQueries
+    test: ForecastQueries
+    # Per series, the number of steps before its test period, or its full length if it has none.
     ends: Any
 
 
-def truth(series: Sequence[Series], asked: Questions) -> Any:
-    starts = numpy.cumsum([0] + [len(it.values) for it in series])[asked.owners]
-    places = (starts + asked.origins)[asked.which] + asked.steps
-    return numpy.hstack([it.values for it in series])[places]
+def true_values(series: Sequence[Series], queries: ForecastQueries) -> Any:
+    starts = numpy.cumsum([0] + [len(it.values) for it in series])[queries.owners]
+    positions = (starts + queries.origins)[queries.which] + queries.steps
+    return numpy.hstack([it.values for it in series])[positions]
 
 
-def drawn(lags: Lags, starts: Any, ends: Any, rows: int, random: Any) -> Questions:
-    """About so many rows whose origins are not before `starts`, and whose steps are before `ends`."""
+def sample_queries(
+    lags: LagFeaturizer,
+    starts: numpy.ndarray,
+    ends: numpy.ndarray,
+    rows: int,
+    rng: numpy.random.Generator,
+) -> ForecastQueries:
+    """Samples about `rows` queries, with origins at or after `starts` and target steps before `ends`."""
     bounds = numpy.cumsum(numpy.append(0, (ends - 1 - starts).clip(0)))
-    count = min(bounds[-1], rows // min(lags.horizon, STEPS_MIN), CELLS_MAX // lags.lookback)
-    chosen = numpy.sort(random.choice(bounds[-1], count, replace=False))
-    owners = bounds.searchsorted(chosen, "right") - 1
-    origins = chosen - bounds[owners] + starts[owners]
-    each = min(lags.horizon, rows // max(1, count))
-    # Spread over the horizon; all steps if there is room for them.
-    steps = 1 + ((numpy.arange(each) + random.random((count, 1))) * lags.horizon / each).astype(int)
-    is_inside = origins[:, None] + steps < ends[owners, None]
-    return Questions(owners, origins, is_inside.nonzero()[0], steps[is_inside])
+    count = min(
+        bounds[-1],
+        rows // min(lags.horizon, MIN_STEPS_PER_ORIGIN),
+        MAX_HISTORY_CELLS // lags.lookback,
+    )
+    sample = numpy.sort(rng.choice(bounds[-1], count, replace=False))
+    series_indices = bounds.searchsorted(sample, "right") - 1
+    origins = sample - bounds[series_indices] + starts[series_indices]
+
+    steps_per_origin = min(lags.horizon, rows // max(1, count))
+    # Spread the steps evenly over the horizon. All steps are used if the row budget allows.
+    steps = 1 + (
+        (numpy.arange(steps_per_origin) + rng.random((count, 1))) * lags.horizon / steps_per_origin
+    ).astype(int)
+    is_inside = origins[:, None] + steps < ends[series_indices, None]
+    return ForecastQueries(series_indices, origins, is_inside.nonzero()[0], steps[is_inside])
 
 
-def divide(series: Sequence[Series], lags: Lags, rows: int, seed: int) -> Parts:
-    """No step that training forecasts lies after an origin of the validation, and likewise for the test."""
-    horizon, random = lags.horizon, numpy.random.default_rng(seed)
+def split_series(
+    series: Sequence[Series], lags: LagFeaturizer, rows: int, seed: int
+) -> SplitQueries:
+    """Splits the series so that no target step of one split lies after an origin of the next."""
+    horizon = lags.horizon
+    rng = numpy.random.default_rng(seed)
     lengths = numpy.array([len(it.values) for it in series])
+
     recent = (it.values[:-horizon][-lags.window :] for it in series)
-    tested = numpy.flatnonzero([(~numpy.isnan(it)).sum() >= VALUES_MIN for it in recent])
+    test_series = numpy.flatnonzero(
+        [(~numpy.isnan(it)).sum() >= MIN_RECENT_VALUES for it in recent]
+    )
     ends = lengths.copy()
-    ends[tested] -= horizon
-    tested = numpy.sort(random.permutation(tested)[: max(1, TESTED_MAX // horizon)])
-    held = numpy.maximum(numpy.minimum(2 * horizon, ends // 3), ends // 5).clip(horizon)
-    # The first origins of a series would have a spread that is mostly chance.
-    starts = numpy.minimum(lags.short, (ends - held) // 3).clip(VALUES_MIN) - 1
-    cuts = numpy.maximum(ends - held, starts + 1)
-    return Parts(
-        drawn(lags, starts, numpy.minimum(cuts, ends), rows * 3 // 4, random),
-        drawn(lags, cuts - 1, ends, rows // 4, random),
-        Questions.every(tested.tolist(), (ends[tested] - 1).tolist(), horizon),
+    ends[test_series] -= horizon
+    test_series = numpy.sort(rng.permutation(test_series)[: max(1, MAX_TEST_ROWS // horizon)])
+
+    validation_lengths = numpy.maximum(numpy.minimum(2 * horizon, ends // 3), ends // 5).clip(
+        horizon
+    )
+    # Skip the first origins of a series, whose spread would be mostly noise.
+    starts = numpy.minimum(lags.short, (ends - validation_lengths) // 3).clip(MIN_RECENT_VALUES) - 1
+    validation_starts = numpy.maximum(ends - validation_lengths, starts + 1)
+
+    return SplitQueries(
+        sample_queries(lags, starts, numpy.minimum(validation_starts, ends), rows * 3 // 4, rng),
+        sample_queries(lags, validation_starts - 1, ends, rows // 4, rng),
+        ForecastQueries.every(test_series.tolist(), (ends[test_series] - 1).tolist(), horizon),
         ends,
     )

@@ -1,4 +1,4 @@
-"""Sorts rows into series that have a place for each step."""
+"""Groups rows into series on a regular time grid."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import Any
 
 import numpy
 
-from ....files import Refusal, counted, shown
-from .frequency import STRAYS, Frequency, text_of
+from ....files import InputError, format_count, format_value
+from .frequency import MAX_OFF_GRID_FRACTION, Frequency, format_time
 
-# The cells of the series columns.
-Key = tuple[str | None, ...]
-# All series together have at most so many steps without a value, besides 50 for each value.
-GAPS_MAX = 1_000_000
+# The values of the columns that identify a series.
+SeriesKey = tuple[str | None, ...]
+# Limit on the empty steps across all series, in addition to 50 per observed value.
+MAX_GAP_STEPS = 1_000_000
 
 
 @dataclass
 class Series:
-    key: Key
-    # NaN where a step has none. The last one is there.
+    key: SeriesKey
+    # NaN for steps without a value. The last value is never NaN.
     values: Any
-    # A time of the series, and the index of its step, which may lie before the values.
+    # A time on the series' grid, and its index into `values`, which may be negative.
     anchor: int
     anchored: int
 
@@ -30,83 +30,109 @@ class Series:
         return frequency.times(self.anchor, indices - self.anchored)
 
 
-def title(key: Key) -> str:
-    return f"the series {shown(', '.join(it or '' for it in key))}" if key else "the series"
+def describe_series(key: SeriesKey) -> str:
+    return f"the series {format_value(', '.join(it or '' for it in key))}" if key else "the series"
 
 
 @dataclass
-class Points:
-    """The rows that have a time and a value, in the order of their series and their times."""
+class Observations:
+    """The rows that have both a time and a value, sorted by series and then by time."""
 
-    keys: list[Key]
+    keys: list[SeriesKey]
     # For each row, the index of its key.
     owners: Any
     times: Any
     values: Any
 
     @classmethod
-    def of(cls, keys: Sequence[Key], owners: Any, times: Any, values: Any) -> Points:
-        order = numpy.lexsort((values, times, owners))
-        return cls(list(keys), owners[order], times[order], values[order])
+    def of(
+        cls,
+        keys: Sequence[SeriesKey],
+        series_indices: numpy.ndarray,
+        times: numpy.ndarray,
+        values: numpy.ndarray,
+    ) -> Observations:
+        order = numpy.lexsort((values, times, series_indices))
+        return cls(list(keys), series_indices[order], times[order], values[order])
 
-    def split(self, cells: Any) -> list[Any]:
+    def split(self, cells: numpy.ndarray) -> list[Any]:
         return list(numpy.split(cells, numpy.flatnonzero(numpy.diff(self.owners)) + 1))
 
     def repeats(self) -> tuple[Any, Any]:
-        """The rows with the time of the next one: those with the same value, and the others."""
-        is_same = (numpy.diff(self.owners) == 0) & (numpy.diff(self.times) == 0)
-        is_equal = numpy.diff(self.values) == 0
-        return numpy.flatnonzero(is_same & is_equal), numpy.flatnonzero(is_same & ~is_equal)
-
-    def conflict(self) -> str:
-        """Describes it, if more times have different values than a change of the clocks explains."""
-        others = self.repeats()[1]
-        if len(others) <= STRAYS * len(self.times):
-            return ""
-        return (
-            f"{title(self.keys[self.owners[others[0]]])} has several values at "
-            f"{text_of(self.times[others[0]])}, expected one for each time"
+        """Returns the rows that share the next row's time, as (equal values, conflicting values)."""
+        is_same_time = (numpy.diff(self.owners) == 0) & (numpy.diff(self.times) == 0)
+        is_same_value = numpy.diff(self.values) == 0
+        return numpy.flatnonzero(is_same_time & is_same_value), numpy.flatnonzero(
+            is_same_time & ~is_same_value
         )
 
-    def series(self, frequency: Frequency, most: int = 0) -> tuple[list[Series], list[str]]:
-        """Also says which rows were merged or moved. `most`: only so many last steps of each."""
-        found, strays, first = [], 0, ""
-        merged, room = -sum(map(len, self.repeats())), GAPS_MAX + 50 * len(self.times)
-        rounded = self.split(frequency.rounded(self.times))
-        for key, times, values in zip(self.keys, rounded, self.split(self.values), strict=True):
+    def describe_conflict(self) -> str:
+        """Returns an error message if more times conflict than daylight saving could explain, or else an empty
+        string.
+        """
+        conflicts = self.repeats()[1]
+        if len(conflicts) <= MAX_OFF_GRID_FRACTION * len(self.times):
+            return ""
+        return (
+            f"{describe_series(self.keys[self.owners[conflicts[0]]])} has several values at "
+            f"{format_time(self.times[conflicts[0]])}, expected one for each time"
+        )
+
+    def series(self, frequency: Frequency, max_steps: int = 0) -> tuple[list[Series], list[str]]:
+        """Returns the series on the grid, and warnings about merged or moved rows.
+
+        A nonzero `max_steps` keeps only that many trailing steps of each series.
+        """
+        all_series = []
+        off_grid_count = 0
+        first_off_grid = ""
+        merged_count = -sum(map(len, self.repeats()))
+        step_budget = MAX_GAP_STEPS + 50 * len(self.times)
+        times_by_series = self.split(frequency.rounded(self.times))
+
+        for key, times, values in zip(
+            self.keys, times_by_series, self.split(self.values), strict=True
+        ):
             anchor = frequency.anchor(times)
-            steps, is_off = frequency.steps(anchor, times)
-            if is_off.any():
-                strays, first = strays + is_off.sum(), first or text_of(times[is_off][0])
-            merged += (numpy.diff(steps) == 0).sum()
-            start = int(max(steps[0], steps[-1] + 1 - most) if most else steps[0])
-            if (room := room - (steps[-1] - start)) < 0:
-                raise Refusal(
-                    f"{title(key)} lasts from {text_of(times[0])} to {text_of(times[-1])}, and "
+            steps, is_off_grid = frequency.steps(anchor, times)
+            if is_off_grid.any():
+                off_grid_count = off_grid_count + is_off_grid.sum()
+                first_off_grid = first_off_grid or format_time(times[is_off_grid][0])
+            merged_count += (numpy.diff(steps) == 0).sum()
+
+            start = int(max(steps[0], steps[-1] + 1 - max_steps) if max_steps else steps[0])
+            if (step_budget := step_budget - (steps[-1] - start)) < 0:
+                raise InputError(
+                    f"{describe_series(key)} lasts from {format_time(times[0])} to {format_time(times[-1])}, and "
                     f"nearly all steps of {frequency} are empty: check its first and last times"
                 )
-            places, kept = steps[steps >= start] - start, values[steps >= start]
+
+            positions = steps[steps >= start] - start
+            recent_values = values[steps >= start]
             with numpy.errstate(invalid="ignore"):
-                means = numpy.bincount(places, kept) / numpy.bincount(places)
-            found.append(Series(key, means, anchor, -start))
-        if strays > 2 * STRAYS * len(self.times):
-            raise Refusal(
-                f"found {counted(strays, 'time')} between the steps, such as {first}, "
+                means = numpy.bincount(positions, recent_values) / numpy.bincount(positions)
+            all_series.append(Series(key, means, anchor, -start))
+
+        if off_grid_count > 2 * MAX_OFF_GRID_FRACTION * len(self.times):
+            raise InputError(
+                f"found {format_count(off_grid_count, 'time')} between the steps, such as {first_off_grid}, "
                 f"expected steps of {frequency}"
             )
-        said = []
-        if repeats := sum(map(len, self.repeats())):
-            said.append(
-                f"a time is repeated in {counted(repeats, 'row')}: its values are averaged, not added"
+
+        warnings = []
+        if duplicate_count := sum(map(len, self.repeats())):
+            warnings.append(
+                f"a time is repeated in {format_count(duplicate_count, 'row')}: its values are averaged, not added"
             )
-        if strays:
-            said.append(
-                f"times such as {first} lie between the steps of {frequency}, and count for "
-                f"the nearest: {counted(strays, 'row')}"
+        if off_grid_count:
+            warnings.append(
+                f"times such as {first_off_grid} lie between the steps of {frequency}, and count for "
+                f"the nearest: {format_count(off_grid_count, 'row')}"
             )
-        if merged:
-            said.append(
+        if merged_count:
+            warnings.append(
                 f"the values in the same step of {frequency} are averaged, not added: "
-                f"{counted(len(self.times), 'row')} give {counted(len(self.times) - merged - repeats, 'value')}"
+                f"{format_count(len(self.times), 'row')} give {format_count(len(self.times) - merged_count - duplicate_count, 'value')}"
             )
-        return found, said
+
+        return all_series, warnings

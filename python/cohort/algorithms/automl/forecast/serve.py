@@ -1,4 +1,4 @@
-"""Answers rows of history with a row for each of their series and each step after its last value."""
+"""Serves forecasts. A request holds history rows, and the response has one row per series and future step."""
 
 import json
 import math
@@ -7,32 +7,32 @@ from typing import Any
 
 import numpy
 
-from ....files import Refusal, counted, shown
+from ....files import InputError, format_count, format_value
 from ....reading.database import unique
 from ....serving import formats, tables
-from ....serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
+from ....serving.formats import CSV, JSON, JSON_LINES, EncodedResponse, RequestError
 from ...flow import serve as flow
 from .. import serve as table
 from .forecaster import Forecaster
-from .frequency import DAY, dates, seconds
-from .lags import VALUES_MIN, Questions
-from .series import Key, Points, Series, title
+from .frequency import DAY, to_datetime64, to_epoch_seconds
+from .lags import MIN_RECENT_VALUES, ForecastQueries
+from .series import Observations, Series, SeriesKey, describe_series
 
-ANSWERS_MAX = 2_000_000
+MAX_RESPONSE_ROWS = 2_000_000
 
 
-def note(keys: list[Key], text: str) -> None:
+def add_series_note(keys: list[SeriesKey], text: str) -> None:
     if keys:
-        more = f" and {len(keys) - 1:,} more" * (len(keys) > 1)
-        tables.notes.append(f"{title(keys[0])}{more}: {text}")
+        suffix = f" and {len(keys) - 1:,} more" * (len(keys) > 1)
+        tables.notes.append(f"{describe_series(keys[0])}{suffix}: {text}")
 
 
-def zone_of(text: str) -> str:
-    """The `+01:00` of a time that the flow has written, or nothing."""
+def utc_offset_suffix(text: str) -> str:
+    """Returns the offset suffix of a formatted time, such as `+01:00`, or an empty string."""
     return text[-6:] if len(text) > 19 and text[-6] in "+-" else ""
 
 
-def ahead(zone: str) -> int:
+def utc_offset_seconds(zone: str) -> int:
     return int(f"{zone[0]}60") * (60 * int(zone[1:3]) + int(zone[4:])) if zone else 0
 
 
@@ -40,129 +40,167 @@ class Served(table.Served):
     answers_each_row = False
 
     def load(self, folder: Path) -> Any:
-        self.forecaster, self.known = Forecaster.read(folder)
+        self.forecaster, self.training_history = Forecaster.read(folder)
         return super().load(folder)
 
     def accept(self, model: Any) -> str:
         return JSON
 
     def layout(self, model: Any) -> dict[str, Any]:
-        """By this kind, transforms and monitors know that the answers do not belong to single rows."""
-        lags, step = self.forecaster.lags, str(self.forecaster.frequency)
-        own = {"horizon": lags.horizon, "frequency": step, "history": lags.lookback}
-        return {**self.inputs, "answers": {"kind": "forecast", **own}}
+        """Describes the model. The `forecast` kind signals to batch transforms and monitors that outputs do not map
+        to input rows.
+        """
+        lags = self.forecaster.lags
+        step = str(self.forecaster.frequency)
+        details = {"horizon": lags.horizon, "frequency": step, "history": lags.lookback}
+        return {**self.inputs, "answers": {"kind": "forecast", **details}}
 
-    def points(self, rows: list[Any]) -> tuple[Points, dict[Key, str]]:
-        """Also the zone of the last time of each series."""
+    def points(self, rows: list[Any]) -> tuple[Observations, dict[SeriesKey, str]]:
+        """Returns the valid observations, and the UTC offset of each series' latest time."""
         *_, time, target = self.forecaster.columns
-        kept = [it for it in rows if None not in it[-2:] and math.isfinite(float(it[-1]))]
-        if not kept:
-            raise Refusal(
-                f"no row has both {shown(time)} and {shown(target)}: send the known history, "
+        valid_rows = [row for row in rows if None not in row[-2:] and math.isfinite(float(row[-1]))]
+        if not valid_rows:
+            raise InputError(
+                f"no row has both {format_value(time)} and {format_value(target)}: send the known history, "
                 "and the answer has the steps after it"
             )
-        if missing := len(rows) - len(kept):
+        if missing := len(rows) - len(valid_rows):
             tables.notes.append(
-                f"the time or the target is missing in {counted(missing, 'row')}: such rows are left out"
+                f"the time or the target is missing in {format_count(missing, 'row')}: such rows are left out"
             )
-        keys: dict[Key, int] = {}
-        owners = numpy.array([keys.setdefault(tuple(it[:-2]), len(keys)) for it in kept])
-        note(
+
+        keys: dict[SeriesKey, int] = {}
+        series_indices = numpy.array(
+            [keys.setdefault(tuple(it[:-2]), len(keys)) for it in valid_rows]
+        )
+        add_series_note(
             [*{tuple(it[:-2]): 0 for it in rows if tuple(it[:-2]) not in keys}],
             "no value, so no forecast",
         )
-        texts = [it[-2] for it in kept]
-        if wrong := [it for it in texts if not it[:4].isdigit() or it[4:5] not in ("", "-")]:
-            raise Refusal(f"{shown(time)} is {shown(wrong[0])}, expected a year of four digits")
-        times = seconds(numpy.array([it[:19] for it in texts], "datetime64[s]"))
-        zones = [zone_of(it) for it in texts]
-        if self.forecaster.frequency.length < DAY:
-            times -= [ahead(it) for it in zones]
-        last = {tuple(kept[at][:-2]): zones[at] for at in times.argsort()}
-        return Points.of(
-            list(keys), owners, times, numpy.array([float(it[-1]) for it in kept])
-        ), last
 
-    def series(self, points: Points) -> list[Series]:
+        time_strings = [it[-2] for it in valid_rows]
+        if invalid_times := [
+            it for it in time_strings if not it[:4].isdigit() or it[4:5] not in ("", "-")
+        ]:
+            raise InputError(
+                f"{format_value(time)} is {format_value(invalid_times[0])}, expected a year of four digits"
+            )
+        times = to_epoch_seconds(numpy.array([it[:19] for it in time_strings], "datetime64[s]"))
+        zones = [utc_offset_suffix(it) for it in time_strings]
+        if self.forecaster.frequency.length < DAY:
+            times -= [utc_offset_seconds(it) for it in zones]
+
+        last_zone_by_series = {
+            tuple(valid_rows[index][:-2]): zones[index] for index in times.argsort()
+        }
+        return Observations.of(
+            list(keys), series_indices, times, numpy.array([float(it[-1]) for it in valid_rows])
+        ), last_zone_by_series
+
+    def series(self, points: Observations) -> list[Series]:
         forecaster = self.forecaster
-        if conflict := points.conflict():
-            raise Refusal(conflict)
-        if len(points.keys) * forecaster.lags.horizon > ANSWERS_MAX:
-            most = ANSWERS_MAX // forecaster.lags.horizon
-            raise Refusal(f"the request has {len(points.keys):,} series, expected at most {most:,}")
-        sent, said = points.series(forecaster.frequency, forecaster.lags.lookback)
-        tables.notes += said
-        found = [
-            forecaster.completed(it, self.known[it.key]) if it.key in self.known else it
-            for it in sent
+        if conflict := points.describe_conflict():
+            raise InputError(conflict)
+        if len(points.keys) * forecaster.lags.horizon > MAX_RESPONSE_ROWS:
+            max_series = MAX_RESPONSE_ROWS // forecaster.lags.horizon
+            raise InputError(
+                f"the request has {len(points.keys):,} series, expected at most {max_series:,}"
+            )
+
+        request_series, warnings = points.series(forecaster.frequency, forecaster.lags.lookback)
+        tables.notes += warnings
+        extended_series = [
+            forecaster.completed(it, self.training_history[it.key])
+            if it.key in self.training_history
+            else it
+            for it in request_series
         ]
-        note(
-            [it.key for it, own in zip(found, sent, strict=True) if it is not own],
+
+        add_series_note(
+            [
+                it.key
+                for it, original in zip(extended_series, request_series, strict=True)
+                if it is not original
+            ],
             "the values before the request's first one are taken from the table of the training",
         )
-        note(
-            [it.key for it in found if it.key not in self.known],
+        add_series_note(
+            [it.key for it in extended_series if it.key not in self.training_history],
             "not known from training, so forecast only from the request",
         )
-        return found
+        return extended_series
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        """It also forecasts, because only what is noted here reaches the caller."""
-        forecaster, rows = self.forecaster, flow.Served.decode(self, body, content_type, model)
-        step, lags = forecaster.frequency, forecaster.lags
+        """Decodes the request and also runs the forecast, because only notes added during decoding reach the
+        caller.
+        """
+        forecaster = self.forecaster
+        rows = flow.Served.decode(self, body, content_type, model)
+        step = forecaster.frequency
+        lags = forecaster.lags
         try:
             points, zones = self.points(rows)
             series = self.series(points)
-        except Refusal as refusal:
-            raise Refused(400, str(refusal)) from None
+        except InputError as error:
+            raise RequestError(400, str(error)) from None
+
         counts = {it.key: int((~numpy.isnan(it.values[-lags.window :])).sum()) for it in series}
-        note(
-            [key for key, it in counts.items() if it < VALUES_MIN],
-            f"fewer than {VALUES_MIN} recent values, so the forecast is their mean, without quantiles",
+        add_series_note(
+            [key for key, it in counts.items() if it < MIN_RECENT_VALUES],
+            f"fewer than {MIN_RECENT_VALUES} recent values, so the forecast is their mean, without quantiles",
         )
-        note(
-            [key for key, it in counts.items() if VALUES_MIN <= it < lags.window / 2],
+        add_series_note(
+            [key for key, it in counts.items() if MIN_RECENT_VALUES <= it < lags.window / 2],
             f"few recent values, so the forecast is less sure; the model reads the last {lags.lookback:,} steps of {step}",
         )
-        asked = Questions.every(
+
+        queries = ForecastQueries.every(
             range(len(series)), [len(it.values) - 1 for it in series], lags.horizon
         )
-        lagged, known = lags(step, series, asked), self.features.codes[-1]
-        codes = numpy.array([known.get(json.dumps(it.key), numpy.nan) for it in series])
-        outputs = super().predict(forecaster.features(lagged, codes[asked.which]), model)
-        scores = forecaster.scores(lagged, outputs)
-        numbers = numpy.column_stack([scores, forecaster.quantiles(lagged, scores)])
+        lag_features = lags(step, series, queries)
+        series_codes = self.features.codes[-1]
+        codes = numpy.array([series_codes.get(json.dumps(it.key), numpy.nan) for it in series])
+        outputs = super().predict(forecaster.features(lag_features, codes[queries.which]), model)
+        scores = forecaster.scores(lag_features, outputs)
+
+        numbers = numpy.column_stack([scores, forecaster.quantiles(lag_features, scores)])
         if numpy.isinf(numbers).any() or numpy.isnan(scores).any():
-            raise Refused(400, "the values are too large for a forecast")
+            raise RequestError(400, "the values are too large for a forecast")
+
         cells = numpy.where(numpy.isnan(numbers), None, numbers)
         return [
-            [*it.key, time, *own]
-            for it, block in zip(series, cells.reshape(len(series), lags.horizon, -1), strict=True)
-            for time, own in zip(self.future(it, zones[it.key]), block.tolist(), strict=True)
+            [*item.key, time, *values]
+            for item, block in zip(
+                series, cells.reshape(len(series), lags.horizon, -1), strict=True
+            )
+            for time, values in zip(self.future(item, zones[item.key]), block.tolist(), strict=True)
         ]
 
     def future(self, series: Series, zone: str) -> list[Any]:
-        """The times of the forecast, written like those of the request."""
-        step, kind = self.forecaster.frequency, self.forecaster.kind
+        """Returns the forecast's times, in the same format as the request's."""
+        step = self.forecaster.frequency
+        time_type = self.forecaster.kind
         times = series.times(step, len(series.values) + numpy.arange(self.forecaster.lags.horizon))
-        times += ahead(zone) * (step.length < DAY)
-        unit = {"integer": "Y", "date": "D"}.get(kind, "s")
-        texts = numpy.datetime_as_string(dates(times, unit)).tolist()
-        return [int(it) if unit == "Y" else it + zone for it in texts]
+        times += utc_offset_seconds(zone) * (step.length < DAY)
+        unit = {"integer": "Y", "date": "D"}.get(time_type, "s")
+        time_strings = numpy.datetime_as_string(to_datetime64(times, unit)).tolist()
+        return [int(it) if unit == "Y" else it + zone for it in time_strings]
 
     def predict(self, data: Any, model: Any) -> Any:
         return data
 
-    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
-        kind = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
-        columns, numbers = self.forecaster.columns[:-1], ["score", *self.forecaster.names]
-        names = [unique(it, numbers) for it in columns] + numbers
-        if kind == CSV:
+    def encode(self, prediction: Any, accept: str, model: Any) -> EncodedResponse:
+        response_type = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
+        columns = self.forecaster.columns[:-1]
+        value_columns = ["score", *self.forecaster.names]
+        names = [unique(it, value_columns) for it in columns] + value_columns
+        if response_type == CSV:
             return formats.write_csv([names, *prediction]), CSV
-        readers = [flow.READERS.get(self.flow["outputs"][it], str) for it in columns[:-1]]
+
+        readers = [flow.PARSER_BY_TYPE.get(self.flow["outputs"][it], str) for it in columns[:-1]]
         rows = [dict(zip(names, it, strict=True)) for it in prediction]
         for row in rows:
             row |= {it: row[it] and read(row[it]) for it, read in zip(names, readers, strict=False)}
-        if kind == JSON_LINES:
+        if response_type == JSON_LINES:
             return "".join(formats.write_json(row) + "\n" for row in rows), JSON_LINES
         return formats.write_json({"predictions": rows}), JSON

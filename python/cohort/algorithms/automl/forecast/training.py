@@ -1,4 +1,4 @@
-"""Runs the search for a forecast, and judges it in the units of the target."""
+"""Runs the model search for a forecast, and evaluates it in the target's units."""
 
 from __future__ import annotations
 
@@ -7,120 +7,143 @@ from typing import Any
 
 import numpy
 
-from ... import MARKER, pictures
+from ... import ALGORITHM_FILE, pictures
 from ...job import Job
-from ...results import Measured
-from ..training import Result, Training
-from .forecaster import margins_of
+from ...results import Evaluation
+from ..training import Training, TrainingResult
+from .forecaster import compute_quantile_margins
 from .prepared import PreparedSeries
-from .series import title
+from .series import describe_series
 
-PICTURES, SHUFFLED_ROWS = 4, 400
-# The coverage of fewer values is mostly chance.
-COVERED_MIN = 20
+MAX_CHARTS = 4
+PERMUTATION_ROWS = 400
+# Coverage measured on fewer values is mostly noise.
+MIN_COVERAGE_SAMPLES = 20
 
 
-class Forecasting(Training):
-    def __init__(self, job: Job, rows: Any, started: float) -> None:
-        super().__init__(job, rows, started)
+class ForecastTraining(Training):
+    def __init__(self, job: Job, rows: Any, start_time: float) -> None:
+        super().__init__(job, rows, start_time)
         self.prepared: PreparedSeries = rows
         self.forecaster = self.prepared.forecaster
 
-    def judged(self, truth: Any, scores: Any) -> dict[str, float]:
-        found = Measured("", truth, scores).metrics()
-        found["mse"] = found["rmse"] ** 2
+    def judged(self, truth: numpy.ndarray, scores: numpy.ndarray) -> dict[str, float]:
+        metrics = Evaluation("", truth, scores).metrics()
+        metrics["mse"] = metrics["rmse"] ** 2
         if truth.any():
-            found["wape"] = found["mae"] / float(abs(truth).mean())
-        # R² would mostly say that the series differ in size.
-        return {name: it for name, it in found.items() if name != "r2" or name == self.metric}
+            metrics["wape"] = metrics["mae"] / float(abs(truth).mean())
+        # R² would mostly reflect the differences in scale between the series.
+        return {name: it for name, it in metrics.items() if name != "r2" or name == self.metric}
 
-    def measure(self, labels: Any, outputs: Any) -> dict[str, float]:
-        """There is one fold, so these are the rows of the validation."""
-        held = self.prepared.validation
+    def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
+        """Scores the validation split, which is the only fold."""
+        validation = self.prepared.validation
         return self.judged(
-            held.truth, self.forecaster.scores(held.lagged, self.model.finished(outputs))
+            validation.truth,
+            self.forecaster.scores(validation.lagged, self.model.finished(outputs)),
         )
 
     def baseline(self) -> dict[str, Any]:
-        tested = self.prepared.tested
+        test_split = self.prepared.tested
         name = "the seasonal naive forecast" if self.forecaster.lags.seasons else "the last value"
-        return {"name": name, "test": self.judged(tested.truth, tested.lagged.naive)}
+        return {"name": name, "test": self.judged(test_split.truth, test_split.lagged.naive)}
 
     def importances(self) -> list[tuple[str, float]]:
-        """As for a table, but of the whole forecast: the ensemble only corrects a simple one."""
-        predict, features = self.model.predictor(self.job.model, 1), self.rows.train.features
-        chosen = numpy.random.default_rng(0).integers(len(features), size=(2, SHUFFLED_ROWS))
-        own, others = features[chosen]
-        blocks = numpy.tile(own, (1 + len(self.rows.origins), 1, 1))
+        """Returns permutation importances for the whole forecast, not just the ensemble's correction."""
+        predict = self.model.predictor(self.job.model, 1)
+        features = self.rows.train.features
+        sample = numpy.random.default_rng(0).integers(len(features), size=(2, PERMUTATION_ROWS))
+        original_rows, donor_rows = features[sample]
+        blocks = numpy.tile(original_rows, (1 + len(self.rows.origins), 1, 1))
         for block, columns in zip(blocks[1:], self.rows.origins.values(), strict=True):
-            block[:, columns] = others[:, columns]
-        rows = blocks.reshape(-1, own.shape[1])
+            block[:, columns] = donor_rows[:, columns]
+
+        rows = blocks.reshape(-1, original_rows.shape[1])
         forecasts = (rows[:, 0] + predict(rows)).reshape(len(blocks), -1)
-        amounts = abs(forecasts[1:] - forecasts[0]).mean(axis=1)
-        shares = (amounts / (amounts.sum() or 1)).round(4).tolist()
+        mean_changes = abs(forecasts[1:] - forecasts[0]).mean(axis=1)
+        shares = (mean_changes / (mean_changes.sum() or 1)).round(4).tolist()
         return sorted(zip(self.rows.origins, shares, strict=True), key=lambda it: -it[1])
 
-    def run(self) -> Result | None:
-        """`test` of the result is in the target's units."""
+    def run(self) -> TrainingResult | None:
+        """Trains, and calibrates the quantiles. The result's test predictions are in the target's units."""
         if not (result := super().run()):
             return None
-        forecaster, held, tested = self.forecaster, self.prepared.validation, self.prepared.tested
-        scores, levels = forecaster.scores(held.lagged, result.validation), forecaster.levels
-        errors = (held.truth - scores) / held.lagged.spread
-        forecaster.margins = margins_of(
-            errors, held.asked.steps, forecaster.lags.horizon, levels, self.metric == "mae"
+
+        forecaster = self.forecaster
+        validation = self.prepared.validation
+        test_split = self.prepared.tested
+        scores = forecaster.scores(validation.lagged, result.validation)
+        levels = forecaster.levels
+        errors = (validation.truth - scores) / validation.lagged.spread
+        forecaster.margins = compute_quantile_margins(
+            errors, validation.asked.steps, forecaster.lags.horizon, levels, self.metric == "mae"
         )
         forecaster.save(self.job.model, self.prepared.series)
-        result.test = forecaster.scores(tested.lagged, result.test)
-        for name, part, own in (("validation", held, scores), ("test", tested, result.test)):
-            result.report[name] = found = self.judged(part.truth, own)
-            misses = part.truth[:, None] - forecaster.quantiles(part.lagged, own)
-            if part.truth.any():
-                losses = numpy.maximum(misses * levels, misses * (numpy.array(levels) - 1))
-                found["wql"] = float(2 * losses.mean() / abs(part.truth).mean())
-            # That of the validation is right by construction.
+
+        result.test = forecaster.scores(test_split.lagged, result.test)
+        for name, split, forecasts in (
+            ("validation", validation, scores),
+            ("test", test_split, result.test),
+        ):
+            result.report[name] = metrics = self.judged(split.truth, forecasts)
+            residuals = split.truth[:, None] - forecaster.quantiles(split.lagged, forecasts)
+            if split.truth.any():
+                losses = numpy.maximum(residuals * levels, residuals * (numpy.array(levels) - 1))
+                metrics["wql"] = float(2 * losses.mean() / abs(split.truth).mean())
+            # Validation coverage is correct by construction, so only report it for the test.
             if name == "test" and len(levels) > 1:
-                found["coverage"] = float(((misses[:, 0] >= 0) & (misses[:, -1] <= 0)).mean())
-                self.check_coverage(found["coverage"], levels[-1] - levels[0])
+                metrics["coverage"] = float(
+                    ((residuals[:, 0] >= 0) & (residuals[:, -1] <= 0)).mean()
+                )
+                self.check_coverage(metrics["coverage"], levels[-1] - levels[0])
         return result
 
-    def check_coverage(self, found: float, expected: float) -> None:
-        names, report = self.forecaster.names, self.rows.report
-        text = f"{found:.0%} of the test's values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
-        self.job.say(text)
-        if found < expected - 0.2 and len(self.prepared.tested.truth) >= COVERED_MIN:
-            text += ": the quantiles may be too narrow"
-            report["warnings"].append({"column": "", "kind": "quantiles", "message": text})
+    def check_coverage(self, coverage: float, expected: float) -> None:
+        names = self.forecaster.names
+        report = self.rows.report
+        message = f"{coverage:.0%} of the test's values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
+        self.job.say(message)
+        if coverage < expected - 0.2 and len(self.prepared.tested.truth) >= MIN_COVERAGE_SAMPLES:
+            message += ": the quantiles may be too narrow"
+            report["warnings"].append({"column": "", "kind": "quantiles", "message": message})
 
-    def finish(self, result: Result) -> None:
-        """Draws the test of the largest series."""
-        tested, forecaster, drawn = self.prepared.tested, self.forecaster, []
-        asked, lags = tested.asked, forecaster.lags
-        quantiles = forecaster.quantiles(tested.lagged, result.test)
-        for at in (-numpy.bincount(asked.which, abs(tested.truth))).argsort(kind="stable")[
-            :PICTURES
-        ]:
-            series, is_own = self.prepared.series[asked.owners[at]], asked.which == at
+    def finish(self, result: TrainingResult) -> None:
+        """Finishes the job with charts of the largest series' test forecasts."""
+        test_split = self.prepared.tested
+        forecaster = self.forecaster
+        charts = []
+        queries = test_split.asked
+        lags = forecaster.lags
+        quantiles = forecaster.quantiles(test_split.lagged, result.test)
+
+        for origin_index in (-numpy.bincount(queries.which, abs(test_split.truth))).argsort(
+            kind="stable"
+        )[:MAX_CHARTS]:
+            series = self.prepared.series[queries.owners[origin_index]]
+            row_mask = queries.which == origin_index
             values = series.values[
                 -lags.horizon - min(1000, max(2 * lags.horizon, 3 * lags.short)) :
             ]
             # Steps without a true value have no row.
             steps = numpy.arange(lags.horizon) + 1
-            curves = [numpy.interp(steps, asked.steps[is_own], it) for it in quantiles[is_own].T]
-            drawn.append(
+            curves = [
+                numpy.interp(steps, queries.steps[row_mask], it) for it in quantiles[row_mask].T
+            ]
+            charts.append(
                 {
-                    "title": f"Forecast of {title(series.key).replace('`', '')} (test)",
+                    "title": f"Forecast of {describe_series(series.key).replace('`', '')} (test)",
                     "type": "forecast",
                     "values": [None if numpy.isnan(it) else it for it in values.tolist()],
                     "start": len(values) - lags.horizon,
                     "quantiles": [
-                        [it, own.tolist()]
-                        for it, own in zip(forecaster.levels, curves, strict=True)
+                        [level, curve.tolist()]
+                        for level, curve in zip(forecaster.levels, curves, strict=True)
                     ],
                 }
             )
+
         self.job.finish(
-            [*drawn, pictures.bars("Importance of the columns", result.report["importances"])]
+            [*charts, pictures.bar_chart("Importance of the columns", result.report["importances"])]
         )
         marker = {"cohort_module": self.job.module, "cohort_server": "forecast.serve"}
-        (self.job.model / MARKER).write_text(json.dumps(marker))
+        (self.job.model / ALGORITHM_FILE).write_text(json.dumps(marker))

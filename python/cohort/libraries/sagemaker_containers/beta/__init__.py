@@ -1,1 +1,1 @@
-"""The name under which scripts import the modules of `sagemaker_containers`."""
+"""The namespace from which scripts import the modules of `sagemaker_containers`."""

@@ -1,4 +1,4 @@
-"""All modules of `sagemaker_containers`."""
+"""Re-exports all modules of `sagemaker_containers`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ from typing import Any
 
 
 def _not_available(name: str) -> types.ModuleType:
-    """Scripts often import these modules without using them."""
+    """Creates a stub that fails only on use, since scripts often import these modules without using them."""
 
-    def refuse(member: str) -> Any:
+    def raise_unavailable(member: str) -> Any:
         raise AttributeError(
             f"sagemaker_containers has no {name}.{member} here: the cluster is the server,"
             " and calls the functions of your script"
         )
 
     module = types.ModuleType(f"{__name__}.{name}")
-    vars(module)["__getattr__"] = refuse
+    vars(module)["__getattr__"] = raise_unavailable
     return module
 
 
-server, transformer = _not_available("server"), _not_available("transformer")
+server = _not_available("server")
+transformer = _not_available("transformer")
 
 
 def __getattr__(name: str) -> Any:

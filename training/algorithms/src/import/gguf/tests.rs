@@ -1,4 +1,4 @@
-//! The expected numbers come from the Python package `gguf`, which the authors of the format publish.
+//! Tests GGUF import. The expected values come from `gguf`, the format's reference Python package.
 
 use half::f16;
 
@@ -7,7 +7,7 @@ use data::TextTokenizer;
 
 /// Writes a GGUF file.
 #[derive(Default)]
-struct Writer {
+struct GgufBuilder {
     metadata: Vec<u8>,
     entries: u64,
     table: Vec<u8>,
@@ -15,13 +15,13 @@ struct Writer {
     data: Vec<u8>,
 }
 
-fn text(value: &str) -> Vec<u8> {
+fn encode_string(value: &str) -> Vec<u8> {
     [&(value.len() as u64).to_le_bytes(), value.as_bytes()].concat()
 }
 
-impl Writer {
+impl GgufBuilder {
     fn entry(mut self, key: &str, kind: u32, value: &[u8]) -> Self {
-        self.metadata.extend([text(key).as_slice(), &kind.to_le_bytes(), value].concat());
+        self.metadata.extend([encode_string(key).as_slice(), &kind.to_le_bytes(), value].concat());
         self.entries += 1;
         self
     }
@@ -30,40 +30,43 @@ impl Writer {
         self.entry(key, 4, &value.to_le_bytes())
     }
 
-    fn text(self, key: &str, value: &str) -> Self {
-        self.entry(key, 8, &text(value))
+    fn string(self, key: &str, value: &str) -> Self {
+        self.entry(key, 8, &encode_string(value))
     }
 
     fn list(self, key: &str, kind: u32, values: &[Vec<u8>]) -> Self {
-        let head = [&kind.to_le_bytes()[..], &(values.len() as u64).to_le_bytes()].concat();
-        self.entry(key, 9, &[head, values.concat()].concat())
+        let header = [&kind.to_le_bytes()[..], &(values.len() as u64).to_le_bytes()].concat();
+        self.entry(key, 9, &[header, values.concat()].concat())
     }
 
-    /// A tensor of 32-bit numbers that count from 0.
+    /// Adds an `f32` tensor with the values 0, 1, 2, ….
     fn tensor(mut self, name: &str, shape: &[u64]) -> Self {
-        self.table.extend([text(name), (shape.len() as u32).to_le_bytes().to_vec()].concat());
+        self.table
+            .extend([encode_string(name), (shape.len() as u32).to_le_bytes().to_vec()].concat());
         self.table.extend(shape.iter().rev().flat_map(|size| size.to_le_bytes()));
         self.table.extend(0u32.to_le_bytes());
         self.table.extend((self.data.len() as u64).to_le_bytes());
         self.tensors += 1;
-        self.data.extend((0..shape.iter().product()).flat_map(|at: u64| (at as f32).to_le_bytes()));
+        self.data.extend(
+            (0..shape.iter().product()).flat_map(|index: u64| (index as f32).to_le_bytes()),
+        );
         self.data.resize(self.data.len().next_multiple_of(32), 0);
         self
     }
 
-    fn bytes(self) -> Vec<u8> {
+    fn build(self) -> Vec<u8> {
         let counts = [3u32.to_le_bytes().as_slice(), &self.tensors.to_le_bytes()].concat();
-        let head = [b"GGUF".to_vec(), counts, self.entries.to_le_bytes().to_vec()].concat();
-        let mut file = [head, self.metadata, self.table].concat();
+        let header = [b"GGUF".to_vec(), counts, self.entries.to_le_bytes().to_vec()].concat();
+        let mut file = [header, self.metadata, self.table].concat();
         file.resize(file.len().next_multiple_of(32), 0);
         [file, self.data].concat()
     }
 }
 
-fn small_model() -> Writer {
-    let tokens = ["<|end|>", "h", "e", "he"].map(text);
-    Writer::default()
-        .text("general.architecture", "llama")
+fn small_model() -> GgufBuilder {
+    let tokens = ["<|end|>", "h", "e", "he"].map(encode_string);
+    GgufBuilder::default()
+        .string("general.architecture", "llama")
         .number("llama.block_count", 1)
         .number("llama.context_length", 16)
         .number("llama.embedding_length", 4)
@@ -71,15 +74,15 @@ fn small_model() -> Writer {
         .number("llama.attention.head_count", 2)
         .number("llama.attention.head_count_kv", 1)
         .entry("llama.attention.layer_norm_rms_epsilon", 6, &1e-5f32.to_le_bytes())
-        .text("tokenizer.ggml.model", "gpt2")
-        .text("tokenizer.ggml.pre", "smollm")
+        .string("tokenizer.ggml.model", "gpt2")
+        .string("tokenizer.ggml.pre", "smollm")
         .list("tokenizer.ggml.tokens", 8, &tokens)
         .list(
             "tokenizer.ggml.token_type",
             5,
             &[3u32, 1, 1, 1].map(|kind| kind.to_le_bytes().to_vec()),
         )
-        .list("tokenizer.ggml.merges", 8, &[text("h e")])
+        .list("tokenizer.ggml.merges", 8, &[encode_string("h e")])
         .number("tokenizer.ggml.eos_token_id", 0)
         .number("tokenizer.ggml.eot_token_id", 3)
         .number("tokenizer.ggml.bos_token_id", 0)
@@ -89,7 +92,7 @@ fn small_model() -> Writer {
         .tensor("blk.0.ffn_norm.weight", &[4])
 }
 
-fn open(bytes: &[u8]) -> Result<ForeignModel, String> {
+fn open(bytes: &[u8]) -> Result<ExternalModel, String> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("model.gguf");
     std::fs::write(&path, bytes).expect("written");
@@ -97,41 +100,50 @@ fn open(bytes: &[u8]) -> Result<ForeignModel, String> {
 }
 
 #[test]
-fn a_file_becomes_a_model_as_hugging_face_stores_it() {
-    let mut model = open(&small_model().bytes()).expect("a model");
+fn converts_gguf_to_hugging_face_layout() {
+    let mut model = open(&small_model().build()).expect("a model");
     assert_eq!(model.config["num_key_value_heads"], 1);
     assert_eq!(model.config["vocab_size"], 4);
     assert_eq!(model.config["tie_word_embeddings"], true);
-    assert_eq!(model.generation["eos_token_id"], json!([0, 3, 0]), "by number, then by name");
+    assert_eq!(
+        model.generation_config["eos_token_id"],
+        json!([0, 3, 0]),
+        "by number, then by name"
+    );
+
     let expected = [
         ("model.embed_tokens.weight", vec![4, 4]),
         ("model.layers.0.post_attention_layernorm.weight", vec![4]),
         ("model.layers.0.self_attn.q_proj.weight", vec![8, 1]),
     ];
     assert_eq!(model.tensors.list(), expected.map(|(name, shape)| (name.to_owned(), shape)));
-    // Two heads of four rows, in which pairs become halves.
+
+    // Each of the two heads has four rows, whose interleaved pairs are split into halves.
     let queries = model.tensors.read("model.layers.0.self_attn.q_proj.weight").expect("read");
     assert_eq!(queries, [0.0, 2.0, 1.0, 3.0, 4.0, 6.0, 5.0, 7.0]);
+
     let tokenizer = TextTokenizer::from_json(&model.tokenizer.expect("one")).expect("valid");
     assert_eq!(tokenizer.encode("hehe<|end|>h").ok(), Some(vec![3, 3, 0, 1]));
-    assert_eq!(tokenizer.added_start(), Some(0));
+    assert_eq!(tokenizer.added_start_token(), Some(0));
 }
 
 #[test]
-fn a_qwen_has_its_rows_in_order_and_its_own_size_of_heads() {
+fn qwen_keeps_row_order_and_reads_head_dim() {
     let mut file =
-        small_model().text("general.architecture", "qwen3").text("tokenizer.ggml.pre", "qwen2");
+        small_model().string("general.architecture", "qwen3").string("tokenizer.ggml.pre", "qwen2");
     for key in ["block_count", "context_length", "embedding_length", "feed_forward_length"] {
         file = file.number(&format!("qwen3.{key}"), 4);
     }
     for key in ["head_count", "key_length", "layer_norm_rms_epsilon"] {
         file = file.number(&format!("qwen3.attention.{key}"), 2);
     }
-    let mut model = open(&file.tensor("blk.0.attn_k_norm.weight", &[2]).bytes()).expect("a model");
+
+    let mut model = open(&file.tensor("blk.0.attn_k_norm.weight", &[2]).build()).expect("a model");
     assert_eq!(
         (&model.config["model_type"], &model.config["head_dim"]),
         (&"qwen3".into(), &2.into())
     );
+
     let mut read =
         |name: &str| model.tensors.read(&format!("model.layers.0.self_attn.{name}.weight"));
     assert_eq!(read("q_proj").expect("read"), [0.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0]);
@@ -139,17 +151,19 @@ fn a_qwen_has_its_rows_in_order_and_its_own_size_of_heads() {
 }
 
 #[test]
-fn a_damaged_file_is_an_error_that_says_where() {
-    let whole = small_model().bytes();
+fn corrupt_file_errors_report_the_offset() {
+    let valid_file = small_model().build();
     // Only padding follows the last tensor.
-    for length in (0..whole.len() - 16).step_by(5) {
-        let error =
-            open(&whole[..length]).err().unwrap_or_else(|| panic!("{length} bytes are enough"));
+    for length in (0..valid_file.len() - 16).step_by(5) {
+        let error = open(&valid_file[..length])
+            .err()
+            .unwrap_or_else(|| panic!("{length} bytes are enough"));
         assert!(error.contains("at byte") && !error.contains('\n'), "{length} bytes: {error}");
     }
-    for place in (0..whole.len()).step_by(3) {
-        let mut bytes = whole.clone();
-        bytes[place] ^= 0xff;
+
+    for position in (0..valid_file.len()).step_by(3) {
+        let mut bytes = valid_file.clone();
+        bytes[position] ^= 0xff;
         if let Ok(mut model) = open(&bytes) {
             for (name, _) in model.tensors.list() {
                 let _ = model.tensors.read(&name);
@@ -159,38 +173,40 @@ fn a_damaged_file_is_an_error_that_says_where() {
 }
 
 #[test]
-fn what_cannot_be_read_is_named() {
-    let words = small_model().text("tokenizer.ggml.pre", "deepseek-llm").bytes();
-    assert!(open(&words).err().expect("refused").contains("`deepseek-llm`"));
-    let other = small_model().text("general.architecture", "mamba").bytes();
-    assert!(open(&other).err().expect("refused").contains("`mamba`"));
-    let partial = small_model().number("llama.rope.dimension_count", 1).bytes();
-    assert!(open(&partial).err().expect("refused").contains("dimension_count"));
-    assert!(Encoding::of(39).expect_err("refused").contains("MXFP4"));
+fn errors_name_the_unsupported_feature() {
+    let unknown_pre_tokenizer = small_model().string("tokenizer.ggml.pre", "deepseek-llm").build();
+    assert!(open(&unknown_pre_tokenizer).err().expect("refused").contains("`deepseek-llm`"));
+    let unknown_architecture = small_model().string("general.architecture", "mamba").build();
+    assert!(open(&unknown_architecture).err().expect("refused").contains("`mamba`"));
+    let partial_rope = small_model().number("llama.rope.dimension_count", 1).build();
+    assert!(open(&partial_rope).err().expect("refused").contains("dimension_count"));
+    assert!(TensorEncoding::from_type_code(39).expect_err("refused").contains("MXFP4"));
 }
 
 #[test]
-fn every_rare_encoding_gives_the_numbers_of_its_authors() {
-    // The code in GGUF, the places of 16-bit numbers in a block, the sum of all numbers times their
-    // place, and the last number.
+fn rare_encodings_match_the_reference_implementation() {
+    // Each case is the GGUF type code, the offsets of `f16` fields in a block, the
+    // position-weighted sum of the values, and the last value.
     let cases: [(u32, &[usize], f64, f32); 4] = [
         (10, &[80, 82], 625_221.0, 22.5),
         (11, &[108], -11_162.5, 9.0),
         (20, &[0], -11_669.0, -156.0),
         (23, &[0], 3_441_492.5, 2_047.5),
     ];
-    for (code, floats, sum, last) in cases {
-        let encoding = Encoding::of(code).expect("known");
-        let (_, size) = encoding.block();
-        let mut bytes: Vec<u8> = (0..2 * size).map(|at| (at * 37 + 11) as u8).collect();
+    for (code, f16_offsets, sum, last) in cases {
+        let encoding = TensorEncoding::from_type_code(code).expect("known");
+        let (_, size) = encoding.block_layout();
+        let mut bytes: Vec<u8> = (0..2 * size).map(|index| (index * 37 + 11) as u8).collect();
         for (block, value) in bytes.chunks_exact_mut(size).zip([0.5, 1.5]) {
-            for &at in floats {
-                block[at..at + 2].copy_from_slice(&f16::from_f32(value).to_le_bytes());
+            for &index in f16_offsets {
+                block[index..index + 2].copy_from_slice(&f16::from_f32(value).to_le_bytes());
             }
         }
-        let (format, bytes) = encoding.readable(bytes);
+
+        let (format, bytes) = encoding.into_native(bytes);
         let values = format.decode(&bytes);
-        let found: f64 = values.iter().zip(1..).map(|(&v, at)| f64::from(v) * f64::from(at)).sum();
-        assert_eq!((found, values.last().copied()), (sum, Some(last)), "{encoding:?}");
+        let weighted_sum: f64 =
+            values.iter().zip(1..).map(|(&v, index)| f64::from(v) * f64::from(index)).sum();
+        assert_eq!((weighted_sum, values.last().copied()), (sum, Some(last)), "{encoding:?}");
     }
 }

@@ -1,19 +1,19 @@
-//! The tokenizer in the metadata of a GGUF file, as a `tokenizer.json`.
+//! Converts the tokenizer in a GGUF file's metadata to a `tokenizer.json`.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-/// How Llama 3 cuts a text into words: `LLAMA_VOCAB_PRE_TYPE_LLAMA3` in llama.cpp.
-const LLAMA3_WORDS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+/// Llama 3's pre-tokenization regex: `LLAMA_VOCAB_PRE_TYPE_LLAMA3` in llama.cpp.
+const LLAMA3_SPLIT_REGEX: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
-/// Types of tokens in the metadata.
+/// The token type codes used in the metadata.
 const NORMAL: u64 = 1;
 const CONTROL: u64 = 3;
 const USER_DEFINED: u64 = 4;
 
-/// Tokens at which llama.cpp ends an answer, whatever the metadata say.
-const ENDS: [&str; 7] = [
+/// The tokens at which llama.cpp stops generating, regardless of the metadata.
+const KNOWN_END_TOKENS: [&str; 7] = [
     "<|eot_id|>",
     "<|eom_id|>",
     "<|im_end|>",
@@ -27,23 +27,28 @@ fn tokens(metadata: &BTreeMap<String, Value>) -> &[Value] {
     metadata.get("tokenizer.ggml.tokens").and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn id(metadata: &BTreeMap<String, Value>, name: &str) -> Option<usize> {
+fn special_token_id(metadata: &BTreeMap<String, Value>, name: &str) -> Option<usize> {
     Some(metadata.get(&format!("tokenizer.ggml.{name}_token_id"))?.as_u64()? as usize)
 }
 
-/// The tokens that end a text, a turn or a message.
+/// Returns the IDs of the tokens that end a text, turn or message.
 pub(super) fn end_tokens(metadata: &BTreeMap<String, Value>) -> Vec<usize> {
-    let named = ["eos", "eot", "eom"].into_iter().filter_map(|name| id(metadata, name));
-    let known = ENDS.iter().filter_map(|end| tokens(metadata).iter().position(|one| one == end));
-    named.chain(known).collect()
+    let declared_ids =
+        ["eos", "eot", "eom"].into_iter().filter_map(|name| special_token_id(metadata, name));
+    let well_known_ids = KNOWN_END_TOKENS
+        .iter()
+        .filter_map(|end| tokens(metadata).iter().position(|token| token == end));
+    declared_ids.chain(well_known_ids).collect()
 }
 
-/// The special tokens as in a `tokenizer_config.json`.
-pub(super) fn named_tokens(metadata: &BTreeMap<String, Value>) -> Value {
-    let kinds = metadata.get("tokenizer.ggml.token_type").unwrap_or(&Value::Null);
-    // A name would make an ordinary token special.
-    let token =
-        |name: &str| tokens(metadata).get(id(metadata, name).filter(|&id| kinds[id] != NORMAL)?);
+/// Returns the special tokens in `tokenizer_config.json` format.
+pub(super) fn special_tokens_config(metadata: &BTreeMap<String, Value>) -> Value {
+    let token_types = metadata.get("tokenizer.ggml.token_type").unwrap_or(&Value::Null);
+    // Skip ordinary tokens, because listing one here would make it special.
+    let token = |name: &str| {
+        tokens(metadata)
+            .get(special_token_id(metadata, name).filter(|&id| token_types[id] != NORMAL)?)
+    };
     json!({
         "bos_token": token("bos"),
         "eos_token": token("eos"),
@@ -53,76 +58,86 @@ pub(super) fn named_tokens(metadata: &BTreeMap<String, Value>) -> Value {
     })
 }
 
-/// The text of a `tokenizer.json`.
+/// Builds the contents of `tokenizer.json`.
 pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<String, String> {
     let find = |key: &str| metadata.get(&format!("tokenizer.ggml.{key}"));
-    let text = |key: &str| find(key).and_then(Value::as_str).unwrap_or_default();
+    let string_value = |key: &str| find(key).and_then(Value::as_str).unwrap_or_default();
     let list = |key: &str| find(key).and_then(Value::as_array);
-    let (model, words) = (text("model"), text("pre"));
+    let model = string_value("model");
+    let pre_tokenizer_name = string_value("pre");
     if model != "gpt2" {
         return Err(format!(
             "its tokenizer is `{model}`, and only `gpt2` (byte-level BPE) can be read from a GGUF file: \
              import the model's Hugging Face folder instead"
         ));
     }
-    let bytes = |use_regex: bool| {
+
+    let byte_level = |use_regex: bool| {
         json!({
             "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex
         })
     };
-    let pre_tokenizer = match words {
-        "gpt-2" => bytes(true),
-        "smollm" => sequence([json!({"type": "Digits", "individual_digits": true}), bytes(true)]),
+    let pre_tokenizer = match pre_tokenizer_name {
+        "gpt-2" => byte_level(true),
+        "smollm" => {
+            sequence([json!({"type": "Digits", "individual_digits": true}), byte_level(true)])
+        }
         "llama-bpe" | "qwen2" => {
-            // Qwen's only difference: each digit is a word.
-            let digits = if words == "qwen2" { "" } else { "{1,3}" };
-            let pattern = json!({"Regex": LLAMA3_WORDS.replace("{1,3}", digits)});
+            // Qwen differs only in splitting numbers into single digits.
+            let digits = if pre_tokenizer_name == "qwen2" { "" } else { "{1,3}" };
+            let pattern = json!({"Regex": LLAMA3_SPLIT_REGEX.replace("{1,3}", digits)});
             let split = json!({"type": "Split", "pattern": pattern, "behavior": "Isolated", "invert": false});
-            sequence([split, bytes(false)])
+            sequence([split, byte_level(false)])
         }
         other => {
             return Err(format!(
-                "its tokenizer cuts texts into words as `{other}`, expected `gpt-2`, `smollm`, \
+                "its pre-tokenizer is `{other}`, expected `gpt-2`, `smollm`, \
                  `qwen2` or `llama-bpe`: import the model's Hugging Face folder instead"
             ));
         }
     };
+
     let tokens = list("tokens").ok_or("metadata `tokenizer.ggml.tokens` is missing")?;
     let merges = list("merges").ok_or("metadata `tokenizer.ggml.merges` is missing")?;
-    let kinds = list("token_type").map_or(&[][..], Vec::as_slice);
-    let (mut vocabulary, mut added) = (Map::new(), Vec::new());
+    let token_types = list("token_type").map_or(&[][..], Vec::as_slice);
+    let mut vocabulary = Map::new();
+    let mut added_tokens = Vec::new();
     for (id, token) in tokens.iter().enumerate() {
         let token = token.as_str().ok_or_else(|| format!("token {id} is not a text"))?;
         if vocabulary.insert(token.to_owned(), id.into()).is_some() {
             return Err(format!("token {id} `{token}` is there twice"));
         }
-        let kind = kinds.get(id).and_then(Value::as_u64);
+        let kind = token_types.get(id).and_then(Value::as_u64);
         if matches!(kind, Some(CONTROL | USER_DEFINED)) {
-            added.push(json!({
+            added_tokens.push(json!({
                 "id": id, "content": token, "special": kind == Some(CONTROL),
                 "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
             }));
         }
     }
+
     let model = json!({
-        "type": "BPE", "vocab": vocabulary, "merges": merges, "ignore_merges": words == "llama-bpe"
+        "type": "BPE", "vocab": vocabulary, "merges": merges, "ignore_merges": pre_tokenizer_name == "llama-bpe"
     });
-    let adds_start = find("add_bos_token").and_then(Value::as_bool).unwrap_or(words == "llama-bpe");
+
+    let adds_start =
+        find("add_bos_token").and_then(Value::as_bool).unwrap_or(pre_tokenizer_name == "llama-bpe");
     let start = find("bos_token_id").and_then(Value::as_u64).filter(|_| adds_start);
     let start = start.and_then(|id| Some((id, tokens.get(id as usize)?)));
     if start.is_none() && find("add_bos_token") == Some(&Value::Bool(true)) {
         return Err("`add_bos_token` is set, but `bos_token_id` names no token".into());
     }
+
     let mut tokenizer = json!({
         "version": "1.0",
-        "post_processor": start.map(|(id, token)| starting_with(id, token)),
-        "added_tokens": added,
+        "post_processor": start.map(|(id, token)| start_token_post_processor(id, token)),
+        "added_tokens": added_tokens,
         "pre_tokenizer": pre_tokenizer,
-        "decoder": bytes(true),
+        "decoder": byte_level(true),
         "model": model,
     });
-    if words == "qwen2" {
-        // The model was trained with it, although the file does not say so.
+    if pre_tokenizer_name == "qwen2" {
+        // Qwen was trained with NFC normalization, although the GGUF file does not record it.
         tokenizer["normalizer"] = json!({"type": "NFC"});
     }
     Ok(tokenizer.to_string())
@@ -132,13 +147,13 @@ fn sequence(steps: [Value; 2]) -> Value {
     json!({"type": "Sequence", "pretokenizers": steps})
 }
 
-/// Puts a token before every text.
-fn starting_with(id: u64, token: &Value) -> Value {
-    let text = |id: &str| json!({"Sequence": {"id": id, "type_id": 0}});
+/// Builds a post-processor that prepends `token` to every input.
+fn start_token_post_processor(id: u64, token: &Value) -> Value {
+    let sequence_ref = |id: &str| json!({"Sequence": {"id": id, "type_id": 0}});
     json!({
         "type": "TemplateProcessing",
-        "single": [{"SpecialToken": {"id": token, "type_id": 0}}, text("A")],
-        "pair": [text("A"), text("B")],
+        "single": [{"SpecialToken": {"id": token, "type_id": 0}}, sequence_ref("A")],
+        "pair": [sequence_ref("A"), sequence_ref("B")],
         "special_tokens": {token.as_str().unwrap_or_default(): {"id": token, "ids": [id], "tokens": [token]}},
     })
 }

@@ -1,4 +1,4 @@
-//! How a model writes calls of tools, and how a model whose template knows none is told of them.
+//! Tool call formats, and a plain-text fallback for chat templates without tool support.
 
 use data::{Conversation, Message};
 
@@ -6,126 +6,149 @@ use super::json::{parse, to_json};
 
 /// The text around a model's calls. Each call is `{"name": NAME, KEY: ARGUMENTS}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CallForm {
-    /// Announces a call anywhere in an answer. None: a call can only begin the answer.
+pub struct ToolCallFormat {
+    /// Marks a call anywhere in a response. If `None`, a call can appear only at the start.
     pub tag: Option<&'static str>,
-    /// Before the first call. If it lacks the tag, it also counts alone, at the start of an answer.
+    /// The text before the first call. If it does not include the tag, it is also recognized on its
+    /// own at the start of a response.
     pub open: &'static str,
-    /// Between two calls. None: a grammar allows only one.
-    pub between: Option<&'static str>,
-    /// Whether the template takes a message with several calls.
-    pub(crate) repeats: bool,
-    /// After the last call.
+    /// The text between two calls. If `None`, constrained decoding allows only one call.
+    pub separator: Option<&'static str>,
+    /// Whether the template accepts several calls in one message.
+    pub(crate) supports_multiple_calls: bool,
+    /// The text after the last call.
     pub close: &'static str,
-    pub(super) key: &'static str,
+    pub(super) arguments_key: &'static str,
 }
 
-impl CallForm {
-    /// Of Hermes and Qwen, and of every model whose template has none of these forms.
+impl ToolCallFormat {
+    /// The Hermes and Qwen format, which is also the fallback for unrecognized templates.
     pub const HERMES: Self = Self {
         tag: Some("<tool_call>"),
         open: "<tool_call>\n",
-        between: Some("\n</tool_call>\n<tool_call>\n"),
-        repeats: true,
+        separator: Some("\n</tool_call>\n<tool_call>\n"),
+        supports_multiple_calls: true,
         close: "\n</tool_call>",
-        key: "arguments",
+        arguments_key: "arguments",
     };
-    /// Of Llama 3.
-    pub const LLAMA: Self =
-        Self { tag: None, open: "", between: None, repeats: false, close: "", key: "parameters" };
-    /// Of Mistral, after its special token `[TOOL_CALLS]`.
+    /// The Llama 3 format.
+    pub const LLAMA: Self = Self {
+        tag: None,
+        open: "",
+        separator: None,
+        supports_multiple_calls: false,
+        close: "",
+        arguments_key: "parameters",
+    };
+    /// The Mistral format, which follows the special token `[TOOL_CALLS]`.
     pub const MISTRAL: Self = Self {
         tag: Some("[TOOL_CALLS]"),
         open: "[",
-        between: Some(", "),
-        repeats: true,
+        separator: Some(", "),
+        supports_multiple_calls: true,
         close: "]",
-        key: "arguments",
+        arguments_key: "arguments",
     };
-    /// A call up to its tool's name.
-    const BEFORE_NAME: &str = "{\"name\": \"";
+    /// The text of a call before the tool name.
+    const NAME_PREFIX: &str = "{\"name\": \"";
 
-    /// A call up to its arguments.
-    pub fn head(self, name: &str) -> String {
-        format!("{}{name}\", \"{}\": ", Self::BEFORE_NAME, self.key)
+    /// Returns the text of a call up to its arguments.
+    pub fn call_prefix(self, name: &str) -> String {
+        format!("{}{name}\", \"{}\": ", Self::NAME_PREFIX, self.arguments_key)
     }
 
-    /// The tag, unless `open` has it.
+    /// Returns the tag, unless `open` already includes it.
     pub fn optional_tag(self) -> Option<&'static str> {
         self.tag.filter(|tag| !self.open.starts_with(tag))
     }
 
-    /// What stands between the tag and the first call.
-    pub(crate) fn bracket(self) -> &'static str {
+    /// Returns the text between the tag and the first call.
+    pub(crate) fn opening_bracket(self) -> &'static str {
         self.open.trim_start_matches(self.tag.unwrap_or_default()).trim()
     }
 
-    /// The form of the call of `name` in `text`.
-    pub(super) fn found_in(text: &str, name: &str) -> Option<Self> {
-        [Self::HERMES, Self::MISTRAL, Self::LLAMA]
-            .into_iter()
-            .find(|form| text.contains(&format!("{}{}{{", form.open, form.head(name))))
+    /// Detects the format in which `text` calls the tool `name`.
+    pub(super) fn detect(text: &str, name: &str) -> Option<Self> {
+        [Self::HERMES, Self::MISTRAL, Self::LLAMA].into_iter().find(|call_format| {
+            text.contains(&format!("{}{}{{", call_format.open, call_format.call_prefix(name)))
+        })
     }
 }
 
-/// The first `count` messages of a conversation for a template that knows no tools. The tools are
-/// described in the system message, or in the user's if the template takes none. Results come from
-/// the user.
-pub(super) fn as_text(
-    talk: &Conversation,
+/// Rewrites the first `count` messages for a template without tool support. Tools are described in
+/// the system message, or in the first user message if there is no system role. Tool results become
+/// user messages.
+pub(super) fn inline_tools_as_text(
+    conversation: &Conversation,
     count: usize,
-    takes_system: bool,
+    supports_system_role: bool,
 ) -> Result<Vec<Message>, String> {
-    let form = CallForm::HERMES;
-    let spaced = |json: &str| to_json(&parse(json)?, None).map_err(|error| error.to_string());
-    let (mut messages, mut follows_result) = (Vec::<Message>::new(), false);
-    for message in talk.messages.iter().take(count) {
+    let call_format = ToolCallFormat::HERMES;
+    let reformat_json =
+        |json: &str| to_json(&parse(json)?, None).map_err(|error| error.to_string());
+
+    let mut messages = Vec::<Message>::new();
+    let mut follows_result = false;
+    for message in conversation.messages.iter().take(count) {
         let is_result = message.role == "tool";
-        let mut plain = Message::new(&message.role, message.content.as_str());
-        plain.reasoning.clone_from(&message.reasoning);
+        let mut plain_message = Message::new(&message.role, message.content.as_str());
+        plain_message.reasoning.clone_from(&message.reasoning);
         if is_result {
             let result = format!("<tool_response>\n{}\n</tool_response>", message.content);
-            plain = Message::new("user", result);
+            plain_message = Message::new("user", result);
         }
         for call in &message.tool_calls {
-            let (head, arguments) = (form.head(&call.name), spaced(&call.arguments)?);
-            append(&mut plain.content, &format!("{}{head}{arguments}}}{}", form.open, form.close));
+            let prefix = call_format.call_prefix(&call.name);
+            let arguments = reformat_json(&call.arguments)?;
+            append_line(
+                &mut plain_message.content,
+                &format!("{}{prefix}{arguments}}}{}", call_format.open, call_format.close),
+            );
         }
+
         match messages.last_mut() {
-            // Many templates insist that user and assistant take turns.
-            Some(last) if follows_result && plain.role == "user" => {
-                append(&mut last.content, &plain.content);
+            // Many templates require user and assistant messages to alternate.
+            Some(last) if follows_result && plain_message.role == "user" => {
+                append_line(&mut last.content, &plain_message.content);
             }
-            _ => messages.push(plain),
+            _ => messages.push(plain_message),
         }
         follows_result = is_result;
     }
-    if talk.tools.is_empty() {
+
+    if conversation.tools.is_empty() {
         return Ok(messages);
     }
-    let tools: Vec<String> =
-        talk.tools.iter().map(|tool| spaced(&tool.function)).collect::<Result<_, _>>()?;
-    let guide = format!(
+
+    let tools: Vec<String> = conversation
+        .tools
+        .iter()
+        .map(|tool| reformat_json(&tool.function))
+        .collect::<Result<_, _>>()?;
+    let instructions = format!(
         "You can call these tools:\n<tools>\n{}\n</tools>\nTo call one, write:\n{}{}ARGUMENTS}}{}",
         tools.join("\n"),
-        form.open,
-        form.head("NAME"),
-        form.close
+        call_format.open,
+        call_format.call_prefix("NAME"),
+        call_format.close
     );
+
     match messages.first_mut() {
         Some(first) if ["system", "developer"].contains(&first.role.as_str()) => {
-            append(&mut first.content, &guide);
+            append_line(&mut first.content, &instructions);
         }
-        Some(first) if !takes_system => first.content.insert_str(0, &format!("{guide}\n\n")),
-        _ => messages.insert(0, Message::new("system", guide)),
+        Some(first) if !supports_system_role => {
+            first.content.insert_str(0, &format!("{instructions}\n\n"))
+        }
+        _ => messages.insert(0, Message::new("system", instructions)),
     }
     Ok(messages)
 }
 
-/// Adds `more` in a line of its own.
-fn append(text: &mut String, more: &str) {
+/// Appends `line`, starting a new line if `text` is not empty.
+fn append_line(text: &mut String, line: &str) {
     if !text.is_empty() {
         text.push('\n');
     }
-    text.push_str(more);
+    text.push_str(line);
 }

@@ -1,4 +1,4 @@
-//! JSON into and out of a template, with the keys in their order, as Python keeps them.
+//! Converts between JSON and template values, preserving key order as Python does.
 
 use std::fmt;
 
@@ -6,13 +6,13 @@ use minijinja::value::Kwargs;
 use minijinja::{Error, ErrorKind, Value, filters};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-/// The value of a JSON text.
+/// Parses JSON into a template value.
 pub(super) fn parse(json: &str) -> Result<Value, String> {
-    serde_json::from_str(json).map(|Parsed(value)| value).map_err(|error| error.to_string())
+    serde_json::from_str(json).map(|OrderedValue(value)| value).map_err(|error| error.to_string())
 }
 
-/// The filter `tojson`.
-pub(super) fn filter(
+/// Implements the `tojson` template filter.
+pub(super) fn tojson_filter(
     value: &Value,
     indent: Option<Value>,
     options: Kwargs,
@@ -25,29 +25,29 @@ pub(super) fn filter(
     to_json(value, indent)
 }
 
-/// A value as Python writes it, without Jinja's escapes for HTML.
+/// Serializes a value as Python does, without Jinja's HTML escaping.
 pub(super) fn to_json(value: &Value, indent: Option<Value>) -> Result<String, Error> {
-    let none = Kwargs::from_iter(Vec::<(String, Value)>::new());
-    let json = filters::tojson(value, indent, none)?.to_string();
-    let restore = |text: &str| {
-        ["<", ">", "&", "'"].into_iter().fold(text.to_owned(), |text, letter| {
-            text.replace(&format!("\\u{:04x}", letter.as_bytes()[0]), letter)
+    let no_options = Kwargs::from_iter(Vec::<(String, Value)>::new());
+    let json = filters::tojson(value, indent, no_options)?.to_string();
+    let unescape_html = |text: &str| {
+        ["<", ">", "&", "'"].into_iter().fold(text.to_owned(), |text, character| {
+            text.replace(&format!("\\u{:04x}", character.as_bytes()[0]), character)
         })
     };
-    Ok(json.split("\\\\").map(restore).collect::<Vec<_>>().join("\\\\"))
+    Ok(json.split("\\\\").map(unescape_html).collect::<Vec<_>>().join("\\\\"))
 }
 
-struct Parsed(Value);
+struct OrderedValue(Value);
 
-impl<'de> Deserialize<'de> for Parsed {
+impl<'de> Deserialize<'de> for OrderedValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Any).map(Self)
+        deserializer.deserialize_any(ValueVisitor).map(Self)
     }
 }
 
-struct Any;
+struct ValueVisitor;
 
-impl<'de> Visitor<'de> for Any {
+impl<'de> Visitor<'de> for ValueVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for Any {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
         let mut values = Vec::new();
-        while let Some(Parsed(value)) = list.next_element()? {
+        while let Some(OrderedValue(value)) = list.next_element()? {
             values.push(value);
         }
         Ok(values.into())
@@ -88,7 +88,7 @@ impl<'de> Visitor<'de> for Any {
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Value, A::Error> {
         let mut pairs = Vec::new();
-        while let Some((key, Parsed(value))) = object.next_entry::<String, _>()? {
+        while let Some((key, OrderedValue(value))) = object.next_entry::<String, _>()? {
             pairs.push((key, value));
         }
         Ok(Value::from_pairs(pairs))

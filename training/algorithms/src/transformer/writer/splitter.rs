@@ -1,7 +1,11 @@
-//! Takes an answer apart into its thought, its text and its calls while it is written. Where the pieces end makes no difference.
+//! Incrementally splits a model's output into reasoning, text and tool calls. The result does not
+//! depend on chunk boundaries.
 //!
-//! A thought can only begin the answer, and nothing in it is a call. A call is an object in JSON, in any spelling, that stands where
-//! the model's form has calls and names one of the tools. All else stays text.
+//! Reasoning can only appear at the start of the output, and never contains tool calls. A tool call
+//! is a JSON object, formatted in any way, that names one of the tools and appears where the
+//! model's format expects calls. Everything else is text.
+//!
+//! To *repair* an invalid call, the caller rewinds it and generates the rest under a grammar.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,379 +13,435 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Value};
 
-use crate::generation::{Called, Calling, Part, Splitting};
+use crate::generation::{CompletionDelta, GeneratedToolCall, ResponseParsing, ToolCallConfig};
 
-/// Models mix these up.
-const ARGUMENTS: [&str; 2] = ["arguments", "parameters"];
-/// The other keys of a call.
-const LABELS: [&str; 3] = ["name", "id", "type"];
+/// Models use these keys interchangeably.
+const ARGUMENT_KEYS: [&str; 2] = ["arguments", "parameters"];
+/// The keys that a tool call may have besides its arguments.
+const METADATA_KEYS: [&str; 3] = ["name", "id", "type"];
 
-/// Whether more of the answer can come.
+/// Whether more output can follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flow {
-    GoesOn,
-    /// The model has ended it.
-    Ended,
-    /// A limit or a stop sequence has.
-    Cut,
+pub(super) enum StreamStatus {
+    Ongoing,
+    /// The model ended its output.
+    Finished,
+    /// A token limit or a stop sequence ended the output.
+    Truncated,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ParserState {
     Start,
-    Thought,
-    /// After the thought, where a call needs no tag.
-    Answer,
+    Reasoning,
+    /// Directly after the reasoning, where a call may appear without a tag.
+    ContentStart,
     Text,
-    /// The object at `start` of what is held may be a call. `sent` bytes of its arguments have been passed on.
+    /// The object at offset `start` of the buffer may be a call. `sent_bytes` of its arguments have
+    /// been emitted.
     Call {
         start: usize,
         is_tagged: bool,
-        sent: Option<usize>,
+        sent_bytes: Option<usize>,
     },
     AfterCall,
-    /// The only call is complete.
+    /// The only permitted call is complete.
     Done,
 }
 
-/// Whether a text begins in some way.
+/// The result of matching a pattern against the start of a string.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Begins {
-    No,
-    /// The text is too short to tell.
-    Maybe,
-    /// With so many bytes.
-    Yes(usize),
+enum PrefixMatch {
+    Mismatch,
+    /// The string ends before the pattern does.
+    Partial,
+    /// The pattern matched this many bytes.
+    Full(usize),
 }
 
-/// Whether `text` begins with these parts, each after any white space.
-fn begins(text: &str, parts: &[&str]) -> Begins {
+/// Matches `parts` in order at the start of `text`, skipping whitespace before each.
+fn match_prefix(text: &str, parts: &[&str]) -> PrefixMatch {
     let mut rest = text;
     for part in parts {
         rest = rest.trim_start();
         match rest.strip_prefix(part) {
             Some(after) => rest = after,
-            None if part.starts_with(rest) => return Begins::Maybe,
-            None => return Begins::No,
+            None if part.starts_with(rest) => return PrefixMatch::Partial,
+            None => return PrefixMatch::Mismatch,
         }
     }
-    Begins::Yes(text.len() - rest.len())
+    PrefixMatch::Full(text.len() - rest.len())
 }
 
-/// The first place at which `text` has `parts`, or ends with their start.
-fn find(text: &str, parts: &[&str]) -> (usize, Begins) {
-    let mut starts =
-        text.match_indices(&parts[0][..1]).map(|(at, _)| (at, begins(&text[at..], parts)));
-    starts.find(|(_, found)| *found != Begins::No).unwrap_or((text.len(), Begins::No))
+/// Finds the first offset at which `parts` match, either fully or up to the end of `text`.
+fn find_pattern(text: &str, parts: &[&str]) -> (usize, PrefixMatch) {
+    let mut starts = text
+        .match_indices(&parts[0][..1])
+        .map(|(offset, _)| (offset, match_prefix(&text[offset..], parts)));
+    starts
+        .find(|(_, prefix_match)| *prefix_match != PrefixMatch::Mismatch)
+        .unwrap_or((text.len(), PrefixMatch::Mismatch))
 }
 
-/// What a whole object is.
-enum Verdict {
+/// The classification of a complete JSON object.
+enum ObjectKind {
     Text,
     /// A call, and whether it is valid.
-    Call(Called, bool),
+    Call(GeneratedToolCall, bool),
 }
 
-impl Calling {
-    /// The tool that the start of an object names, and where its arguments begin.
-    fn head(&self, json: &str) -> Option<(&str, usize)> {
-        let mut tools = self.tools.iter().flat_map(|(name, _)| ARGUMENTS.map(|key| (name, key)));
+impl ToolCallConfig {
+    /// Returns the tool named at the start of a JSON object, and the offset of its arguments.
+    fn parse_call_header(&self, json: &str) -> Option<(&str, usize)> {
+        let mut tools =
+            self.tools.iter().flat_map(|(name, _)| ARGUMENT_KEYS.map(|key| (name, key)));
         tools.find_map(|(name, key)| {
-            let (quoted, key) = (format!("\"{name}\""), format!("\"{key}\""));
-            match begins(json, &["{", "\"name\"", ":", &quoted, ",", &key, ":", ""]) {
-                Begins::Yes(length) => Some((name.as_str(), length)),
+            let quoted = format!("\"{name}\"");
+            let key = format!("\"{key}\"");
+            match match_prefix(json, &["{", "\"name\"", ":", &quoted, ",", &key, ":", ""]) {
+                PrefixMatch::Full(length) => Some((name.as_str(), length)),
                 _ => None,
             }
         })
     }
 
-    /// Without a tag, only an object with arguments and nothing else is a call.
-    fn judge(&self, json: &str, is_tagged: bool) -> Verdict {
-        let mut keys: BTreeMap<String, &RawValue> = serde_json::from_str(json).unwrap_or_default();
-        let text = |raw: &&RawValue| serde_json::from_str::<String>(raw.get()).ok();
-        let name = keys.get("name").and_then(text);
+    /// Decides whether a complete object is a tool call. An untagged call must have arguments and
+    /// no unknown keys.
+    fn classify_object(&self, json: &str, is_tagged: bool) -> ObjectKind {
+        let mut fields: BTreeMap<String, &RawValue> =
+            serde_json::from_str(json).unwrap_or_default();
+        let as_string = |raw: &&RawValue| serde_json::from_str::<String>(raw.get()).ok();
+        let name = fields.get("name").and_then(as_string);
         let Some((name, schema)) = self.tools.iter().find(|it| Some(&it.0) == name.as_ref()) else {
-            return Verdict::Text;
+            return ObjectKind::Text;
         };
-        let arguments = ARGUMENTS.into_iter().find_map(|key| keys.remove(key));
-        let is_plain = keys.keys().all(|key| LABELS.contains(&key.as_str()));
-        if !(is_tagged || (is_plain && arguments.is_some())) {
-            return Verdict::Text;
+
+        let arguments = ARGUMENT_KEYS.into_iter().find_map(|key| fields.remove(key));
+        let has_only_known_keys = fields.keys().all(|key| METADATA_KEYS.contains(&key.as_str()));
+        if !(is_tagged || (has_only_known_keys && arguments.is_some())) {
+            return ObjectKind::Text;
         }
-        // As in OpenAI's API, they may be a text.
-        let arguments = arguments.map_or("{}".into(), |it| text(&it).unwrap_or(it.get().into()));
-        let is_valid = self.repair.is_none()
-            || (is_plain && arguments.starts_with('{') && grammar::meets(schema, &arguments));
-        Verdict::Call(Called { name: name.clone(), arguments }, is_valid)
+
+        // As in OpenAI's API, the arguments may be a JSON-encoded string.
+        let arguments =
+            arguments.map_or("{}".into(), |it| as_string(&it).unwrap_or(it.get().into()));
+        let is_valid = self.repair_grammar.is_none()
+            || (has_only_known_keys
+                && arguments.starts_with('{')
+                && grammar::satisfies_schema(schema, &arguments));
+        ObjectKind::Call(GeneratedToolCall { name: name.clone(), arguments }, is_valid)
     }
 }
 
-/// Reads one answer.
-pub(super) struct Splitter {
-    rules: Arc<Splitting>,
-    place: Place,
-    /// What is not certain yet.
-    held: String,
-    /// Bytes before that.
-    passed: usize,
-    /// What has become certain in this push.
-    part: Part,
+/// A streaming parser for the output of one sequence.
+pub(super) struct OutputSplitter {
+    rules: Arc<ResponseParsing>,
+    state: ParserState,
+    /// Output that cannot be classified yet.
+    buffer: String,
+    /// Number of output bytes before `buffer`.
+    consumed_bytes: usize,
+    /// Output classified during the current `push`.
+    pending_chunk: CompletionDelta,
     has_text: bool,
-    has_thought: bool,
-    /// White space between a call or a separate thought and the first text is no text.
-    trims: bool,
+    has_reasoning: bool,
+    /// Whether to drop whitespace before the first text, because it follows a call or separated
+    /// reasoning.
+    trim_leading_space: bool,
     has_call: bool,
-    has_cut_call: bool,
-    /// Whether the held call must be written again.
-    is_broken: bool,
-    /// Where the last call began that was written again.
-    repaired: Option<usize>,
+    has_truncated_call: bool,
+    /// Whether the buffered call must be regenerated.
+    needs_repair: bool,
+    /// Start offset of the most recently regenerated call.
+    last_repair_offset: Option<usize>,
 }
 
-impl Splitter {
-    pub(super) fn new(rules: Arc<Splitting>) -> Self {
+impl OutputSplitter {
+    pub(super) fn new(rules: Arc<ResponseParsing>) -> Self {
         Self {
-            place: if rules.thought.is_open { Place::Thought } else { Place::Start },
+            state: if rules.reasoning.is_open {
+                ParserState::Reasoning
+            } else {
+                ParserState::Start
+            },
             rules,
-            held: String::new(),
-            passed: 0,
-            part: Part::default(),
+            buffer: String::new(),
+            consumed_bytes: 0,
+            pending_chunk: CompletionDelta::default(),
             has_text: false,
-            has_thought: false,
-            trims: false,
+            has_reasoning: false,
+            trim_leading_space: false,
             has_call: false,
-            has_cut_call: false,
-            is_broken: false,
-            repaired: None,
+            has_truncated_call: false,
+            needs_repair: false,
+            last_repair_offset: None,
         }
     }
 
-    /// What is certain after `text`.
-    pub(super) fn push(&mut self, text: &str, flow: Flow) -> Part {
-        self.held.push_str(text);
+    /// Appends `text` and returns the output that can now be classified.
+    pub(super) fn push(&mut self, text: &str, status: StreamStatus) -> CompletionDelta {
+        self.buffer.push_str(text);
         let rules = Arc::clone(&self.rules);
-        while let Some(place) = self.step(&rules, flow) {
-            self.place = place;
+        while let Some(state) = self.step(&rules, status) {
+            self.state = state;
         }
-        std::mem::take(&mut self.part)
+        std::mem::take(&mut self.pending_chunk)
     }
 
-    /// Bytes so far.
-    pub(super) fn length(&self) -> usize {
-        self.passed + self.held.len()
+    /// Returns the length of the output so far.
+    pub(super) fn total_bytes(&self) -> usize {
+        self.consumed_bytes + self.buffer.len()
     }
 
-    /// Whether nothing may follow.
+    /// Returns whether no more output is allowed.
     pub(super) fn is_done(&self) -> bool {
-        self.place == Place::Done
+        self.state == ParserState::Done
     }
 
-    /// Whether what it holds may have to be written again.
-    pub(super) fn is_unsure(&self) -> bool {
-        matches!(self.place, Place::Call { .. }) && !self.is_required()
+    /// Returns whether the buffered output may have to be regenerated.
+    pub(super) fn may_rewind(&self) -> bool {
+        matches!(self.state, ParserState::Call { .. }) && !self.is_call_required()
     }
 
-    /// The text of a call that is not valid, and the bytes before it.
-    pub(super) fn broken(&self) -> Option<(&str, usize)> {
-        match self.place {
-            Place::Call { start, .. } if self.is_broken => {
-                Some((&self.held[start..], self.passed + start))
+    /// Returns the text of the invalid call, if any, and its offset in the output.
+    pub(super) fn invalid_call(&self) -> Option<(&str, usize)> {
+        match self.state {
+            ParserState::Call { start, .. } if self.needs_repair => {
+                Some((&self.buffer[start..], self.consumed_bytes + start))
             }
             _ => None,
         }
     }
 
-    /// Keeps so many bytes of the broken call.
-    pub(super) fn rewind(&mut self, kept: usize) {
-        if let Place::Call { start, .. } = self.place {
-            self.held.truncate(start + kept);
-            (self.is_broken, self.repaired) = (false, Some(self.passed + start));
+    /// Truncates the invalid call to its first `valid_bytes`.
+    pub(super) fn rewind(&mut self, valid_bytes: usize) {
+        if let ParserState::Call { start, .. } = self.state {
+            self.buffer.truncate(start + valid_bytes);
+            (self.needs_repair, self.last_repair_offset) =
+                (false, Some(self.consumed_bytes + start));
         }
     }
 
-    /// Why the answer has ended, if the model's `reason` is this. A stop sequence can cut a call, too.
+    /// Adjusts the model's finish `reason` for tool calls. A stop sequence can also truncate a
+    /// call.
     pub(super) fn reason<'a>(&self, reason: &'a str) -> &'a str {
         match reason {
-            "stop" if self.has_cut_call || (self.is_required() && !self.has_call) => "length",
+            "stop" if self.has_truncated_call || (self.is_call_required() && !self.has_call) => {
+                "length"
+            }
             "stop" if self.has_call => "tool_calls",
             _ => reason,
         }
     }
 
-    fn is_required(&self) -> bool {
-        self.rules.calling.as_ref().is_some_and(|calling| calling.repair.is_none())
+    fn is_call_required(&self) -> bool {
+        self.rules.tool_calling.as_ref().is_some_and(|calling| calling.repair_grammar.is_none())
     }
 
-    /// Goes on as far as possible at the present place, and returns the next one.
-    fn step(&mut self, rules: &Splitting, flow: Flow) -> Option<Place> {
-        let is_last = flow != Flow::GoesOn;
-        match (self.place, &rules.calling) {
-            (Place::Start, _) => match begins(&self.held, &[rules.thought.open]) {
-                Begins::Yes(length) => {
-                    self.pass_tag(length);
-                    Some(Place::Thought)
+    /// Consumes as much as possible in the current state. Returns the next state, or `None` if
+    /// parsing cannot advance.
+    fn step(&mut self, rules: &ResponseParsing, status: StreamStatus) -> Option<ParserState> {
+        let is_last = status != StreamStatus::Ongoing;
+        match (self.state, &rules.tool_calling) {
+            (ParserState::Start, _) => match match_prefix(&self.buffer, &[rules.reasoning.open]) {
+                PrefixMatch::Full(length) => {
+                    self.consume_reasoning_tag(length);
+                    Some(ParserState::Reasoning)
                 }
-                Begins::Maybe if !is_last => None,
-                _ => Some(Place::Answer),
+                PrefixMatch::Partial if !is_last => None,
+                _ => Some(ParserState::ContentStart),
             },
-            (Place::Thought, _) => self.think(is_last),
-            (Place::Done, _) => None,
+            (ParserState::Reasoning, _) => self.read_reasoning(is_last),
+            (ParserState::Done, _) => None,
             (_, None) => {
-                self.say(self.held.len());
+                self.emit_text(self.buffer.len());
                 None
             }
-            (Place::Answer, Some(Calling { form, .. })) => {
-                let is_bare = form.tag == form.optional_tag();
-                match begins(&self.held, &[form.bracket(), "{"]) {
-                    Begins::Yes(length) if is_bare => Some(call_at(length, false)),
-                    Begins::Maybe if is_bare && !is_last => None,
-                    _ => Some(Place::Text),
-                }
-            }
-            (Place::Text, Some(Calling { form, .. })) => {
-                let nowhere = (self.held.len(), Begins::No);
-                let (at, found) =
-                    form.tag.map_or(nowhere, |tag| find(&self.held, &[tag, form.bracket(), "{"]));
-                // White space before a call belongs to its form.
-                let text = self.held[..at].trim_end().len();
-                if let Begins::Yes(length) = found {
-                    self.say(text);
-                    return Some(call_at(at - text + length, true));
-                }
-                let is_all = is_last && (!self.has_call || found == Begins::Maybe);
-                self.say(if is_all { self.held.len() } else { text });
-                None
-            }
-            (Place::Call { start, is_tagged, sent }, Some(calling)) => {
-                self.read_call(calling, (start, is_tagged, sent), flow)
-            }
-            (Place::AfterCall, Some(Calling { form, .. })) => {
-                let next = [",", ";", ""].map(|between| begins(&self.held, &[between, "{"]));
-                let next = next.into_iter().fold(Begins::No, Begins::max);
-                match (next, begins(&self.held, &[form.close.trim()])) {
-                    (Begins::Yes(length), _) => Some(call_at(length, form.tag.is_some())),
-                    (Begins::Maybe, _) if !is_last => None,
-                    _ if form.close.is_empty() => Some(Place::Text),
-                    (_, Begins::Yes(length)) => {
-                        self.take(length);
-                        Some(Place::Text)
+            (ParserState::ContentStart, Some(ToolCallConfig { format: form, .. })) => {
+                let allows_untagged_call = form.tag == form.optional_tag();
+                match match_prefix(&self.buffer, &[form.opening_bracket(), "{"]) {
+                    PrefixMatch::Full(length) if allows_untagged_call => {
+                        Some(call_state(length, false))
                     }
-                    (Begins::No, Begins::No) => Some(Place::Text),
+                    PrefixMatch::Partial if allows_untagged_call && !is_last => None,
+                    _ => Some(ParserState::Text),
+                }
+            }
+            (ParserState::Text, Some(ToolCallConfig { format: form, .. })) => {
+                let no_match = (self.buffer.len(), PrefixMatch::Mismatch);
+                let (offset, prefix_match) = form.tag.map_or(no_match, |tag| {
+                    find_pattern(&self.buffer, &[tag, form.opening_bracket(), "{"])
+                });
+                // Whitespace before a call is part of the call's syntax.
+                let text_length = self.buffer[..offset].trim_end().len();
+                if let PrefixMatch::Full(length) = prefix_match {
+                    self.emit_text(text_length);
+                    return Some(call_state(offset - text_length + length, true));
+                }
+
+                let should_flush =
+                    is_last && (!self.has_call || prefix_match == PrefixMatch::Partial);
+                self.emit_text(if should_flush { self.buffer.len() } else { text_length });
+                None
+            }
+            (ParserState::Call { start, is_tagged, sent_bytes }, Some(calling)) => {
+                self.read_call(calling, start, is_tagged, sent_bytes, status)
+            }
+            (ParserState::AfterCall, Some(ToolCallConfig { format: form, .. })) => {
+                let next_call =
+                    [",", ";", ""].map(|separator| match_prefix(&self.buffer, &[separator, "{"]));
+                let next_call = next_call.into_iter().fold(PrefixMatch::Mismatch, PrefixMatch::max);
+                match (next_call, match_prefix(&self.buffer, &[form.close.trim()])) {
+                    (PrefixMatch::Full(length), _) => Some(call_state(length, form.tag.is_some())),
+                    (PrefixMatch::Partial, _) if !is_last => None,
+                    _ if form.close.is_empty() => Some(ParserState::Text),
+                    (_, PrefixMatch::Full(length)) => {
+                        self.consume(length);
+                        Some(ParserState::Text)
+                    }
+                    (PrefixMatch::Mismatch, PrefixMatch::Mismatch) => Some(ParserState::Text),
                     _ => None,
                 }
             }
         }
     }
 
-    fn think(&mut self, is_last: bool) -> Option<Place> {
-        let (at, found) = find(&self.held, &[self.rules.thought.close]);
-        let is_over = matches!(found, Begins::Yes(_));
-        let end = if is_last && !is_over { self.held.len() } else { at };
-        if self.rules.separates_thought {
-            let text = self.take(self.held[..end].trim_end().len());
-            let text = if self.has_thought { &text } else { text.trim_start() };
-            self.has_thought |= !text.is_empty();
-            self.part.thought.push_str(text);
+    fn read_reasoning(&mut self, is_last: bool) -> Option<ParserState> {
+        let (offset, prefix_match) = find_pattern(&self.buffer, &[self.rules.reasoning.close]);
+        let is_closed = matches!(prefix_match, PrefixMatch::Full(_));
+        let end = if is_last && !is_closed { self.buffer.len() } else { offset };
+
+        if self.rules.separates_reasoning {
+            let text = self.consume(self.buffer[..end].trim_end().len());
+            let text = if self.has_reasoning { &text } else { text.trim_start() };
+            self.has_reasoning |= !text.is_empty();
+            self.pending_chunk.reasoning.push_str(text);
         } else {
-            self.say(end);
+            self.emit_text(end);
         }
-        let Begins::Yes(length) = begins(&self.held, &[self.rules.thought.close]) else {
+
+        let PrefixMatch::Full(length) = match_prefix(&self.buffer, &[self.rules.reasoning.close])
+        else {
             return None;
         };
-        self.pass_tag(length);
-        self.trims = self.rules.separates_thought;
-        Some(Place::Answer)
+        self.consume_reasoning_tag(length);
+        self.trim_leading_space = self.rules.separates_reasoning;
+        Some(ParserState::ContentStart)
     }
 
     fn read_call(
         &mut self,
-        calling: &Calling,
-        (start, is_tagged, sent): (usize, bool, Option<usize>),
-        flow: Flow,
-    ) -> Option<Place> {
-        let json = &self.held[start..];
-        let may_repair = calling.repair.is_some() && self.repaired != Some(self.passed + start);
+        calling: &ToolCallConfig,
+        start: usize,
+        is_tagged: bool,
+        sent_bytes: Option<usize>,
+        status: StreamStatus,
+    ) -> Option<ParserState> {
+        let json = &self.buffer[start..];
+        let may_repair = calling.repair_grammar.is_some()
+            && self.last_repair_offset != Some(self.consumed_bytes + start);
+
         let mut values = Deserializer::from_str(json).into_iter::<Value>();
-        let is_open = match values.next() {
+        let is_incomplete = match values.next() {
             Some(Ok(_)) => {
                 let length = values.byte_offset();
-                let Verdict::Call(mut call, is_valid) = calling.judge(&json[..length], is_tagged)
+                let ObjectKind::Call(mut call, is_valid) =
+                    calling.classify_object(&json[..length], is_tagged)
                 else {
-                    self.say(start + length);
-                    return Some(Place::Text);
+                    self.emit_text(start + length);
+                    return Some(ParserState::Text);
                 };
-                self.is_broken = may_repair && !is_valid;
-                if self.is_broken {
+
+                self.needs_repair = may_repair && !is_valid;
+                if self.needs_repair {
                     return None;
                 }
-                if let Some(sent) = sent {
-                    call = Called {
+
+                if let Some(sent_bytes) = sent_bytes {
+                    call = GeneratedToolCall {
                         name: String::new(),
-                        arguments: call.arguments.get(sent..).unwrap_or_default().into(),
+                        arguments: call.arguments.get(sent_bytes..).unwrap_or_default().into(),
                     };
                 }
-                self.part.calls.push(call);
-                self.take(start + length);
-                (self.has_call, self.trims) = (true, true);
-                return Some(match (calling.is_parallel, calling.form.repeats) {
-                    (false, _) => Place::Done,
-                    (true, true) => Place::AfterCall,
-                    // The template would refuse a second call when the client sends it back.
-                    (true, false) => Place::Text,
+
+                self.pending_chunk.tool_calls.push(call);
+                self.consume(start + length);
+                self.has_call = true;
+                self.trim_leading_space = true;
+                return Some(match (calling.is_parallel, calling.format.supports_multiple_calls) {
+                    (false, _) => ParserState::Done,
+                    (true, true) => ParserState::AfterCall,
+                    // The chat template would reject a second call when the client sends it back.
+                    (true, false) => ParserState::Text,
                 });
             }
             Some(Err(error)) => error.is_eof(),
             None => true,
         };
-        if is_open && flow == Flow::GoesOn && calling.repair.is_some() {
+
+        if is_incomplete && status == StreamStatus::Ongoing && calling.repair_grammar.is_some() {
             return None;
         }
-        let Some((name, head)) = calling.head(json) else {
-            if is_open && flow == Flow::GoesOn {
+
+        let Some((name, arguments_start)) = calling.parse_call_header(json) else {
+            if is_incomplete && status == StreamStatus::Ongoing {
                 return None;
             }
-            self.has_cut_call |= self.is_required();
-            self.say(start + json.len().min(1));
-            return Some(Place::Text);
+            self.has_truncated_call |= self.is_call_required();
+            self.emit_text(start + json.len().min(1));
+            return Some(ParserState::Text);
         };
-        self.is_broken = may_repair && (!is_open || flow == Flow::Ended);
-        if self.is_broken {
+
+        self.needs_repair = may_repair && (!is_incomplete || status == StreamStatus::Finished);
+        if self.needs_repair {
             return None;
         }
-        let arguments = &json[head..];
-        if sent != Some(arguments.len()) {
-            let name = if sent.is_none() { name } else { "" }.into();
-            self.part.calls.push(Called { name, arguments: arguments[sent.unwrap_or(0)..].into() });
+
+        let arguments = &json[arguments_start..];
+        if sent_bytes != Some(arguments.len()) {
+            let name = if sent_bytes.is_none() { name } else { "" }.into();
+            self.pending_chunk.tool_calls.push(GeneratedToolCall {
+                name,
+                arguments: arguments[sent_bytes.unwrap_or(0)..].into(),
+            });
         }
-        if flow == Flow::GoesOn {
-            self.place = Place::Call { start, is_tagged, sent: Some(arguments.len()) };
+
+        if status == StreamStatus::Ongoing {
+            self.state = ParserState::Call { start, is_tagged, sent_bytes: Some(arguments.len()) };
             return None;
         }
-        self.has_cut_call = true;
-        Some(Place::Done)
+
+        self.has_truncated_call = true;
+        Some(ParserState::Done)
     }
 
-    fn pass_tag(&mut self, length: usize) {
-        if self.rules.separates_thought { drop(self.take(length)) } else { self.say(length) }
+    fn consume_reasoning_tag(&mut self, length: usize) {
+        if self.rules.separates_reasoning {
+            drop(self.consume(length))
+        } else {
+            self.emit_text(length)
+        }
     }
 
-    /// Passes on so many bytes as text. What is left of a required call is none.
-    fn say(&mut self, length: usize) {
-        let text = self.take(length);
-        let text = if self.trims && !self.has_text { text.trim_start() } else { &text };
-        if !self.is_required() {
+    /// Emits `length` buffered bytes as text. If a call is required, such leftovers are discarded.
+    fn emit_text(&mut self, length: usize) {
+        let text = self.consume(length);
+        let text =
+            if self.trim_leading_space && !self.has_text { text.trim_start() } else { &text };
+        if !self.is_call_required() {
             self.has_text |= !text.is_empty();
-            self.part.text.push_str(text);
+            self.pending_chunk.text.push_str(text);
         }
     }
 
-    fn take(&mut self, length: usize) -> String {
-        self.passed += length;
-        self.held.drain(..length).collect()
+    fn consume(&mut self, length: usize) -> String {
+        self.consumed_bytes += length;
+        self.buffer.drain(..length).collect()
     }
 }
 
-/// `length` bytes of what is held end with the brace of an object.
-fn call_at(length: usize, is_tagged: bool) -> Place {
-    Place::Call { start: length - 1, is_tagged, sent: None }
+/// Returns the state for a call whose opening brace is the last of the first `length` buffered
+/// bytes.
+fn call_state(length: usize, is_tagged: bool) -> ParserState {
+    ParserState::Call { start: length - 1, is_tagged, sent_bytes: None }
 }

@@ -1,63 +1,69 @@
-//! Finds stop sequences in a text that comes in pieces. Where the pieces end makes no difference.
+//! Finds stop sequences in streamed text. The result does not depend on chunk boundaries.
 
-/// The stop sequences of a text, and its end if that may be the start of one.
-pub(super) struct Stops {
+/// Matches stop sequences, buffering any trailing text that could be the start of one.
+pub(super) struct StopMatcher {
     stops: Vec<String>,
-    held: String,
-    /// For each byte that is held: whether it is never shown.
-    hidden: Vec<bool>,
+    buffer: String,
+    /// For each buffered byte, whether it is excluded from the output.
+    is_hidden: Vec<bool>,
 }
 
-impl Stops {
+impl StopMatcher {
     pub(super) fn new(stops: Vec<String>) -> Self {
-        Self { stops, held: String::new(), hidden: Vec::new() }
+        Self { stops, buffer: String::new(), is_hidden: Vec::new() }
     }
 
-    /// Adds the name of a special token, which is no part of the text, if a stop sequence has it or is its start. The next push looks at it.
-    pub(super) fn mention(&mut self, name: &str) {
+    /// Buffers a special token's name as hidden text, if a stop sequence contains the name or is a
+    /// prefix of it. The next `push` matches against it.
+    pub(super) fn push_special_token(&mut self, name: &str) {
         if self.stops.iter().any(|stop| stop.contains(name) || name.starts_with(stop.as_str())) {
-            self.held.push_str(name);
-            self.hidden.resize(self.held.len(), true);
+            self.buffer.push_str(name);
+            self.is_hidden.resize(self.buffer.len(), true);
         }
     }
 
-    pub(super) fn holds_text(&self) -> bool {
-        !self.held.is_empty()
+    pub(super) fn has_buffered_text(&self) -> bool {
+        !self.buffer.is_empty()
     }
 
-    /// Returns the text that can be shown now, and the stop sequence that follows it: the one that
-    /// is complete first, and the longest of those.
+    /// Returns the text that is now safe to emit, and the stop sequence that follows it, if any.
+    /// The match that ends first wins, and ties go to the longest.
     pub(super) fn push(&mut self, text: &str, may_stop: bool) -> (String, Option<String>) {
-        self.held.push_str(text);
-        self.hidden.resize(self.held.len(), false);
-        let found = self.stops.iter().filter(|_| may_stop).filter_map(|stop| {
-            self.held.find(stop.as_str()).map(|start| (start + stop.len(), start, stop))
+        self.buffer.push_str(text);
+        self.is_hidden.resize(self.buffer.len(), false);
+
+        let matches = self.stops.iter().filter(|_| may_stop).filter_map(|stop| {
+            self.buffer.find(stop.as_str()).map(|start| (start + stop.len(), start, stop))
         });
-        if let Some((_, start, stop)) = found.min() {
+        if let Some((_, start, stop)) = matches.min() {
             let stop = stop.clone();
-            self.held.truncate(start);
-            self.hidden.truncate(start);
+            self.buffer.truncate(start);
+            self.is_hidden.truncate(start);
             return (self.finish(), Some(stop));
         }
-        let longest = self.stops.iter().map(String::len).max().unwrap_or(0);
-        let open = (self.held.len().saturating_sub(longest)..self.held.len()).find(|start| {
-            let is_start = |rest| self.stops.iter().any(|it| it != rest && it.starts_with(rest));
-            self.held.get(*start..).is_some_and(is_start)
-        });
-        (self.take(open.unwrap_or(self.held.len())), None)
+
+        let max_stop_length = self.stops.iter().map(String::len).max().unwrap_or(0);
+        let partial_match_start =
+            (self.buffer.len().saturating_sub(max_stop_length)..self.buffer.len()).find(|start| {
+                let is_stop_prefix =
+                    |rest| self.stops.iter().any(|it| it != rest && it.starts_with(rest));
+                self.buffer.get(*start..).is_some_and(is_stop_prefix)
+            });
+        (self.drain_visible(partial_match_start.unwrap_or(self.buffer.len())), None)
     }
 
-    /// What was held back.
+    /// Flushes the buffered text.
     pub(super) fn finish(&mut self) -> String {
-        self.take(self.held.len())
+        self.drain_visible(self.buffer.len())
     }
 
-    fn take(&mut self, bytes: usize) -> String {
-        let shown = self.held[..bytes].char_indices().filter(|(at, _)| !self.hidden[*at]);
-        let shown = shown.map(|(_, letter)| letter).collect();
-        self.held.drain(..bytes);
-        self.hidden.drain(..bytes);
-        shown
+    fn drain_visible(&mut self, bytes: usize) -> String {
+        let visible_text =
+            self.buffer[..bytes].char_indices().filter(|(index, _)| !self.is_hidden[*index]);
+        let visible_text = visible_text.map(|(_, character)| character).collect();
+        self.buffer.drain(..bytes);
+        self.is_hidden.drain(..bytes);
+        visible_text
     }
 }
 
@@ -66,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_stops_at_the_same_place_however_it_is_cut() {
+    fn stop_position_does_not_depend_on_chunk_boundaries() {
         for (text, stops, expected, reason) in [
             ("xaaab.", &["aab"][..], "xa", Some("aab")),
             ("xabc", &["abc", "b"], "xa", Some("b")),
@@ -75,33 +81,39 @@ mod tests {
             ("abxab", &["abc"], "abxab", None),
             ("ab", &[], "ab", None),
         ] {
-            for cuts in 0..64 {
-                let mut finder = Stops::new(stops.iter().map(|&stop| stop.into()).collect());
-                let mut bits = (0..).map(|at| cuts >> at & 1 == 1);
-                let (mut shown, mut found) = (String::new(), None);
+            for split_mask in 0..64 {
+                let mut matcher = StopMatcher::new(stops.iter().map(|&stop| stop.into()).collect());
+                let mut bits = (0..).map(|index| split_mask >> index & 1 == 1);
+                let mut visible_text = String::new();
+                let mut matched_stop = None;
                 for piece in text.split_inclusive(|_| bits.next() == Some(true)) {
-                    if found.is_none() {
-                        let (text, stop) = finder.push(piece, true);
-                        (shown, found) = (shown + &text, stop);
+                    if matched_stop.is_none() {
+                        let (text, stop) = matcher.push(piece, true);
+                        visible_text = visible_text + &text;
+                        matched_stop = stop;
                     }
                 }
-                assert_eq!((&*(shown + &finder.finish()), found.as_deref()), (expected, reason));
+                assert_eq!(
+                    (&*(visible_text + &matcher.finish()), matched_stop.as_deref()),
+                    (expected, reason)
+                );
             }
         }
-        let mut finder = Stops::new(vec!["ab".into()]);
-        assert_eq!(finder.push("xa", true), ("x".into(), None), "only `a` is held back");
-        assert_eq!(finder.push("b", false), ("ab".into(), None));
+
+        let mut matcher = StopMatcher::new(vec!["ab".into()]);
+        assert_eq!(matcher.push("xa", true), ("x".into(), None), "only `a` is held back");
+        assert_eq!(matcher.push("b", false), ("ab".into(), None));
     }
 
     #[test]
-    fn a_special_token_can_stop_a_text_and_is_never_shown() {
+    fn special_token_matches_a_stop_sequence_but_is_not_emitted() {
         let stop = "<s>user";
         for (next, expected) in [("user", ("", Some(stop))), ("used", ("used", None))] {
-            let mut finder = Stops::new(vec![stop.into(), "s".repeat(9)]);
-            finder.mention("<s>");
-            finder.mention("<pad>");
-            let (text, found) = finder.push(next, true);
-            assert_eq!((&*text, found.as_deref()), expected);
+            let mut matcher = StopMatcher::new(vec![stop.into(), "s".repeat(9)]);
+            matcher.push_special_token("<s>");
+            matcher.push_special_token("<pad>");
+            let (text, matched_stop) = matcher.push(next, true);
+            assert_eq!((&*text, matched_stop.as_deref()), expected);
         }
     }
 }

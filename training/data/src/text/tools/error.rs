@@ -1,6 +1,6 @@
 //! The errors of reading tool definitions.
 
-use super::TOOLS_MAX;
+use super::MAX_TOOLS;
 
 /// A list of tool definitions cannot be read.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -12,7 +12,7 @@ pub enum ToolsError {
         key: String,
     },
     /// There are more tools than allowed.
-    #[error("`{key}` has {count} tools, expected at most {TOOLS_MAX}")]
+    #[error("`{key}` has {count} tools, expected at most {MAX_TOOLS}")]
     TooMany {
         /// The JSON key of the list.
         key: String,

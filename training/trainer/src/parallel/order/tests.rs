@@ -1,186 +1,221 @@
-//! Runs the exchanges of all ranks of random meshes, under the worst assumption: each blocks its rank until all of its
-//! peers have reached it.
+//! Simulates the exchanges of all ranks in random meshes, assuming the worst case: each exchange
+//! blocks its rank until all peers reach it.
 
 use std::collections::{HashSet, VecDeque};
 use std::num::NonZeroU32;
 
-use algorithms::{Init, ParamSpec, Table};
-use api::job::Schedule::{self, *};
-use api::job::{Batch, Parallel};
+use algorithms::{Init, ParamSpec, ParamTable};
+use api::job::PipelineSchedule::{self, *};
+use api::job::{BatchConfig, ParallelConfig};
 
 use super::*;
-use crate::parallel::{Lanes, Mesh};
+use crate::parallel::{LanePlan, Mesh};
 
-/// What the ranks of an exchange must agree on.
+/// Identifies an exchange. All participants must agree on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
-    Message(Label),
-    TensorSum(Action),
+enum ExchangeKind {
+    Message(StageMessageId),
+    TensorSum(StageAction),
     Gather(usize),
     Gradients(usize),
-    Copy,
+    Backup,
 }
 
 /// An exchange, and the ranks that take part.
-type Exchange = (What, Vec<u32>);
+type Exchange = (ExchangeKind, Vec<u32>);
 
-/// A job's step or validation.
+/// A training step or validation pass on a random mesh.
 #[derive(Debug)]
-struct Case {
+struct MeshCase {
     mesh: Mesh,
-    table: Table,
-    batch: Batch,
-    schedule: Schedule,
-    /// The microbatches of a validation.
+    table: ParamTable,
+    batch: BatchConfig,
+    schedule: PipelineSchedule,
+    /// The number of validation microbatches, or `None` for a training step.
     validation: Option<u64>,
     /// Whether the next block is gathered early, as it is from the second step on.
-    gathers_ahead: bool,
+    prefetches_weights: bool,
 }
 
-impl Case {
+impl MeshCase {
     fn random(mut seed: u64) -> Self {
-        let mut below = |end: u32| {
+        let mut random_below = |end: u32| {
             seed = seed
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
             ((seed >> 33) % u64::from(end)) as u32
         };
-        let positive = |number: u32| NonZeroU32::MIN.saturating_add(number);
-        let schedule = [Gpipe, OneForwardOneBackward, Interleaved, ZeroBubble][below(4) as usize];
-        let (data, pipeline, tensor) = (1 + below(3), positive(below(5)), positive(below(2)));
-        let blocks = 2 * pipeline.get() + below(4);
-        // Some blocks share a parameter of an earlier one, and the head often that of the first.
+        let one_plus = |number: u32| NonZeroU32::MIN.saturating_add(number);
+
+        let schedule =
+            [Gpipe, OneForwardOneBackward, Interleaved, ZeroBubble][random_below(4) as usize];
+        let data = 1 + random_below(3);
+        let pipeline = one_plus(random_below(5));
+        let tensor = one_plus(random_below(2));
+        let blocks = 2 * pipeline.get() + random_below(4);
+
+        // Some blocks tie a parameter to an earlier block, and the head is often tied to the first.
         let block = |block: u32| {
-            let is_tied = block + 1 == blocks && below(2) == 0;
-            let other = if is_tied { Some(0) } else { (below(8) == 0).then(|| below(block + 1)) };
+            let is_tied = block + 1 == blocks && random_below(2) == 0;
+            let other = if is_tied {
+                Some(0)
+            } else {
+                (random_below(8) == 0).then(|| random_below(block + 1))
+            };
             let names = [block].into_iter().chain(other.filter(|other| *other != block));
             names.map(|name| ParamSpec::vector(format!("{name}"), 10, Init::Zeros)).collect()
         };
-        let table = Table::new((0..blocks).map(block).collect::<Vec<_>>());
-        let zero = below(4) as u8;
-        let parallel = Parallel { pipeline, tensor, schedule, zero, ..Default::default() };
+        let table = ParamTable::new((0..blocks).map(block).collect::<Vec<_>>());
+
+        let zero = random_below(4) as u8;
+        let parallel = ParallelConfig { pipeline, tensor, schedule, zero, ..Default::default() };
         let ranks = data * pipeline.get() * tensor.get();
-        let lanes = positive(data - 1 + below(9));
-        let global = lanes.saturating_mul(positive(below(3)));
+        let lanes = one_plus(data - 1 + random_below(9));
+        let global = lanes.saturating_mul(one_plus(random_below(3)));
         Self {
             mesh: Mesh::new(&parallel, &table, ranks).expect("it fits"),
             table,
-            batch: Batch { global, lanes, microbatch: Some(NonZeroU32::MIN) },
+            batch: BatchConfig { global, lanes, microbatch: Some(NonZeroU32::MIN) },
             schedule,
-            validation: (below(4) == 0).then(|| 1 + u64::from(below(20))),
-            gathers_ahead: below(2) == 0,
+            validation: (random_below(4) == 0).then(|| 1 + u64::from(random_below(20))),
+            prefetches_weights: random_below(2) == 0,
         }
     }
 
-    /// Whether each microbatch of a place in the data-parallel group begins exchanges of gradients.
-    fn microbatches(&self, place: u32) -> Vec<bool> {
-        let lanes = Lanes::new(&self.batch, &self.mesh, place);
-        let mut all = Vec::new();
-        for turn in lanes.turns() {
+    /// Returns, for each of a data-parallel rank's microbatches, whether it starts gradient
+    /// exchanges.
+    fn gradient_exchange_flags(&self, data_rank: u32) -> Vec<bool> {
+        let lanes = LanePlan::new(&self.batch, &self.mesh, data_rank);
+        let mut flags = Vec::new();
+        for assigned_lane in lanes.assigned_lanes() {
             let count = match self.validation {
                 Some(total) if self.mesh.shards() > 1 => {
                     total.div_ceil(self.batch.lanes.get().into())
                 }
-                Some(total) => lanes.deal(turn.lane, total).count() as u64,
+                Some(total) => lanes.item_range(assigned_lane.lane, total).count() as u64,
                 None => self.batch.microbatches_per_lane().into(),
             };
-            let exchanges = self.mesh.zero >= 2 || lanes.turns().last() == Some(turn);
-            all.extend((1..=count).map(|number| exchanges && number == count));
+            let exchanges_gradients =
+                self.mesh.zero_stage >= 2 || lanes.assigned_lanes().last() == Some(assigned_lane);
+            flags.extend((1..=count).map(|number| exchanges_gradients && number == count));
         }
-        all
+        flags
     }
 
-    /// The exchanges of a rank, as `train/stage.rs` makes them. `change` may reorder the tasks.
-    fn exchanges(&self, rank: u32, change: fn(&mut Vec<Task>)) -> VecDeque<Exchange> {
+    /// Returns a rank's exchanges as `train/stage.rs` issues them, after applying `reorder` to its
+    /// tasks.
+    fn exchanges(&self, rank: u32, reorder: fn(&mut Vec<PipelineTask>)) -> VecDeque<Exchange> {
         let Self { mesh, table, .. } = self;
-        let axes = |rank| [mesh.place(rank).0, mesh.place(rank).1, mesh.tensor_place(rank)];
+        let coordinates_of = |rank| {
+            [
+                mesh.data_rank_and_stage(rank).0,
+                mesh.data_rank_and_stage(rank).1,
+                mesh.tensor_rank(rank),
+            ]
+        };
         let groups = [0, 1, 2].map(|axis| -> Vec<u32> {
-            let is_member =
-                |other: &u32| (0..3).all(|i| i == axis || axes(*other)[i] == axes(rank)[i]);
+            let is_member = |other: &u32| {
+                (0..3).all(|i| i == axis || coordinates_of(*other)[i] == coordinates_of(rank)[i])
+            };
             (0..mesh.ranks()).filter(is_member).collect()
         });
-        let ([place, stage, _], stages) = (axes(rank), mesh.stages as usize);
-        let message = |label, run: usize| {
-            let other = groups[1][run % stages];
-            (What::Message(label), vec![rank.min(other), rank.max(other)])
+        let [data_rank, stage, _] = coordinates_of(rank);
+        let stages = mesh.stages as usize;
+        let message = |label, chunk: usize| {
+            let other = groups[1][chunk % stages];
+            (ExchangeKind::Message(label), vec![rank.min(other), rank.max(other)])
         };
-        let (microbatches, trains) = (self.microbatches(place), self.validation.is_none());
-        let pipeline = Pipeline {
-            schedule: if trains { self.schedule } else { Gpipe },
-            stages,
-            microbatches: microbatches.len(),
-            runs: mesh.runs.len() / stages,
-        };
-        let loans = mesh.loans(table);
-        let mut tasks = tasks(&pipeline, &loans, trains, stage as usize);
-        change(&mut tasks);
 
-        let (mut all, mut gathered) = (Vec::new(), HashSet::new());
-        let mut gather = |all: &mut Vec<Exchange>, block: usize| {
-            if mesh.shards() > 1 && (gathered.insert(block) || mesh.zero == 3) {
-                all.push((What::Gather(block), groups[0].clone()));
+        let exchange_flags = self.gradient_exchange_flags(data_rank);
+        let is_training = self.validation.is_none();
+        let pipeline = PipelineLayout {
+            schedule: if is_training { self.schedule } else { Gpipe },
+            stages,
+            microbatches: exchange_flags.len(),
+            runs: mesh.chunks.len() / stages,
+        };
+        let tied_params = mesh.tied_params(table);
+        let mut tasks = stage_tasks(&pipeline, &tied_params, is_training, stage as usize);
+        reorder(&mut tasks);
+
+        let mut sequence = Vec::new();
+        let mut gathered_blocks = HashSet::new();
+        let mut gather = |sequence: &mut Vec<Exchange>, block: usize| {
+            if mesh.shards() > 1 && (gathered_blocks.insert(block) || mesh.zero_stage == 3) {
+                sequence.push((ExchangeKind::Gather(block), groups[0].clone()));
             }
         };
-        let lent = loans.iter().filter(|loan| loan.from % stages == stage as usize);
-        lent.for_each(|loan| gather(&mut all, loan.block));
+        let owned_ties =
+            tied_params.iter().filter(|tie| tie.owner_chunk % stages == stage as usize);
+        owned_ties.for_each(|tie| gather(&mut sequence, tie.block));
+
         for task in tasks {
             let action = match task {
-                Task::Compute(action) => action,
-                Task::Send(label) | Task::Receive(label, _) => {
-                    let other = if let Task::Receive(_, from) = task { from } else { label.run };
-                    all.push(message(label, other));
+                PipelineTask::Compute(action) => action,
+                PipelineTask::Send(label) | PipelineTask::Receive(label, _) => {
+                    let other =
+                        if let PipelineTask::Receive(_, from) = task { from } else { label.chunk };
+                    sequence.push(message(label, other));
                     continue;
                 }
             };
-            let run = pipeline.position(stage as usize, action.run);
-            let splits = self.schedule == ZeroBubble
-                && !loans.iter().any(|loan| loan.from == run || loan.to == run);
-            let adds =
-                action.pass != Pass::Forward && (action.pass == Pass::BackwardWeights) == splits;
-            let mut blocks: Vec<usize> = mesh.runs[run].clone().collect();
-            if action.pass != Pass::Forward {
+
+            let chunk = pipeline.position(stage as usize, action.run);
+            let splits_backward = self.schedule == ZeroBubble
+                && !tied_params
+                    .iter()
+                    .any(|tie| tie.owner_chunk == chunk || tie.user_chunk == chunk);
+            let adds_gradients = action.pass != PassKind::Forward
+                && (action.pass == PassKind::BackwardWeights) == splits_backward;
+            let mut blocks: Vec<usize> = mesh.chunks[chunk].clone().collect();
+            if action.pass != PassKind::Forward {
                 blocks.reverse();
             }
+
             for block in blocks {
                 // In training, the head is a part of the backward pass.
-                let is_later =
-                    trains && block + 1 == table.blocks.len() && action.pass == Pass::Forward;
-                if action.pass != Pass::BackwardWeights && !is_later {
-                    gather(&mut all, block);
-                    all.push((What::TensorSum(action), groups[2].clone()));
+                let is_deferred = is_training
+                    && block + 1 == table.blocks.len()
+                    && action.pass == PassKind::Forward;
+                if action.pass != PassKind::BackwardWeights && !is_deferred {
+                    gather(&mut sequence, block);
+                    sequence.push((ExchangeKind::TensorSum(action), groups[2].clone()));
                 }
-                if adds && microbatches[action.microbatch] {
-                    all.push((What::Gradients(block), groups[0].clone()));
+                if adds_gradients && exchange_flags[action.microbatch] {
+                    sequence.push((ExchangeKind::Gradients(block), groups[0].clone()));
                 }
             }
         }
-        if self.gathers_ahead {
-            // Each gather moves to the place of the one before.
-            let gathers = (0..all.len()).filter(|i| matches!(all[*i].0, What::Gather(_)));
+
+        if self.prefetches_weights {
+            // Each gather moves to the position of the previous one.
+            let gathers =
+                (0..sequence.len()).filter(|i| matches!(sequence[*i].0, ExchangeKind::Gather(_)));
             for pair in gathers.collect::<Vec<_>>().windows(2) {
-                all[pair[0]..=pair[1]].rotate_right(1);
+                sequence[pair[0]..=pair[1]].rotate_right(1);
             }
         }
-        all.push((What::Copy, (0..mesh.ranks()).collect()));
-        all.into()
+        sequence.push((ExchangeKind::Backup, (0..mesh.ranks()).collect()));
+        sequence.into()
     }
 
-    /// The exchanges in which ranks wait for ever.
-    fn stuck(&self, change: fn(&mut Vec<Task>)) -> Vec<Exchange> {
-        let mut all: Vec<_> =
-            (0..self.mesh.ranks()).map(|rank| self.exchanges(rank, change)).collect();
-        let mut moved = true;
-        while std::mem::take(&mut moved) {
-            for rank in 0..all.len() {
-                while let Some(next) = all[rank].front().cloned()
-                    && next.1.iter().all(|peer| all[*peer as usize].front() == Some(&next))
+    /// Returns the exchanges on which ranks wait forever.
+    fn deadlocked_exchanges(&self, reorder: fn(&mut Vec<PipelineTask>)) -> Vec<Exchange> {
+        let mut queues: Vec<_> =
+            (0..self.mesh.ranks()).map(|rank| self.exchanges(rank, reorder)).collect();
+        let mut made_progress = true;
+        while std::mem::take(&mut made_progress) {
+            for rank in 0..queues.len() {
+                while let Some(next) = queues[rank].front().cloned()
+                    && next.1.iter().all(|peer| queues[*peer as usize].front() == Some(&next))
                 {
-                    next.1.iter().for_each(|peer| drop(all[*peer as usize].pop_front()));
-                    moved = true;
+                    next.1.iter().for_each(|peer| drop(queues[*peer as usize].pop_front()));
+                    made_progress = true;
                 }
             }
         }
-        all.into_iter().filter_map(|mut left| left.pop_front()).collect()
+
+        queues.into_iter().filter_map(|mut queue| queue.pop_front()).collect()
     }
 }
 
@@ -189,25 +224,27 @@ impl Case {
 fn no_mesh_deadlocks() {
     let cases = std::env::var("COHORT_TEST_CASES").map_or(400, |n| n.parse().expect("a number"));
     for seed in 0..cases {
-        let case = Case::random(seed);
-        assert_eq!(case.stuck(|_| ()), [], "seed {seed}: {case:?}");
+        let case = MeshCase::random(seed);
+        assert_eq!(case.deadlocked_exchanges(|_| ()), [], "seed {seed}: {case:?}");
     }
 }
 
 #[test]
 fn receiving_only_when_a_pass_needs_it_would_deadlock() {
-    fn receive_late(tasks: &mut Vec<Task>) {
-        let mut late = Vec::new();
+    fn receive_late(tasks: &mut Vec<PipelineTask>) {
+        let mut deferred = Vec::new();
         for task in std::mem::take(tasks) {
             match task {
-                Task::Receive(..) => late.push(task),
-                Task::Send(_) => tasks.push(task),
-                Task::Compute(_) => tasks.extend(late.drain(..).chain([task])),
+                PipelineTask::Receive(..) => deferred.push(task),
+                PipelineTask::Send(_) => tasks.push(task),
+                PipelineTask::Compute(_) => tasks.extend(deferred.drain(..).chain([task])),
             }
         }
-        tasks.append(&mut late);
+        tasks.append(&mut deferred);
     }
-    assert!((0..50).any(|seed| !Case::random(seed).stuck(receive_late).is_empty()));
+    assert!(
+        (0..50).any(|seed| !MeshCase::random(seed).deadlocked_exchanges(receive_late).is_empty())
+    );
 }
 
 #[test]
@@ -221,28 +258,42 @@ fn messages_are_sent_and_received_in_time_in_more_rounds() {
 }
 
 fn check_messages(seeds: std::ops::Range<u64>) {
-    for case in seeds.map(Case::random) {
-        let (stages, loans) = (case.mesh.stages as usize, case.mesh.loans(&case.table));
-        let pipeline = Pipeline::new(case.schedule, stages, case.microbatches(0).len());
+    for case in seeds.map(MeshCase::random) {
+        let stages = case.mesh.stages as usize;
+        let tied_params = case.mesh.tied_params(&case.table);
+        let pipeline =
+            PipelineLayout::new(case.schedule, stages, case.gradient_exchange_flags(0).len());
         for stage in 0..stages {
-            let (mut left, mut computed) = (HashSet::new(), HashSet::new());
-            for task in tasks(&pipeline, &loans, true, stage) {
+            let mut unsent = HashSet::new();
+            let mut computed_passes = HashSet::new();
+            for task in stage_tasks(&pipeline, &tied_params, true, stage) {
                 match task {
-                    Task::Compute(action) => {
-                        let run = pipeline.position(stage, action.run);
-                        left.extend(left_by(&pipeline, &loans, action, run));
-                        computed.insert((run, action.microbatch, action.pass == Pass::Forward));
+                    PipelineTask::Compute(action) => {
+                        let chunk = pipeline.position(stage, action.run);
+                        unsent.extend(outgoing_messages(&pipeline, &tied_params, action, chunk));
+                        computed_passes.insert((
+                            chunk,
+                            action.microbatch,
+                            action.pass == PassKind::Forward,
+                        ));
                     }
-                    Task::Send(label) => {
-                        assert!(left.remove(&label) || matches!(label.cargo, Cargo::Weights(_)));
+                    PipelineTask::Send(label) => {
+                        assert!(
+                            unsent.remove(&label)
+                                || matches!(label.kind, StageMessageKind::Weights(_))
+                        );
                     }
-                    Task::Receive(Label { cargo, run, microbatch }, _) => {
-                        let forward = matches!(cargo, Cargo::Output | Cargo::Weights(_));
-                        assert!(!computed.contains(&(run, microbatch, forward)), "{case:?}");
+                    PipelineTask::Receive(StageMessageId { kind, chunk, microbatch }, _) => {
+                        let is_forward =
+                            matches!(kind, StageMessageKind::Output | StageMessageKind::Weights(_));
+                        assert!(
+                            !computed_passes.contains(&(chunk, microbatch, is_forward)),
+                            "{case:?}"
+                        );
                     }
                 }
             }
-            assert!(left.is_empty(), "{case:?}");
+            assert!(unsent.is_empty(), "{case:?}");
         }
     }
 }

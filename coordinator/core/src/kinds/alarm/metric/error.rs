@@ -1,12 +1,12 @@
 //! The errors of metric identifiers.
 
-use super::{DIMENSIONS_MAX, Metric};
+use super::{MAX_DIMENSIONS, Metric};
 
 /// A metric's namespace, name, unit or dimensions are invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum MetricError {
     /// There are more dimensions than allowed.
-    #[error("found {count} dimensions, expected at most {DIMENSIONS_MAX}")]
+    #[error("found {count} dimensions, expected at most {MAX_DIMENSIONS}")]
     TooManyDimensions {
         /// The number of dimensions.
         count: usize,
@@ -32,9 +32,9 @@ pub enum MetricError {
     /// A built-in metric names no job, host or endpoint.
     #[error(
         "only metrics with the dimension {}, {} or {} are available here",
-        Metric::JOB,
-        Metric::HOST,
-        Metric::ENDPOINT
+        Metric::JOB_DIMENSION,
+        Metric::HOST_DIMENSION,
+        Metric::ENDPOINT_DIMENSION
     )]
     MissingOwnerDimension,
 }

@@ -1,148 +1,169 @@
-//! Checks how a user wants variants to be scaled.
+//! Validates the autoscaling settings of an endpoint's variants.
 
 use std::collections::BTreeSet;
 
-use api::spec::serving::Serverless;
-use api::units::{ByteSize, Span};
+use api::spec::serving::ServerlessConfig;
+use api::units::{ByteSize, TimeSpan};
 
 use super::super::record::{EndpointSpec, Variant, VariantSpec};
-use super::{Count, Metric, Policy, Scaling};
+use super::{ReplicaCount, ScalingConfig, TargetPolicy, TrackedMetric};
 
-/// Most targets, step policies and scheduled actions of a variant, each; and most steps of a policy.
-const RULES_MAX: usize = 50;
-const NAME_CHARS_MAX: usize = 256;
-const CONCURRENCY_MAX: u32 = 10_000;
+/// Maximum number of targets, of step policies and of scheduled actions per variant, and of steps
+/// per policy.
+const MAX_RULES: usize = 50;
+const MAX_NAME_CHARS: usize = 256;
+const MAX_CONCURRENCY: u32 = 10_000;
 /// No replica can start with less.
-const MEMORY_MIN: ByteSize = ByteSize(32 << 20);
+const MIN_MEMORY: ByteSize = ByteSize(32 << 20);
 /// Gateways report their requests every second.
-const IDLE_MIN: Span = Span::seconds(1);
+const MIN_IDLE_TIMEOUT: TimeSpan = TimeSpan::seconds(1);
 
-/// Checks the rules, and fills in their times.
+/// Validates the scaling rules, and fills in their timestamps.
 pub(in super::super) fn admit(spec: &mut EndpointSpec, now_ms: u64) -> Result<(), String> {
     let mut limits = std::mem::take(&mut spec.deployment.limits);
     for variant in &mut spec.deployment.variants {
         if let Some((min, max)) = limits.remove(&variant.name) {
             let scaling = spec.scaling.entry(variant.name.clone()).or_default();
             scaling.set_limits(min, max);
-            scaling.follow_load(&variant.serving);
+            scaling.ensure_default_policy(&variant.serving);
         }
         // A change needs a replica to check the model.
         if variant.serving.serverless.is_some() || spec.scaling.contains_key(&variant.name) {
             variant.replicas = variant.replicas.max(1);
         }
     }
+
     for (name, scaling) in &mut spec.scaling {
-        admit_rules(scaling, now_ms).map_err(|why| format!("variant {name}: {why}"))?;
+        admit_rules(scaling, now_ms).map_err(|error| format!("variant {name}: {error}"))?;
     }
     Ok(())
 }
 
-fn admit_rules(scaling: &mut Scaling, now_ms: u64) -> Result<(), String> {
-    let Scaling { policies, steps, schedule, created_ms, limited_ms, .. } = scaling;
+fn admit_rules(scaling: &mut ScalingConfig, now_ms: u64) -> Result<(), String> {
+    let ScalingConfig { policies, steps, schedule, created_ms, limits_set_ms: limited_ms, .. } =
+        scaling;
     let sizes = steps.iter().map(|policy| policy.steps.len());
-    let most = sizes.chain([policies.len(), steps.len(), schedule.len()]).max().unwrap_or(0);
-    if most > RULES_MAX {
+    let largest_count =
+        sizes.chain([policies.len(), steps.len(), schedule.len()]).max().unwrap_or(0);
+    if largest_count > MAX_RULES {
         return Err(format!(
-            "found {most} policies, steps or actions, expected at most {RULES_MAX}"
+            "found {largest_count} policies, steps or actions, expected at most {MAX_RULES}"
         ));
     }
+
     check_names(policies.iter().map(|it| &it.name).chain(steps.iter().map(|it| &it.name)))?;
     check_names(schedule.iter().map(|it| &it.name))?;
+
     for policy in policies {
         if policy.target <= 0.0 {
             return Err(format!("the target is {}: it must be above 0", policy.target));
         }
-        if let Metric::Custom(custom) = &policy.metric {
-            custom.metric.check()?;
+        if let TrackedMetric::Custom(custom) = &policy.metric {
+            custom.metric.validate()?;
         }
         policy.created_ms.get_or_insert(now_ms);
     }
+
     for policy in steps {
-        policy.check()?;
+        policy.validate()?;
         policy.created_ms.get_or_insert(now_ms);
     }
     for action in schedule {
-        action.check(action.created_ms.is_none(), now_ms)?;
+        action.validate(action.created_ms.is_none(), now_ms)?;
         action.created_ms.get_or_insert(now_ms);
     }
+
     created_ms.get_or_insert(now_ms);
     limited_ms.get_or_insert(now_ms);
     Ok(())
 }
 
 fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String> {
-    let mut known = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     for name in names {
-        if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) || name.contains(char::is_control)
+        if !(1..=MAX_NAME_CHARS).contains(&name.chars().count()) || name.contains(char::is_control)
         {
             let name = crate::text::quoted(name);
             return Err(format!(
-                "{name} is no name of a rule: expected 1 to {NAME_CHARS_MAX} characters"
+                "{name} is no name of a rule: expected 1 to {MAX_NAME_CHARS} characters"
             ));
         }
-        if !known.insert(name) {
+        if !seen_names.insert(name) {
             return Err(format!("two rules have the name `{name}`"));
         }
     }
     Ok(())
 }
 
-/// Checks that a variant can have all numbers of replicas that it may get.
-pub(in super::super) fn check(spec: &EndpointSpec, variant: &VariantSpec) -> Result<(), String> {
-    let (name, scaling, serving) =
-        (&variant.name, spec.scaling.get(&variant.name), &variant.serving);
-    let mut most = variant.replicas;
-    if let Some(scaling @ Scaling { min, max, .. }) = scaling {
+/// Checks that a variant's settings are valid for every replica count that it may reach.
+pub(in super::super) fn validate_variant(
+    spec: &EndpointSpec,
+    variant: &VariantSpec,
+) -> Result<(), String> {
+    let name = &variant.name;
+    let scaling = spec.scaling.get(&variant.name);
+    let serving = &variant.serving;
+    let mut max_replicas = variant.replicas;
+
+    if let Some(scaling @ ScalingConfig { min, max, .. }) = scaling {
         if min > max {
             return Err(format!(
                 "variant {name} cannot have {min} to {max} replicas: the minimum must be at most the maximum"
             ));
         }
-        let scheduled = scaling.schedule.iter().filter_map(|action| action.max.or(action.min));
-        most = scheduled.fold(*max, u32::max);
-        let is_provisioned = |policy: &Policy| policy.metric == Metric::Utilization;
-        if serving.serverless.is_none() && scaling.policies.iter().any(is_provisioned) {
+        let scheduled_maximums =
+            scaling.schedule.iter().filter_map(|action| action.max.or(action.min));
+        max_replicas = scheduled_maximums.fold(*max, u32::max);
+        let tracks_utilization =
+            |policy: &TargetPolicy| policy.metric == TrackedMetric::Utilization;
+        if serving.serverless.is_none() && scaling.policies.iter().any(tracks_utilization) {
             return Err(format!(
                 "variant {name} is not serverless, so it has no utilization: track another metric"
             ));
         }
     }
+
     if let Some(serverless) = &serving.serverless {
         if serving.asynchronous.is_some() {
             return Err(format!(
                 "variant {name} cannot be both serverless and asynchronous: use --replicas 0..4 for a queue without idle replicas"
             ));
         }
-        check_serverless(serverless, scaling.map_or(serverless.provisioned, |_| most))
-            .map_err(|why| format!("variant {name} {why}"))?;
-        most = most.max(serverless.replicas_max());
+        check_serverless(serverless, scaling.map_or(serverless.provisioned, |_| max_replicas))
+            .map_err(|error| format!("variant {name} {error}"))?;
+        max_replicas = max_replicas.max(serverless.max_replicas());
     }
-    if let Some(idle) = serving.idle.filter(|idle| *idle < IDLE_MIN) {
+
+    if let Some(idle) = serving.idle_timeout.filter(|idle| *idle < MIN_IDLE_TIMEOUT) {
         return Err(format!(
-            "variant {name} has the idle time {idle}: expected at least {IDLE_MIN}"
+            "variant {name} has the idle time {idle}: expected at least {MIN_IDLE_TIMEOUT}"
         ));
     }
-    match (most, variant.listen.port()) {
+
+    match (max_replicas, variant.listen.port()) {
         (0 | 1, _) | (_, 0) => Ok(()),
-        (most, port) => Err(format!(
-            "{most} replicas cannot all use port {port}, because several may run on one host: do not set a port"
+        (max_replicas, port) => Err(format!(
+            "{max_replicas} replicas cannot all use port {port}, because several may run on one host: do not set a port"
         )),
     }
 }
 
-/// `provisioned`: the most that it may get.
-fn check_serverless(serverless: &Serverless, provisioned: u32) -> Result<(), String> {
-    let Serverless { max_concurrency, per_replica, memory, .. } = *serverless;
-    for (what, count) in [("in all", max_concurrency), ("for each replica", per_replica)] {
-        if !(1..=CONCURRENCY_MAX).contains(&count) {
+/// Validates serverless settings. `provisioned` is the most provisioned replicas that the variant
+/// may get.
+fn check_serverless(serverless: &ServerlessConfig, provisioned: u32) -> Result<(), String> {
+    let ServerlessConfig { max_concurrency, per_replica, memory, .. } = *serverless;
+    for (scope, count) in [("in all", max_concurrency), ("for each replica", per_replica)] {
+        if !(1..=MAX_CONCURRENCY).contains(&count) {
             return Err(format!(
-                "has {count} requests at a time {what}: expected 1 to {CONCURRENCY_MAX}"
+                "has {count} requests at a time {scope}: expected 1 to {MAX_CONCURRENCY}"
             ));
         }
     }
-    if let Some(memory) = memory.filter(|memory| *memory < MEMORY_MIN) {
-        return Err(format!("has {memory} of memory: expected at least {MEMORY_MIN}"));
+
+    if let Some(memory) = memory.filter(|memory| *memory < MIN_MEMORY) {
+        return Err(format!("has {memory} of memory: expected at least {MIN_MEMORY}"));
     }
+
     let provisioned = provisioned.max(serverless.provisioned);
     match provisioned > max_concurrency {
         true => Err(format!(
@@ -152,63 +173,74 @@ fn check_serverless(serverless: &Serverless, provisioned: u32) -> Result<(), Str
     }
 }
 
-/// Prepares a variant of a change. `same`: the one of this name so far.
-pub(in super::super) fn begin(variant: &mut Variant, same: Option<&Variant>, spec: &EndpointSpec) {
-    if let Some(same) = same {
-        variant.trend = super::Trend { low: None, ..same.trend.clone() };
+/// Initializes the scaling state and replica count of a variant in a change. `previous` is the
+/// existing variant with the same name.
+pub(in super::super) fn prepare_variant(
+    variant: &mut Variant,
+    previous: Option<&Variant>,
+    spec: &EndpointSpec,
+) {
+    if let Some(previous) = previous {
+        variant.scaling_state =
+            super::ScalingState { low_load: None, ..previous.scaling_state.clone() };
     }
-    let wanted = &mut variant.spec;
-    match (&wanted.serving.serverless, spec.scaling.get(&wanted.name)) {
+
+    let variant_spec = &mut variant.spec;
+    match (&variant_spec.serving.serverless, spec.scaling.get(&variant_spec.name)) {
         (Some(serverless), _) => {
-            wanted.replicas = wanted.replicas.min(serverless.replicas_max());
-            wanted.replicas = wanted.replicas.max(serverless.provisioned);
+            variant_spec.replicas = variant_spec.replicas.min(serverless.max_replicas());
+            variant_spec.replicas = variant_spec.replicas.max(serverless.provisioned);
         }
         (None, Some(scaling)) => {
-            let (min, max) = scaling.limits(&variant.trend);
-            wanted.replicas = wanted.replicas.min(max).max(min).max(1);
+            let (min, max) = scaling.limits(&variant.scaling_state);
+            variant_spec.replicas = variant_spec.replicas.min(max).max(min).max(1);
         }
         (None, None) => {}
     }
 }
 
-/// What `cluster deploy` does to the scaling of the first variant, whose settings were just changed. `was_serverless`: before
-/// this change.
-pub(in super::super) fn deploy(
+/// Applies the scaling options of `cluster deploy` to the first variant, whose settings were just
+/// changed. `was_serverless` is its state before that change.
+pub(in super::super) fn apply_deploy_options(
     spec: &mut EndpointSpec,
     was_serverless: bool,
-    replicas: Option<Count>,
-    targets: Vec<Policy>,
+    replicas: Option<ReplicaCount>,
+    targets: Vec<TargetPolicy>,
     sets_idle: bool,
 ) -> Result<(), String> {
-    let first = &mut spec.deployment.variants[0];
-    first.replicas = first.replicas.max(1);
-    let is_serverless = first.serving.serverless.is_some();
-    // Its rules were about something else.
+    let primary = &mut spec.deployment.variants[0];
+    primary.replicas = primary.replicas.max(1);
+    let is_serverless = primary.serving.serverless.is_some();
+
+    // Scaling rules mean something different for a serverless variant.
     if is_serverless != was_serverless {
-        spec.scaling.remove(&first.name);
+        spec.scaling.remove(&primary.name);
     }
-    if let Some(Count::Range { min, max }) = replicas {
+
+    if let Some(ReplicaCount::Range { min, max }) = replicas {
         if max == 0 {
             return Err(
                 "--replicas 0..0 would never answer: expected a maximum of at least 1".into()
             );
         }
-        let scaling = spec.scaling.entry(first.name.clone()).or_default();
+        let scaling = spec.scaling.entry(primary.name.clone()).or_default();
         scaling.set_limits(min, max);
         if targets.is_empty() {
-            scaling.follow_load(&first.serving);
+            scaling.ensure_default_policy(&primary.serving);
         }
     }
-    let mut scaling = spec.scaling.get_mut(&first.name).filter(|_| !is_serverless);
+
+    let mut scaling = spec.scaling.get_mut(&primary.name).filter(|_| !is_serverless);
     if sets_idle && !is_serverless && scaling.is_none() {
         return Err("--idle needs --serverless, or a range such as --replicas 0..4".into());
     }
+
     for target in targets {
         let name = target.metric.name();
-        let text = format!("--target-{name} needs a range of replicas, such as --replicas 1..4");
-        let policies = &mut scaling.as_mut().ok_or(text)?.policies;
-        match policies.iter_mut().find(|known| known.metric == target.metric) {
-            Some(known) => known.target = target.target,
+        let message = format!("--target-{name} needs a range of replicas, such as --replicas 1..4");
+        let policies = &mut scaling.as_mut().ok_or(message)?.policies;
+        match policies.iter_mut().find(|existing| existing.metric == target.metric) {
+            Some(existing) => existing.target = target.target,
             None => policies.push(target),
         }
     }

@@ -2,289 +2,427 @@
 //!
 //! Invariants:
 //! - a request that waits for a variant without replicas gets one, unless its maximum is 0;
-//! - no policy removes the last replica: it stops when it has been idle. A new leader counts that time anew.
+//! - no policy removes the last replica, which stops only after the idle timeout. A new leader
+//!   restarts that timeout.
 
-use api::count;
+use api::format_count;
 use api::records::ReplicasRecord;
-use api::spec::serving::Serverless;
+use api::spec::serving::ServerlessConfig;
 
 use super::super::record::{EndpointSpec, EndpointStatus, Variant, VariantState};
-use super::tracking::{self, Need, WINDOW_MS};
-use super::{Activity, Metric, Policy, Scaling, StepPolicy, Trend, scheduled};
+use super::tracking::{self, ReplicaRequirement, WINDOW_MS};
+use super::{
+    ScalingActivity, ScalingConfig, ScalingState, StepPolicy, TargetPolicy, TrackedMetric,
+    scheduled,
+};
 use crate::decision::Millis;
 use crate::kinds::alarm::{Alarm, AlarmRecord};
-use crate::kinds::demand::Demands;
-use crate::kinds::kind::{Action, Kind, Plan};
-use crate::kinds::view::View;
-use crate::text::clip;
+use crate::kinds::demand::DemandTracker;
+use crate::kinds::kind::{ChildAction, Kind, ReconcilePlan};
+use crate::kinds::view::ReconcileView;
+use crate::text::truncate_for_record;
 
-/// How often the policies decide.
-const INTERVAL_MS: u64 = 5_000;
-/// Concurrency is the most within this time.
-const CONCURRENCY_MS: u64 = 10_000;
+/// How often the policies are evaluated.
+const EVALUATION_INTERVAL_MS: u64 = 5_000;
+/// Concurrency is measured as the peak within this window.
+const CONCURRENCY_WINDOW_MS: u64 = 10_000;
 
-/// So many requests above the target start no replica: they are the overlap of one request with the next.
-const SLACK: f64 = 0.05;
+/// Concurrency this far above the target starts no replica, because consecutive requests overlap
+/// slightly.
+const CONCURRENCY_TOLERANCE: f64 = 0.05;
 
-/// One look at a variant.
-struct Look<'a> {
+/// The state of one scaling evaluation of a variant.
+struct VariantScaler<'a> {
     variant: &'a Variant,
-    child: &'a ReplicasRecord,
-    view: &'a View<'a>,
-    demands: &'a Demands,
-    plan: &'a mut Plan,
-    trend: Trend,
-    /// Why the number has changed.
+    workload: &'a ReplicasRecord,
+    view: &'a ReconcileView<'a>,
+    demands: &'a DemandTracker,
+    plan: &'a mut ReconcilePlan,
+    state: ScalingState,
+    /// Why the replica count changed.
     cause: String,
-    /// An alarm or a custom metric wants replicas, whether there are requests or not.
-    is_held: bool,
+    /// Whether scaling to zero is blocked even without requests, for example by an alarm or a
+    /// custom metric.
+    keeps_awake: bool,
 }
 
-/// Sets the replicas of a variant that serves, and asks to submit it if they change. `child`: its workload.
+/// Sets the replica count of a serving variant, and marks it for resubmission if the count changes.
 pub(in super::super) fn scale(
     spec: &EndpointSpec,
-    view: &View<'_>,
+    view: &ReconcileView<'_>,
     variant: &mut Variant,
-    child: &ReplicasRecord,
-    plan: &mut Plan,
+    workload: &ReplicasRecord,
+    plan: &mut ReconcilePlan,
 ) {
-    let (scaling, from) = (spec.scaling.get(&variant.spec.name), variant.spec.replicas);
-    let trend = Trend { problem: None, ..variant.trend.clone() };
-    let (demands, cause, is_held) = (view.demand(&variant.workload), String::new(), false);
-    let mut look = Look { variant, child, view, demands, plan, trend, cause, is_held };
-    let to = match (&variant.spec.serving.serverless, scaling) {
-        (Some(serverless), _) => look.serverless(serverless, scaling),
-        (None, Some(scaling)) => look.ranged(scaling),
+    let scaling = spec.scaling.get(&variant.spec.name);
+    let current_replicas = variant.spec.replicas;
+    let state = ScalingState { problem: None, ..variant.scaling_state.clone() };
+    let demands = view.demand(&variant.workload);
+    let cause = String::new();
+    let keeps_awake = false;
+    let mut scaler =
+        VariantScaler { variant, workload, view, demands, plan, state, cause, keeps_awake };
+
+    let target_replicas = match (&variant.spec.serving.serverless, scaling) {
+        (Some(serverless), _) => scaler.scale_serverless(serverless, scaling),
+        (None, Some(scaling)) => scaler.scale_within_limits(scaling),
         (None, None) => {
-            (look.trend, look.cause) = (Trend::default(), "it is no longer scaled".into());
-            from.max(1)
+            scaler.state = ScalingState::default();
+            scaler.cause = "it is no longer scaled".into();
+            current_replicas.max(1)
         }
     };
-    let Look { mut trend, cause, .. } = look;
-    if to != from {
-        trend.note(Activity { time_ms: view.now.0, from, to, cause });
-        (variant.spec.replicas, variant.state) = (to, VariantState::Wanted);
+
+    let VariantScaler { mut state, cause, .. } = scaler;
+    if target_replicas != current_replicas {
+        state.record_activity(ScalingActivity {
+            time_ms: view.now.0,
+            from: current_replicas,
+            to: target_replicas,
+            cause,
+        });
+        variant.spec.replicas = target_replicas;
+        variant.state = VariantState::Pending;
     }
-    variant.trend = trend;
+    variant.scaling_state = state;
 }
 
-/// During a change nothing is scaled, but a request still wakes a variant that the change does not start itself.
-pub(in super::super) fn wake(
+/// Starts a replica for each scaled-to-zero variant with a waiting request, unless the change in
+/// progress starts it. This is the only scaling during a change.
+pub(in super::super) fn wake_idle_variants(
     spec: &EndpointSpec,
-    view: &View<'_>,
+    view: &ReconcileView<'_>,
     status: &mut EndpointStatus,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) {
-    let Some(change) = status.change.as_ref().filter(|_| view.refusal.is_none()) else { return };
+    let Some(change) = status.change.as_ref().filter(|_| view.rejection.is_none()) else { return };
     for variant in status.variants.iter_mut().filter(|it| it.spec.replicas == 0) {
-        let mut new = change.variants.iter().filter(|it| it.state != VariantState::Wanted);
+        let mut submitted_variants =
+            change.variants.iter().filter(|it| it.state != VariantState::Pending);
         if variant.state == VariantState::Submitted
-            && !new.any(|it| it.workload == variant.workload)
-            && !variant.is_off(spec)
-            && view.demand(&variant.workload).at(view.now).waiting > 0
+            && !submitted_variants.any(|it| it.workload == variant.workload)
+            && !variant.is_disabled(spec)
+            && view.demand(&variant.workload).current(view.now).waiting > 0
         {
             variant.spec.replicas = 1;
             let cause = "a request waits".into();
-            variant.trend.note(Activity { time_ms: view.now.0, from: 0, to: 1, cause });
-            plan.actions.push(Action::Submit(variant.replicas().into()));
+            variant.scaling_state.record_activity(ScalingActivity {
+                time_ms: view.now.0,
+                from: 0,
+                to: 1,
+                cause,
+            });
+            plan.actions.push(ChildAction::Submit(variant.replicas_spec().into()));
         }
     }
 }
 
-impl Look<'_> {
-    fn look_again(&mut self, time: Millis) {
-        self.plan.wake = Some(self.plan.wake.map_or(time, |other| other.min(time)));
+impl VariantScaler<'_> {
+    fn recheck_at(&mut self, time: Millis) {
+        self.plan.wake_at = Some(self.plan.wake_at.map_or(time, |other| other.min(time)));
     }
 
-    /// `new`, for a cause that counts if it differs from `old`.
-    fn choose(&mut self, old: u32, new: u32, cause: impl FnOnce() -> String) -> u32 {
+    /// Returns `new`, and records the cause if it differs from `old`.
+    fn record_cause(&mut self, old: u32, new: u32, cause: impl FnOnce() -> String) -> u32 {
         if new != old {
             self.cause = cause();
         }
         new
     }
 
-    /// The provisioned replicas, and as many more as the requests need.
-    fn serverless(&mut self, serverless: &Serverless, scaling: Option<&Scaling>) -> u32 {
-        let (from, now) = (self.variant.spec.replicas, self.view.now);
-        let provisioned = self.trend.provisioned.unwrap_or(serverless.provisioned);
-        self.trend.provisioned = scaling.map(|scaling| self.by_rules(scaling, provisioned, 0));
-        let provisioned = self.trend.provisioned.unwrap_or(serverless.provisioned);
-        let window = self.variant.spec.serving.idle().as_millis().min(WINDOW_MS);
+    /// Returns the provisioned replica count, or more if the requests need them.
+    fn scale_serverless(
+        &mut self,
+        serverless: &ServerlessConfig,
+        scaling: Option<&ScalingConfig>,
+    ) -> u32 {
+        let current_replicas = self.variant.spec.replicas;
+        let now = self.view.now;
+        let provisioned = self.state.provisioned.unwrap_or(serverless.provisioned);
+        self.state.provisioned = scaling.map(|scaling| self.apply_rules(scaling, provisioned, 0));
+        let provisioned = self.state.provisioned.unwrap_or(serverless.provisioned);
+
+        let window = self.variant.spec.serving.idle_timeout().as_millis().min(WINDOW_MS);
         let peak = self.demands.peak(now, window);
-        let mut needed = ((peak - SLACK) / f64::from(serverless.per_replica)).ceil() as u32;
-        if now.since(self.view.since) < window {
-            needed = needed.max(from);
+        let mut needed_replicas =
+            ((peak - CONCURRENCY_TOLERANCE) / f64::from(serverless.per_replica)).ceil() as u32;
+        if now.since(self.view.leader_since) < window {
+            needed_replicas = needed_replicas.max(current_replicas);
         }
         // Requests that wait for the first replica do not say how many are needed.
-        let needed = if from == 0 { 0 } else { needed.clamp(1, serverless.replicas_max().max(1)) };
-        if from > provisioned.max(1) {
-            self.look_again(now.plus(INTERVAL_MS.min(window)));
+        let needed_replicas = if current_replicas == 0 {
+            0
+        } else {
+            needed_replicas.clamp(1, serverless.max_replicas().max(1))
+        };
+
+        if current_replicas > provisioned.max(1) {
+            self.recheck_at(now.plus(EVALUATION_INTERVAL_MS.min(window)));
         }
-        let to = self.choose(from, needed.max(provisioned), || match needed > provisioned {
-            true => format!("{} at a time", count(peak.ceil() as usize, "request")),
-            false => format!("{} provisioned", count(provisioned as usize, "replica")),
-        });
-        if provisioned == 0 { self.sleep_or_wake(to) } else { to }
+
+        let target_replicas =
+            self.record_cause(current_replicas, needed_replicas.max(provisioned), || {
+                match needed_replicas > provisioned {
+                    true => format!("{} at a time", format_count(peak.ceil() as usize, "request")),
+                    false => {
+                        format!("{} provisioned", format_count(provisioned as usize, "replica"))
+                    }
+                }
+            });
+        if provisioned == 0 { self.sleep_or_wake(target_replicas) } else { target_replicas }
     }
 
-    /// As many replicas as the limits and policies say.
-    fn ranged(&mut self, scaling: &Scaling) -> u32 {
-        self.trend.provisioned = None;
-        let from = self.variant.spec.replicas;
-        let to = self.by_rules(scaling, from, from.min(1));
-        let may_shrink = !scaling.in_suspended
-            && (scaling.policies.is_empty() || scaling.policies.iter().any(|it| !it.only_grows));
-        self.is_held |= !may_shrink;
-        match scaling.limits(&self.trend) {
-            (0, 1..) => self.sleep_or_wake(to),
-            _ => to,
+    /// Returns the replica count that the limits and policies call for.
+    fn scale_within_limits(&mut self, scaling: &ScalingConfig) -> u32 {
+        self.state.provisioned = None;
+        let current_replicas = self.variant.spec.replicas;
+        let target_replicas = self.apply_rules(scaling, current_replicas, current_replicas.min(1));
+
+        let may_shrink = !scaling.scale_in_suspended
+            && (scaling.policies.is_empty()
+                || scaling.policies.iter().any(|it| !it.disable_scale_in));
+        self.keeps_awake |= !may_shrink;
+        match scaling.limits(&self.state) {
+            (0, 1..) => self.sleep_or_wake(target_replicas),
+            _ => target_replicas,
         }
     }
 
-    /// For a variant that may have no replica.
+    /// Scales a variant to zero when it is idle, and back to one replica when a request is waiting.
     fn sleep_or_wake(&mut self, replicas: u32) -> u32 {
-        let (now, status) = (self.view.now, &self.child.status);
-        let demand = self.demands.at(now);
+        let now = self.view.now;
+        let status = &self.workload.status;
+        let demand = self.demands.current(now);
         if replicas == 0 {
-            return self.choose(0, u32::from(demand.waiting > 0), || "a request waits".into());
+            return self
+                .record_cause(0, u32::from(demand.waiting > 0), || "a request waits".into());
         }
-        let idle = self.variant.spec.serving.idle();
-        let changed =
-            self.trend.activities.last().filter(|it| it.to > it.from).map(|it| it.time_ms);
-        let since = [changed, status.running_since_ms].into_iter().flatten().map(Millis);
-        let until =
-            since.fold(self.demands.used.max(self.view.since), Millis::max).plus(idle.as_millis());
-        // If a start takes longer than callers wait, the next ones find the replica ready.
+
+        let idle_timeout = self.variant.spec.serving.idle_timeout();
+        let scaled_out_ms =
+            self.state.activities.last().filter(|it| it.to > it.from).map(|it| it.time_ms);
+        let activity_times =
+            [scaled_out_ms, status.running_since_ms].into_iter().flatten().map(Millis);
+        let idle_deadline = activity_times
+            .fold(self.demands.last_used.max(self.view.leader_since), Millis::max)
+            .plus(idle_timeout.as_millis());
+
+        // Let a slow start finish even if its callers have given up, so that the next callers find
+        // the replica ready.
         let is_starting =
             !status.gang.is_empty() && status.replicas.is_empty() && status.failures == 0;
         let is_busy =
             demand.waiting > 0 || demand.running > 0.0 || replicas > self.variant.spec.replicas;
-        if now < until || is_starting || is_busy || self.is_held {
-            self.look_again(if now < until { until } else { now.plus(INTERVAL_MS) });
+        if now < idle_deadline || is_starting || is_busy || self.keeps_awake {
+            self.recheck_at(if now < idle_deadline {
+                idle_deadline
+            } else {
+                now.plus(EVALUATION_INTERVAL_MS)
+            });
             return replicas;
         }
-        (self.trend.low, self.trend.grown_ms) = (None, None);
-        self.choose(replicas, 0, || format!("no request for {idle}"))
+
+        self.state.low_load = None;
+        self.state.scaled_out_ms = None;
+        self.record_cause(replicas, 0, || format!("no request for {idle_timeout}"))
     }
 
-    /// The scheduled actions, the limits, the alarms and the targets. `fewest`: the policies leave at least so many.
-    fn by_rules(&mut self, scaling: &Scaling, before: u32, fewest: u32) -> u32 {
+    /// Applies the scheduled actions, limits, step policies and targets. The policies leave at
+    /// least `policy_floor` replicas.
+    fn apply_rules(
+        &mut self,
+        scaling: &ScalingConfig,
+        current_replicas: u32,
+        policy_floor: u32,
+    ) -> u32 {
         let now = self.view.now;
-        let (action, next) = scheduled::run(scaling, &mut self.trend, now.0);
+        let (action, next_action_ms) =
+            scheduled::apply_due_actions(scaling, &mut self.state, now.0);
         let has_policies = !(scaling.policies.is_empty() && scaling.steps.is_empty());
-        for time in next.map(Millis).into_iter().chain(has_policies.then(|| now.plus(INTERVAL_MS)))
+        for time in next_action_ms
+            .map(Millis)
+            .into_iter()
+            .chain(has_policies.then(|| now.plus(EVALUATION_INTERVAL_MS)))
         {
-            self.look_again(time);
+            self.recheck_at(time);
         }
-        let (min, max) = scaling.limits(&self.trend);
-        let replicas = self.choose(before, before.min(max).max(min), || match action {
-            Some(action) => format!("action `{}` has set the limits {min} to {max}", action.name),
-            None => format!("the limits are {min} to {max}"),
-        });
-        let limit = |replicas: u32| replicas.max(fewest).min(max).max(min);
-        let needs = scaling.policies.iter().enumerate();
-        let needs = needs.map(|(place, policy)| Need {
+
+        let (min, max) = scaling.limits(&self.state);
+        let replicas = self.record_cause(
+            current_replicas,
+            current_replicas.min(max).max(min),
+            || match action {
+                Some(action) => {
+                    format!("action `{}` has set the limits {min} to {max}", action.name)
+                }
+                None => format!("the limits are {min} to {max}"),
+            },
+        );
+
+        let clamp = |replicas: u32| replicas.max(policy_floor).min(max).max(min);
+        let requirements = scaling.policies.iter().enumerate();
+        let requirements = requirements.map(|(policy_index, policy)| ReplicaRequirement {
             policy,
-            replicas: limit(self.needed(policy, place, replicas)),
+            replicas: clamp(self.replicas_for_policy(policy, policy_index, replicas)),
         });
-        let need = needs.max_by_key(|need| need.replicas);
-        let wishes = self.wishes(scaling, replicas).into_iter();
-        let wish = wishes.map(|(wanted, policy, alarm)| (limit(wanted), policy, alarm));
-        let wish = wish.max_by_key(|(wanted, ..)| *wanted);
-        let needed = need.map_or(0, |need| need.replicas);
-        if let Some((wanted, policy, alarm)) = &wish {
-            let wanted =
-                if *wanted < replicas { needed.min(replicas).max(*wanted) } else { *wanted };
-            let is_suspended =
-                if wanted > replicas { scaling.out_suspended } else { scaling.in_suspended };
-            if wanted != replicas && !is_suspended && needed <= wanted {
-                let (earlier, cooldown) = (self.trend.stepped, u64::from(policy.cooldown) * 1000);
+        let requirement = requirements.max_by_key(|requirement| requirement.replicas);
+
+        let proposals = self.step_proposals(scaling, replicas).into_iter();
+        let clamped_proposals = proposals
+            .map(|(proposed_replicas, policy, alarm)| (clamp(proposed_replicas), policy, alarm));
+        let best_proposal =
+            clamped_proposals.max_by_key(|(proposed_replicas, ..)| *proposed_replicas);
+
+        let needed_replicas = requirement.map_or(0, |requirement| requirement.replicas);
+        if let Some((proposed_replicas, policy, alarm)) = &best_proposal {
+            let proposed_replicas = if *proposed_replicas < replicas {
+                needed_replicas.min(replicas).max(*proposed_replicas)
+            } else {
+                *proposed_replicas
+            };
+            let is_suspended = if proposed_replicas > replicas {
+                scaling.scale_out_suspended
+            } else {
+                scaling.scale_in_suspended
+            };
+            if proposed_replicas != replicas
+                && !is_suspended
+                && needed_replicas <= proposed_replicas
+            {
+                let last_step = self.state.last_alarm_step;
+                let cooldown = u64::from(policy.cooldown) * 1000;
                 // A larger step within the cooldown continues the last one.
-                let continued = earlier.filter(|(time, first)| {
-                    *first < replicas
+                let continued_step = last_step.filter(|(time, base_replicas)| {
+                    *base_replicas < replicas
                         && now.since(Millis(*time)) < cooldown.max(WINDOW_MS)
-                        && wanted > replicas
+                        && proposed_replicas > replicas
                 });
-                self.trend.stepped = Some((now.0, continued.map_or(replicas, |(_, first)| first)));
-                self.trend.low = None;
+                self.state.last_alarm_step = Some((
+                    now.0,
+                    continued_step.map_or(replicas, |(_, base_replicas)| base_replicas),
+                ));
+                self.state.low_load = None;
                 self.cause = format!("alarm `{alarm}` has started policy `{}`", policy.name);
-                return wanted;
+                return proposed_replicas;
             }
         }
-        let Some(mut need) = need else { return replicas };
-        if let Some((wanted, ..)) = wish {
-            need.replicas = need.replicas.max(wanted.min(replicas));
+
+        let Some(mut requirement) = requirement else { return replicas };
+        if let Some((proposed_replicas, ..)) = best_proposal {
+            requirement.replicas = requirement.replicas.max(proposed_replicas.min(replicas));
         }
-        // Without a replica, nobody counts the requests.
-        let counted = self.child.status.running_since_ms.unwrap_or(now.0).max(self.view.since.0);
-        let to = limit(tracking::follow(scaling, &mut self.trend, replicas, need, counted, now.0));
-        self.choose(replicas, to, || format!("policy `{}` keeps {}", need.policy.name, need.policy))
+
+        // Requests are counted only while a replica is running.
+        let counted_since_ms =
+            self.workload.status.running_since_ms.unwrap_or(now.0).max(self.view.leader_since.0);
+        let target_replicas = clamp(tracking::track_target(
+            scaling,
+            &mut self.state,
+            replicas,
+            requirement,
+            counted_since_ms,
+            now.0,
+        ));
+        self.record_cause(replicas, target_replicas, || {
+            format!("policy `{}` keeps {}", requirement.policy.name, requirement.policy)
+        })
     }
 
-    /// The replicas that step policies want now, with each policy and its alarm.
-    fn wishes<'s>(
+    /// Returns the replica count that each triggered step policy proposes, with the policy and its
+    /// alarm.
+    fn step_proposals<'s>(
         &mut self,
-        scaling: &'s Scaling,
+        scaling: &'s ScalingConfig,
         replicas: u32,
     ) -> Vec<(u32, &'s StepPolicy, String)> {
-        let mut wishes = Vec::new();
+        let mut proposals = Vec::new();
         if scaling.steps.is_empty() {
-            return wishes;
+            return proposals;
         }
-        let alarms: Vec<AlarmRecord> = self.view.live(Alarm::NAME);
-        let endpoint = self.child.parent.as_ref().map_or("", |parent| parent.id.as_str());
-        let of = (endpoint, self.variant.spec.name.as_str());
+
+        let alarms: Vec<AlarmRecord> = self.view.list_live(Alarm::NAME);
+        let endpoint = self.workload.parent.as_ref().map_or("", |parent| parent.id.as_str());
+        let scaling_target = (endpoint, self.variant.spec.name.as_str());
+
         for policy in &scaling.steps {
             if let Some(name) = &policy.alarm
-                && alarms.iter().all(|alarm| !crate::full_name::same(&alarm.id, name))
+                && alarms.iter().all(|alarm| !crate::full_name::is_same_name(&alarm.id, name))
             {
-                self.trend.problem =
+                self.state.problem =
                     Some(format!("policy `{}` has no alarm `{name}`", policy.name));
             }
-            for breach in alarms.iter().filter_map(|alarm| policy.breach(alarm, of)) {
-                self.is_held |= policy.apply(0, breach.by).is_some_and(|wanted| wanted > 0);
-                let wanted = policy.decide(replicas, &breach, self.trend.stepped, self.view.now.0);
-                wishes.extend(wanted.map(|wanted| (wanted, policy, breach.alarm)));
+
+            for breach in
+                alarms.iter().filter_map(|alarm| policy.find_breach(alarm, scaling_target))
+            {
+                self.keeps_awake |= policy
+                    .adjusted_replicas(0, breach.threshold_offset)
+                    .is_some_and(|proposed_replicas| proposed_replicas > 0);
+                let proposed_replicas = policy.replicas_with_cooldown(
+                    replicas,
+                    &breach,
+                    self.state.last_alarm_step,
+                    self.view.now.0,
+                );
+                proposals.extend(
+                    proposed_replicas
+                        .map(|proposed_replicas| (proposed_replicas, policy, breach.alarm)),
+                );
             }
         }
-        wishes
+        proposals
     }
 
-    /// The replicas with which a policy would meet its target. `place`: among the policies.
-    fn needed(&mut self, policy: &Policy, place: usize, replicas: u32) -> u32 {
-        let (view, now) = (self.view, self.view.now);
-        let running = self.demands.peak(now, CONCURRENCY_MS);
+    /// Returns the replica count at which a policy would meet its target.
+    fn replicas_for_policy(
+        &mut self,
+        policy: &TargetPolicy,
+        policy_index: usize,
+        replicas: u32,
+    ) -> u32 {
+        let view = self.view;
+        let now = self.view.now;
+        let peak_concurrency = self.demands.peak(now, CONCURRENCY_WINDOW_MS);
+
         let load = match &policy.metric {
-            Metric::Custom(custom) => {
-                let created = policy.created_ms.unwrap_or_default();
-                let prefix = format!("scale {} {place} {created} ", self.variant.workload);
-                let value = custom.value(view, &prefix, self.plan).unwrap_or_else(|why| {
-                    self.trend.problem = Some(clip(&format!("cannot read {custom}: {why}")));
+            TrackedMetric::Custom(custom) => {
+                let created_ms = policy.created_ms.unwrap_or_default();
+                let prefix =
+                    format!("scale {} {policy_index} {created_ms} ", self.variant.workload);
+                let value = custom.latest_value(view, &prefix, self.plan).unwrap_or_else(|error| {
+                    self.state.problem =
+                        Some(truncate_for_record(&format!("cannot read {custom}: {error}")));
                     None
                 });
-                // Without a value it keeps what there is.
+                // Without a value, keep the current count.
                 let Some(value) = value else { return replicas };
-                self.is_held |= value > policy.target;
+                self.keeps_awake |= value > policy.target;
                 match replicas {
                     0 => return u32::from(value > policy.target),
                     _ => value * f64::from(replicas),
                 }
             }
-            Metric::Backlog => self.demands.at(now).waiting as f64,
-            // Requests that were answered must not wake it.
+            TrackedMetric::Backlog => self.demands.current(now).waiting as f64,
+            // Requests that were already served must not wake a variant that has scaled to zero.
             _ if self.variant.spec.replicas == 0 => 0.0,
-            Metric::Concurrency => running,
-            Metric::Utilization => {
-                let each = self.variant.spec.serving.serverless.as_ref().map(|it| it.per_replica);
-                running / f64::from(each.unwrap_or(1))
+            TrackedMetric::Concurrency => peak_concurrency,
+            TrackedMetric::Utilization => {
+                let per_replica =
+                    self.variant.spec.serving.serverless.as_ref().map(|it| it.per_replica);
+                peak_concurrency / f64::from(per_replica.unwrap_or(1))
             }
-            Metric::Requests => {
-                let recent = view.observations().filter(|seen| now.since(seen.time) < WINDOW_MS);
-                let own = recent.filter(|seen| seen.child == self.child.id.as_str());
-                own.filter_map(|seen| seen.values.get("requests")).sum()
+            TrackedMetric::Requests => {
+                let recent = view
+                    .observations()
+                    .filter(|observation| now.since(observation.time) < WINDOW_MS);
+                let workload_observations =
+                    recent.filter(|observation| observation.child == self.workload.id.as_str());
+                workload_observations
+                    .filter_map(|observation| observation.values.get("requests"))
+                    .sum()
             }
         };
+
         (load / policy.target).ceil() as u32
     }
 }

@@ -1,48 +1,48 @@
-//! Scheduled scaling: other limits from certain times on.
+//! Scheduled scaling: changes a variant's replica limits at certain times.
 //!
-//! Invariant: the limits are as if every action had been done at its time, also if no leader was there.
+//! Invariant: the limits are as if every action had run on time, even if there was no leader then.
 
 use std::fmt;
 
-use api::units::Span;
+use api::units::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Scaling, Trend};
-use crate::kinds::schedule::times::{Times, Timing};
+use super::{ScalingConfig, ScalingState};
+use crate::kinds::schedule::times::{ScheduleTimes, ScheduleTiming};
 
-/// Sets the limits at its times.
+/// An action that sets the replica limits on a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Scheduled {
-    /// Its name.
+pub struct ScheduledAction {
+    /// The action's name.
     pub name: String,
-    /// A cron expression. It needs one of this, `every` and `at`.
+    /// A cron expression. Exactly one of `cron`, `every` and `at` is required.
     pub cron: Option<String>,
-    /// A rate, from `start` or its creation.
-    pub every: Option<Span>,
-    /// One time.
+    /// An interval, counted from `start` or from the action's creation.
+    pub every: Option<TimeSpan>,
+    /// A single time.
     pub at: Option<String>,
-    /// No time is before this one.
+    /// The action does not run before this time.
     pub start: Option<String>,
-    /// No time is after this one.
+    /// The action does not run after this time.
     pub end: Option<String>,
-    /// The time zone; absent: UTC.
+    /// The time zone. Defaults to UTC.
     pub zone: Option<String>,
-    /// Fewest replicas; absent: unchanged.
+    /// The minimum number of replicas. `None` leaves it unchanged.
     pub min: Option<u32>,
-    /// Most replicas; absent: unchanged.
+    /// The maximum number of replicas. `None` leaves it unchanged.
     pub max: Option<u32>,
-    /// Its times as Application Auto Scaling was told them.
+    /// The schedule as given in the Application Auto Scaling request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
-    /// Earlier times do not count. The leader fills it in.
+    /// The creation time, set by the leader. Earlier scheduled times are ignored.
     pub created_ms: Option<u64>,
 }
 
-impl Scheduled {
-    fn timing(&self) -> Timing<'_> {
-        Timing {
+impl ScheduledAction {
+    fn timing(&self) -> ScheduleTiming<'_> {
+        ScheduleTiming {
             cron: self.cron.as_deref(),
             every: self.every,
             at: self.at.as_deref(),
@@ -52,37 +52,38 @@ impl Scheduled {
         }
     }
 
-    /// `is_new`: it must have a time after `now_ms`.
-    pub(super) fn check(&self, is_new: bool, now_ms: u64) -> Result<(), String> {
+    /// Validates the action. A new action must have a scheduled time after `now_ms`.
+    pub(super) fn validate(&self, is_new: bool, now_ms: u64) -> Result<(), String> {
         let name = &self.name;
-        let times = Times::parse(self.timing()).map_err(|why| format!("action `{name}`: {why}"))?;
+        let times = ScheduleTimes::parse(self.timing())
+            .map_err(|error| format!("action `{name}`: {error}"))?;
         match (self.min, self.max) {
             (None, None) => Err(format!("action `{name}` sets no limit: give one or both")),
             (Some(min), Some(max)) if min > max => {
                 Err(format!("action `{name}` has the minimum {min} above the maximum {max}"))
             }
-            _ if is_new && times.after(now_ms).is_none() => {
+            _ if is_new && times.next_after(now_ms).is_none() => {
                 Err(format!("action `{name}` has no time in the future: {}", self.timing()))
             }
             _ => Ok(()),
         }
     }
 
-    /// Its last time up to `now_ms`, and its next one.
-    fn times(&self, now_ms: u64) -> (Option<u64>, Option<u64>) {
-        let Ok(times) = Times::parse(self.timing()) else { return (None, None) };
-        let first = times.after(self.created_ms.unwrap_or(now_ms));
+    /// Returns the last scheduled time up to `now_ms`, and the next one.
+    fn last_and_next_time(&self, now_ms: u64) -> (Option<u64>, Option<u64>) {
+        let Ok(times) = ScheduleTimes::parse(self.timing()) else { return (None, None) };
+        let first = times.next_after(self.created_ms.unwrap_or(now_ms));
         match first.filter(|first| *first <= now_ms) {
             Some(first) => {
-                let last = times.back(first, now_ms).next();
-                (last, times.after(last.unwrap_or(now_ms)))
+                let last = times.iter_backwards(first, now_ms).next();
+                (last, times.next_after(last.unwrap_or(now_ms)))
             }
             None => (None, first),
         }
     }
 }
 
-impl fmt::Display for Scheduled {
+impl fmt::Display for ScheduledAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.min, self.max) {
             (Some(min), Some(max)) => write!(f, "{min} to {max} replicas")?,
@@ -93,27 +94,34 @@ impl fmt::Display for Scheduled {
     }
 }
 
-/// Does the actions whose time has come. Returns the last of them, and the time of the next one.
-pub(super) fn run<'a>(
-    scaling: &'a Scaling,
-    trend: &mut Trend,
+/// Applies the actions that are due. Returns the last of them, and the time of the next action.
+pub(super) fn apply_due_actions<'a>(
+    scaling: &'a ScalingConfig,
+    state: &mut ScalingState,
     now_ms: u64,
-) -> (Option<&'a Scheduled>, Option<u64>) {
-    let done = trend.scheduled.map(|(time, ..)| time).max(scaling.limited_ms);
-    let all: Vec<_> = scaling.schedule.iter().map(|it| (it.times(now_ms), it)).collect();
-    let due = all.iter().filter_map(|((last, _), it)| Some(((*last)?, *it)));
-    let mut due: Vec<_> = due.filter(|(time, _)| Some(*time) > done).collect();
-    due.sort_by_key(|(time, _)| *time);
-    for (time, action) in &due {
-        let (mut min, mut max) = scaling.limits(trend);
+) -> (Option<&'a ScheduledAction>, Option<u64>) {
+    let applied_until_ms = state.scheduled_limits.map(|(time, ..)| time).max(scaling.limits_set_ms);
+    let actions_with_times: Vec<_> =
+        scaling.schedule.iter().map(|action| (action.last_and_next_time(now_ms), action)).collect();
+    let due_actions =
+        actions_with_times.iter().filter_map(|((last, _), action)| Some(((*last)?, *action)));
+    let mut due_actions: Vec<_> =
+        due_actions.filter(|(time, _)| Some(*time) > applied_until_ms).collect();
+    due_actions.sort_by_key(|(time, _)| *time);
+
+    for (time, action) in &due_actions {
+        let (mut min, mut max) = scaling.limits(state);
         if !scaling.schedule_suspended {
-            // The limit that it sets moves the other one, if necessary.
-            (min, max) = (action.min.unwrap_or(min), action.max.unwrap_or(max));
+            // If the limits would cross, the one that the action sets wins.
+            min = action.min.unwrap_or(min);
+            max = action.max.unwrap_or(max);
             (min, max) =
                 if action.max.is_some() { (min.min(max), max) } else { (min, max.max(min)) };
         }
-        trend.scheduled = Some((*time, min, max));
+        state.scheduled_limits = Some((*time, min, max));
     }
-    let last = due.last().map(|(_, action)| *action).filter(|_| !scaling.schedule_suspended);
-    (last, all.iter().filter_map(|((_, next), _)| *next).min())
+
+    let last =
+        due_actions.last().map(|(_, action)| *action).filter(|_| !scaling.schedule_suspended);
+    (last, actions_with_times.iter().filter_map(|((_, next), _)| *next).min())
 }

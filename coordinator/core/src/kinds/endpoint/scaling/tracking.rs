@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::signals::CustomMetric;
-use super::{Scaling, Trend};
+use super::{ScalingConfig, ScalingState};
 
 /// The window over which requests are counted. Also the minimum time that load must stay low before
 /// scaling in.
@@ -15,7 +15,7 @@ pub(super) const WINDOW_MS: u64 = 60_000;
 /// The metric that a scaling policy tracks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Metric {
+pub enum TrackedMetric {
     /// Requests per replica and minute.
     #[default]
     Requests,
@@ -29,7 +29,7 @@ pub enum Metric {
     Custom(CustomMetric),
 }
 
-impl Metric {
+impl TrackedMetric {
     /// Returns the default name for a policy that tracks this metric.
     pub fn name(&self) -> &str {
         match self {
@@ -45,11 +45,11 @@ impl Metric {
 /// Keeps a metric near a target. The defaults are those of `cluster deploy`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Policy {
+pub struct TargetPolicy {
     /// The policy name.
     pub name: String,
     /// The metric to track.
-    pub metric: Metric,
+    pub metric: TrackedMetric,
     /// The value that the metric should have.
     pub target: f64,
     /// Minimum seconds between two scale-out steps.
@@ -58,7 +58,8 @@ pub struct Policy {
     /// minute.
     pub in_cooldown: u32,
     /// Whether scale-in is disabled for this policy.
-    pub only_grows: bool,
+    #[serde(rename = "only_grows")]
+    pub disable_scale_in: bool,
     /// The metric as given in the Application Auto Scaling request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<Value>,
@@ -66,47 +67,49 @@ pub struct Policy {
     pub created_ms: Option<u64>,
 }
 
-impl Default for Policy {
+impl Default for TargetPolicy {
     fn default() -> Self {
         // The target is low on purpose: callers that wait for each response can never exceed a
         // target that is above a replica's throughput.
-        Self::new(Metric::Requests, 120.0)
+        Self::new(TrackedMetric::Requests, 120.0)
     }
 }
 
-impl Policy {
+impl TargetPolicy {
     /// Creates a policy named after its metric.
-    pub fn new(metric: Metric, target: f64) -> Self {
+    pub fn new(metric: TrackedMetric, target: f64) -> Self {
         Self {
             name: metric.name().to_owned(),
             metric,
             target,
             out_cooldown: 60,
             in_cooldown: 60,
-            only_grows: false,
+            disable_scale_in: false,
             request: None,
             created_ms: None,
         }
     }
 }
 
-impl fmt::Display for Policy {
+impl fmt::Display for TargetPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let target = self.target;
         match &self.metric {
-            Metric::Requests => write!(f, "{target} requests per minute for each replica"),
-            Metric::Concurrency => write!(f, "{target} requests at a time for each replica"),
-            Metric::Backlog => write!(f, "a backlog of {target} for each replica"),
-            Metric::Utilization => write!(f, "{target} of the provisioned concurrency in use"),
-            Metric::Custom(custom) => write!(f, "{custom} at {target}"),
+            TrackedMetric::Requests => write!(f, "{target} requests per minute for each replica"),
+            TrackedMetric::Concurrency => write!(f, "{target} requests at a time for each replica"),
+            TrackedMetric::Backlog => write!(f, "a backlog of {target} for each replica"),
+            TrackedMetric::Utilization => {
+                write!(f, "{target} of the provisioned concurrency in use")
+            }
+            TrackedMetric::Custom(custom) => write!(f, "{custom} at {target}"),
         }
     }
 }
 
 /// The policy that needs the most replicas, and that replica count clamped to the scaling limits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Need<'a> {
-    pub(super) policy: &'a Policy,
+pub(super) struct ReplicaRequirement<'a> {
+    pub(super) policy: &'a TargetPolicy,
     pub(super) replicas: u32,
 }
 
@@ -114,43 +117,45 @@ pub(super) struct Need<'a> {
 ///
 /// Request counts are complete only from `counted_since_ms` on, so earlier time must not be
 /// mistaken for low load.
-pub(super) fn follow(
-    scaling: &Scaling,
-    trend: &mut Trend,
+pub(super) fn track_target(
+    scaling: &ScalingConfig,
+    state: &mut ScalingState,
     replicas: u32,
-    need: Need<'_>,
+    requirement: ReplicaRequirement<'_>,
     counted_since_ms: u64,
     now_ms: u64,
 ) -> u32 {
-    let (needed, age) = (need.replicas, |time_ms| now_ms.saturating_sub(time_ms));
-    let low = trend.low.take().filter(|(since, _)| *since >= counted_since_ms);
+    let needed = requirement.replicas;
+    let age = |time_ms| now_ms.saturating_sub(time_ms);
+    let low_load = state.low_load.take().filter(|(since, _)| *since >= counted_since_ms);
 
-    if needed > replicas && !scaling.out_suspended {
-        let cooldown = u64::from(need.policy.out_cooldown) * 1000;
-        let is_custom = matches!(need.policy.metric, Metric::Custom(_));
-        match trend.grown_ms.map(age) {
+    if needed > replicas && !scaling.scale_out_suspended {
+        let cooldown = u64::from(requirement.policy.out_cooldown) * 1000;
+        let is_custom = matches!(requirement.policy.metric, TrackedMetric::Custom(_));
+        match state.scaled_out_ms.map(age) {
             // The custom metric still reflects the previous, smaller replica count.
             Some(..=WINDOW_MS) if is_custom => return replicas,
             // A load increase takes a minute to show in full. Until then, further replicas count as
             // part of the same step.
             Some(..=WINDOW_MS) => {}
             Some(age) if age < cooldown => return replicas,
-            _ => trend.grown_ms = Some(now_ms),
+            _ => state.scaled_out_ms = Some(now_ms),
         }
         return needed;
     }
 
-    let shrinking = scaling.policies.iter().filter(|policy| !policy.only_grows);
-    let cooldown = shrinking.map(|policy| u64::from(policy.in_cooldown) * 1000).max();
-    if let Some(cooldown) = cooldown.filter(|_| !scaling.in_suspended)
+    let scale_in_policies = scaling.policies.iter().filter(|policy| !policy.disable_scale_in);
+    let cooldown = scale_in_policies.map(|policy| u64::from(policy.in_cooldown) * 1000).max();
+    if let Some(cooldown) = cooldown.filter(|_| !scaling.scale_in_suspended)
         && needed < replicas
         && age(counted_since_ms) >= WINDOW_MS
     {
-        let (since, most) = low.map_or((now_ms, needed), |(since, most)| (since, most.max(needed)));
+        let (since, peak_needed) = low_load
+            .map_or((now_ms, needed), |(since, peak_needed)| (since, peak_needed.max(needed)));
         if age(since) >= WINDOW_MS.max(cooldown) {
-            return most.min(replicas);
+            return peak_needed.min(replicas);
         }
-        trend.low = Some((since, most));
+        state.low_load = Some((since, peak_needed));
     }
 
     replicas
@@ -160,20 +165,28 @@ pub(super) fn follow(
 mod tests {
     use super::*;
 
-    fn scaling() -> Scaling {
-        let policy = Policy { out_cooldown: 300, in_cooldown: 300, ..Policy::default() };
-        Scaling { policies: vec![policy], ..Scaling::default() }
+    fn scaling() -> ScalingConfig {
+        let policy =
+            TargetPolicy { out_cooldown: 300, in_cooldown: 300, ..TargetPolicy::default() };
+        ScalingConfig { policies: vec![policy], ..ScalingConfig::default() }
     }
 
-    fn decide(of: &Scaling, trend: &mut Trend, replicas: u32, needed: u32, second: u64) -> u32 {
-        let need = Need { policy: &of.policies[0], replicas: needed };
-        follow(of, trend, replicas, need, 0, second * 1000)
+    fn decide(
+        config: &ScalingConfig,
+        state: &mut ScalingState,
+        replicas: u32,
+        needed: u32,
+        second: u64,
+    ) -> u32 {
+        let requirement = ReplicaRequirement { policy: &config.policies[0], replicas: needed };
+        track_target(config, state, replicas, requirement, 0, second * 1000)
     }
 
     #[test]
     fn replicas_follow_the_load() {
-        let (mut trend, mut replicas) = (Trend::default(), 1);
-        for (second, needed, expected, why) in [
+        let mut state = ScalingState::default();
+        let mut replicas = 1;
+        for (second, needed, expected, description) in [
             (0, 1, 1, "the target is met"),
             (1, 2, 2, "it is exceeded"),
             (30, 3, 3, "the same step goes on"),
@@ -187,16 +200,17 @@ mod tests {
             (910, 1, 2, "cooldown"),
             (1210, 1, 1, "quiet for long enough"),
         ] {
-            replicas = decide(&scaling(), &mut trend, replicas, needed, second);
-            assert_eq!(replicas, expected, "after {second} s: {why}");
+            replicas = decide(&scaling(), &mut state, replicas, needed, second);
+            assert_eq!(replicas, expected, "after {second} s: {description}");
         }
     }
 
     #[test]
     fn a_suspended_policy_changes_nothing() {
-        let scaling = Scaling { in_suspended: true, out_suspended: true, ..scaling() };
-        let trend = &mut Trend::default();
-        assert_eq!(decide(&scaling, trend, 2, 5, 0), 2);
-        assert_eq!([100, 900].map(|second| decide(&scaling, trend, 5, 1, second)), [5, 5]);
+        let scaling =
+            ScalingConfig { scale_in_suspended: true, scale_out_suspended: true, ..scaling() };
+        let state = &mut ScalingState::default();
+        assert_eq!(decide(&scaling, state, 2, 5, 0), 2);
+        assert_eq!([100, 900].map(|second| decide(&scaling, state, 5, 1, second)), [5, 5]);
     }
 }

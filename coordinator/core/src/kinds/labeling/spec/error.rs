@@ -2,7 +2,7 @@
 
 use api::resources::ResourcesError;
 
-use super::NAME_BYTES_MAX;
+use super::MAX_NAME_BYTES;
 
 /// The specification of a labeling job is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum LabelingSpecError {
         max: usize,
     },
     /// A class or attribute name is blank, too long or unprintable.
-    #[error("found the name {name}, expected 1 to {NAME_BYTES_MAX} bytes in one line")]
+    #[error("found the name {name}, expected 1 to {MAX_NAME_BYTES} bytes in one line")]
     InvalidName {
         /// The name, quoted.
         name: String,

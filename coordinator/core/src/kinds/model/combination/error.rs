@@ -2,13 +2,13 @@
 
 use api::ids::{ModelIdError, Name};
 
-use super::CONTAINERS_MAX;
+use super::MAX_CONTAINERS;
 
 /// Models cannot be combined into one multi-container model.
 #[derive(Debug, thiserror::Error)]
 pub enum CombinationError {
     /// There are too few or too many models.
-    #[error("found {count} models, expected at least 2 and at most {CONTAINERS_MAX}")]
+    #[error("found {count} models, expected at least 2 and at most {MAX_CONTAINERS}")]
     ModelCount {
         /// The number of models.
         count: usize,

@@ -2,7 +2,7 @@
 
 use api::resources::ResourcesError;
 
-use super::NUMBERS_MAX;
+use super::MAX_INPUT_ELEMENTS;
 
 /// The specification of a model optimization is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum OptimizationSpecError {
         max: f64,
     },
     /// An input shape has no elements, or too many.
-    #[error("found the shape {shape}, expected 1 to {NUMBERS_MAX} numbers")]
+    #[error("found the shape {shape}, expected 1 to {MAX_INPUT_ELEMENTS} numbers")]
     InvalidShape {
         /// The formatted shape, shortened.
         shape: String,

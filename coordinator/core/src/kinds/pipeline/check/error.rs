@@ -1,18 +1,18 @@
 //! The errors of checking pipeline definitions.
 
-use super::{BYTES_MAX, STEPS_MAX, not_among};
+use super::{MAX_PIPELINE_BYTES, MAX_STEPS, unknown_name_error};
 
 /// A pipeline's definition or parameter values are invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum PipelineError {
     /// There are more steps than allowed.
-    #[error("it has {count} steps, expected at most {STEPS_MAX}")]
+    #[error("it has {count} steps, expected at most {MAX_STEPS}")]
     TooManySteps {
         /// The number of steps.
         count: usize,
     },
     /// The definition exceeds the size limit.
-    #[error("it has {bytes} bytes as JSON, expected at most {BYTES_MAX}")]
+    #[error("it has {bytes} bytes as JSON, expected at most {MAX_PIPELINE_BYTES}")]
     TooLarge {
         /// The definition's size as JSON.
         bytes: usize,
@@ -47,7 +47,7 @@ pub enum PipelineError {
         name: String,
     },
     /// A value is given for a name that is not declared.
-    #[error("{}", not_among(role, name, &Vec::from_iter(declared.iter().map(String::as_str))))]
+    #[error("{}", unknown_name_error(role, name, &Vec::from_iter(declared.iter().map(String::as_str))))]
     UndeclaredName {
         /// The role of the name: step, parameter or output.
         role: &'static str,

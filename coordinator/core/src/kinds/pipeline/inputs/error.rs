@@ -1,6 +1,6 @@
 //! The errors of collecting a step's inputs for the pipeline cache.
 
-use super::{NAMED_MAX, UNSEEN_FILES};
+use super::{MAX_MENTIONS, UNVERIFIABLE_MANIFEST};
 
 /// The pipeline cache cannot determine a step's inputs.
 #[derive(Debug, thiserror::Error)]
@@ -12,7 +12,7 @@ pub enum UncacheableError {
         reason: String,
     },
     /// The step reads the files that a manifest lists.
-    #[error("{UNSEEN_FILES}")]
+    #[error("{UNVERIFIABLE_MANIFEST}")]
     ManifestFiles,
     /// The ID of the source folder is malformed.
     #[error(transparent)]
@@ -30,7 +30,7 @@ pub enum UncacheableError {
         uri: String,
     },
     /// The step names more URIs and paths than the cache tracks.
-    #[error("it names more than {NAMED_MAX} addresses and paths")]
+    #[error("it names more than {MAX_MENTIONS} addresses and paths")]
     TooManyInputs,
     /// The step reads an input whose changes cannot be detected.
     #[error("the cache cannot see {input}; with `cache = \"12h\"`, it uses a result for so long")]

@@ -1,17 +1,17 @@
 //! The errors of schedule timings.
 
-use api::units::Span;
+use api::units::TimeSpan;
 
-use super::{EVERY_MAX, EVERY_MIN};
+use super::{MAX_INTERVAL, MIN_INTERVAL};
 
 /// The timing of a schedule is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum TimingError {
     /// The interval between runs is too short or too long.
-    #[error("a run every {interval}: expected {EVERY_MIN} to {EVERY_MAX}")]
+    #[error("a run every {interval}: expected {MIN_INTERVAL} to {MAX_INTERVAL}")]
     IntervalOutOfRange {
         /// The rejected interval.
-        interval: Span,
+        interval: TimeSpan,
     },
     /// The schedule does not have exactly one of a cron expression, a rate and a time.
     #[error("expected either a cron expression, a rate or one time")]

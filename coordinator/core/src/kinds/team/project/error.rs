@@ -4,13 +4,13 @@ use api::budget::BudgetError;
 use api::cleanup::CleanupRuleError;
 use api::queue::QueueError;
 
-use super::SPEC_BYTES_MAX;
+use super::MAX_SPEC_BYTES;
 
 /// A project's settings are invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum ProjectSpecError {
     /// The settings exceed the size limit.
-    #[error("it has {bytes} bytes, expected at most {SPEC_BYTES_MAX}")]
+    #[error("it has {bytes} bytes, expected at most {MAX_SPEC_BYTES}")]
     TooLarge {
         /// The size of the settings as JSON.
         bytes: usize,

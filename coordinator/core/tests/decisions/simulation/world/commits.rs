@@ -4,64 +4,67 @@
 
 use std::collections::VecDeque;
 
-use coordinator_core::{Effect, Input, Millis, Records, Write};
+use coordinator_core::{Effect, LeaderInput, Millis, RecordWrite, Records};
 
 use super::World;
-use crate::support::{Saved, Step};
+use crate::support::{DecisionStep, RollbackPoint};
 
 #[derive(Default)]
-pub struct Commits {
+pub struct CommitQueue {
     /// Uncommitted decisions, each with its time and request index.
-    waiting: VecDeque<(Step, Millis, Option<usize>)>,
+    pending: VecDeque<(DecisionStep, Millis, Option<usize>)>,
     /// The records as they were before the pending decisions. `Some` only while commits are
     /// delayed.
-    saved: Option<Saved>,
+    rollback_point: Option<RollbackPoint>,
     /// Guards against re-entry: effects cause new inputs, whose decisions must wait their turn.
     is_draining: bool,
     is_deposed: bool,
 }
 
-impl Commits {
-    pub fn are_done(&self) -> bool {
-        self.saved.is_none()
+impl CommitQueue {
+    pub fn is_immediate(&self) -> bool {
+        self.rollback_point.is_none()
     }
 }
 
 impl World {
-    pub(super) fn feed(&mut self, input: Input) {
+    pub(super) fn feed(&mut self, input: LeaderInput) {
         self.feed_request(input, None);
     }
 
-    pub(super) fn feed_request(&mut self, input: Input, request: Option<usize>) {
+    pub(super) fn feed_request(&mut self, input: LeaderInput, request_index: Option<usize>) {
         if self.commits.is_deposed {
             return;
         }
 
-        let changes_workers = matches!(input, Input::Tick | Input::WorkerHello { .. });
-        let id = request.map(|number| format!("request-{number}"));
-        let mut steps = self.shell.feed(input, id.as_deref());
-        steps.extend(changes_workers.then(|| self.shell.call_roll()).flatten());
-        self.propose(steps, request);
+        let changes_workers = matches!(input, LeaderInput::Tick | LeaderInput::WorkerHello { .. });
+        let id = request_index.map(|number| format!("request-{number}"));
+        let mut steps = self.harness.feed(input, id.as_deref());
+        steps.extend(changes_workers.then(|| self.harness.record_worker_set()).flatten());
+        self.propose(steps, request_index);
     }
 
-    fn propose(&mut self, steps: Vec<Step>, mut request: Option<usize>) {
+    fn propose(&mut self, steps: Vec<DecisionStep>, mut request_index: Option<usize>) {
         for step in steps {
-            step.decision.reason.iter().for_each(|reason| self.tell(|| reason.clone()));
-            self.commits.waiting.push_back((step, self.shell.now, request.take()));
+            step.decision
+                .reason
+                .iter()
+                .for_each(|reason| self.append_to_transcript(|| reason.clone()));
+            self.commits.pending.push_back((step, self.harness.now, request_index.take()));
         }
-        if self.commits.are_done() {
+        if self.commits.is_immediate() {
             self.commit_all();
         }
     }
 
-    pub(super) fn slow_down(&mut self) {
-        self.commits.saved.get_or_insert_with(|| self.shell.save());
+    pub(super) fn delay_commits(&mut self) {
+        self.commits.rollback_point.get_or_insert_with(|| self.harness.save_rollback_point());
     }
 
     pub(super) fn commit_all(&mut self) {
-        self.commits.saved = None;
+        self.commits.rollback_point = None;
         if !std::mem::replace(&mut self.commits.is_draining, true) {
-            while !self.commits.waiting.is_empty() {
+            while !self.commits.pending.is_empty() {
                 self.commit_next(true);
             }
             self.commits.is_draining = false;
@@ -69,31 +72,31 @@ impl World {
     }
 
     /// Commits the oldest pending decision, and returns whether it had a transaction.
-    fn commit_next(&mut self, has_effects: bool) -> bool {
-        let (step, time, request) = self.commits.waiting.pop_front().expect("a decision");
-        let Step { decision, workloads, .. } = step;
+    fn commit_next(&mut self, runs_effects: bool) -> bool {
+        let (step, time, request_index) = self.commits.pending.pop_front().expect("a decision");
+        let DecisionStep { decision, workloads, .. } = step;
         if let Some(transaction) = &decision.transaction {
-            let command = request.map(|number| self.clients.commit(number));
-            self.audit.commit(time, transaction, &workloads, command);
+            let command = request_index.map(|number| self.clients.mark_committed(number));
+            self.audit.check_commit(time, transaction, &workloads, command);
         }
 
-        if !has_effects {
-            self.reach.note("lost effects", !decision.effects.is_empty());
+        if !runs_effects {
+            self.coverage.count_if("lost effects", !decision.effects.is_empty());
             return decision.transaction.is_some();
         }
 
-        if let (Some(number), Some(Ok(_))) = (request, &decision.reply) {
+        if let (Some(number), Some(Ok(_))) = (request_index, &decision.reply) {
             self.acknowledge(number);
         }
-        decision.effects.into_iter().for_each(|effect| self.carry_out(effect));
+        decision.effects.into_iter().for_each(|effect| self.execute_effect(effect));
         decision.transaction.is_some()
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Send { session, message } => self.obey(session, message),
+            Effect::Send { session, message } => self.handle_leader_message(session, message),
             Effect::CloseSession { session, .. } => {
-                self.owner_of(session).and_then(|name| self.cut(name));
+                self.worker_for_session(session).and_then(|name| self.drop_connection(name));
             }
             Effect::Adopt { job, generation, after } => {
                 self.store.searches.push_back((job, generation, after));
@@ -103,12 +106,14 @@ impl World {
             }
             // A deposed leader's records include changes that were never committed.
             Effect::CollectGarbage { .. } if self.commits.is_deposed => {}
-            Effect::CollectGarbage { job, ended } => self.plan_collection(job, ended),
+            Effect::CollectGarbage { job, ended_generation: exited_generation } => {
+                self.schedule_garbage_collection(job, exited_generation)
+            }
             Effect::Delete { owner, workload, model } => {
                 self.delete_files(&owner, &workload, model.as_deref());
             }
             Effect::StartTask { ticket, owner, task } => self.tasks.start(ticket, owner, task),
-            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, &place),
+            Effect::PlaceTask { ticket, placement: place } => self.tasks.place(ticket, &place),
             Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
             Effect::Publish { .. } | Effect::ForgetSecret { .. } => {}
         }
@@ -116,68 +121,74 @@ impl World {
 
     /// Deposes the leader, and starts a new one after `milliseconds`.
     pub(super) fn change_leader(&mut self, milliseconds: u64) {
-        self.reach.add("leaders", 1);
-        if let Some(saved) = self.commits.saved.take() {
-            let waiting = &mut self.commits.waiting;
-            waiting.retain(|(it, ..)| it.outcome.is_some() || !it.decision.effects.is_empty());
-            let kept = self.dice.below(waiting.len() as u64 + 1);
-            let heard = self.dice.below(kept + 1);
+        self.coverage.add("leaders", 1);
+        if let Some(rollback_point) = self.commits.rollback_point.take() {
+            let pending = &mut self.commits.pending;
+            pending.retain(|(it, ..)| it.outcome.is_some() || !it.decision.effects.is_empty());
+            let surviving_count = self.rng.below(pending.len() as u64 + 1);
+            let executed_count = self.rng.below(surviving_count + 1);
 
             self.commits.is_deposed = true;
-            let committed = (0..kept).filter(|at| self.commit_next(*at < heard)).count();
+            let committed_count = (0..surviving_count)
+                .filter(|index| self.commit_next(*index < executed_count))
+                .count();
             self.commits.is_deposed = false;
 
-            let lost =
-                self.commits.waiting.drain(..).filter_map(|(it, ..)| it.decision.transaction);
-            let lost = lost.count() as u64;
-            self.tell(|| format!("{committed} transactions are committed, and {lost} are lost"));
-            self.reach.add("lost transactions", lost);
-            self.shell.truncate(saved, committed);
+            let lost_transactions =
+                self.commits.pending.drain(..).filter_map(|(it, ..)| it.decision.transaction);
+            let lost_count = lost_transactions.count() as u64;
+            self.append_to_transcript(|| {
+                format!("{committed_count} transactions are committed, and {lost_count} are lost")
+            });
+            self.coverage.add("lost transactions", lost_count);
+            self.harness.truncate_log(rollback_point, committed_count);
         }
 
         for name in self.worker_names() {
-            self.cut(name);
+            self.drop_connection(name);
         }
         self.tasks.forget_all();
         self.store.searches.clear();
         self.store.diagnoses.clear();
 
-        self.shell.now = self.shell.now.plus(milliseconds);
-        self.begin_term();
+        self.harness.now = self.harness.now.plus(milliseconds);
+        self.start_term();
     }
 
-    pub(super) fn begin_term(&mut self) {
-        let first = self.shell.create_default();
-        self.propose(Vec::from_iter(first), None);
-        self.shell.new_leader();
+    pub(super) fn start_term(&mut self) {
+        let initial_step = self.harness.create_default_experiment();
+        self.propose(Vec::from_iter(initial_step), None);
+        self.harness.fail_over();
         // A request can come before the first tick.
-        if self.dice.one_in(2) {
-            self.feed(Input::Tick);
+        if self.rng.one_in(2) {
+            self.feed(LeaderInput::Tick);
         }
     }
 
     /// Asserts that replaying the log gives the same records, even with a snapshot and restore
     /// part-way through.
-    pub(super) fn check_log(&mut self) {
-        let (mut again, log) = (Records::default(), &self.shell.log);
-        let cut = self.steps * 7 % (log.len() + 1);
+    pub(super) fn check_log_replay(&mut self) {
+        let mut replayed = Records::default();
+        let log = &self.harness.log;
+        let snapshot_index = self.steps_started * 7 % (log.len() + 1);
         for (index, transaction) in log.iter().enumerate() {
-            if index == cut {
-                let restored = Records::restore(&again.snapshot()).expect("restores");
-                assert!(again == restored, "the records differ after a snapshot");
-                again = restored;
+            if index == snapshot_index {
+                let restored = Records::restore(&replayed.snapshot()).expect("restores");
+                assert!(replayed == restored, "the records differ after a snapshot");
+                replayed = restored;
             }
-            again.apply(index as u64 + 1, transaction);
+            replayed.apply(index as u64 + 1, transaction);
         }
 
-        assert!(again == self.shell.records, "the log gives other records");
-        assert!(again.snapshot() == self.shell.records.snapshot(), "the snapshots differ");
+        assert!(replayed == self.harness.records, "the log gives other records");
+        assert!(replayed.snapshot() == self.harness.records.snapshot(), "the snapshots differ");
 
         let writes = || log.iter().flat_map(|transaction| &transaction.writes);
-        let evicted = writes().filter(|it| matches!(it, Write::Evict { .. })).count();
-        let buried = writes().filter(|it| matches!(it, Write::Put { .. }) && it.deletes()).count();
-        self.reach.add("transactions", log.len() as u64);
-        self.reach.add("evicted", evicted as u64);
-        self.reach.add("tombstones", buried as u64);
+        let evicted_count = writes().filter(|it| matches!(it, RecordWrite::Evict { .. })).count();
+        let tombstone_count =
+            writes().filter(|it| matches!(it, RecordWrite::Put { .. }) && it.is_delete()).count();
+        self.coverage.add("transactions", log.len() as u64);
+        self.coverage.add("evicted", evicted_count as u64);
+        self.coverage.add("tombstones", tombstone_count as u64);
     }
 }

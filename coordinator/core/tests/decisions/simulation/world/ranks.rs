@@ -5,196 +5,223 @@
 use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
-use api::protocol::events::{ModelFact, StepMetrics, StepTime};
+use api::protocol::events::{ModelArtifact, StepMetrics, StepTime};
 use api::protocol::session::{
     Assignment, ExitCause, RankReport, StopCause, TaskEvent, WorkerMessage,
 };
-use api::records::Processes;
+use api::records::ProcessMode;
 use api::spec::command::PROGRAM_FINGERPRINT;
-use coordinator_core::Input;
+use coordinator_core::LeaderInput;
 
 use super::World;
-use super::processes::{Process, Stage, signal};
-use crate::support::metrics;
+use super::processes::{ProcessStage, SimulatedProcess, signal};
+use crate::support::step_metrics;
 
 impl World {
     /// Advances a rank or a spare by one stage.
-    pub(super) fn train(&mut self, name: &'static str, task: &TaskId) {
-        let fingerprint = self.fingerprint(name, task);
-        let job = self.audit.book.workload(&task.workload);
-        let is_released = job.is_some_and(|job| job.status.processes == Processes::Released);
-        let worker = self.worker(name);
-        let is_going = worker.is_going();
+    pub(super) fn advance_rank(&mut self, worker_name: &'static str, task: &TaskId) {
+        let fingerprint = self.fingerprint(worker_name, task);
+        let job = self.audit.mirror.workload(&task.workload);
+        let is_released = job.is_some_and(|job| job.status.process_mode == ProcessMode::Released);
+        let worker = self.worker(worker_name);
+        let is_departing = worker.is_departing();
         let process = worker.process(task);
 
         // Hang detection ends with a program's training loop, so the program must not hang after
         // that.
-        process.hangs &= !is_released;
+        process.is_hung &= !is_released;
         match process.stage {
-            _ if process.waits || process.hangs => {}
-            Stage::Begins if process.is_stopping && process.command().is_some() => {
-                worker.end(task, signal(15));
+            _ if process.is_waiting || process.is_hung => {}
+            ProcessStage::Starting if process.is_stopping && process.command().is_some() => {
+                worker.exit_process(task, signal(15));
             }
-            Stage::Begins if process.rank.is_none() => {
-                process.stage = Stage::Idle;
+            ProcessStage::Starting if process.rank.is_none() => {
+                process.stage = ProcessStage::Idle;
                 worker.report(task, RankReport::Ready { fingerprint });
             }
-            Stage::Begins => {
+            ProcessStage::Starting => {
                 let report = process.listen(task, fingerprint);
                 worker.report(task, report);
             }
-            Stage::Listens if process.has_peers => self.meet(name, task),
+            ProcessStage::Listening if process.has_peers => self.form_group(worker_name, task),
             // A rank ignores stop orders until it runs, so it misses its worker's deadline.
-            Stage::Listens if process.is_stopping && is_going => {
+            ProcessStage::Listening if process.is_stopping && is_departing => {
                 let reason = "it did not leave in time".to_owned();
-                worker.end(task, ExitCause::Killed { reason });
+                worker.exit_process(task, ExitCause::Killed { reason });
             }
-            Stage::Receives => self.receive(name, task),
-            Stage::Runs => self.run(name, task),
-            Stage::Idle if process.is_stopping => worker.end(task, ExitCause::Completed),
-            Stage::Listens | Stage::Idle => {}
+            ProcessStage::ReceivingState => self.receive_state(worker_name, task),
+            ProcessStage::Running => self.run_training_step(worker_name, task),
+            ProcessStage::Idle if process.is_stopping => {
+                worker.exit_process(task, ExitCause::Completed)
+            }
+            ProcessStage::Listening | ProcessStage::Idle => {}
         }
     }
 
     /// Returns the fingerprint that identifies a rank's numerics.
-    fn fingerprint(&self, name: &str, task: &TaskId) -> String {
-        match self.workers[name].tasks[task].command() {
+    fn fingerprint(&self, worker_name: &str, task: &TaskId) -> String {
+        match self.workers[worker_name].tasks[task].command() {
             Some(_) => PROGRAM_FINGERPRINT.into(),
-            None if self.is_mixed && name == "w3" => "other".into(),
+            None if self.has_mixed_numerics && worker_name == "w3" => "other".into(),
             None => "same".into(),
         }
     }
 
     /// Returns a job's ranks in one generation, with their workers.
-    fn members(
+    fn generation_members(
         &self,
         job: &Name,
         generation: Generation,
-    ) -> impl Iterator<Item = (&'static str, &TaskId, &Process)> {
-        let all = self.workers.iter().flat_map(|(name, worker)| {
-            worker.tasks.iter().map(move |(task, process)| (*name, task, process))
+    ) -> impl Iterator<Item = (&'static str, &TaskId, &SimulatedProcess)> {
+        let processes = self.workers.iter().flat_map(|(worker_name, worker)| {
+            worker.tasks.iter().map(move |(task, process)| (*worker_name, task, process))
         });
-        all.filter(move |(_, task, it)| {
+        processes.filter(move |(_, task, it)| {
             task.workload == *job && it.generation == generation && it.rank.is_some()
         })
     }
 
     /// Returns a rank's group, if all members are present and satisfy `is_ready`.
-    fn whole_group(
+    fn complete_group(
         &self,
-        name: &str,
+        worker_name: &str,
         task: &TaskId,
-        is_ready: impl Fn(&Process) -> bool,
+        is_ready: impl Fn(&SimulatedProcess) -> bool,
     ) -> Option<Vec<(&'static str, TaskId)>> {
-        let own = &self.workers[name].tasks[task];
-        let members: Vec<_> = self.members(&task.workload, own.generation).collect();
-        let is_whole = members.len() == own.world_size as usize
-            && members.iter().all(|(_, _, it)| !it.waits && is_ready(it));
-        is_whole.then(|| members.iter().map(|(name, task, _)| (*name, (*task).clone())).collect())
+        let process = &self.workers[worker_name].tasks[task];
+        let members: Vec<_> = self.generation_members(&task.workload, process.generation).collect();
+        let is_complete = members.len() == process.world_size as usize
+            && members.iter().all(|(_, _, it)| !it.is_waiting && is_ready(it));
+        is_complete.then(|| {
+            members.iter().map(|(worker_name, task, _)| (*worker_name, (*task).clone())).collect()
+        })
     }
 
     /// Forms a generation's group. The ranks agree on the newest state held by one of them or by
     /// the store.
-    fn meet(&mut self, name: &'static str, task: &TaskId) {
-        let is_there = |it: &Process| it.stage == Stage::Listens && it.has_peers;
-        let Some(group) = self.whole_group(name, task, is_there) else { return };
-        let Process { generation, restore, .. } = self.workers[name].tasks[task];
+    fn form_group(&mut self, worker_name: &'static str, task: &TaskId) {
+        let is_ready = |it: &SimulatedProcess| it.stage == ProcessStage::Listening && it.has_peers;
+        let Some(group) = self.complete_group(worker_name, task, is_ready) else { return };
+        let SimulatedProcess { generation, restore_step: restore, .. } =
+            self.workers[worker_name].tasks[task];
 
-        let kinds: BTreeSet<_> = group.iter().map(|(on, it)| self.fingerprint(on, it)).collect();
-        assert_eq!(kinds.len(), 1, "ranks that compute otherwise meet: `{task}`");
-        let members = || group.iter().map(|(name, task)| &self.workers[name].tasks[task]);
-        assert!(members().all(|it| it.restore == restore), "other checkpoints: `{task}`");
-        let newest = members().filter_map(|it| it.held).max();
+        let fingerprints: BTreeSet<_> =
+            group.iter().map(|(member_worker, it)| self.fingerprint(member_worker, it)).collect();
+        assert_eq!(fingerprints.len(), 1, "ranks that compute otherwise meet: `{task}`");
+        let members =
+            || group.iter().map(|(worker_name, task)| &self.workers[worker_name].tasks[task]);
+        assert!(members().all(|it| it.restore_step == restore), "other checkpoints: `{task}`");
+        let newest_state = members().filter_map(|it| it.state_step).max();
 
         // A generation that keeps surviving processes exists only to reuse the state that they
         // hold.
-        let goes_on = self.audit.book.workload(&task.workload).is_some_and(|job| {
-            let has_survivors = job.status.gang.iter().any(|place| place.started_as.is_some());
-            job.status.generation == generation && has_survivors
-        });
-        assert!(newest.is_some() || !goes_on, "nobody holds a state: `{task}` in {generation}");
+        let continues_with_survivors =
+            self.audit.mirror.workload(&task.workload).is_some_and(|job| {
+                let has_survivors =
+                    job.status.gang.iter().any(|placement| placement.started_as.is_some());
+                job.status.generation == generation && has_survivors
+            });
+        assert!(
+            newest_state.is_some() || !continues_with_survivors,
+            "nobody holds a state: `{task}` in {generation}"
+        );
 
-        for (name, task) in &group {
-            let process = self.worker(name).process(task);
-            (process.stage, process.origin) = (Stage::Receives, newest.max(restore).unwrap_or(0));
+        for (worker_name, task) in &group {
+            let process = self.worker(worker_name).process(task);
+            process.stage = ProcessStage::ReceivingState;
+            process.resume_step = newest_state.max(restore).unwrap_or(0);
         }
     }
 
     /// Completes the state transfer, unless the group breaks first. A partly received state does
     /// not count.
-    fn receive(&mut self, name: &'static str, task: &TaskId) {
-        let is_whole = self.whole_group(name, task, |it| it.stage >= Stage::Receives).is_some();
-        let worker = self.workers.get_mut(name).expect("a worker");
+    fn receive_state(&mut self, worker_name: &'static str, task: &TaskId) {
+        let is_complete = self
+            .complete_group(worker_name, task, |it| it.stage >= ProcessStage::ReceivingState)
+            .is_some();
+        let worker = self.workers.get_mut(worker_name).expect("a worker");
         let process = worker.process(task);
-        let lacks_state = process.held != Some(process.origin);
-        self.reach.note(if is_whole { "received" } else { "cut short" }, lacks_state);
+        let lacks_state = process.state_step != Some(process.resume_step);
+        self.coverage.count_if(if is_complete { "received" } else { "cut short" }, lacks_state);
 
-        let report = if is_whole {
-            (process.stage, process.held) = (Stage::Runs, Some(process.origin));
-            RankReport::Running { step: Step(process.origin) }
+        let report = if is_complete {
+            (process.stage, process.state_step) =
+                (ProcessStage::Running, Some(process.resume_step));
+            RankReport::Running { step: Step(process.resume_step) }
         } else {
-            process.waits = true;
-            let (step, message) = (process.held.map(Step), "a peer is gone".to_owned());
-            RankReport::Broken { step, message, blames: None }
+            process.is_waiting = true;
+            let step = process.state_step.map(Step);
+            let message = "a peer is gone".to_owned();
+            RankReport::Broken { step, message, culprit_rank: None }
         };
         worker.report(task, report);
     }
 
     /// Runs one training step on a rank, or pauses it together with its whole group.
-    fn run(&mut self, name: &'static str, task: &TaskId) {
-        let (generation, job) = (self.worker(name).process(task).generation, &task.workload);
+    fn run_training_step(&mut self, worker_name: &'static str, task: &TaskId) {
+        let generation = self.worker(worker_name).process(task).generation;
+        let job = &task.workload;
         // The ranks step in lockstep.
-        if self.members(job, generation).any(|(_, _, it)| it.stage == Stage::Receives || it.hangs) {
+        if self
+            .generation_members(job, generation)
+            .any(|(_, _, it)| it.stage == ProcessStage::ReceivingState || it.is_hung)
+        {
             return;
         }
 
-        let pauses = |it: &Process| it.stage == Stage::Runs && it.is_pausing;
-        if let Some(group) = self.whole_group(name, task, pauses) {
-            return group.iter().for_each(|(name, task)| self.pause(name, task));
+        let is_ready_to_pause =
+            |it: &SimulatedProcess| it.stage == ProcessStage::Running && it.is_pausing;
+        if let Some(group) = self.complete_group(worker_name, task, is_ready_to_pause) {
+            return group.iter().for_each(|(worker_name, task)| self.pause_rank(worker_name, task));
         }
 
-        let worker = self.worker(name);
+        let worker = self.worker(worker_name);
         let process = worker.process(task);
-        let step = process.held.expect("a rank that runs holds a state");
+        let step = process.state_step.expect("a rank that runs holds a state");
         if process.is_stopping {
-            worker.report(task, RankReport::Stopped { step: Step(step), why: StopCause::Order });
-            return worker.end(task, ExitCause::Completed);
+            worker.report(task, RankReport::Stopped { step: Step(step), cause: StopCause::Order });
+            return worker.exit_process(task, ExitCause::Completed);
         }
 
-        let last = match &process.assignment {
+        let final_step = match &process.assignment {
             Assignment::Train(train) => train.spec.stop.max_steps,
             _ => process.command().and_then(|spec| spec.argv[1].parse().ok()),
         };
-        let (step, last) = (step + 1, last.expect("a number of steps"));
-        process.held = Some(step);
-        if step >= last {
-            self.finish(name, task, Step(last));
+        let step = step + 1;
+        let final_step = final_step.expect("a number of steps");
+        process.state_step = Some(step);
+        if step >= final_step {
+            self.finish_training(worker_name, task, Step(final_step));
         } else if process.rank == Some(Rank(0)) {
-            let fact = self.store.write(job, generation, step, true);
-            self.worker(name).report(task, RankReport::Checkpoint(fact));
-            self.reach.add("checkpoints", 1);
+            let fact = self.store.write_checkpoint(job, generation, step, true);
+            self.worker(worker_name).report(task, RankReport::Checkpoint(fact));
+            self.coverage.add("checkpoints", 1);
             // Step metrics are best effort: the worker sends them only if connected, and never
             // resends them.
             let time = StepTime { compute: 0.5, ..StepTime::default() };
-            let report = RankReport::Step(StepMetrics { time, ..metrics(Step(step)) });
+            let report = RankReport::Step(StepMetrics { time, ..step_metrics(Step(step)) });
             let event = TaskEvent::Report { generation, report };
-            self.say(name, WorkerMessage::Task { task: task.clone(), event });
+            self.send_worker_message(
+                worker_name,
+                WorkerMessage::Task { task: task.clone(), event },
+            );
         }
     }
 
-    fn pause(&mut self, name: &'static str, task: &TaskId) {
-        let worker = self.worker(name);
+    fn pause_rank(&mut self, worker_name: &'static str, task: &TaskId) {
+        let worker = self.worker(worker_name);
         let process = worker.process(task);
-        process.waits = true;
-        let step = Step(process.held.unwrap_or_default());
+        process.is_waiting = true;
+        let step = Step(process.state_step.unwrap_or_default());
         worker.report(task, RankReport::Paused { step });
     }
 
-    fn finish(&mut self, name: &'static str, task: &TaskId, step: Step) {
-        self.audit.facts.trained.insert(task.workload.clone());
-        let worker = self.worker(name);
+    fn finish_training(&mut self, worker_name: &'static str, task: &TaskId, step: Step) {
+        self.audit.ground_truth.trained_workloads.insert(task.workload.clone());
+        let worker = self.worker(worker_name);
         let process = worker.process(task);
-        let (is_first, is_program) = (process.rank == Some(Rank(0)), process.command().is_some());
+        let is_rank_zero = process.rank == Some(Rank(0));
+        let is_program = process.command().is_some();
         // The loss of a trial is its hyperparameter.
         let loss = match &process.assignment {
             Assignment::Train(train) => serde_json::json!(train.spec.hyperparameters)["x"].as_f64(),
@@ -204,70 +231,87 @@ impl World {
         if is_program {
             worker.report(task, RankReport::Released { step });
         }
-        if is_first {
+        if is_rank_zero {
             let key = format!("models/{}/{}", task.workload, task.generation);
             let metrics = loss.map(|loss| ("loss".into(), loss)).into_iter().collect();
-            let model = ModelFact { key, step, metrics, ..ModelFact::default() };
+            let model = ModelArtifact { key, step, metrics, ..ModelArtifact::default() };
             worker.report(task, RankReport::Finished(model));
         }
-        worker.end(task, ExitCause::Completed);
+        worker.exit_process(task, ExitCause::Completed);
     }
 
     /// Makes a rank crash, hang or report a failure.
-    pub(super) fn rank_fails(&mut self, name: &'static str, task: &TaskId) {
-        let (kind, other) = (self.dice.below(8), self.dice.below(4) as u32);
-        let worker = self.workers.get_mut(name).expect("a worker");
+    pub(super) fn inject_rank_failure(&mut self, worker_name: &'static str, task: &TaskId) {
+        let failure_mode = self.rng.below(8);
+        let blamed_rank = self.rng.below(4) as u32;
+        let worker = self.workers.get_mut(worker_name).expect("a worker");
         let process = worker.process(task);
-        if let Some(step) = process.held.filter(|_| process.stage == Stage::Runs) {
-            self.store.write(&task.workload, process.generation, step + 5, false);
-            if kind >= 6 {
-                return self.reach.note("hangs", !std::mem::replace(&mut process.hangs, true));
+        if let Some(step) = process.state_step.filter(|_| process.stage == ProcessStage::Running) {
+            self.store.write_checkpoint(&task.workload, process.generation, step + 5, false);
+            if failure_mode >= 6 {
+                return self
+                    .coverage
+                    .count_if("hangs", !std::mem::replace(&mut process.is_hung, true));
             }
         }
 
-        let (step, blames) = (process.held.map(Step), Some(Rank(other)));
-        let damaged = process.restore.filter(|_| step.is_none()).map(Step);
-        let words = |retryable: bool| RankReport::Failed {
+        let step = process.state_step.map(Step);
+        let blames = Some(Rank(blamed_rank));
+        let damaged = process.restore_step.filter(|_| step.is_none()).map(Step);
+        let failure_report = |retryable: bool| RankReport::Failed {
             message: "oh".into(),
             retryable,
-            blames: blames.filter(|_| retryable),
-            damaged: damaged.filter(|_| !retryable),
+            culprit_rank: blames.filter(|_| retryable),
+            damaged_checkpoint: damaged.filter(|_| !retryable),
         };
-        let code = |retryable: bool| {
+        let exit_cause = |retryable: bool| {
             let damaged = damaged.filter(|_| !retryable);
-            ExitCause::Code { code: 1, message: String::new(), retryable, damaged }
+            ExitCause::Code {
+                code: 1,
+                message: String::new(),
+                retryable,
+                damaged_checkpoint: damaged,
+            }
         };
 
-        match kind {
-            _ if damaged.is_some() && other > 0 || kind == 2 && other == 0 => {
-                worker.report(task, words(false));
-                worker.end(task, code(false));
+        match failure_mode {
+            _ if damaged.is_some() && blamed_rank > 0 || failure_mode == 2 && blamed_rank == 0 => {
+                worker.report(task, failure_report(false));
+                worker.exit_process(task, exit_cause(false));
             }
             3 => {
-                process.waits = true;
-                worker.report(task, RankReport::Broken { step, message: "oh".into(), blames });
+                process.is_waiting = true;
+                worker.report(
+                    task,
+                    RankReport::Broken { step, message: "oh".into(), culprit_rank: blames },
+                );
             }
-            0 => worker.report(task, words(true)),
+            0 => worker.report(task, failure_report(true)),
             1 => {
-                worker.report(task, words(true));
-                worker.end(task, code(true));
+                worker.report(task, failure_report(true));
+                worker.exit_process(task, exit_cause(true));
             }
-            _ => worker.end(task, signal(9)),
+            _ => worker.exit_process(task, signal(9)),
         }
     }
 
     /// Answers a diagnosis request for a stalled gang. The suspect is the hung rank, nobody, or
     /// sometimes a random rank.
-    pub(super) fn diagnose(&mut self) {
+    pub(super) fn run_pending_diagnosis(&mut self) {
         let Some((job, generation)) = self.store.diagnoses.pop_front() else { return };
-        let hung = self.members(&job, generation).find(|(_, _, it)| it.hangs);
-        let hung = hung.and_then(|(_, _, it)| it.rank);
-        let suspect = match self.dice.one_in(4) {
-            true => Some(Rank(self.dice.below(6) as u32)),
-            false => hung,
+        let hung_rank = self.generation_members(&job, generation).find(|(_, _, it)| it.is_hung);
+        let hung_rank = hung_rank.and_then(|(_, _, it)| it.rank);
+        let suspect = match self.rng.one_in(4) {
+            true => Some(Rank(self.rng.below(6) as u32)),
+            false => hung_rank,
         };
 
-        self.reach.add("diagnoses", 1);
-        self.feed(Input::Diagnosed { job, generation, suspect, text: "it does not move".into() });
+        self.coverage.add("diagnoses", 1);
+        self.feed(LeaderInput::Diagnosed {
+            job,
+            generation,
+            suspect,
+            text: "it does not move".into(),
+        });
     }
 }

@@ -1,0 +1,496 @@
+#!/usr/bin/env python3
+# /// script
+# dependencies = ["grpcio"]
+# ///
+"""Runs the same operations on a typical cluster and on one ten times larger, and compares how they scale.
+
+Usage: uv run benches/speed/scale.py CLUSTER [--jobs 2000000] [--workers 1000] [--consoles 100]
+
+The flags set the larger size. A single coordinator gets the finished jobs from `history.py` and the simulated
+workers from `fleet.py`. Each worker runs the replica of one endpoint, and every ten endpoints share a model. The
+operations are timed one after another, and then simulated consoles refresh their pages as browsers do.
+
+Leader failover is measured on three separate coordinators with the same workers and endpoints. These have no
+history, which can only be loaded into a single coordinator.
+
+An operation's work grows tenfold if it touches all records, workers or endpoints, as filtering and sorting do, and
+is constant otherwise. An operation fails if its median grows more than twice as much as its work. A list page must
+take at most 50 ms.
+"""
+
+import argparse
+import http.client
+import os
+import re
+import resource
+import signal
+import statistics
+import sys
+import tempfile
+import threading
+import time
+import tomllib
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import results
+from harness import fleet, job_history, rpc
+from harness.cluster import Cluster
+from harness.job_history import Json, time_call
+from harness.tls import write_tls_configs
+
+SCALE_FACTOR = 10
+# Allows for noise, cache effects and deeper trees.
+GROWTH_TOLERANCE = 2
+# Maps each console page to the factor by which its work grows.
+PAGE_WORK_GROWTH = {
+    "/": SCALE_FACTOR,
+    "/runs": 1,
+    "/runs/sweep7": 1,
+    "/records/endpoint": 1,
+    "/records/endpoint/e0": 1,
+    "/queue": 1,
+}
+REFRESH_SECONDS = 2
+ENDPOINTS_PER_MODEL = 10
+
+
+@dataclass
+class ClusterSize:
+    jobs: int
+    workers: int
+    consoles: int
+
+
+@dataclass
+class Measurement:
+    values: list[float]
+    unit: str
+    # Factor by which the work grows from the baseline size to the full size.
+    work: int
+    at_most: float | None
+
+
+class MeasurementTable(dict[str, Measurement]):
+    def add(
+        self, name: str, values: list[float], unit: str, work: int, at_most: float | None = None
+    ) -> None:
+        """Prints and stores a measurement. Times are passed in seconds and converted to `unit`."""
+        values = [value * {"ms": 1e3, "µs": 1e6}.get(unit, 1) for value in values]
+        print(f"  {name}: {results.format_spread(values)} {unit}", flush=True)
+        self[name] = Measurement(values, unit, work, at_most)
+
+
+def wait_until(description: str, condition: Callable[[], object], pause: float = 0.001) -> None:
+    deadline = time.monotonic() + 120
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"waited two minutes for {description}")
+        time.sleep(pause)
+
+
+def cpu_seconds(pid: int) -> float:
+    # Build the process's CPU clock id, as `clock_getcpuclockid` does.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+class FleetCluster(Cluster):
+    """Coordinators with simulated workers."""
+
+    def __init__(self, program: Path, home: Path, nodes: int, stack: ExitStack):
+        super().__init__(program, home, "--config", str(home / "n1.toml"))
+        stack.enter_context(self)
+        self.stack = stack
+        home.mkdir()
+        write_tls_configs(program, home)
+        if nodes == 1:
+            path = home / "n1.toml"
+            path.write_text(re.sub(r", \{ node = [23],.*?\}", "", path.read_text()))
+
+        self.config = tomllib.loads((home / "n1.toml").read_text())
+        self.addresses = [member["address"] for member in self.config["coordinator"]["members"]]
+        self.token = (home / "tls/token").read_text().strip()
+        self.files = [home / "tls" / name for name in ["ca.pem", "host.key", "host.pem"]]
+        self.clients = [rpc.Client(address, self.files, self.token) for address in self.addresses]
+
+    def start(self, node: int) -> None:
+        env = self.env | {"NO_COLOR": "1", "COHORT_LOG": "warn,coordinator::archive=info"}
+        command = [self.program, "--config", f"n{node}.toml", "coordinator"]
+        self.spawn(node, command, "output.log", env=env)
+
+    def execute(self, command: str, **fields: Any) -> Any:
+        return rpc.execute(self.clients, command, **fields)
+
+    def wait(self, kind: str, name: str, phase: str) -> None:
+        def has_reached_phase() -> bool:
+            return bool(
+                self.execute("get", kind=kind, id=name)["record"]["status"]["phase"] == phase
+            )
+
+        wait_until(f"{kind} `{name}` to be {phase}", has_reached_phase)
+
+    def deploy(self, name: str, model: int) -> None:
+        spec = {"name": name, "model": f"{fleet.MODEL}{model}:1", "listen": "0.0.0.0:0"}
+        self.execute("submit", spec=spec)
+        self.wait("endpoint", name, "running")
+
+    def populate(self, workers: int, job: Json) -> float:
+        """Starts the workers and deploys one endpoint per worker. Returns the deployment time in seconds."""
+        cluster_id = self.config["cluster"]["id"]
+        model = job["status"]["model"]
+        plan = fleet.FleetConfig(workers, cluster_id, self.addresses, self.token, self.files, model)
+        self.fleet, self.workers = self.stack.enter_context(fleet.running_fleet(plan)), workers
+        self.attached(0)
+
+        models = [number // ENDPOINTS_PER_MODEL for number in range(workers)]
+        for number in set(models):
+            self.execute("submit", spec={**job["spec"], "name": f"{fleet.MODEL}{number}"})
+            self.wait("job", f"{fleet.MODEL}{number}", "succeeded")
+
+        with ThreadPoolExecutor(4) as pool:
+            names = [f"e{number}" for number in range(workers)]
+            return time_call(lambda: list(pool.map(self.deploy, names, models)))
+
+    def attached(self, previous_sessions: int) -> None:
+        """Waits until each worker has a new session."""
+
+        def all_attached() -> bool:
+            counts = self.fleet.counts()
+            return counts.attached == self.workers <= counts.sessions - previous_sessions
+
+        wait_until("all workers to attach", all_attached, 0.02)
+
+    @contextmanager
+    def undisturbed(self, description: str, sessions: int) -> Iterator[None]:
+        """Checks that the workers open exactly `sessions` new sessions during the block, and that no replica
+        restarts.
+        """
+        before = self.fleet.counts()
+        yield
+
+        # Wait longer than a lease, so that any expiry shows.
+        time.sleep(3)
+        after = self.fleet.counts()
+        extra_sessions = after.sessions - before.sessions - sessions
+        restarted_replicas = after.replicas_started - before.replicas_started
+        name = f"{self.workers:,} workers keep their leases and replicas {description}"
+        details = f" ({extra_sessions} further sessions, {restarted_replicas} replicas started)"
+        is_stable = (extra_sessions, restarted_replicas, after.kills) == (0, 0, before.kills)
+        results.check(name + ("" if is_stable else details), is_stable)
+
+
+class Browser:
+    """One connection to the HTTP port."""
+
+    def __init__(self, link: str, token: str):
+        address = urlsplit(link)
+        self.connection = http.client.HTTPConnection(address.netloc, timeout=60)
+        self.token = token
+        self.connection.request("GET", f"{address.path}?{address.query}")
+        with self.connection.getresponse() as response:
+            response.read()
+            self.cookie = response.headers["set-cookie"].split(";")[0]
+
+    def send(self, path: str, body: bytes | None, headers: dict[str, str]) -> float:
+        started_at = time.perf_counter()
+        self.connection.request("POST" if body else "GET", path, body, headers)
+        with self.connection.getresponse() as response:
+            text = response.read()
+            assert response.status == 200, f"{path}: {response.status} {text[-1000:]!r}"
+        return time.perf_counter() - started_at
+
+    def load(self, path: str) -> float:
+        return self.send(path, None, {"cookie": self.cookie})
+
+    def predict(self, endpoint: str) -> float:
+        headers = {"authorization": f"Bearer {self.token}", "content-type": "application/json"}
+        return self.send(f"/endpoints/{endpoint}/invocations", b"[[1]]", headers)
+
+
+def measure_lists(table: MeasurementTable, client: rpc.Client, jobs: int, repeats: int) -> None:
+    for title, conditions, order in job_history.LIST_QUERIES:
+        work_growth = SCALE_FACTOR if conditions or order != "-created" else 1
+        queries = job_history.build_page_queries(client, jobs, conditions, order)
+        page_times = [
+            [client.execute_timed("query", **query)[0] for _ in range(repeats)] for query in queries
+        ]
+        slowest_times = max(page_times, key=statistics.median)
+        table.add(f"page: {title}", slowest_times, "ms", work_growth, job_history.MAX_PAGE_MS)
+
+    times = [
+        client.execute_timed("query", kinds=["endpoint"], limit=100)[0] for _ in range(repeats)
+    ]
+    table.add("page: endpoints", times, "ms", 1, job_history.MAX_PAGE_MS)
+    table.add(
+        "list all workers",
+        [client.execute_timed("workers")[0] for _ in range(repeats)],
+        "ms",
+        SCALE_FACTOR,
+    )
+
+
+def measure_commands(
+    table: MeasurementTable, cluster: FleetCluster, size: ClusterSize, job: Json, repeats: int
+) -> None:
+    client = cluster.clients[0]
+    times = dict[str, list[float]]()
+
+    def record_time(name: str, seconds: float) -> None:
+        times.setdefault(name, []).append(seconds)
+
+    def time_transition(name: str, phase: str, command: str, /, **fields: Any) -> None:
+        started_at = time.perf_counter()
+        record_time(f"{command} a job", client.execute_timed(command, **fields)[0])
+        cluster.wait("job", name, phase)
+        record_time(f"the same, until it is {phase}", time.perf_counter() - started_at)
+
+    for repetition in range(repeats):
+        finished_job = f"sweep{size.jobs // 2 * repetition // repeats}"
+        name = f"new{repetition}"
+        record_time("get an ended job", client.execute_timed("get", kind="job", id=finished_job)[0])
+        record_time(
+            "tag it",
+            client.execute_timed("tag", kind="job", name=finished_job, set={"a": "b"}, remove=[])[
+                0
+            ],
+        )
+        time_transition(name, "running", "submit", spec={**job["spec"], "name": name})
+        time_transition(name, "stopped", "stop", kind="job", name=name)
+
+        previous_endpoint = f"again{repetition - 1}" if repetition else f"e{size.workers - 1}"
+        cluster.execute("stop", kind="endpoint", name=previous_endpoint)
+        cluster.wait("replicas", previous_endpoint, "stopped")
+        started_at = time.perf_counter()
+        cluster.deploy(f"again{repetition}", 0)
+        record_time("deploy, until it serves", time.perf_counter() - started_at)
+
+    for name, seconds in times.items():
+        table.add(name, seconds, "ms", 1)
+
+
+def measure_heartbeats(table: MeasurementTable, cluster: FleetCluster, rounds: int) -> None:
+    pid = cluster.processes[1].pid
+    costs = []
+    for _ in range(rounds):
+        cpu_before = cpu_seconds(pid)
+        heartbeats_before = cluster.fleet.counts().heartbeats
+        time.sleep(2)
+        costs.append(
+            (cpu_seconds(pid) - cpu_before)
+            / (cluster.fleet.counts().heartbeats - heartbeats_before)
+        )
+    table.add("processor time at rest, for each heartbeat", costs, "µs", 1)
+
+
+def measure_consoles(
+    table: MeasurementTable, cluster: FleetCluster, size: ClusterSize, repeats: int, seconds: float
+) -> None:
+    link = cluster.run_json("console")["link"]
+    browser = Browser(link, cluster.token)
+    names = [f"e{n}" for n in range(size.workers - 1)]
+    # The first request to each replica opens a connection.
+    for name in names:
+        browser.predict(name)
+    table.add("predict, at each endpoint in turn", list(map(browser.predict, names)), "ms", 1)
+    for path, work_growth in PAGE_WORK_GROWTH.items():
+        table.add(
+            f"console: `{path}`", [browser.load(path) for _ in range(repeats)], "ms", work_growth
+        )
+
+    stop_event = threading.Event()
+    updates = {path: list[float]() for path in PAGE_WORK_GROWTH}
+
+    def refresh_console(number: int) -> None:
+        console_browser = Browser(link, cluster.token)
+        path = list(PAGE_WORK_GROWTH)[number % len(PAGE_WORK_GROWTH)]
+        pause = REFRESH_SECONDS * number / size.consoles
+        while not stop_event.wait(pause):
+            updates[path].append(elapsed := console_browser.load(path))
+            # Back off as `console.js` does.
+            pause = min(max(REFRESH_SECONDS, 4 * elapsed), 15)
+
+    page_times = []
+    prediction_times = []
+    pid = cluster.processes[1].pid
+    with cluster.undisturbed("beside the consoles", 0), ThreadPoolExecutor(size.consoles) as pool:
+        consoles = [pool.submit(refresh_console, number) for number in range(size.consoles)]
+        cpu_before = cpu_seconds(pid)
+        started_at = time.monotonic()
+        try:
+            while time.monotonic() < started_at + seconds:
+                page = cluster.clients[0].execute_timed(
+                    "query", kinds=["job"], descending=True, limit=100
+                )
+                page_times.append(page[0])
+                prediction_times.append(browser.predict("e0"))
+                # Give the consoles a change to show.
+                cluster.execute(
+                    "tag", kind="job", name="sweep7", set={"n": str(len(page_times))}, remove=[]
+                )
+                time.sleep(0.1)
+        finally:
+            stop_event.set()
+        cores = (cpu_seconds(pid) - cpu_before) / (time.monotonic() - started_at)
+        for console in consoles:
+            console.result()
+
+    overview_times = updates.pop("/")
+    other_times = [elapsed for times in updates.values() for elapsed in times]
+    table.add("with consoles: an update of `/`", overview_times, "ms", SCALE_FACTOR)
+    table.add("with consoles: an update of another page", other_times, "ms", 1)
+    table.add(
+        "with consoles: a page of the newest jobs", page_times, "ms", 1, job_history.MAX_PAGE_MS
+    )
+    table.add("with consoles: predict", prediction_times, "ms", 1)
+    table.add("with consoles: processor time", [cores], "cores", SCALE_FACTOR)
+
+
+def measure_leader_recovery(
+    table: MeasurementTable, cluster: FleetCluster, description: str, rounds: int
+) -> None:
+    """Kills the leader. If it is the only coordinator, it is started again at once."""
+    first_page_times = []
+    reattach_times = []
+    is_single_node = len(cluster.addresses) == 1
+    with cluster.undisturbed(f"through {description}", rounds * cluster.workers):
+        for _ in range(rounds):
+            node = cluster.run_json("status")["leader"]
+            sessions = cluster.fleet.counts().sessions
+            cluster.kill(node)
+            started_at = time.perf_counter()
+            if is_single_node:
+                cluster.start(node)
+            cluster.execute("query", kinds=["job"], descending=True, limit=100)
+            first_page_times.append(time.perf_counter() - started_at)
+            cluster.attached(sessions)
+            reattach_times.append(time.perf_counter() - started_at)
+            if not is_single_node:
+                cluster.start(node)
+            time.sleep(3)
+
+    # The work grows because Raft holds ten times as many records.
+    table.add(f"{description}, until the first page", first_page_times, "s", SCALE_FACTOR)
+    table.add(f"{description}, until all workers are back", reattach_times, "s", SCALE_FACTOR)
+
+
+def measure(
+    args: argparse.Namespace, home: Path, size: ClusterSize, samples: Json
+) -> MeasurementTable:
+    print(
+        f"\n{size.jobs:,} ended jobs, {size.workers:,} workers and endpoints, {size.consoles} consoles"
+    )
+    table = MeasurementTable()
+    job = samples["job"]
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=home))) / "one"
+        cluster = FleetCluster(args.cluster, folder, 1, stack)
+        job_history.fill_archive(
+            [*cluster.base_command, "--dir", str(folder / "n1")],
+            samples,
+            job_history.generate_history(size.jobs),
+        )
+        print("  the history is generated", flush=True)
+
+        cluster.start(1)
+        table.add(
+            "building the index",
+            [
+                job_history.wait_for_logged_number(
+                    folder / "output.log", job_history.INDEX_BUILT_PATTERN
+                )
+            ],
+            "s",
+            SCALE_FACTOR,
+        )
+        index_bytes = sum(file.stat().st_size for file in job_history.index_files(folder / "n1"))
+        table.add("size of the index", [index_bytes / 2**20], "MiB", SCALE_FACTOR)
+
+        table.add(
+            "deploying all endpoints", [cluster.populate(size.workers, job)], "s", SCALE_FACTOR
+        )
+        measure_heartbeats(table, cluster, args.rounds)
+        measure_lists(table, cluster.clients[0], size.jobs, args.repeats)
+        measure_commands(table, cluster, size, job, args.repeats)
+        measure_consoles(table, cluster, size, args.repeats, args.seconds)
+        table.add(
+            "peak memory", [job_history.peak_mib(cluster.processes[1].pid)], "MiB", SCALE_FACTOR
+        )
+        measure_leader_recovery(table, cluster, "a restart", args.rounds)
+
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=home))) / "three"
+        cluster = FleetCluster(args.cluster, folder, 3, stack)
+        for node in 1, 2, 3:
+            cluster.start(node)
+        cluster.populate(size.workers, job)
+        measure_leader_recovery(table, cluster, "a new leader", args.rounds)
+    return table
+
+
+def compare(baseline: MeasurementTable, full: MeasurementTable) -> None:
+    print("\nThe growth of each median, from the usual size to the full one:")
+    relative_growth = {}
+    for name, after in full.items():
+        medians = [statistics.median(measurement.values) for measurement in (baseline[name], after)]
+        note = f"{' to '.join(map(results.format_number, medians))} {after.unit}; its work grows {after.work}×"
+        relative_growth[name] = medians[1] / medians[0] / after.work
+        results.figure(
+            name, medians[1] / medians[0], "×", at_most=GROWTH_TOLERANCE * after.work, note=note
+        )
+
+    pages = {name: it for name, it in full.items() if it.at_most}
+    slowest = max(pages, key=lambda name: statistics.median(pages[name].values))
+    results.figure(
+        "the slowest page",
+        pages[slowest].values,
+        "ms",
+        at_most=pages[slowest].at_most,
+        note=slowest,
+    )
+    print(
+        "Beside its work, this grows most:",
+        max(relative_growth, key=lambda name: relative_growth[name]),
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("cluster", type=lambda path: Path(path).resolve(), help="the program")
+    parser.add_argument("--jobs", type=int, default=2_000_000, help="at least 10,000")
+    parser.add_argument("--workers", type=int, default=1_000, help="at least 20")
+    parser.add_argument("--consoles", type=int, default=100, help="at least 20")
+    parser.add_argument("--repeats", type=int, default=21, help="of each request")
+    parser.add_argument("--rounds", type=int, default=3, help="of the slow operations")
+    parser.add_argument("--seconds", type=float, default=20, help="for which the consoles are open")
+    args = parser.parse_args()
+
+    # Exit cleanly on SIGTERM, so that child processes and gigabytes of data are removed.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    # The workers need three descriptors each.
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+    full = ClusterSize(args.jobs, args.workers, args.consoles)
+    baseline = ClusterSize(
+        full.jobs // SCALE_FACTOR, full.workers // SCALE_FACTOR, full.consoles // SCALE_FACTOR
+    )
+    with tempfile.TemporaryDirectory(prefix="cohort-scale.") as folder:
+        sample_cluster = job_history.HistoryCluster(str(args.cluster), Path(folder))
+        with sample_cluster.up():
+            samples = sample_cluster.samples()
+        compare(*(measure(args, Path(folder), size, samples) for size in (baseline, full)))
+    results.finish()
+
+
+if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
+    main()

@@ -1,0 +1,208 @@
+//! Calls that move data without reducing it, within and between hosts. A *rail* consists of the
+//! i-th rank of every host.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::MixedTransport;
+use crate::call::NumberedCall;
+use crate::error::CollectiveResult;
+use crate::shared::SharedMemory;
+use crate::sums::chunk::chunk_range;
+use crate::sums::element::Element;
+use crate::tcp::exchange::FrameExchange;
+use crate::tcp::payload::{BufferTransfers, ExchangePayload, ReceiveTarget, WriteSlices};
+use crate::tcp::peers::PeerMesh;
+
+impl MixedTransport {
+    /// Waits for all ranks, with a barrier within each host, then across hosts, then within each
+    /// host again.
+    pub(crate) fn barrier(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+    ) -> CollectiveResult<()> {
+        self.shared.barrier(peers, site)?;
+
+        if self.hosts.rail() == Some(0) {
+            let mut transfers = BufferTransfers::empty(peers.world_size);
+            for rank in self.rail_peers() {
+                transfers.send[rank] = Some(&[]);
+                transfers.receive[rank] = Some(ReceiveTarget::Exact(&mut []));
+            }
+            FrameExchange::run(peers, site, 0, &mut transfers)?;
+        }
+
+        self.shared.barrier(peers, site)
+    }
+
+    /// Copies the root's buffer to every rank. Each rank on the root's host sends a share to the
+    /// other hosts.
+    pub(crate) fn broadcast<T: Element>(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        buffer: &mut [T],
+        root: u32,
+    ) -> CollectiveResult<()> {
+        let local_ranks = self.hosts.local_ranks();
+        let is_root_host = local_ranks.contains(&root);
+        let shares = self.hosts.shares(buffer.len());
+        if is_root_host {
+            self.shared.broadcast(peers, site, buffer, root)?;
+        }
+
+        if self.hosts.rail().is_some() {
+            let share = &mut buffer[shares[self.hosts.local_rank as usize].clone()];
+            let mut transfers = BufferTransfers::empty(peers.world_size);
+            if is_root_host {
+                let share: &[u8] = bytemuck::cast_slice(share);
+                self.rail_peers().for_each(|rank| transfers.send[rank] = Some(share));
+            } else if let Some(from) = self.rail_peer_on_host_of(root) {
+                let share = ReceiveTarget::Exact(bytemuck::cast_slice_mut(share));
+                transfers.receive[from] = Some(share);
+            }
+            FrameExchange::run(peers, site, 0, &mut transfers)?;
+        }
+
+        if is_root_host {
+            Ok(())
+        } else {
+            self.shared.all_gather_ranges(peers, site, buffer, &shares)
+        }
+    }
+
+    /// Copies each rank's chunk of `output` to all ranks.
+    pub(crate) fn all_gather<T: Element>(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        output: &mut [T],
+    ) -> CollectiveResult<()> {
+        let len = output.len();
+        let chunks: Vec<_> =
+            self.hosts.local_ranks().map(|rank| chunk_range(len, peers.world_size, rank)).collect();
+        self.shared.all_gather_ranges(peers, site, output, &chunks)?;
+
+        let host_count = self.hosts.rank_ranges.len();
+        if self.hosts.rail().is_some() {
+            let mut transfers = BufferTransfers::empty(peers.world_size);
+            let mut local_share: &[T] = &[];
+            let mut rest = &mut *output;
+            for host in 0..host_count {
+                let region = self.hosts.host_region(host, len);
+                let (region, tail) = std::mem::take(&mut rest).split_at_mut(region.len());
+                rest = tail;
+                let share = self.hosts.shares(region.len())[self.hosts.local_rank as usize].clone();
+                let share = &mut region[share];
+                match self.rail_peer_hosts.iter().position(|member| *member == Some(host)) {
+                    Some(from) => {
+                        let share = ReceiveTarget::Exact(bytemuck::cast_slice_mut(share));
+                        transfers.receive[from] = Some(share);
+                    }
+                    None => local_share = share,
+                }
+            }
+
+            let local_share: &[u8] = bytemuck::cast_slice(local_share);
+            self.rail_peers().for_each(|rank| transfers.send[rank] = Some(local_share));
+            FrameExchange::run(peers, site, 0, &mut transfers)?;
+        }
+
+        for host in (0..host_count).filter(|host| *host != self.hosts.host_index) {
+            let region = self.hosts.host_region(host, len);
+            let shares = self.hosts.shares(region.len());
+            self.shared.all_gather_ranges(peers, site, &mut output[region], &shares)?;
+        }
+        Ok(())
+    }
+
+    /// Gathers every rank's bytes over TCP, since they are small. A local barrier first detects
+    /// mismatched calls and unreceived messages.
+    pub(crate) fn gather_bytes(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        local_payload: &[u8],
+        max_bytes: usize,
+    ) -> CollectiveResult<Vec<Vec<u8>>> {
+        self.shared.barrier(peers, site)?;
+        peers.gather_bytes(site, local_payload, max_bytes)
+    }
+
+    /// Exchanges equal parts between all pairs of ranks over TCP, after a local barrier.
+    pub(crate) fn all_to_all<T: Element>(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        input: &[T],
+        output: &mut [T],
+    ) -> CollectiveResult<()> {
+        self.shared.barrier(peers, site)?;
+        peers.all_to_all(site, input, output)
+    }
+
+    /// Sends a message to a rank.
+    pub(crate) fn send(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        bytes: &[u8],
+        to: u32,
+    ) -> CollectiveResult<()> {
+        if self.hosts.local_ranks().contains(&to) {
+            return self.shared.send(peers, site, bytes, to);
+        }
+        peers.send_payload(
+            site,
+            &mut CrossHostSend { to: to as usize, bytes, shared: &mut self.shared },
+        )
+    }
+
+    /// Receives a message from a rank.
+    pub(crate) fn recv(
+        &mut self,
+        peers: &mut PeerMesh,
+        site: NumberedCall,
+        bytes: &mut [u8],
+        from: u32,
+    ) -> CollectiveResult<()> {
+        if self.hosts.local_ranks().contains(&from) {
+            return self.shared.recv(peers, site, bytes, from);
+        }
+        peers.recv(site, bytes, from)
+    }
+
+    /// Returns this rank's rail peer on the host of `rank`.
+    fn rail_peer_on_host_of(&self, rank: u32) -> Option<usize> {
+        let host =
+            self.hosts.rank_ranges.iter().position(|rank_range| rank_range.contains(&rank))?;
+        self.rail_peer_hosts.iter().position(|member| *member == Some(host))
+    }
+}
+
+/// How often a rank that is blocked in a send to another host checks its mailboxes.
+const MAILBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A message to a rank on another host. While blocked, the sender drains its local mailboxes to
+/// avoid deadlock.
+struct CrossHostSend<'a> {
+    to: usize,
+    bytes: &'a [u8],
+    shared: &'a mut SharedMemory,
+}
+
+impl ExchangePayload for CrossHostSend<'_> {
+    fn outgoing_len(&self, peer: usize) -> Option<usize> {
+        (peer == self.to).then_some(self.bytes.len())
+    }
+
+    fn collect_sendable<'b>(&'b self, _: usize, range: Range<usize>, slices: &mut WriteSlices<'b>) {
+        slices.push(&self.bytes[range]);
+    }
+
+    fn before_wait(&mut self, peers: &PeerMesh) -> CollectiveResult<Option<Duration>> {
+        self.shared.buffer_incoming_messages(peers)?;
+        Ok(Some(MAILBOX_POLL_INTERVAL))
+    }
+}

@@ -1,0 +1,99 @@
+//! Relocates the projects' files when a backup is restored to a different kind of store.
+
+use std::collections::BTreeSet;
+
+use api::config::StoreSection;
+use coordinator_core::store_move::{StoreMove, files_key};
+use store::Store;
+use store::objects::ObjectClient;
+
+use super::folder::{BackupFolder, BackupManifest, ENCRYPTION_KEYS_FILE, copy_all, open_raw_store};
+use crate::error::{ErrorContext, Result};
+
+/// Project files have different keys in a file system store and in an S3 bucket. Copies those that
+/// are not in `existing_keys` to their new keys, and returns the old keys of all of them.
+pub(super) async fn copy_project_files(
+    store_config: &StoreSection,
+    relocation: &StoreMove,
+    folder: &BackupFolder,
+    manifest: &BackupManifest,
+    existing_keys: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let old_folder = files_key(&relocation.from);
+    let new_folder = files_key(&relocation.to);
+    if old_folder == new_folder {
+        return Ok(Vec::new());
+    }
+    warn_about_buckets(relocation, manifest);
+
+    let old_prefix = format!("{old_folder}/");
+    let old_keys =
+        Vec::from_iter(manifest.objects.keys().filter(|key| key.starts_with(&old_prefix)).cloned());
+    let names = old_keys.iter().map(|key| key[old_prefix.len()..].to_owned());
+    let missing_names = Vec::from_iter(
+        names.filter(|name| !existing_keys.contains(&format!("{new_folder}/{name}"))),
+    );
+    if missing_names.is_empty() {
+        return Ok(old_keys);
+    }
+
+    let source = folder.open_objects(store_config, old_folder)?;
+    let destination = open_raw_store(store_config, &format!("{}/{new_folder}", relocation.to))?;
+    if relocation.from.starts_with("file://") && manifest.objects.contains_key(ENCRYPTION_KEYS_FILE)
+    {
+        copy_decrypted(store_config, folder, &destination, missing_names).await?;
+        return Ok(old_keys);
+    }
+
+    for (name, checksum) in copy_all(&source, Some(&destination), missing_names).await? {
+        let key = format!("{old_prefix}{name}");
+        folder.verify_checksum(
+            &format!("store/{key}"),
+            checksum.as_ref(),
+            &manifest.objects[&key],
+        )?;
+    }
+    Ok(old_keys)
+}
+
+/// A file system store encrypts project files, but an S3 server holds them as plaintext. Decrypts
+/// each file by passing it through a temporary store.
+async fn copy_decrypted(
+    store_config: &StoreSection,
+    folder: &BackupFolder,
+    destination: &Store,
+    names: Vec<String>,
+) -> Result<()> {
+    let temp_dir = tempfile::tempdir().or_usage("cannot create a temporary folder")?;
+    let uri = format!("file://{}", temp_dir.path().display());
+    let backup = folder.open_objects(store_config, "")?;
+    let staging_store = open_raw_store(store_config, &uri)?;
+    copy_all(&backup, Some(&staging_store), vec![ENCRYPTION_KEYS_FILE.to_owned()]).await?;
+
+    let files_folder = files_key(&uri);
+    let objects = ObjectClient::from_config(&StoreSection { uri, ..store_config.clone() });
+    for name in names {
+        let key = format!("{files_folder}/{name}");
+        copy_all(&backup, Some(&staging_store), vec![key.clone()]).await?;
+        let (bytes, content) = objects.open(&store::buckets::default_uri("", &name)).await?;
+        destination.put_stream(&name, Some(bytes), content).await?;
+        staging_store.delete(&key).await?;
+    }
+    Ok(())
+}
+
+/// Warns about buckets other than `cohort`, which are part of a file system store but not of an S3
+/// store.
+fn warn_about_buckets(relocation: &StoreMove, manifest: &BackupManifest) {
+    let bucket_name =
+        |key: &String| Some(key.strip_prefix("buckets/")?.split_once('/')?.0.to_owned());
+    let mut buckets = BTreeSet::from_iter(manifest.objects.keys().filter_map(bucket_name));
+    buckets.retain(|name| name != "cohort" && !name.starts_with('.'));
+
+    for name in buckets.iter().filter(|_| relocation.from.starts_with("file://")) {
+        eprintln!(
+            "warning: the bucket `{name}` was a folder of the former store, and s3://{name} now means one on the S3 server: \
+             create it there before you start the cluster, and copy its objects from a cluster that is restored to a folder"
+        );
+    }
+}

@@ -1,0 +1,168 @@
+//! Imports a finished model of any cluster from its store URI, `STORE/jobs/ID/model/gN`.
+//!
+//! The imported version is a copy, so it survives the deletion of the other cluster or its objects.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+
+use api::protocol::events::ModelArtifact;
+use api::protocol::stored::{RunFilter, StoredRun};
+use api::spec::buckets::is_object_uri;
+use api::{ExitClass, Generation, Name};
+use client::ClusterClient;
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::model::{Model, ModelFiles};
+use futures::TryStreamExt;
+use store::keys::{self, MODEL_DESCRIPTOR, MODEL_WEIGHTS};
+use store::{FileTree, Store};
+
+use super::folder;
+use crate::args::GlobalArgs;
+use crate::commands::import;
+use crate::commands::stored::lookup;
+use crate::context::ClusterAccess;
+use crate::error::{CliError, ErrorContext, Result};
+use crate::output;
+use crate::waiting::announce_if_slow;
+
+/// The location of a run's model in a store.
+pub(super) struct StoredModelUri {
+    store_uri: String,
+    run_id: Name,
+    key: String,
+}
+
+impl StoredModelUri {
+    /// Parses a store URI. Returns `None` for any other string, and for a folder that can be
+    /// imported directly.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let uri = text.strip_suffix(MODEL_WEIGHTS).unwrap_or(text).trim_end_matches('/');
+        let (store, rest) = uri.rsplit_once("/jobs/")?;
+        let (run_id, generation) = rest.split_once("/model/g")?;
+        let run_id: Name = run_id.parse().ok()?;
+        let key = keys::model(&run_id, Generation(generation.parse().ok()?));
+        if is_object_uri(text) {
+            return Some(Self { store_uri: store.to_owned(), run_id, key });
+        }
+
+        let store =
+            Path::new(store.strip_prefix("file://").unwrap_or(store)).canonicalize().ok()?;
+        let path = store.join(&key);
+        let is_encrypted =
+            fs::read(path.join(MODEL_DESCRIPTOR)).is_ok_and(|json| store::is_encrypted(&json));
+        let needs_store = is_encrypted || folder::detect_model(&path).is_err();
+        needs_store.then(|| Self { store_uri: format!("file://{}", store.display()), run_id, key })
+    }
+
+    /// Copies the model, and registers it under the name of its run.
+    pub(super) async fn import(
+        &self,
+        global: &GlobalArgs,
+        client: &ClusterClient,
+    ) -> Result<RecordOf<Model>> {
+        let (access, store_config) = ClusterAccess::find(global)?;
+        let is_own_store = client.whoami().await?.store_uri.trim_end_matches('/') == self.store_uri;
+        // After `cluster login`, `store_config.uri` reaches the store through a coordinator.
+        let store = Store::open(
+            &store_config,
+            if is_own_store { &store_config.uri } else { &self.store_uri },
+        )?;
+
+        let run = if is_own_store { self.find_source_run(client).await? } else { None };
+        let name = run.as_ref().map_or(self.run_id.clone(), |run| run.name.clone());
+        for secret in run.iter().flat_map(|run| &run.model_secrets) {
+            eprintln!(
+                "warning: the model is served without `{}`, because secrets are never stored",
+                output::sanitize(secret)
+            );
+        }
+        let recorded_model = run.and_then(|run| run.model).filter(|model| model.key == self.key);
+
+        let temp_dir = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
+        let path = temp_dir.path().join(name.as_str());
+        fs::create_dir(&path).or_internal("cannot create a temporary folder")?;
+        let tree = FileTree::load_model(&store, &self.key).await?;
+        let files = if tree.entries.is_empty() {
+            self.download_built_in(&store, &path, recorded_model.as_ref()).await?;
+            import::upload_converted_model(client, &store_config, &name, &path).await?
+        } else {
+            announce_if_slow("the files of the model", tree.restore(&store, &path, false)).await?;
+            let mut program = match recorded_model.as_ref().and_then(|model| model.program.clone())
+            {
+                Some(program) => Some(program),
+                None => folder::detect_model(&path)?.1.map(Box::new),
+            };
+            // Drop the shell environment for a remote cluster, where its paths do not exist.
+            program.iter_mut().for_each(|program| program.shell.retain(|_, _| access.is_local()));
+            let model_info = import::upload_files(client, &store_config, &path).await?;
+            ModelFiles {
+                algorithm: String::new(),
+                artifact: ModelArtifact { program, ..model_info },
+            }
+        };
+
+        let ModelArtifact { step, metrics, samples, .. } = recorded_model.unwrap_or_default();
+        let files = ModelFiles {
+            artifact: ModelArtifact { step, metrics, samples, ..files.artifact },
+            ..files
+        };
+        let version = import::register_upload(client, &store_config, name, files, &path).await?;
+        eprintln!("imported `{}/{}` as `{}`", self.store_uri, self.key, version.id);
+        Ok(version)
+    }
+
+    /// Returns the run that trained the model. Returns `None` if the run was deleted, or comes from
+    /// a release that did not store run descriptions.
+    async fn find_source_run(&self, client: &ClusterClient) -> Result<Option<StoredRun>> {
+        Ok(lookup::search_runs(client, RunFilter::Id(self.run_id.clone())).await?.runs.pop())
+    }
+
+    async fn download_built_in(
+        &self,
+        store: &Store,
+        destination: &Path,
+        recorded_model: Option<&ModelArtifact>,
+    ) -> Result<()> {
+        for name in [MODEL_DESCRIPTOR, MODEL_WEIGHTS] {
+            self.download(store, name, &destination.join(name)).await?;
+        }
+
+        let Some(expected) = recorded_model.map(|model| &model.sha256) else { return Ok(()) };
+        let hash_result =
+            File::open(destination.join(MODEL_WEIGHTS)).and_then(|file| store::sha256_of(&file));
+        let (actual, _) = hash_result.or_internal("cannot read the downloaded weights")?;
+        if actual != *expected {
+            let message = format!(
+                "`{}/{MODEL_WEIGHTS}` is damaged: its SHA-256 is {actual}, expected {expected}",
+                self.key
+            );
+            return Err(CliError::new(ExitClass::Corrupt, message));
+        }
+        Ok(())
+    }
+
+    async fn download(&self, store: &Store, name: &str, destination: &Path) -> Result<()> {
+        let object = match store.open_object(&format!("{}/{name}", self.key)).await {
+            Err(error) if error.is_not_found() => {
+                let message =
+                    format!("no model at `{}/{}`: it lacks {name}", self.store_uri, self.key);
+                return Err(CliError::new(ExitClass::NotFound, message)
+                    .with_hint("`cluster store runs` shows the addresses of finished models"));
+            }
+            result => result?,
+        };
+
+        let cannot_write = format!("cannot write `{}`", destination.display());
+        let mut file = File::create(destination).or_internal(&cannot_write)?;
+        let progress_bar = output::progress_bar("downloading");
+        progress_bar.set_length(object.bytes);
+        let mut chunks = object.read(0..object.bytes);
+        while let Some(chunk) = chunks.try_next().await? {
+            file.write_all(&chunk).or_internal(&cannot_write)?;
+            progress_bar.inc(chunk.len() as u64);
+        }
+        progress_bar.finish_and_clear();
+        Ok(())
+    }
+}

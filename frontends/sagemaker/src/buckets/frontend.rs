@@ -1,0 +1,178 @@
+//! Routes each S3 request to the service that holds its bucket, and records the outcome in the
+//! audit log.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use gateway::RequestId;
+use s3s::auth::{S3Auth, SecretKey};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{S3Result, s3_error};
+use store::{BucketBackend, SigningKeys};
+use tracing::Instrument;
+
+use super::access::{
+    AccessControl, INVALID_KEY_MESSAGE, MAX_XML_BYTES, S3RequestContext, is_for_store,
+};
+use super::built_in::{self, JumpStartObjects};
+use super::forward::S3Proxy;
+use super::objects::LocalBuckets;
+use super::server::UnquotedETag;
+use super::store_bucket::StoreBucket;
+use crate::context::ApiContext;
+use crate::error::{ApiError, Result};
+use crate::keys;
+use crate::signature::RequestSignature;
+
+/// The entry point for all S3 requests. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct S3Frontend {
+    api: ApiContext,
+    /// Serves the buckets if they are local folders.
+    folder_service: Option<S3Service>,
+    /// Serves the store itself, and proxies the buckets if they are on an S3 server.
+    store_service: S3Service,
+    built_in_service: S3Service,
+}
+
+impl S3Frontend {
+    pub(crate) fn new(api: &ApiContext) -> io::Result<Self> {
+        let build = |mut service: S3ServiceBuilder| {
+            let mut config = S3Config::default();
+            config.xml_max_body_size = MAX_XML_BYTES;
+            service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+            service.set_auth(SecretKeyProvider(api.options.keys.clone()));
+            service.set_access(AccessControl);
+            service.build()
+        };
+
+        let store = api.store().map_err(io::Error::other)?;
+        let mut store_service = S3ServiceBuilder::new(StoreBucket(store));
+        let folder_service = match &api.options.buckets {
+            BucketBackend::Folder(folder) => {
+                Some(build(S3ServiceBuilder::new(LocalBuckets::new(folder)?)))
+            }
+            BucketBackend::Server(store_config) => {
+                store_service.set_route(S3Proxy::new(store_config));
+                None
+            }
+        };
+        let built_in_service =
+            build(S3ServiceBuilder::new(JumpStartObjects(api.options.catalogue.clone())));
+        Ok(Self {
+            api: api.clone(),
+            folder_service,
+            store_service: build(store_service),
+            built_in_service,
+        })
+    }
+
+    pub(crate) async fn serve(self, request: Request) -> Response {
+        // Spawn deletions, so that a deleted bucket loses its owner even if the caller disconnects.
+        let result = match request.method() == Method::DELETE {
+            true => tokio::spawn(self.dispatch(request).in_current_span())
+                .await
+                .unwrap_or_else(|it| Err(ApiError::unavailable(&it))),
+            false => self.dispatch(request).await,
+        };
+        result.map_or_else(ApiError::into_response, finalize_response)
+    }
+
+    async fn dispatch(self, mut request: Request) -> Result<Response<s3s::Body>> {
+        let context = Arc::new(S3RequestContext::new(self.api.clone(), request.extensions())?);
+        let service = match &self.folder_service {
+            _ if is_for_store(request.uri().path()) => &self.store_service,
+            _ if built_in::is_built_in_read(request.method(), request.uri()) => {
+                &self.built_in_service
+            }
+            Some(folder_service) => folder_service,
+            None if uses_upstream_key(&request) => {
+                let message = "S3 is at another address here: use the variables of `cluster env`";
+                return Err(ApiError::validation(message));
+            }
+            None => &self.store_service,
+        };
+
+        request.extensions_mut().insert(Arc::clone(&context));
+        let method = request.method().to_string();
+        let (head, body) = request.into_parts();
+        let token = RequestSignature::from_headers(&head.headers)
+            .and_then(|it| it.token_for_s3(&self.api.options.keys, &head));
+        let request = Request::from_parts(head, body).map(s3s::Body::http_body_unsync);
+        let response = TOKEN.scope(token, service.call(request)).await;
+        let response = response.map_err(|error| ApiError::validation(format!("{error:?}")))?;
+
+        match response.status() {
+            StatusCode::FORBIDDEN => context.record_rejection(&method),
+            status if status.is_success() => context.record_success().await?,
+            _ => {}
+        }
+        Ok(response)
+    }
+}
+
+/// Returns whether the request is signed with a key for the backing S3 server rather than for the
+/// cluster.
+fn uses_upstream_key(request: &Request) -> bool {
+    RequestSignature::from_headers(request.headers()).is_some_and(|scope| !scope.has_cluster_key())
+}
+
+/// Adds the request id that clients show with errors, and patches the XML body where needed.
+fn finalize_response(response: Response<s3s::Body>) -> Response {
+    let (mut head, mut body) = response.into_parts();
+    let id = RequestId::current().map(|id| id.to_string()).unwrap_or_default();
+
+    let replacements = match head.extensions.get::<UnquotedETag>() {
+        Some(_) => {
+            Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
+        }
+        None if head.status.is_success() => None,
+        None => Some(vec![
+            // s3s gives this error no message.
+            (
+                "NotMatch</Code></Error>",
+                format!("NotMatch</Code><Message>{INVALID_KEY_MESSAGE}</Message></Error>"),
+            ),
+            ("</Error>", format!("<RequestId>{id}</RequestId></Error>")),
+        ]),
+    };
+
+    if let (Some(replacements), Some(xml)) = (replacements, body.bytes()) {
+        let xml = String::from_utf8_lossy(&xml).into_owned();
+        body = replacements.iter().fold(xml, |xml, (old, new)| xml.replace(old, new)).into();
+        head.headers.remove(header::CONTENT_LENGTH);
+    }
+
+    if let Ok(id) = id.parse() {
+        head.headers.insert("x-amz-request-id", id);
+    }
+    Response::from_parts(head, Body::new(body))
+}
+
+/// Derives users' secret keys from the cluster's signing keys.
+struct SecretKeyProvider(SigningKeys);
+
+tokio::task_local! {
+    /// The cluster token from which a name-only access key was derived. Two tokens can be valid at
+    /// once, but s3s takes a single secret.
+    static TOKEN: Option<api::Secret>;
+}
+
+#[async_trait::async_trait]
+impl S3Auth for SecretKeyProvider {
+    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        let token = || {
+            TOKEN.try_with(Clone::clone).ok().flatten().unwrap_or_else(|| self.0.current_token())
+        };
+        let name_only_secret = || {
+            keys::user_from_access_key(access_key).map(|_| keys::secret_key(&token(), access_key))
+        };
+        let secret = self.0.credential(access_key).map(|it| it.secret).or_else(name_only_secret);
+        secret.map(|secret| secret.reveal().into()).ok_or_else(|| s3_error!(InvalidAccessKeyId))
+    }
+}

@@ -1,0 +1,302 @@
+//! Defines flows: sequences of steps that prepare a table. The Python code in `cohort/flows` runs
+//! them and validates their values.
+
+mod error;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use api::Name;
+use api::document::unknown_name_message;
+use api::spec::buckets::{OutputFormat, OutputSpec, PublishTime, SAVED_OUTPUT};
+use api::spec::command::CommandSpec;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub use self::error::FlowError;
+
+/// The module that runs a flow.
+pub const MODULE: &str = "flows";
+/// The name of the channel with the main table.
+pub const SOURCE_CHANNEL: &str = "source";
+/// The environment variable that passes the flow to the Python module.
+pub(crate) const FLOW_VARIABLE: &str = "COHORT_FLOW";
+/// The environment variable that lets a flow replace its previous run's tables in the output
+/// folder.
+const OUTPUT_CLAIM_VARIABLE: &str = "COHORT_FLOW_CLAIM";
+/// Half of Linux's size limit for an environment variable.
+const MAX_BYTES: usize = 64 << 10;
+const MAX_STEPS: usize = 100;
+/// The files that a flow can write, without their extensions.
+const OUTPUT_FILE_STEMS: [&str; 4] = ["data", "train", "validation", "test"];
+
+static SCHEMA: LazyLock<FlowSchema> = LazyLock::new(|| {
+    let text = crate::file("flows/steps.toml").unwrap_or_default();
+    toml::from_str(text).unwrap_or_else(|error| panic!("flows/steps.toml: {error}"))
+});
+
+/// Returns the schema of a flow's sources and steps.
+pub fn schema() -> &'static FlowSchema {
+    &SCHEMA
+}
+
+/// The keys that sources and steps accept.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FlowSchema {
+    /// The keys of `[source]` and of each additional table.
+    pub source: Vec<FieldSchema>,
+    /// All step types.
+    pub steps: Vec<StepType>,
+}
+
+/// The schema of one step type.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StepType {
+    /// The value of `type`.
+    pub name: String,
+    /// A description of what the step does.
+    pub description: String,
+    /// The step's keys other than `type`.
+    pub fields: Vec<FieldSchema>,
+}
+
+/// The schema of one key.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct FieldSchema {
+    /// The key.
+    pub name: String,
+    /// The kind of value, such as `column`, `choice` or `numbers`.
+    pub kind: String,
+    /// The help text.
+    pub description: String,
+    /// Whether the key needs a value whenever it applies.
+    pub required: bool,
+    /// The value used when the key is not set.
+    pub default: Option<Value>,
+    /// The allowed values of a `choice`.
+    pub options: Vec<String>,
+    /// The accepted column types. An empty list accepts all types.
+    pub types: Vec<String>,
+    /// The key applies only if each of these other fields has one of the listed values.
+    pub when: BTreeMap<String, Vec<String>>,
+}
+
+/// The keys and values of one source or step.
+pub type FlowSection = serde_json::Map<String, Value>;
+
+/// The contents of a flow file.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Flow {
+    /// The name of the flow's runs and of its model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// The column that a model will predict.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The seed for all random choices.
+    pub seed: u32,
+    /// The output format: `csv` or `parquet`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub format: Option<String>,
+    /// Whether output CSV files have a header.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub header: Option<bool>,
+    /// The main table.
+    pub source: FlowSection,
+    /// Additional tables, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tables: BTreeMap<String, FlowSection>,
+    /// The steps, in execution order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<FlowSection>,
+}
+
+/// Returns whether a URI points to a database server.
+pub fn is_database_uri(uri: &str) -> bool {
+    uri.starts_with("postgresql://") || uri.starts_with("postgres://")
+}
+
+fn string_value<'a>(section: &'a FlowSection, key: &str) -> &'a str {
+    section.get(key).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn has_password(uri: &str) -> bool {
+    let scheme_and_rest =
+        uri.split_once("://").filter(|(scheme, _)| !["s3", "gs", "az", "file"].contains(scheme));
+    let login = scheme_and_rest.and_then(|(_, rest)| rest.rsplit_once('@'));
+    login.is_some_and(|(login, _)| login.contains(':')) || uri.to_lowercase().contains("password=")
+}
+
+fn check_keys<'a>(
+    key_names: impl Iterator<Item = &'a String>,
+    fields: &[FieldSchema],
+) -> Result<(), String> {
+    let known_keys = Vec::from_iter(fields.iter().map(|field| field.name.as_str()));
+    let mut unknown_keys = key_names.filter(|key| !known_keys.contains(&key.as_str()));
+    unknown_keys.next().map_or(Ok(()), |key| Err(unknown_name_message("key", key, &known_keys)))
+}
+
+fn check_source(section: &FlowSection) -> Result<(), String> {
+    if section.contains_key("password") || has_password(string_value(section, "uri")) {
+        return Err("a flow is stored, so it cannot contain a password: remove it, and name a \
+                    secret that has it, as in secret = \"PGPASSWORD\""
+            .into());
+    }
+    check_keys(section.keys(), &schema().source)
+}
+
+fn check_step(section: &FlowSection) -> Result<(), String> {
+    let step_types = &schema().steps;
+    let name = string_value(section, "type");
+    let Some(step_type) = step_types.iter().find(|step| step.name == name) else {
+        if ["remove", "delete"].contains(&name) {
+            return Err(format!("unknown type `{name}`: did you mean `drop`?"));
+        }
+        return Err(unknown_name_message(
+            "type",
+            name,
+            &Vec::from_iter(step_types.iter().map(|it| it.name.as_str())),
+        ));
+    };
+    check_keys(section.keys().filter(|key| *key != "type"), &step_type.fields)
+}
+
+impl Flow {
+    /// Returns the name and settings of each table, starting with the main table.
+    pub fn sources(&self) -> impl Iterator<Item = (&str, &FlowSection)> {
+        let extra_tables = self.tables.iter().map(|(name, section)| (name.as_str(), section));
+        [(SOURCE_CHANNEL, &self.source)].into_iter().chain(extra_tables)
+    }
+
+    /// Checks the names of steps and keys. Steps may still lack values.
+    ///
+    /// # Errors
+    /// If a name is invalid, or if the flow is too large or contains a password.
+    pub fn validate(&self) -> Result<(), FlowError> {
+        for (name, section) in self.sources() {
+            check_source(section).map_err(|reason| FlowError::InvalidSource {
+                name: name.to_string(),
+                problem: reason,
+            })?;
+        }
+
+        let is_valid_table_name = |name: &str| {
+            name.starts_with(|it: char| it.is_ascii_lowercase())
+                && name.chars().all(|it| matches!(it, 'a'..='z' | '0'..='9' | '_'))
+                && ![SOURCE_CHANNEL, "data", "model"].contains(&name)
+        };
+        if let Some(name) = self.tables.keys().find(|name| !is_valid_table_name(name)) {
+            return Err(FlowError::InvalidTableName { name: name.to_string() });
+        }
+
+        for (index, step) in self.steps.iter().enumerate() {
+            check_step(step)
+                .map_err(|reason| FlowError::InvalidStep { number: index + 1, problem: reason })?;
+        }
+
+        let formats = ["csv", "parquet"];
+        if let Some(unknown_format) = self.format.as_deref().filter(|it| !formats.contains(it)) {
+            return Err(FlowError::UnknownFormat {
+                format: unknown_format.to_owned(),
+                supported: formats.to_vec(),
+            });
+        }
+
+        let step_count = self.steps.len();
+        let byte_count = json!(self).to_string().len();
+        if step_count > MAX_STEPS || byte_count > MAX_BYTES {
+            return Err(FlowError::TooLarge { steps: step_count, bytes: byte_count });
+        }
+        Ok(())
+    }
+
+    /// Returns the URIs of the input files, by table name.
+    pub fn channels(&self) -> BTreeMap<String, String> {
+        let uris = self.sources().map(|(name, section)| (name, string_value(section, "uri")));
+        let files = uris.filter(|(_, uri)| !uri.is_empty() && !is_database_uri(uri));
+        files.map(|(name, uri)| (name.to_owned(), uri.to_owned())).collect()
+    }
+
+    /// Returns the names of the variables that hold the database passwords.
+    pub fn secrets(&self) -> Vec<String> {
+        let names = self.sources().map(|(_, section)| string_value(section, "secret"));
+        names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// Builds the command that runs the flow and publishes its files to the URI `output`.
+    ///
+    /// # Errors
+    /// If [`Flow::validate`] fails, if a table has no URI, or if the output would overwrite a
+    /// table.
+    pub fn build_command(
+        &self,
+        name: Name,
+        output: Option<&str>,
+    ) -> Result<CommandSpec, FlowError> {
+        self.validate()?;
+        if let Some((name, _)) =
+            self.sources().find(|(_, section)| string_value(section, "uri").is_empty())
+        {
+            return Err(FlowError::MissingUri { name: name.to_string() });
+        }
+
+        let channels = self.channels();
+        let output = output.map(|uri| uri.trim_end_matches('/'));
+        let extension = self.format.as_deref().unwrap_or("csv");
+        let output_files = output
+            .iter()
+            .flat_map(|uri| OUTPUT_FILE_STEMS.map(|it| format!("{uri}/{it}.{extension}/")));
+        let output_files = Vec::from_iter(output_files);
+        for (name, uri) in &channels {
+            let input_prefix = format!("{}/", uri.trim_end_matches('/'));
+            if output_files.iter().any(|file| file.starts_with(&input_prefix)) {
+                return Err(FlowError::OutputOverlapsInput { name: name.to_string() });
+            }
+        }
+
+        let output_spec = output.map(|uri| OutputSpec {
+            folder: SAVED_OUTPUT.to_owned(),
+            uri: uri.to_owned(),
+            form: OutputFormat::Objects,
+            when: PublishTime::UnlessFailed,
+        });
+        let output_claim = output.map(|uri| {
+            let folder = format!("{uri}/");
+            let inputs_to_keep =
+                Vec::from_iter(channels.values().filter_map(|it| it.strip_prefix(&folder)));
+            (
+                OUTPUT_CLAIM_VARIABLE.to_owned(),
+                json!({ "name": name, "kept": inputs_to_keep }).to_string(),
+            )
+        });
+
+        // Only the channels carry file URIs, so the pipeline cache depends on the files' content
+        // and not on their location.
+        let mut flow_without_uris = self.clone();
+        for section in flow_without_uris.tables.values_mut().chain([&mut flow_without_uris.source])
+        {
+            if !is_database_uri(string_value(section, "uri")) {
+                section.remove("uri");
+            }
+        }
+
+        // `reading` versions the rules for reading tables. Stored commands of schedules and
+        // pipelines that lack this key keep the earlier rules.
+        let mut flow_json = json!(flow_without_uris);
+        flow_json["reading"] = json!(2);
+
+        Ok(CommandSpec {
+            channels,
+            outputs: Vec::from_iter(output_spec),
+            environment: output_claim
+                .into_iter()
+                .chain([(FLOW_VARIABLE.to_owned(), flow_json.to_string())])
+                .collect(),
+            ..CommandSpec::from_module(name, MODULE, [""; 0])
+        })
+    }
+}

@@ -1,0 +1,204 @@
+//! Warns about cloud buckets that are not listed in the configuration.
+//!
+//! Anyone can own such a bucket name, so a typo could send requests or results to a stranger. Each
+//! process prints one notice before using an unlisted bucket, and rejects the bucket in offline
+//! mode.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::Path;
+use std::sync::Mutex;
+
+use api::config::StoreSection;
+use api::document::closest_name;
+use api::offline::{self, OfflineError};
+use serde_json::Value;
+
+use crate::default_bucket::DEFAULT_BUCKET;
+use crate::error::StoreError;
+use crate::{access_scope, s3};
+
+/// The notices that this process has already printed.
+static PRINTED_NOTICES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Checks a bucket before a request to a public cloud. `bucket` is `NAME` for S3, or `gs://NAME`.
+///
+/// # Errors
+/// Fails if the bucket is unlisted and this process is in offline mode.
+pub(crate) fn check_bucket(config: &StoreSection, bucket: &str) -> Result<(), StoreError> {
+    let uri = if bucket.contains("://") { bucket.to_owned() } else { format!("s3://{bucket}") };
+    let result = bucket_notice(config, &uri, &|known_uri| {
+        access_scope::check_manifest_uri(known_uri).is_ok()
+    });
+    if let Some(text) = result.map_err(|error| StoreError::Settings(error.to_string()))? {
+        print_once(&text);
+    }
+    Ok(())
+}
+
+/// Returns the notice for an unlisted bucket. `may_read` keeps other projects' bucket names out of
+/// the suggestion.
+fn bucket_notice(
+    config: &StoreSection,
+    uri: &str,
+    may_read: &dyn Fn(&str) -> bool,
+) -> Result<Option<String>, OfflineError> {
+    let configured_uris = configured_buckets(config);
+    if configured_uris.contains(uri) {
+        return Ok(None);
+    }
+
+    let cloud = if uri.starts_with("s3://") { "AWS" } else { "Google Cloud" };
+    let mut known_buckets = store_buckets(config);
+    known_buckets.extend(configured_uris);
+    known_buckets.retain(|known_uri| may_read(&format!("{known_uri}/")));
+
+    let suggestion = closest_bucket(uri, &known_buckets);
+    let suggestion_text = suggestion
+        .map(|suggestion| format!("did you mean `{suggestion}`? Otherwise "))
+        .unwrap_or_default();
+    let remedy = format!("{suggestion_text}add \"{uri}\" to store.cloud_buckets if it is yours");
+
+    offline::check_host_allowed(&format!("the bucket `{uri}` at {cloud}"), &remedy)?;
+    let level = if suggestion.is_some() { "warning" } else { "note" };
+    Ok(Some(format!(
+        "{level}: no setting names the bucket `{uri}`, so it is looked for at {cloud}, where anybody can own \
+         that name: {remedy}"
+    )))
+}
+
+/// Returns the notices that the leader sends to a client whose request mentions unlisted cloud
+/// buckets. Nothing is rejected, because not every URI in a request is used. `may_read` returns
+/// whether the caller may read a URI.
+pub fn notices_for_request(
+    config: &StoreSection,
+    json: &[u8],
+    may_read: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let mut buckets = BTreeSet::new();
+    find_buckets(&serde_json::from_slice(json).unwrap_or_default(), &mut buckets);
+    buckets.retain(|uri| match uri.starts_with("s3://") {
+        true => s3::targets_aws(&config.s3),
+        false => {
+            config.gcs.endpoint.is_empty() && s3::read_env_var("STORAGE_EMULATOR_HOST").is_none()
+        }
+    });
+
+    let external_buckets = buckets.iter().filter(|uri| !store_buckets(config).contains(*uri));
+    let results = external_buckets.map(|uri| bucket_notice(config, uri, may_read));
+    results
+        .filter_map(|result| result.unwrap_or_else(|error| Some(format!("warning: {error}"))))
+        .collect()
+}
+
+/// Prints a notice, unless this process already has.
+pub fn print_once(text: &str) {
+    if api::lock(&PRINTED_NOTICES).insert(text.to_owned()) {
+        // A closed terminal must not stop the work.
+        let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
+    }
+}
+
+/// Returns the `SCHEME://BUCKET` part of a URI.
+fn bucket_of(uri: &str) -> Option<String> {
+    let (scheme, rest) = uri.split_once("://")?;
+    let name = rest.split('/').next().filter(|name| !name.is_empty())?;
+    Some(format!("{scheme}://{name}"))
+}
+
+/// Returns the buckets listed in the configuration.
+fn configured_buckets(config: &StoreSection) -> BTreeSet<String> {
+    let uris = config.cloud_buckets.iter().chain([&config.uri]);
+    uris.filter_map(|uri| bucket_of(uri)).collect()
+}
+
+/// Returns the buckets that live inside the cluster's store.
+fn store_buckets(config: &StoreSection) -> BTreeSet<String> {
+    let folder = config.uri.strip_prefix("file://").map(|it| Path::new(it).join("buckets"));
+    let entries = folder.and_then(|folder| std::fs::read_dir(folder).ok());
+    let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let uris = names.map(|name| format!("s3://{}", name.display()));
+    let default_bucket =
+        (!config.uri.starts_with("s3://")).then(|| format!("s3://{DEFAULT_BUCKET}"));
+    uris.filter(|uri| !uri.starts_with("s3://.")).chain(default_bucket).collect()
+}
+
+/// Returns the known bucket that `uri` may be a typo of.
+fn closest_bucket<'a>(uri: &str, known_buckets: &'a BTreeSet<String>) -> Option<&'a String> {
+    let name = |uri: &str| uri.rsplit('/').next().unwrap_or_default().to_lowercase();
+    let names = Vec::from_iter(known_buckets.iter().map(|known_uri| name(known_uri)));
+    let closest_name = closest_name(&name(uri), &Vec::from_iter(names.iter().map(String::as_str)))?;
+    known_buckets.iter().find(|known_uri| name(known_uri) == closest_name)
+}
+
+/// Collects the buckets of all `s3://` and `gs://` strings, skipping names that still contain a
+/// placeholder.
+fn find_buckets(value: &Value, buckets: &mut BTreeSet<String>) {
+    match value {
+        Value::String(text) if text.starts_with("s3://") || text.starts_with("gs://") => {
+            let is_allowed_char = |it: char| it.is_ascii_alphanumeric() || ":/.-_".contains(it);
+            buckets.extend(bucket_of(text).filter(|uri| uri.chars().all(is_allowed_char)));
+        }
+        Value::Array(items) => items.iter().for_each(|child| find_buckets(child, buckets)),
+        Value::Object(members) => {
+            // Arguments and environment variables are interpreted by the user's code, not by the
+            // cluster.
+            let relevant_members =
+                members.iter().filter(|(key, _)| !["argv", "environment"].contains(&key.as_str()));
+            relevant_members.for_each(|(_, child)| find_buckets(child, buckets));
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn uri_set(uris: &[&str]) -> BTreeSet<String> {
+        uris.iter().map(|uri| (*uri).to_owned()).collect()
+    }
+
+    #[test]
+    fn typos_get_a_suggestion_and_unrelated_names_do_not() {
+        let known_buckets = uri_set(&["s3://cohort", "s3://training-data", "gs://images"]);
+        for (uri, expected) in [
+            ("s3://cohrot", Some("s3://cohort")),
+            ("s3://COHORT", Some("s3://cohort")),
+            ("s3://training_data", Some("s3://training-data")),
+            ("s3://trainingdata2", Some("s3://training-data")),
+            ("s3://images", Some("gs://images")),
+            ("s3://sagemaker-sample-files", None),
+            ("s3://a", None),
+        ] {
+            assert_eq!(closest_bucket(uri, &known_buckets).map(String::as_str), expected, "{uri}");
+        }
+    }
+
+    #[test]
+    fn configured_buckets_include_the_store_and_cloud_buckets() {
+        let cloud_buckets = vec!["s3://data/".into(), "gs://more".into()];
+        let config = StoreSection {
+            uri: "s3://main/store".into(),
+            cloud_buckets,
+            ..StoreSection::default()
+        };
+        assert_eq!(configured_buckets(&config), uri_set(&["s3://data", "gs://more", "s3://main"]));
+        assert_eq!(store_buckets(&config), uri_set(&[]), "in S3, `cohort` may be a stranger's");
+    }
+
+    #[test]
+    fn bucket_uris_are_found_anywhere_in_a_request() {
+        let request = json!({
+            "channels": { "train": { "uri": "s3://one/a" }, "test": "file:///b" },
+            "outputs": [{ "uri": "gs://two" }, "s3://{parameters.bucket}/c", "s3://"],
+            "argv": ["s3://three"],
+        });
+
+        let mut buckets = BTreeSet::new();
+        find_buckets(&request, &mut buckets);
+        assert_eq!(buckets, uri_set(&["s3://one", "gs://two"]));
+    }
+}

@@ -1,0 +1,339 @@
+//! Reads the columns of a Parquet file in batches of rows.
+//!
+//! The `parquet` crate's record reader is avoided because it copies every column name for every
+//! row.
+
+use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use jiff::tz::TimeZone;
+use parquet::basic::{LogicalType, TimeUnit, Type as Physical};
+use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
+use parquet::data_type::DataType;
+use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::record::Field;
+use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
+
+use crate::parquet_depth::{MAX_DEPTH, is_too_deep};
+use crate::parquet_pages::CheckedPageReader;
+
+/// Limits the digits after a decimal's point, because formatting takes quadratic time.
+const MAX_DECIMAL_SCALE: i32 = 1_000;
+
+/// An open Parquet file.
+pub struct ParquetFile {
+    file: Arc<File>,
+    /// The footer metadata.
+    pub metadata: ParquetMetaData,
+    /// A virtual last column, with its start and step.
+    pub(crate) range_index: Option<(ColumnDescPtr, (i64, i64))>,
+}
+
+impl ParquetFile {
+    /// Reads the file's footer.
+    pub fn new(file: File) -> Result<Self> {
+        if is_too_deep(&file) == Some(true) {
+            let message =
+                format!("its columns are nested more than {MAX_DEPTH} deep: flatten them");
+            return Err(ParquetError::General(message));
+        }
+
+        let metadata = catch_unwind(|| ParquetMetaDataReader::new().parse_and_finish(&file))
+            .map_err(|_| ParquetError::General("its description is damaged".into()))??;
+        Ok(Self { file: Arc::new(file), metadata, range_index: None })
+    }
+
+    /// Adds a named pandas `RangeIndex` as the last column. pandas stores it only as metadata.
+    pub(crate) fn with_range_index(self) -> Self {
+        let find_index = || {
+            let pandas: serde_json::Value =
+                serde_json::from_str(self.metadata_value("pandas")?).ok()?;
+            let range = &pandas["index_columns"][0];
+            let file = self.metadata.file_metadata();
+            let name = range["name"].as_str()?;
+            let [start, stop, step] = ["start", "stop", "step"].map(|key| range[key].as_i64());
+            let rows = stop?.abs_diff(start?).div_ceil(step?.unsigned_abs().max(1));
+
+            // Some tools copy this metadata to files with different rows.
+            let matches_file = i64::try_from(rows) == Ok(file.num_rows())
+                && file.schema().get_fields().iter().all(|it| it.name() != name);
+            let descriptor = Type::primitive_type_builder(name, Physical::INT64).build().ok()?;
+            let descriptor =
+                Arc::new(ColumnDescriptor::new(Arc::new(descriptor), 0, 0, name.into()));
+            matches_file.then_some((descriptor, (start?, step?)))
+        };
+        Self { range_index: find_index(), ..self }
+    }
+
+    fn metadata_value(&self, key: &str) -> Option<&str> {
+        let pairs = self.metadata.file_metadata().key_value_metadata()?;
+        pairs.iter().find(|pair| pair.key == key)?.value.as_deref()
+    }
+
+    /// Returns each top-level column's name and reader. Structs have no reader.
+    pub fn columns(&self) -> Vec<(&str, Option<ColumnCursor<'_>>)> {
+        let schema = self.metadata.file_metadata().schema_descr();
+        let fields = schema.root_schema().get_fields();
+        let mut leaf_indices = vec![Vec::new(); fields.len()];
+        (0..schema.num_columns())
+            .for_each(|leaf| leaf_indices[schema.get_column_root_idx(leaf)].push(leaf));
+
+        let single_leaf_reader = |leaf_indices: Vec<usize>| {
+            (leaf_indices.len() == 1).then(|| self.column(leaf_indices[0]))
+        };
+        let stored_columns = fields
+            .iter()
+            .zip(leaf_indices)
+            .map(|(field, leaf_indices)| (field.name(), single_leaf_reader(leaf_indices)));
+        let range_index = self.range_index.iter().map(|(descriptor, range)| {
+            (
+                descriptor.name(),
+                Some(ColumnCursor {
+                    range: Some(*range),
+                    ..self.cursor_for(0, descriptor.clone())
+                }),
+            )
+        });
+        stored_columns.chain(range_index).collect()
+    }
+
+    /// Returns the name of a timestamp column's time zone, if it has one.
+    pub fn zone_name(&self, name: &str) -> Option<String> {
+        let schema = self.metadata_value("ARROW:schema")?;
+        find_arrow_time_zone(BASE64_STANDARD.decode(schema).ok()?.get(8..)?, name)
+    }
+
+    /// Looks up a column's time zone. Fails if the zone is unknown.
+    pub fn time_zone(&self, name: &str) -> std::result::Result<Option<TimeZone>, String> {
+        let Some(name) = self.zone_name(name) else { return Ok(None) };
+        let fixed_offset =
+            || jiff::fmt::strtime::parse("%:z", &name).ok()?.offset().map(TimeZone::fixed);
+        let time_zone = TimeZone::get(&name).ok().or_else(fixed_offset);
+        time_zone.map(Some).ok_or_else(|| format!("has the unknown time zone `{name}`"))
+    }
+
+    /// Returns the reader of a leaf column. Each field of a struct is a separate leaf.
+    pub fn column(&self, leaf_index: usize) -> ColumnCursor<'_> {
+        self.cursor_for(leaf_index, self.metadata.file_metadata().schema_descr().column(leaf_index))
+    }
+
+    fn cursor_for(&self, leaf_index: usize, descriptor: ColumnDescPtr) -> ColumnCursor<'_> {
+        ColumnCursor {
+            file: self,
+            leaf_index,
+            descriptor,
+            row_group: 0,
+            rows_read: 0,
+            reader: None,
+            range: None,
+        }
+    }
+}
+
+/// Finds a column's time zone, which Parquet lacks. Arrow stores it in a FlatBuffer, at
+/// `Message.header.fields[].type.timezone`.
+fn find_arrow_time_zone(message: &[u8], name: &str) -> Option<String> {
+    const TIMESTAMP: u8 = 10;
+    let read_u32 = |offset: usize| Some(u32::from_le_bytes(*message.get(offset..)?.first_chunk()?));
+    let read_u16 = |offset: usize| {
+        Some(usize::from(u16::from_le_bytes(*message.get(offset..)?.first_chunk()?)))
+    };
+    let follow_offset = |offset: usize| Some(offset + read_u32(offset)? as usize);
+    let field_offset = |table: usize, field_number: usize| {
+        let vtable = table.checked_add_signed(-(read_u32(table)? as i32 as isize))?;
+        let offset = read_u16(vtable + 4 + 2 * field_number)
+            .filter(|_| read_u16(vtable) > Some(4 + 2 * field_number))?;
+        (offset > 0).then_some(table + offset)
+    };
+    let read_string = |table: usize, field_number: usize| {
+        let offset = follow_offset(field_offset(table, field_number)?)?;
+        str::from_utf8(message.get(offset + 4..offset + 4 + read_u32(offset)? as usize)?).ok()
+    };
+
+    let fields =
+        follow_offset(field_offset(follow_offset(field_offset(follow_offset(0)?, 2)?)?, 1)?)?;
+    let mut fields = (0..read_u32(fields)? as usize)
+        .map_while(|position| follow_offset(fields + 4 + 4 * position));
+    let field = fields.find(|field| read_string(*field, 0) == Some(name))?;
+    (message.get(field_offset(field, 2)?) == Some(&TIMESTAMP)).then_some(())?;
+    read_string(follow_offset(field_offset(field, 3)?)?, 1).map(String::from)
+}
+
+/// Reads one column from its first row to its last.
+pub struct ColumnCursor<'a> {
+    file: &'a ParquetFile,
+    leaf_index: usize,
+    pub(crate) descriptor: ColumnDescPtr,
+    row_group: usize,
+    /// Counted within the current row group.
+    rows_read: usize,
+    /// None before the first row of a row group.
+    reader: Option<ColumnReader>,
+    /// The next value and the step, if this is a virtual range index.
+    pub(crate) range: Option<(i64, i64)>,
+}
+
+/// A column's values for a batch of rows.
+pub struct ColumnBatch<V> {
+    /// One value per row, or all values of its lists.
+    pub values: Vec<V>,
+    /// For each value, the nested list that it continues: 1 is the outermost, and 0 starts a new
+    /// row.
+    pub repetition_levels: Vec<i16>,
+}
+
+impl ColumnCursor<'_> {
+    /// Returns the nesting depth of this column's lists, or 0 if it has none.
+    pub fn list_depth(&self) -> usize {
+        usize::try_from(self.descriptor.max_rep_level()).unwrap_or(0)
+    }
+
+    /// Reads up to `rows` rows; the batch is empty only at the end. Columns read with the same
+    /// counts stay aligned.
+    pub fn read<V>(&mut self, rows: usize, convert: impl Fn(Field) -> V) -> Result<ColumnBatch<V>> {
+        while let Some(group) = self.file.metadata.row_groups().get(self.row_group) {
+            let group_rows = usize::try_from(group.num_rows()).unwrap_or(0);
+            let rows = rows.min(group_rows - self.rows_read);
+            if rows == 0 {
+                self.row_group += 1;
+                self.rows_read = 0;
+                self.reader = None;
+                continue;
+            }
+
+            self.rows_read += rows;
+            if let Some((next, step)) = &mut self.range {
+                let next_value = |_| Field::Long(std::mem::replace(next, next.wrapping_add(*step)));
+                let values = (0..rows).map(next_value).map(convert).collect();
+                return Ok(ColumnBatch { values, repetition_levels: vec![0; rows] });
+            }
+
+            // The decoders panic on some damaged pages.
+            let cells = catch_unwind(AssertUnwindSafe(|| {
+                let reader = match &mut self.reader {
+                    Some(reader) => reader,
+                    empty_slot => {
+                        let file = self.file.file.clone();
+                        let chunk = group.column(self.leaf_index);
+                        let pages = CheckedPageReader::new(file, chunk, group_rows)?;
+                        empty_slot
+                            .insert(get_column_reader(self.descriptor.clone(), Box::new(pages)))
+                    }
+                };
+                read_batch(reader, &self.descriptor, rows, convert)
+            }));
+            let corruption_message =
+                || format!("column `{}` is damaged", self.descriptor.path().string());
+            return cells.unwrap_or_else(|_| Err(ParquetError::General(corruption_message())));
+        }
+        Ok(ColumnBatch { values: Vec::new(), repetition_levels: Vec::new() })
+    }
+}
+
+fn read_batch<V>(
+    reader: &mut ColumnReader,
+    descriptor: &ColumnDescPtr,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+) -> Result<ColumnBatch<V>> {
+    if descriptor.type_scale() > MAX_DECIMAL_SCALE {
+        let message = format!(
+            "found {} decimals, expected at most {MAX_DECIMAL_SCALE}",
+            descriptor.type_scale()
+        );
+        return Err(ParquetError::General(message));
+    }
+
+    match reader {
+        ColumnReader::BoolColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| Ok(Field::Bool(value)))
+        }
+        ColumnReader::Int32ColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| {
+                Ok(replace_out_of_range(Field::convert_int32(descriptor, value)))
+            })
+        }
+        ColumnReader::Int64ColumnReader(reader) => {
+            // The crate treats nanosecond timestamps as plain numbers.
+            let is_nanoseconds = matches!(descriptor.logical_type_ref(),
+                Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
+            read_typed_batch(reader, descriptor, rows, convert, |value| {
+                Ok(match is_nanoseconds {
+                    true => Field::TimestampMicros(value / 1000),
+                    false => replace_out_of_range(Field::convert_int64(descriptor, value)),
+                })
+            })
+        }
+        ColumnReader::Int96ColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| {
+                Ok(replace_out_of_range(Field::convert_int96(descriptor, value)))
+            })
+        }
+        ColumnReader::FloatColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| Ok(Field::Float(value)))
+        }
+        ColumnReader::DoubleColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| Ok(Field::Double(value)))
+        }
+        ColumnReader::ByteArrayColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| {
+                // The crate's error would include the whole string.
+                let field = Field::convert_byte_array(descriptor, value);
+                field.map_err(|_| ParquetError::General("a text is not UTF-8".into()))
+            })
+        }
+        ColumnReader::FixedLenByteArrayColumnReader(reader) => {
+            read_typed_batch(reader, descriptor, rows, convert, |value| {
+                Field::convert_byte_array(descriptor, value.into())
+            })
+        }
+    }
+}
+
+/// Replaces times that the crate panics on when formatting: those over 260,000 years away, such as
+/// a database's `infinity`.
+#[inline]
+fn replace_out_of_range(field: Field) -> Field {
+    let years = match field {
+        Field::Date(days) => i64::from(days) / 365,
+        Field::TimestampMillis(millis) => millis / (365 * 86_400_000),
+        Field::TimestampMicros(micros) => micros / (365 * 86_400_000_000),
+        _ => return field,
+    };
+    if years.abs() < 250_000 { field } else { Field::Str("out of range".into()) }
+}
+
+fn read_typed_batch<T: DataType, V>(
+    reader: &mut ColumnReaderImpl<T>,
+    descriptor: &ColumnDescriptor,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+    to_field: impl Fn(T::T) -> Result<Field>,
+) -> Result<ColumnBatch<V>> {
+    let mut raw_values = Vec::new();
+    let mut definition_levels = Vec::new();
+    let mut repetition_levels = Vec::new();
+    let levels = (Some(&mut definition_levels), Some(&mut repetition_levels));
+    let (actual_rows, _, count) = reader.read_records(rows, levels.0, levels.1, &mut raw_values)?;
+    if actual_rows != rows {
+        return Err(ParquetError::General(format!("{actual_rows} rows, expected {rows}")));
+    }
+
+    // Both level lists are empty when each row has exactly one value.
+    let max_definition_level = descriptor.max_def_level();
+    definition_levels.resize(count, max_definition_level);
+    repetition_levels.resize(count, 0);
+
+    let mut raw_values = raw_values.into_iter();
+    let mut values = Vec::with_capacity(count);
+    for level in definition_levels {
+        match if level == max_definition_level { raw_values.next() } else { None } {
+            Some(value) => values.push(convert(to_field(value)?)),
+            None => values.push(convert(Field::Null)),
+        }
+    }
+    Ok(ColumnBatch { values, repetition_levels })
+}

@@ -1,0 +1,156 @@
+//! Reopenable sources of a table's bytes.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Cursor, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::Deserialize;
+use tempfile::NamedTempFile;
+
+/// A table's file format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TableFormat {
+    /// Delimited text, with any separator.
+    Csv,
+    /// A JSON document, or JSON Lines.
+    Json,
+    /// Apache Parquet.
+    Parquet,
+    /// Excel's `.xlsx`.
+    Workbook,
+}
+
+type ByteReader = Box<dyn Read + Send>;
+
+/// A file, or the body of a request.
+#[derive(Clone)]
+pub struct TableSource {
+    /// The name used in messages.
+    pub name: String,
+    /// The keys and values of folders such as `year=2024`.
+    pub partitions: Vec<(String, String)>,
+    /// The path, if the source is a local file.
+    pub path: Option<PathBuf>,
+    opener: Arc<dyn Fn() -> io::Result<ByteReader> + Send + Sync>,
+}
+
+impl TableSource {
+    /// Creates a source from a function that reopens the bytes from the start.
+    pub fn new(name: &str, opener: Arc<dyn Fn() -> io::Result<ByteReader> + Send + Sync>) -> Self {
+        Self { name: name.into(), partitions: Vec::new(), path: None, opener }
+    }
+
+    /// Creates an in-memory source.
+    pub fn from_bytes(name: &str, content: Vec<u8>) -> Self {
+        let content = Arc::<[u8]>::from(content);
+        Self::new(name, Arc::new(move || Ok(Box::new(Cursor::new(content.clone())))))
+    }
+
+    /// Creates a file source. Folders between `root` and the file can be partitions.
+    pub fn from_file(path: &Path, root: &Path) -> Self {
+        let relative_path = path.strip_prefix(root).ok().filter(|it| it.file_name().is_some());
+        let name = relative_path
+            .map_or(path.file_name().unwrap_or_default(), Path::as_os_str)
+            .to_string_lossy();
+
+        let decode =
+            |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let folders = name.rsplit_once('/').map_or("", |(folders, _)| folders).split('/');
+        let pairs = folders.filter_map(|it| it.split_once('=')).filter(|(key, _)| !key.is_empty());
+        let partitions = pairs
+            .map(|(key, value)| {
+                (decode(key), decode(value).replace("__HIVE_DEFAULT_PARTITION__", ""))
+            })
+            .collect();
+
+        let owned_path = path.to_owned();
+        let source = Self::new(&name, Arc::new(move || Ok(Box::new(File::open(&owned_path)?))));
+        Self { partitions, path: Some(path.into()), ..source }
+    }
+
+    /// Opens the source, decompressing gzip and zstd. Returns the reader, its first bytes, and
+    /// whether it was compressed.
+    pub fn open(&self) -> io::Result<(ByteReader, Vec<u8>, bool)> {
+        Self::decompress((self.opener)()?)
+    }
+
+    /// Does the same as `open`, for any reader.
+    pub fn decompress(bytes: ByteReader) -> io::Result<(ByteReader, Vec<u8>, bool)> {
+        let peek = |mut bytes: ByteReader| -> io::Result<(ByteReader, Vec<u8>)> {
+            let mut magic = Vec::new();
+            bytes.by_ref().take(8).read_to_end(&mut magic)?;
+            Ok((Box::new(Cursor::new(magic.clone()).chain(bytes)), magic))
+        };
+
+        let (bytes, magic) = peek(bytes)?;
+        let (bytes, magic) = match magic[..] {
+            [0x1f, 0x8b, ..] => peek(Box::new(flate2::read::MultiGzDecoder::new(bytes)))?,
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => peek(Box::new(zstd::Decoder::new(bytes)?))?,
+            _ => return Ok((bytes, magic, false)),
+        };
+        Ok((bytes, magic, true))
+    }
+
+    /// Returns the content as a file, copying it if necessary. Formats with a footer need to seek.
+    pub fn to_seekable_file(&self) -> io::Result<File> {
+        match (self.open()?, &self.path) {
+            ((_, _, false), Some(path)) => File::open(path),
+            ((mut bytes, ..), _) => {
+                let mut file = tempfile::tempfile()?;
+                io::copy(&mut bytes, &mut file).map(|_| file)
+            }
+        }
+    }
+}
+
+pub(crate) fn read_error(error: impl std::fmt::Display) -> String {
+    format!("cannot be read: {error}")
+}
+
+/// CSV converted from a typed format. Strings are quoted, and other values are not.
+#[derive(Default)]
+pub(crate) struct CsvBuffer {
+    pub(crate) text: String,
+    /// Holds the rows that exceeded the memory limit.
+    spill_file: Option<BufWriter<NamedTempFile>>,
+}
+
+impl CsvBuffer {
+    pub(crate) fn end_row(&mut self) -> Result<(), String> {
+        self.text.push('\n');
+        if self.text.len() > 32 << 20 { self.spill().map_err(read_error) } else { Ok(()) }
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        let file = match &mut self.spill_file {
+            Some(file) => file,
+            empty_slot => empty_slot.insert(BufWriter::new(NamedTempFile::new()?)),
+        };
+        file.write_all(std::mem::take(&mut self.text).as_bytes())
+    }
+
+    pub(crate) fn finish(mut self) -> Result<TableSource, String> {
+        if self.spill_file.is_some() {
+            self.spill().map_err(read_error)?;
+        }
+
+        let Some(file) = self.spill_file else {
+            return Ok(TableSource::from_bytes("", self.text.into()));
+        };
+        let file = file.into_inner().map_err(read_error)?;
+        Ok(TableSource::new("", Arc::new(move || Ok(Box::new(file.reopen()?)))))
+    }
+}
+
+/// Appends a cell in quotes.
+pub(crate) fn push_quoted(text: &str, output: &mut String) {
+    output.push('"');
+    if text.contains('"') {
+        output.push_str(&text.replace('"', "\"\""))
+    } else {
+        output.push_str(text)
+    }
+    output.push('"');
+}

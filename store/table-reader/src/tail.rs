@@ -1,0 +1,227 @@
+//! Detects lines below a table's data: totals, footers and empty rows.
+
+use crate::excerpt;
+use crate::form::{TOTAL_WORDS, is_missing, is_number_or_date, is_text, is_total};
+use crate::number::parse_number;
+use crate::part::{RowBlock, TablePart};
+use crate::source::TableFormat;
+
+/// The number of trailing rows that are examined.
+pub(crate) const TAIL_ROWS: usize = 8;
+const SUMMARY_WORDS: &str = "mean average avg median count min max";
+
+/// A row's line number and cells.
+pub(crate) type TailRow = (u64, Vec<String>);
+
+fn has_word(cell: &str, words: &str) -> bool {
+    cell.len() < 40
+        && cell
+            .split([' ', ':', '('])
+            .any(|word| words.split(' ').any(|it| it == word.to_lowercase()))
+}
+
+fn has_total_label(row: &TailRow) -> bool {
+    row.1.iter().any(|cell| has_word(cell, TOTAL_WORDS))
+}
+
+/// Returns whether some cell is just a word such as `Mean`. `Max` and `Count` are excluded, as they
+/// can be names.
+fn has_mean_label(row: &TailRow) -> bool {
+    let words = || SUMMARY_WORDS.split(' ').take(4);
+    row.1.iter().any(|cell| words().any(|it| it.eq_ignore_ascii_case(cell.trim_end_matches(':'))))
+}
+
+/// Returns whether a row is a remark, a code fence or a row count. A truncated data row is an error
+/// instead.
+fn is_footer(part: &TablePart, (_, cells): &TailRow, above: &[TailRow]) -> bool {
+    let is_lone_text =
+        part.width > 1 && cells[1..].iter().all(String::is_empty) && !is_number_or_date(&cells[0]);
+    let is_among_values = above.iter().any(|row| is_number_or_date(&row.1[0]));
+    let is_remark = cells[0].starts_with(['#', '*', '(', '©']) || cells[0].contains(": ");
+
+    cells[0] == "```"
+        || (is_lone_text
+            && !is_missing(&cells[0])
+            && (is_remark || (is_among_values && cells[0].contains(' '))))
+}
+
+/// Returns whether at least half of a row's numbers are far larger than those above them.
+fn has_outsized_numbers(row: &TailRow, above: &[TailRow]) -> bool {
+    let magnitude =
+        |cell: &String| parse_number(cell, '.').or_else(|| parse_number(cell, ',')).map(f64::abs);
+    let is_outsized = |index: usize, value: f64| {
+        value > 2.0 * above.iter().filter_map(|it| magnitude(it.1.get(index)?)).fold(0.0, f64::max)
+    };
+
+    let results = Vec::from_iter(
+        row.1.iter().enumerate().filter_map(|(index, it)| Some(is_outsized(index, magnitude(it)?))),
+    );
+    above.len() >= 4
+        && !results.is_empty()
+        && results.iter().filter(|it| **it).count() * 2 >= results.len()
+}
+
+pub(crate) fn collect_rows(part: &TablePart, text: &[u8], line: u64) -> Vec<TailRow> {
+    let mut rows = Vec::new();
+    let _ = part.for_each_raw_row(text, line, |line, _, cells| {
+        rows.push((line, cells.iter().map(|cell| cell.text.to_string()).collect()));
+        Ok(true)
+    });
+    rows
+}
+
+pub(crate) fn may_have_footer(part: &TablePart) -> bool {
+    let options = &part.options;
+    matches!(part.format, TableFormat::Csv | TableFormat::Workbook)
+        && !options.is_exact
+        && (part.header.is_some() || !options.is_request)
+}
+
+/// Returns whether the caller matches predictions to rows by position. A workbook always counts as
+/// a saved file instead.
+fn must_keep_every_row(part: &TablePart) -> bool {
+    part.options.is_request && !part.options.is_file && part.format == TableFormat::Csv
+}
+
+/// Returns whether a line cannot be a record: it lacks cells, or has text where the rows above have
+/// numbers or dates.
+fn is_malformed(part: &TablePart, (_, cells): &TailRow, above: &[TailRow]) -> bool {
+    let has_only_values = |index: usize| {
+        let column = || above.iter().filter_map(|row| row.1.get(index));
+        column().any(|cell| is_number_or_date(cell)) && !column().any(|cell| is_text(cell))
+    };
+    cells.len() < part.min_width
+        || cells.iter().enumerate().any(|(index, cell)| is_text(cell) && has_only_values(index))
+}
+
+/// Returns whether a file's last block may end with lines that are not data.
+pub(crate) fn may_end_with_footer(part: &TablePart, block: &RowBlock) -> bool {
+    let lines = block.text.split_inclusive(|byte| *byte == b'\n').rev();
+    let mut non_empty_lines = 0;
+    let is_in_tail = |line: &&[u8]| {
+        non_empty_lines += usize::from(line.iter().any(u8::is_ascii_alphanumeric));
+        non_empty_lines <= TAIL_ROWS
+    };
+    let length: usize = lines.take_while(is_in_tail).map(<[u8]>::len).sum();
+    let rows = collect_rows(part, &block.text[block.text.len() - length..], 0);
+
+    let is_suspicious = |(last, above): (&TailRow, &[TailRow])| {
+        above.len() < 4
+            || rows.iter().any(has_total_label)
+            || is_footer(part, last, above)
+            || has_outsized_numbers(last, above)
+            || (has_mean_label(last) && !above.iter().any(has_mean_label))
+            || last.1.iter().all(String::is_empty)
+    };
+    may_have_footer(part) && rows.split_last().is_none_or(is_suspicious)
+}
+
+/// Sums each column over the rows before line `end`, once for each decimal mark.
+fn column_sums(part: &TablePart, end: u64) -> Result<Vec<[f64; 2]>, String> {
+    let mut sums = vec![[0.0; 2]; part.width];
+    let mut blocks = part.block_reader(true)?;
+    while let Some(block) = blocks.next_block()? {
+        part.for_each_raw_row(&block.text, block.line, |line, _, cells| {
+            for (sum, cell) in sums.iter_mut().zip(cells).filter(|_| line < end) {
+                *sum = [0, 1].map(|index| {
+                    sum[index] + parse_number(&cell.text, ['.', ','][index]).unwrap_or(0.0)
+                });
+            }
+            Ok(line < end)
+        })?;
+    }
+    Ok(sums)
+}
+
+/// Returns the first line after the data, if a footer follows. `rows` are the last non-empty rows,
+/// and `empty_lines` is the range of empty rows after them.
+pub(crate) fn find_data_end(
+    part: &TablePart,
+    mut rows: &[TailRow],
+    empty_lines: Option<(u64, u64)>,
+    notes: &mut Vec<String>,
+) -> Result<Option<u64>, String> {
+    if !may_have_footer(part) || rows.is_empty() {
+        return Ok(None);
+    }
+    let may_skip = |row: &TailRow, above: &[TailRow]| {
+        !must_keep_every_row(part) || is_malformed(part, row, above)
+    };
+    let empty_lines = empty_lines.filter(|_| !must_keep_every_row(part));
+
+    // Spreadsheets leave several empty rows. A single one is more likely a record whose values are
+    // all missing.
+    let mut end = empty_lines.filter(|(first, last)| part.width > 1 && first < last).map(|it| it.0);
+    notes.extend(end.map(|line| format!("the rows without cells from line {line} on are skipped")));
+
+    while let [above @ .., last] = rows
+        && !above.is_empty()
+        && is_footer(part, last, above)
+        && may_skip(last, above)
+    {
+        notes.push(format!(
+            "below the rows, line {} (`{}`) is skipped",
+            last.0,
+            excerpt(&last.1[0])
+        ));
+        end = Some(last.0);
+        rows = above;
+    }
+
+    let is_summary = |row: &TailRow| row.1.iter().any(|cell| has_word(cell, SUMMARY_WORDS));
+    let Some(index) = rows.iter().rposition(|row| !is_summary(row) || has_total_label(row)) else {
+        return Ok(end);
+    };
+    let row = &rows[index];
+    let above = &rows[..index];
+    if above.len() < 2 || !(has_total_label(row) || has_outsized_numbers(row, above)) {
+        let mean = rows[index + 1..]
+            .iter()
+            .find(|it| has_mean_label(it) && !above.iter().any(has_mean_label));
+        notes.extend(mean.map(|(line, _)| {
+            format!(
+                "line {line} is kept, although it looks like a row of means: remove it if it is one"
+            )
+        }));
+        return Ok(end);
+    }
+
+    let is_sum = |(cell, sums): (&String, [f64; 2])| {
+        let values = ['.', ','].map(|mark| parse_number(cell, mark));
+        let is_near = |(value, sum): (&Option<f64>, f64)| {
+            value.is_some_and(|it| it != 0.0 && (it - sum).abs() <= 1e-3 * it.abs())
+        };
+        values.iter().any(Option::is_some).then(|| values.iter().zip(sums).any(is_near))
+    };
+    let results = Vec::from_iter(row.1.iter().zip(column_sums(part, row.0)?).filter_map(is_sum));
+    let matches = results.iter().filter(|it| **it).count();
+
+    let has_gap = row
+        .1
+        .iter()
+        .zip(&above[above.len() - 1].1)
+        .any(|(cell, previous_cell)| cell.is_empty() && !previous_cell.is_empty());
+    let most_sums_match = matches * 2 >= results.len();
+    let is_totals = match has_total_label(row) {
+        true => matches > 0 && (most_sums_match || !part.options.uses_legacy_rules),
+        false => {
+            most_sums_match
+                && matches + usize::from(has_gap) >= 2
+                && !part.options.uses_legacy_rules
+        }
+    };
+
+    if is_totals && may_skip(row, above) {
+        notes.push(format!(
+            "line {} is skipped: it has the totals, which are the sums of the other rows",
+            row.0
+        ));
+        return Ok(Some(row.0));
+    } else if matches > 0 || row.1.iter().any(|cell| is_total(cell)) {
+        notes.push(format!(
+            "line {} is kept, although it looks like a row of totals: remove it if it is one",
+            row.0
+        ));
+    }
+    Ok(end)
+}

@@ -1,0 +1,186 @@
+//! Tests that the reader reports every guess it makes.
+
+use std::sync::Arc;
+
+use parquet::data_type::Int64Type;
+use parquet::file::metadata::KeyValue;
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
+use serde_json::json;
+use table_reader::TableSource;
+
+use crate::{read, read_all, read_with};
+
+/// Builds a workbook with these cells in a column `x`. Style 1 is a duration.
+pub(crate) fn build_workbook(cells: &[&str]) -> Vec<u8> {
+    let rows = ["<c t='str'><v>x</v></c>"].iter().chain(cells);
+    let sheet = String::from_iter(rows.flat_map(|cell| ["<row>", *cell, "</row>"]));
+    let styles =
+        "<numFmt numFmtId='164' formatCode='[h]:mm'/><cellXfs><xf/><xf numFmtId='164'/></cellXfs>";
+
+    let mut zip = Vec::new();
+    let mut central_directory = Vec::new();
+    for (name, text) in [
+        ("xl/workbook.xml", "<sheet name='a' id='1'/>"),
+        ("xl/_rels/workbook.xml.rels", "<Relationship Id='1' Target='a.xml'/>"),
+        ("xl/styles.xml", styles),
+        ("xl/a.xml", sheet.as_str()),
+    ] {
+        let mut crc = flate2::Crc::new();
+        crc.update(text.as_bytes());
+        let [crc, size, length, offset] =
+            [crc.sum(), text.len() as u32, name.len() as u32, zip.len() as u32]
+                .map(u32::to_le_bytes);
+        let shared_header = [&[0; 10][..], &crc, &size, &size, &length].concat();
+        central_directory.extend(
+            [&b"PK\x01\x02\0\0"[..], &shared_header, &[0; 10], &offset, name.as_bytes()].concat(),
+        );
+        zip.extend([&b"PK\x03\x04"[..], &shared_header, name.as_bytes(), text.as_bytes()].concat());
+    }
+
+    [
+        &zip[..],
+        &central_directory,
+        b"PK\x05\x06",
+        &[0; 12],
+        &(zip.len() as u32).to_le_bytes(),
+        &[0; 2],
+    ]
+    .concat()
+}
+
+#[test]
+fn every_guess_produces_a_note() {
+    let formula = |value| format!("<c><f>B1*2</f><v>{value}</v></c>");
+    let zero = formula(0);
+    let six = formula(6);
+    let plain = "<c><v>4</v></c>";
+    for (bytes, options, rows, note) in [
+        ("a\tb\nx\t1.250\ny\t2.500\n".into(), json!({}), "x,1.250\ny,2.500\n", "two ways"),
+        ("a,b\nx,1.250\ny,2.500\n".into(), json!({}), "x,1.250\ny,2.500\n", ""),
+        ("born\n15-Mar-55\n".into(), json!({}), "2055-03-15\n", "no century"),
+        ("born\n15-Mar-1955\n2001/03/15\n".into(), json!({}), "1955-03-15\n2001-03-15\n", ""),
+        (
+            "day\n01/02/2024\n".into(),
+            json!({"date_format": "%Y%m"}),
+            "2024-02-01\n",
+            "the day first",
+        ),
+        ("day\n01/02/2024\n".into(), json!({"date_format": "%m/%d/%Y"}), "2024-01-02\n", ""),
+        (
+            r#"{"u": {"a": 1, "b": 2}, "v": {"a": 3, "b": 4}}"#.into(),
+            json!({}),
+            "1,3\n2,4\n",
+            "are not read",
+        ),
+        (r#"{"u": {"0": 1, "1": 2}, "v": {"0": 3, "1": 4}}"#.into(), json!({}), "1,3\n2,4\n", ""),
+        (
+            r#"{"columns": ["a"], "index": ["u"], "data": [[1]]}"#.into(),
+            json!({}),
+            "1\n",
+            "are not read",
+        ),
+        (
+            "born\n15-Mar-1955\n16-Mar-55\n".into(),
+            json!({}),
+            "1955-03-15\n2055-03-16\n",
+            "no century",
+        ),
+        (
+            "a,b\nx,1\ny,2\nz,6\nMean,3\n".into(),
+            json!({}),
+            "x,1\ny,2\nz,6\nMean,3\n",
+            "row of means",
+        ),
+        ("a,b\nx,1\ny,2\nz,6\nMax,3\n".into(), json!({}), "x,1\ny,2\nz,6\nMax,3\n", ""),
+        (build_workbook(&[&zero, &zero, plain]), json!({}), "0\n0\n4\n", "never computed"),
+        (build_workbook(&[&zero, &six, plain]), json!({}), "0\n6\n4\n", ""),
+    ] {
+        let result = read_with(bytes, options).expect(rows);
+        assert_eq!(result.rows, rows);
+        assert!(result.notes.contains(note), "{rows}: {}", result.notes);
+        assert_eq!(result.notes.is_empty(), note.is_empty(), "{rows}: {}", result.notes);
+    }
+}
+
+#[test]
+fn workbook_cells_are_read_as_displayed() {
+    let text = "<c t='inlineStr'><is><t><![CDATA[R&D]]></t></is></c>";
+    assert_eq!(read(build_workbook(&[text, "<c s='1'><v>1.125</v></c>"])).rows, "R&D\n27:00:00\n");
+}
+
+#[test]
+fn objects_keyed_by_model_columns_are_rows() {
+    let model_options = json!({"like": {"layout": read("a,b\n1,2\n").layout, "needed": [0, 1]}});
+    let result = read_with(r#"{"u": {"a": 1, "b": 2}, "v": {"a": 3, "b": 4}}"#, model_options)
+        .expect("rows");
+    assert_eq!((&*result.rows, &*result.notes), ("1,2\n3,4\n", ""));
+}
+
+#[test]
+fn files_with_different_columns_are_not_silently_combined() {
+    let read_both = |first: &str, second: &str| {
+        let sources = vec![
+            TableSource::from_bytes("a", first.into()),
+            TableSource::from_bytes("b", second.into()),
+        ];
+        read_all(sources, json!({}))
+    };
+
+    let error = read_both("x,_count\n1,2\n", "x\n3\n").expect_err("they differ");
+    assert!(error.contains("b lacks the columns `_count`"), "{error}");
+
+    let result = read_both("town,kind\nBern,u\n", "Ort,Art\nGenf,v\n").expect("rows");
+    assert!(result.notes.contains("(`Ort Art`) is taken for a row"), "{}", result.notes);
+}
+
+#[test]
+fn a_backslash_escapes_a_quote_only_where_nothing_else_fits() {
+    for (cell, expected) in [
+        (r#""say \"a, b\" \\""#, r#""say ""a, b"" \""#),
+        (r#""C:\dir\""#, r"C:\dir\"),
+        (r#""a \""b"" c""#, r#""a \""b"" c""#),
+    ] {
+        assert_eq!(
+            read(format!("n,text\r\n1,{cell}\r\n2,x\r\n")).rows,
+            format!("1,{expected}\n2,x\n")
+        );
+    }
+}
+
+#[test]
+fn named_pandas_range_index_becomes_a_column() {
+    let parquet_with_index = |name: Option<&str>, stop: i64| {
+        let schema =
+            Arc::new(parse_message_type("message m { required int64 x; }").expect("valid"));
+        let mut file =
+            SerializedFileWriter::new(Vec::new(), schema, Arc::default()).expect("begun");
+        for values in [&[7, 8][..], &[9]] {
+            let mut group = file.next_row_group().expect("a group");
+            let mut column = group.next_column().expect("written").expect("a column");
+            column.typed::<Int64Type>().write_batch(values, None, None).expect("written");
+            column.close().and_then(|()| group.close()).expect("closed");
+        }
+
+        let index = json!({"kind": "range", "name": name, "start": 10, "stop": stop, "step": 2});
+        let pandas = json!({"index_columns": [index]}).to_string();
+        file.append_key_value_metadata(KeyValue::new("pandas".into(), pandas));
+        file.into_inner().expect("ended")
+    };
+
+    let result = read(parquet_with_index(Some("id"), 15));
+    assert_eq!(
+        (&*result.typed_columns.join(" "), &*result.rows),
+        ("x:Integer id:Integer", "7,10\n8,12\n9,14\n")
+    );
+
+    let model_options = json!({"like": {"layout": read("1\n").layout, "needed": [0]}});
+    for (bytes, options) in [
+        (parquet_with_index(None, 16), json!({})),
+        (parquet_with_index(Some("id"), 90), json!({})),
+        (parquet_with_index(Some("id"), 16), json!({"is_earlier": true})),
+        (parquet_with_index(Some("id"), 16), model_options),
+    ] {
+        assert_eq!(read_with(bytes, options).expect("rows").rows, "7\n8\n9\n");
+    }
+}

@@ -1,0 +1,328 @@
+//! Changes the adapters of a trained model: adds, removes and merges them.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::Path;
+
+use super::adapter::{AdapterMatrices, BASE_MODEL_NAME, LoraConfig};
+use super::parameters::{ALGORITHM_NAME, TransformerConfig};
+use super::{adapter_warnings, peft};
+use crate::block::ParamSpec;
+use crate::descriptor::ModelDescriptor;
+use crate::error::AlgorithmError;
+use crate::export::ExportedFile;
+use crate::parameters::ParamTable;
+use crate::weights::{ADAPTER_PREFIX, WeightFile, write_weights};
+use ops::Matrix;
+
+/// A language model whose adapters are being changed.
+pub struct AdapterEditor {
+    descriptor: ModelDescriptor,
+    parameters: TransformerConfig,
+    weights: WeightFile,
+    /// The tensors of new adapters.
+    new_tensors: BTreeMap<String, Vec<f32>>,
+}
+
+/// An adapter outside of a model.
+pub struct DetachedAdapter {
+    pub(super) adapter: LoraConfig,
+    /// The model that the adapter was trained on.
+    pub(super) base: BaseIdentity,
+    /// `a` and `b` of each pair.
+    pub(super) values: Vec<Vec<f32>>,
+    /// Warnings about accompanying files and settings that are ignored.
+    pub warnings: Vec<String>,
+}
+
+/// Identifies a base model, ignoring its adapters.
+#[derive(Debug)]
+pub(super) struct BaseIdentity {
+    /// The Hub repository, or the name or path that was given to PEFT.
+    pub(super) name: Option<String>,
+    pub(super) digest: Option<String>,
+}
+
+impl BaseIdentity {
+    /// Checks whether two identities refer to the same model. Returns `None` if that cannot be
+    /// determined. The error describes the difference.
+    fn compare(&self, model: &Self) -> Option<Result<(), String>> {
+        let names = self.name.as_deref().zip(model.name.as_deref());
+        let digests = self.digest.as_deref().zip(model.digest.as_deref());
+        // Hub mirrors and local downloads keep the name's last segment, but may use another weight
+        // format and so have another digest.
+        let last_segment =
+            |name: &str| name.trim_end_matches('/').rsplit('/').next().map(str::to_lowercase);
+        let is_repository =
+            |name: &str| name.split('/').count() == 2 && !name.starts_with(['/', '.', '~']);
+
+        match (names, digests) {
+            (_, Some((expected, actual))) if expected == actual => Some(Ok(())),
+            (Some((expected, actual)), _) if last_segment(expected) == last_segment(actual) => {
+                Some(Ok(()))
+            }
+            (Some((expected, actual)), _) if is_repository(expected) => {
+                Some(Err(format!("`{expected}`, and this model is `{actual}`")))
+            }
+            (_, Some((expected, actual))) => Some(Err(format!(
+                "weights with the digest {expected:.12}, and this model's have {actual:.12}"
+            ))),
+            _ => None,
+        }
+    }
+}
+
+fn adapter_error(message: String) -> AlgorithmError {
+    AlgorithmError::Adapter(message)
+}
+
+impl AdapterEditor {
+    /// Starts editing a model.
+    ///
+    /// # Errors
+    /// If the model is not a language model.
+    pub fn new(descriptor: &ModelDescriptor, weights: &WeightFile) -> Result<Self, AlgorithmError> {
+        if descriptor.algorithm != ALGORITHM_NAME {
+            let algorithm = &descriptor.algorithm;
+            return Err(adapter_error(format!(
+                "only language models have adapters, this is a `{algorithm}`"
+            )));
+        }
+
+        let parameters = TransformerConfig::from_descriptor(descriptor)?.0;
+        let descriptor = descriptor.clone();
+        let weights = weights.clone();
+        Ok(Self { descriptor, parameters, weights, new_tensors: BTreeMap::new() })
+    }
+
+    /// Returns the names of the model's adapters.
+    pub fn adapter_names(&self) -> Vec<String> {
+        self.parameters.adapters.keys().cloned().collect()
+    }
+
+    /// Returns the default adapter's name, or `base` if there is none.
+    pub fn default_adapter(&self) -> &str {
+        self.parameters.default_adapter.as_deref().unwrap_or(BASE_MODEL_NAME)
+    }
+
+    /// Sets the default adapter. The name `base` clears it.
+    ///
+    /// # Errors
+    /// If the model has no such adapter.
+    pub fn set_default_adapter(&mut self, name: &str) -> Result<(), AlgorithmError> {
+        self.parameters.default_adapter = (name != BASE_MODEL_NAME).then(|| name.to_owned());
+        self.parameters.check_adapters().map_err(adapter_error)
+    }
+
+    /// Removes an adapter.
+    ///
+    /// # Errors
+    /// If the model has no such adapter.
+    pub fn remove(&mut self, name: &str) -> Result<(), AlgorithmError> {
+        self.parameters.default_adapter.take_if(|default| default == name);
+        let removed = self.parameters.adapters.remove(name).map(drop);
+        self.parameters.removed_adapters.extend(removed.map(|()| name.to_owned()));
+        removed.ok_or_else(|| adapter_error(format!("the model has no adapter `{name}` to remove")))
+    }
+
+    /// Reads a folder that PEFT has saved.
+    ///
+    /// # Errors
+    /// If the adapter is corrupt, has another model's shapes, or uses an unsupported feature.
+    pub fn read_peft(&self, folder: &Path) -> Result<DetachedAdapter, AlgorithmError> {
+        let detached_adapter = peft::read_adapter(folder, &self.parameters.architecture)?;
+        Ok(DetachedAdapter {
+            warnings: adapter_warnings::for_folder(folder, &self.parameters),
+            ..detached_adapter
+        })
+    }
+
+    /// Reads the default adapter of another model.
+    ///
+    /// # Errors
+    /// If `other` has no default adapter, or its layers have different shapes.
+    pub fn read_from_model(&self, other: &Self) -> Result<DetachedAdapter, AlgorithmError> {
+        let Some((name, adapter)) = other.parameters.default_adapter_entry() else {
+            return Err(adapter_error(match other.adapter_names().join(", ") {
+                names if names.is_empty() => "the model has no adapter".into(),
+                names => format!("the model has no default adapter: choose one of {names}"),
+            }));
+        };
+
+        let [architecture, other_architecture] =
+            [self, other].map(|model| model.parameters.architecture);
+        let pairs = adapter.all_pairs(name, &other_architecture);
+        let shapes = |pairs: &[AdapterMatrices]| -> Vec<Vec<usize>> {
+            pairs.iter().flat_map(|pair| [pair.a.shape.clone(), pair.b.shape.clone()]).collect()
+        };
+        if adapter.validate(architecture.family).is_err()
+            || shapes(&adapter.all_pairs(name, &architecture)) != shapes(&pairs)
+        {
+            return Err(adapter_error(format!(
+                "it is an adapter of another model, whose layers have other shapes ({} of width {}, \
+                 this one has {} of width {})",
+                other_architecture.layers,
+                other_architecture.width,
+                architecture.layers,
+                architecture.width
+            )));
+        }
+
+        let specs = pairs.iter().flat_map(|pair| [&pair.a, &pair.b]);
+        let values = specs.map(|spec| other.read_values(spec)).collect::<Result<_, _>>()?;
+        let warnings = adapter_warnings::for_model(&other.parameters, &self.parameters);
+        Ok(DetachedAdapter { adapter: adapter.clone(), base: other.identity(), values, warnings })
+    }
+
+    /// Returns whether an adapter is known to have been trained on this model.
+    ///
+    /// # Errors
+    /// If the adapter is known to have been trained on a different model.
+    pub fn is_base_of(&self, detached_adapter: &DetachedAdapter) -> Result<bool, AlgorithmError> {
+        let comparison = detached_adapter.base.compare(&self.identity()).transpose();
+        let mismatch_error = |difference| {
+            adapter_error(format!(
+                "it is an adapter of another model: it was trained on {difference}"
+            ))
+        };
+        Ok(comparison.map_err(mismatch_error)?.is_some())
+    }
+
+    /// Adds an adapter from [`Self::read_peft`] or [`Self::read_from_model`].
+    ///
+    /// # Errors
+    /// If the name is taken or not allowed.
+    pub fn add(
+        &mut self,
+        name: &str,
+        detached_adapter: DetachedAdapter,
+    ) -> Result<(), AlgorithmError> {
+        let pairs = detached_adapter.adapter.all_pairs(name, &self.parameters.architecture);
+        if self.parameters.adapters.insert(name.into(), detached_adapter.adapter).is_some() {
+            return Err(adapter_error(format!(
+                "the model has an adapter `{name}` already: remove that one, or use another name"
+            )));
+        }
+
+        self.parameters.removed_adapters.remove(name);
+        let names = pairs.into_iter().flat_map(|pair| [pair.a.name, pair.b.name]);
+        self.new_tensors.extend(names.zip(detached_adapter.values));
+        self.parameters.check_adapters().map_err(adapter_error)
+    }
+
+    /// Returns the model's descriptor with its current adapters.
+    pub fn descriptor(&self) -> ModelDescriptor {
+        let parameters = ModelDescriptor::new(ALGORITHM_NAME, &self.parameters).parameters;
+        ModelDescriptor { parameters, ..self.descriptor.clone() }
+    }
+
+    /// Writes `model.safetensors` and returns the contents of `model.json`.
+    ///
+    /// # Errors
+    /// If a tensor is damaged, or the file cannot be written.
+    pub fn write(self, output: &mut dyn Write) -> Result<ModelDescriptor, AlgorithmError> {
+        let specs = self.parameters.adapter_params();
+        let should_copy = |name: &str| !name.starts_with(ADAPTER_PREFIX);
+        let specs: Vec<&ParamSpec> = specs.iter().collect();
+        write_weights(Some((&self.weights, &should_copy)), &specs, output, |spec| {
+            self.read_values(spec)
+        })?;
+        Ok(self.descriptor())
+    }
+
+    /// Writes the model with the default adapter merged into its weights and all adapters removed.
+    /// Merged matrices are stored as `f32`, because lower precision would round away much of the
+    /// update.
+    ///
+    /// # Errors
+    /// If a tensor is damaged, or the file cannot be written.
+    pub fn write_merged(
+        mut self,
+        output: &mut dyn Write,
+    ) -> Result<ModelDescriptor, AlgorithmError> {
+        let merger = AdapterMerger::new(&self.parameters, |spec| self.read_values(spec))?;
+        let table = ParamTable::from_model(&self.parameters.architecture.build_model(0.0));
+        let specs = table.entries.iter().map(|entry| &entry.spec);
+        let specs: Vec<&ParamSpec> = specs.filter(|spec| merger.affects(&spec.name)).collect();
+        let should_copy = |name: &str| !name.starts_with(ADAPTER_PREFIX) && !merger.affects(name);
+        write_weights(Some((&self.weights, &should_copy)), &specs, output, |spec| {
+            let values = merger.merge_into(spec, self.weights.read_values(spec)?);
+            match values.iter().find(|value| !value.is_finite()) {
+                Some(non_finite) => {
+                    Err(adapter_error(format!("the merged `{}` holds {non_finite}", spec.name)))
+                }
+                None => Ok(values),
+            }
+        })?;
+
+        // The weights no longer match the Hub model that was imported.
+        self.descriptor.source.take_if(|_| !specs.is_empty());
+        // Do not mark the merged adapter as removed, so that requests that name it still work.
+        let merged_name = self.parameters.default_adapter.take();
+        let all_names = std::mem::take(&mut self.parameters.adapters).into_keys();
+        self.parameters
+            .removed_adapters
+            .extend(all_names.filter(|name| Some(name) != merged_name.as_ref()));
+        Ok(self.descriptor())
+    }
+
+    /// Exports the default adapter as a PEFT folder.
+    ///
+    /// # Errors
+    /// If the model has no default adapter.
+    pub fn to_peft(&self) -> Result<Vec<ExportedFile>, AlgorithmError> {
+        peft::export_adapter(self.read_from_model(self)?, &self.parameters.architecture)
+    }
+
+    fn read_values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
+        self.new_tensors
+            .get(&spec.name)
+            .map_or_else(|| self.weights.read_values(spec), |it| Ok(it.clone()))
+    }
+
+    fn identity(&self) -> BaseIdentity {
+        let name = self.descriptor.source.as_ref().map(|source| source.repository.clone());
+        BaseIdentity { name, digest: Some(self.weights.base_digest()) }
+    }
+}
+
+/// Merges a model's default adapter into its base weights.
+pub(super) struct AdapterMerger {
+    scale: f32,
+    pairs: Vec<(AdapterMatrices, [Vec<f32>; 2])>,
+}
+
+impl AdapterMerger {
+    pub(super) fn new(
+        model: &TransformerConfig,
+        read: impl Fn(&ParamSpec) -> Result<Vec<f32>, AlgorithmError>,
+    ) -> Result<Self, AlgorithmError> {
+        let mut merger = Self { scale: 0.0, pairs: Vec::new() };
+        if let Some((name, adapter)) = model.default_adapter_entry() {
+            merger.scale = adapter.scale();
+            for pair in adapter.all_pairs(name, &model.architecture) {
+                let factors = [read(&pair.a)?, read(&pair.b)?];
+                merger.pairs.push((pair, factors));
+            }
+        }
+        Ok(merger)
+    }
+
+    fn affects(&self, name: &str) -> bool {
+        self.pairs.iter().any(|(pair, _)| pair.weight.name == name)
+    }
+
+    /// Adds the adapter's update, if any, to a parameter's values.
+    pub(super) fn merge_into(&self, spec: &ParamSpec, mut values: Vec<f32>) -> Vec<f32> {
+        for (pair, [a, b]) in self.pairs.iter().filter(|(pair, _)| pair.weight.name == spec.name) {
+            let rank = pair.b.shape[0];
+            let width = pair.columns.len();
+            let delta = ops::product(&Matrix::dense(a, rank), &Matrix::dense(b, width), None);
+            for (row, delta) in values.chunks_mut(spec.shape[1]).zip(delta.chunks(width)) {
+                let row = row[pair.columns.clone()].iter_mut();
+                row.zip(delta).for_each(|(value, delta)| *value += self.scale * delta);
+            }
+        }
+        values
+    }
+}

@@ -1,0 +1,166 @@
+//! Resolves the start, end and padding tokens of an imported model. Up to four files specify them,
+//! and those files often disagree.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::architecture::Architecture;
+use super::parameters::TransformerConfig;
+use crate::error::AlgorithmError;
+use crate::import::ExternalModel;
+use data::TextTokenizer;
+
+/// Tokenizer classes in `transformers` that have no special tokens by default.
+const GENERIC_TOKENIZER_CLASSES: [&str; 2] = ["PreTrainedTokenizerFast", "TokenizersBackend"];
+
+/// Builds an imported model's parameters, including its tokenizer and special tokens.
+pub(super) fn resolve_special_tokens(
+    architecture: Architecture,
+    tokenizer_json: &str,
+    model: &ExternalModel,
+) -> Result<TransformerConfig, AlgorithmError> {
+    let settings = &model.tokenizer_config;
+    let mut tokens_by_role = named_tokens(settings);
+    let tokenizer = load_tokenizer_with_added_tokens(tokenizer_json, settings, &tokens_by_role)?;
+    tokens_by_role.retain(|_, token| tokenizer.token_to_id(token).is_some());
+
+    let id_for_role =
+        |name: &str| tokens_by_role.get(name).and_then(|token| tokenizer.token_to_id(token));
+    let configured_ids = |key: &str| -> Result<[Vec<u32>; 2], AlgorithmError> {
+        Ok([
+            parse_token_ids("generation_config.json", &model.generation_config, key)?,
+            parse_token_ids("config.json", &model.config, key)?,
+        ])
+    };
+    let first_configured_id =
+        |key: &str| configured_ids(key).map(|lists| lists.concat().first().copied());
+
+    // Generation stops at any end token. The IDs in config.json may just be the model class's
+    // defaults.
+    let [generation_eos_ids, mut model_eos_ids] = configured_ids("eos_token_id")?;
+    model_eos_ids.retain(|&token| generation_eos_ids.is_empty() || tokenizer.is_special(token));
+    let mut end_tokens = Vec::new();
+    for token in id_for_role("eos_token").into_iter().chain(generation_eos_ids).chain(model_eos_ids)
+    {
+        if !end_tokens.contains(&token) {
+            end_tokens.push(token);
+        }
+    }
+
+    let start_token = tokenizer
+        .added_start_token()
+        .or(id_for_role("bos_token"))
+        .or(first_configured_id("bos_token_id")?);
+    let pad_token = id_for_role("pad_token").or(first_configured_id("pad_token_id")?);
+
+    let is_generic_class =
+        GENERIC_TOKENIZER_CLASSES.iter().any(|class| settings["tokenizer_class"] == *class);
+    for name in ["bos_token", "eos_token"] {
+        if is_generic_class || settings.get(name).is_some() {
+            tokens_by_role.entry(name.into()).or_default();
+        }
+    }
+
+    Ok(TransformerConfig {
+        start_token,
+        adds_start_token: tokenizer.added_start_token().is_some(),
+        end_tokens,
+        pad_token,
+        named_tokens: tokens_by_role,
+        ..TransformerConfig::new(architecture, &tokenizer)
+    })
+}
+
+/// Returns a token's text, which is stored either as a string or as an object's `content` field.
+pub(super) fn token_text(token: &Value) -> Option<&str> {
+    token.as_str().or(token["content"].as_str()).filter(|text| !text.is_empty())
+}
+
+/// Collects `bos_token`, `pad_token` and the other `*_token` settings.
+pub(super) fn named_tokens(settings: &Value) -> BTreeMap<String, String> {
+    let entries =
+        settings.as_object().into_iter().flatten().filter(|(key, _)| key.ends_with("_token"));
+    entries.filter_map(|(key, token)| Some((key.clone(), token_text(token)?.to_owned()))).collect()
+}
+
+/// Loads the tokenizer and registers the added tokens that only `tokenizer_config.json` declares.
+/// They would otherwise be split into subwords.
+fn load_tokenizer_with_added_tokens(
+    tokenizer_json: &str,
+    settings: &Value,
+    tokens_by_role: &BTreeMap<String, String>,
+) -> Result<TextTokenizer, AlgorithmError> {
+    let parse_tokenizer = |json: &str| {
+        TextTokenizer::from_json(json)
+            .map_err(|error| AlgorithmError::model_file("tokenizer.json", error))
+    };
+    let config_error =
+        |message: String| AlgorithmError::model_file("tokenizer_config.json", message);
+    let tokenizer = parse_tokenizer(tokenizer_json)?;
+
+    let mut tokens_to_add: BTreeMap<&str, (u32, &Value)> = BTreeMap::new();
+    let extra_tokens =
+        ["additional_special_tokens", "extra_special_tokens"].map(|key| &settings[key]);
+    let extra_tokens =
+        extra_tokens.into_iter().filter_map(Value::as_array).flatten().filter_map(token_text);
+    for text in tokens_by_role.values().map(String::as_str).chain(extra_tokens) {
+        tokens_to_add.extend(tokenizer.token_to_id(text).map(|id| (text, (id, &Value::Null))));
+    }
+    for (id, token) in settings["added_tokens_decoder"].as_object().into_iter().flatten() {
+        if let (Ok(id), Some(text)) = (id.parse(), token_text(token)) {
+            tokens_to_add.insert(text, (tokenizer.token_to_id(text).unwrap_or(id), token));
+        }
+    }
+
+    for name in ["bos_token", "eos_token"] {
+        if let Some(token) =
+            tokens_by_role.get(name).filter(|token| !tokens_to_add.contains_key(token.as_str()))
+        {
+            return Err(config_error(format!("`{name}` is `{token}`, which tokenizer.json lacks")));
+        }
+    }
+
+    let already_added = tokenizer.added_tokens();
+    tokens_to_add.retain(|text, _| !already_added.contains(*text));
+    if tokens_to_add.is_empty() {
+        return Ok(tokenizer);
+    }
+
+    let mut document: Value = serde_json::from_str(tokenizer_json)
+        .map_err(|error| AlgorithmError::model_file("tokenizer.json", error.to_string()))?;
+    let mut added_tokens = document["added_tokens"].as_array().cloned().unwrap_or_default();
+    added_tokens.extend(tokens_to_add.iter().map(|(text, (id, token))| {
+        let flag = |key: &str, default: bool| token[key].as_bool().unwrap_or(default);
+        json!({
+            "id": id, "content": text, "special": flag("special", true),
+            "single_word": flag("single_word", false), "normalized": flag("normalized", false),
+            "lstrip": flag("lstrip", false), "rstrip": flag("rstrip", false),
+        })
+    }));
+    added_tokens.sort_by_key(|token| token["id"].as_u64());
+    document["added_tokens"] = added_tokens.into();
+
+    let tokenizer = parse_tokenizer(&document.to_string())?;
+    match tokens_to_add.iter().find(|(text, (id, _))| tokenizer.token_to_id(text) != Some(*id)) {
+        Some((text, (id, _))) => {
+            Err(config_error(format!("token {id} is `{text}`, which does not fit tokenizer.json")))
+        }
+        None => Ok(tokenizer),
+    }
+}
+
+/// Parses a setting that holds one token ID, a list of IDs, or none. Some files use -1 for none.
+fn parse_token_ids(file: &str, settings: &Value, key: &str) -> Result<Vec<u32>, AlgorithmError> {
+    let value = &settings[key];
+    let list = match value {
+        Value::Array(_) => value.clone(),
+        scalar if scalar.is_null() || *scalar == -1 => json!([]),
+        scalar => json!([scalar]),
+    };
+
+    serde_json::from_value(list).map_err(|_| {
+        let message = format!("`{key}` is {value}, expected a token or a list of them");
+        AlgorithmError::model_file(file, message)
+    })
+}

@@ -1,0 +1,272 @@
+//! Model selection for Linear Learner, which trains several *candidates* with different
+//! hyperparameters. Picks each candidate's best epoch, and then the best candidate and its
+//! threshold.
+
+use rayon::prelude::*;
+use tables::Table;
+
+use super::candidates::threshold_score;
+use super::loss::Objective;
+use super::scorer::LinearScorer;
+use super::settings::{LOSS_METRIC, SelectionCriterion};
+use super::training::LinearTrainer;
+use crate::error::LearnError;
+use crate::lanes::LaneExecutor;
+use crate::learner::{Metrics, StepOutcome, Tensor, TrainedModel};
+use crate::metrics::{ScoreHistogram, accumulate_over_rows};
+use crate::supervised::{MetricSettings, PredictionHead, PredictionTask, RowSample, ScoredRows};
+
+/// Limits the validation rows evaluated after each epoch.
+const MAX_EVALUATION_ROWS: u64 = 200_000;
+/// Limits the multiplications per evaluation, so that the step takes a few seconds at worst.
+const EVALUATION_WORK_BUDGET: f64 = 2e10;
+/// Limits the scores gathered to choose a threshold.
+const MAX_CALIBRATION_SCORES: u64 = 1 << 25;
+/// Among candidates with the same objective, a loss above this multiple of the lowest counts as not
+/// converged.
+const CONVERGED_LOSS_RATIO: f32 = 1.1;
+
+impl LinearTrainer {
+    fn evaluation_table(&self) -> (&'static str, &Table) {
+        self.data.validation.as_ref().map_or(("train", &self.data.train), |it| ("validation", it))
+    }
+
+    /// Returns each candidate's mean loss.
+    fn candidate_losses(
+        &self,
+        state: &[f32],
+        weights: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<Vec<f32>, LearnError> {
+        let (_, table) = self.evaluation_table();
+        let scorer = self.scorer(state, weights);
+        let budget_rows = EVALUATION_WORK_BUDGET
+            / ((self.data.mean_nonzeros_per_row() + 20.0) * self.columns() as f64);
+        let max_train_rows = (table.rows() / 8).clamp(4000, 10_000);
+        let max_rows =
+            if self.data.validation.is_some() { MAX_EVALUATION_ROWS } else { max_train_rows };
+        let sample = RowSample::new(table.rows(), max_rows.min(budget_rows as u64 + 100));
+
+        let zeros = vec![0.0; self.candidates.len()];
+        let sums = accumulate_over_rows(
+            lanes,
+            (sample.rows, self.rows_per_read()),
+            zeros,
+            |positions, sums| {
+                let (mut rows, mut scores) =
+                    scorer.read_and_score(table, &sample.rows_at(positions))?;
+                let mut losses = vec![0.0; sums.len()];
+                self.objective.compute_gradients(
+                    &mut scores,
+                    self.normalize_labels(state, rows.labels()),
+                    &mut losses,
+                );
+                sums.iter_mut().zip(losses).for_each(|(sum, loss)| *sum += f64::from(loss));
+                Ok(())
+            },
+        )?;
+        Ok(sums.into_iter().map(|sum| (sum / sample.rows as f64) as f32).collect())
+    }
+
+    fn add_penalties(&self, state: &[f32], losses: &mut [f32]) {
+        let scales = state[self.ranges.scaler.clone()].chunks(3).map(|it| it[1]);
+        let features = scales.map(|scale| [scale, 1.0, self.settings.l1]);
+        let penalty_terms = features.chain([[1.0, self.settings.bias_wd_mult, 0.0]]);
+        let rows = state[self.ranges.weights.clone()].chunks(self.columns()).zip(penalty_terms);
+
+        let mut sums = vec![0.0; losses.len()];
+        for (row, [scale, decay, l1]) in rows.filter(|(_, [scale, ..])| *scale > 0.0) {
+            let per_candidate =
+                row.chunks(self.head.output_count()).zip(&self.candidates).zip(&mut sums);
+            for ((weights, candidate), sum) in per_candidate {
+                for magnitude in weights.iter().map(|weight| (weight / scale).abs()) {
+                    *sum += f64::from(magnitude * (l1 + 0.5 * decay * candidate.wd * magnitude));
+                }
+            }
+        }
+        losses.iter_mut().zip(sums).for_each(|(loss, sum)| *loss += sum as f32);
+    }
+
+    /// Evaluates all candidates, and saves the weights of those that improved.
+    pub(super) fn evaluate_epoch(
+        &self,
+        state: &[f32],
+        epoch: f64,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<StepOutcome<'_>, LearnError> {
+        let parts = &self.ranges;
+        let outputs = self.head.output_count();
+        let mut losses = self.candidate_losses(state, &state[parts.weights.clone()], lanes)?;
+        let min_loss =
+            |losses: &[f32]| losses.iter().fold(f32::INFINITY, |min, &loss| min.min(loss));
+        let metric =
+            (format!("{}:{LOSS_METRIC}", self.evaluation_table().0), f64::from(min_loss(&losses)));
+        // On training data, the loss alone would favour weights that have overshot their penalty.
+        if self.data.validation.is_none() {
+            self.add_penalties(state, &mut losses);
+        }
+
+        let loss = min_loss(&losses);
+        let previous_best = min_loss(&state[parts.best_losses.clone()]);
+        let step = StepOutcome::new(0, epoch, move |state| {
+            let is_better = loss < previous_best * (1.0 - self.settings.early_stopping_tolerance);
+            state[parts.stale_epochs] =
+                if is_better { 0.0 } else { state[parts.stale_epochs] + 1.0 };
+
+            let ranges =
+                [&parts.weights, &parts.best_weights, &parts.best_losses].map(Clone::clone);
+            let [weights, best_weights, best_losses] =
+                state.get_disjoint_mut(ranges).expect("parts are apart");
+            let pairs = best_weights.chunks_mut(outputs).zip(weights.chunks(outputs));
+            for ((best_weights, weights), candidate) in pairs.zip((0..losses.len()).cycle()) {
+                if losses[candidate] < best_losses[candidate] {
+                    best_weights.copy_from_slice(weights);
+                }
+            }
+            best_losses
+                .iter_mut()
+                .zip(losses)
+                .for_each(|(best_loss, loss)| *best_loss = best_loss.min(loss));
+        });
+        Ok(StepOutcome { metrics: Metrics::from_iter(loss.is_finite().then_some(metric)), ..step })
+    }
+
+    /// Returns each candidate's best threshold and that threshold's score.
+    fn choose_thresholds(
+        &self,
+        scorer: &LinearScorer<'_>,
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<Vec<(f32, f64)>, LearnError> {
+        let settings = &self.settings;
+        let (name, table) = self.evaluation_table();
+        let count = self.candidates.len();
+        let criterion = settings.binary_classifier_model_selection_criteria;
+        if self.data.task != PredictionTask::Binary || criterion == SelectionCriterion::LossFunction
+        {
+            return Ok(vec![(0.0, 0.0); count]);
+        }
+
+        let max_rows = settings.num_calibration_samples.min(MAX_CALIBRATION_SCORES / count as u64);
+        let sample = RowSample::new(table.rows(), max_rows);
+        let lane_results = lanes.gather(|lane| {
+            let mut scores_and_labels = Vec::new();
+            for row_indices in sample.row_chunks(lane.share(0..sample.rows), self.rows_per_read()) {
+                let (mut rows, scores) = scorer.read_and_score(table, &row_indices)?;
+                for (scores, label) in scores.chunks(count).zip(rows.labels()) {
+                    scores_and_labels.extend(scores.iter().chain([&*label]));
+                }
+            }
+            Ok::<Vec<f32>, _>(scores_and_labels)
+        })?;
+
+        let rows = || {
+            lane_results.iter().flat_map(|scores_and_labels| scores_and_labels.chunks(count + 1))
+        };
+        if [0.0, 1.0].into_iter().any(|label| rows().all(|row| row[count] == label)) {
+            return Err(format!(
+                "the {} rows of channel `{name}` that choose the threshold all have the same label, expected both: \
+                 add rows, raise `num_calibration_samples`, or set `binary_classifier_model_selection_criteria` to `loss_function`",
+                sample.rows
+            )
+            .into());
+        }
+
+        let best_threshold = |candidate: usize| {
+            let mut ranking = ScoreHistogram::new();
+            rows().for_each(|row| ranking.add(row[candidate], row[count] == 1.0));
+            ranking.best_threshold(|class, accuracy| threshold_score(settings, class, accuracy))
+        };
+        Ok((0..count).into_par_iter().map(best_threshold).collect())
+    }
+
+    /// Selects the best candidate, and converts it to a model of unnormalized features and labels.
+    pub(super) fn build_trained_model(
+        &self,
+        state: &[f32],
+        lanes: &mut LaneExecutor<'_>,
+    ) -> Result<TrainedModel, LearnError> {
+        let parts = &self.ranges;
+        let outputs = self.head.output_count();
+        let count = self.candidates.len();
+        let mut all_weights = &state[parts.best_weights.clone()];
+        let mut losses = state[parts.best_losses.clone()].to_vec();
+        // `stop.max_steps` can end training before the first evaluation.
+        if losses.iter().all(|loss| *loss == f32::MAX) {
+            all_weights = &state[parts.weights.clone()];
+            losses = self.candidate_losses(state, all_weights, lanes)?;
+        }
+
+        let scorer = self.scorer(state, all_weights);
+        let thresholds = self.choose_thresholds(&scorer, lanes)?;
+        let by_score_then_loss = |&a: &usize, &b: &usize| {
+            thresholds[b].1.total_cmp(&thresholds[a].1).then(losses[a].total_cmp(&losses[b]))
+        };
+
+        // Exclude half-trained candidates, which have poor probabilities but could win through one
+        // lucky training row.
+        let first_weight = self.candidates[0].positive_example_weight_mult;
+        let has_one_objective = self.data.validation.is_none()
+            && self.candidates.iter().all(|it| it.positive_example_weight_mult == first_weight);
+        let best_loss = losses.iter().copied().fold(f32::MAX, f32::min);
+        let max_loss = if has_one_objective { CONVERGED_LOSS_RATIO * best_loss } else { f32::MAX };
+        let eligible =
+            (0..count).filter(|&index| losses[index] < f32::MAX && losses[index] <= max_loss);
+        let Some(best_candidate) = eligible.min_by(by_score_then_loss) else {
+            let advice = "lower the learning rate, or look for huge values in the data";
+            return Err(format!(
+                "the loss on channel `{}` is not finite: {advice}",
+                self.evaluation_table().0
+            )
+            .into());
+        };
+
+        let label_normalization = &state[parts.label_scaler.clone()];
+        let chosen_columns = best_candidate * outputs..(best_candidate + 1) * outputs;
+        let rows = all_weights.chunks(self.columns()).take(self.features());
+        let weights: Vec<f32> = rows
+            .flat_map(|row| &row[chosen_columns.clone()])
+            .map(|it| it * label_normalization[1])
+            .collect();
+        let bias: Vec<f32> = scorer.bias[chosen_columns]
+            .iter()
+            .map(|it| it * label_normalization[1] + label_normalization[0])
+            .collect();
+        let head = PredictionHead { threshold: thresholds[best_candidate].0, ..self.head.clone() };
+
+        let class_weights = self
+            .objective
+            .class_weights
+            .iter()
+            .skip(best_candidate)
+            .step_by(count)
+            .copied()
+            .collect();
+        let objective = Objective { candidate_count: 1, class_weights, ..self.objective };
+        let metric_options = MetricSettings {
+            loss_metric: Some(LOSS_METRIC),
+            f_beta: self.settings.f_beta,
+            top_k: self.settings.accuracy_top_k,
+        };
+        let scorer = LinearScorer::new(&weights, bias, self.is_dense);
+        let trained =
+            head.evaluate_all_channels((&self.data, &metric_options), lanes, |table, rows| {
+                let (mut rows, scores) = scorer.read_and_score(table, rows)?;
+                let labels = rows.labels().to_vec();
+                let mut gradients = scores.clone();
+                let mut loss = [0.0];
+                self.normalize_labels(state, &mut gradients);
+                objective.compute_gradients(
+                    &mut gradients,
+                    self.normalize_labels(state, rows.labels()),
+                    &mut loss,
+                );
+                Ok(ScoredRows { scores, labels, loss_sum: loss[0].into() })
+            })?;
+
+        let mut parameters = serde_json::json!(head);
+        parameters["candidate"] = serde_json::json!(self.candidates[best_candidate]);
+        let bias = Tensor::new("bias", &[outputs], scorer.bias);
+        let tensors = vec![Tensor::new("weights", &[self.features(), outputs], weights), bias];
+        Ok(TrainedModel { tensors, parameters, ..trained })
+    }
+}

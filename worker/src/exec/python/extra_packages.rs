@@ -1,0 +1,161 @@
+//! Installs extra packages that Cohort needs in a model's Python, such as ONNX Runtime. That Python
+//! may be the user's, so the missing packages go into a separate folder and no installed version
+//! changes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use api::provenance::PackageVersions;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::indexes::add_source_hint;
+use super::installed::packages_for_program;
+use super::integrity::install_and_verify;
+use super::uv::Uv;
+use crate::exec::cache::EntryRecipe;
+use crate::exec::start::find_program;
+use crate::exec::subprocess::run;
+use crate::exec::{ExecError, HostCache, module};
+
+const PYTHON: &str = "python3";
+/// The subfolder of a cache entry that holds the packages.
+const SITE_DIR: &str = "site";
+
+/// The host caches used to install extra packages.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ExtraPackages {
+    pub(crate) cache: HostCache,
+    /// The host's Python environments, and uv.
+    pub(crate) environments: HostCache,
+}
+
+impl ExtraPackages {
+    /// Installs the requirements in `list` that the command's Python lacks. Returns their folder,
+    /// or `None` if nothing is missing. `variables` is the command's environment.
+    pub(in crate::exec) fn install_missing(
+        &self,
+        list: &str,
+        variables: &BTreeMap<String, OsString>,
+    ) -> Result<Option<PathBuf>, ExecError> {
+        let get_variable =
+            |name: &str| variables.get(name).cloned().or_else(|| std::env::var_os(name));
+        let installed_packages = packages_for_program(PYTHON, get_variable);
+        let missing_lines = missing_requirements(list, &installed_packages);
+        if missing_lines.is_empty() {
+            return Ok(None);
+        }
+
+        let names =
+            missing_lines.iter().map(|line| package_name(line)).collect::<Vec<_>>().join(", ");
+        let install_error =
+            |problem: String| ExecError::Install { file: names.clone().into(), problem };
+        let python = get_variable("PATH").and_then(|folders| find_program(&folders, PYTHON));
+        let python = python.ok_or_else(|| install_error(format!("this host has no {PYTHON}")))?;
+
+        let install_into = |folder: &Path| {
+            eprintln!("cluster: adding {names} to the packages of {}", python.display());
+            let uv = Uv::find(&self.environments, &[])?;
+            install(&uv, &python, &missing_lines, &installed_packages, folder)
+                .map_err(|it| install_error(add_source_hint(it)))
+        };
+        let create_entry =
+            |folder: &Path| install_and_verify(&self.environments, folder, install_into);
+        let cache_key =
+            api::hex(&Sha256::digest(format!("{missing_lines:?} {installed_packages:?}"))[..16]);
+        Ok(Some(
+            self.cache.ensure_and_pin(&cache_key, &EntryRecipe::new(&create_entry))?.join(SITE_DIR),
+        ))
+    }
+
+    /// Installs ONNX Runtime if the model has an `.onnx` file at its top level or up to two folders
+    /// down, as Triton models do.
+    pub(in crate::exec) fn install_onnx_runtime(
+        &self,
+        model: Option<&PathBuf>,
+        variables: &BTreeMap<String, OsString>,
+    ) -> Option<PathBuf> {
+        let children = |dir: &Path| {
+            fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+        };
+        let with_children = |path: PathBuf| children(&path).chain([path]);
+        let mut paths = children(model?).flat_map(with_children).flat_map(with_children);
+        paths.find(|path| path.extension().is_some_and(|suffix| suffix == "onnx"))?;
+
+        // A failure is only logged: the model may not need the runtime, and if it does, the import
+        // reports the error.
+        let install_result = self.install_missing(module::requirements("serving"), variables);
+        install_result.inspect_err(|error| eprintln!("cluster: {error}")).ok()?
+    }
+}
+
+fn package_name(requirement: &str) -> &str {
+    requirement.split(['<', '>', '=', ' ']).next().unwrap_or_default()
+}
+
+/// Returns the lines of `list` to install. A line ending in `# with NAME` applies only if an
+/// installed package's name starts with NAME.
+fn missing_requirements<'a>(list: &'a str, installed_packages: &PackageVersions) -> Vec<&'a str> {
+    let lines = list.lines().map(|line| line.split_once('#').unwrap_or((line, "")));
+    let lines = lines.filter(|(_, comment)| {
+        let required_prefix = comment.trim().strip_prefix("with ");
+        required_prefix.is_none_or(|required_prefix| {
+            installed_packages.keys().any(|name| name.starts_with(required_prefix))
+        })
+    });
+    let lines = lines.map(|(line, _)| line.trim());
+    lines
+        .filter(|line| !line.is_empty() && !installed_packages.contains_key(package_name(line)))
+        .collect()
+}
+
+fn install(
+    uv: &Uv,
+    python: &Path,
+    missing_lines: &[&str],
+    installed_packages: &PackageVersions,
+    folder: &Path,
+) -> io::Result<()> {
+    let [requirements_file, constraints_file, resolved_file] =
+        ["asked.txt", "fixed.txt", "all.txt"].map(|it| folder.join(it));
+    fs::create_dir_all(folder)?;
+    fs::write(&requirements_file, missing_lines.join("\n"))?;
+
+    // Local builds such as `2.1.0+cpu` are not in the index, so they cannot be constraints.
+    let mut versions = super::installed::missing_pins(installed_packages, &PackageVersions::new());
+    versions.retain(|line| !line.contains('+'));
+    fs::write(&constraints_file, versions.join("\n"))?;
+
+    let mut resolve = uv.command(&["pip", "compile", "--quiet", "--no-header", "--no-annotate"]);
+    resolve
+        .arg(&requirements_file)
+        .arg("--constraint")
+        .arg(&constraints_file)
+        .arg("--python")
+        .arg(python);
+    resolve.arg("--output-file").arg(&resolved_file);
+    resolve.args(missing_lines.iter().map(|line| format!("--only-binary={}", package_name(line))));
+    run(resolve).map_err(io::Error::other)?;
+
+    let options = ["--no-deps", "--only-binary=:all:", "--compile-bytecode", "--target"];
+    let mut install = uv.install_command(python, &options);
+    install
+        .arg(folder.join(SITE_DIR))
+        .args(missing_requirements(&fs::read_to_string(resolved_file)?, installed_packages));
+    run(install).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_missing_and_applicable_packages_are_added() {
+        let list = "# A remark.\nonnx<=1\nnumpy==2\nskl2onnx<=1  # with scikit-learn\ntf2onnx # with tensorflow\n";
+        let installed_packages =
+            ["numpy", "tensorflow-cpu"].map(|name| (name.to_owned(), "1".to_owned()));
+        assert_eq!(missing_requirements(list, &installed_packages.into()), ["onnx<=1", "tf2onnx"]);
+    }
+}

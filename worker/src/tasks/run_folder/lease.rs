@@ -1,0 +1,612 @@
+//! Restores a process's folders before it starts, and saves its results when it exits.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use api::protocol::events::ModelArtifact;
+use api::spec::command::SourceId;
+use api::{Generation, Name, TaskId, lock};
+use sha2::{Digest, Sha256};
+use store::{FileLocator, FileTree, StoreError, TreeEntry, keys, restore_source};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::backlog::is_store_error;
+use super::layout::{FolderLayout, LayoutOwner, LayoutPart};
+use super::listing::FolderListing;
+use super::{
+    ENVIRONMENT_DIR, ExitOutcome, HostRun, LogNotes, ProcessExit, ProcessView, RunFolderLease,
+    RunFolders, STORED_DATA_DIR, instance_name, run_blocking, unsaved,
+};
+use crate::exec::container::force_remove_dir;
+use crate::exec::{OPT_ML, OptMlSpec, StoredData, bundle_requirements};
+use crate::tasks::saved_files::{ProcessExits, SavedFiles};
+
+/// How often to check for new files to save.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause before the next attempt while the store is down.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+impl RunFolders {
+    /// Returns the generation in which a command's processes last started together, under which
+    /// their files are stored. Waits while the store is down.
+    pub(crate) async fn generation_of_files(
+        &self,
+        task: &TaskId,
+    ) -> Result<Generation, StoreError> {
+        let command = &task.workload;
+        let local_generation = lock(&self.runs)
+            .iter()
+            .filter(|(key, entry)| key.0 == *command && !entry.processes.is_empty())
+            .map(|(_, entry)| entry.run.generation)
+            .max();
+        if let Some(generation) = local_generation {
+            return Ok(generation);
+        }
+
+        let trees = loop {
+            match self.stores.for_task(task).list(&keys::files_trees(command)).await {
+                Ok(trees) => break trees,
+                Err(error) => wait_or_fail("find the files of a command", error).await?,
+            }
+        };
+
+        // Each such generation writes a tree before its processes start, except for the first.
+        let generations =
+            trees.iter().filter_map(|tree| keys::parse_files_generation(command, &tree.key));
+        Ok(generations
+            .filter(|candidate| *candidate <= task.generation)
+            .max()
+            .unwrap_or(Generation(1)))
+    }
+}
+
+impl HostRun {
+    async fn save(
+        &self,
+        files: &mut SavedFiles,
+        view: Option<Arc<ProcessView>>,
+        exits: Option<&ProcessExits>,
+    ) -> Result<(), StoreError> {
+        lock(&self.backlog.unsaved_since).get_or_insert_with(Instant::now);
+        let save_result = files.save(view, exits).await;
+        lock(&self.backlog.unsaved_since).take_if(|_| save_result.is_ok());
+        if std::mem::take(&mut files.has_progressed) {
+            self.progress.send_replace(());
+        }
+        save_result
+    }
+}
+
+impl RunFolderLease {
+    /// Returns a receiver that is notified whenever a new checkpoint reaches the store.
+    pub(crate) fn progress(&self) -> watch::Receiver<()> {
+        self.run.progress.subscribe()
+    }
+
+    /// Returns the pending log messages about the process's files.
+    pub(crate) fn notes(&self) -> LogNotes {
+        self.run.notes.clone()
+    }
+
+    /// Prepares the folders. The first process of a generation restores what earlier ones have saved, and the others
+    /// wait for it. While the store is down, all wait.
+    pub(crate) async fn prepare(
+        &self,
+        source: Option<&SourceId>,
+        checkpoints: Option<&SourceId>,
+    ) -> Result<(), StoreError> {
+        // Restoring the folders would delete what an earlier generation has not stored yet.
+        let started_at = Instant::now();
+        while self.folders.pending.is_queued(&self.task.workload) {
+            if started_at.elapsed() >= self.store.retry_window.max(2 * RETRY_DELAY)
+                && let Some(rejection) = self.folders.pending.permanent_error(&self.task.workload)
+            {
+                return Err(rejection);
+            }
+            self.run.backlog.is_restore_delayed.store(true, Ordering::Relaxed);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+
+        self.run.backlog.is_stored.store(false, Ordering::SeqCst);
+        let keep_model = || Box::pin(self.preserve_previous_model(checkpoints));
+        self.run.backlog.previous_model_checked.get_or_try_init(keep_model).await?;
+
+        let folders = Arc::clone(&self.folders);
+        // `remove_old` cannot fail.
+        let _ = tokio::task::spawn_blocking(move || folders.remove_old()).await;
+
+        let lease = self.clone();
+        let source = source.cloned();
+        let checkpoints = checkpoints.cloned();
+        self.run_as
+            .run(async move {
+                lease.restore_and_start_saving(source.as_ref(), checkpoints.as_ref()).await
+            })
+            .await
+    }
+
+    async fn restore_and_start_saving(
+        &self,
+        source: Option<&SourceId>,
+        checkpoints: Option<&SourceId>,
+    ) -> Result<(), StoreError> {
+        // Restore only once, so that a later process does not wait for a save in progress.
+        let restore = || async {
+            let files = self.restore(source, checkpoints).await?;
+            *self.run.files.lock().await = Some(files);
+            Ok::<_, StoreError>(())
+        };
+        self.run.is_ready.get_or_try_init(restore).await?;
+
+        // A killed worker may have left a metrics file behind.
+        let _ = fs::remove_file(self.folders.metrics_file(&self.task));
+
+        let mut periodic_save = lock(&self.run.periodic_save);
+        if periodic_save.is_none() {
+            let run = Arc::clone(&self.run);
+            let stop = CancellationToken::new();
+            *periodic_save = Some(stop.clone().drop_guard());
+            let run_as = self.run_as.clone();
+            tokio::spawn(async move {
+                // Keep the identity's threads alive, in case this process exits before the others.
+                let _run_as = run_as;
+                while tokio::time::timeout(SAVE_INTERVAL, stop.cancelled()).await.is_err() {
+                    if let Some(files) = &mut *run.files.lock().await
+                        && !stop.is_cancelled()
+                        && let Err(error) = run.save(files, run.view(), None).await
+                    {
+                        warn!(%error, "cannot save the files of a command: the next attempt follows");
+                        run.notes.add(save_failure_note(&error));
+                    }
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the name under which the files are stored.
+    pub(super) fn writer(&self) -> Name {
+        let instance_writer =
+            self.key.2.and_then(|_| instance_name(&self.task, self.is_joining).parse().ok());
+        instance_writer.unwrap_or_else(|| self.folders.worker.clone())
+    }
+
+    async fn restore(
+        &self,
+        source: Option<&SourceId>,
+        checkpoints: Option<&SourceId>,
+    ) -> Result<SavedFiles, StoreError> {
+        let HostRun { layout, notes, generation, .. } = &*self.run;
+        let task = &TaskId { generation: *generation, ..self.task.clone() };
+        let had_model = layout.has_model();
+        let layout_copy = layout.clone();
+        let clear_result = run_blocking(move || layout_copy.clear());
+        clear_result.await.map_err(|error| StoreError::from_local_io(&layout.root, &error))?;
+
+        let store = &self.store;
+        let fetch_source = || async {
+            let Some(source) = source else { return Ok(()) };
+            let folder = self.folders.source_dir(&task.workload);
+            while let Err(error) = restore_source(store, source, &folder).await {
+                self.wait_to_retry_restore(error).await?;
+            }
+            Ok::<_, StoreError>(())
+        };
+        self.run.source_ready.get_or_try_init(fetch_source).await?;
+
+        let writer = self.writer();
+        while unsaved::marker_path(&layout.root).exists()
+            && let Err(error) = unsaved::set_aside(store, task, layout).await
+        {
+            self.wait_to_retry_restore(error).await?;
+        }
+
+        let files = loop {
+            match SavedFiles::restore(
+                store,
+                task,
+                &writer,
+                layout,
+                checkpoints,
+                notes,
+                self.is_joining,
+            )
+            .await
+            {
+                Ok(files) => break files,
+                Err(error) => self.wait_to_retry_restore(error).await?,
+            }
+        };
+
+        if let Some(reason) = files.reason_to_run_again().filter(|_| !self.is_joining) {
+            notes.add(format!("the program runs again: {reason}"));
+        }
+        if let Some(model) = files.finished_model().filter(|_| !self.is_joining) {
+            while let Err(error) = model.restore(store, &layout.model(), true).await {
+                self.wait_to_retry_restore(error).await?;
+            }
+            self.run.backlog.was_finished.store(true, Ordering::Relaxed);
+        } else if had_model {
+            notes.add(
+                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
+                 in CLUSTER_CHECKPOINT_DIR"
+                    .into(),
+            );
+        }
+
+        for folder in [layout.checkpoints(), layout.output(), layout.model()] {
+            if !folder.is_dir() {
+                // The path may be a symlink whose target exists only on another host.
+                let _ = fs::remove_file(&folder);
+                fs::create_dir_all(&folder)
+                    .map_err(|error| StoreError::from_local_io(&folder, &error))?;
+            }
+        }
+
+        if self.is_app && layout.owner == LayoutOwner::Host {
+            unsaved::recover_and_mark(task, layout, notes)?;
+        }
+        Ok(files)
+    }
+
+    pub(super) async fn wait_to_retry_restore(&self, error: StoreError) -> Result<(), StoreError> {
+        self.run.backlog.is_restore_delayed.store(true, Ordering::Relaxed);
+        wait_or_fail("restore the files of a command", error).await
+    }
+
+    /// Waits before retrying the final save, or returns the error if it should be abandoned.
+    async fn wait_to_retry_final_save(
+        &self,
+        error: StoreError,
+        started_at: Instant,
+    ) -> Result<(), StoreError> {
+        let may_wait = !self.stop_requested.load(Ordering::Relaxed);
+        let should_retry = match &error {
+            StoreError::Unavailable { .. } => true,
+            StoreError::Full { .. } => may_wait || self.is_app,
+            other => {
+                may_wait && is_store_error(other) && started_at.elapsed() < self.store.retry_window
+            }
+        };
+        if !should_retry {
+            return Err(error);
+        }
+
+        warn!(task = %self.task, %error, "waiting for the store to take the results of a command");
+        self.run.notes.add(save_failure_note(&error));
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+
+    /// Releases the folders after the process has exited. `exit` is `None` for a spare.
+    ///
+    /// If only spares remain, waits until the files are in the store. That includes the model if
+    /// all processes succeeded, or if a built-in algorithm was stopped.
+    pub(crate) async fn leave(
+        self,
+        exit: Option<ProcessExit>,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelArtifact>, StoreError> {
+        let run_as = self.run_as.clone();
+        let requirements = requirements.map(Path::to_owned);
+        run_as.run(async move { self.finish(exit, requirements.as_deref()).await }).await
+    }
+
+    /// Leaves the final save to the remaining processes. Deletes a replaced process's changes now,
+    /// so that they do not pile up.
+    async fn leave_without_saving(
+        &self,
+        exit: Option<ProcessExit>,
+    ) -> Result<Option<ModelArtifact>, StoreError> {
+        if exit.is_none_or(|it| it.is_replaceable && it.outcome != ExitOutcome::Succeeded) {
+            let view = lock(&self.run.views).remove(&self.task);
+            let changes = self.folders.changes_dir(&self.task);
+            let deletion = run_blocking(move || {
+                drop(view);
+                force_remove_dir(&changes)
+            });
+            // Anything left over is deleted with the command's folder.
+            let _ = deletion.await;
+        }
+        Ok(None)
+    }
+
+    async fn finish(
+        self,
+        exit: Option<ProcessExit>,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelArtifact>, StoreError> {
+        let Self { folders, task, key, run, .. } = &self;
+        let _ = fs::remove_file(folders.metrics_file(task));
+        {
+            let mut worst_outcome = lock(&run.worst_outcome);
+            *worst_outcome = exit.map(|it| (it.generation, it.outcome)).max(*worst_outcome);
+        }
+        if let Some(entry) = lock(&folders.runs).get_mut(key) {
+            entry.processes.remove(task);
+            entry.last_exit_at = Instant::now();
+            if entry.processes.is_empty() {
+                drop(lock(&run.periodic_save).take());
+            }
+        }
+
+        let has_others = || lock(&folders.runs).get(key).is_some_and(|it| it.has_active_process());
+        if has_others() {
+            return self.leave_without_saving(exit).await;
+        }
+
+        // Wait for any save in progress.
+        let mut files = run.files.lock().await;
+        if has_others() {
+            // Another process has started meanwhile, and does the rest.
+            return self.leave_without_saving(exit).await;
+        }
+
+        let views: Vec<_> = {
+            let runs = lock(&folders.runs);
+            let is_running =
+                |other: &TaskId| runs.get(key).is_some_and(|it| it.processes.contains_key(other));
+            lock(&run.views).extract_if(.., |other, _| !is_running(other)).collect()
+        };
+
+        let worst_outcome = *lock(&run.worst_outcome);
+        let has_failed = worst_outcome.is_some_and(|(_, outcome)| outcome > ExitOutcome::Stopped);
+        // If the command continued after a failure, its processes have accepted the files as they
+        // are.
+        let mut exits =
+            Some(std::mem::take(&mut *lock(&run.exits))).filter(|_| has_failed).unwrap_or_default();
+        exits.has_failed = has_failed;
+        let exits = Arc::new(exits);
+        *lock(&run.backlog.final_exits) = Arc::clone(&exits);
+
+        let view = views.iter().find_map(|(_, view)| view.clone());
+        let model_generation = worst_outcome.filter(|(_, outcome)| match outcome {
+            ExitOutcome::Terminated => run.layout.owner == LayoutOwner::Library,
+            outcome => *outcome == ExitOutcome::Succeeded,
+        });
+        // The leader takes no model from a spare.
+        let model_generation =
+            model_generation.filter(|_| exit.is_some()).map(|(generation, _)| generation);
+
+        let save_result = match &mut *files {
+            Some(files) => {
+                self.save_final(files, view, &exits, model_generation, requirements).await
+            }
+            None => Ok(None),
+        };
+        if let Err(error) = &save_result {
+            run.notes.add(format!("the last files are not saved: {error}"));
+            // Cleaning up would delete results that will be uploaded later.
+            if is_store_error(error) {
+                return save_result;
+            }
+        }
+
+        run.backlog.is_stored.store(true, Ordering::SeqCst);
+        if files.as_ref().is_some_and(|files| files.is_superseded) && self.queue_superseded().await
+        {
+            run.notes.add(format!(
+                "the program had finished, but was started again while `{}` was unreachable: that worker \
+                 keeps the files in `{}`",
+                folders.worker,
+                folders.unclaimed_dir().display()
+            ));
+            return save_result;
+        }
+
+        if model_generation.is_none()
+            && exit.is_some_and(|it| it.is_replaceable)
+            && run.layout.has_model()
+        {
+            run.notes.add(
+                "no rank is left on this host, so what it has in CLUSTER_MODEL_DIR may be lost: write the model \
+                 after the training loop"
+                    .into(),
+            );
+        }
+
+        let is_done = files.is_some() && save_result.is_ok() && model_generation.is_some();
+        if is_done {
+            // Only apps have this marker.
+            let _ = fs::remove_file(unsaved::marker_path(&run.layout.root));
+        }
+
+        let layout = run.layout.clone();
+        let host = folders.host_layout_for(task);
+        let changes: Vec<PathBuf> =
+            views.iter().map(|(task, _)| folders.changes_dir(task)).collect();
+        // No later process reuses a joining instance's folder.
+        let is_disposable = self.is_joining && save_result.is_ok();
+        if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED_DATA_DIR))) {
+            run.notes.add(
+                "the changes to its data are dropped, because other runs read them, too: results belong in \
+                 CLUSTER_OUTPUT_DIR"
+                    .into(),
+            );
+        }
+
+        let runs_dir = folders.root();
+        let notes = run.notes.clone();
+        let cleanup = run_blocking(move || {
+            // Dropping the views releases the processes' mounts.
+            drop(views);
+            changes
+                .iter()
+                .filter_map(|folder| OptMlSpec::salvage_files(folder, &runs_dir))
+                .for_each(|line| notes.add(line));
+            changes.iter().try_for_each(|folder| force_remove_dir(folder))?;
+            match layout.owner {
+                LayoutOwner::Host => return Ok(()),
+                LayoutOwner::Instance | LayoutOwner::Library if is_done => {
+                    layout.move_results_to(&host).and_then(|()| layout.clear())
+                }
+                _ => layout.clear(),
+            }?;
+            if is_disposable { force_remove_dir(&layout.root) } else { Ok(()) }
+        });
+        if let Err(error) = cleanup.await {
+            warn!(%task, %error, "cannot tidy the folders of a command");
+        }
+
+        save_result
+    }
+
+    /// Runs the final save, including the model if `model_generation` is set.
+    async fn save_final(
+        &self,
+        files: &mut SavedFiles,
+        view: Option<Arc<ProcessView>>,
+        exits: &ProcessExits,
+        model_generation: Option<Generation>,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelArtifact>, StoreError> {
+        let started_at = Instant::now();
+        while let Err(error) = self.run.save(files, view.clone(), Some(exits)).await {
+            self.wait_to_retry_final_save(error, started_at).await?;
+        }
+        for path in self.run.layout.misplaced_outputs() {
+            let path = Path::new(OPT_ML).join(path);
+            let text =
+                format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
+            self.run.notes.add(text);
+        }
+
+        let mut fact = None;
+        if let Some((model, generation)) = self.run.layout.model_layout().zip(model_generation) {
+            fact = loop {
+                match self.save_model(&model, generation, view.clone(), requirements).await {
+                    Ok(fact) => break fact,
+                    Err(error) => self.wait_to_retry_final_save(error, started_at).await?,
+                }
+            };
+        }
+
+        // If a stop arrived during the wait, the leader will not count this exit as a success. Save
+        // completion markers, so that the next generation can.
+        if self.stop_requested.load(Ordering::Relaxed)
+            && self.run.backlog.record.lock().await.is_some()
+        {
+            files.set_layout(self.layout_with_finished());
+            while let Err(error) = self.run.save(files, view.clone(), Some(exits)).await {
+                self.wait_to_retry_final_save(error, started_at).await?;
+            }
+        }
+        Ok(fact)
+    }
+
+    /// Saves this host's part of the model, bundled with its serving `requirements`. Returns `None`
+    /// if there is nothing to add.
+    async fn save_model(
+        &self,
+        layout: &FolderLayout,
+        generation: Generation,
+        view: Option<Arc<ProcessView>>,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelArtifact>, StoreError> {
+        let task = &self.task;
+        let store = &self.store;
+        let notes = &self.run.notes;
+        let mut listing = FolderListing::scan(layout, view.clone(), notes).await?;
+        let is_empty = listing.tree.total_bytes() == 0;
+        if is_empty && listing.tree.entries.values().any(|entry| *entry != TreeEntry::Folder) {
+            notes.add("empty files and links to nothing make no model, and CLUSTER_MODEL_DIR has nothing else".into());
+        }
+        if listing.tree.files().next().is_none() {
+            return Ok(None);
+        }
+
+        if let Some(requirements) = requirements.map(Path::to_owned) {
+            // The folder of the model may be a link.
+            let environment_dir = self.folders.changes_dir(task).join(ENVIRONMENT_DIR);
+            if !self.is_bundled_by_exec {
+                let folder = environment_dir.clone();
+                let cache = self.folders.cache("environments");
+                let bundling =
+                    run_blocking(move || bundle_requirements(&requirements, &folder, &cache));
+                bundling
+                    .await
+                    .map_err(|error| StoreError::from_local_io(&environment_dir, &error))?;
+            }
+            let mut layout = layout.clone();
+            layout.parts.push(LayoutPart::new(ENVIRONMENT_DIR, environment_dir));
+            listing = FolderListing::scan(&layout, view, notes).await?;
+        }
+
+        let FolderListing { mut tree, locations: places, .. } = listing;
+        let key = keys::model(&task.workload, generation);
+        tree.compute_keys(&places, &key).await?;
+        let changed_files = tree.upload(store, &places, |_| false, &mut |_| ()).await?;
+        if let Some(path) = changed_files.first() {
+            let problem = "a process still writes to it".to_owned();
+            return Err(StoreError::Host {
+                path: places.locate(path).display().to_string(),
+                problem,
+            });
+        }
+
+        let mut writer = self.writer();
+        if generation != self.run.generation {
+            // Another host may still have an earlier rank 0's files. The last tree by name wins a
+            // conflict, so prefix the name with the modification time.
+            let model_files =
+                tree.files().filter(|(path, _)| !Path::new(path).starts_with(ENVIRONMENT_DIR));
+            let newest_ms =
+                model_files.map(|(_, file)| file.modified_ns / 1_000_000).max().unwrap_or(0);
+            let name = format!("{newest_ms:014}-{:.40}", writer.as_str());
+            writer = name.trim_end_matches('-').parse().unwrap_or(writer);
+        }
+
+        tree.write(store, &keys::model_files(&key, &writer)).await?;
+        let tree_key = |writer: &Name| keys::model_files(&key, writer);
+        notes.add_conflicts(store, &key, &tree_key, &writer, &FileTree::default(), &tree).await;
+
+        // `cluster run --local` reports this folder as the model, so its symlinks must not point to
+        // files that vanish with the process.
+        if store.folder().is_some()
+            && !layout.model().is_symlink()
+            && let Err(error) = tree.restore(store, &layout.model(), true).await
+        {
+            warn!(%task, %error, "cannot complete this host's copy of a model");
+        }
+
+        // The empty files were still saved, since they may belong to a model that another host
+        // saves.
+        if is_empty {
+            return Ok(None);
+        }
+
+        let mut hasher = Sha256::new();
+        for (path, file) in tree.files() {
+            hasher.update(format!("{} {path}\n", file.hash()));
+        }
+        let sha256 = api::hex(hasher.finalize());
+        Ok(Some(ModelArtifact {
+            key,
+            sha256,
+            bytes: tree.total_bytes(),
+            ..ModelArtifact::default()
+        }))
+    }
+}
+
+/// Returns the log message for a failed save. An outage always yields the same text, so it is
+/// logged once.
+fn save_failure_note(error: &StoreError) -> String {
+    let reason = if error.is_retryable() { "the store is down".into() } else { error.to_string() };
+    format!("the newest files are not saved yet: {reason}")
+}
+
+/// Waits before a retry, or returns the error if it is not retryable.
+async fn wait_or_fail(action: &str, error: StoreError) -> Result<(), StoreError> {
+    if !error.is_retryable() {
+        return Err(error);
+    }
+    warn!(%error, "cannot {action} yet");
+    tokio::time::sleep(RETRY_DELAY).await;
+    Ok(())
+}
